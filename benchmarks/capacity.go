@@ -55,7 +55,8 @@ func (c *capacityCommand) Run(ctx context.Context, targets []*target, stdout io.
 	return nil
 }
 
-// writeLedger uploads the days that the bucket lacks. They have only hourly aggregates, which is what a report reads.
+// writeLedger uploads the days of the ledger (the series that account for GPU time) that the bucket lacks. They have
+// only hourly aggregates, which is what a report reads.
 func (c *capacityCommand) writeLedger(ctx context.Context) error {
 	bkt, err := bucket.OpenDir(bucketDir(c.Dir))
 	if err != nil {
@@ -91,6 +92,7 @@ func (c *capacityCommand) requests() []request {
 		return fmt.Sprintf("sum by (%s) (sum_over_time(%s[$__interval]))", by, metric)
 	}
 	states := query{Name: "Fleet page, GPUs by state over 30 days", Kind: "panel"}
+	// GPU-seconds divided by the seconds that the ledger covers give the average number of GPUs.
 	states.Query = sum("state", teamSeconds) + " / on () group_left () " + sum("", recordedSeconds)
 	return []request{
 		report("Report", "timezone", "UTC"),
@@ -101,6 +103,7 @@ func (c *capacityCommand) requests() []request {
 
 // measure sends req to a new process of t, and adds its cost to results.
 func (c *capacityCommand) measure(ctx context.Context, t *target, req request, results *table) error {
+	// The long interval keeps further compactor passes out of the measurement.
 	s, err := startStore(ctx, t, c.Dir, "--compactor.interval=24h", fmt.Sprint("--query.timeout=", c.Timeout))
 	if err != nil {
 		return err

@@ -21,8 +21,8 @@ import (
 // endpoint is the HTTP API of a store, as one tenant sees it.
 type endpoint struct {
 	writeURL, queryURL string
-	noCache            map[string]string
-	tenant             string // empty for the default
+	noCache            map[string]string // query parameters that bypass the store's results cache
+	tenant             string            // empty for the default
 	protocol           remotewrite.Protocol
 	client             *http.Client
 }
@@ -120,6 +120,7 @@ func (e endpoint) value(ctx context.Context, expr string, at int64) (float64, er
 
 // countSamples returns the number of samples that a selector has in [from, to], in Unix milliseconds.
 func (e endpoint) countSamples(ctx context.Context, selector string, from, to int64) (int, error) {
+	// A PromQL range excludes its start, so it takes one more millisecond to include from.
 	n, err := e.value(ctx, fmt.Sprintf("sum(count_over_time(%s[%dms]))", selector, to-from+1), to)
 	return int(n), err
 }

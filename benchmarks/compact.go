@@ -120,6 +120,7 @@ func recordedMetrics(gpus, rounds int) (metrics []templateMetric, err error) {
 	}
 	for _, name := range slices.Sorted(maps.Keys(byMetric)) {
 		recorded := byMetric[name]
+		// Unroll the ring, so that a GPU that starts anywhere in the first repetition has a value for each round.
 		ring := slices.Repeat(recorded, 2+rounds/len(recorded))
 		m := templateMetric{label: series.FromStrings(model.MetricNameLabel, name)}
 		for gpu := range gpus {
@@ -130,7 +131,7 @@ func recordedMetrics(gpus, rounds int) (metrics []templateMetric, err error) {
 	return metrics, nil
 }
 
-// seriesIn returns the samples of the rounds in [from, to).
+// seriesIn returns the samples of the rounds in [from, to). A round is one scrape of the whole fleet.
 func (l *load) seriesIn(from, to int) (set []realdata.Series) {
 	var g gpuLabels
 	builder := labels.NewScratchBuilder(32)
@@ -206,7 +207,7 @@ func (c *compactCommand) measure(ctx context.Context, t *target, input, dir stri
 		return err
 	}
 	// The bucket holds one day, which is the only catalog.Period once it is compacted. Its Received block has the
-	// samples of both HA replicas, and its Current blocks are those that the compactor has derived from that.
+	// samples of both HA replicas. The compactor has derived the Current blocks from it, including those at 5m and 1h.
 	periods := after.Periods(catalog.PeriodOptions{ReplicaLabels: []string{fleet.ReplicaLabel}})
 	raw := periods.Received()
 	if len(raw) != 1 || raw[0].Samples != samples || len(after.Downsampled) < 2 {

@@ -19,6 +19,8 @@ import (
 	"github.com/varvedb/varve/pkg/promparser"
 )
 
+// corpusCommand compares the cost of a corpus of queries on several targets, which are builds of Varve or
+// VictoriaMetrics. A store is a running target.
 type corpusCommand struct {
 	Dir string `required:"" type:"path" help:"Directory of the data sets. Existing ones are reused and never modified."`
 
@@ -201,6 +203,7 @@ func (s *session) measureRanges(ctx context.Context, ranges []string) error {
 	case slices.Contains(ranges, refreshRange):
 		return s.measureRefresh(ctx, refreshRange, end)
 	case slices.Contains(ranges, historyRange):
+		// Start one step early, so that the refresh ends within the data set and needs no new samples.
 		return s.measureRefresh(ctx, historyRange, end.Add(-dashboardRanges[historyRange].step))
 	}
 	return nil

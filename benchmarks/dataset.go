@@ -168,12 +168,14 @@ func (d *dataset) load(ctx context.Context, t *target) (l loaded, err error) {
 	case d.History:
 		return d.loadHistory(ctx, t)
 	}
+	// The binary's path is absolute: /usr/bin/varve gets the directory usr-bin-varve.
 	l.dir = filepath.Join(d.dir, strings.ReplaceAll(t.Binary[1:], "/", "-"))
 	err = loadOrCreate(filepath.Join(l.dir, "loaded.json"), &l, func() (err error) {
 		slog.Info("loading", "dataset", d.Name, "store", t.name)
 		if t.Kind != varveKind {
 			return d.loadVictoriaMetrics(ctx, t, &l)
 		}
+		// Load with a single process and default flags, because all targets with this binary share the directory.
 		single, err := parseStore("varve,binary=" + t.Binary)
 		if err != nil {
 			return err

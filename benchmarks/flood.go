@@ -45,6 +45,7 @@ type flood struct {
 
 func allFloods() []flood {
 	const headers = " HTTP/1.1\r\nHost: varve\r\n" + tenant.Header + ": " + noisyTenant + "\r\n"
+	// The body stops short of its Content-Length, so the server keeps waiting for the rest.
 	unfinished := "POST /api/v1/write" + headers + "Content-Length: 16000000\r\n\r\n" + strings.Repeat("x", 15<<20)
 	return []flood{
 		{name: "none"},
@@ -190,6 +191,7 @@ func (r *runner) measureFlood(ctx context.Context, s *store, name string) error 
 	if err != nil {
 		return err
 	}
+	// This includes failed writes, so their samples count as lost unless they were stored.
 	sent := len(writes.latencies) * (existing + created)
 	r.report.floods.add(s.name, name, rate, cores, milliseconds(quantile(queries.latencies, 0.5)),
 		milliseconds(quantile(queries.latencies, 0.99)), queries, writes, sent-stored)
@@ -206,8 +208,9 @@ type floodJob struct {
 	Nodes              int
 }
 
-// startFlood sends a flood from a process of the lowest priority. In the harness, it would delay the measured requests
-// on the client side, which a sender on another machine cannot do. stop returns the requests sent per second.
+// startFlood sends a flood from a child process of the lowest priority. Sent from this process, the flood would delay
+// the measured requests on the client side, which a sender on another machine cannot do. stop returns the requests sent
+// per second.
 func startFlood(ctx context.Context, job floodJob) (stop func() (float64, error), err error) {
 	self, err := os.Executable()
 	if err != nil {
@@ -288,7 +291,7 @@ type attempts struct {
 func (a attempts) String() string { return fmt.Sprintf("%d of %d", a.failed, len(a.latencies)) }
 
 // repeat calls f at a fixed interval, without waiting for earlier calls. Otherwise, a stall of the store would count
-// as one slow request, however many were due in the meantime.
+// as one slow request, however many were due in the meantime (coordinated omission).
 func repeat(duration, interval time.Duration, f func() error) (a attempts) {
 	var wg sync.WaitGroup
 	var mu sync.Mutex

@@ -28,8 +28,8 @@ import (
 // historyMetric is the only metric of a data set with History.
 const historyMetric = "DCGM_FI_DEV_GPU_UTIL"
 
-// loadHistory is dataset.load for a data set with History. All binaries share it: the harness writes the whole days,
-// and the first binary compacts them and receives the last one.
+// loadHistory is dataset.load for a data set with History. All binaries share the data: the harness writes whole days,
+// and the first binary compacts them and receives the samples of the last, incomplete day.
 func (d *dataset) loadHistory(ctx context.Context, t *target) (l loaded, err error) {
 	days := filepath.Join(d.dir, "blocks")
 	samples, err := d.writeHistory(ctx, bucketDir(days))
@@ -77,7 +77,7 @@ func (d *dataset) writeLiveHistory(ctx context.Context, s *store, tr block.TimeR
 			return 0, err
 		}
 	}
-	return rounds * d.Nodes * gpusPerNode, nil
+	return rounds * d.Nodes * gpusPerNode, nil // Counts one HA replica, and no stale markers.
 }
 
 // encodeHistory adds what an HA replica scrapes of historyMetric from a node in the rounds [first, end).
@@ -103,7 +103,7 @@ func (l *load) encodeHistory(enc *remotewrite.Encoder, node, replica, first, end
 	}
 }
 
-// noise returns a utilization that is unrelated to any other, which is the slowest to decode.
+// noise returns a pseudorandom utilization from 0 to 100. Uncorrelated values are the slowest to decode.
 func noise(gpu int, t int64) int64 { return mix(gpu, int(t)) % 101 }
 
 // writeHistory uploads the whole days of a data set with History that a bucket directory lacks, and returns the number

@@ -94,6 +94,7 @@ func newLedgerDay(nodes int, tr block.TimeRange) *ledgerDay {
 
 // addWorkload books the hours [from, to) of a node.
 func (b *ledgerBuilder) addWorkload(node, workload, from, to int) {
+	// mix is a hash, so a workload gets the same draws on both sides of midnight. 0, 1 and 2 tell the draws apart.
 	team := []string{"team", ledgerTeam(mix(node, workload, 0) % 20)}
 	name := []string{"workload", fmt.Sprint("job-", node, "-", workload), "user", fmt.Sprint("user-", node%200)}
 	states := map[string]int64{"busy": 3600} // the seconds of each hour that a GPU spends in each state
@@ -126,7 +127,7 @@ func (b *ledgerBuilder) addWorkload(node, workload, from, to int) {
 		common := slices.Concat(model, []string{"state", state})
 		b.add(rackSeconds, from, to, seconds, common, rack)
 		b.add(teamSeconds, from, to, seconds, common, team)
-		b.add(teamJoules, from, to, 500*seconds, common, team)
+		b.add(teamJoules, from, to, 500*seconds, common, team) // Each GPU draws 500 W.
 		if name != nil {
 			b.add(workloadSeconds, from, to, seconds, common, team, name)
 		}

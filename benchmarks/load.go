@@ -147,6 +147,7 @@ func mix(values ...int) int64 {
 // scrapeTime returns the timestamp of a scrape. Each target has its own offset, and 1% of the scrapes are late.
 func (l *load) scrapeTime(node, replica, round int) int64 {
 	const maxJitter = 50
+	// The offset leaves room for maxJitter (ms), so that even a late scrape lies strictly within its round.
 	t := l.roundStart(round) + 1 + mix(node, replica)%(l.Interval.Milliseconds()-maxJitter-1)
 	if jitter := mix(node, replica, round) % (100 * maxJitter); jitter < maxJitter {
 		t += jitter
@@ -158,6 +159,7 @@ func (l *load) scrapeTime(node, replica, round int) int64 {
 func podAt(node int, t int64) int { return int((t - podStart(node, 0)) / podLifetime.Milliseconds()) }
 
 // podStart returns the first time at which a pod occupies a node, in Unix milliseconds.
+// Each node has its own phase, so that pods are not all replaced at once.
 func podStart(node, pod int) int64 {
 	return int64(pod)*podLifetime.Milliseconds() - mix(node)%podLifetime.Milliseconds()
 }

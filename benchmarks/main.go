@@ -37,6 +37,7 @@ func main() {
 
 // execute runs a command line. The report goes to stdout as Markdown, and progress to the default logger.
 func execute(ctx context.Context, args []string, stdout io.Writer) error {
+	// A benchmark runs this binary again as a child process that only sends a flood; see flood.go.
 	if job := os.Getenv(floodEnv); job != "" {
 		return sendFlood(ctx, job, stdout)
 	}

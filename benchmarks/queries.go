@@ -23,6 +23,7 @@ type query struct {
 	set string
 }
 
+// A panel is a range query, a stat or a rule is an instant query, and the other kinds call the metadata endpoints.
 var queryKinds = []string{"panel", "stat", "rule", "labels", "series"}
 
 func (q query) isValid() bool {

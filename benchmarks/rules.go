@@ -71,6 +71,7 @@ func (c *rulesCommand) measure(ctx context.Context, s *store, model bool, result
 		return err
 	}
 	start := time.Now()
+	// sendLive counts from the start of the load. l.Duration includes the warm-up, so this takes c.Duration.
 	u, err := s.during(func() error { return stream.sendLive(ctx, l.Duration) })
 	elapsed := time.Since(start).Seconds()
 	if err != nil {
@@ -96,6 +97,7 @@ func (c *rulesCommand) measure(ctx context.Context, s *store, model bool, result
 }
 
 // sendLive sends each round once it is over, until the load is d old.
+// A round is one scrape of the whole fleet.
 func (s *stream) sendLive(ctx context.Context, d time.Duration) error {
 	return poll(ctx, s.Interval/30, func() (bool, error) {
 		age := time.Since(time.UnixMilli(s.start))

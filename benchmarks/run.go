@@ -142,6 +142,7 @@ func (r *runner) record(title string, value float64) {
 
 // measureWrites creates the series and sends the first samples. Nothing is queried, so all CPU time is due to writes.
 func (r *runner) measureWrites(ctx context.Context) error {
+	// A round is one scrape of all series. write sends the rounds before end, so write(1) creates the series.
 	write := func(end int) func() error {
 		return func() error {
 			if err := r.stream.sendUntil(ctx, end); err != nil {
@@ -285,6 +286,7 @@ func (r *runner) restart(ctx context.Context, signal string, stop func() error) 
 	if err != nil {
 		return err
 	}
+	// The processes are new, so all of their CPU time is due to the restart.
 	r.startCPU = started.cpu
 	r.record("Restart after "+signal+", CPU s", r.startCPU.Seconds())
 	missing, err := r.stream.missing(ctx)

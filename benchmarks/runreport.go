@@ -82,7 +82,7 @@ func formatSpread(values []float64, format func(float64) string) string {
 // check compares a response with those of the other stores.
 func (r *runReport) check(t *target, q query, body []byte) error {
 	key := q.Name
-	if r.load.HA { // Only Varve deduplicates by the replica label.
+	if r.load.HA { // Only Varve deduplicates by the replica label, so compare only stores of the same kind.
 		key += t.Kind
 	}
 	if r.checkers[key] == nil {

@@ -69,7 +69,8 @@ func startSlowS3(latency time.Duration) (*slowS3, error) {
 	if err != nil {
 		return nil, err
 	}
-	// The proxy keeps the Host header, which is signed. Stores are killed during requests, so it does not log.
+	// The proxy keeps the Host header, which is signed. Its error log is discarded, because the stores under test
+	// are killed during requests.
 	proxy := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: address})
 	proxy.Transport = &http.Transport{MaxIdleConnsPerHost: 1000, DisableCompression: true}
 	proxy.ErrorLog = slog.NewLogLogger(slog.DiscardHandler, slog.LevelError)

@@ -81,6 +81,7 @@ func (r *storedSize) measure(ctx context.Context) error {
 	var args []string
 	if r.target.Kind == varveKind {
 		measure = r.measureVarve
+		// Upload soon after the last write, and leave the compaction to compactAll.
 		args = []string{"--ingester.maintenance-interval=1s", "--ingester.idle-timeout=10s", "--compactor.interval=24h"}
 	}
 	return withStore(ctx, r.target, args, func(s *store) error {
@@ -156,6 +157,7 @@ func (r *storedSize) measureVictoriaMetrics(ctx context.Context, s *store, data 
 	if err := s.stop(); err != nil {
 		return 0, err
 	}
+	// VictoriaMetrics keeps its samples in the directories small and big.
 	if r.byResolution[rawResolution], err = diskUsage(s.dataDir(), "/small/", "/big/"); err != nil {
 		return 0, err
 	}

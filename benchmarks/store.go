@@ -144,7 +144,8 @@ func (s *store) launch(spec processSpec, name string) error {
 
 var placeholder = regexp.MustCompile(`\{\{[^{}]+\}\}`)
 
-// expand replaces the placeholders in text for the named process.
+// expand replaces the placeholders in text for the named process; see target. All but {{dir}} and {{name}} stand for an
+// address, which is chosen on first use: for the process ingester-2, {{grpc}} is {{ingester-2.grpc}}.
 func (s *store) expand(text, processName string) string {
 	return placeholder.ReplaceAllStringFunc(text, func(match string) string {
 		key := strings.Trim(match, "{}")

@@ -41,7 +41,7 @@ type target struct {
 
 	// These are set by --store.
 	name      string
-	cpus      string
+	cpus      string // as in taskset -c; empty for all
 	extraArgs []string
 }
 
@@ -93,6 +93,8 @@ func parseStores(specs []string) ([]*target, error) {
 	return targets, nil
 }
 
+// parseStore parses TARGET[,KEY=VALUE...], such as "varve-queriers,name=new,querier=2". A key that names a process sets
+// its number of replicas.
 func parseStore(spec string) (*target, error) {
 	fields := strings.Split(spec, ",")
 	t := &target{name: strings.TrimSuffix(filepath.Base(fields[0]), ".yaml")}

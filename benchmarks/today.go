@@ -15,6 +15,8 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 )
 
+// todayCommand measures writes, compaction and queries late in a day, when most of the day has been uploaded in 2h
+// blocks and the rest is in the head.
 type todayCommand struct {
 	Dir string `required:"" type:"path" help:"Directory for the stores and the history, which is reused."`
 
@@ -212,6 +214,8 @@ func (r *todayRunner) withIdleStore(ctx context.Context, f func(*store) error) e
 	if err := removeRangeCaches(r.storeDir); err != nil {
 		return err
 	}
+	// The compactor normally waits for blocks to reach a minimum age. It must not here, because the store's clock is
+	// fake.
 	args := []string{"--compactor.wait-period=1ms"} // The IDs of TSDB blocks have the real time.
 	if r.s3 != nil {
 		args = append(args, "--objstore.config-file="+s3Config(r.storeDir))

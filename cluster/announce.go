@@ -42,6 +42,8 @@ func (r *registration) prepareSlots(active bool) (slots.Set, error) {
 	if dropped := announced.Without(listed); dropped.Empty() {
 		return listed, nil
 	}
+	// Stop accepting series for the dropped slots before the entry omits them. Otherwise queriers could miss new
+	// series.
 	if err := r.announce(announced.Intersection(listed)); err != nil {
 		return listed, err
 	}

@@ -145,6 +145,7 @@ func callAll[Req, Resp any](
 func call[Req, Resp any](
 	ctx context.Context, c *Cluster, m gossip.Member, f method[Req, Resp], req *Req,
 ) (*Resp, error) {
+	// A suspect member has only just been declared dead by gossip, so it is still tried.
 	if !m.Alive && !state.IsSuspect(&m, c.cfg.Now()) {
 		return nil, fmt.Errorf("%s: unreachable", m.Name)
 	}

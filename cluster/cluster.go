@@ -2,9 +2,9 @@
 // connections to peers. It feeds gossip and the registry (a directory in the bucket with one entry per ingester) to
 // package state, and publishes the result as views for distributors, queriers and compactors.
 //
-// The package maintains one invariant: an ingester's registry entry lists the slot of every sample that the
-// ingester has acknowledged and that queriers cannot yet read from the bucket. Queriers can therefore tell when a
-// result may be incomplete. See docs/design/replication.md.
+// The package maintains one invariant: an ingester's registry entry lists the slot (a hash partition of the series; see
+// package slots) of every sample that the ingester has acknowledged and that queriers cannot yet read from the bucket.
+// Queriers can therefore tell when a result may be incomplete. See docs/design/replication.md.
 package cluster
 
 import (
@@ -313,7 +313,7 @@ func (c *Cluster) Close(ctx context.Context) error {
 		// Peers do not send requests to a starting member, so this avoids failed requests during the restart.
 		errs = append(errs, c.gossip.Update(func(s *gossip.Meta) {
 			s.State = gossip.Starting
-			s.FreshDisk = false
+			s.FreshDisk = false // Peers must not take the restart for the first start of an ingester without data.
 		}))
 	}
 

@@ -28,7 +28,8 @@ type Config struct {
 	Version  string // Build version shown on the status page.
 	Dir      string // Directory for an ingester's state files.
 
-	// These must be the same on all members. SlotKeys are the labels that determine the slot.
+	// These must be the same on all members. SlotKeys are the labels that determine the slot of a series:
+	// the unit in which series are assigned to ingesters.
 	ClusterName       string
 	ReplicationFactor int
 	SlotKeys          slots.Keys
@@ -92,6 +93,7 @@ func isLoopback(address string) bool {
 }
 
 // clusterID identifies the cluster in the registry. It includes the replication factor, on which quorum reads depend.
+// The registry is the directory in the bucket that has an entry for every ingester.
 func (cfg *Config) clusterID() string {
 	return fmt.Sprintf("%s, replication factor %d", cfg.ClusterName, cfg.ReplicationFactor)
 }
@@ -119,6 +121,7 @@ func (cfg *Config) pace(normal, fast time.Duration) time.Duration {
 func (cfg *Config) propagationDelay() time.Duration { return cfg.pace(8*time.Second, 3*time.Second) }
 
 // registryPollInterval is how often queriers read the registry. It must be shorter than propagationDelay.
+// partitioned means that enough ingesters to form a write quorum are unreachable from this member.
 func (cfg *Config) registryPollInterval(partitioned bool) time.Duration {
 	if partitioned {
 		return cfg.pace(2*time.Second, time.Second)

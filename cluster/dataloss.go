@@ -28,8 +28,8 @@ type localLoss struct {
 }
 
 // closeOpenEnded ends an open-ended loss at now, and returns any other loss unchanged. A loss is open-ended if this
-// process yielded the node name, because this disk then misses every sample sent to the other until an ingester
-// starts on the disk again. Those samples went to the slots in the registry entry e, or to any slot if e is nil.
+// process has yielded its node name to another process. The disk then misses every sample sent to that process, until
+// an ingester starts on it again. Those samples went to the slots in the registry entry e, or to any slot if e is nil.
 func (l *localLoss) closeOpenEnded(now time.Time, e *registry.Entry) *localLoss {
 	if l == nil || !l.detectedAt.IsZero() {
 		return l
@@ -103,6 +103,7 @@ func readLoss(file string) (*localLoss, error) {
 
 // emptyDiskLoss returns what an ingester with the registry entry e has lost if its disk is empty, or nil if nothing.
 func emptyDiskLoss(e *registry.Entry, now time.Time) *localLoss {
+	// A joining ingester has never been active, although its entry lists every slot.
 	if e == nil || e.Joining {
 		return nil
 	}
@@ -145,13 +146,14 @@ func (r *registration) recordLoss(reason string) error {
 	}
 	lost = lost.merge(r.loss.Load()) // An earlier loss may cover other slots.
 	r.loss.Store(lost)
-	r.invalidate()
+	r.invalidate() // Makes the next syncEntry write the loss to the registry.
 	loop.Notify(r.wakeViewLoop)
 	r.log.Error("data loss detected", "reason", reason, "slots", lost.slots.Len())
 
 	if !r.registered() {
 		return nil
 	}
+	// nameHolder is set if this process has yielded its node name.
 	if r.nameHolder.Load() != nil {
 		lost = &localLoss{slots: lost.slots} // The loss continues after this process exits; see closeOpenEnded.
 	}
@@ -242,6 +244,7 @@ func (r *registration) initDiskGeneration(e *registry.Entry) error {
 	if r.diskGeneration != 0 {
 		return nil
 	}
+	// This is the first read of the previous process's entry, so also restore the flag that hasCompactor preserves.
 	r.entryHasCompactor.Store(e != nil && e.HasCompactor)
 	last, err := readDiskGeneration(r.diskGenerationFile())
 	if err != nil {
@@ -288,6 +291,7 @@ func (r *registration) advanceDiskGeneration(ctx context.Context) error {
 		return err
 	}
 	defer r.writeLock.Release(1)
+	// The generation is 0 until initDiskGeneration has loaded it.
 	due := r.diskGeneration != 0 && r.cfg.Now().Sub(r.diskGenerationAt) >= state.RenewalInterval
 	if !due || !r.isActive() || r.deregistered.Load() {
 		return nil
@@ -315,7 +319,7 @@ func readDiskGeneration(file string) (uint64, error) {
 }
 
 // clearLoss removes the data loss from the registry and the disk, so the ingester counts toward read quorums again.
-// It fails if lost is not the current loss, because nobody has recovered or given up what was lost since.
+// It fails if lost is not the current loss, because a newer loss has been neither recovered nor given up.
 func (r *registration) clearLoss(ctx context.Context, lost *localLoss) error {
 	r.lossMu.Lock()
 	cleared := r.loss.CompareAndSwap(lost, nil)

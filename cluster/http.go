@@ -32,6 +32,7 @@ type clusterStatus struct {
 }
 
 // slotStatus counts slots by how many of the ingesters assigned to them accept writes.
+// Each series is hashed to a slot, which is the unit of assignment; see package slots.
 type slotStatus struct {
 	Total       int `json:"total"`
 	Healthy     int `json:"healthy"`     // All of them.
@@ -39,6 +40,8 @@ type slotStatus struct {
 	Unavailable int `json:"unavailable"` // No quorum.
 }
 
+// memberStatus describes one process. An ingester owns the slots whose writes it receives. It holds those slots, and
+// any others for which it may have samples that are not in the bucket yet.
 type memberStatus struct {
 	Name           string    `json:"name"`
 	Roles          string    `json:"roles"`
@@ -79,7 +82,7 @@ func (c *Cluster) status(ready func() error) clusterStatus {
 	for _, m := range v.Gossip.Members {
 		r := replicas[m.Name]
 		owned := v.Owned[m.Name]
-		delete(replicas, m.Name)
+		delete(replicas, m.Name) // Leaves the ingesters that gossip does not know, for the next loop.
 		if r.Reason == "" && m.ReadOnly {
 			r.Reason = "read-only: disk is full or its free space is unknown"
 		}
@@ -151,7 +154,7 @@ func (c *Cluster) serveLeave(w http.ResponseWriter, r *http.Request) {
 			c.log.Info("left the cluster with wait=true, the process keeps running until it is stopped")
 			return
 		}
-		close(c.left)
+		close(c.left) // Makes the process exit; see Left.
 	})
 	w.WriteHeader(http.StatusAccepted)
 	next := "exit; see /cluster for progress"
@@ -164,6 +167,7 @@ func (c *Cluster) serveLeave(w http.ResponseWriter, r *http.Request) {
 const forgetPattern = "POST /cluster/forget"
 
 // forgetHandler lets an operator accept a loss of data.
+// It forgets either an ingester that will not return, or the time ranges whose samples could not be recovered.
 type forgetHandler struct {
 	lostRanges func(context.Context) error
 	ingester   func(ctx context.Context, name string) error

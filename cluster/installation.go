@@ -72,6 +72,7 @@ func (c *Cluster) SucceedStandalone(ctx context.Context, release func(context.Co
 				return err
 			}
 		}
+		// Do not delete a record that a newer release has written.
 		if err := format.CheckObjects(ctx, c.bucket, standaloneObject); err != nil {
 			return err
 		}
@@ -81,13 +82,15 @@ func (c *Cluster) SucceedStandalone(ctx context.Context, release func(context.Co
 		if err := release(ctx); err != nil {
 			return err
 		}
+		// The local file goes last, so that WasStandalone still holds after a crash and these steps are repeated.
 		return os.RemoveAll(c.predecessor.file)
 	})
 }
 
 func (c *Cluster) uploadUnreplicated(ctx context.Context) error {
 	c.log.Info("uploading the samples of the single process before joining")
-	// A block that is missing from the bucket would lower the watermark, which only an active member can do.
+	// A block that is missing from the bucket would lower the watermark (see ingester/watermark.go), which only an active
+	// member can do. Nothing is older than MinInt64, so the flush never has to.
 	original := c.ingester.Watermark()
 	defer c.ingester.SetWatermark(original)
 	c.ingester.SetWatermark(math.MinInt64)
@@ -108,7 +111,7 @@ func CheckNoIngesters(ctx context.Context, bkt objstore.Bucket) error {
 	if err != nil {
 		return err
 	}
-	entries, _ = state.SplitMarkers(entries)
+	entries, _ = state.SplitMarkers(entries) // Keep only the entries that describe ingesters.
 	if names := state.OtherIngesters(state.ExceptNone, entries); len(names) > 0 {
 		return fmt.Errorf("%w: it belongs to a cluster, and a single process would miss the recent samples of the "+
 			"ingesters %s. Start this process as a member. To dissolve the cluster, then POST /cluster/leave?force=true to "+

@@ -34,6 +34,7 @@ func (c *Cluster) Activate(ctx context.Context) error {
 // had time to see it. Otherwise the ingester could accept samples that no querier would ask it for.
 func (c *Cluster) ensureRegistered(ctx context.Context) error {
 	c.registration.restoreAnnounced()
+	// checkCanRegister refuses a new disk that has seen none of the registered ingesters, so give gossip a head start.
 	if !c.registration.registered() {
 		c.awaitPeer(ctx)
 	}
@@ -69,6 +70,7 @@ func (c *Cluster) registerNewDisk(ctx context.Context) error {
 
 // awaitPeer waits briefly for gossip to find another ingester.
 func (c *Cluster) awaitPeer(ctx context.Context) {
+	// pace returns its first argument, or the second with Config.FastGossip.
 	ctx, cancel := context.WithTimeout(ctx, c.cfg.pace(2*gossipDelay, gossipDelay/4))
 	defer cancel()
 	for !state.HasPeerIngester(c.gossip.Membership(), c.cfg.NodeName) {
@@ -87,6 +89,7 @@ func (c *Cluster) checkCanRegister(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	// The registry also holds markers of data loss. Keep only the entries of ingesters.
 	entries, _ = state.SplitMarkers(entries)
 	// After a full outage, the first ingester to start sees no peers. Its old entry shows that it belongs here.
 	rejoining := state.WasActive(cfg.NodeName, entries) && c.isAlone()

@@ -36,6 +36,7 @@ func (c *Cluster) leave(ctx context.Context, force bool) error {
 
 // drainAndDeregister is the part of leave that applies only to ingesters. If it fails, the caller must call abortLeave.
 func (c *Cluster) drainAndDeregister(ctx context.Context, force bool) error {
+	// pace selects the shorter wait if Config.FastGossip is set.
 	if err := loop.Sleep(ctx, c.cfg.pace(leaveGrace, time.Second)); err != nil {
 		return err
 	}
@@ -114,6 +115,8 @@ func (c *Cluster) flushToBucket(ctx context.Context) error {
 // awaitRecovery blocks until this ingester's data loss is resolved. Leaving earlier would delete the only record of the
 // loss, and queriers could mistake an incomplete result for a complete one.
 func (c *Cluster) awaitRecovery(ctx context.Context) error {
+	// A loss is resolved once the peers have uploaded their replicas. Without replication, there is nothing to wait
+	// for.
 	logged := false
 	for c.registration.loss.Load() != nil && !c.cfg.isUnreplicated() {
 		if !logged {

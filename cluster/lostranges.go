@@ -10,9 +10,10 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// If a write quorum of a slot loses its data, recovery cannot bring back every sample. Each member derives the affected
-// time range from the losses in the registry. Before any of them is cleared, the range gets an entry of its own, which
-// stays until an operator dismisses it.
+// If a write quorum of the ingesters of a slot (a hash partition of the series) loses its data, recovery cannot bring
+// back every sample. Each member derives the affected time range from the losses that ingesters record in the registry,
+// a directory in the bucket. Before resolveLoss clears any of those losses, the range gets a registry entry of its own,
+// which stays until an operator dismisses it.
 
 // LostRanges returns the time ranges in which acknowledged samples may be permanently missing, in order.
 func (c *Cluster) LostRanges() []series.LostRange { return c.current.Load().LostRanges }
@@ -26,6 +27,7 @@ func (c *Cluster) recordLostRange(ctx context.Context, r series.LostRange) error
 
 // dismissLostRanges removes all lost ranges from the registry.
 func (c *Cluster) dismissLostRanges(ctx context.Context) error {
+	// Members could derive a dismissed range again from the losses that remain.
 	if c.current.Load().HasDataLoss() {
 		return series.Errorf(series.Unavailable, "cannot dismiss lost ranges until data loss recovery has completed")
 	}

@@ -26,9 +26,9 @@ type endpoint struct {
 type peer struct {
 	endpoint
 	conn   *grpc.ClientConn
-	owner  *replicate.Owner
-	store  *rpc.ReadClient
-	pieces *split.Client
+	owner  *replicate.Owner // Writes to an ingester.
+	store  *rpc.ReadClient  // Reads from an ingester.
+	pieces *split.Client    // Sends pieces of a query to a querier.
 }
 
 // writeClient adapts a rpc.WriteClient to replicate.Ingester.

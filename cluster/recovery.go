@@ -55,6 +55,7 @@ func (c *Cluster) pendingLosses() (losses []state.Loss) {
 		return nil
 	}
 	for _, l := range v.Losses {
+		// An upload is recorded under the name and the time of the loss that it covers, not the time of the upload.
 		uploaded := c.registration.recoveryUploads()[l.Name] >= l.Time // v.Entries may not show the upload yet.
 		if !uploaded && slices.Contains(l.PendingUploaders(v.Entries), c.cfg.NodeName) {
 			losses = append(losses, l)
@@ -94,6 +95,7 @@ func (c *Cluster) resolveLosses(ctx context.Context) {
 	if cfg.isUnreplicated() || !c.isActive() || c.deregistered.Load() {
 		return
 	}
+	// Rebuild the map, so that the wait starts over for a loss that has pending uploaders again.
 	prev := c.uploadsCompleteAt
 	c.uploadsCompleteAt = map[state.Loss]time.Time{}
 	for _, l := range v.Losses {
@@ -119,7 +121,9 @@ func (c *Cluster) resolveLosses(ctx context.Context) {
 func (c *Cluster) resolveLoss(ctx context.Context, l state.Loss) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
-	if r := c.current.Load().UnrecordedRange; r != nil { // Without l, the range could no longer be derived.
+	// If a write quorum has lost its data, some samples may be gone for good. Their time range is derived from the
+	// unresolved losses, so it must be recorded before l is removed.
+	if r := c.current.Load().UnrecordedRange; r != nil {
 		if err := c.recordLostRange(ctx, *r); err != nil {
 			return err
 		}
@@ -148,7 +152,7 @@ const recoveryTimeout = time.Hour
 
 // checkRecovered returns an error while this ingester's data loss makes it unsafe to stop its peers. It returns nil if
 // recovery needs a peer that is down, because an ordered rollout may not start that peer until this one is ready. It
-// also does once the uploads are complete if all peers have lost their data too, since none is left to protect.
+// also returns nil if the uploads are complete and all peers have lost data too, since there is nothing to protect.
 func (c *Cluster) checkRecovered() error {
 	cfg := c.cfg
 	v := c.current.Load()

@@ -33,6 +33,8 @@ import (
 //     means that the disk was restored from an older copy; see dataloss.go.
 //   - Data loss stays recorded on disk or in the entry until recovery completes.
 //
+// A slot is a hash partition of the series; see package slots.
+//
 // Lock order: writeLock, then lossMu.
 type registration struct {
 	*lifecycle
@@ -112,6 +114,7 @@ func (r *registration) hasStaleSlots() bool {
 	}
 	defer r.writeLock.Release(1)
 	written := r.entrySlots.Load()
+	// Removing slots is not urgent, so it causes at most one write per HandoverPeriod.
 	if written == nil || r.cfg.Now().Sub(r.entryWrittenAt) < state.HandoverPeriod {
 		return false
 	}
@@ -145,6 +148,7 @@ func (r *registration) writeLocked(ctx context.Context, watermark int64) error {
 
 	cfg := r.cfg
 	active := r.isActive()
+	// From here on, the ingester rejects new series outside listed. Until it is active, listed has every slot.
 	listed, err := r.prepareSlots(active)
 	if err != nil {
 		return err
@@ -182,6 +186,7 @@ func (r *registration) writeLocked(ctx context.Context, watermark int64) error {
 	if r.loss.Load() != lost {
 		return errors.New("registry entry is out of date: data loss was detected or cleared while writing it")
 	}
+	// If lost is nil, this writes an empty file.
 	if err := lost.writeRegisteredFile(r.registeredFile()); err != nil {
 		return fmt.Errorf("write registration file: %w", err)
 	}

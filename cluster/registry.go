@@ -37,6 +37,7 @@ func (c *Cluster) registryReadLoop(ctx context.Context) {
 		case c.cfg.Roles.Queries() || v.HasDataLoss():
 			interval = c.cfg.registryPollInterval(!v.PartitionedSince.IsZero())
 		case err != nil || c.firstContact.Load() == nil:
+			// The read has failed, or gossip has yet to show another live ingester.
 			interval = registryInterval
 		}
 		if loop.Wait(ctx, interval, c.wakeRegistryReader) != nil {
@@ -120,6 +121,7 @@ func (c *Cluster) forget(ctx context.Context, name string) error {
 		return series.Errorf(series.Invalid, "member %s is alive: use /cluster/leave instead", name)
 	}
 
+	// Give up the data before removing the entry. Otherwise queriers could see neither the entry nor the marker.
 	knownToGossip := m != nil
 	if err := c.giveUpDeadIngester(ctx, name, knownToGossip); err != nil {
 		return err
@@ -136,6 +138,7 @@ func (c *Cluster) forget(ctx context.Context, name string) error {
 func (c *Cluster) abandonRecovery(ctx context.Context, lost *localLoss) error {
 	c.log.Warn("abandoning data loss recovery at operator request, queries may miss the lost samples")
 	loss := *lost
+	// Samples before the watermark had been uploaded, and so are not lost. A loss has 0 if that time is unknown.
 	loss.watermark = cmp.Or(loss.watermark, c.registration.publishedWatermark.Load())
 	if err := c.giveUp(ctx, c.cfg.NodeName, loss); err != nil {
 		return err
@@ -168,6 +171,7 @@ func (c *Cluster) giveUpDeadIngester(ctx context.Context, name string, knownToGo
 	if marker != nil {
 		return nil
 	}
+	// Without an entry, nothing says which slots the ingester held.
 	return c.cfg.markUnderReplicated(ctx, c.bucket, name, slots.All(), nil)
 }
 

@@ -32,6 +32,8 @@ const (
 	standaloneObject = "__varve__/" + standaloneFile
 )
 
+// standaloneRecord tells what is missing after data loss. All samples before the watermark are in the bucket, so losing
+// the disk loses at most the time from the watermark on.
 type standaloneRecord struct {
 	Watermark  int64              `json:"watermark"` // See registry.Entry.Watermark.
 	LostRanges []series.LostRange `json:"lost_ranges,omitempty"`
@@ -133,6 +135,7 @@ func (s *Standalone) Run(ctx context.Context, watermark func() int64) {
 
 // sync contacts the bucket only on its first call and when the record changes, which is normally once an hour.
 func (s *Standalone) sync(ctx context.Context, watermark int64) error {
+	// This must come first, because the upload below overwrites the record of the earlier disk.
 	if err := s.checkEarlierDisk(ctx); err != nil {
 		return err
 	}
@@ -150,6 +153,7 @@ func (s *Standalone) sync(ctx context.Context, watermark int64) error {
 	if bytes.Equal(data, s.lastUpload) {
 		return nil
 	}
+	// Do not overwrite a record in the format of a newer version.
 	if err := format.CheckObjects(ctx, s.bucket, standaloneObject); err != nil {
 		return err
 	}
@@ -188,6 +192,7 @@ func (s *Standalone) SucceedDisk(ctx context.Context, bkt objstore.Bucket, stopp
 	}
 
 	data, readErr := bucket.ReadObject(ctx, bkt, standaloneObject, bucket.MaxMetadataBytes)
+	// Check only rejects a newer format. It accepts missing and corrupt data, which are handled below.
 	if err := format.Check(data); err != nil {
 		return fmt.Errorf("%s: %w", standaloneObject, err)
 	}

@@ -40,6 +40,7 @@ func (r *registration) reportHostCrash(ctx context.Context) {
 }
 
 func (r *registration) tryReportHostCrash(ctx context.Context) error {
+	// The boot marker holds the kernel's boot ID while an ingester runs. One from an earlier boot reveals a host crash.
 	crashed, err := r.bootMarker.HostCrashed()
 	if err != nil {
 		return err

@@ -37,6 +37,7 @@ func (r *registration) raiseWatermark(ctx context.Context) error {
 		return nil
 	}
 	next := r.ingester.NextWatermark()
+	// Enforce before publishing, or the ingester could accept a sample that queriers assume to be in the bucket.
 	if next <= r.publishedWatermark.Load() || !r.ingester.TryRaiseWatermark(next) {
 		return nil
 	}
@@ -68,6 +69,8 @@ func (r *registration) lowerWatermark(ctx context.Context, oldest int64) error {
 		return series.Errorf(series.Unavailable, "ingester is leaving")
 	}
 	target := oldest - ingester.WatermarkMargin.Milliseconds() // Leave slack for out-of-order samples.
+	// writeLocked publishes the watermark first, and only then lowers the enforced one. 0 is the lowest value, and
+	// claims no uploads.
 	return r.writeLocked(ctx, max(0, min(r.publishedWatermark.Load(), target)))
 }
 

@@ -81,13 +81,15 @@ func (c *Compactor) retireBlocks(_ context.Context, t *tenantView) (*catalog.Com
 		return &catalog.Commit{Kind: catalog.KindCleanup, Reason: "other blocks have the same samples", Retire: refs}, nil
 	}
 
+	// A deduplication operation targets blocks that still have each HA replica, and is final once its undo window has
+	// ended. A target must also still be demanded, that is, due to go under the current flags and clock.
 	final := catalog.Targets(t.version.Select(catalog.KindDeduplication, block.TombstoneFinal))
 	demanded := c.demanded(t, catalog.KindDeduplication)
 	var refs []catalog.Ref
 	for _, ref := range t.version.Blocks {
 		_, isFinal := final[ref]
 		_, isDemanded := demanded[ref]
-		// An upgrade deduplicates the day again, so the HA replicas must outlast it.
+		// An upgrade deduplicates a day from an earlier release again, and needs the HA replicas for that.
 		if isFinal && isDemanded && !awaitsUpgrade(t.periods.At(ref.TimeRange())) {
 			refs = append(refs, ref)
 		}
@@ -99,6 +101,7 @@ func (c *Compactor) retireBlocks(_ context.Context, t *tenantView) (*catalog.Com
 }
 
 // condemnObjects declares as garbage the objects of expendable blocks, and the orphans whose undo window has ended.
+// Orphans are objects that belong to no block, usually after an interrupted upload.
 func (c *Compactor) condemnObjects(ctx context.Context, t *tenantView) (*catalog.Commit, error) {
 	expendable, err := c.expendable(ctx, t)
 	commit := &catalog.Commit{Kind: catalog.KindCleanup, Drop: catalog.Refs(expendable...)}
@@ -124,6 +127,7 @@ func (c *Compactor) condemnObjects(ctx context.Context, t *tenantView) (*catalog
 func (c *Compactor) expendable(ctx context.Context, t *tenantView) (blocks []*block.Manifest, err error) {
 	due := map[catalog.Ref]bool{}
 	for _, r := range t.version.Retired {
+		// Since is the number of the commit that retired the block. Its age is in compactor uptime; see stopwatch.
 		due[r.Ref] = t.ages[r.Since] > c.cfg.DeletionDelay
 	}
 
@@ -161,6 +165,7 @@ func (c *Compactor) expendable(ctx context.Context, t *tenantView) (blocks []*bl
 
 // awaitsReuse reports whether m is a deduplicated block that a purge has retired and that has no replacement yet. Its
 // files must stay, because the replacement reuses the shards that the purge did not affect.
+// A purge is the rewrite that removes deleted samples from a block.
 func (c *Compactor) awaitsReuse(t *tenantView, m *block.Manifest) bool {
 	p := t.periods.Of(m)
 	return p.NeedsCompaction() && c.deduplicatedBeforePurge(t, p) == m

@@ -236,15 +236,16 @@ type job interface {
 func (c *Compactor) compactTenant(
 	ctx context.Context, tenant string, state *tenantState,
 ) (ran bool, pending int, err error) {
-	ctx = bucket.WithPass(ctx)
+	ctx = bucket.WithPass(ctx) // The listings below share one check of whether the cached ones are still valid.
 	t, err := c.syncTenant(ctx, tenant, state)
-	if t == nil || t.version.Number == 0 {
+	if t == nil || t.version.Number == 0 { // Number is 0 if the catalog has no commits.
 		return false, 0, err
 	}
 	errs := []error{err}
 	for _, p := range t.periods.All() {
 		c.recheckUnreadable(ctx, tenant, slices.Concat(p.Unreadable, p.Unrecoverable))
 	}
+	// Only the tenant's owner maintains its catalog. All compactors plan its jobs, whose shards have their own owners.
 	if c.opts.Owns(tenant) {
 		t, err = c.maintain(ctx, t)
 		errs = append(errs, err)
@@ -278,6 +279,7 @@ func (c *Compactor) compactTenant(
 // maintain runs all steps and returns the resulting view, or nil if a commit has failed or the catalog is damaged.
 func (c *Compactor) maintain(ctx context.Context, t *tenantView) (*tenantView, error) {
 	var errs []error
+	// Once a deletion of the whole tenant is final ("erasing"), the erasure steps run instead of the usual ones.
 	for _, step := range slices.Concat(ifErasing(false, c.steps()), ifErasing(true, c.erasureSteps())) {
 		var err error
 		t, err = c.runStep(ctx, t, step)
@@ -319,7 +321,7 @@ func (c *Compactor) runStep(ctx context.Context, t *tenantView, step step) (*ten
 
 // commit makes a commit on top of exactly the version that it was planned from, or returns catalog.ErrConflict.
 // The exception is a commit that only records an observation: deleted objects, ages or orphans. Observations can take
-// hours to make, and also hold for later versions of the same epoch.
+// hours to make, and also hold for later versions of the same epoch, that is, until an operator resets the catalog.
 func (c *Compactor) commit(ctx context.Context, t *tenantView, commit *catalog.Commit) error {
 	isObservation := len(commit.Deleted) > 0 || len(commit.Ages) > 0 || commit.Kind == catalog.KindOrphans
 	v, err := c.opts.Catalog.Update(ctx, t.name, func(v *catalog.Version) (*catalog.Commit, error) {
@@ -407,10 +409,10 @@ func (c *Compactor) tryTask(ctx context.Context, t *task) (progress bool, err er
 	return false, fmt.Errorf("%s: %w", t.job.describe(), err)
 }
 
-// awaitsRetry reports whether a failed task is backing off. A pass that skips it is no success.
+// awaitsRetry reports whether a failed task is backing off. A pass that skips one does not count as successful.
 func (c *Compactor) awaitsRetry() bool {
 	for key, b := range c.backoffs {
-		if b.failures > 0 && c.inBackoff(key) {
+		if b.failures > 0 && c.inBackoff(key) { // Entries without failures only pace recheckUnreadable.
 			return true
 		}
 	}

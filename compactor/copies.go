@@ -13,6 +13,9 @@ import (
 
 // Nearly every dashboard includes today, which is not compacted until tomorrow morning. Meanwhile, each base range that
 // has settled is treated like a small day: it is deduplicated, and then projected. The results are disposable.
+//
+// A base range is the time range of an uploaded block, normally 2h. A projection holds each series' value at every
+// fifth minute. A disposable block only speeds up queries, and a day is open while uploads for it are still expected.
 
 // copyJob writes the next disposable copy of a base range.
 type copyJob struct {
@@ -59,7 +62,7 @@ func planCopies(t *tenantView, merges []mergeJob, cfg Config) (jobs []job) {
 			if !p.CanBeCopied() || !isSettled(p, cfg, t.now) || awaitsMerge || t.awaitsUndoWindow(mergeAll(p)) {
 				continue
 			}
-			lacksProjection := p.Aggregates[0].State == catalog.Absent // It counts as the finest resolution.
+			lacksProjection := p.Aggregates[0].State == catalog.Absent // A projection is stored as a 5m block.
 			switch m := p.Deduplicated.Block; {
 			case m == nil && slices.ContainsFunc(p.Received, isLarge):
 				jobs = append(jobs, copyJob{period: p})

@@ -37,6 +37,7 @@ func (j downsampleJob) plan(c *Compactor, _ *tenantView, w *workspace) output {
 	if complete {
 		reusable = j.aggregates.Complete()
 	}
+	// base is the earlier downsampled block, which supplies the other shards.
 	if base := j.period.BeforePurge(reusable); base != nil && isReusable(base, raw.Manifest) {
 		return output{Plan: build.PlanLike(raw, base), base: base}
 	}
@@ -57,6 +58,7 @@ func (j downsampleJob) plan(c *Compactor, _ *tenantView, w *workspace) output {
 			spent += build.StoredBytes(whole) / int64(days)
 		}
 	}
+	// The result may be a partial block, which omits metrics. spent affects it but is no input, so it goes into variant.
 	return output{Plan: build.PlanWithinBudget(raw, res, spent), variant: fmt.Sprint("spent ", spent)}
 }
 
@@ -80,7 +82,7 @@ func planDownsampling(days []*catalog.Period) (jobs []job) {
 		if day.Compacted() == nil || len(day.Unrecoverable) > 0 {
 			continue
 		}
-		for _, a := range slices.Backward(day.Aggregates) {
+		for _, a := range slices.Backward(day.Aggregates) { // One per resolution, coarsest first.
 			isAligned := day.From%a.Width == 0 && day.To%a.Width == 0
 			if isAligned && !day.IsDownsampled(a) {
 				jobs = append(jobs, downsampleJob{period: day, aggregates: a})

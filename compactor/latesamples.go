@@ -15,10 +15,10 @@ import (
 	"github.com/varvedb/varve/blocks/source"
 )
 
-// holdBackLateSamples returns the merges that add no samples to a selector whose raw samples have expired. Ingesters
-// and the importer reject such samples, but an ingester that was down for a week can still upload some that it has
-// acknowledged. Merging them would pass them off as the complete series and replace its aggregates, so their day stays
-// as it is until the aggregates expire or an operator intervenes.
+// holdBackLateSamples returns the merges that add no samples to a series whose raw samples have expired. Ingesters and
+// the importer reject such samples, but an ingester that was down for a week can still upload some that it has
+// acknowledged. After a merge, the series' aggregates would be rebuilt from those few samples alone. The day therefore
+// stays as it is until the aggregates expire or an operator intervenes.
 func (c *Compactor) holdBackLateSamples(ctx context.Context, t *tenantView, merges []mergeJob) ([]mergeJob, error) {
 	var errs []error
 	known := t.state.lateSamples
@@ -68,6 +68,7 @@ func (c *Compactor) findLateSamples(
 ) (found bool, err error) {
 	reader := c.newReader()
 	for i, m := range j.inputs {
+		// m is late if it has a series that has expired according to the rest of the day's blocks.
 		others := slices.Delete(slices.Clone(j.inputs), i, i+1)
 		expired := catalog.ExpiredSeries(j.TimeRange, others, downsampled, nil)
 		if expired == nil || len(others) == 0 {

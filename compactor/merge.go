@@ -24,9 +24,13 @@ func (c *Compactor) newReader() *scan.Reader {
 // plan merges the input blocks into one, preserving HA replica labels. If that has been done and has left HA replicas,
 // or if any input is deduplicated, it deduplicates instead.
 func (j mergeJob) plan(c *Compactor, t *tenantView, w *workspace) output {
+	// An HA pair thus takes two jobs. IsDeduplicated means that a block's replica labels have been removed, whereas
+	// Deduplicated means that the block needs no further deduplication by the given labels.
 	isMerged := len(j.inputs) == 1 && j.inputs[0].TimeRange() == j.TimeRange
 	hasLostReplicas := slices.ContainsFunc(j.inputs, (*block.Manifest).IsDeduplicated)
 	if hasLostReplicas || (isMerged && !j.inputs[0].Deduplicated(t.replicaLabels)) {
+		// After a purge of deleted samples, base allows reusing the unaffected shards of the earlier deduplicated
+		// block.
 		return output{Plan: build.PlanRaw(c.deduplicationInput(t, w, j)), base: c.deduplicatedBeforePurge(t, j.period)}
 	}
 	in := c.mergeInput(t, w, j)

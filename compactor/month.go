@@ -29,6 +29,7 @@ func (j monthJob) plan(_ *Compactor, _ *tenantView, w *workspace) output {
 
 // isSplit reports whether the days are stored in more than one block, or in one that has other days too. Deleted
 // samples of those other days would otherwise stay in its files.
+// The days of one monthly block all have that block's name.
 func (j monthJob) isSplit() bool {
 	return slices.ContainsFunc(j.days, func(d *block.Manifest) bool {
 		return d.Name() != j.days[0].Name() || len(d.WholeBlock().Days) > len(j.days)
@@ -73,6 +74,7 @@ func newMonthJob(
 ) (j monthJob, dropsData bool) {
 	j.TimeRange = block.MonthRange(days[0].From)
 	for _, day := range days {
+		// Lasting omits the blocks that are about to be rebuilt with other replica labels.
 		versions := day.Lasting(day.Coarsest())
 		if len(versions) == 0 || day.TimeRange != block.UTCDays.Day(day.From) || !include(versions[0]) {
 			continue

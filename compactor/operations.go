@@ -42,13 +42,15 @@ func (c *Compactor) steps() []step {
 	}
 }
 
-// recordSettings records a change of flags. It withdraws the operations of the old ones, because nothing may become
-// final under flags that have had no undo window: retention would otherwise leave only wrongly deduplicated aggregates.
+// recordSettings records a change of flags. It cancels the operations that the old flags began, so that their undo
+// windows start over. Otherwise, right after a mistaken change of the replica labels, retention could delete the raw
+// samples and leave only wrongly deduplicated aggregates.
 func (c *Compactor) recordSettings(_ context.Context, t *tenantView) (*catalog.Commit, error) {
 	old := t.version.Settings
 	rules := c.opts.Retention.For(t.name)
 	s := catalog.Settings{
 		Retention: rules.Strings(), ReplicaLabels: c.replicaLabels(t.name),
+		// Since is the number that this commit will get. Its age tells when the settings have outlasted the undo window.
 		Since: t.version.Number + 1, Window: c.opts.Catalog.UndoWindow,
 	}
 	if _, recorded := rules.AsRecorded(t.version.Retention()); recorded {
@@ -88,7 +90,7 @@ func (c *Compactor) demanded(t *tenantView, kind catalog.Kind) map[catalog.Ref]b
 	}
 	for _, day := range t.days {
 		if m := c.expiredReplicas(day, t.now); m != nil {
-			targets[catalog.RefOf(m)] = nil
+			targets[catalog.RefOf(m)] = nil // Deduplication removes the whole block, so it has no filter.
 		}
 	}
 	return targets
@@ -161,11 +163,12 @@ func (c *Compactor) endUndoWindows(_ context.Context, t *tenantView) (*catalog.C
 // For example, if the catalog gives a commit the age of 5h when the uptime is 1h, its start is -4h, and at an uptime of
 // 3h its age is 7h. The maps are keyed by commit number.
 type stopwatch struct {
-	epoch   int64
+	epoch   int64                   // Of the catalog. A new epoch has a new history, to which started does not apply.
 	started map[int64]time.Duration // The uptime at which each commit had the age of zero.
 }
 
-// ages returns the ages of the commits that are waiting in v, which must have been read before uptime was.
+// ages returns the ages of the commits in v whose undo window or deletion delay is running. v must have been read
+// before uptime, or a new commit would seem older than it is.
 func (w *stopwatch) ages(v *catalog.Version, uptime time.Duration) map[int64]time.Duration {
 	ages := map[int64]time.Duration{}
 	started := map[int64]time.Duration{}

@@ -47,6 +47,7 @@ func (c *Compactor) findOrphans(ctx context.Context, t *tenantView) (*catalog.Co
 	if err := c.checkUnknownManifests(ctx, t, objects); err != nil {
 		return nil, err
 	}
+	// Unlike objects, copies still has every listed name.
 	t.state.nextScan = c.opts.Uptime() + time.Duration(len(copies)/1000)*scanPause
 
 	op := catalog.Operation{Kind: catalog.KindOrphans}
@@ -146,6 +147,7 @@ func (c *Compactor) dropReferenced(ctx context.Context, t *tenantView, objects m
 		if err != nil {
 			return err
 		}
+		// The part is gone or corrupt.
 		if part == nil {
 			continue
 		}
@@ -164,6 +166,7 @@ func (c *Compactor) dropReferenced(ctx context.Context, t *tenantView, objects m
 
 // checkUnknownManifests returns an error if an unreferenced manifest shows that the catalog was rolled back. It needs
 // no local state, so it works even if the compactor has lost its disk.
+// Each manifest names the last commit that its publisher had seen, which the log must therefore contain.
 func (c *Compactor) checkUnknownManifests(ctx context.Context, t *tenantView, unreferenced map[string]time.Time) error {
 	for name := range unreferenced {
 		if !block.IsManifest(name) {

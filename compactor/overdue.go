@@ -21,9 +21,11 @@ type overdueWork struct {
 	erasures []string // Such as "deletion 17".
 }
 
-// findOverdue returns the days that have not been compacted, and the final deletions that have not completed.
+// findOverdue returns the days that have not been compacted, newest first, and the deletions that are final (can no
+// longer be undone) but have not completed.
 func findOverdue(t *tenantView) (overdue overdueWork) {
 	for _, day := range slices.Backward(t.days) {
+		// A day's age counts from its end or from its last upload, whichever is later.
 		age := min(t.now.Sub(time.UnixMilli(day.To)), quietFor(day, t.now))
 		if day.NeedsCompaction() && age >= overdueAfter && !t.awaitsUndoWindow(mergeAll(day)) {
 			overdue.days = append(overdue.days, cliutil.Day(day.From))
@@ -32,7 +34,8 @@ func findOverdue(t *tenantView) (overdue overdueWork) {
 	for _, op := range t.version.Deletions() {
 		// A time in the future is from a clock that was ahead, so the erasure may be of any age.
 		isLate := op.State == block.TombstoneFinal && t.now.Sub(op.FinalSince()).Abs() >= overdueAfter
-		// A deletion from such a clock cannot wait at all, because distributors reject current samples until it is over.
+		// A deletion from such a clock can extend into the future. It is reported at once, because distributors reject
+		// the matching current samples until it is over.
 		coversPresent := op.Kind == catalog.KindDeletion && op.Tombstones[0].To > latestPlausible(t.now)
 		if isLate || (coversPresent && op.State.Active()) {
 			overdue.erasures = append(overdue.erasures, op.String())

@@ -20,6 +20,7 @@ func (c *Compactor) planJobs(ctx context.Context, t *tenantView) (jobs []job, er
 	// Merge and deduplicate the received blocks.
 	merges, mergeErr := c.holdBackLateSamples(ctx, t, planMerges(t.days, c.cfg, t.now))
 	merges = slices.DeleteFunc(merges, func(j mergeJob) bool {
+		// Such a day has corrupt aggregates that are the only copy of some series, and that only a restore can repair.
 		awaitsOperator := len(j.period.Unrecoverable) > 0
 		return awaitsOperator || t.awaitsUndoWindow(j)
 	})
@@ -116,6 +117,7 @@ func waitElapsed(blocks []*block.Manifest, cfg Config, now time.Time) bool {
 	for _, m := range blocks {
 		total += m.Samples
 		largest = max(largest, m.Samples)
+		// Sources are the ULIDs of the original uploads, so merging blocks does not restart the wait.
 		newest = max(newest, block.NewestTime(m.Sources, latestPlausible(now)))
 	}
 	wait := cfg.WaitPeriod

@@ -89,6 +89,7 @@ func (c *Compactor) planPurges(ctx context.Context, t *tenantView) (jobs []rewri
 func (t *tenantView) blocksToPurge(day *catalog.Period, masked map[*block.Manifest]bool) (blocks []*block.Manifest) {
 	// Merging applies tombstones. But if a clock was ahead, the day may not even begin for years.
 	willBeMerged := !t.isHeldByLateSamples(day) && day.From <= t.now.UnixMilli()
+	// Received holds the day's raw blocks, including their HA replicas for as long as those are kept.
 	for _, m := range day.Received {
 		// A block that ends before midnight is not the daily block, so planMerges will replace it. The others are
 		// purged here, even if they cover only the day's last hours.
@@ -150,6 +151,7 @@ func (c *Compactor) findMasked(
 func (c *Compactor) mayMaskData(
 	ctx context.Context, reader *scan.Reader, t *tenantView, m *block.Manifest, tomb *block.Tombstone,
 ) (bool, error) {
+	// The days of a monthly block share its name, so the key includes the start time.
 	key := fmt.Sprint(m.Name(), "/", m.From, "/", tomb.ID)
 	if matches, ok := t.state.masksData[key]; ok {
 		return matches, nil
@@ -187,6 +189,7 @@ func (c *Compactor) completeDeletions(ctx context.Context, t *tenantView) (*cata
 	}
 	commit := &catalog.Commit{Kind: catalog.KindErase}
 	for _, op := range t.version.Select(catalog.KindDeletion, block.TombstoneFinal) {
+		// A deletion has exactly one tombstone.
 		if tomb := op.Tombstones[0]; !inUse[tomb.ID] && c.hasLeftIngesters(ctx, t, tomb) {
 			commit.Operations = append(commit.Operations, op.With(block.TombstoneCompleted))
 			commit.Reason += op.String() + ", "

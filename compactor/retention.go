@@ -14,7 +14,7 @@ import (
 type rewriteJob struct {
 	*block.Manifest // View of original in which the data to drop is masked.
 	original        *block.Manifest
-	forRetention    bool // False for a purge.
+	forRetention    bool // False for a purge, which applies tombstones.
 }
 
 func (j rewriteJob) key() string      { return fmt.Sprintf("retention/%s/%d", j.original.Name(), j.From) }
@@ -22,7 +22,8 @@ func (j rewriteJob) describe() string { return "rewrite block " + j.original.Nam
 
 func (j rewriteJob) plan(c *Compactor, t *tenantView, w *workspace) (out output) {
 	period := t.periods.Of(j.original)
-	// A partial block also projects metrics that it has no aggregates of, so it is rebuilt from the raw samples.
+	// A partial block is a downsampled one that omits the aggregates of some metrics to save space. It still has
+	// projections (the values at each multiple of 5m) of those metrics, so it is rebuilt from the raw samples.
 	if raw := period.ProjectedFrom(j.original); raw != nil && j.forRetention {
 		retained := raw.WithoutTombstones().Without(j.Expired...)
 		return output{Plan: build.PlanLike(w.open(retained)[0], j.Manifest)}
@@ -55,6 +56,7 @@ func (j rewriteJob) plan(c *Compactor, t *tenantView, w *workspace) (out output)
 
 // retained returns the blocks of a day that retention applies to, raw ones first. The others are about to be retired.
 func (c *Compactor) retained(t *tenantView, day *catalog.Period) (blocks []*block.Manifest) {
+	// The received blocks have the series of each HA replica. Skip them if they are due to be dropped anyway.
 	if c.expiredReplicas(day, t.now) == nil {
 		blocks = slices.Clone(day.Received)
 	}
@@ -73,13 +75,14 @@ func (c *Compactor) deletable(t *tenantView) map[*block.Manifest]block.Filter {
 		return t.deletable
 	}
 	rules, recorded := c.opts.Retention.For(t.name).AsRecorded(t.version.Retention())
-	// Rules that have not been recorded yet would escape the restart of undo windows.
+	// A change of the rules restarts the undo windows when it is recorded in the catalog. Until then, delete nothing.
 	if len(rules) == 0 || !recorded {
 		return nil
 	}
 	t.deletable = map[*block.Manifest]block.Filter{}
 	for _, day := range t.days {
 		// Raw samples are deleted only once their day is merged, so that a series never loses just some of them.
+		// The results of a rule backfill are kept out of their day for as long as it can be undone.
 		isMerged := day.Merged() != nil && !anyOverlaps(t.undoable, day.From, day.To)
 		for _, m := range c.retained(t, day) {
 			if m.Resolution == 0 && !isMerged {

@@ -24,8 +24,9 @@ import (
 	"github.com/varvedb/varve/pkg/cliutil"
 )
 
-// Each shard of a job has its own owner, who uploads the shard's files and then stages its part (see build.Plan) in a
-// directory that is named after all that goes into the block. Staged shards are not written again, and whoever finds
+// Each shard of a job has its own owner, who uploads the shard's files and then its "part": a manifest of that shard
+// alone; see build.Plan. The parts are staged in a directory of the bucket that is named after a hash of everything
+// that goes into the block. Staged shards are not written again, and whoever finds
 // all of them publishes the manifest. Readers never see staged parts, so losing one only costs work.
 
 // output describes the block that a job writes.
@@ -55,6 +56,7 @@ type task struct {
 func (c *Compactor) newTask(tenant *tenantView, j job) *task {
 	w := c.newWorkspace(tenant.name)
 	t := &task{output: j.plan(c, tenant, w), c: c, tenant: tenant, job: j}
+	// plan has recorded the blocks that it opened in w.blocks. They may include neighbors, which deduplication reads too.
 	t.inputs = block.Overlapping(sorted(w.blocks), t.TimeRange().From, t.TimeRange().To)
 	from, to := dedup.ReadRange(t.TimeRange().From, t.TimeRange().To-1, c.opts.Now().UnixMilli())
 	isCorrupt := func(m *block.Manifest) bool { return m.From <= to && m.To > from && c.corrupt[m.Name()] }
@@ -183,7 +185,7 @@ func (t *task) reuse(ctx context.Context, i int) (*block.Manifest, error) {
 	}
 	reader := t.c.newReader()
 	shard := t.base.SplitShards(encoding.Shard{})[i]
-	// A new manifest must not hide corruption, and this also covers the reads below.
+	// Verify the files first, so that corrupt ones are neither read below nor published under a new manifest.
 	if err := t.c.verify(ctx, t.tenant.name, shard); err != nil {
 		return nil, err
 	}
@@ -217,7 +219,7 @@ func (t *task) loadParts(ctx context.Context) ([]*block.Manifest, error) {
 			return nil, err
 		}
 	}
-	t.DropOutdated(parts)
+	t.DropOutdated(parts) // Shards that were written at the same time may disagree, as on whether there are HA replicas.
 	return parts, nil
 }
 
@@ -272,7 +274,7 @@ func (t *task) publish(ctx context.Context, parts []*block.Manifest) error {
 	_, err = c.opts.Catalog.Publish(ctx, tenant, m, func(v *catalog.Version) (*catalog.Commit, error) {
 		return t.edit(v, m)
 	})
-	if errors.Is(err, catalog.ErrAbandoned) {
+	if errors.Is(err, catalog.ErrAbandoned) { // The job took so long that some of its files were deleted as orphans.
 		return errors.Join(err, t.unstageAbandoned(ctx, parts))
 	}
 	if err != nil {
@@ -291,7 +293,7 @@ func (t *task) publish(ctx context.Context, parts []*block.Manifest) error {
 			"tenant", tenant, "day", cliutil.Day(m.From), "metrics", len(m.MixedMetrics), "example", m.MixedMetrics[0])
 	}
 
-	// Should the block turn out to be corrupt, it must be rebuilt from scratch.
+	// Delete the staged parts. If the block turns out to be corrupt, the same job must not reuse its files.
 	for i := range t.Shards {
 		if err := t.unstage(ctx, i); err != nil {
 			return err

@@ -11,6 +11,10 @@ import (
 	"github.com/varvedb/varve/pkg/bucket"
 )
 
+// Erasing a tenant takes several passes. Its blocks are first retired: no longer live, but kept for running queries.
+// After the deletion delay, their objects are condemned, that is, added to Version.Garbage, from where deleteGarbage
+// deletes them. Each step returns a change to the catalog, or nil if it has nothing to do yet.
+
 // erasureSteps replaces steps and all jobs once the deletion of a tenant is final.
 func (c *Compactor) erasureSteps() []step {
 	return []step{retireTenant, c.deleteGarbage, c.eraseTenant, c.saveAges}
@@ -43,6 +47,7 @@ func (c *Compactor) eraseTenant(ctx context.Context, t *tenantView) (*catalog.Co
 	op := t.version.TenantDeletion()
 	// Ask before any early return, because the request also makes the ingesters drop the tenant.
 	hasLeft := c.hasLeftIngesters(ctx, t, op.Tombstones[0])
+	// op.Since is a commit number, and t.ages says for how long that commit has been known; see stopwatch.
 	if t.ages[op.Since] <= c.cfg.DeletionDelay || len(t.version.Garbage) > 0 {
 		return nil, nil // Some process may not have learned of the deletion.
 	}
@@ -51,6 +56,7 @@ func (c *Compactor) eraseTenant(ctx context.Context, t *tenantView) (*catalog.Co
 	if err != nil {
 		return nil, err
 	}
+	// Spare the objects that no upload has written.
 	maps.DeleteFunc(objects, func(name string, _ time.Time) bool { return uploadOf(t.name, name) == "" })
 	if len(objects) > 0 || len(t.state.Retired) > 0 {
 		return &catalog.Commit{
@@ -80,6 +86,7 @@ func (c *Compactor) eraseRulesAndCaches(ctx context.Context, t *tenantView) erro
 	if err != nil {
 		return err
 	}
+	// Check the catalog after listing. If it is unchanged, none of the objects can belong to the next tenant.
 	v, err := c.opts.Catalog.Reread(ctx, t.name)
 	if err != nil {
 		return err

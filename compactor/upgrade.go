@@ -7,9 +7,9 @@ import (
 	"github.com/varvedb/varve/blocks/retention"
 )
 
-// planUpgrades returns jobs that rebuild blocks which queries can use, but which an earlier version of Varve has left
-// worse than they can be, newest first.
+// planUpgrades returns jobs that rebuild usable but suboptimal blocks of earlier versions of Varve, newest first.
 func (c *Compactor) planUpgrades(t *tenantView) (jobs []job) {
+	// Wait until the catalog has recorded the configured retention rules.
 	rules, recorded := c.opts.Retention.For(t.name).AsRecorded(t.version.Retention())
 	if !recorded {
 		return nil
@@ -25,6 +25,7 @@ func (c *Compactor) planUpgrades(t *tenantView) (jobs []job) {
 	return jobs
 }
 
+// canUpgrade reports whether a day is merged and deduplicated, and has lost no data to corrupt blocks.
 func canUpgrade(day *catalog.Period) bool {
 	return day.Compacted() != nil && len(day.Unreadable) == 0 && len(day.Unrecoverable) == 0
 }
@@ -44,11 +45,13 @@ func (t *tenantView) planUpgrade(day *catalog.Period, rules retention.Rules) job
 		}
 		return mergeAll(day)
 	}
+	// day.Aggregates has an element for each downsampled resolution.
 	for _, a := range slices.Backward(day.Aggregates) {
 		if !day.IsDownsampled(a) {
 			return nil // An ordinary job comes first.
 		}
 		// A rule such as "raw 1y" used to drop the 5m resolution at once.
+		// A refill derives the dropped series from the raw samples again.
 		if day.CanRefill(a, rules.Expired(day, a.Block, t.now)) {
 			return downsampleJob{period: day, aggregates: a, refill: true}
 		}

@@ -143,6 +143,7 @@ func (w *workspace) fetch(ctx context.Context, object string, size int64) error 
 }
 
 // write writes shard i of a plan whose inputs were opened in w, and uploads its files as they are completed.
+// It returns the shard's manifest, called a part. parts are those of the other shards, whose decisions it follows.
 func (w *workspace) write(
 	ctx context.Context, plan *build.Plan, i int, parts []*block.Manifest,
 ) (part *block.Manifest, err error) {
@@ -172,7 +173,8 @@ func (w *workspace) write(
 	return part, err
 }
 
-// discard deletes new files that no manifest has listed, or each retry of a job would leave a week's worth of orphans.
+// discard deletes new files that no manifest has listed. Otherwise each retry of a job would leave orphans, which stay
+// for a whole undo window.
 func (c *Compactor) discard(ctx context.Context, tenant string, files []block.File) {
 	for _, f := range files {
 		if bucket.Delete(ctx, c.opts.Bucket, path.Join(block.TenantPrefix(tenant), f.Name)) != nil {

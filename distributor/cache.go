@@ -208,6 +208,7 @@ func (e *cacheEntry) validationError(p privilege) *validationError {
 // size returns the entry's size in bytes, excluding its shared fragments.
 func (e *cacheEntry) size() int64 {
 	x := e.nonCanonical
+	// These two are package-level values that many entries point to.
 	isShared := x == droppedByRule || x == onlyForRuler
 	if x == nil || isShared {
 		return entryOverhead
@@ -250,6 +251,7 @@ func (c *labelCache) insert(h uint64, raw []byte, x *nonCanonical) *cacheEntry {
 
 	// The fragments are counted in full, because finding out whether they are new takes a lock.
 	maxSize := e.size() + int64(len(raw)) + 2*fragmentOverhead
+	// closed is read under the stripe's lock, so a concurrent close either evicts this entry or is seen here.
 	cacheable := len(raw) <= maxCachedLabelBytes && !c.closed.Load() && c.budget.Allows(maxSize, c.budget.max)
 	if !cacheable {
 		e.name = newFragment(name)

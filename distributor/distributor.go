@@ -63,7 +63,7 @@ type Distributor struct {
 	late       lateSamples
 	started    int64 // When SetCatalog was called, in Unix milliseconds. See errTombstonesPending.
 
-	loadAwaited atomic.Bool // See Ready.
+	loadAwaited atomic.Bool // Ready no longer waits for LoadTombstones.
 	loadedAll   atomic.Bool // LoadTombstones has succeeded.
 }
 
@@ -128,8 +128,8 @@ func (d *Distributor) Register(mux *http.ServeMux) {
 	mux.HandleFunc("/api/v1/otlp/v1/metrics", d.serveOTLP)
 }
 
-// sweepInterval is how often unused entries leave the label caches. Behind a load balancer, a distributor sees a series
-// only once in many scrapes.
+// sweepInterval is how often unused entries leave the label caches. It is long because, behind a load balancer, a
+// distributor sees a series only once in many scrapes.
 const sweepInterval = 15 * time.Minute
 
 // Run periodically drops unused state until ctx is canceled.

@@ -18,9 +18,9 @@ type fragment struct {
 	nameOffset int    // Offset in raw from which the __name__ field was cut. Unused in name fragments.
 	id         uint32 // Key in symbolCache. Zero until the fragment is interned.
 
-	value atomic.Pointer[string] // The metric name or the cluster, once a late sample has needed it.
+	value atomic.Pointer[string] // Caches the metric name or the cluster; see firstValue in late.go.
 
-	valueRange *outofrange.Range // Only in name fragments. Nil if the metric has none.
+	valueRange *outofrange.Range // The plausible values of a GPU metric, or nil. Only in name fragments.
 
 	// Only in name fragments: the two metadata values most recently seen with this metric name. Two are needed because
 	// during an exporter rollout, the same metric arrives with the old and the new help text.
@@ -39,7 +39,7 @@ func (f *fragment) cacheFamily(fam *family) {
 	f.families[1].Store(previous)
 }
 
-// cutName slices raw labels around the first __name__ field. If there is none, it returns them all as before.
+// cutName slices raw labels around the first __name__ field. If there is none, the result before is all of raw.
 func cutName(raw []byte) (before, name, after []byte) {
 	for left := raw; len(left) > 0; {
 		label, _, next, err := remotewrite.NextLabel(left)

@@ -144,6 +144,8 @@ func (req *request) hasSamplesUpTo(t int64) bool {
 
 // metricAndCluster returns the metric name of the series, and the first of the cluster labels that it has.
 func (e *cacheEntry) metricAndCluster(clusterLabels []string) (metric, cluster string) {
+	// Rewritten labels, as after relabeling, are the ones that are stored. Otherwise the entry has its labels in two
+	// fragments, which it shares with other entries: the metric name and the rest.
 	if e.nonCanonical != nil && e.nonCanonical.labels != nil {
 		ls := e.nonCanonical.labels
 		return firstValue(ls, model.MetricNameLabel), firstValue(ls, clusterLabels...)
@@ -223,6 +225,7 @@ func (d *Distributor) ReportLate(ctx context.Context) {
 		var e late.Entries
 		for key, w := range windows {
 			w.Cluster = key.cluster
+			// A nil map gives an empty list, which rulers also take to mean any metric.
 			w.Metrics = slices.Sorted(maps.Keys(w.metrics))
 			e.Samples = append(e.Samples, w.Samples)
 		}

@@ -42,6 +42,7 @@ type metadataCache struct {
 }
 
 // cachedFamily returns the family that matches m if it was recently seen with the metric name that f holds, or nil.
+// f must be a name fragment: the interned __name__ label that the series of a metric share (see fragments.go).
 func (f *fragment) cachedFamily(m *remotewrite.Metadata) *family {
 	for i := range f.families {
 		fam := f.families[i].Load()

@@ -114,6 +114,7 @@ func (m *metrics) countAppended(res *series.AppendResult) {
 	res.Rejected.Each(func(reason series.Reason, n int) {
 		m.discardedSamples.WithLabelValues(string(reason)).Add(float64(n))
 	})
+	// Rejected counts samples. Dropped counts exemplars and metadata, which only the reason tells apart.
 	res.Dropped.Each(func(reason series.Reason, n int) {
 		vec := m.discardedExemplars
 		if reason == series.ReasonMetadataLimit || reason == series.ReasonMetadataInvalid {

@@ -76,6 +76,7 @@ func (d *Distributor) handleOTLP(
 	if err := d.commit(r.Context(), t, req, res); err != nil {
 		return points, err
 	}
+	// Rejections for an unsupported temporality have a report of their own; see reportTemporality.
 	d.reportOtherReasons(t, &res.Rejected)
 	return points, nil
 }

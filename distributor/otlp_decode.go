@@ -30,7 +30,7 @@ func (d *Distributor) decompressOTLP(req *request, encoding string) (_ []byte, e
 		return req.body, nil
 	case "gzip":
 		req.decoded, err = d.gunzip(req)
-	default:
+	default: // zstd. Other encodings have been rejected before.
 		req.decoded, err = d.unzstd(req)
 	}
 	if err != nil {
@@ -144,6 +144,7 @@ var otlpExport = func() otlpMessage {
 	resource := otlpMessage{1: keyValue, 3: leaf}
 	scope := otlpMessage{3: keyValue}
 	scopeMetrics := otlpMessage{1: scope, 2: metric}
+	// Field 1000 is the deprecated predecessor of scope_metrics.
 	resourceMetrics := otlpMessage{1: resource, 2: scopeMetrics, 1000: scopeMetrics}
 	return otlpMessage{1: resourceMetrics}
 }()

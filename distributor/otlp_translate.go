@@ -28,8 +28,8 @@ func (d *Distributor) translate(ctx context.Context, t *tenantState, req *reques
 		d.reportTemporality(t, m)
 		return func(p point) (series.Reason, string) { return req.validatePoint(m, p) }
 	})
-	// Save the rejections so far (req.received counts only rejected points yet). If the conversion has to be
-	// repeated, its own rejections are discarded so that they are not counted twice, but these must be kept.
+	// req.local counts what the distributor itself has rejected or dropped, and req.received has only the rejected
+	// points so far. Save both: if the conversion is repeated, its own counts are discarded, but these must be kept.
 	prechecks := req.local
 	rejected := req.received
 	req.local = series.AppendResult{}
@@ -181,6 +181,7 @@ func (a *otlpAppender) addSeries(s *remotewrite.Series, exemplars int) error {
 	if err := a.reserve(sampleCost + exemplars*exemplarCost); err != nil {
 		return err
 	}
+	// Senders repeat their order of series, so the label cache first tries the entry that followed prev last time.
 	a.req.prediction = predict(a.req.prev)
 	e, err := a.d.lookupRaw(a.t, a.req, a.rawLabels)
 	if err != nil {
@@ -232,6 +233,7 @@ func bytesOf(s string) []byte { return unsafe.Slice(unsafe.StringData(s), len(s)
 
 // rewind removes everything that a conversion added to req.
 func (req *request) rewind() {
+	// Otherwise the next conversion would omit the metadata, as if it had been forwarded to the ingesters.
 	req.unmarkForwarded()
 	req.resetBatch()
 	req.batch.LabelsOf = req.labelsOf

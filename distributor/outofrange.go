@@ -8,7 +8,7 @@ import (
 )
 
 // appendOutOfRange adds a batch entry for req.outOfRange, the readings that filterSamples took from the series source.
-// They go to a separate series; see package outofrange.
+// These are values that no GPU can have measured. They go to a separate series; see package outofrange.
 func (req *request) appendOutOfRange(t *tenantState, source *cacheEntry) error {
 	samples := req.outOfRange
 	req.outOfRange = samples[:0]
@@ -18,7 +18,8 @@ func (req *request) appendOutOfRange(t *tenantState, source *cacheEntry) error {
 	req.scratch = outofrange.AppendLabels(sourceLabels, sourceLabels)
 	raw := req.scratch[len(sourceLabels):]
 
-	// Unlike lookupRaw, this leaves the predictions alone, because the next request will probably not have this series.
+	// Unlike lookupRaw, this does not update the cache's prediction of which series comes next, because the next request
+	// will probably not have this series.
 	// It also skips validation: the source is valid, and the added label must not count against the sender's limit.
 	h := t.cache.hash(raw)
 	e := t.cache.find(h, raw)
@@ -26,11 +27,11 @@ func (req *request) appendOutOfRange(t *tenantState, source *cacheEntry) error {
 		if err := req.memory.grow(len(raw) + entryOverhead); err != nil {
 			return err
 		}
-		e = t.cache.insert(h, raw, nil)
+		e = t.cache.insert(h, raw, nil) // nil declares the labels valid and canonical.
 	}
 	if e.nonCanonical == droppedByRule { // A client has sent this very series, and a rule drops it.
 		req.relabelDrops.Samples += len(samples)
-		req.received -= len(samples)
+		req.received -= len(samples) // It excludes what relabeling drops.
 		return nil
 	}
 	if v := e.validationError(req.privilege); v != nil { // A client has sent this very series, with too many labels.
@@ -49,7 +50,7 @@ func (req *request) appendOutOfRange(t *tenantState, source *cacheEntry) error {
 	b.Samples = append(b.Samples, samples...)
 	at.To = uint32(len(b.Samples))
 	b.Entries = append(b.Entries, series.Entry{Ref: e.ref(), Samples: at})
-	req.entries = append(req.entries, e)
+	req.entries = append(req.entries, e) // Parallel to b.Entries.
 	req.diverted += len(samples)
 	return nil
 }

@@ -217,6 +217,8 @@ func (d *Distributor) processSeries(t *tenantState, req *request, s *remotewrite
 func (d *Distributor) appendSeries(t *tenantState, req *request, s *remotewrite.Series, e *cacheEntry) error {
 	var origin uint64
 	relabeled := e.nonCanonical != nil && e.nonCanonical.origin != 0
+	// Relabeling can map several of the sender's series to one. origin, a hash of the original labels, lets ingesters
+	// tell them apart. Stale markers move 1 ms earlier, so as not to conflict with the first sample of a successor.
 	if relabeled {
 		origin = e.nonCanonical.origin
 		req.advanceStaleMarkers(s)
@@ -318,6 +320,7 @@ func (d *Distributor) lookupRaw(t *tenantState, req *request, raw []byte) (*cach
 	return e, nil
 }
 
+// rejectSeries removes s from the batch. Its samples count as rejected, and its exemplars only as dropped.
 func (req *request) rejectSeries(s *remotewrite.Series, v *validationError) {
 	msg := func() string { return v.message }
 	req.local.Rejected.Add(v.reason, s.Samples.Len()+s.Histograms.Len()+s.BadHistograms, msg)
@@ -340,6 +343,7 @@ func (req *request) removeFromBatch(s *remotewrite.Series) {
 const minTimestamp = 946_684_800_000
 
 // filterSamples removes the invalid samples of s. If divert is set, it moves out-of-range readings to req.outOfRange.
+// Those are values that a GPU metric cannot have. They are stored in a separate series; see package outofrange.
 func (req *request) filterSamples(s *remotewrite.Series, e *cacheEntry, divert bool) {
 	samples := req.batch.Samples[s.Samples.From:s.Samples.To]
 	kept := 0

@@ -16,10 +16,11 @@ import (
 // Relabeling runs only when a label set is first seen. The labelCache keeps the outcome, and is replaced when the
 // tenant's rules change.
 
-// resolve relabels and validates raw labels. It returns nil if anyone may store them as they are, and an error for
+// resolve relabels and validates raw labels. It returns nil if any writer may store them as they are, and an error for
 // malformed protobuf. Validation comes last, so that a rule can remove a label that is too long.
-// A series that the rules change gets an origin, a hash of its labels as sent, which tells apart the series that they
-// have made equal.
+//
+// A relabeled series gets an origin, a hash of its labels as sent, which tells apart series that relabeling has made
+// equal.
 func (lv *labelValidator) resolve(raw []byte, rules []*relabel.Config) (*nonCanonical, error) {
 	relabeled := raw
 	var origin uint64
@@ -45,6 +46,7 @@ func (lv *labelValidator) resolve(raw []byte, rules []*relabel.Config) (*nonCano
 		return &nonCanonical{invalid: invalid}, nil
 	}
 
+	// Canonical labels are sorted and have no empty values. Some metric names are reserved for the ruler or for admins.
 	switch needs := neededPrivilege(canonical); {
 	case !bytes.Equal(canonical, raw):
 		return &nonCanonical{labels: bytes.Clone(canonical), origin: origin, needs: needs}, nil

@@ -16,8 +16,8 @@ type privilege uint8
 
 const (
 	privilegeClient privilege = iota
-	privilegeAdmin            // May also retire and clear GPUs.
-	privilegeRuler            // May also record the GPU model. The names of rules are checked when they are loaded.
+	privilegeAdmin            // May also write gpu.ActionMetric, which retires a GPU or clears its fault.
+	privilegeRuler            // May also write the GPU model's varve:* names. Rules are checked when loaded.
 )
 
 // clientPrivilege returns the privilege of the client that has sent a request.

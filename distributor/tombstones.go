@@ -207,6 +207,7 @@ func (d *Distributor) setTombstones(t *tenantState, req *request) {
 	if active := t.tombstones.active.Load(); active != nil {
 		req.tombstones = *active
 	}
+	// No tombstone covers a timestamp at or after minUndeleted.
 	req.minUndeleted = minTimestamp
 	for _, tomb := range req.tombstones {
 		req.minUndeleted = max(req.minUndeleted, tomb.To)
@@ -225,8 +226,9 @@ func (d *Distributor) checkOpen(ctx context.Context, t *tenantState) error {
 	return v.CheckOpen(t.name)
 }
 
-// errTombstonesPending delays the samples from before this process started if LoadTombstones has not succeeded, for at
-// most tombstoneLoadTimeout. Later samples can only be covered by tombstones that the process has been told of.
+// errTombstonesPending makes a sender retry samples that are older than this process until the tenant's first listing
+// has ended, which takes at most tombstoneLoadTimeout. It does not occur if LoadTombstones has succeeded. Newer samples
+// need not wait: only a tombstone made since the start can cover them, and ReloadTombstones announces those.
 var errTombstonesPending = series.Errorf(series.Unavailable, "the tenant's deletions are still being listed")
 
 // checkNotDeleted reports whether no tombstone masks the sample of e at t. Otherwise it records the rejection.

@@ -14,6 +14,10 @@ import (
 // That message from one step to the next is the bulletin. For example, GPUs A and B train one job, and A fails at
 // 10:00. That step puts the failure into the bulletin. At 10:01, B is idle, and finds a failure of its job close to the
 // time at which it last worked. So the classifier changes B's time from idle to blocked, until B works again.
+//
+// A lane is a group of GPUs that one ruler records (lane.go). An entry is a share of one GPU's time (ledger.go). A GPU
+// is spinning if it has looked hung for a while at constant power (spin.go). It is stalled if it spins while no GPU
+// of its job works, and blocked if a failure explains why it has stopped working.
 
 // Values of metricActivity's "activity" label. Unless noted, the value is the last step at which the GPU worked.
 const (
@@ -208,11 +212,12 @@ func (c *classifier) classify(d *device, entries []entry) {
 func (k task) has(e entry) bool { return e.isHeld() && e.peers() == k.peerGroup }
 
 // classifyMissing tells the workloads of a GPU that does not report what its silence means.
+// disabledSince is the time at which a fault disabled the GPU, or 0.
 func (c *classifier) classifyMissing(d *device, disabledSince int64) {
 	switch {
 	case disabledSince != 0:
 		c.announce(d, activityFailed, disabledSince)
-	case d.host.ready:
+	case d.host.ready: // The node still responds to its scheduler.
 		c.assumeWork(d)
 	case d.overdue(c.out.time):
 		c.announce(d, activityLost, d.sampleTime)
@@ -222,6 +227,7 @@ func (c *classifier) classifyMissing(d *device, disabledSince int64) {
 }
 
 // assumeWork carries the tasks of a GPU through an outage of its exporter.
+// The GPU's leases, which remember its owners (lease.go), say which workloads it still has.
 func (c *classifier) assumeWork(d *device) {
 	d.tasks = slices.DeleteFunc(d.tasks, func(k task) bool {
 		return !slices.ContainsFunc(d.leases, func(l lease) bool { return l.peers == k.peerGroup })
@@ -291,7 +297,9 @@ func (c *classifier) advance(d *device, k *task, busy bool) (state string) {
 	if !busy && c.previous.harmless[k.blockedBy.uuid] {
 		k.blockedBy = failure{}
 	}
-	if k.blockedBy.uuid == "" && !wasSilent { // Silence blocks only while it lasts, and only others.
+	// A cause with a uuid stays. One without is only a silent GPU, which may return, so it is looked up at each step.
+	// A GPU that was silent itself skips the lookup, which would find its own silence.
+	if k.blockedBy.uuid == "" && !wasSilent {
 		k.blockedBy = c.previous.cause(j, k, observed)
 	}
 
@@ -328,6 +336,7 @@ func (c *classifier) record(d *device, k *task, activity string, at int64) {
 // note adds what the next step needs of any GPU to the bulletin.
 func (c *classifier) note(d *device, entries []entry) {
 	c.addEmptyPower(d, d.reporting(c.out.time) && !d.failed && d.isEmpty())
+	// A closure is a period in which the scheduler does not offer the GPU.
 	if id := d.closure.cause.uuid; id != "" {
 		c.next.causes[id] = true
 	}
@@ -361,6 +370,7 @@ func (c *classifier) addEmptyPower(d *device, isEmpty bool) {
 // finish records the idle power of each model and lane, which keeps its value while none of those GPUs is empty.
 func (c *classifier) finish() *bulletin {
 	for key, values := range c.emptyPower {
+		// The median of no values is NaN, for which known returns its second argument.
 		watts := known(math.Round(upperMedian(values)), c.previous.idlePower[key])
 		if watts > 0 {
 			c.out.addTotal(metricIdlePower, watts, "model", key.model, "lane", key.lane)

@@ -20,6 +20,9 @@ import (
 //
 // Recorder.restore rebuilds a tracker in three stages: load applies the stored records, loadHistory adds what the
 // recent samples show, and repeat runs the checkpoint's own step again without writing it.
+//
+// Rulers divide the GPUs among them in groups called lanes; see lane.go. What they must know about each other's GPUs
+// passes from one step to the next in the bulletin; see activity.go.
 
 // checkpointVersion is the value of the label "version". It must change with the meaning of any record, and with any
 // change of the computation that must not be applied to recorded steps.
@@ -34,17 +37,17 @@ type record struct {
 // Kinds of records. Unless noted, they belong to a GPU, and their value is the time since which they hold.
 const (
 	recordMissing   = "missing"
-	recordFrozen    = "frozen"
-	recordReported  = "reported"
-	recordFault     = "fault"
-	recordXID       = "xid"
-	recordEnergy    = "energy"    // The last reading, while there is none.
-	recordFailed    = "failed"    // 1 if the ledger has counted its failure.
-	recordOwnership = "ownership" // 1 if it is known, although no workload shows that.
-	recordActivity  = "activity"  // As in metricActivity.
-	recordHint      = "hint"      // The hint itself.
-	recordClosure   = "closure"
-	recordLease     = "lease"      // When it was last confirmed, unless the exporter names the owner.
+	recordFrozen    = "frozen"     // Its readings have stopped changing.
+	recordReported  = "reported"   // Its exporter says that it is unhealthy.
+	recordFault     = "fault"      // The XID that makes it unhealthy.
+	recordXID       = "xid"        // Its last XID, which is an error code of NVIDIA's driver.
+	recordEnergy    = "energy"     // The last known reading, while the exporter reports none.
+	recordFailed    = "failed"     // 1 if the ledger has counted its failure.
+	recordOwnership = "ownership"  // 1 if ownershipKnown is set, but the current samples would not set it.
+	recordActivity  = "activity"   // As in metricActivity.
+	recordHint      = "hint"       // A value of the type hint: what the GPU did at this step.
+	recordClosure   = "closure"    // The scheduler does not offer it.
+	recordLease     = "lease"      // An owner that the exporter does not name; when it was last confirmed.
 	recordIncident  = "incident"   // Of a GPU, a port or a node; when it last held.
 	recordOutage    = "outage"     // Of a node.
 	recordMark      = "mark"       // Of a node; 1 for each new one. See host.mark.
@@ -76,9 +79,9 @@ const (
 	digestAfter  = "after"
 )
 
-// save adds a record of the selected GPU to the checkpoint.
+// save adds a record of the GPU that output.begin has selected to the checkpoint.
 func (o *output) save(kind string, v float64, pairs ...string) {
-	o.digests[o.device.section()] += mix(o.place, o.hash(kind, pairs))
+	o.digests[o.device.section()] += mix(o.place, o.hash(kind, pairs)) // place is a hash of the GPU's labels.
 	o.add(metricCheckpoint, v, append([]string{"version", checkpointVersion, "record", kind}, pairs...)...)
 }
 
@@ -277,8 +280,8 @@ func (d *device) loadIdentity(r record, step int64) {
 		model: r.Get("model"), vendor: r.Get("vendor"), slot: r.Get("pci_bus_id"), scheduler: r.Get("scheduler"),
 		driver: r.Get("driver"), serial: r.Get("serial"),
 	}
-	d.sampleTime = step
-	d.added = 0
+	d.sampleTime = step // It was reporting, unless a recordMissing says otherwise.
+	d.added = 0         // Unknown, unless loadHistory finds that the GPU is new.
 	d.listedIn = d.cluster
 }
 
@@ -443,7 +446,7 @@ func (t *tracker) loadHistory(past *tracker, since int64) {
 	}
 }
 
-// repeat learns from the input of a checkpoint's step what that omits, such as who works on each GPU.
+// repeat runs a checkpoint's step again, to derive the state that is not saved, such as who works on each GPU.
 func (t *tracker) repeat(c *checkpoint, in *input) {
 	t.observe(in)
 	for _, d := range t.order {
@@ -489,7 +492,8 @@ func (t *tracker) firstReplaced(links map[int64]link, steps rules.Steps) int64 {
 		}
 		left := links[at].after
 		matters := func(p section) bool {
-			_, isStored := left[section{cluster: p.cluster}] // If it has been deleted, the state in memory is better.
+			// Without the cluster's shared digest, the step has been deleted, and the state in memory is the better one.
+			_, isStored := left[section{cluster: p.cluster}]
 			return isStored && concerns(p)
 		}
 		if hasNext && differ(left, next.before, matters) {

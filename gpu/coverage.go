@@ -7,6 +7,9 @@ import (
 	"github.com/varvedb/varve/pkg/rules"
 )
 
+// This is the part of Diagnose that tells which built-in alerts lack their inputs. A field is a reading under a name
+// that is independent of the exporter, and a source maps the metrics of one exporter or scheduler to fields.
+
 // AlertCoverage says how an alert is limited on some of the reporting GPUs.
 type AlertCoverage struct {
 	Alert  string `json:"alert"`
@@ -87,7 +90,7 @@ func (d *doctor) checkAlerts(s *source, devices []*device) {
 		if onWholeNode { // Otherwise the exporters have the field enabled, and a GPU does not deliver it.
 			lines = append(lines, enable...)
 		}
-		if len(lacks) == 0 {
+		if len(lacks) == 0 { // The source has no such metric, so none will appear with the first error either.
 			lacks = []string{"support by the exporter"}
 			if status == unconfirmed {
 				status = cannotFire
@@ -114,6 +117,7 @@ func (d *doctor) lacking(devices []*device, oneOf []field) (lacking []*device, o
 	supplied := map[nodeKey]bool{}
 	for _, g := range devices {
 		has := func(f field) bool { return d.has[gpuField{g.id, f}] }
+		// A field can be exported without a usable value, such as a memory temperature of 0.
 		isExported := func(f field) bool { return has(f) || d.exported[gpuField{g.id, f}] }
 		if slices.ContainsFunc(oneOf, isExported) {
 			supplied[nodeKey{g.cluster, g.node}] = true
@@ -173,6 +177,7 @@ func (d *doctor) checkFleetAlerts(readers []reader) {
 		var names []string
 		for _, r := range allReads(readers) {
 			if r.field == need.field {
+				// The first matcher of the first selector holds the metric name.
 				names = append(names, r.scan.inputs[0][0].Value)
 			}
 		}

@@ -13,6 +13,10 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 )
 
+// A read is the query of one exporter metric, and a row is one of its series at the current step; see row.go. An XID is
+// an error code of NVIDIA's driver. A lane is a subset of the GPUs that one ruler records. Twins are different GPUs
+// that report the same ID.
+
 // device is the state of one physical GPU. Times are in Unix milliseconds.
 type device struct {
 	id string
@@ -114,9 +118,9 @@ func (o *observation) reading(f field) float64 {
 	return math.NaN()
 }
 
-// choose adds r to rows, or resolves its conflict with one of them. The first metric that has a value takes precedence,
-// except for faults. Then comes the newest sample, if the labels tell, and then the largest value. Without staleness
-// markers, old series remain for the whole lookback.
+// choose adds r to rows, or keeps the better of r and the row that it conflicts with. The row of the earlier read wins,
+// unless the field is a fault. Next, for fields with a series per workload (ofOwner), the newer scrape wins, because
+// without stale markers an old series remains for the whole lookback. Otherwise the larger value wins.
 func (o *observation) choose(rows []*row, r *row, conflicts func(*row) bool) []*row {
 	i := slices.IndexFunc(rows, conflicts)
 	if i < 0 {
@@ -245,7 +249,8 @@ func (d *device) apart(a, b *row, cfg *Config) bool {
 // vitals are the readings that keep changing on a working GPU. NaN means unknown.
 type vitals struct{ power, temperature, energy float64 }
 
-// event is an XID and the time of its first sample, or 0 if it is older than the GPU's. The zero value means none.
+// event is an XID and the time of its first sample. The time is 0 ("undated") if the XID was already there when the GPU
+// was first seen. The zero value means no XID.
 type event struct {
 	code int
 	time int64
@@ -349,6 +354,7 @@ func (d *device) updateXID() {
 		if e.code <= 0 {
 			continue
 		}
+		// Neither a repeated nor an undated event is newer, so neither makes the GPU unhealthy.
 		if e.time > d.xid.time {
 			d.latch(e)
 		}
@@ -452,6 +458,7 @@ func (d *device) isFaulty() bool { return d.fault.code != 0 || d.reportedSince !
 // works reports whether a workload evidently computes on the GPU, whatever faults it has had.
 func (d *device) works() bool {
 	isLive := d.changes > minLiveChanges && d.repeats < minFrozenRepeats
+	// A hung GPU can spin at full utilization, but then hardly accesses its memory.
 	return len(d.holders) > 0 && isLive && d.reading(fieldUtilization) >= busyThreshold &&
 		d.reading(fieldMemoryActivity) > maxSpinActivity
 }

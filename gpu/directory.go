@@ -10,6 +10,8 @@ import (
 
 // directory finds the nodes, racks and workloads of the inventory by the names that signals have for them. It is valid
 // for one step.
+// A signal is a field of a network port, a coolant loop or a workload, as opposed to a GPU (see signal.go). A row is
+// one input series. The holder of a GPU is the pod or job to which it is allocated.
 type directory struct {
 	*tracker
 	subjects map[name][]*subject
@@ -170,7 +172,7 @@ func (dir *directory) nodeOf(r *row) (_ *subject, bootTime int64) {
 	host := r.host()
 	hostName := r.first(r.Labels.Host)
 	for _, h := range dir.inCluster(dir.hosts[node], cluster) {
-		hostName = max(hostName, h.first(h.Labels.Host))
+		hostName = max(hostName, h.first(h.Labels.Host)) // Any name beats none, whatever the order of the rows.
 		if h.field == fieldHostBoot {
 			bootTime = max(bootTime, millis(h.value))
 		}
@@ -227,11 +229,12 @@ func (dir *directory) locateLoop(key *signalKey, r *row) {
 	}
 }
 
-// workloadOf returns the workload of a row, or nil. The place counts only if the row names none: a job that has ended,
-// or a pod without GPUs, is not the workload that has the GPUs of its node.
+// workloadOf returns the workload of a row, or nil. It goes by the row's node and GPU only if the row names no job or
+// pod: a job that has ended, or a pod without GPUs, is not the workload that has the GPUs of its node.
 func (dir *directory) workloadOf(r *row) *subject {
 	c := r.claims()
 	if c.job != "" || c.pod.name != "" {
+		// The stem is the pod's name without its generated suffix, which may be the name of its workload.
 		return dir.find(r.first(dir.cfg.ClusterLabels), name{kind: holderName, name: c.job},
 			name{holderName, c.pod.namespace, c.pod.name}, name{workloadName, c.pod.namespace, c.stem().name})
 	}

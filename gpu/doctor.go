@@ -21,6 +21,13 @@ import (
 	"github.com/varvedb/varve/pkg/rules"
 )
 
+// The doctor runs the GPU model in memory, and inspects its state. It uses the model's terms:
+//
+//   - A source describes the metrics of one kind of exporter or scheduler.
+//   - A field is a quantity, such as power. A read supplies a field from one metric, and a row is one series of a read.
+//   - A presence row shows that a GPU exists. Its values are the times of scrapes, in Unix seconds.
+//   - The tracker joins rows into devices (GPUs) and their holders, the pods or jobs that use them.
+
 // Diagnosis describes a tenant's GPU metrics at one time, and what the built-in rules can make of them.
 type Diagnosis struct {
 	Time time.Time `json:"time"`
@@ -193,8 +200,8 @@ func (d *doctor) checkExporter(from reader, rows []*row) {
 		Conventions: slices.Sorted(maps.Keys(conventions)),
 	})
 
-	// Query each metric by its bare name to see which GPUs export it. The rows do not tell, because they are only
-	// those that satisfy a condition.
+	// Query each metric by its bare name, the first matcher of its selector, to see which GPUs export it. The rows do
+	// not tell, because they lack the series that fail the read's condition.
 	for _, r := range from.reads {
 		for _, s := range d.instant("%s", r.scan.inputs[0][:1]) {
 			found := &row{labelSet: newLabelSet(r.schema.appendKey(nil, s.Metric)), read: r}
@@ -202,6 +209,7 @@ func (d *doctor) checkExporter(from reader, rows []*row) {
 			// The condition of a fault picks out the bad values, and that of a reading the valid ones.
 			isFiltered := r.traits&isFault == 0 && r.If != "" && r.Function == "" && len(s.Floats) > 0
 			isUsable := !isFiltered || r.If.holds(s.Floats[0].F)
+			// If two GPUs report the same ID, the tracker may know this one by its twinID.
 			for _, id := range []string{found.id, found.twinID(d.cfg)} {
 				key := gpuField{id, r.field}
 				d.exported[key] = true
@@ -210,6 +218,7 @@ func (d *doctor) checkExporter(from reader, rows []*row) {
 		}
 	}
 	for id, g := range devices {
+		// A GPU that is divided by MIG (Multi-Instance GPU) has series of instances, but no utilization.
 		isMIG := slices.ContainsFunc(g.info, (*row).isOfInstance) && !d.has[gpuField{id, fieldUtilization}]
 		d.has[gpuField{id, inMIGMode}] = isMIG
 		d.has[gpuField{id, needWhole}] = !isMIG
@@ -236,6 +245,7 @@ func (r *row) addConventions(conventions map[string]bool, cfg *Config) {
 // modelSeries prefers the recorded series to the computed ones, because they reflect the server's flags and remember
 // missing GPUs.
 func (d *doctor) modelSeries(computed promql.Matrix) promql.Matrix {
+	// The value of metricCompletion is the time of a recorded step, in seconds.
 	last := d.instant("max(last_over_time(%s[%s]) <= time())", metricCompletion, model.Duration(d.cfg.Expiry))
 	if len(last) > 0 {
 		d.LastRecorded = time.UnixMilli(millis(last[0].Floats[0].F)).UTC()
@@ -244,6 +254,7 @@ func (d *doctor) modelSeries(computed promql.Matrix) promql.Matrix {
 	if d.ModelRunning {
 		wanted := rules.Named(metricInfo, metricFault, metricAllocated, metricFailedReads, metricUnmatched,
 			metricUnaccounted, metricNodeAbsent)
+		// A lookback of 1 ms selects only the samples of that step.
 		return d.query(wanted.String(), d.LastRecorded, time.Millisecond)
 	}
 	if len(computed) > 0 {
@@ -353,6 +364,7 @@ func (d *doctor) checkOwners(t *tracker) {
 					key.namespace, key.name, g.node)
 			}
 		}
+		// unnamed holds the scheduler's requests on this node whose pod the exporter names on too few GPUs.
 		if len(g.host.unnamed) == 0 || g.host.reporting == 0 {
 			continue
 		}
@@ -392,7 +404,8 @@ type misreading struct {
 	unit       string
 }
 
-// misreadings check the energy counter by its growth relative to the power.
+// misreadings lists the known mistakes. For the energy counter, the ranges apply to its rate divided by the GPU's
+// power.
 var misreadings = []misreading{
 	{"*_ratio", 1.1, 110, 100, "percent instead of a ratio"},
 	{"utilization_ratio", 0, 0.0099, 0.01, "a ratio instead of percent"}, // Exporters report whole percent.
@@ -437,6 +450,7 @@ func (d *doctor) checkUnits(rows []*row) {
 
 // fixUnit names the fields behind a read whose values are too large by a factor, and says how to correct them.
 func (d *doctor) fixUnit(r *read, factor float64) (field, fix string) {
+	// If the values arrive through a metric alias, the alias needs the correction. Otherwise, the source does.
 	var names, aliases []string
 	for _, p := range alias.DCGM() {
 		if r.scan.inputs[0][0].Value == p.Alias && d.stored(p.Name) {
@@ -484,6 +498,7 @@ func (d *doctor) checkIgnored(rows []*row, skipped int) {
 		}
 	}
 	// DCGM's sentinels and single bad samples are no sign of a wrong unit.
+	// The sentinels for 32-bit fields start at 2^31 - 16, and the others at 2^47.
 	diverted := d.instant("count by (%s) (count_over_time(%s[%s]) > 2 and (%[2]s < 2^31 - 16 or %[2]s > 2^31 < 2^47))",
 		outofrange.SourceLabel, outofrange.MetricName, model.Duration(2*lookback))
 	for _, s := range diverted {
@@ -531,6 +546,7 @@ func (d *doctor) checkScrapes(rows []*row) {
 		cluster := r.first(d.cfg.ClusterLabels)
 		node := r.node(d.cfg)
 		target := r.get(model.InstanceLabel)
+		// r is a presence row, so its values are scrape times in seconds.
 		for i := 1; i < len(r.points); i++ {
 			if gap := r.points[i].F - r.points[i-1].F; gap > (frozenAfter + time.Minute).Seconds() {
 				d.reportOnce("Scrape at least every ten minutes, or GPUs may seem missing.",

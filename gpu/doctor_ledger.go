@@ -44,7 +44,8 @@ func (c comparison) describe() string {
 	return fmt.Sprintf("%s has %g instead of %g", subject, c.ledger, c.scheduler)
 }
 
-// checkLedger names the nodes and workloads for which the ledger and the scheduler differ.
+// checkLedger names the nodes and workloads for which the ledger and the scheduler count different numbers of GPUs.
+// t is the doctor's own run of the GPU model, and recorded holds the latest results of the rulers' model, if that runs.
 func (d *doctor) checkLedger(t *tracker, recorded promql.Matrix) {
 	// The doctor's tracker has seen only minutes. The model also knows the owners of GPUs that have been silent longer.
 	// So a difference on a node counts only if the model has recorded it too.
@@ -62,6 +63,7 @@ func (d *doctor) checkLedger(t *tracker, recorded promql.Matrix) {
 
 	differences := map[string][]string{}
 	for _, c := range t.reconcile() {
+		// The model records differences only for nodes, so a comparison without a node cannot be confirmed.
 		isConfirmed := c.node == "" || confirmed[comparison{check: c.check, nodeKey: c.nodeKey}]
 		if c.scheduler != c.ledger && isConfirmed {
 			differences[c.check] = append(differences[c.check], c.describe())
@@ -87,9 +89,11 @@ func (d *doctor) checkLedger(t *tracker, recorded promql.Matrix) {
 func (d *doctor) checkUnowned(t *tracker) {
 	nodes := map[string]bool{}
 	for _, g := range t.order {
+		// An owner is expected if the model records whether the GPU is allocated, or if any workload is running.
 		expectsOwner := d.has[gpuField{g.id, needWorkload}] || len(t.running) > 0
 		isBusy := g.reporting(t.time) && !g.isFaulty() && g.reading(fieldUtilization) >= busyThreshold
-		if expectsOwner && isBusy && len(g.leases) == 0 && !g.host.closed { // Closed nodes run stress tests.
+		// A lease is a workload's hold on the GPU. Closed (cordoned or drained) nodes run stress tests without one.
+		if expectsOwner && isBusy && len(g.leases) == 0 && !g.host.closed {
 			nodes[g.host.describe()] = true
 		}
 	}
@@ -100,6 +104,7 @@ func (d *doctor) checkUnowned(t *tracker) {
 }
 
 // checkFaultSources reports a tenant's own checker if it finds a fault on a node that the model does not know.
+// A checker is a custom source of node faults, and each row is one series of a source.
 func (d *doctor) checkFaultSources(t *tracker, rows []*row) {
 	for _, r := range rows {
 		if !r.custom || r.field != fieldNodeFault {

@@ -15,6 +15,10 @@ import (
 )
 
 // A source file can say that a node has a fault, and why. This file turns such statements into incidents.
+//
+// A source file maps an exporter's metrics to the fields of the model (source.go). Each entry of a field has the type
+// metric, and its Selector[0] matches the metric name. A read is the query for an entry. An incident is a recent fault
+// that can explain lost time (incident.go).
 
 // fault is what is wrong with a node or one of its parts, and who says so. It also holds the reason for maintenance.
 type fault struct{ reason, source string }
@@ -128,6 +132,7 @@ func (h *host) mark(reason string, previous *host) (isNew bool) {
 // taint that does not keep pods away reserves the node, and stops being new.
 func (t *tracker) schedulesDespiteClosure(h, previous *host) bool {
 	o := previous.outage
+	// The node is out of service, and neither an incident nor maintenance explains it.
 	isUnexplained := o.since != 0 && o.cause.uuid == "" && !o.planned
 	if !isUnexplained || !previous.listed {
 		return false
@@ -156,6 +161,7 @@ func (h *host) setMark(reason string, isNew bool) {
 func (t *tracker) noteStatedFaults(h *host) {
 	for _, f := range h.faults {
 		key := h.incidentKey().withFault(f)
+		// Only one ruler records the incident, but each adds it to its own bulletin (see activity.go).
 		if t.lanes.recordsShared() {
 			t.noteIncident(key, 0, f, mayStopJobs)
 		}

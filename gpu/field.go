@@ -81,7 +81,7 @@ type trait int
 
 const (
 	isRecorded  trait = 1 << iota // The model records it as it is, under its own name.
-	isFault                       // It matters only if it is above 0.
+	isFault                       // It matters only if it is above 0, which need not mean a fault.
 	isCounter                     // Its metric is a counter.
 	isRecent                      // Its value is the recent increase of that counter.
 	isMemory                      // It adds up over partitions.
@@ -218,6 +218,7 @@ func (f *field) UnmarshalYAML(n *yaml.Node) error {
 // metricName returns the name under which a reading or a signal is recorded.
 func (f field) metricName() string {
 	if fields[f]&isSignal != 0 {
+		// The state and the rate of a port are recorded only once they have fallen, under other names; see levels.
 		return cmp.Or(levels[f], reservedPrefix+string(f))
 	}
 	if fields[f]&sumsByNode != 0 {
@@ -283,7 +284,7 @@ func (t *tracker) recordReadings(out *output, d *device) (utilization float64) {
 func (d *device) addRecentErrors() {
 	for _, r := range d.counters {
 		// d.counters holds both the current values and, from their follow-up reads, the recent minimums.
-		if r.then == nil || !d.isLatest(r) {
+		if r.then == nil || !d.isLatest(r) { // Only a current value has a follow-up read, r.then.
 			continue
 		}
 		lowest := r.value
@@ -309,7 +310,8 @@ func (d *device) mediaActivity() float64 {
 	return 0
 }
 
-// isLatest reports whether a row is from the latest scrape, as far as its labels tell.
+// isLatest reports whether a row is from the GPU's latest scrape, and so newer than d.previousTime, the scrape before.
+// A row whose scrape time is unknown (0) counts as latest.
 func (d *device) isLatest(r *row) bool {
 	at := millis(d.scrapeTime(r))
 	return at == 0 || at > d.previousTime

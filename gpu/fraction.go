@@ -12,6 +12,7 @@ func (d *device) statedShare(workload workloadKey) float64 {
 	if len(d.grants) == 0 || !d.isWhole() {
 		return 0
 	}
+	// Memory is granted in bytes, and cores as a fraction. known returns its second argument if the first is NaN.
 	memory := d.granted(workload, fieldHolderMemory) / known(d.reading(fieldSharedMemory), d.totalMemory())
 	if !isFinite(memory) {
 		memory = 0
@@ -19,7 +20,8 @@ func (d *device) statedShare(workload workloadKey) float64 {
 	return min(1, max(memory, d.granted(workload, fieldHolderCores)))
 }
 
-// granted returns the sum of a field over the containers of a workload. It takes them all from the same metric.
+// granted returns the sum of a field over the containers of a workload. To count no container twice, it uses only the
+// first metric (read) that supplies the field, and skips the rows that another replica of the exporter repeats.
 func (d *device) granted(workload workloadKey, f field) (sum float64) {
 	var counted []*row
 	for _, r := range d.grants {
@@ -43,7 +45,7 @@ func (d *device) divideAmongHolders() (ok bool) {
 		h := &d.holders[i]
 		if stated := d.statedShare(h.key); stated > 0 {
 			h.share = stated
-		} else if h.share == 0 {
+		} else if h.share == 0 { // A holder from keepOwnersWhileBusy keeps its last share.
 			h.share = d.shareOf(h.row) / d.sharers(*h)
 		}
 		total += h.share
@@ -52,5 +54,6 @@ func (d *device) divideAmongHolders() (ok bool) {
 	for i := range d.holders {
 		d.holders[i].share /= max(1, total)
 	}
+	// shareOf returns NaN for a partition of unknown size.
 	return !math.IsNaN(total)
 }

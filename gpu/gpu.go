@@ -217,6 +217,7 @@ func NeedsAdmin(g *rules.Group) error {
 }
 
 // Extends reports whether a tenant's group is part of the model rather than a group of its own.
+// That holds for the names varve.gpu and varve.gpu.*, but not for varve.gpus.
 func Extends(g *rules.Group) bool { return strings.HasPrefix(g.Name+".", GroupName+".") }
 
 // group merges the rules into one group. A rule in overrides that replaces no other rule is added.
@@ -257,6 +258,7 @@ func (m member) replaces(old member) bool {
 
 // override applies the rules of g. A replacement takes the position of the old rule, because later rules may read it.
 func override(members []member, g *rules.Group) []member {
+	// Insert all rules before deleting any, so that several rules of one name all find the old rule's position.
 	for _, r := range g.Rules {
 		i := slices.IndexFunc(members, member{r, g}.replaces)
 		if i < 0 {

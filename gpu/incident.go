@@ -66,11 +66,12 @@ type notice struct {
 	incident
 }
 
+// failure describes the incident to workloads. It blocks no GPU that stopped working more than incidentDelay earlier.
 func (n notice) failure() failure {
 	return failure{time: n.since, node: n.node, uuid: n.id, workedBefore: incidentDelay}
 }
 
-// isFailure reports whether the ledger has counted the incident.
+// isFailure reports whether the ledger has counted the incident. A symptom says that a node is down, but not why.
 func (i incident) isFailure() bool { return i.counted || (i.effect == disablesGPU && !i.isSymptom()) }
 
 // incidentDelay is how much later than its effects an incident may show, given different scrapes.
@@ -83,10 +84,11 @@ func (t *tracker) lasts(i incident) bool { return t.time-i.seen <= t.cfg.Interva
 // 0, that is the first step at which it was noted.
 func (t *tracker) noteIncident(key incidentKey, since int64, f fault, e effect) int64 {
 	i, isKnown := t.incidents[key]
-	// A reading that hovers around its threshold is one incident.
+	// A known incident continues if it has had no break. So does a warning after a break, because a reading that hovers
+	// around its threshold is one incident. bulletin.causes has the IDs of the incidents that still cost time.
 	if isKnown && (t.lasts(i) || e == onlyWarns) {
 		since = cmp.Or(since, i.since)
-	} else if !t.bulletin.causes[key.id] { // Nothing waits for the last one any more, so this is another.
+	} else if !t.bulletin.causes[key.id] { // The previous incident is over, so this is a new failure.
 		i.counted = false
 	}
 	i.since = cmp.Or(since, t.time)
@@ -109,6 +111,7 @@ func (t *tracker) noteUnreadyNodes() {
 	lastStep := t.time - t.cfg.Interval.Milliseconds()
 	isSeenInUse := func(d *device) bool { return len(d.holders) > 0 && d.sampleTime > lastStep }
 	for node, h := range t.hosts {
+		// down means that the node does not respond, and closed that it was cordoned, drained or powered down.
 		if h.down && !h.closed && slices.ContainsFunc(h.devices, isSeenInUse) {
 			t.noteIncident(node.incidentKey(), 0, ownFault(reasonUnready), mayStopJobs)
 		}
@@ -124,6 +127,8 @@ func (t *tracker) noteFaults(d *device) (disabledSince int64) {
 	}
 	reporting := d.reporting(t.time)
 	isNewXID := d.xid.time != 0 && t.time-d.xid.time <= lookback.Milliseconds()
+	// A GPU is withdrawn if the scheduler no longer offers it. d.failed means that the ledger has already counted the
+	// GPU's failure, and h.reporting is the number of the node's GPUs that report.
 	isSingledOut := d.withdrawn && h.withdrawn < len(h.devices) // A restart of the device plugin withdraws all.
 	switch {
 	case !reporting && d.failed && d.isFaulty():
@@ -156,6 +161,8 @@ func (t *tracker) spreadIncidents() {
 			if n.effect != mayStopJobs {
 				continue
 			}
+			// A fault from a source file, as opposed to one that the model has detected, is over once it is no longer
+			// reported.
 			hasPassed := n.source != ownSource && !t.lasts(n.incident)
 			isWarning := slices.Contains(h.warnings, n.fault)
 			if (hasPassed || isWarning) && !n.hadOutage {

@@ -24,14 +24,15 @@ const (
 	laneDigits = "0123456789abcdef"
 )
 
-// laneOf returns the lane of a GPU. That is the last digit of its ID if possible, for which queries can select.
+// laneOf returns the lane of a GPU. If possible, that is the last digit of its ID, so that a matcher can select it.
 // The ID must not be empty.
 func laneOf(id string) int {
-	if serial, _, _ := strings.Cut(id, "@"); serial != "" { // Twins stay together; see row.twinID.
+	// GPUs that report the same ID are told apart by a suffix after "@", and share a lane; see row.twinID.
+	if serial, _, _ := strings.Cut(id, "@"); serial != "" {
 		id = serial
 	}
 	digit := strings.Index(laneDigits, strings.ToLower(id[len(id)-1:]))
-	isPlace := strings.Contains(id, "/") // See row.place.
+	isPlace := strings.Contains(id, "/") // The GPU has no usable ID, and is named by its location; see row.place.
 	if digit >= 0 && !isPlace {
 		return digit
 	}
@@ -83,11 +84,12 @@ func (s laneSet) label() string {
 }
 
 // matcher returns a matcher that leaves out most series of other lanes, given the presence rows of a source, or nil.
+// Presence rows are the series that show which GPUs exist.
 func (s laneSet) matcher(presence []row) *labels.Matcher {
 	if s.isComplete() || len(presence) == 0 || len(presence[0].Labels.ID) == 0 {
 		return nil
 	}
-	name := presence[0].Labels.ID[0]
+	name := presence[0].Labels.ID[0] // The name of the source's preferred ID label, such as UUID.
 	needed := s
 	// A GPU whose ID label is a placeholder gets its lane from its place. The last digit of that label must then pass
 	// the matcher too, even if it names another ruler's lane.
@@ -118,7 +120,7 @@ func AwaitLanes(ctx context.Context, query rules.QueryFunc, step rules.Steps) er
 		if err != nil {
 			return err
 		}
-		if len(m) >= NumLanes {
+		if len(m) >= NumLanes { // Each lane writes one series of metricCompletion.
 			return nil
 		}
 		if time.Now().After(deadline) {

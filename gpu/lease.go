@@ -9,7 +9,8 @@ import (
 // it, or stays with its last owner until there is evidence that this has ended.
 //
 // A holder is an owner's use of a reporting GPU, and is worked out again at each step. A lease carries the owner from
-// one step to the next, also while the GPU is silent.
+// one step to the next, also while the GPU is silent. A step is one evaluation of the model, and t.time is the current
+// one. Every ruler tracks the leases of all GPUs, but has the readings only of its own; see lane.go.
 
 // maxUnconfirmed is how long a GPU keeps an owner that nobody confirms. A node that has crashed may be charged for that
 // long, as it is anyway without stale markers.
@@ -172,6 +173,7 @@ func (d *device) lease(key workloadKey) *lease {
 // countNamed returns how many of a pod's GPUs the exporter accounts for: all if the pod only hosts batch jobs.
 func (t *tracker) countNamed(h *host, q request) (n int) {
 	c := q.claims()
+	// See findJobHost. The stem is the pod's name without its generated suffix, so its sibling pods count too.
 	if t.jobHosts[jobHostKey{h.devices[0].cluster, c.stem()}] != 0 {
 		return len(h.devices)
 	}
@@ -268,6 +270,7 @@ const (
 // misfit ranks the GPUs that a pod may have. The lowest is the most likely.
 func (t *tracker) misfit(d *device, pod workloadKey) int {
 	wasOwn, wasHeld := t.lastHeld(d, pod)
+	// The bulletin holds what each GPU's own ruler saw at the last step, so all rulers rank the GPUs alike.
 	switch hint := t.bulletin.hints[d.id]; {
 	case !wasOwn && (wasHeld || hint == hintFailed):
 		return misfitTakenOrFailed

@@ -110,6 +110,7 @@ func divide(entries []entry, d *device, disabled bool, utilization float64, usag
 	if len(d.partitions) == 0 && len(usages) == 0 && utilization >= busyThreshold {
 		unowned = 1
 	}
+	// The loop above has counted all busy partitions, so subtract those that have an owner.
 	unowned = min(rest, max(0, unowned-active))
 	add(Busy, nil, unowned)
 	add(Free, nil, rest-unowned)
@@ -126,6 +127,7 @@ type ledger struct {
 }
 
 // addReporting records the GPU that is selected in the output. power is NaN if it is unknown.
+// disabledSince is the time at which a fault disabled the GPU, in Unix milliseconds, or 0.
 func (l *ledger) addReporting(d *device, disabledSince int64, utilization, power float64, usages []usage) {
 	if d.isFaulty() && !d.failed {
 		l.out.add(LedgerFailures, 1, "model", d.model, "reason", d.faultReason())
@@ -158,6 +160,7 @@ func (l *ledger) recordBusyClock(d *device) {
 // addMissing is like addReporting for a GPU that does not report. Its owners go on paying unless it has failed, or its
 // peers have stopped.
 func (l *ledger) addMissing(d *device, disabledSince int64) {
+	// If other GPUs of the node still report, the exporter works, and this GPU has vanished.
 	if d.host.reporting > 0 && !d.failed {
 		l.out.add(LedgerFailures, 1, "model", d.model, "reason", reasonMissing)
 		d.failed = true
@@ -166,6 +169,8 @@ func (l *ledger) addMissing(d *device, disabledSince int64) {
 
 	l.entries = l.entries[:0]
 	rest := 1.0
+	// A lease remembers an owner and its last observed share. It is dormant if the job is no longer listed. Its peers are
+	// the GPUs that work in step with this one.
 	for _, held := range d.leases {
 		hasStopped := held.basis == dormant || l.classifier.previous.blocked[job{d.cluster, held.peers}]
 		if disabledSince != 0 || d.host.down || hasStopped {
@@ -186,6 +191,7 @@ func (l *ledger) addMissing(d *device, disabledSince int64) {
 }
 
 // markUnavailable changes the unheld entries of a GPU that is out of service.
+// d.closure is the period for which the scheduler has not offered the GPU, and is zero while it does.
 func (l *ledger) markUnavailable(d *device) {
 	for i, e := range l.entries {
 		if d.closure.since != 0 && e.owner == nil && (e.state == Free || e.state == Unknown) {

@@ -54,6 +54,8 @@ func (s *Spec) Origins(ctx context.Context, query rules.QueryFunc, steps rules.S
 		return fmt.Sprintf("%s(%[1]s_over_time(%s[%dms]))", f, metric, steps.Interval)
 	}
 	// The result is 0 for the same settings, and otherwise the seconds that the recorded step stands for.
+	// metricSettings holds the result of hashSettings for each lane (group of GPUs), so min == max == s.settings means
+	// that all lanes match. A step that has no ledger, but only its completion marker, gives 1.
 	expr := fmt.Sprintf("0 * (%s == %s == %.0f) or %s or group(%s)", over("min", metricSettings),
 		over("max", metricSettings), s.settings, over("max", LedgerRecordedSeconds), over("max", metricCompletion))
 	// A step stands for the interval that ends with it. If that used to be five minutes, the step at 10:05 also covers

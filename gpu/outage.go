@@ -21,7 +21,7 @@ const (
 // closure is a period in which the scheduler does not offer a GPU or a node. The zero value means none.
 type closure struct {
 	since int64
-	cause failure // Zero unless a fault explains it.
+	cause failure // Zero unless a fault explains the closure. cause.uuid, an incident's ID, tells if one does.
 }
 
 // outage is the closure of a whole node. It outlasts the replacement of a GPU, and all rulers compute it alike.
@@ -29,9 +29,11 @@ type outage struct {
 	closure
 	fault        // The reason and the source of its cause.
 	planned bool // A source has called it maintenance.
-	listed  bool // The scheduler has listed the node, so if it says nothing at all, the outage has not ended.
+	listed  bool // The scheduler has described the node during the outage.
 }
 
+// isOutOfService reports whether the scheduler has closed the node (cordoned, tainted, drained or powered it down), or
+// says that it does not respond.
 func (h *host) isOutOfService() bool { return h.closed || h.down }
 
 // isClosedFor reports whether a source gives a fault as the very reason for which a node is closed, as Slurm does.
@@ -43,6 +45,7 @@ func (h *host) isClosedFor(f fault) bool {
 func (t *tracker) updateOutage(h *host) {
 	o := &h.outage
 	if !h.isOutOfService() {
+		// If the scheduler has merely stopped describing the node, that does not end the outage.
 		if h.listed || !o.listed {
 			*o = outage{}
 		}
@@ -74,7 +77,10 @@ func (t *tracker) causesOf(h *host, closedSince int64) (causes []notice) {
 	for _, n := range t.bulletin.incidents[h.nodeKey] {
 		// Whatever is done to a node once it is closed, such as a reboot, looks like a fault.
 		cameLater := n.since > closedSince+t.cfg.Interval.Milliseconds() && !h.isClosedFor(n.fault)
-		mayBeKubelet := n.reason == reasonUnready && !t.bulletin.causes[n.id] // No workload has stopped.
+		// If an unready node has cost no workload any time, only its kubelet may have failed.
+		mayBeKubelet := n.reason == reasonUnready && !t.bulletin.causes[n.id]
+		// An incident with which the node kept running for over failureMemory was tolerated, unless it has disabled a
+		// GPU and the node has not been out of service since.
 		needsRepair := n.effect == disablesGPU && !n.hadOutage
 		wasTolerated := !needsRepair && n.since < closedSince-failureMemory.Milliseconds()
 		// Weak evidence does not turn planned maintenance into a failure.

@@ -145,6 +145,7 @@ func (o *output) total(metric string, pairs []string) *outputSeries {
 }
 
 // addCompletionMarker declares that the step of a lane is complete. It is stored after all other series.
+// A lane is a group of GPUs that one ruler records; see lane.go.
 func (o *output) addCompletionMarker(lane string) {
 	if !o.discards {
 		pairs := []string{"lane", lane}
@@ -176,8 +177,9 @@ func (g *seriesGroup) find(key uint64) (_ *outputSeries, isNew bool) {
 	return &g.series[i], isNew
 }
 
-// mergeLast returns the series that has the labels of the last one. Two keys give the same labels if one pair overrides
-// another, and the stale marker of the old series would then displace the value of the new one.
+// mergeLast returns the series that was just added, or drops it in favor of an earlier one with the same labels. Two
+// keys give the same labels if one pair overrides another. If both series were kept, the stale marker of the old one
+// would displace the value of the new one.
 func (g *seriesGroup) mergeLast() *outputSeries {
 	n := len(g.series) - 1
 	last := g.series[n]
@@ -213,6 +215,7 @@ func (o *output) accumulate(s *outputSeries, v float64) {
 
 // markStale adds a stale marker if a series has lost its value at a step before next.
 func (o *output) markStale(s *outputSeries, next int64) {
+	// due is the step after the last value. An open series without points got its last value before this flush.
 	due := o.steps.Start
 	if n := len(s.points); n > 0 {
 		due = s.points[n-1].T + o.steps.Interval
@@ -245,7 +248,7 @@ func (o *output) flush(ctx context.Context, write WriteFunc) error {
 	return err
 }
 
-// batchSize is the number of series from which a batch is written.
+// batchSize is the number of series at which a batch is full. Groups are not split, so a batch may have more.
 const batchSize = 8192
 
 // write writes the series of some groups in batches. It stops at the first retryable error. After any other error it

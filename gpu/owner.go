@@ -13,6 +13,10 @@ import (
 // This file works out who uses a GPU. The labels of a row make a claim, which names a pod or a batch job. If that is a
 // real workload, it becomes an owner, with the team and the name that its scheduler reports. A holder ties an owner to
 // a GPU or to one partition, and a usage adds up all that an owner holds of one GPU.
+//
+// A row is one input series at the current step (row.go). r.Labels is not its label set: it lists the names under which
+// the row's source reports each fact, and r.first returns the first value among them. A partition is a fixed part of a
+// GPU, such as a MIG instance, and r.partition is "" for a whole GPU.
 
 // workloadKey identifies a pod or, without a namespace, a batch job within a cluster.
 type workloadKey struct{ namespace, name string }
@@ -92,7 +96,8 @@ func (c *claim) key() workloadKey {
 	return c.pod
 }
 
-// observeClaim notes the pods that a GPU's row shows to be no workloads.
+// observeClaim notes the pods that a GPU's row shows not to be workloads: exporters, and hosts of batch jobs. For
+// example, with pod="exporter-x" and exported_pod="train-0", the former is the exporter's own pod.
 func (t *tracker) observeClaim(r *row) {
 	c := r.claims()
 	if c.pod.name != c.targetPod.pod { // The scrape has renamed the workload's label, because the target has its own.
@@ -108,7 +113,7 @@ func (t *tracker) recordJobHosts(out *output) {
 	for k, lastJob := range t.jobHosts {
 		if t.time-lastJob > t.cfg.Expiry.Milliseconds() {
 			delete(t.jobHosts, k)
-		} else if t.lanes.recordsShared() {
+		} else if t.lanes.recordsShared() { // Of the rulers that share the GPUs, only one records this.
 			out.addTotal(metricJobHost, seconds(lastJob), "cluster", k.cluster, "namespace", k.stem.namespace,
 				"workload", k.stem.name)
 		}
@@ -161,6 +166,7 @@ type holder struct {
 
 // findHolders returns the holders of a GPU. An owner that several scrapes report counts once.
 func (t *tracker) findHolders(d *device) (holders []holder) {
+	// d.info has the exporter's rows that show the GPU to be present, and d.holds the rows of fieldHolder.
 	for _, r := range d.info {
 		if d.current(r) && t.namesWorkload(r) && !t.hasLeft(d, r.claims().key()) {
 			holders = addHolder(holders, t.ownerOf(d, r), r)
@@ -215,6 +221,7 @@ func (t *tracker) namesWorkload(r *row) bool {
 func (t *tracker) ownerOf(d *device, r *row) *owner {
 	c := r.claims()
 	key := c.key()
+	// info has the scheduler's descriptions of the workload, and targets the up series of the row's scrape target.
 	info := t.inCluster(t.workloads[key], d.cluster)
 	targets := t.inCluster(t.targets[c.targetPod.instance], d.cluster)
 	listing := info // The rows that show that a scheduler knows the workload.
@@ -235,6 +242,7 @@ func (t *tracker) ownerOf(d *device, r *row) *owner {
 	}
 
 	r.ownerInfo = append(r.ownerInfo[:0], joined...)
+	// A pod in a namespace such as runai-reservation only reserves the GPU for other pods, so it stays unnamed.
 	if r.ReservationNamespaces.matches(key.namespace) {
 		r.owner = &owner{}
 		return r.owner
@@ -418,6 +426,7 @@ func (d *device) unseenShare() float64 {
 	seen := map[string]bool{}
 	unseen := 1.0
 	for _, r := range d.info {
+		// Unless partitions always add up to the whole GPU, the remainder may simply be free.
 		if !r.PartitionsAreComplete {
 			return 0
 		}

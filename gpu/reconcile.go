@@ -8,7 +8,9 @@ import (
 
 // The ledger follows the exporters, which can miss a node or misname a workload in more ways than Varve knows. So each
 // step also compares it with the scheduler's own figures. That changes no entry, and only shows where the two differ.
-// It uses what all rulers know, and the ruler with the first lane records it.
+// The comparison uses only what all rulers know, so one of them records it: the ruler with the first lane (share of the
+// GPUs). A demand is a scheduler's series that says that a workload needs GPUs, and a lease is the ledger's record that
+// a workload holds one. A row or host is lapsed if its scheduler has fallen silent, so that its facts are old.
 
 // LedgerCheckSeconds holds the GPU-seconds of one step that the label "check" compares, once for each "side". An hour
 // without the scheduler's side has not been checked.
@@ -33,7 +35,7 @@ type comparison struct {
 	nodeKey
 	workload          workloadKey
 	scheduler, ledger float64
-	isInTotal         bool // Another comparison has it in the total of its cluster.
+	isInTotal         bool // The comparison of the cluster's total already counts these GPUs.
 }
 
 // reconciler makes the comparisons of one step.
@@ -85,6 +87,7 @@ func (c *reconciler) findUnseenHosts() {
 		for _, r := range facts {
 			if key := c.nodeOfFact(r); c.hostOf(key) == nil {
 				h := &host{nodeKey: nodeKey{c.clusterOf(r), key.node}}
+				// The node has no state from the previous step, hence the empty host.
 				c.applyFacts(h, c.inCluster(facts, key.cluster), &host{})
 				c.unseen[key] = h
 			}
@@ -105,7 +108,8 @@ func (c *reconciler) hasUnseenOutage(cluster string) bool {
 	return false
 }
 
-// countsWholeGPUs reports whether the scheduler's figures for a node are those of boards, as far as anything tells.
+// countsWholeGPUs reports whether the scheduler appears to count physical GPUs on a node, not time slices or
+// partitions.
 func (h *host) countsWholeGPUs() bool {
 	return !h.isSliced && !h.isPartitioned()
 }
@@ -153,6 +157,8 @@ func (c *reconciler) compareTotals() {
 			c.hasTotal[key.cluster] = true
 			sum.check = CheckAllocation
 			sum.ledger = held
+		// The remaining totals are capacities. Skip one if compareCapacity has already covered the nodes, or if it
+		// includes an unknown number of GPUs that are out of service.
 		case c.hasNodeSizes[key.cluster] || c.hasUnseenOutage(key.cluster):
 			continue
 		default:
@@ -277,7 +283,8 @@ func (c *reconciler) compareAllocation(a *allocation) {
 
 	result := comparison{check: CheckAllocation, nodeKey: h.nodeKey, workload: a.workload, ledger: min(1, a.held)}
 	result.isInTotal = a.workload.isJob() && c.hasTotal[h.cluster]
-	// A node on which only four of eight GPUs report looks sliced, but slices are there to be shared.
+	// A node on which only four of eight GPUs report looks time-sliced. But one workload would not request all slices
+	// of a node, so a request for its full capacity is taken to be in whole GPUs.
 	hasWholeNode := a.requested == h.capacity && !h.isPartitioned()
 	running := c.isRunning(a.cluster, a.workload)
 	switch {
@@ -289,6 +296,7 @@ func (c *reconciler) compareAllocation(a *allocation) {
 		}
 	case !running: // A pod that is starting may or may not have its GPUs yet.
 		return
+	// jobHosts has the pods that run batch jobs, by their name without its generated suffix (the stem).
 	case len(c.jobHosts) > 0 && c.jobHosts[jobHostKey{h.cluster, a.demand.claims().stem()}] != 0: // Its jobs pay.
 		return
 	case a.requested > 0 && (h.countsWholeGPUs() || hasWholeNode):
@@ -339,7 +347,7 @@ func (t *tracker) recordIncompleteNodes(out *output) {
 	}
 	for _, hosts := range alike {
 		slices.SortFunc(hosts, func(a, b *host) int { return cmp.Compare(len(a.devices), len(b.devices)) })
-		// Three quarters of the nodes have at least this size.
+		// Only the smallest quarter of the nodes is suspect. usual is the size that all others have at least.
 		smallest := hosts[:len(hosts)/(1+minAlikeNodes)]
 		usual := len(hosts[len(smallest)].devices)
 		for _, h := range smallest {

@@ -16,6 +16,14 @@ import (
 	"github.com/varvedb/varve/pkg/rules"
 )
 
+// The model is computed in steps, which are identified by their time in Unix ms, or 0 for none. Rulers divide the GPUs
+// among them in groups called lanes; see lane.go. Besides its results, each step stores these series:
+//
+//   - A checkpoint of the tracker's state. It includes the bulletin: what the next step must know about other lanes.
+//   - Digests of the state before and after the step, together called a link. If the links of consecutive steps do
+//     not fit, the earlier step has been computed again.
+//   - A completion marker for each lane.
+
 // Options configure a Recorder. The zero value is valid.
 type Options struct {
 	Rank Rank
@@ -57,7 +65,7 @@ func (r *Recorder) Update(spec *Spec) {
 func (r *Recorder) Record(
 	ctx context.Context, query rules.QueryFunc, steps rules.Steps, write WriteFunc,
 ) (active bool, _ error) {
-	if r.tracker == nil || r.tracker.time == 0 { // Without any step so far, history may yet be computed.
+	if r.tracker == nil || r.tracker.time == 0 { // Look again if no step was found: one may have been stored since.
 		if err := r.restoreLast(ctx, query, steps.Start-1); err != nil {
 			return false, fmt.Errorf("restore the model checkpoint: %w", err)
 		}
@@ -243,6 +251,7 @@ func (r *Recorder) restore(ctx context.Context, query rules.QueryFunc, step int6
 		if err != nil {
 			return err
 		}
+		// Recover what the checkpoint omits, such as who works on each GPU, from the input of its step.
 		t.repeat(c, in)
 	}
 	r.tracker = t
@@ -343,7 +352,8 @@ func readCheckpoint(ctx context.Context, query rules.QueryFunc, step int64) (c *
 	return c, err
 }
 
-// readExactly leaves out series that have ended without a stale marker, as they do when a ruler restarts.
+// readExactly reads only the samples that are exactly at the steps. The usual lookback would also find
+// series that have ended without a stale marker, as they do when a ruler restarts.
 func readExactly(ctx context.Context, query rules.QueryFunc, expr string, steps rules.Steps) (promql.Matrix, error) {
 	return query(ctx, rules.Query{Expr: expr, Steps: steps, Lookback: time.Millisecond, Internal: true})
 }

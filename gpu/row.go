@@ -16,13 +16,15 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// row is one series of a read, in the unit of its field. It is valid until the scanner repeats that read.
+// row is one series of a read, which is the query of one exporter metric. The read supplies a field, such as power, and
+// says which labels its exporter uses. Values are in the unit of the field. A row is valid until the scanner repeats
+// its read.
 type row struct {
 	*labelSet
 	*read
 	points []promql.FPoint // The samples from the current step on; see advance.
 	value  float64         // At the current step.
-	lapsed bool            // It is the last word of a scheduler that has fallen silent.
+	lapsed bool            // The value is the last known one from a scheduler that no longer reports.
 }
 
 // labelSet holds the labels of a series that its schema names. All fields of a GPU usually have the same, and keep it
@@ -147,9 +149,11 @@ func (r *row) showsGPU() bool {
 	return !r.idIsPlace || r.first(r.Labels.Model) != "" || r.first(r.Labels.Profile) != ""
 }
 
+// position identifies the row's GPU within its node: by its PCI address, or else by its index.
 func (r *row) position() string { return cmp.Or(r.slot(), r.first(r.Labels.Index)) }
 
-// place says where in the fleet the row's GPU is. Each vendor numbers its GPUs from 0.
+// place returns cluster/node/vendor/position for the row's GPU, or "" if that is too long. It includes the vendor
+// because each vendor numbers its GPUs from 0.
 func (r *row) place(cfg *Config) string {
 	position := r.position()
 	if r.PartitionsHaveIndexes {
@@ -166,8 +170,8 @@ func (r *row) place(cfg *Config) string {
 	return place
 }
 
-// maxPositionLength keeps an ID that joins several labels within the limit for one. Results that are rejected would
-// have every step computed again.
+// maxPositionLength keeps a place, which joins several label values, within the limit for a single value. Otherwise the
+// results would be rejected, and every step computed again.
 const maxPositionLength = 1024
 
 // NormalizeID returns the value of a GPU's "uuid" label. Exporters disagree on the prefix and the case of a UUID.

@@ -68,9 +68,12 @@ func (s scan) narrow(m *labels.Matcher) scan {
 	return s
 }
 
-// acrossRenames names the labels that dcgm-exporter has renamed, so that a series continues when its exporter is
-// upgraded. Without a stale marker, its last reading would otherwise count for the whole lookback. A schema that
-// keeps only one of the two names tells them apart, and gets that label as it is stored.
+// acrossRenames makes a series continue when an upgrade of dcgm-exporter renames a label. Without a stale marker, the
+// old series' last reading would otherwise count for the whole lookback.
+//
+// It adds matchers such as Hostname=~".*", which exclude nothing: a query merges the two spellings of a label only if
+// it mentions one; see alias.Spelling. If the schema keeps only one of the two names, the label is left as it is
+// stored.
 func (s scan) acrossRenames(kept *schema) scan {
 	isDCGM := func(input rules.Selector) bool { return alias.IsDCGM(input[0].Value) }
 	if !slices.ContainsFunc(s.inputs, isDCGM) || s.joinsOperands() {
@@ -84,8 +87,8 @@ func (s scan) acrossRenames(kept *schema) scan {
 	return s
 }
 
-// joinsOperands reports whether expr matches vectors. Such a scan has always ended a series at a rename, and
-// recomputing the past must give the results that were recorded.
+// joinsOperands reports whether expr has a binary operator between vectors. acrossRenames skips such scans: they have
+// always ended a series at a rename, and recomputing the past must give the results that were recorded.
 func (s scan) joinsOperands() bool {
 	hasOperator := s.function == average || s.function == rate || s.function == stepIncrease
 	return len(s.inputs) > 1 || s.endsWithSeries || hasOperator
@@ -98,6 +101,7 @@ func (s scan) expr(interval int64) string {
 	expr := input
 	switch s.function { // 25 minutes hold two samples at the longest scrape interval.
 	case average:
+		// Here and for rate, the right side of "or" serves the series that are scraped too rarely for 5m.
 		expr = fmt.Sprintf("(avg_over_time(%s[5m]) or %[1]s)", input)
 	case increase:
 		expr = fmt.Sprintf("increase(%s[25m])", input)
@@ -120,6 +124,7 @@ func (s scan) expr(interval int64) string {
 	case histogramP99:
 		expr = s.histogramQuantile(0.99)
 	case histogramSum:
+		// "and" drops the rate as soon as the series is stale.
 		expr = fmt.Sprintf("(rate(%[1]s[%[3]s]) and %[1]s or histogram_sum(rate(%[2]s[%[3]s]) and %[2]s))",
 			s.inputs[1], input, model.Duration(s.window))
 	case histogramCount: // It counts only together with its sum, and thus ends with the series too.

@@ -15,6 +15,11 @@ import (
 	"github.com/varvedb/varve/pkg/rules"
 )
 
+// A source is an exporter or a scheduler. A read is the query that supplies one field of the model, such as
+// utilization, from one metric of a source; see source.go. It yields a row for each label set, reduced to the labels
+// that the read's schema lists. A presence read tells which GPUs exist. Signals describe ports, cooling loops,
+// workloads and hosts rather than GPUs. Lanes divide the GPUs among rulers; see lane.go.
+
 // input holds what the sources say at some steps.
 type input struct {
 	steps   rules.Steps
@@ -59,8 +64,8 @@ func newScanner(spec *Spec, opts Options) *scanner {
 	}
 }
 
-// readFields starts a run, and reads the fields that have some traits. Those of schedulers are read only if a GPU is
-// reporting or in the inventory.
+// readFields starts a run, and reads the fields that have any of the wanted traits. The fields of schedulers are read
+// only if a GPU is reporting or in the inventory.
 func (s *scanner) readFields(
 	ctx context.Context, query rules.QueryFunc, wanted trait, steps rules.Steps, hasInventory bool,
 ) (*input, error) {
@@ -78,6 +83,7 @@ func (s *scanner) readFields(
 				return err
 			}
 			ofFields = append(ofFields, rows)
+			// r.then is a follow-up query, such as for the earlier values of error counters that are not zero.
 			if r.then == nil || !r.needsMore(rows) {
 				continue
 			}
@@ -105,6 +111,7 @@ func (s *scanner) readFields(
 			continue
 		}
 		in.hasGPUs = true
+		// Presence was read for all GPUs. The other fields are needed only for this ruler's lanes.
 		if err := readAll(reader.reads, s.lanes.matcher(presence)); err != nil {
 			return nil, err
 		}
@@ -144,10 +151,12 @@ func (s *scanner) readSteps(
 		sc = sc.acrossRenames(r.schema)
 	}
 	q := rules.Query{Expr: sc.expr(steps.Interval), Steps: steps, Lookback: lookback}
-	// The query runs ahead of the model's steps. table.finish moves its points back.
+	// A scheduler may describe a workload later than the exporter names it, so that query runs ahead of the model's
+	// steps; see descriptionDelay. table.finish moves the points back.
 	q.Steps.Start += r.scan.ahead.Milliseconds()
 	q.Steps.End += r.scan.ahead.Milliseconds()
-	if r.traits&(ofWorkload|isFact) != 0 { // These must not outlast their workload for long, even without a marker.
+	// Series of workloads and of a scheduler's state (facts) must end soon even without a stale marker.
+	if r.traits&(ofWorkload|isFact) != 0 {
 		q.Lookback = minSilence
 	}
 
@@ -202,7 +211,7 @@ type labelCache struct {
 
 // sweep drops the label sets that a run did not have.
 func (c *labelCache) sweep(run int) {
-	if len(c.byID) > 2*c.added { // IDs come and go while their label sets stay.
+	if len(c.byID) > 2*c.added { // Most IDs are of ended series, which the loops below keep if their set is in use.
 		clear(c.byID)
 	}
 	c.added = 0
@@ -277,6 +286,7 @@ func (t *table) labelSet(id uint64, ls rules.LabelReader) *labelSet {
 	set := c.byKey[string(c.key)]
 	if set == nil {
 		set = newLabelSet(c.key)
+		// The row is temporary: identify stores the GPU and partition in the label set.
 		r := row{labelSet: set, read: t.read}
 		r.identify(t.cfg)
 		c.byKey[set.key] = set
@@ -285,7 +295,7 @@ func (t *table) labelSet(id uint64, ls rules.LabelReader) *labelSet {
 	return set
 }
 
-// Retract implements rules.Sink.
+// Retract implements rules.Sink. It drops the rows that begin at or after from, where the query is starting over.
 func (t *table) Retract(from int64) {
 	n := len(t.rows)
 	for _, r := range t.rows {
@@ -295,6 +305,7 @@ func (t *table) Retract(from int64) {
 	}
 	t.rows = slices.DeleteFunc(t.rows, func(r row) bool { return r.points[0].T >= from })
 	if len(t.rows) < n {
+		// Retracted series may have had incomplete labels, so their IDs may map to the wrong sets.
 		clear(t.cache.byID)
 	}
 }
@@ -308,8 +319,8 @@ func (t *table) finish() []row {
 		for i, p := range r.points {
 			r.points[i] = promql.FPoint{T: p.T - ahead, F: alias.Multiply(p.F, factor)}
 		}
-		// rowIndex finds an earlier row with the same label set without a map. It may be left over from another
-		// table, so it counts only if the row there does have this set.
+		// rowIndex is a field of the shared label set, and finds its earlier row without a map. It may be left over
+		// from another table, so it counts only if the row there does have this set.
 		if i := r.rowIndex; i < len(merged) && merged[i].labelSet == r.labelSet {
 			merged[i].points = maxPoints(merged[i].points, r.points)
 			continue

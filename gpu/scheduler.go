@@ -138,7 +138,7 @@ func (t *tracker) indexFact(r *row, cluster string) {
 		t.clusters[cluster] = t.clusters[cluster] || !r.lapsed
 	case fieldClusterAllocated, fieldClusterCapacity:
 		t.clusterFacts = append(t.clusterFacts, r)
-	case fieldNodeAlias:
+	case fieldNodeAlias: // It gives the node of an exporter's pod.
 		pod := r.first(r.Labels.Pod)
 		t.aliases[pod] = insertRow(t.aliases[pod], r)
 	case fieldWorkloadRunning:
@@ -162,6 +162,7 @@ func (t *tracker) indexFact(r *row, cluster string) {
 // If a workload has several, the follow-up read returns the one at the step itself, which replaces them.
 func (t *tracker) describe(r *row) {
 	key := r.claims().key()
+	// o.then is the follow-up of the read that returned o.
 	superseded := func(o *row) bool {
 		return o.then == r.read && o.first(t.cfg.ClusterLabels) == r.first(t.cfg.ClusterLabels)
 	}
@@ -182,6 +183,7 @@ func (t *tracker) hasLeft(d *device, key workloadKey) bool {
 	hasEnded := len(t.inCluster(t.ended[key], d.cluster)) > 0
 	// Descriptions are read ahead, so they include a workload that the exporter has seen first.
 	isUnknown := len(t.inCluster(t.requested[key], d.cluster))+len(t.inCluster(t.workloads[key], d.cluster)) == 0
+	// A batch job cannot be on a node that runs none. A pod cannot have an undivided GPU if other pods have them all.
 	isRuledOut := d.host.empty
 	if !key.isJob() {
 		isRuledOut = d.host.isFull() && d.isWhole()

@@ -25,6 +25,7 @@ func (all engines) add(workload *subject, r *row) {
 	case fieldTokens, fieldPromptTokens: // An embedding model only reads tokens.
 		// Without this flag, an engine that exports no token counter would look stuck.
 		e.countsTokens = true
+		// The value is a rate in tokens per second, not the counter itself.
 		e.progresses = e.progresses || r.value > 0
 	default:
 		return

@@ -54,8 +54,8 @@ type combination struct {
 	value, weight float64
 }
 
-// combine adds the value of a row to the series with a key. The first entry of a field that has a value takes
-// precedence, unless both want the maximum.
+// combine adds the value of a row to the series with a key. A source file may have several entries (alternative
+// metrics) for a field. The first entry that has a value takes precedence, unless both want the maximum.
 func combine(values map[signalKey]*combination, key signalKey, r *row, v float64) {
 	isMax := func(r *read) bool { return r.Function != histogramMean && cmp.Or(r.Combine, "max") == "max" }
 	c := values[key]
@@ -70,7 +70,7 @@ func combine(values map[signalKey]*combination, key signalKey, r *row, v float64
 	case isMax(c.read) && isMax(r.read):
 		c.value = max(c.value, v)
 	case c.Selector[0] != r.Selector[0]: // The row is from a later entry of the field.
-	case r.weighs:
+	case r.weighs: // The row is the count of a histogram, by which recordSignals divides the sum.
 		c.weight += v
 	case r.Combine == combineMean:
 		c.value += v
@@ -121,7 +121,7 @@ type signalStep struct {
 	values  map[signalKey]*combination
 	serving engines
 
-	// lastFallen is tracker.fallen as the last step has left it.
+	// lastFallen is tracker.fallen of the last step: the level to which each port has yet to return; see addPortLevel.
 	lastFallen map[signalKey]float64
 	// lastSum has the name of the last histogram that had a usable sum. Its weights are read right after its sums.
 	lastSum map[*labelSet]*labels.Matcher
@@ -140,7 +140,7 @@ func (s *signalStep) add(r *row) {
 		return
 	}
 	switch {
-	case r.field == fieldFailure:
+	case r.field == fieldFailure: // The row stands in for a read that has failed.
 		s.out.addTotal(metricFailedReads, 1, "lane", "0", "source", r.Name, "error", r.get("error"))
 	case r.weighs && s.lastSum[r.labelSet] != r.Selector[0]:
 	// The histogram's sum is NaN or has ended, so its weight must not count either.
@@ -150,7 +150,7 @@ func (s *signalStep) add(r *row) {
 		key := signalKey{metric: r.name}
 		s.dir.locateLoop(&key, r)
 		combine(s.values, key, r, r.value)
-	case levels[r.field] == "":
+	case levels[r.field] == "": // Only ports remain. levels lists their state and rate; the rest are counters.
 		s.addPortCounter(r)
 	default:
 		s.addPortLevel(r, previous)

@@ -15,8 +15,9 @@ import (
 	"github.com/varvedb/varve/pkg/rules"
 )
 
-// A signal is a field that belongs to a port, a coolant loop or a workload instead of a GPU. The ruler that has the
-// first lane reads all signals, and records each under its own name. This file has the queries.
+// A signal is a field that belongs to a port, a coolant loop or a workload instead of a GPU. Rulers divide the GPUs
+// into lanes (lane.go). The ruler that has the first lane reads all signals, and records each under its own name. This
+// file has the queries: a read supplies one field from one metric, and returns a row for each series.
 
 // The signals that have a meaning to the tracker.
 const (
@@ -81,16 +82,18 @@ func (s *source) signalReads(schema *schema, name field, m metric, prefix, suffi
 	sc := scan{inputs: []rules.Selector{m.Selector.renamed(prefix, suffix)}, bits: m.Bits, condition: m.If}
 	switch {
 	case m.Function == histogramMean:
+		// The histogram may be native or classic. Its sum and its count are read separately, so that the mean over
+		// several series can be weighted by their counts.
 		sc.inputs = append(sc.inputs, m.Selector.renamed(prefix, "_sum"), m.Selector.renamed(prefix, "_count"))
 		sc.window = 5 * time.Minute
-		if traits&isEvent != 0 {
+		if traits&isEvent != 0 { // Observations are rare, and their times matter.
 			sc.window = 2 * time.Minute
 		}
 		sum := s.newRead(name, m, schema, sc)
 		weight := s.newRead(name, m, schema, sc)
 		sum.scan.function = histogramSum
 		weight.scan.function = histogramCount
-		weight.Factor = 1
+		weight.Factor = 1 // A count needs no unit conversion.
 		weight.weighs = true
 		return []*read{sum, weight}
 	case m.Function.isPercentile():
@@ -170,8 +173,9 @@ func (s *scanner) appendSignals(
 	return rows, nil
 }
 
-// changedTargets returns a matcher for the targets on which a port's counter has changed, or nil for all. Most never
-// change, and finding that out is much cheaper than subtracting. It leaves errors to the read.
+// changedTargets returns a matcher for the targets on which a port's counter has changed, or nil for all targets. If
+// changed is false, the read can be skipped. Most counters never change, and finding that out is much cheaper than
+// computing their increase. If the query fails, all targets are read.
 func changedTargets(
 	ctx context.Context, query rules.QueryFunc, steps rules.Steps, of *read,
 ) (_ *labels.Matcher, changed bool) {
@@ -193,12 +197,12 @@ func changedTargets(
 	return only, len(m) > 0
 }
 
-// isAbsent finds out with a single query that none of the reads can have a result. It leaves errors to them.
+// isAbsent finds out with a single query whether none of the reads can have a result. It is false if the query fails.
 func isAbsent(ctx context.Context, query rules.QueryFunc, steps rules.Steps, reads []*read) bool {
 	var names []string
 	for _, r := range reads {
 		for _, input := range r.scan.inputs {
-			names = append(names, input[0].Value)
+			names = append(names, input[0].Value) // The first matcher is that of the metric name.
 		}
 	}
 	expr := fmt.Sprintf("count(last_over_time(%s[%s]))", rules.Named(names...), model.Duration(lookback))

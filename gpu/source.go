@@ -23,6 +23,10 @@ import (
 )
 
 // source describes an exporter. docs/reference/gpu-model.md explains the keys of its file.
+//
+// A field is a vendor-neutral quantity, such as a temperature, and Fields lists the exporter's metrics for each. The
+// table fields (field.go) gives the traits of a field, such as isCounter. A signal is a field of a port, cooling loop,
+// workload or host rather than of a GPU. Presence selects the metrics by which the source's GPUs are discovered.
 type source struct {
 	Name      string `yaml:"source"`
 	Exporter  string
@@ -392,6 +396,8 @@ func (s *source) fieldRead(schema *schema, name field, m metric, input rules.Sel
 	case isRecent: // device.addRecentErrors subtracts the recent minimum from the current value.
 		r.then = s.newRead(name, m, schema, scan{inputs: sc.inputs, function: recentMinimum})
 	case name == fieldWorkloadInfo:
+		// Read every description from the minutes around the step. If a workload has several, the follow-up read, with
+		// the unchanged sc, finds the one at the step itself; see tracker.describe.
 		r.scan.function = lastValue
 		r.scan.ahead = descriptionDelay
 		r.then = s.newRead(name, m, schema, sc)
@@ -407,7 +413,7 @@ const descriptionDelay = 2 * time.Minute
 // zero, or the current description of a workload that has had several.
 func (r *read) needsMore(rows []row) bool {
 	if r.field != fieldWorkloadInfo {
-		return len(rows) > 0
+		return len(rows) > 0 // The scan's condition, isPositive, has dropped the counters that are zero.
 	}
 	workloads := make(map[workloadKey]bool, len(rows))
 	for i := range rows {

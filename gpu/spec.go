@@ -19,8 +19,8 @@ type Spec struct {
 	Group *rules.Group
 	// Sources holds the tenant's source files as one YAML stream.
 	Sources string
-	// Inputs select the series that a Recorder reads, and Output those that it writes. It reads Context too, but those
-	// series mean nothing without the others, and any sender has them.
+	// Inputs select the series that a Recorder reads, and Output those that it writes. It also reads Context: the
+	// series that describe targets and hosts. They mean nothing without Inputs, and senders without GPUs have them too.
 	Inputs, Context []rules.Selector
 	Output          rules.Selector
 
@@ -68,7 +68,9 @@ func (m *Model) newSpec(overrides []*rules.Group, sources [][]byte) *Spec {
 }
 
 // readers returns the reads of all sources, given a tenant's source files.
+// A source describes an exporter, and a read supplies one field of the model from one of its metrics.
 func (m *Model) readers(custom [][]byte) (readers []reader) {
+	// plain is the Spec of tenants without files of their own. It is nil only while New builds it.
 	if len(custom) == 0 && m.plain != nil {
 		return m.plain.readers
 	}
@@ -89,6 +91,7 @@ func (m *Model) readers(custom [][]byte) (readers []reader) {
 	}
 	for _, r := range allReads(readers) {
 		r.custom = !builtin[describe(r)]
+		// then is an optional follow-up read.
 		if r.then != nil {
 			r.then.custom = r.custom
 		}

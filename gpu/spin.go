@@ -7,8 +7,9 @@ import (
 	"time"
 )
 
-// A rank that waits in a collective keeps a kernel running, so its GPU is fully utilized. It is spinning if it also
-// leaves its memory alone and draws little, constant power. The limits were chosen on data of A100s.
+// A rank (one process of a distributed job) that waits in a collective operation, such as an NCCL all-reduce, keeps a
+// kernel running, so its GPU is fully utilized. It is spinning if it also leaves its memory alone and draws little,
+// constant power. The limits were chosen on data of A100s.
 const (
 	spinWindow       = 10 * time.Minute
 	minSpinSamples   = 3
@@ -45,7 +46,8 @@ type powerSample struct {
 	power, energy float64
 }
 
-// updateSuspicion adds a new sample to the suspect ones, or forgets them. It keeps only enough to cover the window.
+// updateSuspicion extends or clears d.suspect, the run of samples in which the GPU looks hung. It keeps only enough to
+// cover spinWindow. A missing reading is NaN, and so fails every comparison.
 //
 // A short idle pause does not end the suspicion. If a GPU hangs from 10:00 to 10:06 and again from 10:09, the earlier
 // samples move to 10:03 through 10:09, and their energy likewise, as if it had never paused.
@@ -63,6 +65,7 @@ func (d *device) updateSuspicion() {
 	case !looksHung || math.IsNaN(s.power+s.energy):
 		d.suspect = nil
 		return
+	// If the sample before s (previousTime) is not the last suspect one, the first case has skipped a pause.
 	case last.time != 0 && last.time < d.previousTime: // Cut the pause out, so that s takes the place of last.
 		d.suspect = d.suspect[:len(d.suspect)-1]
 		for i := range d.suspect {

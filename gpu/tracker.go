@@ -11,6 +11,10 @@ import (
 
 // tracker holds the state of a tenant's model. Its method step is the whole computation: it performs no I/O, and its
 // results depend only on that state and its input. See checkpoint.go for how the state is saved.
+//
+// The input consists of rows. A row is one series of a source, such as an exporter, and its field says what it measures
+// (field.go). A presence row shows that a GPU exists, and its value is the time of its last scrape, in Unix seconds. A
+// fact is a row that describes the state of a scheduler. A lane is a group of GPUs that one ruler records (lane.go).
 type tracker struct {
 	cfg      Config
 	settings float64 // See Spec.
@@ -40,7 +44,7 @@ type tracker struct {
 	clusterFacts       []*row
 	clusters           map[string]bool // The clusters whose scheduler currently lists nodes.
 	exporterPods       map[targetKey]bool
-	twins              map[string]bool // See findTwins.
+	twins              map[string]bool // The IDs that several GPUs report; see findTwins.
 	failedReads        []*row          // The rows of fieldFailure.
 	skipped            int             // Series that identify no GPU.
 
@@ -53,7 +57,7 @@ func newTracker(spec *Spec, lanes laneSet) *tracker {
 	thresholds := map[string][]*read{}
 	for _, reader := range spec.readers {
 		for _, r := range reader.thresholds {
-			metric := r.Selector[0].Value
+			metric := r.Selector[0].Value // The first matcher is that of the metric name.
 			thresholds[metric] = append(thresholds[metric], r)
 		}
 	}
@@ -183,6 +187,7 @@ func (t *tracker) observe(in *input) {
 // deviceOf returns the GPU of a row, which it adds to the inventory if the row shows it to be new. It may return nil.
 func (t *tracker) deviceOf(r *row) *device {
 	id := r.id
+	// r.device caches the lookup. It may date from before another GPU was found to have the same ID.
 	if len(t.twins) > 0 && t.twins[id] {
 		id = r.twinID(&t.cfg)
 		r.device = nil
@@ -313,7 +318,7 @@ func (t *tracker) apply(actions promql.Matrix) {
 		if d == nil || due == 0 {
 			continue
 		}
-		at := millis(a.Floats[due-1].F)
+		at := millis(a.Floats[due-1].F) // The value is the time of the decision; see ActionMetric.
 		switch a.Metric.Get("action") {
 		case ActionRetire:
 			if d.sampleTime <= at && !d.reporting(t.time) { // A GPU that has reported since the decision stays.
@@ -373,7 +378,7 @@ func (d *device) replaces(missing *device) bool {
 	if d.node == "" || d.added <= missing.sampleTime {
 		return false
 	}
-	if d.slot != "" && missing.slot != "" {
+	if d.slot != "" && missing.slot != "" { // A slot is a PCI address.
 		return d.slot == missing.slot
 	}
 	return d.index != "" && d.index == missing.index
@@ -526,7 +531,7 @@ func (t *tracker) recordDevice(ledger *ledger, totals *usageRecorder, d *device)
 		utilization = t.recordReadings(out, d)
 		power = d.reading(fieldPower)
 	}
-	if utilization < busyThreshold {
+	if utilization < busyThreshold { // A GPU that only encodes or decodes video is at work too.
 		utilization = max(utilization, d.mediaActivity())
 	}
 	var usages []usage

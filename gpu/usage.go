@@ -7,8 +7,8 @@ import (
 )
 
 // These series say how much workloads use of the GPUs that they pay for. Like the ledger's, their samples hold the
-// amount for one step. They are not recorded for each GPU, which would take many more series. If rulers share it,
-// each records the sums of its own GPUs, with the label "lanes".
+// amount for one step. They are not recorded for each GPU, which would take many more series. If several rulers share
+// the GPU model, each records the sums of its own subsets of the GPUs, which the label "lanes" names.
 const (
 	// Active seconds are GPU-seconds times the reading that the label "reading" names. Dividing them by the measured
 	// seconds, in which that reading was known, gives its mean.
@@ -71,6 +71,7 @@ func (t *tracker) newUsageRecorder(out *output) *usageRecorder {
 	}
 	for _, d := range t.order {
 		for _, l := range d.leases {
+			// Leases also remember former owners. Count only those that are confirmed at this step.
 			if l.confirmed == t.time {
 				u.gpus[job{d.cluster, l.peers}]++
 			}
@@ -108,8 +109,9 @@ func (u *usageRecorder) add(d *device, utilization float64, entries []entry) {
 		if sm > 0 { // SM activity is more precise than utilization, but can be stuck at 0.
 			activity = sm
 		}
+		// The busiest resource decides what would fit: compute, video engines or memory bandwidth.
 		load := max(activity, d.mediaActivity(), known(d.reading(fieldMemoryActivity), 0))
-		if len(d.grants) == 0 { // Otherwise it pays only for a part already.
+		if len(d.grants) == 0 { // With a scheduler's grant, the holder already pays for only part of the GPU.
 			u.addOversized(d, h, share, memory, load)
 		}
 	}
@@ -150,7 +152,7 @@ func (u *usageRecorder) secondsOf(fraction float64) float64 {
 
 // addOversized records the smallest profile that has room for a holder's memory and load, if it has a larger one.
 func (u *usageRecorder) addOversized(d *device, h holder, share, memory, load float64) {
-	if u.gpus[job{d.cluster, h.peers}] != 1 { // MIG instances cannot work in step.
+	if u.gpus[job{d.cluster, h.peers}] != 1 { // A job on several GPUs cannot move to MIG instances.
 		return
 	}
 	total := u.slicesOf(d)
@@ -182,6 +184,7 @@ func (u *usageRecorder) addOversized(d *device, h holder, share, memory, load fl
 func (u *usageRecorder) slicesOf(d *device) int {
 	n, ok := u.slices[d.model]
 	if !ok {
+		// A profile of one slice is 1/7 of a GPU with seven. The share is NaN if it is unknown.
 		sliceShare := d.info[0].share(d.model, Profile{Slices: 1}.String())
 		n = int(math.Round(known(1/sliceShare, 0)))
 		u.slices[d.model] = n

@@ -65,7 +65,7 @@ func (w *WorkloadAlerts) Record(
 	w.out.steps = step
 	w.out.time = step.Start
 	for _, pairs := range found {
-		w.out.maxTotal(metricWorkloadAlerts, 1, pairs...)
+		w.out.maxTotal(metricWorkloadAlerts, 1, pairs...) // Duplicate label sets yield a single 1.
 	}
 	return w.out.flush(ctx, write)
 }
@@ -94,7 +94,8 @@ func (w *WorkloadAlerts) firing(states []*rules.State) map[string]map[string][]l
 	return alerts
 }
 
-// readHolders returns the workloads that hold the named GPUs, nodes or racks, each with the label that names those.
+// readHolders returns the workloads that hold the GPUs, nodes or racks whose value of label is in names. Each result
+// keeps that label, but none of the ledger's other hardware and state labels.
 func readHolders(
 	ctx context.Context, query rules.QueryFunc, step rules.Steps, label string, names []string,
 ) (holders []labels.Labels, _ error) {

@@ -75,6 +75,7 @@ func (l *limiter) updateIdleCount(newest int64) {
 		headSeries: l.head.NumSeries(),
 		created:    l.seriesCreated.Load(),
 	}
+	// Series are sharded among ingesters by slot. seriesBySlot is nil outside a cluster, where no series can move.
 	var owned slots.Set
 	if l.seriesBySlot != nil {
 		owned = l.ing.opts.OwnedSlots()

@@ -8,9 +8,10 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// announcement is the set of slots that this ingester has published to queriers. A querier only
-// contacts ingesters that it expects to have data, so samples in an unannounced slot would silently be missing from
-// results. New series in a slot are therefore rejected until its announcement has had time to reach every querier.
+// announcement is the set of slots (hash partitions of the series) that this ingester has published to queriers. A
+// querier only contacts ingesters that it expects to have data, so samples in an unannounced slot would silently be
+// missing from results. New series in a slot are therefore rejected until its announcement has had time to reach every
+// querier.
 type announcement struct {
 	current  slots.Set // In effect before nextFrom.
 	next     slots.Set // In effect starting at nextFrom.
@@ -67,7 +68,7 @@ func (e *unannouncedError) Error() string {
 // claimSlot is called before a series is created. It adds the series' slot to HeldSlots, and returns an error if the
 // slot has not been announced.
 func (l *limiter) claimSlot(ls series.LabelBytes) error {
-	if l.ing.held.keys == nil {
+	if l.ing.held.keys == nil { // There are no slots outside a cluster.
 		return nil
 	}
 	slot := l.slotOf(ls)

@@ -24,8 +24,8 @@ import (
 //   - rejected: a retry would not help, for example because the sample is too old;
 //   - shed: there is no room for it yet, and the client should retry.
 //
-// Checkpoints and cuts wait for every open head.Appender, and hold up new ones meanwhile. Slow steps therefore run
-// before batchAppender.begin, or inside batchAppender.pause.
+// Checkpoints and cuts (which move samples from the head to blocks) wait for every open head.Appender, and hold up new
+// ones meanwhile. Slow steps therefore run before batchAppender.begin, or inside batchAppender.pause.
 
 // Append stores b for tenant and records the outcome of each sample in res. If it returns nil, every sample that res
 // counts as stored is in the WAL, even if other samples were shed, that is, rejected with the retryable res.ShedErr.
@@ -107,7 +107,8 @@ func (h *tenantHead) append(ctx context.Context, b *series.Batch, res *series.Ap
 
 	window := h.windowFor(b, stats.Newest, now)
 	oldest := oldestSince(b, window.oldest())
-	// Lowering the watermark writes to the bucket, so do that before a checkpoint could have to wait for it.
+	// Queriers skip this ingester for times before its watermark, so the watermark must be lowered before older samples
+	// are stored. That writes to the bucket, so do it before a checkpoint could have to wait for it.
 	if err := h.ing.watermark.lowerTo(ctx, oldest); err != nil {
 		return err
 	}
@@ -154,7 +155,7 @@ type appendRequest struct {
 	now         int64 // Arrival time of the request, in Unix ms.
 	window      sampleWindow
 	oldest      int64 // The oldest timestamp that may be stored.
-	backlogFull bool
+	backlogFull bool  // Late samples must wait for checkpoints, cuts or uploads to catch up.
 
 	// deferred holds the entry indexes of new series that exceed the series limit. They are retried last, because
 	// stale markers later in the batch may free capacity.
@@ -371,6 +372,8 @@ func validateZeroThreshold(threshold float64) error {
 // now stored, and has rejected it otherwise.
 // Samples reach it through appendSample (origins.go), which rejects collisions that relabeling has caused.
 func (a *batchAppender) storeSample(s *head.Sample) (stored bool, _ error) {
+	// current and oldestLate are timestamps, and either may be the later one; see sampleWindow. A sample before the
+	// first is late, and one before the second is outside the out-of-order window.
 	ageMayMatter := s.T < a.window.current || s.T < a.window.oldestLate || a.backlogFull
 	if ageMayMatter && !a.admitIfLate(s.T) {
 		return false, nil
@@ -436,6 +439,7 @@ func (a *batchAppender) rejectUnlessResent(ls series.LabelBytes, s *head.Sample,
 func (a *batchAppender) rejectOverLimit(at int64, err error) {
 	if memory, ok := errors.AsType[*memoryFullError](err); ok {
 		a.head.ing.metrics.memoryRejections.Inc()
+		// If refusals keep the head's newest timestamp from advancing, no series becomes idle, so request an eviction.
 		if a.head.progress.refuse(a.now) {
 			loop.Notify(a.head.ing.evictCh)
 		}

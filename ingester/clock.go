@@ -118,6 +118,7 @@ func (h *tenantHead) hasStrandedSamples(now int64) bool {
 	if newest <= now+dayMillis+h.ing.cfg.CreationGracePeriod.Milliseconds() {
 		return false
 	}
+	// advancedAt is the wall time at which the newest timestamp last grew.
 	// As long as such samples keep arriving, it is this ingester's clock that is behind.
 	return now-h.progress.advancedAt.Load() >= h.ing.cfg.BlockDuration.Milliseconds()
 }

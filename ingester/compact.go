@@ -196,7 +196,8 @@ func (h *tenantHead) cutDueBlocks(ctx context.Context) error {
 			return nil
 		}
 		horizon := h.cutHorizon(stats)
-		// The horizon is in the future after a sample from a wrong clock. Active series must keep their places even then.
+		// A series that the cut leaves empty stays in the head if it has had a sample since keepSince. A sample from a
+		// wrong clock can put the horizon in the future, so cap it to keep the active series.
 		keepSince := min(horizon, h.limiter.idleCutoff(now))
 		if err := h.cut(ctx, horizon, keepSince); err != nil {
 			return err

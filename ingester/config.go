@@ -87,7 +87,8 @@ func DefaultConfig() Config {
 }
 
 // StaggeredCutDelay returns a CutDelay for the named member of a cluster. Cutting a block takes a core for minutes, and
-// a write waits for two of its three replicas, so they should not cut together. The head grows by up to a ninth.
+// a write waits for two of its three replicas, so they should not cut together. The head normally spans up to 1.5 block
+// durations, so a delay of up to a sixth of one grows it by up to a ninth.
 func StaggeredCutDelay(name string, blockDuration time.Duration) time.Duration {
 	return time.Duration(xxhash.Sum64String(name) % uint64(max(1, blockDuration/6)))
 }

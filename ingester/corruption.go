@@ -70,6 +70,7 @@ func (s *shipper) replaceCorrupt(
 	if err := db.LoadBlocks(); err != nil {
 		return nil, err
 	}
+	// quarantine moves the directory aside, so it is missing if an earlier call got this far.
 	if _, err := os.Stat(corrupt.Dir()); !errors.Is(err, os.ErrNotExist) {
 		if err := s.quarantine(id.String(), cause); err != nil {
 			return nil, err
@@ -87,6 +88,7 @@ func (s *shipper) replaceCorrupt(
 func (s *shipper) rescue(ctx context.Context, b *tsdb.Block, corruption error) (err error) {
 	meta := b.Meta()
 	s.log.Error("block was corrupted before upload, rescuing readable data", "block", meta.ULID, "err", corruption)
+	// Report first. After the repair, nothing would show a restarted process that samples are missing.
 	if err := s.ing.opts.OnDataLoss(series.LostRange{From: meta.MinTime, To: meta.MaxTime - 1}); err != nil {
 		return err
 	}

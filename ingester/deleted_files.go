@@ -46,7 +46,7 @@ func (h *tenantHead) checkFiles() error {
 	}
 	h.filesDeleted.Store(true) // First, so that no later sample is acknowledged.
 	err := h.writeErr()
-	// Blocks may have been deleted too.
+	// Local blocks may have been deleted along with the WAL, so report all samples that are not visible in the bucket.
 	lost := series.LostRange{From: h.oldestLocalOnly(), To: max(h.ing.now().UnixMilli(), h.newest())}
 	// The range is empty if all samples are visible in the bucket: oldestLocalOnly is math.MaxInt64 then.
 	if lost.From <= lost.To {

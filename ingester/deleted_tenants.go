@@ -129,8 +129,9 @@ func (t *tenantDB) reportNextGeneration(v *catalog.Version) error {
 	return t.ing.opts.OnDataLoss(series.LostRange{From: deletedAt, To: newest})
 }
 
-// drop closes a deleted tenant and removes its directory. If the deletion has completed without this ingester, which an
-// operator must then have forgotten, the directory is only set aside: it may also have samples of the next tenant.
+// drop closes a deleted tenant and removes its directory. A deletion completes without this ingester only if an
+// operator has removed the ingester with /cluster/forget. The directory is then only set aside, because it may also
+// have samples of the next tenant.
 func (i *Ingester) drop(t *tenantDB, v *catalog.Version) error {
 	if err := i.checkLock(); err != nil {
 		return err
@@ -154,7 +155,8 @@ func (i *Ingester) drop(t *tenantDB, v *catalog.Version) error {
 		return err
 	}
 
-	t.recordOpenResult(true) // If it has never opened, its unknown slots no longer count.
+	// While a tenant has never opened, the ingester cannot tell which hash slots it holds. Dropping it ends that state.
+	t.recordOpenResult(true)
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	delete(i.tenants, t.name)

@@ -37,7 +37,7 @@ func (i *Ingester) runEviction(ctx context.Context) {
 
 	// Measure the effect before freeing is reset, after which rejections may become permanent.
 	if i.memory.freeing.Load() && i.memFull.Load() {
-		i.opts.collectGarbage() // Buffers in a sync.Pool survive one cycle.
+		i.opts.collectGarbage() // Twice, because buffers in a sync.Pool survive one cycle.
 		i.opts.collectGarbage()
 		i.checkMemory()
 	}
@@ -113,6 +113,7 @@ func (p *progress) shouldEmpty(now int64) bool {
 	}
 	previous := p.emptiedAtLag.Load()
 	fellBehind := previous != 0 && p.lag() > previous
+	// A sender that is more than a day behind counts as a backfill, not as live.
 	return !fellBehind || isHistorical(p.newest.Load(), now)
 }
 
@@ -156,6 +157,7 @@ func (h *tenantHead) evict(ctx context.Context, cutoff int64) error {
 	// While freeing is set, rejections for lack of memory stay retryable. runEviction resets it.
 	h.ing.memory.freeing.Store(true)
 	before := h.db.NumSeries()
+	// Move all samples to blocks, and drop the series that are inactive as of cutoff.
 	if err := h.cut(ctx, allSamples, cutoff); err != nil {
 		return err
 	}

@@ -56,6 +56,7 @@ func openExemplarStore(dir string, capacity int, mint int64, log *slog.Logger) (
 	if err := s.replayLog(dir, mint); err != nil {
 		log.Warn("failed to read exemplar log, dropping the rest of it", "err", err)
 	}
+	// The rewrite discards any unreadable record, at which the next replay would stop before it reaches newer ones.
 	if err := s.rewrite(); err != nil {
 		return nil, errors.Join(err, wal.Close())
 	}
@@ -189,6 +190,7 @@ func (s *exemplarStore) Select(start, end int64, matchers ...[]*labels.Matcher) 
 	if buffer == nil {
 		return nil, nil
 	}
+	// The buffer has a lock of its own, and rewrite replaces it instead of changing it.
 	q, err := buffer.ExemplarQuerier(context.Background())
 	if err != nil {
 		return nil, err

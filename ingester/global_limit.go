@@ -33,7 +33,7 @@ func (l *limiter) countOwned(n uint64, owned slots.Set) float64 {
 
 // reachesShare reports whether n of the series in the head reach this ingester's share of limit.
 func (l *limiter) reachesShare(n uint64, limit float64) bool {
-	if l.seriesBySlot == nil {
+	if l.seriesBySlot == nil { // Not in a cluster.
 		return float64(n) >= limit
 	}
 	owned := l.ing.opts.OwnedSlots()
@@ -73,7 +73,7 @@ func (l *limiter) limitApplies(ls series.LabelBytes, limitErr *seriesLimitError)
 
 // observeLimit records when the tenant's series limit is lowered.
 func (l *limiter) observeLimit(now time.Time) {
-	limit := cmp.Or(int64(l.maxSeries()), math.MaxInt64)
+	limit := cmp.Or(int64(l.maxSeries()), math.MaxInt64) // 0 means no limit.
 	if l.lastLimit.Load() == limit {
 		return
 	}

@@ -24,12 +24,12 @@ type tenantHead struct {
 	epoch uint64 // Random nonzero ID of this head, to detect outdated series references.
 
 	// Each of these parts is safe for concurrent use.
-	schedule  schedule
+	schedule  schedule // When to checkpoint, and when to cut blocks from the head.
 	limiter   *limiter
 	shipper   *shipper
-	progress  progress
-	origins   origins
-	versions  versions.Log
+	progress  progress     // Detects that the newest timestamp has stopped advancing.
+	origins   origins      // Detects series that relabeling has given the same labels.
+	versions  versions.Log // Counts changes by hour, for the results cache.
 	exemplars *exemplarStore
 
 	createMu     sync.Mutex   // Makes checking the limits and creating a series one step.
@@ -46,10 +46,12 @@ func openHead(t *tenantDB) (_ *tenantHead, err error) {
 		limiter:   newLimiter(t.tenantEnv),
 		epoch:     rand.Uint64() | 1,
 	}
+	// While the head loads, the tenant's status shows this counter as its progress.
 	t.seriesLoaded.Store(&h.limiter.seriesCreated)
 	defer t.seriesLoaded.Store(nil)
 	cfg := &t.ing.cfg
-	// Late samples must already wait at maxLocalBlocks. MaxBlocks is higher, so that the head can still be cut then.
+	// Once maxLocalBlocks blocks are on disk, late samples are held off (see late.go). MaxBlocks is higher, so that the
+	// head can still write blocks of current samples.
 	h.db, err = head.Open(t.ing.ctx, t.dir, head.Options{
 		ChunkRange:   cfg.chunkRange(),
 		UsualLag:     cfg.usualLag(),
@@ -92,10 +94,12 @@ func (h *tenantHead) restore() (err error) {
 		return err
 	}
 	h.limiter.head = h.db
+	// Queriers must keep asking this ingester for the slots (hash partitions of the series) of the blocks that are not
+	// yet visible in the bucket.
 	return h.shipper.addBlockSlots(h.db.Blocks(), h.ing.held.add)
 }
 
-// onSeries implements head.Options.OnSeries.
+// onSeries implements head.Options.OnSeries. delta is negative if s has left the head.
 func (h *tenantHead) onSeries(s *head.Series, delta, labelBytes int) {
 	h.limiter.count(s, delta, labelBytes)
 	if delta < 0 {

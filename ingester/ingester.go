@@ -258,7 +258,7 @@ func (i *Ingester) Start(ctx context.Context) error {
 		return err
 	}
 	i.checkDisk()
-	i.loadClock()
+	i.loadClock() // The saved reading reveals downtime, which extends the out-of-order window; see steadyClock.
 	i.tickClock(ctx)
 
 	// Canceling ctx aborts the startup, but has no effect once Start has returned.
@@ -334,7 +334,7 @@ func (i *Ingester) openTenant(name string) error {
 	}
 
 	t.hostCrashed = i.opts.HostCrashed
-	h, err := t.retain(forWrite)
+	h, err := t.retain(forWrite) // Opens the head and replays its WAL.
 	if err != nil {
 		t.log.Error("failed to open tenant, will retry", "err", err)
 		return nil
@@ -484,6 +484,7 @@ func (i *Ingester) maintainTenant(ctx context.Context, t *tenantDB) error {
 
 // maintain does a head's periodic work. An idle head is emptied, so that its tenant can be closed.
 func (h *tenantHead) maintain(ctx context.Context, idle bool) error {
+	// Stranded samples are so far in the future that no regular cut would reach them.
 	mustEmpty := idle || h.hasStrandedSamples(h.ing.now().UnixMilli())
 	var cutErr error
 	if mustEmpty && !h.isEmpty() {
@@ -523,6 +524,7 @@ func (t *tenantDB) flush(ctx context.Context) error {
 	if err := h.shipper.uploadPending(ctx, h.db, verifyDueUploads); err != nil {
 		return err
 	}
+	// The last argument only decides which series are idle, and may leave the head.
 	if err := h.cut(ctx, allSamples, h.limiter.idleCutoff(h.newest())); err != nil {
 		return err
 	}
@@ -548,7 +550,7 @@ func (i *Ingester) Close() error {
 	i.stopping.Store(true)
 	i.cancel()
 	i.wg.Wait()
-	if i.dirLock != nil {
+	if i.dirLock != nil { // tickClock writes to the directory, which may otherwise belong to another process.
 		i.tickClock(i.ctx)
 	}
 	for _, t := range i.sortedTenants() {

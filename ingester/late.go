@@ -42,6 +42,7 @@ func (h *tenantHead) windowFor(b *series.Batch, newest, now int64) sampleWindow 
 		newest = firstTime(b)
 	}
 	cfg := &h.ing.cfg
+	// Discount a recent forward jump of the wall clock.
 	now = h.ing.trustedTime(now)
 	window := cfg.OutOfOrderTimeWindow
 	if newest > now+cfg.CreationGracePeriod.Milliseconds() { // A clock was ahead, so current samples may look late.
@@ -111,7 +112,8 @@ var errBacklogFull = errors.New("backlog is outpacing compaction and upload; ret
 const (
 	// maxHeadBlockRanges allows for one block being cut, one being filled, and one in between.
 	maxHeadBlockRanges = 3
-	// maxUncutFiles bounds the chunk files with samples that are due. A daily block is cut from up to 96.
+	// maxUncutFiles bounds the chunk files with samples that are due to be cut into a block. A daily block is cut from
+	// up to 96, one for each chunk range of 15 minutes.
 	maxUncutFiles = 128
 	// maxLocalBlocks bounds the blocks that wait on disk until queriers have discovered their uploads.
 	maxLocalBlocks = 1000
@@ -119,6 +121,8 @@ const (
 
 // backlogFull reports whether late samples must wait for checkpoints, cuts or uploads to catch up.
 func (h *tenantHead) backlogFull(stats head.Stats) bool {
+	// A checkpoint, which moves samples from memory to a chunk file, is due at bufferSize, so twice that means it is
+	// behind.
 	return stats.BufferedBytes >= 2*h.bufferSize() ||
 		stats.Blocks >= maxLocalBlocks ||
 		h.db.FilesBefore(h.cutHorizon(stats)) >= maxUncutFiles
@@ -130,7 +134,9 @@ func (h *tenantHead) backfillMustWait() bool {
 	if stats.Times.Empty() {
 		return h.backlogFull(stats)
 	}
-	oldest := max(stats.Times.Min, h.schedule.cutTo.Load()) // Older samples are late, and are collected on purpose.
+	// cutTo is where the last cut ended. Older samples are late ones that accumulate for a later cut, so they do not
+	// mean that cuts are behind.
+	oldest := max(stats.Times.Min, h.schedule.cutTo.Load())
 	headTooWide := stats.Times.Max-oldest > maxHeadBlockRanges*h.blockWidth(oldest)
 	return headTooWide || h.backlogFull(stats)
 }
@@ -142,8 +148,8 @@ const (
 	backfillPollInterval = 10 * time.Millisecond
 )
 
-// throttleSampleBackfill delays a request that contains only historical samples while backfillMustWait holds. It never
-// delays other requests.
+// throttleSampleBackfill delays a request whose samples are all more than a day old while backfillMustWait holds. It
+// never delays other requests.
 func (h *tenantHead) throttleSampleBackfill(ctx context.Context, b *series.Batch, now int64) error {
 	if !h.backfillMustWait() {
 		return nil

@@ -48,7 +48,7 @@ func (l *limiter) count(s *head.Series, delta, labelBytes int) {
 	if delta > 0 {
 		l.seriesCreated.Add(1)
 	}
-	if l.ing.held.keys == nil {
+	if l.ing.held.keys == nil { // Only a cluster hashes series to slots.
 		return
 	}
 	slot := l.slotOfSeries(s)
@@ -60,10 +60,11 @@ func (l *limiter) count(s *head.Series, delta, labelBytes int) {
 	}
 }
 
-// maxSeries returns the tenant's current series limit, or 0.
+// maxSeries returns the tenant's current series limit, or 0 if it has none.
 func (l *limiter) maxSeries() int { return l.ing.cfg.Limits.For(l.name).MaxSeries }
 
 // headExceeds reports whether the tenant's active and inactive series together reach factor times its limit.
+// In a cluster, it compares this ingester's series with its share of that limit.
 func (l *limiter) headExceeds(factor float64) bool {
 	limit := factor * float64(l.maxSeries())
 	return limit > 0 && l.reachesShare(l.head.NumSeries(), limit)
@@ -105,8 +106,9 @@ func (e *seriesLimitError) Error() string {
 }
 
 // admitSeries rejects a new series if the tenant is at its limit, memory is full, or queriers do not know yet to ask
-// this ingester for it (see claimSlot).
+// this ingester for it (see claimSlot). The caller holds tenantHead.createMu.
 func (l *limiter) admitSeries(ls series.LabelBytes) error {
+	// A series whose slot has just moved here may already exist in the cluster, so limitApplies allows it a higher limit.
 	if err := l.checkSeriesLimit(); err != nil && l.limitApplies(ls, err) {
 		return err
 	}

@@ -27,7 +27,7 @@ const (
 	measurePercent   = 80 // The heap is measured when it reaches this size, including garbage but excluding queries.
 	fullPercent      = 70 // Memory becomes full when this much is live, excluding queries.
 	recoveredPercent = 65 // Memory stays full until at most this much is live, excluding queries.
-	ceilingPercent   = 90 // Queries may use what the rest of the process leaves of this.
+	ceilingPercent   = 90 // Queries may use this much, less what the rest of the process uses.
 	urgentPercent    = 95 // Large queries are preempted when this much is live in total.
 	minQueryPercent  = 5  // Queries may always use this much.
 	growthPercent    = 3  // New series may use this much while a measurement is in progress. Further ones wait for it.
@@ -146,7 +146,7 @@ func (l *limiter) chargeSeries(bytes int64) {
 	if m := &l.ing.memory; bytes > 0 && m.measuring.Load() {
 		m.created.Add(1)
 	}
-	if l.ing.memFull.Load() && l.head != nil { // Series that are loaded from disk do not use the reserve.
+	if l.ing.memFull.Load() && l.head != nil { // l.head is nil while series are loaded from disk, which is exempt.
 		l.ing.memory.reserve.add(l.name, bytes)
 	}
 }
@@ -220,10 +220,11 @@ func (i *Ingester) collectIfDue() {
 // limitQueries adjusts the queries' pool to what the rest of the process has left, once per GC cycle.
 func (i *Ingester) limitQueries() {
 	live := i.opts.readHeap().live
-	if live == i.memory.lastLive {
+	if live == i.memory.lastLive { // Only a GC cycle changes live.
 		return
 	}
 	i.memory.lastLive = live
+	// The GC may have counted queries that have ended since, so subtract their peak rather than their current usage.
 	withoutQueries := max(0, live-i.opts.Queries.ResetPeak())
 	available := i.percentOfLimit(ceilingPercent) - withoutQueries
 	i.opts.Queries.SetLimit(max(available, i.percentOfLimit(minQueryPercent)))
@@ -281,8 +282,8 @@ func (i *Ingester) measureHeap() (live, withoutQueries int64) {
 	return live, live - i.opts.Queries.Cached() - i.opts.Queries.Used()
 }
 
-// awaitSeriesCreation delays a batch that may have new series while it is about to be decided whether they fit: during
-// a measurement that has used up growthPercent.
+// awaitSeriesCreation delays a batch that may have new series until the current measurement of the heap ends, if the
+// series created during that measurement have already used up growthPercent.
 func (l *limiter) awaitSeriesCreation(ctx context.Context, b *series.Batch) {
 	i := l.ing
 	mustWait := func() bool {

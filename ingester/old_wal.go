@@ -79,6 +79,7 @@ func oldHeadWasEmpty(tenantDir string) bool {
 		return false
 	}
 	_, lastSegment, err := wlog.Segments(filepath.Join(tenantDir, "wal"))
+	// An interrupted Remove may have deleted "wal" but not yet "wbl".
 	walRemoved := errors.Is(err, fs.ErrNotExist)
 	unchangedSinceSeal := err == nil && lastSegment <= sealedSegment
 	if !walRemoved && !unchangedSinceSeal {

@@ -19,6 +19,9 @@ import (
 //
 //	origin   1 2 1 2 1 2
 //	verdict  . . x x . x
+//
+// The third sample makes origin 1 the owner again, but is itself rejected, like every sample that reveals a collision.
+// An origin is a hash of the labels as they were sent, so all ingesters agree on which one is lower.
 
 // notRelabeled is the origin of a series whose labels relabeling has not changed.
 const notRelabeled = 0

@@ -51,9 +51,9 @@ func (h *tenantHead) reader() local.DB {
 	return local.DB{Head: h.db, Cache: h.ing.indexCache, OnBlockError: h.shipper.onBlockError}
 }
 
-// skippable returns those of the given blocks that are uploaded in one piece. Of a longer block, the caller may see
-// only some days in the bucket.
-// Skipping that block would then leave its other days out of the result.
+// skippable returns the local blocks that a query can leave to the bucket, given those that the querier has seen there.
+// It excludes blocks that are uploaded in several pieces: the querier may have seen only some of them, and would miss
+// the rest.
 func (h *tenantHead) skippable(blocks series.BlockSet) series.BlockSet {
 	if len(blocks) == 0 {
 		return nil

@@ -50,6 +50,7 @@ func (t *tenantEnv) reportLostHead() error {
 
 // quarantineHead reports the loss of a head that cannot be loaded, and moves it out of the way.
 func (t *tenantEnv) quarantineHead(cause error) error {
+	// Report first: after a crash in between, the next start must still find the evidence.
 	if err := t.reportLostHead(); err != nil {
 		return err
 	}
@@ -88,6 +89,7 @@ func (t *tenantDB) quarantineIfCorrupt(name string) error {
 	}
 
 	id, err := ulid.Parse(name)
+	// visibleInBucket goes by the local record of the upload, and inBucket confirms it with the catalog.
 	servedByBucket := err == nil && t.shipper.visibleInBucket(id) && t.inBucket(id)
 	if !servedByBucket {
 		t.ing.held.addUnknown() // The block could hold any series, so HeldSlots returns all slots from now on.

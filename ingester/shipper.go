@@ -78,7 +78,7 @@ func (s *shipper) update(id ulid.ULID, change func(*blockState)) {
 	s.blocks[id] = state
 }
 
-// rewindTimers is part of tenantHead.rewindTimers.
+// rewindTimers resets the times that are in the future because the clock was set back; see tenantHead.rewindTimers.
 func (s *shipper) rewindTimers(now int64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -203,7 +203,7 @@ func (s *shipper) upload(ctx context.Context, b *tsdb.Block) (err error) {
 	fileSize := min(max(s.ing.freeBytes.Load()/16, 8<<20), 128<<20)
 	converter := build.Shipper{
 		Progress:          state.progress,
-		Replaces:          state.Refs,
+		Replaces:          state.Refs, // Set if an earlier upload has been damaged in the bucket.
 		Ranges:            block.Ranges(s.ing.cfg.BlockDuration.Milliseconds()),
 		KeepReplicaLabels: s.ing.opts.ReplicaLabels(s.name),
 		TargetFileSize:    fileSize,
@@ -266,6 +266,7 @@ func (s *shipper) verifyUploads(ctx context.Context, db *head.Head, force bool) 
 
 // markMissing marks a block as not uploaded. To make queriers read it from this ingester again, it also lowers the
 // watermark and adds the block's slots to HeldSlots.
+// The watermark is the time before which queriers expect all of this ingester's samples to be in the bucket.
 func (s *shipper) markMissing(ctx context.Context, b *tsdb.Block) error {
 	id := b.Meta().ULID
 	uploaded := s.state(id).Uploaded

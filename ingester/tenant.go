@@ -187,6 +187,7 @@ func (t *tenantDB) open() (*tenantHead, error) {
 			return nil, err
 		}
 	}
+	// The marker is an empty file beside the head's directory. It tells a deleted head from one that never existed.
 	headDeleted := t.lacks(head.Dir) && !t.lacks(headMarker)
 	if headDeleted {
 		if err := t.reportLostHead(); err != nil {

@@ -12,6 +12,7 @@ import (
 
 // AddVersions adds the versions of the tenant's local samples to dst. They reflect every acknowledged write.
 func (i *Ingester) AddVersions(_ context.Context, tenant string, dst versions.Hours) error {
+	// h is nil if the ingester has no samples of the tenant.
 	h, err := i.acquireForRead(tenant)
 	if h == nil || err != nil {
 		return err
@@ -22,6 +23,7 @@ func (i *Ingester) AddVersions(_ context.Context, tenant string, dst versions.Ho
 	for _, b := range h.db.Blocks() {
 		blocks[versions.Item{ID: b.Meta().ULID.String(), MinTime: b.MinTime(), MaxTime: b.MaxTime() - 1}] = true
 	}
+	// Track changes the versions of the hours of each block that has appeared or gone since the last call.
 	h.versions.Track(blocks)
 	h.versions.AddTo(dst)
 	return nil

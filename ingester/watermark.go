@@ -80,7 +80,7 @@ func (i *Ingester) TryRaiseWatermark(next int64) bool {
 func (t *tenantDB) maxWatermark() int64 {
 	h, state := t.retainIfOpen()
 	switch {
-	case state == stateClosed:
+	case state == stateClosed: // All of its samples are in the bucket.
 		return math.MaxInt64
 	case h == nil:
 		return math.MinInt64

@@ -56,6 +56,7 @@ func (s *budgetedSet) Next() bool {
 	s.cur = &storage.SeriesEntry{Lset: ls, SampleIteratorFn: func(chunkenc.Iterator) chunkenc.Iterator {
 		return &budgetedIterator{Iterator: inner.Iterator(nil), set: s, pending: responseLabelBytes * ls.Len()}
 	}}
+	// The labels count twice: once for the handler's copy, and once for their encoding.
 	s.err = reserve(s.ctx, responseSeriesBytes+2*budget.LabelsSize(ls))
 	return s.err == nil
 }

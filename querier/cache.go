@@ -29,8 +29,9 @@ func (q *Querier) withCache(engine promql.QueryEngine) promql.QueryEngine {
 // cacheSource implements cache.Source.
 type cacheSource struct{ q *Querier }
 
-// Scope omits the configuration, which is fixed for the life of the cache, and partial_response, because only complete
-// results are cached.
+// Scope returns the part of the cache key that comes from the request's context, and whether the request may use the
+// cache. It omits the configuration, which is fixed for the life of the cache, and partial_response, because only
+// complete results are cached.
 func (cacheSource) Scope(ctx context.Context) (string, bool) {
 	tenants := tenant.AllFromContext(ctx)
 	opts := requestOptions(ctx)
@@ -52,8 +53,9 @@ func withCheckTimeout(ctx context.Context) (context.Context, context.CancelFunc)
 	return context.WithTimeout(ctx, timeout)
 }
 
-// AddVersions adds up the versions of each hour over the request's tenants, from the ingesters and the bucket.
-// It fails for hours with lost samples, because their warning is part of no version, so a cached result could lack it.
+// AddVersions adds up the versions of each hour over the request's tenants, from the ingesters and the bucket. A
+// version is a number that changes whenever a query of that hour could give another result. AddVersions fails for hours
+// with lost samples: reporting a loss changes no version, so a cached result could lack the warning.
 func (s cacheSource) AddVersions(ctx context.Context, dst versions.Hours) error {
 	ctx, cancel := withCheckTimeout(ctx)
 	defer cancel()

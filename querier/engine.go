@@ -125,6 +125,7 @@ func (q *query) evaluate(ctx context.Context, analyze bool) (*promql.Result, *pl
 	var result *promql.Result
 	var explanation *plan.Explanation
 	q.tasks, q.splitReason = q.e.splitter.split(ctx, q)
+	// With analyze, the query runs locally, and the tasks are only described.
 	if q.tasks != nil && !analyze {
 		result = q.execSplit(ctx, q.tasks)
 	}
@@ -203,6 +204,8 @@ func (q *query) attempt(
 	defer scans.close()
 
 	root := q.plan(ctx, parsed)
+	// vectorize rewrites the plan to read projections (precomputed values at fixed steps) where it can; see
+	// projections.go.
 	if q.run == nil && !q.isCutBySeries() { // The shards of a split query and their merge must agree on the plan.
 		root = scans.vectorize(ctx, root)
 	}
@@ -216,6 +219,7 @@ func (q *query) attempt(
 	scans.finishVectors(root, result)
 
 	// Discard a result that mixes versions of the catalog, but only once, or a slow query might never finish.
+	// pins holds one version for the attempt, and moves on only if that version becomes too old to use.
 	if scans.pins.moved.Load() && !scans.lessons.has(pinMoved, wholeQuery) {
 		*result = promql.Result{Err: errPinMoved}
 		scans.lessons.learn(nil, errPinMoved)
@@ -231,6 +235,7 @@ func (q *query) attempt(
 		retained = 0
 	}
 
+	// The sink has received series while the attempt ran. Withdraw them, because a retry sends them again.
 	if result.Err != nil && q.e.sink != nil {
 		q.e.sink.Retract(root.Steps.Start)
 	}

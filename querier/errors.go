@@ -77,7 +77,7 @@ func (e *apiError) Error() string { return e.err.Error() }
 
 func (e *apiError) Unwrap() error { return e.err }
 
-// Is maps unavailability to tsdb.ErrNotReady.
+// Is maps unavailability to tsdb.ErrNotReady, which Prometheus' API reports with the errorType "unavailable".
 func (e *apiError) Is(target error) bool {
 	return target == tsdb.ErrNotReady && e.errorType == "unavailable"
 }

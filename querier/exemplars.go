@@ -64,6 +64,7 @@ func (q exemplarQuerier) selectTenant(start, end int64, selectors []tenantSelect
 	results = maskExemplars(results, tombstones)
 
 	// Without their replica labels, the series of HA replicas are equal, so Select merges their exemplars.
+	// As in a query, a replica label is kept if a matcher requires it.
 	replicaLabels := plan.Select(slices.Concat(all...), plan.Usage{}, s.replicaLabels(ctx)).ReplicaLabels
 	for i, r := range results {
 		deduplicated := labels.NewBuilder(r.SeriesLabels).Del(replicaLabels...).Labels()

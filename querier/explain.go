@@ -92,6 +92,8 @@ func (q *query) planScans(ctx context.Context) (*promql.Result, *plan.Explanatio
 	scans := q.newScanOpener(ctx, q.Query, &lessons{}, false)
 	defer scans.close()
 	scans.planOnly = true
+	// If the query is split among queriers by series, its tasks refer to nodes by numbers that vectorizing would
+	// change.
 	if !q.isCutBySeries() {
 		root = scans.vectorize(scans.ctx, root)
 	}
@@ -171,8 +173,8 @@ func (s tenantScan) label(lines []string) []string {
 	return lines
 }
 
-// uncompactedDays says what would keep each daily block from being read directly. It may include days that have another
-// block for that purpose, which the planner's notes cover.
+// uncompactedDays returns, for each daily block, the reason to show if the day is merged rather than read from a single
+// block. It does not check whether that happens: for the other days, the planner's notes override these.
 func (sel *selected) uncompactedDays() (notes []plan.Note) {
 	if sel.view == nil || sel.keepsReplicas() {
 		return nil
@@ -246,6 +248,7 @@ func (s *stores) describeSelector(sc tenantScan, mint, maxt int64) (lines []stri
 		}
 		slices.Sort(deleted)
 		if len(deleted) > 0 {
+			// A PromQL range excludes its start, so mint-1 is the round time that the user would expect.
 			lines = append(lines, fmt.Sprintf("tombstone: %s masks %s from %s to %s", t.ID,
 				strings.Join(slices.Compact(deleted), " or "),
 				plan.FormatTime(max(t.From, mint-1)), plan.FormatTime(min(t.To-1, maxt))))

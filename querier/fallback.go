@@ -33,6 +33,7 @@ func (o *scanOpener) fallback(
 	lookback := time.Millisecond // Precomputed samples are exactly at the steps.
 	if !precomputed {
 		lookback = q.Statement().(*parser.EvalStmt).LookbackDelta
+		// foreign returns the storage that the caller has supplied or wrapped, or nil for the querier's own.
 		selectors = q.foreign(o.usages.Of)
 		if selectors == nil {
 			selectors = queryable{stores: q.stores, usage: o.usages.Of}

@@ -48,6 +48,7 @@ func (a *adapter) LabelValues(
 	ctx context.Context, name string, hints *storage.LabelHints, matchers ...*labels.Matcher,
 ) ([]string, annotations.Annotations, error) {
 	u := a.newLabelUnion(ctx, hints)
+	// s.tenant is set only in a request of several tenants, whose series get tenant.Label without storing it.
 	for _, s := range selectTenants(ctx, matchers) {
 		selectors := a.storedSelectors(s)
 		if s.tenant != "" && name == tenant.Label { // Any metric name shows that the tenant has a matching series.
@@ -71,6 +72,7 @@ func (a *adapter) LabelValues(
 }
 
 // storedSelectors translates a selector into disjoint selectors on stored labels.
+// There can be several, because DCGM series store a renamed label under either name, such as Hostname or hostname.
 func (a *adapter) storedSelectors(s tenantSelector) [][]*labels.Matcher {
 	if a.stores.renamesLabels(s.ctx) {
 		return alias.Selectors(s.matchers)
@@ -127,6 +129,7 @@ func (u *labelUnion) result(kind string) ([]string, annotations.Annotations, err
 }
 
 // labels is source.Source.Labels over the ingesters and the bucket, for the tenant and the restriction of ctx.
+// A restriction is the set of matchers that limits which series a credential may read.
 func (s *stores) labels(
 	ctx context.Context, req source.Request, name string,
 ) (_ []string, annos annotations.Annotations, err error) {

@@ -121,6 +121,7 @@ func (s *stores) open(ctx context.Context, r read) (*selected, error) {
 }
 
 func (s *stores) newSelected(ctx context.Context, r read, needs merge.Needs) *selected {
+	// Pin one version of the catalog for this read, unless its request has done so for all reads.
 	ctx = withPins(ctx, &pins{})
 	sel := &selected{ctx: ctx, stores: s, read: r, outage: outage{ctx: ctx, stores: s}, plan: plan.Request{Scan: r.Scan}}
 	if r.mode != rawOnly {
@@ -175,8 +176,9 @@ func (sel *selected) scanRecentAndPlan() error {
 	return nil
 }
 
-// scanRecent scans the ingesters, and returns the periods that it has probed. They leave uploaded blocks to the bucket,
-// so it starts again if sel.view has become too old meanwhile, or if the bucket has failed.
+// scanRecent scans the ingesters, and returns the periods that it has probed. The ingesters may skip the blocks that
+// sel.view lists as uploaded, so the scan is repeated if that view has become too old meanwhile, or the bucket has
+// failed.
 func (sel *selected) scanRecent() (probed []*catalog.Period, err error) {
 	for {
 		view := sel.view
@@ -207,8 +209,9 @@ func (sel *selected) scanRecent() (probed []*catalog.Period, err error) {
 	}
 }
 
-// touchesReplicas reports whether any uploaded samples in the read's range were received with a replica label. Finding
-// only one replica then proves nothing: if another takes over just after a merged range, that drops its last samples.
+// touchesReplicas reports whether any uploaded samples in the read's range were received with a replica label. The read
+// must then deduplicate even if it finds only one replica: if another replica takes over just after a merged range,
+// deduplication drops the last samples of the first.
 func (sel *selected) touchesReplicas() bool {
 	r := &sel.read
 	if sel.view == nil || r.mode == lookup {
@@ -337,8 +340,8 @@ func (sel *selected) scanIngesters(probed []*catalog.Period) error {
 		// A query of compacted periods takes all it can from the bucket, because Parquet is faster to scan in bulk.
 		inBulk := sel.read.forProjections || sel.read.BesideProjections || slices.ContainsFunc(probed, isDay)
 		hasCopies := slices.ContainsFunc(probed, (*catalog.Period).HasDisposableParts)
-		// A partial response does not ask for that: if the bucket failed, it would lose samples that the ingesters
-		// have.
+		// A request that allows a partial response skips nothing: if the bucket failed, it would lose samples that the
+		// ingesters have.
 		req.SkipUploaded = (inBulk || hasCopies) && sel.read.prefersBucket && !req.PartialResponse
 		if !inBulk {
 			req.SkipAbove = maxLocalSeries
@@ -478,7 +481,8 @@ func (sel *selected) blockContext() context.Context {
 }
 
 // newBlockContext leaves time to respond without the bucket if it hangs: with a partial response if the request allows
-// that, or from the ingesters if they may have everything. They keep a block until its last sample is too old.
+// that, or from the ingesters if they may have everything. An ingester keeps a block until its last sample is too old,
+// so what counts is the end of the two-hour range in which the read starts.
 func (sel *selected) newBlockContext(ctx context.Context) (context.Context, context.CancelFunc) {
 	r := &sel.read
 	hasAlternative := r.prefersBucket && sel.stores.ingestersCover(block.UTCDays.Base(r.start).To)

@@ -115,6 +115,7 @@ func (s *splitter) masksHash(ctx context.Context, tenantID string) (hash uint64,
 	}
 	for _, op := range view.Listing().Version.Operations {
 		if op.State.Active() && len(op.Tombstones) > 0 {
+			// The first tombstone identifies its operation, and a sum does not depend on their order.
 			hash += xxhash.Sum64(op.Tombstones[0].ID[:])
 		}
 	}

@@ -14,8 +14,10 @@ import (
 	"github.com/varvedb/varve/querier/vector"
 )
 
-// Projections hold stored series, and cannot merge them. While a fleet runs two versions of an exporter, they rarely
-// have to: in most periods, each series has one metric name and one spelling of each label, and only needs renaming.
+// A projection holds the values of a period's series at fixed instants; see projections.go. An upgrade of an exporter
+// can rename a metric (an alias) or a label (a spelling, such as Hostname and hostname), and a query sees the old and
+// the new series as one. A scan of projections cannot merge the two, but rarely has to: in most periods, each series is
+// stored under one metric name and one spelling, and only needs renaming.
 
 // projectedName is a name under which a period stores the metric of a scan.
 type projectedName struct {
@@ -58,6 +60,7 @@ func (d *projectedPeriod) indexed() *block.Manifest {
 	if len(d.Block.OmittedAmong(d.metrics())) == 0 {
 		return d.Block
 	}
+	// The downsampled block omits some of the metrics to save space, so use the raw one.
 	return d.state.Deduplicated.Block
 }
 
@@ -109,12 +112,14 @@ func respell(stored *vector.Table, spellings alias.Spellings) *vector.Table {
 		if spellings[i] == alias.AsStored {
 			continue
 		}
+		// pair is {old name, new name}. Replace both columns, each computed from a row's two stored values.
 		t = t.With(pair[:], func(name string) vector.Column {
 			k := slices.Index(pair[:], name)
 			return stored.Choose(pair, func(values [2]string) string { return spellings.Values(i, values)[k] })
 		})
 	}
-	// No two rows have become equal, so scans that rename in the same way still agree on what a row is.
+	// Tables with equal schemes are matched by row IDs instead of labels. findRenames has ensured that no two rows have
+	// become equal, so the IDs stay valid among the scans that use the same spellings.
 	t.Scheme = fmt.Sprint(stored.Scheme, spellings)
 	t.IDs = stored.IDs
 	return t

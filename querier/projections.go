@@ -36,6 +36,7 @@ import (
 //
 // findProjections narrows down the periods of a scan while the query is planned. The executor then calls Open for each
 // that remains, and reads one vector per step.
+// A period is a compacted day, or two hours of a day that is not compacted yet.
 
 // projectedScan implements exec.Projection.
 type projectedScan struct {
@@ -65,6 +66,7 @@ func (d *projectedPeriod) hasMetric() bool {
 
 // vectorize returns a plan that reads projections where it can.
 func (o *scanOpener) vectorize(ctx context.Context, root *plan.Node) *plan.Node {
+	// The query reads storage that its caller has supplied or wrapped, which projections would bypass.
 	if o.q.stores == nil || o.q.e.wrap != nil {
 		return root
 	}
@@ -76,6 +78,7 @@ func (o *scanOpener) vectorize(ctx context.Context, root *plan.Node) *plan.Node 
 			// Whether projections apply depends on which other series exist.
 			return nil, "a restricted credential is shown the plan without projections, which its query may still read"
 		case o.lessons.has(needsStreams, wholeQuery):
+			// Lessons record why earlier attempts at this query have failed.
 			return nil, "a first attempt met duplicate matches, an invalid parameter, native histograms, " +
 				"unreadable projections or the memory limit"
 		}
@@ -215,6 +218,7 @@ func (p *projectedScan) newPeriod(period *catalog.Period) *projectedPeriod {
 		isOtherBlock := d.Block != nil && m != d.Block
 		hasOtherLabelAliases := alias.IsDCGM(stored.Name) != alias.IsDCGM(r.Metric)
 		if m == nil || isOtherBlock || hasOtherLabelAliases {
+			// choosePeriods drops a period without a block.
 			return &projectedPeriod{}
 		}
 		d.Block = m
@@ -255,6 +259,7 @@ func (p *projectedScan) keepCleanPeriods() error {
 	if err != nil {
 		return err
 	}
+	// scanRecent may have listed the blocks again, and the periods are valid only for the view they were chosen from.
 	if len(sel.outage.warnings) > 0 || sel.view == nil || *sel.view != *view {
 		return errors.New("the ingesters or the list of blocks are unavailable")
 	}
@@ -537,6 +542,7 @@ func (p *projectedScan) table(
 	d *projectedPeriod, v *scan.Vectors, reserve func(int), fail func(error) error,
 ) *vector.Table {
 	names := plan.Subtract(d.labels, p.sel.read.ReplicaLabels)
+	// Tables with the same Scheme agree on their IDs, so metrics of one block can be joined without loading labels.
 	t := &vector.Table{Len: v.Len(), Names: names, Reserve: reserve, Scheme: d.Block.Name()}
 	t.Load = func(name string) vector.Column {
 		if name == model.MetricNameLabel {

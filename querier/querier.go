@@ -78,7 +78,7 @@ func New(cfg Config, opts Options) (*Querier, error) {
 		completeSince: opts.IngestersCompleteSince, lostRanges: opts.LostRanges,
 		aliases: alias.NewTable(cfg.MetricAliases), logger: opts.Logger,
 	}
-	// Keep callers of Options from reading past q.stores, which applies a request's restriction.
+	// Callers of Options must not bypass q.stores, which limits a request to the series that its credential may read.
 	q.opts.Ingesters = nil
 	q.opts.Bucket = nil
 

@@ -29,7 +29,7 @@ type queryable struct {
 	stores *stores
 	// usage is set for the selectors of a PromQL query, to which metric aliases apply too.
 	usage func([]*labels.Matcher) plan.Usage
-	// budgeted is set by Querier.Budgeted.
+	// budgeted also reserves memory for a caller that collects and encodes all series; see Querier.Budgeted.
 	budgeted bool
 }
 
@@ -43,7 +43,7 @@ func (q queryable) Querier(mint, maxt int64) (storage.Querier, error) {
 type adapter struct {
 	queryable
 	mint, maxt int64
-	pins       pins
+	pins       pins // Makes all selects read the same version of a tenant's catalog.
 
 	mu     sync.Mutex // Guards opened.
 	opened []*selected
@@ -70,6 +70,7 @@ func (a *adapter) Select(
 	ctx = withPins(ctx, &a.pins)
 	// Read all ingesters that replicate a series. A quorum of them may leave samples unconfirmed, and unlike a scan (see
 	// lessons), the caller cannot then repeat the read.
+	// The mode retained keeps the samples readable, in any order, until Close.
 	r := read{start: a.mint, end: a.maxt, mode: retained, allReplicas: true}
 	limit := 0
 	if hints != nil { // Remote read may omit them.
@@ -246,8 +247,9 @@ func (l *seriesList) add(s tenantSelector, sel *selected, maxSeries int) error {
 // maxPreloaded limits the samples that a Select decodes in advance, at 16 bytes each.
 const maxPreloaded = 4 << 20
 
-// preload decodes the samples of a series in a Parquet file while they are at hand. In label order, each series would
-// cost a whole page. That only saves time, so it stays in the lower half of the request's budget.
+// preload decodes the samples of a series in a Parquet file now, while series come in file order. The caller reads
+// them in label order, where each would cost a whole page. Preloading only saves time, so it stays in the lower half of
+// the request's budget.
 func (l *seriesList) preload(s *storedSeries) error {
 	memory := budget.FromContext(l.ctx)
 	inParquet := func(c source.Copy) bool { return merge.Columns(c) != nil }
@@ -284,6 +286,7 @@ func (l *seriesList) preload(s *storedSeries) error {
 }
 
 // storedSeries implements storage.Series. In a lookup, it has no samples.
+// Each of its copies is what one table, of a block or an ingester, has of the series.
 type storedSeries struct {
 	labels labels.Labels
 	list   *seriesList
@@ -313,7 +316,8 @@ func (s *storedSeries) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
 	return merged.Iterator(it)
 }
 
-// preloadedIterator is a type of its own, so that no other series takes over its buffers.
+// preloadedIterator hides the type *samples.Iterator. The engine passes an iterator on to the next series for reuse,
+// and package scan would then overwrite the preloaded samples.
 type preloadedIterator struct{ samples.Iterator }
 
 // switchTo closes the cursors that s does not need. A request may read thousands of metrics and blocks.

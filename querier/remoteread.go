@@ -99,6 +99,7 @@ func (s *stores) withoutRemovedLabels(ctx context.Context, r read, matchers []*l
 // checkComplete implements RequestOptions.RequireComplete. It returns a series.Invalid error if a read includes a day
 // on which matching raw samples have expired, or on which deduplication has removed a label that the request needs, or
 // if it overlaps a known loss of samples. Lookups are exempt, because they need no samples.
+// Remote read cannot carry warnings, so this fails where a query would warn, unless the URL has allow_expired=true.
 func (s *stores) checkComplete(ctx context.Context, r read) error {
 	if !requestOptions(ctx).RequireComplete || r.mode == lookup {
 		return nil

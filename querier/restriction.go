@@ -54,6 +54,7 @@ func checkRestriction(ctx context.Context, blocks []*block.Manifest) error {
 }
 
 // allPermitted returns a request for all series that the credential of ctx may read.
+// A nil selector matches every series.
 func allPermitted(ctx context.Context, tenant string, mint, maxt int64) source.Request {
 	return source.Request{
 		Tenant: tenant, Selectors: restrict(ctx, [][]*labels.Matcher{nil}), Start: mint, End: maxt,

@@ -53,8 +53,8 @@ const (
 	needsRaw             lessonKind = iota // Aggregates do not give the exact result.
 	hasHistograms                          // A metric has series of floats as well as of native histograms.
 	unconfirmed                            // A quorum of ingesters did not settle the query.
-	corruptBlock                           // A block is corrupt. The store now lists any others in its place.
-	pinMoved                               // See pins.moved.
+	corruptBlock                           // A block is corrupt. The store now lists its substitutes, if any.
+	pinMoved                               // The attempt's version of the catalog is no longer usable; see pins.moved.
 	unreadableProjection                   // The subject is the block's manifest.
 	needsStreams                           // The query must not be vectorized.
 	needsIngesters                         // The bucket has failed; see read.prefersBucket.
@@ -90,6 +90,7 @@ const maxProjectionLessons = 3
 
 // learnFromVectors records what the error of a vectorized attempt says about the next one, and reports whether the
 // error is one that reading fewer projections may avoid.
+// Projections hold precomputed results of instant selectors. They only speed up queries, so a retry can do without.
 func (l *lessons) learnFromVectors(err error) bool {
 	unreadable, isUnreadable := errors.AsType[projectionError](err)
 	exceeded := errors.Is(err, budget.ErrExceeded)
@@ -165,7 +166,7 @@ type leaf struct {
 
 // openScan implements exec.Env.Open. It returns neither a leaf nor an error if the scan needs Prometheus' engine.
 func (o *scanOpener) openScan(ctx context.Context, sc *plan.Scan) (exec.Leaf, error) {
-	if o.q.stores == nil || !hasSeveralTenants(ctx) {
+	if o.q.stores == nil || !hasSeveralTenants(ctx) { // stores is nil for a foreign storage.Queryable.
 		return o.openLeaf(ctx, sc)
 	}
 	all := &tenantsLeaf{whole: sc, scans: o.byTenant(sc)}
@@ -260,7 +261,8 @@ func (o *scanOpener) newRead(ctx context.Context, sc *plan.Scan) (r read, err er
 		r.mode = rawOnly
 	}
 
-	// The last few hours have hardly any disposable copies, and alerts should not wait for the bucket.
+	// The bucket has disposable copies of two-hour ranges, which speed up queries until their day is compacted. The last
+	// few hours have hardly any, and alerts should not wait for the bucket, so recent scans prefer the ingesters.
 	stores := o.q.stores
 	isRecent := stores.ingestersCover(r.start) && r.start > stores.now().Add(-unsettledRange).UnixMilli()
 	bucketHasFailed := o.lessons.has(needsIngesters, wholeQuery)
@@ -274,7 +276,7 @@ func (o *scanOpener) newRead(ctx context.Context, sc *plan.Scan) (r read, err er
 // See "Today" in docs/design/periods.md.
 const unsettledRange = 6 * time.Hour
 
-// learnFromBypass makes the next attempt prefer the ingesters if this one may have failed because it did not.
+// learnFromBypass makes the next attempt prefer the ingesters if this one may have failed by reading the bucket.
 func (o *scanOpener) learnFromBypass(err error) {
 	if err == nil || !o.bypassedIngesters.Load() {
 		return

@@ -114,6 +114,7 @@ func (s *splitter) split(ctx context.Context, q *query) (_ []split.Task, reason 
 	}
 
 	// Tell each piece what this querier knows of the catalog; see catchUp and masksChanged.
+	// Masks are the active tombstones. All pieces must see the same ones, or a deletion would apply to only some.
 	masks, err := s.masksHash(planCtx, tenantID) // First, so that no piece reads an older version.
 	if err != nil {
 		return nil, "failed to list blocks: " + err.Error()
@@ -177,6 +178,7 @@ func fallbackScans(root *plan.Node, lookback time.Duration) (scans []*plan.Scan)
 		mint, maxt := n.FallbackBounds(lookback)
 		for _, matchers := range parser.ExtractSelectors(n.Expr) {
 			sc := plan.Select(matchers, plan.Usage{}, nil)
+			// Aggregates cannot answer an unknown function, so the work is estimated from raw samples.
 			sc.Window = plan.Window{Func: "unknown", Steps: plan.Steps{Start: maxt, End: maxt, Step: 1}, Range: maxt - mint}
 			scans = append(scans, sc)
 		}
@@ -226,6 +228,7 @@ func (s *splitter) cutBySeries(
 			below = append(below, work[sc])
 		}
 		if split.WorthSharding(node, below, s.cfg.SplitSamples) {
+			// Each querier plans the query again, so an index into FindShardable identifies the node.
 			nodes = append(nodes, uint32(i))
 			sharded = append(sharded, below...)
 		}

@@ -18,7 +18,7 @@ import (
 )
 
 // A request for several tenants reads each of them as a request for that tenant alone would, and adds tenant.Label to
-// its series. Everything below this file handles one tenant, and fails on a context with more.
+// its series. Each lower layer handles one tenant, and fails on a context with more.
 
 func hasSeveralTenants(ctx context.Context) bool { return len(tenant.AllFromContext(ctx)) > 1 }
 
@@ -174,7 +174,8 @@ func (t *tenantsLeaf) RowsRead() (rows int64) {
 	return rows
 }
 
-// Err returns the first error. It asks every leaf all the same, because leaf.Err records lessons for the next attempt.
+// Err returns the first error. It still asks every leaf, because leaf.Err also records how a retry of the query can
+// avoid the error; see lessons in scans.go.
 func (t *tenantsLeaf) Err() (first error) {
 	for _, l := range t.leaves {
 		err := l.Err()

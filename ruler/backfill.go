@@ -46,7 +46,7 @@ type backfill struct {
 	tenant string
 	mode   mode
 	// operation is the ID under which all that a request has replaced can be undone, or 0 before its first commit.
-	// It names a catalog.Operation. A correction has no request, and leaves the pointer nil.
+	// It names a catalog.Operation. In the mode correcting, there is no request, and the pointer is nil.
 	operation *int64
 
 	subject  subject
@@ -90,9 +90,11 @@ type part struct {
 	block.TimeRange
 	scope rules.Selector // Limits the series, unless it is nil.
 
-	skipped    string // The reason, if the range cannot be computed.
-	published  bool
-	staleUntil int64 // Unless 0, the results up to this step were computed from another state than these end with.
+	skipped   string // The reason, if the range cannot be computed.
+	published bool
+	// staleUntil, unless 0, is the step (Unix ms) up to which later results are outdated: they were computed from
+	// another state than the one with which this part ends.
+	staleUntil int64
 	samples    int64
 	failures   failures
 	empty      []string // The rules that replace nothing, because they have no results.
@@ -495,6 +497,7 @@ func joinFence(fences []block.StoredTombstone, id ulid.ULID) {
 // unfence removes the fence of r after a failure, unless its block m has been committed after all.
 func (b *backfill) unfence(ctx context.Context, r *block.Replacement, m *block.Manifest) error {
 	_, err := b.opts.Catalog.Update(ctx, b.tenant, func(v *catalog.Version) (*catalog.Commit, error) {
+		// Find also accepts the ID of one of an operation's tombstones.
 		op, _ := v.Find(r.ID.String())
 		if op.State != block.TombstonePending || slices.Contains(v.Blocks, catalog.RefOf(m)) {
 			return nil, nil
@@ -518,6 +521,7 @@ func (b *backfill) newID() ulid.ULID {
 
 // publish writes and uploads the block of the results, which the given masks spare.
 func (b *backfill) publish(ctx context.Context, made *results, r *block.Replacement, masks []ulid.ULID) error {
+	// The time ranges of blocks must nest, so the block spans either a two-hour range or the whole day.
 	span := b.cfg.BlockRanges.Base(r.From)
 	if r.To > span.To {
 		span = b.cfg.BlockRanges.Day(r.From)
@@ -546,7 +550,8 @@ func (b *backfill) publish(ctx context.Context, made *results, r *block.Replacem
 	return err
 }
 
-// commitFenced commits the fence and then the block. If either fails, it removes the fence.
+// commitFenced commits the fence and then the block. In the other order, a sample could be acknowledged although the
+// block already masks it. If either commit fails, the fence is removed.
 func (b *backfill) commitFenced(ctx context.Context, m *block.Manifest, r *block.Replacement) error {
 	if err := b.fence(ctx, r); err != nil {
 		return errors.Join(err, b.unfence(ctx, r, m))
@@ -592,8 +597,9 @@ func (b *backfill) commit(ctx context.Context, m *block.Manifest, r *block.Repla
 	return nil
 }
 
-// joinBackfills adds target to the backfills that can be undone and that have one of the masks. Its results build on
-// theirs, so an undo must withdraw them too. They would otherwise go on hiding, or compete with, the restored ones.
+// joinBackfills adds target to the backfills that can be undone and that have one of the masks. The target's results
+// build on those backfills, so an undo must withdraw the target too. It would otherwise go on hiding, or compete with,
+// the results that the undo restores.
 func joinBackfills(v *catalog.Version, masks []ulid.ULID, target catalog.Target) (ops []catalog.Operation) {
 	isMask := func(t block.StoredTombstone) bool { return slices.Contains(masks, t.ID) }
 	for _, op := range v.Select(catalog.KindRuleBackfill, block.TombstonePending) {

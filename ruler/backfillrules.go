@@ -29,6 +29,7 @@ func (b backfill) ofRules(groups []*rules.Group) *backfill {
 		}
 	}
 	b.subject = s
+	// All backfills of rules share this gate, which limits how many parts are computed at once.
 	b.partGate = b.backfills
 	return &b
 }
@@ -45,6 +46,9 @@ func (*ruleSubject) afterPublish(context.Context, *part) error      { return nil
 // computeTimeout limits how long a tenant's own rules keep the other backfills waiting, for one day of results.
 const computeTimeout = time.Hour
 
+// compute implements subject. It evaluates the rules over p, a range within one day, adds the results to made, and
+// returns selectors for the stored series that they replace. In the mode adding, existing results stay, so it returns
+// none.
 func (s *ruleSubject) compute(ctx context.Context, p *part, made *results) (replaced []block.Selector, _ error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, computeTimeout,
 		invalid("computing one day takes longer than %s", computeTimeout))

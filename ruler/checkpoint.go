@@ -34,12 +34,13 @@ const (
 	maxCheckpointBytes = 1 << 30
 	// A group with alerts is saved regularly, so that the next owner can tell whether they have expired.
 	alertCheckpointInterval = resendInterval * 3 / 4
-	// A ruler that fails to evaluate skips some steps. Otherwise it could overwrite each checkpoint of a ruler that
-	// succeeds before reading it.
+	// A ruler whose evaluations fail saves less often. If another ruler evaluates the same group successfully, the
+	// failing one could otherwise overwrite each of the other's checkpoints before reading it.
 	failingCheckpointInterval = resendInterval * 5 / 2
 )
 
 // progress tracks a group's evaluations and its checkpoint.
+// A gap is a range of steps that must be computed later, because they were missed or incomplete.
 type progress struct {
 	evaluated int64      // The last complete step, or 0.
 	takenOver bool       // That step was evaluated by another runner.
@@ -60,6 +61,8 @@ type progress struct {
 // another ruler has got further, as when this one was frozen or cut off from the cluster. While the bucket is
 // unavailable, the group is evaluated without its checkpoint, because a late alert is better than none.
 func (r *runner) restore(ctx context.Context) {
+	// Of the rulers that share a GPU model, only the first has alerts and a checkpoint. The others never set
+	// progress.restored, so save writes none for them.
 	if r.rank.recordsOnlyLanes() {
 		return
 	}
@@ -109,6 +112,7 @@ func (r *runner) restore(ctx context.Context) {
 	if !first {
 		p.saved = r.currentCheckpoint().hash() // The other ruler keeps saving.
 	}
+	// The restored alerts may have resolved since, so give an evaluation time to run before they are sent again.
 	r.outbox.postponeRenewal(time.Now())
 	r.outbox.replace(r.notifications())
 }

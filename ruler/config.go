@@ -100,14 +100,15 @@ type Options struct {
 	Tenants func(context.Context) ([]string, error)
 	// OtherTenants returns the other active tenants that the credential of ctx may read, for diagnoses.
 	OtherTenants func(ctx context.Context, tenant string) []string
-	// Reload makes all processes that query or write, including this one, list the tenant's blocks and fences again.
+	// Reload makes all processes that query or write, including this one, list the tenant's blocks and fences again. A
+	// fence is a tombstone by which a backfill makes distributors reject the samples that it is about to replace.
 	Reload        func(ctx context.Context, tenant string) error
 	ReplicaLabels func(tenant string) []string
 	Limits        tenant.LimitsFunc
 
 	// Rank returns this ruler's place among the n rulers for the group with the given key, or -1. The first evaluates the
-	// group, and the others take lanes of it if it is a GPU model. Peers calls Status on the other rulers, and its result
-	// is valid in spite of an error. Both are nil outside a cluster.
+	// group. If the group is a GPU model, the others take over some of its lanes (subsets of the GPUs). Peers calls
+	// Status on the other rulers, and its result is valid in spite of an error. Both are nil outside a cluster.
 	Rank  func(key string) (rank, n int)
 	Peers func(ctx context.Context, tenant string) ([]*clusterpb.RuleStatesResponse, error)
 

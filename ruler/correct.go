@@ -19,6 +19,10 @@ import (
 	"github.com/varvedb/varve/pkg/rules"
 )
 
+// A backfill has one of three modes. "adding" computes only the steps that were never recorded. "replacing" overwrites
+// results on request. "correcting" does so automatically, as after late samples, where modelSubject.plan allows it.
+// A backfill proceeds in parts: time ranges within one day that are computed and published at once.
+
 // Why the GPU model is not corrected. An explicit backfill can overrule only the first three.
 const (
 	reasonImported = "the model's results were imported"
@@ -105,6 +109,7 @@ func (b *modelSubject) afterPublish(ctx context.Context, p *part) error {
 	if b.mode != replacing {
 		return nil
 	}
+	// The notes that tell the tenant about uncorrected steps no longer apply.
 	return b.clearNotes(ctx, b.tenant, p.TimeRange)
 }
 
@@ -112,7 +117,7 @@ func (b *modelSubject) stepsOf(p *part) rules.Steps {
 	return rules.StepsIn(p.From, p.To-1, b.spec.Group.Interval)
 }
 
-// plan shortens p to its first steps that have one origin, and decides what to do with them. Those that have not
+// plan shortens p to its leading steps that get the same verdict, and decides what to do with them. Steps that have not
 // been recorded are computed for all clusters. Recorded ones are replaced only by a correction, and only if the same
 // computation would give them again, but for the late samples.
 //
@@ -182,8 +187,8 @@ func clusterSelector(clusters []string) rules.Selector {
 }
 
 // deletedRanges returns the times at which any deletion so far may have affected the model in tr. One in another
-// cluster counts too, because it would change the fleet's totals. erased are those at which one has taken the
-// completion marker, so that recorded steps look unrecorded.
+// cluster counts too, because it would change the fleet's totals. erased holds the ranges in which a deletion has
+// removed the completion marker, the series that marks a step as recorded, so that recorded steps look unrecorded.
 func (b *modelSubject) deletedRanges(
 	ctx context.Context, tr block.TimeRange,
 ) (ranges, erased []block.TimeRange, _ error) {
@@ -215,7 +220,7 @@ func (b *modelSubject) deletedRanges(
 	return ranges, erased, nil
 }
 
-// maxLoss is how much of the time in which GPUs reported a new version of the model may lack. Late stale markers
+// maxLoss is how much less time with reporting GPUs the new results may have than the stored ones. Late stale markers
 // take away a little. More means that the inputs are gone, or were never imported with the results.
 const maxLoss = 45 * time.Minute
 

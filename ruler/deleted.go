@@ -15,8 +15,9 @@ func (r *Ruler) suspended(tenant string) bool {
 	return ok
 }
 
-// resume ends the suspension of the tenants whose deletion has been undone or completed. It lists their groups first,
-// because erased ones would bring the tenant back.
+// resume ends the suspension of the tenants whose deletion has been undone or completed. It first reloads their rule
+// groups from the bucket. Otherwise, cached groups that the deletion has erased would run, and write to the tenant
+// again.
 func (r *Ruler) resume(ctx context.Context) {
 	for key := range r.deleted.Range {
 		tenant := key.(string)

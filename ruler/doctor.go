@@ -33,7 +33,7 @@ func (r *Ruler) serveDoctor(w http.ResponseWriter, req *http.Request, tenant str
 	status := r.clusterStatus(ctx, tenant)
 	patient := gpu.Patient{OtherTenants: r.opts.OtherTenants(ctx, tenant)}
 	for _, g := range status.Groups {
-		patient.Sources += g.Sources // Only the model has any.
+		patient.Sources += g.Sources // The tenant's descriptions of exporters. Only the GPU model's group has any.
 	}
 	diagnosis, err := model.Diagnose(ctx, r.opts.Query, time.UnixMilli(at), patient)
 	if err != nil {
@@ -44,10 +44,12 @@ func (r *Ruler) serveDoctor(w http.ResponseWriter, req *http.Request, tenant str
 }
 
 // knownProblems converts the rulers' warnings and notes.
+// A note is a record in the bucket of steps that were not computed, or of a lagging sender of samples.
 func (r *Ruler) knownProblems(ctx context.Context, tenant string, warnings []string) (problems []gpu.Problem) {
 	for _, warning := range warnings {
 		problem := gpu.Problem{Summary: warning, Fix: "Correct the file, and check it with varve rules check."}
 		if warning == NoAlertmanager || warning == NoDelivery {
+			// Both warnings have the form "problem: remedy".
 			summary, fix, _ := strings.Cut(warning, ": ")
 			problem = gpu.Problem{Summary: strings.ToUpper(summary) + ".", Fix: "To have them delivered, " + fix + "."}
 		}
@@ -65,6 +67,7 @@ func (r *Ruler) knownProblems(ctx context.Context, tenant string, warnings []str
 // modelProblems converts the notes about senders and the GPU model.
 func modelProblems(tenant string, notes []note) (problems []gpu.Problem) {
 	for _, n := range notes {
+		// A note about a sender has no group.
 		if n.Group == "" || n.Group == modelID(tenant) {
 			problems = append(problems, n.problem())
 		}

@@ -23,7 +23,8 @@ const (
 // fill records steps that a tenant's own rules have missed or failed at. It only adds samples, by the path and within
 // the limits of live evaluation.
 func (w *worker) fill(ctx context.Context, j *job) error {
-	// schedule.take gives a fill exactly one gap.
+	// A gap is a range of steps that a group has yet to compute; see gaps.go. schedule.take gives a fill exactly one,
+	// and the job covers its steps in [j.From, j.To).
 	g := j.gaps[0]
 	if oldest := w.opts.Now().Add(-maxFillAge); j.From < oldest.UnixMilli() {
 		// Skip an hour more, or the rest of the gap would be too old again by the time of the next job.
@@ -42,6 +43,7 @@ func (w *worker) fill(ctx context.Context, j *job) error {
 	if err != nil {
 		return err
 	}
+	// A record for this version of the group makes it a suspect. With a Reason, its fills are quarantined.
 	suspect := record.Version == g.Version
 	if suspect && record.Reason != "" {
 		j.skip(j.To, "the group's gaps are not filled until it changes, because "+record.Reason)

@@ -24,7 +24,7 @@ const (
 	// maxLookback is how long a sample can affect the steps after it, apart from the ranges in a rule. It is longest in
 	// the GPU model.
 	maxLookback = 30 * time.Minute
-	// maxDistance is how much more than its gaps the GPU model computes in order to do them together, in milliseconds.
+	// maxDistance is how far apart, in milliseconds, two gaps of the GPU model may be and still be computed as one.
 	maxDistance = int64(10 * time.Minute / time.Millisecond)
 )
 
@@ -231,7 +231,7 @@ func (s *schedule) outputsOf(g *gap) (outputs []rules.Selector) {
 	return outputs
 }
 
-// horizon returns the time up to which live evaluation of a gap's group has certainly been.
+// horizon returns a time that live evaluation of a gap's group has certainly passed.
 func (s *schedule) horizon(g *gap, now time.Time) int64 {
 	if group := s.groups[g.Group]; group != nil {
 		now = now.Add(-group.Offset)
@@ -315,6 +315,7 @@ func (s *schedule) batch(g *gap) (list []*gap) {
 func (s *schedule) finish(j *job, now time.Time) {
 	s.running = slices.DeleteFunc(s.running, func(g *gap) bool { return slices.Contains(j.gaps, g) })
 	for _, g := range j.gaps {
+		// The steps before j.next are done. If that empties the gap, addGap drops it.
 		g.From = max(g.From, j.next)
 		if j.err != nil {
 			firstBackoff := s.unit / 6 // 10 s by default.
@@ -337,8 +338,9 @@ func (s *schedule) finish(j *job, now time.Time) {
 	}
 }
 
-// followState extends a gap whose job has ended with another state of the model than was recorded. It goes on, in
-// growing steps, until the states agree or live evaluation has taken over the new one.
+// followState extends a gap of the GPU model, which carries state from step to step. The job has ended in a different
+// state than was recorded, so the later results, up to j.staleUntil, are wrong too. The gap keeps growing until the
+// states agree, or until it is within gpu.FollowWindow of live evaluation, which then rewinds to adopt the new state.
 func (g *gap) followState(j *job, now time.Time) {
 	window := gpu.FollowWindow.Milliseconds()
 	nearLive := j.horizon - window

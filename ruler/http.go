@@ -182,6 +182,8 @@ func (r *Ruler) setGroup(w http.ResponseWriter, req *http.Request, tenant string
 	if err != nil {
 		return invalid("read rule group: %w", err)
 	}
+	// The gate limits how many groups are parsed at once, and keeps concurrent uploads of a tenant from exceeding its
+	// limits together.
 	slot := r.uploads.Request(fair.Reader(req.Context()))
 	defer slot.Release()
 	if err := slot.Wait(req.Context()); err != nil {
@@ -208,6 +210,7 @@ func (r *Ruler) setGroup(w http.ResponseWriter, req *http.Request, tenant string
 	ctx, cancel := context.WithTimeout(req.Context(), bucketTimeout)
 	defer cancel()
 	name := groupsPrefix + groupID(tenant, s.Namespace, s.Name)
+	// Do not overwrite an object in the format of a newer release.
 	if err := format.CheckObjects(ctx, r.opts.Bucket, name); err != nil {
 		return fmt.Errorf("store rule group: %w", err)
 	}
@@ -276,7 +279,7 @@ func (r *Ruler) checkUpload(ctx context.Context, tenant string, g *rules.Group) 
 		if isSame(e) {
 			affected = append(affected, e.groups...)
 		} else if len(e.groups) > 0 {
-			total += e.groups[0].Bytes
+			total += e.groups[0].Bytes // An object holds one group.
 		}
 	}
 	if err := authorize(ctx, affected...); err != nil {
@@ -288,7 +291,7 @@ func (r *Ruler) checkUpload(ctx context.Context, tenant string, g *rules.Group) 
 		return invalid("the tenant's stored groups would take %d bytes once parsed, limit is %d", total, maxTenantBytes)
 	case slices.ContainsFunc(files, isSame):
 		return invalid("group %q is defined by the file %s in --rules.dir", g.Name, g.File)
-	case g.Interval < min(l.MinRuleInterval, r.cfg.Interval):
+	case g.Interval < min(l.MinRuleInterval, r.cfg.Interval): // The default interval is always allowed.
 		return invalid("group has the interval %s, but min_rule_interval is %s", g.Interval, l.MinRuleInterval)
 	case l.MaxRulesPerGroup > 0 && len(g.Rules) > l.MaxRulesPerGroup:
 		return invalid("group has %d rules, but max_rules_per_group is %d", len(g.Rules), l.MaxRulesPerGroup)

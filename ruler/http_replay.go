@@ -96,6 +96,8 @@ func (r *Ruler) parseReplay(req *http.Request, tenantID string, body []byte) (p 
 	if err != nil {
 		return p, err
 	}
+	// A file can extend the GPU model in two ways: overrides are groups that change its rules, and a source describes
+	// the metrics of an exporter.
 	var overrides []*rules.Group
 	p.groups, overrides = splitOverrides(groups)
 	var sources [][]byte
@@ -124,7 +126,8 @@ func (r *Ruler) parseReplay(req *http.Request, tenantID string, body []byte) (p 
 	return p, nil
 }
 
-// serveBacktest reports when alerts would have fired. With other alerts in the file, the model only supplies series.
+// serveBacktest reports when alerts would have fired. The GPU model's alerts are tested only if the file has no alerts
+// outside the model. Otherwise, the model just supplies series.
 func (r *Ruler) serveBacktest(w http.ResponseWriter, req *http.Request, tenant string) error {
 	body, err := io.ReadAll(req.Body)
 	if err != nil {
@@ -227,6 +230,7 @@ func (r *Ruler) serveBackfill(w http.ResponseWriter, req *http.Request, tenant s
 		return invalid("the file has no recording rules")
 	}
 
+	// Here the end is exclusive, so that a range that ends at midnight does not include the next day.
 	days := r.cfg.BlockRanges.Days(block.TimeRange{From: p.from, To: max(p.to, p.from+1)})
 	send, finish := stream(w)
 	for _, b := range backfills {
@@ -269,7 +273,7 @@ func (r *Ruler) newBackfills(tenant string, p replayRequest, m mode) (list []*ba
 const maxListedSeries = 100
 
 // listSeries returns the time range and the selectors of the rules, each followed by the stored series that it would
-// replace. Those that have no other writer are not listed.
+// replace. The stored series of the GPU model are not listed, because no client can have written them.
 func (b *backfill) listSeries(ctx context.Context, days []block.TimeRange) (lines []string, _ error) {
 	tr := block.TimeRange{From: days[0].From, To: min(days[len(days)-1].To, b.opts.Now().UnixMilli()+1)}
 	lines = []string{fmt.Sprintf("from %s to %s UTC:", cliutil.Time(tr.From), cliutil.Time(tr.To))}

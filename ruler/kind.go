@@ -28,13 +28,14 @@ type driver interface {
 	eval(context.Context, *definition, rules.Steps) []error
 	// advance adds gaps to the runner's progress after a new step.
 	advance(*definition, rules.Steps)
-	// resume merges the checkpoint of another runner into the progress. first is set for the first one.
+	// resume merges the checkpoint of another runner into the progress. first is set on this runner's first read.
 	resume(_ checkpoint, first bool)
 	// describe adds the outcome of the last step to the status.
 	describe(*groupStatus)
 }
 
-// ruleKind is the kind of a tenant's own groups. The steps that their rules miss are filled.
+// ruleKind is the kind of a tenant's own groups. The steps that their rules miss are queued as gaps (see package
+// late), which a worker computes later. That computation is called a fill.
 type ruleKind struct{}
 
 func (ruleKind) maxRulers() int        { return 1 }
@@ -70,8 +71,10 @@ func (r ruleDriver) advance(d *definition, step rules.Steps) {
 		if s.Rule.Alerting || s.Err != nil {
 			continue
 		}
+		// p.recorded[i] is the time of the last step that rule i has recorded, in Unix ms.
 		missedSteps := p.recorded[i] < step.Start-step.Interval
-		// A new runner does not know the series of the previous step, so a fill must mark those that have ended.
+		// A new runner does not know the series of the previous step, so a fill must add stale markers for those
+		// that have ended. The condition holds once, at the first step after a takeover that does not fail.
 		lacksMarkers := p.takenOver && !p.failing
 		if missedSteps || lacksMarkers {
 			r.addRuleGap(i, p.recorded[i], step.Start)
@@ -132,6 +135,7 @@ func (r ruleDriver) resume(c checkpoint, first bool) {
 		if first && step < p.first && !list[i].Alerting { // This runner has started without the checkpoint.
 			r.addRuleGap(i, step, p.first)
 		}
+		// A time in the future, from a ruler with a wrong clock, would hide the steps that are missed until then.
 		p.recorded[i] = min(max(p.recorded[i], step), r.opts.Now().UnixMilli())
 	}
 }

@@ -21,6 +21,8 @@ import (
 )
 
 // This file runs the GPU model live, and correct.go over the past. Package gpu has all of its logic and state.
+// The GPUs are divided into lanes, which the rulers share by rank. Each ruler records the series of its own lanes. A
+// gap is a range of steps that is queued to be computed again; see package late.
 
 // modelPrincipal is who the work of the GPU model is charged to. No credential's name starts with a colon.
 const modelPrincipal = ":gpu-model"
@@ -69,6 +71,7 @@ func (r *Ruler) defineModel(tenant string, overrides []*rules.Group) []definitio
 	g := spec.Group
 	d := definition{tenant: tenant, group: g, fingerprint: g.Fingerprint() + spec.Sources, kind: modelKind{spec}}
 	// Only the tenant's alerts can be quarantined, because the built-in ones must go on, and need the recording rules.
+	// A crash quarantines the rules that version identifies, and exemptRules then run in their place.
 	if slices.ContainsFunc(g.Rules, func(rule *rules.Rule) bool { return rule.Alerting && !rule.BuiltIn }) {
 		var recording []*rules.Group
 		for _, o := range overrides {
@@ -98,6 +101,7 @@ func (k modelKind) start(ctx context.Context, r *runner, env *rules.Env) (contex
 	opts := gpu.Options{Rank: rank, MaxBytes: r.maxResultBytes(), Logger: r.log}
 	d := &modelDriver{runner: r, recorder: gpu.NewRecorder(k.Spec, opts), pruner: pruner{ruler: r.Ruler}}
 	d.workloadAlerts = r.model.NewWorkloadAlerts()
+	// The pruner skips queries for metrics that have no samples around the step.
 	env.Query = d.pruner.query
 	// Later rules of the same step may read these results, so the pruner must learn of their metrics.
 	env.Append = func(ctx context.Context, _ *rules.Rule, m promql.Matrix) error {
@@ -183,7 +187,8 @@ func (m *modelDriver) advance(_ *definition, step rules.Steps) {
 	p.advanced = true
 }
 
-// resume makes a gap if the runner has had to start without the rule group checkpoint. It covers the steps since, too.
+// resume makes a gap if the runner has had to start without the rule group checkpoint. The gap extends from the
+// checkpoint through the steps that this runner has evaluated meanwhile.
 func (m *modelDriver) resume(c checkpoint, first bool) {
 	p := &m.progress
 	alreadyPassed := c.Evaluated > 0 && c.Evaluated <= p.evaluated

@@ -87,7 +87,8 @@ func (r *Ruler) addNotes(ctx context.Context, tenant string, added []note) error
 	})
 }
 
-// withNote puts n first, and merges the notes into it that it continues. It keeps the latest maxNotes of n's group.
+// withNote puts n first, and merges into it the similar notes whose ranges are within maxDistance of its own. It keeps
+// the latest maxNotes of n's group.
 func withNote(notes []note, n note) []note {
 	n.Reason = fmt.Sprintf("%.1000s", n.Reason)
 	count := 1
@@ -95,7 +96,8 @@ func withNote(notes []note, n note) []note {
 		if o.Group != n.Group {
 			return false
 		}
-		// The errors of a rule name different series and times, but the model's reasons have different remedies.
+		// Notes merge despite different reasons, because each error of a rule names other series and times. The GPU
+		// model's reasons that a backfill can remedy are kept apart.
 		reasonMatters := o.backfillHelps() || n.backfillHelps()
 		alike := o.Sender == n.Sender && (o.Reason == n.Reason || !reasonMatters)
 		adjoins := o.From <= n.To+maxDistance && n.From <= o.To+maxDistance
@@ -109,7 +111,8 @@ func withNote(notes []note, n note) []note {
 	return slices.Insert(notes, 0, n)
 }
 
-// clearNotes withdraws the notes about the GPU model as far as a backfill has replaced their start or their end.
+// clearNotes trims the range tr, which a backfill has replaced, from the start or the end of each note about the GPU
+// model, and drops the notes that become empty. A note is never split. Unlike note.To, tr.To is exclusive.
 func (r *Ruler) clearNotes(ctx context.Context, tenant string, tr block.TimeRange) error {
 	return r.updateNotes(ctx, tenant, func(notes []note) []note {
 		for i, n := range notes {

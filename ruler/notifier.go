@@ -327,7 +327,7 @@ func (s *sender) serve(ctx context.Context, t *target) {
 		select {
 		case _, open = <-t.wake:
 		case <-probe.C:
-			s.deliver(ctx, t, []*notification{})
+			s.deliver(ctx, t, []*notification{}) // Not nil, which JSON would encode as null.
 			probe.Reset(probeInterval)
 		case <-ctx.Done():
 		}
@@ -376,11 +376,11 @@ func (s *sender) post(ctx context.Context, t *target, batch []*notification) err
 		return err
 	}
 	defer resp.Body.Close()
-	_, _ = io.Copy(io.Discard, resp.Body) // This lets the connection be reused. The body may quote credentials.
+	_, _ = io.Copy(io.Discard, resp.Body) // Lets the connection be reused. Not logged, as it may quote credentials.
 	if resp.StatusCode/100 != 2 {
 		return fmt.Errorf("bad response status %s", resp.Status)
 	}
-	if resp.Request.Method != http.MethodPost {
+	if resp.Request.Method != http.MethodPost { // net/http follows a 301, 302 or 303 with a GET that has no body.
 		return errors.New("request was redirected without its alerts")
 	}
 	if strings.HasPrefix(resp.Header.Get("Content-Type"), "text/html") {

@@ -36,7 +36,8 @@ func (c Config) tenantLabelValue(tenant string) string {
 type outbox struct {
 	mu     sync.Mutex
 	alerts map[uint64]*outgoing // By the hash of their labels.
-	// quietUntil gives an evaluation time to go before a renewal, if the alerts may have resolved in the meantime.
+	// quietUntil suppresses renewals (see renewAlerts) after a freeze of the process or a restore from a checkpoint.
+	// The alerts may have resolved in the meantime, so an evaluation should run first.
 	quietUntil time.Time
 }
 
@@ -101,6 +102,7 @@ func (o *outbox) flush(now, expiry time.Time, renewal bool, send func([]*notific
 
 // notify sends the changes of the last evaluation.
 func (r *runner) notify() {
+	// r.resolved includes the alerts of removed rules, which the evaluator no longer has.
 	r.outbox.replace(append(r.resolved, r.notifications()...))
 	r.resolved = nil
 	r.outbox.flush(time.Now(), r.opts.Now().Add(alertValidity), false, r.sender.send)
@@ -120,7 +122,7 @@ func (r *runner) renewAlerts(ctx context.Context) {
 func (r *runner) notifications() (list []notification) {
 	for _, s := range r.evaluator.States {
 		for _, a := range s.Alerts {
-			if a.FiredAt != 0 {
+			if a.FiredAt != 0 { // Otherwise, it is still pending.
 				list = append(list, r.notification(s.Rule, a))
 			}
 		}
@@ -146,8 +148,8 @@ func (r *runner) notification(rule *rules.Rule, a *rules.Alert) notification {
 	return n
 }
 
-// link returns the URL of an alert's page, or else of its rule's expression. The alerts of a rule are converted in a
-// row, and share that string.
+// link returns the URL of an alert's page, or else of its rule's expression. The alerts of a rule are converted
+// consecutively, so caching the last URL in r.lastLink lets them share one string.
 func (r *runner) link(rule *rules.Rule, a *rules.Alert) string {
 	if path, params, ok := r.page(a); ok {
 		params.Set("tenant", r.tenant)

@@ -11,8 +11,8 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// pruner skips the queries of a step that cannot have a result. Most of the GPU model's ask for exporters that a tenant
-// does not run, or for faults that it does not have, and each would go to all ingesters.
+// pruner skips the queries of a step that cannot have a result. Most queries of the GPU model ask for exporters that a
+// tenant does not run, or for faults that it does not have, and each would go to all ingesters.
 type pruner struct {
 	ruler   *Ruler
 	step    int64
@@ -34,6 +34,7 @@ func (p *pruner) list(ctx context.Context, step int64) {
 	p.present = nil
 	names, err := p.ruler.opts.MetricNames(ctx, step-pruneBehind.Milliseconds(), step+pruneAhead.Milliseconds())
 	id, _ := tenant.FromContext(ctx)
+	// The queries of a deleted tenant must run and fail. With empty results, all of its GPUs would seem to be missing.
 	if err != nil || p.ruler.opts.Catalog.LastSeen(id).CheckOpen(id) != nil {
 		return
 	}
@@ -54,13 +55,15 @@ func (p *pruner) add(names ...string) {
 func (p *pruner) query(ctx context.Context, q rules.Query) (promql.Matrix, error) {
 	isOfStep := q.Steps.Start >= p.step && q.Steps.End <= p.step+pruneAhead.Milliseconds()
 	isCovered := p.present != nil && isOfStep && q.Lookback <= pruneBehind
-	if isCovered && !q.Instant && !p.needsOf(q.Expr).AreMet(p.present) { // Instant queries are rarely repeated.
+	// Instant queries are rarely repeated, so their needs are not worth parsing and caching.
+	if isCovered && !q.Instant && !p.needsOf(q.Expr).AreMet(p.present) {
 		return nil, nil
 	}
 	return p.ruler.query(ctx, q)
 }
 
-// needsOf returns no needs for an invalid expression, so that its query runs and reports the error.
+// needsOf returns the metrics without which an expression has no result. An invalid expression needs none, so that its
+// query runs and reports the error.
 func (p *pruner) needsOf(text string) rules.Needs {
 	needs, ok := p.ruler.needs.Get(text)
 	if ok {

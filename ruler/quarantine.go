@@ -73,8 +73,8 @@ func (r *runner) setRecord(ctx context.Context, record crashRecord) {
 	r.syncRecord(context.WithoutCancel(ctx), noVersion)
 }
 
-// syncRecord completes a write that has failed. Otherwise it reads the record at first, and again as long as that
-// applies to the version, because an operator may delete it. A group whose record cannot be read is evaluated.
+// syncRecord writes the record if it is unsaved. Otherwise it reads the record on the first call, and on every call
+// while the record applies to version, because an operator may delete it. A failed read does not stop the group.
 func (r *runner) syncRecord(ctx context.Context, version string) {
 	var err error
 	record := r.crashes.record
@@ -109,6 +109,7 @@ func (r *Ruler) readRecord(ctx context.Context, id string) (record crashRecord, 
 func (r *Ruler) writeRecord(ctx context.Context, id string, record crashRecord) error {
 	ctx, cancel := context.WithTimeout(ctx, bucketTimeout)
 	defer cancel()
+	// Do not replace or delete an object that has a newer format than this build can read.
 	if err := format.CheckObjects(ctx, r.opts.Bucket, quarantinePrefix+id); err != nil {
 		return err
 	}
@@ -139,6 +140,7 @@ func (r *Ruler) guard(ctx context.Context, id, version string, work func(context
 
 var (
 	// firstGoroutine matches a crash report up to the end of the stack of the goroutine that crashed.
+	// Its submatch is the rest of that goroutine's header line, which has the pprof labels that guard has set.
 	firstGoroutine = regexp.MustCompile(`(?ms)\A.*?^goroutine \d+ [^\n]*\[running([^\n]*)\n.*?(?:\n\n|\z)`)
 	groupLabel     = regexp.MustCompile(`"` + crashLabel + `": "([^" ]+) ([0-9a-f]+)"`)
 	// bystander matches the crashes that hit whichever goroutine is running: a signal from outside, or a lack of memory.
@@ -170,14 +172,15 @@ func (r *Ruler) ReportCrash(ctx context.Context, report []byte) {
 	record := crashRecord{Version: version, Reason: "it crashed a ruler that restarted at " + r.timestamp()}
 	if err := r.writeRecord(ctx, id, record); err != nil {
 		r.fail(ctx, "quarantine", "failed to synchronize rule group quarantine", err, "group", id)
+		// The group's runner takes the record from here when it starts. Run has not begun, so no lock is needed.
 		r.unsavedCrashes = map[string]crashRecord{id: record}
 	}
 }
 
-// watchMemory covers an evaluation against a kill for lack of memory, which leaves no trace. If half of the free memory
-// disappears before stop is called, it writes a record in advance. Other evaluations are running too, so a first record
-// only makes the group a suspect. A second record quarantines it, so suspects take turns, called trials. They wait
-// for at most maxTrialWait, and the GPU model does not wait at all.
+// watchMemory leaves evidence in case an evaluation ends in an OOM kill, which has no crash report. If half of the free
+// memory disappears before stop is called, it writes a record in advance. Other evaluations are running too, so a first
+// record only makes the group a suspect. A second record quarantines it, so suspects are evaluated one at a time, in
+// trials. They wait for at most maxTrialWait, and the GPU model does not wait at all.
 //
 // stop reports whether there is a record, which the caller must then withdraw.
 func (r *Ruler) watchMemory(ctx context.Context, id, version string, suspect bool) (stop func() bool) {
@@ -204,6 +207,7 @@ func (r *Ruler) watchMemory(ctx context.Context, id, version string, suspect boo
 			if used, _ := r.opts.Memory(); used > threshold {
 				err := r.writeRecord(context.WithoutCancel(ctx), id, next)
 				r.fail(ctx, "quarantine", "failed to synchronize rule group quarantine", err, "group", id)
+				// r.fail ignores a nil error. Even a failed write may have reached the bucket.
 				wrote <- true
 				return
 			}

@@ -15,7 +15,7 @@ type notification struct {
 	GeneratorURL string        `json:"generatorURL"`
 
 	hash     uint64 // Of Labels.
-	weight   int    // See rules.Weight.
+	weight   int    // 1, or more for an alert with large labels or annotations; see rules.Weight.
 	subqueue subqueueKey
 }
 
@@ -42,7 +42,7 @@ type fairQueue struct {
 
 // subqueue holds the latest notification of each alert, in the order in which the alerts began to wait.
 type subqueue struct {
-	order  []uint64
+	order  []uint64 // Keys of latest, which are notification.hash.
 	latest map[uint64]*notification
 	weight int
 }

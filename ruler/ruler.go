@@ -44,7 +44,8 @@ type Ruler struct {
 	diagnoses *fair.Gate
 	// lagging paces the corrections for lagging senders; see correctThrottled.
 	lagging *fair.Gate
-	// uploads limits the groups that are parsed at once, and keeps those of a tenant from passing its limits together.
+	// uploads limits the groups that are parsed at once. It admits one per tenant, so that concurrent uploads cannot
+	// together exceed the tenant's limits.
 	uploads *fair.Gate
 	// templates limits the rules of a tenant that run expensive templates at once. Tenants do not wait for each other.
 	templates *fair.Gate
@@ -220,7 +221,7 @@ func (r *Ruler) poll(ctx context.Context) {
 	if err != nil { // The other replicas have the same tenants.
 		r.opts.Logger.Debug("failed to list the tenants of some ingesters", "err", err)
 	}
-	if !r.listedStored { // A fleet whose samples have all left the ingesters is still missing.
+	if !r.listedStored { // A tenant with no samples left in ingesters needs the model to report its missing GPUs.
 		ctx, cancel := context.WithTimeout(ctx, bucketTimeout)
 		defer cancel()
 		names, err = r.opts.Catalog.Tenants(ctx)
@@ -265,6 +266,7 @@ type definition struct {
 // definitionsOf returns the groups of a tenant, and the errors of loading them.
 func (r *Ruler) definitionsOf(tenant string) (list []definition, errs []error) {
 	groups, errs := r.source.groups(tenant)
+	// Overrides extend the built-in GPU model and run as part of its group.
 	own, overrides := splitOverrides(groups)
 	for _, g := range own {
 		d := definition{tenant: tenant, group: g, fingerprint: g.Fingerprint(), kind: ruleKind{}}
@@ -289,6 +291,7 @@ func (r *Ruler) definitions(tenants []string) map[string]definition {
 }
 
 // reconcile starts, updates and stops runners.
+// suspended holds the tenants that have been deleted.
 func (r *Ruler) reconcile(
 	ctx context.Context, wg *sync.WaitGroup, desired map[string]definition, suspended map[string]bool,
 ) {
@@ -304,6 +307,7 @@ func (r *Ruler) reconcile(
 		case suspended[run.tenant]:
 			run.stop() // Its checkpoint stays for an undo.
 		case !exists:
+			// Unlike stop, this tells the runner that the group has been deleted.
 			run.update(nil)
 		default:
 			run.update(&d)
@@ -324,7 +328,8 @@ func (r *Ruler) reconcile(
 // checkpoint and the status.
 type rank struct{ index, count int }
 
-// recordsOnlyLanes reports whether the ruler records its lanes of a GPU model, and leaves the rules to the first.
+// recordsOnlyLanes reports whether the ruler only records its lanes (subsets of the GPUs) of a GPU model, and leaves
+// the rules to the first ruler.
 func (r rank) recordsOnlyLanes() bool { return r.index > 0 }
 
 // rankFor returns the zero rank if this ruler has no part in a group.

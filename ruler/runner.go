@@ -23,6 +23,8 @@ import (
 )
 
 // runner evaluates one group on its schedule.
+// Its progress is saved in a checkpoint (checkpoint.go). Steps that it misses become gaps, which are filled later
+// (worker.go). A group that crashes a ruler is quarantined (quarantine.go).
 type runner struct {
 	*Ruler
 	id, tenant string
@@ -88,6 +90,8 @@ func (r *Ruler) startRunner(ctx context.Context, wg *sync.WaitGroup, id string, 
 }
 
 // ownPart exempts a ruler that evaluates no rules from their quarantine.
+// Several rulers can share a GPU model, each recording some lanes (subsets of the GPUs). Only the first evaluates the
+// rules. noVersion marks work that cannot be quarantined.
 func (r *runner) ownPart(d definition) definition {
 	if r.rank.recordsOnlyLanes() {
 		d.version = noVersion
@@ -249,8 +253,9 @@ func (r *runner) setStatus(d *definition, at time.Time, seconds float64) {
 	r.status.Store(s)
 }
 
-// awaitSenders gives senders the query offset to reconnect after an outage of this process. The current step lies
-// within the outage, and its result would be final. It is filled instead. Alerts do not wait.
+// awaitSenders waits for up to the query offset after an outage of this process, so that senders can reconnect. The
+// step that is due lies within the outage, and evaluating it now would record an incomplete result for good. After the
+// wait, it is filled as a gap instead. Groups that have alerts or have changed do not wait.
 func (r *runner) awaitSenders(ctx context.Context) {
 	g := r.evaluator.Group
 	missed := r.readyAt.Add(-g.Offset).Sub(time.UnixMilli(r.progress.evaluated)) >= 2*g.Interval
@@ -287,6 +292,8 @@ func (r *runner) evalRules(ctx context.Context, d *definition, step rules.Steps)
 	stopWatching := func() bool { return false }
 	switch err := r.quarantine(d); {
 	case err == nil:
+		// An OOM kill leaves no trace, so watchMemory writes a crash record in advance if memory runs low. One such
+		// record makes the group a suspect, and a second quarantines it.
 		_, suspect := r.crashes.against(version)
 		stopWatching = r.watchMemory(ctx, r.id, version, suspect)
 	case d.exemptRules == nil:
@@ -398,6 +405,7 @@ func (r *runner) deleteObjects(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, bucketTimeout)
 	defer cancel()
 	objects := []string{checkpointPrefix + r.id, quarantinePrefix + r.id + fillSuffix}
+	// Do not delete objects in the format of a newer release.
 	if err := format.CheckObjects(ctx, r.opts.Bucket, objects...); err != nil {
 		return err
 	}

@@ -16,7 +16,7 @@ import (
 	"github.com/varvedb/varve/pkg/rules"
 )
 
-// Silences live in Alertmanager, which all tenants share and which knows nothing of them. This file decides which
+// Silences live in Alertmanager, which is shared and has no notion of tenants. This file decides which
 // silences a tenant may create, see and expire. silence_http.go does the I/O.
 
 const (
@@ -234,6 +234,7 @@ func (t *silencer) matching(selector rules.Selector) []int {
 	candidates := t.postings[labels.Label{}]
 	for _, m := range selector {
 		having := t.postings[labels.Label{Name: m.Name, Value: m.Value}]
+		// An empty value matches the alerts that lack the label, which have no postings.
 		if m.Type == labels.MatchEqual && m.Value != "" && len(having) < len(candidates) {
 			candidates = having
 		}

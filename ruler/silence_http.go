@@ -81,7 +81,9 @@ func (r *Ruler) expireSilence(w http.ResponseWriter, req *http.Request, tenant s
 	}
 	i := slices.IndexFunc(active, func(s silence) bool { return s.ID == id })
 	silencer := r.silencer(ctx, tenant)
-	if i < 0 || silencer.target(active[i]) == nil { // The answer must not reveal which.
+	// target is nil unless the silence has the form of those that Varve makes for this tenant. The error is the same as
+	// for an unknown ID, so that it does not reveal other tenants' silences.
+	if i < 0 || silencer.target(active[i]) == nil {
 		err := fmt.Errorf("silence %.64q %w among the active ones that Varve has made for this tenant", id, errNotFound)
 		return silencer.unlessIncomplete(err)
 	}
@@ -91,6 +93,7 @@ func (r *Ruler) expireSilence(w http.ResponseWriter, req *http.Request, tenant s
 	return respond(w, nil, nil)
 }
 
+// silencer collects the tenant's rules and alerts from all rulers. The result is incomplete if one does not answer.
 func (r *Ruler) silencer(ctx context.Context, tenant string) *silencer {
 	return newSilencer(r.cfg.tenantLabelValue(tenant), r.clusterStatus(ctx, tenant))
 }

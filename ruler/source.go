@@ -262,6 +262,8 @@ func (s *source) load(ctx context.Context, key string, old *entry, modified time
 	e := &entry{
 		key: key, groups: old.groups, stored: old.stored, parseErr: old.parseErr, modified: modified, loadedAt: time.Now(),
 	}
+	// loadedAt is the first read with this modification time. A read confirmAfter later has seen any second write with
+	// the same time, so sync can skip the object from then on.
 	if old.modified.Equal(modified) && !old.loadedAt.IsZero() {
 		e.loadedAt = old.loadedAt
 		e.confirmed = time.Since(old.loadedAt) > confirmAfter

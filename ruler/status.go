@@ -156,6 +156,7 @@ func (r *Ruler) localStatus(tenant string) (s tenantStatus) {
 		r.mu.Lock()
 		run := r.runners[groupID(tenant, g.File, g.Name)]
 		r.mu.Unlock()
+		// Several rulers can share a GPU model, but only the first evaluates its rules and knows their state.
 		if run == nil || run.rank.recordsOnlyLanes() || run.status.Load() == nil {
 			status := newGroupStatus(rules.NewEvaluator(g, rules.Env{}), time.Time{}, 0, nil)
 			d.kind.describe(status)
@@ -271,6 +272,7 @@ func (r *Ruler) serveRules(w http.ResponseWriter, req *http.Request, tenant stri
 				g.Gaps = append(g.Gaps, cliutil.Time(gap.From)+" to "+cliutil.Time(gap.To))
 			}
 		}
+		// A note reports steps that were not computed. Those about the GPU model are already in Problems.
 		for _, n := range notes {
 			if n.Group == id && id != modelID(tenant) {
 				status.Warnings = append(status.Warnings, n.warning(g))
@@ -298,6 +300,7 @@ func (r *Ruler) gapsAndNotes(ctx context.Context, tenant string) ([]*gap, []note
 
 // pageToken returns the group_next_token of the page that starts with g, which is the hash in the group's ID.
 func pageToken(g *groupStatus) string {
+	// An ID has the form "<tenant>/<hash>.json".
 	name := strings.TrimPrefix(groupID("", g.File, g.Name), "/")
 	return strings.TrimSuffix(name, ".json")
 }

@@ -21,6 +21,9 @@ import (
 // worker processes the queue of one tenant: the objects in the bucket that report late samples and evaluation gaps
 // (see package late and gaps.go). It evaluates no alerts, so episodes that have ended page no one, and live
 // evaluation does not wait for it.
+//
+// A gap is a range of a group's steps that must be computed again. Its kind says whether it belongs to the tenant's own
+// rules or to the GPU model, and one job of each kind runs at a time. A note tells the tenant about skipped steps.
 type worker struct {
 	*Ruler
 	tenant   string
@@ -40,13 +43,13 @@ type job struct {
 	gaps    []*gap
 	group   rules.Group // With only the rules to compute.
 	model   *gpu.Spec   // See schedule.
-	horizon int64       // See schedule.horizon.
+	horizon int64       // The time (Unix ms) that live evaluation has certainly reached.
 	cancel  context.CancelFunc
 	loadErr error // See worker.
 
 	// The outcome.
 	next       int64 // The steps before it are done.
-	staleUntil int64 // See part.
+	staleUntil int64 // Unless 0, the job has made the later results up to this step outdated; see part.
 	notes      []note
 	err        error
 }
@@ -73,8 +76,8 @@ func (r *Ruler) runWorkers(ctx context.Context) {
 	}
 }
 
-// ownsQueue reports whether this ruler owns a tenant's GPU model, even if that has no GPUs. It must know all groups, or
-// it would drop their gaps.
+// ownsQueue reports whether this ruler processes a tenant's queue. That falls to the ruler that ranks first for the
+// tenant's GPU model, even if there are no GPUs. The ruler must have listed all groups, or it would drop their gaps.
 func (r *Ruler) ownsQueue(name string) bool {
 	rank, _ := r.opts.Rank(modelID(name))
 	return rank == 0 && r.source.listed.Load() && tenant.Validate(name) == nil && !r.suspended(name)
@@ -140,6 +143,7 @@ func (w *worker) read(ctx context.Context) error {
 		}
 	}
 	groups, errs := w.source.groups(w.tenant)
+	// Overrides are the tenant's groups that change the GPU model. They run as part of the model's group.
 	groups, overrides := splitOverrides(groups)
 	if w.model != nil {
 		w.schedule.model = w.model.Spec(overrides, w.source.exporters(w.tenant)).Recording()
@@ -193,7 +197,7 @@ func (w *worker) save(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if name != "" {
+	if name != "" { // Without gaps, Add writes no object.
 		w.objects = append(w.objects, name)
 	}
 	if err := bucket.Delete(ctx, w.opts.Bucket, old...); err != nil {
@@ -255,6 +259,7 @@ func (w *worker) compute(ctx context.Context, j *job) error {
 		return j.loadErr
 	case len(j.group.Rules) == 0:
 		// The group was changed or deleted. A version that is merely new to this ruler would have arrived by now.
+		// The steps up to g.Missed have no results at all, so leave a note about them.
 		if groupExists && g.From <= g.Missed {
 			j.skip(g.Missed+1, "the group has changed since; see varve rules backfill")
 		}

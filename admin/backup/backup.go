@@ -61,8 +61,8 @@ type copier struct {
 	src, dst *catalog.Catalog
 	previous Record
 	copied   atomic.Int64
-	// prunable holds each tenant's objects in dst from before its version was read. A concurrent backup of a later
-	// version needs none of them that this one does not.
+	// prunable holds the objects that each tenant had in dst before its version was read. Only these may be pruned: a
+	// concurrent backup of a later version may be adding others, but needs no old object that this backup does not.
 	prunable map[string][]string
 	// erased holds the tenants that were being deleted for good during the previous backup, or have been since.
 	erased map[string]bool
@@ -105,7 +105,8 @@ func (c *copier) copyTenant(ctx context.Context, tenant string, rec *Record) err
 		return err
 	}
 
-	// Against an empty version, every final deletion of the tenant counts. The saved one is read only if there is any.
+	// Compared with an empty version, any final deletion of the tenant counts. This spares most tenants the read of the
+	// saved version.
 	wasEverDeleted := isDeleted(&catalog.Version{}, l.Version)
 	c.erased[tenant] = wasEverDeleted && isDeleted(c.savedVersion(ctx, tenant), l.Version)
 	if err := rec.Tenants[tenant].checkAncestorOf(ctx, c.src.Bucket, tenant, l.Version); err != nil {
@@ -116,6 +117,7 @@ func (c *copier) copyTenant(ctx context.Context, tenant string, rec *Record) err
 	}
 
 	// The saved version must not list the objects that have not been copied.
+	// Only live blocks are copied, and not the disposable ones, which merely speed up queries.
 	base := *l.Version
 	base.Retired = nil
 	base.Garbage = nil
@@ -204,6 +206,7 @@ func (c *copier) copyBlock(ctx context.Context, tenant string, m *block.Manifest
 func (c *copier) copyMissing(ctx context.Context, tenant string, f block.File) error {
 	switch err := c.checkFile(ctx, c.dst.Bucket, tenant, f); {
 	case err == nil:
+		// The zero Options compare only the size, without downloading the file.
 		return Options{}.checkFile(ctx, c.src.Bucket, tenant, f) // Report a loss while it is easy to repair.
 	case !isCorrupt(err):
 		return err
@@ -217,8 +220,8 @@ func isLostProjection(f block.File, err error) bool {
 	return isCorrupt(err) && path.Ext(f.Name) == block.ProjectionExt
 }
 
-// keepStatements gives rec the statements of the previous backup that the bucket has lost or changed, and returns an
-// error for each. Only the deletion of their tenant may remove them.
+// keepStatements gives rec the statements (monthly bills, which Record.Rules holds too) of the previous backup that the
+// bucket has lost or changed, and returns an error for each. Only the deletion of a tenant may remove its statements.
 func (c *copier) keepStatements(rec Record) (errs []error) {
 	for _, name := range slices.Sorted(maps.Keys(c.previous.Rules)) {
 		saved := c.previous.Rules[name]

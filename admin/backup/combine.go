@@ -77,9 +77,11 @@ func (b blocks) days() (days []block.TimeRange) {
 func retains(m, o *block.Manifest) bool {
 	hasLabel := func(name string) bool { return block.Contains(o.Labels, name) }
 	switch {
+	// Deduplication has removed a replica label from m that o still has.
 	case o.HasHAReplicas(m.RemovedReplicaLabels),
 		o.Resolution == 0 && slices.ContainsFunc(m.RemovedReplicaLabels, hasLabel):
 		return false
+	// Resolution 0 is raw. Raw samples can replace aggregates, but only if none have expired.
 	case m.Resolution != o.Resolution:
 		return m.Resolution == 0 && m.FullyRetained()
 	}
@@ -110,6 +112,8 @@ func (b blocks) beyond(others blocks, ignored map[ulid.ULID]bool) blocks {
 }
 
 // essential omits the blocks of a day that a compactor can derive from the others.
+// That leaves the raw blocks that no other supersedes, and the aggregates of data that those lack. A Partial block
+// omits metrics to save space, so it never stands in for raw samples.
 func (b blocks) essential(ignored map[ulid.ULID]bool) blocks {
 	raw := blocks(catalog.Live(b.at(0)))
 	aggregates := b.where(func(m *block.Manifest) bool { return m.Resolution > 0 && !m.Partial() })
@@ -202,6 +206,7 @@ func maskEachOther(a, b *block.Manifest) bool {
 func withoutFailedAttempts(candidates, live blocks) blocks {
 	return candidates.where(func(m *block.Manifest) bool {
 		prevails := func(o *block.Manifest) bool {
+			// m has only recomputed results. It loses to a block that also has other samples, is live, or is newer.
 			isLater := !o.OnlyReplacements || slices.Contains(live, o) || o.ID.Compare(m.ID) > 0
 			return isLater && maskEachOther(m, o)
 		}
@@ -213,6 +218,7 @@ func withoutFailedAttempts(candidates, live blocks) blocks {
 // If m is unreadable, it also suffices that saved, which may be nil, has that very block.
 func (b blocks) makeUpFor(m *block.Manifest, saved blocks, deletions map[ulid.ULID]bool) bool {
 	if m.Err() == nil {
+		// A Partial block only speeds up queries, so losing it loses no data.
 		return m.Partial() || b.contain(m, deletions)
 	}
 	// The manifest is unreadable, so the sources are unknown. Either the block can be computed again from complete raw

@@ -18,7 +18,9 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Destination is a bucket that may hold backups. Its catalogs can stand in for its other records if those are lost.
+// Destination is a bucket that may hold backups. Besides a catalog for each tenant, it has a numbered Record for each
+// backup, and an installation.Record that names the process or cluster (the installation) whose backups these are. If
+// either kind of record is lost, the catalogs stand in for it.
 type Destination struct {
 	bucket  objstore.Bucket
 	record  installation.Record
@@ -44,7 +46,7 @@ func OpenDestination(ctx context.Context, bkt objstore.Bucket) (*Destination, er
 		}
 		head, err := catalog.ReadCommit(ctx, bkt, tenant, last)
 		if errors.Is(err, catalog.ErrDamaged) || errors.Is(err, block.ErrUnsupportedVersion) {
-			continue // Only what needs this tenant fails.
+			continue // The other tenants remain usable.
 		}
 		if err != nil {
 			return nil, err
@@ -70,8 +72,8 @@ func (d *Destination) LacksInstallation() bool {
 	return d.record.ID == "" && len(d.heads) > 0
 }
 
-// Newest returns the newest backup. If its record is lost, or was never written, Newest updates the one before it
-// from the catalogs, and the result has no Number.
+// Newest returns the newest backup. If its Record is lost, or was never written, Newest reconstructs it from the
+// previous Record and the tenants' last commits, and the result has no Number.
 func (d *Destination) Newest(ctx context.Context) (Record, error) {
 	s, err := d.lastRecord(ctx)
 	if err != nil {
@@ -118,8 +120,8 @@ const originObject = "__varve__/restored-from.json"
 
 // origin identifies a destination as it was at some time. Any further backup changes it.
 type origin struct {
-	Commits map[string]ulid.ULID `json:"commits"` // The last one of each tenant.
-	Nonce   string               `json:"nonce"`   // Of its installation.Record.
+	Commits map[string]ulid.ULID `json:"commits"` // The ID of each tenant's last commit.
+	Nonce   string               `json:"nonce"`   // Changes with every write of the installation.Record.
 }
 
 func (d *Destination) origin() origin {
@@ -141,8 +143,9 @@ func (d *Destination) RecordRestore(ctx context.Context, live objstore.Bucket) e
 
 // Claim makes d the destination of the backups of live, or refuses. Call it before Backup.
 //
-// A bucket that is restored on new disks belongs to a new installation. That inherits the destination, unless another
-// backup has been made there since the restore: then the original is alive, and live is only a copy, as in a drill.
+// A bucket that is restored on new disks belongs to a new installation, which inherits the destination unless another
+// backup has been made there since the restore. In that case the original is alive, and live is only a copy, as in a
+// drill. MarkBackup then refuses, because the destination names another installation.
 func (d *Destination) Claim(ctx context.Context, live objstore.Bucket) error {
 	if !d.IsBackup() {
 		if len(d.tenants) > 0 {
@@ -188,6 +191,7 @@ func (d *Destination) isOriginOf(ctx context.Context, live objstore.Bucket) (boo
 func (d *Destination) checkCopyOf(ctx context.Context, live objstore.Bucket) error {
 	for tenant, head := range d.heads {
 		commit, err := catalog.ReadCommit(ctx, live, tenant, head.Base.CopyOf.Number)
+		// ErrDamaged includes a missing commit. Another tenant may still supply the proof.
 		if errors.Is(err, catalog.ErrDamaged) {
 			continue
 		}

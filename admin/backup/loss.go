@@ -24,6 +24,7 @@ func describe(m *block.Manifest, others blocks) string {
 	isDeduplicatedCopy := func(o *block.Manifest) bool {
 		return o.Supersedes(m) && o.FullyRetained() && m.HasHAReplicas(o.RemovedReplicaLabels)
 	}
+	// Raw blocks have the resolution 0. If the manifest is corrupt (m.Err), the number of samples is unknown.
 	data := "raw samples"
 	if res, ok := downsample.ByWidth(m.Resolution); ok {
 		data = res.Name + " aggregates"
@@ -36,10 +37,10 @@ func describe(m *block.Manifest, others blocks) string {
 	return fmt.Sprintf("%s from %s to %s", data, cliutil.Time(m.From), cliutil.Time(m.To))
 }
 
-// HasMissingSamples reports whether m, an adoptable raw block, has a sample that is neither live nor deleted.
+// HasMissingSamples reports whether m, a raw block from u.Adoptable, has a sample that is neither live nor deleted.
 //
-// Sources cannot tell. A flush that fails just before its commit leaves a complete block behind, and the next flush
-// uploads the same samples under a new source.
+// Comparing Manifest.Sources, the IDs of the original TSDB blocks, is not enough. A flush that fails just before its
+// commit leaves a complete block behind, and the next flush uploads the same samples under a new source.
 func (u Unknown) HasMissingSamples(
 	ctx context.Context, reader *scan.Reader, tenant string, m *block.Manifest,
 ) (bool, error) {
@@ -57,6 +58,7 @@ func (u Unknown) HasMissingSamples(
 	// Reads skip what attached tombstones mask, so deleted samples do not count as missing.
 	m = block.AttachTombstones(blocks{m}, tombstones)[0]
 
+	// at(0) selects the raw blocks. catalog.Live prefers a block with HA replicas to its deduplicated copy.
 	live := catalog.Live(u.live.at(0).during(m.TimeRange()))
 	for _, metric := range m.MetricNames() {
 		want, err := readMetric(ctx, reader, tenant, blocks{m}, metric, m.TimeRange())

@@ -30,7 +30,7 @@ const (
 type Options struct {
 	// DryRun makes Restore and Rebuild only report their changes.
 	DryRun bool
-	// Checksums reads the files that are already at the destination. Otherwise, their sizes vouch for them.
+	// Checksums verifies the hashes of the files that are already at the destination, and not just their sizes.
 	Checksums bool
 	// Concurrency is the number of files that are copied or checked at a time. Copies pass through os.TempDir.
 	Concurrency int
@@ -112,6 +112,7 @@ type faults map[string]error
 // check adds the blocks that have yet to be checked.
 func (f faults) check(ctx context.Context, bkt objstore.Bucket, tenant string, list blocks, o Options) error {
 	var mu sync.Mutex
+	// list has a monthly block once for each of its days. whole returns each stored block once.
 	unchecked := list.whole().where(func(m *block.Manifest) bool {
 		_, checked := f[m.Name()]
 		return !checked
@@ -143,6 +144,7 @@ func copyFile(ctx context.Context, src, dst objstore.Bucket, tenant string, from
 	if err := catalog.FetchFile(ctx, src, objectName(tenant, from), from.Bytes, dir); err != nil {
 		return err
 	}
+	// FetchFile and UploadFile both name the local file after the object, and the two objects' names may differ.
 	if err := os.Rename(filepath.Join(dir, path.Base(from.Name)), filepath.Join(dir, path.Base(to.Name))); err != nil {
 		return err
 	}
@@ -150,6 +152,7 @@ func copyFile(ctx context.Context, src, dst objstore.Bucket, tenant string, from
 }
 
 // load returns a tenant's newest listing, unless a restarted process could not read or must not change it.
+// known is the result of an earlier call, or the zero value. Only then does load make the costly check of readChecked.
 func load(ctx context.Context, cat *catalog.Catalog, tenant string, known catalog.Listing) (catalog.Listing, error) {
 	if known.Version == nil {
 		if _, err := readChecked(ctx, cat, tenant); err != nil {
@@ -163,7 +166,8 @@ func load(ctx context.Context, cat *catalog.Catalog, tenant string, known catalo
 	return l, l.CheckVersion()
 }
 
-// readChecked is like Catalog.Reread, but also notices a rollback by the manifests of the lost commits.
+// readChecked is like Catalog.Reread, but also notices a rollback of the log that this process has not witnessed. Each
+// manifest records the last commit that its publisher saw, so a manifest that names a missing commit proves one.
 func readChecked(ctx context.Context, cat *catalog.Catalog, tenant string) (*catalog.Version, error) {
 	objects, err := listObjects(ctx, cat.Bucket, tenant)
 	if err != nil {

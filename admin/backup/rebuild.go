@@ -39,6 +39,7 @@ func Rebuild(ctx context.Context, cat *catalog.Catalog, tenant string, o Options
 		if !lacksRawSamples(l, day) {
 			continue
 		}
+		// This manifest only tells note the day.
 		r.note(ActionLost, "the raw samples, so only aggregates remain", &block.Manifest{From: day.From})
 		if o.DryRun {
 			continue
@@ -88,13 +89,15 @@ func markExpired(ctx context.Context, cat *catalog.Catalog, tenant string, day b
 	if err != nil {
 		return err
 	}
+	// A clause without a selector matches every series.
 	m.Expired = []block.Filter{{{Hidden: true}}}
 	reason := "only aggregates remain of " + cliutil.Day(day.From)
 	_, err = cat.Upload(ctx, tenant, dir, m, catalog.Because(KindRebuild, reason))
 	return err
 }
 
-// rebuild also returns the resulting version, even in a dry run. saved is the backup about to be restored, if any.
+// rebuild repeats rebuilder.run until no other commit interferes. It returns the resulting version, even in a dry run.
+// saved is the backup about to be restored, if any.
 func rebuild(
 	ctx context.Context, cat *catalog.Catalog, before report, o Options, saved *catalog.Listing,
 ) (*catalog.Version, []Change, error) {
@@ -189,6 +192,7 @@ func (r *rebuilder) run(ctx context.Context) error {
 		// Stop waiting for an unfinished restore. noteLosses has reported its days as lost.
 		v.Awaited = nil
 	}
+	// CopyOf marks an epoch that a backup has begun, which the new one is not.
 	v.CopyOf = block.CommitRef{}
 	r.result = v
 	if r.DryRun {
@@ -224,7 +228,8 @@ func (r *rebuilder) noteLosses(v *catalog.Version, damaged, remaining blocks) {
 	}
 }
 
-// checkLosses keeps a restore, which has no preview, from giving up the rest of a damaged block that nothing replaces.
+// checkLosses fails a restore if a damaged block has data that neither the other blocks nor the backup have. Dropping
+// the block would lose its intact files too, and unlike a rebuild, a restore shows no preview first.
 func (r *rebuilder) checkLosses(adopted blocks) error {
 	if r.saved == nil {
 		return nil
@@ -239,6 +244,8 @@ func (r *rebuilder) checkLosses(adopted blocks) error {
 }
 
 // stamp prepares a commit to be folded into v, the base of a Reset.
+// The commit is never written, so stamp sets the fields of its operations that Catalog.Update would. v.Number+1 is the
+// number that the commit of the Reset will get.
 func (r *rebuilder) stamp(v *catalog.Version, c *catalog.Commit) *catalog.Commit {
 	c.Number = v.Number
 	for i := range c.Operations {
@@ -316,6 +323,8 @@ func counterpart(v *catalog.Version, op catalog.Operation) (catalog.Operation, b
 }
 
 // ruleBackfillOf returns the operation in v that has added the results in m, or else the zero value.
+// A rule backfill computes recording rules over the past. Each of its blocks has one Replacement, which describes the
+// series that the block supersedes, and has the ID of one of the operation's tombstones.
 func ruleBackfillOf(v *catalog.Version, m *block.Manifest) (op catalog.Operation) {
 	if m.OnlyReplacements && len(m.Replacements) == 1 {
 		op, _ = v.Find(m.Replacements[0].ID.String())
@@ -346,6 +355,8 @@ func (r *rebuilder) dropDamaged(ctx context.Context, v *catalog.Version) (*catal
 			gone = append(gone, m)
 		}
 	}
+	// Drop removes only retired blocks, so retire them first. Apply takes the number of the commit, so the second one
+	// restores the version's own.
 	v = v.Apply(&catalog.Commit{Retire: catalog.Refs(gone...)})
 	return v.Apply(&catalog.Commit{Number: l.Version.Number, Drop: catalog.Refs(gone...)}), nil
 }
@@ -383,8 +394,9 @@ func FindAbandoned(ctx context.Context, cat *catalog.Catalog, tenant string) (Un
 	}
 }
 
-// examine compares objects with v. It checks their presence after v was read; see catalog.Catalog.Add. If only is
-// given, it considers just the blocks with any of those objects.
+// examine finds the manifests among objects that v lacks, and chooses which of their blocks to adopt. If only is given,
+// it considers just the blocks with any of those objects. It checks the files after v was read: one that is present and
+// not garbage in v cannot be deleted before the next commit (see catalog.Catalog.Add).
 func examine(
 	ctx context.Context, bkt objstore.Bucket, tenant string, v *catalog.Version, objects []string, o Options,
 	only ...string,
@@ -406,6 +418,7 @@ func examine(
 		if err != nil {
 			return u, err
 		}
+		// A disposable block only speeds up queries, and has no data of its own.
 		if m.Disposable {
 			continue
 		}

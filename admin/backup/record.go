@@ -31,7 +31,7 @@ type Record struct {
 	Tenants map[string]Saved `json:"tenants"`
 	// Failed lists the tenants that could not be copied. They are as in the previous backup.
 	Failed []string `json:"failed,omitempty" column:"FAILED TENANTS"`
-	// Rules holds the objects of the rulers and the statements by name. Unlike blocks, they are in no catalog.
+	// Rules holds the contents of the objects in ruleDirs by name. Unlike blocks, they are in no catalog.
 	Rules map[string][]byte `json:"rules,omitempty"`
 }
 
@@ -123,8 +123,8 @@ func (rec Record) validate(number int) error {
 	return nil
 }
 
-// protectedBackups returns those of the sorted backups that are the last before a tenant's catalog was rebuilt, as it
-// also is by a restore after a loss. Later backups may lack any part of their data, so only Forget deletes them.
+// protectedBackups returns the backups, among the sorted numbers, after which a tenant's catalog began a new epoch: it
+// was rebuilt, or restored after a loss. Later backups may lack some of their data, so only Forget deletes them.
 func protectedBackups(ctx context.Context, bkt objstore.Bucket, numbers []int) (protected []int, _ error) {
 	var previous Record
 	for _, n := range numbers {
@@ -170,6 +170,7 @@ func CheckNewest(ctx context.Context, bkt objstore.Bucket) error {
 	if len(numbers) == 0 {
 		return errors.New("no backup has finished")
 	}
+	// usedObjects loads every tenant that the record names, and fails if one is missing or damaged.
 	_, err = usedObjects(ctx, bkt, numbers[len(numbers)-1:])
 	return err
 }
@@ -189,6 +190,7 @@ func Current(ctx context.Context, bkt objstore.Bucket) (rec Record, _ error) {
 }
 
 // load returns the listing of a tenant, or its newest one if no commit is recorded.
+// known is an earlier listing, possibly empty, whose manifests need not be read again.
 func (rec Record) load(
 	ctx context.Context, bkt objstore.Bucket, tenant string, known catalog.Listing,
 ) (catalog.Listing, error) {

@@ -32,7 +32,9 @@ import (
 // back the operations that mask saved samples, and marks the absent days as awaited, so that queries do not take them
 // for empty. Then restorer.finish copies and commits one day at a time; combine.go decides which blocks that takes.
 //
-// Throughout, "saved" refers to the backup, and "live" to the bucket that is being restored.
+// Throughout, "saved" refers to the backup, and "live" to the bucket that is being restored. For an operation, "then"
+// is its saved state, which is the zero value if the backup lacks it. A deletion is first pending (it masks samples,
+// and can be canceled), then final (compactors purge the samples), and then completed (it masks nothing anymore).
 
 // Selection says what to restore. The zero value selects everything.
 type Selection struct {
@@ -68,7 +70,7 @@ func Restore(
 		tenants = sel.Tenants
 	}
 
-	// All tenants must know what they lack before the copying begins, which can take hours.
+	// Mark the absent days of all tenants as awaited before the copying begins, which can take hours.
 	var restorers []*restorer
 	for _, tenant := range slices.Compact(slices.Sorted(slices.Values(tenants))) {
 		r := &restorer{
@@ -131,9 +133,10 @@ func (r *restorer) begin(ctx context.Context, rec Record, sel Selection) (err er
 		return errSkipped
 	}
 	if r.live.Version.Erasing() {
+		// The tenant's deletion is in progress, so this returns an error.
 		return r.live.Version.CheckOpen(r.tenant)
 	}
-	if r.saved.Version.Erasing() { // It no longer has the masks of earlier deletions.
+	if r.saved.Version.Erasing() { // The saved catalog no longer has the masks of earlier deletions.
 		return errors.New("it was being erased during this backup; restore an earlier one")
 	}
 
@@ -308,8 +311,9 @@ func (r *restorer) openCatalog(ctx context.Context, saved Saved, mayRepair bool)
 // operations matter to a later restore of an earlier backup.
 func (r *restorer) restoreOperations(ctx context.Context, tr block.TimeRange) error {
 	for _, op := range r.saved.Version.Operations {
+		// An operation without tombstones overlaps nothing. It is not restored, because the compactor begins it again.
 		if !op.Overlaps(tr) || (op.Kind == catalog.KindTenantDeletion && op.State == block.TombstoneCompleted) {
-			continue // The compactor begins those without tombstones again.
+			continue
 		}
 		edit := func(v *catalog.Version) (*catalog.Commit, error) {
 			switch live, known := counterpart(v, op); {
@@ -554,7 +558,7 @@ func (r *restorer) prepare(
 // supersedes them. It is deterministic, so that a repeated restore finds nothing to do.
 func revivalID(t *block.Tombstone, saved blocks) (id ulid.ULID) {
 	hash := sha256.Sum256(fmt.Append(nil, t.ID, catalog.Refs(saved...)))
-	copy(id[6:], hash[:]) // Its time is zero, which delays no merge.
+	copy(id[6:], hash[:]) // The first 6 bytes are the ULID's time. A recent one would make the compactor delay merges.
 	return id
 }
 
@@ -563,6 +567,7 @@ func (r *restorer) warnOfSettings(saved, live blocks) {
 	settings := cmp.Or(r.live.Version.Settings, &catalog.Settings{})
 	rules, _ := retention.ParseRecorded(settings.Retention) // A compactor has parsed them.
 	all := slices.Concat(saved, live)
+	// Raw blocks have the resolution 0.
 	restored := catalog.Listing{Raw: all.at(0), Downsampled: all.without(all.at(0)...)}
 	periods := restored.Periods(catalog.PeriodOptions{ReplicaLabels: settings.ReplicaLabels})
 	for _, m := range saved {
@@ -610,6 +615,7 @@ func (r *restorer) commit(ctx context.Context, day block.TimeRange, add, retire 
 		return c, nil
 	})
 	if errors.Is(err, catalog.ErrAbandoned) {
+		// Some uploaded files were deleted as orphans before this commit, so the next attempt must upload them again.
 		clear(r.copies)
 	}
 	return err
@@ -632,6 +638,7 @@ func factsOf(v *catalog.Version, day block.TimeRange) (facts []any) {
 
 // upload writes a block that prepare has returned to dst, once. For a day of a monthly block, it may return the month.
 func (r *restorer) upload(ctx context.Context, m *block.Manifest) (*block.Manifest, error) {
+	// The files can be copied as they are, unless prepare has attached tombstones or added sources.
 	write := r.copyFiles
 	unchanged := func(d *block.Manifest) bool { return d.From == m.From && slices.Equal(d.Sources, m.Sources) }
 	if len(m.MaskingTombstones(nil)) > 0 || !slices.ContainsFunc(m.WholeBlock().SplitDays(), unchanged) {
@@ -674,10 +681,11 @@ func (r *restorer) copyFiles(ctx context.Context, m *block.Manifest) (*block.Man
 
 	return &c, each(ctx, r.Options, files, func(ctx context.Context, f *block.File) error {
 		from := *f
+		// A file is named <hash>.<upload ID>.<extension>. Only the upload ID changes.
 		hash, _, _ := strings.Cut(path.Base(f.Name), ".")
 		f.Name = path.Join(path.Dir(f.Name), hash+"."+id+path.Ext(f.Name))
 		err := copyFile(ctx, r.src, r.dst.Bucket, r.tenant, from, *f)
-		if isLostProjection(from, err) {
+		if isLostProjection(from, err) { // A projection only speeds up queries, so the copy can do without it.
 			*f = block.File{}
 			return nil
 		}

@@ -212,6 +212,8 @@ func (e *exporter) showProgress(totalDays int, status string) {
 		cliutil.Count(e.exportedSamples), e.progress.ETA(int64(e.doneDays), int64(totalDays)), status))
 }
 
+// plan selects the blocks of a day from the last listing. width is the resolution in milliseconds, or 0 for raw
+// samples.
 func (e *exporter) plan(timeRange block.TimeRange, width int64) sources {
 	return planSources(e.periods, timeRange, width, e.ReplicaLabels, e.Now().UnixMilli())
 }
@@ -310,6 +312,7 @@ func (e *seriesExporter) writeDay(ctx context.Context, p sources) (err error) {
 func (e *exporter) fingerprint(p dayPlan) [sha256.Size]byte {
 	hash := sha256.New()
 	fmt.Fprintf(hash, "%q %d %d %q %q", e.Tenant, p.From, p.To, e.ReplicaLabels, e.Match)
+	// A day is either read from the single block p.direct, or merged from p.inputs.
 	if p.direct != nil {
 		p.inputs = []*block.Manifest{p.direct}
 	}

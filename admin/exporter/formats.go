@@ -50,6 +50,7 @@ func (w *csvWriter) write(metric string, labelValues []string, rows []row) error
 			w.record = append(w.record, strconv.FormatInt(r.count, 10))
 		}
 		for _, c := range w.floats {
+			// count is the number of float samples, so a row with only a histogram leaves these columns empty.
 			text := ""
 			if r.count > 0 {
 				text = formatFloat(c.value(r))
@@ -113,6 +114,7 @@ func newParquetWriter(w io.Writer, s *schema) (tableWriter, error) {
 		return nil, series.Errorf(series.Invalid, "the selected series have %d label names, but a Parquet table can "+
 			"have at most %d; narrow --match or use --format=csv", len(s.labels), maxParquetLabels)
 	}
+	// nodes must be in the order of s.columns: time, metric, count, floats, histogram and labels.
 	text := parquet.Encoded(parquet.String(), &parquet.RLEDictionary)
 	nodes := []parquet.Node{parquet.Encoded(parquet.Timestamp(parquet.Millisecond), &parquet.DeltaBinaryPacked), text}
 	if s.hasCount {

@@ -40,6 +40,7 @@ type dayPlan struct {
 // planDay selects the blocks for tr, which must lie within one day, deduplicating by replicaLabels if any are given.
 // now is in Unix milliseconds.
 func planDay(periods *catalog.Periods, tr block.TimeRange, replicaLabels []string, now int64) dayPlan {
+	// These are the raw blocks that still have their HA replicas, if any are kept. They are sorted by start time.
 	received := periods.Received()
 	live := block.Overlapping(received, tr.From, tr.To)
 	if len(live) == 0 {
@@ -55,6 +56,7 @@ func planDay(periods *catalog.Periods, tr block.TimeRange, replicaLabels []strin
 	if len(replicaLabels) > 0 {
 		candidates = nil
 		for _, period := range periods.Overlapping(tr) {
+			// A disposable block is a temporary copy that only speeds up queries until its day is compacted.
 			if m := period.Deduplicated.Block; m != nil && !m.Disposable {
 				candidates = append(candidates, m)
 			}
@@ -100,6 +102,7 @@ func planSources(periods *catalog.Periods, tr block.TimeRange, width int64, repl
 		case catalog.Corrupt:
 			corrupt = append(corrupt, a.Block)
 		}
+		// A complete block omits no metrics to save space. Only such blocks outlive raw samples.
 		if slices.Contains(a.Complete(), a.Block) {
 			s.downsampled = append(s.downsampled, a.Block)
 		}

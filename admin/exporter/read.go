@@ -59,7 +59,8 @@ func (d *rawDay) close() {
 	_ = os.RemoveAll(d.tempDir) // run removes the parent directory if this fails.
 }
 
-// open selects the day's block or, if there is none, merges and deduplicates the inputs into a temporary one.
+// open selects plan.direct, a block that can be exported as is. If there is none, it merges and deduplicates
+// plan.inputs into a temporary block.
 func (d *rawDay) open(ctx context.Context) (err error) {
 	if d.plan.direct != nil {
 		d.block = d.plan.direct
@@ -92,6 +93,7 @@ func (d *rawDay) eachSeries(ctx context.Context, metric string, f func(outputSer
 		}
 	}
 
+	// plan.To is exclusive, whereas Metrics and Merge take an inclusive end.
 	series := d.blockReader.Metrics(d.Tenant, d.block, d.plan.From, d.plan.To-1)
 	defer series.Close()
 	scratch := labels.NewScratchBuilder(32)

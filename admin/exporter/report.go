@@ -12,6 +12,7 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
+// formatRange describes the requested time range. An open end is MinInt64 or MaxInt64, and is left out.
 func (e *exporter) formatRange() (text string) {
 	if e.From != math.MinInt64 {
 		text = " from " + cliutil.Time(e.From)
@@ -22,7 +23,7 @@ func (e *exporter) formatRange() (text string) {
 	return text
 }
 
-// availableRangeHint returns an error suffix with the time range that blocks cover.
+// availableRangeHint returns an error suffix with the time range that blocks, sorted by time, cover.
 func availableRangeHint(blocks []*block.Manifest) string {
 	if len(blocks) == 0 {
 		return ""

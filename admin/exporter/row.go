@@ -103,6 +103,7 @@ func newSchema(aggregated, hasHistograms bool, labelNames []string) schema {
 			{"reset_correction", func(r *row) float64 { return r.resetCorrection }},
 		}
 	}
+	// s.labelColumns is still empty, so these are the names of the other columns.
 	reserved := s.columns()
 	for _, name := range labelNames {
 		if slices.Contains(reserved, name) {
@@ -132,7 +133,7 @@ func (s *schema) columns() []string {
 }
 
 // project replaces dst with the values of the label columns. It returns false if the schema lacks a column for one of
-// the labels or rows.
+// the labels, or for the histograms in rows.
 func (s *schema) project(dst []string, ls labels.Labels, rows []row) (_ []string, ok bool) {
 	dst = append(dst[:0], make([]string, len(s.labels))...)
 	ok = s.hasHistograms || !slices.ContainsFunc(rows, func(r row) bool { return r.histogram != nil })

@@ -97,6 +97,8 @@ func (t *tableExporter) findSchema(ctx context.Context, days []block.TimeRange) 
 			return schema{}, p.err
 		}
 		blocks = append(blocks, p.live...)
+		// p.live holds the raw blocks. If retention has removed any of their series (nil selects all), some labels may
+		// be left only in the downsampled blocks.
 		if p.expired(nil) {
 			blocks = append(blocks, p.downsampled...)
 		}
@@ -124,6 +126,8 @@ func (t *tableExporter) findSchema(ctx context.Context, days []block.TimeRange) 
 func (t *tableExporter) findLabels(
 	ctx context.Context, m *block.Manifest, names map[string]bool,
 ) (hasHistograms bool, err error) {
+	// A fragment holds the matching series of one metric in one file. All fragments of a shard share its series table,
+	// which has a row per label set. rows marks the selected ones.
 	var table *scan.SeriesTable
 	var rows []bool
 	for _, match := range t.Match {
@@ -173,6 +177,7 @@ func (t *tableExporter) exportDay(ctx context.Context, tr block.TimeRange) error
 			return err
 		}
 	}
+	// add has taken the held rows of the series that continue on this day. The rest are complete as they are.
 	return t.writeHeld(t.heldFromLastDay)
 }
 

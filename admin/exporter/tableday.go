@@ -23,6 +23,7 @@ type tableDay struct {
 	done map[string]bool // The series of the current metric that have been exported, by labels.Bytes.
 }
 
+// exportMetric exports each series of a metric from its best source; see sources in plan.go.
 func (d *tableDay) exportMetric(ctx context.Context, metric string) error {
 	d.done = map[string]bool{}
 	all := func(labels.Labels) bool { return true }
@@ -32,7 +33,9 @@ func (d *tableDay) exportMetric(ctx context.Context, metric string) error {
 	if !d.expired(block.MetricSelector(metric)) {
 		return d.exportRaw(ctx, metric)
 	}
-	// Raw samples that arrived after their series had expired are incomplete, so the aggregates take precedence.
+	// The first of three passes to have a series wins; see d.done. Series that retention has removed from a raw block
+	// (d.hidden) come from aggregates, because raw samples that arrived later are incomplete. Raw samples come next,
+	// and then the aggregates of any series that is left.
 	if err := d.exportDownsampled(ctx, d.downsampled, metric, d.hidden); err != nil {
 		return err
 	}
@@ -60,6 +63,7 @@ func (d *tableDay) countSamples(rows []row) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for i := range rows {
+		// count covers only floats, so it is 0 in the row of a native histogram.
 		d.exportedSamples += max(1, rows[i].count)
 	}
 }

@@ -45,6 +45,7 @@ func (*tsdbTarget) skipped() []string  { return nil }
 // tmpSuffix marks incomplete blocks. Prometheus ignores them and deletes them on startup.
 const tmpSuffix = ".tmp-for-creation"
 
+// newWriter implements Target. It returns a nil writer if the directory already has this export.
 func (t *tsdbTarget) newWriter(ctx context.Context, tr block.TimeRange, fingerprint [sha256.Size]byte) (writer, error) {
 	if err := os.MkdirAll(t.dir, 0o777); err != nil {
 		return nil, err
@@ -54,6 +55,7 @@ func (t *tsdbTarget) newWriter(ctx context.Context, tr block.TimeRange, fingerpr
 		return nil, err
 	}
 	w := &tsdbWriter{ctx: ctx, timeRange: tr, maxRunBytes: t.maxRunBytes}
+	// The fingerprint replaces the random part of the ULID, so that a rerun recognizes its own temporary directory.
 	if err := errors.Join(w.id.SetTime(ulid.Now()), w.id.SetEntropy(fingerprint[:10])); err != nil {
 		return nil, err
 	}
@@ -78,7 +80,7 @@ func (t *tsdbTarget) newWriter(ctx context.Context, tr block.TimeRange, fingerpr
 
 	ownHint := w.hints[0]
 	adoptedHints := w.hints[1:]
-	if len(w.replaces) == 1 && slices.Contains(adoptedHints, ownHint) { // The existing block already has this export.
+	if len(w.replaces) == 1 && slices.Contains(adoptedHints, ownHint) { // The only existing block has this export.
 		return nil, nil
 	}
 	w.finalDir = filepath.Join(t.dir, w.id.String())
@@ -240,6 +242,7 @@ func (w *tsdbWriter) commit() error {
 	if err := fileutil.Rename(result, w.finalDir); err != nil {
 		return err
 	}
+	// The replaced blocks go last. An interruption then leaves overlapping blocks, which the next export merges.
 	for _, dir := range w.replaces { // Moving a block is atomic, unlike deleting it. close removes w.tmpDir.
 		if err := os.Rename(dir, filepath.Join(w.tmpDir, filepath.Base(dir))); err != nil {
 			return err

@@ -90,6 +90,7 @@ func (c *blockCache) get(ctx context.Context, b *sourceBlock) (*openBlock, error
 			entry.opened = opened
 			break
 		}
+		// Classify takes every unknown error for corruption, so only a second failure counts as proof.
 		exists, existsErr := c.im.Source.Exists(ctx, path.Join(b.ULID.String(), bucket.MetaFile))
 		switch {
 		case existsErr == nil && !exists:
@@ -137,7 +138,8 @@ func (c *blockCache) open(ctx context.Context, b *sourceBlock) (o *openBlock, er
 	return o, c.im.addView(ctx, b, o)
 }
 
-// addView applies the options of the import to a block that has been opened for b.
+// addView sets o.view, which adds the external labels of b. Unless KeepOutOfRange is set, the view also moves
+// impossible GPU readings to separate series; see package outofrange.
 func (im *importer) addView(ctx context.Context, b *sourceBlock, o *openBlock) error {
 	o.view = &blockView{BlockReader: o.block, labels: externalLabels(b.Meta, im.Labels)}
 	if im.KeepOutOfRange {
@@ -166,6 +168,7 @@ func (c *blockCache) applyTombstones(ctx context.Context, o *openBlock) error {
 	if o.block.Meta().Stats.NumTombstones == 0 {
 		return nil
 	}
+	// The compactor only rewrites this block and plans nothing, but its constructor requires at least one range.
 	compactor, err := tsdb.NewLeveledCompactor(ctx, nil, slog.New(slog.DiscardHandler), []int64{1}, nil, nil)
 	if err != nil {
 		return err

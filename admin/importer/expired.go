@@ -44,6 +44,8 @@ func (t *seriesTally) add(ls labels.Labels) {
 	t.hash += labels.StableHash(ls)
 }
 
+// newRetentionCheck prepares the check of a day. Expired series are rejected because their stored aggregates would be
+// replaced by those of the imported samples alone; see catalog.ExpiredSeries.
 func (im *importer) newRetentionCheck(d dayPlan) *retentionCheck {
 	day := im.periods.At(d.timeRange())
 	return &retentionCheck{
@@ -72,6 +74,8 @@ func (im *importer) checkRetention(ctx context.Context, d dayPlan, in *build.Inp
 	in.Omit = c.isExpired
 	// The day is only partly imported, so it must not count as done: a later run has to report the rejected series
 	// again, or import them if their aggregates have expired.
+	// An import is recognized by its source IDs, so derive other IDs from the set of rejected series. untimed removes
+	// the time of this run, so that a rerun that rejects the same series finds the partial import.
 	in.Sources = deriveSources(untimed(in.Sources), fmt.Sprintf("without=%x", c.expired.hash), im.Now())
 	return c.visible && !catalog.IsImported(im.existing, c.day, in.Sources), nil
 }

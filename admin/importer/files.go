@@ -50,6 +50,7 @@ func (b *sourceBlock) statFiles(ctx context.Context, bkt objstore.BucketReader) 
 			return series.Errorf(series.Corrupt, "%s is missing", f.RelPath)
 		case err != nil:
 			return fmt.Errorf("stat %s of block %s: %w", f.RelPath, b.ULID, err)
+		// SizeBytes is 0 if meta.json does not give the size.
 		case f.SizeBytes > 0 && attrs.Size != f.SizeBytes:
 			return series.Errorf(series.Corrupt, "%s has %d bytes, expected %d", f.RelPath, attrs.Size, f.SizeBytes)
 		case attrs.Size == 0:

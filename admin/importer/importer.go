@@ -198,7 +198,7 @@ func (im *importer) listDestination(ctx context.Context) (err error) {
 	if im.existing, err = im.filterComplete(ctx, listing.Raw); err != nil {
 		return err
 	}
-	// Aggregates make way for imported samples only if their deletion cannot be canceled anymore.
+	// Imported samples may replace deleted aggregates only once the deletion is final, and so cannot be canceled.
 	notFinal := func(t *block.Tombstone) bool { return t.State != block.TombstoneFinal }
 	downsampled := block.AttachTombstones(listing.Downsampled, slices.DeleteFunc(slices.Clone(im.active), notFinal))
 	im.periods = catalog.Listing{Raw: im.existing, Downsampled: downsampled}.Periods(catalog.PeriodOptions{})
@@ -261,6 +261,7 @@ func (im *importer) importDays(ctx context.Context, cache *blockCache) error {
 			if err := im.importDay(groupCtx, cache, d); err != nil {
 				return err
 			}
+			// A TSDB block can span several days. The cache closes it after the last of them.
 			return cache.addRefs(-1, d)
 		})
 	}
@@ -341,6 +342,7 @@ func (im *importer) upload(ctx context.Context, dir string, d dayPlan, m *block.
 			return err
 		}
 	}
+	// The GPU model is the set of series that rulers derive from the exporters' metrics; see package gpu.
 	m.ImportedModel = slices.ContainsFunc(m.MetricNames(), series.IsModelMetric)
 	// Ask rulers to compute the day's GPU model, through their queue in the bucket; see package late. If the commit
 	// came first, a crash in between would lose the request, because a repeated import skips the day. Rulers wait a
@@ -365,7 +367,8 @@ func (im *importer) publish(ctx context.Context, m *block.Manifest) error {
 		m.Sources = append(m.Sources, masks...)
 		slices.SortFunc(m.Sources, ulid.ULID.Compare)
 		_, err = im.Catalog.Publish(ctx, im.Tenant, m, func(*catalog.Version) (*catalog.Commit, error) {
-			// This sees the same version, or else a later one, and then the commit conflicts.
+			// Check again, against at least the catalog version that this commit follows. If the check sees a later version,
+			// the commit conflicts, so no replacement can slip in unnoticed.
 			newMasks, err := im.maskingReplacements(ctx, m)
 			if err != nil {
 				return nil, err
@@ -437,6 +440,7 @@ func (im *importer) buildDay(ctx context.Context, d dayPlan, blocks []*openBlock
 	if ok, err := im.checkRetention(ctx, d, &in); !ok || err != nil {
 		return &block.Manifest{}, err
 	}
+	// A tombstone does not apply to a block that lists it as a source, so deleted data can be imported again.
 	for _, tomb := range im.active {
 		if tomb.TimeRange().Overlaps(d.timeRange()) {
 			in.Sources = append(in.Sources, tomb.ID)

@@ -21,8 +21,8 @@ import (
 // file offsets, which never have this bit.
 const divertedBit = 1 << 62
 
-// divertOutOfRange reads all series that have a range, and makes the view present their out-of-range readings as series
-// of their own.
+// divertOutOfRange reads the series of all metrics that have a range of valid values, and makes the view present their
+// other readings, such as DCGM's sentinels for missing data, as separate series of the metric outofrange.MetricName.
 func (v *blockView) divertOutOfRange(ctx context.Context) (err error) {
 	v.series = map[storage.SeriesRef][]chunks.Meta{}
 	v.split = map[chunks.ChunkRef]*outofrange.Range{}

@@ -157,6 +157,9 @@ func planDay(
 		if !tr.Overlaps(d.timeRange()) {
 			continue
 		}
+		// Each derived ID has a hash of the original ID and the fingerprint, which covers the options of the import.
+		// IsImported compares only the hashes, so a repeated import is recognized although now differs; see
+		// identity.go.
 		sources := deriveSources(b.Compaction.Sources, fingerprint(b, d.timeRange()), now)
 		if !catalog.IsImported(existing, d.timeRange(), sources) {
 			d.blocks = append(d.blocks, b)

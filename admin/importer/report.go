@@ -17,6 +17,8 @@ func (im *importer) printf(format string, args ...any) { fmt.Fprintf(im.Out, for
 
 func location(b *bucket.Client) string { return cmp.Or(b.Location, b.LocalDir) }
 
+// printPlan describes what an import would do. If im.Server is set, the samples come from a running server, so there
+// are no source blocks or sizes to print.
 func (im *importer) printPlan() {
 	bytes := int64(0)
 	for _, d := range im.plan.days {
@@ -115,6 +117,7 @@ func (im *importer) printSkipped() {
 			}
 		}
 	}
+	// The days are sorted newest first.
 	if days := im.plan.downsampledOnly; len(days) > 0 {
 		im.printf("skipped: %s from %s to %s (only downsampled blocks)", cliutil.Plural(len(days), "day"),
 			cliutil.Day(days[len(days)-1]), cliutil.Day(days[0]))
@@ -151,6 +154,8 @@ func (im *importer) reportRetention() error {
 			continue
 		}
 		outlived := c.outlived.describe("older than every retention period (--retention)")
+		// If any series of the day is within retention, the outlived ones are imported with it. Otherwise, checkRetention
+		// has skipped the whole day.
 		if c.visible {
 			im.printf("warning: %s: queries will not return %s", cliutil.Day(c.day.From), outlived)
 		} else {

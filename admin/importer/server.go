@@ -48,6 +48,7 @@ func (im *importer) serverBlock(day block.TimeRange) *sourceBlock {
 	b.MinTime = max(day.From, im.Range.From)
 	b.MaxTime = min(day.To, im.Range.To)
 	// Until a day has settled, the server may get more of its samples, so every import reads it again.
+	// Until then, asOf is the current time, which gives each import a new ID.
 	asOf := min(im.Now().UnixMilli(), b.MaxTime+minDayAge.Milliseconds())
 	s := im.Server
 	origin := []string{im.Name, s.String(), s.URL.User.Username(), s.Tenant, s.API.Name}
@@ -59,6 +60,7 @@ func (im *importer) serverBlock(day block.TimeRange) *sourceBlock {
 
 // pull downloads b into dir. The caller must close the blocks, even after an error.
 func (im *importer) pull(ctx context.Context, b *sourceBlock, dir string) (blocks []*openBlock, _ error) {
+	// One day is downloaded at a time. The lock also guards im.emptyWindows and im.omissions.
 	im.pulling.Lock()
 	defer im.pulling.Unlock()
 	for from := b.MinTime; from < b.MaxTime; {
@@ -81,7 +83,8 @@ func (im *importer) pull(ctx context.Context, b *sourceBlock, dir string) (block
 	return blocks, nil
 }
 
-// maxBufferedSamples is the number of samples after which a window ends a temporary block, to free their memory.
+// maxBufferedSamples bounds memory. A day is read in time windows, and once the buffer has this many samples at the end
+// of a window, it is written as a temporary block.
 const maxBufferedSamples = 100e6
 
 // pullBlock reads windows from the start of tr until the buffer is full, and writes them as TSDB blocks. next is the
@@ -279,7 +282,8 @@ func (im *importer) printSource() {
 	}
 }
 
-// reportPull lists what the server has not delivered, and returns an error if that is all samples, or some that it has.
+// reportPull lists what the server has not delivered. It returns an error if native histograms were skipped, or if the
+// whole time range was empty.
 func (im *importer) reportPull() error {
 	if im.Server == nil {
 		return nil

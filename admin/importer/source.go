@@ -133,6 +133,7 @@ func inspectBlock(ctx context.Context, source *bucket.Client, id ulid.ULID) (*so
 	meta, err := bucket.ReadMeta(ctx, source, id)
 	switch {
 	case source.IsObjNotFoundErr(err):
+		// Thanos and Mimir upload meta.json last.
 		b.skip = skipIncomplete
 		return b, nil
 	case series.KindOf(err) == series.Corrupt:
@@ -159,6 +160,7 @@ func inspectBlock(ctx context.Context, source *bucket.Client, id ulid.ULID) (*so
 	if b.Stats.NumTombstones > 0 {
 		name := path.Join(id.String(), tombstones.TombstonesFilename)
 		b.tombstones, err = bucket.ReadObject(ctx, source, name, maxTombstoneBytes)
+		// As in TSDB, a missing file means no tombstones.
 		if err != nil && !source.IsObjNotFoundErr(err) {
 			return nil, err
 		}

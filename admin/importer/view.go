@@ -33,6 +33,7 @@ func externalLabels(m *bucket.Meta, extra map[string]string) (lbls []labels.Labe
 
 // blockView adds external labels to the series of a TSDB block, and may divert its out-of-range readings. It splits the
 // affected chunks when they are read, so it holds no samples. It overrides only the methods that package build uses.
+// To divert a reading that cannot be a measurement is to move it to a separate series; see outofrange.go.
 type blockView struct {
 	tsdb.BlockReader
 	labels []labels.Label

@@ -70,6 +70,7 @@ func (inv *Inventory) Expired(
 			return nil, 0, err
 		}
 		resolution := slices.Index(resolutions, resolutionName(m))
+		// ExpiredByRule returns one filter per rule, so i indexes both rules and due.
 		due := rules.ExpiredByRule(m, unbudgeted, now)
 		for i, filter := range rules.ExpiredByRule(m, expected, now) {
 			bytes, err := inv.reclaimableBytes(ctx, r, m, filter, cache)
@@ -108,6 +109,8 @@ func (inv *Inventory) futureStandIns(
 		return nil, nil, err
 	}
 	expected = slices.Concat(p.StandIns(), completed)
+	// Each a is one resolution. To stay within the size budget, its block may omit metrics, and is then no stand-in.
+	// completed has those that the compactor will write in full after all, because that frees more space.
 	for _, a := range p.Aggregates {
 		if !p.IsDownsampled(a) {
 			expected = append(expected, p.Planned(a))
@@ -122,9 +125,11 @@ func (inv *Inventory) futureStandIns(
 func (inv *Inventory) deletionTime(
 	r *retention.Rule, rules retention.Rules, m *block.Manifest, window time.Duration, now time.Time,
 ) time.Time {
+	// A day of a monthly block is deleted only once the whole month has expired.
 	if from := r.DeletableFrom(m); from.After(now) {
 		return from.Add(window)
 	}
+	// If the compactor has already started to expire m under the same rules, that undo window is running.
 	v := inv.listing.Version
 	_, recorded := rules.AsRecorded(v.Retention())
 	isBlock := func(t catalog.Target) bool { return t.Ref == catalog.RefOf(m) }
@@ -141,6 +146,7 @@ func (inv *Inventory) deletionTime(
 func (inv *Inventory) reclaimableBytes(
 	ctx context.Context, r *scan.Reader, m *block.Manifest, filter block.Filter, cache map[string]int64,
 ) (bytes int64, err error) {
+	// The days of a monthly block share its name and files, so measure the whole block and divide by its days.
 	key := fmt.Sprint(m.Name(), m.Expired, filter)
 	stored := *m.WholeBlock()
 	if _, ok := cache[key]; !ok {

@@ -23,6 +23,7 @@ func (inv *Inventory) Files(resolution, table string, replicaLabels []string) (f
 	}
 
 	listing := inv.listing
+	// Leave out the blocks of rule backfills that can still be undone. They get a warning below.
 	_, listing.Raw = v.SplitUndoable(listing.Raw)
 	var current []*block.Manifest
 	for _, day := range listing.Periods(catalog.PeriodOptions{ReplicaLabels: replicaLabels}).Days(block.UTCDays) {
@@ -32,7 +33,8 @@ func (inv *Inventory) Files(resolution, table string, replicaLabels []string) (f
 	blocks, upToDate := disjointBlocks(current)
 	for _, m := range blocks {
 		for _, f := range m.Files() {
-			dir := strings.Split(f.Name, "/")[1] // See block.Manifest.FileDir.
+			dir := strings.Split(f.Name, "/")[1] // The table follows the resolution; see block.Manifest.FileDir.
+			// A block that still has its HA replicas stores the same table under this prefix.
 			if strings.TrimPrefix(dir, "replica_") == table {
 				files = append(files, path.Join(block.TenantPrefix(inv.tenant), f.Name))
 			}
@@ -56,8 +58,9 @@ func (inv *Inventory) Files(resolution, table string, replicaLabels []string) (f
 	return files, slices.Compact(warnings)
 }
 
-// disjointBlocks returns the stored blocks of the given days, such that no two have the same day. The files of a month
-// also hold its days that have been replaced. upToDate has an entry for each day in the files.
+// disjointBlocks returns the stored blocks of the given days, such that no two have the same day. A monthly block's
+// files cannot be listed in part, so it wins even over a daily block that has since replaced one of its days. upToDate
+// has an entry for each day in the files, which is false for such a replaced day.
 func disjointBlocks(days []*block.Manifest) (blocks []*block.Manifest, upToDate map[string]bool) {
 	monthsFirst := func(a, b *block.Manifest) int { return len(b.WholeBlock().Days) - len(a.WholeBlock().Days) }
 	slices.SortStableFunc(days, monthsFirst)

@@ -33,6 +33,7 @@ func Load(ctx context.Context, cat *catalog.Catalog, tenant string, prev *Invent
 	}
 	inv := &Inventory{tenant: tenant, listing: listing, allBlocks: slices.Concat(listing.Raw, listing.Downsampled)}
 	block.Sort(inv.allBlocks)
+	// The listing has an entry for each day of a monthly block, all under one name. Keep the block once.
 	seen := map[string]bool{}
 	for _, m := range listing.All() {
 		if !seen[m.Name()] {
@@ -44,8 +45,8 @@ func Load(ctx context.Context, cat *catalog.Catalog, tenant string, prev *Invent
 	return inv, nil
 }
 
-// Visible returns the periods under the given replica labels, without what operations of retention and deduplication
-// hide from queries.
+// Visible returns the tenant's periods (normally days) as a query with the given HA replica labels sees them. It omits
+// the expired series and the HA replicas that are hidden, but have not been deleted yet.
 func (inv *Inventory) Visible(replicaLabels []string) *catalog.Periods {
 	return inv.listing.WithoutDroppedReplicas().Periods(catalog.PeriodOptions{ReplicaLabels: replicaLabels}).Visible(nil)
 }
@@ -76,7 +77,8 @@ func (inv *Inventory) blocksAt(resolution string) (blocks []*block.Manifest) {
 	return slices.DeleteFunc(blocks, func(m *block.Manifest) bool { return resolutionName(m) != resolution })
 }
 
-// Values of Block.State.
+// Values of Block.State. A disposable block is a copy that only speeds up queries. A retired block is no longer live,
+// but still has its files. See catalog.Listing.
 const (
 	stateLive        = "live"
 	stateDisposable  = "disposable"

@@ -26,6 +26,7 @@ func (inv *Inventory) Summary() Tenant {
 	last := int64(0)
 	for _, m := range inv.Manifests {
 		last = max(last, m.To)
+		// Manifests is sorted by start time. Without any, From and To stay zero.
 		t.From = utcTime(inv.Manifests[0].From)
 		t.To = utcTime(last)
 		t.Bytes += m.Bytes()
@@ -71,6 +72,7 @@ func (inv *Inventory) Blocks(replicaLabels []string) []Block {
 		}
 		b.Detail = b.Resolution
 		if m.Disposable && m.Resolution > 0 {
+			// Such a block has no aggregates, only each series' value at every fifth minute; see build.PlanProjection.
 			b.Detail = "projection"
 		} else if b.Partial {
 			b.Detail += " (partial)"

@@ -48,6 +48,7 @@ func formatDayOrMonth(m *block.Manifest) string {
 // Periods returns the sorted days and months that have data at the named resolution.
 func (inv *Inventory) Periods(resolution string) (periods []string) {
 	for _, m := range inv.blocksAt(resolution) {
+		// MayContain(nil) is false if retention has expired all of the block's series.
 		if len(m.Data) > 0 && m.MayContain(nil) {
 			periods = append(periods, formatDayOrMonth(m))
 		}
@@ -63,6 +64,7 @@ func (inv *Inventory) Usage(ctx context.Context, r *scan.Reader, resolution, per
 	var blocks []*block.Manifest
 	var names []string
 	for _, m := range inv.blocksAt(resolution) {
+		// A monthly block is listed once for each of its days. WholeBlock returns the manifest that they share.
 		if formatDayOrMonth(m) != period || slices.Contains(blocks, m.WholeBlock()) {
 			continue
 		}
@@ -93,6 +95,7 @@ func (inv *Inventory) Usage(ctx context.Context, r *scan.Reader, resolution, per
 func (inv *Inventory) measure(ctx context.Context, r *scan.Reader, blocks []*block.Manifest, u *Usage) error {
 	matchers := block.MetricSelector(u.Metric)
 	ranges := scan.FullRanges(blocks)
+	// A fragment is the metric's rows in one data file. There is no memory budget, and no pages are prefetched.
 	fragments, err := r.Fragments(ctx, nil, inv.tenant, matchers, ranges, math.MinInt64, scan.MaxTime, false)
 	if err != nil {
 		return err
@@ -109,6 +112,7 @@ func (inv *Inventory) measure(ctx context.Context, r *scan.Reader, blocks []*blo
 			u.Samples += n
 			rows += int64(rr.N)
 		}
+		// The rows of a metric are adjacent in a file, so they are measured as one run.
 		u.Bytes += frag.Size(frag.Series[0].First, rows)
 	}
 	u.Series = len(seen)
@@ -129,6 +133,7 @@ func countSamples(ctx context.Context, frag *scan.Fragment, rr source.Ref) (int6
 	cursor := frag.Cursor(ctx)
 	defer cursor.Close()
 	points, err := cursor.Histograms(rr, nil)
+	// Count one point per downsampling interval, as for aggregates.
 	points = slices.CompactFunc(points, func(a, b downsample.Point) bool {
 		return downsample.IntervalEnd(a.T, frag.Resolution()) == downsample.IntervalEnd(b.T, frag.Resolution())
 	})

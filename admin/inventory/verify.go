@@ -45,7 +45,7 @@ func (v *Verifier) Verify(ctx context.Context, tenant string) (corrupt []Corrupt
 		if m.Disposable { // Queries do without a damaged one, and it is gone within a day.
 			continue
 		}
-		if m.Damage != nil {
+		if m.Damage != nil { // The manifest is missing or corrupt, and was read from its backup.
 			corrupt = append(corrupt, newCorruption(tenant, m, m.Damage))
 		}
 		if states[m.Name()] == stateRetired {
@@ -75,7 +75,8 @@ func (v *Verifier) check(ctx context.Context, tenant string, m *block.Manifest) 
 	if bucket.Classify(err) == bucket.Transient {
 		return nil, err
 	}
-	if m.Err() != nil || m.Damage != nil { // The listing may have found only the manifest's backup.
+	// If the manifest was already damaged when it was listed, its absence does not show that the block was deleted.
+	if m.Err() != nil || m.Damage != nil {
 		return err, nil
 	}
 	exists, existsErr := v.Catalog.Bucket.Exists(ctx, m.Name())

@@ -162,7 +162,8 @@ func restrictAll(filters []Filter, matchers []*labels.Matcher) (restricted []Fil
 
 // Hidden returns the Expired filters that apply to the matching series. It is empty if no such series has expired.
 func (m *Manifest) Hidden(matchers []*labels.Matcher) []Filter {
-	// A filter on a label that deduplication removed afterward has already been applied, and would now misfire.
+	// A filter on a label that deduplication removed afterward has already been applied, and would now misfire:
+	// {replica!="a"} would match every series.
 	obsolete := func(f Filter) bool {
 		return slices.ContainsFunc(f, func(c Clause) bool { return c.Series.Uses(m.RemovedReplicaLabels) != "" })
 	}
@@ -186,6 +187,7 @@ func (m *Manifest) AffectedBy(f Filter) bool {
 	for _, file := range m.filesWithSamples() {
 		for _, metric := range file.Metrics {
 			restricted := f.Restrict(MetricSelector(metric))
+			// f hides series of this metric, and no equal filter has been applied to it yet.
 			if len(restricted) > 0 && !slices.ContainsFunc(m.Hidden(MetricSelector(metric)), restricted.Equal) {
 				return true
 			}

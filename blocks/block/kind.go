@@ -25,6 +25,7 @@ const (
 
 // Kind returns the aggregate kind of a metric.
 func (m *Manifest) Kind(metric string) AggregateKind {
+	// A day of a monthly block lists only the kinds that differ from those of its month, which is WholeBlock.
 	if kind, ok := m.Kinds[metric]; ok {
 		return kind
 	}

@@ -52,6 +52,7 @@ type Manifest struct {
 	// INVARIANT: sorted.
 	Sources []ulid.ULID `json:"sources,omitzero"`
 	// OpeningSources are those of a raw block's Sources that may have changed its first hour, sorted. Nil means all.
+	// HA deduplication of the preceding block looks into that hour, and records what it saw in its NextSources.
 	OpeningSources []ulid.ULID `json:"opening_sources,omitzero"`
 	// NextSources are the sources of the hour after To that were considered for RemovedReplicaLabels or
 	// SingleReplicaLabels, sorted. It is nil if there are no such labels, or if an earlier version of Varve wrote the
@@ -87,7 +88,7 @@ type Manifest struct {
 	// Kinds holds the aggregate kind by metric name. An entry in Days lists only those that differ from its month's.
 	Kinds map[string]AggregateKind `json:"aggregate_kinds,omitempty"`
 	// OmittedBytes is the estimated size of the metrics that a partial block omits, and 0 for a complete block. In an
-	// entry in Days, Omitted lists those of them that the monthly block has for other days, sorted.
+	// entry in Days, Omitted lists the metrics that this day omits but other days of the month have, sorted.
 	OmittedBytes int64    `json:"omitted_bytes,omitempty"`
 	Omitted      []string `json:"omitted,omitempty"`
 	// Days holds the per-day metadata of a monthly block; see SplitDays.
@@ -379,6 +380,7 @@ func (m *Manifest) SupersedesAll(live []*Manifest) bool {
 
 // NewestTime returns the newest timestamp up to limit in the ULIDs of sources, in Unix milliseconds. It approximates
 // when that data first reached the bucket.
+// The limit lets callers ignore IDs from a clock that was ahead.
 func NewestTime(sources []ulid.ULID, limit int64) (newest int64) {
 	for _, id := range sources {
 		if created := int64(id.Time()); created <= limit {
@@ -399,6 +401,7 @@ func (m *Manifest) Deduplicated(replicaLabels []string) bool {
 
 // IsDeduplicated reports whether HA deduplication has removed replica labels. Such a block no longer has the samples of
 // each replica, so it cannot be deduplicated in another way.
+// Unlike Deduplicated, it is false for a block that never had replica labels.
 func (m *Manifest) IsDeduplicated() bool { return len(m.RemovedReplicaLabels) > 0 }
 
 // HasHAReplicas reports whether the block may contain series that differ only in replicaLabels.

@@ -78,7 +78,8 @@ func (m *Manifest) Join(next *Manifest) *Manifest {
 }
 
 // JoinAll applies Join to consecutive blocks wherever possible, except that a block that overlaps the next one starts a
-// new run, so that its sources are not lost to a merge. blocks must be sorted by start time.
+// new run. A run has only the Sources of its first day, and merging overlapping blocks needs those of both. blocks must
+// be sorted by start time.
 func JoinAll(blocks []*Manifest) (joined []*Manifest) {
 	for i, m := range blocks {
 		overlapsNext := i+1 < len(blocks) && blocks[i+1].From < m.To

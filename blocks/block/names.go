@@ -35,7 +35,8 @@ func IsManifest(name string) bool {
 	return path.Dir(path.Clean(tenantPrefix)) == RootPrefix && (dir == RawDir || dir == DownsampledDir)
 }
 
-// disposableTag appears in the name of the manifest of a disposable block.
+// disposableTag appears in the name of the manifest of a disposable block: a copy that only speeds up queries until
+// its day is compacted.
 const disposableTag = "-disposable"
 
 // IsDisposable reports whether the named manifest is that of a disposable block.
@@ -86,7 +87,7 @@ func (m *Manifest) FileDir(table, typeName string, replicaLabels []string) strin
 
 // periodDir names the month of a monthly block, and the day on which any other block starts.
 func (m *Manifest) periodDir() string {
-	whole := m.WholeBlock()
+	whole := m.WholeBlock() // m may be a view of one day of a monthly block.
 	layout := time.DateOnly
 	if whole.TimeRange() == MonthRange(whole.From) {
 		layout = "2006-01"
@@ -105,7 +106,7 @@ func (m *Manifest) startName() string {
 
 // Objects returns the names of all of the block's objects, with the manifest last.
 func (m *Manifest) Objects(tenant string) (names []string) {
-	if m.err != nil {
+	if m.err != nil { // The manifest is corrupt, so its files are unknown.
 		return []string{m.name}
 	}
 	for _, f := range m.AllFiles() {

@@ -12,8 +12,9 @@ import (
 // HourFrom returns the hour that starts at t, in Unix milliseconds.
 func HourFrom(t int64) TimeRange { return TimeRange{t, t + time.Hour.Milliseconds()} }
 
-// SourcesAt returns the sources of a raw block that may have changed the hour from t, the start of a base range.
-// A manifest tracks only its first hour separately, so for a later hour the result is all of Manifest.Sources.
+// SourcesAt returns the sources (the IDs of uploads and applied tombstones) of a raw block that may have changed the
+// hour from t. t must start a base range, the time range of an ingester's block. A manifest tracks only its first hour
+// separately, in OpeningSources, where nil means all. For a later hour, the result is all of Manifest.Sources.
 func (m *Manifest) SourcesAt(t int64) []ulid.ULID {
 	switch {
 	case t < m.From || t >= m.To || !m.MayHaveSamples(HourFrom(t)):

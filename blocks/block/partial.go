@@ -15,6 +15,7 @@ func (m *Manifest) Partial() bool {
 
 // filesWithSamples returns the files that a deletion or retention must consider. Those include the projections of a
 // partial block, which have values that none of its data files has.
+// A projection holds each series' value at every fifth minute; see docs/design/projections.md.
 func (m *Manifest) filesWithSamples() []File {
 	if !m.Partial() {
 		return m.Data
@@ -32,7 +33,7 @@ func (m *Manifest) OmittedAmong(metrics []string) []string {
 
 // HasMetric reports whether the block stores a metric.
 //
-// A day of a monthly block shares Data with the other days, so Omitted lists what only those have.
+// The days of a monthly block share Data, so Omitted lists the metrics in Data that this day omits.
 func (m *Manifest) HasMetric(metric string) bool {
 	return !Contains(m.Omitted, metric) &&
 		slices.ContainsFunc(m.Data, func(f File) bool { return Contains(f.Metrics, metric) })

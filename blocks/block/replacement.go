@@ -33,8 +33,9 @@ func (r *Replacement) Tombstone() *Tombstone {
 	return &Tombstone{ID: r.ID, From: r.From, To: r.To, Series: r.Series, State: TombstoneFinal, Replacement: r}
 }
 
-// MayHaveSamples reports whether an overlapping block may have samples in tr. A block of results spans a whole base
-// range or day, which often includes the present. Live rules would otherwise need the bucket at each step.
+// MayHaveSamples reports whether m, which overlaps tr, may have samples in it. A block that holds only recomputed
+// results spans a whole base range (normally 2h) or day, which often includes the present, but has samples only within
+// its Replacements. Without this check, live rules would need the bucket at each step.
 func (m *Manifest) MayHaveSamples(tr TimeRange) bool {
 	overlaps := func(r *Replacement) bool { return tr.Overlaps(TimeRange{r.From, r.To}) }
 	return !m.OnlyReplacements || slices.ContainsFunc(m.Replacements, overlaps)

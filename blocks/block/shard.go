@@ -23,14 +23,15 @@ type Shard struct {
 	// HA replicas. It may have had another writer, such as a rule, so the day's samples must stay as they were received.
 	MixedMetrics []string `json:"mixed_metrics,omitempty"`
 	SeriesTable  File     `json:"series_table,omitzero"`
-	// Projection is the shard's projection, which only a 5m block may have; see encoding.Projection. It has all
-	// that the shard has of the metrics that it lists, which may be nothing. In a partial block, that includes metrics
-	// without aggregates.
+	// Projection holds what instant selectors return at every fifth minute; see encoding.Projection. Only a 5m block
+	// may have one. For each metric that it lists, it has all of the shard's series, of which there may be none. It can
+	// also list metrics whose aggregates the block omits; see Manifest.Partial.
 	Projection File `json:"projection,omitzero"`
 }
 
 // Projections returns the projection files. They only speed up queries, so a block is intact without them.
 func (m *Manifest) Projections() (files []File) {
+	// The embedded Shard has the files of an unsharded block, and only the totals of a sharded one.
 	for _, s := range append([]Shard{m.Shard}, m.Shards...) {
 		if s.Projection.Name != "" {
 			files = append(files, s.Projection)

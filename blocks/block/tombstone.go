@@ -22,7 +22,8 @@ type Tombstone struct {
 	Series []Selector // A series is deleted if any selector matches its stored labels.
 
 	State TombstoneState
-	// Replacement is set if the tombstone stands for one. It is then always final.
+	// Replacement is set if the tombstone is not a user's deletion, but hides the old results that a rule backfill has
+	// replaced. A listing presents such a tombstone as final.
 	Replacement *Replacement
 }
 
@@ -183,6 +184,7 @@ func (m *Manifest) MaskingTombstones(matchers []*labels.Matcher) (masking []*Tom
 
 // mayHaveMetricOfBoth reports whether the block may have a metric whose name satisfies both matchers and s.
 func (m *Manifest) mayHaveMetricOfBoth(matchers []*labels.Matcher, s Selector) bool {
+	// A corrupt manifest does not say which metrics the block has.
 	if m.err != nil {
 		return true
 	}

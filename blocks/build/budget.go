@@ -27,8 +27,8 @@ const (
 	denseBudget   = 0.5
 	sparseBudget  = 1.0
 
-	// A metric is essential to the coarsest resolution, and written whatever the budget, if that divides its rows by
-	// largeReduction and it has essentialSamples a day. A year of such a metric is slow to scan, however small it is.
+	// At the coarsest resolution, a metric is essential if it has at least largeReduction samples per row and
+	// essentialSamples a day. It is written whatever the budget, because a year of its raw samples is slow to scan.
 	largeReduction   = 40
 	essentialSamples = 250_000
 
@@ -65,6 +65,7 @@ func downsampleWithinBudget(
 	}
 	limit := budget(b.Manifest, costs, res) - spent
 	essential := rank(costs, res)
+	// Without any metrics, only the raw block's series table remains. Its size stands in for that of the new block's.
 	seriesTableBytes := b.OnlyMetrics(nil).Bytes()
 	n := affordable(costs, essential, limit-seriesTableBytes) // costs[:n] are written, and costs[n:] omitted.
 
@@ -156,6 +157,7 @@ func budget(raw *block.Manifest, costs []metricCost, res downsample.Resolution) 
 	for _, c := range costs {
 		all += c.samples
 		coveredMillis := c.rows * res.Width
+		// coveredMillis/c.samples approximates the metric's scrape interval.
 		if coveredMillis < c.samples*denseInterval {
 			dense += c.samples
 		}
@@ -249,7 +251,7 @@ func estimateCosts(ctx context.Context, out Output, b Block, res downsample.Reso
 	shards := b.shards(encoding.Shard{})
 	largest := slices.MaxFunc(shards, func(a, b Block) int { return cmp.Compare(a.Samples, b.Samples) })
 	shard := encoding.Shard{Index: uint32(slices.Index(shards, largest)), Count: uint32(len(shards))}
-	skip := int(largest.Samples / trialSamples)
+	skip := int(largest.Samples / trialSamples) // Series to skip after each one that is read.
 	in := &trialInput{
 		rawBlockInput: newRawBlockInput(b, shard, skip),
 		width:         res.Width,

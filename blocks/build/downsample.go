@@ -32,6 +32,8 @@ func PlanLike(b Block, earlier *block.Manifest) *Plan {
 }
 
 // PlanProjection plans a disposable 5m block that has a projection of a base range, but no aggregates.
+// A projection holds each series' value at every fifth minute; see docs/design/projections.md. A base range is the time
+// range of an uploaded block, normally 2h.
 func PlanProjection(b Block) *Plan {
 	res, _ := downsample.ByWidth(encoding.InstantInterval)
 	p := planDownsample(b, res, b.MetricNames(), nil)
@@ -57,6 +59,7 @@ func planDownsample(b Block, res downsample.Resolution, omitted []string, previo
 		Shard:                block.Shard{MixedMetrics: b.MixedMetrics},
 	}}
 	p.write = func(ctx context.Context, out Output) (*block.Manifest, error) {
+		// This runs once per shard. A part is the manifest of that one shard.
 		part := p.newPart()
 		read := b
 		if !isProjected(part, p.Shards, b.LabelSets) { // Only a projection needs the samples of omitted metrics.
@@ -300,6 +303,8 @@ func (w *downsampleWriter) writeSeries(
 	if b.Distribution.Rounded {
 		w.manifest.Kinds[sections.metric] = block.KindRounded
 	}
+	// A series has three kinds of rows: an aggregate per interval, boundary samples (the raw samples of an interval's
+	// last seconds), and a value distribution for quantiles. See docs/design/downsampling.md.
 	monotonic := !w.isGauge && b.Aggregates.Monotonic()
 	aggKind := encoding.Kind{Scale: s.Scale, RowType: encoding.AggregateRows, Monotonic: monotonic}
 	boundaryKind := encoding.Kind{Scale: s.Scale}

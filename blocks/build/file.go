@@ -29,7 +29,8 @@ type sectionWriter struct {
 	last   encoding.ID // The series written last.
 }
 
-// writeSamples writes the series that writer.merge has buffered at the given scale.
+// writeSamples writes the series that writer.merge has buffered. scale is the number of decimal places of its decimals.
+// Its other floats and its native histograms go to other files, whose kinds have FloatScale and ChunkScale.
 func (s *sectionWriter) writeSamples(id encoding.ID, scale int) error {
 	row := s.w.tableRows[id]
 	if err := s.writeColumns(id, row, &s.w.decimals, scale); err != nil {
@@ -67,9 +68,11 @@ func (s *sectionWriter) writePoints(id encoding.ID, row uint32, points []downsam
 	if len(points) == 0 {
 		return nil
 	}
-	s.w.projector.exclude(s.metric) // Its raw samples may be floats, if the native histograms have expired.
+	// A projection holds only floats. The raw samples may not have ruled this metric out, if its native histograms have
+	// expired.
+	s.w.projector.exclude(s.metric)
 	for _, point := range points {
-		s.w.manifest.Samples += int64(1 + point.Skipped)
+		s.w.manifest.Samples += int64(1 + point.Skipped) // Includes the raw samples that downsampling has dropped.
 	}
 	b, err := downsample.EncodePoints(points)
 	if err != nil {
@@ -201,7 +204,7 @@ func (w *writer) file(kind encoding.Kind) (*file, error) {
 	if isDailyRaw {
 		f.encoder.EffortBytes = longTermEffortBytes
 	}
-	if len(m.Days) > 0 {
+	if len(m.Days) > 0 { // A monthly block.
 		f.encoder.MaxRowGroupRows = monthlyRowGroupRows
 	}
 	w.files[kind] = f
@@ -236,6 +239,8 @@ func (w *writer) finish(kind encoding.Kind) error {
 	return w.notify(desc)
 }
 
+// rowType returns block.File.RowType for a file of a kind. It is empty in a raw block. In a downsampled block, plain
+// samples are boundary samples; see downsample.Resolution.
 func (w *writer) rowType(kind encoding.Kind) string {
 	switch {
 	case w.manifest.Resolution == 0:

@@ -18,6 +18,7 @@ type FloatSource interface {
 	// Metrics returns the sorted metric names.
 	Metrics() []string
 	// EachSeries calls f for each series of a metric in ID order. f may modify the samples but does not retain them.
+	// row is the index of the series in the result of LabelSets.
 	EachSeries(metric string, f func(id encoding.ID, row uint32, s *downsample.Samples) error) error
 }
 
@@ -30,6 +31,7 @@ func DownsampleFloats(
 	p := &Plan{Shards: len(shards), header: &block.Manifest{
 		From: tr.From, To: tr.To, Resolution: res.Width, Sources: []ulid.ULID{source},
 	}}
+	// Plan.Write calls this for each shard. newPart returns the manifest that the shard fills in.
 	p.write = func(ctx context.Context, out Output) (*block.Manifest, error) {
 		src := shards[out.shard.Index]
 		return writeDownsampled(ctx, out, floatInput{src}, p.newPart(), downsampleOptions{projected: src.Metrics()})
@@ -44,6 +46,7 @@ func (in floatInput) MetricNames() []string { return in.src.Metrics() }
 
 func (floatInput) blocks() []Block { return nil }
 
+// eachSeries always returns true, because false would mean that the metric has native histograms.
 func (in floatInput) eachSeries(_ context.Context, metric string, f samplesFunc) (bool, error) {
 	return true, in.src.EachSeries(metric, f)
 }

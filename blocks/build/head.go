@@ -16,7 +16,8 @@ import (
 func NewHead(dir string) (*tsdb.Head, error) {
 	opts := tsdb.DefaultHeadOptions()
 	opts.ChunkDirRoot = dir
-	// A head rejects samples that are more than half of this range older than its newest one. It is about 35 years.
+	// A head rejects samples that are more than half a ChunkRange older than its newest one. 1<<40 ms is about 35
+	// years.
 	opts.ChunkRange = 1 << 40
 	opts.IsolationDisabled = true
 	opts.SamplesPerChunk = 720

@@ -42,6 +42,7 @@ func openIndex(b tsdb.BlockReader) (tsdb.IndexReader, error) {
 		return nil, errors.Join(err, ix.Close())
 	}
 	data := file.Bytes()
+	// The header ends with the version. In version 1, references to symbols and series are plain byte offsets.
 	isV2 := len(data) >= index.HeaderLen && data[index.HeaderLen-1] == index.FormatV2
 	if !isV2 {
 		return ix, file.Close()

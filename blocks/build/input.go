@@ -18,7 +18,8 @@ import (
 	"github.com/varvedb/varve/blocks/scan"
 )
 
-// inputReader reads a TSDB or Parquet block. Series references are specific to the reader.
+// inputReader reads a TSDB or Parquet block in two passes: first the label sets, for the output's series table, and
+// then the samples, one metric at a time. Series references are specific to the reader.
 type inputReader interface {
 	// eachLabelSet calls f for each label set that may have samples in [from, to).
 	eachLabelSet(ctx context.Context, from, to int64, f labelSetFunc) error
@@ -149,6 +150,7 @@ func (b *tsdbReader) labels(ref uint64) (labels.Labels, error) {
 func (b *tsdbReader) metrics(ctx context.Context) (metrics []string, err error) {
 	names, err := b.indexReader.LabelValues(ctx, model.MetricNameLabel, nil)
 	for _, name := range names {
+		// The name may point into the memory-mapped index.
 		metrics = append(metrics, strings.Clone(name))
 	}
 	if b.hasUnnamed {
@@ -202,8 +204,10 @@ func (p *parquetReader) eachLabelSet(ctx context.Context, from, to int64, f labe
 		return err
 	}
 
+	// The table is sorted by ID, and an ID starts with its shard key, so a shard is a range of rows. But the stored IDs
+	// exclude SingleReplicaLabels. If the shard key depends on one of those, all rows have to be read.
 	first, end := uint32(0), uint32(t.Len())
-	if !slices.ContainsFunc(p.SingleReplicaLabels, encoding.IsShardLabel) { // Otherwise the IDs lack the shard keys.
+	if !slices.ContainsFunc(p.SingleReplicaLabels, encoding.IsShardLabel) {
 		if first, end, err = t.ShardRows(ctx, p.shard); err != nil {
 			return err
 		}

@@ -20,7 +20,8 @@ import (
 
 // This file merges the samples of a raw block, one series at a time. A series has a copy in each input that holds it,
 // and under each HA replica. Values are stored as integers where possible: at scale 2, the value 1.25 is the decimal
-// 125. An outlier is a value that its scale cannot represent, and is stored as a float.
+// 125. An outlier is a value that its scale cannot represent, and is stored as a float. At
+// encoding.FloatScale, all values are stored as floats.
 
 // inputSeries identifies a series in one input block.
 type inputSeries struct {
@@ -183,6 +184,7 @@ func (w *writer) merge(metric string, copies []inputSeries, scale, limit int) er
 	}
 	merged := haReplicas[0].Samples
 	if hasHAReplicas {
+		// The metric up is special, because its value 0 means only that one HA replica's scrape has failed.
 		merged = dedup.Series{Replicas: haReplicas, From: w.in.From, To: w.in.To - 1, Now: w.in.Now, Up: metric == "up"}
 	}
 
@@ -191,6 +193,7 @@ func (w *writer) merge(metric string, copies []inputSeries, scale, limit int) er
 	}
 	w.merged.Truncate(0)
 	err := samples.Append(&w.merged, merged, from, to, limit)
+	// Append may have read more samples than the limit.
 	for i, t := range w.merged.Times[:min(limit, w.merged.Len())] {
 		w.add(t, w.merged.At(i), w.merged.StartAt(i), scale)
 	}

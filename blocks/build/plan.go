@@ -26,7 +26,7 @@ type Plan struct {
 	finish func(*block.Manifest) // If set, completes the joined manifest.
 
 	// A raw block keeps the HA replicas of all shards apart if it does so for one; see DropOutdated.
-	keepReplicaLabels []string // HA replicas under these labels decide whether IDs omit the labels.
+	keepReplicaLabels []string // Series IDs omit these labels, unless some shard has HA replicas under them.
 	replicaLabels     []string // HA replicas under these labels decide the directories of the files.
 	deduplicateBy     []string // Input.ReplicaLabels.
 }
@@ -167,14 +167,15 @@ func (p *Plan) Join(parts []*block.Manifest) (*block.Manifest, error) {
 	if len(parts) > 1 {
 		m = joinParts(parts)
 	}
-	m.Omitted = nil // The parts list these metrics only to agree on them.
+	m.Omitted = nil // Parts list the metrics that they omit only so that all omit the same; see PlanWithinBudget.
+	// NextSources records which data of the following hour went into the decision about the replica labels.
 	if len(p.keepReplicaLabels) > 0 && len(m.SingleReplicaLabels) == 0 {
 		m.NextSources = nil // The series are stored as received, whatever the next hour has.
 	}
 	if p.finish != nil {
 		p.finish(m)
 	}
-	if len(m.Days) > 0 {
+	if len(m.Days) > 0 { // A monthly block.
 		return m, nil
 	}
 
@@ -228,6 +229,7 @@ func joinParts(parts []*block.Manifest) *block.Manifest {
 // mergeKinds adds src to dst. Of two kinds, it keeps the one that promises less about the metric's distributions.
 func mergeKinds(dst, src map[string]block.AggregateKind) {
 	for metric, kind := range src {
+		// KindExact is the zero value, so this also adds the metrics that dst lacks.
 		if known := dst[metric]; known == block.KindExact || known == block.KindRounded {
 			dst[metric] = kind
 		}

@@ -16,13 +16,14 @@ import (
 	"github.com/varvedb/varve/pkg/alias"
 )
 
+// A projection stores the value of each series at every 5m instant of a period, which is a day or a two-hour range.
 // The projection of a period is derived from its 5m aggregates as they are written, whether those are new or copied.
 // The last sample of an interval is what an instant selector returns at its end. See docs/design/projections.md.
 
 // minProjectedSeries returns the number of series in a period from which a metric is projected. A sharded block
 // projects all of its metrics, because its shards are written independently and must agree.
 func minProjectedSeries(tr block.TimeRange) int {
-	if tr == block.UTCDays.Base(tr.From) {
+	if tr == block.UTCDays.Base(tr.From) { // A two-hour range.
 		return 250 // As pods come and go, the same fleet has several times as many series in a day.
 	}
 	return 1000
@@ -102,6 +103,7 @@ func (p *projector) add(row uint32, kind encoding.Kind, columns [][]int64) {
 	for i, end := range column(encoding.Time) {
 		// The row of a sample at exactly p.from is stamped downsample.MidnightOffset later, and so becomes instant 0.
 		instant := int((end - p.from) / encoding.InstantInterval)
+		// After instant 0, a series that is stale simply has no value.
 		switch {
 		case stale[i] == 0:
 			p.encoder.Add(row, instant, encoding.Float(last[i], kind.Scale))

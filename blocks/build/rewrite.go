@@ -24,7 +24,8 @@ import (
 func PlanRewrite(blocks ...Block) *Plan {
 	m := mergeManifests(blocks)
 	if len(blocks) > 1 {
-		// The other versions supply what has expired from the first, so only their own filters mark missing series.
+		// PartiallyExpired holds the retention filters under which series may be missing. What has expired from the
+		// first version is supplied by the others, so only their filters count.
 		m.PartiallyExpired = nil
 		for _, b := range blocks[1:] {
 			m.PartiallyExpired = block.UnionFilters(m.PartiallyExpired, slices.Concat(b.PartiallyExpired, b.Expired))
@@ -32,9 +33,11 @@ func PlanRewrite(blocks ...Block) *Plan {
 	}
 	m.Version = block.Version
 	m.Resolution = blocks[0].Resolution
+	// In a mixed metric, deduplication has merged a series without a replica label with HA replicas.
 	m.MixedMetrics = blocks[0].MixedMetrics // The raw samples of mixed metrics have not expired.
 
 	in := Input{From: m.From, To: m.To, Blocks: blocks}
+	// SingleReplicaLabels are the replica labels that a block stores, although they distinguish none of its series.
 	for _, b := range blocks { // Each version may hold a different HA replica of the same series.
 		in.ReplicaLabels = source.Union(in.ReplicaLabels, b.SingleReplicaLabels)
 	}
@@ -49,6 +52,7 @@ func PlanCarryOver(raw Block, res downsample.Resolution, old []Block) *Plan {
 	inputs := []Block{raw} // It stands in for its aggregates, which have the same shards and labels.
 	for _, b := range old {
 		previous = append(previous, b.Manifest)
+		// ExpiredIn narrows the old block to the metrics of which raw may lack series.
 		inputs = append(inputs, Block{Manifest: b.ExpiredIn(raw.Manifest), Reader: b.Reader, Tenant: b.Tenant})
 	}
 	p := PlanRewrite(inputs...)
@@ -119,6 +123,7 @@ func PlanMonth(blocks []Block) *Plan {
 	}
 	p := planCopy(m, in, bindRewriter)
 	p.finish = func(m *block.Manifest) {
+		// A day may have left out the aggregates of some metrics to save space. Record which of the month's those are.
 		metrics := m.MetricNames()
 		for i, b := range blocks {
 			m.Days[i].Omitted = b.OmittedAmong(metrics)
@@ -184,6 +189,7 @@ func (w *rewriter) writeMetric(ctx context.Context, metric string) error {
 	for i, b := range w.in.Blocks {
 		matchers := block.MetricSelector(metric)
 		full := scan.FullRanges([]*block.Manifest{b.Manifest})
+		// A fragment is the series of one metric in one data file. Read them without a memory budget, and prefetch.
 		fragments, err := b.Reader.Fragments(ctx, nil, b.Tenant, matchers, full, math.MinInt64, scan.MaxTime, true)
 		if err != nil {
 			return err

@@ -105,6 +105,7 @@ func (u *upload) resume(
 func (u *upload) write(ctx context.Context, cat *catalog.Catalog, tenant, dir string, in Input) error {
 	// A failed upload may have reached the bucket after all, so that file gets a new name.
 	maps.DeleteFunc(u.names, func(_, name string) bool { return !u.uploaded[name] })
+	// Write produces every file again. Their content is deterministic, so an earlier upload is still valid.
 	onFile := func(f block.File) error {
 		name := path.Base(f.Name)
 		if !u.uploaded[name] {

@@ -72,8 +72,8 @@ type Output struct {
 
 	names      map[string]string // If not nil, it remembers base names, so that a rewritten file keeps its own.
 	uploadID   string            // See block.NewUploadID.
-	shard      encoding.Shard    // The one being written.
-	otherParts []*block.Manifest // The parts that have been written before it; see Plan.
+	shard      encoding.Shard    // The shard being written.
+	otherParts []*block.Manifest // The manifests ("parts") of the shards written so far; see Plan.
 }
 
 // Block is an existing Parquet block used as input. Each of its files is released from Reader once it is no longer
@@ -103,6 +103,7 @@ func Write(ctx context.Context, out Output, in Input) (*block.Manifest, error) {
 // megabytes of samples.
 func PlanRaw(in Input) *Plan {
 	m := &block.Manifest{Version: block.Version, From: in.From, To: in.To, Sources: slices.Clone(in.Sources)}
+	// Inputs outside the time range only supply the margin for deduplication, so the block inherits nothing from them.
 	isAdjacent := func(b Block) bool { return !b.TimeRange().Overlaps(m.TimeRange()) }
 	overlapping := slices.DeleteFunc(slices.Clone(in.Blocks), isAdjacent)
 
@@ -114,6 +115,8 @@ func PlanRaw(in Input) *Plan {
 	inherit(m, overlapping, !isCopy)
 	m.Disposable = in.Disposable
 
+	// Deduplication looks past the end of a block. The manifest therefore records the sources of the block's own first
+	// hour (OpeningSources), and those of the following hour that it has taken into account (NextSources).
 	m.OpeningSources = openingSources(m, in)
 	// A rewrite, as for retention, adds no series, so what its input has seen of the next hour still holds.
 	isRewrite := len(in.Blocks) == 1 && in.Blocks[0].TimeRange() == m.TimeRange() && len(in.Next) == 0
@@ -273,6 +276,7 @@ func (w *writer) writeAll(ctx context.Context, metrics []string, write metricFun
 		}
 	}
 
+	// Queries estimate their cost from LargeMetrics. At most maxLargeMetrics metrics can have this share of the samples.
 	large := max(minLargeMetricSamples, m.Samples/maxLargeMetrics)
 	maps.DeleteFunc(counts, func(_ string, n int64) bool { return n < large })
 	if m.Resolution == 0 && len(counts) > 0 {
@@ -548,7 +552,7 @@ func (w *writer) onlyReplica() string {
 	if len(labeled) != 1 {
 		return ""
 	}
-	return strings.ToValidUTF8(labeled[0], ",") // The separator is not valid UTF-8.
+	return strings.ToValidUTF8(labeled[0], ",") // Replaces the separator "\xff", which is not valid UTF-8.
 }
 
 // isUnlabeled reports whether a series has none of the replica labels, so that writer.key has joined only empty values.
@@ -567,7 +571,7 @@ func (w *writer) changesReplica(ctx context.Context, seen map[encoding.ID]labelS
 	}
 	for _, whole := range w.in.Next {
 		for _, b := range whole.shards(w.out.shard) {
-			// Finding the rows that are hidden would take the data files.
+			// Include deleted and expired series, because finding their rows would require reading the data files.
 			b.Manifest = b.WithoutTombstones()
 			b.Expired = nil
 			r := &parquetReader{Block: b, shard: w.out.shard}

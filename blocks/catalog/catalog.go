@@ -36,6 +36,10 @@ const DefaultUndoWindow = 7 * 24 * time.Hour
 
 // Catalog reads and writes the catalogs of a bucket's tenants. It remembers the newest version that it has seen of
 // each, and so notices a rollback. It is safe for concurrent use. Set its fields before the first call.
+//
+// A catalog is a log of commits, numbered from 1, and a Version is the state after one of them. Every
+// checkpointInterval-th commit is a checkpoint, which also holds the whole state in Commit.Base. A rollback means that
+// the log has lost commits. See docs/design/catalog.md.
 type Catalog struct {
 	Bucket objstore.Bucket
 	// Dir, if set, keeps what has been seen across restarts. It is not written if DirReadOnly is set.
@@ -57,6 +61,7 @@ type Catalog struct {
 	// readingHistory bounds the memory of concurrent requests for logs, each of which decodes whole checkpoints.
 	readingHistory *semaphore.Weighted
 
+	// These limit the reads that Recheck makes for deleted tenants.
 	rechecks  singleflight.Group
 	rechecked sync.Map // The last recheck of each tenant.
 }
@@ -98,6 +103,7 @@ func (c *Catalog) Read(ctx context.Context, tenant string) (*Version, error) {
 	if known == nil {
 		return c.Reread(ctx, tenant)
 	}
+	// The listings below share one check of whether the listing cache is current.
 	ctx = bucket.WithPass(ctx)
 	last, err := c.lastCommit(ctx, tenant)
 	if err != nil {
@@ -124,6 +130,7 @@ func (c *Catalog) Read(ctx context.Context, tenant string) (*Version, error) {
 // Reread is like Read, but relies on no cache. It therefore fails whenever a restarted process would.
 func (c *Catalog) Reread(ctx context.Context, tenant string) (_ *Version, err error) {
 	defer func() { c.countDamage(err) }()
+	// Get seen before listing the log. In the other order, a concurrent commit would look like a rollback.
 	seen := c.LastSeen(tenant)
 	last, err := c.lastCommit(bucket.WithoutCache(ctx), tenant)
 	if err != nil {
@@ -200,6 +207,7 @@ func (c *Catalog) checkHistory(ctx context.Context, tenant string, seen *Version
 
 // CheckUnknown fails if a manifest that v does not know proves a rollback. It needs no memory of earlier versions.
 func (c *Catalog) CheckUnknown(ctx context.Context, tenant string, v *Version, m *block.Manifest) error {
+	// m.After is the last commit that the manifest's publisher had seen, so the log must still have it.
 	seen := &Version{Epoch: m.After.Epoch, Number: m.After.Number, ID: m.After.ID}
 	if v.overrides(seen) {
 		return nil
@@ -230,6 +238,8 @@ func (c *Catalog) Update(ctx context.Context, tenant string, edit Edit) (*Versio
 			return nil, err
 		}
 		readTime := min(time.Since(start), time.Second)
+		// A request of a deleted tenant may commit nothing (see AsTenant). For other writers, admit only keeps new data
+		// out.
 		if actsAsTenant(ctx) && v.Deleted() {
 			return nil, v.CheckOpen(tenant)
 		}
@@ -308,6 +318,7 @@ func (c *Catalog) append(ctx context.Context, tenant string, v *Version, commit 
 	commit.Operations = slices.Clone(commit.Operations)
 	for i := range commit.Operations {
 		op := &commit.Operations[i]
+		// A new operation has ID 0, and takes the number of this commit. A Since of 0 starts the undo window here.
 		op.ID = cmp.Or(op.ID, commit.Number)
 		if op.Since == 0 {
 			op.Since = commit.Number
@@ -368,6 +379,7 @@ func (v *Version) After(o *Version) bool {
 // overrides reports whether v may take the place of a version that its log lacks. An operator has accepted what a
 // rebuild loses, but a backup stands only for the commits that it has copied.
 func (v *Version) overrides(seen *Version) bool {
+	// Only Reset, which raises the epoch, may legitimately drop commits.
 	if v.Epoch <= seen.Epoch {
 		return false
 	}

@@ -71,6 +71,7 @@ func FetchFile(ctx context.Context, bkt objstore.BucketReader, object string, si
 		return fmt.Errorf("read %s: %w", object, err)
 	}
 
+	// A block file is named after the first 16 bytes of its SHA-256 hash.
 	digest := hex.EncodeToString(hash.Sum(nil)[:16])
 	if !strings.HasPrefix(path.Base(object), digest+".") {
 		return series.Errorf(series.Corrupt,
@@ -98,7 +99,7 @@ func (c *Catalog) MissingTSDBBlocks(
 		return nil, err
 	}
 
-	// A block that has lost a file proves nothing.
+	// Ignore the blocks that have lost a file, because the local copy may be needed to replace them.
 	live := Live(listing.Raw)
 	group, groupCtx := errgroup.WithContext(ctx)
 	group.SetLimit(64)

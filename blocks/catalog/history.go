@@ -89,6 +89,7 @@ type history map[int64]Entry
 
 // readHistory adds up to checkpointInterval commits to h.
 func (c *Catalog) readHistory(ctx context.Context, tenant string, h history, first, last int64, all bool) error {
+	// The semaphore bounds memory, because a batch may include a checkpoint, which holds the whole catalog.
 	if err := c.readingHistory.Acquire(ctx, 1); err != nil {
 		return err
 	}
@@ -154,6 +155,8 @@ func (c *Catalog) Undo(ctx context.Context, tenant, id string) (outcome string, 
 			outcome, err = c.confirmWithdrawn(ctx, tenant, v, id)
 			return nil, err
 		}
+		// The compactor begins retention and deduplication as its settings demand, so it would begin them again. The
+		// exception is an operation dated in the future, which a wrong clock may have caused.
 		clockWasAhead := op.Time.After(c.Now().Add(time.Hour))
 		switch {
 		case op.State == block.TombstoneCanceled:
@@ -177,7 +180,7 @@ func errWouldRepeat(op Operation) error {
 		"processes, or correct their clocks; the compactor then undoes it on its next pass", op, op.Reason, advice)
 }
 
-// confirmWithdrawn looks in the log for an operation that v does not list. It fails unless that was undone.
+// confirmWithdrawn looks in the log for an operation that v does not list. It fails unless the operation was undone.
 func (c *Catalog) confirmWithdrawn(ctx context.Context, tenant string, v *Version, id string) (string, error) {
 	n, _ := strconv.ParseInt(id, 10, 64) // No commit has the number 0.
 	h := history{}
@@ -259,6 +262,7 @@ func (l Listing) HiddenBytes(op Operation) int64 {
 		}
 		sum += bytesOf(m, func(metric block.Selector) bool {
 			if isTarget {
+				// A target without a filter is hidden as a whole.
 				return len(filter) == 0 || len(filter.Restrict(metric)) > 0
 			}
 			return slices.ContainsFunc(selectors, func(s block.Selector) bool { return !series.Disjoint(s, metric) })

@@ -23,9 +23,11 @@ const maxConcurrentReads = 512
 type Listing struct {
 	Version          *Version
 	Raw, Downsampled []*block.Manifest // The live blocks, except the disposable ones.
-	// Disposable are the live copies of base ranges. They are listed apart, so that nothing mistakes them for data: they
-	// never replace a received block, feed a merge, prove an upload or enter a backup, and losing one loses nothing.
+	// Disposable are the live copies of two-hour ranges, which speed up queries until their day is compacted. They are
+	// listed apart, so that nothing mistakes them for data: they never replace a received block, feed a merge, prove an
+	// upload or enter a backup, and losing one loses nothing.
 	Disposable []*block.Manifest
+	// Retired blocks are no longer live, but keep their files for running queries, and in case a successor is corrupt.
 	Retired    []*block.Manifest
 	Tombstones []*block.Tombstone // The active ones, followed by those of replacements.
 	// RawDamage and DownsampledDamage are series.Corrupt errors or nil. The lists are complete nevertheless: a missing or
@@ -110,6 +112,7 @@ func loadRange(
 
 	l.RawDamage = damageOf(l.Raw)
 	l.DownsampledDamage = damageOf(l.Downsampled)
+	// A block of recomputed rule results has a replacement, which acts as a tombstone for the earlier results.
 	for _, r := range block.Replacements(l.Raw...) {
 		l.Tombstones = append(l.Tombstones, r.Tombstone())
 	}
@@ -126,6 +129,7 @@ func readBlocks(
 ) (map[Ref]*block.Manifest, error) {
 	blocks := map[Ref]*block.Manifest{}
 	for _, m := range known {
+		// Placeholders and manifests that came from their backup are read again, in case they have been repaired.
 		if m.Err() == nil && m.WholeBlock().Damage == nil {
 			blocks[RefOf(m)] = m
 		}

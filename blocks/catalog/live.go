@@ -12,7 +12,8 @@ import (
 
 // Live returns the blocks that hold each source once, sorted by start time. It omits a block if others that cover its
 // time range contain all of its sources, the TSDB blocks it was built from: a deduplicated copy, a repeated upload or a
-// spare. Of two equal blocks, it keeps the first. Corrupt manifests are always kept, as their sources are unknown.
+// retired block that stands in for a corrupt one (see Periods.spares). Of two equal blocks, it keeps the first. Corrupt
+// manifests are always kept, as their sources are unknown.
 //
 // This is narrower than Listing.Live and Version.Blocks, where every block is live until a commit retires it.
 func Live(blocks []*block.Manifest) (live []*block.Manifest) {
@@ -89,12 +90,15 @@ func Uploaded(raw []*block.Manifest) series.BlockSet {
 func WithoutServed(raw []*block.Manifest, served series.BlockSet) []*block.Manifest {
 	isUnserved := func(id ulid.ULID) bool { return !served.Has(id) }
 	return where(raw, func(m *block.Manifest) bool {
+		// A block without sources, such as one with a corrupt manifest, is not known to be served.
 		return len(m.Sources) == 0 || slices.ContainsFunc(m.Sources, isUnserved)
 	})
 }
 
-// IsImported reports whether the daily blocks of a day have all of the given sources. It ignores the times in their
-// IDs, which are those of an import. raw must be sorted by start time.
+// IsImported reports whether the daily blocks of a day have all of the given sources. raw must be sorted by start time.
+//
+// It compares only the entropy of the IDs. The importer's deriveSources sets that to a hash of the original source and
+// the options, and sets the timestamp to the time of the import, which differs when an import is repeated.
 func IsImported(raw []*block.Manifest, day block.TimeRange, sources []ulid.ULID) bool {
 	imported := map[string]bool{}
 	for _, m := range block.Overlapping(raw, day.From, day.To) {

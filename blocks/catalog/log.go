@@ -22,6 +22,7 @@ import (
 const (
 	logFormat = 1
 	// checkpointInterval bounds the commits that a new reader needs: each multiple of it is a checkpoint.
+	// A checkpoint is a commit whose Base holds a whole version, so that no earlier commit is needed.
 	checkpointInterval = 50
 	// segmentSize is the number of commits in a directory, so that one request lists it.
 	segmentSize  = 1000
@@ -191,6 +192,7 @@ func writeCommit(ctx context.Context, bkt objstore.Bucket, tenant string, c *Com
 	case winner.ID != c.ID:
 		return ErrConflict
 	case errors.Is(createErr, bucket.ErrNotDurable):
+		// The commit is ours and is visible, but may not survive a crash of the host.
 		return createErr
 	}
 	return nil

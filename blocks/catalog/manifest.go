@@ -24,7 +24,7 @@ const backupDir = "backup"
 // allows for millions of them.
 const maxManifestBytes = 1 << 30
 
-// backupName returns the object name of a manifest's backup.
+// backupName returns the object name of a manifest's backup: a/b/m.json has a/backup/b/m.json.gz.
 func backupName(manifest string) string {
 	dir := path.Dir(manifest)
 	return path.Join(path.Dir(dir), backupDir, path.Base(dir), path.Base(manifest)+".gz")
@@ -119,8 +119,8 @@ func ReadManifest(ctx context.Context, bkt objstore.BucketReader, name string) (
 	return m, err
 }
 
-// DeleteObjects deletes objects, and the backups of those that are manifests. Manifests go first, because one without
-// its files looks like a corrupt block to a rebuild.
+// DeleteObjects deletes objects, and the backups of those that are manifests. Manifests go first, because a rebuild of
+// the catalog would take a manifest without its files for a corrupt block.
 func DeleteObjects(ctx context.Context, bkt objstore.Bucket, names []string) error {
 	var manifests, files []string
 	for _, name := range names {

@@ -13,7 +13,8 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Operation is anything that removes data. It has the states of a tombstone.
+// Operation is anything that removes data. It has the states of a tombstone: pending during its undo window, and then
+// either canceled, or final and eventually completed. Pending and final operations are "active".
 //
 // INVARIANT: A pending operation only hides data. No block is rewritten for it, and its own blocks are not merged with
 // others. Undoing it is therefore exact, whatever has been written, compacted or deleted since. The exception is an
@@ -112,7 +113,8 @@ func applyOperations(ops []Operation, c *Commit) []Operation {
 
 	next := Version{Operations: ops}
 	if next.Erasing() {
-		// No other operation can be undone anymore, or concerns the next tenant of this name.
+		// The deletion of the whole tenant is final. The other operations can no longer be undone, and must not affect
+		// a later tenant of the same name.
 		return []Operation{next.TenantDeletion()}
 	}
 
@@ -175,7 +177,7 @@ func Begin(op Operation) *Commit {
 // Delete begins the deletion of what t masks. It fails with a series.Invalid error beyond the limits on deletions.
 func Delete(t *block.Tombstone) Edit {
 	stored := t.Stored()
-	reason := fmt.Sprintf("%.500s", stored.Selector()) // The tombstone has all of it.
+	reason := fmt.Sprintf("%.500s", stored.Selector()) // The tombstone keeps the full selector.
 	if reason != stored.Selector() {
 		reason += "..."
 	}

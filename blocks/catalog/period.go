@@ -9,6 +9,10 @@ import (
 	"github.com/varvedb/varve/blocks/downsample"
 )
 
+// A block's sources are the IDs of the TSDB blocks that its samples came from, and of the tombstones applied to it. One
+// block supersedes another if it covers its time range and has all of its sources. A disposable block is a copy of a
+// base range that only speeds up queries until the day is compacted; see Listing.Disposable.
+
 // Period is the state of a UTC day, or of a base range (normally 2h) of a day that has not been compacted. Its parts
 // are derived from each other:
 //
@@ -23,6 +27,7 @@ type Period struct {
 	// Unreadable are the corrupt raw blocks whose samples are not all in Received. Queries that need them must fail.
 	Unreadable []*block.Manifest
 	// Next are the received blocks of the hour after the period, if that is among its Inputs.
+	// Deduplication looks ahead into that hour; see period_next_hour.go.
 	Next []*block.Manifest
 	// Deduplicated is one raw block that replaces Received for ordinary queries. It is the received block itself if that
 	// has no HA replicas. It is either Current or Absent, because any other copy is of no use.
@@ -110,8 +115,8 @@ func (ps *Periods) newPeriod(tr block.TimeRange, blocks []*block.Manifest, follo
 	return p
 }
 
-// offerCopy makes a disposable block a part, if it is current and that part is absent. Such a block has no other state,
-// so no decision about data can rest on it.
+// offerCopy fills an absent part with the disposable block m, if m is current. Otherwise m is ignored: a disposable
+// block never makes a part Outdated or Corrupt.
 func (p *Period) offerCopy(m *block.Manifest) {
 	if !p.CanBeCopied() || p.stateOf(m) != Current {
 		return
@@ -187,6 +192,7 @@ func (p *Period) lacksSamplesOf(m *block.Manifest) bool {
 }
 
 // withoutSuperseded returns the blocks that no earlier one in the list supersedes.
+// blocks must be sorted by block.Sort, which puts the preferred block first.
 func withoutSuperseded(blocks []*block.Manifest) (kept []*block.Manifest) {
 	for _, m := range blocks {
 		if !slices.ContainsFunc(kept, func(o *block.Manifest) bool { return o.Supersedes(m) }) {
@@ -227,7 +233,7 @@ func hasExpiredSeries(m *block.Manifest) bool { return !m.FullyRetained() }
 
 // CanRebuild reports whether nothing would be lost with the downsampled block m.
 func (p *Period) CanRebuild(m *block.Manifest) bool {
-	if m.Partial() { // It has no data of its own.
+	if m.Partial() { // A partial block omits some metrics, and never stands in for expired raw samples.
 		return true
 	}
 	// A corrupt manifest has no sources, so a block of late samples would pass for all of the day's data.

@@ -9,7 +9,11 @@ import (
 // Deduplicating a period reads the hour after it. Suppose that Monday has the samples of replica a, and that a misses
 // some scrapes early on Tuesday. The result then switches to b at midnight, and if b's readings are older, it must drop
 // a's last sample on Monday, or a counter would seem to reset. So if Tuesday's first hour arrives or changes after
-// Monday was compacted, Monday's parts are outdated. Once Monday has lost its HA replicas, it stays as it is.
+// Monday was compacted, Monday's parts (its deduplicated block and its aggregates) are outdated. Once Monday has lost
+// its HA replicas, it stays as it is.
+//
+// Period.Received holds the period's raw blocks as they arrived, and Period.Next those of the following hour. Sources
+// are the IDs of the uploads in a block. A part records the sources that it saw of that hour in its NextSources.
 
 // Inputs returns the time range whose samples can change the parts.
 func (p *Period) Inputs() block.TimeRange {
@@ -29,6 +33,7 @@ func (p *Period) hasReplicaLabel(m *block.Manifest) bool {
 }
 
 // findNext sets p.Next and p.nextSources.
+// The latter stays empty if the following hour cannot change the result, so that no part counts as outdated.
 func (p *Period) findNext(following *Period) {
 	if following == nil || p.Inputs() == p.TimeRange {
 		return
@@ -54,9 +59,11 @@ func (p *Period) maySwitchReplicas() bool {
 	}
 	return slices.ContainsFunc(p.Next, func(m *block.Manifest) bool {
 		if own.NextSources == nil {
-			// An earlier version of Varve wrote the block. Years of such days are not checked without a reason.
+			// An earlier version of Varve wrote the block. To avoid rebuilding years of such days, assume a switch only
+			// if the following hour itself has several replicas.
 			return m.HasHAReplicas(p.replicaLabels)
 		}
+		// SingleReplica holds the values of the replica labels, if all series of a block agree on them.
 		isSameSender := own.SingleReplica != "" && m.SingleReplica == own.SingleReplica
 		return !isSameSender && (p.hasReplicaLabel(m) || (*block.Manifest).IsDeduplicated(m))
 	})

@@ -9,6 +9,10 @@ import (
 )
 
 // This file has what queries and exports ask of a period: which blocks have the series that they select.
+//
+// A Period is a day, or a shorter range of an uncompacted day. Its parts are the blocks derived from the received ones:
+// the deduplicated block, and the aggregates of each resolution. A block can lack series for two reasons: retention has
+// removed them, which its filters record (block.Manifest.Missing), or it is partial, and omits metrics to save space.
 
 // Read describes what a query wants of a period.
 type Read struct {
@@ -16,6 +20,7 @@ type Read struct {
 	// MaxResolution is the width of the coarsest aggregates that may be read, in milliseconds.
 	MaxResolution int64
 	// Projected is the selected metric, if a projection of it will do in place of aggregates.
+	// A projection holds each series' value at every fifth minute.
 	Projected string
 	// Dirty is set if ingesters or tombstones have changes to the selected series that no block reflects yet.
 	Dirty bool
@@ -41,7 +46,7 @@ func (p *Period) Choices(r Read) (c Choices) {
 		}
 	}
 
-	// Retention leaves a series complete, downsampled only, or gone. The block with the most series sets the standard.
+	// Retention leaves a series complete, downsampled only, or gone. Each choice must have all series of fullest.
 	fullest, isDownsampled := p.fullestBlock(r, usable)
 	c.DownsampledOnly = isDownsampled
 	if fullest == nil {
@@ -141,7 +146,7 @@ func (r Read) covers(m, other *block.Manifest) bool {
 }
 
 // mayHaveMore reports whether m may have selected series that have expired from other. After a change of rules, the
-// filters may prove neither that nor the opposite, because a block does not record one that finds nothing to remove.
+// filters may prove neither that nor the opposite, because a block does not record a filter that removes nothing.
 func (r Read) mayHaveMore(m, other *block.Manifest) bool {
 	if !r.covers(other, m) {
 		return true

@@ -8,7 +8,10 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 )
 
-// This file has what compaction and retention ask of a period: which parts are due, and which blocks may go.
+// This file tells compaction and retention which parts of a period are due, and which blocks may go. The parts are
+// derived from each other: Received --> Deduplicated --> Aggregates; see Period. A block's sources are the IDs of the
+// uploads that it was built from, and of the tombstones purged from it. A block supersedes another if it covers its
+// time range and has all of its sources. Next is the hour after the period, which deduplication also reads.
 
 // Merged returns the received block if there is only one and it spans the period, and otherwise nil.
 func (p *Period) Merged() *block.Manifest {
@@ -43,7 +46,8 @@ func (p *Period) canChangeLabels() bool {
 	return p.HasAllRawSamples() && !slices.ContainsFunc(p.Received, p.lacksFormerLabel)
 }
 
-// IsDownsampled reports whether the aggregates are as good as they can get.
+// IsDownsampled reports whether the aggregates need no rebuild: they are current, or they were deduplicated by other
+// replica labels and the samples to correct that are gone.
 func (p *Period) IsDownsampled(a Aggregates) bool {
 	return a.State == Current || (a.State == OtherLabels && !p.canChangeLabels())
 }
@@ -90,8 +94,9 @@ func (p *Period) Planned(a Aggregates) *block.Manifest {
 	return m
 }
 
-// DownsamplingInput returns Compacted, which must exist, as the input for new aggregates. The old ones may list more
-// tombstones as sources than the raw block. If they have no data of their own, their replacement claims those too.
+// DownsamplingInput returns a copy of Compacted, which must exist, as the input for new aggregates. The old aggregates
+// may list more tombstones as sources than the raw block. If they have no data of their own, the copy takes over their
+// sources, so that the new aggregates supersede them.
 func (p *Period) DownsamplingInput(a Aggregates) *block.Manifest {
 	raw := *p.Compacted()
 	if a.Block == nil || len(p.Unreadable) > 0 { // The additional sources could then be samples.
@@ -110,8 +115,8 @@ func (p *Period) MustStayComplete(a Aggregates) bool {
 	return slices.ContainsFunc(a.Complete(), func(m *block.Manifest) bool { return m.SupersedesAll(p.Received) })
 }
 
-// CanRefill reports whether the aggregates have lost series to retention that the raw samples can bring back, and have
-// none that those lack. expired selects the series that would expire again. The period must be downsampled.
+// CanRefill reports whether rebuilding the aggregates from the raw samples would bring back series that retention has
+// removed, and lose none. expired selects the series that would expire again. The period must be downsampled.
 func (p *Period) CanRefill(a Aggregates, expired block.Filter) bool {
 	raw := p.Compacted()
 	if a.Block.FullyRetained() {
@@ -127,9 +132,12 @@ func (p *Period) CanRefill(a Aggregates, expired block.Filter) bool {
 func (p *Period) DispensableReplicas() *block.Manifest {
 	received := p.Merged()
 	hasCopy := received != nil && p.Deduplicated.State == Current && p.Deduplicated.Block != received
+	// A disposable copy only speeds up queries until its day is compacted, so it cannot replace the original.
 	if !hasCopy || p.Deduplicated.Block.Disposable {
 		return nil
 	}
+	// In MixedMetrics, deduplication has merged HA replicas with a series that may have had another writer, such as a
+	// rule. The copy may then lack more than duplicates.
 	if (*block.Manifest).IsDeduplicated(received) || len(p.Deduplicated.Block.MixedMetrics) > 0 {
 		return nil
 	}
@@ -141,7 +149,7 @@ func (p *Period) DispensableReplicas() *block.Manifest {
 }
 
 // ProjectedFrom returns the raw block that is needed to rewrite the downsampled block m, or nil. A partial block needs
-// one, because it also projects the metrics that it has no aggregates of.
+// one, because its projections (values stored by time instead of by series) also cover the metrics that it omits.
 func (p *Period) ProjectedFrom(m *block.Manifest) *block.Manifest {
 	if !m.Partial() || len(m.Projections()) == 0 || p.Deduplicated.State != Current {
 		return nil

@@ -7,6 +7,10 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 )
 
+// A period is a day, or a base range (normally 2h) of a day that has not been compacted; see Period. A block supersedes
+// another if it covers its time range and has all of its sources. Listing explains live, retired and disposable blocks.
+// If Manifest.Err is set, the manifest is unreadable, and only its name, range and resolution are known.
+
 // PeriodOptions is what the state of a period depends on, besides its blocks.
 type PeriodOptions struct {
 	// ReplicaLabels are the sorted labels by which HA replicas are to be deduplicated.
@@ -48,7 +52,8 @@ func (ps *Periods) spares() []*block.Manifest {
 	corrupt := where(slices.Concat(ps.listing.Raw, ps.listing.Downsampled), ps.isCorrupt)
 	return where(ps.listing.Retired, func(spare *block.Manifest) bool {
 		hasReplaced := func(m *block.Manifest) bool {
-			// Aggregates are used only for the sources that they list, so any of the day can stand in for unknown ones.
+			// Without its manifest, the sources of m are unknown. Any retired aggregates of the same day can stand in for
+			// it, because aggregates are used only for the sources that they list.
 			unknownAggregates := m.Err() != nil && m.Resolution > 0 && m.TimeRange() == spare.TimeRange()
 			return m.Resolution == spare.Resolution && (m.Supersedes(spare) || unknownAggregates)
 		}
@@ -75,7 +80,7 @@ func (ps *Periods) with(blocks []*block.Manifest, replicaLabels []string) *Perio
 	return next
 }
 
-// copiedRanges returns Period.Ranges.
+// copiedRanges returns Period.Ranges: the base ranges within a day that have disposable copies, each once.
 func (ps *Periods) copiedRanges(day *Period) (ranges []*Period) {
 	for _, m := range block.Overlapping(ps.listing.Disposable, day.From, day.To) {
 		isListed := len(ranges) > 0 && ranges[len(ranges)-1].To > m.From
@@ -170,7 +175,7 @@ func (ps *Periods) Days(ranges block.Ranges) (days []*Period) {
 	for _, p := range ps.all {
 		day := ranges.Day(p.From)
 		switch {
-		case p.To > day.To: // Tests shorten the ranges, but not those of imports.
+		case p.To > day.To: // In tests with shortened days, an imported block still spans a real day.
 			days = append(days, p)
 		case len(days) == 0 || days[len(days)-1].TimeRange != day:
 			days = append(days, ps.At(day))

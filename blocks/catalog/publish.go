@@ -56,6 +56,7 @@ func (c *Catalog) Publish(ctx context.Context, tenant string, m *block.Manifest,
 }
 
 // Create makes a tenant's first commit, unless it exists. It must precede the upload of any manifest.
+// Readers take manifests without any commit for a sign that the catalog has been lost; see lastCommit.
 func (c *Catalog) Create(ctx context.Context, tenant string) error {
 	v, err := c.Read(ctx, tenant)
 	if err != nil {
@@ -77,6 +78,7 @@ func (c *Catalog) Create(ctx context.Context, tenant string) error {
 func (c *Catalog) UploadManifest(ctx context.Context, tenant string, m *block.Manifest) error {
 	seen := c.LastSeen(tenant)
 	m.ID = c.newID()
+	// If the catalog is ever found without this commit, it has been rolled back.
 	m.After = block.CommitRef{Epoch: seen.Epoch, Number: seen.Number, ID: seen.ID}
 	data, err := m.Encode(tenant)
 	if err != nil {
@@ -91,8 +93,8 @@ func (c *Catalog) Add(ctx context.Context, tenant string, blocks []*block.Manife
 	// again only if Swept has changed.
 	sweptAtLastCheck := int64(-1)
 	return c.Update(ctx, tenant, func(v *Version) (*Commit, error) {
-		// An object is deleted only while it is garbage. One that is present and no garbage in v therefore survives any
-		// commit on top of v, however long this writer or a compactor is paused.
+		// An object is deleted only while it is garbage. One that exists and is not in v.Garbage therefore survives
+		// any commit on top of v, however long this writer or a compactor is paused.
 		garbage := setOf(v.Garbage)
 		for _, m := range blocks {
 			if slices.ContainsFunc(m.Objects(tenant), func(name string) bool { return garbage[name] }) {

@@ -57,8 +57,8 @@ func (v *Version) Deleted() bool { return v.TenantDeletion().State.Active() }
 // Erasing reports whether a deletion of the tenant is active, and can no longer be undone.
 func (v *Version) Erasing() bool { return v.TenantDeletion().State == block.TombstoneFinal }
 
-// TenantGeneration tells apart the tenants that have had the same name, even across epochs. It is the ID of the
-// completed deletion's tombstone, or zero.
+// TenantGeneration tells apart the tenants that have had the same name, even across a Catalog.Reset. It is the ID of
+// the last completed deletion's tombstone, or zero.
 func (v *Version) TenantGeneration() (id ulid.ULID) {
 	for _, op := range v.Select(KindTenantDeletion, block.TombstoneCompleted) {
 		for _, t := range op.Tombstones {
@@ -106,6 +106,7 @@ func (v *Version) firstVisibleCommit(ctx context.Context) int64 {
 	if !actsAsTenant(ctx) || len(predecessors) == 0 {
 		return 1
 	}
+	// The ID is the commit that began the deletion. readHistory drops the commits from there to its completion.
 	return predecessors[len(predecessors)-1].ID + 1
 }
 
@@ -116,7 +117,8 @@ func (c *Commit) endsTenant() bool {
 	})
 }
 
-// admit refuses new data for a deleted tenant. What ingesters have accepted before must be stored for an undo.
+// admit refuses commits that add blocks to a deleted tenant. While the deletion can be undone, it allows those that
+// only move existing data, such as an upload of samples that an ingester had already accepted.
 func (v *Version) admit(tenant string, c *Commit) error {
 	movesData := c.Kind == KindUpload || c.Kind == KindCompaction || c.Kind == KindRestore
 	if len(c.Add) == 0 || (movesData && !v.Erasing()) {

@@ -29,7 +29,9 @@ func (c selectorCache) next(ops []Operation) selectorCache {
 		}
 		for _, t := range op.Tombstones {
 			compile, ok := c[t.ID]
-			if !ok || len(t.Series) == 0 { // A fence (see KindRuleBackfill) can hand its selectors over to another.
+			// The selectors of an ID change in only one way: ruler.joinFence empties them when it merges two adjacent
+			// tombstones of a rule backfill. The cached ones are then stale.
+			if !ok || len(t.Series) == 0 {
 				compile = sync.OnceValues(t.ParseSeries)
 			}
 			next[t.ID] = compile

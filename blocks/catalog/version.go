@@ -40,7 +40,8 @@ type Version struct {
 	Operations []Operation `json:"operations,omitempty"`
 	// Settings is nil until a compactor has seen the tenant.
 	Settings *Settings `json:"settings,omitempty"`
-	// Ages holds, for the commits in Waiting, how long compactors have run since they first saw them.
+	// Ages holds, for the commits in Waiting, how long compactors have run since they first saw them. Undo windows are
+	// measured in this running time, so that a wrong wall clock cannot end one early.
 	Ages map[int64]time.Duration `json:"ages,omitempty"`
 
 	selectors selectorCache
@@ -51,7 +52,7 @@ type Ref struct {
 	Manifest   string `json:"manifest"` // Object name.
 	From       int64  `json:"from"`
 	To         int64  `json:"to"`
-	Resolution int64  `json:"resolution,omitzero"`
+	Resolution int64  `json:"resolution,omitzero"` // In milliseconds; 0 for raw samples.
 }
 
 // RefOf returns the reference to a published block or day.
@@ -82,7 +83,8 @@ type RetiredRef struct {
 type Settings struct {
 	Retention     []string `json:"retention,omitempty"`
 	ReplicaLabels []string `json:"replica_labels,omitempty"` // Sorted.
-	// FinalReplicaLabels are the first labels, or else the last ones that have been in use for a whole undo window.
+	// FinalReplicaLabels start as the first ReplicaLabels to be recorded. They follow a change of ReplicaLabels once it
+	// has lasted for a whole undo window.
 	FinalReplicaLabels []string `json:"final_replica_labels,omitempty"`
 	// Since is the commit that recorded Retention and ReplicaLabels, and Window the undo window at that time.
 	Since  int64         `json:"since"`
@@ -112,10 +114,10 @@ type Commit struct {
 	Retire     []Ref                   `json:"retire,omitempty"`
 	Drop       []Ref                   `json:"drop,omitempty"`       // Retired blocks to forget.
 	Condemn    []string                `json:"condemn,omitempty"`    // Objects to add to Version.Garbage.
-	Deleted    []string                `json:"deleted,omitempty"`    // Objects to take off it.
+	Deleted    []string                `json:"deleted,omitempty"`    // Objects to take off Version.Garbage.
 	Operations []Operation             `json:"operations,omitempty"` // Each replaces the one with its ID.
 	Await      []block.TimeRange       `json:"await,omitempty"`      // Days to add to Version.Awaited.
-	Restored   []block.TimeRange       `json:"restored,omitempty"`   // Days to take off it.
+	Restored   []block.TimeRange       `json:"restored,omitempty"`   // Days to take off Version.Awaited.
 	Settings   *Settings               `json:"settings,omitempty"`
 	Ages       map[int64]time.Duration `json:"ages,omitempty"`
 }
@@ -168,7 +170,7 @@ func (v *Version) Apply(c *Commit) *Version {
 
 	stillAwaited := without(next.Awaited, slices.Concat(c.Restored, c.Await))
 	next.Awaited = slices.Concat(stillAwaited, c.Await)
-	if next.Erasing() {
+	if next.Erasing() { // The tenant's deletion is final, so there is nothing left to restore.
 		next.Awaited = nil
 	}
 

@@ -99,6 +99,7 @@ func (s Series) AppendFloats(dst *samples.Floats, mint, maxt int64, _ int) error
 		r := &p.replicas[run.replica]
 		from := max(run.from, s.From)
 		to := min(run.to, s.To)
+		// r.buf has only the counts of native histograms, so read the source again.
 		if r.hasHistograms {
 			if err := samples.Append(dst, r.Samples, from, to, samples.All); err != nil {
 				return err
@@ -146,6 +147,7 @@ func (p *planner) plan(in Series, needed samples.Spans) ([]run, error) {
 	p.final = 0
 	p.from, p.to = ReadRange(in.From, in.To, in.Now)
 
+	// These two shortcuts go by each replica's Pace, a summary of its timestamps that needs no decoding; see pace.go.
 	if in.From > in.To || p.knownEmpty(in.From, in.To) {
 		return nil, nil
 	}
@@ -179,6 +181,7 @@ func (p *planner) plan(in Series, needed samples.Spans) ([]run, error) {
 
 // planWindow plans the first non-empty window at or after t, and reports whether there is one.
 func (p *planner) planWindow(t int64) (found bool, err error) {
+	// Usually the first replica has no gaps. selectFirst then plans the window and sets p.win.limit.
 	r, ok, err := p.selectFirst(t)
 	if err != nil {
 		return false, err
@@ -206,6 +209,8 @@ func (p *planner) load(replica int, from int64) error {
 // read has left values out, it reads that range again.
 func (p *planner) loadValues(replica int, from int64, needed samples.Spans) error {
 	r := &p.replicas[replica]
+	// The zero Spans contains every timestamp. Below, complete means that the buffer extends to p.to, whereas Incomplete
+	// means that it has zeros in place of some values.
 	hasAllValues := r.buf.NeededValues == samples.Spans{}
 	if !hasAllValues && r.buf.NeededValues != needed {
 		r.buf.NeededValues = needed
@@ -255,6 +260,7 @@ func (p *planner) expand(replica int) error {
 // their scrape interval. Otherwise all replicas are decoded and their runs are combined.
 func (p *planner) selectRuns() error {
 	w := &p.win
+	// math.MinInt64 stands for the start of the window, where there is no output yet.
 	for _, candidate := range w.candidates(math.MinInt64) {
 		if err := p.expand(candidate.replica); err != nil {
 			return err

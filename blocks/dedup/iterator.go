@@ -10,7 +10,7 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Iterate returns an iterator over the deduplicated samples. To save allocations, pass one from an earlier call as it.
+// Iterate returns an iterator over the deduplicated samples. It reuses the given iterator if possible.
 func Iterate(it chunkenc.Iterator, in Series) chunkenc.Iterator {
 	s, ok := it.(*iterator)
 	if !ok {
@@ -23,7 +23,7 @@ func Iterate(it chunkenc.Iterator, in Series) chunkenc.Iterator {
 	s.from = in.From
 	s.to = in.To
 	// Floats are served from the buffers that planning has filled. Those hold only the counts of native histograms, so
-	// such a replica is read again. No run refers to a replica that is not complete.
+	// such a replica is read again. A replica is complete if planning has read it to the end; runs refer to no others.
 	for i := range s.planner.replicas {
 		if r := &s.planner.replicas[i]; r.hasHistograms && r.complete {
 			r.it = r.Samples.Iterator(r.it)
@@ -38,6 +38,7 @@ func Iterate(it chunkenc.Iterator, in Series) chunkenc.Iterator {
 func (s Series) Iterator(it chunkenc.Iterator) chunkenc.Iterator { return Iterate(it, s) }
 
 // iterator is a chunkenc.Iterator over the samples of planned runs.
+// A run is a sequence of consecutive samples that the planner has chosen from one HA replica; see plan.go.
 type iterator struct {
 	planner  planner
 	from, to int64             // inclusive range of the output
@@ -53,6 +54,7 @@ func (s *iterator) Next() chunkenc.ValueType {
 	switch {
 	case s.typ == chunkenc.ValNone:
 		return s.Seek(math.MinInt64)
+	// A run ends at a sample, so before that sample its replica always has a next one.
 	case s.t >= s.rest[0].to:
 		return s.Seek(s.t + 1)
 	}

@@ -11,7 +11,8 @@ import (
 
 // Selecting an HA replica takes the timestamps of a whole hour, even if a query needs only one sample. But most series
 // are scraped like clockwork, and a store can note that in a few bytes as the samples arrive. Such a Pace settles the
-// usual cases without any decoding, and never changes a result.
+// usual cases without any decoding, and never changes a result. Below, a window is one such hour (see the constant
+// window), and a step is the time between two consecutive samples.
 
 // Pacer is an optional interface for Replica.Samples.
 type Pacer interface {
@@ -84,6 +85,7 @@ func (p Pace) steadyFrom(start int64) bool {
 
 // offsetIn returns the time from the start of a window to its first sample. It may return 0 for less than one step.
 func (p Pace) offsetIn(start int64) int64 {
+	// Offset describes only the last hour. Earlier steady hours have a sample within their first step; see Pace.
 	if p.Last >= start+window {
 		return 0
 	}
@@ -143,7 +145,7 @@ func (p *planner) knownFirst() bool {
 // by scraping faster, by beginning earlier, or by outlasting it.
 func (p *planner) knownFirstIn(start int64) bool {
 	limit := windowEnd(start, p.now)
-	end := min(limit, p.now)
+	end := min(limit, p.now) // limit is math.MaxInt64 while the window is still open.
 	first, known := p.replicas[0].pace(start, limit-1)
 	if !known || !first.steadyFrom(start) {
 		return false
@@ -208,7 +210,7 @@ func (p *planner) selectFirst(start int64) (r run, ok bool, err error) {
 			return run{}, false, err
 		}
 	}
-	p.win.limit = limit
+	p.win.limit = limit // The next window to plan starts here.
 	return r, true, nil
 }
 

@@ -46,6 +46,7 @@ func estimateInterval(points points) (interval int64, regular bool) {
 		return shortest, false
 	}
 	interval = shortest
+	// The sum of three steps, less the shortest and the longest, is their median.
 	if median := times[n] - times[0] - shortest - longest; withinInterval(longest, median) {
 		interval = median
 	}
@@ -101,7 +102,7 @@ func (s *windowPoints) runAfter(replica int, t int64) (run, bool) {
 	return r, true
 }
 
-// runFrom returns the run that starts at value i, for replica 0.
+// runFrom returns the run that starts at value i, with its replica unset. noValue and missing denote a stale marker.
 func (p points) runFrom(i int, interval int64) run {
 	times := p.times
 	values := p.values[:p.len()]
@@ -132,6 +133,7 @@ func (s *windowPoints) candidates(t int64) []run {
 	}
 	s.runs = slices.DeleteFunc(s.runs, func(r run) bool {
 		last := t
+		// 4/3 intervals is the longest step that switchPoint aims for.
 		maxGap := r.interval + r.interval/3
 		if t < s.start { // a replica without a gap has a sample within the window's first interval
 			last = s.start
@@ -172,7 +174,7 @@ func (s *windowPoints) cover() (selected []run) {
 			continue
 		}
 		if !ok {
-			next.from = math.MaxInt64
+			next.from = math.MaxInt64 // No run follows, so look for stale markers up to the end of the window.
 		}
 		if m, ok := s.staleMarkers(last, next.from); ok {
 			selected = append(selected, m)
@@ -326,7 +328,7 @@ func countIncreases(points points) (n int) {
 	return n
 }
 
-// countDecreases returns the number of decreases and the index of the last one.
+// countDecreases returns the number of decreases and the index of the point after the last one, or 0 if there is none.
 func countDecreases(points points) (n, last int) {
 	for i := 1; i < points.len(); i++ {
 		if points.value(i) < points.value(i-1) {

@@ -17,7 +17,7 @@ import (
 type replica struct {
 	Replica
 	isUpMetric bool
-	pacer      Pacer // Samples, or nil
+	pacer      Pacer // Replica.Samples if it implements Pacer, or else nil
 
 	buf           samples.Iterator
 	points        points // buf, as planning sees it
@@ -48,7 +48,7 @@ func (r *replica) reset(in Replica, up bool) {
 }
 
 // isDeduplicated reports whether all of the replica's label values are empty, as in blocks that the compactor has
-// deduplicated.
+// deduplicated. The ID, which is those values joined by 0xff, then has nothing but separators.
 func (r *replica) isDeduplicated() bool { return strings.Count(r.ID, "\xff") == len(r.ID) }
 
 // probe returns the points in [from, to]. It may omit those after the first probeSamples. from must not decrease
@@ -104,6 +104,7 @@ func (r *replica) readCounts(from, to int64, limit int) error {
 			continue
 		}
 		t, h := r.it.AtFloatHistogram(r.hist)
+		// Prometheus marks a stale histogram in its sum.
 		if value.IsStaleNaN(h.Sum) {
 			r.buf.Add(t, h.Sum, 0)
 		} else {

@@ -171,7 +171,9 @@ func (b *Builder) Build(s *Samples) bool {
 		}
 		switch {
 		case IsStale(v, s.Scale):
-			b.acc.stale = max(b.acc.stale, 1+b.acc.end-t) // Of several markers in a row, the first counts.
+			// Store the distance to the end of the interval, plus 1 because 0 means no marker. Of several markers in a row,
+			// the first has the greatest distance and counts.
+			b.acc.stale = max(b.acc.stale, 1+b.acc.end-t)
 			continue
 		case s.Scale == encoding.FloatScale:
 			b.acc.addFloat(t, v)
@@ -285,7 +287,7 @@ func (b *Builder) flush() bool {
 	if a.count == 0 && a.stale == 0 {
 		return true // No interval has started yet.
 	}
-	if a.count == 0 {
+	if a.count == 0 { // The interval has only stale markers.
 		a.fillEmpty(&b.Aggregates)
 	}
 	// The last sample is in the aggregate, so it need not be a boundary sample too.

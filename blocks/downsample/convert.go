@@ -7,8 +7,9 @@ import (
 	"github.com/varvedb/varve/pkg/alias"
 )
 
-// A decimal stands for exactly one float, that of the sample. Readers compare values across days, files and ingesters,
-// so a conversion that is off in the last bit makes a resting counter look reset. Decimals therefore come only from
+// A decimal is a value times 10^scale: 1.25 is 125 at scale 2. At encoding.FloatScale, the integers hold float64 bits
+// instead. A decimal must convert back to exactly the float of its sample. Readers compare values across days, files
+// and ingesters, so an error in the last bit makes a constant counter look reset. Decimals therefore come only from
 // encoding.ToDecimal, which checks each value, and from multiplyExactly.
 
 // exactLimit bounds the integers of up to 15 digits. At any scale, those map one to one to floats.
@@ -35,7 +36,8 @@ func multiplyExactly(columns [][]int64, multiplier int64) bool {
 	return true
 }
 
-// rescale converts values in place to at least as many decimal places, or else to floats, and returns their new scale.
+// rescale converts values in place between two scales, and returns the scale that they then have. It falls back to
+// floats if the new scale has fewer decimal places, or if a value would reach exactLimit.
 func rescale(columns [][]int64, from, to int) int {
 	if from == to {
 		return to

@@ -116,6 +116,7 @@ func (d *Distribution) addDay(from, to int64, times, values []int64) {
 		if t == from {
 			d.Counts[rowOf(values[i])]-- // The midnight row has this sample.
 		}
+		// Step 0 and the steps from to on are left to the midnight row and to Carry.
 		if steps := nextStep(min(until, to)) - max(1, nextStep(t)); steps > 0 {
 			d.Minutes[rowOf(values[i])] += steps
 		}
@@ -135,6 +136,7 @@ func (d *Distribution) count(end int64, values []int64) {
 		return
 	}
 	var buckets [256]int64 // Most gauges span a narrow range, which allows a counting sort.
+	// The difference may overflow an int64, but is exact as a uint64.
 	if lo := slices.Min(values); uint64(slices.Max(values)-lo) < uint64(len(buckets)) {
 		for _, value := range values {
 			buckets[value-lo]++
@@ -163,6 +165,7 @@ func (d *Distribution) round(start int, maxCount int64) {
 	if d.Scale == encoding.FloatScale {
 		round = roundFloat
 	}
+	// Compact the rows in place: [start, n) is the output so far. Only adjacent rows are merged.
 	for i := start; i < len(d.Values); i++ {
 		value := d.Values[i]
 		count := d.Counts[i]

@@ -49,6 +49,8 @@ func currentPoint(it chunkenc.Iterator, kind chunkenc.ValueType) Point {
 // DownsampleHistograms keeps the first and last sample of each interval, those within BoundaryWidth of its end, and
 // those on either side of a counter reset or bucket layout change, so that Prometheus's own functions can handle these
 // events. All other samples are reduced to a count and a sum.
+//
+// The samples near the end serve ranges such as Grafana's $__rate_interval, which start just before an interval ends.
 func (r Resolution) DownsampleHistograms(points []Point) (kept []Point, err error) {
 	continuesPrev := false
 	for i, p := range points {
@@ -78,6 +80,7 @@ func (r Resolution) continues(a, b Point) bool {
 	}
 	sameLayout := a.H.Schema == b.H.Schema && a.H.ZeroThreshold == b.H.ZeroThreshold &&
 		slices.Equal(a.H.CustomValues, b.H.CustomValues)
+	// After currentPoint, the hints differ only between a gauge and a counter.
 	return sameLayout && a.H.CounterResetHint == b.H.CounterResetHint && !b.H.DetectReset(a.H)
 }
 

@@ -100,6 +100,7 @@ func toDecimals(values []int64, scale int) bool { return convertDecimals(values,
 func convertDecimals(values []int64, scale int) int {
 	for i, v := range values {
 		// Fast path for the most common values, the integers in [0, 2^53).
+		// Comparing the bits after a round trip also rules out -0, which a decimal cannot represent.
 		integer := int64(math.Float64frombits(uint64(v)))
 		if scale == 0 && integer>>53 == 0 && math.Float64bits(float64(integer)) == uint64(v) {
 			values[i] = integer

@@ -13,8 +13,8 @@ import (
 	tsdbenc "github.com/prometheus/prometheus/tsdb/encoding"
 )
 
-// A file's index consists of a directory in the Parquet metadata, and of blobs that are read on demand. Those follow
-// the last row group, where other readers do not look. See docs/reference/storage-format.md.
+// A file's index consists of a directory in the Parquet metadata, and of blobs that are read on demand. The blobs
+// follow the last row group, where other Parquet readers do not look. See docs/reference/storage-format.md.
 
 // blob locates a compressed part of the index, or holds a small one.
 type blob struct {
@@ -63,6 +63,7 @@ func (w *blobWriter) flush(out *countingWriter) {
 }
 
 // finish writes the blobs, and returns the metadata value for a directory that refers to them.
+// No blobs may have been flushed before. Only ProjectionWriter flushes early, and it does not call finish.
 func (w *blobWriter) finish(out *countingWriter, directory []byte) string {
 	directory = append(appendUvarints(nil, out.n), directory...) // It starts with the offset of the first blob.
 	w.flush(out)

@@ -12,11 +12,13 @@ import (
 // In a raw block, a chunk is a TSDB chunk after its encoding byte; otherwise it comes from downsample.EncodePoints.
 func (f *File) EachChunk(r io.ReaderAt, first, n int64, fn func(chunk []byte) error) (err error) {
 	cr := columnReader{file: f, r: r, name: "chunks", column: f.indexes.chunk}
+	// Lengths are not validated below. A corrupt one panics, and fail turns the panic into an error.
 	defer func() { err = cr.fail(recover(), err) }()
 	if f.indexes.chunk < 0 {
 		return errors.New("file has no chunk column")
 	}
 	for end := first + n; first < end; first = cr.end {
+		// This loads the page that contains the row. The page holds rows [cr.first, cr.end).
 		if err := cr.load(first); err != nil {
 			return err
 		}

@@ -165,6 +165,7 @@ func (w *keyWriter) write(key string, rows int) {
 		if index == 0 {
 			w.min, w.max = key, key
 		}
+		// PLAIN encoding prefixes a value with its length, unless the type has a fixed one.
 		if w.element.Type.V == format.ByteArray {
 			w.entries = binary.LittleEndian.AppendUint32(w.entries, uint32(len(key)))
 		}

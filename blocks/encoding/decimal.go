@@ -39,7 +39,7 @@ func Float(v int64, scale int) float64 {
 	return FromDecimal(v, scale)
 }
 
-// OutlierRatio limits the values that a scale gives up in order to be smaller: one in OutlierRatio. Values that do not
+// OutlierRatio lets DetectScale choose a smaller scale at the cost of one in OutlierRatio values. Values that do not
 // fit their series' scale are stored as floats.
 const OutlierRatio = 100
 

@@ -12,7 +12,8 @@ import (
 	tsdbenc "github.com/prometheus/prometheus/tsdb/encoding"
 )
 
-// pageDecoder decodes a page of numericWriter in batches of deltaBlockSize values.
+// pageDecoder decodes a page of numericWriter in batches of deltaBlockSize values. A batch is four miniblocks of 32
+// values. One block of a DELTA_BINARY_PACKED page, despite the constant's name, may hold several batches.
 type pageDecoder struct {
 	encoding  format.Encoding
 	values    []int64 // Values of the current batch.
@@ -59,11 +60,11 @@ func (d *pageDecoder) reset(encoding format.Encoding, page, dictionary []byte, r
 // startIndexes reads the header of an RLE_DICTIONARY page. It reports whether the page is as numericWriter writes it: a
 // single run of indexes that take one or two bytes each.
 func (d *pageDecoder) startIndexes(page []byte, rows int64) bool {
-	d.width = int(page[0] / 8)
+	d.width = int(page[0] / 8) // The page starts with the bit width of an index.
 	header := appendIndexHeader(make([]byte, 0, 16), d.width, rows)
 	indexes, hasHeader := bytes.CutPrefix(page, header)
 	d.rest = indexes
-	paddedRows := (rows + 7) / 8 * 8
+	paddedRows := (rows + 7) / 8 * 8 // Parquet bit-packs values in groups of eight.
 	return hasHeader && (d.width == 1 || d.width == 2) && int64(len(indexes)) == paddedRows*int64(d.width)
 }
 
@@ -105,7 +106,7 @@ func (d *pageDecoder) decode(dst *[deltaBlockSize]int64) error {
 	}
 	src := d.rest[:int(n)*d.width]
 	out := dst[:n]
-	dictionary := slices.Clip(d.dictionary)
+	dictionary := slices.Clip(d.dictionary) // Otherwise the slicing below could reach into spare capacity.
 	d.rest = d.rest[len(src):]
 	switch d.width { // An index beyond the dictionary panics, which columnReader.append reports as an error.
 	case 1:
@@ -190,8 +191,9 @@ func (d *pageDecoder) readBlockHeader() error {
 	return nil
 }
 
-// decodeDeltas decodes a batch of a DELTA_BINARY_PACKED page; see delta.go. In general, it unpacks the remainders and
-// then sums them. Batches whose remainders all take no bytes, or all take one, are decoded in a single pass.
+// decodeDeltas decodes a batch of a DELTA_BINARY_PACKED page; see delta.go. Each value is the previous one, plus
+// d.base, plus a bit-packed remainder. In general, it unpacks the remainders and then sums them. Batches whose
+// remainders all take no bytes, or all take one, are decoded in a single pass.
 func (d *pageDecoder) decodeDeltas(dst *[deltaBlockSize]int64) error {
 	if err := d.readBlockHeader(); err != nil {
 		return err

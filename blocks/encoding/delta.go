@@ -45,9 +45,9 @@ func roundBase(lo, hi int64) int64 {
 	width := byteWidth(uint64(hi - lo))
 	base := int64(0)
 	if lo < 0 {
-		base = -1 << (bits.Len64(uint64(-lo)) | 7)
+		base = -1 << (bits.Len64(uint64(-lo)) | 7) // -2^7, -2^15, ...: the minimum of a signed integer of whole bytes.
 	}
-	// If that does not fit, round lo down to ever smaller powers of two. At the latest, lo itself fits.
+	// If that does not fit, round lo down to multiples of ever smaller powers of two. lo itself always fits.
 	for shift := 8 * width; base > lo || byteWidth(uint64(hi-base)) > width; shift-- {
 		base = lo >> shift << shift
 	}

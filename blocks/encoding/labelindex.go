@@ -8,9 +8,9 @@ import (
 	"slices"
 )
 
-// The map in a series table yields all labels of a few rows. For one label of all rows, the table's index holds a
-// second, run-length encoded copy. As rows are sorted by node and GPU, most labels have few runs however many pods
-// have come and gone.
+// A series table stores each row's labels in a Parquet map column, which suits reading all labels of a few rows. For
+// reading one label of all rows, the table's index holds a second, run-length encoded copy. As rows are sorted by node
+// and GPU, most labels have few runs however many pods have come and gone.
 
 // labelBlobs locates the index of a label. Its values are separate, because they alone often rule out a table.
 type labelBlobs struct{ values, runs blob }
@@ -63,6 +63,7 @@ func (v LabelValues) MemorySize() int64 { return stringsSize(v) }
 
 // ReadValues reads the values of a label from r. The table must have the label.
 func (t *SeriesTable) ReadValues(r io.ReaderAt, name string) (values LabelValues, err error) {
+	// Corrupt data can make the decoding index out of range. The panic becomes an error.
 	defer func() { err = wrapReadError("values of label "+name, recover(), err) }()
 	b, err := t.index[name].values.read(r)
 	if err != nil {
@@ -150,6 +151,7 @@ type LabelRun struct{ From, To, Index int }
 // Runs yields the runs in the order of the rows.
 func (c *LabelColumn) Runs() iter.Seq[LabelRun] {
 	return func(yield func(LabelRun) bool) {
+		// Each set bit starts a run, and so ends the previous one. The last run ends at c.rows.
 		from, run := 0, 0
 		for i, word := range c.starts {
 			for ; word != 0; word &= word - 1 {

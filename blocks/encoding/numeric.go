@@ -64,8 +64,8 @@ type numericWriter struct {
 	layouts         []pageLayout
 	pageRows        int
 	rawBytesPerByte int
-	effort          *int    // See Writer.EffortBytes.
-	values          []int64 // Rows of the next page.
+	effort          *int    // Compressed bytes that may still get zstd's best level. All columns share it.
+	values          []int64 // Rows of the next page. Doubles are held as their bits.
 
 	layout      pageLayout // Winner of the last trial.
 	trialBytes  int        // Its compressed size.
@@ -228,7 +228,7 @@ func (w *numericWriter) onlyDictionaryPages() bool {
 func (w *numericWriter) appendIndexes(dst []byte) ([]byte, bool) {
 	limit := min(maxDictionarySize, len(w.entries)+len(w.values)/4)
 	index := uint16(0)
-	usedBits := uint16(1)
+	usedBits := uint16(1) // Starting at 1 keeps the width at least one byte.
 	w.indexes = w.indexes[:0]
 	for i, v := range w.values {
 		if i == 0 || v != w.values[i-1] {
@@ -246,6 +246,7 @@ func (w *numericWriter) appendIndexes(dst []byte) ([]byte, bool) {
 		w.indexes = append(w.indexes, index)
 		usedBits = usedBits | index
 	}
+	// A bit-packed run in Parquet consists of groups of eight values.
 	for len(w.indexes)%8 != 0 {
 		w.indexes = append(w.indexes, index)
 	}

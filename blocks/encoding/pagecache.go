@@ -12,6 +12,7 @@ import (
 // the panels of a dashboard, like successive evaluations of a rule, read the same pages. It is safe for concurrent use.
 type PageCache struct {
 	pages *lru.Cache[pageKey, page]
+	// files is the last File.cacheID that was assigned.
 	files atomic.Uint64
 }
 

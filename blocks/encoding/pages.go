@@ -17,6 +17,9 @@ import (
 
 // columnReader reads a numeric column. It holds one decompressed page and decodes only as far as requested. It replaces
 // parquet-go's reader, which materializes whole pages and spends more time allocating and copying than decoding.
+//
+// A file consists of row groups, which consist of pages, which are decoded in batches of up to deltaBlockSize rows.
+// Rows are numbered from the start of the file, except that PageLocation.FirstRowIndex is relative to its row group.
 type columnReader struct {
 	file   *File
 	r      io.ReaderAt
@@ -58,9 +61,10 @@ const maxReach = 1 << 15
 
 // appendRows appends the values of rows [first, first+n) to dst. Floats are returned as bits.
 //
-// Going back means decoding a page again from its start, yet some readers visit nearby series out of order: IDs that
-// ignore a renamed label or a replica label keep only the order of localities. Once that happens, the reader retains
-// as many decoded rows as it has been asked to go back, so that each row is still decoded about once.
+// Going back means decoding a page again from its start, yet some readers visit nearby series out of order: ignoring a
+// renamed label or a replica label changes ID.Hash, which reorders the series with the same ID.Locality. Once that
+// happens, the reader retains as many decoded rows as it has been asked to go back, so that each row is still decoded
+// about once.
 func (cr *columnReader) appendRows(dst []int64, first, n int64) (_ []int64, err error) {
 	// Under churn, a series has only a few aggregates, so most reads continue within the batch that was decoded last.
 	batchEnd := min(cr.end, cr.row+int64(len(cr.decoder.values)))
@@ -74,6 +78,7 @@ func (cr *columnReader) appendRows(dst []int64, first, n int64) (_ []int64, err 
 	if first < start && distance <= maxReach {
 		cr.reach = max(cr.reach, 2*distance)
 	}
+	// Retain nothing if no read has gone back yet, or if this one is too large, too far back or invalid.
 	if cr.reach == 0 || n > maxReach || distance > maxReach || first < 0 {
 		cr.next = first + n
 		cr.recent = cr.recent[:0]

@@ -157,6 +157,7 @@ func (p *ProjectionPart) ReadRows(r io.ReaderAt) (_ []uint32, err error) {
 }
 
 // ProjectionPage holds a decompressed page of a part. The zero value is ready for Read, which reuses its memory.
+// Its values are ordered by instant, and then by series. There is one for each bit that is set in presence.
 type ProjectionPage struct {
 	presence []byte                   // A bitmap of the part's series for each instant.
 	width    int                      // Bytes per bitmap, a multiple of 8.
@@ -170,6 +171,7 @@ type ProjectionPage struct {
 }
 
 // outlier is a value that does not fit the scale of its page.
+// The other values are stored as integers, which Float converts by that scale.
 type outlier struct {
 	index int
 	value float64
@@ -194,6 +196,7 @@ func (p *ProjectionPage) Read(r io.ReaderAt, part *ProjectionPart, page int) (er
 
 	p.next = math.MaxInt // Makes the first decode rewind.
 	p.data, err = part.pages[page].values.readInto(r, p.data, &p.raw)
+	// bitpack.Unpack may read past the end of its input.
 	p.data = slices.Grow(p.data, bitpack.PaddingInt64)
 	return err
 }
@@ -275,6 +278,7 @@ func (p *ProjectionPage) decode(dst []float64, first int) error {
 			}
 		}
 		n := min(len(d.values), end-p.next)
+		// The decoder cannot seek, so the values before first are decoded and discarded.
 		if skipped := max(0, first-p.next); skipped < n {
 			toFloats(dst[p.next+skipped-first:], d.values[skipped:n], p.scale)
 		}

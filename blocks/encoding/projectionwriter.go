@@ -8,7 +8,9 @@ import (
 	"slices"
 )
 
-// ProjectionWriter writes a projection, one metric at a time.
+// ProjectionWriter writes a projection, one metric at a time. A projection holds the value of each series at every
+// fifth minute (instant) of a day; see projection.go. A metric's series are divided into parts, and a part's instants
+// into pages. Each page is two blobs: a bitmap per instant of the series that have a value, and those values.
 type ProjectionWriter struct {
 	// MaxPartValues is the number of values after which the next series starts a new part. It bounds the writer's memory.
 	MaxPartValues int
@@ -111,7 +113,7 @@ func (w *ProjectionWriter) writePart() {
 	var pages [projectionPages][]byte // The references to each page's blobs.
 	var values []float64
 	width := bitmapBytes(len(w.rows))
-	// Only the pages of one part are alike.
+	// Make the encoders try their encodings afresh, because the best one for the last part may not suit this one.
 	w.decimals.untilTrial = 0
 	w.floats.untilTrial = 0
 	for _, page := range pageOrder() {
@@ -166,7 +168,7 @@ func (w *ProjectionWriter) encodeValues(values []float64) []byte {
 		page.values, outliers = toDecimals(page.values[:0], values, scale)
 	}
 
-	page.truncateDictionary(0)
+	page.truncateDictionary(0) // Each page carries its own dictionary.
 	page.encodeBest()
 	b := binary.AppendVarint(nil, int64(scale))
 	b = appendUvarints(b, int64(page.layout.encoding()), 8*int64(len(page.entries)))
@@ -175,8 +177,8 @@ func (w *ProjectionWriter) encodeValues(values []float64) []byte {
 	return append(b, page.best.raw...)
 }
 
-// toDecimals appends values to dst. It repeats the previous decimal for those that have none, and lists them in
-// outliers.
+// toDecimals appends values to dst as integers with scale decimal places. For a value that does not fit, it repeats the
+// previous integer, and appends the distance from the last such value and the float's bits to outliers.
 func toDecimals(dst []int64, values []float64, scale int) (_ []int64, outliers []byte) {
 	previous := int64(0)
 	lastOutlier := 0

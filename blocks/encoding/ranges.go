@@ -69,7 +69,7 @@ func (f *File) PageRanges(r io.ReaderAt, rows iter.Seq2[int64, int64], cols []Co
 		}
 	}
 	for _, column := range columns {
-		covered := int64(0) // The rows before it are in ranges.
+		covered := int64(0) // The wanted rows before this one already have their pages in ranges.
 		for first, end := range rows {
 			for row := max(first, covered); row < min(end, f.numRows()); row = covered {
 				ranges, covered = f.appendPageRanges(ranges, r, column, row)
@@ -83,6 +83,8 @@ func (f *File) PageRanges(r io.ReaderAt, rows iter.Seq2[int64, int64], cols []Co
 // page.
 func (f *File) appendPageRanges(dst []ByteRange, r io.ReaderAt, column int, row int64) (_ []ByteRange, end int64) {
 	group := sort.Search(len(f.groupStarts), func(i int) bool { return f.groupStarts[i] > row }) - 1
+	// groupStarts ends with the row count. row counts from the start of the file, but FirstRowIndex from that of the
+	// group.
 	first, end := f.groupStarts[group], f.groupStarts[group+1]
 	pages, _ := f.pageLocations(r, group, column) // The read will report the error.
 	next := sort.Search(len(pages), func(i int) bool { return first+pages[i].FirstRowIndex > row })

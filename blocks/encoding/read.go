@@ -11,6 +11,10 @@ import (
 	"github.com/parquet-go/parquet-go/format"
 )
 
+// The rows of a data file nest: a section holds one metric, a part holds consecutive series of a section, and a run
+// holds one series. The directory lists the sections; see section.go. Row numbers count from the start of the file,
+// across Parquet's row groups.
+
 // File is an open data file. It holds only metadata and is safe for concurrent use.
 type File struct {
 	Kind
@@ -52,6 +56,7 @@ func Open(r io.ReaderAt, size int64) (f *File, err error) {
 		f.sections[e.metric] = &f.directory.entries[i]
 	}
 
+	// A file of native histograms has opaque chunks in place of numeric columns.
 	if f.indexes.chunk >= 0 {
 		f.Scale = ChunkScale
 		return f, nil

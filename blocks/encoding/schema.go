@@ -156,6 +156,7 @@ func (k Kind) PhysicalColumn(c Column) Column {
 	return c
 }
 
+// detectRowType infers the row type from a file's columns. Aggregates have Count too, so Sum is tested first.
 func detectRowType(indexes *columnIndexes) RowType {
 	switch {
 	case indexes.numeric[Sum] >= 0:

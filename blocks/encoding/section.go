@@ -14,6 +14,9 @@ import (
 
 // A section holds the contiguous rows of one metric in a file. Its index is divided into parts of up to partSeries
 // series, so that a query of one node decodes only one of them.
+//
+// Two kinds of rows meet here. First, Rows and N count rows of the data file, which hold samples. Row, FirstRow and
+// LastRow are rows of the block's series table, which has one for each label set, sorted by ID.
 const partSeries = 8 << 10
 
 // Part describes consecutive series of a section.
@@ -156,6 +159,7 @@ func (f *File) readBlob(r io.ReaderAt, b blob) ([]byte, error) {
 
 // ReadRuns reads the runs of a part from r, into buf if that has room. They are sorted by ID.
 func (f *File) ReadRuns(r io.ReaderAt, p *Part, buf []Run) (runs []Run, err error) {
+	// uvarint panics if the index is truncated.
 	defer func() { err = wrapReadError("section index", recover(), err) }()
 	b, err := f.readBlob(r, p.runs)
 	if err != nil {

@@ -39,6 +39,8 @@ func OpenTable(r io.ReaderAt, size int64) (t *SeriesTable, err error) {
 		return nil, fmt.Errorf("unexpected columns %v", columns)
 	}
 
+	// The directory, which WriteTable stores in the Parquet metadata, has the last ID of each row group, and then the
+	// name of each label with the two blobs of its index; see labelindex.go.
 	in, err := readDirectory(t.file, labelsKey)
 	if err != nil {
 		return nil, err
@@ -136,6 +138,7 @@ func (c *tableChunk) read(file *parquet.File, r io.ReaderAt, group, column int) 
 	if c.dictionary, err = decodePage(c.dictionary, dictionary, &format.PageHeader{}); err != nil {
 		return err
 	}
+	// The dictionary is PLAIN-encoded: each entry follows its 4-byte length.
 	c.offsets = append(c.offsets[:0], 0)
 	for pos := 0; pos < len(c.dictionary); {
 		pos += 4 + int(binary.LittleEndian.Uint32(c.dictionary[pos:]))
@@ -150,6 +153,7 @@ func (c *tableChunk) read(file *parquet.File, r io.ReaderAt, group, column int) 
 		c.encodedLevels[i] = rest[4:end]
 		rest = rest[end:]
 	}
+	// WriteTable emits a single bit-packed run with a width of whole bytes, so the indexes are a plain array.
 	_, n := binary.Uvarint(rest[1:]) // The header of the only run.
 	c.width = int(rest[0] / 8)
 	c.indexes = rest[1+n:]

@@ -173,6 +173,7 @@ func (w *tableWriter) endGroup() error {
 const labelsKey = "varve.labels"
 
 // writeIndex writes the last ID of each row group, and the index of each label that some row has.
+// The index of a label holds its distinct values and the runs of rows that have each; see labelIndexWriter.
 func (w *tableWriter) writeIndex(ids []ID) {
 	var directory []byte
 	end := int64(0)
@@ -184,7 +185,7 @@ func (w *tableWriter) writeIndex(ids []ID) {
 	var blobs blobWriter
 	for _, name := range slices.Sorted(maps.Keys(w.index)) {
 		if index := w.index[name]; index.to > 0 {
-			index.extend(len(ids), "")
+			index.extend(len(ids), "") // The rows from index.to on lack the label.
 			index.endRun()
 			directory = appendString(directory, name)
 			directory = blobs.add(index.values).appendTo(directory)
@@ -221,7 +222,7 @@ func (c *dictionaryColumn) encode(dst *chunkWriter, levels []byte, n int) {
 	width := max(1, byteWidth(uint64(len(c.lookup))))
 	rows := len(c.indexes)
 	p := encodedPage{raw: slices.Clip(levels)}
-	if rows == 0 {
+	if rows == 0 { // No series has labels. Only the bit width follows the levels.
 		p.raw = append(p.raw, byte(8*width))
 	} else {
 		padding := (8 - rows%8) % 8 // The run consists of groups of eight.

@@ -12,6 +12,8 @@ import (
 )
 
 // Writer writes a data file of one Kind, one metric at a time.
+// The file is Parquet with an additional index, the directory. A section holds the rows of one metric, and a run those
+// of one series. The runs of a section are indexed in parts, which are stored as blobs after the row groups.
 type Writer struct {
 	// MaxRowGroupRows limits a row group's size, except that a series of numbers is never split. Larger groups need
 	// more memory to write but fewer requests to read.
@@ -120,6 +122,7 @@ func (w *Writer) End() error {
 	for _, c := range w.columns {
 		size += len(c.data)
 	}
+	// series.entries is the dictionary of the series column, which is not yet part of any column's data.
 	if w.groupRows() < minRowGroupRows || size+len(w.series.entries) < minRowGroupBytes {
 		return nil
 	}
@@ -133,6 +136,7 @@ func (w *Writer) groupRows() int64 { return w.rows - w.meta.NumRows }
 // Write appends one series to the current section. Series must be written in ID order. data has one slice for each of
 // Kind.Columns. Timestamps are Unix milliseconds, with 0 for a missing start timestamp; values are decimals in the
 // file's scale, or float64 bits.
+// row is the position of the series in the block's series table, not a row of this file.
 func (w *Writer) Write(id ID, row uint32, data ...[]int64) error {
 	times := data[0]
 	if len(times) == 0 {
@@ -210,7 +214,8 @@ func (w *Writer) endGroup() error {
 	return w.out.err
 }
 
-// attribute divides each page of a column chunk among the sections that have rows in it.
+// attribute adds the size of a column chunk to the byte counts of the sections. Each page is divided among the sections
+// in proportion to their rows in it.
 func (w *Writer) attribute(c *chunkWriter) {
 	divide := func(first, end, bytes int64) {
 		w.directory.eachOverlap(first, end, func(e *directoryEntry, rows int64) { e.bytes += bytes * rows / (end - first) })

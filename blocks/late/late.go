@@ -38,8 +38,9 @@ type Gap struct {
 	From  int64  `json:"from"`
 	To    int64  `json:"to"`
 
-	// For a tenant's own group, Version is its fingerprint, and Rules are the indexes of the rules that have not recorded
-	// the steps up to Missed. They have been evaluated at the later steps, but possibly before their inputs were back.
+	// For a tenant's own group, Version is its fingerprint, and Rules are the indexes of the rules that have not
+	// recorded the steps from From to the timestamp Missed. These rules have been evaluated at the steps from there to
+	// To, but possibly before their inputs were available again.
 	Version string `json:"version,omitempty"`
 	Rules   []int  `json:"rules,omitempty"`
 	Missed  int64  `json:"missed,omitempty"`

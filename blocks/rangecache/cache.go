@@ -142,8 +142,9 @@ func (c *cache) keepFitting(ctx context.Context) {
 	}
 }
 
-// fit sets the capacity as described at Config.Reserve, and truncates the files to it. The other half of the space lets
-// a compactor start its jobs. If the free space is unknown, as when the directory was deleted, the cache is emptied.
+// fit limits the cache to Config.Bytes, and to half of the space that other files leave beyond Config.Reserve, and
+// truncates the files accordingly. The other half lets a compactor start its jobs. If the free space is unknown, as
+// when the directory was deleted, the cache is emptied.
 func (c *cache) fit() error {
 	c.resizeMu.Lock()
 	defer c.resizeMu.Unlock()
@@ -246,6 +247,7 @@ func (c *cache) read(k key, dst []byte, from, size int64) bool {
 	c.lru.MoveToBack(e)
 	c.mu.Unlock()
 
+	// A listed record never changes, so it needs no lock. If its slot is reused meanwhile, the checksums fail.
 	r := e.Value.(*record)
 	buffer := c.buffers.Get().(*[segmentSize]byte)
 	defer c.buffers.Put(buffer)

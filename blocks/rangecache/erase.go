@@ -6,8 +6,8 @@ import (
 	"strings"
 )
 
-// ownerOf returns the start of an object's ID. It is a hash of the first three elements of its name, which are the
-// prefix of its tenant.
+// ownerOf returns a hash of the tenant's prefix in an object name. Reader starts each object's ID with this hash, so
+// that Erase can find a tenant's segments without knowing the names.
 func ownerOf(name string) []byte {
 	const (
 		prefixElements = 3 // As in __varve__/blocks/acme.

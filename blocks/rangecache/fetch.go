@@ -12,7 +12,8 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// flight is an in-flight request for the segments [first, end) of an object, shared by all readers that need them.
+// flight is an in-flight request for the segments [first, end) of an object, shared by all readers that need them. A
+// segment is the unit of caching: segmentSize bytes, or fewer at the end of the object.
 type flight struct {
 	first, end int64
 	done       chan struct{} // closed once the fields below are set

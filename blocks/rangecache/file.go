@@ -56,6 +56,7 @@ func (f *file) read(p []byte, off int64) (int, error) {
 func (o *object) open() (*os.File, error) { return bucket.OpenFile(o.ctx, o.reader.bkt, o.name) }
 
 // keepOpen opens the file until the query ends. Holding it longer would pin the disk space of deleted files.
+// It returns a nil file if maxOpenFiles are open. file.handle calls it at most once.
 func (o *object) keepOpen() (*os.File, error) {
 	if o.reader.openFiles.Add(1) > maxOpenFiles {
 		o.reader.openFiles.Add(-1)

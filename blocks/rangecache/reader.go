@@ -29,8 +29,8 @@ const (
 	// was fastest (4.8 s, against 5.3 s for 64 KiB, 5.5 s for 256 KiB and 8.4 s for 1 MiB). It fetched 461 MB for
 	// queries that needed 338 MB in ranges of 8 KiB to 1 MiB.
 	segmentSize = 128 << 10
-	// A request of ReadAt buffers the segments that its caller has asked for, up to maxReadSegments. One of Prefetch
-	// buffers a single segment, so many can wait for the object store at once.
+	// maxReadSegments limits a request of ReadAt, which buffers all of its segments in memory. A request of Prefetch
+	// buffers one segment at a time, so many can wait for the object store at once.
 	maxReadSegments = 32
 	maxRequests     = 128
 	// maxPrefetchSegments limits a Prefetch request to 64 MiB, which is streamed to disk.
@@ -58,8 +58,8 @@ type Reader struct {
 	stallTimeout time.Duration // time allowed per segment in a download's first attempt
 	requests     *fair.Gate    // semaphore for bucket requests
 
-	mu       sync.Mutex // guards inflight
-	inflight map[key]*flight
+	mu       sync.Mutex      // guards inflight
+	inflight map[key]*flight // by segment; a flight is a running bucket request for consecutive segments
 }
 
 // New returns a Reader, reusing any existing cache in cfg.Dir.
@@ -156,6 +156,7 @@ type object struct {
 func (r *Reader) object(ctx context.Context, name string, size int64) *object {
 	o := &object{reader: r, ctx: ctx, stats: querystats.FromContext(ctx), name: name, size: size}
 	hash := sha256.Sum256(fmt.Appendf(nil, "%d %s", size, name))
+	// The ID starts with a hash of the tenant, by which erase.go finds the segments of a deleted tenant.
 	copy(o.id[:], append(ownerOf(name), hash[:]...))
 	return o
 }

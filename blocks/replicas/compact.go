@@ -7,8 +7,9 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 )
 
-// Compact returns the samples of one replica as encoded chunks that do not overlap, so that the replica has one vote on
-// each sample. It modifies the slice, and re-encodes the samples only if it must.
+// Compact returns the samples of one replica as encoded chunks that do not overlap. When Merge later resolves
+// conflicting values by Chunk.Weight, the replica then counts only once. Compact modifies the slice, and re-encodes the
+// samples only if it must.
 func Compact(all []Chunk) ([]Chunk, error) {
 	merged := Merge(all, math.MinInt64, math.MaxInt64)
 	all = merged.chunks
@@ -17,8 +18,7 @@ func Compact(all []Chunk) ([]Chunk, error) {
 		all[i].Weight = 1
 		encoding, _ := all[i].encoded()
 		overlapsPrevious := i > 0 && all[i].MinTime <= all[i-1].MaxTime
-		// EncNone stands for samples that are not a chunkenc.Chunk, and so have no bytes to pass
-		// on.
+		// EncNone stands for samples that are not a chunkenc.Chunk, and so have no bytes to pass on.
 		if encoding == chunkenc.EncNone || overlapsPrevious {
 			return Encode(merged)
 		}

@@ -11,6 +11,8 @@ import (
 // The chunks are sorted by MinTime, so it can stop at the first one that starts too late.
 func (r *Series) AppendFloats(dst *samples.Floats, mint, maxt int64, limit int) error {
 	mint, maxt = max(mint, r.mint), min(maxt, r.maxt)
+	// from and mid are indexes into dst: [from, mid) has the merged chunks so far, and the current chunk follows. until
+	// is the timestamp up to which the result is complete.
 	from := dst.Len()
 	until := maxt
 	for i := 0; i < len(r.chunks) && r.chunks[i].MinTime <= until; i++ {

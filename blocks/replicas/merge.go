@@ -208,6 +208,7 @@ func (m *mergeIterator) skip(t int64) {
 	kept := m.open[:0]
 	for _, cur := range m.open {
 		exhausted := cur.end < t
+		// The fast path of Next may have moved the cursor already, to its next sample or to ValNone.
 		behind := cur.typ == chunkenc.ValNone || cur.t < t
 		if behind && !exhausted {
 			exhausted = !m.step(&cur, t)

@@ -19,6 +19,8 @@ import (
 func (rules Rules) WithAliases(table *alias.Table) (expanded Rules, err error) {
 	for i, r := range rules {
 		// r governs some series by their stored names. Divide those by the rule that governs them as they are queried.
+		// The first matching rule wins, so an exception is useless if an earlier rule shadows it (matches all its
+		// series).
 		var exceptions Rules
 		for k, other := range append(slices.Clip(rules), keepAll) {
 			readings := other.asQueried(table)
@@ -39,6 +41,7 @@ func (rules Rules) WithAliases(table *alias.Table) (expanded Rules, err error) {
 		}
 
 		// An exception with r's own periods serves only to keep its series from later exceptions.
+		// At the end of the list there are none, so it can be dropped.
 		for len(exceptions) > 0 && !exceptions[len(exceptions)-1].outlasts(r) {
 			exceptions = exceptions[:len(exceptions)-1]
 		}
@@ -56,7 +59,7 @@ func (r *Rule) asQueried(table *alias.Table) (readings Rules) {
 	added, removed := r.metricsChangedBy(table)
 	selectors := [][]*labels.Matcher{r.matchers}
 	if len(removed) > 0 {
-		pattern := alias.Matchers(nil, removed)[0].Value
+		pattern := alias.Matchers(nil, removed)[0].Value // The quoted names, joined by "|".
 		others := labels.MustNewMatcher(labels.MatchNotRegexp, model.MetricNameLabel, pattern)
 		selectors[0] = append(slices.Clip(r.matchers), others)
 	}

@@ -18,6 +18,7 @@ import (
 )
 
 // pastRetention reports whether data of a resolution that ends at to (Unix ms) is older than its retention period.
+// Resolution 0 stands for raw samples. All other resolutions share one period.
 func (r *Rule) pastRetention(resolution, to int64, now time.Time) bool {
 	period := r.period(resolution)
 	return period != forever && !now.Before(time.UnixMilli(to).Add(period))
@@ -57,7 +58,8 @@ func (rules Rules) expired(m *block.Manifest, standIns []*block.Manifest, now ti
 }
 
 // keepMixed exempts from f, which has one clause per rule, the raw samples of mixed metrics for as long as their
-// aggregates are retained. Those may stand for only one of a series' writers; see block.Shard.MixedMetrics.
+// aggregates are retained. A metric is mixed if one of its series arrived both with and without a replica label. The
+// deduplicated aggregates may then represent only one of two different writers; see block.Shard.MixedMetrics.
 func (rules Rules) keepMixed(
 	f block.Filter, m *block.Manifest, standIns []*block.Manifest, now time.Time,
 ) (exempted block.Filter) {
@@ -197,9 +199,10 @@ func (r *Rule) isDownsampled(raw *block.Manifest, standIns []*block.Manifest, pr
 		}
 		m := standIns[i]
 		if m.SplitBy(m.MaskingTombstones(r.matchers)) {
-			return false // Without the raw samples, the deletion would take whole intervals.
+			return false // Without raw samples, a deletion of part of the day would remove whole 5m or 1h intervals.
 		}
-		// Earlier rules may have removed series from the 5m block alone, so the coarsest decides.
+		// Keep the raw samples if they may have series that have expired from the aggregates. A previous configuration
+		// may have removed series from the 5m block alone, so the coarsest block decides.
 		if res == downsample.Coarsest() && r.mayHaveExpired(m, preceding) && !m.Covers(raw, r.matchers) {
 			return false
 		}
@@ -214,6 +217,7 @@ func (r *Rule) mayHaveExpired(m *block.Manifest, preceding block.Filter) bool {
 			sameSelector := func(o block.Clause) bool { return o.Series.String() == c.Series.String() }
 			// If a rule ahead of r has c's selector, that rule governs the series that c hid, so they do not count.
 			governedByEarlierRule := slices.ContainsFunc(preceding, sameSelector)
+			// Restrict returns nothing if c is a visible clause, or cannot match any series of r.
 			if !governedByEarlierRule && len(block.Filter{c}.Restrict(r.matchers)) > 0 {
 				return true
 			}

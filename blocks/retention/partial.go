@@ -9,9 +9,9 @@ import (
 )
 
 // FullDownsampling decides what to do about a compacted day whose raw samples are past retention, but cannot expire
-// because the size budget has made its aggregates omit metrics. If writing those takes less space than the expiry
-// frees, it returns the blocks to write (see catalog.Period.Planned), coarsest first. Otherwise the raw samples stay in
-// place of the aggregates.
+// because its downsampled blocks omit some metrics to save space. If aggregating those metrics takes less space than
+// the expiry frees, it returns the blocks to write (see catalog.Period.Planned), coarsest first. Otherwise it returns
+// nil, and the raw samples stay in place of the aggregates.
 //
 // reclaimable estimates the bytes of the day's compacted block that a filter hides.
 func (rules Rules) FullDownsampling(

@@ -27,7 +27,7 @@ type Rule struct {
 
 const forever = time.Duration(math.MaxInt64)
 
-// period returns the retention period for a resolution, which is 0 for raw samples.
+// period returns the retention period for a resolution. The resolution 0 stands for raw samples.
 func (r *Rule) period(resolution int64) time.Duration {
 	if resolution == 0 {
 		return r.raw
@@ -91,9 +91,11 @@ func (rules Rules) AsRecorded(texts []string) (recorded Rules, ok bool) {
 // withoutRedundant omits each rule whose series would get the same periods from the next one.
 //
 // Catalogs have such rules from when 5m had its own period. For `old raw 7d, 5m 1y` and `{} raw 7d, 1h 1y`, WithAliases
-// generated a rule that kept 5m for the metric's new name. It generates none for their translations.
+// generated a rule that kept 5m for the metric's new name. ParseRecorded translates all three to
+// `raw 7d, downsampled 1y`. The same rules in today's syntax get no generated rule, but must compare as equal.
 func (rules Rules) withoutRedundant() (needed Rules) {
 	for _, r := range slices.Backward(rules) {
+		// shadow returns the index of the first rule that matches all series of r, or -1. needed[0] is the rule after r.
 		shadowedByNext := needed.shadow(r) == 0
 		redundant := shadowedByNext && needed[0].samePeriods(r)
 		if !redundant {

@@ -113,6 +113,7 @@ func (f *Floats) Merge(from, mid int) (agree bool) {
 	from, _ = f.Between(from, mid, f.Times[mid], math.MaxInt64)
 	if n := min(mid-from, end-mid); slices.Equal(f.Times[from:from+n], f.Times[mid:mid+n]) { // copies of the same data
 		agree = f.agree(from, mid, n)
+		// At most one of the lists continues after the n shared samples, so the result is sorted.
 		f.Delete(mid, mid+n)
 		return agree
 	}

@@ -31,6 +31,7 @@ func Append(dst *Floats, src chunkenc.Iterable, mint, maxt int64, limit int) err
 		return src.AppendFloats(dst, mint, maxt, limit)
 	case chunkenc.Chunk:
 		if src.Encoding() == chunkenc.EncXOR2 {
+			// The bulk decoder leaves a chunk whose start timestamps vary to Prometheus' iterator.
 			if err := appendXOR2(dst, src.Bytes(), mint, maxt, limit); !errors.Is(err, errStartChanges) {
 				return err
 			}
@@ -43,6 +44,7 @@ func Append(dst *Floats, src chunkenc.Iterable, mint, maxt int64, limit int) err
 func AppendByIterator(dst *Floats, src chunkenc.Iterable, mint, maxt int64, limit int) error {
 	it := src.Iterator(dst.it)
 	dst.it = it
+	// Needed is the caller's optional hint of the time spans that it will look at. Seek past the rest.
 	for from, to := range dst.Needed.Within(mint, maxt) {
 		typ := it.Seek(from)
 		for ; typ != chunkenc.ValNone && it.AtT() <= to; typ = it.Next() {

@@ -43,6 +43,7 @@ func (s *xor2Starts) read(b []byte, pos uint, prevTime int64) (_ uint, same bool
 	pos += min(8, ones+1)
 	width := [...]uint{0, 3, 6, 9, 12, 18, 25, 56, 64}[ones]
 	change := load64(b, pos) >> (64 - width)
+	// Unlike two's complement, Prometheus' varbit encoding has its extra value on the positive side: 3 bits hold -3 to 4.
 	if width > 0 && change > 1<<(width-1) {
 		change -= 1 << width
 	}
@@ -147,6 +148,7 @@ func decodeXOR2(times, values []int64, b []byte, starts *xor2Starts, maxt int64)
 		pos, end = uint(size) * 8, uint(len(b)) * 8 // in bits
 		tail     [3 * maxSampleBytes]byte
 	)
+	// Stale markers are never the base of an XOR. If the chunk starts with one, the base is 0.
 	if v == value.StaleNaN {
 		v = 0
 	}
@@ -156,6 +158,7 @@ func decodeXOR2(times, values []int64, b []byte, starts *xor2Starts, maxt int64)
 			if pos > end {
 				return 0, errCorruptChunk
 			}
+			// This happens once: the rest of the chunk fills less than a third of tail, so a later pass finds pos > end.
 			copy(tail[:], b[pos/8:])
 			b = tail[:]
 			end -= pos / 8 * 8

@@ -63,6 +63,8 @@ func (b Blocks) readAvailable(
 }
 
 // selection implements source.Selection.
+// It consists of fragments, each the matching series of one metric in one data file. A deferred fragment has no list of
+// series, and looks them up only when it is read; see deferred.go.
 type selection struct {
 	ctx       context.Context
 	req       source.Request
@@ -83,7 +85,9 @@ type selection struct {
 func (s *selection) find(ranges []Range) error {
 	ranges = slices.Clone(ranges)
 	for i, r := range ranges {
-		// The stored IDs tell the shard, unless they were computed with other shard labels than the request's.
+		// A series ID starts with its shard key (see encoding.ID), so the lookup can select a shard by the stored IDs.
+		// That fails if the request ignores a label of the key, or if the block's IDs omit a label that the request
+		// keeps.
 		if !slices.ContainsFunc(s.req.ReplicaLabels, encoding.IsShardLabel) && r.storedWith(s.req.ReplicaLabels) {
 			ranges[i].shard = s.req.Shard
 		}
@@ -174,7 +178,8 @@ func (s *selection) identify(frag *Fragment) error {
 	return nil
 }
 
-// sortByID sorts refs whose IDs have changed. That rarely changes the locality, so only short runs need sorting.
+// sortByID sorts refs whose IDs have changed. ID.Locality, the leading half of an ID, depends only on where a series
+// comes from (cluster, node, GPU) and rarely changes, so usually only the runs of equal locality need sorting.
 func sortByID(refs []source.Ref) {
 	compare := func(a, b source.Ref) int {
 		if a.ID != b.ID {
@@ -219,6 +224,7 @@ func (s *selection) summarize() {
 
 	s.summary.Metrics = slices.Sorted(maps.Keys(metrics))
 	s.summary.Labels = slices.Sorted(maps.Keys(names))
+	// The quantiles of the IDs divide the work. The fragment with the most series stands in for the others.
 	s.summary.Quantiles = source.Quantiles(s.sampleShards(longest))
 }
 

@@ -100,6 +100,7 @@ func (c *Columns) chunk(ref source.Ref, mint, maxt int64) replicas.Chunk {
 // replicas as it has sources, and a compacted or imported day outvotes any number.
 // When chunks conflict at a timestamp, package replicas picks the value with the most weight. An ingester has 1.
 func voteWeight(m *block.Manifest) int {
+	// n sources weigh 2n-1, which exceeds n from two sources on. The upload of a single ingester weighs 1.
 	weight := max(1, 2*len(m.Sources)-1)
 	isCompactedOrImported := m.TimeRange() == block.UTCDays.Day(m.From)
 	if isCompactedOrImported {
@@ -109,8 +110,8 @@ func voteWeight(m *block.Manifest) int {
 }
 
 // HasAggregatedSample reports whether the rows of a downsampled block stand for a sample in [mint, maxt] (Unix ms).
-// It needs the columns Count, FirstTime and LastTime. A file without aggregates cannot tell, so it reports true unless
-// the scan has aggregates to ask instead.
+// It needs the columns Count, FirstTime and LastTime. A file with another type of rows lacks them. It reports false if
+// the scan also reads columns of aggregates, whose files give the answer, and otherwise true.
 func (c *Columns) HasAggregatedSample(ref source.Ref, mint, maxt int64) (bool, error) {
 	if c.RowType != encoding.AggregateRows {
 		return len(c.scanRange.Columns) == 0, nil
@@ -183,6 +184,7 @@ type pinnedColumn struct {
 
 func (s *selection) pinLabels(table *SeriesTable) *pinnedLabels {
 	p := &pinnedLabels{table: table}
+	// LastIDs has one element per row group.
 	for group := range table.LastIDs() {
 		p.groups = append(p.groups, pin(s, func() (*encoding.LabelSets, error) { return table.labelSets(s.ctx, group) }))
 	}

@@ -112,6 +112,7 @@ func (c *Cursor) readTimes(rr source.Ref, mint, maxt int64, times []int64) (_ []
 	}
 	selected := times[start:]
 	from := 0
+	// Inside means that all rows of the series are known to be in the time range.
 	if !rr.Inside {
 		mint, maxt = c.frag.Bounds(mint, maxt)
 		from, _ = slices.BinarySearch(selected, mint)
@@ -156,6 +157,7 @@ func (c *Cursor) AggregatesIn(
 		c.frag.dropMasked(rr.Row, start, dst.Columns[:])
 	}
 	scale := c.frag.Scale
+	// Factor, unless it is 0, converts the values to another unit, which can change their decimal scale.
 	if c.frag.Factor != 0 {
 		var scaled [][]int64
 		for _, column := range c.frag.scanRange.Columns {
@@ -178,6 +180,7 @@ func (c *Cursor) appendAggregates(dst *downsample.Aggregates, first int64, n int
 		switch physical := c.frag.PhysicalColumn(column); {
 		case physical < 0: // The file omits the column, because it is always zero.
 			dst.Columns[column] = append(dst.Columns[column], make([]int64, n)...)
+		// A file of monotonic values omits Min and Max, because they equal First and Last.
 		case physical != column && slices.Contains(c.frag.scanRange.Columns, physical):
 			// Copy instead of rewinding to decode the column again. It has been read already, because Range.Columns
 			// is sorted, and First and Last sort before Min and Max.
@@ -283,6 +286,7 @@ func (c *Cursor) appendFloats(rr source.Ref, mint, maxt int64, dst *samples.Floa
 	if !c.frag.HasStarts {
 		return nil
 	}
+	// The samples that dst already had may lack start timestamps.
 	dst.PadStarts(start)
 	dst.Starts, err = c.read(encoding.Start, dst.Starts, c.firstRow, c.numRows)
 	return err

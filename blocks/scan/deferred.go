@@ -14,6 +14,8 @@ import (
 // Under churn, a long query reads tens of millions of series. Listing them all beforehand would take gigabytes, so a
 // selection defers that for a large fragment: it keeps the search instead, and its streams repeat that a part at a
 // time. A part is a few thousand consecutive series in a metric's index; see encoding.Part.
+// A fragment is one metric's data in one file. A search's rows field is a mask over the block's series table, with one
+// byte per label set, or nil to select all. Fragment.rows, in contrast, counts rows of the data file.
 
 const (
 	// maxListedSeries is the number of series beyond which a fragment may be deferred.
@@ -23,7 +25,7 @@ const (
 	maxMaskBytes = 8
 )
 
-// worthDeferring reports whether s may select so many series that it is much smaller than their list.
+// worthDeferring reports whether s may select so many series that keeping s takes much less memory than listing them.
 func (s *search) worthDeferring() bool {
 	return s.maxSeries > maxListedSeries && len(s.rows) <= maxMaskBytes*s.maxSeries
 }
@@ -88,6 +90,7 @@ func (f *Fragment) sample(ctx context.Context, n int) (refs []source.Ref, _ erro
 		return refs, nil
 	}
 
+	// Sample the series table without reading the metric's index. All metrics share the table's rows.
 	from, to := max(s.from, s.parts[0].FirstRow), min(s.to, s.parts[len(s.parts)-1].LastRow+1)
 	step := 1 + s.rows.count(int(from), int(to))/n
 	seen := 0
@@ -223,6 +226,7 @@ func (d *deferredStream) listPart() error {
 	}
 	d.listBytes.Add(size - d.reserved)
 	d.reserved = size
+	// A scan that is too large for the caches would only evict what other queries reuse; see selection.exceedsCaches.
 	if d.readOnce {
 		return d.table.setUncachedIDs(d.ctx, d.refs)
 	}

@@ -143,6 +143,7 @@ func (r *Reader) Fragments(
 		group.SetLimit(maxWaitingLookups)
 	}
 
+	// A lookup gives up its slot while it waits for the bucket. round.wait finds the semaphore in the context.
 	running := make(lookupSlots, maxConcurrentLookups)
 	groupCtx = context.WithValue(groupCtx, lookupSlotsKey{}, running)
 	var truncated atomic.Bool
@@ -254,6 +255,7 @@ func (r *Reader) findInBlock(
 			return nil, err
 		}
 	}
+	// t is nil if no series matches. A nil mask selects all rows.
 	t, rows, err := r.openMatching(ctx, tenant, sr.Manifest, matchers)
 	if err != nil || t == nil {
 		return nil, err
@@ -274,6 +276,7 @@ func (r *Reader) findInBlock(
 		if err != nil {
 			return false, err
 		}
+		// To save memory, a fragment with many series keeps only the search, and lists them later; see deferred.go.
 		if sr.mayDefer && s.worthDeferring() {
 			err = frag.loadOrDefer(ctx, s)
 		} else {
@@ -441,6 +444,7 @@ func (f *Fragment) find(ctx context.Context, s search, yield func(source.Ref) bo
 			if run.N == 0 || overlap.From >= overlap.To {
 				continue
 			}
+			// Skip a series if tombstones cover all of its time in the range.
 			if f.Masked() && f.fullyMasked(run.Row, overlap) {
 				continue
 			}

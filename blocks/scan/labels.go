@@ -26,7 +26,7 @@ func (b Blocks) Labels(
 	warnings, err := b.readAvailable(ctx, req, func(ranges []Range) error {
 		group, ctx := errgroup.WithContext(ctx)
 		group.SetLimit(maxConcurrentLookups)
-		// The latest blocks are the smallest, and spare the others the search for what they have.
+		// Start with the latest blocks, which are the smallest. Larger ones need not search for strings already found.
 		for _, r := range slices.Backward(splitShards(ranges)) {
 			for _, matchers := range req.Selectors {
 				group.Go(func() error { return lookup.add(ctx, r.Manifest, matchers, name) })
@@ -41,12 +41,13 @@ func (b Blocks) Labels(
 }
 
 // labelLookup collects label names or values. It looks at the rows of a block only if the block's index lists some that
-// are still missing, so its cost follows the size of the answer.
+// are still missing, so its cost follows the size of the answer. A row is an entry of the block's series table: a label
+// set without a metric name.
 type labelLookup struct {
 	reader     *Reader
 	tenant     string
 	mint, maxt int64
-	limit      int
+	limit      int // 0 means no limit.
 
 	mu    sync.Mutex // Guards the fields below.
 	found map[string]bool
@@ -108,6 +109,7 @@ func mayLackData(m *block.Manifest, matchers []*labels.Matcher) bool {
 }
 
 // inPart reports whether a request with matchers covers only part of a block.
+// Without matchers, and for label names, the whole block may answer, as in Prometheus; see source.Source.Labels.
 func (l *labelLookup) inPart(m *block.Manifest, matchers []*labels.Matcher) bool {
 	return len(matchers) > 0 && (m.From < l.mint || m.To-1 > l.maxt)
 }
@@ -176,6 +178,7 @@ func (l *labelLookup) addNames(ctx context.Context, t *SeriesTable, matchers []*
 
 // addMetrics adds the name of each metric that has a matching series. Without matchers, the manifest tells.
 func (l *labelLookup) addMetrics(ctx context.Context, m *block.Manifest, matchers []*labels.Matcher) error {
+	// A corrupt manifest lists no metrics. searchMetrics reports its error.
 	if l.inPart(m, matchers) || slices.ContainsFunc(matchers, isLabelMatcher) || m.Err() != nil {
 		return l.searchMetrics(ctx, m, matchers)
 	}
@@ -199,6 +202,7 @@ func (l *labelLookup) searchMetrics(ctx context.Context, m *block.Manifest, matc
 	if err != nil || t == nil {
 		return err
 	}
+	// A fragment is one metric in one file. Both callbacks return whether to continue.
 	return t.eachSection(ctx, FullRanges([]*block.Manifest{m})[0], matchers, func(frag *Fragment) (bool, error) {
 		if !l.isMissing(frag.Metric) {
 			return true, nil

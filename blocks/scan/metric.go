@@ -44,6 +44,7 @@ func (r *Reader) Metrics(tenant string, m *block.Manifest, mint, maxt int64) *Me
 func (r *MetricReader) Select(ctx context.Context, metric string, matchers ...*labels.Matcher) error {
 	matchers = append(block.MetricSelector(metric), matchers...)
 	ranges := FullRanges([]*block.Manifest{r.block})
+	// A fragment is the metric's rows in one data file. There is no memory budget, and the pages are prefetched.
 	fragments, err := r.reader.Fragments(ctx, nil, r.tenant, matchers, ranges, r.mint, r.maxt, true)
 	if err != nil {
 		return err
@@ -60,9 +61,11 @@ func (r *MetricReader) Select(ctx context.Context, metric string, matchers ...*l
 		}
 	}
 
+	// Close the previous tables only now that passCursor has taken the cursors that are still useful.
 	r.Close()
 	r.tables = tables
-	// A series is in several files if some of its values do not fit its scale.
+	// A file stores values at one scale (number of decimal places), so a series whose values differ in that can be in
+	// several files. Runs groups its rows from all of them.
 	slices.SortStableFunc(all, func(a, b seriesRows) int { return a.ID.Compare(b.ID) })
 	r.series = slices.AppendSeq(r.series, source.Runs(all, func(r seriesRows) encoding.ID { return r.ID }))
 	return nil
@@ -102,7 +105,7 @@ func (r *MetricReader) Labels(i int, builder *labels.ScratchBuilder) (labels.Lab
 	return r.labels.get(first.table.ctx, &first.table.Fragment, first.Row, builder)
 }
 
-// pinnedGroups keeps the label sets of row groups once they are needed, for which the Reader's cache may be too small.
+// pinnedGroups keeps the label sets of each row group that has been read, because the Reader's cache may evict them.
 type pinnedGroups map[cacheKey]*encoding.LabelSets
 
 func (p pinnedGroups) get(

@@ -54,7 +54,8 @@ func (r *round) fetch(file block.File, ranges ...encoding.ByteRange) {
 	}
 }
 
-// wait ends the round, and returns its first error. If the caller holds one of the lookupSlots, another can use it.
+// wait ends the round, and returns its first error. A caller that holds one of the lookupSlots gives it up
+// while it waits.
 func (r *round) wait() error {
 	if slots, ok := r.ctx.Value(lookupSlotsKey{}).(lookupSlots); ok {
 		slots.release()
@@ -103,6 +104,7 @@ func (t *SeriesTable) prefetchMatched(ctx context.Context, matchers []*labels.Ma
 }
 
 // prefetchIndexes fetches what it takes to find and label the series in a mask that have rows in [mint, maxt].
+// These are rounds 3 and 4.
 func (t *SeriesTable) prefetchIndexes(
 	ctx context.Context, sr Range, matchers []*labels.Matcher, rows rowMask, mint, maxt int64,
 ) error {
@@ -142,10 +144,11 @@ func (t *SeriesTable) prefetchIndexes(
 }
 
 // prefetchPages fetches the pages that hold the series of the fragments, which must belong to the table.
+// A fragment is one metric's rows in one data file.
 func (t *SeriesTable) prefetchPages(ctx context.Context, fragments []*Fragment) error {
 	r := t.reader.newRound(ctx, t.tenant)
 	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
+	defer cancel() // Closes the files that At opens.
 	for _, f := range fragments {
 		file := t.reader.objects.At(ctx, f.object, f.desc.Bytes)
 		r.fetch(f.desc, f.PageRanges(file, f.rowRanges(ctx), f.prefetchColumns())...)
@@ -180,7 +183,7 @@ func (f *Fragment) prefetchColumns() []encoding.Column {
 	}
 	cols := []encoding.Column{encoding.Time}
 	for _, c := range f.scanRange.Columns {
-		if physical := f.PhysicalColumn(c); physical >= 0 {
+		if physical := f.PhysicalColumn(c); physical >= 0 { // A column that is always zero is not stored.
 			cols = append(cols, physical)
 		}
 	}
@@ -189,6 +192,9 @@ func (f *Fragment) prefetchColumns() []encoding.Column {
 
 // PrefetchVectors fetches what Vectors needs to read the given instants and labels. It fails if the index of one of the
 // day's projections is unreadable.
+//
+// A projection holds the values of series at instants, five minutes apart; see encoding/projection.go. At the last
+// instant, midnight, the samples in instant 0 of req.Next take precedence.
 func (r *Reader) PrefetchVectors(ctx context.Context, req VectorRequest, instants []int, names []string) error {
 	var pages []int
 	for _, instant := range instants {

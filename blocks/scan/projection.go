@@ -15,6 +15,10 @@ import (
 	"github.com/varvedb/varve/blocks/encoding"
 )
 
+// A projection is a second copy of a block's values, ordered by time instead of by series; see
+// docs/design/projections.md. Each shard has its own. Its index divides a metric into parts, each with consecutive
+// series. A series is identified by its row in the shard's series table, which holds the labels.
+
 // projectedShard is one metric in the projection of a shard.
 type projectedShard struct {
 	reader   *Reader
@@ -117,6 +121,7 @@ func selectorsOf(metric string, selectors [][]*labels.Matcher) [][]*labels.Match
 }
 
 // selectRows returns a mask of the table's rows that are visible and satisfy one of the selectors, or nil for all.
+// A row is visible unless retention hides it; see Manifest.Expired.
 func (s *projectedShard) selectRows(
 	ctx context.Context, metric string, selectors [][]*labels.Matcher,
 ) (rowMask, error) {
@@ -155,8 +160,10 @@ func (s *projectedShard) selectRows(
 }
 
 // projectsOmitted reports whether the projections of a partial block have a series that satisfies matchers, of a metric
-// that the block has no aggregates of. If a projection is corrupt, the block must be rebuilt for a deletion to be sure,
-// so it counts as corrupt here. A partial block has no data of its own.
+// that the block has no aggregates of. A partial block is a downsampled block that omits some metrics to save space.
+//
+// A corrupt projection may hold a deleted series, so here it makes the block count as corrupt. The block is then
+// rebuilt, which loses nothing, because a partial block has no data of its own.
 func (r *Reader) projectsOmitted(
 	ctx context.Context, tenant string, m *block.Manifest, matchers []*labels.Matcher,
 ) (bool, error) {

@@ -150,7 +150,7 @@ func getOrLoad[T any](
 // entryBytes approximates the size of a cache entry with its key.
 const entryBytes = 384
 
-// noPrefetch is the offset from which Reader.read fetches nothing ahead.
+// noPrefetch, as the from argument of Reader.read, disables prefetching.
 const noPrefetch int64 = math.MaxInt64
 
 // read calls decode with a reader for an object, as retryCorrupt does. It first fetches the bytes [from, size).

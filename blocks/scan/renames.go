@@ -47,8 +47,8 @@ func (r *Reader) hasRenamedSeriesIn(ctx context.Context, req RenameRequest, shar
 		views = append(views, m.SplitShards(shard)...)
 	}
 	req.Blocks = views
-	// Series that agree on all labels agree on any one. Usually no GPU has two names, which spares reading the others.
-	// UUID is dcgm-exporter's label for a GPU.
+	// Two series can be equal only if they have the same UUID, dcgm-exporter's label for a GPU. Usually no GPU appears
+	// under two names, so comparing that label first spares reading the other label columns.
 	found, err := r.hasNameConflict(ctx, req, func(label string) bool { return label == "UUID" })
 	if !found || err != nil {
 		return false, err
@@ -56,7 +56,8 @@ func (r *Reader) hasRenamedSeriesIn(ctx context.Context, req RenameRequest, shar
 	return r.hasNameConflict(ctx, req, func(string) bool { return true })
 }
 
-// hasNameConflict reports whether a series agrees with one of another name on the renamed and the compared labels.
+// hasNameConflict reports whether two series have equal values in the renamed and the compared labels, but differ in
+// their metric name or in the spelling of a label, as m{Hostname="a"} and m{hostname="a"} do.
 // Spellings are compared with all rows of the series tables, so that the answer also holds for joins between metrics.
 func (r *Reader) hasNameConflict(ctx context.Context, req RenameRequest, compared func(string) bool) (bool, error) {
 	type name struct{ metric, spelling uint32 }
@@ -125,6 +126,7 @@ func (r *Reader) rowKeys(
 	keys := make([]rowKey, t.Len())
 	for _, label := range t.Names() {
 		position := slices.Index(renamed, label)
+		// SingleReplicaLabels are stored, but are not part of the identity of a series.
 		isIgnored := !compared(label) || slices.Contains(shard.SingleReplicaLabels, label)
 		if position < 0 && isIgnored {
 			continue
@@ -149,6 +151,7 @@ func (r *Reader) rowKeys(
 				continue
 			}
 			if keys[row].spelling&otherBit == 0 { // A label that is there under both names counts once.
+				// A sum does not depend on the order of the labels, which a rename changes.
 				keys[row].hash += hashes[i]
 			}
 			keys[row].spelling |= ownBit

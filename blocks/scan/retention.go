@@ -27,7 +27,7 @@ func RetentionAnnotations(blocks []*block.Manifest, matchers []*labels.Matcher) 
 }
 
 // visibleRows returns a mask of the series table rows whose series have not expired for the metric. The caller must not
-// modify it.
+// modify it. A nil mask selects all rows. A row is a label set without the metric name, so metrics share rows.
 func (t *SeriesTable) visibleRows(ctx context.Context, metric string) (rowMask, error) {
 	if len(t.manifest.Expired) == 0 { // Fast path.
 		return nil, nil
@@ -69,7 +69,7 @@ func (t *SeriesTable) UsedRows(ctx context.Context) ([]bool, error) {
 }
 
 // withData returns those rows of a mask that have visible data in [mint, maxt], of a metric that satisfies matchers.
-// It overwrites the mask.
+// It overwrites the mask. A nil mask selects all rows.
 func (t *SeriesTable) withData(
 	ctx context.Context, rows rowMask, matchers []*labels.Matcher, mint, maxt int64,
 ) (rowMask, error) {
@@ -88,6 +88,7 @@ func (t *SeriesTable) withData(
 			rows[ref.Row] = false // Other metrics need not be asked.
 			return true
 		})
+		// Go on to the next metric or file only while some rows have yet to be found.
 		return rows.count(0, len(rows)) > 0, err
 	})
 	return used, err
@@ -102,6 +103,7 @@ func (r *Reader) ReclaimableBytes(
 		return 0, nil
 	}
 
+	// Without has dropped the files in which all metrics are hidden. Those are freed whole.
 	remaining := map[string]bool{}
 	for _, file := range after.Data {
 		remaining[file.Name] = true

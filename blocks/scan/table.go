@@ -19,6 +19,7 @@ import (
 )
 
 // SeriesTable holds a block's label sets, one per row. IDs and labels are loaded on demand, and cached.
+// The rows are sorted by ID. They have no metric name, because all metrics with the same labels share a row.
 type SeriesTable struct {
 	*encoding.SeriesTable
 	reader   *Reader
@@ -104,6 +105,7 @@ func (t *SeriesTable) labelSets(ctx context.Context, group int) (*encoding.Label
 // UncachedLabelSets returns all labels of at least the rows [from, to).
 func (t *SeriesTable) UncachedLabelSets(ctx context.Context, from, to uint32) (*encoding.LabelSets, error) {
 	return readPart(ctx, t, true, func(r io.ReaderAt) (*encoding.LabelSets, error) {
+		// LastIDs has one entry per row group, so its length is the number of groups.
 		return t.ReadLabelSets(r, t.Group(from), min(t.Group(to)+1, len(t.LastIDs())))
 	})
 }
@@ -275,6 +277,7 @@ func (t *SeriesTable) mayMatch(ctx context.Context, matchers []*labels.Matcher) 
 }
 
 // matchRows returns a mask of the rows that satisfy matchers, ignoring those on __name__.
+// The mask is nil if all rows match.
 func (t *SeriesTable) matchRows(ctx context.Context, matchers []*labels.Matcher) (rows rowMask, err error) {
 	for _, m := range matchers {
 		if m.Name == model.MetricNameLabel {

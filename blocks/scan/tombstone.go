@@ -66,6 +66,7 @@ func (f *Fragment) dropMasked(row uint32, from int, columns [][]int64) {
 	if len(masked) == 0 {
 		return
 	}
+	// row identifies the series in the series table, whereas from and i index its samples or aggregates.
 	times := slices.Clone(columns[0][from:]) // The loop overwrites columns[0] first.
 	for c, column := range columns {
 		kept := column[:min(from, len(column))]
@@ -78,7 +79,8 @@ func (f *Fragment) dropMasked(row uint32, from int, columns [][]int64) {
 	}
 }
 
-// rowInterval returns the time range represented by the row with timestamp t.
+// rowInterval returns the time range represented by the row with timestamp t. An aggregate covers (t-width, t], whereas
+// a TimeRange is [From, To), so both ends move by 1. A raw sample has a width of 1.
 func (f *Fragment) rowInterval(t int64) block.TimeRange {
 	if f.RowType != encoding.SampleRows && t != downsample.RowEnd(t) {
 		return block.TimeRange{From: downsample.RowEnd(t), To: t} // The 00:00 sample; see downsample.MidnightOffset.
@@ -169,6 +171,7 @@ func (r *Reader) MatchesTombstone(
 		if !tomb.TimeRange().Overlaps(m.TimeRange()) {
 			continue
 		}
+		// A downsampled block that has no aggregates of a metric may still have its values in a projection file.
 		found, err = r.projectsOmitted(ctx, tenant, m, selector)
 		if err != nil || found {
 			return found, err
@@ -251,7 +254,7 @@ func (c *Cursor) extent(rr source.Ref, tr block.TimeRange) (first, last int64, e
 			first, last = min(first, from), max(last, to)
 		}
 	}
-	if c.frag.Scale == encoding.ChunkScale {
+	if c.frag.Scale == encoding.ChunkScale { // The file holds native histograms.
 		points, err := c.Histograms(rr, nil)
 		for _, p := range points {
 			add(p.T, p.T)
@@ -270,8 +273,8 @@ func (c *Cursor) extent(rr source.Ref, tr block.TimeRange) (first, last int64, e
 	return first, last, nil
 }
 
-// hasRows reports whether rr has unmasked rows within the scan range. File metadata does not tell for a day of a
-// monthly block, or if tombstones apply.
+// hasRows reports whether rr has unmasked rows within the scan range. Usually, the lookup that found rr has shown that
+// from file metadata. For a day of a monthly block, or if tombstones apply, the rows have to be read.
 func (c *Cursor) hasRows(rr source.Ref) (_ bool, err error) {
 	f := c.frag
 	switch {

@@ -18,6 +18,13 @@ import (
 
 // A projection holds the value of each series at every fifth minute, its "instants"; see encoding.Projection. This file
 // speaks of days and midnight, but the same holds for a projected two-hour range and its end.
+//
+// A series has up to four indexes:
+//
+//   - its index among the stored series of a part, a run of consecutive series of one metric in one shard;
+//   - its number among the selected series of all parts, which Vectors.Append returns;
+//   - its row in the series table of its shard;
+//   - its identity, which is that row counted across all shards, and is the same for every metric.
 
 // VectorRequest selects the series of one metric in the projection of a period.
 type VectorRequest struct {
@@ -111,7 +118,7 @@ func (v *Vectors) selectParts(s *projectedShard) (parts []*vectorPart, err error
 	for i := range s.index {
 		part := &vectorPart{projectedShard: s, ProjectionPart: &s.index[i], len: s.index[i].Series, loaded: noPage}
 		parts = append(parts, part)
-		if selected == nil {
+		if selected == nil { // A nil mask selects all rows.
 			continue
 		}
 		if err := part.loadRows(v.ctx); err != nil {
@@ -147,7 +154,8 @@ func (p *vectorPart) narrow(selected rowMask) {
 // Len returns the number of series.
 func (v *Vectors) Len() int { return v.len }
 
-// SelectionSize returns the bytes that v holds for telling its series from the day's others, however few they are.
+// SelectionSize returns the bytes that v uses to track which series are selected. That depends on the number of stored
+// series, even if few are selected.
 func (v *Vectors) SelectionSize() int {
 	size := len(v.superseded)
 	for _, p := range v.parts {
@@ -337,6 +345,7 @@ func (v *Vectors) addMidnightPart(p *vectorPart, finder *rowFinder) error {
 	if !p.HasValues(encoding.InstantPage(0)) { // Few series are scraped at exactly midnight.
 		return nil
 	}
+	// p has no positions yet and p.first is 0, so series holds indexes among all stored series of the part.
 	series, values, err := v.appendPart(p, 0, nil, nil)
 	if err != nil {
 		return err

@@ -32,7 +32,7 @@ type Identifier struct {
 	hasher   encoding.Hasher
 	labels   []labels.Label
 	values   []string
-	replicas []string // The first results of HAReplica. Searching them is much faster than unique.Make.
+	replicas []string // The first two distinct results of HAReplica. Searching them is faster than unique.Make.
 }
 
 // NewIdentifier returns an Identifier for the series of a metric.
@@ -50,6 +50,7 @@ func (i *Identifier) setMetric(metric string) {
 	}
 	i.metric = metric
 	i.renames = nil
+	// Renames apply only to the metrics of DCGM, NVIDIA's GPU monitoring.
 	if alias.IsDCGM(metric) {
 		i.renames = i.identity.Renames
 	}

@@ -109,6 +109,7 @@ func (j *Join) fetch(in *input) bool {
 	if in.batch == nil || j.err != nil {
 		return false
 	}
+	// A batch is never empty, so in.refs[0] exists.
 	in.refs = in.batch.Refs
 	return true
 }

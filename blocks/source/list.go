@@ -36,7 +36,7 @@ func (t *NameTable) Append(dst []labels.Label, row uint32) []labels.Label {
 // HAReplica implements Table.
 func (t *NameTable) HAReplica(row uint32) string { return t.HAReplicas[row] }
 
-// Batches divides refs, which are in the order of a stream, by metric.
+// Batches divides refs, which are sorted by metric and then by ID, into one batch per metric.
 func (t *NameTable) Batches(refs []Ref, identity Identity) (batches []Batch) {
 	for len(refs) > 0 {
 		b := Batch{Table: t}
@@ -56,7 +56,7 @@ func (t *NameTable) Batches(refs []Ref, identity Identity) (batches []Batch) {
 type List struct {
 	Info     Summary // Its Labels are exact.
 	Replicas []string
-	Batches  []Batch // In the order of a stream.
+	Batches  []Batch // Sorted by metric and then by ID; see Stream.
 	OnClose  func()  // May be nil.
 }
 
@@ -168,7 +168,8 @@ func (l *List) identify(req Request, table *NameTable) []Ref {
 	return refs
 }
 
-// AddHAReplica adds a replica to a result of Selection.HAReplicas, unless that has it, or has two already.
+// AddHAReplica adds a replica to a result of Selection.HAReplicas, which holds at most two distinct ones.
+// Two are enough to tell one replica from several.
 func AddHAReplica(distinct []string, replica string) []string {
 	if len(distinct) < 2 && !slices.Contains(distinct, replica) {
 		return append(distinct, replica)
@@ -186,7 +187,8 @@ func estimateSamples(mint, maxt int64) int64 {
 	return min(1+maxt/intervalMillis-mint/intervalMillis, maxSamples)
 }
 
-// findHistograms looks at one series per batch, because loading chunks is cheaper right before they are decoded.
+// findHistograms reports whether the first series of any batch has native histograms. It does not check the others,
+// because loading chunks is cheaper right before they are decoded.
 func findHistograms(req Request, batches []Batch) (bool, error) {
 	for _, b := range batches {
 		chunks, err := b.Table.AppendChunks(nil, b.Refs[0], req.Start)

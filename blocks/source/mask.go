@@ -32,7 +32,7 @@ func (m *masked) AppendFloats(dst *samples.Floats, mint, maxt int64, limit int) 
 	if m.HasHistograms() { // The histograms may all be deleted, which only the iterator can tell.
 		return samples.AppendByIterator(dst, m, mint, maxt, limit)
 	}
-	// The limit does not apply here, because deleted samples would count toward it.
+	// Read everything, because deleted samples would count toward the limit. A Reader may append more than limit samples.
 	from := dst.Len()
 	if err := samples.Append(dst, m.all, mint, maxt, samples.All); err != nil {
 		return err

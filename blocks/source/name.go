@@ -171,6 +171,7 @@ func (n Name) AppendLabelBytes(dst []byte) []byte {
 }
 
 // builder builds label sets that share a symbol table.
+// Such tables exist because Varve is built with Prometheus' dedupelabels tag.
 type builder struct {
 	labels.ScratchBuilder
 	bytes int // An upper bound on the size of the table.

@@ -82,6 +82,7 @@ func (r *Request) ShardKeys() (keys uint64) {
 	}
 	from, to := r.Within.From, r.Within.To
 	for key := range uint8(encoding.MaxShards) {
+		// The key is the top bits of an ID. Although To is exclusive, smaller IDs can have its key, hence the <=.
 		inRange := (from == nil || key >= from.ShardKey()) && (to == nil || key <= to.ShardKey())
 		if inRange && r.Shard.Contains(encoding.FirstID(key)) {
 			keys |= 1 << key
@@ -218,13 +219,14 @@ type Table interface {
 // Loader provides raw samples.
 type Loader interface {
 	// AppendChunks appends the chunks that overlap the request's time range. It may omit those that end before since
-	// (Unix ms). They must not give one ingester several votes on a sample.
+	// (Unix ms). replicas.Merge resolves conflicting values by vote, with each Chunk.Weight counting ingesters, so the
+	// chunks must not count one ingester twice for a sample.
 	AppendChunks(dst []replicas.Chunk, ref Ref, since int64) ([]replicas.Chunk, error)
 }
 
 // Pacer is an optional interface for the Loader of a NameTable.
 type Pacer interface {
-	// Pace is dedup.Pacer.Pace for a series.
+	// Pace is dedup.Pacer.Pace for a series: it describes the evenly spaced samples at the end of the series.
 	Pace(ref Ref, from, to int64) (_ dedup.Pace, known bool)
 }
 
@@ -271,5 +273,6 @@ type Recent interface {
 	// times include other series. It returns nil if the tenant has no head.
 	HeadStats(ctx context.Context, tenant string, selectors ...[]*labels.Matcher) (*HeadStats, error)
 	// AddVersions adds the versions of the tenant's samples to dst. They reflect every acknowledged change.
+	// A version is a number for each hour that changes with its samples, by which the results cache validates entries.
 	AddVersions(ctx context.Context, tenant string, dst versions.Hours) error
 }

@@ -82,6 +82,7 @@ func (s *Store) Blocks(ctx context.Context, tenant string) ([]tsdb.BlockMeta, er
 
 // syntheticULID derives a stable ULID for a Parquet block, with the time of its newest source.
 func syntheticULID(m *block.Manifest) (id ulid.ULID) {
+	// The sources of a block are the ULIDs of the TSDB blocks that it was made from.
 	hash := sha256.Sum256(fmt.Append(nil, m.Name(), m.From))
 	copy(id[:], hash[:])
 	newest := max(0, block.NewestTime(m.Sources, math.MaxInt64))
@@ -143,8 +144,8 @@ func (v View) DownsampledOnly(mint, maxt int64) []*block.Manifest {
 	return block.JoinAll(block.Overlapping(v.list.downsampledOnly, mint, min(maxt, scan.MaxTime)+1))
 }
 
-// Stored returns the tenant's raw blocks and then its downsampled blocks, each sorted by start time. visible has the
-// same blocks as queries see them. An element differs only if retention may hide series that it has yet to delete.
+// Stored returns the tenant's raw blocks and then its downsampled blocks, each sorted by start time. visible[i] is
+// stored[i] as queries see it. The two differ only if the block may have expired series that are not deleted yet.
 func (s *Store) Stored(ctx context.Context, tenant string) (stored, visible []*block.Manifest, err error) {
 	list, err := s.get(ctx, tenant)
 	if err != nil {

@@ -69,6 +69,7 @@ func (s *Store) installBlockList(t *tenantState, l listing) {
 	}
 	next := &blockList{listing: l, rules: s.opts.Retention.For(t.name), versions: &t.versions}
 	opts := catalog.PeriodOptions{ReplicaLabels: l.Version.ReplicaLabels(), IsCorrupt: isCorrupt}
+	// Blocks with separate HA replicas are hidden as soon as their removal begins, while it can still be undone.
 	next.stored = l.WithoutDroppedReplicas().Periods(opts)
 	// This also hides what a compactor is about to delete, so that a wrong rule shows even if only the compactor has it.
 	next.visible = next.stored.Visible(func(p *catalog.Period, m *block.Manifest) block.Filter {
@@ -202,7 +203,8 @@ func (s *Store) isFresh(t *tenantState, list *blockList) bool {
 		return false
 	}
 	age := s.opts.Now().Sub(list.syncedAt)
-	return age.Abs() <= s.staleAfter(list) // A block list from a clock that was ahead hides too much.
+	// A negative age means that the clock was ahead. Retention goes by syncedAt, so the list may hide unexpired series.
+	return age.Abs() <= s.staleAfter(list)
 }
 
 // staleAfter returns the age at which a query must sync list. It is shorter for empty block lists, which are not synced

@@ -14,8 +14,8 @@ import (
 // AddVersions adds the versions of the tenant's blocks, tombstones and retention to dst, which must cover whole days.
 // These are numbers that change with the samples of an hour (see package versions), not versions of the catalog.
 //
-// Call it after adding those of the ingesters. Once raw samples have expired, any sample of a day can decide whether
-// the day is read from aggregates, so AddVersions gives all hours of such a day the same version.
+// Once raw samples have expired, any sample of a day can decide whether the day is read from aggregates, so all hours
+// of such a day get one combined version. Add the ingesters' versions to dst first, so that it reflects them too.
 func (s *Store) AddVersions(ctx context.Context, tenant string, dst versions.Hours) error {
 	list, err := s.get(ctx, tenant)
 	if err != nil {
@@ -41,7 +41,7 @@ func (s *Store) ListVersion(ctx context.Context, tenant string) (hash uint64, ag
 // hashItems adds up the hashes of the items, so that their order does not matter.
 func hashItems(items map[versions.Item]bool) (hash uint64) {
 	for item := range items {
-		// The days of a month share an ID, so mix in the time. An odd factor loses no bits of the hash.
+		// The days of a monthly block share an ID, so mix in the time. An odd factor loses no bits of the hash.
 		hash += xxhash.Sum64String(item.ID) * uint64(item.MinTime|1)
 	}
 	return hash
@@ -67,7 +67,7 @@ func (s *blockList) items() map[versions.Item]bool {
 	for _, t := range s.Tombstones {
 		items[versions.Item{ID: t.ID.String(), MinTime: t.From, MaxTime: t.To - 1}] = true
 	}
-	for _, day := range s.Version.Awaited {
+	for _, day := range s.Version.Awaited { // The days that a restore has yet to copy.
 		items[versions.Item{ID: "awaited", MinTime: day.From, MaxTime: day.To - 1}] = true
 	}
 	return items

@@ -140,6 +140,7 @@ func add(values []uint64, n uint64) {
 }
 
 // Link gives all hours that overlap [mint, maxt] (Unix ms) one version, which changes if any of theirs does.
+// It serves days whose raw samples have expired, where one new sample can change how the whole day is read.
 func (h Hours) Link(mint, maxt int64) {
 	values := h.Within(mint, maxt)
 	sum := uint64(0)

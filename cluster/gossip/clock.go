@@ -30,6 +30,7 @@ func medianOffset(offsets []time.Duration, peers int) time.Duration {
 // ClockLag returns how far the local clock is behind the cluster median, or a negative duration if it is ahead.
 // Detecting skew requires at least three members.
 func (g *Gossip) ClockLag() time.Duration {
+	// Count the live members other than this one.
 	peers := g.Membership().count(true) - 1
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -47,6 +48,7 @@ func (d delegate) NotifyPingComplete(n *memberlist.Node, rtt time.Duration, payl
 		return
 	}
 	peerTime := time.UnixMilli(int64(binary.BigEndian.Uint64(payload)))
+	// The peer read its clock about half a round trip ago.
 	offset := peerTime.Add(rtt / 2).Sub(d.g.now())
 	d.g.mu.Lock()
 	defer d.g.mu.Unlock()

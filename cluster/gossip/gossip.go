@@ -155,6 +155,7 @@ func (g *Gossip) initIdentity() {
 
 func (g *Gossip) memberlistConfig() (*memberlist.Config, error) {
 	c := memberlist.DefaultLANConfig()
+	// To memberlist, a restarted process is a new node. members.membership picks one process for each name.
 	c.Name = fmt.Sprintf("%s/%016x", g.self.Name, g.self.Process)
 	c.Label = g.cfg.Cluster
 	c.BindAddr, c.BindPort, _ = splitAddress(g.cfg.Listen)
@@ -380,6 +381,7 @@ func (g *Gossip) SyncNewPeers(synced map[uint64]bool) bool {
 	if err := g.broadcast(time.Second); err != nil {
 		g.log.Debug("failed to broadcast member metadata", "err", err)
 	}
+	// Joining a known peer forces a push/pull sync, which carries the metadata that broadcast has given to memberlist.
 	forEachAddress(peers, func(address string) {
 		if _, err := g.list.Join([]string{address}); err != nil {
 			g.log.Debug("failed to sync with member", "address", address, "err", err)
@@ -425,6 +427,7 @@ func (g *Gossip) publishLoop(ctx context.Context) {
 		g.mu.Lock()
 		s := g.members.membership()
 		g.mu.Unlock()
+		// Wake those who wait on the previous Membership's Superseded channel.
 		close(g.current.Swap(s).superseded)
 		if loop.Sleep(ctx, 20*time.Millisecond) != nil {
 			return
@@ -452,6 +455,7 @@ func (d delegate) NotifyAlive(n *memberlist.Node) error {
 	d.g.mu.Lock()
 	defer d.g.mu.Unlock()
 	if meta.Bucket != d.g.self.Bucket {
+		// Remember the rejected ingester for Membership.Foreign.
 		if meta.State == Active && meta.Roles.Has(Ingester) {
 			d.g.members.foreign[meta.Name] = d.g.now()
 			d.g.schedulePublish()
@@ -478,6 +482,7 @@ func (d delegate) handleAlive(n *memberlist.Node) {
 	g := d.g
 	g.mu.Lock()
 	defer g.mu.Unlock()
+	// If this is a predecessor with the local member's name, make sure that peers prefer the local process.
 	g.supersede(&meta)
 	if meta.State == Left {
 		g.members.markGone(&meta, true, g.now())

@@ -148,6 +148,7 @@ func (l *members) expire(now time.Time) bool {
 }
 
 // membership selects one process per name, preferring the highest incarnation.
+// The incarnation is 0 until a process claims its name, and then normally its start time; see Gossip.ClaimName.
 func (l *members) membership() *Membership {
 	s := &Membership{Left: map[string]time.Time{}, superseded: make(chan struct{})}
 	s.Foreign = slices.Sorted(maps.Keys(l.foreign))

@@ -138,7 +138,7 @@ func (s *Meta) validate() error {
 	switch {
 	case s.Name == "":
 		return errors.New("node name is empty")
-	case strings.Contains(s.Name, "/"):
+	case strings.Contains(s.Name, "/"): // Memberlist knows a process as "<node name>/<process ID>".
 		return fmt.Errorf("node name %q contains a slash", s.Name)
 	case strings.Contains(s.Name+s.Zone+s.Host, "\x00"):
 		return fmt.Errorf("name, zone or host of node %q contains a NUL", s.Name)

@@ -30,6 +30,7 @@ func (g *Gossip) Rivals() (rivals []Member) {
 func (g *Gossip) ClaimName() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
+	// Among processes with one name, peers use the live one with the highest incarnation. 0 means no claim.
 	g.self.incarnation = uint64(g.self.Started.UnixMilli())
 	for _, m := range g.members.known {
 		g.supersede(&m.Meta)

@@ -99,6 +99,7 @@ type entryJSON struct {
 
 func entryDir(name string) string { return path.Join(dir, url.PathEscape(name)+".d") }
 
+// objectName pads the timestamp with zeros, so that the names of an entry's versions sort by time.
 func objectName(name string, written time.Time) string {
 	return path.Join(entryDir(name), fmt.Sprintf("%020d.json", max(0, written.UnixMilli())))
 }
@@ -286,12 +287,13 @@ func readVersion(ctx context.Context, bkt objstore.Bucket, object, name string) 
 	if err != nil {
 		return nil, err
 	}
+	// An entry in a newer format is an error, and must not pass for a corrupt one.
 	if err := format.Check(content); err != nil {
 		return nil, fmt.Errorf("%s: %w", object, err)
 	}
 	var d entryJSON
 	err = json.Unmarshal(content, &d)
-	lossWithoutSlots := !d.LostAt.IsZero() && d.Lost.Empty()
+	lossWithoutSlots := !d.LostAt.IsZero() && d.Lost.Empty() // Write never stores this combination.
 	corrupt := err != nil || d.Name != name || d.Held == nil || lossWithoutSlots
 	if corrupt {
 		// Assume the worst: if the entry counted as absent, queries would silently miss the ingester's samples.

@@ -14,6 +14,7 @@ func (s *State) deriveCompactors(prev *State, cfg Config, in Input) {
 	s.compactorSeenAt = compactorSeenAt(prev, in)
 	s.HasCompactor = !s.compactorSeenAt.IsZero() && in.Now.Sub(s.compactorSeenAt) <= cfg.RestartTimeout
 	role := gossip.Compactor
+	// Until the registry has been read, the cluster may have a compactor that is down; see compactorSeenAt.
 	if !s.HasCompactor && !in.RegistryReadAt.IsZero() {
 		role = gossip.Ingester
 	}

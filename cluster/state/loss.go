@@ -45,6 +45,8 @@ func Losses(ingesters, markers []registry.Entry, abandoned []string) (losses []L
 }
 
 // PendingUploaders returns the ingesters that share a slot with l and have not completed a recovery upload for it.
+// A slot is a hash partition of the series, so those ingesters may have the remaining replicas; see package slots.
+// Entry.RecoveryUploads holds the Time of the last loss of each name that the ingester has uploaded for.
 func (l *Loss) PendingUploaders(ingesters []registry.Entry) (names []string) {
 	for _, e := range ingesters {
 		if e.Name != l.Name && e.HeldOrLost().Overlaps(l.Slots) && e.RecoveryUploads[l.Name] < l.Time {
@@ -92,6 +94,7 @@ func (s *State) RecoveryStatus(r *Replica, cfg Config) (uploaded bool, status st
 	if cfg.ReplicationFactor < 2 {
 		return false, "data loss with no other replicas; use /cluster/forget to accept the loss"
 	}
+	// r.since is when r lost its data. Gossip can report a loss before this member has read it from the registry.
 	i := slices.IndexFunc(s.Losses, func(l Loss) bool { return l.Name == r.Name && l.Time == r.since.UnixMilli() })
 	if i < 0 {
 		return false, "data loss; recovery uploads will start shortly and take a few minutes"

@@ -18,6 +18,7 @@ type diskLoss struct {
 }
 
 // diskLosses returns what the registry shows each ingester to have lost, by name.
+// An abandoned ingester has been gone for abandonAfter, and counts as having lost all that it held.
 func diskLosses(entries []registry.Entry, abandoned []string) map[string]diskLoss {
 	losses := map[string]diskLoss{}
 	for _, e := range entries {
@@ -30,8 +31,10 @@ func diskLosses(entries []registry.Entry, abandoned []string) map[string]diskLos
 		if lost.Empty() {
 			continue
 		}
+		// The samples before the watermark were already in the bucket.
 		l := diskLoss{slots: lost, LostRange: series.LostRange{From: e.KnownWatermark(), To: at.UnixMilli()}}
-		// An ingester and its marker describe the same replica, which must not count twice toward a quorum.
+		// A marker is a second entry, which a host crash or /cluster/forget adds for an ingester. Both describe the
+		// same replica, which must not count twice toward a quorum.
 		name := strings.TrimSuffix(e.Name, registry.MarkerSuffix)
 		if other, ok := losses[name]; ok {
 			l.slots = l.slots.Union(other.slots)

@@ -125,6 +125,7 @@ func HeldByPeers(name string, s *gossip.Membership, entries []registry.Entry) (h
 
 // checkClock returns an error if the local clock is too far from the cluster median. A slow clock would reject valid
 // samples as too far in the future, and clients do not retry those.
+// lag is positive if the clock is behind, and gracePeriod is how far in the future a sample may be.
 func checkClock(lag, gracePeriod time.Duration) error {
 	if lag.Abs() <= max(gracePeriod/2, time.Minute) {
 		return nil
@@ -154,6 +155,7 @@ func CheckBucket(s *gossip.Membership, entries []registry.Entry, self, clusterID
 		}
 	}
 	// Only a bucket that has never had an active ingester is in doubt, so a stranger cannot disturb a running cluster.
+	// s.Foreign lists the active ingesters that gossip has rejected for using another bucket.
 	if len(s.Foreign) > 0 && len(active) == 0 && len(OtherIngesters(ExceptNone, entries)) == 0 {
 		return series.Errorf(series.Unavailable, "bucket mismatch: active ingesters %s use another bucket; "+
 			"check --objstore.config-file", FormatNames(s.Foreign))
@@ -175,7 +177,8 @@ func FormatNames(names []string) string {
 	return strings.Join(names, ", ")
 }
 
-// Rulers assigns the rule groups to the active rulers. Those with a skewed clock are the last resort.
+// Rulers returns the live rulers, active or leaving, among which rendezvous hashing divides the rule groups. Rulers
+// with a skewed clock are included only if there are no others.
 func Rulers(s *gossip.Membership) slots.Rendezvous {
 	isRuler := func(m *gossip.Member) bool {
 		return m.Roles.Has(gossip.Ruler) && m.Alive && (m.State == gossip.Active || m.State == gossip.Leaving)

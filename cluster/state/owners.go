@@ -111,6 +111,8 @@ func recentEntries(entries []registry.Entry, restartTimeout time.Duration) []reg
 		}
 	}
 	return slices.DeleteFunc(slices.Clone(entries), func(e registry.Entry) bool {
+		// A running ingester rewrites its entry every RenewalInterval, so it may have died that long after e.Written. A
+		// joining one has never been active.
 		return e.Joining || newest.Sub(e.Written) > RenewalInterval+restartTimeout+maxClockSkew
 	})
 }

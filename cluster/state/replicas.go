@@ -37,6 +37,7 @@ func (s *State) deriveReplicas(prev *State, cfg Config, in Input) {
 	s.Replicas = findReplicas(s.Gossip, s.Entries, s.RegistryReadAt, recentlyOwned(s.Owned, s.FormerOwners), in.Now)
 	s.PartitionedSince = partitionedSince(s.Replicas, cfg.ReplicationFactor, prev.PartitionedSince, in.Now)
 	// During a possible partition, a querier that cannot read the registry does not know which slots have moved.
+	// Ingesters wait for PropagationDelay before they use a new slot, so a shorter partition or a newer copy is safe.
 	partitioned := !s.PartitionedSince.IsZero() && in.Now.Sub(s.PartitionedSince) > cfg.PropagationDelay
 	registryStale := in.Now.Sub(s.RegistryReadAt) > cfg.PropagationDelay
 	if cfg.Roles.Queries() && partitioned && registryStale {
@@ -52,6 +53,8 @@ func (s *State) AllowsMinimalReads(cfg Config, now time.Time) bool {
 	// Also check the wall clock, because the monotonic clock stops while the host is suspended.
 	age := max(now.Sub(s.RegistryReadAt), now.Round(0).Sub(s.RegistryReadAt.Round(0)))
 	joining := slices.ContainsFunc(s.Entries, func(e registry.Entry) bool { return e.Joining })
+	// Ingesters use a slot only PropagationDelay after registering it, so a younger copy of the registry lacks none. A
+	// marker means that some samples may have fewer replicas than a quorum; see registry.Entry.UnderReplicated.
 	return s.PartitionedSince.IsZero() && age < cfg.PropagationDelay && len(s.Markers) == 0 && !joining
 }
 

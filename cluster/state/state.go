@@ -82,7 +82,7 @@ func Initial(replicationFactor int) *State {
 func Next(prev *State, cfg Config, in Input) *State {
 	ingesters, markers := SplitMarkers(in.Registry)
 	entries := withoutDeparted(ingesters, in.RegistryReadAt, in.Gossip)
-	abandoned := abandonedIngesters(in.Gossip, entries, in.StartedAt, in.Now)
+	abandoned := abandonedIngesters(in.Gossip, entries, in.StartedAt, in.Now) // Not expected to return.
 	s := &State{
 		Gossip:         in.Gossip,
 		Entries:        entries,
@@ -146,6 +146,7 @@ func SplitMarkers(entries []registry.Entry) (ingesters, markers []registry.Entry
 
 // withoutDeparted drops the entries of ingesters that left after the registry was read. An ingester always deregisters
 // before it announces its departure.
+// An entry that was read after the departure must therefore be a new one, and stays.
 func withoutDeparted(entries []registry.Entry, readAt time.Time, s *gossip.Membership) []registry.Entry {
 	return slices.DeleteFunc(slices.Clone(entries), func(e registry.Entry) bool {
 		left, ok := s.Left[e.Name]

@@ -92,6 +92,7 @@ func (c *loadCommand) prepare(now time.Time) (*load, error) {
 	if l.from, err = cliutil.ParseTime(c.From, now, now.UnixMilli()); err != nil {
 		return nil, fmt.Errorf("--from: %w", err)
 	}
+	// Fleet.NewScraper starts no earlier than this.
 	if l.from < fleet.Epoch().AddDate(0, 0, 1).UnixMilli() {
 		return nil, fmt.Errorf("invalid --from %s: must be at least a day after the simulation epoch (%s)",
 			c.From, fleet.Epoch().Format(time.DateOnly))

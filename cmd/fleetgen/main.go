@@ -42,6 +42,7 @@ func run(ctx context.Context, args []string, stdout io.Writer) error {
 			"Samples depend only on the seed and flags, not on the start time."),
 		kong.Vars{"failures": strings.Join(fleet.FailureKinds(), ", ")},
 		kong.Writers(stdout, os.Stderr),
+		// Kong calls this after printing help. Parsing then continues, and may return an error that must be ignored.
 		kong.Exit(func(int) { printedHelp = true }),
 		kong.ConfigureHelp(kong.HelpOptions{Compact: true}),
 		kong.WithHyphenPrefixedParameters(true), // For --from -14d.

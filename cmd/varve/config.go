@@ -230,7 +230,8 @@ func (f *serveCmd) compactorConfig() compactor.Config {
 	return c
 }
 
-// diskReserve is what caches and work directories leave free, so that they yield before an ingester rejects writes.
+// diskReserve returns the bytes that caches and work directories leave free. It exceeds the ingester's minimum, so that
+// they stop growing before the ingester rejects writes.
 func (f *serveCmd) diskReserve() int64 { return 2 * int64(f.Ingester.MinFreeDisk) }
 
 // defaultCompactorConcurrency allows one shard per CPU and GiB of memory, and leaves half of them to any other
@@ -246,7 +247,7 @@ func defaultCompactorConcurrency(roles gossip.Role, cpus int, memoryLimit int64)
 func (f *serveCmd) distributorConfig() distributor.Config {
 	c := distributor.DefaultConfig()
 	c.MaxBodyBytes = int(f.Write.MaxBody)
-	// The memory of a request has no flag. It keeps its default ratio to the size of the decoded body.
+	// MaxRequestBytes has no flag. It keeps its default ratio to MaxDecodedBytes.
 	memoryPerDecodedByte := c.MaxRequestBytes / c.MaxDecodedBytes
 	c.MaxRequestBytes = int(f.Write.MaxDecoded) * memoryPerDecodedByte
 	c.MaxDecodedBytes = int(f.Write.MaxDecoded)
@@ -278,7 +279,7 @@ func (f *serveCmd) querierConfig() querier.Config {
 	c.MaxMemory = int64(f.Query.MaxMemory)
 	c.CacheBytes = f.memory.resultsCache
 	c.SlowQueryThreshold = f.Query.LogQueriesLongerThan
-	// Go shares the CPUs equally among running queries, so more slots would let a flood delay everyone else for longer.
+	// Go shares the CPUs equally among running queries, so a higher limit lets a flood delay everyone else for longer.
 	c.MaxConcurrent = cmp.Or(f.Query.MaxConcurrent, max(4, 2*runtime.GOMAXPROCS(0)))
 	c.SplitSamples = f.Query.SplitSamples
 	c.LookbackDelta = f.Query.LookbackDelta

@@ -99,7 +99,7 @@ func (c *configFile) flatten(key string, n *yaml.Node) error {
 	case yaml.MappingNode:
 		for i := 0; i < len(n.Content); i += 2 {
 			name, value := n.Content[i], n.Content[i+1]
-			// A missing space, as in {key:value}, makes the value part of the key, which errors would then quote.
+			// A missing space, as in {key:value}, makes a possibly secret value part of the key, which errors quote.
 			if strings.ContainsAny(name.Value, ":= ") {
 				return c.errorf(name.Line, "keys must not contain colons, equals signs or spaces")
 			}

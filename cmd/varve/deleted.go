@@ -14,8 +14,8 @@ import (
 // refreshTimeout is short, because many requests must succeed while the bucket hangs. The sync goes on afterward.
 const refreshTimeout = 250 * time.Millisecond
 
-// closeToDeleted makes the routes reject deleted tenants, unless they manage the deletion. That takes a credential for
-// all tenants, so that a tenant cannot reverse its own offboarding. The distributor checks writes itself.
+// closeToDeleted makes the routes reject deleted tenants. The routes that manage a deletion stay open to a credential
+// for all tenants only, so that a tenant cannot reverse its own offboarding. The distributor checks writes itself.
 func (s *server) closeToDeleted(routes []route) []route {
 	// Only queriers and rulers have a bucket store. The other roles serve nothing of a tenant but writes.
 	if s.bucketStore == nil {
@@ -50,7 +50,7 @@ func (s *server) rejectDeleted(route route, managesDeletion bool) http.HandlerFu
 }
 
 // readCatalogs brings the catalogs of a request's tenants up to date. A commit checks for a deletion itself (see
-// catalog.AsTenant), but rule groups and statements are stored without one.
+// catalog.AsTenant), but rule groups and billing statements are stored without a commit.
 func (s *server) readCatalogs(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(bucket.WithoutCache(ctx), 5*time.Second)
 	defer cancel()
@@ -66,6 +66,7 @@ func (s *server) checkNotDeleted(ctx context.Context) error {
 		// View is called only because it reads the catalog if that is due.
 		_, _ = s.bucketStore.View(refreshCtx, name)
 		// A deletion counts even if it cannot be confirmed: unlike a write, a wrongly rejected request loses nothing.
+		// Recheck returns the last version seen even with an error.
 		v, _ := s.catalog.Recheck(ctx, name)
 		if err := v.CheckOpen(name); err != nil {
 			return err

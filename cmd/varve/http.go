@@ -31,6 +31,7 @@ func (f *serveCmd) authConfig() (auth.Config, error) {
 				"out, set --auth.anonymous-scopes=read,write,metrics", f.Web.ListenAddress)
 		}
 		c.AnonymousScopes = auth.AllScopes()
+		// Guard against DNS rebinding, by which a web page could reach a server on loopback.
 		c.LocalOnly = true
 	}
 	return c, nil
@@ -131,7 +132,7 @@ func (s *server) newHTTPServer() *http.Server {
 	}
 }
 
-// httpErrorLog receives the errors of net/http. It limits all but panics, because any client can cause them.
+// httpErrorLog receives the errors of net/http. Any client can cause errors, so all but panics are rate-limited.
 type httpErrorLog struct {
 	log     *slog.Logger
 	limiter transport.LogLimiter

@@ -92,7 +92,8 @@ func (s *server) start(ctx context.Context) error {
 	if s.flags.ReadOnly {
 		return nil
 	}
-	// Lock the data directory first. A name conflict with another process that uses it would write to it.
+	// Lock the data directory before joining the cluster. If another process uses the directory, the resulting conflict
+	// of node names would make this one write there.
 	if s.ingester != nil {
 		if err := s.claimDataDir(); err != nil {
 			return err
@@ -106,8 +107,9 @@ func (s *server) start(ctx context.Context) error {
 		return err
 	}
 
-	// The probe runs beside the WAL replay, so that a bucket outage does not delay it. Only a data directory that may be
-	// a copy of another waits, because it must accept no samples before it is admitted.
+	// The probe checks that the bucket works and belongs to this installation; see bucketProbe. It runs concurrently, so
+	// that a bucket outage does not delay the WAL replay. The replay waits only if the data directory may be a copy of
+	// another, which must accept no samples before the probe has passed.
 	s.probing.Go(func() error {
 		err := s.probe.run(ctx, s.cluster)
 		if err != nil {

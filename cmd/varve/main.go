@@ -65,6 +65,7 @@ func run(e cli.Env, args []string) error {
 	if errors.Is(err, errExit) {
 		return nil
 	}
+	// Even without known secrets, a Redactor masks the credentials in URLs.
 	return secret.NewRedactor(nil).Redact(err)
 }
 

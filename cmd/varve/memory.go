@@ -80,7 +80,8 @@ func divideMemory(limit int64, roles gossip.Role) memoryShares {
 // to an existing series does not allocate, so collections are rare at any GOGC. A smaller headroom therefore saves
 // gigabytes of memory at little CPU cost. Queries do allocate, so the headroom grows back to Go's default while they
 // account for much of the garbage. A small heap may then grow further, because one collection costs as much as several
-// queries. The GPU model's own queries get less: they never stop, so they would double the heap for good.
+// queries. Routine queries, with which rulers compute the GPU model (package gpu), get less headroom: they never stop,
+// so they would double the heap for good.
 const (
 	minHeadroom      = 48 << 20  // bytes
 	headroomPercent  = 16        // of the live heap
@@ -92,8 +93,8 @@ const (
 
 // The runtime starts a collection when at least 70% of the headroom is used up, and makes whoever allocates the rest do
 // a proportional part of the work. With a heap of 8 GiB, that rest is at most 400 MiB. Once a block cut has taken most
-// of it, a write of 1 MiB owes seconds. For a large heap, Varve therefore starts the collection itself, at about the
-// same point, and sets GOGC higher than a collection usually needs.
+// of it, a write of 1 MiB spends seconds in such GC assists. For a large heap, Varve therefore starts the collection
+// itself, at about the same point, and sets GOGC higher than a collection usually needs.
 const (
 	largeHeap    = 1 << 30 // bytes; collecting it takes about a second
 	startPercent = 70      // of the headroom

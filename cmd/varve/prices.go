@@ -47,7 +47,7 @@ func (s *server) reloadPrices() error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	i := slices.IndexFunc(r.files, func(f *watchedFile) bool { return f.name == "prices" })
-	if i < 0 {
+	if i < 0 { // The flag is not set.
 		return nil
 	}
 	file := r.files[i]

@@ -77,6 +77,7 @@ func (s *server) guardBucket(ctx context.Context) error {
 	if errors.Is(err, installation.ErrRefused) {
 		return err
 	}
+	// A copy is a clone of a data directory whose original may still be in use. A copy must pass the probe again.
 	s.probe.mayBeCopy = guard.MayBeCopy()
 	s.probe.passedBefore = guard.Probed() && !isWaiting(err) && !s.probe.mayBeCopy
 	return nil
@@ -164,6 +165,7 @@ func (p *bucketProbe) admit(ctx context.Context, c *cluster.Cluster) error {
 	if err := p.guard.Admit(ctx, c.InstallationPeers()); err != nil {
 		return err
 	}
+	// Gossip the installation's ID, so that members with new disks can be admitted too.
 	return c.Vouch(p.guard.ID())
 }
 

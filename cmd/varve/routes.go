@@ -133,6 +133,7 @@ func (s *server) addQueryRoutes(t *routeTable) {
 		"parse_query", "status/active_queries")
 	api(t.queryOneTenant, "status/tsdb")
 
+	// s.ruler is set in every process that runs queries, even without the ruler role.
 	reports := capacity.NewHandler(capacity.Options{
 		Settings:       s.reportSettings.Load,
 		Query:          s.querier.Evaluate,

@@ -89,7 +89,8 @@ func (f *serveCmd) rulerConfig(address string) ruler.Config {
 	model.NodeLabels = withCustom(f.Slots.NodeLabels, model.NodeLabels)
 	// This text is hashed into the model's settings. If it changes, late samples no longer correct earlier results.
 	model.QuerySettings = fmt.Sprint(f.aliases, f.ReplicaLabels, f.TenantReplicaLabels, f.Query.LookbackDelta)
-	// The doctor works even if the model is not recorded, which a nil c.GPU stands for.
+	// The doctor, which diagnoses a tenant's GPU metrics, needs the configuration even with --no-gpu.model. c.GPU then
+	// stays nil, which turns recording off.
 	c.Doctor = model
 	if f.GPU.Model {
 		c.GPU = &model
@@ -149,7 +150,8 @@ func (s *server) reportLateSamples(ctx context.Context) {
 // crashReportFile, under --storage.path, receives a copy of the runtime's output if the process crashes.
 const crashReportFile = "crash-report"
 
-// trackCrashes passes the crash report of the previous process to the ruler, and prepares that of this one.
+// trackCrashes passes the crash report of the previous process to the ruler, and prepares that of this one. The ruler
+// quarantines the rule group, if any, that caused the crash.
 func (s *server) trackCrashes(ctx context.Context) error {
 	if err := os.MkdirAll(s.flags.StoragePath, 0o777); err != nil {
 		return err
@@ -170,7 +172,8 @@ func (s *server) trackCrashes(ctx context.Context) error {
 		return err
 	}
 
-	// The report names the rule group only with this setting, which go:debug directives do not accept.
+	// The rule group is a pprof label of its goroutines. Tracebacks print labels only with this setting, which go:debug
+	// directives do not accept.
 	godebug := strings.TrimPrefix(os.Getenv("GODEBUG")+",tracebacklabels=1", ",")
 	if err := os.Setenv("GODEBUG", godebug); err != nil {
 		return err

@@ -83,7 +83,7 @@ type server struct {
 	log      *slog.Logger
 	flags    *serveCmd
 	registry *prometheus.Registry
-	queries  *budget.Pool
+	queries  *budget.Pool // The memory that all queries share.
 	reloader *reloader
 	started  time.Time
 
@@ -94,7 +94,7 @@ type server struct {
 	catalog     *catalog.Catalog
 	probe       *bucketProbe        // Nil with --read-only.
 	cluster     *cluster.Cluster    // Nil if standalone.
-	standalone  *cluster.Standalone // Nil in a cluster.
+	standalone  *cluster.Standalone // Nil in a cluster, and without an ingester.
 	ingester    *ingester.Ingester
 	rangeCache  *rangecache.Reader
 	bucketStore *store.Store
@@ -110,7 +110,7 @@ type server struct {
 	links      []web.Link
 	http       *http.Server
 	background errgroup.Group
-	probing    errgroup.Group // Its error is a refusal of the bucket.
+	probing    errgroup.Group // Runs probe, and fails if this process may not use the bucket.
 	stopping   atomic.Bool
 	shutdown   context.CancelFunc // Makes run return.
 	bootMarker cluster.BootMarker // File that reveals a host crash at the next start. Zero without an ingester.
@@ -119,6 +119,7 @@ type server struct {
 // newServer wires the components without starting them. It opens the listener first, so that a port conflict is
 // reported before a long WAL replay.
 func newServer(ctx context.Context, f *serveCmd, log *slog.Logger) (_ *server, err error) {
+	// Refuse a data directory that still has samples in the WAL format of an earlier build.
 	if f.roles.Has(gossip.Ingester) { // First, because even opening the bucket may write.
 		if _, err := ingester.CheckOldWALs(f.ingesterConfig().Dir); err != nil {
 			return nil, err
@@ -211,7 +212,7 @@ func (s *server) initCatalog() {
 	s.catalog.DirReadOnly = false
 	s.catalog.Logger = s.log.With("component", "catalog")
 	if s.flags.ReadOnly {
-		s.catalog.Dir = "" // A copy may be older than what this disk has seen.
+		s.catalog.Dir = "" // Disable that check: a copy of the bucket may be older than what this disk has seen.
 	}
 	host, _ := os.Hostname() // It is only for display.
 	member := cmp.Or(s.flags.Node.Name, host)

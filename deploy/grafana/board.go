@@ -100,6 +100,7 @@ func (b *board) filter(label, title, metric string) {
 func (b *board) expand(expr string) string {
 	expr = strings.Join(strings.Fields(expr), " ")
 	expr = strings.ReplaceAll(expr, "$filter", strings.Join(b.matchers, ", "))
+	// Tidy up what an empty $filter and a line break after a parenthesis leave behind.
 	return strings.NewReplacer("{}", "", "( ", "(").Replace(expr)
 }
 
@@ -250,6 +251,7 @@ func (b *board) table(width uint32, title, description, labels string, columns .
 
 	var targets []cog.Builder[variants.Dataquery]
 	for i, c := range columns {
+		// Grafana appends the ID of the query (see target) only if the panel has several.
 		field := "Value"
 		if len(columns) > 1 {
 			field = fmt.Sprintf("Value #%c", 'A'+i)

@@ -23,6 +23,7 @@ const (
 )
 
 // total returns the sum of a ledger metric over the dashboard's range. matchers is empty or starts with a comma.
+// $filter is not a Grafana variable: the board replaces it with b.matchers, to which each call of b.filter adds one.
 func total(metric, by, matchers string) string {
 	if by != "" {
 		by = " by (" + by + ") "
@@ -40,7 +41,7 @@ func orZero(expr, metric, by string) string { return expr + " or 0 * " + total(m
 func wattHours(metric, by string) string { return total(metric, by, "") + " / 3600" }
 
 // perRecordedSecond divides by the time that the ledger covers in each step of a graph. That series has no labels, so a
-// restricted credential cannot read it, and gets the whole step instead.
+// credential that is restricted by matchers, such as {team="a"}, cannot read it, and divides by the whole step instead.
 const perRecordedSecond = " / (sum(sum_over_time(" + gpu.LedgerRecordedSeconds +
 	"[$__interval])) or vector($__interval))"
 
@@ -185,8 +186,9 @@ func capacity() *board {
 	b.stat(4, "Wasted GPU-hours", "short", "The time in which allocated GPUs were idle or stalled.", waste)
 	b.stat(4, "Cost of waste", "short", "Wasted GPU-hours times the price above.", "("+waste+") * $price")
 	b.stat(4, "Energy", "watth", "Energy of the GPU boards.", wattHours(gpu.LedgerTeamJoules, ""))
+	// A team's credential cannot read the series of racks, so it sees no value rather than a misleading 0.
 	b.stat(4, "Failures", "none", "How often a GPU became unhealthy or left its node.",
-		orZero(total(gpu.LedgerFailures, "", ""), gpu.LedgerRackSeconds, "")) // Unknown to a team, rather than 0.
+		orZero(total(gpu.LedgerFailures, "", ""), gpu.LedgerRackSeconds, ""))
 
 	b.row("Supply and demand")
 	b.gpusByState(12, teams)

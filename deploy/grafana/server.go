@@ -1,13 +1,17 @@
 package main
 
+// server returns the dashboard of Varve's own metrics. $filter stands for the matchers that b.filter adds, and the
+// first argument of a panel is its width in Grafana's grid of 24 columns.
 func server() *board {
 	b := newBoard("server", "Varve", "now-1h", "15s", "Varve's own metrics. Scrape /metrics of every member.")
 	b.filter("job", "Job", "varve_build_info")
 	b.filter("instance", "Instance", "varve_build_info")
 	b.linkTo("/status")
+	// The empty alternative in "$job|" also matches alerts that lack the label.
 	b.annotate("Alerts", firing(`alertname=~"Varve.+", job=~"$job|", instance=~"$instance|"`), "instance")
 
 	// Counters with labels appear with their first event, and those of a role only where it runs.
+	// This suffix shows 0 for a missing counter, as long as any member is being scraped.
 	const zero = " or 0 * count(varve_build_info{$filter})"
 	rate := func(name, metric string) query {
 		return query{name: name, expr: "sum(rate(" + metric + "{$filter}[$__rate_interval]))" + zero}

@@ -14,6 +14,7 @@ func quantiles(metric, matchers string) []query {
 func workloads() *board {
 	b := newBoard("workloads", "Training and inference", "now-3h", "30s",
 		"What workloads do with their GPUs. The training panels need Megatron's metrics, and the inference panels vLLM's.")
+	// Each call adds a dashboard variable. Only filter also adds its matcher to $filter; see board.go.
 	b.filter("cluster", "Cluster", "varve:gpu_info")
 	b.choose("team", "Team", "varve:gpu_workload_share_ratio")
 	b.choose("run", "Training run", "megatron_training_loss")
@@ -23,6 +24,8 @@ func workloads() *board {
 
 	const ofTeam = `{$filter, team=~"$team", workload!=""}`
 	sum := func(metric string) string { return "sum by (cluster, team, workload) (" + metric + ofTeam + ")" }
+	// share is the fraction of a GPU that a workload holds, so its sum counts GPUs. The busy ratio is that fraction
+	// times the utilization, so busy / share is the mean utilization.
 	share := sum("varve:gpu_workload_share_ratio")
 	largest := func(expr string) string { return expr + " and topk(100, " + share + ")" }
 	b.table(12, "Workloads", "The 100 workloads that hold the most GPUs.", "team workload cluster",

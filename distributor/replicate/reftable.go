@@ -10,7 +10,8 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// refTable holds a record for each of a tenant's series, with its slot. It deals with two kinds of series.Ref:
+// refTable holds a record for each of a tenant's series, with its slot (the hash partition that decides which ingesters
+// store it). It deals with two kinds of series.Ref:
 //
 //   - A table reference identifies a record. The distributor caches it, so a known series is routed without reading
 //     its labels. Its ID holds the record's version in the upper 32 bits and its 1-based index in the lower 32.
@@ -37,7 +38,7 @@ type refTable struct {
 // outage holds the times of the first and the most recent write that an owner missed.
 type outage struct{ since, last time.Time }
 
-// inflightRequest is a request with unfinished sub-batches.
+// inflightRequest is a request with unfinished sub-batches. A sub-batch is the part that goes to one owner.
 type inflightRequest struct {
 	subBatches []*subBatch
 	pending    int // Number of unfinished sub-batches.
@@ -52,7 +53,7 @@ func (t *refTable) nextRequestID() uint32 {
 }
 
 // doneChannels returns the done channels of the given requests' sub-batches for owner. Waiting for them ensures that
-// even a slow owner receives the samples of each series in order.
+// even a slow owner receives the samples of each series in order. All predecessors must be in t.inflight.
 func (t *refTable) doneChannels(owner *Owner, predecessors []uint32) (done []<-chan struct{}) {
 	for _, id := range predecessors {
 		for _, sb := range t.inflight[id].subBatches {

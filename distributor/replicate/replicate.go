@@ -10,6 +10,9 @@
 //   - Sub-batches that share a series are sent to each owner in request order, unless an earlier one times out.
 //   - A slow owner does not delay requests that have a quorum without it. Its sub-batches wait in a bounded queue and
 //     are dropped when the queue is full. Tenants share that queue fairly.
+//
+// A series reference is a number that stands in for the labels of a series. Each owner assigns its own, so a Replicator
+// gives the distributor one reference per series, and maps it to those of the owners; see refTable.
 package replicate
 
 import (

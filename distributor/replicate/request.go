@@ -9,8 +9,8 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// request is the state of one Append call. Each batch entry (a series with its samples) goes to the owners of its slot,
-// that is, the ingesters assigned to its slot. Their responses are tallied as votes.
+// request is the state of one Append call. Each batch entry (a series with its samples) hashes to a slot, and goes to
+// the slot's owners, the ingesters assigned to it. Their responses are tallied as votes.
 type request struct {
 	r      *Replicator
 	tenant string
@@ -60,13 +60,14 @@ func (req *request) replicate(ctx context.Context, v *View) error {
 	if err := req.route(v); err != nil {
 		return err
 	}
+	// The request returns at a quorum. Sub-batches that are still in flight go on, as part of their owners' backlogs.
 	defer func() {
 		for _, sb := range req.subBatches {
 			sb.detach(req.table, req.id)
 		}
 	}()
 	for _, sb := range req.subBatches {
-		req.send(sb, nil)
+		req.send(sb, nil) // nil sends all of its entries.
 	}
 	return req.wait(ctx)
 }
@@ -100,8 +101,8 @@ func (req *request) route(v *View) error {
 				len(owners), rf, rec.slot, quorumOf(rf))
 		}
 
-		// Waiting for the series' latest request keeps its samples in order, because that one waits for those before
-		// it.
+		// To keep a series' samples in order, it is enough to wait for its latest request, which waits for earlier
+		// ones.
 		previous := rec.lastRequestID
 		if req.table.inflight[previous] != nil && !slices.Contains(predecessors, previous) {
 			predecessors = append(predecessors, previous)

@@ -10,6 +10,8 @@ import (
 )
 
 // fillResult reports the quorum decisions in res. It counts everything as stored, then subtracts what was not.
+// An entry is one series of the batch. Its tallies count the ingesters' answers for each float, then for each
+// histogram, and then for each exemplar.
 func (req *request) fillResult(res *series.AppendResult) {
 	b := req.batch
 	res.Samples = len(b.Samples)
@@ -57,6 +59,7 @@ func (req *request) subtractSamples(i int, res *series.AppendResult) {
 
 // retryError explains why a sample of entry i must be retried.
 func (req *request) retryError(i int, s *sampleTally) error {
+	// retry counts the ingesters that have shed the sample.
 	if s.retry > 0 {
 		return req.shedErr
 	}

@@ -80,6 +80,8 @@ func (req *request) send(sb *subBatch, entries []int) {
 		return
 	}
 
+	// An owner's queue has two limits, which tenants share: the number of calls in flight (pending), and the bytes of
+	// those that have outlived their requests (backlog).
 	client := fair.Client{Tenant: req.tenant}
 	pending := sb.owner.pending.Open(client)
 	backlog := sb.owner.backlogBytes.Open(client)
@@ -125,6 +127,7 @@ func (req *request) send(sb *subBatch, entries []int) {
 		if sb.complete(resend) {
 			sb.finish(table, id)
 		}
+		// The channel has room for all responses, so this does not block even if the request has returned.
 		responses <- response{subBatch: sb, call: call, err: err}
 	})
 }

@@ -32,9 +32,10 @@ func (req *request) wait(ctx context.Context) error {
 // handleResponse counts an owner's response, or its failure, as votes. Entries whose series references the owner did
 // not recognize are resent with labels instead, and are counted when the second response arrives.
 func (req *request) handleResponse(resp response) error {
+	// A sub-batch is one owner's share of the batch. Its entries are indexes into req.batch.Entries.
 	sb := resp.subBatch
 	entries := sb.entries
-	if sb.resent != nil {
+	if sb.resent != nil { // This is the second response.
 		entries = sb.resent
 	}
 	var unknown []int
@@ -54,7 +55,7 @@ func (req *request) handleResponse(resp response) error {
 		req.rejectAll(entries, resp.err)
 	}
 	if len(unknown) > 0 {
-		entries = req.resendWithLabels(sb, unknown)
+		entries = req.resendWithLabels(sb, unknown) // Returns the entries that were not resent.
 	}
 
 	// The owner has accepted everything but req.notAccepted, which after rejectAll holds every sample.
@@ -73,6 +74,7 @@ func (req *request) handleResponse(resp response) error {
 func (req *request) isMetadataOnly() bool { return len(req.batch.Entries) == 0 }
 
 // failureVote records that owner missed a write, and returns a vote that depends on how long it has been failing.
+// An owner is expected back (voteUnreachable) until RestartTimeout has passed (voteExpired); see quorum.go.
 func (req *request) failureVote(owner *Owner) vote {
 	req.table.mu.Lock()
 	defer req.table.mu.Unlock()
@@ -111,7 +113,7 @@ func (req *request) countMetadataVote(err error) error {
 func (req *request) readResponse(sb *subBatch, call Call) (unknown []int, err error) {
 	req.ownerResult.Reset()
 	req.notAccepted = req.notAccepted[:0]
-	call.AddTo(&req.ownerResult)
+	call.AddTo(&req.ownerResult) // Calls addNotAccepted, which is ownerResult.OnNotStored.
 	unknown = call.Unknown()
 	if sb.resent != nil && len(unknown) > 0 {
 		return nil, series.Errorf(series.Internal,
@@ -154,7 +156,7 @@ func (req *request) readResponse(sb *subBatch, call Call) (unknown []int, err er
 // addNotAccepted records a sample that the owner did not accept. entry is an index into the sub-batch.
 func (req *request) addNotAccepted(entry, pos int, reason series.Reason) {
 	v := voteReject
-	isShed := reason == "" // See series.AppendResult.OnNotStored.
+	isShed := reason == "" // Refused for now, but worth a retry; see series.AppendResult.OnNotStored.
 	if isShed {
 		v = voteRetry
 	}

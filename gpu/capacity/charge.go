@@ -19,6 +19,10 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
+// The ledger is the set of recorded series that book GPU time to teams, and late samples can still change it. Closing a
+// month freezes its hours and prices in a statement (statement.go). If the ledger of a closed day changes afterward,
+// the difference is a correction, which is billed in the next month that is closed.
+
 // charge holds the teams' GPU time during a span in which no price changes. Every bill is a sum of charges.
 type charge struct {
 	span
@@ -38,7 +42,8 @@ type bill struct {
 // time from the ledger. A range has a month's corrections if it has the start of that month.
 func (r *Request) readCharges(ctx context.Context, query rules.QueryFunc, d *data) (err error) {
 	var billed []span
-	if !r.perGPU { // Otherwise, the credential may see no line of any statement.
+	// perGPU means that the credential cannot read the sums by team, and so cannot read statements either.
+	if !r.perGPU {
 		if billed, err = r.readStatements(ctx, query, d); err != nil {
 			return err
 		}
@@ -46,7 +51,7 @@ func (r *Request) readCharges(ctx context.Context, query rules.QueryFunc, d *dat
 
 	// Split the range so that each part has one set of prices and one month, and is either wholly billed or not at all.
 	bounds := append(r.priceChanges(), r.span().starts("month")...)
-	if r.Table == focusTable {
+	if r.Table == focusTable { // The export in the FinOps FOCUS format has daily rows.
 		bounds = append(bounds, r.span().starts("day")...)
 	}
 	for _, day := range billed {
@@ -141,6 +146,7 @@ func (r *Request) readStatements(ctx context.Context, query rules.QueryFunc, d *
 		}
 	}
 
+	// Corrections that are in no statement yet belong to the first open month, which starts at last.End.
 	if last := r.lastStatement(); last != nil && r.span().has(last.End) {
 		pending, lost, err := r.readCorrections(ctx, query)
 		if err != nil {
@@ -175,7 +181,8 @@ func (r *Request) visible(lines []lineItem, restriction []*labels.Matcher) (seco
 	return seconds
 }
 
-// monthStatus says, for each month of the charges, whether they are the whole of a statement.
+// monthStatus returns the status of each month with charges: "partial" if the range omits some of the month so far,
+// "closed" if all of its charges come from a statement, and otherwise "open".
 func (b builder) monthStatus() map[string]string {
 	status := map[string]string{}
 	for _, c := range b.charges {
@@ -235,7 +242,7 @@ func (b builder) corrections() *Table {
 	return t
 }
 
-// hoursOf and costOf return measures that no query gives.
+// hoursOf and costOf return measures (table columns) without a PromQL query, because statements cannot be queried.
 func hoursOf(id, title string, groups map[string]amounts) measure {
 	return measure{
 		Column: Column{ID: id, Title: title, Unit: unitHours},

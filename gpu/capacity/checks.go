@@ -18,6 +18,7 @@ import (
 const maxDifference = 0.01
 
 // check compares the ledger of a cluster with its scheduler over some hours. Statements store it.
+// The ledger is the GPU time that the GPU model has recorded, and a statement is the bill of a closed month.
 type check struct {
 	Cluster string `json:"cluster"`
 	Check   string `json:"check"` // See gpu.CheckAllocation.
@@ -46,6 +47,7 @@ func (c check) status() string {
 }
 
 // readChecks starts to read both sides of the checks for each hour, and the lasting differences of nodes.
+// The result maps the start of each hour to its sums, and is complete only after rd.wait.
 func (r *Request) readChecks(rd *reader, of span) timeline {
 	sides := timeline{}
 	by := []string{"cluster", "check", "side"}
@@ -96,6 +98,7 @@ func checksOf(sides timeline, clusters []string) (checks []check) {
 
 // checkMonth returns the checks of the days of a new statement.
 func (r *Request) checkMonth(ctx context.Context, query rules.QueryFunc, of span, days []billedDay) ([]check, error) {
+	// The checks cover whole clusters, whichever series the caller's credential is restricted to.
 	rd := newReader(tenant.Unrestrict(ctx), query)
 	sides := r.readChecks(rd, of)
 	if _, err := rd.wait(); err != nil { // The queries of the days have had the same warnings.
@@ -132,6 +135,7 @@ func describeDifferences(checks []check) (notes []string) {
 
 // describeUnchecked returns a note for each cluster whose bills nothing confirms, for all or some of their hours.
 func (s *statement) describeUnchecked() (notes []string) {
+	// Count the hours in which the ledger has any data. day.Steps has the number of recorded steps for each hour.
 	recorded := 0
 	for _, day := range s.Days {
 		for _, steps := range day.Steps {

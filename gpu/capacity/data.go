@@ -19,20 +19,21 @@ import (
 	"github.com/varvedb/varve/pkg/rules"
 )
 
-// data holds the results of a report's queries.
+// data holds the results of a report's queries. Most read the ledger: the gpu.Ledger* series, in which each sample is
+// the amount (such as GPU-seconds) of one step of the GPU model, so that sum_over_time gives a total.
 type data struct {
 	charges []*charge
 	// The days of closed months that cannot be corrected.
 	lostDays []billedDay
 	// Totals over the report's range. Those with a price can have several amounts with the same labels.
 	teams, energy, users, workloads, racks, stranded amounts
-	// The number of workloads, of which workloads may have only the first.
+	// The number of all workloads. The field workloads may have only the top-ranked ones; see readWorkloads.
 	workloadCount            amounts
 	teamUsage, workloadUsage usage
 	candidates               candidates
 	// Sums over each hour of the range; see readLosses.
 	losses timeline
-	// The start of each GPU's fault, by hour, and the failures that time is still being lost to at AsOf.
+	// onsets has the start of each GPU's fault, by hour. ongoing has the failures that still cost time at Request.AsOf.
 	onsets  timeline
 	ongoing amounts
 	// The series of gpu.LedgerOutages in the range, and at AsOf.
@@ -62,7 +63,7 @@ func (t timeline) between(from, to time.Time, period string) timeline {
 }
 
 // within returns the sums of all intervals that start in [from, to).
-// The period does not matter, because all joins the periods again.
+// The choice of "year" is arbitrary, because timeline.all concatenates the periods again.
 func (t timeline) within(from, to time.Time) amounts { return t.between(from, to, "year").all() }
 
 func (t timeline) all() amounts { return slices.Concat(slices.Collect(maps.Values(t))...) }
@@ -224,6 +225,7 @@ func (rd *reader) wait() ([]string, error) {
 // read runs the report's queries.
 func (r *Request) read(ctx context.Context, query rules.QueryFunc) (_ *data, err error) {
 	d := &data{}
+	// Charges come first, because they set d.teams, from which the price spans of the other queries are derived.
 	if err := r.readCharges(ctx, query, d); err != nil {
 		return nil, err
 	}
@@ -290,6 +292,7 @@ const maxUnranked = 5000
 func (r *Request) readWorkloads(rd *reader, d *data) error {
 	const metric = gpu.LedgerWorkloadSeconds
 	allocated := inState(allocatedStates...)
+	// A limit of 0 shows all rows. If the count is skipped, its sum is 0, and all workloads are read.
 	if r.limit > 0 && r.limit < maxUnranked {
 		if err := rd.instant(&d.workloadCount, "count("+r.total(metric, byWorkload, allocated)+")", r.End); err != nil {
 			return err
@@ -326,8 +329,9 @@ func (r *Request) intervals() []rules.Steps {
 	return stepsOf(all.split(append(all.starts("day"), r.Start, r.End)))
 }
 
-// queuedSeconds returns PromQL for the GPU-seconds that each cluster's queue has waited for. A step of the model
-// without a sample had an empty queue.
+// queuedSeconds returns PromQL for the GPU-seconds that each cluster's queue has waited for: the queued GPUs, summed
+// over the steps of the model, times the mean length of a step, which is the value of gpu.LedgerRecordedSeconds.
+// Averaging the queue instead would be wrong, because a step with an empty queue has no sample.
 func (r *Request) queuedSeconds(d time.Duration) string {
 	return fmt.Sprintf("%s * scalar(avg(avg_over_time(%s[%s])))",
 		r.sumOver(queuedMetric, d, []string{"cluster"}, `state="queued"`), gpu.LedgerRecordedSeconds, model.Duration(d))

@@ -23,9 +23,11 @@ import (
 // minSilence is how long GPUs must be missing for that alone to be a failure. It allows for a reboot.
 const minSilence = 30 * time.Minute
 
-// readLosses starts to read, for each hour, the failures of GPUs, which have no state, and the seconds that were lost
-// to them. Unknown time counts only for a missing GPU. It does not if its node was up, or its whole cluster was silent
-// for half of that time, because those are failures of the monitoring.
+// readLosses starts to read, for each hour, the number of new faults and the seconds that were lost to faults.
+//
+// Time in the state unknown counts only for a missing GPU. Two cases are failures of the monitoring, and are excluded:
+// the node was up (the ledger then sets the label ownership; see gpu.Unobserved), or the whole cluster was silent for
+// at least half of the time that the GPU was missing.
 func (r *Request) readLosses(rd *reader) timeline {
 	sum := func(metric, by string, matchers ...string) string {
 		return r.sumOver(metric, time.Hour, strings.Fields("cluster model "+by), matchers...)
@@ -48,6 +50,7 @@ func (r *Request) readLosses(rd *reader) timeline {
 }
 
 // readFailureTimes starts to read when failures began, and which have not ended.
+// The value of an onset is the Unix time, in seconds, at which a fault or a blockage began.
 func (r *Request) readFailureTimes(rd *reader, d *data) {
 	d.onsets = timeline{}
 	rd.startTimeline(d.onsets, "min by (uuid) (min_over_time("+faultMetric+"[1h]))", r.span().everyHour())
@@ -86,7 +89,7 @@ func (b builder) setTimings() {
 		key := partHour{x.part(), x.start}
 		onsets[key] = min(int64(x.value), cmp.Or(onsets[key], math.MaxInt64))
 	}
-	lasts := map[string]bool{}
+	lasts := map[string]bool{} // The parts whose failure has not ended.
 	for _, x := range b.ongoing {
 		lasts[x.part()] = true
 	}
@@ -103,7 +106,7 @@ func (b builder) setTimings() {
 		}
 		if f.outage != nil && t.End.Equal(f.outage.End) {
 			t.ongoing = f.outage.ongoing
-		} else if t.End.After(b.AsOf.Add(-maxLag)) {
+		} else if t.End.After(b.AsOf.Add(-maxLag)) { // It reaches the present, as far as the ledger has been written.
 			t.ongoing = slices.ContainsFunc(f.losses, func(x amount) bool { return lasts[x.part()] })
 		}
 		f.timing = t
@@ -167,6 +170,7 @@ func (f *failure) hours(states ...string) float64 {
 
 // reasons says why the GPUs failed.
 func (f *failure) reasons(rangeStart time.Time) string {
+	// If no series gives a reason, either the fault began before the report's range, or the GPUs have only gone silent.
 	if f.start.Equal(rangeStart) || f.hours(gpu.Unhealthy) > 0 {
 		return cmp.Or(f.reports().list("reason"), "began earlier")
 	}
@@ -193,7 +197,7 @@ func (f *failure) counts() bool {
 	if f.outage != nil && f.outage.cause() != gpu.ReasonSilent {
 		return true
 	}
-	// Blocked time names no GPU while that may only have missed scrapes.
+	// Blocked time has no failed_uuid as long as the suspected GPU may only have missed some scrapes.
 	isCertain := func(x amount) bool { return !x.Has("state") || x.Get("state") == gpu.Unhealthy || x.Has("failed_uuid") }
 	silent := f.losses.where("state", gpu.Unknown)
 	perGPU := silent.sum() / float64(max(1, len(silent.groups("uuid"))))

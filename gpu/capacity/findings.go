@@ -67,7 +67,8 @@ func (r *Report) mostWaste() Finding {
 		return Finding{}
 	}
 	team := slices.MaxFunc(teams, func(a, b record) int { return cmp.Compare(wasted(a), wasted(b)) })
-	// Blocked GPUs count as idle until the failure is noticed, so a little waste beside much blocked time is only that.
+	// A GPU is blocked if a hardware fault has stopped its workload, but counts as idle until the fault is noticed. A
+	// little waste beside much blocked time is probably that delay, for which the team is not to blame.
 	if wasted(team) < team.number(gpu.Blocked)/4 {
 		return Finding{}
 	}
@@ -117,6 +118,7 @@ func (r *Report) saving() Finding {
 	}
 	freed := r.format(Column{}, hours) + " GPU-hours"
 	f := Finding{ID: "saving", Title: "Saving with MIG", Answer: freed}
+	// Answer with money only if the saving of every workload has a price.
 	if !slices.ContainsFunc(workloads, func(w record) bool { return w["saving"] == nil }) {
 		f.Answer = r.money(cost)
 	}

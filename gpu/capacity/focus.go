@@ -43,6 +43,7 @@ func (b builder) focus() (*Table, error) {
 					x.product(), c.Start.Format(time.DateOnly))
 			}
 			x.value = groups[key].sum()
+			// A correction is a difference from what was billed. Omit those that are only rounding errors.
 			if !c.isCorrection || math.Abs(x.value) > tolerance {
 				t.Rows = append(t.Rows, b.focusRow(c, x))
 			}
@@ -51,11 +52,13 @@ func (b builder) focus() (*Table, error) {
 	return t, nil
 }
 
+// focusRow returns the cells in the order of focusColumns, line by line. x.value is in GPU-seconds.
 func (b builder) focusRow(c *charge, x amount) []any {
 	var payer, invoice, class string
 	if slices.Contains(chargedStates, x.Get("state")) {
 		payer = x.Get("team")
 	}
+	// number is that of the month's statement, or 0 if the charge is not in any statement.
 	if c.number > 0 {
 		invoice = fmt.Sprintf("%s-%s-%d", b.Tenant, c.month, c.number)
 	}

@@ -82,7 +82,7 @@ func (r *Request) historyStart() time.Time {
 
 func (b builder) forecasts() []Forecast {
 	forecasts := []Forecast{}
-	if b.seesSubset() {
+	if b.seesSubset() { // A team or a restricted credential does not see the whole demand and capacity.
 		return forecasts
 	}
 	days := func(t timeline) timeline { return t.between(b.historyStart(), b.historyEnd(), "day") }
@@ -126,6 +126,7 @@ func (b builder) history(f *Forecast, seconds, recorded, queued timeline) []Day 
 	var observed []float64
 	for _, start := range slices.Sorted(maps.Keys(recorded)) {
 		date := time.Unix(start, 0).In(b.Start.Location())
+		// length is how many seconds of the day the ledger has recorded. GPU-seconds divided by it give average GPUs.
 		length := recorded[start].sum()
 		own := f.own(seconds[start])
 		gpus := func(states ...string) float64 { return own.where("state", states...).sum() / length }
@@ -263,6 +264,7 @@ func fit(days []Day) func(index float64) float64 {
 	}
 	slope := median(slopes) // There is at least one: among eight days or more, two share a weekday.
 
+	// The line passes through the mean of the last two weeks, so that its level follows the current demand.
 	intercept := 0.0
 	recent := days[len(days)-minFitDays:]
 	for _, d := range recent {

@@ -50,7 +50,8 @@ type tick struct {
 	Label string
 }
 
-// scaleY adds ticks up to a round number that is at least top, and returns the position of a value.
+// scaleY adds ticks up to a round number that is at least top, and returns a function from values to y coordinates,
+// which grow downward.
 func (c *chart) scaleY(r *Report, top float64) func(float64) float64 {
 	// The step is the first of 1, 2, 5, 10, 20, 50, ... that reaches the top in five ticks.
 	factors := []float64{2, 2.5, 2}
@@ -66,7 +67,7 @@ func (c *chart) scaleY(r *Report, top float64) func(float64) float64 {
 	return y
 }
 
-// periodChart stacks the states of each period.
+// periodChart draws a bar for each row of t, a period that is named in column 0. It stacks the GPU-hours of each state.
 func (r *Report) periodChart(t *Table) (c chart) {
 	top := 0.0
 	for _, row := range t.Rows {
@@ -86,6 +87,7 @@ func (r *Report) periodChart(t *Table) (c chart) {
 	for k, row := range t.Rows {
 		x := float64(k) * width
 		sum := 0.0
+		// Label at most eight bars.
 		if k%(1+len(t.Rows)/8) == 0 {
 			c.XTicks = append(c.XTicks, tick{At: x + width/2, Label: fmt.Sprint(row[0])})
 		}
@@ -107,6 +109,7 @@ func (r *Report) periodChart(t *Table) (c chart) {
 // f must have a Trend, and therefore a history.
 func (r *Report) forecastChart(f Forecast) (c chart) {
 	first, _ := time.Parse(time.DateOnly, f.History[0].Date)
+	// The x axis counts days since the first one. The trend runs for at least four weeks, and a week past RunsOut.
 	index := func(d Day) float64 {
 		date, _ := time.Parse(time.DateOnly, d.Date)
 		return date.Sub(first).Hours() / 24
@@ -130,6 +133,7 @@ func (r *Report) forecastChart(f Forecast) (c chart) {
 		capacity = append(capacity, point(index(d), d.Capacity))
 	}
 
+	// The IDs and classes are those of GPU states only to borrow their colors from report.html.
 	c.Legend = []Column{
 		{ID: "unknown", Title: "Healthy GPUs"}, {ID: "busy", Title: "Allocated and queued"},
 		{ID: "idle", Title: "Forecast, with its past error"},

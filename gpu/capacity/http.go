@@ -44,9 +44,9 @@ type Options struct {
 	// Reload brings the settings up to date, or says why they are not.
 	Reload func() error
 	Query  rules.QueryFunc
-	// EvaluationGaps returns Request.EvaluationGaps for a tenant.
+	// EvaluationGaps returns the time ranges in which a tenant's ledger has yet to be recomputed.
 	EvaluationGaps func(ctx context.Context, tenant string) ([]block.TimeRange, error)
-	// Bucket holds the statements.
+	// Bucket holds the statements, which are the bills of closed months.
 	Bucket objstore.Bucket
 	Now    func() time.Time
 }
@@ -153,11 +153,13 @@ func (h *Handler) changeMonth(r *http.Request) (contentType string, body []byte,
 	if err := j.append(ctx, s); err != nil {
 		return "", nil, err
 	}
+	// Without notes, encode [] rather than null.
 	notes := append([]string{}, slices.Concat(s.Notes, req.review(s))...)
 	return encodeJSON(map[string]any{"month": s.Month, "number": s.Number, "notes": notes})
 }
 
-// loadStatements sets the statements of req. They can move the bounds of its range, which may then need other ones.
+// loadStatements sets the statements of req. A month is reported with the bounds with which it was billed, whatever the
+// request's time zone. If alignMonth moves the range for that, the statements are loaded again.
 func (h *Handler) loadStatements(ctx context.Context, req *Request) (err error) {
 	j := journal{bucket: h.opts.Bucket, tenant: req.Tenant}
 	if req.statements, err = j.load(ctx, req.span()); err != nil {
@@ -185,6 +187,7 @@ func (h *Handler) render(r *http.Request) (contentType string, body []byte, err 
 		return encodeJSON(suspects)
 	}
 
+	// An estimate is a request with its own prices, to which statements do not apply.
 	if !req.isEstimate {
 		if err := h.loadStatements(ctx, &req); err != nil {
 			return "", nil, err

@@ -36,8 +36,9 @@ func (j *journal) copyName(number int) string {
 	return strings.TrimSuffix(j.name(number), ".json.gz") + ".copy.json.gz"
 }
 
-// load returns the statements in force that a range needs, oldest first: the last one, those that end after its start,
-// and if it has the start of the open month, those that may need corrections.
+// load returns the statements in force that a range needs, oldest first: the last one, and all that end after the
+// range starts. Corrections are billed in the first open month, so a range that includes the start of that month also
+// needs the last correctedMonths statements.
 func (j *journal) load(ctx context.Context, of span) (statements []*statement, _ error) {
 	names, err := bucket.List(bucket.WithoutCache(ctx), j.bucket, path.Dir(j.name(0))+"/")
 	if err != nil {

@@ -14,15 +14,15 @@ import (
 
 const maxSuggestions = 5
 
-// checkNames returns an error if the ledger has entries in the range or the months before, but none of the request's
-// team or cluster. A misspelled name must not look like a bill of 0.
+// checkNames returns an error if the ledger (the recorded series of GPU time) has entries in the range or the months
+// before, but none of the request's team or cluster. A misspelled name must not look like a bill of 0.
 func (r Request) checkNames(ctx context.Context, query rules.QueryFunc) error {
 	wanted := map[string]string{"cluster": r.Cluster, "team": r.Team}
 	if r.Cluster == "" && r.Team == "" {
 		return nil
 	}
 
-	r.Cluster, r.Team = "", ""
+	r.Cluster, r.Team = "", "" // Query all teams and clusters. r is a copy.
 	var known amounts
 	rd := newReader(ctx, query)
 	all := r.withHistory()
@@ -48,7 +48,8 @@ func (r Request) checkNames(ctx context.Context, query rules.QueryFunc) error {
 	return nil
 }
 
-// mostSimilar ranks names by the pairs of adjacent characters that they share with the wanted one.
+// mostSimilar ranks names by the bigrams that they share with the wanted one, relative to the length of both, much like
+// the Dice coefficient.
 func mostSimilar(wanted string, names []string) []string {
 	wanted = words(wanted)
 	scores := map[string]float64{}

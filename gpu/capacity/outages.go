@@ -13,6 +13,9 @@ import (
 
 // The ledger's sums tell only in which hours a node lost time. If it was also out of service, the model has recorded
 // exactly when and why. This file joins the two.
+//
+// A loss is one series' sum over one hour: of GPU-seconds if it has a state label, and otherwise of new faults. See
+// failures.go.
 
 // outage is a period in which a node was out of service.
 type outage struct {
@@ -31,6 +34,9 @@ func (r *Request) readOutages(rd *reader, dst *amounts) {
 }
 
 // outagesOf returns the outages in the order of time. current has the series at AsOf.
+//
+// A series of gpu.LedgerOutages has the start of its outage in the label "since", and the end as its peak value, both
+// in Unix seconds.
 func (r *Request) outagesOf(reports, current amounts) (outages []*outage) {
 	location := r.Start.Location()
 	open := current.groups("since", "cluster", "node")
@@ -78,6 +84,7 @@ func joinOutages(byHour []*failure, outages []*outage) (failures []*failure) {
 
 	for _, f := range byHour {
 		explained := span{f.start, f.end.Add(time.Hour)} // The model remembers a fault for an hour.
+		// parts are the node's failures with an outage, among which f is divided. A negative overlap is a distance.
 		isUnrelated := func(part *failure) bool { return part.outage.overlap(explained) < 0 }
 		parts := slices.DeleteFunc(slices.Clone(byNode[[2]string{f.cluster, f.node}]), isUnrelated)
 		if len(parts) == 0 {
@@ -103,6 +110,7 @@ func joinOutages(byHour []*failure, outages []*outage) (failures []*failure) {
 // splitLosses sets apart the losses of the GPUs and ports that have failed near some outages, but have nothing to do
 // with them.
 func splitLosses(losses amounts, outages []*failure) (related amounts, unrelated timeline) {
+	// Here, a part is a GPU or a port; see amount.part.
 	byPart := map[string]amounts{}
 	for _, x := range losses {
 		byPart[x.part()] = append(byPart[x.part()], x)
@@ -124,14 +132,15 @@ func splitLosses(losses amounts, outages []*failure) (related amounts, unrelated
 
 // explains reports whether the losses of one GPU or port belong to an outage.
 func (o *outage) explains(losses amounts) bool {
-	if len(losses.where("state", gpu.Unavailable)) > 0 { // The model has named it as the cause.
+	if len(losses.where("state", gpu.Unavailable)) > 0 { // The model has named this GPU or port as the cause.
 		return true
 	}
 	// An outage lists the reason of each fault before and during it. Any other was over long before, or came after.
+	// The losses without a state are the counts of faults.
 	if counted := losses.where("state", ""); len(counted) > 0 {
 		return slices.ContainsFunc(counted, func(x amount) bool { return o.hasReason(x.Get("reason")) })
 	}
-	// A silence has no reason, so only its hours tell.
+	// A GPU that merely stopped reporting has no reason label, so it is matched by time.
 	return slices.ContainsFunc(losses, func(x amount) bool { return o.booked.overlap(hourAt(x.start)) >= 0 })
 }
 
@@ -152,6 +161,7 @@ func divideLoss(x amount, parts []*failure) {
 		total += max(0, overlap(f))
 	}
 	if total == 0 {
+		// The overlap of disjoint spans is minus their distance.
 		nearest := slices.MaxFunc(parts, func(a, b *failure) int { return cmp.Compare(overlap(a), overlap(b)) })
 		nearest.losses = append(nearest.losses, x)
 		return

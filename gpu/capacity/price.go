@@ -60,6 +60,7 @@ func ParsePriceFile(content []byte, location *time.Location) (prices Prices, _ e
 		if err != nil {
 			return nil, fmt.Errorf("entry %d: %w", i+1, err)
 		}
+		// Entries that differ only in their price are duplicates. seen holds 1-based entry numbers.
 		e.Price = ""
 		if seen[e] > 0 {
 			return nil, fmt.Errorf("entries %d and %d have the same date, tenant, cluster and model", seen[e], i+1)
@@ -107,6 +108,7 @@ func ParsePrices(texts []string) (prices Prices, _ error) {
 
 	text := func(p Price) string { return strings.TrimPrefix(fmt.Sprintf("%s=%g", p.Model, p.PerHour), "=") }
 	for i, p := range prices {
+		// A price covers its own model, so k is at most i. For example, H100=2 hides a later "H100 PCIe=3".
 		if k := slices.IndexFunc(prices, func(o Price) bool { return o.covers(product{model: p.Model}) }); k < i {
 			return nil, fmt.Errorf("the price %s would never apply, because %s precedes it", text(p), text(prices[k]))
 		}
@@ -165,8 +167,8 @@ func (ps Prices) ofTenant(name string) Prices {
 	return slices.DeleteFunc(slices.Clone(ps), func(p Price) bool { return p.Tenant != "" && p.Tenant != name })
 }
 
-// priceOf prefers the prices with which a month was closed. Without a price, PerHour is NaN, which makes every sum
-// with it undefined too.
+// priceOf returns the price of a product at a time. It prefers the prices in a statement, the stored bill of a closed
+// month. Without a price, PerHour is NaN, which makes every sum with it undefined too.
 func (r *Request) priceOf(of product, at time.Time) Price {
 	var closed Prices
 	for _, s := range r.statements {
@@ -233,6 +235,7 @@ func (r *Request) priceSpans() []span {
 }
 
 // costQuery returns PromQL for the cost of the time in a metric, or "" if none of it has a price.
+// The query is evaluated at r.End. It has a term for each rate in each of r.spans, within which no price changes.
 func (r *Request) costQuery(metric string, by []string, common ...string) string {
 	var terms []string
 	for _, s := range r.spans {
@@ -316,6 +319,7 @@ func (b builder) priceNotes() (notes []string) {
 			"are blank.", of))
 	}
 	// The server's prices also cover GPUs that this report does not see, so an unused one is no sign of a mistake.
+	// An estimate is a request that brings its own prices.
 	if !b.isEstimate && (b.seesSubset() || b.Cluster != "") {
 		return notes
 	}
@@ -356,6 +360,7 @@ func (r Request) visibleProducts(ctx context.Context, query rules.QueryFunc, mod
 	if !restriction.Applies() {
 		return products, nil
 	}
+	// If the restriction needs a label that the sums by team lack, such as user, read the series of each GPU instead.
 	r.perGPU = hidesSums(restriction)
 	var seconds amounts
 	rd := newReader(ctx, query)

@@ -10,7 +10,7 @@ import (
 	"github.com/varvedb/varve/gpu"
 )
 
-// reliability sums up some failures.
+// reliability holds the totals of the failures in one row of a table. downtime is in hours.
 type reliability struct {
 	failures, downtime   float64
 	repairs, repairHours float64 // Of the failures that have ended.
@@ -43,7 +43,9 @@ func (b builder) reliabilityMeasures(by ...string) (rows []string, measures []me
 		g.failures++
 		g.downtime += f.downtime(b.span())
 		g.lostGPUHours += f.hours(lostStates...)
-		// Only an outage tells of the downtime before the range. A failure that has only blocked a job has none at all.
+		// The time to repair needs a failure's whole downtime. The failure must have ended, and have either begun in
+		// the report's range or an outage (a period with the node out of service), which also records the time before
+		// the range. A failure that has only blocked a job has no downtime, and is left out.
 		isWhole := !f.timing.ongoing && (f.outage != nil || !f.timing.Start.Before(b.Start))
 		if hours := f.downtime(span{time.Unix(0, 0), b.End}); isWhole && hours > 0 {
 			g.repairs++

@@ -18,7 +18,7 @@ func (r *Report) format(c Column, value any) string {
 	v, isNumber := value.(float64)
 	text, _ := value.(string)
 	switch {
-	case c.ID == "status" && text == "":
+	case c.ID == "status" && text == "": // The failure or outage has ended. A "-" would suggest a missing value.
 		return ""
 	case !isNumber:
 		return cmp.Or(printable(text), "-")
@@ -125,7 +125,7 @@ func (t *Table) WriteCSV(out io.Writer) error {
 			text, _ := row[i].(string)
 			if v, ok := row[i].(float64); ok {
 				text = strconv.FormatFloat(v, 'f', -1, 64)
-			} else if text != "" && strings.ContainsRune("=+-@\t\r", rune(text[0])) { // A spreadsheet would evaluate it.
+			} else if text != "" && strings.ContainsRune("=+-@\t\r", rune(text[0])) { // Prevents CSV formula injection.
 				text = "'" + text
 			}
 			records[k+1] = append(records[k+1], text)

@@ -18,6 +18,9 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
+// A report summarizes the ledger: the recorded series that assign each second of each GPU to a state and an owner. See
+// gpu/ledger.go.
+
 // A report is built in two steps. Request.read runs the queries, and a builder then computes the tables without I/O.
 //
 // A row is identified by its key: the values of its labels, joined as by amounts.groups. The key of the whole fleet is
@@ -121,6 +124,7 @@ const (
 
 // Build runs the queries of a report and computes it.
 func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, error) {
+	// A credential that cannot see the recorded sums gets its report from the series of the individual GPUs.
 	r.perGPU = hidesSums(tenant.RestrictionFromContext(ctx))
 	d, err := r.read(ctx, query)
 	if err != nil {
@@ -279,6 +283,7 @@ func (r *Request) ifPriced(measures ...measure) []measure {
 	return measures
 }
 
+// ratio divides two measures of hours. Their conversions from seconds cancel out, so the query omits them.
 func ratio(id, title string, numerator, denominator measure) measure {
 	query := strings.TrimSuffix(numerator.Query, " / 3600") + " / " + strings.TrimSuffix(denominator.Query, " / 3600")
 	column := Column{ID: id, Title: title, Unit: unitRatio, Query: query}
@@ -303,6 +308,7 @@ func (r *Request) order(metric string, by []string, groups map[string]amounts) m
 	if !r.byCost {
 		return r.hours("", "", metric, by, groups, wastedStates...)
 	}
+	// The query is empty if there are no prices. The charged hours then stand in for the cost.
 	if cost := r.cost("", "", metric, by, groups, chargedStates...); cost.Query != "" {
 		return cost
 	}
@@ -392,6 +398,7 @@ func (b builder) users() *Table {
 func (b builder) workloads() *Table {
 	efficiency := b.efficiency(b.workloadUsage, workloadUsage, byWorkload...)
 	t := b.owners("workloads", gpu.LedgerWorkloadSeconds, byWorkload, b.data.workloads, efficiency...)
+	// Only the top workloads may have been read, so their number comes from a separate query.
 	t.TotalRows = int(b.workloadCount.sum())
 	return t
 }
@@ -473,7 +480,7 @@ func (b builder) offenders() *Table {
 	ids := slices.Concat(keys(failures), keys(downtime), repeating)
 	slices.Sort(ids)
 	ids = slices.Compact(ids)
-	ids = slices.DeleteFunc(ids, func(id string) bool { return id == "" }) // Ports fail too.
+	ids = slices.DeleteFunc(ids, func(id string) bool { return id == "" }) // Failed network ports have no UUID.
 	timesFailed := func(id string) float64 { return max(count.value(id), recent.value(id)) }
 	slices.SortStableFunc(ids, func(x, y string) int {
 		return cmp.Or(cmp.Compare(timesFailed(y), timesFailed(x)), cmp.Compare(hours.value(y), hours.value(x)))

@@ -120,9 +120,11 @@ func ParseRequest(params url.Values, defaults Settings, now time.Time) (r Reques
 			return r, err
 		}
 	}
+	// The configured prices are in the default currency. In another one, only the months that were closed in that
+	// currency have prices, which are in their statements (monthly bills).
 	if r.isEstimate {
 		r.prices, err = ParsePrices(params["price"])
-	} else if r.currency != defaults.Currency { // Only months that were closed in it have prices.
+	} else if r.currency != defaults.Currency {
 		r.prices = nil
 	}
 	return r, err
@@ -143,6 +145,7 @@ func (r *Request) parseRows(params url.Values) (err error) {
 			return fmt.Errorf("limit must be a number of rows, or 0 for all, got %q", text)
 		}
 	}
+	// FOCUS is the FinOps format for billing data.
 	if r.limit > 0 && (format == "csv" || r.Table == focusTable) {
 		return errors.New("an export is always complete, so it cannot have a limit")
 	}
@@ -159,6 +162,7 @@ func (r *Request) parseRange(params url.Values) error {
 		return errors.New("range cannot be combined with start, nor with end unless it is a duration")
 	}
 
+	// A month such as 2026-11 becomes a date with this suffix.
 	firstDay, monthErr := parseDate(name+"-01", r.Now.Location())
 	switch {
 	case monthErr == nil:

@@ -53,8 +53,8 @@ func (s span) everyHour() rules.Steps {
 	return rules.Steps{Start: s.Start.UnixMilli() + hour, End: last.UnixMilli(), Interval: hour}
 }
 
-// stepsOf returns the ends of consecutive spans. Those of one length share their Steps, so that the days of a year take
-// only a few queries.
+// stepsOf returns the ends of consecutive spans as the steps of range queries. Neighbors of equal length share a Steps,
+// so a year of days takes only a few queries: a run ends only where daylight saving time makes a day 23 or 25 hours.
 func stepsOf(spans []span) (runs []rules.Steps) {
 	for _, s := range spans {
 		end, length := s.End.UnixMilli(), s.length().Milliseconds()

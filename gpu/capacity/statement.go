@@ -15,6 +15,8 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
+// The ledger is the set of series in which the GPU model records GPU-seconds at each evaluation step.
+//
 // Closing a month copies the teams' sums of the ledger into a statement, with their prices. Whatever the ledger says
 // differently later is a correction, which belongs to the first open month, and is stored when that is closed.
 //
@@ -76,6 +78,7 @@ func (r *Request) readDays(ctx context.Context, query rules.QueryFunc, days []sp
 		`"of", "steps", "", "")`, gpu.LedgerTotalSeconds)
 	for _, steps := range stepsOf(days) {
 		rd.startTimeline(parts, fmt.Sprintf("sum_over_time(%s[%dms])", gpu.LedgerTeamSeconds, steps.Interval), steps)
+		// The steps are the ends of days of equal length. A timeline is keyed by the start of each day or hour.
 		covered := span{Start: time.UnixMilli(steps.Start - steps.Interval), End: time.UnixMilli(steps.End)}
 		if covered.length() >= time.Hour {
 			rd.startTimeline(totals, control, covered.everyHour())
@@ -215,6 +218,7 @@ func (r Request) close(ctx context.Context, query rules.QueryFunc, force bool) (
 	if ready := s.End.Add(closeDelay); r.Now.Before(ready) {
 		return nil, refuse("wait until %s, an hour after it ends", ready.Format(time.RFC3339))
 	}
+	// Hours are provisional while the ruler has yet to compute them. The zero time means that there are none.
 	provisionalFrom := r.firstProvisional(s.Start, s.End)
 	if !provisionalFrom.IsZero() && !force {
 		return nil, series.Errorf(series.Unavailable, "cannot close %s yet: its ledger is being computed from %s on, "+
@@ -320,6 +324,7 @@ func (r Request) reopen(ctx context.Context, query rules.QueryFunc, force bool) 
 	if err != nil {
 		return nil, err
 	}
+	// Only the days for which the withdrawn statement has lines, including corrections, would be billed again.
 	own := billedSoFar([]*statement{last})
 	lost = slices.DeleteFunc(lost, func(d billedDay) bool { return len(own[d.Start.Unix()].Lines) == 0 })
 	if notes := describeLoss("a new statement would lack time on", lost); notes != nil && !force {

@@ -63,6 +63,8 @@ func FindSuspects(ctx context.Context, query rules.QueryFunc, r Request) (*Suspe
 	slow := timeline{}
 	losses := r.readLosses(rd)
 	r.readOutages(rd, &outageSeries)
+	// The queries run concurrently until rd.wait, and append to their results. faults gets those of nodes here, and those
+	// of GPUs below.
 	rd.startInstant(&faults, r.selector(gpu.NodeFaults), r.AsOf)
 	rd.startInstant(&recorded, r.total(gpu.LedgerRecordedSeconds, nil), r.End)
 	rd.startInstant(&flaps, r.total("varve:port_link_downs", []string{"cluster", "node"}), r.End)
@@ -103,6 +105,7 @@ func FindSuspects(ctx context.Context, query rules.QueryFunc, r Request) (*Suspe
 	for _, x := range flaps {
 		of(x).LinkFlaps += x.value
 	}
+	// slow has one entry per node and hour with an alert.
 	for _, x := range slow.all() {
 		of(x).SlowHours++
 	}

@@ -21,10 +21,12 @@ func (r *Request) readTokens(rd *reader, dst *tokenTotals) error {
 	if err := rd.instant(&dst.joules, r.total(tokenJoulesMetric, byWorkload), r.End); err != nil {
 		return err
 	}
+	// Prices depend on the GPU model and the time, so the seconds are read by model, for each span of constant prices.
 	return r.readPriced(rd, &dst.seconds, r.spans, tokenSecondsMetric, append(slices.Clip(byWorkload), "model"))
 }
 
 // tokenCosts lists what a million tokens take in each workload that counts them.
+// Each measure is a column, with a function that computes its value from the key of a row, here a workload.
 func (b builder) tokenCosts() *Table {
 	tokens := b.tokens.tokens.groups(byWorkload...)
 	millions := measure{

@@ -15,6 +15,8 @@ import (
 )
 
 // usageMetrics names the series that say how much teams or workloads use of their GPUs.
+// active is GPU-seconds times a reading, such as utilization, and measured is the GPU-seconds in which that reading was
+// known. Their ratio is its mean.
 type usageMetrics struct{ active, measured, memory string }
 
 var (
@@ -73,6 +75,8 @@ func (r *Request) efficiency(u usage, m usageMetrics, by ...string) []measure {
 }
 
 // candidates holds the evidence on the workloads that were oversized for a while.
+// A workload is oversized while it has the MIG profile (a size of GPU partition) in the label "held", but would fit the
+// smaller one in "fits". A whole GPU counts as the largest profile.
 type candidates struct {
 	usage
 	steps           amounts // One for each candidate. The other fields may include workloads of the same name elsewhere.
@@ -97,6 +101,7 @@ func (r *Request) readCandidates(rd *reader, c *candidates) error {
 	samples := fmt.Sprintf("count_over_time(%s[%s])",
 		r.selector(gpu.WorkloadOversizedSeconds), model.Duration(r.span().length()))
 	expr := fmt.Sprintf("max%s(sum without (fits) (%s)) >= %d", grouping(byCandidate), samples, minOversized)
+	// limit is the most rows in a table, or 0 for all.
 	if r.limit > 0 {
 		expr = fmt.Sprintf("topk(%d, %s)", maxUnranked, expr)
 	}

@@ -89,6 +89,7 @@ func (a *Appender) Append(s *Series, sample *Sample) (Outcome, error) {
 // Append.
 func (a *Appender) InBlocks(ls series.LabelBytes, sample *Sample) (bool, error) {
 	coversSample := func(b *localBlock) bool { return b.times().contains(sample.T) }
+	// This needs no h.mu: the blocks cannot change while an appender holds the barrier.
 	if !slices.ContainsFunc(a.head.blocks, coversSample) {
 		return false, nil
 	}
@@ -141,6 +142,7 @@ func (a *Appender) store(s *Series, sample *Sample) (_ Outcome, inMemory bool, _
 		freeUntil = found.freeUntil
 	}
 
+	// The head has no sample of the series after pace.Last, but a block may; see Series.freeUntil.
 	if t <= s.pace.Last {
 		s.insertLate(sample, freeUntil, a.head.opts.ChunkRange)
 		a.added.add(buffered{times: Range{t, t}, bytes: int64(sample.Size())})
@@ -194,8 +196,9 @@ func (a *Appender) Commit() error {
 // log writes the request to the WAL of h. The caller must hold the barrier.
 func (a *Appender) log(h *Head) error {
 	if err := h.Err(); err != nil {
-		// Definitions are always logged. Those of this request may be too late for the checkpoint that clears the error,
-		// and later WALs depend on them. If this fails too, the WAL keeps the error.
+		// Log no samples, but still the definitions of new series that GetOrCreate has queued. They may be too late for
+		// the checkpoint that clears the error, and later WALs depend on them. If this fails too, the WAL keeps
+		// the error.
 		_ = h.wal.commit(nil, emptyRange())
 		return err
 	}

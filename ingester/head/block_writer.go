@@ -39,6 +39,7 @@ func (h *Head) writeBlock(ctx context.Context, files []*chunkFile, times Range) 
 		return err
 	}
 	return h.fs.do("write block", h.fs.root, func() error {
+		// times is inclusive, whereas the end of a TSDB block is exclusive.
 		_, err := writer.Write(h.fs.root, in, times.Min, times.Max+1, nil)
 		return err
 	})
@@ -98,7 +99,8 @@ func (in *blockInput) findSeries(ctx context.Context) error {
 	for high, word := range bitmap {
 		for ; word != 0; word &= word - 1 { // Clears the lowest bit that is set.
 			id := high*64 + uint64(bits.TrailingZeros64(word))
-			// The series exists: removeEmptySeries keeps those with uncut chunks, which are all that f.offers accepts.
+			// The series exists: f.offers accepts only chunks that have not been cut (moved to a block), and
+			// removeEmptySeries keeps the series that have any.
 			s := in.head.index.series.get(id)
 			bySet[s.set] = append(bySet[s.set], s)
 		}

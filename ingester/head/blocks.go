@@ -24,12 +24,13 @@ const (
 // localBlock is an open TSDB block.
 type localBlock struct {
 	*tsdb.Block
-	refs *refCount
+	refs *refCount // Keeps the block open for the views that have it, even after DeleteBlock.
 
 	mu     sync.Mutex          // Guards sorted.
 	sorted []storage.SeriesRef // Nil until a search for duplicates needs it.
 }
 
+// times returns the block's inclusive time range. TSDB's MaxTime is exclusive.
 func (b *localBlock) times() Range { return Range{b.MinTime(), b.MaxTime() - 1} }
 
 // sortedSeries returns the block's series, sorted by labels.
@@ -79,6 +80,7 @@ func (h *Head) LoadBlocks() error {
 	if err != nil {
 		return err
 	}
+	// Changing h.blocks takes both blocksMu and mu, so either suffices to read it. The slice is never modified in place.
 	loaded := map[string]bool{}
 	for _, b := range h.blocks {
 		loaded[b.Dir()] = true

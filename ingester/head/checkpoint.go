@@ -47,6 +47,7 @@ func (h *Head) checkpoint(ctx context.Context, closeBefore int64) error {
 	if err := h.startNextWAL(); err != nil {
 		return err
 	}
+	// Checkpoint N replaces the WALs before N. checkpointMu suffices to read h.wal, h.files and h.covered.
 	c := &checkpoint{
 		head:        h,
 		number:      h.wal.number,
@@ -63,6 +64,7 @@ func (h *Head) checkpoint(ctx context.Context, closeBefore int64) error {
 		c.discard()
 		return fmt.Errorf("write head checkpoint %d: %w", c.number, err)
 	}
+	// Even a failed commit may take effect, so a retry must use a new number instead of overwriting these files.
 	h.wal.awaitsCheckpoint = false
 	if err := c.commit(); err != nil { // It may have taken effect, so its files must stay.
 		c.unmap()
@@ -96,6 +98,7 @@ func (h *Head) startNextWAL() error {
 	next.awaitsCheckpoint = true
 	h.betweenAppends(func() {
 		h.wal = next
+		// recent describes what was appended to the current WAL, and earlier everything else in memory.
 		h.earlier.add(h.recent)
 		h.recent = nothingBuffered()
 	})
@@ -111,7 +114,7 @@ type checkpoint struct {
 	head        *Head
 	number      uint32
 	closeBefore int64
-	columns     []column // The series to write. The new WAL has the definitions and all samples of any others.
+	columns     []column // The series to write, by metric. The new WAL has the definitions and samples of any others.
 
 	files   []*chunkFile // The chunk files that the checkpoint lists.
 	dropped []*chunkFile // The chunk files that have been cut entirely.
@@ -203,8 +206,10 @@ func (c *checkpoint) writeColumn(ctx context.Context, chunks *chunkFileWriter, c
 func (c *checkpoint) addSeries(s *Series) chunkList {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	// Move the late samples to s.closed, and also the open chunk if it starts before closeBefore.
 	s.seal(c.closeBefore, c.head.opts.ChunkRange)
-	// The pace describes only samples in the head, so it must forget those that a cut has moved to blocks.
+	// The pace tells HA deduplication how regularly the samples in the head are spaced, so it must forget those that a
+	// cut has moved to blocks.
 	if covered := c.head.covered; covered != nil {
 		s.pace.Forget(covered.maxTime)
 	}
@@ -215,7 +220,7 @@ func (c *checkpoint) addSeries(s *Series) chunkList {
 	}
 	putSeries(&c.entries, s)
 	putState(&c.entries, state)
-	return s.closed
+	return s.closed // It is only appended to or replaced, so the caller can read it without s.mu.
 }
 
 func (c *checkpoint) flushIfFull(ctx context.Context) error {
@@ -270,7 +275,7 @@ func (c *checkpoint) publish() {
 			}
 		}
 		for _, b := range h.blocks {
-			b.forgetSeries()
+			b.forgetSeries() // Frees a cache that only late samples need.
 		}
 		h.earlier = buffered{times: c.open}
 		h.changed = !h.recent.times.Empty()

@@ -17,7 +17,7 @@ import (
 )
 
 // chunkFile holds the chunks that one checkpoint has moved out of memory. The file is a sequence of pages, each a
-// frame:
+// frame (a payload with its length and checksum; see parseFrame):
 //
 //	page = (seriesID:uvarint length:uvarint chunkList)*
 //
@@ -56,7 +56,7 @@ func (f *chunkFile) overlaps(r Range) bool {
 }
 
 // offers reports whether a chunk of the file overlaps r, and has not been cut.
-// A chunk lies within one span, and cuts remove whole spans from the front, so its start decides the latter.
+// A chunk lies within one span, and cuts remove whole spans from the front, so its start tells whether it was cut.
 func (f *chunkFile) offers(c chunk, r Range) bool {
 	return c.times.Min >= f.spans[0].Min && c.times.Overlaps(r)
 }
@@ -151,6 +151,7 @@ func (h *Head) mapFile(f *chunkFile) error {
 // dropDamagedPages reads all chunk files, and reports and forgets their damaged pages. The caller must hold
 // checkpointMu.
 func (h *Head) dropDamagedPages(ctx context.Context) (found bool, _ error) {
+	// checkpointMu suffices to read h.files. Readers share the slice, so change a copy.
 	files := slices.Clone(h.files)
 	for i, f := range files {
 		if err := ctx.Err(); err != nil {
@@ -172,7 +173,8 @@ func (h *Head) dropDamagedPages(ctx context.Context) (found bool, _ error) {
 		found = true
 	}
 	if found {
-		for s := range h.AllSeries() { // Any of them may have a gap now.
+		// A pace tells HA deduplication that a series' latest samples have no gaps. Any series may have one now.
+		for s := range h.AllSeries() {
 			s.mu.Lock()
 			s.pace.Forget(s.pace.Last)
 			s.mu.Unlock()

@@ -70,7 +70,8 @@ func (h *Head) Cut(ctx context.Context, opts CutOptions) error {
 	if err != nil || !removed {
 		return err
 	}
-	// Removals are not logged. A restart would load these series beside their successors, and both may not fit in memory.
+	// Removals are not in the WAL, so checkpoint again. A restart would otherwise load the removed series along with
+	// those created since, which may not fit in memory together.
 	return h.checkpoint(ctx, keepChunksOpen)
 }
 
@@ -90,8 +91,9 @@ func (h *Head) prepareCut(ctx context.Context, before int64) ([]*chunkFile, erro
 	return h.files, nil
 }
 
-// planBlocks returns the time ranges of the blocks to write, in order. Each consists of whole spans, so no chunk is
-// split. Ranges without samples are skipped, of which a sample from a wrong clock can leave thousands.
+// planBlocks returns the time ranges of the blocks to write, in order. A span is the time range of a file's chunks
+// within one Options.ChunkRange. Each block consists of whole spans, so no chunk is split. Ranges without samples are
+// skipped, because one sample from a wrong clock can leave thousands of them.
 //
 // With a block width of 120, the spans [0, 29], [10, 20], [90, 119] and [600, 610] give the blocks [0, 119] and
 // [600, 610].
@@ -128,7 +130,7 @@ type coverage struct {
 	maxTime  int64
 }
 
-// apply returns the files without the covered chunks, and those of which nothing is left. c may be nil.
+// apply returns copies of the files without their covered spans, and the files that have no span left. c may be nil.
 func (c *coverage) apply(files []*chunkFile) (kept, dropped []*chunkFile) {
 	if c == nil {
 		return slices.Clone(files), nil
@@ -184,6 +186,7 @@ func (h *Head) removeEmptySeries(keepSince int64) (found bool, _ error) {
 // removeSeries removes those of the given series that are still empty.
 func (h *Head) removeSeries(empty []*Series, r *removal) {
 	h.pauseAppends()
+	// pauseAppends has locked the barrier.
 	defer h.barrier.Unlock()
 	bySet := map[*labelSet][]*Series{}
 	for _, s := range empty {
@@ -201,8 +204,9 @@ func (h *Head) removeSeries(empty []*Series, r *removal) {
 }
 
 // reviewAfterCut reports whether a series has samples in the head. If its newest sample has been cut but others have
-// not, it makes the newest of those the last one. After a sample from a clock that was a year ahead, all others would
-// otherwise be late for a year. The caller must hold checkpointMu.
+// not, it lowers s.pace.Last, the time up to which a sample is late (out of order), to the newest that remains. After a
+// sample from a clock that was a year ahead, all others would otherwise be late for a year. The caller must hold
+// checkpointMu.
 func (h *Head) reviewAfterCut(s *Series) (hasSamples bool, _ error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -212,6 +216,7 @@ func (h *Head) reviewAfterCut(s *Series) (hasSamples bool, _ error) {
 	}
 	if newest < s.pace.Last {
 		s.pace.Restart(newest)
+		// A block now has samples after pace.Last, so appends must search for duplicates again.
 		s.forgetFreeRanges()
 		h.setStale(s, false)
 	}
@@ -222,6 +227,7 @@ func (h *Head) reviewAfterCut(s *Series) (hasSamples bool, _ error) {
 // must hold checkpointMu and s.mu.
 func (h *Head) newestInHead(s *Series) (int64, error) {
 	if s.open != nil {
+		// An open chunk always has the sample at pace.Last, and nothing in the head is newer.
 		return s.pace.Last, nil
 	}
 	newest := int64(math.MinInt64)

@@ -38,12 +38,14 @@ type finder struct {
 }
 
 // find searches memory, the chunk files and the blocks. The caller must hold the barrier and s.mu.
+// Head.barrier keeps h.files and h.blocks from changing, so they are read without h.mu.
 func (f *finder) find(ctx context.Context, h *Head, s *Series, t int64) (finding, error) {
 	if ctx.Err() != nil { // A request can have millions of samples that each need a search.
 		return finding{}, series.Errorf(series.Unavailable, "search for duplicates: %w", context.Cause(ctx))
 	}
 	f.t = t
 	f.finding = finding{freeUntil: math.MaxInt64}
+	// pace.Last is the series' newest timestamp in the head.
 	if t <= s.pace.Last { // Only blocks can have a later sample.
 		if err := f.searchMemory(s); err != nil {
 			return finding{}, err
@@ -134,6 +136,7 @@ func (f *finder) searchBlock(b *localBlock, name source.Name) error {
 	f.builder.SetSymbolTable(f.symbols)
 	want := series.LabelBytes(f.encoded).Labels(&f.builder)
 	i, found := slices.BinarySearchFunc(refs, want, func(ref storage.SeriesRef, want labels.Labels) int {
+		// ix.Series switches the builder to the block's symbol table, so it has to be switched back.
 		err = errors.Join(err, ix.Series(ref, &f.builder, nil))
 		f.builder.SetSymbolTable(f.symbols)
 		return labels.Compare(f.builder.Labels(), want)

@@ -187,7 +187,7 @@ func (h *Head) Err() error {
 // WaitForAppenders returns once all appenders that were begun before the call have ended.
 func (h *Head) WaitForAppenders() { h.betweenAppends(func() {}) }
 
-// pauseAppends locks the barrier.
+// pauseAppends locks the barrier. While it waits, Appender.Awaited tells long requests to commit early.
 func (h *Head) pauseAppends() {
 	h.waiting.Add(1)
 	defer h.waiting.Add(-1)

@@ -21,8 +21,10 @@ import (
 // postings list only rows, so the 147 series of a GPU have one entry per label instead of 147.
 //
 // Series, label sets and metrics each have IDs that count from 1, and are not reused while the head is open. After a
-// restart, a new series may get the ID of one whose chunks have been cut. Files may still have those, but hide them.
+// restart, a new series may get the ID of one whose chunks have been cut (moved to a block). Chunk files may still
+// contain those chunks, but never return them; see chunkFile.offers.
 type seriesIndex struct {
+	// onSeries is called with mu held when a series is added (delta 1) or removed (-1). For bytes, see unsharedBytes.
 	onSeries func(s *Series, delta, bytes int)
 
 	// These can be read without mu.
@@ -264,8 +266,8 @@ func (x *seriesIndex) finishRemoval(r *removal) {
 	x.builder = labels.ScratchBuilder{}
 }
 
-// compactColumn drops the removed series from m.series. It does most of that without the lock, which a request takes
-// for each new series: the request would wait for every metric in turn.
+// compactColumn drops the removed series from m.series. It filters without the lock: a request takes the lock for each
+// new series, and would otherwise wait for the compaction of every metric in turn.
 func (x *seriesIndex) compactColumn(m *metric) {
 	x.mu.RLock()
 	old := m.series

@@ -80,6 +80,7 @@ func (h *Head) load(ctx context.Context) error {
 	// The blocks are not loaded yet, which spares the replay searching them. The WAL has only samples that were not in a
 	// block when they were appended. If a crash has interrupted a cut since, the head keeps them too.
 	var lastWAL uint32
+	// wals is sorted, so lastWAL ends up as the highest number in use, or 0 in a new directory.
 	for _, number := range wals {
 		lastWAL = number
 		if err := r.replayWAL(ctx, number); err != nil {
@@ -124,14 +125,16 @@ func (h *Head) openDir() (checkpoint uint32, wals []uint32, _ error) {
 	if err != nil {
 		return 0, nil, err
 	}
-	// The previous process may have died before it synced a rename. Nothing must be deleted on the strength of that.
+	// The previous process may have died before it synced the rename of a checkpoint. Sync it now, before load deletes
+	// the WALs that the checkpoint replaces.
 	if err := errors.Join(h.fs.syncDir(h.fs.root), h.fs.syncDir(h.fs.dir())); err != nil {
 		return 0, nil, err
 	}
 	return planRecovery(entries)
 }
 
-// createDir creates Dir together with the summary of its first WAL, so that an empty one is a sign of damage.
+// createDir creates Dir together with the summary of its first WAL, so that an empty Dir is a sign of damage.
+// A summary is a small file next to each WAL; see walSummary, and files.go for all kinds of files.
 func (h *Head) createDir() error {
 	fs := h.fs
 	tmp := fs.dir() + tmpSuffix

@@ -42,6 +42,7 @@ func putSet(e *encoding.Encbuf, set *labelSet) {
 	e.B = source.Name{Set: &set.LabelSet}.AppendLabelBytes(e.B)
 }
 
+// putSeries defines a series as a pair of a label set, which has no metric name, and a metric.
 func putSeries(e *encoding.Encbuf, s *Series) {
 	e.PutByte(tagSeries)
 	e.PutUvarint64(s.id)
@@ -51,9 +52,9 @@ func putSeries(e *encoding.Encbuf, s *Series) {
 
 // seriesState is what a checkpoint stores of a series.
 type seriesState struct {
-	pace  dedup.Pace
-	stale bool
-	open  chunk // Has no encoding if there is none. Its times are not stored.
+	pace  dedup.Pace // The newest timestamp, and the spacing of the samples before it.
+	stale bool       // The newest sample is a stale marker.
+	open  chunk      // The chunk being appended to. Has no encoding if there is none. Its times are not stored.
 }
 
 func putState(e *encoding.Encbuf, state seriesState) {

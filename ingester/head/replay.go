@@ -17,7 +17,8 @@ import (
 	"github.com/varvedb/varve/blocks/source"
 )
 
-// replayer rebuilds a head from its checkpoint and WALs.
+// replayer rebuilds a head from its checkpoint and WALs. Each WAL consists of a main log, a second log with a copy of
+// the definitions (of metrics, label sets and series), and a summary of what the main log should hold; see wal.go.
 type replayer struct {
 	head       *Head
 	checkpoint uint32
@@ -273,6 +274,7 @@ func (r *replayer) restoreState(s *Series, state seriesState) error {
 	}
 	// Restore the pace last. With pace.Last already set, store would take the samples above for late ones.
 	s.pace = state.pace
+	// The series' closed chunks up to this checkpoint are in chunk files.
 	s.filed = r.checkpoint
 	r.head.setStale(s, state.stale)
 	return nil
@@ -298,7 +300,8 @@ func (c walContents) lost(hostCrashed bool) Range {
 	}
 	switch {
 	case hostCrashed && c.summary.floor != noFloor:
-		// The summary may be as outdated as the log. Only its floor is known to have been synced.
+		// The summary may be as outdated as the log. Only its floor, a lower bound on the timestamps, is known to have
+		// been synced. noFloor would prove that no sample was logged.
 		return Range{c.summary.floor, math.MaxInt64}
 	case c.lacksEarlier || c.records < c.summary.records:
 		return c.summary.times
@@ -326,6 +329,7 @@ func (r *replayer) replayWAL(ctx context.Context, number uint32) error {
 		path := fs.path(number, kind)
 		reader := logReader{visit: func(payload []byte) error { return r.applyRecord(payload, &contents) }}
 		if summary != nil {
+			// The nonce starts each record, which lets the reader find the next one after damage.
 			reader.nonce = summary.nonce
 		}
 		if err := reader.readLog(ctx, fs, path); err != nil {
@@ -339,7 +343,8 @@ func (r *replayer) replayWAL(ctx context.Context, number uint32) error {
 		if damage.Bytes == 0 && damage.Lost.Empty() {
 			continue
 		}
-		// Only damage at the end of a log counts as torn. A loss of committed samples also takes a crash of the host.
+		// Torn means that a crash explains the damage. The damage must then be at the end of the log, and can include
+		// committed samples only if the host has crashed, not just the process.
 		onlyAtEnd := reader.skipped == 0
 		damage.Torn = onlyAtEnd && (damage.Lost.Empty() || r.head.opts.HostCrashed)
 		if err := r.report(damage); err != nil {
@@ -402,6 +407,7 @@ func (r *replayer) applyRecord(payload []byte, contents *walContents) error {
 // finish restores the invariants that the replay has neglected.
 func (r *replayer) finish() {
 	h := r.head
+	// Account for the replayed samples, which are in memory but not in the next WAL.
 	h.earlier = r.app.added
 	h.newest = h.times().Max
 	h.changed = true

@@ -64,7 +64,7 @@ func (s *Sample) valueType() chunkenc.ValueType {
 // 0 differs from -0. Empty buckets do not count, because a chunk adds those of neighboring samples.
 func (s *Sample) sameValue(o *Sample) bool {
 	switch {
-	case s.IsStale() && o.IsStale():
+	case s.IsStale() && o.IsStale(): // A stale marker can be a float or a histogram.
 		return true
 	case s.valueType() != o.valueType():
 		return false

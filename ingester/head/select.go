@@ -25,6 +25,7 @@ const AllShards = math.MaxUint64
 func (v *View) Select(
 	ctx context.Context, matchers []*labels.Matcher, shardKeys uint64, yield func(*Series) bool,
 ) error {
+	// stored is the time range of the head's samples, and times is that of the view.
 	if !v.stored.Overlaps(v.times) {
 		return nil
 	}
@@ -320,6 +321,7 @@ func (q *query) byRow(ids index.Postings) iter.Seq[*Series] {
 	return func(yield func(*Series) bool) {
 		for ids.Next() && q.ctx.Err() == nil {
 			set := q.index.setsByID.get(uint64(ids.At()))
+			// The set is nil if it has been removed from the index since the postings were read.
 			if set == nil || !q.passes(source.Name{Set: &set.LabelSet}) {
 				continue
 			}
@@ -338,6 +340,7 @@ func (q *query) loadRow(set *labelSet) {
 	q.index.mu.RLock()
 	defer q.index.mu.RUnlock()
 	q.row = q.row[:0]
+	// set.get is a binary search. For many metrics, one pass over the row is cheaper than a search for each.
 	binarySearchSteps := len(q.columns) * bits.Len(uint(len(set.series)))
 	switch {
 	case q.allMetrics:

@@ -31,8 +31,8 @@ type Series struct {
 	freeUntil int64
 	stale     bool // The sample at pace.Last is a stale marker.
 	removed   bool // The series has left the head. Another series may have the same labels by now.
-	// filed is the number of the last checkpoint that has moved chunks out of closed. If a later chunk file has chunks of
-	// the series, then so does closed.
+	// filed is the number of the last checkpoint that has moved chunks from closed to its chunk file. Readers ignore
+	// later chunk files, because any chunks of the series in those are still in closed.
 	filed uint32
 
 	open   *chunkBuilder // Has the sample at pace.Last, or is nil.
@@ -148,7 +148,7 @@ func (s *Series) insertLate(sample *Sample, freeUntil, chunkRange int64) {
 		s.late = new(lateSamples)
 	}
 	s.late.sorted = slices.Insert(s.late.sorted, s.late.search(sample.T), sample.clone())
-	// Samples that are in order do not update the range, so it must end before they can begin.
+	// appendInOrder does not update late.free, so the range must not extend past pace.Last.
 	s.late.free = Range{sample.T + 1, min(freeUntil-1, s.pace.Last)}
 	s.pace.Forget(sample.T)
 }

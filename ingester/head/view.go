@@ -39,6 +39,7 @@ func (h *Head) View(times Range) *View {
 func (v *View) Times() Range { return v.stored }
 
 // pin adds a file if the view needs it. The caller must hold head.mu.
+// A checkpoint also pins its new file in all open views, before the file's chunks leave memory.
 func (v *View) pin(f *chunkFile) {
 	if f.overlaps(v.times) {
 		f.refs.retain()
@@ -91,7 +92,7 @@ func (v *View) filesUpTo(filed uint32) []*chunkFile {
 func (v *View) AppendChunks(dst []replicas.Chunk, s *Series, since int64) ([]replicas.Chunk, error) {
 	times := Range{max(since, v.times.Min), v.times.Max}
 
-	// Read memory first. Chunks are in a file that the view has before they leave it, so none are missed.
+	// Read memory first. A chunk leaves memory only after its file has been pinned, so none is missed.
 	mem := s.readMemory(times)
 	dst, err := v.head.appendFromFiles(dst, v.filesUpTo(mem.filed), s, times)
 	if err != nil {
@@ -125,6 +126,7 @@ type seriesMemory struct {
 func (s *Series) readMemory(times Range) seriesMemory {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	// s.closed is only appended to or replaced, so its contents need no copy.
 	mem := seriesMemory{filed: s.filed, closed: s.closed}
 	if s.open != nil && s.open.times().Overlaps(times) {
 		mem.open = s.open.chunk()
@@ -156,7 +158,7 @@ func (h *Head) appendFromFiles(dst []replicas.Chunk, files []*chunkFile, s *Seri
 // inRange reports whether a series is still in the head, and has a chunk or a late sample in the time range.
 func (v *View) inRange(s *Series) (bool, error) {
 	s.mu.Lock()
-	times := Range{v.times.Min, min(v.times.Max, s.pace.Last)}
+	times := Range{v.times.Min, min(v.times.Max, s.pace.Last)} // pace.Last is the series' newest timestamp.
 	found := s.inMemoryWithin(times)
 	filed := s.filed
 	removed := s.removed

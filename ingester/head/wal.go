@@ -20,8 +20,8 @@ import (
 // it is acknowledged, but does not wait for the disk.
 //
 // Each record is a frame with a nonce, a sequence number and a body that is compressed with Snappy. Records of samples
-// count from 1. Those of definitions have the number 0, and are also written to a second log, because the samples of a
-// whole WAL depend on them.
+// count from 1. Definitions, which introduce the metrics, label sets and series that samples refer to, have the number
+// 0. They are also written to a second log, because the samples of a whole WAL depend on them.
 type wal struct {
 	fs       fileSystem
 	number   uint32
@@ -44,8 +44,8 @@ type wal struct {
 // walSummary says what has been committed to a WAL. It has a file of its own, which each commit overwrites. The log
 // alone could not tell a truncation from a crash, nor the timestamps of the records that it has lost.
 type walSummary struct {
-	// nonce is a random number that starts each record. The reader searches damaged records for the next intact one, and
-	// could otherwise find a forgery in the buckets of a histogram.
+	// nonce is a random number that starts each record. After damage, the reader searches for the next intact record.
+	// Without the nonce, it could find one that a client has forged inside the buckets of a histogram.
 	nonce   uint64
 	records uint64 // The last sequence number.
 	times   Range
@@ -129,6 +129,8 @@ func (w *wal) createFiles(logger *slog.Logger) (err error) {
 	if err := w.fs.syncDir(w.fs.dir()); err != nil {
 		return err
 	}
+	// An empty marker under the previous number says that this WAL exists, so that Open notices if it is deleted. The
+	// marker comes last, or a crash in between would look like such a deletion.
 	return w.fs.writeAtomically(w.fs.path(w.number-1, kindContinued), nil)
 }
 

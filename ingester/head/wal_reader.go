@@ -24,14 +24,14 @@ const (
 
 	fragmentFull  = 1
 	fragmentFirst = 2
-	fragmentLast  = 4
+	fragmentLast  = 4 // Type 3 is a middle fragment, which needs no special handling.
 )
 
 // logReader reads the intact records of a log. It need not notice each fragment that is missing or has the wrong type,
 // because a record is a frame, which has a checksum of its own.
 type logReader struct {
 	visit func(payload []byte) error // Gets a record without its nonce.
-	nonce uint64                     // See walSummary. If it is 0, that of the first record counts.
+	nonce uint64                     // Random prefix of each record. If 0, it is taken from the first one.
 
 	segments int
 	record   []byte // The fragments so far.
@@ -130,11 +130,14 @@ func (r *logReader) finishRecord() error {
 	if r.nonce == 0 {
 		r.nonce = nonce
 	}
+	// After damage, readPage searches byte by byte, and could find a record that a client has forged inside its data,
+	// such as histogram buckets. A client cannot know the nonce.
 	if nonce != r.nonce {
 		r.dropRecord()
 		return nil
 	}
 	r.record = r.record[:0]
+	// Damage that is followed by an intact record cannot be a torn last write.
 	r.skipped += r.trailing
 	r.trailing = 0
 	return r.visit(payload[nonceSize:])

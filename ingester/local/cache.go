@@ -129,6 +129,8 @@ func (c *Cache) add(o owner, ref storage.SeriesRef, encoded series.LabelBytes, c
 	return added
 }
 
+// addSet caches the labels of a series other than its metric name, with the hash bits that select their query shard.
+// The caller must hold c.mu.
 func (c *Cache) addSet(encoded series.LabelBytes) *sharedSet {
 	set := &sharedSet{LabelSet: source.ParseName(bytes.Clone(encoded)).Set}
 	set.bytes = int32(source.LabelSetBytes + len(encoded))

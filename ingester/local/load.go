@@ -12,9 +12,10 @@ import (
 )
 
 // piecesOf yields the pieces of a series in the order of their blocks.
+// A piece holds the chunks that one block has for the series. The pieces form a linked list that ends at index 0.
 func (s *selection) piecesOf(ref source.Ref) iter.Seq[*piece] {
 	return func(yield func(*piece) bool) {
-		if s.chains == nil {
+		if s.chains == nil { // No block is open.
 			return
 		}
 		for i := s.chains[ref.Row].first; i != 0; i = s.pieces[i].next {

@@ -61,7 +61,8 @@ type seriesKey struct {
 
 type headSeries struct {
 	*head.Series
-	// pace is from before the blocks were listed. A later cut changes it, although the view keeps the samples.
+	// pace describes the evenly spaced samples at the end of the series, for HA deduplication. It is saved before the
+	// blocks are listed, because a later cut (which moves samples to a block) changes Series.Pace, but not the view.
 	pace dedup.Pace
 }
 
@@ -291,6 +292,8 @@ func (s *selection) addCandidates(ctx context.Context, b *blockReader, c candida
 func (s *selection) addRefs(
 	ctx context.Context, b *blockReader, refs []storage.SeriesRef, filters []*labels.Matcher,
 ) error {
+	// shardKeys has a bit for each of the MaxShards keys, so the share of set bits estimates the share of selected
+	// series.
 	shardKeys := s.req.ShardKeys()
 	numWanted := len(source.Truncate(refs, s.limit))
 	expectedInShards := numWanted * bits.OnesCount64(shardKeys) / encoding.MaxShards

@@ -143,7 +143,8 @@ func (b *blockReader) close() {
 	b.chunks.Close()
 }
 
-// openBlocks sets s.blocks and s.served. It must follow the selection from the head; see head.View.Blocks.
+// openBlocks sets s.blocks and s.served. It must follow the selection from the head. In the other order, a series
+// that moves from the head to a new block in between would be found in neither.
 func (s *selection) openBlocks(ctx context.Context) error {
 	s.served = series.BlockSet{}
 	for _, b := range s.view.Blocks() {

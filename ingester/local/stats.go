@@ -32,6 +32,7 @@ func HeadStats(ctx context.Context, h *head.Head, selectors [][]*labels.Matcher)
 		bySet[s.Name().Set]++
 		return true
 	}
+	// Selectors are disjoint (see source.Request), so no series is counted twice.
 	for _, matchers := range selectors {
 		if err := view.Select(ctx, matchers, head.AllShards, count); err != nil {
 			return nil, err

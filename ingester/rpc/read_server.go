@@ -30,6 +30,7 @@ type readServer struct {
 
 // serve admits a read and runs it. If the read is preempted, serve returns without waiting for it, because only the end
 // of the RPC interrupts a Send to a stalled client. Both read and serve return gRPC statuses.
+// To preempt a read is to cancel it in order to reclaim its memory; see package budget.
 func (s *readServer) serve(ctx context.Context, tenantID string, read func(context.Context) error) error {
 	ctx, memory, err := s.pool.AdmitRead(tenant.NewContext(ctx, tenantID))
 	if err != nil {

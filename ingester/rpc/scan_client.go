@@ -51,7 +51,7 @@ func (c *ReadClient) Scan(ctx context.Context, req source.Request) (source.Selec
 
 	list := fromSummary(summary)
 	if !summary.GetInline() {
-		req.Probe = nil // The summary has answered it.
+		req.Probe = nil // The summary already says which of these time ranges have samples.
 		if !list.Info.Truncated {
 			req.Limit = 0 // New series must not displace those of a result that is reported as complete.
 		}
@@ -97,6 +97,7 @@ func (s *largeSelection) Streams(ctx context.Context, ids source.IDRange) []sour
 	if err != nil {
 		return []source.Stream{func() (*source.Batch, error) { return nil, s.client.rpcError(ctx, err) }}
 	}
+	// The response to Read starts with a summary of the new selection.
 	r.onSummary = func(now *storepb.Summary) error {
 		if s.hasGrown(fromSummary(now)) {
 			r.keep = s.describes
@@ -125,8 +126,8 @@ func (s *largeSelection) describes(name source.Name, haReplica string) bool {
 	return !slices.ContainsFunc(name.Set.Append(nil), isNew)
 }
 
-// checkBlocks fails if the ingester has deleted a block since the lookup. The query has chosen its blocks in the bucket
-// by now, and they may not include that one.
+// checkBlocks fails if the ingester has deleted a block since the lookup. The query has already chosen what to read
+// from the bucket, and may have left that block's samples to the ingester.
 func (s *largeSelection) checkBlocks(opened [][]byte) error {
 	for _, id := range s.opened {
 		if !slices.ContainsFunc(opened, func(other []byte) bool { return bytes.Equal(id, other) }) {
@@ -335,6 +336,7 @@ func decodeChunks(f *storepb.ScanFrame) (frameChunks, error) {
 		}
 		rest = rest[size:]
 		minTime += f.MinTimes[i]
+		// An ingester has one vote when replicas disagree on a sample.
 		chunks[i] = replicas.Chunk{Samples: c, MinTime: minTime, MaxTime: minTime + f.Durations[i], Weight: 1}
 		if chunks[i].MaxTime < minTime {
 			return nil, fmt.Errorf("chunk %d: range [%d, %d] is inverted", i, minTime, chunks[i].MaxTime)

@@ -17,6 +17,7 @@ import (
 
 // This file converts requests and summaries to and from their protobuf messages.
 
+// toRequest omits Within, which the server takes from the bounds of a ReadRequest.
 func toRequest(req source.Request) *storepb.ScanRequest {
 	out := &storepb.ScanRequest{
 		Tenant:        req.Tenant,
@@ -119,6 +120,7 @@ func toSummary(sel source.Selection) *storepb.Summary {
 	}
 }
 
+// fromSummary returns a selection without series. It omits Opened, which the client reads from the message itself.
 func fromSummary(in *storepb.Summary) source.List {
 	info := source.Summary{
 		Series:     int(in.GetSeries()),

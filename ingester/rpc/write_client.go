@@ -112,6 +112,7 @@ func (call *Call) add(b *series.Batch, i int) {
 	call.endEntry(e)
 }
 
+// endEntry counts the entry, and adds its Origin: a hash of its labels before relabeling, or 0 if they are unchanged.
 func (call *Call) endEntry(e *series.Entry) {
 	if e.Origin != 0 {
 		call.in.Origins = pad(call.in.Origins, call.numEntries, 0)
@@ -190,6 +191,7 @@ func (call *Call) validate(out *ingesterpb.AppendResponse) error {
 	return nil
 }
 
+// batchIndex converts an entry's index in the request to its index in the batch. They differ only for a resend.
 func (call *Call) batchIndex(i uint32) int {
 	if call.entries == nil {
 		return int(i)

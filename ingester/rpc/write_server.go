@@ -115,6 +115,7 @@ func (req *request) decode(in *ingesterpb.AppendRequest) error {
 	if len(in.GetOrigins()) > len(req.batch.Entries) {
 		return fmt.Errorf("got %d origins for %d series", len(in.GetOrigins()), len(req.batch.Entries))
 	}
+	// An origin is a hash of a series' labels before relabeling. Entries beyond the list keep 0, which means unchanged.
 	for i, origin := range in.GetOrigins() {
 		req.batch.Entries[i].Origin = origin
 	}
@@ -198,11 +199,12 @@ func (req *request) decodeLabeled(body []byte) error {
 	for req.cursor.Next() {
 		lbls, ok := req.cursor.Labels()
 		if !ok {
-			break
+			break // cursor.Err has the reason.
 		}
 		if err := series.LabelBytes(lbls).Validate(); err != nil {
 			return err
 		}
+		// If the arena grows, earlier entries keep pointing into its old array, which stays valid.
 		start := len(req.arena)
 		req.arena = append(req.arena, lbls...)
 		s := req.cursor.Series()

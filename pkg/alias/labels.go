@@ -71,6 +71,8 @@ func Selectors(matchers []*labels.Matcher) [][]*labels.Matcher {
 // splitSelector distinguishes the series that have the labels of pair that matchers use from those that lack one.
 func splitSelector(matchers []*labels.Matcher, pair [2]string) (selectors [][]*labels.Matcher) {
 	var present []*labels.Matcher // Excludes the series that are already selected.
+	// For each name that the selector restricts, add a selector for the series that lack it, with its matchers moved to
+	// the other name. The last selector is for the series that have every such name.
 	for i, name := range pair {
 		restricts := func(m *labels.Matcher) bool {
 			return m.Name == name && (m.Type != labels.MatchRegexp || m.Value != ".*")

@@ -31,6 +31,7 @@ func (g *Guard) reject(w http.ResponseWriter, r *http.Request, p *Principal, err
 	errors.As(err, &d) // Any other error stays a 500 without a message.
 	g.denied.WithLabelValues(strconv.Itoa(d.code)).Inc()
 
+	// With separate rate limits, a flood of anonymous requests cannot hide the denials of known credentials.
 	limiter := g.logKnown
 	if p == g.anonymous {
 		limiter = g.logAnonymous
@@ -97,6 +98,7 @@ func (g *Guard) audit(message string, r *http.Request, p *Principal, args ...any
 	record := slog.NewRecord(g.cfg.Now(), slog.LevelInfo, message, 0)
 	record.Add("credential", p.Name, "client", r.RemoteAddr, "method", clip(r.Method), "path", clip(r.URL.Path))
 	record.Add(args...)
+	// Calling the handler directly bypasses the logger's check of the level.
 	_ = g.cfg.Logger.Handler().Handle(r.Context(), record) // There is nowhere to report a failure to log.
 }
 

@@ -256,6 +256,7 @@ func (all *credentials) findCertificate(cert *x509.Certificate, now time.Time) *
 	var found *grant
 	for _, c := range all.certificates {
 		if slices.Contains(names, c.name) {
+			// The first match applies, unless it has expired and a later credential has the same name.
 			found = found.orRenewal(c.grant, now)
 		}
 	}

@@ -118,6 +118,7 @@ func (all *credentials) verifyJWT(text string, now time.Time, log *slog.Logger) 
 	var found *grant
 	for _, entry := range all.oidc {
 		if entry.matches(claims) {
+			// The first match wins. If it has expired, only a later one with the same name replaces it.
 			found = found.orRenewal(entry.grant, now)
 		}
 	}
@@ -128,6 +129,7 @@ func (all *credentials) verifyJWT(text string, now time.Time, log *slog.Logger) 
 	// The caller caches this copy of the grant until it expires.
 	g := *found
 	g.Name += ":" + standard.Subject
+	// Validate has allowed the same leeway for clock skew.
 	g.expireBy(standard.Expiry.Time().Add(jwt.DefaultLeeway))
 	g.expireBy(now.Add(jwtCacheTime))
 	return &g, nil

@@ -41,7 +41,7 @@ func DirOf(data []byte) string {
 	return cfg.localDir()
 }
 
-// offline changes the settings of a provider with which opening it would send requests.
+// offline rewrites a provider's YAML settings, so that opening it sends no requests.
 func offline(kind string, provider []byte) ([]byte, error) {
 	var settings map[string]yaml.Node
 	if err := yaml.Unmarshal(provider, &settings); err != nil || settings == nil {

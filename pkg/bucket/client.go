@@ -65,6 +65,7 @@ func Open(ctx context.Context, data []byte) (*Client, error) {
 		return nil, err
 	}
 	client.Location = cfg.kind + " " + client.Name()
+	// Only Azure has a storage account, which is a subdomain of the endpoint. Either may be empty.
 	client.Endpoint = strings.Trim(cfg.public["storage_account"]+"."+cfg.public["endpoint"], ".")
 	if client.LocalDir != "" {
 		return client, nil // Its directory includes the prefix.
@@ -103,7 +104,7 @@ func listAll(
 	ctx context.Context, bkt objstore.BucketReader, dir string, options []objstore.IterOption,
 ) (objects listing, err error) {
 	collect := func(o objstore.IterObjectAttributes) error {
-		noteProgress(ctx)
+		noteProgress(ctx) // Each object restarts the timeout of watchedBucket.
 		objects = append(objects, o)
 		return nil
 	}

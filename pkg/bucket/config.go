@@ -71,6 +71,7 @@ func parseConfig(data []byte) (*config, error) {
 			continue
 		}
 		// Whitespace means that YAML has appended the next line, which may hold a secret, to the value.
+		// "@" and "?" mark the parts of a URL that can hold credentials.
 		if key != "directory" && strings.ContainsAny(value.Value, " \n@?") {
 			return nil, fmt.Errorf("line %d: %s must not contain whitespace or credentials", value.Line, key)
 		}

@@ -157,12 +157,13 @@ func writeAtomic(
 		return err
 	}
 	if err := ctx.Err(); err != nil {
-		return err // An abandoned upload must not replace a later one.
+		return err // watchedBucket may have given up on this upload, which must not replace a later one.
 	}
 	return publish(temp, name)
 }
 
-// copySynced copies r to f. It syncs in steps, because one long sync would look like a stall.
+// copySynced copies r to f. It syncs in steps, because watchedBucket sees only reads of r as progress, and would
+// take one long sync for a stall.
 func copySynced(f *os.File, r io.Reader) error {
 	const step = 16 << 20
 	for {

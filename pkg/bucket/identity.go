@@ -36,6 +36,7 @@ func createIdentity(idFile string) (string, error) {
 		return "", err
 	}
 	defer os.Remove(tmp)
+	// Unlike a rename, a link fails if the file exists, so the first ID stays.
 	if err := os.Link(tmp, idFile); err != nil && !errors.Is(err, fs.ErrExist) {
 		// Some file systems do not support hard links.
 		if err := os.Rename(tmp, idFile); err != nil {

@@ -90,7 +90,8 @@ type listingKey struct {
 type passKey struct{}
 
 // WithPass returns a context whose listings share one read of the change marker. They may therefore miss what other
-// processes write after the first of them. Once one of them is not served from the cache, later ones are as recent.
+// processes write after the first listing. After a cache miss, the next listing reads the marker again, so that it is
+// not older than the one that went to the store.
 func WithPass(ctx context.Context) context.Context {
 	if ctx.Value(passKey{}) != nil {
 		return ctx

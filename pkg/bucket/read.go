@@ -48,6 +48,8 @@ func ReadObject(ctx context.Context, bkt objstore.BucketReader, name string, lim
 	}
 }
 
+// noResumeKey in a context makes a remote bucket fail a truncated response with errIncomplete, instead of requesting
+// the rest of the object; see resumingReader.
 type noResumeKey struct{}
 
 func readOnce(ctx context.Context, bkt objstore.BucketReader, name string, limit int64) ([]byte, error) {
@@ -66,6 +68,8 @@ func readOnce(ctx context.Context, bkt objstore.BucketReader, name string, limit
 	return data, nil
 }
 
+// trustEOFKey in a context makes a remote bucket take the end of a response for the end of the object, without asking
+// for the object's size; see resumingReader.
 type trustEOFKey struct{}
 
 // DecodeObject is like ReadObject for a format with a checksum, and returns the result of decode. That must fail for a

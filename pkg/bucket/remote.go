@@ -41,7 +41,7 @@ func (b remoteBucket) Get(ctx context.Context, name string) (io.ReadCloser, erro
 		name:       name,
 		end:        unknownEnd,
 		trustEOF:   trustEOF,
-		noResume:   ctx.Value(noResumeKey{}) != nil,
+		noResume:   ctx.Value(noResumeKey{}) != nil, // Set by ReadObject, which must not mix two versions of an object.
 	}, nil
 }
 
@@ -51,7 +51,7 @@ func (b remoteBucket) GetRange(ctx context.Context, name string, off, length int
 		return nil, b.Redact(err)
 	}
 	end := int64(unknownEnd)
-	if length >= 0 {
+	if length >= 0 { // In objstore, a length of -1 reads to the end.
 		end = off + length
 	}
 	return &resumingReader{ReadCloser: r, ctx: ctx, bucket: b, name: name, offset: off, end: end}, nil

@@ -71,6 +71,7 @@ func (b *resumingReader) resume(cause error) error {
 		return series.Errorf(series.Unavailable,
 			"read %s: response truncated at byte %d of %d: %w", b.name, b.offset, b.end, cause)
 	}
+	// Use the underlying bucket, so that the new body is not wrapped in another resumingReader.
 	rest, err := b.bucket.Bucket.GetRange(b.ctx, b.name, b.offset, b.end-b.offset)
 	if err != nil {
 		return series.Errorf(series.Unavailable, "read %s from byte %d: %w", b.name, b.offset, b.bucket.Redact(err))

@@ -139,6 +139,7 @@ func finish[T any](c *call, f func(context.Context) (T, error)) (T, error) {
 
 // begin validates the name and sends the request.
 func begin[T any](c *call, f func(context.Context) (T, error)) (zero T, _ error) {
+	// validDir accepts the names of objects too.
 	if !validDir(c.name) {
 		return zero, errInvalidName(c.name)
 	}
@@ -281,7 +282,8 @@ func (t progressTransport) RoundTrip(req *http.Request) (*http.Response, error) 
 		req.Body = progressReader{ReadCloser: req.Body, ctx: req.Context()}
 	}
 	resp, err := t.RoundTripper.RoundTrip(req)
-	if err == nil && resp.StatusCode/100 == 2 { // The GCS client retries errors forever.
+	// The GCS client retries errors forever, so a call would never time out if error responses counted as progress.
+	if err == nil && resp.StatusCode/100 == 2 {
 		resp.Body = progressReader{ReadCloser: resp.Body, ctx: req.Context()}
 	}
 	return resp, err

@@ -80,6 +80,7 @@ func (b *Budget) take(bytes int64) error {
 	if err := b.pool.take(b.account, bytes, b.used+bytes); err != nil {
 		return err
 	}
+	// These totals are cumulative, so giveBack does not reduce them. The server tunes the garbage collector by them.
 	if b.isRoutine {
 		b.pool.routineTotal.Add(bytes)
 	} else {

@@ -108,6 +108,7 @@ func (p *Pool) admit(ctx context.Context, b *Budget) (context.Context, *Budget, 
 		return ctx, nil, nil
 	}
 	client := fair.Reader(ctx)
+	// Apply the lowest limit among the query's tenants. 0 means no limit.
 	for name := range client.Tenants() {
 		limit := p.tenantLimit(name)
 		isLowest := b.tenantLimit == 0 || limit < b.tenantLimit

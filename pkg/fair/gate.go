@@ -5,8 +5,8 @@ import (
 	"sync"
 )
 
-// Gate limits concurrent requests. It admits them by the rule of Quota, and queues the others fairly. It is safe for
-// concurrent use.
+// Gate limits concurrent requests. It admits them by the rule of Quota, under which a client below its fair share may
+// exceed the limit slightly, and queues the others fairly. It is safe for concurrent use.
 type Gate struct {
 	slots       int64
 	tenantSlots func(tenant string) int
@@ -84,7 +84,7 @@ func (g *Gate) dispatch() {
 
 func (g *Gate) grant(s *Slot) {
 	g.queue.remove(s)
-	g.queue.start(s.account)
+	g.queue.start(s.account) // Counts the request as served, for the order of the queue.
 	s.account.Add(1)
 	close(s.granted)
 }

@@ -5,8 +5,9 @@ import (
 	"slices"
 )
 
-// queue orders waiting requests: among tenants first, then among a tenant's principals, then by arrival. On the first
-// two levels, the one that holds the least goes first, and then the one that has been served the least.
+// queue orders waiting requests: among tenants first, then among a tenant's principals (its clients, each with an
+// Account), then by arrival. On the first two levels, whoever currently holds the least (usage.used) goes first, and
+// then whoever has been served the least (usage.served).
 //
 // The latter is start-time fair queuing (Goyal, Vin and Cheng, SIGCOMM 1996). Each level has a virtual clock, to which
 // usage.served is raised when its request is chosen, so that a client cannot save up service while it is idle. For

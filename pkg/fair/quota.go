@@ -56,14 +56,14 @@ type Quota struct {
 // usage is the state of a tenant or a principal.
 type usage struct {
 	used   atomic.Int64
-	served int64 // See queue.
+	served int64 // Virtual time for fair queuing, which only a Gate uses; see queue.go.
 }
 
 type tenantAccount struct {
 	usage
 	name        string
 	numAccounts atomic.Int64
-	clock       int64 // See queue.
+	clock       int64 // The virtual clock of the tenant's principals; see queue.go.
 }
 
 // Account is a client's part of a Quota.

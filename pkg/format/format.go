@@ -47,7 +47,7 @@ func Unmarshal(data []byte, v any) error {
 // Check returns an error that wraps ErrNewer if data has a newer format. It returns nil for corrupt data.
 func Check(data []byte) error { return CheckUpTo(data, version) }
 
-// CheckUpTo is like Check for an object whose format has been raised to newest.
+// CheckUpTo is like Check for a kind of object that has several formats, of which this release reads up to newest.
 func CheckUpTo(data []byte, newest int) error {
 	var header struct { // The other fields may have changed their types.
 		Format int `json:"format"`

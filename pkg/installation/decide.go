@@ -14,7 +14,9 @@ import (
 //
 // A disk is new while it has no installation ID, and a bucket is unclaimed while it has none. The holder is the one
 // disk to which a bucket is reserved, if any. A takeover is an operator's override of a refusal, with the code that
-// the refusal prints. A takeover by new disks changes the suffix of the ID, which supersedes the old disks.
+// the refusal prints. An ID is a name (see nameOf) with an optional "-suffix". A takeover by new disks changes the
+// suffix, which supersedes the old disks. disk.ID is the installation that a disk belongs to, whereas disk.Disk is the
+// disk's own random ID, which also becomes the name of an installation that it founds.
 
 var (
 	// ErrRefused means that the process must stop.
@@ -54,7 +56,7 @@ type facts struct {
 	peers    Peers
 }
 
-// code returns the takeover code. Using it changes it, so it does no harm if it stays in the configuration.
+// code returns the takeover code. A takeover changes the code, so a flag that stays in the configuration is harmless.
 func (f facts) code() string {
 	// Each write of the bucket's record changes its Nonce. An unclaimed bucket has none, so the code then depends on
 	// the last code that this disk has used.
@@ -146,7 +148,7 @@ func (f facts) takeOver() (Record, error) {
 	return next, nil
 }
 
-// foundInstallation decides about a new disk and an unclaimed bucket.
+// foundInstallation decides whether a new disk may found (create) an installation in an unclaimed bucket.
 func (f facts) foundInstallation() (Record, error) {
 	switch {
 	case f.Single:

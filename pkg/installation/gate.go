@@ -11,13 +11,14 @@ import (
 
 // Gate returns a view of the bucket that is unavailable until the process is admitted. Components can thus start during
 // an outage, and still never touch a wrong bucket.
+// Admission checks that the bucket and the process belong to the same installation; see Admit.
 func (g *Guard) Gate() objstore.Bucket {
 	admit := func(ctx context.Context) error {
 		if err := g.Admit(ctx, Peers{}); err != nil {
 			if ctx.Err() != nil {
 				return ctx.Err()
 			}
-			// The cause is not wrapped, or callers could take it for a statement about their own object.
+			// The cause is not wrapped, or callers could apply an error such as "not found" to their own object.
 			return series.Errorf(series.Unavailable, "identify bucket: %v", err)
 		}
 		return nil

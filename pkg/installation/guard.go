@@ -62,7 +62,7 @@ func Compare(ctx context.Context, cfg Config, bkt *bucket.Client) error {
 		return err
 	}
 	f := g.facts(r, Peers{})
-	if f.TakeOver == f.code() {
+	if f.TakeOver == f.code() { // The operator has overridden the refusal with the code from its message.
 		return nil
 	}
 	return f.mismatch()
@@ -90,6 +90,7 @@ func (g *Guard) Admit(ctx context.Context, peers Peers) error {
 	if err != nil {
 		return err
 	}
+	// A cloned or restored disk must not run beside its original; see heartbeat.go.
 	if err := g.checkCopies(ctx); err != nil {
 		return err
 	}

@@ -34,10 +34,11 @@ const (
 // ErrMayBeCopy means that admission depends on whether another process still uses a copy of the data directory.
 var ErrMayBeCopy = errors.New("the data directory may be a copy")
 
+// heartbeat is a counter with a random nonce, which tells apart two copies that have reached the same number.
 type heartbeat struct {
 	Number int64  `json:"number"`
 	Nonce  string `json:"nonce"`
-	// Place is the Config.Place of the process that uses the disk. It is empty after a clean shutdown.
+	// Place is the host and data directory of the process that uses the disk. It is empty after a clean shutdown.
 	Place string `json:"place,omitzero"`
 }
 
@@ -119,6 +120,7 @@ func (g *Guard) checkCopies(ctx context.Context) error {
 	}
 
 	// The original has stopped, so this disk takes its place.
+	// If the disk is outdated, it lacks what the original has received since the copy was taken.
 	if outdated {
 		if err := g.OnOutdated(ctx, g.bucket); err != nil {
 			return err

@@ -43,7 +43,8 @@ type Record struct {
 	Holder string `json:"holder,omitzero"`
 	// Backup marks a copy, which no server changes unless it is told to take it over.
 	Backup bool `json:"backup,omitzero"`
-	// Nonce changes with every write, so that a takeover code works only once.
+	// Nonce changes with every write. A process that is refused prints a takeover code, with which an operator can
+	// override the refusal. The code is derived from the nonce, so it works only once.
 	Nonce string `json:"nonce"`
 }
 
@@ -166,7 +167,8 @@ func Reclaim(ctx context.Context, cfg Config, bkt objstore.Bucket) error {
 	if err := r.replace(ctx, bkt, current); err != nil {
 		return err
 	}
-	// The code must not work again when the bucket next looks empty.
+	// Without a record in the bucket, the takeover code is derived from SpentCode. Change that, so that the same code
+	// does not work again when the bucket next looks empty.
 	g := &Guard{cfg: cfg, disk: onDisk}
 	return g.save(func(d *diskRecord) { d.SpentCode = cfg.TakeOver })
 }
@@ -186,7 +188,8 @@ type diskRecord struct {
 	Probed string `json:"probed,omitzero"`
 	// SpentCode is the last takeover code with which the process was admitted.
 	SpentCode string `json:"spent_code,omitzero"`
-	// INVARIANT: Heartbeat is saved before it is uploaded.
+	// INVARIANT: Heartbeat is saved before it is uploaded. A newer one in the bucket thus reveals a copy of this
+	// directory; see heartbeat.go.
 	Heartbeat heartbeat `json:"heartbeat,omitzero"`
 }
 

@@ -38,8 +38,8 @@ func (c *Cache[K, V]) Get(key K) (value V, ok bool) {
 	return e.value, true
 }
 
-// Put adds or replaces a value of the given size, and returns how many others it evicted. The one that was used
-// last is the last to go.
+// Put adds or replaces a value of the given size, and returns how many others it evicted. It evicts the most recently
+// used entry only if no other is left.
 func (c *Cache[K, V]) Put(key K, value V, bytes int64) (evicted int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -6,6 +6,9 @@ import (
 	"strings"
 )
 
+// A blank value is a sentinel that DCGM reports in place of a reading; see isBlank. The int32 blanks are just below
+// 2^31. reaches2G marks the metrics whose true value can be that large, so that those are not taken for blanks.
+
 // ranges maps metric names to their ranges. It is never modified.
 var ranges = dcgmRanges()
 

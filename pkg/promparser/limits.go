@@ -230,6 +230,7 @@ var (
 
 // wideClasses counts the wide classes in pattern, but not far beyond the limit.
 func wideClasses(pattern string) int {
+	// A hyphen before the first bracket cannot be part of a range.
 	_, classes, _ := strings.Cut(pattern, "[")
 	return len(wideClass.FindAllStringIndex(pattern, maxWideClasses+1)) +
 		len(wideRange.FindAllStringIndex(classes, maxWideClasses+1))

@@ -266,11 +266,13 @@ func (c *Cursor) sample(msg []byte) bool {
 	var s series.Sample
 	m := message{b: msg}
 	// Fast path for the usual encoding: a tag and the 8 bytes of the value, then a tag and the timestamp.
+	// A protobuf tag is the field number<<3 with the wire type in the low bits.
 	const timestampAt = 10
 	if len(msg) > timestampAt && msg[0] == 1<<3|wireFixed64 && msg[timestampAt-1] == 2<<3|wireVarint {
 		if t, n := protowire.ConsumeVarint(msg[timestampAt:]); n > 0 {
 			s.V = math.Float64frombits(binary.LittleEndian.Uint64(msg[1:]))
 			s.T = int64(t)
+			// The loop below continues with any remaining fields.
 			m.end = timestampAt + n
 		}
 	}
@@ -281,6 +283,7 @@ func (c *Cursor) sample(msg []byte) bool {
 		case m.tag == 2<<3|wireVarint:
 			s.T = int64(m.value)
 		case c.protocol == Protocol1:
+			// skip ignores an unknown field, but fails for the listed numbers, which must have had a wrong wire type.
 			m.skip("Sample", 1, 2)
 		case m.tag == 3<<3|wireVarint:
 			s.ST = int64(m.value)

@@ -12,6 +12,9 @@ import (
 
 // nextV1 decodes a WriteRequest up to and including the next series. The fields are timeseries (1) and metadata (3).
 // Field 2, which Cortex used, is reserved and skipped.
+//
+// The decoders in this file return false after storing an error in c.err. nextV1 also does so at the end of the input,
+// but without an error.
 func (c *Cursor) nextV1() bool {
 	m := &c.request
 	for m.next() {
@@ -23,8 +26,10 @@ func (c *Cursor) nextV1() bool {
 				return false
 			}
 		case 4<<3 | wireBytes, 5<<3 | wireBytes:
+			// These are the symbols and the timeseries of a 2.0 request. Skipping them would silently drop its samples.
 			m.fail(versionError(m.tag, "remote write 2.0"))
 		default:
+			// The numbers are the known fields, which get here only with the wrong wire type. skip fails for those.
 			m.skip("WriteRequest", 1, 3)
 		}
 	}
@@ -48,6 +53,7 @@ func (c *Cursor) seriesV1(msg []byte) bool {
 		labelsEnd = leadingLabelsLen(msg)
 	}
 
+	// end is the end of the previous field, so decoding starts after the leading labels.
 	m := message{b: msg, end: labelsEnd}
 	for m.next() {
 		ok := true

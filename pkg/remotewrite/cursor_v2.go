@@ -17,9 +17,11 @@ func (c *Cursor) readSymbols() {
 	for m.next() {
 		switch {
 		case m.tag == 4<<3|wireBytes:
+			// reserve accounts for memory. Like check and fail, it returns false after setting c.err.
 			if !c.reserve(symbolBytes) {
 				return
 			}
+			// m.value is the length of the field's content, which ends at m.end.
 			c.symbols = append(c.symbols, span{off: uint32(m.end) - uint32(m.value), len: uint32(m.value)})
 		case m.tag>>3 <= 3:
 			m.fail(versionError(m.tag, "remote write 1.0"))

@@ -83,6 +83,8 @@ type symbolPair struct {
 }
 
 // field returns the number that a field has in the encoder's protocol.
+// The numbers in this file are those of Prometheus' prompb/types.proto and remote.proto (1.0), and of
+// io/prometheus/write/v2/types.proto (2.0).
 func (e *Encoder) field(v1, v2 int) int {
 	if e.protocol == Protocol2 {
 		return v2
@@ -101,7 +103,7 @@ func (e *Encoder) Series(labels series.LabelBytes) {
 // It replaces the labels in cache with the given ones.
 func (e *Encoder) appendLabels(dst []byte, labels series.LabelBytes, cache *[]symbolPair) []byte {
 	if e.protocol != Protocol2 {
-		return append(dst, labels...)
+		return append(dst, labels...) // LabelBytes is already in the wire format of 1.0.
 	}
 	e.packed = e.packed[:0]
 	prev := *cache

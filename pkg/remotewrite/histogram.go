@@ -13,6 +13,7 @@ func histogramCost(n int) int { return 512 + 8*n }
 
 // histogram decodes a native histogram. Histograms are rare and complex, so it uses Prometheus' generated code. The
 // message of 2.0 differs from that of 1.0 only by its start timestamp.
+// It returns false if decoding of the whole request must stop.
 func (c *Cursor) histogram(msg []byte) bool {
 	if !c.reserve(histogramCost(len(msg))) {
 		return false

@@ -48,7 +48,7 @@ func (a *Alert) resume(outage time.Duration) bool {
 	switch {
 	case a.ResolvedAt != 0:
 		return false
-	case a.FiredAt != 0: // Sending it would page again, so that waits until its expression returns it.
+	case a.FiredAt != 0: // Sending it would page again, so it is pending until its expression returns it.
 		// ActiveAt stays, so the alert then fires at once, without waiting out "for" again.
 		a.FiredAt = 0
 		a.KeepFiringSince = 0
@@ -99,11 +99,13 @@ type timeline struct {
 	matches []match
 	// annotations is parallel to matches if the evaluation is live, and otherwise nil.
 	annotations []labels.Labels
-	weight      int
+	weight      int // How many alerts it counts as in the quota, given its size; see Weight.
 }
 
 // evalAlerts advances a rule's alerts by the result of its expression. If the evaluation is live, it returns the series
 // that describe them. On error, the alerts are unchanged.
+//
+// An evaluation that is not live, such as a backtest, also omits the annotations; see Env.Live.
 func (e *Evaluator) evalAlerts(
 	ctx context.Context, s *State, m promql.Matrix, steps Steps, query QueryFunc,
 ) (promql.Matrix, error) {
@@ -274,7 +276,7 @@ type expander struct {
 	rule  *Rule
 	query QueryFunc
 	env   Env
-	meter *meter // Nil for a built-in rule, which has no limits.
+	meter *meter // Limits the work of the templates. It is nil for a built-in rule, which has no limits.
 
 	weight   int   // Of the alerts so far.
 	queryErr error // A retryable failure of a template's query.
@@ -308,7 +310,9 @@ func (x *expander) timelines(m promql.Matrix, steps Steps) (map[uint64]*timeline
 			}
 		}
 	}
-	return timelines, x.queryErr // A label that holds an error message would make a new alert and resolve the old one.
+	// Fail if a template's query is worth a retry. Its error message would otherwise become a label value, which would
+	// make a new alert and resolve the old one.
+	return timelines, x.queryErr
 }
 
 // timelineOf returns the timeline of a sample's alert, and adds it if it is new.
@@ -322,7 +326,8 @@ func (x *expander) timelineOf(s promql.Sample, timelines map[uint64]*timeline) (
 	maps.Copy(ls, expanded)
 	ls[model.AlertNameLabel] = x.rule.Name
 	maps.DeleteFunc(ls, func(_, value string) bool { return value == "" })
-	line := &timeline{labels: LabelsFromMap(ls)} // In the series' symbol table, the text could not be freed.
+	// With the dedupelabels tag, a labels.Builder would add the expanded text to the series' symbol table, for good.
+	line := &timeline{labels: LabelsFromMap(ls)}
 	hash := line.labels.Hash()
 	if known := timelines[hash]; known != nil {
 		return known, nil

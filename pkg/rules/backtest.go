@@ -19,6 +19,7 @@ type Firing struct {
 	Ongoing bool `json:"ongoing,omitempty"`
 }
 
+// maxFirings bounds the memory of a backtest. A firing with large labels or annotations counts as several; see Weight.
 const maxFirings = 200_000
 
 // Backtest returns the firings of the replay's alerting rules, sorted by start time. All alerts start out inactive.

@@ -39,7 +39,7 @@ type Env struct {
 
 	allowance *allowance          // Shared by all evaluations of a replay. If it is nil, each rule has its own each time.
 	wrap      func(*Rule, *Query) // Lets a replay direct a query to the results that it has in memory; see overlay.
-	// preserve and missed are Replay.Preserve and Replay.Missed.
+	// preserve and missed are Replay.Preserve and Replay.Missed. missed is a timestamp; see samplesToStore.
 	preserve bool
 	missed   int64
 }
@@ -76,7 +76,7 @@ type State struct {
 
 // NewEvaluator returns an evaluator without any state.
 func NewEvaluator(g *Group, env Env) *Evaluator {
-	env.Quota = cmp.Or(env.Quota, NewQuota("", func() int { return 0 }, 0))
+	env.Quota = cmp.Or(env.Quota, NewQuota("", func() int { return 0 }, 0)) // The default has no limits.
 	e := &Evaluator{env: env}
 	e.Update(g)
 	return e
@@ -273,7 +273,7 @@ func (e *Evaluator) result(ctx context.Context, s *State, steps Steps) (promql.M
 	if err != nil {
 		return nil, err
 	}
-	if e.Group.Exclusive {
+	if e.Group.Exclusive { // Nobody else can write these series.
 		return m, nil
 	}
 	return yieldToReplicas(ctx, e.query, r, m, steps, e.env.ReplicaLabels)
@@ -308,6 +308,7 @@ func (e *Evaluator) admitSeries(s *State, m promql.Matrix) (promql.Matrix, error
 	if err := e.env.Quota.grow(&s.share, labelBytes(m)+int64(len(m))*int64(added)); err != nil {
 		return nil, err
 	}
+	// The labels outlive the query. Without a copy they would retain its symbol table, which the quota does not count.
 	b := labels.NewScratchBuilder(0)
 	for i := range m {
 		m[i].Metric = copyLabels(&b, m[i].Metric)
@@ -373,7 +374,7 @@ func (e *Evaluator) samplesToStore(
 	// recorded steps: they get no further series. For example, if a step has a=1 stored and the rule now returns a=2
 	// and b=3, live evaluation writes only b. Such a replay writes neither, if the step is after env.missed.
 	preserve := e.env.preserve || mayBeUploaded
-	if !preserve || s.Rule.Output == nil {
+	if !preserve || s.Rule.Output == nil { // An alerting rule has no Output.
 		m, current = markStale(m, s.previous, steps)
 		return m, current, nil
 	}

@@ -62,7 +62,7 @@ type Rule struct {
 	// Lookback replaces the lookback delta of Expr, unless it is zero.
 	Lookback time.Duration
 
-	metered map[string]string // See instrumentTemplates.
+	metered map[string]string // Each template, by its text, rewritten to limit its cost; see instrumentTemplates.
 	// Parse sets these, so that loops which serve all tenants need not print or hash a rule.
 	text   string
 	digest [sha256.Size]byte
@@ -120,7 +120,8 @@ func Parse(file string, content []byte, defaults Defaults) ([]*Group, error) {
 	return groups, nil
 }
 
-// fileParser parses the sections of a file, which share its limits.
+// fileParser parses the sections of a file, which share its limits. A section is a whole Prometheus rule file, or one
+// PrometheusRule object.
 type fileParser struct {
 	defaults                      Defaults
 	limiter                       promparser.Limiter
@@ -278,6 +279,7 @@ func withPosition(document *yaml.Node, err error) error {
 				return at(rule)
 			}
 		}
+		// rulefmt has no types for these two errors, so they are recognized by their text.
 		unnamed := g.Name == "" && strings.HasPrefix(text, "Groupname")
 		duplicate := seen[g.Name] && strings.HasPrefix(text, `groupname: "`+g.Name+`"`)
 		if causes(node, new(rulefmt.RuleGroup)) || unnamed || duplicate {

@@ -28,7 +28,8 @@ func LabelsFromMap(m map[string]string) labels.Labels {
 	return ls
 }
 
-// copyLabels returns ls in the symbol table of b. Its own may hold any amount of text from the query that made it.
+// copyLabels returns ls in the symbol table of b. Keeping ls itself would retain its table, which may hold any amount
+// of text from the query that made it.
 func copyLabels(b *labels.ScratchBuilder, ls labels.Labels) labels.Labels {
 	b.Reset()
 	ls.Range(func(l labels.Label) { b.Add(l.Name, l.Value) })
@@ -48,7 +49,7 @@ func (ls *sharedLabels) UnmarshalJSON(data []byte) error {
 
 // UnmarshalJSON implements json.Unmarshaler.
 func (a *Alert) UnmarshalJSON(data []byte) error {
-	type plain Alert // Without this method. The outer fields below take precedence over its own.
+	type plain Alert // Lacks this method, which would recurse. The outer fields below shadow those of plain.
 	return json.Unmarshal(data, &struct {
 		*plain
 		Labels      *sharedLabels `json:"labels"`

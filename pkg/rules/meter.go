@@ -67,7 +67,8 @@ type meter struct {
 	expansionWork      int64
 }
 
-// The functions that instrument inserts into templates; see template.go.
+// The names of the functions whose calls instrument (template.go) inserts into templates. Those that only count return
+// "", so that they add nothing to the output.
 const (
 	useFunc     = "_"
 	iterateFunc = "_iterate"
@@ -143,10 +144,12 @@ func (m *meter) chargeRule(work int64) error {
 // use charges the size of a value and returns it unchanged.
 func (m *meter) use(v reflect.Value) (reflect.Value, error) { return v, m.charge(sizeOf(v).work()) }
 
+// iterate charges for one iteration of a loop whose body has the given length.
 func (m *meter) iterate(bodyBytes int64) (string, error) {
 	return "", m.charge(iterationWork + bodyBytes)
 }
 
+// enter charges for a call of a named template, whose body is at most as long as the whole source.
 func (m *meter) enter() (string, error) {
 	m.depth++
 	if m.depth > maxCallDepth {

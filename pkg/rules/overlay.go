@@ -19,9 +19,9 @@ import (
 	"github.com/varvedb/varve/pkg/promparser"
 )
 
-// overlay holds the results of a replay that its own rules read. From the time from on, it replaces the
-// stored series that those rules record.
-// With Replay.Preserve, from is math.MaxInt64, so the results only add to the stored samples.
+// overlay holds the results of a replay that its own rules read. Starting at the timestamp from, they replace the
+// stored series that match outputs. With Replay.Preserve, from is math.MaxInt64, so the results only add to the stored
+// samples.
 type overlay struct {
 	from    int64
 	to      int64 // The end of the replay.
@@ -118,7 +118,8 @@ func (o *overlay) metric(name string) *keptMetric {
 	return o.metrics[name]
 }
 
-// add keeps what rules read of a result. It returns how many bytes that adds at most to the quota.
+// add keeps the series of a result that some rule reads. limited is set if a tenant's rule has produced the result. It
+// returns an upper bound on the bytes that this adds to the quota (Replay.MaxBytes).
 func (o *overlay) add(m promql.Matrix, limited bool) (bytes int64) {
 	added := map[*keptMetric]promql.Matrix{}
 	for _, s := range m {
@@ -159,6 +160,7 @@ func (o *overlay) trim(t int64) (bytes int64) {
 
 // wrap directs a rule's query to the overlay if it needs to. Other queries keep the querier's faster access to blocks.
 func (o *overlay) wrap(r *Rule, q *Query) {
+	// An internal query is one that Varve has written, not the rule's expression. It sees only the stored series.
 	if !o.readers[r] || q.Internal {
 		return
 	}

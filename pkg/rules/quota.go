@@ -36,19 +36,19 @@ type Quota struct {
 	bytes            int64
 }
 
-// NewQuota returns a quota whose current limit on alerts is returned by limit. Errors call it name. maxBytes is the
-// limit on memory. Zero disables either.
+// NewQuota returns a quota. limit returns the current limit on alerts, and name is the name of that setting in errors.
+// maxBytes limits the memory. A limit of zero is disabled.
 func NewQuota(name string, limit func() int, maxBytes int64) *Quota {
 	return &Quota{name: name, limit: limit, maxBytes: maxBytes}
 }
 
-// share is what one rule holds of a Quota.
+// share is what one rule or replay holds of a Quota. Only its holder uses it, so it can be read without Quota.mu.
 type share struct {
 	active, resolved int
 	bytes            int64
 }
 
-// check returns an error if a single rule may not have that many alerts.
+// check returns an error if alerts with the given total Weight exceed the limit.
 func (q *Quota) check(active int) error {
 	if limit := q.limit(); limit > 0 && active > limit {
 		return series.Errorf(series.Invalid, "too many alerts: %s is %d for all rules together, and an alert counts once "+

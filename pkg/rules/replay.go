@@ -22,10 +22,11 @@ type Replay struct {
 	From, To int64
 	Query    QueryFunc
 	// Preserve makes the replay add to the stored series, rather than take their place. It then records nothing that
-	// would change a stored sample, and nothing at a step at which a rule has results. Up to the step Missed, the rules
-	// are known to have none of their own, so series that only share their name do not stop them.
+	// would change a stored sample, and nothing at a step at which a rule has results.
 	Preserve bool
-	Missed   int64
+	// Missed is a timestamp in Unix ms, for use with Preserve. Up to that step, the rules are known to have recorded
+	// nothing, so stored series that only share the name of a rule do not count as its results.
+	Missed int64
 	// ReplicaLabels is as in Env.
 	ReplicaLabels []string
 	// Write, if set, takes the place of Append. As in live evaluation, it stores the result of each rule, and later rules
@@ -52,14 +53,15 @@ type Replay struct {
 type Feed struct {
 	// Output selects the series.
 	Output Selector
-	// Group is one of the replay's groups. The feed has its steps, and it has no results while the feed is not active.
+	// Group is one of the replay's groups. The feed is computed at the group's steps, and the group has no results
+	// while the feed is not active.
 	Group *Group
 	// Next returns the series at the steps that follow those of the previous call, with stale markers.
 	Next func(context.Context, QueryFunc, Steps) (_ promql.Matrix, active bool, _ error)
 }
 
-// A window is sized to read about windowPoints samples, at 16 bytes each. It is shorter while there is no data, because
-// the next one may have any amount.
+// A window is sized to read about windowPoints samples, at 16 bytes each. While there is no data, windows do not grow
+// beyond emptyWindowSteps, because the next one may have any amount.
 const (
 	windowPoints     = 8 << 20
 	firstWindowSteps = 16
@@ -99,6 +101,7 @@ func (r Replay) Run(ctx context.Context) (evaluators []*Evaluator, err error) {
 		evaluators = append(evaluators, e)
 	}
 
+	// For example, a rule that reads its own results needs those of the previous step.
 	stepByStep := sequential(all)
 	windowSteps := int64(firstWindowSteps)
 	for from := r.From; from <= r.To; {
@@ -288,8 +291,9 @@ func (r Replay) warmUp(ctx context.Context, e *Evaluator) error {
 	return r.eval(ctx, e, 0, steps)
 }
 
-// eval evaluates a group from the rule with the index first on. One bad step fails a whole range query, so it bisects
-// the range to find them. It never skips a retryable error, because the caller would take the range for complete.
+// eval evaluates the rules of a group, starting at the index first. One bad step fails a whole range query, so eval
+// bisects the range to find the bad steps. It never skips a retryable error, because the caller would take the range
+// for complete.
 func (r Replay) eval(ctx context.Context, e *Evaluator, first int, steps Steps) error {
 	for i := first; i < len(e.States) && ctx.Err() == nil; i++ {
 		e.evalState(ctx, i, steps, e.result)
@@ -321,7 +325,7 @@ func (r Replay) eval(ctx context.Context, e *Evaluator, first int, steps Steps) 
 	return ctx.Err()
 }
 
-// nextWindow returns the number of steps of a window, given those and the samples of the previous one.
+// nextWindow returns the number of steps of the next window, given the numbers of steps and samples in the last one.
 func nextWindow(steps int64, points int) int64 {
 	if points == 0 {
 		return max(emptyWindowSteps, steps)

@@ -44,6 +44,7 @@ func (s stored) has(series uint64, step int64) bool {
 // yieldToReplicas removes the results of r at the steps at which an HA replica has a value for the same series.
 // Deduplication would take the rule for one more replica, and might keep its results in place of the others' samples.
 // For the same reason, it fails if a result has a replica label.
+// Such a replica is typically a Prometheus that still evaluates the same rule, and sends its results.
 func yieldToReplicas(
 	ctx context.Context, query QueryFunc, r *Rule, m promql.Matrix, steps Steps, replicaLabels []string,
 ) (promql.Matrix, error) {

@@ -21,7 +21,7 @@ const (
 	// maxRangeDepth is small, because leaving nested loops with an error takes quadratic time.
 	maxRangeDepth = 10
 	// maxFileTemplateBytes limits the time to parse a file. It covers the labels and annotations of all alerts, each
-	// with templateOverhead, after aliases and the labels of groups have been applied.
+	// with templateOverhead, after YAML aliases and the labels of groups have been applied.
 	maxFileTemplateBytes = 8 << 20
 	templateOverhead     = 128
 
@@ -87,7 +87,9 @@ func instrumentList(list *parse.ListNode, loops int) (err error) {
 		nodes = append(nodes, node)
 		switch n := node.(type) {
 		case *parse.TextNode:
-			if slices.Contains(n.Text, '{') { // Without the space that was trimmed after it, it could start an action.
+			// Printing drops trimmed space, so "{ {{- $x}}" would become "{{{$x}}". Print such text as a string
+			// constant.
+			if slices.Contains(n.Text, '{') {
 				n.Text = []byte("{{" + strconv.Quote(string(n.Text)) + "}}")
 			}
 		case *parse.ActionNode:
@@ -118,7 +120,7 @@ func instrumentList(list *parse.ListNode, loops int) (err error) {
 }
 
 func instrumentBranch(n *parse.BranchNode, loops int) error {
-	instrumentPipe(n.Pipe, n.NodeType == parse.NodeRange) // A loop over a map sorts it first.
+	instrumentPipe(n.Pipe, n.NodeType == parse.NodeRange) // Meter the operand of range, which sorts a map first.
 	if err := instrumentList(n.List, loops); err != nil {
 		return err
 	}

@@ -17,6 +17,7 @@ type histogramValue struct {
 	text func() string
 }
 
+// histogramFields is a defined type, so it inherits none of the methods of FloatHistogram.
 type histogramFields histogram.FloatHistogram
 
 func newHistogramValue(h *histogram.FloatHistogram) histogramValue {

@@ -17,7 +17,8 @@ const (
 	// allows for about 10,000 typical rules.
 	maxExpandedBytes = 32 << 20
 	nodeBytes        = 160
-	// maxIndicators limits what can be checked before parsing, which takes up to 400 bytes for each indicator.
+	// maxIndicators bounds the parser's memory, which is up to 400 bytes for each indicator (see countIndicators).
+	// Unlike the other limits, it is checked before parsing.
 	maxIndicators = 250_000
 	// maxKeys limits the size of a mapping. The decoder compares all pairs of keys.
 	maxKeys = 1000
@@ -85,6 +86,8 @@ func countIndicators(content []byte) (n int) {
 		case ',', ':', '?', '[', '{':
 			n++
 		case '-':
+			// A dash starts an entry only before white space. Non-ASCII bytes count, because YAML has Unicode line
+			// breaks.
 			if i+1 < len(content) && (content[i+1] <= ' ' || content[i+1] > '~') { // Any space or line break.
 				n++
 			}

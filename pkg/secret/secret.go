@@ -91,6 +91,8 @@ func (e *redactedError) Error() string { return e.text }
 func (e *redactedError) Unwrap() error { return e.err }
 
 var (
+	// A syntax error reads "yaml: line 3: ...". Unmarshal errors are indented under a heading, one per line, such as
+	// "line 3: field x not found in type T" or "line 3: cannot unmarshal !!str `x` into int".
 	yamlLineRE = regexp.MustCompile(`(?m)^(?:yaml: |  )(line \d+: )(.*)$`)
 	yamlTypeRE = regexp.MustCompile(`^cannot unmarshal .* into (bool|string|u?int|float)\d*$`)
 )

@@ -16,7 +16,7 @@ type Batch struct {
 	Metadata   []Metadata
 
 	// LabelsOf builds the labels of an entry whose Labels field is nil. The result is valid until the next call. On an
-	// ingester it is nil if the distributor sent only the entry's Ref; see AppendResult.Unknown.
+	// ingester the result is nil if the distributor sent only the entry's Ref; see AppendResult.Unknown.
 	LabelsOf func(i int) LabelBytes
 }
 

@@ -236,6 +236,7 @@ func parseRelabeling(list *yaml.Node) (r Relabeling, err error) {
 			return r, atLine(item.Line, "relabeling rule", err)
 		}
 		r.Rules = append(r.Rules, c)
+		// Equal rules get equal keys, so that their cached results survive a reload.
 		r.Key += fmt.Sprintf("%q %d\n", []any{
 			c.Action, []model.LabelName(c.SourceLabels), c.Separator, c.Regex.String(), c.TargetLabel, c.Replacement,
 		}, c.Modulus)

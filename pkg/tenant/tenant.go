@@ -32,6 +32,7 @@ func Validate(name string) error {
 	case len(name) > maxNameLength:
 		return series.Errorf(series.Invalid, "tenant name is too long: %d bytes, limit is %d", len(name), maxNameLength)
 	case name == "." || name == ".." || name == "__varve__" || name == "*":
+		// "__varve__" is Varve's own prefix in the bucket, and "*" stands for all tenants in a credential.
 		return series.Errorf(series.Invalid, "tenant name %q is reserved", name)
 	}
 	for i := range len(name) {

@@ -39,6 +39,7 @@ func tls13(c *tls.Config) credentials.TransportCredentials {
 }
 
 func (c mutualTLS) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	// gRPC closes the connection if the handshake fails. lc is not yet accepted then, so it lingers.
 	lc := &lingerConn{Conn: raw}
 	conn, info, err := tls13(c.latest().server).ServerHandshake(lc)
 	if err != nil {

@@ -22,6 +22,7 @@ type LogLimiter struct {
 	seen  map[string]bool
 }
 
+// portSuffix matches the port in "10.0.0.1:80" or "[::1]:80", and captures the last character of the address.
 var portSuffix = regexp.MustCompile(`([\d\]]):\d+`)
 
 // TruncateLog shortens a message to a length that is safe to log.

@@ -79,6 +79,7 @@ func deriveKeys(secrets [][]byte) (*Secret, error) {
 		if err != nil {
 			return nil, err
 		}
+		// The key depends only on the secret, so all members derive the same CA without exchanging certificates.
 		ca, err := issue(ed25519.NewKeyFromSeed(seed), nil)
 		if err != nil {
 			return nil, err

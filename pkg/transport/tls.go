@@ -14,7 +14,7 @@ import (
 // The PEM files are reloaded when they change, which affects only new connections. If a reload fails, the last valid
 // configuration stays in use.
 type TLS struct {
-	// Secret provides the certificates unless the files are set. It may be nil.
+	// Secret is the cluster's shared secret, from which certificates are derived unless the files are set. It may be nil.
 	Secret *Secret
 	// CertFile and KeyFile hold the member's certificate chain and key. The certificate is used as both server and
 	// client, so any extended key usage must include serverAuth and clientAuth.

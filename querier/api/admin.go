@@ -74,6 +74,7 @@ func (a *API) deleteSeries(
 	if err != nil {
 		return nil, nil, err
 	}
+	// Warn about data that the user may expect to be deleted, but that the tombstone does not cover.
 	warnings = checked.Remaining(ctx, maxt)
 	if dryRun {
 		preview, extra, err := checked.Preview(ctx)
@@ -239,6 +240,7 @@ func describeDeletion(op catalog.Operation) deletion {
 		Selectors:       t.Series,
 		CancelableUntil: op.UndoableUntil(),
 	}
+	// An unbounded start is v1.MinTime, whose negative year JSON cannot encode.
 	if start := time.UnixMilli(t.From).UTC(); start.Year() > 0 {
 		d.Start = start
 	}

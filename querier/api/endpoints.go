@@ -89,7 +89,7 @@ func (a *API) metadata(r *http.Request, family string) (all map[string][]metadat
 	return all, firstErr
 }
 
-// tsdbStatus serves /api/v1/status/tsdb for the tenant's head.
+// tsdbStatus serves /api/v1/status/tsdb for the head of the named tenant.
 func (a *API) tsdbStatus(_ http.ResponseWriter, r *http.Request, name string) (any, annotations.Annotations, error) {
 	limit, err := intParam(r, "limit", 10)
 	switch {

@@ -31,7 +31,7 @@ func (a *API) serveExplain(router http.Handler) http.HandlerFunc {
 		if r.Form.Has("start") || r.Form.Has("end") || r.Form.Has("step") {
 			query.URL.Path = "/query_range"
 		}
-		query.Header.Del("Accept")
+		query.Header.Del("Accept") // The response is decoded as JSON below.
 		buffered := &bufferedResponse{header: http.Header{}, code: http.StatusOK}
 		router.ServeHTTP(buffered, query)
 

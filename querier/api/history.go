@@ -28,6 +28,7 @@ func (a *API) serveLog(_ http.ResponseWriter, r *http.Request, tenant string) (a
 	return entries, nil, catalogError(err)
 }
 
+// undo cancels an operation, such as a deletion, that is still in its undo window and so only hides data.
 func (a *API) undo(_ http.ResponseWriter, r *http.Request, tenant string) (any, annotations.Annotations, error) {
 	outcome, err := backup.Undo(r.Context(), a.opts.Admin.Catalog, tenant, r.Form.Get("id"))
 	if err != nil {
@@ -36,6 +37,7 @@ func (a *API) undo(_ http.ResponseWriter, r *http.Request, tenant string) (any, 
 	return map[string]string{"outcome": outcome}, a.reloadTombstones(r.Context(), tenant), nil
 }
 
+// erase ends the undo window of an operation early, so that its data is removed for good.
 func (a *API) erase(_ http.ResponseWriter, r *http.Request, tenant string) (any, annotations.Annotations, error) {
 	if r.Form.Get("confirm") != "true" || len(r.Form) != 2 { // Ignoring "dry_run", for example, would destroy data.
 		return nil, nil, series.Errorf(series.Invalid, "erasing cannot be undone: pass exactly id and confirm=true")

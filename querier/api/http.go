@@ -174,6 +174,7 @@ func (a *API) serve(w *deadlineWriter, r *http.Request, e *endpoint) (err error)
 	defer func() {
 		code := w.code
 		if err != nil {
+			// A query that is preempted (canceled to free its memory) reports that, not the error that resulted.
 			err = preferPreemption(admitted, err)
 			code, _ = querier.ClassifyError(admitted, err)
 		}
@@ -332,6 +333,7 @@ func (a *API) prepare(ctx context.Context, w *deadlineWriter, r *http.Request, e
 			return nil, err
 		}
 		r.Body = io.NopCloser(bytes.NewReader(body))
+		// Prometheus' handler reports storage errors as 500. This records the right status for w to send instead.
 		w.errStatus = &errorStatus{}
 		return parseOptions(ctx, w, e, r.Header, r.URL.Query())
 	}
@@ -387,7 +389,7 @@ func parseOptions(
 	opts := querier.RequestOptions{
 		PartialResponse: partial && !e.noWarnings,
 		NoDedup:         !dedup,
-		// A copy gets the stored names.
+		// Remote read and federation copy data to other servers, so they get each metric only under its stored name.
 		NoAliases: !aliases || copiesData,
 		// NoWarnings makes a bucket outage an error. Federation is exempt, because the ingesters hold all that it reads.
 		NoWarnings: e.noWarnings && !isFederation,
@@ -411,7 +413,8 @@ func parseOptions(
 	return querier.WithRequestOptions(ctx, opts), nil
 }
 
-// parseMaxResolution returns a value for querier.RequestOptions.MaxResolution.
+// parseMaxResolution parses Thanos' max_source_resolution for querier.RequestOptions.MaxResolution. Nil leaves the
+// choice to the querier, and 0 allows only raw samples.
 func parseMaxResolution(text string) (*time.Duration, error) {
 	switch text {
 	case "", "auto":

@@ -195,6 +195,7 @@ func (e *encoder) elements(v any) {
 		e.err = err
 		return
 	}
+	// The envelope around v has no brackets, so the outermost ones are those of v.
 	opening := bytes.IndexByte(text, '[')
 	closing := bytes.LastIndexByte(text, ']')
 	e.buf = append(e.buf, text[opening+1:closing]...)

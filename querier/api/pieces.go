@@ -51,6 +51,7 @@ func (a *API) ServePiece(
 
 // pieceStatus returns the HTTP status that stands for the outcome of a piece in the slow-query log.
 func pieceStatus(ctx context.Context, err error) int {
+	// ErrIndivisible is no failure. It tells the sender to evaluate the query as a whole.
 	if err == nil || errors.Is(err, split.ErrIndivisible) {
 		return http.StatusOK
 	}

@@ -56,7 +56,7 @@ type description struct {
 	End        string `json:"end,omitempty"`
 	Step       string `json:"step,omitempty"`
 	Client     string `json:"client,omitempty"`
-	Matchers   string `json:"matchers,omitempty"`
+	Matchers   string `json:"matchers,omitempty"` // the series to which the credential is restricted
 	Credential string `json:"credential,omitempty"`
 }
 
@@ -121,7 +121,7 @@ func (a *API) admit(ctx context.Context, desc description) (context.Context, *re
 	return context.WithValue(ctx, requestKey{}, q), q, nil
 }
 
-// claim requests a slot of g. It is released by startSending or finish.
+// claim requests a slot of g, which is the right to run one request. The slot is released by startSending or finish.
 func (q *request) claim(g *gate) *fair.Slot {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -141,8 +141,8 @@ func (q *request) start() {
 // sendBytes is the memory of a response in transit: the compressor, the encoder's buffer and the connection.
 const sendBytes = 1 << 20
 
-// startSending trades the request's slot for the memory that a slow client holds. If that memory is not available, the
-// request keeps its slot. Either way, the number of slow clients is bounded.
+// startSending reserves the memory for sending the response and releases the slot, so that a slow client does not block
+// other queries. Without that memory, the request keeps its slot. Either way, the number of slow clients is bounded.
 func (q *request) startSending(bodyBytes int64) {
 	unreservedBody := max(0, bodyBytes-q.budget.Used())
 	if err := q.budget.Reserve(sendBytes + unreservedBody); err == nil {

@@ -115,8 +115,8 @@ type deadlineWriter struct {
 	http.ResponseWriter
 	control   *http.ResponseController
 	timeout   time.Duration
-	end       time.Time // hard limit; zero means none
-	code      int
+	end       time.Time    // hard limit; zero means none
+	code      int          // status of the response; zero until it has started
 	errStatus *errorStatus // set for remote read, whose handler reports every read error as 500
 
 	sending   atomic.Bool // a successful response has started

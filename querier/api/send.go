@@ -15,7 +15,8 @@ import (
 // result instead, renderStats puts the request's sender into the response, the codec hands the response over to that
 // sender and returns no bytes, and the sender encodes the result when the API writes the empty body.
 
-// sender is the http.ResponseWriter of a request to an endpoint with a gate, in front of the compressor.
+// sender is the http.ResponseWriter of a request to an endpoint with a gate (a concurrency limit). It writes to the
+// gzip compressor.
 type sender struct {
 	http.ResponseWriter
 	api  *API
@@ -83,6 +84,7 @@ func (s *sender) Write(p []byte) (int, error) {
 	// its first part, whose buffer stays alive until the client has read it.
 	if !s.started {
 		s.started = true
+		// This frees the request's slot in the gate, so that a slow client does not block other queries.
 		s.req.startSending(int64(cap(p)))
 	}
 	if s.failed {

@@ -22,7 +22,10 @@ type blockStats struct {
 	CacheBytes int64 `json:"cacheBytes"`
 }
 
-// renderStats implements v1.StatsRenderer. It also passes the request's sender on to the codec; see send.go.
+// renderStats implements v1.StatsRenderer. param is the request's "stats" parameter.
+//
+// Prometheus gives the codec no access to the request, so the result also carries the request's sender (its
+// http.ResponseWriter) there, even if no statistics were asked for; see send.go.
 func renderStats(ctx context.Context, s *stats.Statistics, param string) stats.QueryStats {
 	var rendered stats.QueryStats
 	if param != "" {

@@ -129,13 +129,16 @@ func (e *Engine) NewRangeQuery(
 
 	r := steps.NewRange(start, end, step)
 	k.scope = scope
+	// Queries share steps only if their starts are equal modulo the step.
 	k.phase = (r.Start%r.Step + r.Step) % r.Step // Not negative, even if Start is.
 	q := &query{Query: whole, engine: e, data: data, opts: opts, key: k, steps: r, reach: reach, end: end}
+	// This context only carries Cancel to Exec, which gets its own context later.
 	q.canceled, q.cancel = context.WithCancel(context.Background())
 	return q, nil
 }
 
-// analyze parses the query again, because the engine has already replaced functions such as start() in its copy.
+// analyze reports whether the steps of a query can be cached separately, and which time range each one reads. It parses
+// the query again, because the engine has already replaced functions such as start() in its copy.
 func (e *Engine) analyze(text string, s parser.EvalStmt) (_ steps.Reach, ok bool) {
 	var err error
 	if s.Expr, err = e.opts.Parser.ParseExpr(text); err != nil {

@@ -24,6 +24,8 @@ type key struct {
 }
 
 // entry holds the result of a run of steps. It is immutable.
+// Each hour of samples has a version that changes with its data. A cached step is valid only while the hours that it
+// reads keep their versions; see package versions.
 type entry struct {
 	steps    plan.Steps
 	versions versions.Hours // from before the steps were evaluated

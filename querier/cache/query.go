@@ -47,7 +47,7 @@ type query struct {
 	listed  uint64         // Source.ListVersion before anything was read
 	queries []promql.Query // own the memory of pieces
 	pieces  []piece        // evaluated
-	notes   []note         // of both cached and evaluated steps
+	notes   []note         // the annotations of each run of steps, whether cached or evaluated
 }
 
 // piece is the result of a run of steps.
@@ -96,7 +96,9 @@ func (q *query) evaluateInPieces(ctx context.Context, settled plan.Steps, curren
 	switch {
 	case worthUsing(cached, q.steps):
 		cached, err = q.complete(ctx, old, cached)
-	case q.reach.Summaries: // Keep the annotations of the middle apart from those of the steps that soon change.
+	case q.reach.Summaries:
+		// A summary is an annotation that counts its occurrences, so it can be reused only with its whole run. Evaluate
+		// the first and the unsettled steps, which differ at the next refresh, apart from the middle.
 		cached = nil
 		runs := append(q.cutStart(settled), q.stepsOutside(settled)...)
 		err = q.evaluate(ctx, runs...)
@@ -219,6 +221,7 @@ func (q *query) validRuns(e *entry, settled plan.Steps, current versions.Hours) 
 		common.Start += q.overlap()
 	}
 
+	// Each hour has a version that changes with its samples. A step is valid if all hours that it reads are unchanged.
 	var lastMint, lastMaxt int64
 	valid := false
 	for t := common.Start; t <= common.End; t += common.Step {
@@ -260,6 +263,7 @@ func (q *query) complete(ctx context.Context, e *entry, cached []plan.Steps) ([]
 	}
 	notes := notesWithin(e, cached)
 	for _, n := range notes {
+		// A note is exact if its own steps are known to have caused all of its annotations.
 		if n.exact || isConfirmed(n.annos, notes, q.notes) {
 			q.notes = append(q.notes, n)
 			continue
@@ -344,7 +348,7 @@ func join(ctx context.Context, e *entry, cached []plan.Steps, pieces []piece) (p
 }
 
 // store caches the settled steps of a result, unless it is a partial response or has other annotations that do not
-// compose.
+// compose. An annotation composes if a query has it exactly when one of its pieces does.
 func (q *query) store(settled plan.Steps, current versions.Hours, m promql.Matrix, notes []note) {
 	if hasAnnotation(notes, func(anno error) bool { return !steps.Composes(anno) }) {
 		return

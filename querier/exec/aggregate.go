@@ -38,6 +38,7 @@ func (n *node) aggregate(param scalar, in stream.Stream) (value, error) {
 }
 
 // isValidParameter reports whether an aggregation's parameter causes neither an error nor an annotation.
+// Otherwise Prometheus' engine evaluates the node, and produces the message.
 func isValidParameter(op parser.ItemType, param scalar) bool {
 	isValid := isValidK
 	if op == parser.QUANTILE {
@@ -58,6 +59,7 @@ func isValidK(k float64) bool { return math.Abs(k) < 1<<62 }
 func isValidQuantile(q float64) bool { return q >= 0 && q <= 1 }
 
 // reducer aggregates each group into one series.
+// onStream takes its input one series at a time, and onVectors one step at a time; see vectorized.go.
 type reducer interface {
 	onStream(n *node, in stream.Stream, by grouping) (value, error)
 	onVectors(groups vector.Groups) vectorFunc
@@ -105,7 +107,7 @@ func deviation(op parser.ItemType) reducer {
 
 // onStream implements reducer.
 func (r reduction[C]) onStream(n *node, in stream.Stream, by grouping) (value, error) {
-	if n.merging {
+	if n.merging { // The input points encode the cells of other queriers, as written by appendState below.
 		r.add = addStates(r.merge)
 	}
 	// A rank is a series' position in an ordered result, such as that of sort. As in Prometheus, a group takes the
@@ -115,7 +117,7 @@ func (r reduction[C]) onStream(n *node, in stream.Stream, by grouping) (value, e
 	}
 	steps := n.Steps.Len()
 	add := func(w *window[C], s *stream.Series, m *meter) {
-		w.cover(s.Points, steps, m)
+		w.cover(s.Points, steps, m) // A group has cells only for the range of steps that it needs, from w.first on.
 		m.bytes += r.add(w.cells, w.first, s.Points)
 	}
 	groups, err := groupBy(n, in, by, add, mergeWindows(r.merge))

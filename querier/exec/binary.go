@@ -9,6 +9,10 @@ import (
 	"github.com/varvedb/varve/querier/stream"
 )
 
+// A stream yields whole series, in parts that can be read concurrently; see package stream. Parts have no order among
+// them, so each series has a rank by which the result is ordered. In "a or b", the ranks put the series of a first, as
+// Prometheus does. "Metadata" means the name, type and unit labels, which arithmetic drops.
+
 func (n *node) negate(in value) (value, error) {
 	if in.scalar != nil {
 		s, err := n.newScalar(func(step int) float64 { return -in.scalar.at(step) })
@@ -60,6 +64,8 @@ func (n *node) binary(left, right value) (value, error) {
 
 // canMergeJoin reports whether two series of the operands match exactly if their IDs are equal.
 func canMergeJoin(m *parser.VectorMatching, left, right stream.Schema) bool {
+	// Streams with the same IDScheme are sorted by ID and divided into parts alike. An ID covers all labels but the
+	// name.
 	comparableIDs := left.IDScheme != "" && left.IDScheme == right.IDScheme
 	matchesAllLabels := !m.On && len(m.MatchingLabels) == 0
 	hasGroupModifier := m.Card == parser.CardManyToOne || m.Card == parser.CardOneToMany
@@ -199,6 +205,7 @@ func rankAfter(in stream.Stream, maxRank int) stream.Stream {
 }
 
 // unionSchema describes the result of or, whose right operand ranks after the left.
+// The result is Fragmented, because both operands may contribute a series with the same labels, at different steps.
 func unionSchema(left, right stream.Schema) stream.Schema {
 	has := func(name string) bool { return left.Has(name) || right.Has(name) }
 	return stream.Schema{
@@ -257,6 +264,7 @@ func concatIterators(rest []stream.Iterator) stream.Iterator {
 // filterBy evaluates "in and other" if wantMatch is set, and otherwise "in unless other".
 func (n *node) filterBy(by grouping, in, other stream.Stream, wantMatch bool) (stream.Stream, error) {
 	steps := n.Steps.Len()
+	// Each match group has a window with one cell per step. cover grows it to include the series' steps.
 	markPresent := func(w *window[bool], s *stream.Series, m *meter) {
 		w.cover(s.Points, steps, m)
 		for _, p := range s.Points {

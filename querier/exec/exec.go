@@ -95,8 +95,9 @@ type node struct {
 	// result is set if the node has been evaluated for all of its consumers. tooLarge is set if that was given up.
 	result   func() value
 	tooLarge bool
-	// shards is set by Merge. returnsStates is set if the node is an aggregation that returns states, and merging if it
-	// receives them.
+	// In a query that is split by series, Merge sets shards to the node's results from all shards. An aggregation whose
+	// groups span shards passes on its intermediate states instead of values: returnsStates is set where it runs on a
+	// shard, and merging where the states are combined.
 	shards                 promql.Matrix
 	returnsStates, merging bool
 
@@ -285,6 +286,7 @@ func (x *Execution) parallel(n, limit int, f func(i int) error) error {
 	for i := range n {
 		group.Go(func() error {
 			err := protect(func() error { return f(i) })
+			// build recovers from errTooLarge by not keeping the result, and buildOperator from errIrregular by falling back.
 			recoverable := errors.Is(err, errTooLarge) || errors.Is(err, errIrregular)
 			if err != nil && !recoverable {
 				x.cancel(err)
@@ -419,6 +421,7 @@ func (n *node) build() (value, error) {
 	}
 	t, err := n.materialize(v.Stream, n.x.env.MaxShared)
 	if errors.Is(err, errTooLarge) {
+		// materialize has consumed part of the stream, so the operator must be built again.
 		n.tooLarge = true
 		n.release()
 		return n.buildMeasured()
@@ -649,6 +652,7 @@ func (n *node) scan() (value, error) {
 		return value{}, needsEngineError{reason: plan.ReasonHistograms}
 	}
 	// A comparison with bool drops the type and the unit, which joins series before the range function sees them.
+	// A threshold is such a comparison in a subquery, as in (x < bool 5)[30d:1m], which the scan evaluates itself.
 	if t := n.Scan.Threshold; t != nil && t.ReturnBool && n.leaf.Schema().MixedMetadata {
 		return value{}, needsEngineError{reason: plan.ReasonModifier}
 	}

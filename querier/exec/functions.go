@@ -18,7 +18,7 @@ import (
 )
 
 // transform returns in with a function applied to each series in place, and without the series that it leaves empty.
-// newFunc is called once per part.
+// newFunc is called once per part of the stream. Parts are read concurrently, so each needs its own state.
 func transform(in stream.Stream, newFunc func() func(*stream.Series) error) stream.Stream {
 	out := in
 	out.Open = func(part int) stream.Iterator {
@@ -53,6 +53,7 @@ func each(in stream.Stream, f func(*stream.Series)) stream.Stream {
 }
 
 // unranked returns in without its order.
+// The order that an expression such as sort defines is carried by each series' rank; see stream.Schema.MaxRank.
 func unranked(in stream.Stream) stream.Stream {
 	if in.MaxRank == 0 {
 		return in
@@ -63,7 +64,7 @@ func unranked(in stream.Stream) stream.Stream {
 
 // repeat extends a value with one step to all steps.
 func (n *node) repeat(in value) value {
-	if in.scalar != nil {
+	if in.scalar != nil { // A scalar with a single value already applies to all steps.
 		return in
 	}
 	steps := n.Steps.Len()
@@ -147,7 +148,7 @@ func (n *node) defragment(in stream.Stream) (stream.Stream, error) {
 	list := sortedGroups(groups)
 	schema := in.Schema
 	schema.Fragmented = false
-	schema.IDScheme = ""
+	schema.IDScheme = "" // fill sets no IDs.
 	fill := func(i int, out *stream.Series) {
 		out.Labels = list[i].labels
 		out.Rank = list[i].rank

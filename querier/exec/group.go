@@ -18,11 +18,13 @@ import (
 type grouping struct {
 	names   []string // sorted
 	without bool     // selects all labels except names
-	// perRank makes groupBy keep series of different ranks apart.
+	// perRank makes groupBy keep series of different ranks apart. A rank carries the order that sort or "or" has given
+	// to a series; see stream.Schema.MaxRank.
 	perRank bool
 }
 
-// newGrouping returns the grouping of a by, without, on or ignoring clause. The exclusive forms also drop the metadata.
+// newGrouping returns the grouping of a by, without, on or ignoring clause. The exclusive forms, without and ignoring,
+// also drop the metadata: __name__, __type__ and __unit__.
 func newGrouping(names []string, without bool) grouping {
 	if without {
 		names = slices.Concat(names, metadataLabels)
@@ -109,7 +111,7 @@ type group[S any] struct {
 	state  S
 }
 
-// identify makes out the series of the group. See grouping.schema.
+// identify gives the series out the ID, labels and rank of the group. See grouping.schema.
 func (g *group[S]) identify(out *stream.Series) {
 	out.ID.Hash = g.key
 	out.Labels = g.labels
@@ -119,13 +121,14 @@ func (g *group[S]) identify(out *stream.Series) {
 // groupBytes approximates the size of a group and its map entry.
 const groupBytes = 160
 
-// groupBy reads a stream and adds each series to the state of its group. Each part has groups of its own, which are
-// merged at the end.
+// groupBy reads a stream and adds each series to the state of its group. The parts of a stream are read concurrently,
+// so each has groups of its own, which are merged at the end.
 func groupBy[S any](
 	n *node, in stream.Stream, by grouping, add func(*S, *stream.Series, *meter), merge func(dst, src *S),
 ) (map[uint64]*group[S], error) {
 	var deleted []labels.Label
 	if by.without {
+		// The metric name is a field of stream.Labels, which keyer.labels clears without an edit.
 		deleted = deletions(slices.DeleteFunc(slices.Clone(by.names), isName), in.Has)
 	}
 	oneGroup := !by.without && len(by.names) == 0 && !by.perRank

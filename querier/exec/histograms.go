@@ -34,7 +34,7 @@ type histogramSum struct {
 	irregular bool                          // a term could not be added, or only by reconciling custom bucket bounds
 }
 
-// add adds h, and returns the bytes that it has allocated.
+// add adds h, and returns the bytes that it has allocated. Sizes are doubled, because comp is as large as sum.
 func (c *histogramSum) add(h *histogram.FloatHistogram) int {
 	if c.sum == nil {
 		c.sum = h.Copy()
@@ -71,10 +71,13 @@ func (c *histogramSum) merge(o *histogramSum) {
 }
 
 func (n *node) sumHistograms(in stream.Stream, by grouping) (value, error) {
+	// A rank is a series' position in an ordered result, such as that of sort. As in Prometheus, groups keep that order
+	// only in an instant query.
 	if !n.isInstant() {
 		in = unranked(in)
 	}
 	steps := n.Steps.Len()
+	// Each group has a window, with one sum for each step from window.first on. cover extends it to a series' steps.
 	add := func(w *window[histogramSum], s *stream.Series, m *meter) {
 		first, last := s.Histograms[0], s.Histograms[len(s.Histograms)-1] // Not empty, because of rejectFloats.
 		w.cover([]stream.Point{{Step: first.Step}, {Step: last.Step}}, steps, m)
@@ -94,6 +97,7 @@ func (n *node) sumHistograms(in stream.Stream, by grouping) (value, error) {
 		for i := range g.state.cells {
 			c := &g.state.cells[i]
 			c.compensate()
+			// Prometheus warns of this conflict, so its engine must evaluate the sum.
 			hintsConflict := c.hints[histogram.CounterReset] && c.hints[histogram.NotCounterReset]
 			if c.irregular || hintsConflict {
 				return value{}, errIrregular

@@ -21,6 +21,8 @@ import (
 // here x, form a match group. At each step, a group may have any number of samples on the "many" side, here a, but at
 // most one on the "one" side. A one-to-one join treats its left operand as the "many" side, and fails if two samples
 // of it have the same partner.
+//
+// Metadata means the metric name, type and unit. Only a filter, which is a comparison without bool, keeps them.
 
 // The texts are those of Prometheus.
 var (
@@ -56,6 +58,7 @@ type join struct {
 	duplicates map[int][]*partner
 }
 
+// hashJoin takes the left operand as many and the right one as one, and swaps them for group_right.
 func (n *node) hashJoin(e *parser.BinaryExpr, many, one stream.Stream) (out stream.Stream, err error) {
 	m := e.VectorMatching
 	j := &join{
@@ -98,6 +101,7 @@ func (j *join) put(dst *match, src match, step int) int {
 // load builds the hash table.
 func (j *join) load(one stream.Stream) (err error) {
 	steps := j.Steps.Len()
+	// Union sorts the names and removes duplicates.
 	include := source.Union(j.VectorMatching.Include)
 	add := func(w *window[match], s *stream.Series, m *meter) {
 		p := &partner{labels: s.Labels, include: make([]labels.Label, len(include))}
@@ -233,6 +237,8 @@ func (j *join) oneToOne(left stream.Stream) stream.Stream {
 	})
 
 	out.Has = func(name string) bool { return kept.keeps(name) && left.Has(name) }
+	// With labels removed, IDs no longer identify series, and several series may have the same labels at different
+	// steps; see stream.Schema.
 	if m.On || len(deleted) > 0 {
 		out.IDScheme = ""
 		out.Fragmented = true
@@ -336,8 +342,9 @@ var filteredOut = math.Float64frombits(promvalue.StaleNaN)
 
 func isFilteredOut(p stream.Point) bool { return promvalue.IsStaleNaN(p.V) }
 
-// fragments returns a stream in which each float series of in may become several. newFunc is called once per part. Its
-// result sets out from the leading points of s, and returns how many it has consumed.
+// fragments returns a stream in which each float series of in may become several. newFunc is called once for each of
+// the stream's parts, which are read concurrently. The function that it returns sets out from the leading points of s,
+// and returns how many it has consumed.
 func fragments(in stream.Stream, newFunc func() func(s, out *stream.Series) int) stream.Stream {
 	result := in
 	result.Open = func(part int) stream.Iterator {

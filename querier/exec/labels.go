@@ -25,6 +25,7 @@ var metadataLabels = []string{model.MetricNameLabel, model.MetricTypeLabel, mode
 var typeAndUnitLabels = []string{model.MetricTypeLabel, model.MetricUnitLabel}
 
 // deletions returns the edits that delete those of the sorted names that series may have.
+// An edit with an empty value deletes its label; see stream.Labels.With.
 func deletions(names []string, has func(string) bool) (edits []labels.Label) {
 	for _, name := range names {
 		if has(name) {
@@ -96,7 +97,8 @@ func anyOverlap(spans []span) bool {
 }
 
 // requireUnique returns a stream that fails with errDuplicate if two series have the same labels at the same step.
-// Series that are equal at different steps pass as fragments, so none has to be held back.
+// Series with equal labels but no common step pass through unmerged, so none has to be held back. The stream is
+// therefore marked as Fragmented, and loses its IDScheme, which promises one ID per label set; see stream.Schema.
 func (n *node) requireUnique(in stream.Stream, errDuplicate error) stream.Stream {
 	var mu sync.Mutex // Guards seen and m. Duplicates may be in different parts.
 	seen := map[uint64][]span{}
@@ -197,10 +199,12 @@ func (n *node) relabel(in stream.Stream) (value, error) {
 
 	out.Has = func(name string) bool { return name == target || in.Has(name) }
 	out.MixedMetadata = in.MixedMetadata || schema.IsMetadataLabel(target)
+	// An ID stands for all labels but the metric name, so changing any other label invalidates the IDs.
 	if target != model.MetricNameLabel {
 		out.IDScheme = ""
 	}
 	// Series can become equal only if they differed in the target label.
+	// Without MixedMetadata, all have the same name, type and unit.
 	if in.Has(target) && (in.MixedMetadata || !schema.IsMetadataLabel(target)) {
 		out = n.requireUnique(out, errSameLabels)
 	}

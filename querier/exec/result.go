@@ -94,7 +94,7 @@ func (n *node) drainTo(sink rules.Sink, in stream.Stream) error {
 			if len(s.Points) == 0 {
 				return nil
 			}
-			if in.IDScheme == "" {
+			if in.IDScheme == "" { // The stream promises nothing about s.ID, so derive it from the labels.
 				list = s.Labels.List(list)
 				s.ID = hasher.SliceID(list)
 			}
@@ -143,7 +143,8 @@ func toVector(matrix promql.Matrix) promql.Vector {
 // Building a larger one may copy them, and a query can add a long label to any number of series.
 const usualLabelsBytes = 1 << 10
 
-// seriesOrder is the order in which collect returns series.
+// seriesOrder is the order in which collect returns series. A series' rank is its place in an order that the query
+// defines, as sort and topk do; see stream.Schema.MaxRank. For fragments, see joinFragments.
 type seriesOrder int
 
 const (
@@ -214,7 +215,8 @@ func (n *node) collect(v value, steps plan.Steps, order seriesOrder) (promql.Mat
 	return matrix, nil
 }
 
-// joinFragments merges adjacent series with equal labels.
+// joinFragments merges adjacent series with equal labels. These are fragments: a stream may yield one result series as
+// several that have no step in common.
 func joinFragments(matrix promql.Matrix) promql.Matrix {
 	joined := matrix[:0]
 	for i := 0; i < len(matrix); {
@@ -389,7 +391,7 @@ func (n *node) fallback(inputs []value, reason string) (value, error) {
 		return value{}, result.Err
 	}
 
-	n.release()
+	n.release() // The engine is done with the copies of the inputs.
 	if matrix, ok := result.Value.(promql.Matrix); ok && n.Steps != n.Steps.Dense() {
 		result.Value = dropOmittedSteps(matrix, n.Steps)
 	}
@@ -426,8 +428,9 @@ func shuffles(n *plan.Node, input promql.Matrix) bool {
 	return strings.HasPrefix(n.FuncName(), "histogram_") && slices.ContainsFunc(input, hasFloats)
 }
 
-// collectForEngine is like collect. The engine evaluates even the steps that sparse steps omit, so a scalar gets the
-// value of a neighboring step there. It would otherwise be NaN, which is an error in some parameters.
+// collectForEngine is like collect. A plan.Steps may omit steps of its regular grid (Dense), but Prometheus' engine
+// evaluates them all. At an omitted step, a scalar therefore gets the value of a neighboring step. It would otherwise
+// be NaN, which is an error in some parameters.
 func (n *node) collectForEngine(v value, steps plan.Steps) (promql.Matrix, error) {
 	dense := steps.Dense()
 	if n.x.instant && dense.Len() == 1 {

@@ -29,6 +29,7 @@ func (n *node) buildJoinInputs(e *parser.BinaryExpr) ([]value, error) {
 		return nil, err
 	}
 	if mayReduce && !values[small].Histograms {
+		// The "one" side is the left with group_right. Otherwise it is the right, even in a one-to-one match.
 		smallIsOne := (small == 0) == (e.VectorMatching.Card == parser.CardOneToMany)
 		if values[small].Stream, err = n.reduce(e, operands[large], values[small].Stream, smallIsOne); err != nil {
 			return nil, err
@@ -108,7 +109,7 @@ func (n *node) size() (int64, bool) {
 func (n *node) reducibleScan(by grouping) (scan *node, _ grouping, unique bool) {
 	aggregated := false
 	// Descend through the operators that keep the matching labels. The other consumers of a shared node need all of its
-	// series, and metadata may be dropped on the way up from the scan.
+	// series, and metadata labels (__name__, __type__, __unit__) may be dropped on the way up from the scan.
 	for !n.Shared && !slices.ContainsFunc(metadataLabels, by.keeps) {
 		var next *plan.Node
 		switch n.Op {
@@ -118,6 +119,7 @@ func (n *node) reducibleScan(by grouping) (scan *node, _ grouping, unique bool) 
 				return nil, by, false
 			}
 			// The series of one metric differ in some other label, so each is then alone in its match group.
+			// (The names of a "without" grouping always include metadataLabels.)
 			ignoresOnlyMetadata := by.without && len(by.names) == len(metadataLabels)
 			return n, by, unique || (!aggregated && ignoresOnlyMetadata)
 		case plan.OpMap, plan.OpNegate, plan.OpRepeat:
@@ -137,6 +139,7 @@ func (n *node) reducibleScan(by grouping) (scan *node, _ grouping, unique bool) 
 			}
 			// Only the labels of the groups can still match.
 			kept := slices.DeleteFunc(slices.Clone(e.Grouping), func(name string) bool { return !by.keeps(name) })
+			// If the join matches on all labels of the outermost aggregation, no two of its groups share a match group.
 			unique = unique || (!aggregated && len(kept) == len(e.Grouping))
 			next = n.Inputs[0]
 			by = newGrouping(kept, false)
@@ -152,6 +155,7 @@ func (n *node) reducibleScan(by grouping) (scan *node, _ grouping, unique bool) 
 
 // maySkipSeries reports whether a scan is open, and none of its series can cause an error or an annotation.
 func (n *node) maySkipSeries() bool {
+	// Metric is empty if the scan may return several metrics. DoubtsCounter predicts "might not be a counter".
 	if n.leaf == nil || n.Scan.Metric == "" || n.Scan.DoubtsCounter(n.Scan.Metric) {
 		return false
 	}

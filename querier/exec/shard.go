@@ -41,7 +41,7 @@ func (x *Execution) RunShard(
 			}
 			order := anyOrder
 			if v.Fragmented {
-				order = byLabels // which joins the fragments
+				order = byLabels // This joins series that have the same labels, but cover different steps.
 			}
 			if results[i], err = n.collect(v, n.Steps, order); err != nil {
 				return err
@@ -66,6 +66,7 @@ func (n *node) mergeShards() (value, error) {
 	if err != nil || !n.merging {
 		return value{Stream: t.stream()}, err
 	}
+	// The parameter, such as k of topk, is the first of two inputs. It is evaluated here, not taken from the shards.
 	var param value
 	if len(n.Inputs) > 1 {
 		if param, err = n.x.nodes[n.Inputs[0]].build(); err != nil {
@@ -76,6 +77,8 @@ func (n *node) mergeShards() (value, error) {
 }
 
 // appendState appends the state of an aggregation's cell, or nothing if the cell is empty.
+// A cell accumulates one group at one step; see aggregate.go. An int32 is a count, and a []float64 holds the values for
+// a quantile.
 func appendState(points []stream.Point, step int, cell any) []stream.Point {
 	add := func(state ...float64) {
 		for _, v := range state {
@@ -88,7 +91,7 @@ func appendState(points []stream.Point, step int, cell any) []stream.Point {
 			add(c.sum, c.comp, float64(c.n))
 		}
 		if c.scaled {
-			add(1) // The presence of a fourth number marks a scaled sum.
+			add(1) // The presence of a fourth number marks a sum that was scaled down to avoid overflow.
 		}
 	case *int32:
 		if *c > 0 {
@@ -132,6 +135,7 @@ func setState(cell any, state []stream.Point) int {
 }
 
 // addStates returns a function for a reduction that merges the results of partial aggregations.
+// cells are those of one group, and cells[0] is for the step first.
 func addStates[C any](merge func(dst, src *C)) func(cells []C, first int, points []stream.Point) int {
 	return func(cells []C, first int, points []stream.Point) (bytes int) {
 		var cell C

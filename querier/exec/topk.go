@@ -11,6 +11,8 @@ import (
 )
 
 // contender is a series that has been among the first k at some step.
+// Its rank is not its place in the top k, but its place in the order that sort or "or" has given to the input. If the
+// input is unordered, all ranks are 0, as is stream.Schema.MaxRank.
 type contender struct {
 	labels stream.Labels
 	rank   int
@@ -121,6 +123,7 @@ func (n *node) topK(in stream.Stream, by grouping, param scalar, op parser.ItemT
 	if err != nil || !by.perRank {
 		return value{Stream: out}, err
 	}
+	// Let Prometheus' engine choose among the remaining series.
 	return n.fallback([]value{{scalar: param}, {Stream: out}}, notAFallback)
 }
 
@@ -128,6 +131,7 @@ func (n *node) topK(in stream.Stream, by grouping, param scalar, op parser.ItemT
 func (n *node) firstK(in stream.Stream, by grouping, param scalar, r ranking) (stream.Stream, error) {
 	steps := n.Steps.Len()
 	add := func(l *leaders, s *stream.Series, m *meter) {
+		// Grow the window, which has a heap for each step from l.first on, to the steps of s.
 		l.cover(s.Points, steps, m)
 		// Most series enter no heap, so one contender is reused until it does.
 		if l.spare == nil {
@@ -150,6 +154,7 @@ func (n *node) firstK(in stream.Stream, by grouping, param scalar, r ranking) (s
 			m.bytes += int(unsafe.Sizeof(*c)) + labelBytes*cap(c.list) + c.labels.EditBytes()
 		}
 	}
+	// groupBy may build a group in several goroutines, and combines their heaps with merge.
 	merge := func(dst, src *leaders) {
 		dst.extend(src.first, src.first+len(src.cells))
 		for i, heap := range src.cells {

@@ -16,6 +16,9 @@ import (
 // An operand of a vectorized aggregation that has no projections, such as a small metric or a range function, is
 // evaluated as a stream for all steps and held in memory. Each plan.Period then transposes the points at its steps from
 // a list per series to a vector per step.
+//
+// A projection is a file that already stores such vectors (docs/design/projections.md). A period is a run of steps.
+// ErrNeedsStreams asks the caller to evaluate the query series by series instead.
 
 // heldOperand is a scalar, or else the series of a vector.
 type heldOperand struct {
@@ -100,6 +103,7 @@ func (p *period) transpose(in heldOperand) (out vector.Operand, err error) {
 // tableOf returns a table of label sets, given the sorted names of all their labels.
 func (p *period) tableOf(rows []*stream.Labels, names []string) *vector.Table {
 	return &vector.Table{Len: len(rows), Names: names, Reserve: p.mustReserve, Load: func(name string) vector.Column {
+		// Each row takes a uint32 in Index and a string in Values.
 		p.mustReserve((4 + vector.StringBytes) * len(rows))
 		c := vector.Column{Values: make([]string, len(rows)), Index: make([]uint32, len(rows))}
 		for row, ls := range rows {
@@ -116,7 +120,7 @@ func (n *node) slice(in value) (value, error) {
 	from := n.Inputs[0].Steps.Ceil(n.Steps.Start)
 	to := from + n.Steps.Len()
 	switch {
-	case len(in.scalar) == 1:
+	case len(in.scalar) == 1: // A single value stands for all steps.
 		return in, nil
 	case in.scalar != nil:
 		return value{scalar: in.scalar[from:to]}, nil

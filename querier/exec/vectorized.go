@@ -42,6 +42,8 @@ const rowBytes = 32
 
 // vectorized returns the value of a plan.OpVectorized node, given that of its inputs.
 func (n *node) vectorized(inputs []value) (value, error) {
+	// The first inputs are subexpressions that were evaluated on streams. They are held in memory, because every period
+	// reads them through its plan.OpInput nodes.
 	operands, err := n.holdOperands(inputs[:n.Vectorized.Operands])
 	if err != nil {
 		return value{}, err
@@ -141,7 +143,7 @@ func (p *period) reserve(bytes int) error {
 	return p.budget.Reserve(int64(bytes))
 }
 
-// mustReserve implements vector.Table.Reserve. See protect.
+// mustReserve implements vector.Table.Reserve. The function protect turns its panic back into an error.
 func (p *period) mustReserve(bytes int) {
 	if err := p.reserve(bytes); err != nil {
 		panic(err)
@@ -186,6 +188,7 @@ func (n *node) evaluatePeriod(steps plan.Period, operands []heldOperand) (result
 		if err := ctx.Err(); err != nil {
 			return nil, err
 		}
+		// Twice the size allows for the spare capacity that append leaves.
 		bytes := 2 * pointBytes * len(v.Rows)
 		for i, row := range v.Rows {
 			if positions[row] == 0 {
@@ -206,8 +209,8 @@ func (n *node) evaluatePeriod(steps plan.Period, operands []heldOperand) (result
 	return results, nil
 }
 
-// stepsByPage orders the period's steps so that each page of a projection is decoded once. An offset moves all steps of
-// one page to another.
+// stepsByPage orders the period's steps so that each page of a projection is decoded once. The order also suits a scan
+// with a PromQL offset, because steps that share a page still do so after the shift.
 func (p *period) stepsByPage(steps plan.Steps) (order []int) {
 	for step := p.From; step < p.To; step++ {
 		order = append(order, step)
@@ -272,6 +275,8 @@ func (p *period) build(n *plan.Node) (out vector.Operand, err error) {
 	case n.Op == plan.OpRelabel:
 		return p.relabel(n, operands[0])
 	case n.Op == plan.OpAggregate:
+		// The first input is the parameter, such as the k of topk. Without one, it is the vector, and scalar returns
+		// nil.
 		return aggregateVectors(aggregation(n), p.scalar(n.Inputs[0]), operands[0])
 	case n.Op == plan.OpBinary && len(scalars) > 0:
 		scalarOnLeft := p.scalar(n.Inputs[0]) != nil

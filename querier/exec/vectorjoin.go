@@ -13,6 +13,10 @@ import (
 // This file implements joins for vectorized aggregations. A match group is the rows that agree on the matching labels.
 // At each step, it may have any number of samples on the "many" side, but at most one, their partner, on the "one"
 // side. Rows are assigned to groups once per period, so that matching at a step only indexes arrays.
+//
+// An operand has a table with the labels of the period's series, one per row. At each step, it returns a vector of row
+// numbers and values, which the caller may modify in place. Groups.Of[0] maps the rows of the left ("many") table to
+// their groups, and Groups.Of[1] those of the right ("one") table.
 
 // join evaluates an operator between vectors.
 func (p *period) join(n *plan.Node, left, right vector.Operand) (vector.Operand, error) {
@@ -53,7 +57,7 @@ func setOperationVectors(op parser.ItemType, groups vector.Groups, left, right v
 		for _, row := range other.Rows {
 			present.add(otherGroupOf[row])
 		}
-		kept := 0
+		kept := 0 // To avoid a branch, each sample is copied, and the next one overwrites it unless it is kept.
 		for i, row := range v.Rows {
 			v.Rows[kept] = row
 			v.Values[kept] = v.Values[i]
@@ -103,6 +107,7 @@ type vectorJoin struct {
 }
 
 // match returns the samples of the "many" side that have a partner. It returns ErrNeedsStreams if it finds duplicates.
+// The query then runs again without vectors, and that join decides whether they are an error.
 func (j *vectorJoin) match(step int) (v vector.Vector, err error) {
 	if j.oneSide, err = j.one.At(step); err != nil {
 		return v, err
@@ -200,7 +205,7 @@ func (v variants) in(group uint32) []uint32 { return v.rows[v.starts[group]:v.st
 // include evaluates a join that copies labels from the "one" side. t has the labels that the "many" side keeps. The
 // partner of a series may change within the period, so the result has a row for each row of t and variant of its group.
 func (p *period) include(j *vectorJoin, t *vector.Table) (vector.Operand, error) {
-	names := source.Union(j.VectorMatching.Include)
+	names := source.Union(j.VectorMatching.Include) // Sorted, without duplicates.
 	variants := j.newVariants(names)
 	total := 0
 	for _, group := range j.groups.Of[0] {

@@ -13,6 +13,11 @@ import (
 	"github.com/varvedb/varve/querier/vector"
 )
 
+// These operators work a step at a time, whereas those on streams work a series at a time. An operand has a table with
+// a row of labels per series, and for each step a vector of rows and their values. groups.Of[0][row] is the group of a
+// row; the 0 selects the only table given to vector.GroupBy. Invalid arguments and duplicate series yield
+// ErrNeedsStreams, which has the query evaluated again on streams.
+
 // vectorFunc computes an operator's result at a step from that of its input, which it may overwrite.
 type vectorFunc func(step int, v vector.Vector) (vector.Vector, error)
 
@@ -248,6 +253,7 @@ func (r reduction[C]) addRuns(cells []C, groupOf []uint32, v vector.Vector) {
 // firstKVectors is firstK for vectors.
 func firstKVectors(in vector.Operand, groups vector.Groups, param scalar, r ranking) vector.Operand {
 	heaps := make([][]entry, groups.Len)
+	// A contender holds the labels of a heap entry. The spare one is reused until a heap keeps it.
 	spare := &contender{}
 	return transformVectors(in, in.Table, func(step int, v vector.Vector) (vector.Vector, error) {
 		k := int(param.at(step))

@@ -26,11 +26,13 @@ type StoredName struct {
 func (n StoredName) Compare(o StoredName) int { return cmp.Or(n.metric-o.metric, n.labels-o.labels) }
 
 // StoredName returns the name under which a copy is stored.
+// A copy is what one table, of a block or an ingester, has of a series.
 func (s *Set) StoredName(c source.Copy) (n StoredName) {
 	if !s.MergesAliases() {
 		return n
 	}
 	metric := c.Table.Get(c.Row, model.MetricNameLabel)
+	// The queried name is not among the aliases, so IndexFunc returns -1 for it.
 	n.metric = 1 + slices.IndexFunc(s.Aliases, func(a alias.Alias) bool { return a.Name == metric })
 	if !s.LabelAliases {
 		return n
@@ -38,6 +40,7 @@ func (s *Set) StoredName(c source.Copy) (n StoredName) {
 	for i, pair := range alias.RenamedLabels {
 		oldValue, newValue := c.Table.Get(c.Row, pair[0]), c.Table.Get(c.Row, pair[1])
 		n.labels *= 3
+		// The digit also stays 0 if nothing is renamed: the query wants the labels as stored, or their values differ.
 		switch {
 		case newValue == "" || s.Spellings[i] == alias.AsStored:
 		case oldValue == newValue:
@@ -50,6 +53,7 @@ func (s *Set) StoredName(c source.Copy) (n StoredName) {
 }
 
 // SortByPrecedence sorts the copies of one period by their stored names.
+// A period is a time range that is read as a unit; see Periods.
 func (s *Set) SortByPrecedence(period []source.Copy) {
 	slices.SortStableFunc(period, func(a, b source.Copy) int { return s.StoredName(a).Compare(s.StoredName(b)) })
 }

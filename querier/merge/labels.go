@@ -12,14 +12,15 @@ import (
 	"github.com/varvedb/varve/querier/stream"
 )
 
-// labels returns the labels that a query sees of a copy: without replica labels, and with renamed labels under the
-// names that the query uses.
+// labels returns the labels that a query sees of a copy (one source's part of a series). It drops the replica labels,
+// and puts those that dcgm-exporter has renamed, such as Hostname to hostname, under the names that the query uses.
 func (it *Iterator) labels(metric string, c source.Copy) stream.Labels {
 	ls := stream.Labels{Name: metric, Table: c.Table, Row: c.Row}
 	if !it.set.editsLabels {
 		return ls
 	}
 	renames := it.set.renames && alias.IsDCGM(metric)
+	// Consecutive series share the wrapper. It is replaced, never modified, because earlier labels still refer to it.
 	if t := it.edited; t == nil || t.stored != c.Table || t.renames != renames {
 		it.edited = &editedLabels{stored: c.Table, renames: renames, spellings: it.set.Spellings}
 		it.edited.dropped = it.set.ReplicaLabels
@@ -40,7 +41,7 @@ type editedLabels struct {
 	spellings alias.Spellings
 }
 
-// values returns the values of both labels in alias.RenamedLabels[i].
+// values returns what the query sees under the old and the new name in alias.RenamedLabels[i], with "" for absent.
 func (t *editedLabels) values(row uint32, i int) [2]string {
 	pair := alias.RenamedLabels[i]
 	return t.spellings.Values(i, [2]string{t.stored.Get(row, pair[0]), t.stored.Get(row, pair[1])})
@@ -74,7 +75,7 @@ func (t *editedLabels) Append(dst []labels.Label, row uint32) []labels.Label {
 	return append(all[:len(dst)], own...)
 }
 
-// Schema describes the series. They have their metric name, whatever function is applied to them.
+// Schema describes the series. They keep their metric name, even if the scan's function drops it in PromQL.
 func (s *Set) Schema() stream.Schema {
 	schema := stream.Schema{Histograms: s.Summary.Histograms}
 	schema.Has = func(name string) bool {
@@ -91,6 +92,7 @@ func (s *Set) Schema() stream.Schema {
 
 // idScheme returns the stream.Schema.IDScheme of a single metric's series. IDs hash the labels as they are stored, or
 // normalized if label aliases are merged. Two scans agree on them if they map those labels to results in the same way.
+// The string is only compared: streams with equal schemes can be joined by ID, without reading their labels.
 func (s *Set) idScheme() string {
 	scheme := "stored"
 	for i, pair := range alias.RenamedLabels {

@@ -97,7 +97,7 @@ type Inputs struct {
 	// Compacted reads blocks that hold all there is to know about their ranges. It may be nil.
 	Compacted source.Selection
 	Merged    []Range // Sorted by time.
-	// Recent has samples for any of the merged ranges. It may be nil.
+	// Recent is usually the ingesters' selection. It has samples for any of the merged ranges. It may be nil.
 	Recent source.Selection
 }
 
@@ -168,6 +168,7 @@ func (s *Set) Found() (found Needs) {
 		return found
 	}
 
+	// Only the merged ranges can need deduplication, and only if their sources have more than one HA replica.
 	var distinct []string
 	for _, sel := range s.in.selections() {
 		if sel != s.in.Compacted {
@@ -178,6 +179,7 @@ func (s *Set) Found() (found Needs) {
 	return found
 }
 
+// hasDCGM reports whether any metric is from NVIDIA's dcgm-exporter. Only their labels have aliases.
 func (s *Set) hasDCGM() bool { return slices.ContainsFunc(s.Summary.Metrics, alias.IsDCGM) }
 
 func (s *Set) mayHaveLabel(name string) bool { return slices.Contains(s.Summary.Labels, name) }
@@ -278,6 +280,7 @@ func (it *Iterator) Next() (*Series, error) {
 			}
 		}
 		s.ID = s.Copies[0].ID
+		// The join has no metric name if the sources ignore it to bring aliases together; see Rules.Identity.
 		s.Labels = it.labels(cmp.Or(it.join.Metric, it.set.Metric), s.Copies[0])
 		return s, nil
 	}

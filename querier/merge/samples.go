@@ -15,6 +15,9 @@ import (
 	"github.com/varvedb/varve/blocks/source"
 )
 
+// A copy is what one source, such as an ingester or a block's file, has of a series. A period is either a compacted
+// range, for which a block has all the data, or a merged range (Inputs.Merged), whose sources must be combined.
+//
 // The copies of a period have the same From, which identifies the period and is not the time of a sample. Three ranges
 // go with it, each containing the one before:
 //
@@ -52,7 +55,7 @@ func (s *Set) IsClean(period []source.Copy) bool {
 	}
 	for _, c := range period {
 		columns := Columns(c)
-		if columns == nil || columns.Scale == encoding.ChunkScale {
+		if columns == nil || columns.Scale == encoding.ChunkScale { // Such a file holds encoded chunks, not numbers.
 			return false
 		}
 		sameSeries := c.Row == period[0].Row && columns.Table == first.Table && columns.Metric == first.Metric
@@ -100,6 +103,7 @@ func (s *Set) deduplicate(scratch *Scratch, copies []source.Copy) (chunkenc.Iter
 
 	d := &scratch.deduplicated
 	d.Series = dedup.Series{Now: s.Now, Replicas: d.Replicas[:0]}
+	// Deduplication treats up specially, because a 0 there means only that one HA replica's scrape failed.
 	d.Up = copies[0].Table.Get(copies[0].Row, model.MetricNameLabel) == "up"
 	d.From, d.To = s.aliasRange(mint, maxt)
 	for i := 0; len(copies) > 0; i++ {

@@ -92,7 +92,8 @@ func (req *Request) Plan(periods, clean []*catalog.Period) (annos annotations.An
 	}
 	req.DownsampledOnly = downsampledOnly
 
-	// All periods are read as the same kind of rows, each at the coarsest resolution that is exact for it.
+	// All periods are read as the same kind of rows, each at the coarsest resolution that is exact for it. The kinds
+	// are aggregates, native histograms, and daily distributions of values (see distribution.go).
 	choose := req.chooseAggregates
 	if histograms {
 		choose = req.chooseHistograms
@@ -161,6 +162,7 @@ func (req *Request) chooseAggregates(c candidates) scan.Range {
 	if _, ok := AggregateColumns[req.Inner().Func]; !ok {
 		return scan.Range{TimeRange: c.TimeRange, Manifest: c.Raw}
 	}
+	// c.Downsampled is sorted finest first. If c.DownsampledOnly is set, it is not empty.
 	for _, m := range slices.Backward(c.Downsampled) {
 		res, ok := downsample.ByWidth(m.Resolution)
 		if !ok { // corrupt block: reading it reports the error
@@ -212,6 +214,8 @@ func appendRange(scanRanges []scan.Range, r scan.Range) []scan.Range {
 		last := &scanRanges[n-1]
 		merged := r.Manifest
 		if last.Manifest != r.Manifest {
+			// Join returns nil unless both are days of one monthly block, with the same retention filters and
+			// tombstones.
 			merged = last.Join(r.Manifest)
 		}
 		if merged != nil {

@@ -32,6 +32,7 @@ func (s *Scan) Quantile() (q float64, ok bool) {
 
 // distributionChooser returns a function that chooses between a day's value distribution and its samples, or nil if
 // the scan should not read distributions at all.
+// Distributions can answer quantiles, and threshold scans such as sum_over_time((x > bool 90)[1d:1m]).
 func (req *Request) distributionChooser(cands []candidates) func(candidates) scan.Range {
 	if _, quantile := req.Quantile(); !quantile && req.Threshold == nil {
 		return nil
@@ -40,6 +41,7 @@ func (req *Request) distributionChooser(cands []candidates) func(candidates) sca
 	// and its raw samples could still give the exact result. Those are read unless there are too many rough days.
 	isRough := func(c candidates, r scan.Range) bool {
 		hasLabel := func(name string) bool { return slices.Contains(c.Raw.Labels, name) }
+		// Request.candidates clears Raw if metric aliases must be merged. Spellings covers renamed labels.
 		mayMerge := c.Raw == nil || req.Spellings.Merges(hasLabel)
 		return r.Distributions && mayMerge && !c.DownsampledOnly
 	}
@@ -58,6 +60,7 @@ func (req *Request) distributionChooser(cands []candidates) func(candidates) sca
 		return r
 	}
 
+	// Use distributions only if they serve some day for which aggregates give no exact result.
 	beatsAggregates := func(c candidates) bool {
 		r := req.chooseAggregates(c)
 		hasExactAggregates := r.Manifest != nil && r.Resolution != 0 && !r.Coarse
@@ -86,6 +89,7 @@ func (req *Request) chooseDistribution(c candidates) scan.Range {
 			accurate = req.thresholdsExact(m)
 		}
 		aligned, _ := req.isAligned(DayMillis, 0, c.TimeRange)
+		// DownsampledOnly means that raw samples have expired. Coarse then widens unaligned ranges to whole days.
 		if (aligned && accurate) || c.DownsampledOnly {
 			return scan.Range{TimeRange: c.TimeRange, Manifest: m, Distributions: true, Coarse: !aligned}
 		}

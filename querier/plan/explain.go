@@ -168,8 +168,8 @@ func FormatSeconds(seconds float64) string {
 	return time.Duration(seconds * float64(time.Second)).Round(time.Microsecond).String()
 }
 
-// String describes the node without its operation and inputs. Apart from those, its steps and a scan's marks, it
-// includes everything that the node's result depends on.
+// String describes the node without its operation, inputs and steps, and without a scan's Usage and SkipBuckets. It
+// includes everything else that the node's result depends on.
 // sharingKey relies on that: nodes that differ in something left out here would be merged into one.
 func (n *Node) String() string {
 	switch {
@@ -177,6 +177,7 @@ func (n *Node) String() string {
 		return formatFloat(n.Value)
 	case n.Op == OpScan:
 		operand := n.Scan.Selector()
+		// The scan has absorbed a subquery over a comparison, as in sum_over_time((x > bool 3)[1d:5m]).
 		if t := n.Scan.Threshold; t != nil {
 			comparison := &parser.BinaryExpr{Op: t.Op, ReturnBool: t.ReturnBool}
 			operand = fmt.Sprintf("(%s %s %s)", operand, comparison.ShortString(), formatFloat(t.Number))
@@ -342,6 +343,8 @@ func (req *Request) NoteExcluded(periods, kept []*catalog.Period, reason string)
 
 // whyNotCoarser returns what kept the planner from choosing more compact data than r, or "" if there is none.
 // histograms is set if the scan may read native histograms.
+// r.Manifest is nil if no single block was chosen, so that the period is read as MergedSamples. c.Raw is nil if no raw
+// block could answer the scan alone; see catalog.Choices.
 func (req *Request) whyNotCoarser(c candidates, r scan.Range, histograms bool) string {
 	next := 0 // the index of the next coarser resolution
 	for r.Manifest != nil && next < len(downsample.Resolutions) && downsample.Resolutions[next].Width <= r.Resolution {

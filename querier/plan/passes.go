@@ -22,7 +22,7 @@ func foldConstants(n *Node) *Node {
 	}
 	folded := &Node{Op: OpNumber, Expr: n.Expr, Steps: n.Steps, Value: n.Inputs[0].Value}
 	switch n.Op {
-	case OpRepeat:
+	case OpRepeat: // A number is the same at every step.
 	case OpNegate:
 		folded.Value = -folded.Value
 	case OpBinary:
@@ -39,6 +39,7 @@ func foldConstants(n *Node) *Node {
 
 func isNotNumber(n *Node) bool { return n.Op != OpNumber }
 
+// isTrim reports whether op is one of the operators that trim the buckets of a native histogram.
 func isTrim(op parser.ItemType) bool { return op == parser.TRIM_LOWER || op == parser.TRIM_UPPER }
 
 // pushDownRangeFunctions merges a function with the selector or subquery that it is applied to. A scan then returns
@@ -69,6 +70,7 @@ func (p planner) pushDownRangeFunctions(n *Node) *Node {
 		return wholeFallback(n, ReasonStartTimestamps)
 	}
 
+	// If all other arguments are numbers, a scan gets them as constants. Otherwise they remain its inputs.
 	var constants []float64
 	if !slices.ContainsFunc(params, isNotNumber) {
 		for _, param := range params {
@@ -266,6 +268,7 @@ func (u UsedLabels) with(names ...string) UsedLabels {
 
 // markUsedLabels tells each scan which labels are needed.
 func markUsedLabels(root *Node) {
+	// Nodes lists each node before its inputs, so needs[n] is complete when the loop reaches n.
 	needs := map[*Node]UsedLabels{root: {All: true}}
 	for _, n := range root.Nodes() {
 		if n.Scan != nil {
@@ -308,6 +311,7 @@ func inputLabels(n *Node, i int, out UsedLabels) UsedLabels {
 		// The "one" side is the left operand with group_right, and otherwise the right one.
 		oneSide := (i == 0) == (m.Card == parser.CardOneToMany)
 		keepsOnlyMatching := m.On && m.Card == parser.CardOneToOne
+		// The result takes no labels from such an input except those that the matching names.
 		if (oneSide && e.Op != parser.LOR) || keepsOnlyMatching {
 			out = UsedLabels{}.with(m.Include...)
 		}

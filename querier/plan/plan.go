@@ -22,7 +22,7 @@ type Op string
 const (
 	OpNumber            Op = "number"    // Node.Value; no inputs
 	OpScan              Op = "scan"      // Node.Scan; its inputs are its Window.StepParams
-	OpSubquery          Op = "subquery"  // Node.Window over the input that has other steps; no Func at the root
+	OpSubquery          Op = "subquery"  // Node.Window over the subquery's body; no Func if it is the whole query
 	OpRepeat            Op = "repeat"    // repeats its input, which has one step, at every step
 	OpBinary            Op = "binary"    // any binary operator
 	OpNegate            Op = "negate"    // unary minus
@@ -295,6 +295,7 @@ func (p planner) lowerSubquery(n *Node, s *parser.SubqueryExpr) *Node {
 
 	n.Window = &Window{Steps: n.Steps, Offset: offset, Range: s.Range.Milliseconds()}
 	n.Op = OpSubquery
+	// within may omit the inner steps that no outer range covers, as for [5m:1m] at an outer step of 1h.
 	n.Inputs = []*Node{p.lower(s.Expr, inner.within(n.Window.Spans()))}
 	return n
 }

@@ -32,7 +32,7 @@ type Request struct {
 // WithMetric returns a request for the same series under another metric name, without aliases.
 func (req *Request) WithMetric(name string) *Request {
 	sc := *req.Scan
-	if name != sc.Metric { // A selector with further matchers on the name has no aliases, and must keep them.
+	if name != sc.Metric { // Otherwise keep the matchers: a selector without aliases may have several on the name.
 		sc.Metric = name
 		sc.Matchers = withName(slices.Clone(sc.Matchers), name)
 	}
@@ -66,6 +66,7 @@ func (req *Request) Selectors() [][]*labels.Matcher {
 func (req *Request) labelSelectors() [][]*labels.Matcher {
 	matchers := slices.Clone(req.Matchers)
 	if req.LabelAliases {
+		// A matcher on a renamed label, such as Hostname, must also find the series that have its other name.
 		return alias.Selectors(matchers)
 	}
 	return [][]*labels.Matcher{matchers}
@@ -131,7 +132,8 @@ func metricsIn(m *block.Manifest, names []string) (found []string) {
 	return found
 }
 
-// StoredAs returns the names under which a day has a metric, or its own if there are none.
+// StoredAs returns the names, among a metric's own and its aliases, that a day may have. If the day has none of them,
+// it returns the metric's own name.
 func StoredAs(metric string, aliases []alias.Alias, day *catalog.Period) []alias.Alias {
 	own := alias.Alias{Name: metric, Factor: 1}
 	stored := slices.DeleteFunc(append(slices.Clone(aliases), own), func(a alias.Alias) bool {

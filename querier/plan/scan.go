@@ -42,6 +42,7 @@ func (s *sparseSteps) at(i int) int64 {
 
 // first returns the first step in a span.
 func (s *sparseSteps) first(span int64) int64 {
+	// Round the start of the span up to a multiple of step.
 	return downsample.IntervalEnd(s.Origin+span*s.Period, s.step)
 }
 
@@ -138,7 +139,7 @@ func (w *Window) Spans() samples.Spans {
 	if w.Steps.sparse != nil {
 		spans = w.Steps.sparse.Spans
 	}
-	reach := max(0, w.Range-1)
+	reach := max(0, w.Range-1) // Ranges are open on the left.
 	spans.Origin -= w.Offset + reach
 	spans.Length += reach
 	if w.Steps.Len() == 1 {
@@ -193,6 +194,7 @@ type Scan struct {
 	SkipBuckets bool
 	Shard       encoding.Shard // the series to read; all unless the query is split
 	// BesideProjections is set if the selector reads projections at the other steps of the query.
+	// Projections are precomputed results of instant selectors; see encoding.Projection.
 	// The scan then prefers the bucket to the ingesters even for recent samples, as a scan of all those steps would.
 	BesideProjections bool
 }
@@ -209,7 +211,7 @@ type Usage struct {
 // Usages holds the Usage of each selector in an expression.
 type Usages map[*parser.VectorSelector]Usage
 
-// FindUsages analyzes the selectors of a whole query, so that they mean the same to a scan and to the fallback.
+// FindUsages analyzes the selectors of a whole query, so that they mean the same to a scan and to Prometheus' engine.
 func FindUsages(expr parser.Expr, o Options) Usages {
 	usages := Usages{}
 	replicaMarker{replicaLabels: o.ReplicaLabels, usages: usages}.mark(expr, nil)

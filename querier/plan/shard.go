@@ -90,6 +90,8 @@ func needsInputOrder(n *Node, i int, needed bool) bool {
 	switch e := n.Expr.(type) {
 	case *parser.AggregateExpr:
 		grouped := e.Without || len(e.Grouping) > 0
+		// topk and its relatives choose among equal series by their order. Other aggregations return their groups in the
+		// order of first appearance.
 		return SelectsSeries(e.Op) || (needed && n.Steps.Len() == 1 && grouped)
 	case *parser.BinaryExpr:
 		if m := e.VectorMatching; m != nil && n.Op == OpBinary && e.Op != parser.LOR {
@@ -122,11 +124,14 @@ func keepsShard(n *Node) bool {
 	case OpMap, OpNegate, OpHistogramQuantile:
 		return true
 	case OpSubquery:
+		// Func is empty if the subquery is the whole query.
 		return n.Window.Func != ""
 	case OpRelabel:
+		// The second argument of label_replace and label_join is the label that they overwrite.
 		return keeps(StringArg(n.Expr.(*parser.Call).Args[1]))
 	case OpBinary:
 		m := n.Expr.(*parser.BinaryExpr).VectorMatching
+		// Without vector matching, an operand is a scalar. on(...) is assumed to drop a shard label.
 		return m == nil || (!m.On && keeps(m.MatchingLabels...))
 	case OpAggregate: // The order of topk is part of its result, and count_values sets a label.
 		e := n.Expr.(*parser.AggregateExpr)

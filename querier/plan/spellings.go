@@ -13,7 +13,8 @@ import (
 //  2. The name used that way for the query's other DCGM selectors, so that the operands of an operator agree.
 //  3. The name in the matchers of any DCGM selector.
 //
-// If none applies, the query does not name the label, and sees it as it is stored.
+// If none applies, the query does not name the label, and sees it as it is stored. For example, by rule 1, sum by
+// (hostname) (DCGM_FI_DEV_GPU_UTIL{Hostname="a"}) sees the label as hostname, however it is stored.
 func markSpellings(expr parser.Expr, usages Usages) {
 	around := spellingsAround{}
 	around.collect(expr, alias.Spellings{})
@@ -53,6 +54,7 @@ func (s spellingsAround) collect(node parser.Node, named alias.Spellings) {
 			}
 			named = named.Union(alias.Named(m.MatchingLabels...))
 			s.collect(many, named)
+			// group_left and group_right copy the labels in m.Include from the "one" side only.
 			s.collect(one, named.Union(alias.Named(m.Include...)))
 			return
 		}

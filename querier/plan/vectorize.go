@@ -17,6 +17,9 @@ import (
 //
 // This file finds the aggregations that can read projections. A node is covered at the steps where it can, and those
 // steps are divided into periods. Any other steps, such as those of the last few hours, are evaluated on streams.
+//
+// A stream yields all steps of one series at a time, and a vector holds all series at one step. Turning a stream into
+// vectors is called transposing.
 
 // Period is the steps from From to To-1. Unlike a catalog.Period, it holds indexes of steps, not times.
 type Period struct{ From, To int }
@@ -221,7 +224,7 @@ func obstacle(n *Node) string {
 	return ""
 }
 
-// isOrdered reports whether the series of n may have an order at several steps.
+// isOrdered reports whether the order of n's series may come from an "or", which puts its left side first.
 func isOrdered(n *Node) bool {
 	if e, ok := n.Expr.(*parser.AggregateExpr); ok && !SelectsSeries(e.Op) {
 		return false
@@ -238,6 +241,7 @@ func (s *Scan) obstacle() string {
 		return "a selector has no single metric name"
 	case s.Range != interval:
 		return "the lookback delta is not 5m"
+	// Steps differ from their Dense form if some of them are omitted.
 	case s.Steps != s.Steps.Dense() || s.Steps.Step%interval != 0 || (s.Steps.Start-s.Offset)%interval != 0:
 		return "the start, the step or an offset is not a multiple of 5m"
 	}
@@ -264,6 +268,7 @@ func (v *vectorizer) vectorized(n *Node, periods []Period) *Node {
 		}
 	}
 
+	// After the operands comes one input for each run of steps before, between or after the periods.
 	from := 0
 	for _, p := range periods {
 		if from < p.From {
@@ -312,7 +317,7 @@ func (v *vectorizer) copyCovered(n *Node, steps Steps, copies map[*Node]*Node, o
 
 // Projection returns the 5m block of a clean period if its projection has the result of the scan, or if the period
 // lacks the metric, and otherwise nil.
-// The caller must check that the period is clean, as defined by Plan.
+// The caller must check that the period is clean: the ingesters have no new samples in it, and no tombstone masks any.
 func (req *Request) Projection(p *catalog.Period) *block.Manifest {
 	read := req.read()
 	read.Projected = req.Metric

@@ -17,7 +17,8 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// read holds what the calls of one request have in common: a view, the slots, and the ingesters that have failed.
+// read holds what the calls of one request have in common: a view of the cluster, the slots (hash partitions of the
+// series) to read, and the ingesters that have failed. Its result is complete if each slot has a quorum.
 type read struct {
 	store           *Store
 	view            *View

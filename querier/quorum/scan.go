@@ -19,6 +19,7 @@ import (
 // Scan implements source.Source. The result has the streams of each ingester, and leaves it to the caller to merge the
 // replicas of a series. If an ingester fails while its stream is read, and only a standby could replace it, the stream
 // returns replicas.ErrUnconfirmed.
+// A standby is an ingester that was not asked, because the others are a quorum; see read.minimize.
 func (s *Store) Scan(ctx context.Context, req source.Request) (source.Selection, error) {
 	r, err := s.startRead(ctx, req)
 	if err != nil {
@@ -171,6 +172,7 @@ func (s *selection) streamFailed(member int, err error) error {
 	if errors.Is(err, errTimeout) {
 		s.store.timeouts.markSlow(s.name(member))
 	}
+	// The ingesters that are being read are no longer a quorum. The error makes the caller read all replicas.
 	if len(s.standby) > 0 && !s.completeWithout(s.standby) {
 		s.store.metrics.hedged.WithLabelValues(hedgeFailure).Inc()
 		return series.Errorf(series.Unavailable, "%w: %s (%w)", replicas.ErrUnconfirmed, s.name(member), err)

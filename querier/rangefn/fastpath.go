@@ -16,6 +16,8 @@ import (
 // range is the samples with the indexes [low, high). Neither bound ever decreases, so the function can slide: it keeps
 // the state of the previous range, and looks only at the samples that enter or leave. Functions that compare values
 // work on keys, which are integers that sort like the values, whether those are decimals or floats.
+// Samples.Values holds decimals as integers with Scale decimal places, or float bits if Scale is encoding.FloatScale. A
+// load method discards the sliding state of the previous series by setting its position (mid or to) to 0.
 type fastPath struct {
 	*Samples
 
@@ -274,6 +276,7 @@ func (f *fastPath) loadIncrease(w *plan.Window) rangeFunc {
 			return delta * (factor / seconds), true
 		}
 		shape := rangeShape{toStart: first - start, toEnd: end - last, samples: n}
+		// The cached factor stays valid across series, because a fastPath is always loaded with the same window.
 		if shape != f.shape {
 			f.shape = shape
 			f.factor = ExtrapolationFactor(0, 0, first, last, float64(n), start, end, false) / seconds
@@ -361,8 +364,8 @@ func (f *fastPath) quantile(q float64, low, high int) float64 {
 	return selectQuantile(q, f.scratch, f.Scale)
 }
 
-// selectQuantile is like sortedQuantile, but reorders keys. Only the two around the quantile reach their sorted
-// position.
+// selectQuantile is like sortedQuantile for unsorted keys, which it overwrites. Only the two around the quantile reach
+// their sorted position.
 func selectQuantile(q float64, keys []int64, scale int) float64 {
 	below := int(q * float64(len(keys)-1))
 	quickselect(keys, below)
@@ -427,8 +430,9 @@ func extremeKey(sign int64, keys []int64) int64 {
 	return best
 }
 
-// slidingExtremes is the state of fastPath.extreme. It splits the range like floatSum, which needs no unpredictable
-// branches, unlike a monotonic queue.
+// slidingExtremes is the state of fastPath.extreme. It is a two-stack queue: the range is split at mid, with suffix
+// maxima before it and a running maximum after it. When low reaches mid, the suffix maxima are rebuilt for the whole
+// range. Unlike a monotonic queue, this needs no unpredictable branches.
 type slidingExtremes struct {
 	older   []int64 // older[i] is the maximum of the i+1 keys before mid
 	newer   int64   // the maximum of keys [mid, to)
@@ -474,6 +478,7 @@ func (f *fastPath) sum(low, high int) float64 {
 	}
 	f.total, f.magnitude = total, magnitude
 	f.from, f.to = low, high
+	// total may have wrapped around on the way, but it is exact whenever the sum of the current range fits.
 	fitsInt64 := bits.Len64(uint64(magnitude))+bits.Len(uint(high-low)) < 64
 	if fitsInt64 {
 		return encoding.FromDecimal(total, f.Scale)

@@ -70,14 +70,14 @@ type slidingMoments struct {
 	total   moments   // the result of eval
 	mid, to int
 
-	originTime int64 // of sample mid-1
-	origin     float64
-	overlaps   bool // each sample is in at least minMomentsOverlap ranges
+	originTime int64   // of sample mid-1
+	origin     float64 // the value of that sample, which stays in the range until eval starts over
+	overlaps   bool    // each sample is in at least minMomentsOverlap ranges
 }
 
 // relative returns sample i relative to the origin.
 func (m *slidingMoments) relative(s *Samples, i int) (x, y float64) {
-	if len(s.Times) > 0 {
+	if len(s.Times) > 0 { // Callers may omit the timestamps for a function that ignores them; see IgnoresTimes.
 		x = float64(s.Times[i]-m.originTime) * 1e-3
 	}
 	return x, s.At(i) - m.origin
@@ -113,7 +113,7 @@ func (m *slidingMoments) eval(s *Samples, low, high int) *moments {
 // 1e-9. That is never so for NaN and infinities. Otherwise Prometheus' function is used.
 const (
 	tolerance = 2e-10
-	epsilon   = 0x1p-53
+	epsilon   = 0x1p-53 // the relative rounding error of a float64
 )
 
 // Rescanning the range at each step is affordable if it has few samples, or if few ranges share them.
@@ -140,6 +140,7 @@ func (m *slidingMoments) variance(s *Samples, low, high int) (v float64, reliabl
 		return 0, true
 	}
 	v = (sums.yy - sums.y*sums.y/n) / n
+	// Each deviation from the mean is off by about epsilon*level, which must be small beside the standard deviation.
 	return v, v < math.MaxFloat64 && epsilon*m.level(n) < tolerance*math.Sqrt(v)
 }
 

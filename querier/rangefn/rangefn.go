@@ -59,6 +59,7 @@ func (f *Func) Eval(ctx context.Context, s *Samples, dst []stream.Point) ([]stre
 	}
 	eval := f.function(s)
 	before := len(dst)
+	// Without timestamps, there is a single step, and all samples are in its range; see IgnoresTimes.
 	if len(s.Times) == 0 {
 		if v, ok := eval(0, len(s.Values), f.Steps.Start); ok {
 			dst = append(dst, stream.Point{V: v})
@@ -77,6 +78,7 @@ func (f *Func) Eval(ctx context.Context, s *Samples, dst []stream.Point) ([]stre
 	for step := steps.Ceil(times[0] + offset); step < numSteps; step++ {
 		at := steps.At(step)
 		end := at - offset
+		// times[low:high] are in (end-length, end]. The last two arguments of after are a lower bound and a guess.
 		prevHigh := high
 		high = after(times, end, high, high+stride)
 		low = after(times, end-length, low, high-size)

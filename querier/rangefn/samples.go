@@ -32,6 +32,7 @@ func (s *Samples) floats() []promql.FPoint {
 		for i := range s.points {
 			s.points[i].F = s.At(i)
 		}
+		// Times may be empty for a function that ignores timestamps, which are then arbitrary.
 		for i, t := range s.Times {
 			s.points[i].T = t
 		}
@@ -42,8 +43,9 @@ func (s *Samples) floats() []promql.FPoint {
 // resized returns a slice of n arbitrary elements that reuses the memory of buf.
 func resized[T any](buf []T, n int) []T { return slices.Grow(buf[:0], n)[:n] }
 
-// after returns the first index at or after from whose timestamp exceeds t. The search starts at guess or guess-1,
-// unless that would skip the result. With regular scrapes, it then takes constant time. guess may be out of bounds.
+// after returns the first index whose timestamp exceeds t, which must not be less than from. The search starts at guess
+// or guess-1, unless that would skip the result. With regular scrapes, it then takes constant time. guess may be out of
+// bounds.
 func after(times []int64, t int64, from, guess int) int {
 	if uint(guess-1) < uint(len(times)) && times[guess-1] <= t {
 		from = guess

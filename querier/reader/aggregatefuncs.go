@@ -138,6 +138,7 @@ func (s *aggEvaluator) loadTransitions(c encoding.Column, t *transitionSum) {
 		var delta int64
 		switch isReset := b < a; {
 		case c == encoding.ResetCorrection && isReset:
+			// The stored value, not a, because between is loaded at the column's scale.
 			delta = last[i-1]
 		case c == encoding.Resets && isReset, c == encoding.Changes && isChange(a, b):
 			delta = 1
@@ -180,6 +181,8 @@ func (s *aggEvaluator) value(w *plan.Window) (float64, bool) {
 	s.acc = summary{}
 	s.summarize(&s.acc)
 	startsWithinInterval := s.low > 0 && s.aggs.Columns[encoding.Time][s.low-1] > s.start
+	// For the range (9:59:45, 10:10] at 5m, the whole aggregates cover (10:00, 10:10]. The first 15 seconds come from
+	// boundary samples: the raw samples that are kept from the end of each interval.
 	if startsWithinInterval {
 		whole := s.acc
 		s.acc = s.summarizeBoundary()
@@ -261,6 +264,7 @@ func (s *aggEvaluator) summarizeBoundary() (acc summary) {
 }
 
 // summarize summarizes the aggregates that are entirely within the range.
+// Each has a first and a last sample, because aggregates.dropEmpty has removed the empty ones.
 func (s *aggEvaluator) summarize(acc *summary) {
 	low, high := s.low, s.high
 	if low >= high {

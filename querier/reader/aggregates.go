@@ -15,7 +15,7 @@ type aggregates struct {
 	downsample.Aggregates
 	starts   []int64            // exclusive interval starts, Unix ms
 	boundary downsample.Samples // raw samples kept from the end of each interval
-	active   []encoding.Column  // the columns in use
+	active   []encoding.Column  // the columns in use, other than Time, which holds the inclusive interval ends
 }
 
 func (a *aggregates) reset(active []encoding.Column) {
@@ -58,10 +58,11 @@ func (a *aggregates) addSamples(s *downsample.Samples) {
 		for _, c := range a.active {
 			a.Columns[c][start+i] = 0
 			if c == encoding.Stale {
-				a.Columns[c][start+i] = 1
+				a.Columns[c][start+i] = 1 // The marker is at the very end of the interval; see staleAt.
 			}
 		}
 	}
+	// Values are decimals or float bits, depending on the scale, and s may have another than the earlier aggregates.
 	a.UnifyScale(start, s.Scale)
 }
 
@@ -225,6 +226,7 @@ func (c *call) overAggregates(
 	before := len(dst)
 	length := max(1, w.Range) // As in package rangefn, a sample at the step always counts.
 	c.aggEval.load(a, w.Func)
+	// Skip the steps whose range, even when widened, ends before the first aggregate.
 	first, _ := c.widen(a.starts[0], a.starts[0])
 	for step := w.Steps.Ceil(first + 1 + w.Offset); step < steps; step++ {
 		end := w.Steps.At(step) - w.Offset

@@ -9,9 +9,9 @@ import (
 	"github.com/varvedb/varve/querier/plan"
 )
 
-// This file merges the aggregates of a metric's aliases. Package merge decides their precedence, and merges raw
-// samples. Its rule, which picks an alias for each sample, cannot apply to an aggregate of many. See
-// docs/design/deduplication.md.
+// This file merges the aggregates of a metric's aliases: the other names under which the same readings are stored.
+// Package merge decides their precedence, and merges raw samples by picking an alias for each one. That cannot work for
+// an aggregate of many samples. See docs/design/deduplication.md.
 
 // aliasTolerance is the maximum difference, in ms, at which two aliases are considered to start or end together.
 const aliasTolerance = 60_000
@@ -25,6 +25,7 @@ func (w *worker) dropDuplicates(start, mid int, preferred, other merge.StoredNam
 		return
 	}
 	cols := &w.aggregates.Columns
+	// starts holds the start of each aggregate's interval. firsts and lasts hold the times of its first and last sample.
 	starts := w.aggregates.starts
 	counts := cols[encoding.Count]
 	firsts, lasts := cols[encoding.FirstTime], cols[encoding.LastTime]
@@ -62,6 +63,7 @@ func (w *worker) dropDuplicates(start, mid int, preferred, other merge.StoredNam
 
 // countDuplicates records that n samples of a stored series were dropped in favor of an alias, in the interval that
 // ends at end. If the query reads value distributions, the count is kept per day instead.
+// The counts are used to discard the same duplicates from boundary samples and distributions.
 func (w *worker) countDuplicates(name merge.StoredName, end, n int64) {
 	if w.reader.mode == readDistributions {
 		end = downsample.IntervalEnd(end, plan.DayMillis)

@@ -23,13 +23,19 @@ import (
 // steps, one per minute, at which an instant selector returns the value. A step just after midnight may see the last
 // sample of the previous day, so the weights stand only for the steps in the day's span. The steps between two spans
 // are evaluated on samples; see addEdges.
+//
+// For example, with samples from 00:00:10 to 23:58:30 and a lookback of 5m, the last sample is seen at 23:59 and at
+// the four steps from 00:00 to 00:03. The day then has a lead of 1, a carry of 4, and the span [00:01, 23:59).
+//
+// A midnight row is an extra row for the start of a day. A sample exactly at midnight is stored with the day that it
+// starts, but a PromQL range, which is open on the left, counts it with the day before.
 
 // distSeries holds a series as daily distributions where the plan uses them, and as samples elsewhere.
 type distSeries struct {
 	samples rangefn.Samples
 	days    []distDay               // sorted by time
 	values  []weighted              // all days' values; see distDay.from
-	counts  []weighted              // values weighted by samples, if both counts and minutes were read
+	counts  []weighted              // parallel to values, but weighted by samples; empty unless both weights were read
 	buf     downsample.Distribution // read buffer
 	inRange []weighted              // buffer of collect
 	// first and last bound all samples, in Unix ms. They are exact where ranges are widened.
@@ -238,6 +244,7 @@ func (w *worker) loadDistRange(copies []source.Copy) error {
 
 // extend adds the samples of a scan range, whose aggregates are a, to c.first and c.last.
 func (c *distSeries) extend(r *scan.Range, a *aggregates) {
+	// Exact bounds matter only if the query's ranges are widened to whole intervals, which Coarse says.
 	if !r.Coarse {
 		c.first = min(c.first, r.TimeRange.From)
 		c.last = max(c.last, r.TimeRange.To)
@@ -301,6 +308,7 @@ func (w *worker) evalThreshold(dst []stream.Point) ([]stream.Point, error) {
 	}
 
 	t := w.reader.Threshold
+	// inner evaluates the selector at the subquery's steps, and outer the function over the subquery.
 	points, err := w.inner.Eval(w.ctx, &ds.samples, dst)
 	for _, p := range points {
 		if v, ok := t.Apply(p.V); ok {
@@ -354,6 +362,7 @@ func tallyDay(t *plan.Threshold, ds *distSeries, end int64, day []distDay) (coun
 	step := t.Steps.Step
 	length := float64(to-from) / minuteMillis
 	steps := minutes.total
+	// t.Range is the query's lookback delta. If it is not the default, needsCounts has made sure that samples is set.
 	if lookback := float64(t.Range) / minuteMillis; lookback != lookbackSteps {
 		// The lookback delta matters only if samples are further apart than it or than the default.
 		minutesPerSample := minutes.total / samples.total

@@ -22,6 +22,7 @@ import (
 // function's result is then corrected for the skipped samples.
 
 // loadPoints reads one series into w.points.
+// A copy is what one block or ingester has of the series, and a period is the copies of one time range.
 func (w *worker) loadPoints(copies []source.Copy) error {
 	w.points = w.points[:0]
 	w.decoder.startSeries()
@@ -107,6 +108,7 @@ func (d *histogramDecoder) startSeries() { d.hasPrevious = false }
 func (d *histogramDecoder) decode(it chunkenc.Iterator, followsOtherPeriod, skipBuckets bool) downsample.Point {
 	t, h := it.AtFloatHistogram(&d.current)
 	if value.IsStaleNaN(h.Sum) {
+		// A Point represents every stale marker as a float.
 		return downsample.Point{T: t, F: h.Sum}
 	}
 	if followsOtherPeriod && h.CounterResetHint == histogram.NotCounterReset {
@@ -186,6 +188,7 @@ func (w *worker) evalPointsAt(at int64) (promql.Sample, bool) {
 	if low == high && !followsSkipped { // The range has no samples, and widening must not extend the series.
 		return promql.Sample{}, false
 	}
+	// Where only downsampled data exists, the range grows to whole intervals: (10:20, 11:20] to (10:00, 12:00].
 	from, to := c.widen(start, end)
 	points := all[downsample.CountUpTo(all, from):downsample.CountUpTo(all, to)]
 	if slices.ContainsFunc(points, func(p downsample.Point) bool { return p.Skipped > 0 }) {
@@ -216,6 +219,7 @@ func (w *worker) evalDownsampled(points []downsample.Point, start, end int64) (v
 	case "increase", "delta":
 		// The extrapolation depends on the number of samples, which the engine would take to be only the retained ones.
 		// It is therefore applied here, with n.
+		// all is not empty, because samples are skipped only after a histogram.
 		all := w.inRange.Histograms
 		first, last := all[0], all[len(all)-1]
 		// Use exactly the sampled range, so that the engine does not extrapolate.

@@ -80,6 +80,7 @@ func New(ctx context.Context, req plan.Request, set *merge.Set, sawHistograms bo
 		}
 	}
 	if sawHistograms || rd.schema.Histograms {
+		// A threshold scan evaluates a subquery such as (x < bool 5)[30d:1m] directly on the samples.
 		if rd.Threshold != nil {
 			return nil, ErrUnsupported
 		}
@@ -95,6 +96,7 @@ func New(ctx context.Context, req plan.Request, set *merge.Set, sawHistograms bo
 // addDownsampled notes what a downsampled range needs. The planner chooses the same kind of rows for all of them.
 func (rd *Reader) addDownsampled(r scan.Range) {
 	rd.downsampled = true
+	// The ranges are sorted by time, so the last call wins.
 	rd.rawFrom = r.TimeRange.To
 	switch {
 	case r.Histograms:
@@ -183,7 +185,8 @@ func (rd *Reader) Err() error {
 // RowsRead returns the number of samples or aggregates that have been decoded.
 func (rd *Reader) RowsRead() int64 { return rd.rowsRead.Load() }
 
-// Annotations returns the annotations for the series that have been read.
+// Annotations returns the annotations for the series that have been read. It reads annos without the lock, so it must
+// not run concurrently with an iterator from Read.
 func (rd *Reader) Annotations() annotations.Annotations {
 	annos, _ := rd.set.Status()
 	annos.Merge(rd.annos)
@@ -207,7 +210,8 @@ func (rd *Reader) widthAt(t int64) int64 {
 	return 0
 }
 
-// rangeAt returns the scan range whose aggregates cover t, or nil.
+// rangeAt returns the scan range whose aggregates cover t, or nil. Like PromQL ranges, the intervals of aggregates are
+// left-open, so a scan range covers (From, To].
 func rangeAt(ranges []scan.Range, t int64) *scan.Range {
 	i := sort.Search(len(ranges), func(i int) bool { return ranges[i].TimeRange.To >= t })
 	if i == len(ranges) || t <= ranges[i].TimeRange.From {

@@ -19,6 +19,10 @@ import (
 	"github.com/varvedb/varve/querier/stream"
 )
 
+// A copy is what one source has of a series, and a period is the copies of one time range; see package merge.
+// Downsampled blocks hold aggregates per interval, boundary samples (raw samples kept from the end of each interval),
+// and distributions of values. A threshold scan evaluates a function of a subquery such as (x < bool 5)[30d:1m].
+
 // worker evaluates one series at a time, reusing its buffers.
 type worker struct {
 	ctx        context.Context
@@ -62,7 +66,7 @@ func newWorker(ctx context.Context, rd *Reader) *worker {
 	if rd.mode != readDistributions { // Distributions widen the ranges.
 		w.needed = rd.Inner().Spans().IfApartBy(minSkippedTime)
 	}
-	if rd.mode != readDistributions && !rd.coarse {
+	if rd.mode != readDistributions && !rd.coarse { // In a coarse scan, ranges are not aligned with the aggregates.
 		w.ranges = rd.Inner().Spans()
 	}
 
@@ -79,6 +83,7 @@ func newWorker(ctx context.Context, rd *Reader) *worker {
 		w.inner = newCall(rd.Inner())
 	}
 
+	// The range of the step at t begins at t-Offset-Range. rawFrom is the end of the last downsampled range.
 	w.rawStep = min(w.inner.Steps.Ceil(rd.rawFrom+w.inner.Offset+w.inner.Range), w.inner.Steps.Len())
 	w.keepStale = w.inner.IsInstant()
 	w.valuesOnly = !rd.downsampled && w.inner.IgnoresTimes()
@@ -184,6 +189,7 @@ func (w *worker) evalAggregates(copies []source.Copy, dst []stream.Point) ([]str
 	// their terms, hence the wide margin.
 	mayHaveOverflowed := func(p stream.Point) bool { return !(math.Abs(p.V) < rangefn.Huge/1e30) }
 	if slices.ContainsFunc(dst, mayHaveOverflowed) && w.aggregates.hasHugeTerms() {
+		// A sum of aggregates may overflow where that of the samples does not, so use raw samples if they still exist.
 		if !w.reader.DownsampledOnly {
 			return nil, ErrNeedsRaw
 		}
@@ -252,6 +258,7 @@ const sampleBytes = 32
 func (w *worker) load(copies []source.Copy) error {
 	n := 0
 	for _, c := range copies {
+		// Only copies in Parquet files are counted in advance. N is their number of rows.
 		if merge.Columns(c) != nil {
 			n += int(c.N)
 		}

@@ -220,7 +220,8 @@ func decodeOccurrences(o *querierpb.Occurrences, info bool) error {
 		}
 		return annotations.NewHistogramQuantileForcedMonotonicityInfo(name, position, t, o.MinBucket, o.MaxBucket, o.MaxDiff)
 	}
-	// Only merging raises the count, so the other occurrences are added in powers of two.
+	// Only merging raises the count, so the other occurrences are added in powers of two. Merging power with itself
+	// doubles its count.
 	sum, power := one(o.MinTime), one(o.MaxTime)
 	for n := o.Count - 1; n > 0; n >>= 1 {
 		a, _ := errors.AsType[promqlAnnotation](power)

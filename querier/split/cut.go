@@ -28,6 +28,7 @@ func Count(work []Work, minSamples int64, queriers int) int {
 const maxOverlap = 0.15
 
 // ByTime cuts the steps of a query into at most n ranges with similar work. It returns fewer if windows are long.
+// work has an element for each scan (selector), whose Loads estimate its samples by time range.
 func ByTime(r plan.Steps, work []Work, n int) (ranges []plan.Steps) {
 	// Both sides of a cut read the samples in the overlap. For rate(x[1h]) at steps of 1m, that is about 59m.
 	overlap := int64(0)
@@ -36,6 +37,7 @@ func ByTime(r plan.Steps, work []Work, n int) (ranges []plan.Steps) {
 		overlap = max(overlap, maxt-mint-(r.End-r.Start)-r.Step)
 	}
 	if overlap > 0 {
+		// Each cut rereads overlap ms, out of the r.End-r.Start+overlap that the whole query reads.
 		maxCuts := int(maxOverlap * float64(r.End-r.Start+overlap) / float64(overlap))
 		n = min(n, 1+maxCuts)
 	}

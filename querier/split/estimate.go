@@ -61,6 +61,7 @@ func Estimate(req plan.Request, all *catalog.Periods, vectorized bool) Work {
 	aliases := req.Aliases
 	mint, maxt := req.Bounds()
 	var periods []*catalog.Period
+	// Planned blocks are deduplicated, so a scan that keeps HA replicas apart merges raw blocks instead.
 	if !req.KeepsReplicas {
 		periods = req.Periods(all, mint, maxt)
 	}
@@ -68,7 +69,8 @@ func Estimate(req plan.Request, all *catalog.Periods, vectorized bool) Work {
 		w.Aliases = nil
 	}
 	if len(periods) > 0 {
-		// All periods are assumed to be clean, because finding out would take a call to the ingesters.
+		// Plan sets w.Ranges. All periods are assumed to be clean (without samples or deletions that their blocks lack),
+		// because finding out would take a call to the ingesters.
 		annos := w.Plan(periods, periods)
 		omitted := func(r block.TimeRange) bool { return w.blockFor(r) == nil }
 		omitsDays := w.DownsampledOnly && slices.ContainsFunc(w.DownsampledOnlyRanges(periods), omitted)
@@ -150,9 +152,11 @@ func scrapeInterval(all *catalog.Periods) float64 {
 func costPerMilli(m *block.Manifest, interval float64) float64 {
 	cost := float64(m.Samples)
 	if m.Resolution > 0 {
+		// Samples counts the raw samples that the block represents, of which each aggregate covers Resolution/interval.
 		cost = cost*aggregateCost*interval/float64(m.Resolution) + seriesCost*float64(m.Series)
 	}
 	length := m.To - m.From
+	// A monthly block spans its whole month, but may have only some of the days.
 	if len(m.Days) > 0 {
 		length = int64(len(m.Days)) * plan.DayMillis
 	}

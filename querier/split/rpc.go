@@ -19,6 +19,7 @@ import (
 )
 
 // Handler evaluates pieces for other queriers.
+// A piece is a part of a query that one querier can evaluate on its own.
 type Handler interface {
 	// ServePiece evaluates a piece and passes the result to send, along with the context that counted its reads. An
 	// error means that this querier cannot evaluate the piece, unless it is a *QueryError or ErrIndivisible.
@@ -123,6 +124,7 @@ func (c *Client) Evaluate(ctx context.Context, piece *Piece) (_ *Result, err err
 		}
 	}()
 
+	// A piece asks for the results of some nodes of the plan, or, if it lists none, for that of the whole query.
 	result := &Result{Matrices: make([]promql.Matrix, max(1, len(piece.GetNodes())))}
 	builder := labels.NewScratchBuilder(0)
 	for {

@@ -14,6 +14,7 @@ import (
 // NewRange returns the steps of a range query. step must be at least 1ms, and end must not be before start.
 func NewRange(start, end time.Time, step time.Duration) plan.Steps {
 	r := plan.Steps{Start: start.UnixMilli(), End: end.UnixMilli(), Step: step.Milliseconds()}
+	// Slicing rounds End down to the last step.
 	return r.Slice(0, r.Len())
 }
 
@@ -25,7 +26,8 @@ type Reach struct {
 	// They can still cause annotations, such as the one for aliases. A piece that starts at its own first step misses
 	// those just before it, so its values are right, but it may lack an annotation that the whole query has.
 	SkipsSamples bool
-	// Summaries is set if the query is likely to have annotations for which IsSummary is true.
+	// Summaries is set if the query is likely to have annotations that count the steps or samples that caused them, as
+	// histogram_quantile does when it forces monotonicity. Their text differs between pieces; see IsSummary.
 	Summaries bool
 }
 

@@ -264,6 +264,8 @@ func groupByID(tables []*Table) (g Groups) {
 	for i, ids := range g.Of {
 		keys := make([]uint64, len(ids))
 		for row, id := range ids {
+			// Multiplying by an odd number is a bijection. The rotation moves the well-mixed high bits to where
+			// numbering.find takes its slot from.
 			keys[row] = bits.RotateLeft64(uint64(id)*0x9e3779b97f4a7c15, 32) // Fibonacci hashing, which never collides.
 		}
 		g.Of[i] = make([]uint32, len(ids))
@@ -273,8 +275,8 @@ func groupByID(tables []*Table) (g Groups) {
 	return g
 }
 
-// translate takes a number for each row of t, and returns that of the same series for each row of other. It returns nil
-// unless their IDs show that t has all of them, which is common for two metrics of one exporter.
+// translate takes a number for each row of t, and returns for each row of other the number of t's row with the same ID.
+// It returns nil unless t has all of other's IDs, as is common for two metrics of one exporter.
 func (t *Table) translate(numbers []uint32, other *Table) []uint32 {
 	if t.Scheme == "" || t.Scheme != other.Scheme || t.Len == 0 {
 		return nil
@@ -319,8 +321,8 @@ func (g Groups) Representatives() []uint32 {
 	return rows
 }
 
-// numbering numbers hashes in the order in which they first occur. With a Go map, and without Table.translate, a join
-// by pod and GPU over 100,000 GPUs took 1.7 times the CPU.
+// numbering assigns 0, 1, 2, ... to hashes in the order in which they first occur. With a Go map, and without
+// Table.translate, a join by pod and GPU over 100,000 GPUs took 1.7 times the CPU.
 type numbering struct {
 	keys    []uint64 // by number
 	slots   []uint32 // a hash table with linear probing, of 1 plus a number; its length is a power of two

@@ -77,7 +77,8 @@ func (s Scenario) Config() fleet.Config {
 	inject("blocked_job", worstGPU, s.Start.Add(-95*time.Minute), 0)
 	inject("coolant_loss", "r0003", s.Start.Add(-25*time.Minute), 0)
 	inject("slow_node", "node-00004", s.Start.Add(-100*time.Minute), 70*time.Minute)
-	inject("port_flap", "node-00001", s.Start.Add(-55*time.Minute), 0) // Any earlier, it would explain the hang.
+	// The port starts flapping well after the job below hangs, or the GPU model would blame the hang on it.
+	inject("port_flap", "node-00001", s.Start.Add(-55*time.Minute), 0)
 	inject("hung_job", "node-00002", s.Start.Add(-70*time.Minute), 0)
 	return cfg
 }

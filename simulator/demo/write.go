@@ -92,6 +92,7 @@ func scrape(ctx context.Context, head *tsdb.Head, p Period) error {
 			app := &appender{Appender: head.Appender(ctx), from: p.From.UnixMilli(), refs: map[string]storage.SeriesRef{}}
 			app.builder = labels.NewScratchBuilder(0)
 			// One earlier scrape tells which series need a stale marker in the first.
+			// Only HA replica 0 is simulated.
 			s := f.NewScraper(&f.Targets()[i], 0, p.From.Add(-p.Config.ScrapeInterval).UnixMilli())
 			if p.Sparse && f.Targets()[i].Kind != fleet.NodeTarget {
 				scrapeSparsely(s, p, app)

@@ -88,6 +88,7 @@ func amdMetrics() []*metric {
 	v.add(counter, "energy_consumed", 1, func(g *gpuReading) float64 { return floorNonNeg(g.joules * 1e6) })
 	v.add(gauge, "junction_temperature", 1, func(g *gpuReading) float64 { return g.temp + amdHotSpot })
 	v.add(gauge, "memory_temperature", 1, func(g *gpuReading) float64 { return g.memTemp })
+	// These two report 70% while the GPU is throttled, and 0 otherwise.
 	v.add(gauge, "violation_socket_thermal_residency_percentage", 70, throttledBy(reasonSoftThermal))
 	v.add(gauge, "violation_hbm_thermal_residency_percentage", 70, func(g *gpuReading) float64 {
 		return boolToFloat(g.throttleReasons&reasonSoftThermal != 0 && g.memTemp >= hbmMaxTemp)
@@ -111,6 +112,7 @@ func amdValue(m *metric, g *gpuReading, partition int) float64 {
 }
 
 // amdGroups returns one group per compute partition.
+// A group is a set of series with common labels; see group.go.
 func (s *dcgmSource) amdGroups(gpu *gpuReading, collectedAt int64) (groups []*group) {
 	partitions := gpu.partitions
 	// An unpartitioned GPU reports itself as a single partition, in the mode spx.
@@ -204,6 +206,7 @@ func (g *gpuReading) recoveryAction() float64 {
 	if !g.failure.active(g.t) && !g.offBus() {
 		return needsNoRecovery
 	}
+	// An XID is an error code of NVIDIA's driver. For example, 79 means that the GPU has fallen off the bus.
 	switch g.failure.XID {
 	case 54, 79:
 		return needsNodeReboot

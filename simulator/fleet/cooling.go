@@ -40,12 +40,14 @@ func newCoolingSource(base baseSource) source {
 	return s
 }
 
+// refresh implements source. The CDU is always up, and repeats its values until the next measurement.
 func (s *coolingSource) refresh(t int64) bool {
 	at := floorDiv(t, s.interval) * s.interval
 	if !s.startCollection(at) {
 		return true
 	}
 	heatWatts := s.heat(at)
+	// Keys give reproducible random values. The constants only keep their uses independent; see randKey.child.
 	noise := s.rack.key.child(1).child(uint64(at))
 	loss, _ := s.rack.coolantLossAt(at)
 	gpus := float64(len(s.rack.nodes) * s.fleet.cfg.GPUsPerNode)
@@ -69,6 +71,8 @@ func (s *coolingSource) heat(t int64) float64 {
 			if j := jobs[gpu]; j == nil || t < j.start || t >= j.end {
 				jobs[gpu] = s.fleet.jobWithHistory(n, gpu, t)
 			}
+			// memoryWatts is the power of a whole GPU, with the memory's thermal lag. A training job uses all of the node's
+			// GPUs.
 			w += laggedPowerAt(jobs[gpu], t).memoryWatts * float64(s.fleet.cfg.GPUsPerNode) / float64(len(jobs))
 		}
 	}

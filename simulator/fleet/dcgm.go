@@ -37,7 +37,7 @@ func newDCGMSource(base baseSource) source {
 		s.target = &Target{Kind: NodeTarget, fleet: s.fleet, node: s.node}
 	}
 	s.interval = s.fleet.cfg.CollectInterval.Milliseconds()
-	s.collectOffset = int64(s.node.key.child(50).uniform() * float64(s.interval))
+	s.collectOffset = int64(s.node.key.child(50).uniform() * float64(s.interval)) // 50 is an arbitrary salt.
 	s.gpus = make([]gpuReading, s.fleet.cfg.GPUsPerNode)
 	s.gpuGroups = make([][]*group, s.fleet.cfg.GPUsPerNode)
 	return s
@@ -98,6 +98,7 @@ func (s *dcgmSource) updateNodeState(t int64) {
 }
 
 // relabel rebuilds all groups for the given collection time. Series that keep their labels continue; see transferSent.
+// A group is a set of series with common labels, such as those of one GPU or one of its partitions.
 func (s *dcgmSource) relabel(at int64) {
 	s.coolantLoss, s.groupsValid = s.node.rack.coolantLossAt(at)
 	s.filled = false
@@ -167,7 +168,7 @@ func (s *dcgmSource) lookUpGPU(i int, at int64) *gpuReading {
 	return gpu
 }
 
-// offBus reports whether the readings are frozen by XID 79.
+// offBus reports whether the readings are frozen because the GPU has fallen off the bus (NVIDIA's error XID 79).
 func (g *gpuReading) offBus() bool { return g.frozenAt != 0 && g.failure.Kind == offTheBus }
 
 // buildGroups returns a GPU's groups: one per Multi-Instance GPU (MIG) partition, or one for the whole device plus one
@@ -280,7 +281,8 @@ func (s *dcgmSource) fill(t int64) {
 		if gpu.frozenAt != 0 {
 			at = gpu.frozenAt
 		}
-		// Adjacent GPUs often run the same job, and can then share its lagged power.
+		// Adjacent GPUs often run the same job, and can then share its lagged (recent) power, which drives
+		// temperatures.
 		if lagged.job == nil || lagged.job.key != gpu.job.key || lagged.t != at {
 			lagged = laggedPowerAt(gpu.job, at)
 		}

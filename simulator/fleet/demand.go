@@ -53,6 +53,7 @@ func (s *queueSource) refresh(t int64) bool {
 
 	pending := max(1, int(math.Round(queued/gpusPerPendingPod)))
 	for len(s.pods) < pending {
+		// 120 and 100 are arbitrary, and only select independent random numbers; see randKey.child.
 		k := f.key.child(120).child(uint64(len(s.pods)))
 		pod := []label{{"namespace", teams[k.child(100).pick(len(teams))]}, {"pod", "finetune-" + podSuffix(k, 5)}}
 		requests := []label{{"container", "trainer"}, {"resource", "nvidia_com_gpu"}}
@@ -60,7 +61,7 @@ func (s *queueSource) refresh(t int64) bool {
 			{family: &podRequests, name: podRequests.name, labels: requests},
 			{family: &podPhase, name: podPhase.name, labels: []label{{"phase", "Pending"}}},
 		})
-		copy(g.vals, []float64{gpusPerPendingPod, 1})
+		copy(g.vals, []float64{gpusPerPendingPod, 1}) // the values of the two series above
 		s.pods = append(s.pods, g)
 	}
 	s.current = s.pods[:pending]

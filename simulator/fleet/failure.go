@@ -28,7 +28,8 @@ const (
 	// vanished is like offTheBus, but all of the GPU's series end.
 	vanished
 
-	// The remaining kinds occur only when injected.
+	// The remaining kinds occur only when injected, that is, requested in the configuration rather than drawn at
+	// random.
 
 	// hotDie raises the GPU temperature to 95 °C within ten minutes.
 	hotDie
@@ -135,6 +136,8 @@ func (f *Fleet) drawFailure(n *gpuNode, period int64) *Failure {
 	if n.failureProne {
 		rate *= 10
 	}
+	// Each draw is a pure function of its key, so any period can be computed on its own. The constants passed to child
+	// are arbitrary, and only keep the draws independent.
 	k := n.key.child(40).child(uint64(period))
 	if period < 0 || k.uniform() >= rate {
 		return nil

@@ -2,6 +2,9 @@ package fleet
 
 import "math"
 
+// Times are in Unix milliseconds. Random values derive from keys instead of a generator, so they are reproducible. The
+// constants that are passed to randKey.child are arbitrary, and only keep the uses of a key independent.
+
 // Nominal specifications of an H100 SXM.
 const (
 	modelName  = "NVIDIA H100 80GB HBM3"
@@ -227,6 +230,7 @@ func (g *gpuReading) setClocks(uncapped float64) {
 		g.smClock = idleClock
 	} else {
 		g.smClock = smClockMax
+		// From 60 W below the cap on, the clock drops by one step for every 8 W.
 		if over := uncapped - (g.cap.watts - 60); over > 0 {
 			g.smClock -= clockStep * math.Floor(1+over/8)
 		}
@@ -290,6 +294,7 @@ func (g *gpuReading) setTemperatures(lagged laggedPower, factor float64) {
 func (g *gpuReading) throttledNanos(t int64) float64 {
 	ms := int64(0)
 	if failure := g.failure; failure.is(overheating, t) || failure.is(throttling, t) {
+		// From ten minutes into the failure, the GPU is throttled 70% of the time.
 		ms += max(0, t-failure.At-10*minute) * 7 / 10
 	}
 	ms += g.node.rack.coolantThrottledMillis(g.driver.loadedAt, t)
@@ -375,13 +380,14 @@ var xidTexts = map[int]string{
 const appXIDPeriod = 16 * day
 
 // lastXID returns the XID that gpu reports at t. An XID persists until the driver is reloaded.
+// loaded is the time of the last driver load. The span says for how long the application XIDs stay the same.
 func (f *Fleet) lastXID(n *gpuNode, gpu int, loaded, t int64, failure *Failure) (xid, span) {
 	last := xid{at: loaded}
 	valid := always
 	if failure != nil && failure.XID != 0 && failure.affects(gpu) && failure.At >= loaded && failure.At <= t {
 		last = xid{code: failure.XID, at: failure.At}
 	}
-	if f.cfg.Failures == 0 {
+	if f.cfg.Failures == 0 { // It is a multiplier for the rates of random failures.
 		return last, valid
 	}
 
@@ -410,6 +416,7 @@ func (f *Fleet) lastXID(n *gpuNode, gpu int, loaded, t int64, failure *Failure) 
 const maxRemappedRows = 8
 
 // remappedRows counts the memory rows of b that were remapped after errors, in n or its neighbor.
+// Neighbors swap boards, and a board keeps its count.
 func (f *Fleet) remappedRows(n *gpuNode, gpu int, b board, t int64) float64 {
 	rows := 0.0
 	if k := b.key.child(30); k.uniform() < 0.03 {

@@ -73,6 +73,7 @@ func formatEach(format, words string) (names []string) {
 }
 
 // jittered scales a reading and gives it noise of its own, because a store might compress exact copies better.
+// stream is an arbitrary number that selects the random sequence, and must differ between metrics.
 func jittered(stream uint64, scale float64, read func(*gpuReading) float64, round func(float64) float64,
 ) func(*gpuReading) float64 {
 	return func(g *gpuReading) float64 { return round(scale * read(g) * g.normal(stream, 1, 0.05)) }

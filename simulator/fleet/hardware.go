@@ -46,6 +46,7 @@ type board struct {
 // boardAt returns the board in slot gpu of n at t. Each week, 0.1% of boards are swapped with the neighboring node, and
 // 0.1% are replaced.
 func (f *Fleet) boardAt(n *gpuNode, gpu int, t int64) (board, span) {
+	// Constants such as 20, 21 and 26 are arbitrary. They only keep the random streams independent; see randKey.child.
 	slot := func(stream uint64, node int) randKey {
 		return f.key.child(stream).child(uint64(n.clusterIndex)).child(uint64(node)).child(uint64(gpu))
 	}
@@ -110,8 +111,8 @@ func uuid4(k randKey) string {
 	var b [16]byte
 	binary.BigEndian.PutUint64(b[:8], uint64(k.child(1)))
 	binary.BigEndian.PutUint64(b[8:], uint64(k.child(2)))
-	b[6] = b[6]&0x0f | 0x40
-	b[8] = b[8]&0x3f | 0x80
+	b[6] = b[6]&0x0f | 0x40 // Version 4.
+	b[8] = b[8]&0x3f | 0x80 // The RFC 4122 variant.
 	s := hex.EncodeToString(b[:])
 	return s[:8] + "-" + s[8:12] + "-" + s[12:16] + "-" + s[16:20] + "-" + s[20:]
 }

@@ -8,16 +8,16 @@ import (
 	"github.com/prometheus/prometheus/model/histogram"
 )
 
-// classicHistogram is a classic histogram within a group. Bucket counts are computed from the observation count and
-// distribution, so they are monotonic and need no state.
+// classicHistogram is a classic histogram within a group, a set of series with common labels. Bucket counts are
+// computed from the observation count and distribution, so they are monotonic and need no state.
 type classicHistogram struct {
 	family *family
 	bounds []float64
 	offset int // index of the first bucket in group.vals; the other buckets, +Inf, _sum and _count follow
 }
 
-// appendSeries appends the _bucket, _sum and _count series to extra. Their group must have no plain series, so that
-// an index into extra is also one into group.vals.
+// appendSeries appends the _bucket, _sum and _count series to extra. Their group must have no plain series (those with
+// only the common labels), which would come first in group.vals. An index into extra is then also one into group.vals.
 func (c *classicHistogram) appendSeries(extra []extraSeries) []extraSeries {
 	c.offset = len(extra)
 	for _, le := range append(slices.Clone(c.bounds), math.Inf(1)) {
@@ -28,6 +28,7 @@ func (c *classicHistogram) appendSeries(extra []extraSeries) []extraSeries {
 	return append(extra, extraSeries{family: c.family, name: c.family.name + "_count"})
 }
 
+// formatBound writes a whole number as "1.0", the form to which Prometheus 3 normalizes the label le.
 func formatBound(le float64) string {
 	if math.IsInf(le, 1) {
 		return "+Inf"

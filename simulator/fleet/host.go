@@ -29,7 +29,7 @@ type seriesList struct {
 
 func (l *seriesList) add(name, kind string, read valueReader, ls ...label) {
 	f := &family{name: name, kind: kind, help: l.help}
-	// A page lists series together only if they share their family.
+	// The /metrics page groups series by their *family, so series of one name must share the pointer.
 	if i := slices.IndexFunc(l.extra, func(x extraSeries) bool { return x.name == name }); i >= 0 {
 		f = l.extra[i].family
 	}
@@ -51,6 +51,8 @@ func newHostSource(base baseSource) source {
 // addSeries adds series i. The mix is 40% CPU time, 20% each of network and file system metrics, and 10% each of
 // InfiniBand and system metrics.
 func (s *hostSource) addSeries(i int, list *seriesList) {
+	// A key is a seed: k.between returns the same number at every call. 300, like 301 in refresh, is an arbitrary
+	// constant that separates this use of the node's key from the others.
 	k := s.node.key.child(300).child(uint64(i))
 	traffic := func(minRate, maxRate float64) valueReader {
 		return func(t int64, noise randKey) float64 {
@@ -147,9 +149,11 @@ func (s *hostSource) uptime(t int64, noise randKey) float64 {
 	return max(0, seconds(t-s.driver.loadedAt)-2*noise.uniform())
 }
 
+// refresh implements source. It reports whether the target is up at t. Values change every five seconds.
 func (s *hostSource) refresh(t int64) bool {
 	if !s.valid.contains(t) {
 		driver, driverValid := s.fleet.driverAt(s.node, t)
+		// The repair of a failure may reboot the node, which reloads the driver before driverValid ends.
 		_, failureValid := s.fleet.failureAt(s.node, t)
 		s.driver = driver
 		s.valid = driverValid.intersect(failureValid)

@@ -76,6 +76,7 @@ func histogramFamily(name string) family {
 	return family{name: "vllm:" + name, kind: "histogram", help: "Distribution over requests."}
 }
 
+// refresh sets the engines' values for time t, rounded down to the second. It returns false if the node is down.
 func (s *vllmSource) refresh(t int64) bool {
 	if s.nodeDownAt(t) {
 		return false
@@ -190,6 +191,7 @@ func (j *job) requestsServed(t int64) (total, slow float64) {
 func (j *job) congestionIntegral(t int64) float64 {
 	s := seconds(t - epoch)
 	a := dailyFrequency*s - 2*math.Pi*15/24 - j.peakPhase
+	// (1 + cos a)² = 1.5 + 2 cos a + 0.5 cos 2a. The phase puts the peak at about 15:00 UTC.
 	return 1.5*s + 2*math.Sin(a)/dailyFrequency + 0.25*math.Sin(2*a)/dailyFrequency
 }
 
@@ -197,6 +199,7 @@ func (e *engine) fill(t int64) {
 	j := e.job
 	total, slow := j.requestsServed(t)
 	load := j.demand(t)
+	// The constants passed to child are arbitrary, and only select independent random numbers; see randKey.
 	noise := j.key.child(210).child(uint64(t))
 	v := e.group.vals
 	v[0] = floorNonNeg(load*48*float64(j.numGPUs) + 3*noise.child(1).normal())       // requests running

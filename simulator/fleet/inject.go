@@ -141,6 +141,7 @@ func (f *Fleet) injectJob(n *gpuNode, x Failure) error {
 	default:
 		return nil
 	}
+	// Convert firstNode from an index in the cluster to one in f.nodes, where a cluster's nodes are adjacent.
 	first := n.index - n.indexInCluster + j.firstNode
 	for i := first; i < first+j.nodes; i++ {
 		canTrain := i < len(f.nodes) && f.nodes[i].cluster == n.cluster && f.nodes[i].role == roleTraining
@@ -183,6 +184,7 @@ func (in *injectedJob) on(f *Fleet, n *gpuNode) *job {
 	switch x.Kind {
 	case hungJob, blockedJob:
 		j.stalledAt = x.At
+		// A spinning GPU runs a kernel while it waits. In a blocked job, only those of the healthy node do.
 		j.spins = x.Kind == hungJob || n.name != x.Node
 	case slowNode:
 		j.slow = span{x.At, x.Until}

@@ -6,6 +6,9 @@ import (
 	"math/bits"
 )
 
+// Times and durations are in milliseconds. All randomness derives from keys: the constant in a call such as k.child(70)
+// is arbitrary, and only keeps one draw independent of the others.
+
 // scheduleWindow is the period for which jobs are scheduled on a pool of nodes or GPUs. Each window is bisected
 // recursively and pseudorandomly, either by splitting the pool or by splitting the time, until each piece is one job.
 // Finding the job for any GPU and time therefore takes about twenty steps and no state.
@@ -148,6 +151,7 @@ func (f *Fleet) scheduledJobAt(n *gpuNode, gpu int, t int64) *job {
 
 	k = k.child(2000)
 	kind := f.drawJobKind(n, k)
+	// Keep a job with a probability equal to the demand, so that allocation follows its trend.
 	if d := f.cfg.Demand; d != nil && n.role != roleMIG && k.child(12).uniform() >= d.trend((start+end)/2) {
 		kind = jobNone
 	}
@@ -187,7 +191,7 @@ func (f *Fleet) jobWithHistory(n *gpuNode, gpu int, t int64) *job {
 // stopSplitting draws whether a piece of the schedule becomes one job. With a churn of 2, it treats a piece as if it
 // were twice as long, which halves the duration of jobs.
 func (f *Fleet) stopSplitting(k randKey, length int64) bool {
-	if f.cfg.Churn == 0 {
+	if f.cfg.Churn == 0 { // Jobs last for the whole window.
 		return true
 	}
 	level := int(math.Round(math.Log2(float64(scheduleWindow) / float64(length) / f.cfg.Churn)))
@@ -207,6 +211,7 @@ func (f *Fleet) newJob(n *gpuNode, k randKey, kind jobKind, when span, firstUnit
 		j.spansNodes = numUnits > 1
 		j.numGPUs = numUnits * f.cfg.GPUsPerNode
 	} else {
+		// The pool was rounded up to a power of two, so the range may extend past the node's last GPU.
 		j.numGPUs = min(numUnits, f.cfg.GPUsPerNode-firstUnit)
 	}
 	f.nameJob(j)

@@ -14,12 +14,15 @@ type kubeletSource struct {
 	valid   span            // times during which the set of pods does not change
 }
 
+// refresh implements source. It reports the target as up even while the node is down; see build.
 func (s *kubeletSource) refresh(t int64) bool {
 	if !s.valid.contains(t) {
 		s.build(t)
 	}
 	if s.startCollection(t) {
 		for i, g := range s.current {
+			// child derives an independent random key. Constants such as 310 are arbitrary, and only tell its uses
+			// apart.
 			noise := s.node.key.child(310).child(uint64(t)).child(uint64(i))
 			for k, read := range s.readers[i] {
 				g.vals[k] = read(t, noise)
@@ -95,6 +98,7 @@ type kubePod struct {
 // gpuPods returns the pods that the node's GPU exporter names at t, and narrows s.valid.
 func (s *kubeletSource) gpuPods(t int64) (pods []kubePod) {
 	n := s.node
+	// add counts one more GPU for a pod. A Slurm job is not a pod, and is left out.
 	add := func(j *job, w *workload, owner, resource string) {
 		if i := slices.IndexFunc(pods, func(p kubePod) bool { return p.pod == w.pod }); i >= 0 {
 			pods[i].gpus++
@@ -170,6 +174,7 @@ func (s *kubeletSource) addPod(p kubePod, state, usage *seriesList) {
 	}
 	ls := pod(container, label{"image", "registry.example.com/" + p.container + ":1.0"})
 	usage.add("container_cpu_usage_seconds_total", counter, total(cores*k.child(3).between(0.05, 0.95), 6), ls...)
+	// A CFS period is 100 ms. Half of the pods draw a negative rate below, and are never throttled.
 	usage.add("container_cpu_cfs_periods_total", counter, total(10, 0), ls...)
 	usage.add("container_cpu_cfs_throttled_periods_total", counter, total(max(0, k.child(4).between(-6, 6)), 0), ls...)
 	usage.add("container_network_receive_bytes_total", counter, total(k.child(5).logNormal(1e6, 2), 0),

@@ -29,7 +29,7 @@ var legacyFields = map[string]string{
 	"PROF_PCIE_RX_BYTES":           "dcgm_fi_prof_pcie_rx_bytes",
 }
 
-// legacyMetrics converts metrics to their 1.x form.
+// legacyMetrics converts metrics to their 1.x form in place, and returns those that exist in 1.x.
 func legacyMetrics(metrics []*metric) (converted []*metric) {
 	for _, m := range metrics {
 		if name, ok := legacyFields[strings.TrimPrefix(m.name, "DCGM_FI_")]; ok {

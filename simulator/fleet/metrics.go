@@ -11,6 +11,9 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
+// The constants that are passed to randKey.child, and as a stream, are arbitrary: they only keep random values
+// independent. eventCount(age, interval) counts one event per interval, at a random offset, both in seconds here.
+
 // replayErrors is the index of REPLAY among the kinds of NVLink error in extendedMetrics.
 const replayErrors = 2
 
@@ -114,7 +117,7 @@ func (f *Fleet) Families() []series.Metadata {
 			continue
 		}
 		src := tg.newSource(0)
-		if !src.refresh(epoch + 400*day) {
+		if !src.refresh(epoch + 400*day) { // An arbitrary time.
 			continue
 		}
 		for _, g := range src.groups() {
@@ -405,7 +408,7 @@ func (g *gpuReading) linkErrors(kind int) float64 {
 	}
 	n := 0.0
 	if faultyBoard {
-		rate := math.Pow(10, k.child(2).between(0, 3))
+		rate := math.Pow(10, k.child(2).between(0, 3)) // per hour
 		n = k.child(3).eventCount(seconds(g.t-g.driver.loadedAt), 3600/rate)
 	}
 	if failing {

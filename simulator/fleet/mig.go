@@ -34,9 +34,11 @@ type partitioning struct {
 	instances, firstID int
 }
 
-// migLayout returns the instances of a GPU at t. GPUs are repartitioned every 12 hours.
+// migLayout returns the instances of a GPU at t, and the time span in which they exist. Each GPU is repartitioned every
+// 12 hours, at its own offset.
 func (f *Fleet) migLayout(n *gpuNode, gpu int, t int64) ([]migInstance, span) {
 	const period = 12 * hour
+	// child derives an independent random key. Its constants are arbitrary, and only keep the draws apart.
 	k := n.key.child(80).child(uint64(gpu))
 	offset := int64(k.child(1).uniform() * float64(period))
 	cycle := floorDiv(t-epoch-offset, period)

@@ -10,6 +10,7 @@ var defaultCap = powerCap{watts: powerLimit}
 
 // powerCapIn returns the cap in week w since the epoch. It is low enough to throttle training GPUs only.
 func (f *Fleet) powerCapIn(w int64) powerCap {
+	// The constants passed to child are arbitrary. Each selects an independent, repeatable source of random numbers.
 	k := f.key.child(7).child(uint64(w))
 	// A cap lasts less than 12 hours, so it ends within its week, and lookups need not check the previous one.
 	from := epoch + w*week + int64(k.uniform()*float64(week-12*hour))
@@ -19,6 +20,8 @@ func (f *Fleet) powerCapIn(w int64) powerCap {
 	}
 }
 
+// powerCapAt returns the limit at t, and a span around t in which it does not change. Outside the week's cap, that is
+// the part of the week before or after it.
 func (f *Fleet) powerCapAt(t int64) (powerCap, span) {
 	c := f.powerCapIn(floorDiv(t-epoch, week))
 	if c.contains(t) {

@@ -82,6 +82,7 @@ func (s *Scraper) ScrapeAt(t int64, app Appender) {
 		current = s.src.groups()
 	}
 	// Groups that have ended get stale markers, except for the series that continue in a current group.
+	// A group is a set of series with common labels. Its sent field tells which of them were in the last scrape.
 	if !slices.Equal(s.prevGroups, current) {
 		for _, g := range s.prevGroups {
 			if !slices.Contains(current, g) {
@@ -122,6 +123,7 @@ var staleHistogram = &histogram.Histogram{Sum: staleNaN}
 // emit appends the group's samples, and stale markers for series that have disappeared. If the group has ended, all of
 // them have.
 func (s *Scraper) emit(g *group, t int64, ended bool, app Appender) {
+	// head holds the encoded labels that sort before __name__. g.labels reuses that prefix for each series.
 	b := append(s.buf[:0], g.head...)
 	var ls []byte
 	for i, v := range g.vals {

@@ -104,6 +104,7 @@ func (tg *Target) labels(replica int) []label {
 			ls = cfg.Convention.targetLabels(n, address)
 		}
 		if tg.Kind == NodeTarget && cfg.Convention.isOperator() {
+			// Each restart gives the pod a new name. The constants are arbitrary; see randKey.child.
 			pod := "nvidia-dcgm-exporter-" + podSuffix(n.key.child(uint64(25+1000*tg.exporter.restarts)), 5)
 			ls = append(ls, label{"namespace", "gpu-operator"}, label{"pod", pod},
 				label{"container", "nvidia-dcgm-exporter"}, label{"endpoint", "gpu-metrics"},
@@ -124,7 +125,8 @@ func (n *gpuNode) address() string {
 	return fmt.Sprintf("10.%d.%d.%d", 120+n.clusterIndex%100, n.indexInCluster>>8&255, n.indexInCluster&255)
 }
 
-// exporterAddress returns the IP address of the pod of the node's GPU exporter.
+// exporterAddress returns the IP address of the pod of the node's GPU exporter. Each node cycles through four
+// addresses, so that every restart changes the instance label.
 func (n *gpuNode) exporterAddress(e exporter) string {
 	host := 4*n.indexInCluster + e.restarts%4
 	return fmt.Sprintf("10.%d.%d.%d", 20+n.clusterIndex, host>>8&255, host&255)

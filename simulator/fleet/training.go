@@ -12,7 +12,7 @@ type trainingSource struct {
 	job   *job
 	valid span // times for which job and the groups are valid
 
-	rank        *group
+	rank        *group           // metrics of the node's first process; a rank is the index of a process in its job
 	checkpoints classicHistogram // in rank
 
 	leader *group           // job-wide metrics; nil unless the node hosts rank 0
@@ -43,9 +43,11 @@ func (s *trainingSource) refresh(t int64) bool {
 	if s.job == nil || !s.valid.contains(t) {
 		// Training jobs take whole nodes, so the first GPU stands for all.
 		s.job = s.fleet.jobAt(s.node, 0, t)
+		// The series appear at allocatedAt, so the groups must be rebuilt then too.
 		s.valid = span{s.job.start, s.job.end}.intersect(splitAt(s.job.allocatedAt, t))
 		s.build(t)
 	}
+	// Values change only every five seconds. Scrapes in between reuse them.
 	if at := floorDiv(t, 5*second) * 5 * second; len(s.current) > 0 && s.startCollection(at) {
 		s.fill(at)
 	}
@@ -137,7 +139,7 @@ func (s *trainingSource) fillLeader(t int64, steps, slowSteps float64) {
 		pace = slowPace
 	}
 	tokens := float64(j.numGPUs) * 2200 * 9 / (j.stepSeconds() + 1)
-	v = v[s.step.end():]
+	v = v[s.step.end():] // megatronFamilies follow the histogram
 	v[0] = j.loss(logged)
 	v[1] = pace * (420 + 60*k.uniform() + 6*noise.child(1).normal()) // TFLOP/s
 	v[2] = pace * tokens * (1 + 0.01*noise.child(2).normal())        // tokens/s

@@ -61,6 +61,7 @@ func (f *Fleet) GPUs(t int64) []GPU {
 // that of the exporter's last collection, at most Config.CollectInterval before t, so it agrees with a scrape at t.
 func (f *Fleet) GPUAt(node, index int, t int64) GPU {
 	n := &f.nodes[node]
+	// A temporary exporter computes the state, so that it agrees with what the real one exposes.
 	s := newDCGMSource(baseSource{fleet: f, node: n}).(*dcgmSource)
 	s.updateNodeState(t)
 	down := s.isDown(t)
@@ -90,6 +91,7 @@ func (f *Fleet) GPUAt(node, index int, t int64) GPU {
 
 	gpu.Health = Dead // unless it proves to be neither frozen nor in need of recovery
 	gpu.Silent = silent
+	// A hang of DCGM freezes only the readings. frozenAt is the time at which this GPU itself froze, or 0.
 	gpu.Frozen = hung || g.frozenAt != 0
 	gpu.Owners = g.owners(cmp.Or(g.frozenAt, at))
 	if g.frozenAt != 0 {

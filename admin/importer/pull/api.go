@@ -29,7 +29,7 @@ import (
 // API is a way to read raw samples.
 type API struct {
 	Name   string
-	Caveat string        // What it cannot tell, or "".
+	Caveat string        // What an import through this API loses, or "".
 	Window time.Duration // The longest time range of a request. It divides a day.
 
 	read func(*Client, context.Context, block.Selector, block.TimeRange, Sink) error
@@ -118,7 +118,7 @@ func addChunks(ctx context.Context, sink Sink, ls labels.Labels, chunks []prompb
 }
 
 // secondBefore and secondAfter widen a range, because servers differ in how they round it, and in whether they include
-// its ends.
+// its ends. The Sink ignores the extra samples.
 func secondBefore(ms int64) string { return strconv.FormatInt(ms/1000-1, 10) }
 func secondAfter(ms int64) string  { return strconv.FormatInt(ms/1000+1, 10) }
 
@@ -137,7 +137,7 @@ func (c *Client) export(ctx context.Context, selector block.Selector, tr block.T
 	lines.Buffer(nil, maxMessageBytes)
 	for lines.Scan() {
 		metric, points, err := parseExportLine(lines.Text())
-		if err != nil { // An error after the first series takes the place of the next.
+		if err != nil { // The line may be an error message that the server sent mid-response, so quote it.
 			return fmt.Errorf("read %.300q: %w", lines.Text(), err)
 		}
 		if err := sink.Add(ctx, toLabels(&builder, metric), iterate(points)); err != nil {
@@ -173,6 +173,7 @@ func parseExportLine(line string) (metric map[string]string, points []promql.FPo
 	return metric, points, nil
 }
 
+// parseExportValue takes every NaN for a staleness marker, because the export does not tell them apart.
 func parseExportValue(text string) (float64, error) {
 	if text == "null" || text == "NaN" {
 		return math.Float64frombits(value.StaleNaN), nil
@@ -180,7 +181,8 @@ func parseExportValue(text string) (float64, error) {
 	return strconv.ParseFloat(strings.Trim(text, `"`), 64)
 }
 
-// query evaluates a range selector, which returns raw samples.
+// query evaluates a range selector, which returns raw samples. Its range has two extra seconds, so that it reaches from
+// secondBefore(tr.From) to secondAfter(tr.To).
 func (c *Client) query(ctx context.Context, selector block.Selector, tr block.TimeRange, sink Sink) error {
 	body, err := c.send(ctx, formRequest("query", "application/json", url.Values{
 		"query": {fmt.Sprintf("%s[%ds]", selector, tr.To/1000-tr.From/1000+2)}, "time": {secondAfter(tr.To)},
@@ -207,6 +209,7 @@ func (c *Client) query(ctx context.Context, selector block.Selector, tr block.Ti
 	}
 	switch err := json.NewDecoder(http.MaxBytesReader(nil, body, maxMessageBytes)).Decode(&resp); {
 	case errors.As(err, new(*http.MaxBytesError)):
+		// Report it like a limit of the server, so that the client divides the request; see mayBeTooLarge.
 		return statusError{code: http.StatusRequestEntityTooLarge, message: "the response is too large"}
 	case err != nil:
 		return fmt.Errorf("read response: %w", err)

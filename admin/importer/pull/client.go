@@ -46,6 +46,8 @@ type Client struct {
 	Config
 	API API
 
+	// A part is what one request asks for: a selector and a length of time. See divide.go.
+	//
 	// INVARIANT: parts together select exactly the series of Selectors. They stay divided, so a limit of the server is
 	// hit once, and not in every window.
 	parts     []part
@@ -54,7 +56,7 @@ type Client struct {
 }
 
 // Sink receives the series of responses. A sample can be in several responses, because selectors can overlap and
-// requests are repeated, but no response skips samples of a series that no earlier response has had.
+// requests are repeated. Apart from such repeats, the samples of each series arrive in time order.
 type Sink interface {
 	// Begin starts a response. The sink must ignore its samples outside the range.
 	Begin(block.TimeRange)
@@ -79,6 +81,7 @@ func Connect(ctx context.Context, cfg Config) (_ *Client, err error) {
 	// An outage must not change the API, because the same series can have other labels in the next one. A proxy may
 	// respond with 404 until its server is up, so rejections count only once the server has answered.
 	err = c.selectAPI(ctx)
+	// The server is now known to be up, so try the preferred APIs once more.
 	if err == nil && c.API.Name != apis()[0].Name {
 		err = c.selectAPI(ctx)
 	}

@@ -17,7 +17,7 @@ import (
 // part is what one request asks for.
 type part struct {
 	selector block.Selector
-	span     int64 // Milliseconds.
+	span     int64 // The longest time range of one request, in milliseconds.
 }
 
 const minSpan = int64(time.Minute / time.Millisecond)
@@ -25,6 +25,7 @@ const minSpan = int64(time.Minute / time.Millisecond)
 // divide returns smaller parts that together replace p, or none if there are none. It prefers fewer series to less
 // time, because that helps with every limit on size, and the server then reads each chunk only once.
 func (c *Client) divide(ctx context.Context, p part, tr block.TimeRange) ([]part, error) {
+	// The probe asks for a metric that does not exist, so its failure cannot be due to the number of series.
 	err := c.probe(ctx, patientAttempts, block.TimeRange{From: tr.From, To: min(tr.To, tr.From+p.span)})
 	if isTransient(err) { // The server is down, or cannot read this time range.
 		return nil, nil

@@ -51,6 +51,7 @@ func replay(ctx context.Context, p demo.Period, stored storage.Queryable, store 
 	}
 
 	var firings promql.Matrix
+	// Replay's range is inclusive. A step reads the samples before it, so the period has the steps in (From, To].
 	r := rules.Replay{
 		From:   p.From.UnixMilli() + 1,
 		To:     p.To.UnixMilli(),

@@ -36,9 +36,9 @@ func (f *StorageFlags) CheckUser() error {
 	return checkOwner(filepath.Join(dir, installation.Object))
 }
 
-// checkOwner fails if root runs the command, but another user owns name, or else the nearest directory above it. Only
-// root needs the check, because file permissions stop other users.
-// Callers name the installation record of a data directory or bucket, whose owner stands for that of all its files.
+// checkOwner fails if root runs the command, but another user owns name. If name does not exist, the nearest directory
+// above it counts. Only root needs the check, because file permissions stop other users. Callers pass the installation
+// record of a data directory or bucket, whose owner stands for that of all its files.
 func checkOwner(name string) error {
 	if os.Geteuid() != 0 {
 		return nil

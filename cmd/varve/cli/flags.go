@@ -43,6 +43,7 @@ func (f *StorageFlags) OpenBucket(ctx context.Context) (*bucket.Client, error) {
 
 // OpenBucketAs is like OpenBucket for the process that cfg describes.
 func (f *StorageFlags) OpenBucketAs(ctx context.Context, cfg installation.Config) (*bucket.Client, error) {
+	// dir is empty for an object store. CheckUser fails if the server could not write to a directory of this user.
 	if dir := f.bucketDir(); dir != "" && !exists(dir) { // Even a command that only reads would create it.
 		if err := f.CheckUser(); err != nil {
 			return nil, err
@@ -158,7 +159,8 @@ func (f *RetentionFlags) ParseAliases() ([]alias.Pair, error) {
 		return nil, fmt.Errorf("--query.metric-aliases: %w", err)
 	}
 	for _, p := range pairs {
-		// Writes of the other name would count as the model's.
+		// Only the GPU model may write its metrics. An alias would let any client add samples to them under the other
+		// name.
 		if series.IsModelMetric(p.Name) || series.IsModelMetric(p.Alias) {
 			return nil, fmt.Errorf("--query.metric-aliases: %s=%s: %w", p.Name, p.Alias, gpu.ErrReserved)
 		}

@@ -167,6 +167,7 @@ func (c *bucketBackupCmd) claimDestination(e *bucketEnv) (*bucket.Client, error)
 		config, _ := os.ReadFile(c.Dest) // openLocation reports the error.
 		dir = bucket.DirOf(config)
 	}
+	// dir is empty if the file configures a remote bucket.
 	if dir != "" {
 		if err := e.flags.CheckBackupDir(dir); err != nil {
 			return nil, err
@@ -184,7 +185,8 @@ func (c *bucketBackupCmd) claimDestination(e *bucketEnv) (*bucket.Client, error)
 	return dst, backups.Claim(e.Ctx, e.bucket)
 }
 
-// openBackups names the location in its messages, so that nobody applies their advice to the live bucket.
+// openBackups opens the backups in bkt. Its messages name the location, so that nobody applies their advice to the live
+// bucket.
 func openBackups(e cli.Env, bkt *bucket.Client) (*backup.Destination, error) {
 	location := cmp.Or(bkt.LocalDir, bkt.Location)
 	backups, err := backup.OpenDestination(e.Ctx, bkt)
@@ -198,7 +200,8 @@ func openBackups(e cli.Env, bkt *bucket.Client) (*backup.Destination, error) {
 	return backups, nil
 }
 
-// warnOfRoot covers what CheckUser cannot: on a new disk, nothing shows which user the server will run as.
+// warnOfRoot warns that the server may be unable to use files that root has restored. CheckUser cannot catch this on a
+// new disk, where nothing shows which user the server will run as.
 func warnOfRoot(e cli.Env, bkt *bucket.Client) {
 	if os.Geteuid() != 0 || bkt.LocalDir == "" {
 		return
@@ -328,6 +331,7 @@ func (c *bucketRestoreCmd) restore(
 ) error {
 	sel := backup.Selection{Tenants: c.Tenant, Replace: c.Replace, Salvage: c.Salvage}
 	if c.Start != "" || c.End != "" {
+		// The defaults are halved so that they do not overflow when Restore rounds them to whole days.
 		sel.Days = &block.TimeRange{
 			From: c.Start.Millis(e.Now(), math.MinInt64/2),
 			To:   c.End.Millis(e.Now(), math.MaxInt64/2),

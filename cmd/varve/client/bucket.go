@@ -207,6 +207,7 @@ func (c *bucketInspectCmd) inspect(e *bucketEnv) error {
 	if c.Resolution == inventory.Raw {
 		return printRows(e, rows)
 	}
+	// AggregateUsage has the same fields under other column titles.
 	aggregates := make([]inventory.AggregateUsage, len(rows))
 	for i, u := range rows {
 		aggregates[i] = inventory.AggregateUsage(u)

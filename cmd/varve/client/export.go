@@ -57,6 +57,7 @@ func (c *exportCmd) Run(e cli.Env) error {
 		return err
 	}
 	if c.Output != "-" {
+		// Refuse an output in a part of the data directory where Varve deletes unknown files.
 		if err := c.CheckNotWiped(c.Output); err != nil {
 			return err
 		}
@@ -107,6 +108,7 @@ func (c *exportCmd) exportFile(e cli.Env, cfg exporter.Config) error {
 		return c.exportOpenMetrics(e, cfg)
 	}
 	table := exporter.Table{Format: tableFormats()[c.Format]}
+	// "raw" matches none of these, and leaves the resolution at 0.
 	for _, res := range downsample.Resolutions {
 		if res.Name == c.Resolution {
 			table.Resolution = res.Width
@@ -146,6 +148,7 @@ func (c *exportCmd) writeOutput(e cli.Env, write func(io.Writer) error) error {
 	}
 	file, err := os.Create(name)
 	if err != nil {
+		// Unwrap drops the PathError, which would name the temporary file.
 		return fmt.Errorf("create %s: %w", c.Output, errors.Unwrap(err))
 	}
 	if name == c.Output {

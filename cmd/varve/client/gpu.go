@@ -190,6 +190,7 @@ func (c *gpuActionFlags) act(e cli.Env, action, reason, condition string) error 
 		fmt.Fprintf(e.Stdout, "%s: node %s, GPU %s, %s\n", action, m["node"], m["gpu"], m["uuid"])
 		encoder.Series(series.AppendLabels(nil, labels.FromStrings(model.MetricNameLabel, gpu.ActionMetric,
 			"action", action, "cluster", string(m["cluster"]), "node", string(m["node"]), "uuid", string(m["uuid"]))))
+		// The model reads the time of the action from the value, in Unix seconds.
 		encoder.Sample(0, now, float64(now)/1000)
 	}
 	if c.DryRun {

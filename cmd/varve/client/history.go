@@ -44,6 +44,7 @@ func (c *OneTenantFlag) run(e cli.Env, parent *bucketCmd, f func(*bucketEnv) err
 }
 
 // change is like run for the commands that write to the catalog.
+// It refuses a bucket that is a backup, and an OS user whose files the server could not change.
 func (c *OneTenantFlag) change(e cli.Env, parent *bucketCmd, f func(*bucketEnv) error) error {
 	if err := parent.CheckUser(); err != nil {
 		return err

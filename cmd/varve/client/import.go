@@ -91,7 +91,7 @@ func (c *importCmd) Run(e cli.Env) error {
 		Out:            e.Stdout,
 		Progress:       e.Stderr,
 		KeepOutOfRange: c.KeepOutOfRange,
-		// Other credentials may select other data.
+		// An import resumes only those with the same Name. Other credentials may select other data, so they count too.
 		Name: fmt.Sprintln(c.Name, c.FromTokenFile, c.FromHTTPConfig),
 	}
 	if strings.Contains(c.Source, "://") {
@@ -107,7 +107,7 @@ func (c *importCmd) Run(e cli.Env) error {
 		return err
 	}
 	destination := bucketEnv{Env: e, bucket: cfg.Bucket}
-	if err := destination.requireLive(); err != nil {
+	if err := destination.requireLive(); err != nil { // Refuses to import into a backup.
 		return err
 	}
 	cfg.Catalog = c.OpenCatalog(cfg.Bucket, e.Now)

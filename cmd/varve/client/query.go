@@ -177,7 +177,7 @@ func formatSeconds(ms int64) string { return strconv.FormatFloat(float64(ms)/100
 // resultSeries is an element of a vector or a matrix.
 type resultSeries struct {
 	Metric     model.Metric
-	Value      model.String
+	Value      model.String // [timestamp, "text"], which fits a sample, a scalar and a string alike.
 	Histogram  *model.SampleHistogramPair
 	Values     json.RawMessage // There can be millions, so they are decoded only as they are printed.
 	Histograms []model.SampleHistogramPair

@@ -32,6 +32,7 @@ type rulesCheckCmd struct {
 }
 
 func (c *rulesCheckCmd) Run(e cli.Env) (errs error) {
+	// The GPU model has the built-in alerts. It is needed only to warn of alerts that reuse their names.
 	model, err := gpu.New(gpu.DefaultConfig())
 	if err != nil {
 		return err
@@ -60,6 +61,7 @@ func readRuleFile(name string) ([]byte, []*rules.Group, error) {
 }
 
 func describeRuleFile(content []byte, groups []*rules.Group) string {
+	// A source file describes an exporter, instead of holding rules.
 	if gpu.IsSource(content) {
 		return "a source of the GPU model"
 	}

@@ -62,6 +62,7 @@ func (c *tokenCreateCmd) Run(e cli.Env) error {
 // appendCredential extends the file with a single write, which preserves its comments, owner and mode, and is safe for
 // concurrent use. It leaves the file unchanged if the result would be invalid.
 func appendCredential(path string, c auth.Credential) error {
+	// The file is a top-level YAML list, so appending a list of one element extends it.
 	entry, err := yaml.Marshal([]auth.Credential{c})
 	if err != nil {
 		return err

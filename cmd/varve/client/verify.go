@@ -26,7 +26,7 @@ func (c *bucketVerifyCmd) Run(e cli.Env, parent *bucketCmd) error {
 	if err != nil {
 		return err
 	}
-	if _, err := openBackups(e, bkt); err != nil {
+	if _, err := openBackups(e, bkt); err != nil { // Called only for its checks of the location.
 		return err
 	}
 	return parent.runOn(e, bkt, func(e *bucketEnv) error {
@@ -110,7 +110,7 @@ func (e *bucketEnv) unknownBlocks(name string) (rows []inventory.Corruption, _ e
 	for _, manifest := range u.Manifests {
 		fmt.Fprintf(e.Stderr, "warning: %s is not in the catalog, so queries ignore it\n", manifest)
 	}
-	for _, m := range u.Adoptable {
+	for _, m := range u.Adoptable { // Complete blocks whose manifests list data that the live blocks lack.
 		isDerived := m.Resolution > 0 || m.OnlyReplacements // Aggregates, or only recomputed results of rules.
 		if isDerived {
 			continue

@@ -24,9 +24,11 @@ func Write(t testing.TB, fill func(storage.AppenderV2)) string {
 	t.Helper()
 	opts := tsdb.DefaultHeadOptions()
 	opts.ChunkDirRoot = t.TempDir()
+	// The appender rejects samples more than half a chunk range older than its first, so make the range long.
 	opts.ChunkRange = (1000 * time.Hour).Milliseconds()
 	opts.StripeSize = 64 // The defaults take longer to allocate than most blocks take to write.
 	opts.ChunkWriteBufferSize = chunks.MinWriteBufferSize
+	// These three options make the block keep start timestamps (ST).
 	opts.EnableSTStorage.Store(true)
 	opts.EnableHistogramSTEncoding.Store(true)
 	opts.FloatChunkEncoding.Store(uint32(chunkenc.EncXOR2))
@@ -49,6 +51,7 @@ func Write(t testing.TB, fill func(storage.AppenderV2)) string {
 }
 
 // Clone copies the TSDB block in dir under a new ULID and returns the new directory.
+// The copy keeps the Compaction.Sources of the original.
 func Clone(t testing.TB, dir string) string {
 	t.Helper()
 	id := ulid.MustNew(ulid.Now(), ulid.DefaultEntropy())

@@ -1,4 +1,5 @@
-// Package backtest summarizes the firings of a backtest and scores them against known incidents.
+// Package backtest summarizes the firings of a backtest, which replays alerting rules over stored samples, and scores
+// them against known incidents.
 package backtest
 
 import (
@@ -39,7 +40,7 @@ type Alert struct {
 	FalseAlarms int `json:"falseAlarms"`
 }
 
-// Incident is a known failure. An alert belongs to it if it has all of its labels.
+// Incident is a known failure. An alert matches an incident if the alert has all of the incident's labels.
 type Incident struct {
 	Start  time.Time     `json:"start"`
 	End    time.Time     `json:"end"`
@@ -68,7 +69,7 @@ func NewReport(start, end time.Time, names []string, firings []rules.Firing) *Re
 }
 
 // ParseIncidents reads a CSV file with the column start, optionally the column end, and columns named after labels.
-// Times are in RFC 3339 format. An empty label value matches any alert.
+// Times are in RFC 3339 format. An incident without an end lasts an hour. An empty label value matches any alert.
 func ParseIncidents(r io.Reader) (incidents []Incident, err error) {
 	reader := csv.NewReader(r)
 	reader.Comment = '#'
@@ -123,6 +124,7 @@ func parseIncident(header, record []string) (in Incident, err error) {
 // Score matches the firings with the incidents that overlap the report's time range. A firing detects an incident if it
 // starts during the incident, or up to maxLead before it. One that started earlier would not have told anyone.
 func (r *Report) Score(incidents []Incident, maxLead time.Duration) {
+	// The copy is never nil, because nil means that the report has not been scored.
 	r.Incidents = slices.DeleteFunc(append([]Incident{}, incidents...), func(in Incident) bool {
 		return in.End.Before(r.Start) || in.Start.After(r.End)
 	})

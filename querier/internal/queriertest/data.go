@@ -40,7 +40,7 @@ func TSDBOptions(enc chunkenc.Encoding) *tsdb.Options {
 	opts.RetentionDuration = 0
 	opts.StripeSize = 64
 	opts.HeadChunksWriteBufferSize = chunks.MinWriteBufferSize
-	opts.BlockChunkQuerierFunc = skipBlocks
+	opts.BlockChunkQuerierFunc = skipBlocks // DB.ChunkQuerier reads only the head.
 	return opts
 }
 

@@ -97,6 +97,7 @@ func copyHead(ctx context.Context, dst *head.Head, src *tsdb.DB) (err error) {
 	var app head.Appender
 	app.Begin(ctx, dst)
 	defer func() { err = errors.Join(err, app.Commit()) }()
+	// The matcher with an empty name and value is TSDB's way to select all series.
 	all := q.Select(ctx, false, nil, labels.MustNewMatcher(labels.MatchEqual, "", ""))
 	for all.Next() {
 		if err := copySeries(&app, all.At()); err != nil {

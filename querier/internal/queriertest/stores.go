@@ -27,9 +27,9 @@ import (
 	"github.com/varvedb/varve/querier"
 )
 
-// Ingester is a source.Recent that serves Tenant from an ingester's head, to which it copies a plain TSDB whenever that
-// has changed. The TSDB must have been opened with TSDBOptions, and must not change during a call. The zero value has
-// no samples.
+// Ingester is a source.Recent for Tenant. Tests fill a plain TSDB, and queries read a mirror: a copy in a real ingester
+// head, which is made anew whenever the TSDB has changed. The TSDB must have been opened with TSDBOptions, and must not
+// change during a call. The zero value has no samples.
 type Ingester struct {
 	DB       *tsdb.DB
 	Others   map[string]*tsdb.DB // by tenant; they have samples and exemplars only
