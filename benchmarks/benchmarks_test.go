@@ -94,6 +94,7 @@ func (s *fakeStore) serve(address string) error {
 			http.Error(w, "busy", http.StatusServiceUnavailable)
 		case slices.Contains(s.faults, "strict") && strings.Contains(r.Header.Get("Content-Type"), "v2"):
 			http.Error(w, "unknown message", http.StatusUnsupportedMediaType)
+		// Only the default tenant is stored. The writes of others are acknowledged and dropped.
 		case r.Header.Get(tenant.Header) == "":
 			decode := decodeRequest
 			if slices.Contains(s.faults, "v2") && strings.Contains(r.Header.Get("Content-Type"), "v2") {
@@ -147,6 +148,7 @@ func replicaOf(ts prompb.TimeSeries) string {
 
 var countQuery = regexp.MustCompile(`^sum\(count_over_time\((\w+)(?:{.*})?\[(\d+)ms\]\)\)$`)
 
+// count evaluates a countQuery on the stored timestamps. Any other query of the default tenant yields 1.
 func (s *fakeStore) count(r *http.Request) (n int) {
 	if r.Header.Get(tenant.Header) != "" {
 		return 0
@@ -155,6 +157,7 @@ func (s *fakeStore) count(r *http.Request) (n int) {
 	if match == nil {
 		return 1
 	}
+	// The time is in seconds with three decimals, so removing the point gives milliseconds.
 	end, _ := strconv.Atoi(strings.Replace(r.FormValue("time"), ".", "", 1))
 	width, _ := strconv.Atoi(match[2])
 	text, _ := os.ReadFile(filepath.Join(s.dir, match[1]))
@@ -245,6 +248,7 @@ func TestRun(t *testing.T) {
 	require.Contains(t, out, "\n16 GPUs, 400 active series")
 	require.Regexp(t, `\n\| CPU per sample, µs \| [\d.]+ \| [\d.]+ \(×[\d.]+\) \|\n`, out)
 	require.Contains(t, out, "\n| Samples lost per series after SIGKILL | 0 | 5.00 |\n")
+	// The failed write is the 503 with which each fakeStore starts.
 	require.Contains(t, out, "\n| Failed writes | 1.00 | 1.00 (×1.00) |\n")
 	require.NotContains(t, out, "Notes")
 }
@@ -305,6 +309,7 @@ func TestRunRepeats(t *testing.T) {
 	require.Contains(t, out, "\n| Failed writes | 1.00 [1.00 to 1.00] | 1.00 [1.00 to 1.00] (×1.00 [1.00 to 1.00]) |\n")
 	order, err := os.ReadFile(starts)
 	require.NoError(t, err)
+	// The stores take turns going first.
 	require.Equal(t, "[a][b][b][a][a][b]", string(order))
 }
 
@@ -321,6 +326,7 @@ func TestRunReport(t *testing.T) {
 	r.add(b, "only b", 7)
 	var out strings.Builder
 	r.write(&out)
+	// A cell is "median [min to max]". Ratios are taken per repetition: 0.5, 3, 4 and 1 have the median 2.
 	require.Contains(t, out.String(), `
 | both | 30.0 [10.0 to 100] | 55.0 [20.0 to 100] (×2.00 [0.50 to 4.00]) |
 | once zero | 1.50 [0 to 3.00] | 1.00 [1.00 to 1.00] |
@@ -472,6 +478,8 @@ func TestCommands(t *testing.T) {
 		"history": {
 			corpus("--ranges=90d,90d-past,90d-india", "--sets=history", store("varve")),
 			[]string{
+				// The numbers are the queries and their failures. Of the 18 in queries/history.yaml, the 13 panels are
+				// refreshed.
 				"history | 90d | varve | 18 | 0", "history | 90d-india | varve | 18 | 0", "history | 90d, refresh | varve | 13 | 0",
 			},
 		},
@@ -643,6 +651,7 @@ func TestChecker(t *testing.T) {
 		{"other value", first, matrix(`[1,"100.1"],[2,"NaN"],[3,"+Inf"]`, ""), varveKind, 1},
 		{"other infinity", first, matrix(`[1,"100"],[2,"NaN"],[3,"1"]`, ""), varveKind, 1},
 		{"other annotation", first, matrix(values, `"info"`), varveKind, 1},
+		// A peer is a store other than Varve. Its number of points and their total magnitude may differ by 25%.
 		{"similar peer", first, matrix(`[1,"110"],[3,"+Inf"]`, ""), "", 0},
 		{"peer with other sum", first, matrix(`[1,"200"],[3,"+Inf"]`, ""), "", 1},
 		{"peer with less data", first, matrix(`[1,"100"]`, ""), "", 1},
@@ -675,6 +684,8 @@ func TestCorpusReport(t *testing.T) {
 	}}
 	var out strings.Builder
 	r.write(&out, false, false)
+	// See corpusReport.totals for the columns of the first table. The second omits "same", which has neither a note nor
+	// a ratio beyond notableRatio.
 	require.Contains(t, out.String(), `
 | s | 1h | a | 2 | 0 | 4.00 | 1.00 | 1.00 | 1.00 | 100 | 1000 | 3000 |
 | s | 1h | b | 2 | 0 | 6.00 | 1.50 | 1.00 | 3.00 | 50.0 | 3000 | 3000 |

@@ -49,6 +49,7 @@ func TestUnregisteredSlotsRejected(t *testing.T) {
 	require.NoError(t, c.ensureRegistered(ctx))
 	require.NoError(t, c.markActive())
 	require.True(t, c.accepts(t, "z"), "all slots are accepted right after startup")
+	// After the handover period, the entry shrinks to the slots that the ingester owns or has samples of.
 	c.clockOffset = state.HandoverPeriod
 	require.NoError(t, c.registration.syncEntry(ctx))
 	require.Equal(t, slots.Of(tenantSlot("a"), tenantSlot("b"), tenantSlot("z")), c.entry(t).Held)
@@ -86,6 +87,7 @@ func TestJoinWaitsForPropagation(t *testing.T) {
 	require.False(t, c.accepts(t, "a"))
 	c.registration.restoreAnnounced()
 	require.False(t, c.accepts(t, "a"), "a restart must not skip the delay")
+	// After a restart, the delay counts from the file's modification time. Leave 200 ms for ensureRegistered to wait.
 	almostPropagated := time.Now().Add(200*time.Millisecond - c.cfg.propagationDelay())
 	require.NoError(t, os.Chtimes(c.registration.announcedFile(), almostPropagated, almostPropagated))
 	require.NoError(t, c.ensureRegistered(t.Context()))
@@ -145,6 +147,8 @@ func TestPartitionWithStaleRegistry(t *testing.T) {
 		c.updateViews(membership(numDown))
 		return c.current.Load().read.Members[0].Held.Len()
 	}
+	// Two unreachable ingesters could form a write quorum on their own. Once the propagation delay has passed, they may
+	// be accepting slots that this querier's copy of the registry does not show.
 	require.Less(t, heldSlots(1, 0), slots.Count)
 	require.Less(t, heldSlots(1, time.Minute), slots.Count, "one unreachable ingester cannot form a quorum")
 	require.Less(t, heldSlots(2, 0), slots.Count, "partition just started")

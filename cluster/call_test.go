@@ -66,6 +66,7 @@ func TestCallsToIngesters(t *testing.T) {
 	now := time.Now()
 	c.serve(t)
 	c.activeSince.Store(&now)
+	// This is beyond the default out-of-order window of seven days, so the ingester rejects the sample.
 	old := now.Add(-30 * 24 * time.Hour)
 	require.NoError(t, c.writeAt("a", now))
 	require.NoError(t, c.writeAt("a", old))
@@ -91,6 +92,7 @@ func TestCallReachesSuspectMember(t *testing.T) {
 	_, err := call(t.Context(), c.Cluster, m, memberClient.Tenants, &clusterpb.Empty{})
 	require.NoError(t, err)
 
+	// A dead member is still called for only ten seconds; see state.IsSuspect.
 	m.Since = m.Since.Add(-time.Minute)
 	_, err = call(t.Context(), c.Cluster, m, memberClient.Tenants, &clusterpb.Empty{})
 	require.EqualError(t, err, "i: unreachable")
@@ -117,6 +119,7 @@ func TestInvalidCalls(t *testing.T) {
 			require.Error(t, err)
 			_, err = s.CheckNoSamplesBefore(t.Context(), &clusterpb.NoSamplesRequest{Tenant: tc.tenant})
 			require.Error(t, err)
+			// Tenants takes no tenant. It fails in both cases because the Cluster has no ingester.
 			_, err = s.Tenants(t.Context(), &clusterpb.Empty{})
 			require.Error(t, err)
 			_, err = s.ReloadTombstones(t.Context(), &clusterpb.TenantRequest{Tenant: "../a"})

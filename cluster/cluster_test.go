@@ -174,6 +174,7 @@ func TestReadiness(t *testing.T) {
 	require.NoError(t, c.ReadyForNext(), "must not wait for a peer that is down")
 	v.Entries = nil
 	require.NoError(t, c.ReadyForNext(), "must not wait if no peer has data to protect")
+	// The survivor has uploaded its data for the loss at time 1, but queriers may not see the upload yet.
 	v.Entries = []registry.Entry{{Name: "survivor", Held: slots.Of(1), RecoveryUploads: map[string]int64{"i": 1}}}
 	require.ErrorContains(t, c.ReadyForNext(), "data loss")
 	c.clockOffset = 2 * time.Hour
@@ -205,10 +206,10 @@ func TestCheckDiscovery(t *testing.T) {
 	for _, tc := range []struct {
 		name       string
 		roles      gossip.Role
-		seen       members
-		read       *quorum.View
-		registered []string
-		candidates []slots.Member
+		seen       members        // The gossip membership.
+		read       *quorum.View   // The ingesters that queries would read.
+		registered []string       // The other ingesters in the bucket's registry.
+		candidates []slots.Member // The ingesters that writes could go to.
 		wantErr    string
 	}{
 		{name: "first ingester", roles: gossip.Ingester, seen: members{self}, read: hasIngesters, candidates: writable},
@@ -320,6 +321,7 @@ func TestAbortedLeaveResumesWrites(t *testing.T) {
 	require.NoError(t, c.write())
 	c.awaitState(t, gossip.Active)
 
+	// A member that is shutting down gossips the state Starting.
 	require.NoError(t, c.gossip.Update(func(s *gossip.Meta) { s.State = gossip.Starting }))
 	require.NoError(t, c.abortLeave())
 	require.Equal(t, gossip.Starting, c.awaitState(t, gossip.Starting).State, "an abort must not undo a shutdown")
@@ -421,7 +423,7 @@ func TestReregisterAfterPause(t *testing.T) {
 	require.NotNil(t, c.lookup(t, "i"))
 	require.NoError(t, registry.Remove(ctx, c.bucket, "i"))
 	now := c.cfg.Now()
-	c.detectPause(now.Add(-time.Second))
+	c.detectPause(now.Add(-time.Second)) // maxPause is 5s.
 	require.NoError(t, c.registration.syncEntry(ctx))
 	require.Nil(t, c.lookup(t, "i"), "a short pause triggers no write")
 	c.detectPause(now.Add(-10 * time.Second))

@@ -20,6 +20,7 @@ func TestDataLossWithFullDisk(t *testing.T) {
 	t.Parallel()
 	c := newMember(t)
 	ctx := t.Context()
+	// The member is the ingester "i". An empty registeredFile means that its disk is registered and has no loss.
 	c.put(t, registry.Entry{Name: "i", Held: slots.Of(1, 2)})
 	require.NoError(t, os.WriteFile(c.registration.registeredFile(), nil, 0o666))
 	tmpPath := c.registration.registeredFile() + ".tmp"
@@ -89,6 +90,7 @@ func TestRepeatedDataLossAccumulates(t *testing.T) {
 	first := c.cfg.Now().Add(-time.Hour)
 	c.registration.loss.Store(&localLoss{slots: slots.Of(1, 2), detectedAt: first, watermark: 1})
 	held := slots.Of(2, 3)
+	// Corruption affects the slots in the registry entry, which entrySlots caches.
 	c.registration.entrySlots.Store(&held)
 	require.NoError(t, c.registration.reportCorruption())
 	require.Equal(t, slots.Of(1, 2, 3), c.registration.loss.Load().slots)
@@ -113,6 +115,7 @@ func TestDataLossAfterYieldingName(t *testing.T) {
 	require.ErrorContains(t, c.registration.writeEntry(ctx), "has the same node name", "entry is the other process's")
 	require.Error(t, c.write(), "writes are stopped")
 
+	// The other process registers its own slots. Clearing the state in memory then stands in for a restart.
 	c.put(t, registry.Entry{Name: "i", Held: slots.Of(2, 3)})
 	c.nameHolder.Store(nil)
 	c.registration.loss.Store(nil)
@@ -122,6 +125,7 @@ func TestDataLossAfterYieldingName(t *testing.T) {
 	require.False(t, c.registration.loss.Load().detectedAt.Before(restartedAt))
 	stored, err := readLoss(c.registration.registeredFile())
 	require.NoError(t, err)
+	// On disk, the loss is still open-ended, as yieldName has recorded it.
 	require.Equal(t, slots.All(), stored.closeOpenEnded(noon, nil).slots, "no registry entry to limit the slots")
 }
 
@@ -198,6 +202,7 @@ func TestEmptyDiskLoss(t *testing.T) {
 	t.Parallel()
 	require.Nil(t, emptyDiskLoss(nil, noon), "not registered")
 	require.Nil(t, emptyDiskLoss(&registry.Entry{Held: slots.All(), Joining: true}, noon), "never active")
+	// An ingester without slots had nothing to lose.
 	require.Nil(t, emptyDiskLoss(&registry.Entry{}, noon))
 	repeatedLoss := emptyDiskLoss(&registry.Entry{
 		Held: slots.Of(1), Watermark: 6, Lost: slots.Of(2), LostAt: noon.Add(-time.Hour), LostWatermark: 5,
@@ -211,6 +216,7 @@ func TestEmptyDiskLoss(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, l, got)
 	}
+	// Invalid JSON, and two slot sets: one is not hexadecimal, and the other too short.
 	for _, content := range []string{"{", `{"lost":"zz"}`, `{"lost":"00"}`} {
 		require.NoError(t, os.WriteFile(file, []byte(content), 0o666))
 		_, err := readLoss(file)

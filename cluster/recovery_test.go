@@ -20,6 +20,7 @@ func TestDataLossRecovery(t *testing.T) {
 	ctx := t.Context()
 	now := c.cfg.Now()
 	registered := func(name string) *registry.Entry { return c.lookup(t, name) }
+	// uploads maps the name of each loss for which the peer has uploaded its data to the time of that loss.
 	putLostPeer := func(uploads map[string]int64) {
 		c.put(t, registry.Entry{
 			Name: "lost", Held: slots.All(), Lost: slots.All(), LostAt: now, Written: now, RecoveryUploads: uploads,
@@ -55,6 +56,8 @@ func TestDataLossRecovery(t *testing.T) {
 	c.resolveLosses(ctx)
 	require.NotNil(t, registered("abandoned"), `ingester "lost" has not uploaded its data yet`)
 	putLostPeer(map[string]int64{"abandoned": now.UnixMilli(), markerName("x"): now.UnixMilli()})
+	// From here on, clearing a loss takes two calls of resolveLosses, an hour apart. The first one that finds all
+	// uploads complete starts the wait.
 	c.cfg.VisibleAfter = time.Hour
 	refresh()
 	c.resolveLosses(ctx)

@@ -22,9 +22,10 @@ func TestEntryRecordsCompactor(t *testing.T) {
 		require.NoError(t, err)
 		return e.HasCompactor
 	}
+	// A zero RegistryReadAt means that the member has not read the registry yet.
 	require.False(t, recorded(state.State{}))
 	require.True(t, recorded(state.State{RegistryReadAt: time.Now(), HasCompactor: true}))
-	c.registration = newRegistration(c.Cluster)
+	c.registration = newRegistration(c.Cluster) // Simulates the restart.
 	require.True(t, recorded(state.State{}))
 	require.False(t, recorded(state.State{RegistryReadAt: time.Now()}))
 }

@@ -32,6 +32,8 @@ func newStandalone(bkt objstore.Bucket, dir string, nowMillis int64) *Standalone
 func TestStandaloneReportsLossWithoutWriting(t *testing.T) {
 	t.Parallel()
 	bkt := objstore.NewInMemBucket()
+	// An earlier disk had uploaded all samples before time 1, its watermark. A process starts on an empty disk at time
+	// 2, so the time in between is lost. The argument of sync is the current watermark.
 	require.NoError(t, bkt.Upload(t.Context(), standaloneObject, strings.NewReader(`{"watermark":1}`)))
 	s := newStandalone(unwritableBucket{bkt}, t.TempDir(), 2)
 	for range 2 {
@@ -49,7 +51,7 @@ func TestStandaloneKeepsLostRanges(t *testing.T) {
 	s := newStandalone(bkt, dir, 10)
 	require.NoError(t, s.ReportLoss(series.LostRange{From: 1, To: 3}))
 	require.NoError(t, s.ReportLoss(series.LostRange{From: 2, To: 4}))
-	require.Error(t, s.Ready())
+	require.Error(t, s.Ready()) // The bucket has no record of this disk until the first sync.
 	want := []series.LostRange{{From: 1, To: 4}}
 	s = newStandalone(bkt, dir, 20)
 	require.Equal(t, want, s.LostRanges())

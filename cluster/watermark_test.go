@@ -92,6 +92,7 @@ func TestWatermarkUnknownAfterRestart(t *testing.T) {
 	t.Parallel()
 	c := newMember(t)
 	ctx := t.Context()
+	// The file says that an earlier process has registered, so ensureRegistered succeeds without the bucket.
 	require.NoError(t, os.WriteFile(c.registration.registeredFile(), nil, 0o666))
 	require.NoError(t, c.registration.announce(slots.All()))
 	c.bucket.Bucket = failingBucket{c.bucket.Bucket}
@@ -216,6 +217,7 @@ func TestWatermarkAfter(t *testing.T) {
 		{name: "lowered since the sync", cached: &entry{Watermark: 11}, current: &entry{Watermark: 5}, want: false},
 		{name: "no watermark", cached: &entry{}, current: &entry{}, want: false},
 		{
+			// After a data loss, LostWatermark, the watermark at the time of the loss, must be later too.
 			name:    "loss affects the query",
 			cached:  &entry{Watermark: 11},
 			current: &entry{Watermark: 11, Lost: lost, LostWatermark: 10},

@@ -36,7 +36,8 @@ func (env *testEnv) retained(resolution int64) []*block.Manifest {
 	})
 }
 
-// exceptImported is a retention rule that leaves the days open to the backfill of one team.
+// exceptImported expires the raw samples of all teams but "imported". Only that team can then be backfilled, because
+// samples are never added to an expired series while its aggregates exist.
 const exceptImported = `{team!="imported"} raw 1d, downsampled forever`
 
 const century = 100 * 365 * 24 * time.Hour
@@ -78,6 +79,7 @@ func TestLateSamplesOfExpiredSeries(t *testing.T) {
 	env.advance()
 	require.Equal(t, 6., env.seriesDays())
 	require.Equal(t, []string{"util/home", "util/imported"}, env.seriesIn(env.liveBlocks()))
+	// The day is held back from merging, because the late samples of util/home cannot be added to its aggregates.
 	require.Equal(t, 1., testutil.ToFloat64(env.c.metrics.heldDays))
 	require.Equal(t, 1, strings.Count(log.String(), `team=\"home\"`), log.String())
 
@@ -191,6 +193,7 @@ func TestBackfillWithCorruptDownsampledBlock(t *testing.T) {
 		return !strings.Contains(key, "/retention/") && !strings.Contains(key, "/month/")
 	}
 	env.applyRules("{} raw 1d, downsampled forever")
+	// Object 0 is the series table, and object 1 a data file.
 	object := env.retained(hour)[0].Objects(tenant)[1]
 	require.NoError(t, env.bucket.Upload(t.Context(), object, strings.NewReader("corrupt")))
 	env.c.opts.Owns = func(string) bool { return true }
@@ -212,6 +215,7 @@ func TestBackfillAfterTombstone(t *testing.T) {
 	env.advance()
 	env.importSeries(tomb, 0, 24, "temp/a")
 	env.advance()
+	// The deduplicated util, and the imported temp.
 	require.EqualValues(t, 2*1440, env.dailyBlock("team").Samples)
 }
 
@@ -223,6 +227,7 @@ func TestBackfillWithWrongReplicaLabel(t *testing.T) {
 	env.advance()
 	env.c.opts.ReplicaLabels = func(string) []string { return nil }
 	env.advance()
+	// The initial 6 series-days, and 2 of other/home.
 	require.Equal(t, 8., env.seriesDays())
 }
 

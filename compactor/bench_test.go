@@ -54,6 +54,7 @@ func BenchmarkMerge(b *testing.B) {
 			require.NoError(b, err)
 			j.period = view.days[0]
 			for b.Loop() {
+				// Write shard 0, the only one. Nothing is committed, so each iteration merges the same inputs.
 				_, err := c.newTask(view, j).write(b.Context(), 0, nil)
 				require.NoError(b, err)
 			}

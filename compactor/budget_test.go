@@ -36,6 +36,8 @@ func newRealEnv(t *testing.T, dataset string, interval time.Duration) *testEnv {
 }
 
 // newBudgetedEnv uploads series as daily blocks.
+// Unlike in most tests, the compactor may omit metrics from aggregates to stay within a size budget. Such a block is
+// Partial.
 func newBudgetedEnv(t *testing.T, series []realdata.Series) *testEnv {
 	dir, err := realdata.WriteBlock(t.Context(), t.TempDir(), series)
 	require.NoError(t, err)
@@ -122,8 +124,10 @@ func TestRetentionOfOmittedMetrics(t *testing.T) {
 	}{
 		{15 * time.Second, `{} raw 1d, downsampled 1y`, true},
 		{15 * time.Second, `{__name__="cpu_load"} raw 1d, downsampled 1y`, false}, // All metrics would outweigh one.
+		// With at most one sample per 5m interval, aggregates are larger than the samples.
 		{5 * time.Minute, `{} raw 1d, downsampled 1y`, false},
 		{30 * time.Minute, `{} raw 1d, downsampled 1y`, false},
+		// The aggregates have expired too, so nothing has to replace the samples.
 		{30 * time.Minute, `{} raw 1d, downsampled 2d`, true},
 	} {
 		t.Run(fmt.Sprint(c.interval, " ", c.rule), func(t *testing.T) {

@@ -19,6 +19,8 @@ import (
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
 
+// Readers fall back to the manifest's backup and report the damage, and the compactor repairs it. Here and below, a
+// second run three hours after the first passes the deletion delay (2 hours) of the blocks that the first has retired.
 func TestDamagedManifestIsRestored(t *testing.T) {
 	for _, tc := range []struct {
 		name   string
@@ -130,6 +132,7 @@ func TestNothingIsDeletedWhileTheCatalogIsDamaged(t *testing.T) {
 				require.NoError(t, bucket.Delete(t.Context(), env.bucket, catalog.CommitName(tenant, n)))
 			}
 			before := env.objectsWith("")
+			// Unlike c, this compactor has never seen the commits that are now missing.
 			diskless := env.newCompactor(afterWait)
 			for days := 1; days < 30; days += 8 {
 				env.compactAt(c, afterWait.AddDate(0, 0, days))
@@ -144,6 +147,7 @@ func TestNothingIsDeletedWhileTheCatalogIsDamaged(t *testing.T) {
 func TestUndoWindowCountsRunningTime(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket()}
 	env.uploadSeries(0, 24, "util/home", "util/guests")
+	// Delete one of the two series of 1440 samples, with an undo window of five hours.
 	env.deleteTeamAfter(5*time.Hour, "guests", 0, 24, time.Now())
 	// Each compactor runs for one of the five hours of the window, while its wall clock jumps by a year.
 	for restarts := range 5 {

@@ -238,6 +238,7 @@ func (b *crashingBucket) Delete(ctx context.Context, name string) error {
 func TestCrashRecovery(t *testing.T) {
 	env := newReplicatedEnv(t, newMemBucket())
 	healthy := env.bucket.Bucket
+	// Crash during the merge, each time after a different number of writes.
 	for step := 0; len(env.liveBlocks()) > 1; step++ {
 		require.Less(t, step, 300)
 		env.bucket.Bucket = &crashingBucket{Bucket: healthy, remaining: step % 12}
@@ -245,6 +246,7 @@ func TestCrashRecovery(t *testing.T) {
 		env.bucket.Bucket = healthy
 		env.requireSamples()
 	}
+	// Crash during the cleanup. The compactor is reused, because it measures deletion delays by its own uptime.
 	c := env.newCompactor(afterWait)
 	for step := 0; env.countRawObjects() > 4; step++ { // Until only the four objects of the daily block remain.
 		require.Less(t, step, 300)
@@ -295,6 +297,7 @@ func (env *testEnv) modifyObject(object string, f func([]byte) []byte) {
 }
 
 // Three ingesters must not outvote an imported day, which has a single source.
+// The first block counts as such a day because its samples span 20 hours; see voteWeight in package scan.
 func TestResentValuesDoNotChangeADay(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket(), want: map[string]string{}}
 	ls := labels.FromStrings("__name__", "x")

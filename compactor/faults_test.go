@@ -174,6 +174,7 @@ func (sim *simulation) writeTSDBBlock(from time.Time, length time.Duration, back
 	dir := blocktest.Write(sim.t, func(app storage.AppenderV2) {
 		add := func(ls labels.Labels, k int, isHistogram bool) {
 			ts := from.Add(length*time.Duration(k)/3 + offset).UnixMilli()
+			// The value depends only on the time, so overlapping blocks agree on it.
 			v := float64(ts / 1000)
 			text := fmt.Sprint(v)
 			var hist *histogram.Histogram
@@ -195,6 +196,7 @@ func (sim *simulation) writeTSDBBlock(from time.Time, length time.Duration, back
 			}
 		}
 	})
+	// Replace the block's random ULID with one from the simulation's clock and seed.
 	name := filepath.Join(dir, bucket.MetaFile)
 	data, err := os.ReadFile(name)
 	require.NoError(sim.t, err)
@@ -209,6 +211,7 @@ func (sim *simulation) writeTSDBBlock(from time.Time, length time.Duration, back
 	return dir
 }
 
+// sampleKey omits the replica label, so that a sample has the same key before and after deduplication.
 func sampleKey(ls labels.Labels, ts int64) string {
 	return fmt.Sprint(labels.NewBuilder(ls).Del("replica").Labels(), ts)
 }
@@ -254,6 +257,8 @@ func (sim *simulation) corruptBlock() {
 	intact := slices.DeleteFunc(sorted(l.All()), func(m *block.Manifest) bool {
 		return m.Resolution > 0 || catalog.Fetch(sim.t.Context(), sim.bucket, tenant, "", m) != nil
 	})
+	// A disposable block is a temporary copy that speeds up queries until its day is compacted. It covers no other
+	// block.
 	received := slices.DeleteFunc(slices.Clone(intact), func(m *block.Manifest) bool { return m.Disposable })
 	for _, i := range sim.rng.Perm(len(intact)) {
 		victim := intact[i]
@@ -263,6 +268,7 @@ func (sim *simulation) corruptBlock() {
 			continue
 		}
 		object := victim.Objects(tenant)[0]
+		// Deleting a file that two blocks share would corrupt both.
 		if slices.ContainsFunc(intact, func(m *block.Manifest) bool {
 			return m != victim && slices.Contains(m.Objects(tenant), object)
 		}) {

@@ -28,8 +28,11 @@ import (
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
 
-// A block in these tests consists of three objects, including its manifest, so countRawObjects returns 3 per block.
-// uploadRange writes 24 samples.
+// A block in these tests has three objects, which Manifest.Objects lists in this order: the series table, a data file
+// and the manifest. countRawObjects thus returns 3 per block. uploadRange writes 24 samples.
+//
+// testDay is three days ago, but wait periods count from the creation of a block, by the real clock. Most tests
+// therefore compact at times after time.Now. A replaced block keeps its objects until a pass some hours later.
 
 // uploadRange uploads one series for the given 2h range of testDay.
 func (env *testEnv) uploadRange(rangeIdx int, gpu string) {
@@ -103,6 +106,7 @@ func TestDailyBlockLifecycle(t *testing.T) {
 	require.Len(t, first.Sources, 12)
 	require.Equal(t, 13*3, env.countRawObjects(), "12 inputs and one output, with three objects each")
 
+	// This adds a twelfth to the day. Anything under 10% is a small merge.
 	env.uploadRange(3, "1")
 	require.Nil(t, env.dailyBlock(), "backfill is not merged yet")
 	env.compactAt(c, soon)
@@ -145,6 +149,7 @@ func TestHAReplicaRetention(t *testing.T) {
 	env.compactAt(c, now.Add(4*time.Hour))
 	require.Equal(t, 12, env.countRawObjects(), "two days with two versions each, and three objects per block")
 
+	// At hidden, the compactor begins to drop the first day's HA replicas, which can be undone until final.
 	hidden := testDay.Add(24*time.Hour + c.cfg.HAReplicaRetention + 1)
 	final := hidden.Add(catalog.DefaultUndoWindow)
 	env.compactAt(c, hidden)
@@ -390,6 +395,7 @@ func TestMergeWithSharedSource(t *testing.T) {
 		require.NoError(t, err)
 		meta, err := bucket.ParseMeta(data)
 		require.NoError(t, err)
+		// Each block has a source of its own and one that both share, which makes three.
 		meta.Compaction.Sources = []ulid.ULID{{0, 1, ingester}, {0, 2}}
 		require.NoError(t, bucket.WriteMeta(meta, dir))
 		buildtest.Upload(t, env.bucket, tenant, dir, "replica")

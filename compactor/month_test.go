@@ -64,13 +64,14 @@ func TestMonthlyBlock(t *testing.T) {
 	require.NoError(t, err)
 	c.opts.Retention = retention.Fixed(rules)
 	env.compactAt(c, after(7))
-	env.compactAt(c, after(15))
+	env.compactAt(c, after(15)) // Past the undo window of 7 days.
 	require.Equal(t, []string{"debug/home"}, env.seriesIn(env.liveBlocks()))
 	env.uploadSeries(int(startHour)+24, 1, "debug/imported")
 	require.EqualValues(t, 9*1440+120-180, env.compactMonth(c, after(16)).Samples, "aggregates must outlive raw data")
 	env.deleteTeam("guests", startHour, startHour+72, after(16))
 	m = env.compactMonth(c, after(17))
 	require.EqualValues(t, 6*1440+120, m.Samples)
+	// Label sets exclude the metric name, so the teams home and imported make two.
 	require.Equal(t, 2, m.LabelSets, "the purged series must no longer be listed in the block")
 
 	// The 1h aggregates are deleted 200 days and a grace period after the end of the month, not after each day.
@@ -179,7 +180,7 @@ func TestReplicaLabelChangeAfterExpiry(t *testing.T) {
 func TestReplicaLabelChangeDelaysExpiry(t *testing.T) {
 	env := newMonthEnv(t, "{} raw 1y, downsampled forever")
 	env.c.opts.ReplicaLabels = func(string) []string { return []string{"team"} }
-	// The compactor that owns the other jobs is down.
+	// This compactor owns retention, but not the jobs that would replace the aggregates. Their owner is down.
 	env.c.opts.Owns = func(key string) bool { return key == tenant || strings.HasPrefix(key, tenant+"/retention/") }
 	env.applyRules("{} raw 1d, downsampled forever")
 	require.Len(t, env.seriesIn(env.liveBlocks()), 3)
@@ -194,7 +195,7 @@ func TestBackfillAfterExpiry(t *testing.T) {
 	env := newMonthEnv(t, exceptImported)
 	env.uploadSeries(int(env.startHour), 48, "util/imported")
 	env.advance()
-	require.Equal(t, 8., env.seriesDays())
+	require.Equal(t, 8., env.seriesDays()) // 6 initially, plus 2 imported.
 	require.Equal(t, []string{"util/imported"}, env.seriesIn(env.liveBlocks()))
 }
 

@@ -15,6 +15,10 @@ import (
 	"github.com/varvedb/varve/pkg/bucket"
 )
 
+// A disposable copy speeds up queries of a 2h range until its day is compacted. At resolution 0 it holds the
+// deduplicated samples. Otherwise it holds a projection: the value of each series every five minutes. A masked sample
+// is still stored, but hidden by a tombstone. See oracle_test.go for the oracle.
+
 // compareCopies checks that each disposable copy that a query may read has exactly the visible samples of its range.
 func (o *oracle) compareCopies(visible map[sample]bool) {
 	if len(o.listing.Disposable) == 0 {
@@ -66,6 +70,7 @@ func (o *oracle) checkErasedFromCopies(op catalog.Operation) {
 			o.check(!isErased(s), "%s has completed, but %s still has %v", op, m.Name(), s)
 		}
 	}
+	// For coverage, count the copies that once stored such a sample. o.copies remembers deleted ones too.
 	for _, stored := range o.copies {
 		if slices.ContainsFunc(slices.Collect(maps.Keys(stored)), isErased) {
 			o.totals["erased copy"]++

@@ -45,6 +45,7 @@ func (s sample) in(tr block.TimeRange) bool { return s.T >= tr.From && s.T < tr.
 
 func (s sample) isMaskedIn(m *block.Manifest) bool {
 	return slices.ContainsFunc(m.Tombstones(), func(t *block.Tombstone) bool {
+		// The simulation's tombstones have one selector, whose only matcher is the metric name.
 		return s.in(t.TimeRange()) && t.Series[0][0].Value == s.Metric
 	})
 }
@@ -61,6 +62,7 @@ type fate struct {
 	expired bool
 }
 
+// mask selects the samples that a deletion or a replacing backfill hides.
 type mask struct {
 	metric string
 	block.TimeRange
@@ -109,6 +111,7 @@ func (o *oracle) count(event string, details ...any) {
 	o.events = append(o.events, fmt.Sprint(o.now, " ", event, details))
 }
 
+// add records new samples. backfill is the ID of the operation that wrote them, or 0 for an ordinary upload.
 func (o *oracle) add(samples []sample, backfill int64) {
 	for _, s := range samples {
 		o.samples[s] = &fate{addedBy: backfill, maskedBy: map[int64]bool{}}
@@ -165,6 +168,7 @@ func (o *oracle) Delete(ctx context.Context, name string) error {
 	return o.InMemBucket.Delete(ctx, name)
 }
 
+// Upload stores an object. If the object is a commit of the catalog, Upload also advances the model and checks it.
 func (o *oracle) Upload(ctx context.Context, name string, r io.Reader, options ...objstore.ObjectUploadOption) error {
 	if err := o.InMemBucket.Upload(ctx, name, r, options...); err != nil {
 		return err
@@ -259,12 +263,14 @@ func (o *oracle) compare() {
 		}
 	}
 	for s := range visible {
+		// A deduplicated sample is visible before it joins the model, but only in place of its replicas.
 		merged := s.Metric == "ha" && s.Replica == "" && !visible[sample{Metric: s.Metric, Replica: "a", T: s.T}]
 		o.check(o.samples[s] != nil || merged, "%v has appeared", s)
 	}
 }
 
 // isDeduplicated reports whether the deduplication of a sample's day is final.
+// The model has "ha" samples without a replica only from then on. Late samples of such a day get no undo window.
 func (o *oracle) isDeduplicated(late sample) bool {
 	return slices.ContainsFunc(slices.Collect(maps.Keys(o.samples)), func(s sample) bool {
 		return s.Metric == "ha" && s.Replica == "" && s.in(o.format.ranges().Day(late.T))
@@ -276,7 +282,8 @@ func (o *oracle) visible(bkt objstore.Bucket, l catalog.Listing) (map[sample]boo
 	return o.format.read(o.ctx, bkt, l.WithoutDroppedReplicas().Periods(catalog.PeriodOptions{}).Visible(nil).Raw())
 }
 
-// unfinished describes work that is left for a compactor.
+// unfinished describes work that is left for a compactor, or returns "": something pending in the catalog, an orphaned
+// object, or a block that has not been merged into its day.
 func (o *oracle) unfinished() string {
 	v := o.listing.Version
 	if len(v.Waiting())+len(v.Garbage)+len(v.Active(catalog.KindDeletion)) > 0 {

@@ -131,6 +131,8 @@ func parseSources(names string, created float64) []ulid.ULID {
 	return ids
 }
 
+// parseBlock parses a line such as "a+b [0,2) created=3 ha-replicas": the sources, the time range and creation time in
+// hours, and any options.
 func parseBlock(t *testing.T, line string) *block.Manifest {
 	t.Helper()
 	var sources string

@@ -55,6 +55,7 @@ func (env *testEnv) importSeries(exempt *block.Tombstone, from, hours int, serie
 	source.uploadSeries(from, hours, series...)
 	for _, m := range source.liveBlocks() {
 		require.NoError(env.t, catalog.Fetch(ctx, source.bucket, tenant, dir, m))
+		// A tombstone does not mask a block that lists its ID as a source.
 		m.Sources = slices.SortedFunc(slices.Values(append(m.Sources, exempt.ID)), ulid.ULID.Compare)
 		require.NoError(env.t, catalogtest.Upload(ctx, env.bucket, tenant, dir, m))
 	}
@@ -222,7 +223,7 @@ func TestCancelRestoresAllResolutions(t *testing.T) {
 	require.NoError(t, catalogtest.Update(t.Context(), env.bucket, tenant, catalog.Undo(tomb.ID.String())))
 	env.advance()
 	require.Equal(t, []string{"util/guests", "util/home"}, env.seriesIn(env.liveBlocks()))
-	require.Equal(t, 6., env.seriesDays())
+	require.Equal(t, 6., env.seriesDays()) // Three series for two days. The aggregates of debug remain.
 }
 
 // While a deletion is pending, samples that were imported after it stay apart from those that it masks.
@@ -283,7 +284,7 @@ func TestDeletionBeforeReplicaLabelChange(t *testing.T) {
 	for range 3 {
 		env.advance()
 	}
-	require.EqualValues(t, 720, env.dailyBlock("team").Samples)
+	require.EqualValues(t, 720, env.dailyBlock("team").Samples) // Only the 12 hours of util/a remain.
 }
 
 // A tombstone stays active for as long as an ingester may have samples that it masks.
@@ -328,6 +329,8 @@ func TestDeletionAcrossGapDay(t *testing.T) {
 }
 
 // A day that is held back because of late samples does not delay deletions on the other days of its month.
+// A day is held if samples arrive for a series whose raw samples have expired, here util/guests. newMonthEnv stores the
+// teams home, guests and secret for two days, which makes 6 series-days.
 func TestDeletionBesideHeldDay(t *testing.T) {
 	env := newMonthEnv(t, `{team="guests"} raw 1d, downsampled forever`)
 	env.uploadSeries(int(env.startHour), 11, "util/guests")
@@ -350,6 +353,7 @@ func TestDeletionOnHeldDay(t *testing.T) {
 	require.Equal(t, []string{"util/guests", "util/home"}, env.seriesIn(env.liveBlocks()))
 	require.Equal(t, 4., env.seriesDays())
 
+	// Deleting the late samples releases the day.
 	env.deleteTeam("guests", env.startHour, env.startHour+24, env.now)
 	env.advance()
 	env.advance()

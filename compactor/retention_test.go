@@ -90,6 +90,9 @@ func TestRetention(t *testing.T) {
 	res5m, res1h := 5*time.Minute, time.Hour
 	all := []string{"debug/home", "util/guests", "util/home"}
 
+	// The grace period, or undo window, starts at the pass that first sees data expired. So each expiry takes two
+	// passes, 7 days apart: days 8 and 15 for debug, 31 and 38 for guests, and 366 and 373 for the remaining raw
+	// samples.
 	compactAfter(3)
 	require.Equal(t, all, env.seriesIn(env.liveBlocks()))
 	require.Equal(t, map[time.Duration][]string{res5m: all, res1h: all}, env.seriesByResolution())
@@ -126,7 +129,8 @@ func TestRetention(t *testing.T) {
 	require.LessOrEqual(t, env.countRawObjects(), 3, "superseded blocks must be deleted")
 }
 
-// The catalog has rules with a period for each resolution, and the flags have their translation.
+// The catalog has recorded rules in the old syntax, with a period for each resolution. Switching the flags to the same
+// rules in the current syntax must not restart the undo window.
 func TestTranslatedRulesKeepUndoWindow(t *testing.T) {
 	// The second rule was generated for an alias. The translation needs none.
 	oldTexts := []string{`old raw 1d, 5m 1y`, `{__name__="new"} raw 1d, 5m 1y, 1h 1y`, `{} raw 1d, 5m 90d, 1h 1y`}
@@ -174,6 +178,7 @@ func TestMixedSeriesOutlastDeduplication(t *testing.T) {
 	for _, shards := range []int{1, 4} {
 		t.Run(fmt.Sprint("shards=", shards), func(t *testing.T) {
 			env := &monthEnv{testEnv: &testEnv{t: t, bucket: newMemBucket()}, now: time.Now()}
+			// The start of an earlier month, in hours since testDay, and thus negative.
 			start := int((block.MonthRange(testDay.AddDate(0, 0, -70).UnixMilli()).From - testDay.UnixMilli()) / hour)
 			env.c = env.newCompactor(env.now)
 			env.c.cfg.MinShards = shards
@@ -207,12 +212,14 @@ func TestManyMixedMetrics(t *testing.T) {
 	env.c = env.newCompactor(env.now)
 	env.c.opts.ReplicaLabels = func(string) []string { return []string{"team"} }
 	series := []string{"debug/a", "util/a"}
+	// One more than maxListedMetrics in package retention.
 	for i := range 101 {
 		series = append(series, fmt.Sprintf("load%d/a", i), fmt.Sprintf("load%d/", i))
 	}
 	env.uploadSeries(0, 1, series...)
 	env.applyRules("debug raw 1d", "{} raw 1d, downsampled 1y")
 	env.advance()
+	// debug/a is gone, because raw samples are exempt only while their aggregates are retained.
 	require.ElementsMatch(t, series[1:], env.seriesIn(env.liveBlocks()))
 
 	loads := block.Selector{labels.MustNewMatcher(labels.MatchRegexp, "__name__", "load.*")}

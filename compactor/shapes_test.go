@@ -79,7 +79,7 @@ func TestShapes(t *testing.T) {
 				buildtest.Upload(t, bkt, tenant, dir)
 			}
 			env.compactAt(env.newCompactor(afterWait), afterWait)
-			require.Len(t, env.downsampledBlocks(), 2)
+			require.Len(t, env.downsampledBlocks(), 2) // 5m and 1h.
 			compacted := allocatedMiB()
 			got, names := readWithMasks(t, env)
 			writing := compacted - start

@@ -36,6 +36,7 @@ func fleetSeries(metric string, extra ...string) (all []labels.Labels) {
 
 // uploadShards uploads a 2h range, counted from testDay, as a block with the given number of shards. Series with the
 // label histogram="true" have native histograms.
+// Each series gets 12 samples, which are added to env.want.
 func (env *testEnv) uploadShards(shards, rangeIdx int, series []labels.Labels) {
 	if env.want == nil {
 		env.want = map[string]string{}
@@ -72,6 +73,7 @@ func (env *testEnv) objectsWith(substring string) []string {
 func byReplica(string) []string { return []string{"replica"} }
 
 // ownsShards returns an Options.Owns for the given shards of all jobs. The owner of shard 0 also cleans up.
+// The key of a shard is "<tenant>/<job>/<shard>", and that of the cleanup is the tenant alone.
 func ownsShards(shards ...int) func(string) bool {
 	return func(key string) bool {
 		return slices.ContainsFunc(shards, func(i int) bool {
@@ -144,6 +146,7 @@ func TestJobResumes(t *testing.T) {
 				env.compactAt(first, afterWait.Add(3*hours*time.Hour))
 			}
 			require.Len(t, env.objectsWith("/staged/"), 3)
+			// Shards 0 to 2 are staged: written, but not yet published. That leaves shard 3, and any that is damaged here.
 			want := 1
 			if loss != "" {
 				require.NoError(t, bucket.WriteObject(t.Context(), env.bucket, env.objectsWith(loss)[0], []byte("x")))
@@ -172,6 +175,7 @@ func TestNewerShardIsLeftAlone(t *testing.T) {
 	c.opts.Owns = ownsShards(0, 1)
 	c.opts.Catalog.UndoWindow = 0
 	env.compactAt(c, afterWait)
+	// A newer release seems to have staged this shard. Neither it nor any file that it may refer to can be removed.
 	const manifest = `{"version":2}`
 	hash := sha256.Sum256([]byte(manifest))
 	name := env.objectsWith("/staged/")[0]
@@ -217,6 +221,7 @@ func TestCorruptShardDoesNotStallCompactors(t *testing.T) {
 	})
 	env.uploadShards(4, 0, fleetSeries("x"))
 	env.uploadShards(4, 1, fleetSeries("x"))
+	// Range 0 has been uploaded twice, so an intact block has the samples of the corrupt one.
 	compactors := []*Compactor{env.newCompactor(afterWait), env.newCompactor(afterWait)}
 	compactors[0].opts.Owns = ownsShards(0, 2)
 	compactors[1].opts.Owns = ownsShards(1, 3)
@@ -280,6 +285,7 @@ func TestPurgeRewritesOneShard(t *testing.T) {
 	env.requireSamples()
 	env.requireNoOrphans()
 	touched := int((&encoding.Hasher{}).ID(series[0]).ShardIndex(4))
+	// These are the raw day, its deduplicated copy, and the 5m and 1h blocks. Each has lost one of the 16 nodes.
 	require.Len(t, current(), 4)
 	for i, m := range current() {
 		require.True(t, m.HasSource(tomb.ID))
@@ -302,11 +308,13 @@ func TestCleanupKeepsReusedShards(t *testing.T) {
 	writer.cfg.HAReplicaRetention = 1000 * 24 * time.Hour
 	env.compactAt(writer, afterWait)
 	tomb := env.deleteFirstNode()
+	// Run only the purge, which is a rewriteJob and has a retention key. The day is not deduplicated again yet.
 	writer.opts.Owns = func(key string) bool { return strings.Contains(key, "/retention/") }
 	env.compactAt(writer, afterWait)
 
 	later := afterWait.Add(3 * time.Hour)
 	writer.opts.Owns = func(key string) bool { return key != tenant }
+	// At the cleaner's first transfer, the writer runs its remaining jobs, and publishes the replacement.
 	var once sync.Once
 	cleaner := env.observedCompactor(func(string, bool) { once.Do(func() { env.compactAt(writer, later) }) })
 	cleaner.opts.ReplicaLabels = byReplica
@@ -318,7 +326,7 @@ func TestCleanupKeepsReusedShards(t *testing.T) {
 	require.NoError(t, catalog.Fetch(t.Context(), env.bucket, tenant, "", env.dailyBlock("replica")))
 }
 
-// What only one shard has still decides how all shards are stored.
+// A second HA replica or a native histogram in just one shard determines how all shards are stored.
 func TestShardsAgree(t *testing.T) {
 	for node := range 4 {
 		t.Run(fmt.Sprint("node=", node), func(t *testing.T) {
@@ -356,6 +364,7 @@ func TestDeduplicateByShardLabel(t *testing.T) {
 
 func TestMonthOfDifferentShardCounts(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket()}
+	// first is the index of the month's first 2h range, relative to testDay. A day has 12 ranges.
 	first := int(block.MonthRange(testDay.UnixMilli()).From-testDay.UnixMilli()) / int(2*hour)
 	for day, shards := range []int{1, 4, 2} {
 		env.uploadShards(shards, first+12*day, fleetSeries("x"))

@@ -60,7 +60,8 @@ func TestSimulation(t *testing.T) {
 	}
 }
 
-// TestSimulationOfOpenDay is like TestSimulation, but its histories begin on a day whose ranges get disposable copies.
+// TestSimulationOfOpenDay is like TestSimulation, but its histories begin on a day that has not ended. The compactor
+// makes disposable (deduplicated or projected) copies of that day's blocks; see planCopies.
 func TestSimulationOfOpenDay(t *testing.T) {
 	first, _ := strconv.ParseUint(os.Getenv("VARVE_SEED"), 10, 64)
 	n := 100
@@ -99,7 +100,7 @@ type world struct {
 	faults     bool
 	serial     int64
 
-	baseRanges []int64 // The ranges that get samples, counted from simStart.
+	baseRanges []int64 // The base ranges (twelve per day) that get samples, counted from simStart.
 	minShards  int
 	isDayOpen  bool // The clocks stand still on the second day, although time passes.
 
@@ -180,7 +181,8 @@ func (w *world) act() {
 	}
 }
 
-// changeFlags picks rules under which the samples have expired, or do so only if a clock is wrong.
+// changeFlags picks retention rules and replica labels. The samples are usually about 40 days old, so they expire under
+// "raw 1d". Under "raw 1y", they seem to have expired to a process whose clock is two years ahead.
 func (w *world) changeFlags() {
 	w.retention, _ = retention.Parse(oneOf(w, nil, []string{"debug raw 1d"}, []string{"debug raw 1y"}))
 	w.replicaLabels = oneOf(w, nil, []string{"replica"})
@@ -358,7 +360,7 @@ func (w *world) pickRange() block.TimeRange {
 	return r.Base(r.Day(simStart.UnixMilli()).From + int64(r)*oneOf(w, w.baseRanges...))
 }
 
-// newID returns an ID that is old enough for any merge.
+// newID returns a unique ID. Its timestamp is in 1970, so that no merge waits for a block with that source to age.
 func (w *world) newID() ulid.ULID {
 	w.serial++
 	return ulid.MustNew(uint64(w.serial), nil)
@@ -388,7 +390,7 @@ func (w *world) update(p *process, m *block.Manifest, edit catalog.Edit, effect 
 func (w *world) upload(p *process) {
 	tr := w.pickRange()
 	id := w.newID()
-	t := tr.From + w.serial
+	t := tr.From + w.serial // No other upload has this timestamp.
 	samples := []sample{{"x", "", t}, {"rule", "", t}, {"debug", "", t}, {"ha", "a", t}, {"ha", "b", t}}
 	m, err := w.format.write(w.ctx, p, &block.Manifest{From: tr.From, To: tr.To, Sources: []ulid.ULID{id}}, samples)
 	if err == nil {
@@ -470,6 +472,7 @@ func (w *world) read(p *process) {
 func (w *world) backUp(p *process) {
 	start := w.listing.Version.Number
 	dst := catalog.New(w.backups)
+	// Keep either all backups (0) or only the newest (1).
 	s, _, err := backup.Backup(w.ctx, p.catalog, dst, w.rng.IntN(2), backup.Options{})
 	if err != nil || start == 0 {
 		return

@@ -94,6 +94,7 @@ func TestWorkspaceHoldsOnlyCurrentFiles(t *testing.T) {
 	require.EqualValues(t, metrics*inputs*70_000, env.dailyBlock().Samples)
 	require.LessOrEqual(t, peak, 2*inputs+1, "a series table and a data file per input, and an output")
 	for _, m := range shipped {
+		// The Parquet files come first. The manifest, which is last, is not observed.
 		for _, name := range m.Objects(tenant)[:len(m.Files())] {
 			require.Equal(t, 1, downloads[name], name)
 		}
@@ -107,6 +108,7 @@ func TestJobLeavesDiskSpace(t *testing.T) {
 	c.cfg.MinFreeDisk = 1 << 60
 	_, _, err := c.compactTenant(t.Context(), tenant, &tenantState{})
 	require.ErrorContains(t, err, "insufficient disk space")
+	// A full disk must not be blamed on the input blocks.
 	require.Empty(t, c.corrupt)
 }
 
@@ -174,6 +176,7 @@ func TestCleanupSparesActiveUploads(t *testing.T) {
 		file := func(n int, id string) string { return fmt.Sprintf("resolution=raw/%032d.%s.parquet", n, id) }
 		active := upload(file(99, "aa"))
 		abandoned := upload(file(99, "bb"))
+		// Varve generates no such name, so cleanup must leave the file alone.
 		foreign := upload("resolution=raw/mine.parquet")
 		for hour := range 10 {
 			upload(file(hour, "aa"))
@@ -189,6 +192,7 @@ func TestCleanupSparesActiveUploads(t *testing.T) {
 
 func TestFailingJobLeavesNoFiles(t *testing.T) {
 	env := newReplicatedEnv(t, newMemBucket())
+	// Corrupt the first data file. Object 0 is the series table.
 	env.modifyObject(env.liveBlocks()[0].Objects(tenant)[1], func(b []byte) []byte {
 		b[10]++
 		return b

@@ -371,8 +371,8 @@ func TestAlerts(t *testing.T) {
 			t.Errorf("%s does not use any Varve metric", r.Alert)
 		}
 		for _, name := range names {
-			// A metric counts as exported if its name is a string literal in the code. That of a histogram lacks
-			// _count.
+			// A metric counts as exported if its name is a string literal in the code. A histogram is declared
+			// without the _count suffix.
 			if !strings.Contains(sources.String(), `"`+strings.TrimSuffix(name, "_count")+`"`) {
 				t.Errorf("%s: unknown metric %s", r.Alert, name)
 			}

@@ -294,7 +294,7 @@ func checkConfig(t *testing.T, varve string, r helmRelease, w workload) {
 	t.Helper()
 	c := w.Spec.Containers[0]
 	args := append([]string{"config", "check"}, r.localArgs(t, w)...)
-	// Varve derives its limit from that of the container.
+	// In a pod, --memory.limit would default to 90% of the container's limit.
 	args = append(args, fmt.Sprintf("--memory.limit=%dMiB", c.Resources.Limits.Memory().Value()*9/10>>20))
 	out, err := exec.Command(varve, args...).CombinedOutput()
 	require.NoError(t, err, "%v\n%s", c.Args, out)

@@ -45,6 +45,7 @@ A candidate.
 		require.Equal(t, want, out)
 	}
 	for version, want := range map[string]string{
+		// 0.3.0 has no date, the section of 0.2.1 is empty, and 0.1.0 must not match that of its release candidate.
 		"0.3.0": "## 0.3.0 (YYYY-MM-DD)",
 		"0.2.1": "has no notes",
 		"0.1.0": "has no notes",

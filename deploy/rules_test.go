@@ -92,6 +92,7 @@ spec:
 	require.Contains(t, g.run(t, "sh sync-rules.sh; varve config check --rules.dir=rules"), "valid: 2 rules")
 	file := filepath.Join(string(g), "rules/anonymous/cluster.yml")
 	loaded := string(readFile(t, file))
+	// The Helm chart must accept the same file, and put it into its ConfigMap unchanged.
 	r := render(t, `--set-file=rules.anonymous.cluster\.yml=`+file)
 	checkConfig(t, varve, r, r.workloads["varve"])
 	require.Len(t, r.configMaps["varve-rules"].Data, 1)
@@ -99,6 +100,7 @@ spec:
 		require.Equal(t, strings.TrimSpace(loaded), strings.TrimSpace(content))
 	}
 
+	// Break the rule's expression. The error must name the PrometheusRule that has it.
 	g.run(t, "sed 's/> 80/>/' hot.yml | kubectl apply -f -")
 	require.Regexp(t, `cluster.new:default/hot: \d+:\d+: group "temperature"`, g.run(t, "! sh sync-rules.sh"))
 	// hot.yml is no kubeconfig, so this time it is kubectl that fails.

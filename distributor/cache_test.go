@@ -64,7 +64,8 @@ func newTestCache(maxBytes int64, hash func([]byte) uint64) *labelCache {
 	return newLabelCache(cacheBudget{Account: account, max: maxBytes}, hash)
 }
 
-// A cache that evicts to admit would have no hits at all on more series than it holds.
+// Senders cycle through their series. If a full cache evicted its oldest entry for each new one, it would have no hits
+// at all once the series no longer fit.
 func TestFullCacheMissesOnlyTheExcess(t *testing.T) {
 	// A series takes about 220 bytes (entryOverhead, fragmentOverhead and its label), so about 900 fit.
 	c := newTestCache(200_000, seededHash())
@@ -144,6 +145,7 @@ func (c *labelCache) actualBytes() int64 {
 }
 
 func TestCacheEviction(t *testing.T) {
+	// All keys have the hash 1, so evicting one must keep the colliding ones reachable.
 	c := newTestCache(1<<20, func([]byte) uint64 { return 1 })
 	a := rawLabels("__name__", "a")
 	b := rawLabels("__name__", "b")
@@ -223,6 +225,7 @@ func TestCacheMatchesModel(t *testing.T) {
 	})
 }
 
+// Every reference that is written has ID = 100 * Epoch, so any other pair mixes two writes.
 func TestCacheRefIsAtomic(t *testing.T) {
 	c := newTestCache(1<<20, seededHash())
 	k := rawLabels("__name__", "m")

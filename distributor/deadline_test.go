@@ -53,6 +53,8 @@ func TestStallDeadline(t *testing.T) {
 		bytes       func(second int) int
 		wantSeconds int
 	}{
+		// A body must grow by more than 1/minGrowthDivisor within each timeout. Any steady rate does so until the end
+		// at 120s. After 16 MB, single bytes do not, so the last progress is in second 1.
 		{"no data", steady(0), 10},
 		{"1 byte per second", steady(1), 120},
 		{"100 kB per second", steady(100_000), 120},

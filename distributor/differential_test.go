@@ -172,6 +172,7 @@ func referenceExemplar(x decodedExemplar, now int64, c Config) series.Reason {
 		duplicate = duplicate || seen[p[0]]
 		seen[p[0]] = true
 	}
+	// An exemplar's timestamp is 0 if it is unknown.
 	if duplicate || x.t != 0 && referenceTimestamp(x.t, now, c) != "" {
 		return series.ReasonExemplarInvalid
 	}
@@ -297,6 +298,7 @@ func drawSeries(t *rapid.T, e *remotewrite.Encoder, now int64, reuse series.Labe
 		0, -1, 1, now / 1000, now * 1000, minTimestamp, minTimestamp - 1, now + 600_000, now + 600_001,
 		math.MaxInt64, math.MinInt64,
 	}))
+	// The last value is the stale marker.
 	float := rapid.SampledFrom([]float64{0, 1, -1, math.NaN(), math.Inf(1), math.Float64frombits(0x7ff0000000000002)})
 	drawLabels := func(maxLabels int, label string) (l series.LabelBytes) {
 		for range rapid.IntRange(0, maxLabels).Draw(t, label) {
@@ -363,6 +365,7 @@ func TestPushMatchesReference(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		rec := &recorder{t: t}
 		cfg := DefaultConfig()
+		// drawSeries can exceed each limit, with up to 8 labels, a name of 40 bytes and a value of 60.
 		cfg.MaxLabelNamesPerSeries = 6
 		cfg.MaxLabelNameLength = 30
 		cfg.MaxLabelValueLength = 50

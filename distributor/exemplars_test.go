@@ -37,7 +37,7 @@ func TestExemplarsDroppedByPolicyCountAsWritten(t *testing.T) {
 	for _, c := range []struct {
 		name      string
 		disabled  bool // In the distributor.
-		capacity  int  // Of the ingester's exemplar storage.
+		capacity  int  // Of the ingester's exemplar storage, which 0 disables.
 		exemplars []series.Exemplar
 		written   int
 		dropped   map[series.Reason]int

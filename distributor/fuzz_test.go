@@ -39,6 +39,7 @@ func FuzzHTTP(f *testing.F) {
 		if strings.ContainsFunc(contentType+encoding, unicode.IsControl) {
 			return // The HTTP client would not send these.
 		}
+		// The server's helpers must not use f inside the fuzz target.
 		s.t = t
 		path := "/api/v1/write"
 		if otlp {

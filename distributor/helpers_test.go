@@ -34,7 +34,7 @@ func ms(t time.Time) int64 { return t.UnixMilli() }
 // returned come back with the right series.
 type memAppender struct {
 	mu            sync.Mutex
-	epoch         uint64
+	epoch         uint64            // Of its series references. Those with another epoch are ignored.
 	ids           map[string]uint64 // By canonical labels.
 	floats        map[string]map[int64]uint64
 	hists         map[string][]series.Histogram
@@ -100,6 +100,7 @@ func (m *memAppender) Append(_ context.Context, tenant string, b *series.Batch, 
 		for pos, s := range b.SamplesOf(e) {
 			stored := res.Samples
 			m.appendFloat(key, s, res)
+			// appendFloat has rejected the sample if the count has not grown.
 			if res.Samples == stored {
 				res.NotStored(i, pos, series.ReasonConflict)
 			}
@@ -254,6 +255,7 @@ func (s *testServer) post(p remotewrite.Protocol, body []byte, header ...string)
 	return s.send(http.MethodPost, "/api/v1/write", p, bytes.NewReader(body), header...)
 }
 
+// send is like post for any method and path. If p is 0, it sets no remote write headers.
 func (s *testServer) send(method, path string, p remotewrite.Protocol, body io.Reader, header ...string) response {
 	s.t.Helper()
 	req, err := http.NewRequest(method, s.server.URL+path, body)

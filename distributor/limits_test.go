@@ -42,6 +42,7 @@ func TestRateLimitSharedBetweenDistributors(t *testing.T) {
 	for range 20 {
 		addSample(e, 1, "__name__", "x")
 	}
+	// The token bucket admits a request of any size while it has a token, and goes into debt.
 	want204(t, srv.post(v2, e.Snappy())) // The local burst is 10, so the balance is now -10.
 	resp := srv.post(v2, e.Snappy())
 	require.Equal(t, 429, resp.code, resp.body)

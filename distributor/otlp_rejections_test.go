@@ -18,6 +18,7 @@ func TestOTLPRejectionsAreReported(t *testing.T) {
 	var log strings.Builder
 	srv.logger = slog.New(slog.NewTextHandler(&log, nil))
 	warnings := func() int { return strings.Count(log.String(), "level=WARN") }
+	// exportDeltas sends the metrics delta0, delta1 and so on, which are rejected for their delta temporality.
 	exportDeltas := func(o otlpBuilder, n int) {
 		for i := range n {
 			sum := o.metric(fmt.Sprint("delta", i)).SetEmptySum()
@@ -30,7 +31,7 @@ func TestOTLPRejectionsAreReported(t *testing.T) {
 	exportDeltas(newOTLPBuilder(), 1)
 	exportDeltas(newOTLPBuilder(), 1)
 	require.Equal(t, 1, warnings(), "a repetition is not logged")
-	srv.advance(10 * time.Minute)
+	srv.advance(10 * time.Minute) // rejectionLogInterval
 	exportDeltas(newOTLPBuilder(), 1)
 	require.Equal(t, 2, warnings(), "a lasting problem is logged again")
 
@@ -38,7 +39,7 @@ func TestOTLPRejectionsAreReported(t *testing.T) {
 	require.Len(t, srv.IngestionStatus(tenant.Default).OtlpRejections, 10)
 	require.Equal(t, 11, warnings(), "nine new metrics fit within maxRejectedMetrics")
 	require.Empty(t, srv.IngestionStatus("other").OtlpRejections)
-	srv.advance(time.Hour)
+	srv.advance(time.Hour) // rejectionExpiry
 	require.Empty(t, srv.IngestionStatus(tenant.Default).OtlpRejections)
 
 	mixed := newOTLPBuilder()

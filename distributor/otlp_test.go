@@ -134,6 +134,7 @@ func TestOTLPEncodings(t *testing.T) {
 	asZstd := []string{"Content-Encoding", "zstd"}
 	// The "too many" cases are small on the wire, but at about 256 bytes a message (messageCost) they exceed
 	// MaxRequestBytes. overflowingField has a field number that does not fit 32 bits.
+	// The "nesting" cases exceed maxOTLPDepth (64), or twice that in JSON.
 	overflowingField := append(binary.AppendUvarint(nil, (1<<32|99)<<3), 0)
 	manyJSON := `{"resourceMetrics":[{"scopeMetrics":[{"metrics":[{}` + strings.Repeat(",{}", 1_000_000) + `]}]}]}`
 	for name, c := range map[string]struct {
@@ -205,7 +206,7 @@ func TestOTLPEncodings(t *testing.T) {
 
 // manyMetrics returns an export request with n empty metrics of two bytes each.
 func manyMetrics(n int) []byte {
-	return protoField(1, protoField(2, bytes.Repeat([]byte{0x12, 0}, n)))
+	return protoField(1, protoField(2, bytes.Repeat([]byte{0x12, 0}, n))) // resource_metrics.scope_metrics.metrics
 }
 
 // nestedAttribute returns an export request with a resource attribute of nested arrays.
@@ -314,6 +315,7 @@ func TestOTLPTranslation(t *testing.T) {
 	if !found {
 		t.Errorf("metadata %+v", srv.store.metadata)
 	}
+	// The eight series in the table above, and the stale one.
 	if len(srv.store.floats) != 9 || srv.totalDiscarded() != 0 {
 		t.Errorf("got %d series and %v discarded, want 9 and 0", len(srv.store.floats), srv.totalDiscarded())
 	}
@@ -439,6 +441,7 @@ func TestOTLPDataPointsRejectedIndividually(t *testing.T) {
 				p.Attributes().PutInt("i", int64(i))
 			}
 		}, 1, series.ReasonUntranslatable, "Scale must be >= -4"},
+		// "___" is rejected too, because a label name must not consist only of underscores.
 		"empty attribute name between valid points": {func(o otlpBuilder) {
 			g := o.metric("bad").SetEmptyGauge()
 			for _, k := range []string{"a", "", "b", "___"} {
@@ -492,6 +495,7 @@ func TestOTLPDataPointsRejectedIndividually(t *testing.T) {
 	}
 }
 
+// Prometheus' converter emits a target_info sample every 2.5 minutes between a resource's oldest and newest data point.
 func TestOTLPTargetInfoIsBounded(t *testing.T) {
 	srv := newTestServer(t, nil)
 	o := newOTLPBuilder()

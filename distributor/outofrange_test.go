@@ -13,6 +13,8 @@ import (
 
 const gpuUtil = "DCGM_FI_DEV_GPU_UTIL"
 
+// An impossible value of a known GPU metric is stored in varve_out_of_range instead of its own series. Only exact
+// metric names are checked, so the :node_sum series keeps its values.
 func TestOutOfRangeReadingsAreDiverted(t *testing.T) {
 	const (
 		source   = `{__name__="DCGM_FI_DEV_GPU_UTIL", gpu="0"}`
@@ -23,7 +25,7 @@ func TestOutOfRangeReadingsAreDiverted(t *testing.T) {
 		float64Blank = 1 << 47
 	)
 	for _, p := range []remotewrite.Protocol{remotewrite.Protocol1, remotewrite.Protocol2} {
-		// The source series has as many labels as the limit allows.
+		// The source series has as many labels as the limit allows. The added source_metric must not count toward it.
 		srv := newTestServer(t, func(c *Config) { c.MaxLabelNamesPerSeries = 2 })
 		keepAll := newTestServer(t, func(c *Config) { c.DivertOutOfRange = false })
 		at := ms(testNow)
@@ -62,7 +64,7 @@ func TestOutOfRangeReadingsAreDiverted(t *testing.T) {
 func TestOTLPOutOfRangeReadingsAreDiverted(t *testing.T) {
 	srv := newTestServer(t, func(c *Config) { c.PromoteResourceAttributes = nil })
 	o := newOTLPBuilder()
-	o.gauge(gpuUtil, 808334905, testNow)
+	o.gauge(gpuUtil, 808334905, testNow) // Far beyond 100%.
 	rejected, _ := partialSuccess(t, srv.export(o.proto(t)))
 	require.Zero(t, rejected)
 	require.Equal(t, map[int64]float64{ms(testNow): 808334905}, srv.store.values(

@@ -66,6 +66,7 @@ func TestIngestionStatusOfRefusedRequests(t *testing.T) {
 	s.writeBefore(remotewrite.Protocol1, "x", 1, 2, 1) // This uses up the burst.
 	s.writeBefore(remotewrite.Protocol1, "x", 1, 0)
 	require.Equal(t, map[string]int64{"request_rejected": 0, "unavailable": 2, "rate_limited": 0}, s.rejectedByReason())
+	// Only one write of two samples was stored, and the rate covers a minute.
 	require.InDelta(t, 2.0/60, s.IngestionStatus(tenant.Default).SamplesPerSecond, 1e-9)
 }
 

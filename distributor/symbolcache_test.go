@@ -39,6 +39,7 @@ func TestSymbolCache(t *testing.T) {
 	if !sc.matches(e0, power0) || !sc.matches(e1, temperature1) || !sc.matches(mixed, temperature0) {
 		t.Error("added entry does not match")
 	}
+	// These differ from power0 in a value, in the number of labels, or in their order.
 	for _, refs := range [][]uint32{
 		power1, temperature0, power0[:4], append(slices.Clone(power0), 4, 5),
 		nil, {7, 8}, {1, 2, 7, 8, 4, 5}, {7, 8, 4, 5, 1, 2},

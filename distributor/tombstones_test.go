@@ -53,7 +53,7 @@ func TestWriteIntoDeletedRange(t *testing.T) {
 		require.Equal(t, http.StatusNoContent, s.writeBefore(p, "y", 1, 15).code)
 	}
 	require.Equal(t, map[int64]float64{ms(testNow) - 21: 1, ms(testNow) - 9: 1}, s.store.values(`{__name__="x"}`))
-	require.EqualValues(t, 4, s.discarded(series.ReasonDeleted))
+	require.EqualValues(t, 4, s.discarded(series.ReasonDeleted)) // Two samples for each protocol.
 
 	otlp := newOTLPBuilder()
 	otlp.gauge("x", 1, testNow.Add(-15*time.Millisecond))
@@ -67,6 +67,7 @@ func TestWriteIntoDeletedRange(t *testing.T) {
 	y := s.deleteMetric(bkt, "y")
 	require.NoError(t, s.ReloadTombstones(t.Context(), "anonymous"))
 	require.Contains(t, s.writeBefore(remotewrite.Protocol1, "y", 1, 15).body, y.ID.String())
+	// A utilization of 1e9 is out of range, so the sample is diverted to outofrange.MetricName, whose tombstone applies.
 	require.Contains(t, s.writeBefore(remotewrite.Protocol1, "DCGM_FI_DEV_GPU_UTIL", 1e9, 15).body, diverted.ID.String())
 
 	// A distributor that is not notified learns of changes by itself.
@@ -109,7 +110,7 @@ func TestTombstonesSurviveARestartWithoutTheBucket(t *testing.T) {
 	start := func(bkt objstore.Bucket) *testServer {
 		s := newTestServer(t, nil)
 		cat := catalog.New(bkt)
-		cat.Dir = dir
+		cat.Dir = dir // Keeps a local copy of the catalog across restarts.
 		s.SetCatalog(cat)
 		return s
 	}

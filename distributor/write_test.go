@@ -381,6 +381,9 @@ func TestMalformedAndOversizedBodies(t *testing.T) {
 		body func() []byte
 		want int
 	}{
+		// The limits are 16 MiB for the body and 32 MiB once decoded. A Snappy header that declares more than the body
+		// can expand to is malformed, not too large. The 20 MiB label is within both limits, but exceeds that of a
+		// label value.
 		"declares 4 GiB":     {func() []byte { return []byte{0xff, 0xff, 0xff, 0xff, 0x0f, 0x00} }, 400},
 		"40 MiB decoded":     {decoded40MiB, 413},
 		"17 MiB body":        {func() []byte { return make([]byte, 17<<20) }, 413},
@@ -626,6 +629,8 @@ func TestInvalidExemplarsDropped(t *testing.T) {
 		addExemplar(3, now+3, "trace_id", "abc")
 		addExemplar(1, now+1, "trace_id", "") // The empty label is removed.
 		addExemplar(2, 0, "z", "1", "a", "2") // No timestamp, unsorted labels.
+		// These are dropped: too long, duplicate name, empty name, invalid UTF-8, in the future, and before the year
+		// 2000.
 		addExemplar(101, now, "trace_id", strings.Repeat("x", 129))
 		addExemplar(102, now, "a", "1", "a", "2")
 		addExemplar(103, now, "", "1")
@@ -634,6 +639,7 @@ func TestInvalidExemplarsDropped(t *testing.T) {
 		addExemplar(106, 1234)
 		resp := srv.post(p, e.Snappy())
 		want204(t, resp)
+		// The store has the values of the valid exemplars, sorted by timestamp.
 		if got := srv.store.exemplars[`anonymous/{__name__="x"}`]; fmt.Sprint(got) != "[2 1 3]" {
 			t.Errorf("got exemplars %v, want [2 1 3]", got)
 		}
@@ -685,6 +691,7 @@ func TestMetadata(t *testing.T) {
 		e.Metadata(meta("", model.MetricTypeGauge, "no family", ""))
 		e.Metadata(meta("bad", model.MetricTypeGauge, "\xff", ""))
 		want204(t, srv.post(v1, e.Snappy()))
+		// 512 two-byte runes fill maxHelpBytes. The 502 entries are the first 500, the second one of m1, and this one.
 		truncated := meta("long", model.MetricTypeUnknown, strings.Repeat("é", 512), "")
 		if len(srv.store.metadata) != 502 || srv.store.metadata[truncated] != 1 {
 			t.Errorf("got %d entries, want 502 including the truncated one", len(srv.store.metadata))
@@ -907,7 +914,7 @@ func TestHashCollisions(t *testing.T) {
 			want400(t, srv.post(p, e.Snappy()), "missing_metric_name: 1")
 		}
 		e.Reset()
-		for i := 99; i >= 0; i-- { // Reverse the order, so that predictions fail.
+		for i := 99; i >= 0; i-- { // In reverse, the cache cannot predict a series from the previous one.
 			addSample(e, float64(i), "__name__", "n", "i", fmt.Sprint(i))
 		}
 		want204(t, srv.post(p, e.Snappy()))
@@ -996,6 +1003,7 @@ func TestConcurrentWrites(t *testing.T) {
 					e.Series(rawLabels("i", fmt.Sprint(i), "__name__", "own", "w", fmt.Sprint(w)))
 					e.Sample(0, ms(testNow)+int64(round), float64(i))
 				}
+				// The shared series get different values at one timestamp, so conflicts are expected.
 				if resp := srv.post(p, e.Snappy()); resp.code != 204 && !strings.Contains(resp.body, "conflicting_value") {
 					t.Errorf("got status %d: %s", resp.code, resp.body)
 				}

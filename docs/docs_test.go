@@ -123,6 +123,7 @@ func links(markdown string) []string {
 	prose := codeSpanRE.ReplaceAllString(codeBlockRE.ReplaceAllString(markdown, ""), "")
 	var destinations []string
 	for _, match := range linkRE.FindAllStringSubmatch(prose, -1) {
+		// Only one group matches: the first for [text](url), and the second for "[name]: url".
 		destinations = append(destinations, match[1]+match[2])
 	}
 	return destinations

@@ -173,6 +173,8 @@ func TestAnalyticsBlockSelection(t *testing.T) {
 		daily = "a raw 0 24 x, a-1h 1h 0 24 x, "
 		month = "month 1h 0 48 x/y, "
 	)
+	// For each time range and resolution, the script needs one deduplicated block that has all sources, and prefers the
+	// longest. Without one, as in "backfill", where no block has both x and y, it reads nothing for that range.
 	for _, c := range []struct{ name, manifests, want string }{
 		{"overlapping ingester blocks", "a raw 0 2 x, b raw 0 2 y, c raw 2 4 z", "c"},
 		{"ingester blocks compacted", "a raw 0 2 x, b raw 0 2 y, ab raw 0 2 xy", "ab"},
@@ -210,6 +212,8 @@ func TestAnalyticsFollowsCatalog(t *testing.T) {
 	b.commit(catalog.Begin(catalog.Operation{Kind: catalog.KindDeletion, Tombstones: []block.StoredTombstone{{}}}))
 	// An operation's ID is the number of its commit, and commit 1 has created the catalog. The monthly block appears
 	// once, because its second day is retired.
+	// The empty Settings name no replica labels, so pair counts as deduplicated. held is left out because its rule
+	// backfill can still be undone, and orphan because no commit has added it.
 	const want = "4 backfill 5 retention 6 deletion a month pair"
 	require.Equal(t, want, b.chosen())
 	// Every 50th commit is a checkpoint.
@@ -223,6 +227,7 @@ func TestAnalyticsFollowsCatalog(t *testing.T) {
 		require.NoError(t, err)
 	}
 	b.commit(&catalog.Commit{Retire: a})
+	// Operation 5 has disappeared with a, its only target.
 	require.Equal(t, "month pair", b.chosen())
 
 	pending := newAnalyticsCatalog(t)
@@ -383,6 +388,7 @@ func (s *server) queryYear(query string, byDay bool) valuesByLabels {
 			number, err := strconv.ParseFloat(text, 64)
 			require.NoError(s.t, err)
 			if byDay {
+				// A step at midnight covers the day before it.
 				p.Metric["day"] = time.Unix(int64(at)-1, 0).UTC().Format(time.DateOnly)
 			}
 			values.put(maps.Clone(p.Metric), number)

@@ -198,7 +198,9 @@ func TestInvalidWrites(t *testing.T) {
 		{"symbol reference out of range", withRefs(symbols, 1, 9), "snappy", v2, 400},
 		{"odd number of symbol references", withRefs(symbols, 1), "snappy", v2, 400},
 		{"no symbols", withRefs(nil, 1, 2), "snappy", v2, 400},
+		// Six bytes cannot expand to that size, so the body is malformed rather than too large.
 		{"snappy header claims 4 GiB", []byte{0xff, 0xff, 0xff, 0xff, 0x0f, 0x00}, "snappy", v1, 400},
+		// The default limit is 32 MiB.
 		{"40 MiB decompressed", snappy.Encode(nil, bytes.Repeat([]byte("\x0a\x00"), 20<<20)), "snappy", v1, 413},
 		{"truncated snappy", bodyV1[:20], "snappy", v1, 400},
 		{"malformed protobuf", snappy.Encode(nil, []byte{0x0a, 0xff, 0x01}), "snappy", v1, 400},
@@ -250,6 +252,7 @@ func TestGrafanaRequests(t *testing.T) {
 
 	var build struct{ Version, Application string }
 	mustUnmarshal(t, varve.get("/api/v1/status/buildinfo", nil).Data, &build)
+	// This is the version of Prometheus' API, not that of Varve.
 	require.Regexp(t, `^3\.\d+\.\d+$`, build.Version)
 
 	form := url.Values{
@@ -321,6 +324,7 @@ func TestFullDisk(t *testing.T) {
 	require.Equal(t, 204, code, text)
 	varve.interrupt()
 
+	// No disk has this much free space.
 	varve = startVarve(t, dir, "--ingester.min-free-disk=1EiB")
 	body := snappy.Encode(nil, encodeV1(t, newSeries(now.Add(time.Second), 2, "__name__", "x")))
 	code, text, header := varve.send("/api/v1/write", body)

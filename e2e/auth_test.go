@@ -38,6 +38,7 @@ func TestTokenRotation(t *testing.T) {
 	credentials := filepath.Join(dir, "credentials.yaml")
 	tokenFile := filepath.Join(dir, "token")
 	write := func(path, text string) { require.NoError(t, disk.WriteFile(path, []byte(text))) }
+	// "member" is the common name of the certificates from newKeyPair.
 	const certificate = "- {name: cli, tenants: [fleet], scopes: [read], certificate: member}\n"
 	createToken := func() (token, entry string) {
 		before := readFile(t, credentials)
@@ -115,6 +116,7 @@ remote_write:
 	require.Greater(t, countSamples(want), 50)
 	require.Equal(t, want, reader.instant(all, end))
 	require.Zero(t, metricValue(t, writer, "prometheus_remote_storage_samples_failed_total"))
+	// The audit log would have the path of a denied write.
 	require.NotContains(t, varve.log.String(), "path=/api/v1/write")
 	require.NotContains(t, varve.log.String(), token)
 

@@ -66,6 +66,7 @@ func checkBacklog(t *testing.T, binary string, distributor, querier *server) {
 		return samples(querier, `up{site="remote"}`, stretch(end)) == samples(remote, "up", end)
 	})
 
+	// The default out-of-order window is seven days.
 	tooOld := stretch(start).Add(-8 * 24 * time.Hour)
 	code, text := distributor.write(newSeries(tooOld, 1, "__name__", "up"))
 	require.Equal(t, http.StatusBadRequest, code, text)

@@ -65,6 +65,7 @@ func testBlockUpload(t *testing.T, dir string, bkt *bucket.Client, args ...strin
 	}
 	const total = (steps - 1) * step
 	check("after writing", 0, total)
+	// The head keeps the newest few of the 48 hours, so the test expects only the first 42 in the bucket.
 	waitFor(t, "blocks are uploaded", func() bool {
 		minTime := metricValue(t, varve, "varve_ingester_head_min_timestamp_seconds")
 		cut := minTime >= float64(start.Add(42*time.Hour).Unix())
@@ -78,7 +79,7 @@ func testBlockUpload(t *testing.T, dir string, bkt *bucket.Client, args ...strin
 
 	written, err := catalogtest.Raw(t.Context(), bkt, "anonymous")
 	require.NoError(t, err)
-	// The ingester still has this block on its disk, so it can upload it again.
+	// Delete a file of an arbitrary block. The ingester still has the block on its disk, and can upload it again.
 	require.NoError(t, bkt.Delete(t.Context(), written[3].Objects("anonymous")[1]))
 	varve = startVarve(t, dir, args...)
 	waitFor(t, "the deleted object is uploaded again", func() bool {

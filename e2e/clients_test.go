@@ -73,9 +73,13 @@ func TestRemoteReadByHAPrometheus(t *testing.T) {
 	for _, tool := range []string{"prometheus-2", "prometheus-3"} {
 		for _, path := range []string{"/api/v1/read", "/api/v1/read?allow_expired=true"} {
 			t.Run(tool+" with external labels at "+path, func(t *testing.T) {
+				// Prometheus adds its external labels to each selector, and strips them from the results. The old day has lost
+				// prometheus_replica, so Varve refuses to read its samples, even with allow_expired. Prometheus shows that
+				// error as a warning.
 				prometheus := startRemoteReader(t, tool, varve.url+path, true)
 				require.Len(t, prometheus.instant("load", recent), 1)
 				assert.Contains(t, fmt.Sprint(prometheus.query("load", old).Warnings), "filter_external_labels: false")
+				// Series lookups read no samples, so they succeed at any time, and beyond --limits.max-query-length.
 				unbounded := prometheus.get("/api/v1/series", url.Values{"match[]": {"load"}})
 				for _, resp := range []apiResponse{seriesAt(prometheus, recent), seriesAt(prometheus, old), unbounded} {
 					assert.JSONEq(t, `[{"__name__":"load"}]`, string(resp.Data))

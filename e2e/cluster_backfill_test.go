@@ -17,7 +17,7 @@ func TestClusterBackfillsRules(t *testing.T) {
 	c := newCluster(t)
 	_, reader := c.startDefault()
 	admin := c.start("admin", "querier", "--web.enable-admin-api")
-	c.waitSettled(3)
+	c.waitSettled(3) // The number of ingesters.
 	day := time.Now().UTC().Truncate(24*time.Hour).AddDate(0, 0, -3)
 	backfill := func(value int) string {
 		file := c.writeFile("rules.yml", fmt.Sprintf("groups: [{name: g, rules: [{record: r, expr: vector(%d)}]}]", value))
@@ -27,7 +27,7 @@ func TestClusterBackfillsRules(t *testing.T) {
 		return string(out)
 	}
 	// A backfill covers each UTC day that its range touches, so the hour above stands for the whole day.
-	const stepsPerDay = 24 * 60
+	const stepsPerDay = 24 * 60 // The default evaluation interval is 1m.
 	for _, value := range []int{1, 2} {
 		require.Contains(t, backfill(value), "1 replaced")
 		waitFor(t, "the other querier to return the results", func() bool {

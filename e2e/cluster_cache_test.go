@@ -35,6 +35,7 @@ func TestClusterCacheSeesEveryWrite(t *testing.T) {
 		encoder.Series(series.FromStrings("__name__", "m", "node", fmt.Sprint("node-", writes)))
 		encoder.Sample(0, at.UnixMilli(), 1)
 		distributor.writeWithRetry(remotewrite.Protocol2, encoder.Snappy())
+		// The step exceeds the lookback delta of 5m, so each sample counts at exactly one step.
 		want[fmt.Sprint(at.Unix())]++
 
 		resp := querier.get("/api/v1/query_range", url.Values{
@@ -62,6 +63,6 @@ func TestClusterCacheSeesEveryWrite(t *testing.T) {
 	untilCacheIsUsed()
 	c.start("ingester-0", "ingester")
 	untilCacheIsUsed()
-	c.waitSettled(3)
+	c.waitSettled(3) // All three ingesters are active again.
 	untilCacheIsUsed()
 }

@@ -42,6 +42,7 @@ func TestClusterCompactsReplicas(t *testing.T) {
 		require.NoError(t, err)
 		return len(l.Raw) + len(l.Retired)
 	}
+	// Ingesters run compaction while the cluster has no compactor, so their blocks count too.
 	blocksWritten := func() (n float64) {
 		for _, name := range []string{"compactor", "ingester-0", "ingester-1"} {
 			n += metricValue(t, c.nodes[name].server, "varve_compactor_blocks_written_total")

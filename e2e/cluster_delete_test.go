@@ -21,7 +21,7 @@ func TestClusterDeletesSeries(t *testing.T) {
 	distributor, nonAdmin := c.startDefault()
 	querier := c.start("admin", "querier", "--web.enable-admin-api")
 	c.waitSettled(3)
-	l := newLedger(t, 8)
+	l := newLedger(t, 8) // Write number k adds a sample at l.at(k) to each of 8 series.
 	for range 10 {
 		require.Equal(t, 204, l.write(distributor))
 	}

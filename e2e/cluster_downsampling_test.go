@@ -68,6 +68,7 @@ func TestClusterQueriesMonthlyBlock(t *testing.T) {
 		return resp
 	}
 	for _, query := range []string{
+		// 1h15s is the step plus the scrape interval, like Grafana's $__rate_interval.
 		"sum by (cluster) (rate(energy_total[1h15s]))", "energy_total", "resets(energy_total[1d])",
 		"histogram_quantile(0.9, sum(rate(latency[1h15s])))", "histogram_count(increase(latency[6h]))",
 	} {
@@ -92,12 +93,14 @@ func TestClusterQueriesMonthlyBlock(t *testing.T) {
 	require.Contains(t, string(queryRange(full, "max_over_time(coolant_celsius[1h])", "0s").Data), `"6553"`)
 	hottest := queryRange(hourly, "max_over_time(coolant_celsius[1h])", "auto")
 	require.Contains(t, string(hottest.Data), `"6553"`)
+	// irate needs raw samples, so the result must say that they have expired.
 	require.Contains(t, fmt.Sprint(queryRange(hourly, "irate(energy_total[5m])", "auto").Infos), "expired")
 	require.JSONEq(t, `["eu"]`, string(hourly.get("/api/v1/label/cluster/values", nil).Data))
 }
 
 // The compactor merges the ingesters' copies of today's ranges and projects them, and a querier reads the projections
 // although the ingesters still have the samples.
+// A projection holds each series' value at every fifth minute.
 func TestClusterProjectsToday(t *testing.T) {
 	t.Parallel()
 	const (

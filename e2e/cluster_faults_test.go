@@ -197,6 +197,7 @@ func (c *chaos) exercise(rounds int, g guarantee) {
 	c.t.Helper()
 	for range rounds {
 		for _, l := range c.ledgers {
+			// Each request advances the ledger's timestamps by one step. They must not run ahead of the clock.
 			if l.at(l.next).Before(time.Now()) {
 				c.write(l, g.writes)
 			}
@@ -216,7 +217,7 @@ func (c *chaos) write(l *ledger, mustSucceed bool) {
 	}
 	c.current.writes++
 	if code == 204 {
-		l.resend(to)
+		l.resend(to) // Also retry the oldest failed request, if any.
 		return
 	}
 	c.current.rejected++
@@ -629,6 +630,7 @@ func TestClusterFaults(t *testing.T) {
 		routingRNG: rand.New(rand.NewPCG(seed, 1)),
 		stats:      map[string]*faultStats{},
 	}
+	// A ledger writes the given number of series, and checks query results against the acknowledged writes.
 	c.ledgers = []*ledger{newLedger(t, 40), newLedger(t, 20)}
 	c.ledgers[1].tenant = "another"
 	c.ledgers[1].step = 4 * time.Minute

@@ -308,6 +308,7 @@ func (l *ledger) send(to *node, k int) int {
 func (l *ledger) check(from *node) error {
 	l.t.Helper()
 	step := int(l.step.Seconds())
+	// The range starts one step before request 0, because it excludes its start.
 	params := url.Values{"query": {fmt.Sprintf(`m[%ds]`, (l.next+2)*step)}, "time": {formatTime(l.at(l.next + 1))}}
 	req, err := http.NewRequest(http.MethodGet, from.url+"/api/v1/query?"+params.Encode(), nil)
 	require.NoError(l.t, err)

@@ -82,6 +82,7 @@ func TestClusterLeaveUploadsAcknowledgedWrites(t *testing.T) {
 	t.Logf("the ingester accepted %d writes while leaving", acked-1)
 	require.True(t, strings.HasSuffix(rejection, leaving), rejection)
 	waitFor(t, fmt.Sprintf("the %d unreplicated samples are in the bucket", acked), func() bool {
+		// Each direct write has created a series of its own. The query time is after all of them.
 		resp := querier.query(`count(count_over_time(stale[2h]))`, l.at(acked+l.next))
 		if resp.Status != "success" {
 			return false

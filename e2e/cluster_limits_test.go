@@ -99,6 +99,7 @@ func TestClusterSeriesLimit(t *testing.T) {
 			join("ingester-3", 4)
 
 			time.Sleep(grace + 2*time.Second)
+			// That makes 2*limit series in all, of which about half must be rejected.
 			rejected, text := s.write(fits, 2*limit)
 			require.InDelta(t, limit, rejected, tolerance, text)
 			require.Contains(t, text, "per-tenant series limit of 20000 exceeded (cluster-wide")
@@ -109,6 +110,7 @@ func TestClusterSeriesLimit(t *testing.T) {
 			join("ingester-4", 5)
 			mustAccept(0, fits)
 			at := s.start.Add(time.Duration(s.seconds) * time.Second)
+			// Series i has the value i, so this counts the series [0, fits).
 			got := querier.instant(fmt.Sprintf(`count(m < %d)`, fits), at)
 			require.Equal(t, fmt.Sprintf(`"%d"`, fits), string(got[0].Value[1]))
 		})

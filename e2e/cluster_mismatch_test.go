@@ -75,6 +75,8 @@ func TestClusterRejectsNamesakes(t *testing.T) {
 		{flag: "--clock-skew=-1h", want: nameConflict, exits: true},
 		{flag: "--target=querier", want: nameConflict, exits: true},
 	} {
+		// With another secret or cluster name, the stranger cannot gossip, and keeps looking for its cluster. The skewed
+		// clocks check that the running ingester keeps its name whichever process seems to have started first.
 		stranger := c.start(fmt.Sprint("stranger-", i), "ingester", "--node.name="+ingester.name, tc.flag)
 		waitFor(t, "the stranger is rejected: "+tc.flag, func() bool {
 			ingester.requireRunning()
@@ -119,5 +121,6 @@ func TestClusterNameConflictAfterPause(t *testing.T) {
 	c.start(down.name, down.role)
 	c.waitSettled(3)
 	waitFor(t, "the querier has switched back", func() bool { return l.check(querier) == nil })
+	// Only healthy has the writes that the second process acknowledged: first was paused, and down was not running.
 	l.requireQueryFailsWithout(healthy, querier)
 }

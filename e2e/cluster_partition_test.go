@@ -18,8 +18,8 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// waitHandover waits until no ingester lists more than maxSlots slots in the registry, a
-// directory in the bucket that tells queriers which ingesters have data for which slots. The first ingesters to start
+// waitHandover waits until no ingester lists more than maxSlots slots (hash partitions of the series) in the registry,
+// a directory in the bucket that tells queriers which ingesters have data for which slots. The first ingesters to start
 // own more than their share, and those slots stay listed for a while after others join.
 func (c *cluster) waitHandover(maxSlots int) {
 	c.t.Helper()
@@ -113,7 +113,7 @@ func TestClusterNetworkPartition(t *testing.T) {
 		}
 		return n
 	}
-	c.waitHandover(750) // Each ingester owns about three fifths of the 1,024 slots.
+	c.waitHandover(750) // With three replicas, each of the five ingesters owns about 614 of the 1,024 slots.
 	require.Equal(t, nodes, write())
 	require.Equal(t, nodes, query())
 

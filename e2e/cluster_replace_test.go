@@ -24,10 +24,10 @@ func TestClusterReplaceIngestersWithoutCompactor(t *testing.T) {
 		series = 20
 	)
 	start := time.Now().Add(-steps * step).Truncate(time.Hour)
-	for from := 0; from < steps; from += 72 {
+	for from := 0; from < steps; from += 72 { // Twelve hours per request.
 		distributor.writeWithRetry(remotewrite.Protocol1, historyRequest(series, start, step, from, from+72))
 	}
-	live := newLedger(t, 10)
+	live := newLedger(t, 10) // Writes ten series, and remembers which samples were acknowledged.
 	check := func(when string) {
 		t.Helper()
 		resp := querier.countHistory(start, step, steps)

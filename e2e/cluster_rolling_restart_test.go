@@ -166,6 +166,7 @@ func rollingRestarts(t *testing.T, binaries ...string) {
 }
 
 func rollingRestart(t *testing.T, roles, binaries []string) {
+	// The delay lets the balancer see that a node is no longer ready before the node stops serving.
 	c := newCluster(t, "--shutdown-delay=3s")
 	c.binary = binaries[0]
 	var names, distributors, queriers []string
@@ -180,7 +181,7 @@ func rollingRestart(t *testing.T, roles, binaries []string) {
 		}
 		c.start(name, role)
 	}
-	c.waitSettled(3)
+	c.waitSettled(3) // Both layouts have three ingesters.
 
 	// Give the tenant "past" 18 hours of samples, so that its queries also read the bucket.
 	const (
@@ -196,6 +197,7 @@ func rollingRestart(t *testing.T, roles, binaries []string) {
 	}
 	for _, name := range queriers {
 		waitFor(t, name+" has loaded the uploaded blocks", func() bool {
+			// A querier loads a tenant's blocks only once the tenant has been queried.
 			_ = c.nodes[name].withTenant("past").instant("count(history)", start.Add(time.Hour))
 			return metricValue(t, c.nodes[name].server, "varve_bucket_store_blocks_loaded") >= 3
 		})
@@ -231,6 +233,7 @@ func rollingRestart(t *testing.T, roles, binaries []string) {
 		defer mu.Unlock()
 		return done[writing]
 	}
+	// Each ledger writes 40 series, and checks that queries return every acknowledged sample.
 	var ledgers []*ledger
 	for i := range 3 {
 		l := newLedger(t, 40)

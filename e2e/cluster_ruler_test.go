@@ -128,6 +128,7 @@ func TestClusterRulerFailover(t *testing.T) {
 	}
 	// waitRules waits until all groups have been evaluated since the given time, and fire for GPU 0. It returns the
 	// activeAt of those alerts.
+	// A zero time also tolerates groups that are not listed yet.
 	waitRules := func(since time.Time) (activeAt map[string]string) {
 		waitFor(t, "all groups are evaluated", func() bool {
 			resp := querier.get("/api/v1/rules", nil)
@@ -139,6 +140,8 @@ func TestClusterRulerFailover(t *testing.T) {
 			}
 			activeAt = map[string]string{}
 			for _, g := range data.Groups {
+				// Rules[1] is the alert. Its state may be unknown, as during a failover, only if the response has a
+				// warning.
 				require.True(t, g.Rules[1].Health != "unknown" || len(resp.Warnings) > 0)
 				alerts := g.Rules[1].Alerts
 				isFiring := len(alerts) > 0 && alerts[0].State == "firing"
@@ -178,6 +181,7 @@ func TestClusterRulerFailover(t *testing.T) {
 	}
 	killRuler("1")
 	// Once the second Alertmanager has decided about all alerts, it would have sent any duplicates.
+	// It queries its notification log each time it flushes an alert, and there are 2*groups alerts by now.
 	waitFor(t, "the second Alertmanager has checked each alert", func() bool {
 		return metricValue(t, am2, "alertmanager_nflog_queries_total") >= 3*groups
 	})

@@ -132,6 +132,7 @@ func TestClusterScalesUnderLoad(t *testing.T) {
 		before := f.rounds.Load()
 		waitFor(t, "another round is written", func() bool { return f.rounds.Load() > before || ctx.Err() != nil })
 		if ctx.Err() != nil {
+			// The deferred call to finish reports the error.
 			t.FailNow()
 		}
 	}

@@ -123,6 +123,8 @@ func TestClusterOwnCertificates(t *testing.T) {
 		args []string
 		want string
 	}{
+		// In the first case the ingester rejects the node, and in the others the node rejects the ingester. The last
+		// node has no TLS flags, and so relies on the cluster secret.
 		{name: "untrusted-cert", args: ca.flags(otherCA.newKeyPair()), want: "unknown certificate authority"},
 		{name: "wrong-ca", args: otherCA.flags(ca.newKeyPair()), want: "certificate signed by unknown authority"},
 		{name: "only-secret", want: "failed to verify certificate"},
@@ -142,6 +144,7 @@ func TestClusterOwnCertificates(t *testing.T) {
 
 	t.Log("renewing the ingester's certificate")
 	ca.issue(ingesterKeys)
+	// Restart the client, with the same flags, to force a new handshake. The ingester keeps running.
 	front.interrupt()
 	c.start(front.name, front.role).waitReady()
 	require.Equal(t, 204, l.write(front))

@@ -36,6 +36,7 @@ func TestClusterSplitsQueries(t *testing.T) {
 	c.start("ingester", "ingester")
 	coordinator := c.start("querier-0", "querier")
 	c.waitSettled(1)
+	// The range query can be split by time, and the instant query only by series.
 	run := func() (results []string) {
 		for _, resp := range []apiResponse{
 			coordinator.get("/api/v1/query_range", url.Values{

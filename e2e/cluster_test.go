@@ -127,6 +127,7 @@ func TestClusterScaleUpAndDown(t *testing.T) {
 	}
 	writeAndCheck(5)
 	c.start("ingester-3", "ingester")
+	// Keep writing while the ingester joins, up to a total of 16 to 30 requests.
 	for len(l.acked) < 30 {
 		writeAndCheck(1)
 		// The new ingester is the sixth member.
@@ -338,6 +339,7 @@ func TestClusterDataLossAfterDiskRestore(t *testing.T) {
 	skipIfShort(t)
 	t.Parallel()
 	// The first flag delays data loss recovery beyond the end of the test.
+	// The second shortens the restored ingester's wait to see whether the original disk is still in use.
 	c := newCluster(t, "--ingester.visible-after=1h", "--ingester.heartbeat-interval=1s")
 	distributor, querier := c.startDefault()
 	l := newLedger(t, 40)

@@ -53,7 +53,7 @@ func TestClusterQueriesBelowWatermarkWithoutQuorum(t *testing.T) {
 			waitFor(t, "the write succeeds", func() bool { return l.write(distributor) == 204 })
 		}
 	}
-	c.waitWatermarks(old.at(old.next + 2))
+	c.waitWatermarks(old.at(old.next + 2)) // old.check queries up to step next+1.
 	require.NoError(t, old.check(querier))
 	require.NoError(t, recent.check(querier))
 

@@ -125,6 +125,7 @@ func testCompactedScans(t *testing.T, args ...string) {
 		return results
 	}
 	want := runQueries()
+	// A scan counts under the most compact data that it reads: "raw" for raw blocks, as opposed to "recent".
 	scans := func() float64 { return metricValue(t, varve, `varve_query_scans_total{source="raw"}`) }
 	waitFor(t, "scans read compacted blocks", func() bool {
 		before := scans()

@@ -219,6 +219,7 @@ func TestDashboards(t *testing.T) {
 
 	// The exporter of a dead GPU repeats its last utilization.
 	require.NotEmpty(t, varve.instant(`DCGM_FI_DEV_GPU_UTIL{node="`+deadNode+`", gpu="3"} > 50`, end))
+	// The GPU has been dead for all of these 90 minutes, or 1.5 hours.
 	dead := openDashboard(t, varve, "node", end, 90*time.Minute, "node", deadNode, "gpu", "3")
 	for i, want := range []float64{0, 0, 0, 0, 0, 1.5, 0} { // The states, of which the sixth is unhealthy.
 		assert.Equal(t, want, dead.value(t, "Hours by GPU", i))

@@ -180,6 +180,7 @@ func testHAFailover(t *testing.T, duration time.Duration, varveAddr string, varv
 		tolerance float64 // Relative.
 	}{
 		{function: "resets", tolerance: 0},
+		// Allow 2%, plus one second's worth of the increase for each outage or irregular interval.
 		{function: "increase", tolerance: .02 + float64(outages+irregular)/float64(window)},
 	} {
 		query := fmt.Sprintf("%s(%s[%ds])", tc.function, "DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION", window)
@@ -215,6 +216,7 @@ func analyzeFailovers(t *testing.T, times, a, b []float64) (switches, skipped in
 			require.Less(t, times[i-1], at)
 			skipped = max(skipped, countBetween(a, times[i-1], at), countBetween(b, times[i-1], at))
 		}
+		// A timestamp that both replicas have does not tell which one was used.
 		if inA && inB {
 			continue
 		}

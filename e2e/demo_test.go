@@ -27,7 +27,7 @@ func TestDemo(t *testing.T) {
 		varve.exitsWithin(time.Minute)
 	})
 	varve.waitLog("Press Ctrl-C")
-	startProcess(t, fleetgen, args...).waitLog("to use another address")
+	startProcess(t, fleetgen, args...).waitLog("to use another address") // A second demo finds the port taken.
 
 	waitFor(t, "the incidents fire", func() bool {
 		return strings.Contains(string(varve.get("/api/v1/alerts", nil).Data), "GPUWorkloadStalled")

@@ -128,6 +128,7 @@ func (h *history) send(age time.Duration, samples int) {
 		start := time.Now().Add(-age).Truncate(time.Second).UnixMilli() - int64(300*h.rng.IntN(2))
 		s := prompb.TimeSeries{Labels: prompb.FromLabels(labels.FromStrings(pairs...), nil)}
 		for t := start - int64(samples-1)*1000; t <= start; t += 1000 {
+			// The value depends only on the time, so overlapping sends never conflict with each other.
 			s.Samples = append(s.Samples, prompb.Sample{Timestamp: t, Value: float64(t % 7)})
 		}
 		var code int
@@ -159,6 +160,7 @@ func (h *history) importDay() {
 			h.imported[historyKey{series: ls.String(), t: t}] = "5"
 		}
 	})
+	// With one process, bucketFlag is a second --storage.path, which overrides the first.
 	out, err := exec.Command(filepath.Join(binDir, "varve"), "import", filepath.Dir(dir), "--tenant=anonymous",
 		"--storage.path="+h.t.TempDir(), h.bucketFlag).CombinedOutput()
 	require.NoError(h.t, err, "%s", out)
@@ -188,7 +190,7 @@ func (h *history) setGroup(group string) {
 	require.Equal(h.t, http.StatusAccepted, resp.StatusCode)
 }
 
-// check compares the stored samples with the known ones, and adds the new ones to those.
+// check requires that all of h.samples are stored unchanged, and then adds the newly stored samples to h.samples.
 func (h *history) check() {
 	var resp apiResponse
 	waitFor(h.t, "the query succeeds", func() bool {
@@ -241,6 +243,8 @@ func TestRulesDoNotDisplaceHAReplicas(t *testing.T) {
 	}
 	for _, offset := range []string{"0s", "2h"} {
 		const (
+			// Each rule tries to write a 2 to the scraped series: by keeping its labels, by clearing the replica label, or by
+			// posing as a replica. sameName also records a series of its own, which shows that the group runs.
 			sameName = `{record: load, expr: 'load{node="scraped"} * 2 or label_replace(vector(2), "node", "%[1]s", "", "")'}`
 			dropping = `{record: load, expr: 'vector(2)', labels: {node: scraped, prometheus_replica: ""}}`
 			posing   = `{record: load, expr: 'vector(2)', labels: {node: scraped, prometheus_replica: "0"}}`
@@ -281,5 +285,6 @@ func TestBacklogOfHAPairAfterRule(t *testing.T) {
 		return h.api.get("/api/v1/query", params).result(t)
 	}
 	require.Len(t, queryStored(`sum_over_time(load{prometheus_replica!=""}[1h]) == 10`), 2, "the HA pair's series")
+	// The rule has recorded at least four samples of 2.
 	require.Len(t, queryStored(`sum_over_time(load{prometheus_replica=""}[1h]) >= 8`), 1, "the rule's series")
 }

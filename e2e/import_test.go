@@ -159,6 +159,7 @@ func TestImportHAReplicas(t *testing.T) {
 		mustUnmarshal(t, got[0].Value[1], &text)
 		count, err := strconv.Atoi(text)
 		require.NoError(t, err)
+		// Either replica alone lacks 100 samples. A switch between them can add or drop a few.
 		require.InDelta(t, 24*60, count, 10)
 		return true
 	}
@@ -219,5 +220,7 @@ func TestImportIntoExpiredDay(t *testing.T) {
 	require.Contains(t, rejected.log.String(), start.Format(time.DateOnly)+": 1 series matching a retention rule")
 
 	runImport(t, importArgs("b", 0)...)
+	// Two days later, the compactor's wait for further uploads is over. Cluster a has 720 samples in aggregates, and b
+	// has 720 raw ones, which do not expire.
 	serve(2, "1440", func(live []*block.Manifest) bool { return len(live) == 1 && live[0].Samples > 0 })
 }

@@ -68,7 +68,8 @@ func (h sourceHistory) startPrometheus(t *testing.T, tool string, args ...string
 	config := filepath.Join(t.TempDir(), "prometheus.yml")
 	require.NoError(t, os.WriteFile(config, []byte("global: {external_labels: {cluster: eu}}"), 0o666))
 	dir := t.TempDir()
-	w, err := tsdb.NewBlockWriter(slog.New(slog.DiscardHandler), dir, 1<<40) // Prometheus 2 can read its chunks.
+	// This writer makes chunks that Prometheus 2 can read. The huge block size puts all samples into one block.
+	w, err := tsdb.NewBlockWriter(slog.New(slog.DiscardHandler), dir, 1<<40)
 	require.NoError(t, err)
 	defer w.Close()
 	app := w.Appender(t.Context())
@@ -152,10 +153,11 @@ func (h sourceHistory) check(t *testing.T, wantOutput string, hasMarkers bool, a
 	dir := t.TempDir()
 	varve := startVarve(t, dir, "--bucket-store.sync-interval=200ms")
 	h.send(varve, sourceSteps-10, sourceSteps-5)
+	// --load=100 removes the pauses between requests.
 	out := runImport(t, append(args, "--storage.path="+dir, "--start=-27h", "--load=100")...)
 	require.Contains(t, out, wantOutput)
 	h.send(varve, sourceSteps-5, sourceSteps)
-	h.send(varve, sourceSteps+1, sourceSteps+2)
+	h.send(varve, sourceSteps+1, sourceSteps+2) // Skips the stale marker, so only the import can have brought it.
 
 	const power = `DCGM_FI_DEV_POWER_USAGE{cluster="eu"}`
 	holds := func(format string, want int) bool {
@@ -201,6 +203,7 @@ func TestImportFromURL(t *testing.T) {
 		source := startGateway(t, h.startPrometheus(t, "prometheus-3", "--query.max-samples=30"))
 		token := filepath.Join(t.TempDir(), "token")
 		require.NoError(t, os.WriteFile(token, []byte("secret\n"), 0o600))
+		// Unlike remote read, Prometheus' query API omits external labels, so --label adds the cluster.
 		args := []string{source, "--from-tenant=lab", "--from-token-file=" + token, "--label=cluster=eu"}
 		h.check(t, samples(2*sourceNodes*sourceSteps), false, append(args, "--gpu")...)
 

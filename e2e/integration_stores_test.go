@@ -40,6 +40,7 @@ func startMinIO(t *testing.T) objectStore {
 
 	page, err := os.ReadFile("../docs/guides/object-storage.md")
 	require.NoError(t, err)
+	// The page has the reader's whole policy, followed by the statements to add for a querier and for a writer.
 	policies := codeBlocks(string(page), "json")
 	require.Len(t, policies, 3)
 	addUser := func(name, statements string) (config string) {
@@ -74,6 +75,7 @@ func startAzurite(t *testing.T) objectStore {
 	azurite := startProcess(t, "env", "AZURITE_ACCOUNTS=varve:"+key, toolPath(t, "npm/node_modules/.bin/azurite-blob"),
 		"--blobHost="+host, "--blobPort="+port, "--inMemoryPersistence", "--skipApiVersionCheck", "--disableTelemetry",
 		"--silent")
+	// The request names no account, so a running Azurite answers it with 400.
 	waitForHTTP(azurite, "http://"+address+"/", http.StatusBadRequest)
 	config := writeTempFile(t, fmt.Sprintf("{type: AZURE, prefix: varve, config: {storage_account: varve, "+
 		"storage_create_container: true, "+

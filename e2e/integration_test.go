@@ -137,6 +137,7 @@ func (l *lifeCycle) writeAndDelete() {
 		front.writeWithRetry(remotewrite.Protocol1, l.writeRequest(hour))
 	}
 	waitFor(l.t, "2h blocks are uploaded", func() bool {
+		// A range is cut an hour or more after its end, so the last hours of the day stay in the head.
 		headStart := metricValue(l.t, ingester.server, "varve_ingester_head_min_timestamp_seconds")
 		return headStart >= float64(sampleTime(l.writtenDay, 19*60))/1000 &&
 			metricValue(l.t, ingester.server, "varve_ingester_blocks_pending_upload") == 0
@@ -206,7 +207,9 @@ func (l *lifeCycle) objects(text string) (names []string) {
 
 // compact runs a compactor until it has downsampled both days, and removed all that is deleted, expired or replaced.
 func (l *lifeCycle) compact() {
-	// For each resolution, the imported day and the written one. The largest block has both HA replicas.
+	// Each resolution has a block for the imported day (old and kept) and one for the written day (two series each of
+	// util and watts). The raw samples of old have expired, which leaves 1. The written day also has a raw block with
+	// both HA replicas, which makes 8.
 	want := []string{
 		"1h: 2 series", "1h: 4 series", "5m: 2 series", "5m: 4 series", "raw: 1 series", "raw: 4 series", "raw: 8 series",
 		"7 series tables, 3 files of samples, 0 uncompacted files",
@@ -259,6 +262,7 @@ for name, column in ("raw", "value"), ("1h", "sum"):
     tables = [pd.read_parquet(path + ".parquet"), pd.read_csv(path + ".csv"),
               pl.read_parquet(path + ".parquet").to_pandas(), pl.read_csv(path + ".csv").to_pandas()]
     print(*{str(t.groupby(["metric"])[column].sum().to_dict()) for t in tables})`
+	// The script prints a set, so each line has one entry only if all four readers agree.
 	require.Equal(l.t, "{'kept': 4320.0, 'util': 20160.0, 'watts': 720.0}\n"+
 		"{'kept': 4320.0, 'old': 2880.0, 'util': 20160.0, 'watts': 720.0}\n", l.python(script, dir))
 	// Five series still have raw samples, 1440 each: two of util, two of watts, and kept.

@@ -12,8 +12,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestLedger imports a day of telemetry. The capacity report, PromQL and SQL must agree on each team's busy hours, also
-// after the raw samples have expired.
+// TestLedger imports a day of telemetry, from which the ruler computes the GPU ledger (varve:ledger_*). The capacity
+// report, PromQL and SQL must agree on each team's busy hours, also after the raw samples have expired.
 func TestLedger(t *testing.T) {
 	skipIfShort(t)
 	t.Parallel()
@@ -46,6 +46,7 @@ func TestLedger(t *testing.T) {
 	}
 	want, notes := report()
 	require.Greater(t, len(want), 1)
+	// The report spans two days, and must note that only a part of them has data.
 	require.Contains(t, notes, "of the 48.0 hours")
 
 	varve.interrupt()

@@ -70,6 +70,7 @@ func driverUpgrade(t *testing.T, s *server, now time.Time) func(*testing.T, *ser
 	code, text := send(s, gpus("1", 2000, 0, 1))
 	require.Equal(t, 204, code, text)
 	stale := math.Float64frombits(value.StaleNaN)
+	// These 4,000 series fit the limit of 3,000, because the stale markers make the old 2,000 inactive.
 	code, text = send(s, append(gpus("2", 2000, 15, 1), gpus("1", 2000, 15, stale)...))
 	require.Equal(t, 204, code, text)
 	// Beside the 2,000 active series, only 1,000 of another driver's 1,500 fit. They are marked stale afterward.

@@ -70,7 +70,7 @@ func (n *network) host(name string) *netHost {
 	if h := n.hosts[name]; h != nil {
 		return h
 	}
-	k := len(n.hosts) + 2
+	k := len(n.hosts) + 2 // The bridge has the address .1.
 	h := &netHost{
 		net:  n,
 		ns:   fmt.Sprintf("%s-%d", n.bridge, k),

@@ -54,7 +54,7 @@ func TestOverload(t *testing.T) {
 	}
 	peak := 0
 	queries := 0
-	acceptedBefore := -1 // Requests for existing series accepted before memory was full.
+	acceptedBefore := -1 // Requests for existing series accepted before memory was full; -1 until then.
 	loadStart := time.Now()
 	full := func() bool { return metricValue(t, varve, "varve_ingester_memory_full") == 1 }
 	overloaded := func() bool {
@@ -138,6 +138,7 @@ func newOverloader(name string, p remotewrite.Protocol, start time.Time, churn b
 	o := &overloader{
 		name: name, protocol: p, start: start, step: time.Millisecond, churn: churn, encoder: remotewrite.NewEncoder(p),
 	}
+	// With churn, send overwrites the placeholder in the encoded labels with a request number of the same length.
 	const placeholder = "########"
 	for i := range overloadSeries {
 		ls := series.FromStrings("__name__", o.name, "UUID", fmt.Sprintf("GPU-%04d", i),

@@ -38,7 +38,7 @@ func TestEndToEndPrometheus(t *testing.T) {
 
 	fleetAddr := freeAddress(t)
 	startProcess(t, filepath.Join(binDir, "fleetgen"), "serve", "--listen="+fleetAddr, "--nodes=3", "--gpus-per-node=4",
-		"--garbage=0",
+		"--garbage=0", // Varve would divert out-of-range readings to another metric, unlike Prometheus.
 		"--collect=2s", "--interval=1s", "--mig=0.3", "--inference=0.5", "--churn=200")
 	varveAddr := freeAddress(t)
 	dir := t.TempDir()
@@ -280,7 +280,7 @@ func element(list []string, i int) string {
 func canonicalResults(t *testing.T, data json.RawMessage, ordered bool) (list []string, n int) {
 	t.Helper()
 	var results []json.RawMessage
-	if json.Unmarshal(data, &results) != nil {
+	if json.Unmarshal(data, &results) != nil { // Queries return an object, and the other endpoints a list.
 		var typed struct {
 			Type   string          `json:"resultType"`
 			Result json.RawMessage `json:"result"`

@@ -147,10 +147,12 @@ func sendOTLP(t *testing.T, varve *server) (check func(*testing.T, *server)) {
 		wait.Record(t.Context(), float64(i))
 		native.Record(t.Context(), float64(i+1))
 	}
+	// The reader's interval is an hour, so Shutdown makes the only export.
 	require.NoError(t, provider.Shutdown(t.Context()))
 	now := time.Now()
 
 	return func(t *testing.T, varve *server) {
+		// As in Prometheus, names gain _total or their unit, dots become underscores, and service.name becomes job.
 		require.Equal(t, `"45"`, varve.value(t, `tokens_total{job="trainer", job_kind="train"}`, now))
 		var text string
 		mustUnmarshal(t, []byte(varve.value(t, `start_timestamp(tokens_total)`, now)), &text)

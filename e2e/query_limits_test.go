@@ -34,6 +34,7 @@ func TestQueriesDoNotRejectWrites(t *testing.T) {
 	writer := newOverloader("x", remotewrite.Protocol2, time.Now().Add(-time.Minute), true)
 	require.Equal(t, 204, writer.send(varve))
 
+	// The first two have millions of steps. The third has only 60,000, but for each of the 1,000 series.
 	for _, query := range []string{"x[3d:50ms]", "vector(1)[100d:1s]", "x[1m:1ms]"} {
 		resp := varve.query(query, time.Now())
 		require.Equal(t, 422, resp.code, "%s: %s", query, resp.Error)

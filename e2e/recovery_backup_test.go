@@ -108,6 +108,7 @@ func (a *archive) awaitCompaction(days int, swept bool) {
 	waitFor(a.t, "the days are compacted", func() bool {
 		l, err := catalogtest.Load(a.t.Context(), a.bucket, "anonymous")
 		require.NoError(a.t, err)
+		// Downsampled has a 5m and a 1h entry for each day, even if the day is part of a monthly block.
 		compacted := len(l.Raw) == days && len(l.Downsampled) == 2*days && len(l.Version.Operations) == 0
 		if !compacted || !hasOneHourlyBlockPerMonth(l.Downsampled) {
 			return false
@@ -170,6 +171,7 @@ func TestRecoveryRestoreAfterDeduplication(t *testing.T) {
 
 	a.mustRun("backup", saved)
 	require.Regexp(t, `(?m)^1 .*\n2 `, a.mustRun("backups", saved))
+	// The default is the newest backup, which has the mistake too.
 	require.Contains(t, a.mustRun("restore", saved), "nothing to restore")
 	a.mustRun("restore", saved, "--backup=1", "--tenant=anonymous", "--start="+a.date(0), "--end="+a.date(1))
 	a.await(`"8"`)
@@ -200,6 +202,7 @@ func TestRecoveryRollback(t *testing.T) {
 	a.mustRun("backup", saved)
 	a.interrupt()
 
+	// Roll the bucket back to before day 1. The data directory still remembers the later commits.
 	a.lose("__varve__/blocks/")
 	for name, data := range old {
 		require.NoError(t, bucket.WriteObject(t.Context(), a.bucket, name, data))
@@ -232,6 +235,7 @@ func TestRecoveryVanishedDay(t *testing.T) {
 	a.lose(a.date(0))
 	remains := a.objects(".parquet")
 	a.restart()
+	// The query fails with an error that names the day.
 	a.await(a.date(0))
 	require.Regexp(t, a.date(0)+".* is missing", a.mustFail("verify"))
 	require.Regexp(t, a.date(0)+" +drop", a.mustRun("rebuild"))
@@ -269,6 +273,7 @@ func TestRecoveryMoveToS3AndLoseIt(t *testing.T) {
 		a.interrupt()
 	}
 	complete()
+	// The move to S3 is a backup, which a server can read at once, and can write to after --installation.take-over.
 	a.mustRun("backup", config)
 
 	a.bucket = s3
@@ -321,6 +326,7 @@ func TestRecoveryScheduledBackupAfterPartialRestore(t *testing.T) {
 func TestRecoveryLateSampleForLostDay(t *testing.T) {
 	a := newArchive(t)
 	a.upload(0)
+	// By default, a metric this sparse gets no aggregates, because they would be too large beside its raw samples.
 	a.restart("--compactor.downsample-all")
 	a.awaitCompaction(1, true)
 	a.interrupt()

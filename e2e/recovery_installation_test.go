@@ -109,6 +109,7 @@ func TestRecoverySingleProcessBecomesCluster(t *testing.T) {
 		waitFor(t, n.name+" leaves", n.exited)
 	}
 	require.NoError(t, l.check(&node{server: startVarve(t, dir, bucketFlag)}))
+	// The bucket is now reserved to a's disk, so no other former member can become a single process.
 	require.Contains(t, refusal(t, c.nodes["b"].dir(), bucketFlag), "runs on other disks")
 }
 
@@ -121,6 +122,7 @@ func TestRecoveryClusterTakesOverFromSingleProcess(t *testing.T) {
 	single.interrupt()
 	a := c.start("a", "all", takeOverFlag(t, refusal(t, t.TempDir(), bucketFlag)))
 	c.waitSettled(1)
+	// All samples are there, but queries warn that some may have been lost.
 	l.warnings = 1
 	require.NoError(t, l.check(a))
 }
@@ -136,6 +138,7 @@ func TestRecoverySecondCluster(t *testing.T) {
 	second := newCluster(t, "--replication-factor=1")
 	second.bucketConfig = c.bucketConfig
 	const advice = "A second installation needs its own bucket or prefix"
+	// The second cluster is refused whether or not it reuses the name of a member of the first.
 	for _, name := range []string{"a", "stranger"} {
 		second.start(name, "all").waitNotReady(advice)
 	}
@@ -203,6 +206,7 @@ func TestRecoveryClonedMemberWaitsForTheBucket(t *testing.T) {
 		w.WriteHeader(http.StatusForbidden)
 		return true
 	})
+	// With the bucket down, the original may start, but a copy of its disk under another name must wait.
 	c.start("a", "all").waitReady()
 	c.start("clone", "all").waitNotReady("identify")
 }
@@ -292,6 +296,7 @@ func TestRecoveryOldClusterReturns(t *testing.T) {
 	rescuer.interrupt()
 	varve := filepath.Join(binDir, "varve")
 	restore := []string{"bucket", "restore", rescue + "/bucket", "--storage.path=" + successor.dir(), bucketFlag}
+	// The rescuer has founded its own installation, so the first attempt is refused, and prints the flag to add.
 	advice := startProcess(t, varve, restore...).waitFailure()
 	sourceFlag := regexp.MustCompile(`--source-installation=\w+`).FindString(advice)
 	out, err := exec.CommandContext(t.Context(), varve, append(restore, sourceFlag)...).CombinedOutput()

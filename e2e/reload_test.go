@@ -123,6 +123,7 @@ func TestClusterLimitsFile(t *testing.T) {
 
 	// Series that collide after relabeling are detected even if each has its own distributor.
 	reload("metric_relabel_configs: [{action: labeldrop, regex: id}]", "metric_relabel_configs", 1)
+	// The second series passes for a successor of the first, until the first returns; see ingester/origins.go.
 	mustWrite(first, "x", 0, 1)
 	mustWrite(second, "x", 1, 2)
 	code, text = write(first, "x", 0, 1)
@@ -135,6 +136,7 @@ func TestClusterLimitsFile(t *testing.T) {
 		waitFor(t, fmt.Sprint("a write returns ", want), func() bool {
 			code, text = write(first, "m", 0, 2000)
 			if code == 429 {
+				// The two distributors share the rate equally.
 				require.Contains(t, text, "ingestion rate limit of 1000 samples/s (500 on this distributor)")
 				mustWrite(&node{server: first.withTenant("b")}, "m", 0, 2000)
 			}

@@ -141,6 +141,8 @@ func oneBadAmongMany(t *testing.T, s *server, now time.Time) func(*testing.T, *s
 			bad          prompb.TimeSeries
 			stored       string
 		}{
+			// The conflicting series keeps the sample written before, so all 500 have one. Eight days exceed the
+			// default out-of-order window of seven.
 			{"conflict_" + at, "conflicting_value", newSeries(now, 99, "__name__", "conflict_"+at, "i", at), `"500"`},
 			{"old_" + at, "too_old", newSeries(now.AddDate(0, 0, -8), 1, "__name__", "old_"+at, "i", at), `"499"`},
 			{"empty_" + at, "empty_label_name", newSeries(now, 1, "__name__", "empty_"+at, "i", at, "", "x"), `"499"`},
@@ -245,6 +247,7 @@ func backlog(t *testing.T, s *server, now time.Time) func(*testing.T, *server) {
 		}
 		require.Equal(t, want, s.samples("a", now)[`{__name__="a"}`])
 	}
+	// Each catch-up starts ten minutes early, and so resends samples that are already stored.
 	catchUp(t, s, 35, 95)
 	return func(t *testing.T, s *server) {
 		catchUp(t, s, 85, 150)
@@ -253,6 +256,7 @@ func backlog(t *testing.T, s *server, now time.Time) func(*testing.T, *server) {
 		require.Contains(t, text, "conflicting_value: 1", "conflicts should also be detected with samples in blocks")
 		code, text = s.write(newSeries(start.Add(-8*24*time.Hour), 7, "__name__", "a"))
 		require.Equal(t, 400, code, text)
+		// start is 2h30m before the newest sample.
 		require.Contains(t, text, "8d2h30m behind")
 		require.Contains(t, text, "window of 1w")
 	}

@@ -131,6 +131,7 @@ func TestSilences(t *testing.T) {
 		list := s.call(t, "anonymous", "GET silences", 200)
 		assert.Contains(t, list, "for all")
 		assert.NotRegexp(t, "unrelated|for b", list)
+		// A tenant can expire only silences of the form that Varve creates, even if it can read others.
 		s.call(t, "anonymous", "POST silences/expire?id="+shared, 404)
 		s.call(t, "b", "POST silences/expire?id="+broad, 404)
 	})

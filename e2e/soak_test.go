@@ -154,6 +154,7 @@ func TestSoak(t *testing.T) {
 	t.Run("cleanup", func(t *testing.T) { waitDeleted(t, s3, early) })
 	t.Run("counts", func(t *testing.T) { s.checkCounts(s.front.in(t), pair, start, end) })
 	t.Run("restored counts", func(t *testing.T) {
+		// The backup lacks what ingesters had not uploaded, so compare only up to the cluster's midnight, in real time.
 		s.checkCounts(s.restore(t, backup, blockDuration), pair, start, midnight.Add(-s.skew-time.Millisecond))
 	})
 	t.Run("ledger", func(t *testing.T) {
@@ -426,7 +427,7 @@ func (l resourceLows) observe(c *cluster, period int) {
 		for i, r := range soakResources {
 			v := metricValue(c.t, n.server, r.metric) / r.unit
 			require.True(c.t, v > 0 || r.factor == 0, "%s is missing", r.metric)
-			lows[i][period] = min(v, cmp.Or(lows[i][period], v))
+			lows[i][period] = min(v, cmp.Or(lows[i][period], v)) // 0 means no observation yet.
 		}
 		l[name] = lows
 	}

@@ -142,6 +142,7 @@ func TestRecoveryFromWrongClock(t *testing.T) {
 	s = in.start("--retention=1y")
 	in.waitSeries(s, 4)
 	require.Len(t, s.instant("last_over_time(new[1h])", time.Now().Add(time.Second)), 2)
+	// With the right clock, the day has not expired, so the server has canceled the operation by itself.
 	require.Contains(t, in.mustRun("bucket", "undo", id), "already been undone")
 	in.mustRun("bucket", "verify")
 }
@@ -156,6 +157,7 @@ func TestRecoveryFromWrongReplicaLabel(t *testing.T) {
 	s = in.start("--deduplication.replica-label=replica")
 	id := s.waitOperation(catalog.KindDeduplication, "undoable")
 	s.waitCompactorPass()
+	// The four series now pass for HA replicas of one.
 	in.waitSeries(s, 1)
 	now := time.Now()
 	code, text := s.write(newSeries(now, 1, "__name__", "new", "replica", "0"),
@@ -199,6 +201,7 @@ func TestRecoveryDeletesTenant(t *testing.T) {
 	s.requirePost(http.StatusAccepted, "/config/v1/rules/ns", group)
 	waitRules()
 
+	// The parameter must repeat the tenant of the request, which is left.
 	s.requirePost(http.StatusBadRequest, "/api/v1/admin/delete_tenant?tenant=left2", "")
 	s.requirePost(http.StatusOK, "/api/v1/admin/delete_tenant?tenant=left", "")
 	requireClosed := func() {
@@ -274,6 +277,8 @@ func TestRecoveryDeletesTenantWithIngestersDown(t *testing.T) {
 	querier.requirePost(http.StatusOK, "/api/v1/admin/delete_tenant?tenant=anonymous", "")
 	code, text := distributor.write(newSeries(time.Now(), 1, "__name__", "m"))
 	require.Equal(t, http.StatusBadRequest, code, text)
+	// Erasure waits for both ingesters. One returns late, and the other is forgotten. When the forgotten one returns
+	// after all, it must still delete its copy of the tenant.
 	late := down[0]
 	forgotten := down[1]
 	late.kill()

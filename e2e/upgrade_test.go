@@ -19,7 +19,8 @@ const (
 	newerFormatRefusal = "written by a newer release"
 )
 
-// emptyingFlags make an ingester reject writes and move its samples to blocks.
+// emptyingFlags make an ingester reject writes, because no disk has 1 PiB free. Its tenants then become idle, so it
+// moves their samples to blocks.
 func emptyingFlags() []string {
 	return []string{"--ingester.min-free-disk=1PiB", "--ingester.idle-timeout=1s"}
 }
@@ -76,13 +77,14 @@ func (n *node) stopBefore(nextFormat int) {
 	switch {
 	case !isIngester || format == nextFormat:
 		n.terminate()
-	case format > nextFormat:
+	case format > nextFormat: // A rollback.
 		n.leaveAndTerminate()
 		n.rerun(n.c.binary).requireRefusal(newerFormatRefusal)
 		require.NoError(n.t, os.RemoveAll(n.dir()))
 	case strings.HasSuffix(n.name, "-1"): // One member is upgraded too early, and follows the advice in the error.
 		n.terminate()
 		n.rerun(n.c.binary).requireRefusal(oldWALRefusal)
+		// n.cmd.Path is the old binary, and n.c.binary the new one.
 		emptying := n.rerun(n.cmd.Path, emptyingFlags()...)
 		emptying.waitEmpty()
 		emptying.terminate()

@@ -36,6 +36,7 @@ const lastMinute = 110
 
 // gpuUUID returns the UUID of a node's GPU, such as GPU-n1-1 for the first of n1. Its last digit selects the lane, and
 // depends on the node too, so that the GPUs of a job are spread over rulers.
+// A lane is a group of GPUs that one ruler records.
 func gpuUUID(node string, index int) string {
 	return fmt.Sprintf("GPU-%s-%x", node, (index+int(node[1]))%NumLanes)
 }
@@ -100,6 +101,7 @@ func lookAlike(l load, minutes int) func(memDB) {
 // activityCases list the GPU-minutes in the states stalled, blocked and idle, by "workload/state/failed node".
 // They cover the minutes 0 to lastMinute. A hang is stalled after the ten minutes of spinWindow. A failure blocks other
 // GPUs from the step after it, if they last worked within workedBefore and workedAfter of it.
+// GPUWorkloadStalled needs more than 20 stalled minutes, and GPUWorkloadBlocked ten blocked ones.
 var activityCases = []struct {
 	name    string
 	setup   func(memDB)
@@ -152,6 +154,7 @@ var activityCases = []struct {
 			db.run("n1", 0, 1, "a", phases{0: training, 20: hanging, 70: training})
 			db.run("n1", 1, 1, "a", phases{0: training, 20: resting, 40: training, 41: resting, 55: training, 56: resting})
 		},
+		// The first GPU is stalled from 30 to 69, and the second idle from 20 to 110. The two minutes of work reduce both.
 		minutes: map[string]float64{"a/stalled/": 38, "a/idle/": 89},
 		alerts:  "GPUWorkloadStalled:warning=1",
 	},
@@ -186,6 +189,7 @@ var activityCases = []struct {
 			db.run("n1", 0, 1, "a", phases{0: training, 45: resting, 60: training})
 			db.run("n1", 1, 1, "a", phases{0: training, 20: absent})
 		},
+		// The first GPU works for 25 more minutes, longer than workedAfter, so the failure does not explain its pause.
 		minutes: map[string]float64{"a/idle/": 15},
 		alerts:  "GPUMissing:critical=1",
 	},
@@ -204,6 +208,7 @@ var activityCases = []struct {
 			db.run("n1", 0, 1, "a", phases{0: training, 10: resting, 50: training})
 			db.run("n2", 0, 1, "a", phases{0: training, 20: absent, 22: training})
 		},
+		// n1 stopped ten minutes before n2 fell silent, which is more than workedBeforeSilence.
 		minutes: map[string]float64{"a/idle/": 40},
 	},
 	{
@@ -212,6 +217,7 @@ var activityCases = []struct {
 			db.run("n1", 0, 1, "a", phases{0: training, 20: resting, 50: training})
 			db.run("n2", 0, 1, "a", phases{0: training, 20: absent, 30: training})
 		},
+		// n1 is idle at minute 20. n2 stays silent beyond minSilence, so n1 is then blocked until it works again.
 		minutes: map[string]float64{"a/idle/": 1, "a/blocked/n2": 29},
 		alerts:  "GPUWorkloadBlocked:warning=1",
 	},
@@ -222,6 +228,7 @@ var activityCases = []struct {
 			db.run("n1", 3, 1, "a", phases{0: training, 20: absent})
 			db.dropStaleMarkers()
 		},
+		// Without a marker, the GPU is missed only at minute 21 (see device.late), and blocks the others from 22.
 		minutes: map[string]float64{"a/idle/": 3 * 2, "a/blocked/n1": 3 * 28},
 		alerts:  "GPUMissing:critical=1 GPUWorkloadBlocked:warning=1",
 	},
@@ -231,6 +238,7 @@ var activityCases = []struct {
 			db.run("n1", 0, 1, "a", phases{0: training, 20: resting, 50: training})
 			db.run("n2", 0, 1, "a", phases{0: training, 20: absent, 22: training})
 		},
+		// A short silence blocks only while it lasts: two of the pause's 30 minutes.
 		minutes: map[string]float64{"a/idle/": 28, "a/blocked/n2": 2},
 	},
 	{
@@ -239,6 +247,7 @@ var activityCases = []struct {
 			db.run("n1", 0, 2, "a", phases{0: training, 20: absent, 23: resting, 50: training})
 			db.run("n1", 2, 1, "a", phases{0: training, 20: absent})
 		},
+		// GPUs are not blocked at their first step after a silence, so the two are idle at 23 and blocked from 24 to 49.
 		minutes: map[string]float64{"a/idle/": 2, "a/blocked/n1": 2 * 26},
 		alerts:  "GPUMissing:critical=1 GPUWorkloadBlocked:warning=1",
 	},
@@ -258,6 +267,7 @@ var activityCases = []struct {
 			db.run("n1", 0, 1, "", phases{26: resting, 29: absent})
 			db.run("n1", 1, 1, "a", phases{0: training, 20: absent})
 		},
+		// These are the minutes 21 to 49, less the three in which the job does not hold the GPU.
 		minutes: map[string]float64{"a/blocked/n1": 26},
 		alerts:  "GPUMissing:critical=1 GPUWorkloadBlocked:warning=1",
 	},
@@ -266,6 +276,7 @@ var activityCases = []struct {
 		setup: func(db memDB) {
 			db.run("n1", 0, 2, "a", phases{0: training, 20: absent, 30: resting, 50: training})
 		},
+		// GPUs that were silent together do not block each other.
 		minutes: map[string]float64{"a/idle/": 2 * 20},
 	},
 	{
@@ -289,6 +300,8 @@ var activityCases = []struct {
 	},
 
 	{
+		// From here on, the cases resemble a hang, but each lacks a sign of one: unused memory and tensor cores, low power
+		// that the energy counter confirms, a duration of spinWindow, or no working GPU in the job.
 		name:  "low-batch inference",
 		setup: lookAlike(load{utilization: 98, memory: 12, power: 140}, 70),
 	},
@@ -317,6 +330,7 @@ var activityCases = []struct {
 		setup: lookAlike(load{utilization: 100, power: 110, meanPower: 160}, 70),
 	},
 	{
+		// The memory utilization is not reported, so nothing shows that it is zero.
 		name:  "no memory activity",
 		setup: lookAlike(load{utilization: 100, memory: -1, power: 110}, 70),
 	},
@@ -413,6 +427,8 @@ func requireSameOnAnyRulers(t *testing.T, spec *Spec, db memDB, from, to int) {
 }
 
 // mergeLanes combines the parts of the usage that rulers have recorded.
+// Each ruler records the varve:usage_ series of its own GPUs under a "lanes" label. Sizes in bytes combine by their
+// maximum, and the rest by their sum. Duplicates of any other series are kept, so that they fail the comparison.
 func mergeLanes(db memDB) promql.Matrix {
 	merged := memDB{}
 	for _, s := range db.matrix() {
@@ -484,6 +500,7 @@ func TestRealHang(t *testing.T) {
 		"2025-03-15 14:30 2 stalled node_039a", "2025-03-15 14:40 2 stalled node_039a",
 	}, episodes(data))
 
+	// Given a common job label, the failure of 6a5e explains the hang, so the GPUs of 039a count as blocked.
 	start := time.Date(2025, 3, 15, 12, 50, 0, 0, time.UTC)
 	before := realdata.Between(data, start.Add(-12*time.Hour).UnixMilli(), start.UnixMilli())
 	during := realdata.Between(data, start.UnixMilli(), start.Add(130*time.Minute).UnixMilli())

@@ -23,7 +23,8 @@ import (
 func TestAlertsAreDocumented(t *testing.T) {
 	runbook, err := os.ReadFile("../docs/guides/gpu-alerts.md")
 	require.NoError(t, err)
-	// names has all alerts. Its value is true for a GPU alert until the doctor's tables name a need of it.
+	// names has all alerts. The value is true for an alert named GPU* that neither alertNeeds nor fleetNeeds lists. Those
+	// tables tell the doctor which fields an alert cannot fire without.
 	names := map[string]bool{}
 	for _, r := range defaultSpec(t, time.Minute).Group.Rules {
 		if !r.Alerting {
@@ -43,7 +44,7 @@ func TestAlertsAreDocumented(t *testing.T) {
 	}
 	assert.Len(t, names, strings.Count(string(runbook), "\n### "))
 
-	// The doctor knows what each alert needs, unless it needs nothing.
+	// Each GPU alert must be in one of the tables, or among the six below that need no particular field.
 	for _, need := range alertNeeds {
 		assert.Subset(t, slices.Collect(maps.Keys(names)), strings.Fields(need.alerts))
 		assert.Subset(t, append(slices.Collect(maps.Keys(fields)), needRack, needWorkload, needWhole, inMIGMode), need.oneOf)
@@ -77,7 +78,7 @@ func TestInjectedFailures(t *testing.T) {
 		xid          int
 		convention   fleet.Convention
 		profile      fleet.Profile
-		want         string // The alerts without their prefix. Each fires once.
+		want         string // "name:severity" of each alert, without the prefix GPU. Each fires once.
 	}{
 		{kind: "gpu_hot", target: one, want: "TemperatureCritical:critical TemperatureHigh:warning"},
 		{
@@ -191,7 +192,8 @@ func TestInjectedFailures(t *testing.T) {
 	assert.Subset(t, append(kinds, "port_flap"), fleet.FailureKinds())
 }
 
-// A matcher such as namespace=~"team-a|" shows every series without that label.
+// A credential that is restricted to namespace=~"team-a|" also sees every series without that label. A series that
+// names a workload (here, anything with "secret") must therefore carry all labels that identify its team.
 func TestWhatNamesAWorkloadKeepsTheLabelsOfItsTeam(t *testing.T) {
 	t.Parallel()
 	cfg := DefaultConfig()
@@ -206,6 +208,7 @@ func TestWhatNamesAWorkloadKeepsTheLabelsOfItsTeam(t *testing.T) {
 				`cost_center="secret", account="secret"`, i, job.name, job.utilization)
 			db.constant("DCGM_FI_DEV_GPU_TEMP{"+ls+"}", 0, 70, 40)
 			db.constant("DCGM_FI_DEV_GPU_UTIL{"+ls+"}", 0, 70, job.utilization)
+			// GPU 0 has half the clock and a third of the power of its peers, which makes it the busy job's straggler.
 			db.constant("DCGM_FI_DEV_SM_CLOCK{"+ls+"}", 0, 70, float64(990+990*min(i, 1)))
 			db.scrape("DCGM_FI_DEV_POWER_USAGE{"+ls+"}", 0, 70, 1, func(m int) float64 {
 				return float64(200 + 400*min(i, 1) + m%2)
@@ -240,7 +243,7 @@ func TestRackFailureIsOnePage(t *testing.T) {
 		_, db := scrapeFleet(t, c, minute(90))
 		o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(90))
 		require.Equal(t, "GPURackCoolingFailure:critical=1", o.alerts(), interval)
-		assert.Equal(t, 72.0, o.by(minute(50), "varve:node_hot_gpus")[""])
+		assert.Equal(t, 72.0, o.by(minute(50), "varve:node_hot_gpus")[""]) // The rack has 9 nodes of 8 GPUs.
 		assert.False(t, o.firings[0].Ongoing)
 		t.Logf("scrapes every %s: paged after %s", interval, o.firings[0].Start.Sub(start))
 	}
@@ -339,7 +342,8 @@ func TestRealIncidents(t *testing.T) {
 		others.firings = slices.DeleteFunc(others.firings, during)
 	}
 	t.Logf("all alerts: %s", o.alerts())
-	// These are as they came out. The temperatures are real, and nodes go silent wherever a window of the data ends.
+	// These counts were recorded from a run, not derived. The temperatures are real, and nodes go silent wherever a
+	// window of the data ends.
 	assert.Equal(t, "GPUClusterSilent:warning=3 GPUMemoryTemperatureCritical:critical=2 "+
 		"GPUMemoryTemperatureHigh:warning=3 GPUNodeSilent:warning=9 GPUNodeTemperatureCritical:critical=2 "+
 		"GPUNodeTemperatureHigh:warning=7 GPUTemperatureCritical:critical=2 GPUTemperatureHigh:warning=7 "+

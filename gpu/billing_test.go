@@ -106,11 +106,13 @@ const replicaA, replicaB = "ml/llama-3-7d9f8b6c5d-x2k4b", "ml/llama-3-7d9f8b6c5d
 // at minute 31. Most follow public reports.
 // Delays explain the uneven numbers. Most faults block a job one step later, and a hang is stalled after spinWindow. An
 // owner that nobody confirms pays for maxUnconfirmed, and a job's description lasts for the lookback.
+// The last three are 10, 5 and 15 minutes. db.run takes the node, the first GPU, the number of GPUs, their
+// owner, and their load from each minute on.
 var billingCases = []struct {
 	name     string
 	setup    func(memDB)
 	minutes  map[string]float64
-	failures float64
+	failures float64 // The faults that the ledger counts.
 	alerts   string
 	doctor   string // A part of the diagnosis at the end.
 }{
@@ -152,6 +154,7 @@ var billingCases = []struct {
 			db.act(ActionClear, "n1-1", 41)
 			db.cordon("n1", 36, lastMinute)
 		},
+		// The failed GPU is free for 20 minutes, unhealthy for 10 and drained for 70. The other is drained for 75.
 		minutes:  map[string]float64{"free//": 45, "unhealthy//": 10, "unavailable//n1": 145},
 		failures: 1,
 		alerts:   "GPUNeedsReset:critical=1",
@@ -165,6 +168,7 @@ var billingCases = []struct {
 			db.constant(`kube_node_status_capacity{node="n1", resource="nvidia_com_gpu"}`, 0, lastMinute, 3)
 			db.scrape(`kube_node_status_allocatable{node="n1", resource="nvidia_com_gpu"}`, 0, lastMinute, 1, switchAt(31, 3, 2))
 		},
+		// The GPU with the XID counts as withdrawn from minute 32 (see host.withdraw), and as failed a step later.
 		minutes:  map[string]float64{"busy/ml/": 100, "free//": 121, "unavailable//": 1, "unavailable//n1": 78},
 		failures: 1,
 		alerts:   "GPUWithdrawn:warning=1",
@@ -185,6 +189,7 @@ var billingCases = []struct {
 			db.kubePod("n1", "ml/a", 2, 0, 40)
 			db.kubePod("n1", "lab/b", 1, 51, lastMinute)
 		},
+		// The scheduler confirms ml on both GPUs until minute 40, and lab on one from 51. The rest is unknown.
 		minutes: map[string]float64{"busy/ml/": 60, "busy/lab/": 60, "unknown//": 80},
 		alerts:  "GPUExporterDown:warning=1",
 	},
@@ -236,6 +241,7 @@ var billingCases = []struct {
 			db.run("n1", 0, 1, "ml/a-0", phases{0: training, 21: resting, 61: training})
 			db.run("n2", 0, 1, "ml/a-1", phases{0: training, 21: resting, 31: absent, 38: resting, 61: training})
 		},
+		// Both GPUs rest for 40 minutes. n2 is silent for 7 of them, which is 2 more than maxUnconfirmed.
 		minutes: map[string]float64{"busy/ml/": 120, "idle/ml/": 78, "unknown//": 2},
 	},
 	{
@@ -322,6 +328,7 @@ var billingCases = []struct {
 			db.constant(`slurm_node_status{node="n1", status="allocated"}`, 0, 30, 1)
 			db.constant(`slurm_node_status{node="n1", status="idle"}`, 31, lastMinute, 1)
 		},
+		// The job's last description, from minute 30, lasts until minute 44.
 		minutes: map[string]float64{"busy/physics/": 20, "idle/physics/": 14, "free//": 66},
 		doctor:  "epilog",
 	},
@@ -406,6 +413,7 @@ var billingCases = []struct {
 	},
 
 	{
+		// The four GPUs are busy until minute 31, and blocked for the other 79.
 		name: "port stops a job",
 		setup: func(db memDB) {
 			db.kubeJob(phases{0: training, 31: hanging}, phases{0: training, 31: hanging}, never)
@@ -423,6 +431,7 @@ var billingCases = []struct {
 			db.scrape(`node_infiniband_state_id{node="n1", device="mlx5_0"}`, 0, lastMinute, 1,
 				stairs(4, 31, 1, 32, 4, 81, 1, 82, 4))
 		},
+		// Each job hangs for four minutes, and is blocked from the second.
 		minutes:  map[string]float64{"busy/ml/": 94, "blocked/ml/n1": 6},
 		failures: 2,
 	},
@@ -433,6 +442,7 @@ var billingCases = []struct {
 			db.run("n1", 0, 1, "ml/a", phases{26: hanging})
 			db.portFails("n1", 5)
 		},
+		// The job starts at minute 26, and counts as busy for spinWindow.
 		minutes:  map[string]float64{"free//": 15, "busy/ml/": 10, "blocked/ml/n1": 75},
 		failures: 1,
 		alerts:   "GPUWorkloadBlocked:warning=1 PortDown:critical=1",
@@ -444,6 +454,7 @@ var billingCases = []struct {
 			db.constant(`kube_node_status_capacity{node="n2", resource="nvidia_com_gpu"}`, 0, lastMinute, 2)
 			db.scrape(`kube_node_status_allocatable{node="n2", resource="nvidia_com_gpu"}`, 0, lastMinute, 1, switchAt(31, 2, 1))
 		},
+		// All four GPUs are busy until minute 32. For the other 78, those of n1 are blocked and those of n2 unknown.
 		minutes: map[string]float64{"busy/ml/": 88, "blocked/ml/n2": 156, "unknown//": 156},
 		alerts:  "GPUExporterDown:warning=1 GPUWorkloadBlocked:warning=1",
 	},
@@ -471,6 +482,7 @@ var billingCases = []struct {
 		setup: func(db memDB) {
 			db.kubeJob(phases{0: training, 31: hanging}, phases{0: training, 31: absent}, 32)
 		},
+		// The GPUs of n2 are unknown from minute 32 (2 * 79), and those of n1 blocked a step later (2 * 78).
 		minutes: map[string]float64{"busy/ml/": 86, "blocked/ml/n2": 156, "unknown//": 158},
 		alerts:  "GPUNodeSilent:critical=1 GPUWorkloadBlocked:warning=1",
 	},
@@ -496,6 +508,7 @@ var billingCases = []struct {
 			db.kubeJob(phases{0: training, 31: hanging}, phases{0: training, 31: absent}, never)
 			db.interrupt(`node="n2"`, 34, lastMinute)
 		},
+		// The GPUs of n2 leave the ledger at minute 34 (2 * 23 busy). Those of n1 are blocked a step later (2 * 76).
 		minutes: map[string]float64{"busy/ml/": 94, "blocked/ml/n2": 152},
 		alerts:  "GPUWorkloadBlocked:warning=1",
 	},
@@ -534,6 +547,7 @@ var billingCases = []struct {
 			db.run("n1", 0, 2, replicaA, phases{0: training, 31: hanging})
 			db.run("n2", 0, 2, replicaB, phases{0: training})
 		},
+		// The two GPUs of replicaA are stalled from minute 41.
 		minutes: map[string]float64{"busy/ml/": 260, "stalled/ml/": 140},
 		alerts:  "GPUWorkloadStalled:warning=1",
 	},
@@ -557,6 +571,7 @@ var billingCases = []struct {
 				db.run(node, 0, 1, "ml/a", cycles(15, phases{0: resting, 1: l}))
 			}
 		},
+		// Three GPUs pause seven times, at the minutes 15, 30, ..., 105.
 		minutes: map[string]float64{"busy/ml/": 279, "idle/ml/": 21},
 		alerts:  "GPUNodeSlow:warning=1",
 	},
@@ -582,6 +597,7 @@ var billingCases = []struct {
 		setup: func(db memDB) {
 			db.run("n1", 0, 1, "ml/a", cycles(12, phases{0: hanging, 10: resting}))
 		},
+		// The job rests at minute 11, and for two minutes in each of the next eight cycles.
 		minutes: map[string]float64{"busy/ml/": 1, "idle/ml/": 17, "stalled/ml/": 82},
 		alerts:  "GPUWorkloadStalled:warning=1",
 	},
@@ -639,7 +655,7 @@ func TestBilledTimeIsTheSameOnAnyRulers(t *testing.T) {
 			t.Parallel()
 			db := memDB{}
 			c.setup(db)
-			requireSameOnAnyRulers(t, spec, db, 28, 44)
+			requireSameOnAnyRulers(t, spec, db, 28, 44) // The minutes around the faults.
 		})
 	}
 }

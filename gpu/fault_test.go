@@ -15,6 +15,8 @@ import (
 )
 
 // scenario is like an entry of billingCases, and also checks outages and the comparison with the scheduler.
+// minutes holds the GPU-minutes from minute 11 to 110 by "state/team/failed node", so each GPU has 100. The helpers'
+// ranges are inclusive: a cordon from 31 to 60 takes 30 minutes, and is listed as the outage "31-61".
 type scenario struct {
 	name     string
 	source   string // A tenant's source file.
@@ -68,6 +70,7 @@ func (o outcome) outages() (list []string) {
 	reasons := map[string][]string{}
 	ends := map[string]float64{}
 	for _, s := range o.at(minute(lastMinute), "max_over_time("+LedgerOutages+"[3h])") {
+		// The label is the start of the outage, and the value its end so far, both in Unix seconds.
 		since, err := strconv.ParseInt(s.Metric.Get("since"), 10, 64)
 		require.NoError(o.t, err)
 		format := fmt.Sprintf("%s %d-%%v %s: ", s.Metric.Get("node"), (since-origin.Unix())/60, s.Metric.Get("kind"))
@@ -111,6 +114,7 @@ func (db memDB) narrowLink(node string, from int) {
 	db.reading("PCIE_LINK_WIDTH", node, 0, from, 8)
 }
 
+// A stated fault is one that a scheduler or a health checker reports, such as a node condition or a drain reason.
 func TestStatedFaults(t *testing.T) {
 	const checker = "source: bmc\nfields:\n  node_fault: [{metric: bmc_ok, if: == 0, reason: $part has failed}]"
 	runScenarios(t, []scenario{
@@ -139,6 +143,7 @@ func TestStatedFaults(t *testing.T) {
 				db.run("n1", 0, 1, "ml/a", phases{0: training, 33: resting, 81: training})
 				db.condition("n1", "GpuMemWatch", "true", 31, 35)
 			},
+			// The pause lasts from 33 to 80. It counts as blocked up to minute 36, one step after the condition's last.
 			minutes: map[string]float64{"busy/ml/": 52, "blocked/ml/n1": 4, "idle/ml/": 44}, failures: 1,
 		},
 		{
@@ -342,6 +347,7 @@ func TestStatedFaults(t *testing.T) {
 				db.run("n2", 0, 1, "7", phases{0: training, 31: absent, 39: resting, 41: training})
 				db.constant(`slurm_job_info{job_id="7", account="physics"}`, 0, lastMinute, 1)
 			},
+			// n1 is idle for ten minutes and n2 for two. Slurm confirms the job, so n2 stays busy while it is unobserved.
 			minutes: map[string]float64{"busy/physics/": 188, "idle/physics/": 12},
 		},
 	})
@@ -357,6 +363,7 @@ func TestGPUsDoNotExpireDuringRepair(t *testing.T) {
 	db.drain("n1", "board is dead", 10, 90)
 	db.drain("n2", "decommissioned", 10, 90)
 	o := replayModel(t, modelSpec(t, cfg), db, minute(0), minute(lastMinute))
+	// Both GPUs are gone from minute 12. That of n2 expires 20 minutes later, but that of n1 is under repair.
 	assert.Equal(t, []string{"n1 10-91 failure: board is dead", "n2 10-32 maintenance: decommissioned"}, o.outages())
 }
 

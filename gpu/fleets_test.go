@@ -33,6 +33,9 @@ var expand = strings.NewReplacer(
 
 // fleetCases follow public reports. Each line of a page is a series and its constant value. The ledger holds the
 // seconds of ten minutes by state, team and workload.
+// A whole GPU thus has 600 seconds. A partition has its share: 150 for a MIG profile "1g" on a GPU with four slices
+// (A30, RTX), and 300 in AMD's mode DPX. Unless something names a team, it is the namespace. The workload is the pod's
+// owner, or else its name without generated suffixes.
 var fleetCases = []struct {
 	name   string
 	page   string
@@ -80,6 +83,7 @@ var fleetCases = []struct {
 			DCGM_FI_PROF_GR_ENGINE_ACTIVE{RTX,UUID="GPU-02",GPU_I_ID="3",GPU_I_PROFILE="4g.96gb",namespace="ml",pod="b"} 1
 			DCGM_FI_DEV_GPU_TEMP{modelName="Z9",UUID="GPU-03",GPU_I_ID="3",GPU_I_PROFILE="1g.9gb",namespace="ml",pod="c"} 50
 			DCGM_FI_PROF_GR_ENGINE_ACTIVE{modelName="Z9",UUID="GPU-03",GPU_I_ID="3",GPU_I_PROFILE="1g.9gb"} 1`,
+		// GPU-01 has three unused slices. The model Z9 has an unknown number of slices, so all its time is unknown.
 		ledger: map[string]float64{"busy/ml/a": 150, "busy/ml/b": 600, "free//": 450, "unknown//": 600},
 		holds:  []string{`varve:gpu_utilization_ratio{uuid="01"} == 0.25`, `varve:gpu_workload_share_ratio{uuid="02"} == 1`},
 	},
@@ -139,6 +143,7 @@ var fleetCases = []struct {
 			kube_pod_labels{cluster="c1",namespace="shared",pod="a",label_team="vision"} 1
 			kube_pod_labels{cluster="c1",namespace="shared",pod="b",label_team="vision"} 1
 			kube_pod_labels{cluster="c2",namespace="shared",pod="b",label_team="speech"} 1`,
+		// Pod b exists in two clusters, so its team is ambiguous and falls back to the namespace.
 		ledger: map[string]float64{"busy/vision/a": 600, "busy/shared/b": 600},
 	},
 	{
@@ -157,6 +162,7 @@ var fleetCases = []struct {
 		ledger: map[string]float64{"busy/vision/train": 600},
 	},
 	{
+		// A GPU without a UUID is identified by its position, as in "n2/nvidia/1".
 		name: "a position is too long for a label",
 		page: `
 			DCGM_FI_DEV_GPU_UTIL{RTX,gpu="0",Hostname="` + strings.Repeat("n", 8192) + `"} 90
@@ -199,6 +205,7 @@ var fleetCases = []struct {
 		ledger: map[string]float64{"busy//a": 150, "unknown//b": 150, "free//": 300},
 	},
 	{
+		// up has the same pod label, which shows that it names the scrape target and not a workload.
 		name: "the exporter's pod has an unusual name",
 		page: `
 			DCGM_FI_DEV_GPU_UTIL{instance="a:9400",UUID="GPU-01",namespace="monitoring",pod="probe-x"} 0
@@ -215,6 +222,7 @@ var fleetCases = []struct {
 		holds:  []string{"count(varve:gpu_workload_share_ratio) == 1"},
 	},
 	{
+		// The KAI scheduler holds a shared GPU with a placeholder pod, which is not the real owner.
 		name: "a reservation of KAI",
 		page: `
 			DCGM_FI_DEV_GPU_UTIL{OP,UUID="GPU-01",exported_namespace="kai-resource-reservation",exported_pod="gpu-n1-bcdfg"} 90`,
@@ -480,6 +488,7 @@ var fleetStories = []struct {
 		ledger: map[string]float64{"busy//a": 600, "unknown//": 600},
 		alerts: "GPUMissing:critical=1",
 		spans: map[string]string{
+			// From the second step on, GPUs with the same ID are told apart by a suffix with their position.
 			`varve:gpu_healthy{uuid="123@n1/amd/0"} == 1`: "1-60", `varve:gpu_info{uuid="123"}`: "0-0",
 		},
 	},
@@ -513,6 +522,7 @@ var fleetStories = []struct {
 				nvidia_smi_gpu_info{uuid="00000000-0000-0000-0000-000000000000",instance="10.0.0.%[1]d:9835"} 1`, i), 0, 60)
 			}
 		},
+		// There are four GPUs. The two from nvidia_smi_gpu_info report no activity, so their state is unknown.
 		ledger: map[string]float64{"free//": 1200, "unknown//": 1200},
 	},
 	{
@@ -593,6 +603,8 @@ func TestFleetStories(t *testing.T) {
 
 func TestHealthCodes(t *testing.T) {
 	t.Parallel()
+	// The warning fires once per node, and the page for each of the two GPUs. XIDs have their own alerts. The value 20
+	// below is DCGM's status for a failed check.
 	const warning, page = "GPUHealthCheckFailing:warning=1", "GPUUnhealthy:critical=2"
 	spec := defaultSpec(t, time.Minute)
 	for code, want := range map[string]string{
@@ -720,5 +732,7 @@ func TestFirstStepIgnoresEarlierOwners(t *testing.T) {
 	for _, s := range recordMinutes(t, NewRecorder(defaultSpec(t, time.Minute), Options{}), db.query, 12, 19) {
 		teams[s.Metric.Get("team")] = true
 	}
+	// Recording starts at minute 12, when the last sample of team a is still within the lookback. "" is from the series
+	// without a team.
 	assert.Equal(t, map[string]bool{"": true, "b": true}, teams)
 }

@@ -53,7 +53,7 @@ func (db memDB) seriesOf(ls series.LabelBytes) *promql.Series {
 	return s
 }
 
-// insert appends samples, which must follow those of the same series.
+// insert adds samples. Floats may come in any order, but histograms must follow those of the same series.
 func (db memDB) insert(m ...promql.Series) {
 	for _, in := range m {
 		s := db.seriesOf(series.AppendLabels(nil, in.Metric))
@@ -265,6 +265,7 @@ func (o outcome) by(t int64, expr string, names ...string) map[string]float64 {
 func (o outcome) spans(expr string) string {
 	o.t.Helper()
 	afterAllScenarios := minute(366 * 24 * 60)
+	// The value of metricCompletion is the time of a recorded step, in seconds.
 	last := o.at(afterAllScenarios, "last_over_time("+metricCompletion+"[2y])")[0].Floats[0].F
 	steps := rules.StepsIn(minute(0), millis(last), time.Minute)
 	m, err := o.recorded.query(o.t.Context(), rules.Query{Expr: "count(" + expr + ")", Steps: steps})

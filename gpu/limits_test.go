@@ -38,6 +38,7 @@ func TestGPUsAreJudgedByTheirOwnLimits(t *testing.T) {
 		db.constant("vllm:num_requests_waiting"+ls, 0, lastMinute, 66)
 		db.scrape(tokens+ls, 0, lastMinute, 1, func(m int) float64 { return 1000 * float64(min(m, until)) })
 	}
+	// These are GPU-minutes by "state/team/failed node". Minutes 11 to 110 count, so each GPU has 100; see scenario.
 	oneBusy := map[string]float64{"busy/ml/": 100}
 	twoBusy := map[string]float64{"busy/ml/": 200}
 	runScenarios(t, []scenario{
@@ -62,6 +63,7 @@ func TestGPUsAreJudgedByTheirOwnLimits(t *testing.T) {
 		{name: "power brake", setup: throttled(0x88), minutes: oneBusy, alerts: "GPUPowerBrake:critical=1"},
 		{name: "thermal slowdown", setup: throttled(0x48), minutes: oneBusy, alerts: "GPUThermalThrottling:warning=1"},
 		{name: "other slowdown", setup: throttled(0x08), minutes: oneBusy, alerts: "GPUHardwareSlowdown:warning=1"},
+		// 0x117 combines idleness, application clocks, the software power cap, sync boost and display clocks.
 		{name: "harmless throttling", setup: throttled(0x117), minutes: oneBusy},
 		// An H100 is rated at 700 W, so the power limit explains the lower clock of n1.
 		{name: "node trains at the power limit", setup: func(db memDB) { mixedJob(db, 698) }, minutes: twoBusy},
@@ -139,6 +141,8 @@ func TestPeersNeedEvidence(t *testing.T) {
 		}
 	}
 	const needsReset = "GPUNeedsReset:critical=1"
+	// Of minutes 11 to 110, both GPUs are busy for 40. The first is then idle for 60. The second is idle for 10, and
+	// unhealthy for 50 after XID 48 at minute 61. Only in one job does that failure block the first GPU.
 	independent := map[string]float64{"busy/ml/": 80, "idle/ml/": 70, "unhealthy/ml/": 50}
 	runScenarios(t, []scenario{
 		{

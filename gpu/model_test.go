@@ -126,11 +126,12 @@ func compareWithSimulator(t *testing.T, f *fleet.Fleet, o outcome, at int64, see
 			seen["shared"] = seen["shared"] || len(g.Owners) > 1
 			require.Contains(t, nodes, id+"/"+g.Cluster+"/"+g.Node, where...)
 			require.Equal(t, g.Health == fleet.Healthy, healthy[id] == 1, where...)
-			const maxSeriesPerGPU = 13
+			const maxSeriesPerGPU = 13 // As docs/reference/gpu-model.md promises.
 			require.LessOrEqual(t, count[id], maxSeriesPerGPU, where...)
 			if g.Health != fleet.Healthy {
 				continue
 			}
+			// The simulated AMD exporter rounds to whole watts.
 			require.InDelta(t, g.Watts, power[id], 0.51, where...)
 			require.Equal(t, g.MemoryCelsius, memory[id], where...)
 			// The simulated nvidia-smi has no utilization under MIG.
@@ -162,6 +163,7 @@ func compareWithSimulator(t *testing.T, f *fleet.Fleet, o outcome, at int64, see
 	}
 }
 
+// A Multi-Instance GPU (MIG) profile such as 3g.40gb has 3 compute slices. An A100 has 7 in all, and an A30 has 4.
 func TestMIGShares(t *testing.T) {
 	t.Parallel()
 	want := map[string]float64{
@@ -210,6 +212,9 @@ func TestSchedulerLabels(t *testing.T) {
 	} {
 		db.constant(series, 0, 0, v)
 	}
+	// GPU a gets its node from the exporter's pod, and its team and workload from kube-state-metrics. b and e fall back
+	// to the namespace and the pod's name without generated suffixes. c and d run Slurm jobs. Only job 17 has an
+	// account, which becomes its team.
 	o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(0))
 	assert.Equal(t,
 		map[string]float64{
@@ -323,5 +328,6 @@ func TestModelReleasesItsInputs(t *testing.T) {
 	for _, set := range early {
 		require.Nil(t, set.Value())
 	}
+	// Keeping even one series for each of the 30 pods would exceed this.
 	require.Less(t, len(r.out.byGPU["a"].series), 20)
 }

@@ -15,6 +15,8 @@ func allocationCheck(scheduler, ledger float64) map[string]float64 {
 
 const mismatch = "GPULedgerMismatch:warning=1"
 
+// The scenarios count minutes 11 to 110, so each GPU has 100; see scenario in fault_test.go. checks holds the numbers
+// of GPUs that the scheduler and the ledger show at the end, and doctor a part of the diagnosis.
 func TestLedgerIsComparedWithTheScheduler(t *testing.T) {
 	// The job pays for 25 of each GPU's 100 minutes: 20 with its label, and five for maxUnconfirmed.
 	jobLosesItsLabel := func(db memDB) {
@@ -58,6 +60,7 @@ func TestLedgerIsComparedWithTheScheduler(t *testing.T) {
 			minutes: map[string]float64{"busy/ml/": 100}, checks: allocationCheck(2, 1), alerts: mismatch,
 		},
 		{
+			// The suffix "~" means powered down. The size of n2 is unknown, so the totals are not compared.
 			name: "Slurm's total includes a node that is powered down",
 			setup: func(db memDB) {
 				db.run("n1", 0, 1, "", phases{0: resting})
@@ -67,6 +70,7 @@ func TestLedgerIsComparedWithTheScheduler(t *testing.T) {
 			minutes: map[string]float64{"free//": 100}, checks: map[string]float64{},
 		},
 		{
+			// n2 is never ready. Kubernetes still lists its pod, whose two GPUs the comparison leaves out.
 			name:    "pods of a dead node",
 			setup:   func(db memDB) { db.kubeJob(phases{0: training}, phases{0: absent}, 0) },
 			minutes: map[string]float64{"busy/ml/": 200}, checks: allocationCheck(2, 2),
@@ -108,6 +112,7 @@ func TestLedgerIsComparedWithTheScheduler(t *testing.T) {
 			alerts: mismatch, doctor: "pod kai-resource-reservation/r on n1",
 		},
 		{
+			// Both pods need a GPU, but the exporter names only a/p.
 			name: "unknown way of sharing",
 			setup: func(db memDB) {
 				db.run("n1", 0, 1, "a/p", phases{0: training})
@@ -135,6 +140,7 @@ func TestLedgerIsComparedWithTheScheduler(t *testing.T) {
 	})
 }
 
+// HAMi shares a GPU among pods. A pod pays for the larger of its parts of the cores and of the memory, here 80 GiB.
 func TestFractions(t *testing.T) {
 	sharedGPU := func(db memDB) {
 		db.run("n1", 0, 1, "", phases{0: training})
@@ -167,6 +173,7 @@ func TestFractions(t *testing.T) {
 				grant(db, "a/p", 1, 10, 20)
 				grant(db, "b/p", 0, 25, 1)
 			},
+			// a/p has 40 of the 80 GiB, and b/p 25% of the cores.
 			minutes: map[string]float64{"busy/a/": 50, "busy/b/": 25, "free//": 25},
 		},
 		{
@@ -177,6 +184,7 @@ func TestFractions(t *testing.T) {
 				grant(db, "b/p", 0, 50, 1)
 				db.constant(`kube_pod_status_phase{phase="Succeeded", namespace="b", pod="p"}`, 31, lastMinute, 1)
 			},
+			// b/p pays for half of the GPU in minutes 11 to 30.
 			minutes: map[string]float64{"busy/a/": 50, "busy/b/": 10, "free//": 40},
 		},
 		{

@@ -114,8 +114,10 @@ func TestWorkloadSignals(t *testing.T) {
 	}, o.by(minute(end), `{__name__=~"varve:workload_.*"}`, "__name__", "workload"), 1e-9)
 	assert.Empty(t, o.at(minute(end),
 		`{__name__=~"varve:workload_.*"} unless ignoring (model, state) varve:ledger_workload_seconds`))
+	// Two series match no workload: train_tokens_per_second is ambiguous, and the pod small-0 has no GPU.
 	assert.Equal(t, map[string]float64{"training": 1, "vllm": 1}, o.by(minute(end), metricUnmatched, "source"))
 	assert.Equal(t, "4-4", o.spans("varve:workload_checkpoint_seconds == 80"))
+	// While rank 1 reports NaN, the loss is that of rank 0.
 	assert.Equal(t, "3-5", o.spans(`varve:workload_loss{team="bio"} == 2 and varve:workload_loss_not_finite`))
 	assert.Equal(t, "WorkloadLossNotFinite:info=1", o.alerts())
 }
@@ -165,6 +167,7 @@ func (db memDB) port(metric, device string, v func(int) float64) {
 		0, portEnd, 1, v)
 }
 
+// reboot makes n1 boot 30 seconds before the given minute.
 func (db memDB) reboot(at float64) {
 	boot := seconds(minute(0))
 	db.scrape(`node_boot_time_seconds{instance="10.9.9.9:9100"}`, 0, portEnd, 1, stairs(boot-86400, at, boot+60*at-30))
@@ -180,7 +183,7 @@ func TestPorts(t *testing.T) {
 	for _, c := range []struct {
 		name                string
 		setup               func(db memDB)
-		alerts, expr, spans string
+		alerts, expr, spans string // spans lists the minutes in which expr has a result. Empty means never.
 	}{
 		{
 			name:   "one link-down",
@@ -321,6 +324,8 @@ func TestCoolant(t *testing.T) {
 	db.busyGPU(1, 0, "", end)
 	db.working(`UUID="GPU-off", cluster="c", rack="off", Hostname="n9"`, 0, 29)
 	flow := func(ls string, v func(int) float64) { db.scrape("acme_flow_m3h{"+ls+"}", 0, end, 1, v) }
+	// Only loop a fires CoolantFlowLow, by falling below 70% of its median. The spike of b does not move its median, the
+	// spare loop never had 1 l/min, and the GPUs of the rack "off" go silent as its flow stops.
 	flow(`cabinet="r1", loop="a"`, stairs(7.8, 30, 3.6))
 	flow(`cabinet="r1", loop="b"`, stairs(7.8, 5, 1e6, 6, math.NaN(), 7, 7.8))
 	flow(`cabinet="r1", loop="spare"`, stairs(0.01, 30, 0))

@@ -66,6 +66,9 @@ type inventoryCase struct {
 	alerts    string
 }
 
+// An XID is an error code of NVIDIA's driver; see xid.go. 48, 119, 120 and 136 keep a GPU unhealthy until it is reset,
+// and of these only 136 is a warning. 79 means that the GPU has fallen off the bus. 31, 43 and 45 leave it healthy. An
+// XID that a GPU has in its first sample may be months old, and counts only if the readings are frozen or absent.
 var inventoryCases = []inventoryCase{
 	{
 		name: "missing until it returns",
@@ -290,7 +293,9 @@ var inventoryCases = []inventoryCase{
 			db.constant(xidA, 0, 43, 79)
 			db.working(gpuA, 45, 60)
 		},
-		listed:    "0-60",
+		listed: "0-60",
+		// The constant power counts as frozen after ten minutes. Recovery takes two changed samples; see
+		// minLiveChanges.
 		unhealthy: "10-45",
 		alerts:    "GPULost:critical=1",
 	},
@@ -322,6 +327,7 @@ var inventoryCases = []inventoryCase{
 		setup: func(db memDB) {
 			db.working(gpuA, 0, 60)
 			db.constant(xidA, 0, 10, 48)
+			// After a short gap, this is still the old XID. After the gap of more than minSilence, it is a new one.
 			db.constant(xidA, 12, 29, 48)
 			db.constant(xidA, 40, 60, 48)
 		},
@@ -388,7 +394,8 @@ var inventoryCases = []inventoryCase{
 		setup: func(db memDB) {
 			db.scrape("DCGM_FI_DEV_POWER_USAGE{"+gpuA+"}", 0, 60, 10, func(m int) float64 { return 300.5 + float64(min(m, 10)) })
 		},
-		listed:    "0-60",
+		listed: "0-60",
+		// The value of minute 10 must repeat twice; see minFrozenRepeats.
 		unhealthy: "30-60",
 		alerts:    "GPUTelemetryFrozen:warning=1",
 	},
@@ -422,6 +429,7 @@ func TestInventory(t *testing.T) {
 	}
 }
 
+// A failure is counted at the first step with evidence against the GPU itself. Silence of its whole node is none.
 func TestFailuresAreCountedOnce(t *testing.T) {
 	t.Parallel()
 	for _, c := range []struct{ inventoryCase, countedAt string }{
@@ -492,6 +500,7 @@ func TestRestore(t *testing.T) {
 	}
 }
 
+// The heartbeats are completion markers, whose value must be their own timestamp; see lastStep.
 func TestRestoreIgnoresImpossibleHeartbeats(t *testing.T) {
 	t.Parallel()
 	spec := defaultSpec(t, time.Minute)
@@ -536,6 +545,7 @@ func TestScrapeIntervals(t *testing.T) {
 			o := replayModel(t, spec, db, minute(0), minute(110))
 			name := fmt.Sprint(interval, " markers=", markers)
 			assert.Equal(t, "GPULost:critical=1 GPUMissing:critical=1 GPUNodeTelemetryFrozen:warning=1", o.alerts(), name)
+			// The faults start at minute 60. How soon the first is noticed depends on the scrape interval.
 			assert.Regexp(t, `^[67]\d-110$`, o.spans("varve:gpu_healthy == 0"), name)
 		}
 	}

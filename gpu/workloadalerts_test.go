@@ -11,6 +11,7 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
+// A firing hardware alert is recorded once for each workload that holds the hardware, however many GPUs it has there.
 func TestWorkloadAlerts(t *testing.T) {
 	m, err := New(DefaultConfig())
 	require.NoError(t, err)
@@ -41,14 +42,17 @@ func TestWorkloadAlerts(t *testing.T) {
 			alert: "GPULost", labels: []string{"uuid", "1"}, pending: true,
 		},
 		{
+			// It has the labels of its owner already.
 			name:  "alert that names its workload",
 			alert: "GPUNodeSlow", labels: []string{"node", "n+1", "workload", "job"},
 		},
 		{
+			// The job that has failed may be another team's.
 			name:  "error of an application",
 			alert: "GPUApplicationError", labels: []string{"uuid", "1"},
 		},
 		{
+			// Only built-in alerts are shared, because others could be about another team.
 			name:  "tenant's own alert",
 			alert: "Custom", labels: []string{"uuid", "1"},
 		},

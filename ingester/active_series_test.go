@@ -123,6 +123,7 @@ func TestStaleSeriesEvictedUnderChurn(t *testing.T) {
 	var res series.AppendResult
 	b := scrape(12)
 	require.NoError(t, ti.Append(t.Context(), "a", &b.Batch, &res))
+	// The stale markers of existing series are stored. The new series are shed, that is, left for a retry.
 	require.Equal(t, limit, res.Samples)
 	require.Equal(t, limit, res.Shed)
 	require.ErrorContains(t, res.ShedErr, "twice as many series in memory as its limit")
@@ -184,6 +185,7 @@ func TestInactiveSeriesDoNotCountTowardGlobalLimit(t *testing.T) {
 	t.Parallel()
 	const limit = 300
 	const active = 200
+	// With three ingesters and three replicas, each ingester's share is the whole limit.
 	f := newTestCluster(t, 3, limit, 3)
 	for _, ti := range f.ingesters {
 		require.Zero(t, ti.appendLimited(new(batch).gpus("1", 0, active, 0)))
@@ -196,6 +198,7 @@ func TestInactiveSeriesDoNotCountTowardGlobalLimit(t *testing.T) {
 		ti.runEviction(t.Context())
 		require.EqualValues(t, limit, ti.headSeries())
 		f.clock.advance(idleCountTTL)
+		// The last samples, at 1s, are exactly seriesIdleTimeout older than these, so their series still fill the limit.
 		require.Equal(t, active, ti.appendLimited(new(batch).gpus("4", 0, active, seriesIdleTimeout+time.Second)))
 		f.clock.advance(idleCountTTL)
 		b := new(batch).gpus("4", 0, active, seriesIdleTimeout+2*time.Second)

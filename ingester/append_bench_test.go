@@ -94,6 +94,7 @@ func BenchmarkAppend(b *testing.B) {
 	for _, mode := range []string{"known by reference", "known by labels", "out of order"} {
 		b.Run(mode, func(b *testing.B) {
 			ti := newBenchIngester(b, 20_000)
+			// Give each series a sample an hour ahead, so that the measured samples are older than its newest.
 			if mode == "out of order" {
 				for _, x := range ti.batches {
 					ti.send(x, ti.now+3_600_000)

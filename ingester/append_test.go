@@ -104,6 +104,7 @@ func TestSeriesTwiceInOneRequest(t *testing.T) {
 		floats(x, sampleAt(15*time.Second, 0)))
 	require.Equal(t, map[series.Reason]int{series.ReasonConflict: 1}, countByReason(&res.Rejected))
 	require.Contains(t, res.Rejected.First, "3", "error includes the rejected value")
+	// The identical sample at 30s is a resend, which counts as stored.
 	require.Equal(t, 4, res.Samples)
 	require.Equal(t, map[string][]string{`{__name__="x", a="1"}`: {"15:0", "30:1", "45:2"}}, ti.read("a", byName("x")))
 }
@@ -146,6 +147,7 @@ func TestPartialRejection(t *testing.T) {
 					require.Equal(t, 499, res.Samples)
 					require.Equal(t, 1, res.Rejected.Total())
 					require.Contains(t, res.Rejected.First, fmt.Sprintf(`i="%d"`, position))
+					// The rejected sample's series exists from the first append.
 					require.Len(t, ti.read("a", byName("m")), 500)
 				}
 			})

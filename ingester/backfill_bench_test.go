@@ -31,6 +31,7 @@ func BenchmarkBackfill(b *testing.B) {
 		}
 	}
 	b.ReportMetric(b.Elapsed().Seconds(), "s-to-write")
+	// Wait until the head has been cut into blocks in the background, so that the CPU time includes that.
 	for t := ti.head("a"); t.schedule.cutting.Load(); {
 		time.Sleep(10 * time.Millisecond)
 	}

@@ -134,10 +134,11 @@ func TestClockJumpRejectsNoCurrentSample(t *testing.T) {
 			ti.startWith(opts)
 		}
 		restart()
-		ti.clock.advance(time.Hour) // An earlier jump does not shorten the week.
+		ti.clock.advance(time.Hour) // An earlier jump must not shorten the clockProbation of the next one.
 		restart()
 		ti.clock.advance(6 * day)
 		uptime.Add(int64(6 * day))
+		// A jump is a move of the clock without as much uptime. With the earlier hour, the clock is now ahead by jump.
 		ti.clock.advance(jump - time.Hour)
 		restart()
 		accepts := func(ahead time.Duration) bool {
@@ -234,6 +235,7 @@ func TestSeriesIsInOrderAfterFutureSampleIsCut(t *testing.T) {
 				ti.clock.advance(time.Hour)
 				return testutil.ToFloat64(ti.metrics.oooSamples) > before
 			}
+			// Current samples are out of order until the future one has left the head; see hasStrandedSamples.
 			require.True(t, scrape())
 			scrape()
 			scrape() // A block range has passed.

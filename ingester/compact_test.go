@@ -89,6 +89,7 @@ func TestOnlyBackfillIsThrottled(t *testing.T) {
 	begin := now/dayMillis*dayMillis - 10*dayMillis
 	ti.append("a", new(batch).floats(x, series.Sample{T: begin}))
 	resume := ti.pauseWork("a")
+	// Historical blocks are a day wide. This sample makes the head too wide, so the next one is throttled.
 	ti.append("a", new(batch).floats(x, series.Sample{T: begin + maxHeadBlockRanges*dayMillis + 1}))
 
 	next := new(batch).floats(x, series.Sample{T: begin + maxHeadBlockRanges*dayMillis + 2})
@@ -227,6 +228,7 @@ func TestWhenCheckpointsAreDue(t *testing.T) {
 		{name: "chunk range has only just ended", samples: dense(16 * time.Minute)},
 		{name: "chunk range has ended", samples: dense(17 * time.Minute), want: true},
 		{name: "chunk range is nearly empty", samples: samplesFrom(17*time.Minute, 0, 1)},
+		// These samples precede the one at 0, so they go to the buffer of late samples, which holds 100.
 		{name: "buffer has room", samples: samplesFrom(-time.Hour, time.Second, 90)},
 		{name: "buffer is full", samples: samplesFrom(-time.Hour, time.Second, 110), want: true},
 	} {

@@ -37,6 +37,7 @@ func TestBlockCorruptedBeforeUploadIsRescued(t *testing.T) {
 			ti.append("a", new(batch).
 				floats(metric("x"), sampleAt(0, 1)).
 				floats(metric("y"), sampleAt(0, 1)))
+			// Flush writes a local block, and then fails to upload it.
 			require.Error(t, ti.Flush(t.Context()))
 			ti.append("a", new(batch).floats(metric("z"), sampleAt(time.Hour, 1)))
 			tenant := ti.head("a")
@@ -107,6 +108,7 @@ func TestBlockCorruptedAfterUploadIsDeleted(t *testing.T) {
 	require.Error(t, query())
 	ti.runMaintenance(t.Context())
 	require.Len(t, blockDirs(tenant.dir), 1, "upload is not visible yet")
+	// By then, every querier has discovered the upload, so the ingester can delete its copy.
 	ti.clock.advance(ti.cfg.VisibleAfter)
 	ti.runMaintenance(t.Context())
 	require.Empty(t, tenant.db.Blocks())

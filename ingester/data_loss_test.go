@@ -114,6 +114,7 @@ func TestCorruptSeriesRecord(t *testing.T) {
 	want := ti.read("a", byName("x"))
 	ti.kill()
 	intact := ti.copyDir()
+	// The first record defines the ten initial series. See recordOffsets for the layout of its header.
 	offsets := recordOffsets(t, filepath.Join(ti.cfg.Dir, "a", firstSegment))
 	for _, c := range []struct {
 		name   string
@@ -177,6 +178,7 @@ func TestFlippedBytes(t *testing.T) {
 			b[location] ^= byte(1 + rng.IntN(255))
 		})
 		ti.start()
+		// All samples of a request have the same timestamp and value, so this counts requests.
 		lost := map[string]bool{} // Keyed by timestamp and value.
 		got := ti.read("a", byName("x"))
 		for name, samples := range want {
@@ -261,6 +263,7 @@ func TestHeadWithoutCheckpointIsQuarantined(t *testing.T) {
 			require.DirExists(t, filepath.Join(dir, quarantineDir, head.Dir))
 			ti.append("a", new(batch).floats(metric("x"), sampleAt(time.Hour, 3)))
 			ti.restart()
+			// The first sample survives in the block that emptyHead cut. The two with the value 2 were only in the head.
 			require.Equal(t, []string{"0:1", "3600:3"}, ti.readSeries("a", "x"))
 			require.Empty(t, ti.lostRanges(-day, day))
 		})

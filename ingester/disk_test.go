@@ -92,6 +92,7 @@ func TestWALWriteFailure(t *testing.T) {
 }
 
 // fillDisk fails the given file operations of all heads.
+// The names are those that head.Options.Intercept receives. For example, "log" is a write to the WAL.
 func (ti *testIngester) fillDisk(operations ...string) (free func()) {
 	return ti.onFileOperation(func(op, _ string) error {
 		if slices.Contains(operations, op) {
@@ -121,6 +122,7 @@ func TestWALRecoversFromFullDisk(t *testing.T) {
 		require.Equal(t, series.Unavailable, series.KindOf(err))
 		ti.waitForRetry("checkpoint")
 	}
+	// readSeries formats samples as "seconds:value".
 	require.Contains(t, ti.readSeries("a", "x"), "3600:1")
 
 	free()

@@ -33,6 +33,7 @@ func (ti *testIngester) fillMemory() {
 	ti.setHeap(live, used)
 }
 
+// appendStaleSeries writes 20 series that readSeries shows as "0:1", "1:stale" (seconds:value), and the active one.
 func (ti *testIngester) appendStaleSeries(tenant string) {
 	for i := range 20 {
 		x := metric(staleName(i))
@@ -194,6 +195,7 @@ func TestEvictedSeriesTwiceInOneRequest(t *testing.T) {
 		b.Entries[0].Ref = first.Entries[0].Ref
 		b.Entries[1].Ref = first.Entries[0].Ref
 		res := ti.append("a", b)
+		// 5:1 and 4:7 are accepted, the second time as resends. 5:2 conflicts with the first entry.
 		require.Equal(t, 2, res.Samples)
 		require.Equal(t, map[series.Reason]int{series.ReasonConflict: 1}, countByReason(&res.Rejected))
 		require.Equal(t, []string{"0:1", "1:stale", "2:1", "3:stale", "4:7", "5:1"}, ti.readSeries("a", staleName(3)))
@@ -206,6 +208,7 @@ func TestAppendDuringEviction(t *testing.T) {
 	ti := newWithStaleSeries(t, nil)
 	cut := ti.stallCut()
 	ti.fillMemory()
+	// fillMemory has started an eviction in the background. It stalls just before it writes a block.
 	<-cut.reached
 	ti.setHeap(0, 0)
 	res := ti.append("a", new(batch).
@@ -236,6 +239,7 @@ func TestQueryOutlivesItsData(t *testing.T) {
 	require.NoError(t, err)
 	defer held.Close()
 
+	// Take the data away from under the query: evict it, upload the blocks, and delete them once they are visible.
 	require.NoError(t, ti.head("a").evictInactive(t.Context()))
 	require.EqualValues(t, 3, ti.headSeries())
 	ti.runMaintenance(t.Context())

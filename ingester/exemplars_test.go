@@ -26,7 +26,7 @@ func TestInvalidExemplarsAreDropped(t *testing.T) {
 		exemplars(x,
 			series.Exemplar{Labels: trace("one"), T: at(time.Second), V: 1},
 			series.Exemplar{Labels: trace("one"), T: at(time.Second), V: 1},
-			series.Exemplar{Labels: trace("none")},
+			series.Exemplar{Labels: trace("none")}, // Invalid without a timestamp.
 			series.Exemplar{Labels: trace(strings.Repeat("x", 200)), T: at(time.Second), V: 1},
 			series.Exemplar{Labels: trace("future"), T: at(50 * time.Hour), V: 1},
 			series.Exemplar{Labels: trace(""), T: at(2 * time.Second), V: 2}).

@@ -50,6 +50,7 @@ func TestFlushDuringWrites(t *testing.T) {
 	close(stop)
 	writing.Wait()
 	require.Equal(t, before, ti.read("a", byName("x")))
+	// Without labels, this append succeeds only if the reference from before the flush is still valid.
 	byRef := new(batch).floats(nil, sampleAt(2*time.Hour, 1))
 	byRef.Entries[0].Ref = resend.Entries[0].Ref
 	byRef.LabelsOf = func(int) series.LabelBytes { return nil }
@@ -133,6 +134,7 @@ func TestFlushFailsDuringBucketOutage(t *testing.T) {
 	require.ErrorContains(t, ti.Flush(t.Context()), "tenant a")
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(time.Second, 1)))
 	require.Error(t, ti.Flush(t.Context()))
+	// A flush uploads pending blocks before it cuts, so the second one has failed without cutting.
 	require.Equal(t, 1, ti.PendingUploads(), "retries must not fill the disk with blocks")
 	require.Empty(t, ti.manifests())
 	bkt.down = false

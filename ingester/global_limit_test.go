@@ -19,7 +19,8 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// testCluster is a set of ingesters that share a view of slot ownership, as they would through gossip.
+// testCluster is a set of ingesters that share a view of slot ownership, as they would through gossip. Series are
+// hashed into slots. An ingester owns the slots that are assigned to it, and holds those for which it has samples.
 type testCluster struct {
 	t         *testing.T
 	rf        int
@@ -321,5 +322,6 @@ func TestGlobalLimitWithoutSlots(t *testing.T) {
 	t.Parallel()
 	f := newTestCluster(t, 1, 10, 1)
 	f.owners.Store(nil)
+	// None of the 30 series is rejected, although the limit is 10.
 	require.Zero(t, f.ingesters["ingester-0"].appendLimited(new(batch).gpus("1", 0, 30, 0)))
 }

@@ -22,6 +22,8 @@ import (
 // After a slot moves to another ingester, it stays in HeldSlots only until queriers can read its
 // samples from the bucket. Otherwise, long after a scale-up, queries would fail whenever two ingesters that once shared
 // a slot were both down.
+// A slot is a hash partition of the series; see package slots. An ingester owns the slots whose writes it should get,
+// and holds those for which queries need it.
 func TestMovedSlotsAreReleased(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, func(c *Config) { c.IdleTimeout = 0 })
@@ -51,6 +53,7 @@ func TestMovedSlotsAreReleased(t *testing.T) {
 	ti.append("t", new(batch).floats(stays, sampleAt(time.Hour, 1)))
 	require.Error(t, ti.Flush(t.Context()))
 	require.Equal(t, both, heldAfter(heldSlotsRefreshInterval), "block is not uploaded")
+	// The next maintenance uploads the block. By the one after it, an hour later, Config.VisibleAfter has passed.
 	bkt.down = false
 	require.Equal(t, both, heldAfter(heldSlotsRefreshInterval), "upload is not visible yet")
 	require.Equal(t, one, heldAfter(heldSlotsRefreshInterval))
@@ -125,6 +128,7 @@ func TestHeldSlots(t *testing.T) {
 	ti.append("t", new(batch).floats(a, sampleAt(time.Second, 1)).floats(b, sampleAt(time.Second, 1)))
 	both := slots.Of(keys.Slot("t", a), keys.Slot("t", b))
 	require.Equal(t, both, ti.HeldSlots())
+	// The callback has run once for each newly held slot.
 	require.EqualValues(t, 2, added.Load())
 	restart()
 	require.Equal(t, both, ti.HeldSlots(), "from the WAL")

@@ -304,7 +304,7 @@ func (ti *testIngester) startInCluster(onSlotAdded func()) {
 	ti.startWith(Options{Catalog: catalog.New(ti.bkt), SlotKeys: &keys, OnSlotAdded: onSlotAdded})
 }
 
-// head returns the head of a tenant without a reference, or nil if it is closed.
+// head returns the head of a tenant, or nil if it is closed. It takes no reference, so it does not keep the head open.
 func (i *Ingester) head(name string) *tenantHead {
 	t, _ := i.tenant(name, false)
 	t.mu.Lock()

@@ -35,6 +35,7 @@ func samplesFrom(from, step time.Duration, n int) (samples []series.Sample) {
 }
 
 // Series that are created with late samples during a cut keep them.
+// A cut moves samples from the head to blocks. As in Prometheus, the first two hours are due at hour 3.
 func TestLateSeriesDuringBlockCut(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, nil)
@@ -153,6 +154,7 @@ func TestBacklogBackpressure(t *testing.T) {
 	x := metric("x")
 	ti.append("a", new(batch).floats(x, sampleAt(present, 1)))
 	resume := ti.pauseWork("a")
+	// The buffer counts as full at twice its size; see backlogFull.
 	ti.append("a", new(batch).floats(x, samplesFrom(-2*day, time.Second, 1000)...))
 
 	mixed := new(batch).floats(x, sampleAt(-2*day, 0), sampleAt(-day, 1), sampleAt(present+time.Second, 1))
@@ -233,6 +235,7 @@ func TestRestartAfterBacklog(t *testing.T) {
 		ti.kill()
 		ti.start()
 		require.Equal(t, want, ti.read("a", all))
+		// Only live, late and lagging.
 		require.EqualValues(t, 3, ti.head("a").db.NumSeries())
 		require.Equal(t, at(-day), ti.head("a").db.Stats().Times.Min)
 	}
@@ -266,6 +269,8 @@ func TestTooOldSamplesAreReported(t *testing.T) {
 	ti.append("a", new(batch).floats(metric("live"), sampleAt(present, 1)))
 	require.Zero(t, ti.TooOld("a"))
 
+	// The older sample of each series is rejected: that of x by retention, and that of kept, to which the first rule
+	// applies, by the out-of-order window of 7 days.
 	res := ti.append("a", new(batch).
 		floats(metric("x", "job", "brief"), sampleAt(present-4*day, 1), sampleAt(present-2*day, 1)).
 		floats(metric("kept", "job", "brief"), sampleAt(present-8*day, 1), sampleAt(present-4*day, 1)))

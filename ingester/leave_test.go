@@ -30,6 +30,7 @@ func TestStopWritesThenFlush(t *testing.T) {
 	createMu.Lock() // Block series creation.
 	slow := make(chan error, 1)
 	go func() { slow <- write("slow") }()
+	// Each Append holds appendMu for reading, so TryLock fails once the slow request has been admitted.
 	inFlight := func() bool {
 		free := ti.appendMu.TryLock()
 		if free {
@@ -86,6 +87,7 @@ func TestFlushReportsFailedTenants(t *testing.T) {
 	require.ErrorContains(t, err, "tenant bad")
 	require.NotContains(t, err.Error(), "good")
 	require.NotContains(t, err.Error(), "idle", "a closed tenant has nothing to flush")
+	// One sample is from "idle", and one from "good".
 	require.EqualValues(t, 2, ti.samplesInBucket(), "other tenants are still flushed")
 
 	repair()

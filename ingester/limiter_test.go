@@ -86,7 +86,7 @@ func TestFullMemoryRejectsOnlyNewSeries(t *testing.T) {
 	b = new(batch).floats(metric("new again"), sampleAt(time.Second, 2))
 	require.Equal(t, 1, send().Shed, "the timeout restarts")
 
-	// These come last, because what they cache counts as memory of queries.
+	// The reads come last, because what they cache counts as query memory and would shift the thresholds above.
 	require.Equal(t, []string{"1:2"}, ti.readSeries("a", "new"))
 	require.Equal(t, []string{"0:1", "1:2", "2:3"}, ti.readSeries("a", "known"))
 }
@@ -115,6 +115,7 @@ func TestRejectedSeriesDoNotLeakLabels(t *testing.T) {
 				require.Equal(t, 500, res.Shed+res.Rejected.Total())
 				require.Equal(t, 1, res.Exemplars)
 			}
+			// Allow a tenth of the size of the rejected labels.
 			require.Less(t, liveHeap()-before, int64(20*500*labelBytes/10))
 		})
 	}

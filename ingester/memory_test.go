@@ -42,7 +42,7 @@ func TestFullMemoryHasAReserveForOtherTenants(t *testing.T) {
 	t.Parallel()
 	const limit = 10 << 20
 	ti := newTestIngester(t, func(c *Config) { c.MemoryLimit = limit })
-	ti.evictMu.Lock() // No rejection is permanent during an eviction.
+	ti.evictMu.Lock() // Prevents evictions, during which no rejection would be permanent.
 	defer ti.evictMu.Unlock()
 	flood := func(tenant, suffix string, n int) int {
 		b := new(batch)
@@ -110,6 +110,7 @@ func TestExistingSeriesCannotGrowWhileMemoryIsFull(t *testing.T) {
 		buckets      int
 		stored, shed int
 	}{
+		// Large means more than maxHistogramBytesWhenFull, or about 500 buckets.
 		{name: "large histogram, free memory", heap: 100, buckets: 1000, stored: 1},
 		{name: "large histogram, full memory", heap: 1000, buckets: 2000, shed: 1},
 		{name: "ordinary histogram, full memory", heap: 1000, buckets: 160, stored: 1},
@@ -219,9 +220,9 @@ func TestFullMemoryRecovers(t *testing.T) {
 	for _, c := range []struct {
 		name            string
 		series, tenants int
-		from, lifetime  time.Duration
-		current         bool // The tenant also has a series with a current sample.
-		live            bool // The clock advances with the samples.
+		from, lifetime  time.Duration // Generation g has its samples at from+g*lifetime. The clock starts at 3h.
+		current         bool          // The tenant also has a series with a current sample.
+		live            bool          // The clock advances with the samples.
 	}{
 		{name: "backfill", series: 30, tenants: 1, from: -100 * time.Hour, lifetime: 2 * time.Hour},
 		{name: "one generation fills it", series: 90, tenants: 1, from: -100 * time.Hour, lifetime: 2 * time.Hour},
@@ -306,9 +307,10 @@ func TestFullMemorySparesSenders(t *testing.T) {
 	cut.resume()
 	require.Equal(t, 1, res.Shed)
 	ti.runEviction(t.Context())
-	require.EqualValues(t, 1, ti.headSeries())
+	require.EqualValues(t, 1, ti.headSeries()) // Only "active" remains.
 }
 
+// Once late series have been cut into a block, the head must not keep their labels in memory.
 func TestBacklogReleasesLabels(t *testing.T) {
 	const numSeries = 200
 	const labelBytes = 50_000
@@ -332,6 +334,7 @@ func TestSenderThatFallsBehind(t *testing.T) {
 		wantShed    bool   // The excess series gets a retryable error.
 		wantEmptied []bool // Whether the eviction of each round empties the head.
 	}{
+		// In the second round, the live sender has fallen further behind; see progress.shouldEmpty.
 		{name: "live sender", wantEmptied: []bool{true, false}},
 		{name: "backfill", from: -100 * time.Hour, wantShed: true, wantEmptied: []bool{true, true}},
 	} {

@@ -343,6 +343,7 @@ func (h *history) addTarget() {
 		[]string{"UUID", id},
 		[]string{"gpu", gpu, "pod", id},
 	)
+	// The first target's series have no labels but their name.
 	if len(h.series) == 0 {
 		set = nil
 	}
@@ -584,6 +585,7 @@ func (h *history) send(req request) error {
 
 // attempt calls Append once. With an error, it returns what must be sent again.
 func (h *history) attempt(req request, began int64) (again request, err error) {
+	// LabelsOf cannot supply omitted labels, so a bare entry with an invalid reference is reported in res.Unknown.
 	b := series.Batch{LabelsOf: func(int) series.LabelBytes { return nil }}
 	for _, e := range req {
 		e.addTo(&b)
@@ -816,6 +818,7 @@ func (h *history) judgeWrites(writes []*write, overLimit int) {
 			})
 		case series.ReasonSeriesLimit:
 			limited++
+			// The limit may reject only new series.
 			justified = len(w.series.acked) == 0
 		}
 		if !justified {

@@ -14,6 +14,7 @@ func TestReturningOrigin(t *testing.T) {
 	for _, c := range []struct{ name, origins, want string }{
 		{name: "higher origin returns for good", origins: "21222", want: "..x.."},
 		{name: "lower origin returns for good", origins: "12111", want: "..x.."},
+		// Each origin loses the sample with which it first returns. From then on, only origin 1 is accepted.
 		{name: "alternating, higher origin first", origins: "212121", want: "..xxx."},
 		{name: "alternating, lower origin first", origins: "121212", want: "..xx.x"},
 	} {

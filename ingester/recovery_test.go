@@ -29,6 +29,7 @@ func TestCorruptBlockIsQuarantined(t *testing.T) {
 	ti.start()
 	require.Empty(t, blockDirs(dir))
 	require.DirExists(t, filepath.Join(dir, quarantineDir, name))
+	// Only the head's sample is left. It is formatted as seconds:value.
 	require.Equal(t, []string{"3600:2"}, ti.readSeries("a", "x"))
 }
 
@@ -55,6 +56,7 @@ func TestDataLossIsReported(t *testing.T) {
 		{
 			name: "acknowledged record truncated",
 			corrupt: func(t *testing.T, dir string) {
+				// This looks like a torn record, but the WAL's summary file says that it was committed.
 				last := slices.Max(recordOffsets(t, segment(dir)))
 				require.NoError(t, os.Truncate(segment(dir), int64(last+10)))
 			},
@@ -142,6 +144,7 @@ func TestDataLossIsReportedBeforeRepair(t *testing.T) {
 		{
 			name: "WAL unreadable",
 			injectFault: func(ti *testIngester, dir string) func() {
+				// A dangling link makes the replay fail with an I/O error before it has reported the damage.
 				deleted := filepath.Join(dir, filepath.Dir(firstSegment), "00000001")
 				require.NoError(ti.t, os.Symlink("nowhere", deleted))
 				return func() { require.NoError(ti.t, os.Remove(deleted)) }

@@ -61,6 +61,7 @@ func testSeriesRefsNotReused(t *testing.T, killed bool, deleted string) {
 	write(up, 80*time.Minute) // Out of order.
 	// This series keeps the chunk file alive, along with the chunks of the others, which leave the head.
 	ti.append("a", new(batch).floats(metric("other"), sampleAt(2*time.Hour, 1), sampleAt(present, 1)))
+	// The sample at the present, 3h, makes the first two hours due to be cut into a block.
 	ti.waitForWork("a")
 	require.EqualValues(t, 1, ti.headSeries())
 	for minute := range 4 {

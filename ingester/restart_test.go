@@ -101,7 +101,7 @@ func TestRestart(t *testing.T) {
 	require.Zero(t, ti.lossReports.Load())
 }
 
-// Chunks that have been cut stay in their chunk file as long as it has others.
+// Chunks that have been cut (moved to a block) stay in their chunk file as long as it has others.
 func TestRestartOmitsCompactedSamples(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, nil)
@@ -163,6 +163,7 @@ func TestRestartWithDamagedFiles(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, nil)
 	ti.writeEveryKind(0)
+	// The sample of "open" is in an open chunk, which the checkpoint saves. That of "logged" is only in the WAL.
 	ti.append("a", new(batch).floats(metric("open"), sampleAt(20*time.Minute, 1)))
 	ti.checkpoint()
 	ti.append("a", new(batch).floats(metric("logged"), sampleAt(time.Minute, 1)))
@@ -215,7 +216,8 @@ func TestRestartAfterBlocksWereDeleted(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, func(c *Config) { c.LocalRetention = 0 })
 	ti.writeEveryKind(0)
-	// The first of these shares a chunk file with the samples that the second makes due.
+	// The sample at present (3h) triggers a cut of everything before 2h. The sample at 2h stays in the head, and keeps
+	// alive the chunk file that it shares with the cut samples.
 	ti.append("a", new(batch).floats(metric("float"), sampleAt(2*time.Hour, 1), sampleAt(present, 2)))
 	ti.waitForWork("a")
 	ti.runMaintenance(t.Context())

@@ -86,6 +86,8 @@ func TestFlushUploadsAlignedBlocks(t *testing.T) {
 	}
 }
 
+// A local block may be deleted once it is older than LocalRetention, and was uploaded at least VisibleAfter ago, the
+// time that queriers are given to discover it.
 func TestExpendable(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, nil)
@@ -153,7 +155,8 @@ func TestBlocksKeptDuringBucketOutage(t *testing.T) {
 	require.Empty(t, blockDirs(ti.tenants["a"].dir), "block is served from the bucket")
 }
 
-// Each value of failing is part of an object's name, and so stops the upload at another stage.
+// Each value of failing is part of an object's name, and so stops the upload at another stage: the data file, the
+// manifest or the catalog commit.
 func TestRetriesLeaveNoCopiesInTheBucket(t *testing.T) {
 	t.Parallel()
 	for _, failing := range []string{"uncompacted_samples", block.RawDir, "catalog"} {
@@ -197,6 +200,7 @@ func TestRetriesLeaveNoCopiesInTheBucket(t *testing.T) {
 func TestMissingBlockIsUploadedAgain(t *testing.T) {
 	t.Parallel()
 	ctx := t.Context()
+	// objects has the series table, then the data file, and the manifest last.
 	for name, remove := range map[string]func(ti *testIngester, objects []string){
 		"samples deleted": func(ti *testIngester, objects []string) { require.NoError(ti.t, ti.bkt.Delete(ctx, objects[1])) },
 		"labels truncated": func(ti *testIngester, objects []string) {
@@ -216,6 +220,7 @@ func TestMissingBlockIsUploadedAgain(t *testing.T) {
 			ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
 			require.NoError(t, ti.Flush(ctx))
 			ti.clock.advance(ti.cfg.VisibleAfter)
+			// MaxInt64 means that all samples are visible in the bucket.
 			require.EqualValues(t, math.MaxInt64, ti.minLocalOnlyTime())
 			remove(ti, ti.manifests()[0].Objects("a"))
 
@@ -322,6 +327,7 @@ func TestIdleTenantClosesAndReopens(t *testing.T) {
 	require.Len(t, families, 1)
 
 	back := new(batch).floats(metric("x"), sampleAt(3*time.Hour, 2))
+	// A distributor may still have the series reference from the closed head.
 	back.Entries[0].Ref = old
 	require.Equal(t, 1, ti.append("a", back).Samples)
 	require.Equal(t, []string{"10800:2"}, ti.readSeries("a", "x"))
@@ -436,6 +442,7 @@ func TestCrashWhileClosingIdleTenant(t *testing.T) {
 		ti.runMaintenance(t.Context())
 		ti.clock.advance(ti.cfg.VisibleAfter)
 		tenant := ti.tenants["a"]
+		// Nothing is left to upload. This deletes the local blocks, but unlike runMaintenance leaves the tenant open.
 		require.NoError(t, tenant.shipper.uploadPending(t.Context(), tenant.head.db, false))
 		// closeIdle checks the context before each step, so canceling it stands in for a crash at that step.
 		closed = tenant.closeIdle(&countdownContext{Context: t.Context(), remaining: calls}) == nil

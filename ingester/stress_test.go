@@ -203,7 +203,7 @@ func (s *stress) operations() []func() {
 		},
 		func() { require.NoError(t, s.Flush(ctx)) },
 		func() { s.clock.advance(5 * time.Hour) }, // All senders resume after an outage.
-		func() { // Leave.
+		func() { // Start to leave the cluster, and then stay.
 			s.StopWrites()
 			require.NoError(t, s.Flush(ctx))
 			s.ResumeWrites()
@@ -220,7 +220,7 @@ func (s *stress) operations() []func() {
 			s.restart()
 			s.current.Store(s.Ingester)
 		},
-		func() { // Crash. The directory can only be copied while it does not change.
+		func() { // Crash. kill copies the directory, which must not change meanwhile.
 			s.StopWrites()
 			s.kill()
 			s.start()

@@ -9,6 +9,8 @@ import (
 	"github.com/varvedb/varve/blocks/versions"
 )
 
+// Each hour of sample time has a version, which must change whenever a read of that hour might. A reopened head counts
+// from a new random number, so all of its hours change.
 func TestVersions(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, nil)

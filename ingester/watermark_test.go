@@ -55,6 +55,7 @@ func TestNextWatermark(t *testing.T) {
 	require.NoError(t, ti.Flush(ctx))
 	require.Equal(t, hour(-33), ti.NextWatermark(), "its series is still active")
 	ti.forEachOpen(func(h *tenantHead) { require.NoError(t, h.cutAll(ctx)) })
+	// With the heads empty, only the oldest block holds the watermark, which is truncated to the hour.
 	require.Equal(t, hour(-30), ti.NextWatermark(), "upload is not visible yet")
 	ti.clock.advance(ti.cfg.VisibleAfter)
 	require.Equal(t, baseline(), ti.NextWatermark())
@@ -140,6 +141,7 @@ func TestRaiseWatermarkWaitsForInFlightAppends(t *testing.T) {
 	ti.append("a", new(batch).floats(metric("ooo"), sampleAt(-11*time.Hour-time.Minute, 1)))
 	require.False(t, <-raised)
 	require.Equal(t, at(-11*time.Hour-time.Minute), ti.Watermark())
+	// This is the old sample's time, truncated to the hour.
 	require.Equal(t, hour(-12), ti.NextWatermark())
 }
 

@@ -205,6 +205,7 @@ func TestAliasesOverlap(t *testing.T) {
 	))
 	for _, name := range []string{"DCGM_FI_DEV_XID_ERRORS", "DCGM_FI_DEV_XID_ERROR"} {
 		require.Equal(t, map[string]string{"{}": "2"}, s.Vector("count("+name+")", base+hour/2))
+		// Two GPUs have ten samples each in five minutes.
 		require.Equal(t, map[string]string{"{}": "20"}, s.Vector("sum(count_over_time("+name+"[5m]))", base+hour/2))
 	}
 }
@@ -278,6 +279,7 @@ func TestAliasesInBlocksMatchHead(t *testing.T) {
 		} {
 			for _, name := range []string{util, utilRatio, energy, joules} {
 				q := corpusQuery{text: fmt.Sprintf(query, name)}
+				// The times of an evaluation are relative to base.
 				e := evaluation{start: midnight - base + 24*hour, end: end - base, step: step}
 				want := evalFlat(ctx, t, reference.Querier.Engine(), reference.Querier.Queryable(), q, e)
 				got := evalFlat(ctx, t, s.Querier.Engine(), s.Querier.Queryable(), q, e)

@@ -123,6 +123,7 @@ func TestBackfillDuplicates(t *testing.T) {
 	l.upload(0, 10*hour, minute, 0, "x")
 	l.upload(10*hour, 24*hour, minute, 100, "x")
 	l.compactAll()
+	// x is 0 for 10 hours and 100 for 14. Counting the zeros twice would make the median 0.
 	l.requireSum(idleMinutes, 600)
 	l.requireSum("quantile_over_time(0.5, x[2d])", 100)
 	l.upload(0, 10*hour, minute, 0, "x")
@@ -156,7 +157,7 @@ func TestBackfillWrongReplicaLabel(t *testing.T) {
 	l.compactAll()
 	l.replicaLabels = nil
 	l.compactAll()
-	l.requireSum("count_over_time(x[2d])", 4320)
+	l.requireSum("count_over_time(x[2d])", 4320) // Three nodes with 1440 samples each.
 }
 
 // A stale marker is a float. The only raw sample of h is thus a float, while its aggregates are those of expired
@@ -211,7 +212,7 @@ func TestBackfillCorruptDownsampledBlock(t *testing.T) {
 	for _, m := range listing.Downsampled {
 		if m.Resolution == hour {
 			objects = m.Objects(testTenant)
-			require.NoError(t, catalog.DeleteObjects(t.Context(), l.Bucket, []string{m.Name()})) // Also deletes the backup
+			require.NoError(t, catalog.DeleteObjects(t.Context(), l.Bucket, []string{m.Name()})) // And its backup copy.
 			require.NoError(t, l.Bucket.Upload(t.Context(), m.Name(), strings.NewReader("corrupt")))
 		}
 	}

@@ -138,6 +138,7 @@ func TestMaxTotalFetchedBytes(t *testing.T) {
 
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
+	// This query fetches x, and holds that memory while it waits for halt.
 	form := url.Values{"query": {"sum(rate(x[1h])) + halt"}, "time": {queriertest.Seconds(base + hour)}}
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, s.URL+"/api/v1/query?"+form.Encode(), nil)
 	require.NoError(t, err)
@@ -188,7 +189,7 @@ func TestRemoteReadFetchLimit(t *testing.T) {
 
 // Endpoints that can carry warnings report the missing ingesters. The others never return a partial response.
 func TestPartialResponseRequiresWarning(t *testing.T) {
-	s := newServer(t, remoteIngester(t, 2, nil))
+	s := newServer(t, remoteIngester(t, 2, nil)) // One of three replicas is not a read quorum.
 	s.Ingester.Families = map[string][]metadata.Metadata{"x": {{Help: "An x."}}}
 	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
 		_, err := app.Append(0, labelSet("__name__", "x"), 0, base, 1, nil, nil, storage.AppendV2Options{

@@ -48,6 +48,7 @@ func TestColdQueriesTakeFewRounds(t *testing.T) {
 				// Random pods and values keep the files larger than a segment of the cache.
 				ls := labelSet("__name__", "x", "node", fmt.Sprint("n", node), "team", fmt.Sprint(node%20),
 					"pod", fmt.Sprintf("%x%x%x%x", rng.Uint64(), rng.Uint64(), rng.Uint64(), rng.Uint64()))
+				// Even nodes have their samples on each half hour, including midnight, and odd nodes 1 ms before.
 				for at := int64(node%2) * (hour/2 - 1); at < day; at += hour / 2 {
 					mustAppend(t, app, ls, midnight+d*day+at, rng.Float64())
 				}
@@ -69,7 +70,7 @@ func TestColdQueriesTakeFewRounds(t *testing.T) {
 			defer blocks.Close()
 			cfg := querier.DefaultConfig()
 			cfg.IngesterRetention = 0 // The bubble's clock is before the data.
-			cfg.Tune(1, 0)
+			cfg.Tune(1, 0)            // One worker, so that the rounds do not depend on the number of CPUs.
 			q, err := querier.New(cfg, querier.Options{Ingesters: &queriertest.Ingester{}, Bucket: blocks})
 			require.NoError(t, err)
 

@@ -43,7 +43,7 @@ func TestTodaySurvivesBucketOutage(t *testing.T) {
 	for from := midnight; from < midnight+4*hour; from += 2 * hour {
 		queriertest.Fill(t, db, func(app storage.AppenderV2) {
 			for at := from + second; at < from+2*hour; at += minute {
-				for i := range 200 { // Too many series to stay on the ingester in any case.
+				for i := range 200 { // A query of only a few series would read the ingester anyway.
 					ls := labelSet("__name__", "x", "gpu", fmt.Sprint(i/2), "prometheus_replica", fmt.Sprint(i%2))
 					mustAppend(t, app, ls, at, float64(at))
 				}
@@ -64,7 +64,7 @@ func TestTodaySurvivesBucketOutage(t *testing.T) {
 	replicaLabels := func(string) []string { return querier.DefaultConfig().ReplicaLabels }
 	c, err := compactor.New(cfg, compactor.Options{Bucket: s.Bucket, Now: now, ReplicaLabels: replicaLabels})
 	require.NoError(t, err)
-	require.False(t, c.RunOnce(t.Context()))
+	require.False(t, c.RunOnce(t.Context())) // No work is left.
 
 	query := func(t *testing.T, objects scan.ObjectReader, path string) string {
 		blocks, err := store.Open(store.DefaultConfig(), store.Options{Catalog: catalog.New(s.Bucket), Objects: objects})

@@ -84,6 +84,7 @@ func (f *fleetBuilder) counter(rate float64, reset int, name string, pairs ...st
 		if reset > 0 {
 			st += int64(i/reset*reset) * step
 		}
+		// The start timestamp is 1 ms before the first sample since the last reset.
 		return point{v: values[i], st: st - 1}
 	}, name, pairs...)
 }
@@ -104,6 +105,7 @@ func (f *fleetBuilder) gpus() {
 					"DCGM_FI_DRIVER_VERSION", "580.105.08", "job", "dcgm-exporter", "instance", node + ":9400",
 				}
 				with := func(params ...string) []string { return append(slices.Clone(gpu), params...) }
+				// busy adds the labels of the GPU's workload. The GPUs of b-node-1 have none.
 				busy := with("pod", "train-7", "namespace", "research", "hpc_job", "4711")
 				if g == 1 {
 					busy = with("pod", "infer-x", "namespace", "serving")
@@ -134,6 +136,7 @@ func (f *fleetBuilder) gpus() {
 				f.counter(1e9, 0, "DCGM_FI_DEV_THERMAL_VIOLATION", busy...)
 				f.counter(2e9, 0, "DCGM_FI_DEV_POWER_VIOLATION", busy...)
 				f.counter(18_000_000, 230, "DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION", busy...)
+				// Increments are rounded down, so these two rise by 1 at about one step in 6 and in 50.
 				f.counter(0.6, 0, "DCGM_FI_DEV_ECC_DBE_AGG_TOTAL", gpu...)
 				f.counter(0.51, 0, "DCGM_FI_DEV_UNCORRECTABLE_REMAPPED_ROWS", gpu...)
 				f.counter(3, 100, "DCGM_FI_DEV_NVLINK_REPLAY_ERROR_COUNT_TOTAL", gpu...)

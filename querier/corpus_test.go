@@ -162,6 +162,7 @@ func TestCorpusMatchesReference(t *testing.T) {
 	nonEmpty := 0
 	for i, q := range corpus(t) {
 		found := false
+		// With -short, each query gets only one of the evaluations.
 		inTurn := evaluations[i%len(evaluations)]
 		for _, e := range size([]evaluation{inTurn}, evaluations) {
 			if q.instantOnly && e.step > 0 {
@@ -172,6 +173,7 @@ func TestCorpusMatchesReference(t *testing.T) {
 			found = found || len(want.series) > 0
 			diff := diffExact(want, got)
 			if diff != "" && dependsOnOrder.MatchString(q.text) {
+				// Compare again, allowing for rounding errors.
 				diff = diffFlat(evalFlat(ctx, t, reference, db, q, e),
 					evalFlat(ctx, t, s.Querier.Engine(), s.Querier.Queryable(), q, e))
 			}
@@ -185,7 +187,7 @@ func TestCorpusMatchesReference(t *testing.T) {
 			t.Logf("testdata/queries.txt:%d: %s is empty in every evaluation", q.line, q.text)
 		}
 	}
-	if nonEmpty < 300 {
+	if nonEmpty < 300 { // Empty results would match trivially.
 		t.Errorf("only %d queries have results", nonEmpty)
 	}
 }

@@ -151,5 +151,6 @@ func TestDedupShardedPrometheus(t *testing.T) {
 		require.Equal(t, map[string]string{"{}": "2"}, s.Vector("count(scrapes)", at))
 	}
 	require.Equal(t, map[string]string{"{}": "10"}, s.Vector("round(sum(rate(x[110m])), 0.01)", base+119*minute))
+	// Each of the 10 nodes has the 480 samples of one HA replica.
 	require.Equal(t, map[string]string{"{}": "4800"}, s.Vector("sum(count_over_time(x[2h]))", base+2*hour-1))
 }

@@ -52,11 +52,13 @@ func TestDedupOfFewSteps(t *testing.T) {
 	for _, from := range []int64{0, 2 * hour, 2 * hour, 4 * hour} { // Two ingesters have uploaded the second block.
 		mixed.Upload(between(from, from+2*hour))
 	}
+	// The head overlaps the last block by 40 minutes.
 	queriertest.Fill(t, mixed.Ingester.DB, between(5*hour+20*minute, day))
 	for _, query := range []string{"x_total", "increase(x_total[10m])", "resets(x_total[20m] offset -10m)"} {
 		for _, step := range []string{"2h", "1h", "47m"} {
 			want := head.QueryRange(query, base, base+hours*hour, step)
 			require.Equal(t, http.StatusOK, want.Code, want.Body)
+			// Guard against comparing empty results.
 			require.Greater(t, len(want.Body), 1000)
 			require.JSONEq(t, want.Body, mixed.QueryRange(query, base, base+hours*hour, step).Body, "%s at %s", query, step)
 		}

@@ -69,7 +69,7 @@ func TestDedup(t *testing.T) {
 	require.Equal(t, map[string]string{`{gpu="1"}`: "1"},
 		s.Vector(`count by (gpu, prometheus_replicas) (energy{gpu="1"})`, end))
 
-	// Expect as many samples as from one healthy Prometheus, plus at most one per switch between HA replicas.
+	// Expect as many samples as from one healthy Prometheus (59*4), plus at most one per switch between HA replicas.
 	got := s.Vector("count_over_time(energy[59m])", end)
 	require.Len(t, got, 3)
 	for ls, n := range got {
@@ -163,6 +163,8 @@ func TestDedupUpMetric(t *testing.T) {
 	require.Equal(t, map[string]string{`{}`: "1"}, s.Vector("min_over_time(up[3h])", base+3*hour))
 }
 
+// HA replicas stay apart if a query groups by the replica label, or has a matcher that requires it. A matcher that also
+// accepts the empty value, such as !="b", only filters the replicas before they are deduplicated.
 func TestDedupKeepsRequestedReplicaLabels(t *testing.T) {
 	s := newHAServer(t, nil)
 	end := base + 59*minute
@@ -185,9 +187,10 @@ func TestDedupKeepsRequestedReplicaLabels(t *testing.T) {
 	require.Equal(t, map[string]string{`{prometheus_replica="a"}`: "3", `{prometheus_replica="b"}`: "3"},
 		s.Vector("count by (prometheus_replica) (energy)", end))
 	for query, n := range map[string]string{
-		`count by (prometheus_replica) (rate(energy[5m]))`:                              "3",
-		`count by (prometheus_replica) (max_over_time(rate(energy[5m])[10m:1m]) > 0)`:   "3",
-		`count by (prometheus_replica) (max without (gpu) (energy))`:                    "1",
+		`count by (prometheus_replica) (rate(energy[5m]))`:                            "3",
+		`count by (prometheus_replica) (max_over_time(rate(energy[5m])[10m:1m]) > 0)`: "3",
+		`count by (prometheus_replica) (max without (gpu) (energy))`:                  "1",
+		// The right operands are deduplicated: the results are 3 - 3, and 2 for each of 3 GPUs.
 		`count by (prometheus_replica) (energy) - on () group_left count(energy)`:       "0",
 		`sum by (prometheus_replica) (energy * 0 + on (gpu) group_left energy * 0 + 2)`: "6",
 	} {

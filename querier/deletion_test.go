@@ -129,6 +129,7 @@ func TestDeletionDryRunCountsExpiredSamples(t *testing.T) {
 	l.upload(hour-uploadOffset, 30*hour, minute, 1, "x", "team", "b")
 	l.compactAll()
 	l.enableDeletion(time.Now)
+	// 400 days later, team a has expired, so queries see only the 29 hours of team b.
 	l.setRetention(400, `{team="a"} raw 1d`)
 	l.requireSum("count_over_time(x[3d])", 29*60)
 	l.requirePreview(1, hour, 30*hour-minute, "match[]", `{team="a"}`)
@@ -149,6 +150,7 @@ func TestDeletionOfAggregates(t *testing.T) {
 	l.requirePreview(2, 0, 72*hour-minute, "match[]", `{team="a"}`)
 
 	partial := []string{"start", rfc3339(2 * hour), "end", rfc3339(50 * hour), "match[]"}
+	// The error suggests whole days: the three that the range touches, or the one that it covers.
 	body := l.admin("delete_series", 400, append(partial, "x")...).Error
 	require.Contains(t, body, "start="+rfc3339(0)+"&end="+rfc3339(72*hour-1)+" to delete")
 	require.Contains(t, body, "start="+rfc3339(24*hour)+"&end="+rfc3339(48*hour-1)+" to keep")
@@ -194,6 +196,7 @@ func TestCancelDeletion(t *testing.T) {
 			"query": {"count_over_time(x[3d]) + count_over_time(y[3d])"}, "time": {rfc3339(48 * hour)},
 			"max_source_resolution": {resolution},
 		}
+		// All samples are back: two series with 2880 each.
 		require.Contains(t, l.Get("/api/v1/query", form).Body, `"5760"`, resolution)
 	}
 
@@ -218,6 +221,8 @@ func TestCancelDeletion(t *testing.T) {
 	l.requireSum("count_over_time(x[3d])", 0)
 }
 
+// A deletion responds with 204, or with 200 and warnings if related samples remain: under an alias of the metric, after
+// the time of the request, or among the readings that were diverted as out of range.
 func TestDeletionNamesWhatRemains(t *testing.T) {
 	const name, alias = "DCGM_FI_DEV_GPU_TEMP", "DCGM_FI_DEV_GPU_TEMP_CELSIUS"
 	l := newLifecycle(t)

@@ -90,6 +90,7 @@ func TestDownsampledOnly(t *testing.T) {
 	s.queryAt(threeDays, sumOfX).requireValue(t, "12960", "")
 	s.queryAt(threeDays, sumOfX, "partial_response", "true").requireValue(t, "12960", "")
 	s.queryAt(threeDays, "sum(avg_over_time((x * 2)[1d:1m]))").requireValue(t, "6", "no longer available")
+	// Aggregates cannot answer stddev_over_time, so the result is the sum of the maxima, 1 + 2.
 	s.queryAt(threeDays, "sum(max_over_time(x[1d]) or stddev_over_time(x[1d]))").requireValue(t, "3", "needs raw")
 	s.queryAt(threeDays, "topk(scalar(count(x)) - 1, x)").requireValue(t, "2", "")
 	require.Less(t, s.queryAt(threeDays, "double_exponential_smoothing(x[1d:1h], 2, 2)").Code, 500)
@@ -167,14 +168,14 @@ func TestDownsampledOnlyPendingCompaction(t *testing.T) {
 		mustAppend(t, app, labelSet("__name__", "y"), midnight+30*hour, 1)
 	})
 	s.setRetention(10, downsampledOnly)
-	s.queryAt(threeDays, sumOfX).requireValue(t, "12960", "") // the hidden raw samples still exist
+	s.queryAt(threeDays, sumOfX).requireValue(t, "12960", "") // the raw samples have expired, but are still stored
 	team := []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, "team", "b")}
 	tombstone, err := block.NewTombstone(midnight+1, midnight+2*hour, time.Now(), team)
 	require.NoError(t, err)
 	require.NoError(t, catalogtest.Update(t.Context(), s.Bucket, testTenant, catalog.Delete(tombstone)))
 	s.setRetention(10, downsampledOnly)
-	// Team b has lost 120 samples of the value 2.
-	s.queryAt(threeDays, sumOfX).requireValue(t, "12720", "") // so do those that the deletion cuts through
+	// Team b has lost 120 samples of the value 2. The result is exact, because the raw samples are still stored.
+	s.queryAt(threeDays, sumOfX).requireValue(t, "12720", "")
 }
 
 // Corruption of a day's only remaining block must cause an error, not an incomplete result.
@@ -193,7 +194,7 @@ func testDownsampledOnlyCorruption(t *testing.T, corruptManifest bool) {
 		require.NoError(t, catalog.DeleteObjects(t.Context(), s.Bucket, []string{object})) // also removes its backup
 	}
 	require.NoError(t, s.Bucket.Upload(t.Context(), object, strings.NewReader("corrupt")))
-	s.setRetention(10)
+	s.setRetention(10) // Restarts the querier without rules, so that nothing has expired.
 	s.queryAt(threeDays, sumOfX).requireValue(t, "12960", "")
 
 	// Remove the blocks that have just answered in place of the corrupt one.
@@ -355,6 +356,7 @@ func TestDownsampledOnlyNewReplicaLabel(t *testing.T) {
 	s.compactMonth()
 	s.replicaLabels = []string{"instance"}
 	s.setRetention(10, downsampledOnly)
+	// Both replicas count. Each has 1440 samples a day, at which x is 2 and x_total grows by 1.
 	for query, want := range map[string]string{
 		sumOfX: "17280", "count(x)": "2", "count(count without (team) (x))": "2",
 		"round(sum(increase(x_total[2d])))": "5760", "sum(count_over_time(h[3d]))": "8640",
@@ -402,6 +404,7 @@ func TestIdleTimeInNonUTCDays(t *testing.T) {
 			"avg_over_time((util >= bool 50)[1d:30s])": 1, "sum_over_time((util != bool 90)[1d:30s])": 2880,
 		} {
 			for _, zone := range size([]int64{15 * hour}, []int64{8 * hour, 15 * hour, 23 * hour}) {
+				// The times of an evaluation are relative to base. zone is the time of the user's midnight in UTC.
 				end := midnight - base + 48*hour + zone
 				e := evaluation{start: end - 40*24*hour, end: end, step: 24 * time.Hour}
 				want := evalFlat(ctx, t, referenceEngine(), db, corpusQuery{text: text}, e)
@@ -434,6 +437,7 @@ func TestUnrelatedTombstoneKeepsAggregates(t *testing.T) {
 		require.NoError(t, catalogtest.Update(t.Context(), s.Bucket, testTenant, catalog.Delete(tombstone)))
 		s.setRetention(10)
 		s.queryAt(threeDays, sumOfX).requireValue(t, deletion.wantSum, "")
+		// setRetention has restarted the querier, so the count covers only the last query.
 		require.Equal(t, deletion.wantAggregates, scanCount(t, s.Registry, "downsampled") > 0)
 	}
 }

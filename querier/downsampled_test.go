@@ -226,12 +226,14 @@ func TestDownsampledMatchesReference(t *testing.T) {
 		if round.compactMonth {
 			s.compactMonth()
 		}
+		// The clock stands ten days after midnight, so "raw 8d" expires the start of the data, but not its third day.
 		s.setRetention(10, rule)
 		total, exact := 0, 0
 		for _, step := range []time.Duration{
 			5 * time.Minute, 15 * time.Minute, time.Hour, 6 * time.Hour, 24 * time.Hour, 0,
 		} {
 			for _, text := range subset(rng, aggregateQueries(rng, cmp.Or(step, 24*time.Hour)), 10) {
+				// Times are relative to base. A step of 0 is an instant query, in one of the 75 hours that have data.
 				e := evaluation{start: midnight - base + rng.Int64N(75)*hour, end: end - base, step: step}
 				if step > 0 {
 					e.start = downsample.IntervalEnd(midnight+rng.Int64N(12*hour), step.Milliseconds()) - base
@@ -287,6 +289,7 @@ func aggregateQueries(rng *rand.Rand, step time.Duration) (queries []string) {
 				"last_over_time(%s(%s)[3h:1h])",
 			}
 			queries = append(queries, fmt.Sprintf(wrappers[rng.IntN(len(wrappers))], function, text))
+			// Also combine each function with the aggregation that merges its results, such as a sum of counts.
 			op := strings.TrimSuffix(function, "_over_time")
 			if slices.Contains([]string{"count", "max", "min", "sum"}, op) {
 				by := []string{"cluster", "gpu", "none"}[rng.IntN(3)]
@@ -346,6 +349,7 @@ func TestValueDistributions(t *testing.T) {
 		t.Fatal(err)
 	}
 	ctx := tenant.NewContext(t.Context(), testTenant)
+	// The tolerances are relative. Distributions may round values, and only estimate steps shorter than a minute.
 	for text, tolerance := range map[string]float64{
 		"sum_over_time((load < bool 20)[3d:15s])":                0.005,
 		"sum by (gpu) (sum_over_time((load > bool 80)[1d:15s]))": 0.005,
@@ -376,6 +380,7 @@ func TestValueDistributions(t *testing.T) {
 			}
 		}
 	}
+	// All values of GPU 0 are below 200, so the result is the number of minutes in two days.
 	q := corpusQuery{text: `sum_over_time((load{gpu="0"} < bool 200)[2d:1m])`}
 	e := evaluation{start: end - base - 5*hour} // not aligned to a day
 	got := evalFlat(ctx, t, s.Querier.Engine(), s.Querier.Queryable(), q, e)
@@ -424,6 +429,7 @@ func TestUnalignedRangesAfterExpiry(t *testing.T) {
 	if err := s.Store.Sync(t.Context(), testTenant); err != nil {
 		t.Fatal(err)
 	}
+	// grown_total grows by 1 per second. hot has a sample every 15s, and alternates hourly between 70 and 71.
 	for query, want := range map[string][2]float64{ // minimum and maximum
 		"rate(grown_total[20m])":     {0.999, 1.001},
 		"increase(grown_total[10m])": {599, 601},

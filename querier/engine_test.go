@@ -55,6 +55,7 @@ func TestEngineRejectsOversizedQueries(t *testing.T) {
 
 		{"nested", `max_over_time(count_over_time(x[1m:100ms])[2h:1m])`, 0, ""},
 		{"nested, long range", `max_over_time(count_over_time(x[1m:100ms])[3h:1m])`, 0, overBudget},
+		// Each of the two subqueries has about 60,000 steps.
 		{"nested, summed", `max_over_time(count_over_time(x[1ms:1ms])[60s:1ms])`, 0, overBudget},
 
 		{"join at the limit", nested(`label_join(%s,"a","","a","a")`, 11), 0, ""},
@@ -73,6 +74,7 @@ func TestEngineRejectsOversizedQueries(t *testing.T) {
 		{"replace named groups", nested(`label_replace(%s,"a","${n}${n}","a","(?P<n>.*)")`, 12), 0, "label_replace"},
 		{"replace nested groups", nested(`label_replace(%s,"a","$1$2","a","((.*))")`, 12), 0, "label_replace"},
 		{"replace whole match", nested(`label_replace(%s,"a",("$0$0"),"a",".*")`, 12), 0, "label_replace"},
+		// Disjoint groups that are each used once cannot double the value.
 		{"replace swapping", nested(`label_replace(%s,"a","$2-$1","a","(.*)-(.*)")`, 50), 0, ""},
 		{
 			"replace in aggregation",
@@ -113,7 +115,7 @@ func TestEngineRejectsOversizedQueries(t *testing.T) {
 	}
 }
 
-// A result is too large before it reaches the results cache, which would copy its labels.
+// A result that is too large must be rejected before it reaches the results cache, which would copy its labels.
 func TestResultWithSharedLongLabel(t *testing.T) {
 	s := newServer(t, func(c *querier.Config, _ *querier.Options) { c.MaxMemory = 4 << 20 })
 	// Each of the 901 steps yields a series with the same 10 kB label name, which makes 9 MB once it is copied.

@@ -38,6 +38,7 @@ func newHistory(t *testing.T, days int64, data []irregularSeries) history {
 }
 
 // both evaluates a query with the reference engine and on the server. Times are in ms after midnight.
+// A step of 0 means an instant query at start.
 func (h history) both(query string, start, end, step int64) (want, got flatResult) {
 	ctx := tenant.NewContext(h.T.Context(), testTenant)
 	q := corpusQuery{text: query}
@@ -85,7 +86,7 @@ func TestTimeAboveThreshold(t *testing.T) {
 		scraped(metric("sparse"), 0, threeDays, 10*minute, func(int64) float64 { return 710 }),
 	})
 	for _, rule := range []string{"{} raw 1y", downsampledOnly} {
-		h.setRetention(10, rule)
+		h.setRetention(10, rule) // The clock is at day 10.
 		for _, name := range []string{"below", "noise", "mixed", "sparse"} {
 			before := scanCount(t, h.Registry, "downsampled")
 			// Distributions round values, but never across a threshold of up to three significant digits, such as 700.

@@ -29,6 +29,7 @@ func newExplainServer(t *testing.T) *server {
 	add := func(from, to int64) func(storage.AppenderV2) {
 		return func(app storage.AppenderV2) {
 			for at := from + second; at < to; at += minute {
+				// Halfway through, an upgrade of dcgm-exporter renames both the metric and its label.
 				renamed := labelSet("__name__", "DCGM_FI_DEV_GPU_TEMP", "Hostname", "a")
 				if at > 36*hour {
 					renamed = labelSet("__name__", "DCGM_FI_DEV_GPU_TEMP_CELSIUS", "hostname", "a")
@@ -156,6 +157,7 @@ func TestAnalyze(t *testing.T) {
 
 	s.Listen(func(c *querier.Config, o *querier.Options) {
 		c.MaxMemory = 1 << 20
+		// The first querier has already registered its metrics.
 		o.Registerer = nil
 	})
 	resp, data = analyze(`count_values("v", timestamp(x))`)
@@ -164,6 +166,7 @@ func TestAnalyze(t *testing.T) {
 	require.Contains(t, data.Text, "scan timestamp(x)")
 	require.Positive(t, data.Total.PeakBytes)
 
+	// These subqueries have millions of steps. They fail too, and the response must still have the plan.
 	for _, query := range []string{"max_over_time(x[3d:50ms])", "x[3d:50ms]", "vector(1)[100d:1s]"} {
 		resp := s.Get("/api/v1/explain", url.Values{"query": {query}, "analyze": {"true"}})
 		require.Equal(t, http.StatusUnprocessableEntity, resp.Code, resp.Body)

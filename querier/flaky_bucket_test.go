@@ -87,7 +87,7 @@ func TestFlakyBucket(t *testing.T) {
 		}
 		s.Listen(func(_ *querier.Config, o *querier.Options) {
 			o.Bucket = store
-			o.Registerer = nil
+			o.Registerer = nil // The first querier has already registered the same metrics.
 		})
 		for i, q := range queries {
 			tries := 1

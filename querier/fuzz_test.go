@@ -15,6 +15,7 @@ import (
 )
 
 // FuzzPiece checks that no piece from another querier makes this one panic.
+// A piece is a part of a large query: a range of its steps, or some nodes of its plan on one shard of the series.
 func FuzzPiece(f *testing.F) {
 	s := queriertest.NewServer(f, func(c *querier.Config, o *querier.Options) {
 		c.MaxMemory = 16 << 20

@@ -104,6 +104,7 @@ func TestGapsMatchReference(t *testing.T) {
 			text = fmt.Sprintf(text, pick("floats", "ints"))
 		}
 		start := rng.Int64N(duration)
+		// A step of 0 makes an instant query.
 		steps := []time.Duration{0, 10 * time.Second, time.Minute, 6 * time.Minute, time.Hour}
 		e := evaluation{start: start, end: start + rng.Int64N(duration), step: steps[rng.IntN(len(steps))]}
 		c := corpusQuery{text: text}

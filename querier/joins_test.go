@@ -46,16 +46,20 @@ func TestJoinSkipsUnmatchedSeries(t *testing.T) {
 		`util * on (node) group_left (rack) info{node=~"n1|n2"}`:      2*gpus + 2,
 		`info{node="n1"} * on (node) group_right (rack) util`:         gpus + 1,
 		`sum by (node) (util{node="n1"}) / sum by (node) (used)`:      2 * gpus,
-		`avg by (node) (util) and topk(2, max by (node) (used))`:      all + 2*gpus,
-		`max_over_time(util[10m:]) and on (node) info{node="n1"}`:     gpus + 1,
+		// topk reads all of used, and leaves two nodes to read of util.
+		`avg by (node) (util) and topk(2, max by (node) (used))`:  all + 2*gpus,
+		`max_over_time(util[10m:]) and on (node) info{node="n1"}`: gpus + 1,
 		// Every series matters to the result, or may cause an annotation.
-		`util unless on (node) info{node="n1"}`:               all + 1,
-		`util or on (node) info{node="n1"}`:                   all + 1,
-		`topk(3, util) and on (node) info{node="n1"}`:         all + 1,
-		`sum by (gpu) (util) and on (node) info{node="n1"}`:   all + 1,
+		`util unless on (node) info{node="n1"}`:             all + 1,
+		`util or on (node) info{node="n1"}`:                 all + 1,
+		`topk(3, util) and on (node) info{node="n1"}`:       all + 1,
+		`sum by (gpu) (util) and on (node) info{node="n1"}`: all + 1,
+		// rate may report that energy is not named like a counter. No series of info matches.
 		`rate(energy[5m]) and on (node) info{node="missing"}`: all,
-		`(util and on (node) info{node="n1"}) or util`:        all + 1,
-		// These fail because of series without a match. With -1, the number of series read is not checked.
+		// Both uses of util share one scan.
+		`(util and on (node) info{node="n1"}) or util`: all + 1,
+		// The two owners of n19 are duplicates on the "one" side of the join, which is an error even though the other
+		// side has no n19. With -1, the number of series read is not checked.
 		`util{node="n1", gpu="0"} * on (node) group_left (team) owner`: -1,
 		`util{gpu="0", node!="n19"} * on (node) owner{node="n19"}`:     -1,
 	} {

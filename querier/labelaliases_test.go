@@ -131,6 +131,7 @@ func TestLabelAliasesMatchReference(t *testing.T) {
 	aligned := []evaluation{{start: at(24), end: at(70), step: time.Hour}, {start: at(12)}, {start: at(37)}}
 	unaligned := evaluation{start: at(29), end: at(50), step: 7 * time.Minute}
 	check("engine", head, queries, append(aligned, unaligned)...)
+	// setRetention restarts the querier with its clock on day 10.
 	compacted.setRetention(10, "{} raw 1y")
 	check("compacted", compacted, queries, append(aligned, unaligned)...)
 	threshold := `sum by (HOST) (sum_over_time((TOTAL > bool 22)[1d:1m]))`
@@ -142,11 +143,14 @@ func TestLabelAliasesMatchReference(t *testing.T) {
 	check("expired", compacted, queries, aligned...)
 }
 
+// On a DCGM series with only one of Hostname and hostname, either name refers to that label, and results use the
+// query's spelling, if any. Series with both labels, and those of recording rules, stay as stored.
 func TestLabelAliases(t *testing.T) {
 	s := newServer(t, nil)
 	const power, rule, at = "DCGM_FI_DEV_POWER_USAGE", "DCGM_FI_DEV_POWER_USAGE:node_sum", base + hour
 	queriertest.Fill(t, s.Ingester.DB, combine(
 		queriertest.Sample(at, 300, nil, power, "Hostname", "n1"),
+		// This metric is an alias of power.
 		queriertest.Sample(at, 100, nil, "DCGM_FI_DEV_BOARD_POWER_WATTS", "hostname", "n2"),
 		queriertest.Sample(at, 1, nil, fbTotal, "Hostname", "n1", "gpu", "1"),
 		queriertest.Sample(at, 2, nil, fbTotal, "hostname", "n2", "gpu", "2"),
@@ -182,6 +186,7 @@ func TestLabelAliases(t *testing.T) {
 	require.Empty(t, s.Vector(n2, at, "aliases", "false"))
 	require.Empty(t, get("label/gpu/values", "match[]", n2, "aliases", "false").Strings(t))
 	s.Listen(func(c *querier.Config, o *querier.Options) {
+		// This turns off the aliases of labels too.
 		c.MetricAliases = nil
 		o.Registerer = nil
 	})
@@ -213,6 +218,7 @@ func TestRenamedLabelsInEveryPlan(t *testing.T) {
 		h.Vector(query, midnight+threeDays-minute, "max_source_resolution", "0s"))
 	require.Greater(t, scanCount(t, h.Registry, "raw"), before, "the third day needs no merging")
 
+	// These queries do not name the label, so the series stay apart. The last old sample is just before 36h.
 	for _, rule := range []string{"{} raw 1y", downsampledOnly} {
 		h.setRetention(10, rule)
 		for _, selector := range []string{util, `{__name__=~"` + util + `"}`} {

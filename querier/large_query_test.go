@@ -84,7 +84,7 @@ func TestLargeMatcher(t *testing.T) {
 }
 
 // deployments returns configurations for a single process and for a querier with a remote ingester. The fast
-// suite has only the latter, whose requests pass more limits.
+// suite has only the latter, whose requests are subject to more limits.
 func deployments(t testing.TB) map[string]func(*querier.Config, *querier.Options) {
 	all := map[string]func(*querier.Config, *querier.Options){"cluster": remoteIngester(t, 0, nil)}
 	if !testing.Short() {

@@ -81,10 +81,13 @@ func (l *lifecycle) backfill() {
 	guests := labelSet("__name__", "x", "team", "guests", "upload", fmt.Sprint(l.rng.Uint64()))
 	own := labelSet("__name__", "x", "team", fmt.Sprint(team), "node", fmt.Sprint("n", team))
 	isClosed := func(d int64) bool { return l.isSealed(guests, d) && l.isSealed(own, d) }
+	// Upload needs at least one sample.
 	if isClosed(from/24) && isClosed((to-1)/24) {
 		return
 	}
 	l.Upload(func(app storage.AppenderV2) {
+		// The offset keeps samples off the hour, so the deletions and queries, which are open on the left, cover whole
+		// hours.
 		for at := from*hour + 1000; at < to*hour; at += hour / samplesPerHour {
 			l.used[at/day] = true
 			if !l.isSealed(guests, at/day) {
@@ -192,7 +195,7 @@ func (l *lifecycle) compact(maxUploads int64, waitPeriod time.Duration) {
 
 // check compares query results with the model. It ignores team "guests", whose samples some rules expire entirely.
 func (l *lifecycle) check() {
-	l.setRetention(400, l.rules...)
+	l.setRetention(400, l.rules...) // On day 400, a period of 1d has expired, and one of 90y has not.
 	tombstones := l.tombstones()
 	requireCount := func(query string, want int) {
 		resp := l.queryAt(48*hour, "sum("+query+") or vector(0)")
@@ -215,6 +218,7 @@ func (l *lifecycle) check() {
 			// This query uses value distributions (daily counts of each value). With about one subquery step per
 			// sample, it must be within 10% of the sample count.
 			below := fmt.Sprintf(`count_over_time((x{team="%d"} < 5)[40d:299s])`, team)
+			// The lower bound yields 1 unless the team has no samples. The upper bound must filter out the series.
 			requireCount(fmt.Sprintf("%s > bool %d", below, want*9/10), min(1, want))
 			requireCount(fmt.Sprintf("%s > %d", below, want*11/10), 0)
 		}

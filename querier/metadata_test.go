@@ -33,7 +33,8 @@ type scrape struct {
 	series []labels.Labels
 }
 
-// newScrape returns n series. Half of them have name as their metric, and the last one has it as a label.
+// newScrape returns n series, 16 for each pod. Half of them have the metric name "shared", and the others name. The
+// last series also has a label called name.
 func newScrape(name string, at int64, n int) scrape {
 	s := scrape{at: at}
 	for i := range n {
@@ -175,6 +176,7 @@ func TestMetadataMatchesPlainScan(t *testing.T) {
 	backlog := func(s *server) { s.Ingester.DB = openWithScrapes(s.T, current, late, old) }
 	remote := func(s *server) {
 		s.Listen(func(c *querier.Config, o *querier.Options) {
+			// newServer has already registered the metrics of a querier.
 			o.Registerer = nil
 			remoteIngester(s.T, 0, nil)(c, o)
 		})

@@ -112,5 +112,6 @@ func TestOracleAtBlockBoundaries(t *testing.T) {
 			}
 		})
 	}
+	// m.check compares Varve with Prometheus. Make sure that it has not mostly compared empty results.
 	require.Greater(t, m.results, m.queries/2)
 }

@@ -12,6 +12,8 @@ import (
 	"github.com/prometheus/prometheus/tsdb/tsdbutil"
 )
 
+// This file generates the data for the randomized comparison of queries in oracle_test.go.
+
 const (
 	// The oracle's data covers [base, oracleEnd), which includes three UTC midnights.
 	oracleEnd    = base + 72*hour
@@ -144,7 +146,7 @@ func (b *oracleBuilder) scrapes(from, to, interval int64) (times []int64) {
 	jitter := interval / 20
 	if b.rng.IntN(3) == 0 {
 		from -= from % interval
-		jitter = 1
+		jitter = 1 // Int64N(1) is always 0.
 	}
 	for at := from; at < to; at += interval {
 		times = append(times, at+b.rng.Int64N(jitter))

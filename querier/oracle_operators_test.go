@@ -101,6 +101,7 @@ var (
 		`histogram_quantile(<q>, V)`, `histogram_quantile(<q>, <buckets>)`, `histogram_fraction(0, 1, V)`,
 	}
 	// grammar separates the alternatives of each rule with " | ".
+	// Repeating an alternative, even an empty one, makes it more likely.
 	grammar = map[string]string{
 		"sel": `a | a | b | b | c_total | work | owner | typed | mixed | <dcgm> | <dcgm> | a{gpu="0"} | b{cluster="a"} | ` +
 			`{__name__=~"a|b"} | {__name__=~"old|new"} | {__name__=~"old|new"} | {__name__=~"a|work"} | h_bucket | ` +
@@ -136,7 +137,7 @@ var (
 			`label_join(V, "<target>", "-", "<source>", "<source>") | label_replace(V, "pod", "", "", "")`,
 		"text": `$1 | $1 | x$1 | 0 | `, "regexp": `(.*) | (.*) | (.+) | ([01a]) | .*`,
 		"map": `abs(V) | clamp(V, <scalar>, 4) | round(V, 2) | timestamp(-V) % 1000 | hour(V) | histogram_count(V)`,
-		// These omit what cannot be vectorized.
+		// These rules are for oracle_vectors_test.go, and omit what cannot be vectorized.
 		"vby": ` | by (cluster) | by (cluster, gpu) | by (pod) | by (team) | by (<host>) | ` +
 			`without (gpu) | without (pod, team)`,
 		"vmatch": `on (cluster, gpu) | on (cluster, gpu, pod) | on (cluster) | on () | on (<host>, gpu) | ` +
@@ -218,6 +219,8 @@ func operatorData(rng *rand.Rand) []oracleSeries {
 	small := func() point { return point{v: float64(rng.IntN(6))} }
 	for i, pairs := range labelSets() {
 		times := b.scrapes(base, oracleEnd, 2*minute)
+		// a and b each lack one label set, so some series have no match. The patterns of timestamps are regular (0), with
+		// gaps (1), a job that runs once (2), and one that runs twice (5).
 		if i > 0 {
 			b.add(b.timestamps([]int{0, 1, 2, 5, 0}[i-1]), small, "a", pairs...)
 		}
@@ -333,6 +336,7 @@ func renamedData(rng *rand.Rand) (canonical, sent []oracleSeries) {
 					}
 					sent = append(sent, oracleSeries{ls, slices.Clone(exported)})
 				}
+				// Convert the values to the unit of the new name, such as from MiB to bytes.
 				for k := range samples {
 					samples[k].v *= field.factor
 				}

@@ -60,7 +60,8 @@ func (o *oracle) diffOrder(t testing.TB, q oracleQuery, got apiResponse) string 
 	return ""
 }
 
-// breaksTiesByOrder reports whether q selects series from an operand that may have an order, which tieBreak ignores.
+// breaksTiesByOrder reports whether q selects series from an operand that may have an order, as in topk(1, x or y).
+// That order then decides among equal values, which the oracle's tieBreak modes do not model.
 func breaksTiesByOrder(q oracleQuery) (found bool) {
 	expr, err := corpusParser().ParseExpr(q.text)
 	if err != nil {

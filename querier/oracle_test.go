@@ -70,12 +70,14 @@ func TestOracle(t *testing.T) {
 	for _, text := range []string{
 		`shift`, `timestamp(shift)`, `sum by (pod) (shift)`, `count_over_time(shift[5m])`, `increase(energy_total[3h])`,
 	} {
+		// Put the steps on, and 1 ms to either side of, the boundaries between the last day, today's blocks and the
+		// head.
 		for _, offset := range []int64{-1, 0, 1} {
 			m.check(oracleQuery{text, lastMidnight - hour + offset, lastUpload + hour, 5 * time.Minute})
 		}
 	}
 	m.requireCoverage()
-	today.requireCopiesRead(0)
+	today.requireCopiesRead(0) // Queries must have read the raw (resolution 0) copies of today's 2h ranges.
 }
 
 // oracleMatrix runs queries on each layout of the data, and with each way of executing them.
@@ -93,7 +95,8 @@ type oracleLayout struct {
 	queriers map[string]*server // by oracleModes
 }
 
-// oracleModes lists the ways of executing a query.
+// oracleModes lists the ways of executing a query: as is, with each scan divided among three goroutines, with the
+// ingester behind gRPC, through the results cache, and split among several queriers.
 var oracleModes = []string{"default", "parts", "remote", "cache", "split"}
 
 // newOracleMatrix stores sent in Varve. The oracle gets data, which is what PromQL should make of it.
@@ -120,7 +123,7 @@ func (m *oracleMatrix) addLayout(name string, s *server) {
 	m.layouts = append(m.layouts, oracleLayout{name, map[string]*server{
 		"default": s,
 		"parts":   listen(func(c *querier.Config, _ *querier.Options) { c.Tune(3, 0) }),
-		// Most repeated subexpressions are too large to keep.
+		// With a limit of 300 bytes, most repeated subexpressions are too large to keep.
 		"remote": listen(remoteIngester(m.t, 0, func(c *querier.Config) { c.Tune(2, 300) })),
 		"split":  startSplitting(m.t, s, 1, nil)[0].server,
 		"cache": listen(func(c *querier.Config, opts *querier.Options) {
@@ -432,6 +435,7 @@ func (o *oracle) diffDuplicateErrors(t testing.TB, q oracleQuery, got apiRespons
 	if got.Error == want.Error || !o.singleFault || subqueryRange.MatchString(q.text) {
 		return ""
 	}
+	// Only the outermost operator fails, so accept the error that Prometheus reports for any single step.
 	for at := q.start; q.step > 0 && at <= q.end; at += q.step.Milliseconds() {
 		text := strings.NewReplacer("start()", queriertest.Seconds(q.start), "end()", queriertest.Seconds(q.end))
 		if o.execute(t, oracleQuery{text: text.Replace(q.text), start: at}, labelsWin).Error == got.Error {

@@ -25,7 +25,8 @@ const (
 	labelsWin                    // the lower labels come first, as in Varve's operators
 )
 
-// apply rewrites an expression that the engine has preprocessed. Series have an order only if there is one step.
+// apply rewrites an expression that the engine has preprocessed, so that Prometheus' engine, the oracle of these tests,
+// breaks ties as b says. It wraps operands in calls to rank. Series have an order only if there is one step.
 func (b tieBreak) apply(t testing.TB, expr *parser.Expr, oneStep bool) {
 	if b == inputOrder {
 		return
@@ -104,6 +105,7 @@ func init() { promql.FunctionCalls["oracle_rank"] = rank }
 func rank(
 	in []promql.Vector, _ promql.Matrix, args parser.Expressions, enh *promql.EvalNodeHelper,
 ) (promql.Vector, annotations.Annotations) {
+	// See rankCall for the arguments. in[0] holds k and in[1] the operand. The strings are read from args.
 	var words []string
 	for _, arg := range args[2:] {
 		words = append(words, arg.(*parser.StringLiteral).Val)

@@ -18,6 +18,7 @@ const lastUpload = lastMidnight + 10*hour
 
 // newTodayServer returns a server whose complete days are compacted. The last day is open: it begins with two-hour
 // ranges that have disposable copies, and the ingester has the rest.
+// The copies are a deduplicated block and a projection of each range; see compactor/copies.go.
 func newTodayServer(t testing.TB, data []oracleSeries) *server {
 	s := newServer(t, nil)
 	data = withHAReplicas(data)

@@ -24,6 +24,7 @@ func TestOracleVectors(t *testing.T) {
 	today := newTodayServer(t, slices.Concat(data, renamed))
 	m.addLayout("today", today)
 	m.checkVectors(rng, size(600, 10_000))
+	// The open day has its projections in disposable 5m copies of its two-hour ranges.
 	today.requireCopiesRead(5 * minute)
 
 	// A restricted credential gets the results that it would if only its series existed.
@@ -66,6 +67,7 @@ func (m *oracleMatrix) checkVectors(rng *rand.Rand, n int) {
 		restarts += counterValue(t, s.Registry, "varve_query_vectorized_restarts_total", "")
 	}
 	t.Logf("%v projected scans, %v restarts and %d errors in %d queries", scans, restarts, m.errors, m.queries)
+	// A restart is a query that gave up on projections and ran again on streams; see exec.ErrNeedsStreams.
 	if scans < float64(m.queries)/3 || restarts > float64(m.queries)/8 {
 		t.Errorf("VARVE_SEED=%d: too few queries were completed on projections", testSeed(t))
 	}
@@ -82,7 +84,8 @@ func (g *composer) tryVectorized(template string) {
 	}
 }
 
-// vectorTimes returns a query without text, whose steps are multiples of five minutes.
+// vectorTimes returns a query without text. Its steps are multiples of five minutes, the instants that projections
+// store.
 func vectorTimes(rng *rand.Rand) (q oracleQuery) {
 	q.step = pick(rng, 5*time.Minute, 10*time.Minute, 35*time.Minute, time.Hour, 2*time.Hour, 24*time.Hour)
 	step := q.step.Milliseconds()
@@ -98,6 +101,9 @@ func vectorTimes(rng *rand.Rand) (q oracleQuery) {
 }
 
 var (
+	// composer.try expands these templates; see oracle_operators_test.go. V is an earlier expression, U repeats the
+	// first V, and <name> is a rule of the grammar. A leading ~ keeps the result, which may be rounded, from becoming
+	// an operand. Repeated entries are picked more often.
 	vectorLeaves = []string{
 		`a`, `b`, `owner`, `work`, `<dcgm>`, `shift`, `shift`, `decimal`, `c_total`, `typed`, `mixed`, `a{gpu="0"}`,
 		`shift{cluster="a"}`, `work{pod=~"[0-2]"}`, `a offset 1h`, `shift offset -5m`, `b offset 1d`, `owner{team=""}`,
@@ -144,6 +150,7 @@ func boundaryData(rng *rand.Rand) []oracleSeries {
 			b.add(nil, nil, "shift", append([]string{"pod", string(rune('0' + pod))}, pairs...)...)
 			s := &b.series[len(b.series)-1]
 			for _, at := range periodBoundaries() {
+				// The first two offsets are just outside and just inside the lookback window of a step at the boundary.
 				for _, offset := range []int64{-5 * minute, -5*minute + 1, -1, 0, 1, 5 * minute} {
 					if v := pick(rng, 1, 2, 3, 4, staleMarker); rng.IntN(5) < 2 {
 						s.samples = append(s.samples, sample{at: at + offset, point: point{v: v}})

@@ -43,6 +43,7 @@ func orderData() (data []oracleSeries) {
 func TestResultOrder(t *testing.T) {
 	t.Parallel()
 	data := orderData()
+	// The oracle is Prometheus' engine. Each layout stores the data in another way, and has a querier for each mode.
 	m := newOracleMatrix(t, data, data)
 	rng := rand.New(rand.NewPCG(testSeed(t), 0))
 	texts := []string{
@@ -78,6 +79,7 @@ func TestResultOrder(t *testing.T) {
 		}
 	}
 	compacted := m.layouts[len(m.layouts)-1]
+	// Check that queries really were split. With -short, each has run in only one of the three modes.
 	require.Greater(t, splitMember{server: compacted.queriers["split"]}.pieces("remote"), len(texts)/size(3, 1))
 
 	// In a range query, the left operand wins at every step, however the query is cut.

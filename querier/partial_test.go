@@ -41,6 +41,7 @@ func (s *server) compactFully(now *time.Time, ruleTexts ...string) {
 		Logger:        slog.New(slog.NewTextHandler(s.T.Output(), &slog.HandlerOptions{Level: slog.LevelError})),
 	})
 	require.NoError(s.T, err)
+	// Let the current day close, and then the undo window of seven days and the deletion delay pass.
 	for _, days := range []int{2, 8, 1} {
 		*now = now.AddDate(0, 0, days)
 		for i := 0; c.RunOnce(s.T.Context()); i++ {
@@ -51,6 +52,7 @@ func (s *server) compactFully(now *time.Time, ruleTexts ...string) {
 }
 
 // Omitting metrics from a resolution must not change any result or annotation.
+// A downsampled block that omits metrics is called partial.
 func TestPartialBlocks(t *testing.T) {
 	s := newServer(t, nil)
 	rng := rand.New(rand.NewPCG(1, 2))
@@ -82,6 +84,7 @@ func TestPartialBlocks(t *testing.T) {
 			"count_over_time(DCGM_FI_DEV_GPU_TEMP_CELSIUS[2h])", `{__name__=~"m_.+"}`, `count({gpu=~".+1"})`,
 			"absent_over_time(m_varying[1h])",
 		} {
+			// The lookback must exceed the interval of the sparse metrics.
 			resp := s.QueryRange(query, midnight+hour, midnight+4*day, "3600", "lookback_delta", "40m")
 			require.Equal(t, 200, resp.Code, resp.Body)
 			all = append(all, query+resp.Body)
@@ -154,5 +157,6 @@ func TestPartialBlocks(t *testing.T) {
 		require.False(t, m.Partial())
 	}
 	require.Contains(t, s.queryAt(4*day, `count_over_time(m_sparse{gpu="m_sparse1"}[4d])`).Body, `"96"`)
+	// Compare only the first four queries, which apply range functions to the m_ metrics.
 	require.Equal(t, want[:4], results()[:4])
 }

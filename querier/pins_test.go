@@ -20,7 +20,7 @@ import (
 	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
-// interruptedIngester calls f before the scan that counts remaining down to zero.
+// interruptedIngester calls f before its nth scan, where n is the value stored in remaining.
 type interruptedIngester struct {
 	source.Recent
 	remaining atomic.Int64
@@ -114,7 +114,8 @@ func TestSlowQueryStartsAgain(t *testing.T) {
 	require.Equal(t, "240", s.Value(bothSelectors, base+2*hour))
 }
 
-// A rollback fails queries as soon as it is noticed. Recent ones get a warning instead, and deletions still apply.
+// A catalog that has lost its last commit fails queries as soon as that is noticed. Queries within IngesterRetention
+// get a warning instead, and the lost deletion still applies to them.
 func TestRolledBackCatalogReachesUser(t *testing.T) {
 	s := newCatalogServer(t)
 	s.delete(`{team="a"}`)

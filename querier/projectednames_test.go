@@ -30,6 +30,7 @@ func (e exporter) appendTo(t *testing.T, app storage.AppenderV2, node int) {
 	}
 }
 
+// A projection stores what an instant selector returns at every fifth minute of a day; see docs/design/projections.md.
 // Seven nodes keep the old exporter, and the cases differ in node n0.
 // Projections cannot merge stored series. A day on which the query sees two of them as one is therefore not projected,
 // and neither is a step at midnight across which that happens, or at which the stored metric names change. Series that
@@ -94,6 +95,7 @@ func TestProjectionsOfMixedExporters(t *testing.T) {
 				for _, host := range []string{"Hostname", "hostname"} {
 					expand := strings.NewReplacer("HOST", host, "UTIL", util, "RATIO", utilRatio, "TOTAL", fbTotal)
 					query := expand.Replace(template)
+					// The reference result comes from raw samples.
 					streamed := s.panel("/api/v1/query_range", query, "max_source_resolution", "0s").Body
 					require.JSONEq(t, streamed, s.panel("/api/v1/query_range", query).Body, query)
 					analyzed := s.explainPanel(query, "analyze", "true")

@@ -27,12 +27,15 @@ import (
 )
 
 // projectedServer has three compacted days of the metrics x and y. They are too sparse to get 5m aggregates, so the 5m
-// blocks have nothing but their projections.
+// blocks have nothing but their projections. A projection holds each series' value at every fifth minute, ordered by
+// time, and a query that reads projections is called vectorized. The tests call setRetention(400) without rules to
+// restart the querier, which then sees the current bucket with empty caches.
 type projectedServer struct {
 	*lifecycle
 	days []*block.Manifest // the 5m blocks
 }
 
+// newProjectedServer marks t as parallel. Each metric has 100 series in three teams, with a sample every two hours.
 func newProjectedServer(t *testing.T) *projectedServer {
 	t.Parallel()
 	s := &projectedServer{lifecycle: newLifecycle(t)}
@@ -133,8 +136,9 @@ func TestExplainProjections(t *testing.T) {
 	require.NotContains(t, s.explainPanel("sum(x)", "max_source_resolution", "0s"), ": projections")
 }
 
-// Transposing an operand as large as the projected one takes three times the CPU of joining their streams, and memory
-// for the whole range.
+// An operand without a projection, such as a rate, must be transposed from series order to time order. If it is as
+// large as the projected operand, that takes three times the CPU of joining their streams, and memory for the whole
+// range. In the second list, it is aggregated, a single series, or the "one" side of the join.
 func TestLargeOperandsAreNotTransposed(t *testing.T) {
 	s := newProjectedServer(t)
 	for _, operand := range []string{
@@ -195,6 +199,7 @@ func TestProjectionsOfRenamedLabels(t *testing.T) {
 	s.settle()
 	s.requireProjected("sum(DCGM_FI_A + DCGM_FI_B)", threeDays-2*hour)
 	require.Contains(t, s.check("DCGM_FI_A + DCGM_FI_B"), `"result":[]`)
+	// Naming the labels in a matcher makes both spellings equal, so the two series of value 2 now match.
 	const named = `DCGM_FI_A{Hostname=~".*",DCGM_FI_DRIVER_VERSION=~".*"}`
 	require.Contains(t, s.check(named+" + DCGM_FI_B"), `"4"`)
 	require.Contains(t, s.check(named+" or DCGM_FI_B"), `"2"`)
@@ -271,7 +276,8 @@ func (s *projectedServer) uploadDense(from, to int64, metric, team string) {
 	})
 }
 
-// Each label that a query adds is a column for all rows, in each operator.
+// Each label that a query adds is a column for all rows, in each operator. The 2,000 columns exceed the limit, so the
+// query starts again without projections.
 func TestLabelColumnsCountAgainstMemoryLimit(t *testing.T) {
 	s := newProjectedServer(t)
 	require.NoError(t, s.Store.Sync(t.Context(), testTenant))
@@ -289,7 +295,7 @@ func TestLabelColumnsCountAgainstMemoryLimit(t *testing.T) {
 func TestProjectionsAfterLateSamples(t *testing.T) {
 	s := newProjectedServer(t)
 	before := s.check("x")
-	// It also changes the last step of the day before.
+	// A sample at midnight also changes the last step of the day before.
 	late := queriertest.Sample(midnight+2*day, 1000, nil, "x", "node", "n1", "team", "1")
 	queriertest.Fill(t, s.Ingester.DB, late)
 	after := s.check("x")

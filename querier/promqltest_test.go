@@ -37,7 +37,7 @@ func TestPromQLSuite(t *testing.T) {
 	promqltest.RunBuiltinTestsWithStorage(t, e, func(tb testing.TB) storage.Storage {
 		db := teststorage.New(tb, func(o *tsdb.Options) { *o = *queriertest.TSDBOptions(chunkenc.EncXOR2) })
 		cfg := querier.DefaultConfig()
-		cfg.Tune(2, 0)
+		cfg.Tune(2, 0) // Divides even the smallest scan between two workers.
 		e.registry = prometheus.NewRegistry()
 		e.nodes = map[string]float64{}
 		var err error
@@ -100,6 +100,7 @@ func (e *suiteEngine) NewRangeQuery(
 	}
 	e.queries++
 	expected := run(e.full, db, true, inputOrder)
+	// Try the default settings first, and start timestamps only if the suite's result needs them.
 	for _, startTimestamps := range []bool{false, true} {
 		got := run(e.varve.Engine(), e.varve.Queryable(), startTimestamps, inputOrder)
 		if testing.Short() && diffFlat(expected.flat, got.flat) == "" {
@@ -107,6 +108,7 @@ func (e *suiteEngine) NewRangeQuery(
 		}
 		e.countFallbacks(!startTimestamps)
 		want := run(e.reference, db, startTimestamps, inputOrder)
+		// Prometheus breaks ties, as in topk, by input order, and Varve's operators by labels. Either result is accepted.
 		if diff := diffFlat(want.flat, got.flat); diff != "" &&
 			diffFlat(run(e.reference, db, startTimestamps, labelsWin).flat, got.flat) != "" {
 			e.t.Errorf("%s from %s to %s: %s", text, formatTime(start.UnixMilli()), formatTime(end.UnixMilli()), diff)

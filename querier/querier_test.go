@@ -71,7 +71,8 @@ func TestIngesterBlocksSkippedInBucket(t *testing.T) {
 		t.Errorf("got %d opened objects, want 0 because the ingester covers the block", got)
 	}
 
-	// A query that reaches back to a compacted day reads the uploaded copy, although that day lacks the metric.
+	// A query that reaches back to a compacted day reads the uploaded copy, although that day lacks the metric; see
+	// read.prefersBucket.
 	s.Upload(queriertest.Gauge("y", base-2*day, base-2*day+hour))
 	runCompactor(t)(s.Bucket)
 	queriertest.Fill(t, s.Ingester.DB, queriertest.Gauge("z", base+2*day, base+2*day+hour))
@@ -250,6 +251,7 @@ func TestUnreadableBlockLongRange(t *testing.T) {
 	s.Upload(queriertest.Gauge("x", base+2*hour, base+3*hour))
 	queriertest.Fill(t, s.Ingester.DB, queriertest.Gauge("x", base+3*hour, base+4*hour))
 	missing := s.DeleteObject(dir)
+	// The second block and the ingester each have an hour, or 120 samples.
 	for _, dedup := range []string{"true", "false"} {
 		require.Equal(t, map[string]string{"{}": "240"},
 			s.Vector("count_over_time(x[4h])", base+4*hour, "partial_response", "true", "dedup", dedup))
@@ -301,7 +303,7 @@ func TestCorruptionErrorNamesObject(t *testing.T) {
 	s.Upload(queriertest.Gauge("x", base, base+hour))
 	all := s.compacted(nil, 0)
 	require.Len(t, all, 1)
-	object := all[0].Objects(testTenant)[1]
+	object := all[0].Objects(testTenant)[1] // The first data file, after the series table.
 	name := filepath.Join(s.Bucket.LocalDir, object)
 	content, err := os.ReadFile(name)
 	require.NoError(t, err)

@@ -123,6 +123,7 @@ func TestBucketFailsAfterIngestersAreScanned(t *testing.T) {
 	want := s.Query(query, recentEnd)
 	s.Listen(func(c *querier.Config, o *querier.Options) {
 		remoteIngester(t, 0, nil)(c, o)
+		// A query within the ingesters' retention succeeds without the bucket, with a warning.
 		c.IngesterRetention = 24 * time.Hour
 		o.Now = func() time.Time { return time.UnixMilli(recentEnd) }
 		o.Bucket = failingSecondListing{o.Bucket, &atomic.Bool{}}
@@ -133,7 +134,9 @@ func TestBucketFailsAfterIngestersAreScanned(t *testing.T) {
 	require.JSONEq(t, string(want.Data), string(got.Data))
 }
 
-// Queries skip the second HA replica if it is known not to be faster, which must not hide the hours in which it is.
+// Deduplication prefers the HA replica with the shorter scrape interval. Queries skip the second replica if it is known
+// not to be faster, which must not hide the hours in which it is. Hours 0-1 are in the bucket, 2-3 in a local block,
+// and 4-5 in the head.
 func TestFasterReplicaWinsInEveryStore(t *testing.T) {
 	s := newServer(t, nil)
 	scrape := func(fromHour, toHour int64) func(storage.AppenderV2) {
@@ -160,6 +163,7 @@ func TestFasterReplicaWinsInEveryStore(t *testing.T) {
 	for h := range 6 {
 		want[fmt.Sprintf(`{hour="%d"}`, h)] = "420" // Five hours of 60 samples, and one of 120.
 	}
+	// The second query runs with warm caches.
 	for range 2 {
 		require.Equal(t, want, s.Vector("count_over_time(x[6h])", base+6*hour))
 	}

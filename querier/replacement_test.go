@@ -32,6 +32,7 @@ func TestRecomputedResultsDuringBucketOutage(t *testing.T) {
 
 	listen := func(wrap func(querier.Bucket) querier.Bucket) {
 		s.Listen(func(c *querier.Config, o *querier.Options) {
+			// The queries lie within the time that ingesters cover, so they may do without the bucket.
 			c.IngesterRetention = 6 * time.Hour
 			c.Timeout = 10 * time.Second
 			o.Now = func() time.Time { return time.UnixMilli(now) }
@@ -97,8 +98,10 @@ func TestBackfillLeavesPlansOfOtherMetrics(t *testing.T) {
 
 	l.replace("x", midnight+hour, block.TimeRange{From: midnight, To: midnight + day}, day)
 	l.replace("added", midnight+day+hour, block.TimeRange{From: midnight + day, To: midnight + 2*day}, day)
+	// Restart the querier with the same clock and rules, so that it sees the new blocks.
 	l.setRetention(400, l.rules...)
 	require.Equal(t, want, explain())
+	// Each day has 1,440 samples of 1. The first day of x has been replaced by a single 2.
 	l.requireSum("sum_over_time(expired[2d])", 2880)
 	l.requireSum("sum_over_time(x[2d])", 2+1440)
 	l.requireSum("sum_over_time(added[2d])", 2)

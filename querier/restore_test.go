@@ -29,7 +29,8 @@ func TestRestoreLifecycle(t *testing.T) {
 			saved := objstore.NewInMemBucket()
 			s, _, err := backup.Backup(t.Context(), catalog.New(l.Bucket), catalog.New(saved), 0, backup.Options{})
 			require.NoError(t, err)
-			// Save the model, which is an array and so is copied, to rewind it along with the bucket.
+			// Save the model of the expected samples, to rewind it along with the bucket. It is an array, so this
+			// copies it.
 			present := l.present
 			rules := l.rules
 

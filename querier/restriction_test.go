@@ -21,10 +21,13 @@ import (
 	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
+// A restriction is a selector that limits what a credential may read. A restricted client (see view) must get the same
+// responses as from a server that stores only the permitted series.
 func TestRestrictionMatchesReference(t *testing.T) {
 	t.Parallel()
 	rng := rand.New(rand.NewPCG(testSeed(t), 2))
 	data := viewData(rng)
+	// In stored[0], all samples are in the head. In stored[2], the complete days are compacted.
 	stored := newLayouts(t, map[string][]oracleSeries{testTenant: data}, true)
 	for i, c := range []struct {
 		selector string
@@ -32,6 +35,7 @@ func TestRestrictionMatchesReference(t *testing.T) {
 	}{
 		{`{cluster="a"}`, func(ls labels.Labels) bool { return ls.Get("cluster") == "a" }},
 		{`{Hostname!~"n1|n2",__name__!="power_watts",gpu!="2"}`, func(ls labels.Labels) bool {
+			// The two labels are aliases; see alias.RenamedLabels.
 			host := cmp.Or(ls.Get("Hostname"), ls.Get("hostname"))
 			return host != "n1" && host != "n2" && ls.Get("__name__") != "power_watts" && ls.Get("gpu") != "2"
 		}},
@@ -85,6 +89,7 @@ func TestParametersCannotWidenRestriction(t *testing.T) {
 
 func TestRestrictedMetadata(t *testing.T) {
 	s := newTeamsServer(t)
+	// The team sees latency_count, which belongs to the summary "latency", but not to a gauge of that name.
 	s.Ingester.Families = map[string][]metadata.Metadata{
 		"x": {{Type: model.MetricTypeGauge}}, "secret": {{Type: model.MetricTypeCounter}},
 		"latency": {{Type: model.MetricTypeSummary}, {Type: model.MetricTypeGauge, Help: "secret"}},
@@ -103,6 +108,8 @@ func TestRestrictedPlansAndStatistics(t *testing.T) {
 	s = startSplitting(t, s, 1, nil)[0].server
 	team := s.view(`{team="a"}`, testTenant)
 	form := queriertest.RangeParams(midnight, midnight+day, "query", "x", "step", "1h", "analyze", "true")
+	// A plan could reveal the other team through the deletion's selector, the estimate for splitting, or the series
+	// count.
 	for _, leak := range []string{"secret", "estimated work of", "series=2"} {
 		require.Contains(t, s.Get("/api/v1/explain", form).Body, leak)
 		require.NotContains(t, team.Get("/api/v1/explain", form).Body, leak)

@@ -67,6 +67,7 @@ func TestRetentionHidesExpiredSamples(t *testing.T) {
 	}
 	// Metric x keeps raw samples for 7 days and aggregates for a year. Metric y keeps everything for 7 days
 	// if team is "guests", and otherwise for a year. In the table, days is the time since the start of the data.
+	// Retention counts from the end of the data's day, so 7d expires when days is 8.
 	rules := []string{`{__name__="x"} raw 7d, downsampled 1y`, `{team="guests"} raw 7d`, `{} raw 1y`}
 	const hourly = "sum by (team) (sum_over_time(x[1h]))"
 	_, _, before := get(t, hourly, "3600")

@@ -61,7 +61,8 @@ func randomShapes(rng *rand.Rand, n int) []dayShape {
 	return days
 }
 
-// Each day is stored at its own decimal scale. Reading them together must not change any value, even in its last bit.
+// Each day is stored as integers at its own scale (number of decimal places). Reading the days together must not change
+// any value, even in its last bit.
 func TestChangingScalesMatchReference(t *testing.T) {
 	t.Parallel()
 	const numDays, end = 4, midnight + 5*day // The last day is in the ingester.
@@ -103,6 +104,7 @@ func TestChangingScalesMatchReference(t *testing.T) {
 		case "monthly":
 			s.compactMonth()
 		}
+		// Without rules, nothing expires. This restarts the querier on day 10, so that it sees the new blocks.
 		s.setRetention(10)
 		before := scanCount(t, s.Registry, "downsampled")
 		for _, series := range data {

@@ -36,7 +36,7 @@ func BenchmarkLongQueries(b *testing.B) {
 	end := time.UnixMilli(midnight + days*day)
 	for _, q := range []struct {
 		text string
-		step time.Duration
+		step time.Duration // 0 for an instant query.
 	}{
 		{"max_over_time(sum by (cluster) (rate(energy_total[5m]))[30d:1h])", 0},
 		{"sum by (cluster) (sum_over_time((util < bool 5)[30d:1m]))", 0},

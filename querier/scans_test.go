@@ -78,6 +78,7 @@ func TestScansMatchReference(t *testing.T) {
 		evaluations []evaluation
 	}{
 		{"both blocks", []int64{0, 1}, 4 * hour, evaluations},
+		// evaluations[2] is the range query that spans both blocks and the head.
 		{"first block", []int64{0}, 4 * hour, evaluations[2:3]},
 		{"second block", []int64{1}, 4 * hour, evaluations[2:3]},
 		{"head overlaps second block", []int64{0, 1}, 4*hour - 10*60_000, evaluations[2:3]},
@@ -112,6 +113,7 @@ func TestScansMatchReference(t *testing.T) {
 					}
 				}
 			}
+			// This loose bound, which is lower with -short, only shows that the compacted blocks were used.
 			if n := scanCount(t, reg, "raw"); n < size[float64](25, 100) {
 				t.Errorf("got %v scans of compacted blocks, want more", n)
 			}
@@ -119,6 +121,7 @@ func TestScansMatchReference(t *testing.T) {
 	}
 }
 
+// Compaction must not change the label values of any time range.
 func TestLabelValuesFromBlocks(t *testing.T) {
 	data := fleetData()
 	s := newServer(t, nil)

@@ -54,7 +54,7 @@ func TestResultsDoNotDependOnArrival(t *testing.T) {
 			h.now = h.now.Add(24 * time.Hour)
 			h.compact()
 			require.Empty(t, h.listing().Disposable)
-			require.Len(t, h.compacted(querier.DefaultConfig().ReplicaLabels, 0), 3)
+			require.Len(t, h.compacted(querier.DefaultConfig().ReplicaLabels, 0), 3) // One for each day of seamRanges.
 			require.Positive(t, counterValue(t, h.Registry, "varve_query_scans_total", "projection"))
 			require.Positive(t, counterValue(t, h.Registry, "varve_query_scans_total", "downsampled"))
 			require.Positive(t, counterValue(t, h.cached.Registry, "varve_query_cache_requests_total", "hit"))
@@ -286,6 +286,7 @@ func (h *seamHistory) randomTombstone() *block.Tombstone {
 }
 
 // corruptCopy deletes the files of a disposable copy.
+// Such a copy is a deduplicated or downsampled block of the open day. The originals remain, so no result may change.
 func (h *seamHistory) corruptCopy() {
 	m := pick(h.rng, h.listing().Disposable...)
 	h.T.Log("corrupt", m.Name())

@@ -17,6 +17,7 @@ import (
 )
 
 // NaN, infinities, sentinels and sums that overflow give the same results as in Prometheus, whichever plan runs.
+// A sentinel is a huge number with which an exporter reports missing data, such as DCGM's 0x7ffffff0 (2147483632).
 func TestSpecialValuesMatchReference(t *testing.T) {
 	inf := math.Inf(1)
 	special := map[string][]float64{

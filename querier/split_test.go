@@ -84,6 +84,7 @@ func startSplitting(
 }
 
 // pieces returns the number of pieces that m has sent on a route.
+// A piece is one querier's share of a split query. The routes are "local", "remote", "retried" and "hedged".
 func (m splitMember) pieces(route string) int {
 	return int(counterValue(m.T, m.Registry, "varve_query_pieces_total", route))
 }
@@ -233,6 +234,7 @@ func TestIndivisibleQueryIsNotRetried(t *testing.T) {
 	s := newShardedServer(t)
 	end := midnight + 2*day + hour
 	members := startQueriers(t, s, nil)
+	// The first query sums native histograms across shards, and the second has an invalid quantile.
 	for _, text := range []string{"sum(rate(latency[1d]))", "quantile(2, rate(x[1d]))"} {
 		for _, m := range members { // The answer of the first piece decides, and only for one member is that local.
 			q := oracleQuery{text: text, start: end}
@@ -299,6 +301,7 @@ func TestSplitCarriesOptionsAndErrors(t *testing.T) {
 
 func TestSplitOnlyLargeQueries(t *testing.T) {
 	members := startQueriers(t, newSplitServer(t), func(i int, cfg *querier.Config, _ *querier.Options) {
+		// Member 0 splits only large queries, member 1 none, and the others all that can be split.
 		cfg.SplitSamples = []int64{3000, 0, 1, 1}[i]
 	})
 	require.Equal(t, http.StatusOK, members[0].queryTwoHours(`late{job="0"}`).Code)
@@ -480,6 +483,7 @@ func TestSplitFailures(t *testing.T) {
 		})
 		m, _, _ := start(t, func(_ *querier.Config, opts *querier.Options) { opts.Bucket = stale })
 		got := m.queryTwoHours("sum(up)").Body
+		// The stale querier must catch up with the coordinator's block list, instead of failing its piece.
 		require.NotEqual(t, want, got)
 		require.Equal(t, s.queryTwoHours("sum(up)").Body, got)
 		require.Zero(t, m.pieces("retried"))

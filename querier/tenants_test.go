@@ -59,6 +59,7 @@ func TestSeveralTenantsMatchReference(t *testing.T) {
 		`util{__tenant_id__="a"} - ignoring (__tenant_id__) util{__tenant_id__!="a"}`,
 		`label_replace(util, "__tenant_id__", "", "", "")`, `count(util{__tenant_id__="b"} anchored)`,
 		`util and on (__tenant_id__) only_n0`)
+	// The requests name the tenant "empty", which has no data, but not "unnamed", whose series must stay invisible.
 	view := func(s *server) *server { return s.view(`{gpu!="2"}`, "a", "b", "empty") }
 	reference := newLayouts(t, map[string][]oracleSeries{testTenant: merged}, false)
 	requireSameView(t, reference, newLayouts(t, byTenant, true), view, queries,
@@ -76,8 +77,10 @@ func TestSeveralTenantsKeepTheirReplicaLabels(t *testing.T) {
 			queriertest.Gauge("x", base, base+hour, "copy", "1"), queriertest.Gauge("x", base, base+hour, "copy", "2")))
 	}
 	both := s.view("", testTenant, "other")
+	// Only "other" deduplicates by copy. testTenant is "fleet".
 	require.Equal(t, map[string]string{`{__tenant_id__="fleet"}`: "2", `{__tenant_id__="other"}`: "1"},
 		both.Vector("count by (__tenant_id__) (x)", base+minute))
+	// Grouping by a replica label keeps the replicas apart, so each tenant has both.
 	require.Equal(t, map[string]string{`{copy="1"}`: "2", `{copy="2"}`: "2"},
 		both.Vector("count by (copy) (x)", base+minute))
 

@@ -84,6 +84,7 @@ func TestDeletedSeries(t *testing.T) {
 		}
 		return resp
 	}
+	// These are invalid: no selector, a selector that matches everything, and a start in the future.
 	deleteSeries(url.Values{}, 400)
 	deleteSeries(url.Values{"match[]": {`{team=~".*"}`}}, 400)
 	deleteSeries(url.Values{"match[]": {`x{team="a"}`}, "start": {queriertest.Seconds(last + hour)}}, 400)

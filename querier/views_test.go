@@ -37,6 +37,8 @@ import (
 
 // A restriction and a list of tenants both define a view of the stored series. The helpers in this file check that
 // every endpoint responds as it would for a single tenant that stores exactly the series of the view.
+// A restriction is a selector that limits what a credential may read. A layout is a way to store the data, and a mode
+// is a way to execute a query; see oracle_test.go.
 
 // view returns a client of s whose requests have a restriction, unless selector is empty, and the given tenants.
 func (s *server) view(selector string, tenants ...string) *server {
@@ -68,6 +70,7 @@ func viewData(rng *rand.Rand) []oracleSeries {
 		host := fmt.Sprint("n", i)
 		cluster := string(rune('a' + i%2))
 		b.add(b.scrapes(base, upgrade, minute), value, temp, "Hostname", host, "cluster", cluster)
+		// The upgrade renames Hostname on all hosts, and the metric on n2 and n3.
 		b.add(b.scrapes(upgrade, oracleEnd, minute), value, []string{temp, tempCelsius}[i/2],
 			"hostname", host, "cluster", cluster)
 		b.add(b.scrapes(base, oracleEnd, minute), value, "only_"+host,
@@ -184,6 +187,7 @@ func requireSameView(
 		results := 0
 		modes := slices.DeleteFunc(slices.Clone(oracleModes), func(mode string) bool { return layout.queriers[mode] == nil })
 		if testing.Short() && layout.name != "expired" { // Each mode runs on one layout.
+			// By layout: head, uncompacted and compacted.
 			modes = [][]string{{"remote"}, {"default", "cache"}, {"default", "parts", "split"}}[i]
 		}
 		views := map[string]*server{}
@@ -214,6 +218,7 @@ func requireSameView(
 			}
 			assert.Empty(t, diffResponses(w, g), "%s, %s: %s", layout.name, mode, q)
 		}
+		// Guard against comparing only errors and empty results.
 		require.Greater(t, results, len(queries)/4)
 		for _, mode := range []string{"default", "remote"} {
 			if slices.Contains(modes, mode) {
@@ -262,6 +267,7 @@ func requireSameLookups(t *testing.T, where string, want, got *server, selectors
 				continue
 			}
 			form := queriertest.RangeParams(variant.start, oracleEnd+day, variant.params...)
+			// All endpoints get the same form. label is for search/label_values, and query is for exemplars.
 			form.Set("label", "cluster")
 			form.Set("query", cmp.Or(selector, "util"))
 			if selector != "" {

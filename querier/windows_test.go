@@ -60,6 +60,7 @@ func TestScansSkipSamplesBetweenRanges(t *testing.T) {
 	require.Less(t, head.rowsRead(recent, base, oracleEnd, "12h"), head.rowsRead(recent, base, oracleEnd, "5m")/4)
 }
 
+// The lookback is truncated to 0 ms. As in Prometheus, a sample exactly at a step must still count.
 func TestLookbackDeltaUnderOneMillisecond(t *testing.T) {
 	h := newNoisyHistory(t)
 	ctx := tenant.NewContext(t.Context(), testTenant)

@@ -50,7 +50,7 @@ func (s shown) listing() (list []string) {
 
 func TestConfigurationAPI(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
-		m := w.run("querier")
+		m := w.run("querier") // A member of this name serves the API, but evaluates no rules.
 		// Grafana probes for a group that does not exist, and looks for these messages.
 		m.expect("a", http.MethodGet, "/test/test", "", http.StatusNotFound, "group does not exist")
 		m.expect("a", http.MethodGet, "/test", "", http.StatusNotFound, "no rule groups found")
@@ -154,13 +154,14 @@ func TestUnreadableGroupsKeepRunning(t *testing.T) {
 		querier.post("b", "ns", "h")
 		w.until(3.5)
 		require.Positive(t, m.metric("varve_ruler_operation_failures_total"))
-		w.failList.Store(new(""))
+		w.failList.Store(new("")) // All listings fail.
 		querier.expect("a", http.MethodGet, "", "", http.StatusServiceUnavailable, "list rule groups")
 		w.until(8.5)
 		a, b := querier.get("a", "rules"), querier.get("b", "rules")
 		require.Equal(t, []string{"ns/g/one:ok", "ns/h/one:ok"}, append(a.listing(), b.listing()...))
 		require.Contains(t, strings.Join(a.Warnings, ""), object)
 		require.Empty(t, b.Warnings)
+		// The value is 1 at minutes 0 to 7, without a gap. The query offset is 1m, so step 8 is not due yet.
 		require.Equal(t, "0-7:1", w.points("one"))
 
 		w.failList.Store(nil)

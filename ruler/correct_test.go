@@ -27,7 +27,12 @@ import (
 	"github.com/varvedb/varve/ruler"
 )
 
+// The GPU model computes the varve:* series from exporters' samples. Late samples are reported to a queue in the bucket
+// (package late), and a correction then recomputes the affected steps. Times are virtual minutes, and the step at
+// minute n is evaluated just after minute n+1; see world. points prints "0-4:1" for the value 1 at minutes 0 to 4.
+
 // send gives a series of tenant a one sample per minute in [from, to]. Like a distributor, it reports late ones.
+// Samples may lie in the future, where queries find them once their time has come.
 func (w *world) send(name string, from, to int, v func(minute int) float64) {
 	ls, err := parser.NewParser(parser.Options{}).ParseMetric(name)
 	require.NoError(w.t, err)
@@ -101,7 +106,7 @@ func TestOnlyInputsOfTheModelAreFollowed(t *testing.T) {
 		w.send("other", 5, 10, constant(1))
 		w.until(25)
 		w.requireEmptyQueue()
-		require.Empty(t, w.loaded)
+		require.Empty(t, w.loaded) // No correction has written a block.
 		w.send("temperature", 5, 10, constant(1))
 		w.until(30)
 		require.NotEmpty(t, w.loaded)
@@ -165,7 +170,7 @@ func TestCorrectionKeepsResultsOfOtherSettings(t *testing.T) {
 func TestLaggingSenderCostsABoundedShare(t *testing.T) {
 	for _, lag := range []int{8, 120} {
 		simulateCase(t, fmt.Sprint(lag, " minutes behind"), func(t *testing.T, w *world) {
-			var minutes atomic.Int64 // Each correction takes one.
+			var minutes atomic.Int64 // Counts corrections, each of which Reload delays by a minute.
 			w.withModel()
 			w.also(func(_ *ruler.Config, o *ruler.Options) {
 				o.Reload = func(ctx context.Context, tenant string) error {
@@ -196,6 +201,7 @@ func TestLaggingSenderCostsABoundedShare(t *testing.T) {
 	}
 }
 
+// A gap is a range of steps that awaits correction. The one at minute -120 always fails, and so stays in the queue.
 func TestFailingGapDelaysNoOther(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
 		w.withModel()
@@ -318,6 +324,8 @@ func TestPortStateFollowsLateSamples(t *testing.T) {
 	})
 }
 
+// Rulers divide the GPUs among themselves in groups called lanes. Four rulers, even if three are killed in turn, must
+// record and page the same as one, while each writes only a part of the series.
 func TestLanesGiveTheSameResults(t *testing.T) {
 	run := func(rulers int, killed ...int) (results map[string]map[int64]float64, pages []string, written []int) {
 		simulate(t, func(t *testing.T, w *world) {

@@ -16,6 +16,11 @@ import (
 	"github.com/varvedb/varve/ruler"
 )
 
+// A fill records the steps that a group has missed. Times are minutes. Groups have an interval and a query offset of
+// one minute, so the last step that is recorded by minute 50.5 is 49. In the result of world.points, "0-9:1" is the
+// value 1 at steps 0 to 9, and "|" separates series.
+
+// freshRule has a result only at the steps whose own samples have arrived, because it does not use the lookback.
 const freshRule = `{record: gpus, expr: "count(last_over_time(temp[1m]))"}`
 
 // outage records the steps 0 to 9, and then has no ruler until the given minute.
@@ -51,7 +56,7 @@ func TestOutageIsFilledWithinTenMinutes(t *testing.T) {
 			w.requireEmptyQueue()
 			require.Equal(t, []string{"0-49:1", "0-49:1", "1-49:2"},
 				[]string{w.points("gpus"), w.points("own"), w.points("twice")})
-			require.Empty(t, w.loaded)
+			require.Empty(t, w.loaded) // A fill writes samples, not blocks.
 			w.requirePages()
 		})
 	}
@@ -108,6 +113,7 @@ func TestRecordedResultsAreFinal(t *testing.T) {
 			w.until(10.5)
 			w.setRules("{record: scaled, expr: "+c.newExpr+"}", weekly)
 			w.until(15.5)
+			// These late samples must not change the steps that have already been recorded.
 			w.send("other", 1, 1, constant(1))
 			w.send(`temp{gpu="1"}`, 1, 5, constant(1))
 			w.until(30.5)
@@ -125,6 +131,8 @@ func TestNothingIsFilledFromBeforeAChange(t *testing.T) {
 		editAt float64
 		want   string
 	}{
+		// Step 39 is due at the restart. A changed group evaluates it at once. An unchanged one waits for senders (see
+		// runner.awaitSenders) and leaves it to the fill, which the edit then cancels.
 		{name: "edit during the outage", editAt: 30, want: "0-9:1 39-59:2"},
 		{name: "edit while the gap waits", editAt: 42.5, want: "0-9:1 40-41:1 42-59:2"},
 	} {
@@ -160,12 +168,15 @@ func TestRestartDoesNotRecordAStepTwice(t *testing.T) {
 	})
 }
 
+// A rule records under the name of a scraped metric, 12 hours back. Neither its results nor, after the rule has
+// changed, its stale markers may be written at the timestamps of the scraped samples.
 func TestOffsetCannotReachScrapedSamples(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
 		w.also(func(_ *ruler.Config, o *ruler.Options) {
 			o.Write = func(_ context.Context, tenant string, m promql.Matrix) (*series.Rejections, error) {
 				rejected := w.write(tenant, m)
-				if rejected.Total() > 0 && m[0].Floats[0].T < w.start.UnixMilli() { // No ingester has the first one anymore.
+				// w.write rejects the conflict, but a real ingester would no longer have so old a sample to compare with.
+				if rejected.Total() > 0 && m[0].Floats[0].T < w.start.UnixMilli() {
 					t.Errorf("wrote a second value: %s", m)
 				}
 				return rejected, nil
@@ -217,6 +228,7 @@ func TestOnlyTheRuleThatFailedIsFilled(t *testing.T) {
 		w.until(1.5)
 		w.run("r1")
 		w.until(13)
+		// If the rule "copy" were filled too, these late samples would give it a second series.
 		w.send(`temp{gpu="1"}`, 2, 3, constant(1))
 		w.until(25.5)
 		require.Equal(t, []string{"0-24:60", "0-24:60"}, []string{w.points("copy"), w.points("joined")})
@@ -248,8 +260,9 @@ func TestFillObeysTheLimitsOfWrites(t *testing.T) {
 		w.also(func(_ *ruler.Config, o *ruler.Options) {
 			o.Write = func(_ context.Context, _ string, m promql.Matrix) (*series.Rejections, error) {
 				rejected := &series.Rejections{}
+				// Two series are allowed, which suffices for a live step: its result, and a stale marker for the previous one.
 				rejected.Add(series.ReasonSeriesLimit, len(m)-2, nil)
-				if len(m) > 300 {
+				if len(m) > 300 { // Far fewer than the gap's 4,300 steps.
 					t.Errorf("held %d series at once", len(m))
 				}
 				return rejected, nil

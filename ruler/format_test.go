@@ -25,6 +25,7 @@ func (w *world) objectIn(dir string) string {
 	return names[0]
 }
 
+// After a downgrade, a ruler must neither overwrite nor delete objects in a format that it cannot read.
 func TestNewerStateIsLeftAlone(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
 		w.temp(0, 30)
@@ -33,6 +34,8 @@ func TestNewerStateIsLeftAlone(t *testing.T) {
 		w.until(2.5)
 		m.kill()
 		checkpoint := w.objectIn("__varve__/ruler/a/")
+		// The group's checkpoint and quarantine record, the notes of its tenant a, and a report of late samples for
+		// tenant b.
 		names := []string{
 			checkpoint, strings.Replace(checkpoint, "/ruler/", "/quarantine/", 1),
 			"__varve__/ruler/a/notes.json", "__varve__/late/b/0.json",

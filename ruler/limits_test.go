@@ -19,6 +19,9 @@ import (
 	"github.com/varvedb/varve/ruler"
 )
 
+// These tests run in virtual time (world_test.go), and w.until takes minutes. Rules have an interval and an offset of
+// one minute, so a sample of minute 3 fires an alert at minute 4.
+
 // also adds a change to the settings of the rulers that start later.
 func (w *world) also(change func(*ruler.Config, *ruler.Options)) {
 	previous := w.configure
@@ -63,6 +66,7 @@ func (w *world) failGPUs(n, from int) {
 }
 
 // pages returns the histories of the alerts with a name.
+// "5-6" fired at minute 5 and resolved at 6, and "4-" is still firing.
 func (w *world) pages(name string) (histories []string) {
 	for ls, history := range w.alertmanager("am:9093").history() {
 		if strings.Contains(ls, `alertname="`+name+`"`) {
@@ -278,6 +282,7 @@ func TestAlertLimit(t *testing.T) {
 		w.until(2.5)
 		require.NoError(t, w.setFile("a/h.yml", "groups: ["+second+"]"))
 		w.until(5.5)
+		// First has two alerts, so the two of Second do not fit. The five built-in alerts do not count.
 		require.Contains(t, m.lastError("Second"), "max_alerts is 3")
 		require.Empty(t, w.pages("Second"))
 		require.Empty(t, w.pages("Large"))
@@ -344,6 +349,7 @@ func TestAlertsAreResentOncePerMinute(t *testing.T) {
 		w.until(1.5)
 		m := w.run("r1")
 		w.until(10.9)
+		// The alert was sent at minutes 1.5, 2.5, ..., 10.5.
 		require.EqualValues(t, 10, m.metric("prometheus_notifications_sent_total"))
 		w.until(11.1) // A change does not wait.
 		w.requirePages("1-11")
@@ -363,6 +369,7 @@ func TestBacktestsEndAndLeaveRoomForOtherTenants(t *testing.T) {
 			path := fmt.Sprintf("/api/v1/rules/backtest?start=%d&end=%d", w.minute(-60).Unix(), w.start.Unix())
 			results <- m.request(tenant, "POST", path, "groups: [{name: g, rules: [{alert: A, expr: "+expr+"}]}]").Body.String()
 		}
+		// A tenant runs one backtest at a time, so both of these have timed out after 20 minutes.
 		go backtest("a", "slow")
 		go backtest("a", "slow")
 		w.until(1)

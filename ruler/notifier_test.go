@@ -20,6 +20,9 @@ import (
 	"github.com/varvedb/varve/ruler"
 )
 
+// Times are virtual minutes; see world. w.temp(gpu, last, 0, forever) keeps a GPU hot up to the minute last. The
+// history "1-" means that an alert fired at minute 1 and has not resolved.
+
 func TestHangingAlertmanagerDoesNotAffectOthers(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
 		var want []string
@@ -98,6 +101,7 @@ func TestAlertmanagerDiscovery(t *testing.T) {
 	}
 }
 
+// The ruler overrides varve_tenant. It removes the label for tenant a, which is the default tenant.
 func TestAlertsOfOtherTenantsAreLabeled(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
 		// Each tenant's alert claims to be the other's.
@@ -149,6 +153,8 @@ func TestAlertmanagerAuthentication(t *testing.T) {
 	}
 }
 
+// An idle Alertmanager is probed with an empty batch, "[]", which reveals most faults before the alert fires. The
+// warning shows while no Alertmanager works, and only "am" is ever repaired.
 func TestWarnsWhileDeliveriesFail(t *testing.T) {
 	for _, c := range []struct {
 		name  string
@@ -160,6 +166,7 @@ func TestWarnsWhileDeliveriesFail(t *testing.T) {
 			r.Header = http.Header{"Content-Type": {"text/html"}}
 		}},
 		{name: "redirect", early: true, spoil: func(r *http.Response) {
+			// An HTTP client that follows a 302 turns the POST into a GET.
 			r.Request = &http.Request{Method: http.MethodGet}
 		}},
 		{name: "alerts are rejected", spoil: func(r *http.Response) {

@@ -51,7 +51,7 @@ func TestPanicQuarantinesGroup(t *testing.T) {
 		w.until(1.5)
 		m, other := w.run("r1"), w.run("r2")
 		w.until(3.5)
-		m, other = owner(m, other)
+		m, other = owner(m, other) // m is now the ruler that evaluates the group.
 		before := calls.Load()
 		require.Positive(t, before)
 		m.kill()
@@ -64,7 +64,7 @@ func TestPanicQuarantinesGroup(t *testing.T) {
 		// An operator can release it, and a tenant can change it or delete it.
 		require.NoError(t, w.bucket.Delete(t.Context(), w.crashRecords()[0]))
 		w.until(8.5)
-		require.Equal(t, before+1, calls.Load())
+		require.Equal(t, before+1, calls.Load()) // It has panicked once more, and is back in quarantine.
 		w.setRules(countRule)
 		w.until(9.5)
 		require.Empty(t, other.lastError("gpus"))
@@ -127,6 +127,7 @@ func TestExhaustingMemoryQuarantinesGroup(t *testing.T) {
 	})
 }
 
+// A tenant overrides a built-in alert with one that panics. Once that is quarantined, the built-in one runs again.
 func TestQuarantineKeepsBuiltInAlerts(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
 		calls := w.onBomb(func(context.Context) { panic("bug") })
@@ -179,6 +180,7 @@ func TestFatalErrorQuarantinesGroup(t *testing.T) {
 		file, err := os.Create(os.Getenv("VARVE_TEST_REPORT"))
 		require.NoError(t, err)
 		require.NoError(t, debug.SetCrashOutput(file, debug.CrashOptions{}))
+		// Tracebacks then include the pprof labels of goroutines, by which ReportCrash identifies the group.
 		t.Setenv("GODEBUG", "tracebacklabels=1")
 		simulate(t, func(_ *testing.T, w *world) {
 			w.onBomb(func(context.Context) {

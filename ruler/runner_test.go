@@ -18,6 +18,13 @@ import (
 	"github.com/varvedb/varve/ruler"
 )
 
+// Times in these tests are minutes on a fake clock; see world_test.go. Step n is evaluated in minute n+1, because of
+// the default query offset. With hotRule, a GPU that is hot from step 0 thus fires at step 5 and pages in minute 6.
+//
+//   - temp(gpu, last, from, to, ...) writes samples up to the minute last, which are hot in each range [from, to).
+//   - points returns runs of steps with their value, such as "0-4:16 5:stale". Series are separated by "|".
+//   - requirePages takes the minutes in which each GPU's alert fired and resolved: "6-15", or "6-" if it still fires.
+
 const (
 	hotRule   = "{alert: Hot, expr: temp > 90, for: 5m}"
 	countRule = "{record: gpus, expr: count(temp)}"
@@ -100,6 +107,7 @@ func TestGroupMovesWithItsState(t *testing.T) {
 		requireActive()
 		w.requirePages("6-", "27-", "6-26")
 		require.Equal(t, "0-39:95|21-39:95|0-24:95 25:stale", w.points("hot"))
+		// The firing series of the three GPUs come first, and then the pending ones.
 		require.Equal(t, "5-39:1|26-39:1|5-24:1 25:stale|0-4:1 5:stale|21-25:1 26:stale|0-4:1 5:stale", w.points("ALERTS"))
 	})
 }
@@ -142,6 +150,7 @@ func TestNewOwnerWithLateClockDoesNotGoBack(t *testing.T) {
 		w.temp(0, 30, 10, forever)
 		w.setRules("{alert: Hot, expr: temp > 90}")
 		m := w.run("r1")
+		// Step 10 has fired by now. The next owner's clock is still at step 9, at which the GPU was cool.
 		w.until(11.3)
 		m.kill()
 		w.configure = func(_ *ruler.Config, o *ruler.Options) {
@@ -153,6 +162,8 @@ func TestNewOwnerWithLateClockDoesNotGoBack(t *testing.T) {
 	})
 }
 
+// A ruler trusts a clock that has jumped far ahead only after clockProbation, ten minutes. The first jump here lasts
+// five minutes, and the second twelve.
 func TestClockThatJumpsAheadRecordsNothing(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
 		var years atomic.Int64
@@ -213,6 +224,7 @@ func TestUnreadableCheckpointIsMergedLater(t *testing.T) {
 		m := w.run("r1")
 		w.until(10.5)
 		m.kill()
+		// The empty string matches all objects. Without the checkpoint, the new owner starts the alert over.
 		w.failGet.Store(new(""))
 		m = w.run("r1")
 		w.until(12.5)
@@ -291,6 +303,7 @@ func TestRulesWaitForLateSamples(t *testing.T) {
 		w.run("r1")
 		w.until(9.5)
 		require.Equal(t, "2-8:8", w.points("patient"))
+		// Without an offset, a step misses two or three of the late samples.
 		require.Regexp(t, `[4-]9:[56]$`, w.points("hasty"))
 		w.until(11)
 	})
@@ -417,6 +430,7 @@ func TestRaisingTheOffsetPausesAGroupVisibly(t *testing.T) {
 		require.Contains(t, m.lastError("x"), "query_offset was raised")
 		w.until(70.5)
 		require.Empty(t, m.lastError("x"))
+		// Step 5 had to wait until minute 65.
 		require.Equal(t, "0-4:1 5-10:2", w.points("x"))
 	})
 }

@@ -70,7 +70,7 @@ type world struct {
 
 func simulate(t *testing.T, f func(*testing.T, *world)) {
 	synctest.Test(t, func(t *testing.T) {
-		time.Sleep(24 * time.Hour) // Virtual time starts at the earliest valid timestamp.
+		time.Sleep(24 * time.Hour) // Virtual time starts on 2000-01-01, and earlier timestamps are invalid.
 
 		t.Cleanup(func() { time.Sleep(time.Minute) }) // Let requests time out.
 		bkt := objstore.NewInMemBucket()
@@ -155,6 +155,7 @@ func (w *world) reload(ctx context.Context, tenant string) error {
 			require.NoError(w.t, r.Select(ctx, metric))
 			require.NoError(w.t, w.blocks.Reader().EachSeries(ctx, tenant, rules.Named(metric), ranges, m.From, m.To-1,
 				func(ls labels.Labels, _ *scan.Cursor, ref source.Ref) error {
+					// EachSeries has the labels and r has the chunks. The row in the series table connects them.
 					for i := range r.Len() {
 						if _, row := r.At(i); row == ref.Row {
 							_ = w.write(tenant, promql.Matrix{{Metric: ls.Copy(), Floats: floatsOf(r.Chunks(i))}})
@@ -413,6 +414,7 @@ func (m *member) view() map[string]*member {
 	return view
 }
 
+// rank implements ruler.Options.Rank: m's place among the n rulers that it sees. The first evaluates the group.
 func (m *member) rank(key string) (rank, n int) {
 	return slots.Rendezvous(slices.Collect(maps.Keys(m.view()))).Rank(key, m.name)
 }

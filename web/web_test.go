@@ -30,6 +30,7 @@ func TestHandler(t *testing.T) {
 		{built, "/", "text/html", "shell"},
 		{built, "/graph?g0.expr=up", "text/html", "shell"},
 		{built, "/assets/main.js", "javascript", "code"},
+		// With nil files, the UI has not been built. Pages then say how to build it, but the runbook is served as text.
 		{nil, "/gpu", "text/html", "Node.js"},
 		{built, "/runbook", "text/html", "shell"},
 		{built, "/docs/guides/gpu-alerts.md", "text/plain", "# Alerts"},

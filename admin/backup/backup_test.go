@@ -72,6 +72,8 @@ func selector(id string) block.Selector {
 	return block.Selector{labels.MustNewMatcher(labels.MatchEqual, "id", id)}
 }
 
+// delete begins a deletion of a series and returns its ID. The samples are masked at once, but stay stored until the
+// undo window ends.
 func (e *env) delete(id string) string {
 	tomb, err := block.NewTombstone(0, math.MaxInt64, time.Now(), selector(id))
 	require.NoError(e, err)
@@ -144,6 +146,7 @@ func (e *env) expectHourly(want string) {
 	require.Equal(e, want, strings.Join(slices.Sorted(maps.Keys(found)), " "))
 }
 
+// tryBackup backs up src, and then prunes all but the newest keep backups. With 0, it prunes none.
 func (e *env) tryBackup(src objstore.Bucket, keep int) (copied int64, err error) {
 	_, copied, err = backup.Backup(e.Context(), catalog.New(src), catalog.New(e.saved), keep, e.opts)
 	return copied, err
@@ -225,6 +228,8 @@ func (h *hooked) Get(ctx context.Context, name string) (io.ReadCloser, error) {
 	return h.Bucket.Get(ctx, name)
 }
 
+// The samples are from 2025, so a retention of 1d has expired them. With "id" as a replica label, deduplication merges
+// the series a and b into one.
 func TestRestoreAfterLoss(t *testing.T) {
 	for name, lose := range map[string]func(*env){
 		"retention":      func(e *env) { e.rules = []string{"{} raw 1d"} },
@@ -251,6 +256,7 @@ func TestRestoreAfterLoss(t *testing.T) {
 				require.Contains(t, e.restore(1), "2025-06-15 restore")
 				e.expect("a1 a3 b1 b3 c25")
 				for _, m := range e.listing().Raw {
+					// Restored files need new names, because a paused compactor may yet delete the old ones.
 					require.Nil(t, e.saved.Objects()[m.Objects(tenant)[0]], "a name was used again")
 				}
 				e.settle()
@@ -273,6 +279,7 @@ func TestRestoreKeepsLateSamples(t *testing.T) {
 	e.write(5, "x") // Its deletion has completed.
 	e.update(catalog.Erase(e.delete("b")))
 	e.expect("c3 x5")
+	// a1 and b1 come back, because they were deleted after the backup. x1 was deleted before it.
 	require.Contains(t, e.restore(1), "with the samples of deletion")
 	e.expect("a1 b1 c3 x5")
 	e.settle()
@@ -303,6 +310,8 @@ func TestRestoreAggregates(t *testing.T) {
 	e.expectHourly("a1 a25 b1 b25")
 }
 
+// On June 16, the bucket has lost data, but also has an upload (c27) that the backup lacks, and the two versions cannot
+// be merged. Replace overwrites such a day only once another backup has its live blocks. June 15 has no newer upload.
 func TestRestoreRefusesDay(t *testing.T) {
 	for _, tc := range []struct {
 		name     string
@@ -340,16 +349,19 @@ func TestRestoreRefusesDay(t *testing.T) {
 // backfill replaces series a by series r.
 func (e *env) backfill() { e.commitResults(catalog.New(e.live), e.results(3, "r")) }
 
-// results uploads the files of a block that replaces the series "a" in the first four hours. It must be the newest.
+// results uploads the files of a rule backfill's block, which replaces the series "a" in the first four hours. atHour
+// must put it after all other blocks, because it is taken from the end of the listing.
 func (e *env) results(atHour int64, ids string) *block.Manifest {
 	e.write(atHour, ids)
 	raw := e.listing().Raw
 	m := *raw[len(raw)-1]
+	// Keep only the Parquet files, so that the caller can publish them under the changed manifest.
 	require.NoError(e, catalogtest.Remove(e.Context(), e.live, tenant, &m))
 	require.NoError(e, catalog.DeleteObjects(e.Context(), e.live, []string{m.Name()}))
 	r := &block.Replacement{ID: ulid.Make(), From: start, To: start + 4*hour, Series: []block.Selector{selector("a")}}
 	m.Replacements = []*block.Replacement{r}
 	m.OnlyReplacements = true
+	// A replacement acts as a tombstone, which spares only the blocks that list its ID as a source.
 	m.Sources = slices.SortedFunc(slices.Values(append(m.Sources, r.ID)), ulid.ULID.Compare)
 	return &m
 }
@@ -404,7 +416,8 @@ func TestRestoreDeletedTenant(t *testing.T) {
 	e.expect("a1")
 }
 
-// Only the deletion of their tenant removes statements from backups, and that does not extend to its successor's.
+// A statement (the bill of a closed month) leaves the backups only when its tenant is deleted. That deletion must not
+// excuse the loss of a statement of a later tenant with the same name.
 func TestStatementsOfReusedTenant(t *testing.T) {
 	const statement = "__varve__/statements/" + tenant + "/000001.json.gz"
 	e := newEnv(t)
@@ -421,6 +434,7 @@ func TestStatementsOfReusedTenant(t *testing.T) {
 	e.lose("statements")
 	_, err = e.tryBackup(e.live, 1)
 	require.ErrorContains(t, err, "000001.json.gz is missing")
+	// The failed run was still recorded as backup 3, with the statement carried over from backup 2.
 	e.restore(3)
 	require.Equal(t, "second", string(e.live.Objects()[statement]))
 }
@@ -465,6 +479,7 @@ func TestBackupHistory(t *testing.T) {
 	require.NoError(t, err)
 	e.backup()
 	e.lose("")
+	// Backups 1 and 2 have series a and the rule group, and 3 and 4 have neither. Backup 1 has been pruned.
 	e.restore(4)
 	e.expect("b1")
 	require.Nil(t, e.live.Objects()[ruleGroup])
@@ -473,7 +488,7 @@ func TestBackupHistory(t *testing.T) {
 	require.NotNil(t, e.live.Objects()[ruleGroup])
 
 	e.backup()
-	require.NoError(t, backup.Forget(t.Context(), e.saved, 4)) // It is the last before a restore.
+	require.NoError(t, backup.Forget(t.Context(), e.saved, 4)) // Pruning spares the last backup before a restore.
 	_, err = e.tryBackup(e.live, 1)
 	require.NoError(t, err)
 	require.Nil(t, e.saved.Objects()[first.Objects(tenant)[0]])
@@ -597,7 +612,7 @@ func TestRebuildKeepsAggregatesOfLostSamples(t *testing.T) {
 			e.write(1, "abx")
 			e.write(25, "ab")
 			e.settle()
-			e.delete("x") // Only the aggregates get this source.
+			e.delete("x") // The deletion's ID becomes a source of the aggregates only, since raw x has expired.
 			e.settle()
 			e.backup()
 			putBack := e.stash(e.listing().Raw[0])
@@ -631,6 +646,8 @@ func TestRebuildKeepsAggregatesOfLostSamples(t *testing.T) {
 	}
 }
 
+// A rebuild marks a lost day with an empty raw block. That block must list no sources (the IDs of uploaded TSDB
+// blocks), or it would supersede surviving copies of their samples.
 func TestLostDayClaimsNoSamples(t *testing.T) {
 	e := newEnv(t)
 	e.write(1, "a")
@@ -687,7 +704,8 @@ func TestRebuildKeepsAggregatesIfOnlySomeInputsSurvive(t *testing.T) {
 func TestAdoptBlocksWithMoreData(t *testing.T) {
 	for name, adopt := range map[string]func(*env){
 		"rebuild": func(e *env) { e.lose("catalog"); e.rebuild() },
-		"undo":    func(e *env) { e.compact(2, 3*time.Hour); e.undoAll() },
+		// After two hours, the compactor records the unknown objects as orphans. Undoing that operation adopts them.
+		"undo": func(e *env) { e.compact(2, 3*time.Hour); e.undoAll() },
 	} {
 		t.Run(name, func(t *testing.T) {
 			e := newEnv(t)
@@ -946,6 +964,7 @@ func TestProjections(t *testing.T) {
 	require.Equal(t, 2, projections(e.live))
 	e.lose("projection/period=2025-06-15")
 	e.rebuild()
+	// Each of the two days has a 5m and a 1h block.
 	require.Len(t, e.listing().Downsampled, 4)
 	e.backup()
 	require.Equal(t, 1, projections(e.saved))

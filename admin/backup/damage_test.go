@@ -61,6 +61,7 @@ func TestRestoreWithoutDerivedBlock(t *testing.T) {
 				e.expect("a1 a25 b1 b25")
 				e.settle()
 				e.expectHourly("a1 a25 b1 b25")
+				// Hours 1 and 25 are on two days, and each day has a 5m and a 1h block again.
 				require.Len(t, e.listing().Downsampled, 4)
 			})
 		}
@@ -101,10 +102,12 @@ func TestRestoreKeepsAggregatesOfLostRawBlock(t *testing.T) {
 	require.NoError(t, e.saved.Delete(t.Context(), fileName(e.firstBlock(0).Data[0])))
 	e.lose("")
 
+	// Backup 2 has lost the compacted raw block, but has its aggregates. Backup 1 still has the uncompacted input.
 	_, err := e.tryRestore(e.saved, 2, backup.Selection{})
 	require.ErrorContains(t, err, "another backup")
 	e.write(3, "a")
 	e.settle()
+	// Downsampling the day again from a3 alone would have replaced these aggregates.
 	e.expectHourly("a1 b1")
 
 	e.restore(1)

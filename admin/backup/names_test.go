@@ -13,6 +13,8 @@ import (
 	"github.com/varvedb/varve/pkg/bucket"
 )
 
+// FuzzRecordNames checks for path traversal. A restore derives object names from the tenants and rule objects in a
+// backup's record, so Read must reject any name that would escape its directory.
 func FuzzRecordNames(f *testing.F) {
 	for _, name := range []string{
 		"acme", "__varve__/rules/acme/1f.json", "", "..", "a/../b", "../../../.ssh/authorized_keys",

@@ -15,6 +15,7 @@ import (
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
 
+// BenchmarkExport exports a day of 10,000 series to each kind of target. The UUIDs and values are arbitrary.
 func BenchmarkExport(b *testing.B) {
 	const metrics, gpus, minutes = 20, 500, 24 * 60
 	bkt, err := bucket.OpenDir(b.TempDir())

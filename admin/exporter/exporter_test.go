@@ -250,6 +250,7 @@ func TestExportTSDB(t *testing.T) {
 		require.Len(t, util, 8*60)
 		replicaA := f.ingested[labels.FromStrings("__name__", "util", "Hostname", gpu, "replica", "a").String()]
 		require.Equal(t, replicaA[:5*60], util[:5*60], "deduplication must follow HA replica a until its gap")
+		// A replica is selected for each hour, so hours 24-26 come from replica a again.
 		require.Equal(t, replicaA[len(replicaA)-2*60:], util[6*60:])
 	}
 	require.Len(t, deduplicated, 6, "want util and energy for both GPUs, pod.odd and latency")
@@ -453,6 +454,7 @@ func TestExportFollowsOperations(t *testing.T) {
 		require.NoError(t, f.run(NewTSDBTarget(dir), nil))
 		require.Subset(t, readBlocks(t, dir), f.ingested)
 	}
+	// The catalog remembers the newest commit that it has read, so a bucket without it counts as rolled back.
 	last := catalog.CommitName(testTenant, f.config.Catalog.Known(testTenant).Number)
 	require.NoError(t, f.bucket.Delete(t.Context(), last))
 	require.ErrorContains(t, f.run(NewTSDBTarget(t.TempDir()), nil), "rolled back")

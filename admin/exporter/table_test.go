@@ -40,6 +40,7 @@ func (r record) number(column string) float64 {
 func (r record) key() string { return r["metric"] + "/" + r["Hostname"] + "/" + r["time"] }
 
 // table exports a deduplicated table in both formats, checks that they agree and returns the columns and rows.
+// width is the length of an interval in ms, or 0 for raw samples.
 func (f *fixture) table(width int64, configure func(*Config)) (columns []string, rows []record) {
 	f.Helper()
 	text, err := f.runTable(Table{Format: CSV, Resolution: width}, configure)
@@ -154,6 +155,7 @@ func (f *fixture) requireAggregates(samples []record, width int64, configure fun
 	for _, s := range samples {
 		at, err := time.Parse(time.RFC3339, s["time"])
 		require.NoError(f, err)
+		// An interval is left-open, and its row has the time of its end.
 		end := formatTime((at.UnixMilli() + width - 1) / width * width)
 		key := record{"metric": s["metric"], "Hostname": s["Hostname"], "time": end}.key()
 		intervals[key] = append(intervals[key], s)
@@ -212,6 +214,7 @@ func TestTableOfIntervals(t *testing.T) {
 			f.requireAggregates(between(0, midnight), width, func(c *Config) { c.To = midnight })
 			f.requireAggregates(between(midnight, midnight+width), width,
 				func(c *Config) { c.From, c.To = midnight, midnight+width })
+			// A range that is not aligned is widened to whole intervals.
 			f.requireAggregates(between(midnight-width, midnight+width), width,
 				func(c *Config) { c.From, c.To = midnight-1, midnight+1 })
 		}
@@ -247,6 +250,8 @@ func TestTableColumnNames(t *testing.T) {
 		_, err := app.Append(0, ls, 0, testDay.UnixMilli(), math.Inf(-1), nil, nil, storage.AppendV2Options{})
 		require.NoError(t, err)
 	}))
+	// A label that has the name of a column gets the prefix "label_" until its name is free. A table of samples has a
+	// column "value" but no "max", and a table of intervals has the opposite.
 	_, rows := f.table(0, selecting("odd"))
 	require.Equal(t, []record{{
 		"time": "2026-03-01T00:00:00.000Z", "metric": "odd", "value": "-inf",

@@ -39,7 +39,8 @@ import (
 	"github.com/varvedb/varve/pkg/cliutil"
 )
 
-// gauge returns a series with a sample every ten minutes in [from, to), in hours since baseTime.
+// gauge returns a series with a sample every ten minutes (144 per day) in [from, to), in hours since baseTime, which is
+// 2025-06-15 00:00 UTC.
 func gauge(from, to int, name string, extra ...string) storage.Series {
 	s := promql.Series{Metric: labels.FromStrings(append([]string{"__name__", name}, extra...)...)}
 	for ts := baseTime.Add(time.Duration(from) * time.Hour); ts.Before(baseTime.Add(time.Duration(to) * time.Hour)); {
@@ -154,7 +155,7 @@ func (env *testEnv) liveFiles() (names []string) {
 	return names
 }
 
-// objects returns the sorted names of the tenant's objects.
+// objects returns the sorted names of the tenant's objects, except for the catalog and the backups of manifests.
 func (env *testEnv) objects() (names []string) {
 	env.Helper()
 	require.NoError(env, env.Bucket.Iter(env.Context(), block.TenantPrefix(env.Tenant)+"/", func(name string) error {
@@ -182,6 +183,7 @@ func TestImportThanos(t *testing.T) {
 	require.NoError(t, os.WriteFile(filepath.Join(old, bucket.DeletionMarkFile), []byte("{}"), 0o600))
 	want := map[string]int{} // At six samples per hour: 24 hours on June 15 and 6 hours on June 16.
 	for _, replica := range []string{"a", "b"} {
+		// The cluster label of GPU 1 takes precedence over the external one.
 		for _, lbls := range []string{"cluster=eu,gpu=0", "cluster=us,gpu=1"} {
 			want[fmt.Sprintf("15 util{%s,replica=%s}", lbls, replica)] = 144
 			want[fmt.Sprintf("16 util{%s,replica=%s}", lbls, replica)] = 36
@@ -314,6 +316,7 @@ func TestImportCorruptBlocks(t *testing.T) {
 	// A truncated download must be retried, not reported as corruption.
 	s3.TruncateResponses("/chunks/000001", 2)
 
+	// The three skipped blocks are corrupt, larger and noIndex. Without larger, the two hours of input are imported.
 	want := map[string]int{"15 intact{}": 144, "16 intact{}": 144, "16 input{}": 12}
 	for _, src := range []string{source, config} {
 		env := newTestEnv(t)
@@ -394,7 +397,7 @@ func TestImportIndependentOfBlockBoundaries(t *testing.T) {
 		require.NoError(t, env.run(source, ""))
 		isManifest := func(name string) bool { return strings.HasSuffix(name, ".json") }
 		objects := slices.DeleteFunc(env.objects(), isManifest)
-		for i, name := range objects { // Keep the content hash, drop the source hash.
+		for i, name := range objects { // Keep the content hash, drop the random upload ID.
 			objects[i], _, _ = strings.Cut(name, ".")
 		}
 		files = append(files, objects)
@@ -446,7 +449,7 @@ func TestImportAgainAfterDeletion(t *testing.T) {
 		tomb, err := block.NewTombstone(0, baseTime.UnixMilli()+1, time.Now(), block.MetricSelector("util"))
 		require.NoError(t, err)
 		require.NoError(t, catalogtest.Update(ctx, env.Bucket, env.Tenant, catalog.Delete(tomb)))
-		want := 3 // The deletion overlaps the first of two days.
+		want := 3 // One block for each of two days, and another for the first day, which the deletion overlaps.
 		switch state {
 		case block.TombstoneCanceled:
 			require.NoError(t, catalogtest.Update(ctx, env.Bucket, env.Tenant, catalog.Undo(tomb.ID.String())))
@@ -540,6 +543,7 @@ func (env *testEnv) expireRaw() {
 		require.NoError(env, err)
 		require.NoError(env, catalogtest.Upload(env.Context(), env.Bucket, env.Tenant, dir, hourly))
 		require.NoError(env, catalogtest.Remove(env.Context(), env.Bucket, env.Tenant, m))
+		// A filter without a selector hides every series, so the new manifest records that all have expired.
 		empty := m.Without(block.Filter{{Hidden: true}})
 		require.NoError(env, catalogtest.Upload(env.Context(), env.Bucket, env.Tenant, dir, empty))
 	}
@@ -599,7 +603,8 @@ func TestImportPastRetention(t *testing.T) {
 	}
 }
 
-// A replacement that is committed just before an imported day must not mask it.
+// A replacement (a block of recomputed rule results that masks all other samples of its series; see block.Replacement)
+// that is committed just before an imported day must not mask that day.
 func TestImportRacesWithReplacement(t *testing.T) {
 	env := newTestEnv(t)
 	source := t.TempDir()
@@ -624,7 +629,7 @@ func TestImportRacesWithReplacement(t *testing.T) {
 	require.NoError(t, env.run(source, ""))
 	raw, err = catalogtest.Raw(t.Context(), env.Bucket, env.Tenant)
 	require.NoError(t, err)
-	require.Len(t, raw, 3)
+	require.Len(t, raw, 3) // The two imports and the replacement.
 	for _, m := range raw {
 		require.Empty(t, m.MaskingTombstones(nil))
 	}

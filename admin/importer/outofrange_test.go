@@ -9,6 +9,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
+// DCGM reports a sentinel near 1<<63 when it has no reading. An import moves such samples to the metric
+// varve_out_of_range; see package outofrange.
 func TestImportDivertsOutOfRangeReadings(t *testing.T) {
 	// readings returns 1,000 samples a minute apart, of which every nth is a sentinel.
 	readings := func(n int, pairs ...string) storage.Series {
@@ -41,6 +43,7 @@ func TestImportDivertsOutOfRangeReadings(t *testing.T) {
 		day + "varve_out_of_range{cluster=eu,gpu=0,source_metric=" + temp + "}": 1000,
 		day + "varve_out_of_range{cluster=eu,gpu=1,source_metric=" + util + "}": 1000,
 	}, env.sampleCounts())
+	// The count covers the 3 + 1,000 readings of GPU 0, but not those that were diverted before.
 	require.Regexp(t, "stored 1,?003 impossible GPU readings as varve_out_of_range", env.out.String())
 
 	env = newTestEnv(t)

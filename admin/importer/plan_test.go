@@ -126,6 +126,7 @@ func TestPlan(t *testing.T) {
 		},
 		// 30,000 days before baseTime is April 27, 1943.
 		"before 1970": {blocks: []*sourceBlock{testBlock(1, -24*30000, -24*30000+2)}, want: "27: 1 of 1"},
+		// A day must have ended at least minDayAge (3h) ago, which June 15 has at hour 27.
 		"day too recent": {
 			blocks: []*sourceBlock{testBlock(1, 0, 48)}, nowHours: 26,
 			want: "15: too recent; 16: too recent",
@@ -170,6 +171,7 @@ func TestPlan(t *testing.T) {
 			existing: []*block.Manifest{existing(0, 1)},
 			want:     "15: 2 of 1",
 		},
+		// Both blocks have source 1, but with different external labels, neither supersedes the other.
 		"copies with different labels": {
 			blocks: []*sourceBlock{testBlock(1, 0, 2), testBlock(2, 0, 2, 1).with(func(b *sourceBlock) {
 				b.Thanos.Labels = map[string]string{"cluster": "eu"}

@@ -229,7 +229,7 @@ func TestPullSkipsAnUnreadableDay(t *testing.T) {
 
 func TestPullRepeatsDaysUntilTheyHaveSettled(t *testing.T) {
 	s := newFakeServer(t)
-	// The imports run 0, 2, 4 and 6 hours after the second day ends. The first one after minDayAge is final.
+	// The imports run 0, 2, 4 and 6 hours after the second day ends. The first one after minDayAge (3h) is final.
 	for i, want := range []string{"2 days", "1 day", "1 day", "0 days"} {
 		s.Now = func() time.Time { return time.UnixMilli(s.Range.To).Add(time.Duration(2*i) * time.Hour) }
 		require.NoError(t, s.pull("m"))
@@ -240,6 +240,8 @@ func TestPullRepeatsDaysUntilTheyHaveSettled(t *testing.T) {
 func TestPullMergesSeriesWithTheSameLabels(t *testing.T) {
 	s := newFakeServer(t)
 	s.respond = func(w http.ResponseWriter, start time.Time, lines []string) {
+		// A request starts one second before its window. The twin thus collides with a sample of the series that has no
+		// instance label, which is also sent twice.
 		middle := start.Add(time.Hour + time.Second).UnixMilli()
 		twin := fmt.Sprintf(`{"metric":{"__name__":"m"},"values":[1],"timestamps":[%d]}`+"\n", middle)
 		sendAll(w, start, append([]string{twin}, append(lines, lines[0])...))
@@ -281,6 +283,8 @@ func connect(t *testing.T, server *httptest.Server) (*pull.Client, error) {
 	})
 }
 
+// Connect tries remote read first. A 503 must not make it fall back to another API, in which series may have other
+// labels.
 func TestOutageDoesNotChangeTheAPI(t *testing.T) {
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		user, _, _ := r.BasicAuth()

@@ -22,7 +22,8 @@ func TestFilesHoldEachSampleOnce(t *testing.T) {
 	require.NoError(t, err)
 	cfg := compactor.DefaultConfig(2 * time.Hour)
 	cfg.Dir = t.TempDir()
-	cfg.DownsampleAll = true
+	cfg.DownsampleAll = true // Even if the aggregates save no space.
+	// The clock is an hour ahead, so that new uploads are already older than Config.WaitPeriod.
 	c, err := compactor.New(cfg, compactor.Options{
 		Bucket: bkt, ReplicaLabels: replicaLabels, Now: func() time.Time { return time.Now().Add(time.Hour) },
 	})
@@ -43,7 +44,9 @@ func TestFilesHoldEachSampleOnce(t *testing.T) {
 		require.Equal(t, want, got)
 		require.Regexp(t, warning, strings.Join(warnings, "\n"))
 	}
-	start := time.Date(2026, 3, 1, 2, 0, 0, 0, time.UTC) // Each upload has 120 samples in three left-open hours.
+	// Once its two HA replicas are deduplicated, an upload has 120 samples, here from 02:00 to 03:59. Intervals are
+	// left-open, so that makes three hourly aggregates, which end at 02:00, 03:00 and 04:00.
+	start := time.Date(2026, 3, 1, 2, 0, 0, 0, time.UTC)
 	upload(t, bkt, start)
 	upload(t, bkt, start.AddDate(0, 0, 1))
 	for c.RunOnce(t.Context()) {

@@ -48,7 +48,9 @@ func TestBlockStates(t *testing.T) {
 	upload(t, bkt, day.Add(2*time.Hour))
 	cfg := compactor.DefaultConfig(2 * time.Hour)
 	cfg.Dir = t.TempDir()
+	// Write the 5m and 1h blocks even if they save no space.
 	cfg.DownsampleAll = true
+	// The clock is an hour ahead, so the uploads are older than cfg.WaitPeriod and get merged.
 	c, err := compactor.New(cfg, compactor.Options{
 		Bucket: bkt, ReplicaLabels: replicaLabels, Now: func() time.Time { return time.Now().Add(time.Hour) },
 	})
@@ -73,7 +75,8 @@ func TestBlockStates(t *testing.T) {
 		"2 00:00 raw, separate, live",
 	}, rows())
 
-	// The bucket has the first day's samples in 2h blocks, for both HA replicas and deduplicated. The table has them once.
+	// The bucket has the first day's samples in the 2h blocks, in a daily block with both HA replicas, and in a
+	// deduplicated one. The "samples" directory must have them only once: 2 uploads of 120 samples.
 	files, err := filepath.Glob(filepath.Join(bkt.LocalDir, "*/*/*/resolution=raw/samples/*/period=2026-03-01/*"))
 	require.NoError(t, err)
 	require.Len(t, files, 1)
@@ -93,11 +96,13 @@ func TestBlockStates(t *testing.T) {
 		return corrupt
 	}
 	dir := filepath.Join(bkt.LocalDir, "__varve__/blocks", tenant)
-	// Deleting the files of a superseded block goes unnoticed, but a truncated live manifest is reported.
+	// Deleting the files of a superseded block goes unnoticed.
 	superseded := filepath.Join(dir, "resolution=raw/uncompacted_samples/type=fixed18.0/period=2026-03-01")
 	require.DirExists(t, superseded)
 	require.NoError(t, os.RemoveAll(superseded))
 	require.Empty(t, verify())
+	// Damage to a live manifest is reported. It is first missing, then its backup is truncated too, and finally it
+	// returns as invalid JSON.
 	last, err := filepath.Glob(filepath.Join(dir, "manifests/2026-03-02*"))
 	require.NoError(t, err)
 	require.NoError(t, os.Remove(last[0]))

@@ -24,6 +24,8 @@ func TestExporterPages(t *testing.T) {
 	require.Equal(t, 493, total)
 }
 
+// XID 79 is NVIDIA's error code for a GPU that has fallen off the bus. The rows of IncidentsCSV (start, exclusive end,
+// node) must cover exactly the samples with that code.
 func TestIncidentsMatchXID79(t *testing.T) {
 	type sample struct {
 		node string

@@ -9,6 +9,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
+// The table "t" must hold each sample once, so blocks whose samples will also be in a deduplicated daily block get a
+// prefix: those shorter than a day (a base range is 2h), and those with several HA replicas.
 func TestFileDir(t *testing.T) {
 	const hour = 3_600_000
 	from := time.Date(2026, 12, 1, 0, 0, 0, 0, time.UTC).UnixMilli()
@@ -43,10 +45,11 @@ func TestFileDir(t *testing.T) {
 			m.To = from + m.To*hour
 			require.Equal(t, c.want, m.FileDir("t", "double", replica))
 
-			_, err := m.Encode("a")
+			_, err := m.Encode("a") // Assigns the name, for tenant a.
 			require.NoError(t, err)
 			file := path.Join(TenantPrefix("a"), c.want, "x.parquet")
 
+			// A corrupt manifest cannot list its files, so they are recognized by their directory.
 			corrupt := []*Manifest{CorruptManifest(m.Name(), m.TimeRange(), m.Resolution, errors.New("corrupt"))}
 			require.True(t, MayBelongToCorrupt(corrupt, file), file)
 			require.False(t, MayBelongToCorrupt(corrupt, path.Join(file, "../../period=2026-12-03/x.parquet")), file)

@@ -22,6 +22,7 @@ func TestShardCount(t *testing.T) {
 		want      int
 	}{
 		{name: "small day", inputs: 12, labelSets: 3000, samples: 1000 * gpu, hours: 24, want: 1},
+		// Samples are scaled to a whole day, so the next three cases all have the rate of 100,000 GPUs.
 		{name: "copies of three ingesters", inputs: 3, labelSets: 270_000, samples: 100_000 * gpu, hours: 2, want: 16},
 		{name: "shares of 12 ingesters", inputs: 12, labelSets: 70_000, samples: 25_000 * gpu, hours: 2, want: 16},
 		{name: "large day", inputs: 12, labelSets: 270_000, samples: 100_000 * gpu, hours: 24, want: 16},

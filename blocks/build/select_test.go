@@ -31,7 +31,7 @@ func TestSelectInAnyOrder(t *testing.T) {
 	)
 	valueAt := func(series, i int) float64 {
 		if i%200 == 0 {
-			return float64(series) + 1./3 // stored in a second file
+			return float64(series) + 1./3 // Not a decimal, so the series is split between two data files.
 		}
 		return float64(series*numSamples + i)
 	}
@@ -45,6 +45,7 @@ func TestSelectInAnyOrder(t *testing.T) {
 	m, dir := mustWrite(t, dayInput(createTSDBBlock(t, all)))
 
 	req := scantest.Request("tenant", from, from+24*hour, block.MetricSelector("m")...)
+	// The samples are read after the streams have ended.
 	req.Retain = true
 	src := scan.Blocks{Reader: newDirReader(dir), Ranges: scan.FullRanges([]*block.Manifest{m})}
 	sel, err := src.Scan(t.Context(), req)
@@ -53,6 +54,7 @@ func TestSelectInAnyOrder(t *testing.T) {
 
 	var readers sync.WaitGroup
 	for seed := range uint64(3) {
+		// Each element is one series, with a Copy for each data file that has samples of it.
 		var selected [][]source.Copy
 		for join := source.NewJoin(sel.Streams(t.Context(), source.IDRange{})); join.Next(); {
 			selected = append(selected, slices.Clone(join.Copies))

@@ -66,7 +66,8 @@ func toPoints(s realdata.Series) (points []promql.FPoint) {
 	return points
 }
 
-// A metric's scale is chosen from the first samples of some series. Series that it does not fit must remain decimals.
+// A metric's scale (its number of decimal places) is chosen from the first samples of some series. A series that needs
+// more places must get a larger scale, rather than be stored as doubles.
 func TestSeriesScale(t *testing.T) {
 	var want []realdata.Series
 	var all []testSeries
@@ -82,7 +83,7 @@ func TestSeriesScale(t *testing.T) {
 	}
 	m, dir := mustWrite(t, dayInput(createTSDBBlock(t, all)))
 	requireSameSamples(t, m, dir, want)
-	require.Len(t, m.Data, 3) // One file per scale.
+	require.Len(t, m.Data, 3) // One file per scale: 0, 1 and 3 decimal places.
 	for _, f := range m.Data {
 		require.NotContains(t, f.Name, "double")
 	}

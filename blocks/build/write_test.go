@@ -124,6 +124,8 @@ func readBack(t testing.TB, m *block.Manifest, dir, metric string) map[string][]
 		if err != nil {
 			t.Fatal(err)
 		}
+		// A section holds one metric, and these are small enough to have one part. A run is the consecutive rows of one
+		// series, and run.Row is the row of its labels in the series table.
 		parts, _ := f.Section(metric)
 		require.Len(t, parts, 1)
 		runs, err := f.ReadRuns(r, &parts[0], nil)
@@ -215,6 +217,7 @@ func TestWriteLossless(t *testing.T) {
 	}
 
 	m, dir := mustWrite(t, deduplicated(dayInput(blocks...), "replica"))
+	// Label sets exclude the metric name, so all metrics share the same 30.
 	if m.LabelSets != 30 || m.Samples == 0 {
 		t.Errorf("got %d label sets and %d samples, want 30 label sets and some samples", m.LabelSets, m.Samples)
 	}

@@ -73,7 +73,7 @@ func TestRoundsOfANewReader(t *testing.T) {
 	mustCommit(t, writer, make([]Commit, lastCommit-commitsSoFar)...)
 
 	synctest.Test(t, func(t *testing.T) {
-		// Each request takes one tick of the simulated clock, which thus counts those that follow each other.
+		// Each request takes one simulated second, so the elapsed time counts the sequential round trips.
 		slow := hookedBucket{Bucket: mem, before: func(string) error {
 			time.Sleep(time.Second)
 			return nil
@@ -83,7 +83,7 @@ func TestRoundsOfANewReader(t *testing.T) {
 		require.NoError(t, err)
 		require.Len(t, l.Raw, blocks)
 		require.Equal(t, writer.Known("t").Blocks, l.Version.Blocks)
-		// Two listings, one round of commits, and two rounds of manifests.
+		// Two listings, one round of commits, and two rounds for the 850 manifests, as maxConcurrentReads is 512.
 		require.EqualValues(t, 5, time.Since(start)/time.Second)
 	})
 }
@@ -132,6 +132,7 @@ func TestLoadAfterLongPause(t *testing.T) {
 func TestCorruption(t *testing.T) {
 	mem := objstore.NewInMemBucket()
 	m := publishDay(t, New(mem), 0)
+	// Load would otherwise fall back to the manifest's backup.
 	require.NoError(t, mem.Delete(t.Context(), backupName(m.Name())))
 	want, err := New(mem).Load(t.Context(), "t", Listing{})
 	require.NoError(t, err)
@@ -194,6 +195,7 @@ func TestDamage(t *testing.T) {
 				require.ErrorIs(t, err, ErrDamaged)
 			}
 
+			// Reset starts a new epoch, which both processes accept, whatever commits they have seen.
 			last, err := LastCommit(ctx, mem, "t")
 			require.NoError(t, err)
 			want, err := New(mem).Reset(ctx, "t", last, Version{}, KindCreate, "")

@@ -150,8 +150,8 @@ func uploadFiles(t *testing.T, cat *catalog.Catalog, i int) *block.Manifest {
 	return m
 }
 
-// TestRoundsOfANewReader counts calls of the bucket, so each of those must be a single HTTP request. A truncated
-// response must still not be taken for damage.
+// TestRoundsOfANewReader in catalog_test.go counts calls of the bucket. This test checks that each call is a single
+// HTTP request, and that a truncated response is nevertheless not mistaken for damage.
 func TestStoresReadEachObjectWithOneRequest(t *testing.T) {
 	const (
 		blocks   = 3
@@ -187,7 +187,7 @@ func TestStoresReadEachObjectWithOneRequest(t *testing.T) {
 	}
 }
 
-// Only damage can be repaired. Any other error would stop a restore or a rebuild.
+// An empty object must be reported as damage, which a restore or a rebuild repairs. Any other error would stop them.
 func TestStoresReportEmptyObjectsAsDamage(t *testing.T) {
 	onEachStore(t, func(t *testing.T, c storeConfig) {
 		ctx := t.Context()
@@ -230,6 +230,7 @@ func TestStoresAcceptSixtyUploadsAtOnce(t *testing.T) {
 		v, err := c.open(t).Read(t.Context(), "a")
 		require.NoError(t, err)
 		require.ElementsMatch(t, catalog.Refs(blocks...), v.Blocks)
+		// One more commit has created the tenant.
 		require.EqualValues(t, 1+len(blocks), v.Number)
 	})
 }

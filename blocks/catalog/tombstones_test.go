@@ -19,7 +19,7 @@ func deletionOf(id int64, selector string) Operation {
 	}
 }
 
-// A selector that does not compile shows whether anything has tried to.
+// The selector has an invalid regular expression, so Load fails if and only if it compiles the selector.
 func TestOnlyActiveDeletionsAreCompiled(t *testing.T) {
 	bkt := objstore.NewInMemBucket()
 	op := deletionOf(1, `{a=~"("}`)

@@ -37,6 +37,8 @@ func TestNearlySimultaneousScrapesCauseNoFalseReset(t *testing.T) {
 	run([3]float64{0, 5.9, 10.8})
 }
 
+// a fails at 300s and b at 600s, and each successor reads 1 less at nearly the same time. Avoiding a decrease may cost
+// one sample, so a gap can be two intervals of 20s plus the offset between the replicas.
 func TestFailoverCausesNoFalseReset(t *testing.T) {
 	at := func(offset, v float64) []sample {
 		return generate(offset, 1000, 20, func(at float64) float64 { return v + 6*math.Floor((at-offset)/20) })
@@ -66,6 +68,7 @@ func TestStaggeredResetCountedOnce(t *testing.T) {
 		got := deduplicate(t, newReplicas(t, in...)...)
 		increase, resets := counterStats(got)
 		require.Equal(t, 1, resets, format(got))
+		// a alone increases by 100, and b by 110. A false reset would add about 47,000.
 		require.GreaterOrEqual(t, increase, 60.0, format(got))
 		require.LessOrEqual(t, increase, 250.0, format(got))
 	}
@@ -216,6 +219,7 @@ func TestStaleMarkerDuringFailover(t *testing.T) {
 	}
 
 	// The marker is withheld while the other replica's next sample may still arrive.
+	// A sample is overdue after 1.5 scrape intervals, which for a is at 52.5s.
 	a, b := points("0 15 30"), points("7 22 37:S")
 	require.Equal(t, "0:1 15:1 30:1 ", format(deduplicateAt(t, 50_000, newReplicas(t, a, b)...)))
 	require.Equal(t, "7:1 22:1 ", format(deduplicateAt(t, 50_000, newReplicas(t, b, a)...)))
@@ -246,6 +250,7 @@ func TestFailoverContinuity(t *testing.T) {
 		for _, in := range [][]dedup.Replica{newReplicas(t, a, b), newReplicas(t, b, a)} {
 			got := deduplicate(t, in...)
 			require.LessOrEqual(t, maxGap(got), 30.0, format(got))
+			// 600s at one scrape per 30s are about 20 samples, over which the value grows by 1 per second.
 			require.InDelta(t, 20, len(got), 1, format(got))
 			increase, resets := counterStats(got)
 			require.Zero(t, resets)
@@ -315,7 +320,7 @@ func TestUpPrefersSuccessfulScrape(t *testing.T) {
 		got := dedupUp(30000, in...)
 		require.Zero(t, zeros(got), format(slices.DeleteFunc(got, func(x sample) bool { return x.v != 0 })))
 		require.InDelta(t, 2000, len(got), 2)
-		require.LessOrEqual(t, maxGap(got), 23.0)
+		require.LessOrEqual(t, maxGap(got), 23.0) // A switch may add the offset of 7s or 8s to an interval of 15s.
 	}
 
 	// If all replicas report the target as down, every zero is kept.

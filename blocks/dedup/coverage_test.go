@@ -71,7 +71,8 @@ func TestIntermittentReplicas(t *testing.T) {
 }
 
 // unambiguousHours returns the hours in which a replica starts with two consecutive scrapes, and no replica has two
-// similar gaps in a row. In other hours, outages may be indistinguishable from a long scrape interval.
+// similar gaps within three steps. In other hours, outages may be indistinguishable from a long scrape interval,
+// because estimateInterval looks at three steps, and takes them as regular if they differ by at most a factor of 1.5.
 func unambiguousHours(interval int64, replicas ...[]sample) map[int64]bool {
 	hours, periodic := map[int64]bool{}, map[int64]bool{}
 	for _, in := range replicas {

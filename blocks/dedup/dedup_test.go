@@ -84,6 +84,7 @@ func TestScrapeIntervals(t *testing.T) {
 		a = without(a, 50*interval, 60*interval)
 		got := deduplicate(t, newReplicas(t, a, b)...)
 		require.LessOrEqual(t, maxGap(got), interval*1.001, "interval %g", interval)
+		// b fills a's gap. The replicas are out of phase, so each switch can add or drop a sample.
 		require.InDelta(t, 200, len(got), 2, "interval %g", interval)
 	}
 }
@@ -95,11 +96,13 @@ func TestShorterIntervalPreferred(t *testing.T) {
 	// The slower replica is used only during an outage.
 	got := deduplicate(t, newReplicas(t, slow, without(fast, 1000, 1200))...)
 	require.LessOrEqual(t, maxGap(got), 30.0)
+	// This gap is shorter than the slower replica's interval, and causes no switch.
 	got = deduplicate(t, newReplicas(t, slow, without(fast, 1000, 1010))...)
 	requireSamples(t, without(fast, 1000, 1010), got)
 }
 
 func TestIntervalChange(t *testing.T) {
+	// The scrape interval is 5s until 1000, 30s until 3000, and then 5s again. A gap may be as long as one of each.
 	change := func(offset float64) []sample {
 		all := append(generate(offset, 1000, 5, linear), generate(1000+4*offset, 3000, 30, linear)...)
 		return append(all, generate(3000+offset, 4000, 5, linear)...)
@@ -118,10 +121,13 @@ func TestIntervalChange(t *testing.T) {
 
 	// One replica is reconfigured before the other.
 	lagging := append(generate(2, 1300, 5, linear), generate(1308, 3000, 30, linear)...)
+	// a[:260] has 200 samples at 5s and 60 at 30s, so it ends at 2770, before lagging does.
 	got = deduplicate(t, newReplicas(t, a[:260], lagging)...)
 	require.LessOrEqual(t, maxGap(got), 35.0)
 }
 
+// At a switch, a lower value of a counter would look like a reset. That of a gauge is harmless, and must not be
+// dropped.
 func TestGaugeDecreaseAtSwitch(t *testing.T) {
 	noise := func(at float64) float64 { return 600 + 30*math.Sin(at*at) }
 	a := generate(0, 1000, 15, noise)
@@ -134,6 +140,7 @@ func TestGaugeDecreaseAtSwitch(t *testing.T) {
 }
 
 // An idle GPU reads 35 degrees with an occasional 36, which resembles a slow counter.
+// a ends on a blip at 3000, where b takes over. Wherever b's samples end (now), the switch must leave no gap.
 func TestNearConstantGauge(t *testing.T) {
 	start := 7200.0 * 10
 	for _, blip := range []float64{36, 0} {
@@ -218,6 +225,7 @@ func TestSyntheticStartTimestamps(t *testing.T) {
 func TestResetHintClearedAtSwitch(t *testing.T) {
 	a, b := latencies(0, 600, 15), latencies(7, 600, 15)
 	got := deduplicate(t, newReplicas(t, a[:20], b[10:])...) // got[20] is the first sample from b
+	// 20 samples of a, up to 285, and 21 of b, from 292 to 592.
 	require.Len(t, got, 41)
 	require.Equal(t, histogram.NotCounterReset, got[19].h.CounterResetHint)
 	require.Equal(t, histogram.UnknownCounterReset, got[20].h.CounterResetHint)

@@ -203,6 +203,7 @@ func requireSameInBulk(t testing.TB, want []sample, in dedup.Series) {
 	for i, r := range in.Replicas {
 		in.Replicas[i].Samples = frugal{r.Samples}
 	}
+	// The zero Spans needs all samples, and the other one the first 200s of every 1000s.
 	for _, needed := range []samples.Spans{{}, {Origin: -1e12, Period: 1_000_000, Length: 200_000}} {
 		part := samples.Iterator{Floats: samples.Floats{Needed: needed}}
 		require.NoError(t, in.AppendFloats(&part.Floats, math.MinInt64, math.MaxInt64, samples.All))
@@ -212,6 +213,7 @@ func requireSameInBulk(t testing.TB, want []sample, in dedup.Series) {
 }
 
 // frugal is a samples.Reader of floats that follows the hint samples.Floats.NeededValues.
+// It returns 0 for each value that is not needed, so the result is wrong if deduplication relies on such a value.
 type frugal struct{ chunkenc.Iterable }
 
 func (frugal) HasHistograms() bool { return false }

@@ -40,6 +40,7 @@ type target struct {
 func newTarget(rng *rand.Rand, k kind, base int64) *target {
 	const seconds = 4 * 3600
 	p := &target{kind: k, from: base, to: base + seconds*1000, refreshInterval: []int64{1000, 5000, 30000}[rng.IntN(3)]}
+	// Schedule a restart about every two hours, but at least two minutes apart. Half of them follow an outage.
 	for at := int64(0); ; {
 		at += int64(120+rng.ExpFloat64()*7200) * 1000
 		if at >= seconds*1000-120_000 || k == gauge {
@@ -58,6 +59,7 @@ func newTarget(rng *rand.Rand, k kind, base int64) *target {
 	case nativeHistogram:
 		p.genHistogram(rng, seconds)
 	}
+	// Forget the scheduled resets that restartsAt has skipped.
 	p.resets = slices.DeleteFunc(p.resets, func(r int64) bool { return !p.decreasesAt(int((r - p.from) / 1000)) })
 	return p
 }
@@ -191,6 +193,7 @@ func (c scraper) scrape(rng *rand.Rand, p *target) (all []sample, failed int) {
 			continue
 		}
 
+		// value is a time: the moment whose value the scrape returns.
 		value := at
 		if c.maxDelay > 0 {
 			value += rng.Int64N(c.maxDelay)
@@ -235,6 +238,7 @@ type scenario struct {
 // ms.
 func newScenario(seed uint64, k kind, skew int64) *scenario {
 	rng := rand.New(rand.NewPCG(seed, uint64(k)))
+	// Start at a random second of a 2h block range, so that the range's boundaries fall anywhere in the scenario.
 	const window = 2 * 3600 * 1000
 	base := int64(200_000)*window + rng.Int64N(window)/1000*1000
 	s := &scenario{skew: skew, target: newTarget(rng, k, base)}

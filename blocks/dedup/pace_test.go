@@ -24,12 +24,15 @@ func (p *paced) Iterator(chunkenc.Iterator) chunkenc.Iterator {
 	return p.samples.Iterator(nil)
 }
 
+// A pace summarizes how steadily a replica was scraped. It allows a shortcut, in which only the first replica is read.
+// The result must be the same as without it.
 func TestPaceChangesNoResult(t *testing.T) {
 	skipped, needed := 0, 0
 	for seed := range 4 * seeds() {
 		s := newScenario(seed, counter, 0)
 		rng := rand.New(rand.NewPCG(seed, 9))
 		if seed%2 == 0 {
+			// The baseline comes from a scraper that never fails.
 			s.replicas[0] = s.baseline
 		}
 		if seed%4 == 0 { // The first replica is healthy, but slower.
@@ -90,6 +93,7 @@ func TestPaceOfNearlySteadyReplicas(t *testing.T) {
 			if rng.IntN(8) == 0 {
 				step = interval * (70 + rng.Int64N(60)) / 100
 			}
+			// The steps of a steady replica differ by at most a tenth, so up to a ninth falls on both sides of that.
 			jitter := 1 + rng.Int64N(step/9)
 			var scraped []sample
 			pace := dedup.EmptyPace()
@@ -112,5 +116,6 @@ func TestPaceOfNearlySteadyReplicas(t *testing.T) {
 			shortcuts++
 		}
 	}
+	// The comparison proves nothing unless a fair number of the cases take the shortcut.
 	require.Greater(t, shortcuts, 500)
 }

@@ -58,6 +58,7 @@ func (s *scenario) compare(out []sample) deviation {
 		d.resets = math.Abs(float64(resets - trueResets))
 		d.increase = math.Abs(increase-trueIncrease) / (s.maxRate * float64(max(s.interval, s.refreshInterval)) / 1000)
 	}
+	// An input sample that is far from every output sample means that a replica could have filled a gap.
 	for _, in := range s.replicas {
 		for _, x := range withoutStaleMarkers(in) {
 			if x.t > s.to-2*s.interval {

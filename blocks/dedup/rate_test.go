@@ -56,6 +56,8 @@ const hour = 3600.0
 
 func steadyCounter(at float64) float64 { return 10 * at }
 
+// If one HA replica has every scrape, the rates are exactly those of that replica, whatever the other one misses and
+// whichever comes first. Times are in seconds, and the replicas scrape every 15 s, offset seconds apart.
 func TestRatesMatchHealthyReplica(t *testing.T) {
 	from, to := 100*hour, 101*hour-15
 	offsets := []float64{7.5, 0.001, 1.5, 3, 10, 14}

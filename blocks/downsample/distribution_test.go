@@ -12,6 +12,7 @@ import (
 )
 
 // Rounding never changes how a value compares with a three-digit threshold, even for the adjacent floats.
+// Other values move to the midpoint of two thresholds, such as 100.01 to 100.5, so the error is at most 0.5%.
 func TestRoundingKeepsSideOfThreshold(t *testing.T) {
 	rng := rand.New(rand.NewPCG(1, 2))
 	for range 20_000 {
@@ -90,6 +91,7 @@ func TestDistributionMinutes(t *testing.T) {
 		{"between two steps", []int64{10, 25, -40}, []string{"2 0 0"}},
 		{"missed scrape", []int64{10, 130, -190}, []string{"2 3 0"}},
 		{"no stale marker", []int64{10, 25}, []string{"2 5 0"}},
+		// The midnight row counts the sample and the step at 0s. The other row gets the steps from 60s to 240s.
 		{"at midnight", []int64{0}, []string{"1 1 0", "0 4 0"}},
 		{"late start", []int64{130, -190}, []string{"0 0 3", "1 1 0"}},
 		{"only a marker", []int64{-10}, []string{"0 0 1"}},

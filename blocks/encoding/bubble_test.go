@@ -9,7 +9,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Other packages write and read blocks in synctest bubbles. The process dies if a codec takes a channel out of one.
+// Other packages write and read blocks in synctest bubbles. Using a channel outside the bubble that created it is
+// fatal, so the shared codecs must not keep one. Each size below reuses them in a new bubble.
 func TestCodecsOutliveSynctestBubbles(t *testing.T) {
 	runtime.GC() // Two cycles empty the pools.
 	runtime.GC()

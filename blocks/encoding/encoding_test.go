@@ -60,6 +60,7 @@ func TestDetectScale(t *testing.T) {
 		{"too many decimal places", mostly(math.Pi), FloatScale},
 		{"under a third inexact", mostly(0.7, slices.Repeat([]float64{inexact}, 400)...), 1},
 		{"over a third inexact", mostly(0.7, slices.Repeat([]float64{inexact}, 600)...), FloatScale},
+		// A decimal has at most 18 digits, the precision of Parquet's 64-bit DECIMAL.
 		{"18 digits", mostly(1e17), 0},
 		{"too many digits", mostly(1e19), FloatScale},
 	} {
@@ -443,6 +444,8 @@ type section struct {
 }
 
 // readSection returns the runs of all parts, or nil if the file lacks the metric.
+// A section holds the rows of one metric, and its index is divided into parts of up to partSeries series. A run
+// describes the consecutive rows of one series, and starts where the previous run ends.
 func readSection(f *File, r io.ReaderAt, metric string) (*section, error) {
 	parts, _ := f.Section(metric)
 	if len(parts) == 0 {

@@ -55,6 +55,7 @@ func TestShards(t *testing.T) {
 		require.True(t, Shard{}.Contains(gpu))
 		nodes[index(gpu, 16)]++
 		thirds[index(gpu, 3)]++
+		// Series without a node are spread by namespace, even though they all come from one target.
 		pods[index(id("cluster", "c", "instance", "kube-state-metrics:8080", "namespace", name), 16)]++
 	}
 	for i := range nodes {

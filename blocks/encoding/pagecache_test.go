@@ -56,6 +56,7 @@ func TestReadsInAnyOrder(t *testing.T) {
 				cursor = f.ReadOnce().Cursor(r)
 			}
 			for range 500 {
+				// A random walk that drifts forward: about a third of the jumps go back.
 				first = min(max(0, first+rng.IntN(2*jump)-jump*2/3), len(all)-1)
 				n := min(rng.IntN(2*jump), len(all)-first)
 				got, err := cursor.Read(Value, nil, int64(first), int64(n))

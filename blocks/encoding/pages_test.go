@@ -16,7 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Both decoders must read every delta layout at every bit width, from any position.
+// parquet-go's decoder and pageDecoder must read every layout of DELTA_BINARY_PACKED at every bit width.
 func TestDeltaLayouts(t *testing.T) {
 	rng := rand.New(rand.NewPCG(9, 10))
 	ascending := 0
@@ -43,9 +43,12 @@ func TestDeltaLayouts(t *testing.T) {
 			}
 		}
 	}
+	// appendAscending declines values that often decrease. Check that it took a fair share of the 65*7*4 inputs.
 	require.Greater(t, ascending, 500)
 }
 
+// checkDeltaPage decodes page with both decoders. pageDecoder yields the first value alone, from the page's header, and
+// then batches of deltaBlockSize values, of which the first skip are skipped.
 func checkDeltaPage(t *testing.T, page []byte, want []int64, skip int) {
 	t.Helper()
 	got, err := parquet.DeltaBinaryPacked.DecodeInt64(nil, page)
@@ -157,7 +160,8 @@ func testMixedEncodings(t *testing.T, scale int, other format.Encoding) {
 	}
 }
 
-// See numericWriter.onlyDictionaryPages.
+// requireDictionaryPagesFirst checks that no column chunk switches from another encoding to its dictionary, which Spark
+// would misread; see numericWriter.onlyDictionaryPages.
 func requireDictionaryPagesFirst(t *testing.T, f *File, data []byte) {
 	for group := range f.file.RowGroups() {
 		pages, err := f.pageLocations(bytes.NewReader(data), group, f.indexes.numeric[Value])
@@ -216,6 +220,7 @@ func TestCorruptionIsDetected(t *testing.T) {
 	for _, start := range starts {
 		for bit := range int64(8 * min(32, chunk.OffsetIndexLength)) {
 			data[start+bit/8] ^= 1 << (bit % 8)
+			// Drop the cached offset index, so that the damaged bytes are read.
 			f.offsetIndexes[0][f.indexes.numeric[Value]].Store(nil)
 			cursor.Reset(f, r)
 			if got, err := cursor.Read(Value, nil, 0, f.numRows()); err != nil {
@@ -226,6 +231,7 @@ func TestCorruptionIsDetected(t *testing.T) {
 			data[start+bit/8] ^= 1 << (bit % 8)
 		}
 	}
+	// Up to 5*256 bits were flipped. Some flips are harmless, so this is only a loose bound.
 	require.Greater(t, detected, 500)
 }
 

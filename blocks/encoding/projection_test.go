@@ -13,6 +13,7 @@ import (
 )
 
 // instants holds the bits of each value, by instant and row.
+// An instant is one of a day's five-minute marks, numbered 0 to 288. A row stands for a series.
 type instants [encoding.LastInstant + 1]map[uint32]uint64
 
 func TestProjectionRoundTrip(t *testing.T) {
@@ -39,6 +40,7 @@ func TestProjectionRoundTrip(t *testing.T) {
 	for metric, next := range metrics {
 		want[metric] = &instants{}
 		for row := uint32(0); row < 300; row += 1 + rng.Uint32N(3) {
+			// A series lasts about 100 instants, clipped to the day, and skips the next instant one time in five.
 			from := rng.IntN(encoding.LastInstant+50) - 50
 			for i := max(0, from); i <= min(from+100, encoding.LastInstant); i += 1 + rng.IntN(5)/4 {
 				if want[metric][i] == nil {
@@ -86,6 +88,7 @@ func readInstants(t *testing.T, rng *rand.Rand, r *bytes.Reader, index encoding.
 			for _, i := range inPage {
 				series, values, err := page.Append(i, base, nil, nil)
 				require.NoError(t, err, fmt.Sprint("instant ", i))
+				// Append numbers the part's series from base. rows maps them back to the rows that were written.
 				for k, n := range series {
 					if got[i] == nil {
 						got[i] = map[uint32]uint64{}

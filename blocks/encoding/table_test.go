@@ -16,7 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// The table has several row groups, indexes of one, two and three bytes, and rows without labels.
+// The table has three row groups, dictionary indexes of one, two and three bytes, and rows without labels.
 func TestTableOfIrregularLabels(t *testing.T) {
 	rng := rand.New(rand.NewPCG(1, 2))
 	b := labels.NewScratchBuilder(0)
@@ -31,6 +31,7 @@ func TestTableOfIrregularLabels(t *testing.T) {
 			ls[name] = fmt.Sprint(rng.Int())
 			names[name] = true
 		}
+		// This raises the distinct values of a full row group to about 9 × 8,192, too many for indexes of two bytes.
 		if row%2 == 0 {
 			for i := range 8 {
 				name := fmt.Sprint("common", i)
@@ -90,6 +91,7 @@ func TestTableOfIrregularLabels(t *testing.T) {
 func TestCorruptTable(t *testing.T) {
 	var file bytes.Buffer
 	require.NoError(t, WriteTable(&file, []ID{{1, 1}, {1, 2}}, []string{"a", "b"}, func(row int) (labels.Labels, error) {
+		// The values of b are too long to be inlined in the metadata, so bits of its index get flipped too.
 		return labels.FromStrings("a", "x", "b", strings.Repeat(fmt.Sprint(row), maxInlineBytes)), nil
 	}))
 	read := func(data []byte) (string, error) {

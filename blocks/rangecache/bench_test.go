@@ -13,6 +13,7 @@ import (
 	"github.com/varvedb/varve/pkg/bucket"
 )
 
+// A Reader bypasses its cache for a filesystem bucket, so the kind of bucket decides where the bytes come from.
 func BenchmarkReadAt(b *testing.B) {
 	const size = 64 << 20
 	fsBucket, err := bucket.OpenDir(b.TempDir())

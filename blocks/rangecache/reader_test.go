@@ -97,6 +97,7 @@ func TestReadAtRandomRanges(t *testing.T) {
 	config := "type: FILESYSTEM\nprefix: some/where\nconfig: {directory: " + t.TempDir() + "}"
 	fsBucket, err := bucket.Open(t.Context(), []byte(config))
 	require.NoError(t, err)
+	// A filesystem bucket is read directly, so its cache directory must never be created.
 	unused := filepath.Join(t.TempDir(), "unused")
 	t.Cleanup(func() { require.NoDirExists(t, unused) })
 	content := randomBytes(9*segment + 12_345)
@@ -180,6 +181,7 @@ func TestBucketFaults(t *testing.T) {
 				if faults.Add(1) > 2 {
 					return false
 				}
+				// The Reader fetches whole segments, so this is the correct response to the read below.
 				fault(w, r, s.content[segment:])
 				return true
 			})
@@ -254,6 +256,8 @@ func TestCacheSurvivesRestart(t *testing.T) {
 	require.Zero(t, s.checkRead(0, len(s.content)))
 }
 
+// Each case damages one or both of two cached segments, which one GET fetches again. Offset segment+70_000 lies in the
+// second segment, and offset 100 in the first record of the index.
 func TestCacheCorruption(t *testing.T) {
 	for desc, corrupt := range map[string]func(t *testing.T, segments, index *os.File){
 		"bit flip in segment": func(t *testing.T, segments, _ *os.File) {

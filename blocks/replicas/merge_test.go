@@ -152,6 +152,7 @@ func TestMergeIdenticalChunks(t *testing.T) {
 	for _, c := range r.chunks {
 		weights = append(weights, c.Weight)
 	}
+	// Identical chunks are kept once, with the number of their replicas as the weight.
 	// Sorted by time, the chunks are [1, 2] of a and b, [3, 3] of the third replica, and [3, 4] of a and b.
 	require.Equal(t, []int{2, 1, 2}, weights)
 	require.Equal(t, []point{{1, 1}, {2, 2}, {3, 3}, {4, 4}}, readPoints(t, r.Iterator(nil)))

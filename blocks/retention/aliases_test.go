@@ -20,7 +20,9 @@ func TestWithAliases(t *testing.T) {
 		require.NoError(t, err)
 		return rules.WithAliases(table)
 	}
-	// Each case lists the series that are kept and destroyed after 10 days.
+	// Each case lists the series that are kept and destroyed after 10 days. A series follows the first rule that
+	// matches it, and is kept if none does. Rules are matched both with and without aliases, and the longer retention
+	// wins.
 	for _, c := range []struct{ name, rules, kept, destroyed string }{
 		{name: "alias extends retention", rules: `old raw forever; {} raw 5d`, kept: `old new`, destroyed: `other`},
 		{

@@ -61,6 +61,7 @@ func TestExpired(t *testing.T) {
 			if c.manifest == raw {
 				require.False(t, hides(f, "x", "b"), "raw samples of job b must be retained forever")
 			}
+			// Deletable differs from Expired only for the days of a monthly block.
 			f = rules.Deletable(period, c.manifest, now)
 			require.Equal(t, c.wantExpired, hides(f, "x", "a"))
 		})

@@ -34,6 +34,8 @@ func TestParse(t *testing.T) {
 	}
 }
 
+// The old syntax had a period for each resolution, of which the longest becomes the downsampled period. Parse rejects
+// it with advice, and ParseRecorded, which reads catalogs and backups, translates it.
 func TestOldSyntaxIsTranslated(t *testing.T) {
 	for _, c := range []struct{ name, text, want string }{
 		{"1h is longest", `up{a="1h 2y, }"} raw 7d,5m 30d, 1h 1y`, `up{a="1h 2y, }"} raw 7d, downsampled 1y`},
@@ -52,6 +54,7 @@ func TestOldSyntaxIsTranslated(t *testing.T) {
 	}
 }
 
+// want says whether the configured rules mean the same as those that a catalog has recorded.
 func TestAsRecorded(t *testing.T) {
 	for _, c := range []struct {
 		name, configured, recorded string
@@ -64,6 +67,7 @@ func TestAsRecorded(t *testing.T) {
 		{"other downsampled period", `up raw 7d, downsampled 30d`, `up raw 7d, 5m 30d, 1h 1y`, false},
 		{"other selector", `1y`, `up raw 1y`, false},
 		{"exception removed", `1y`, `up raw 2y; {} raw 1y`, false},
+		// The first matching rule applies, so up{a="1"} would go from 1y to 7d.
 		{"exception to a later rule removed", `{a="1"} raw 7d; 1y`, `up raw 1y; {a="1"} raw 7d; {} raw 1y`, false},
 		{"unknown syntax", `1y`, `{} raw 1y, 1d 1y`, false},
 	} {
@@ -89,6 +93,7 @@ func TestParseMetricName(t *testing.T) {
 	}
 }
 
+// The first matching rule applies, so a rule is unreachable if an earlier one matches all of its series.
 func TestValidate(t *testing.T) {
 	for _, c := range []struct{ name, selectors, wantErr string }{
 		{

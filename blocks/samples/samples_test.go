@@ -36,7 +36,7 @@ func randomChunk(t testing.TB, rng *rand.Rand) (chunkenc.Chunk, *samples.Floats)
 	step := int64(15_000)
 	v := 0.
 	start := rng.Int64N(2) * 12345
-	calm := 1 + rng.IntN(100)
+	calm := 1 + rng.IntN(100) // the higher, the more rarely the step and the value change
 	restarts := rng.IntN(8) == 0
 	for range rng.IntN(200) {
 		if rng.IntN(calm) == 0 {
@@ -78,6 +78,7 @@ func TestAppendXOR2(t *testing.T) {
 		// The buffer already has a sample, which must stay.
 		got := &samples.Floats{Times: []int64{1}, Values: []int64{2}}
 		require.NoError(t, samples.Append(got, c, mint, maxt, limit))
+		// Append may return more samples than the limit.
 		require.GreaterOrEqual(t, got.Len()-1, min(limit, len(want)))
 		require.Equal(t, slices.Concat([][3]int64{{1, 2, 0}}, want[:got.Len()-1]), rows(got))
 	}
@@ -88,7 +89,7 @@ func TestTruncatedXOR2(t *testing.T) {
 	for range 100 {
 		c, all := randomChunk(t, rng)
 		if all.Len() > 0 && all.StartAt(0) != all.StartAt(all.Len()-1) {
-			continue // decoded by Prometheus, which does not always notice
+			continue // changing start timestamps are decoded by Prometheus, which does not always notice truncation
 		}
 		b := c.Bytes()
 		for n := range len(b) - 1 { // the last byte may be unused
@@ -171,6 +172,7 @@ func TestMerge(t *testing.T) {
 }
 
 // The first list has the values 1 and 2, at times 10 and 20. Only the value at 10 is needed.
+// A reader may return 0 in place of an unneeded value, but never in place of a stale marker.
 func TestMergeWithOmittedValues(t *testing.T) {
 	stale := int64(value.StaleNaN)
 	for _, c := range []struct {
@@ -198,6 +200,7 @@ func TestIterator(t *testing.T) {
 		it.Add(10*ts, float64(ts), ts%2)
 	}
 	it.Rewind()
+	// Seek never moves backward, so each of these ends at the sample at 10.
 	for _, seek := range []int64{1, 0, 10} {
 		require.Equal(t, chunkenc.ValFloat, it.Seek(seek))
 		ts, v := it.At()

@@ -90,7 +90,7 @@ func (d *countingDir) At(ctx context.Context, name string, size int64) io.Reader
 }
 
 func (d *countingDir) Prefetch(_ context.Context, name string, _, from, to int64) error {
-	if strings.Contains(name, "/series/") { // Small data files are fetched whole.
+	if strings.Contains(name, "/series/") { // Count only series tables, because small data files are fetched whole.
 		d.bytes.Add(to - from)
 	}
 	return nil
@@ -122,7 +122,8 @@ func (s oneSample) matches(matchers []*labels.Matcher) bool {
 	return true
 }
 
-// Lookups return the right answer, and read only a small part of the series tables for it.
+// Lookups return the right answer, and read only a small part of the series tables, the files that hold the labels of a
+// block.
 func TestLookupsUnderChurn(t *testing.T) {
 	dir := &countingDir{Dir: scan.Dir(t.TempDir())}
 	var all churn

@@ -21,7 +21,8 @@ import (
 	"github.com/varvedb/varve/pkg/budget"
 )
 
-// writeSharded writes a day of newChurn in four shards.
+// writeSharded writes a day of newChurn in four shards. Each pod of newChurn yields 30 series of the metric gpu, and 10
+// of the metric host, which alone has the label disk.
 func writeSharded(t *testing.T, dir string, from int64, all churn) *block.Manifest {
 	var sources []build.FloatSource
 	for i := range uint32(4) {
@@ -67,7 +68,9 @@ func TestLargePartialSelection(t *testing.T) {
 func TestLargeSelection(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	first, second := newChurn(0, 3000), newChurn(day, 60) // The second has both large and small fragments.
+	// A fragment (one metric in one file) is deferred beyond 512 series; see maxListedSeries. The first day is far above
+	// that limit. The second averages 30 * 60 / 4 = 450 gpu series per shard, and has fragments of both kinds.
+	first, second := newChurn(0, 3000), newChurn(day, 60)
 	blocks := []*block.Manifest{writeSharded(t, dir, 0, first), writeSharded(t, dir, day, second)}
 	src := scan.Blocks{Reader: scan.NewReader(scan.Dir(dir), 1<<30, nil)}
 	for _, m := range blocks {

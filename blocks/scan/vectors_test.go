@@ -36,8 +36,9 @@ func (d allDay) EachSeries(metric string, f func(encoding.ID, uint32, *downsampl
 	})
 }
 
-// The first day has so many values that its projection has several parts, and the second has the same series in two
-// shards. Their samples at midnight must find them across both.
+// A projection holds the value of each series at each five-minute instant of a day, up to and including the next
+// midnight. The first day has so many values that its projection has several parts, and the second day has two shards.
+// At midnight, each series of the first day must still be matched with its sample in the second.
 func TestVectorsAcrossPartsAndShards(t *testing.T) {
 	// 30 * 520 series with 289 instants exceed the 4 << 20 values of a part; see encoding.NewProjectionWriter.
 	const pods = 520 // 30 nodes have the metric
@@ -75,8 +76,10 @@ func TestVectorsAcrossPartsAndShards(t *testing.T) {
 		}
 		return counts
 	}
+	// Keys are "team=value". Each of the four teams has a quarter of a node's pods, and the selector drops team 0.
 	const perNode, continued = pods / 4, 13 // the nodes up to "n2" are n0, n1, n10 to n19, and n2
 	require.Equal(t, map[string]int{"1=1": 30 * perNode, "2=2": 30 * perNode, "3=3": 30 * perNode}, counts(100))
+	// At midnight, a series that continues has the second day's value. The others keep that of 1 ms earlier.
 	const next, ended = continued * perNode, (30 - continued) * perNode
 	want := map[string]int{"1=11": next, "2=12": next, "3=13": next, "1=1": ended, "2=2": ended, "3=3": ended}
 	require.Equal(t, want, counts(encoding.LastInstant))

@@ -132,6 +132,7 @@ func TestSourcesAgree(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			sources := openSources(t, c.identity.Renames != nil, c.haReplicas...)
+			// A nil selector matches all series.
 			req := source.Request{Selectors: [][]*labels.Matcher{nil}, End: math.MaxInt64, Identity: c.identity}
 			want := list(t, sources["local"], req)
 			require.Len(t, want, 2*numNodes*len(c.haReplicas))
@@ -139,6 +140,7 @@ func TestSourcesAgree(t *testing.T) {
 			require.Len(t, distinct, len(want)/c.perID)
 
 			for name, scan := range sources {
+				// A count of 0 means no sharding.
 				for _, count := range []uint32{0, 1, 3, 16} {
 					var got []stored
 					for index := range max(1, count) {

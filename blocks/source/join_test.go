@@ -51,6 +51,7 @@ func TestJoin(t *testing.T) {
 					b := &Batch{Metric: metric, From: from, Done: func() { done[index]++ }}
 					for _, n := range part {
 						id := encoding.ID{Locality: n / 2, Hash: n % 2}
+						// Row carries the number of the batch, so that each copy shows where it came from.
 						b.Refs = append(b.Refs, Ref{ID: id, Row: index})
 						want = append(want, entry{metric, id, from, index})
 					}
@@ -84,6 +85,7 @@ func TestJoinStopsAtError(t *testing.T) {
 	batch := &Batch{Refs: []Ref{{ID: encoding.ID{Hash: 1}}, {ID: encoding.ID{Hash: 2}}}}
 	errBroken := errors.New("broken")
 	join := NewJoin([]Stream{streamOf(errBroken, batch), streamOf(nil, batch)})
+	// Series 1 is complete. Series 2 ends its batch, so the join must read on, and meets the error.
 	require.True(t, join.Next())
 	require.False(t, join.Next())
 	require.False(t, join.Next())

@@ -256,7 +256,7 @@ func TestMaxBlockListAge(t *testing.T) {
 	require.Positive(t, env.metric("varve_bucket_store_sync_failures_total"))
 
 	bkt.fail.Store(false)
-	env.advance(time.Minute)
+	env.advance(time.Minute) // The store caches a sync error for retryAfter.
 	env.requireSamples(0, blockRange, samplesPerBlock)
 }
 
@@ -301,7 +301,7 @@ func TestSyncResumesAfterFailure(t *testing.T) {
 		require.Equal(t, series.Unavailable, series.KindOf(err))
 		require.ErrorIs(t, err, errDown)
 		require.Less(t, attempts, 50, "the sync is not making progress")
-		env.advance(time.Minute)
+		env.advance(time.Minute) // The store caches a sync error for retryAfter.
 	}
 	require.GreaterOrEqual(t, attempts, 2, "five manifests at two per sync must take two failed attempts")
 }
@@ -332,7 +332,7 @@ func TestSyncOutlivesCanceledQuery(t *testing.T) {
 	blocked := &gatedBucket{Bucket: bkt, entered: make(chan struct{}), open: make(chan struct{})}
 	env := newTestEnv(t, blocked, nil)
 	buildtest.Upload(t, bkt, testTenant, blocktest.Write(t, appendBlock(0)))
-	clear(bkt.lists)
+	clear(bkt.lists) // The upload has listed the catalog too.
 	ctx, cancel := context.WithCancel(t.Context())
 	errc := make(chan error, 1)
 	go func() {
@@ -365,7 +365,7 @@ func TestBackgroundSyncSkipsEmptyTenants(t *testing.T) {
 	bkt := &faultyBucket{Bucket: objstore.NewInMemBucket()}
 	env := newTestEnv(t, bkt, func(c *Config) { c.maxTenants = 10 })
 	env.upload(testTenant, 0)
-	clear(bkt.lists)
+	clear(bkt.lists) // The upload has listed the catalog too.
 	env.requireSamples(0, blockRange, samplesPerBlock)
 	query := func(name string) {
 		t.Helper()
@@ -382,7 +382,7 @@ func TestBackgroundSyncSkipsEmptyTenants(t *testing.T) {
 	require.Equal(t, 1, bkt.listings("unknown-999"))
 	require.Equal(t, 2, bkt.listings(testTenant), "want one listing for the query and one for the background sync")
 
-	env.advance(time.Minute + time.Second)
+	env.advance(time.Minute + time.Second) // Just over Config.SyncInterval.
 	query("unknown-999")
 	require.Equal(t, 2, bkt.listings("unknown-999"), "a query must reload a stale block list")
 

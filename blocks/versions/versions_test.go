@@ -9,6 +9,7 @@ import (
 
 // changedBy returns those of the 48 hours around the epoch whose versions f changes.
 func changedBy(l *Log, f func()) (hours []int64) {
+	// The arguments are Unix milliseconds: -1 and 0 are on different days, which have the hours -24 to 23.
 	before, _ := ForDays(-1, 0)
 	after, _ := ForDays(-1, 0)
 	l.AddTo(before)

@@ -29,12 +29,13 @@ func TestAdvertiseWithWildcardListener(t *testing.T) {
 	}
 }
 
+// Private addresses are preferred to others, and then those of the default routes.
 func TestChooseAddress(t *testing.T) {
 	t.Parallel()
 	for _, c := range []struct {
 		name   string
-		v4, v6 string
-		addrs  []string
+		v4, v6 string   // Source addresses of the default routes; empty without a route.
+		addrs  []string // Addresses of the host's interfaces.
 		want   string
 	}{
 		{

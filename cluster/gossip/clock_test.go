@@ -31,6 +31,7 @@ func TestMedianClockOffset(t *testing.T) {
 			require.Equal(t, test.want, medianOffset(offsets, len(offsets)))
 		})
 	}
+	// The median of 0 and 15m would hide a skewed local clock, so a sole measurement among several peers is used as is.
 	require.Equal(t, 15*m, medianOffset([]time.Duration{15 * m}, 2), "only one of two peers measured")
 }
 

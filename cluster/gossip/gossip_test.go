@@ -62,6 +62,7 @@ func (tc *testCluster) startWith(name string, log *slog.Logger, change func(*Con
 	g, err := Start(c, log, nil, time.Now)
 	require.NoError(tc.t, err)
 	if c.Self.State == Active {
+		// Among processes with the same name, peers prefer one that has claimed it.
 		g.ClaimName()
 	}
 	if tc.seed == "" {
@@ -99,6 +100,7 @@ func summarize(s *Membership) (text string) {
 	return text
 }
 
+// alive returns the condition that exactly the named members are alive.
 func alive(names ...string) func(*Membership) bool {
 	return func(s *Membership) bool {
 		n := 0
@@ -137,6 +139,7 @@ func TestJoinAndUpdate(t *testing.T) {
 	require.NoError(t, b.Update(func(s *Meta) {
 		s.Held = held
 		s.State = Leaving
+		// Update must ignore a change of the name.
 		s.Name = "other"
 	}))
 	for _, g := range []*Gossip{a, c} {
@@ -491,6 +494,7 @@ func TestInvalidMetadata(t *testing.T) {
 	t.Parallel()
 	tc := &testCluster{t: t}
 	a := tc.start("a", nil)
+	// The last one is well-formed, but names another member than the node does.
 	for _, meta := range [][]byte{nil, {1}, bytes.Repeat([]byte{7}, 400), (&Meta{Name: "b"}).encode()} {
 		n := node(&Meta{Name: "z"})
 		n.Meta = meta

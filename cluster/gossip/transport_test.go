@@ -49,6 +49,7 @@ func TestReplayWithOtherVersion(t *testing.T) {
 		return conn
 	}
 	response, _ := io.ReadAll(send("tcp", []byte{0})) // The connection may be reset.
+	// An encrypted message has a GCM tag of 16 bytes. A TLS alert is shorter.
 	require.Less(t, len(response), 16, "a stranger must not get an encrypted message")
 
 	block, err := aes.NewCipher(a.cfg.Secret.GossipKeys[0])
@@ -80,6 +81,8 @@ func TestStreamsNeedClientCertificate(t *testing.T) {
 // FuzzPorts checks that no input to the UDP and TCP ports crashes a member or adds another.
 func FuzzPorts(f *testing.F) {
 	a := (&testCluster{t: f}).start("a", withSecrets(f, randomSecret()))
+	// The long seeds are packets of encryption versions 0 and 1. The short ones are streams that start with
+	// memberlist's message types ping (0) and encrypt (10).
 	for _, msg := range [][]byte{{0}, make([]byte, 64), append([]byte{1}, make([]byte, 64)...), {10, 0, 0, 0, 1, 0}} {
 		msg, err := memberlist.AddLabelHeaderToPacket(msg, a.cfg.Cluster)
 		require.NoError(f, err)

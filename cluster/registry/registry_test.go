@@ -86,7 +86,7 @@ func TestRemoveIfKeepsConcurrentWrite(t *testing.T) {
 		require.NoError(t, err)
 		if bkt.remaining >= 0 { // RemoveIf finished before the hook ran, so every position has been tested.
 			require.True(t, removed)
-			require.Greater(t, call, 3)
+			require.Greater(t, call, 3) // RemoveIf at least lists twice, reads and deletes.
 			return
 		}
 		e, err := Read(t.Context(), bkt.Bucket, "a")
@@ -148,11 +148,13 @@ func TestCorruptEntries(t *testing.T) {
 	ctx := context.Background()
 	object := objectName("x", time.Now())
 	for _, content := range []string{
+		// Invalid JSON; slots that are absent, too short or not hex; and a name that differs from the object's.
 		"", "{", `{"name":"x"}`, `{"name":"x","held":"00"}`, `{"name":"x","held":"zz"}`,
 		`{"name":"y","held":"` + strings.Repeat("00", 128) + `"}`,
 	} {
 		bkt := objstore.NewInMemBucket()
 		require.NoError(t, bkt.Upload(ctx, object, strings.NewReader(content)))
+		// A leftover temporary file must not count as an entry.
 		require.NoError(t, bkt.Upload(ctx, object+".tmp", strings.NewReader(content)))
 		got, err := NewReader(bkt).List(ctx)
 		require.NoError(t, err)

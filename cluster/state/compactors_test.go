@@ -11,6 +11,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
+// Active compactors own the jobs. The active ingesters, a and b, take over once no compactor has been alive for more
+// than RestartTimeout. Until then, nobody owns a job. A starting compactor owns none, but restarts that timeout.
 func TestCompactors(t *testing.T) {
 	const (
 		ingesters = "member a\nmember b\nmember dead dead=0\nmember leaving state=leaving\n"
@@ -50,6 +52,7 @@ func TestCompactors(t *testing.T) {
 				owners := map[string]bool{}
 				for job := range 100 {
 					for _, m := range in.Gossip.Members {
+						// Rank 0 is the owner of the job.
 						if rank, _ := s.Compactors.Rank(fmt.Sprint(job), m.Name); rank == 0 {
 							owners[m.Name] = true
 						}

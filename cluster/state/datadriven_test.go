@@ -22,6 +22,10 @@ import (
 //
 //	member NAME [state=S] [roles=R] [dead=T] [started=T] [held=SLOTS] [owns=SLOTS] [fresh] [data-loss] [read-only]
 //	entry NAME [cluster=ID] [written=T] [held=SLOTS] [lost=SLOTS] [lost-at=T] [joining] [has-compactor]
+//	foreign NAME
+//
+// A member is known from gossip, and an entry from the registry in the bucket. A foreign ingester has been rejected
+// because it uses another bucket.
 //
 // Times are offsets from noon and default to 0. Members are live, active ingesters by default. The restart timeout is
 // 10 minutes, and the local member is "self" in cluster "prod".

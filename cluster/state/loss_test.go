@@ -42,6 +42,8 @@ func TestPendingUploaders(t *testing.T) {
 	}
 }
 
+// An abandoned ingester ("dead") loses all of its slots as of its last registry write, and any other only its Lost
+// slots as of LostAt. A marker is no ingester, but a warning that its Held slots may have only one replica left.
 func TestLosses(t *testing.T) {
 	ingesters := []registry.Entry{
 		{Name: "dead", Held: slots.Of(1), Lost: slots.Of(2), LostAt: noon, Written: noon.Add(time.Second)},

@@ -17,6 +17,7 @@ func TestLostRanges(t *testing.T) {
 			Name: name, Lost: slots.Of(s...), Watermark: from, LostWatermark: from, LostAt: time.UnixMilli(to),
 		}
 	}
+	// forgotten returns the marker (a second registry entry) that /cluster/forget adds for an ingester.
 	forgotten := func(e registry.Entry) registry.Entry {
 		e.Name += registry.MarkerSuffix
 		e.UnderReplicated = true
@@ -29,18 +30,20 @@ func TestLostRanges(t *testing.T) {
 	a := lost("a", 10, 50, 1)
 	b := lost("b", 20, 60, 1)
 	c := lost("c", 30, 70, 1)
+	// gone is abandoned, so it has lost all that it held, from its watermark of 0 until after noon.
 	gone := registry.Entry{Name: "gone", Held: slots.Of(1), Written: noon}
 	// These two know only one of their watermarks. The other one, 20, then counts; see Entry.KnownWatermark.
 	corrupt := b
 	joining := b
 	corrupt.LostWatermark = 0
 	joining.Watermark = 0
+	// The marker of a host crash has no lost slots, so it does not count as a second loss.
 	crashed := registry.Entry{Name: "b" + registry.MarkerSuffix, UnderReplicated: true, Held: slots.Of(1)}
 	for _, tc := range []struct {
 		name       string
 		entries    []registry.Entry
 		want       [][2]int64
-		unrecorded bool
+		unrecorded bool // The losses imply a range that no record in the registry covers yet.
 	}{
 		{name: "one disk", entries: []registry.Entry{a}},
 		{name: "one disk, twice", entries: []registry.Entry{a, forgotten(a)}},

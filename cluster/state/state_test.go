@@ -21,6 +21,7 @@ func ingesterMember(name string, alive bool, st gossip.State, since time.Time) g
 	return gossip.Member{Meta: meta, Alive: alive, Since: since}
 }
 
+// The output follows the input once that has been stable for 10 seconds.
 func TestDebouncer(t *testing.T) {
 	d := Debouncer{}
 	at := func(second int, input bool) bool {
@@ -39,6 +40,7 @@ func TestDebouncer(t *testing.T) {
 	require.False(t, at(51, false))
 }
 
+// A former owner keeps its slots for HandoverPeriod, 30 seconds inclusive, after the time in its Ownership.
 func TestHandoverPeriod(t *testing.T) {
 	start := time.Unix(1_000_000, 0)
 	owned := map[string]slots.Set{"b": slots.Of(1), "c": slots.Of(2)}
@@ -58,6 +60,7 @@ func TestHandoverPeriod(t *testing.T) {
 func TestUnwritableWithout(t *testing.T) {
 	member := func(name string) slots.Member { return slots.Member{Name: name, Host: name} }
 	members := []slots.Member{member("a"), member("b"), member("c")}
+	// The last argument is the replication factor. A write needs a majority of that many owners.
 	require.Zero(t, UnwritableWithout(members, "a", 3))
 	members[1].Down = true
 	require.Equal(t, slots.Count, UnwritableWithout(members, "a", 3))
@@ -125,6 +128,7 @@ func TestCountDistributors(t *testing.T) {
 			members: []gossip.Member{member(both, false, gossip.Active, time.Minute), active},
 			want:    1,
 		},
+		// A member that was declared dead less than suspectPeriod ago still counts.
 		{name: "suspect", members: []gossip.Member{member(both, false, gossip.Active, time.Second), active}, want: 2},
 		{
 			name: "starting or leaving",
@@ -199,6 +203,7 @@ func TestQueriers(t *testing.T) {
 		querier("self", func(m *gossip.Member) { m.GRPC = "" }),
 		querier("starting", func(m *gossip.Member) { m.State = gossip.Starting }),
 	}}
+	// The local querier needs no gRPC server. The others must be alive, active, serving and of the same version.
 	require.Equal(t, []gossip.Member{s.Members[0], s.Members[5]}, Queriers(s, "self"))
 	require.Empty(t, Queriers(s, "ingester"))
 }

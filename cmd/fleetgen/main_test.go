@@ -161,7 +161,8 @@ func TestLoadOrdering(t *testing.T) {
 	require.Len(t, totals, 1, "every configuration must send the same samples")
 }
 
-// The failed request makes one sender back off. The other must wait for it at the end of the window.
+// The failed request makes one sender back off. The other must wait for it at the end of the window, which spans
+// maxSkew of sample time.
 func TestLoadWaitsForSlowSender(t *testing.T) {
 	s, url := newStore(t, failRequests(map[int]int{3: 503}))
 	r := runLoad(t.Context(), t, url, "--from", "-1h", "--to", "now", "--interval=1m", "--only-gpus", "--concurrency=2")
@@ -296,6 +297,7 @@ func discover(t *testing.T, url string) (groups []targetGroup) {
 }
 
 func TestServeDiscovery(t *testing.T) {
+	// Without failures, rollouts and churn, every target is up whenever the test runs.
 	base := startServe(t, "--nodes", "20", "--failures", "0", "--rollouts", "0", "--churn=0", "--host-series", "20")
 	jobs := map[string]int{}
 	for _, g := range discover(t, base+"/sd") {

@@ -59,9 +59,8 @@ func (s *simulation) replay(command, file string, from, to time.Time, args ...st
 	return out.String(), err
 }
 
-// requireBackfill backfills days from the first one on, and checks their outcomes, which are separated by spaces. It
-// passes --replace if a day is to be replaced.
-// first is a number for pastDay.
+// requireBackfill backfills one day for each of the space-separated outcomes, starting at pastDay(first), and checks
+// that the command reports them. It passes --replace if any outcome is "replaced".
 func (s *simulation) requireBackfill(file string, first int, outcomes string, args ...string) string {
 	s.t.Helper()
 	want := strings.Fields(outcomes)
@@ -287,6 +286,7 @@ func TestBackfillReplacesOnlyItsSeries(t *testing.T) {
 	want := others()
 	s.requireBackfill(rule("count by (i) (in)"), 0, "replaced replaced replaced")
 	s.compactFully()
+	// The HA pair counts as one series, at each of the 3 * 1440 steps.
 	s.requireValues("4320", total, pastDay(4))
 
 	s.requireBackfill(rule("2 * count(in)"), 0, "replaced replaced replaced")
@@ -325,6 +325,7 @@ func TestBackfillResumesAfterCrash(t *testing.T) {
 			require.Greater(t, n, int64(8))
 			break
 		}
+		// Resume with the first day that the output does not report as done.
 		_, err = s.replay("backfill", file, pastDay(strings.Count(out, "replaced")), pastDay(2), "--replace")
 		require.NoError(t, err)
 		require.Equal(t, "2880", s.values(fmt.Sprintf(`count_over_time(r{version="%d"}[3d])`, n), pastDay(2)))
@@ -349,6 +350,7 @@ func TestConcurrentBackfills(t *testing.T) {
 	}))
 	s.requireBackfill(ruleFile("a", "vector(3)"), 0, "replaced")
 	s.compactFully()
+	// s commits last, so its a = 3 wins. It does not record b, so the other process's b = 2 stays.
 	s.requireValues("4320", "sum_over_time(a[3d])", pastDay(2))
 	s.requireValues("2880", "sum_over_time(b[3d])", pastDay(2))
 }
@@ -360,6 +362,7 @@ func TestBackfillAndRetention(t *testing.T) {
 	s.requireBackfill(ruleFile("r", `label_replace(in > bool 0, "old", "true", "", "")`, "b", "brief > bool 0"), 0,
 		"replaced")
 	s.compactFully() // Raw samples do not expire on a day whose backfill can be undone.
+	// This retention rule keeps raw samples for one day, and aggregates for 1000.
 	s.rules = []modelRule{{selector("brief"), day, 1000 * day}}
 	s.restart()
 	s.setTime(s.now.Add(time.Hour))
@@ -477,6 +480,8 @@ func (s *simulation) doctor() string {
 	return out.String()
 }
 
+// The GPU model is the built-in group that records the varve:* series. An import normally has it recomputed. In each of
+// these cases that could lose results, so they must stay until an operator replaces them.
 func TestGPUModelKeepsWhatItCannotReproduce(t *testing.T) {
 	t.Parallel()
 	from, to := pastDay(7).Add(time.Hour), pastDay(7).Add(2*time.Hour)
@@ -548,6 +553,7 @@ func TestBackfillReplacesResultsInIngesters(t *testing.T) {
 		s.restart()
 	}
 	for range 2 {
+		// The backfill stops before now minus the query offset of one minute, which leaves 59 steps of the hour.
 		s.requireValues("59", "sum_over_time(r[1d])", simulationStart)
 		require.NoError(t, s.server.ingester.Flush(t.Context()))
 		s.requireValues("59", "sum_over_time(r[1d])", simulationStart)
@@ -716,6 +722,7 @@ func TestBackfillKeepsSeriesOfOtherSchedules(t *testing.T) {
 	}
 	s.importSeries(stored...)
 	s.requireBackfill(ruleFile("r", "in"), 7, "added")
+	// Both imported series must still be visible at a minute at which only one has a sample.
 	require.Equal(t, "2", s.values("count(r)", minute(5)))
 
 	// A rule with a typo replaces nothing, even if another one records its name.
@@ -742,6 +749,7 @@ func TestRuleAndBacklogOfHAPairAreBothKept(t *testing.T) {
 	}
 	require.Equal(t, []string{"load"}, slices.Compact(s.storedMetrics(8, 0)), "other raw samples must expire")
 	end := pastDay(9).Add(-time.Second)
+	// These are the two HA replicas, and the rule with its interval of 30s.
 	require.Equal(t, "1440 1440 2880", s.values("sort(count_over_time(load[1d]))", end, "dedup", "false"))
 	require.Equal(t, "1440 1440", s.values(`count_over_time(load{prometheus_replica=~".+"}[1d])`, end))
 	s.requireValues("2880", "count_over_time(load[3d])", pastDay(10))

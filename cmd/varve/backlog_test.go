@@ -28,6 +28,7 @@ func TestBacklogReachesCacheAndAggregates(t *testing.T) {
 	upload()
 	s.mustSend(s.now.Add(-time.Hour), s.now, 1, "__name__", "watchdog")
 	p := panel{query: "sum(count_over_time(m[1h]))", span: 3*day - 2*time.Hour, step: time.Hour, end: to.Add(-time.Hour)}
+	// refresh also checks that the response is the same with and without the results cache.
 	before := s.refresh(p)
 	require.Positive(t, s.cachedSteps(func() { s.refresh(p) }))
 

@@ -33,6 +33,7 @@ func TestBacktestReport(t *testing.T) {
 	s.importSeries(
 		pastSeries{`hot{node="a"}`, at(1), at(2)}, pastSeries{`hot{node="b"}`, at(23.5), at(24.5)},
 		pastSeries{`hot{node="c"}`, at(5), at(5.05)}, pastSeries{`hot{node="d"}`, at(47), at(48)})
+	// pastDay(0) is 2100-01-18.
 	incidents := writeConfig(t, `start,end,node
 2100-01-18T01:30:00Z,,a
 2100-01-18T05:00:00Z,2100-01-18T06:00:00Z,c

@@ -61,11 +61,15 @@ func (s *simulation) requireBill(month string, want map[string]float64) {
 	require.Equal(s.t, totals, costs("months", "team", "cost"), month)
 }
 
+// Closing a month stores its bill as a statement, which fixes its prices. Later changes to the month's ledger (the
+// recorded GPU time) are billed as corrections in the next open month. All usage is in month 0, and month 3 is the
+// current one.
 func TestClosedMonths(t *testing.T) {
 	t.Parallel()
 	type bill = map[string]float64
 	start := time.Date(simulationStart.Year(), simulationStart.Month()-3, 1, 0, 0, 0, 0, time.UTC)
 	month := func(n int) string { return start.AddDate(0, n, 0).Format("2006-01") }
+	// At first, the only price is for another GPU model.
 	prices := writeConfig(t, "- {from: 2000-01-01, model: other, price: 1}")
 	s := newSimulation(t, 0, append(slices.Clip(gpuModelFlags), "--capacity.prices-file="+prices)...)
 	setPrice := func(perMinute int) {
@@ -180,6 +184,7 @@ func TestClosedMonths(t *testing.T) {
 		s.mustAdmin("undo", url.Values{"id": {fmt.Sprint(s.logged(catalog.KindDeletion)[0].ID)}})
 	}
 
+	// Retention changes no bill either, whether it removes all raw samples or all data of team b.
 	for _, rule := range []modelRule{{selector(`{__name__=~".+"}`), day, 1000 * day}, {selector(`{team="b"}`), day, day}} {
 		s.rules = []modelRule{rule}
 		s.restart()

@@ -52,6 +52,7 @@ func TestBucketLsAndInspect(t *testing.T) {
 	require.EqualValues(t, 480, rows[0].Samples)
 	require.Equal(t, []int{4, 2}, []int{rows[0].Series, rows[0].LabelSets})
 
+	// The table has a header and a row for each metric.
 	require.Len(t, tableLines(runBucket("inspect")), 3)
 	require.Len(t, tableLines(runBucket("inspect", "--tenant=acme", "--top=1")), 2)
 	require.Regexp(t, `^2026-12-20 up 2 240 \d+ B \d`, tableLines(runBucket("inspect", "--tenant=acme", "--metric=up"))[1])
@@ -130,6 +131,7 @@ func TestBucketVerify(t *testing.T) {
 
 	files, err := filepath.Glob(filepath.Join(dir, "bucket/__varve__/blocks/acme/resolution=raw/*series/*/*.parquet"))
 	require.NoError(t, err)
+	// Damage two files, to check that verify goes on after the first problem.
 	for _, name := range []string{files[0], files[len(files)-1]} {
 		content, err := os.ReadFile(name)
 		require.NoError(t, err)
@@ -180,6 +182,7 @@ func TestBucketResolutions(t *testing.T) {
 	// Each of the two replicas has three rows, because its sample at 14:00 belongs to the hour that ends then.
 	require.Regexp(t, `^2026-10 up 2 6 `, runBucket("inspect", "--resolution=1h", "--time=2026-10-20", "--metric=up")[1])
 
+	// October 1 has no samples, but selects the monthly block: a header, and the rows of up, temperature and junk.
 	require.Len(t, runBucket("inspect", "--resolution=1h", "--time=2026-10-01"), 4)
 	require.Equal(t, "PERIOD METRIC SERIES ROWS BYTES B/ROW", runBucket("inspect", "--resolution=1h")[0])
 }

@@ -62,6 +62,7 @@ func (s *simulation) load(p panel, header ...string) string {
 	for _, r := range body.Data.Result {
 		lines = append(lines, fmt.Sprint(r.Metric))
 		for _, point := range r.Values {
+			// Rounding to 32 bits hides differences in the order of summation.
 			v, err := strconv.ParseFloat(point[1].(string), 32)
 			require.NoError(s.t, err)
 			lines = append(lines, fmt.Sprint(time.UnixMilli(int64(point[0].(float64)*1000)).UTC(), v))
@@ -295,6 +296,7 @@ func TestCacheInvalidation(t *testing.T) {
 			}
 			// Finish the ingester's background work, which would also invalidate steps.
 			require.NoError(t, s.server.ingester.Flush(t.Context()))
+			// Only the cases that have advanced the clock are past the ingester's local retention.
 			if s.now.After(simulationStart) {
 				s.waitUntilUploadsAreDeleted()
 			}
@@ -309,6 +311,7 @@ func TestCacheInvalidation(t *testing.T) {
 			}
 			before := s.refresh(p)
 			// A new block list or a TSDB that is still closing may invalidate the first results.
+			// Wait until about half of the panel's 201 or 241 steps come from the cache.
 			for attempts := 0; s.cachedSteps(func() { s.refresh(p) }) <= 100; attempts++ {
 				require.Less(t, attempts, 10, "the steps are not cached")
 			}
@@ -345,6 +348,7 @@ func TestDashboardRefreshEvaluatesOnlyNewSteps(t *testing.T) {
 	}
 	s.refresh(p)
 
+	// A late sample of any metric invalidates the steps around its hour, but most of the day's 1440 stay cached.
 	s.mustSend(s.now.Add(-100*time.Minute), s.now.Add(-99*time.Minute), 1, "__name__", "lagging")
 	require.Greater(t, s.cachedSteps(func() { s.refresh(p) }), 1440*8/10)
 
@@ -379,6 +383,7 @@ func TestCacheKeepsAnnotationsBetweenSteps(t *testing.T) {
 	require.NotZero(t, s.cachedSteps(func() { require.Contains(t, s.refresh(p), "its alias y") }))
 }
 
+// The cache defaults to 1/32 of --memory.limit, and may be at most a quarter of it.
 func TestCacheSizeFlag(t *testing.T) {
 	for arg, want := range map[string]int64{
 		"--log.level=info":          32 << 20,

@@ -27,6 +27,8 @@ func TestClientConnectionErrors(t *testing.T) {
 	require.NoError(t, err)
 }
 
+// Each address lacks a scheme or has an unescaped /, # or ? in its password. url.Parse then finds no password to
+// redact.
 func TestMalformedURLsDoNotRevealPasswords(t *testing.T) {
 	for _, address := range []string{
 		"https://admin:CANARY/CANARY@127.0.0.1:1", "http://admin:/CANARY@127.0.0.1:1", "admin:CANARY@127.0.0.1:1",

@@ -78,6 +78,7 @@ func TestClockAheadPostponesNothing(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
+			// With an idle timeout, a jump of the clock could upload and close the head.
 			s := newSimulation(t, 0, "--ingester.idle-timeout=0s")
 			from := pastDay(9)
 			to := from.Add(10 * time.Minute)

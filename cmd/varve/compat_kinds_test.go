@@ -211,7 +211,7 @@ func checkFixtureIngester(s *simulation) {
 	require.Empty(s.t, s.server.lostRanges())
 	require.Contains(s.t, s.mustGet("/api/v1/query_exemplars?query=chunked"), `{"trace_id":"abc"},"value":"90"`)
 
-	rejected := fixtureEnd.Add(-100_000 * time.Minute).UnixMilli()
+	rejected := fixtureEnd.Add(-100_000 * time.Minute).UnixMilli() // The fixture's sample of too_old.
 	want := ingester.Tally{Samples: 1, MinTime: rejected, MaxTime: rejected}
 	require.Equal(s.t, want, s.server.ingester.TooOld(modelTenant).Tally)
 
@@ -229,11 +229,13 @@ func checkFixtureTSDBBlock(s *simulation) {
 	s.removeFiles("installation.json")
 	s.removeFiles(fixtureTenantDir + "/shipped.json")
 	s.start()
+	// The value is the sample's age in minutes; see sendAged.
 	require.Equal(s.t, "256", s.values("sum_over_time(recent[1h] offset 4h)", fixtureEnd))
 }
 
 func checkFixtureClock(s *simulation) {
-	// The saved time reveals the jump, so a sample after it does not make those before it too old.
+	// The clock jumps by 30 days, which the saved time reveals. The out-of-order window of 7 days thus still counts
+	// from about fixtureEnd, despite a newer sample. The ages below are in minutes before fixtureEnd.
 	s.setTime(fixtureEnd.Add(30 * day))
 	s.start()
 	s.sendSeries(pastSeries{"ahead", s.now.Add(-time.Minute), s.now})
@@ -292,6 +294,7 @@ func checkFixtureLastCommit(s *simulation) {
 }
 
 func checkFixtureStartTimestamps(s *simulation) {
+	// The counter only rises, so only its start timestamps show the reset; see sendRestartedCounter.
 	const resets = "resets(restarted_total[1m])"
 	s.serveFlags = []string{"--query.start-timestamps"}
 	s.start()
@@ -310,6 +313,7 @@ func checkFixtureBlocks(s *simulation) {
 	s.removeFiles(fixtureBlocks + "/resolution=raw/samples/*/period=2100-01-10")
 	s.removeFiles(fixtureBlocks + "/resolution=raw/histograms/period=2100-01-10")
 	s.start()
+	// monthly has a sample per minute for two hours, and hist for one. decimal cycles through 0, 0.25, 0.5 and 0.75.
 	require.Equal(s.t, "120", s.values("count_over_time(monthly[2d])", fixtureMonthly.Add(2*day)))
 	require.Equal(s.t, "0.5", s.values("quantile_over_time(0.6, decimal[40d])", fixtureDay.Add(day)))
 	require.Equal(s.t, "60", s.values("count_over_time(hist[1d])", fixtureDay.Add(day)))
@@ -327,6 +331,7 @@ func checkFixtureDisposable(s *simulation) {
 	// Queries must not fall back to the originals.
 	s.removeFiles(fixtureBlocks + "/resolution=raw/uncompacted_samples")
 	s.start()
+	// After deduplication, each of four nodes has one sample per minute.
 	require.Equal(s.t, "120", s.values("sum(count_over_time(paired[30m]))", fixtureOpenRange.Add(time.Hour)))
 }
 

@@ -23,7 +23,8 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// remoteFixture has what a single process with a local bucket does not write:
+// remoteFixture holds files of an earlier release, which this build must still read. It covers what a single process
+// with a local bucket does not write:
 //
 //	single, single-bucket  a single process on S3, which was restored from backup and has reported a loss
 //	member, member-bucket  the only member of a cluster on S3
@@ -127,6 +128,7 @@ func newFixtureSingle(t *testing.T, root string, s3 *blocktest.S3) *simulation {
 	return s
 }
 
+// requireRestored checks for the hour of samples, one per minute, that writeFixtureSingle has imported.
 func (s *simulation) requireRestored() {
 	require.Equal(s.t, "60", s.values("count_over_time(restored[1d])", fixtureDay.Add(day)))
 }
@@ -160,8 +162,9 @@ func TestFixtureOfSingleProcessOnS3(t *testing.T) {
 		require.False(t, s.server.probe.mayBeCopy, "the heartbeats on the disk and in the bucket agree")
 		require.Equal(t, []series.LostRange{fixtureLoss()}, s.server.lostRanges())
 		s.requireRestored()
+		// The query was served from the range cache in the fixture.
 		require.Contains(t, s.mustGet("/metrics"), "varve_range_cache_fetches_total 0")
-		// Only restored-from.json lets it continue the backups of another installation.
+		// The backup is of another installation. Only the fixture's restored-from.json allows this one to add to it.
 		s.mustBucket("backup", filepath.Join(root, "backup"), s3Flag(t, s3))
 	})
 	t.Run("a new disk inherits the loss", func(t *testing.T) {
@@ -176,6 +179,7 @@ func TestFixtureOfSingleProcessOnS3(t *testing.T) {
 		file := filepath.Join(s.dir, "installation.json")
 		diverged := strings.Replace(string(contentOf(t, file)), `"nonce":"`, `"nonce":"other`, 1)
 		require.NoError(t, os.WriteFile(file, []byte(diverged), 0o666))
+		// A suspected copy waits for three intervals, to see whether the original is still running.
 		s.serveFlags = append(s.serveFlags, "--ingester.heartbeat-interval=100ms")
 		s.start()
 		require.True(t, s.server.probe.mayBeCopy)
@@ -193,7 +197,7 @@ func TestFixtureOfClusterMember(t *testing.T) {
 	require.NoError(t, announced.UnmarshalText(contentOf(t, root, "member", "announced-slots")))
 	require.Equal(t, slots.All(), announced)
 
-	// A member that missed its registration or its disk generation would report a loss.
+	// A member that failed to read its registration or its disk generation from the fixture would report a loss.
 	runFixtureMember(t, root, s3, fixtureEnd.Add(time.Minute))
 	after, err := registry.NewReader(s3).List(t.Context())
 	require.NoError(t, err)

@@ -75,6 +75,7 @@ func TestReadsFixtures(t *testing.T) {
 			s.requireFixtureAlert()
 			_, body := s.server.request(t, http.MethodGet, "/api/v1/metadata?metric=recent", "")
 			require.Contains(t, body, "Only on disk.")
+			// The fixture has a pending deletion of hidden, which is undone below. The series has a sample each minute.
 			s.requireValues("", "count_over_time(hidden[1d])", fixtureDay.Add(day))
 
 			// This release must also be able to carry on with the data.

@@ -59,6 +59,8 @@ func writeArchive(t *testing.T, dir, destDir string) {
 	require.NoError(t, file.Close())
 }
 
+// TestWriteFixture archives a data directory that later releases must be able to read. The expectations for its content
+// are in compat_test.go and compat_kinds_test.go.
 func TestWriteFixture(t *testing.T) {
 	skipUnlessWritingFixtures(t)
 	s := newStoppedSimulation(t, 0)
@@ -85,6 +87,7 @@ func (s *simulation) writeFixturePredecessor() {
 	s.start()
 	s.importSeries(pastSeries{"predecessor", fixtureDay, fixtureDay.Add(time.Hour)})
 	s.mustAdmin("delete_tenant", url.Values{"tenant": {modelTenant}})
+	// Pass the default undo window of 7 days.
 	s.compactFor(8*day, day, day)
 }
 
@@ -205,6 +208,7 @@ func (s *simulation) writeFixtureHead() {
 	s.sendRestartedCounter(41 * time.Minute)
 	s.waitForFile(fixtureTenantDir + "/too-old.json")
 
+	// The removal of the current checkpoint shows that the next one is complete.
 	previous := slices.Max(s.files(fixtureHead + "/*.checkpoint"))
 	s.setTime(fixtureEnd) // A checkpoint is now overdue.
 	require.Eventually(s.t, func() bool {
@@ -287,6 +291,7 @@ func (s *simulation) importFixtureDay() {
 					storage.AppendV2Options{})
 				require.NoError(s.t, err)
 			}
+			// Downsampling keeps the raw samples near the end of each interval; see downsample.Resolution.
 			for n := int64(0); i == 59 && n < 6; n++ { // Boundary samples, in the last 30 seconds of an hour.
 				_, err := app.Append(0, labels.FromStrings("__name__", "frequent"), 0, at+n*5000, float64(n), nil, nil,
 					storage.AppendV2Options{})

@@ -78,6 +78,7 @@ func TestUsageErrors(t *testing.T) {
 		{"from", "bucket restore dir --from=2026-11-01", "use --start$"},
 		{"to", "bucket restore dir --to=2026-11-30", "use --end, where a date means the start"},
 		{"day", "bucket inspect --day=2026-11-30", "use --time$"},
+		// These get no advice, because the command has no --format=json.
 		{"no successor", "version --json", "unknown flag --json$"},
 		{"no such format", "export --json dir", "unknown flag --json$"},
 		{"CSV of a report", "capacity --format=csv", "requires --table"},

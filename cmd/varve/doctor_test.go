@@ -135,6 +135,7 @@ func TestDoctorOnConventions(t *testing.T) {
 		{fleet.Mixed, "1.7", fleet.Default25, nil, nil},
 		{fleet.Slurm, "4.8.3", fleet.Extended, []string{"Slurm jobs in hpc_job"}, []string{throttling, "workload labels"}},
 		{fleet.Standalone, "4.8.2", fleet.Default25, []string{
+			// A row of the alert table has a status, the number of GPUs (two nodes of eight), and what they lack.
 			"nodes in Hostname", "16 unknown", "cannot fire 16 rack label", "cannot fire 16 workload labels",
 			"fallback 16 DCGM_FI_DEV_MEM_MAX_OP_TEMP",
 		}, nil},
@@ -214,6 +215,7 @@ func TestDoctorFindsWrongUnits(t *testing.T) {
 	})
 	t.Run("old-names", func(t *testing.T) {
 		p := admit(t)
+		// A ratio in place of percent, and milliwatts in place of watts.
 		p.add("DCGM_FI_DEV_GPU_UTIL", 0.87, 0, "UUID", "GPU-1")
 		p.add("DCGM_FI_DEV_POWER_USAGE", 500e3, 0, "UUID", "GPU-1")
 		out := p.examine()
@@ -228,6 +230,8 @@ func TestDoctorReadsRecordedModel(t *testing.T) {
 	assert.Contains(t, p.examine(), "No GPU has reported")
 
 	p.add("DCGM_FI_DEV_GPU_TEMP", 60, 0, "UUID", "GPU-1")
+	// The model has two GPUs, whose uuid omits the prefix "GPU-". Only the model knows their rack, so the doctor would
+	// miss that label if it read only the exporter's series.
 	p.record("varve:gpu_model_timestamp_seconds", float64(p.at.Unix()))
 	p.record("varve:gpu_info", 1, "uuid", "1", "rack", "from-a-flag")
 	p.record("varve:gpu_info", 1, "uuid", "2", "rack", "from-a-flag")
@@ -282,6 +286,8 @@ func TestDoctorChecksScrapes(t *testing.T) {
 	// Nodes of different clusters may have the same name.
 	p.add("DCGM_FI_DEV_GPU_TEMP", 60, 0, "UUID", "GPU-4", "Hostname", "n1", "gpu", "0", "k8s_cluster_name", "c1")
 	assert.NotContains(t, p.examine(), "both report")
+	// Four faults: GPU-2 shares GPU-1's target from another node, GPU-3 has GPU-1's position, an application uses a
+	// metric name of AMD's exporter, and GPU-5 is scraped too rarely.
 	p.add("DCGM_FI_DEV_GPU_TEMP", 60, 0, "UUID", "GPU-2", "Hostname", "n2", "gpu", "0", "instance", "a:9400")
 	p.add("DCGM_FI_DEV_GPU_TEMP", 60, 0, "UUID", "GPU-3", "Hostname", "n1", "gpu", "0", "instance", "b:9400")
 	p.add("gpu_power_usage", 1, 0, "gpu_id", "0", "gpu", "total", "instance", "app:80")
@@ -298,6 +304,7 @@ func TestDoctorChecksScrapes(t *testing.T) {
 func TestDoctorChecksJoins(t *testing.T) {
 	p := startClinic(t)(t)
 	p.add("DCGM_FI_DEV_GPU_TEMP", 60, 0, "UUID", "GPU-1", "Hostname", "n1", "cluster", "a", "namespace", "ml", "pod", "p")
+	// The first series differs from the GPU in the node's name, and the second in the cluster.
 	p.add("kube_node_info", 1, 0, "node", "n1.example")
 	p.add("kube_pod_labels", 1, 0, "cluster", "b", "namespace", "ml", "pod", "p")
 	p.add("slurm_job_info", 1, 0, "job_id", "1")
@@ -306,6 +313,7 @@ func TestDoctorChecksJoins(t *testing.T) {
 	assert.Contains(t, out, "kube_pod_labels matches no GPU")
 	assert.NotContains(t, out, "slurm_job_info") // No GPU runs a job.
 
+	// A series without a cluster label can match a GPU that has one.
 	p.add("kube_node_info", 1, 0, "node", "n1")
 	p.add("kube_pod_labels", 1, 0, "namespace", "ml", "pod", "p")
 	assert.NotContains(t, p.examine(), "matches no GPU")
@@ -339,6 +347,7 @@ func TestDoctorAsksOnlyForFieldsThatAnExporterLacks(t *testing.T) {
 		p.add(metric, 50, 0, "Hostname", node, "gpu", index, "UUID", node+index)
 	}
 	const advice = "DCGM_FI_DEV_MEMORY_TEMP, gauge, "
+	// One GPU of node a has the field, so its exporter is already configured for it. That of node b, below, is not.
 	add("DCGM_FI_DEV_GPU_UTIL", "a", "0")
 	add("DCGM_FI_DEV_GPU_UTIL", "a", "1")
 	add("DCGM_FI_DEV_MEMORY_TEMP", "a", "0")
@@ -349,6 +358,7 @@ func TestDoctorAsksOnlyForFieldsThatAnExporterLacks(t *testing.T) {
 	add("DCGM_FI_DEV_GPU_UTIL", "b", "0")
 	require.Contains(t, p.examine(), advice)
 
+	// A GPU in MIG mode has no GPU_UTIL, however its exporter is configured.
 	p.add("DCGM_FI_DEV_POWER_USAGE", 100, 0, "Hostname", "c", "gpu", "0", "UUID", "c0", "GPU_I_ID", "1",
 		"GPU_I_PROFILE", "1g.10gb", "namespace", "team", "pod", "job")
 	p.add("DCGM_FI_PROF_GR_ENGINE_ACTIVE", 0.5, 0, "Hostname", "c", "gpu", "0", "UUID", "c0", "GPU_I_ID", "1")

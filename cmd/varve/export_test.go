@@ -61,6 +61,7 @@ func TestExport(t *testing.T) {
 	text := filepath.Join(t.TempDir(), "text")
 	out, err := execute(t, append(command, "--start=2026-12-20T15:00:00Z", blocks)...)
 	require.NoError(t, err)
+	// Deduplication leaves two series, each with 60 samples from 15:00 on.
 	require.Contains(t, out, "exported 1 day from tenant acme: 120 samples\n")
 	require.Contains(t, out, "the bucket has no samples after 2026-12-20 16:00:00")
 	// 1797778800 is the same start in Unix seconds.
@@ -136,6 +137,7 @@ func TestExportTable(t *testing.T) {
 
 	_, err = execute(t, append(command, file)...)
 	require.ErrorContains(t, err, "--resolution=1h requires --format=parquet or --format=csv")
+	// Without the block's files, the export fails.
 	require.NoError(t, os.RemoveAll(filepath.Join(dir, "bucket/__varve__/blocks/acme/resolution=raw")))
 	_, err = execute(t, append(command, "--format=parquet", file)...)
 	require.Error(t, err)
@@ -144,5 +146,5 @@ func TestExportTable(t *testing.T) {
 	require.Equal(t, want, string(written), "a failed export must keep the earlier file")
 	entries, err := os.ReadDir(outDir)
 	require.NoError(t, err)
-	require.Len(t, entries, 1)
+	require.Len(t, entries, 1) // No temporary file is left.
 }

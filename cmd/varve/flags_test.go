@@ -43,6 +43,8 @@ func TestDefaults(t *testing.T) {
 	require.Equal(t, "168h0m0s", f.flagValues["ingester.out-of-order-time-window"])
 }
 
+// A single process waits for 30s. A cluster member, which --target makes it, waits for the query timeout (by default
+// 2m) if that is longer.
 func TestShutdownTimeout(t *testing.T) {
 	for args, want := range map[string]time.Duration{
 		"":                                     30 * time.Second,
@@ -112,6 +114,7 @@ func TestInvalidFlags(t *testing.T) {
 		{"--target=distributor --write.max-decoded=49MiB", "--write.max-decoded: must be at most 48MiB in a cluster"},
 		{"--target=ingester --grpc.tls.cert-file=none.pem", "--grpc.tls"},
 		{"--memory.limit=1MiB", "--memory.limit: must be at least 128MiB, got 1MiB"},
+		// The window (by default 7d) must not exceed the sum of the other two periods (by default 30d and 7d).
 		{"--ingester.out-of-order-time-window=38d", "window (912h0m0s) must not exceed --compactor.ha-replica-retention"},
 		{"--compactor.ha-replica-retention=1d --undo.window=5d", "(24h0m0s) plus --undo.window (120h0m0s)"},
 	} {
@@ -134,8 +137,8 @@ func TestRequestLimitFitsInflightLimit(t *testing.T) {
 	}
 	f, err := parseServe(t, "", "--write.max-inflight-bytes=64MiB")
 	require.NoError(t, err)
-	// 64 MiB are given, and 121 MiB needed.
-	// That is --write.max-body (16), three times --write.max-decoded (32), and 9 MiB of slack.
+	// 64 MiB are given, but 121 MiB are needed: --write.max-body (16), three times --write.max-decoded (32), and 9 of
+	// slack.
 	require.Regexp(t, `in-flight bytes.*67108864.*126877696`, f.validateComponents(t.Context(), t.Output()))
 }
 

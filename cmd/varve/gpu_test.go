@@ -80,7 +80,7 @@ func TestGPUCommands(t *testing.T) {
 	gpu := func(args ...string) (string, error) {
 		return execute(t, append(append([]string{"gpu"}, args...), "--url=http://"+s.listener.Addr().String())...)
 	}
-	write("XID_ERRORS", "0", "own", 119)
+	write("XID_ERRORS", "0", "own", 119) // XID 119, a GSP timeout, calls for a reset.
 	write("GPU_UTIL", "0", "own", 50)
 	write("GPU_UTIL", "1", "secret", 100)
 	// The GPUs are 50% and 100% busy. The token sees only the first.
@@ -199,7 +199,8 @@ func TestGPUModelOfHAPairs(t *testing.T) {
 			}
 			f, err := fleet.New(c)
 			require.NoError(t, err)
-			// Only a correction finds the fault, and it runs between live steps. On a slow machine, 1s leaves it no time.
+			// The fault lies in the past, so the model finds it only by recomputing steps for the late samples. That
+			// work runs between live steps, and on a slow machine an interval of 1s leaves no time for it.
 			s := startGPUServer(t, "--rules.evaluation-interval=5s")
 			s.writeGPUs(t, func(b gpuBatch) {
 				for i := range f.Targets() {
@@ -214,6 +215,8 @@ func TestGPUModelOfHAPairs(t *testing.T) {
 					}
 				}
 			})
+			// Of the 8 GPUs, the one that fell off the bus has no readings, which leaves 7. busy shares the straggler's
+			// job.
 			const busy = `{node=~".*node-00002", gpu="1"}`
 			for _, expr := range []string{
 				"count(varve:gpu_info) == 8", "sum(varve:gpu_healthy) == 7", `count(ALERTS{alertname="GPULost"}) == 1`,

@@ -102,7 +102,7 @@ type simulation struct {
 	log   []string
 	// serverLog is a file, because the server writes to it concurrently.
 	serverLog *os.File
-	// Without downsampleAll, so few series are usually kept raw, because their aggregates would be larger.
+	// Without downsampleAll, the compactor usually keeps these few series raw, because aggregates would be larger.
 	downsampleAll bool
 	serveFlags    []string
 
@@ -186,8 +186,8 @@ func (s *simulation) writeRules(rules []modelRule) string {
 	return content
 }
 
-// flags returns the flags that the server and the import command share. If the tenant lost its own rules, --retention
-// would destroy its data.
+// flags returns the flags that the server and the import command share. The short default --retention is a trap: if a
+// bug made the server ignore the tenant's own rules, data would expire and the check would fail.
 func (s *simulation) flags() []string {
 	s.writeRules(s.rules)
 	return []string{
@@ -216,7 +216,8 @@ func (s *simulation) start() {
 	ctx, cancel := context.WithCancel(context.Background())
 	srv, err := newServer(ctx, f, slog.New(slog.NewTextHandler(s.serverLog, nil)))
 	require.NoError(s.t, err)
-	// Only settle and stop report late samples, or settle could miss a report in flight. The ruler has its own copy.
+	// Turn off the periodic reports of late samples, or simulation.settle could miss one in flight. The ruler has
+	// already copied this setting, and keeps polling.
 	srv.flags.Rules.PollInterval = day
 
 	s.bucket = &crashingBucket{Bucket: srv.bucket.Bucket}
@@ -403,6 +404,8 @@ func (s *simulation) deleteRange(from, to time.Time) {
 		return
 	}
 	if resp.Code == http.StatusBadRequest {
+		// A deletion may be refused if it covers part of a day that has only aggregates, or selects by the HA replica
+		// label.
 		splitsAggregates := to.Sub(from) < day && slices.ContainsFunc(s.series(d.from), s.mayLackRaw)
 		require.True(s.t, splitsAggregates || strings.Contains(d.selector, "replica"), "rejected a valid deletion")
 		require.Contains(s.t, resp.Body.String(), "bad_data")
@@ -499,6 +502,7 @@ func (s *simulation) changeRules() {
 		[]modelRule{{selector(`{team="1"}`), day, forever}},
 		[]modelRule{{selector(`{team="0"}`), 3 * day, 20 * day}, {selector(`{}`), 10 * day, forever}},
 		[]modelRule{{selector(`{team="1"}`), forever, forever}, {selector(`{}`), 5 * day, 5 * day}},
+		// The server may reject these rules, because they select by the HA replica label.
 		[]modelRule{{selector(`{prometheus_replica="a"}`), forever, forever}, {selector(`{}`), 5 * day, 5 * day}},
 	)
 	content := s.writeRules(rules)
@@ -625,6 +629,7 @@ func (s *simulation) check() {
 var earliest = simulationStart.Add(-50 * day).Truncate(day)
 
 func (s *simulation) checkRaw(name string) {
+	// want maps each raw sample that a query may return to whether it must. Expired samples are optional.
 	want := s.visible(name, true)
 	got, _ := s.query("/api/v1/query", name, url.Values{
 		"query": {fmt.Sprintf("%s[%ds]", name, s.now.Sub(earliest)/time.Second)}, "time": {seconds(s.now.UnixMilli())},

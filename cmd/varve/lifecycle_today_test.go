@@ -34,6 +34,7 @@ func TestOpenDayMatchesModel(t *testing.T) {
 			require.NotEmpty(t, s.copiesOf(today))
 			require.True(t, s.hasReadProjections, "no query has read a copy")
 
+			// A step that is listed several times is picked more often.
 			steps := []func(){
 				s.write, s.write, s.importBlock, s.backfill, s.deleteSettled, s.deleteSettled, s.cancelDeletion,
 				s.eraseDeletion, s.changeRules, s.compact, s.compact, s.compact, s.crash, s.restoreFromBackup,
@@ -71,6 +72,7 @@ func (s *simulation) writeRange() {
 }
 
 // deleteSettled deletes samples that are old enough to be in a copy.
+// A slot is 30 minutes here, so the deletion starts 4 to 9.5 hours ago.
 func (s *simulation) deleteSettled() {
 	from := s.now.Add(-time.Duration(8+s.rng.IntN(12)) * slot)
 	s.deleteRange(from, from.Add(pick(s, slot, 3*time.Hour)))

@@ -143,6 +143,7 @@ func TestReloadSeriesLimit(t *testing.T) {
 	_, info := s.request(t, http.MethodGet, "/api/v1/status/runtimeinfo", "")
 	require.Contains(t, info, `"reloadConfigSuccess":false`)
 
+	// 0 means no limit. A lower limit rejects only new series.
 	s.reload(" a: {max_series: 0}\n b: {max_series: 1}")
 	s.mustWrite("a", "m 3 0 1", "m 4 0 1")
 	s.mustWrite("b", "m 1 1 1", "m 2 1 1", "m 3 1 1")
@@ -166,6 +167,7 @@ func TestReloadIngestionRate(t *testing.T) {
 		s.reload(tenants)
 		resp := s.write("a", "m 1 2 1")
 		require.Equal(t, 429, resp.code)
+		// The actual wait is far longer, but the distributor caps it at maxRetryAfter.
 		require.Equal(t, "60", resp.header.Get("Retry-After"))
 		require.Contains(t, resp.text, "ingestion rate limit of 0.001 samples/s")
 	}
@@ -188,6 +190,8 @@ func TestReloadRelabeling(t *testing.T) {
   - {action: drop, source_labels: [__name__], regex: debug}
   - {action: labeldrop, regex: id}`
 	s.reload(rules)
+	// At second 600, the earlier samples are beyond the lookback delta. The long label is dropped before validation, and
+	// the dropped sample counts as written.
 	resp := s.mustWrite("a", "m 1 600 2", "debug 1 600 2", "long "+strings.Repeat("x", 9000)+" 600 2")
 	require.Equal(t, "3", resp.header.Get("X-Prometheus-Remote-Write-Samples-Written"))
 	require.Contains(t, s.query("a", "m", 600), `{"__name__":"m"},"value"`)
@@ -214,6 +218,8 @@ func TestReloadRelabeling(t *testing.T) {
 	require.Contains(t, s.query("a", `count({id="1"})`, 1200), `,"2"]`)
 }
 
+// Dropping id gives several series as sent, the origins, the same labels. They collide if they overlap in time or
+// alternate, but not if one succeeds the other. See ingester/origins.go.
 func TestRelabelingCollisions(t *testing.T) {
 	t.Parallel()
 	s := startLimited(t, dropID)
@@ -274,6 +280,7 @@ func TestMaxQueryLength(t *testing.T) {
 
 	require.Equal(t, 200, s.get("a", "query", "query", "m", "lookback_delta", "1d").code)
 	require.Contains(t, s.get("a", "query", "query", "m", "lookback_delta", "10y").text, "max_query_length")
+	// Nested ranges add up, as in 13h + 12h. Offsets do not count.
 	for query, want := range map[string]int{
 		"m[1d]":                               200,
 		"m - m offset 1y":                     200,

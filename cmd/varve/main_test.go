@@ -79,7 +79,7 @@ func TestHelp(t *testing.T) {
 		}
 		require.NotContains(t, out, "block-duration", "test-only flags must be hidden")
 		for line := range strings.Lines(out) {
-			require.LessOrEqual(t, len(line), 121, line)
+			require.LessOrEqual(t, len(line), 121, line) // 120 columns and the newline.
 		}
 	}
 }
@@ -121,6 +121,7 @@ func TestConfigCheckOfBuckets(t *testing.T) {
 		_, err := execute(t, "config", "check", "--storage.path="+dir, "--objstore.config-file="+writeConfig(t, config))
 		return err
 	}
+	// The loop closes the braces of each configuration. An empty want means that it is valid.
 	const s3 = "S3, config: {bucket: varve, endpoint: s3.invalid"
 	const azure = "AZURE, config: {storage_account: a, container: c"
 	for config, want := range map[string]string{
@@ -154,6 +155,7 @@ func TestConfigCheckOfBuckets(t *testing.T) {
 		require.Error(t, check("type: "+kind), kind)
 	}
 
+	// The data directory now belongs to an installation of which the bucket has no record, as if it were not mounted.
 	require.NoError(t, os.WriteFile(dir+"/installation.json", []byte(`{"id":"other"}`), 0o666))
 	require.ErrorContains(t, check("{type: FILESYSTEM, config: {directory: "+dir+"}}"), "is it mounted?")
 }
@@ -183,7 +185,7 @@ func TestConfigCheck(t *testing.T) {
 	require.Contains(t, out, "varve.yaml is valid")
 	require.NoDirExists(t, storage)
 
-	// The image's arguments listen on all interfaces.
+	// The image's arguments listen on all interfaces, which requires credentials or explicit anonymous access.
 	dockerfile, err := os.ReadFile("../../deploy/Dockerfile")
 	require.NoError(t, err)
 	_, cmd, _ := strings.Cut(string(dockerfile), "\nCMD ")
@@ -209,6 +211,7 @@ func TestConfigCheck(t *testing.T) {
 	_, err = execute(t, "config", "check", "")
 	require.Error(t, err)
 
+	// main.go stands for a file that exists, but has invalid content.
 	for _, c := range []struct{ config, flags, want string }{
 		{"query: {timeuot: 1m}", "", "varve.yaml:1: unknown key query.timeuot"},
 		{"retention: ['{} raw 8x']", "", "varve.yaml:1: --retention: rule 1"},
@@ -245,10 +248,10 @@ func TestCompletion(t *testing.T) {
 		"varve --query.ti":             {"--query.timeout"},
 		"varve serve --log.format ":    {"logfmt", "json"},
 		"varve export --m":             {"--match"},
-		"varve export --query.ti":      nil,
-		"varve --ingester.block-durat": nil,
+		"varve export --query.ti":      nil, // A flag of another command.
+		"varve --ingester.block-durat": nil, // A hidden flag.
 	} {
-		t.Setenv("COMP_LINE", line)
+		t.Setenv("COMP_LINE", line) // This is how Bash asks a program for completions.
 		out, err := execute(t)
 		require.NoError(t, err)
 		require.ElementsMatch(t, want, strings.Fields(out), line)

@@ -15,9 +15,10 @@ import (
 	"github.com/varvedb/varve/pkg/budget"
 )
 
-// percent is the headroom relative to the live heap. Writes get 16% and at least 48 MiB, but no more than 100%. Queries
-// get 16 times what they have reserved, up to 256 MiB or 100%, whichever is larger; the GPU model's stop at 40%. A
-// large heap gets 20% on top, and starts after 70% of its headroom: 1120 of 1600 MiB.
+// percent is GOGC: the headroom relative to the live heap. With only writes, it is 16% and at least 48 MiB, but at most
+// 100%. Queries raise it to 16 times what they have reserved, up to the larger of 256 MiB and 100%. The routine queries
+// of the GPU model raise it to at most 40%. A large heap gets another 20%, and its collection is started after 70% of
+// the original headroom: 1120 of 1600 MiB.
 func TestPlanGC(t *testing.T) {
 	const mib = 1 << 20
 	for _, test := range []struct {

@@ -16,6 +16,8 @@ import (
 
 // This build cannot replay a WAL of format 1. An earlier build must first empty it, by moving its samples to blocks.
 // Unless the files prove that it has, the server must refuse to start and leave them as they are.
+// The proof is a seal-* file that a clean shutdown leaves in the chunk snapshot. It holds only while the WAL has no
+// later segment than the snapshot; see ingester.oldHeadWasEmpty.
 func TestRefusesOldWALUntouched(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct {
@@ -27,6 +29,7 @@ func TestRefusesOldWALUntouched(t *testing.T) {
 	}{
 		{name: "after a shutdown", tenant: "anonymous"},
 		{name: "after a crash", remove: "*/chunk_snapshot.*", tenant: "anonymous"},
+		// Out-of-order samples have their own log, the WBL, which stays.
 		{name: "only late samples are left", remove: "*/wal", tenant: "anonymous"},
 		{name: "emptied, but killed during the shutdown", emptied: true, remove: "*/*/seal-*", tenant: "anonymous"},
 		{name: "emptied, but used again", emptied: true, create: "anonymous/wal/00000004", tenant: "anonymous"},
@@ -102,6 +105,7 @@ func TestOnlyAnIngesterRaisesTheFormat(t *testing.T) {
 	s.restart()
 	s.stop()
 	requireFormat(".", 2)
+	// Format 2 concerns only the data directory.
 	requireFormat("bucket/__varve__", 1)
 }
 

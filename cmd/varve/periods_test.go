@@ -62,6 +62,8 @@ func (s *simulation) loadListing() catalog.Listing {
 	return l
 }
 
+// The first day is compacted before the second arrives. The switch between HA replicas at midnight must still not look
+// like a counter reset.
 func TestStoredDaysDoNotDependOnArrivalOrder(t *testing.T) {
 	t.Parallel()
 	midnight := simulationStart.Truncate(day).Add(-3 * day)
@@ -133,6 +135,7 @@ func TestDayArrivesAfterNextHasLostItsReplicas(t *testing.T) {
 	s.sendScrapes(scraperA, 1, midnight.Add(15*time.Minute), midnight.Add(2*time.Hour))
 	s.flush()
 	s.compactFor(3*day, 2*time.Hour)
+	// Only the deduplicated block of the later day is left.
 	require.Len(t, s.loadListing().Raw, 1)
 
 	s.stop()
@@ -163,12 +166,14 @@ func newToday(t *testing.T) today {
 	}
 	s.flush()
 	s.compact()
-	// Each of the three ranges of two hours has a raw copy and a projection. Such disposable blocks only speed up
-	// queries until the day is compacted.
+	// Each of the three ranges of two hours has a deduplicated raw block and a projection, which holds the values of
+	// the series at fixed instants. These disposable blocks, the "copies" of the tests below, only speed up queries
+	// until the day is compacted.
 	require.Len(t, s.loadListing().Disposable, 6)
 	return s
 }
 
+// panel sends a range query from 02:30 to 07:30 and returns the response. params holds pairs of names and values.
 func (s today) panel(path, query string, params ...string) string {
 	s.t.Helper()
 	form := url.Values{"query": {query}, "step": {"30m"}}

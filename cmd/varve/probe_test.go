@@ -74,6 +74,7 @@ func TestNotReadyWhileBucketRejectsProbe(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
 			s := newS3Server(t)
+			// Without reject, the fault is that the bucket does not exist yet.
 			if c.reject != nil {
 				require.NoError(t, s.backend.CreateBucket("metrics"))
 				s.reject.Store(&c.reject)
@@ -86,6 +87,7 @@ func TestNotReadyWhileBucketRejectsProbe(t *testing.T) {
 			if c.reject == nil {
 				require.NoError(t, s.backend.CreateBucket("metrics"))
 			}
+			// Probe now instead of waiting for the next retry.
 			require.NoError(t, srv.probe.try(t.Context(), nil))
 			srv.waitReady(t, 200, "")
 		})

@@ -18,7 +18,7 @@ import (
 )
 
 // parserUsers maps the functions of Prometheus that create a parser without limits, or do so unless they are given one,
-// to the only file that may use them.
+// to the only file that may use them, or to "" if none may.
 var parserUsers = map[string]string{
 	"promql/parser.NewParser": "pkg/promparser/parser.go",
 	"promql.NewEngine":        "querier/querier.go",
@@ -82,7 +82,7 @@ func TestPromQLLimitsApplyToEveryEndpoint(t *testing.T) {
 	s, _ := startServer(t, "--storage.path="+t.TempDir(), "--web.enable-admin-api", "--limits.min-rule-interval=1s")
 	s.waitReady(t, 200, "ready")
 	const period = "?start=1700000000&end=1700000060"
-	// Each expression exceeds a different limit of package promparser.
+	// Each expression just exceeds a limit of package promparser: maxTerms, maxPrintCost and maxRepeatedTerms.
 	for text, want := range map[string]string{
 		strings.Repeat("-", 10_001) + "up":                      "10001 operators and brackets",
 		strings.Repeat("-", 9990) + strings.Repeat("u", 50_000): "times the length",
@@ -106,6 +106,7 @@ func TestPromQLLimitsApplyToEveryEndpoint(t *testing.T) {
 		check("POST", "/api/v1/rules/backfill"+period, "groups: ["+group+"]")
 	}
 
+	// A query in a template is parsed only when the rule runs, so the group is accepted and the error appears later.
 	group := `{name: g, interval: 1s, rules: [{alert: A, expr: vector(1),
 		annotations: {a: '{{ query "` + strings.Repeat("-", 10_001) + `up" }}'}}]}`
 	status, body := s.request(t, "POST", "/config/v1/rules/ns", group)

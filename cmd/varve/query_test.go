@@ -12,7 +12,7 @@ import (
 func TestQuery(t *testing.T) {
 	s, _ := startServer(t, "--storage.path="+t.TempDir())
 	s.waitReady(t, 200, "ready")
-	s.writeSample(t)
+	s.writeSample(t) // The series x gets the value 1.
 	query := func(args ...string) (string, error) {
 		return execute(t, append([]string{"query", "--url=http://" + s.listener.Addr().String()}, args...)...)
 	}

@@ -87,6 +87,7 @@ func listTree(t *testing.T, dir string) (names []string) {
 }
 
 func TestRecoveryOfLostBucket(t *testing.T) {
+	// A command refuses a bucket or backup of another installation, and its error names the flag that overrides this.
 	advisedFlag := regexp.MustCompile(`--(source-installation|installation.take-over)=[\w-]+`).FindString
 	for _, tc := range []struct {
 		name    string
@@ -138,6 +139,7 @@ func TestRecoveryOfLostBucket(t *testing.T) {
 	}
 }
 
+// A restored copy may continue the backups only if the original has made none since; see backup.Destination.Claim.
 func TestRecoveryDrillLeavesBackupsToTheOriginal(t *testing.T) {
 	original := emptyDataDir(t)
 	drill := emptyDataDir(t)
@@ -166,6 +168,7 @@ func TestRecoveryFromBackupWithoutMetadata(t *testing.T) {
 	for _, tc := range []struct{ name, lost, flag string }{
 		{name: "newest record", lost: "backups/000002.json"},
 		{name: "all records", lost: "backups"},
+		// A backup's commit follows the one that it copies, so the backups of commits 2 and 3 are commits 3 and 4.
 		{name: "newest commit", lost: "blocks/acme/catalog/*/*4.json.gz", flag: "--salvage"},
 		{name: "catalog", lost: "blocks/acme/catalog", flag: "--salvage"},
 	} {
@@ -290,6 +293,7 @@ func TestRecoveryRefusesUnsafeDestinations(t *testing.T) {
 	d.succeed("bucket", "backup", d.path+"-backup")
 }
 
+// Root must not create files in another user's directory, because the server could not modify them.
 func TestRecoveryRefusesRoot(t *testing.T) {
 	if os.Geteuid() != 0 {
 		t.Skip("needs root")
@@ -336,6 +340,7 @@ func TestRecoveryLogOmitsFinishedRetention(t *testing.T) {
 	t.Parallel()
 	s := newSimulation(t, 0)
 	s.importSeries(pastSeries{"brief", pastDay(0), pastDay(1)})
+	// Keep raw samples for a day, and aggregates for 1000 days.
 	s.rules = []modelRule{{selector("brief"), day, 1000 * day}}
 	s.restart()
 	s.compactFor(time.Hour)

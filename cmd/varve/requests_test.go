@@ -76,6 +76,7 @@ func TestIdleRequests(t *testing.T) {
 			s, err := store.Open(store.DefaultConfig(), store.Options{Catalog: catalog.New(bkt)})
 			assert.NoError(t, err)
 			defer s.Close()
+			// These calls stand for occasional queries. The store polls the catalog on its own.
 			every(ctx, 10*time.Minute, func() error {
 				_, err := s.Blocks(ctx, "a")
 				return err

@@ -17,6 +17,10 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
+// The GPU model (package gpu) owns the metric names that start with "varve:", and the rule groups varve.gpu and
+// varve.gpu.*, which only admins may change. "varve.gpus" is an ordinary group. gpu.ActionMetric records an operator's
+// decision about a GPU, so writing it needs the admin scope. GPULost is one of the model's built-in alerts.
+
 // startWithTokens starts a server with the GPU model, and the tokens user, admin and team for the default tenant.
 func startWithTokens(t *testing.T, args ...string) *server {
 	credentials := ""
@@ -116,6 +120,7 @@ func TestRulesThatChangeTheModel(t *testing.T) {
 	}{
 		{"user", "POST", config, record("g", gpu.LedgerTeamSeconds), 400, reserved},
 		{"admin", "POST", config, record("varve.gpus", gpu.LedgerTeamSeconds), 400, reserved},
+		// Neither a YAML alias nor a __name__ label gets a reserved name past the check.
 		{"user", "POST", config, "{name: &n 'varve:x', rules: [{record: *n, expr: up}]}", 400, reserved},
 		{"user", "POST", config, "{name: g, rules: [{record: r, expr: up, labels: {__name__: 'varve:x'}}]}", 400, "__name__"},
 		{"user", "POST", config, "{name: g, labels: {__name__: 'varve:x'}, rules: [{record: r, expr: up}]}", 400, "__name__"},
@@ -130,6 +135,7 @@ func TestRulesThatChangeTheModel(t *testing.T) {
 		{"user", "POST", config, "{name: varve.gpu, rules: [{alert: GPULost, expr: up}]}", 403, admin},
 		{"user", "POST", config, "{name: own, rules: [{alert: GPULost, expr: up}]}", 202, clash},
 		{"admin", "GET", "/api/v1/rules", "", 200, clash},
+		// The admin's group g records gpu.ActionMetric.
 		{"user", "DELETE", config + "/g", "", 403, admin},
 		{"admin", "POST", config, alert, 202, ""},
 		{"user", "DELETE", config + "/varve.gpu.dcgm", "", 403, admin},

@@ -44,6 +44,7 @@ var clients = []struct{ name, permissions, header string }{
 var access = map[string]string{
 	"everyone": `/-/ready /-/healthy /{$} /node /gpu /workload /team /capacity /suspects /graph /alerts /status
 		/inventory /runbook /docs/{page...} /assets/{file}`,
+	// These routes serve no tenant's data, so it does not matter that neighbor names a tenant that it may not read.
 	"reader restricted multi neighbor": `/version status/session status/buildinfo status/walreplay features openapi.yaml
 		notifications notifications/live alertmanagers scrape_pools scrape_pools/config targets targets/metadata
 		targets/relabel_steps`,
@@ -91,6 +92,7 @@ func TestRoutes(t *testing.T) {
 	}
 	jwts["stranger"] = issuer.Sign(map[string]any{"sub": "stranger"})
 	s, _ := startServer(t, "--storage.path="+t.TempDir(), "--auth.credentials-file="+writeConfig(t, file.String()),
+		// Run as a cluster of one, so that the /cluster routes exist.
 		"--replication-factor=1", "--shutdown-delay=0s",
 		"--gossip.fast", "--gossip.listen-address=127.0.0.1:0", "--grpc.listen-address=127.0.0.1:0")
 
@@ -274,6 +276,7 @@ func TestTokenCreate(t *testing.T) {
 	content, err := os.ReadFile(file)
 	require.NoError(t, err)
 	require.NoError(t, auth.ValidateCredentials(content))
+	// Tokens start with this prefix. The file must have only their hashes.
 	require.NotContains(t, string(content), "varve_")
 	require.Equal(t, 2, strings.Count(string(content), "name:"))
 	require.Equal(t, 1, strings.Count(string(content), "expires:"))

@@ -74,13 +74,15 @@ func TestRuleConfigurationStaysWithinTenant(t *testing.T) {
 		status                      int
 	}{
 		{"all", "b", "POST", "/gpu%2Feu", 202},
-		{"all", "b", "POST", "/gpu%252Feu", 400}, // The limit.
-		{"b", "b", "DELETE", "/gpu%2Feu", 403},
-		{"a", "b", "GET", "", 403},
+		{"all", "b", "POST", "/gpu%252Feu", 400}, // Another namespace, so it exceeds --limits.max-rule-groups.
+		{"b", "b", "DELETE", "/gpu%2Feu", 403},   // The token lacks the rules scope.
+		{"a", "b", "GET", "", 403},               // The token is for another tenant.
+		// The header must name exactly one valid tenant.
 		{"all", "../b", "DELETE", "/gpu%2Feu", 400},
 		{"all", "a|..", "POST", "/ns", 400},
 		{"all", "a|b", "GET", "", 400},
 		{"all", "__varve__", "POST", "/ns", 400},
+		// No namespace leads from tenant a to the group of b, which still exists at the end.
 		{"a", "a", "POST", "/..%2F..%2Fb", 400},
 		{"a", "a", "DELETE", "/..%2F..%2Fb", 404},
 		{"a", "a", "DELETE", "/..%2Fb%2Fgpu%2Feu/g", 404},
@@ -110,6 +112,7 @@ func (b *lockedBuffer) Write(p []byte) (int, error) {
 	return b.buf.Write(p)
 }
 
+// canary stands for a secret. One Alertmanager echoes it with a 401, and the other two refuse connections.
 func TestRulerHidesAlertmanagerSecrets(t *testing.T) {
 	t.Parallel()
 	am := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {

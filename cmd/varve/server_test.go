@@ -116,7 +116,7 @@ func TestPrometheusPrefix(t *testing.T) {
 		var version struct{ Version, GoVersion, Application string }
 		require.NoError(t, json.Unmarshal([]byte(body), &version), body)
 		require.Equal(t, 200, status)
-		require.Equal(t, "3.16.0", version.Version)
+		require.Equal(t, "3.16.0", version.Version) // The version of Prometheus whose API Varve implements.
 		require.Equal(t, "Varve", version.Application)
 		for path, want := range map[string]string{
 			"/federate?match[]=x":                  `x{instance=""} 1 `,

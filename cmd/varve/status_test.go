@@ -71,6 +71,7 @@ func TestIngestionStatusSumsDistributors(t *testing.T) {
 		// The patient of the doctor's tests serves only to encode samples.
 		p := &patient{at: time.Now(), encoder: remotewrite.NewEncoder(remotewrite.Protocol1)}
 		p.add(fmt.Sprint("good", i), 1, 0) // 21 samples.
+		// Another 21 are a year ahead. They are rejected with a 400, but the good ones are still accepted.
 		p.at = p.at.AddDate(1, 0, 0)
 		p.add("early", 1, 0)
 		code, body := s.requestWith(t, http.MethodPost, "/api/v1/write", string(p.encoder.Snappy()))
@@ -99,6 +100,7 @@ func TestSummarizeBlocks(t *testing.T) {
 	manifests := append(month.SplitDays(),
 		&block.Manifest{From: 5000, To: 6000, Shard: block.Shard{SeriesTable: files}},
 		&block.Manifest{From: 4000, To: 5000, Shard: block.Shard{SeriesTable: files}})
+	// The two days of the monthly block count as one block. Manifests are in milliseconds, and the status in seconds.
 	want := []resolutionStatus{
 		{Seconds: 0, Blocks: 2, Bytes: 20, From: 4, To: 6},
 		{Seconds: 3600, Blocks: 1, Bytes: 10, From: 1, To: 3},

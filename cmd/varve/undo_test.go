@@ -22,6 +22,9 @@ import (
 	"github.com/varvedb/varve/pkg/auth"
 )
 
+// Operations can be undone for seven days, unless "erase" ends that window early. The simulation starts on pastDay(10),
+// and a pastSeries has a sample each minute, or 1440 a day.
+
 func (s *simulation) catalogCommand(args ...string) (string, error) {
 	var out strings.Builder
 	env := cli.Env{Ctx: s.t.Context(), Stdout: &out, Stderr: io.Discard, Now: s.readClock}
@@ -54,7 +57,7 @@ func (s *simulation) deleteMatching(match string) (id string) {
 	return fmt.Sprint(s.logged(catalog.KindDeletion)[0].ID)
 }
 
-// compactFor makes a pass now and after each of the durations.
+// compactFor runs the compactor now and after each of the durations.
 func (s *simulation) compactFor(durations ...time.Duration) {
 	s.compact()
 	for _, d := range durations {
@@ -83,6 +86,7 @@ func TestUndoDeletion(t *testing.T) {
 	s.requireValues("2890", "sum("+count+")", pastDay(12)) // Ten are only in the head.
 
 	id = s.deleteMatching("in")
+	// A second deletion is erased at once. Undoing the first must not bring its series back.
 	s.mustAdmin("erase", url.Values{"id": {s.deleteMatching(`in{i="2"}`)}, "confirm": {"true"}})
 	s.setTime(s.now.Add(5 * time.Minute))
 	s.sendSeries(pastSeries{`in{i="1"}`, s.now.Add(-3 * time.Minute), s.now})
@@ -130,7 +134,8 @@ func TestUndoBackfill(t *testing.T) {
 	s.requireValues("7 2893", counts, pastDay(12))
 }
 
-// A correction after a backfill with the wrong settings has those settings too, and hides the results from before.
+// A correction is the ruler's recomputation of the GPU model for late samples, here those of GPU 1. After a backfill
+// with the wrong settings, it has those settings too, so undoing the backfill must also withdraw the correction.
 func TestUndoBackfillWithdrawsLaterCorrections(t *testing.T) {
 	t.Parallel()
 	from, to := pastDay(7).Add(time.Hour), pastDay(7).Add(2*time.Hour)
@@ -164,7 +169,7 @@ func TestEraseRemovesBytes(t *testing.T) {
 	s.compactFor(time.Hour)
 	filesWithSecret := func() (names []string) {
 		require.NoError(t, filepath.Walk(filepath.Join(s.dir, "bucket"), func(name string, _ os.FileInfo, err error) error {
-			if os.IsNotExist(err) { // The server is running.
+			if os.IsNotExist(err) { // The running server may delete files during the walk.
 				return nil
 			}
 			data, _ := os.ReadFile(name)
@@ -184,6 +189,7 @@ func TestEraseRemovesBytes(t *testing.T) {
 	s.compactFor(3*time.Hour, 3*time.Hour)
 	require.NotEmpty(t, filesWithSecret())
 
+	// The log lists an operation that can still be undone, even beyond --commits. It lists compactions only with --all.
 	require.Len(t, s.logged(catalog.KindDeletion, "--commits=1"), 1)
 	require.Empty(t, s.logged(catalog.KindImport, "--commits=1"))
 	require.Empty(t, s.logged(catalog.KindCompaction))
@@ -192,6 +198,7 @@ func TestEraseRemovesBytes(t *testing.T) {
 		_, body := s.server.request(t, http.MethodGet, "/api/v1/"+path, "")
 		require.Contains(t, body, "zq_secret")
 	}
+	// Only admins learn what was deleted, and by whom.
 	reader := auth.NewContext(t.Context(), &auth.Principal{Scopes: []auth.Scope{auth.Read}})
 	shown, err := s.server.undoable(reader, modelTenant)
 	require.NoError(t, err)
@@ -258,6 +265,7 @@ func TestTenantDeletionStopsLateUploads(t *testing.T) {
 	t.Parallel()
 	s := newSimulation(t, 0, "--ingester.maintenance-interval=1h")
 	s.sendSeries(pastSeries{"in", s.now.Add(-10 * time.Minute), s.now})
+	// Wait until the ingester has recorded which generation of the tenant it holds; see ingester/deleted_tenants.go.
 	require.Eventually(t, func() bool {
 		_, err := os.Stat(filepath.Join(s.dir, "ingester", modelTenant, "generation.json"))
 		return err == nil

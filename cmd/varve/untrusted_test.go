@@ -62,6 +62,8 @@ func TestRestoreStaysInsideTheBucket(t *testing.T) {
 	require.NoDirExists(t, filepath.Join(s.dir, ".ssh"))
 }
 
+// The admin of a deleted tenant is refused, even if the server's cached catalog predates the deletion. The test deletes
+// the tenant with a command that bypasses the server.
 func TestDeletedTenantChangesNothing(t *testing.T) {
 	t.Parallel()
 	s := newSimulationWithTokens(t)
@@ -195,6 +197,7 @@ func TestTenantDoesNotSeeItsPredecessorsLog(t *testing.T) {
 	oldDeletion := s.deleteMatching(`{user="alice"}`)
 	s.mustAdmin("undo", url.Values{"id": {oldDeletion}})
 	s.mustAdmin("delete_tenant", url.Values{"tenant": {modelTenant}})
+	// Let the undo window of seven days pass, so that the tenant is erased and its name can be used again.
 	s.compactFor(8*day, day, day)
 	require.Equal(t, "completed", s.logged(catalog.KindTenantDeletion)[0].State)
 	s.importSeries(pastSeries{"in", pastDay(0), pastDay(0).Add(time.Hour)})

@@ -62,6 +62,7 @@ func TestPanels(t *testing.T) {
 				checkQuery(t, b, query, c.metrics)
 			}
 		}
+		// Each row of panels must fill Grafana's grid of 24 columns.
 		for y, width := range widths {
 			require.EqualValues(t, 24, width, "%s at %d", b.name, y)
 		}
@@ -148,6 +149,7 @@ func TestLinksLeadToPages(t *testing.T) {
 		links := regexp.MustCompile(`\$\{varve_url:raw}(.*?)\?`).FindAllStringSubmatch(string(content), -1)
 		require.NotEmpty(t, links, name)
 		for _, link := range links {
+			// A pattern of http.ServeMux may end in {$}.
 			require.Regexp(t, `"`+link[1]+`(\{\$})?"`, string(routes), name)
 		}
 	}

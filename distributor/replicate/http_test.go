@@ -84,7 +84,7 @@ func TestConflictWithUnreachableIngester(t *testing.T) {
 			tc.ingesters[1].setErr(errDown)
 			tc.ingesters[2].setErr(errDown)
 			requireResponse(503, "0", 5)
-			tc.Close() // Wait for the write to the first ingester.
+			tc.Close() // Close only waits for writes in flight, here to the first ingester. tc stays usable.
 			tc.ingesters[1].setErr(nil)
 			tc.ingesters[2].setErr(nil)
 			c.stop(tc)

@@ -49,7 +49,7 @@ func newFakeIngester(name string) *fakeIngester {
 
 // restart invalidates all references, but keeps the samples.
 func (f *fakeIngester) restart() {
-	f.epoch = rand.Uint64() | 1
+	f.epoch = rand.Uint64() | 1 // Never 0, which is the epoch of an unset reference.
 	f.refs = map[string]uint64{}
 	f.names = nil
 }
@@ -354,6 +354,8 @@ func TestDecideEveryCombination(t *testing.T) {
 	}
 }
 
+// In a tally, inconclusive counts the owners that are unreachable or ask for a retry, and retry only the latter.
+// numMayAccept counts those that may accept the sample when it is sent again.
 func TestDecide(t *testing.T) {
 	for _, c := range []struct {
 		name  string
@@ -616,6 +618,7 @@ func TestPerSampleQuorum(t *testing.T) {
 			err:      [3]error{tenantLimit, tenantLimit, errDown},
 			rejected: map[series.Reason]int{series.ReasonRequestRejected: 3}, msg: "1000 tenants",
 		}, {
+			// Only the exemplar at time 3 is kept by both owners that are up.
 			name:            "exemplars without a quorum",
 			minExemplarTime: [3]int64{2, 3}, err: [3]error{2: errDown},
 			stored: 3, exemplars: 1,
@@ -996,6 +999,7 @@ func TestResendPreservesOrder(t *testing.T) {
 	restarted := tc.ingesters[2]
 	others := make(chan struct{})
 	labeled := make(chan struct{})
+	// Delay the quorum, so that the request is still running when the restarted owner reports its unknown reference.
 	tc.ingesters[0].setHang(others)
 	tc.ingesters[1].setHang(others)
 	restarted.mu.Lock()
@@ -1036,6 +1040,8 @@ func TestQueueLengthLimit(t *testing.T) {
 	require.LessOrEqual(t, tc.view.Ingesters[0].pending.Used(), int64(4))
 }
 
+// Tenant a fills the slow owner's queue with four writes, and its fifth is dropped. Tenant b holds less than its share,
+// so it may exceed the limit by a quarter; see fair.Quota.
 func TestFullQueueAdmitsOtherTenants(t *testing.T) {
 	for _, limit := range []struct {
 		name      string

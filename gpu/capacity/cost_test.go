@@ -29,6 +29,7 @@ func (s *store) during(from, to int, v float64, metric, labels string) {
 }
 
 // book adds the time of some GPUs to the ledger and its sums.
+// The ledger is the series of GPU-seconds by state that the GPU model records. Its sums are by workload and by team.
 func (s *store) book(from, to int, gpus float64, labels string) {
 	for _, metric := range []string{gpu.LedgerGPUSeconds, gpu.LedgerWorkloadSeconds, gpu.LedgerTeamSeconds} {
 		if metric != gpu.LedgerWorkloadSeconds || strings.Contains(labels, "workload=") {
@@ -115,8 +116,10 @@ func TestCosts(t *testing.T) {
 	for _, table := range []string{"teams", "users", "workloads"} {
 		costs := sums(t, s.export(prices+"&table="+table), "cost", "team")
 		delete(costs, "")
+		// Team a has 576 busy hours at 3 and 2 idle ones at 1. The operator pays for the failure.
 		require.Equal(t, map[string]float64{"a": 1730, "b": 16}, costs, table)
 	}
+	// The default order is by waste.
 	require.Equal(t, "hang", s.export(prices + "&table=workloads")[0]["workload"])
 	require.Equal(t, "train", s.export(prices + "&table=workloads&sort=cost")[0]["workload"])
 
@@ -148,6 +151,7 @@ func TestMissingPrice(t *testing.T) {
 	require.Contains(t, s.get("/?table=focus&price=1&currency=credits", http.StatusBadRequest), "currency code")
 }
 
+// FOCUS is the FinOps Open Cost and Usage Specification, a standard format for billing data.
 func TestFOCUS(t *testing.T) {
 	rows := newCosts(t).export(prices + "&table=focus&timezone=Europe/Berlin&start=2026-03-30T00:00:00Z")
 	// 317 is the operator's 312 and the unattributed 5; see TestCosts.
@@ -160,6 +164,7 @@ func TestFOCUS(t *testing.T) {
 	}
 	require.Contains(t, rows[0], "ChargeClass")
 	require.NotContains(t, newCosts(t).get("/?table=focus&"+prices, http.StatusOK), `,"",`, "absent values are null")
+	// Charge periods are days and billing periods are months, in Berlin, where midnight is 22:00 UTC after March 29.
 	var periods []string
 	for _, row := range rows {
 		periods = append(periods, row["ChargePeriodStart"]+" "+row["ChargePeriodEnd"]+" "+row["BillingPeriodStart"]+" "+
@@ -176,6 +181,7 @@ func TestFOCUS(t *testing.T) {
 func TestAbbreviatedModels(t *testing.T) {
 	s := newStore(t)
 	s.book(0, 2, 1, "team=a model=NVIDIA-L40S state=busy")
+	// An abbreviation matches whole words in any case. L4 does not match L40S, so the default price of 2 applies.
 	for prices, want := range map[string]float64{"price=L4=0.5&price=2": 4, "price=l40s=4": 8} {
 		require.Equal(t, want, s.report(prices, monday.AddDate(0, 0, 7)).figure("teamCost"), prices)
 	}
@@ -197,6 +203,7 @@ func TestOngoingFailure(t *testing.T) {
 	s := newStore(t)
 	onset := monday.Add(3*time.Hour + 24*time.Minute)
 	s.book(3, 4, 0.1, "team=a workload=train state=unhealthy node=n1 uuid=u1")
+	// The value of faultMetric is the time at which the fault began. The end is known only to the hour.
 	s.during(3, 4, float64(onset.Unix()), faultMetric, "node=n1 uuid=u1 reason=xid")
 	for age, want := range map[time.Duration]string{6 * time.Minute: "ongoing", time.Hour: "2026-03-30T04:00:00Z"} {
 		row := s.report("", onset.Add(age)).records("failures")[0]

@@ -237,6 +237,7 @@ func TestLedgerMatchesSimulation(t *testing.T) {
 		require.Equal(t, 64*12.0, report.figure("total"))
 		down := report.figure("unhealthy") + report.figure("unknown") + assumed/3600
 		require.InDelta(t, health[fleet.Dead]+health[fleet.Missing], down, .3)
+		// One GPU is off the bus for three hours.
 		require.InDelta(t, 3, report.figure("unhealthy"), .2)
 		require.InEpsilon(t, energy, report.figure("energy"), 0.005)
 	})
@@ -253,6 +254,7 @@ func TestLedgerMatchesSimulation(t *testing.T) {
 			down[strings.TrimPrefix(row.text("node"), row.text("cluster")+"-")+": "+row.text("reasons")] =
 				row.number("unhealthy") + row.number("missing")
 		}
+		// These are the GPU-hours of the injected failures. node_down takes eight GPUs for one hour.
 		require.InDeltaMapValues(t, map[string]float64{
 			"node-00001: xid 79": 3, "node-00002: missing": 2, "node-00003: node not reporting": 8,
 		}, down, 0.9, "a repair ends with a reboot, in which all eight GPUs are missing for some minutes")
@@ -369,6 +371,7 @@ func TestBillOfSimulatedMonth(t *testing.T) {
 	}
 	count := func(expr string) float64 { return s.vector("count("+expr+")", to, "")[""] }
 	moved := count("count by (uuid) (count by (uuid, node) (count_over_time(varve:gpu_info[30d]))) > 1")
+	// Each of the ten nodes has one up series, and one more for each restart, which renames the exporter's pod.
 	restarts := count(`count_over_time(up{job="nvidia-dcgm-exporter"}[30d])`) - 10
 	t.Logf("%.0f GPU-hours drained, %.0f unobserved; %v boards moved, %v restarts, %d failures",
 		drained, unobserved, moved, restarts, len(report.records("failures")))
@@ -377,6 +380,7 @@ func TestBillOfSimulatedMonth(t *testing.T) {
 	assert.Positive(t, restarts)
 	assert.Greater(t, unobserved, 0.005*report.figure("total"), "the outages must matter")
 	assert.InEpsilon(t, drained, report.figure("unavailable"), 0.01)
+	// The fleet has 40 GPUs, and April has 720 hours.
 	assert.LessOrEqual(t, report.figure("total"), 40*720.0, "a board that has moved counts once")
 	assert.InEpsilon(t, 40*720, report.figure("total"), 0.001, "a board counts only once it has been seen in its slot")
 
@@ -422,5 +426,6 @@ func TestLedgerOfRealIncidents(t *testing.T) {
 	lost := slices.DeleteFunc(report.records("failures"), func(row record) bool {
 		return !strings.Contains(row.text("reasons"), "xid 79")
 	})
+	// The file has a header, and a line per incident.
 	require.Len(t, lost, strings.Count(realdata.IncidentsCSV, "\n")-1, "a node's GPUs fail together")
 }

@@ -20,6 +20,10 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
+// An outage is a period in which a node is drained or cordoned. Tests supply exporters' series with expose, and record
+// runs the GPU model on them to fill the ledger. book and during (cost_test.go) write to the ledger directly, and take
+// hours since monday, 2026-03-30.
+
 const testStep = 5 * time.Minute
 
 // expose scrapes a constant series at the steps within a span, and then marks it stale.
@@ -73,6 +77,7 @@ func TestOutagesInTheReport(t *testing.T) {
 	}
 	s.expose(minutes(65, 80), 1, drainReason, "twice", "fan")
 	s.expose(minutes(90, 180), 1, drainReason, "twice", "PSU")
+	// The GPU's own fault (reason "reported"), the node condition and the cordon make one failure, from 01:50 to 04:50.
 	s.expose(minutes(110, 140), 1, `DCGM_FI_DEV_ROW_REMAP_FAILURE{UUID="xid"}`)
 	s.expose(minutes(115, 140), 1, condition, "xid", "GpuMemWatch")
 	s.expose(minutes(125, 290), 1, cordon, "xid")
@@ -90,12 +95,15 @@ func TestOutagesInTheReport(t *testing.T) {
 	}, report.lines("failures", "node from to reasons sources lost"))
 	assert.Equal(t, []string{"cordoned | 01:00 | 02:00 | 1"}, report.lines("unexplained", "node from to downtime"))
 	assert.Equal(t, []string{"planned | kernel upgrade"}, report.lines("maintenance", "node reasons"))
+	// The time between failures is 10h over their number. One fan failure is ongoing, so only the other has a repair
+	// time.
 	assert.Equal(t, []string{"reported | H100 | 1 | 10 | 3", "fan | H100 | 2 | 5 | 0.25", "PSU | H100 | 1 | 10 | 1.5"},
 		report.lines("causes", "cause model nodeFailures timeBetweenFailures timeToRepair"))
 	// The four failures have lost 6.75 GPU-hours, out of ten hours of five GPUs.
 	assert.InDelta(t, 1-6.75/50, report.figure("availability"), 1e-9)
 	assert.Equal(t, []string{"not checked", "not checked"}, report.lines("reconciliation", "status"))
 
+	// The GPU's fault is over before this range, so the failure dates from the cordon at minute 125.
 	later := s.report("start=2026-03-30T03:00:00Z&end=2026-03-30T04:00:00Z", all.End)
 	assert.Equal(t, []string{"xid | 02:05 | ongoing | 1"}, later.lines("failures", "node from status downtime"))
 }
@@ -148,6 +156,7 @@ func TestErrorsOfNodesDoNotCancel(t *testing.T) {
 		s.expose(all, 1, `kube_pod_container_resource_requests{resource="nvidia_com_gpu", node=%q, `+pod+"}", node)
 	}
 	s.record(all.Start, all.End, testStep)
+	// Both sides count two GPUs for two hours, but on different nodes.
 	assert.Contains(t, s.report("", all.End).lines("reconciliation", "check status scheduler ledger"),
 		"allocation | differs | 4 | 4")
 }

@@ -22,6 +22,8 @@ func TestPriceFile(t *testing.T) {
 	s.book(0, 72, 1, "team=a user=u workload=w state=busy cluster=east model=H100")
 	s.book(0, 72, 1, "team=b user=u workload=w state=busy cluster=west model=H100")
 	s.book(0, 72, 1, "team=c user=u workload=w state=busy cluster=east model=H100-NVL")
+	// The most specific price wins: by tenant, then cluster, then model. In a file, the model must match exactly, so
+	// H100-NVL costs 1.
 	for name, want := range map[string]map[string]float64{
 		"acme": {"a": 24 * (2 + 2 + 3), "b": 24 * (2 + 10 + 10), "c": 72},
 		"lab":  {"a": 36, "b": 36, "c": 36},
@@ -68,6 +70,8 @@ func TestStatementsKeepRestrictions(t *testing.T) {
 		{Labels: map[string]string{"team": "a", "namespace": "open"}, Seconds: 2},
 		{Labels: map[string]string{"team": "b"}, Seconds: 4},
 	}
+	// Each matcher is the restriction of a credential. A line counts as a series of gpu.LedgerTeamSeconds, whose name
+	// starts with "varve:".
 	for m, want := range map[*labels.Matcher]float64{
 		labels.MustNewMatcher(labels.MatchEqual, "team", "a"):                3,
 		labels.MustNewMatcher(labels.MatchNotEqual, "namespace", "secret"):   6,

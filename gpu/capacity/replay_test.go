@@ -31,6 +31,7 @@ func readFaultLog(t *testing.T) (faultLog, span) {
 	log := faultLog{}
 	for _, raw := range all {
 		node := raw.Labels.Get("node")
+		// The samples alternate between the start and the end of a fault.
 		for times := range slices.Chunk(raw.Times, 2) {
 			during := span{time.UnixMilli(times[0]).UTC(), time.UnixMilli(times[1]).UTC()}
 			log[node] = append(log[node], loggedFault{during, raw.Labels.Get("class") + ": " + raw.Labels.Get("description")})
@@ -41,7 +42,7 @@ func readFaultLog(t *testing.T) (faultLog, span) {
 	return log, span{time.UnixMilli(first).UTC(), time.UnixMilli(last).UTC()}
 }
 
-// union returns the time of some faults, each widened by a margin.
+// union returns the disjoint spans that sorted faults cover, after widening each by a margin.
 func union(faults []loggedFault, margin time.Duration) (spans []span) {
 	for _, f := range faults {
 		s := span{f.Start.Add(-margin), f.End.Add(margin)}
@@ -55,8 +56,9 @@ func union(faults []loggedFault, margin time.Duration) (spans []span) {
 	return spans
 }
 
-// exposeFaults gives half of the nodes drain reasons, and the others conditions and cordons. It renames the causes of
-// the latter. To save time, a node exists only within two hours of its faults.
+// exposeFaults gives half of the nodes Slurm drain reasons, and the others Kubernetes conditions and cordons. It
+// rewrites the causes of the latter in log, to make them valid condition names.
+// To save time, a node exists only within two hours of its faults.
 func (s *store) exposeFaults(log faultLog) {
 	notInCondition := regexp.MustCompile(`\W`)
 	for n, node := range slices.Sorted(maps.Keys(log)) {
@@ -98,6 +100,8 @@ func TestReplayOfRealFaults(t *testing.T) {
 	t.Run("suspects", func(t *testing.T) { backtestSuspects(t, s, log, bounds) })
 }
 
+// checkListedFaults checks that each fault of at least two steps is in exactly one row of the report, and that the log
+// explains every row. The model sees the fleet only once per step, hence the margins of one step.
 func checkListedFaults(t *testing.T, report *Report, log faultLog) {
 	listed := faultLog{}
 	for _, row := range report.records("failures") {
@@ -135,6 +139,7 @@ func checkListedFaults(t *testing.T, report *Report, log faultLog) {
 	t.Logf("%d faults last two steps, and %v failures are listed; downtime %.1f h and %.1f GPU-hours, in the log %.1f h",
 		long, report.figure("nodeFailures"), report.figure("downtime"), report.figure("lost"), downtime.Hours())
 	assert.InEpsilon(t, downtime.Hours(), report.figure("downtime"), 0.001)
+	// Each node has one GPU, so the lost GPU-hours equal the hours of downtime.
 	assert.InEpsilon(t, downtime.Hours(), report.figure("lost"), 0.001)
 	assert.Empty(t, report.records("unexplained"))
 	assert.Empty(t, report.records("maintenance"))

@@ -66,9 +66,11 @@ func TestParseRequest(t *testing.T) {
 	}
 }
 
+// hostile is a team name that attempts CSV formula injection, HTML injection and a terminal escape sequence.
 const hostile = "=<img src=x onerror=alert(1)>\x1b[2J"
 
-// newLedger stores an hourly ledger of 100 GPUs. What the demand on a day exceeds is queued.
+// newLedger stores an hourly ledger of 100 GPUs. A demand of up to 100 is booked as idle time of the team hostile, and
+// any excess as queued.
 func newLedger(t *testing.T, days int, demand func(day int) float64) (_ *store, end time.Time) {
 	s := newStore(t)
 	start := time.Date(2026, 1, 5, 0, 0, 0, 0, time.UTC)
@@ -178,6 +180,8 @@ func TestAsOf(t *testing.T) {
 	current := s.report("range=last-week", now)
 	past := s.report("start=2026-02-02&end=2026-02-09", now)
 	require.Equal(t, past.Summary, current.Summary)
+	// Each row has the failures in last week (4 to 11 days ago), and then those in the six months up to now or to the
+	// given end. A single failure does not make an offender.
 	require.Equal(t, []string{"often: 1 4 down (xid)", "earlier: 0 3 ", "twice: 2 2 "}, offenders(current))
 	require.Equal(t, []string{"earlier: 0 3 ", "often: 1 2 ", "twice: 2 2 "}, offenders(past))
 	var findings []string
@@ -201,7 +205,7 @@ func TestDaysFollowDaylightSavingTime(t *testing.T) {
 	for _, row := range s.report("start=2026-03-07&end=2026-03-10&timezone=America/New_York", end).records("periods") {
 		hours = append(hours, row["idle"])
 	}
-	require.Equal(t, []any{2400.0, 2300.0, 2400.0}, hours)
+	require.Equal(t, []any{2400.0, 2300.0, 2400.0}, hours) // March 8 has 23 hours.
 }
 
 func TestRestrictedCredential(t *testing.T) {
@@ -254,6 +258,7 @@ func TestFormats(t *testing.T) {
 	require.Equal(t, 2, strings.Count(page, "<svg"))
 	require.Contains(t, page, ">27,216.00<")
 	require.Contains(t, page, "&lt;img src=x")
+	// html/template writes ZgotmplZ in place of a value that it considers unsafe.
 	require.NotRegexp(t, `<img|<script|https?://|ZgotmplZ|NaN`, page)
 
 	records, err := csv.NewReader(strings.NewReader(get("format=csv&table=teams", http.StatusOK))).ReadAll()

@@ -15,6 +15,7 @@ import (
 func TestSuspects(t *testing.T) {
 	s := newStore(t)
 	now := monday.AddDate(0, 0, 7)
+	// Times are in hours since monday, 2026-03-30. The third argument of book is a number of GPUs.
 	fail := func(from, to int, node, index string) {
 		id := fmt.Sprintf("node=%s uuid=%[1]s%s", node, index)
 		s.during(from, from+1, 1, gpu.LedgerFailures, id+" reason=xid")
@@ -34,7 +35,9 @@ func TestSuspects(t *testing.T) {
 	fail(5, 6, "blocking", "0")
 	s.book(5, 7, 7, "state=blocked workload=w node=innocent failed_node=blocking failed_uuid=blocking0")
 	silence(20, 22, 1, "node=down uuid=down0")
-	for _, minutes := range []time.Duration{40, 50} { // The monitoring fails for a third of one of those hours.
+	// In hour 21, the GPU is missing at three samples, and the whole cluster is silent at one. That is less than half, so
+	// readLosses still counts the hour, and "down" has one episode instead of two.
+	for _, minutes := range []time.Duration{40, 50} {
 		s.add(monday.Add(21*time.Hour+minutes*time.Minute), 1, faultMetric, "node", "down", "uuid", "down0",
 			"reason", "missing")
 	}
@@ -45,7 +48,8 @@ func TestSuspects(t *testing.T) {
 	s.add(now, 1, "ALERTS", "node", "hot", "alertname", "GPUTemperatureHigh", "alertstate", "firing")
 	s.add(now, 1, faultMetric, "node", "together", "reason", "xid", "xid", "79")
 
-	// None of these is evidence.
+	// None of these is evidence: a silence of 12 minutes, blocked time that names no failed GPU, a silence of the whole
+	// cluster, unknown time without a missing GPU, and an alert of severity info.
 	silence(20, 21, 0.2, "node=rebooted uuid=rebooted0")
 	s.book(20, 21, 0.2, "state=blocked workload=w failed_node=unscraped")
 	silence(20, 30, 1, "cluster=dark node=unmonitored uuid=unmonitored0")
@@ -63,6 +67,8 @@ func TestSuspects(t *testing.T) {
 		got = append(got,
 			fmt.Sprintln(n.Node, len(n.Episodes), n.BlockedGPUHours, n.LinkFlaps, n.SlowHours, n.Faults, n.Alerts))
 	}
+	// Of the nodes with one episode, "down" failed last. "blocking" held up 7 GPUs for 2 hours, and "flapping" had 2
+	// flaps in each of 2 hours.
 	require.Equal(t, `twice 2 0 0 0 [] []
 down 1 0 0 0 [] []
 blocking 1 14 0 0 [] []

@@ -27,6 +27,7 @@ func TestTextFitsWidth(t *testing.T) {
 			for line := range strings.SplitSeq(text, "\n") {
 				require.LessOrEqual(t, utf8.RuneCountInString(line), width, text)
 			}
+			// A wide table is split into parts. Each repeats the team, or the row number 1 if the name is too long.
 			for _, amount := range amounts {
 				require.Regexp(t, `(?m)^(é|1) .* `+amount+`( |$)`, text, "each part must name its rows")
 			}

@@ -47,6 +47,8 @@ func TestEfficiency(t *testing.T) {
 	}
 	util := func(g gauge) map[string]gauge { return map[string]gauge{"DEV_GPU_UTIL": g} }
 	const h100, size = "modelName=H100 namespace=b pod=", 81008
+	// A MIG profile such as 2g.20gb has two of a GPU's seven compute slices, and 20 GB. "sparse" needs two slices for
+	// its SM activity, which overrides utilization, and "spike" needs 40 GB for its peak. "snug" fills its instance.
 	small := steady(1536)
 	run("modelName=H100 namespace=a pod=small", size, small, util(steady(6)))
 	run("modelName=H100 namespace=a pod=sparse", size, steady(2048), map[string]gauge{
@@ -62,7 +64,9 @@ func TestEfficiency(t *testing.T) {
 		run(h100+pod+" UUID=GPU-mig GPU_I_PROFILE=3g.40gb GPU_I_ID="+pod, 40_192, steady(10_240*activity),
 			map[string]gauge{"PROF_GR_ENGINE_ACTIVE": steady(activity), "PROF_PIPE_TENSOR_ACTIVE": steady(activity / 2)})
 	}
-	// None of these fits.
+	// None of these fits a smaller profile. "batch" is at 100% whenever it is busy, "full" needs the memory once, and
+	// "unused" never computes. "stuck" has an SM activity of 0, so its utilization counts. "video" needs the decoder,
+	// an L40S has no MIG, the two workers are one job, and the last GPU is time-sliced.
 	run(h100+"batch", size, small, util(burst(0, 100, 4)))
 	run(h100+"full", size, burst(1536, 70_000, 1), util(steady(6)))
 	run(h100+"unused", size, small, util(steady(0)))
@@ -91,6 +95,7 @@ func TestEfficiency(t *testing.T) {
 		"spike": "7g.80gb 3g.40gb 4.00", "serve": "7g.80gb 1g.10gb 12.00", "large": "7g.141gb 1g.18gb 6.00",
 		"old": "4g.24gb 1g.6gb 5.25", "roomy": "3g.40gb 1g.10gb 2.00",
 	}, fits)
+	// The sum of the savings above.
 	assert.Equal(t, "46.10 EUR", report.Findings[len(report.Findings)-1].Answer)
 
 	figures := map[string]string{}
@@ -99,6 +104,8 @@ func TestEfficiency(t *testing.T) {
 			figures[row.text("team")+"/"+row.text("workload")] += " " + report.format(Column{}, row[id])
 		}
 	}
+	// Team a averages 6% and 90%, and only "sparse" has its other two readings. Memory is in GiB, and is unknown for a
+	// pod on a time-sliced GPU.
 	require.Subset(t, figures, map[string]string{
 		"a/": " 0.48 0.20 0.10 2", "a/small": " 0.06 - - 1.5", "b/roomy": " 0.20 - 0.10 2", "b/slice0": " 0.06 - - -",
 	})

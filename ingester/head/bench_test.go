@@ -40,6 +40,7 @@ func BenchmarkFleet(b *testing.B) {
 		for i := int64(1); i <= scrapes; i++ {
 			at := start + i*minute/2
 			appending += cpuTime(func() { f.scrape(b, h, at) })
+			// Checkpoint once per chunk range. That frees the closed chunks, so the heap peaks just before.
 			if at%chunkRange == 2*minute {
 				peak = max(peak, liveHeap()-empty)
 				checkpointing += cpuTime(func() { require.NoError(b, h.Checkpoint(b.Context(), at-2*chunkRange)) })

@@ -14,6 +14,9 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
+// This file simulates crashes, power cuts and damaged files for faults_test.go. Operations such as "write" and "close
+// log" have the names that the head passes to Options.Intercept.
+
 // image is a copy of a directory tree, by absolute path. Directories have the content nil.
 type image map[string][]byte
 
@@ -116,7 +119,7 @@ func (d *durability) observe(op, path string) {
 	switch op {
 	case "create":
 		delete(d.synced, path)
-	case "rename":
+	case "rename": // path is the old name. A checkpoint's file gets its final name by dropping ".tmp".
 		d.synced[strings.TrimSuffix(path, ".tmp")] = d.synced[path]
 	case "sync", "close log":
 		maps.Copy(d.synced, readImage(d.t, path))
@@ -162,6 +165,7 @@ func (d *durability) cutPower(rng *rand.Rand) image {
 	for _, path := range candidates.paths() {
 		parent := filepath.Dir(path)
 		_, entrySynced := d.entries[path]
+		// If the removal of a whole directory is lost, its synced entries return with it.
 		unlinked := current.has(parent) && !current.has(path)
 		certain := entrySynced && !unlinked
 		if left.has(parent) && (certain || oneIn(rng, 2)) {
@@ -214,7 +218,7 @@ func damageFile(t *testing.T, rng *rand.Rand, how, path string, data []byte) ext
 	case "truncate":
 		hit.from = pick(rng, at, at-at%sectorSize)
 		err = f.Truncate(int64(hit.from))
-	case "delete":
+	case "delete": // For a log, either its segment or its whole directory.
 		err = os.RemoveAll(pick(rng, path, strings.TrimSuffix(path, firstSegment)))
 	}
 	require.NoError(t, err)

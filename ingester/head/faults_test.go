@@ -23,6 +23,10 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
+// A history (history_test.go) drives a head and compares it with a model (model_test.go). h.expose allows the loss of
+// some samples, provided that the head reports it. The operation "log" is a write to the WAL. After one has failed,
+// commits fail until the next checkpoint, which these tests call the repair.
+
 var numHistories = flag.Uint64("histories", 0, "number of random histories per test, from VARVE_SEED on")
 
 func forEachSeed(t *testing.T, test func(h *history)) {
@@ -92,8 +96,8 @@ func TestEveryOperation(t *testing.T) {
 	}
 }
 
-// TestSeriesCreatedDuringRepair creates a series while commits still fail, but too late for the checkpoint that ends
-// that. Its first commit goes to the WAL of the next checkpoint, which never finishes.
+// TestSeriesCreatedDuringRepair creates a series while commits still fail, but too late for the repair to include
+// it. Its first commit goes to the WAL of the next checkpoint, which never finishes.
 func TestSeriesCreatedDuringRepair(t *testing.T) {
 	h := newHistory(t, 1)
 	h.faults = []fault{{kind: failure, when: before, op: "log"}}
@@ -139,6 +143,7 @@ func TestDeletedNewestWALIsReported(t *testing.T) {
 	h.restart()
 	h.scrape()
 	h.stop()
+	// These are the files of the WAL that the restart began. It holds only the second commit.
 	for _, path := range glob(t, h.dir, head.Dir, "00000002.*") {
 		require.NoError(t, os.RemoveAll(path))
 	}
@@ -367,6 +372,7 @@ func (h *history) damage() {
 }
 
 // seriesInPages returns the IDs of the series in those pages of a chunk file that overlap hit.
+// A page has a header with its length and checksum, and then an ID delta, a length and chunks for each series.
 func seriesInPages(file []byte, hit extent) (ids []uint64) {
 	const headerSize = 8
 	for from := 0; from < len(file); {

@@ -32,6 +32,7 @@ func openHead(t *testing.T, dir string) *head.Head {
 	return h
 }
 
+// cutBefore returns options that move the samples before a time to blocks, and drop the series that have no later ones.
 func cutBefore(before int64) head.CutOptions {
 	return head.CutOptions{Before: before, KeepSince: before, BlockWidth: func(int64) int64 { return 8 * chunkRange }}
 }
@@ -178,6 +179,7 @@ func (all samples) addBlock(b *tsdb.Block) error {
 	return all.addSeriesSet(q.Select(context.Background(), false, nil, everything))
 }
 
+// selectSeries returns the matching series. shards has a bit for each shard key to include.
 func selectSeries(v *head.View, shards uint64, matchers ...*labels.Matcher) ([]*head.Series, error) {
 	var found []*head.Series
 	err := v.Select(context.Background(), matchers, shards, func(s *head.Series) bool {

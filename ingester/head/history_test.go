@@ -18,6 +18,8 @@ import (
 )
 
 // history applies steps to a head and to a model. It runs in one goroutine, so its seed determines it.
+// The model, in model_test.go, tracks which samples the head must have. Faults are defined in faults_test.go, and
+// images, which are copies of the head's files, in disk_test.go.
 type history struct {
 	model
 	rng  *rand.Rand
@@ -190,6 +192,8 @@ func (h *history) restart() {
 }
 
 // kill crashes an idle head, which does not count as a fault.
+// It only takes an image of the files. step then restarts the head, and stop restores the image to undo the clean
+// shutdown.
 func (h *history) kill() { h.crashed = readImage(h.t, h.dir) }
 
 // randomName draws from few enough names that series, label sets and metrics return after a cut has removed them.

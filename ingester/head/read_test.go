@@ -181,6 +181,7 @@ func checkRandomQuery(t *testing.T, rng *rand.Rand, h *head.Head, stored map[poi
 	from := rng.Int64N(4 * chunkRange)
 	times := pick(rng, head.AllTime(), head.Range{Min: from, Max: from + rng.Int64N(chunkRange)})
 	matchers := randomMatchers(rng, rng.IntN(4))
+	// shards has a bit for each shard key. An empty label asks for the label names.
 	shards := pick(rng, head.AllShards, rng.Uint64())
 	label := pick(rng, "", "__name__", pick(rng, labelNames...))
 
@@ -260,7 +261,8 @@ func TestConcurrentUse(t *testing.T) {
 		return points
 	}
 	dir := t.TempDir()
-	// File operations of checkpoints let the requests through, which would otherwise be over before the first cut.
+	// Each request waits for a file operation of a checkpoint or a cut. Otherwise, the appenders would finish before
+	// the first cut. Syncs are skipped for speed.
 	turns := make(chan struct{}, 10)
 	opts := testOptions()
 	opts.Intercept = func(op, _ string, do func() error) error {

@@ -165,7 +165,7 @@ func TestScanMatchesTSDB(t *testing.T) {
 					require.Subset(t, want, read(t, src, limited), "series must be complete")
 					limited.LabelsOnly = true
 					require.Len(t, read(t, src, limited), 3)
-					// The cache makes room before it adds an entry, so it may exceed its limit by one.
+					// The cache makes room before it adds an entry, so it may exceed its limit by one entry.
 					require.Less(t, cache.Size(), cache.limit+1000)
 				}
 			}
@@ -188,7 +188,8 @@ func TestLateSamplesBefore1970(t *testing.T) {
 	require.Equal(t, readTSDB(t, db, req), read(t, db.source(NewCache(0)), req))
 }
 
-// requireOneVote checks that no chunks of a series overlap, which would give the ingester several votes on a sample.
+// requireOneVote checks that no chunks of a series overlap. Queriers settle conflicting values by a vote among chunks
+// (see package replicas), in which an ingester must count only once.
 func requireOneVote(t *testing.T, src testSource, req source.Request) {
 	sel, err := src.Scan(t.Context(), req)
 	require.NoError(t, err)
@@ -225,6 +226,7 @@ func TestIndexEntriesAreDecodedOnce(t *testing.T) {
 		return sel.encoded != nil
 	}
 	require.True(t, decodes("__name__", "temp|power"))
+	// There are 20 GPUs with two metrics each. The first block has pods 0 and 1, and the second pods 1 and 2.
 	require.Equal(t, 2*2*40, cache.numEntries(), "two pods per series in each block")
 	require.Len(t, cache.sets, 3*20, "metrics and blocks share label sets")
 	require.False(t, decodes("pod", "1"))
@@ -240,6 +242,7 @@ func TestFullCacheKeepsMostEntries(t *testing.T) {
 			req := scantest.Request("", 0, 4*hour-1, labels.MustNewMatcher(labels.MatchEqual, "UUID", fmt.Sprint(gpu)))
 			sel := db.source(cache).newSelection(t.Context(), req)
 			require.NoError(t, sel.find(t.Context()))
+			// pieces[0] is an unused sentinel.
 			for _, p := range sel.pieces[1:] {
 				seen[p.series] = true // An entry that is decoded again has another address.
 			}
@@ -288,6 +291,7 @@ func TestRangesOfIDsPartitionSeries(t *testing.T) {
 func TestLabelRequestsDecodeFewSeries(t *testing.T) {
 	db := openDB(t)
 	var all []series.LabelBytes
+	// Beyond maxExactSeries, Labels no longer inspects each series, but must still find the rare label.
 	for i := range 3 * maxExactSeries {
 		all = append(all, series.FromStrings("__name__", "many", "id", fmt.Sprintf("%05d", i)))
 	}
@@ -306,6 +310,7 @@ func TestLabelRequestsDecodeFewSeries(t *testing.T) {
 	require.Equal(t, 11, src.Cache.numEntries(), "one series beyond the limit reveals the truncation")
 }
 
+// A pace describes the steadily scraped samples at the end of a series, those in (Last-Span, Last]; see dedup.Pace.
 func TestPace(t *testing.T) {
 	db := openEmptyDB(t)
 	src := db.source(NewCache(1 << 20))
@@ -326,6 +331,7 @@ func TestPace(t *testing.T) {
 	)
 	// step returns the interval at which the series is known to have been scraped in [from, to).
 	step := func(sel *selection, from, to int64) int64 {
+		// The zero Ref is the selection's only series.
 		pace, known := sel.Pace(source.Ref{}, from, to-1)
 		switch {
 		case known && pace.Last < from:

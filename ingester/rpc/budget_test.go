@@ -12,7 +12,8 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// A selection reserves the frames that it holds, and releases them however it ends.
+// A selection reserves the frames (response messages) that it holds, and releases them however it ends. Up to
+// maxInlineSeries series arrive "inline", with the lookup. More are streamed by a second call.
 func TestBudget(t *testing.T) {
 	const chunkBytes = 1000
 	// The limit holds about 1,000 chunks. An inline or retained selection keeps all its frames, so over 2,000 series
@@ -72,7 +73,7 @@ func TestBudgetLabelValues(t *testing.T) {
 func TestPreemptStalledRead(t *testing.T) {
 	pool := budget.NewPool(1 << 30)
 	fake, _, next := startStalledRead(t.Context(), t, &readServer{pool: pool})
-	pool.Drain(true, func() {})
+	pool.Drain(true, func() {}) // Preempts the running reads, as an ingester does when it is short of memory.
 	fake.requireClosed(t)
 	err := drain(next)
 	require.ErrorContains(t, err, "free memory for writes")

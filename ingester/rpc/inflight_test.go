@@ -39,7 +39,7 @@ func TestInflightLimit(t *testing.T) {
 		e.Labels = series.FromStrings("__name__", "x", "i", fmt.Sprintf("%0100d", i))
 		labeled.Samples = append(labeled.Samples, series.Sample{T: at(0)})
 		labeled.Entries = append(labeled.Entries, e)
-		e.Ref = series.Ref{Epoch: 1, ID: uint64(i + 1)}
+		e.Ref = series.Ref{Epoch: 1, ID: uint64(i + 1)} // The client then omits the labels.
 		byRef.Samples = append(byRef.Samples, series.Sample{T: at(0)})
 		byRef.Entries = append(byRef.Entries, e)
 	}
@@ -74,6 +74,7 @@ func TestInflightLimit(t *testing.T) {
 	}
 	sendAll(labeled, limit/2)
 	sendAll(byRef, limit)
+	// The check excludes a request's own size, so the last one admitted can overshoot the limit.
 	used := s.inflight.quota.Used()
 	require.Greater(t, used, int64(limit)-1)
 	require.Less(t, used, int64(limit+limit/8))

@@ -24,6 +24,7 @@ func FuzzReadRequests(f *testing.F) {
 	require.NoError(f, i.Append(f.Context(), "a", &series.Batch{
 		Samples: []series.Sample{{T: at(0), V: 1}}, Entries: []series.Entry{{Labels: lbls, Samples: series.Range{To: 1}}},
 	}, &series.AppendResult{}))
+	// Type 2 is labels.MatchRegexp.
 	matchers := []*storepb.LabelMatcher{{Type: 2, Name: []byte("a"), Value: []byte("b|.+")}}
 	scan := &storepb.ScanRequest{
 		Tenant: "a", End: math.MaxInt64, Selectors: []*storepb.LabelMatchers{{Matchers: matchers}}, Limit: 1,
@@ -56,6 +57,7 @@ func FuzzReadResponses(f *testing.F) {
 			Encodings: []uint32{uint32(c.Encoding())}, MinTimes: []int64{0}, Durations: []int64{2},
 			Sizes: []uint32{uint32(len(c.Bytes()))}, Data: c.Bytes(),
 		}
+		// A scan begins with a summary, which says whether the series follow inline or must be read with another call.
 		f.Add(transporttest.Encode(inlineSummary), transporttest.Encode(frame))
 		f.Add(transporttest.Encode(&storepb.ScanFrame{Summary: &storepb.Summary{}}), transporttest.Encode(frame))
 	}
@@ -98,6 +100,7 @@ func decodeAll(ctx context.Context, c *ReadClient) {
 
 // FuzzFrame is like FuzzReadResponses, but gets past the checks of a frame's structure more often.
 func FuzzFrame(f *testing.F) {
+	// The seed is one series with 8 bytes of labels, and one XOR chunk of 4 bytes that starts at 0 and lasts 10ms.
 	f.Add(eightBytes, []byte{8, 1, 1, 0, 10, 4}, []byte{0, 2, 1, 2})
 	f.Fuzz(func(t *testing.T, ls, numbers, data []byte) {
 		in := &storepb.ScanFrame{Labels: ls, Data: data}
@@ -117,7 +120,7 @@ func FuzzFrame(f *testing.F) {
 				in.Sizes = append(in.Sizes, uint32(n))
 			}
 		}
-		in.Ids = make([]uint64, 2*len(in.LabelSizes))
+		in.Ids = make([]uint64, 2*len(in.LabelSizes)) // An ID has two words.
 		conn := transporttest.Respond(transporttest.Encode(inlineSummary), transporttest.Encode(in))
 		decodeAll(t.Context(), NewReadClient("ingester", conn))
 	})

@@ -307,7 +307,8 @@ func (f *fakeReader) add(chunks []replicas.Chunk, pairs ...string) {
 	f.chunks = append(f.chunks, chunks)
 }
 
-// largeSeries is a number of series that a lookup does not return.
+// largeSeries is too many series to be returned inline. A remote scan starts with the Lookup RPC, which returns a
+// summary and up to maxInlineSeries series. A larger selection is fetched later with the Read RPC.
 const largeSeries = maxInlineSeries + 500
 
 // newFakeReader returns a reader of n series with one chunk each.
@@ -405,7 +406,8 @@ func TestLabelsSpanFrames(t *testing.T) {
 	require.Equal(t, fake.values, got)
 }
 
-// A lookup returns few series at once. It leaves many on the ingester, which keeps nothing open for them.
+// A lookup returns a small selection inline. A large one is read on demand, and the ingester keeps nothing open for it
+// in the meantime.
 func TestLargeSelectionIsReadOnDemand(t *testing.T) {
 	for _, n := range []int{maxInlineSeries, maxInlineSeries + 1} {
 		fake := newFakeReader(t, n, 10)
@@ -681,6 +683,7 @@ var (
 )
 
 func TestMalformedFrames(t *testing.T) {
+	// noChunks returns a frame with one series. A valid series ID consists of two numbers.
 	noChunks := func(encoded []byte, size uint32, ids ...uint64) *storepb.ScanFrame {
 		return &storepb.ScanFrame{Labels: encoded, LabelSizes: []uint32{size}, Ids: ids, ChunkCounts: []uint32{0}}
 	}

@@ -369,7 +369,8 @@ func TestMalformedRequests(t *testing.T) {
 		"series with labels":               {Labeled: []byte{0xff}},
 		"1 indexes for 0 series":           {LabeledIndexes: []uint32{0}},
 		"0 indexes for 1 series":           {Labeled: oneSeries},
-		"empty label set":                  {Labeled: []byte{0x22, 0x00, 0x2a, 0x02, 0x12, 0x00}},
+		// The symbol "", and a series that has a sample but no labels.
+		"empty label set": {Labeled: []byte{0x22, 0x00, 0x2a, 0x02, 0x12, 0x00}},
 	} {
 		in.Tenant = "a"
 		_, err := s.Append(context.Background(), in)
@@ -424,7 +425,7 @@ func (sheddingAppender) Append(_ context.Context, _ string, b *series.Batch, res
 		}
 		for k := range e.Samples.Len() {
 			res.Shed++
-			res.NotStored(i, k, "")
+			res.NotStored(i, k, "") // An empty reason marks a shed sample.
 		}
 		res.ShedErr = series.Errorf(series.Unavailable, "memory is full")
 		e.Ref = series.Ref{}
@@ -482,6 +483,7 @@ func (rejectingAppender) Append(_ context.Context, _ string, b *series.Batch, re
 			}
 		}
 		res.Dropped.Add(series.ReasonExemplarInvalid, 1, nil)
+		// Positions count an entry's samples and then its exemplars, so this is the first exemplar.
 		res.NotStored(i, samples, series.ReasonExemplarInvalid)
 	}
 	res.Dropped.Add(series.ReasonMetadataLimit, 2, nil)

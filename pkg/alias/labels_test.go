@@ -21,7 +21,9 @@ func TestIsDCGM(t *testing.T) {
 	}
 }
 
-// Exactly one of the selectors matches a series if the original does after filling in the other spelling.
+// On a DCGM series, a renamed label such as Hostname or hostname stands in for its other spelling if that is missing.
+// Selectors expands matchers into disjoint selectors on the stored labels: exactly one must match a series that the
+// matchers select under this rule, and none any other series.
 func TestSelectors(t *testing.T) {
 	rng := rand.New(rand.NewPCG(1, 1))
 	pick := func(from ...string) string { return from[rng.IntN(len(from))] }

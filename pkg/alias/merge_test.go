@@ -85,6 +85,7 @@ func merge(from, now int64, sources ...alias.Source) (out samples) {
 	return out
 }
 
+// source returns a source whose values Merge multiplies by factor, to convert them to the queried unit.
 func source(s samples, factor float64) alias.Source {
 	return alias.Source{Alias: alias.Alias{Factor: factor}, Samples: s}
 }
@@ -223,6 +224,7 @@ func TestMergeIndependentOfQueryRange(t *testing.T) {
 				c.Samples = c.Samples.(samples).within(from, to)
 				clipped = append(clipped, c)
 			}
+			// Compare as text, because NaN is not equal to itself.
 			want := fmt.Sprint(full.within(mint, maxt))
 			got := fmt.Sprint(merge(mint, now, clipped...).within(mint, maxt))
 			if got != want {

@@ -72,6 +72,7 @@ func TestDCGMAliases(t *testing.T) {
 }
 
 func TestCustomAliases(t *testing.T) {
+	// The last two override built-in pairs: one replaces the factor, and the factor 0 removes the alias.
 	tab := table(t, "dcgm", "node_temp_kelvin=node_temp", "a_bytes=a_kb*1024",
 		"DCGM_FI_DEV_GPU_UTIL=DCGM_FI_DEV_GPU_UTIL_RATIO*1", "DCGM_FI_DEV_XID_ERROR=DCGM_FI_DEV_XID_ERRORS*0")
 	require.EqualValues(t, 1, factor(tab, "node_temp", "node_temp_kelvin"))

@@ -112,6 +112,7 @@ func TestTokens(t *testing.T) {
 	require.Equal(t, "401", f.bearer("secret-old"))
 	require.NotContains(t, f.log.String(), "secret-")
 
+	// A file with an invalid entry changes nothing.
 	require.Error(t, f.Load([]byte(entry("y", readA)+"- name: z")))
 	require.Equal(t, "x[a]", f.bearer("secret-x"))
 	require.Equal(t, "401", f.bearer("secret-y"))
@@ -146,6 +147,7 @@ func TestTenants(t *testing.T) {
 	require.Equal(t, "400", f.bearer("secret-all"))
 }
 
+// Without credentials, the guard ignores the Authorization header, which may be meant for a gateway in front of it.
 func TestGateway(t *testing.T) {
 	f := newFixture(t, auth.Config{AnonymousScopes: []auth.Scope{auth.Read}}, "")
 	require.Equal(t, "[b]", f.bearer("meant for the gateway", tenant.Header, "b"))
@@ -174,9 +176,12 @@ func TestCertificates(t *testing.T) {
 	require.Equal(t, "x[a]", get("/c", true, "Authorization", "Bearer secret-x"))
 	require.Equal(t, "401", get("/c", true, "Authorization", "Bearer wrong"))
 	f.now = f.now.Add(time.Second)
+	// The certificate has now expired.
 	require.Equal(t, "401", get("/c", true))
 }
 
+// Several entries accept the same certificate or JWT. If the first has expired, only one of the same name may take its
+// place. Otherwise, an expiry could widen a client's access.
 func TestExpiredEntries(t *testing.T) {
 	issuer := authtest.NewIssuer(t)
 	oidc := fmt.Sprintf("oidc: {issuer: %q, audience: varve, claims: {groups: x}}", issuer.URL)
@@ -332,6 +337,7 @@ func TestInvalidCredentials(t *testing.T) {
 	require.ErrorContains(t, auth.ValidateCredentials([]byte("\n")), "empty")
 }
 
+// The token's hash is marshaled last, so a file that is cut before the matchers has no hash and is invalid.
 func TestTruncationCannotLiftRestrictions(t *testing.T) {
 	_, hash := auth.NewToken()
 	content, err := yaml.Marshal([]auth.Credential{{
@@ -344,6 +350,8 @@ func TestTruncationCannotLiftRestrictions(t *testing.T) {
 	}
 }
 
+// To prevent cross-site request forgery (CSRF), unsafe methods are refused from unknown origins. GET and OPTIONS pass,
+// but without the CORS header that would let the page read the response.
 func TestOrigins(t *testing.T) {
 	const friend, stranger = "https://friend.example", "https://stranger.example"
 	f := newFixture(t, auth.Config{AnonymousScopes: auth.AllScopes(), DefaultTenant: "a", Origins: []string{friend}}, "")

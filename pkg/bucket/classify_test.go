@@ -25,6 +25,7 @@ func TestClassify(t *testing.T) {
 		err  error
 		want ErrorClass
 	}{
+		// TSDB has no error type for corruption, so that is the default. EINVAL comes from the mmap of an empty file.
 		{errors.New("invalid magic number"), Corrupt},
 		{corruptMetaErr, Corrupt},
 		{syscall.EINVAL, Corrupt},

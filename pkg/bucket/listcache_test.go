@@ -56,7 +56,8 @@ func listNames(ctx context.Context, t *testing.T, bkt objstore.Bucket) []string 
 	return names
 }
 
-// warmUp lists until the listing is cached.
+// warmUp lists until the listing is cached. That happens once the directory's change marker, an object that writers
+// overwrite, has had the same value for settleTime.
 func warmUp(t *testing.T, bkt objstore.Bucket) {
 	listNames(t.Context(), t, bkt)
 	time.Sleep(settleTime)
@@ -142,6 +143,7 @@ func TestListCacheFaults(t *testing.T) {
 			require.Len(t, listNames(t.Context(), t, f.reader), 1)
 		},
 		"other writers keep the marker busy": func(t *testing.T, f fixture) {
+			// Every update by this writer is throttled, but seeing another writer change the marker is just as good.
 			f.raw.beforeUpload = func(name string) error {
 				if name != markerOf(testDir) {
 					return nil
@@ -170,7 +172,7 @@ func TestListCacheFaults(t *testing.T) {
 			require.Len(t, listNames(t.Context(), t, f.reader), 1)
 		},
 		"manual changes": func(t *testing.T, f fixture) {
-			require.NoError(t, put(f.raw))
+			require.NoError(t, put(f.raw)) // Bypasses the marker.
 			require.Empty(t, listNames(t.Context(), t, f.reader))
 			time.Sleep(maxListingAge)
 			require.Len(t, listNames(t.Context(), t, f.reader), 1)

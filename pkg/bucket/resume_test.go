@@ -60,6 +60,8 @@ func TestReadObjectDoesNotMixVersions(t *testing.T) {
 	s := blocktest.NewS3(t)
 	ctx := t.Context()
 	require.NoError(t, s.Upload(ctx, "t/object", strings.NewReader("old")))
+	// At the end of the body, the reader asks for the object's size with a HEAD request. Overwrite the object just
+	// then.
 	var overwritten atomic.Bool
 	s.Intercept(func(_ http.ResponseWriter, r *http.Request) bool {
 		if r.Method == http.MethodHead && !overwritten.Swap(true) {

@@ -143,6 +143,7 @@ func TestStalledFilesystemUploadHasNoEffect(t *testing.T) {
 		time.Sleep(2 * time.Hour)
 		require.NoError(t, readSlowly(c.Get(t.Context(), "a")))
 
+		// A missing object is not counted as a failure, so only the second of these errors is.
 		require.True(t, c.IsObjNotFoundErr(readSlowly(c.Get(t.Context(), "missing"))))
 		require.Error(t, readSlowly(c.Get(t.Context(), "a/in-a-file")))
 		require.Equal(t, 1.0, testutil.ToFloat64(c.watched.failures.WithLabelValues("get", "error")))

@@ -29,7 +29,7 @@ func TestBudget(t *testing.T) {
 	require.EqualValues(t, 2<<20, b.Peak())
 
 	b.Close()
-	require.NoError(t, b.Reserve(100))
+	require.NoError(t, b.Reserve(100)) // A closed budget counts nothing.
 	b.Release(1 << 20)
 	b.Close()
 	require.Zero(t, pool.Used())
@@ -50,8 +50,8 @@ func TestScope(t *testing.T) {
 	require.EqualValues(t, 90, b.Used())
 	require.EqualValues(t, 90, b.Peak())
 
-	endInner(30)
-	b.Release(80) // A goroutine may outlive the scope.
+	endInner(30)  // Passes 30 of the 80 bytes to the outer scope. With the query's own 10, that leaves 40.
+	b.Release(80) // A goroutine may outlive the scope. Its calls then have no effect.
 	require.NoError(t, b.Reserve(5))
 	require.EqualValues(t, 40, pool.Used())
 	endOuter(0)
@@ -111,7 +111,8 @@ func TestDrain(t *testing.T) {
 			synctest.Wait()
 			return result
 		}
-		// A query is large if it holds more than a sixteenth of the pool, which is 100 bytes.
+		// A query is large if it holds more than a sixteenth of the pool, which is 100 bytes. An urgent drain preempts
+		// large queries at once, and others only if they do not finish soon.
 		short := run(100, time.Second)
 		long := run(0, time.Hour)
 		large := run(101, time.Second)
@@ -175,7 +176,7 @@ func TestSetLimit(t *testing.T) {
 	b := pool.NewBudget(2000)
 	pool.SetLimit(100)
 	require.Equal(t, series.Unavailable, series.KindOf(b.Reserve(101)))
-	pool.SetLimit(2000)
+	pool.SetLimit(2000) // Capped at the pool's size.
 	require.Error(t, b.Reserve(1001))
 	require.NoError(t, b.Reserve(1000))
 	b.Release(700)

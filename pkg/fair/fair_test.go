@@ -68,12 +68,14 @@ func grantOrder(clients ...string) (order []string) {
 	return order
 }
 
+// Tenants take turns, and so do the principals within a tenant.
 func TestQueueOrder(t *testing.T) {
 	require.Equal(t, strings.Fields("a b c a b a a"), grantOrder(strings.Fields("a a a a b b c")...))
 	require.Equal(t, strings.Fields("a/x b a/y b a/x b a/x"), grantOrder(strings.Fields("a/x a/x a/x a/y b b b")...))
 }
 
 func TestGate(t *testing.T) {
+	// This is the limit per tenant, where 0 means none.
 	limit := 0
 	g := NewGate(8, func(string) int { return limit })
 	request := func(client string, n int) (slots []*Slot, granted int) {
@@ -109,6 +111,7 @@ func TestGate(t *testing.T) {
 	require.Equal(t, 2, granted)
 }
 
+// "1|fleet" is a query of the tenants 1 and fleet. Pairing fleet with ever new tenants must not gain it more.
 func TestSeveralTenantsAreEachCharged(t *testing.T) {
 	var q Quota
 	require.Equal(t, 80, takeAll(q.Open(id("1|fleet")), 80))

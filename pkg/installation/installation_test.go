@@ -64,6 +64,7 @@ func TestTakeOverWorksOnce(t *testing.T) {
 	require.ErrorIs(t, start(t, stranger, bkt), installation.ErrRefused)
 	require.ErrorIs(t, start(t, old, bkt), installation.ErrRefused)
 
+	// A code is valid only for the bucket that it was offered for, and only once.
 	empty := newBucket(t)
 	successor.TakeOver = codeOf(t, installation.Compare(t.Context(), successor, empty))
 	require.ErrorIs(t, start(t, successor, newBucket(t)), installation.ErrRefused)
@@ -169,6 +170,7 @@ func (r *running) stop() error {
 // run retries the admission like a server, and returns how long that took. The test must be in a
 // synctest bubble.
 func run(t *testing.T, cfg installation.Config, bkt *bucket.Client) (*running, time.Duration, error) {
+	// The place is a disk's host and path, so a copy has another one unless the test sets it.
 	cfg.Place = cmp.Or(cfg.Place, cfg.Dir)
 	cfg.HeartbeatInterval = 30 * time.Second
 	g := newGuard(t, cfg, bkt)

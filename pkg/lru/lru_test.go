@@ -49,7 +49,8 @@ func TestEntryInUseOutlivesScan(t *testing.T) {
 			misses++
 		}
 	}
-	// Each of the 20,000 puts would evict the key -1 with a chance of 1 in 100.
+	// With purely random eviction, each put would evict the key -1 with a chance of 1 in 100. The cache instead
+	// evicts the less recently used of two random entries.
 	require.Less(t, misses, 50, "random eviction would miss 200 times")
 }
 
@@ -61,7 +62,7 @@ func TestSize(t *testing.T) {
 	require.EqualValues(t, 8, c.Bytes())
 	c.DeleteFunc(func(key string) bool { return key == "a" })
 	require.EqualValues(t, 3, c.Bytes())
-	c.Put("large", 4, 11)
+	c.Put("large", 4, 11) // An entry above the limit is stored too, and evicts all others.
 	require.EqualValues(t, 11, c.Bytes())
 	c.Put("c", 5, 1)
 	require.EqualValues(t, 1, c.Bytes())

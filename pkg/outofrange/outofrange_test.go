@@ -20,6 +20,9 @@ const (
 	int64Blank   = 9223372036854775794
 )
 
+// Excluded values are diverted to a separate series. They are physically impossible or a sentinel, of which DCGM has
+// four consecutive ones for each type, and which may arrive scaled to another unit. Counters and sizes in bytes keep
+// int32Blank, because their true value can equal it.
 func TestExcludes(t *testing.T) {
 	for name, c := range map[string]struct{ kept, diverted []float64 }{
 		"DCGM_FI_DEV_GPU_UTIL":                 {[]float64{0, 100}, []float64{-1, 1980, 808334905, 4294967295}},

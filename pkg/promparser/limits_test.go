@@ -22,6 +22,7 @@ func TestLimits(t *testing.T) {
 		canParse, canFormat bool
 	}{
 		{"simple query", `sum by (node) (rate(x{a="b"}[5m]))`, true, true},
+		// In a matcher, a set of literals is exempt from maxRegexpBytes (2 MiB). In a function's argument, it is not.
 		{"1 MB literal set", `x{node=~"` + strings.Repeat("node-00001|", 100_000) + `"}`, true, true},
 		{"2 MB regexp", `x{node=~"(` + strings.Repeat(`node\\.1|`, 270_000) + `)"}`, false, false},
 		{
@@ -30,6 +31,7 @@ func TestLimits(t *testing.T) {
 		},
 		{"repetition", `x{a=~"GPU-[0-9a-f]{8}(-[0-9a-f]{4}){3}.{1000}"}`, true, true},
 		{"many repetitions", `x{a=~"` + strings.Repeat("(a.{1000})", 21) + `"}`, false, false},
+		// \x7b is "{", and \x5c below is a backslash. Escapes must not hide anything from the limits.
 		{"escaped repetitions", `x{a=~"` + strings.Repeat(`(a.\x7b1000})`, 21) + `"}`, false, false},
 		{"repetitions in a call", `label_replace(x,"a","","b","` + strings.Repeat("(.?){900}", 9) + `")`, false, false},
 		{"many matchers", "a{" + strings.Repeat(`b!="c",`, 20_000) + "}", true, true},
@@ -42,14 +44,17 @@ func TestLimits(t *testing.T) {
 		{"literal set in a call", `label_replace(x,"a","","b","` + strings.Repeat("node-1|", 300_000) + `")`, false, false},
 		{"600 long selectors", strings.Repeat(longSelector+" or ", 600) + "a", true, true},
 		{"3000 selectors", strings.Repeat("a or ", 3000) + "a", true, false},
+		// maxTerms allows 10,000 operators and brackets.
 		{"sum of 10,000", strings.Repeat("1+", 9999) + "1", true, false},
 		{"sum of 10,002", strings.Repeat("1+", 10_001) + "1", false, false},
 		{"10,000 parentheses", strings.Repeat("(", 10_000) + "1" + strings.Repeat(")", 10_000), true, false},
 		{"10,001 parentheses", strings.Repeat("(", 10_001) + "1" + strings.Repeat(")", 10_001), false, false},
 		{"many signs", strings.Repeat("-", 10_001) + "a", false, false},
+		// Terms × bytes is 1.5e10 here and 3.3e8 in the next case, on either side of maxPrintCost (5e8).
 		{"deep and long", strings.Repeat("-", 9990) + `a{x="` + strings.Repeat("x", 1_500_000) + `"}`, false, false},
 		{"100,000 GPUs", strings.Repeat("-", 80) + `a{x=~"` + strings.Repeat(uuid+"|", 100_000) + `"}`, true, true},
 		{"many subqueries", "a" + strings.Repeat("[1h:]", 10_001), false, false},
+		// A comment must not hide what follows it.
 		{"quote in comment", "#\"\n" + strings.Repeat("(", 10_001), false, false},
 		{"comment in matcher", "x{a=~ #\n'" + strings.Repeat("(a.{1000})", 21) + "'}", false, false},
 		{"wide join", "a * on(" + names[:40] + ") group_left(" + names[:200] + ") b", true, true},
@@ -92,6 +97,7 @@ func TestLimitsApplyToAllExpressionsTogether(t *testing.T) {
 	}
 }
 
+// Spaces replace the parentheses, so that the positions in error messages stay the same.
 func TestUnwrapSets(t *testing.T) {
 	for _, c := range []struct{ name, text, want string }{
 		{"set", `x{a=~"(b|c)"}`, `x{a=~ "b|c" }`},

@@ -465,6 +465,7 @@ func TestCursorUnusualEncodings(t *testing.T) {
 	symbols := symbolFields("", "__name__", "m", "h")
 	refs := field(nil, 1, []byte{1, 2})
 	unpacked := []byte{0x08, 1, 0x08, 2}
+	// The metadata comes in two messages that must be merged: the type gauge, and the help text in symbol 3.
 	meta := field(field(nil, 5, []byte{0x08, 2}), 5, []byte{0x18, 3})
 	ts := seriesField
 	for name, body := range map[string][]byte{
@@ -496,6 +497,7 @@ func TestCursorMalformedRequests(t *testing.T) {
 	good1 := fullRequest(Protocol1)
 	good2 := fullRequest(Protocol2)
 	// v1 and v2 return a request with one series that has only the given field.
+	// In the cases, 0x53, 0x54 and 0x57 are field 10 with the wire types 3 (start group), 4 (end group) and 7.
 	v1 := func(number int, data ...byte) []byte { return field(nil, 1, field(nil, number, data)) }
 	v2 := func(number int, data ...byte) []byte {
 		return append(symbolFields("", "__name__", "m"), seriesField(field(nil, number, data))...)
@@ -582,6 +584,7 @@ func TestCursorLimits(t *testing.T) {
 	amplified := bytes.Repeat(seriesField(field(nil, 1, []byte{1, 1, 1, 1})), 20_000)
 	hugeSeries := seriesField(field(nil, 1, bytes.Repeat([]byte{1}, 100_000)))
 	exemplars := seriesField(bytes.Repeat(field(nil, 4, field(nil, 1, []byte{1, 1})), 1000))
+	// Labels that follow another field are copied to reassemble them, which counts toward the memory limit.
 	splitExemplar := field(nil, 3, append([]byte{0x18, 1}, empty(1, 500_000)...))
 	manyRefs := seriesField(field(nil, 1, make([]byte, 2_000_000)))
 	for name, c := range map[string]struct {
@@ -666,6 +669,7 @@ func TestDecompress(t *testing.T) {
 	if _, err := w.Write(big); err != nil || w.Close() != nil {
 		t.Fatal(err)
 	}
+	// A snappy block starts with its decoded size as a varint. "too short" means that the body cannot expand to that.
 	packed := snappy.Encode(nil, big)
 	for name, c := range map[string]struct {
 		body     []byte

@@ -100,7 +100,9 @@ func TestFailuresKeepAlerts(t *testing.T) {
 		name      string
 		breakRule func(*bench)
 	}{
+		// Three alerts exceed the group's limit of 2.
 		{"limit", func(b *bench) { b.values["r"] = []float64{1, 1, 1} }},
+		// A's own query succeeds and is empty, but the rule that records its input has failed.
 		{"input", func(b *bench) {
 			b.values["r"] = nil
 			b.errs["x"] = unavailable
@@ -139,6 +141,7 @@ func TestUpdateKeepsOnlyTheStateOfRemainingAlerts(t *testing.T) {
 	b := newBench(t, "rules: [{alert: A, expr: x}, {alert: B, expr: x}]")
 	b.values["x"] = []float64{1}
 	b.next(1)
+	// A keeps firing in spite of its new "for". B becomes a recording rule, and loses its alert.
 	b.Update(b.parse("rules: [{record: B, expr: x}, {alert: A, expr: x, for: 1h}]"))
 	require.Equal(t, []string{"A firing"}, b.next(1))
 }

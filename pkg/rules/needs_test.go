@@ -11,6 +11,7 @@ import (
 	"github.com/varvedb/varve/pkg/rules"
 )
 
+// The needs of an expression are met unless it provably has no result, given the metrics with samples in the last hour.
 func TestNeeds(t *testing.T) {
 	p := parser.NewParser(parser.Options{EnableBinopFillModifiers: true})
 	present := map[string]bool{"a": true} // The metrics b and c have no recent samples.

@@ -145,6 +145,7 @@ func (s *scenario) runPrometheus(ctx context.Context) *trace {
 	var list []promrules.Rule
 	for _, r := range s.group.Rules {
 		if r.Alerting {
+			// true marks the rule as restored. Until then, Prometheus writes no ALERTS series.
 			list = append(list, promrules.NewAlertingRule(r.Name, r.Expr, r.For, r.KeepFiringFor, r.Labels, r.Annotations,
 				labels.EmptyLabels(), externalURL().String(), true, log))
 		} else {
@@ -158,7 +159,7 @@ func (s *scenario) runPrometheus(ctx context.Context) *trace {
 			NotifyFunc: func(context.Context, string, ...*promrules.Alert) {},
 		},
 	})
-	ms := func(t time.Time) int64 { return max(0, t.UnixMilli()) }
+	ms := func(t time.Time) int64 { return max(0, t.UnixMilli()) } // The zero time becomes 0, as in rules.Alert.
 	for i := range tr.states {
 		now := time.UnixMilli(firstStep + int64(i)*stepMs)
 		g.Eval(ctx, now)
@@ -250,7 +251,8 @@ func TestEvaluatorMatchesPrometheus(t *testing.T) {
 		want := s.runPrometheus(t.Context())
 		resolved += len(want.resolved)
 		s.requireSame(t, rng, want, variant{maxWindow: 1})
-		// After a move, it takes a fill to end recorded series, so only those of alerts are compared.
+		// A new evaluator does not know which series the old one has recorded, and so writes no stale markers for them.
+		// Only the series of alerts are compared.
 		s.requireSame(t, rng, want, variant{maxWindow: 1, move: true, prefix: "ALERTS"})
 		if !faulty { // A failure affects its whole window.
 			// ALERTS is written only at the last step of a window, so only the recorded series are compared.

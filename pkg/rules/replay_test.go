@@ -99,6 +99,7 @@ func newReplayStore(t *testing.T, input string) (rules.Replay, map[string]bool) 
 	}, appended
 }
 
+// Reach is how far back a rule reads: the sum of its nested ranges and offsets, without the lookback delta.
 func TestReach(t *testing.T) {
 	for _, c := range []struct {
 		expr string

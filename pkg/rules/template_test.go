@@ -65,6 +65,7 @@ func evalGroup(ctx context.Context, g *rules.Group, query rules.QueryFunc) *rule
 }
 
 // ordinaryTemplates use the idioms of public rule packs, and the syntax that rewriting a template could damage.
+// To limit their cost, templates are rewritten to call metering functions such as _enter and _leave.
 var ordinaryTemplates = []string{
 	`Disk of {{ $labels.instance }} has {{ printf "%.2f" $value }}% left.`,
 	"Host down ({{ $labels.instance }})\n  VALUE = {{ $value }}\n  LABELS = {{ $labels }}",
@@ -118,6 +119,7 @@ func TestTemplateErrorsBecomeTheResult(t *testing.T) {
 	}
 }
 
+// Methods would escape metering: Compact, for example, fills the gaps between spans with empty buckets.
 func TestTemplatesCannotCallMethodsOfHistograms(t *testing.T) {
 	h := &histogram.FloatHistogram{
 		Count: 2, Sum: 3, PositiveBuckets: []float64{1, 1},
@@ -229,7 +231,7 @@ func TestOversizedTemplatesAreRejected(t *testing.T) {
 			require.Equal(t, series.Invalid, series.KindOf(err))
 		})
 	}
-	// Prometheus does not check the labels of groups.
+	// A template must not call a metering function itself, even in a group's labels, which Prometheus does not check.
 	_, err := rules.Parse("f", []byte("groups: [{name: g, labels: {x: '{{_leave}}'}, rules: [{alert: A, expr: up}]}]"),
 		rules.Defaults{Interval: time.Minute})
 	require.ErrorContains(t, err, `function "_leave" not defined`)

@@ -11,6 +11,7 @@ import (
 	"go.yaml.in/yaml/v3"
 )
 
+// CANARY stands for a secret, which must appear in no output.
 func TestScrub(t *testing.T) {
 	for input, want := range map[string]string{
 		`Get "http://u:CANARY@am:9093/a@b": EOF`:             `Get "http://xxxxx@am:9093/a@b": EOF`,
@@ -24,6 +25,7 @@ func TestScrub(t *testing.T) {
 }
 
 func TestRedactor(t *testing.T) {
+	// CANARY2 must be replaced as a whole, although CANARY is its prefix. "e" is too short to count, so "key" stays.
 	r := NewRedactor([]string{"CANARY", "CANARY2", "e"})
 	err := r.Redact(fmt.Errorf("key CANARY2 for http://u:p@host: %w", io.EOF))
 	require.EqualError(t, err, "key xxxxx for http://xxxxx@host: EOF")

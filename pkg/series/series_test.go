@@ -55,6 +55,8 @@ func TestLabelBytesRoundTrip(t *testing.T) {
 func TestValidate(t *testing.T) {
 	good := LabelBytes(AppendLabels(nil, labels.FromStrings("__name__", "x", "a", strings.Repeat("v", 200))))
 	require.NoError(t, good.Validate())
+	// LabelBytes is a sequence of protobuf Label messages. The "non-minimal" case is a="x", with its length of 6 padded
+	// to the two-byte varint 0x86 0x00.
 	for wantErr, b := range map[string]LabelBytes{
 		"empty label set":                {},
 		"malformed label":                good[:len(good)-1],
@@ -90,6 +92,7 @@ func TestLabelBytesString(t *testing.T) {
 	for name, b := range map[string]LabelBytes{"huge": huge, "broken": broken, "garbage": garbage, "empty": nil} {
 		text := b.String()
 		require.True(t, utf8.ValidString(text), name)
+		// A loose bound: String stops after the label that exceeds maxStringLen, and truncates names and values.
 		require.LessOrEqual(t, len(text), 900, name)
 	}
 }

@@ -156,6 +156,9 @@ func TestMatching(t *testing.T) {
 	node := func(cluster, node string) Slot { return nodeSlot("a", cluster, node) }
 	eu1 := node("eu", "n1")
 	eu2 := node("eu", "n2")
+	// The slots are known only if the matchers allow a finite list of both clusters and nodes. A node label that is
+	// empty or no host name, such as the NUMA node "0", defers to the next one. Without any, a series can be in any
+	// slot.
 	for selector, want := range map[string]Set{
 		`cluster="eu", node="n1"`:                  Of(eu1),
 		`cluster="eu", node=~"n1|n2"`:              Of(eu1, eu2),
@@ -178,6 +181,7 @@ func TestMatching(t *testing.T) {
 	} {
 		require.Equal(t, want, matching(selector), selector)
 	}
+	// A very long list of nodes prunes nothing; see maxPairs.
 	var many string
 	for i := range 3 * Count {
 		many += fmt.Sprintf("|n%d", i)

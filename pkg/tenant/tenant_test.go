@@ -31,6 +31,7 @@ func TestFromHeader(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, want, got)
 	}
+	// Each row lists the values of the header, which must be set only once. The last row exceeds maxPerRequest.
 	for _, bad := range [][]string{
 		{"", "a"}, {"|"}, {"a", "a"}, {"../b"}, {"a|.."}, {"a|"}, {"__varve__"}, {"*"}, {strings.Repeat("a|", 100) + "a"},
 	} {

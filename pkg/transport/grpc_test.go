@@ -124,7 +124,7 @@ func TestHandshakeErrors(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			address := serve(t, c.server)
-			for range 5 { // repeat to catch a race between the alert and the close
+			for range 5 { // Repeat, because the close of the connection could overtake the TLS alert with the reason.
 				_, err := probe(t, c.client, address)
 				require.Equal(t, codes.Unavailable, status.Code(err), "%v", err)
 				for _, want := range c.want {

@@ -40,6 +40,7 @@ func TestHTTPServerConfig(t *testing.T) {
 		require.NoError(t, err)
 		return string(body)
 	}
+	// A client certificate is optional, but one that is presented must be trusted.
 	require.Equal(t, "HTTP/2.0 verified=1", get(ca.member()))
 	require.Equal(t, "HTTP/2.0 verified=0", get(TLS{}))
 	require.Equal(t, "failed", get(otherCA.member()))

@@ -20,6 +20,7 @@ func TestLogLimiter(t *testing.T) {
 		}
 		return allowed
 	}
+	// Messages that differ only in a port count as one. These two leave room for maxLogMessages-2 others.
 	require.Equal(t, 1, count("read tcp 10.0.0.1:9434->10.0.0.2:%d: connection reset"))
 	require.Equal(t, 1, count("no key from=[::1]:%d"))
 	require.Equal(t, maxLogMessages-2, count("unsupported version %d"))

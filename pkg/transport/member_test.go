@@ -21,6 +21,7 @@ func TestMemberIdentityCheck(t *testing.T) {
 	require.NoError(t, err)
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
+	// The name is not ASCII, which gRPC metadata allows only under a -bin key. 7 is the process ID.
 	server := grpc.NewServer(append(serverOpts, AsMember("ingester dé", 7))...)
 	healthpb.RegisterHealthServer(server, health.NewServer())
 	done := make(chan error, 1)

@@ -63,6 +63,7 @@ func TestSecretHandshake(t *testing.T) {
 	// A member proves its first secret and accepts all that it lists. Two members thus connect only if each lists the
 	// other's first, which holds for equal and adjacent steps.
 	rotation := []TLS{withSecrets(t, old), withSecrets(t, old, next), withSecrets(t, next, old), withSecrets(t, next)}
+	// own has the secret, but also certificate files, which take precedence. It must fail, like a client without TLS.
 	own := newAuthority(t, "own").member()
 	own.Secret = rotation[0].Secret
 	for i, server := range rotation {

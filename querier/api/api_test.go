@@ -93,6 +93,7 @@ func TestSearchIncludesMetadata(t *testing.T) {
 	}
 	const path = "/api/v1/search/metric_names"
 	form := queriertest.RangeParams(base, base+step, "include_metadata", "true")
+	// A name with a suffix gets its family's metadata only if the type has that suffix. Histograms have no _total.
 	const want = `{"results":[{"name":"lat_bucket","type":"histogram"},{"name":"lat_total"},` +
 		`{"name":"power","type":"gauge","help":"a \u003cb\u003e","unit":"W"},` +
 		`{"name":"reads_total","type":"counter","help":"all"},{"name":"unknown"}]}` + "\n" +
@@ -162,6 +163,8 @@ func TestFederation(t *testing.T) {
 		return resp.Body
 	}
 	all := url.Values{"match[]": {`{__name__=~".+"}`, "up"}}
+	// As in Prometheus, a series without an instance label gets an empty one. The text format cannot carry "native".
+	// The buckets of "custom" are deltas, which give the counts 1, 2 and 3, and its spans skip le="1".
 	want := fmt.Sprintf(`# TYPE custom histogram
 custom_bucket{instance="",le="0.1"} 1 %[1]d
 custom_bucket{instance="",le="1"} 1 %[1]d

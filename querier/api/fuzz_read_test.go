@@ -69,6 +69,7 @@ func FuzzQuery(f *testing.F) {
 		for _, endpoint := range []string{"query", "query_range", "explain", "series", "labels", "query_exemplars"} {
 			resp := s.Do(http.MethodPost, "/api/v1/"+endpoint, form)
 			require.NotEqual(t, http.StatusInternalServerError, resp.Code, "%s: %s", endpoint, resp.Body)
+			// An error may quote the query, which may itself contain these words.
 			require.NotRegexp(t, "panic|runtime error", strings.ReplaceAll(resp.Error, query, ""), endpoint)
 		}
 	})

@@ -27,6 +27,7 @@ func FuzzServeHTTP(f *testing.F) {
 		{"POST", "/api/v1/query_range", "", "query=rate(x[5m])&start=1&end=2&step=1", ""},
 		{"GET", "/api/v1/label/U__gpu_2e_uuid/values", "match[]=x&limit=1", "", testTenant},
 		{"POST", "/api/v1/series", "match[]={", "match[]=%zz", "a/b"},
+		// Two bad snappy bodies: one is truncated, and the other declares a length of 4 GiB.
 		{"POST", "/api/v1/read", "", "\x10\x3c\x0a\x0e\x08\x01\x10\x02\x1a\x08\x08\x02", ""},
 		{"POST", "/api/v1/read", "", "\xff\xff\xff\xff\x0f\x00", ""},
 		{"GET", "/api/v1/metadata", "limit=-9223372036854775809", "", ""},

@@ -189,6 +189,7 @@ func TestMetadataParameters(t *testing.T) {
 		"b": {{Type: "unknown", Unit: "W"}},
 		"c": {{Type: "gauge"}},
 	}
+	// As in Prometheus, limit=0 returns nothing, but limit_per_metric=0 and negative values mean no limit.
 	all := `{"a":[{"type":"gauge","unit":"","help":""},{"type":"counter","unit":"","help":"old"}],` +
 		`"b":[{"type":"unknown","unit":"W","help":""}],"c":[{"type":"gauge","unit":"","help":""}]}`
 	one := `{"a":[{"type":"gauge","unit":"","help":""}]}`
@@ -378,6 +379,7 @@ func TestMaxBodyBytes(t *testing.T) {
 		if resp.Code != http.StatusRequestEntityTooLarge || resp.ErrorType != "bad_data" {
 			t.Errorf("POST %s of 100 MiB: got %d %s, want 413 bad_data", path, resp.Code, resp.Body)
 		}
+		// This exceeds the limit of 1 MiB, because the client also fills the socket buffers.
 		if body.sent.Load() > 20<<20 {
 			t.Errorf("POST %s: server read %d bytes, want at most 20 MiB", path, body.sent.Load())
 		}
@@ -391,7 +393,7 @@ func TestDisconnectFreesConcurrencyLimit(t *testing.T) {
 	})
 	queriertest.Fill(t, s.Ingester.DB, queriertest.Gauge("x", base, base+hour))
 	entered := make(chan struct{})
-	s.Ingester.Hang.Store(&entered)
+	s.Ingester.Hang.Store(&entered) // A query now signals entered, and blocks until it is canceled.
 
 	ctx, cancel := context.WithCancel(t.Context())
 	r, err := http.NewRequestWithContext(ctx, "GET", s.URL+"/api/v1/query?query=x", nil)

@@ -65,6 +65,8 @@ func TestJSONMatchesPrometheus(t *testing.T) {
 			vector[0].H = h
 			matrix[0].Histograms = slices.Repeat([]promql.HPoint{{H: h}}, 1+i)
 		}
+		// writeResult streams the result in place of "result":[] in an encoded envelope. The same text in a string or a
+		// warning must not confuse it.
 		for _, result := range []parser.Value{
 			vector, matrix, promql.Scalar{T: at(), V: value()}, promql.String{V: `"result":[]`},
 		} {

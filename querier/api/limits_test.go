@@ -203,6 +203,8 @@ func TestEveryEndpointHasABudget(t *testing.T) {
 			queriertest.Gauge("long", base+hour, base+3*hour, "j", fmt.Sprint(i))(app)
 		}
 	})
+	// The labels of wide take 200 kB, twice the limit. long has small labels, but too many samples for a remote read
+	// that is not streamed.
 	for _, c := range []struct{ path, parameter, large, small string }{
 		{"/api/v1/query", "query", "wide", "long"},
 		{"/api/v1/query", "query", `long{j=~"` + strings.Repeat("a.b|", 200) + `"}`, `long{j=~"a.b"}`},

@@ -56,6 +56,7 @@ func TestRemoteReadInvalidMatcher(t *testing.T) {
 // A few bytes of protobuf can decode into many messages, so they are counted first.
 func TestRemoteReadRequestSize(t *testing.T) {
 	s := queriertest.NewServer(t, nil)
+	// Field 1 of a ReadRequest is a query, and field 3 of a query is a matcher.
 	query := func(fields []byte) []byte {
 		return protowire.AppendBytes(protowire.AppendTag(nil, 1, protowire.BytesType), fields)
 	}
@@ -94,7 +95,7 @@ func TestRemoteReadPortableEncodings(t *testing.T) {
 			add("fh", at, 0, nil, h.ToFloat(nil))
 		}
 	})
-	want := map[string]int{"x": 240, "h": 180, "fh": 180} // Two hours of x, and 90 minutes of the others.
+	want := map[string]int{"x": 240, "h": 180, "fh": 180} // Two hours of x and 90 minutes of the others, every 30s.
 
 	response, body := s.RemoteRead(base, base+2*hour, prompb.ReadRequest_SAMPLES)
 	if response.StatusCode != 200 {
@@ -271,6 +272,7 @@ func TestRemoteReadCancellation(t *testing.T) {
 		}
 		return nil
 	}}
+	// The frame that is being written may still be finished, which takes up to two more writes.
 	if aborted := serveRead(ctx, s, c); !aborted || c.writes > 3+2 {
 		t.Errorf("got aborted=%t after %d writes, want an abort after about 3", aborted, c.writes)
 	}

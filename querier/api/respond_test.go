@@ -23,6 +23,7 @@ func (r *deadlineRecorder) SetWriteDeadline(t time.Time) error {
 }
 
 // A query can be preempted after it has produced its result, but before it has written the first byte.
+// Preemption cancels a query in order to free its memory for writes.
 func TestPreemptionBeforeFirstWrite(t *testing.T) {
 	cases := []struct {
 		name    string
@@ -40,7 +41,7 @@ func TestPreemptionBeforeFirstWrite(t *testing.T) {
 			w := newDeadlineWriter(recorder, time.Hour)
 			stop := w.abortOnPreemption(ctx)
 			b.Preempt()
-			stop()
+			stop() // Waits for the callback that Preempt has triggered.
 			w.WriteHeader(c.code)
 			_, err = w.Write([]byte("{}"))
 			require.NoError(t, err)

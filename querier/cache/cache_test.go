@@ -122,6 +122,7 @@ func TestMovingRangesMatchEngine(t *testing.T) {
 		for start := -50; start < 800; start += rng.IntN(40) - 10 {
 			if rng.IntN(4) == 0 {
 				at := rng.Int64N(1000 * 60_000)
+				// Report a write, which invalidates the cached steps that depend on its hour.
 				f.log.Record(at, at)
 			}
 			f.run(query, start, start+400+rng.IntN(3))
@@ -179,6 +180,7 @@ func TestSizeIsBounded(t *testing.T) {
 		require.LessOrEqual(t, f.cached.Size(), int64(maxBytes))
 	}
 	require.Greater(t, testutil.ToFloat64(f.cached.evictions), 25.0)
+	// One entry may take at most maxBytes/maxEntryDivisor.
 	f.run(`h_bucket`, 0, 500)
 	require.NotZero(t, f.run(`h_bucket`, 0, 500), "want a large result not to be cached")
 

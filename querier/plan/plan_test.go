@@ -34,6 +34,7 @@ func TestPlans(t *testing.T) {
 			for line := range strings.Lines(d.Input) {
 				a, b, _ := strings.Cut(strings.TrimSpace(line), " ~ ")
 				root := newPlan(t, d, "("+a+") or ("+b+")")
+				// A step-invariant query is wrapped in a repeat, whose input is the "or".
 				if root.Op == plan.OpRepeat {
 					root = root.Inputs[0]
 				}
@@ -70,6 +71,8 @@ func newPlan(t *testing.T, d *datadriven.TestData, query string) *plan.Node {
 	return plan.New(s, opts)
 }
 
+// A vectorizable scan can read projections (the values of all series at each 5m instant) instead of streaming each
+// series. All of its uses must be inside an aggregation.
 func TestVectorizableScans(t *testing.T) {
 	d := &datadriven.TestData{CmdArgs: []datadriven.CmdArg{{Key: "step", Vals: []string{"5m"}}}}
 	for _, c := range []struct {

@@ -10,6 +10,8 @@ import (
 
 // The expected value lists the selectors in order, each followed by the replica labels (q and r) it must retain. For
 // example, "x:qr y" means that x retains both and y is fully deduplicated.
+// A selector retains a label that a "by" clause names if the label can reach that clause from the selector, or if it is
+// needed to match an operand that retains it.
 func TestKeepReplicaLabels(t *testing.T) {
 	p := parser.NewParser(parser.Options{EnableExperimentalFunctions: true})
 	for text, want := range map[string]string{

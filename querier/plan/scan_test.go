@@ -17,6 +17,8 @@ func TestSparseSteps(t *testing.T) {
 		outer := Steps{Start: start, End: start + rng.Int64N(1000), Step: 1 + rng.Int64N(300)}
 		for range 3 { // levels of nesting
 			w := Window{Steps: outer, Offset: rng.Int64N(40) - 20, Range: 1 + rng.Int64N(40)}
+			// dense has every step of the subquery, aligned to multiples of its interval as in Prometheus. inner is
+			// sparse if it omits steps that lie between the outer ranges.
 			dense := Steps{Start: outer.Start - w.Offset - w.Range + 1, End: outer.At(outer.Len()-1) - w.Offset}
 			dense.Step = 1 + rng.Int64N(20)
 			for dense.Start%dense.Step != 0 {

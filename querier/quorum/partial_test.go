@@ -32,6 +32,7 @@ func (fx *fixture) nonSelectCalls(ctx context.Context) map[string]func() (any, e
 func TestPartialResultRequiresWarnings(t *testing.T) {
 	fx := newFixture(t, 3)
 	down := errors.New("down")
+	// With two of three replicas down, there is no quorum.
 	for _, f := range fx.fakes[1:] {
 		f.err = down
 	}
@@ -79,6 +80,7 @@ func TestBudgetErrorAbortsQuery(t *testing.T) {
 	ctx := t.Context()
 	for _, partial := range []bool{false, true} {
 		fx.partial = partial
+		// The ingester fails after one series. With 0, below, it fails at once.
 		fx.fakes[2].failAfter = 1
 		_, _, err := fx.query(ctx, eq("__name__", "m"))
 		require.ErrorIs(t, err, budget.ErrExceeded, "in the middle of a stream")

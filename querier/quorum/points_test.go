@@ -46,6 +46,7 @@ func readPoints(ctx context.Context, sel source.Selection) (_ map[string][]point
 			}
 		}
 		merged := replicas.Merge(chunks, math.MinInt64, math.MaxInt64)
+		// If only some replicas have answered, conflicting values then fail with replicas.ErrUnconfirmed.
 		merged.Unconfirmed = sel.Summary().Unconfirmed
 		c := join.Copies[0]
 		key := join.Metric + " " + c.Table.Get(c.Row, "node") + " " + c.Table.Get(c.Row, "gpu")

@@ -46,6 +46,7 @@ func (fx *fixture) withZones(n int) *fixture {
 }
 
 // seedMatcher returns a matcher that matches every series but changes the choice of standbys.
+// That choice is seeded with a hash of the query's selectors.
 func seedMatcher(k int) *labels.Matcher {
 	return labels.MustNewMatcher(labels.MatchNotEqual, "also", fmt.Sprint(k))
 }
@@ -105,6 +106,7 @@ func TestMinimalReadSet(t *testing.T) {
 		if c.zones > 1 {
 			require.Len(t, standbySets, c.zones, "each zone must be skipped by some query")
 		}
+		// The series of one node share a slot, so only two of its three owners are read, however large the cluster is.
 		_, _, err := fx.query(t.Context(), eq("cluster", "c"), eq("node", "node-7"))
 		require.NoError(t, err)
 		require.Equal(t, 2, fx.takeCalls())

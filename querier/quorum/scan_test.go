@@ -40,6 +40,7 @@ func TestFailureInMidStream(t *testing.T) {
 		runWithFakeClock(t, name, func(t *testing.T) {
 			retries := 0
 			for victim := range 3 {
+				// With a current view, a query reads two ingesters. The third is a standby, which a retry reads too.
 				fx := newFixture(t, 3).withCurrentView()
 				want := fx.addSparseSeries()
 				inject(fx.fakes[victim])
@@ -56,6 +57,7 @@ func TestFailureInMidStream(t *testing.T) {
 					ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 					_, warnings, err = fx.query(ctx)
 					cancel()
+					// That error only asks for a retry with all replicas, and must not be the outcome.
 					require.NotErrorIs(t, err, replicas.ErrUnconfirmed)
 					warned := partial && len(warnings) == 1
 					require.True(t, err != nil || warned)

@@ -297,6 +297,7 @@ func TestSlowIngesterAbandoned(t *testing.T) {
 			fx.setTimeout(time.Hour)
 			fx.addSeries("m node-1 0", []point{{1, 7}})
 			fx.fakes[i].hang = make(chan struct{})
+			// An ingester that is marked as slow gets shortTimeout instead of the hour.
 			fx.store.timeouts.markSlow(fx.view.Members[i].Name)
 			for range 2 {
 				got, warnings, err := fx.query(t.Context())
@@ -369,6 +370,7 @@ func TestMatchersPruneReadSet(t *testing.T) {
 	require.Equal(t, want, got)
 	require.Equal(t, 12, fx.takeCalls())
 
+	// The cluster and the node determine a series' slot, so only the three replicas of that slot are queried.
 	got, _, err = fx.query(t.Context(), eq("cluster", "c"), eq("node", "node-7"))
 	require.NoError(t, err)
 	require.Equal(t, map[string][]point{"m node-7 0": {{1, 7}}}, got)
@@ -470,6 +472,7 @@ func TestIngesterFailures(t *testing.T) {
 	}
 }
 
+// A write reaches at least replicas/2+1 ingesters, so a read still finds it without replicas/2 of them.
 func TestMaxFailures(t *testing.T) {
 	cases := []struct{ replicas, tolerated int }{
 		{replicas: 1, tolerated: 0},

@@ -10,6 +10,8 @@ import (
 	"github.com/varvedb/varve/blocks/versions"
 )
 
+// The version of an hour tells the results cache whether its samples may have changed. It is the sum over all
+// ingesters, so a write to any one must change it, and an ingester that fails to answer must fail the call.
 func TestVersions(t *testing.T) {
 	fx := newFixture(t, 3)
 	read := func() (uint64, error) {

@@ -38,13 +38,14 @@ func TestSamplesMergeMixedScales(t *testing.T) {
 					want = append(want, promql.FPoint{T: at, F: encoding.Float(v, scale)})
 				}
 				s.MergeTail(start, scale)
-				next++ // avoid equal timestamps across files
+				next++ // Steps are even, so the two files of a day interleave without equal timestamps.
 			}
 			next += 100
 		}
 
 		slices.SortFunc(want, func(a, b promql.FPoint) int { return int(a.T - b.T) })
 		for range 2 { // with and without stale markers
+			// Discard the result that floats has cached.
 			s.points = s.points[:0]
 			if random.IntN(2) == 0 {
 				s.TryDecimals()

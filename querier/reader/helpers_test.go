@@ -90,6 +90,7 @@ func buildBlocks(b testing.TB, gpus, n int) (objects memObjects, blocks []*block
 					if metric == "util" {
 						v = random.Int64N(101)
 					}
+					// Locality depends only on where the GPU is, so all of its jobs share an offset of up to a second.
 					scrapeOffset := int64(j.id.Locality & 1023)
 					times = append(times, at+scrapeOffset)
 					values = append(values, v)
@@ -130,6 +131,7 @@ func readAll(
 		Expr: expr, Start: time.UnixMilli(baseTime), End: time.UnixMilli(end), Interval: time.Hour,
 		LookbackDelta: 5 * time.Minute,
 	}, plan.Options{}).Nodes()
+	// Nodes lists each node before its inputs, so the scan is last.
 	req := plan.Request{Scan: nodes[len(nodes)-1].Scan, Ranges: scan.FullRanges(blocks)}
 	rules := merge.Rules{Spellings: req.Spellings}
 	rules.Start, rules.End = req.Bounds()
@@ -145,7 +147,7 @@ func readAll(
 		return nil, err
 	}
 
-	next := rd.Read(t.Context(), nil, nil, nil)
+	next := rd.Read(t.Context(), nil, nil, nil) // All IDs, unfiltered.
 	for {
 		s, err := next()
 		if err != nil {

@@ -32,6 +32,7 @@ func TestLabelsReadOnce(t *testing.T) {
 	results, err := readAll(t, scan.NewReader(c, 1, nil), "sum by (namespace, pod) (util)", baseTime+n*day, blocks)
 	check(t, err)
 	// Per block: the series table, its IDs, two labels, the data file, its index and the samples.
+	// There must be many more series than reads, or a read per series would go unnoticed.
 	if limit := int64(n * 7); c.n.Load() > limit || len(results) < 100 {
 		t.Errorf("%d series took %d reads, want at most %d", len(results), c.n.Load(), limit)
 	}
@@ -56,6 +57,7 @@ func (c *corruptCache) At(ctx context.Context, name string, size int64) io.Reade
 
 func (c *corruptCache) Evict(string, int64) { c.evicted = true }
 
+// Whichever bit is flipped, either it has no effect, or the reader notices, evicts the object and reads it again.
 func TestRetryAfterCacheCorruption(t *testing.T) {
 	objects, blocks := buildBlocks(t, 2, 1)
 	const query = "sum by (pod) (sum_over_time(util[1h]))"

@@ -58,6 +58,8 @@ func TestPointTakesNineBytes(t *testing.T) {
 func TestAnnotationsRoundTrip(t *testing.T) {
 	const query = "1 + histogram_quantile(2, rate(x[5m]))"
 	position := posrange.PositionRange{Start: 4, End: 20}
+	// piece returns the annotations of the steps [from, to). Those in the loop accumulate state, such as counts and
+	// ranges, when they are merged.
 	piece := func(from, to int64) (annos annotations.Annotations) {
 		annos.Add(errors.New("partial response"))
 		annos.Add(fmt.Errorf("%w: without a position", annotations.PromQLInfo))

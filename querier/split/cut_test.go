@@ -28,6 +28,8 @@ func estimate(r plan.Steps, window int64, samples []int64, extra ...*labels.Matc
 	sc := plan.Select(append(block.MetricSelector("x"), extra...), plan.Usage{}, nil)
 	sc.Window = plan.Window{Func: "rate", Steps: plan.Steps(r), Range: window}
 	w := Estimate(plan.Request{Scan: sc, MaxResolution: hour}, blocks, false)
+	// The present is an hour after the last block. If the query reaches into that hour, it finds 10 series in the
+	// ingesters.
 	if r := w.RecentRange(blocks, int64(len(samples))*day+hour); r.To-r.From > 1 {
 		w.AddRecent(r, 10)
 	}
@@ -39,6 +41,7 @@ func TestCount(t *testing.T) {
 	days := []int64{1000, 1000, 1000, 1000}
 	work := estimate(r, hour, days)
 	require.InDelta(t, 4000, work[0].Total(), 1)
+	// Count divides the total by the minimum size of a piece, rounds down, and caps the result at the 8 queriers.
 	require.Equal(t, 1, Count(work, 2100, 8))
 	require.Equal(t, 3, Count(work, 1100, 8))
 	require.Equal(t, 8, Count(work, 1, 8))
@@ -59,6 +62,7 @@ func TestByTime(t *testing.T) {
 	// Each cut reads 11 of 106 hours twice, so maxOverlap, which is 15%, allows only one.
 	require.Len(t, ByTime(r, estimate(r, 12*hour, days), 4), 2, "windows overlap too much for more")
 	require.Equal(t, []plan.Steps{r}, ByTime(r, estimate(r, 2*day, days), 4))
+	// Windows that are no longer than the step do not overlap, but there cannot be more pieces than steps.
 	r.Step = 2 * day
 	r = r.Slice(0, 2)
 	require.Equal(t, []plan.Steps{r.Slice(0, 1), r.Slice(1, 2)}, ByTime(r, estimate(r, 2*day, []int64{1, 1, 1}), 100))
@@ -82,11 +86,15 @@ func TestAssign(t *testing.T) {
 		require.Equal(t, "abcd", names(4))
 		used[names(2)] = true
 	}
+	// Two pieces are spread evenly over the queriers, and the query's hash picks one of the two ways to do so.
 	require.Equal(t, map[string]bool{"ac": true, "bd": true}, used)
 }
 
 func TestEstimateFollowsChurnAndProjections(t *testing.T) {
 	const samples = 10 * 2880 // Of ten targets that are scraped every 30s.
+	// total estimates a query of one day at 5m steps. With churn, the same samples belong to more series. An empty
+	// function means a plain selector, and vectorized lets it read the projection, which has a value per series and
+	// step.
 	total := func(metric string, series int, function string, vectorized bool) float64 {
 		m := &block.Manifest{
 			To: day, Resolution: encoding.InstantInterval, Data: []block.File{{Metrics: []string{"x"}}},

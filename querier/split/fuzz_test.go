@@ -32,6 +32,7 @@ func FuzzResult(f *testing.F) {
 		})},
 		Summary: &querierpb.Summary{Annotations: encodeAnnotations(annos, query), Stats: []int64{1, 2}},
 	}))
+	// The second seed is a histogram that claims 2^60 spans, which the decoder must not allocate.
 	const headerBytes = 1 + 1 + 4*8 // The hint, the schema and four floats precede the number of spans.
 	manySpans := binary.AppendUvarint(make([]byte, headerBytes), 1<<60)
 	f.Add(transporttest.Encode(&querierpb.Frame{Series: []*querierpb.Series{{Times: []int64{1}, Histograms: manySpans}}}))

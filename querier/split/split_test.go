@@ -30,7 +30,8 @@ func after(d time.Duration, err error) EvaluateFunc {
 }
 
 // The test runs on a fake clock. A local evaluation takes 10 s, and the query may take 2 min.
-// Hedging starts at 30 s if half of the pieces took 10 s, and at 60 s in any case.
+// A piece that fails or is slow is evaluated locally too, one piece at a time. For a slow piece, this hedge starts at
+// 30 s if half of the pieces took 10 s, and at 60 s in any case.
 func TestRun(t *testing.T) {
 	const s = time.Second
 	ok := after(10*s, nil)
@@ -55,6 +56,7 @@ func TestRun(t *testing.T) {
 		},
 		{name: "all hang", queriers: []EvaluateFunc{hung, hung}, took: 80 * s, local: 2},
 		{
+			// The error of the earliest piece wins, even if it arrives later. Later pieces are not awaited.
 			name:     "earliest error",
 			queriers: []EvaluateFunc{ok, after(20*s, first), after(s, second), hung}, took: 20 * s, err: first,
 		},

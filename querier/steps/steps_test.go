@@ -39,6 +39,7 @@ func TestAnalyze(t *testing.T) {
 		require.Equal(t, want, got, query)
 	}
 	for _, query := range []string{
+		// None of these can be evaluated in pieces; see usesRange.
 		`x @ end()`, `rate(x[5m] @ 100)`, `max_over_time(x[5m:] @ start())`, `x * range()`, `time() - start()`,
 		`rate(x[range() / 2])`, `x offset range()`, `max_over_time(x[1h:range()])`, `limitk(2, x)`, `topk(scalar(y), x)`,
 		`max_over_time(sort(x)[1m:1m])`,

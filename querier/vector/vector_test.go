@@ -43,6 +43,7 @@ func TestGroupByMatchesLabels(t *testing.T) {
 
 // Operators allocate by group, so a few rows of a large series table must not make many groups.
 func TestGroupBySparseIDs(t *testing.T) {
+	// Tables with the same Scheme are grouped by their IDs alone. Groups are numbered in order of first appearance.
 	table := func(ids ...uint32) *Table {
 		return &Table{Len: len(ids), Scheme: "day", IDs: func() []uint32 { return ids }}
 	}

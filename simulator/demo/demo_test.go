@@ -33,7 +33,8 @@ func TestStory(t *testing.T) {
 			require.GreaterOrEqual(t, idle["robotics"], idle[team], "%s: %v", s.Start, idle)
 		}
 
-		// The queue makes up for any lack of jobs, so demand grows unless there were too many at first.
+		// Demand (allocated plus queued GPUs) must visibly grow to Demand.Level. The simulator queues work to reach its
+		// trend line, but cannot remove jobs, so the allocated share must start well below that level.
 		const days, gpus = 14, 128
 		allocated, first := 0.0, s.Past()[0].From
 		for i := range days {

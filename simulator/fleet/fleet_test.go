@@ -15,7 +15,8 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// testTime is soon after the epoch, because a source integrates its counters over all jobs since the last reboot.
+// testTime is soon after the simulation's epoch, 2024-01-01. That keeps tests fast, because a source (a simulated
+// exporter) integrates its counters over all jobs since the last reboot.
 var testTime = time.Date(2024, 1, 20, 9, 0, 0, 0, time.UTC).UnixMilli()
 
 func testFleet(t testing.TB, configure func(*Config)) *Fleet {
@@ -147,7 +148,8 @@ func collect(f *Fleet, kind TargetKind, from, to int64) *recorder {
 	return c
 }
 
-// digest is an order-independent hash of the samples in [from, to), excluding stale markers.
+// digest is an order-independent hash of the samples in [from, to). It excludes stale markers, because a scraper emits
+// those only for series that it has seen, which depends on when it started.
 type digest struct {
 	from, to int64
 	sum      uint64

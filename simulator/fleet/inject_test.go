@@ -111,7 +111,7 @@ func TestInject(t *testing.T) {
 			truth := f.GPUAt(1, 3, testTime+2*hour)
 			require.Equal(t, cmp.Or(tt.health, Healthy), truth.Health)
 			require.Equal(t, tt.frozen, truth.Frozen)
-			if kind == "blocked_job" {
+			if kind == "blocked_job" { // It is injected as off_the_bus, plus a job that the GPU blocks.
 				kind = "off_the_bus"
 			}
 			require.Equal(t, kind, truth.Failure.Kind.String())
@@ -139,7 +139,7 @@ func TestInject(t *testing.T) {
 func TestInjectedJobs(t *testing.T) {
 	for kind, tt := range map[string]struct {
 		target         string
-		pace           float64
+		pace           float64 // The job's speed during the failure, relative to before.
 		ownUtilization float64 // Of the other GPUs of node 2.
 	}{
 		"hung_job":    {"node-00002", 0, 1},
@@ -313,6 +313,7 @@ func TestConventionsAgreeWithTruth(t *testing.T) {
 						})
 						require.InDelta(t, truth.Utilization, active, 1e-9)
 						each("DCGM_FI_DEV_FB_USED", func(_ func(string) string, v float64) { memory += v })
+						// Under Mixed, each instance reports the memory of the whole GPU.
 						require.True(t, memory < fbTotal || convention == Mixed, "instances use %v MiB", memory)
 					}
 					if len(want) == 0 {

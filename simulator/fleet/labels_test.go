@@ -79,6 +79,7 @@ func TestPodLabelsByVersion(t *testing.T) {
 	drivers := map[Version]string{v483: "DCGM_FI_DRIVER_VERSION", v490: "DCGM_FI_SYSTEM_DRIVER_VERSION"}
 	for version, driver := range drivers {
 		var want []string
+		// A GPU is idle, in a Slurm job, in a pod, or time-sliced among pods. A MIG instance is idle or in a pod.
 		for _, set := range []string{device, device + " hpc_job", device + pod, device + pod + " vgpu", mig, mig + pod} {
 			want = append(want, strings.Join(slices.Sorted(strings.FieldsSeq(driver+set)), " "))
 		}

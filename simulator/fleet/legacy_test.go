@@ -34,6 +34,7 @@ func labelSets(page string) map[string][]string {
 	return sets
 }
 
+// lastValues returns the last value, ignoring stale markers, of each series of a metric, keyed by the labels in by.
 func lastValues(c *recorder, name string, by ...string) map[string]float64 {
 	values := map[string]float64{}
 	c.each(name, func(ls series.LabelBytes, ps []point) {
@@ -78,6 +79,7 @@ func TestLegacyExporterNames(t *testing.T) {
 		}
 	}
 	require.ElementsMatch(t, legacyNames(), slices.Collect(maps.Keys(names)))
+	// The label names of a free GPU, and of one that a pod holds.
 	require.ElementsMatch(t, []string{"gpu uuid", "container_name gpu pod_name pod_namespace uuid"},
 		slices.Collect(maps.Keys(sets)))
 }

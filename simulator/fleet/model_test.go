@@ -318,6 +318,7 @@ func TestEnergyMatchesPower(t *testing.T) {
 		for i := 1; i < len(es); i++ {
 			if es[i].v < es[i-1].v || es[i].t-es[i-1].t > 5*minute {
 				resets++
+				// Energy is in millijoules. 2e9 is less than an hour at 700 W.
 				if es[i].v < es[i-1].v && es[i].v > 2e9 {
 					t.Errorf("%s: energy reset from %v to %v, want about 0", id, es[i-1].v, es[i].v)
 				}
@@ -338,6 +339,7 @@ func TestEnergyMatchesPower(t *testing.T) {
 			}
 		}
 	}
+	// Without resets, the 80 GPUs would have five ranges each.
 	if checked < 250 {
 		t.Errorf("only %d four-hour ranges were checked", checked)
 	}
@@ -451,6 +453,7 @@ func TestJobChurn(t *testing.T) {
 	sizes := map[int]bool{}
 	for i := range f.nodes {
 		n := &f.nodes[i]
+		// A unit is what a job is given: a whole training node, or one GPU of any other node.
 		units, gpus := 1, 8.0
 		if n.role != roleTraining {
 			units = 8
@@ -706,6 +709,7 @@ func mean(xs []float64) float64 {
 	return sum / float64(len(xs))
 }
 
+// Scrapes are 15 s apart, so the lower bounds of 70 and 100 samples stand for 19 and 29 minutes (76 and 116 scrapes).
 func TestFailureSignatures(t *testing.T) {
 	up := func(c *recorder) (ups []float64) {
 		c.each("up", func(_ series.LabelBytes, ps []point) {
@@ -888,6 +892,7 @@ func TestHAPairSeries(t *testing.T) {
 		}
 		sa, sb := strip(ca), strip(cb)
 		for k := range sa {
+			// The replicas scrape at different times, so only one of them may see a workload that starts or ends.
 			if !sb[k] && tg.Kind == NodeTarget && !strings.Contains(k, "pod=") && !strings.Contains(k, "hpc_job=") {
 				t.Errorf("HA replica 1 is missing %s", k)
 			}

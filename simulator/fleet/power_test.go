@@ -36,6 +36,7 @@ func TestPowerCapFleetWide(t *testing.T) {
 			switch {
 			case p.t < limit.from:
 				require.Equal(t, 700.0, p.v, id)
+			// The exporter may repeat the old limit for one CollectInterval.
 			case p.t >= limit.from+15*second:
 				require.Equal(t, limit.watts, p.v, id)
 			}
@@ -68,11 +69,13 @@ func TestPowerCapEnergy(t *testing.T) {
 		integral, atLimit := 0.0, 0.0
 		for i := 1; i < len(ps); i++ {
 			integral += (ps[i].v + ps[i-1].v) / 2 * seconds(ps[i].t-ps[i-1].t)
-			// Each sample near the cap stands for one scrape interval, 15 s, of throttling.
+			// Each sample near the cap stands for one scrape interval, 15 s, of throttling. The simulated GPU
+			// lowers its clock from 60 W below the cap.
 			if ps[i].t > limit.from && ps[i].v > limit.watts-60 {
 				atLimit += 15
 			}
 		}
+		// DCGM counts energy in millijoules, and throttled time in nanoseconds.
 		es, vs := energy[id], violation[id]
 		require.InEpsilon(t, integral, (es[len(es)-1].v-es[0].v)/1000, 0.02, id)
 		if atLimit > 3600 {

@@ -36,6 +36,7 @@ const (
 func TestDemo(t *testing.T) {
 	start := time.Date(2026, 11, 2, 4, 0, 0, 0, time.UTC)
 	scenario := demo.Scenario{Start: start}
+	// The demo's history ends at start, at which all queries are evaluated.
 	// Past returns three periods, oldest first. The test omits the oldest, and keeps the last three days of the next.
 	periods := append(scenario.Past()[1:], scenario.Recent())
 	periods[0].From = periods[0].To.Add(-72 * time.Hour)
@@ -60,6 +61,7 @@ func checkStory(t *testing.T, stored storage.Queryable, start time.Time) {
 	q, err := querier.New(querier.DefaultConfig(), querier.Options{})
 	require.NoError(t, err)
 	// by returns the result of an expression by the values of some labels.
+	// A key has the non-empty values, separated by spaces, and without the cluster's prefix of node names.
 	by := func(expr string, names ...string) map[string]float64 {
 		m, err := rules.Query{Expr: expr, Steps: rules.At(start.UnixMilli())}.Exec(t.Context(), q.Engine(), stored)
 		require.NoError(t, err)
@@ -82,6 +84,7 @@ func checkStory(t *testing.T, stored storage.Queryable, start time.Time) {
 		"GPUStraggler node-00007 moe-8x22b-pretrain-srpdj", "GPURackCoolingFailure", "CoolantFlowLow",
 	}, slices.Collect(maps.Keys(alerts)))
 	assert.Empty(t, by(`ALERTS{alertname="GPUNodeSlow"}`), "the node has recovered")
+	// GPUWorkloadStalled, GPUWorkloadBlocked and PortFlapping are still active.
 	assert.Len(t, by(`ALERTS{alertname=~"GPUWorkload.*|PortFlapping"}`, "alertname"), 3)
 	assert.Empty(t, by(`count_over_time(ALERTS{alertname="GPUAllocatedButIdle", team!~"robotics|notebooks"}[4d])`))
 
@@ -95,6 +98,7 @@ func checkStory(t *testing.T, stored storage.Queryable, start time.Time) {
 	}, by(`sum_over_time(varve:ledger_gpu_seconds{state=~"stalled|blocked"}[4d]) / 60`,
 		"state", "workload", "failed_node"), 16)
 
+	// node-00004 was slow from 100 to 30 minutes before the start, and held its job to 60% of the pace (fleet.slowPace).
 	for metric, want := range map[string]float64{"step_seconds": 1 / 0.6, "tokens_per_second": 0.6} {
 		ratio := by(fmt.Sprintf(`varve:workload_%s offset 1h / varve:workload_%[1]s offset 2h`, metric), "workload")
 		assert.InEpsilon(t, want, ratio[slow], 0.1, metric)
