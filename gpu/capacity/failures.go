@@ -216,7 +216,9 @@ func groupLosses(losses timeline, from time.Time) (failures []*failure) {
 			return slices.Index(lostStates, a.Get("state")) - slices.Index(lostStates, b.Get("state"))
 		})
 		for _, x := range losses[start] {
-			id := cmp.Or(x.Get("failed_uuid"), x.Get("uuid"), x.Get("failed_node"))
+			// If no GPU is named, the node stands for it. Its name is unique only within its cluster.
+			failedNode := x.Get("cluster") + keySeparator + x.Get("failed_node")
+			id := cmp.Or(x.Get("failed_uuid"), x.Get("uuid"), failedNode)
 			node := [2]string{x.Get("cluster"), cmp.Or(x.Get("failed_node"), x.Get("node"))}
 			isNewFault := !x.Has("state")
 
