@@ -138,6 +138,15 @@ func TestFailureAloneNamesNoTeam(t *testing.T) {
 	require.Equal(t, "failures", s.report("", monday.AddDate(0, 0, 7)).Findings[0].ID)
 }
 
+func TestFailuresOfEquallyNamedNodes(t *testing.T) {
+	s := newStore(t)
+	for cluster, blockedGPUs := range map[string]float64{"east": 7, "west": 3} {
+		s.during(3, 4, 1, gpu.LedgerFailures, "node=n1 reason=xid cluster="+cluster+" uuid="+cluster)
+		s.book(3, 4, blockedGPUs, "workload=w state=blocked failed_node=n1 cluster="+cluster)
+	}
+	require.Equal(t, map[string]float64{"east": 7, "west": 3}, sums(t, s.export("table=failures"), "blocked", "cluster"))
+}
+
 func TestMissingPrice(t *testing.T) {
 	s := newCosts(t)
 	require.Contains(t, s.get("/?format=text", http.StatusOK), "no price is set")
