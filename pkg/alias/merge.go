@@ -184,10 +184,11 @@ func (c *cursor) next() {
 // seek advances to the first sample at or after t. It steps through the last maxSampleGap before t to keep prevT
 // accurate.
 func (c *cursor) seek(t int64) {
-	if c.typ != chunkenc.ValNone && c.t < t-maxSampleGap {
+	stepFrom := max(t, math.MinInt64+maxSampleGap) - maxSampleGap // Clamped against overflow.
+	if c.typ != chunkenc.ValNone && c.t < stepFrom {
 		// The skipped samples are more than maxSampleGap before t, so none can keep the source active from t on.
 		c.hasPrev = false
-		c.load(c.it.Seek(t - maxSampleGap))
+		c.load(c.it.Seek(stepFrom))
 	}
 	for c.typ != chunkenc.ValNone && c.t < t {
 		c.next()
