@@ -90,6 +90,11 @@ func source(s samples, factor float64) alias.Source {
 	return alias.Source{Alias: alias.Alias{Factor: factor}, Samples: s}
 }
 
+func TestMergeFromEarliestTime(t *testing.T) {
+	all := every(0, hour, 1)
+	require.Equal(t, all, merge(math.MinInt64, farFuture, source(all, 1), source(nil, 1)))
+}
+
 func TestMergeAcrossRename(t *testing.T) {
 	all := every(0, hour, 1)
 	old, renamed := every(0, hour/2, 1000), every(hour/2, hour, 1)
