@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"slices"
 
 	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/prometheus/tsdb/fileutil"
@@ -40,7 +41,9 @@ type tenantEnv struct {
 // hasData reports whether the tenant's directory may contain a head or blocks.
 func (t *tenantEnv) hasData() bool {
 	mayHaveHead := !t.lacks(head.Dir) || !t.lacks(headMarker)
-	return mayHaveHead || len(blockDirs(t.dir)) > 0
+	entries, err := os.ReadDir(t.dir)
+	isUnreadable := err != nil && !errors.Is(err, fs.ErrNotExist)
+	return mayHaveHead || isUnreadable || slices.ContainsFunc(entries, isBlockDir)
 }
 
 // lacks reports whether an entry of the tenant's directory is known not to exist.
@@ -75,11 +78,16 @@ func blockDirs(dir string) []string {
 	}
 	var names []string
 	for _, e := range entries {
-		if _, err := ulid.ParseStrict(e.Name()); err == nil && e.IsDir() {
+		if isBlockDir(e) {
 			names = append(names, e.Name())
 		}
 	}
 	return names
+}
+
+func isBlockDir(e fs.DirEntry) bool {
+	_, err := ulid.ParseStrict(e.Name())
+	return err == nil && e.IsDir()
 }
 
 // discard deletes entries of the tenant's directory in order, by way of trashDir. If cancellation or a crash interrupts
