@@ -158,7 +158,7 @@ func Retryable(err error) bool { return err != nil && series.KindOf(err) == seri
 
 // merge combines the series that have the same labels. At a shared timestamp, a value takes precedence over a staleness
 // marker. conflict is the label set of a series that has two values at one timestamp; the first of them is kept.
-// The result reuses the array of m.
+// The result reuses the array of m. Like Prometheus' engine, it identifies a label set by its 64-bit hash.
 func merge(m promql.Matrix) (merged promql.Matrix, conflict labels.Labels) {
 	merged = m[:0]
 	conflict = labels.EmptyLabels()
