@@ -80,7 +80,8 @@ func readChunks(t require.TestingT, r *Series) (points []point) {
 func TestMerge(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		n := rapid.IntRange(1, 60).Draw(t, "samples")
-		mint, maxt := int64(0), int64(700)
+		const lastTime = 60 * 15 // The most samples times the longest step.
+		mint, maxt := int64(0), int64(lastTime)
 		if rapid.Bool().Draw(t, "subrange") {
 			mint, maxt = rapid.Int64Range(0, 300).Draw(t, "mint"), rapid.Int64Range(300, 700).Draw(t, "maxt")
 		}
@@ -125,7 +126,7 @@ func TestMerge(t *testing.T) {
 		first := readFloats(t, r, limit)
 		require.GreaterOrEqual(t, len(first), min(limit, len(expected)))
 		require.Equal(t, expected[:len(first)], first)
-		if mint == 0 && maxt == 700 { // Compact ignores the range
+		if mint == 0 && maxt == lastTime { // Compact ignores the range
 			require.Equal(t, expected, readChunks(t, r))
 		}
 

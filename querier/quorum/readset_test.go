@@ -1,6 +1,7 @@
 package quorum
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"math/rand/v2"
@@ -292,7 +293,9 @@ func TestSuspectIngesterShortTimeout(t *testing.T) {
 			fx.addSeries("m node-1 0", []point{{1, 7}})
 			fx.fakes[i].hang = make(chan struct{})
 			fx.view.Members[i].Suspect = true
-			got, _, err := fx.query(t.Context(), eq("__name__", "m"))
+			ctx, cancel := context.WithTimeout(t.Context(), time.Minute) // On synctest's clock.
+			got, _, err := fx.query(ctx, eq("__name__", "m"))
+			cancel()
 			require.NoError(t, err)
 			require.Len(t, got, 1)
 		}
