@@ -43,9 +43,10 @@ func Float(v int64, scale int) float64 {
 // fit their series' scale are stored as floats.
 const OutlierRatio = 100
 
-// DetectScale returns the smallest scale that represents 99% of the values that any scale represents. It returns
-// FloatScale if those are fewer than two thirds of all. That leaves room for rounding errors, which exporters introduce
-// in up to a third of their values when they multiply by 0.001, for example. NaN and infinities are ignored.
+// DetectScale returns the smallest scale that loses at most 1% of the values, compared with the best scale for each.
+// It returns FloatScale if more than a third of the values fit no scale. That leaves room for rounding errors, which
+// exporters introduce in up to a third of their values when they multiply by 0.001, for example. NaN and infinities are
+// ignored.
 func DetectScale(values []float64) int {
 	counts := [MaxScale + 1]int{} // Number of values by the smallest scale that fits them.
 	finite, decimals := 0, 0
