@@ -22,8 +22,7 @@ func TestGroupByMatchesLabels(t *testing.T) {
 			return c
 		}}
 	}
-	// With these sizes, the hash table grows in the first table, the second, both or neither.
-	// It starts with 1,024 slots, and grows when it has more than 512 keys.
+	// The hash table grows when it has more than 512 keys. The sizes are below that, around it and far above it.
 	for _, sizes := range [][]int{{0, 3}, {520, 1}, {600, 30_000}, {30_000, 30_000}} {
 		tables := []*Table{randomTable(sizes[0]), randomTable(sizes[1])}
 		groups := GroupBy(func(name string) bool { return name != "pod" }, tables...)
