@@ -250,6 +250,7 @@ func fastUploadArgs() []string {
 
 // waitShipped waits until Varve has uploaded a number of blocks, and keeps only those of the last six hours.
 func (s *store) waitShipped(ctx context.Context, wantUploaded int) error {
+	// At endOfData, the default local retention of 6h keeps the blocks that end at 12:00, 14:00 and 16:00.
 	const maxLocal = 3 // There may be fewer, because the clock runs on while a large fleet is sent.
 	ctx, cancel := context.WithTimeout(ctx, processTimeout)
 	defer cancel()

@@ -46,6 +46,7 @@ type flood struct {
 func allFloods() []flood {
 	const headers = " HTTP/1.1\r\nHost: varve\r\n" + tenant.Header + ": " + noisyTenant + "\r\n"
 	// The body stops short of its Content-Length, so the server keeps waiting for the rest.
+	// That length is just below the default body limit of 16 MiB, so the request is not rejected as too large.
 	unfinished := "POST /api/v1/write" + headers + "Content-Length: 16000000\r\n\r\n" + strings.Repeat("x", 15<<20)
 	return []flood{
 		{name: "none"},

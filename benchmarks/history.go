@@ -241,6 +241,8 @@ func (day *historyDay) EachSeries(_ string, f func(encoding.ID, uint32, *downsam
 		node := s.gpu / gpusPerNode
 		start := podStart(node, s.pod)
 		end := podStart(node, s.pod+1)
+		// day.interval may be far longer than scrapeInterval, to save time. A step at the end of an interval must still
+		// find a sample at most scrapeInterval old. mix is a hash that spreads the nodes over that time.
 		firstScrape := day.From + day.interval - 1 - mix(node)%scrapeInterval.Milliseconds()
 		for t := firstScrape; t < day.To; t += day.interval {
 			switch {

@@ -149,6 +149,7 @@ func (l *load) scrapeTime(node, replica, round int) int64 {
 	const maxJitter = 50
 	// The offset leaves room for maxJitter (ms), so that even a late scrape lies strictly within its round.
 	t := l.roundStart(round) + 1 + mix(node, replica)%(l.Interval.Milliseconds()-maxJitter-1)
+	// One draw decides both whether the scrape is late (50 of 5,000 values) and by how much.
 	if jitter := mix(node, replica, round) % (100 * maxJitter); jitter < maxJitter {
 		t += jitter
 	}

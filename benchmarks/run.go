@@ -35,7 +35,8 @@ type runCommand struct {
 	FloodDuration time.Duration `default:"10s" help:"How long to measure each flood."`
 }
 
-// A TSDB head holds the most samples just before its first block is due.
+// A TSDB head holds the most samples just before its first block is due, when it spans 1.5 block durations. Both times
+// are offsets into the load, which newLoad starts at a block boundary.
 const (
 	blockDue = ingesterBlockDuration * 3 / 2
 	fullHead = blockDue - 2*time.Minute

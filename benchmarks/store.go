@@ -164,7 +164,8 @@ func (s *store) expand(text, processName string) string {
 	})
 }
 
-// Ports are taken from below the ephemeral range, where an outgoing connection could take one while a store restarts.
+// Ports lie below Linux's ephemeral range, which starts at 32768 by default. In that range, an outgoing connection
+// could take a store's port while the store restarts.
 const firstPort, numPorts = 10_000, 22_000
 
 // portsTried makes stores that start at the same time take different ports.

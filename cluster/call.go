@@ -36,7 +36,8 @@ func (c *Cluster) ReloadTombstones(ctx context.Context, tenant string) error {
 }
 
 // CheckNoSamplesBefore returns nil only if every ingester in the registry confirms that it has none of the tenant's
-// samples before the given time in Unix milliseconds. An ingester stays registered while it is down.
+// samples before the given time in Unix milliseconds. The compactor asks before it completes a deletion. An ingester
+// that is down stays registered and fails the check, because it could return and upload deleted samples.
 func (c *Cluster) CheckNoSamplesBefore(ctx context.Context, tenant string, before int64) error {
 	v := c.current.Load()
 	if v.RegistryReadAt.IsZero() {

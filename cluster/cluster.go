@@ -263,7 +263,7 @@ func (c *Cluster) markActive() error {
 }
 
 // syncPeers pushes the active state to each peer until no new peer has appeared for gossipDelay, which also gives the
-// peers time to update their views.
+// peers time to update their views. The member reports that it is not ready until this has set peersSynced.
 func (c *Cluster) syncPeers(ctx context.Context) {
 	synced := map[uint64]bool{}
 	c.gossip.SyncNewPeers(synced)
@@ -313,7 +313,9 @@ func (c *Cluster) Close(ctx context.Context) error {
 		// Peers do not send requests to a starting member, so this avoids failed requests during the restart.
 		errs = append(errs, c.gossip.Update(func(s *gossip.Meta) {
 			s.State = gossip.Starting
-			s.FreshDisk = false // Peers must not take the restart for the first start of an ingester without data.
+			// FreshDisk may still be set from Start. Unless the registry shows that it has been active, package state
+			// takes a starting ingester with that flag for a new one, which owns no slots.
+			s.FreshDisk = false
 		}))
 	}
 

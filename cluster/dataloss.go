@@ -220,6 +220,8 @@ func (r *registration) resumeEntry(ctx context.Context) (*registry.Entry, error)
 		return nil, r.announce(slots.Set{}) // The entry was removed, so no slot is registered anymore.
 	}
 	r.completedUploads.Store(&e.RecoveryUploads)
+	// Publish the new generation at once: until then, a copy of the disk from before this start would pass for current.
+	// After a name conflict, the entry belongs to the other process.
 	if e.DiskGeneration < r.diskGeneration && r.conflictErr() == nil {
 		e.DiskGeneration = r.diskGeneration
 		e.Cluster = r.cfg.clusterID()
@@ -327,6 +329,8 @@ func (r *registration) clearLoss(ctx context.Context, lost *localLoss) error {
 	if !cleared {
 		return series.Errorf(series.Unavailable, "the ingester's data loss has changed in the meantime, try again")
 	}
+	// writeEntry copies r.loss to the registry and the disk, so r.loss had to be cleared first. On failure, put the
+	// loss back, together with any that was detected meanwhile.
 	if err := r.writeEntry(ctx); err != nil {
 		r.lossMu.Lock()
 		defer r.lossMu.Unlock()

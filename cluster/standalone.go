@@ -179,7 +179,9 @@ func (s *Standalone) checkEarlierDisk(ctx context.Context) error {
 }
 
 // SucceedDisk reports as lost what the disk that last used bkt had not uploaded by the time it stopped.
+// It runs for a new disk (checkEarlierDisk), and for an outdated copy of one (installation.Guard.OnOutdated).
 func (s *Standalone) SucceedDisk(ctx context.Context, bkt objstore.Bucket, stopped time.Time) error {
+	// A cluster that has used the bucket before has left its lost ranges in the registry.
 	entries, err := registry.NewReader(bkt).List(ctx)
 	if err != nil {
 		return err

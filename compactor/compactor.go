@@ -362,10 +362,14 @@ func (c *Compactor) newView(tenant string, state *tenantState) *tenantView {
 		name: tenant, state: state, version: v, ages: state.stopwatch.ages(v, c.opts.Uptime()), now: c.opts.Now(),
 		replicaLabels: c.replicaLabels(tenant),
 	}
-	if v.Settings != nil { // Compactors with other flags than the owner's would undo each other's work.
+	// Prefer the labels that the tenant's owner has committed in recordSettings. Compactors with different flags would
+	// otherwise undo each other's work.
+	if v.Settings != nil {
 		t.replicaLabels = v.Settings.ReplicaLabels
 	}
 
+	// A job applies the tombstones attached to its inputs, so attach only those that can no longer be undone. Likewise,
+	// no job may merge the results of an undoable rule backfill, which an undo withdraws as whole blocks.
 	var final []*block.Tombstone
 	t.tombstones, final = splitTombstones(state.Listing)
 	state.Listing = state.WithTombstones(final)

@@ -181,7 +181,7 @@ func hasMatchingSeries(
 }
 
 // completeDeletions completes the deletions that mask nothing in any block or ingester. A job that is still running
-// cannot bring their samples back, because its inputs have left the catalog.
+// cannot bring their samples back: its inputs have left the catalog, so task.edit refuses to commit its result.
 func (c *Compactor) completeDeletions(ctx context.Context, t *tenantView) (*catalog.Commit, error) {
 	_, inUse, err := c.findMasked(ctx, t)
 	if err != nil {
@@ -203,7 +203,7 @@ func (c *Compactor) completeDeletions(ctx context.Context, t *tenantView) (*cata
 }
 
 // hasLeftIngesters reports whether no ingester has samples that tomb masks. If one has uploaded some since the view was
-// made, a commit on top of that view fails.
+// made, a commit on top of that view fails with catalog.ErrConflict, and runStep repeats the step with the new block.
 func (c *Compactor) hasLeftIngesters(ctx context.Context, t *tenantView, tomb block.StoredTombstone) bool {
 	if c.opts.CheckIngesters == nil {
 		return true

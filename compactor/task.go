@@ -36,7 +36,8 @@ type output struct {
 	variant string
 	// base, if set, is an earlier version that differs from the block only in what its attached tombstones mask.
 	base *block.Manifest
-	// reliesOn lists blocks that must be intact when the block is published.
+	// reliesOn lists blocks that must be intact when the block is published. When retention drops raw samples, these
+	// are the day's aggregates, which become all that remains of those samples.
 	reliesOn []*block.Manifest
 }
 
@@ -137,7 +138,8 @@ func (t *task) runShards(ctx context.Context) (progress bool, err error) {
 	return true, t.publish(ctx, parts)
 }
 
-// write writes shard i in a workspace of its own.
+// write writes shard i in a workspace of its own. It plans again, because the inputs of a plan read through the
+// workspace that opened them.
 func (t *task) write(ctx context.Context, i int, parts []*block.Manifest) (*block.Manifest, error) {
 	w := t.c.newWorkspace(t.tenant.name)
 	return t.c.writeShard(w, ctx, t.job.plan(t.c, t.tenant, w).Plan, i, parts)
@@ -237,8 +239,9 @@ func readPart(ctx context.Context, bkt *bucket.Client, name string) (*block.Mani
 	return part, nil
 }
 
-// edit returns the commit in which m replaces its inputs, or catalog.ErrConflict unless v is like the planned version
-// in all that the block depends on.
+// edit returns the commit in which m replaces its inputs. It returns catalog.ErrConflict if something that m depends on
+// has changed since the job was planned, such as an input or a deletion in its range; see catalog.Version.Unchanged. If
+// two compactors publish the same block, the first to retire the inputs thus wins.
 func (t *task) edit(v *catalog.Version, m *block.Manifest) (*catalog.Commit, error) {
 	replaced := t.tenant.periods.ReplacedBy(m)
 	dependencies := catalog.Refs(slices.Concat(t.inputs, t.reliesOn)...)

@@ -116,6 +116,7 @@ func (c *labelCache) hash(raw []byte) uint64 {
 }
 
 // sweep evicts the entries that have not been used since the previous sweep, and returns their series references.
+// The caller must pass them to Distributor.forget, so that the appender releases its state for them.
 func (c *labelCache) sweep() []series.Ref {
 	return c.retain(func(e *cacheEntry) bool {
 		oldFlags := e.flags.And(^flagReferenced)

@@ -146,7 +146,8 @@ func (d *Distributor) receive(w http.ResponseWriter, r *http.Request, req *reque
 		return nil, err
 	}
 
-	// Make the request reject samples that tombstones would hide. checkOpen fails if the whole tenant has been deleted.
+	// Make the request reject samples that tombstones would hide. This also refreshes the catalog, from which checkOpen
+	// learns whether the whole tenant has been deleted.
 	d.setTombstones(t, req)
 	return t, d.checkOpen(r.Context(), t)
 }

@@ -62,7 +62,8 @@ func (d *Distributor) translate(ctx context.Context, t *tenantState, req *reques
 		example, _ := conv.warnings.AsStrings("", 1, 0)
 		d.warnOTLP(ctx, t, string(category), n, fmt.Sprint(example))
 	}
-	if conv.errs != nil { // All data points were translated, so the error must be about target_info.
+	if conv.errs != nil {
+		// The isolator has translated every remaining data point, but without target_info, so that is what failed.
 		d.warnOTLP(ctx, t, "target_info", 1, conv.errs.Error())
 	}
 	return nil
@@ -132,7 +133,8 @@ type otlpAppender struct {
 }
 
 // maxTargetInfos limits the number of target_info samples per request. The converter emits one every 2.5 minutes
-// between a resource's first and last data point, and the client controls that range.
+// (half of the LookbackDelta in translatorSettings) between a resource's first and last data point, and the client
+// controls that range. The limit allows one resource about 17 days.
 const maxTargetInfos = 10_000
 
 var errTargetInfos = errors.New("too many target_info samples: time range of a resource's data points is too long")

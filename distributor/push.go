@@ -530,6 +530,7 @@ func (d *Distributor) commit(ctx context.Context, t *tenantState, req *request, 
 		req.unmarkForwarded()
 		return errTombstonesPending
 	}
+	// This cannot reject the request. The balance may go negative, and admit then refuses the tenant's next ones.
 	t.limiter.charge(d.now(), req.received)
 	d.metrics.countRequest(req)
 

@@ -228,7 +228,8 @@ func (d *Distributor) checkOpen(ctx context.Context, t *tenantState) error {
 
 // errTombstonesPending makes a sender retry samples that are older than this process until the tenant's first listing
 // has ended, which takes at most tombstoneLoadTimeout. It does not occur if LoadTombstones has succeeded. Newer samples
-// need not wait: only a tombstone made since the start can cover them, and ReloadTombstones announces those.
+// need not wait: a deletion's range ends no later than its creation, so only one made since the start can cover them,
+// and ReloadTombstones announces those.
 var errTombstonesPending = series.Errorf(series.Unavailable, "the tenant's deletions are still being listed")
 
 // checkNotDeleted reports whether no tombstone masks the sample of e at t. Otherwise it records the rejection.

@@ -132,6 +132,8 @@ func (b *bulletin) cause(j job, k *task, state string) (first failure) {
 			continue
 		}
 		coincides := k.worked >= f.time-f.workedBefore.Milliseconds() && k.worked <= f.time+workedAfter.Milliseconds()
+		// The failure came first if the GPU has worked since, or is not known to have worked. For example, a port fails
+		// at 10:00 and stays down, and the job stalls at 12:00: too late to coincide, but the port still explains it.
 		cameFirst := k.worked == 0 || k.worked >= f.time
 		explainsLaterHang := f.lasts && state == Stalled && cameFirst
 		if (coincides || explainsLaterHang) && f.precedes(first) {
@@ -254,6 +256,7 @@ func (c *classifier) announce(d *device, activity string, since int64) {
 		k := &d.tasks[i]
 		k.silent = activity == activitySilent
 		if k.silent {
+			// This only keeps k.worked in the checkpoint, as in assumeWork. bulletin.add ignores activityIdle.
 			c.record(d, k, activityIdle, k.worked)
 		} else {
 			k.worked = 0 // GPUs that have all been out of sight do not block each other.
@@ -312,6 +315,7 @@ func (c *classifier) advance(d *device, k *task, busy bool) (state string) {
 	case busy:
 		c.record(d, k, activitySuspect, k.worked)
 	case now-k.worked <= (workedBefore + failureMemory).Milliseconds():
+		// A failure may come up to workedBefore after k.worked, and announce repeats it for failureMemory.
 		c.record(d, k, activityIdle, k.worked)
 	}
 	if k.blockedBy.time != 0 {

@@ -228,6 +228,8 @@ func (r record) cause() failure {
 // saveShared saves what all rulers know, and the state of the signals.
 func (t *tracker) saveShared(out *output) {
 	for _, d := range t.order {
+		// The inventory is stored as metricInfo, and only hashed here. Each cluster with a GPU thus has a shared
+		// digest, which firstReplaced relies on.
 		pairs := []string{"rack", d.rack, "node", d.node, "gpu", d.index, "model", d.model, "scheduler", d.scheduler}
 		out.digests[section{cluster: d.cluster}] += uint32(out.hash(d.id, pairs))
 	}
@@ -335,7 +337,8 @@ func (t *tracker) loadHosts(c *checkpoint) {
 	}
 }
 
-// loadLedger sets the part of the state that tracker.record advances.
+// loadLedger sets the part of the state that tracker.record advances. A restore calls it twice: from load, to fill a
+// new tracker, and from repeat, to undo the effects of recording the checkpoint's step again.
 func (t *tracker) loadLedger(c *checkpoint) {
 	t.bulletin = newBulletin()
 	t.fallen = map[signalKey]float64{}
@@ -343,10 +346,11 @@ func (t *tracker) loadLedger(c *checkpoint) {
 	t.loadHosts(c)
 	clear(t.incidents)
 	t.digests = maps.Clone(c.digests)
+	// The next step stores t.digests as digestBefore, so keep only the sections that this ruler writes.
 	maps.DeleteFunc(t.digests, func(p section, _ uint32) bool { return !t.lanes.writes(p) })
 
-	// Drop what repeat has derived, where the checkpoint has the recorded outcome. Leases that the exporter names are
-	// not saved, so they stay.
+	// Drop what repeat has derived, where the checkpoint has the recorded outcome. A new tracker has nothing to drop.
+	// Leases that the exporter names are not saved (see device.save), so they stay.
 	for _, d := range t.order {
 		d.failed = false
 		d.closure = closure{}
@@ -440,6 +444,8 @@ func (t *tracker) loadHistory(past *tracker, since int64) {
 		}
 		d.history = p.history
 		d.arrivals = p.arrivals
+		// past began empty, so it has added every older GPU at its first step. Only a later time is a real arrival, by
+		// which device.replaces recognizes a replacement.
 		if p.added > since {
 			d.added = p.added
 		}

@@ -31,7 +31,8 @@ const (
 	needRack     field = "rack label"
 	needWorkload field = "workload labels"
 	needWhole    field = "a GPU without MIG"
-	// inMIGMode stands in for the fields that such a GPU lacks whatever the exporter's configuration.
+	// inMIGMode is the opposite of needWhole. A GPU in MIG mode cannot report some fields, such as its utilization.
+	// Listing inMIGMode as their alternative keeps checkAlerts from advising to enable them.
 	inMIGMode field = "MIG"
 )
 

@@ -241,7 +241,8 @@ func (d *device) apart(a, b *row, cfg *Config) bool {
 		sameScrape := a.value == b.value
 		return sameScrape && differ(a.position(), b.position()) && d.shareOf(a) == 1
 	}
-	// Machines can have the same name, unless Kubernetes has named them.
+	// Two targets report the same node name. Machines can share a name, unless Kubernetes has named them, and their
+	// GPUs then share an ID if that is derived from the name (row.place). An equal UUID means one GPU, scraped twice.
 	inKubernetes := a.get("node") != "" || a.get("pod") != "" || b.get("node") != "" || b.get("pod") != ""
 	return differ(a.host(), b.host()) && a.id == a.place(cfg) && !inKubernetes
 }
@@ -367,7 +368,9 @@ func (d *device) updateXID() {
 		d.xid = current
 		d.xidSeen = d.sampleTime
 	} else if d.xid.code == d.fault.code || d.previousTime-d.xidSeen >= minSilence.Milliseconds() {
-		d.xid = event{} // Not sooner, or an old code that a few scrapes lack would return as an event.
+		// A code is forgotten only after minSilence, or one that a few scrapes lack would return as a new event. The
+		// code of the latched fault need not wait, because latch ignores a repeat, and the check below needs it gone.
+		d.xid = event{}
 	}
 
 	// A GPU that had left the bus and works again has been rebooted, even if its energy counter is absent or has already
@@ -385,6 +388,7 @@ func (d *device) eventOf(r *row) event {
 	if code, err := strconv.Atoi(r.first(r.Labels.XID)); err == nil {
 		// This exporter has the code in a label, and the time of the event in the value.
 		e = event{code: code, time: millis(r.value)}
+		// While the last XID is undated, so is any event from before the previous sample: it is not a new one.
 		lastIsUndated := d.xid.code != 0 && d.xid.time == 0
 		if lastIsUndated && e.time <= d.previousTime {
 			undated = true

@@ -434,6 +434,7 @@ func (d *doctor) checkUnits(rows []*row) {
 		first, last := r.points[0], r.points[len(r.points)-1]
 		v := last.F
 		if r.field == fieldEnergy {
+			// With a single point or no plausible power, v is NaN or infinite, and so lies in no range below.
 			watts := (last.F - first.F) / seconds(last.T-first.T)
 			v = watts / power[r.id] // About 1 if the counter is in joules.
 		}
@@ -486,6 +487,7 @@ var unread = []struct{ pattern, description string }{
 // so far off that they were not stored under their own name.
 func (d *doctor) checkIgnored(rows []*row, skipped int) {
 	if skipped > 0 {
+		// There is such a row, because the tracker counts skipped by the same condition.
 		i := slices.IndexFunc(rows, func(r *row) bool { return r.field == fieldPresence && !r.showsGPU() })
 		d.report("Keep the label that holds the UUID or serial number when relabeling. If an application happens to use "+
 			"the same metric name, nothing is wrong.", "The model ignores %d series that do not identify a GPU, such as "+
@@ -497,8 +499,9 @@ func (d *doctor) checkIgnored(rows []*row, skipped int) {
 				"The model does not read the metrics of %s.", u.description)
 		}
 	}
-	// DCGM's sentinels and single bad samples are no sign of a wrong unit.
-	// The sentinels for 32-bit fields start at 2^31 - 16, and the others at 2^47.
+	// Count, by original metric, the series with at least three diverted samples whose last value is no DCGM sentinel:
+	// neither a stray sample nor a sentinel is a sign of a wrong unit. The sentinels of 32-bit fields lie between 2^31
+	// - 16 and 2^31, and the others start at 2^47. In PromQL, x > 2^31 < 2^47 applies both filters to x.
 	diverted := d.instant("count by (%s) (count_over_time(%s[%s]) > 2 and (%[2]s < 2^31 - 16 or %[2]s > 2^31 < 2^47))",
 		outofrange.SourceLabel, outofrange.MetricName, model.Duration(2*lookback))
 	for _, s := range diverted {

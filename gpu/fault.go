@@ -122,6 +122,7 @@ func (h *host) applyStatements(facts []*row, previous *host) {
 func (h *host) mark(reason string, previous *host) (isNew bool) {
 	isNew, continues := previous.marks[reason]
 	if !continues {
+		// If the scheduler described the node at the last step, it did so without this reason.
 		isNew = previous.listed
 	}
 	h.setMark(reason, isNew)
@@ -129,7 +130,8 @@ func (h *host) mark(reason string, previous *host) (isNew bool) {
 }
 
 // schedulesDespiteClosure reports whether a pod has started on a node that has long been closed without a reason. A
-// taint that does not keep pods away reserves the node, and stops being new.
+// taint that does not keep pods away only reserves the node. applyFacts then marks it as not new, so that its only_new
+// entry stops closing the node.
 func (t *tracker) schedulesDespiteClosure(h, previous *host) bool {
 	o := previous.outage
 	// The node is out of service, and neither an incident nor maintenance explains it.

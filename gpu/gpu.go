@@ -249,6 +249,7 @@ type member struct {
 // replaces reports whether m overrides old. A recording rule must name old's group or the whole model, because each
 // scheduler has a group that records the same metrics.
 func (m member) replaces(old member) bool {
+	// Rules of one group never replace each other, so override does not delete those that it has just inserted.
 	if m.Name != old.Name || m.Alerting != old.Alerting || m.group == old.group {
 		return false
 	}

@@ -139,6 +139,7 @@ func (t *tracker) noteFaults(d *device) (disabledSince int64) {
 		return disable(0, ReasonSilent)
 	case !reporting: // The whole node is silent, and nothing shows a fault.
 	case d.frozen():
+		// The incident dates from the latest sign of a fault: a latched XID, the exporter's verdict, or the freeze.
 		return disable(max(d.fault.time, d.reportedSince, d.unchangedSince), d.faultReason())
 	case d.isFaulty():
 		return disable(max(d.fault.time, d.reportedSince), d.faultReason())

@@ -53,6 +53,8 @@ func (t *tracker) allocate(h *host) {
 	// Find the pods that have requested more GPUs than the exporter names them on.
 	for _, q := range h.requests {
 		q.named = t.countNamed(h, q)
+		// On a node that shares its GPUs, q.gpus counts slices, which may all be on one GPU. One named GPU then
+		// suffices.
 		if q.named == 0 || (q.named < q.gpus && !h.isSliced) {
 			h.unnamed = append(h.unnamed, q)
 		}
@@ -220,6 +222,7 @@ func (t *tracker) assignRequested(h *host, q request) {
 		case q.named > 0 && t.misfit(d, key) > maxLikelyMisfit:
 			// The exporter names the pod on some GPUs. The rest may have vanished, so do not guess without evidence.
 		case reporting && len(d.holders) == 0 && d.isWhole(), h.lacksOnlyExporter() && len(d.leases) == 0:
+			// The GPU has no owner. It either reports and is undivided, or is silent only because its exporter is down.
 			candidates = append(candidates, d)
 		}
 	}

@@ -133,6 +133,7 @@ func (l *ledger) addReporting(d *device, disabledSince int64, utilization, power
 		l.out.add(LedgerFailures, 1, "model", d.model, "reason", d.faultReason())
 	}
 	d.failed = d.isFaulty()
+	// A faulty GPU on which a workload evidently still computes counts as a failure, but its time is not unhealthy.
 	disabled := d.failed && !d.works()
 	l.entries = divide(l.entries[:0], d, disabled, utilization, usages)
 	if disabled {
@@ -240,8 +241,11 @@ func (l *ledger) book(d *device, e entry, seconds, joules float64) {
 	switch {
 	case e.state == Unavailable: // The scheduler says so, whatever the exporter knows.
 	case d.host.reporting == 0 && !d.failed && (e.owner != nil || d.host.ready):
+		// The whole exporter is silent. Either addMissing has carried an owner over, or the scheduler says that the
+		// node is up. The label then keeps reports from counting the time as lost to a fault (capacity's readLosses).
 		ownership = Unobserved
 	case !d.ownershipKnown && e.state != Unknown:
+		// No workload has been named for this GPU or its scrape job, so time that looks free may be allocated.
 		ownership = "unknown"
 	}
 	l.labels = append(l.labels[:0], "model", d.model, "state", e.state, "ownership", ownership,

@@ -322,6 +322,7 @@ func (t *tracker) ownerLabels(r *row, info, targets []*row) map[string]string {
 				targetTeam = cmp.Or(targetTeam, v)
 			}
 		}
+		// The literal label may be the exporter's namespace, so use that of the claim, which is empty for a batch job.
 		if name == "namespace" {
 			value = namespace
 		}
@@ -435,6 +436,7 @@ func (d *device) unseenShare() float64 {
 			unseen -= d.shareOf(r)
 		}
 	}
+	// unseen is NaN if a partition's size is unknown. With 1, the ledger books all that nobody holds as Unknown.
 	return max(0, known(unseen, 1))
 }
 
@@ -451,6 +453,7 @@ func (d *device) activity(h holder, utilization float64) float64 {
 	if h.row.isOfInstance() { // The GPU's average says nothing about it.
 		return math.NaN()
 	}
+	// Several readings can be one for each pod. The holder's is the one with the same labels as its own row.
 	for _, u := range d.utilizations {
 		if len(d.utilizations) > 1 && u.labelSet == h.row.labelSet {
 			return u.value

@@ -253,7 +253,9 @@ func (c *reconciler) allocations() map[allocationKey]*allocation {
 			if l.confirmed != c.time {
 				continue
 			}
-			isKnownJob := l.key.isJob() && l.described && l.basis == byExporter // Descriptions are read ahead.
+			// A current description (renewLeases marks an old one byMemory) shows that the job's scheduler is scraped.
+			// It can precede the job's demand, because descriptions are read descriptionDelay ahead of the step.
+			isKnownJob := l.key.isJob() && l.described && l.basis == byExporter
 			if demands := c.inCluster(c.demands[l.key], d.cluster); len(demands) > 0 {
 				of(demands[0].first(c.cfg.ClusterLabels), l.key).held++
 			} else if hasDemands[class{d.cluster, l.key.isJob()}] || isKnownJob {
@@ -283,8 +285,8 @@ func (c *reconciler) compareAllocation(a *allocation) {
 
 	result := comparison{check: CheckAllocation, nodeKey: h.nodeKey, workload: a.workload, ledger: min(1, a.held)}
 	result.isInTotal = a.workload.isJob() && c.hasTotal[h.cluster]
-	// A node on which only four of eight GPUs report looks time-sliced. But one workload would not request all slices
-	// of a node, so a request for its full capacity is taken to be in whole GPUs.
+	// A node on which only four of eight GPUs report looks time-sliced, as its capacity is twice its GPUs (isSliced).
+	// But one workload would not request all slices of a node, so a request for its full capacity is in whole GPUs.
 	hasWholeNode := a.requested == h.capacity && !h.isPartitioned()
 	running := c.isRunning(a.cluster, a.workload)
 	switch {

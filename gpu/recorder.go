@@ -210,6 +210,8 @@ func (r *Recorder) Diverges(
 		assumed = stored.after
 	}
 	inScope := func(p section) bool { return scope.Matches(labels.FromStrings("cluster", p.cluster)) }
+	// readLinks omits a step that some lane has not stored, which leaves assumed empty. A later step then counts as
+	// diverged, since its starting state is unknown. If last itself is incomplete, there is nothing to compare with.
 	return (isComplete || step > last) && differ(r.tracker.digests, assumed, inScope), err
 }
 
@@ -291,8 +293,8 @@ func lastStep(ctx context.Context, query rules.QueryFunc, cfg Config, until int6
 	recent := fmt.Sprintf("last_over_time(%s[%s])", metricCompletion, model.Duration(window))
 	oldest := until - window.Milliseconds()
 
-	// Usually, the last completion markers of all lanes agree. Otherwise this query is negative, or empty if there are
-	// none.
+	// Usually, the last completion markers of all lanes agree. Otherwise this query is negative, so that readStep
+	// returns invalidStep and the search below runs. Without any markers, the query is empty and step is 0.
 	agreed := fmt.Sprintf("min(%s) == max(%[1]s) and count(%[1]s) == %d or -count(%[1]s)", recent, NumLanes)
 	step, err := readStep(ctx, query, agreed, until)
 	if err != nil {

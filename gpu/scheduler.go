@@ -351,13 +351,15 @@ const (
 	hintFailed
 )
 
-// wantsHints reports whether there is a choice among the GPUs of a node.
+// wantsHints reports whether rulers must guess which GPUs of a node the scheduler means: it has withdrawn some, or a
+// pod that the exporter names on too few GPUs needs only some of the node's, or is already named on others.
 func (h *host) wantsHints() bool {
 	wantsSubset := func(q request) bool { return q.gpus < len(h.devices) || q.named > 0 }
 	return h.withdrawn > 0 || (!h.isSliced && slices.ContainsFunc(h.unnamed, wantsSubset))
 }
 
-// withdraw marks the GPUs that a scheduler has probably withdrawn. It waits a step for their hints.
+// withdraw marks the GPUs that a scheduler has probably withdrawn. classifier.note records hints only while wantsHints
+// holds, so at the first step of a withdrawal there are usually none, and no GPU is marked yet.
 func (h *host) withdraw(hints map[string]hint) {
 	if h.withdrawn == 0 {
 		return

@@ -162,6 +162,7 @@ func (t *tracker) observe(in *input) {
 	}
 
 	heard := map[feed]*factSet{}
+	// The scanner puts presence rows ahead of the readings, so a new GPU is in the inventory before they are met.
 	for r := range in.rows {
 		if _, ok := r.advance(t.time, ignorePrevious); !ok || !isFinite(r.value) {
 			continue
@@ -198,7 +199,8 @@ func (t *tracker) deviceOf(r *row) *device {
 	if r.device != nil || !r.showsGPU() {
 		return r.device
 	}
-	// A GPU that has left the inventory must not return because its last sample is still within the lookback.
+	// A GPU that has left the inventory must not return because its last sample is still within the lookback of 15
+	// minutes. If steps are further apart than minSilence, any sample since the previous step is new enough.
 	sampleAge := t.time - millis(r.value)
 	if sampleAge < max(minSilence, t.cfg.Interval).Milliseconds() {
 		r.device = t.add(id)
@@ -304,6 +306,7 @@ func (t *tracker) identify(d *device) {
 		id.rack = cmp.Or(id.rack, d.rack)
 		id.scheduler = cmp.Or(id.scheduler, d.scheduler)
 	}
+	// A GPU that has moved counts as a new arrival, so it can replace a missing one there; see device.replaces.
 	if id.cluster != d.cluster || id.node != d.node || id.slot != d.slot {
 		d.added = t.time
 	}

@@ -144,7 +144,8 @@ func (u *usageRecorder) addReading(name string, share, v float64) {
 	u.out.addTotal(TeamActiveSeconds, active, append(u.team, "reading", name)...)
 }
 
-// secondsOf rounds a fraction of the step, so that sums do not depend on their order.
+// secondsOf returns a fraction of the step, rounded to 1/1024 s. Such values add up exactly in a float64, so sums do
+// not depend on their order.
 func (u *usageRecorder) secondsOf(fraction float64) float64 {
 	const unit = quantum / 16
 	return math.Round(fraction*u.seconds/unit) * unit
@@ -171,6 +172,7 @@ func (u *usageRecorder) addOversized(d *device, h holder, share, memory, load fl
 	for i, fraction := range fractions {
 		p := Profile{Slices: i + 1, GiB: int(math.Round(fraction * wholeGiB))}
 		isSmaller := p.Slices < held.Slices && p.GiB > 0
+		// load is a fraction of the held profile. For example, 20% of 7 slices is 1.4, which fits 80% of 2 slices.
 		hasCompute := load*float64(held.Slices) <= maxFill*float64(p.Slices)
 		if isSmaller && hasCompute && p.Holds(memory) {
 			pairs := slices.Concat(u.workload, []string{"held", held.String(), "fits", p.String()})

@@ -99,7 +99,8 @@ func (h *tenantHead) append(ctx context.Context, b *series.Batch, res *series.Ap
 		return err
 	}
 	stats := h.db.Stats()
-	// bufferSize shrinks while memory is full, so this is four times the amount that normally triggers a checkpoint.
+	// While memory is full, bufferSize is divided by memoryFullDivisor, which the product undoes. So all writes stop at
+	// four times the normal threshold of a checkpoint. Late samples are held back earlier; see backlogFull.
 	if h.ing.memFull.Load() && stats.BufferedBytes >= 4*memoryFullDivisor*h.bufferSize() {
 		return series.Errorf(series.Unavailable, "tenant %s: memory is full, and samples are outpacing head checkpoints; "+
 			"retry later, and check the ingester's log for errors if this persists", h.name)

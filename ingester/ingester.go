@@ -274,6 +274,7 @@ func (i *Ingester) Start(ctx context.Context) error {
 	i.applyDeletions(checkCtx)
 	i.repeat(i.cfg.MaintenanceInterval, i.deletionCh, i.applyDeletions)
 
+	// Slots with data on disk were held before the restart, so the series limit must not treat them as newly gained.
 	i.ownership.init(i.held.known())
 	i.held.lastRefresh = i.now()
 	i.repeat(i.cfg.MaintenanceInterval, nil, i.runMaintenance)

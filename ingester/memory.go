@@ -116,6 +116,7 @@ func (l *limiter) belowShare() bool {
 	if !l.ing.memFull.Load() || !m.multiTenant.Load() {
 		return false
 	}
+	// The pointer is not nil: checkMemory stores it before it sets memFull, and never clears it.
 	overShare := *m.overShare.Load()
 	return !overShare[l.name]
 }

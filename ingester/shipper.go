@@ -32,6 +32,7 @@ const uploadStateFile = "shipped.json"
 // finds that a block is missing from the bucket, it is pending again.
 //
 // INVARIANT: An intact block is deleted only if its upload was verified recently, and is visible to all queriers.
+// deleteExpendable checks both. Verifications are not saved, so after a restart each block needs a new one.
 type shipper struct {
 	*tenantEnv
 	uploadMu sync.Mutex // Serializes uploads, and guards uploadDir and uploadStateFile.

@@ -59,7 +59,8 @@ const (
 	stateStopped                      // The ingester has shut down, or has dropped the tenant. This state is final.
 )
 
-// newTenant prepares a tenant's directory and returns the tenant in stateClosed.
+// newTenant prepares a tenant's directory and returns the tenant in stateClosed. At startup, the directory may have
+// samples despite that state. No read misses them, because Ingester.Ready fails until openAll has returned.
 func newTenant(ing *Ingester, name string) (*tenantDB, error) {
 	env := &tenantEnv{ing: ing, name: name, dir: filepath.Join(ing.cfg.Dir, name), log: ing.log.With("tenant", name)}
 	t := &tenantDB{tenantEnv: env}

@@ -375,7 +375,8 @@ func (s *survey) readRaw(ctx context.Context, set *merge.Set, add func(ls labels
 		if it.Next() != chunkenc.ValNone {
 			first := it.AtT()
 			last := first
-			// Skip the samples that cannot extend the time range found so far.
+			// Skip the samples that cannot extend the time range found so far. last is then too early for a series that
+			// ends before s.last, which is harmless, because survey.add keeps only the maximum.
 			for kind := it.Seek(max(first, s.last)); kind != chunkenc.ValNone; kind = it.Next() {
 				last = it.AtT()
 			}

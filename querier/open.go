@@ -343,6 +343,7 @@ func (sel *selected) scanIngesters(probed []*catalog.Period) error {
 		// A request that allows a partial response skips nothing: if the bucket failed, it would lose samples that the
 		// ingesters have.
 		req.SkipUploaded = (inBulk || hasCopies) && sel.read.prefersBucket && !req.PartialResponse
+		// For copies alone, an ingester skips only those uploaded blocks in which the read selects many series.
 		if !inBulk {
 			req.SkipAbove = maxLocalSeries
 		}

@@ -99,6 +99,8 @@ func (s *splitter) catchUp(ctx context.Context, p *split.Piece) error {
 		return err
 	}
 	isSameList := hash == p.GetBlocksHash()
+	// Comparing ages needs no synchronized clocks. The piece's time in transit only makes the local list look older,
+	// which at worst causes a needless sync.
 	isNewerList := age.Milliseconds() < p.GetBlocksAge()
 	if isSameList || isNewerList {
 		return nil

@@ -198,6 +198,8 @@ func (p *projectedScan) choosePeriods() error {
 	}
 	anyHasMetric := slices.ContainsFunc(p.periods, (*projectedPeriod).hasMetric)
 	isProjected := func(d *projectedPeriod) bool {
+		// A period without the metric stays, provided that another has it. A credential's restriction cannot be checked
+		// on a block from which deduplication has removed one of its labels.
 		return anyHasMetric && d.Block != nil && restrictedBy(sel.ctx, d.Block.RemovedReplicaLabels) == ""
 	}
 	if err := p.keepPeriods("no projection of "+sel.read.Metric+" is stored", isProjected); err != nil {
@@ -239,6 +241,8 @@ func (p *projectedScan) requireManySeries() error {
 			last = d
 		}
 	}
+	// Selectivity divides the matching label sets of all metrics by the series of one name, so it is never too low. One
+	// name below the threshold is therefore enough.
 	for _, name := range last.names { // The name with the most series gives the lowest estimate, and the best.
 		selectivity, err := p.sel.stores.bucket.Reader().Selectivity(p.sel.blockContext(), last.request(name))
 		if err == nil && selectivity < minSelectivity {

@@ -228,6 +228,7 @@ func (l *seriesList) add(s tenantSelector, sel *selected, maxSeries int) error {
 		if !isLookup {
 			stored.copies = slices.Clone(merged.Copies)
 		}
+		// BuildLabels shares strings among series through a symbol table. A quarter is a rough guess at what is new.
 		size := storedSeriesBytes + budget.LabelsSize(stored.labels)/4 + copyBytes*len(stored.copies)
 		reserveErr := memory.Reserve(int64(size))
 		preloadErr := l.preload(stored)
@@ -248,8 +249,8 @@ func (l *seriesList) add(s tenantSelector, sel *selected, maxSeries int) error {
 const maxPreloaded = 4 << 20
 
 // preload decodes the samples of a series in a Parquet file now, while series come in file order. The caller reads
-// them in label order, where each would cost a whole page. Preloading only saves time, so it stays in the lower half of
-// the request's budget.
+// them in label order, where each would cost a whole page. Preloading only saves time, so it stops once a quarter of
+// the request's budget is used, and skips a series that would take that beyond half.
 func (l *seriesList) preload(s *storedSeries) error {
 	memory := budget.FromContext(l.ctx)
 	inParquet := func(c source.Copy) bool { return merge.Columns(c) != nil }

@@ -266,6 +266,7 @@ func (o *scanOpener) newRead(ctx context.Context, sc *plan.Scan) (r read, err er
 	stores := o.q.stores
 	isRecent := stores.ingestersCover(r.start) && r.start > stores.now().Add(-unsettledRange).UnixMilli()
 	bucketHasFailed := o.lessons.has(needsIngesters, wholeQuery)
+	// A scan BesideProjections is what plan.Vectorize has left of a longer one, so its own start does not count.
 	r.prefersBucket = (sc.BesideProjections || !isRecent) && !bucketHasFailed
 	r.bypassedIngesters = &o.bypassedIngesters
 	r.tenant, err = tenant.FromContext(ctx)

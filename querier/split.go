@@ -115,7 +115,8 @@ func (s *splitter) split(ctx context.Context, q *query) (_ []split.Task, reason 
 
 	// Tell each piece what this querier knows of the catalog; see catchUp and masksChanged.
 	// Masks are the active tombstones. All pieces must see the same ones, or a deletion would apply to only some.
-	masks, err := s.masksHash(planCtx, tenantID) // First, so that no piece reads an older version.
+	// Read the masks first, so that the block list to which the pieces catch up is at least as new.
+	masks, err := s.masksHash(planCtx, tenantID)
 	if err != nil {
 		return nil, "failed to list blocks: " + err.Error()
 	}

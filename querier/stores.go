@@ -100,6 +100,7 @@ func (s *stores) view(ctx context.Context, tenant string) (*store.View, error) {
 	if err != nil {
 		return nil, err
 	}
+	// rejectDeleted in cmd/varve stops the requests of a deleted tenant before they get here.
 	if current.Listing().Version.Deleted() { // Callers have checked a newer version, so the deletion has been undone.
 		return nil, fmt.Errorf("tenant %s is deleted in the last version of the catalog that has been loaded", tenant)
 	}

@@ -333,12 +333,14 @@ func (b *backfill) neededFrom(m *block.Manifest, tr block.TimeRange, reaches []t
 	var needed []rules.Selector
 	within := m.TimeRange().Overlaps(tr)
 	for i, f := range b.flows {
-		// Short ranges must not rule out the oldest day that has raw samples.
+		// A reach of up to an hour is ignored, or even rate(x[5m]) would rule out the oldest day that has raw samples.
+		// The first steps of that day then lack the raw samples from before midnight.
 		reachesBlock := reaches[i] > time.Hour && m.To > tr.From-reaches[i].Milliseconds()
 		if within || reachesBlock {
 			needed = append(needed, f.inputs...)
 		}
-		// The compactor keeps the old aggregates of a whole metric if any of its series may have expired.
+		// No series of the result's metric may have expired, whatever its labels: the compactor then keeps the old
+		// aggregates of the whole metric.
 		if within {
 			name := f.output[:1]
 			needed = append(needed, name)
@@ -526,7 +528,8 @@ func (b *backfill) publish(ctx context.Context, made *results, r *block.Replacem
 	if r.To > span.To {
 		span = b.cfg.BlockRanges.Day(r.From)
 	}
-	// The results have a source of their own, so that the next block with all these masks does not supersede them.
+	// A block supersedes those whose sources it contains. A later backfill may list r.ID and all these masks as its own
+	// masks, but never the extra ID, so it cannot supersede results that it does not replace.
 	m, err := build.Write(ctx, build.Output{Dir: made.dir}, build.Input{
 		From: span.From, To: span.To, TSDBBlocks: []tsdb.BlockReader{made}, Replacement: r,
 		Sources: append([]ulid.ULID{b.newID(), r.ID}, masks...), KeepReplicaLabels: b.opts.ReplicaLabels(b.tenant),

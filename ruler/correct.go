@@ -277,13 +277,17 @@ func (b *modelSubject) replay(ctx context.Context, p *part, made *results) (_ *g
 	replay.Append = func(ctx context.Context, m promql.Matrix) error {
 		for _, s := range m {
 			if s.Metric.Get(model.MetricNameLabel) == gpu.ReportingMetric {
+				// A single series counts the whole fleet, so each value is one step. As in lacksInputs, p.scope is
+				// ignored.
 				observed += countValues(s)
 			}
 		}
 		return made.append(ctx, slices.DeleteFunc(m, func(s promql.Series) bool { return !p.scope.Matches(s.Metric) }))
 	}
 	replay.OnError = func(r *rules.Rule, steps rules.Steps, err error) error {
-		if b.mode == replacing || r.BuiltIn { // Nothing would take the place of the old results.
+		// Publishing hides the old results of all rules, including one that has failed. A failure is thus tolerated
+		// only in a tenant's own rule, at steps where it has no results to lose, and never in an explicit replacement.
+		if b.mode == replacing || r.BuiltIn {
 			return err
 		}
 		if err := b.checkUnrecorded(ctx, r, steps); err != nil {

@@ -171,6 +171,7 @@ func (s *schedule) addSamples(samples late.Samples, now time.Time) {
 			// The gap of the samples' own cluster was postponed by addGap above.
 			g.lastSample = now
 		case feedsMissedSteps && s.rulesOf(g) != nil:
+			// horizon subtracts one unit, so this extends the gap to one unit past the step that is due now.
 			g.To = max(g.To, s.horizon(g, now.Add(2*s.unit))) // Live evaluation is still ahead of the backlog.
 			if slices.ContainsFunc(s.rulesOf(g), reads) {
 				g.lastSample = now
@@ -393,6 +394,7 @@ const (
 func (s *schedule) trackSender(samples late.Samples, now time.Time) bool {
 	lagOf := func(t int64) time.Duration { return time.Duration(samples.Stored-t) * time.Millisecond }
 	for _, o := range s.senders {
+		// The oldest sample has the largest lag, and the newest the smallest. Both must be near the sender's.
 		deviation := max(lagOf(samples.From)-o.lag, o.lag-lagOf(samples.To))
 		if o.Cluster == samples.Cluster && deviation <= lagTolerance*s.unit {
 			o.Samples = samples

@@ -314,6 +314,7 @@ func (r *Ruler) deleteGroups(w http.ResponseWriter, req *http.Request, tenant st
 		if name == "" { // Whether it belongs to the namespace is unknown.
 			return series.Errorf(series.Unavailable, "%w", e.readErr)
 		}
+		// gpu.NeedsAdmin reserves the names of the GPU model's groups.
 		named := &rules.Group{Name: name} // The name counts even if the rules cannot be read.
 		if err := authorize(req.Context(), named); err != nil {
 			return err

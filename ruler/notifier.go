@@ -318,7 +318,9 @@ func (s *sender) serve(ctx context.Context, t *target) {
 	for ctx.Err() == nil {
 		if batch := s.nextBatch(t); len(batch) > 0 {
 			s.deliver(ctx, t, batch)
-			probe.Reset(resendInterval + probeInterval) // While alerts fire, a probe must not hide that they are rejected.
+			// Firing alerts are sent again before this timer expires. An Alertmanager that rejects them might accept an
+			// empty probe, which would then mark it as up.
+			probe.Reset(resendInterval + probeInterval)
 			continue
 		}
 		if !open {

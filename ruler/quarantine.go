@@ -182,7 +182,8 @@ func (r *Ruler) ReportCrash(ctx context.Context, report []byte) {
 // record only makes the group a suspect. A second record quarantines it, so suspects are evaluated one at a time, in
 // trials. They wait for at most maxTrialWait, and the GPU model does not wait at all.
 //
-// stop reports whether there is a record, which the caller must then withdraw.
+// stop reports whether there is a record, be it new or a suspect's. The caller must then withdraw it, because the
+// process has survived the evaluation.
 func (r *Ruler) watchMemory(ctx context.Context, id, version string, suspect bool) (stop func() bool) {
 	if r.opts.Memory == nil || version == noVersion {
 		return func() bool { return false }

@@ -186,7 +186,9 @@ func (r *Ruler) Run(ctx context.Context) {
 	builtVersion := -1
 	builtTenants := 0
 	for ctx.Err() == nil {
-		suspended := r.suspendedTenants() // First, so that the groups of a resumed tenant are current.
+		// resume reloads a tenant's groups before it ends the suspension. Reading in the opposite order ensures that a
+		// resumed tenant does not run the groups that its deletion has erased.
+		suspended := r.suspendedTenants()
 		names, version := r.source.tenants()
 		tenants := r.knownTenants()
 		if version != builtVersion || len(tenants) != builtTenants {

@@ -153,8 +153,11 @@ func (r *runner) run(ctx context.Context) {
 
 		backInLeap := r.leap.version == d.fingerprint && r.leap.from < now && now < r.leap.to
 		if backInLeap {
-			break // The clock was ahead. The next runner continues from the present.
+			// The clock was ahead. The next runner continues from the present, because checkpoint.capTimes moves the
+			// saved progress back to it.
+			break
 		}
+		// last may be slightly ahead after a takeover (see evaluateDue). Only a longer wait is reported as a failure.
 		aheadOfClock := last > now-delay+max(interval, time.Minute.Milliseconds())
 		if aheadOfClock {
 			r.reportPause(d, fmt.Errorf("evaluation resumes at %s, because query_offset was raised or the clock was set back",
@@ -258,6 +261,7 @@ func (r *runner) setStatus(d *definition, at time.Time, seconds float64) {
 // wait, it is filled as a gap instead. Groups that have alerts or have changed do not wait.
 func (r *runner) awaitSenders(ctx context.Context) {
 	g := r.evaluator.Group
+	// The step that is due is at least two after the last complete one, so one or more have been skipped.
 	missed := r.readyAt.Add(-g.Offset).Sub(time.UnixMilli(r.progress.evaluated)) >= 2*g.Interval
 	changed := r.progress.version != g.Fingerprint()
 	hasAlerts := len(g.Recording().Rules) < len(g.Rules)

@@ -190,6 +190,8 @@ func (t *silencer) unlessIncomplete(refusal error) error {
 }
 
 // owns reports whether a silence names the tenant, and thus cannot apply to another.
+// runner.notification overwrites tenantLabel on every alert, so no rule can forge it. For the default tenant, the empty
+// value matches the alerts that lack the label.
 func (t *silencer) owns(s silence) bool {
 	return slices.Contains(s.Matchers, equality(tenantLabel, t.tenantValue))
 }

@@ -213,7 +213,8 @@ func (r *Ruler) clusterStatus(ctx context.Context, tenant string) (s tenantStatu
 		return cmp.Or(cmp.Compare(a.File, b.File), cmp.Compare(a.Name, b.Name), b.LastEvaluation.Compare(a.LastEvaluation))
 	})
 	s.Groups = slices.CompactFunc(s.Groups, func(a, b *groupStatus) bool { return a.File == b.File && a.Name == b.Name })
-	// A model that nobody has evaluated may be running on a ruler that did not answer, so it is then listed as unknown.
+	// Omit the GPU model of a tenant without GPUs. But modelKind.describe also marks a model as Inactive where it has
+	// not been evaluated. If a ruler did not answer, it may be running that model, which is then listed as unknown.
 	s.Groups = slices.DeleteFunc(s.Groups, func(g *groupStatus) bool {
 		mayRunElsewhere := s.incomplete && g.LastEvaluation.IsZero()
 		return g.Inactive && !mayRunElsewhere

@@ -160,10 +160,12 @@ func (w *worker) read(ctx context.Context) error {
 			continue
 		}
 		entries, err := late.Read(ctx, w.opts.Bucket, name)
-		if err != nil && w.opts.Bucket.IsObjNotFoundErr(err) { // A cached listing may keep showing it.
+		// Another worker's save has moved the object's gaps to a newer one, so list again. Mark the object as read
+		// first: a cached listing may keep showing it, and the recursion must end.
+		if err != nil && w.opts.Bucket.IsObjNotFoundErr(err) {
 			w.objects = append(w.objects, name)
 			w.changed = true
-			return w.read(ctx) // Its gaps have moved to a newer object.
+			return w.read(ctx)
 		}
 		if err != nil && !errors.Is(err, late.ErrCorrupt) {
 			return err
@@ -258,7 +260,8 @@ func (w *worker) compute(ctx context.Context, j *job) error {
 	case !groupExists && j.loadErr != nil: // The group may only have failed to load, so its gap must stay.
 		return j.loadErr
 	case len(j.group.Rules) == 0:
-		// The group was changed or deleted. A version that is merely new to this ruler would have arrived by now.
+		// The group was changed or deleted. A version that is merely new to this ruler is assumed to have arrived
+		// during the minimum wait of schedule.isDue.
 		// The steps up to g.Missed have no results at all, so leave a note about them.
 		if groupExists && g.From <= g.Missed {
 			j.skip(g.Missed+1, "the group has changed since; see varve rules backfill")

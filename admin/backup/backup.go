@@ -86,6 +86,7 @@ func (c *copier) begin(ctx context.Context) (rec Record, tenants []string, _ err
 		return rec, nil, err
 	}
 	tenants, err = c.src.Tenants(ctx)
+	// Include the tenants of the previous backup, so that checkAncestorOf reports one whose catalog has vanished.
 	tenants = slices.AppendSeq(tenants, maps.Keys(rec.Tenants))
 	slices.Sort(tenants)
 	return rec, slices.Compact(tenants), err
@@ -196,6 +197,7 @@ func (c *copier) copyBlock(ctx context.Context, tenant string, m *block.Manifest
 	if err != nil {
 		return err
 	}
+	// Copy the manifest unless dst has it intact. Damage is set if only the second copy of it could be read.
 	if saved, err := catalog.ReadManifest(ctx, c.dst.Bucket, m.Name()); err == nil && saved.Damage == nil {
 		return nil
 	}

@@ -85,8 +85,9 @@ func retains(m, o *block.Manifest) bool {
 	case m.Resolution != o.Resolution:
 		return m.Resolution == 0 && m.FullyRetained()
 	}
-	// Covers alone treats Expired and PartiallyExpired alike. If x has expired from both blocks and was then backfilled
-	// into o, they cover each other, but o exceeds m.
+	// m.Covers(o) means that every series that retention has cut from m is incomplete in o too. o.Exceeds(m) means that
+	// o covers m and may have more. Both are needed: if x has expired from both blocks and was then backfilled into o,
+	// they cover each other, but o exceeds m.
 	return m.Covers(o, nil) && !o.Exceeds(m, nil) && (!m.Partial() || o.Partial())
 }
 
@@ -246,7 +247,9 @@ func choose(live, candidates blocks) (add, retire blocks) {
 	}
 	replaced := func(m *block.Manifest) bool { return add.at(m.Resolution).contain(m, nil) }
 
-	// A compactor would delete a superseded block within hours, whereas an orphan gets an undo window.
+	// Leave out the candidates that other blocks supersede. They can get this far because contain also compares what
+	// has expired, whereas catalog.Live does not: {1} with x is superseded by {1, 2} from which x has expired. Once
+	// added, such a block would be deleted within hours. Left as an orphan, it lasts for an undo window.
 	all := slices.Concat(add, live.without(live.where(replaced)...))
 	add = add.where(func(m *block.Manifest) bool { return slices.Contains(catalog.Live(all.at(m.Resolution)), m) })
 	return add, live.where(replaced)

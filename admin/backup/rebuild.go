@@ -199,7 +199,8 @@ func (r *rebuilder) run(ctx context.Context) error {
 		return nil
 	}
 
-	// After a rollback, Reset skips numbers, so it would not conflict with a writer that has not noticed.
+	// Reset notices a concurrent commit only if both take the same number. If the log was rolled back from 9 to 5, v
+	// has the number 9 (see salvage), so Reset writes 10 while an unaware writer appends 6. Check for that here.
 	newest, err := catalog.LastCommit(ctx, r.cat.Bucket, r.tenant)
 	if err != nil {
 		return err
@@ -283,6 +284,8 @@ func (r *rebuilder) salvage(ctx context.Context, last int64) (*catalog.Version, 
 	v = v.Apply(&catalog.Commit{Operations: r.laterStates(v, seen)})
 
 	// A lost commit may have ended any operation, so none may remove data without a new undo window.
+	// A final rule backfill is not reopened: undoing one retires its blocks, which the compactor may have merged by
+	// now.
 	c := &catalog.Commit{Number: max(last, seen.Number)}
 	for _, op := range v.Operations {
 		if op.Kind.FollowsSettings() || op.Kind == catalog.KindOrphans {

@@ -53,7 +53,8 @@ func (s Saved) checkAncestorOf(ctx context.Context, bkt objstore.Bucket, tenant 
 		return series.Errorf(series.Corrupt, "its catalog was rolled back: it ends at commit %d, but an earlier backup "+
 			"has commit %d; %w", v.Number, s.SourceCommit, catalog.ErrDamaged)
 	}
-	// A later epoch means that an operator has accepted a new history, which need not have the saved commit.
+	// A zero ID leaves nothing to compare, as in a tenant's first backup. A later epoch means that an operator has
+	// accepted a new history, which need not have the saved commit.
 	if s.SourceID.IsZero() || s.SourceEpoch != v.Epoch {
 		return nil
 	}
@@ -133,6 +134,7 @@ func protectedBackups(ctx context.Context, bkt objstore.Bucket, numbers []int) (
 			return nil, err
 		}
 		for tenant, saved := range previous.Tenants {
+			// s has the tenant too, because copier.begin starts each record with the tenants of the previous one.
 			if saved.SourceEpoch != s.Tenants[tenant].SourceEpoch {
 				protected = append(protected, previous.Number)
 				break

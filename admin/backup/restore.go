@@ -232,7 +232,7 @@ func (r *restorer) finish(ctx context.Context, rec Record, sel Selection) error 
 	case r.DryRun:
 		return nil
 	}
-	// An interrupted restore of another backup may have had more days.
+	// Fail if a selected day is still awaited: an interrupted restore of another backup may have had more days.
 	return r.dst.LastSeen(r.tenant).CheckRestored(r.selected.From, r.selected.To-1)
 }
 
@@ -329,7 +329,8 @@ func (r *restorer) restoreOperations(ctx context.Context, tr block.TimeRange) er
 			restored.Since = 0
 			restored.Targets = nil
 			isFinalDeletion := op.Kind == catalog.KindDeletion && op.State == block.TombstoneFinal
-			if isFinalDeletion && len(v.Blocks) > 0 { // It may mask samples that it never applied to.
+			// The deletion would also purge matching samples that only this bucket has, so it gets a new undo window.
+			if isFinalDeletion && len(v.Blocks) > 0 {
 				restored = restored.Reopened()
 			}
 			return &catalog.Commit{Kind: op.Kind, Reason: op.Reason, Operations: []catalog.Operation{restored}}, nil
@@ -367,7 +368,9 @@ func (r *restorer) restoreDay(ctx context.Context, day block.TimeRange) (err err
 	for _, op := range r.live.Version.Deletions() {
 		t := op.Tombstones[0]
 		then, _ := r.saved.Version.Find(t.ID.String())
-		deletions[t.ID] = then.State != block.TombstoneCompleted // After a rollback, the purged block must win.
+		// A deletion that the backup has completed is not ignored. If a rollback has brought back the unpurged block,
+		// that block lacks this source, so combine replaces it with the purged one from the backup.
+		deletions[t.ID] = then.State != block.TombstoneCompleted
 	}
 
 	complete, err := r.checkSaved(ctx, day, live, deletions)
@@ -450,7 +453,8 @@ func (r *restorer) checkSaved(
 	return complete, nil
 }
 
-// protectAggregates keeps late samples from displacing aggregates that were restored without their raw samples.
+// protectAggregates marks a day's raw samples as expired if only their aggregates could be restored. Otherwise a late
+// sample would pass for all of the day's data, and queries would ignore the aggregates.
 func (r *restorer) protectAggregates(ctx context.Context, day block.TimeRange, complete bool) error {
 	if complete || r.DryRun {
 		return nil
@@ -529,6 +533,7 @@ func (r *restorer) prepare(
 		default:
 			// The deletion began after the backup, so its samples come back. Its ID as a source exempts a block from it.
 			revived += ", with the samples of " + now.String()
+			// No source is needed if the deletion is completed and no live block lists it.
 			if t.State.Active() || live.haveSource(t.ID) {
 				sources = append(sources, t.ID, revivalID(t, saved))
 			}
@@ -608,7 +613,9 @@ func (r *restorer) commit(ctx context.Context, day block.TimeRange, add, retire 
 			c.Restored = []block.TimeRange{day}
 		}
 		c.Operations = extendRuleBackfills(v, copies)
-		if v.Settings == nil && r.saved.Version.Settings != nil { // Other replica labels must get an undo window.
+		// The compactor's recordSettings makes a tenant's first replica labels final at once. With the saved settings
+		// in place, different flags count as a change instead, which can be undone.
+		if v.Settings == nil && r.saved.Version.Settings != nil {
 			c.Settings = new(*r.saved.Version.Settings)
 			c.Settings.Since = v.Number + 1
 		}

@@ -308,7 +308,8 @@ func (e *seriesExporter) writeDay(ctx context.Context, p sources) (err error) {
 	return nil
 }
 
-// fingerprint hashes the export options and the inputs of p.
+// fingerprint hashes the export options and the inputs of p, so that a repeated export can skip an unchanged day. It
+// identifies a block by the uploads that it was merged from (Sources), not by its name, which each rewrite changes.
 func (e *exporter) fingerprint(p dayPlan) [sha256.Size]byte {
 	hash := sha256.New()
 	fmt.Fprintf(hash, "%q %d %d %q %q", e.Tenant, p.From, p.To, e.ReplicaLabels, e.Match)

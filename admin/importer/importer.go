@@ -144,7 +144,8 @@ type importer struct {
 	manifestErr  error             // Corrupt manifests in the destination.
 	periods      *catalog.Periods  // Of existing, and of the downsampled blocks.
 	existing     []*block.Manifest // The tenant's raw blocks that have all their files.
-	// tombstones are the tenant's deletions at the start of the import, except canceled ones.
+	// tombstones are the tenant's deletions at the start of the import, except canceled ones. They are part of the
+	// fingerprint (identity.go), so that a day is imported again after a deletion, even a completed one.
 	tombstones []block.StoredTombstone
 	// active are the deletions that still mask samples. Imported blocks list them as sources, and so are exempt.
 	active   []*block.Tombstone
@@ -449,6 +450,7 @@ func (im *importer) buildDay(ctx context.Context, d dayPlan, blocks []*openBlock
 	inputs := cliutil.Plural(len(in.TSDBBlocks), "block")
 	im.showProgress(fmt.Sprintf("converting %s (%s)", cliutil.Day(d.from), inputs))
 	m, err := build.Write(ctx, build.Output{Dir: dir}, in)
+	// TSDB has no error type for corruption, so blame the input for any error that is not known to be transient.
 	if bucket.Classify(err) != bucket.Transient { // Success counts as transient too.
 		return nil, series.Errorf(series.Corrupt, "%w", err)
 	}

@@ -259,7 +259,9 @@ func (b *buffer) write(ctx context.Context, dir string, tr block.TimeRange) ([]u
 	if err != nil || len(strays) == 0 {
 		return ids, err
 	}
-	path, err := tsdb.CreateBlock(strays, dir, 4*dayMillis, log) // It accepts samples within half of this range.
+	// CreateBlock appends one series after another to a head, which rejects samples that are more than half of the
+	// given range behind its newest. The strays span at most a day, so four days leave a margin.
+	path, err := tsdb.CreateBlock(strays, dir, 4*dayMillis, log)
 	if err != nil {
 		return nil, err
 	}

@@ -196,15 +196,17 @@ func (m *Manifest) AffectedBy(f Filter) bool {
 	return false
 }
 
-// Covers reports whether m provably retains at least as much of the matching series as o: any series from which
-// retention removed samples in m is also incomplete in o.
+// Covers reports whether every matching series from which retention may have removed samples in m is provably subject
+// to retention in o too. It compares only the filters (see Missing), not the samples or the sources. For example, a
+// block from which nothing has expired covers one from which x has, but not the reverse.
 //
 // A false result means only that the filters do not prove it. With nil matchers, all series count.
 func (m *Manifest) Covers(o *Manifest, matchers []*labels.Matcher) bool {
 	return allWithin(m.Missing(matchers), o.Missing(matchers))
 }
 
-// Exceeds reports whether m retains at least as much of the matching series as o (see Covers), and possibly more.
+// Exceeds reports whether m covers o and may also have matching series that retention has removed from o. It is the
+// strict form of Covers: a block covers itself, but does not exceed itself.
 func (m *Manifest) Exceeds(o *Manifest, matchers []*labels.Matcher) bool {
 	if !m.Covers(o, matchers) {
 		return false

@@ -80,7 +80,8 @@ type Manifest struct {
 	// been removed, and those that are present are visible. This is unrelated to a partial block.
 	//
 	// INVARIANT: retention removes whole series from a day, and samples are never added to a removed series while its
-	// aggregates exist. A series in a compacted day is therefore complete. See catalog.ExpiredSeries.
+	// aggregates exist. A series in a compacted day is therefore complete. The importer and the compactor's
+	// holdBackLateSamples enforce this with catalog.ExpiredSeries.
 	PartiallyExpired []Filter `json:"partially_expired,omitempty"`
 
 	// Resolution is the aggregation interval in milliseconds, or 0 for a raw block.

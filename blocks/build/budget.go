@@ -119,7 +119,7 @@ func releaseStaged(out Output, m *block.Manifest, accepted bool) (err error) {
 }
 
 // StoredBytes returns what a block takes of the budget: its files other than projections, plus an allowance for its
-// manifest and its backup.
+// manifest and the manifest's backup. The backup is gzipped, and is assumed to take half the size.
 func StoredBytes(m *block.Manifest) (bytes int64) {
 	for _, f := range m.Files() {
 		bytes += f.Bytes
@@ -212,8 +212,9 @@ func downsampleSubset(
 	}
 	for _, c := range omitted {
 		metrics = append(metrics, c.metric)
-		// The size of a greatly reduced metric is mostly overhead that the days of a monthly block share. It is no
-		// reason to keep raw samples past their retention.
+		// Retention completes the block, so that raw samples can expire, only if that frees more than these bytes; see
+		// retention.Rules.FullDownsampling. A greatly reduced metric is left out of the sum, because its size is mostly
+		// overhead that the days of a monthly block share.
 		if !c.greatlyReduced(res) {
 			bytes += c.bytes
 		}

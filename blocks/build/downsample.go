@@ -25,7 +25,7 @@ func PlanDownsample(b Block, res downsample.Resolution, previous ...*block.Manif
 func PlanLike(b Block, earlier *block.Manifest) *Plan {
 	res, _ := downsample.ByWidth(earlier.Resolution)
 	b.Manifest = new(*b.Manifest)
-	// The copy of the raw manifest only carries OmittedBytes to the header that planDownsample makes.
+	// A nonzero OmittedBytes marks a block as partial. planDownsample takes it from b, so set it on the copy.
 	b.OmittedBytes = earlier.OmittedBytes
 	omitted := slices.DeleteFunc(b.MetricNames(), earlier.HasMetric)
 	return planDownsample(b, res, omitted, nil)
@@ -236,7 +236,8 @@ func (w *downsampleWriter) writeMetric(ctx context.Context, metric string) error
 		return err
 	}
 
-	// If some series have expired, the remaining ones may misrepresent the metric's kind.
+	// If some series have expired, the remaining ones may misrepresent the metric's kind, and PlanRewrite will combine
+	// them with the old aggregates of the others. A histogram therefore stays one, and no metric becomes a counter.
 	someExpired := len(w.manifest.Missing(block.MetricSelector(metric))) > 0
 	hadKind := func(kind block.AggregateKind) bool {
 		return slices.ContainsFunc(w.previous, func(old *block.Manifest) bool { return old.Kind(metric) == kind })
@@ -305,6 +306,8 @@ func (w *downsampleWriter) writeSeries(
 	}
 	// A series has three kinds of rows: an aggregate per interval, boundary samples (the raw samples of an interval's
 	// last seconds), and a value distribution for quantiles. See docs/design/downsampling.md.
+	// The monotonic schema omits the columns that can be derived, but needs a data file of its own. A gauge's series
+	// stay in the ordinary file even if some of them happen never to decrease.
 	monotonic := !w.isGauge && b.Aggregates.Monotonic()
 	aggKind := encoding.Kind{Scale: s.Scale, RowType: encoding.AggregateRows, Monotonic: monotonic}
 	boundaryKind := encoding.Kind{Scale: s.Scale}

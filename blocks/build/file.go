@@ -127,6 +127,7 @@ func (s *sectionWriter) file(kind encoding.Kind, id encoding.ID) (*file, error) 
 
 // end finishes the metric and closes the files that exceed the target size.
 func (s *sectionWriter) end() error {
+	// Files stay open across metrics. End does nothing in those to which this metric has added no section.
 	for _, kind := range s.w.kinds() {
 		if err := s.w.files[kind].encoder.End(); err != nil {
 			return err
@@ -282,6 +283,7 @@ func (w *writer) fileName(dir, ext string, hash []byte) string {
 	if earlier := w.out.names[key]; earlier != "" {
 		return earlier
 	}
+	// With the hash alone, the delayed deletion of an old file could hit a new one with the same content.
 	name := hex.EncodeToString(hash[:16]) + "." + w.out.uploadID + ext
 	if w.out.names != nil {
 		w.out.names[key] = name

@@ -163,6 +163,7 @@ func (b *tsdbReader) appendChunks(dst []replicas.Chunk, ref uint64, from, to int
 	if err := b.indexReader.Series(storage.SeriesRef(ref), &b.builder, &b.metas); err != nil {
 		return nil, err
 	}
+	// Only a head returns an iterable in place of a chunk, so that result of ChunkOrIterable is ignored.
 	for _, m := range b.metas {
 		if m.MinTime > to || m.MaxTime < from {
 			continue

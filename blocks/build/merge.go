@@ -125,6 +125,8 @@ func (w *writer) mergeAtBestScale(metric string, copies []inputSeries, scale int
 	}
 	outliers := len(w.floats.values)
 	total := len(w.decimals.values) + outliers
+	// DetectScale itself accepts 1% of outliers (OutlierRatio). minOutliers keeps a short series from changing its
+	// scale for a few values: of 240 samples, 63 may be outliers, and of 10,000, 99.
 	fitsScale := outliers < max(minOutliers, total/encoding.OutlierRatio)
 	if scale == encoding.FloatScale || fitsScale {
 		return scale, nil
@@ -201,7 +203,8 @@ func (w *writer) merge(metric string, copies []inputSeries, scale, limit int) er
 }
 
 // addWithHistograms buffers up to limit samples of a series that may have native histograms.
-// Histograms take a second pass, which is skipped if the limit is reached.
+// Histograms take a second pass, which is skipped if the limit is reached. That loses nothing: only detectScale sets a
+// limit, and it looks only at floats.
 func (w *writer) addWithHistograms(merged chunkenc.Iterable, scale, limit int) error {
 	w.iterator = merged.Iterator(w.iterator)
 	hasHistograms := false

@@ -65,8 +65,9 @@ func countShards(in Input) int {
 		if len(b.Data) == 0 || !tr.Overlaps(b.TimeRange()) {
 			continue
 		}
-		// How much the inputs have in common is unknown. Three ingesters upload each sample. Even if the result is too
-		// small, the next block that is written from it will see its true size.
+		// How much the inputs have in common is unknown, so assume that three ingesters have uploaded each sample. For
+		// disjoint inputs that is too low, but each input also counts alone at its full size, so the next block that is
+		// written from this one gets enough shards.
 		const copies = 3
 		whole := b.WholeBlock()
 		sets := float64(b.LabelSets)
@@ -134,7 +135,8 @@ func (p *Plan) ReuseShard(shard *block.Manifest) *block.Manifest {
 // DropOutdated sets to nil the parts that must be written again, because they disagree with others about the block.
 //
 // For example, shard 0 finds no HA pair and leaves the replica label out of its IDs. If shard 1 then finds a pair, the
-// IDs of the whole block must include that label.
+// IDs of the whole block must include that label. A part that is written again agrees, because its writer follows
+// Output.otherParts, both in this and in the metrics that it omits to save space (PlanWithinBudget).
 func (p *Plan) DropOutdated(parts []*block.Manifest) {
 	finished := written(parts)
 	for i, part := range parts {
@@ -229,7 +231,8 @@ func joinParts(parts []*block.Manifest) *block.Manifest {
 // mergeKinds adds src to dst. Of two kinds, it keeps the one that promises less about the metric's distributions.
 func mergeKinds(dst, src map[string]block.AggregateKind) {
 	for metric, kind := range src {
-		// KindExact is the zero value, so this also adds the metrics that dst lacks.
+		// From most to least, the order is KindExact, KindRounded, and then the kinds without a distribution. A writer
+		// records KindExact, the zero value, by leaving the metric out, so this also adds the metrics that dst lacks.
 		if known := dst[metric]; known == block.KindExact || known == block.KindRounded {
 			dst[metric] = kind
 		}

@@ -34,7 +34,9 @@ func PlanRewrite(blocks ...Block) *Plan {
 	m.Version = block.Version
 	m.Resolution = blocks[0].Resolution
 	// In a mixed metric, deduplication has merged a series without a replica label with HA replicas.
-	m.MixedMetrics = blocks[0].MixedMetrics // The raw samples of mixed metrics have not expired.
+	// Retention's keepMixed keeps the raw samples of such a metric for as long as its aggregates. The first version is
+	// built from those, so its list replaces the union that mergeManifests has made.
+	m.MixedMetrics = blocks[0].MixedMetrics
 
 	in := Input{From: m.From, To: m.To, Blocks: blocks}
 	// SingleReplicaLabels are the replica labels that a block stores, although they distinguish none of its series.
@@ -52,7 +54,8 @@ func PlanCarryOver(raw Block, res downsample.Resolution, old []Block) *Plan {
 	inputs := []Block{raw} // It stands in for its aggregates, which have the same shards and labels.
 	for _, b := range old {
 		previous = append(previous, b.Manifest)
-		// ExpiredIn narrows the old block to the metrics of which raw may lack series.
+		// ExpiredIn narrows the old block to the metrics of which raw may lack series. For other metrics, raw is
+		// complete, and copying from the old block would bring back series that a rule backfill has removed.
 		inputs = append(inputs, Block{Manifest: b.ExpiredIn(raw.Manifest), Reader: b.Reader, Tenant: b.Tenant})
 	}
 	p := PlanRewrite(inputs...)

@@ -119,6 +119,7 @@ func PlanRaw(in Input) *Plan {
 	// hour (OpeningSources), and those of the following hour that it has taken into account (NextSources).
 	m.OpeningSources = openingSources(m, in)
 	// A rewrite, as for retention, adds no series, so what its input has seen of the next hour still holds.
+	// In that case, m keeps the NextSources that inherit has copied.
 	isRewrite := len(in.Blocks) == 1 && in.Blocks[0].TimeRange() == m.TimeRange() && len(in.Next) == 0
 	switch {
 	case len(in.ReplicaLabels) > 0:
@@ -492,7 +493,8 @@ func (w *writer) labelSets(
 //   - Input.KeepReplicaLabels are stored. They are left out of the IDs, unless a series has several HA replicas. That
 //     shows only once all label sets have been read, which must then be read again to compute the full IDs.
 func (w *writer) writeTable(ctx context.Context) error {
-	// If the HA replicas of any shard are kept, IDs must include the replica labels.
+	// If the HA replicas of any shard are kept, the IDs of all shards must include the replica labels. This handles the
+	// later shards. Plan.DropOutdated has the earlier ones written again.
 	if haReplicaLabels(w.out.otherParts, w.in.KeepReplicaLabels) != nil {
 		w.hasher.Without = nil
 	}
@@ -513,6 +515,7 @@ func (w *writer) writeTable(ctx context.Context) error {
 		}
 	}
 
+	// Manifest.FileDir picks a directory by whether the shard's labels show HA replicas, and all shards must agree.
 	for _, name := range haReplicaLabels(w.out.otherParts, w.in.replicaLabels()) {
 		names[name] = true // Even if no series of this shard has it.
 	}

@@ -273,6 +273,7 @@ func (c *Catalog) readForUpdate(ctx context.Context, tenant string) (*Version, e
 	if err != nil {
 		return nil, err
 	}
+	// If Read has found further commits, replay has already checked that they descend from known.
 	if v == known && c.checkHistory(ctx, tenant, v, v.Number) != nil {
 		return c.Reread(ctx, tenant)
 	}
@@ -287,6 +288,7 @@ func (c *Catalog) readForUpdate(ctx context.Context, tenant string) (*Version, e
 func (c *Catalog) Reset(
 	ctx context.Context, tenant string, last int64, base Version, kind Kind, reason string,
 ) (*Version, error) {
+	// The clock keeps the epoch above those that other processes have seen, but that were lost with the log.
 	base.Epoch = max(c.Now().UnixMilli(), base.Epoch+1, c.LastSeen(tenant).Epoch+1)
 	base.Ages = nil
 	base.Number = max(last, base.Number)

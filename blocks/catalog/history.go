@@ -70,6 +70,8 @@ func (c *Catalog) History(ctx context.Context, tenant string, n int64, all bool)
 			return nil, err
 		}
 	}
+	// v has the current state of the operations that it still lists. This replaces the provisional stateSuperseded (see
+	// history.add) of those that are pending.
 	for _, op := range v.Operations {
 		if _, listed := h[op.ID]; listed || op.State.Active() {
 			h[op.ID] = op.Entry()
@@ -182,7 +184,7 @@ func errWouldRepeat(op Operation) error {
 
 // confirmWithdrawn looks in the log for an operation that v does not list. It fails unless the operation was undone.
 func (c *Catalog) confirmWithdrawn(ctx context.Context, tenant string, v *Version, id string) (string, error) {
-	n, _ := strconv.ParseInt(id, 10, 64) // No commit has the number 0.
+	n, _ := strconv.ParseInt(id, 10, 64) // An id that is not a number gives 0, which no commit has.
 	h := history{}
 	for first := max(v.firstVisibleCommit(ctx), n); first <= v.Number; first += checkpointInterval {
 		if err := c.readHistory(ctx, tenant, h, first, v.Number, false); err != nil {
@@ -230,7 +232,7 @@ func (c *Catalog) Erase(ctx context.Context, tenant, id string) (outcome string,
 // HiddenBytes estimates the size of the data in the bucket that an operation hides. It assumes that the metrics of a
 // file are equally large, and that the operation hides all series of those that it affects.
 func (l Listing) HiddenBytes(op Operation) int64 {
-	// An operation hides data either by the filters of its targets, or by tombstones.
+	// An operation hides whole objects (op.Bytes), what the filters of its targets select, or what its tombstones mask.
 	sum := op.Bytes
 	targets := Targets([]Operation{op})
 	var masks []*block.Tombstone

@@ -97,7 +97,8 @@ func (op Operation) Overlaps(tr block.TimeRange) bool {
 // String names the operation in messages, such as "deletion 17".
 func (op Operation) String() string { return fmt.Sprintf("%s %d", op.Kind, op.ID) }
 
-// finished reports whether a version no longer needs the operation.
+// finished reports whether a version no longer needs the operation. Deletions and backfills stay even when they have
+// ended. The importer, for example, must know of a completed deletion to import its days again.
 func (op Operation) finished() bool {
 	automatic := op.Kind.FollowsSettings() || op.Kind == KindOrphans
 	hasWork := len(op.Targets) > 0 || len(op.Objects) > 0

@@ -236,7 +236,8 @@ func (p *Period) CanRebuild(m *block.Manifest) bool {
 	if m.Partial() { // A partial block omits some metrics, and never stands in for expired raw samples.
 		return true
 	}
-	// A corrupt manifest has no sources, so a block of late samples would pass for all of the day's data.
+	// A corrupt manifest has no sources, so any raw block that spans its range supersedes it, even one with only a few
+	// late samples. The test below is then valid only if nothing has expired from any raw block.
 	if m.Err() != nil && slices.ContainsFunc(p.intactRaw, hasExpiredSeries) {
 		return false
 	}

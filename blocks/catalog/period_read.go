@@ -56,6 +56,8 @@ func (p *Period) Choices(r Read) (c Choices) {
 	var outdated []*block.Manifest
 	for _, a := range usable {
 		lacksSeries := !r.covers(a.Block, fullest)
+		// Without raw samples, covers is not enough. A partial block never stands in for them, and a block with the
+		// same filters as fullest may still lack its backfilled series; see mayHaveMore.
 		lacksExpiredSeries := c.DownsampledOnly && (a.Block.Partial() || r.mayHaveMore(fullest, a.Block))
 		if lacksSeries || lacksExpiredSeries {
 			continue
@@ -90,7 +92,8 @@ func (p *Period) fullestBlock(r Read, usable []Aggregates) (fullest *block.Manif
 			if !r.mayHaveMore(a.Block, fullest) {
 				continue
 			}
-			// The coarsest block has every series that is left, even where the filters do not prove it.
+			// A finer block replaces fullest only if it provably lacks none of its series. The coarsest needs no proof,
+			// because a retention rule keeps nothing for longer (see Rule.pastRetention in package retention).
 			isCoarsest := i == len(usable)-1
 			if !isCoarsest && !r.covers(a.Block, fullest) {
 				continue
@@ -151,6 +154,8 @@ func (r Read) mayHaveMore(m, other *block.Manifest) bool {
 	if !r.covers(other, m) {
 		return true
 	}
+	// other covers m. If m also covers other, the same filters have been applied to both. But m may have series that
+	// were backfilled afterward and that other still hides, which Exceeds detects.
 	exceeds := func(matchers []*labels.Matcher) bool { return m.Exceeds(other, matchers) }
 	return r.covers(m, other) && slices.ContainsFunc(r.Selectors, exceeds)
 }

@@ -83,6 +83,7 @@ func (ps *Periods) with(blocks []*block.Manifest, replicaLabels []string) *Perio
 // copiedRanges returns Period.Ranges: the base ranges within a day that have disposable copies, each once.
 func (ps *Periods) copiedRanges(day *Period) (ranges []*Period) {
 	for _, m := range block.Overlapping(ps.listing.Disposable, day.From, day.To) {
+		// The copies are sorted by time, so those of one range, such as its raw block and its projection, are adjacent.
 		isListed := len(ranges) > 0 && ranges[len(ranges)-1].To > m.From
 		isShorter := m.To-m.From < day.To-day.From
 		if isShorter && !isListed && day.AcceptsDisposableParts() {
@@ -125,7 +126,8 @@ func (ps *Periods) Visible(expired func(*Period, *block.Manifest) block.Filter) 
 		if !isTarget {
 			continue
 		}
-		// If the day has received samples since the operation began, queries must be able to merge them with the others.
+		// Hide the series of a raw block only if it has all of the period's sources. Otherwise samples have arrived
+		// since the operation began. The aggregates lack those, so queries must merge them with the raw samples.
 		if m.Resolution > 0 || m.SupersedesAll(p.Raw()) {
 			views[i] = views[i].Without(filter)
 		}

@@ -29,9 +29,11 @@ type Version struct {
 	Retired []RetiredRef `json:"retired,omitempty"`
 	// Garbage lists the objects that may be deleted at any moment.
 	//
-	// INVARIANT: No commit adds a block with any of them, and their names are never used again.
+	// INVARIANT: No commit adds a block with any of them (Catalog.Add checks this), and their names are never used
+	// again (see block.NewUploadID).
 	Garbage []string `json:"garbage,omitempty"`
-	// Swept is the last commit that took objects off Garbage.
+	// Swept is the last commit that took objects off Garbage, or reset the catalog. While it stays the same, a retry of
+	// Catalog.Add need not check again that its files exist.
 	Swept int64 `json:"swept,omitzero"`
 	// Awaited lists the days that had no blocks when a restore began, and that it has yet to add.
 	Awaited []block.TimeRange `json:"awaited,omitempty"`
@@ -207,6 +209,7 @@ func (v *Version) Waiting() []int64 {
 	for _, op := range v.Undoable() {
 		waiting[op.Since] = true
 	}
+	// The undo window has ended, but the tenant's files must still outlast the compactor's deletion delay.
 	if v.Erasing() {
 		waiting[v.TenantDeletion().Since] = true
 	}

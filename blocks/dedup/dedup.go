@@ -291,6 +291,7 @@ func (p *planner) selectRuns() error {
 // addRun appends a run to the plan. Switching HA replicas may truncate or remove earlier runs, and invalidates
 // p.win.points.
 func (p *planner) addRun(next run) error {
+	// If a splice consumes the whole last run, next now follows the run before that, and is spliced with it in turn.
 	for n := len(p.runs); n > p.final && p.runs[n-1].replica != next.replica; n-- {
 		remains, err := p.splice(&p.runs[n-1], &next)
 		if err != nil {
@@ -330,8 +331,9 @@ func (p *planner) splice(r, next *run) (bool, error) {
 	}
 	outgoing := out.points.since(from).before(min(to, r.to) + 1)
 	incoming := in.points.since(from).before(to + 1)
-	// A deduplicated window does not say which replica it has, so this may be no switch at all. That does not matter to a
-	// counter, but a gauge should not lose samples for it.
+	// A deduplicated window does not say which replica it came from, so this may be no switch at all. switchPoint could
+	// take a gauge's decrease at the boundary for clock skew, and drop samples to hide it. So keep both runs as they
+	// are if either side decreases. A counter without a reset does not, and is still spliced.
 	if crossesWindow && in.isDeduplicated() && (decreases(outgoing) || decreases(incoming)) {
 		return true, nil
 	}

@@ -77,6 +77,8 @@ func (p *Pace) Forget(t int64) {
 // steadyFrom reports whether all samples from the start of a window on are steady, and enough that any estimate of
 // their interval in the window lies between Shortest and Longest.
 func (p Pace) steadyFrom(start int64) bool {
+	// estimateInterval returns one of the steps between a window's first probeSamples samples. Those span one step less
+	// than probe; the spare step covers an offset that offsetIn has rounded down to 0.
 	probe := probeSamples * int64(p.Longest)
 	covered := p.Last-int64(p.Span) < start
 	probeFitsWindow := 0 < probe && probe < window
@@ -152,6 +154,8 @@ func (p *planner) knownFirstIn(start int64) bool {
 	}
 	// The conditions below mirror windowPoints.candidates at the start of the window, and run.reaches and
 	// windowPoints.repeatsLastScrape at its end. A false result only means that the samples must be read.
+	// The intervals are known only to lie between Shortest and Longest, so each condition takes the bound that is less
+	// favorable to the first replica.
 	firstIsPunctual := first.offsetIn(start) < int64(first.Shortest)
 	firstReachesEnd := withinInterval(end-first.Last, int64(first.Shortest))
 	for i := 1; i < len(p.replicas); i++ {

@@ -27,8 +27,8 @@ func withinInterval(elapsed, interval int64) bool { return elapsed <= interval+i
 const probeSamples = 4
 
 // estimateInterval estimates the scrape interval as the shortest of the first three steps between points, unless the
-// other two are equal, as around a scraper restart. With fewer than two points it returns one hour. regular reports
-// whether there are three steps and none of them is a gap.
+// other two are within 10% of each other: around a scraper restart, 15s, 4s and 15s give 15s. With fewer than two
+// points it returns one hour. regular reports whether there are three steps and none of them is a gap.
 func estimateInterval(points points) (interval int64, regular bool) {
 	n := min(points.len(), probeSamples) - 1
 	if n < 1 {
@@ -299,9 +299,12 @@ func switchPoint(outgoing, incoming points, switchIdx int, interval int64) (last
 		i = outgoingReset - 1
 		low = 0
 	case decreasesBefore == 1 && outgoing.value(last) > incoming.value(incomingReset-1)/2:
-		return last, switchIdx // only incoming has seen the reset, so the decrease at the switch is real
+		// outgoing ends nearer the value before incoming's reset than 0, as with 95 against 100, 2, 7. Only incoming
+		// has seen that reset, so the decrease at the switch is real.
+		return last, switchIdx
 	}
 	for ; i >= low; i-- {
+		// Ending at i drops the points from i+1 on. Clock skew can explain only those within maxSkew of next.
 		if i < last && nextTime-outgoing.times[i+1] >= maxSkew {
 			break
 		}

@@ -117,7 +117,9 @@ func (a *Aggregates) UnifyScale(start, scale int) {
 			tail = append(tail, values[start:])
 		}
 	}
-	headScale := rescale(head, a.Scale, max(a.Scale, scale)) // Floats stay floats.
+	// Aim for the larger number of decimal places. rescale returns FloatScale instead if its input is floats or would
+	// lose precision, and the other side must then follow.
+	headScale := rescale(head, a.Scale, max(a.Scale, scale))
 	a.Scale = rescale(tail, scale, headScale)
 	rescale(head, headScale, a.Scale) // The tail may have needed floats.
 }

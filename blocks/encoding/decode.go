@@ -194,6 +194,8 @@ func (d *pageDecoder) readBlockHeader() error {
 // decodeDeltas decodes a batch of a DELTA_BINARY_PACKED page; see delta.go. Each value is the previous one, plus
 // d.base, plus a bit-packed remainder. In general, it unpacks the remainders and then sums them. Batches whose
 // remainders all take no bytes, or all take one, are decoded in a single pass.
+// It fills all of dst even for a short last batch: appendDeltaBlock pads the last miniblock, and gives the unused ones
+// a width of 0. The surplus values, and d.last after them, are meaningless.
 func (d *pageDecoder) decodeDeltas(dst *[deltaBlockSize]int64) error {
 	if err := d.readBlockHeader(); err != nil {
 		return err

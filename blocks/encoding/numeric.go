@@ -224,7 +224,8 @@ func (w *numericWriter) onlyDictionaryPages() bool {
 }
 
 // appendIndexes adds the buffered values to the dictionary and encodes their indexes as one bit-packed run of whole
-// bytes. It returns false if the values repeat too rarely or do not fit in the dictionary.
+// bytes. It returns false if more than a quarter of the values need a new entry, or if the dictionary overflows. The
+// entries added so far then remain, until encodeBest or runTrial truncates the dictionary.
 func (w *numericWriter) appendIndexes(dst []byte) ([]byte, bool) {
 	limit := min(maxDictionarySize, len(w.entries)+len(w.values)/4)
 	index := uint16(0)

@@ -205,6 +205,7 @@ func bitmapBytes(series int) int { return (series + 63) / 64 * 8 }
 
 // bitmap returns the bitmap of the page's ith instant, which is empty if there is none.
 func (p *ProjectionPage) bitmap(i int) []byte {
+	// The page of instant 0 has only one bitmap, although Read asks every page for instantsPerPage of them.
 	start := min(i*p.width, len(p.presence))
 	end := min((i+1)*p.width, len(p.presence))
 	return p.presence[start:end]

@@ -293,6 +293,7 @@ func (s *LabelSets) appendShapes(c *tableChunk) (count int, err error) {
 			}
 		}
 		s.rowShapes = append(s.rowShapes, shape)
+		// s.indexes has only the earlier row groups so far. appendGroup adds this one's values in the same order.
 		s.starts = append(s.starts, len(s.indexes)+count)
 		repetitions = repetitions[levels:]
 		definitions = definitions[levels:]

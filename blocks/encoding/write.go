@@ -220,6 +220,8 @@ func (w *Writer) attribute(c *chunkWriter) {
 	divide := func(first, end, bytes int64) {
 		w.directory.eachOverlap(first, end, func(e *directoryEntry, rows int64) { e.bytes += bytes * rows / (end - first) })
 	}
+	// A page records only its first row, counted from the start of the row group, so go backward to know its end. The
+	// group starts at w.meta.NumRows, which endGroup has yet to advance.
 	end := w.rows
 	for _, p := range slices.Backward(c.pages) {
 		first := w.meta.NumRows + p.FirstRowIndex

@@ -247,7 +247,7 @@ func (c *cache) read(k key, dst []byte, from, size int64) bool {
 	c.lru.MoveToBack(e)
 	c.mu.Unlock()
 
-	// A listed record never changes, so it needs no lock. If its slot is reused meanwhile, the checksums fail.
+	// A record never changes after add, so it needs no lock. If its slot is reused meanwhile, the checksums fail.
 	r := e.Value.(*record)
 	buffer := c.buffers.Get().(*[segmentSize]byte)
 	defer c.buffers.Put(buffer)

@@ -171,6 +171,7 @@ func (m *mergeIterator) Seek(t int64) chunkenc.ValueType {
 
 // advance moves to the first sample at or after t.
 func (m *mergeIterator) advance(t int64) chunkenc.ValueType {
+	// Check for overlap both before and after moving, because skip may close the chunk of the previous sample.
 	m.mixed = len(m.open) > 1
 	m.skip(t)
 

@@ -126,6 +126,7 @@ func (rules Rules) filter(m *block.Manifest, standIns []*block.Manifest, now tim
 			f = append(f, block.Clause{Series: slices.DeleteFunc(slices.Clone(r.matchers), removed)})
 			continue
 		}
+		// For a downsampled block, pastRetention equals isGone, so only raw blocks reach isDownsampled.
 		isGone := r.pastAllRetention(m.To, now)
 		hidden := isGone || (r.pastRetention(m.Resolution, m.To, now) && r.isDownsampled(m, standIns, f))
 		f = append(f, block.Clause{Series: r.matchers, Hidden: hidden})
@@ -201,8 +202,9 @@ func (r *Rule) isDownsampled(raw *block.Manifest, standIns []*block.Manifest, pr
 		if m.SplitBy(m.MaskingTombstones(r.matchers)) {
 			return false // Without raw samples, a deletion of part of the day would remove whole 5m or 1h intervals.
 		}
-		// Keep the raw samples if they may have series that have expired from the aggregates. A previous configuration
-		// may have removed series from the 5m block alone, so the coarsest block decides.
+		// Keep the raw samples if they may be the only copy of some of r's series: retention may have removed such
+		// series from the aggregates, and Covers cannot prove that the raw block has lost them too. A previous
+		// configuration may have removed series from the 5m block alone, so the coarsest block decides.
 		if res == downsample.Coarsest() && r.mayHaveExpired(m, preceding) && !m.Covers(raw, r.matchers) {
 			return false
 		}

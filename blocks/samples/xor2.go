@@ -165,7 +165,7 @@ func decodeXOR2(times, values []int64, b []byte, starts *xor2Starts, maxt int64)
 			pos %= 8
 		}
 		// This start timestamp belongs to sample i-1, and is relative to the time of the one before. It precedes the
-		// check for the end, so that the last sample's is read too.
+		// check for the end, so that the last sample's is read too. appendXOR2 makes starts.from at least 1, so i >= 2.
 		if i > starts.from {
 			var same bool
 			pos, same = starts.read(b, pos, times[i-2])

@@ -250,6 +250,8 @@ func (s *selection) sampleShards(of *Fragment) (refs []source.Ref) {
 		}
 	}
 	for _, frag := range shards {
+		// Sample in proportion to size, so that each ref stands for about as many series. Four shards of the largest
+		// size get 1 + 128/4 refs each, and one of half that size would get 17.
 		const total = 128
 		share := 1 + total*frag.numSeries()/of.numSeries()/len(shards)
 		sample, err := frag.sample(s.ctx, share)
@@ -315,6 +317,8 @@ func (s *selection) Streams(ctx context.Context, ids source.IDRange) (streams []
 		case first.deferred != nil:
 		// It is in the chain of an earlier fragment.
 		default:
+			// A stream is sorted by metric and then by ID. With IgnoreMetric, only the IDs count, and they start over
+			// in each fragment, so each needs a stream of its own.
 			for n < len(rest) && !s.req.IgnoreMetric && rest[n].continues(rest[n-1]) {
 				n++
 			}

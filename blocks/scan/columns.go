@@ -110,8 +110,9 @@ func voteWeight(m *block.Manifest) int {
 }
 
 // HasAggregatedSample reports whether the rows of a downsampled block stand for a sample in [mint, maxt] (Unix ms).
-// It needs the columns Count, FirstTime and LastTime. A file with another type of rows lacks them. It reports false if
-// the scan also reads columns of aggregates, whose files give the answer, and otherwise true.
+// It needs plan.ExtentColumns, which the planner adds when aliases are merged. Only files of aggregates have those. Any
+// other file, such as one of distributions, reports false if the scan also reads aggregates, which leaves the answer to
+// their file. If the scan reads none, having rows counts as having a sample.
 func (c *Columns) HasAggregatedSample(ref source.Ref, mint, maxt int64) (bool, error) {
 	if c.RowType != encoding.AggregateRows {
 		return len(c.scanRange.Columns) == 0, nil

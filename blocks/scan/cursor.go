@@ -139,7 +139,8 @@ func (c *Cursor) AggregatesIn(
 	if dst.Columns[encoding.Time], err = c.readTimes(rr, mint, maxt, dst.Columns[encoding.Time]); err != nil {
 		return err
 	}
-	needed.Length += width - 1 // A row is stamped with the end of its interval.
+	// A row is stamped with the end of its interval, which is up to width-1 ms after a needed timestamp.
+	needed.Length += width - 1
 	needed = needed.IfApartBy(minSkippedRows * width)
 	needsAll := needed.Period == 0 // See samples.Spans.
 	if needsAll {
@@ -296,7 +297,8 @@ func (c *Cursor) appendFloats(rr source.Ref, mint, maxt int64, dst *samples.Floa
 // Values that are not needed are left zero, except in a file that may have stale markers, which must be seen.
 func (c *Cursor) readFloats(dst *samples.Floats, start int) (err error) {
 	needed := dst.NeededValues
-	if c.frag.Scale == encoding.FloatScale { // INVARIANT: No other file of raw samples has stale markers.
+	// INVARIANT: A file of decimals has no stale markers, because they are NaNs, which encoding.ToDecimal rejects.
+	if c.frag.Scale == encoding.FloatScale {
 		needed = samples.Spans{}
 	}
 	dst.Incomplete = dst.Incomplete || needed != samples.Spans{}

@@ -369,6 +369,8 @@ func (f *Fragment) Bounds(mint, maxt int64) (int64, int64) {
 	if f.RowType == encoding.SampleRows {
 		return max(mint, from), min(maxt, to-1)
 	}
+	// With hourly rows, a maxt of 10:20 needs the row at 11:00. The offset matters if maxt is midnight, whose sample is
+	// in the row at 00:00:00.001. The rows of a range lie in (from, to], hence the clipping.
 	lastRow := downsample.IntervalEnd(min(maxt, to), f.width()) + downsample.MidnightOffset
 	return max(mint, from+downsample.MidnightOffset), min(lastRow, to)
 }

@@ -105,7 +105,7 @@ func (t *SeriesTable) labelSets(ctx context.Context, group int) (*encoding.Label
 // UncachedLabelSets returns all labels of at least the rows [from, to).
 func (t *SeriesTable) UncachedLabelSets(ctx context.Context, from, to uint32) (*encoding.LabelSets, error) {
 	return readPart(ctx, t, true, func(r io.ReaderAt) (*encoding.LabelSets, error) {
-		// LastIDs has one entry per row group, so its length is the number of groups.
+		// If to is the row count, Group returns the number of groups, len(t.LastIDs()), which the end must not exceed.
 		return t.ReadLabelSets(r, t.Group(from), min(t.Group(to)+1, len(t.LastIDs())))
 	})
 }

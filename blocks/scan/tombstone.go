@@ -52,7 +52,9 @@ func (f *Fragment) MaskedRanges(row uint32) (masked []block.TimeRange) {
 
 // fullyMasked reports whether a single tombstone masks all of a series' rows with timestamps in tr.
 func (f *Fragment) fullyMasked(row uint32, tr block.TimeRange) bool {
-	if f.RowType != encoding.SampleRows { // Downsampled rows are stamped with the end of their interval.
+	if f.RowType != encoding.SampleRows {
+		// Any overlap masks a downsampled row (see dropMasked), and rowInterval(t) always contains t-1. Testing t
+		// instead would be wrong for a midnight row, which is stamped 1 ms after its sample.
 		tr = block.TimeRange{From: tr.From - 1, To: tr.To - 1}
 	}
 	covers := func(g block.TimeRange) bool { return g.From <= tr.From && g.To >= tr.To }
@@ -138,6 +140,7 @@ func (c *tombstoneCheck) masksBlock(ctx context.Context, m *block.Manifest, tomb
 	if slices.ContainsFunc(m.RemovedReplicaLabels, tomb.UsesLabel) {
 		return true // A deduplicated block does not record which HA replica a sample came from.
 	}
+	// The days of a monthly block have the same name. They can share a result, because WholeBlock is searched below.
 	key := m.Name() + tomb.ID.String()
 	if result, ok := c.results[key]; ok {
 		return result

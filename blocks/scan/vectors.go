@@ -32,6 +32,7 @@ type VectorRequest struct {
 	Selectors      [][]*labels.Matcher // A series must satisfy one of them.
 	// Block must project the metric or lack it, and no tombstone may mask the selected series. Next follows it, and
 	// is needed only for the last instant, at which its samples at exactly midnight take precedence.
+	// The querier's assignSteps asks for that instant only if it can set Next.
 	Block, Next *block.Manifest
 }
 
@@ -385,6 +386,7 @@ func (v *Vectors) addMidnightPart(p *vectorPart, finder *rowFinder) error {
 			identity = uint32(v.req.Block.LabelSets) + p.firstRow + row // A new series, numbered after all of req.Block.
 		}
 		if !value.IsStaleNaN(values[i]) {
+			// v.add below numbers the series of p from v.len. A stale marker gets no number: it only supersedes.
 			v.midnightSeries = append(v.midnightSeries, uint32(v.len+p.len))
 			v.midnightValues = append(v.midnightValues, values[i])
 			p.tableRows = append(p.tableRows, row)

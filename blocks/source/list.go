@@ -188,7 +188,8 @@ func estimateSamples(mint, maxt int64) int64 {
 }
 
 // findHistograms reports whether the first series of any batch has native histograms. It does not check the others,
-// because loading chunks is cheaper right before they are decoded.
+// because loading chunks is cheaper right before they are decoded. A miss is not silent: reading such a series as
+// floats returns samples.ErrHistograms; see Summary.Histograms.
 func findHistograms(req Request, batches []Batch) (bool, error) {
 	for _, b := range batches {
 		chunks, err := b.Table.AppendChunks(nil, b.Refs[0], req.Start)

@@ -70,7 +70,8 @@ type Request struct {
 	// Uploaded lists TSDB blocks that the caller can read from the bucket. If SkipUploaded is set, they are omitted.
 	Uploaded     series.BlockSet
 	SkipUploaded bool
-	// SkipAbove, unless zero, limits SkipUploaded to the blocks that have more than this many selected series.
+	// SkipAbove, unless zero, limits SkipUploaded to the blocks that have more than this many selected series. A few
+	// series are cheaper to read from the ingester's block, and many from Parquet.
 	SkipAbove int
 }
 
@@ -127,7 +128,8 @@ type Summary struct {
 	Occupied []block.TimeRange
 	// Blocks lists TSDB blocks that the selection reads, and that the caller need not read from the bucket.
 	Blocks series.BlockSet
-	// Opened lists those of Blocks that overlap the time range.
+	// Opened lists those of Blocks that overlap the time range. A remote scan that takes several calls compares it
+	// between them; see checkBlocks in ingester/rpc.
 	Opened []ulid.ULID
 	// Unconfirmed is set if a quorum of ingesters was read, but not all that have the series.
 	Unconfirmed bool

@@ -229,6 +229,8 @@ func (s *Store) sync(ctx context.Context, t *tenantState, force bool) error {
 	// Another sync may have run while this one waited for the lock. A new block list alone does not prove that, because
 	// a corrupt block or a change of retention also installs one, from the old listing.
 	current := t.current.Load()
+	// syncedAt is when a sync began. One that began before this call may have missed a commit that the caller knows of,
+	// so it does not satisfy force.
 	startedSinceCall := current != before && current.syncedAt.After(calledAt)
 	finishedSinceCall := current != nil && (before == nil || current.syncedAt.After(before.syncedAt))
 	if startedSinceCall || (finishedSinceCall && !force) {

@@ -482,7 +482,8 @@ func (d delegate) handleAlive(n *memberlist.Node) {
 	g := d.g
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	// If this is a predecessor with the local member's name, make sure that peers prefer the local process.
+	// Of the processes with one name, peers prefer the highest incarnation. If this is the local member's predecessor
+	// and its clock was ahead, supersede (name.go) raises the local incarnation above the predecessor's.
 	g.supersede(&meta)
 	if meta.State == Left {
 		g.members.markGone(&meta, true, g.now())

@@ -51,12 +51,13 @@ type Entry struct {
 	Joining bool `json:"joining,omitzero"`
 	// DiskGeneration is a counter, also stored on the ingester's disk, that is incremented at startup and hourly.
 	//
-	// INVARIANT: the disk is updated first, so a disk with a lower generation was restored from an older copy.
+	// INVARIANT: the disk is updated first (incrementDiskGeneration in package cluster), so a disk with a lower
+	// generation was restored from an older copy.
 	DiskGeneration uint64 `json:"disk_generation,omitzero"`
 	// Watermark is the time, in Unix milliseconds, before which all of the ingester's samples are visible in the
 	// bucket, or 0 if unknown.
 	//
-	// INVARIANT: it is lowered before an older sample is acknowledged.
+	// INVARIANT: it is lowered before an older sample is acknowledged; see lowerWatermark in package cluster.
 	Watermark int64 `json:"watermark,omitzero"`
 	// LostWatermark is the watermark at the time of the data loss.
 	LostWatermark int64 `json:"lost_watermark,omitzero"`
@@ -266,6 +267,8 @@ func (r *Reader) List(ctx context.Context) ([]Entry, error) {
 			}
 			e = *current
 		}
+		// Versions are immutable, so their names are safe keys. If Read has found a newer version than was listed, the
+		// next listing has that version's name, and misses the cache.
 		cache[last[name]] = e
 		entries = append(entries, e)
 	}

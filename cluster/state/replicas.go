@@ -150,7 +150,8 @@ func completeSince(before, after []Replica, prevSince, movedAt, now time.Time) t
 		case a.reportedBy != b.reportedBy: // Restarted with fewer slots.
 			since = now
 		case movedAt.Add(HandoverPeriod).After(since):
-			// A running ingester only drops slots that have moved, and their new owners have all later samples.
+			// A running ingester only drops slots that have moved. Distributors with a stale view may write to it for
+			// another HandoverPeriod, and the new owners have all samples after that.
 			since = movedAt.Add(HandoverPeriod)
 		}
 	}
@@ -158,7 +159,8 @@ func completeSince(before, after []Replica, prevSince, movedAt, now time.Time) t
 }
 
 // lostSlots returns the slots affected by m's data loss and the time of the loss, if known. Gossip determines whether
-// there is a loss, and the registry supplies the details. If the entry is out of date, any slot may be affected.
+// a running ingester has a loss, and the registry supplies the details. For a dead or starting one, a loss in the entry
+// suffices. If gossip reports a loss, but the entry has none or predates the process, any slot may be affected.
 func lostSlots(m gossip.Member, e registry.Entry) (slots.Set, time.Time) {
 	switch {
 	case m.Alive && m.State != gossip.Starting && !m.DataLoss:

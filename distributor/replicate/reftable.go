@@ -53,7 +53,8 @@ func (t *refTable) nextRequestID() uint32 {
 }
 
 // doneChannels returns the done channels of the given requests' sub-batches for owner. Waiting for them ensures that
-// even a slow owner receives the samples of each series in order. All predecessors must be in t.inflight.
+// even a slow owner receives the samples of each series in order. All predecessors must be in t.inflight: the caller
+// looks them up there, and holds mu, so finishSubBatch cannot have removed any.
 func (t *refTable) doneChannels(owner *Owner, predecessors []uint32) (done []<-chan struct{}) {
 	for _, id := range predecessors {
 		for _, sb := range t.inflight[id].subBatches {

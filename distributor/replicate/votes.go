@@ -126,6 +126,7 @@ func (req *request) readResponse(sb *subBatch, call Call) (unknown []int, err er
 	described := false // A response has only one message, which describes its first rejected sample.
 	for k := range req.notAccepted {
 		x := &req.notAccepted[k]
+		// Even after a resend, call reports indexes into the whole sub-batch; see rpc.Call.
 		x.entry = sb.entries[x.entry] // Convert the sub-batch index to an index into the request's batch.
 		samples, total := req.sizes(x.entry)
 		if x.pos >= total {

@@ -186,6 +186,7 @@ func (r *Request) visible(lines []lineItem, restriction []*labels.Matcher) (seco
 func (b builder) monthStatus() map[string]string {
 	status := map[string]string{}
 	for _, c := range b.charges {
+		// The range must include the month's start, and reach its end or, for the current month, the present.
 		isWhole := b.span().has(c.period.Start) && (b.span().contains(c.period) || !b.End.Before(b.Now))
 		switch {
 		case !isWhole:

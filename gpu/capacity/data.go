@@ -132,6 +132,7 @@ func (r *Request) selector(metric string, matchers ...string) string {
 	if r.Team != "" && metric != gpu.LedgerRecordedSeconds {
 		matchers = append(slices.Clip(matchers), fmt.Sprintf("team=%q", r.Team))
 	}
+	// The credential is restricted by a label that the recorded sums may lack, such as user; see hidesSums.
 	if r.perGPU {
 		metric = finestMetric.Replace(metric)
 	}
@@ -305,6 +306,7 @@ func (r *Request) readWorkloads(rd *reader, d *data) error {
 		if err := rd.instant(&top, ranking, r.End); err != nil {
 			return err
 		}
+		// This matches the name alone, so it may also read namesakes of the top workloads, as in other clusters.
 		named = append(named, isOneOf("workload", keys(top.groups("workload"))))
 	}
 	if err := r.readUsage(rd, &d.workloadUsage, workloadUsage, byWorkload, named...); err != nil {

@@ -96,6 +96,8 @@ func (b builder) setTimings() {
 
 	for _, f := range b.nodeFailures {
 		t := timing{span: f.span()}
+		// Start at the earliest of the outage and the onsets in the failure's first hour. Without an outage, t.Start is
+		// only that hour, so the first onset replaces it even if it is later: 10:00 becomes 10:20.
 		isExact := f.outage != nil
 		for _, x := range f.losses {
 			onset, ok := onsets[partHour{x.part(), f.start.Unix()}]

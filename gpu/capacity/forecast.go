@@ -134,6 +134,7 @@ func (b builder) history(f *Forecast, seconds, recorded, queued timeline) []Day 
 		if length < minRecorded*24*3600 || known == 0 {
 			continue
 		}
+		// Days that are left out below still enter the median, so a lasting drop is accepted from its fourth day on.
 		observed = append(observed, known)
 		lastWeek := observed[max(0, len(observed)-7):]
 		if known < minObserved*median(lastWeek) {

@@ -112,6 +112,7 @@ func (h *Handler) newRequest(ctx context.Context, params url.Values) (Request, e
 	}
 	req.Tenant = name
 	req.Restriction = tenant.RestrictionFromContext(ctx).Selector
+	// If the gaps are unknown, reports still work but are provisional throughout, and closing a month needs force.
 	if req.EvaluationGaps, err = h.opts.EvaluationGaps(ctx, name); err != nil { // Any hour may be affected.
 		req.EvaluationGaps = []block.TimeRange{{To: math.MaxInt64}}
 	}
@@ -150,6 +151,7 @@ func (h *Handler) changeMonth(r *http.Request) (contentType string, body []byte,
 		return "", nil, err
 	}
 	s.Time = req.Now
+	// append creates the statement after the last one that load saw, so of two concurrent changes, one fails.
 	if err := j.append(ctx, s); err != nil {
 		return "", nil, err
 	}

@@ -83,7 +83,8 @@ func joinOutages(byHour []*failure, outages []*outage) (failures []*failure) {
 	}
 
 	for _, f := range byHour {
-		explained := span{f.start, f.end.Add(time.Hour)} // The model remembers a fault for an hour.
+		// An outage that begins up to gpu's failureMemory after the last loss can still have that fault as its cause.
+		explained := span{f.start, f.end.Add(time.Hour)}
 		// parts are the node's failures with an outage, among which f is divided. A negative overlap is a distance.
 		isUnrelated := func(part *failure) bool { return part.outage.overlap(explained) < 0 }
 		parts := slices.DeleteFunc(slices.Clone(byNode[[2]string{f.cluster, f.node}]), isUnrelated)

@@ -256,7 +256,9 @@ func (r *Request) costQuery(metric string, by []string, common ...string) string
 	case 1:
 		return terms[0] + " / 3600"
 	}
-	for i, term := range terms { // With "+", a row would need time in every term.
+	// Add the terms as sum(a or b), because a + b would drop the rows that either lacks. A distinct "term" label keeps
+	// "or" from discarding the rows of b that a has too.
+	for i, term := range terms {
 		terms[i] = fmt.Sprintf(`label_replace(%s, "term", "%d", "", "")`, term, i)
 	}
 	return fmt.Sprintf("sum%s(%s) / 3600", grouping(by), strings.Join(terms, " or "))

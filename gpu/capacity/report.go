@@ -465,6 +465,7 @@ func (b builder) offenders() *Table {
 			return "down (" + faults[id].list("reason") + ")"
 		case len(inventory[id]) > 0:
 			return "working"
+		// Absence from the inventory means removal only if there is an inventory at all.
 		case len(inventory) > 0:
 			return statusRemoved
 		}

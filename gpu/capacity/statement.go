@@ -133,7 +133,7 @@ func (d billedDay) minus(billed billedDay) (differences []lineItem) {
 		}
 	}
 	add(d.Lines, 1)
-	add(billed.Lines, -1) // Last, so that their prices count.
+	add(billed.Lines, -1) // Last, so that a series is corrected at the price at which it was billed.
 	for _, key := range slices.Sorted(maps.Keys(bySeries)) {
 		if math.Abs(bySeries[key].Seconds) > tolerance {
 			differences = append(differences, bySeries[key])
@@ -346,6 +346,7 @@ func (r *Request) alignMonth() bool {
 			r.Start, r.End = s.Start.In(location), s.End.In(location)
 		}
 		i := slices.IndexFunc(s.Days, func(day billedDay) bool { return day.has(r.Start) })
+		// Corrections of s belong to later months, so only a range that extends past s could count one twice.
 		if i >= 0 && r.End.After(s.End) {
 			r.Start = s.Days[i].Start.In(location)
 		}

@@ -100,6 +100,8 @@ const (
 func (r *Request) readCandidates(rd *reader, c *candidates) error {
 	samples := fmt.Sprintf("count_over_time(%s[%s])",
 		r.selector(gpu.WorkloadOversizedSeconds), model.Duration(r.span().length()))
+	// Each sample is one step. "fits" changes with the load, so the steps are added up over that label. The other
+	// labels take the maximum, so that series which exist side by side do not count a step twice.
 	expr := fmt.Sprintf("max%s(sum without (fits) (%s)) >= %d", grouping(byCandidate), samples, minOversized)
 	// limit is the most rows in a table, or 0 for all.
 	if r.limit > 0 {
@@ -151,6 +153,8 @@ func smallestFit(oversized amounts, peakMemory, needed float64) (_ downsizing, o
 		f := downsizing{profile: p}
 		for _, x := range oversized {
 			held, _ := gpu.ParseProfile(x.Get("held"))
+			// Time that fits a smaller profile also fits p. Comparing names works because a GPU has at most 7 slices,
+			// so each starts with one digit: "1g.10gb" <= "2g.20gb".
 			suffices := x.Get("fits") <= name
 			if suffices && p.Slices < held.Slices {
 				f.fitting = append(f.fitting, x)

@@ -88,7 +88,8 @@ func (h *Head) warnIfNotRemoved(err error) {
 func (h *Head) startNextWAL() error {
 	previous := h.wal
 	if previous.awaitsCheckpoint && previous.failure() == nil {
-		// Keep the WAL that a failed checkpoint has started, or each attempt on a full disk would leave one behind.
+		// Keep the WAL that a failed checkpoint has started, or each attempt on a full disk would leave one behind. The
+		// retry then also contains samples of that WAL, which replay recognizes as duplicates.
 		return nil
 	}
 	next, err := h.createWAL(previous.number + 1)
@@ -296,7 +297,8 @@ func (c *checkpoint) freeMemory() {
 				continue
 			}
 			s.mu.Lock()
-			// Keep the chunks that were closed meanwhile. Copying them lets the old array be collected.
+			// Only this function shortens s.closed, under checkpointMu, so the written bytes are still its prefix. Keep
+			// the chunks that were closed meanwhile. Copying them lets the old array be collected.
 			s.closed = append(chunkList(nil), s.closed[written[i]:]...)
 			// Views ignore files after s.filed, so it must change under the same lock, or they would miss these chunks.
 			s.filed = c.number

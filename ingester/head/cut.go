@@ -54,6 +54,7 @@ func (h *Head) Cut(ctx context.Context, opts CutOptions) error {
 		}
 		// Record the progress after each block, so that a cut which fails later does not write this block again.
 		h.checkpointMu.Lock()
+		// Blocks are written in time order, so times.Max covers the earlier ones too.
 		h.covered = &coverage{lastFile: files[len(files)-1].number, maxTime: times.Max}
 		h.checkpointMu.Unlock()
 	}

@@ -283,7 +283,7 @@ func (x *seriesIndex) compactColumn(m *metric) {
 
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	kept = append(kept, m.series[len(old):]...) // Removals do not overlap, so the list can only have grown.
+	kept = append(kept, m.series[len(old):]...) // Head.cutMu serializes removals, so the list can only have grown.
 	m.series = kept
 }
 

@@ -250,7 +250,8 @@ func (r *replayer) defineSeries(id, setID, metricID uint64) *Series {
 			r.unsorted = true
 		}
 		s = x.addSeries(id, set, m)
-		s.freeUntil = math.MaxInt64 // No blocks are loaded yet.
+		// No blocks are loaded yet, so samples in order need no search for duplicates. finish resets this.
+		s.freeUntil = math.MaxInt64
 	}
 	r.series.add(id, s)
 	return s
@@ -304,6 +305,7 @@ func (c walContents) lost(hostCrashed bool) Range {
 		// been synced. noFloor would prove that no sample was logged.
 		return Range{c.summary.floor, math.MaxInt64}
 	case c.lacksEarlier || c.records < c.summary.records:
+		// Committed records are missing. Their own times are unknown, so the range is that of the whole log.
 		return c.summary.times
 	default:
 		return c.orphaned

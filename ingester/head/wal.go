@@ -50,7 +50,8 @@ type walSummary struct {
 	records uint64 // The last sequence number.
 	times   Range
 	// floor is a lower bound on the timestamps that holds even after a power cut, because it is synced before an older
-	// sample is logged.
+	// sample is logged. After a crash of the host, times may be out of date, so replay reports everything from floor on
+	// as possibly lost.
 	floor int64
 }
 

@@ -117,7 +117,7 @@ func (s *largeSelection) hasGrown(now source.List) bool {
 // replicas. Any other series was created after the query had started, and can be left out.
 func (s *largeSelection) describes(name source.Name, haReplica string) bool {
 	_, hasMetric := slices.BinarySearch(s.Info.Metrics, name.Metric)
-	// A summary may list only two of many HA replicas, so a list of several rules none out.
+	// A summary lists at most two HA replicas (see source.AddHAReplica), so a list of two rules none out.
 	hasReplica := len(s.Replicas) > 1 || slices.Contains(s.Replicas, haReplica)
 	isNew := func(l labels.Label) bool { return !s.HasLabel(l.Name) }
 	if !hasMetric || !hasReplica {

@@ -114,6 +114,7 @@ func (call *Call) add(b *series.Batch, i int) {
 
 // endEntry counts the entry, and adds its Origin: a hash of its labels before relabeling, or 0 if they are unchanged.
 func (call *Call) endEntry(e *series.Entry) {
+	// Unlike Counts and StartOffsets, Origins may end early: the server assumes 0 for the remaining entries.
 	if e.Origin != 0 {
 		call.in.Origins = pad(call.in.Origins, call.numEntries, 0)
 		call.in.Origins = append(call.in.Origins, e.Origin)

@@ -168,6 +168,7 @@ func (g *Guard) check(policy Policy, r *http.Request) (p *Principal, tenants []s
 
 	hasScope := p.HasScope(policy.Scope)
 	switch {
+	// This case skips the check of matchers, but Load allows those only on credentials with just the read scope.
 	case policy.AdmitsServerAdmins && p.IsServerAdmin():
 		if r.Header.Get(tenant.Header) != "" {
 			tenants, err = g.resolveTenants(policy, p, r)
@@ -233,6 +234,7 @@ func (g *Guard) findToken(all *credentials, header string, r *http.Request, now 
 	if found := all.tokens[hash]; found != nil {
 		return found, nil
 	}
+	// Load replaces this cache along with the credentials, so a cached JWT does not outlive its credential.
 	if found, ok := all.verified.Get(hash); ok && !found.expired(now) {
 		return found, nil
 	}

@@ -134,6 +134,7 @@ func (f facts) takeOver() (Record, error) {
 	if !f.Ingester {
 		return Record{}, fmt.Errorf("%w: no ingester has taken over %s yet", ErrWaiting, f.location)
 	}
+	// Even a cluster member becomes the holder, until it lets the others in with Guard.Release.
 	next := Record{Holder: f.disk.Disk}
 	switch {
 	case f.disk.ID != "": // The other surviving disks stay members.
@@ -170,6 +171,7 @@ func (f facts) admitSingle() (Record, error) {
 	case f.bucket.Holder == f.disk.Disk:
 		return f.bucket, nil
 	case wasMember || f.Embedded:
+		// This cannot seize the bucket of a running cluster: Guard.claim refuses while any ingester is registered.
 		return Record{ID: f.bucket.ID, Holder: f.disk.Disk}, nil
 	}
 	return Record{}, f.explain(ErrRefused, fmt.Sprintf("belongs to installation %s, which runs on other disks than %s. "+
@@ -196,6 +198,7 @@ func (f facts) admitMember() error {
 	case f.bucket.Holder == f.disk.Disk && f.Ingester:
 		return nil
 	case f.bucket.Holder != "":
+		// The holder is admitted above. It uploads its samples, and then clears Holder with Guard.Release.
 		return f.explain(kind, "belongs to a single process, whose recent samples a cluster would miss. Restart that "+
 			"process with its disk as an ingester of this cluster, which uploads them. "+strangerAdvice, disksGone)
 	case vouchedFor || belongs:

@@ -149,7 +149,7 @@ func CheckSource(ctx context.Context, src, dst objstore.BucketReader, accepted s
 		"example because this installation replaces a lost one, add --source-installation=%[1]s", from.ID, to.ID)
 }
 
-// Reclaim gives a bucket that has lost its record the ID of the data directory, if that has one.
+// Reclaim gives a bucket that has lost its record the ID of the data directory, if that has one. It precedes a restore.
 func Reclaim(ctx context.Context, cfg Config, bkt objstore.Bucket) error {
 	onDisk, diskErr := readDisk(cfg.Dir)
 	current, bucketErr := Read(ctx, bkt)

@@ -287,6 +287,7 @@ func measureTree(tree *syntax.Regexp) regexpSize {
 			size.strings = min(size.strings*sub.strings, maxExpandedStrings)
 		}
 	}
+	// Count a set at every level, since any may become one: [a-c][xy] has 3 + 2 + 6 setStrings.
 	if tree.Op == syntax.OpConcat || tree.Op == syntax.OpCharClass {
 		size.setStrings += size.strings
 	}

@@ -43,7 +43,8 @@ func (a *Alert) State() string {
 	return "pending"
 }
 
-// resume adjusts an alert that has expired in Alertmanager during an outage. It returns false if nothing is left of it.
+// resume adjusts an alert that has expired in Alertmanager during an outage. It returns false if the alert must be
+// dropped: it is resolved, or it was pending and the outage exceeds outageTolerance.
 func (a *Alert) resume(outage time.Duration) bool {
 	switch {
 	case a.ResolvedAt != 0:
@@ -337,6 +338,7 @@ func (x *expander) timelineOf(s promql.Sample, timelines map[uint64]*timeline) (
 }
 
 // annotate expands the annotations of each match.
+// Unlike timelines, it ignores queryErr, because an error message in an annotation does not make a new alert.
 func (x *expander) annotate(m promql.Matrix, timelines map[uint64]*timeline) error {
 	for _, line := range timelines {
 		for _, at := range line.matches {
@@ -435,6 +437,7 @@ func (x *expander) meteredQuery(ctx context.Context, expr string, t time.Time) (
 	v, err := x.instantQuery(ctx, expr, t)
 	work := 0
 	for _, s := range v {
+		// Each sample becomes a map, with two elements for each label. One more pair is charged for the sample itself.
 		work += budget.LabelsSize(s.Metric) + 2*valueWork*(s.Metric.Len()+1)
 		if s.H != nil {
 			work += s.H.Size()

@@ -141,6 +141,8 @@ func (e *Evaluator) Restore(saved map[string][]*Alert, step int64, outage time.D
 			if a == nil {
 				continue
 			}
+			// resume makes a firing alert pending again, and rejects one that is resolved, or pending after too long an
+			// outage.
 			if outage > 0 && !a.resume(outage) {
 				continue
 			}
@@ -369,6 +371,7 @@ const maxUncheckedAge = 10 * time.Minute
 func (e *Evaluator) samplesToStore(
 	ctx context.Context, s *State, m promql.Matrix, steps Steps,
 ) (_ promql.Matrix, current []labels.Labels, _ error) {
+	// A step is evaluated up to Offset+Interval after its time. The series of an exclusive group have no other writer.
 	mayBeUploaded := e.env.Live && !e.Group.Exclusive && e.Group.Offset+e.Group.Interval > maxUncheckedAge
 	// preserve protects stored samples: none is written again. env.preserve, which only a replay sets, also protects
 	// recorded steps: they get no further series. For example, if a step has a=1 stored and the rule now returns a=2

@@ -133,7 +133,8 @@ func (p *fileParser) parse(s section) ([]*Group, []error) {
 	var (
 		specs   rulefmt.RuleGroups
 		outline struct{ Groups []groupOutline }
-		nodes   struct {
+		// Validate takes an unexported type, to which this struct is assignable because its field and tag are the same.
+		nodes struct {
 			Groups []rulefmt.RuleGroupNode `yaml:"groups"`
 		}
 	)

@@ -211,6 +211,7 @@ func (m *meter) printf(format string, args ...any) (string, error) {
 	all := sizeOf(reflect.ValueOf(args))
 	for _, options := range formatOptions.FindAllString(format, -1) {
 		padding := int64(strings.Count(options, "*")) * largestWidth(args)
+		// Every number counts as a width, even a precision or an argument index, which can only overcharge.
 		for _, digits := range formatNumber.FindAllString(options, -1) {
 			n, _ := strconv.ParseInt(digits, 10, 32) // It returns the largest value on overflow.
 			padding += n

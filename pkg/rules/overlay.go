@@ -215,7 +215,7 @@ func (q *overlayQuerier) Select(
 			}
 		}
 	}
-	// The stored series come first, so at a shared timestamp a stored value wins over a result.
+	// With Replay.Preserve, both can have a sample at one timestamp. merge keeps the first value, the stored one.
 	m, _ = merge(m)
 	sort.Sort(m)
 	return &matrixSet{m: m, warnings: warnings}

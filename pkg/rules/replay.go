@@ -309,6 +309,7 @@ func (r Replay) eval(ctx context.Context, e *Evaluator, first int, steps Steps) 
 		case r.OnError == nil || Retryable(err) || overflows:
 			// The error ends the replay.
 		case s.storedNothing && steps.Len() > 1:
+			// Only an evaluation that has stored nothing can be repeated without recording samples twice.
 			// The later rules run on each half too, so that those which read this one fail only where it does.
 			early, late := steps.Halves()
 			if err := r.eval(ctx, e, i, early); err != nil {

@@ -70,6 +70,8 @@ func (a *API) deleteSeries(
 		return nil, nil, err
 	}
 
+	// CheckDeletion rejects a deletion that cannot be exact, such as one of part of a day that has only aggregates. It
+	// also rewrites t.Series to the stored label names.
 	checked, err := a.querier.CheckDeletion(ctx, tenant, t)
 	if err != nil {
 		return nil, nil, err

@@ -225,7 +225,8 @@ func (c *sum) merge(o *sum) {
 	c.n += o.n
 }
 
-// overflowScale is small enough for any number of terms. As a power of two, it causes no rounding.
+// overflowScale keeps a sum of finite terms finite, because sum.n allows fewer than 2^31 of them. As a power of two, it
+// rounds only values that become subnormal.
 const overflowScale = 0x1p-32
 
 func (c *sum) scale() {
@@ -429,7 +430,9 @@ func countValues(n *node, in stream.Stream, e *parser.AggregateExpr) (value, err
 		inputBy = newGrouping(append(names, label), true)
 		resultBy = newGrouping(e.Grouping, true)
 	}
-	if n.merging || !resultBy.keeps(label) { // The shards have added the label, or the grouping drops it.
+	// Two cases reduce to a count by the result's labels. When merging, the input already has the label, and onStream
+	// adds up the shards' counts. If the grouping drops the label, as in without (v), all values fall into one group.
+	if n.merging || !resultBy.keeps(label) {
 		return count(false).onStream(n, unranked(in), resultBy)
 	}
 	groups, err := groupBy(n, in, inputBy, (*valueCounts).add, (*valueCounts).merge)

@@ -116,7 +116,7 @@ func mergeJoin(e *parser.BinaryExpr, left, right stream.Stream) stream.Stream {
 	case e.Op == parser.LOR:
 		out.Schema = unionSchema(left.Schema, right.Schema)
 	case !isFilter(e):
-		out = stripMetadata(out) // IDs are unique, so there can be no duplicates
+		out = stripMetadata(out) // No duplicates arise: IDScheme promises that series differ in more than metadata.
 	}
 	return out
 }

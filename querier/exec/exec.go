@@ -190,6 +190,8 @@ func (x *Execution) run(ctx context.Context, evaluate func() error) (annotations
 }
 
 // byLastUse returns the nodes in the order in which Prometheus would finish the last occurrence of each.
+// Prometheus evaluates inputs from left to right, and then their parent. Visiting in the opposite order meets the last
+// occurrence of a shared node first. For (a + b) * a, the result is b, +, a, *.
 func byLastUse(root *plan.Node) (nodes []*plan.Node) {
 	seen := map[*plan.Node]bool{}
 	var visit func(*plan.Node)

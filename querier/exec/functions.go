@@ -200,6 +200,7 @@ func (n *node) mapSamples(in stream.Stream, params []value) value {
 	out := transform(in, func() func(*stream.Series) error {
 		c := newCaller(n.Node)
 		return func(s *stream.Series) error {
+			// kept overwrites only points that have been read. By mapBatch's rule, results[i] belongs to points[i].
 			kept := s.Points[:0]
 			for rest := s.Points; len(rest) > 0; {
 				if err := n.x.ctx.Err(); err != nil {

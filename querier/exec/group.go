@@ -142,6 +142,7 @@ func groupBy[S any](
 			if g == nil || !oneGroup {
 				key := keyer.key(&s.Labels)
 				if by.perRank {
+					// The key is a hash, so adding a small number gives each rank its own key, as unlikely to collide.
 					key += uint64(s.Rank)
 				}
 				if g == nil || g.key != key {

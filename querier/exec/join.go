@@ -246,7 +246,8 @@ func (j *join) oneToOne(left stream.Stream) stream.Stream {
 	if isFilter(j.BinaryExpr) {
 		return out
 	}
-	// Match groups differ in other labels than the metadata, unless the query matches on it.
+	// A match group yields at most one sample per step. Removing the metadata can thus cause duplicates only if groups
+	// differ in nothing else, as with on (__name__). dropMetadata checks for them, and stripMetadata does not.
 	if m.On && slices.ContainsFunc(metadataLabels, out.Has) {
 		return j.dropMetadata(out)
 	}

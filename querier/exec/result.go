@@ -210,6 +210,7 @@ func (n *node) collect(v value, steps plan.Steps, order seriesOrder) (promql.Mat
 		matrix[i] = all[i].Series
 	}
 	if v.Fragmented {
+		// Sorting has made the fragments adjacent. shard.go, the only user of anyOrder, avoids it for such a stream.
 		matrix = joinFragments(matrix)
 	}
 	return matrix, nil

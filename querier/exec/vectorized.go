@@ -99,6 +99,8 @@ func (n *node) vectorWorkers() int {
 	for _, sc := range n.Vectorized.Scans() {
 		rows = max(rows, n.x.env.Projection(sc).MaxRows())
 	}
+	// A rough estimate: each node takes rowBytes per row, and label columns and decoded pages count as three more
+	// nodes.
 	const columnsAndPages = 3
 	periodBytes := int64(rows) * rowBytes * int64(columnsAndPages+len(n.Vectorized.Nodes()))
 	affordable := int(min(n.x.budget.Limit()/2/periodBytes, 1<<10))

@@ -157,7 +157,9 @@ func (j *vectorJoin) apply(matches vector.Operand) vector.Operand {
 		for i, partner := range j.paired {
 			others[i] = j.oneSide.Values[partner]
 		}
-		if j.VectorMatching.Card == parser.CardOneToMany { // A filter returns the value on the left.
+		// period.join has swapped the operands of group_right, so swap them back. others then has the expression's left
+		// values, which are also the ones that a filter returns.
+		if j.VectorMatching.Card == parser.CardOneToMany {
 			return applyPairwise(j.BinaryExpr, vector.Vector{Rows: v.Rows, Values: others}, others, v.Values), nil
 		}
 		return applyPairwise(j.BinaryExpr, v, v.Values, others), nil

@@ -16,7 +16,8 @@ import (
 // These operators work a step at a time, whereas those on streams work a series at a time. An operand has a table with
 // a row of labels per series, and for each step a vector of rows and their values. groups.Of[0][row] is the group of a
 // row; the 0 selects the only table given to vector.GroupBy. Invalid arguments and duplicate series yield
-// ErrNeedsStreams, which has the query evaluated again on streams.
+// ErrNeedsStreams, which has the query evaluated again on streams. WithoutName needs no check for duplicates, because
+// the samples of a step always differ in more than their name; see vector.Operand.
 
 // vectorFunc computes an operator's result at a step from that of its input, which it may overwrite.
 type vectorFunc func(step int, v vector.Vector) (vector.Vector, error)

@@ -296,6 +296,7 @@ func (s *Set) assignToRanges(copies []source.Copy) []source.Copy {
 	for start > 0 && copies[start-1].From == recent {
 		start--
 	}
+	// Without a merged range, the compacted blocks have all samples of the query, so recent copies are dropped.
 	if start == end || len(s.in.Merged) == 0 {
 		return copies[:start]
 	}

@@ -63,7 +63,9 @@ func (s *Set) IsClean(period []source.Copy) bool {
 			return false
 		}
 	}
-	// The querier passes a range as compacted only if its raw samples need neither masking nor merging.
+	// A compacted range needs no check: the querier plans one only if no tombstone masks its raw samples
+	// (cleanPeriods), and no aliases must be merged (mergesAliasesIn). In a merged range, the zero Needs rules out HA
+	// replicas and aliases.
 	isCompacted := s.mergedRangeOf(period[0]) == nil
 	return isCompacted || (s.Needs == Needs{} && !first.Masked())
 }

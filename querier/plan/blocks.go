@@ -112,6 +112,7 @@ func (req *Request) Plan(periods, clean []*catalog.Period) (annos annotations.An
 		}
 	}
 
+	// Fall back to raw blocks in all periods. Where c.Raw is nil, appendRange leaves the period to be merged.
 	if !downsampledOnly && !req.worthDownsampling(chosen) {
 		for _, r := range chosen {
 			if r.Resolution > 0 {
@@ -316,7 +317,8 @@ func Granularity(r scan.Range) int64 {
 }
 
 // chooseHistograms chooses a downsampled block for native histograms. It never chooses a raw block. A result without a
-// Manifest leaves the period to be merged.
+// Manifest leaves the period to be merged. If its raw samples have expired, the querier then warns that it omits them;
+// see DownsampledOnlyRanges.
 func (req *Request) chooseHistograms(c candidates) scan.Range {
 	c.Downsampled = slices.DeleteFunc(slices.Clone(c.Downsampled), func(m *block.Manifest) bool {
 		return m.Resolution > 0 && m.Kind(req.Metric) != block.KindHistogram

@@ -382,7 +382,9 @@ func (req *Request) whyNotCoarser(c candidates, r scan.Range, histograms bool) s
 	case quantile:
 		return fmt.Sprintf("daily value distributions are used only for whole days, beyond %d days", MaxSampleDays)
 	}
-	res, _ := downsample.ByWidth(c.Downsampled[i].Resolution) // A corrupt block would have been chosen.
+	// Only a corrupt block has an unknown width, and chooseAggregates selects such a block so that reading it fails.
+	// Should one get here, res is zero, and max prevents a division by zero.
+	res, _ := downsample.ByWidth(c.Downsampled[i].Resolution)
 	if exact, _ := req.Inner().isAligned(max(1, res.Width), res.BoundaryWidth, c.TimeRange); exact {
 		return "the " + res.Name + " block does not give the exact result"
 	}

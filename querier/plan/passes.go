@@ -130,6 +130,7 @@ func pushDownThresholds(n *Node) *Node {
 	}
 
 	sc.Steps = sc.Steps.Dense() // Value distributions may widen the ranges.
+	// In the example, Threshold.Window evaluates x at the 1m steps, and the scan's own window becomes the sum over 30d.
 	sc.Threshold = &Threshold{Window: sc.Window, Op: op, Number: number.Value, ReturnBool: e.ReturnBool}
 	sc.Window = *n.Window
 	return &Node{Op: OpScan, Expr: n.Expr, Steps: n.Steps, Scan: sc}
@@ -311,7 +312,9 @@ func inputLabels(n *Node, i int, out UsedLabels) UsedLabels {
 		// The "one" side is the left operand with group_right, and otherwise the right one.
 		oneSide := (i == 0) == (m.Card == parser.CardOneToMany)
 		keepsOnlyMatching := m.On && m.Card == parser.CardOneToOne
-		// The result takes no labels from such an input except those that the matching names.
+		// The result takes no labels from such an input except those that the matching names. For example, a * on
+		// (node) group_left (rack) b needs only node and rack from b. The operator "or" is the exception, because it
+		// returns the series of its right operand whole.
 		if (oneSide && e.Op != parser.LOR) || keepsOnlyMatching {
 			out = UsedLabels{}.with(m.Include...)
 		}

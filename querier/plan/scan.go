@@ -49,6 +49,7 @@ func (s *sparseSteps) first(span int64) int64 {
 // before returns the number of steps before t, which must not precede the first span.
 func (s *sparseSteps) before(t int64) int64 {
 	span := (t - s.Origin) / s.Period
+	// Round up. t is less than one step before the first step of its span, so the dividend is never negative.
 	inSpan := min(s.perSpan, (t-s.first(span)+s.step-1)/s.step)
 	return span*s.perSpan + inSpan - s.skipped
 }

@@ -168,6 +168,8 @@ func (v *View) minimalReadSet(
 	for _, c := range order {
 		redundant := true
 		for slot := range c.holds.Slots() {
+			// The two conditions differ if a slot does not have exactly RF holders. With RF 3 and four holders, a
+			// sample may be on just two, so only one can be spared. With two holders, both are needed for the quorum.
 			allowanceUsedUp := int(discounted[slot]) >= v.maxFailures()
 			neededForQuorum := int(available[slot]) <= v.readQuorum()
 			if allowanceUsedUp || neededForQuorum {

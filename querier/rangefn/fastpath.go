@@ -268,8 +268,8 @@ func (f *fastPath) loadIncrease(w *plan.Window) rangeFunc {
 		first, last := s.Times[low], s.Times[high-1]
 		start, end := at-w.Offset-w.Range, at-w.Offset
 		// A counter is not extrapolated below zero. If it starts close to zero, the factor depends on its values.
-		// Otherwise zero is further back than the sampled time, which is at least two intervals for n > 2, whereas
-		// extrapolation covers less than 1.1.
+		// Zero lies firstValue/delta times the sampled time before the first sample. With firstValue > delta and n > 2,
+		// that is over two intervals, whereas extrapolation covers less than 1.1, so the cached factor is exact.
 		mayReachZero := counter && (n == 2 || firstValue <= delta) && delta > 0
 		if mayReachZero {
 			factor := ExtrapolationFactor(delta, firstValue, first, last, float64(n), start, end, true)
@@ -479,6 +479,8 @@ func (f *fastPath) sum(low, high int) float64 {
 	f.total, f.magnitude = total, magnitude
 	f.from, f.to = low, high
 	// total may have wrapped around on the way, but it is exact whenever the sum of the current range fits.
+	// Fewer than 2^b terms of magnitude at most 2^a sum to less than 2^(a+b). magnitude keeps the bits of samples that
+	// have left the range, which can only cause a needless fallback.
 	fitsInt64 := bits.Len64(uint64(magnitude))+bits.Len(uint(high-low)) < 64
 	if fitsInt64 {
 		return encoding.FromDecimal(total, f.Scale)

@@ -223,6 +223,7 @@ var aggregateFuncs = map[string]func(s *aggEvaluator, w *plan.Window) (float64, 
 func (s *aggEvaluator) latest() (t int64, v float64, ok bool) {
 	cols := &s.aggs.Columns
 	// First try the interval in which the range ends. It has several aggregates if the metric was renamed within it.
+	// Only a coarse read ends within an interval. For such a read, plan.ExtentColumns supplies FirstTime.
 	high := s.high
 	for high < s.aggs.Len() && s.aggs.starts[high] < s.end {
 		high++
@@ -257,6 +258,7 @@ func (s *aggEvaluator) summarizeBoundary() (acc summary) {
 		acc.merge(sampleSummary(boundary.Times[i], boundary.At(i)))
 	}
 	// The last sample of the interval is stored in its aggregate, not among the boundary samples.
+	// Whatever the function, columnsFor in package plan adds Last and LastTime if boundary samples are read.
 	if at := s.aggs.Columns[encoding.LastTime][s.low-1]; at > s.start {
 		acc.merge(sampleSummary(at, encoding.Float(s.aggs.Columns[encoding.Last][s.low-1], s.aggs.Scale)))
 	}

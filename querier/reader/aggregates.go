@@ -75,8 +75,9 @@ func (a *aggregates) pad() {
 	}
 }
 
-// hasSample reports whether the samples of some aggregate span a part of (start, end]. plan.ExtentColumns must have
-// been read.
+// hasSample reports whether the samples of some aggregate span a part of (start, end]. An aggregate that lies within
+// the range always counts, so dropEmpty must have run. One that crosses a bound needs plan.ExtentColumns, which the
+// planner's columnsFor adds wherever ranges are widened.
 func (a *aggregates) hasSample(start, end int64) bool {
 	ends := a.Columns[encoding.Time]
 	first, _ := slices.BinarySearch(ends, start+1)

@@ -177,6 +177,8 @@ func (c *distSeries) addEdges(days []distDay) {
 		add(from, staleNaN)
 		for _, d := range day {
 			if d.carry > 0 {
+				// span ends lookbackSteps-carry steps before midnight, so the default lookback of a sample just before
+				// that covers those steps and exactly carry more.
 				add(to-1, d.carried)
 			}
 		}
@@ -364,7 +366,10 @@ func tallyDay(t *plan.Threshold, ds *distSeries, end int64, day []distDay) (coun
 	steps := minutes.total
 	// t.Range is the query's lookback delta. If it is not the default, needsCounts has made sure that samples is set.
 	if lookback := float64(t.Range) / minuteMillis; lookback != lookbackSteps {
-		// The lookback delta matters only if samples are further apart than it or than the default.
+		// The lookback delta matters only if samples are further apart than it or than the default. A sample gets at
+		// most 5 minutes, so a mean above 4.5 is taken to show that the default has cut it off. Each sample then counts
+		// for one lookback: 144 samples, 10m apart, have 720 minutes, but give 288 steps at 2m, and the whole span at
+		// 15m.
 		minutesPerSample := minutes.total / samples.total
 		if minutesPerSample > min(lookback, lookbackSteps-0.5) {
 			steps = min(lookback*samples.total, length)

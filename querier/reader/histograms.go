@@ -57,6 +57,8 @@ func (w *worker) appendMergedPoints(period []source.Copy) error {
 		return err
 	}
 	from, to := w.reader.set.Bounds(period[0])
+	// A counter reset hint refers to the preceding sample, which downsampling may have dropped. AppendPoints clears the
+	// hints, so that the engine detects resets from the values.
 	if w.reader.downsampled {
 		w.points, err = downsample.AppendPoints(w.points, merged.Iterator(nil), from, to)
 	} else {
@@ -176,6 +178,8 @@ func (w *worker) evalPointsAt(at int64) (promql.Sample, bool) {
 			return promql.Sample{}, false
 		}
 		p := all[n-1] // also represents any samples skipped after it
+		// DownsampleHistograms skips only samples between two that it keeps, and keeps stale markers. With Skipped, the
+		// series thus goes on past end, and p stands in for its latest sample even if p precedes the lookback window.
 		ok := !value.IsStaleNaN(p.F) && (p.T > start || p.Skipped > 0)
 		if c.Func.Func == "timestamp" {
 			return promql.Sample{F: float64(p.T) / 1000}, ok
@@ -233,6 +237,7 @@ func (w *worker) evalDownsampled(points []downsample.Point, start, end int64) (v
 		return c.Call(name, c.Args, end+c.Offset, w.inRange)
 	}
 	if ok {
+		// v.H is set: the range has a histogram, and the engine returns nothing for a mix with floats.
 		v.H.Mul(factor)
 	}
 	return v, ok

@@ -86,6 +86,7 @@ func newWorker(ctx context.Context, rd *Reader) *worker {
 	// The range of the step at t begins at t-Offset-Range. rawFrom is the end of the last downsampled range.
 	w.rawStep = min(w.inner.Steps.Ceil(rd.rawFrom+w.inner.Offset+w.inner.Range), w.inner.Steps.Len())
 	w.keepStale = w.inner.IsInstant()
+	// IgnoresTimes implies a single step, so every sample in [mint, maxt] is in its range.
 	w.valuesOnly = !rd.downsampled && w.inner.IgnoresTimes()
 	return w
 }

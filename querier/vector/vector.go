@@ -28,7 +28,7 @@ func (v Vector) Truncate(n int) Vector { return Vector{Rows: v.Rows[:n], Values:
 // Operand is the value of an expression at some steps.
 //
 // INVARIANT: No two samples of a step have the same labels, even apart from the metric name. Dropping the name thus
-// never causes a conflict.
+// never causes a conflict. Operators that could break this by overwriting labels call exec's requireUniqueVectors.
 type Operand struct {
 	*Table
 	// At returns the samples at a step. The caller may modify them until the next call, and asks
@@ -380,6 +380,7 @@ func (n *numbering) add(key uint64) uint32 {
 	*n.find(key) = uint32(len(n.keys))
 	if 2*len(n.keys) > len(n.slots) {
 		capacity := min(16*len(n.keys), max(n.maxKeys, len(n.keys))) // Large steps save rehashing.
+		// This is the smallest power of two that capacity keys fill at most halfway, so find always meets a free slot.
 		n.slots = make([]uint32, 1<<bits.Len(uint(2*capacity-1)))
 		n.keys = slices.Grow(n.keys, capacity-len(n.keys))
 		for i, key := range n.keys {

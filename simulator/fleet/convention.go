@@ -61,6 +61,8 @@ type vendorMetrics struct {
 // add defines a metric whose value is scale times the reading.
 func (v *vendorMetrics) add(kind, name string, scale float64, read func(g *gpuReading) float64) *metric {
 	m := &metric{family: family{name: v.prefix + name, kind: kind, help: name}, read: read, mul: scale, div: 1}
+	// As with dcgm-exporter, partitions divide amounts of memory, and a GPU that is off the bus reports neither memory
+	// nor energy.
 	m.memory = strings.HasSuffix(name, "_vram") || strings.HasSuffix(name, "_bytes")
 	m.needsBus = m.memory || strings.Contains(name, "energy")
 	v.metrics = append(v.metrics, m)

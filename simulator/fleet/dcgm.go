@@ -138,6 +138,7 @@ func (s *dcgmSource) lookUpGPU(i int, at int64) *gpuReading {
 	valid = valid.intersect(v)
 	lastXID, v := s.fleet.lastXID(s.node, i, s.driver.loadedAt, at, failure)
 	valid = valid.intersect(v)
+	// at was moved back to before the failure, so lastXID has missed its XID, which the exporter still reports.
 	if frozen && failure.Kind == offTheBus {
 		lastXID = xid{code: failure.XID, at: failure.At}
 	}

@@ -450,7 +450,8 @@ func (f *Fleet) memoryErrors(host *gpuNode, gpu int, b board, t int64) float64 {
 func (r *rack) coolantThrottledMillis(from, t int64) int64 {
 	ms := int64(0)
 	for _, loss := range r.injected {
-		// Throttling starts at 70% flow, three minutes after the pump fails, and is active half of the time.
+		// GPUs throttle half of the time while the flow is below 70% (see setClocks). By Failure.flowFactor, that is
+		// from about three minutes after the pump fails until about a minute before the failure ends.
 		start := max(loss.At+3*minute, from)
 		end := min(loss.Until-minute, t)
 		ms += max(0, end-start) / 2

@@ -360,6 +360,7 @@ const (
 )
 
 // joules returns the integral of uncappedWatts from the job's start to t.
+// meter.totalsAt subtracts two results for the same job, so it does not matter that jobAt may have moved the start.
 func (j *job) joules(t int64) float64 {
 	if t > j.stalledAt {
 		return j.joules(j.stalledAt) + j.uncappedWatts(t)*seconds(t-j.stalledAt)

@@ -264,6 +264,7 @@ func (g *gpuReading) pcieReplays() float64 {
 	return n + k.child(2).eventCount(seconds(g.t-g.driver.loadedAt), 3600/rate)
 }
 
+// correctableRows counts up to 16 remapped rows. They occur on 2% of boards, at a median of one in 90 days.
 func (g *gpuReading) correctableRows() float64 {
 	k := g.board.key.child(11)
 	if k.uniform() >= 0.02 {

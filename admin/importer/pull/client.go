@@ -133,6 +133,8 @@ func (c *Client) Read(ctx context.Context, window block.TimeRange, sink Sink) er
 		return nil
 	}
 	c.parts = undivided // Smaller requests did not help.
+	// mayBeTooLarge rules out the errors that would hit any window, such as bad credentials, and the probe rules out an
+	// outage. What remains is blamed on the data of this window.
 	if mayBeTooLarge(err) && c.probePresent(ctx) == nil {
 		return series.Errorf(series.Corrupt, "%w", err)
 	}

@@ -351,7 +351,8 @@ func (c *bucketRestoreCmd) restore(
 		defer warnOfRoot(e.Env, e.bucket)
 	}
 
-	// After a full restore, the bucket may continue the backups that it came from.
+	// A bucket on new disks is a new installation, whose backups the destination would refuse. After a restore of all
+	// tenants and days, record its origin, by which Destination.Claim lets it continue these backups.
 	selectsAll := len(sel.Tenants) == 0 && sel.Days == nil
 	tookEffect := !c.DryRun && (copied || err == nil)
 	if selectsAll && tookEffect && backups.IsBackup() {

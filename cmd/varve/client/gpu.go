@@ -154,6 +154,7 @@ func (c *gpuActionFlags) queryFaults(e cli.Env, reason string) (model.Vector, er
 
 	// The model is not recorded while no GPU reports, so read its last step.
 	// The value of this metric is the time of the step, so it serves as the time of the second query.
+	// The comparison drops values in the future. The range of 7d equals the default of --gpu.expiry.
 	lastStep, err := c.vector(e.Ctx, "max(last_over_time(varve:gpu_model_timestamp_seconds[7d]) <= time())", nil)
 	if err != nil {
 		return nil, err

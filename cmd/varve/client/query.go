@@ -160,7 +160,8 @@ func parseStep(text string) (time.Duration, error) {
 }
 
 // defaultStep returns the smallest multiple of a round duration that divides length into at most 250 steps. For
-// example, a day needs steps of at least 5m46s, which are rounded up to 10m in units of 5m.
+// example, a day needs steps of at least 5m46s, which are rounded up to 10m in units of 5m. The unit is the
+// largest one that is less than twice the minimum step, but at least 15s.
 func defaultStep(length time.Duration) time.Duration {
 	step := max(length/250, time.Second)
 	unit := 15 * time.Second

@@ -242,6 +242,7 @@ func (c *rulesBackfillCmd) Run(e cli.Env) error {
 		if d := event.Day; d != nil {
 			counts[d.Outcome]++
 			failed += d.Failed
+			// All days of a request extend one operation, so the last ID undoes them all.
 			operation = d.Operation
 			line := fmt.Sprintf("%s  %-9s %9s samples  %s", d.Day.Format(time.DateOnly), d.Outcome, cliutil.Count(d.Samples),
 				strings.Join(d.Reasons, "; "))
