@@ -400,7 +400,7 @@ func TestFloodCountsLostSamples(t *testing.T) {
 	}
 	out, err := report(t, smallRun(fakeTarget(t)+",arg=drop-written", "--flood", "--flood-duration=200ms")...)
 	require.NoError(t, err)
-	// 200ms are 20 queries and 2 writes, each of which loses a sample.
+	// With a query every 10ms and a write every 100ms, there are 20 and 2. Each write loses a sample.
 	require.Regexp(t, `\n\| fake \| small queries \|.* \| 0 of 20 \| 0 of 2 \| 2 \|\n`, out)
 }
 
@@ -550,6 +550,7 @@ func TestLoad(t *testing.T) {
 			req, err := decodeRequest(s.request(round, i))
 			require.NoError(t, err)
 			for _, ts := range req.Timeseries {
+				// The metric name, and the 16 labels that gpuLabels.set gives with one spelling of the hostname.
 				require.Len(t, ts.Labels, 17)
 				byName := func(a, b prompb.Label) int { return strings.Compare(a.Name, b.Name) }
 				require.True(t, slices.IsSortedFunc(ts.Labels, byName))

@@ -227,6 +227,7 @@ func TestCheckDiscovery(t *testing.T) {
 			read:    unread,
 			wantErr: "was not read",
 		},
+		// Having seen another ingester, a member needs the registry only for queries. So too for "distributor" below.
 		{name: "ingester with a peer", roles: gossip.Ingester, seen: members{self, other}, read: unread},
 		{
 			name:       "isolated ingester",
@@ -362,6 +363,7 @@ func TestConcurrentLeave(t *testing.T) {
 		c.current.Store(newViews(state.State{Gossip: &gossip.Membership{Members: members}, Candidates: candidates}))
 	}
 	a, j := slots.Member{Name: "a", Host: "a"}, slots.Member{Name: "j", Host: "j"}
+	// Only a would remain, and a quorum takes two. i sorts last among the leavers, so checkCanLeave gives up at once.
 	leavers := []gossip.Member{leaver("g"), leaver("h"), leaver("i")}
 	observe(leavers, a)
 	require.ErrorContains(t, c.leave(t.Context(), false), "other ingesters are leaving: 1024 of 1024 slots")

@@ -48,7 +48,9 @@ func TestDataLossWithFullDisk(t *testing.T) {
 
 func TestCombineLosses(t *testing.T) {
 	t.Parallel()
-	// A combined loss has the union of the slots, the latest time and the lowest watermark.
+	// A combined loss has the union of the slots, the latest time and the lowest watermark. Samples before a watermark
+	// had been uploaded, so only the lowest holds for all losses. A loss of all slots means that they were unknown, and
+	// combineLosses replaces them with the entry's Held and Lost.
 	stored := &localLoss{slots: slots.Of(1), detectedAt: noon, watermark: 3}
 	detected := &localLoss{slots: slots.Of(2), detectedAt: noon.Add(time.Hour), watermark: 4}
 	entry := &registry.Entry{Held: slots.Of(3), Lost: slots.Of(4), LostAt: noon.Add(time.Minute), LostWatermark: 2}

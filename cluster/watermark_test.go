@@ -62,7 +62,8 @@ func TestWatermarkLoweredBeforeOldSample(t *testing.T) {
 	require.Equal(t, c.ingester.NextWatermark(), watermark)
 	require.Positive(t, watermark)
 
-	// The watermark survives a restart.
+	// The watermark survives a restart. Until its first registry write, the ingester enforces now - WatermarkMargin,
+	// the most that a write of the previous process could still publish; see restoreWatermark.
 	c.ingester.SetWatermark(1 << 62)
 	c.registration.publishedWatermark.Store(0)
 	require.NoError(t, c.ensureRegistered(ctx))
@@ -131,6 +132,8 @@ func (b delayedBucket) Upload(_ context.Context, name string, r io.Reader, _ ...
 }
 
 // An abandoned registry write that completes late must not raise the watermark above samples accepted since.
+// registry.Writer stores each write under a new name that sorts after the earlier ones, and the last name wins. The
+// second round checks this for a new Writer, which knows only the names in the bucket.
 func TestWatermarkDelayedWrite(t *testing.T) {
 	t.Parallel()
 	c := newMember(t)
@@ -231,6 +234,7 @@ func TestWatermarkAfter(t *testing.T) {
 		},
 		{name: "entry removed", cached: &entry{Watermark: 11}, current: nil, want: false},
 		{name: "entry not cached", cached: nil, current: &entry{Watermark: 11}, want: false},
+		// Skipping would be safe, but watermarkAfter saves the read of the bucket if the cached entry says no.
 		{name: "raised since the sync", cached: &entry{Watermark: 5}, current: &entry{Watermark: 11}, want: false},
 	} {
 		t.Run(s.name, func(t *testing.T) {

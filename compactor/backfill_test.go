@@ -101,6 +101,8 @@ func TestRetentionOnRemovedLabel(t *testing.T) {
 	env.c.opts.ReplicaLabels = func(string) []string { return nil }
 	env.applyRules(`util{team="a"} raw forever`, "{} raw 5d")
 	env.advance()
+	// Deduplication has merged teams a and b into one series per metric. That of util may be team a's, so it stays.
+	// That of debug cannot match the first rule, and expires under the second.
 	require.Equal(t, []string{"util"}, env.liveBlocks()[0].MetricNames())
 	require.EqualValues(t, 1440, env.liveBlocks()[0].Samples)
 	require.NotZero(t, testutil.ToFloat64(env.c.metrics.unevaluable))

@@ -238,7 +238,7 @@ func (b *crashingBucket) Delete(ctx context.Context, name string) error {
 func TestCrashRecovery(t *testing.T) {
 	env := newReplicatedEnv(t, newMemBucket())
 	healthy := env.bucket.Bucket
-	// Crash during the merge, each time after a different number of writes.
+	// Crash during the merge, after 0 to 11 writes. The loop ends once an attempt gets far enough to commit the block.
 	for step := 0; len(env.liveBlocks()) > 1; step++ {
 		require.Less(t, step, 300)
 		env.bucket.Bucket = &crashingBucket{Bucket: healthy, remaining: step % 12}

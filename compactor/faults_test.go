@@ -169,6 +169,7 @@ func (sim *simulation) logf(format string, args ...any) {
 func (sim *simulation) writeTSDBBlock(from time.Time, length time.Duration, backfill bool) string {
 	offset := time.Duration(0)
 	if backfill {
+		// Add new timestamps, so that losing this block would show. At under 17 minutes, they stay in its range.
 		offset = time.Duration(1+sim.rng.IntN(1e6)) * time.Millisecond
 	}
 	dir := blocktest.Write(sim.t, func(app storage.AppenderV2) {

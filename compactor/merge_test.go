@@ -32,7 +32,8 @@ import (
 // and the manifest. countRawObjects thus returns 3 per block. uploadRange writes 24 samples.
 //
 // testDay is three days ago, but wait periods count from the creation of a block, by the real clock. Most tests
-// therefore compact at times after time.Now. A replaced block keeps its objects until a pass some hours later.
+// therefore compact at times after time.Now. A replaced block keeps its objects for DeletionDelay (2h), which is why a
+// pass follows three or four hours later. compactWithBackfill ends at hour 48, so its callers go on from there.
 
 // uploadRange uploads one series for the given 2h range of testDay.
 func (env *testEnv) uploadRange(rangeIdx int, gpu string) {
@@ -96,6 +97,7 @@ func TestDailyBlockLifecycle(t *testing.T) {
 		env.uploadRange(rangeIdx, "0")
 	}
 	c := env.newCompactor(afterWait)
+	// uploadGracePeriod lasts until 3.5 hours after the day. By soon, WaitPeriod (20m) has passed too.
 	env.compactAt(c, testDay.Add(25*time.Hour))
 	require.Nil(t, env.dailyBlock(), "within the upload grace period")
 	soon := time.Now().Add(time.Hour)
@@ -256,6 +258,7 @@ func TestCleanupKeepsFilesOfCorruptManifest(t *testing.T) {
 
 	env.uploadRange(3, "2")
 	c = env.newCompactor(now)
+	// These 350 hours outlast uploadTimeout and the undo window (168h), after which orphans would have been deleted.
 	for hours := 100; hours < 500; hours += 50 {
 		env.compactAt(c, now.Add(time.Duration(hours)*time.Hour))
 	}
@@ -283,6 +286,7 @@ func TestRestoredFileIsReused(t *testing.T) {
 	env.uploadRange(3, "2")
 	env.compactAt(c, now.Add(100*time.Hour))
 	require.NoError(t, env.bucket.Upload(t.Context(), object, bytes.NewReader(content)))
+	// recheckUnreadable finds the restored file within recheckInterval (24h). The rest of the loop is slack.
 	for hours := 101; hours < 340; hours += 12 {
 		env.compactAt(c, now.Add(time.Duration(hours)*time.Hour))
 	}
@@ -316,6 +320,7 @@ func TestBlockRepairedByCleaner(t *testing.T) {
 	for hours := 1; hours < 20; hours++ {
 		env.compactAt(cleaner, now.Add(time.Duration(hours)*time.Hour))
 		env.compactAt(writer, now.Add(time.Duration(hours)*time.Hour))
+		// The cleaner misses the file in findOrphans, and task.alone lets it run the job. Five hours is a loose bound.
 		if hours > 5 {
 			require.Equal(t, deduplicated.Samples, env.dailyBlock("replica").Samples)
 			require.NoError(t, catalog.Fetch(t.Context(), env.bucket, tenant, "", env.dailyBlock("replica")))
@@ -340,6 +345,7 @@ func TestCleanupOfRetriedUpload(t *testing.T) {
 	env.compactAt(c, now.Add(time.Hour))
 	upload()
 	env.compactAt(c, now.Add(4*time.Hour))
+	// The orphan was first seen at hour 1, but its new modification time has restarted the two hours at hour 4.
 	require.Equal(t, 4, env.countRawObjects())
 	env.compactAt(c, now.Add(7*time.Hour))
 	require.Equal(t, 3, env.countRawObjects())

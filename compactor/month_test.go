@@ -141,6 +141,7 @@ func TestBackfillAfterPurge(t *testing.T) {
 		require.Zero(t, env.countTombstones())
 		env.uploadSeries(int(env.startHour), 24, "other/imported")
 		env.advance()
+		// The second round uploads the same samples again, which adds nothing.
 		require.EqualValues(t, 5-2*i, env.seriesDays()) // 6 initially, plus 1 imported, less 2 per deleted team.
 	}
 }

@@ -247,6 +247,8 @@ func (o *oracle) compare() {
 			continue
 		}
 		switch {
+		// Retention or deduplication explains the difference. The first version that hides the sample starts its undo
+		// window (the second case), which must have ended by the time the sample is no longer stored.
 		case !stored[s]:
 			final := (f.hidden && o.now >= f.removable) || (deduplicates && o.isDeduplicated(s))
 			o.check(final, "%v was removed without an undo window", s)

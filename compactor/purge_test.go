@@ -22,6 +22,10 @@ import (
 // In these tests, a series written as "util/home" is util{team="home"}; see uploadSeries. Each series has one sample
 // per minute, or 1440 per day. Time ranges are in hours. A retention rule such as "{} raw 1d, downsampled forever"
 // keeps the raw samples of all series for a day and their aggregates forever.
+//
+// The argument of compactAfter counts days from the start of the test, not from the previous call. The undo window of
+// 7 days runs from the pass that first sees an operation, so retention that begins on day 1 is final on day 9. Each
+// env.advance or env.applyRules takes 11 days, so the tests repeat them to outlast a longer window.
 
 // deleteTeam publishes a tombstone without a grace period for a team's series in [from, to), in hours since testDay.
 func (env *testEnv) deleteTeam(team string, from, to int64, now time.Time) *block.Tombstone {
@@ -137,6 +141,8 @@ func TestPurgeDownsampledOnly(t *testing.T) {
 	raw, downsampled = env.sampleCounts()
 	require.Zero(t, raw)
 	require.Len(t, downsampled, 2)
+	// An aggregate covers (t-width, t], so the one that ends at 02:00 overlaps the deletion and is dropped too. The
+	// counts are sorted, so only the block that has lost less is checked.
 	require.InDelta(t, 2*1440-180, downsampled[1], 61,
 		"up to one extra hour may be dropped, because an aggregate cannot be partially deleted")
 	compactAfter(17)

@@ -120,6 +120,7 @@ func TestRetention(t *testing.T) {
 	compactAfter(365 + 1)
 	compactAfter(365 + 8)
 	require.Empty(t, env.seriesIn(env.liveBlocks()))
+	// Only the aggregates under the last rule remain. A rule without "downsampled" keeps them as long as raw samples.
 	compactAfter(2*365 + 1)
 	compactAfter(2*365 + 8)
 	require.Equal(t, map[time.Duration][]string{
@@ -187,12 +188,15 @@ func TestMixedSeriesOutlastDeduplication(t *testing.T) {
 			env.uploadSeries(start, 48, "load/a", "load/b", "util/a", "util/b", "rule/")
 			env.uploadSeries(start+22, 2, "load/")
 			env.advance()
+			// load is mixed only on day 0, which keeps the HA replicas of all its metrics. Deduplication drops team
+			// from day 1.
 			require.Equal(t, []string{"load/", "load/a", "load/b", "rule/", "util/a", "util/b"}, onDay(0))
 			require.Equal(t, []string{"load/", "rule/", "util/"}, onDay(1))
 			require.Equal(t, 1., testutil.ToFloat64(env.c.metrics.mixedDays))
 
 			env.applyRules("{} raw 1d, downsampled 1y")
 			env.advance()
+			// keepMixed in package retention exempts load's raw samples until its aggregates expire.
 			require.Equal(t, []string{"load/", "load/a", "load/b"}, onDay(0))
 			require.Empty(t, onDay(1))
 			// The aggregates are deduplicated: one series each of load, rule and util, for two days.

@@ -142,6 +142,7 @@ func TestJobResumes(t *testing.T) {
 			env.uploadShards(4, 1, fleetSeries("x"))
 			first := env.newCompactor(afterWait)
 			first.opts.Owns = ownsShards(0, 1, 2)
+			// Here and below, passes are 3h apart to outlast uploadTimeout and DeletionDelay, which are 2h each.
 			for hours := range time.Duration(4) {
 				env.compactAt(first, afterWait.Add(3*hours*time.Hour))
 			}
@@ -173,7 +174,7 @@ func TestNewerShardIsLeftAlone(t *testing.T) {
 	env.uploadShards(4, 1, fleetSeries("x"))
 	c := env.newCompactor(afterWait)
 	c.opts.Owns = ownsShards(0, 1)
-	c.opts.Catalog.UndoWindow = 0
+	c.opts.Catalog.UndoWindow = 0 // Cleanup would otherwise keep orphaned files for days.
 	env.compactAt(c, afterWait)
 	// A newer release seems to have staged this shard. Neither it nor any file that it may refer to can be removed.
 	const manifest = `{"version":2}`
@@ -198,7 +199,7 @@ func TestShardsOfOutdatedJobAreDeleted(t *testing.T) {
 	env.uploadShards(4, 0, fleetSeries("x"))
 	c := env.newCompactor(afterWait)
 	c.opts.Owns = ownsShards(0, 1)
-	c.opts.Catalog.UndoWindow = 0
+	c.opts.Catalog.UndoWindow = 0 // Cleanup would otherwise keep orphaned files for days.
 	env.compactAt(c, afterWait)
 	env.uploadShards(1, 1, fleetSeries("x"))
 	c.opts.Owns = ownsShards(0, 1, 2, 3)

@@ -155,6 +155,7 @@ func (w *world) finish() {
 		w.deliver()
 	}
 	for i := 0; w.violation == nil && w.unfinished() != ""; i++ {
+		// Each round lets a whole undo window pass. The bound of 20 is not derived, and only catches a livelock.
 		w.check(i < 20, "the compactor does not finish: %s", w.unfinished())
 		w.now += simWindow
 		w.with(&w.compactors[0], w.compact)
@@ -401,6 +402,7 @@ func (w *world) upload(p *process) {
 func (w *world) delete(p *process) {
 	tr := w.pickRange()
 	metric := oneOf(w, "x", "x", "rule")
+	// Half of the deletions extend by two days (24 base ranges), and so cross midnight.
 	tr.To += oneOf(w, 0, 24*int64(w.format.ranges()))
 	tomb := &block.Tombstone{ID: w.newID(), From: tr.From, To: tr.To}
 	tomb.Series = []block.Selector{block.MetricSelector(metric)}

@@ -84,6 +84,8 @@ func TestSweepMakesRoomForNewSeries(t *testing.T) {
 	c := newTestCache(200_000, seededHash())
 	steady := makeKeys("steady", 0, 100)
 	c.lookupAll(steady)
+	// A series is evicted by the second sweep after its last use. The cache thus holds at most three rounds and the
+	// steady series, 400 of the 900 or so that fit.
 	for round := range 40 { // Churn through several times the capacity.
 		churned := makeKeys("churn", 100*(round+1), 100*(round+2))
 		c.lookupAll(churned)
@@ -212,6 +214,7 @@ func TestCacheMatchesModel(t *testing.T) {
 				t.Fatalf("got %d entries and %d bytes (actually %d), want at most %d bytes",
 					n, bytes, c.actualBytes(), c.budget.max)
 			}
+			// The high 32 bits of a hash select the stripe, so the masks 0, 1 and 7 put all entries in this one.
 			for _, e := range c.stripes[0].entries {
 				if c.stripes[0].find(e.hash, e.appendRaw(nil)) != e {
 					t.Fatalf("%s is not reachable from its home slot", e)

@@ -369,6 +369,8 @@ func TestPushMatchesReference(t *testing.T) {
 		cfg.MaxLabelNamesPerSeries = 6
 		cfg.MaxLabelNameLength = 30
 		cfg.MaxLabelValueLength = 50
+		// The outcome must not depend on the label cache. A run sends up to 72 series, and the smaller cache holds
+		// fewer than 25; see entryOverhead.
 		cfg.CacheBytes = rapid.SampledFrom([]int64{2000, 30_000}).Draw(t, "cached")
 		d := mustNew(t, rec, cfg)
 		var sent []series.LabelBytes

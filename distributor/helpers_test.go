@@ -100,7 +100,8 @@ func (m *memAppender) Append(_ context.Context, tenant string, b *series.Batch, 
 		for pos, s := range b.SamplesOf(e) {
 			stored := res.Samples
 			m.appendFloat(key, s, res)
-			// appendFloat has rejected the sample if the count has not grown.
+			// appendFloat has rejected the sample if the count has not grown. This reports a conflict even for a
+			// sample that is too old; only res.Rejected has the exact reason.
 			if res.Samples == stored {
 				res.NotStored(i, pos, series.ReasonConflict)
 			}

@@ -166,7 +166,9 @@ func TestOTLPEncodings(t *testing.T) {
 		"deep nesting":           {nestedAttribute(5_000), nil, 400},
 		"deep nesting, JSON":     {[]byte(`{"a":` + strings.Repeat("[", 100_000)), asJSON, 400},
 		"nesting, valid JSON":    {[]byte(`{"a":` + strings.Repeat("[", 200) + strings.Repeat("]", 200) + "}"), asJSON, 400},
-		// The decoder accepts the next three inputs, or keeps allocating after it has rejected them.
+		// The OTLP decoder accepts the next three inputs, or keeps allocating after it has rejected them, so the
+		// estimate in parseOTLP must stop them first. The bad tag must not hide the nesting after it, and the comma
+		// fails json.Valid. estimateJSONSize counts each comma as a message, even within a string.
 		"nesting after a bad tag": {slices.Concat(overflowingField, nestedAttribute(100)), nil, 400},
 		"comma for a brace":       {[]byte(`,"resourceMetrics":[]}`), asJSON, 400},
 		"messages in a string":    {[]byte(`{"resourceMetrics":["` + strings.Repeat(",x", 1_200_000) + `"]}`), asJSON, 413},

@@ -484,7 +484,8 @@ func TestInflightBytesLimit(t *testing.T) {
 	if ok == 0 {
 		t.Error("no request succeeded")
 	}
-	// HeapSys does not shrink, so it approximates the peak heap size, including garbage.
+	// HeapSys does not shrink, so it approximates the peak heap size. That includes garbage, the client and the fake
+	// store, none of which the limit covers. The factor of 6 is an empirical allowance for them.
 	if grown := int64(peak.HeapSys) - int64(before.HeapSys); grown > 6*limit {
 		t.Errorf("heap grew by %d MiB with an in-flight limit of %d MiB", grown>>20, limit>>20)
 	}
@@ -601,7 +602,7 @@ func TestShedSeries(t *testing.T) {
 		t.Errorf("got %v written samples, want 3", n)
 	}
 	srv.store.shedEntries = 0
-	// The three stored samples and the invalid one were charged, which exceeds the burst size of three.
+	// The three stored samples and the invalid one were charged. The balance of 3 - 4 takes 2 s to reach one token.
 	if resp := srv.post(v2, e.Snappy()); resp.code != 429 || resp.header.Get("Retry-After") != "2" {
 		t.Errorf("got status %d, Retry-After %q, want 429 and 2: %s",
 			resp.code, resp.header.Get("Retry-After"), resp.body)
@@ -744,6 +745,7 @@ func TestMetadata(t *testing.T) {
 			t.Errorf("after a minute metadata was forwarded %d times, want 2", n)
 		}
 		srv.advance(time.Minute)
+		// Each minute exceeds metadataInterval (30 s). A failed write must not use up the interval's one forwarding.
 		srv.store.err = series.Errorf(series.Unavailable, "restarting")
 		srv.post(v2, e.Snappy())
 		srv.store.err = nil

@@ -73,6 +73,7 @@ func TestAnalytics(t *testing.T) {
 	waitFor(t, "all days are downsampled and June is compacted into a monthly block", func() bool {
 		l, err := catalogtest.Load(t.Context(), openAnalyticsBucket(t, bucket), "anonymous")
 		require.NoError(t, err)
+		// Each day has a 5m and a 1h block. The first two are those of June 29, in either order.
 		return len(l.Downsampled) == 2*days && (l.Downsampled[0].IsPartOfMonth() || l.Downsampled[1].IsPartOfMonth())
 	})
 	varve.interrupt() // Restart, so that the queries below are sure to see the new blocks.
@@ -236,7 +237,8 @@ func TestAnalyticsFollowsCatalog(t *testing.T) {
 	require.Error(t, err)
 	require.Contains(t, string(out), "no day has been compacted yet")
 
-	// A missing commit makes the script fail, until the catalog is reset.
+	// The two undos were commits 52 and 53, and 54 has retired a. A missing commit makes the script fail at the next
+	// one, until the catalog is reset.
 	require.NoError(t, b.Bucket.Delete(t.Context(), catalog.CommitName("anonymous", 52)))
 	out, err = runAnalytics(t, b.dir, "FROM chosen")
 	require.Error(t, err)
@@ -398,7 +400,8 @@ func (s *server) queryYear(query string, byDay bool) valuesByLabels {
 }
 
 // writeFleetBlock writes a TSDB block with the samples that an HA pair scrapes from a fleet every 15s. It adds
-// a counter that resets periodically, including at hour boundaries, and whose label names collide with SQL columns.
+// a counter whose label names collide with SQL columns. It resets every 997 samples. The 13th reset, 54h15s after from,
+// is the first sample of a 5m and a 1h interval, so it shows only between two aggregates.
 func writeFleetBlock(t *testing.T, from, to time.Time) (dir string) {
 	cfg := fleet.DefaultConfig()
 	cfg.Clusters = 2

@@ -231,6 +231,8 @@ func TestInvalidWrites(t *testing.T) {
 		require.Equal(t, 400, code, text)
 		require.Contains(t, text, "series_limit: 1")
 		require.Len(t, limited.instant(`{__name__=~"a|b"}`, now), 2, "series within the limit should be stored")
+		// A request is admitted while any tokens are left, and is charged afterward. The first has used up the burst,
+		// but the bucket has refilled a little since, so it takes at least one more to run into debt.
 		var header http.Header
 		waitFor(t, "writes are rate limited", func() bool {
 			code, _, header = limited.sendProto(v1, message)

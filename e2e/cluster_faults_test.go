@@ -241,7 +241,8 @@ func (c *chaos) query(l *ledger, mustSucceed bool) {
 }
 
 // sustain writes and queries for a few rounds while a fault is active. One time in four, it continues long enough for
-// all members to detect the fault and reassign the affected series to other ingesters.
+// all members to detect the fault and reassign the affected series to other ingesters. Those 12s outlast only the
+// shorter of the two restart timeouts that startCluster chooses from.
 func (c *chaos) sustain(g guarantee) {
 	c.t.Helper()
 	c.exercise(2+c.rng.IntN(6), g)
@@ -633,6 +634,7 @@ func TestClusterFaults(t *testing.T) {
 	// A ledger writes the given number of series, and checks query results against the acknowledged writes.
 	c.ledgers = []*ledger{newLedger(t, 40), newLedger(t, 20)}
 	c.ledgers[1].tenant = "another"
+	// 30 requests fill a block range of two hours, and six days leave room for 2160 before they reach the present.
 	c.ledgers[1].step = 4 * time.Minute
 	c.ledgers[1].start = c.ledgers[1].start.Add(-6 * 24 * time.Hour)
 	c.net = newNetwork(t)

@@ -181,7 +181,8 @@ func TestClusterRulerFailover(t *testing.T) {
 	}
 	killRuler("1")
 	// Once the second Alertmanager has decided about all alerts, it would have sent any duplicates.
-	// It queries its notification log each time it flushes an alert, and there are 2*groups alerts by now.
+	// It queries its notification log at every flush, and flushes each of the 2*groups alerts repeatedly. The counter
+	// does not tell them apart, so 3*groups is a heuristic: one query per alert, plus a margin for repeats.
 	waitFor(t, "the second Alertmanager has checked each alert", func() bool {
 		return metricValue(t, am2, "alertmanager_nflog_queries_total") >= 3*groups
 	})
@@ -213,6 +214,7 @@ func TestClusterRulerFailover(t *testing.T) {
 			require.Equal(t, fmt.Sprintf(`"%d"`, groups), string(v[1]), "%s at %s", selector, v[0])
 		}
 		if strings.Contains(selector, "hot") {
+			// The lookback hides a missing step from the query above, so count the samples in (start, end] too.
 			steps := int(end.Sub(start) / interval)
 			waitFor(t, "the missed steps are caught up", func() bool {
 				total := 0

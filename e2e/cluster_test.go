@@ -142,6 +142,7 @@ func TestClusterScaleUpAndDown(t *testing.T) {
 		require.NoError(t, err)
 		for _, m := range s.Members {
 			if m.Name == "ingester-3" {
+				// Rendezvous hashing gives a standard deviation of 14 slots, so the tolerance is almost six of them.
 				require.InDelta(t, 768, m.SlotsOwned, 80, "with 3 replicas on 4 ingesters, each owns 3/4 of the 1,024 slots")
 				return m.SlotsHeld > 0
 			}
@@ -327,6 +328,8 @@ func TestClusterDataLossAfterDiskLoss(t *testing.T) {
 	require.NoError(t, l.check(querier))
 	// Some samples are now only on the healthy ingester, so every query must read it. The extra matcher matches all
 	// series. It only makes the queries differ, so that the querier may choose different ingesters for each.
+	// The loop takes at least 3.6s, longer than a querier trusts its copy of the registry (propagationDelay, 3s with
+	// --gossip.fast); see State.AllowsMinimalReads.
 	for k := range 12 {
 		got := querier.instant(fmt.Sprintf(`sum(count_over_time(m{also!="%d"}[1h]))`, k), l.at(l.next))
 		require.Equal(t, fmt.Sprintf("%q", fmt.Sprint(len(l.acked)*l.series)), string(got[0].Value[1]))

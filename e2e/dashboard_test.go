@@ -191,6 +191,7 @@ func TestDashboards(t *testing.T) {
 			if gpu.Node == migNode {
 				migWattHours += gpu.Watts / 12
 			}
+			// 0.05 is the model's busyThreshold. A GPU whose job has hung or lost a GPU may spin, but is not busy.
 			if gpu.Utilization >= 0.05 && !gpu.Waiting {
 				busyHours += 1.0 / 12
 			}
@@ -204,6 +205,7 @@ func TestDashboards(t *testing.T) {
 	}
 	capacity := views["capacity"]
 	assert.InDelta(t, 128*110.0/60, capacity.value(t, "GPU-hours", 0), 1e-9)
+	// The tolerances are empirical: the truth is sampled every five minutes, but the dashboards' data every minute.
 	assert.InEpsilon(t, wattHours, capacity.value(t, "Energy", 0), 0.03)
 	assert.InEpsilon(t, busyHours, capacity.value(t, "Busy share", 0)*capacity.value(t, "GPU-hours", 0), 0.05)
 	assert.Equal(t, 1.0, capacity.value(t, "Failed GPUs", 0))

@@ -88,9 +88,9 @@ func TestHADeduplicationInCluster(t *testing.T) {
 }
 
 // failoverDelays lists the metrics that the test compares. Each value is the number of extra samples that deduplication
-// may skip when it switches HA replicas. For a counter, it skips the new replica's samples until they reach the last
-// value returned, to avoid a false reset. A nearly constant gauge may be mistaken for a counter and delayed too. See
-// docs/design/deduplication.md.
+// may skip when it switches HA replicas. To avoid a false counter reset, dedup's switchPoint drops the old replica's
+// last samples if they exceed the new one's first. A gauge that rarely decreases is treated alike, whereas up is
+// constant. The numbers are allowances for this fleet, not limits that switchPoint guarantees.
 var failoverDelays = map[string]int{
 	"up":                                   0,
 	"DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION": 1,
@@ -172,6 +172,7 @@ func testHAFailover(t *testing.T, duration time.Duration, varveAddr string, varv
 			switches, skipped := analyzeFailovers(t, times, a, b)
 			// Deduplication may switch replicas only at a gap or at an hour boundary, which accounts for the +1.
 			require.LessOrEqual(t, switches, gaps+1, "%s: too many failovers: got %v from %v and %v", ls, times, a, b)
+			// A switch aims for a step of up to 4/3 intervals, which can enclose two samples of one replica.
 			require.LessOrEqual(t, skipped, 2+delay, "%s: gap too long: got %v from %v and %v", ls, times, a, b)
 		}
 	}

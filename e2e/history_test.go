@@ -280,6 +280,7 @@ func TestBacklogOfHAPairAfterRule(t *testing.T) {
 		require.Equal(t, http.StatusNoContent, code, text)
 	}
 	queryStored := func(expr string) []resultSeries {
+		// The pair's samples end 135s after start, which may still be in the future.
 		at := strconv.FormatInt(time.Now().Add(5*time.Minute).Unix(), 10)
 		params := url.Values{"query": {expr}, "time": {at}, "dedup": {"false"}}
 		return h.api.get("/api/v1/query", params).result(t)

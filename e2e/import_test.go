@@ -159,7 +159,7 @@ func TestImportHAReplicas(t *testing.T) {
 		mustUnmarshal(t, got[0].Value[1], &text)
 		count, err := strconv.Atoi(text)
 		require.NoError(t, err)
-		// Either replica alone lacks 100 samples. A switch between them can add or drop a few.
+		// Either replica alone lacks 100 samples. A switch between them can add or drop a few; 10 is a loose bound.
 		require.InDelta(t, 24*60, count, 10)
 		return true
 	}
@@ -181,6 +181,7 @@ func TestImportIntoExpiredDay(t *testing.T) {
 	importArgs := func(cluster string, hour int) []string { // Twelve hours of samples.
 		blockDir := blocktest.Write(t, func(app storage.AppenderV2) {
 			for k := range 720 {
+				// The extra second keeps the first sample off midnight, which the query's left-open [1d] would exclude.
 				at := start.Add(time.Duration(hour*60+k)*time.Minute + time.Second).UnixMilli()
 				_, err := app.Append(0, labels.FromStrings("__name__", "util"), 0, at, 5, nil, nil, storage.AppendV2Options{})
 				require.NoError(t, err)

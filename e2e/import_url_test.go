@@ -200,6 +200,8 @@ func TestImportFromURL(t *testing.T) {
 		h.check(t, samples(2*sourceNodes*sourceSteps), false, "--gpu", h.startThanos(t))
 	})
 	t.Run("query API with a limit on samples", func(t *testing.T) {
+		// The import reads this API 15 minutes at a time. That is at least 36 samples of the 12 series that --gpu
+		// selects.
 		source := startGateway(t, h.startPrometheus(t, "prometheus-3", "--query.max-samples=30"))
 		token := filepath.Join(t.TempDir(), "token")
 		require.NoError(t, os.WriteFile(token, []byte("secret\n"), 0o600))

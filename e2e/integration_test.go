@@ -137,7 +137,8 @@ func (l *lifeCycle) writeAndDelete() {
 		front.writeWithRetry(remotewrite.Protocol1, l.writeRequest(hour))
 	}
 	waitFor(l.t, "2h blocks are uploaded", func() bool {
-		// A range is cut an hour or more after its end, so the last hours of the day stay in the head.
+		// A range is cut once samples are an hour or more past its end (see cutHorizon in package ingester), so 22:00
+		// to 24:00 stays in the head. 19:00 is a loose bound: it suffices that some blocks are uploaded.
 		headStart := metricValue(l.t, ingester.server, "varve_ingester_head_min_timestamp_seconds")
 		return headStart >= float64(sampleTime(l.writtenDay, 19*60))/1000 &&
 			metricValue(l.t, ingester.server, "varve_ingester_blocks_pending_upload") == 0
@@ -209,7 +210,8 @@ func (l *lifeCycle) objects(text string) (names []string) {
 func (l *lifeCycle) compact() {
 	// Each resolution has a block for the imported day (old and kept) and one for the written day (two series each of
 	// util and watts). The raw samples of old have expired, which leaves 1. The written day also has a raw block with
-	// both HA replicas, which makes 8.
+	// both HA replicas, which makes 8. Each block has one series table. /samples/ has a file for kept, and one each for
+	// util and watts, whose decimal scales differ. The HA replicas are under /replica_samples/.
 	want := []string{
 		"1h: 2 series", "1h: 4 series", "5m: 2 series", "5m: 4 series", "raw: 1 series", "raw: 4 series", "raw: 8 series",
 		"7 series tables, 3 files of samples, 0 uncompacted files",

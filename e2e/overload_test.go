@@ -87,6 +87,8 @@ func TestOverload(t *testing.T) {
 	require.True(t, wasFull && acceptedBefore >= 0, "memory was never full")
 	require.Positive(t, acceptedWhileFull, "existing series should be accepted")
 	require.Positive(t, totalRejected(churning), "new series should be rejected")
+	// The ingester compares the limit with its Go heap, not with resident memory. The 10% is slack, not a derived
+	// bound.
 	require.Less(t, peak, limit*11/10, "peak memory")
 
 	varve.kill()
@@ -105,6 +107,8 @@ func TestRecoveryFromMemoryPressure(t *testing.T) {
 	o := newOverloader("backfill", remotewrite.Protocol2, time.Now().Add(-72*time.Hour).Truncate(time.Hour), true)
 	o.step = time.Second
 	o.retry = true
+	// 150,000 series at 600 bytes (the ingester's seriesBytes) plus labels exceed the 70% of 128 MiB at which memory is
+	// full. The samples are old so that rejectOverLimit keeps asking for retries, instead of rejecting them for good.
 	for range 150 {
 		waitFor(t, "the request succeeds", func() bool { return o.send(varve) == 204 })
 	}

@@ -280,6 +280,7 @@ func TestRecoveryMoveToS3AndLoseIt(t *testing.T) {
 	a.storage = s3Flags
 	a.server = startVarve(t, t.TempDir(), s3Flags[0], "--read-only")
 	a.await(`"4"`)
+	// Until the takeover, S3 is marked as a backup, and so cannot be the destination of a restore.
 	require.Contains(t, a.mustFail("restore", dir.LocalDir), "select a backup")
 	a.restart(takeOverFlag(t, refusal(t, a.dir, s3Flags...)))
 	complete()
@@ -340,6 +341,8 @@ func TestRecoveryLateSampleForLostDay(t *testing.T) {
 		require.NoError(t, err)
 	}))
 	a.restart()
+	// The rebuild has recorded the lost samples as expired (markExpired in admin/backup), so the compactor's
+	// holdBackLateSamples refuses the merge. The query counts only the four samples in the aggregates.
 	a.waitLog("not compacting day")
 	resp := a.query("sum(count_over_time(m[5d]))", a.first.AddDate(0, 0, 4))
 	require.Contains(t, string(resp.Data), `"4"`, resp.Error)

@@ -91,6 +91,8 @@ func TestRecoverySingleProcessBecomesCluster(t *testing.T) {
 	for _, n := range c.nodes {
 		require.NoError(t, l.check(n))
 	}
+	// b can return even the single process's samples without a, which had to upload them before it let the other
+	// members in; see installation.Guard.Holds.
 	a.kill()
 	require.NoError(t, l.check(c.nodes["b"]))
 

@@ -71,6 +71,8 @@ func TestWriteFaultsAcrossRestart(t *testing.T) {
 		require.NoError(t, err)
 		var meta struct{ MaxTime int64 }
 		mustUnmarshal(t, text, &meta)
+		// A sample may be 10m ahead (--limits.creation-grace-period), and its block ends at most 10m later. Those of
+		// futureSamples are about two hours ahead or more.
 		require.Less(t, meta.MaxTime, time.Now().Add(20*time.Minute).UnixMilli(), "block %s ends in the future", file)
 	}
 }
@@ -299,7 +301,7 @@ func badExemplars(t *testing.T, s *server, now time.Time) func(*testing.T, *serv
 			"exemplars": [{"labels": {"trace_id": "good"}, "value": "1", "timestamp": %d}]
 		}`, now.Unix()+1), s.exemplar(t, "x_total"))
 	}
-	// Deliberately dropped exemplars count as written. Otherwise senders would log errors.
+	// Deliberately dropped exemplars (the distributor's droppedByPolicy) count as written, or senders would log errors.
 	// Replica a sends five, and the orphan and replica b one each.
 	send(t, s, "7", replica("a", append(bad, good)...), orphan, replica("b", good))
 	send(t, s, "1", replica("a", exemplar("too old", now.Add(-5*time.Hour))))
@@ -381,6 +383,9 @@ func tornRecord(t *testing.T, s *server, now time.Time) func(*testing.T, *server
 	}
 }
 
+// truncatedRecord checks that the loss of an acknowledged record is reported. Its WAL ends in a partial record, like
+// that of tornRecord, and Prometheus could not tell them apart. Varve can, because each commit also stores the number
+// of records and their time range in a separate file; see walSummary in ingester/head.
 func truncatedRecord(t *testing.T, s *server, now time.Time) func(*testing.T, *server) {
 	now = now.Add(-time.Hour) // See tornRecord.
 	for i := range 3 {
@@ -424,7 +429,8 @@ func truncateWAL(t *testing.T, dir string) {
 }
 
 // corruptRecords checks that a corrupt samples record loses only its own samples, that a corrupt series record loses
-// nothing, and that queries over the affected range return a warning.
+// nothing, and that queries over the affected range return a warning. Unlike Prometheus, the head resumes replay at the
+// next intact record, and keeps a second copy of the series records; see kindDefinitions in ingester/head.
 func corruptRecords(t *testing.T, s *server, now time.Time) func(*testing.T, *server) {
 	for i := range 4 {
 		at := now.Add(time.Duration(i) * time.Second)

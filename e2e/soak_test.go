@@ -411,7 +411,8 @@ var soakResources = [...]struct {
 	{"- pages", `varve_cache_bytes{cache="pages"}`, 1 << 20, 0, 0},
 	{"- results", `varve_cache_bytes{cache="results"}`, 1 << 20, 0, 0},
 	{"RSS MiB", "process_resident_memory_bytes", 1 << 20, 0, 0},
-	// The second half has nine block cuts, so a leak of one per cut exceeds the slack.
+	// report compares periods that are three apart. In a run of 2h, that is 45 minutes, or nine block cuts, so a leak
+	// of one per cut exceeds the slack.
 	{"goroutines", "go_goroutines", 1, 1, 6},
 	{"open files", "process_open_fds", 1, 1, 6},
 }

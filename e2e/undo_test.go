@@ -126,6 +126,7 @@ func TestRecoveryFromWrongClock(t *testing.T) {
 
 	var id string
 	// The clock jumps to two and then three years ahead. The second jump exceeds the undo window of the first.
+	// The operation must stay undoable, because a jump adds nothing to the compactor's uptime (Options.Uptime).
 	for _, skew := range []string{"17520h", "26280h"} {
 		s = in.start("--retention=1y", "--clock-skew="+skew)
 		s.waitCompactorPass()

@@ -171,6 +171,7 @@ var activityCases = []struct {
 			db.xid("n2", 1, 20, 119)
 			db.run("n3", 0, 1, "b", phases{0: training, 20: resting, 40: training})
 		},
+		// The job's seven other GPUs are blocked from 21 to 110. Job b pauses at the same time, but has no failed GPU.
 		minutes: map[string]float64{"a/blocked/n2": 7 * 90, "b/idle/": 20},
 		alerts:  "GPUNeedsReset:critical=1 GPUWorkloadBlocked:warning=1",
 	},
@@ -180,6 +181,7 @@ var activityCases = []struct {
 			db.run("n1", 0, 3, "a", phases{0: training, 22: resting, 100: training})
 			db.run("n1", 3, 1, "a", phases{0: training, 20: absent, 40: training})
 		},
+		// The peers are blocked from their stop at 22 until they work again at 100.
 		minutes: map[string]float64{"a/blocked/n1": 3 * 78},
 		alerts:  "GPUMissing:critical=1 GPUWorkloadBlocked:warning=1",
 	},
@@ -199,6 +201,7 @@ var activityCases = []struct {
 			db.run("n1", 0, 1, "a", phases{0: training, 5: resting, 60: training})
 			db.run("n1", 1, 1, "a", phases{0: training, 40: absent})
 		},
+		// The first GPU stopped 35 minutes before the failure, which is more than workedBefore (30 minutes).
 		minutes: map[string]float64{"a/idle/": 55},
 		alerts:  "GPUMissing:critical=1",
 	},
@@ -257,6 +260,8 @@ var activityCases = []struct {
 			db.run("n1", 0, 1, "a", phases{0: training, 21: resting, 50: training})
 			db.run("n1", 1, 1, "a", phases{0: training, 20: absent, 22: training})
 		},
+		// The node's other GPU still reports, so this is a failure, not a silence, and blocks from 21 to 49. GPUMissing
+		// would need five minutes.
 		minutes: map[string]float64{"a/blocked/n1": 29},
 		alerts:  "GPUWorkloadBlocked:warning=1",
 	},
@@ -415,6 +420,8 @@ func requireSameOnAnyRulers(t *testing.T, spec *Spec, db memDB, from, to int) {
 			if n == from || n%4 == i {
 				rulers[i] = NewRecorder(spec, Options{Rank: Rank{Index: i, Count: len(rulers)}})
 			}
+			// Follow replaces the tracker if it rewinds to a corrected state. The others' results must not look like
+			// one.
 			tracker := rulers[i].tracker
 			require.NoError(t, rulers[i].Follow(t.Context(), db.query, minute(n)))
 			require.True(t, tracker == rulers[i].tracker, "nothing has been recomputed before minute %d", n)

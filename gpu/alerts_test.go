@@ -168,6 +168,8 @@ func TestInjectedFailures(t *testing.T) {
 			cfg.TimeSlicing = 0
 			cfg.Inject = []fleet.Injection{{Kind: c.kind, Target: c.target, XID: c.xid, Start: start}}
 			end := minute(70)
+			// These two need more time: the simulated memory heats up over two hours, and GPUAllocatedButIdle has "for:
+			// 1h".
 			if c.kind == "memory_hot" || c.kind == "idle" {
 				end = minute(120)
 			}
@@ -312,6 +314,8 @@ func TestMemoryOfAClusterOverheats(t *testing.T) {
 	require.NotEmpty(t, pages)
 	t.Logf("first page after %s, %s before the first GPU and %s before half of them reach 95 °C: %s",
 		pages[0].Start.Sub(start), first.Sub(pages[0].Start), half.Sub(pages[0].Start), o.alerts())
+	// These bounds are goals, not derived from the rules: ten minutes of notice, and pages that scale with the racks
+	// instead of the GPUs.
 	assert.GreaterOrEqual(t, first.Sub(pages[0].Start), 10*time.Minute)
 	assert.LessOrEqual(t, len(pages), 2*17) // There are 17 racks.
 }

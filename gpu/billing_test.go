@@ -104,10 +104,9 @@ const replicaA, replicaB = "ml/llama-3-7d9f8b6c5d-x2k4b", "ml/llama-3-7d9f8b6c5d
 
 // billingCases list the GPU-minutes after minute 10 by "state/team/failed node", so a GPU has 100. Faults usually begin
 // at minute 31. Most follow public reports.
-// Delays explain the uneven numbers. Most faults block a job one step later, and a hang is stalled after spinWindow. An
-// owner that nobody confirms pays for maxUnconfirmed, and a job's description lasts for the lookback.
-// The last three are 10, 5 and 15 minutes. db.run takes the node, the first GPU, the number of GPUs, their
-// owner, and their load from each minute on.
+// Delays explain the uneven numbers. Most faults block a job one step later, and a hang is stalled after spinWindow
+// (10m). An owner that nobody confirms pays for maxUnconfirmed (5m), and a job's description lasts for the lookback
+// (15m). db.run takes the node, the first GPU, the number of GPUs, their owner, and their load from each minute on.
 var billingCases = []struct {
 	name     string
 	setup    func(memDB)
@@ -212,6 +211,7 @@ var billingCases = []struct {
 			db.constant(`slurm_job_info{job="textfile", job_id="7", account="physics"}`, 0, lastMinute, 1)
 			db.interrupt("slurm_job_info", 41, 41)
 		},
+		// The lease is dormant at minute 41, and resumes when Slurm lists the job again; see tracker.expireLeases.
 		minutes: map[string]float64{"busy/physics/": 99, "unknown//": 1},
 		alerts:  "GPUExporterDown:warning=1",
 	},
@@ -341,6 +341,7 @@ var billingCases = []struct {
 			db.scrape(`kube_node_status_allocatable{node="n1", resource="nvidia_com_gpu"}`, 0, lastMinute, 1, switchAt(31, 1, 0))
 			db.constant(`kube_node_status_capacity{node="n2", resource="nvidia_com_gpu"}`, 0, lastMinute, 0)
 		},
+		// n2 is free throughout. n1 is free for 21 minutes, because host.withdraw waits a step after minute 31.
 		minutes: map[string]float64{"free//": 121, "unavailable//": 79},
 	},
 	{
@@ -582,12 +583,14 @@ var billingCases = []struct {
 			db.run("n1", 0, 1, "ml/a", phases{0: {utilization: 100, power: 97}})
 			db.run("n1", 1, 1, "", phases{0: {power: 36}})
 		},
+		// The empty GPU draws 36 W, so maxSpinPower is 144 W. A limit of 2.5 times the idle power would miss 97 W.
 		minutes: map[string]float64{"stalled/ml/": 100, "free//": 100},
 		alerts:  "GPUWorkloadStalled:warning=1",
 	},
 	{
 		name: "steady work on a model that is never empty",
 		setup: func(db memDB) {
+			// Only the power tells this from a hang: it exceeds assumedSpinPower, which is 35% of 700 W.
 			db.run("n1", 0, 1, "ml/a", phases{0: {utilization: 100, memory: 1, power: 520}})
 		},
 		minutes: map[string]float64{"busy/ml/": 100},
@@ -598,6 +601,8 @@ var billingCases = []struct {
 			db.run("n1", 0, 1, "ml/a", cycles(12, phases{0: hanging, 10: resting}))
 		},
 		// The job rests at minute 11, and for two minutes in each of the next eight cycles.
+		// The first hang spans nine minutes, one short of spinWindow. device.updateSuspicion cuts out the pauses, so
+		// the job is busy at minute 12, and stalled whenever it hangs from minute 13 on.
 		minutes: map[string]float64{"busy/ml/": 1, "idle/ml/": 17, "stalled/ml/": 82},
 		alerts:  "GPUWorkloadStalled:warning=1",
 	},

@@ -59,6 +59,7 @@ func runScenarios(t *testing.T, scenarios []scenario) {
 				assert.Contains(t, fmt.Sprint(d.Problems, d.Alerts), c.doctor)
 			}
 			if c.onRulers || !testing.Short() {
+				// Minutes 28 to 44 surround minute 31, at which most faults begin.
 				requireSameOnAnyRulers(t, spec, db, 28, 44)
 			}
 		})
@@ -153,6 +154,7 @@ func TestStatedFaults(t *testing.T) {
 				db.run("n1", 0, 1, "ml/a", phases{0: training, 33: resting, 81: training})
 				db.condition("n1", "NTPProblem", "true", 31, lastMinute)
 			},
+			// NTPProblem is a node_warning in sources/kubernetes.yml, which blocks no idle GPU; see spreadIncidents.
 			minutes: map[string]float64{"busy/ml/": 52, "idle/ml/": 48},
 		},
 		{
@@ -295,6 +297,7 @@ func TestStatedFaults(t *testing.T) {
 				db.taint("n1", "example.com/project", 11, lastMinute)
 				db.kubePod("n1", "ml/a", 1, 36, 45)
 			},
+			// The pod starts over 15 minutes after the taint, which ends the outage; see schedulesDespiteClosure.
 			minutes: map[string]float64{"unavailable//": 25, "idle/ml/": 10, "free//": 65},
 			outages: []string{"n1 11-36 unexplained: taint example.com/project"},
 		},
@@ -305,6 +308,7 @@ func TestStatedFaults(t *testing.T) {
 				db.condition("n1", "NTPProblem", "true", 0, lastMinute)
 				db.taint("n1", "maintenance", 81, 90)
 			},
+			// The node has run with the condition for longer than failureMemory (1h), so causesOf rules it out.
 			minutes: map[string]float64{"unavailable//": 10, "free//": 90},
 			outages: []string{"n1 81-91 maintenance: NTPProblem, taint maintenance"},
 		},
@@ -327,6 +331,8 @@ func TestStatedFaults(t *testing.T) {
 				db.taint("n1", "broken", 15, 90)
 				db.interrupt("kube_", 21, 40)
 			},
+			// The taint lasts 76 minutes. The scheduler is last heard at minute 20, and indexFacts keeps its facts for
+			// lookback (15m). So the GPU counts as free from 36 to 40, but updateOutage keeps the outage open.
 			minutes:  map[string]float64{"free//": 29, "unavailable//n1": 71},
 			failures: 1, outages: []string{"n1 15-91 failure: KernelDeadlock"},
 		},
@@ -389,6 +395,8 @@ func TestThresholdsFollowTheAlerts(t *testing.T) {
 
 func TestKindsOfReasons(t *testing.T) {
 	t.Parallel()
+	// The patterns under node_fault and node_maintenance in sources/slurm.yml and sources/kubernetes.yml decide. A
+	// reason that matches both is maintenance, and one that matches neither explains nothing.
 	cases := []struct{ reason, status, want string }{ // A reason with a status is a condition.
 		{"GPU fell off the bus, needs reboot", "", OutageFailure},
 		{"bad DIMM, replacement scheduled", "", OutageFailure},

@@ -71,6 +71,8 @@ var fleetCases = []struct {
 			DCGM_FI_DEV_GPU_UTIL{OP,UUID="GPU-02",exported_namespace="slurm",exported_pod="worker-0"} 0
 			DCGM_FI_DEV_GPU_UTIL{OP,UUID="GPU-03",exported_namespace="slurm",exported_pod="worker-1"} 0
 			slurm_job_info{job_id="4711",account="physics",user="ada"} 1`,
+		// A pod that runs a Slurm job is no owner. Nor is worker-1, because tracker.observeClaim notes such pods by
+		// their name without the suffix. GPU-02 and GPU-03 are thus free, not idle.
 		ledger: map[string]float64{"busy/physics/4711": 600, "free//": 1200},
 		holds:  []string{"sum(varve:gpu_allocated) == 1"},
 	},
@@ -236,6 +238,7 @@ var fleetCases = []struct {
 		ledger: map[string]float64{"busy//a": 300, "unknown//": 300},
 	},
 	{
+		// Without a serial number, a model or a partition profile, these series show no GPU; see row.showsGPU.
 		name: "an application uses a metric name of AMD's",
 		page: `
 			DCGM_FI_DEV_GPU_UTIL{UUID="GPU-01"} 90
@@ -281,6 +284,7 @@ var fleetCases = []struct {
 			DCGM_FI_DEV_FB_USED{A30,GPU_I_ID="3",namespace="ml",pod="server-d6bc4f55-72xbz"} 3000
 			DCGM_FI_DEV_GPU_TEMP{A30,GPU_I_ID="4"} 40
 			DCGM_FI_DEV_FB_USED{A30,GPU_I_ID="4"} 12`,
+		// The A30 has no utilization at all, so divide books even its three unheld slices as unknown instead of free.
 		ledger: map[string]float64{"busy//": 600, "unknown/ml/server": 150, "unknown//": 450},
 	},
 	// NVIDIA/dcgm-exporter#512.
@@ -363,6 +367,8 @@ var fleetCases = []struct {
 			DCGM_FI_DEV_GPU_TEMP{H100,GPU_I_ID="7"} 40
 			DCGM_FI_PROF_GR_ENGINE_ACTIVE{H100,GPU_I_ID="7"} 0
 			ceems_compute_unit_gpu_index_flag{gpuuuid="GPU-01",manager="slurm",uuid="4712"} 1`,
+		// Job 4710 has the value 0, and holds nothing. CEEMS does not say which partition job 4712 holds, so GPU-01
+		// cannot be divided; see device.shareOf.
 		ledger: map[string]float64{"busy/physics/4711": 600, "unknown//": 600},
 	},
 	{
@@ -464,6 +470,8 @@ var fleetStories = []struct {
 		spans:  map[string]string{`varve:gpu_info{node="n1"}`: "0-21"},
 	},
 	{
+		// Ownership is unknown until the exporter first names a workload, at minute 10. Three GPUs are then missing
+		// until minute 40. GPUMissing fires once, because it combines the missing GPUs of a node.
 		name: "the exporter omits the GPUs without a DRA claim",
 		setup: func(db memDB) {
 			for i := range 4 {
@@ -493,6 +501,8 @@ var fleetStories = []struct {
 		},
 	},
 	{
+		// n1 reports at minute 0 and n2 at 2, which could be a move. n1's sample at 4 proves that there are two GPUs
+		// (device.hasTwin), and the next step separates them.
 		name: "GPUs of two nodes have one serial number, and are scraped in turn",
 		setup: func(db memDB) {
 			db.scrape(`gpu_gfx_activity{serial_number="123",hostname="n1",gpu_id="0"}`, 0, 60, 4, func(int) float64 { return 0 })
@@ -526,6 +536,8 @@ var fleetStories = []struct {
 		ledger: map[string]float64{"free//": 1200, "unknown//": 1200},
 	},
 	{
+		// None of the five may count twice. GPU-1, GPU-3 and the GPU of n2 have two exporters each, that of n4 gets a
+		// new address at minute 31, and GPU-5 changes its index and back.
 		name: "GPUs have two exporters, a new address, or another index for a while",
 		setup: func(db memDB) {
 			for i, name := range []string{"mon-x7k2p", "mon-bcdfg"} {

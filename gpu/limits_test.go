@@ -70,6 +70,7 @@ func TestGPUsAreJudgedByTheirOwnLimits(t *testing.T) {
 		{
 			name: "node has a lower power limit than the others",
 			setup: func(db memDB) {
+				// GPUNodeSlow excuses a node only from 97% of the highest limit of its GPU model, here 700 W.
 				mixedJob(db, 399)
 				db.reading("POWER_MGMT_LIMIT", "n1", 0, 0, 400)
 				db.reading("POWER_MGMT_LIMIT", "n2", 0, 0, 700)
@@ -156,6 +157,9 @@ func TestPeersNeedEvidence(t *testing.T) {
 			minutes: independent, failures: 1, alerts: needsReset,
 		},
 		{
+			// The first GPU last worked 11 minutes before the failure, which is within workedBefore. It learns of the
+			// failure one step later (see activity.go), so it is idle from 51 to 61, and blocked from 62 to 110. The
+			// second GPU adds 10 idle minutes.
 			name: "one job", setup: twoPods(`kube_pod_owner{%s, owner_kind="Job", owner_name="j"}`),
 			minutes:  map[string]float64{"busy/ml/": 80, "idle/ml/": 21, "blocked/ml/n2": 49, "unhealthy/ml/": 50},
 			failures: 1, alerts: needsReset + " GPUWorkloadBlocked:warning=1",

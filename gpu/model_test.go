@@ -242,6 +242,8 @@ func TestOverrideExample(t *testing.T) {
 
 	o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(70))
 	assert.Equal(t, "GPUAllocatedButIdle:info=1", o.alerts())
+	// The examples turn off that alert, which takes an hour to fire. They set limits of 80 °C for GPU a and 90 °C for
+	// the memory of b. That leaves 2 and 4 °C of headroom, and the alerts fire at 3 and 5 °C or less.
 	o = replayModel(t, modelSpec(t, DefaultConfig(), examples...), db, minute(0), minute(70))
 	assert.Equal(t, "GPUMemoryTemperatureHigh:warning=1 GPUTemperatureHigh:warning=1", o.alerts())
 	assert.Equal(t, map[string]float64{"n2/3/b/acme": 250},

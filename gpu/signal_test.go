@@ -99,6 +99,8 @@ func TestWorkloadSignals(t *testing.T) {
 	o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(end))
 	// For chat, 210 is 100 tokens a second for each of two engines, one of them scraped twice, and 10 for chatB. Its time
 	// to the first token is weighted: (90*1 + 10*11) / 100. The loss of job 41 is the mean of its ranks.
+	// The cache ratio is the maximum over the replicas, and the waiting requests are their sum. The request time omits
+	// the NaN of chatB.
 	assert.InDeltaMapValues(t, map[string]float64{
 		"varve:workload_tokens_per_second/chat":   210,
 		"varve:workload_first_token_seconds/chat": 2,
@@ -245,6 +247,7 @@ func TestPorts(t *testing.T) {
 		{
 			name: "a reboot that swaps names",
 			setup: func(db memDB) {
+				// All changes fall within bootGrace (10m) of the boot, during which ports are ignored.
 				db.reboot(15)
 				db.port(state, "a", stairs(4, 15, 1))
 				db.port(state, "b", stairs(1, 15, 2, 18, 4))

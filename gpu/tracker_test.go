@@ -69,6 +69,10 @@ type inventoryCase struct {
 // An XID is an error code of NVIDIA's driver; see xid.go. 48, 119, 120 and 136 keep a GPU unhealthy until it is reset,
 // and of these only 136 is a warning. 79 means that the GPU has fallen off the bus. 31, 43 and 45 leave it healthy. An
 // XID that a GPU has in its first sample may be months old, and counts only if the readings are frozen or absent.
+//
+// GPUMissing needs another GPU of the node to report. Otherwise the node is silent, and GPUNodeSilent fires only after
+// 15 minutes, so shorter absences raise no alert. It is critical if a scheduler lists the node. A second db.working for
+// a GPU is a reset, which ends an XID fault: with one from minute 32, the GPU is unhealthy up to minute 31.
 var inventoryCases = []inventoryCase{
 	{
 		name: "missing until it returns",
@@ -122,6 +126,7 @@ var inventoryCases = []inventoryCase{
 			db.working(gpuA, 0, 9)
 			db.working(gpuB, 0, 60)
 		},
+		// The last sample is at minute 9, and the expiry is 45 minutes.
 		listed:    "0-54",
 		unhealthy: "10-54",
 		alerts:    "GPUMissing:critical=1",
@@ -144,9 +149,11 @@ var inventoryCases = []inventoryCase{
 			db.working(`UUID="new", Hostname="n1", gpu="0"`, 22, 60)
 			db.dropStaleMarkers()
 		},
+		// Without stale markers, it counts as reporting for minSilence. prune removes it as soon as it is missing.
 		listed: "0-24",
 	},
 	{
+		// Only a GPU that arrives after the last sample of a missing one replaces it; see device.replaces.
 		name: "not replaced by a neighbor that moves up",
 		setup: func(db memDB) {
 			db.working(gpuA, 0, 19)
@@ -182,6 +189,7 @@ var inventoryCases = []inventoryCase{
 		unhealthy: "10-14",
 	},
 	{
+		// GPUClusterSilent needs at least two silent nodes, and cluster b has only one.
 		name: "silent cluster beside one without a cluster label",
 		setup: func(db memDB) {
 			db.working(gpuA+`, cluster="b"`, 0, 19)
@@ -400,6 +408,7 @@ var inventoryCases = []inventoryCase{
 		alerts:    "GPUTelemetryFrozen:warning=1",
 	},
 	{
+		// Without an energy counter, a constant integer is no sign of frozen readings; see device.frozen.
 		name: "idle at whole watts",
 		setup: func(db memDB) {
 			db.constant("DCGM_FI_DEV_POWER_USAGE{"+gpuA+"}", 0, 60, 60)

@@ -67,6 +67,8 @@ func TestInactiveSeriesDoNotCountTowardLimit(t *testing.T) {
 			require.Zero(t, ti.appendLimited(new(batch).staleGPUs("2", 0, 20, -second)), "series stay active")
 		},
 		"without staleness markers": func(ti *testIngester) {
+			// Only 10 new series fit beside the 20 old ones, until a sample is more than seriesIdleTimeout newer than
+			// theirs (see idleCutoff). Advancing the clock only expires the cached count of idle series.
 			require.Equal(t, 10, ti.appendLimited(new(batch).gpus("2", 0, 20, second)))
 			require.Zero(t, ti.appendLimited(new(batch).gpus("2", 0, 10, seriesIdleTimeout)))
 			b := new(batch).gpus("2", 10, 20, seriesIdleTimeout)
@@ -165,6 +167,7 @@ func TestIdleSeriesEvictedUnderChurn(t *testing.T) {
 	b := new(batch).gpus("new", 0, limit, time.Duration(rounds-1)*interval)
 	require.Equal(t, limit, ti.appendLimited(b), "the limit still applies to active series")
 
+	// These series are evicted and the limit is reached, but rejectUnlessResent finds their samples in the blocks.
 	last := scrape(rounds - 2)
 	require.Zero(t, ti.appendLimited(last), "resend")
 	last.Samples[0].V++

@@ -46,6 +46,7 @@ func TestAppendAfterFutureSample(t *testing.T) {
 				require.Len(t, ti.readSeries("a", "x"), want)
 				require.Len(t, ti.readSeries("a", "y"), want-1)
 			}
+			// windowFor caps the newest timestamp at the clock, so the window starts at 1h now, and at 28h below.
 			res := ti.append("a", new(batch).floats(x, sampleAt(-2*time.Hour, 2)))
 			if name == "immediately" || name == "after a restart" {
 				require.Equal(t, map[series.Reason]int{series.ReasonTooOld: 1}, countByReason(&res.Rejected))
@@ -114,6 +115,7 @@ func TestCompactionAfterFutureSample(t *testing.T) {
 		ti.runMaintenance(t.Context())
 		ti.waitForWork("a")
 	}
+	// After 2h, hasStrandedSamples has the head cut. The last 60 samples are not due yet.
 	require.EqualValues(t, 120+1, ti.samplesInBucket(), "the first two hours, and the future sample")
 }
 

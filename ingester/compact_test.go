@@ -27,6 +27,7 @@ func TestBlockWidth(t *testing.T) {
 	}{
 		{name: "historical", from: 10 * dayMillis, inHead: 100, want: dayMillis},
 		{name: "historical, middle of a day", from: 10*dayMillis + 13*hour, inHead: 100, want: dayMillis},
+		// A day is historical once it has been over for more than 24h. Day 98 ended 29h ago, and day 99 only 5h ago.
 		{name: "newest historical day", from: 98*dayMillis + 23*hour, inHead: 100, want: dayMillis},
 		{name: "yesterday", from: 99 * dayMillis, inHead: 100, want: 2 * hour},
 		{name: "today", from: 100 * dayMillis, inHead: 100, want: 2 * hour},
@@ -59,6 +60,7 @@ func TestCompactionKeepsUpWithBackfill(t *testing.T) {
 		b.floats(x, samples...)
 		ti.appendWithRetry("a", b)
 		sent += len(samples)
+		// Throttling begins only once the head is too wide, so the head can exceed the limit by one request of an hour.
 		require.LessOrEqual(t, headWidth(), maxHeadBlockRanges*dayMillis+time.Hour.Milliseconds(), "hour %d", h)
 		if h%200 == 0 {
 			require.Len(t, ti.readSeries("a", "x"), sent, "hour %d", h)
@@ -205,14 +207,16 @@ func TestCutDelay(t *testing.T) {
 	a := StaggeredCutDelay("ingester-1", 2*time.Hour)
 	b := StaggeredCutDelay("ingester-2", 2*time.Hour)
 	require.NotEqual(t, a, b)
+	// The delay is less than a sixth of the block duration.
 	require.Less(t, max(a, b), 20*time.Minute)
 }
 
 func TestWhenCheckpointsAreDue(t *testing.T) {
 	t.Parallel()
 	const bufferSize = 100 * lateSampleBytes
-	// A chunk range is 15 minutes, and counts as ended about two minutes later. dense returns enough samples to be
-	// worth a chunk file, followed by one at last.
+	// A chunk range is 15 minutes, and counts as ended an eighth of that later, at 16m52.5s; see closedBefore. dense
+	// returns enough samples to be worth a chunk file (bufferSize/32 bytes; see checkpointDue), followed by one at
+	// last.
 	dense := func(last time.Duration) []series.Sample {
 		return append(samplesFrom(time.Second, time.Second, 200), sampleAt(last, 1))
 	}

@@ -140,6 +140,8 @@ func TestCorruptSeriesRecord(t *testing.T) {
 }
 
 // A flipped byte anywhere in the WAL or a checkpoint loses at most one request, and is reported.
+// Replay resumes at the next intact record, and checkpoints and series records are stored twice. The test flips a few
+// random bytes, not every one.
 func TestFlippedBytes(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, nil)
@@ -252,6 +254,7 @@ func TestHeadWithoutCheckpointIsQuarantined(t *testing.T) {
 			for _, file := range ti.headFiles("*.checkpoint*") {
 				require.NoError(t, c.damage(filepath.Join(dir, file)))
 			}
+			// OnDataLoss fails at first. The head must then stay in place, or a restart would find no loss to report.
 			ti.lossErr = errors.New("bucket is down")
 			ti.start()
 			require.NoDirExists(t, filepath.Join(dir, quarantineDir), "the loss has not been reported")

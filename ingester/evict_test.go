@@ -241,6 +241,7 @@ func TestQueryOutlivesItsData(t *testing.T) {
 
 	// Take the data away from under the query: evict it, upload the blocks, and delete them once they are visible.
 	require.NoError(t, ti.head("a").evictInactive(t.Context()))
+	// Of the five series of writeEveryKind, "stale" and "only_late" have been idle for over seriesIdleTimeout (5m).
 	require.EqualValues(t, 3, ti.headSeries())
 	ti.runMaintenance(t.Context())
 	ti.clock.advance(ti.cfg.VisibleAfter)

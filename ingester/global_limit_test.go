@@ -193,7 +193,8 @@ func TestGlobalLimitAcrossResizes(t *testing.T) {
 			all := replaced + active // 5,200, which leaves room for an uneven spread.
 			rejected, msg := f.write(31, pods(all, all+more)...)
 			accepted := more - rejected
-			// Series that had stopped before their slots moved are counted by no ingester.
+			// The first 240 series had no sample after the resize, so no ingester counts those whose slots moved. Each
+			// ingester also enforces only its own share of the limit. The 10% is a loose allowance for both.
 			require.InEpsilon(t, limit, all+accepted, 0.1)
 			require.Contains(t, msg, "series limit of 6000 exceeded (cluster-wide")
 			require.Contains(t, msg, `m{pod="pod-`)

@@ -125,6 +125,7 @@ func TestBacklogOfSevenDays(t *testing.T) {
 
 	// Resends are recognized, wherever the original is by now.
 	for _, from := range []time.Duration{present - 7*day, present - 3*day, 0, present - time.Hour} {
+		// Each hour starts with the values 0 and 1, so the first sample is a resend, and 99 is a conflict.
 		res := ti.append("a", new(batch).floats(x, sampleAt(from, 0), sampleAt(from+time.Minute, 99)))
 		require.Equal(t, 1, res.Samples)
 		require.Equal(t, map[series.Reason]int{series.ReasonConflict: 1}, countByReason(&res.Rejected))
@@ -166,6 +167,7 @@ func TestBacklogBackpressure(t *testing.T) {
 
 	resume()
 	ti.appendWithRetry("a", mixed)
+	// The first sample, the backlog of 1000, and the two samples of mixed that are not resends.
 	require.Len(t, ti.readSeries("a", "x"), 1003)
 }
 
@@ -270,7 +272,8 @@ func TestTooOldSamplesAreReported(t *testing.T) {
 	require.Zero(t, ti.TooOld("a"))
 
 	// The older sample of each series is rejected: that of x by retention, and that of kept, to which the first rule
-	// applies, by the out-of-order window of 7 days.
+	// applies, by the out-of-order window of 7 days. Retention counts from the end of a sample's day (see expiredBy),
+	// so "raw 2d" still admits the sample of x that is two days old.
 	res := ti.append("a", new(batch).
 		floats(metric("x", "job", "brief"), sampleAt(present-4*day, 1), sampleAt(present-2*day, 1)).
 		floats(metric("kept", "job", "brief"), sampleAt(present-8*day, 1), sampleAt(present-4*day, 1)))
@@ -286,7 +289,7 @@ func TestTooOldSamplesAreReported(t *testing.T) {
 	ti.restart()
 	require.Equal(t, want, ti.TooOld("a"))
 	require.Zero(t, ti.TooOld("other"))
-	ti.clock.advance(8 * day)
+	ti.clock.advance(8 * day) // Past tooOldExpiry, a week.
 	require.Zero(t, ti.TooOld("a"))
 }
 

@@ -55,6 +55,7 @@ func TestFullMemoryHasAReserveForOtherTenants(t *testing.T) {
 		require.Equal(t, n, flood(tenant, "", n))
 	}
 	ti.setHeap(limit, limit)
+	// The share is the size-weighted mean, about 1,700 series (tenantsOverShare), so only a is over it.
 	require.Zero(t, flood("a", "more", 1000))
 
 	// Tenant b gets half of the reserve, for series whose labels make them four times as large. The next tenant gets
@@ -259,6 +260,8 @@ func TestFullMemoryRecovers(t *testing.T) {
 				}
 				for ti.checkMemory(); ti.memFull.Load(); ti.checkMemory() {
 					require.False(t, ti.memoryTimeoutExpired(ti.memFullSince.Load()), "memory stays full")
+					// A rejection after blockedAfter without progress marks the head as stalled. The eviction may then
+					// empty it, although its series are not idle; see progress.shouldEmpty.
 					ti.clock.advance(blockedAfter)
 					ti.append(tenantOf(g), b)
 					ti.runEviction(t.Context())
@@ -334,7 +337,9 @@ func TestSenderThatFallsBehind(t *testing.T) {
 		wantShed    bool   // The excess series gets a retryable error.
 		wantEmptied []bool // Whether the eviction of each round empties the head.
 	}{
-		// In the second round, the live sender has fallen further behind; see progress.shouldEmpty.
+		// The second round is memoryFullTimeout later, but its sample only a second. Emptying the head again would not
+		// let a live sender catch up (progress.shouldEmpty). More than a day behind, it is a backfill (isHistorical),
+		// whose rejections also stay retryable after the timeout.
 		{name: "live sender", wantEmptied: []bool{true, false}},
 		{name: "backfill", from: -100 * time.Hour, wantShed: true, wantEmptied: []bool{true, true}},
 	} {

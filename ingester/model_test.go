@@ -317,7 +317,7 @@ func (h *history) writeDenseRun() {
 // reachLimit offers more new series than there is room for. Idle series must not count, and active ones must continue.
 func (h *history) reachLimit() {
 	const room = 2
-	now := h.now.Add(20 * minute) // All series are idle now.
+	now := h.now.Add(20 * minute) // This exceeds seriesIdleTimeout, so all series are idle now.
 	var active, mixed request
 	for range room + 3 {
 		s := h.addSeries("__name__", "extra", "pod", fmt.Sprint(len(h.series)))
@@ -796,6 +796,7 @@ func (h *history) judgeWrites(writes []*write, overLimit int) {
 		if len(rivals) > 0 && !agrees {
 			h.t.Fatalf("two values were acknowledged: %s and %s", w, rivals)
 		}
+		// rivals[0] ended first. If it precedes w, then w is a resend, whose start timestamp must not be stored.
 		if len(rivals) == 0 || !rivals[0].precedes(w) {
 			w.series.acked[w.t] = append(rivals, w)
 		}

@@ -49,6 +49,7 @@ func TestDataLossIsReported(t *testing.T) {
 			corrupt: func(t *testing.T, dir string) {
 				content, err := os.ReadFile(segment(dir))
 				require.NoError(t, err)
+				// Append the 7-byte header of a record and 3 bytes of its data. Nothing that was committed is missing.
 				require.NoError(t, os.WriteFile(segment(dir), append(content, content[:10]...), 0o666))
 			},
 			reported: false,
@@ -97,6 +98,7 @@ func TestDataLossIsReported(t *testing.T) {
 		{
 			name: "corrupt block that was not uploaded",
 			corrupt: func(t *testing.T, dir string) {
+				// An empty directory whose name is a ULID passes for a block that cannot be opened.
 				require.NoError(t, os.Mkdir(filepath.Join(dir, "01HZZZZZZZZZZZZZZZZZZZZZZZ"), 0o777))
 			},
 			reported: true,
@@ -190,6 +192,7 @@ func TestDataLossIsReportedBeforeRepair(t *testing.T) {
 			undo()
 			ti.runMaintenance(t.Context())
 			require.Positive(t, ti.lossReports.Load())
+			// The damaged record held the sample of x0. Unlike Prometheus, replay keeps the records that follow it.
 			require.Len(t, ti.read("a", byName("x1")), 1)
 			if ti.head("a").writeErr() != nil {
 				require.NoError(t, ti.head("a").checkpoint(t.Context())) // Instead of waiting for retryBackoff.

@@ -184,6 +184,8 @@ func TestRestartWithDamagedFiles(t *testing.T) {
 		pattern string
 		lossy   bool
 	}{
+		// The checkpoint is stored twice. The committed file only summarizes the WAL (walSummary in package head), and
+		// the series log repeats the WAL's series definitions. Samples in the WAL and in chunk files have no copy.
 		{pattern: "*.checkpoint"},
 		{pattern: "*.checkpoint-copy"},
 		{pattern: "*.committed"},

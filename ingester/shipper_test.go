@@ -73,6 +73,7 @@ func TestFlushUploadsAlignedBlocks(t *testing.T) {
 
 	width := ti.cfg.BlockDuration.Milliseconds()
 	written := ti.manifests()
+	// The samples from -3h to just before 2h fall into the blocks that start at -4h, -2h and 0.
 	require.Len(t, written, 3, "the late sample shares a block with the others")
 	for _, m := range written {
 		require.Equal(t, m.From/width*width, m.From)

@@ -86,6 +86,7 @@ func TestBackfillExpiredSeries(t *testing.T) {
 	l := newLifecycle(t, aggregatesForever)
 	l.upload(0, 12*hour, minute, 0, "x", "node", "a", "prometheus_replica", "1")
 	l.compactAll()
+	// The compactor's holdBackLateSamples keeps these uploads out of the day, however often it runs.
 	l.upload(6*hour, 24*hour, minute, 0, "x", "node", "a", "prometheus_replica", "2")
 	l.upload(0, 24*hour, minute, 0, "x", "node", "b")
 	for range 2 {
@@ -110,6 +111,7 @@ func TestBackfillBesideExpiredSeries(t *testing.T) {
 	l.upload(0, 12*hour, minute, 7, "x", "cluster", "b")
 	l.setRetention(400, l.rules...)
 	l.requireSum(`count_over_time(x{cluster="b"}[2d])`, 720)
+	// Cluster a has only aggregates, so this query reads those, and they lack cluster b so far.
 	l.requireSum("count_over_time(x[2d])", 2880)
 	require.Contains(t, fmt.Sprint(l.queryAt(48*hour, "count_over_time(x[2d])").Warnings), "predates a backfill")
 	l.compactAll()

@@ -84,6 +84,7 @@ func appendRandom(app storage.AppenderV2, metric string, params ...string) {
 }
 
 // oneMetricBytes is enough memory to query one metric of appendRandom from a remote ingester, but not two.
+// A metric takes about 108 kB: 100 series of 120 samples of nine bytes.
 const oneMetricBytes = 170_000
 
 // All selectors of a query share one budget of fetched bytes. Exceeding it is the query's fault, so it never yields a

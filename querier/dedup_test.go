@@ -69,7 +69,8 @@ func TestDedup(t *testing.T) {
 	require.Equal(t, map[string]string{`{gpu="1"}`: "1"},
 		s.Vector(`count by (gpu, prometheus_replicas) (energy{gpu="1"})`, end))
 
-	// Expect as many samples as from one healthy Prometheus (59*4), plus at most one per switch between HA replicas.
+	// b has no gap, so it can serve the whole hour, with 59*4 samples. The bounds here and below also leave room for
+	// switches between HA replicas, each of which may add or drop a sample.
 	got := s.Vector("count_over_time(energy[59m])", end)
 	require.Len(t, got, 3)
 	for ls, n := range got {
@@ -80,6 +81,7 @@ func TestDedup(t *testing.T) {
 		require.Equal(t, "0", n)
 	}
 	for _, n := range s.Vector("round(increase(energy[50m]))", end) {
+		// 50 minutes at 2 per second.
 		require.Equal(t, "6000", n)
 	}
 	for _, n := range s.Vector("count_over_time(energy[10m])", base+50*minute) {

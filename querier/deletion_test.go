@@ -157,6 +157,8 @@ func TestDeletionOfAggregates(t *testing.T) {
 	l.admin("delete_series", 400, append(partial, "h")...)
 	l.admin("delete_series", 204, append(partial, `x{team="b"}`)...) // it still has raw samples
 
+	// This counts as a whole day, although it includes the next midnight: a sample at midnight is aggregated on its
+	// own.
 	day := []string{"start", rfc3339(24 * hour), "end", rfc3339(48 * hour), "match[]", `x{team="a"}`}
 	l.requirePreview(1, 24*hour, 48*hour, day...)
 	l.admin("delete_series", 204, day...)
@@ -212,7 +214,7 @@ func TestCancelDeletion(t *testing.T) {
 	l.admin("clean_tombstones", 204)
 	requireIrreversible(id, "purging")
 
-	// Two compactions advance the clock past the undo window.
+	// Each compactAll advances the clock by 11 days, so two of them pass the undo window of 12.
 	id = deleteBoth()
 	l.compactAll()
 	l.compactAll()

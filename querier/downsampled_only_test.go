@@ -156,7 +156,8 @@ func TestDownsampledOnlyInstantSelector(t *testing.T) {
 		s.queryAt(at, "sum(x)").requireValue(t, want, "no longer available")
 		s.queryAt(at, "sum(avg_over_time(x[1m]))").requireValue(t, want, "no longer available")
 	}
-	// Of the two enclosing days, the series is below 2 for 603 minutes.
+	// Value distributions are daily, so the range (24h1m, 48h1m] is widened to (24h, 72h]. In that, x is below 2 for
+	// the 603 minutes up to the handover.
 	// The sum is scaled back to the one day that the query asks for, which gives 301.5.
 	s.queryAt(48*hour+minute, "floor(sum(sum_over_time((x < bool (2))[1d:1m])))").requireValue(t, "301", "widened")
 }

@@ -226,7 +226,8 @@ func TestDownsampledMatchesReference(t *testing.T) {
 		if round.compactMonth {
 			s.compactMonth()
 		}
-		// The clock stands ten days after midnight, so "raw 8d" expires the start of the data, but not its third day.
+		// The clock stands ten days after midnight. Retention counts from the end of a day, so "raw 8d" expires the
+		// first two days, but not the third.
 		s.setRetention(10, rule)
 		total, exact := 0, 0
 		for _, step := range []time.Duration{
@@ -260,6 +261,8 @@ func TestDownsampledMatchesReference(t *testing.T) {
 				}
 			}
 		}
+		// Many of the random ranges are unaligned, and need raw samples. The 25% is not derived: it only guards against
+		// passing without reading aggregates.
 		if exact < total/4 {
 			t.Errorf("%s: got %d of %d queries exact from downsampled blocks, want at least 25%%", rule, exact, total)
 		}
@@ -349,7 +352,9 @@ func TestValueDistributions(t *testing.T) {
 		t.Fatal(err)
 	}
 	ctx := tenant.NewContext(t.Context(), testTenant)
-	// The tolerances are relative. Distributions may round values, and only estimate steps shorter than a minute.
+	// The tolerances are relative. Only GPU 2 has enough distinct values to be rounded (see roundDecimal in package
+	// downsample), which moves a quantile near 600 by up to 0.5, or 0.00083. Rounding does not affect these thresholds,
+	// but steps shorter than a minute are estimated. The tolerances for that are empirical.
 	for text, tolerance := range map[string]float64{
 		"sum_over_time((load < bool 20)[3d:15s])":                0.005,
 		"sum by (gpu) (sum_over_time((load > bool 80)[1d:15s]))": 0.005,

@@ -204,10 +204,12 @@ func TestThresholdsMatchReference(t *testing.T) {
 					query = fmt.Sprintf(form, op, threshold, "100h")
 					start = days*day - rng.Int64N(hour*20)
 				}
+				// From 0, there is a step per day. From an unaligned start, the step is so long that there is only one.
 				want, got := h.both(query, start, days*day+day, day*int64(1+start/day))
 				require.Empty(t, diffFlat(want, got), "%s: %s from %d", rule, query, start)
 			}
 		}
+		// A loose bound, to show that distributions were read. The counter accumulates over the rules.
 		require.Greater(t, scanCount(t, h.Registry, "downsampled"), 20.)
 	}
 }
@@ -221,6 +223,8 @@ func TestLongUnalignedThresholdGraph(t *testing.T) {
 	})
 	h.setRetention(50, downsampledOnly)
 	for _, query := range []string{"sum_over_time((x < bool 6)[1d:1m])", "quantile_over_time(0.5, x[1d])"} {
+		// Each range runs from 08:00 to 08:00, and is widened to two days. x is the hour of the day, so all days are
+		// alike, and both the median and the sum scaled back to one day stay close to the exact result.
 		want, got := h.both(query, day+8*hour, (days-1)*day, day)
 		require.Equal(t, want.keys, got.keys, query)
 		require.InDeltaSlice(t, want.values, got.values, 1, query)

@@ -205,6 +205,8 @@ func TestRenamedLabelsInEveryPlan(t *testing.T) {
 	})
 	h.setRetention(10)
 	// From ten minutes before the second day, temp exists under both names. The merge must keep to the old one (80).
+	// Old names take precedence; see merge/aliases.go. The matcher selects everything, but naming the label is what
+	// makes the query merge the two series.
 	const named = temp + `{Hostname=~".*"}`
 	for _, at := range []int64{day - minute, day + 2*second, day + 4*minute + 11*second} {
 		for _, query := range []string{named, "avg_over_time(" + named + "[4m])", "min_over_time(" + named + "[4m22s])"} {

@@ -215,8 +215,9 @@ func (l *lifecycle) check() {
 		total += want
 		requireCount(fmt.Sprintf(`count_over_time(x{team="%d"}[2d])`, team), want)
 		if !l.deleted[team] {
-			// This query uses value distributions (daily counts of each value). With about one subquery step per
-			// sample, it must be within 10% of the sample count.
+			// Where raw samples have expired, this query uses value distributions (daily counts of each value), which
+			// are only approximate for a step other than 1m; see chooseDistribution in package plan. Samples are 300s
+			// apart and all below 5, so each counts about once. The tolerance of 10% is empirical.
 			below := fmt.Sprintf(`count_over_time((x{team="%d"} < 5)[40d:299s])`, team)
 			// The lower bound yields 1 unless the team has no samples. The upper bound must filter out the series.
 			requireCount(fmt.Sprintf("%s > bool %d", below, want*9/10), min(1, want))

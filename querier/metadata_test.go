@@ -163,7 +163,8 @@ func (s *server) requireMetadata(scrapes []scrape, selector string, mint, maxt i
 
 func TestMetadataMatchesPlainScan(t *testing.T) {
 	t.Parallel()
-	// Each is on a day of its own. Ingesters take other paths for more than 1,500 series.
+	// Each is on a day of its own. late has more than the 1,500 series up to which an ingester inspects those of its
+	// blocks individually; see maxExactSeries in ingester/local.
 	current := newScrape("current", midnight+hour+minute, 4)
 	late := newScrape("late", current.at-5*hour, 1600)
 	old := newScrape("old", current.at-30*hour, 40)
@@ -191,7 +192,8 @@ func TestMetadataMatchesPlainScan(t *testing.T) {
 	type steps = []func(*server)
 	for name, layout := range map[string]struct {
 		steps steps
-		// A request that ends at this time or later reads a block or a head that has several scrapes.
+		// Labels must be exact if a request ends before this time, so 0 means never. Other requests may also list the
+		// labels of other scrapes, which may share a block or a head.
 		exactBefore int64
 	}{
 		"head":                   {steps{func(s *server) { s.Ingester.DB = openWithScrapes(s.T, all...) }}, old.at},
@@ -314,6 +316,7 @@ func TestCardinalityOfManyValues(t *testing.T) {
 	var got v1.TSDBStatus
 	resp := s.Get("/api/v1/status/tsdb", nil)
 	require.NoError(t, json.Unmarshal(resp.Data, &got), resp.Body)
+	// source.Distinct keeps 10,000 hashes, so its standard error is 1%. Allow three times that.
 	require.InEpsilon(t, len(many.series), got.LabelValueCountByLabelName[0].Value, 0.03)
 	require.Contains(t, resp.Body, "estimates")
 }

@@ -102,6 +102,7 @@ var (
 	}
 	// grammar separates the alternatives of each rule with " | ".
 	// Repeating an alternative, even an empty one, makes it more likely.
+	// 1760140800 is a day after midnight, a block boundary that operatorTimes often crosses.
 	grammar = map[string]string{
 		"sel": `a | a | b | b | c_total | work | owner | typed | mixed | <dcgm> | <dcgm> | a{gpu="0"} | b{cluster="a"} | ` +
 			`{__name__=~"a|b"} | {__name__=~"old|new"} | {__name__=~"old|new"} | {__name__=~"a|work"} | h_bucket | ` +

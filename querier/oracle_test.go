@@ -191,6 +191,7 @@ func withPositionsOf(want, got apiResponse) apiResponse {
 var position = regexp.MustCompile(` \(\d+:\d+\)$`)
 
 // requireCoverage fails if too few queries have taken the paths that the matrix is meant to test.
+// The fractions are empirical floors, not properties of the query generator.
 func (m *oracleMatrix) requireCoverage() {
 	total := func(layouts []oracleLayout, metric, label string) (n int) {
 		for _, layout := range layouts {
@@ -400,6 +401,8 @@ func (o *oracle) diff(t testing.TB, q oracleQuery, want, got apiResponse) string
 	if diff == "" {
 		return o.diffOrder(t, q, inOrder)
 	}
+	// No tieBreak models a query such as topk(1, x or y). Accept the difference if Prometheus' own result changes when
+	// the stored series are shuffled.
 	if breaksTiesByOrder(q) && o.dependsOnStorageOrder(t, q, want) {
 		return ""
 	}
@@ -432,6 +435,8 @@ func isDuplicateError(r apiResponse) bool {
 func (o *oracle) diffDuplicateErrors(t testing.TB, q oracleQuery, got apiResponse) string {
 	t.Helper()
 	want := o.execute(t, q, labelsWin)
+	// Any error about duplicates passes if several operators may fail. That includes subqueries, because singleFault
+	// promises nothing about their steps.
 	if got.Error == want.Error || !o.singleFault || subqueryRange.MatchString(q.text) {
 		return ""
 	}

@@ -79,7 +79,8 @@ func (s *server) panel(path, query string, params ...string) queriertest.Respons
 func (s *projectedServer) check(operand string) string {
 	s.T.Helper()
 	got := s.panel("/api/v1/query_range", "sum by (team) ("+operand+")").Body
-	want := s.panel("/api/v1/query_range", "sum by (team, __unit__) ("+operand+")").Body // This is never vectorized.
+	// No series has __unit__, so the groups are the same. But a query that names a metadata label is never vectorized.
+	want := s.panel("/api/v1/query_range", "sum by (team, __unit__) ("+operand+")").Body
 	require.JSONEq(s.T, want, got)
 	return got
 }
@@ -347,7 +348,7 @@ func TestRetentionErasesProjections(t *testing.T) {
 	require.Equal(t, 3*66, s.projectedSeries("x")) // Team 0 had 34 of each day's 100 series.
 }
 
-// Whichever byte of a projection is wrong, results stay the same, and the block stays in use.
+// A flipped byte in a projection changes no result, and the block stays in use. The test tries evenly spaced bytes.
 func TestCorruptProjection(t *testing.T) {
 	s := newProjectedServer(t)
 	want := s.check("x + y")
@@ -366,6 +367,7 @@ func TestCorruptProjection(t *testing.T) {
 			noticed++
 		}
 	}
+	// A flip goes unnoticed if the query does not read that byte. The bound is loose: at least 12 bytes are flipped.
 	require.Greater(t, noticed, 5)
 
 	require.NoError(t, os.Remove(name))
@@ -422,6 +424,7 @@ func TestProjectionsAreNotSplitBySeries(t *testing.T) {
 		return m.Get("/api/v1/explain", url.Values{"query": {query}, "time": {rfc3339(threeDays - hour)}}).Body
 	}
 	require.Contains(t, explain("max_over_time(sum(x)[2d:2h])"), "by series: shards are not evaluated on projections")
+	// 7m is not a multiple of 5m, so this query cannot read projections anyway.
 	require.Contains(t, explain("max_over_time(sum(x)[2d:7m])"), "split by series")
 }
 

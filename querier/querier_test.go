@@ -322,6 +322,8 @@ func TestCorruptionErrorNamesObject(t *testing.T) {
 	require.Contains(t, s.Get("/api/v1/status/tsdb/blocks", nil).Body, all[0].Sources[0].String())
 }
 
+// Without the bucket, a query succeeds only if the ingesters have its whole range: it must start within
+// IngesterRetention, and after the last ingester left.
 func TestBucketUnavailable(t *testing.T) {
 	now := base + 10*hour
 	lastDeparture := base

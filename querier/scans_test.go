@@ -101,6 +101,7 @@ func TestScansMatchReference(t *testing.T) {
 				appendFleet(t, app, data, c.head, fleetDuration)
 			})
 			ctx := tenant.NewContext(t.Context(), testTenant)
+			// With -short, a case with more evaluations gets fewer queries, so that each case does about the same work.
 			for _, q := range subset(rng, corpus(t), 4*len(c.evaluations)) {
 				for _, e := range c.evaluations {
 					if q.instantOnly && e.step > 0 {

@@ -115,6 +115,7 @@ func requireSameResponses(t *testing.T, s *server, queries []oracleQuery) (numSp
 	return numSplit
 }
 
+// Not every query can be split. The lower bounds are not derived, and only keep the test from passing vacuously.
 func TestSplitMatchesUnsplit(t *testing.T) {
 	t.Parallel()
 	t.Run("random", func(t *testing.T) {
@@ -234,7 +235,7 @@ func TestIndivisibleQueryIsNotRetried(t *testing.T) {
 	s := newShardedServer(t)
 	end := midnight + 2*day + hour
 	members := startQueriers(t, s, nil)
-	// The first query sums native histograms across shards, and the second has an invalid quantile.
+	// A partial aggregation returns exec.ErrNeedsAllSeries for native histograms, and for an invalid quantile.
 	for _, text := range []string{"sum(rate(latency[1d]))", "quantile(2, rate(x[1d]))"} {
 		for _, m := range members { // The answer of the first piece decides, and only for one member is that local.
 			q := oracleQuery{text: text, start: end}
@@ -302,6 +303,8 @@ func TestSplitCarriesOptionsAndErrors(t *testing.T) {
 func TestSplitOnlyLargeQueries(t *testing.T) {
 	members := startQueriers(t, newSplitServer(t), func(i int, cfg *querier.Config, _ *querier.Options) {
 		// Member 0 splits only large queries, member 1 none, and the others all that can be split.
+		// split.Estimate counts an uncompacted sample four times. The 9,600 samples of up thus suffice for four pieces
+		// of 3,000, and the 40 of late not even for two.
 		cfg.SplitSamples = []int64{3000, 0, 1, 1}[i]
 	})
 	require.Equal(t, http.StatusOK, members[0].queryTwoHours(`late{job="0"}`).Code)
@@ -331,6 +334,8 @@ func TestSplitRecentData(t *testing.T) {
 			queriertest.Gauge("up", base, base+10*minute, "node", node, "prometheus_replica", replica)(app)
 		}
 	})
+	// A series in an ingester costs about 400 samples (recentSeriesCost), so 400 series suffice for four pieces, three
+	// of them remote. The two series of n1 do not, even if recentSeries counts each sampledShards (16) times.
 	m := startSplitting(t, s, 1, func(_ int, cfg *querier.Config, _ *querier.Options) { cfg.SplitSamples = 20_000 })[0]
 	for query, pieces := range map[string]int{"count(up)": 3, "up > 0": 3, "sum(rate(up[5m]))": 3, `up{node="n1"}`: 0} {
 		for _, q := range []oracleQuery{

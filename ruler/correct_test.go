@@ -159,7 +159,8 @@ func TestCorrectionKeepsResultsOfOtherSettings(t *testing.T) {
 			w.sendUtilization("x", "new", 0, 40)
 			w.until(35)
 			w.requireEmptyQueue()
-			// The steps 0 to 9 keep their one GPU. The steps 10 to 29 have the new settings, and so get both.
+			// The steps 0 to 9 keep their one GPU: 10 * 60s. The steps 10 to 29 have the new settings, and so get both:
+			// 2 * 20 * 60s.
 			require.Equal(t, 600.0, w.value(`sum(sum_over_time(varve:ledger_gpu_seconds{team="ns"}[10m]))`, 9))
 			require.Equal(t, 2400.0, w.value("sum(sum_over_time(varve:ledger_gpu_seconds[20m]))", 29))
 			require.Regexp(t, "(?s)other sources or settings.*--replace --start=2000-01-02 --end=2000-01-03", m.problems())
@@ -192,6 +193,8 @@ func TestLaggingSenderCostsABoundedShare(t *testing.T) {
 					minutes.Store(0)
 				}
 			}
+			// correctThrottled pauses for nine minutes after each such correction. The sample sent at minute 45.5 has
+			// thus had two turns by now. Samples arrive lag+0.5 minutes late, which the message rounds up.
 			require.LessOrEqual(t, minutes.Load(), int64(3), "a tenth of the minutes 40 to 70")
 			require.Equal(t, 1.0, w.value(`varve:gpu_healthy{uuid="slow"}`, float64(45-lag)))
 			require.Regexp(t, `cluster "x" is (9m|2h1m) behind.*UUID="slow"`, m.problems())
@@ -399,6 +402,7 @@ func TestLanesGiveTheSameResults(t *testing.T) {
 		require.Equal(t, want, got, killed)
 		require.ElementsMatch(t, wantPages, pages, killed)
 		for _, n := range written {
+			// The bound is loose. An even share would be 1/4, but survivors take over the lanes of killed rulers.
 			require.Less(t, n, total[0]*3/4, killed)
 		}
 	}

@@ -54,6 +54,7 @@ func TestOutageIsFilledWithinTenMinutes(t *testing.T) {
 			w.send(`temp{gpu="0"}`, 10, 80, changeAt(30, 95, 0)) // Hot only during the outage, which must not page.
 			w.until(50.5)
 			w.requireEmptyQueue()
+			// twice reads the previous step of own, so it starts at 1. schedule.firstInput has g filled before a.
 			require.Equal(t, []string{"0-49:1", "0-49:1", "1-49:2"},
 				[]string{w.points("gpus"), w.points("own"), w.points("twice")})
 			require.Empty(t, w.loaded) // A fill writes samples, not blocks.
@@ -76,7 +77,9 @@ func TestStepWithinTheOutageWaitsForTheBacklog(t *testing.T) {
 }
 
 func TestFillWaitsForABacklogUpToALimit(t *testing.T) {
-	// The backlog of one more GPU arrives each minute, and a fill waits for at most 30 minutes.
+	// The backlog of one more GPU arrives each minute from 41 on, which denies the fill its two quiet minutes. The gap
+	// is queued at about 41.5, after awaitSenders, and waits for at most 30 minutes (gapKind.waits). The fill then sees
+	// the 31 GPUs of minutes 41 to 71.
 	for _, c := range []struct {
 		name     string
 		sentGPUs int
@@ -170,6 +173,7 @@ func TestRestartDoesNotRecordAStepTwice(t *testing.T) {
 
 // A rule records under the name of a scraped metric, 12 hours back. Neither its results nor, after the rule has
 // changed, its stale markers may be written at the timestamps of the scraped samples.
+// The offset exceeds maxUncheckedAge, so Evaluator.samplesToStore looks up what is stored, and leaves that out.
 func TestOffsetCannotReachScrapedSamples(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
 		w.also(func(_ *ruler.Config, o *ruler.Options) {
@@ -207,6 +211,8 @@ func TestFillSharesANameWithOthers(t *testing.T) {
 		w.run("r1")
 		w.until(50.5)
 		w.send(`a{site="x"}`, 25, 49, constant(7))
+		// The other writer's samples at 15 and 16 stay. Its series do not make a step count as recorded; see
+		// Replay.Missed.
 		require.Equal(t, "0-49:60|0-49:60|0-14:60 15-16:7 17-49:60|0-49:7", w.points("a"))
 		require.Empty(t, w.loaded)
 	})
@@ -262,7 +268,7 @@ func TestFillObeysTheLimitsOfWrites(t *testing.T) {
 				rejected := &series.Rejections{}
 				// Two series are allowed, which suffices for a live step: its result, and a stale marker for the previous one.
 				rejected.Add(series.ReasonSeriesLimit, len(m)-2, nil)
-				if len(m) > 300 { // Far fewer than the gap's 4,300 steps.
+				if len(m) > 300 { // A job has at most maxFillSteps (256) of the gap's 4,300 steps.
 					t.Errorf("held %d series at once", len(m))
 				}
 				return rejected, nil
@@ -294,6 +300,7 @@ func TestFillThatRunsOutOfMemoryIsGivenUp(t *testing.T) {
 		w.setRules("{record: x, expr: '1'}")
 		w.outage(40.5)
 		// Two rulers in a row die during the fill. The first makes it a suspect, and the second quarantines it.
+		// Each ruler starts the gap's five-minute wait over, so the fills are due shortly after 46.5, 52.5 and 58.5.
 		for _, until := range []float64{47.5, 53.5} {
 			m := w.run("r1")
 			w.until(until)

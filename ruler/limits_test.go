@@ -129,6 +129,8 @@ func TestExpensiveTemplatesOfATenantTakeTurns(t *testing.T) {
 	})
 }
 
+// A group named varve.gpu.* extends the GPU model (gpu.Extends), whose templates are not throttled: only ruleKind.start
+// sets Env.Throttle. OfModel thus fires although the other groups hold both of the tenant's slots.
 func TestModelDoesNotWaitForTemplatesOfOtherGroups(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
 		w.onQuery(func(ctx context.Context, expr string) {
@@ -174,6 +176,8 @@ func TestChangingAGroupStopsItsWork(t *testing.T) {
 	file := func(group, rule string) string { return "groups: [{name: " + group + ", rules: [" + rule + "]}]" }
 	for _, c := range []struct{ name, before, after string }{
 		{name: "changed group", before: file("g", bombRule), after: file("g", hotRule)},
+		// This group is part of the GPU model (gpu.Extends), so deleting it changes the model, which must keep
+		// alerting.
 		{name: "deleted extension", before: file("varve.gpu.x", slowAlert), after: ""},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -215,12 +219,15 @@ func TestChangingAGroupStopsItsCatchUp(t *testing.T) {
 		w.until(1.5)
 		m := w.run("r1")
 		w.until(2.5)
+		// Steps 2 and 3 fail, at minutes 3 and 4. They become a gap when step 4 succeeds, at minute 5.
 		m.failQueries.Store(true)
 		w.until(4.5)
 		m.failQueries.Store(false)
 		for len(m.get("a", "rules").Data.Groups[0].Gaps) == 0 {
 			time.Sleep(10 * time.Millisecond)
 		}
+		// The live evaluation hangs from minute 6. The catch-up (the fill of the gap) hangs from about minute 10,
+		// because a gap waits five minutes; see gapKind.waits.
 		hangs.Store(true)
 		w.until(11.5)
 		require.EqualValues(t, 2, running.Load(), "the evaluation and the catch-up")
@@ -228,10 +235,14 @@ func TestChangingAGroupStopsItsCatchUp(t *testing.T) {
 		w.until(12.5)
 		require.Zero(t, running.Load())
 		w.until(20.5)
+		// r is 1 from step 10, which was due at the change, to step 19, which is due now. The old rule selected no
+		// series, and a new version of a group fills no earlier steps; see ruleDriver.advance.
 		require.Equal(t, "10-19:1", w.points("r"))
 	})
 }
 
+// The queries of 40 groups of tenant a take two minutes each. Alerts must still be on time for tenant b, and for a's
+// GPU model, which has its own query slots; see Ruler.query.
 func TestSlowGroupsDelayOnlyThoseOfTheirTenant(t *testing.T) {
 	for _, tenantSlots := range []int{0, 2} {
 		simulateCase(t, fmt.Sprint("max_concurrent_queries=", tenantSlots), func(t *testing.T, w *world) {
@@ -306,6 +317,9 @@ func TestAlertLimitCoversEndedAlerts(t *testing.T) {
 		w.until(1.5)
 		m := w.run("r1")
 		w.until(12.5)
+		// Steps 0 to 11 have run. The alerts of Kept stay active, so its fourth fails the rule. Resolved has only one
+		// active alert at a time, so all 12 fire. Resolved alerts count against the limit separately (Quota.setResolved
+		// in package rules), which bounds the checkpoint.
 		require.Len(t, w.pages("Kept"), 3)
 		require.Contains(t, m.lastError("Kept"), "max_alerts is 3")
 		require.Len(t, w.pages("Resolved"), 12)

@@ -31,6 +31,8 @@ const (
 	forever   = math.MaxInt
 )
 
+// Queries fail for steps 10 to 19, which become a gap. A fill waits five minutes (gapKind.waits), so those steps are
+// back by minute 27.5. The alert keeps firing throughout.
 func TestFailedQueriesKeepAlertsAndSeries(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
 		w.temp(0, 30, 0, forever)
@@ -164,6 +166,8 @@ func TestNewOwnerWithLateClockDoesNotGoBack(t *testing.T) {
 
 // A ruler trusts a clock that has jumped far ahead only after clockProbation, ten minutes. The first jump here lasts
 // five minutes, and the second twelve.
+// When the clock returns, the group resumes, because that time lies in the range that it had skipped (leap). A year
+// earlier does not, so there it pauses.
 func TestClockThatJumpsAheadRecordsNothing(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
 		var years atomic.Int64
@@ -257,6 +261,8 @@ func TestEndedPendingAlertDoesNotReturn(t *testing.T) {
 }
 
 // A ruler that is cut off owns all groups in its own view, and cannot evaluate them.
+// After each failed step, it adopts the other ruler's checkpoint (runner.restore). That may be a step old, so it may
+// send GPU 0's alert once more after the other has resolved it, which is the optional "16-17".
 func TestIsolatedRulerFollowsTheCheckpoint(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
 		w.temp(0, 60, 0, 15)
@@ -357,7 +363,8 @@ func TestCatchUpAfterOutage(t *testing.T) {
 		m = w.run("r1")
 		w.until(40.6)
 		require.Len(t, m.get("a", "rules?rule_group[]=g").Data.Groups[0].Gaps, 1)
-		// The alerts were last sent in minute 10, and expire five minutes later; see alertValidity.
+		// The alerts were last sent in minute 10, and expire five minutes later; see alertValidity. Only GPU 2 pages
+		// again: missed steps send no alerts (GPU 0), and the outage does not count toward "for" (GPU 3).
 		w.requirePages("", "6-15", "6-15 40-")
 		w.until(50.5)
 		require.Equal(t, "0-49:4", w.points("gpus"))
@@ -406,6 +413,7 @@ func TestReload(t *testing.T) {
 	})
 }
 
+// runner.delete delays the old group's stale markers, so the new group's result comes first and they are rejected.
 func TestRenamingAGroupLeavesNoHole(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
 		w.temp(0, 30)

@@ -312,6 +312,7 @@ func TestRestoreAggregates(t *testing.T) {
 
 // On June 16, the bucket has lost data, but also has an upload (c27) that the backup lacks, and the two versions cannot
 // be merged. Replace overwrites such a day only once another backup has its live blocks. June 15 has no newer upload.
+// The rebuild accepts the loss of files, without which the second backup would refuse the bucket as damaged.
 func TestRestoreRefusesDay(t *testing.T) {
 	for _, tc := range []struct {
 		name     string
@@ -335,6 +336,7 @@ func TestRestoreRefusesDay(t *testing.T) {
 			require.ErrorContains(t, err, "1 day could not be restored")
 			require.Regexp(t, "2025-06-16 refuse.*2025-06-15 restore", changes)
 			require.Contains(t, changes, tc.wantNote)
+			// Index 0 is June 15. The blocks of the refused day must be untouched.
 			require.Equal(t, catalog.Refs(before[1:]...), catalog.Refs(e.listing().Raw[1:]...))
 
 			e.rebuild()
@@ -603,7 +605,8 @@ func (e *env) stash(m *block.Manifest) (putBack func()) {
 	}
 }
 
-// Without a record that the raw samples are gone, a late one would pass for the whole day and displace its aggregates.
+// Without a record that the raw samples are gone, the late sample a3 would pass for the whole day and displace its
+// aggregates. Rebuild records the loss with an empty raw block.
 func TestRebuildKeepsAggregatesOfLostSamples(t *testing.T) {
 	for _, fromBackup := range []bool{false, true} {
 		t.Run(fmt.Sprint("fromBackup=", fromBackup), func(t *testing.T) {
@@ -738,6 +741,7 @@ func TestRestoreKeepsDamagedDayBeyondTheBackup(t *testing.T) {
 	require.ErrorContains(t, err, "2025-06-16: a damaged block may have data that the backup lacks")
 }
 
+// A backfill after the backup stays in force unless Replace is set, which needs the second backup of the live blocks.
 func TestRestoreReplacedResults(t *testing.T) {
 	e := newEnv(t)
 	e.write(1, "ab")
@@ -810,11 +814,14 @@ func TestFailedBackfillIsNotAdopted(t *testing.T) {
 			e.write(1, "ab")
 			cat := catalog.New(e.live)
 			require.NoError(t, cat.UploadManifest(t.Context(), tenant, e.results(2, "a")))
+			// Without a catalog, neither attempt is live, so withoutFailedAttempts keeps the one with the later ID.
 			cat.Now = func() time.Time { return time.Now().Add(time.Minute) }
 			e.commitResults(cat, e.results(3, "a"))
 			e.expect("a3 b1")
 			adopt(e)
 			e.expect("a3 b1")
+			// Fences are the tombstones that make distributors reject what a backfill masks; see
+			// catalog.KindRuleBackfill.
 			fences := e.listing().Version.Active(catalog.KindRuleBackfill)[0].Tombstones
 			require.Equal(t, selector("a").String(), fences[0].Selector())
 			e.settle()

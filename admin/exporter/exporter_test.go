@@ -444,6 +444,7 @@ func TestExportFollowsOperations(t *testing.T) {
 		dir := t.TempDir()
 		require.NoError(t, f.run(NewTSDBTarget(dir), nil))
 		got := readBlocks(t, dir)
+		// Besides pod.odd and latency, the other GPU must remain.
 		require.Greater(t, len(got), 2)
 		for name := range got {
 			require.NotRegexp(t, hidden, name)
@@ -452,6 +453,7 @@ func TestExportFollowsOperations(t *testing.T) {
 			require.NoError(t, catalogtest.Update(t.Context(), f.bucket, testTenant, catalog.Undo(fmt.Sprint(op.ID))))
 		}
 		require.NoError(t, f.run(NewTSDBTarget(dir), nil))
+		// dir may also have the deduplicated series that were exported while the HA replicas were hidden.
 		require.Subset(t, readBlocks(t, dir), f.ingested)
 	}
 	// The catalog remembers the newest commit that it has read, so a bucket without it counts as rolled back.

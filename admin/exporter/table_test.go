@@ -132,6 +132,7 @@ func TestTableOfSamples(t *testing.T) {
 		}
 	}
 	require.Len(t, histograms, 48)
+	// This is tsdbutil.GenerateTestHistogram(0), in the JSON of Prometheus' query API.
 	require.Contains(t, histograms[0], `{"count":"12","sum":"18.4","buckets":[[1,"-4","-2.82842712474619","1"],`)
 	delete(want, `{__name__="latency"}`)
 	const staleBits = "7ff0000000000002" // A stale marker, as floatBits formats it.
@@ -175,6 +176,7 @@ func (f *fixture) requireAggregates(samples []record, width int64, configure fun
 			if i > 0 && v < want["last"] {
 				want["reset_correction"] += want["last"]
 			}
+			// As in min_over_time and max_over_time, any number replaces a NaN. The series pod.odd has NaNs.
 			if v < want["min"] || math.IsNaN(want["min"]) {
 				want["min"] = v
 			}

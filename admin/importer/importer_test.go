@@ -568,6 +568,7 @@ func TestImportExpiredSeries(t *testing.T) {
 	for i := range 2 {
 		env.Now = func() time.Time { return baseTime.AddDate(1, 0, i) }
 		err := env.run(second, "")
+		// The filter from expireRaw matches all four series on June 15. Only the two hours of June 16 are imported.
 		require.ErrorContains(t, err, "2025-06-15: 4 series matching a retention rule")
 		require.ErrorContains(t, err, `{__name__="new", replica="b"}`, "even a series that did not exist")
 		require.Equal(t, map[string]int{
@@ -597,6 +598,8 @@ func TestImportPastRetention(t *testing.T) {
 		} else {
 			env.Retention = rules
 		}
+		// June 15 is skipped, because both series are past all retention. June 16 is imported whole for the sake of
+		// util, with a warning about debug; see checkRetention.
 		require.ErrorContains(t, env.run(source, ""), "2025-06-15: 2 series older than every retention period")
 		require.Contains(t, env.out.String(), "warning: 2025-06-16: queries will not return 1 series older than every")
 		require.Equal(t, map[string]int{"16 util{}": 144, "16 debug{}": 144}, env.sampleCounts())

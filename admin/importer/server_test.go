@@ -154,6 +154,7 @@ func TestPullLearnsLimits(t *testing.T) {
 	}
 	require.NoError(t, s.pull("m"))
 	s.requireDays(2)
+	// pull.Client.divide tries fewer series before less time. The client keeps the result for all later windows.
 	require.Equal(t, 3, rejected, "one division by series, and one of each half by time")
 }
 
@@ -253,7 +254,8 @@ func TestPullMergesSeriesWithTheSameLabels(t *testing.T) {
 
 func TestPullShortensRequestsThatAreTooLong(t *testing.T) {
 	s := newFakeServer(t)
-	// One hour fits, but the usual window of two does not. Connect probes twice, and the division once more.
+	// One hour fits, but the usual window of two does not. Connect probes twice, because it repeats its choice of any
+	// API but remote read. pull.Client.divide probes once more, to see whether the time range is at fault.
 	s.maxSeconds = 4000
 	require.NoError(t, s.pull("m"))
 	s.requireDays(2)

@@ -83,7 +83,8 @@ func TestRoundsOfANewReader(t *testing.T) {
 		require.NoError(t, err)
 		require.Len(t, l.Raw, blocks)
 		require.Equal(t, writer.Known("t").Blocks, l.Version.Blocks)
-		// Two listings, one round of commits, and two rounds for the 850 manifests, as maxConcurrentReads is 512.
+		// Two listings (of the log's directories, then of the last one), one round for the commits 1000 to 1049, and
+		// two rounds for the 850 manifests, as maxConcurrentReads is 512.
 		require.EqualValues(t, 5, time.Since(start)/time.Second)
 	})
 }
@@ -166,6 +167,7 @@ func TestDamage(t *testing.T) {
 	}{
 		{name: "rollback", deleted: []int64{3, 4}, wantErr: "commits 3 to 4 are missing"},
 		{name: "rollback, regrown", deleted: []int64{3, 4}, added: 2, wantErr: "taken the place of commit 4"},
+		// Readers start at the last checkpoint, so only checkHistory finds that commit 4 has another ID.
 		{name: "rollback behind checkpoints", deleted: []int64{4}, added: 2 * checkpointInterval, wantErr: "rolled back"},
 		{name: "lost log", deleted: []int64{1, 2, 3, 4}, wantErr: "catalog/ is empty"},
 		{name: "hole in the log", deleted: []int64{3}, wantErr: "03.json.gz is missing", tailIntact: true},
@@ -222,6 +224,7 @@ func TestUndoAndEraseExcludeEachOther(t *testing.T) {
 			c := New(objstore.NewInMemBucket())
 			tomb, err := block.NewTombstone(0, 1, time.Now(), block.MetricSelector("x"))
 			require.NoError(t, err)
+			// This is commit 1. Unlike Publish, Update adds no commit that creates the tenant.
 			_, err = c.Update(ctx, "t", Delete(tomb))
 			require.NoError(t, err)
 			_, err = c.Update(ctx, "t", func(v *Version) (*Commit, error) {

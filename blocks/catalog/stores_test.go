@@ -181,6 +181,8 @@ func TestStoresReadEachObjectWithOneRequest(t *testing.T) {
 	require.EqualValues(t, listings+commits+blocks, requests.Load())
 
 	for _, name := range []string{catalog.CommitName("a", commits), writer.Known("a").Blocks[0].Manifest} {
+		// The first truncation fails to decode, so bucket.DecodeObject reads again and checks the size. That read
+		// retries up to maxResumes (3) times, which outlasts the other two.
 		s3.TruncateResponses(name, 3)
 		load()
 		require.Zero(t, s3.PendingTruncations(), name)
@@ -258,6 +260,7 @@ func (b responseLoser) Upload(ctx context.Context, name string, r io.Reader, o .
 	return io.ErrUnexpectedEOF
 }
 
+// After a failed upload, writeCommit reads the commit back, and recognizes it as its own by the ID.
 func TestStoresCommitOnceIfAResponseIsLost(t *testing.T) {
 	onEachStore(t, func(t *testing.T, c storeConfig) {
 		commitChain(t, catalog.New(responseLoser{Bucket: c.open(t).Bucket}), 1)

@@ -20,7 +20,8 @@ import (
 
 // HA replicas that scrape at nearly the same time can disagree slightly on a counter, which must not look like a reset.
 func TestNearlySimultaneousScrapesCauseNoFalseReset(t *testing.T) {
-	// Each replica has five or six samples that grow by 6, so its own increase is 24 or 30.
+	// The first replica is selected throughout. Its six samples grow by 6, so the increase is 30. The bounds are loose:
+	// a false reset would add about 1,000.
 	run := func(offsets [3]float64) {
 		at := func(i int, v float64) []sample {
 			return generate(offsets[i], 101, 20, func(at float64) float64 { return v + 6*math.Floor((at-offsets[i])/20) })
@@ -37,8 +38,9 @@ func TestNearlySimultaneousScrapesCauseNoFalseReset(t *testing.T) {
 	run([3]float64{0, 5.9, 10.8})
 }
 
-// a fails at 300s and b at 600s, and each successor reads 1 less at nearly the same time. Avoiding a decrease may cost
-// one sample, so a gap can be two intervals of 20s plus the offset between the replicas.
+// a fails at 300s and b at 600s, and each successor reads 1 less at nearly the same time. longestRun avoids both
+// switches by selecting the third replica from the start. The bound of 41s would allow a switch to drop one sample: two
+// intervals of 20s, plus the offset between the replicas.
 func TestFailoverCausesNoFalseReset(t *testing.T) {
 	at := func(offset, v float64) []sample {
 		return generate(offset, 1000, 20, func(at float64) float64 { return v + 6*math.Floor((at-offset)/20) })
@@ -60,7 +62,7 @@ func maxGap(all []sample) float64 {
 	return float64(gap) / 1000
 }
 
-// a sees the counter reset at 15s, but b not until 52s. The output must contain it once, wherever it switches.
+// a sees the counter reset at 15s, but b not until 52s. The output must contain it once, whichever is selected.
 func TestStaggeredResetCountedOnce(t *testing.T) {
 	a := secs(0, 46900, 15, 40, 30, 60, 45, 80, 60, 100)
 	b := secs(7, 47000, 22, 47000, 37, 47000, 52, 90, 67, 110)
@@ -68,7 +70,7 @@ func TestStaggeredResetCountedOnce(t *testing.T) {
 		got := deduplicate(t, newReplicas(t, in...)...)
 		increase, resets := counterStats(got)
 		require.Equal(t, 1, resets, format(got))
-		// a alone increases by 100, and b by 110. A false reset would add about 47,000.
+		// a alone increases by 100, and b by 110. The bounds are loose: a false reset would add about 47,000.
 		require.GreaterOrEqual(t, increase, 60.0, format(got))
 		require.LessOrEqual(t, increase, 250.0, format(got))
 	}
@@ -76,7 +78,8 @@ func TestStaggeredResetCountedOnce(t *testing.T) {
 	check(b, a)
 	check(a, a, b)
 
-	// The selected replica fails at each point around the reset.
+	// The preferred replica fails at each point around the reset. If the other outlasts it by more than an interval,
+	// longestRun selects the other from the start.
 	for last := range a {
 		if last > 0 {
 			check(a[:last+1], b)
@@ -91,7 +94,8 @@ func TestNoOldValueAfterReset(t *testing.T) {
 	a := secs(0, 46900, 15, 40, 30, 60)
 	b := secs(7, 47000, 22, 47000, 37, 47000, 52, 90, 67, 110)
 	require.Equal(t, "7:47000 22:47000 37:47000 52:90 67:110 ", format(deduplicate(t, newReplicas(t, a, b)...)))
-	// b's samples from before the reset must not follow a's from after it.
+	// b's samples from before the reset must not follow a's from after it. b now outlasts a by less than an interval,
+	// so a wins the tie, and repeatsLastScrape drops b's sample at 37s.
 	require.Equal(t, "0:46900 15:40 30:60 ", format(deduplicate(t, newReplicas(t, a, b[:3])...)))
 }
 
@@ -191,10 +195,13 @@ func TestSeriesResumesWithinInterval(t *testing.T) {
 func TestStaleMarkerDuringFailover(t *testing.T) {
 	for _, c := range []struct{ name, dead, other, wantDeadFirst, wantOtherFirst string }{
 		{
+			// The runs end within an interval of each other, so the preferred replica wins. If that is other,
+			// repeatsLastScrape drops dead's 30, because the series has ended.
 			name: "marker at the next scrape", dead: "0 15 30", other: "7 22 37:S",
 			wantDeadFirst: "0 15 30 37:S", wantOtherFirst: "7 22 37:S",
 		},
 		{
+			// Switching to other for its marker also brings in 37, which shortens the step; see switchPoint.
 			name: "marker one scrape later", dead: "0 15 30", other: "7 22 37 52:S",
 			wantDeadFirst: "0 15 30 37 52:S", wantOtherFirst: "7 22 37 52:S",
 		},
@@ -203,6 +210,7 @@ func TestStaleMarkerDuringFailover(t *testing.T) {
 			wantDeadFirst: "7 22 37 45:S", wantOtherFirst: "0 15 30 45:S",
 		},
 		{
+			// Here and below, samples follow later in the hour, so repeatsLastScrape keeps dead's 30.
 			name: "other replica sees the recovery", dead: "0 15 30", other: "7 22 37:S 600 615",
 			wantDeadFirst: "0 15 30 37:S 600 615", wantOtherFirst: "7 22 30 37:S 600 615",
 		},
@@ -219,7 +227,7 @@ func TestStaleMarkerDuringFailover(t *testing.T) {
 	}
 
 	// The marker is withheld while the other replica's next sample may still arrive.
-	// A sample is overdue after 1.5 scrape intervals, which for a is at 52.5s.
+	// hasValueAt waits for 1.5 scrape intervals plus deliveryDelay, which for a is until 30 + 22.5 + 15 = 67.5s.
 	a, b := points("0 15 30"), points("7 22 37:S")
 	require.Equal(t, "0:1 15:1 30:1 ", format(deduplicateAt(t, 50_000, newReplicas(t, a, b)...)))
 	require.Equal(t, "7:1 22:1 ", format(deduplicateAt(t, 50_000, newReplicas(t, b, a)...)))
@@ -250,7 +258,8 @@ func TestFailoverContinuity(t *testing.T) {
 		for _, in := range [][]dedup.Replica{newReplicas(t, a, b), newReplicas(t, b, a)} {
 			got := deduplicate(t, in...)
 			require.LessOrEqual(t, maxGap(got), 30.0, format(got))
-			// 600s at one scrape per 30s are about 20 samples, over which the value grows by 1 per second.
+			// b outlasts a, so it is selected throughout: 20 samples from 13s to 583s, which grow by 1 per second. The
+			// tolerances allow for one scrape.
 			require.InDelta(t, 20, len(got), 1, format(got))
 			increase, resets := counterStats(got)
 			require.Zero(t, resets)
@@ -337,7 +346,8 @@ func TestUpPrefersSuccessfulScrape(t *testing.T) {
 	got = dedupUp(30000, partitioned, without(healthy, start+5000, start+5600))
 	require.InDelta(t, 40, zeros(got), 2)
 
-	// A recent zero is withheld until the other replica's scrape is overdue.
+	// A recent zero is withheld until the other replica's scrape is overdue. b's last sample is at 592s, so that is at
+	// 629.5s, after 1.5 intervals plus deliveryDelay.
 	a = generate(start, start+601, 15, down(600, 700))
 	b = generate(start+7, start+600, 15, one)
 	require.Zero(t, zeros(dedupUp(601, a, b)))

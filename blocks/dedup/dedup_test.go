@@ -84,7 +84,8 @@ func TestScrapeIntervals(t *testing.T) {
 		a = without(a, 50*interval, 60*interval)
 		got := deduplicate(t, newReplicas(t, a, b)...)
 		require.LessOrEqual(t, maxGap(got), interval*1.001, "interval %g", interval)
-		// b fills a's gap. The replicas are out of phase, so each switch can add or drop a sample.
+		// b is selected for the hours in which a has its gap. The replicas are out of phase, so the switch to b and the
+		// one back can each add or drop a sample.
 		require.InDelta(t, 200, len(got), 2, "interval %g", interval)
 	}
 }
@@ -102,7 +103,8 @@ func TestShorterIntervalPreferred(t *testing.T) {
 }
 
 func TestIntervalChange(t *testing.T) {
-	// The scrape interval is 5s until 1000, 30s until 3000, and then 5s again. A gap may be as long as one of each.
+	// The scrape interval is 5s until 1000, 30s until 3000, and then 5s again. The bound of 35s is the longest step in
+	// any of the cases, and is derived below.
 	change := func(offset float64) []sample {
 		all := append(generate(offset, 1000, 5, linear), generate(1000+4*offset, 3000, 30, linear)...)
 		return append(all, generate(3000+offset, 4000, 5, linear)...)
@@ -112,7 +114,9 @@ func TestIntervalChange(t *testing.T) {
 	require.InDelta(t, len(a), len(got), 1)
 	require.LessOrEqual(t, maxGap(got), 35.0)
 
-	// Gaps are detected at the new interval.
+	// A run keeps the interval estimated at its start, and ends at a step of over 1.5 intervals (runAfter). b thus
+	// fills the first gap. The second lies in a run that began at 30s, so it goes unnoticed: the output steps 35s, from
+	// 3095 to 3130, and lacks six samples. The tolerance of 7 has one to spare.
 	for _, gap := range [][2]float64{{1200, 1500}, {3100, 3130}} {
 		got = deduplicate(t, newReplicas(t, without(a, gap[0], gap[1]), b)...)
 		require.InDelta(t, len(a), len(got), 7)
@@ -126,8 +130,8 @@ func TestIntervalChange(t *testing.T) {
 	require.LessOrEqual(t, maxGap(got), 35.0)
 }
 
-// At a switch, a lower value of a counter would look like a reset. That of a gauge is harmless, and must not be
-// dropped.
+// A gauge must lose no samples because its replicas disagree. b has no gaps and outlasts a, so longestRun selects it
+// from the start, and these inputs do not reach switchPoint.
 func TestGaugeDecreaseAtSwitch(t *testing.T) {
 	noise := func(at float64) float64 { return 600 + 30*math.Sin(at*at) }
 	a := generate(0, 1000, 15, noise)
@@ -140,7 +144,8 @@ func TestGaugeDecreaseAtSwitch(t *testing.T) {
 }
 
 // An idle GPU reads 35 degrees with an occasional 36, which resembles a slow counter.
-// a ends on a blip at 3000, where b takes over. Wherever b's samples end (now), the switch must leave no gap.
+// a ends on a blip at 3000, and b has one at 3202. Wherever b's samples end (now), b outlasts a by more than an
+// interval, so it is selected for the whole hour, without a switch. The 60s allowed at the end are only slack.
 func TestNearConstantGauge(t *testing.T) {
 	start := 7200.0 * 10
 	for _, blip := range []float64{36, 0} {
@@ -174,11 +179,14 @@ func TestResetDuringTotalOutage(t *testing.T) {
 		got := deduplicate(t, in...)
 		increase, resets := counterStats(got)
 		require.Equal(t, 1, resets)
-		// The counter grows by about 500 until the outage, and by about 600 from its reset.
+		// The output has a until 495, and b from 682 to 1192. That is an increase of 495 before the reset and 592 after
+		// it. The tolerance is only slack.
 		require.InDelta(t, 1100, increase, 120)
 	}
 }
 
+// Planning ignores start timestamps, and the iterator passes them through. In both cases, b outlasts a without a gap,
+// so the output is all of b.
 func TestStartTimestampsAcrossRestart(t *testing.T) {
 	withST := func(all []sample, st float64) []sample {
 		for i := range all {
@@ -203,8 +211,9 @@ func TestStartTimestampsAcrossRestart(t *testing.T) {
 	}
 }
 
-// Each HA replica may make up its own start timestamp for the same counter. That must not disturb the switch, even
-// though b's values also lag 20s behind a's.
+// Each HA replica may make up its own start timestamp for the same counter, which must not cause a reset. b outlasts a
+// and is selected throughout. The bound would also allow a switch at a's end: b's values lag by 20s, so switchPoint
+// would step 32s, from a's value 255 at 255 to b's value 267 at 287.
 func TestSyntheticStartTimestamps(t *testing.T) {
 	withST := func(all []sample, st int64) []sample {
 		for i := range all {
@@ -352,7 +361,8 @@ func TestIteratorReuseAllocs(t *testing.T) {
 // has some from 2h on. Switching to it must not drop any of a's samples from the queried range.
 func TestSamplesBeyondReadRangeIgnored(t *testing.T) {
 	const hour, from, to = 3600., 4000, 6800
-	// A switch drops the samples within a third of an interval, so only a long one reaches back into the queried range.
+	// The read range ends at 2h. A switch there would drop a's samples within a third of an interval before it, which
+	// for 1800s includes the queried one at 6700.
 	for _, interval := range []float64{60, 1800} {
 		a := generate(1300, 2*hour, interval, linear)
 		b := append(generate(0, hour/2, interval, linear), secs(2*hour, 0, 2*hour+interval, 1)...) // counter reset

@@ -204,6 +204,7 @@ func requireSameInBulk(t testing.TB, want []sample, in dedup.Series) {
 		in.Replicas[i].Samples = frugal{r.Samples}
 	}
 	// The zero Spans needs all samples, and the other one the first 200s of every 1000s.
+	// Spans begin only at their Origin, so it lies far before all samples.
 	for _, needed := range []samples.Spans{{}, {Origin: -1e12, Period: 1_000_000, Length: 200_000}} {
 		part := samples.Iterator{Floats: samples.Floats{Needed: needed}}
 		require.NoError(t, in.AppendFloats(&part.Floats, math.MinInt64, math.MaxInt64, samples.All))

@@ -111,6 +111,7 @@ func (p *target) genHistogram(rng *rand.Rand, seconds int) {
 	var o bucketCounts
 	n := 0.0
 	for s := range seconds {
+		// A reset needs a count above 312. Two minutes add 180 on average, so catching up is only very unlikely.
 		if p.restartsAt(s, 20*n) { // scaled up, because the count grows about 20 times more slowly than a counter
 			o = bucketCounts{}
 			n = 0

@@ -89,6 +89,8 @@ func TestOutputMatchesIdealScraper(t *testing.T) {
 				require.LessOrEqual(t, d.count, float64(s.outages+len(s.down)+1), name)
 				require.Zero(t, d.resets, name)
 				require.LessOrEqual(t, d.increase, float64(s.outages+len(s.resets)+1), name)
+				// This bound is empirical. Steps of up to 1.5 intervals do not count as gaps, and switchPoint may drop
+				// further samples to avoid a false reset.
 				require.LessOrEqual(t, d.gap, 2.1, name)
 				d.count /= float64(s.outages + len(s.down) + 1)
 				d.increase /= float64(s.outages + len(s.resets) + 1)
@@ -230,6 +232,8 @@ func TestLargeClockSkew(t *testing.T) {
 			if d.resets > 0 {
 				wrong++
 			}
+			// To keep a counter from decreasing, switchPoint drops about as much time as the skew. The 10 intervals
+			// beyond that are an empirical bound, as is the quarter below.
 			require.LessOrEqual(t, d.gap-math.Abs(float64(s.skew))/float64(s.interval), 10.0, name)
 		}
 		t.Logf("%v: %d of %d scenarios have a wrong reset count", k, wrong, seeds())
@@ -246,7 +250,8 @@ func skewedScenario(seed uint64, k kind) *scenario {
 	return newScenario(seed, k, skew)
 }
 
-// The output may lag the input by only a few intervals, even after a failover.
+// The output may lag the input by only a few intervals, even after a failover. It lags because the selected replica is
+// kept until its next scrape is overdue. The bound of five intervals is empirical.
 func TestGaugeFreshness(t *testing.T) {
 	for seed := range seeds() {
 		s := newScenario(seed, gauge, 0)

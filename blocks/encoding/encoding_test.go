@@ -55,6 +55,7 @@ func TestDetectScale(t *testing.T) {
 		{"no values", nil, 0},
 		{"integers", mostly(71), 0},
 		{"one decimal place", mostly(71.5), 1},
+		// 0.125 is within the 1% that need not fit. NaN and Inf are ignored, and 1<<63 fits no scale.
 		{"a few outliers", mostly(71, 0.125, math.NaN(), math.Inf(1), 1<<63), 0},
 		{"nearly all inexact", mostly(inexact, 1), FloatScale},
 		{"too many decimal places", mostly(math.Pi), FloatScale},

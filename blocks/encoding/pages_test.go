@@ -43,7 +43,8 @@ func TestDeltaLayouts(t *testing.T) {
 			}
 		}
 	}
-	// appendAscending declines values that often decrease. Check that it took a fair share of the 65*7*4 inputs.
+	// appendAscending declines values that often decrease. The bound is not derived: it only ensures that a fair share
+	// of the 65*7*4 inputs has tested that layout.
 	require.Greater(t, ascending, 500)
 }
 
@@ -243,6 +244,7 @@ func TestSizeByMetric(t *testing.T) {
 	require.Len(t, f.file.RowGroups(), 1)
 	// In writeMixed, pattern 1 is always 7, and pattern 6 has eight random bytes per row.
 	constant, random := f.directory.entries[1], f.directory.entries[6]
+	// Random bytes cannot be compressed, whereas the quarter byte per row and the 2% are empirical margins.
 	require.Less(t, f.Size(constant.first, constant.rows), constant.rows/4)
 	require.Greater(t, f.Size(random.first, random.rows), 8*random.rows)
 	require.InEpsilon(t, len(data), f.Size(0, f.numRows()), 0.02)

@@ -186,6 +186,8 @@ func TestMergeMajorityWins(t *testing.T) {
 
 // A counter reset hint refers to the previous sample of the same replica, so it must be unknown at the start of a chunk
 // that may follow another replica's chunk.
+// Prometheus' chunk iterator already ensures that, and the merge must preserve its hints. The chunks here (1 to 3, and
+// 5 to 7) are disjoint, so this does not cover the clearing of hints where chunks overlap.
 func TestMergeResetHints(t *testing.T) {
 	chunk := func(from int64) chunks.Meta {
 		c := chunkenc.NewHistogramChunk()

@@ -124,6 +124,7 @@ func (s oneSample) matches(matchers []*labels.Matcher) bool {
 
 // Lookups return the right answer, and read only a small part of the series tables, the files that hold the labels of a
 // block.
+// The shares are empirical bounds against regressions. They do not follow from the format.
 func TestLookupsUnderChurn(t *testing.T) {
 	dir := &countingDir{Dir: scan.Dir(t.TempDir())}
 	var all churn

@@ -215,6 +215,7 @@ func TestSyncRepairsMissedLeave(t *testing.T) {
 	c.members.known[b.self.Process] = Member{Meta: b.self, Since: time.Now()}
 	c.schedulePublish()
 	c.mu.Unlock()
+	// The next push/pull sync with a brings the leave record back; see delegate.MergeRemoteState.
 	tc.waitFor(c, "the injected membership", func(s *Membership) bool { return s != before })
 	tc.waitFor(c, "b to leave", func(s *Membership) bool { return s.Get("b") == nil && !s.Left["b"].IsZero() })
 }
@@ -231,6 +232,7 @@ func TestRestartReplacesPredecessor(t *testing.T) {
 	require.NoError(t, b.Close())
 	restarted := tc.start("b", func(c *Config) {
 		c.Self.GRPC = "127.0.0.1:2"
+		// The incarnation begins as the start time, so Gossip.supersede must raise it above the old process's.
 		c.Self.Started = time.Now().Add(-30 * time.Second)
 	})
 	isNew := func(s *Membership) bool {
@@ -580,6 +582,7 @@ func TestNewcomerHasRival(t *testing.T) {
 		holder := tc.start("b", func(c *Config) { c.Self.Process = 2 })
 		require.NoError(t, holder.broadcast(time.Second))
 		newcomer := tc.start("b", func(c *Config) {
+			// The lower process ID would win a tie in Meta.precedes. Starting keeps tc.start from claiming the name.
 			c.Self.Process = 1
 			c.Self.State = Starting
 			c.Self.Started = time.Now().Add(ahead)

@@ -257,6 +257,8 @@ func TestDelayedWrites(t *testing.T) {
 		require.Equal(t, []Entry{*e}, entries)
 		return e.Held
 	}
+	// A version is named by its time, raised to 1ms past both the Writer's last attempt and the newest listed version.
+	// Writes 2 to 4 thus get 1h, 1h+1ms and 1h+2ms. The next Writer cannot see write 4, so it wins only by its clock.
 	var w Writer
 	require.NoError(t, w.Write(ctx, bkt, Entry{Name: "a", Held: slots.Of(1)}, now))
 	require.Error(t, w.Write(ctx, delayed, Entry{Name: "a", Held: slots.Of(2)}, now.Add(time.Hour)))

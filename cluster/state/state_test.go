@@ -63,6 +63,7 @@ func TestUnwritableWithout(t *testing.T) {
 	// The last argument is the replication factor. A write needs a majority of that many owners.
 	require.Zero(t, UnwritableWithout(members, "a", 3))
 	members[1].Down = true
+	// With b down, removing a leaves only c, and the quorum is two. Removing b itself (last case) leaves a and c.
 	require.Equal(t, slots.Count, UnwritableWithout(members, "a", 3))
 	require.Equal(t, slots.Count, UnwritableWithout(members[:1], "a", 1))
 	require.Zero(t, UnwritableWithout(members, "b", 2))
@@ -76,6 +77,7 @@ func TestWithoutDeparted(t *testing.T) {
 }
 
 func TestCompleteSince(t *testing.T) {
+	// The result is the time before which samples may exist only in the bucket.
 	// The arguments are the replicas before and after, the previous result, the last time that slots moved, and now.
 	ab := []Replica{{Name: "a"}, {Name: "b"}}
 	b := []Replica{{Name: "b"}}
@@ -97,7 +99,8 @@ func TestCompleteSince(t *testing.T) {
 	require.Equal(t, noon, completeSince(restarting, holds(2, 1, 2, 3), noon, moved, later), "restarted with all slots")
 	require.Equal(t, later, completeSince(restarting, holds(2, 1), noon, moved, later), "restarted with fewer slots")
 
-	// A running ingester drops a slot that has moved.
+	// A running ingester drops a slot that has moved. Its new owners have all samples from HandoverPeriod after the
+	// move, so the result advances only that far, and never goes back. Gaining a slot changes nothing.
 	require.Equal(t, noon, completeSince(holds(1, 1, 2), holds(1, 1), noon, moved, later), "slot moved long ago")
 	moved = noon.Add(time.Minute)
 	require.Equal(t, moved.Add(HandoverPeriod), completeSince(holds(1, 1, 2), holds(1, 1), noon, moved, later))

@@ -31,7 +31,7 @@ import (
 // Series and rules in these tests have one sample a minute, so 1440 is the count of one day, and 2880 of two. Checks
 // in a "for range 2" loop that ends with compactFully run both before and after compaction.
 
-// pastDay returns the start of day n of the tests' history, which begins ten days before the simulation.
+// pastDay returns the start of day n of the tests' history. The simulation starts at 22:00 on day 10.
 func pastDay(n int) time.Time {
 	return simulationStart.Truncate(day).Add(time.Duration(n-10) * day)
 }
@@ -255,6 +255,7 @@ func TestBackfillDependentRules(t *testing.T) {
 	// Stale markers end series, even at the first step of a day.
 	require.NotEmpty(t, s.values("in:now", pastDay(1).Add(-time.Second)))
 	require.Empty(t, s.values("in:now", pastDay(1)))
+	// hist ends at 23:59, so its last rate is at 00:02. Without a stale marker, the lookback would still find that.
 	require.Empty(t, s.values("h:rate", pastDay(1).Add(4*time.Minute)))
 
 	// A rule that reads itself continues from the previous day, and ignores the results that it replaces.
@@ -322,6 +323,7 @@ func TestBackfillResumesAfterCrash(t *testing.T) {
 			require.Equal(t, "1440", s.values("count_over_time(r[1d])", pastDay(d).Add(-time.Second)), n)
 		}
 		if err == nil {
+			// An empirical lower bound on the writes, which shows that the earlier rounds did crash.
 			require.Greater(t, n, int64(8))
 			break
 		}
@@ -369,6 +371,7 @@ func TestBackfillAndRetention(t *testing.T) {
 	s.compact()
 	for range 2 { // First hidden, and then deleted.
 		require.Contains(t, s.requireBackfill(ruleFile("b", "2 * brief"), 0, "skipped"), "have expired")
+		// The range of this rule reaches back from day 1 into the expired samples of day 0.
 		s.requireBackfill(ruleFile("b", "avg_over_time(brief[1d])"), 1, "skipped")
 		s.compactFully()
 	}
@@ -678,6 +681,7 @@ func TestOnlyTheModelFollowsABacklog(t *testing.T) {
 	s.settle()
 	end := outage.Add(4 * time.Hour)
 	const states = "sum by (state) (sum_over_time(varve:ledger_rack_seconds[3h]))"
+	// These three hours, or 180 steps, lie within the outage, and were computed without any input.
 	require.Equal(t, "0", s.values("sum_over_time(varve:gpu_healthy[3h])", end))
 	require.Equal(t, "180", s.values("sum_over_time(r:none[3h])", end))
 
@@ -744,6 +748,9 @@ func TestRuleAndBacklogOfHAPairAreBothKept(t *testing.T) {
 			s.sendSeries(pastSeries{fmt.Sprintf(`%s{prometheus_replica=%q}`, metric, replica), pastDay(8), pastDay(9)})
 		}
 	}
+	// Each round takes over ten days, so these outlast the raw retention of 20 days and its undo window. The raw
+	// samples of load stay, because it arrived both with and without a replica label; see keepMixed in package
+	// retention.
 	for range 4 {
 		s.compactFully()
 	}
@@ -752,6 +759,7 @@ func TestRuleAndBacklogOfHAPairAreBothKept(t *testing.T) {
 	// These are the two HA replicas, and the rule with its interval of 30s.
 	require.Equal(t, "1440 1440 2880", s.values("sort(count_over_time(load[1d]))", end, "dedup", "false"))
 	require.Equal(t, "1440 1440", s.values(`count_over_time(load{prometheus_replica=~".+"}[1d])`, end))
+	// Deduplication selects the rule's series, because its interval is shorter; see isSlower in package dedup.
 	s.requireValues("2880", "count_over_time(load[3d])", pastDay(10))
 	require.Equal(t, "1440", s.values("count_over_time(other[3d])", pastDay(10)))
 

@@ -199,8 +199,9 @@ func TestClosedMonths(t *testing.T) {
 	remove := func(name string) {
 		require.NoError(t, os.Remove(filepath.Join(s.dir, "bucket/__varve__/statements", modelTenant, name)))
 	}
-	// Each successful close or reopen above has stored one statement. The third is the one in effect for month 0.
-	remove("000006.json.gz") // The last one.
+	// Each successful close or reopen above has stored one statement: 1 to 3 close, reopen and close month 0, and 4 to
+	// 6 do the same for month 1. So 3 and 6 are in effect.
+	remove("000006.json.gz")
 	remove("000003.json.gz")
 	requireUnchanged()
 	remove("000003.copy.json.gz")

@@ -177,6 +177,7 @@ func TestBucketResolutions(t *testing.T) {
 		}
 	}
 	compact()
+	// By default, inspect shows the latest day, which has only junk: one series with one sample.
 	require.Regexp(t, `^2026-10-21 junk 1 1 `, runBucket("inspect")[1])
 	require.Regexp(t, `^2026-10-21 junk 1 1 `, runBucket("inspect", "--resolution=5m", "--metric=junk")[1])
 	// Each of the two replicas has three rows, because its sample at 14:00 belongs to the hour that ends then.

@@ -151,6 +151,7 @@ func TestCachedResultsMatchUncached(t *testing.T) {
 					}
 				}
 			})
+			// The bound is loose. It only shows that the comparisons have exercised the cache.
 			require.Greater(t, hits, scaled(1000, 10_000))
 		})
 	}
@@ -231,6 +232,7 @@ func TestCacheInvalidation(t *testing.T) {
 		"negative offset": {query: `m offset -5h`, change: func() {
 			s.mustSend(ago(100), ago(99), 1, "__name__", "m", "a", "1")
 		}},
+		// simulationStart is 22:00, so ago(120) to ago(60) is one clock hour. It comes from b until a is complete.
 		"late HA replica": { // The last sample of an hour decides which replica all of that hour comes from.
 			query: `ha`,
 			before: func() {
@@ -344,6 +346,8 @@ func TestDashboardRefreshEvaluatesOnlyNewSteps(t *testing.T) {
 	for range 3 {
 		write(s.now, s.now.Add(2*time.Minute))
 		s.setTime(s.now.Add(2 * time.Minute))
+		// The last hour or so is not cached, because its choice of HA replica may still change; see query.reads in
+		// querier/cache. A tenth of the day's steps leaves room for that.
 		require.Greater(t, s.cachedSteps(func() { s.load(p) }), 1440*9/10)
 	}
 	s.refresh(p)

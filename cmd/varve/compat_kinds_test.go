@@ -315,10 +315,11 @@ func checkFixtureBlocks(s *simulation) {
 	s.start()
 	// monthly has a sample per minute for two hours, and hist for one. decimal cycles through 0, 0.25, 0.5 and 0.75.
 	require.Equal(s.t, "120", s.values("count_over_time(monthly[2d])", fixtureMonthly.Add(2*day)))
+	// 40d exceeds the 35 days of plan.MaxSampleDays, so the planner chooses distributions over raw samples.
 	require.Equal(s.t, "0.5", s.values("quantile_over_time(0.6, decimal[40d])", fixtureDay.Add(day)))
 	require.Equal(s.t, "60", s.values("count_over_time(hist[1d])", fixtureDay.Add(day)))
-	// The range begins among the boundary samples, and includes the last two.
-	// Their values are 4 and 5.
+	// frequent has the values 0 to 5, every 5s from 00:59:30. The range begins after 00:59:45, so it takes the boundary
+	// sample 4, and the 5 that the aggregate holds as its last value.
 	require.Equal(s.t, "9", s.values("sum_over_time(frequent[23h15s])", fixtureDay.Add(day)))
 
 	// Each of two HA replicas has 60 samples from each of four nodes.

@@ -202,7 +202,10 @@ func (s *simulation) writeFixtureHead() {
 	s.sendAged("recent", http.StatusNoContent, 256)
 	s.sendRestartedCounter(250 * time.Minute)
 	s.flush()
+	// This is 69 days ago, far outside the out-of-order window. The rejection is recorded in too-old.json.
 	s.sendAged("too_old", http.StatusBadRequest, 100_000)
+	// These are at 22:50, 23:00, 23:10 and 23:49. Chunks end at each quarter of an hour, so the checkpoint moves the
+	// first three samples to a chunk file, and keeps the last in an open chunk.
 	s.sendAged("chunked", http.StatusNoContent, 100, 90, 80, 41)
 	s.sendAged("chunked_hist", http.StatusNoContent, 100, 90, 80, 41)
 	s.sendRestartedCounter(41 * time.Minute)
@@ -210,7 +213,7 @@ func (s *simulation) writeFixtureHead() {
 
 	// The removal of the current checkpoint shows that the next one is complete.
 	previous := slices.Max(s.files(fixtureHead + "/*.checkpoint"))
-	s.setTime(fixtureEnd) // A checkpoint is now overdue.
+	s.setTime(fixtureEnd) // A checkpoint is overdue after 30 minutes; see the ingester's checkpointDue.
 	require.Eventually(s.t, func() bool {
 		_, err := os.Stat(previous)
 		return os.IsNotExist(err)

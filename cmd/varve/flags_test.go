@@ -133,6 +133,7 @@ func TestRequestLimitFitsInflightLimit(t *testing.T) {
 		require.NoError(t, err)
 		c := f.distributorConfig()
 		require.NoError(t, c.Validate(), arg)
+		// distributorConfig starts from the ratio of the defaults, 256 MiB to 32 MiB.
 		require.LessOrEqual(t, c.MaxRequestBytes, 8*c.MaxDecodedBytes)
 	}
 	f, err := parseServe(t, "", "--write.max-inflight-bytes=64MiB")

@@ -172,8 +172,10 @@ func TestTeamSeesGPUWhileItHoldsIt(t *testing.T) {
 	require.Contains(t, body, "ALERTS_FOR_WORKLOAD instead")
 	require.NotContains(t, asTeam(`{uuid!=""}[1h]`), "secret")
 	require.NotContains(t, asTeam(`{uuid!="", namespace!="own"}[1h]`), `"metric"`)
+	// An alert must not belong to two teams at any step, even as the GPU changes hands.
 	require.NotContains(t, query(`(count by (uuid, alertname) (ALERTS_FOR_WORKLOAD) > 1)[5m:1s]`), `"metric"`)
 
+	// The value of ALERTS_FOR_STATE is the alert's start, so one constant series means that no new team restarted it.
 	const changes = `changes(ALERTS_FOR_STATE{alertname="GPURowRemapFailed", uuid="broken"}[1h])`
 	require.Contains(t, query("count("+changes+") == 1 and sum("+changes+") == 0"), `"metric"`, "it must fire only once")
 }

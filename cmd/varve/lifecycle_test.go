@@ -297,6 +297,7 @@ func (s *simulation) writeSamples(samples []sampleID) {
 	resp := s.postWrite(body)
 	s.logf("write %s: %d %s", describe(samples), resp.Code, resp.Body)
 	if resp.Code == http.StatusBadRequest {
+		// Deletions cover whole slots, so the first sample stands for all, and the write has stored nothing.
 		require.True(s.t, slices.ContainsFunc(s.deletions, func(d modelDeletion) bool {
 			return samples[0].t >= d.from && samples[0].t < d.to && samples[0].matches(selector(d.selector))
 		}), "rejected a write outside any deleted range")
@@ -696,7 +697,7 @@ func (s *simulation) checkWeightedSum(
 }
 
 // checkProjections compares an aggregation that may read projections with one that cannot, because it names a metadata
-// label.
+// label (see querier/plan/vectorize.go). No series has __unit__, so the two must agree.
 func (s *simulation) checkProjections(name string) {
 	maxWithout := func(without string) map[sampleID]float64 {
 		points, _ := s.query("/api/v1/query_range", name, url.Values{

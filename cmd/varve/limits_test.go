@@ -224,6 +224,9 @@ func TestRelabelingCollisions(t *testing.T) {
 	t.Parallel()
 	s := startLimited(t, dropID)
 	// Each sample is "id second value", and is sent in its own request.
+	// A new origin takes over, and the collision shows when the previous one returns without having sent a stale
+	// marker. with_unchanged needs a fourth sample, because tracking begins only with the first relabeled one. In
+	// delayed_and_resent, samples from before the takeover at second 30 count as those of predecessors.
 	for metric, c := range map[string]struct {
 		samples  string
 		collides bool
@@ -258,6 +261,7 @@ func TestRelabelingCollisions(t *testing.T) {
 	for second := 0; second < 900; second += 30 {
 		s.write("a", fmt.Sprint("m 1 ", second, " 1"), fmt.Sprint("m 2 ", second+15, " 2"))
 	}
+	// The range omits the first 100 seconds, in which both origins had a sample stored before the collision showed.
 	require.Contains(t, s.query("a", "changes(m[800s])", 900), `,"0"]`)
 	require.Contains(t, s.write("a", "m 1 900 1", "m 2 915 2").text, "relabel_collision: 1")
 	s.mustWrite("a", "m 1 930 stale", "m 2 930 stale")

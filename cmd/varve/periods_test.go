@@ -84,6 +84,8 @@ func TestStoredDaysDoNotDependOnArrivalOrder(t *testing.T) {
 			s := newSimulation(t, 0, "--compactor.ha-replica-retention=30d")
 			requireNoReset := func() {
 				t.Helper()
+				// Two hours at one per second. Rounding absorbs the seconds by which the replicas' readings differ, but
+				// not a false reset, which would add the counter's whole value.
 				s.requireValues("7200", "round(increase(c[2h]), 10)", midnight.Add(time.Hour))
 				s.requireValues("0", "resets(c[2h])", midnight.Add(time.Hour))
 				// The matcher selects every replica, but keeps the query from reading deduplicated blocks.
@@ -154,7 +156,7 @@ type today struct {
 	start time.Time
 }
 
-const todaysGPUs = 250 // Just enough for projections.
+const todaysGPUs = 250 // Just enough for projections; see minProjectedSeries in package build.
 
 func newToday(t *testing.T) today {
 	t.Parallel()
@@ -216,7 +218,8 @@ func TestCopiesFollowLateSamples(t *testing.T) {
 	before := s.check()
 	s.requireProjected("02:30", "07:30")
 
-	// These samples fall into the range from 06:00, whose copy is then unusable until the compactor rebuilds it.
+	// These samples fall into the range from 06:00, whose copy is then unusable until the compactor rebuilds it. The
+	// step at 06:00 needs the projections on both sides (assignSteps in package querier), so the last is 05:30.
 	s.sendSeries(pastSeries{`c{node="late"}`, s.start.Add(305 * time.Minute), s.start.Add(335 * time.Minute)})
 	require.NotEqual(t, before, s.check())
 	s.requireProjected("02:30", "05:30")

@@ -90,7 +90,8 @@ func TestWritesOfReservedNames(t *testing.T) {
 			assert.Contains(t, body, c.want, protocol)
 		}
 	}
-	// Each of the three protocols has stored three ordinary series, and the admin's action.
+	// Each of the three protocols has stored the admin's action, and an ordinary series for each of the three names in
+	// the table, even where the other series of the request was rejected.
 	s.waitModel(t, `count(ordinary) == 9 and count({case!=""}) == 12 and count(`+gpu.ActionMetric+`) == 3`,
 		bearer("user")...)
 

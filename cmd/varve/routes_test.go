@@ -150,6 +150,7 @@ func TestRoutes(t *testing.T) {
 	// Every endpoint that Prometheus' API describes is in the table, and the real handlers are guarded.
 	_, spec := s.send(t, "GET", "/api/v1/openapi.yaml", "Authorization", "Bearer reader")
 	paths := regexp.MustCompile(`(?m)^ +(/[a-z_/{}0-9]+):$`).FindAllStringSubmatch(spec, -1)
+	// A loose bound, in case the pattern stops matching the layout of the document.
 	require.Greater(t, len(paths), 25)
 	for _, prefix := range []string{"", "/prometheus"} {
 		for _, path := range paths {

@@ -92,6 +92,7 @@ func TestUndoDeletion(t *testing.T) {
 	s.sendSeries(pastSeries{`in{i="1"}`, s.now.Add(-3 * time.Minute), s.now})
 	require.NoError(t, s.server.ingester.Flush(t.Context()))
 	s.compactFor(2*day, 4*day)
+	// Six of the seven days have passed. Only the 3 samples sent since the deletion are visible.
 	s.requireValues("3", count, pastDay(12))
 	require.Equal(t, "undoable", s.logged(catalog.KindDeletion)[1].State)
 	undo(id, "undid deletion")

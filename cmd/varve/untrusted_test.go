@@ -100,7 +100,8 @@ func TestLimitsOnDeletions(t *testing.T) {
 		require.Contains(t, resp.Body.String(), why)
 	}
 	requireRefused(regexpOf(180_000), "limit is 65536")
-	// The limit applies to the sum of the deletions in progress.
+	// That was the limit on one request (maxDeletionBytes in querier/api). The deletions in progress share another, the
+	// catalog's maxCompiledBytes, which allows for about 55 kB of regular expressions: one of 40 kB, but not two.
 	id := s.deleteMatching(regexpOf(40_000))
 	requireRefused(regexpOf(40_000), "1 deletion in progress")
 	s.mustAdmin("undo", url.Values{"id": {id}})
@@ -114,6 +115,7 @@ func TestOnlyOperatorsExceedTheLimitOnPastDeletions(t *testing.T) {
 	s.importSeries(pastSeries{"in", pastDay(0), pastDay(0).Add(time.Hour)})
 	id := s.deleteMatching("in")
 	_, err := catalog.New(s.bucket).Update(t.Context(), modelTenant, func(v *catalog.Version) (*catalog.Commit, error) {
+		// Even canceled deletions count toward the 16 MiB that Version.CheckRoomInHistory allows.
 		commit, err := catalog.Undo(id)(v)
 		commit.Operations[0].Reason = strings.Repeat("x", 16<<20) // It stands for thousands of deletions.
 		return commit, err

@@ -424,6 +424,7 @@ func TestDecideAll(t *testing.T) {
 		{[]string{"?++", "+-+", ""}, []decision{retryLater, retryLater, stored}, allDecided},
 		{[]string{"?-+", "?-+"}, []decision{retryLater, rejected, stored}, allDecided},
 		{[]string{"-++", "", ""}, []decision{unavailable, unavailable, unavailable}, unavailable},
+		// A request for a retry takes precedence for its sample, but one unavailable sample decides the whole entry.
 		{[]string{"?++", "", ""}, []decision{retryLater, unavailable, unavailable}, unavailable},
 	} {
 		const samples = 3
@@ -469,6 +470,8 @@ func TestSeriesRoutedToOwners(t *testing.T) {
 	for _, f := range tc.ingesters {
 		sentWithLabels += f.labeledEntries
 	}
+	// Each of the three owners needs the labels once. The one outside the quorum may get them in every round, until it
+	// responds. That makes at most five times per series, against nine without references.
 	require.GreaterOrEqual(t, sentWithLabels, 3*200)
 	require.LessOrEqual(t, sentWithLabels, 2*3*200, "labels are only sent until references are known")
 }
@@ -861,6 +864,8 @@ func TestLabelsResentAfterIngesterRestart(t *testing.T) {
 	}
 	for node := range 20 {
 		for round := range int64(6) {
+			// In round 3, the slowest owner may respond after the request has returned, when it is too late to resend;
+			// see subBatch.complete.
 			require.GreaterOrEqual(t, tc.replicas(node, round), 2)
 		}
 	}

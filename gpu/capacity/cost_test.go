@@ -205,6 +205,7 @@ func TestMisspelledNames(t *testing.T) {
 	for params, want := range map[string]string{"team=Robotics": "robotics", "team=vison": "vision", "cluster=e": "east"} {
 		require.Contains(t, s.get("/?"+params, http.StatusBadRequest), `similar are [\"`+want)
 	}
+	// The team has no time in the last day, but its name is known from earlier ones.
 	s.get("/?team=robotics&range=1d", http.StatusOK)
 }
 
@@ -275,6 +276,8 @@ func TestCaveatSaysWhetherWaitingHelps(t *testing.T) {
 	s := newStore(t)
 	s.book(23, 24, 1, "state=busy node=n1 uuid=u1 team=a")
 	now := monday.AddDate(0, 0, 1)
+	// The store has no LedgerRecordedSeconds, so all hours count as missing. The caveat blames pending work only if
+	// that exceeds maxLag, 10 minutes.
 	for pending, want := range map[time.Duration]string{
 		2 * time.Minute: "no GPU samples of that time", 10 * time.Hour: "yet to compute up to 10.0 of them",
 	} {

@@ -212,7 +212,8 @@ func TestLedgerMatchesSimulation(t *testing.T) {
 				}
 			}
 		}
-		// No scheduler says that the three nodes went down, so their owners pay for the first five minutes.
+		// Three nodes go down: one by injection, and two for the reboot that ends a repair. No scheduler says so, so
+		// their owners pay for the first five minutes.
 		const unobserved = `sum by (%s) (sum_over_time(varve:ledger_gpu_seconds{ownership="unobserved", state=~%q}[12h]))`
 		assumedBusy := s.vector(fmt.Sprintf(unobserved, "team", "busy"), to, "team")
 		assumedIdle := s.vector(fmt.Sprintf(unobserved, "team", "idle"), to, "team")
@@ -228,6 +229,8 @@ func TestLedgerMatchesSimulation(t *testing.T) {
 			want.busy += assumedBusy[row.text("team")] / 3600
 			want.idle += assumedIdle[row.text("team")] / 3600
 			t.Logf("%s: %.2f, truth %.2f", row["team"], got, want)
+			// The truth is sampled every 30s and the ledger every minute, so they differ at each change of state. The
+			// tolerances in this file allow for that, and are empirical.
 			tolerance := 0.005 * (want.busy + want.idle)
 			assert.InDelta(t, want.busy+want.idle, got.busy+got.idle, tolerance, row["team"])
 			assert.InDelta(t, want.busy, got.busy, tolerance, row["team"])
@@ -420,6 +423,7 @@ func TestLedgerOfRealIncidents(t *testing.T) {
 	require.InEpsilon(t, 4115.3-1357.3, report.figure("busy"), 0.005)
 	require.Zero(t, report.figure("idle"))
 	require.Contains(t, report.Notes[1], "exporter reports no workloads")
+	// Six of the incidents in realdata.IncidentsCSV are on node_6a5ebc855306.
 	worst := report.records("offenders")[0]
 	require.Equal(t, 6.0, worst["failures"])
 	require.Contains(t, worst["node"], "6a5e")

@@ -134,6 +134,8 @@ func TestEarlierFailureIsNotPartOfAnOutage(t *testing.T) {
 			s.expose(all, 0, freeGPU, "n1")
 			s.expose(minutes(175, 240), 1, drainReason, "n1", "fan")
 			s.record(all.Start, all.End, testStep)
+			// From 01:00 to 02:00, a part of n1 blocks a workload. With failed_uuid, that counts as a failure
+			// (failure.counts), which is called silent unless the ledger has a reason for it.
 			s.book(1, 2, 0.5, "state=blocked workload=w failed_node=n1 failed_uuid=part")
 			if c.reason != "" {
 				s.during(1, 2, 1, gpu.LedgerFailures, "node=n1 failed_uuid=part reason="+c.reason)
@@ -206,6 +208,9 @@ func TestClosingChecksTheLedger(t *testing.T) {
 	}
 }
 
+// The exporter shows the first job at minutes 5, 10 and 15, and the scheduler at 10, 15 and 20, so both sides count
+// three steps. The ledger's first step counts only because descriptions are read two minutes ahead, which finds the
+// extra sample at minute 6; see isKnownJob in gpu/reconcile.go. The second job repeats this 25 minutes later.
 func TestLateSchedulerAgrees(t *testing.T) {
 	s := newStore(t)
 	s.expose(minutes(0, 61), 0, freeGPU, "n1")

@@ -122,6 +122,7 @@ func TestForecast(t *testing.T) {
 	require.InDelta(t, 0, f.Trend.Error, 1e-9)
 	require.Contains(t, f.Summary, "has run out")
 
+	// Values that are spread evenly over 0 to 69 are 17.5 from their mean on average, so 10 is a loose lower bound.
 	noise := rand.New(rand.NewPCG(1, 2)).Perm(70)
 	require.Greater(t, forecast(70, func(day int) float64 { return float64(noise[day]) }).Trend.Error, 10.0)
 
@@ -151,6 +152,7 @@ func TestForecastWithUnknownTime(t *testing.T) {
 			s.add(start.Add(time.Duration(h+1)*time.Hour), 3600*n, gpu.LedgerTeamSeconds, "state", state)
 		}
 	}
+	// history leaves out day 58, on which only 42 GPUs were observed on average. The other recent days have 60 + 24.
 	require.Contains(t, s.report("", start.AddDate(0, 0, 60)).Forecasts[0].Summary, "is 60 GPUs against a capacity of 84")
 }
 

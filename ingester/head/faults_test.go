@@ -98,6 +98,7 @@ func TestEveryOperation(t *testing.T) {
 
 // TestSeriesCreatedDuringRepair creates a series while commits still fail, but too late for the repair to include
 // it. Its first commit goes to the WAL of the next checkpoint, which never finishes.
+// The restart can resolve that sample only because Appender.log writes series definitions even when a commit fails.
 func TestSeriesCreatedDuringRepair(t *testing.T) {
 	h := newHistory(t, 1)
 	h.faults = []fault{{kind: failure, when: before, op: "log"}}
@@ -117,6 +118,8 @@ func TestSeriesCreatedDuringRepair(t *testing.T) {
 }
 
 // TestRetryAfterRepair commits a duplicate whose original is neither in the checkpoint nor in the WAL.
+// The first write fails after the checkpoint has been written, but leaves the sample in memory. It survives the restart
+// only because Appender.Append logs duplicates too.
 func TestRetryAfterRepair(t *testing.T) {
 	p := point{named("__name__", "new"), 1}
 	h := newHistory(t, 1)

@@ -349,6 +349,7 @@ func (h *history) deleteBlock() {
 	block := pick(h.rng, blocks...)
 	held := samples{}
 	require.NoError(h.t, held.addBlock(block))
+	// An interrupted cut can leave a second copy of the block's samples in the head or in another block; see Head.Cut.
 	mustBeGone := h.succeeded(h.head.DeleteBlock(block)) && !h.cutInterrupted
 	for p := range held {
 		require.NotNil(h.t, h.want[p], "a block has %v", p)

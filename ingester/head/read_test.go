@@ -254,6 +254,7 @@ func TestConcurrentUse(t *testing.T) {
 	const interval = 20
 	request := func(i int64) (points []point) {
 		for _, metric := range metricNames[2:6] {
+			// The pod changes every 30 requests, so that cuts can remove series. The first returns at request 150.
 			name := named("__name__", metric, "pod", strconv.FormatInt(i/30%5, 10))
 			// Each series gets a current sample and a late one.
 			points = append(points, point{name, i * interval}, point{name, i*interval - chunkRange - 1})

@@ -259,6 +259,7 @@ func TestFullCacheKeepsMostEntries(t *testing.T) {
 		misses += query(small)
 	}
 	require.Positive(t, misses)
+	// Cache.makeRoom evicts at random, so the number of misses varies. Half of all reads is just a generous bound.
 	require.Less(t, misses, 10*all/2)
 }
 
@@ -272,6 +273,7 @@ func TestRangesOfIDsPartitionSeries(t *testing.T) {
 	whole, err := src.Scan(t.Context(), req)
 	require.NoError(t, err)
 	defer whole.Close()
+	// The quantiles make up to 64 parts, so this splits the series at about a third.
 	bound := whole.Summary().Quantiles[20]
 	streamed := 0
 	for _, ids := range []source.IDRange{{To: &bound}, {From: &bound}} {

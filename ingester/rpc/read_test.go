@@ -572,6 +572,7 @@ func TestErrorKindPreserved(t *testing.T) {
 		check(err)
 		fake.requireClosed(t)
 
+		// 900 chunks of 1000 bytes fill three frames, so some series arrive before the error.
 		fake, c = failing(largeSeries, 900) // In the middle of a stream.
 		sel := scan(t, c, everything())
 		got, err := readChunks(t.Context(), sel, source.IDRange{})
@@ -654,6 +655,8 @@ func TestStreamCleanup(t *testing.T) {
 			fake, sel, next := startStalledRead(ctx, t, &readServer{})
 			end(cancel, sel)
 			fake.requireClosed(t)
+			// Each series fills a frame, and the stream's window of 2 MiB holds 8 frames. 200 is a loose bound, far
+			// below the largeSeries that an unthrottled server would load.
 			require.Less(t, fake.loaded.Load(), int64(200), "flow control must throttle the server")
 			err := drain(next)
 			require.Equal(t, series.Unavailable, series.KindOf(err))

@@ -183,6 +183,7 @@ func TestMergeHistograms(t *testing.T) {
 	it := alias.Merge(nil, []alias.Source{
 		{Alias: alias.Alias{Factor: 1}, Samples: renamed}, {Alias: alias.Alias{Factor: 7}, Samples: old},
 	}, farFuture)
+	// Times 0 and 1 come from old, and 2 to 4 from renamed. The first sample from each source loses its hint.
 	for i, want := range []histogram.CounterResetHint{unknown, noReset, unknown, noReset, gauge} {
 		require.Equal(t, chunkenc.ValHistogram, it.Next())
 		at, h := it.AtHistogram(nil)

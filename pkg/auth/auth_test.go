@@ -131,6 +131,8 @@ func TestTenants(t *testing.T) {
 	file := entry("one", readA) + entry("two", "tenants: [a, b], scopes: [read]") +
 		entry("all", `tenants: ["*"], scopes: [read]`)
 	f := newFixture(t, auth.Config{DefaultTenant: "default"}, file)
+	// Without a header, a credential implies its only tenant, or else the default one, to which "two" has no access.
+	// ".." and "*" are invalid tenant names, which gives 400 before access is checked.
 	for name, wants := range map[string][]string{ // Without a header, and then with each of those below.
 		"one": {"one[a]", "one[a]", "403", "403", "400", "400"},
 		"two": {"400", "two[a]", "two[b]", "two[a b]", "400", "400"},

@@ -285,6 +285,8 @@ func TestOneOfTwoEqualDisksStops(t *testing.T) {
 }
 
 func TestStoredHeartbeats(t *testing.T) {
+	// The test overwrites a running process's heartbeat. Number 99 is ahead of its own, as if a copy of the disk were
+	// in use. Within two intervals, the process must stop, and leave that heartbeat as it is.
 	for stored, want := range map[string]string{
 		`{"format":1,"number":99,"nonce":"N","place":"host-2"}`: "is in use (host-2)", // As release 0.1 writes it.
 		`{"format":2}`: "newer release",

@@ -467,6 +467,7 @@ func TestCursorUnusualEncodings(t *testing.T) {
 	unpacked := []byte{0x08, 1, 0x08, 2}
 	// The metadata comes in two messages that must be merged: the type gauge, and the help text in symbol 3.
 	meta := field(field(nil, 5, []byte{0x08, 2}), 5, []byte{0x18, 3})
+	// symbols[:2] below is the empty first symbol. The wide ref is 1<<32 + 1, which both decoders truncate to 1.
 	ts := seriesField
 	for name, body := range map[string][]byte{
 		"packed refs":              join(symbols, ts(refs, sample)),
@@ -670,6 +671,8 @@ func TestDecompress(t *testing.T) {
 		t.Fatal(err)
 	}
 	// A snappy block starts with its decoded size as a varint. "too short" means that the body cannot expand to that.
+	// Three bytes expand to at most 64, and big compresses almost that well. Half of packed thus fails this check,
+	// whereas the loss of five bytes is found only by decoding.
 	packed := snappy.Encode(nil, big)
 	for name, c := range map[string]struct {
 		body     []byte

@@ -252,7 +252,7 @@ func TestEvaluatorMatchesPrometheus(t *testing.T) {
 		resolved += len(want.resolved)
 		s.requireSame(t, rng, want, variant{maxWindow: 1})
 		// A new evaluator does not know which series the old one has recorded, and so writes no stale markers for them.
-		// Only the series of alerts are compared.
+		// Only the series of alerts are compared, which Restore derives from the saved alerts.
 		s.requireSame(t, rng, want, variant{maxWindow: 1, move: true, prefix: "ALERTS"})
 		if !faulty { // A failure affects its whole window.
 			// ALERTS is written only at the last step of a window, so only the recorded series are compared.

@@ -196,6 +196,8 @@ func TestHostileTemplatesFailTheirRule(t *testing.T) {
 			}
 			assert.False(t, rules.Retryable(s.Err))
 			assert.Empty(t, s.Alerts)
+			// This is no production limit, but a loose bound that catches a template which allocates before it is
+			// stopped.
 			assert.Less(t, after.TotalAlloc-before.TotalAlloc, uint64(100<<20), "%.100s", text)
 		}
 	}
@@ -258,6 +260,7 @@ func TestTemplatesAreLimitedInTotal(t *testing.T) {
 	// A window never spans two days, so this gives each step its own, in which the labels are expanded again.
 	g.Interval = 24 * time.Hour
 	replay := rules.Replay{Groups: []*rules.Group{g}, From: firstStep, Query: countedSeries}
+	// Each step costs 200 * 3 million units, so the replay's 16 * 2^30 run out before step 30.
 	replay.To = firstStep + 100*g.Interval.Milliseconds()
 	_, err = rules.Backtest(t.Context(), replay)
 	require.ErrorContains(t, err, want)

@@ -215,7 +215,7 @@ func TestMatchingNoFalseNegatives(t *testing.T) {
 			typ := labels.MatchType(rnd.IntN(4))
 			value := values[rnd.IntN(len(values))]
 			if rnd.IntN(2) == 0 {
-				value = lset[name] // force a match
+				value = lset[name] // Makes an equality matcher accept the series.
 			}
 			if typ == labels.MatchRegexp || typ == labels.MatchNotRegexp {
 				value = patterns[rnd.IntN(len(patterns))]
@@ -234,6 +234,7 @@ func TestMatchingNoFalseNegatives(t *testing.T) {
 			narrowed++
 		}
 	}
+	// This bound is not derived. It only rejects a Matching that nearly always returns All, which would pass above.
 	require.Greater(t, narrowed, int(cases/2000), "too few cases pruned any slot")
 }
 

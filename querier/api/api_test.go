@@ -122,6 +122,8 @@ func TestFederationOfMixedHistograms(t *testing.T) {
 		queriertest.Fill(t, s.Ingester.DB, queriertest.Sample(now, 0, h, "latency", "job", fmt.Sprint(i)))
 	}
 	text := s.Do(http.MethodGet, "/federate", url.Values{"match[]": {"latency"}}).Body
+	// The text format carries only the two with custom buckets. Skipping the one between them must not start a second
+	// metric family.
 	require.Equal(t, 2, strings.Count(text, "latency_count"), text)
 	require.Equal(t, 1, strings.Count(text, "# TYPE"), text)
 }
@@ -165,6 +167,7 @@ func TestFederation(t *testing.T) {
 	all := url.Values{"match[]": {`{__name__=~".+"}`, "up"}}
 	// As in Prometheus, a series without an instance label gets an empty one. The text format cannot carry "native".
 	// The buckets of "custom" are deltas, which give the counts 1, 2 and 3, and its spans skip le="1".
+	// up{job="a"} has the timestamp of replica a, although that of b is newer: deduplication picks a replica first.
 	want := fmt.Sprintf(`# TYPE custom histogram
 custom_bucket{instance="",le="0.1"} 1 %[1]d
 custom_bucket{instance="",le="1"} 1 %[1]d

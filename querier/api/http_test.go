@@ -461,7 +461,8 @@ func TestWriteTimeout(t *testing.T) {
 		c.Timeout = time.Hour // Only the write timeout may end the request.
 		c.WriteTimeout = time.Second
 	})
-	// The response is about 6.5 MB, more than the socket buffers can hold.
+	// Each of the 100 series has about 3,900 points (an hour plus the lookback) of 17 bytes. The response is thus about
+	// 6.5 MB, more than the socket buffers can hold.
 	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
 		for i := range 100 {
 			queriertest.Gauge("x", base, base+hour, "i", fmt.Sprint(i))(app)

@@ -204,7 +204,7 @@ func TestEveryEndpointHasABudget(t *testing.T) {
 		}
 	})
 	// The labels of wide take 200 kB, twice the limit. long has small labels, but too many samples for a remote read
-	// that is not streamed.
+	// that is not streamed. The pattern of 800 bytes counts as 224 kB; see promparser's compiledRegexpFactor.
 	for _, c := range []struct{ path, parameter, large, small string }{
 		{"/api/v1/query", "query", "wide", "long"},
 		{"/api/v1/query", "query", `long{j=~"` + strings.Repeat("a.b|", 200) + `"}`, `long{j=~"a.b"}`},
@@ -237,6 +237,8 @@ func TestEveryEndpointHasABudget(t *testing.T) {
 // These requests are small, but would take far more memory or time to parse and evaluate.
 func TestExpensiveParameters(t *testing.T) {
 	s := queriertest.NewServer(t, func(c *querier.Config, _ *querier.Options) { c.MaxMemory = 4 << 20 })
+	// By the estimates in package promparser, these exceed 4 MiB: 70 kB of compiled pattern at 280 bytes per byte,
+	// 100,000 alternatives at 64 bytes, and 10,000 matchers at 512 bytes.
 	set := `x{a=~"(` + strings.Repeat("node-1|", 10_000) + `)"}`
 	for _, c := range []struct {
 		path, name, value string
@@ -312,6 +314,8 @@ func TestIntermediateResultsHaveABudget(t *testing.T) {
 		}
 	})
 	for name, query := range map[string]string{
+		// time() is a different invalid quantile at each of 7,200 steps, and a warning counts as 768 bytes. The joined
+		// labels take 100 * 30 kB. fill makes Prometheus' engine evaluate 100 series at 600 steps.
 		"annotations":  "count_over_time(histogram_quantile(time(), sum by (le) (x))[1h:500ms])",
 		"label values": `count(label_join(x, "j", "` + strings.Repeat("-", 30_000) + `", "i", "i"))`,
 		"fallback":     "count(count_over_time((x + fill(0) x)[30s:50ms]))",

@@ -272,7 +272,8 @@ func TestRemoteReadCancellation(t *testing.T) {
 		}
 		return nil
 	}}
-	// The frame that is being written may still be finished, which takes up to two more writes.
+	// Prometheus' ChunkedWriter makes three writes per frame: length, checksum and data. The cancellation thus comes
+	// at the end of the first frame, and the bound rules out a second whole one.
 	if aborted := serveRead(ctx, s, c); !aborted || c.writes > 3+2 {
 		t.Errorf("got aborted=%t after %d writes, want an abort after about 3", aborted, c.writes)
 	}

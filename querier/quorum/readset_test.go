@@ -285,6 +285,7 @@ func TestKnownSlowIngesterNotHedged(t *testing.T) {
 	})
 }
 
+// A suspect ingester is still queried, but with shortTimeout (100ms). The normal timeout would outlast the context.
 func TestSuspectIngesterShortTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for i := range 3 {

@@ -562,6 +562,7 @@ func TestFailureBeforeQueryRange(t *testing.T) {
 	fx.setUnavailable(1)
 	_, _, err := fx.query(t.Context(), eq("__name__", "m"))
 	require.Error(t, err)
+	// From 50 on, only ingester 0 counts as failed, and one failure is tolerated.
 	fx.view.Members[1].MissingUntil = 49
 	_, _, err = fx.query(t.Context(), eq("__name__", "m"))
 	require.Error(t, err, "query overlaps the missing range")

@@ -16,7 +16,8 @@ import (
 	"github.com/varvedb/varve/querier/stream"
 )
 
-// momentsTolerance applies to variance and regression, which may be more precise than in Prometheus.
+// momentsTolerance applies to variance and regression, which may be more precise than in Prometheus. They may therefore
+// match either variant of evalReference. The tolerances are margins for this data, not proven error bounds.
 const momentsTolerance = 1e-9
 
 // fastFuncs maps the functions that have a fast path to their greatest relative difference from Prometheus' result.
@@ -203,6 +204,7 @@ func TestFastPathsAvoidPrometheus(t *testing.T) {
 		"noisy":       func(_ int, v float64) float64 { return v },
 		"large gauge": func(_ int, v float64) float64 { return 1e12 + 4096*math.Floor(v/50) },
 		"ratio": func(i int, v float64) float64 {
+			// Every range of 120 samples has a special value: NaN in the first 1000 samples, then +Inf, and then -0.
 			if i%100 == 0 {
 				return []float64{math.NaN(), math.Inf(1), math.Copysign(0, -1)}[i/1000]
 			}

@@ -125,7 +125,8 @@ func TestInject(t *testing.T) {
 				require.Equal(t, kind != "off_the_bus" && len(late) > 0, ok, name)
 			}
 
-			// After the repair, all series are back. The energy counter has been reset if the node has rebooted.
+			// After the repair, all series are back. The energy counter has been reset if the node has rebooted. A
+			// coolant loss reboots no node, whatever reboots returns, because injectInto adds it to the rack instead.
 			after := readings(s, 3, testTime+3*hour+10*minute)
 			require.Len(t, after, len(before))
 			require.Zero(t, after["XID_ERRORS"])
@@ -192,6 +193,7 @@ func TestInvalidInjections(t *testing.T) {
 		{"XID must be", Injection{Kind: "xid", Target: "node-00002"}},
 		{"partitioned", Injection{Kind: "idle", Target: "node-00010"}},
 		{"neighbor", Injection{Kind: "hung_job", Target: "node-00009"}},
+		// This rack includes node 1, where every case also has a vanished GPU.
 		{"another failure", Injection{Kind: "hang", Target: "r0001"}},
 	} {
 		t.Run(tc.wantErr, func(t *testing.T) {

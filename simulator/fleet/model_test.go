@@ -478,6 +478,7 @@ func TestJobChurn(t *testing.T) {
 			}
 		}
 	}
+	// Jobs are drawn at random, so these bounds are loose margins around the targets in the messages.
 	if got := float64(changes) / gpuDays; got < 2.2 || got > 4.2 {
 		t.Errorf("%.2f label changes per GPU-day, want about 3", got)
 	}
@@ -559,6 +560,7 @@ func TestStaleMarkers(t *testing.T) {
 				}
 				continue
 			}
+			// Scrapes are 15 s apart. This bound and the 20 s below leave room for jitter.
 			if i > 0 && p.t-ps[i-1].t > 16*second && !value.IsStaleNaN(ps[i-1].v) {
 				t.Errorf("%s: gap from %d to %d without a stale marker", series.LabelBytes(k), ps[i-1].t, p.t)
 			}
@@ -593,6 +595,7 @@ func TestMIGInstanceIDReuse(t *testing.T) {
 		perGPU := map[string]int{}
 		power := map[string]map[float64]bool{}
 		for _, g := range src.groups() {
+			// Assemble the group's first series from the labels that sort before and after its metric name.
 			ls := series.LabelBytes(append(append(slices.Clone(g.head), g.plain[0].encodedName...), g.tail...))
 			gpu := string(ls.Get("gpu"))
 			id := string(ls.Get("GPU_I_ID"))
