@@ -140,11 +140,9 @@ func TestPurgeDownsampledOnly(t *testing.T) {
 	compactAfter(9)
 	raw, downsampled = env.sampleCounts()
 	require.Zero(t, raw)
-	require.Len(t, downsampled, 2)
-	// An aggregate covers (t-width, t], so the one that ends at 02:00 overlaps the deletion and is dropped too. The
-	// counts are sorted, so only the block that has lost less is checked.
-	require.InDelta(t, 2*1440-180, downsampled[1], 61,
-		"up to one extra hour may be dropped, because an aggregate cannot be partially deleted")
+	// An aggregate covers (t-width, t] and cannot be partially deleted. So deleting [02:00, 05:00) drops
+	// (01:00, 05:00] from the 1h block, or 240 samples, and (01:55, 05:00] from the 5m block, or 185.
+	require.Equal(t, []int64{2*1440 - 240, 2*1440 - 185}, downsampled)
 	compactAfter(17)
 	compactAfter(18) // The superseded block is gone.
 	require.Zero(t, env.countTombstones())
@@ -275,7 +273,7 @@ func TestPartialDeletionDelaysExpiry(t *testing.T) {
 	env.advance()
 	raw, downsampled := env.sampleCounts()
 	require.Zero(t, raw)
-	require.EqualValues(t, 2*1440-10, slices.Max(downsampled))
+	require.Equal(t, []int64{2*1440 - 10, 2*1440 - 10}, downsampled)
 }
 
 // Deduplication must not remove a label that a deletion matches on, even if it became a replica label only later.

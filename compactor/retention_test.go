@@ -160,17 +160,38 @@ func TestTranslatedRulesKeepUndoWindow(t *testing.T) {
 	require.Empty(t, env.seriesIn(env.liveBlocks()), "the undo window must end seven days after it began")
 }
 
+// The samples have expired by day 0, which starts a grace period of 7 days. If the rules are removed on day 2 and
+// restored on day 4, it ends on day 11 instead.
 func TestRemovingAllRulesRestartsGracePeriod(t *testing.T) {
 	rules, err := retention.Parse([]string{`{} raw 1d`})
 	require.NoError(t, err)
-	env := &testEnv{t: t, bucket: newMemBucket()}
-	env.uploadSeries(0, 24, "util/home")
-	for i, rules := range []retention.Rules{rules, nil, rules} {
-		c := env.newCompactor(afterWait)
-		c.opts.Retention = retention.Fixed(rules)
-		env.compactAt(c, afterWait.AddDate(0, 0, 10*i))
+	for _, tc := range []struct {
+		name        string
+		rulesOnDay2 retention.Rules
+		deletionDay int
+	}{
+		{name: "rules unchanged", rulesOnDay2: rules, deletionDay: 7},
+		{name: "rules removed and restored", rulesOnDay2: nil, deletionDay: 11},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			env := &testEnv{t: t, bucket: newMemBucket()}
+			env.uploadSeries(0, 24, "util/home")
+			// All passes share a compactor, because the grace period elapses only during its uptime.
+			c := env.newCompactor(afterWait)
+			compactOnDay := func(day int, rules retention.Rules) {
+				c.opts.Retention = retention.Fixed(rules)
+				env.compactAt(c, afterWait.Add(time.Duration(day)*24*time.Hour))
+			}
+			compactOnDay(0, rules)
+			compactOnDay(2, tc.rulesOnDay2)
+			compactOnDay(4, rules)
+
+			compactOnDay(tc.deletionDay-1, rules)
+			require.Equal(t, []string{"util/home"}, env.seriesIn(env.liveBlocks()), "within the grace period")
+			compactOnDay(tc.deletionDay, rules)
+			require.Empty(t, env.seriesIn(env.liveBlocks()), "after the grace period")
+		})
 	}
-	require.Len(t, env.seriesIn(env.liveBlocks()), 1)
 }
 
 // A series without a replica label, here "load/", may have another writer than its HA replicas. Neither deduplication
