@@ -20,37 +20,39 @@ import (
 
 // HA replicas that scrape at nearly the same time can disagree slightly on a counter, which must not look like a reset.
 func TestNearlySimultaneousScrapesCauseNoFalseReset(t *testing.T) {
-	// The first replica is selected throughout. Its six samples grow by 6, so the increase is 30. The bounds are loose:
-	// a false reset would add about 1,000.
-	run := func(offsets [3]float64) {
-		at := func(i int, v float64) []sample {
-			return generate(offsets[i], 101, 20, func(at float64) float64 { return v + 6*math.Floor((at-offsets[i])/20) })
-		}
-		in := newReplicas(t, at(0, 1000), at(1, 1000), at(2, 1001))
-		got := deduplicate(t, in...)
-		increase, resets := counterStats(got)
-		require.Zero(t, resets)
-		require.GreaterOrEqual(t, increase, 24.0) // without PromQL's extrapolation
-		require.LessOrEqual(t, increase, 40.0)
-		requireSamples(t, got, deduplicate(t, in[:2]...))
+	for _, c := range []struct {
+		name   string
+		offset float64
+	}{
+		{"under a second apart", 0.9},
+		{"under a third of an interval apart", 5.9},
+		{"half an interval apart", 10.8},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			// a ends with 1031 at 100s, and b then reads 1030.
+			a := generate(0, 101, 20, func(at float64) float64 { return 1001 + 6*math.Floor(at/20) })
+			b := generate(40+c.offset, 200, 20, func(at float64) float64 { return 1000 + 6*math.Floor(at/20) })
+			got := deduplicateVia(t, "ab", a, b)
+			increase, resets := counterStats(got)
+			require.Zero(t, resets, format(got))
+			require.Equal(t, 53.0, increase, format(got)) // from 1001 to 1054
+		})
 	}
-	run([3]float64{0, 0.9, 0.8})
-	run([3]float64{0, 5.9, 10.8})
 }
 
-// a fails at 300s and b at 600s, and each successor reads 1 less at nearly the same time. longestRun avoids both
-// switches by selecting the third replica from the start. The bound of 41s would allow a switch to drop one sample: two
-// intervals of 20s, plus the offset between the replicas.
+// a fails at 300s and b at 600s, and each successor reads 1 less at nearly the same time. Its sample replaces the last
+// one of the failed replica, so the step is an interval of 20s plus the offset between them.
 func TestFailoverCausesNoFalseReset(t *testing.T) {
-	at := func(offset, v float64) []sample {
-		return generate(offset, 1000, 20, func(at float64) float64 { return v + 6*math.Floor((at-offset)/20) })
+	counter := func(initial float64) func(float64) float64 {
+		return func(at float64) float64 { return initial + 6*math.Floor(at/20) }
 	}
-	a := without(at(0, 1001), 300, 1000)
-	b := without(at(0.8, 1000), 600, 1000)
-	got := deduplicate(t, newReplicas(t, a, b, at(0.9, 999))...)
+	a := generate(0, 300, 20, counter(1001))
+	b := generate(100.8, 600, 20, counter(1000))
+	c := generate(400.9, 1000, 20, counter(999))
+	got := deduplicateVia(t, "abc", a, b, c)
 	_, resets := counterStats(got)
 	require.Zero(t, resets, format(got))
-	require.LessOrEqual(t, maxGap(got), 41.0, format(got))
+	require.Equal(t, 20.8, maxGap(got), format(got))
 }
 
 // maxGap returns the longest step between samples, in seconds.
@@ -62,31 +64,29 @@ func maxGap(all []sample) float64 {
 	return float64(gap) / 1000
 }
 
-// a sees the counter reset at 15s, but b not until 52s. The output must contain it once, whichever is selected.
+// One replica sees the counter reset at 75s, but the other not until 112s. The output must contain it once, wherever
+// the switch falls.
 func TestStaggeredResetCountedOnce(t *testing.T) {
-	a := secs(0, 46900, 15, 40, 30, 60, 45, 80, 60, 100)
-	b := secs(7, 47000, 22, 47000, 37, 47000, 52, 90, 67, 110)
-	check := func(in ...[]sample) {
-		got := deduplicate(t, newReplicas(t, in...)...)
-		increase, resets := counterStats(got)
-		require.Equal(t, 1, resets, format(got))
-		// a alone increases by 100, and b by 110. The bounds are loose: a false reset would add about 47,000.
-		require.GreaterOrEqual(t, increase, 60.0, format(got))
-		require.LessOrEqual(t, increase, 250.0, format(got))
-	}
-	check(a, b)
-	check(b, a)
-	check(a, a, b)
-
-	// The preferred replica fails at each point around the reset. If the other outlasts it by more than an interval,
-	// longestRun selects the other from the start.
-	for last := range a {
-		if last > 0 {
-			check(a[:last+1], b)
-		}
-	}
-	for last := range b {
-		check(b[:last+1], a)
+	early := slices.Concat(generate(0, 75, 15, constant(46900)),
+		secs(75, 40, 90, 60, 105, 80, 120, 100, 135, 120, 150, 140, 165, 160))
+	late := slices.Concat(generate(7, 60, 15, constant(46900)),
+		secs(67, 47000, 82, 47000, 97, 47000, 112, 90, 127, 110, 142, 130, 157, 160))
+	for _, c := range []struct {
+		name               string
+		failing, successor []sample
+	}{
+		{"early replica fails", early, late},
+		{"late replica fails", late, early},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			for failure := 75.0; failure <= 135; failure += 15 {
+				got := deduplicateVia(t, "ab", without(c.failing, failure, 200), without(c.successor, 0, 30))
+				increase, resets := counterStats(got)
+				require.Equal(t, 1, resets, format(got))
+				// The counter grows by 160 after the reset. Only the late replica sees it grow by 100 before.
+				require.Contains(t, []float64{160, 260}, increase, format(got))
+			}
+		})
 	}
 }
 
@@ -107,9 +107,8 @@ func TestGapFilled(t *testing.T) {
 			flapping = append(flapping, s)
 		}
 	}
-	b := generate(7, 1200, 15, linear)
-	for _, in := range [][]dedup.Replica{newReplicas(t, flapping, b), newReplicas(t, b, flapping)} {
-		got := deduplicate(t, in...)
+	b := generate(127, 1000, 15, linear) // covers a's gaps, but neither its start nor its end
+	for _, got := range [][]sample{deduplicateVia(t, "aba", flapping, b), deduplicateVia(t, "bab", b, flapping)} {
 		require.LessOrEqual(t, maxGap(got), 15.0, format(got))
 		for minute := int64(1); minute < 20; minute++ {
 			n := 0
@@ -251,23 +250,20 @@ func TestSparseSamplesKept(t *testing.T) {
 }
 
 func TestFailoverContinuity(t *testing.T) {
-	unmarked := generate(0, 301, 30, linear)
-	marked := append(generate(0, 301, 30, linear), secs(330, stale)...)
-	b := generate(13, 600, 30, linear)
-	for _, a := range [][]sample{unmarked, marked} {
-		for _, in := range [][]dedup.Replica{newReplicas(t, a, b), newReplicas(t, b, a)} {
-			got := deduplicate(t, in...)
-			require.LessOrEqual(t, maxGap(got), 30.0, format(got))
-			// b outlasts a, so it is selected throughout: 20 samples from 13s to 583s, which grow by 1 per second. The
-			// tolerances allow for one scrape.
-			require.InDelta(t, 20, len(got), 1, format(got))
-			increase, resets := counterStats(got)
-			require.Zero(t, resets)
-			require.InDelta(t, 585, increase, 30)
-			for _, s := range got {
-				require.False(t, s.stale())
-			}
-		}
+	values := generate(0, 301, 30, linear)
+	successor := generate(73, 600, 30, linear)
+	want := slices.Concat(values, without(successor, 0, 300))
+	for _, c := range []struct {
+		name    string
+		failing []sample
+	}{
+		{"without a stale marker", values},
+		{"with a stale marker", slices.Concat(values, secs(330, stale))},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			requireSamples(t, want, deduplicateVia(t, "ab", c.failing, successor))
+			requireSamples(t, want, deduplicateVia(t, "ba", successor, c.failing))
+		})
 	}
 }
 

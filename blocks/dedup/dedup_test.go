@@ -130,39 +130,58 @@ func TestIntervalChange(t *testing.T) {
 	require.LessOrEqual(t, maxGap(got), 35.0)
 }
 
-// A gauge must lose no samples because its replicas disagree. b has no gaps and outlasts a, so longestRun selects it
-// from the start, and these inputs do not reach switchPoint.
+// A gauge must lose no samples because its replicas disagree. a ends at 495, and b follows at 502 with a lower value.
 func TestGaugeDecreaseAtSwitch(t *testing.T) {
 	noise := func(at float64) float64 { return 600 + 30*math.Sin(at*at) }
-	a := generate(0, 1000, 15, noise)
-	b := generate(7, 1000, 15, func(at float64) float64 { return noise(at) - 300 })
-	got := deduplicate(t, newReplicas(t, without(a, 500, 1000), b)...)
-	require.LessOrEqual(t, maxGap(got), 15.0)
-	// A gauge that is constant within each replica.
-	a, b = generate(0, 1000, 15, constant(1)), generate(7, 1000, 15, constant(0))
-	require.LessOrEqual(t, maxGap(deduplicate(t, newReplicas(t, without(a, 500, 1000), b)...)), 15.0)
+	sawtooth := func(at float64) float64 { return math.Mod(at, 100) }
+	for _, c := range []struct {
+		name string
+		a, b func(float64) float64
+	}{
+		{"below all earlier values", noise, func(at float64) float64 { return noise(at) - 300 }},
+		{"constant within each replica", constant(1), constant(0)},
+		// a ends with 65, 80 and 95, and b continues with 72. A counter would lose two samples.
+		{"among the earlier values", sawtooth, func(at float64) float64 { return sawtooth(at - 30) }},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			a := generate(0, 500, 15, c.a)
+			b := generate(37, 1000, 15, c.b)
+			requireSamples(t, slices.Concat(a, without(b, 0, 500)), deduplicateVia(t, "ab", a, b))
+		})
+	}
 }
 
-// An idle GPU reads 35 degrees with an occasional 36, which resembles a slow counter.
-// a ends on a blip at 3000, and b has one at 3202. Wherever b's samples end (now), b outlasts a by more than an
-// interval, so it is selected for the whole hour, without a switch. The 60s allowed at the end are only slack.
+// An idle GPU reads 35 degrees with an occasional blip. It does not decrease repeatedly, so it passes for a counter.
+// a ends on a blip at 3000, and b has one at 3202. The switch may cost a's blip, but no other sample.
 func TestNearConstantGauge(t *testing.T) {
-	start := 7200.0 * 10
-	for _, blip := range []float64{36, 0} {
-		quiet := func(at float64) float64 {
-			if at == start+3000 || at >= start+3000+200 && at < start+3000+215 {
-				return blip
+	for _, c := range []struct {
+		name      string
+		blip      float64
+		ends      []float64 // of b's samples
+		keepsBlip bool
+	}{
+		{name: "peak looks like clock skew", blip: 36, ends: []float64{3060, 3180, 3240, 3299, 3310, 4000}},
+		{name: "one dip", blip: 0, ends: []float64{3060, 3180}, keepsBlip: true},
+		{name: "two dips look like the same reset", blip: 0, ends: []float64{3240, 3299, 3310, 4000}},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			quiet := func(at float64) float64 {
+				if at == 3000 || at == 3202 {
+					return c.blip
+				}
+				return 35
 			}
-			return 35
-		}
-		a := generate(start, start+3001, 15, quiet)
-		b := generate(start+7, start+4000, 15, quiet)
-		for _, now := range []float64{3060, 3070, 3120, 3180, 3240, 3299, 3310, 3330, 4000} {
-			until := slices.DeleteFunc(slices.Clone(b), func(x sample) bool { return x.t > int64((start+now)*1000) })
-			got := deduplicate(t, newReplicas(t, a, until)...)
-			require.LessOrEqual(t, maxGap(got), 15.0, "%v at %v: %s", blip, now, format(got[190:]))
-			require.LessOrEqual(t, until[len(until)-1].t-got[len(got)-1].t, int64(60_000), "%v at %v", blip, now)
-		}
+			a := generate(0, 3001, 15, quiet)
+			kept := a
+			if !c.keepsBlip {
+				kept = a[:len(a)-1]
+			}
+			for _, end := range c.ends {
+				b := generate(37, end, 15, quiet)
+				want := slices.Concat(kept, without(b, 0, 3000))
+				requireSamples(t, want, deduplicateVia(t, "ab", a, b), "b ends at %v", end)
+			}
+		})
 	}
 }
 
@@ -185,8 +204,7 @@ func TestResetDuringTotalOutage(t *testing.T) {
 	}
 }
 
-// Planning ignores start timestamps, and the iterator passes them through. In both cases, b outlasts a without a gap,
-// so the output is all of b.
+// Each sample keeps its start timestamp when the output switches replicas near a restart of the target, here at 300.
 func TestStartTimestampsAcrossRestart(t *testing.T) {
 	withST := func(all []sample, st float64) []sample {
 		for i := range all {
@@ -194,26 +212,26 @@ func TestStartTimestampsAcrossRestart(t *testing.T) {
 		}
 		return all
 	}
-	// After the restart at 300, the counter exceeds its old value within one scrape.
-	slow := func(at float64) float64 { return at / 100 }
-	a := withST(generate(0, 280, 15, slow), -1000)
-	b := append(withST(generate(7, 300, 15, slow), -1000), withST(generate(307, 600, 15, linear), 300)...)
-	got := deduplicate(t, newReplicas(t, a, b)...)
-	require.LessOrEqual(t, maxGap(got), 15.0)
-	require.Equal(t, int64(300_000), got[len(got)-1].st)
+	t.Run("counter exceeds its old value within one scrape", func(t *testing.T) {
+		slow := func(at float64) float64 { return at / 100 }
+		a := withST(generate(0, 280, 15, slow), -1000)
+		b := append(withST(generate(37, 300, 15, slow), -1000), withST(generate(307, 600, 15, linear), 300)...)
+		requireSamples(t, slices.Concat(a, without(b, 0, 270)), deduplicateVia(t, "ab", a, b))
+	})
 
-	// b scrapes through a caching proxy that still serves the value from before the restart.
-	a = append(withST(generate(0, 300, 15, constant(1)), -1000), withST(generate(300, 400, 15, linear), 300)...)
-	b = append(withST(generate(7, 450, 15, constant(1e6)), -1000), withST(generate(457, 600, 15, linear), 300)...)
-	got = deduplicate(t, newReplicas(t, a, b)...)
-	for i := 1; i < len(got); i++ {
-		require.GreaterOrEqual(t, got[i].st, got[i-1].st, format(got))
-	}
+	// When a ends at 390, b still gets the old value from a caching proxy. a's samples from after the restart must be
+	// dropped, or else the start timestamp would go back.
+	t.Run("successor sees the restart late", func(t *testing.T) {
+		old := constant(1e6)
+		a := append(withST(generate(0, 300, 15, old), -1000), withST(generate(300, 400, 15, linear), 300)...)
+		b := append(withST(generate(37, 450, 15, old), -1000), withST(generate(457, 600, 15, linear), 300)...)
+		want := slices.Concat(without(a, 300, 400), without(b, 0, 390))
+		requireSamples(t, want, deduplicateVia(t, "ab", a, b))
+	})
 }
 
-// Each HA replica may make up its own start timestamp for the same counter, which must not cause a reset. b outlasts a
-// and is selected throughout. The bound would also allow a switch at a's end: b's values lag by 20s, so switchPoint
-// would step 32s, from a's value 255 at 255 to b's value 267 at 287.
+// Each HA replica may make up its own start timestamp for the same counter, which must not cause a reset.
+// b's values lag by 20s, so the switch steps 32s, from a's value 255 at 255 to b's value 267 at 287.
 func TestSyntheticStartTimestamps(t *testing.T) {
 	withST := func(all []sample, st int64) []sample {
 		for i := range all {
@@ -223,11 +241,11 @@ func TestSyntheticStartTimestamps(t *testing.T) {
 	}
 	for _, st := range [][2]int64{{1, 200_000}, {200_000, 1}} {
 		a := withST(generate(30, 300, 15, linear), st[0])
-		b := withST(generate(32, 600, 15, func(at float64) float64 { return at - 20 }), st[1])
-		got := deduplicate(t, newReplicas(t, a, b)...)
+		b := withST(generate(62, 600, 15, func(at float64) float64 { return at - 20 }), st[1])
+		got := deduplicateVia(t, "ab", a, b)
 		_, resets := counterStats(got)
 		require.Zero(t, resets, format(got))
-		require.LessOrEqual(t, maxGap(got), 32.0)
+		requireSamples(t, slices.Concat(without(a, 256, 300), without(b, 0, 287)), got)
 	}
 }
 
@@ -242,11 +260,26 @@ func TestResetHintClearedAtSwitch(t *testing.T) {
 }
 
 func TestMixedSampleTypes(t *testing.T) {
-	a, b := latencies(0, 600, 15), generate(7, 600, 15, linear)
-	got := deduplicate(t, newReplicas(t, a[:20], b)...)
-	require.LessOrEqual(t, maxGap(got), 15.0)
-	got = deduplicate(t, newReplicas(t, b[:20], a)...)
-	require.LessOrEqual(t, maxGap(got), 15.0)
+	histograms := latencies(0, 600, 15)
+	// The floats follow the histograms' count, which starts at 40 and grows by 40 per scrape.
+	floats := generate(7, 600, 15, func(at float64) float64 { return 40 + 40*at/15 })
+	for _, c := range []struct {
+		name       string
+		a, b, want []sample
+	}{
+		{"histograms to floats", histograms[:20], floats[10:], slices.Concat(histograms[:20], floats[19:])},
+		{"floats to histograms", floats[:20], histograms[10:], slices.Concat(floats[:20], histograms[20:])},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			got := deduplicateVia(t, "ab", c.a, c.b)
+			require.Len(t, got, len(c.want))
+			for i, want := range c.want {
+				require.Equal(t, want.t, got[i].t)
+				require.Equal(t, want.Type(), got[i].Type(), "at %d", want.t)
+				require.Equal(t, counterValue(want), counterValue(got[i]), "at %d", want.t)
+			}
+		})
+	}
 }
 
 func TestErrorsPropagated(t *testing.T) {

@@ -186,6 +186,30 @@ func deduplicateAt(t testing.TB, now int64, in ...dedup.Replica) []sample {
 	return want
 }
 
+// deduplicateVia deduplicates replicas that share no timestamp, and checks where the output comes from. The route "aba"
+// means that it switches from the first replica to the second and back. A switch requires that no replica covers the
+// series alone, so tests usually start the successor late.
+func deduplicateVia(t testing.TB, route string, in ...[]sample) []sample {
+	t.Helper()
+	all := newReplicas(t, in...)
+	sourceAt := map[int64]string{}
+	for i, replica := range in {
+		for _, s := range replica {
+			require.Empty(t, sourceAt[s.t], "two replicas have a sample at %d", s.t)
+			sourceAt[s.t] = all[i].ID
+		}
+	}
+
+	got := deduplicate(t, all...)
+	var sources []string
+	for _, s := range got {
+		require.NotEmpty(t, sourceAt[s.t], "no replica has a sample at %d", s.t)
+		sources = append(sources, sourceAt[s.t])
+	}
+	require.Equal(t, route, strings.Join(slices.Compact(sources), ""), format(got))
+	return got
+}
+
 // requireSameInBulk checks that AppendFloats returns want, unless that has native histograms.
 func requireSameInBulk(t testing.TB, want []sample, in dedup.Series) {
 	var bulk samples.Iterator

@@ -184,33 +184,47 @@ func TestMergeMajorityWins(t *testing.T) {
 	}
 }
 
-// A counter reset hint refers to the previous sample of the same replica, so it must be unknown at the start of a chunk
-// that may follow another replica's chunk.
-// Prometheus' chunk iterator already ensures that, and the merge must preserve its hints. The chunks here (1 to 3, and
-// 5 to 7) are disjoint, so this does not cover the clearing of hints where chunks overlap.
+// A counter reset hint refers to the previous sample of the same chunk, so it must be unknown wherever the previous
+// sample of the output may come from another one.
 func TestMergeResetHints(t *testing.T) {
-	chunk := func(from int64) chunks.Meta {
-		c := chunkenc.NewHistogramChunk()
-		app, err := c.Appender()
-		require.NoError(t, err)
-		for i := range int64(3) {
-			_, _, app, err = app.AppendHistogram(nil, 0, from+i, tsdbutil.GenerateTestHistogram(from+i), false)
-			require.NoError(t, err)
-		}
-		return chunks.Meta{MinTime: from, MaxTime: from + 2, Chunk: c}
+	const u, n, g = histogram.UnknownCounterReset, histogram.NotCounterReset, histogram.GaugeType
+	type hints = []histogram.CounterResetHint
+	counter := tsdbutil.GenerateTestHistogram
+	gauge := tsdbutil.GenerateTestGaugeHistogram
+	for _, c := range []struct {
+		name     string
+		generate func(int64) *histogram.Histogram
+		a, b     []int64 // timestamps
+		want     hints
+	}{
+		{"disjoint chunks", counter, []int64{1, 2, 3}, []int64{5, 6, 7}, hints{u, n, n, u, n, n}},
+		// The samples from 3 to 6 each follow one of the other chunk.
+		{"overlapping chunks", counter, []int64{1, 2, 4, 6, 7}, []int64{3, 5}, hints{u, n, u, u, u, u, n}},
+		{"overlapping gauges", gauge, []int64{1, 3}, []int64{2, 4}, hints{g, g, g, g}},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			encode := func(times []int64) []chunks.Meta {
+				chunk := chunkenc.NewHistogramChunk()
+				app, err := chunk.Appender()
+				require.NoError(t, err)
+				for _, at := range times {
+					_, _, app, err = app.AppendHistogram(nil, 0, at, c.generate(at), true)
+					require.NoError(t, err)
+				}
+				return []chunks.Meta{{MinTime: times[0], MaxTime: times[len(times)-1], Chunk: chunk}}
+			}
+			it := mergeSets([][]chunks.Meta{encode(c.a), encode(c.b)}, 0, 10).Iterator(nil)
+			var got hints
+			for it.Next() == chunkenc.ValHistogram {
+				_, h := it.AtHistogram(nil)
+				_, fh := it.AtFloatHistogram(nil)
+				require.Equal(t, h.CounterResetHint, fh.CounterResetHint)
+				got = append(got, h.CounterResetHint)
+			}
+			require.NoError(t, it.Err())
+			require.Equal(t, c.want, got)
+		})
 	}
-	r := mergeSets([][]chunks.Meta{{chunk(1)}, {chunk(5)}}, 0, 10)
-	it := r.Iterator(nil)
-	var hints []histogram.CounterResetHint
-	for it.Next() == chunkenc.ValHistogram {
-		_, h := it.AtHistogram(nil)
-		_, fh := it.AtFloatHistogram(nil)
-		require.Equal(t, h.CounterResetHint, fh.CounterResetHint)
-		hints = append(hints, h.CounterResetHint)
-	}
-	require.NoError(t, it.Err())
-	u, n := histogram.UnknownCounterReset, histogram.NotCounterReset
-	require.Equal(t, []histogram.CounterResetHint{u, n, n, u, n, n}, hints)
 }
 
 func BenchmarkMerge(b *testing.B) {
