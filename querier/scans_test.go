@@ -271,7 +271,10 @@ func diffFlat(want, got flatResult) string {
 	}
 	for i := range min(len(want.keys), len(got.keys)) {
 		a, b := want.values[i], got.values[i]
-		near := a == b || math.IsNaN(a) && math.IsNaN(b) || math.Abs(a-b) <= 1e-9*max(math.Abs(a), math.Abs(b))
+		equal := a == b || math.IsNaN(a) && math.IsNaN(b)
+		// The smaller magnitude sets the tolerance, which a single infinity would otherwise make infinite.
+		withinRounding := math.Abs(a-b) <= 1e-9*min(math.Abs(a), math.Abs(b), math.MaxFloat64)
+		near := equal || withinRounding
 		if want.keys[i] != got.keys[i] || !near {
 			return fmt.Sprintf("point %d: got %s %v, want %s %v", i, got.keys[i], b, want.keys[i], a)
 		}
