@@ -8,6 +8,7 @@ import (
 	"slices"
 	"sort"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -20,6 +21,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/benchmarks/realdata"
+	"github.com/varvedb/varve/pkg/promparser"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/simulator/fleet"
@@ -31,6 +33,7 @@ var origin = time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
 var (
 	testSymbols = labels.NewSymbolTable() // One per series would take gigabytes.
 	testEngine  = promql.NewEngine(promql.EngineOpts{MaxSamples: math.MaxInt32, Timeout: time.Hour})
+	testNeeds   sync.Map // Caches needsOf.
 )
 
 // minute returns the time n minutes after the origin, in Unix milliseconds.
@@ -132,9 +135,30 @@ func (s *memSet) At() storage.Series              { return promql.NewStorageSeri
 func (*memSet) Err() error                        { return nil }
 func (*memSet) Warnings() annotations.Annotations { return nil }
 
-// query implements rules.QueryFunc with Prometheus' engine.
+// query implements rules.QueryFunc with Prometheus' engine. Like the ruler, it skips the queries for exporters that a
+// scenario does not have. Merely parsing those would take a third of the tests' time.
 func (db memDB) query(ctx context.Context, q rules.Query) (promql.Matrix, error) {
+	present := map[string]bool{}
+	for name := range db {
+		present[name] = true
+	}
+	if q.Wrap == nil && !needsOf(q.Expr).AreMet(present) { // Wrap can add series.
+		return nil, nil
+	}
 	return q.Exec(ctx, testEngine, db)
+}
+
+// needsOf returns the metrics without which an expression has no result. An invalid one needs none.
+func needsOf(text string) rules.Needs {
+	if needs, ok := testNeeds.Load(text); ok {
+		return needs.(rules.Needs)
+	}
+	var needs rules.Needs
+	if expr, err := (promparser.Parser{}).ParseExpr(text); err == nil {
+		needs = rules.NeedsOf(expr, 24*time.Hour)
+	}
+	testNeeds.Store(text, needs)
+	return needs
 }
 
 func realDB(in []realdata.Series) memDB {

@@ -473,6 +473,10 @@ func filter(m promql.Matrix, keep func(promql.FPoint) bool) (kept promql.Matrix)
 // A ruler that takes over at any step records the same series as one that never stopped.
 func TestRestore(t *testing.T) {
 	t.Parallel()
+	stride := 1 // Minutes between the restarts that are tried.
+	if testing.Short() {
+		stride = 3
+	}
 	spec := inventorySpec(t)
 	for _, c := range inventoryCases {
 		t.Run(c.name, func(t *testing.T) {
@@ -496,7 +500,7 @@ func TestRestore(t *testing.T) {
 				return recordMinutes(t, NewRecorder(spec, Options{}), query, from, 60)
 			}
 			want := record(db, 0)
-			for from := 1; from <= 60; from++ {
+			for from := 1; from <= 60; from += stride {
 				stored := maps.Clone(db)
 				wanted := memDB{}
 				got := memDB{}
