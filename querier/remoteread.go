@@ -155,7 +155,7 @@ func (s *stores) hasExpiredSamples(
 	ctx context.Context, r read, raw []*block.Manifest, m *block.Manifest,
 ) (bool, error) {
 	if m.Resolution == 0 {
-		return !m.MayContain(r.Matchers), nil
+		return !m.RetainsAny(r.Matchers), nil
 	}
 	expired := false
 	markExpired := func(labels.Labels, int64, int64) { expired = true }

@@ -48,8 +48,8 @@ func formatDayOrMonth(m *block.Manifest) string {
 // Periods returns the sorted days and months that have data at the named resolution.
 func (inv *Inventory) Periods(resolution string) (periods []string) {
 	for _, m := range inv.blocksAt(resolution) {
-		// MayContain(nil) is false if retention has expired all of the block's series.
-		if len(m.Data) > 0 && m.MayContain(nil) {
+		// RetainsAny(nil) is false if retention has expired all of the block's series.
+		if len(m.Data) > 0 && m.RetainsAny(nil) {
 			periods = append(periods, formatDayOrMonth(m))
 		}
 	}

@@ -139,7 +139,7 @@ func (m *Manifest) Without(filters ...Filter) *Manifest {
 	if len(view.Expired) == len(m.Expired) {
 		return m
 	}
-	return view.WithoutMetrics(func(metric string) bool { return !view.MayContain(MetricSelector(metric)) })
+	return view.WithoutMetrics(func(metric string) bool { return !view.RetainsAny(MetricSelector(metric)) })
 }
 
 // UnionFilters returns a copy of filters, extended by the non-empty filters in extra that it does not already contain.
@@ -247,7 +247,10 @@ func (f Filter) within(o Filter) bool {
 	return true
 }
 
-// MayContain reports whether any matching series may have survived retention.
-func (m *Manifest) MayContain(matchers []*labels.Matcher) bool {
+// RetainsAny reports whether any matching series may have survived retention.
+func (m *Manifest) RetainsAny(matchers []*labels.Matcher) bool {
 	return !slices.ContainsFunc(m.Hidden(matchers), Filter.hidesAll)
 }
+
+// MayContain is the former name of RetainsAny.
+func (m *Manifest) MayContain(matchers []*labels.Matcher) bool { return m.RetainsAny(matchers) }

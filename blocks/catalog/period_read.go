@@ -112,7 +112,7 @@ func (p *Period) answers(part Part) bool {
 
 // hasMetrics reports whether a downsampled block may have selected series, and omits none to save space.
 func (p *Period) hasMetrics(m *block.Manifest, r Read) bool {
-	if !slices.ContainsFunc(r.Selectors, m.MayContain) {
+	if !slices.ContainsFunc(r.Selectors, m.RetainsAny) {
 		return false
 	}
 	if m.Disposable && r.Projected == "" { // It has no aggregates.
@@ -249,7 +249,7 @@ func ExpiredSeries(
 
 	var hidden [][]block.Filter // The filters of each downsampled block.
 	for _, m := range block.Overlapping(downsampled, day.From, day.To) {
-		if !m.Partial() && m.MayContain(matchers) { // A partial block never stands in for raw samples.
+		if !m.Partial() && m.RetainsAny(matchers) { // A partial block never stands in for raw samples.
 			hidden = append(hidden, m.Hidden(matchers))
 		}
 	}

@@ -102,7 +102,7 @@ func (p *Period) DownsamplingInput(a Aggregates) *block.Manifest {
 	if a.Block == nil || len(p.Unreadable) > 0 { // The additional sources could then be samples.
 		return &raw
 	}
-	hasOwnData := !a.Block.Partial() && a.Block.MayContain(nil)
+	hasOwnData := !a.Block.Partial() && a.Block.RetainsAny(nil)
 	if !hasOwnData && a.Block.Supersedes(&raw) {
 		raw.Sources = a.Block.Sources
 	}
@@ -122,7 +122,7 @@ func (p *Period) CanRefill(a Aggregates, expired block.Filter) bool {
 	if a.Block.FullyRetained() {
 		return false
 	}
-	if !a.Block.MayContain(nil) { // All aggregates have expired, so any series is a gain.
+	if !a.Block.RetainsAny(nil) { // All aggregates have expired, so any series is a gain.
 		return len(raw.Without(expired).Data) > 0
 	}
 	return raw.FullyRetained() && p.CanRebuild(a.Block) && !raw.AffectedBy(expired)
