@@ -206,5 +206,5 @@ func TestDownsampledOnlyBlockDeleted(t *testing.T) {
 	env := newMonthEnv(t, "{} raw 1d, downsampled forever")
 	require.NoError(t, catalogtest.Remove(t.Context(), env.bucket, tenant, env.compactMonth(env.c, env.now)))
 	env.advance()
-	require.False(t, env.compactMonth(env.c, env.now).Days[0].MayContain(nil))
+	require.False(t, env.compactMonth(env.c, env.now).Days[0].RetainsAny(nil))
 }
