@@ -251,6 +251,3 @@ func (f Filter) within(o Filter) bool {
 func (m *Manifest) RetainsAny(matchers []*labels.Matcher) bool {
 	return !slices.ContainsFunc(m.Hidden(matchers), Filter.hidesAll)
 }
-
-// MayContain is the former name of RetainsAny.
-func (m *Manifest) MayContain(matchers []*labels.Matcher) bool { return m.RetainsAny(matchers) }
