@@ -1,7 +1,6 @@
 package gossip
 
 import (
-	"cmp"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -146,20 +145,6 @@ func (s *Meta) validate() error {
 		return fmt.Errorf("name, zone, host, addresses and version of node %s are too long by %d bytes", s.Name, excess)
 	}
 	return nil
-}
-
-func (s *Meta) claimed() bool { return s.incarnation != 0 }
-
-// precedes reports whether s has a better claim to a name than o: it alone has claimed the name, or else it alone is
-// past starting, or else it started first. The process ID breaks ties, so all members agree on the order.
-func (s *Meta) precedes(o *Meta) bool {
-	if s.claimed() != o.claimed() {
-		return s.claimed()
-	}
-	if (s.State == Starting) != (o.State == Starting) {
-		return o.State == Starting
-	}
-	return cmp.Or(s.Started.Compare(o.Started), cmp.Compare(s.Process, o.Process)) < 0
 }
 
 func (s *Meta) encode() []byte {

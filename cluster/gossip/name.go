@@ -1,6 +1,7 @@
 package gossip
 
 import (
+	"cmp"
 	"time"
 
 	"github.com/varvedb/varve/pkg/loop"
@@ -8,6 +9,9 @@ import (
 
 // A process joins without a claim to its node name, so that peers keep using a running process with the same name. It
 // calls ClaimName once none of its Rivals has responded.
+//
+// Two orders are involved. precedes decides which of two running processes must exit, and favors the established one.
+// The incarnation decides which process peers use, and favors the latest to claim the name, such as a restarted one.
 
 // Joined returns a channel that is closed when the member has fetched the membership from a seed or has tried them all.
 func (g *Gossip) Joined() <-chan struct{} { return g.joined }
@@ -24,6 +28,20 @@ func (g *Gossip) Rivals() (rivals []Member) {
 		}
 	}
 	return rivals
+}
+
+func (s *Meta) claimed() bool { return s.incarnation != 0 }
+
+// precedes reports whether s has a better claim to a name than o: it alone has claimed the name, or else it alone is
+// past starting, or else it started first. The process ID breaks ties, so all members agree on the order.
+func (s *Meta) precedes(o *Meta) bool {
+	if s.claimed() != o.claimed() {
+		return s.claimed()
+	}
+	if (s.State == Starting) != (o.State == Starting) {
+		return o.State == Starting
+	}
+	return cmp.Or(s.Started.Compare(o.Started), cmp.Compare(s.Process, o.Process)) < 0
 }
 
 // ClaimName makes peers prefer this process to earlier ones with the same name.

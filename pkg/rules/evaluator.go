@@ -373,11 +373,12 @@ func (e *Evaluator) samplesToStore(
 ) (_ promql.Matrix, current []labels.Labels, _ error) {
 	// A step is evaluated up to Offset+Interval after its time. The series of an exclusive group have no other writer.
 	mayBeUploaded := e.env.Live && !e.Group.Exclusive && e.Group.Offset+e.Group.Interval > maxUncheckedAge
-	// preserve protects stored samples: none is written again. env.preserve, which only a replay sets, also protects
-	// recorded steps: they get no further series. For example, if a step has a=1 stored and the rule now returns a=2
-	// and b=3, live evaluation writes only b. Such a replay writes neither, if the step is after env.missed.
-	preserve := e.env.preserve || mayBeUploaded
-	if !preserve || s.Rule.Output == nil { // An alerting rule has no Output.
+	// With keepSamples, no stored sample is written again. With keepSteps, a recorded step also gets no further series.
+	// For example, if a step has a=1 stored and the rule now returns a=2 and b=3, the former writes b, and the latter
+	// nothing.
+	keepSteps := e.env.preserve
+	keepSamples := keepSteps || mayBeUploaded
+	if !keepSamples || s.Rule.Output == nil { // An alerting rule has no Output.
 		m, current = markStale(m, s.previous, steps)
 		return m, current, nil
 	}
@@ -385,13 +386,12 @@ func (e *Evaluator) samplesToStore(
 	if err != nil {
 		return nil, nil, err
 	}
-	// A step that has results gets no further series. Those that it has still need markers.
-	// This applies only to a replay, and only after env.missed: up to there the rule is known to have recorded nothing,
-	// so stored series are another writer's. In all cases, a stored sample is never written again.
-	isRecorded := func(t int64) bool { return e.env.preserve && t > e.env.missed && old.steps[t] }
+	// Up to env.missed, the rule is known to have recorded nothing, so stored series are another writer's.
+	isRecorded := func(t int64) bool { return keepSteps && t > e.env.missed && old.steps[t] }
+	// Drop further series before markStale, but stored samples only after it, or their series would seem to have ended.
 	m = dropSamples(m, func(series uint64, t int64) bool { return isRecorded(t) && !old.has(series, t) })
 	m, current = markStale(m, s.previous, steps)
-	// A marker at such a step must not end a stored sample, whose writer may just have a longer interval. A sample
+	// A marker at a recorded step must not end a stored sample, whose writer may just have a longer interval. A sample
 	// at a missed step is not protected: an earlier window of the replay may have written it, and live evaluation, which
 	// never saw it, has not ended it.
 	m = dropSamples(m, func(series uint64, t int64) bool {

@@ -55,7 +55,7 @@ func (req *Request) distributionChooser(cands []candidates) func(candidates) sca
 	choose := func(c candidates) scan.Range {
 		r := req.chooseDistribution(c)
 		if roughDays <= MaxSampleDays && isRough(c, r) {
-			return scan.Range{TimeRange: c.TimeRange, Manifest: c.Raw}
+			return scan.Range{TimeRange: c.TimeRange, Manifest: c.Raw} // If that is nil, the day's blocks are merged.
 		}
 		return r
 	}
