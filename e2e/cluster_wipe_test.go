@@ -11,6 +11,10 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
+// maxWatermarkLag bounds how far an idle ingester's watermark trails the clock: 6h of local retention, 2h of
+// ingester.WatermarkMargin, up to 1h for rounding down, and 1h of slack.
+const maxWatermarkLag = 10 * time.Hour
+
 var lostRangeRE = regexp.MustCompile(`^samples from (\S+) to (\S+) may be missing`)
 
 // requireLost checks that queries over the ledger's first samples, and only those, warn that they may be missing.
@@ -26,9 +30,8 @@ func (l *ledger) requireLost(querier *node) {
 	require.NotNil(l.t, match, resp.Warnings)
 	from, err := time.Parse(time.RFC3339, match[1])
 	require.NoError(l.t, err)
-	// The loss starts at the ingesters' watermarks, before which everything was uploaded. The callers have waited for
-	// those to be less than 10 hours old.
-	require.WithinRange(l.t, from, l.start.Add(-10*time.Hour), l.start)
+	// The loss starts at the ingesters' watermarks, before which everything was uploaded.
+	require.WithinRange(l.t, from, l.start.Add(-maxWatermarkLag), l.start)
 	for _, at := range []time.Time{from.Add(-time.Second), time.Now().Add(time.Hour)} {
 		resp := querier.query("m", at)
 		require.Equal(l.t, "success", resp.Status, resp.Error)
@@ -56,7 +59,7 @@ func TestClusterAllDisksWiped(t *testing.T) {
 	distributor, _ := c.startDefault()
 	l := newLedger(t, 40)
 	require.Equal(t, 204, l.write(distributor))
-	c.waitWatermarks(time.Now().Add(-10 * time.Hour))
+	c.waitWatermarks(time.Now().Add(-maxWatermarkLag))
 	c.wipe()
 
 	distributor, querier := c.startDefault()
@@ -93,7 +96,7 @@ func TestClusterAllIngestersForgotten(t *testing.T) {
 	distributor, _ := c.startDefault()
 	l := newLedger(t, 40)
 	require.Equal(t, 204, l.write(distributor))
-	c.waitWatermarks(time.Now().Add(-10 * time.Hour))
+	c.waitWatermarks(time.Now().Add(-maxWatermarkLag))
 	c.wipe()
 
 	for _, name := range []string{"new-0", "new-1", "new-2"} {

@@ -81,7 +81,7 @@ type historyKey struct {
 	t      int64
 }
 
-// Senders and rules use the same names. The GPU model reads the first.
+// Senders and rules use the same names. The first is a DCGM metric, whose labels have aliases.
 var historyMetrics = []string{"DCGM_FI_DEV_GPU_UTIL", "load", "site:load", "fleet:load"}
 
 func (h *history) pick(choices ...string) string { return choices[h.rng.IntN(len(choices))] }
