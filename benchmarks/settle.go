@@ -105,13 +105,14 @@ func bucketDir(dir string) string { return filepath.Join(dir, "data", "bucket") 
 func compactAll(ctx context.Context, t *target, dir string, args ...string) error {
 	s, err := startStore(ctx, t, dir, append(args, "--compactor.interval=500ms", "--compactor.wait-period=1ms",
 		"--compactor.deletion-delay=1ms",
-		// These bound the deletion delay from below.
+		// The server raises the deletion delay to visible-after - sync-interval + query.timeout, here about 1.5s.
 		"--query.timeout=1ms", "--bucket-store.sync-interval=500ms", "--ingester.visible-after=2s")...)
 	if err != nil {
 		return err
 	}
 	defer s.kill()
 	// A pass may leave work for the next, so wait until the bucket has not changed for longer than the deletion delay.
+	// Each poll counts at most one pass, so six take at least 3s, which is twice that delay.
 	const quietPasses = 6
 	var passes int
 	var lastPass float64

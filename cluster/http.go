@@ -106,6 +106,7 @@ func (c *Cluster) status(ready func() error) clusterStatus {
 func countSlots(v *views, rf int) slotStatus {
 	s := slotStatus{Total: slots.Count}
 	for slot := range slots.Slot(slots.Count) {
+		// Owners.Of omits the ingesters that are down.
 		switch n := len(v.Owners.Of(slot)); {
 		case n >= rf:
 			s.Healthy++

@@ -33,7 +33,8 @@ func (c *Cluster) Vouch(id string) error {
 func (c *Cluster) InstallationPeers() installation.Peers {
 	s := c.gossip.Membership()
 	waited := c.cfg.Now().Sub(c.startedAt)
-	// Running members contact missing peers about every 15 s.
+	// An ingester may claim an unclaimed bucket only once Searched is set, and stops waiting for the cluster that owns
+	// a claimed one once TimedOut is. A minute allows several attempts: members contact missing peers about every 15 s.
 	peers := installation.Peers{Foreign: len(s.Foreign) > 0, TimedOut: waited >= time.Minute}
 	select {
 	case <-c.nameClaimed: // This follows the first attempt to join.

@@ -33,12 +33,14 @@ func (c *Cluster) Activate(ctx context.Context) error {
 // ensureRegistered blocks until the ingester has an entry in the registry (a directory in the bucket) and queriers have
 // had time to see it. Otherwise the ingester could accept samples that no querier would ask it for.
 func (c *Cluster) ensureRegistered(ctx context.Context) error {
+	// Tell the ingester which slots it had registered before the restart. It accepts new series only in those.
 	c.registration.restoreAnnounced()
 	// checkCanRegister refuses a new disk that has seen none of the registered ingesters, so give gossip a head start.
 	if !c.registration.registered() {
 		c.awaitPeer(ctx)
 	}
 	for backoff := time.Second; ; backoff = min(2*backoff, 30*time.Second) {
+		// The mark is on the local disk, so an ingester that has registered before can restart during a bucket outage.
 		if c.registration.registered() {
 			if err := c.registration.restoreLoss(ctx); err != nil {
 				return err
@@ -101,6 +103,7 @@ func (c *Cluster) checkCanRegister(ctx context.Context) error {
 	if state.WasActive(cfg.NodeName, entries) && len(s.Members) == 1 && c.gossip.SawIncompatiblePeer() {
 		return clusterNotFoundError([]string{cfg.NodeName})
 	}
+	// Refuse a registry that has another cluster's ID, or that lists none of the active ingesters seen by gossip.
 	return state.CheckBucket(s, entries, cfg.NodeName, cfg.clusterID())
 }
 

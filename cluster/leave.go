@@ -87,6 +87,7 @@ func (c *Cluster) checkQuorumWithoutSelf() error {
 }
 
 // flushToBucket uploads all data and waits until it is visible to every querier. Writes must already be stopped.
+// It flushes again after each wait, because a flush also verifies earlier uploads, and repeats any that are missing.
 func (c *Cluster) flushToBucket(ctx context.Context) error {
 	flush := func() error { return retry(ctx, c.log, "flush ingester", c.ingester.Flush) }
 	if err := flush(); err != nil {

@@ -23,8 +23,9 @@ func (c *Cluster) nameConflictLoop(ctx context.Context) {
 	claimed := false
 	for ctx.Err() == nil {
 		s := c.gossip.Membership()
-		// Rivals are the processes with a better claim to the name, so only one side of a conflict yields. Gossip may still
-		// list a predecessor that has just died, so a rival counts only if it answers the call.
+		// Rivals are the processes with a better claim to the name. gossip.Meta.precedes prefers the process that has
+		// claimed it, then the one that is past starting, then the older one, so only one side of a conflict yields.
+		// Gossip may still list a predecessor that has just died, so a rival counts only if it answers the call.
 		rivals := c.gossip.Rivals()
 		for _, rival := range rivals {
 			if c.callRival(ctx, rival, false) == nil {

@@ -49,6 +49,7 @@ func (c *Cluster) recoveryLoop(ctx context.Context) {
 }
 
 // pendingLosses returns the losses that still need a recovery upload from this ingester.
+// Loss.PendingUploaders names the peers that share a slot with the loss and whose entries show no upload for it.
 func (c *Cluster) pendingLosses() (losses []state.Loss) {
 	v := c.current.Load()
 	if c.cfg.isUnreplicated() || !c.isActive() || c.deregistered.Load() {
@@ -89,6 +90,7 @@ func (c *Cluster) uploadForRecovery(ctx context.Context, losses []state.Loss) er
 }
 
 // resolveLosses clears each loss whose recovery uploads all completed at least Config.VisibleAfter ago.
+// That gives queriers time to discover the blocks. The wait starts when this process first sees no upload pending.
 func (c *Cluster) resolveLosses(ctx context.Context) {
 	cfg := c.cfg
 	v := c.current.Load()

@@ -101,6 +101,7 @@ func (c *Cluster) registryWriteLoop(ctx context.Context) {
 // forget makes queries stop waiting for data that will not come back: either the samples that a dead ingester had not
 // uploaded, or those that the local ingester has lost. It leaves an under-replication marker in the registry, which
 // makes queriers read every remaining replica of those samples.
+// At replication factor 1 there are none, so giveUp records a lost time range instead, which queries warn about.
 func (c *Cluster) forget(ctx context.Context, name string) error {
 	if c.lastRegistryRead.Load().readAt.IsZero() {
 		return fmt.Errorf("member is starting: %w", errRegistryUnread)

@@ -26,8 +26,8 @@ func (r *registration) restoreWatermark(e *registry.Entry) {
 	}
 	// Publish less than before if this disk has older samples that are not yet uploaded, as a swapped disk may.
 	r.publishedWatermark.Store(max(0, min(published, r.ingester.NextWatermark())))
-	// A registry write by the previous process may yet publish a watermark of up to now - WatermarkMargin.
-	// Enforce that bound until the next registry write supersedes it.
+	// A registry write by the previous process may still land. Its watermark is at most now - WatermarkMargin, the
+	// bound of NextWatermark for any LocalRetention. Enforce that bound until the next registry write supersedes it.
 	r.ingester.SetWatermark(max(published, r.cfg.Now().Add(-ingester.WatermarkMargin).UnixMilli()))
 }
 

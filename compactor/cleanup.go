@@ -62,6 +62,7 @@ func (c *Compactor) recheckUnreadable(ctx context.Context, tenant string, unread
 }
 
 // expiredReplicas returns the period's block with the series of each HA replica if it is due to go, and otherwise nil.
+// It is due after HAReplicaRetention, provided that a current deduplicated block lacks nothing but its duplicates.
 func (c *Compactor) expiredReplicas(p *catalog.Period, now time.Time) *block.Manifest {
 	if now.Sub(time.UnixMilli(p.To)) <= c.cfg.HAReplicaRetention {
 		return nil
@@ -140,6 +141,7 @@ func (c *Compactor) expendable(ctx context.Context, t *tenantView) (blocks []*bl
 			blocks = append(blocks, m)
 			continue
 		}
+		// Every live block that overlaps m, and is raw or downsampled as m is, counts as a replacement.
 		live := t.state.Raw
 		if m.Resolution > 0 {
 			live = t.state.Downsampled

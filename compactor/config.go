@@ -43,7 +43,8 @@ func DefaultConfig(blockDuration time.Duration) Config {
 		blockRanges:        block.Ranges(blockDuration.Milliseconds()),
 		HAReplicaRetention: 30 * 24 * time.Hour,
 		Interval:           5 * time.Minute, // Each pass lists every object.
-		// An ingester cuts a block half a block duration after the block's end. The rest is slack for the upload.
+		// An ingester cuts a block half a block duration after the block's end. The rest is slack for the upload:
+		// with 2h blocks, the period is 3.5h, of which 2.5h are slack. See isOpen for its use.
 		uploadGracePeriod:    blockDuration*3/4 + blockDuration,
 		WaitPeriod:           20 * time.Minute, // Ingesters spread their uploads over this period.
 		smallMergeWaitPeriod: 24 * time.Hour,

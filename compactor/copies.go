@@ -53,12 +53,14 @@ func planCopies(t *tenantView, merges []mergeJob, cfg Config) (jobs []job) {
 		return build.IsWorthProjecting(m.TimeRange(), max(m.NumShards(), cfg.MinShards), m.LabelSets)
 	}
 	for _, day := range t.days {
+		// Queries read the copies only while the day needs compaction and still has all its raw samples.
 		if !isOpen(day, cfg, t.now) || !day.AcceptsDisposableParts() {
 			continue
 		}
 		for from := day.From; from < day.To; from += int64(cfg.blockRanges) {
 			p := t.periods.At(cfg.blockRanges.Base(from))
 			awaitsMerge := slices.ContainsFunc(merges, func(j mergeJob) bool { return j.Overlaps(p.Inputs()) })
+			// A copy assumes that the received blocks still have every raw sample of every HA replica (CanBeCopied).
 			if !p.CanBeCopied() || !isSettled(p, cfg, t.now) || awaitsMerge || t.awaitsUndoWindow(mergeAll(p)) {
 				continue
 			}
@@ -80,6 +82,7 @@ func planCopies(t *tenantView, merges []mergeJob, cfg Config) (jobs []job) {
 // For example, the range from 10:00 to 12:00 of an HA pair also needs the block from 12:00 to 14:00. Ingesters cut that
 // at 15:00, so with a wait period of 20 minutes, the range settles at 15:20 or later.
 func isSettled(p *catalog.Period, cfg Config, now time.Time) bool {
+	// With HA replicas, Inputs includes the next hour. As in Prometheus, a block is cut half a range after its end.
 	last := cfg.blockRanges.Base(p.Inputs().To - 1)
 	cutAt := time.UnixMilli(last.To + int64(cfg.blockRanges)/2)
 	return min(now.Sub(cutAt), quietFor(p, now)) >= cfg.WaitPeriod

@@ -30,6 +30,7 @@ func (j downsampleJob) describe() string {
 func (j downsampleJob) plan(c *Compactor, _ *tenantView, w *workspace) output {
 	raw := w.open(j.period.DownsamplingInput(j.aggregates))[0]
 	res := j.aggregates.Resolution
+	// Retention may rely on aggregates that have every sample of the period, so their replacement omits no metrics.
 	complete := j.complete || c.cfg.DownsampleAll || (j.period.MustStayComplete(j.aggregates) && !j.refill)
 
 	// After a purge, only the shards that had deleted series need to be written again.
@@ -64,12 +65,15 @@ func (j downsampleJob) plan(c *Compactor, _ *tenantView, w *workspace) output {
 
 // isReusable reports whether shards of a downsampled block can be combined with new ones that are built from raw.
 func isReusable(m, raw *block.Manifest) bool {
+	// If a purge has removed a metric's last native histograms, new shards would store it as float aggregates, and old
+	// ones as histograms. build.Plan.Join rejects that mix.
 	histograms := raw.HistogramMetrics()
 	for _, metric := range m.HistogramMetrics() {
 		if !slices.Contains(histograms, metric) {
 			return false
 		}
 	}
+	// SingleReplicaLabels are left out of series IDs, so old and new shards must agree on them.
 	sameShards := m.NumShards() > 1 && m.NumShards() == raw.NumShards()
 	return sameShards && slices.Equal(m.SingleReplicaLabels, raw.SingleReplicaLabels)
 }

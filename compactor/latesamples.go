@@ -68,7 +68,9 @@ func (c *Compactor) findLateSamples(
 ) (found bool, err error) {
 	reader := c.newReader()
 	for i, m := range j.inputs {
-		// m is late if it has a series that has expired according to the rest of the day's blocks.
+		// m is late if it has a series that retention has removed from another input, but whose aggregates remain.
+		// expired is nil if there can be no such series. Given no other inputs, ExpiredSeries would assume that the raw
+		// block was deleted by hand, and report m's own series.
 		others := slices.Delete(slices.Clone(j.inputs), i, i+1)
 		expired := catalog.ExpiredSeries(j.TimeRange, others, downsampled, nil)
 		if expired == nil || len(others) == 0 {

@@ -52,6 +52,8 @@ func (c *Compactor) mergeInput(t *tenantView, w *workspace, j mergeJob) build.In
 func (c *Compactor) deduplicationInput(t *tenantView, w *workspace, j mergeJob) build.Input {
 	in := c.mergeInput(t, w, j)
 	in.ReplicaLabels = t.replicaLabels
+	// HA replicas are chosen per time window, and a switch just after j.To can drop samples before it. ReadRange widens
+	// the range to those windows. Its bounds are inclusive, whereas j.To and m.To are not.
 	from, to := dedup.ReadRange(j.From, j.To-1, in.Now)
 	for _, m := range t.periods.Received() {
 		isAdjacent := m.From <= to && m.To > from && !j.Overlaps(m.TimeRange())
@@ -63,6 +65,8 @@ func (c *Compactor) deduplicationInput(t *tenantView, w *workspace, j mergeJob) 
 }
 
 // awaitsUndoWindow reports whether a merge must wait, because it would keep an operation from being undone or applied.
+// The operations are a change of the replica labels, and a deletion whose tombstone would mask other samples after the
+// merge, for example because deduplication removes a label that it selects by.
 func (t *tenantView) awaitsUndoWindow(j mergeJob) bool {
 	return t.awaitsFinalLabels(j) || mergeAwaitsPurge(j, t.tombstones, t.replicaLabels)
 }

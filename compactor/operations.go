@@ -62,6 +62,7 @@ func (c *Compactor) recordSettings(_ context.Context, t *tenantView) (*catalog.C
 	case old == nil: // The tenant's first settings need no undo window.
 		s.FinalReplicaLabels = s.ReplicaLabels
 	case !slices.Equal(s.Retention, old.Retention) || !slices.Equal(s.ReplicaLabels, old.ReplicaLabels):
+		// Until new labels are final, awaitsFinalLabels holds back the merges that could not be reversed.
 		s.FinalReplicaLabels = old.FinalReplicaLabels
 		for _, op := range t.version.Operations {
 			if op.Kind.FollowsSettings() {

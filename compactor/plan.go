@@ -17,11 +17,13 @@ import (
 // Each job writes one block, and the tenant is then planned again. A day thus goes through these steps one at a time,
 // and starts over from whichever part is no longer current; see catalog.Period.
 func (c *Compactor) planJobs(ctx context.Context, t *tenantView) (jobs []job, err error) {
-	// Merge and deduplicate the received blocks.
+	// Merge and deduplicate the received blocks. A merge is held back if it adds samples to a series whose raw samples
+	// have expired, because the series' aggregates would then be rebuilt from those few alone.
 	merges, mergeErr := c.holdBackLateSamples(ctx, t, planMerges(t.days, c.cfg, t.now))
 	merges = slices.DeleteFunc(merges, func(j mergeJob) bool {
 		// Such a day has corrupt aggregates that are the only copy of some series, and that only a restore can repair.
 		awaitsOperator := len(j.period.Unrecoverable) > 0
+		// A merge also waits if it would change what a tombstone masks, or make new replica labels irreversible.
 		return awaitsOperator || t.awaitsUndoWindow(j)
 	})
 	for _, j := range merges {
@@ -84,6 +86,7 @@ func planMerges(days []*catalog.Period, cfg Config, now time.Time) (jobs []merge
 			jobs = append(jobs, planOpenDay(day, cfg, now)...)
 			continue
 		}
+		// waitElapsed looks only at the day's own blocks. quietFor also covers those of the next hour (Period.Next).
 		if day.NeedsCompaction() && waitElapsed(day.Received, cfg, now) && quietFor(day, now) >= cfg.WaitPeriod {
 			jobs = append(jobs, mergeAll(day))
 		}

@@ -40,7 +40,7 @@ func (j rewriteJob) plan(c *Compactor, t *tenantView, w *workspace) (out output)
 	}
 
 	if j.forRetention {
-		if j.Resolution == 0 { // The aggregates will be all that remains of the dropped samples.
+		if j.Resolution == 0 { // Only aggregates will remain of the dropped samples, so have them verified.
 			out.reliesOn = period.Downsampled()
 		}
 		return out
@@ -104,6 +104,8 @@ func (c *Compactor) planRetention(t *tenantView) (jobs []rewriteJob) {
 	}
 	c.reportUnevaluable(t, c.opts.Retention.For(t.name).Unevaluable(blocks))
 
+	// beginOperation has recorded each block and its filter in the catalog, which hides the data. endUndoWindows later
+	// makes that final. A different filter could delete data that has had no undo window, so it must be the same now.
 	final := catalog.Targets(t.version.Select(catalog.KindRetention, block.TombstoneFinal))
 	for _, m := range blocks {
 		if m.Resolution == 0 && m.SplitBy(t.tombstones) {

@@ -71,7 +71,8 @@ func (c *Compactor) eraseTenant(ctx context.Context, t *tenantView) (*catalog.Co
 		return nil, nil
 	}
 
-	// The tombstone loses its range, or rulers would never correct the GPU model of the next tenant.
+	// Clear the tombstone's unbounded range. Rulers do not correct the GPU model in the range of a deletion,
+	// even a completed one (see their deletedRanges). The ID stays, and becomes Version.TenantGeneration.
 	op.State = block.TombstoneCompleted
 	op.Tombstones = []block.StoredTombstone{{ID: op.Tombstones[0].ID}}
 	reason := op.String() + ", completed"

@@ -115,7 +115,7 @@ func (c Config) Validate() error {
 	switch {
 	case c.CreationGracePeriod < 0:
 		return configError("creation grace period must not be negative, got %s", c.CreationGracePeriod)
-	case c.MaxDecodedBytes > math.MaxInt32:
+	case c.MaxDecodedBytes > math.MaxInt32: // Package remotewrite keeps offsets into the body in 32 bits.
 		return configError("max decoded bytes must be at most %d, got %d", math.MaxInt32, c.MaxDecodedBytes)
 	case c.MaxRequestBytes < c.MaxDecodedBytes:
 		return configError("max request bytes (%d) is below max decoded bytes (%d)",

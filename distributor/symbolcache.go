@@ -45,6 +45,7 @@ func (c *symbolCache) reset() {
 }
 
 // matches reports whether refs are known to encode the labels of e.
+// Equal IDs mean equal fragments, because fragmentTable numbers them with a counter that eviction does not lower.
 func (c *symbolCache) matches(e *cacheEntry, refs []uint32) bool {
 	name := &c.names[e.name.id%symbolCacheSlots]
 	rest := &c.otherLabels[e.rest.id%symbolCacheSlots]

@@ -96,6 +96,7 @@ func (t *tracker) causesOf(h *host, closedSince int64) (causes []notice) {
 }
 
 // weight ranks an incident by how well it explains a closure.
+// From worst to best: a silent or unready node, a warning, any other fault, and a failure that the ledger counts.
 func (i incident) weight() int {
 	switch {
 	case i.isSymptom():
@@ -111,6 +112,7 @@ func (i incident) weight() int {
 // updateClosure finds out whether a GPU is out of service, and why.
 func (t *tracker) updateClosure(d *device) {
 	// The kubelet withdraws the GPUs of a dead device plugin, and stops counting them five minutes later.
+	// A count of zero thus continues the closure, unless the GPU is partitioned or in use, as under MIG or DRA.
 	isStillOut := d.closure.since != 0 && d.host.countsNone() && d.isWhole() && len(d.holders) == 0
 	c := &d.closure
 	switch {
@@ -163,6 +165,7 @@ func (t *tracker) explainOutage(h *host) (kind string, reasons []fault) {
 		}
 		return OutageFailure, reasons
 	}
+	// A closed node has a reason in closedFor. Otherwise, the node is out of service because it does not respond.
 	reasons = slices.Concat(h.maintenance, h.closedFor, h.faults)
 	if !h.closed {
 		reasons = append(reasons, ownFault(reasonUnready))

@@ -106,6 +106,7 @@ func (r *row) host() string {
 }
 
 // placeholder matches what exporters report in place of a value that they do not know.
+// Examples are [N/A], <nil>, Not Supported, -1, the PCI address 0000:00:00.0, and 0xffffffff.
 var placeholder = regexp.MustCompile(`^(?i:[\[<]*(n/?a|none|null|nil|unknown.*|not[ _].*|.*error.*)[\]>]*|-1|` +
 	`(0x)?(0{4}[0:.]*|f{8,}))$`)
 

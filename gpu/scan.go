@@ -23,7 +23,7 @@ type scan struct {
 	inputs    []rules.Selector // Each names one metric. Only scrapeTime and the functions of histograms have several.
 	function  function
 	window    time.Duration // Of the functions of histograms.
-	ahead     time.Duration // How long after each step it is evaluated.
+	ahead     time.Duration // How long after each step the scan is evaluated; see descriptionDelay.
 	bits      bitMask
 	condition condition // It may be empty.
 	// endsWithSeries drops the result once the series is stale, or it would count for the next workload on the node.
@@ -115,6 +115,7 @@ func (s scan) expr(interval int64) string {
 			expr += fmt.Sprintf(" or timestamp(%s)", next)
 		}
 	case lastValue:
+		// The query runs s.ahead after the step, so the longer range still starts one lookback before the step.
 		expr = fmt.Sprintf("last_over_time(%s[%s])", input, model.Duration(lookback+s.ahead))
 	case stepIncrease:
 		expr = fmt.Sprintf("last_over_time(%s[%s]) - last_over_time(%[1]s[%[2]s] offset %[3]dms)",

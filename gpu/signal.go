@@ -56,6 +56,7 @@ type combination struct {
 
 // combine adds the value of a row to the series with a key. A source file may have several entries (alternative
 // metrics) for a field. The first entry that has a value takes precedence, unless both want the maximum.
+// An entry is identified by Selector[0], the matcher of its metric name.
 func combine(values map[signalKey]*combination, key signalKey, r *row, v float64) {
 	isMax := func(r *read) bool { return r.Function != histogramMean && cmp.Or(r.Combine, "max") == "max" }
 	c := values[key]
@@ -189,7 +190,7 @@ func (s *signalStep) addPortCounter(r *row) {
 	}
 	combine(s.values, key, r, r.value)
 	if r.field == fieldPortLinkDowns {
-		s.tracker.notePort(key)
+		s.tracker.notePort(key) // Records an incident on the node, which may explain why a job has stopped.
 	}
 }
 
@@ -215,7 +216,7 @@ func (s *signalStep) addPortLevel(r *row, previous float64) {
 	if !hasFallen {
 		return
 	}
-	s.tracker.fallen[key] = max(expected, s.tracker.fallen[key])
+	s.tracker.fallen[key] = max(expected, s.tracker.fallen[key]) // Several rows may describe the same port.
 	combine(s.values, key, r, expected)
 	if r.field == fieldPortActive {
 		s.tracker.notePort(key)

@@ -102,6 +102,7 @@ func (s *source) signalReads(schema *schema, name field, m metric, prefix, suffi
 		sc.window = 5 * time.Minute
 	case m.Function != "":
 		sc.function = m.Function
+		// The function's window outlasts a stale series, whose result would then count for the node's next workload.
 		sc.endsWithSeries = true
 	case traits&isCounter != 0:
 		sc.function = stepIncrease
@@ -180,9 +181,11 @@ func changedTargets(
 	ctx context.Context, query rules.QueryFunc, steps rules.Steps, of *read,
 ) (_ *labels.Matcher, changed bool) {
 	const maxTargets = 500 // It keeps the matcher within the limits of a query.
+	// Skipping is safe only if the read's condition, "> 0", would drop the zero increase of the other targets anyway.
 	if of.scan.function != stepIncrease || of.If != isPositive {
 		return nil, true
 	}
+	// stepIncrease subtracts the last value at the previous step, which can be up to lookback older than that step.
 	window := lookback.Milliseconds() + steps.Interval
 	expr := fmt.Sprintf("group by (instance) (changes(%s[%dms]) > 0)", of.scan.inputs[0], window)
 	m, err := query(ctx, rules.Query{Expr: expr, Steps: steps})

@@ -30,10 +30,12 @@ const usualSpinPower = 160
 
 // maxSpinPower returns the watts below which a GPU may be spinning, given those of an empty one of its model.
 // Spinning takes A100s and H100s up to about twice their idle power, and more for a model that sleeps when it is empty.
+// The result is usualSpinPower clamped to between 2.5 and 4 times idle: 120, 160 and 250 W for 30, 50 and 100 W.
 func maxSpinPower(idle float64) float64 { return min(max(usualSpinPower, 2.5*idle), 4*idle) }
 
 // assumedSpinPower stands in for maxSpinPower until an empty GPU of the model has been seen. An H100 spins at about a
 // fifth of its rated 700 W, and a B200 at over a quarter of its 1,000 W. Small models need a larger part.
+// The result is usualSpinPower clamped to between 35% and 60% of the rating: 42, 160 and 245 W for 70, 400 and 700 W.
 func (d *device) assumedSpinPower() float64 {
 	const ofUnknownModel = 700
 	rated := cmp.Or(d.ratedPower, known(d.reading(fieldPowerLimit), ofUnknownModel))
@@ -88,8 +90,9 @@ func coversWindow(s []powerSample) bool {
 	return len(s) >= minSpinSamples && s[len(s)-1].time-s[0].time >= spinWindow.Milliseconds()
 }
 
-// spinning reports whether the suspect samples cover the window with constant power. A gauge can hit the same pause of
-// a job several times, so the energy counter must agree with it.
+// spinning reports whether the suspect samples cover the window with constant power. The power gauge of a working job
+// also looks constant if each scrape hits the same phase of its loop, so the energy counter must agree with the gauge.
+// Whether the power is low enough is for the classifier in activity.go to check.
 func (d *device) spinning() bool {
 	if !coversWindow(d.suspect) {
 		return false
@@ -101,8 +104,8 @@ func (d *device) spinning() bool {
 		low, high = min(low, s.power), max(high, s.power)
 	}
 
-	// The energy between two samples must fit a constant power near the gauge's values. The slack allows for readings
-	// that are older than their scrape.
+	// The energy between two samples must imply a power that is within maxSpinPowerSpan of every gauge value, and so of
+	// both high and low. The slack allows for readings that are older than their scrape.
 	agrees := func(from, to powerSample) bool {
 		span := seconds(to.time - from.time)
 		energy := to.energy - from.energy
@@ -111,6 +114,8 @@ func (d *device) spinning() bool {
 		maxEnergy := (low+mean*maxSpinPowerSpan)*span + slack
 		return energy >= minEnergy && energy <= maxEnergy
 	}
+	// Adjacent samples reveal a short burst of work. The whole window, which gets the slack only once, reveals a small
+	// but steady difference.
 	for i, s := range d.suspect[1:] {
 		if !agrees(d.suspect[i], s) {
 			return false

@@ -30,7 +30,7 @@ var hardwareLabels = []string{"uuid", "node", "rack"}
 // alerts themselves cannot have the team's labels, because they would fire again whenever a GPU changes hands.
 // It is not safe for concurrent use.
 type WorkloadAlerts struct {
-	shared map[string]bool // By alert name. An alert that a tenant has added could be about another team.
+	shared map[string]bool // Names of the alerts to record. All are built in: a tenant's could be about any team.
 	out    *output
 }
 
@@ -109,6 +109,7 @@ func readHolders(
 		}
 		expr := fmt.Sprintf(`group without (%s) (%s{workload!="", %s=~%q})`,
 			strings.Join(dropped, ", "), LedgerGPUSeconds, label, strings.Join(patterns, "|"))
+		// With the usual lookback, a former holder whose series has ended without a stale marker would match too.
 		m, err := readExactly(ctx, query, expr, step)
 		if err != nil {
 			return nil, err

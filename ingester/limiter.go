@@ -119,6 +119,7 @@ func (l *limiter) admitSeries(ls series.LabelBytes) error {
 }
 
 // checkSeriesLimit returns an error if the tenant has reached its limit of active series.
+// Active series are neither stale nor idle. Without a recent count of the idle ones, the client is told to retry.
 func (l *limiter) checkSeriesLimit() *seriesLimitError {
 	limit := l.maxSeries()
 	if limit == 0 {
@@ -136,6 +137,7 @@ func (l *limiter) checkMemory() error {
 	i := l.ing
 	switch {
 	case !l.memoryAdmits():
+		// The error stays retryable, even after the timeout, if other tenants have filled the memory; see staysFull.
 		return &memoryFullError{limit: i.cfg.MemoryLimit, permanent: l.staysFull()}
 	case l.headExceeds(hardLimitFactor):
 		l.overLimitSince.CompareAndSwap(0, i.now().UnixMilli())

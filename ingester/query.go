@@ -52,8 +52,8 @@ func (h *tenantHead) reader() local.DB {
 }
 
 // skippable returns the local blocks that a query can leave to the bucket, given those that the querier has seen there.
-// It excludes blocks that are uploaded in several pieces: the querier may have seen only some of them, and would miss
-// the rest.
+// It excludes blocks that may be uploaded in several pieces: the querier may have seen only some of them, and would
+// miss the rest.
 func (h *tenantHead) skippable(blocks series.BlockSet) series.BlockSet {
 	if len(blocks) == 0 {
 		return nil
@@ -62,6 +62,7 @@ func (h *tenantHead) skippable(blocks series.BlockSet) series.BlockSet {
 	ranges := block.Ranges(h.ing.cfg.BlockDuration.Milliseconds())
 	for _, b := range h.db.Blocks() {
 		meta := b.Meta()
+		// As in build.split, a block within one base range (normally 2h) is uploaded whole. Any other is cut into days.
 		inOnePiece := meta.MaxTime <= ranges.Base(meta.MinTime).To
 		if blocks.Has(meta.ULID) && inOnePiece {
 			skip[meta.ULID] = struct{}{}

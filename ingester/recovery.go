@@ -59,6 +59,8 @@ func (t *tenantEnv) quarantineHead(cause error) error {
 
 // persistedBefore returns a time before which the head has no samples, in Unix ms: the end of the oldest local block
 // minus the out-of-order window and the usual lag. It returns 0 if there are no blocks.
+// The out-of-order window counts back from the tenant's newest sample (see windowFor), for which the block's end stands
+// in. Taking the oldest block, and Config.usualLag as a margin, errs toward reporting too much as lost.
 func (t *tenantEnv) persistedBefore() int64 {
 	var ends []int64
 	for _, name := range blockDirs(t.dir) {
@@ -116,6 +118,8 @@ func (t *tenantEnv) corruptBlockRange(name string, id ulid.ULID) series.LostRang
 func (t *tenantEnv) inBucket(id ulid.ULID) bool {
 	ctx, cancel := context.WithTimeout(t.ing.ctx, 10*time.Second)
 	defer cancel()
+	// The catalog knows an uploaded block by its sources. Without meta.json, the time range stays at the epoch, where
+	// nothing is found, so the block counts as missing.
 	b := tsdb.BlockMeta{ULID: id, Compaction: tsdb.BlockMetaCompaction{Sources: []ulid.ULID{id}}}
 	if meta, err := t.blockMeta(id.String()); err == nil {
 		b.MinTime, b.MaxTime = meta.MinTime, meta.MaxTime // The lookup is by time range.

@@ -80,7 +80,8 @@ func (s cacheSource) AddVersions(ctx context.Context, dst versions.Hours) error 
 	return nil
 }
 
-// ListVersion combines the hashes of the tenants' block lists.
+// ListVersion combines the hashes of the tenants' block lists. The cache compares it before and after evaluating a
+// query in pieces, to detect that they may have read different versions of the catalog.
 func (s cacheSource) ListVersion(ctx context.Context) (sum uint64, err error) {
 	ctx, cancel := withCheckTimeout(ctx)
 	defer cancel()

@@ -60,6 +60,7 @@ func (q exemplarQuerier) selectTenant(start, end int64, selectors []tenantSelect
 	for _, selector := range selectors {
 		all = append(all, selector.matchers)
 	}
+	// restrict narrows the selectors to the series that the credential may read.
 	results, err := s.ingesters.Exemplars(ctx, tenantID, start, end, restrict(ctx, all)...)
 	results = maskExemplars(results, tombstones)
 
@@ -69,6 +70,7 @@ func (q exemplarQuerier) selectTenant(start, end int64, selectors []tenantSelect
 	for i, r := range results {
 		deduplicated := labels.NewBuilder(r.SeriesLabels).Del(replicaLabels...).Labels()
 		ls := stream.FromLabels(deduplicated)
+		// expose adds the tenant label if the request is for several tenants.
 		exposed := selectors[0].expose(ls.List(nil))
 		results[i].SeriesLabels = source.BuildLabels(exposed)
 	}

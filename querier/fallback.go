@@ -58,6 +58,8 @@ func (o *scanOpener) fallback(
 	statement.Expr = expr
 	meter.samples = placeholder.Stats().Samples
 
+	// Reserve for the steps of subqueries up front, so that one such as [1y:1ms] fails before the engine allocates
+	// them.
 	stepBytes := subqueryBytes(statement)
 	if err := meter.budget.Reserve(stepBytes); err != nil {
 		return &promql.Result{Err: err}

@@ -123,6 +123,7 @@ type tenantScan struct {
 }
 
 // byTenant divides a scan among the tenants that it can match. It always returns the same result for the same scan.
+// That matters because scanOpener keys its state, such as leaves, by the address of a scan.
 func (o *scanOpener) byTenant(sc *plan.Scan) []tenantScan {
 	if !hasSeveralTenants(o.ctx) {
 		return []tenantScan{{Scan: sc, ctx: o.ctx}}

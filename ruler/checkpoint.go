@@ -91,6 +91,7 @@ func (r *runner) restore(ctx context.Context) {
 	}
 	c.capTimes(now.UnixMilli())
 
+	// Even a checkpoint that is behind matters: if this runner had to start without it, the steps in between are a gap.
 	r.driver.resume(c, first)
 	isAhead := c.Evaluated > p.evaluated
 	if !isAhead && !first {
@@ -102,6 +103,8 @@ func (r *runner) restore(ctx context.Context) {
 	}
 
 	// The time since the checkpoint is an outage only if the alerts have expired in Alertmanager.
+	// They may have been resent after SavedAt, since save runs only after an evaluation; the margin allows for that.
+	// After an outage, Restore makes firing alerts pending again.
 	outage := now.Sub(time.UnixMilli(c.SavedAt))
 	if outage <= alertValidity+max(r.evaluator.Group.Interval, resendInterval) {
 		outage = 0
@@ -110,7 +113,8 @@ func (r *runner) restore(ctx context.Context) {
 	p.savedAt = time.Now()
 	r.evaluator.Restore(c.Alerts, c.Evaluated, outage)
 	if !first {
-		p.saved = r.currentCheckpoint().hash() // The other ruler keeps saving.
+		// Count the merged alerts as saved, so that the merge alone does not overwrite the other ruler's checkpoint.
+		p.saved = r.currentCheckpoint().hash()
 	}
 	// The restored alerts may have resolved since, so give an evaluation time to run before they are sent again.
 	r.outbox.postponeRenewal(time.Now())
@@ -133,6 +137,7 @@ func (c *checkpoint) capTimes(now int64) {
 }
 
 // HandOver makes the next ruler that evaluates a tenant's group continue with the alerts of e.
+// fleetgen calls it after computing history. The checkpoint names no evaluated step, so it passes on only alerts.
 func HandOver(ctx context.Context, bkt objstore.Bucket, tenant string, e *rules.Evaluator, now time.Time) error {
 	data, err := format.Marshal(newCheckpoint(e, 0, now))
 	if err != nil {

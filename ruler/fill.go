@@ -14,6 +14,7 @@ const (
 	// maxFillAge is how far back ingesters accept samples by default.
 	maxFillAge = 7 * 24 * time.Hour
 	// maxFillSteps limits a job, so that gaps and tenants take turns. It is halved for each failure, such as a timeout.
+	// The count of failures is capped at maxFailures, so the limit falls from 256 steps to 1, and never to 0.
 	maxFillSteps = 1 << maxFailures
 	fillTimeout  = 5 * time.Minute
 	// fillSuffix gives the fills of a group a crashRecord of their own. Live evaluation would withdraw a shared one.
@@ -72,6 +73,8 @@ func (w *worker) replayGap(ctx context.Context, j *job) error {
 	maxSteps := int64(maxFillSteps) >> g.failures
 	end := min(j.To, j.From+maxSteps*j.group.Interval.Milliseconds())
 	var failed failures
+	// Preserve skips the steps at which a rule already has results. Up to the timestamp g.Missed, the group is known to
+	// have recorded nothing, so stored series that merely share a rule's name do not count as results.
 	replay := rules.Replay{
 		Groups:        []*rules.Group{&j.group},
 		Query:         w.queryBehindModel,
@@ -111,6 +114,7 @@ type failures struct {
 }
 
 // add is a rules.Replay.OnError.
+// It returns nil, so that the replay goes on with the other steps.
 func (f *failures) add(r *rules.Rule, steps rules.Steps, err error) error {
 	if f.count == 0 {
 		f.from = steps.Start

@@ -74,7 +74,8 @@ func (r ruleDriver) advance(d *definition, step rules.Steps) {
 		// p.recorded[i] is the time of the last step that rule i has recorded, in Unix ms.
 		missedSteps := p.recorded[i] < step.Start-step.Interval
 		// A new runner does not know the series of the previous step, so a fill must add stale markers for those
-		// that have ended. The condition holds once, at the first step after a takeover that does not fail.
+		// that have ended. The condition holds once, at the first step after a takeover that does not fail,
+		// because runner.advance then clears p.takenOver.
 		lacksMarkers := p.takenOver && !p.failing
 		if missedSteps || lacksMarkers {
 			r.addRuleGap(i, p.recorded[i], step.Start)
@@ -96,6 +97,7 @@ func (r ruleDriver) beginVersion(version string, step rules.Steps) {
 			Group: r.id, From: p.evaluated + 1, To: previous, Version: p.version, Missed: previous,
 		})
 	}
+	// p.advanced makes a checkpoint due. A new group that has only alerts has no progress to save, and none to replace.
 	p.advanced = hadVersion || r.records()
 	p.version = version
 	p.first = step.Start

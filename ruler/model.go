@@ -156,6 +156,7 @@ func (m *modelDriver) eval(ctx context.Context, d *definition, step rules.Steps)
 
 func (m *modelDriver) record(ctx context.Context, spec *gpu.Spec, step rules.Steps) (active bool, _ error) {
 	m.recorder.Update(spec)
+	// If a correction has changed recent steps, continue from its state instead of the recorder's own.
 	if err := m.recorder.Follow(ctx, m.query, step.Start); err != nil {
 		return false, err
 	}
@@ -179,6 +180,7 @@ func (m *modelDriver) advance(_ *definition, step rules.Steps) {
 	// Only the first ruler has a rule group checkpoint to continue from.
 	justJoined := m.rank.recordsOnlyLanes() && p.evaluated == 0
 	switch {
+	// takenOver means that another runner evaluated p.evaluated. If no step was missed, the gap holds only this one.
 	case p.evaluated > 0 && (p.takenOver || missedSteps):
 		p.gaps = append(p.gaps, late.Gap{Group: m.id, From: p.evaluated + 1, To: step.Start})
 	case incomplete || justJoined:
@@ -189,6 +191,7 @@ func (m *modelDriver) advance(_ *definition, step rules.Steps) {
 
 // resume makes a gap if the runner has had to start without the rule group checkpoint. The gap extends from the
 // checkpoint through the steps that this runner has evaluated meanwhile.
+// first is set at the runner's first successful read of the checkpoint.
 func (m *modelDriver) resume(c checkpoint, first bool) {
 	p := &m.progress
 	alreadyPassed := c.Evaluated > 0 && c.Evaluated <= p.evaluated

@@ -144,6 +144,8 @@ func (s *schedule) laggingSenders() (notes []note) {
 	return notes
 }
 
+// backfillHelps reports whether the reason only prevents automatic corrections, so that an explicit backfill can
+// overrule it. Other reasons, such as reasonNoInputs, stop a backfill too.
 func (n note) backfillHelps() bool {
 	return n.Reason == reasonImported || n.Reason == reasonSettings || n.Reason == reasonDeleted
 }

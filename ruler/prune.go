@@ -19,7 +19,9 @@ type pruner struct {
 	present map[string]bool // The metrics with samples around the step, or nil if they are unknown.
 }
 
-// The metrics are listed for this long before and after a step.
+// The metrics are listed for this long before and after a step. A query that reads beyond that is not skipped; see
+// query and rules.NeedsOf. pruneAhead covers the model's scans of workload descriptions, which run two minutes ahead of
+// the step (descriptionDelay in package gpu).
 const (
 	pruneBehind = time.Hour
 	pruneAhead  = 5 * time.Minute

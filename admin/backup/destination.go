@@ -80,6 +80,7 @@ func (d *Destination) Newest(ctx context.Context) (Record, error) {
 		return Record{}, err
 	}
 
+	// A backup commit that is newer than the one in the last Record belongs to a backup without a Record.
 	tenants := map[string]Saved{}
 	maps.Copy(tenants, s.Tenants)
 	for tenant, head := range d.heads {

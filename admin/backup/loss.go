@@ -21,6 +21,7 @@ const ActionLost = "lost"
 
 // describe names the data of a block for an operator. others are the intact blocks, if m is lost.
 func describe(m *block.Manifest, others blocks) string {
+	// Such a block has m's range and sources, with nothing expired, but has merged the HA replicas that m kept apart.
 	isDeduplicatedCopy := func(o *block.Manifest) bool {
 		return o.Supersedes(m) && o.FullyRetained() && m.HasHAReplicas(o.RemovedReplicaLabels)
 	}

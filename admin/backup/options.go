@@ -152,7 +152,8 @@ func copyFile(ctx context.Context, src, dst objstore.Bucket, tenant string, from
 }
 
 // load returns a tenant's newest listing, unless a restarted process could not read or must not change it.
-// known is the result of an earlier call, or the zero value. Only then does load make the costly check of readChecked.
+// known is the result of an earlier call. On the first call it is the zero value, and load also makes the costly check
+// of readChecked.
 func load(ctx context.Context, cat *catalog.Catalog, tenant string, known catalog.Listing) (catalog.Listing, error) {
 	if known.Version == nil {
 		if _, err := readChecked(ctx, cat, tenant); err != nil {

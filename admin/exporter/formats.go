@@ -191,6 +191,7 @@ func (w *parquetWriter) appendRow(metric parquet.Value, labels []parquet.Value, 
 			put(parquet.NullValue(), 0)
 		}
 	}
+	// A row with a histogram always has a column for it: tableExporter.findLabels has searched the blocks in advance.
 	if r.histogram != nil {
 		put(parquet.ByteArrayValue(histogramJSON(r.histogram)), 1)
 	} else if w.hasHistograms {

@@ -118,6 +118,7 @@ func planSources(periods *catalog.Periods, tr block.TimeRange, width int64, repl
 			s.err = err
 			break
 		}
+		// Only the aggregates get this far. Deduplication chooses among samples, so it cannot be applied to them.
 		if m.HasHAReplicas(replicaLabels) {
 			s.err = series.Errorf(series.Invalid, "the raw samples of %s expired before its HA replicas were "+
 				"deduplicated; use --no-dedup", cliutil.Day(tr.From))

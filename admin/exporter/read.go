@@ -111,6 +111,7 @@ func (d *rawDay) eachSeries(ctx context.Context, metric string, f func(outputSer
 				continue // An earlier selector has exported it.
 			}
 			builder.Reset(ls)
+			// This creates no duplicates: if there are ReplicaLabels, either block that open selects is deduplicated.
 			builder.Del(d.ReplicaLabels...)
 			stored := replicas.Merge(series.Chunks(i), d.plan.From, d.plan.To-1)
 			if err := f(outputSeries{stored: stored, labels: builder.Labels()}); err != nil {

@@ -57,6 +57,7 @@ func RunTable(ctx context.Context, cfg Config, table Table, w io.Writer) error {
 // sampleRange returns the timestamps of the intervals that overlap tr, or tr itself if width is 0. With a width of 10,
 // [12, 25) overlaps the intervals (10, 20] and (20, 30], whose timestamps are [11, 31).
 func sampleRange(tr block.TimeRange, width int64) block.TimeRange {
+	// An interval that only touches tr is left out: [10, 20) gives just (10, 20], whose timestamps are [11, 21).
 	if width > 0 && tr.From != math.MinInt64 {
 		tr.From = downsample.IntervalEnd(tr.From+1, width) - width + 1
 	}

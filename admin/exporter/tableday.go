@@ -142,6 +142,7 @@ func (d *tableDay) readAggregates(cursor *scan.Cursor, rr source.Ref, rows []row
 		// before, and tableExporter.add merges the two.
 		end := downsample.RowEnd(t)
 		count := aggs.Columns[encoding.Count][i]
+		// An interval with only a stale marker has the count 0.
 		if count > 0 && end >= d.samples.From && end < d.samples.To {
 			rows = append(rows, row{
 				time: end, count: count, sum: at(encoding.Sum), min: at(encoding.Min), max: at(encoding.Max),

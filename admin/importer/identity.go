@@ -15,7 +15,7 @@ import (
 // One TSDB block can yield different data, depending on how it is imported, so imported blocks do not list its sources
 // as they are. They list derived IDs instead. The timestamp of such an ID is the time of the import, because that is
 // when the samples reach the bucket. The rest is a hash of the original ID and a fingerprint, and identifies the work:
-// an import is a repeat if and only if the tenant already has the same hashes.
+// an import is a repeat if and only if the tenant already has the same hashes; see catalog.IsImported.
 
 // fingerprintFunc describes everything, apart from its sources, that determines what a TSDB block contributes to a day.
 type fingerprintFunc func(b *sourceBlock, day block.TimeRange) string
@@ -65,4 +65,5 @@ func untimed(ids []ulid.ULID) []ulid.ULID {
 	return ids
 }
 
+// entropyBytes is the size of a ULID without its 6-byte timestamp.
 const entropyBytes = 10

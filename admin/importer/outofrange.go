@@ -102,6 +102,8 @@ func (v *blockView) Chunks() (tsdb.ChunkReader, error) {
 	return divertedChunks{ChunkReader: data, view: v}, err
 }
 
+// LabelValues adds the metric of the diverted series. Package build asks only for metric names, without matchers, so no
+// other label needs adjusting.
 func (ix viewIndex) LabelValues(
 	ctx context.Context, name string, hints *storage.LabelHints, matchers ...*labels.Matcher,
 ) ([]string, error) {
@@ -112,6 +114,7 @@ func (ix viewIndex) LabelValues(
 	return values, err
 }
 
+// Postings finds the diverted series by their metric name and among all series, but not by their other labels.
 func (ix viewIndex) Postings(ctx context.Context, name string, values ...string) (index.Postings, error) {
 	p, err := ix.IndexReader.Postings(ctx, name, values...)
 	if err != nil {

@@ -48,8 +48,9 @@ func (inv *Inventory) LiveBlocks() []*block.Manifest {
 	return slices.DeleteFunc(slices.Clone(inv.allBlocks), func(m *block.Manifest) bool { return m.Err() != nil })
 }
 
-// Expired returns the data that has expired under rules, given the undo window. It reads block metadata from the
-// bucket. keptDays counts the days with raw samples that stay past their period in place of larger aggregates.
+// Expired returns the data that has expired under rules, and reads block metadata from the bucket to size it. window is
+// the undo window, for which expired data is kept before it is deleted.
+// keptDays counts the days with raw samples that stay past their period in place of larger aggregates.
 func (inv *Inventory) Expired(
 	ctx context.Context, r *scan.Reader, rules retention.Rules, replicaLabels []string,
 	window time.Duration, now time.Time,

@@ -71,7 +71,8 @@ func (s Shipper) Upload(
 		}
 		err := u.resume(ctx, cat, tenant, dir, in, s.edit(meta, tr))
 		if errors.Is(err, catalog.ErrAbandoned) {
-			delete(s.Progress, tr) // The next attempt starts again, under new names.
+			// The upload took so long that its files were deleted as orphans. The next attempt uses new names.
+			delete(s.Progress, tr)
 		}
 		if err != nil {
 			return written, err

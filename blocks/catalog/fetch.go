@@ -117,6 +117,7 @@ func (c *Catalog) MissingTSDBBlocks(
 	}
 	live = slices.DeleteFunc(live, func(m *block.Manifest) bool { return m == nil })
 
+	// A TSDB block is present if, at every time in its range, the manifests list all of its Compaction.Sources.
 	missing := series.BlockSet{}
 	for _, b := range metas {
 		if !containsTSDBBlock(live, b) {

@@ -72,7 +72,8 @@ func containsTSDBBlock(live []*block.Manifest, b tsdb.BlockMeta) bool {
 	return true
 }
 
-// Uploaded returns the TSDB blocks whose samples the raw blocks hold as they were received.
+// Uploaded returns the TSDB blocks whose samples the raw blocks hold as they were received, so that a query may skip
+// the ingesters' copies (source.Request.Uploaded). A deduplicated block does not count, as it lacks the HA replicas.
 func Uploaded(raw []*block.Manifest) series.BlockSet {
 	uploaded := series.BlockSet{}
 	for _, m := range raw {

@@ -54,6 +54,7 @@ func (p *Period) findNext(following *Period) {
 // has a replica label but no partner does not, so its blocks are current whatever follows them.
 func (p *Period) maySwitchReplicas() bool {
 	own := p.Merged()
+	// own is nil until the period has been merged into one block. Until then, assume that it has several replicas.
 	if own == nil || own.HasHAReplicas(p.replicaLabels) {
 		return true
 	}
@@ -101,6 +102,7 @@ func (p *Period) dependsOnNext(m *block.Manifest) bool {
 		return false
 	}
 	// After a loss of raw samples, aggregates can have more than the received blocks, although nothing has expired.
+	// HasAllRawSamples rules out only expiry, so if CanRebuild fails too, m is kept: a rebuild would lose data.
 	hasLostSamples := m.Resolution > 0 && p.HasAllRawSamples() && !p.CanRebuild(m)
 	return !hasLostSamples
 }

@@ -35,8 +35,9 @@ func (p *Period) Compacted() *block.Manifest {
 // NeedsCompaction reports whether the received blocks have yet to be merged or deduplicated.
 func (p *Period) NeedsCompaction() bool { return len(p.Received) > 0 && p.Compacted() == nil }
 
-// lacksFormerLabel reports whether m was deduplicated by a label that is no longer a replica label. If m is a received
-// block, that cannot be corrected.
+// lacksFormerLabel reports whether deduplication has removed a label from m that is no longer a replica label. Only
+// then is an intact block neither deduplicated by the present labels nor able to be. If m is a received block, that
+// cannot be corrected, so Compacted takes it as it is.
 func (p *Period) lacksFormerLabel(m *block.Manifest) bool {
 	return !m.Deduplicated(p.replicaLabels) && !m.NeedsDeduplication(p.replicaLabels)
 }

@@ -89,8 +89,9 @@ func (c *Catalog) UploadManifest(ctx context.Context, tenant string, m *block.Ma
 
 // Add is like Publish for blocks, or days of monthly ones, whose manifests are in the bucket too.
 func (c *Catalog) Add(ctx context.Context, tenant string, blocks []*block.Manifest, edit Edit) (*Version, error) {
-	// A deleted object stays in Garbage until a commit advances Swept. A retry therefore has to look for the objects
-	// again only if Swept has changed.
+	// Deleting an object takes three steps: a commit lists it in Version.Garbage, it is deleted, and a second commit
+	// takes it off the list and advances Version.Swept.
+	// When Update retries, it is therefore enough to look for the objects again if Swept has changed.
 	sweptAtLastCheck := int64(-1)
 	return c.Update(ctx, tenant, func(v *Version) (*Commit, error) {
 		// An object is deleted only while it is garbage. One that exists and is not in v.Garbage therefore survives

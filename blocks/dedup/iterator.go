@@ -109,6 +109,7 @@ func (s *iterator) At() (int64, float64) { return s.it.At() }
 
 // AtHistogram implements chunkenc.Iterator. It clears the counter reset hint at the start of a run, where the hint may
 // refer to a sample that was not emitted.
+// The start extends to run.firstT, where the run began before planner.splice moved the switch between replicas.
 func (s *iterator) AtHistogram(h *histogram.Histogram) (int64, *histogram.Histogram) {
 	t, h := s.it.AtHistogram(h)
 	if s.t <= s.rest[0].firstT && h.CounterResetHint != histogram.GaugeType {

@@ -51,8 +51,8 @@ func (r *replica) reset(in Replica, up bool) {
 // deduplicated. The ID, which is those values joined by 0xff, then has nothing but separators.
 func (r *replica) isDeduplicated() bool { return strings.Count(r.ID, "\xff") == len(r.ID) }
 
-// probe returns the points in [from, to]. It may omit those after the first probeSamples. from must not decrease
-// between calls.
+// probe returns the points in [from, to]. It may omit those after the first probeSamples, which suffice to
+// estimate the scrape interval. It reuses the buffer, so between calls from must not decrease, and to must not change.
 func (r *replica) probe(from, to int64) (_ points, err error) {
 	if p := r.points.since(from); p.len() >= probeSamples || r.exhausted {
 		return p, nil

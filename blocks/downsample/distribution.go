@@ -165,7 +165,8 @@ func (d *Distribution) round(start int, maxCount int64) {
 	if d.Scale == encoding.FloatScale {
 		round = roundFloat
 	}
-	// Compact the rows in place: [start, n) is the output so far. Only adjacent rows are merged.
+	// Compact the rows in place: [start, n) is the output so far. Only adjacent rows are merged, so a value can end up
+	// with two rows: if 1233 is frequent, then 1231, 1233, 1237 become 1235, 1233, 1235.
 	for i := start; i < len(d.Values); i++ {
 		value := d.Values[i]
 		count := d.Counts[i]

@@ -153,7 +153,7 @@ func appendString(dst []byte, s string) []byte {
 }
 
 // uvarint decodes the number at b[pos:], and returns the position after it. Unlike binary.Uvarint, it is inlined, and
-// panics if b is truncated.
+// panics if b is truncated. The readers recover, and wrapReadError turns the panic into an error.
 func uvarint(b []byte, pos int) (n uint64, next int) {
 	for shift := uint(0); ; shift += 7 {
 		c := b[pos]

@@ -67,6 +67,7 @@ func appendAscending(dst []byte, values []int64) ([]byte, bool) {
 			base = min(base, delta)
 		}
 	}
+	// A decrease takes up to 8 bytes for each value of its miniblock. The limit is one in four miniblocks.
 	if len(values) == 1 || decreases > len(values)/deltaBlockSize {
 		return dst, false
 	}

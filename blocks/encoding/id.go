@@ -137,6 +137,7 @@ func (h *Hasher) hash(ls []labels.Label, skip []string) uint64 {
 
 func (h *Hasher) locality(ls []labels.Label) uint64 {
 	cluster := h.first(ls, isSet, "cluster")
+	// IsHostName skips values that many machines share, such as localhost or the NUMA node in node="0".
 	node := h.first(ls, series.IsHostName[string], nodeLabels[:]...)
 	var namespace string
 	if node == "" {

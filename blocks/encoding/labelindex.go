@@ -105,8 +105,8 @@ func (t *SeriesTable) ReadLabel(r io.ReaderAt, name string) (c *LabelColumn, err
 		return nil, err
 	}
 
-	c.indexes = slices.Grow(c.indexes, len(b)/2)
-	var length, distance, known uint64 // See labelIndexWriter.endRun.
+	c.indexes = slices.Grow(c.indexes, len(b)/2) // A run takes at least two bytes.
+	var length, distance, known uint64           // See labelIndexWriter.endRun.
 	for pos := 0; pos < len(b); c.rows += int(length) {
 		length, pos = uvarint(b, pos)
 		distance, pos = uvarint(b, pos)
@@ -132,6 +132,7 @@ func (t *SeriesTable) ReadLabel(r io.ReaderAt, name string) (c *LabelColumn, err
 
 // MemorySize estimates the memory held by c, in bytes.
 func (c *LabelColumn) MemorySize() int64 {
+	// Each word of starts takes 8 bytes, and 4 more in runsBefore.
 	return int64(4*cap(c.indexes)+12*len(c.starts)) + c.Values.MemorySize()
 }
 

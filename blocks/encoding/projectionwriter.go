@@ -89,7 +89,9 @@ func (w *ProjectionWriter) resetPart() {
 // pageOrder returns the pages in the order in which they are stored. Those that long steps need come last, next to each
 // other and to the index, so that one request fetches them.
 func pageOrder() []int {
-	// The longest step, in instants, that divides two hours and visits the page. An hourly step (12) visits 0 and 12.
+	// A page holds instants that are pageStride (24, or two hours) apart: page 1 has 00:05, 02:05 and so on.
+	// longestStep returns the longest step, in instants, that divides two hours and visits the page, which is gcd(page,
+	// pageStride). An hourly step (12) visits pages 0 and 12.
 	longestStep := func(page int) int {
 		for step := pageStride; ; step-- {
 			if pageStride%step == 0 && page%step == 0 {

@@ -174,6 +174,8 @@ func (o *object) readError(err error, from int64) error {
 	if o.reader.bkt.IsObjNotFoundErr(err) {
 		return o.missingError(err)
 	}
+	// An object that is too short makes the store reject the range or end the body early. Those errors have other
+	// causes too, so only the actual size proves corruption.
 	if bucket.IsRejection(err) || errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
 		if attrs, err := o.reader.bkt.Attributes(o.ctx, o.name); err == nil && attrs.Size != o.size {
 			return series.Errorf(series.Corrupt, "read %s: size is %d bytes, expected %d", o.name, attrs.Size, o.size)

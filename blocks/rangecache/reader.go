@@ -195,7 +195,9 @@ func (o *object) ReadAt(p []byte, off int64) (n int, err error) {
 		if err != nil {
 			return n, err
 		}
-		if fl.data != nil { // Otherwise, the next iteration looks in the cache again.
+		// There is no data if the segment has been cached meanwhile, or if this read has joined a prefetch that
+		// streamed it to the cache. The next iteration then looks there again.
+		if fl.data != nil {
 			n += copy(p[n:], fl.data[(segment-fl.first)*segmentSize+from:])
 		}
 	}

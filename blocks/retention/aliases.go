@@ -68,7 +68,8 @@ func (r *Rule) asQueried(table *alias.Table) (readings Rules) {
 	}
 
 	for _, selector := range selectors {
-		// A series with the stored label matches in both readings, unless a matcher also accepts the label's absence.
+		// A query for {hostname="a"} returns all series that match it as stored, so that selector is itself a reading.
+		// {hostname!="a"} is not: a DCGM series stored with Hostname="a" matches it, but a query omits that series.
 		if !table.RenamesLabels() || !slices.ContainsFunc(selector, acceptsRenamed) {
 			readings = append(readings, r.withMatchers(selector))
 		}

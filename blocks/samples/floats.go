@@ -158,6 +158,7 @@ func (f *Floats) agree(i, j, n int) bool {
 		if a == b {
 			continue
 		}
+		// Outside NeededValues, either value may be the 0 that a Reader has appended in place of the real one.
 		mayBeLeftOut := f.Incomplete && a != stale && b != stale && !f.NeededValues.Overlaps(t, t)
 		if !mayBeLeftOut {
 			return false

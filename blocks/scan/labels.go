@@ -176,7 +176,8 @@ func (l *labelLookup) addNames(ctx context.Context, t *SeriesTable, matchers []*
 	return nil
 }
 
-// addMetrics adds the name of each metric that has a matching series. Without matchers, the manifest tells.
+// addMetrics adds the name of each metric that has a matching series. The manifest's list of metrics suffices if
+// there are no matchers, or if they are all on the metric name and the request covers the whole block.
 func (l *labelLookup) addMetrics(ctx context.Context, m *block.Manifest, matchers []*labels.Matcher) error {
 	// A corrupt manifest lists no metrics. searchMetrics reports its error.
 	if l.inPart(m, matchers) || slices.ContainsFunc(matchers, isLabelMatcher) || m.Err() != nil {
@@ -184,6 +185,7 @@ func (l *labelLookup) addMetrics(ctx context.Context, m *block.Manifest, matcher
 	}
 	for _, file := range m.Data {
 		for _, name := range file.MatchingMetrics(matchers) {
+			// A deletion hides the name only if it covers all of the metric's series for the whole block.
 			if !metricMasked(m, name) {
 				l.insert(name)
 			}

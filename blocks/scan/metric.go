@@ -150,6 +150,7 @@ func (r *MetricReader) Samples(i int, dst *downsample.Samples) error {
 		columns := [][]int64{dst.Times, dst.Values}
 		rows.table.dropMasked(rows.Row, start, columns)
 		dst.Times, dst.Values = columns[0], columns[1]
+		// The files of a series can interleave in time. MergeTail restores the order and converts to a common scale.
 		dst.MergeTail(start, rows.table.Scale)
 	}
 	return nil

@@ -147,6 +147,7 @@ func (s *projectedShard) selectRows(
 		if matching == nil { // No row matches.
 			continue
 		}
+		// A nil mask has every row, so a nil visible hides nothing.
 		if len(selectors) == 1 && visible == nil {
 			return rows, nil
 		}

@@ -155,7 +155,7 @@ const noPrefetch int64 = math.MaxInt64
 
 // read calls decode with a reader for an object, as retryCorrupt does. It first fetches the bytes [from, size).
 func (r *Reader) read(ctx context.Context, object string, size, from int64, decode func(io.ReaderAt) error) error {
-	ctx, cancel := context.WithCancel(ctx) // Closes a local file.
+	ctx, cancel := context.WithCancel(ctx) // With a local bucket, At keeps the file open until ctx ends.
 	defer cancel()
 	return r.retryCorrupt(object, size, func() error {
 		if from < size {

@@ -31,7 +31,9 @@ func (r *Reader) HasRenamedSeries(ctx context.Context, req RenameRequest) (bool,
 		shards = min(shards, uint32(m.NumShards()))
 	}
 	return getOrLoad(ctx, r, key, func() (bool, int64, error) {
-		for i := range shards { // A rename does not move a series to another shard.
+		// A rename does not move a series to another shard: encoding.ID.Locality ignores the metric name, and hashes
+		// only the value of Hostname or hostname.
+		for i := range shards {
 			found, err := r.hasRenamedSeriesIn(ctx, req, encoding.Shard{Index: i, Count: shards})
 			if found || err != nil {
 				return found, 0, err
@@ -61,6 +63,7 @@ func (r *Reader) hasRenamedSeriesIn(ctx context.Context, req RenameRequest, shar
 // Spellings are compared with all rows of the series tables, so that the answer also holds for joins between metrics.
 func (r *Reader) hasNameConflict(ctx context.Context, req RenameRequest, compared func(string) bool) (bool, error) {
 	type name struct{ metric, spelling uint32 }
+	// A hash collision can only report a false conflict, which costs an unnecessary merge.
 	names := map[uint64]name{} // By rowKey.hash.
 	var allKeys []rowKey
 	for _, shard := range req.Blocks {

@@ -8,7 +8,8 @@ import (
 )
 
 // A process joins without a claim to its node name, so that peers keep using a running process with the same name. It
-// calls ClaimName once none of its Rivals has responded.
+// calls ClaimName once none of its Rivals has responded. If one does respond, even later, the process calls YieldName
+// and exits. Cluster.nameConflictLoop in package cluster drives this.
 //
 // Two orders are involved. precedes decides which of two running processes must exit, and favors the established one.
 // The incarnation decides which process peers use, and favors the latest to claim the name, such as a restarted one.

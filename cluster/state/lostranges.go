@@ -95,6 +95,7 @@ func (s *State) deriveLostRanges(cfg Config, in Input, abandoned []string) {
 	implied, ok := unrecoverable(losses, quorum)
 	coversImplied := func(r series.LostRange) bool { return r.From <= implied.From && implied.To <= r.To }
 	if ok && !slices.ContainsFunc(ranges, coversImplied) {
+		// The range would vanish with the losses that imply it, so Cluster.resolveLoss records it before it removes one.
 		s.UnrecordedRange = &implied
 		ranges = append(ranges, implied)
 	}

@@ -146,6 +146,7 @@ func UnwritableWithout(members []slots.Member, name string, rf int) (n int) {
 	remaining := slices.DeleteFunc(slices.Clone(members), func(m slots.Member) bool { return m.Name == name })
 	owners := slots.Assign(remaining, rf)
 	for slot := range slots.Slot(slots.Count) {
+		// Of omits the members that are Down, and a quorum is rf/2+1.
 		if len(owners.Of(slot)) <= rf/2 {
 			n++
 		}

@@ -170,6 +170,8 @@ func serveVersion(w http.ResponseWriter, _ *http.Request) {
 	_ = json.NewEncoder(w).Encode(buildInfo().Response()) // Fails only if the client disconnected.
 }
 
+// serveReady answers readiness probes. With next=true, it reports whether a rolling restart may go on to the next
+// member, which also requires that the ingester is neither recovering from data loss nor rejecting writes.
 func (s *server) serveReady(w http.ResponseWriter, r *http.Request) {
 	check := s.ready
 	// If no load balancer routes to this process, readiness only paces rolling restarts, so use the stricter check.

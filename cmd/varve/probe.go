@@ -78,6 +78,7 @@ func (s *server) guardBucket(ctx context.Context) error {
 		return err
 	}
 	// A copy is a clone of a data directory whose original may still be in use. A copy must pass the probe again.
+	// Until it has, startup blocks in bucketProbe.await; see lifecycle.go.
 	s.probe.mayBeCopy = guard.MayBeCopy()
 	s.probe.passedBefore = guard.Probed() && !isWaiting(err) && !s.probe.mayBeCopy
 	return nil

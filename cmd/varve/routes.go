@@ -36,6 +36,8 @@ type routeTable struct {
 	metrics        auth.Policy
 }
 
+// newRouteTable returns a table without routes. Tenancy defaults to auth.OneTenant. A policy without Matchers denies
+// the credentials that are restricted to some series, so info sets it even though it has nothing to enforce.
 func newRouteTable(readOnly bool) *routeTable {
 	return &routeTable{
 		readOnly:       readOnly,

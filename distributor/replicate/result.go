@@ -31,6 +31,8 @@ func (req *request) fillResult(res *series.AppendResult) {
 }
 
 // subtractSamples moves entry i's samples that no quorum accepted from stored to rejected or shed (to be retried).
+// A sample is rejected if too few ingesters are left that could accept it, and shed if a retry could still reach a
+// quorum. With three replicas, the votes accept, reject and unreachable shed it; see tally.decide.
 func (req *request) subtractSamples(i int, res *series.AppendResult) {
 	samples, _ := req.sizes(i)
 	for k := range req.sampleTallies[i][:samples] {
@@ -59,7 +61,8 @@ func (req *request) subtractSamples(i int, res *series.AppendResult) {
 
 // retryError explains why a sample of entry i must be retried.
 func (req *request) retryError(i int, s *sampleTally) error {
-	// retry counts the ingesters that have shed the sample.
+	// retry counts the ingesters that have shed the sample. Without any, the ingesters that answered disagree,
+	// and the deciding vote is missing.
 	if s.retry > 0 {
 		return req.shedErr
 	}

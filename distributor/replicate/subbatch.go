@@ -127,7 +127,8 @@ func (req *request) send(sb *subBatch, entries []int) {
 		if sb.complete(resend) {
 			sb.finish(table, id)
 		}
-		// The channel has room for all responses, so this does not block even if the request has returned.
+		// The channel has room for two responses per sub-batch, which is resent at most once, so this does not block
+		// even if the request has returned.
 		responses <- response{subBatch: sb, call: call, err: err}
 	})
 }

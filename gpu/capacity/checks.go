@@ -48,6 +48,7 @@ func (c check) status() string {
 
 // readChecks starts to read both sides of the checks for each hour, and the lasting differences of nodes.
 // The result maps the start of each hour to its sums, and is complete only after rd.wait.
+// A node's difference is lasting once it has persisted for 15 minutes; see gpu.LedgerUnaccountedSeconds.
 func (r *Request) readChecks(rd *reader, of span) timeline {
 	sides := timeline{}
 	by := []string{"cluster", "check", "side"}

@@ -55,6 +55,7 @@ func (b builder) focus() (*Table, error) {
 // focusRow returns the cells in the order of focusColumns, line by line. x.value is in GPU-seconds.
 func (b builder) focusRow(c *charge, x amount) []any {
 	var payer, invoice, class string
+	// A team pays for busy, idle and stalled time. An empty payer means that the operator carries the cost.
 	if slices.Contains(chargedStates, x.Get("state")) {
 		payer = x.Get("team")
 	}

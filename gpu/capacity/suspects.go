@@ -129,6 +129,7 @@ func FindSuspects(ctx context.Context, query rules.QueryFunc, r Request) (*Suspe
 }
 
 // lastFailure returns the start of the latest episode, or zero.
+// Episodes are in the order of time, as failuresOf returns them.
 func (s *Suspect) lastFailure() time.Time {
 	if len(s.Episodes) == 0 {
 		return time.Time{}

@@ -72,7 +72,8 @@ func (h *Head) Blocks() []*tsdb.Block {
 }
 
 // LoadBlocks opens the blocks that have appeared in the directory. They must only have samples that the head or its
-// other blocks have too, or appends may not notice conflicts with them.
+// other blocks have too, or appends may not notice conflicts with them. Once the head is open, new blocks come only
+// from Cut, and from the ingester's replaceCorrupt, which loads the rescued samples before it drops the corrupt block.
 func (h *Head) LoadBlocks() error {
 	h.blocksMu.Lock()
 	defer h.blocksMu.Unlock()

@@ -95,6 +95,7 @@ func (d pageData) all(yield func(uint64, chunkList) bool) {
 // readChunks returns the chunks of a series in a file, including any that have been cut.
 func (h *Head) readChunks(f *chunkFile, s *Series) (chunkList, error) {
 	// A series is never split, so it can only be in the last page that does not start after it.
+	// If dropDamagedPages has removed that page, the search lands on an earlier one, which lacks the series.
 	metricID := s.metric.id
 	next := sort.Search(len(f.pages), func(i int) bool {
 		p := &f.pages[i]

@@ -140,6 +140,7 @@ func (s *Series) appendInOrder(sample *Sample, chunkRange int64) (bytes int) {
 }
 
 // insertLate adds a late sample. The series must have no sample from that time until freeUntil, exclusive.
+// This freeUntil is what Appender.store has determined for the sample, not the field of that name.
 func (s *Series) insertLate(sample *Sample, freeUntil, chunkRange int64) {
 	if s.late != nil && len(s.late.sorted) == maxLateSamples {
 		s.closeLate(chunkRange)
@@ -159,6 +160,7 @@ func (s *Series) closeLate(chunkRange int64) {
 }
 
 // forgetFreeRanges makes the next samples search for duplicates.
+// It is needed when blocks may have samples in those ranges: after a WAL replay, and when a cut moves pace.Last back.
 func (s *Series) forgetFreeRanges() {
 	s.freeUntil = math.MinInt64
 	if s.late != nil {

@@ -189,7 +189,7 @@ func (v *View) inRange(s *Series) (bool, error) {
 
 // inMemoryWithin is like View.inRange, but ignores the files. The caller must hold s.mu.
 func (s *Series) inMemoryWithin(times Range) bool {
-	if s.open != nil && times.contains(s.pace.Last) { // The usual case follows no pointer.
+	if s.open != nil && times.contains(s.pace.Last) { // Fast path: the open chunk ends with the newest sample.
 		return true
 	}
 	for c := range s.chunksInMemory {

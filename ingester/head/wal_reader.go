@@ -138,6 +138,7 @@ func (r *logReader) finishRecord() error {
 	}
 	r.record = r.record[:0]
 	// Damage that is followed by an intact record cannot be a torn last write.
+	// Replay sets Damage.Torn only if skipped is 0.
 	r.skipped += r.trailing
 	r.trailing = 0
 	return r.visit(payload[nonceSize:])

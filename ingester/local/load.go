@@ -97,6 +97,8 @@ func (s *selection) Pace(ref source.Ref, from, to int64) (_ dedup.Pace, known bo
 		inBlock = p
 	}
 	inHead := s.headSeriesOf(ref)
+	// The head's oldest sample and the series' newest one bound the series' samples in the head. A pace may extend
+	// beyond [from, to]: dedup.Pacer only requires that it is measured on samples that include those in the range.
 	headOverlaps := inHead != nil && s.view.Times().Min <= to && inHead.pace.Last >= from
 	switch {
 	case headOverlaps:

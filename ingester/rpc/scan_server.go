@@ -153,6 +153,7 @@ func (w *frameWriter) load(c source.Copy) (err error) {
 	if w.chunks, err = c.Table.AppendChunks(w.chunks[:0], c.Ref, w.req.Start); err != nil {
 		return err
 	}
+	// The querier resolves conflicting values by vote. Compact merges overlapping chunks, so this ingester votes once.
 	w.chunks, err = replicas.Compact(w.chunks)
 	return err
 }

@@ -174,6 +174,8 @@ func (g *Guard) Release(ctx context.Context) error {
 }
 
 // Probed reports whether SetProbed was last called with the present configuration, possibly before a restart.
+// The server can then become ready while the bucket is down. A takeover code that has not been used yet (see
+// diskRecord.SpentCode) makes the result false.
 func (g *Guard) Probed() bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()

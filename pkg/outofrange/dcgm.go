@@ -62,6 +62,7 @@ func dcgmRanges() map[string]*Range {
 		"FB_USED_BYTES FB_FREE_BYTES FB_RESERVED_BYTES FB_CAPACITY_BYTES NVLINK_THROUGHPUT_BYTES_PER_SECOND")
 
 	// In millijoules, the bound is 10 kW for 28 years.
+	// It is also below the int64 blank converted to joules, which is 9.2e15.
 	add(&Range{max: 9e15, reaches2G: true}, dev, "GPU_ENERGY_JOULES_TOTAL")
 
 	// Codes, states and counts of physical parts are only checked for blank and negative values.

@@ -71,6 +71,7 @@ func (q *Quota) setActive(s *share, n int) error {
 }
 
 // setResolved changes the resolved alerts of a share. If they do not fit, it holds none and returns false.
+// The rule then forgets its resolved alerts.
 func (q *Quota) setResolved(s *share, n int) bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()

@@ -109,6 +109,7 @@ func instrumentList(list *parse.ListNode, loops int) (err error) {
 			n.List.Nodes = slices.Insert(n.List.Nodes, 0, chargeIteration)
 		case *parse.TemplateNode:
 			instrumentPipe(n.Pipe, false)
+			// Bracket the call, which was appended above, so that the meter can limit the depth of recursion.
 			nodes = append(nodes[:len(nodes)-1], action(enterFunc), n, action(leaveFunc))
 		}
 		if err != nil {
@@ -144,6 +145,7 @@ func instrumentPipe(pipe *parse.PipeNode, meterResult bool) {
 		}
 		commands = append(commands, command)
 		if name, ok := command.Args[0].(*parse.IdentifierNode); ok && name.Ident == "query" {
+			// samplesFunc hides the methods of native histograms, which cannot be metered; see values.go.
 			commands = append(commands, call(samplesFunc))
 		}
 		if meterResult || i+1 < len(pipe.Cmds) {

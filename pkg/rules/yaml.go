@@ -88,7 +88,7 @@ func countIndicators(content []byte) (n int) {
 		case '-':
 			// A dash starts an entry only before white space. Non-ASCII bytes count, because YAML has Unicode line
 			// breaks.
-			if i+1 < len(content) && (content[i+1] <= ' ' || content[i+1] > '~') { // Any space or line break.
+			if i+1 < len(content) && (content[i+1] <= ' ' || content[i+1] > '~') {
 				n++
 			}
 		}

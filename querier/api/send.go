@@ -84,7 +84,8 @@ func (s *sender) Write(p []byte) (int, error) {
 	// its first part, whose buffer stays alive until the client has read it.
 	if !s.started {
 		s.started = true
-		// This frees the request's slot in the gate, so that a slow client does not block other queries.
+		// If the budget has room for sending, this frees the request's slot in the gate, so that a slow client does not
+		// block other queries.
 		s.req.startSending(int64(cap(p)))
 	}
 	if s.failed {

@@ -41,6 +41,7 @@ type note struct {
 	steps plan.Steps
 	annos annotations.Annotations
 	// exact is false if the steps were evaluated along with others, which may have caused some of the annotations.
+	// query.complete then evaluates the steps again, unless an exact note has the same annotations.
 	exact bool
 }
 

@@ -130,6 +130,7 @@ func rejectFloats(in stream.Stream) stream.Stream {
 }
 
 // nativeQuantile evaluates histogram_quantile on native histograms.
+// A float in the input may be the bucket of a classic histogram, so it leaves the whole call to the engine.
 func (n *node) nativeQuantile(q scalar, in stream.Stream) (value, error) {
 	n.checkQuantiles(q)
 	pos := n.Expr.(*parser.Call).Args[1].PositionRange()

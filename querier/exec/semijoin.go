@@ -71,6 +71,7 @@ func (n *node) reduce(e *parser.BinaryExpr, large *node, small stream.Stream, sm
 }
 
 // smallOperand returns the index of the operand to evaluate first, and whether it may reduce the other.
+// As a heuristic, an aggregated right operand counts as small unless the left one reads far less.
 func smallOperand(op parser.ItemType, left, right *node) (int, bool) {
 	leftSize, _ := left.size()
 	rightSize, aggregated := right.size()
@@ -125,6 +126,7 @@ func (n *node) reducibleScan(by grouping) (scan *node, _ grouping, unique bool) 
 		case plan.OpMap, plan.OpNegate, plan.OpRepeat:
 			next = n.Inputs[0]
 		case plan.OpSubquery:
+			// As in maySkipSeries, a skipped series could have made rate warn that it might not be a counter.
 			if len(n.Inputs) == 1 && !plan.IsCounterFunc(n.Window.Func) {
 				next = n.Inputs[0]
 			}

@@ -95,6 +95,7 @@ func (p *period) transpose(in heldOperand) (out vector.Operand, err error) {
 	out.Table = p.tableOf(rows, slices.Sorted(maps.Keys(names)))
 	out.At = func(step int) (vector.Vector, error) { return vectors[step-p.From], nil }
 	if in.mixed {
+		// The samples of a step must differ in more than the metric name. If not, At returns ErrNeedsStreams.
 		out = requireUniqueVectors(out)
 	}
 	return out, nil

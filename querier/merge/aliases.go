@@ -85,6 +85,8 @@ func (s *Set) mergeAliases(period []source.Copy) (chunkenc.Iterable, error) {
 }
 
 // aliasSeries holds the samples of a series under several names. It implements samples.Reader.
+// At each timestamp, the first name wins that has a sample there, or samples on both sides less than five minutes
+// apart. A name whose last sample is that close to now also counts, as its next may be on the way; see alias.Merge.
 type aliasSeries struct {
 	names []alias.Source // In order of precedence.
 	now   int64          // Unix ms.

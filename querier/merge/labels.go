@@ -101,6 +101,8 @@ func (s *Set) idScheme() string {
 		case s.LabelAliases:
 			scheme += fmt.Sprint(" normalized ", spelling)
 		case s.renames && spelling != alias.AsStored:
+			// The stored names matter here: a metric with Hostname and one with hostname yield the same labels, but
+			// have different IDs.
 			scheme += fmt.Sprint(" ", i, spelling, s.HasLabel(pair[0]), s.HasLabel(pair[1]))
 		}
 	}

@@ -80,11 +80,14 @@ func (req *Request) chooseDistribution(c candidates) scan.Range {
 		if !ok { // corrupt block: reading it reports the error
 			return scan.Range{TimeRange: c.TimeRange, Manifest: m}
 		}
+		// A counter rarely repeats a value, so downsampling gives it no distribution.
 		if !res.HasDistribution(m.From, m.To) || req.hasKind(m, block.KindCounter) {
 			continue
 		}
 		mint, maxt := req.Bounds()
-		accurate := maxt-mint > MaxSampleDays*DayMillis // rounding barely affects quantiles
+		// A quantile may be off by the rounding of up to 0.5%, which is accepted only if raw samples would be too slow.
+		// A threshold scan must be exact, however long it is.
+		accurate := maxt-mint > MaxSampleDays*DayMillis
 		if req.Threshold != nil {
 			accurate = req.thresholdsExact(m)
 		}
@@ -104,6 +107,8 @@ func (req *Request) thresholdsExact(m *block.Manifest) bool {
 		return m.Kind(o.Name) == block.KindRounded && o.Factor != nearestPowerOfTen
 	}
 	t := req.Threshold
+	// A distribution counts the 1m steps that see each value with a 5m lookback delta, and fits no other subquery.
+	// t.Range is the lookback delta of the subquery's selector.
 	if t.Steps.Step != downsample.DistributionStep || t.Range != downsample.DistributionLookback {
 		return false
 	}

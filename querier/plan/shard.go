@@ -21,7 +21,7 @@ type Shardable struct {
 
 // FindShardable returns the highest shardable nodes of a plan, in a deterministic order.
 func FindShardable(root *Node) (found []Shardable) {
-	nodes := root.Nodes()
+	nodes := root.Nodes() // Each node precedes its inputs, which it may share with other nodes.
 	ordered := needOrder(root)
 
 	// Classify the nodes from the leaves up.

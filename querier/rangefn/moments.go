@@ -61,6 +61,7 @@ func (m *moments) setSum(a, b *moments) {
 }
 
 // constant reports whether all values are equal and finite.
+// The origin is one of the values, so every y is then 0.
 func (m *moments) constant() bool { return m.y == 0 && m.xy == 0 && m.yy == 0 }
 
 // slidingMoments computes the moments of a sliding range.

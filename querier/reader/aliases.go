@@ -18,7 +18,7 @@ const aliasTolerance = 60_000
 
 // dropDuplicates resolves overlaps between the aggregates in [start, mid), from the preferred name, and those from mid
 // on, from another alias. Aggregates cannot be split, so if the samples of two overlap in time, only one is kept. The
-// alias wins if its samples end later, or end at the same time and start earlier.
+// alias wins if its samples end later, or end at the same time and start earlier, all to within aliasTolerance.
 func (w *worker) dropDuplicates(start, mid int, preferred, other merge.StoredName) {
 	if preferred == other {
 		// Two files of one stored series hold different samples.
@@ -42,7 +42,7 @@ func (w *worker) dropDuplicates(start, mid int, preferred, other merge.StoredNam
 			firsts[k] = starts[k]
 			return false
 		}
-		w.reader.aliasesOverlap.Store(true)
+		w.reader.aliasesOverlap.Store(true) // Annotates the result, even if both aggregates are kept.
 		disjoint := firsts[i] > lasts[k] || lasts[i] < firsts[k]
 		if disjoint {
 			return false

@@ -56,6 +56,7 @@ func ByTime(r plan.Steps, work []Work, n int) (ranges []plan.Steps) {
 	}
 
 	// Cut i goes where i/n of the work is done, rounded to the nearest step.
+	// first is the part of the first step's window that any piece must read to get started, so it is not divided up.
 	first, last := upTo(r.Start-r.Step), upTo(r.End)
 	from := 0
 	for i := 1; i < n; i++ {

@@ -137,7 +137,7 @@ func (w *Work) blockFor(r block.TimeRange) *block.Manifest {
 }
 
 // scrapeInterval estimates the time between a series' samples, in ms, from the newest daily block. Series churn makes
-// it too long.
+// it too long, because the formula assumes that each series lasts all day, so it is capped at five minutes.
 func scrapeInterval(all *catalog.Periods) float64 {
 	for _, p := range slices.Backward(all.All()) {
 		m := p.Deduplicated.Block

@@ -173,6 +173,7 @@ func (r *run) evaluate(ctx context.Context, task Task, overdue <-chan struct{}) 
 }
 
 // retryable reports whether err is the fault of the other querier, rather than of the query or the local budget.
+// ErrIndivisible is not retried either, because a local evaluation would find the same data, which cannot be split.
 func retryable(err error) bool {
 	_, isQueryError := errors.AsType[*QueryError](err)
 	return err != nil && !isQueryError && !errors.Is(err, ErrIndivisible) && !errors.Is(err, budget.ErrExceeded)

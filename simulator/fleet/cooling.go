@@ -49,6 +49,7 @@ func (s *coolingSource) refresh(t int64) bool {
 	heatWatts := s.heat(at)
 	// Keys give reproducible random values. The constants only keep their uses independent; see randKey.child.
 	noise := s.rack.key.child(1).child(uint64(at))
+	// Without a coolant loss, loss is nil, and flowFactor returns 1.
 	loss, _ := s.rack.coolantLossAt(at)
 	gpus := float64(len(s.rack.nodes) * s.fleet.cfg.GPUsPerNode)
 	ratedFlow := 1.8 + 1.05*gpus // L/min

@@ -102,7 +102,8 @@ type rack struct {
 func New(cfg Config) (*Fleet, error) {
 	cfg.Convention = cmp.Or(cfg.Convention, Mixed)
 	if cfg.InfiniBand {
-		cfg.HostSeries = max(cfg.HostSeries, 40) // Four ports, and the boot time.
+		// Every ten host series include one port, and the fourth ten has the boot time; see hostSource.addSeries.
+		cfg.HostSeries = max(cfg.HostSeries, 40)
 	}
 	if err := cfg.validate(); err != nil {
 		return nil, err

@@ -19,6 +19,7 @@ func h100Metrics() (metrics []*metric) {
 	add(gauge, func(g *gpuReading) float64 { return math.Floor(g.smClock * 0.89) }, "DEV_VIDEO_CLOCK")
 	add(gauge, func(g *gpuReading) float64 { return float64(g.throttleReasons) }, "DEV_CLOCKS_EVENT_REASONS")
 	add(gauge, func(g *gpuReading) float64 { return 87 - g.temp }, "DEV_GPU_TEMP_LIMIT")
+	// Random stream 32 gives a factor with a mean of 1 and a standard deviation of 2%; see jittered.
 	instant := func(g *gpuReading) float64 { return roundTo(g.watts*g.normal(32, 1, 0.02), 3) }
 	add(gauge, instant, "DEV_POWER_USAGE_INSTANT")
 	add(gauge, func(g *gpuReading) float64 { return g.cap.watts }, "DEV_POWER_MGMT_LIMIT")

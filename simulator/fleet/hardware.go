@@ -103,6 +103,7 @@ type exporter struct {
 
 // exporterAt returns the exporter of n at t. It restarts about once a quarter.
 func (f *Fleet) exporterAt(n *gpuNode, t int64) (exporter, span) {
+	// A quarter has 13 weeks.
 	restarts, last, valid := f.weeklyEvents(n.key.child(27), 1.0/13, t)
 	return exporter{restarts: restarts, down: span{last, last + restartDuration}}, valid
 }

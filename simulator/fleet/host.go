@@ -97,6 +97,7 @@ const (
 )
 
 // addPortSeries adds the state and the errors of the nth port.
+// An injected portFlap affects only port 0.
 func (s *hostSource) addPortSeries(n int, port []label, list *seriesList) {
 	flaps := func(t int64, _ randKey) float64 { // since the boot
 		count := int64(0)

@@ -66,6 +66,7 @@ var (
 		mixture    mixture
 		perRequest float64
 	}{
+		// A mixture lists the lognormal median (in seconds) and sigma of typical requests, and then of slow ones.
 		{histogramFamily("time_to_first_token_seconds"), firstTokenBounds, mixture{0.25, 0.5, 2.5, 0.9}, 1},
 		{histogramFamily("time_per_output_token_seconds"), nil, mixture{0.03, 0.3, 0.09, 0.5}, 310}, // Only its mean is read.
 		{histogramFamily("e2e_request_latency_seconds"), latencyBounds, mixture{9, 0.7, 30, 0.8}, 1},

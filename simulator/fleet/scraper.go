@@ -39,6 +39,8 @@ type Scraper struct {
 func (f *Fleet) NewScraper(tg *Target, replica int, from int64) *Scraper {
 	s := &Scraper{fleet: f, target: tg, replica: replica, src: tg.newSource(replica)}
 	interval := f.cfg.ScrapeInterval.Milliseconds()
+	// As in Prometheus, each target and replica has its own fixed offset. A key is a seed, and the arbitrary numbers
+	// passed to child, here and in jitter, derive independent seeds from it.
 	offset := int64(tg.key.child(1).child(uint64(replica)).uniform() * float64(interval))
 	// Scrapes are at offset plus a multiple of the interval. Round up to the next one.
 	earliest := max(from, epoch+day)

@@ -155,6 +155,7 @@ func (j *job) loss(step float64) float64 {
 		}
 	}
 	loss := k.child(3).between(1.6, 2.2) + 9*math.Pow(step+1, -0.3)
+	// One in 50 windows of 200 steps has a spike. Adding 100 keeps their random keys apart from children 1 to 4.
 	if w := k.child(uint64(100 + step/200)); w.uniform() < 0.02 {
 		loss *= 1 + 2*w.child(1).uniform() // a spike
 	}
