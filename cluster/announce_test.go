@@ -57,6 +57,7 @@ func TestUnregisteredSlotsRejected(t *testing.T) {
 
 	healthy := c.bucket.Bucket
 	c.bucket.Bucket = failingBucket{healthy}
+	// The ingester now owns the slot of tenant c too, but cannot add it to its entry.
 	c.setOwned(true, slots.All())
 	require.True(t, c.registration.needsWrite())
 	require.Error(t, c.registration.syncEntry(ctx))
@@ -110,6 +111,8 @@ func TestSlotDroppedAndReadded(t *testing.T) {
 
 	c.bucket.Bucket = c.bucket.Bucket.(failingBucket).Bucket
 	require.NoError(t, c.registration.syncEntry(ctx))
+	// The ingester counts a slot as held even if it rejects the series (limiter.claimSlot), so that a retry can
+	// succeed.
 	held := c.entry(t).Held
 	require.Equal(t, 1, held.Len(), "the rejected sample must cause its slot to be registered again")
 	require.False(t, c.accepts(t, "a"), "slot has not propagated yet")

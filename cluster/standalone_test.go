@@ -57,6 +57,7 @@ func TestStandaloneKeepsLostRanges(t *testing.T) {
 	require.Equal(t, want, s.LostRanges())
 	require.NoError(t, s.sync(t.Context(), 15))
 	require.NoError(t, s.Ready())
+	// The disk remembers that its record was uploaded, so a restart is ready without a sync.
 	require.NoError(t, newStandalone(unwritableBucket{bkt}, dir, 21).Ready())
 	require.Equal(t, want, s.LostRanges())
 
@@ -73,6 +74,8 @@ func TestStandaloneKeepsLostRanges(t *testing.T) {
 	require.Equal(t, http.StatusOK, w.Code)
 	require.Empty(t, newStandalone(bkt, dir, 40).LostRanges())
 
+	// An unreadable record counts as the loss of everything before the process started. A nil bucket stands for one on
+	// the same disk.
 	require.NoError(t, os.WriteFile(filepath.Join(dir, standaloneFile), []byte("{"), 0o666))
 	require.Equal(t, []series.LostRange{{To: 50}}, newStandalone(nil, dir, 50).LostRanges(), "corrupt record")
 }
@@ -84,6 +87,7 @@ func TestStandaloneLeavesNewerRecordAlone(t *testing.T) {
 	require.NoError(t, running.sync(t.Context(), 5))
 	require.NoError(t, bkt.Upload(t.Context(), standaloneObject, strings.NewReader(`{"format":2}`)))
 	before := bkt.Objects()
+	// Any watermark but 5 would do: sync contacts the bucket only if its record has changed.
 	require.ErrorIs(t, running.sync(t.Context(), 4), format.ErrNewer)
 	successor := newStandalone(bkt, t.TempDir(), 20)
 	require.ErrorIs(t, successor.sync(t.Context(), 15), format.ErrNewer)

@@ -25,6 +25,7 @@ func TestUnderReplicatedAfterHostCrash(t *testing.T) {
 		return markers
 	}
 	// start simulates starting the ingester. A different boot ID, named after a weekday, means that the host rebooted.
+	// A start stores the ID in the boot marker, and a clean shutdown removes it. A leftover of another boot is a crash.
 	start := func(bootID string) {
 		c.registration.bootMarker.bootID = []byte(bootID)
 		c.registration.reportHostCrash(ctx)
@@ -47,6 +48,8 @@ func TestUnderReplicatedAfterHostCrash(t *testing.T) {
 	require.NoError(t, c.registration.bootMarker.Remove())
 
 	require.NoError(t, c.markActive())
+	// refresh installs a view in which this ingester, "i", and another each hold one of the marked slots. uploads maps
+	// the name of a marker to its time, and says that they have uploaded all their data in response to it.
 	refresh := func(uploads map[string]int64) *views {
 		entries := []registry.Entry{{Name: "i", Held: slots.Of(1)}, {Name: "other", Held: slots.Of(2)}}
 		for i := range entries {

@@ -104,6 +104,8 @@ func TestDownsamplingBudget(t *testing.T) {
 					require.LessOrEqual(t, ratio, 1.5)
 				}
 				require.LessOrEqual(t, ratio, 2.)
+				// At 1h, build.PlanWithinBudget keeps a metric whatever it costs if it has 40 samples per row and
+				// 250,000 a day. That any smaller metrics of these datasets fit too is an empirical result.
 				if interval <= time.Minute && dataset != "node-10m" { // A single node is fast to scan anyway.
 					require.False(t, coarse.Partial(), "long queries need the 1h resolution")
 				}
@@ -123,7 +125,8 @@ func TestRetentionOfOmittedMetrics(t *testing.T) {
 		expires  bool
 	}{
 		{15 * time.Second, `{} raw 1d, downsampled 1y`, true},
-		{15 * time.Second, `{__name__="cpu_load"} raw 1d, downsampled 1y`, false}, // All metrics would outweigh one.
+		// Expiry needs complete aggregates of all metrics, which would add more than the samples of one metric free.
+		{15 * time.Second, `{__name__="cpu_load"} raw 1d, downsampled 1y`, false},
 		// With at most one sample per 5m interval, aggregates are larger than the samples.
 		{5 * time.Minute, `{} raw 1d, downsampled 1y`, false},
 		{30 * time.Minute, `{} raw 1d, downsampled 1y`, false},

@@ -97,6 +97,8 @@ func TestConcurrentCleanup(t *testing.T) {
 		env.compactAt(first, afterWait)
 		env.compactAt(first, afterWait.Add(3*time.Hour))
 
+		// At expired, first begins to remove the block with the HA replicas. At due, the undo window ends and the block
+		// can be retired. Three hours later, its objects can be deleted.
 		expired := afterWait.Add(first.cfg.HAReplicaRetention)
 		env.compactAt(first, expired)
 		due := expired.Add(catalog.DefaultUndoWindow)
@@ -132,7 +134,8 @@ func TestNothingIsDeletedWhileTheCatalogIsDamaged(t *testing.T) {
 				require.NoError(t, bucket.Delete(t.Context(), env.bucket, catalog.CommitName(tenant, n)))
 			}
 			before := env.objectsWith("")
-			// Unlike c, this compactor has never seen the commits that are now missing.
+			// Unlike c, this compactor has never seen the commits that are now missing. It detects a rollback because
+			// each manifest records the last commit that its publisher had seen; see Catalog.CheckUnknown.
 			diskless := env.newCompactor(afterWait)
 			for days := 1; days < 30; days += 8 {
 				env.compactAt(c, afterWait.AddDate(0, 0, days))

@@ -31,7 +31,8 @@ func (o *oracle) compareCopies(visible map[sample]bool) {
 				if len(replicaLabels) > 0 {
 					s.Replica = ""
 				}
-				isOmitted := m.Resolution > 0 && m.NumShards() == 1 && !m.Projects(s.Metric) // It has too few series.
+				// Only an unsharded projection may omit a metric, for having too few series; see build.minProjectedSeries.
+				isOmitted := m.Resolution > 0 && m.NumShards() == 1 && !m.Projects(s.Metric)
 				if s.in(m.TimeRange()) && !isOmitted {
 					want[s] = true
 				}

@@ -89,6 +89,8 @@ func TestShapes(t *testing.T) {
 			require.Equal(t, want, got)
 			require.Len(t, names, len(wantNames))
 			if os.Getenv("VARVE_RACE") == "" { // The race detector makes sync.Pool drop items.
+				// These are rough ceilings, not derived ones. For scale, 8 bytes per series and metric would take 1,700
+				// MiB with "many metrics", and 8 per series and name 440 MiB with "distinct label names".
 				require.Less(t, writing, 1200)
 				require.Less(t, reading, 150)
 			}

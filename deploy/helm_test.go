@@ -238,7 +238,7 @@ func TestHelm(t *testing.T) {
 	}
 }
 
-// checkRestricted checks that a pod meets the "restricted" Pod Security Standard and cannot change its image.
+// checkRestricted checks that a pod meets the "restricted" Pod Security Standard and has a read-only root file system.
 func checkRestricted(t *testing.T, pod corev1.PodSpec) {
 	t.Helper()
 	require.Len(t, pod.Containers, 1)

@@ -53,6 +53,7 @@ func TestRateLimitSharedBetweenDistributors(t *testing.T) {
 	n = 1 // The other distributor has left.
 	resp = srv.post(v2, e.Snappy())
 	require.Equal(t, 429, resp.code, resp.body)
+	// The same 11 tokens now take 1.1s.
 	require.Equal(t, "2", resp.header.Get("Retry-After"))
 	require.Contains(t, resp.body, "ingestion rate limit of 10 samples/s, retry in 2s")
 	srv.advance(2 * time.Second)
@@ -86,7 +87,7 @@ func TestAdmitRejectsBeforeReadingBody(t *testing.T) {
 		w := httptest.NewRecorder()
 		authtest.Open(tenant.Default, mux).ServeHTTP(w, r)
 		require.Equal(t, 503, w.Code, path)
-		require.Equal(t, "5", w.Header().Get("Retry-After"))
+		require.Equal(t, "5", w.Header().Get("Retry-After")) // The default Config.retryAfter.
 		require.Contains(t, w.Body.String(), "disk is full")
 	}
 	n := len(d.tenants.all())

@@ -57,6 +57,7 @@ func TestIngestionStatusWindows(t *testing.T) {
 
 // A refused request counts only the samples that had been decoded: none if it is malformed or rate-limited, and two in
 // the write that finds no quorum. That write is refunded, so the next one is admitted.
+// Two samples pass a burst size of 1 because rateLimiter admits any request while its balance is positive.
 func TestIngestionStatusOfRefusedRequests(t *testing.T) {
 	s := newTestServer(t, func(c *Config) { c.Limits = rateLimit(1, 1) })
 	s.post(remotewrite.Protocol1, []byte("not snappy"))

@@ -80,6 +80,7 @@ func testBlockUpload(t *testing.T, dir string, bkt *bucket.Client, args ...strin
 	written, err := catalogtest.Raw(t.Context(), bkt, "anonymous")
 	require.NoError(t, err)
 	// Delete a file of an arbitrary block. The ingester still has the block on its disk, and can upload it again.
+	// Objects lists the series table first, so index 1 is a data file.
 	require.NoError(t, bkt.Delete(t.Context(), written[3].Objects("anonymous")[1]))
 	varve = startVarve(t, dir, args...)
 	waitFor(t, "the deleted object is uploaded again", func() bool {

@@ -88,6 +88,8 @@ func TestRemoteReadByHAPrometheus(t *testing.T) {
 		}
 		t.Run(tool+" as advised", func(t *testing.T) {
 			prometheus := startRemoteReader(t, tool, varve.url+"/api/v1/read", false)
+			// Without the filter, remote series keep their cluster label, which local ones lack. The getting-started
+			// guide advises this matcher to select both. Deduplication leaves one old and one recent sample.
 			history := prometheus.instant(`load{cluster=~"eu|"}[50d]`, recent)
 			require.Len(t, history, 1)
 			require.Equal(t, 2, countSamples(history))

@@ -33,6 +33,7 @@ func TestClusterQueriesMonthlyBlock(t *testing.T) {
 	start := time.Date(2025, 6, 3, 0, 0, 0, 0, time.UTC)
 	blk := blocktest.Write(t, func(app storage.AppenderV2) {
 		for i := range int64(3 * 5760) { // Three days at 15s intervals.
+			// The counter and the histogram reset about every 4h10m, so resets fall inside the aggregated hours.
 			for name, v := range map[string]int64{"energy_total": i % 997, "coolant_celsius": 30, "latency": 0} {
 				h := tsdbutil.GenerateTestHistogram(i % 1000)
 				if name != "latency" {
@@ -59,6 +60,7 @@ func TestClusterQueriesMonthlyBlock(t *testing.T) {
 	full := c.start("full", "querier")
 	hourly := c.start("hourly", "querier", "--retention={} raw 30d, downsampled forever")
 	c.waitSettled(1)
+	// The resolution "0s" forces raw samples. Rounding hides differences in floating-point error.
 	queryRange := func(n *node, query, resolution string) apiResponse {
 		resp := n.get("/api/v1/query_range", url.Values{
 			"query": {"round(" + query + ", 1e-6)"}, "start": {"2025-06-03T02:00:00Z"}, "end": {"2025-06-06T00:00:00Z"},

@@ -42,6 +42,7 @@ func TestClusterRejectsMisconfiguredMembers(t *testing.T) {
 		n.kill()
 		delete(c.nodes, n.name)
 	}
+	// Use up the one failure that three replicas tolerate, so that any dependence on a rejected node shows.
 	c.nodes["ingester-1"].kill()
 	require.Equal(t, 204, l.write(distributor))
 	require.NoError(t, l.check(querier))

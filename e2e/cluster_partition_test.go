@@ -132,6 +132,8 @@ func TestClusterNetworkPartition(t *testing.T) {
 		}
 		return false
 	})
+	// A write needs two of three replicas, so it now needs both ingesters. It succeeds only in the slots that both have
+	// registered. Queries succeed in slots that the querier's side can answer alone.
 	for range 5 {
 		accepted := write()
 		require.Positive(t, accepted, "some slots should already be registered for both ingesters")

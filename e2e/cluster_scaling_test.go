@@ -153,6 +153,7 @@ func TestClusterScalesUnderLoad(t *testing.T) {
 	for i, name := range slices.Backward(oldIngesters) {
 		c.nodes[name].requestLeave()
 		waitFor(t, name+" has left", c.nodes[name].exited)
+		// The loop runs backward, so i old ingesters remain.
 		settle(len(newIngesters) + i)
 	}
 	require.NoError(t, finish())

@@ -46,6 +46,8 @@ func TestClusterQueriesBelowWatermarkWithoutQuorum(t *testing.T) {
 	distributor, querier := c.startDefault()
 	old := newLedger(t, 40)
 	recent := newLedger(t, 40)
+	// A watermark trails the present by at least the local retention plus ingester.WatermarkMargin, 8h by default. It
+	// can therefore pass old, but not recent, which starts 30 minutes ago, even when both have been uploaded.
 	old.start = old.start.Add(-30 * time.Hour)
 	for _, l := range []*ledger{old, recent} {
 		for range 3 {
@@ -74,6 +76,8 @@ func TestClusterQueriesBelowWatermarkWithoutQuorum(t *testing.T) {
 		require.NoError(t, old.check(q))
 	}
 
+	// An ingester lowers its published watermark before it stores an older sample (watermark.lowerTo), so the old range
+	// will need these two again.
 	t.Log("writing an equally old sample for a new tenant to only two ingesters")
 	c.args = nil // Restart without --ingester.idle-timeout, so that the sample is not uploaded.
 	c.start(one.name, one.role)

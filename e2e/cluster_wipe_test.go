@@ -54,7 +54,9 @@ func (c *cluster) wipe() {
 func TestClusterAllDisksWiped(t *testing.T) {
 	skipIfShort(t)
 	t.Parallel()
-	c := newCluster(t, "--ingester.visible-after=1h") // Readiness must not wait for this.
+	// A loss is cleared only this long after its recovery uploads (see resolveLosses in package cluster), so the
+	// recovery stays in progress until the restart below. Readiness must not wait for it.
+	c := newCluster(t, "--ingester.visible-after=1h")
 	c.useS3(nil)
 	distributor, _ := c.startDefault()
 	l := newLedger(t, 40)

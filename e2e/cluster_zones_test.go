@@ -81,7 +81,9 @@ func TestClusterZones(t *testing.T) {
 	// not identify a slot, and the query must read two whole zones of two ingesters each.
 	waitFor(t, "a query by node reads two zones", func() bool { return fanout(`cluster="c",node="pod"`) == 4 })
 
-	c.waitHandover(600) // Each ingester owns about half of the 1,024 slots.
+	// The first ingesters to start still list slots that they have since handed over, and queries would count on them
+	// for those. Each owns about half of the 1,024 slots, so 600 is 512 with some slack.
+	c.waitHandover(600)
 	t.Log("killing one zone")
 	c.nodes["ingester-2"].kill()
 	c.nodes["ingester-3"].kill()

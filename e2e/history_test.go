@@ -90,6 +90,8 @@ func (h *history) run(restart func()) {
 	h.rng = rand.New(rand.NewPCG(testSeed(h.t), 0))
 	h.samples = map[historyKey]string{}
 	h.imported = map[historyKey]string{}
+	// This rule is never edited, and has a result at every step, so a hole is a step that was not filled after a
+	// restart. Backlogs change sum(load) in the past, so check would notice if a recorded step were computed again.
 	h.setGroup("{name: clock, rules: [{record: clock, expr: 'vector(time()) + (sum(load) or vector(0))'}]}")
 	waitFor(h.t, "the first result", func() bool { return len(h.api.instant("clock", time.Now())) > 0 })
 	backlog := func() { h.send(time.Duration(2+h.rng.IntN(60))*time.Second, 20) }
@@ -170,14 +172,21 @@ func (h *history) importDay() {
 func (h *history) edit() {
 	var list []string
 	for range 1 + h.rng.IntN(2) {
+		// The factors 2 and 3 let an edit change the values of the same series, and % 100 bounds a rule that reads its
+		// own results. The last expression is always empty, since no metric is called renamed and no value is negative.
+		// Such a rule must not erase what others have stored under its name.
 		template := h.pick("%s * 2 %% 100", "%s * 3 %% 100", "count(%s)", "count_over_time(%s[30s])",
 			"renamed or %s < 0")
 		record := h.pick(historyMetrics...)
 		expr := fmt.Sprintf(template, h.pick(historyMetrics...))
+		// {by: rule} keeps the results apart from the senders' series. {hostname: ""} adds no label, so they still
+		// clash, but it puts a matcher on an aliased label into rules.Rule.Output, the selector for stored results.
 		ruleLabels := h.pick("{}", "{}", `{hostname: ""}`, "{by: rule}")
 		list = append(list, fmt.Sprintf("{record: %q, expr: %q, labels: %s}", record, expr, ruleLabels))
 	}
 	name := h.pick("a", "b", "c")
+	// At 40s, rules write among the backlogs, and ingesters reject conflicts. At 2d, they write among the imports, and
+	// must look for stored samples themselves; see maxUncheckedAge in pkg/rules.
 	offset := h.pick("1s", "1s", "1s", "40s", "2d")
 	h.setGroup(fmt.Sprintf("{name: %s, query_offset: %s, rules: [%s]}", name, offset, strings.Join(list, ", ")))
 }
@@ -226,6 +235,7 @@ func (h *history) check() {
 }
 
 // A rule with the name of a scraped metric and a shorter interval would win the deduplication against an HA pair.
+// yieldToReplicas in pkg/rules therefore drops such results, and fails a rule whose result has a replica label.
 func TestRulesDoNotDisplaceHAReplicas(t *testing.T) {
 	t.Parallel()
 	h := &history{t: t}

@@ -64,6 +64,7 @@ func TestLedger(t *testing.T) {
 	require.Equal(t, want, varve.queryYear(promQL, false))
 	require.Equal(t, want, rowsToValues(queryDuckDB(t, filepath.Join(dir, "bucket"), `
 		SELECT team, sum(sum) / 3600 FROM aggregates('1h', 'varve:ledger_team_seconds') WHERE state = 'busy' GROUP BY ALL`)))
+	// Two examples in docs/guides/analytics.md read the ledger (FROM gpu_hours).
 	_, examples := analyticsExamples(t, true)
 	require.Len(t, examples, 2)
 	requireExamplesAgree(t, varve, filepath.Join(dir, "bucket"), examples)

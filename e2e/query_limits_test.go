@@ -42,6 +42,8 @@ func TestQueriesDoNotRejectWrites(t *testing.T) {
 		require.Contains(t, resp.Error, "64MiB (--query.max-memory)")
 	}
 
+	// The first query always exceeds the memory limit. The second grows from 86,400 steps to 2.6 million, so it covers
+	// sizes on both sides of the limit. The third has 600 steps for each series, and grows with every write.
 	peak := 0
 	for i := range 30 {
 		for _, query := range []string{"vector(1)[100d:1s]", fmt.Sprintf("vector(%d)[%dd:1s]", i, 1+i), "x[1m:100ms]"} {
@@ -52,6 +54,7 @@ func TestQueriesDoNotRejectWrites(t *testing.T) {
 		time.Sleep(100 * time.Millisecond)
 	}
 	t.Logf("peak memory %d MiB", peak>>20)
+	// The race detector multiplies memory use. The 10% is a tolerance, and does not follow from any setting.
 	if os.Getenv("VARVE_RACE") == "" {
 		require.Less(t, peak, limit*11/10, "peak memory")
 	}

@@ -102,6 +102,8 @@ func TestSilences(t *testing.T) {
 	}
 
 	for _, c := range []struct{ name, params, want string }{
+		// A silence must name one of the tenant's alerting rules. Hot has a subject label (node; see subjectLabels), so
+		// the silence must have one too.
 		{"foreign alert", "alertname=Watchdog&node=n1&duration=1h&comment=x", "no alerting rule"},
 		{"other tenant", "alertname=Hot&node=n1&duration=1h&comment=x&varve_tenant=b", "unknown parameter"},
 		{"mistyped label", "alertname=Hot&node=n1&fun=a&duration=1h&comment=x", "unknown parameter"},

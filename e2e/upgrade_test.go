@@ -61,6 +61,7 @@ func TestSingleProcessUpgrade(t *testing.T) {
 
 	startSingle(t, old, dir).requireRefusal(newerFormatRefusal)
 	empty(current)
+	// This is the manual rollback. All samples are in the bucket now, so the ingester's directory can be set aside.
 	rollBack := exec.CommandContext(t.Context(), "sh", "-c",
 		`mv ingester ingester.format-2 && sed -i 's/"format":2/"format":1/' installation.json`)
 	rollBack.Dir = dir

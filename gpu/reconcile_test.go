@@ -30,6 +30,7 @@ func TestLedgerIsComparedWithTheScheduler(t *testing.T) {
 			minutes: map[string]float64{"busy/ml/": 100}, checks: map[string]float64{},
 		},
 		{
+			// kubeJob requests two GPUs on each node. Those of n2 fail both checks, which makes two alerts.
 			name: "node has never had an exporter", onRulers: true,
 			setup: func(db memDB) {
 				db.kubeJob(phases{0: training}, phases{0: absent}, never)
@@ -51,6 +52,8 @@ func TestLedgerIsComparedWithTheScheduler(t *testing.T) {
 			minutes: map[string]float64{"free//": 100}, alerts: mismatch, doctor: "capacity: n2 has 0 instead of 8",
 		},
 		{
+			// With a capacity of twice its GPUs, the node looks time-sliced, so its capacity is not compared. The
+			// allocation is, because a request for a node's full capacity counts as whole GPUs.
 			name: "exporter shows half of a node",
 			setup: func(db memDB) {
 				db.run("n1", 0, 1, "ml/a", phases{0: training})
@@ -76,6 +79,7 @@ func TestLedgerIsComparedWithTheScheduler(t *testing.T) {
 			minutes: map[string]float64{"busy/ml/": 200}, checks: allocationCheck(2, 2),
 		},
 		{
+			// The two sides are joined by workload, not by node.
 			name: "scheduler has another name for the node",
 			setup: func(db memDB) {
 				db.run("n1", 0, 1, "ml/a", phases{0: training})
@@ -94,6 +98,7 @@ func TestLedgerIsComparedWithTheScheduler(t *testing.T) {
 			alerts: "GPUBusyWithoutOwner:warning=1 " + mismatch, doctor: "job 7 on the cluster has 0",
 		},
 		{
+			// Without a number of GPUs, the job may not need any, so there is nothing to compare.
 			name: "job loses its label, and Slurm only lists it",
 			setup: func(db memDB) {
 				jobLosesItsLabel(db)
@@ -103,6 +108,8 @@ func TestLedgerIsComparedWithTheScheduler(t *testing.T) {
 			alerts: "GPUBusyWithoutOwner:warning=1", doctor: "Busy GPUs have no owner on n1",
 		},
 		{
+			// The pod is in one of the reservation_namespaces of sources/dcgm.yml, so it is not billed. No series says
+			// who shares the GPU, which leaves it without an owner.
 			name: "reservation pod holds a GPU for others",
 			setup: func(db memDB) {
 				db.run("n1", 0, 1, "kai-resource-reservation/r", phases{0: training})

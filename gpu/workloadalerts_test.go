@@ -65,6 +65,7 @@ func TestWorkloadAlerts(t *testing.T) {
 				db.Sample(series.AppendLabels(nil, ls), minute(at), 60)
 			}
 			// The plus sign in the node's name must be escaped in the matcher that readHolders builds.
+			// There is no lookback, so "earlier" holds nothing at minute 1, and no team does at minute 2.
 			hold(0, "earlier", "east", "n+1", "1")
 			hold(1, "a", "east", "n+1", "1")
 			hold(1, "b", "east", "n+1", "1")

@@ -59,6 +59,7 @@ func TestBlockCorruptedBeforeUploadIsRescued(t *testing.T) {
 			require.DirExists(t, filepath.Join(tenant.dir, quarantineDir, corrupt))
 			ti.runMaintenance(t.Context())
 			require.Empty(t, tenant.shipper.pendingUploads(tenant.db))
+			// Both cases lose y, so the damaged block's time is reported as lost, but not that of z.
 			require.NotEmpty(t, ti.lostRanges(0, time.Minute))
 			require.Empty(t, ti.lostRanges(time.Hour, 2*time.Hour))
 			require.EqualValues(t, 1, ti.lossReports.Load())

@@ -143,6 +143,7 @@ func TestBackgroundWorkRecoversFromFullDisk(t *testing.T) {
 		done          func(*testIngester) bool
 	}{
 		{
+			// A checkpoint shows in the chunk file that it writes, which FilesBefore counts.
 			work:    "checkpoint",
 			failing: "create",
 			newest:  time.Hour,

@@ -33,6 +33,7 @@ func TestInvalidExemplarsAreDropped(t *testing.T) {
 		exemplars(metric("no_samples"), series.Exemplar{Labels: trace("two"), T: at(0), V: 1}))
 	require.Equal(t, 3, res.Samples)
 	require.Zero(t, res.Rejected.Total())
+	// The accepted exemplars are "one", its duplicate, and the one with an empty trace ID.
 	require.Equal(t, 3, res.Exemplars, "a duplicate is stored once, and counted like a resend")
 	require.Equal(t, map[series.Reason]int{
 		series.ReasonExemplarInvalid:  1,

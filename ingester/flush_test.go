@@ -22,6 +22,8 @@ func TestFlushDuringWrites(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, nil)
 	x := metric("x")
+	// Five hours of samples, from -3h, make a block due and leave the rest in the head. The sample at 1m is out of order
+	// although its series is new, because it is over an hour behind the tenant's newest.
 	for m := range 5 * 60 {
 		ti.append("a", new(batch).floats(x, sampleAt(time.Duration(m)*time.Minute-3*time.Hour, float64(m))))
 	}
@@ -87,7 +89,7 @@ func TestFlushDuringCompaction(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, nil)
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
-	ti.pauseWork("a")                                            // As if it were running.
+	ti.pauseWork("a")                                            // As if a checkpoint and a cut never ended.
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute) // Fail instead of hanging.
 	defer cancel()
 	require.NoError(t, ti.Flush(ctx))

@@ -91,6 +91,7 @@ func TestFlushReportsFailedTenants(t *testing.T) {
 	require.EqualValues(t, 2, ti.samplesInBucket(), "other tenants are still flushed")
 
 	repair()
+	// Pretend that a reopening is under way. Then restore stateFailed, so that maintenance really reopens the tenant.
 	bad := ti.tenants["bad"]
 	bad.mu.Lock()
 	bad.state = stateReopening

@@ -11,6 +11,8 @@ import (
 )
 
 // Whatever happens to the head's files, samples must never be attributed to a series that has reused an ID.
+// Despite the name, IDs may be reused: after a restart, a new series can get the ID of one that has left the head.
+// A chunk file may still hold the old chunks under that ID, and chunkFile.offers in package head must hide them.
 func TestSeriesRefsNotReused(t *testing.T) {
 	t.Parallel()
 	for _, c := range []struct {

@@ -210,6 +210,7 @@ func (s *stress) operations() []func() {
 		},
 		func() { // Close the idle tenant while writes resume.
 			s.StopWrites()
+			// The first maintenance uploads the tenant's blocks. Once VisibleAfter has passed, the second may delete them.
 			s.clock.advance(s.cfg.LocalRetention + time.Hour)
 			maintain()
 			s.clock.advance(s.cfg.VisibleAfter)

@@ -60,6 +60,7 @@ func TestNextWatermark(t *testing.T) {
 	ti.clock.advance(ti.cfg.VisibleAfter)
 	require.Equal(t, baseline(), ti.NextWatermark())
 
+	// Fail a WAL write, and keep a background checkpoint from repairing the WAL.
 	ti.pauseWork("a")
 	ti.fillDisk("log")
 	_, err := ti.tryAppend("a", new(batch).floats(x, sampleAt(3*time.Hour+time.Second, 1)))
@@ -80,6 +81,7 @@ func TestWatermarkLoweredBeforeOlderSamplesAreStored(t *testing.T) {
 	require.True(t, ti.TryRaiseWatermark(ti.NextWatermark()))
 	require.Equal(t, hour(-3), ti.Watermark())
 	ti.append("a", new(batch).floats(x, sampleAt(3*time.Hour, 1)))
+	// Ten days is outside the default out-of-order window of a week. One day, below, is inside it.
 	rejected := ti.append("a", new(batch).floats(old, sampleAt(-10*day, 1)))
 	require.Equal(t, 1, rejected.Rejected.Total())
 	require.Empty(t, *calls, "rejected samples do not lower the watermark")
@@ -128,7 +130,9 @@ func TestRaiseWatermarkWaitsForInFlightAppends(t *testing.T) {
 		}
 		// The second call comes once the appender has begun. Try to raise the watermark before the old sample is stored.
 		require.NoError(t, lower(ctx, oldest))
-		recent.Samples[0].T = at(3 * time.Hour) // Moves the out-of-order window past the old samples.
+		// A newest sample at hour -10 would by itself hold NextWatermark at -14 (Config.usualLag). With one at hour 3,
+		// only the in-flight sample stands in the way of raising the watermark to -10.
+		recent.Samples[0].T = at(3 * time.Hour)
 		ti.append("a", recent)
 		go func() { raised <- ti.TryRaiseWatermark(hour(-10)) }()
 		select {

@@ -85,6 +85,7 @@ func TestTodaySurvivesBucketOutage(t *testing.T) {
 		require.Equal(t, http.StatusOK, resp.Code, resp.Body)
 		return resp.Body
 	}
+	// With a healthy bucket, the plan must use the compactor's projections, or the outages below would test nothing.
 	require.Contains(t, query(t, &s.Objects, "/api/v1/explain"), projectedRead(hour, 3*hour))
 	want := query(t, &s.Objects, "/api/v1/query_range")
 

@@ -106,7 +106,7 @@ func TestDedupLongRange(t *testing.T) {
 	// Only NaN differs from itself, so this counts the steps from minute 160 to 239.
 	require.InDelta(t, 79*4, number("count_over_time((loss != loss)[79m:15s])", end), 2)
 
-	// At every step, a long range query must agree with an instant query.
+	// The stale marker must survive deduplication, or the series would linger for the lookback delta.
 	resp := s.QueryRange("count(job) or vector(0)", base+60*minute, end, "60")
 	require.Equal(t, http.StatusOK, resp.Code, resp.Body)
 	var data struct{ Result []struct{ Values [][2]any } }

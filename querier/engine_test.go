@@ -50,9 +50,11 @@ func TestEngineRejectsOversizedQueries(t *testing.T) {
 		{"default step over the limit", `count_over_time(x[100001m:])`, 0, overBudget},
 		{"long range query", `count_over_time(x[1h:100ms])`, 2, overBudget},
 		{"short range query", `count_over_time(x[1h:100ms] offset 1d)`, 1, ""},
+		// With @, the subquery is evaluated once, so only its own 36,000 steps count.
 		{"step-invariant subquery", `count_over_time(x[1h:100ms] @ end())`, 2, ""},
 		{"submillisecond step", `x[5m:0.0001]`, 0, "[5m:100µs]"},
 
+		// The inner subquery has 72,600 steps in 2h1m, and 108,600 in 3h1m.
 		{"nested", `max_over_time(count_over_time(x[1m:100ms])[2h:1m])`, 0, ""},
 		{"nested, long range", `max_over_time(count_over_time(x[1m:100ms])[3h:1m])`, 0, overBudget},
 		// Each of the two subqueries has about 60,000 steps.
@@ -140,6 +142,7 @@ func TestEvaluationKeepsOnlyItsResultReserved(t *testing.T) {
 	require.NoError(t, err)
 	defer q.Close()
 	require.NoError(t, q.Exec(ctx).Err)
+	// The bounds are loose: they only tell the memory of 2,000 input series from that of one result sample.
 	require.Greater(t, memory.Peak(), int64(100<<10))
 	require.Positive(t, memory.Used())
 	require.Less(t, memory.Used(), int64(1<<10))

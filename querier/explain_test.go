@@ -151,7 +151,9 @@ func TestAnalyze(t *testing.T) {
 	require.GreaterOrEqual(t, scan.Stats.Seconds, scan.Stats.LookupSeconds)
 	require.GreaterOrEqual(t, sum.Stats.Seconds, scan.Stats.Seconds)
 
-	_, data = analyze(`count(x offset -71h > 5)`) // mostly from the ingester, with an empty result
+	// The offset leaves hours 71 to 74, of which the last two are in the ingester. The result is empty, so the peak is
+	// the memory of reading. The plan must attribute nearly all of that to its operators.
+	_, data = analyze(`count(x offset -71h > 5)`)
 	scan = data.Plan.Inputs[0].Inputs[0]
 	require.Greater(t, data.Plan.Stats.Bytes+scan.Stats.Bytes, data.Total.PeakBytes*9/10, data.Text)
 

@@ -123,6 +123,7 @@ func TestGapsMatchReference(t *testing.T) {
 		}
 	}
 	// Empty results match trivially, so make sure that the queries have not mostly fallen into gaps.
+	// The fraction is a rough floor, not derived from the fixture.
 	if want := runs * 7 / 15; nonEmpty < want {
 		t.Errorf("got %d non-empty results, want at least %d", nonEmpty, want)
 	}

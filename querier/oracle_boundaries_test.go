@@ -48,6 +48,7 @@ func boundaryChanges() []boundaryChange {
 	return []boundaryChange{
 		{name: "growth", before: twoBuckets(100, 1), after: twoBuckets(101, 2)},
 		{name: "count_reset", before: twoBuckets(100, 1), after: twoBuckets(1, 1)},
+		// From (100, 1) to (1, 101), the count grows, so only a comparison of the buckets reveals the reset.
 		{name: "bucket_reset", before: twoBuckets(100, 1), after: twoBuckets(1, 101)},
 		{name: "reset_after_stale", before: twoBuckets(100, 1), after: twoBuckets(1, 101), stale: true},
 		{name: "from_integer", before: integer, after: twoBuckets(1, 101)},
@@ -90,6 +91,7 @@ func TestOracleAtBlockBoundaries(t *testing.T) {
 	midnights := []int64{lastMidnight - 2*day, lastMidnight - day, lastMidnight}
 	var data []oracleSeries
 	for _, c := range boundaryChanges() {
+		// Midnight falls halfway between two samples, exactly on the first new one, and 1 ms after the last old one.
 		for i, offset := range []int64{30 * second, 0, minute - 1} {
 			data = append(data, c.series(midnights, offset, labelSets()[i]))
 		}

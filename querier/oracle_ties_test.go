@@ -129,6 +129,7 @@ func rank(
 	sorted := slices.SortedFunc(slices.Values(in[1]), func(a, b promql.Sample) int {
 		byValue := 0
 		if sign != 0 {
+			// cmp.Compare takes NaN for the lowest value, so NaN comes last with either sign, as in PromQL.
 			byValue = cmp.Compare(sign*b.F, sign*a.F)
 		}
 		return cmp.Or(labels.Compare(group(a), group(b)), byValue, labels.Compare(a.Metric, b.Metric))
@@ -138,6 +139,7 @@ func rank(
 		key := group(s).String()
 		if s.H == nil || sign == 0 {
 			taken[key]++
+			// Keep a sample even if k is below 1, so that the aggregation still has input and applies k itself.
 			if k := in[0][0].F; taken[key] > max(1, k) {
 				continue
 			}

@@ -45,6 +45,7 @@ func newVectorOracle(t *testing.T, data []oracleSeries) *oracle {
 	queriertest.Fill(t, db, func(app storage.AppenderV2) {
 		appendOracle(t, app, data, func(sample) bool { return true })
 	})
+	// Operands have already succeeded, so singleFault can require the same text in errors about duplicate series.
 	return &oracle{engine: referenceEngine(), db: db, singleFault: true}
 }
 
@@ -68,6 +69,7 @@ func (m *oracleMatrix) checkVectors(rng *rand.Rand, n int) {
 	}
 	t.Logf("%v projected scans, %v restarts and %d errors in %d queries", scans, restarts, m.errors, m.queries)
 	// A restart is a query that gave up on projections and ran again on streams; see exec.ErrNeedsStreams.
+	// The two fractions are loose guards against a test that passes only because it bypasses projections.
 	if scans < float64(m.queries)/3 || restarts > float64(m.queries)/8 {
 		t.Errorf("VARVE_SEED=%d: too few queries were completed on projections", testSeed(t))
 	}

@@ -46,6 +46,8 @@ func TestResultOrder(t *testing.T) {
 	// The oracle is Prometheus' engine. Each layout stores the data in another way, and has a querier for each mode.
 	m := newOracleMatrix(t, data, data)
 	rng := rand.New(rand.NewPCG(testSeed(t), 0))
+	// Here, order comes from the operands: `or` returns its left one first. Most cases put the greater labels on
+	// the left, so that sorting by labels would fail. The loop below passes a sorted vector through other operators.
 	texts := []string{
 		`X{gpu="3"} or vector(0)`, `Y{gpu="4"} or X{gpu="1"} or Y{gpu="0"}`, `Y{gpu="4"} or (Y{gpu="2"} or X{gpu="1"})`,
 		`H{gpu="3"} or vector(0)`, `histogram_fraction(0, 2, H{gpu="3"} or H{gpu="1"})`,
@@ -98,6 +100,7 @@ func overDays(text string) string {
 
 func TestTemplateQueriesKeepTheirOrder(t *testing.T) {
 	s := newHeadServer(t, orderData())
+	// x is 2, 5, 6, 3, 1, 4 in the order of its labels. k groups those into {2, 3}, {5, 1} and {6, 4}.
 	for expr, want := range map[string]string{
 		`topk(3, x) > 0`: "6 5 4", `(bottomk(2, x))`: "1 2", `max by (k) (sort_desc(x))`: "6 5 3",
 		`x == 3 or vector(0)`: "3 0", `x`: "2 5 6 3 1 4", `1 + 1`: "2", `x[1h]`: "not an instant vector",

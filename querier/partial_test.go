@@ -145,6 +145,7 @@ func TestPartialBlocks(t *testing.T) {
 	// A partial block does not replace raw samples, nor does it prove that a tombstone matches nothing.
 	s.setRetention(400, "{} raw 1d, downsampled forever")
 	require.Equal(t, want, results())
+	// Delete the first two of the four days of a series that no downsampled block has.
 	(&lifecycle{server: s}).delete(midnight, midnight+2*day-1, "gpu", "m_sparse1")
 	s.setRetention(400)
 	// Two days of 48 samples remain.

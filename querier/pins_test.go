@@ -108,7 +108,7 @@ func TestSlowQueryStartsAgain(t *testing.T) {
 	s := newCatalogServer(t)
 	s.ingester.f = func() {
 		s.delete(`{team="a"}`)
-		s.elapsed.Add(11) // Exceeds the store's MaxBlockListAge.
+		s.elapsed.Add(11) // Exceeds the store's MaxBlockListAge of 10 minutes.
 	}
 	s.ingester.remaining.Store(2)
 	require.Equal(t, "240", s.Value(bothSelectors, base+2*hour))
@@ -141,10 +141,12 @@ func TestRolledBackCatalogReachesUser(t *testing.T) {
 	// Resetting the catalog to the last version seen keeps the deletion, so only team b's 120 samples remain.
 	_, err := catalog.New(s.Bucket).Reset(t.Context(), testTenant, last.Number-1, *last, "rebuild", "test")
 	require.NoError(t, err)
-	s.elapsed.Add(1)
+	s.elapsed.Add(1) // The store repeats the error of a failed sync for 5 seconds (retryAfter).
 	require.Equal(t, "120", s.Value("count_over_time(x[1d])", base+2*hour))
 }
 
+// A query of a day that a restore has yet to copy fails. Partial responses and label requests get a warning instead,
+// and queries of other days are unaffected.
 func TestUnfinishedRestoreReachesUser(t *testing.T) {
 	s := newCatalogServer(t)
 	day := []block.TimeRange{block.UTCDays.Day(base - 48*hour)}
@@ -164,6 +166,8 @@ func TestUnfinishedRestoreReachesUser(t *testing.T) {
 	}
 }
 
+// A query is split into pieces across four queriers. splitter.masksChanged detects that the tombstones have changed
+// since the split, so the result must be that of before or after the deletion, and never a mixture.
 func TestDeletionAppliesToAllPiecesOrNone(t *testing.T) {
 	s := newCatalogServer(t)
 	before := s.QueryRange("sum(x)", base, base+hour, "60").Body

@@ -45,6 +45,7 @@ func TestProjectionsOfMixedExporters(t *testing.T) {
 	const last = threeDays - 2*hour
 	all := []string{projectedRead(2*hour, last)}
 	butMidnight := []string{projectedRead(2*hour, day-2*hour), projectedRead(day+2*hour, last)}
+	// A step at midnight needs the projections of both adjacent days, so the second day takes both its midnights along.
 	butSecondDay := []string{projectedRead(2*hour, day-2*hour), projectedRead(2*day+2*hour, last)}
 	for _, c := range []struct {
 		name           string
@@ -59,10 +60,14 @@ func TestProjectionsOfMixedExporters(t *testing.T) {
 		{"label renamed at midnight", upgrade(day, util, newName), all, butMidnight},
 		{"second label added at midnight", upgrade(day, util, bothNames), all, butMidnight},
 		{"label renamed at noon", upgrade(36*hour, util, newName), all, butSecondDay},
+		// The pod label keeps the old and the new series distinct, so there is nothing to merge.
 		{"label renamed with a new pod", upgrade(36*hour, util, []string{"hostname", "n0", "pod", "p"}), all, all},
 		{"metric renamed at noon", upgrade(36*hour, utilRatio, oldName), butSecondDay, butSecondDay},
+		// Unless the query names the label, the series are distinct. But the first day lacks utilRatio and the second has
+		// it, so the stored metric names change at the midnight between them.
 		{"both renamed at noon", upgrade(36*hour, utilRatio, newName), butMidnight, butSecondDay},
 		{
+			// n9 gives every day both metric names, so only the series of n0 rules out the step at midnight.
 			"metric renamed at midnight in a mixed fleet",
 			append(upgrade(day, utilRatio, oldName), exporter{0, threeDays, utilRatio, []string{"hostname", "n9"}}),
 			butMidnight, butMidnight,

@@ -48,6 +48,7 @@ func TestPromQLSuite(t *testing.T) {
 	})
 	t.Logf("%d queries: %d need start timestamps, %d need unsupported features; fallbacks: %v",
 		e.queries, e.startTimestamps, e.unsupported, e.fallbacks)
+	// Both shares are loose bounds. They keep the test from passing on the results of Prometheus' engine alone.
 	require.Less(t, e.unsupported, e.queries/20)
 	if testing.Short() {
 		return

@@ -159,6 +159,7 @@ func TestFasterReplicaWinsInEveryStore(t *testing.T) {
 	s.Upload(scrape(0, 2))
 	queriertest.Fill(t, s.Ingester.DB, scrape(2, 6))
 	require.NoError(t, s.Ingester.DB.CompactHead(rangeHead(s.Ingester.DB, base+2*hour, base+4*hour-1)))
+	// There is no hour 6, so that series is the control: both replicas have 60 samples in each of the six hours.
 	want := map[string]string{`{hour="6"}`: "360"}
 	for h := range 6 {
 		want[fmt.Sprintf(`{hour="%d"}`, h)] = "420" // Five hours of 60 samples, and one of 120.

@@ -98,7 +98,7 @@ func TestBackfillLeavesPlansOfOtherMetrics(t *testing.T) {
 
 	l.replace("x", midnight+hour, block.TimeRange{From: midnight, To: midnight + day}, day)
 	l.replace("added", midnight+day+hour, block.TimeRange{From: midnight + day, To: midnight + 2*day}, day)
-	// Restart the querier with the same clock and rules, so that it sees the new blocks.
+	// Restart the querier with the clock (day 400) and the rules that compactAll set, so that it sees the new blocks.
 	l.setRetention(400, l.rules...)
 	require.Equal(t, want, explain())
 	// Each day has 1,440 samples of 1. The first day of x has been replaced by a single 2.

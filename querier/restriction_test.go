@@ -51,6 +51,7 @@ func TestRestrictionMatchesReference(t *testing.T) {
 			require.Equal(t, reference[0].queriers["default"].cardinality(), view(stored[0].queriers[mode]).cardinality())
 		}
 	}
+	// Some pieces of split queries must have run on another querier, or passing on the restriction went untested.
 	require.Positive(t, splitMember{server: stored[2].queriers["split"]}.pieces("remote"))
 }
 
@@ -119,6 +120,7 @@ func TestRestrictedPlansAndStatistics(t *testing.T) {
 
 func TestRestrictedActiveQueries(t *testing.T) {
 	s := newTeamsServer(t)
+	// Each query hangs in the ingester, and so stays active. Its text only names its client.
 	entered := make(chan struct{})
 	s.Ingester.Hang.Store(&entered)
 	team := s.view(`{team="a"}`, testTenant)
@@ -136,6 +138,7 @@ func TestRestrictedActiveQueries(t *testing.T) {
 		}
 		return queries
 	}
+	// A client sees the queries for exactly its set of tenants and, if it is restricted, only those with its selector.
 	require.Equal(t, []string{"own"}, listed(team))
 	require.ElementsMatch(t, []string{"own", "admin", "other"}, listed(s))
 	require.Equal(t, []string{"both"}, listed(s.view("", testTenant, "other")))

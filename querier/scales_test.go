@@ -50,6 +50,7 @@ func shapedCounter(rng *rand.Rand, name string, days []dayShape) irregularSeries
 // spans the limits of both float64 and int64.
 func randomShapes(rng *rand.Rand, n int) []dayShape {
 	days := []dayShape{{top: float64(1 + rng.IntN(1000)), places: 1 + rng.IntN(10)}}
+	// A value of 10^exponent has about exponent+places digits at that scale. Each day adds up to one more.
 	exponent := 14 + 4*rng.Float64() - float64(days[0].places)
 	for len(days) < n {
 		exponent += rng.Float64()

@@ -53,6 +53,7 @@ func TestSpecialValuesMatchReference(t *testing.T) {
 	ctx := tenant.NewContext(t.Context(), testTenant)
 	hourly := evaluation{start: midnight - base + 2*hour, end: midnight - base + 23*hour, step: time.Hour}
 	for _, rule := range []string{"{} raw forever", "{} raw 1d, downsampled 1y"} {
+		// Ten days later, the second rule leaves only the aggregates.
 		s.setRetention(10, rule)
 		for _, name := range []string{"infinite", "sentinel", "huge", "constant"} {
 			for _, format := range []string{

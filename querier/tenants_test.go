@@ -46,6 +46,7 @@ func TestSeveralTenantsMatchReference(t *testing.T) {
 		case "util", "native_int", temp: // These have the same labels in both tenants.
 			add("b", s, nil, map[string]string{label: "b"})
 		case "power_watts": // A stored label cannot pose as the tenant.
+			// It gets the prefix original_, and so does a stored label that already has the resulting name.
 			add("b", s, map[string]string{label: "a", original: "z"},
 				map[string]string{label: "b", original: "a", "original_" + original: "z"})
 		case "energy_total":
@@ -102,6 +103,7 @@ func TestCacheFollowsEveryTenant(t *testing.T) {
 		return s.view("", tenants...).QueryRange("count(x)", base+minute, base+50*minute, "1m").Body
 	}
 	require.NotContains(t, count("a", testTenant, "z"), `"2"`)
+	// One tenant sorts before testTenant and one after it. An upload to either must invalidate the cached count.
 	for i, name := range []string{"a", "z"} {
 		buildtest.Upload(t, s.Bucket, name, blocktest.Write(t, queriertest.Gauge("x", base, base+hour)))
 		require.NoError(t, s.Store.Sync(t.Context(), name))

@@ -21,7 +21,7 @@ import (
 )
 
 // Times are virtual minutes; see world. w.temp(gpu, last, 0, forever) keeps a GPU hot up to the minute last. The
-// history "1-" means that an alert fired at minute 1 and has not resolved.
+// history "1-" means that an alert first reached the Alertmanager during minute 1 and has not resolved.
 
 func TestHangingAlertmanagerDoesNotAffectOthers(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
@@ -90,7 +90,9 @@ func TestAlertmanagerDiscovery(t *testing.T) {
 			m := w.run("r1")
 			w.until(2.5)
 			dns.hosts.Store(&[]string{"am"})
-			w.until(3.5) // The next renewal reaches it.
+			// Counting from 1.1, the lookup at 2.6 finds "am" (resolveInterval is 30s), and the repetition at about 3.1
+			// delivers the alerts to it (resendInterval is 1m).
+			w.until(3.5)
 			w.requirePages(want...)
 			dns.hosts.Store(nil) // A failed lookup keeps the addresses.
 			w.until(4)
@@ -198,12 +200,15 @@ func TestWarnsWhileDeliveriesFail(t *testing.T) {
 					require.Equal(t, want, got, "minute %v on %s", minute, m.name)
 				}
 			}
+			// At minute 2, the alert is still pending. From 6 to 8 it is repeated every minute, and no successful probe may
+			// clear the warning in between. The first repetition after the repair clears it.
 			check(2, c.early)
 			for minute := 6.0; minute < 8; minute += 0.25 {
 				check(minute, true)
 			}
 			repaired.Store(true)
 			check(9, false)
+			// This is the sum over the Alertmanagers: 1 for "am" and 0 for "dead".
 			require.Equal(t, 1.0, members[0].metric("varve_ruler_alertmanager_up"))
 		})
 	}

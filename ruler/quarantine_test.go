@@ -109,6 +109,7 @@ func TestExhaustingMemoryQuarantinesGroup(t *testing.T) {
 		require.NoError(t, w.setFile("b/f.yml", "groups: [{name: g, rules: [{alert: Bystander, expr: '1'}]}]"))
 		w.until(1.3)
 		// The first death makes both groups suspects. Suspects take turns, so the second convicts only the bomb.
+		// Bystander's record is withdrawn once it survives an evaluation, which leaves one record; see watchMemory.
 		for range 2 {
 			m := w.run("r1")
 			for used.Load() == 0 {
@@ -139,6 +140,7 @@ func TestQuarantineKeepsBuiltInAlerts(t *testing.T) {
 		m := w.run("r1")
 		w.until(5.5)
 		require.EqualValues(t, 1, calls.Load())
+		// The GPU fails at minute 3, and the ruler's query offset is one minute, so the alert arrives in minute 4.
 		require.Equal(t, []string{"4-"}, w.pages("GPURowRemapFailed"))
 		require.Contains(t, strings.Join(m.get("a", "rules").Warnings, ""), "alerts in the GPU model are quarantined")
 		require.EqualValues(t, 1, m.metric(quarantinedGroups))
@@ -153,6 +155,7 @@ func overflowStack() {
 }
 
 // crashes holds the ways to end a process, by the name that it gets in VARVE_TEST_CRASH.
+// SIGQUIT hits whichever goroutine is running, so blame ignores its report. SIGKILL leaves no report.
 var crashes = map[string]struct {
 	crash  func()
 	blamed bool // The group that was running is quarantined.
@@ -199,6 +202,7 @@ func TestFatalErrorQuarantinesGroup(t *testing.T) {
 		simulateCase(t, kind, func(t *testing.T, w *world) {
 			calls := w.onBomb(func(context.Context) {})
 			w.setRules(bombRule)
+			// A member of this name evaluates nothing, so the record is in the bucket before any ruler runs the group.
 			w.run("querier").ReportCrash(t.Context(), report)
 			m := w.run("r2")
 			w.until(1)

@@ -79,6 +79,8 @@ func TestRestoreWithoutRawBlock(t *testing.T) {
 			e.restore(1) // Nothing is lost while the bucket has the block.
 			e.lose("")
 
+			// An incomplete day stays in Version.Awaited, so a second restore fails in the same way. Only a rebuild
+			// gives up on the day, which also allows backups again.
 			for range 2 {
 				changes, err := e.tryRestore(e.saved, 1, backup.Selection{})
 				require.ErrorContains(t, err, "varve bucket rebuild")
@@ -115,6 +117,8 @@ func TestRestoreKeepsAggregatesOfLostRawBlock(t *testing.T) {
 	e.expect("a1 a3 b1")
 }
 
+// The raw samples of series a expire before the backup, so they cannot be downsampled again. Unlike in
+// TestRestoreWithoutDerivedBlock, the missing aggregates are therefore a loss.
 func TestRestoreNamesLostAggregatesOfExpiredSamples(t *testing.T) {
 	e := newEnv(t)
 	e.rules = []string{`{id="a"} raw 1d, downsampled forever`}

@@ -41,6 +41,8 @@ func TestPlanDay(t *testing.T) {
 	next := manifest(24, 26, "d")
 	tr := block.TimeRange{From: testDay.UnixMilli(), To: testDay.UnixMilli() + 24*hour}
 	now := tr.To + 100*hour
+	// A plan either reads one block directly, or merges inputs. The choice of an HA replica depends on samples just
+	// after the day (see dedup.ReadRange), so only a merge that deduplicates needs next.
 	for _, c := range []struct {
 		name          string
 		blocks        []*block.Manifest

@@ -155,12 +155,15 @@ func TestPlan(t *testing.T) {
 			blocks: []*sourceBlock{testBlock(1, 24, 26), testBlock(3, 0, 48).with(markDownsampled)},
 			want:   "16: 1 of 1; 15: no raw data; downsampled: 3",
 		},
+		// Each shard gets its own IDs for sources 1 and 2 (see shard), so there are four, and neither block supersedes
+		// the other.
 		"shards have the same sources": {
 			blocks: []*sourceBlock{
 				testBlock(3, 0, 4, 1, 2).with(shard("1_of_2")), testBlock(4, 0, 4, 1, 2).with(shard("2_of_2")),
 			},
 			want: "15: 3 4 of 4",
 		},
+		// June 15 has block 1 already. Source 9, which is not part of this import, is no reason to import it again.
 		"already imported": {
 			blocks:   []*sourceBlock{testBlock(1, 0, 2), testBlock(2, 24, 26)},
 			existing: []*block.Manifest{existing(0, 1, 9)},

@@ -39,6 +39,8 @@ func BenchmarkIterate(b *testing.B) {
 }
 
 func benchmarkPair(b *testing.B, name string, x, y []sample, consume func(chunkenc.Iterator) int) {
+	// In "outages", each replica is down for 10 and later 5 minutes, never together with the other. In "flaky", each
+	// misses a fifth of its scrapes. "baseline" reads one replica directly, and "single" through dedup.Iterate.
 	outages := func(in []sample, from float64) []sample {
 		return without(without(in, from, from+600), from+9000, from+9300)
 	}

@@ -29,6 +29,8 @@ func intermittent(rng *rand.Rand, interval, offset int64, value func(t int64) fl
 
 // A replica that fails right after its first scrape of an hour must not be selected for the whole hour.
 func TestFailureAfterFirstScrapeOfHour(t *testing.T) {
+	// Both scrape every 5m: a from 0:00 to 1:00, and b from 1:20. All samples must survive, even if a has only the one
+	// at 1:00, which reveals no scrape interval.
 	a, b := generate(0, 3601, 300, linear), generate(4800, 7200, 300, linear)
 	for _, in := range [][]sample{a, a[len(a)-1:]} {
 		requireSamples(t, slices.Concat(in, b), deduplicate(t, newReplicas(t, in, b)...))

@@ -46,7 +46,8 @@ func TestPaceChangesNoResult(t *testing.T) {
 			in := newReplicas(t, s.between(from, min(to, now))...)
 			series := dedup.Series{Replicas: in, From: mint, To: maxt, Now: now}
 
-			// With an empty replica in front, no window is decided by the first replica alone.
+			// The reference takes no shortcut. The ID " " sorts first, and with an empty first replica,
+			// planner.selectFirst never decides a window.
 			slow := series
 			slow.Replicas = append([]dedup.Replica{{ID: " ", Samples: joinChunks(nil)}}, in...)
 			want := read(t, dedup.Iterate(nil, slow))
@@ -67,12 +68,14 @@ func TestPaceChangesNoResult(t *testing.T) {
 		}
 	}
 	// The scenarios must cover both cases: the pace spares reading the second replica, or it does not.
+	// The ratio is only a floor, and does not follow from the scenarios.
 	require.Greater(t, skipped, needed/20)
 	require.Positive(t, needed)
 }
 
-// Replicas that begin and end within a few steps of each other, of an hour and of the present reach each condition of
-// the shortcut from both sides.
+// The shortcut (planner.knownFirstIn) applies unless another replica may be faster, begin earlier or last longer than
+// the first. These replicas begin and end within a few steps of each other, of a full hour and of the present, so that
+// each of those conditions is tested on both sides of its threshold.
 func TestPaceOfNearlySteadyReplicas(t *testing.T) {
 	const hour = 3_600_000
 	shortcuts := 0

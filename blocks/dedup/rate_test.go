@@ -133,6 +133,7 @@ func TestRatesAcrossSwitches(t *testing.T) {
 	for _, query := range rates {
 		t.Logf("%s: %d of %d steps are off by more than 5%%, the worst by %.0f%%",
 			query, inaccurate[query], steps[query], 100*worst[query])
+		// Both bounds are empirical. Over 400 seeds, rate(x[1m]) does worst: 0.2% of its steps are off, by up to 35%.
 		require.LessOrEqual(t, inaccurate[query], steps[query]/200, query)
 		require.LessOrEqual(t, worst[query], 0.4, query)
 	}

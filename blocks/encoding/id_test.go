@@ -58,6 +58,8 @@ func TestShards(t *testing.T) {
 		// Series without a node are spread by namespace, even though they all come from one target.
 		pods[index(id("cluster", "c", "instance", "kube-state-metrics:8080", "namespace", name), 16)]++
 	}
+	// With a uniform hash, the standard deviation is 7% for a sixteenth of the series and 2.5% for a third. The
+	// tolerances are loose multiples of that.
 	for i := range nodes {
 		require.InEpsilon(t, n/16, nodes[i], 0.25)
 		require.InEpsilon(t, n/16, pods[i], 0.25)

@@ -86,6 +86,7 @@ func TestWithAliases(t *testing.T) {
 		})
 	}
 
+	// No alias extends a retention here: vllm metrics and team have none, and hostname could only shorten 1y to 5d.
 	for _, text := range []string{
 		`{__name__=~"vllm:.+"} raw 7d; {team="a"} raw 2y; {} raw 1y`,
 		`{Hostname="n1"} raw 5d; {} raw 1y`,
@@ -94,6 +95,8 @@ func TestWithAliases(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, text, strings.Join(rules.Strings(), "; "), "no rule needs to be generated")
 	}
+	// Through the alias, the first rule keeps old forever, so the second could never apply. In the reverse order, as in
+	// "a rule for each name", old matches the 5d rule first both with and without aliases.
 	_, err := expand(t, `new raw forever; old raw 5d`)
 	require.ErrorContains(t, err, "rule 2, old raw 5d: unreachable")
 }

@@ -100,6 +100,7 @@ func TestLargeSelection(t *testing.T) {
 		require.Equal(t, slices.Contains(sel.Summary().Metrics, "host"), sel.HasLabel("disk"), selectors)
 
 		// Read the series in thirds. Each must have a fair share, in order, and none twice.
+		// An eighth is only a loose lower bound for that share.
 		quantiles := sel.Summary().Quantiles
 		bounds := []*encoding.ID{nil, &quantiles[len(quantiles)/3], &quantiles[2*len(quantiles)/3], nil}
 		got := map[encoding.ID]string{}

@@ -120,6 +120,7 @@ func TestSourcesAgree(t *testing.T) {
 		identity   source.Identity
 		perID      int // How many stored series share a position in a stream.
 	}{
+		// perID is the product of what the identity ignores: 2 replicas, 2 metrics, or numNodes nodes.
 		"one replica":         {[]string{"a"}, source.Identity{ReplicaLabels: byReplica}, 1},
 		"one replica, kept":   {[]string{"a"}, source.Identity{}, 1},
 		"two replicas":        {[]string{"a", "b"}, source.Identity{ReplicaLabels: byReplica}, 2},

@@ -29,7 +29,8 @@ func TestAdvertiseWithWildcardListener(t *testing.T) {
 	}
 }
 
-// Private addresses are preferred to others, and then those of the default routes.
+// Private addresses are preferred to others, and then those of the default routes. Loopback and link-local
+// addresses are ignored, but 127.0.0.1 is the fallback. 100.64.3.4 is not private, and wins as the only candidate.
 func TestChooseAddress(t *testing.T) {
 	t.Parallel()
 	for _, c := range []struct {

@@ -33,6 +33,7 @@ func withSecrets(t testing.TB, lines ...string) func(*Config) {
 
 // Memberlist responds to a stranger's TCP connection with an encrypted error, and panics if that is sent back with
 // another version byte. The same goes for a captured packet.
+// secureTransport prevents both: TCP needs mutual TLS, and packets of any version but 1 are dropped.
 func TestReplayWithOtherVersion(t *testing.T) {
 	t.Parallel()
 	tc := &testCluster{t: t}
@@ -109,6 +110,8 @@ func FuzzPorts(f *testing.F) {
 // FuzzDelegate passes arbitrary metadata, state and messages to the callbacks, as an authenticated peer could.
 func FuzzDelegate(f *testing.F) {
 	left := encodeLeaveRecords(map[uint64]leaveRecord{2: {"b", time.Now()}}, time.Now())
+	// The first seed is a peer that joins and leaves, and whose ping response has a valid 8-byte clock reading. The
+	// second claims the local name with a higher incarnation, and has a truncated reading.
 	f.Add("b", (&Meta{Name: "b", Process: 2, Roles: Ingester}).encode(), left, make([]byte, 8))
 	f.Add("a", (&Meta{Name: "a", incarnation: 1 << 63}).encode(), left, []byte{1})
 	f.Fuzz(func(t *testing.T, name string, meta, state, msg []byte) {
@@ -124,6 +127,7 @@ func FuzzDelegate(f *testing.F) {
 		d.MergeRemoteState(state, true)
 		d.NotifyLeave(n)
 		for _, m := range g.members.membership().Members {
+			// NotifyAlive must have kept out any process that uses another bucket.
 			require.Equal(t, g.self.Bucket, m.Bucket)
 		}
 		_, err := decodeLeaveRecords(d.LocalState(false), time.Now())

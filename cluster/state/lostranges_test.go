@@ -12,6 +12,7 @@ import (
 )
 
 func TestLostRanges(t *testing.T) {
+	// lost returns the entry of an ingester that has lost its samples in the slots s between from and to (Unix ms).
 	lost := func(name string, from, to int64, s ...slots.Slot) registry.Entry {
 		return registry.Entry{
 			Name: name, Lost: slots.Of(s...), Watermark: from, LostWatermark: from, LostAt: time.UnixMilli(to),

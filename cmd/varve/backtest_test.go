@@ -45,6 +45,7 @@ func TestBacktestReport(t *testing.T) {
 	require.NoError(t, err)
 	// An hour of samples fires from minute 10 until minute 64, when the last sample leaves the lookback: 54 minutes.
 	// Node d is the false alarm, because its incident is outside the range.
+	// Three firings in two days are 10.5 a week.
 	require.Equal(t, `Backtest from 2100-01-18 00:00 to 2100-01-20 00:00 UTC
 
 Hot
@@ -89,6 +90,7 @@ Incidents in the time range: 2 found, 1 missed. False alarms: 1.
 	const loop = `{alert: A, expr: hot, labels: {l: '{{ range 1000000000000 }}{{ end }}'}}`
 	_, err = s.replay("backtest", "groups: [{name: g, rules: ["+loop+"]}]", at(0), at(48), token)
 	require.ErrorContains(t, err, `label "l": template exceeds the limit`)
+	// A backfill needs the admin scope, and the token has only read.
 	_, err = s.replay("backfill", backtestFile, at(0), at(48), token)
 	require.ErrorContains(t, err, "403")
 }

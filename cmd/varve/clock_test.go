@@ -112,7 +112,7 @@ func TestClockAheadPostponesNothing(t *testing.T) {
 }
 
 // The long wait period stalls the compactor. A day is overdue three days after its end and its last upload, and an
-// erasure three days after its undo window of seven.
+// erasure three days after its undo window of seven. Days below count from the start of the test.
 func TestOverdueWorkIsReported(t *testing.T) {
 	t.Parallel()
 	s := newSimulation(t, 0, "--compactor.wait-period=20d")
@@ -128,18 +128,18 @@ func TestOverdueWorkIsReported(t *testing.T) {
 	s.deleteMatching("secret")
 	s.compactFor(2 * day)
 	requireOverdue("0", "0")
-	s.compactFor(6*day, 2*day) // The undo window ended two days ago.
+	s.compactFor(6*day, 2*day) // Day 10. The compactor ended the undo window in its run on day 8.
 	requireOverdue("1", "0")
 
 	s.restart()
-	s.compactFor(2 * day)
+	s.compactFor(2 * day) // Day 12.
 	requireOverdue("1", "1")
 	log, err := os.ReadFile(s.serverLog.Name())
 	require.NoError(t, err)
 	require.Contains(t, string(log), "oldest="+pastDay(8).Format(time.DateOnly))
 	require.Contains(t, string(log), "erasure is overdue")
 
-	s.compactFor(9 * day)
+	s.compactFor(9 * day) // Day 21, after the wait period.
 	s.awaitErasure()
 	requireOverdue("0", "0")
 }

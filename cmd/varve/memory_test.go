@@ -78,6 +78,7 @@ func TestTuneGC(t *testing.T) {
 	}
 
 	// With the ballast, the headroom is small unless queries run.
+	// planGC gives 16% for its 300 MiB, and 100% once a query reserves 100 MiB. The bounds 30 and 60 are loose.
 	require.Eventually(t, func() bool { return percentAfterGC() < 30 }, time.Minute, time.Millisecond)
 	require.Eventually(t, func() bool {
 		b := queries.NewBudget(1 << 30)

@@ -32,6 +32,7 @@ func TestRefusesOldWALUntouched(t *testing.T) {
 		// Out-of-order samples have their own log, the WBL, which stays.
 		{name: "only late samples are left", remove: "*/wal", tenant: "anonymous"},
 		{name: "emptied, but killed during the shutdown", emptied: true, remove: "*/*/seal-*", tenant: "anonymous"},
+		// The emptied tenant's snapshot is of segment 3.
 		{name: "emptied, but used again", emptied: true, create: "anonymous/wal/00000004", tenant: "anonymous"},
 		{name: "another tenant is not emptied", emptied: true, create: "other/wal/00000000", tenant: "other"},
 	} {

@@ -154,6 +154,8 @@ func TestStandaloneDiskWiped(t *testing.T) {
 		}
 		_, recent := srv.request(t, http.MethodGet, "/api/v1/query?query=x", "")
 		require.Equal(t, wiped, strings.Contains(recent, "may be missing"), recent)
+		// The lost range starts at most 9h ago: the local retention of 6h plus a margin of 2h, rounded down to the
+		// hour; see Ingester.NextWatermark.
 		_, old := srv.request(t, http.MethodGet, "/api/v1/query?query=x%20offset%2010h", "")
 		require.NotContains(t, old, "warnings")
 		stop()

@@ -82,7 +82,8 @@ func TestPromQLLimitsApplyToEveryEndpoint(t *testing.T) {
 	s, _ := startServer(t, "--storage.path="+t.TempDir(), "--web.enable-admin-api", "--limits.min-rule-interval=1s")
 	s.waitReady(t, 200, "ready")
 	const period = "?start=1700000000&end=1700000060"
-	// Each expression just exceeds a limit of package promparser: maxTerms, maxPrintCost and maxRepeatedTerms.
+	// Each expression just exceeds a limit of package promparser: maxTerms (10,000), maxPrintCost (5e8, against 9,990
+	// terms times 59,990 bytes) and maxRepeatedTerms (20,000, against 21 times 1,000).
 	for text, want := range map[string]string{
 		strings.Repeat("-", 10_001) + "up":                      "10001 operators and brackets",
 		strings.Repeat("-", 9990) + strings.Repeat("u", 50_000): "times the length",

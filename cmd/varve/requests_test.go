@@ -52,7 +52,9 @@ func (b *countingBucket) Get(ctx context.Context, name string) (io.ReadCloser, e
 // figures in docs/guides/sizing.md.
 func TestIdleRequests(t *testing.T) {
 	const hours = 48
-	// The requests per hour that listing the blocks and tombstones would take. The catalog must not cost more.
+	// Ceilings in requests per hour: what listing the blocks and tombstones would take without a catalog. They are not
+	// derived from the present code, whose figures are in docs/guides/sizing.md. With bucket.CacheListings, a poll is
+	// one GET of a change marker, and an unchanged directory is listed only once an hour.
 	budgets := map[string]struct{ lists, gets float64 }{
 		"querier":     {5, 61},
 		"distributor": {2, 120},

@@ -70,7 +70,7 @@ func TestIngestionStatusSumsDistributors(t *testing.T) {
 	for i, s := range []*server{first, second} {
 		// The patient of the doctor's tests serves only to encode samples.
 		p := &patient{at: time.Now(), encoder: remotewrite.NewEncoder(remotewrite.Protocol1)}
-		p.add(fmt.Sprint("good", i), 1, 0) // 21 samples.
+		p.add(fmt.Sprint("good", i), 1, 0) // 21 samples: one a minute, from 20 minutes ago until now.
 		// Another 21 are a year ahead. They are rejected with a 400, but the good ones are still accepted.
 		p.at = p.at.AddDate(1, 0, 0)
 		p.add("early", 1, 0)

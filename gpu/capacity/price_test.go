@@ -19,6 +19,7 @@ func TestPriceFile(t *testing.T) {
 `), time.UTC)
 	require.NoError(t, err)
 	s := newStore(t) // From March 30 to April 1.
+	// Each team uses one GPU for all 72 hours. Prices are per GPU-hour, and the sums below have one for each day.
 	s.book(0, 72, 1, "team=a user=u workload=w state=busy cluster=east model=H100")
 	s.book(0, 72, 1, "team=b user=u workload=w state=busy cluster=west model=H100")
 	s.book(0, 72, 1, "team=c user=u workload=w state=busy cluster=east model=H100-NVL")

@@ -26,6 +26,8 @@ func TestSuspects(t *testing.T) {
 		s.during(from, to, 1, faultMetric, id+" reason=missing")
 	}
 	fail(-600, -590, "healed", "0") // Before the 28 days.
+	// A new fault joins the episode of its node only in the first two hours of that episode; see groupLosses. So
+	// "twice" has two episodes although they overlap, and "together" has one, which its silence only extends.
 	fail(0, 50, "twice", "0")
 	fail(30, 32, "twice", "1")
 	for i := range 4 { // They fail around a full hour, and then the node is repaired.
@@ -48,8 +50,8 @@ func TestSuspects(t *testing.T) {
 	s.add(now, 1, "ALERTS", "node", "hot", "alertname", "GPUTemperatureHigh", "alertstate", "firing")
 	s.add(now, 1, faultMetric, "node", "together", "reason", "xid", "xid", "79")
 
-	// None of these is evidence: a silence of 12 minutes, blocked time that names no failed GPU, a silence of the whole
-	// cluster, unknown time without a missing GPU, and an alert of severity info.
+	// None of these is evidence: a silence of 12 minutes (minSilence is 30), blocked time that names no failed GPU, a
+	// silence of the whole cluster, unknown time without a missing GPU, and an alert of severity info.
 	silence(20, 21, 0.2, "node=rebooted uuid=rebooted0")
 	s.book(20, 21, 0.2, "state=blocked workload=w failed_node=unscraped")
 	silence(20, 30, 1, "cluster=dark node=unmonitored uuid=unmonitored0")
@@ -67,8 +69,8 @@ func TestSuspects(t *testing.T) {
 		got = append(got,
 			fmt.Sprintln(n.Node, len(n.Episodes), n.BlockedGPUHours, n.LinkFlaps, n.SlowHours, n.Faults, n.Alerts))
 	}
-	// Of the nodes with one episode, "down" failed last. "blocking" held up 7 GPUs for 2 hours, and "flapping" had 2
-	// flaps in each of 2 hours.
+	// Of the nodes with one episode, "down" failed last. "blocking" and "together" both failed in hour 5, but
+	// "blocking" held up 7 GPUs for 2 hours. "flapping" had 2 flaps in each of 2 hours.
 	require.Equal(t, `twice 2 0 0 0 [] []
 down 1 0 0 0 [] []
 blocking 1 14 0 0 [] []
@@ -82,7 +84,8 @@ hot 0 0 0 0 [] [GPUTemperatureHigh]
 	require.NoError(t, suspects.WriteText(&text))
 	require.Regexp(t, `2 +down +1 .* 2026-03-30 20:00, node not reporting`, text.String())
 
-	// Automation depends on these names.
+	// Automation depends on these names. Hour -600 is on March 5. The coverage is 0.0 because the test writes no
+	// gpu.LedgerRecordedSeconds.
 	require.JSONEq(t, `{"status": "success", "data": {
 		"start": "2026-02-15T00:00:00Z", "end": "2026-03-15T00:00:00Z",
 		"notes": ["The ledger covers only 0.0 of the 28 days."], "nodes": [{

@@ -53,6 +53,7 @@ func BenchmarkFleet(b *testing.B) {
 		require.NoError(b, h.Close())
 		report(cpuTime(func() { h, err = head.Open(b.Context(), dir, opts) }), "restart-ns/series")
 		require.NoError(b, err)
+		// Cut the first two hours into one block. With this KeepSince, no series stays in the head without samples.
 		cut := head.CutOptions{
 			Before: start + 120*minute, KeepSince: math.MaxInt64, BlockWidth: func(int64) int64 { return 120 * minute },
 		}

@@ -41,7 +41,8 @@ func (m *model) report(d head.Damage) {
 	}
 }
 
-// vanished checks that a sample may be gone. It must never come back.
+// vanished checks that a sample may be gone: it was never committed, it was deleted, or it was exposed to a fault and
+// the head has reported the loss. It removes the sample from the model, so that found fails if it comes back.
 func (m *model) vanished(p point) {
 	e := m.want[p]
 	delete(m.want, p)

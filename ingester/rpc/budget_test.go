@@ -53,6 +53,7 @@ func TestBudget(t *testing.T) {
 			} else {
 				require.ErrorIs(t, err, c.want)
 			}
+			// Even the smallest case holds 100 chunks, so the zero below is not for lack of reservations.
 			require.Greater(t, memory.Peak(), int64(100*chunkBytes))
 			require.Zero(t, memory.Used())
 		})

@@ -74,7 +74,8 @@ func TestInflightLimit(t *testing.T) {
 	}
 	sendAll(labeled, limit/2)
 	sendAll(byRef, limit)
-	// The check excludes a request's own size, so the last one admitted can overshoot the limit.
+	// The check excludes a request's own size, so the last one admitted can overshoot the limit. The eighth is only a
+	// loose bound on the size of one request. Each sendAll has ended with one rejection.
 	used := s.inflight.quota.Used()
 	require.Greater(t, used, int64(limit)-1)
 	require.Less(t, used, int64(limit+limit/8))

@@ -37,7 +37,8 @@ func FuzzWriteRequests(f *testing.F) {
 	})
 }
 
-// FuzzWriteResponses checks that no response crashes a distributor or makes it track more samples than it has sent.
+// FuzzWriteResponses checks that no response crashes a distributor, or makes it report an entry that it has not sent or
+// more unstored samples than the size of the response accounts for.
 func FuzzWriteResponses(f *testing.F) {
 	f.Add(transporttest.Encode(&ingesterpb.AppendResponse{
 		Epoch: 1, Refs: []uint64{7}, Unknown: []uint32{1}, Samples: 1,

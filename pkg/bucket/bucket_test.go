@@ -106,7 +106,8 @@ func TestFilesystemUnmounted(t *testing.T) {
 		}
 	}
 	check()
-	require.NoError(t, os.Mkdir(dir, 0o777)) // an empty mount point
+	// An empty mount point is detected because it is not the directory that OpenDir saw (os.SameFile).
+	require.NoError(t, os.Mkdir(dir, 0o777))
 	check()
 	require.NoError(t, os.Remove(dir))
 	require.NoError(t, os.Rename(dir+"-unmounted", dir))

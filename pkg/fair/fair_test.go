@@ -22,6 +22,7 @@ func takeAll(a *Account, limit int64) (n int) {
 	return n
 }
 
+// With a limit of 80, a principal below its share may raise the total to 90, and a tenant below its share to 100.
 func TestQuota(t *testing.T) {
 	var q Quota
 	flood := q.Open(id("a/x"))
@@ -93,6 +94,7 @@ func TestGate(t *testing.T) {
 	// A tenant below its share may overdraw by two eighths of the 8 slots.
 	other, granted := request("b", 3)
 	require.Equal(t, 2, granted, "another tenant does not wait for the flood")
+	// This leaves 9 slots in use, which is above the limit. Only b, with 2 of its share of 4, may take the tenth.
 	flood[0].Release()
 	require.True(t, other[2].Granted())
 	require.False(t, flood[8].Granted())

@@ -23,6 +23,8 @@ const (
 // Excluded values are diverted to a separate series. They are physically impossible or a sentinel, of which DCGM has
 // four consecutive ones for each type, and which may arrive scaled to another unit. Counters and sizes in bytes keep
 // int32Blank, because their true value can equal it.
+// Ratios keep 97 and 100, and hertz keep 1980, because some DCGM versions report the old unit (percent, MHz) under the
+// new name. A scaled sentinel is caught only by the maximum of its metric; see dcgmRanges.
 func TestExcludes(t *testing.T) {
 	for name, c := range map[string]struct{ kept, diverted []float64 }{
 		"DCGM_FI_DEV_GPU_UTIL":                 {[]float64{0, 100}, []float64{-1, 1980, 808334905, 4294967295}},

@@ -33,6 +33,7 @@ func TestLimits(t *testing.T) {
 		{"many repetitions", `x{a=~"` + strings.Repeat("(a.{1000})", 21) + `"}`, false, false},
 		// \x7b is "{", and \x5c below is a backslash. Escapes must not hide anything from the limits.
 		{"escaped repetitions", `x{a=~"` + strings.Repeat(`(a.\x7b1000})`, 21) + `"}`, false, false},
+		// (.?) is three terms, so this adds about 3 × 900 × 9 = 24,300.
 		{"repetitions in a call", `label_replace(x,"a","","b","` + strings.Repeat("(.?){900}", 9) + `")`, false, false},
 		{"many matchers", "a{" + strings.Repeat(`b!="c",`, 20_000) + "}", true, true},
 		{"too many matchers", "a{" + strings.Repeat(`b!="",`, MaxMatchers+1) + "}", false, false},
@@ -57,6 +58,7 @@ func TestLimits(t *testing.T) {
 		// A comment must not hide what follows it.
 		{"quote in comment", "#\"\n" + strings.Repeat("(", 10_001), false, false},
 		{"comment in matcher", "x{a=~ #\n'" + strings.Repeat("(a.{1000})", 21) + "'}", false, false},
+		// Each name takes two bytes, so this joins 20 by 100 labels.
 		{"wide join", "a * on(" + names[:40] + ") group_left(" + names[:200] + ") b", true, true},
 		{"quadratic join", "a * on(" + names + ") #\n group_right(" + names + ") b", false, false},
 		{"unterminated string", `x{a="`, true, true}, // left for the parser to reject
@@ -123,6 +125,8 @@ func TestUnwrapSets(t *testing.T) {
 	}
 }
 
+// These patterns compile to far more than their text. Limiter.Bytes is approximate, so the test requires only that it
+// covers half of the measured memory. That factor is a tolerance, and does not follow from the limits.
 func TestEstimateCoversCompiledSize(t *testing.T) {
 	liveHeap := func() int64 {
 		runtime.GC()

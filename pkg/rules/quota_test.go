@@ -47,6 +47,7 @@ func TestQuotaLimitsRecordedSeries(t *testing.T) {
 	b.Close()
 	require.NoError(t, eval(rules.NewEvaluator(large, env)))
 
+	// The rule's own labels count too: 100 series of over 2,000 bytes exceed the quota. A built-in rule is exempt.
 	wide := parseRules(t, "{record: r, expr: 100, labels: {l: "+strings.Repeat("x", 2000)+"}}")
 	require.ErrorContains(t, eval(rules.NewEvaluator(wide, env)), tooLarge)
 	wide.Rules[0].BuiltIn = true
@@ -74,7 +75,10 @@ func TestReplaysLimitWhatTheyRetain(t *testing.T) {
 		{name: "three large results", list: "{record: r, expr: 4000}, {record: s, expr: 4000}, {record: t, expr: 4000}"},
 		{name: "recent results are read", list: stepByStep + "{record: r, expr: 100}, {alert: A, expr: r}", passes: true},
 		{name: "old results are read", list: stepByStep + "{record: r, expr: 100}, {alert: A, expr: r offset 30d}"},
+		// Only r is built in. Its results still count, because they are retained for the tenant's alert.
 		{name: "tenant reads built-in rule", list: "{record: r, expr: 100}, {alert: A, expr: r offset 30d}", builtIn: true},
+		// For Append, a whole window is retained. The second one has the 684 steps after firstWindowSteps, which for
+		// 1000 series is 11 MB. Only a built-in rule is exempt.
 		{name: "built-in rule is appended", list: "{record: r, expr: 1000}", builtIn: true, appends: true, passes: true},
 		{name: "large window is appended", list: "{record: r, expr: 1000}", appends: true},
 		{name: "small windows are appended", list: stepByStep + "{record: r, expr: 100}", appends: true, passes: true},

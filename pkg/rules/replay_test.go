@@ -108,11 +108,12 @@ func TestReach(t *testing.T) {
 		{"rate(x[5m] offset 1h)", 65 * time.Minute},
 		{"rate(x[2 * 3h])", 6 * time.Hour},
 		{"max_over_time((x offset (1h + 1h))[2 * 1h:])", 4 * time.Hour},
-		// The step is at 24h.
+		// The step is at 24h, so @ 7200 (2h) lies 22h back. A subquery around a selector with @ adds nothing.
 		{"rate(x[5m] @ 7200 offset 1h)", 23*time.Hour + 5*time.Minute},
 		{"max_over_time(x[1h:] @ 7200)", 23 * time.Hour},
 		{"max_over_time((x @ 7200)[1h:])", 22 * time.Hour},
 		{"rate(x[5m] @ end())", 5 * time.Minute},
+		// The earliest read is clamped to the time between 1970 and the step.
 		{"x @ 1e6", 0},
 		{"x @ -1e12", 24 * time.Hour},
 	} {

@@ -127,6 +127,7 @@ func TestAssignOrderIndependent(t *testing.T) {
 // TestBalance checks and logs the load imbalance for a range of cluster sizes.
 // The limits grow with the cluster, because chance matters more when a member has few slots: of 1000 members, each has
 // about three.
+// They are empirical bounds for these member names, not guarantees of Assign.
 func TestBalance(t *testing.T) {
 	const rf = 3
 	nodes := make([]int, Count) // number of monitored GPU servers in each slot, a measure of its load

@@ -105,6 +105,7 @@ func TestParseLimitsErrors(t *testing.T) {
 
 func FuzzParseLimits(f *testing.F) {
 	f.Add([]byte(example))
+	// An anchor that contains and merges itself must not cause endless recursion.
 	f.Add([]byte("tenants: &a\n a: *a\n <<: *a\n..."))
 	f.Fuzz(func(t *testing.T, content []byte) {
 		if s, err := ParseLimits(content, flags); err == nil {

@@ -59,6 +59,7 @@ func FuzzQuery(f *testing.F) {
 		"quantile_over_time(0.5, x[10m:1m])", `count_values("a", label_replace(x, "a", "$1", "job", "(.*)"))`,
 		"histogram_quantile(1, x) or absent(y) unless limitk(2, x > bool 1)",
 	} {
+		// The times are base and an hour later, in the two formats that the API accepts.
 		f.Add(query, "1760047200", "2025-10-09T23:00:00Z", "5m")
 	}
 	f.Fuzz(func(t *testing.T, query, start, end, step string) {

@@ -21,6 +21,8 @@ import (
 
 func TestJSONMatchesPrometheus(t *testing.T) {
 	rng := rand.New(rand.NewPCG(1, 2))
+	// These lie around the limits of appendValue's formats: integers below 1e15, up to three decimals below 1e12, and
+	// exponents below 1e-6 and from 1e21.
 	values := []float64{
 		0, math.Copysign(0, -1), 1, -17, 0.1, 1e-6, 9.9e-7, 123456.789, 1e15, 1e15 - 1, -1e15, 1e20, 1e21,
 		1 << 53, -1 << 63, 5e-324,

@@ -36,6 +36,8 @@ type fixture struct {
 
 func newFixture(t *testing.T, maxBytes int64) *fixture {
 	// Each series, and each cause of an annotation, exists for only part of the 1,000 minutes.
+	// rate warns about the name "gauge", and about mixed where floats meet histograms. histogram_quantile reports
+	// forced monotonicity where the bucket le="1" (5 or 7) exceeds le="+Inf" (2).
 	data := promqltest.LoadedStorage(t, `load 1m
 		gauge{a="1"} 0+1x300
 		gauge{a="2"} _x600 0+2x100
@@ -137,9 +139,12 @@ func TestAnnotationsDoNotDefeatTheCache(t *testing.T) {
 		for start := 100; start < 130; start++ {
 			evaluated += f.run(query, start, start+400) // The annotation does not apply to the newest steps.
 		}
-		// Without the cache, each of the 30 queries would evaluate about 400 steps.
+		// Without the cache, each of the 30 queries would evaluate about 400 steps. A fifth is a loose bound. Dropping
+		// the first step of a cached run puts its annotations in doubt, but cutStart keeps the first run short.
 		require.Less(t, evaluated, 30*400/5, query)
 	}
+	// The first query already evaluates its start and its unsettled end apart from the middle, which the refresh can
+	// thus reuse with its annotations; see evaluateInPieces.
 	f.run(`histogram_quantile(0.9, h_bucket)`, 100, 950)
 	require.Less(t, f.run(`histogram_quantile(0.9, h_bucket)`, 101, 951), 850/5, "want the first refresh to be cheap")
 }
@@ -179,8 +184,9 @@ func TestSizeIsBounded(t *testing.T) {
 		require.Zero(t, f.run(`gauge`, 0, 100), "a recently used entry must stay")
 		require.LessOrEqual(t, f.cached.Size(), int64(maxBytes))
 	}
+	// An entry of 101 points takes over 2,000 bytes, so fewer than 20 of the 51 fit.
 	require.Greater(t, testutil.ToFloat64(f.cached.evictions), 25.0)
-	// One entry may take at most maxBytes/maxEntryDivisor.
+	// One entry may take at most maxBytes/maxEntryDivisor = 10,000 bytes. This one has 2*501 points of 16 bytes.
 	f.run(`h_bucket`, 0, 500)
 	require.NotZero(t, f.run(`h_bucket`, 0, 500), "want a large result not to be cached")
 
@@ -213,6 +219,7 @@ func TestCachedStepsAreNotJoinedWithAnotherVersion(t *testing.T) {
 	f.run("gauge", 0, 200)
 	added := f.run("gauge", 0, 210)
 	require.Less(t, added, 20)
+	// The next query adds ten steps too, but then finds that ListVersion has changed, and discards its pieces.
 	f.committing = true
 	require.Equal(t, added+221, f.run("gauge", 0, 220), "want the new steps, and then all 221 again")
 }

@@ -57,7 +57,7 @@ func TestFailureInMidStream(t *testing.T) {
 					ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 					_, warnings, err = fx.query(ctx)
 					cancel()
-					// That error only asks for a retry with all replicas, and must not be the outcome.
+					// ErrUnconfirmed only asks for a retry with all replicas, and must not be the outcome.
 					require.NotErrorIs(t, err, replicas.ErrUnconfirmed)
 					warned := partial && len(warnings) == 1
 					require.True(t, err != nil || warned)
@@ -69,6 +69,7 @@ func TestFailureInMidStream(t *testing.T) {
 }
 
 // The parts of a query are read concurrently. If all ingesters are slow, they must agree on which one to give up.
+// selection.tryAbandon gives up the first of the three. The other two are then needed for a quorum, so they must wait.
 func TestConcurrentStreamsKeepQuorum(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		fx := newFixture(t, 3)

@@ -46,6 +46,7 @@ func TestSeriesRoundTrip(t *testing.T) {
 }
 
 // A value takes eight bytes. At regular steps, the delta of deltas of its timestamp is 0, which takes one.
+// The tolerance covers the first two timestamps and the protobuf framing.
 func TestPointTakesNineBytes(t *testing.T) {
 	var s promql.Series
 	for i := range int64(1000) {

@@ -49,7 +49,7 @@ func TestCount(t *testing.T) {
 	require.Equal(t, 1, Count(estimate(r, hour, days, labels.MustNewMatcher(labels.MatchEqual, "node", "a")), 1100, 8))
 
 	r.End = 10 * day // An hour is still in the ingesters, and the rest is in the future.
-	// estimate puts 10 series in the ingesters, and each has 120 samples in that hour.
+	// estimate puts 10 series in the ingesters. At the defaultInterval of 30s, each has 120 samples in that hour.
 	require.InDelta(t, 4000+10*(recentSeriesCost+120), estimate(r, hour, days)[0].Total(), 1)
 }
 
@@ -59,7 +59,8 @@ func TestByTime(t *testing.T) {
 	// Each piece gets 2,000 samples: two days, then a day and 8 hours, and then the last 16 hours.
 	require.Equal(t, []plan.Steps{r.Slice(0, 48), r.Slice(48, 80), r.Slice(80, 96)},
 		ByTime(r, estimate(r, hour, days), 3))
-	// Each cut reads 11 of 106 hours twice, so maxOverlap, which is 15%, allows only one.
+	// Each cut rereads 11 hours (the window minus a step) of 106 (those 11, plus 95 from the first step to the last).
+	// maxOverlap, which is 15%, thus allows only one. With a window of two days, it allows none.
 	require.Len(t, ByTime(r, estimate(r, 12*hour, days), 4), 2, "windows overlap too much for more")
 	require.Equal(t, []plan.Steps{r}, ByTime(r, estimate(r, 2*day, days), 4))
 	// Windows that are no longer than the step do not overlap, but there cannot be more pieces than steps.

@@ -46,6 +46,7 @@ func TestRun(t *testing.T) {
 		err      error
 	}{
 		{name: "concurrently", queriers: []EvaluateFunc{ok, nil, ok, ok}, took: 10 * s, local: 1},
+		// The local piece runs until 10 s, and the two retries until 20 s and 30 s.
 		{name: "retries take turns", queriers: []EvaluateFunc{down, nil, down, ok}, took: 30 * s, local: 3},
 		{name: "somewhat slow", queriers: []EvaluateFunc{ok, nil, ok, after(29*s, nil)}, took: 29 * s, local: 1},
 		{name: "hedge wins", queriers: []EvaluateFunc{ok, nil, ok, hung}, took: 40 * s, local: 2},
@@ -54,12 +55,14 @@ func TestRun(t *testing.T) {
 			name:     "failure during a hedge",
 			queriers: []EvaluateFunc{nil, after(35*s, errors.New("EOF"))}, took: 40 * s, local: 2,
 		},
+		// Both hedges are due at 60 s, and run one after the other.
 		{name: "all hang", queriers: []EvaluateFunc{hung, hung}, took: 80 * s, local: 2},
 		{
 			// The error of the earliest piece wins, even if it arrives later. Later pieces are not awaited.
 			name:     "earliest error",
 			queriers: []EvaluateFunc{ok, after(20*s, first), after(s, second), hung}, took: 20 * s, err: first,
 		},
+		// A remote result is charged to the local budget, so this error is not the peer's fault, and is not retried.
 		{name: "local budget", queriers: []EvaluateFunc{after(s, budget.ErrExceeded), ok}, took: s, err: budget.ErrExceeded},
 	} {
 		t.Run(c.name, func(t *testing.T) {

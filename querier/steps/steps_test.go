@@ -26,6 +26,7 @@ func TestAnalyze(t *testing.T) {
 		})
 	}
 	// A range excludes its start, hence the +1 ms. The subquery reaches back by 10m + 1h + 2m.
+	// SkipsSamples holds for any subquery, and for a range shorter than the 1m step. histogram_quantile sets Summaries.
 	for query, want := range map[string]Reach{
 		`time()`:                           {},
 		`topk(3, x)`:                       {From: -5*minute + 1},
@@ -39,7 +40,8 @@ func TestAnalyze(t *testing.T) {
 		require.Equal(t, want, got, query)
 	}
 	for _, query := range []string{
-		// None of these can be evaluated in pieces; see usesRange.
+		// None of these can be evaluated in pieces; see usesRange. Most use @ or the query's range. limitk depends on
+		// the input order, topk validates k over all steps at once, and sort warns only in a multi-step subquery.
 		`x @ end()`, `rate(x[5m] @ 100)`, `max_over_time(x[5m:] @ start())`, `x * range()`, `time() - start()`,
 		`rate(x[range() / 2])`, `x offset range()`, `max_over_time(x[1h:range()])`, `limitk(2, x)`, `topk(scalar(y), x)`,
 		`max_over_time(sort(x)[1m:1m])`,
@@ -47,6 +49,7 @@ func TestAnalyze(t *testing.T) {
 		_, ok := analyze(query, day)
 		require.False(t, ok, query)
 	}
+	// With its window, this query reads 36 days, which exceeds maxExactSpan.
 	_, ok := analyze(`quantile_over_time(0.5, x[1d])`, 35*day)
 	require.False(t, ok, "the whole query may read value distributions, and its pieces may not")
 	_, ok = analyze(`x`, 0)
@@ -63,6 +66,7 @@ func TestConcatUndoesTrim(t *testing.T) {
 	r := NewRange(time.UnixMilli(0), time.UnixMilli(39), 10*time.Millisecond)
 	require.Equal(t, plan.Steps{End: 30, Step: 10}, r)
 	require.Len(t, Trim(m, r.Slice(1, 2)), 1)
+	// The first nil is the memory budget, and the second an empty piece.
 	joined, err := Concat(nil, Trim(m, r.Slice(0, 1)), nil, Trim(m, r.Slice(1, 3)), Trim(m, r.Slice(3, 4)))
 	require.NoError(t, err)
 	require.Equal(t, m, joined)
@@ -74,6 +78,7 @@ func TestMergeAnnotationsLeavesPiecesUnchanged(t *testing.T) {
 			annotations.NewHistogramQuantileForcedMonotonicityInfo("x", posrange.PositionRange{}, ts, 1, 2, 3))
 	}
 	a, b := piece(0), piece(60_000)
+	// If the first merge modified a or b, the second would count more than 2 samples.
 	for range 2 {
 		_, infos := MergeAnnotations(a, b).AsStrings("x", 0, 0)
 		require.Len(t, infos, 1)

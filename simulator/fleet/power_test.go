@@ -17,7 +17,7 @@ func withPowerCaps(c *Config) {
 	c.Inference = 0
 	c.Video = 0
 	c.MIG = 0
-	c.Training = false
+	c.Training = false // Omits only the metrics of the training processes. The jobs still run.
 	c.TargetSeries = false
 	c.Profile = Extended
 	c.PowerCaps = true
@@ -78,6 +78,8 @@ func TestPowerCapEnergy(t *testing.T) {
 		// DCGM counts energy in millijoules, and throttled time in nanoseconds.
 		es, vs := energy[id], violation[id]
 		require.InEpsilon(t, integral, (es[len(es)-1].v-es[0].v)/1000, 0.02, id)
+		// A cap lasts at least two hours, so it covers all 90 minutes. Check the GPUs that spent over an hour at the
+		// cap. The tolerances and the minimum number of such GPUs are empirical.
 		if atLimit > 3600 {
 			throttled++
 			require.Greater(t, (vs[len(vs)-1].v-vs[0].v)/1e9, 0.95*atLimit, id)

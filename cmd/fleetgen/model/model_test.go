@@ -91,6 +91,7 @@ func checkStory(t *testing.T, stored storage.Queryable, start time.Time) {
 	// Each value is GPUs times minutes. Spinning takes ten minutes to detect, and a failure one step to block others.
 	// In demo.Scenario, a job of 16 GPUs has hung for 70 minutes, and one GPU has blocked its 15 peers for 95. Earlier
 	// it did so for 14 hours, in a period whose step is 30 minutes instead of one.
+	// The tolerance of 16 is one minute of such a job.
 	assert.InDeltaMapValues(t, map[string]float64{
 		"stalled " + hung:                           16 * (70 - 10),
 		"blocked " + blocked + " node-00006":        15 * (95 - 1),
