@@ -103,14 +103,13 @@ func (t *tenantDB) quarantineIfCorrupt(name string) error {
 }
 
 // corruptBlockRange returns the time range of a block that cannot be opened. If even its meta.json is unreadable, the
-// range is estimated from the creation time in its ID.
+// range is all the time up to the block's creation, because a sample backfill can be of any age.
 func (t *tenantEnv) corruptBlockRange(name string, id ulid.ULID) series.LostRange {
 	if meta, err := t.blockMeta(name); err == nil {
 		return series.LostRange{From: meta.MinTime, To: meta.MaxTime}
 	}
 	created := int64(id.Time())
-	maxAge := 2*t.ing.cfg.BlockDuration + t.ing.cfg.OutOfOrderTimeWindow
-	return series.LostRange{From: created - maxAge.Milliseconds(), To: created}
+	return series.LostRange{From: 0, To: created}
 }
 
 // inBucket reports whether the bucket has the data of a local block that cannot be opened. It returns false on error or
