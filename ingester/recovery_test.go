@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/client_golang/prometheus/testutil"
 	"github.com/stretchr/testify/require"
 
@@ -118,6 +119,19 @@ func TestDataLossIsReported(t *testing.T) {
 			require.Zero(t, ti.lossReports.Load(), "a repaired loss is reported only once")
 		})
 	}
+}
+
+// Without its meta.json, a block may have held a sample backfill of any age.
+func TestLossOfBlockWithUnknownRange(t *testing.T) {
+	t.Parallel()
+	ti := newTestIngester(t, nil)
+	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
+	require.NoError(t, ti.Close())
+	id := ulid.MustNew(uint64(at(0)), nil)
+	require.NoError(t, os.Mkdir(filepath.Join(ti.tenants["a"].dir, id.String()), 0o777))
+	ti.start()
+	const yearAgo = -365 * 24 * time.Hour
+	require.Len(t, ti.lostRanges(yearAgo, yearAgo), 1)
 }
 
 func TestEnablingOOOIsNotDataLoss(t *testing.T) {
