@@ -173,6 +173,9 @@ func merge(m promql.Matrix) (merged promql.Matrix, conflict labels.Labels) {
 		}
 		t := &merged[i]
 		t.Metric = s.Metric // The older labels would keep the symbol table of their whole result alive.
+		if resolveMixedTypes(t, &s) {
+			conflict = s.Metric
+		}
 		t.Floats = slices.Concat(t.Floats, s.Floats)
 		t.Histograms = slices.Concat(t.Histograms, s.Histograms)
 		slices.SortStableFunc(t.Floats, func(a, b promql.FPoint) int {
@@ -193,6 +196,38 @@ func merge(m promql.Matrix) (merged promql.Matrix, conflict labels.Labels) {
 		})
 	}
 	return merged, conflict
+}
+
+// resolveMixedTypes applies the rules of merge to the timestamps at which one series has a float and the other a
+// histogram. It removes the losing samples, and reports whether any was a value.
+func resolveMixedTypes(first, second *promql.Series) (conflict bool) {
+	if len(first.Histograms) == 0 && len(second.Histograms) == 0 {
+		return false
+	}
+	hasFloatValue := map[int64]bool{}
+	for _, p := range first.Floats {
+		hasFloatValue[p.T] = !value.IsStaleNaN(p.F)
+	}
+	// The slices are cloned, because series may share an array.
+	second.Histograms = slices.DeleteFunc(slices.Clone(second.Histograms), func(p promql.HPoint) bool {
+		conflict = conflict || hasFloatValue[p.T]
+		return hasFloatValue[p.T]
+	})
+
+	// Each remaining histogram wins: it either came first, or meets only a stale marker.
+	hasHistogram := map[int64]bool{}
+	for _, p := range slices.Concat(first.Histograms, second.Histograms) {
+		hasHistogram[p.T] = true
+	}
+	loses := func(p promql.FPoint) bool {
+		if hasHistogram[p.T] && !value.IsStaleNaN(p.F) {
+			conflict = true
+		}
+		return hasHistogram[p.T]
+	}
+	first.Floats = slices.DeleteFunc(slices.Clone(first.Floats), loses)
+	second.Floats = slices.DeleteFunc(slices.Clone(second.Floats), loses)
+	return conflict
 }
 
 // staleRank sorts values before stale markers.
