@@ -91,12 +91,12 @@ func BenchmarkPushParallel(b *testing.B) {
 	bodies := fleetBodies(remotewrite.Protocol1, 50)
 	push := newPusher(b, remotewrite.Protocol1, bodies, nil)
 	var senders atomic.Int64
-	share := len(bodies) / runtime.GOMAXPROCS(0)
+	share := max(1, len(bodies)/runtime.GOMAXPROCS(0))
 	b.ResetTimer()
 	b.RunParallel(func(pb *testing.PB) {
 		first := int(senders.Add(1)-1) * share
 		for n := 0; pb.Next(); n++ {
-			push(bodies[first+n%share])
+			push(bodies[(first+n%share)%len(bodies)])
 		}
 	})
 	b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/2000, "ns/sample")
