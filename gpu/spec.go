@@ -85,7 +85,7 @@ func (m *Model) readers(custom [][]byte) (readers []reader) {
 	// Mark the tenant's own reads, which the scanner limits in memory and lets fail permanently without failing the
 	// step. A file may change only part of a built-in source, so a read counts as the tenant's own only if no built-in
 	// read has the same query and keeps the same labels.
-	describe := func(r *read) string { return fmt.Sprint(r.scan.expr(0), r.schema.names) }
+	describe := func(r *read) string { return fmt.Sprint(r.scan.expr(0 /* interval */), r.schema.names) }
 	builtin := map[string]bool{}
 	for _, r := range allReads(m.plain.readers) {
 		builtin[describe(r)] = true

@@ -85,11 +85,13 @@ func (q *query) explain(ctx context.Context, e *Explanation) (result *promql.Res
 	return result
 }
 
-// planScans explains the query without reading its series.
+// planScans explains the query without reading its samples. It still asks the ingesters, whose answer decides which
+// blocks the query would read.
 func (q *query) planScans(ctx context.Context) (*promql.Result, *plan.Explanation) {
 	q.tasks, q.splitReason = q.e.splitter.split(ctx, q)
 	root := q.plan(ctx, q.Query)
-	scans := q.newScanOpener(ctx, q.Query, &lessons{}, false)
+	firstAttempt := &lessons{} // No earlier attempt has failed.
+	scans := q.newScanOpener(ctx, q.Query, firstAttempt, false /* analyze */)
 	defer scans.close()
 	scans.planOnly = true
 	// If the query is split among queriers by series, its tasks refer to nodes by numbers that vectorizing would

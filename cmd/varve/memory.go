@@ -136,7 +136,7 @@ func tuneGC(ctx context.Context, queries *budget.Pool, ready func() error) {
 	current := defaultGCPercent
 	var reserved, reservedRoutinely int64 // The pool's running totals at the previous collection.
 	for ctx.Err() == nil {
-		queried := queries.Total() - reserved
+		queried := queries.Total() - reserved // Total excludes the routine queries.
 		reserved += queried
 		routine := queries.RoutineTotal() - reservedRoutinely
 		reservedRoutinely += routine

@@ -337,6 +337,7 @@ func (n *node) absent(in stream.Stream) (value, error) {
 
 // sort orders the series of a single step. At several steps it has no effect.
 func (n *node) sort(in stream.Stream) (value, error) {
+	// A range that is shorter than its interval has one step. Prometheus then warns, but still sorts.
 	if n.Steps.Start != n.Steps.End {
 		n.warn(annotations.NewSortInRangeQueryWarning(n.Expr.PositionRange()))
 	}
@@ -384,7 +385,7 @@ func (n *node) histogramQuantile(q scalar, in stream.Stream) (value, error) {
 	}
 
 	list := sortedGroups(groups)
-	var counts promql.Buckets
+	var counts promql.Buckets // A generated stream has one part, so calls of fill never overlap.
 	fill := func(i int, out *stream.Series) {
 		buckets := list[i].state
 		slices.SortFunc(buckets, func(a, b bucket) int { return cmp.Compare(a.upperBound, b.upperBound) })
