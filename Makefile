@@ -75,7 +75,7 @@ image: ## Build IMAGE:VERSION for amd64 and arm64, with an SBOM (needs Docker Bu
 
 # e2e mostly waits, so it is listed first.
 .PHONY: test
-test: ## Run the fast tests, in five to ten minutes.
+test: ## Run the fast tests.
 	$(GOTEST) -short -timeout 20m ./e2e ./...
 
 .PHONY: test-long
