@@ -48,8 +48,11 @@ func (b *resumingReader) resume(cause error) error {
 		return err
 	}
 	attrs, err := b.bucket.Attributes(b.ctx, b.name)
+	deleted := b.bucket.IsObjNotFoundErr(err)
 	switch {
-	case b.bucket.IsObjNotFoundErr(err) && cause == io.EOF:
+	case deleted && b.noResume:
+		return series.Errorf(series.Unavailable, "%w at byte %d: %w", errIncomplete, b.offset, err)
+	case deleted && cause == io.EOF:
 		return io.EOF // the object was deleted after it was opened, so its size cannot be checked
 	case err != nil:
 		return series.Errorf(series.Unavailable, "stat object %s at offset %d: %w", b.name, b.offset, err)
@@ -57,9 +60,9 @@ func (b *resumingReader) resume(cause error) error {
 	if b.end < 0 || b.end > attrs.Size {
 		b.end = attrs.Size
 	}
-	// If the response failed, reaching the end proves nothing: the size may be that of a newer, shorter object.
-	incomplete := b.offset < b.end || cause != io.EOF
-	if b.noResume && incomplete {
+	// The size may be that of a newer version. It confirms only a response that ended normally, and with that size.
+	confirmed := cause == io.EOF && b.offset == attrs.Size
+	if b.noResume && !confirmed {
 		return series.Errorf(series.Unavailable, "%w at byte %d of %d: %w", errIncomplete, b.offset, b.end, cause)
 	}
 	if b.offset >= b.end {
