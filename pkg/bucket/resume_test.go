@@ -82,3 +82,34 @@ func TestReadObjectDoesNotMixVersions(t *testing.T) {
 	_, err = bucket.ReadObject(ctx, s, "t/object", 100)
 	require.Equal(t, series.Unavailable, series.KindOf(err), "a read starts over at most three times")
 }
+
+// The size that reveals a truncated response is requested after the body, so it may be that of another version.
+func TestReadObjectThatChangesAfterATruncatedResponse(t *testing.T) {
+	const name = "t/object"
+	// read receives the first half of the object, and calls change just before the size is looked up.
+	read := func(t *testing.T, s *blocktest.S3, change func() error) (string, error) {
+		require.NoError(t, s.Upload(t.Context(), name, strings.NewReader("0123456789")))
+		s.TruncateResponses(name, 1)
+		var changed atomic.Bool
+		s.Intercept(func(_ http.ResponseWriter, r *http.Request) bool {
+			if r.Method == http.MethodHead && !changed.Swap(true) {
+				assert.NoError(t, change())
+			}
+			return false
+		})
+		got, err := bucket.ReadObject(t.Context(), s, name, 100)
+		return string(got), err
+	}
+
+	t.Run("replaced by a shorter one", func(t *testing.T) {
+		s := blocktest.NewS3(t)
+		got, err := read(t, s, func() error { return s.Upload(t.Context(), name, strings.NewReader("new")) })
+		require.NoError(t, err)
+		require.Equal(t, "new", got)
+	})
+	t.Run("deleted", func(t *testing.T) {
+		s := blocktest.NewS3(t)
+		got, err := read(t, s, func() error { return s.Delete(t.Context(), name) })
+		require.True(t, s.IsObjNotFoundErr(err), "got %q and the error %v", got, err)
+	})
+}
