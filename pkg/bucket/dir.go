@@ -10,6 +10,8 @@ import (
 	"math"
 	"os"
 	"path"
+	"slices"
+	"strings"
 	"syscall"
 
 	"github.com/thanos-io/objstore"
@@ -249,10 +251,7 @@ func listDir(
 	ctx context.Context, root *os.Root, dir string, params objstore.IterParams,
 	f func(objstore.IterObjectAttributes) error,
 ) error {
-	if err := ctx.Err(); err != nil {
-		return err
-	}
-	entries, err := fs.ReadDir(root.FS(), dir)
+	entries, err := readDir(ctx, root, dir)
 	if errors.Is(err, syscall.ENOTDIR) && isFile(root, dir) {
 		return nil
 	}
@@ -291,6 +290,42 @@ func listDir(
 		}
 	}
 	return nil
+}
+
+// readDir returns the sorted entries of dir. If a writer creates b and then deletes a, they include a or b.
+//
+// fs.ReadDir alone can miss both: it reads the names before b exists, and then drops a, which is gone by the time it
+// looks up its type. So readDir starts over if an entry has been deleted while it was reading.
+func readDir(ctx context.Context, root *os.Root, dir string) ([]fs.DirEntry, error) {
+	for ctx.Err() == nil {
+		before, err := readNames(root, dir)
+		if err != nil {
+			return nil, err
+		}
+		entries, err := fs.ReadDir(root.FS(), dir)
+		if err != nil {
+			return nil, err
+		}
+		listed := make(map[string]bool, len(entries))
+		for _, e := range entries {
+			listed[e.Name()] = true
+		}
+		// A temporary file vanishes with every upload, which is no reason to start over.
+		deleted := func(name string) bool { return !listed[name] && !strings.HasPrefix(name, TempPrefix) }
+		if !slices.ContainsFunc(before, deleted) {
+			return entries, nil
+		}
+	}
+	return nil, ctx.Err()
+}
+
+func readNames(root *os.Root, dir string) ([]string, error) {
+	f, err := root.Open(dir)
+	if err != nil {
+		return nil, err
+	}
+	defer f.Close()
+	return f.Readdirnames(-1)
 }
 
 func isFile(root *os.Root, name string) bool {
