@@ -1,6 +1,7 @@
 package bucket
 
 import (
+	"fmt"
 	"io"
 	"io/fs"
 	"os"
@@ -10,6 +11,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
+	"golang.org/x/sync/errgroup"
 )
 
 // FuzzDirIsConfined calls every method with a name, in a bucket whose symbolic links lead out of its prefix.
@@ -77,4 +79,36 @@ func TestInvalidKeysAreNeitherListedNorUsed(t *testing.T) {
 	names, err := List(t.Context(), bkt, "a/", objstore.WithRecursiveIter())
 	require.NoError(t, err)
 	require.Equal(t, []string{"a/valid"}, names)
+}
+
+// A queue writes an object's successor before it deletes the object. A listing with neither would hide pending work.
+func TestDirListsAnObjectOrItsSuccessor(t *testing.T) {
+	t.Parallel()
+	const (
+		replacements = 100
+		bystanders   = 500 // They make a listing last long enough for a replacement to happen during it.
+	)
+	dir := t.TempDir()
+	bkt, err := OpenDir(dir)
+	require.NoError(t, err)
+	file := func(prefix string, i int) string { return filepath.Join(dir, fmt.Sprint(prefix, i)) }
+	for i := range bystanders {
+		require.NoError(t, os.WriteFile(file("bystander-", i), nil, 0o666))
+	}
+	require.NoError(t, os.WriteFile(file("queue-", 0), nil, 0o666))
+
+	for i := range replacements {
+		// The writer bypasses bkt, as another process would.
+		var writer errgroup.Group
+		writer.Go(func() error {
+			if err := os.WriteFile(file("queue-", i+1), nil, 0o666); err != nil {
+				return err
+			}
+			return os.Remove(file("queue-", i))
+		})
+		names, err := List(t.Context(), bkt, "")
+		require.NoError(t, writer.Wait())
+		require.NoError(t, err)
+		require.Greater(t, len(names), bystanders, "replacement %d", i)
+	}
 }
