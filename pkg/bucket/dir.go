@@ -295,7 +295,8 @@ func listDir(
 // readDir returns the sorted entries of dir. If a writer creates b and then deletes a, they include a or b.
 //
 // fs.ReadDir alone can miss both: it reads the names before b exists, and then drops a, which is gone by the time it
-// looks up its type. So readDir starts over if an entry has been deleted while it was reading.
+// looks up its type. So readDir starts over if an entry has been deleted while it was reading. In a large
+// directory, it can therefore take as long as a concurrent run of deletions.
 func readDir(ctx context.Context, root *os.Root, dir string) ([]fs.DirEntry, error) {
 	for ctx.Err() == nil {
 		before, err := readNames(root, dir)
