@@ -61,6 +61,7 @@ func newMember(t *testing.T) *testMember {
 	t.Cleanup(func() { require.NoError(t, g.Close()) })
 	c.Cluster = &Cluster{
 		cfg: memberCfg, ingester: i, bucket: c.bucket, log: log, gossip: g,
+		opts:         Options{DiskID: func() string { return "own" }},
 		wakeViewLoop: make(chan struct{}, 1), wakeRegistryReader: make(chan struct{}, 1),
 	}
 	c.registration = newRegistration(c.Cluster)

@@ -62,6 +62,8 @@ type Options struct {
 	Logger   *slog.Logger
 	HTTPAddr net.Addr // Address of the process's HTTP listener.
 	Shutdown func()   // Called to stop the process when a running one has the same node name.
+	// DiskID is called on an ingester, once it has read from Bucket, to get the ID of its data directory.
+	DiskID func() string
 	// ReloadTombstones is called when another member has created or canceled a deletion.
 	ReloadTombstones func(ctx context.Context, tenant string) error
 	// RuleStates is called on a ruler to get the state of a tenant's rule groups.

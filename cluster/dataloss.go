@@ -3,15 +3,11 @@ package cluster
 import (
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"os"
-	"path/filepath"
-	"strconv"
 	"time"
 
 	"github.com/varvedb/varve/cluster/registry"
-	"github.com/varvedb/varve/cluster/state"
 	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
@@ -198,8 +194,8 @@ func combineLosses(e *registry.Entry, stored, detected *localLoss) *localLoss {
 	return lost
 }
 
-// resumeEntry restores state from the registry entry that the previous process wrote, and updates the disk generation
-// in it (see diskGenerationFile). It returns the entry, or nil if there is none or the bucket is unavailable.
+// resumeEntry restores state from the registry entry that the previous process wrote. It returns the entry, or nil if
+// there is none or the bucket is unavailable.
 func (r *registration) resumeEntry(ctx context.Context) (*registry.Entry, error) {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
@@ -213,111 +209,46 @@ func (r *registration) resumeEntry(ctx context.Context) (*registry.Entry, error)
 		r.log.Warn("failed to read registry entry, using local state only", "err", err)
 		return nil, nil
 	}
-	if err := r.initDiskGeneration(e); err != nil {
-		return nil, err
-	}
+	r.notePreviousEntry(e)
 	if e == nil {
 		return nil, r.announce(slots.Set{}) // The entry was removed, so no slot is registered anymore.
 	}
 	r.completedUploads.Store(&e.RecoveryUploads)
-	// Publish the new generation at once: until then, a copy of the disk from before this start would pass for current.
-	// After a name conflict, the entry belongs to the other process.
-	if e.DiskGeneration < r.diskGeneration && r.conflictErr() == nil {
-		e.DiskGeneration = r.diskGeneration
-		e.Cluster = r.cfg.clusterID()
-		if err := r.writer.Write(ctx, r.bucket, *e, r.cfg.Now()); err != nil {
-			r.log.Warn("failed to write disk generation to the ingester registry, will retry", "err", err)
-		} else if err := r.announce(e.Held); err != nil {
-			return nil, err
-		}
+	if r.conflictErr() != nil {
+		return e, nil // The entry belongs to the other process.
 	}
-	return e, nil
+	// A write by the previous process may still land, with fewer slots. Supersede it before relying on e.Held.
+	e.Cluster = r.cfg.clusterID()
+	if err := r.writer.Write(ctx, r.bucket, *e, r.cfg.Now()); err != nil {
+		r.log.Warn("failed to update registry entry, will retry", "err", err)
+		return e, nil
+	}
+	return e, r.announce(e.Held)
 }
 
-// diskGenerationFile stores the disk generation, a counter that is incremented on disk and then copied to the registry.
-// If it is lower on disk, the disk was restored from an older copy and lacks the samples written since.
-func (r *registration) diskGenerationFile() string {
-	return filepath.Join(r.cfg.Dir, "disk-generation")
-}
+// notePreviousEntry takes in the entry that the previous process has left, which may be nil, before this process
+// replaces it. Only the first call has an effect. The caller must hold writeLock.
+func (r *registration) notePreviousEntry(e *registry.Entry) {
+	if r.sawPreviousEntry {
+		return
+	}
+	r.sawPreviousEntry = true
+	if e == nil {
+		return
+	}
+	r.entryHasCompactor.Store(e.HasCompactor)
 
-// initDiskGeneration loads and increments the disk generation, once per process. It records data loss if the generation
-// on disk is lower than that in the registry entry e, which may be nil.
-func (r *registration) initDiskGeneration(e *registry.Entry) error {
-	if r.diskGeneration != 0 {
-		return nil
+	// Each disk has its own heartbeat, which thus cannot reveal a disk that returns after another has stood in for it.
+	// A new disk is handled by detectEmptyDisk.
+	wasReplaced := r.registered() && e.Disk != "" && e.Disk != r.diskID()
+	if !wasReplaced {
+		return
 	}
-	// This is the first read of the previous process's entry, so also restore the flag that hasCompactor preserves.
-	r.entryHasCompactor.Store(e != nil && e.HasCompactor)
-	last, err := readDiskGeneration(r.diskGenerationFile())
-	if err != nil {
-		return err
+	r.entrySlots.Store(new(e.HeldOrLost())) // Tells recordLoss which slots are affected.
+	// The entry goes on naming the other disk until it has the loss, so a failure cannot hide it from the next start.
+	if err := r.recordLoss("another disk has served under this node name"); err != nil {
+		r.log.Warn("failed to save data loss, check that the data directory is writable", "err", err)
 	}
-
-	var saveErr error
-	if e != nil && last < e.DiskGeneration {
-		if r.registered() { // A new disk is handled by detectEmptyDisk.
-			held := e.HeldOrLost()
-			r.entrySlots.Store(&held) // Tells recordLoss which slots are affected.
-			const reason = "disk restored from an older copy: generation %d, registry has %d"
-			saveErr = r.recordLoss(fmt.Sprintf(reason, last, e.DiskGeneration))
-		}
-		last = e.DiskGeneration
-	}
-	r.diskGeneration = last
-	r.diskGenerationAt = r.cfg.Now()
-
-	// If the loss could not be saved, keep the old generation on disk so the next start detects it again.
-	if saveErr == nil {
-		saveErr = r.incrementDiskGeneration()
-	}
-	if saveErr != nil {
-		r.log.Warn("failed to save data loss or disk generation, check that the data directory is writable", "err", saveErr)
-	}
-	return nil
-}
-
-// incrementDiskGeneration updates only the disk. The caller must hold writeLock and then write the registry entry.
-func (r *registration) incrementDiskGeneration() error {
-	r.diskGenerationAt = r.cfg.Now()
-	next := r.diskGeneration + 1
-	if err := disk.WriteFile(r.diskGenerationFile(), strconv.AppendUint(nil, next, 10)); err != nil {
-		return fmt.Errorf("write disk generation: %w", err)
-	}
-	r.diskGeneration = next
-	return nil
-}
-
-// advanceDiskGeneration increments the disk generation and writes it to the registry, once per state.RenewalInterval.
-func (r *registration) advanceDiskGeneration(ctx context.Context) error {
-	if err := r.writeLock.Acquire(ctx, 1); err != nil {
-		return err
-	}
-	defer r.writeLock.Release(1)
-	// The generation is 0 until initDiskGeneration has loaded it.
-	due := r.diskGeneration != 0 && r.cfg.Now().Sub(r.diskGenerationAt) >= state.RenewalInterval
-	if !due || !r.isActive() || r.deregistered.Load() {
-		return nil
-	}
-	if err := r.incrementDiskGeneration(); err != nil {
-		return err
-	}
-	return r.writeLocked(ctx, r.publishedWatermark.Load())
-}
-
-// readDiskGeneration returns 0 if file does not exist.
-func readDiskGeneration(file string) (uint64, error) {
-	content, err := os.ReadFile(file)
-	if errors.Is(err, os.ErrNotExist) {
-		return 0, nil
-	}
-	if err != nil {
-		return 0, err
-	}
-	n, err := strconv.ParseUint(string(content), 10, 64)
-	if err != nil {
-		return 0, fmt.Errorf("%s: %w", file, err)
-	}
-	return n, nil
 }
 
 // clearLoss removes the data loss from the registry and the disk, so the ingester counts toward read quorums again.

@@ -3,7 +3,6 @@ package cluster
 import (
 	"os"
 	"path/filepath"
-	"strconv"
 	"testing"
 	"time"
 
@@ -131,73 +130,69 @@ func TestDataLossAfterYieldingName(t *testing.T) {
 	require.Equal(t, slots.All(), stored.closeOpenEnded(noon, nil).slots, "no registry entry to limit the slots")
 }
 
-// A disk restored from an older copy is detected as data loss, because its generation counter is lower than the one in
-// the registry. A crash during startup must not be mistaken for a restore.
-func TestRestoredDiskDetected(t *testing.T) {
+func TestOutdatedDiskIsDataLoss(t *testing.T) {
+	t.Parallel()
+	start := func(t *testing.T, c *testMember) { require.NoError(t, c.ensureRegistered(t.Context())) }
+	report := func(t *testing.T, c *testMember) { require.NoError(t, c.ReportOutdatedDisk(t.Context(), c.bucket)) }
+	for _, tc := range []struct {
+		name     string
+		lastDisk string // In the registry entry.
+		run      func(*testing.T, *testMember)
+		want     slots.Set
+	}{
+		{name: "same disk", lastDisk: "own", run: start},
+		{name: "entry names no disk", run: start},
+		{name: "another disk has stood in", lastDisk: "other", run: start, want: slots.Of(1, 2)},
+		{
+			name: "another disk has stood in, and the bucket was down at startup", lastDisk: "other",
+			run: func(*testing.T, *testMember) {}, want: slots.Of(1, 2),
+		},
+		{
+			name: "outdated heartbeat, and then a crash", lastDisk: "own", want: slots.Of(1, 2),
+			run: func(t *testing.T, c *testMember) {
+				report(t, c)
+				c.registration.loss.Store(nil)
+				start(t, c)
+			},
+		},
+		{name: "outdated heartbeat, and the bucket was down at startup", lastDisk: "own", run: report, want: slots.All()},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			t.Parallel()
+			c := newMember(t)
+			c.put(t, registry.Entry{Name: "i", Held: slots.Of(1, 2), Disk: tc.lastDisk})
+			require.NoError(t, os.WriteFile(c.registration.registeredFile(), nil, 0o666))
+			tc.run(t, c)
+			require.NoError(t, c.markActive())
+			require.NoError(t, c.registration.writeEntry(t.Context()))
+			require.Equal(t, tc.want, c.entry(t).Lost)
+			require.Equal(t, "own", c.entry(t).Disk)
+		})
+	}
+}
+
+func TestRecoveryDoesNotClearLaterLoss(t *testing.T) {
 	t.Parallel()
 	c := newMember(t)
-	ctx := t.Context()
-	restart := func() {
-		c.registration.diskGeneration = 0
-		c.registration.loss.Store(nil)
-		c.registration.entrySlots.Store(nil)
-	}
-	entry := func() *registry.Entry { return c.entry(t) }
-	c.put(t, registry.Entry{Name: "i", Held: slots.Of(1, 2)})
-	require.NoError(t, os.WriteFile(c.registration.registeredFile(), nil, 0o666))
-	for n := range uint64(3) {
-		restart()
-		require.NoError(t, c.ensureRegistered(ctx))
-		require.Nil(t, c.registration.loss.Load())
-		require.Equal(t, n+1, entry().DiskGeneration, "each start must increment the registered generation")
-	}
-	restart()
-	require.NoError(t, c.registration.initDiskGeneration(entry())) // Crash before the registry write.
-	restart()
-	require.NoError(t, c.ensureRegistered(ctx))
-	require.Nil(t, c.registration.loss.Load())
-	require.Equal(t, uint64(5), entry().DiskGeneration, "five starts, including the one that crashed")
-
-	restart()
-	// Restore an older disk: its generation is 4, but the registry has 5.
-	require.NoError(t, os.WriteFile(c.registration.diskGenerationFile(), []byte("4"), 0o666))
-	require.NoError(t, c.registration.initDiskGeneration(entry())) // Crash after detecting the loss.
-	restart()
-	require.NoError(t, c.ensureRegistered(ctx))
-	require.NotNil(t, c.registration.loss.Load(), "the loss detected before the crash must be read back from disk")
-	require.Equal(t, slots.Of(1, 2), c.registration.loss.Load().slots)
-	require.Equal(t, uint64(7), entry().DiskGeneration, "two more starts, counted from the registry's 5")
-
-	// If the bucket is unavailable at startup, the next registry write detects the restore.
-	restart()
-	require.NoError(t, os.WriteFile(c.registration.registeredFile(), nil, 0o666))
-	require.NoError(t, os.WriteFile(c.registration.diskGenerationFile(), []byte("6"), 0o666))
-	require.NoError(t, c.markActive())
-	require.NoError(t, c.registration.writeEntry(ctx))
-	require.Equal(t, slots.Of(1, 2), entry().Lost)
-
-	// The recovery from one loss must not clear a later one.
+	require.NoError(t, c.registration.reportCorruption())
 	recovered := c.registration.loss.Load()
 	require.NoError(t, c.registration.reportCorruption())
-	require.Error(t, c.registration.clearLoss(ctx, recovered))
+	require.Error(t, c.registration.clearLoss(t.Context(), recovered))
 	require.NotNil(t, c.registration.loss.Load())
-	require.NoError(t, c.registration.clearLoss(ctx, c.registration.loss.Load()))
+	require.NoError(t, c.registration.clearLoss(t.Context(), c.registration.loss.Load()))
+}
 
-	// The generation also advances hourly, to detect the restore of a snapshot taken while the process was running.
-	snapshotGeneration := entry().DiskGeneration
-	require.NoError(t, c.registration.advanceDiskGeneration(ctx))
-	require.Equal(t, snapshotGeneration, entry().DiskGeneration, "must not advance before RenewalInterval")
+func TestEntryIsRenewed(t *testing.T) {
+	t.Parallel()
+	c := newMember(t)
+	require.NoError(t, c.markActive())
+	require.NoError(t, c.registration.writeEntry(t.Context()))
+	written := c.entry(t).Written
+	require.NoError(t, c.registration.renewEntry(t.Context()))
+	require.Equal(t, written, c.entry(t).Written, "not due yet")
 	c.clockOffset = state.RenewalInterval
-	require.NoError(t, c.registration.advanceDiskGeneration(ctx))
-	require.Equal(t, snapshotGeneration+1, entry().DiskGeneration)
-	require.NoError(t, c.registration.advanceDiskGeneration(ctx))
-	require.Equal(t, snapshotGeneration+1, entry().DiskGeneration)
-	restart()
-	require.NoError(t, os.WriteFile(c.registration.registeredFile(), nil, 0o666))
-	restored := strconv.AppendUint(nil, snapshotGeneration, 10)
-	require.NoError(t, os.WriteFile(c.registration.diskGenerationFile(), restored, 0o666))
-	require.NoError(t, c.ensureRegistered(ctx))
-	require.NotNil(t, c.registration.loss.Load())
+	require.NoError(t, c.registration.renewEntry(t.Context()))
+	require.GreaterOrEqual(t, c.entry(t).Written.Sub(written), state.RenewalInterval)
 }
 
 func TestEmptyDiskLoss(t *testing.T) {

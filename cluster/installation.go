@@ -106,6 +106,15 @@ func (c *Cluster) reportLoss(lost series.LostRange) error {
 	return c.registration.reportCorruption()
 }
 
+// ReportOutdatedDisk implements installation.Guard.OnOutdated: the heartbeat has shown that the local ingester's disk
+// was restored from an older copy, and so lacks the samples that were written since.
+func (c *Cluster) ReportOutdatedDisk(ctx context.Context, bkt objstore.Bucket) error {
+	if !c.registration.registered() && WasStandalone(c.cfg.Dir) {
+		return c.predecessor.SucceedDisk(ctx, bkt, c.cfg.Now()) // No peer has a replica.
+	}
+	return c.registration.recordLoss("disk restored from an older copy")
+}
+
 // CheckNoIngesters refuses a single process while a cluster may have samples that are not in the bucket.
 func CheckNoIngesters(ctx context.Context, bkt objstore.Bucket) error {
 	entries, err := registry.NewReader(bkt).List(ctx)

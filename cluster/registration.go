@@ -29,8 +29,6 @@ import (
 //   - The upload watermark (the time before which all samples are in the bucket) is lowered in the entry before older
 //     samples are accepted, and raised in the entry only after the ingester enforces the higher value; see
 //     watermark.go.
-//   - The disk generation, a counter, is incremented on disk before it is copied to the entry, so a lower value on disk
-//     means that the disk was restored from an older copy; see dataloss.go.
 //   - Data loss stays recorded on disk or in the entry until recovery completes.
 //
 // A slot is a hash partition of the series; see package slots.
@@ -45,12 +43,12 @@ type registration struct {
 	current      *atomic.Pointer[views]
 	wakeViewLoop chan struct{} // Wakes viewLoop, which gossips the data loss flag.
 	bootMarker   BootMarker
+	diskID       func() string
 
 	writeLock          *semaphore.Weighted       // A cancelable mutex, since registry writes can take a minute.
-	writer             registry.Writer           // Guarded by writeLock, as are the next three fields.
+	writer             registry.Writer           // Guarded by writeLock, as are the next two fields.
 	entryWrittenAt     time.Time                 // When entrySlots was last set.
-	diskGeneration     uint64                    // 0 until loaded.
-	diskGenerationAt   time.Time                 // When diskGeneration was last incremented.
+	sawPreviousEntry   bool                      // See notePreviousEntry.
 	entrySlots         atomic.Pointer[slots.Set] // Slots in the entry; nil forces a rewrite.
 	publishedWatermark atomic.Int64              // Repeated in later entries. Modified under writeLock.
 
@@ -65,6 +63,7 @@ func newRegistration(c *Cluster) *registration {
 	return &registration{
 		lifecycle: &c.lifecycle, cfg: c.cfg, log: c.log, bucket: c.bucket, ingester: c.ingester, current: &c.current,
 		wakeViewLoop: c.wakeViewLoop, bootMarker: NewBootMarker(c.cfg.Dir), writeLock: semaphore.NewWeighted(1),
+		diskID: c.opts.DiskID,
 	}
 }
 
@@ -136,6 +135,18 @@ func (r *registration) writeEntry(ctx context.Context) error {
 	return r.writeLocked(ctx, r.publishedWatermark.Load())
 }
 
+// renewEntry rewrites an entry that has not changed for state.RenewalInterval, to show that the ingester is running.
+func (r *registration) renewEntry(ctx context.Context) error {
+	if err := r.writeLock.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	defer r.writeLock.Release(1)
+	if !r.isActive() || r.cfg.Now().Sub(r.entryWrittenAt) < state.RenewalInterval {
+		return nil
+	}
+	return r.writeLocked(ctx, r.publishedWatermark.Load())
+}
+
 // writeLocked stores the entry. The caller must hold writeLock. If the watermark is being raised, the ingester must
 // already enforce it.
 func (r *registration) writeLocked(ctx context.Context, watermark int64) error {
@@ -155,20 +166,18 @@ func (r *registration) writeLocked(ctx context.Context, watermark int64) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
-	if r.diskGeneration == 0 {
+	if !r.sawPreviousEntry {
 		existing, err := registry.Read(ctx, r.bucket, cfg.NodeName)
 		if err != nil {
 			return err
 		}
-		if err := r.initDiskGeneration(existing); err != nil {
-			return err
-		}
+		r.notePreviousEntry(existing)
 	}
 
 	e := registry.Entry{
 		Name: cfg.NodeName, Zone: cfg.Zone, Host: cfg.Host, Cluster: cfg.clusterID(), Written: cfg.Now(),
 		Held: listed, Joining: !active, Watermark: watermark,
-		DiskGeneration: r.diskGeneration, RecoveryUploads: r.recoveryUploads(), HasCompactor: r.hasCompactor(),
+		Disk: r.diskID(), RecoveryUploads: r.recoveryUploads(), HasCompactor: r.hasCompactor(),
 	}
 	lost := r.loss.Load()
 	if lost != nil {

@@ -82,8 +82,8 @@ func (c *Cluster) registryWriteLoop(ctx context.Context) {
 			wake = nil // Back off until the next tick.
 		} else if err := c.registration.raiseWatermark(ctx); err != nil && ctx.Err() == nil {
 			c.log.Warn("failed to raise upload watermark, will retry", "err", err)
-		} else if err := c.registration.advanceDiskGeneration(ctx); err != nil && ctx.Err() == nil {
-			c.log.Warn("failed to update the counter that detects restored disks, will retry", "err", err)
+		} else if err := c.registration.renewEntry(ctx); err != nil && ctx.Err() == nil {
+			c.log.Warn("failed to renew registry entry, will retry", "err", err)
 		}
 		c.resolveLosses(ctx)
 		if c.isActive() { // Retry the host crash report in case it failed in Activate.

@@ -155,7 +155,7 @@ func TestWatermarkDelayedWrite(t *testing.T) {
 
 		// Simulate a restart, and make the next old sample lower the watermark again.
 		c.registration.writer = registry.Writer{}
-		c.registration.diskGeneration = 0
+		c.registration.sawPreviousEntry = false
 		require.NoError(t, c.ensureRegistered(ctx))
 		require.NoError(t, c.registration.writeEntry(ctx))
 		c.ingester.SetWatermark(time.Now().UnixMilli())

@@ -49,11 +49,8 @@ type Entry struct {
 	LostAt time.Time `json:"lost_at,omitzero"`
 	// Joining is set until the ingester first becomes active. In the meantime, Held contains every slot.
 	Joining bool `json:"joining,omitzero"`
-	// DiskGeneration is a counter, also stored on the ingester's disk, that is incremented at startup and hourly.
-	//
-	// INVARIANT: the disk is updated first (incrementDiskGeneration in package cluster), so a disk with a lower
-	// generation was restored from an older copy.
-	DiskGeneration uint64 `json:"disk_generation,omitzero"`
+	// Disk is the ID of the ingester's data directory (see package installation), or empty if unknown.
+	Disk string `json:"disk,omitzero"`
 	// Watermark is the time, in Unix milliseconds, before which all of the ingester's samples are visible in the
 	// bucket, or 0 if unknown.
 	//

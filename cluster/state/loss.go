@@ -10,8 +10,7 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// RenewalInterval is how often an ingester rewrites its registry entry to show that it is running. Each time, it also
-// increments registry.Entry.DiskGeneration, so restoring a disk snapshot taken before the last renewal is detected.
+// RenewalInterval is how often an ingester rewrites its registry entry to show that it is running.
 const RenewalInterval = time.Hour
 
 // abandonAfter is how long an ingester must be both unreachable and without a renewal before its data is considered

@@ -119,7 +119,6 @@ func TestFixturesHaveEveryKind(t *testing.T) {
 		{"change marker of a tenant", remoteFixture, "single-bucket/__varve__/changes/blocks/*"},
 		{"registration", remoteFixture, "member/registered"},
 		{"announced slots", remoteFixture, "member/announced-slots"},
-		{"disk generation", remoteFixture, "member/disk-generation"},
 		{"registry entry", remoteFixture, "member-bucket/__varve__/ingesters/*.d/*.json"},
 		{"change marker of the registry", remoteFixture, "member-bucket/__varve__/changes/ingesters"},
 		{"queued gap", remoteFixture, "records/__varve__/late/*/*.json"},

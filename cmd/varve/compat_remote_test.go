@@ -39,7 +39,7 @@ func fixtureRegistry() []registry.Entry {
 	return []registry.Entry{
 		{
 			Name: "a", Zone: "zone", Host: "host", Cluster: "cluster", Written: fixtureEnd, Held: slots.All(),
-			Joining: true, DiskGeneration: 3, Watermark: 4, HasCompactor: true,
+			Joining: true, Watermark: 4, HasCompactor: true,
 			Lost: some, LostAt: fixtureDay, LostWatermark: 5, RecoveryUploads: map[string]int64{"b": 6},
 		},
 		{Name: "b" + registry.MarkerSuffix, Written: fixtureEnd, Held: some, UnderReplicated: true},
@@ -133,13 +133,19 @@ func (s *simulation) requireRestored() {
 	require.Equal(s.t, "60", s.values("count_over_time(restored[1d])", fixtureDay.Add(day)))
 }
 
-// runFixtureMember starts the member at the given time, and stops it once it is ready. It must not detect a loss.
-func runFixtureMember(t *testing.T, root string, s3 *blocktest.S3, at time.Time) {
+// startFixtureMember starts the member at the given time, and waits until it is ready.
+func startFixtureMember(t *testing.T, root string, s3 *blocktest.S3, at time.Time) (*server, func()) {
 	s, stop := startServer(t, "--storage.path="+filepath.Join(root, "member"), s3Flag(t, s3),
 		"--target=ingester", "--node.name=member", "--node.host=host", "--replication-factor=1", "--gossip.fast",
 		"--gossip.listen-address=127.0.0.1:0", "--grpc.listen-address=127.0.0.1:0",
-		fmt.Sprint("--clock-skew=", time.Until(at)))
+		"--ingester.heartbeat-interval=100ms", fmt.Sprint("--clock-skew=", time.Until(at)))
 	s.waitReady(t, http.StatusOK, "ready")
+	return s, stop
+}
+
+// runFixtureMember starts and stops the member, which must not detect a loss.
+func runFixtureMember(t *testing.T, root string, s3 *blocktest.S3, at time.Time) {
+	s, stop := startFixtureMember(t, root, s3, at)
 	require.Empty(t, s.lostRanges())
 	stop()
 }
@@ -192,19 +198,32 @@ func TestFixtureOfClusterMember(t *testing.T) {
 	before, err := registry.Read(t.Context(), s3, "member")
 	require.NoError(t, err)
 	require.Equal(t, "host", before.Host)
-	require.EqualValues(t, 1, before.DiskGeneration)
 	var announced slots.Set
 	require.NoError(t, announced.UnmarshalText(contentOf(t, root, "member", "announced-slots")))
 	require.Equal(t, slots.All(), announced)
 
-	// A member that failed to read its registration or its disk generation from the fixture would report a loss.
+	// A member that failed to read its registration from the fixture would report a loss.
 	runFixtureMember(t, root, s3, fixtureEnd.Add(time.Minute))
 	after, err := registry.NewReader(s3).List(t.Context())
 	require.NoError(t, err)
 	require.Len(t, after, 1)
 	require.Zero(t, after[0].Lost)
 	require.Equal(t, before.Cluster, after[0].Cluster)
-	require.EqualValues(t, 2, after[0].DiskGeneration)
+	require.NotEmpty(t, after[0].Disk)
+}
+
+// Only the heartbeat tells this disk from the current one: it has seen every start, and the latest registry entry.
+func TestHeartbeatRevealsRestoredMember(t *testing.T) {
+	t.Parallel()
+	root, s3 := openRemoteFixture(t, "member-bucket")
+	file := filepath.Join(root, "member", "installation.json")
+	older := contentOf(t, file)
+	runFixtureMember(t, root, s3, fixtureEnd.Add(time.Minute))
+	require.NoError(t, os.WriteFile(file, older, 0o666))
+
+	s, _ := startFixtureMember(t, root, s3, fixtureEnd.Add(2*time.Minute))
+	// Without replicas, the loss of a member is a lost range.
+	require.Eventually(t, func() bool { return len(s.lostRanges()) > 0 }, 30*time.Second, 20*time.Millisecond)
 }
 
 func TestFixtureRecords(t *testing.T) {

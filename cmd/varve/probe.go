@@ -92,10 +92,10 @@ func placeOf(dir string) string {
 	return host + ":" + abs
 }
 
-// reportOutdatedDisk implements installation.Guard.OnOutdated. A cluster member notices the loss by its registry entry.
+// reportOutdatedDisk implements installation.Guard.OnOutdated.
 func (s *server) reportOutdatedDisk(ctx context.Context, bkt objstore.Bucket) error {
-	if s.standalone == nil {
-		return nil
+	if s.flags.clustered() {
+		return s.cluster.ReportOutdatedDisk(ctx, bkt)
 	}
 	return s.standalone.SucceedDisk(ctx, bkt, s.flags.now())
 }

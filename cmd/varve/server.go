@@ -285,6 +285,7 @@ func (s *server) initCluster() (err error) {
 		Ingester: s.ingester,
 		Logger:   log,
 		HTTPAddr: s.listener.Addr(),
+		DiskID:   s.probe.guard.DiskID,
 		Shutdown: func() { s.shutdown() },
 
 		ReloadTombstones: s.reloadTombstones,

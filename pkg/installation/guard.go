@@ -158,6 +158,13 @@ func (g *Guard) ID() string {
 	return g.disk.ID
 }
 
+// DiskID returns the disk's own ID, which its copies share. A new disk has one by the time it is admitted.
+func (g *Guard) DiskID() string {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	return g.disk.Disk
+}
+
 // Holds reports whether the process was admitted as the bucket's holder. A member must then call Release.
 // Until it does, the other members are kept out, so it can first upload the samples that only its disk has.
 func (g *Guard) Holds() bool {
