@@ -39,6 +39,12 @@ func (m BootMarker) HostCrashed() (bool, error) {
 	return !bytes.Equal(stored, m.bootID), nil
 }
 
+// Exists reports whether the marker may exist.
+func (m BootMarker) Exists() bool {
+	_, err := os.Stat(m.file)
+	return !errors.Is(err, fs.ErrNotExist)
+}
+
 // Set records the current boot ID.
 func (m BootMarker) Set() error {
 	if len(m.bootID) == 0 {

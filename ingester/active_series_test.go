@@ -121,7 +121,7 @@ func TestStaleSeriesEvictedUnderChurn(t *testing.T) {
 	require.Zero(t, ti.appendLimited(scrape(11)))
 
 	// If eviction falls behind, new series get a retryable error at first, and a permanent one after the timeout.
-	ti.evictMu.Lock() // Simulate a slow eviction.
+	resumeEviction := ti.pauseEviction() // Simulate a slow eviction.
 	var res series.AppendResult
 	b := scrape(12)
 	require.NoError(t, ti.Append(t.Context(), "a", &b.Batch, &res))
@@ -132,7 +132,7 @@ func TestStaleSeriesEvictedUnderChurn(t *testing.T) {
 	ti.clock.advance(ti.cfg.memoryFullTimeout)
 	res = ti.append("a", b)
 	require.Equal(t, map[series.Reason]int{series.ReasonMemoryFull: limit}, countByReason(&res.Rejected))
-	ti.evictMu.Unlock()
+	resumeEviction()
 	ti.runEviction(t.Context())
 	require.Zero(t, ti.appendLimited(b), "resend")
 	for minute := range 13 {

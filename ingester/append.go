@@ -13,7 +13,6 @@ import (
 
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/ingester/head"
-	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -67,7 +66,7 @@ func (i *Ingester) ResumeWrites() { i.leaving.Store(false) }
 // Admit returns an Unavailable error if the ingester currently rejects all writes, regardless of their content.
 func (i *Ingester) Admit() error {
 	switch {
-	case !i.ready.Load():
+	case !i.listed.Load():
 		return series.Errorf(series.Unavailable, "ingester is starting")
 	case i.stopping.Load():
 		return series.Errorf(series.Unavailable, "ingester is stopping")
@@ -244,7 +243,6 @@ func (a *batchAppender) appendDeferred() error {
 // appendEntry appends the i-th entry of the batch. An error fails the request; rejected samples are counted in res.
 func (a *batchAppender) appendEntry(i int) error {
 	// Yield to a waiting checkpoint or cut, which holds up all new requests.
-	// A series may leave the head during a pause, so pauses happen only between entries, before the lookup.
 	if i > 0 && a.app.Awaited() {
 		if err := a.pause(func() {}); err != nil {
 			return err
@@ -288,6 +286,21 @@ func (a *batchAppender) appendEntry(i int) error {
 	return nil
 }
 
+// moveToSample sets sampleIdx. An entry can have millions of samples, so it yields between them as appendEntry does.
+func (a *batchAppender) moveToSample(k int) error {
+	a.sampleIdx = k
+	if k == 0 || !a.app.Awaited() {
+		return nil
+	}
+	if err := a.pause(func() {}); err != nil {
+		return err
+	}
+	if a.series != nil && a.app.ByID(a.series.ID()) == nil {
+		return series.Errorf(series.Unavailable, "series %s was evicted during the request; retry", a.labels())
+	}
+	return nil
+}
+
 // labels returns the labels of the current series. The result is valid until the next call.
 func (a *batchAppender) labels() series.LabelBytes {
 	if a.series == nil {
@@ -303,7 +316,9 @@ func (a *batchAppender) appendFloats(e *series.Entry) error {
 		slices.SortStableFunc(samples, byTime) // Stable, so that the first of several duplicates wins.
 	}
 	for k, s := range samples {
-		a.sampleIdx = k
+		if err := a.moveToSample(k); err != nil {
+			return err
+		}
 		stored, err := a.appendSample(&head.Sample{ST: s.ST, T: s.T, V: s.V})
 		if err != nil {
 			return err
@@ -324,7 +339,9 @@ func (a *batchAppender) appendHistograms(e *series.Entry) error {
 	}
 	slices.SortStableFunc(samples, func(a, b series.Histogram) int { return cmp.Compare(a.T, b.T) })
 	for k, s := range samples {
-		a.sampleIdx = e.Samples.Len() + k
+		if err := a.moveToSample(e.Samples.Len() + k); err != nil {
+			return err
+		}
 		if err := validateHistogram(s); err != nil {
 			a.reject(series.ReasonInvalidHistogram, func() string {
 				return fmt.Sprintf("native histogram at %s: %v", formatTime(s.T), err)
@@ -441,8 +458,9 @@ func (a *batchAppender) rejectOverLimit(at int64, err error) {
 	if memory, ok := errors.AsType[*memoryFullError](err); ok {
 		a.head.ing.metrics.memoryRejections.Inc()
 		// If refusals keep the head's newest timestamp from advancing, no series becomes idle, so request an eviction.
-		if a.head.progress.refuse(a.now) {
-			loop.Notify(a.head.ing.evictCh)
+		stalled := a.head.progress.refuse(a.now)
+		if stalled || memory.overHardLimit {
+			a.head.tenant.requestEviction()
 		}
 		// Once memory has been full for a while, more retries would hold up existing series. A sample backfill can wait.
 		if memory.permanent && !isHistorical(at, a.now) {

@@ -25,9 +25,9 @@ func (ti *testIngester) kill() {
 	for _, tenant := range ti.Tenants() { // Copying is not atomic, so the heads must not change meanwhile.
 		ti.pauseWork(tenant)
 	}
-	ti.evictMu.Lock()
+	resumeEviction := ti.pauseEviction()
 	image := ti.copyDir()
-	ti.evictMu.Unlock()
+	resumeEviction()
 	require.NoError(ti.t, ti.Close())
 	ti.restoreDir(image)
 }

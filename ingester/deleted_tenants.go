@@ -68,23 +68,22 @@ func (i *Ingester) checkDropped(ctx context.Context, name string) error {
 	if _, err := i.catalog.Read(bucket.WithoutCache(ctx), name); err != nil {
 		return err
 	}
-	if t, _ := i.tenant(name, false); t != nil {
-		i.requestDeletionCheck()
-		return errErased(name)
+	t, err := i.tenant(name, false)
+	if t == nil {
+		return err
 	}
-	return nil
+	t.requestDeletionCheck()
+	return errErased(name)
 }
 
-func (i *Ingester) requestDeletionCheck() {
-	loop.Notify(i.deletionCh)
+func (t *tenantDB) requestDeletionCheck() {
+	loop.Notify(t.deletionCh)
 }
 
-// applyDeletions drops the tenants that have been deleted for good. Calls must not overlap.
-func (i *Ingester) applyDeletions(ctx context.Context) {
-	for _, t := range i.sortedTenants() {
-		if err := i.applyDeletion(ctx, t); err != nil && ctx.Err() == nil {
-			t.log.Warn("failed to check or apply the deletion of a tenant, will retry", "err", err)
-		}
+// checkDeletion drops the tenant if it has been deleted for good. Calls must not overlap.
+func (t *tenantDB) checkDeletion(ctx context.Context) {
+	if err := t.ing.applyDeletion(ctx, t); err != nil && ctx.Err() == nil {
+		t.log.Warn("failed to check or apply the deletion of a tenant, will retry", "err", err)
 	}
 }
 
@@ -141,6 +140,8 @@ func (i *Ingester) drop(t *tenantDB, v *catalog.Version) error {
 	}
 	_ = t.close() // Its files no longer matter.
 
+	i.eraseMu.Lock()
+	defer i.eraseMu.Unlock()
 	// Rename first, so that a crash cannot leave half a tenant behind. Start removes what is left in erasedDir.
 	erased := filepath.Join(i.cfg.Dir, erasedDir)
 	dest := erased
@@ -157,6 +158,7 @@ func (i *Ingester) drop(t *tenantDB, v *catalog.Version) error {
 
 	// While a tenant has never opened, the ingester cannot tell which hash slots it holds. Dropping it ends that state.
 	t.recordOpenResult(true)
+	t.cancel()
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	delete(i.tenants, t.name)

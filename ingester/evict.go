@@ -5,7 +5,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"golang.org/x/sync/errgroup"
+	"github.com/varvedb/varve/pkg/loop"
 )
 
 // When memory is full or a tenant has too many series, inactive series are evicted: the whole head is cut early, after
@@ -20,30 +20,20 @@ import (
 // while limiting the blocks being written when memory is short.
 const evictionConcurrency = 4
 
-// runEviction evicts inactive series from the heads above evictionThreshold, or from all heads if memory is full.
-func (i *Ingester) runEviction(ctx context.Context) {
-	i.evictMu.Lock()
-	defer i.evictMu.Unlock()
-	defer i.memory.freeing.Store(false)
-	var group errgroup.Group
-	group.SetLimit(evictionConcurrency)
-	for _, t := range i.sortedTenants() {
-		group.Go(func() error {
-			t.evictIfNeeded(ctx)
-			return nil
-		})
-	}
-	_ = group.Wait() // evictIfNeeded logs its errors.
+// requestEviction has the tenant's inactive series evicted soon, if that is needed.
+func (t *tenantDB) requestEviction() { loop.Notify(t.evictCh) }
 
-	// Measure the effect before freeing is reset, after which rejections may become permanent.
-	if i.memory.freeing.Load() && i.memFull.Load() {
-		i.opts.collectGarbage() // Twice, because buffers in a sync.Pool survive one cycle.
-		i.opts.collectGarbage()
-		i.checkMemory()
+// requestEvictions calls requestEviction for all tenants.
+func (i *Ingester) requestEvictions() {
+	for _, t := range i.sortedTenants() {
+		t.requestEviction()
 	}
 }
 
+// evictIfNeeded evicts inactive series if the head is above evictionThreshold, or memory is full.
 func (t *tenantDB) evictIfNeeded(ctx context.Context) {
+	t.evictMu.Lock()
+	defer t.evictMu.Unlock()
 	h, _ := t.retainIfOpen()
 	if h == nil {
 		return
@@ -154,8 +144,13 @@ func (h *tenantHead) worthEvicting(cutoff int64) bool {
 }
 
 func (h *tenantHead) evict(ctx context.Context, cutoff int64) error {
-	// While freeing is set, rejections for lack of memory stay retryable. runEviction resets it.
-	h.ing.memory.freeing.Store(true)
+	h.ing.memory.evictions.Add(1)
+	defer h.ing.endEviction()
+	if err := h.ing.evictionSlots.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	defer h.ing.evictionSlots.Release(1)
+
 	before := h.db.NumSeries()
 	// Move all samples to blocks, and drop the series that are inactive as of cutoff.
 	if err := h.cut(ctx, allSamples, cutoff); err != nil {
@@ -163,4 +158,18 @@ func (h *tenantHead) evict(ctx context.Context, cutoff int64) error {
 	}
 	h.log.Info("evicted inactive series", "series_before", before, "series_after", h.db.NumSeries())
 	return nil
+}
+
+// endEviction counts an eviction as finished. The last one first measures the effect of all, because rejections for
+// lack of memory may become permanent afterward.
+func (i *Ingester) endEviction() {
+	m := &i.memory
+	m.endEvictionMu.Lock()
+	defer m.endEvictionMu.Unlock()
+	if m.evictions.Load() == 1 && i.memFull.Load() {
+		i.opts.collectGarbage() // Twice, because buffers in a sync.Pool survive one cycle.
+		i.opts.collectGarbage()
+		i.checkMemory()
+	}
+	m.evictions.Add(-1)
 }

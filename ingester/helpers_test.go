@@ -137,6 +137,34 @@ func (ti *testIngester) startWith(opts Options) {
 	ti.Ingester = i
 }
 
+// runMaintenance does at once what the maintenance loops of all tenants and of the ingester do.
+func (ti *testIngester) runMaintenance(ctx context.Context) {
+	for _, t := range ti.sortedTenants() {
+		t.runMaintenance(ctx)
+	}
+	_ = ti.refreshHeldSlots() // Its loop only logs errors too.
+}
+
+// runEviction does at once what the eviction loops of all tenants do.
+func (ti *testIngester) runEviction(ctx context.Context) {
+	for _, t := range ti.sortedTenants() {
+		t.evictIfNeeded(ctx)
+	}
+}
+
+// pauseEviction waits for the evictions of the existing tenants, and keeps further ones from starting.
+func (ti *testIngester) pauseEviction() (resume func()) {
+	tenants := ti.sortedTenants()
+	for _, t := range tenants {
+		t.evictMu.Lock()
+	}
+	return func() {
+		for _, t := range tenants {
+			t.evictMu.Unlock()
+		}
+	}
+}
+
 func (ti *testIngester) restart() {
 	ti.t.Helper()
 	require.NoError(ti.t, ti.Close())

@@ -14,6 +14,8 @@
 //   - An intact local block is deleted only after its upload has been verified and is visible to all queriers.
 //   - Data loss is reported before the corrupt files are repaired or quarantined, so that a crash cannot hide it.
 //   - Reading a tenant whose data is unavailable returns an error, never an empty result.
+//   - Each tenant has its own background loops. It waits for other tenants only to get one of a few slots for work that
+//     takes much memory: opening a head, evicting series or uploading a block.
 //   - A series is created only after queriers have learned to query this ingester for its slot.
 //   - All samples before the watermark, a time published to queriers, are in the bucket. The watermark is lowered
 //     before an older sample is stored.
@@ -42,6 +44,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/fileutil"
 	"github.com/thanos-io/objstore"
 	"golang.org/x/sync/errgroup"
+	"golang.org/x/sync/semaphore"
 
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/retention"
@@ -127,8 +130,9 @@ type Ingester struct {
 	watermark watermark
 	ownership ownershipTracker
 
-	ready         atomic.Bool
-	stopping      atomic.Bool
+	listed        atomic.Bool  // Start has added all tenants on disk, so any other one has no local samples.
+	ready         atomic.Bool  // Start has returned.
+	stopping      atomic.Bool  // Set with mu held, so that no tenant starts its loops afterward.
 	leaving       atomic.Bool  // Set by StopWrites.
 	appendMu      sync.RWMutex // Read-locked by each Append, so that StopWrites can wait for them.
 	numUploads    atomic.Int64 // Blocks uploaded by this process.
@@ -140,10 +144,11 @@ type Ingester struct {
 	freeBytes    atomic.Int64          // Set by checkDisk.
 	memory       memoryMonitor
 	memFull      atomic.Bool
-	memFullSince atomic.Int64  // When memFull last changed, in Unix ms.
-	evictMu      sync.Mutex    // Serializes runEviction.
-	evictCh      chan struct{} // Requests a call to runEviction.
-	deletionCh   chan struct{} // Requests a call to applyDeletions.
+	memFullSince atomic.Int64 // When memFull last changed, in Unix ms.
+
+	uploadSlots   *semaphore.Weighted
+	evictionSlots *semaphore.Weighted
+	eraseMu       sync.Mutex // Guards erasedDir.
 
 	mu      sync.RWMutex // Guards tenants.
 	tenants map[string]*tenantDB
@@ -210,11 +215,12 @@ func New(cfg Config, opts Options) (*Ingester, error) {
 		log:        opts.Logger,
 		now:        opts.Now,
 		indexCache: local.NewCache(cfg.IndexCacheBytes),
-		evictCh:    make(chan struct{}, 1),
-		deletionCh: make(chan struct{}, 1),
 		tenants:    map[string]*tenantDB{},
 		held:       heldSlots{keys: opts.SlotKeys, onAdd: opts.OnSlotAdded},
 		watermark:  watermark{lower: opts.LowerWatermark},
+
+		uploadSlots:   semaphore.NewWeighted(uploadConcurrency),
+		evictionSlots: semaphore.NewWeighted(evictionConcurrency),
 	}
 	opts.Queries.AddCache(i.indexCache.Size)
 	budget.ExportCache(opts.Registerer, "index", i.indexCache.Size, cfg.IndexCacheBytes)
@@ -251,8 +257,8 @@ func (i *Ingester) Lock() error {
 	return err
 }
 
-// Start opens the tenants found on disk and replays their WALs, then starts background maintenance and accepts writes.
-// A tenant whose head fails to open does not fail Start; maintenance retries it.
+// Start opens the tenants found on disk and replays their WALs. Each tenant is served as soon as it is open, and Start
+// returns once all are. A tenant whose head fails to open does not fail Start; maintenance retries it.
 func (i *Ingester) Start(ctx context.Context) error {
 	if err := i.Lock(); err != nil {
 		return err
@@ -264,36 +270,40 @@ func (i *Ingester) Start(ctx context.Context) error {
 	// Canceling ctx aborts the startup, but has no effect once Start has returned.
 	stop := context.AfterFunc(ctx, i.cancel)
 	defer stop()
-	if err := i.openAll(); err != nil {
+	found, err := i.addTenantsOnDisk()
+	if err != nil {
 		return errors.Join(err, i.closeAll())
 	}
+	i.repeat(i.ctx, time.Minute, nil, i.tickClock)
+	i.repeat(i.ctx, cmp.Or(i.opts.diskInterval, time.Second), nil, i.monitor)
+	i.repeat(i.ctx, 100*time.Millisecond, nil, func(context.Context) { i.checkMemory() }) // Series can take 100 MB/s.
+	i.listed.Store(true)
 
-	// Drop the tenants that were deleted during the downtime before serving any requests.
-	checkCtx, cancel := context.WithTimeout(i.ctx, startupCheckTimeout)
-	defer cancel()
-	i.applyDeletions(checkCtx)
-	i.repeat(i.cfg.MaintenanceInterval, i.deletionCh, i.applyDeletions)
+	if err := i.openAll(found); err != nil {
+		i.stopBackground()
+		return errors.Join(err, i.closeAll())
+	}
 
 	// Slots with data on disk were held before the restart, so the series limit must not treat them as newly gained.
 	i.ownership.init(i.held.known())
 	i.held.lastRefresh = i.now()
-	i.repeat(i.cfg.MaintenanceInterval, nil, i.runMaintenance)
-	i.repeat(i.cfg.MaintenanceInterval, i.evictCh, i.runEviction) // Separately, because uploads can take long.
-	i.repeat(time.Minute, nil, i.tickClock)
-	i.repeat(cmp.Or(i.opts.diskInterval, time.Second), nil, i.monitor)
-	i.repeat(100*time.Millisecond, nil, func(context.Context) { i.checkMemory() }) // New series can take 100 MB/s.
+	i.repeat(i.ctx, i.cfg.MaintenanceInterval, nil, func(ctx context.Context) {
+		if err := i.refreshHeldSlots(); err != nil && ctx.Err() == nil {
+			i.log.Warn("failed to refresh held slots, will retry in an hour", "err", err)
+		}
+	})
 	i.ready.Store(true)
 	return nil
 }
 
-// openAll opens the tenants found on disk.
-func (i *Ingester) openAll() error {
+// addTenantsOnDisk adds the tenants that have a directory, without opening or serving them.
+func (i *Ingester) addTenantsOnDisk() ([]*tenantDB, error) {
 	if err := os.RemoveAll(filepath.Join(i.cfg.Dir, erasedDir)); err != nil {
-		return fmt.Errorf("remove deleted tenant: %w", err)
+		return nil, fmt.Errorf("remove deleted tenant: %w", err)
 	}
 	entries, err := os.ReadDir(i.cfg.Dir)
 	if err != nil {
-		return fmt.Errorf("list tenants: %w", err)
+		return nil, fmt.Errorf("list tenants: %w", err)
 	}
 	var names []string
 	for _, e := range entries {
@@ -307,55 +317,93 @@ func (i *Ingester) openAll() error {
 	}
 
 	i.tenantsFound.Store(int64(len(names)))
-	group, ctx := errgroup.WithContext(i.ctx)
-	group.SetLimit(runtime.GOMAXPROCS(0))
 	for _, name := range names {
-		group.Go(func() error {
-			defer i.tenantsOpened.Add(1)
-			if err := ctx.Err(); err != nil {
-				return err
-			}
-			return i.openTenant(name)
-		})
+		i.mu.Lock()
+		_, err := i.addTenant(name)
+		i.mu.Unlock()
+		if err != nil {
+			return nil, err
+		}
 	}
-	return group.Wait()
+	return i.sortedTenants(), nil
 }
 
-// openTenant registers a tenant found on disk and opens its head if it has data. A head that fails to open does not
-// affect other tenants: its reads and writes fail until maintenance reopens it.
-func (i *Ingester) openTenant(name string) error {
-	i.mu.Lock()
-	t, err := i.addTenant(name)
-	i.mu.Unlock()
-	if err != nil {
-		return err
+// openAll opens and serves the tenants found on disk. A few open at a time, and the smallest go first, so that none
+// waits for larger ones. It fails only if the startup is canceled.
+func (i *Ingester) openAll(found []*tenantDB) error {
+	sizes := map[*tenantDB]int64{}
+	for _, t := range found {
+		sizes[t] = t.headBytes()
 	}
-	if !t.hasData() {
-		return nil
-	}
+	slices.SortStableFunc(found, func(a, b *tenantDB) int { return cmp.Compare(sizes[a], sizes[b]) })
 
+	openSlots := semaphore.NewWeighted(int64(max(2, runtime.GOMAXPROCS(0))))
+	var wg sync.WaitGroup
+	for _, t := range found {
+		if openSlots.Acquire(i.ctx, 1) != nil {
+			break
+		}
+		wg.Go(func() {
+			i.openTenant(t)
+			openSlots.Release(1)
+			i.tenantsOpened.Add(1)
+
+			// A tenant that was deleted during the downtime must be dropped before it serves any request.
+			ctx, cancel := context.WithTimeout(i.ctx, startupCheckTimeout)
+			defer cancel()
+			t.checkDeletion(ctx)
+
+			i.mu.Lock()
+			defer i.mu.Unlock()
+			i.serve(t)
+		})
+	}
+	wg.Wait()
+	return i.ctx.Err()
+}
+
+// openTenant opens the head of a tenant found on disk, if it has data. A head that fails to open does not affect other
+// tenants: its reads and writes fail until maintenance reopens it.
+func (i *Ingester) openTenant(t *tenantDB) {
+	if !t.hasData() {
+		return
+	}
 	t.hostCrashed = i.opts.HostCrashed
 	h, err := t.retain(forWrite) // Opens the head and replays its WAL.
 	if err != nil {
 		t.log.Error("failed to open tenant, will retry", "err", err)
-		return nil
+		return
 	}
 	h.release()
-	return nil
 }
 
-// Ready returns nil if the ingester is running, or an Unavailable error while it is starting or stopping.
+// serve admits a tenant's requests, and starts its loops. They are separate, because each can be held up for long: by
+// the bucket, by a cut, or by a request. The caller must hold mu.
+func (i *Ingester) serve(t *tenantDB) {
+	t.served.Store(true)
+	if i.stopping.Load() {
+		return
+	}
+	t.requestDeletionCheck() // The check also records the tenant generation of a new directory.
+	i.repeat(t.ctx, i.cfg.MaintenanceInterval, t.deletionCh, t.checkDeletion)
+	i.repeat(t.ctx, i.cfg.MaintenanceInterval, t.evictCh, t.evictIfNeeded)
+	i.repeat(t.ctx, i.cfg.MaintenanceInterval, nil, t.runMaintenance)
+}
+
+// Ready returns nil if the ingester is running, or an Unavailable error while it is starting or stopping. Some tenants
+// may be served before that.
 func (i *Ingester) Ready() error {
 	switch {
 	case i.stopping.Load():
 		return series.Errorf(series.Unavailable, "ingester is stopping")
 	case !i.ready.Load():
-		return series.Errorf(series.Unavailable, "ingester is starting: %s", i.startupProgress())
+		return i.errStarting()
 	}
 	return nil
 }
 
-func (i *Ingester) startupProgress() string {
+// errStarting describes the progress of the startup. The caller must not hold mu.
+func (i *Ingester) errStarting() error {
 	steps := []string{fmt.Sprintf("%d of %d tenants are open", i.tenantsOpened.Load(), i.tenantsFound.Load())}
 	i.mu.RLock()
 	defer i.mu.RUnlock()
@@ -365,7 +413,7 @@ func (i *Ingester) startupProgress() string {
 		}
 	}
 	slices.Sort(steps[1:])
-	return strings.Join(steps, "; ")
+	return series.Errorf(series.Unavailable, "ingester is starting: %s", strings.Join(steps, "; "))
 }
 
 // acquire returns the tenant's head, with a reference that keeps it open until the caller calls release. Unless write
@@ -378,11 +426,15 @@ func (i *Ingester) acquire(name string, write bool) (*tenantHead, error) {
 	return t.retain(write)
 }
 
-// tenant returns the tenant in whatever state it is. An unknown tenant is added if create is set, and nil otherwise.
+// tenant returns the tenant in whatever state it is, unless Start has yet to serve it. An unknown tenant is added if
+// create is set, and nil otherwise.
 func (i *Ingester) tenant(name string, create bool) (*tenantDB, error) {
 	i.mu.RLock()
 	t := i.tenants[name]
 	i.mu.RUnlock()
+	if t != nil && !t.served.Load() {
+		return nil, i.errStarting()
+	}
 	if t != nil || !create {
 		return t, nil
 	}
@@ -403,7 +455,12 @@ func (i *Ingester) tenant(name string, create bool) (*tenantDB, error) {
 	if len(i.tenants) >= i.cfg.MaxTenants {
 		return nil, series.Errorf(series.Invalid, "create tenant %s: limit of %d tenants reached", name, len(i.tenants))
 	}
-	return i.addTenant(name)
+	t, err := i.addTenant(name)
+	if err != nil {
+		return nil, err
+	}
+	i.serve(t)
+	return t, nil
 }
 
 // addTenant adds a closed tenant. The caller must hold mu.
@@ -413,7 +470,6 @@ func (i *Ingester) addTenant(name string) (*tenantDB, error) {
 		return nil, err
 	}
 	i.tenants[name] = t
-	i.requestDeletionCheck() // The check also records the tenant generation of a new directory.
 	i.memory.multiTenant.Store(len(i.tenants) > 1)
 	return t, nil
 }
@@ -435,29 +491,21 @@ func (i *Ingester) forEachOpen(f func(*tenantHead)) {
 	}
 }
 
-// repeat calls f in the background until Close. It pauses before each call, until the interval has passed or wake,
-// which may be nil, receives. The interval varies by up to 10%, so that ingesters do not run in lockstep.
-func (i *Ingester) repeat(interval time.Duration, wake <-chan struct{}, f func(context.Context)) {
+// repeat calls f in the background until ctx is done. It pauses before each call, until the interval has passed or
+// wake, which may be nil, receives. The interval varies by up to 10%, so that ingesters do not run in lockstep.
+func (i *Ingester) repeat(ctx context.Context, interval time.Duration, wake <-chan struct{}, f func(context.Context)) {
 	i.wg.Go(func() {
-		for loop.Wait(i.ctx, interval+rand.N(interval/10+1), wake) == nil {
-			f(i.ctx)
+		for loop.Wait(ctx, interval+rand.N(interval/10+1), wake) == nil && ctx.Err() == nil {
+			f(ctx)
 		}
 	})
 }
 
-// runMaintenance reopens failed tenants, uploads blocks, closes idle tenants and refreshes the held slots. Errors are
+// runMaintenance reopens the tenant if it has failed, uploads its blocks, and closes it if it is idle. Errors are
 // logged, and the work is retried on the next run.
-func (i *Ingester) runMaintenance(ctx context.Context) {
-	for _, t := range i.sortedTenants() {
-		if ctx.Err() != nil {
-			return
-		}
-		if err := i.maintainTenant(ctx, t); err != nil && ctx.Err() == nil {
-			t.log.Error("tenant maintenance failed, will retry", "err", err)
-		}
-	}
-	if err := i.refreshHeldSlots(); err != nil && ctx.Err() == nil {
-		i.log.Warn("failed to refresh held slots, will retry in an hour", "err", err)
+func (t *tenantDB) runMaintenance(ctx context.Context) {
+	if err := t.ing.maintainTenant(ctx, t); err != nil && ctx.Err() == nil {
+		t.log.Error("tenant maintenance failed, will retry", "err", err)
 	}
 }
 
@@ -503,12 +551,19 @@ func (i *Ingester) Flush(ctx context.Context) error {
 	if err := i.Ready(); err != nil {
 		return err
 	}
-	var errs []error
-	for _, t := range i.sortedTenants() {
-		if err := t.flush(ctx); err != nil {
-			errs = append(errs, fmt.Errorf("flush tenant %s: %w", t.name, err))
-		}
+	tenants := i.sortedTenants()
+	errs := make([]error, len(tenants))
+	var group errgroup.Group
+	group.SetLimit(uploadConcurrency) // It bounds the cuts too.
+	for n, t := range tenants {
+		group.Go(func() error {
+			if err := t.flush(ctx); err != nil {
+				errs[n] = fmt.Errorf("flush tenant %s: %w", t.name, err)
+			}
+			return nil
+		})
 	}
+	_ = group.Wait() // The errors are in errs.
 	return errors.Join(errs...)
 }
 
@@ -548,9 +603,7 @@ func (i *Ingester) Quarantined() ([]string, error) {
 // Close stops accepting writes, waits for those in flight, and closes every tenant. Data that has not
 // been uploaded stays on disk, and is uploaded after the next start.
 func (i *Ingester) Close() error {
-	i.stopping.Store(true)
-	i.cancel()
-	i.wg.Wait()
+	i.stopBackground()
 	if i.dirLock != nil { // tickClock writes to the directory, which may otherwise belong to another process.
 		i.tickClock(i.ctx)
 	}
@@ -561,6 +614,15 @@ func (i *Ingester) Close() error {
 		return err
 	}
 	return i.fatalErr()
+}
+
+// stopBackground rejects further writes, and waits for all loops to end.
+func (i *Ingester) stopBackground() {
+	i.mu.Lock()
+	i.stopping.Store(true)
+	i.mu.Unlock()
+	i.cancel()
+	i.wg.Wait()
 }
 
 func (i *Ingester) closeAll() error {

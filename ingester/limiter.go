@@ -5,7 +5,6 @@ import (
 	"sync/atomic"
 
 	"github.com/varvedb/varve/ingester/head"
-	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -141,9 +140,8 @@ func (l *limiter) checkMemory() error {
 		return &memoryFullError{limit: i.cfg.MemoryLimit, permanent: l.staysFull()}
 	case l.headExceeds(hardLimitFactor):
 		l.overLimitSince.CompareAndSwap(0, i.now().UnixMilli())
-		loop.Notify(i.evictCh)
 		// freeing means that an eviction is under way. A slow one must not make clients drop their samples.
-		permanent := !i.memory.freeing.Load() && i.memoryTimeoutExpired(l.overLimitSince.Load())
+		permanent := !i.memory.freeing() && i.memoryTimeoutExpired(l.overLimitSince.Load())
 		return &memoryFullError{limit: i.cfg.MemoryLimit, permanent: permanent, overHardLimit: true}
 	case l.overLimitSince.Load() != 0:
 		l.overLimitSince.Store(0)

@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/ingester/head"
-	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -62,13 +61,18 @@ type memoryMonitor struct {
 	measuredAt time.Time  // When measureHeap last ran.
 	collectAt  time.Time  // When collectIfDue runs next.
 
-	freeing     atomic.Bool                     // Set from the start of an eviction until its effect has been measured.
+	evictions     atomic.Int64 // The evictions that are waiting, running or being measured.
+	endEvictionMu sync.Mutex   // Serializes endEviction.
+
 	measuring   atomic.Bool                     // Set while heapExceeds runs.
 	created     atomic.Int64                    // Series created during the current measurement.
 	multiTenant atomic.Bool                     // Whether the ingester has several tenants.
 	overShare   atomic.Pointer[map[string]bool] // See tenantsOverShare. INVARIANT: Not nil while memory is full.
 	reserve     seriesReserve
 }
+
+// freeing reports whether an eviction is under way. Rejections for lack of memory stay retryable meanwhile.
+func (m *memoryMonitor) freeing() bool { return m.evictions.Load() > 0 }
 
 // seriesReserve is the memory for new series while memory is full. It is only for tenants below their share of the
 // head. Each may take from it as long as it holds less than what is left, so the first gets at most half, and the next
@@ -169,7 +173,7 @@ func (l *limiter) checkHistogramMemory(s *head.Sample) error {
 // samples because another has filled the memory, or because an eviction is slow.
 func (l *limiter) staysFull() bool {
 	i := l.ing
-	return !l.belowShare() && !i.memory.freeing.Load() && i.memoryTimeoutExpired(i.memFullSince.Load())
+	return !l.belowShare() && !i.memory.freeing() && i.memoryTimeoutExpired(i.memFullSince.Load())
 }
 
 func (i *Ingester) percentOfLimit(percent int64) int64 {
@@ -201,7 +205,7 @@ func (i *Ingester) checkMemory() {
 	log := i.log.With("heap_bytes", h.used, "live_bytes", h.live, "memory_limit", i.cfg.MemoryLimit)
 	if full {
 		log.Error("memory is full, rejecting new series")
-		loop.Notify(i.evictCh)
+		i.requestEvictions()
 	} else {
 		log.Info("memory is no longer full, accepting new series")
 	}

@@ -42,8 +42,6 @@ func TestFullMemoryHasAReserveForOtherTenants(t *testing.T) {
 	t.Parallel()
 	const limit = 10 << 20
 	ti := newTestIngester(t, func(c *Config) { c.MemoryLimit = limit })
-	ti.evictMu.Lock() // Prevents evictions, during which no rejection would be permanent.
-	defer ti.evictMu.Unlock()
 	flood := func(tenant, suffix string, n int) int {
 		b := new(batch)
 		for i := range n {
@@ -54,6 +52,7 @@ func TestFullMemoryHasAReserveForOtherTenants(t *testing.T) {
 	for tenant, n := range map[string]int{"a": 2000, "b": 400, "c": 1, "d": 1, "e": 1} {
 		require.Equal(t, n, flood(tenant, "", n))
 	}
+	defer ti.pauseEviction()() // During an eviction, no rejection would be permanent.
 	ti.setHeap(limit, limit)
 	// The share is the size-weighted mean, about 1,700 series (tenantsOverShare), so only a is over it.
 	require.Zero(t, flood("a", "more", 1000))
@@ -288,8 +287,9 @@ func TestFullMemoryRecovers(t *testing.T) {
 func TestMemoryRecoversWithoutEviction(t *testing.T) {
 	t.Parallel()
 	ti := newWithRoomFor(t, 1)
-	ti.evictMu.Lock()
-	defer ti.evictMu.Unlock()
+	_, err := ti.tenant("a", true)
+	require.NoError(t, err)
+	defer ti.pauseEviction()()
 	ti.append("a", new(batch).floats(metric("m"), sampleAt(3*time.Hour, 1)))
 	ti.checkMemory()
 	require.True(t, ti.memFull.Load())
@@ -303,7 +303,7 @@ func TestFullMemorySparesSenders(t *testing.T) {
 	ti := newWithStaleSeries(t, nil)
 	cut := ti.stallCut()
 	ti.fillMemory()
-	require.Eventually(t, ti.memory.freeing.Load, time.Minute, time.Millisecond)
+	require.Eventually(t, ti.memory.freeing, time.Minute, time.Millisecond)
 	ti.clock.advance(ti.cfg.memoryFullTimeout)
 	sample := sampleAt(time.Minute, 1)
 	res := ti.append("a", new(batch).floats(metric("new"), sample).floats(metric("active"), sample))
@@ -350,11 +350,11 @@ func TestSenderThatFallsBehind(t *testing.T) {
 				ti.setHeap(0, 0)
 				require.Equal(t, 1, ti.append("a", new(batch).floats(metric("fits"), sample)).Samples)
 
-				ti.evictMu.Lock()
+				resumeEviction := ti.pauseEviction()
 				ti.fillMemory()
 				ti.clock.advance(ti.cfg.memoryFullTimeout)
 				res := ti.append("a", new(batch).floats(metric("excess"), sample))
-				ti.evictMu.Unlock()
+				resumeEviction()
 				require.Equal(t, c.wantShed, res.Shed == 1)
 
 				ti.runEviction(t.Context())

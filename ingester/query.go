@@ -153,12 +153,13 @@ func (i *Ingester) deletedSeriesAreGone(ctx context.Context, tenant string, end 
 	return len(tombstones) > 0, nil
 }
 
-// checkReadable rejects reads until startup has finished, because missing samples would go unnoticed.
+// checkReadable rejects reads until the tenants on disk are known, because missing samples would go unnoticed. During
+// shutdown, it lets the queries finish that were already admitted.
 func (i *Ingester) checkReadable() error {
-	if i.ready.Load() && i.stopping.Load() {
-		return nil // Let queries that were already admitted finish during shutdown.
+	if !i.listed.Load() {
+		return i.errStarting()
 	}
-	return i.Ready()
+	return nil
 }
 
 // acquireForRead returns the tenant's head with a reference held, or nil if it has no local samples.

@@ -187,8 +187,16 @@ func confirmCorruption(ctx context.Context, b *tsdb.Block, uploadErr error) (err
 	return err
 }
 
+// uploadConcurrency is the number of blocks that are converted and uploaded at a time, each of a different tenant.
+const uploadConcurrency = 4
+
 // upload converts b to Parquet and uploads it. The caller must hold uploadMu.
 func (s *shipper) upload(ctx context.Context, b *tsdb.Block) (err error) {
+	if err := s.ing.uploadSlots.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	defer s.ing.uploadSlots.Release(1)
+
 	dir := filepath.Join(s.dir, uploadDir)
 	if err := os.MkdirAll(dir, 0o777); err != nil {
 		return err

@@ -23,6 +23,13 @@ type tenantDB struct {
 	tooOld       tooOldLog
 	seriesLoaded atomic.Pointer[atomic.Uint64] // Set while the head is being loaded.
 
+	served     atomic.Bool        // Set by Ingester.serve.
+	ctx        context.Context    // For the tenant's loops.
+	cancel     context.CancelFunc // Called when the tenant is dropped.
+	evictMu    sync.Mutex         // Serializes evictIfNeeded.
+	evictCh    chan struct{}      // Requests a call to evictIfNeeded.
+	deletionCh chan struct{}      // Requests a call to checkDeletion.
+
 	// mu guards the fields below. It is released while the head is being opened or closed; state records that such a
 	// transition is in progress, and only the goroutine that began it may end it.
 	mu      sync.Mutex
@@ -60,14 +67,15 @@ const (
 )
 
 // newTenant prepares a tenant's directory and returns the tenant in stateClosed. At startup, the directory may have
-// samples despite that state. No read misses them, because Ingester.Ready fails until openAll has returned.
+// samples despite that state. No read misses them, because the tenant is not served until it is open.
 func newTenant(ing *Ingester, name string) (*tenantDB, error) {
 	env := &tenantEnv{ing: ing, name: name, dir: filepath.Join(ing.cfg.Dir, name), log: ing.log.With("tenant", name)}
-	t := &tenantDB{tenantEnv: env}
+	t := &tenantDB{tenantEnv: env, evictCh: make(chan struct{}, 1), deletionCh: make(chan struct{}, 1)}
 	t.changed = sync.NewCond(&t.mu)
 	if err := t.initDir(); err != nil {
 		return nil, series.Errorf(series.Unavailable, "open tenant %s: %w", name, err)
 	}
+	t.ctx, t.cancel = context.WithCancel(ing.ctx)
 	return t, nil
 }
 
@@ -233,6 +241,9 @@ func (t *tenantDB) close() error {
 	defer t.mu.Unlock()
 	for t.refs > 0 || t.state == stateOpening || t.state == stateReopening || t.state == stateClosing {
 		t.changed.Wait()
+	}
+	if t.state == stateStopped { // Ingester.Close follows a failed Start.
+		return nil
 	}
 	err := t.closeLocked(stateStopped)
 	t.state = stateStopped

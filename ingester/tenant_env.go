@@ -46,6 +46,17 @@ func (t *tenantEnv) hasData() bool {
 	return mayHaveHead || isUnreadable || slices.ContainsFunc(entries, isBlockDir)
 }
 
+// headBytes estimates the work of opening the tenant by the size of its head's files. It skips unreadable ones.
+func (t *tenantEnv) headBytes() (bytes int64) {
+	_ = filepath.Walk(filepath.Join(t.dir, head.Dir), func(_ string, info fs.FileInfo, err error) error {
+		if err == nil {
+			bytes += info.Size()
+		}
+		return nil
+	})
+	return bytes
+}
+
 // lacks reports whether an entry of the tenant's directory is known not to exist.
 func (t *tenantEnv) lacks(name string) bool {
 	_, err := os.Stat(filepath.Join(t.dir, name))

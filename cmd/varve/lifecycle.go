@@ -126,6 +126,11 @@ func (s *server) start(ctx context.Context) error {
 	if s.distributor != nil {
 		s.goBackground(func() { s.loadTombstones(ctx) })
 	}
+	// A single process accepts a tenant's samples while it still replays others, so it needs a boot marker already. One
+	// that an earlier process has left must stay until all tenants are open.
+	if s.cluster == nil && !cluster.NewBootMarker(s.flags.StoragePath).Exists() {
+		s.setBootMarker()
+	}
 	if s.ingester != nil {
 		if err := s.ingester.Start(ctx); err != nil {
 			return err
@@ -135,11 +140,15 @@ func (s *server) start(ctx context.Context) error {
 	if s.cluster != nil {
 		return s.activate(ctx)
 	}
+	s.setBootMarker()
+	return nil
+}
+
+func (s *server) setBootMarker() {
 	s.bootMarker = cluster.NewBootMarker(s.flags.StoragePath)
 	if err := s.bootMarker.Set(); err != nil {
 		s.log.Warn("failed to write boot marker, data loss from a host crash will go undetected", "err", err)
 	}
-	return nil
 }
 
 // claimDataDir locks the ingester's directory, and brings it to this build's format.
