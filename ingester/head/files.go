@@ -48,9 +48,10 @@ func (fs fileSystem) path(number uint32, kind string) string {
 type dirEntry struct {
 	number uint32
 	kind   string
+	mode   os.FileMode // Only the type bits.
 }
 
-// list returns the entries of Dir that start with a number.
+// list returns the entries of Dir whose names start with a number, as path writes it.
 func (fs fileSystem) list() ([]dirEntry, error) {
 	all, err := fs.readDir(fs.dir())
 	if err != nil {
@@ -59,8 +60,9 @@ func (fs fileSystem) list() ([]dirEntry, error) {
 	var entries []dirEntry
 	for _, e := range all {
 		digits, kind, _ := strings.Cut(e.Name(), ".")
-		if number, err := strconv.ParseUint(digits, 10, 32); err == nil {
-			entries = append(entries, dirEntry{number: uint32(number), kind: kind})
+		number, err := strconv.ParseUint(digits, 10, 32)
+		if err == nil && e.Name() == filepath.Base(fs.path(uint32(number), kind)) {
+			entries = append(entries, dirEntry{number: uint32(number), kind: kind, mode: e.Type()})
 		}
 	}
 	return entries, nil

@@ -8,7 +8,6 @@ import (
 	"math"
 	"os"
 	"path/filepath"
-	"slices"
 
 	"github.com/oklog/ulid/v2"
 )
@@ -62,7 +61,7 @@ func (o *Options) setDefaults() {
 
 // load takes none of the locks that it would otherwise need, because nobody else has the head yet.
 func (h *Head) load(ctx context.Context) error {
-	checkpoint, wals, err := h.openDir()
+	checkpoint, wals, err := h.openDir(ctx)
 	if err != nil {
 		return err
 	}
@@ -117,7 +116,7 @@ func (h *Head) load(ctx context.Context) error {
 }
 
 // openDir creates Dir if necessary, and returns what to load from it; see planRecovery.
-func (h *Head) openDir() (checkpoint uint32, wals []uint32, _ error) {
+func (h *Head) openDir(ctx context.Context) (checkpoint uint32, wals []uint32, _ error) {
 	entries, err := h.fs.list()
 	if errors.Is(err, os.ErrNotExist) {
 		return 0, nil, h.createDir()
@@ -130,7 +129,10 @@ func (h *Head) openDir() (checkpoint uint32, wals []uint32, _ error) {
 	if err := errors.Join(h.fs.syncDir(h.fs.root), h.fs.syncDir(h.fs.dir())); err != nil {
 		return 0, nil, err
 	}
-	return planRecovery(entries)
+	if entries, err = h.removeMisfits(entries); err != nil {
+		return 0, nil, err
+	}
+	return h.planRecovery(ctx, entries)
 }
 
 // createDir creates Dir together with the summary of its first WAL, so that an empty Dir is a sign of damage.
@@ -149,26 +151,4 @@ func (h *Head) createDir() error {
 		return err
 	}
 	return fs.syncDir(fs.root)
-}
-
-// planRecovery returns the number of the checkpoint to load, or 0 if there is none, and those of the WALs to replay.
-// Any trace of a WAL puts it on the list, so that the replay notices if its log has been deleted.
-func planRecovery(entries []dirEntry) (checkpoint uint32, wals []uint32, _ error) {
-	for _, e := range entries {
-		switch e.kind {
-		case kindCheckpoint, kindCheckpointCopy:
-			checkpoint = max(checkpoint, e.number)
-			wals = append(wals, e.number) // Checkpoint 7 holds what came before WAL 7.
-		case kindWAL, kindDefinitions, kindSummary:
-			wals = append(wals, e.number)
-		case kindContinued:
-			wals = append(wals, e.number+1) // The file 7.continued says that WAL 8 exists.
-		}
-	}
-	if checkpoint == 0 && !slices.Contains(wals, 1) { // Only a checkpoint deletes the first WAL.
-		return 0, nil, ErrUnrecoverable
-	}
-	wals = slices.DeleteFunc(wals, func(number uint32) bool { return number < checkpoint })
-	slices.Sort(wals)
-	return checkpoint, slices.Compact(wals), nil
 }

@@ -46,7 +46,7 @@ func (r *logReader) readLog(ctx context.Context, fs fileSystem, dir string) erro
 		return err
 	}
 	for _, segment := range segments {
-		if _, err := strconv.Atoi(segment.Name()); err != nil {
+		if _, err := strconv.Atoi(segment.Name()); err != nil || segment.IsDir() {
 			continue
 		}
 		r.segments++
