@@ -2,6 +2,7 @@ package querier
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 
@@ -11,10 +12,12 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/querier/merge"
 	"github.com/varvedb/varve/querier/plan"
@@ -164,7 +167,15 @@ func (s *stores) labels(
 	defer cancel()
 	blocks := scan.Blocks{Reader: s.bucket.Reader(), Ranges: scan.FullRanges(all)}
 	older, warnings, err := blocks.Labels(blockCtx, req, name)
-	if err := o.ofBlocks(err); err != nil {
+	switch {
+	case !errors.Is(err, bucket.ErrHanging):
+		err = o.ofBlocks(err)
+	case s.ingestersServe(ctx, req, all):
+		err = nil
+	default:
+		err = o.ofListing(err, req.Start)
+	}
+	if err != nil {
 		return nil, nil, err
 	}
 
@@ -175,6 +186,18 @@ func (s *stores) labels(
 	annos.Merge(removedLabelWarnings(all, slices.Concat(unrestricted...)))
 	annos.Merge(o.report(req.Start, req.End))
 	return source.Union(recent, older), annos, nil
+}
+
+// ingestersServe reports whether the ingesters' answer to req includes all samples of the given blocks.
+func (s *stores) ingestersServe(ctx context.Context, req source.Request, blocks []*block.Manifest) bool {
+	req.Limit = 1
+	req.LabelsOnly = true
+	recent, err := s.ingesters.Scan(ctx, req)
+	if err != nil {
+		return false
+	}
+	defer recent.Close()
+	return len(catalog.WithoutServed(blocks, recent.Summary().Blocks)) == 0
 }
 
 // maxMaskedSeries is the most series for which a label request checks whether they have been deleted.

@@ -18,6 +18,7 @@ import (
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/querier/merge"
 	"github.com/varvedb/varve/querier/plan"
@@ -58,6 +59,8 @@ type read struct {
 	// That flag lets a query that fails try again with the ingesters; see scanOpener.learnFromBypass.
 	prefersBucket     bool
 	bypassedIngesters *atomic.Bool
+	// withoutBucket makes the read do without the bucket, with a warning, as if it could not be listed.
+	withoutBucket bool
 	// forProjections is set if the read only finds out which projections are current.
 	forProjections bool
 }
@@ -89,22 +92,31 @@ type selected struct {
 	plan   plan.Request // The blocks that were chosen, and why.
 	annos  annotations.Annotations
 
-	view     *store.View // Nil if the request does without the bucket.
-	blockCtx context.Context
-	cancel   context.CancelFunc // Cancels blockCtx. Both are nil until blockContext is called.
+	view        *store.View // Nil if the request does without the bucket.
+	readsBlocks bool        // Some samples or labels come from the bucket.
+	blockCtx    context.Context
+	cancel      context.CancelFunc // Cancels blockCtx. Both are nil until blockContext is called.
 }
 
 // open selects the series of a read, whether for PromQL or for the adapter. It selects them again if it finds HA
-// replicas or aliases that it did not expect, because merging those takes more from the sources. The caller must close
-// the result.
+// replicas or aliases that it did not expect, because merging those takes more from the sources, and if it can avoid a
+// bucket that hangs. The caller must close the result.
 func (s *stores) open(ctx context.Context, r read) (*selected, error) {
 	var needs merge.Needs
 	if _, known := s.haTenants.Load(r.tenant); known && len(r.ReplicaLabels) > 0 {
 		needs.HAReplicas = true
 	}
-	for { // Needs only grow, so this ends.
+	for { // Needs only grow, and the use of the bucket only shrinks, so this ends.
 		sel := s.newSelected(ctx, r, needs)
-		if err := sel.scanAll(); err != nil {
+		err := sel.scanAll()
+		// Even if the scan has succeeded from caches, reading the samples might not.
+		if from, _ := sel.rules.ReadRange(r.start, r.end); sel.readsBlocks && s.avoidsBucket(ctx, from) {
+			sel.Close()
+			r.withoutBucket = !r.prefersBucket // Preferring the ingesters may be enough for a complete result.
+			r.prefersBucket = false
+			continue
+		}
+		if err != nil {
 			sel.Close()
 			return nil, err
 		}
@@ -230,6 +242,9 @@ func (sel *selected) touchesReplicas() bool {
 // listBlocks sets sel.view, which is nil if the listing fails. That is an error only if the read needs the bucket.
 func (sel *selected) listBlocks() (err error) {
 	from, _ := sel.rules.ReadRange(sel.read.start, sel.read.end)
+	if sel.read.withoutBucket {
+		return sel.outage.ofListing(bucket.ErrHanging, from)
+	}
 	sel.view, err = sel.stores.view(sel.ctx, sel.read.tenant)
 	if err != nil {
 		return sel.outage.ofListing(err, from)
@@ -509,6 +524,7 @@ func (sel *selected) scanBlocks() error {
 		if len(ranges) == 0 {
 			return
 		}
+		sel.readsBlocks = true
 		ctx := sel.blockContext()
 		blocks := scan.Blocks{Reader: sel.stores.bucket.Reader(), Ranges: ranges}
 		group.Go(func() error {

@@ -24,6 +24,8 @@ type Options struct {
 	// Ingesters is an ingester.Ingester, or in a cluster a quorum.Store, which reads remote ingesters.
 	Ingesters source.Recent
 	Bucket    Bucket
+	// BucketHangs reports whether the bucket is known to have stopped answering. It may be nil.
+	BucketHangs func() bool
 	// IngestersCompleteSince returns the time before which samples may exist only in the bucket, for example because
 	// the ingester that held them has left. During a bucket outage, a query must start after this time, and within
 	// Config.IngesterRetention, to be served from the ingesters alone. It is nil outside a cluster.
@@ -75,7 +77,7 @@ func New(cfg Config, opts Options) (*Querier, error) {
 	q := &Querier{cfg: cfg, opts: opts, features: features.NewRegistry()}
 	q.stores = &stores{
 		ingesters: opts.Ingesters, bucket: opts.Bucket, cfg: cfg, now: opts.Now, metrics: newMetrics(opts.Registerer),
-		completeSince: opts.IngestersCompleteSince, lostRanges: opts.LostRanges,
+		completeSince: opts.IngestersCompleteSince, lostRanges: opts.LostRanges, bucketHangs: opts.BucketHangs,
 		aliases: alias.NewTable(cfg.MetricAliases), logger: opts.Logger,
 	}
 	// Callers of Options must not bypass q.stores, which limits a request to the series that its credential may read.

@@ -17,6 +17,7 @@ import (
 	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/blocks/samples"
 	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/querystats"
 	"github.com/varvedb/varve/pkg/series"
@@ -279,6 +280,11 @@ const unsettledRange = 6 * time.Hour
 
 // learnFromBypass makes the next attempt prefer the ingesters if this one may have failed by reading the bucket.
 func (o *scanOpener) learnFromBypass(err error) {
+	// In a cluster, a read takes uploaded blocks from the bucket whatever it prefers. stores.open avoids that once the
+	// bucket is known to hang.
+	if errors.Is(err, bucket.ErrHanging) {
+		o.lessons.add(lesson{kind: needsIngesters})
+	}
 	if err == nil || !o.bypassedIngesters.Load() {
 		return
 	}

@@ -52,6 +52,7 @@ type stores struct {
 
 	completeSince func() time.Time          // see Options.IngestersCompleteSince; may be nil
 	lostRanges    func() []series.LostRange // may be nil
+	bucketHangs   func() bool               // may be nil
 
 	// haTenants is the set of tenants seen with HA replicas. Their queries assume merge.Needs.HAReplicas, instead of
 	// selecting a second time.
@@ -154,6 +155,13 @@ func (s *stores) ingestersCover(mint int64) bool {
 		}
 	}
 	return s.cfg.IngesterRetention > 0 && mint > since.UnixMilli()
+}
+
+// avoidsBucket reports whether a read of the samples since mint should turn to the ingesters because the bucket hangs.
+func (s *stores) avoidsBucket(ctx context.Context, mint int64) bool {
+	hangs := s.bucketHangs != nil && s.bucketHangs()
+	canWarn := !requestOptions(ctx).NoWarnings
+	return hangs && canWarn && s.ingestersCover(mint)
 }
 
 // dataLossWarnings returns a warning for each known loss of ingester data that overlaps [mint, maxt].

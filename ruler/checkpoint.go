@@ -183,7 +183,7 @@ func (c checkpoint) hash() (sum uint64) {
 // next owner thus knows which steps were missed. Unchanged alerts are saved less often, unless forced.
 // In the other order, a crash would leave a checkpoint beyond steps that no gap covers, and nobody would compute them.
 func (r *runner) save(ctx context.Context, force bool) {
-	writeCtx, cancel := context.WithTimeout(ctx, bucketTimeout)
+	writeCtx, cancel := withBucketTimeout(ctx)
 	defer cancel()
 	p := &r.progress
 	if _, err := late.Add(writeCtx, r.opts.Bucket, r.tenant, late.Entries{Gaps: p.gaps}); err != nil {

@@ -207,7 +207,7 @@ func (r *Ruler) setGroup(w http.ResponseWriter, req *http.Request, tenant string
 	if len(data) > maxObjectBytes { // Escaping can make it six times as large.
 		return invalid("rule group is larger than %d bytes once it is encoded", maxObjectBytes)
 	}
-	ctx, cancel := context.WithTimeout(req.Context(), bucketTimeout)
+	ctx, cancel := withBucketTimeout(req.Context())
 	defer cancel()
 	name := groupsPrefix + groupID(tenant, s.Namespace, s.Name)
 	// Do not overwrite an object in the format of a newer release.

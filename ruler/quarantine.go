@@ -107,7 +107,7 @@ func (r *Ruler) readRecord(ctx context.Context, id string) (record crashRecord, 
 
 // writeRecord stores a group's record. The zero record deletes the object.
 func (r *Ruler) writeRecord(ctx context.Context, id string, record crashRecord) error {
-	ctx, cancel := context.WithTimeout(ctx, bucketTimeout)
+	ctx, cancel := withBucketTimeout(ctx)
 	defer cancel()
 	// Do not replace or delete an object that has a newer format than this build can read.
 	if err := format.CheckObjects(ctx, r.opts.Bucket, quarantinePrefix+id); err != nil {

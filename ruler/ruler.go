@@ -224,7 +224,7 @@ func (r *Ruler) poll(ctx context.Context) {
 		r.opts.Logger.Debug("failed to list the tenants of some ingesters", "err", err)
 	}
 	if !r.listedStored { // A tenant with no samples left in ingesters needs the model to report its missing GPUs.
-		ctx, cancel := context.WithTimeout(ctx, bucketTimeout)
+		ctx, cancel := withBucketTimeout(ctx)
 		defer cancel()
 		names, err = r.opts.Catalog.Tenants(ctx)
 		r.addTenants(names)

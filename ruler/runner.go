@@ -406,7 +406,7 @@ func (r *runner) delete(ctx context.Context, last int64) {
 
 // deleteObjects removes the group's checkpoint, and the crash record of its fills.
 func (r *runner) deleteObjects(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, bucketTimeout)
+	ctx, cancel := withBucketTimeout(ctx)
 	defer cancel()
 	objects := []string{checkpointPrefix + r.id, quarantinePrefix + r.id + fillSuffix}
 	// Do not delete objects in the format of a newer release.

@@ -193,7 +193,7 @@ func (s *source) sync(ctx context.Context, tenant string) error {
 		return err
 	}
 	defer s.syncing.Release(1)
-	listCtx, cancel := context.WithTimeout(ctx, bucketTimeout)
+	listCtx, cancel := withBucketTimeout(ctx)
 	defer cancel()
 	prefix := strings.TrimPrefix(tenant+"/", "/") // Empty for all tenants.
 	listed := map[string]time.Time{}              // Modification times, by key.
@@ -301,8 +301,13 @@ func (s *source) readGroup(ctx context.Context, key string) (stored storedGroup,
 	return stored, nil
 }
 
+// withBucketTimeout returns the context for a call to the bucket that evaluations or requests wait for.
+func withBucketTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
+	return context.WithTimeout(bucket.FailFast(ctx), bucketTimeout)
+}
+
 func readObject(ctx context.Context, bkt objstore.BucketReader, name string, limit int64) ([]byte, error) {
-	ctx, cancel := context.WithTimeout(ctx, bucketTimeout)
+	ctx, cancel := withBucketTimeout(ctx)
 	defer cancel()
 	return bucket.ReadObject(ctx, bkt, name, limit)
 }

@@ -292,7 +292,7 @@ func (w *worker) finish(ctx context.Context, kind gapKind) {
 
 // gaps returns the gaps of a tenant's groups, from the queue in the bucket.
 func (r *Ruler) gaps(ctx context.Context, tenant string) ([]*gap, error) {
-	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
+	ctx, cancel := context.WithTimeout(bucket.FailFast(ctx), statusTimeout)
 	defer cancel()
 	w := r.newWorker(tenant)
 	err := w.read(ctx)

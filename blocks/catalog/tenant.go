@@ -158,7 +158,7 @@ func (c *Catalog) readUnlessRecent(ctx context.Context, tenant string) error {
 	}
 
 	// Other requests share the outcome, so this one must not cancel the read.
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 5*time.Second)
+	ctx, cancel := context.WithTimeout(bucket.FailFast(context.WithoutCancel(ctx)), 5*time.Second)
 	defer cancel()
 	_, err := c.Read(ctx, tenant)
 	c.rechecked.Store(tenant, recheck{at: time.Now(), err: err})

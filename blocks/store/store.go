@@ -164,10 +164,13 @@ func (v View) Tombstones(mint, maxt int64) []*block.Tombstone {
 
 // Tombstones is like View.Tombstones for the last known version, even from before a restart. It does not sync.
 func (s *Store) Tombstones(tenant string, mint, maxt int64) []*block.Tombstone {
-	if list := s.tenant(tenant).current.Load(); list != nil {
-		return overlapping(list.Tombstones, mint, maxt)
-	}
+	// The catalog may know of a deletion that no sync has been able to load.
 	tombstones, _ := s.opts.Catalog.LastSeen(tenant).Tombstones() // An invalid selector matches nothing.
+	if list := s.tenant(tenant).current.Load(); list != nil {
+		for _, r := range block.Replacements(list.Raw...) {
+			tombstones = append(tombstones, r.Tombstone())
+		}
+	}
 	return overlapping(tombstones, mint, maxt)
 }
 

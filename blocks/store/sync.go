@@ -5,6 +5,7 @@ import (
 	"errors"
 	"maps"
 	"math/rand/v2"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -17,6 +18,7 @@ import (
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/versions"
+	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -135,8 +137,9 @@ type tenantState struct {
 	lastErr  error
 	listed   catalog.Listing // Kept even if the sync fails, so that the next one does not download those manifests again.
 
-	mu           sync.Mutex           // Guards corruptSince and stores to current.
+	mu           sync.Mutex           // Guards the fields below, and stores to current.
 	corruptSince map[string]time.Time // When each block was marked as corrupt, by manifest name.
+	refresh      context.Context      // Set while refresh runs a sync. It is done once queries no longer wait for that.
 }
 
 // empty reports whether the tenant has no known data. Such a tenant may not exist at all.
@@ -148,15 +151,24 @@ func (t *tenantState) empty() bool {
 // retryAfter is how long a sync error is cached, so that successive queries do not each wait for a stalled bucket.
 const retryAfter = 5 * time.Second
 
-// get returns the tenant's block list, syncing first if it is missing or stale. If the sync fails, it returns the
-// previous block list unless that is older than MaxBlockListAge or the catalog is damaged. All errors are of kind
-// series.Unavailable, so that alerts and other recent queries are still served from the ingesters, with a warning.
+// get returns the tenant's block list, syncing first if it is missing or stale. If the sync fails or is slow, it returns
+// the previous block list, provided that canServe allows it. All errors are of kind series.Unavailable, so that alerts
+// and other recent queries are still served from the ingesters, with a warning.
 func (s *Store) get(ctx context.Context, tenant string) (*blockList, error) {
 	t := s.tenant(tenant)
 	s.applyRetention(t)
 	current := t.current.Load()
 	if current != nil && !t.damaged.Load() && s.isFresh(t, current) {
 		return current, nil
+	}
+	if s.canServe(t, current) {
+		select {
+		case <-s.refresh(t):
+		case <-ctx.Done():
+		}
+		if current = t.current.Load(); s.canServe(t, current) {
+			return current, nil
+		}
 	}
 
 	err := s.sync(ctx, t, false)
@@ -166,15 +178,49 @@ func (s *Store) get(ctx context.Context, tenant string) (*blockList, error) {
 		return current, nil
 	case t.damaged.Load():
 		return nil, series.Errorf(series.Unavailable, "%w", err)
-	case current != nil && s.isUsable(current):
-		return current, nil
-	case current != nil:
+	case current != nil && !s.isUsable(current):
 		return nil, series.Errorf(series.Unavailable,
 			"block list of tenant %s is too old to query (last synced %s, limit %s) and cannot be synced: %w",
 			tenant, current.syncedAt.UTC().Format(time.RFC3339), s.cfg.MaxBlockListAge, err)
 	default:
 		return nil, series.Errorf(series.Unavailable, "sync block list for tenant %s: %w", tenant, err)
 	}
+}
+
+// canServe reports whether queries may use list, which may be nil, without a successful sync. It must not be too old,
+// and must have all deletions that this process knows of.
+func (s *Store) canServe(t *tenantState, list *blockList) bool {
+	if list == nil || t.damaged.Load() || !s.isUsable(list) {
+		return false
+	}
+	same := func(a, b catalog.Operation) bool { return a.ID == b.ID && a.State.Active() == b.State.Active() }
+	known := s.opts.Catalog.Known(t.name)
+	return known == nil || slices.EqualFunc(known.Deletions(), list.Version.Deletions(), same)
+}
+
+// maxRefreshWait is how long a sync may delay the queries that can do without it.
+const maxRefreshWait = time.Second
+
+// refresh starts a sync unless an earlier call's is still running. The result is closed when that sync has ended, or
+// has taken maxRefreshWait. Queries thus share one wait, however many arrive while the sync hangs.
+func (s *Store) refresh(t *tenantState) <-chan struct{} {
+	t.mu.Lock()
+	if running := t.refresh; running != nil {
+		t.mu.Unlock()
+		return running.Done()
+	}
+	wait, endWait := context.WithTimeout(s.ctx, maxRefreshWait)
+	t.refresh = wait
+	t.mu.Unlock()
+
+	s.start(func() {
+		defer endWait()
+		_ = s.sync(s.ctx, t, false) // syncLocked records the outcome.
+		t.mu.Lock()
+		defer t.mu.Unlock()
+		t.refresh = nil
+	})
+	return wait.Done()
 }
 
 func (s *Store) isUsable(list *blockList) bool {
@@ -288,7 +334,7 @@ func (s *Store) start(f func()) {
 
 // syncLocked runs one sync and records its outcome. The caller must hold t.syncLock.
 func (s *Store) syncLocked(t *tenantState) error {
-	err := s.loadBlockList(s.ctx, t)
+	err := s.loadBlockList(bucket.FailFast(s.ctx), t)
 	switch {
 	case s.ctx.Err() != nil:
 		return series.Errorf(series.Unavailable, "sync block list: store is closing")

@@ -52,7 +52,7 @@ func (s *server) rejectDeleted(route route, managesDeletion bool) http.HandlerFu
 // readCatalogs brings the catalogs of a request's tenants up to date. A commit checks for a deletion itself (see
 // catalog.AsTenant), but rule groups and billing statements are stored without a commit.
 func (s *server) readCatalogs(ctx context.Context) {
-	ctx, cancel := context.WithTimeout(bucket.WithoutCache(ctx), 5*time.Second)
+	ctx, cancel := context.WithTimeout(bucket.FailFast(bucket.WithoutCache(ctx)), 5*time.Second)
 	defer cancel()
 	for _, name := range tenant.AllFromContext(ctx) {
 		_, _ = s.catalog.Read(ctx, name) // The handler reports an outage of the bucket.

@@ -302,6 +302,8 @@ func (s *server) initBucketStore() (err error) {
 		Dir:     filepath.Join(s.flags.StoragePath, "querier", "range-cache"),
 		Bytes:   int64(s.flags.BucketStore.CacheSize),
 		Reserve: s.flags.diskReserve(),
+		// Queries of the past must not keep the query slots from those of the present.
+		FailFast: true,
 	}, s.bucket, s.log.With("component", "range-cache"), s.registry)
 	if err != nil {
 		return err
@@ -324,14 +326,15 @@ func (s *server) initQuerier() error {
 		return err
 	}
 	options := querier.Options{
-		Metadata:   described,
-		Ingesters:  s.ingester,
-		Bucket:     s.bucketStore,
-		LostRanges: s.lostRanges,
-		Memory:     s.queries,
-		Logger:     s.log.With("component", "querier"),
-		Registerer: s.registry,
-		Now:        s.flags.now,
+		Metadata:    described,
+		Ingesters:   s.ingester,
+		Bucket:      s.bucketStore,
+		BucketHangs: s.bucket.Hanging,
+		LostRanges:  s.lostRanges,
+		Memory:      s.queries,
+		Logger:      s.log.With("component", "querier"),
+		Registerer:  s.registry,
+		Now:         s.flags.now,
 	}
 	if s.cluster != nil {
 		cfg := quorum.DefaultConfig()

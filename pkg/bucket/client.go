@@ -3,6 +3,7 @@
 //
 // Clients opened by this package upload objects atomically and never return a truncated response as a complete object.
 // Their calls fail after a minute without progress, so callers need a timeout only to meet a deadline of their own.
+// See FailFast for calls that must not wait that long.
 package bucket
 
 import (
@@ -72,6 +73,7 @@ func Open(ctx context.Context, data []byte) (*Client, error) {
 	}
 	if cfg.prefix != "" {
 		client.Location += "/" + cfg.prefix
+		client.watched.prefix = cfg.prefix
 		client.Bucket = objstore.NewPrefixedBucket(client.Bucket, cfg.prefix)
 	}
 	client.Bucket = CacheListings(client.Bucket)

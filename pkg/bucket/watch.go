@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"net/http"
 	"os"
+	"path"
 	"slices"
 	"strings"
 	"sync"
@@ -36,15 +37,34 @@ type watchedBucket struct {
 	log       *slog.Logger
 	failures  *prometheus.CounterVec
 	abandoned atomic.Int64
+	pinger    *pinger
+	prefix    string // The configured prefix, to which the credentials may be limited.
 }
 
 func newClient(provider objstore.Bucket, localDir string) *Client {
 	b := &watchedBucket{Bucket: provider, log: slog.New(slog.DiscardHandler)}
 	b.failures = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "varve_bucket_operation_failures_total",
-		Help: "Total number of bucket operations that failed, by reason: error, or stalled for a minute.",
+		Help: "Total number of bucket operations that failed, by reason: error, or stalled without progress.",
 	}, []string{"operation", "reason"})
+	b.pinger = newPinger(b.ping, b.reportStalledPing)
 	return &Client{Bucket: b, LocalDir: localDir, watched: b}
+}
+
+func (b *watchedBucket) ping(ctx context.Context) {
+	_, _ = b.Bucket.Exists(ctx, path.Join(b.prefix, pingObject))
+}
+
+func (b *watchedBucket) reportStalledPing() { b.reportStall("ping", pingObject) }
+
+func (b *watchedBucket) reportStall(operation, name string) {
+	b.log.Warn("bucket operation stalled", "operation", operation, "name", name)
+	b.failures.WithLabelValues(operation, "stalled").Inc()
+}
+
+func (b *watchedBucket) Close() error {
+	b.pinger.stop()
+	return b.Bucket.Close()
 }
 
 // Instrument logs stalled calls and exports the number of failed ones. Call it before using the client.
@@ -77,11 +97,22 @@ func (b *watchedBucket) newCall(ctx context.Context, operation, name string) *ca
 	return c
 }
 
-// await returns the result of f, unless the call stalls. It then cancels the call and abandons f, because system calls
-// and some providers' requests for credentials ignore cancellation.
+// await returns the result of f, unless the call stalls or fails fast. It then cancels the call and abandons f, because
+// system calls and some providers' requests for credentials ignore cancellation.
 func await[T any](c *call, f func(context.Context) (T, error)) (zero T, _ error) {
 	if c.bucket.abandoned.Load() >= maxAbandoned {
 		return zero, c.stall()
+	}
+
+	var hangs <-chan struct{} // These two stay nil unless the call fails fast.
+	var pingDue <-chan time.Time
+	if failsFast(c.ctx) {
+		hangs = c.bucket.pinger.hangs()
+		pingDue = time.After(pingAfter)
+	}
+	if isClosed(hangs) {
+		c.cancel(ErrHanging)
+		return zero, ErrHanging
 	}
 
 	var result T // Read only after done, because an abandoned f may still write it.
@@ -101,15 +132,30 @@ func await[T any](c *call, f func(context.Context) (T, error)) (zero T, _ error)
 			return result, err
 		case <-c.progress:
 			timer.Reset(stallTimeout)
+			if pingDue != nil {
+				pingDue = time.After(pingAfter)
+			}
+		case <-pingDue:
+			c.bucket.pinger.start()
+			pingDue = time.After(pingAfter)
+		case <-hangs:
+			c.bucket.abandon(done)
+			c.cancel(ErrHanging)
+			return zero, ErrHanging
 		case <-timer.C:
-			c.bucket.abandoned.Add(1)
-			go func() {
-				<-done //nolint:errcheck // The caller has already got an error.
-				c.bucket.abandoned.Add(-1)
-			}()
+			c.bucket.abandon(done)
 			return zero, c.stall()
 		}
 	}
+}
+
+// abandon counts a call until it has returned.
+func (b *watchedBucket) abandon(done <-chan error) {
+	b.abandoned.Add(1)
+	go func() {
+		<-done //nolint:errcheck // The caller has already got an error.
+		b.abandoned.Add(-1)
+	}()
 }
 
 // count counts err if it is the bucket's fault.
@@ -124,8 +170,7 @@ func (c *call) count(err error) {
 
 // stall ends a stalled call, and returns its error.
 func (c *call) stall() error {
-	c.bucket.log.Warn("bucket operation stalled", "operation", c.operation, "name", c.name)
-	c.bucket.failures.WithLabelValues(c.operation, "stalled").Inc()
+	c.bucket.reportStall(c.operation, c.name)
 	err := series.Errorf(series.Unavailable, "bucket made no progress for %s", stallTimeout)
 	c.cancel(err)
 	return err
