@@ -92,7 +92,7 @@ test-stores: ## Run the tests of the catalog and of recovery on MinIO and Azurit
 .PHONY: test-upgrade
 test-upgrade: ## Upgrade a cluster member by member from the Git revision FROM, and roll it back.
 	VARVE_UPGRADE_FROM='$(or $(FROM),$(error set FROM to a Git revision))' \
-	  $(GOTEST) -count=1 -timeout 60m -v -run 'Test(Cluster|SingleProcess)Upgrade' ./e2e
+	  $(GOTEST) -count=1 -timeout 60m -v -run TestClusterUpgrade ./e2e
 
 .PHONY: check-ui
 check-ui: web/dist/index.html ## Build the web UI and check its types (needs Node.js).

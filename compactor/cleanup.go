@@ -90,8 +90,7 @@ func (c *Compactor) retireBlocks(_ context.Context, t *tenantView) (*catalog.Com
 	for _, ref := range t.version.Blocks {
 		_, isFinal := final[ref]
 		_, isDemanded := demanded[ref]
-		// An upgrade deduplicates a day from an earlier release again, and needs the HA replicas for that.
-		if isFinal && isDemanded && !awaitsUpgrade(t.periods.At(ref.TimeRange())) {
+		if isFinal && isDemanded {
 			refs = append(refs, ref)
 		}
 	}

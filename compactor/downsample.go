@@ -16,7 +16,6 @@ type downsampleJob struct {
 	period     *catalog.Period
 	aggregates catalog.Aggregates // The aggregates that the job replaces.
 	complete   bool               // Omit no metrics, so that the raw samples can expire.
-	refill     bool               // The old aggregates have nothing to carry over; see catalog.Period.CanRefill.
 }
 
 func (j downsampleJob) key() string {
@@ -31,7 +30,7 @@ func (j downsampleJob) plan(c *Compactor, _ *tenantView, w *workspace) output {
 	raw := w.open(j.period.DownsamplingInput(j.aggregates))[0]
 	res := j.aggregates.Resolution
 	// Retention may rely on aggregates that have every sample of the period, so their replacement omits no metrics.
-	complete := j.complete || c.cfg.DownsampleAll || (j.period.MustStayComplete(j.aggregates) && !j.refill)
+	complete := j.complete || c.cfg.DownsampleAll || j.period.MustStayComplete(j.aggregates)
 
 	// After a purge, only the shards that had deleted series need to be written again.
 	reusable := j.aggregates.Versions
@@ -43,7 +42,7 @@ func (j downsampleJob) plan(c *Compactor, _ *tenantView, w *workspace) output {
 		return output{Plan: build.PlanLike(raw, base), base: base}
 	}
 	// Series whose raw samples have expired exist only in the old aggregates, so they must be carried over.
-	if old := j.aggregates.Complete(); len(old) > 0 && !raw.FullyRetained() && !j.refill {
+	if old := j.aggregates.Complete(); len(old) > 0 && !raw.FullyRetained() {
 		return output{Plan: build.PlanCarryOver(raw, res, w.open(old...))}
 	}
 	if complete {

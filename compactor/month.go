@@ -51,8 +51,7 @@ func planMonths(t *tenantView, rewrites []rewriteJob) (jobs []job) {
 	monthOf := func(day *catalog.Period) block.TimeRange { return block.MonthRange(day.From) }
 	for days := range source.Runs(t.days, monthOf) {
 		hasEnded := t.now.Sub(time.UnixMilli(monthOf(days[0]).To)) >= monthWaitPeriod
-		mayChange := slices.ContainsFunc(days, awaitsDownsampling) || slices.ContainsFunc(days, awaitsUpgrade)
-		isFinal := hasEnded && !mayChange
+		isFinal := hasEnded && !slices.ContainsFunc(days, awaitsDownsampling)
 		// Days that still have the series of both HA replicas get a separate monthly block, because they would otherwise
 		// add replica labels to the block of the deduplicated days.
 		for _, deduplicated := range []bool{false, true} {

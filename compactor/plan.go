@@ -49,9 +49,6 @@ func (c *Compactor) planJobs(ctx context.Context, t *tenantView) (jobs []job, er
 
 	// Combine the coarsest aggregates into months.
 	jobs = append(jobs, planMonths(t, rewrites)...)
-
-	// Improve on what earlier versions have written.
-	jobs = append(jobs, c.planUpgrades(t)...)
 	return jobs, errors.Join(mergeErr, fullErr, purgeErr)
 }
 

@@ -17,7 +17,6 @@ import (
 	"github.com/varvedb/varve/blocks/rangecache"
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/blocks/scan"
-	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
 
@@ -130,30 +129,21 @@ func TestRetention(t *testing.T) {
 	require.LessOrEqual(t, env.countRawObjects(), 3, "superseded blocks must be deleted")
 }
 
-// The catalog has recorded rules in the old syntax, with a period for each resolution. Switching the flags to the same
-// rules in the current syntax must not restart the undo window.
-func TestTranslatedRulesKeepUndoWindow(t *testing.T) {
-	// The second rule was generated for an alias. The translation needs none.
-	oldTexts := []string{`old raw 1d, 5m 1y`, `{__name__="new"} raw 1d, 5m 1y, 1h 1y`, `{} raw 1d, 5m 90d, 1h 1y`}
-	oldRules, err := retention.ParseRecorded(oldTexts)
+// Another spelling of the recorded rules must not restart the undo window.
+func TestRespelledRulesKeepUndoWindow(t *testing.T) {
+	recorded, err := retention.Parse([]string{`{} raw 24h, downsampled 365d`})
 	require.NoError(t, err)
-	translated, err := retention.Parse([]string{`old raw 1d, downsampled 1y`, `raw 1d, downsampled 1y`})
+	respelled, err := retention.Parse([]string{`raw 1d, downsampled 1y`})
 	require.NoError(t, err)
-	translated, err = translated.WithAliases(alias.NewTable([]alias.Pair{{Name: "new", Alias: "old", Factor: 1}}))
-	require.NoError(t, err)
-	require.Len(t, translated, 2)
-	for i, text := range oldTexts {
-		oldRules[i].Text = text // This is what the compactor records.
-	}
 
 	env := &testEnv{t: t, bucket: newMemBucket()}
 	env.uploadSeries(0, 24, "new/home", "util/home")
 	c := env.newCompactor(afterWait)
-	c.opts.Retention = retention.Fixed(oldRules)
+	c.opts.Retention = retention.Fixed(recorded)
 	expiry := afterWait.AddDate(0, 0, 2)
 	env.compactAt(c, expiry)
 
-	c.opts.Retention = retention.Fixed(translated)
+	c.opts.Retention = retention.Fixed(respelled)
 	env.compactAt(c, expiry.AddDate(0, 0, 6))
 	require.Len(t, env.seriesIn(env.liveBlocks()), 2)
 	env.compactAt(c, expiry.AddDate(0, 0, 8))

@@ -488,7 +488,7 @@ func TestHelmBackup(t *testing.T) {
 		require.False(t, matches(s.Spec.Selector, pod.Labels), "%s selects the backup's pod", name)
 	}
 
-	fixture, err := zip.OpenReader("../cmd/varve/testdata/compat/v0.1.zip")
+	fixture, err := zip.OpenReader("../cmd/varve/testdata/compat/v0.1.0.zip")
 	require.NoError(t, err)
 	defer fixture.Close()
 	require.NoError(t, os.CopyFS(data, fixture))

@@ -14,6 +14,7 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"testing"
 	"time"
 
@@ -117,6 +118,13 @@ func TestClusterRollingRestart(t *testing.T) {
 func TestClusterUpgrade(t *testing.T) {
 	old := previousBinary(t)
 	rollingRestarts(t, old, filepath.Join(binDir, "varve"), old)
+}
+
+// terminate sends SIGTERM and waits for a successful exit.
+func (p *process) terminate() {
+	p.signal(syscall.SIGTERM)
+	waitFor(p.t, p.name+" exits", p.exited)
+	p.requireSuccess()
 }
 
 // previousBinary returns the binary to upgrade from. VARVE_UPGRADE_FROM is its absolute path or its Git revision.
@@ -272,10 +280,8 @@ func rollingRestart(t *testing.T, roles, binaries []string) {
 
 	for _, binary := range binaries[1:] {
 		c.binary = binary
-		dirFormat := dirFormatOf(t, binary)
 		for i, name := range names {
-			// This is a plain SIGTERM, unless the next binary has another format of the data directory.
-			c.nodes[name].stopBefore(dirFormat)
+			c.nodes[name].terminate()
 			c.start(name, roles[i]).waitReady()
 			c.waitSettled(3) // Returns immediately unless the machine stalled. See TestClusterReadinessGatesNextRestart.
 			before := rounds()

@@ -112,8 +112,7 @@ func TestDownsampledOnly(t *testing.T) {
 	s.queryAt(threeDays, sumOfX).requireValue(t, "8640", "expired")
 }
 
-// leaveOnlyHourly does to the bucket what earlier builds did under `{} raw 1d, 1h 1y`: it replaces the raw and 5m
-// blocks with empty ones, whose filter hides every series.
+// leaveOnlyHourly replaces the raw and 5m blocks with empty ones, whose filter hides every series.
 func (s *server) leaveOnlyHourly() {
 	ctx := s.T.Context()
 	listing, err := catalogtest.Load(ctx, s.Bucket, testTenant)

@@ -570,7 +570,7 @@ func revivalID(t *block.Tombstone, saved blocks) (id ulid.ULID) {
 // warnOfSettings reports the flags by which servers hide data of the saved blocks.
 func (r *restorer) warnOfSettings(saved, live blocks) {
 	settings := cmp.Or(r.live.Version.Settings, &catalog.Settings{})
-	rules, _ := retention.ParseRecorded(settings.Retention) // A compactor has parsed them.
+	rules, _ := retention.Parse(settings.Retention) // A compactor has parsed them.
 	all := slices.Concat(saved, live)
 	// Raw blocks have the resolution 0.
 	restored := catalog.Listing{Raw: all.at(0), Downsampled: all.without(all.at(0)...)}

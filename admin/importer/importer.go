@@ -85,7 +85,7 @@ func Run(ctx context.Context, cfg Config) (err error) {
 		return err
 	}
 	if len(im.Retention) == 0 {
-		if im.Retention, err = retention.ParseRecorded(v.Retention()); err != nil {
+		if im.Retention, err = retention.Parse(v.Retention()); err != nil {
 			return fmt.Errorf("read recorded retention rules: %w", err)
 		}
 	}

@@ -55,8 +55,7 @@ type Manifest struct {
 	// HA deduplication of the preceding block looks into that hour, and records what it saw in its NextSources.
 	OpeningSources []ulid.ULID `json:"opening_sources,omitzero"`
 	// NextSources are the sources of the hour after To that were considered for RemovedReplicaLabels or
-	// SingleReplicaLabels, sorted. It is nil if there are no such labels, or if an earlier version of Varve wrote the
-	// block. See SourcesAt.
+	// SingleReplicaLabels, sorted. See SourcesAt.
 	NextSources []ulid.ULID `json:"next_sources,omitzero"`
 	// Replacements describe the recomputed results of rules in a raw block, sorted by ID. Their IDs are among Sources.
 	Replacements []*Replacement `json:"replacements,omitempty"`

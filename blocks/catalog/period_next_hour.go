@@ -59,11 +59,6 @@ func (p *Period) maySwitchReplicas() bool {
 		return true
 	}
 	return slices.ContainsFunc(p.Next, func(m *block.Manifest) bool {
-		if own.NextSources == nil {
-			// An earlier version of Varve wrote the block. To avoid rebuilding years of such days, assume a switch only
-			// if the following hour itself has several replicas.
-			return m.HasHAReplicas(p.replicaLabels)
-		}
 		// SingleReplica holds the values of the replica labels, if all series of a block agree on them.
 		isSameSender := own.SingleReplica != "" && m.SingleReplica == own.SingleReplica
 		return !isSameSender && (p.hasReplicaLabel(m) || (*block.Manifest).IsDeduplicated(m))
@@ -83,17 +78,11 @@ func (p *Period) LastArrival(limit int64) (last int64) {
 
 // missesNext reports whether m was written without some of the samples in Next.
 func (p *Period) missesNext(m *block.Manifest) bool {
-	if !p.dependsOnNext(m) || p.HasUnknownNext(m) {
+	if !p.dependsOnNext(m) {
 		return false
 	}
 	unseen := without(p.nextSources, m.NextSources)
 	return len(unseen) > 0
-}
-
-// HasUnknownNext reports whether m was written by a version of Varve that did not record what it saw of Next. It
-// most likely saw everything, so it counts as current until it has been rebuilt.
-func (p *Period) HasUnknownNext(m *block.Manifest) bool {
-	return m.NextSources == nil && m.Deduplicated(p.replicaLabels) && p.dependsOnNext(m)
 }
 
 // dependsOnNext reports whether deriving m again could improve it.

@@ -116,19 +116,6 @@ func (p *Period) MustStayComplete(a Aggregates) bool {
 	return slices.ContainsFunc(a.Complete(), func(m *block.Manifest) bool { return m.SupersedesAll(p.Received) })
 }
 
-// CanRefill reports whether rebuilding the aggregates from the raw samples would bring back series that retention has
-// removed, and lose none. expired selects the series that would expire again. The period must be downsampled.
-func (p *Period) CanRefill(a Aggregates, expired block.Filter) bool {
-	raw := p.Compacted()
-	if a.Block.FullyRetained() {
-		return false
-	}
-	if !a.Block.RetainsAny(nil) { // All aggregates have expired, so any series is a gain.
-		return len(raw.Without(expired).Data) > 0
-	}
-	return raw.FullyRetained() && p.CanRebuild(a.Block) && !raw.AffectedBy(expired)
-}
-
 // DispensableReplicas returns the received block if Deduplicated lacks nothing of it but HA replicas, or else nil.
 func (p *Period) DispensableReplicas() *block.Manifest {
 	received := p.Merged()

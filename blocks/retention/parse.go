@@ -1,10 +1,8 @@
 package retention
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
-	"slices"
 	"strings"
 	"time"
 
@@ -20,34 +18,9 @@ const minPeriod = 24 * time.Hour
 // Parse parses rules from flags and files, such as `up{job="a"} raw 7d, downsampled 1y`. The selector defaults to {},
 // and the downsampled period to the raw one. A period alone keeps everything for that long. Errors identify the rule
 // and the position within it.
-func Parse(texts []string) (Rules, error) {
-	return parseEach(texts, parse)
-}
-
-// ParseRecorded parses the rules of a catalog or a backup. Unlike Parse, it translates those that have a period for
-// each resolution: `{} raw 7d, 5m 30d, 1h 1y` becomes `{} raw 7d, downsampled 1y`.
-func ParseRecorded(texts []string) (Rules, error) {
-	return parseEach(texts, func(text string) (Rule, error) {
-		r, err := parse(text)
-		if old, ok := errors.AsType[*oldSyntaxError](err); ok {
-			return parse(old.translation)
-		}
-		return r, err
-	})
-}
-
-// oldSyntaxError rejects a rule that has a period for 5m or 1h, but is otherwise valid.
-type oldSyntaxError struct {
-	translation string
-}
-
-func (e *oldSyntaxError) Error() string {
-	return fmt.Sprintf("5m and 1h no longer have separate retention periods; write '%s' instead", e.translation)
-}
-
-func parseEach(texts []string, parseRule func(string) (Rule, error)) (rules Rules, err error) {
+func Parse(texts []string) (rules Rules, err error) {
 	for i, text := range texts {
-		r, err := parseRule(expandShorthand(text))
+		r, err := parse(expandShorthand(text))
 		if err != nil {
 			return nil, series.Errorf(series.Invalid, "rule %d, %s: %w", i+1, text, err)
 		}
@@ -89,9 +62,6 @@ func parse(text string) (Rule, error) {
 	if !ok {
 		return Rule{}, errorAt(rest, errors.New(`missing raw retention period: every rule needs one, such as "raw 30d"; `+
 			"in a YAML list, quote the whole rule"))
-	}
-	if slices.ContainsFunc(given, func(l lifetime) bool { return isOldLifetimeName(l.name) }) {
-		return Rule{}, &oldSyntaxError{translation: formatRule(selector, raw.text, given.longest().text)}
 	}
 
 	downsampled, ok := given.find("downsampled")
@@ -140,10 +110,8 @@ type lifetime struct {
 }
 
 func isLifetimeName(name string) bool {
-	return name == "raw" || name == "downsampled" || isOldLifetimeName(name)
+	return name == "raw" || name == "downsampled"
 }
-
-func isOldLifetimeName(name string) bool { return name == "5m" || name == "1h" }
 
 type lifetimes []lifetime
 
@@ -154,10 +122,6 @@ func (ls lifetimes) find(name string) (lifetime, bool) {
 		}
 	}
 	return lifetime{}, false
-}
-
-func (ls lifetimes) longest() lifetime {
-	return slices.MaxFunc(ls, func(a, b lifetime) int { return cmp.Compare(a.period, b.period) })
 }
 
 func parseLifetimes(text string) (parsed lifetimes, err error) {

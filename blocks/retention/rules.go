@@ -77,32 +77,15 @@ func (rules Rules) AsRecorded(texts []string) (recorded Rules, ok bool) {
 	if slices.Equal(rules.Strings(), texts) {
 		return rules, true
 	}
-	recorded, err := ParseRecorded(texts)
+	recorded, err := Parse(texts)
 	if err != nil {
 		return nil, false // They count as other rules, so nothing is deleted without a new undo window.
 	}
 	same := func(a, b Rule) bool { return a.samePeriods(b) && a.matchers.String() == b.matchers.String() }
-	if !slices.EqualFunc(rules.withoutRedundant(), recorded.withoutRedundant(), same) {
+	if !slices.EqualFunc(rules, recorded, same) {
 		return nil, false
 	}
 	return recorded, true
-}
-
-// withoutRedundant omits each rule whose series would get the same periods from the next one.
-//
-// Catalogs have such rules from when 5m had its own period. For `old raw 7d, 5m 1y` and `{} raw 7d, 1h 1y`, WithAliases
-// generated a rule that kept 5m for the metric's new name. ParseRecorded translates all three to
-// `raw 7d, downsampled 1y`. The same rules in today's syntax get no generated rule, but must compare as equal.
-func (rules Rules) withoutRedundant() (needed Rules) {
-	for _, r := range slices.Backward(rules) {
-		// shadow returns the index of the first rule that matches all series of r, or -1. needed[0] is the rule after r.
-		shadowedByNext := needed.shadow(r) == 0
-		redundant := shadowedByNext && needed[0].samePeriods(r)
-		if !redundant {
-			needed = slices.Insert(needed, 0, r)
-		}
-	}
-	return needed
 }
 
 func (r *Rule) samePeriods(o Rule) bool {

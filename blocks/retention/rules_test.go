@@ -34,37 +34,15 @@ func TestParse(t *testing.T) {
 	}
 }
 
-// The old syntax had a period for each resolution, of which the longest becomes the downsampled period. Parse rejects
-// it with advice, and ParseRecorded, which reads catalogs and backups, translates it.
-func TestOldSyntaxIsTranslated(t *testing.T) {
-	for _, c := range []struct{ name, text, want string }{
-		{"1h is longest", `up{a="1h 2y, }"} raw 7d,5m 30d, 1h 1y`, `up{a="1h 2y, }"} raw 7d, downsampled 1y`},
-		{"5m is longest", `up raw 7d, 5m forever, 1h 1y`, `up raw 7d, downsampled forever`},
-		{"raw is longest", `{} 1h 30d, raw 1y`, `{} raw 1y`},
-		{"no selector", `raw 7d, 5m 1y`, `{} raw 7d, downsampled 1y`},
-		{"both syntaxes", `{} raw 7d, downsampled 1y, 1h 2y`, `{} raw 7d, downsampled 2y`},
-	} {
-		t.Run(c.name, func(t *testing.T) {
-			_, err := Parse([]string{c.text})
-			require.ErrorContains(t, err, "write '"+c.want+"' instead")
-			rules, err := ParseRecorded([]string{c.text})
-			require.NoError(t, err)
-			require.Equal(t, []string{c.want}, rules.Strings())
-		})
-	}
-}
-
 // want says whether the configured rules mean the same as those that a catalog has recorded.
 func TestAsRecorded(t *testing.T) {
 	for _, c := range []struct {
 		name, configured, recorded string
 		want                       bool
 	}{
-		{"translation", `up raw 7d, downsampled 1y`, `up raw 7d, 5m 30d, 1h 1y`, true},
 		{"other spelling", `1y`, `{} raw 365d, downsampled 1y`, true},
-		{"redundant rule", `1y`, `up raw 1y, 5m 1y; {} raw 1y`, true},
-		{"other raw period", `up raw 6d, downsampled 1y`, `up raw 7d, 1h 1y`, false},
-		{"other downsampled period", `up raw 7d, downsampled 30d`, `up raw 7d, 5m 30d, 1h 1y`, false},
+		{"other raw period", `up raw 6d, downsampled 1y`, `up raw 7d, downsampled 1y`, false},
+		{"other downsampled period", `up raw 7d, downsampled 30d`, `up raw 7d, downsampled 1y`, false},
 		{"other selector", `1y`, `up raw 1y`, false},
 		{"exception removed", `1y`, `up raw 2y; {} raw 1y`, false},
 		// The first matching rule applies, so up{a="1"} would go from 1y to 7d.
@@ -147,7 +125,7 @@ func TestParseErrors(t *testing.T) {
 		`{} raw 7d, raw 8d`:      `at " raw 8d": duplicate period for raw`,
 		`{} raw 7d,`:             `at "": expected raw or downsampled and a period`,
 		`{} raw 12h`:             `at " raw 12h": invalid period "12h": must be at least 1d`,
-		`{} 1h 1y`:               `missing raw retention period`,
+		`{} downsampled 1y`:      `missing raw retention period`,
 		`{}`:                     `at "": expected raw or downsampled and a period`,
 	} {
 		_, err := Parse([]string{"{} raw 1d", text})

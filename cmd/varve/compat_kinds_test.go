@@ -35,10 +35,8 @@ const (
 func TestFixturesAreUnchanged(t *testing.T) {
 	t.Parallel()
 	want := map[string]string{
-		oldWALFixture:        "83d2f4f6224771f2512df2e963cdcf5e08320e4194e72736aee9a9a4f9a0091d",
-		emptiedTenantFixture: "3cda275434761b31bc9b3d76169a944dc28fb876e29b92ae46cff5992f957d32",
-		completeFixture:      "fddb1d9fda0cd4ffd4491b798142d7bc76752b1288cbcd83a6d5a69da9df88c5",
-		remoteFixture:        "3632872d796d64dda07142d68f4131a2ee6f023188311b5956e9e46264b41dc8",
+		completeFixture: "fddb1d9fda0cd4ffd4491b798142d7bc76752b1288cbcd83a6d5a69da9df88c5",
+		remoteFixture:   "3632872d796d64dda07142d68f4131a2ee6f023188311b5956e9e46264b41dc8",
 	}
 	got := map[string]string{}
 	for _, pattern := range []string{"/*.zip", "/*/*.zip"} {

@@ -23,14 +23,6 @@ import (
 // never change or regenerate one. See docs/reference/compatibility.md.
 const fixtureDir = "testdata/compat"
 
-const (
-	// oldWALFixture has format 1, and samples in its WAL.
-	oldWALFixture = fixtureDir + "/v0.1.zip"
-	// emptiedTenantFixture is its tenant's directory after a build of format 1 has emptied the WAL by the documented
-	// steps. It has the original shipped.json, because the fixture's bucket lacks the resulting blocks.
-	emptiedTenantFixture = fixtureDir + "/emptied/v0.1.zip"
-)
-
 var (
 	fixtureMonth = time.Date(2099, 10, 1, 0, 0, 0, 0, time.UTC) // Has a ledger, and is closed.
 	fixtureDay   = time.Date(2100, 1, 10, 0, 0, 0, 0, time.UTC) // Has compacted samples.
@@ -46,15 +38,10 @@ func unzip(t *testing.T, file, dir string) {
 	require.NoError(t, os.CopyFS(dir, archive))
 }
 
-// openFixture returns a stopped server with a copy of a fixture that is ready for an upgrade.
+// openFixture returns a stopped server with a copy of a fixture.
 func openFixture(t *testing.T, file string) *simulation {
 	s := newStoppedSimulation(t, 0)
 	unzip(t, file, s.dir)
-	if file == oldWALFixture {
-		tenantDir := filepath.Join(s.dir, "ingester", modelTenant)
-		require.NoError(t, os.RemoveAll(tenantDir))
-		unzip(t, emptiedTenantFixture, tenantDir)
-	}
 	s.rules = fixtureRetention()
 	s.setTime(fixtureEnd.Add(2 * time.Minute))
 	return s
@@ -183,10 +170,29 @@ func TestRefusesNewerFormats(t *testing.T) {
 	}
 }
 
+// Development builds kept recent samples in Prometheus' WAL, and late ones in its WBL.
+func TestRefusesOldWAL(t *testing.T) {
+	t.Parallel()
+	for _, name := range []string{"wal", "wbl"} {
+		t.Run(name, func(t *testing.T) {
+			s := newStoppedSimulation(t, 0)
+			wal := filepath.Join(s.dir, "ingester", modelTenant, name)
+			require.NoError(t, os.MkdirAll(wal, 0o777))
+			require.NoError(t, os.WriteFile(filepath.Join(wal, "00000000"), []byte("samples"), 0o666))
+			f, err := s.parseServe()
+			require.NoError(t, err)
+
+			_, err = newServer(t.Context(), f, slog.New(slog.DiscardHandler))
+			require.ErrorContains(t, err, wal+" is the WAL of a development build")
+			require.NoFileExists(t, filepath.Join(s.dir, "installation.json"), "that build must still accept the directory")
+		})
+	}
+}
+
 func TestRefusesNewerBackupsAndStatements(t *testing.T) {
 	t.Parallel()
 	const newer = `{"format":2}`
-	s := openFixture(t, fixtureDir+"/v0.1.zip")
+	s := openFixture(t, completeFixture)
 	replace := func(pattern, content string) {
 		files, _ := filepath.Glob(filepath.Join(s.dir, pattern))
 		require.Len(t, files, 1)

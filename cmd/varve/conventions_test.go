@@ -71,16 +71,7 @@ func TestUsageErrors(t *testing.T) {
 		{"wrong parent", "gpu check", `"varve rules check" or "varve config check"`},
 		{"nothing similar", "frobnicate", "unexpected argument frobnicate$"},
 		{"surplus argument", "query up log", "unexpected argument log$"},
-		{"json", "bucket --json ls", "use --format=json$"},
-		{"html", "capacity --html", "use --format=html$"},
-		{"min-time", "import --min-time=-1d dir", "use --start$"},
-		{"max-time", "export --max-time now dir", "use --end$"},
-		{"from", "bucket restore dir --from=2026-11-01", "use --start$"},
-		{"to", "bucket restore dir --to=2026-11-30", "use --end, where a date means the start"},
-		{"day", "bucket inspect --day=2026-11-30", "use --time$"},
-		// These get no advice, because the command has no --format=json.
-		{"no successor", "version --json", "unknown flag --json$"},
-		{"no such format", "export --json dir", "unknown flag --json$"},
+		{"unknown flag", "version --json", "unknown flag --json$"},
 		{"CSV of a report", "capacity --format=csv", "requires --table"},
 		{"HTML of a table", "capacity --format=html --table=teams", "requires --format=csv"},
 	} {

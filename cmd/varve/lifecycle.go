@@ -8,7 +8,6 @@ import (
 
 	"github.com/varvedb/varve/cluster"
 	"github.com/varvedb/varve/cluster/gossip"
-	"github.com/varvedb/varve/ingester"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -95,7 +94,7 @@ func (s *server) start(ctx context.Context) error {
 	// Lock the data directory before joining the cluster. If another process uses the directory, the resulting conflict
 	// of node names would make this one write there.
 	if s.ingester != nil {
-		if err := s.claimDataDir(); err != nil {
+		if err := s.ingester.Lock(); err != nil {
 			return err
 		}
 	}
@@ -149,23 +148,6 @@ func (s *server) setBootMarker() {
 	if err := s.bootMarker.Set(); err != nil {
 		s.log.Warn("failed to write boot marker, data loss from a host crash will go undetected", "err", err)
 	}
-}
-
-// claimDataDir locks the ingester's directory, and brings it to this build's format.
-func (s *server) claimDataDir() error {
-	if err := s.ingester.Lock(); err != nil {
-		return err
-	}
-	// An earlier build may still have been running when newServer checked.
-	emptied, err := ingester.CheckOldWALs(s.flags.ingesterConfig().Dir)
-	if err != nil {
-		return err
-	}
-	// From here on, earlier builds refuse the directory, so none can write to the WALs that are removed next.
-	if err := s.probe.guard.RaiseFormat(); err != nil {
-		return fmt.Errorf("raise the format of the data directory: %w", err)
-	}
-	return emptied.Remove()
 }
 
 // loadTombstones prepares the distributor for a bucket outage, as soon as the process may use the bucket.

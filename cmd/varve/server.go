@@ -119,9 +119,8 @@ type server struct {
 // newServer wires the components without starting them. It opens the listener first, so that a port conflict is
 // reported before a long WAL replay.
 func newServer(ctx context.Context, f *serveCmd, log *slog.Logger) (_ *server, err error) {
-	// Refuse a data directory that still has samples in the WAL format of an earlier build.
 	if f.roles.Has(gossip.Ingester) { // First, because even opening the bucket may write.
-		if _, err := ingester.CheckOldWALs(f.ingesterConfig().Dir); err != nil {
+		if err := ingester.CheckNoOldWAL(f.ingesterConfig().Dir); err != nil {
 			return nil, err
 		}
 	}

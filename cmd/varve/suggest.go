@@ -3,7 +3,6 @@ package main
 import (
 	"errors"
 	"fmt"
-	"slices"
 	"strconv"
 	"strings"
 
@@ -14,41 +13,8 @@ import (
 // that it has rejected only in its message.
 func withSuggestion(err *kong.ParseError) error {
 	problem, _, _ := strings.Cut(err.Error(), ", did you mean")
-	if flag, ok := strings.CutPrefix(problem, "unknown flag "); ok {
-		return suggestFlag(err, flag)
-	}
 	if word, ok := strings.CutPrefix(problem, "unexpected argument "); ok {
 		return suggestCommand(err, word)
-	}
-	return err
-}
-
-// suggestFlag names the successor of a former flag, if the command has it.
-func suggestFlag(err *kong.ParseError, unknown string) error {
-	successors := map[string]struct{ name, value, note string }{
-		"--json":     {name: "format", value: "json"},
-		"--html":     {name: "format", value: "html"},
-		"--min-time": {name: "start"},
-		"--max-time": {name: "end"},
-		"--from":     {name: "start"},
-		"--to":       {name: "end", note: ", where a date means the start of that day"},
-		"--day":      {name: "time"},
-	}
-	successor, ok := successors[unknown]
-	if !ok {
-		return err
-	}
-
-	for _, f := range err.Context.Flags() {
-		if f.Name != successor.name {
-			continue
-		}
-		if successor.value == "" {
-			return fmt.Errorf("unknown flag %s; use --%s%s", unknown, f.Name, successor.note)
-		}
-		if slices.Contains(f.EnumSlice(), successor.value) {
-			return fmt.Errorf("unknown flag %s; use --%s=%s", unknown, f.Name, successor.value)
-		}
 	}
 	return err
 }

@@ -135,20 +135,13 @@ func (g *Guard) save(change func(*diskRecord)) error {
 	if next == g.disk {
 		return nil
 	}
+	next.Format = dirFormat
 	data, _ := json.Marshal(next) // Cannot fail.
 	if err := disk.WriteFile(filepath.Join(g.cfg.Dir, File), data); err != nil {
 		return err
 	}
 	g.disk = next
 	return nil
-}
-
-// RaiseFormat durably sets the data directory's format to dirFormat. Older builds then refuse the directory, instead of
-// overlooking the recent samples in the ingester's head. It does not need the bucket.
-func (g *Guard) RaiseFormat() error {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	return g.save(func(d *diskRecord) { d.Format = dirFormat })
 }
 
 // ID returns the installation that the disk belongs to, if any.

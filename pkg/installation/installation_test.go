@@ -372,16 +372,3 @@ func TestRunningIngesterStopsAfterTakeOver(t *testing.T) {
 		require.ErrorContains(t, old.stop(), "has been taken over")
 	})
 }
-
-func TestRaiseFormatNeedsNoBucket(t *testing.T) {
-	cfg := newSingle(t)
-	requireRaised := func() {
-		data, err := os.ReadFile(cfg.Dir + "/" + installation.File)
-		require.NoError(t, err)
-		require.Contains(t, string(data), `"format":2,`)
-	}
-	require.NoError(t, newGuard(t, cfg, &bucket.Client{}).RaiseFormat()) // Any request would panic.
-	requireRaised()
-	require.NoError(t, start(t, cfg, newBucket(t)))
-	requireRaised()
-}

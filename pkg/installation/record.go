@@ -27,7 +27,7 @@ const (
 	// Object is the name of the record in a bucket. No other object in the bucket has a newer format.
 	Object = "__varve__/" + File
 
-	// dirFormat is the newest format of a data directory. In format 1, the ingester's head was Prometheus'.
+	// dirFormat is the format of a data directory.
 	dirFormat = 2
 
 	idLength = 12 // 60 bits. IDs are gossiped, where space is scarce.
@@ -178,7 +178,7 @@ const unclaimedSourceID = "none"
 
 // diskRecord is the content of File.
 type diskRecord struct {
-	Format int `json:"format"` // 1 until Guard.RaiseFormat is called.
+	Format int `json:"format"`
 
 	ID   string `json:"id,omitzero"` // Empty until the process is first admitted.
 	Disk string `json:"disk"`        // Random. An installation is named after the disk that founds it.
@@ -194,7 +194,6 @@ type diskRecord struct {
 }
 
 func readDisk(dir string) (r diskRecord, _ error) {
-	r.Format = 1
 	name := filepath.Join(dir, File)
 	data, err := os.ReadFile(name)
 	if errors.Is(err, fs.ErrNotExist) {

@@ -288,7 +288,7 @@ func (e *bucketEnv) recordedRules(name string) (retention.Rules, error) {
 	if err != nil {
 		return nil, err
 	}
-	rules, err := retention.ParseRecorded(v.Retention())
+	rules, err := retention.Parse(v.Retention())
 	if err != nil {
 		return nil, fmt.Errorf("read recorded retention rules of tenant %s: %w", name, err)
 	}
