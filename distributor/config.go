@@ -84,7 +84,13 @@ func DefaultConfig() Config {
 		CacheBytes:             1 << 30,
 		MaxTenants:             10_000,
 		PromoteResourceAttributes: []string{
-			"host.name", "k8s.node.name", "k8s.cluster.name", "k8s.namespace.name", "k8s.pod.name",
+			// These are recommended by https://prometheus.io/docs/guides/opentelemetry.
+			"service.instance.id", "service.name", "service.namespace", "cloud.availability_zone", "cloud.region",
+			"container.name", "deployment.environment.name", "k8s.cluster.name", "k8s.container.name",
+			"k8s.cronjob.name", "k8s.daemonset.name", "k8s.deployment.name", "k8s.job.name", "k8s.namespace.name",
+			"k8s.pod.name", "k8s.replicaset.name", "k8s.statefulset.name",
+			// These name the machine.
+			"host.name", "k8s.node.name",
 		},
 		bodyStallTimeout:    10 * time.Second,
 		retryAfter:          5 * time.Second,

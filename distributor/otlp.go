@@ -32,53 +32,63 @@ func (d *Distributor) serveOTLP(w http.ResponseWriter, r *http.Request) {
 	}
 	req := d.getRequest()
 	defer d.putRequest(req)
-	var res series.AppendResult
-	points, err := d.handleOTLP(w, r, req, resp.media, &res)
+	var res otlpResult
+	err := d.handleOTLP(w, r, req, resp.media, &res)
 	status := http.StatusOK
 	if err != nil {
 		d.recordRefusal(r.Context(), req, err)
 		status = d.errorStatus(w.Header(), r, err)
 		resp.fail(status, err)
 	} else {
-		resp.succeed(&res, points)
+		resp.succeed(&res)
 	}
 	d.metrics.observe("otlp", status, d.now().Sub(start))
 }
 
-// handleOTLP reads, translates and stores an export request. It returns the number of data points received.
+type otlpResult struct {
+	series.AppendResult
+	points  int    // The number of data points received.
+	warning string // See checkResources.
+}
+
+// handleOTLP reads, translates and stores an export request.
 func (d *Distributor) handleOTLP(
-	w http.ResponseWriter, r *http.Request, req *request, media string, res *series.AppendResult,
-) (points int, err error) {
+	w http.ResponseWriter, r *http.Request, req *request, media string, res *otlpResult,
+) error {
 	if media == "" {
-		return 0, unsupportedMedia("Content-Type", r.Header.Get("Content-Type"), typeProtobuf+" or "+typeJSON)
+		return unsupportedMedia("Content-Type", r.Header.Get("Content-Type"), typeProtobuf+" or "+typeJSON)
 	}
 	encoding, err := otlpEncoding(r.Header)
 	if err != nil {
-		return 0, err
+		return err
 	}
 	t, err := d.receive(w, r, req)
 	if err != nil {
-		return 0, err
+		return err
 	}
 	body, err := d.decompressOTLP(req, encoding)
 	if err != nil {
-		return 0, err
+		return err
 	}
 	export, err := d.parseOTLP(req, media, body)
 	if err != nil {
-		return 0, err
+		return err
 	}
 	md := export.Metrics()
-	points = md.DataPointCount()
+	res.points = md.DataPointCount()
 	if err := d.translate(r.Context(), t, req, md); err != nil {
-		return points, err
+		return err
 	}
-	if err := d.commit(r.Context(), t, req, res); err != nil {
-		return points, err
+	if err := d.commit(r.Context(), t, req, &res.AppendResult); err != nil {
+		return err
 	}
 	// Rejections for an unsupported temporality have a report of their own; see reportTemporality.
 	d.reportOtherReasons(t, &res.Rejected)
-	return points, nil
+	res.warning = checkResources(md, d.cfg.PromoteResourceAttributes)
+	if res.warning != "" {
+		d.reportSharedSeries(t, res.warning)
+	}
+	return nil
 }
 
 // otlpMedia returns the request's media type, or "" if OTLP does not support it.
@@ -109,11 +119,18 @@ type otlpResponder struct {
 
 // succeed responds with 200 and reports rejections as a partial success. OTLP counts rejected data points, but res
 // counts samples, and a classic histogram point yields several. The count is therefore capped at the points received.
-func (o otlpResponder) succeed(res *series.AppendResult, points int) {
+func (o otlpResponder) succeed(res *otlpResult) {
 	resp := pmetricotlp.NewExportResponse()
+	var messages []string
+	if res.warning != "" {
+		messages = append(messages, res.warning)
+	}
 	if n := res.Rejected.Total(); n > 0 {
-		resp.PartialSuccess().SetRejectedDataPoints(int64(min(n, points)))
-		resp.PartialSuccess().SetErrorMessage(res.Rejected.Error())
+		resp.PartialSuccess().SetRejectedDataPoints(int64(min(n, res.points)))
+		messages = append(messages, res.Rejected.Error())
+	}
+	if len(messages) > 0 {
+		resp.PartialSuccess().SetErrorMessage(strings.Join(messages, "\n"))
 	}
 	marshal := resp.MarshalProto
 	if o.media == typeJSON {

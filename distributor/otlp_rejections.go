@@ -31,11 +31,14 @@ func temporalityAdvice(t pmetric.AggregationTemporality) string {
 // otlpRejections holds a tenant's recent rejections. It is safe for concurrent use.
 type otlpRejections struct {
 	mu    sync.Mutex
-	byKey map[string]otlpRejection // The key is the message about a metric's temporality, or otherReasons.
+	byKey map[string]otlpRejection // The key is the message about a metric's temporality, or a constant.
 }
 
-// otherReasons is the key that all other rejections share, because their messages differ in every request.
-const otherReasons = ""
+// The messages that share one of these keys can differ in every request.
+const (
+	sharedSeries = "shared series" // The warnings of checkResources.
+	otherReasons = ""              // All other rejections.
+)
 
 type otlpRejection struct {
 	message      string
@@ -49,7 +52,7 @@ func (r *otlpRejections) add(key, message string, now time.Time) bool {
 	defer r.mu.Unlock()
 	r.expire(now)
 	rejection, known := r.byKey[key]
-	isNewMetric := !known && key != otherReasons
+	isNewMetric := !known && key != otherReasons && key != sharedSeries
 	if isNewMetric && len(r.byKey) >= maxRejectedMetrics {
 		return false
 	}
@@ -100,6 +103,14 @@ func (d *Distributor) reportTemporality(t *tenantState, m pmetric.Metric) {
 func (d *Distributor) reportOtherReasons(t *tenantState, rejected *series.Rejections) {
 	if rejected.Total() > rejected.Count(series.ReasonDeltaTemporality) {
 		d.reportRejection(t, otherReasons, rejected.Error())
+	}
+}
+
+// reportSharedSeries reports a warning of checkResources.
+func (d *Distributor) reportSharedSeries(t *tenantState, warning string) {
+	d.metrics.otlpWarnings.WithLabelValues("shared_series").Inc()
+	if t.otlpRejections.add(sharedSeries, warning, d.now()) {
+		d.logger.Warn("merged OTLP resources", "tenant", t.name, "warning", warning)
 	}
 }
 

@@ -36,7 +36,8 @@ import (
 const otlpPath = "/api/v1/otlp/v1/metrics"
 
 // resourceLabels are the labels that the resource of an otlpBuilder adds to each series.
-const resourceLabels = `host_name="node-a", instance="i-1", job="trainer", k8s_pod_name="pod-1"`
+const resourceLabels = `host_name="node-a", instance="i-1", job="trainer", k8s_pod_name="pod-1", ` +
+	`service_instance_id="i-1", service_name="trainer"`
 
 // otlpBuilder builds an export request with one resource and one scope.
 type otlpBuilder struct {
@@ -52,7 +53,7 @@ func newOTLPBuilder() otlpBuilder {
 		"service.instance.id": "i-1",
 		"host.name":           "node-a",
 		"k8s.pod.name":        "pod-1",
-		"cloud.region":        "eu",
+		"cloud.provider":      "aws",
 	} {
 		rm.Resource().Attributes().PutStr(k, v)
 	}
@@ -287,7 +288,7 @@ func TestOTLPTranslation(t *testing.T) {
 		seriesKey("latency_seconds_bucket", `le="+Inf"`): 6,
 		seriesKey("latency_seconds_sum", ""):             4,
 		seriesKey("latency_seconds_count", ""):           6,
-		seriesKey("target_info", `cloud_region="eu"`):    1,
+		seriesKey("target_info", `cloud_provider="aws"`): 1,
 	} {
 		if got, ok := srv.store.values(key)[now]; !ok || got != want {
 			t.Errorf("%s is %v, want %v", key, got, want)
@@ -566,12 +567,12 @@ func TestOTLPErrors(t *testing.T) {
 		}
 	})
 	t.Run("custom promoted attributes", func(t *testing.T) {
-		srv := newTestServer(t, func(c *Config) { c.PromoteResourceAttributes = []string{"cloud.region"} })
+		srv := newTestServer(t, func(c *Config) { c.PromoteResourceAttributes = []string{"cloud.provider"} })
 		resp := srv.send("POST", "/otlp/v1/metrics", 0, bytes.NewReader(o.proto(t)), "Content-Type", typeProtobuf)
 		if resp.code != 200 {
 			t.Errorf("got status %d", resp.code)
 		}
-		if len(srv.store.values(`{__name__="x", cloud_region="eu", instance="i-1", job="trainer"}`)) != 1 {
+		if len(srv.store.values(`{__name__="x", cloud_provider="aws", instance="i-1", job="trainer"}`)) != 1 {
 			t.Errorf("stored %v", srv.store.floats)
 		}
 	})
@@ -614,13 +615,14 @@ func TestOTLPWithSDKExporter(t *testing.T) {
 		if err := provider.ForceFlush(ctx); err != nil {
 			t.Fatalf("%v: %v", compression, err)
 		}
-		if n := len(srv.store.hists[`anonymous/{__name__="native", host_name="node-b", job="trainer"}`]); n != 1 {
+		const sender, service = `host_name="node-b", job="trainer", `, `service_name="trainer"`
+		if n := len(srv.store.hists[`anonymous/{__name__="native", `+sender+service+`}`]); n != 1 {
 			t.Errorf("%d native histograms: %v", n, srv.store.hists)
 		}
 		for key, want := range map[string]float64{
-			`{__name__="steps_total", host_name="node-b", job="trainer", job_kind="train"}`: 45,
-			`{__name__="temperature_celsius", host_name="node-b", job="trainer"}`:           71.5,
-			`{__name__="wait_seconds_count", host_name="node-b", job="trainer"}`:            10,
+			`{__name__="steps_total", ` + sender + `job_kind="train", ` + service + `}`: 45,
+			`{__name__="temperature_celsius", ` + sender + service + `}`:                71.5,
+			`{__name__="wait_seconds_count", ` + sender + service + `}`:                 10,
 		} {
 			got := srv.store.values(key)
 			if len(got) != 1 {

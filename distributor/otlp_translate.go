@@ -245,6 +245,7 @@ func (req *request) rewind() {
 
 // point is a data point of any metric type.
 type point interface {
+	Attributes() pcommon.Map
 	Timestamp() pcommon.Timestamp
 	Flags() pmetric.DataPointFlags
 }

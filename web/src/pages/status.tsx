@@ -93,7 +93,7 @@ function Ingestion({ ingestion, ingestionError, otlpRejections }: TenantStatus) 
     <>
       {otlpRejections && (
         <Notice tone="bad">
-          OTLP data points were rejected in the last hour, although their sender may have reported success:
+          OTLP data points were rejected or merged in the last hour, although their sender may have reported success:
           <ul>
             {otlpRejections.map((message) => (
               <li key={message}>{message}</li>
