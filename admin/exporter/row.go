@@ -3,6 +3,7 @@ package exporter
 import (
 	"math"
 	"slices"
+	"strings"
 
 	jsoniter "github.com/json-iterator/go"
 	"github.com/prometheus/common/model"
@@ -87,8 +88,7 @@ type floatColumn struct {
 	value func(*row) float64
 }
 
-// newSchema returns the schema for a table of samples or, if aggregated is set, of intervals. A label whose name is
-// taken by another column gets the prefix "label_".
+// newSchema returns the schema for a table of samples or, if aggregated is set, of intervals.
 func newSchema(aggregated, hasHistograms bool, labelNames []string) schema {
 	s := schema{hasCount: aggregated, hasHistograms: hasHistograms, labels: labelNames}
 	s.floats = []floatColumn{{"value", func(r *row) float64 { return r.last }}}
@@ -104,17 +104,43 @@ func newSchema(aggregated, hasHistograms bool, labelNames []string) schema {
 		}
 	}
 	// s.labelColumns is still empty, so these are the names of the other columns.
-	reserved := s.columns()
-	for _, name := range labelNames {
-		if slices.Contains(reserved, name) {
-			// This runs at least once, as name is one of labelNames, and again if the new name is a label too.
-			for slices.Contains(labelNames, name) {
-				name = "label_" + name
+	s.labelColumns = nameLabelColumns(labelNames, s.columns())
+	return s
+}
+
+// nameLabelColumns returns a column name for each label. No two columns differ only in case, because Spark and DuckDB
+// ignore that. A label whose name is taken gets the prefix "label_" until it is free.
+//
+// Of labels that differ only in case, the last keeps its name. In sorted order, that is the lowercase one: Hostname and
+// hostname get the columns label_Hostname and hostname.
+func nameLabelColumns(labelNames, otherColumns []string) []string {
+	taken := map[string]bool{}
+	claim := func(name string) bool {
+		folded := strings.ToLower(name)
+		wasFree := !taken[folded]
+		taken[folded] = true
+		return wasFree
+	}
+	for _, name := range otherColumns {
+		claim(name)
+	}
+
+	// Labels claim their own names first, so that a label called label_time is not displaced by one called time.
+	columns := make([]string, len(labelNames))
+	for i, name := range slices.Backward(labelNames) {
+		if claim(name) {
+			columns[i] = name
+		}
+	}
+	for i, name := range labelNames {
+		for columns[i] == "" {
+			name = "label_" + name
+			if claim(name) {
+				columns[i] = name
 			}
 		}
-		s.labelColumns = append(s.labelColumns, name)
 	}
-	return s
+	return columns
 }
 
 // columns returns the names of all columns.

@@ -264,6 +264,22 @@ func TestTableColumnNames(t *testing.T) {
 	require.Equal(t, []string{"-inf", "d", "b"}, []string{rows[0]["max"], rows[0]["label_max"], rows[0]["value"]})
 }
 
+// Spark refuses a file in which two columns differ only in case.
+func TestTableColumnsDifferInMoreThanCase(t *testing.T) {
+	f := newFixture(t)
+	buildtest.Upload(t, f.bucket, testTenant, blocktest.Write(t, func(app storage.AppenderV2) {
+		ls := labels.FromStrings("__name__", "odd",
+			"HOSTNAME", "a", "Hostname", "b", "hostname", "c", "Time", "d", "UUID", "e")
+		_, err := app.Append(0, ls, 0, testDay.UnixMilli(), 1, nil, nil, storage.AppendV2Options{})
+		require.NoError(t, err)
+	}))
+	_, rows := f.table(0, selecting("odd"))
+	require.Equal(t, []record{{
+		"time": "2026-03-01T00:00:00.000Z", "metric": "odd", "value": "1.0",
+		"label_HOSTNAME": "a", "label_label_Hostname": "b", "hostname": "c", "label_Time": "d", "UUID": "e",
+	}}, rows)
+}
+
 func TestTableCorruptBlock(t *testing.T) {
 	f := newFixture(t)
 	all, err := catalogtest.Raw(t.Context(), f.bucket, testTenant)
