@@ -84,6 +84,7 @@ func TestAnalytics(t *testing.T) {
 	varve.interrupt()
 	require.Empty(t, queryDuckDB(t, bucket, "FROM gpu_hours"))
 	requireSameFromListedFiles(t, dir, page)
+	t.Run("Python", func(t *testing.T) { requireSameFromPython(t, dir, page) })
 	requireSameFromRawSamples(t, bucket)
 }
 
@@ -137,6 +138,27 @@ func requireSameFromListedFiles(t *testing.T, dir, page string) {
 		SELECT if(count(*) = (SELECT count(*) FROM samples('DCGM_FI_DEV_GPU_UTIL')), 1, error('the counts differ'))
 		FROM t WHERE metric = 'DCGM_FI_DEV_GPU_UTIL' AND NOT isnan(value)`)
 	require.NoError(t, err, "%s", out)
+}
+
+// requireSameFromPython runs the guide's join of the listed files, and compares its rows per GPU with DuckDB's.
+func requireSameFromPython(t *testing.T, dir, page string) {
+	python := toolPath(t, "conda/bin/python")
+	for _, table := range []string{"samples", "series"} {
+		files := runTool(t, nil, filepath.Join(binDir, "varve"),
+			"bucket", "files", "--tenant=anonymous", "--storage.path="+dir, "--table="+table)
+		require.NoError(t, os.WriteFile(filepath.Join(dir, table+".txt"), []byte(files), 0o666))
+	}
+	_, section, _ := strings.Cut(page, "## Read the files")
+	script := "import os, sys, polars as pl\nos.chdir(sys.argv[1])\n" + codeBlocks(section, "python")[0] + `
+rows = pl.from_arrow(table).filter(pl.col("value").is_not_nan())
+print(rows.group_by("cluster", "UUID").len().write_json())`
+	var got []map[string]any
+	mustUnmarshal(t, []byte(runTool(t, nil, python, "-c", script, dir)), &got)
+
+	want := queryDuckDB(t, filepath.Join(dir, "bucket"),
+		"SELECT cluster, UUID, count(*) AS len FROM samples('DCGM_FI_DEV_GPU_UTIL') GROUP BY ALL")
+	require.NotEmpty(t, want)
+	require.ElementsMatch(t, want, got)
 }
 
 // requireSameFromRawSamples checks that the macros return the same rows for days that are not downsampled.
