@@ -47,6 +47,8 @@ type Ruler struct {
 	// uploads limits the groups that are parsed at once. It admits one per tenant, so that concurrent uploads cannot
 	// together exceed the tenant's limits.
 	uploads *fair.Gate
+	// silencing does the same for the creation of silences. Tenants do not wait for each other.
+	silencing *fair.Gate
 	// templates limits the rules of a tenant that run expensive templates at once. Tenants do not wait for each other.
 	templates *fair.Gate
 	// trials serializes the evaluations of groups that are suspected of a crash.
@@ -103,6 +105,7 @@ func New(cfg Config, opts Options) (_ *Ruler, err error) {
 		diagnoses:      fair.NewGate(2, onePerTenant),
 		lagging:        fair.NewGate(1, nil),
 		uploads:        fair.NewGate(2, onePerTenant),
+		silencing:      fair.NewGate(math.MaxInt32, onePerTenant),
 		templates:      fair.NewGate(math.MaxInt32, func(string) int { return 2 }),
 		trials:         semaphore.NewWeighted(1),
 		quotas:         map[fair.Client]*rules.Quota{},

@@ -22,7 +22,11 @@ import (
 const (
 	maxSilenceDuration = model.Duration(90 * 24 * time.Hour)
 	maxSilenceText     = 1024 // In bytes, for each parameter.
-	maxSilences        = 1000 // For each tenant.
+	maxSilences        = 1000 // Active ones, for each tenant.
+	// The sizes are those of the JSON. Alertmanager keeps and lists a silence for five days after its end, by default,
+	// so expired ones count toward a tenant's total.
+	maxSilenceBytes       = 8 << 10
+	maxTenantSilenceBytes = 16 << 20
 )
 
 // subjectLabels are the labels by which a silence can name what it is about, before any alert is active.
@@ -43,6 +47,8 @@ type silence struct {
 		State string `json:"state"`
 	} `json:"status,omitzero"`
 }
+
+func (s silence) isActive() bool { return s.Status.State == "active" }
 
 type silenceMatcher struct {
 	Name    string `json:"name"`
@@ -134,6 +140,28 @@ func (t *silencer) build(params url.Values, credential string, now time.Time) (s
 		s.Matchers = append(s.Matchers, equality(label, params.Get(label)))
 	}
 	return s, nil
+}
+
+// silenceUsage is what the silences of a tenant take in Alertmanager.
+type silenceUsage struct {
+	active int
+	bytes  int // Includes expired silences.
+}
+
+// checkRoom returns an error unless the tenant may add a silence of the given size in bytes.
+func (u silenceUsage) checkRoom(size int) error {
+	switch {
+	case size > maxSilenceBytes:
+		return invalid("silence has %d bytes once it is encoded, limit is %d: give fewer labels or a shorter comment",
+			size, maxSilenceBytes)
+	case u.active >= maxSilences:
+		return invalid("the tenant has reached the limit of %d silences: expire some, or silence a whole rack", maxSilences)
+	case u.bytes+size > maxTenantSilenceBytes:
+		return invalid("the tenant's silences, including expired ones, have reached the limit of %d bytes: "+
+			"wait for Alertmanager's --data.retention to remove expired ones, or create the silence there",
+			maxTenantSilenceBytes)
+	}
+	return nil
 }
 
 // checkSilenceParams is strict, because ignoring an empty label would silence more than was meant.

@@ -2,35 +2,38 @@ package ruler
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"net/http"
 	"net/url"
 	"slices"
 	"time"
 
 	"github.com/varvedb/varve/pkg/auth"
+	"github.com/varvedb/varve/pkg/fair"
 )
 
-const (
-	// listTimeout is short, because somebody is waiting, and there may be another Alertmanager to try.
-	listTimeout         = 3 * time.Second
-	maxSilenceListBytes = 64 << 20
-)
+// listTimeout is short, because somebody is waiting, and there may be another Alertmanager to try.
+const listTimeout = 3 * time.Second
 
 func (r *Ruler) serveSilences(w http.ResponseWriter, req *http.Request, tenant string) error {
-	_, active, err := r.sender.findSilences(req.Context())
+	own, err := r.sender.findSilences(req.Context(), r.cfg.tenantLabelValue(tenant), silence.isActive)
 	if err != nil {
 		return err
 	}
+	var warnings []string
+	shared, err := own.api.sharedSilences(req.Context(), r.cfg.tenantLabelValue(tenant))
+	if err != nil {
+		warnings = append(warnings, fmt.Sprintf("silences that name no single tenant are missing: %v", err))
+	}
+	active := append(own.kept, shared...)
 	if len(active) == 0 { // Every open page polls this, so spare the rulers.
-		return respond(w, silenceList{Silences: []silenceStatus{}, Alerts: []silencedAlert{}}, nil)
+		return respond(w, silenceList{Silences: []silenceStatus{}, Alerts: []silencedAlert{}}, warnings)
 	}
 	silencer := r.silencer(req.Context(), tenant)
-	var warnings []string
 	if silencer.incomplete {
 		warnings = append(warnings, errRulesIncomplete.Error())
 	}
@@ -49,21 +52,27 @@ func (r *Ruler) createSilence(w http.ResponseWriter, req *http.Request, tenant s
 	if err != nil {
 		return err
 	}
-	api, active, err := r.sender.findSilences(ctx)
-	if err != nil {
-		return err
-	}
-	owned := slices.DeleteFunc(active, func(s silence) bool { return !silencer.owns(s) })
-	if len(owned) >= maxSilences {
-		return invalid("the tenant has reached the limit of %d silences: expire some, or silence a whole rack", maxSilences)
-	}
 	body, err := json.Marshal(s)
 	if err != nil {
 		return err
 	}
+
+	slot := r.silencing.Request(fair.Reader(ctx))
+	defer slot.Release()
+	if err := slot.Wait(ctx); err != nil {
+		return err
+	}
+	own, err := r.sender.findSilences(ctx, silencer.tenantValue, func(silence) bool { return false })
+	if err != nil {
+		return err
+	}
+	if err := own.usage.checkRoom(len(body)); err != nil {
+		return err
+	}
 	// Alertmanagers replicate silences among themselves, so posting to a second one would make a duplicate.
 	var created struct{ SilenceID string }
-	if err := api.call(ctx, http.MethodPost, "silences", body, &created); err != nil {
+	readID := func(response *json.Decoder) error { return response.Decode(&created) }
+	if err := own.api.call(ctx, http.MethodPost, own.api.base.JoinPath("silences"), body, readID); err != nil {
 		return fmt.Errorf("create silence: %w", err)
 	}
 	return respond(w, map[string]string{"id": created.SilenceID}, nil)
@@ -75,19 +84,19 @@ func (r *Ruler) expireSilence(w http.ResponseWriter, req *http.Request, tenant s
 	if id == "" {
 		return invalid("id is required")
 	}
-	api, active, err := r.sender.findSilences(ctx)
+	isWanted := func(s silence) bool { return s.ID == id && s.isActive() }
+	own, err := r.sender.findSilences(ctx, r.cfg.tenantLabelValue(tenant), isWanted)
 	if err != nil {
 		return err
 	}
-	i := slices.IndexFunc(active, func(s silence) bool { return s.ID == id })
 	silencer := r.silencer(ctx, tenant)
 	// target is nil unless the silence has the form of those that Varve makes for this tenant. The error is the same as
 	// for an unknown ID, so that it does not reveal other tenants' silences.
-	if i < 0 || silencer.target(active[i]) == nil {
+	if len(own.kept) == 0 || silencer.target(own.kept[0]) == nil {
 		err := fmt.Errorf("silence %.64q %w among the active ones that Varve has made for this tenant", id, errNotFound)
 		return silencer.unlessIncomplete(err)
 	}
-	if err := api.call(ctx, http.MethodDelete, "silence/"+id, nil, nil); err != nil {
+	if err := own.api.call(ctx, http.MethodDelete, own.api.base.JoinPath("silence", id), nil, nil); err != nil {
 		return fmt.Errorf("expire silence: %w", err)
 	}
 	return respond(w, nil, nil)
@@ -98,11 +107,19 @@ func (r *Ruler) silencer(ctx context.Context, tenant string) *silencer {
 	return newSilencer(r.cfg.tenantLabelValue(tenant), r.clusterStatus(ctx, tenant))
 }
 
-// findSilences returns the first Alertmanager that answers, and its active silences. All processes try them in the same
-// order, so that a change is visible at once, before the Alertmanagers have replicated it.
-func (s *sender) findSilences(ctx context.Context) (*alertmanagerAPI, []silence, error) {
+// ownSilences describes the silences that a tenant owns.
+type ownSilences struct {
+	api   *alertmanagerAPI // The Alertmanager that has listed them.
+	usage silenceUsage
+	kept  []silence
+}
+
+// findSilences lists a tenant's own silences, and keeps those that keep accepts. It uses the first Alertmanager that
+// answers. All processes try them in the same order, so that a change is visible at once, before the Alertmanagers have
+// replicated it.
+func (s *sender) findSilences(ctx context.Context, tenantValue string, keep func(silence) bool) (ownSilences, error) {
 	if len(s.alertmanagers) == 0 {
-		return nil, nil, invalid("silences need --alertmanager.url on the process that serves this request")
+		return ownSilences{}, invalid("silences need --alertmanager.url on the process that serves this request")
 	}
 	var errs []error
 	for _, am := range s.alertmanagers {
@@ -111,14 +128,14 @@ func (s *sender) findSilences(ctx context.Context) (*alertmanagerAPI, []silence,
 		slices.Sort(addresses)
 		for _, address := range addresses {
 			api := &alertmanagerAPI{base: am.apiURL(address), client: am.client}
-			active, err := api.activeSilences(ctx)
+			own, err := api.ownSilences(ctx, tenantValue, keep)
 			if err == nil {
-				return api, active, nil
+				return own, nil
 			}
 			errs = append(errs, err)
 		}
 	}
-	return nil, nil, fmt.Errorf("no Alertmanager answers: %w", errors.Join(errs...))
+	return ownSilences{}, fmt.Errorf("no Alertmanager answers: %w", errors.Join(errs...))
 }
 
 // alertmanagerAPI calls one Alertmanager.
@@ -127,21 +144,81 @@ type alertmanagerAPI struct {
 	client *http.Client
 }
 
-func (a *alertmanagerAPI) activeSilences(ctx context.Context) ([]silence, error) {
-	ctx, cancel := context.WithTimeout(ctx, listTimeout)
-	defer cancel()
-	var all []silence
-	if err := a.call(ctx, http.MethodGet, "silences", nil, &all); err != nil {
-		return nil, err
-	}
-	return slices.DeleteFunc(all, func(s silence) bool { return s.Status.State != "active" }), nil
+// ownSilences has Alertmanager select the tenant's silences, so that those of other tenants cost it nothing.
+func (a *alertmanagerAPI) ownSilences(
+	ctx context.Context, tenantValue string, keep func(silence) bool,
+) (ownSilences, error) {
+	own := ownSilences{api: a}
+	tenant := silencer{tenantValue: tenantValue}
+	query := url.Values{"filter": {fmt.Sprintf("%s=%q", tenantLabel, tenantValue)}}
+	err := a.eachSilence(ctx, query, func(s silence, size int) {
+		if !tenant.owns(s) { // Isolation must not depend on the filter.
+			return
+		}
+		own.usage.bytes += size
+		if s.isActive() {
+			own.usage.active++
+		}
+		if keep(s) {
+			own.kept = append(own.kept, s)
+		}
+	})
+	return own, err
 }
 
-// call decodes the response into result, unless that is nil. Its errors omit the response, which may quote credentials.
-func (a *alertmanagerAPI) call(ctx context.Context, method, path string, body []byte, result any) error {
+// sharedSilences returns the active silences that can apply to a tenant, although it does not own them. No filter
+// selects those, so this reads the silences of all tenants. Callers must therefore be able to do without the result.
+func (a *alertmanagerAPI) sharedSilences(ctx context.Context, tenantValue string) (shared []silence, _ error) {
+	ctx, cancel := context.WithTimeout(ctx, listTimeout)
+	defer cancel()
+	tenant := silencer{tenantValue: tenantValue}
+	query := url.Values{"expired": {"false"}, "pending": {"false"}} // Older Alertmanagers ignore these.
+	err := a.eachSilence(ctx, query, func(s silence, _ int) {
+		if !s.isActive() || tenant.owns(s) {
+			return
+		}
+		if _, applies := tenant.selector(s); applies {
+			shared = append(shared, s)
+		}
+	})
+	return shared, err
+}
+
+// eachSilence calls f with each silence of a list and its size in bytes. It holds only one at a time.
+func (a *alertmanagerAPI) eachSilence(ctx context.Context, query url.Values, f func(s silence, size int)) error {
+	// listTimeout applies only until the response begins. A tenant with a long list needs it to expire its silences.
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	unanswered := time.AfterFunc(listTimeout, func() { cancel(context.DeadlineExceeded) })
+	defer unanswered.Stop()
+
+	list := a.base.JoinPath("silences")
+	list.RawQuery = query.Encode()
+	return a.call(ctx, http.MethodGet, list, nil, func(response *json.Decoder) error {
+		unanswered.Stop()
+		if start, err := response.Token(); start != json.Delim('[') {
+			return cmp.Or(err, errors.New("not a list"))
+		}
+		for response.More() {
+			offset := response.InputOffset()
+			var s silence
+			if err := response.Decode(&s); err != nil {
+				return err
+			}
+			f(s, int(response.InputOffset()-offset))
+		}
+		_, err := response.Token() // It fails if the list is cut off.
+		return err
+	})
+}
+
+// call passes the response to read, unless that is nil. Its errors omit the response, which may quote credentials.
+func (a *alertmanagerAPI) call(
+	ctx context.Context, method string, u *url.URL, body []byte, read func(*json.Decoder) error,
+) error {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	req, err := http.NewRequestWithContext(ctx, method, a.base.JoinPath(path).String(), bytes.NewReader(body))
+	req, err := http.NewRequestWithContext(ctx, method, u.String(), bytes.NewReader(body))
 	if err != nil {
 		return err
 	}
@@ -156,10 +233,10 @@ func (a *alertmanagerAPI) call(ctx context.Context, method, path string, body []
 		return fmt.Errorf("%s: bad response status %d", req.URL, resp.StatusCode)
 	case resp.Request.Method != method:
 		return fmt.Errorf("%s: a redirect has turned the request into a %s", req.URL, resp.Request.Method)
-	case result == nil:
+	case read == nil:
 		return nil
 	}
-	if err := json.NewDecoder(io.LimitReader(resp.Body, maxSilenceListBytes)).Decode(result); err != nil {
+	if err := read(json.NewDecoder(resp.Body)); err != nil {
 		return fmt.Errorf("%s: read response: %w", req.URL, err)
 	}
 	return nil
