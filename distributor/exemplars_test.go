@@ -62,9 +62,7 @@ func TestExemplarsDroppedByPolicyCountAsWritten(t *testing.T) {
 				{Labels: rawLabels("trace_id", "a"), T: ms(now.Add(-time.Second)), V: 0},
 				trace("b", 0), trace(strings.Repeat("c", 200), 0), trace("d", time.Hour),
 			},
-			dropped: map[series.Reason]int{
-				series.ReasonExemplarOutOfOrder: 1, series.ReasonExemplarTooLong: 1, series.ReasonExemplarInvalid: 1,
-			},
+			dropped: map[series.Reason]int{series.ReasonExemplarTooLong: 1, series.ReasonExemplarInvalid: 1},
 		},
 	} {
 		t.Run(c.name, func(t *testing.T) {

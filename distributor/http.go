@@ -216,10 +216,10 @@ func setWrittenHeaders(h http.Header, res *series.AppendResult) {
 }
 
 // droppedByPolicy lists the reasons for which Varve chooses not to store an exemplar, as opposed to dropping it with a
-// rejected series or because of an internal error.
+// rejected series.
 var droppedByPolicy = []series.Reason{
-	series.ReasonExemplarInvalid, series.ReasonExemplarTooLong, series.ReasonExemplarOutOfOrder,
-	series.ReasonExemplarNoSeries, series.ReasonExemplarsDisabled, series.ReasonTooFarInFuture,
+	series.ReasonExemplarInvalid, series.ReasonExemplarTooLong, series.ReasonExemplarNoSeries,
+	series.ReasonExemplarsDisabled, series.ReasonTooFarInFuture,
 }
 
 // rejectionStatus returns the HTTP status of a partially rejected request and sets Retry-After if needed.

@@ -39,6 +39,9 @@ func (i *Ingester) Append(ctx context.Context, tenant string, b *series.Batch, r
 	if err := i.Admit(); err != nil {
 		return err
 	}
+	if err := i.admitHead(tenant); err != nil {
+		return err
+	}
 	h, err := i.acquire(tenant, forWrite)
 	if err != nil {
 		return err
@@ -141,7 +144,7 @@ func (h *tenantHead) append(ctx context.Context, b *series.Batch, res *series.Ap
 	}
 
 	h.progress.observe(h.newest(), h.ing.now().UnixMilli())
-	h.tenant.metadata.add(b.Metadata, res)
+	h.tenant.metadata.add(b.Metadata, h.ing.memFull.Load(), res)
 	return nil
 }
 
@@ -208,7 +211,7 @@ func (a *batchAppender) pause(f func()) error {
 func (a *batchAppender) commit() error {
 	err := a.app.Commit()
 	if len(a.batch.Exemplars) > 0 {
-		err = errors.Join(err, a.head.exemplars.commit())
+		a.head.exemplars.commit(a.head.ing.now())
 	}
 	if err != nil {
 		a.head.log.Error("failed to log a write request", "err", err)
@@ -359,6 +362,9 @@ func (a *batchAppender) appendHistograms(e *series.Entry) error {
 		}
 		if stored {
 			a.res.Histograms++
+		}
+		if stored && a.series != nil { // A resent sample that was found in a block has no series in the head.
+			a.head.histograms.observe(a.series.ID(), sample)
 		}
 	}
 	return nil

@@ -43,8 +43,8 @@ type Config struct {
 	SeriesLimitGracePeriod time.Duration
 	// MaxTenants limits the tenants with local samples or metadata. Writes from further tenants are rejected.
 	MaxTenants int
-	// MaxExemplars is the capacity of a tenant's circular exemplar buffer, which is allocated when the first exemplar
-	// arrives. 0 disables exemplar storage.
+	// MaxExemplars is how many of its latest exemplars a tenant keeps, or fewer if they average more than
+	// bytesPerExemplar. 0 disables exemplar storage.
 	MaxExemplars int
 	// maxMetadataFamilies limits the metric families for which a tenant can store metadata.
 	maxMetadataFamilies int

@@ -2,200 +2,234 @@ package ingester
 
 import (
 	"cmp"
-	"context"
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"log/slog"
 	"math"
 	"slices"
 	"sync"
+	"sync/atomic"
+	"time"
+	"unicode/utf8"
 
 	"github.com/prometheus/prometheus/model/exemplar"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
-	"github.com/prometheus/prometheus/tsdb"
-	"github.com/prometheus/prometheus/tsdb/encoding"
-	"github.com/prometheus/prometheus/tsdb/wlog"
-	"github.com/prometheus/prometheus/util/compression"
 
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// exemplarsDir holds the log of an exemplarStore.
-const exemplarsDir = "exemplars"
+// Limits on the memory of a tenant's exemplars, in bytes.
+const (
+	bytesPerExemplar     = 1 << 10  // For each of Config.MaxExemplars, including the labels of its series.
+	minExemplarBytes     = 4 << 20  // For all of them, however low Config.MaxExemplars is.
+	smallExemplarBytes   = 64 << 10 // What they may use even while memory is full.
+	maxExemplarSeriesLen = 2 << 20  // The exemplars of a series with longer labels are dropped.
+	// exemplarOverhead approximates a storedExemplar or an exemplarSeries and its map entry, without labels.
+	exemplarOverhead = 140
+)
 
-// anyAge is an out-of-order window, in ms, that is long enough never to apply.
-const anyAge = 1 << 50
-
-// exemplarStore holds a tenant's latest exemplars in a circular buffer, and in a log that restores it after a restart.
-// It is safe for concurrent use.
+// exemplarStore holds a tenant's latest exemplars in memory, and in a log that restores them after a restart. It is
+// safe for concurrent use.
+//
+// Exemplars never stand in the way of samples, so a failure of the log is only logged. The exemplars then stay in
+// memory until it can be written again.
+//
+// Prometheus' circular buffer is not used, because it is bounded only by the number of exemplars, and processes the
+// labels of the series for each of them.
 type exemplarStore struct {
-	capacity int
-	log      *wlog.WL
+	logger *slog.Logger
+	bytes  atomic.Int64 // A copy of queue.bytes, which can be read while the log is being written.
 
-	mu sync.Mutex // Guards the fields below.
-	// buffer is nil until the first exemplar. Most tenants never send one, and the buffer is allocated in full.
-	buffer  tsdb.ExemplarStorage
-	builder labels.ScratchBuilder // Its symbol table keeps the strings of all exemplars since the last rewrite.
-	// added counts the exemplars that the symbol table and the log may hold. rewrite keeps it near twice the capacity.
-	added int
-	// pending holds the encoded exemplars that the next commit logs.
-	//
-	// INVARIANT: Each exemplar in buffer is in log or in pending.
-	pending encoding.Encbuf
-	failed  bool // The log may end in an incomplete record, after which nothing could be read.
+	mu       sync.Mutex // Guards the fields below.
+	queue    exemplarQueue
+	log      exemplarLog
+	unlogged int       // The exemplars added since the log was last written. Some may have left the queue again.
+	retryAt  time.Time // The log is left alone until then, because it has failed.
 }
 
-// openExemplarStore restores the exemplars in dir, except those before mint (Unix ms).
-func openExemplarStore(dir string, capacity int, mint int64, log *slog.Logger) (*exemplarStore, error) {
-	wal, err := wlog.New(log, nil, dir, compression.Snappy)
+// openExemplarStore restores the exemplars in dir, except those before mint (Unix ms) and those that cannot be read.
+func openExemplarStore(dir string, capacity int, mint int64, now time.Time, logger *slog.Logger) *exemplarStore {
+	s := &exemplarStore{logger: logger, queue: newExemplarQueue(capacity), log: exemplarLog{dir: dir}}
+	found, err := s.log.replay(&s.queue)
 	if err != nil {
-		return nil, fmt.Errorf("open exemplar log: %w", err)
+		logger.Warn("failed to read exemplar log, dropping some exemplars", "err", err)
 	}
-	s := &exemplarStore{capacity: capacity, log: wal}
-	if err := s.replayLog(dir, mint); err != nil {
-		log.Warn("failed to read exemplar log, dropping the rest of it", "err", err)
+	s.queue.removeBefore(mint)
+	s.bytes.Store(s.queue.bytes)
+	if found { // The exemplars that have just been dropped must leave the disk too.
+		s.writeLog(now)
 	}
-	// The rewrite discards any unreadable record, at which the next replay would stop before it reaches newer ones.
-	if err := s.rewrite(); err != nil {
-		return nil, errors.Join(err, wal.Close())
-	}
-	return s, nil
+	return s
 }
 
-// replayLog inserts the exemplars of the log in dir, except those before mint. It stops at the first unreadable record.
-func (s *exemplarStore) replayLog(dir string, mint int64) error {
-	segments, err := wlog.NewSegmentsReader(dir)
-	if err != nil {
-		return err
-	}
-	defer segments.Close()
-	r := wlog.NewReader(segments)
-	for r.Next() {
-		s.replay(r.Record(), mint)
-	}
-	return r.Err()
-}
-
-// add stores an exemplar of the given series. Call commit before acknowledging it. Duplicates are ignored.
-func (s *exemplarStore) add(ls series.LabelBytes, x series.Exemplar) error {
+// add stores valid exemplars of one series, and ignores duplicates. Call commit before acknowledging them. While memory
+// is full, they only replace older ones.
+func (s *exemplarStore) add(ls series.LabelBytes, exemplars []series.Exemplar, memoryFull bool) {
+	key := exemplarSeriesKey(sha256.Sum256(ls))
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if err := s.insert(ls, x); err != nil {
-		return err
+	maxBytes := s.queue.maxBytes
+	if memoryFull {
+		maxBytes = max(s.queue.bytes, smallExemplarBytes)
 	}
-	s.encode(ls, x)
-	return nil
-}
-
-func (s *exemplarStore) insert(ls series.LabelBytes, x series.Exemplar) (err error) {
-	if s.buffer == nil {
-		s.builder = labels.NewScratchBuilder(0)
-		s.buffer, err = tsdb.NewCircularExemplarStorage(int64(s.capacity), tsdb.NewExemplarMetrics(nil), anyAge)
-		if err != nil {
-			return err
+	for _, x := range exemplars {
+		if s.queue.push(key, ls, x, maxBytes) {
+			s.unlogged++
 		}
 	}
-	s.added++
-	e := exemplar.Exemplar{Labels: x.Labels.Labels(&s.builder).WithoutEmpty(), Value: x.V, Ts: x.T, HasTs: true}
-	return s.buffer.AddExemplar(ls.Labels(&s.builder), e)
+	s.bytes.Store(s.queue.bytes)
 }
 
-func (s *exemplarStore) encode(ls series.LabelBytes, x series.Exemplar) {
-	s.pending.PutUvarintBytes(ls)
-	s.pending.PutUvarintBytes(x.Labels)
-	s.pending.PutVarint64(x.T)
-	s.pending.PutBEFloat64(x.V)
-}
-
-// replay inserts the exemplars of a log record, except those before mint (Unix ms).
-func (s *exemplarStore) replay(rec []byte, mint int64) {
-	d := encoding.Decbuf{B: rec}
-	for d.Len() > 0 {
-		ls := d.UvarintBytes()
-		x := series.Exemplar{Labels: d.UvarintBytes(), T: d.Varint64(), V: d.Be64Float64()}
-		if d.Err() != nil {
-			return
-		}
-		if x.T >= mint {
-			_ = s.insert(ls, x) // It fails only for duplicates, or if exemplars have been disabled.
-		}
-	}
-}
-
-// commit logs the exemplars added so far.
-func (s *exemplarStore) commit() error {
+// commit logs the exemplars added so far, if it can.
+func (s *exemplarStore) commit(now time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	var err error
-	if s.failed || s.added > 2*s.capacity {
-		err = s.rewrite()
-	} else {
-		err = s.logPending()
+	if s.unlogged > 0 && !now.Before(s.retryAt) {
+		s.writeLog(now)
 	}
-	s.failed = err != nil
-	return err
 }
 
-func (s *exemplarStore) logPending() error {
-	if s.pending.Len() == 0 {
-		return nil
+// writeLog brings the log up to date. The caller must hold mu.
+func (s *exemplarStore) writeLog(now time.Time) {
+	if err := s.log.update(&s.queue, s.unlogged); err != nil {
+		s.logger.Warn("failed to write exemplar log, keeping exemplars only in memory", "err", err)
+		s.retryAt = now.Add(retryBackoff)
+		return
 	}
-	if err := s.log.Log(s.pending.Get()); err != nil {
-		return fmt.Errorf("write exemplar log: %w", err)
-	}
-	s.pending.B = nil
-	return nil
+	s.unlogged = 0
 }
 
-// rewrite drops the exemplars that have left the buffer from the log and from the symbol table.
-func (s *exemplarStore) rewrite() error {
-	s.pending.Reset()
-	if s.buffer != nil {
-		_ = s.buffer.IterateExemplars(func(ls labels.Labels, e exemplar.Exemplar) error {
-			x := series.Exemplar{Labels: series.AppendLabels(nil, e.Labels), T: e.Ts, V: e.Value}
-			s.encode(series.AppendLabels(nil, ls), x)
-			return nil
-		})
-	}
-
-	// Without a buffer, insert starts over with a new one and a new symbol table.
-	s.buffer = nil
-	s.added = 0
-	s.replay(s.pending.Get(), math.MinInt64)
-
-	// The old segments are deleted last, so that a crash leaves duplicates at worst.
-	segment, err := s.log.NextSegment()
-	if err != nil {
-		return fmt.Errorf("rewrite exemplar log: %w", err)
-	}
-	if err := s.logPending(); err != nil {
-		return err
-	}
-	return s.log.Truncate(segment)
-}
-
-func (s *exemplarStore) close() error {
-	if s == nil {
-		return nil
-	}
-	return s.log.Close()
-}
+// size returns the approximate memory of the exemplars in bytes.
+func (s *exemplarStore) size() int64 { return s.bytes.Load() }
 
 // Select implements storage.ExemplarQuerier.
-func (s *exemplarStore) Select(start, end int64, matchers ...[]*labels.Matcher) ([]exemplar.QueryResult, error) {
+func (s *exemplarStore) Select(start, end int64, selectors ...[]*labels.Matcher) ([]exemplar.QueryResult, error) {
 	s.mu.Lock()
-	buffer := s.buffer
+	all := slices.Clone(s.queue.exemplars) // Matchers may be slow, and must not hold up writes.
 	s.mu.Unlock()
-	if buffer == nil {
-		return nil, nil
+
+	bySeries := map[*exemplarSeries][]storedExemplar{}
+	for _, x := range all {
+		if x.t >= start && x.t <= end {
+			bySeries[x.series] = append(bySeries[x.series], x)
+		}
 	}
-	// The buffer has a lock of its own, and rewrite replaces it instead of changing it.
-	q, err := buffer.ExemplarQuerier(context.Background())
-	if err != nil {
-		return nil, err
+
+	var results []exemplar.QueryResult
+	builder := labels.NewScratchBuilder(0)
+	for of, stored := range bySeries {
+		if !of.matchesAny(selectors) {
+			continue
+		}
+		r := exemplar.QueryResult{SeriesLabels: of.labels.Labels(&builder)}
+		for _, x := range stored {
+			ls := series.LabelBytes(x.labels).Labels(&builder)
+			r.Exemplars = append(r.Exemplars, exemplar.Exemplar{
+				Labels: ls, Value: math.Float64frombits(x.valueBits), Ts: x.t, HasTs: true,
+			})
+		}
+		slices.SortFunc(r.Exemplars, exemplar.Compare)
+		results = append(results, r)
 	}
-	return q.Select(start, end, matchers...)
+	slices.SortFunc(results, func(a, b exemplar.QueryResult) int { return labels.Compare(a.SeriesLabels, b.SeriesLabels) })
+	return results, nil
+}
+
+// exemplarQueue holds the exemplars that have arrived last, up to a number and a size.
+type exemplarQueue struct {
+	capacity int
+	maxBytes int64
+
+	exemplars []storedExemplar // In order of arrival.
+	// INVARIANT: stored has the elements of exemplars, and series has their series.
+	stored map[storedExemplar]struct{}
+	series map[exemplarSeriesKey]*exemplarSeries
+	bytes  int64
+}
+
+// storedExemplar is equal to its duplicates.
+type storedExemplar struct {
+	series    *exemplarSeries
+	labels    string // As series.LabelBytes.
+	t         int64  // Unix ms.
+	valueBits uint64 // Unlike a float, it equals itself even if it is NaN.
+}
+
+// exemplarSeries holds the labels that the exemplars of a series share. They may outlive the series in the head.
+type exemplarSeries struct {
+	key    exemplarSeriesKey
+	labels series.LabelBytes
+	count  int // The exemplars in the queue.
+}
+
+// exemplarSeriesKey is the SHA-256 of the labels of a series.
+type exemplarSeriesKey [sha256.Size]byte
+
+func (s *exemplarSeries) matchesAny(selectors [][]*labels.Matcher) bool {
+	name := source.ParseName(s.labels)
+	rejects := func(m *labels.Matcher) bool { return !m.Matches(name.Get(m.Name)) }
+	matches := func(selector []*labels.Matcher) bool { return !slices.ContainsFunc(selector, rejects) }
+	return slices.ContainsFunc(selectors, matches)
+}
+
+func newExemplarQueue(capacity int) exemplarQueue {
+	return exemplarQueue{
+		capacity: capacity,
+		maxBytes: max(int64(capacity)*bytesPerExemplar, minExemplarBytes),
+		stored:   map[storedExemplar]struct{}{},
+		series:   map[exemplarSeriesKey]*exemplarSeries{},
+	}
+}
+
+// push adds an exemplar, and reports whether it is new. It then removes the oldest ones until the rest fit into
+// maxBytes, or only this one is left. ls is only needed if q lacks the series. push retains neither ls nor x.
+func (q *exemplarQueue) push(key exemplarSeriesKey, ls series.LabelBytes, x series.Exemplar, maxBytes int64) bool {
+	of := q.series[key]
+	if of == nil {
+		of = &exemplarSeries{key: key, labels: slices.Clone(ls)}
+		q.series[key] = of
+		q.bytes += exemplarOverhead + int64(len(ls))
+	}
+	stored := storedExemplar{series: of, labels: string(x.Labels), t: x.T, valueBits: math.Float64bits(x.V)}
+	if _, duplicate := q.stored[stored]; duplicate {
+		return false
+	}
+	q.exemplars = append(q.exemplars, stored)
+	q.stored[stored] = struct{}{}
+	q.bytes += exemplarOverhead + int64(len(stored.labels))
+	of.count++
+
+	for len(q.exemplars) > q.capacity || (q.bytes > maxBytes && len(q.exemplars) > 1) {
+		q.release(q.exemplars[0])
+		q.exemplars[0] = storedExemplar{} // The array would keep its labels alive.
+		q.exemplars = q.exemplars[1:]
+	}
+	return true
+}
+
+// removeBefore removes the exemplars before mint (Unix ms).
+func (q *exemplarQueue) removeBefore(mint int64) {
+	q.exemplars = slices.DeleteFunc(q.exemplars, func(x storedExemplar) bool {
+		if x.t >= mint {
+			return false
+		}
+		q.release(x)
+		return true
+	})
+}
+
+// release accounts for an exemplar that is leaving q.exemplars.
+func (q *exemplarQueue) release(x storedExemplar) {
+	delete(q.stored, x)
+	q.bytes -= exemplarOverhead + int64(len(x.labels))
+	x.series.count--
+	if x.series.count == 0 {
+		delete(q.series, x.series.key)
+		q.bytes -= exemplarOverhead + int64(len(x.series.labels))
+	}
 }
 
 // appendExemplars stores the valid exemplars of e. Invalid ones are counted as dropped and never affect the samples.
@@ -206,10 +240,11 @@ func (a *batchAppender) appendExemplars(e *series.Entry) {
 	}
 	slices.SortStableFunc(sent, func(a, b series.Exemplar) int { return cmp.Compare(a.T, b.T) })
 	ls := a.labels()
+	valid := make([]series.Exemplar, 0, len(sent))
 	for k, x := range sent {
-		reason, err := a.appendExemplar(ls, x)
+		reason, err := a.checkExemplar(ls, x)
 		if err == nil {
-			a.res.Exemplars++
+			valid = append(valid, x)
 			continue
 		}
 		// Positions in an entry count its floats, then its histograms, and then its exemplars.
@@ -217,10 +252,12 @@ func (a *batchAppender) appendExemplars(e *series.Entry) {
 		a.res.NotStored(a.entryIdx, position, reason)
 		a.res.Dropped.Add(reason, 1, func() string { return fmt.Sprintf("exemplar of %s: %v", ls, err) })
 	}
+	a.head.exemplars.add(ls, valid, a.head.ing.memFull.Load())
+	a.res.Exemplars += len(valid)
 }
 
-// appendExemplar stores an exemplar of the current series, or returns why it must be dropped.
-func (a *batchAppender) appendExemplar(ls series.LabelBytes, x series.Exemplar) (series.Reason, error) {
+// checkExemplar returns why an exemplar of the current series must be dropped, or no error.
+func (a *batchAppender) checkExemplar(ls series.LabelBytes, x series.Exemplar) (series.Reason, error) {
 	cfg := &a.head.ing.cfg
 	switch {
 	case cfg.MaxExemplars == 0:
@@ -231,19 +268,29 @@ func (a *batchAppender) appendExemplar(ls series.LabelBytes, x series.Exemplar) 
 		return series.ReasonExemplarInvalid, errors.New("missing timestamp")
 	case x.T > a.now+cfg.CreationGracePeriod.Milliseconds():
 		return series.ReasonTooFarInFuture, fmt.Errorf("timestamp %s is in the future", formatTime(x.T))
+	case len(ls) > maxExemplarSeriesLen:
+		return series.ReasonExemplarTooLong,
+			fmt.Errorf("series has %d bytes of labels, limit for exemplars is %d", len(ls), maxExemplarSeriesLen)
 	}
+	return checkExemplarLabels(x.Labels)
+}
 
-	err := a.head.exemplars.add(ls, x)
-	switch {
-	case err == nil:
+// checkExemplarLabels returns why the labels of an exemplar, which may be empty, are invalid, or no error.
+func checkExemplarLabels(ls series.LabelBytes) (series.Reason, error) {
+	if len(ls) == 0 {
 		return "", nil
-	case errors.Is(err, storage.ErrExemplarLabelLength):
-		return series.ReasonExemplarTooLong, err
-	case errors.Is(err, storage.ErrOutOfOrderExemplar):
-		return series.ReasonExemplarOutOfOrder, err
-	case errors.Is(err, tsdb.ErrInvalidExemplar):
-		return series.ReasonExemplarInvalid, err
-	default:
-		return series.ReasonExemplarNotStored, err
 	}
+	if err := ls.Validate(); err != nil {
+		return series.ReasonExemplarInvalid, err
+	}
+	runes := 0
+	for len(ls) > 0 {
+		name, value, rest, _ := ls.Next()
+		runes += utf8.RuneCount(name) + utf8.RuneCount(value)
+		ls = rest
+	}
+	if runes > exemplar.ExemplarMaxLabelSetLength {
+		return series.ReasonExemplarTooLong, storage.ErrExemplarLabelLength
+	}
+	return "", nil
 }

@@ -1,17 +1,26 @@
 package ingester
 
 import (
+	"bytes"
+	"encoding/hex"
 	"fmt"
 	"math"
+	"math/rand/v2"
 	"os"
 	"path/filepath"
+	"runtime"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
 	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/tsdb/encoding"
+	"github.com/prometheus/prometheus/tsdb/wlog"
+	"github.com/prometheus/prometheus/util/compression"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/pkg/disk/disktest"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -96,5 +105,213 @@ func TestExemplarsSurviveRestart(t *testing.T) {
 		}
 		ti.start()
 		require.Equal(t, want, ti.exemplars("x"))
+	}
+}
+
+// longMetric returns a series with 64 kB of labels that do not compress.
+func longMetric(name string, seed byte) series.LabelBytes {
+	value := make([]byte, 32_000)
+	_, _ = rand.NewChaCha8([32]byte{seed}).Read(value)
+	return metric(name, "long", hex.EncodeToString(value))
+}
+
+// allocatedBy returns the bytes that f allocates. It is only meaningful in a test that is not parallel.
+func allocatedBy(f func()) int64 {
+	var before, after runtime.MemStats
+	runtime.ReadMemStats(&before)
+	f()
+	runtime.ReadMemStats(&after)
+	return int64(after.TotalAlloc - before.TotalAlloc)
+}
+
+// exemplarLogSize returns the bytes in the exemplar directory of tenant a.
+func (ti *testIngester) exemplarLogSize() (size int64) {
+	entries, err := os.ReadDir(filepath.Join(ti.cfg.Dir, "a", exemplarsDir))
+	require.NoError(ti.t, err)
+	for _, e := range entries {
+		info, err := e.Info()
+		require.NoError(ti.t, err)
+		size += info.Size()
+	}
+	return size
+}
+
+// sendExemplars writes a sample of a series of tenant a, and n exemplars whose trace IDs count up from first.
+func (ti *testIngester) sendExemplars(ls series.LabelBytes, first, n int) {
+	var exemplars []series.Exemplar
+	for i := first; i < first+n; i++ {
+		exemplars = append(exemplars, traceExemplar(fmt.Sprint(i), time.Duration(i)*time.Millisecond))
+	}
+	res := ti.append("a", new(batch).floats(ls, sampleAt(0, 1)).exemplars(ls, exemplars...))
+	require.Equal(ti.t, 1, res.Samples)
+	require.Equal(ti.t, n, res.Exemplars)
+}
+
+// The labels of a series count once per request, however many exemplars it has.
+func TestExemplarsShareTheLabelsOfTheirSeries(t *testing.T) {
+	const exemplars = 2000 // With a copy of the labels each, they would take 128 MB.
+	for _, c := range []struct {
+		name     string
+		requests int
+	}{
+		{name: "one request", requests: 1},
+		{name: "in pieces, alternating between series", requests: 20},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			ti := newTestIngester(t, nil)
+			long := []series.LabelBytes{longMetric("x", 1), longMetric("x", 2)}
+			perRequest := exemplars / c.requests
+			require.Less(t, allocatedBy(func() {
+				for i := range c.requests {
+					ti.sendExemplars(long[i%2], i*perRequest, perRequest)
+				}
+			}), int64(32<<20))
+			require.Less(t, ti.exemplarLogSize(), int64(2<<20))
+			want := ti.exemplars("x")
+			require.Len(t, want, exemplars)
+
+			for range 2 { // The second start reads what the first has rewritten.
+				ti.kill()
+				require.Less(t, allocatedBy(ti.start), int64(32<<20))
+				require.Equal(t, want, ti.exemplars("x"))
+			}
+		})
+	}
+}
+
+// Exemplars can outlive their series in the head, so their labels have a bound of their own.
+func TestExemplarsAreLimitedBySize(t *testing.T) {
+	t.Parallel()
+	const capacity, limit = 1000, 4 << 20
+	ti := newTestIngester(t, func(c *Config) { c.MaxExemplars = capacity })
+	const sent = 200
+	for i := range sent {
+		ti.sendExemplars(longMetric("x", byte(i)), i, 1)
+	}
+	kept := ti.exemplars("x")
+	require.InDelta(t, limit/64_000, len(kept), 1)
+	require.Contains(t, kept, fmt.Sprint(sent-1))
+	require.Less(t, ti.exemplarLogSize(), int64(3*limit))
+	ti.restart()
+	require.Equal(t, kept, ti.exemplars("x"))
+}
+
+// A log may repeat long labels for every exemplar. A start must not decode such a record, which can have gigabytes.
+func TestOversizedExemplarRecordIsSkipped(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	ti.sendExemplars(metric("x"), 0, 1)
+	ti.kill()
+
+	long := longMetric("long", 1)
+	var record encoding.Encbuf
+	for i := range 600 {
+		record.PutUvarintBytes(long)
+		record.PutUvarintBytes(lbls("trace_id", "t"))
+		record.PutVarint64(at(time.Duration(i) * time.Second))
+		record.PutBEFloat64(1)
+	}
+	log, err := wlog.New(nil, nil, filepath.Join(ti.cfg.Dir, "a", exemplarsDir), compression.None)
+	require.NoError(t, err)
+	require.NoError(t, log.Log(record.Get()))
+	require.NoError(t, log.Close())
+
+	require.Less(t, allocatedBy(ti.start), int64(record.Len()))
+	require.Equal(t, []string{"0"}, ti.exemplars("x"))
+	require.Less(t, ti.exemplarLogSize(), int64(1<<20))
+}
+
+func TestExemplarLogNeverStopsSamples(t *testing.T) {
+	t.Parallel()
+	write := func(name, content string) func(string) error {
+		return func(dir string) error { return os.WriteFile(filepath.Join(dir, name), []byte(content), 0o666) }
+	}
+	for _, c := range []struct {
+		name   string
+		damage func(dir string) error
+		// The exemplars after the start, and after another one. 0 was sent before the damage, and 1 after it.
+		first, second []string
+	}{
+		{
+			name: "stray numbered file", damage: write("00000077", "junk"),
+			first: []string{"0", "1"}, second: []string{"0", "1"},
+		},
+		{
+			name: "stray file with the number of the segment", damage: write("0", "junk"),
+			first: []string{"0", "1"}, second: []string{"0", "1"},
+		},
+		{
+			name:   "stray numbered directory",
+			damage: func(dir string) error { return os.MkdirAll(filepath.Join(dir, "7", "sub"), 0o777) },
+			first:  []string{"0", "1"}, second: []string{"0", "1"},
+		},
+		{
+			name: "overwritten segment", damage: write("00000000", "junk"),
+			first: []string{"1"}, second: []string{"1"},
+		},
+		{
+			name: "file in place of the directory",
+			damage: func(dir string) error {
+				require.NoError(t, os.RemoveAll(dir))
+				return os.WriteFile(dir, nil, 0o666)
+			},
+			first: []string{"1"},
+		},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			ti := newTestIngester(t, nil)
+			ti.sendExemplars(metric("x"), 0, 1)
+			ti.kill()
+			require.NoError(t, c.damage(filepath.Join(ti.cfg.Dir, "a", exemplarsDir)))
+			ti.start()
+			require.Len(t, ti.readSeries("a", "x"), 1)
+			ti.sendExemplars(metric("x"), 1, 1)
+			require.Equal(t, c.first, ti.exemplars("x"))
+			ti.restart()
+			require.Equal(t, c.second, ti.exemplars("x"))
+		})
+	}
+}
+
+// A tenant with exemplars can be read after a start on a full disk. Its log catches up once there is room.
+func TestExemplarsOnFullDisk(t *testing.T) {
+	t.Parallel()
+	volume := disktest.Volume(t, 8<<20)
+	ti := newTestIngester(t, func(c *Config) { c.Dir = filepath.Join(volume, "ingester") })
+	ti.sendExemplars(metric("x"), 0, 5000)
+	require.NoError(t, ti.Close())
+	filler := filepath.Join(volume, "filler")
+	require.ErrorIs(t, os.WriteFile(filler, make([]byte, 8<<20), 0o666), syscall.ENOSPC)
+
+	ti.start()
+	require.Len(t, ti.readSeries("a", "x"), 1)
+	require.Len(t, ti.exemplars("x"), 5000)
+
+	require.NoError(t, os.Remove(filler))
+	ti.clock.advance(time.Minute)
+	ti.checkpoint() // It repairs the WAL, which could not be created either.
+	ti.sendExemplars(metric("x"), 5000, 1)
+	ti.restart()
+	require.Len(t, ti.exemplars("x"), 5001)
+}
+
+// Records of every length must be readable, wherever they meet the end of a page.
+func TestLogRecordsAcrossPages(t *testing.T) {
+	t.Parallel()
+	const pageBytes = 32 << 10
+	for firstLen := pageBytes - 20; firstLen <= pageBytes; firstLen++ {
+		records := [][]byte{
+			bytes.Repeat([]byte("a"), firstLen), []byte("b"), bytes.Repeat([]byte("c"), 3*pageBytes),
+		}
+		var segment []byte
+		for _, record := range records {
+			segment = append(segment, appendLogRecord(nil, int64(len(segment)), record)...)
+		}
+		r := wlog.NewReader(bytes.NewReader(segment))
+		for _, record := range records {
+			require.True(t, r.Next(), "first record of %d bytes: %v", firstLen, r.Err())
+			require.Equal(t, record, r.Record())
+		}
+		require.False(t, r.Next())
+		require.NoError(t, r.Err())
 	}
 }

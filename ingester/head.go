@@ -24,13 +24,14 @@ type tenantHead struct {
 	epoch uint64 // Random nonzero ID of this head, to detect outdated series references.
 
 	// Each of these parts is safe for concurrent use.
-	schedule  schedule // When to checkpoint, and when to cut blocks from the head.
-	limiter   *limiter
-	shipper   *shipper
-	progress  progress     // Detects that the newest timestamp has stopped advancing.
-	origins   origins      // Detects series that relabeling has given the same labels.
-	versions  versions.Log // Counts changes by hour, for the results cache.
-	exemplars *exemplarStore
+	schedule   schedule // When to checkpoint, and when to cut blocks from the head.
+	limiter    *limiter
+	shipper    *shipper
+	progress   progress     // Detects that the newest timestamp has stopped advancing.
+	origins    origins      // Detects series that relabeling has given the same labels.
+	versions   versions.Log // Counts changes by hour, for the results cache.
+	exemplars  *exemplarStore
+	histograms histogramMemory
 
 	createMu     sync.Mutex   // Makes checking the limits and creating a series one step.
 	lastWrite    atomic.Int64 // Unix ms.
@@ -74,7 +75,7 @@ func openHead(t *tenantDB) (_ *tenantHead, err error) {
 }
 
 // restore derives the rest of the state from the loaded head.
-func (h *tenantHead) restore() (err error) {
+func (h *tenantHead) restore() error {
 	// The marker follows the creation of the head, because a marker without a head is reported as data loss.
 	if h.lacks(headMarker) {
 		if err := disk.WriteFile(filepath.Join(h.dir, headMarker), nil); err != nil {
@@ -90,9 +91,7 @@ func (h *tenantHead) restore() (err error) {
 
 	// Exemplars must not outlive their samples, which may have been deleted since.
 	dir := filepath.Join(h.dir, exemplarsDir)
-	if h.exemplars, err = openExemplarStore(dir, h.ing.cfg.MaxExemplars, h.oldestLocal(), h.log); err != nil {
-		return err
-	}
+	h.exemplars = openExemplarStore(dir, h.ing.cfg.MaxExemplars, h.oldestLocal(), h.ing.now(), h.log)
 	h.limiter.head = h.db
 	// Queriers must keep asking this ingester for the slots (hash partitions of the series) of the blocks that are not
 	// yet visible in the bucket.
@@ -104,6 +103,7 @@ func (h *tenantHead) onSeries(s *head.Series, delta, labelBytes int) {
 	h.limiter.count(s, delta, labelBytes)
 	if delta < 0 {
 		h.origins.remove(s.ID())
+		h.histograms.remove(s.ID())
 	}
 }
 
@@ -116,9 +116,9 @@ func (h *tenantHead) isEmpty() bool { return h.db.NumSeries() == 0 && h.db.Stats
 // release gives up a reference.
 func (h *tenantHead) release() { h.tenant.release() }
 
-// close closes the head and the log of exemplars. There must be no references left.
+// close closes the head. There must be no references left.
 func (h *tenantHead) close() error {
-	if err := errors.Join(h.checkFiles(), h.db.Close(), h.exemplars.close()); err != nil {
+	if err := errors.Join(h.checkFiles(), h.db.Close()); err != nil {
 		return fmt.Errorf("close tenant %s: %w", h.name, err)
 	}
 	return nil

@@ -31,11 +31,14 @@ const (
 	minQueryPercent  = 5  // Queries may always use this much.
 	growthPercent    = 3  // New series may use this much while a measurement is in progress. Further ones wait for it.
 	reservePercent   = 8  // New series may use this much while memory is full; see seriesReserve.
+	headsPercent     = 2  // Tenants that are opened while memory is full may use this much, without their series.
 )
 
 const (
 	// seriesBytes is the approximate memory of a series in the head, without its labels.
 	seriesBytes = 600
+	// headBytes is the approximate memory of an open tenant without series.
+	headBytes = 512 << 10
 	// fullMeasureInterval is the minimum time between measurements while memory is full, since they disturb queries.
 	fullMeasureInterval = 30 * time.Second
 	// collectionPause is the time between forced GC cycles while memory is full, as a multiple of their duration.
@@ -65,7 +68,7 @@ type memoryMonitor struct {
 	endEvictionMu sync.Mutex   // Serializes endEviction.
 
 	measuring   atomic.Bool                     // Set while heapExceeds runs.
-	created     atomic.Int64                    // Series created during the current measurement.
+	created     atomic.Int64                    // Bytes of the series created during the current measurement.
 	multiTenant atomic.Bool                     // Whether the ingester has several tenants.
 	overShare   atomic.Pointer[map[string]bool] // See tenantsOverShare. INVARIANT: Not nil while memory is full.
 	reserve     seriesReserve
@@ -78,9 +81,10 @@ func (m *memoryMonitor) freeing() bool { return m.evictions.Load() > 0 }
 // head. Each may take from it as long as it holds less than what is left, so the first gets at most half, and the next
 // half of the rest. This is the dynamic threshold of Choudhury and Hahne (IEEE/ACM Transactions on Networking, 1998).
 type seriesReserve struct {
-	mu    sync.Mutex
-	left  int64
-	taken map[string]int64 // Bytes by tenant.
+	mu     sync.Mutex
+	left   int64
+	taken  map[string]int64 // Bytes by tenant.
+	opened map[string]bool  // The tenants that have been allowed to open their heads.
 }
 
 func (r *seriesReserve) reset(bytes int64) {
@@ -88,6 +92,7 @@ func (r *seriesReserve) reset(bytes int64) {
 	defer r.mu.Unlock()
 	r.left = bytes
 	r.taken = map[string]int64{}
+	r.opened = map[string]bool{}
 }
 
 // admits reports whether the tenant, after one more series, would hold no more than what is then left.
@@ -95,6 +100,16 @@ func (r *seriesReserve) admits(tenant string) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.taken[tenant]+seriesBytes <= r.left-seriesBytes
+}
+
+// admitsHead reports whether the tenant is among the first limit tenants that have asked to open their heads.
+func (r *seriesReserve) admitsHead(tenant string, limit int) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if len(r.opened) < limit {
+		r.opened[tenant] = true
+	}
+	return r.opened[tenant]
 }
 
 // add charges bytes to the tenant. If they are negative, it refunds at most what the tenant holds.
@@ -125,14 +140,14 @@ func (l *limiter) belowShare() bool {
 	return !overShare[l.name]
 }
 
-// tenantsOverShare returns the tenants that have at least an equal share of the memory of all series. The share is the
+// tenantsOverShare returns the tenants that have at least an equal share of the memory of all tenants. The share is the
 // mean of the tenants' sizes, weighted by size, so that a crowd of tiny tenants does not shrink it. For sizes of 60, 30
 // and ten times 1, it is (60*60 + 30*30 + 10) / 100 = 45.1, whereas the plain mean is 8.3.
 func (i *Ingester) tenantsOverShare() map[string]bool {
 	sizes := map[string]float64{}
 	var sum, squares float64
 	i.forEachOpen(func(h *tenantHead) {
-		n := float64(h.limiter.seriesMemory.Load() >> 10) // In KiB, the products below are exact.
+		n := float64(h.memory() >> 10) // In KiB, the products below are exact.
 		sizes[h.name] = n
 		sum += n
 		squares += n * n
@@ -145,11 +160,59 @@ func (i *Ingester) tenantsOverShare() map[string]bool {
 	return over
 }
 
+// memory returns the approximate bytes that the tenant's writes hold, apart from samples that a checkpoint would free.
+func (h *tenantHead) memory() int64 {
+	return h.limiter.seriesMemory.Load() + h.histograms.total.Load() + h.exemplars.size() + h.tenant.metadata.bytes.Load()
+}
+
+// histogramMemory estimates what the series of a head need for the buckets of native histograms. An open chunk keeps
+// the buckets of its latest sample decoded, so one series can take as much as a thousand series of floats. After a
+// start, a series counts from its next sample. It is safe for concurrent use.
+type histogramMemory struct {
+	total    atomic.Int64 // In bytes.
+	bySeries sync.Map     // From the series ID to the int64 size of its largest histogram.
+}
+
+// observe accounts for a histogram that has been appended to a series.
+func (m *histogramMemory) observe(id uint64, s *head.Sample) {
+	size := int64(s.Size())
+	if largest, ok := m.bySeries.Load(id); ok && largest.(int64) >= size {
+		return
+	}
+	previous, _ := m.bySeries.Swap(id, size)
+	previousSize, _ := previous.(int64)
+	m.total.Add(size - previousSize)
+}
+
+// remove accounts for a series that has left the head.
+func (m *histogramMemory) remove(id uint64) {
+	if size, ok := m.bySeries.LoadAndDelete(id); ok {
+		m.total.Add(-size.(int64))
+	}
+}
+
+// admitHead returns a retryable error if a write would open the tenant's head, and there is no memory for another one.
+func (i *Ingester) admitHead(tenant string) error {
+	if !i.memFull.Load() {
+		return nil
+	}
+	if h, _ := i.acquire(tenant, forRead); h != nil {
+		h.release()
+		return nil
+	}
+	maxHeads := max(1, int(i.percentOfLimit(headsPercent)/headBytes))
+	if !i.memory.reserve.admitsHead(tenant, maxHeads) {
+		return series.Errorf(series.Unavailable, "open tenant %s: memory is full (limit %d bytes); "+
+			"new and idle tenants are rejected until memory is freed", tenant, i.cfg.MemoryLimit)
+	}
+	return nil
+}
+
 // chargeSeries accounts for the bytes of a series that has been created, or deleted if they are negative.
 func (l *limiter) chargeSeries(bytes int64) {
 	l.seriesMemory.Add(bytes)
 	if m := &l.ing.memory; bytes > 0 && m.measuring.Load() {
-		m.created.Add(1)
+		m.created.Add(bytes)
 	}
 	if l.ing.memFull.Load() && l.head != nil { // l.head is nil while series are loaded from disk, which is exempt.
 		l.ing.memory.reserve.add(l.name, bytes)
@@ -292,7 +355,7 @@ func (i *Ingester) measureHeap() (live, withoutQueries int64) {
 func (l *limiter) awaitSeriesCreation(ctx context.Context, b *series.Batch) {
 	i := l.ing
 	mustWait := func() bool {
-		return i.memory.measuring.Load() && i.memory.created.Load()*seriesBytes > i.percentOfLimit(growthPercent)
+		return i.memory.measuring.Load() && i.memory.created.Load() > i.percentOfLimit(growthPercent)
 	}
 	mayBeNew := func(e series.Entry) bool { return e.Ref.ID == 0 }
 	if !mustWait() || !slices.ContainsFunc(b.Entries, mayBeNew) {

@@ -1,7 +1,7 @@
 package ingester
 
 import (
-	"bytes"
+	"bufio"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"slices"
 	"sync"
+	"sync/atomic"
 
 	"github.com/prometheus/prometheus/model/metadata"
 
@@ -31,6 +32,7 @@ const (
 //	{"family":"up","type":"gauge","unit":"","help":"..."}\n
 type metadataLog struct {
 	maxFamilies int
+	bytes       atomic.Int64 // The sum of series.Metadata.Size over families. Changing it requires mu.
 
 	mu       sync.RWMutex // Guards the fields below.
 	families map[string][]metadata.Metadata
@@ -45,34 +47,58 @@ func openMetadata(dir string, maxFamilies int, log *slog.Logger) (*metadataLog, 
 	if err != nil {
 		return nil, fmt.Errorf("open metadata: %w", err)
 	}
-	data, err := io.ReadAll(file)
-	if err != nil {
-		return nil, fmt.Errorf("read metadata: %w", errors.Join(err, file.Close()))
-	}
-
 	m := &metadataLog{maxFamilies: maxFamilies, families: map[string][]metadata.Metadata{}, file: file}
-	completeLines := data[:bytes.LastIndexByte(data, '\n')+1]
-	for line := range bytes.Lines(completeLines) {
-		var l series.Metadata
-		if err := json.Unmarshal(line, &l); err != nil {
-			log.Warn("skipping corrupt metadata", "file", metadataFile, "offset", m.size, "err", err)
-		} else {
-			m.families[l.Family] = append(m.families[l.Family], l.Metadata)
-		}
-		m.size += int64(len(line))
+	if err := m.load(log); err != nil {
+		return nil, fmt.Errorf("read metadata: %w", errors.Join(err, file.Close()))
 	}
 	return m, nil
 }
 
+// load reads the file, up to series.MaxMetadataBytes of entries.
+func (m *metadataLog) load(log *slog.Logger) error {
+	lines := bufio.NewReader(m.file)
+	for {
+		line, err := lines.ReadBytes('\n')
+		if errors.Is(err, io.EOF) {
+			return nil
+		}
+		if err != nil {
+			return err
+		}
+
+		var entry series.Metadata
+		switch err := json.Unmarshal(line, &entry); {
+		case err != nil:
+			log.Warn("skipping corrupt metadata", "file", metadataFile, "offset", m.size, "err", err)
+		case !m.hasRoomFor(&entry):
+			log.Warn("ignoring metadata beyond the size limit", "file", metadataFile, "offset", m.size)
+			return nil
+		default:
+			m.remember(&entry)
+		}
+		m.size += int64(len(line))
+	}
+}
+
+func (m *metadataLog) hasRoomFor(f *series.Metadata) bool {
+	return m.bytes.Load()+f.Size() <= series.MaxMetadataBytes
+}
+
+// remember adds an entry to the memory. The caller must hold mu.
+func (m *metadataLog) remember(f *series.Metadata) {
+	m.families[f.Family] = append(m.families[f.Family], f.Metadata)
+	m.bytes.Add(f.Size())
+}
+
 // add stores the entries that are new. Entries that cannot be stored are counted in res.Dropped and do not fail the
-// request.
-func (m *metadataLog) add(entries []series.Metadata, res *series.AppendResult) {
+// request. Senders repeat their metadata, so none is added while memory is full.
+func (m *metadataLog) add(entries []series.Metadata, memoryFull bool, res *series.AppendResult) {
 	for i := range entries {
 		f := &entries[i]
 		if f.Family == "" || f.IsEmpty() || m.has(f) {
 			continue
 		}
-		if err := m.insert(f); err != nil {
+		if err := m.insert(f, memoryFull); err != nil {
 			res.Dropped.Add(series.ReasonMetadataLimit, 1, func() string {
 				return fmt.Sprintf("metadata of %.100q: %v", f.Family, err)
 			})
@@ -86,7 +112,7 @@ func (m *metadataLog) has(f *series.Metadata) bool {
 	return slices.Contains(m.families[f.Family], f.Metadata)
 }
 
-func (m *metadataLog) insert(f *series.Metadata) error {
+func (m *metadataLog) insert(f *series.Metadata, memoryFull bool) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	known := m.families[f.Family]
@@ -97,6 +123,10 @@ func (m *metadataLog) insert(f *series.Metadata) error {
 		return fmt.Errorf("limit of %d metric families reached", m.maxFamilies)
 	case len(known) >= maxMetadataVariants:
 		return fmt.Errorf("limit of %d variants per metric family reached", maxMetadataVariants)
+	case !m.hasRoomFor(f):
+		return fmt.Errorf("limit of %d bytes of metadata reached", series.MaxMetadataBytes)
+	case memoryFull:
+		return errors.New("memory is full")
 	}
 
 	line, err := json.Marshal(f)
@@ -109,7 +139,7 @@ func (m *metadataLog) insert(f *series.Metadata) error {
 		return fmt.Errorf("write %s: %w", metadataFile, err)
 	}
 	m.size += int64(len(line))
-	m.families[f.Family] = append(known, f.Metadata)
+	m.remember(f)
 	return nil
 }
 

@@ -180,7 +180,7 @@ func (c *fakeCall) Do(ctx context.Context) error {
 		for k, x := range e.exemplars {
 			if x.T < f.minExemplarTime {
 				pos := len(e.samples) + k
-				c.dropped = append(c.dropped, fakeRejection{e.index, pos, series.ReasonExemplarOutOfOrder})
+				c.dropped = append(c.dropped, fakeRejection{e.index, pos, series.ReasonExemplarTooLong})
 			}
 		}
 	}

@@ -90,6 +90,15 @@ type Metadata struct {
 	metadata.Metadata
 }
 
+// MaxMetadataBytes limits the total Size of a tenant's metadata in each process.
+const MaxMetadataBytes = 8 << 20
+
+// Size approximates the memory of m and of its entry in a map, in bytes.
+func (m *Metadata) Size() int64 {
+	const overhead = 128
+	return int64(overhead + len(m.Family) + len(m.Help) + len(m.Unit))
+}
+
 // Reset empties b for reuse. It clears all pointers so that a pooled batch does not keep an old request alive.
 func (b *Batch) Reset() {
 	clear(b.Entries)

@@ -45,14 +45,12 @@ const (
 	ReasonRequestRejected Reason = "request_rejected"
 
 	// Dropped exemplars and metadata. These never fail the request.
-	ReasonExemplarInvalid    Reason = "exemplar_invalid"
-	ReasonExemplarTooLong    Reason = "exemplar_too_long"
-	ReasonExemplarOutOfOrder Reason = "exemplar_out_of_order"
-	ReasonExemplarNoSeries   Reason = "exemplar_without_series"
-	ReasonExemplarsDisabled  Reason = "exemplars_disabled"
-	ReasonExemplarNotStored  Reason = "exemplar_not_stored" // A server error, such as a disk failure.
-	ReasonMetadataLimit      Reason = "metadata_limit"
-	ReasonMetadataInvalid    Reason = "metadata_invalid"
+	ReasonExemplarInvalid   Reason = "exemplar_invalid"
+	ReasonExemplarTooLong   Reason = "exemplar_too_long"
+	ReasonExemplarNoSeries  Reason = "exemplar_without_series"
+	ReasonExemplarsDisabled Reason = "exemplars_disabled"
+	ReasonMetadataLimit     Reason = "metadata_limit"
+	ReasonMetadataInvalid   Reason = "metadata_invalid"
 )
 
 // Rejections counts rejected items by reason and keeps the message of the first one.

@@ -16,13 +16,15 @@ func Merge(results []exemplar.QueryResult) []exemplar.QueryResult {
 	merged := []exemplar.QueryResult{}
 	for _, r := range results {
 		if len(merged) == 0 || !labels.Equal(merged[len(merged)-1].SeriesLabels, r.SeriesLabels) {
-			merged = append(merged, r)
-			continue
+			merged = append(merged, exemplar.QueryResult{SeriesLabels: r.SeriesLabels})
 		}
 		last := &merged[len(merged)-1]
-		all := slices.Concat(last.Exemplars, r.Exemplars)
-		slices.SortFunc(all, compare)
-		last.Exemplars = slices.CompactFunc(all, func(a, b exemplar.Exemplar) bool { return compare(a, b) == 0 })
+		last.Exemplars = append(last.Exemplars, r.Exemplars...)
+	}
+	// Each series is sorted only once, because a sender chooses how many HA replicas it has.
+	for i, r := range merged {
+		slices.SortFunc(r.Exemplars, compare)
+		merged[i].Exemplars = slices.CompactFunc(r.Exemplars, func(a, b exemplar.Exemplar) bool { return compare(a, b) == 0 })
 	}
 	return merged
 }
