@@ -52,7 +52,7 @@ type Config struct {
 	// DivertOutOfRange stores out-of-range GPU readings in separate series; see package outofrange.
 	DivertOutOfRange bool
 
-	// CacheBytes limits the total size of all tenants' label caches.
+	// CacheBytes limits the total size of all tenants' label caches. Their metadata may take half as much again.
 	CacheBytes int64
 	// MaxTenants limits how many tenants have in-memory state. The least recently active one is evicted first.
 	MaxTenants int
@@ -159,6 +159,18 @@ func (c *Config) maxRequestMemory() int64 {
 	const slack = maxZstdWindow + 1<<20
 	return int64(c.MaxBodyBytes) + int64(c.MaxDecodedBytes) + 2*int64(c.MaxRequestBytes) + slack
 }
+
+// FitMemory lowers MaxInflightBytes to half of the process's memory limit, or as close to that as the largest body
+// allows.
+func (c *Config) FitMemory(limit int64) {
+	smallest := *c
+	smallest.MaxRequestBytes = c.MaxDecodedBytes
+	c.MaxInflightBytes = min(c.MaxInflightBytes, max(limit/2, smallest.maxRequestMemory()))
+}
+
+// maxExpandedLabelBytes limits the labels of all series of a request. Those of new series are copied into the head and
+// its WAL, so they get only part of MaxRequestBytes. Remote write 1.0 repeats all labels, and never exceeds the limit.
+func (c *Config) maxExpandedLabelBytes() int { return max(c.MaxDecodedBytes, c.MaxRequestBytes/2) }
 
 // maxRawLabelBytes returns the encoded size of the largest valid label set.
 func (c *Config) maxRawLabelBytes() int {

@@ -58,6 +58,7 @@ type Distributor struct {
 	tenants    tenants
 	inflight   fair.Quota // Bytes of all in-flight requests.
 	cacheBytes fair.Quota // Bytes of all label caches.
+	metadata   fair.Quota // Bytes of all metadata caches.
 	requests   sync.Pool  // Of *request.
 	otlp       otlpDecoder
 	late       lateSamples
@@ -93,6 +94,14 @@ func New(
 func (d *Distributor) newTenantState(name string) *tenantState {
 	account := d.cacheBytes.Open(fair.Client{Tenant: name})
 	cache := newLabelCache(cacheBudget{Account: account, max: d.cfg.CacheBytes}, d.hash)
+	metadata := &metadataCache{
+		max:           d.cfg.maxMetadataFamilies,
+		maxNameLength: d.cfg.MaxLabelValueLength,
+		budget: cacheBudget{
+			Account: d.metadata.Open(fair.Client{Tenant: name}),
+			max:     max(d.cfg.CacheBytes/2, series.MaxMetadataBytes),
+		},
+	}
 	return &tenantState{
 		name:       name,
 		relabeling: d.cfg.Limits.For(name).Relabeling,
@@ -100,7 +109,7 @@ func (d *Distributor) newTenantState(name string) *tenantState {
 		usage:      &usage{},
 		cache:      cache,
 		tombstones: &tombstoneCache{loading: semaphore.NewWeighted(1)},
-		metadata:   &metadataCache{max: d.cfg.maxMetadataFamilies, maxNameLength: d.cfg.MaxLabelValueLength},
+		metadata:   metadata,
 
 		recent:         newRecentWrites(),
 		otlpRejections: &otlpRejections{byKey: map[string]otlpRejection{}},

@@ -21,12 +21,15 @@ import (
 // lateSamples holds the summaries that have not been reported yet.
 type lateSamples struct {
 	mu       sync.Mutex
-	byTenant map[string]lateWindows
+	byTenant map[string]*lateWindows
 }
 
 // lateWindows divides late samples by cluster and time, so that an old and a recent one say nothing about the time
 // between them.
-type lateWindows map[lateKey]*lateWindow
+type lateWindows struct {
+	byKey     map[lateKey]*lateWindow
+	nameBytes int // The size of the metric names that have been added to the windows.
+}
 
 type lateKey struct {
 	cluster string
@@ -40,19 +43,27 @@ type lateWindow struct {
 
 const (
 	lateWindowWidth = int64(10 * time.Minute / time.Millisecond)
-	// maxLateWindows limits the detailed windows of a tenant. Further ones name neither a cluster nor metrics, which
+	// maxLateWindows limits the detailed windows of a tenant. Further ones have only a time range, which
 	// only makes rulers compute more.
 	maxLateWindows = 1024
 	// maxLateMetrics limits the metrics that a window names. Beyond it, the window applies to all metrics.
 	maxLateMetrics = 2048
+	// maxLateNameBytes does the same for the names in all windows of a tenant. The report repeats a name for each
+	// window, so a few samples of each series would otherwise multiply the size of a request.
+	maxLateNameBytes = 4 << 20
 )
 
-// window returns the window for a key, creating it if necessary. The caller must hold l.mu.
-func (l *lateSamples) window(tenant string, key lateKey, example func() string) *lateWindow {
+// of returns a tenant's windows. The caller must hold l.mu.
+func (l *lateSamples) of(tenant string) *lateWindows {
 	if l.byTenant[tenant] == nil {
-		l.byTenant[tenant] = lateWindows{}
+		l.byTenant[tenant] = &lateWindows{byKey: map[lateKey]*lateWindow{}}
 	}
-	windows := l.byTenant[tenant]
+	return l.byTenant[tenant]
+}
+
+// window returns the window for a key, creating it if necessary.
+func (l *lateWindows) window(key lateKey, example func() string) *lateWindow {
+	windows := l.byKey
 	full := len(windows) >= maxLateWindows
 	if full && windows[key] == nil {
 		key.cluster = ""
@@ -61,28 +72,36 @@ func (l *lateSamples) window(tenant string, key lateKey, example func() string) 
 		return w
 	}
 
-	w := &lateWindow{Samples: late.Samples{From: math.MaxInt64, Example: example()}}
+	w := &lateWindow{Samples: late.Samples{From: math.MaxInt64}}
 	if !full {
+		w.Example = example()
 		w.metrics = map[string]bool{}
 	}
 	windows[key] = w
 	return w
 }
 
-func (w *lateWindow) addMetric(name string) {
-	if len(w.metrics) >= maxLateMetrics {
-		w.metrics = nil
-	} else if w.metrics != nil && !w.metrics[name] {
-		w.metrics[name] = true
+// addMetric names a metric in w, one of the windows of l.
+func (l *lateWindows) addMetric(w *lateWindow, name string) {
+	if w.metrics == nil || w.metrics[name] {
+		return
 	}
+	if len(w.metrics) >= maxLateMetrics || l.nameBytes >= maxLateNameBytes {
+		w.metrics = nil
+		return
+	}
+	const entryBytes = 32
+	w.metrics[name] = true
+	l.nameBytes += entryBytes + len(name)
 }
 
 // putBack adds windows that could not be reported.
-func (l *lateSamples) putBack(tenant string, windows lateWindows) {
+func (l *lateSamples) putBack(tenant string, unreported *lateWindows) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for key, old := range windows {
-		w := l.window(tenant, key, func() string { return old.Example })
+	windows := l.of(tenant)
+	for key, old := range unreported.byKey {
+		w := windows.window(key, func() string { return old.Example })
 		w.From = min(w.From, old.From)
 		w.To = max(w.To, old.To)
 		w.Stored = max(w.Stored, old.Stored)
@@ -90,7 +109,7 @@ func (l *lateSamples) putBack(tenant string, windows lateWindows) {
 			w.metrics = nil
 		}
 		for name := range old.metrics {
-			w.addMetric(name)
+			windows.addMetric(w, name)
 		}
 	}
 }
@@ -105,6 +124,7 @@ func (d *Distributor) noteLate(tenant string, req *request) {
 	}
 	d.late.mu.Lock()
 	defer d.late.mu.Unlock()
+	windows := d.late.of(tenant)
 
 	// Consecutive samples usually share their window and metric, so remembering the last ones saves map lookups. The
 	// zero key matches no sample, because timestamps before minTimestamp are rejected.
@@ -123,14 +143,14 @@ func (d *Distributor) noteLate(tenant string, req *request) {
 			}
 			if index := t / lateWindowWidth; index != key.index || cluster != key.cluster {
 				key = lateKey{cluster: cluster, index: index}
-				w = d.late.window(tenant, key, e.String)
+				w = windows.window(key, e.String)
 				lastMetric = ""
 			}
 			w.From = min(w.From, t)
 			w.To = max(w.To, t)
 			w.Stored = now
 			if metric != lastMetric {
-				w.addMetric(metric)
+				windows.addMetric(w, metric)
 				lastMetric = metric
 			}
 		}
@@ -218,12 +238,12 @@ func (d *Distributor) ReportLate(ctx context.Context) {
 	defer cancel()
 	d.late.mu.Lock()
 	byTenant := d.late.byTenant
-	d.late.byTenant = map[string]lateWindows{}
+	d.late.byTenant = map[string]*lateWindows{}
 	d.late.mu.Unlock()
 
 	for tenant, windows := range byTenant {
 		var e late.Entries
-		for key, w := range windows {
+		for key, w := range windows.byKey {
 			w.Cluster = key.cluster
 			// A nil map gives an empty list, which rulers also take to mean any metric.
 			w.Metrics = slices.Sorted(maps.Keys(w.metrics))

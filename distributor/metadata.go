@@ -31,13 +31,16 @@ func (f *family) markIfDue(now int64) bool {
 	return now-last >= metadataInterval && f.lastForwarded.CompareAndSwap(last, now)
 }
 
-// metadataCache interns up to max metric families of a tenant.
+// metadataCache interns up to max metric families of a tenant, and up to series.MaxMetadataBytes.
 type metadataCache struct {
 	max           int
 	maxNameLength int
+	budget        cacheBudget
 
 	mu        sync.Mutex
 	families  map[series.Metadata]*family
+	bytes     int64 // The size of families, which is charged to budget.
+	closed    bool
 	lastSweep int64 // Unix milliseconds.
 }
 
@@ -69,10 +72,11 @@ func truncateHelp(help []byte) []byte {
 func (c *metadataCache) intern(m *remotewrite.Metadata, now int64) (*family, series.Reason) {
 	help := truncateHelp(m.Help)
 	switch {
+	case len(m.Family) > c.maxNameLength, len(m.Unit) > maxHelpBytes:
+		// This comes first, because every series of a 2.0 request can refer to the same unit of several megabytes.
+		return nil, series.ReasonMetadataLimit
 	case len(m.Family) == 0, !utf8.Valid(m.Family), !utf8.Valid(help), !utf8.Valid(m.Unit):
 		return nil, series.ReasonMetadataInvalid
-	case len(m.Family) > c.maxNameLength, len(m.Unit) > maxHelpBytes:
-		return nil, series.ReasonMetadataLimit
 	}
 	key := series.Metadata{Family: string(m.Family)}
 	key.Type = m.Type
@@ -84,10 +88,17 @@ func (c *metadataCache) intern(m *remotewrite.Metadata, now int64) (*family, ser
 	if f := c.families[key]; f != nil {
 		return f, ""
 	}
-	if len(c.families) >= c.max && !c.sweep(now) {
+	f := &family{Metadata: key}
+	if c.closed { // The request has outlived the tenant's state.
+		return f, ""
+	}
+	if !c.hasRoom(f.Size()) {
+		c.sweep(now)
+	}
+	if !c.hasRoom(f.Size()) {
 		return nil, series.ReasonMetadataLimit
 	}
-	f := &family{Metadata: key}
+	c.charge(f.Size())
 	if c.families == nil {
 		c.families = make(map[series.Metadata]*family)
 	}
@@ -95,18 +106,39 @@ func (c *metadataCache) intern(m *remotewrite.Metadata, now int64) (*family, ser
 	return f, ""
 }
 
-// sweep evicts expired families, at most once per metadataInterval, and reports whether there is free capacity.
-func (c *metadataCache) sweep(now int64) bool {
+// hasRoom reports whether another family of the given size fits. The caller must hold mu.
+func (c *metadataCache) hasRoom(size int64) bool {
+	return len(c.families) < c.max && c.bytes+size <= series.MaxMetadataBytes && c.budget.Allows(size, c.budget.max)
+}
+
+// charge accounts for families that are added, or removed if size is negative. The caller must hold mu.
+func (c *metadataCache) charge(size int64) {
+	c.bytes += size
+	c.budget.Add(size)
+}
+
+// close empties the cache and releases its budget. In-flight requests may continue to use it.
+func (c *metadataCache) close() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.closed = true
+	c.families = nil
+	c.charge(-c.bytes)
+	c.budget.Close()
+}
+
+// sweep evicts expired families, at most once per metadataInterval. The caller must hold mu.
+func (c *metadataCache) sweep(now int64) {
 	if now-c.lastSweep < metadataInterval {
-		return false
+		return
 	}
 	c.lastSweep = now
 	for key, f := range c.families {
 		if now-f.lastForwarded.Load() > metadataTTL {
 			delete(c.families, key)
+			c.charge(-f.Size())
 		}
 	}
-	return len(c.families) < c.max
 }
 
 // familyName returns the metric family of a series. For classic histograms and summaries that is the metric name

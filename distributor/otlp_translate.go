@@ -21,12 +21,23 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
+// maxOTLPAttributes limits the attributes of a data point and of a resource. The converter's work grows with their
+// square, and comes before the validation of labels.
+const maxOTLPAttributes = 1024
+
 // translate converts md with Prometheus' OTLP translator and adds the result to req.batch. Names are escaped and get
 // unit and type suffixes. Explicit-bucket histograms become classic histograms, and exponential ones native histograms.
 func (d *Distributor) translate(ctx context.Context, t *tenantState, req *request, md pmetric.Metrics) error {
-	req.rejectPoints(md, func(_ pmetric.ResourceMetrics, _ pmetric.ScopeMetrics, m pmetric.Metric) pointCheck {
+	req.rejectPoints(md, func(rm pmetric.ResourceMetrics, _ pmetric.ScopeMetrics, m pmetric.Metric) pointCheck {
 		d.reportTemporality(t, m)
-		return func(p point) (series.Reason, string) { return req.validatePoint(m, p) }
+		return func(p point) (series.Reason, string) {
+			limit := max(maxOTLPAttributes, d.cfg.MaxLabelNamesPerSeries)
+			if n := max(rm.Resource().Attributes().Len(), p.Attributes().Len()); n > limit {
+				return series.ReasonTooManyLabels,
+					fmt.Sprintf("data point or its resource has %d attributes, limit is %d", n, limit)
+			}
+			return req.validatePoint(m, p)
+		}
 	})
 	// req.local counts what the distributor itself has rejected or dropped, and req.received has only the rejected
 	// points so far. Save both: if the conversion is repeated, its own counts are discarded, but these must be kept.
@@ -94,7 +105,9 @@ type conversion struct {
 func (d *Distributor) convert(
 	ctx context.Context, t *tenantState, req *request, md pmetric.Metrics,
 ) (conversion, error) {
-	app := &otlpAppender{d: d, t: t, req: req}
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
+	app := &otlpAppender{d: d, t: t, req: req, stop: stop}
 	converter := otlptranslator.NewPrometheusConverter(app)
 	warnings, errs := converter.FromMetrics(ctx, md, d.translatorSettings())
 	switch {
@@ -124,6 +137,8 @@ type otlpAppender struct {
 	d   *Distributor
 	t   *tenantState
 	req *request
+	// stop ends the conversion. After an error, the converter would go on to build the labels of every other metric.
+	stop context.CancelFunc
 
 	rawLabels     []byte
 	usedBytes     int
@@ -145,6 +160,7 @@ func (a *otlpAppender) Append(
 	h *histogram.Histogram, fh *histogram.FloatHistogram, opts storage.AOptions,
 ) (storage.SeriesRef, error) {
 	if a.err != nil {
+		a.stop()
 		return 0, a.err
 	}
 	if opts.MetricFamilyName == "target_info" {

@@ -52,6 +52,7 @@ type request struct {
 
 	local         series.AppendResult // What the distributor itself rejected or dropped, before calling the appender.
 	relabelDrops  series.AppendResult // What relabeling dropped. Only the counts of items are used.
+	labelBytes    int                 // The size of the labels of all series so far; see countLabels.
 	received      int                 // Samples and histograms, including invalid ones but not relabelDrops.
 	predictedHits int                 // This and the next two fields count label cache lookups by outcome.
 	hashHits      int
@@ -114,6 +115,7 @@ func (req *request) resetBatch() {
 	req.forwarded = req.forwarded[:0]
 	req.prev = nil
 	req.prediction = nil
+	req.labelBytes = 0
 	req.received = 0
 	req.droppedStarts = 0
 	req.diverted = 0
@@ -142,7 +144,7 @@ func (d *Distributor) scan(t *tenantState, req *request, p remotewrite.Protocol,
 	req.cursor.Reset(p, body, &req.batch, remotewrite.Limits{
 		SeriesLabels: d.cfg.maxRawLabelBytes(),
 		Memory:       d.cfg.MaxRequestBytes,
-		Resolved:     resolvedPerByte * d.cfg.MaxDecodedBytes,
+		Resolved:     d.cfg.MaxRequestBytes,
 		Grow:         req.memory.grow,
 	})
 	if p == remotewrite.Protocol2 {
@@ -171,9 +173,18 @@ func (d *Distributor) scan(t *tenantState, req *request, p remotewrite.Protocol,
 	return nil
 }
 
-// resolvedPerByte limits the labels of a 2.0 request, after resolving their symbol references, to this multiple of
-// MaxDecodedBytes. Otherwise a small request could expand to gigabytes.
-const resolvedPerByte = 16
+// countLabels fails once the series of a request have more than limit bytes of labels.
+//
+// Remote write 2.0 and OTLP send shared labels only once, so 200 kB can describe 4,000 series with 64 kB of labels
+// each. Cached series count too: ingesters may still have to be sent their labels, and a retry must fare no better.
+func (req *request) countLabels(e *cacheEntry, limit int) error {
+	req.labelBytes += len(e.name.raw) + len(e.rest.raw)
+	if req.labelBytes <= limit {
+		return nil
+	}
+	return series.Errorf(series.Invalid, "expanded labels exceed %d bytes at series %s; send smaller batches: %w",
+		limit, e, remotewrite.ErrTooLarge)
+}
 
 // next predicts the next series from the previous one and advances the cursor.
 func (req *request) next() bool {
@@ -189,6 +200,9 @@ func (req *request) next() bool {
 
 // processSeries validates s, whose cache entry is e, and adds its valid data to the batch.
 func (d *Distributor) processSeries(t *tenantState, req *request, s *remotewrite.Series, e *cacheEntry) error {
+	if err := req.countLabels(e, d.cfg.maxExpandedLabelBytes()); err != nil {
+		return err
+	}
 	if e.nonCanonical == droppedByRule {
 		req.dropSeries(s)
 		return nil
@@ -373,7 +387,7 @@ func (req *request) filterHistograms(s *remotewrite.Series, e *cacheEntry) {
 		if !req.checkTimestamp(h.T, e) {
 			continue
 		}
-		if err := normalizeHistogram(&h); err != nil {
+		if err := cmp.Or(normalizeHistogram(&h), checkBuckets(h)); err != nil {
 			req.local.Rejected.Add(series.ReasonInvalidHistogram, 1, func() string {
 				return fmt.Sprintf("series %s: native histogram at timestamp %d: %s", e, h.T, err)
 			})
@@ -458,6 +472,26 @@ func normalizeHistogram(h *series.Histogram) error {
 		}
 	}
 	return h.H.Validate()
+}
+
+// maxHistogramBuckets limits a native histogram. A bucket can take one bit on disk, but takes eight bytes in each copy
+// that a query, a cut or a compaction decodes. Client libraries usually stop at 160.
+const maxHistogramBuckets = 1 << 16
+
+// checkBuckets rejects a histogram with too many buckets, spans or custom bounds.
+func checkBuckets(h series.Histogram) error {
+	var n int
+	if fh := h.FH; fh != nil {
+		n = max(len(fh.PositiveBuckets)+len(fh.NegativeBuckets), len(fh.PositiveSpans)+len(fh.NegativeSpans),
+			len(fh.CustomValues))
+	} else {
+		n = max(len(h.H.PositiveBuckets)+len(h.H.NegativeBuckets), len(h.H.PositiveSpans)+len(h.H.NegativeSpans),
+			len(h.H.CustomValues))
+	}
+	if n > maxHistogramBuckets {
+		return fmt.Errorf("has %d buckets or spans, limit is %d; lower its resolution", n, maxHistogramBuckets)
+	}
+	return nil
 }
 
 // filterExemplars drops and counts the invalid exemplars of s, canonicalizes the labels of the rest and sorts them by

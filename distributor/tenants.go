@@ -88,10 +88,11 @@ func (t *tenants) add(name string, now time.Time) *tenantState {
 	return s
 }
 
-// drop removes s, and releases its label cache and series references. The caller must hold t.mu.
+// drop removes s, and releases its caches and series references. The caller must hold t.mu.
 func (t *tenants) drop(s *tenantState) {
 	delete(t.byName, s.name)
 	s.cache.close()
+	s.metadata.close()
 	// With the cache closed, forget releases all of the tenant's references, and needs no list.
 	t.d.forget(s, nil)
 }

@@ -55,7 +55,7 @@ type tombstoneCache struct {
 // It must be called before the first write.
 func (d *Distributor) SetCatalog(cat *catalog.Catalog) {
 	d.catalog = cat
-	d.late.byTenant = map[string]lateWindows{}
+	d.late.byTenant = map[string]*lateWindows{}
 	d.started = d.now().UnixMilli()
 }
 

@@ -251,7 +251,8 @@ func (f *serveCmd) distributorConfig() distributor.Config {
 	memoryPerDecodedByte := c.MaxRequestBytes / c.MaxDecodedBytes
 	c.MaxRequestBytes = int(f.Write.MaxDecoded) * memoryPerDecodedByte
 	c.MaxDecodedBytes = int(f.Write.MaxDecoded)
-	c.MaxInflightBytes = int64(f.Write.MaxInflightBytes)
+	c.FitMemory(int64(f.MemoryLimit))
+	c.MaxInflightBytes = cmp.Or(int64(f.Write.MaxInflightBytes), c.MaxInflightBytes)
 	c.ClampRequestLimits()
 
 	c.CacheBytes = f.memory.labelCache

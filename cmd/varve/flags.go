@@ -83,7 +83,7 @@ type serveCmd struct {
 	Write struct {
 		MaxBody          units.Base2Bytes `default:"16MiB" help:"Maximum size of a compressed request body. Larger requests are rejected with 413."`
 		MaxDecoded       units.Base2Bytes `default:"32MiB" help:"Maximum size of a request body after decompression."`
-		MaxInflightBytes units.Base2Bytes `default:"1GiB" help:"Maximum memory used by all in-flight write requests. Further requests are rejected with 503, but tenants that hold less than an equal share may exceed it by a quarter. Must be at least --write.max-body plus three times --write.max-decoded."`
+		MaxInflightBytes units.Base2Bytes `placeholder:"SIZE" help:"Maximum memory used by all in-flight write requests. Further requests are rejected with 503, but tenants that hold less than an equal share may exceed it by a quarter. Must be at least --write.max-body plus three times --write.max-decoded. Defaults to half of --memory.limit, but at most 1GiB, and at least what the largest body needs."`
 	} `embed:"" prefix:"write." group:"Writes"`
 	cli.OutOfRangeFlags
 	PromoteResourceAttributes []string `name:"otlp.promote-resource-attributes" default:"service.instance.id,service.name,service.namespace,cloud.availability_zone,cloud.region,container.name,deployment.environment.name,k8s.cluster.name,k8s.container.name,k8s.cronjob.name,k8s.daemonset.name,k8s.deployment.name,k8s.job.name,k8s.namespace.name,k8s.pod.name,k8s.replicaset.name,k8s.statefulset.name,host.name,k8s.node.name" placeholder:"NAME" group:"Writes" help:"OTLP resource attributes to promote to labels. Resources that differ only in other attributes share their series."`

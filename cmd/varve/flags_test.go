@@ -143,6 +143,26 @@ func TestRequestLimitFitsInflightLimit(t *testing.T) {
 	require.Regexp(t, `in-flight bytes.*67108864.*126877696`, f.validateComponents(t.Context(), t.Output()))
 }
 
+func TestInflightLimitFollowsMemoryLimit(t *testing.T) {
+	for _, c := range []struct {
+		name string
+		args []string
+		want int64
+	}{
+		{name: "much memory", args: []string{"--memory.limit=64GiB"}, want: 1 << 30},
+		{name: "little memory", args: []string{"--memory.limit=512MiB"}, want: 256 << 20},
+		{name: "just enough for the largest body", args: []string{"--memory.limit=128MiB"}, want: 121 << 20},
+		{name: "set explicitly", args: []string{"--memory.limit=512MiB", "--write.max-inflight-bytes=2GiB"}, want: 2 << 30},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			f, err := parseServe(t, "", c.args...)
+			require.NoError(t, err)
+			require.Equal(t, c.want, f.distributorConfig().MaxInflightBytes)
+			require.NoError(t, f.distributorConfig().Validate())
+		})
+	}
+}
+
 func TestTenantReplicaLabels(t *testing.T) {
 	want := map[string][]string{"a": {"x", "y"}, "b": {"z"}}
 	for _, args := range [][]string{
