@@ -280,6 +280,9 @@ func TestOTLPTranslation(t *testing.T) {
 		slices.Sort(pairs)
 		return "{" + strings.Join(pairs, ", ") + "}"
 	}
+	// target_info has the service's attributes only as job and instance.
+	const targetInfo = `{__name__="target_info", cloud_provider="aws", host_name="node-a", instance="i-1", ` +
+		`job="trainer", k8s_pod_name="pod-1"}`
 	for key, want := range map[string]float64{
 		seriesKey("gpu_temp", `gpu_id="0"`):              61,
 		seriesKey("requests_total", ""):                  7,
@@ -288,7 +291,7 @@ func TestOTLPTranslation(t *testing.T) {
 		seriesKey("latency_seconds_bucket", `le="+Inf"`): 6,
 		seriesKey("latency_seconds_sum", ""):             4,
 		seriesKey("latency_seconds_count", ""):           6,
-		seriesKey("target_info", `cloud_provider="aws"`): 1,
+		targetInfo:                                       1,
 	} {
 		if got, ok := srv.store.values(key)[now]; !ok || got != want {
 			t.Errorf("%s is %v, want %v", key, got, want)
