@@ -1,10 +1,13 @@
 package ingester
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"os"
+	"path/filepath"
 	"slices"
 
 	"github.com/oklog/ulid/v2"
@@ -12,15 +15,20 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/chunks"
+	"github.com/prometheus/prometheus/tsdb/index"
 
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// This file handles corruption that is discovered while a local block is open. A query that hits it fails and marks the
-// block as suspect, and maintenance then verifies it. A corrupt block that was already uploaded is deleted, so that
-// queries read it from the bucket. If the corruption prevents the upload, the readable part is copied to a new block.
+// This file handles corruption that is discovered while a local block is open. Any reader that meets it marks the block
+// as suspect. Queries that can read a suspect block from the bucket do so at once, and maintenance then verifies it. A
+// corrupt block that was uploaded is deleted. Of any other, the readable part is copied to a new block.
+//
+// A querier may take Config.VisibleAfter to see an upload. A block that is removed earlier is withdrawn: until then,
+// requests for its time range fail unless they say that they read it from the bucket.
 
 // onBlockError marks a block as suspect if reading it has failed with a sign of corruption.
 func (s *shipper) onBlockError(id ulid.ULID, err error) {
@@ -29,26 +37,134 @@ func (s *shipper) onBlockError(id ulid.ULID, err error) {
 	}
 }
 
-// verifySuspectBlocks verifies the suspect blocks, and marks those that fail as corrupt.
-func (s *shipper) verifySuspectBlocks(db *head.Head) {
-	for _, b := range db.Blocks() {
-		id := b.Meta().ULID
-		if state := s.state(id); !state.suspect || state.corrupt {
-			continue
-		}
-		err := bucket.VerifyTSDBBlock(context.Background(), b)
-		switch {
-		case err == nil:
-			s.update(id, func(b *blockState) { b.suspect = false })
-		case bucket.Classify(err) != bucket.Corrupt:
-			s.log.Warn("failed to verify suspect block", "block", id, "err", err)
-		default:
-			s.update(id, func(b *blockState) { b.corrupt = true })
-			s.ing.metrics.corruptBlocks.Inc()
-			s.log.Error("local block is corrupt, queries will fail until it is served from the bucket",
-				"block", id, "err", err)
+// isSeenBy reports whether the sender of a request reads a block from the bucket if this ingester does not serve it.
+func (s *shipper) isSeenBy(req source.Request, id ulid.ULID) bool {
+	state := s.state(id)
+	// Of a block that was uploaded in several pieces, the querier may have seen only some.
+	inOnePiece := state.Uploaded != 0 && len(state.Refs) <= 1
+	return (inOnePiece && req.Uploaded.Has(id)) || s.visibleInBucket(id)
+}
+
+// withdrawUnlessVisible must succeed before the local copy of an uploaded block is removed.
+func (s *shipper) withdrawUnlessVisible(meta tsdb.BlockMeta) error {
+	if s.visibleInBucket(meta.ULID) {
+		return nil
+	}
+	s.update(meta.ULID, func(b *blockState) {
+		b.Withdrawn = true
+		b.Uploaded = cmp.Or(b.Uploaded, s.ing.now().UnixMilli()) // The record of the upload may have been lost.
+		b.MinTime, b.MaxTime = meta.MinTime, meta.MaxTime
+	})
+	if err := s.save(); err != nil {
+		return fmt.Errorf("withdraw corrupt block %s: %w", meta.ULID, err)
+	}
+	return nil
+}
+
+// withdrawn returns the withdrawn blocks that some querier may have yet to see in the bucket.
+func (s *shipper) withdrawn() map[ulid.ULID]blockState {
+	found := map[ulid.ULID]blockState{}
+	s.mu.Lock()
+	for id, state := range s.blocks {
+		if state.Withdrawn {
+			found[id] = state
 		}
 	}
+	s.mu.Unlock()
+	maps.DeleteFunc(found, func(id ulid.ULID, _ blockState) bool { return s.visibleInBucket(id) })
+	return found
+}
+
+// checkWithdrawn returns a series.Unavailable error if the sender of a request would miss a withdrawn block.
+func (s *shipper) checkWithdrawn(req source.Request) error {
+	for id, state := range s.withdrawn() {
+		overlaps := state.MinTime <= req.End && req.Start < state.MaxTime
+		if overlaps && !s.isSeenBy(req, id) {
+			return series.Errorf(series.Unavailable,
+				"local block %s was corrupt, and the querier has yet to see its copy in the bucket; retry later", id)
+		}
+	}
+	return nil
+}
+
+// findCorruptBlocks verifies the suspect blocks, and those parts of all others that no reader verifies.
+func (s *shipper) findCorruptBlocks(ctx context.Context, db *head.Head) {
+	for _, b := range db.Blocks() {
+		id := b.Meta().ULID
+		if s.state(id).corruption != nil {
+			continue
+		}
+		s.onBlockError(id, verifyIndexTables(b))
+		if s.state(id).suspect {
+			s.verify(ctx, b)
+		}
+	}
+}
+
+// confirmCorruption returns the corruption that made the upload of b fail with uploadErr, or nil if b is intact.
+func (s *shipper) confirmCorruption(ctx context.Context, b *tsdb.Block, uploadErr error) error {
+	if bucket.Classify(uploadErr) != bucket.Transient {
+		s.verify(ctx, b)
+	}
+	return s.state(b.Meta().ULID).corruption
+}
+
+// verify reads a whole block, and records whether it is corrupt.
+func (s *shipper) verify(ctx context.Context, b *tsdb.Block) {
+	id := b.Meta().ULID
+	err := verifyBlock(ctx, b)
+	if bucket.Classify(err) == bucket.Corrupt { // Classify treats unknown errors as corruption, so confirm it.
+		err = verifyBlock(ctx, b)
+	}
+	switch {
+	case err == nil:
+		s.update(id, func(b *blockState) { b.suspect = false })
+	case bucket.Classify(err) != bucket.Corrupt:
+		s.log.Warn("failed to verify suspect block", "block", id, "err", err)
+	default:
+		s.update(id, func(b *blockState) {
+			b.suspect = true
+			b.corruption = err
+			b.verified = 0 // Look for it in the bucket again before it is deleted.
+		})
+		s.ing.metrics.corruptBlocks.Inc()
+		s.log.Error("local block is corrupt", "block", id, "uploaded", s.state(id).Uploaded != 0, "err", err)
+	}
+}
+
+// verifyBlock verifies all checksums in the index and the chunks of a block.
+func verifyBlock(ctx context.Context, b *tsdb.Block) error {
+	if err := verifyIndexTables(b); bucket.Classify(err) == bucket.Corrupt {
+		return err
+	}
+	if err := bucket.VerifyTSDBBlock(ctx, b); err != nil {
+		return err
+	}
+	ix, err := b.Index()
+	if err != nil {
+		return err
+	}
+	defer ix.Close()
+	names, err := ix.LabelNames(ctx)
+	if err != nil {
+		return err
+	}
+	for _, name := range names {
+		if err := ix.PostingsForAllLabelValues(ctx, name).Err(); err != nil {
+			return fmt.Errorf("postings of label %s: %w", name, err)
+		}
+	}
+	return nil
+}
+
+// verifyIndexTables verifies the symbols of an index, and its table of postings. TSDB does that only when it opens the
+// file. A bit that flips later would change a label, or hide series, without an error.
+func verifyIndexTables(b *tsdb.Block) error {
+	ix, err := index.NewFileReader(filepath.Join(b.Dir(), bucket.IndexFile), index.DecodePostingsRaw)
+	if err != nil {
+		return err
+	}
+	return ix.Close()
 }
 
 // replaceCorrupt replaces a corrupt block that was never uploaded by its readable part, and quarantines it. This
@@ -61,7 +177,6 @@ func (s *shipper) replaceCorrupt(
 
 	// An earlier call may have failed halfway, so the steps that it completed are skipped.
 	if !s.state(id).rescued {
-		s.ing.metrics.corruptBlocks.Inc()
 		if err := s.rescue(ctx, corrupt, cause); err != nil {
 			return nil, err
 		}
@@ -93,6 +208,11 @@ func (s *shipper) rescue(ctx context.Context, b *tsdb.Block, corruption error) (
 		return err
 	}
 
+	if err := verifyIndexTables(b); bucket.Classify(err) == bucket.Corrupt { // No label can be trusted.
+		s.log.Error("corrupt block has no readable data, this ingester lost it", "block", meta.ULID, "err", err)
+		return nil
+	}
+
 	widths := []int64{s.ing.cfg.BlockDuration.Milliseconds()}
 	writer, err := tsdb.NewLeveledCompactorWithOptions(ctx, nil, s.log, widths, nil,
 		tsdb.LeveledCompactorOptions{MaxBlockChunkSegmentSize: s.ing.cfg.chunkSegmentSize()})
@@ -120,11 +240,11 @@ func (b readableBlock) Index() (tsdb.IndexReader, error) {
 	if err != nil {
 		return nil, err
 	}
-	index, err := b.Block.Index()
+	ix, err := b.Block.Index()
 	if err != nil {
 		return nil, errors.Join(err, chunkReader.Close())
 	}
-	return readableIndex{IndexReader: index, chunks: chunkReader}, nil
+	return readableIndex{IndexReader: ix, chunks: chunkReader}, nil
 }
 
 type readableIndex struct {

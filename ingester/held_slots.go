@@ -172,12 +172,23 @@ func (s *shipper) addBlockSlots(blocks []*tsdb.Block, add func(slots.Slot)) erro
 	if s.ing.held.keys == nil {
 		return nil
 	}
+	unknown := len(s.withdrawn()) > 0 // A block that cannot be read may have any slot.
 	for _, b := range blocks {
-		if s.visibleInBucket(b.Meta().ULID) {
+		id := b.Meta().ULID
+		if s.visibleInBucket(id) {
 			continue
 		}
-		if err := s.addSlots(b, add); err != nil {
-			return fmt.Errorf("read slots of block %s: %w", b.Meta().ULID, err)
+		err := s.addSlots(b, add)
+		if bucket.Classify(err) == bucket.Corrupt {
+			s.onBlockError(id, err)
+			unknown = true
+		} else if err != nil {
+			return fmt.Errorf("read slots of block %s: %w", id, err)
+		}
+	}
+	if unknown {
+		for slot := range slots.All().Slots() {
+			add(slot)
 		}
 	}
 	return nil

@@ -540,7 +540,6 @@ func (h *tenantHead) maintain(ctx context.Context, idle bool) error {
 		cutErr = h.cutAll(ctx) // If the disk is full, the uploads below may free it.
 	}
 	h.triggerWork()
-	h.shipper.verifySuspectBlocks(h.db)
 	return errors.Join(cutErr, h.shipper.uploadPending(ctx, h.db, verifyDueUploads))
 }
 

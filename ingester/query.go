@@ -2,8 +2,10 @@ package ingester
 
 import (
 	"context"
+	"errors"
 	"slices"
 
+	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/exemplar"
 	"github.com/prometheus/prometheus/model/labels"
@@ -25,10 +27,16 @@ func (i *Ingester) Scan(ctx context.Context, req source.Request) (source.Selecti
 		return &source.List{}, err
 	}
 	defer h.release() // The selection stays readable even if the head is closed.
-	if req.SkipUploaded {
-		req.Uploaded = h.skippable(req.Uploaded)
+	var sel source.Selection
+	err = h.read(req, func(db local.DB, req source.Request) (err error) {
+		sel, err = db.Scan(ctx, req)
+		return err
+	})
+	if err != nil && sel != nil {
+		sel.Close()
+		return nil, err
 	}
-	return h.reader().Scan(ctx, req)
+	return sel, err
 }
 
 // Labels implements source.Source.
@@ -40,15 +48,32 @@ func (i *Ingester) Labels(
 		return nil, nil, err
 	}
 	defer h.release()
-	if req.SkipUploaded {
-		req.Uploaded = h.skippable(req.Uploaded)
-	}
-	values, err := h.reader().Labels(ctx, req, name)
+	var values []string
+	err = h.read(req, func(db local.DB, req source.Request) (err error) {
+		values, err = db.Labels(ctx, req, name)
+		return err
+	})
 	return values, nil, err
 }
 
-func (h *tenantHead) reader() local.DB {
-	return local.DB{Head: h.db, Cache: h.ing.indexCache, OnBlockError: h.shipper.onBlockError}
+// read calls f to serve a request. It leaves damaged blocks to the bucket if the querier reads them there, and
+// otherwise fails. It calls f again if f fails on such a block.
+func (h *tenantHead) read(req source.Request, f func(local.DB, source.Request) error) error {
+	skip := func(id ulid.ULID) bool { return h.shipper.state(id).suspect && h.shipper.isSeenBy(req, id) }
+	db := local.DB{Head: h.db, Cache: h.ing.indexCache, OnBlockError: h.shipper.onBlockError, Skip: skip}
+	localReq := req
+	if req.SkipUploaded {
+		localReq.Uploaded = h.skippable(req.Uploaded)
+	}
+	for {
+		err := f(db, localReq)
+		if err == nil {
+			return h.shipper.checkWithdrawn(req) // Afterward, because a block may be withdrawn at any time.
+		}
+		if failed, ok := errors.AsType[*local.BlockError](err); !ok || !skip(failed.ID) {
+			return err
+		}
+	}
 }
 
 // skippable returns the local blocks that a query can leave to the bucket, given those that the querier has seen there.

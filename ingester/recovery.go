@@ -2,6 +2,7 @@ package ingester
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"math"
 	"path/filepath"
@@ -9,7 +10,10 @@ import (
 	"time"
 
 	"github.com/oklog/ulid/v2"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
+	"github.com/prometheus/prometheus/tsdb/chunks"
 
 	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/bucket"
@@ -79,50 +83,93 @@ func (t *tenantEnv) blockMeta(block string) (*bucket.Meta, error) {
 	return bucket.ReadMetaFile(filepath.Join(t.dir, block))
 }
 
-// quarantineIfCorrupt quarantines a local block if it is too corrupt to open. Unless queriers can read the block from
-// the bucket, it first reports data loss.
+// quarantineIfCorrupt quarantines a local block if it is too corrupt to open. Unless the bucket has the block, it first
+// reports data loss.
 func (t *tenantDB) quarantineIfCorrupt(name string) error {
-	block, openErr := tsdb.OpenBlock(t.log, filepath.Join(t.dir, name), nil, nil)
-	if openErr == nil {
-		return block.Close()
+	id := ulid.MustParse(name) // See blockDirs.
+	cause := t.checkBlock(name, id)
+	if cause == nil {
+		return nil
 	}
-	if bucket.Classify(openErr) == bucket.Transient {
-		return fmt.Errorf("open block %s: %w", name, openErr)
+	if bucket.Classify(cause) == bucket.Transient {
+		return fmt.Errorf("open block %s: %w", name, cause)
 	}
 
-	id, err := ulid.Parse(name)
-	// visibleInBucket goes by the local record of the upload, and inBucket confirms it with the catalog.
-	servedByBucket := err == nil && t.shipper.visibleInBucket(id) && t.inBucket(id)
-	if !servedByBucket {
-		t.ing.held.addUnknown() // The block could hold any series, so HeldSlots returns all slots from now on.
-		if err := t.ing.opts.OnDataLoss(t.corruptBlockRange(name, id)); err != nil {
-			return fmt.Errorf("report loss of block %s: %w", name, err)
+	meta := t.describeCorruptBlock(name, id, cause)
+	if t.inBucket(meta) {
+		if err := t.shipper.withdrawUnlessVisible(meta); err != nil {
+			return err
 		}
+		return t.quarantine(name, cause)
 	}
-	return t.quarantine(name, openErr)
+	t.ing.held.addUnknown() // The block could hold any series, so HeldSlots returns all slots from now on.
+	if err := t.ing.opts.OnDataLoss(series.LostRange{From: meta.MinTime, To: meta.MaxTime}); err != nil {
+		return fmt.Errorf("report loss of block %s: %w", name, err)
+	}
+	return t.quarantine(name, cause)
 }
 
-// corruptBlockRange returns the time range of a block that cannot be opened. If even its meta.json is unreadable, the
-// range is all the time up to the block's creation, because a sample backfill can be of any age.
-func (t *tenantEnv) corruptBlockRange(name string, id ulid.ULID) series.LostRange {
-	if meta, err := t.blockMeta(name); err == nil {
-		return series.LostRange{From: meta.MinTime, To: meta.MaxTime}
+var errWrongMeta = errors.New("meta.json does not describe the block")
+
+// checkBlock returns an error if a block cannot be opened, or if its meta.json, which has no checksum, is wrong.
+// Queries would overlook the samples outside the time range in that file.
+func (t *tenantDB) checkBlock(name string, id ulid.ULID) error {
+	block, err := tsdb.OpenBlock(t.log, filepath.Join(t.dir, name), nil, nil)
+	if err != nil {
+		return err
 	}
-	created := int64(id.Time())
-	return series.LostRange{From: 0, To: created}
+	defer block.Close() // It was only read.
+	meta := block.Meta()
+	if meta.ULID != id {
+		return errWrongMeta
+	}
+	if state := t.shipper.state(id); state.hasTimes() {
+		if meta.MinTime != state.MinTime || meta.MaxTime != state.MaxTime {
+			return errWrongMeta
+		}
+		return nil
+	}
+
+	var metas []chunks.Meta
+	isOutside := func(m chunks.Meta) bool { return m.MinTime < meta.MinTime || m.MaxTime >= meta.MaxTime }
+	err = bucket.EachSeries(t.ing.ctx, block, &metas, func(storage.SeriesRef, labels.Labels) error {
+		if slices.ContainsFunc(metas, isOutside) {
+			return errWrongMeta
+		}
+		return nil
+	})
+	if errors.Is(err, errWrongMeta) {
+		return err
+	}
+	t.shipper.onBlockError(id, err) // The other series can be rescued.
+	return nil
 }
 
-// inBucket reports whether the bucket has the data of a local block that cannot be opened. It returns false on error or
-// timeout.
-func (t *tenantEnv) inBucket(id ulid.ULID) bool {
-	ctx, cancel := context.WithTimeout(t.ing.ctx, 10*time.Second)
+// describeCorruptBlock returns the ID and the time range of a block that checkBlock has rejected. If nothing tells the
+// range, it is all the time up to the block's creation, because a sample backfill can be of any age.
+func (t *tenantDB) describeCorruptBlock(name string, id ulid.ULID, cause error) tsdb.BlockMeta {
+	meta := tsdb.BlockMeta{ULID: id, Compaction: tsdb.BlockMetaCompaction{Sources: []ulid.ULID{id}}}
+	state := t.shipper.state(id)
+	stored, err := t.blockMeta(name)
+	switch {
+	case state.hasTimes():
+		meta.MinTime, meta.MaxTime = state.MinTime, state.MaxTime
+	case err == nil && !errors.Is(cause, errWrongMeta):
+		meta.MinTime, meta.MaxTime = stored.MinTime, stored.MaxTime
+	default:
+		meta.MaxTime = int64(id.Time())
+	}
+	return meta
+}
+
+// inBucket reports whether the bucket has a local block. If the bucket does not answer, it goes by the local record of
+// the upload.
+func (t *tenantDB) inBucket(meta tsdb.BlockMeta) bool {
+	ctx, cancel := context.WithTimeout(bucket.FailFast(t.ing.ctx), 10*time.Second)
 	defer cancel()
-	// The catalog knows an uploaded block by its sources. Without meta.json, the time range stays at the epoch, where
-	// nothing is found, so the block counts as missing.
-	b := tsdb.BlockMeta{ULID: id, Compaction: tsdb.BlockMetaCompaction{Sources: []ulid.ULID{id}}}
-	if meta, err := t.blockMeta(id.String()); err == nil {
-		b.MinTime, b.MaxTime = meta.MinTime, meta.MaxTime // The lookup is by time range.
+	missing, err := t.ing.catalog.MissingTSDBBlocks(ctx, t.name, []tsdb.BlockMeta{meta})
+	if err != nil {
+		return t.shipper.state(meta.ULID).Uploaded != 0
 	}
-	missing, err := t.ing.catalog.MissingTSDBBlocks(ctx, t.name, []tsdb.BlockMeta{b})
-	return err == nil && len(missing) == 0
+	return len(missing) == 0
 }

@@ -30,6 +30,7 @@ func TestCorruptBlockIsQuarantined(t *testing.T) {
 	ti.start()
 	require.Empty(t, blockDirs(dir))
 	require.DirExists(t, filepath.Join(dir, quarantineDir, name))
+	ti.clock.advance(ti.cfg.VisibleAfter)
 	// Only the head's sample is left. It is formatted as seconds:value.
 	require.Equal(t, []string{"3600:2"}, ti.readSeries("a", "x"))
 }

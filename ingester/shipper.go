@@ -17,7 +17,6 @@ import (
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/ingester/head"
-	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/disk"
 )
 
@@ -45,13 +44,20 @@ type shipper struct {
 type blockState struct {
 	Uploaded int64         `json:"uploaded"`       // When the upload finished, or 0.
 	Refs     []catalog.Ref `json:"refs,omitempty"` // The results of the last upload.
+	// MinTime and MaxTime are those of the uploaded block, whose meta.json has no checksum. Both are 0 if unknown.
+	MinTime int64 `json:"min_time,omitempty"`
+	MaxTime int64 `json:"max_time,omitempty"`
+	// Withdrawn is set if the local copy was removed as corrupt before the upload was visible; see corruption.go.
+	Withdrawn bool `json:"withdrawn,omitempty"`
 
-	progress build.Progress // Guarded by uploadMu.
-	verified int64          // When this process last saw the block in the bucket, or 0.
-	suspect  bool           // A query hit a read error.
-	corrupt  bool           // The suspect block failed verification.
-	rescued  bool           // Its readable part has been copied to a new block.
+	progress   build.Progress // Guarded by uploadMu.
+	verified   int64          // When this process last saw the block in the bucket, or 0.
+	suspect    bool           // A read has failed with a sign of corruption.
+	corruption error          // Why the suspect block has failed verification, or nil.
+	rescued    bool           // Its readable part has been copied to a new block.
 }
+
+func (b blockState) hasTimes() bool { return b.MinTime < b.MaxTime }
 
 func newShipper(env *tenantEnv) (*shipper, error) {
 	s := &shipper{tenantEnv: env}
@@ -95,21 +101,29 @@ func (s *shipper) rewindTimers(now int64) {
 }
 
 // recordUpload records an upload, forgets the blocks that are no longer in db, and writes uploadStateFile.
-func (s *shipper) recordUpload(db *head.Head, id ulid.ULID) error {
+func (s *shipper) recordUpload(db *head.Head, meta tsdb.BlockMeta) error {
 	now := s.ing.now().UnixMilli()
-	s.update(id, func(b *blockState) {
+	s.update(meta.ULID, func(b *blockState) {
 		b.Uploaded = now
 		b.verified = now
+		b.MinTime, b.MaxTime = meta.MinTime, meta.MaxTime
 	})
 
 	local := db.Blocks()
-	kept := map[ulid.ULID]blockState{}
+	kept := s.withdrawn()
 	s.mu.Lock()
 	for _, b := range local {
 		kept[b.Meta().ULID] = s.blocks[b.Meta().ULID]
 	}
 	s.blocks = kept
-	data, err := json.Marshal(kept)
+	s.mu.Unlock()
+	return s.save()
+}
+
+// save writes uploadStateFile. The caller must hold uploadMu, or be opening the tenant.
+func (s *shipper) save() error {
+	s.mu.Lock()
+	data, err := json.Marshal(s.blocks)
 	s.mu.Unlock()
 	if err != nil {
 		return err
@@ -130,6 +144,7 @@ func (s *shipper) uploadPending(ctx context.Context, db *head.Head, verifyAll bo
 	s.uploadMu.Lock() // Maintenance and Flush can run concurrently.
 	defer s.uploadMu.Unlock()
 
+	s.findCorruptBlocks(ctx, db)
 	// Deleting a block requires a recent verification, and frees disk space for the uploads.
 	verifyErr := s.verifyUploads(ctx, db, verifyAll)
 	deleteErr := s.deleteExpendable(db)
@@ -142,8 +157,13 @@ func (s *shipper) uploadPending(ctx context.Context, db *head.Head, verifyAll bo
 		}
 		b := pending[0]
 		pending = pending[1:]
-		err := s.uploadAndRecord(ctx, db, b)
-		if corruption := confirmCorruption(ctx, b, err); corruption != nil {
+		var err error
+		corruption := s.state(b.Meta().ULID).corruption
+		if corruption == nil {
+			err = s.uploadAndRecord(ctx, db, b)
+			corruption = s.confirmCorruption(ctx, b, err)
+		}
+		if corruption != nil {
 			var replacements []*tsdb.Block
 			replacements, err = s.replaceCorrupt(ctx, db, b, corruption)
 			pending = append(pending, replacements...)
@@ -162,7 +182,7 @@ func (s *shipper) uploadAndRecord(ctx context.Context, db *head.Head, b *tsdb.Bl
 	if err := s.upload(ctx, b); err != nil {
 		return err
 	}
-	if err := s.recordUpload(db, meta.ULID); err != nil {
+	if err := s.recordUpload(db, meta); err != nil {
 		return fmt.Errorf("record upload: %w", err)
 	}
 	s.ing.metrics.uploads.Inc()
@@ -171,20 +191,6 @@ func (s *shipper) uploadAndRecord(ctx context.Context, db *head.Head, b *tsdb.Bl
 		"series", meta.Stats.NumSeries, "samples", meta.Stats.NumSamples,
 		"duration", time.Since(started).Round(time.Millisecond))
 	return nil
-}
-
-// confirmCorruption returns the corruption that made the upload of b fail with uploadErr, or nil if b is intact.
-func confirmCorruption(ctx context.Context, b *tsdb.Block, uploadErr error) (err error) {
-	if uploadErr == nil || bucket.Classify(uploadErr) == bucket.Transient {
-		return nil
-	}
-	for range 2 { // Classify treats unknown errors as corruption, so confirm with a second read.
-		err = bucket.VerifyTSDBBlock(ctx, b)
-		if bucket.Classify(err) != bucket.Corrupt {
-			return nil
-		}
-	}
-	return err
 }
 
 // uploadConcurrency is the number of blocks that are converted and uploaded at a time, each of a different tenant.
@@ -303,6 +309,9 @@ func (s *shipper) deleteExpendable(db *head.Head) error {
 		if !verified || !s.expendable(b, now) {
 			continue
 		}
+		if err := s.withdrawUnlessVisible(b.Meta()); err != nil {
+			return err
+		}
 		if err := db.DeleteBlock(b); err != nil {
 			return fmt.Errorf("delete block %s of tenant %s: %w", id, s.name, err)
 		}
@@ -311,7 +320,8 @@ func (s *shipper) deleteExpendable(db *head.Head) error {
 	return nil
 }
 
-// expendable reports whether queriers can read a block from the bucket, and the local copy is expired or corrupt.
+// expendable reports whether a block is uploaded, and its local copy is either corrupt, or expired and no longer needed
+// by any querier.
 func (s *shipper) expendable(b *tsdb.Block, now int64) bool {
 	id := b.Meta().ULID
 	state := s.state(id)
@@ -320,7 +330,8 @@ func (s *shipper) expendable(b *tsdb.Block, now int64) bool {
 		retainedSince = state.Uploaded
 	}
 	expired := now-retainedSince >= s.ing.cfg.LocalRetention.Milliseconds()
-	return s.visibleInBucket(id) && (expired || state.corrupt)
+	corrupt := state.corruption != nil
+	return (corrupt && state.Uploaded != 0) || (expired && s.visibleInBucket(id))
 }
 
 // visibleInBucket reports whether a block was uploaded long enough ago for every querier to have discovered it.

@@ -283,7 +283,7 @@ func (t *tenantDB) closeIdle(ctx context.Context) error {
 	if t.state != stateOpen || t.refs > 0 {
 		return nil
 	}
-	if !t.head.isEmpty() || len(t.head.db.Blocks()) > 0 {
+	if !t.head.isEmpty() || len(t.head.db.Blocks()) > 0 || len(t.shipper.withdrawn()) > 0 {
 		return nil
 	}
 

@@ -104,7 +104,14 @@ func (h *tenantHead) oldestLocal() int64 {
 }
 
 // oldestLocalOnly is like oldestLocal, but ignores the blocks that are visible in the bucket.
-func (h *tenantHead) oldestLocalOnly() int64 { return h.oldestExcept(h.shipper.visibleInBucket) }
+// It includes the withdrawn blocks, so that queriers that would miss one keep asking.
+func (h *tenantHead) oldestLocalOnly() int64 {
+	oldest := h.oldestExcept(h.shipper.visibleInBucket)
+	for _, state := range h.shipper.withdrawn() {
+		oldest = min(oldest, state.MinTime)
+	}
+	return oldest
+}
 
 func (h *tenantHead) oldestExcept(skip func(block ulid.ULID) bool) int64 {
 	// Check the head first. Samples are in a block before they leave the head, so none are missed.

@@ -18,6 +18,7 @@ import (
 	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/querier/merge"
 	"github.com/varvedb/varve/querier/plan"
@@ -146,10 +147,18 @@ func (s *stores) labels(
 
 	// Ask the ingesters first, so that a block that is uploaded meanwhile is visible in at least one of the two places.
 	recent, annos, err := s.ingesters.Labels(ctx, req, name)
+	view, listErr := s.view(ctx, req.Tenant)
+	if err != nil && listErr == nil && !errors.Is(err, budget.ErrExceeded) {
+		// The cause may be a corrupt local block that the bucket has too.
+		req.Uploaded = s.uploadedBlocks(view, req.Start, req.End)
+		req.SkipUploaded = true
+		if len(req.Uploaded) > 0 {
+			recent, annos, err = s.ingesters.Labels(ctx, req, name)
+		}
+	}
 	if err := o.ofIngesters(err); err != nil {
 		return nil, nil, err
 	}
-	view, listErr := s.view(ctx, req.Tenant)
 	// Deletions apply even if the listing has failed: a nil view stands for the last known tombstones.
 	if remaining, ok := s.remainingLabels(ctx, view, req, name); ok {
 		recent = remaining

@@ -351,7 +351,7 @@ func (sel *selected) scanIngesters(probed []*catalog.Period) error {
 	req := sel.request(sel.selectors(), from, to)
 	req.Probe = sel.probes(probed)
 	if sel.view != nil {
-		req.Uploaded = sel.uploadedBlocks(from, to)
+		req.Uploaded = sel.stores.uploadedBlocks(sel.view, from, to)
 		// A query of compacted periods takes all it can from the bucket, because Parquet is faster to scan in bulk.
 		inBulk := sel.read.forProjections || sel.read.BesideProjections || slices.ContainsFunc(probed, isDay)
 		hasCopies := slices.ContainsFunc(probed, (*catalog.Period).HasDisposableParts)
@@ -415,10 +415,10 @@ func (sel *selected) recent() source.Summary {
 
 // uploadedBlocks returns the TSDB blocks whose samples in [mint, maxt] (Unix ms) the bucket has as they were received.
 // It ignores older days, whose sources are many and have usually left the ingesters.
-func (sel *selected) uploadedBlocks(mint, maxt int64) series.BlockSet {
-	oldest := sel.rules.Now - sel.stores.cfg.IngesterRetention.Milliseconds() - plan.DayMillis
+func (s *stores) uploadedBlocks(view *store.View, mint, maxt int64) series.BlockSet {
+	oldest := s.now().UnixMilli() - s.cfg.IngesterRetention.Milliseconds() - plan.DayMillis
 	isOldDay := func(m *block.Manifest) bool { return m.To-m.From >= plan.DayMillis && m.To < oldest }
-	return catalog.Uploaded(slices.DeleteFunc(sel.view.Raw(mint, maxt), isOldDay))
+	return catalog.Uploaded(slices.DeleteFunc(view.Raw(mint, maxt), isOldDay))
 }
 
 // checkRestriction fails if the credential is restricted by a label that the stored series no longer have.

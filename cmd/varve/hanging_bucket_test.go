@@ -2,9 +2,14 @@ package main
 
 import (
 	"net/http"
+	"os"
+	"path/filepath"
+	"strings"
 	"sync/atomic"
 	"testing"
+	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 )
 
@@ -12,8 +17,14 @@ func TestHangingBucketStopsOnlyWhatNeedsIt(t *testing.T) {
 	t.Parallel()
 	s3 := newS3Server(t)
 	require.NoError(t, s3.backend.CreateBucket("metrics"))
+	rulesDir := t.TempDir()
+	require.NoError(t, os.Mkdir(filepath.Join(rulesDir, "anonymous"), 0o777))
+	// The group saves a checkpoint at every step. Its alert fires only once samples have arrived during the outage.
+	require.NoError(t, os.WriteFile(filepath.Join(rulesDir, "anonymous", "f.yml"), []byte(`groups: [{name: g, rules: [
+  {record: n, expr: 'count_over_time(x[1h])'}, {alert: A, expr: n > 1, for: 2s}]}]`), 0o666))
 	s, _ := startServer(t, "--storage.path="+t.TempDir(), "--objstore.config-file="+s3.config,
-		"--bucket-store.sync-interval=10ms")
+		"--bucket-store.sync-interval=10ms", "--rules.dir="+rulesDir, "--rules.evaluation-interval=1s",
+		"--rules.query-offset=0s")
 	s.waitReady(t, http.StatusOK, "")
 	s.writeSample(t)
 	code, body := s.request(t, http.MethodPost, "/ingester/flush", "")
@@ -22,15 +33,15 @@ func TestHangingBucketStopsOnlyWhatNeedsIt(t *testing.T) {
 
 	recovered := make(chan struct{})
 	defer close(recovered)
-	var downloads atomic.Int64
+	var downloads, saves atomic.Int64
 	s3.reject.Store(new(func(r *http.Request) (int, string) {
-		select {
-		case <-recovered:
-		case <-r.Context().Done():
-			if r.Header.Get("Range") != "" {
-				downloads.Add(1)
-			}
+		if r.Header.Get("Range") != "" {
+			downloads.Add(1)
 		}
+		if strings.Contains(r.URL.Path, "/__varve__/ruler/") {
+			saves.Add(1)
+		}
+		<-recovered
 		return 0, ""
 	}))
 
@@ -43,5 +54,10 @@ func TestHangingBucketStopsOnlyWhatNeedsIt(t *testing.T) {
 			require.NotContains(t, body, "warnings")
 		}
 	}
+	require.EventuallyWithT(t, func(c *assert.CollectT) {
+		_, body := s.request(t, http.MethodGet, "/api/v1/alerts", "")
+		assert.Contains(c, body, `"firing"`)
+	}, time.Minute, 100*time.Millisecond)
+	require.LessOrEqual(t, saves.Load(), int64(1), "more than one evaluation has waited for its checkpoint")
 	require.LessOrEqual(t, downloads.Load(), int64(4), "more than one query has waited for the block")
 }

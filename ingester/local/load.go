@@ -69,10 +69,7 @@ func (s *selection) appendBlockChunks(
 	for _, c := range metas {
 		chunk, _, err := b.chunks.ChunkOrIterable(c.meta())
 		if err != nil {
-			if s.db.OnBlockError != nil {
-				s.db.OnBlockError(b.id, err)
-			}
-			return nil, fmt.Errorf("read chunk %d of local block %s: %w", c.ref, b.id, err)
+			return nil, s.db.blockError(b.id, fmt.Errorf("chunk %d: %w", c.ref, err))
 		}
 		dst = append(dst, replicas.Chunk{Samples: chunk, MinTime: c.mint, MaxTime: c.maxt, Weight: 1})
 	}

@@ -165,10 +165,10 @@ func (s *selection) findInBlocks(ctx context.Context) error {
 			}
 			found, err := findCandidates(ctx, b.index, matchers)
 			if err != nil {
-				return err
+				return s.db.blockError(b.id, err)
 			}
 			if err := s.addCandidates(ctx, b, found); err != nil {
-				return err
+				return s.db.blockError(b.id, err)
 			}
 		}
 	}

@@ -19,6 +19,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/ingester/head"
+	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -26,8 +27,32 @@ import (
 type DB struct {
 	Head  *head.Head
 	Cache *Cache
-	// OnBlockError, if set, is called when a chunk of a block cannot be read.
+	// OnBlockError, if set, is called when reading a block fails with a sign of corruption.
 	OnBlockError func(ulid.ULID, error)
+	// Skip, if set, reports whether to leave a block to the bucket, whatever the request says.
+	Skip func(ulid.ULID) bool
+}
+
+// BlockError is in the chain of an error that suggests that a block is corrupt.
+type BlockError struct {
+	ID  ulid.ULID
+	Err error
+}
+
+func (e *BlockError) Error() string { return fmt.Sprintf("read local block %s: %v", e.ID, e.Err) }
+
+func (e *BlockError) Unwrap() error { return e.Err }
+
+// blockError reports the error of reading a block, and returns it as a series.Corrupt error. It returns an error as it
+// is if the block cannot be at fault.
+func (db DB) blockError(id ulid.ULID, err error) error {
+	if bucket.Classify(err) != bucket.Corrupt {
+		return err
+	}
+	if db.OnBlockError != nil {
+		db.OnBlockError(id, err)
+	}
+	return series.Errorf(series.Corrupt, "%w", &BlockError{ID: id, Err: err})
 }
 
 // Scan is source.Source.Scan.
@@ -103,7 +128,7 @@ func (s *selection) blockLabels(ctx context.Context, name string) (all []string,
 		for _, matchers := range s.req.Selectors {
 			values, err := b.labels(ctx, name, matchers)
 			if err != nil {
-				return nil, err
+				return nil, s.db.blockError(b.id, err)
 			}
 			all = append(all, values...)
 		}
@@ -152,7 +177,8 @@ func (s *selection) openBlocks(ctx context.Context) error {
 		// The querier can read an uploaded block from the bucket instead. s.served tells it which ones it need not.
 		maySkip := s.req.SkipUploaded && s.req.Uploaded.Has(id)
 		skipAtAnySize := s.req.SkipAbove == 0
-		if maySkip && skipAtAnySize {
+		mustSkip := s.db.Skip != nil && s.db.Skip(id)
+		if mustSkip || (maySkip && skipAtAnySize) {
 			continue
 		}
 		if !b.OverlapsClosedInterval(s.req.Start, s.req.End) {
