@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
@@ -136,4 +137,19 @@ func TestFullMemoryStopsAllGrowth(t *testing.T) {
 		require.Equal(t, 4, opened) // 2% of the limit, at 512 KiB each.
 		require.Len(t, ti.Tenants(), 1+opened)
 	})
+}
+
+// A start needs little more than the labels that it keeps, even if they all came in one request.
+func TestReplayOfLargeRequestNeedsNoLargeBuffers(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	const numSeries = 300
+	long := longMetric("x", 1)
+	b := new(batch)
+	for i := range numSeries {
+		b.floats(series.AppendLabel(slices.Clone(long), "n", fmt.Sprint(i)), sampleAt(0, 1))
+	}
+	ti.append("a", b)
+	ti.kill()
+	require.Less(t, allocatedBy(ti.start), int64(2*numSeries*len(long)))
+	require.EqualValues(t, numSeries, ti.head("a").db.NumSeries())
 }

@@ -142,6 +142,9 @@ func (x *seriesIndex) getOrCreate(ls series.LabelBytes, w *wal) *Series {
 		s = x.addSeries(x.lastID.series, set, m)
 		putSeries(&w.queued, s)
 	}
+	if w.queued.Len() >= definitionRecordBytes {
+		w.endQueuedRecord()
+	}
 	return s
 }
 

@@ -29,8 +29,10 @@ type wal struct {
 	// awaitsCheckpoint is set until the checkpoint that has started the WAL is written. Head.checkpointMu guards it.
 	awaitsCheckpoint bool
 
-	queueMu sync.Mutex      // Guards queued.
-	queued  encoding.Encbuf // Definitions that the next commit must log ahead of its samples.
+	queueMu sync.Mutex // Guards the next two fields.
+	// The definitions that the next commit must log ahead of its samples: full records, and then the last one.
+	queuedRecords [][]byte
+	queued        encoding.Encbuf
 
 	mu          sync.Mutex // Guards the fields below. It is taken before queueMu.
 	log         *wlog.WL
@@ -200,19 +202,36 @@ func (w *wal) logRequest(samples []byte, times Range) error {
 	return w.writeSummary()
 }
 
+// definitionRecordBytes is the size from which a record of definitions is ended. Logging and replaying a record take
+// several times its size in memory, and the new series of one request can have 100 MB of labels.
+const definitionRecordBytes = 1 << 20
+
+// endQueuedRecord makes further definitions go to a new record. The caller must hold queueMu.
+func (w *wal) endQueuedRecord() {
+	if w.queued.Len() > 0 {
+		w.queuedRecords = append(w.queuedRecords, w.queued.Get())
+		w.queued.B = nil
+	}
+}
+
 func (w *wal) logDefinitions() error {
 	w.queueMu.Lock()
-	queued := w.queued.Get()
-	w.queued.B = nil
+	w.endQueuedRecord()
+	records := w.queuedRecords
+	w.queuedRecords = nil
 	w.queueMu.Unlock()
-	if len(queued) == 0 {
-		return nil
+
+	var body []byte
+	for _, record := range records {
+		body = snappy.Encode(body[:cap(body)], record)
+		if err := w.logRecord(w.definitions, definitionsSequence, body); err != nil {
+			return err
+		}
+		if err := w.logRecord(w.log, definitionsSequence, body); err != nil {
+			return err
+		}
 	}
-	body := snappy.Encode(nil, queued)
-	if err := w.logRecord(w.definitions, definitionsSequence, body); err != nil {
-		return err
-	}
-	return w.logRecord(w.log, definitionsSequence, body)
+	return nil
 }
 
 func (w *wal) logRecord(log *wlog.WL, sequence uint64, body []byte) error {
