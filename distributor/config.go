@@ -169,7 +169,7 @@ func (c *Config) FitMemory(limit int64) {
 }
 
 // maxExpandedLabelBytes limits the labels of all series of a request. Those of new series are copied into the head and
-// its WAL, so they get only part of MaxRequestBytes. Remote write 1.0 repeats all labels, and never exceeds the limit.
+// its WAL, so they get only part of MaxRequestBytes.
 func (c *Config) maxExpandedLabelBytes() int { return max(c.MaxDecodedBytes, c.MaxRequestBytes/2) }
 
 // maxRawLabelBytes returns the encoded size of the largest valid label set.

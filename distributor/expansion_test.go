@@ -48,6 +48,14 @@ func TestExpandedLabelsAreLimited(t *testing.T) {
 	}{
 		{name: "series that share a symbol", send: version2(func(i int) string { return fmt.Sprint("m", i) })},
 		{name: "one cached series", send: version2(func(int) string { return "m" })},
+		{name: "one series with many samples", send: func(s *testServer) response {
+			e := remotewrite.NewEncoder(remotewrite.Protocol1)
+			e.Series(rawLabels("__name__", "m", "long", long))
+			for i := range int64(64 * samples) {
+				e.Sample(0, ms(testNow)-i, 1)
+			}
+			return s.post(remotewrite.Protocol1, e.Snappy())
+		}},
 		{name: "resource of many data points", send: otlp(func(o otlpBuilder) {
 			for i := range samples {
 				o.gauge(fmt.Sprint("m", i), 1, testNow)
@@ -191,4 +199,18 @@ func TestLateReportIsLimitedBySize(t *testing.T) {
 	for _, w := range entries.Samples {
 		require.Contains(t, []int{0, metrics}, len(w.Metrics), "a window names all of its metrics, or stands for any")
 	}
+}
+
+// To find an untranslatable data point, each metric is translated on its own, with all attributes of its resource.
+func TestIsolatorCountsLongAttributes(t *testing.T) {
+	o := newOTLPBuilder()
+	resource := o.md.ResourceMetrics().At(0)
+	resource.Resource().Attributes().PutStr("host.name", strings.Repeat("x", 1<<20))
+	o.gauge("m", 1, testNow)
+	isolator := newTestServer(t, nil).newIsolator(t.Context())
+	attempts := 0
+	for attempts < 1000 && isolator.checkFor(resource, o.sm, o.sm.Metrics().At(0)) == nil {
+		attempts++
+	}
+	require.Less(t, attempts, 1000)
 }

@@ -410,7 +410,10 @@ func (d *Distributor) newIsolator(ctx context.Context) *isolator {
 // checkFor is a metricCheck. It returns nil if m can be translated as a whole.
 func (s *isolator) checkFor(rm pmetric.ResourceMetrics, sm pmetric.ScopeMetrics, m pmetric.Metric) pointCheck {
 	const attemptCost = 10 // The fixed part of an attempt, in the unit of isolationBudget.
-	cost := attemptCost + rm.Resource().Attributes().Len() + sm.Scope().Attributes().Len()
+	cost := attemptCost
+	if s.budget >= 0 { // Measuring the attributes is work too.
+		cost += attributeCost(rm.Resource().Attributes()) + attributeCost(sm.Scope().Attributes())
+	}
 	s.budget -= cost
 	if s.budget < 0 {
 		return func(point) (series.Reason, string) {
@@ -442,6 +445,15 @@ func (s *isolator) checkFor(rm pmetric.ResourceMetrics, sm pmetric.ScopeMetrics,
 		}
 		return "", ""
 	}
+}
+
+// attributeCost returns the cost of processing attributes, in the unit of isolationBudget. Long ones count as several.
+func attributeCost(attributes pcommon.Map) (cost int) {
+	const bytesPerAttribute = 256
+	for key, value := range attributes.All() {
+		cost += 1 + (len(key)+len(value.AsString()))/bytesPerAttribute
+	}
+	return cost
 }
 
 func (s *isolator) try(md pmetric.Metrics) error {

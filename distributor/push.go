@@ -177,8 +177,11 @@ func (d *Distributor) scan(t *tenantState, req *request, p remotewrite.Protocol,
 //
 // Remote write 2.0 and OTLP send shared labels only once, so 200 kB can describe 4,000 series with 64 kB of labels
 // each. Cached series count too: ingesters may still have to be sent their labels, and a retry must fare no better.
-func (req *request) countLabels(e *cacheEntry, limit int) error {
-	req.labelBytes += len(e.name.raw) + len(e.rest.raw)
+// A late or rejected sample makes Varve look at its labels again, so they also count once more for every 64 samples.
+func (req *request) countLabels(s *remotewrite.Series, e *cacheEntry, limit int) error {
+	const samplesPerCount = 64
+	times := 1 + (s.Samples.Len()+s.Histograms.Len())/samplesPerCount
+	req.labelBytes += times * (len(e.name.raw) + len(e.rest.raw))
 	if req.labelBytes <= limit {
 		return nil
 	}
@@ -200,7 +203,7 @@ func (req *request) next() bool {
 
 // processSeries validates s, whose cache entry is e, and adds its valid data to the batch.
 func (d *Distributor) processSeries(t *tenantState, req *request, s *remotewrite.Series, e *cacheEntry) error {
-	if err := req.countLabels(e, d.cfg.maxExpandedLabelBytes()); err != nil {
+	if err := req.countLabels(s, e, d.cfg.maxExpandedLabelBytes()); err != nil {
 		return err
 	}
 	if e.nonCanonical == droppedByRule {
