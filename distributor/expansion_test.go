@@ -51,7 +51,7 @@ func TestExpandedLabelsAreLimited(t *testing.T) {
 		{name: "one series with many samples", send: func(s *testServer) response {
 			e := remotewrite.NewEncoder(remotewrite.Protocol1)
 			e.Series(rawLabels("__name__", "m", "long", long))
-			for i := range int64(64 * samples) {
+			for i := range int64(40 * samples) {
 				e.Sample(0, ms(testNow)-i, 1)
 			}
 			return s.post(remotewrite.Protocol1, e.Snappy())

@@ -32,7 +32,7 @@ func (i *Ingester) AddVersions(_ context.Context, tenant string, dst versions.Ho
 // writtenHours is the set of hours to which a request has written.
 type writtenHours struct {
 	from, to int64   // The hour of the last sample, as a half-open range in Unix ms.
-	starts   []int64 // The start of each hour in the set, sorted.
+	starts   []int64 // The start of each hour in the set, in any order and possibly repeated.
 }
 
 // add is called for every sample, so it must stay cheap enough to be inlined.
@@ -45,15 +45,14 @@ func (w *writtenHours) add(at int64) {
 func (w *writtenHours) addHour(at int64) {
 	w.from = versions.HourOf(at) * versions.Hour
 	w.to = w.from + versions.Hour
-	if i, found := slices.BinarySearch(w.starts, w.from); !found {
-		w.starts = slices.Insert(w.starts, i, w.from)
-	}
+	w.starts = append(w.starts, w.from)
 }
 
 // flush records a change to each hour, and empties the set.
 // It must follow the appends, or a query could cache a result that lacks their samples under the new version.
 func (w *writtenHours) flush(log *versions.Log) {
-	for _, start := range w.starts {
+	slices.Sort(w.starts)
+	for _, start := range slices.Compact(w.starts) {
 		log.Record(start, start)
 	}
 	*w = writtenHours{starts: w.starts[:0]}

@@ -61,7 +61,8 @@ const (
 	Duplicate                // It was already there.
 )
 
-// ConflictError means that a series has another value at the timestamp of a sample.
+// ConflictError means that a series has another value at the timestamp of a sample. Of a large histogram, Stored may
+// have only the count and the sum.
 type ConflictError struct{ Stored Sample }
 
 func (e *ConflictError) Error() string {
@@ -97,14 +98,8 @@ func (a *Appender) InBlocks(ls series.LabelBytes, sample *Sample) (bool, error) 
 	// The finder takes a series. This stand-in has no samples in the head, so only the blocks are searched.
 	name, key := source.Split(ls)
 	absent := newSeries(0, &labelSet{LabelSet: source.NewLabelSet(key)}, &metric{name: name})
-	found, err := a.finder.find(a.ctx, a.head, absent, sample.T)
-	if err != nil || found.stored == nil {
-		return false, err
-	}
-	if !found.stored.sameValue(sample) {
-		return false, &ConflictError{Stored: *found.stored}
-	}
-	return true, nil
+	found, err := a.finder.compare(a.ctx, a.head, absent, sample)
+	return found.stored != nil && !found.inMemory, err
 }
 
 // convertStalenessMarker gives a marker the type of the samples that it follows, as Prometheus does. Senders write all
@@ -126,14 +121,11 @@ func (a *Appender) store(s *Series, sample *Sample) (_ Outcome, inMemory bool, _
 	t := sample.T
 	freeUntil := s.knownFreeUntil(t)
 	if t >= freeUntil {
-		found, err := a.finder.find(a.ctx, a.head, s, t)
+		found, err := a.finder.compare(a.ctx, a.head, s, sample)
 		if err != nil {
 			return 0, false, err
 		}
 		if found.stored != nil {
-			if !found.stored.sameValue(sample) {
-				return 0, false, &ConflictError{Stored: *found.stored}
-			}
 			if found.inMemory { // Append logs it again, so the times of the record must cover it.
 				a.added.add(buffered{times: Range{t, t}})
 			}
@@ -161,7 +153,7 @@ func (s *Series) knownFreeUntil(t int64) int64 {
 	switch {
 	case t > s.pace.Last:
 		return s.freeUntil
-	case s.late != nil && s.late.free.contains(t):
+	case s.late.knownFree(t):
 		return s.late.free.Max + 1
 	default:
 		return math.MinInt64

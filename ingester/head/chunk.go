@@ -51,16 +51,21 @@ func (l chunkList) append(c chunk) chunkList {
 // all yields the chunks, which refer to l.
 func (l chunkList) all(yield func(chunk) bool) {
 	for len(l) > 0 {
-		encoding := chunkenc.Encoding(l[0])
-		minTime, n := binary.Varint(l[1:])
-		duration, rest := cutUvarint(l[1+n:])
-		length, rest := cutUvarint(rest)
-		times := Range{minTime, minTime + int64(duration)}
-		if !yield(chunk{times: times, encoding: encoding, data: rest[:length]}) {
+		var c chunk
+		if c, l = l.cut(); !yield(c) {
 			return
 		}
-		l = rest[length:]
 	}
+}
+
+// cut splits the first chunk from a list that is not empty.
+func (l chunkList) cut() (chunk, chunkList) {
+	encoding := chunkenc.Encoding(l[0])
+	minTime, n := binary.Varint(l[1:])
+	duration, rest := cutUvarint(l[1+n:])
+	length, rest := cutUvarint(rest)
+	times := Range{minTime, minTime + int64(duration)}
+	return chunk{times: times, encoding: encoding, data: rest[:length]}, rest[length:]
 }
 
 // cutUvarint splits the leading uvarint from bytes that are known to be well-formed.
@@ -76,6 +81,9 @@ func cutUvarint(b []byte) (value uint64, rest []byte) {
 const (
 	maxChunkSamples        = 120
 	maxHistogramChunkBytes = 16 << 10
+	// maxDecodedChunkBytes limits the total Sample.Size of a chunk's histograms, each with the buckets of all. A sample
+	// of a few bytes can cause the whole chunk to be decoded.
+	maxDecodedChunkBytes = 256 << 10
 )
 
 // chunkBuilder encodes samples with increasing timestamps. The zero value is empty. It must not be copied.
@@ -101,7 +109,8 @@ func (b *chunkBuilder) setMinTime(t, width int64) {
 // own in a chunkBuilder, which thereby fits a cache line.
 type histogramChunk struct {
 	chunkenc.Appender
-	chunk chunkenc.Chunk
+	chunk      chunkenc.Chunk
+	sampleSize int // The Sample.Size of a histogram with all of the chunk's buckets.
 }
 
 // add appends a sample. If that closes the open chunk, it appends the chunk to closed. No chunk crosses a multiple of
@@ -130,7 +139,10 @@ func (b *chunkBuilder) fits(s *Sample) bool {
 	if !ok {
 		return s.valueType() == chunkenc.ValFloat && b.floats.NumSamples() < maxChunkSamples
 	}
-	full := open.chunk.NumSamples() >= maxChunkSamples || len(open.chunk.Bytes()) >= maxHistogramChunkBytes
+	n := open.chunk.NumSamples()
+	decodedBytes := (n + 1) * max(open.sampleSize, s.Size())
+	full := n >= maxChunkSamples || len(open.chunk.Bytes()) >= maxHistogramChunkBytes ||
+		decodedBytes > maxDecodedChunkBytes
 	return !full && open.chunk.Encoding() == encodingFor(s)
 }
 
@@ -161,20 +173,25 @@ func (b *chunkBuilder) addHistogram(closed chunkList, open *histogramChunk, s *S
 	var (
 		replacement chunkenc.Chunk
 		recoded     bool
+		padded      Sample
 	)
 	// The encoder pads its argument to the buckets of the chunk, which can be far more, so it gets a shallow copy.
 	// These calls fail only if they are told not to replace the chunk.
 	if s.H != nil {
-		replacement, recoded, open.Appender, _ = open.AppendHistogram(nil, s.ST, s.T, new(*s.H), false)
+		padded.H = new(*s.H)
+		replacement, recoded, open.Appender, _ = open.AppendHistogram(nil, s.ST, s.T, padded.H, false)
 	} else {
-		replacement, recoded, open.Appender, _ = open.AppendFloatHistogram(nil, s.ST, s.T, new(*s.FH), false)
+		padded.FH = new(*s.FH)
+		replacement, recoded, open.Appender, _ = open.AppendFloatHistogram(nil, s.ST, s.T, padded.FH, false)
 	}
+	open.sampleSize = max(open.sampleSize, padded.Size())
 	if replacement == nil {
 		return closed
 	}
 	if !recoded { // After a counter reset or a change of schema, the replacement has only the new sample.
 		closed = closed.append(b.chunk())
 		b.setMinTime(s.T, width)
+		open.sampleSize = padded.Size()
 	}
 	open.chunk = replacement
 	return closed

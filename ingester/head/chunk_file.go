@@ -62,7 +62,19 @@ func (f *chunkFile) offers(c chunk, r Range) bool {
 }
 
 // readPage returns the content of a page, and whether it is intact.
-func (f *chunkFile) readPage(p page) (_ pageData, intact bool) {
+func (f *chunkFile) readPage(p page) (data pageData, intact bool) {
+	if p.offset > int64(len(f.data)) {
+		return nil, false
+	}
+	intact = guardRead(func() (ok bool) {
+		data, ok = parseFrame(f.data[p.offset:])
+		return ok
+	})
+	return data, intact
+}
+
+// guardRead returns the result of verify, which reads a memory-mapped file, or false if that faults.
+func guardRead(verify func() bool) (intact bool) {
 	// A bad sector, or a file that was truncated after it was mapped, would otherwise kill the process with SIGBUS.
 	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
 	defer func() {
@@ -70,10 +82,7 @@ func (f *chunkFile) readPage(p page) (_ pageData, intact bool) {
 			intact = false
 		}
 	}()
-	if p.offset > int64(len(f.data)) {
-		return nil, false
-	}
-	return parseFrame(f.data[p.offset:])
+	return verify()
 }
 
 type pageData []byte
@@ -92,8 +101,18 @@ func (d pageData) all(yield func(uint64, chunkList) bool) {
 	}
 }
 
-// readChunks returns the chunks of a series in a file, including any that have been cut.
-func (h *Head) readChunks(f *chunkFile, s *Series) (chunkList, error) {
+// chunksOf returns the chunks of the series with the given ID, or nil.
+func (d pageData) chunksOf(want uint64) chunkList {
+	for id, list := range d.all {
+		if id == want {
+			return list
+		}
+	}
+	return nil
+}
+
+// pageFor returns the only page that may have the chunks of a series.
+func (f *chunkFile) pageFor(s *Series) (_ page, ok bool) {
 	// A series is never split, so it can only be in the last page that does not start after it.
 	// If dropDamagedPages has removed that page, the search lands on an earlier one, which lacks the series.
 	metricID := s.metric.id
@@ -102,18 +121,22 @@ func (h *Head) readChunks(f *chunkFile, s *Series) (chunkList, error) {
 		return p.metric > metricID || (p.metric == metricID && p.series > s.id)
 	})
 	if next == 0 {
+		return page{}, false
+	}
+	return f.pages[next-1], true
+}
+
+// readChunks returns the chunks of a series in a file, including any that have been cut.
+func (h *Head) readChunks(f *chunkFile, s *Series) (chunkList, error) {
+	p, ok := f.pageFor(s)
+	if !ok {
 		return nil, nil
 	}
-	data, ok := f.readPage(f.pages[next-1])
+	data, ok := f.readPage(p)
 	if !ok {
-		return nil, h.corruptPage(f, f.pages[next-1])
+		return nil, h.corruptPage(f, p)
 	}
-	for id, list := range data.all {
-		if id == s.id {
-			return list, nil
-		}
-	}
-	return nil, nil
+	return data.chunksOf(s.id), nil
 }
 
 // corruptPage returns the error for a damaged page, and has the next checkpoint look into it.

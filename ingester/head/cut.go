@@ -233,7 +233,7 @@ func (h *Head) newestInHead(s *Series) (int64, error) {
 	}
 	newest := int64(math.MinInt64)
 	if s.late != nil {
-		newest = s.late.sorted[len(s.late.sorted)-1].T
+		newest = s.late.newest()
 	}
 	for c := range s.closed.all {
 		newest = max(newest, c.times.Max)

@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"math"
 	"slices"
+	"sort"
+	"unsafe"
 
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
@@ -19,9 +21,49 @@ import (
 // finding says what a series has at a timestamp.
 type finding struct {
 	stored   *Sample // Nil if there is no sample.
+	digest   digest  // Of the stored value. Only compare sets it.
 	inMemory bool    // The sample is neither in a chunk file nor in a block yet.
-	// freeUntil is a later time before which there is no sample either. It is valid only if stored is nil.
+	// freeUntil is a later time before which there is no sample either, except in lateSamples.scattered. It is valid only
+	// if stored is nil.
 	freeUntil int64
+}
+
+// searchCaches make the cost of a search independent of how many chunks its series has, and of how large the stored
+// sample is. Ordinary series need none. They are cleared whenever the chunk files or the blocks change.
+type searchCaches struct {
+	memory  searchCache[closedKey, *chunkIndex] // Each index is guarded by its Series.mu.
+	files   searchCache[pageKey, *chunkIndex]
+	blocks  searchCache[blockKey, []chunks.Meta]
+	samples searchCache[sampleKey, finding]
+}
+
+// closedKey identifies Series.closed for as long as that is only appended to.
+type closedKey struct {
+	series *Series
+	filed  uint32
+}
+
+type pageKey struct {
+	file   *chunkFile
+	offset int64
+}
+
+type blockKey struct {
+	block  *localBlock
+	labels string
+}
+
+type sampleKey struct {
+	metric string
+	set    source.SetKey
+	t      int64
+}
+
+func (c *searchCaches) clear() {
+	c.samples.clear()
+	c.memory.clear()
+	c.files.clear()
+	c.blocks.clear()
 }
 
 // finder searches for the sample of a series at a timestamp. The zero value is ready to use.
@@ -29,12 +71,38 @@ type finder struct {
 	t       int64 // The timestamp of the current search.
 	finding       // Its result so far.
 
+	steps int // The calls to consider, by which tests measure the work.
+
 	// Buffers.
 	it      chunkenc.Iterator
 	symbols *labels.SymbolTable // For labels from blocks, whose own tables would retain them. Nil until needed.
 	builder labels.ScratchBuilder
 	encoded []byte
 	metas   []chunks.Meta
+}
+
+// minCachedSampleBytes is the Sample.Size from which a stored sample is worth caching.
+const minCachedSampleBytes = 1 << 10
+
+// compare is like find for the timestamp of a sample, but returns a *ConflictError if the stored value differs.
+func (f *finder) compare(ctx context.Context, h *Head, s *Series, sample *Sample) (found finding, err error) {
+	key := sampleKey{metric: s.metric.name, set: s.set.Key(), t: sample.T}
+	found, cached := h.caches.samples.get(key)
+	if !cached {
+		if found, err = f.find(ctx, h, s, sample.T); err != nil || found.stored == nil {
+			return found, err
+		}
+		found.digest = found.stored.digest()
+		// Otherwise, each of a million tiny samples could cause the same huge histogram to be decoded.
+		if found.stored.Size() > max(minCachedSampleBytes, 4*sample.Size()) {
+			found.stored = found.stored.summary()
+			h.caches.samples.put(key, found, key.set.Len()+found.stored.Size())
+		}
+	}
+	if found.digest != sample.digest() {
+		return finding{}, &ConflictError{Stored: *found.stored}
+	}
+	return found, nil
 }
 
 // find searches memory, the chunk files and the blocks. The caller must hold the barrier and s.mu.
@@ -47,7 +115,7 @@ func (f *finder) find(ctx context.Context, h *Head, s *Series, t int64) (finding
 	f.finding = finding{freeUntil: math.MaxInt64}
 	// pace.Last is the series' newest timestamp in the head.
 	if t <= s.pace.Last { // Only blocks can have a later sample.
-		if err := f.searchMemory(s); err != nil {
+		if err := f.searchMemory(h, s); err != nil {
 			return finding{}, err
 		}
 		f.inMemory = f.stored != nil
@@ -59,7 +127,7 @@ func (f *finder) find(ctx context.Context, h *Head, s *Series, t int64) (finding
 		if !f.consider(b.times()) {
 			continue
 		}
-		if err := f.searchBlock(b, s.Name()); err != nil {
+		if err := f.searchBlock(h, b, s.Name()); err != nil {
 			h.opts.OnBlockError(b.Meta().ULID, err)
 			return finding{}, fmt.Errorf("read block %s: %w", b, err)
 		}
@@ -70,19 +138,56 @@ func (f *finder) find(ctx context.Context, h *Head, s *Series, t int64) (finding
 // consider reports whether the sample may be in a chunk, file or block with the given times. One that starts later
 // lowers freeUntil as if it started with a sample of the series, which saves reading it.
 func (f *finder) consider(times Range) bool {
+	f.steps++
 	if times.Min > f.t {
 		f.freeUntil = min(f.freeUntil, times.Min)
 	}
 	return f.stored == nil && times.contains(f.t)
 }
 
-func (f *finder) searchMemory(s *Series) error {
-	if later := s.late.within(Range{f.t, math.MaxInt64}); len(later) > 0 {
-		if next := &later[0]; f.consider(Range{next.T, next.T}) {
+func (f *finder) searchMemory(h *Head, s *Series) error {
+	if s.late != nil {
+		f.searchLate(s.late)
+	}
+	if s.open != nil && f.consider(s.open.times()) {
+		if err := f.searchChunk(s.open.chunk().decoder()); err != nil {
+			return err
+		}
+	}
+	if len(s.closed) < minIndexedBytes {
+		return f.searchList(s.closed)
+	}
+
+	key := closedKey{series: s, filed: s.filed}
+	index, found := h.caches.memory.get(key)
+	if !found {
+		index = new(chunkIndex)
+		h.caches.memory.put(key, index, indexBytes(s.closed))
+	}
+	index.extend(s.closed)
+	for seg := range index.around(f.t) {
+		if err := f.searchList(index.list[seg.from:seg.to]); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// searchLate does not lower freeUntil to the next of the scattered samples, which it could only find by a scan.
+func (f *finder) searchLate(l *lateSamples) {
+	if sample, found := l.scattered[f.t]; found {
+		f.stored = new(sample)
+		return
+	}
+	if i := l.search(f.t); i < len(l.sorted) {
+		if next := &l.sorted[i]; f.consider(Range{next.T, next.T}) {
 			f.stored = new(*next)
 		}
 	}
-	for c := range s.chunksInMemory {
+}
+
+func (f *finder) searchList(list chunkList) error {
+	for c := range list.all {
 		if !f.consider(c.times) {
 			continue
 		}
@@ -100,15 +205,8 @@ func (f *finder) searchFiles(h *Head, s *Series) error {
 		if !f.consider(file.times()) {
 			continue
 		}
-		list, err := h.readChunks(file, s)
-		if err != nil {
-			return err
-		}
-		for c := range list.all {
-			if !f.consider(c.times) { // This also skips the chunks that have been cut.
-				continue
-			}
-			if err := f.searchChunk(c.decoder()); err != nil || f.stored != nil {
+		if p, ok := file.pageFor(s); ok {
+			if err := f.searchPage(h, file, p, s); err != nil {
 				return err
 			}
 		}
@@ -116,9 +214,75 @@ func (f *finder) searchFiles(h *Head, s *Series) error {
 	return nil
 }
 
-// searchBlock finds the series by binary search. Selecting it by its labels would verify the checksum of each label's
-// postings, which takes milliseconds in a large block.
-func (f *finder) searchBlock(b *localBlock, name source.Name) error {
+func (f *finder) searchPage(h *Head, file *chunkFile, p page, s *Series) error {
+	key := pageKey{file: file, offset: p.offset}
+	index, found := h.caches.files.get(key)
+	if !found {
+		data, ok := file.readPage(p)
+		if !ok {
+			return h.corruptPage(file, p)
+		}
+		if len(data) < minIndexedBytes {
+			return f.searchList(data.chunksOf(s.id))
+		}
+		index = new(chunkIndex)
+		index.extend(data.chunksOf(p.series))
+		h.caches.files.put(key, index, indexBytes(index.list))
+	}
+	if p.series != s.id { // The page has only its first series.
+		return nil
+	}
+
+	for seg := range index.around(f.t) {
+		if !index.intact(seg) {
+			return h.corruptPage(file, p)
+		}
+		if err := f.searchList(index.list[seg.from:seg.to]); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// minCachedChunks is the number of chunks in a block from which a series' list of them is worth caching.
+const minCachedChunks = 128
+
+func (f *finder) searchBlock(h *Head, b *localBlock, name source.Name) error {
+	f.encoded = name.AppendLabelBytes(f.encoded[:0])
+	key := blockKey{block: b, labels: string(f.encoded)}
+	metas, found := h.caches.blocks.get(key)
+	if !found {
+		if err := f.readMetas(b); err != nil {
+			return err
+		}
+		metas = f.metas
+		if len(metas) >= minCachedChunks {
+			h.caches.blocks.put(key, slices.Clone(metas), len(key.labels)+len(metas)*int(unsafe.Sizeof(metas[0])))
+		}
+	}
+
+	// In a block, the chunks of a series are sorted and do not overlap.
+	i := sort.Search(len(metas), func(i int) bool { return metas[i].MaxTime >= f.t })
+	if i == len(metas) || !f.consider(Range{metas[i].MinTime, metas[i].MaxTime}) {
+		return nil
+	}
+	reader, err := b.Chunks()
+	if err != nil {
+		return err
+	}
+	defer reader.Close()
+	c, _, err := reader.ChunkOrIterable(metas[i])
+	if err != nil {
+		return err
+	}
+	return f.searchChunk(c)
+}
+
+// readMetas sets f.metas to the chunks that a block has of the series f.encoded. It finds the series by binary search.
+// Selecting it by its labels would verify the checksum of each label's postings, which takes milliseconds in a large
+// block.
+func (f *finder) readMetas(b *localBlock) error {
+	f.metas = f.metas[:0]
 	ix, err := b.Index()
 	if err != nil {
 		return err
@@ -132,7 +296,6 @@ func (f *finder) searchBlock(b *localBlock, name source.Name) error {
 	if f.symbols == nil {
 		f.symbols = labels.NewSymbolTable()
 	}
-	f.encoded = name.AppendLabelBytes(f.encoded[:0])
 	f.builder.SetSymbolTable(f.symbols)
 	want := series.LabelBytes(f.encoded).Labels(&f.builder)
 	i, found := slices.BinarySearchFunc(refs, want, func(ref storage.SeriesRef, want labels.Labels) int {
@@ -144,28 +307,7 @@ func (f *finder) searchBlock(b *localBlock, name source.Name) error {
 	if err != nil || !found {
 		return err
 	}
-
-	if err := ix.Series(refs[i], &f.builder, &f.metas); err != nil {
-		return err
-	}
-	reader, err := b.Chunks()
-	if err != nil {
-		return err
-	}
-	defer reader.Close()
-	for _, m := range f.metas {
-		if !f.consider(Range{m.MinTime, m.MaxTime}) {
-			continue
-		}
-		c, _, err := reader.ChunkOrIterable(m)
-		if err != nil {
-			return err
-		}
-		if err := f.searchChunk(c); err != nil {
-			return err
-		}
-	}
-	return nil
+	return ix.Series(refs[i], &f.builder, &f.metas)
 }
 
 // searchChunk sets stored if c has the sample, and otherwise lowers freeUntil to the chunk's next sample.

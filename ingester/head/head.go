@@ -78,6 +78,7 @@ type Head struct {
 
 	index    *seriesIndex
 	numStale atomic.Int64
+	caches   searchCaches
 
 	cutMu        sync.Mutex // Serializes cuts.
 	blocksMu     sync.Mutex // Serializes changes to the list of blocks.
@@ -201,6 +202,7 @@ func (h *Head) betweenAppends(change func()) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	change()
+	h.caches.clear()
 }
 
 // Close syncs the WAL and releases all files. No other calls may be in progress or follow, except to read the chunks

@@ -49,9 +49,14 @@ type seriesIndex struct {
 type labelSet struct {
 	source.LabelSet
 	id       uint64
-	series   []*Series // Sorted by the ID of the metric.
+	series   []*Series // Sorted by the ID of the metric, unless byMetric is set.
+	byMetric map[*metric]*Series
 	shardKey uint8
 }
+
+// maxSetShift is the number of series that an insertion would have to move for a label set to switch to byMetric, which
+// takes more memory.
+const maxSetShift = 1024
 
 // metric lists the series that have one metric name.
 type metric struct {
@@ -84,7 +89,7 @@ func newSeriesIndex(onSeries func(*Series, int, int)) *seriesIndex {
 // AllSeries yields the series in the head. It may miss those that are created meanwhile.
 func (h *Head) AllSeries() iter.Seq[*Series] { return h.index.series.all() }
 
-// search returns the position of a metric's series in set.series, and whether it exists.
+// search returns the position of a metric's series in set.series, which must be sorted, and whether it exists.
 func (set *labelSet) search(m *metric) (int, bool) {
 	// Each step of the search is a cache miss, and new series usually arrive in order.
 	if n := len(set.series); n == 0 || set.series[n-1].metric.id < m.id {
@@ -97,10 +102,33 @@ func (set *labelSet) search(m *metric) (int, bool) {
 
 // get returns the series of a metric, or nil.
 func (set *labelSet) get(m *metric) *Series {
+	if set.byMetric != nil {
+		return set.byMetric[m]
+	}
 	if i, found := set.search(m); found {
 		return set.series[i]
 	}
 	return nil
+}
+
+// add adds a series whose metric the set lacks.
+func (set *labelSet) add(s *Series) {
+	n := len(set.series)
+	if n == cap(set.series) { // Insert would double it, and leave 109 of 256 elements unused.
+		set.series = append(slices.Grow([]*Series(nil), n+n/4+1), set.series...)
+	}
+	if set.byMetric == nil {
+		if i, _ := set.search(s.metric); n-i < maxSetShift {
+			set.series = slices.Insert(set.series, i, s)
+			return
+		}
+		set.byMetric = make(map[*metric]*Series, n+1)
+		for _, member := range set.series {
+			set.byMetric[member.metric] = member
+		}
+	}
+	set.series = append(set.series, s)
+	set.byMetric[s.metric] = s
 }
 
 // lookup returns the series with the given labels, or nil.
@@ -182,11 +210,7 @@ func (x *seriesIndex) addSet(id uint64, key source.SetKey) *labelSet {
 // addSeries adds a series that does not exist. The caller must hold mu.
 func (x *seriesIndex) addSeries(id uint64, set *labelSet, m *metric) *Series {
 	s := newSeries(id, set, m)
-	i, _ := set.search(m)
-	if n := len(set.series); n == cap(set.series) { // Insert would double it, and leave 109 of 256 elements unused.
-		set.series = append(slices.Grow([]*Series(nil), n+n/4+1), set.series...)
-	}
-	set.series = slices.Insert(set.series, i, s)
+	set.add(s)
 
 	if n := len(m.series); n == cap(m.series) {
 		m.series = append(m.makeColumn(n), m.series...)
@@ -226,6 +250,7 @@ func (x *seriesIndex) remove(set *labelSet, members []*Series, r *removal) {
 		inSet := len(set.series) - i // set.series still lists the members that this loop has removed.
 		x.onSeries(s, -1, unsharedBytes(s, inSet))
 		x.series.remove(s.id)
+		delete(set.byMetric, s.metric)
 		x.numSeries.Add(-1)
 		s.metric.numSeries--
 		if s.metric.numSeries == 0 {

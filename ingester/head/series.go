@@ -1,9 +1,7 @@
 package head
 
 import (
-	"cmp"
 	"math"
-	"slices"
 	"sync"
 
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
@@ -38,35 +36,6 @@ type Series struct {
 	open   *chunkBuilder // Has the sample at pace.Last, or is nil.
 	closed chunkList     // Only appended to or replaced, so a copy of the slice can be read without the lock.
 	late   *lateSamples  // Nil if there are none.
-}
-
-// lateSamples holds the late samples of a series until the next checkpoint.
-type lateSamples struct {
-	sorted []Sample
-	// free is a range after the last insertion in which the series has no samples. A backlog arrives in order, so most of
-	// its samples fall into it.
-	free Range
-}
-
-// maxLateSamples bounds the cost of an insertion. Once a series has this many, they are encoded.
-const maxLateSamples = 1024
-
-// search returns the index of the first sample at or after t.
-func (l *lateSamples) search(t int64) int {
-	i, _ := slices.BinarySearchFunc(l.sorted, t, func(s Sample, t int64) int { return cmp.Compare(s.T, t) })
-	return i
-}
-
-// within returns the samples in r. l may be nil.
-func (l *lateSamples) within(r Range) []Sample {
-	if l == nil || r.Empty() {
-		return nil
-	}
-	end := len(l.sorted)
-	if r.Max < math.MaxInt64 {
-		end = l.search(r.Max + 1)
-	}
-	return l.sorted[l.search(r.Min):end]
 }
 
 func newSeries(id uint64, set *labelSet, m *metric) *Series {
@@ -139,26 +108,6 @@ func (s *Series) appendInOrder(sample *Sample, chunkRange int64) (bytes int) {
 	return len(s.closed) - before
 }
 
-// insertLate adds a late sample. The series must have no sample from that time until freeUntil, exclusive.
-// This freeUntil is what Appender.store has determined for the sample, not the field of that name.
-func (s *Series) insertLate(sample *Sample, freeUntil, chunkRange int64) {
-	if s.late != nil && len(s.late.sorted) == maxLateSamples {
-		s.closeLate(chunkRange)
-	}
-	if s.late == nil {
-		s.late = new(lateSamples)
-	}
-	s.late.sorted = slices.Insert(s.late.sorted, s.late.search(sample.T), sample.clone())
-	// appendInOrder does not update late.free, so the range must not extend past pace.Last.
-	s.late.free = Range{sample.T + 1, min(freeUntil-1, s.pace.Last)}
-	s.pace.Forget(sample.T)
-}
-
-func (s *Series) closeLate(chunkRange int64) {
-	s.closed = encodeSamples(s.closed, s.late.sorted, chunkRange)
-	s.late = nil
-}
-
 // forgetFreeRanges makes the next samples search for duplicates.
 // It is needed when blocks may have samples in those ranges: after a WAL replay, and when a cut moves pace.Last back.
 func (s *Series) forgetFreeRanges() {
@@ -171,7 +120,8 @@ func (s *Series) forgetFreeRanges() {
 // seal moves the late samples to closed, and also the open chunk if it starts before the given time.
 func (s *Series) seal(before, chunkRange int64) {
 	if s.late != nil {
-		s.closeLate(chunkRange)
+		s.closed = encodeSamples(s.closed, s.late.addScattered(s.late.sorted, AllTime()), chunkRange)
+		s.late = nil
 	}
 	if s.open != nil && s.open.minTime < before {
 		s.closed = s.open.close(s.closed)

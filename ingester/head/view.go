@@ -132,7 +132,7 @@ func (s *Series) readMemory(times Range) seriesMemory {
 		mem.open = s.open.chunk()
 		mem.open.data = bytes.Clone(mem.open.data)
 	}
-	mem.late = slices.Clone(s.late.within(times))
+	mem.late = s.late.within(times)
 	return mem
 }
 
@@ -197,5 +197,5 @@ func (s *Series) inMemoryWithin(times Range) bool {
 			return true
 		}
 	}
-	return len(s.late.within(times)) > 0
+	return s.late.overlaps(times)
 }
