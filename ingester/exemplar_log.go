@@ -2,8 +2,6 @@ package ingester
 
 import (
 	"bufio"
-	"bytes"
-	"crypto/sha256"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -14,7 +12,9 @@ import (
 	"os"
 	"path/filepath"
 	"strconv"
+	"unique"
 
+	"github.com/golang/snappy"
 	"github.com/prometheus/prometheus/tsdb/wlog"
 	"google.golang.org/protobuf/encoding/protowire"
 
@@ -24,22 +24,16 @@ import (
 // The exemplars of a tenant are logged in one segment of a Prometheus log. Each record is a list of exemplars:
 //
 //	exemplar = series:bytes labels:bytes timestamp:varint value:float64
-//	series   = series.LabelBytes | 0x00 exemplarSeriesKey
-//
-// The second form of a series refers to an earlier exemplar. It keeps the log proportional to the requests: 19,000
-// exemplars of a series with 64 kB of labels take 2 MB instead of 1.2 GB.
 
 const (
 	exemplarsDir    = "exemplars"
 	exemplarSegment = "00000000"
 
-	seriesKeyPrefix = "\x00"  // No series.LabelBytes starts with it.
-	maxRepeatedLen  = 1 << 10 // Longer labels of a series are replaced by its key after their first occurrence.
 	// exemplarRecordBytes is the size from which a record is ended.
 	exemplarRecordBytes = 256 << 10
 	// maxExemplarRecordBytes bounds the memory of a replay, whatever the directory holds. It applies to the size on
 	// disk, and Snappy expands a compressed record at most 21 times.
-	maxExemplarRecordBytes = 2 * maxExemplarSeriesLen
+	maxExemplarRecordBytes = 4 << 20
 )
 
 // exemplarLog keeps the contents of an exemplarQueue on disk. It is not safe for concurrent use.
@@ -128,18 +122,9 @@ func (l *exemplarLog) segments() (names []string, _ error) {
 
 // writeExemplars appends records to a segment of the given size, and returns its new size.
 func writeExemplars(segment io.Writer, size int64, exemplars []storedExemplar) (int64, error) {
-	// A key refers only to an exemplar of the same call. All of those fit into the queue together, so a replay still has
-	// the series when it reads the key.
-	written := map[*exemplarSeries]bool{}
 	var record, pages []byte
 	for i, x := range exemplars {
-		of := []byte(x.series.labels)
-		if written[x.series] {
-			of = append([]byte(seriesKeyPrefix), x.series.key[:]...)
-		} else if len(of) > maxRepeatedLen {
-			written[x.series] = true
-		}
-		record = protowire.AppendBytes(record, of)
+		record = protowire.AppendString(record, x.series.Value())
 		record = protowire.AppendString(record, x.labels)
 		record = binary.AppendVarint(record, x.t)
 		record = binary.BigEndian.AppendUint64(record, x.valueBits)
@@ -147,7 +132,7 @@ func writeExemplars(segment io.Writer, size int64, exemplars []storedExemplar) (
 			continue
 		}
 
-		pages = appendLogRecord(pages[:0], size, record)
+		pages = appendLogRecord(pages[:0], size, snappy.Encode(nil, record))
 		if _, err := segment.Write(pages); err != nil {
 			return size, err
 		}
@@ -157,8 +142,8 @@ func writeExemplars(segment io.Writer, size int64, exemplars []storedExemplar) (
 	return size, nil
 }
 
-// appendLogRecord appends a record to dst in the format that wlog.Reader reads: as fragments that cross no page
-// boundary. offset is the position of dst in its segment.
+// appendLogRecord appends a record that Snappy has compressed to dst, in the format that wlog.Reader reads: as
+// fragments that cross no page boundary. offset is the position of dst in its segment.
 //
 // wlog.WL is not used, because it can be neither opened beside a stray file nor closed on a full disk.
 func appendLogRecord(dst []byte, offset int64, record []byte) []byte {
@@ -167,6 +152,7 @@ func appendLogRecord(dst []byte, offset int64, record []byte) []byte {
 		headerBytes = 7 // The type, the length and the checksum.
 
 		typeFull, typeFirst, typeMiddle, typeLast = 1, 2, 3, 4
+		flagSnappy                                = 1 << 3
 	)
 	for first := true; len(record) > 0; first = false {
 		room := pageBytes - int((offset+int64(len(dst)))%pageBytes)
@@ -179,13 +165,13 @@ func appendLogRecord(dst []byte, offset int64, record []byte) []byte {
 
 		switch last := len(record) == 0; {
 		case first && last:
-			dst = append(dst, typeFull)
+			dst = append(dst, typeFull|flagSnappy)
 		case first:
-			dst = append(dst, typeFirst)
+			dst = append(dst, typeFirst|flagSnappy)
 		case last:
-			dst = append(dst, typeLast)
+			dst = append(dst, typeLast|flagSnappy)
 		default:
-			dst = append(dst, typeMiddle)
+			dst = append(dst, typeMiddle|flagSnappy)
 		}
 		dst = binary.BigEndian.AppendUint16(dst, uint16(len(fragment)))
 		dst = binary.BigEndian.AppendUint32(dst, crc32.Checksum(fragment, crc32.MakeTable(crc32.Castagnoli)))
@@ -236,22 +222,15 @@ func replayExemplars(record []byte, q *exemplarQueue) error {
 		if _, err := checkExemplarLabels(x.Labels); err != nil {
 			return err
 		}
-
-		if key, isKey := bytes.CutPrefix(of, []byte(seriesKeyPrefix)); isKey && len(key) == sha256.Size {
-			if q.series[exemplarSeriesKey(key)] != nil { // It may be gone if the capacity has been lowered.
-				q.push(exemplarSeriesKey(key), nil, x, q.maxBytes)
-			}
-			continue
-		}
 		if err := series.LabelBytes(of).Validate(); err != nil {
 			return err
 		}
-		q.push(sha256.Sum256(of), of, x, q.maxBytes)
+		q.push(unique.Make(string(of)), x, q.maxBytes)
 	}
 	return nil
 }
 
-// cutExemplar splits the first exemplar from a record. of is its series, in either form.
+// cutExemplar splits the first exemplar from a record. of holds the labels of its series.
 func cutExemplar(record []byte) (of []byte, x series.Exemplar, rest []byte, ok bool) {
 	of, n := protowire.ConsumeBytes(record)
 	if n < 0 {

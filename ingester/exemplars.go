@@ -2,7 +2,6 @@ package ingester
 
 import (
 	"cmp"
-	"crypto/sha256"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -12,6 +11,7 @@ import (
 	"sync/atomic"
 	"time"
 	"unicode/utf8"
+	"unique"
 
 	"github.com/prometheus/prometheus/model/exemplar"
 	"github.com/prometheus/prometheus/model/labels"
@@ -23,11 +23,12 @@ import (
 
 // Limits on the memory of a tenant's exemplars, in bytes.
 const (
-	bytesPerExemplar     = 1 << 10  // For each of Config.MaxExemplars, including the labels of its series.
-	minExemplarBytes     = 4 << 20  // For all of them, however low Config.MaxExemplars is.
-	smallExemplarBytes   = 64 << 10 // What they may use even while memory is full.
-	maxExemplarSeriesLen = 2 << 20  // The exemplars of a series with longer labels are dropped.
-	// exemplarOverhead approximates a storedExemplar or an exemplarSeries and its map entry, without labels.
+	bytesPerExemplar   = 1 << 10  // For each of Config.MaxExemplars, including the labels of its series.
+	minExemplarBytes   = 4 << 20  // For all of them, however low Config.MaxExemplars is.
+	smallExemplarBytes = 64 << 10 // What they may use even while memory is full.
+	// maxExemplarSeriesLen limits the labels of a series that has exemplars, because the log repeats them for each.
+	maxExemplarSeriesLen = 4 << 10
+	// exemplarOverhead approximates a storedExemplar and its map entry, without labels.
 	exemplarOverhead = 140
 )
 
@@ -68,7 +69,7 @@ func openExemplarStore(dir string, capacity int, mint int64, now time.Time, logg
 // add stores valid exemplars of one series, and ignores duplicates. Call commit before acknowledging them. While memory
 // is full, they only replace older ones.
 func (s *exemplarStore) add(ls series.LabelBytes, exemplars []series.Exemplar, memoryFull bool) {
-	key := exemplarSeriesKey(sha256.Sum256(ls))
+	of := unique.Make(string(ls))
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	maxBytes := s.queue.maxBytes
@@ -76,7 +77,7 @@ func (s *exemplarStore) add(ls series.LabelBytes, exemplars []series.Exemplar, m
 		maxBytes = max(s.queue.bytes, smallExemplarBytes)
 	}
 	for _, x := range exemplars {
-		if s.queue.push(key, ls, x, maxBytes) {
+		if s.queue.push(of, x, maxBytes) {
 			s.unlogged++
 		}
 	}
@@ -111,7 +112,7 @@ func (s *exemplarStore) Select(start, end int64, selectors ...[]*labels.Matcher)
 	all := slices.Clone(s.queue.exemplars) // Matchers may be slow, and must not hold up writes.
 	s.mu.Unlock()
 
-	bySeries := map[*exemplarSeries][]storedExemplar{}
+	bySeries := map[unique.Handle[string]][]storedExemplar{}
 	for _, x := range all {
 		if x.t >= start && x.t <= end {
 			bySeries[x.series] = append(bySeries[x.series], x)
@@ -121,10 +122,11 @@ func (s *exemplarStore) Select(start, end int64, selectors ...[]*labels.Matcher)
 	var results []exemplar.QueryResult
 	builder := labels.NewScratchBuilder(0)
 	for of, stored := range bySeries {
-		if !of.matchesAny(selectors) {
+		seriesLabels := series.LabelBytes(of.Value())
+		if !matchesAny(seriesLabels, selectors) {
 			continue
 		}
-		r := exemplar.QueryResult{SeriesLabels: of.labels.Labels(&builder)}
+		r := exemplar.QueryResult{SeriesLabels: seriesLabels.Labels(&builder)}
 		for _, x := range stored {
 			ls := series.LabelBytes(x.labels).Labels(&builder)
 			r.Exemplars = append(r.Exemplars, exemplar.Exemplar{
@@ -138,41 +140,34 @@ func (s *exemplarStore) Select(start, end int64, selectors ...[]*labels.Matcher)
 	return results, nil
 }
 
+func matchesAny(ls series.LabelBytes, selectors [][]*labels.Matcher) bool {
+	name := source.ParseName(ls)
+	rejects := func(m *labels.Matcher) bool { return !m.Matches(name.Get(m.Name)) }
+	matches := func(selector []*labels.Matcher) bool { return !slices.ContainsFunc(selector, rejects) }
+	return slices.ContainsFunc(selectors, matches)
+}
+
 // exemplarQueue holds the exemplars that have arrived last, up to a number and a size.
 type exemplarQueue struct {
 	capacity int
 	maxBytes int64
 
-	exemplars []storedExemplar // In order of arrival.
-	// INVARIANT: stored has the elements of exemplars, and series has their series.
-	stored map[storedExemplar]struct{}
-	series map[exemplarSeriesKey]*exemplarSeries
-	bytes  int64
+	exemplars []storedExemplar            // In order of arrival.
+	stored    map[storedExemplar]struct{} // INVARIANT: It has the elements of exemplars.
+	bytes     int64
 }
 
-// storedExemplar is equal to its duplicates.
+// storedExemplar is equal to its duplicates. Its labels are encoded as series.LabelBytes.
 type storedExemplar struct {
-	series    *exemplarSeries
-	labels    string // As series.LabelBytes.
+	series    unique.Handle[string]
+	labels    string
 	t         int64  // Unix ms.
 	valueBits uint64 // Unlike a float, it equals itself even if it is NaN.
 }
 
-// exemplarSeries holds the labels that the exemplars of a series share. They may outlive the series in the head.
-type exemplarSeries struct {
-	key    exemplarSeriesKey
-	labels series.LabelBytes
-	count  int // The exemplars in the queue.
-}
-
-// exemplarSeriesKey is the SHA-256 of the labels of a series.
-type exemplarSeriesKey [sha256.Size]byte
-
-func (s *exemplarSeries) matchesAny(selectors [][]*labels.Matcher) bool {
-	name := source.ParseName(s.labels)
-	rejects := func(m *labels.Matcher) bool { return !m.Matches(name.Get(m.Name)) }
-	matches := func(selector []*labels.Matcher) bool { return !slices.ContainsFunc(selector, rejects) }
-	return slices.ContainsFunc(selectors, matches)
+// size is an upper bound of the bytes that x takes, in memory and in the log.
+func (x storedExemplar) size() int64 {
+	return int64(exemplarOverhead + len(x.series.Value()) + len(x.labels))
 }
 
 func newExemplarQueue(capacity int) exemplarQueue {
@@ -180,29 +175,21 @@ func newExemplarQueue(capacity int) exemplarQueue {
 		capacity: capacity,
 		maxBytes: max(int64(capacity)*bytesPerExemplar, minExemplarBytes),
 		stored:   map[storedExemplar]struct{}{},
-		series:   map[exemplarSeriesKey]*exemplarSeries{},
 	}
 }
 
-// push adds an exemplar, and reports whether it is new. It then removes the oldest ones until the rest fit into
-// maxBytes, or only this one is left. ls is only needed if q lacks the series. push retains neither ls nor x.
-func (q *exemplarQueue) push(key exemplarSeriesKey, ls series.LabelBytes, x series.Exemplar, maxBytes int64) bool {
-	of := q.series[key]
-	if of == nil {
-		of = &exemplarSeries{key: key, labels: slices.Clone(ls)}
-		q.series[key] = of
-		q.bytes += exemplarOverhead + int64(len(ls))
-	}
+// push adds an exemplar of a series, and reports whether it is new. It then removes the oldest ones until the rest fit
+// into maxBytes. It does not retain x.
+func (q *exemplarQueue) push(of unique.Handle[string], x series.Exemplar, maxBytes int64) bool {
 	stored := storedExemplar{series: of, labels: string(x.Labels), t: x.T, valueBits: math.Float64bits(x.V)}
 	if _, duplicate := q.stored[stored]; duplicate {
 		return false
 	}
 	q.exemplars = append(q.exemplars, stored)
 	q.stored[stored] = struct{}{}
-	q.bytes += exemplarOverhead + int64(len(stored.labels))
-	of.count++
+	q.bytes += stored.size()
 
-	for len(q.exemplars) > q.capacity || (q.bytes > maxBytes && len(q.exemplars) > 1) {
+	for len(q.exemplars) > q.capacity || q.bytes > maxBytes {
 		q.release(q.exemplars[0])
 		q.exemplars[0] = storedExemplar{} // The array would keep its labels alive.
 		q.exemplars = q.exemplars[1:]
@@ -224,12 +211,7 @@ func (q *exemplarQueue) removeBefore(mint int64) {
 // release accounts for an exemplar that is leaving q.exemplars.
 func (q *exemplarQueue) release(x storedExemplar) {
 	delete(q.stored, x)
-	q.bytes -= exemplarOverhead + int64(len(x.labels))
-	x.series.count--
-	if x.series.count == 0 {
-		delete(q.series, x.series.key)
-		q.bytes -= exemplarOverhead + int64(len(x.series.labels))
-	}
+	q.bytes -= x.size()
 }
 
 // appendExemplars stores the valid exemplars of e. Invalid ones are counted as dropped and never affect the samples.

@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/golang/snappy"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/tsdb/encoding"
 	"github.com/prometheus/prometheus/tsdb/wlog"
@@ -108,9 +109,11 @@ func TestExemplarsSurviveRestart(t *testing.T) {
 	}
 }
 
-// longMetric returns a series with 64 kB of labels that do not compress.
-func longMetric(name string, seed byte) series.LabelBytes {
-	value := make([]byte, 32_000)
+func longMetric(name string, seed byte) series.LabelBytes { return paddedMetric(name, seed, 64_000) }
+
+// paddedMetric returns a series with the given size of labels, which do not compress.
+func paddedMetric(name string, seed byte, bytes int) series.LabelBytes {
+	value := make([]byte, bytes/2)
 	_, _ = rand.NewChaCha8([32]byte{seed}).Read(value)
 	return metric(name, "long", hex.EncodeToString(value))
 }
@@ -136,61 +139,48 @@ func (ti *testIngester) exemplarLogSize() (size int64) {
 	return size
 }
 
-// sendExemplars writes a sample of a series of tenant a, and n exemplars whose trace IDs count up from first.
-func (ti *testIngester) sendExemplars(ls series.LabelBytes, first, n int) {
-	var exemplars []series.Exemplar
+// traceExemplars returns n exemplars whose trace IDs count up from first.
+func traceExemplars(first, n int) (exemplars []series.Exemplar) {
 	for i := first; i < first+n; i++ {
 		exemplars = append(exemplars, traceExemplar(fmt.Sprint(i), time.Duration(i)*time.Millisecond))
 	}
-	res := ti.append("a", new(batch).floats(ls, sampleAt(0, 1)).exemplars(ls, exemplars...))
+	return exemplars
+}
+
+// sendExemplars writes a sample of a series of tenant a, and its traceExemplars.
+func (ti *testIngester) sendExemplars(ls series.LabelBytes, first, n int) {
+	res := ti.append("a", new(batch).floats(ls, sampleAt(0, 1)).exemplars(ls, traceExemplars(first, n)...))
 	require.Equal(ti.t, 1, res.Samples)
 	require.Equal(ti.t, n, res.Exemplars)
 }
 
-// The labels of a series count once per request, however many exemplars it has.
-func TestExemplarsShareTheLabelsOfTheirSeries(t *testing.T) {
-	const exemplars = 2000 // With a copy of the labels each, they would take 128 MB.
-	for _, c := range []struct {
-		name     string
-		requests int
-	}{
-		{name: "one request", requests: 1},
-		{name: "in pieces, alternating between series", requests: 20},
-	} {
-		t.Run(c.name, func(t *testing.T) {
-			ti := newTestIngester(t, nil)
-			long := []series.LabelBytes{longMetric("x", 1), longMetric("x", 2)}
-			perRequest := exemplars / c.requests
-			require.Less(t, allocatedBy(func() {
-				for i := range c.requests {
-					ti.sendExemplars(long[i%2], i*perRequest, perRequest)
-				}
-			}), int64(32<<20))
-			require.Less(t, ti.exemplarLogSize(), int64(2<<20))
-			want := ti.exemplars("x")
-			require.Len(t, want, exemplars)
-
-			for range 2 { // The second start reads what the first has rewritten.
-				ti.kill()
-				require.Less(t, allocatedBy(ti.start), int64(32<<20))
-				require.Equal(t, want, ti.exemplars("x"))
-			}
-		})
-	}
+// With a copy of the labels for each exemplar, these would take 1.2 GB.
+func TestExemplarsOfLongSeriesAreDropped(t *testing.T) {
+	const exemplars = 19_000
+	ti := newTestIngester(t, nil)
+	long := longMetric("x", 1)
+	b := new(batch).floats(long, sampleAt(0, 1)).exemplars(long, traceExemplars(0, exemplars)...)
+	require.Less(t, allocatedBy(func() {
+		res := ti.append("a", b)
+		require.Equal(t, 1, res.Samples)
+		require.Equal(t, exemplars, res.Dropped.Count(series.ReasonExemplarTooLong))
+	}), int64(32<<20))
+	ti.kill()
+	require.Less(t, allocatedBy(ti.start), int64(32<<20))
 }
 
 // Exemplars can outlive their series in the head, so their labels have a bound of their own.
 func TestExemplarsAreLimitedBySize(t *testing.T) {
 	t.Parallel()
-	const capacity, limit = 1000, 4 << 20
+	const capacity, limit, labelBytes = 2000, 4 << 20, 4000
 	ti := newTestIngester(t, func(c *Config) { c.MaxExemplars = capacity })
-	const sent = 200
-	for i := range sent {
-		ti.sendExemplars(longMetric("x", byte(i)), i, 1)
+	const requests, perRequest = 40, 100
+	for i := range requests {
+		ti.sendExemplars(paddedMetric("x", byte(i), labelBytes), i*perRequest, perRequest)
 	}
 	kept := ti.exemplars("x")
-	require.InDelta(t, limit/64_000, len(kept), 1)
-	require.Contains(t, kept, fmt.Sprint(sent-1))
+	require.InEpsilon(t, limit/labelBytes, len(kept), 0.1)
+	require.Contains(t, kept, fmt.Sprint(requests*perRequest-1))
 	require.Less(t, ti.exemplarLogSize(), int64(3*limit))
 	ti.restart()
 	require.Equal(t, kept, ti.exemplars("x"))
@@ -298,13 +288,13 @@ func TestExemplarsOnFullDisk(t *testing.T) {
 func TestLogRecordsAcrossPages(t *testing.T) {
 	t.Parallel()
 	const pageBytes = 32 << 10
-	for firstLen := pageBytes - 20; firstLen <= pageBytes; firstLen++ {
-		records := [][]byte{
-			bytes.Repeat([]byte("a"), firstLen), []byte("b"), bytes.Repeat([]byte("c"), 3*pageBytes),
-		}
+	incompressible := make([]byte, 3*pageBytes)
+	_, _ = rand.NewChaCha8([32]byte{}).Read(incompressible)
+	for firstLen := pageBytes - 30; firstLen <= pageBytes; firstLen++ {
+		records := [][]byte{incompressible[:firstLen], []byte("b"), incompressible}
 		var segment []byte
 		for _, record := range records {
-			segment = append(segment, appendLogRecord(nil, int64(len(segment)), record)...)
+			segment = append(segment, appendLogRecord(nil, int64(len(segment)), snappy.Encode(nil, record))...)
 		}
 		r := wlog.NewReader(bytes.NewReader(segment))
 		for _, record := range records {
