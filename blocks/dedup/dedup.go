@@ -68,6 +68,16 @@ func windowEnd(from, now int64) int64 {
 // ReadRange returns the inclusive range, in Unix ms, that must be read to deduplicate [mint, maxt] consistently across
 // queries.
 func ReadRange(mint, maxt, now int64) (from, to int64) {
+	from, to = plannedRange(mint, maxt, now)
+	if isOpen := to >= now; isOpen {
+		return from, to
+	}
+	// Whether a switch up to maxSkew after maxt drops samples depends on those up to lookahead after it.
+	return from, max(to, maxt+maxSkew+lookahead)
+}
+
+// plannedRange returns the inclusive range of the windows whose runs can affect the output in [mint, maxt].
+func plannedRange(mint, maxt, now int64) (from, to int64) {
 	if maxt < math.MaxInt64-maxSkew {
 		maxt += maxSkew // a switch between HA replicas just after maxt may drop samples before it
 	}
@@ -123,7 +133,8 @@ func (s Series) HasHistograms() bool {
 type planner struct {
 	replicas []replica // sorted by ID
 	now      int64
-	from, to int64 // the ReadRange
+	from, to int64 // the plannedRange
+	readTo   int64 // the end of the ReadRange
 
 	win   windowPoints
 	runs  []run
@@ -145,7 +156,8 @@ func (p *planner) plan(in Series, needed samples.Spans) ([]run, error) {
 	p.now = in.Now
 	p.runs = p.runs[:0]
 	p.final = 0
-	p.from, p.to = ReadRange(in.From, in.To, in.Now)
+	p.from, p.to = plannedRange(in.From, in.To, in.Now)
+	_, p.readTo = ReadRange(in.From, in.To, in.Now)
 
 	// These two shortcuts go by each replica's Pace, a summary of its timestamps that needs no decoding; see pace.go.
 	if in.From > in.To || p.knownEmpty(in.From, in.To) {
@@ -200,7 +212,7 @@ func (p *planner) planWindow(t int64) (found bool, err error) {
 // load reads all samples of a replica at or after from, unless it has already done so.
 func (p *planner) load(replica int, from int64) error {
 	if r := &p.replicas[replica]; !r.complete || from < r.from {
-		return r.read(from, p.to, samples.All)
+		return r.read(from, p.readTo, samples.All)
 	}
 	return nil
 }
@@ -209,8 +221,8 @@ func (p *planner) load(replica int, from int64) error {
 // read has left values out, it reads that range again.
 func (p *planner) loadValues(replica int, from int64, needed samples.Spans) error {
 	r := &p.replicas[replica]
-	// The zero Spans contains every timestamp. Below, complete means that the buffer extends to p.to, whereas Incomplete
-	// means that it has zeros in place of some values.
+	// The zero Spans contains every timestamp. Below, complete means that the buffer extends to p.readTo, whereas
+	// Incomplete means that it has zeros in place of some values.
 	hasAllValues := r.buf.NeededValues == samples.Spans{}
 	if !hasAllValues && r.buf.NeededValues != needed {
 		r.buf.NeededValues = needed
@@ -228,7 +240,7 @@ func (p *planner) openWindow(t int64) (found bool, err error) {
 	w := &p.win
 	first := int64(math.MaxInt64)
 	for i := range p.replicas {
-		if w.points[i], err = p.replicas[i].probe(t, p.to); err != nil {
+		if w.points[i], err = p.replicas[i].probe(t, p.readTo); err != nil {
 			return false, err
 		}
 		if w.points[i].len() > 0 {
@@ -307,7 +319,7 @@ func (p *planner) addRun(next run) error {
 }
 
 // splice moves the end of r and the start of next, the following run from another HA replica, to the points that
-// switchPoint chooses. It reports whether any of r remains.
+// switchPoint and handover choose. It reports whether any of r remains.
 func (p *planner) splice(r, next *run) (bool, error) {
 	interval := min(r.interval, next.interval) // the longer one may be overestimated
 	if next.from-r.to > switchMargin(interval) {
@@ -340,6 +352,10 @@ func (p *planner) splice(r, next *run) (bool, error) {
 
 	last, first := switchPoint(outgoing, incoming, incoming.search(next.from), interval)
 	next.from = incoming.times[first]
+	last = handover{
+		outgoing: outgoing, incoming: in.points.since(from).before(next.from + lookahead + 1),
+		last: last, first: first, interval: interval, now: p.now,
+	}.lastKept()
 	if last < 0 || outgoing.times[last] < r.from {
 		return false, nil
 	}

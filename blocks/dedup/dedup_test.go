@@ -153,6 +153,7 @@ func TestGaugeDecreaseAtSwitch(t *testing.T) {
 
 // An idle GPU reads 35 degrees with an occasional blip. It does not decrease repeatedly, so it passes for a counter.
 // a ends on a blip at 3000, and b has one at 3202. The switch may cost a's blip, but no other sample.
+// A peak is dropped because b goes on to reach it, or ends too early to tell.
 func TestNearConstantGauge(t *testing.T) {
 	for _, c := range []struct {
 		name      string

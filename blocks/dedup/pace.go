@@ -131,7 +131,7 @@ func (p *planner) knownEmpty(from, to int64) bool {
 	return true
 }
 
-// knownFirst reports whether the paces show that the output is the first replica, throughout the read range.
+// knownFirst reports whether the paces show that the output is the first replica, throughout the planned range.
 // The first is the one with the lowest ID, which wins a tie; planner.plan has sorted them.
 func (p *planner) knownFirst() bool {
 	for start := p.from; start <= p.to; start = windowEnd(start, p.now) {
@@ -224,7 +224,7 @@ func (p *planner) mayBeFaster(r *replica, interval, start, limit int64) (bool, e
 	if known && pace.steadyFrom(start) && !isSlower(interval, int64(pace.Shortest)) {
 		return false, nil
 	}
-	points, err := r.probe(start, p.to)
+	points, err := r.probe(start, p.readTo)
 	switch {
 	case err != nil:
 		return false, err

@@ -265,7 +265,8 @@ func switchMargin(interval int64) int64 { return max(maxSkew, 3*interval) }
 // It aims for a step of 1/3 to 4/3 intervals, because a shorter step makes PromQL's rate underestimate the interval and
 // extrapolate too little. Clock skew can make a counter decrease at the switch, which would look like a reset, so it
 // then drops up to maxSkew of outgoing points, back to one that is not above the first incoming value. It does not do
-// so for a series that decreases more than once, which is taken to be a gauge. See docs/design/deduplication.md.
+// so for a series that decreases more than once, which is taken to be a gauge. handover.lastKept then restores the
+// points unless the incoming replica may really lag. See docs/design/deduplication.md.
 //
 // For example, if a counter's outgoing values end with 100, 110, 120 and the incoming ones start at 115, the output is
 // 100, 110, 115.
@@ -277,7 +278,7 @@ func switchPoint(outgoing, incoming points, switchIdx int, interval int64) (last
 	}
 	nextTime := incoming.times[switchIdx]
 	next := incoming.value(switchIdx)
-	last = outgoing.search(nextTime-interval/3+1) - 1 // the last point at least a third of an interval before next
+	last = lastWellSpaced(outgoing, nextTime, interval)
 	if last < 0 || outgoing.missing(last) || incoming.missing(switchIdx) {
 		return last, switchIdx
 	}
@@ -318,6 +319,9 @@ func switchPoint(outgoing, incoming points, switchIdx int, interval int64) (last
 	}
 	return last, switchIdx // keep the decrease: it is a real reset, or clock skew does not explain it
 }
+
+// lastWellSpaced returns the index of the last point at least a third of an interval before t, or -1.
+func lastWellSpaced(p points, t, interval int64) int { return p.search(t-interval/3+1) - 1 }
 
 // minTrend is the number of samples needed to tell a trend from noise.
 const minTrend = 3

@@ -154,9 +154,9 @@ func TestOnlyChangedStepsAreEvaluated(t *testing.T) {
 	require.Equal(t, 601, f.run(`gauge`, 0, 600))
 	require.Zero(t, f.run(`gauge`, 100, 500))
 	f.log.Record(200*60_000, 200*60_000)
-	// The hour is the minutes 180 to 239. A step depends on 10m of samples on either side: the margin of aliases, plus
-	// the lookback delta before it and the margin of HA deduplication after it. That affects the steps 170 to 249.
-	require.Equal(t, 80, f.run(`gauge`, 0, 600), "want the hour and a margin on each side")
+	// The hour is the minutes 180 to 239. A step depends on 5m of samples on either side for aliases, plus the lookback
+	// delta of 5m before it and the 12m that HA deduplication reads after it. That affects the steps 163 to 249.
+	require.Equal(t, 87, f.run(`gauge`, 0, 600), "want the hour and a margin on each side")
 	require.Equal(t, 1, f.run(`gauge`, 1, 601))
 
 	f.versionsErr = errors.New("unreachable")
