@@ -163,6 +163,11 @@ func (c *Compactor) RunOnce(ctx context.Context) (more bool) {
 		c.recordFailure(ctx, "", err)
 		return false
 	}
+	// Jobs that cannot be committed would only fill the bucket with orphans.
+	if err := c.opts.Bucket.CheckCommits(ctx); err != nil {
+		c.recordFailure(ctx, "", err)
+		return false
+	}
 
 	states := map[string]*tenantState{}
 	succeeded := !c.awaitsRetry()

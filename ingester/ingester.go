@@ -309,7 +309,7 @@ func (i *Ingester) addTenantsOnDisk() ([]*tenantDB, error) {
 	for _, e := range entries {
 		switch {
 		case e.Name() == lockFile || e.Name() == clockFile:
-		case !e.IsDir() || tenant.Validate(e.Name()) != nil:
+		case !e.IsDir() || tenant.Validate(e.Name()) != nil || isForeignDir(i.cfg.Dir, e.Name()):
 			i.log.Warn("ignoring unexpected file or directory in storage directory", "path", e.Name())
 		default:
 			names = append(names, e.Name())

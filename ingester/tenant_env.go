@@ -9,6 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 
 	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/prometheus/tsdb/fileutil"
@@ -55,6 +56,12 @@ func (t *tenantEnv) headBytes() (bytes int64) {
 		return nil
 	})
 	return bytes
+}
+
+// isForeignDir reports whether a directory is hidden and has no data, like the ".Trashes" that other programs leave.
+func isForeignDir(parent, name string) bool {
+	env := tenantEnv{dir: filepath.Join(parent, name)}
+	return strings.HasPrefix(name, ".") && !env.hasData() && env.lacks(quarantineDir) && env.lacks(uploadStateFile)
 }
 
 // lacks reports whether an entry of the tenant's directory is known not to exist.

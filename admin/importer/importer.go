@@ -103,6 +103,9 @@ func Run(ctx context.Context, cfg Config) (err error) {
 		im.printSkipped()
 		return im.corruptionError()
 	}
+	if err := im.Bucket.CheckCommits(ctx); err != nil {
+		return err
+	}
 
 	workDir, cleanup, err := disk.Scratch(filepath.Join(im.Dir, im.Tenant))
 	if err != nil {

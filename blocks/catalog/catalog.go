@@ -53,10 +53,14 @@ type Catalog struct {
 	Logger     *slog.Logger
 
 	damage atomic.Int64 // See DamagedReads.
-	probed atomic.Bool  // The bucket is known to support conditional writes.
 	saving sync.Mutex   // Guards the files in Dir.
 	mu     sync.Mutex   // Guards known.
 	known  map[string]*Version
+
+	// committing has a channel for each tenant that lockCommits has locked. It is closed on unlocking.
+	committing sync.Map
+	// confirmed has the names for which isTenant has found objects. They stay tenants, as commits are never deleted.
+	confirmed sync.Map
 
 	// readingHistory bounds the memory of concurrent requests for logs, each of which decodes whole checkpoints.
 	readingHistory *semaphore.Weighted
@@ -79,22 +83,54 @@ func New(bkt objstore.Bucket) *Catalog {
 	}
 }
 
-// Tenants returns the sorted tenants that have objects in the bucket, or that have had a catalog according to Dir.
-// If the bucket cannot be listed, it returns the tenants that it has found along with the error.
+// Tenants returns the sorted tenants that have objects in the bucket, or that have had a catalog according to Dir. It
+// ignores stray files. If the bucket cannot be listed, it returns the tenants that it has found along with the error.
 func (c *Catalog) Tenants(ctx context.Context) (tenants []string, err error) {
-	dirs, err := bucket.List(ctx, c.Bucket, block.RootPrefix+"/")
-	for _, dir := range dirs {
-		tenants = append(tenants, path.Base(dir))
+	entries, err := bucket.List(ctx, c.Bucket, block.RootPrefix+"/")
+	tenants = make([]string, len(entries)) // A stray entry leaves an empty name, which is invalid.
+	var group errgroup.Group
+	group.SetLimit(32)
+	for i, entry := range entries {
+		group.Go(func() error {
+			if name := path.Base(entry); strings.HasSuffix(entry, "/") && c.isTenant(ctx, name) {
+				tenants[i] = name
+			}
+			return nil
+		})
 	}
+	_ = group.Wait() // There are no errors.
+
 	files, _ := os.ReadDir(c.Dir) // It may not exist.
 	for _, f := range files {
-		if name, ok := strings.CutSuffix(f.Name(), ".json"); ok {
+		if name, ok := strings.CutSuffix(f.Name(), ".json"); ok && c.LastSeen(name).Number > 0 {
 			tenants = append(tenants, name)
 		}
 	}
 	tenants = slices.DeleteFunc(tenants, func(name string) bool { return tenant.Validate(name) != nil })
 	slices.Sort(tenants)
 	return slices.Compact(tenants), err
+}
+
+// isTenant reports whether a directory in block.RootPrefix has a catalog or blocks. Its name does not tell, because
+// other programs leave directories such as ".Trashes", which is a valid name. An unreadable one counts as a tenant.
+func (c *Catalog) isTenant(ctx context.Context, name string) bool {
+	if _, ok := c.confirmed.Load(name); ok {
+		return true
+	}
+	prefix := block.TenantPrefix(name) + "/"
+	entries, err := bucket.List(bucket.WithoutCache(ctx), c.Bucket, prefix)
+	if err != nil {
+		return true
+	}
+	for _, entry := range entries {
+		dir, isDir := strings.CutSuffix(strings.TrimPrefix(entry, prefix), "/")
+		hasMetadata := slices.Contains([]string{logDir, block.RawDir, block.DownsampledDir, backupDir}, dir)
+		if isDir && (hasMetadata || strings.HasPrefix(dir, block.FileDirPrefix)) {
+			c.confirmed.Store(name, true)
+			return true
+		}
+	}
+	return false
 }
 
 // Read returns a tenant's newest version. The error wraps ErrDamaged if the catalog cannot be trusted.
@@ -220,7 +256,7 @@ func (c *Catalog) CheckUnknown(ctx context.Context, tenant string, v *Version, m
 }
 
 // Edit returns the commit to make on top of a version, or nil if there is nothing to do. It may be called several
-// times. A commit begins at most one operation.
+// times, and must not itself commit. A commit begins at most one operation.
 type Edit func(*Version) (*Commit, error)
 
 // Because returns the Edit that only gives a reason, for use with Publish.
@@ -231,6 +267,12 @@ func Because(kind Kind, reason string) Edit {
 // Update commits an edit to the newest version and returns the result. It tries again as long as other writers come
 // first. After an error of the bucket, the commit may or may not have been made.
 func (c *Catalog) Update(ctx context.Context, tenant string, edit Edit) (*Version, error) {
+	unlock, err := c.lockCommits(ctx, tenant)
+	if err != nil {
+		return nil, err
+	}
+	defer unlock()
+
 	for attempt := 0; ; attempt++ {
 		start := time.Now()
 		v, err := c.readForUpdate(ctx, tenant)
@@ -265,6 +307,26 @@ func (c *Catalog) Update(ctx context.Context, tenant string, edit Edit) (*Versio
 	}
 }
 
+// lockCommits waits for the tenant's other writers in this process. They then never race each other, which saves
+// retries, and keeps a single process safe even if its store stops honoring conditions between two probes.
+func (c *Catalog) lockCommits(ctx context.Context, tenant string) (unlock func(), _ error) {
+	unlocked := make(chan struct{})
+	for {
+		other, isLocked := c.committing.LoadOrStore(tenant, unlocked)
+		if !isLocked {
+			return func() {
+				c.committing.Delete(tenant)
+				close(unlocked)
+			}, nil
+		}
+		select {
+		case <-other.(chan struct{}):
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		}
+	}
+}
+
 // readForUpdate is like Read, but also notices if another commit has replaced the last known one. Read does not fetch
 // a commit whose number it knows.
 func (c *Catalog) readForUpdate(ctx context.Context, tenant string) (*Version, error) {
@@ -288,6 +350,12 @@ func (c *Catalog) readForUpdate(ctx context.Context, tenant string) (*Version, e
 func (c *Catalog) Reset(
 	ctx context.Context, tenant string, last int64, base Version, kind Kind, reason string,
 ) (*Version, error) {
+	unlock, err := c.lockCommits(ctx, tenant)
+	if err != nil {
+		return nil, err
+	}
+	defer unlock()
+
 	// The clock keeps the epoch above those that other processes have seen, but that were lost with the log.
 	base.Epoch = max(c.Now().UnixMilli(), base.Epoch+1, c.LastSeen(tenant).Epoch+1)
 	base.Ages = nil
@@ -296,16 +364,8 @@ func (c *Catalog) Reset(
 	return c.append(ctx, tenant, &Version{Number: base.Number}, Commit{Kind: kind, Reason: reason, Base: &base})
 }
 
-// append writes the commit that follows v.
+// append writes the commit that follows v. The caller must have called lockCommits.
 func (c *Catalog) append(ctx context.Context, tenant string, v *Version, commit Commit) (*Version, error) {
-	// A store that ignores the condition of a PUT would let two writers both succeed with the same number.
-	if !c.probed.Load() {
-		if err := bucket.ProbeCreate(ctx, c.Bucket); err != nil {
-			return nil, err
-		}
-		c.probed.Store(true)
-	}
-
 	commit.Format = logFormat
 	commit.Number = v.Number + 1
 	commit.Parent = v.ID

@@ -94,6 +94,10 @@ func (c *Catalog) MissingTSDBBlocks(
 		tr := block.TSDBRange(b)
 		bounds = block.TimeRange{From: min(bounds.From, tr.From), To: max(bounds.To, tr.To)}
 	}
+	// This process remembers its own commits, but a store without atomic conditional writes may have replaced them.
+	if _, err := c.Reread(ctx, tenant); err != nil {
+		return nil, err
+	}
 	listing, err := c.LoadRange(ctx, tenant, bounds)
 	if err != nil {
 		return nil, err

@@ -27,6 +27,9 @@ func gcsConfig(t testing.TB) []byte {
 	mux.HandleFunc("GET /storage/v1/b/varve/o", s.list)
 	mux.HandleFunc("GET /storage/v1/b/varve/o/{name...}", s.get)
 	mux.HandleFunc("GET /varve/{name...}", s.get)
+	mux.HandleFunc("DELETE /storage/v1/b/varve/o/{name...}", func(_ http.ResponseWriter, r *http.Request) {
+		s.objects.Delete(r.PathValue("name"))
+	})
 	mux.HandleFunc("POST /token", func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("Content-Type", "application/json")
 		fmt.Fprint(w, `{"access_token": "test", "expires_in": 3600}`)

@@ -27,10 +27,11 @@ const (
 	// segmentSize is the number of commits in a directory, so that one request lists it.
 	segmentSize  = 1000
 	commitSuffix = ".json.gz" // The checksum of gzip detects corruption.
+	logDir       = "catalog"
 )
 
 // LogPrefix returns the bucket prefix of a tenant's commits.
-func LogPrefix(tenant string) string { return path.Join(block.TenantPrefix(tenant), "catalog") }
+func LogPrefix(tenant string) string { return path.Join(block.TenantPrefix(tenant), logDir) }
 
 // CommitName returns the object name of a commit.
 func CommitName(tenant string, number int64) string {

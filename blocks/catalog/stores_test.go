@@ -336,7 +336,7 @@ func TestStoresWithoutConditionalWritesAreRefused(t *testing.T) {
 			s3.Intercept(intercept)
 			for _, err := range []error{catalog.New(s3).Create(t.Context(), "a"), s3.Probe(t.Context(), true)} {
 				require.ErrorContains(t, err, "does not support conditional writes")
-				require.Equal(t, series.Invalid, series.KindOf(err))
+				require.Equal(t, series.Unavailable, series.KindOf(err))
 			}
 			storeConfig(s3.Config).requireChain(t, 0)
 		})

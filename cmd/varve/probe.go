@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/thanos-io/objstore"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/varvedb/varve/cluster"
 	"github.com/varvedb/varve/cluster/gossip"
@@ -32,6 +33,9 @@ const (
 // ready until the probe passes, which exposes a wrong endpoint, name or credentials during deployment. Readiness
 // ignores the probe if the same bucket has passed before, because writes must continue during a bucket outage.
 //
+// A store without atomic conditional writes stops all commits; see bucket.Client.CheckCommits. Founding an installation
+// is one, so a first start never becomes ready on such a store. The processes of an existing installation do.
+//
 // An installation is a single process or a cluster, whose ID is in its bucket and on its disks. The guard admits the
 // process to the bucket, refuses it, or has it wait for another process; see package installation. It is unrelated to
 // server.guard, which authorizes HTTP requests.
@@ -39,7 +43,7 @@ type bucketProbe struct {
 	bucket       *bucket.Client
 	guard        *installation.Guard
 	log          *slog.Logger
-	needsWrite   bool
+	commits      bool // A role of the process commits.
 	passedBefore bool
 	mayBeCopy    bool                  // The data directory must accept no samples until the probe passes.
 	result       atomic.Pointer[error] // Of the last attempt.
@@ -66,7 +70,8 @@ func (s *server) guardBucket(ctx context.Context) error {
 	s.bucket.Bucket = guard.Gate()
 
 	s.probe = &bucketProbe{bucket: s.bucket, guard: guard, log: s.log}
-	s.probe.needsWrite = f.compacts() || f.roles.Has(gossip.Ruler)
+	servesAdminAPI := f.roles.Has(gossip.Querier) && f.Web.EnableAdminAPI
+	s.probe.commits = f.compacts() || f.roles.Has(gossip.Ruler) || servesAdminAPI
 	pending := series.Errorf(series.Unavailable, "waiting for bucket %s to respond", s.bucket.Location)
 	s.probe.result.Store(&pending)
 
@@ -82,6 +87,37 @@ func (s *server) guardBucket(ctx context.Context) error {
 	s.probe.mayBeCopy = guard.MayBeCopy()
 	s.probe.passedBefore = guard.Probed() && !isWaiting(err) && !s.probe.mayBeCopy
 	return nil
+}
+
+// watchBucketConfig keeps the bucket's credentials up to date with --objstore.config-file.
+func (s *server) watchBucketConfig(ctx context.Context) error {
+	ctx = context.WithoutCancel(ctx) // A provider keeps it to renew tokens, which it also needs during shutdown.
+	return s.reloader.watch("bucket", s.flags.ObjstoreConfigFile, func(content []byte) error {
+		return s.bucket.Reload(ctx, content, func(next *bucket.Client) error { return s.verifyBucket(ctx, next) })
+	})
+}
+
+// verifyBucket checks that a new client can read the bucket, and finds this installation there. The same name is no
+// proof, because some stores give each account its own buckets.
+func (s *server) verifyBucket(ctx context.Context, next *bucket.Client) error {
+	const timeout = 5 * time.Second // No other file is reloaded meanwhile.
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	var err error
+	if s.flags.ReadOnly {
+		_, err = installation.Read(ctx, next)
+	} else {
+		err = installation.Compare(ctx, s.flags.Installation(), next)
+	}
+	if err == nil {
+		return nil
+	}
+	if errors.Is(err, installation.ErrRefused) { // Its advice is for a process that starts.
+		return fmt.Errorf("with the new settings, bucket %s does not hold this installation; "+
+			"use a key of the same account", next.Location)
+	}
+	// Even a rejection may pass, because a new key takes a while to become valid.
+	return fmt.Errorf("%w; %w", next.ProbeError("identify", err), errReloadAgain)
 }
 
 // placeOf describes where a directory is, such as "host-1:/var/lib/varve".
@@ -100,7 +136,7 @@ func (s *server) reportOutdatedDisk(ctx context.Context, bkt objstore.Bucket) er
 	return s.standalone.SucceedDisk(ctx, bkt, s.flags.now())
 }
 
-// run probes the bucket until it succeeds, and then writes heartbeats. It returns once the process is refused or ctx is
+// run probes the bucket until it succeeds, and then calls monitor. It returns once the process is refused or ctx is
 // canceled. c is nil in a single process.
 func (p *bucketProbe) run(ctx context.Context, c *cluster.Cluster) error {
 	lastLogged := ""
@@ -108,7 +144,7 @@ func (p *bucketProbe) run(ctx context.Context, c *cluster.Cluster) error {
 	for {
 		err := p.try(ctx, c)
 		if err == nil {
-			return p.guard.RunHeartbeat(ctx, p.log)
+			return p.monitor(ctx)
 		}
 		if ctx.Err() != nil {
 			return nil
@@ -135,6 +171,19 @@ func (p *bucketProbe) run(ctx context.Context, c *cluster.Cluster) error {
 	}
 }
 
+// monitor writes heartbeats and, if the process commits, tests conditional writes every hour.
+func (p *bucketProbe) monitor(ctx context.Context) error {
+	group, ctx := errgroup.WithContext(ctx)
+	group.Go(func() error { return p.guard.RunHeartbeat(ctx, p.log) })
+	if p.commits {
+		group.Go(func() error {
+			p.bucket.RunProbes(ctx)
+			return nil
+		})
+	}
+	return group.Wait()
+}
+
 // isWaiting reports whether admission depends on another process.
 func isWaiting(err error) bool {
 	return errors.Is(err, installation.ErrWaiting) || errors.Is(err, installation.ErrMayBeCopy)
@@ -152,7 +201,8 @@ func (p *bucketProbe) try(ctx context.Context, c *cluster.Cluster) (err error) {
 		return suggestReadOnly(p.bucket.ProbeError("identify", err))
 	}
 	if !p.passedBefore {
-		if err := p.bucket.Probe(ctx, p.needsWrite); err != nil {
+		err := p.bucket.Probe(ctx, p.commits)
+		if err != nil && !errors.Is(err, bucket.ErrUnsafeStore) {
 			return suggestReadOnly(err)
 		}
 	}

@@ -17,7 +17,6 @@ import (
 	"github.com/varvedb/varve/blocks/versions"
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/pkg/auth"
-	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/installation"
 )
 
@@ -37,7 +36,7 @@ func (s *server) makeBucketReadOnly(ctx context.Context) error {
 	if err := installation.CheckFormats(ctx, s.flags.StoragePath, s.bucket); err != nil {
 		return err
 	}
-	tenants, err := bucket.List(ctx, s.bucket, block.RootPrefix+"/")
+	tenants, err := s.catalog.Tenants(ctx)
 	if err != nil {
 		return err
 	}

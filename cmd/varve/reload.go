@@ -18,6 +18,11 @@ import (
 // notifications, also detects swapped symbolic links, as in a Kubernetes volume, and works on network file systems.
 const reloadPollInterval = time.Second
 
+// errReloadAgain marks the failure to apply a file that may be valid. The file is tried again after reloadRetryPolls.
+var errReloadAgain = errors.New("will try again")
+
+const reloadRetryPolls = 10
+
 // reloader applies configuration files at run time: when they change, on SIGHUP and on POST /-/reload. Each file
 // succeeds or fails on its own.
 type reloader struct {
@@ -36,6 +41,7 @@ type watchedFile struct {
 	polled     fileState // At the last poll.
 	loaded     fileState // At the last attempt to apply the file, whether or not it succeeded.
 	failed     bool      // The last attempt failed.
+	retryIn    int       // The number of polls until the next attempt, or 0 for none.
 	appliedAt  time.Time
 }
 
@@ -96,6 +102,10 @@ func (r *reloader) load(f *watchedFile, state fileState) error {
 	f.loaded = state
 	err := f.applyState(state)
 	f.failed = err != nil
+	f.retryIn = 0
+	if errors.Is(err, errReloadAgain) {
+		f.retryIn = reloadRetryPolls
+	}
 	if err != nil {
 		r.successful.WithLabelValues(f.name).Set(0)
 		return fmt.Errorf("load %s file %s: %w", f.name, f.path, err)
@@ -115,9 +125,13 @@ func (r *reloader) reload(force bool) (errs error) {
 		state := f.state()
 		changed := state != f.loaded
 		settled := state == f.polled
-		due := force || (changed && settled)
+		needsAttempt := changed || f.retryIn == 1
+		due := force || (needsAttempt && settled)
 		if !due {
 			f.polled = state
+			if f.retryIn > 1 {
+				f.retryIn--
+			}
 			continue
 		}
 		if err := r.load(f, state); err != nil {

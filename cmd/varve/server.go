@@ -157,6 +157,9 @@ func newServer(ctx context.Context, f *serveCmd, log *slog.Logger) (_ *server, e
 	if err != nil {
 		return nil, err
 	}
+	if err := s.watchBucketConfig(ctx); err != nil {
+		return nil, err
+	}
 
 	if err := s.initComponents(); err != nil {
 		return nil, err

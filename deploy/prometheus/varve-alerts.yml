@@ -172,6 +172,15 @@ groups:
           runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varveingestercorruption
           description: >-
             {{ $labels.instance }} has lost acknowledged samples. Other replicas may still have them.
+      - alert: VarveCommitsStopped
+        expr: varve_bucket_commits_stopped == 1
+        labels: {severity: critical}
+        annotations:
+          summary: The object store lacks atomic conditional writes.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varvecommitsstopped
+          description: >-
+            {{ $labels.instance }} commits no uploads, compactions or deletions until it is restarted. Ingesters accept
+            writes until their disks are full.
       - alert: VarveCatalogDamaged
         expr: increase(varve_catalog_damaged_reads_total[15m]) > 0 # Compactors read each catalog every five minutes.
         labels: {severity: critical}

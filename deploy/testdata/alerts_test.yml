@@ -220,6 +220,21 @@ tests:
         expr: *firing
         exp_samples: []
 
+  - name: the store fails the probe, and is repaired
+    interval: 5m
+    input_series:
+      - {series: 'varve_build_info', values: 1x20}
+      - {series: 'varve_bucket_commits_stopped{instance="a"}', values: 0 1 1 0x10}
+      - {series: 'varve_bucket_commits_stopped{instance="b"}', values: 0x20}
+    promql_expr_test:
+      - eval_time: 6m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="VarveCommitsStopped", instance="a"}', value: 1}
+      - eval_time: 16m
+        expr: *firing
+        exp_samples: []
+
   - name: a catalog is damaged, and then rebuilt
     interval: 5m
     input_series:

@@ -23,9 +23,9 @@ import (
 
 // Client is an open bucket.
 //
-// A call to an object store passes through listCache, which saves LIST requests, the configured prefix, watchedBucket,
-// which fails stalled calls, and remoteBucket, which masks credentials. A directory has only a watchedBucket over a
-// dirBucket.
+// A call to an object store passes through probedBucket, which guards conditional writes, listCache, which saves LIST
+// requests, the configured prefix, watchedBucket, which fails stalled calls, and remoteBucket, which masks credentials.
+// A directory has only a probedBucket and a watchedBucket over a dirBucket.
 type Client struct {
 	objstore.Bucket
 	// LocalDir is the root directory of a filesystem bucket, whose files can be read in place. It is empty otherwise.
@@ -35,6 +35,8 @@ type Client struct {
 	// Endpoint is the configured server or storage account, if any.
 	Endpoint string
 
+	config  *config // Nil unless the client comes from Open.
+	probed  *probedBucket
 	watched *watchedBucket
 }
 
@@ -65,6 +67,7 @@ func Open(ctx context.Context, data []byte) (*Client, error) {
 	if err != nil {
 		return nil, err
 	}
+	client.config = cfg
 	client.Location = cfg.kind + " " + client.Name()
 	// Only Azure has a storage account, which is a subdomain of the endpoint. Either may be empty.
 	client.Endpoint = strings.Trim(cfg.public["storage_account"]+"."+cfg.public["endpoint"], ".")
@@ -74,9 +77,9 @@ func Open(ctx context.Context, data []byte) (*Client, error) {
 	if cfg.prefix != "" {
 		client.Location += "/" + cfg.prefix
 		client.watched.prefix = cfg.prefix
-		client.Bucket = objstore.NewPrefixedBucket(client.Bucket, cfg.prefix)
+		client.probed.Bucket = objstore.NewPrefixedBucket(client.probed.Bucket, cfg.prefix)
 	}
-	client.Bucket = CacheListings(client.Bucket)
+	client.probed.Bucket = CacheListings(client.probed.Bucket)
 	return client, nil
 }
 

@@ -38,6 +38,7 @@ type config struct {
 	provider     []byte            // The provider-specific part, as YAML.
 	public       map[string]string // The values of publicKeys.
 	redactor     secret.Redactor   // Masks all other values.
+	azureAddress []string          // Where a connection string points. It must not appear in messages.
 }
 
 // localDir returns the root of a filesystem bucket.
@@ -66,6 +67,9 @@ func parseConfig(data []byte) (*config, error) {
 	var secrets []string
 	for pairs := doc.Config.Content; len(pairs) > 1; pairs = pairs[2:] {
 		key, value := pairs[0].Value, pairs[1]
+		if key == "storage_connection_string" {
+			cfg.azureAddress = azureAddress(value.Value)
+		}
 		if !slices.Contains(publicKeys, key) {
 			secrets = appendSecrets(secrets, value)
 			continue

@@ -3,63 +3,35 @@ package bucket
 import (
 	"context"
 	"errors"
+	"fmt"
 	"net/http"
-	"path"
-	"strings"
 
 	"github.com/Azure/azure-sdk-for-go/sdk/azcore"
 	"github.com/minio/minio-go/v7"
-	"github.com/thanos-io/objstore"
 	"google.golang.org/api/googleapi"
 
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// probeObject is uploaded to test write access. It is never deleted.
-const probeObject = "__varve__/probe"
-
-// Probe checks that the bucket can be listed and, if write is set, written to. It returns a series.Invalid error if the
-// provider rejects the request, for example because of a wrong bucket name, credentials or permissions. All other
-// errors are series.Unavailable and may be retried.
+// Probe checks that the bucket can be listed and, if write is set, calls CheckCommits. Apart from ErrUnsafeStore, it
+// returns the errors of ProbeError.
 func (c *Client) Probe(ctx context.Context, write bool) error {
-	if write {
-		if err := c.Upload(ctx, probeObject, strings.NewReader("varve\n")); err != nil {
-			return c.ProbeError("upload "+probeObject, err)
-		}
-		err := ProbeCreate(ctx, c)
-		if errors.Is(err, errUnconditional) {
-			return err
-		}
-		if err != nil {
-			return c.ProbeError("test conditional writes", err)
-		}
-	}
-	if err := c.Iter(ctx, path.Dir(probeObject), func(string) error { return nil }); err != nil {
+	if _, err := List(ctx, c, ProbePrefix); err != nil {
 		return c.ProbeError("list objects", err)
+	}
+	if !write {
+		return nil
+	}
+	if err := c.CheckCommits(ctx); err != nil {
+		return c.ProbeError("write", err)
 	}
 	return nil
 }
 
-var errUnconditional = series.Errorf(series.Invalid, "the object store does not support conditional writes "+
-	"(If-None-Match), without which two writers would overwrite each other's commits; upgrade it or use another")
-
-// ProbeCreate checks that CreateObject works. Some S3-compatible stores silently ignore its condition.
-func ProbeCreate(ctx context.Context, bkt objstore.Bucket) error {
-	// The object exists after the first attempt at the latest, so a working store refuses one of the two.
-	for range 2 {
-		err := CreateObject(ctx, bkt, probeObject, []byte("varve\n"))
-		switch {
-		case err == nil:
-			continue
-		case bkt.IsConditionNotMetErr(err):
-			return nil
-		case httpStatus(err) == http.StatusNotImplemented:
-			return errUnconditional
-		default:
-			return err
-		}
-	}
-	return errUnconditional
+// isNotImplemented reports whether the store lacks a feature that a request has used.
+func isNotImplemented(err error) bool {
+	s3, isS3 := errors.AsType[minio.ErrorResponse](err)
+	return httpStatus(err) == http.StatusNotImplemented || (isS3 && s3.Code == "NotImplemented")
 }
 
 // IsRejection reports whether err is a provider response that a retry would not change.
@@ -74,11 +46,19 @@ func IsRejection(err error) bool {
 	}
 }
 
-// ProbeError describes a failed first request to the bucket as Probe does, with a series.Kind and advice.
+// ProbeError describes a failed first request to the bucket, with advice. The result is series.Invalid if the provider
+// has rejected the request, for example because of a wrong bucket name, credentials or permissions. Otherwise it is
+// series.Unavailable.
 func (c *Client) ProbeError(op string, err error) error {
 	kind := series.Unavailable
 	hint := "; check the endpoint and the network"
-	if IsRejection(err) {
+	switch {
+	case errors.Is(err, ErrUnsafeStore):
+		return fmt.Errorf("probe bucket %s: %w", c.Location, err)
+	case isNotImplemented(err):
+		kind = series.Invalid
+		hint = "; the object store does not support this request (501 Not Implemented); upgrade it or use another"
+	case IsRejection(err):
 		kind = series.Invalid
 		hint = "; check the bucket name, credentials and permissions"
 	}

@@ -33,7 +33,9 @@ const (
 // watchedBucket fails the calls that make no progress, and counts all failures. Only waiting for the bucket counts, not
 // the time that the caller takes between reads or in a callback. It neither accepts nor lists invalid names.
 type watchedBucket struct {
-	objstore.Bucket
+	objstore.Bucket                                 // The first provider. It serves the methods that send no request.
+	provider        atomic.Pointer[objstore.Bucket] // The one that sends requests; see Client.Reload.
+
 	log       *slog.Logger
 	failures  *prometheus.CounterVec
 	abandoned atomic.Int64
@@ -43,16 +45,20 @@ type watchedBucket struct {
 
 func newClient(provider objstore.Bucket, localDir string) *Client {
 	b := &watchedBucket{Bucket: provider, log: slog.New(slog.DiscardHandler)}
+	b.provider.Store(&provider)
 	b.failures = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "varve_bucket_operation_failures_total",
 		Help: "Total number of bucket operations that failed, by reason: error, or stalled without progress.",
 	}, []string{"operation", "reason"})
 	b.pinger = newPinger(b.ping, b.reportStalledPing)
-	return &Client{Bucket: b, LocalDir: localDir, watched: b}
+	probed := newProbedBucket(b)
+	return &Client{Bucket: probed, LocalDir: localDir, probed: probed, watched: b}
 }
 
+func (b *watchedBucket) current() objstore.Bucket { return *b.provider.Load() }
+
 func (b *watchedBucket) ping(ctx context.Context) {
-	_, _ = b.Bucket.Exists(ctx, path.Join(b.prefix, pingObject))
+	_, _ = b.current().Exists(ctx, path.Join(b.prefix, pingObject))
 }
 
 func (b *watchedBucket) reportStalledPing() { b.reportStall("ping", pingObject) }
@@ -64,13 +70,24 @@ func (b *watchedBucket) reportStall(operation, name string) {
 
 func (b *watchedBucket) Close() error {
 	b.pinger.stop()
-	return b.Bucket.Close()
+	return b.current().Close()
 }
 
-// Instrument logs stalled calls and exports the number of failed ones. Call it before using the client.
+// Instrument logs and exports failed calls and probes. Call it before using the client.
 func (c *Client) Instrument(log *slog.Logger, reg prometheus.Registerer) {
 	c.watched.log = log
+	c.probed.log = log
 	reg.MustRegister(c.watched.failures)
+	reg.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+		Name: "varve_bucket_commits_stopped",
+		Help: "Whether the object store has failed the probe of conditional writes. If so, the process commits nothing " +
+			"until it is restarted.",
+	}, func() float64 {
+		if _, failure := c.probed.verdict(); failure != nil {
+			return 1
+		}
+		return 0
+	}))
 }
 
 // call is one operation on the bucket, including the reads of its body.
@@ -200,7 +217,7 @@ func (b *watchedBucket) IterWithAttributes(
 ) error {
 	// The listing is collected first, so that a slow f is no stall, and an abandoned listing cannot call f.
 	objects, err := finish(b.newCall(ctx, "list", dir), func(ctx context.Context) (listing, error) {
-		return listAll(ctx, b.Bucket, dir, o)
+		return listAll(ctx, b.current(), dir, o)
 	})
 	if err != nil {
 		return err
@@ -219,39 +236,39 @@ func (b *watchedBucket) IterWithAttributes(
 
 func (b *watchedBucket) Exists(ctx context.Context, name string) (bool, error) {
 	return finish(b.newCall(ctx, "exists", name), func(ctx context.Context) (bool, error) {
-		return b.Bucket.Exists(ctx, name)
+		return b.current().Exists(ctx, name)
 	})
 }
 
 func (b *watchedBucket) Attributes(ctx context.Context, name string) (objstore.ObjectAttributes, error) {
 	return finish(b.newCall(ctx, "attributes", name), func(ctx context.Context) (objstore.ObjectAttributes, error) {
-		return b.Bucket.Attributes(ctx, name)
+		return b.current().Attributes(ctx, name)
 	})
 }
 
 func (b *watchedBucket) Upload(ctx context.Context, name string, r io.Reader, o ...objstore.ObjectUploadOption) error {
 	_, err := finish(b.newCall(ctx, "upload", name), func(ctx context.Context) (any, error) {
-		return nil, b.Bucket.Upload(ctx, name, r, o...)
+		return nil, b.current().Upload(ctx, name, r, o...)
 	})
 	return err
 }
 
 func (b *watchedBucket) Delete(ctx context.Context, name string) error {
 	_, err := finish(b.newCall(ctx, "delete", name), func(ctx context.Context) (any, error) {
-		return nil, b.Bucket.Delete(ctx, name)
+		return nil, b.current().Delete(ctx, name)
 	})
 	return err
 }
 
 func (b *watchedBucket) Get(ctx context.Context, name string) (io.ReadCloser, error) {
 	return b.newCall(ctx, "get", name).open(func(ctx context.Context) (io.ReadCloser, error) {
-		return b.Bucket.Get(ctx, name)
+		return b.current().Get(ctx, name)
 	})
 }
 
 func (b *watchedBucket) GetRange(ctx context.Context, name string, off, length int64) (io.ReadCloser, error) {
 	return b.newCall(ctx, "get_range", name).open(func(ctx context.Context) (io.ReadCloser, error) {
-		return b.Bucket.GetRange(ctx, name, off, length)
+		return b.current().GetRange(ctx, name, off, length)
 	})
 }
 

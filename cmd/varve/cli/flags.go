@@ -23,7 +23,7 @@ import (
 type StorageFlags struct {
 	ConfigFile         string        `name:"config.file" type:"path" placeholder:"FILE" group:"Storage" help:"YAML file of server flags. Dots in flag names become nested keys, so --query.timeout=3m is written as query: {timeout: 3m}. Command-line flags take precedence, and unknown keys are rejected."`
 	StoragePath        string        `name:"storage.path" default:"data" type:"path" placeholder:"DIR" group:"Storage" help:"Base directory for local data."`
-	ObjstoreConfigFile string        `name:"objstore.config-file" type:"path" placeholder:"FILE" group:"Storage" help:"Object store configuration in Thanos' format, of type FILESYSTEM, S3, GCS or AZURE. Defaults to a directory under --storage.path."`
+	ObjstoreConfigFile string        `name:"objstore.config-file" type:"path" placeholder:"FILE" group:"Storage" help:"Object store configuration in Thanos' format, of type FILESYSTEM, S3, GCS or AZURE. Defaults to a directory under --storage.path. A server reloads the credentials when the file changes."`
 	TakeOver           string        `name:"installation.take-over" placeholder:"CODE" group:"Storage" help:"Use a bucket that does not match --storage.path, for example after losing every disk, or to make a backup the live bucket. The error that refuses the bucket gives the code. It works once, so it does no harm if it stays set."`
 	UndoWindow         time.Duration `name:"undo.window" default:"168h" group:"Storage" help:"How long retention, deletions, deduplication and replacing backfills only hide data, so that they can be undone. Only time in which a compactor runs counts. An operation keeps the value of the process that began it."`
 }
@@ -76,15 +76,36 @@ func (f *StorageFlags) OpenAnyBucket(ctx context.Context) (*bucket.Client, error
 		return bucket.OpenDir(dir)
 	}
 
+	bkt, err := f.openConfiguredBucket(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if err := os.MkdirAll(f.StoragePath, 0o777); err != nil {
+		return nil, fmt.Errorf("%s: %w", f.ObjstoreConfigFile, err)
+	}
+	return bkt, nil
+}
+
+// OpenBucketForCheck is like OpenAnyBucket, but creates no directory. For a bucket directory that does not exist yet,
+// it opens the one in which that would be created, which is on the same file system.
+func (f *StorageFlags) OpenBucketForCheck(ctx context.Context) (*bucket.Client, error) {
+	dir := f.bucketDir()
+	if dir == "" {
+		return f.openConfiguredBucket(ctx)
+	}
+	if err := f.CheckUser(); err != nil {
+		return nil, err
+	}
+	return bucket.OpenDir(nearestExisting(dir))
+}
+
+func (f *StorageFlags) openConfiguredBucket(ctx context.Context) (*bucket.Client, error) {
 	config, err := os.ReadFile(f.ObjstoreConfigFile)
 	if err != nil {
 		return nil, fmt.Errorf("read --objstore.config-file: %w", WithoutPath(err))
 	}
 	bkt, err := bucket.Open(ctx, config)
 	if err != nil {
-		return nil, fmt.Errorf("%s: %w", f.ObjstoreConfigFile, err)
-	}
-	if err := os.MkdirAll(f.StoragePath, 0o777); err != nil {
 		return nil, fmt.Errorf("%s: %w", f.ObjstoreConfigFile, err)
 	}
 	return bkt, nil

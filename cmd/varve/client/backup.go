@@ -182,7 +182,10 @@ func (c *bucketBackupCmd) claimDestination(e *bucketEnv) (*bucket.Client, error)
 	if err != nil {
 		return nil, err
 	}
-	return dst, backups.Claim(e.Ctx, e.bucket)
+	if err := backups.Claim(e.Ctx, e.bucket); err != nil {
+		return nil, err
+	}
+	return dst, dst.CheckCommits(e.Ctx)
 }
 
 // openBackups opens the backups in bkt. Its messages name the location, so that nobody applies their advice to the live
@@ -368,6 +371,9 @@ func (c *bucketRestoreCmd) prepareBucket(e *bucketEnv, src *bucket.Client) error
 		return err
 	}
 	if !c.DryRun {
+		if err := e.bucket.CheckCommits(e.Ctx); err != nil {
+			return err
+		}
 		if err := installation.Reclaim(e.Ctx, e.flags.Installation(), e.bucket); err != nil {
 			return err
 		}

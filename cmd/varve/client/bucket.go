@@ -28,6 +28,7 @@ type bucketCmd struct {
 
 	Inspect bucketInspectCmd `cmd:"" help:"Show storage usage by metric."`
 	Verify  bucketVerifyCmd  `cmd:"" help:"Check the catalog, and that all of its blocks are present and intact."`
+	Check   bucketCheckCmd   `cmd:"" help:"Test whether an object store is fit for Varve. The bucket may be empty, and stays as it is."`
 
 	Backup bucketBackupCmd `cmd:"" help:"Make an incremental backup of all uploaded samples and stored rule groups."`
 

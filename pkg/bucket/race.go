@@ -1,0 +1,260 @@
+package bucket
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/thanos-io/objstore"
+	"golang.org/x/sync/errgroup"
+	"golang.org/x/sync/semaphore"
+
+	"github.com/varvedb/varve/pkg/loop"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// Commits rely on conditional writes: of several writers that create the same object, exactly one must succeed. Some
+// stores ignore the condition, perhaps only once a bucket is versioned. Others test it before they write, without a
+// lock, which shows only if requests overlap. The probe therefore lets writers race for a new name, in several rounds.
+const (
+	// ProbePrefix is the directory of the probe's objects. Any process may delete them once they are an hour old.
+	ProbePrefix = "__varve__/probes/"
+
+	probeRounds  = 10
+	probeWriters = 8
+	// maxUndecidedRounds is how many rounds may be lost to errors before the probe is interrupted.
+	maxUndecidedRounds = 5
+	// probeValidity is how long a passed probe allows conditional writes.
+	probeValidity = time.Hour
+	// probeRetryInterval is how soon RunProbes continues an interrupted probe.
+	probeRetryInterval  = 10 * time.Second
+	probeCleanupTimeout = 5 * time.Second
+)
+
+// ErrUnsafeStore means that the store has failed the probe. Such errors are of kind series.Unavailable.
+var ErrUnsafeStore = errors.New("the object store does not support conditional writes (If-None-Match)")
+
+func unsafeStore(evidence string) error {
+	return series.Errorf(series.Unavailable, "%w: %s. Nothing is committed, because writers could overwrite each "+
+		"other's commits. Upgrade or reconfigure the store, or use another, and then restart Varve", ErrUnsafeStore, evidence)
+}
+
+// probedBucket makes conditional writes only while the store has recently passed the probe.
+type probedBucket struct {
+	objstore.Bucket
+	log *slog.Logger
+
+	probing *semaphore.Weighted // Held during a probe. Guards rounds.
+	// rounds counts the passed rounds of the unfinished probe. They outlast an interruption, so that a slow or flaky
+	// store eventually passes.
+	rounds int
+
+	mu       sync.Mutex // Guards the fields below.
+	passedAt time.Time  // Zero until the first probe has passed.
+	// INVARIANT: failure is never cleared. A store that loses only some races may pass the next probe by chance.
+	failure error
+}
+
+func newProbedBucket(bkt objstore.Bucket) *probedBucket {
+	return &probedBucket{Bucket: bkt, log: slog.New(slog.DiscardHandler), probing: semaphore.NewWeighted(1)}
+}
+
+// CheckCommits returns nil if conditional writes are safe, and probes the store unless it has passed within the last
+// hour. Every conditional write makes this check, so call it only to fail before the work that leads to a commit.
+//
+// Once it has returned ErrUnsafeStore, it always does. Any other error may be temporary.
+func (c *Client) CheckCommits(ctx context.Context) error {
+	if c.probed == nil { // The client wraps a test's bucket.
+		return nil
+	}
+	return c.probed.check(ctx)
+}
+
+// RunProbes probes the store now and then every hour, so that a failure is noticed even while nothing is committed. It
+// returns once the store has failed or ctx is canceled.
+func (c *Client) RunProbes(ctx context.Context) {
+	wasInterrupted := false
+	for {
+		err := c.CheckCommits(ctx)
+		if errors.Is(err, ErrUnsafeStore) || ctx.Err() != nil {
+			return
+		}
+		if err != nil && !wasInterrupted {
+			c.probed.log.Warn("bucket probe interrupted, retrying", "err", err)
+		}
+		wasInterrupted = err != nil
+		if loop.Sleep(ctx, probeRetryInterval) != nil {
+			return
+		}
+	}
+}
+
+func (b *probedBucket) Upload(ctx context.Context, name string, r io.Reader, o ...objstore.ObjectUploadOption) error {
+	if !objstore.ApplyObjectUploadOptions(o...).IfNotExists {
+		return b.Bucket.Upload(ctx, name, r, o...)
+	}
+	if err := b.check(ctx); err != nil {
+		return err
+	}
+	err := b.Bucket.Upload(ctx, name, r, o...)
+	if isNotImplemented(err) {
+		return b.fail(refusedCondition(err))
+	}
+	return err
+}
+
+// verdict reports whether the last probe still decides about conditional writes, and if so, whether it has failed.
+func (b *probedBucket) verdict() (valid bool, failure error) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.failure != nil || time.Since(b.passedAt) < probeValidity, b.failure
+}
+
+// fail stops conditional writes for good, and returns failure.
+func (b *probedBucket) fail(failure error) error {
+	b.log.Error("bucket probe failed, committing nothing until a restart", "err", failure)
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.failure = failure
+	return failure
+}
+
+func (b *probedBucket) check(ctx context.Context) error {
+	if err := b.probing.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	defer b.probing.Release(1)
+	if valid, failure := b.verdict(); valid {
+		return failure
+	}
+
+	prefix := ProbePrefix + rand.Text() + "-"
+	defer b.cleanUp(ctx, prefix)
+	err := b.runRounds(ctx, prefix)
+	if errors.Is(err, ErrUnsafeStore) {
+		return b.fail(err)
+	}
+	if err != nil {
+		return series.Errorf(series.Unavailable, "test conditional writes: %w", err)
+	}
+
+	b.rounds = 0
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.passedAt = time.Now()
+	return nil
+}
+
+// runRounds runs the remaining rounds of the probe, on new names that begin with prefix.
+func (b *probedBucket) runRounds(ctx context.Context, prefix string) error {
+	undecided := 0
+	for i := 0; b.rounds < probeRounds; i++ {
+		err := race(ctx, b.Bucket, prefix+strconv.Itoa(i))
+		if err == nil {
+			b.rounds++
+			continue
+		}
+		undecided++
+		isFinal := errors.Is(err, ErrUnsafeStore) || IsRejection(err) || ctx.Err() != nil
+		if isFinal || undecided == maxUndecidedRounds {
+			return err
+		}
+	}
+	return nil
+}
+
+// race lets several writers create the same new object at once. It returns nil if the store has let one of them win
+// against another, and ErrUnsafeStore if it has broken the rules. After any other error, the round is undecided.
+func race(ctx context.Context, bkt objstore.Bucket, name string) error {
+	results := make([]error, probeWriters)
+	start := make(chan struct{})
+	var writers sync.WaitGroup
+	for i := range results {
+		writers.Go(func() {
+			<-start
+			// The contents differ, so that the store cannot take one request for the repetition of another.
+			results[i] = CreateObject(ctx, bkt, name, fmt.Appendf(nil, "writer %d\n", i))
+		})
+	}
+	close(start)
+	writers.Wait()
+
+	winners, losers := 0, 0
+	var otherErr error
+	for _, err := range results {
+		switch {
+		case err == nil:
+			winners++
+		case bkt.IsConditionNotMetErr(err):
+			losers++
+		case isNotImplemented(err):
+			return refusedCondition(err)
+		default:
+			otherErr = err
+		}
+	}
+	switch {
+	case winners > 1:
+		return unsafeStore(fmt.Sprintf("it let %d of %d writers create the same object", winners, probeWriters))
+	case winners == 1 && losers > 0:
+		return nil
+	case otherErr != nil:
+		return otherErr
+	}
+
+	// All writers have lost. That is in order if the winner's response went missing, and its client tried again.
+	exists, err := bkt.Exists(ctx, name)
+	if err != nil || exists {
+		return err
+	}
+	return unsafeStore("it refused to create an object that does not exist")
+}
+
+func refusedCondition(response error) error {
+	return unsafeStore(fmt.Sprintf("it answered 501 Not Implemented (%v)", response))
+}
+
+// cleanUp deletes the objects whose names begin with prefix, and those that crashed probes have left behind.
+func (b *probedBucket) cleanUp(ctx context.Context, prefix string) {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), probeCleanupTimeout)
+	defer cancel()
+	objects, listErr := listAll(ctx, b.Bucket, ProbePrefix, []objstore.IterOption{objstore.WithUpdatedAt()})
+
+	var deletions errgroup.Group
+	deletions.SetLimit(probeRounds)
+	for _, name := range finishedProbeObjects(objects, prefix) {
+		deletions.Go(func() error { return Delete(ctx, b.Bucket, name) })
+	}
+	if err := cmp.Or(listErr, deletions.Wait()); err != nil {
+		b.log.Warn("failed to delete the objects of the bucket probe", "prefix", ProbePrefix, "err", err)
+	}
+}
+
+// finishedProbeObjects returns the names that begin with prefix, and those of objects that are over an hour older.
+//
+// Deleting the object of another process's race would let a second writer win it. Ages therefore compare only the
+// store's own timestamps, which the clock of this process cannot distort.
+func finishedProbeObjects(objects listing, prefix string) (names []string) {
+	isOwn := func(o objstore.IterObjectAttributes) bool { return strings.HasPrefix(o.Name, prefix) }
+	own := slices.IndexFunc(objects, isOwn)
+	if own < 0 {
+		return nil
+	}
+	now, _ := objects[own].LastModified()
+	for _, o := range objects {
+		modified, known := o.LastModified()
+		if isOwn(o) || (known && now.Sub(modified) > time.Hour) {
+			names = append(names, o.Name)
+		}
+	}
+	return names
+}

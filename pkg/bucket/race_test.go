@@ -1,0 +1,193 @@
+package bucket
+
+import (
+	"context"
+	"errors"
+	"io"
+	"net/http"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/minio/minio-go/v7"
+	"github.com/stretchr/testify/require"
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// createFunc serves the nth conditional write, counted from 1. An atomic store would only call create.
+type createFunc func(n int64, create, overwrite func() error) error
+
+// faultyStore is a bucket in memory whose conditional writes a test defines.
+type faultyStore struct {
+	*objstore.InMemBucket
+	serve   createFunc
+	creates atomic.Int64
+}
+
+func newFaultyStore(serve createFunc) *faultyStore {
+	return &faultyStore{InMemBucket: objstore.NewInMemBucket(), serve: serve}
+}
+
+func (s *faultyStore) Upload(ctx context.Context, name string, _ io.Reader, o ...objstore.ObjectUploadOption) error {
+	create := func() error { return s.InMemBucket.Upload(ctx, name, strings.NewReader("x"), o...) }
+	overwrite := func() error { return s.InMemBucket.Upload(ctx, name, strings.NewReader("x")) }
+	if len(o) == 0 {
+		return overwrite()
+	}
+	return s.serve(s.creates.Add(1), create, overwrite)
+}
+
+const requestsPerProbe = probeRounds * probeWriters
+
+func TestProbeVerdicts(t *testing.T) {
+	mem := objstore.NewInMemBucket()
+	require.NoError(t, CreateObject(t.Context(), mem, "a", nil))
+	errExists := errors.Unwrap(CreateObject(t.Context(), mem, "a", nil))
+	errBusy := minio.ErrorResponse{StatusCode: http.StatusServiceUnavailable, Message: "slow down"}
+
+	for _, c := range []struct {
+		name   string
+		serve  createFunc
+		want   string // A part of the error, if any.
+		unsafe bool
+	}{
+		{name: "atomic", serve: func(_ int64, create, _ func() error) error { return create() }},
+		{
+			name: "every third request fails",
+			serve: func(n int64, create, _ func() error) error {
+				if n%3 == 0 {
+					return errBusy
+				}
+				return create()
+			},
+		},
+		{
+			name: "first rounds fail",
+			serve: func(n int64, create, _ func() error) error {
+				if n <= 2*probeWriters {
+					return errBusy
+				}
+				return create()
+			},
+		},
+		{
+			name: "response lost and request repeated",
+			serve: func(_ int64, create, _ func() error) error {
+				_ = create()
+				return create()
+			},
+		},
+		{name: "down", serve: func(int64, func() error, func() error) error { return errBusy }, want: "slow down"},
+		{
+			name:  "condition ignored",
+			serve: func(_ int64, _, overwrite func() error) error { return overwrite() },
+			want:  "let 8 of 8 writers", unsafe: true,
+		},
+		{
+			name: "second winner in the last round",
+			serve: func(n int64, create, overwrite func() error) error {
+				if n == requestsPerProbe {
+					time.Sleep(time.Second) // Let another writer win first.
+					return overwrite()
+				}
+				return create()
+			},
+			want: "let 2 of 8 writers", unsafe: true,
+		},
+		{
+			name:  "condition never met",
+			serve: func(int64, func() error, func() error) error { return errExists },
+			want:  "refused to create", unsafe: true,
+		},
+		{
+			name: "condition not implemented",
+			serve: func(int64, func() error, func() error) error {
+				return minio.ErrorResponse{StatusCode: http.StatusNotImplemented}
+			},
+			want: "501 Not Implemented", unsafe: true,
+		},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				store := newFaultyStore(c.serve)
+				client := newClient(store, "")
+				err := client.CheckCommits(t.Context())
+				require.Empty(t, store.Objects())
+				if c.want == "" {
+					require.NoError(t, err)
+					return
+				}
+				require.ErrorContains(t, err, c.want)
+				require.Equal(t, c.unsafe, errors.Is(err, ErrUnsafeStore))
+				require.Equal(t, series.Unavailable, series.KindOf(err))
+
+				// Only a failed probe still counts once the store behaves.
+				store.serve = func(_ int64, create, _ func() error) error { return create() }
+				time.Sleep(2 * probeValidity)
+				require.Equal(t, c.unsafe, CreateObject(t.Context(), client, "commit", nil) != nil)
+				require.NoError(t, WriteObject(t.Context(), client, "heartbeat", nil))
+			})
+		})
+	}
+}
+
+func TestProbesRepeatEveryHour(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var versioned atomic.Bool // As in Ceph 16.2, versioning disables the condition.
+		store := newFaultyStore(func(_ int64, create, overwrite func() error) error {
+			if versioned.Load() {
+				return overwrite()
+			}
+			return create()
+		})
+		client := newClient(store, "")
+		go client.RunProbes(t.Context())
+		time.Sleep(90 * time.Minute)
+		require.NoError(t, CreateObject(t.Context(), client, "first", nil))
+		require.EqualValues(t, 2*requestsPerProbe+1, store.creates.Load())
+
+		versioned.Store(true)
+		time.Sleep(time.Hour)
+		_, failure := client.probed.verdict()
+		require.ErrorIs(t, failure, ErrUnsafeStore)
+		require.ErrorIs(t, CreateObject(t.Context(), client, "second", nil), ErrUnsafeStore)
+		require.NotContains(t, store.Objects(), "second")
+	})
+}
+
+func TestProbeOfASlowStoreOutlastsTimeouts(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		client := newClient(newFaultyStore(func(_ int64, create, _ func() error) error {
+			time.Sleep(2 * time.Second)
+			return create()
+		}), "")
+		// Each attempt has the time for only a few rounds.
+		attempt := func() error {
+			ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
+			defer cancel()
+			return client.CheckCommits(ctx)
+		}
+		require.Error(t, attempt())
+		for range probeRounds / 2 {
+			_ = attempt()
+		}
+		require.NoError(t, attempt())
+	})
+}
+
+func TestProbeDeletesOnlyOldLeftovers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		mem := objstore.NewInMemBucket()
+		require.NoError(t, WriteObject(t.Context(), mem, ProbePrefix+"crashed", nil))
+		time.Sleep(2 * time.Hour)
+		require.NoError(t, WriteObject(t.Context(), mem, ProbePrefix+"racing", nil))
+		require.NoError(t, newClient(mem, "").CheckCommits(t.Context()))
+		names, err := List(t.Context(), mem, ProbePrefix)
+		require.NoError(t, err)
+		require.Equal(t, []string{ProbePrefix + "racing"}, names)
+	})
+}
