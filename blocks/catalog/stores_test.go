@@ -215,8 +215,9 @@ func TestStoresAcceptSixtyUploadsAtOnce(t *testing.T) {
 		blocks := make([]*block.Manifest, 60)
 		start := make(chan struct{})
 		var wg sync.WaitGroup
+		bkt := c.open(t).Bucket // It is shared, so that the store is probed only once.
 		for i := range blocks {
-			cat := c.open(t)
+			cat := catalog.New(bkt)
 			m := uploadFiles(t, cat, i)
 			blocks[i] = m
 			wg.Go(func() {

@@ -117,7 +117,7 @@ func TestInstallationOutlivesUnsafeStore(t *testing.T) {
 				_, metrics := srv.request(t, http.MethodGet, "/metrics", "")
 				return strings.Contains(metrics, "\nvarve_bucket_commits_stopped 1")
 			}, time.Minute, 50*time.Millisecond)
-			_, err := execute(t, append([]string{"bucket", "delete-tenant", "anonymous", "--confirm"}, storage...)...)
+			_, err := execute(t, append([]string{"bucket", "delete-tenant", "--tenant=anonymous"}, storage...)...)
 			require.ErrorContains(t, err, unsafeStoreMessage)
 
 			s.reject.Store(nil) // That is not enough without a restart.

@@ -35,6 +35,9 @@ func newFaultyStore(serve createFunc) *faultyStore {
 func (s *faultyStore) Upload(ctx context.Context, name string, _ io.Reader, o ...objstore.ObjectUploadOption) error {
 	create := func() error { return s.InMemBucket.Upload(ctx, name, strings.NewReader("x"), o...) }
 	overwrite := func() error { return s.InMemBucket.Upload(ctx, name, strings.NewReader("x")) }
+	if err := ctx.Err(); err != nil {
+		return err
+	}
 	if len(o) == 0 {
 		return overwrite()
 	}
