@@ -9,7 +9,6 @@ import (
 	"io"
 	"log/slog"
 	"slices"
-	"strconv"
 	"strings"
 	"sync"
 	"time"
@@ -30,9 +29,12 @@ const (
 	ProbePrefix = "__varve__/probes/"
 
 	probeRounds  = 10
-	probeWriters = 8
-	// maxUndecidedRounds is how many rounds may be lost to errors before the probe is interrupted.
-	maxUndecidedRounds = 5
+	probeWriters = 4
+	// roundsPerBatch is how many rounds run at once. A round can take seconds: SeaweedFS 4.18 serves one of its writers
+	// per second. Later batches have open connections, so their requests arrive closer together.
+	roundsPerBatch = 5
+	// maxBatches allows for rounds that errors leave undecided.
+	maxBatches = 5
 	// probeValidity is how long a passed probe allows conditional writes.
 	probeValidity = time.Hour
 	// probeRetryInterval is how soon RunProbes continues an interrupted probe.
@@ -156,37 +158,54 @@ func (b *probedBucket) check(ctx context.Context) error {
 
 // runRounds runs the remaining rounds of the probe, on new names that begin with prefix.
 func (b *probedBucket) runRounds(ctx context.Context, prefix string) error {
-	undecided := 0
-	for i := 0; b.rounds < probeRounds; i++ {
-		err := race(ctx, b.Bucket, prefix+strconv.Itoa(i))
-		if err == nil {
-			b.rounds++
-			continue
+	for batch := 1; ; batch++ {
+		results := concurrently(min(roundsPerBatch, probeRounds-b.rounds), func(i int) error {
+			return race(ctx, b.Bucket, fmt.Sprintf("%s%d-%d", prefix, batch, i))
+		})
+		var undecided error
+		for _, err := range results {
+			switch {
+			case err == nil:
+				b.rounds++
+			case errors.Is(err, ErrUnsafeStore):
+				return err
+			default:
+				undecided = err
+			}
 		}
-		undecided++
-		isFinal := errors.Is(err, ErrUnsafeStore) || IsRejection(err) || ctx.Err() != nil
-		if isFinal || undecided == maxUndecidedRounds {
-			return err
+		if b.rounds == probeRounds {
+			return nil
+		}
+		givesUp := batch >= maxBatches || IsRejection(undecided) || ctx.Err() != nil
+		if undecided != nil && givesUp {
+			return undecided
 		}
 	}
-	return nil
+}
+
+// concurrently calls f(0) to f(n-1) as simultaneously as it can, and returns their results.
+func concurrently(n int, f func(i int) error) []error {
+	results := make([]error, n)
+	start := make(chan struct{})
+	var wg sync.WaitGroup
+	for i := range n {
+		wg.Go(func() {
+			<-start
+			results[i] = f(i)
+		})
+	}
+	close(start)
+	wg.Wait()
+	return results
 }
 
 // race lets several writers create the same new object at once. It returns nil if the store has let one of them win
 // against another, and ErrUnsafeStore if it has broken the rules. After any other error, the round is undecided.
 func race(ctx context.Context, bkt objstore.Bucket, name string) error {
-	results := make([]error, probeWriters)
-	start := make(chan struct{})
-	var writers sync.WaitGroup
-	for i := range results {
-		writers.Go(func() {
-			<-start
-			// The contents differ, so that the store cannot take one request for the repetition of another.
-			results[i] = CreateObject(ctx, bkt, name, fmt.Appendf(nil, "writer %d\n", i))
-		})
-	}
-	close(start)
-	writers.Wait()
+	results := concurrently(probeWriters, func(i int) error {
+		// The contents differ, so that the store cannot take one request for the repetition of another.
+		return CreateObject(ctx, bkt, name, fmt.Appendf(nil, "writer %d\n", i))
+	})
 
 	winners, losers := 0, 0
 	var otherErr error

@@ -69,9 +69,9 @@ func TestProbeVerdicts(t *testing.T) {
 			},
 		},
 		{
-			name: "first rounds fail",
+			name: "first ten rounds fail",
 			serve: func(n int64, create, _ func() error) error {
-				if n <= 2*probeWriters {
+				if n <= requestsPerProbe {
 					return errBusy
 				}
 				return create()
@@ -88,7 +88,7 @@ func TestProbeVerdicts(t *testing.T) {
 		{
 			name:  "condition ignored",
 			serve: func(_ int64, _, overwrite func() error) error { return overwrite() },
-			want:  "let 8 of 8 writers", unsafe: true,
+			want:  "let 4 of 4 writers", unsafe: true,
 		},
 		{
 			name: "second winner in the last round",
@@ -99,7 +99,7 @@ func TestProbeVerdicts(t *testing.T) {
 				}
 				return create()
 			},
-			want: "let 2 of 8 writers", unsafe: true,
+			want: "let 2 of 4 writers", unsafe: true,
 		},
 		{
 			name:  "condition never met",
@@ -168,16 +168,13 @@ func TestProbeOfASlowStoreOutlastsTimeouts(t *testing.T) {
 			time.Sleep(2 * time.Second)
 			return create()
 		}), "")
-		// Each attempt has the time for only a few rounds.
+		// Each attempt has the time for only one batch.
 		attempt := func() error {
-			ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
+			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 			defer cancel()
 			return client.CheckCommits(ctx)
 		}
 		require.Error(t, attempt())
-		for range probeRounds / 2 {
-			_ = attempt()
-		}
 		require.NoError(t, attempt())
 	})
 }
