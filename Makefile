@@ -84,10 +84,12 @@ test-long: ## Run the exhaustive tests with a new seed, and fuzz. It takes hours
 	GO='$(GO)' ./scripts/fuzz.sh
 
 .PHONY: test-stores
-test-stores: ## Run the tests of the catalog and of recovery on MinIO and Azurite (needs scripts/integration-tools.sh).
+test-stores: ## Run the tests that need MinIO, Azurite and SeaweedFS (needs scripts/integration-tools.sh).
 	./scripts/with-stores.sh $(GOTEST) -count=1 -short -timeout 20m ./blocks/catalog ./pkg/bucket
 	./scripts/with-stores.sh $(GOTEST) -count=1 -timeout 20m -run TestRecovery ./e2e
 	./scripts/with-stores.sh $(GOTEST) -count=1 -run TestColdCorpusOnMinIO ./benchmarks
+	./scripts/with-seaweedfs.sh 4.09 $(GOTEST) -count=1 -run TestProbeOfSeaweedFS ./pkg/bucket
+	./scripts/with-seaweedfs.sh 4.18 $(GOTEST) -count=1 -run TestProbeOfSeaweedFS ./pkg/bucket
 
 .PHONY: test-upgrade
 test-upgrade: ## Upgrade a cluster member by member from the Git revision FROM, and roll it back.

@@ -4,6 +4,7 @@
 #   .tools/helm        Helm (from conda-forge)
 #   .tools/kubectl     kubectl and jq (from conda-forge)
 #   .tools/kubernetes  The control plane of Kubernetes, and etcd (from conda-forge, on Linux only)
+#   .tools/seaweedfs-* A version of SeaweedFS without atomic conditional writes, and one with them (from conda-forge)
 #   .tools/npm         Azurite, the Azure Storage emulator (from npm)
 # With the argument "release", it installs only what make release needs: Helm, and Syft in .tools/syft.
 set -euo pipefail
@@ -39,6 +40,8 @@ fi
 conda_env conda "MinIO, DuckDB, pandas and Polars" \
   minio-server=2025.01.20 minio-client=2025.08.13 duckdb-cli=1.5.1 duckdb-extension-httpfs=1.5.1 \
   pandas=3 pyarrow=24 polars=1
+conda_env seaweedfs-4.09 SeaweedFS seaweedfs=4.09
+conda_env seaweedfs-4.18 SeaweedFS seaweedfs=4.18
 conda_env kubectl kubectl kubernetes-client=1.34.3 jq=1
 if [ "$(uname)" = Linux ]; then
   conda_env kubernetes Kubernetes kubernetes-server=1.34.3 etcd=3.4.16

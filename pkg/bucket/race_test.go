@@ -3,8 +3,10 @@ package bucket
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"net/http"
+	"os"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -190,4 +192,25 @@ func TestProbeDeletesOnlyOldLeftovers(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, []string{ProbePrefix + "racing"}, names)
 	})
+}
+
+func TestProbeOfSeaweedFS(t *testing.T) {
+	address := os.Getenv("VARVE_SEAWEEDFS")
+	if address == "" {
+		t.Skip("runs in make test-stores")
+	}
+	client, err := Open(t.Context(), fmt.Appendf(nil, "{type: S3, config: {bucket: varve, endpoint: %q, region: local, "+
+		"insecure: true, access_key: test, secret_key: testsecret}}", address))
+	require.NoError(t, err)
+	defer client.Close()
+
+	err = client.CheckCommits(t.Context())
+	if os.Getenv("VARVE_SEAWEEDFS_VERSION") == "4.09" {
+		require.ErrorIs(t, err, ErrUnsafeStore)
+	} else {
+		require.NoError(t, err)
+	}
+	names, err := List(t.Context(), client, "", objstore.WithRecursiveIter())
+	require.NoError(t, err)
+	require.Empty(t, names)
 }
