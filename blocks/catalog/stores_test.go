@@ -209,7 +209,6 @@ func TestStoresReportEmptyObjectsAsDamage(t *testing.T) {
 	})
 }
 
-// With -v, this prints the figures in docs/guides/object-storage.md.
 func TestStoresAcceptSixtyUploadsAtOnce(t *testing.T) {
 	onEachStore(t, func(t *testing.T, c storeConfig) {
 		blocks := make([]*block.Manifest, 60)
