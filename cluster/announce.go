@@ -54,8 +54,12 @@ func (r *registration) prepareSlots(active bool) (slots.Set, error) {
 // announce limits new series to the slots in s, which must already be in the registry entry, and saves s to disk.
 // Removed slots take effect immediately, and added ones after the propagation delay.
 func (r *registration) announce(s slots.Set) error {
-	if stored, err := readAnnounced(r.announcedFile()); err != nil || stored != s {
-		text, _ := s.MarshalText()
+	saved := s
+	if r.mayBeEmpty.Load() {
+		saved = slots.Set{} // The next process must not accept series without the bucket; see empty.go.
+	}
+	if stored, err := readAnnounced(r.announcedFile()); err != nil || stored != saved {
+		text, _ := saved.MarshalText()
 		if err := disk.WriteFile(r.announcedFile(), text); err != nil {
 			return fmt.Errorf("save the list of registered slots to disk: %w", err)
 		}

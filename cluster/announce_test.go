@@ -103,6 +103,8 @@ func TestSlotDroppedAndReadded(t *testing.T) {
 	ctx := t.Context()
 	require.NoError(t, c.ensureRegistered(ctx))
 	c.activeSince.Store(new(time.Time)) // Active for long enough to drop slots.
+	require.NoError(t, c.registration.beforeAppend(ctx))
+	c.registration.invalidate()
 	c.setOwned(false, slots.Set{})
 	c.bucket.Bucket = failingBucket{c.bucket.Bucket}
 	require.Error(t, c.registration.syncEntry(ctx))

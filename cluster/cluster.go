@@ -347,6 +347,7 @@ func SetIngesterHooks(opts *ingester.Options, get func() *Cluster) {
 	opts.OnDataLoss = func(lost series.LostRange) error { return get().reportLoss(lost) }
 	opts.OwnedSlots = func() slots.Set { return get().ownedSlots() }
 	opts.PeerSlots = func() slots.Set { return get().slotsHeldByPeers() }
+	opts.BeforeAppend = func(ctx context.Context) error { return get().registration.beforeAppend(ctx) }
 	opts.LowerWatermark = func(ctx context.Context, oldest int64) error {
 		return get().registration.lowerWatermark(ctx, oldest)
 	}

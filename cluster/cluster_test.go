@@ -45,6 +45,7 @@ func newMember(t *testing.T) *testMember {
 	memberCfg.Now = func() time.Time { return time.Now().Add(c.clockOffset) }
 	i, err := ingester.New(cfg, ingester.Options{
 		Bucket: objstore.NewInMemBucket(), Logger: log, Now: memberCfg.Now, SlotKeys: &keys,
+		BeforeAppend:   func(ctx context.Context) error { return c.registration.beforeAppend(ctx) },
 		LowerWatermark: func(ctx context.Context, t int64) error { return c.registration.lowerWatermark(ctx, t) },
 	})
 	require.NoError(t, err)

@@ -99,11 +99,10 @@ func readLoss(file string) (*localLoss, error) {
 
 // emptyDiskLoss returns what an ingester with the registry entry e has lost if its disk is empty, or nil if nothing.
 func emptyDiskLoss(e *registry.Entry, now time.Time) *localLoss {
-	// A joining ingester has never been active, although its entry lists every slot.
-	if e == nil || e.Joining {
+	if e == nil {
 		return nil
 	}
-	lost := e.HeldOrLost()
+	lost := e.AtRisk()
 	if lost.Empty() {
 		return nil
 	}
@@ -212,6 +211,9 @@ func (r *registration) resumeEntry(ctx context.Context) (*registry.Entry, error)
 	r.notePreviousEntry(e)
 	if e == nil {
 		return nil, r.announce(slots.Set{}) // The entry was removed, so no slot is registered anymore.
+	}
+	if e.Empty {
+		r.mayBeEmpty.Store(true) // Whatever the disk says, since it may not be the one that the entry describes.
 	}
 	r.completedUploads.Store(&e.RecoveryUploads)
 	if r.conflictErr() != nil {

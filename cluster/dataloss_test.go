@@ -198,7 +198,8 @@ func TestEntryIsRenewed(t *testing.T) {
 func TestEmptyDiskLoss(t *testing.T) {
 	t.Parallel()
 	require.Nil(t, emptyDiskLoss(nil, noon), "not registered")
-	require.Nil(t, emptyDiskLoss(&registry.Entry{Held: slots.All(), Joining: true}, noon), "never active")
+	require.Nil(t, emptyDiskLoss(&registry.Entry{Held: slots.All(), Empty: true}, noon), "never accepted a write")
+	require.NotNil(t, emptyDiskLoss(&registry.Entry{Held: slots.All(), Joining: true}, noon), "joining proves nothing")
 	// An ingester without slots had nothing to lose.
 	require.Nil(t, emptyDiskLoss(&registry.Entry{}, noon))
 	repeatedLoss := emptyDiskLoss(&registry.Entry{

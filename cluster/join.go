@@ -35,6 +35,7 @@ func (c *Cluster) Activate(ctx context.Context) error {
 func (c *Cluster) ensureRegistered(ctx context.Context) error {
 	// Tell the ingester which slots it had registered before the restart. It accepts new series only in those.
 	c.registration.restoreAnnounced()
+	c.registration.mayBeEmpty.Store(c.registration.looksEmpty())
 	// checkCanRegister refuses a new disk that has seen none of the registered ingesters, so give gossip a head start.
 	if !c.registration.registered() {
 		c.awaitPeer(ctx)
@@ -49,7 +50,11 @@ func (c *Cluster) ensureRegistered(ctx context.Context) error {
 		}
 		err := c.registerNewDisk(ctx)
 		if err == nil {
-			return c.registration.awaitPropagation(ctx)
+			if err := c.registration.awaitPropagation(ctx); err != nil {
+				return err
+			}
+			// The first write needs the bucket. If that has failed meanwhile, it is better not to take on any slots.
+			return retry(ctx, c.log, "confirm registration", c.registration.writeEntry)
 		}
 		c.log.Error("failed to register ingester, retrying", "err", err)
 		if err := loop.Sleep(ctx, backoff); err != nil {
@@ -67,6 +72,9 @@ func (c *Cluster) registerNewDisk(ctx context.Context) error {
 	if err := c.registration.detectEmptyDisk(ctx); err != nil {
 		return err
 	}
+	// Without a watermark in the very first entry, the loss of this disk would seem to reach back to 1970. Publishing
+	// one is safe, because the ingester accepts no sample until writeEntry has told it the watermark.
+	c.registration.publishedWatermark.Store(max(0, c.ingester.NextWatermark()))
 	return c.registration.writeEntry(ctx)
 }
 

@@ -37,8 +37,8 @@ func TestDataLossRecovery(t *testing.T) {
 	}
 	refresh()
 	require.NoError(t, c.ensureRegistered(ctx))
-	require.NoError(t, c.write())
 	require.NoError(t, c.markActive())
+	require.NoError(t, c.write())
 	require.NoError(t, c.registration.writeEntry(ctx))
 
 	putLostPeer(nil)

@@ -29,6 +29,7 @@ import (
 //   - The upload watermark (the time before which all samples are in the bucket) is lowered in the entry before older
 //     samples are accepted, and raised in the entry only after the ingester enforces the higher value; see
 //     watermark.go.
+//   - A new ingester's entry stops saying that it is empty before the first write is accepted; see empty.go.
 //   - Data loss stays recorded on disk or in the entry until recovery completes.
 //
 // A slot is a hash partition of the series; see package slots.
@@ -54,6 +55,9 @@ type registration struct {
 
 	completedUploads  atomic.Pointer[map[string]int64] // See registry.Entry.RecoveryUploads.
 	entryHasCompactor atomic.Bool                      // As last written, possibly by the previous process.
+
+	mayBeEmpty   atomic.Bool // The entry may say registry.Entry.Empty, so no write may be accepted.
+	writeArrived atomic.Bool // A write has arrived while mayBeEmpty was set.
 
 	lossMu sync.Mutex                // Held while adding to loss or saving it to disk.
 	loss   atomic.Pointer[localLoss] // Nil unless there is unrecovered data loss.
@@ -91,7 +95,7 @@ func (r *registration) needsWrite() bool {
 	if !r.isActive() {
 		return false
 	}
-	if r.entrySlots.Load() == nil || r.hasCompactor() != r.entryHasCompactor.Load() {
+	if r.entrySlots.Load() == nil || r.hasCompactor() != r.entryHasCompactor.Load() || r.mustEndEmpty() {
 		return true
 	}
 	unannounced := r.requiredSlots().Without(r.ingester.AnnouncedSlots())
@@ -179,14 +183,20 @@ func (r *registration) writeLocked(ctx context.Context, watermark int64) error {
 		Held: listed, Joining: !active, Watermark: watermark,
 		Disk: r.diskID(), RecoveryUploads: r.recoveryUploads(), HasCompactor: r.hasCompactor(),
 	}
+	if e.Empty, err = r.staysEmpty(ctx); err != nil {
+		return err
+	}
 	lost := r.loss.Load()
 	if lost != nil {
 		lost.copyTo(&e)
-		e.Joining = false // Joining would say that it never had data; see emptyDiskLoss.
+		// Only an ingester that has been active can have lost data.
+		e.Joining = false
+		e.Empty = false
 	}
 	if err := r.writer.Write(ctx, r.bucket, e, cfg.Now()); err != nil {
 		return err
 	}
+	r.mayBeEmpty.Store(e.Empty)
 
 	// Bring the disk and the ingester in line with the entry. lossMu was not held during the upload, so check that lost
 	// is still current: saving it could otherwise overwrite a loss that recordLoss has saved since.

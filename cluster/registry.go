@@ -60,7 +60,10 @@ func (c *Cluster) readRegistry(ctx context.Context, reader *registry.Reader) err
 	}
 	last := c.lastRegistryRead.Swap(&registryCopy{entries: entries, readAt: start})
 	changed := last.readAt.IsZero() || !slices.EqualFunc(entries, last.entries, sameVersion)
-	self := func(e registry.Entry) bool { return e.Name == c.cfg.NodeName }
+	// An empty entry does not count for an ingester that has data. It can be an upload that landed after the removal.
+	self := func(e registry.Entry) bool {
+		return e.Name == c.cfg.NodeName && (!e.Empty || c.registration.mayBeEmpty.Load())
+	}
 	if c.registration != nil && c.isActive() && !slices.ContainsFunc(entries, self) {
 		c.registration.invalidate() // A peer removed the entry while this ingester was unreachable.
 		changed = true
@@ -122,6 +125,10 @@ func (c *Cluster) forget(ctx context.Context, name string) error {
 		return series.Errorf(series.Invalid, "member %s is alive: use /cluster/leave instead", name)
 	}
 
+	defer loop.Notify(c.wakeRegistryReader)
+	if wasEmpty, err := c.forgetIfEmpty(ctx, name); err != nil || wasEmpty {
+		return err
+	}
 	// Give up the data before removing the entry. Otherwise queriers could see neither the entry nor the marker.
 	knownToGossip := m != nil
 	if err := c.giveUpDeadIngester(ctx, name, knownToGossip); err != nil {
@@ -131,7 +138,6 @@ func (c *Cluster) forget(ctx context.Context, name string) error {
 		return err
 	}
 	c.log.Warn("forgot ingester at operator request, samples stored only on it are lost", "member", name)
-	loop.Notify(c.wakeRegistryReader)
 	return nil
 }
 

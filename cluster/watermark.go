@@ -48,7 +48,10 @@ func (r *registration) raiseWatermark(ctx context.Context) error {
 	return r.writeLocked(ctx, min(next, r.ingester.Watermark())) // lowerWatermark may have run meanwhile.
 }
 
-const lowerWatermarkTimeout = 10 * time.Second
+// blockingWriteTimeout limits a write to the registry for which a request is waiting.
+const blockingWriteTimeout = 10 * time.Second
+
+var errLeaving = series.Errorf(series.Unavailable, "ingester is leaving")
 
 // lowerWatermark is called by the ingester before it accepts a sample older than the watermark, as for a new tenant or
 // a sender's backlog. oldest is the sample's timestamp in Unix milliseconds.
@@ -56,7 +59,7 @@ func (r *registration) lowerWatermark(ctx context.Context, oldest int64) error {
 	if !r.isActive() {
 		return errJoining
 	}
-	ctx, cancel := context.WithTimeout(ctx, lowerWatermarkTimeout)
+	ctx, cancel := context.WithTimeout(ctx, blockingWriteTimeout)
 	defer cancel()
 	if err := r.writeLock.Acquire(ctx, 1); err != nil {
 		return fmt.Errorf("wait for registry write: %w", err)
@@ -66,7 +69,7 @@ func (r *registration) lowerWatermark(ctx context.Context, oldest int64) error {
 		return nil // Already lowered by another request.
 	}
 	if r.deregistered.Load() {
-		return series.Errorf(series.Unavailable, "ingester is leaving")
+		return errLeaving
 	}
 	target := oldest - ingester.WatermarkMargin.Milliseconds() // Leave slack for out-of-order samples.
 	// writeLocked publishes the watermark first, and only then lowers the enforced one. 0 is the lowest value, and
@@ -77,9 +80,10 @@ func (r *registration) lowerWatermark(ctx context.Context, oldest int64) error {
 const readWatermarkTimeout = 5 * time.Second
 
 // watermarkAfter reports whether the named ingester's watermark is after upTo (Unix ms), so that a query ending at upTo
-// does not need it. It rereads the registry entry, because a partitioned ingester may just have lowered its watermark.
+// does not need it. No query needs an empty ingester. It rereads the registry entry, because a partitioned ingester may
+// just have lowered its watermark or accepted its first write.
 func (c *Cluster) watermarkAfter(ctx context.Context, name string, upTo int64) bool {
-	covers := func(e registry.Entry) bool { return e.Name == name && upTo < e.EffectiveWatermark() }
+	covers := func(e registry.Entry) bool { return e.Name == name && (e.Empty || upTo < e.EffectiveWatermark()) }
 	if !slices.ContainsFunc(c.current.Load().Entries, covers) {
 		return false // Queries for recent data skip the bucket read.
 	}

@@ -56,7 +56,7 @@ func TestWatermarkLoweredBeforeOldSample(t *testing.T) {
 	require.NoError(t, c.ensureRegistered(ctx))
 	require.NoError(t, c.markActive())
 	require.NoError(t, c.writeAt("a", time.Now()))
-	require.Zero(t, c.entry(t).Watermark)
+	c.clockOffset = time.Hour
 	require.NoError(t, c.registration.raiseWatermark(ctx))
 	watermark := c.entry(t).Watermark
 	require.Equal(t, c.ingester.NextWatermark(), watermark)
@@ -144,6 +144,7 @@ func TestWatermarkDelayedWrite(t *testing.T) {
 	healthy := c.bucket.Bucket
 	pending := []func() error{}
 	c.bucket.Bucket = delayedBucket{healthy, &pending}
+	c.clockOffset = time.Hour // Makes a higher watermark available.
 	require.Error(t, c.registration.raiseWatermark(ctx))
 	c.bucket.Bucket = healthy
 	for _, tenant := range []string{"this-process", "next-process"} {

@@ -2,13 +2,16 @@ package e2e
 
 import (
 	"fmt"
+	"net/http"
 	"net/url"
 	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/thanos-io/objstore/providers/filesystem"
 
 	"github.com/varvedb/varve/cluster/registry"
 	"github.com/varvedb/varve/pkg/bucket"
@@ -102,4 +105,74 @@ func TestClusterQueriesBelowWatermarkWithoutQuorum(t *testing.T) {
 	resp = querier.withTenant("new").get("/api/v1/query", at)
 	require.Equal(t, "error", resp.Status, "no available ingester has the sample")
 	require.True(t, namesBoth(resp.Error), resp.Error)
+}
+
+// Two new ingesters that die without a sample affect no query, although their registry entries list every slot.
+func TestClusterNewIngestersDie(t *testing.T) {
+	skipIfShort(t)
+	t.Parallel()
+	c := newCluster(t)
+	distributor, querier := c.startDefault()
+	l := newLedger(t, 40)
+	require.Equal(t, 204, l.write(distributor))
+	bkt, err := filesystem.NewBucket(filepath.Join(c.dir, "bucket"))
+	require.NoError(t, err)
+	isListed := func(name string) bool {
+		s, err := querier.status()
+		require.NoError(t, err)
+		for _, m := range s.Members {
+			if m.Name == name {
+				return m.Error != "" // The querier counts it as a replica that is down.
+			}
+		}
+		return false
+	}
+
+	for _, tc := range []struct {
+		name  string
+		await func(*node)
+	}{
+		{name: "joining", await: func(n *node) {
+			waitFor(t, n.name+" has registered", func() bool {
+				e, err := registry.Read(t.Context(), bkt, n.name)
+				return err == nil && e != nil
+			})
+		}},
+		{name: "ready", await: func(n *node) { n.waitReady() }},
+	} {
+		t.Log("killing two ingesters that are", tc.name)
+		added := []*node{c.start(tc.name+"-0", "ingester"), c.start(tc.name+"-1", "ingester")}
+		for _, n := range added {
+			tc.await(n)
+			n.kill()
+		}
+		for _, n := range added {
+			waitFor(t, n.name+" is unreachable", func() bool { return isListed(n.name) })
+		}
+		require.NoError(t, l.check(querier))
+		for _, n := range added {
+			require.Equal(t, http.StatusOK, postStatus(querier.url+"/cluster/forget?name="+n.name))
+			waitFor(t, n.name+" is forgotten", func() bool { return !isListed(n.name) })
+		}
+		require.NoError(t, l.check(querier)) // It also checks that there is no warning.
+	}
+
+	t.Log("killing two new ingesters that have samples")
+	added := []*node{c.start("used-0", "ingester"), c.start("used-1", "ingester")}
+	c.waitSettled(5)
+	waitFor(t, "the write succeeds", func() bool { return l.write(distributor) == 204 })
+	for _, n := range added {
+		n.waitStatus("has samples", func(s clusterStatus) bool {
+			for _, m := range s.Members {
+				if m.Name == n.name {
+					return m.SlotsHeld > 0
+				}
+			}
+			return false
+		})
+	}
+	for _, n := range added {
+		n.kill()
+	}
+	require.ErrorContains(t, l.check(querier), "no read quorum")
 }

@@ -42,6 +42,9 @@ func (i *Ingester) Append(ctx context.Context, tenant string, b *series.Batch, r
 	if err := i.admitHead(tenant); err != nil {
 		return err
 	}
+	if err := i.opts.BeforeAppend(ctx); err != nil {
+		return err
+	}
 	h, err := i.acquire(tenant, forWrite)
 	if err != nil {
 		return err

@@ -86,6 +86,8 @@ type Options struct {
 	SlotKeys *slots.Keys
 	// OnSlotAdded is called when HeldSlots grows. It must not block.
 	OnSlotAdded func()
+	// BeforeAppend is called before anything of a request is stored. An error fails the request.
+	BeforeAppend func(context.Context) error
 	// LowerWatermark is called before storing a sample older than Ingester.Watermark, with its timestamp in Unix ms. It
 	// must return nil only once no querier assumes that samples of that age are all in the bucket. Until the first call
 	// to SetWatermark, it is called for every request, because the previous process's watermark is not known yet.
@@ -170,6 +172,9 @@ const lockFile = "lock~"
 func (opts *Options) setDefaults(memoryLimit int64) {
 	if opts.ReplicaLabels == nil {
 		opts.ReplicaLabels = func(string) []string { return nil }
+	}
+	if opts.BeforeAppend == nil {
+		opts.BeforeAppend = func(context.Context) error { return nil }
 	}
 	if opts.PeerSlots == nil {
 		opts.PeerSlots = slots.All

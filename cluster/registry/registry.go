@@ -51,6 +51,11 @@ type Entry struct {
 	Joining bool `json:"joining,omitzero"`
 	// Disk is the ID of the ingester's data directory (see package installation), or empty if unknown.
 	Disk string `json:"disk,omitzero"`
+	// Empty means that the ingester has no data: it has accepted no write since it registered. Joining does not imply
+	// that, because it is cleared in the background.
+	//
+	// INVARIANT: it is cleared before the first write is accepted; see empty.go in package cluster.
+	Empty bool `json:"empty,omitzero"`
 	// Watermark is the time, in Unix milliseconds, before which all of the ingester's samples are visible in the
 	// bucket, or 0 if unknown.
 	//
@@ -89,6 +94,14 @@ func (e *Entry) KnownWatermark() int64 {
 // HeldOrLost returns every slot for which the ingester may have acknowledged samples that are not in the bucket.
 func (e *Entry) HeldOrLost() slots.Set { return e.Held.Union(e.Lost) }
 
+// AtRisk returns the slots that lose a replica if the ingester's disk is gone: HeldOrLost, or none if it is Empty.
+func (e *Entry) AtRisk() slots.Set {
+	if e.Empty {
+		return slots.Set{}
+	}
+	return e.HeldOrLost()
+}
+
 // entryJSON is the stored form of an Entry.
 type entryJSON struct {
 	Entry
@@ -115,6 +128,10 @@ func (w *Writer) Write(ctx context.Context, bkt objstore.Bucket, e Entry, now ti
 		return fmt.Errorf("write registry entry %s: %w", e.Name, err)
 	}
 
+	if e.Empty {
+		// If this upload lands late, it must not win over the next process's entry, even if that one's clock is behind.
+		now = now.Add(-time.Hour)
+	}
 	// The new version must also sort after w.last, whose upload may have reported a failure and still complete later.
 	lowerBounds := []time.Time{w.last.Add(time.Millisecond), now}
 	if n := len(versions); n > 0 {

@@ -32,7 +32,7 @@ func Losses(ingesters, markers []registry.Entry, abandoned []string) (losses []L
 	for _, e := range ingesters {
 		switch {
 		case slices.Contains(abandoned, e.Name):
-			losses = append(losses, Loss{Name: e.Name, Time: e.Written.UnixMilli(), Slots: e.HeldOrLost(), RemoveEntry: true})
+			losses = append(losses, Loss{Name: e.Name, Time: e.Written.UnixMilli(), Slots: e.AtRisk(), RemoveEntry: true})
 		case !e.Lost.Empty():
 			losses = append(losses, Loss{Name: e.Name, Time: e.LostAt.UnixMilli(), Slots: e.Lost, RemoveEntry: false})
 		}
@@ -48,7 +48,7 @@ func Losses(ingesters, markers []registry.Entry, abandoned []string) (losses []L
 // Entry.RecoveryUploads holds the Time of the last loss of each name that the ingester has uploaded for.
 func (l *Loss) PendingUploaders(ingesters []registry.Entry) (names []string) {
 	for _, e := range ingesters {
-		if e.Name != l.Name && e.HeldOrLost().Overlaps(l.Slots) && e.RecoveryUploads[l.Name] < l.Time {
+		if e.Name != l.Name && e.AtRisk().Overlaps(l.Slots) && e.RecoveryUploads[l.Name] < l.Time {
 			names = append(names, e.Name)
 		}
 	}

@@ -20,6 +20,7 @@ func TestPendingUploaders(t *testing.T) {
 		name       string
 		held, lost slots.Set
 		uploads    map[string]int64
+		empty      bool
 		want       []string
 	}{
 		{name: "uploaded", held: slots.Of(1), uploads: map[string]int64{"a": 7}},
@@ -31,12 +32,13 @@ func TestPendingUploaders(t *testing.T) {
 			want:    []string{"c"},
 		},
 		{name: "uploaded for later loss", held: slots.Of(1), uploads: map[string]int64{"a": 8}},
+		{name: "empty", held: slots.All(), empty: true},
 		{name: "no shared slots", held: slots.Of(7)},
 		{name: "also lost, not uploaded", held: slots.Of(7), lost: slots.Of(1), want: []string{"c"}},
 		{name: "also lost, uploaded", held: slots.Of(7), lost: slots.Of(1), uploads: map[string]int64{"a": 7}},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			c := registry.Entry{Name: "c", Held: tc.held, Lost: tc.lost, RecoveryUploads: tc.uploads}
+			c := registry.Entry{Name: "c", Held: tc.held, Lost: tc.lost, RecoveryUploads: tc.uploads, Empty: tc.empty}
 			require.Equal(t, tc.want, l.PendingUploaders([]registry.Entry{a, b, c}))
 		})
 	}

@@ -25,7 +25,7 @@ func diskLosses(entries []registry.Entry, abandoned []string) map[string]diskLos
 		lost := e.Lost
 		at := e.LostAt
 		if slices.Contains(abandoned, e.Name) {
-			lost = e.HeldOrLost()
+			lost = e.AtRisk()
 			at = e.Written.Add(RenewalInterval) // The ingester may have run until its next renewal was due.
 		}
 		if lost.Empty() {

@@ -33,6 +33,8 @@ func TestLostRanges(t *testing.T) {
 	c := lost("c", 30, 70, 1)
 	// gone is abandoned, so it has lost all that it held, from its watermark of 0 until after noon.
 	gone := registry.Entry{Name: "gone", Held: slots.Of(1), Written: noon}
+	empty := gone
+	empty.Empty = true
 	// These two know only one of their watermarks. The other one, 20, then counts; see Entry.KnownWatermark.
 	corrupt := b
 	joining := b
@@ -62,6 +64,7 @@ func TestLostRanges(t *testing.T) {
 		{name: "corrupt", entries: []registry.Entry{a, corrupt}, want: [][2]int64{{20, 50}}, unrecorded: true},
 		{name: "still joining", entries: []registry.Entry{a, joining}, want: [][2]int64{{20, 50}}, unrecorded: true},
 		{name: "abandoned", entries: []registry.Entry{a, gone}, want: [][2]int64{{10, 50}}, unrecorded: true},
+		{name: "abandoned, but empty", entries: []registry.Entry{a, empty}},
 		{
 			name:       "recorded",
 			entries:    []registry.Entry{a, b, record(20, 60)},
