@@ -228,6 +228,10 @@ func (c *Cluster) registerMetrics(reg prometheus.Registerer) {
 		count("varve_cluster_ingesters_with_data_loss", "Number of ingesters that have not recovered from data loss.",
 			func(r *state.Replica) bool { return !r.Lost.Empty() }),
 		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+			Name: "varve_cluster_zones_unreachable",
+			Help: "Number of zones that keep their slots although none of their ingesters is reachable.",
+		}, func() float64 { return float64(len(c.current.Load().UnreachableZones)) }),
+		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 			Name: "varve_cluster_clock_behind_seconds",
 			Help: "How far the local clock is behind the cluster median. Negative if it is ahead.",
 		}, func() float64 { return c.gossip.ClockLag().Seconds() }),

@@ -1,10 +1,12 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
 	"net/http"
+	"slices"
 	"time"
 
 	"github.com/varvedb/varve/cluster/gossip"
@@ -82,7 +84,6 @@ func (c *Cluster) status(ready func() error) clusterStatus {
 	for _, m := range v.Gossip.Members {
 		r := replicas[m.Name]
 		owned := v.Owned[m.Name]
-		delete(replicas, m.Name) // Leaves the ingesters that gossip does not know, for the next loop.
 		if r.Reason == "" && m.ReadOnly {
 			r.Reason = "read-only: disk is full or its free space is unknown"
 		}
@@ -92,13 +93,15 @@ func (c *Cluster) status(ready func() error) clusterStatus {
 			SlotsOwned: owned.Len(), SlotsHeld: m.Held.Len(), PendingUploads: int(m.PendingUploads), Error: r.Reason,
 		})
 	}
-	for _, r := range v.Replicas { // Ingesters known only from the registry.
-		if _, ok := replicas[r.Name]; ok {
-			s.Members = append(s.Members, memberStatus{
-				Name: r.Name, Roles: gossip.Ingester.String(), State: "unreachable",
-				SlotsHeld: r.Held.Len(), Error: r.Reason,
-			})
+	for _, e := range slices.Concat(v.Entries, v.Reservations) { // Ingesters known only from the registry.
+		if slices.ContainsFunc(s.Members, func(m memberStatus) bool { return m.Name == e.Name }) {
+			continue
 		}
+		r := replicas[e.Name]
+		s.Members = append(s.Members, memberStatus{
+			Name: e.Name, Roles: gossip.Ingester.String(), State: "unreachable", Zone: e.Zone, Host: e.Host,
+			SlotsHeld: r.Held.Len(), Error: cmp.Or(r.Reason, "unreachable, and its slots are reserved for it"),
+		})
 	}
 	return s
 }

@@ -97,6 +97,10 @@ func (c *Cluster) resolveLosses(ctx context.Context) {
 	if cfg.isUnreplicated() || !c.isActive() || c.deregistered.Load() {
 		return
 	}
+	if err := c.updateReservations(ctx, &v.State); err != nil {
+		c.log.Warn("failed to record the ingesters of an unreachable zone in the registry, will retry", "err", err)
+		return
+	}
 	// Rebuild the map, so that the wait starts over for a loss that has pending uploaders again.
 	prev := c.uploadsCompleteAt
 	c.uploadsCompleteAt = map[state.Loss]time.Time{}
@@ -117,6 +121,33 @@ func (c *Cluster) resolveLosses(ctx context.Context) {
 		}
 	}
 }
+
+// updateReservations must succeed before recovery removes any entry. Otherwise a zone would vanish from the registry
+// after three hours of outage, and the other zones would take over its slots.
+func (c *Cluster) updateReservations(ctx context.Context, s *state.State) error {
+	add, remove := s.ReservationChanges()
+	if len(add) == 0 && len(remove) == 0 {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, time.Minute)
+	defer cancel()
+	defer loop.Notify(c.wakeRegistryReader)
+	for _, m := range add {
+		now := c.cfg.Now()
+		e := registry.Entry{Name: reservationName(m.Name), Reservation: true, Zone: m.Zone, Host: m.Host, Written: now}
+		if err := new(registry.Writer).Write(ctx, c.bucket, e, now); err != nil {
+			return err
+		}
+	}
+	for _, name := range remove {
+		if err := registry.Remove(ctx, c.bucket, reservationName(name)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func reservationName(name string) string { return name + registry.ReservationSuffix }
 
 // resolveLoss removes l from the registry. If no running ingester maintains the entry (l.RemoveEntry), any ingester may
 // delete it. Otherwise only the ingester that lost the data clears the loss, by rewriting its own entry.

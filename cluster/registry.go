@@ -17,7 +17,7 @@ const (
 	// registryInterval is how often an ingester checks its registry entry, and how soon a failed read is retried.
 	registryInterval = 15 * time.Second
 	// idleReadInterval is how often members that do not need a fresh registry read it. Queriers and members that see
-	// data loss use Config.registryPollInterval instead.
+	// data loss or an unreachable zone use Config.registryPollInterval instead.
 	idleReadInterval = 5 * time.Minute
 )
 
@@ -27,14 +27,15 @@ type registryCopy struct {
 	readAt  time.Time // When the read started; zero before the first read.
 }
 
-// registryReadLoop polls the registry, frequently on queriers and during data loss recovery.
+// registryReadLoop polls the registry, frequently on queriers, during data loss recovery, and during the outage of a
+// zone, which /cluster/forget can end.
 func (c *Cluster) registryReadLoop(ctx context.Context) {
 	reader := registry.NewReader(c.bucket)
 	for {
 		interval := idleReadInterval
 		err := c.readRegistry(ctx, reader)
 		switch v := c.current.Load(); {
-		case c.cfg.Roles.Queries() || v.HasDataLoss():
+		case c.cfg.Roles.Queries() || v.HasDataLoss() || len(v.UnreachableZones) > 0:
 			interval = c.cfg.registryPollInterval(!v.PartitionedSince.IsZero())
 		case err != nil || c.firstContact.Load() == nil:
 			// The read has failed, or gossip has yet to show another live ingester.
@@ -126,12 +127,21 @@ func (c *Cluster) forget(ctx context.Context, name string) error {
 	}
 
 	defer loop.Notify(c.wakeRegistryReader)
+	known := m != nil || c.current.Load().HasReservation(name)
+	if err := c.removeDeadIngester(ctx, name, known); err != nil {
+		return err
+	}
+	// The reservation goes last, because peers would write it again as long as they see the entry.
+	return registry.Remove(ctx, c.bucket, reservationName(name))
+}
+
+// removeDeadIngester removes the named entry. known is whether the ingester exists even if it has none.
+func (c *Cluster) removeDeadIngester(ctx context.Context, name string, known bool) error {
 	if wasEmpty, err := c.forgetIfEmpty(ctx, name); err != nil || wasEmpty {
 		return err
 	}
 	// Give up the data before removing the entry. Otherwise queriers could see neither the entry nor the marker.
-	knownToGossip := m != nil
-	if err := c.giveUpDeadIngester(ctx, name, knownToGossip); err != nil {
+	if err := c.giveUpDeadIngester(ctx, name, known); err != nil {
 		return err
 	}
 	if err := registry.Remove(ctx, c.bucket, name); err != nil {
@@ -158,7 +168,7 @@ func (c *Cluster) abandonRecovery(ctx context.Context, lost *localLoss) error {
 }
 
 // giveUpDeadIngester gives up the samples that the named ingester may not have uploaded.
-func (c *Cluster) giveUpDeadIngester(ctx context.Context, name string, knownToGossip bool) error {
+func (c *Cluster) giveUpDeadIngester(ctx context.Context, name string, known bool) error {
 	e, err := registry.Read(ctx, c.bucket, name)
 	if err != nil {
 		return err
@@ -166,7 +176,7 @@ func (c *Cluster) giveUpDeadIngester(ctx context.Context, name string, knownToGo
 	if e != nil {
 		return c.giveUp(ctx, name, localLoss{slots: e.HeldOrLost(), detectedAt: c.cfg.Now(), watermark: e.KnownWatermark()})
 	}
-	if !knownToGossip {
+	if !known {
 		return series.Errorf(series.Invalid, "unknown ingester %q", name)
 	}
 

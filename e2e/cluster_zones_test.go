@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"fmt"
+	"slices"
 	"testing"
 	"time"
 
@@ -97,6 +98,65 @@ func TestClusterZones(t *testing.T) {
 
 	t.Log("starting a querier with different slot labels")
 	c.start("wrong-labels", "querier", "--slots.cluster-labels=site").waitNotReady("--slots.node-labels")
+}
+
+// While one of three zones is down, the others take on none of its slots, however long the outage lasts. The cluster
+// can therefore lose another zone as soon as the first is back. Only forgetting a zone moves its slots.
+func TestClusterZoneOutage(t *testing.T) {
+	skipIfShort(t)
+	t.Parallel()
+	c := newCluster(t, "--cluster.restart-timeout=2s")
+	zone := func(name string) []string { return []string{name + "-0", name + "-1"} }
+	for _, name := range slices.Concat(zone("a"), zone("b"), zone("c")) {
+		c.start(name, "ingester", "--node.zone="+name[:1])
+	}
+	distributor := c.start("distributor", "distributor")
+	querier := c.start("querier", "querier")
+	c.waitSettled(6)
+	c.waitHandover(600)
+	l := newLedger(t, 200)
+	writeAndRead := func(to *node) {
+		t.Helper()
+		waitFor(t, "the write succeeds", func() bool { return l.write(to) == 204 })
+		waitFor(t, "the query succeeds", func() bool { return l.check(querier) == nil })
+	}
+	waitOutage := func(n *node) {
+		t.Helper()
+		n.waitStatus("sees two owners for each slot", func(s clusterStatus) bool { return s.Slots.Degraded == s.Slots.Total })
+		require.Equal(t, 1.0, metricValue(t, n.server, "varve_cluster_zones_unreachable"))
+	}
+	writeAndRead(distributor)
+
+	t.Log("killing zone c")
+	for _, name := range zone("c") {
+		c.nodes[name].kill()
+	}
+	waitOutage(distributor) // The slots have two owners only once the restart timeout is over.
+	writeAndRead(distributor)
+	late := c.start("late-distributor", "distributor")
+	late.waitReady()
+	waitOutage(late)
+	writeAndRead(late)
+
+	t.Log("restarting zone c, and killing zone a")
+	for _, name := range zone("c") {
+		c.start(name, "ingester")
+	}
+	c.waitSettled(6)
+	c.waitHandover(600)
+	for _, name := range zone("a") {
+		c.nodes[name].kill()
+	}
+	waitOutage(distributor)
+	writeAndRead(distributor)
+
+	t.Log("forgetting zone a")
+	for _, name := range zone("a") {
+		waitFor(t, name+" is forgotten", func() bool { return postStatus(querier.url+"/cluster/forget?name="+name) == 200 })
+	}
+	distributor.waitStatus("sees three owners", func(s clusterStatus) bool { return s.Slots.Healthy == s.Slots.Total })
+	require.Zero(t, metricValue(t, distributor.server, "varve_cluster_zones_unreachable"))
+	writeAndRead(distributor)
 }
 
 // A cluster migrates to new machines one zone at a time: new ingesters join, then all old ingesters of the zone leave

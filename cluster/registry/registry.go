@@ -33,7 +33,10 @@ const dir = "__varve__/ingesters"
 // MarkerSuffix is appended to an ingester's name to name its under-replication marker.
 const MarkerSuffix = " (under-replicated)"
 
-// Entry is the record of one ingester, unless UnderReplicated or LostRange is set.
+// ReservationSuffix is appended to an ingester's name to name its reservation.
+const ReservationSuffix = " (reservation)"
+
+// Entry is the record of one ingester, unless UnderReplicated, LostRange or Reservation is set.
 type Entry struct {
 	Name string `json:"name"`
 	Zone string `json:"zone,omitzero"`
@@ -69,6 +72,9 @@ type Entry struct {
 	UnderReplicated bool `json:"under_replicated,omitzero"`
 	// LostRange makes the entry a record of samples that recovery could not bring back. It describes no ingester.
 	LostRange *series.LostRange `json:"lost_range,omitzero"`
+	// Reservation makes the entry a record of an ingester that keeps its slots, because its zone is down, although
+	// recovery has removed its entry. Only Name, Zone and Host matter. Queries do not need such an ingester.
+	Reservation bool `json:"reservation,omitzero"`
 	// RecoveryUploads records that this ingester has uploaded all of its own data in response to data loss elsewhere.
 	// It maps the name of the entry that reported the loss to the time of the loss, in Unix milliseconds.
 	RecoveryUploads map[string]int64 `json:"recovery_uploads,omitempty"`

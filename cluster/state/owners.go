@@ -27,7 +27,8 @@ type Ownership struct {
 
 // deriveOwners assigns the slots to ingesters. It reuses the assignment of prev while the candidates are the same.
 func (s *State) deriveOwners(prev *State, cfg Config, in Input) {
-	s.Candidates = candidates(s.Gossip, s.Entries, in.StartedAt, in.Now, cfg.RestartTimeout)
+	s.Candidates = s.candidatesAt(in.Now, cfg, in.StartedAt)
+	s.UnreachableZones = s.unreachableZones()
 	s.FormerOwners = inHandover(prev.FormerOwners, in.Now)
 	s.movedAt = prev.movedAt
 	if slices.Equal(s.Candidates, prev.Candidates) {
@@ -46,7 +47,7 @@ func (s *State) deriveOwners(prev *State, cfg Config, in Input) {
 	if !cfg.Roles.Has(gossip.Ingester) {
 		return
 	}
-	s.nextCandidates = candidates(s.Gossip, s.Entries, in.StartedAt, in.Now.Add(takeoverLeadTime), cfg.RestartTimeout)
+	s.nextCandidates = s.candidatesAt(in.Now.Add(takeoverLeadTime), cfg, in.StartedAt)
 	switch {
 	case slices.Equal(s.nextCandidates, s.Candidates):
 		s.nextOwned = s.Owned[cfg.NodeName]
@@ -63,7 +64,31 @@ func (s *State) IncomingSlots(self string) slots.Set {
 	return recentlyOwned(s.Owned, s.FormerOwners)[self].Union(s.nextOwned)
 }
 
-// candidates returns the ingesters eligible to own slots, sorted by name. An ingester is in one of three situations:
+// candidatesAt returns the value of Candidates at the time now, sorted by name.
+func (s *State) candidatesAt(now time.Time, cfg Config, startedAt time.Time) []slots.Member {
+	members := candidates(s.Gossip, s.Entries, startedAt, now, cfg.RestartTimeout)
+	members = slices.DeleteFunc(members, func(candidate slots.Member) bool {
+		m := s.Gossip.Get(candidate.Name)
+		registered := hasEntry(s.Entries, candidate.Name) || s.HasReservation(candidate.Name)
+		return m != nil && isRemoved(m, registered, s.RegistryReadAt, now)
+	})
+	members = append(members, s.awaitedInZones(members, cfg, now)...)
+	slices.SortFunc(members, func(a, b slots.Member) int { return strings.Compare(a.Name, b.Name) })
+	return members
+}
+
+// isFirstStart reports whether m is an ingester that has never been active.
+func isFirstStart(m *gossip.Member, entries []registry.Entry) bool {
+	return m.State == gossip.Starting && m.FreshDisk && !WasActive(m.Name, entries)
+}
+
+// isRemoved reports whether m is dead and missing from a copy of the registry that was read after its death, so that it
+// has left or was removed by /cluster/forget.
+func isRemoved(m *gossip.Member, registered bool, readAt, now time.Time) bool {
+	return !m.Alive && !registered && !IsSuspect(m, now) && readAt.After(m.Since)
+}
+
+// candidates returns the ingesters eligible to own slots, regardless of zones. An ingester is in one of three states:
 //
 //   - It takes writes, because it is active and either alive or only just declared dead (see IsSuspect).
 //   - It keeps its slots but is marked as Down, because it is expected back: it is restarting, is read-only, or has
@@ -78,8 +103,7 @@ func candidates(
 ) []slots.Member {
 	var members []slots.Member
 	for _, m := range s.Members {
-		firstStart := m.State == gossip.Starting && m.FreshDisk && !WasActive(m.Name, entries)
-		if !m.Roles.Has(gossip.Ingester) || m.State >= gossip.Leaving || firstStart {
+		if !m.Roles.Has(gossip.Ingester) || m.State >= gossip.Leaving || isFirstStart(&m, entries) {
 			continue
 		}
 		if !m.Alive && now.Sub(m.Since) > restartTimeout {
@@ -97,7 +121,6 @@ func candidates(
 			members = append(members, slots.Member{Name: e.Name, Zone: e.Zone, Host: e.Host, Down: true})
 		}
 	}
-	slices.SortFunc(members, func(a, b slots.Member) int { return strings.Compare(a.Name, b.Name) })
 	return members
 }
 

@@ -86,8 +86,8 @@ func findReplicas(
 				continue // A new ingester has no data.
 			}
 			r.Reason = "ingester is starting"
-		case !m.Alive && !registered && !IsSuspect(&m, now) && readAt.After(m.Since):
-			continue // It is dead and its entry is gone, so it left or was removed by /cluster/forget.
+		case isRemoved(&m, registered, readAt, now):
+			continue
 		case IsSuspect(&m, now) && m.State != gossip.Starting:
 			r.Held = r.Held.Union(e.Held)
 			r.GRPC = m.GRPC

@@ -45,6 +45,7 @@ type State struct {
 	Gossip         *gossip.Membership
 	Entries        []registry.Entry // Registered ingesters, except those that have since left.
 	Markers        []registry.Entry // Under-replication markers; see registry.Entry.UnderReplicated.
+	Reservations   []registry.Entry // Named after their ingesters; see registry.Entry.Reservation.
 	RegistryReadAt time.Time
 	OtherIngesters []string // Registered peers that have been active.
 
@@ -54,6 +55,8 @@ type State struct {
 	FormerOwners []Ownership          // Assignments that ended within HandoverPeriod.
 	Compactors   slots.Rendezvous     // Members that share the compaction jobs.
 	HasCompactor bool                 // Whether a member with the compactor role is running or may be restarting.
+
+	UnreachableZones []string // Zones that keep their slots, although none of their ingesters is reachable. Sorted.
 
 	Replicas         []Replica // INVARIANT: sorted by name.
 	Losses           []Loss    // Unresolved data loss.
@@ -87,6 +90,7 @@ func Next(prev *State, cfg Config, in Input) *State {
 		Gossip:         in.Gossip,
 		Entries:        entries,
 		Markers:        markers,
+		Reservations:   reservations(in.Registry),
 		RegistryReadAt: in.RegistryReadAt,
 		OtherIngesters: OtherIngesters(cfg.NodeName, entries),
 		Losses:         Losses(entries, markers, abandoned),
@@ -112,7 +116,8 @@ func Next(prev *State, cfg Config, in Input) *State {
 func (s *State) NeedsRegistryRead(prev *State) bool {
 	mismatchBegan := prev.mismatchSince.IsZero() && !s.mismatchSince.IsZero()
 	partitionChanged := prev.PartitionedSince.IsZero() != s.PartitionedSince.IsZero()
-	return registryChanged(prev.Gossip, s.Gossip) || mismatchBegan || partitionChanged
+	zonesChanged := !slices.Equal(prev.UnreachableZones, s.UnreachableZones)
+	return registryChanged(prev.Gossip, s.Gossip) || mismatchBegan || partitionChanged || zonesChanged
 }
 
 // registryChanged reports whether gossip implies a registry update: a member left, or an ingester became active,
@@ -132,12 +137,12 @@ func registryChanged(prev, s *gossip.Membership) bool {
 	})
 }
 
-// SplitMarkers separates ingester entries from under-replication markers. It omits lost ranges.
+// SplitMarkers separates ingester entries from under-replication markers. It omits lost ranges and reservations.
 func SplitMarkers(entries []registry.Entry) (ingesters, markers []registry.Entry) {
 	for _, e := range entries {
 		if e.UnderReplicated {
 			markers = append(markers, e)
-		} else if e.LostRange == nil {
+		} else if e.LostRange == nil && !e.Reservation {
 			ingesters = append(ingesters, e)
 		}
 	}

@@ -287,6 +287,16 @@ groups:
           description: >-
             {{ $value }} ingesters stopped responding without leaving the cluster. If another ingester with the same
             series fails, writes and queries will fail.
+      - alert: VarveZoneUnreachable
+        expr: max(varve_cluster_zones_unreachable) > 0
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: All ingesters of a zone are unreachable.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varvezoneunreachable
+          description: >-
+            New samples have fewer replicas than usual until the zone returns or its ingesters are forgotten. The other
+            zones do not take over.
       - alert: VarveIngesterDataLoss
         expr: max(varve_cluster_ingesters_with_data_loss) > 0
         for: 5m

@@ -169,6 +169,8 @@ tests:
       - {series: 'varve_bucket_store_blocks_unreadable{instance="b"}', values: 1 0x19}
       - {series: 'varve_cluster_ingesters_unreachable{instance="a"}', values: 1x20}
       - {series: 'varve_cluster_ingesters_unreachable{instance="b"}', values: 1 0x19}
+      - {series: 'varve_cluster_zones_unreachable{instance="a"}', values: 1x20}
+      - {series: 'varve_cluster_zones_unreachable{instance="b"}', values: 1 0x19}
       - {series: 'varve_cluster_ingesters_with_data_loss{instance="a"}', values: 1x20}
       - {series: 'varve_cluster_ingesters_with_data_loss{instance="b"}', values: 1 0x19}
       - {series: 'varve_config_last_reload_successful{instance="a"}', values: 0x20}
@@ -188,6 +190,7 @@ tests:
           - {labels: '{alertname="VarveIngesterTenantFailed", instance="a"}', value: 1}
           - {labels: '{alertname="VarveBlocksUnreadable", instance="a"}', value: 1}
           - {labels: '{alertname="VarveIngesterUnreachable"}', value: 1}
+          - {labels: '{alertname="VarveZoneUnreachable"}', value: 1}
           - {labels: '{alertname="VarveIngesterDataLoss"}', value: 1}
           - {labels: '{alertname="VarveConfigReloadFailed", instance="a"}', value: 1}
           - {labels: '{alertname="VarveClockSkew", instance="a"}', value: 1}

@@ -34,7 +34,8 @@ type Owners struct {
 // except to reach a quorum.
 //
 // A down member is left out of the owners without a replacement, so a restart moves no slots. If that leaves a slot
-// with fewer owners than a quorum (rf/2+1), the next-ranked members fill it up to a quorum, regardless of zone.
+// with fewer owners than a quorum (rf/2+1), the next-ranked members fill it up to a quorum. They come from zones with
+// room for another owner that is up, or from any zone if there are none.
 //
 // If several members have the same name, the first is used.
 func Assign(members []Member, rf int) *Owners {
@@ -85,9 +86,10 @@ func (o *Owners) Slots() []Set {
 // assign picks the owners of a slot, given the members' scores for it and the most owners that a zone may have.
 func (o *Owners) assign(slot Slot, scores []uint64, rf, perZone int) {
 	inZone := map[string]int{}
+	upInZone := map[string]int{}
 	onHost := map[string]bool{}
-	// pick adds the highest-scoring allowed member on an unused host, if there is one.
-	pick := func(allowed func(*Member) bool) {
+	// pick adds the highest-scoring allowed member on an unused host, and reports whether there was one.
+	pick := func(allowed func(*Member) bool) bool {
 		best := -1
 		for i, score := range scores {
 			m := &o.members[i]
@@ -97,7 +99,7 @@ func (o *Owners) assign(slot Slot, scores []uint64, rf, perZone int) {
 			}
 		}
 		if best < 0 {
-			return
+			return false
 		}
 		m := &o.members[best]
 		inZone[m.Zone]++
@@ -106,7 +108,9 @@ func (o *Owners) assign(slot Slot, scores []uint64, rf, perZone int) {
 			o.absent[slot] = append(o.absent[slot], uint16(best))
 		} else {
 			o.bySlot[slot] = append(o.bySlot[slot], uint16(best))
+			upInZone[m.Zone]++
 		}
+		return true
 	}
 
 	// Down members are picked like any other, which reserves their place.
@@ -115,7 +119,9 @@ func (o *Owners) assign(slot Slot, scores []uint64, rf, perZone int) {
 	}
 	missingForQuorum := rf/2 + 1 - len(o.bySlot[slot])
 	for range missingForQuorum {
-		pick(func(m *Member) bool { return !m.Down })
+		if !pick(func(m *Member) bool { return !m.Down && upInZone[m.Zone] < perZone }) {
+			pick(func(m *Member) bool { return !m.Down })
+		}
 	}
 }
 
