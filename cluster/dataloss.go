@@ -126,9 +126,14 @@ func (r *registration) detectEmptyDisk(ctx context.Context) error {
 	return nil
 }
 
+// HasLostSamples reports whether the local ingester has data loss from which the cluster has not recovered yet.
+func (c *Cluster) HasLostSamples() bool { return c.registration.loss.Load() != nil }
+
 // reportCorruption is called by the ingester before it repairs corrupt data. It fails if the loss cannot be persisted,
 // because the repair removes the evidence.
-func (r *registration) reportCorruption() error { return r.recordLoss("corrupt data on disk") }
+func (r *registration) reportCorruption() error {
+	return r.recordLoss("missing or corrupt data on disk")
+}
 
 // recordLoss records data loss in all registered slots, or in every slot if those are not known. The loss is saved to
 // disk only if the ingester is registered, because it cannot have accepted replicated writes otherwise.

@@ -94,6 +94,9 @@ func TestFormatListsFieldsOfPrivateRecords(t *testing.T) {
 		{"Price field", "gpu/capacity", "Price"},
 		{"Origin field", "admin/backup", "origin"},
 		{"Heartbeat field", "pkg/installation", "heartbeat"},
+		{"Inventory field", "ingester", "inventoryRecord"},
+		{"Tenant inventory field", "ingester", "tenantInventory"},
+		{"Head inventory field", "ingester/head", "Inventory"},
 		{"Standalone field", "cluster", "standaloneRecord"},
 	} {
 		t.Run(c.table, func(t *testing.T) {

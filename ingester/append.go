@@ -97,6 +97,12 @@ func (h *tenantHead) append(ctx context.Context, b *series.Batch, res *series.Ap
 		return err
 	}
 
+	if !h.inInventory.Load() { // This is the first write since the head was opened.
+		if err := h.saveInventory(); err != nil {
+			return err
+		}
+	}
+
 	h.limiter.observeLimit(h.ing.now())
 	now := h.ing.now().UnixMilli()
 	h.lastWrite.Store(now)

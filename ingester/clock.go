@@ -37,6 +37,14 @@ type steadyClock struct {
 	uptime  time.Duration // Options.Uptime at the time of this reading.
 }
 
+// savedClock is the content of clockFile.
+type savedClock struct {
+	steadyClock
+	// KeepsInventory is always saved as true. Every start rewrites the file, so a build that does not know the field
+	// gives itself away by dropping it.
+	KeepsInventory bool `json:"keeps_inventory"`
+}
+
 // at returns the reading for a later uptime, at which the wall clock shows now (Unix ms).
 func (c steadyClock) at(uptime time.Duration, now int64) steadyClock {
 	near := func(a, b int64) bool { return max(a-b, b-a) <= maxClockStep.Milliseconds() }
@@ -67,16 +75,18 @@ func (i *Ingester) trustedTime(now int64) int64 {
 
 // loadClock continues from the last reading of the previous process. Without one, the wall clock is believed.
 // The downtime is not added to the reading, so one of more than maxClockStep looks like a jump ahead.
-func (i *Ingester) loadClock() {
-	saved := steadyClock{uptime: i.opts.Uptime()}
+// It returns what was saved, or the zero value.
+func (i *Ingester) loadClock() savedClock {
+	saved := savedClock{steadyClock: steadyClock{uptime: i.opts.Uptime()}}
 	data, err := os.ReadFile(filepath.Join(i.cfg.Dir, clockFile))
 	if err != nil {
-		return
+		return savedClock{}
 	}
 	if err := json.Unmarshal(data, &saved); err != nil {
-		return
+		return savedClock{}
 	}
-	i.steady.Store(&saved)
+	i.steady.Store(&saved.steadyClock)
+	return saved
 }
 
 // tickClock takes and saves a reading. Calls must not overlap.
@@ -91,7 +101,7 @@ func (i *Ingester) tickClock(context.Context) {
 			"by", time.Duration(now-next.Time)*time.Millisecond)
 	}
 
-	data, _ := json.Marshal(next) // It cannot fail.
+	data, _ := json.Marshal(savedClock{steadyClock: next, KeepsInventory: true}) // It cannot fail.
 	// An outdated reading only extends the window, and a failing disk is reported elsewhere.
 	_ = disk.WriteFile(filepath.Join(i.cfg.Dir, clockFile), data)
 }

@@ -81,7 +81,7 @@ func (s *shipper) checkWithdrawn(req source.Request) error {
 		overlaps := state.MinTime <= req.End && req.Start < state.MaxTime
 		if overlaps && !s.isSeenBy(req, id) {
 			return series.Errorf(series.Unavailable,
-				"local block %s was corrupt, and the querier has yet to see its copy in the bucket; retry later", id)
+				"local block %s is corrupt or gone, and the querier has yet to see its copy in the bucket; retry later", id)
 		}
 	}
 	return nil

@@ -32,14 +32,14 @@ func (ti *testIngester) kill() {
 	ti.restoreDir(image)
 }
 
-// copyDir returns a copy of the ingester's directory.
+// copyDir returns a copy of the directory that holds the ingester's directory and its inventory.
 func (ti *testIngester) copyDir() string {
 	ti.t.Helper()
 	var image string
 	var err error
 	for range 10 { // A copy fails if a temporary file is renamed meanwhile.
 		image = ti.t.TempDir()
-		err = os.CopyFS(image, os.DirFS(ti.cfg.Dir))
+		err = os.CopyFS(image, os.DirFS(filepath.Dir(ti.cfg.Dir)))
 		if !errors.Is(err, fs.ErrNotExist) {
 			break
 		}
@@ -48,11 +48,12 @@ func (ti *testIngester) copyDir() string {
 	return image
 }
 
-// restoreDir replaces the ingester's directory with a copy of dir.
+// restoreDir replaces the ingester's directory and its inventory with a result of copyDir.
 func (ti *testIngester) restoreDir(dir string) {
 	ti.t.Helper()
-	require.NoError(ti.t, os.RemoveAll(ti.cfg.Dir))
-	require.NoError(ti.t, os.CopyFS(ti.cfg.Dir, os.DirFS(dir)))
+	root := filepath.Dir(ti.cfg.Dir)
+	require.NoError(ti.t, os.RemoveAll(root))
+	require.NoError(ti.t, os.CopyFS(root, os.DirFS(dir)))
 }
 
 // corrupt modifies a file of tenant a.

@@ -139,6 +139,7 @@ func (i *Ingester) drop(t *tenantDB, v *catalog.Version) error {
 		return err
 	}
 	_ = t.close() // Its files no longer matter.
+	t.dropFromInventory()
 
 	i.eraseMu.Lock()
 	defer i.eraseMu.Unlock()

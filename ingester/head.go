@@ -10,7 +10,6 @@ import (
 
 	"github.com/varvedb/varve/blocks/versions"
 	"github.com/varvedb/varve/ingester/head"
-	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -36,10 +35,14 @@ type tenantHead struct {
 	createMu     sync.Mutex   // Makes checking the limits and creating a series one step.
 	lastWrite    atomic.Int64 // Unix ms.
 	filesDeleted atomic.Bool  // See checkFiles.
+
+	inventoryMu sync.Mutex  // Keeps updateInventory from replacing a newer entry by an older one.
+	inInventory atomic.Bool // The saved inventory allows for further samples.
+	closed      atomic.Bool
 }
 
-// openHead opens the head in t's directory.
-func openHead(t *tenantDB) (_ *tenantHead, err error) {
+// openHead opens the head in t's directory, and reports what it lacks of expected.
+func openHead(t *tenantDB, expected head.Inventory) (_ *tenantHead, err error) {
 	h := &tenantHead{
 		tenantEnv: t.tenantEnv,
 		tenant:    t,
@@ -57,11 +60,13 @@ func openHead(t *tenantDB) (_ *tenantHead, err error) {
 		ChunkRange:   cfg.chunkRange(),
 		UsualLag:     cfg.usualLag(),
 		HostCrashed:  t.hostCrashed,
+		Expected:     expected,
 		SegmentSize:  cfg.chunkSegmentSize(),
 		MaxBlocks:    2 * maxLocalBlocks,
 		Logger:       t.log,
 		OnSeries:     h.onSeries,
 		OnDamage:     t.reportDamage,
+		OnCut:        h.saveInventory,
 		OnBlockError: t.shipper.onBlockError,
 		Intercept:    t.ing.opts.intercept,
 	})
@@ -76,13 +81,6 @@ func openHead(t *tenantDB) (_ *tenantHead, err error) {
 
 // restore derives the rest of the state from the loaded head.
 func (h *tenantHead) restore() error {
-	// The marker follows the creation of the head, because a marker without a head is reported as data loss.
-	if h.lacks(headMarker) {
-		if err := disk.WriteFile(filepath.Join(h.dir, headMarker), nil); err != nil {
-			return err
-		}
-	}
-
 	now := h.ing.now().UnixMilli()
 	h.lastWrite.Store(now)
 	h.progress.newest.Store(h.newest())
@@ -121,6 +119,8 @@ func (h *tenantHead) close() error {
 	if err := errors.Join(h.checkFiles(), h.db.Close()); err != nil {
 		return fmt.Errorf("close tenant %s: %w", h.name, err)
 	}
+	h.closed.Store(true)
+	h.updateInventory()
 	return nil
 }
 

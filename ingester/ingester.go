@@ -13,6 +13,7 @@
 //     the first is within the local retention.
 //   - An intact local block is deleted only after its upload has been verified and is visible to all queriers.
 //   - Data loss is reported before the corrupt files are repaired or quarantined, so that a crash cannot hide it.
+//   - Files that have disappeared or gone back in time are data loss too; see inventory.go.
 //   - Reading a tenant whose data is unavailable returns an error, never an empty result.
 //   - Each tenant has its own background loops. It waits for other tenants only to get one of a few slots for work that
 //     takes much memory: opening a head, evicting series or uploading a block.
@@ -109,7 +110,7 @@ type Options struct {
 	collectGarbage func()                          // Defaults to runtime.GC.
 	freeDisk       func(dir string) (int64, error) // Defaults to disk.Free.
 	readHeap       func() heapStats                // Defaults to readHeapStats.
-	diskInterval   time.Duration                   // Between checks for free space and deleted directories. Default 1s.
+	diskInterval   time.Duration                   // Between checks of the disk, and saves of the inventory.
 
 	intercept func(op, path string, do func() error) error // See head.Options.Intercept.
 }
@@ -131,6 +132,7 @@ type Ingester struct {
 	announced atomic.Pointer[announcement] // Nil means that all slots are announced.
 	watermark watermark
 	ownership ownershipTracker
+	inventory inventory
 
 	listed        atomic.Bool  // Start has added all tenants on disk, so any other one has no local samples.
 	ready         atomic.Bool  // Start has returned.
@@ -223,6 +225,7 @@ func New(cfg Config, opts Options) (*Ingester, error) {
 		tenants:    map[string]*tenantDB{},
 		held:       heldSlots{keys: opts.SlotKeys, onAdd: opts.OnSlotAdded},
 		watermark:  watermark{lower: opts.LowerWatermark},
+		inventory:  inventory{tenants: map[string]tenantInventory{}},
 
 		uploadSlots:   semaphore.NewWeighted(uploadConcurrency),
 		evictionSlots: semaphore.NewWeighted(evictionConcurrency),
@@ -269,7 +272,10 @@ func (i *Ingester) Start(ctx context.Context) error {
 		return err
 	}
 	i.checkDisk()
-	i.loadClock() // The saved reading reveals downtime, which extends the out-of-order window; see steadyClock.
+	last := i.loadClock() // The saved reading reveals downtime, which extends the out-of-order window; see steadyClock.
+	if err := i.loadInventory(last); err != nil {
+		return errors.Join(err, i.closeAll())
+	}
 	i.tickClock(ctx)
 
 	// Canceling ctx aborts the startup, but has no effect once Start has returned.
@@ -282,12 +288,15 @@ func (i *Ingester) Start(ctx context.Context) error {
 	i.repeat(i.ctx, time.Minute, nil, i.tickClock)
 	i.repeat(i.ctx, cmp.Or(i.opts.diskInterval, time.Second), nil, i.monitor)
 	i.repeat(i.ctx, 100*time.Millisecond, nil, func(context.Context) { i.checkMemory() }) // Series can take 100 MB/s.
+	i.repeat(i.ctx, cmp.Or(i.opts.diskInterval, inventoryInterval), nil, func(context.Context) { i.refreshInventory() })
 	i.listed.Store(true)
 
 	if err := i.openAll(found); err != nil {
 		i.stopBackground()
 		return errors.Join(err, i.closeAll())
 	}
+
+	i.refreshInventory() // The losses found so far have been reported.
 
 	// Slots with data on disk were held before the restart, so the series limit must not treat them as newly gained.
 	i.ownership.init(i.held.known())
@@ -301,7 +310,7 @@ func (i *Ingester) Start(ctx context.Context) error {
 	return nil
 }
 
-// addTenantsOnDisk adds the tenants that have a directory, without opening or serving them.
+// addTenantsOnDisk adds the tenants that have a directory or should have one, without opening or serving them.
 func (i *Ingester) addTenantsOnDisk() ([]*tenantDB, error) {
 	if err := os.RemoveAll(filepath.Join(i.cfg.Dir, erasedDir)); err != nil {
 		return nil, fmt.Errorf("remove deleted tenant: %w", err)
@@ -310,7 +319,7 @@ func (i *Ingester) addTenantsOnDisk() ([]*tenantDB, error) {
 	if err != nil {
 		return nil, fmt.Errorf("list tenants: %w", err)
 	}
-	var names []string
+	names := i.inventory.names()
 	for _, e := range entries {
 		switch {
 		case e.Name() == lockFile || e.Name() == clockFile:
@@ -321,6 +330,8 @@ func (i *Ingester) addTenantsOnDisk() ([]*tenantDB, error) {
 		}
 	}
 
+	slices.Sort(names)
+	names = slices.Compact(names)
 	i.tenantsFound.Store(int64(len(names)))
 	for _, name := range names {
 		i.mu.Lock()
@@ -549,7 +560,7 @@ func (h *tenantHead) maintain(ctx context.Context, idle bool) error {
 }
 
 // Flush cuts all samples into blocks and uploads those, without interrupting reads or writes. If it returns nil, every
-// sample acknowledged before the call is in the bucket, except for quarantined data. Otherwise the error names the
+// sample acknowledged before the call is in the bucket, or has been reported as lost. Otherwise the error names the
 // tenants that may still have samples that were not uploaded.
 func (i *Ingester) Flush(ctx context.Context) error {
 	if err := i.Ready(); err != nil {
@@ -608,7 +619,8 @@ func (i *Ingester) Quarantined() ([]string, error) {
 // been uploaded stays on disk, and is uploaded after the next start.
 func (i *Ingester) Close() error {
 	i.stopBackground()
-	if i.dirLock != nil { // tickClock writes to the directory, which may otherwise belong to another process.
+	// Without the lock, the directory may belong to another process. Without Start, its clockFile has not been read.
+	if i.dirLock != nil && i.listed.Load() {
 		i.tickClock(i.ctx)
 	}
 	for _, t := range i.sortedTenants() {
@@ -635,6 +647,7 @@ func (i *Ingester) closeAll() error {
 		errs = append(errs, t.close())
 	}
 	if i.dirLock != nil {
+		i.trySaveInventory()
 		errs = append(errs, i.dirLock.Release())
 		i.dirLock = nil
 	}

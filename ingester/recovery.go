@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math"
 	"path/filepath"
 	"slices"
 	"time"
@@ -26,20 +25,17 @@ func (t *tenantEnv) reportDamage(d head.Damage) error {
 	if d.Bytes > 0 {
 		log = log.With("unreadable_bytes", d.Bytes)
 	}
+	if !d.Lost.Empty() {
+		entry, _ := t.ing.inventory.get(t.name)
+		d.Lost = entry.bound(d.Lost, t.ing.now().UnixMilli())
+	}
 	if d.Lost.Empty() {
 		log.Warn("file of the head is missing, incomplete or corrupt, but no acknowledged samples are lost")
 		t.ing.metrics.observeDamage(d)
 		return nil
 	}
 
-	// Where the head cannot bound the loss, narrow it to the times that it could have held.
 	lost := series.LostRange{From: d.Lost.Min, To: d.Lost.Max}
-	if lost.From == math.MinInt64 {
-		lost.From = t.persistedBefore()
-	}
-	if lost.To == math.MaxInt64 {
-		lost.To = max(lost.From, t.ing.now().UnixMilli())
-	}
 	log.Error("file of the head is missing, incomplete or corrupt, acknowledged samples may be lost", "range", lost)
 	if err := t.ing.opts.OnDataLoss(lost); err != nil {
 		return fmt.Errorf("report damage to %s: %w", d.Path, err)
@@ -59,23 +55,6 @@ func (t *tenantEnv) quarantineHead(cause error) error {
 		return err
 	}
 	return t.quarantine(head.Dir, cause)
-}
-
-// persistedBefore returns a time before which the head has no samples, in Unix ms: the end of the oldest local block
-// minus the out-of-order window and the usual lag. It returns 0 if there are no blocks.
-// The out-of-order window counts back from the tenant's newest sample (see windowFor), for which the block's end stands
-// in. Taking the oldest block, and Config.usualLag as a margin, errs toward reporting too much as lost.
-func (t *tenantEnv) persistedBefore() int64 {
-	var ends []int64
-	for _, name := range blockDirs(t.dir) {
-		if meta, err := t.blockMeta(name); err == nil {
-			ends = append(ends, min(meta.MaxTime, t.ing.now().UnixMilli()))
-		}
-	}
-	if len(ends) == 0 {
-		return 0
-	}
-	return max(0, slices.Min(ends)-t.ing.cfg.OutOfOrderTimeWindow.Milliseconds()-t.ing.cfg.usualLag())
 }
 
 // blockMeta reads a local block's meta.json.

@@ -47,7 +47,7 @@ type blockState struct {
 	// MinTime and MaxTime are those of the uploaded block, whose meta.json has no checksum. Both are 0 if unknown.
 	MinTime int64 `json:"min_time,omitempty"`
 	MaxTime int64 `json:"max_time,omitempty"`
-	// Withdrawn is set if the local copy was removed as corrupt before the upload was visible; see corruption.go.
+	// Withdrawn is set if the local copy was corrupt or missing before the upload was visible; see corruption.go.
 	Withdrawn bool `json:"withdrawn,omitempty"`
 
 	progress   build.Progress // Guarded by uploadMu.
@@ -312,6 +312,7 @@ func (s *shipper) deleteExpendable(db *head.Head) error {
 		if err := s.withdrawUnlessVisible(b.Meta()); err != nil {
 			return err
 		}
+		s.dropBlockFromInventory(id)
 		if err := db.DeleteBlock(b); err != nil {
 			return fmt.Errorf("delete block %s of tenant %s: %w", id, s.name, err)
 		}

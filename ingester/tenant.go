@@ -191,25 +191,28 @@ func (t *tenantDB) open() (*tenantHead, error) {
 	if err := t.ing.fatalErr(); err != nil {
 		return nil, err
 	}
+	if err := t.checkMissingBlocks(); err != nil {
+		return nil, err
+	}
 	for _, name := range blockDirs(t.dir) {
 		if err := t.quarantineIfCorrupt(name); err != nil {
 			return nil, err
 		}
 	}
-	// The marker is an empty file beside the head's directory. It tells a deleted head from one that never existed.
-	headDeleted := t.lacks(head.Dir) && !t.lacks(headMarker)
+	entry, listed := t.ing.inventory.get(t.name)
+	headDeleted := !listed && t.lacks(head.Dir) && !t.lacks(oldHeadMarker)
 	if headDeleted {
 		if err := t.reportLostHead(); err != nil {
 			return nil, err
 		}
 	}
 
-	h, err := openHead(t)
+	h, err := openHead(t, entry.Head)
 	if errors.Is(err, head.ErrUnrecoverable) {
 		if err := t.quarantineHead(err); err != nil {
 			return nil, err
 		}
-		h, err = openHead(t)
+		h, err = openHead(t, head.Inventory{})
 	}
 	if err != nil {
 		return nil, err
@@ -303,6 +306,7 @@ func (t *tenantDB) closeAndDiscardLocked(ctx context.Context) error {
 	}
 	t.mu.Unlock() // Deleting files may be slow, and holding mu would block readers.
 	defer t.mu.Lock()
-	// The marker goes first. After a crash, a marker without a head would be reported as data loss.
-	return t.discard(ctx, []string{headMarker, exemplarsDir, head.Dir})
+	// The head goes last. After a crash, anything that still lists it would cause a report of data loss.
+	t.dropFromInventory()
+	return t.discard(ctx, []string{oldHeadMarker, exemplarsDir, head.Dir})
 }

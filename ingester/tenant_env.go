@@ -19,8 +19,8 @@ import (
 
 // Entries in a tenant's directory.
 const (
-	// headMarker is an empty file that exists only while the tenant has a head, to reveal its deletion.
-	headMarker = "has-head"
+	// oldHeadMarker is an empty file that says that the tenant has a head, in a directory without an inventory.
+	oldHeadMarker = "has-head"
 	// quarantineDir holds blocks and other files that could not be read.
 	quarantineDir = "quarantine"
 	// trashDir holds entries that are being deleted. They are moved there first because a partially deleted WAL would
@@ -39,9 +39,10 @@ type tenantEnv struct {
 	log  *slog.Logger
 }
 
-// hasData reports whether the tenant's directory may contain a head or blocks.
+// hasData reports whether the tenant's directory may contain a head or blocks, or should.
 func (t *tenantEnv) hasData() bool {
-	mayHaveHead := !t.lacks(head.Dir) || !t.lacks(headMarker)
+	_, listed := t.ing.inventory.get(t.name)
+	mayHaveHead := listed || !t.lacks(head.Dir) || !t.lacks(oldHeadMarker)
 	entries, err := os.ReadDir(t.dir)
 	isUnreadable := err != nil && !errors.Is(err, fs.ErrNotExist)
 	return mayHaveHead || isUnreadable || slices.ContainsFunc(entries, isBlockDir)

@@ -42,6 +42,11 @@ func (h *Head) repairIfSuspect(ctx context.Context) error {
 // The order of its steps keeps every sample durable and readable throughout: the old WALs are deleted only after commit
 // has made the new files durable, and chunks leave memory only after publish has shown their file to all readers.
 func (h *Head) checkpoint(ctx context.Context, closeBefore int64) error {
+	if h.covered != nil {
+		if err := h.opts.OnCut(); err != nil {
+			return err
+		}
+	}
 	// Everything in the earlier WALs is in memory by now, so the checkpoint will have it. It will also have some of the
 	// samples that are appended while it is written. Replay recognizes those as duplicates.
 	if err := h.startNextWAL(); err != nil {
@@ -99,6 +104,9 @@ func (h *Head) startNextWAL() error {
 	}
 	next.awaitsCheckpoint = true
 	h.betweenAppends(func() {
+		if previous.log != nil { // Otherwise Open has failed to create it.
+			h.earlierWALs[previous.number] = previous.committed.Load()
+		}
 		h.wal = next
 		// recent describes what was appended to the current WAL, and earlier everything else in memory.
 		h.earlier.add(h.recent)
@@ -271,6 +279,8 @@ func (c *checkpoint) publish() {
 	h := c.head
 	h.betweenAppends(func() {
 		h.files = c.files
+		h.lastCheckpoint = c.number
+		clear(h.earlierWALs)
 		if c.added != nil {
 			for view := range h.views { // They have yet to read some of the chunks that are about to leave memory.
 				view.pin(c.added)

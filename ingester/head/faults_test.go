@@ -361,8 +361,14 @@ func (h *history) damage() {
 	hit := damageFile(h.t, h.rng, how, path, data)
 	h.t.Logf("%s %s from %d to %d of %d, open: %t",
 		how, strings.TrimPrefix(path, h.dir), hit.from, hit.to, len(data), h.damagedWhileOpen)
-	// Only these two kinds may lose samples. The others hold none, or have a second copy.
+	// Only WALs and chunk files may lose samples. The others hold none, or have a second copy.
 	switch kind {
+	case "committed": // Without its summary, a log that had no samples when it was killed looks like an emptied one.
+		number, err := strconv.Atoi(strings.TrimSuffix(filepath.Base(path), ".committed"))
+		require.NoError(h.t, err)
+		if h.inventory.OpenWAL == uint32(number) && h.inventory.Records[uint32(number)] == 0 {
+			h.expose(func(point, *expected) bool { return false })
+		}
 	case "wal/*":
 		h.expose(func(_ point, e *expected) bool { return e.record.overlaps(hit) })
 	case "chunks":

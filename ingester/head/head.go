@@ -39,6 +39,8 @@ type Options struct {
 	UsualLag int64
 	// HostCrashed tells Open that writes which were not synced may have been lost.
 	HostCrashed bool
+	// Expected is the latest Inventory that the caller has kept. Open reports as damage what the files lack of it.
+	Expected Inventory
 	// SegmentSize limits the size of a block's chunk files in bytes. TSDB preallocates them. 0 selects its default.
 	SegmentSize int64
 	// MaxBlocks is the number of blocks at which a cut stops with an error, or 0. A single request can have samples for
@@ -51,6 +53,8 @@ type Options struct {
 	OnSeries func(s *Series, delta, bytes int)
 	// OnDamage is called for each damaged file. If it fails, so does the operation that has found the damage.
 	OnDamage func(Damage) error
+	// OnCut is called before the head drops samples that a cut has written to blocks. If it fails, they stay.
+	OnCut func() error
 	// OnBlockError is called when an append fails to read a block.
 	OnBlockError func(ulid.ULID, error)
 	// Intercept wraps each file operation and each call into TSDB that touches files, so that tests can inject faults.
@@ -104,6 +108,10 @@ type Head struct {
 	changed bool     // See Stats.Changed.
 	suspect bool     // A read has found a damaged chunk file.
 	walErr  error    // See Err.
+
+	lastCheckpoint uint32
+	earlierWALs    map[uint32]uint64 // Inventory.Records, without the current WAL.
+	closed         bool
 }
 
 // buffered describes samples in memory.
@@ -206,8 +214,11 @@ func (h *Head) betweenAppends(change func()) {
 }
 
 // Close syncs the WAL and releases all files. No other calls may be in progress or follow, except to read the chunks
-// of an open view and to close it.
+// of an open view, to close it, and to take the Inventory.
 func (h *Head) Close() error {
+	h.mu.Lock()
+	h.closed = true
+	h.mu.Unlock()
 	for _, f := range h.files {
 		f.refs.release()
 	}

@@ -40,6 +40,7 @@ type history struct {
 	fullSteps        int     // For how many steps the disk stays full.
 	crashed          image   // What the next process will find. The current one can do nothing once it is set.
 	hostCrashed      bool
+	inventory        head.Inventory // As of the last completed step.
 	damagedWhileOpen bool
 
 	disk       durability
@@ -117,6 +118,13 @@ func (h *history) step(do func()) {
 	if h.crashed != nil {
 		h.restart()
 	}
+	h.saveInventory()
+}
+
+func (h *history) saveInventory() {
+	if h.head != nil && h.crashed == nil {
+		h.inventory = h.head.Inventory()
+	}
 }
 
 // succeeded fails the test if no fault explains an error.
@@ -151,6 +159,7 @@ func (h *history) open() {
 	for h.head == nil {
 		opts := testOptions()
 		opts.HostCrashed = h.hostCrashed
+		opts.Expected = h.inventory
 		opts.Intercept = h.intercept
 		opts.OnDamage = func(d head.Damage) error {
 			if h.crashed != nil {
@@ -167,13 +176,16 @@ func (h *history) open() {
 		}
 	}
 	h.hostCrashed = false
+	h.saveInventory()
 	h.check()
 }
 
 func (h *history) stop() {
 	if h.head != nil {
 		h.checkViews()
-		h.succeeded(h.head.Close())
+		if h.succeeded(h.head.Close()) {
+			h.saveInventory()
+		}
 		h.head = nil
 	}
 	for _, closeLog := range h.logClosers {

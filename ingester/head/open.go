@@ -31,6 +31,8 @@ func Open(ctx context.Context, dir string, opts Options) (*Head, error) {
 		newest:  math.MinInt64,
 		recent:  nothingBuffered(),
 		earlier: nothingBuffered(),
+
+		earlierWALs: map[uint32]uint64{},
 	}
 	if err := h.load(ctx); err != nil {
 		return nil, errors.Join(err, h.Close())
@@ -51,6 +53,9 @@ func (o *Options) setDefaults() {
 	if o.OnDamage == nil {
 		o.OnDamage = func(Damage) error { return nil }
 	}
+	if o.OnCut == nil {
+		o.OnCut = func() error { return nil }
+	}
 	if o.OnBlockError == nil {
 		o.OnBlockError = func(ulid.ULID, error) {}
 	}
@@ -67,6 +72,12 @@ func (h *Head) load(ctx context.Context) error {
 	}
 
 	r := &replayer{head: h, checkpoint: checkpoint, app: Appender{ctx: ctx, head: h, added: nothingBuffered()}}
+	if h.opts.Expected.exceeds(checkpoint, wals) {
+		if err := r.report(Damage{Path: h.fs.dir(), Lost: AllTime()}); err != nil {
+			return err
+		}
+	}
+	h.lastCheckpoint = checkpoint
 	if checkpoint > 0 {
 		if err := r.loadCheckpoint(ctx); err != nil {
 			return fmt.Errorf("load head checkpoint %d: %w", checkpoint, err)

@@ -116,7 +116,7 @@ var errHasRecord = errors.New("log has a record")
 
 // hasWAL reports whether a WAL has an intact summary or an intact record.
 func (h *Head) hasWAL(ctx context.Context, number uint32) (bool, error) {
-	summary, err := readSummary(h.fs, number)
+	summary, _, err := readSummary(h.fs, number)
 	if summary != nil || err != nil {
 		return summary != nil, err
 	}

@@ -288,12 +288,17 @@ type walContents struct {
 	lacksEarlier bool        // Some earlier ones are missing.
 	endsCleanly  bool        // The log exists, and has nothing unreadable after its last record.
 	orphaned     Range       // The times of the samples whose series is undefined.
+
+	expected uint64 // The records that it had according to Options.Expected.
+	// emptyIsPlausible is set if a log without records is no reason to think that it was emptied along with its summary.
+	emptyIsPlausible bool
 }
 
 // lost returns the range of the committed samples that the replay may have missed.
 func (c walContents) lost(hostCrashed bool) Range {
 	if c.summary == nil {
-		mayLackRecords := hostCrashed || c.lacksEarlier || !c.endsCleanly
+		mayBeEmptied := c.records == 0 && !c.emptyIsPlausible
+		mayLackRecords := hostCrashed || c.lacksEarlier || !c.endsCleanly || mayBeEmptied || c.records < c.expected
 		if mayLackRecords {
 			return AllTime() // Nothing says what the log held.
 		}
@@ -304,6 +309,8 @@ func (c walContents) lost(hostCrashed bool) Range {
 		// The summary may be as outdated as the log. Only its floor, a lower bound on the timestamps, is known to have
 		// been synced. noFloor would prove that no sample was logged.
 		return Range{c.summary.floor, math.MaxInt64}
+	case max(c.records, c.summary.records) < c.expected:
+		return AllTime() // Both the log and its summary are older copies.
 	case c.lacksEarlier || c.records < c.summary.records:
 		// Committed records are missing. Their own times are unknown, so the range is that of the whole log.
 		return c.summary.times
@@ -316,7 +323,7 @@ func (c walContents) lost(hostCrashed bool) Range {
 // samples find their series even if the main log has lost its definition.
 func (r *replayer) replayWAL(ctx context.Context, number uint32) error {
 	fs := r.head.fs
-	summary, err := readSummary(fs, number)
+	summary, torn, err := readSummary(fs, number)
 	if err != nil {
 		return err
 	}
@@ -326,7 +333,12 @@ func (r *replayer) replayWAL(ctx context.Context, number uint32) error {
 		}
 	}
 
-	contents := walContents{summary: summary, orphaned: emptyRange()}
+	contents := walContents{
+		summary:          summary,
+		orphaned:         emptyRange(),
+		expected:         r.head.opts.Expected.Records[number],
+		emptyIsPlausible: torn || r.head.opts.Expected.provesEmpty(number),
+	}
 	for _, kind := range []string{kindDefinitions, kindWAL} {
 		path := fs.path(number, kind)
 		reader := logReader{visit: func(payload []byte) error { return r.applyRecord(payload, &contents) }}
@@ -353,28 +365,30 @@ func (r *replayer) replayWAL(ctx context.Context, number uint32) error {
 			return err
 		}
 	}
+	r.head.earlierWALs[number] = contents.records
 	return nil
 }
 
-// readSummary returns nil if the summary of a WAL is missing or damaged.
-func readSummary(fs fileSystem, number uint32) (*walSummary, error) {
+// readSummary returns nil if the summary of a WAL is missing or damaged. torn is set if an interrupted overwrite
+// explains the damage: the frame is there, but does not match its checksum.
+func readSummary(fs fileSystem, number uint32) (_ *walSummary, torn bool, _ error) {
 	f, err := fs.open(fs.path(number, kindSummary))
 	if errors.Is(err, os.ErrNotExist) {
-		return nil, nil
+		return nil, false, nil
 	}
 	if err != nil {
-		return nil, err
+		return nil, false, err
 	}
 	defer f.Close()
 	frame, err := fs.readAt(f, make([]byte, walSummarySize), 0)
 	if err != nil {
-		return nil, err
+		return nil, false, err
 	}
 	payload, ok := parseFrame(frame)
 	if !ok {
-		return nil, nil
+		return nil, len(frame) == walSummarySize && frameSize(frame) == walSummarySize, nil
 	}
-	return new(decodeSummary(payload)), nil
+	return new(decodeSummary(payload)), false, nil
 }
 
 func (r *replayer) applyRecord(payload []byte, contents *walContents) error {

@@ -9,6 +9,7 @@ import (
 	"math/rand/v2"
 	"os"
 	"sync"
+	"sync/atomic"
 
 	"github.com/golang/snappy"
 	"github.com/prometheus/prometheus/tsdb/encoding"
@@ -28,6 +29,8 @@ type wal struct {
 	usualLag int64
 	// awaitsCheckpoint is set until the checkpoint that has started the WAL is written. Head.checkpointMu guards it.
 	awaitsCheckpoint bool
+	// committed follows summary.records, for readers that must not wait for a commit.
+	committed atomic.Uint64
 
 	queueMu sync.Mutex // Guards the next two fields.
 	// The definitions that the next commit must log ahead of its samples: full records, and then the last one.
@@ -198,6 +201,7 @@ func (w *wal) logRequest(samples []byte, times Range) error {
 		return err
 	}
 	w.summary.records++
+	w.committed.Store(w.summary.records)
 	w.summary.times = w.summary.times.union(times)
 	return w.writeSummary()
 }

@@ -1,0 +1,269 @@
+package ingester
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"maps"
+	"math"
+	"os"
+	"path/filepath"
+	"reflect"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/oklog/ulid/v2"
+	"github.com/prometheus/prometheus/tsdb"
+
+	"github.com/varvedb/varve/ingester/head"
+	"github.com/varvedb/varve/pkg/disk"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
+)
+
+// The inventory is the record of what the ingester's directory must hold. Opening a tenant reports as lost whatever the
+// inventory lists and the directory lacks. The file is beside the directory, so that it outlasts any part of it. If the
+// file is missing, the directory is trusted.
+//
+// An inventory that is a little out of date can miss a loss, but must never invent one. It is therefore saved:
+//
+//   - before a head accepts its first sample, and before samples leave a head for a block, because they would otherwise
+//     be in a place that it does not list;
+//   - before the ingester deletes a block or a head that it may list;
+//   - at startup and shutdown, and every inventoryInterval, which keeps it close to the end of each WAL.
+
+const (
+	// inventorySuffix is appended to Config.Dir to name the file.
+	inventorySuffix = "-inventory.json"
+	// inventoryInterval bounds the writes before a crash whose removal from both a WAL and its summary goes unnoticed.
+	inventoryInterval = 5 * time.Second
+)
+
+// inventoryRecord is the content of the file.
+type inventoryRecord struct {
+	// Clock is the steadyClock's last reading when the file was saved; see Ingester.loadInventory.
+	Clock int64 `json:"clock"`
+	// Tenants has the tenants that have a head. Its values are immutable.
+	Tenants map[string]tenantInventory `json:"tenants"`
+}
+
+// tenantInventory is what a tenant's directory must hold. The zero value demands nothing, and rules out nothing.
+type tenantInventory struct {
+	Head head.Inventory `json:"head"`
+	// Closed is set if the head has been closed, and has accepted no sample since.
+	Closed bool `json:"closed,omitzero"`
+	// Times covers the head's samples. Unless Closed is set, it may have received newer ones.
+	Times series.LostRange `json:"times"`
+	// Blocks has the time ranges of the local blocks that queriers cannot read from the bucket yet.
+	Blocks map[ulid.ULID]series.LostRange `json:"blocks,omitempty"`
+}
+
+// bound replaces the unknown bounds of a loss in the head by those of the samples that it may have had at the time now.
+// The result is empty if it had none.
+func (v tenantInventory) bound(lost head.Range, now int64) head.Range {
+	if lost.Min == math.MinInt64 {
+		lost.Min = v.Times.From
+	}
+	if lost.Max != math.MaxInt64 {
+		return lost
+	}
+	if v.Closed {
+		return head.Range{Min: lost.Min, Max: v.Times.To}
+	}
+	return head.Range{Min: lost.Min, Max: max(lost.Min, v.Times.To, now)}
+}
+
+// inventory is the inventoryRecord in memory. It is safe for concurrent use.
+type inventory struct {
+	mu      sync.Mutex // Held while the file is written, so tenants that wait for it share the next write.
+	tenants map[string]tenantInventory
+	unsaved bool
+}
+
+func (v *inventory) names() []string {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	return slices.Collect(maps.Keys(v.tenants))
+}
+
+func (v *inventory) get(name string) (_ tenantInventory, listed bool) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	entry, listed := v.tenants[name]
+	return entry, listed
+}
+
+func (v *inventory) put(name string, entry tenantInventory) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	if !reflect.DeepEqual(v.tenants[name], entry) {
+		v.tenants[name] = entry
+		v.unsaved = true
+	}
+}
+
+func (v *inventory) remove(name string) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	delete(v.tenants, name)
+	v.unsaved = true
+}
+
+func (c Config) inventoryFile() string { return filepath.Clean(c.Dir) + inventorySuffix }
+
+// loadInventory reads the file, given what the last process has saved in clockFile. Call it before tickClock.
+func (i *Ingester) loadInventory(last savedClock) error {
+	path := i.cfg.inventoryFile()
+	data, err := os.ReadFile(path)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	if err != nil {
+		return fmt.Errorf("read inventory: %w", err)
+	}
+	var record inventoryRecord
+	err = json.Unmarshal(data, &record)
+	for name := range record.Tenants {
+		err = errors.Join(err, tenant.Validate(name))
+	}
+	if err != nil {
+		i.log.Warn("inventory is corrupt, files that were deleted may go unnoticed", "path", path, "err", err)
+		return nil
+	}
+	// After a rollback, a build that knows no inventory may have had good reason to delete what it lists.
+	olderBuildRanSince := !last.KeepsInventory && last.Time > record.Clock
+	if olderBuildRanSince {
+		return os.Remove(path)
+	}
+	i.inventory.mu.Lock()
+	defer i.inventory.mu.Unlock()
+	maps.Copy(i.inventory.tenants, record.Tenants)
+	return nil
+}
+
+// saveInventory writes the file if it is out of date.
+func (i *Ingester) saveInventory() error {
+	v := &i.inventory
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	if !v.unsaved {
+		return nil
+	}
+	if err := i.checkLock(); err != nil {
+		return err // The file may now belong to another process.
+	}
+	data, _ := json.Marshal(inventoryRecord{Clock: i.steady.Load().Time, Tenants: v.tenants}) // It cannot fail.
+	if err := disk.WriteFile(i.cfg.inventoryFile(), data); err != nil {
+		return series.Errorf(series.Unavailable, "save inventory: %w", err)
+	}
+	v.unsaved = false
+	return nil
+}
+
+// trySaveInventory is saveInventory for callers that must go on regardless. A deletion, in particular, may be what
+// frees the space for the next attempt. A crash before that can only cause a needless report.
+func (i *Ingester) trySaveInventory() {
+	if err := i.saveInventory(); err != nil {
+		i.log.Warn("failed to save inventory, will retry", "err", err)
+	}
+}
+
+// refreshInventory brings the file up to date with all open heads.
+func (i *Ingester) refreshInventory() {
+	i.forEachOpen(func(h *tenantHead) { h.updateInventory() })
+	i.trySaveInventory()
+}
+
+// dropFromInventory precedes the deletion of a tenant's head, which must be closed.
+func (t *tenantEnv) dropFromInventory() {
+	t.ing.inventory.remove(t.name)
+	t.ing.trySaveInventory()
+}
+
+// dropBlockFromInventory precedes the deletion of a local block. The inventory has normally stopped listing it hours
+// ago.
+func (t *tenantEnv) dropBlockFromInventory(id ulid.ULID) {
+	entry, _ := t.ing.inventory.get(t.name)
+	if _, listed := entry.Blocks[id]; listed {
+		t.ing.refreshInventory()
+	}
+}
+
+// saveInventory durably records the head and its blocks.
+func (h *tenantHead) saveInventory() error {
+	h.updateInventory()
+	if err := h.ing.saveInventory(); err != nil {
+		return err
+	}
+	h.inInventory.Store(true)
+	return nil
+}
+
+// updateInventory records the head and its blocks in memory.
+func (h *tenantHead) updateInventory() {
+	h.inventoryMu.Lock()
+	defer h.inventoryMu.Unlock()
+
+	// Look at the head first. Samples are in a block before they leave the head, so none are missed.
+	stats := h.db.Stats()
+	entry := tenantInventory{
+		Head:   h.db.Inventory(),
+		Closed: h.closed.Load(),
+		Times:  series.LostRange{From: stats.Times.Min, To: stats.Times.Max},
+		Blocks: map[ulid.ULID]series.LostRange{},
+	}
+	if !entry.Closed {
+		entry.Times.From = min(entry.Times.From, h.oldestAcceptable(stats.Newest))
+	}
+	for _, b := range h.db.Blocks() {
+		if id := b.Meta().ULID; !h.shipper.servedByBucket(id) {
+			entry.Blocks[id] = series.LostRange{From: b.MinTime(), To: b.MaxTime() - 1}
+		}
+	}
+	h.ing.inventory.put(h.name, entry)
+}
+
+// oldestAcceptable returns a time before which the head will accept no sample, given head.Stats.Newest. It is Unix ms.
+func (h *tenantHead) oldestAcceptable(newest int64) int64 {
+	if newest == math.MinInt64 { // A tenant's first sample can be of any age.
+		return 0
+	}
+	return max(0, h.windowFor(nil, newest, h.ing.now().UnixMilli()).oldest())
+}
+
+// servedByBucket reports whether queries can do without a local block from the next start on. In a single process,
+// which is its own querier, that does not have to wait for Config.VisibleAfter.
+func (s *shipper) servedByBucket(id ulid.ULID) bool {
+	if singleProcess := s.ing.opts.SlotKeys == nil; singleProcess {
+		return s.state(id).Uploaded != 0
+	}
+	return s.visibleInBucket(id)
+}
+
+// checkMissingBlocks deals with the blocks that the inventory lists and the tenant's directory lacks. Like a corrupt
+// block, each is left to the bucket if that has it, and otherwise reported as lost.
+func (t *tenantDB) checkMissingBlocks() error {
+	entry, _ := t.ing.inventory.get(t.name)
+	present := blockDirs(t.dir)
+	for id, times := range entry.Blocks {
+		// The block may have been uploaded since the inventory was saved.
+		if slices.Contains(present, id.String()) || t.shipper.servedByBucket(id) {
+			continue
+		}
+		meta := tsdb.BlockMeta{ULID: id, MinTime: times.From, MaxTime: times.To + 1}
+		meta.Compaction.Sources = []ulid.ULID{id}
+		if t.inBucket(meta) {
+			if err := t.shipper.withdrawUnlessVisible(meta); err != nil {
+				return err
+			}
+			continue
+		}
+		t.log.Error("local block is missing, acknowledged samples may be lost", "block", id, "range", times)
+		if err := t.ing.opts.OnDataLoss(times); err != nil {
+			return fmt.Errorf("report loss of block %s: %w", id, err)
+		}
+	}
+	return nil
+}
