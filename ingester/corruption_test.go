@@ -165,7 +165,8 @@ func forEachBlockDamage(t *testing.T, test func(t *testing.T, ti *testIngester, 
 
 // readXY selects x and y by name, for a querier that sees the given blocks in the bucket.
 func (ti *testIngester) readXY(uploaded ...ulid.ULID) ([]storage.Series, error) {
-	req := scantest.Request("a", 0, math.MaxInt64, labels.MustNewMatcher(labels.MatchRegexp, model.MetricNameLabel, "x|y"))
+	xOrY := labels.MustNewMatcher(labels.MatchRegexp, model.MetricNameLabel, "x|y")
+	req := scantest.Request("a", 0, math.MaxInt64, xOrY)
 	req.Uploaded = series.BlockSet{}
 	for _, id := range uploaded {
 		req.Uploaded[id] = struct{}{}

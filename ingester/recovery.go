@@ -5,15 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"path/filepath"
-	"slices"
 	"time"
 
 	"github.com/oklog/ulid/v2"
-	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
-	"github.com/prometheus/prometheus/tsdb/chunks"
 
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
@@ -62,8 +59,8 @@ func (t *tenantEnv) blockMeta(block string) (*bucket.Meta, error) {
 	return bucket.ReadMetaFile(filepath.Join(t.dir, block))
 }
 
-// quarantineIfCorrupt quarantines a local block if it is too corrupt to open. Unless the bucket has the block, it first
-// reports data loss.
+// quarantineIfCorrupt quarantines a local block if it is too corrupt to open. It first reports data loss, unless the
+// block is stray or in the bucket.
 func (t *tenantDB) quarantineIfCorrupt(name string) error {
 	id := ulid.MustParse(name) // See blockDirs.
 	cause := t.checkBlock(name, id)
@@ -74,7 +71,10 @@ func (t *tenantDB) quarantineIfCorrupt(name string) error {
 		return fmt.Errorf("open block %s: %w", name, cause)
 	}
 
-	meta := t.describeCorruptBlock(name, id, cause)
+	if t.isStray(id) {
+		return t.quarantine(name, cause)
+	}
+	meta := t.describeCorruptBlock(name, id)
 	if t.inBucket(meta) {
 		if err := t.shipper.withdrawUnlessVisible(meta); err != nil {
 			return err
@@ -88,52 +88,50 @@ func (t *tenantDB) quarantineIfCorrupt(name string) error {
 	return t.quarantine(name, cause)
 }
 
-var errWrongMeta = errors.New("meta.json does not describe the block")
+// recordedTimes returns the time range that the ingester has noted for a block. It reports false if there is none.
+func (t *tenantDB) recordedTimes(id ulid.ULID) (block.TimeRange, bool) {
+	if state := t.shipper.state(id); state.MinTime < state.MaxTime {
+		return block.TimeRange{From: state.MinTime, To: state.MaxTime}, true
+	}
+	entry, _ := t.ing.inventory.get(t.name)
+	times, listed := entry.Blocks[id]
+	return block.TimeRange{From: times.From, To: times.To + 1}, listed
+}
+
+// isStray reports whether a directory that is named like a block cannot have the only copy of any sample. The inventory
+// lists each block from before its samples leave the head until they are in the bucket.
+func (t *tenantDB) isStray(id ulid.ULID) bool {
+	_, hasInventory := t.ing.inventory.get(t.name)
+	_, recorded := t.recordedTimes(id)
+	return hasInventory && !recorded
+}
 
 // checkBlock returns an error if a block cannot be opened, or if its meta.json, which has no checksum, is wrong.
 // Queries would overlook the samples outside the time range in that file.
 func (t *tenantDB) checkBlock(name string, id ulid.ULID) error {
-	block, err := tsdb.OpenBlock(t.log, filepath.Join(t.dir, name), nil, nil)
+	b, err := tsdb.OpenBlock(t.log, filepath.Join(t.dir, name), nil, nil)
 	if err != nil {
 		return err
 	}
-	defer block.Close() // It was only read.
-	meta := block.Meta()
-	if meta.ULID != id {
-		return errWrongMeta
+	defer b.Close() // It was only read.
+	times, recorded := t.recordedTimes(id)
+	hasOtherTimes := recorded && times != block.TimeRange{From: b.MinTime(), To: b.MaxTime()}
+	if b.Meta().ULID != id || hasOtherTimes {
+		return errors.New("meta.json does not describe the block")
 	}
-	if state := t.shipper.state(id); state.hasTimes() {
-		if meta.MinTime != state.MinTime || meta.MaxTime != state.MaxTime {
-			return errWrongMeta
-		}
-		return nil
-	}
-
-	var metas []chunks.Meta
-	isOutside := func(m chunks.Meta) bool { return m.MinTime < meta.MinTime || m.MaxTime >= meta.MaxTime }
-	err = bucket.EachSeries(t.ing.ctx, block, &metas, func(storage.SeriesRef, labels.Labels) error {
-		if slices.ContainsFunc(metas, isOutside) {
-			return errWrongMeta
-		}
-		return nil
-	})
-	if errors.Is(err, errWrongMeta) {
-		return err
-	}
-	t.shipper.onBlockError(id, err) // The other series can be rescued.
 	return nil
 }
 
 // describeCorruptBlock returns the ID and the time range of a block that checkBlock has rejected. If nothing tells the
 // range, it is all the time up to the block's creation, because a sample backfill can be of any age.
-func (t *tenantDB) describeCorruptBlock(name string, id ulid.ULID, cause error) tsdb.BlockMeta {
+func (t *tenantDB) describeCorruptBlock(name string, id ulid.ULID) tsdb.BlockMeta {
 	meta := tsdb.BlockMeta{ULID: id, Compaction: tsdb.BlockMetaCompaction{Sources: []ulid.ULID{id}}}
-	state := t.shipper.state(id)
+	times, recorded := t.recordedTimes(id)
 	stored, err := t.blockMeta(name)
 	switch {
-	case state.hasTimes():
-		meta.MinTime, meta.MaxTime = state.MinTime, state.MaxTime
-	case err == nil && !errors.Is(cause, errWrongMeta):
+	case recorded:
+		meta.MinTime, meta.MaxTime = times.From, times.To
+	case err == nil:
 		meta.MinTime, meta.MaxTime = stored.MinTime, stored.MaxTime
 	default:
 		meta.MaxTime = int64(id.Time())

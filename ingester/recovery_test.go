@@ -98,12 +98,11 @@ func TestDataLossIsReported(t *testing.T) {
 			reported: true,
 		},
 		{
-			name: "corrupt block that was not uploaded",
+			name: "stray directory that is named like a block",
 			corrupt: func(t *testing.T, dir string) {
-				// An empty directory whose name is a ULID passes for a block that cannot be opened.
 				require.NoError(t, os.Mkdir(filepath.Join(dir, "01HZZZZZZZZZZZZZZZZZZZZZZZ"), 0o777))
 			},
-			reported: true,
+			reported: false,
 		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -122,12 +121,13 @@ func TestDataLossIsReported(t *testing.T) {
 	}
 }
 
-// Without its meta.json, a block may have held a sample backfill of any age.
+// Without its meta.json and an inventory, a block may have held a sample backfill of any age.
 func TestLossOfBlockWithUnknownRange(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, nil)
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
 	require.NoError(t, ti.Close())
+	require.NoError(t, os.Remove(ti.cfg.inventoryFile()))
 	id := ulid.MustNew(uint64(at(0)), nil)
 	require.NoError(t, os.Mkdir(filepath.Join(ti.tenants["a"].dir, id.String()), 0o777))
 	ti.start()

@@ -57,8 +57,6 @@ type blockState struct {
 	rescued    bool           // Its readable part has been copied to a new block.
 }
 
-func (b blockState) hasTimes() bool { return b.MinTime < b.MaxTime }
-
 func newShipper(env *tenantEnv) (*shipper, error) {
 	s := &shipper{tenantEnv: env}
 	data, err := os.ReadFile(filepath.Join(s.dir, uploadStateFile))

@@ -62,7 +62,8 @@ func TestRecentQueriesAvoidHangingBucket(t *testing.T) {
 					noticed.Store(true)
 					return bucket.ErrHanging
 				}}
-				blocks, err := store.Open(store.DefaultConfig(), store.Options{Catalog: catalog.New(s.Bucket), Objects: objects})
+				opts := store.Options{Catalog: catalog.New(s.Bucket), Objects: objects}
+				blocks, err := store.Open(store.DefaultConfig(), opts)
 				require.NoError(t, err)
 				defer blocks.Close()
 				s.Listen(func(cfg *querier.Config, o *querier.Options) {

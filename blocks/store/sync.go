@@ -151,9 +151,9 @@ func (t *tenantState) empty() bool {
 // retryAfter is how long a sync error is cached, so that successive queries do not each wait for a stalled bucket.
 const retryAfter = 5 * time.Second
 
-// get returns the tenant's block list, syncing first if it is missing or stale. If the sync fails or is slow, it returns
-// the previous block list, provided that canServe allows it. All errors are of kind series.Unavailable, so that alerts
-// and other recent queries are still served from the ingesters, with a warning.
+// get returns the tenant's block list, syncing first if it is missing or stale. If the sync fails or is slow, it
+// returns the previous block list, provided that canServe allows it. All errors are of kind series.Unavailable, so that
+// alerts and other recent queries are still served from the ingesters, with a warning.
 func (s *Store) get(ctx context.Context, tenant string) (*blockList, error) {
 	t := s.tenant(tenant)
 	s.applyRetention(t)
