@@ -47,7 +47,8 @@ var ErrUnsafeStore = errors.New("the object store does not support conditional w
 
 func unsafeStore(evidence string) error {
 	return series.Errorf(series.Unavailable, "%w: %s. Nothing is committed, because writers could overwrite each "+
-		"other's commits. Upgrade or reconfigure the store, or use another, and then restart Varve", ErrUnsafeStore, evidence)
+		"other's commits. Upgrade or reconfigure the store, or use another, and then restart Varve",
+		ErrUnsafeStore, evidence)
 }
 
 // probedBucket makes conditional writes only while the store has recently passed the probe.
