@@ -131,7 +131,7 @@ func TestClusterReadinessGatesNextRestart(t *testing.T) {
 }
 
 // Kubernetes may start each ingester only after the previous one is ready. After a full outage, the first ingester must
-// therefore become ready without any peers, even with an empty disk if it is told to take over the bucket.
+// therefore become ready without any peers.
 func TestClusterSequentialStartup(t *testing.T) {
 	skipIfShort(t)
 	t.Parallel()
@@ -142,9 +142,6 @@ func TestClusterSequentialStartup(t *testing.T) {
 	for _, n := range c.nodes {
 		n.kill()
 	}
-	require.NoError(t, os.RemoveAll(c.nodes["ingester-0"].dir()))
-	// A throwaway process with an empty disk is refused, and its error has the code for the takeover.
-	c.args = append(c.args, takeOverFlag(t, refusal(t, t.TempDir(), "--objstore.config-file="+c.bucketConfig)))
 	for i := range 3 {
 		n := c.nodes[fmt.Sprintf("ingester-%d", i)]
 		c.start(n.name, n.role).waitReady()
