@@ -11,6 +11,7 @@ import (
 	"os"
 	"path/filepath"
 	"runtime"
+	"strings"
 	"time"
 
 	"github.com/varvedb/varve/blocks/store"
@@ -263,7 +264,10 @@ func (f *serveCmd) distributorConfig() distributor.Config {
 	c.CreationGracePeriod = f.Limits.CreationGracePeriod
 	c.LateAfter = f.Rules.QueryOffset
 	c.ClusterLabels = withCustom(f.Slots.ClusterLabels, gpu.DefaultConfig().ClusterLabels)
-	c.PromoteResourceAttributes = f.PromoteResourceAttributes
+	c.PromoteResourceAttributes = nil
+	for _, name := range f.PromoteResourceAttributes { // The help shows the default with spaces.
+		c.PromoteResourceAttributes = append(c.PromoteResourceAttributes, strings.TrimSpace(name))
+	}
 	c.RetrySeriesLimit = f.Limits.SeriesRetry
 	c.MaxLabelNamesPerSeries = f.Limits.MaxLabelNamesPerSeries
 	c.MaxLabelNameLength = f.Limits.MaxLabelNameLength
