@@ -140,7 +140,7 @@ func (h *Head) openDir(ctx context.Context) (checkpoint uint32, wals []uint32, _
 	if err := errors.Join(h.fs.syncDir(h.fs.root), h.fs.syncDir(h.fs.dir())); err != nil {
 		return 0, nil, err
 	}
-	if entries, err = h.removeMisfits(entries); err != nil {
+	if entries, err = h.moveMisfits(entries); err != nil {
 		return 0, nil, err
 	}
 	return h.planRecovery(ctx, entries)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"os"
+	"path/filepath"
 	"slices"
 )
 
@@ -14,9 +15,9 @@ import (
 // the WALs before 7, and WALs are numbered without gaps. Either those are all still there, and hold the same samples,
 // or Open notices that they are not.
 
-// removeMisfits removes the entries that have the name of a log but are files, or that of a file but are directories.
-// They hold nothing that the head has written, and would keep it from using the name. It returns the other entries.
-func (h *Head) removeMisfits(entries []dirEntry) (rest []dirEntry, _ error) {
+// moveMisfits renames the entries that have the name of a log but are files, or that of a file but are directories.
+// The head has not written them, and they would keep it from using the name. It returns the other entries.
+func (h *Head) moveMisfits(entries []dirEntry) (rest []dirEntry, _ error) {
 	for _, e := range entries {
 		var misfit bool
 		switch e.kind {
@@ -30,12 +31,24 @@ func (h *Head) removeMisfits(entries []dirEntry) (rest []dirEntry, _ error) {
 			continue
 		}
 		path := h.fs.path(e.number, e.kind)
-		h.opts.Logger.Warn("removing stray file or directory from the head", "path", path)
-		if err := h.fs.remove(path); err != nil {
+		aside := unusedStrayPath(path)
+		h.opts.Logger.Warn("renaming stray file or directory in the head", "from", path, "to", aside)
+		if err := h.fs.rename(path, aside); err != nil {
 			return nil, err
 		}
 	}
 	return rest, nil
+}
+
+// unusedStrayPath adds the prefix "stray-" to the name of a file until nothing has that name. The head ignores such
+// names, because they do not start with a number.
+func unusedStrayPath(path string) string {
+	for {
+		path = filepath.Join(filepath.Dir(path), "stray-"+filepath.Base(path))
+		if _, err := os.Lstat(path); err != nil {
+			return path
+		}
+	}
 }
 
 // planRecovery returns the number of the checkpoint to load, or 0 if there is none, and the sorted numbers of the WALs

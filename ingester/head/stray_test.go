@@ -89,6 +89,18 @@ func TestStrayFilesCostNothing(t *testing.T) {
 	}
 }
 
+func TestStrayDirectoryIsKept(t *testing.T) {
+	s := newStoppedHead(t)
+	for range 2 {
+		s.writeJunk("00000003.checkpoint/notes")
+		s.run()
+	}
+	s.run(s.checkpoint)
+	kept, err := filepath.Glob(filepath.Join(s.dir, head.Dir, "*", "notes"))
+	require.NoError(t, err)
+	require.Len(t, kept, 2)
+}
+
 // A real checkpoint can be so damaged that it looks like a stray file.
 func TestCheckpointReplacedByJunk(t *testing.T) {
 	// prepare returns a head whose checkpoint 5 is junk, and in which the files that match a pattern have escaped the
