@@ -352,9 +352,15 @@ func (p *planner) splice(r, next *run) (bool, error) {
 
 	last, first := switchPoint(outgoing, incoming, incoming.search(next.from), interval)
 	next.from = incoming.times[first]
+	examinedUntil := next.from + lookahead + 1
 	last = handover{
-		outgoing: outgoing, incoming: in.points.since(from).before(next.from + lookahead + 1),
-		last: last, first: first, interval: interval, now: p.now,
+		outgoing: outgoing,
+		incoming: in.points.since(from).before(examinedUntil),
+		later:    out.points.since(r.to + 1).before(examinedUntil),
+		last:     last,
+		first:    first,
+		interval: interval,
+		now:      p.now,
 	}.lastKept()
 	if last < 0 || outgoing.times[last] < r.from {
 		return false, nil

@@ -43,6 +43,7 @@ type failover struct {
 	bRead func(at float64) float64 // replaces value for b, if set
 	bDown float64                  // for how long b is down before a fails
 	bEnd  float64                  // when b ends, if not after 20 minutes
+	aBack float64                  // when a resumes, if it does
 }
 
 // forEachPlacement calls f with a's last scrape at various times of an hour, and with b's scrapes at various offsets.
@@ -60,12 +61,25 @@ func (c failover) forEachPlacement(t *testing.T, f func(t *testing.T, a, b []sam
 			for _, offset := range []float64{1, 7, 14} {
 				t.Run(fmt.Sprintf("at %v with offset %v", failure, offset), func(t *testing.T) {
 					a := generate(-1500, 1, 15, c.value)
+					if c.aBack > 0 {
+						a = append(a, generate(c.aBack, 1200, 15, c.value)...)
+					}
 					b := without(generate(offset-900, end, 15, read), -c.bDown, 0)
 					f(t, shifted(a, failure), shifted(b, failure))
 				})
 			}
 		}
 	})
+}
+
+// failureTime returns the time of the last sample before the first gap.
+func failureTime(a []sample) int64 {
+	for i := 1; i < len(a); i++ {
+		if a[i].t-a[i-1].t > 15_000 {
+			return a[i-1].t
+		}
+	}
+	return a[len(a)-1].t
 }
 
 func shifted(all []sample, seconds float64) []sample {
@@ -103,13 +117,16 @@ func TestSwitchKeepsWhatLagDoesNotExplain(t *testing.T) {
 		{name: "ramp, then one degree less", value: ramp(steps(61, 30, 60)), bDown: 180},
 		{name: "ramp, then a slower one", value: ramp(func(at float64) float64 { return 80 + at/15 }), bDown: 180},
 		{name: "ramp, and b ends after three minutes", value: ramp(constant(80)), bDown: 180, bEnd: 180},
+		{name: "ramp, and b restarts once a is back", value: ramp(constant(60)), bDown: 180, aBack: 120, bEnd: 180},
+		{name: "ECC error before a reboot, and b restarts once a is back", value: steps(0, -20, 1, 0.5, 0),
+			bDown: 60, aBack: 120, bEnd: 180},
 		{name: "two ECC errors before a reboot", value: steps(0, -20, 1, -5, 2, 0.5, 0), bDown: 60},
 		{name: "two ECC errors, a reboot, and a third", value: steps(0, -20, 1, -5, 2, 0.5, 0, 60, 1), bDown: 60},
 		{name: "ECC error that both saw, a reboot, and two more", value: steps(0, -14.5, 1, 0.5, 0, 20, 2)},
 	} {
 		c.forEachPlacement(t, func(t *testing.T, a, b []sample) {
 			got := deduplicate(t, newReplicas(t, a, b)...)
-			last := a[len(a)-1].t
+			last := failureTime(a)
 			values := func(all []sample) (distinct []float64) {
 				for _, s := range within(0, last, all) {
 					distinct = append(distinct, s.v)
@@ -152,15 +169,17 @@ func TestLagCausesNoFalseResetAtAnyTime(t *testing.T) {
 		{name: "reset before b catches up", value: restarting, lag: 70},
 		{name: "b ends before it catches up", value: fast, lag: 120, bEnd: 60},
 		{name: "slow counter, and b ends before it catches up", value: slow, lag: 240, bEnd: 180},
+		{name: "b restarts once a is back", value: fast, lag: 240, aBack: 120, bEnd: 180},
+		{name: "slow counter, and b restarts once a is back", value: slow, lag: 240, aBack: 120, bEnd: 180},
 		{name: "b reads a cache for three minutes", value: fast, bRead: func(at float64) float64 {
 			return fast(180*math.Floor((at+5)/180) - 5)
 		}},
 	} {
 		c.forEachPlacement(t, func(t *testing.T, a, b []sample) {
-			last := a[len(a)-1].t
+			last := failureTime(a)
 			for now := last; now < last+15*60_000; now += 20_000 {
 				arrived := within(0, now, b)
-				got := read(t, dedup.Iterate(nil, seriesAt(now, newReplicas(t, a, arrived)...)))
+				got := read(t, dedup.Iterate(nil, seriesAt(now, newReplicas(t, within(0, now, a), arrived)...)))
 				_, want := counterStats(arrived)
 				_, resets := counterStats(got)
 				require.LessOrEqual(t, resets, want, "%d ms after the switch: %s", now-last, format(got))
@@ -175,10 +194,11 @@ func TestResultIsFinalOnceReadRangeIsClosed(t *testing.T) {
 	for _, c := range []failover{
 		{name: "b goes on", value: steps(0, -20, 1, -5, 2, 0.5, 0), bDown: 60},
 		{name: "b ends", value: ramp(constant(80)), bDown: 180, bEnd: 180},
+		{name: "b ends, and a is back", value: ramp(constant(60)), bDown: 180, aBack: 120, bEnd: 180},
 	} {
 		c.forEachPlacement(t, func(t *testing.T, a, b []sample) {
 			final := deduplicate(t, newReplicas(t, a, b)...)
-			last := a[len(a)-1].t
+			last := failureTime(a)
 			for maxt := last - 5*60_000; maxt <= last; maxt += 30_000 {
 				now := maxt
 				for _, to := dedup.ReadRange(0, maxt, now); to >= now; _, to = dedup.ReadRange(0, maxt, now) {
