@@ -18,6 +18,7 @@ type Config struct {
 	MaxDecodedBytes int
 	// MaxRequestBytes limits the memory used by the parsed samples, labels and exemplars of a request. It should be a
 	// multiple of MaxDecodedBytes, because small protobuf messages take much more space in memory than on the wire.
+	// It also limits the labels of all series, with the shared ones expanded; see countLabels.
 	MaxRequestBytes int
 	// MaxInflightBytes limits the total memory of all in-flight requests. A request that would exceed it fails
 	// immediately with 503, unless its tenant holds less than its share; see fair.Quota.
@@ -167,10 +168,6 @@ func (c *Config) FitMemory(limit int64) {
 	smallest.MaxRequestBytes = c.MaxDecodedBytes
 	c.MaxInflightBytes = min(c.MaxInflightBytes, max(limit/2, smallest.maxRequestMemory()))
 }
-
-// maxExpandedLabelBytes limits the labels of all series of a request. Those of new series are copied into the head and
-// its WAL, so they get only part of MaxRequestBytes.
-func (c *Config) maxExpandedLabelBytes() int { return max(c.MaxDecodedBytes, c.MaxRequestBytes/2) }
 
 // maxRawLabelBytes returns the encoded size of the largest valid label set.
 func (c *Config) maxRawLabelBytes() int {

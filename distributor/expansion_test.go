@@ -79,7 +79,7 @@ func TestExpandedLabelsAreLimited(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			s := newTestServer(t, func(c *Config) {
 				c.MaxDecodedBytes = 1 << 20
-				c.MaxRequestBytes = 8 << 20
+				c.MaxRequestBytes = 4 << 20
 			})
 			for range 2 { // The second request finds its series in the cache.
 				resp := c.send(s)
@@ -89,6 +89,30 @@ func TestExpandedLabelsAreLimited(t *testing.T) {
 			require.Empty(t, s.store.floats)
 		})
 	}
+}
+
+// The Collector does not retry after a 413, and each data point of a histogram becomes many series.
+func TestCollectorBatchFitsSmallMemoryLimit(t *testing.T) {
+	t.Parallel()
+	s := newTestServer(t, func(c *Config) {
+		c.FitMemory(512 << 20)
+		c.ClampRequestLimits()
+	})
+	o := newOTLPBuilder()
+	o.md.ResourceMetrics().At(0).Resource().Attributes().PutStr("k8s.job.name", strings.Repeat("x", 400))
+	h := o.metric("latency").SetEmptyHistogram()
+	h.SetAggregationTemporality(pmetric.AggregationTemporalityCumulative)
+	bounds := []float64{0, 5, 10, 25, 50, 75, 100, 250, 500, 750, 1000, 2500, 5000, 7500, 10000} // The SDK's default.
+	const defaultBatchSize = 8192
+	for age := defaultBatchSize; age > 0; age-- {
+		p := h.DataPoints().AppendEmpty()
+		p.SetTimestamp(pcommon.NewTimestampFromTime(testNow.Add(-time.Duration(age) * time.Millisecond)))
+		p.SetSum(0)
+		p.ExplicitBounds().FromRaw(bounds)
+		p.BucketCounts().FromRaw(make([]uint64, len(bounds)+1))
+	}
+	resp := s.export(o.proto(t))
+	require.Equal(t, http.StatusOK, resp.code, resp.body)
 }
 
 func TestOTLPAttributesAreLimited(t *testing.T) {
@@ -109,7 +133,7 @@ func TestOTLPAttributesAreLimited(t *testing.T) {
 }
 
 func TestHistogramBucketsAreLimited(t *testing.T) {
-	const limit = 1 << 16
+	const limit = 1 << 14
 	withBuckets := func(n int) *histogram.Histogram {
 		return &histogram.Histogram{
 			Schema: 8, PositiveSpans: []histogram.Span{{Length: uint32(n)}}, PositiveBuckets: make([]int64, n),

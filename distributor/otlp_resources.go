@@ -47,17 +47,15 @@ type hashedResource struct {
 
 // findSharedSeries is checkResources for resources that get the same labels.
 func findSharedSeries(resources []hashedResource) (warning string) {
-	type seriesKey struct {
-		metric     string
-		attributes uint64
-	}
+	type seriesKey struct{ metric, attributes uint64 } // Hashes.
 	writers := map[seriesKey]*hashedResource{}
 	for i := range resources {
 		r := &resources[i]
 		for _, sm := range r.ScopeMetrics().All() {
 			for _, m := range sm.Metrics().All() {
+				metric := xxhash.Sum64String(m.Name())
 				for _, p := range pointsOf(m) {
-					key := seriesKey{m.Name(), hashAttributes(p.Attributes(), anyName)}
+					key := seriesKey{metric, hashAttributes(p.Attributes(), anyName)}
 					if other, ok := writers[key]; ok && other.hash != r.hash {
 						return sharedSeriesWarning(m.Name(), other.Resource(), r.Resource())
 					}

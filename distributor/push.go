@@ -203,7 +203,7 @@ func (req *request) next() bool {
 
 // processSeries validates s, whose cache entry is e, and adds its valid data to the batch.
 func (d *Distributor) processSeries(t *tenantState, req *request, s *remotewrite.Series, e *cacheEntry) error {
-	if err := req.countLabels(s, e, d.cfg.maxExpandedLabelBytes()); err != nil {
+	if err := req.countLabels(s, e, d.cfg.MaxRequestBytes); err != nil {
 		return err
 	}
 	if e.nonCanonical == droppedByRule {
@@ -478,8 +478,9 @@ func normalizeHistogram(h *series.Histogram) error {
 }
 
 // maxHistogramBuckets limits a native histogram. A bucket can take one bit on disk, but takes eight bytes in each copy
-// that a query, a cut or a compaction decodes. Client libraries usually stop at 160.
-const maxHistogramBuckets = 1 << 16
+// that is decoded, and any tiny sample with the same timestamp causes that. Client libraries usually stop at 160, and
+// the limit suffices for values from 1 to 2^64 at the highest resolution.
+const maxHistogramBuckets = 1 << 14
 
 // checkBuckets rejects a histogram with too many buckets, spans or custom bounds.
 func checkBuckets(h series.Histogram) error {
