@@ -61,8 +61,7 @@ const (
 	Duplicate                // It was already there.
 )
 
-// ConflictError means that a series has another value at the timestamp of a sample. Of a large histogram, Stored may
-// have only the count and the sum.
+// ConflictError means that a series has another value at the timestamp of a sample.
 type ConflictError struct{ Stored Sample }
 
 func (e *ConflictError) Error() string {

@@ -78,7 +78,7 @@ func (h *Head) checkpoint(ctx context.Context, closeBefore int64) error {
 
 	c.publish()
 	c.freeMemory()
-	h.caches.clear() // They may refer to the freed chunks.
+	h.searchCache.clear() // It may refer to the freed chunks.
 	h.warnIfNotRemoved(h.removeObsolete(c.number))
 	return nil
 }

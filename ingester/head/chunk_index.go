@@ -4,7 +4,6 @@ import (
 	"hash/crc32"
 	"iter"
 	"sort"
-	"sync"
 	"unsafe"
 )
 
@@ -80,41 +79,4 @@ func (x *chunkIndex) intact(seg segment) bool {
 // indexBytes approximates the memory of the chunkIndex of a list.
 func indexBytes(list chunkList) int {
 	return len(list) / targetPageSize * int(unsafe.Sizeof(segment{}))
-}
-
-// searchCache keeps what searches for duplicates have read at great cost; see searchCaches. It is safe for concurrent
-// use, and the zero value is empty.
-type searchCache[K comparable, V any] struct {
-	mu     sync.Mutex
-	values map[K]V
-	bytes  int
-}
-
-// maxSearchCacheBytes is the size at which a searchCache starts over.
-const maxSearchCacheBytes = 32 << 20
-
-func (c *searchCache[K, V]) get(key K) (value V, found bool) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	value, found = c.values[key]
-	return value, found
-}
-
-// put adds a value. bytes is the memory that the key and the value refer to.
-func (c *searchCache[K, V]) put(key K, value V, bytes int) {
-	const entryBytes = 256
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.values == nil || c.bytes >= maxSearchCacheBytes {
-		c.values = map[K]V{}
-		c.bytes = 0
-	}
-	c.values[key] = value
-	c.bytes += entryBytes + bytes
-}
-
-func (c *searchCache[K, V]) clear() {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.values = nil
 }

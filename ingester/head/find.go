@@ -21,49 +21,10 @@ import (
 // finding says what a series has at a timestamp.
 type finding struct {
 	stored   *Sample // Nil if there is no sample.
-	digest   digest  // Of the stored value. Only compare sets it.
 	inMemory bool    // The sample is neither in a chunk file nor in a block yet.
 	// freeUntil is a later time before which there is no sample either, except in lateSamples.scattered. It is valid only
 	// if stored is nil.
 	freeUntil int64
-}
-
-// searchCaches make the cost of a search independent of how many chunks its series has, and of how large the stored
-// sample is. Ordinary series need none. They are cleared whenever the chunk files or the blocks change.
-type searchCaches struct {
-	memory  searchCache[closedKey, *chunkIndex] // Each index is guarded by its Series.mu.
-	files   searchCache[pageKey, *chunkIndex]
-	blocks  searchCache[blockKey, []chunks.Meta]
-	samples searchCache[sampleKey, finding]
-}
-
-// closedKey identifies Series.closed for as long as that is only appended to.
-type closedKey struct {
-	series *Series
-	filed  uint32
-}
-
-type pageKey struct {
-	file   *chunkFile
-	offset int64
-}
-
-type blockKey struct {
-	block  *localBlock
-	labels string
-}
-
-type sampleKey struct {
-	metric string
-	set    source.SetKey
-	t      int64
-}
-
-func (c *searchCaches) clear() {
-	c.samples.clear()
-	c.memory.clear()
-	c.files.clear()
-	c.blocks.clear()
 }
 
 // finder searches for the sample of a series at a timestamp. The zero value is ready to use.
@@ -81,25 +42,13 @@ type finder struct {
 	metas   []chunks.Meta
 }
 
-// minCachedSampleBytes is the Sample.Size from which a stored sample is worth caching.
-const minCachedSampleBytes = 1 << 10
-
 // compare is like find for the timestamp of a sample, but returns a *ConflictError if the stored value differs.
-func (f *finder) compare(ctx context.Context, h *Head, s *Series, sample *Sample) (found finding, err error) {
-	key := sampleKey{metric: s.metric.name, set: s.set.Key(), t: sample.T}
-	found, cached := h.caches.samples.get(key)
-	if !cached {
-		if found, err = f.find(ctx, h, s, sample.T); err != nil || found.stored == nil {
-			return found, err
-		}
-		found.digest = found.stored.digest()
-		// Otherwise, each of a million tiny samples could cause the same huge histogram to be decoded.
-		if found.stored.Size() > max(minCachedSampleBytes, 4*sample.Size()) {
-			found.stored = found.stored.summary()
-			h.caches.samples.put(key, found, key.set.Len()+found.stored.Size())
-		}
+func (f *finder) compare(ctx context.Context, h *Head, s *Series, sample *Sample) (finding, error) {
+	found, err := f.find(ctx, h, s, sample.T)
+	if err != nil {
+		return finding{}, err
 	}
-	if found.digest != sample.digest() {
+	if found.stored != nil && !found.stored.sameValue(sample) {
 		return finding{}, &ConflictError{Stored: *found.stored}
 	}
 	return found, nil
@@ -159,10 +108,10 @@ func (f *finder) searchMemory(h *Head, s *Series) error {
 	}
 
 	key := closedKey{series: s, filed: s.filed}
-	index, found := h.caches.memory.get(key)
+	index, found := h.searchCache.get(key).(*chunkIndex)
 	if !found {
 		index = new(chunkIndex)
-		h.caches.memory.put(key, index, indexBytes(s.closed))
+		h.searchCache.put(key, index, indexBytes(s.closed))
 	}
 	index.extend(s.closed)
 	for seg := range index.around(f.t) {
@@ -216,7 +165,7 @@ func (f *finder) searchFiles(h *Head, s *Series) error {
 
 func (f *finder) searchPage(h *Head, file *chunkFile, p page, s *Series) error {
 	key := pageKey{file: file, offset: p.offset}
-	index, found := h.caches.files.get(key)
+	index, found := h.searchCache.get(key).(*chunkIndex)
 	if !found {
 		data, ok := file.readPage(p)
 		if !ok {
@@ -227,7 +176,7 @@ func (f *finder) searchPage(h *Head, file *chunkFile, p page, s *Series) error {
 		}
 		index = new(chunkIndex)
 		index.extend(data.chunksOf(p.series))
-		h.caches.files.put(key, index, indexBytes(index.list))
+		h.searchCache.put(key, index, indexBytes(index.list))
 	}
 	if p.series != s.id { // The page has only its first series.
 		return nil
@@ -244,20 +193,21 @@ func (f *finder) searchPage(h *Head, file *chunkFile, p page, s *Series) error {
 	return nil
 }
 
-// minCachedChunks is the number of chunks in a block from which a series' list of them is worth caching.
-const minCachedChunks = 128
+// minCachedChunks is the number of chunks in a block from which a series' list of them is worth caching. An ordinary
+// series has about 100 in a day.
+const minCachedChunks = 512
 
 func (f *finder) searchBlock(h *Head, b *localBlock, name source.Name) error {
 	f.encoded = name.AppendLabelBytes(f.encoded[:0])
 	key := blockKey{block: b, labels: string(f.encoded)}
-	metas, found := h.caches.blocks.get(key)
+	metas, found := h.searchCache.get(key).([]chunks.Meta)
 	if !found {
 		if err := f.readMetas(b); err != nil {
 			return err
 		}
 		metas = f.metas
 		if len(metas) >= minCachedChunks {
-			h.caches.blocks.put(key, slices.Clone(metas), len(key.labels)+len(metas)*int(unsafe.Sizeof(metas[0])))
+			h.searchCache.put(key, slices.Clone(metas), len(key.labels)+len(metas)*int(unsafe.Sizeof(metas[0])))
 		}
 	}
 

@@ -82,7 +82,8 @@ type Head struct {
 
 	index    *seriesIndex
 	numStale atomic.Int64
-	caches   searchCaches
+
+	searchCache searchCache
 
 	cutMu        sync.Mutex // Serializes cuts.
 	blocksMu     sync.Mutex // Serializes changes to the list of blocks.
@@ -210,7 +211,7 @@ func (h *Head) betweenAppends(change func()) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	change()
-	h.caches.clear()
+	h.searchCache.clear()
 }
 
 // Close syncs the WAL and releases all files. No other calls may be in progress or follow, except to read the chunks

@@ -295,42 +295,6 @@ func TestWideHistogramPadsFewOthers(t *testing.T) {
 	}
 }
 
-func TestTinyResendsOfHugeHistogram(t *testing.T) {
-	t.Parallel()
-	const buckets = 60_000
-	huge := histogramOf(0, buckets, 0) // All buckets but one are empty.
-	huge.H.Count = 2
-	huge.H.PositiveBuckets[5000] = 2
-	huge.H.PositiveBuckets[5001] = -2
-	inBucket := func(index int32) Sample {
-		s := histogramOf(0, 1, 2)
-		s.H.PositiveSpans[0].Offset = index
-		return s
-	}
-
-	for place, move := range map[string]func(*workHead){
-		"late":       func(*workHead) {},
-		"chunk file": (*workHead).checkpoint,
-		"block":      (*workHead).cut,
-	} {
-		t.Run(place, func(t *testing.T) {
-			h := newWorkHead(t)
-			h.mustSend(InOrder, "a", Sample{T: 1})
-			h.mustSend(Late, "a", huge)
-			move(h)
-
-			const rounds = 100
-			h.steps = 0
-			for range rounds {
-				h.mustSend(Duplicate, "a", inBucket(5000))
-				_, err := h.send("a", inBucket(5001))
-				require.ErrorContains(t, err, "already has the value histogram(count 2, sum 0)")
-			}
-			require.Less(t, h.steps, rounds)
-		})
-	}
-}
-
 // A sample that has been lost with its block must be stored again when it is resent.
 func TestResendAfterBlockIsDeleted(t *testing.T) {
 	t.Parallel()
