@@ -28,7 +28,8 @@ import (
 // corrupt block that was uploaded is deleted. Of any other, the readable part is copied to a new block.
 //
 // A querier may take Config.VisibleAfter to see an upload. A block that is removed earlier is withdrawn: until then,
-// requests for its time range fail unless they say that they read it from the bucket.
+// requests for its time range fail unless they say that they read it from the bucket. A start does the same with the
+// blocks that it cannot open or find; see recoverBlocks.
 
 // onBlockError marks a block as suspect if reading it has failed with a sign of corruption.
 func (s *shipper) onBlockError(id ulid.ULID, err error) {
@@ -56,7 +57,7 @@ func (s *shipper) withdrawUnlessVisible(meta tsdb.BlockMeta) error {
 		b.MinTime, b.MaxTime = meta.MinTime, meta.MaxTime
 	})
 	if err := s.save(); err != nil {
-		return fmt.Errorf("withdraw corrupt block %s: %w", meta.ULID, err)
+		return fmt.Errorf("withdraw block %s: %w", meta.ULID, err)
 	}
 	return nil
 }
@@ -158,7 +159,8 @@ func verifyBlock(ctx context.Context, b *tsdb.Block) error {
 }
 
 // verifyIndexTables verifies the symbols of an index, and its table of postings. TSDB does that only when it opens the
-// file. A bit that flips later would change a label, or hide series, without an error.
+// file. A bit that flips later would change a label, or hide series, without an error. The check costs as much as
+// opening the block, which reads neither its series nor its postings.
 func verifyIndexTables(b *tsdb.Block) error {
 	ix, err := index.NewFileReader(filepath.Join(b.Dir(), bucket.IndexFile), index.DecodePostingsRaw)
 	if err != nil {

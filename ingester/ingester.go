@@ -230,6 +230,7 @@ func New(cfg Config, opts Options) (*Ingester, error) {
 		uploadSlots:   semaphore.NewWeighted(uploadConcurrency),
 		evictionSlots: semaphore.NewWeighted(evictionConcurrency),
 	}
+	i.memory.reserve.reset(i.percentOfLimit(reservePercent))
 	opts.Queries.AddCache(i.indexCache.Size)
 	budget.ExportCache(opts.Registerer, "index", i.indexCache.Size, cfg.IndexCacheBytes)
 	i.steady.Store(&steadyClock{Time: opts.Now().UnixMilli(), uptime: opts.Uptime()})
@@ -297,6 +298,7 @@ func (i *Ingester) Start(ctx context.Context) error {
 	}
 
 	i.refreshInventory() // The losses found so far have been reported.
+	i.checkMemory()      // Only now can it tell which tenants have filled the memory.
 
 	// Slots with data on disk were held before the restart, so the series limit must not treat them as newly gained.
 	i.ownership.init(i.held.known())
@@ -349,7 +351,7 @@ func (i *Ingester) addTenantsOnDisk() ([]*tenantDB, error) {
 func (i *Ingester) openAll(found []*tenantDB) error {
 	sizes := map[*tenantDB]int64{}
 	for _, t := range found {
-		sizes[t] = t.headBytes()
+		sizes[t] = t.headFileBytes()
 	}
 	slices.SortStableFunc(found, func(a, b *tenantDB) int { return cmp.Compare(sizes[a], sizes[b]) })
 
@@ -378,10 +380,11 @@ func (i *Ingester) openAll(found []*tenantDB) error {
 	return i.ctx.Err()
 }
 
-// openTenant opens the head of a tenant found on disk, if it has data. A head that fails to open does not affect other
-// tenants: its reads and writes fail until maintenance reopens it.
+// openTenant opens the head of a tenant found on disk, if it has data or should have. A head that fails to open does
+// not affect other tenants: its reads and writes fail until maintenance reopens it.
 func (i *Ingester) openTenant(t *tenantDB) {
-	if !t.hasData() {
+	_, listed := i.inventory.get(t.name)
+	if !listed && !t.hasData() {
 		return
 	}
 	t.hostCrashed = i.opts.HostCrashed

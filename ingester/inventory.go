@@ -15,7 +15,6 @@ import (
 	"time"
 
 	"github.com/oklog/ulid/v2"
-	"github.com/prometheus/prometheus/tsdb"
 
 	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/disk"
@@ -218,7 +217,7 @@ func (h *tenantHead) updateInventory() {
 		entry.Times.From = min(entry.Times.From, h.oldestAcceptable(stats.Newest))
 	}
 	for _, b := range h.db.Blocks() {
-		if id := b.Meta().ULID; !h.shipper.servedByBucket(id) {
+		if id := b.Meta().ULID; h.needsLocalCopy(id) {
 			entry.Blocks[id] = series.LostRange{From: b.MinTime(), To: b.MaxTime() - 1}
 		}
 	}
@@ -233,37 +232,11 @@ func (h *tenantHead) oldestAcceptable(newest int64) int64 {
 	return max(0, h.windowFor(nil, newest, h.ing.now().UnixMilli()).oldest())
 }
 
-// servedByBucket reports whether queries can do without a local block from the next start on. In a single process,
-// which is its own querier, that does not have to wait for Config.VisibleAfter.
-func (s *shipper) servedByBucket(id ulid.ULID) bool {
-	if singleProcess := s.ing.opts.SlotKeys == nil; singleProcess {
-		return s.state(id).Uploaded != 0
+// needsLocalCopy reports whether queries would need a local block after a restart. A single process is its own querier,
+// so it sees an upload at once.
+func (h *tenantHead) needsLocalCopy(id ulid.ULID) bool {
+	if singleProcess := h.ing.opts.SlotKeys == nil; singleProcess {
+		return h.shipper.state(id).Uploaded == 0
 	}
-	return s.visibleInBucket(id)
-}
-
-// checkMissingBlocks deals with the blocks that the inventory lists and the tenant's directory lacks. Like a corrupt
-// block, each is left to the bucket if that has it, and otherwise reported as lost.
-func (t *tenantDB) checkMissingBlocks() error {
-	entry, _ := t.ing.inventory.get(t.name)
-	present := blockDirs(t.dir)
-	for id, times := range entry.Blocks {
-		// The block may have been uploaded since the inventory was saved.
-		if slices.Contains(present, id.String()) || t.shipper.servedByBucket(id) {
-			continue
-		}
-		meta := tsdb.BlockMeta{ULID: id, MinTime: times.From, MaxTime: times.To + 1}
-		meta.Compaction.Sources = []ulid.ULID{id}
-		if t.inBucket(meta) {
-			if err := t.shipper.withdrawUnlessVisible(meta); err != nil {
-				return err
-			}
-			continue
-		}
-		t.log.Error("local block is missing, acknowledged samples may be lost", "block", id, "range", times)
-		if err := t.ing.opts.OnDataLoss(times); err != nil {
-			return fmt.Errorf("report loss of block %s: %w", id, err)
-		}
-	}
-	return nil
+	return !h.shipper.visibleInBucket(id)
 }

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/scan/scantest"
@@ -219,6 +220,42 @@ func TestInventoryIsSavedInTime(t *testing.T) {
 			require.NotEmpty(t, ti.lostRanges(-day, -day))
 		})
 	}
+}
+
+// The records on the disk must not talk the ingester out of reporting a block that only the bucket could still have.
+func TestOutdatedRecordsHideNoLostBlock(t *testing.T) {
+	t.Parallel()
+	t.Run("corrupt block that an old inventory does not list", func(t *testing.T) {
+		t.Parallel()
+		ti := newTestIngester(t, nil)
+		ti.writeAt(0)
+		beforeCut := ti.copyDir()
+		ti.emptyHead()
+		require.NoError(t, ti.Close())
+		ti.revert(t, beforeCut, "../*"+inventorySuffix)
+		require.NoError(t, os.Truncate(ti.glob(t, "a/0*/index")[0], 10))
+		ti.start()
+		require.NotEmpty(t, ti.lostRanges(0, 0))
+	})
+	t.Run("missing block whose upload has left the bucket", func(t *testing.T) {
+		t.Parallel()
+		ti := newTestIngester(t, nil)
+		ti.writeAt(0)
+		require.NoError(t, ti.Flush(t.Context()))
+		ti.kill()
+		ti.remove(t, "a/0*")
+		ti.bkt = objstore.NewInMemBucket()
+		ti.start()
+		require.NotEmpty(t, ti.lostRanges(0, 0))
+	})
+}
+
+func TestHiddenDirectoryIsNoTenant(t *testing.T) {
+	t.Parallel()
+	ti := newTestIngester(t, nil)
+	require.NoError(t, os.Mkdir(filepath.Join(ti.cfg.Dir, ".Trashes"), 0o777))
+	ti.restart()
+	require.Empty(t, ti.Tenants())
 }
 
 func TestRemovalAfterFlushIsNoLoss(t *testing.T) {

@@ -106,21 +106,7 @@ func TestSlowReplayHoldsUpNoOtherTenant(t *testing.T) {
 	ti.append("small", new(batch).floats(metric("x"), sampleAt(0, 1)))
 	require.NoError(t, ti.Close())
 
-	replay := newBreakpoint(t)
-	var err error
-	ti.Ingester, err = New(ti.cfg, Options{
-		Catalog: catalog.New(ti.bkt), Now: ti.clock.now, Logger: slog.New(slog.DiscardHandler),
-		intercept: func(op, path string, do func() error) error {
-			if op == "read" && strings.HasPrefix(path, filepath.Join(ti.cfg.Dir, "large")) {
-				replay.reach()
-			}
-			return do()
-		},
-	})
-	require.NoError(t, err)
-	started := make(chan error, 1)
-	go func() { started <- ti.Start(context.Background()) }()
-	<-replay.reached
+	finishStart := ti.startWithStalledReplay("large")
 
 	next := new(batch).floats(metric("x"), sampleAt(time.Second, 2))
 	require.Eventually(t, func() bool {
@@ -133,13 +119,72 @@ func TestSlowReplayHoldsUpNoOtherTenant(t *testing.T) {
 	require.Error(t, ti.Ready())
 	for n := range runtime.GOMAXPROCS(0) + 1 {
 		tenant := fmt.Sprint("large", n)
-		_, err = ti.Scan(t.Context(), scantest.Request(tenant, 0, math.MaxInt64))
+		_, err := ti.Scan(t.Context(), scantest.Request(tenant, 0, math.MaxInt64))
 		require.Equal(t, series.Unavailable, series.KindOf(err), "a tenant that is not open must not look empty")
 		_, err = ti.tryAppend(tenant, next)
 		require.Equal(t, series.Unavailable, series.KindOf(err))
 	}
 
-	replay.resume()
-	require.NoError(t, <-started)
+	finishStart()
 	require.Len(t, ti.read("large0"), 5000)
+}
+
+// startWithStalledReplay begins a start, in which the tenants with the given prefix stay loading until finish.
+func (ti *testIngester) startWithStalledReplay(prefix string) (finish func()) {
+	replay := newBreakpoint(ti.t)
+	var err error
+	ti.Ingester, err = New(ti.cfg, Options{
+		Catalog: catalog.New(ti.bkt), Now: ti.clock.now, Logger: slog.New(slog.DiscardHandler),
+		readHeap:       func() heapStats { return *ti.heap.Load() },
+		collectGarbage: func() {},
+		intercept: func(op, path string, do func() error) error {
+			if op == "read" && strings.HasPrefix(path, filepath.Join(ti.cfg.Dir, prefix)) {
+				replay.reach()
+			}
+			return do()
+		},
+	})
+	require.NoError(ti.t, err)
+	started := make(chan error, 1)
+	go func() { started <- ti.Start(context.Background()) }()
+	<-replay.reached
+	return func() {
+		replay.resume()
+		require.NoError(ti.t, <-started)
+	}
+}
+
+func TestStartKeepsMemoryForLoadingTenants(t *testing.T) {
+	t.Parallel()
+	const limit = 1 << 20
+	start := func(t *testing.T) (_ *testIngester, finishStart func()) {
+		ti := newTestIngester(t, func(c *Config) { c.MemoryLimit = limit })
+		ti.append("large", new(batch).gpus("1", 0, 100, 0))
+		require.NoError(t, ti.Close())
+		return ti, ti.startWithStalledReplay("large")
+	}
+
+	t.Run("new series are limited", func(t *testing.T) {
+		t.Parallel()
+		ti, finishStart := start(t)
+		const numSeries = 1000
+		res := ti.append("small", new(batch).gpus("1", 0, numSeries, 0))
+		require.Positive(t, res.Samples)
+		require.Less(t, res.Samples*seriesBytes, limit*reservePercent/100)
+		require.Equal(t, numSeries, res.Samples+res.Shed)
+
+		finishStart()
+		require.Equal(t, numSeries, ti.append("small", new(batch).gpus("1", 0, numSeries, 0)).Samples)
+	})
+	t.Run("the only open tenant is not blamed for full memory", func(t *testing.T) {
+		t.Parallel()
+		ti, finishStart := start(t)
+		defer finishStart()
+		ti.append("small", new(batch).gpus("1", 0, 10, 3*time.Hour))
+		resume := ti.pauseEviction() // Rejections are retryable during an eviction anyway.
+		defer resume()
+		ti.setHeap(limit, limit)
+		ti.clock.advance(ti.cfg.memoryFullTimeout)
+		require.Equal(t, 1, ti.append("small", new(batch).floats(metric("y"), sampleAt(3*time.Hour, 1))).Shed)
+	})
 }

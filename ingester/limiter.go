@@ -135,6 +135,8 @@ func (l *limiter) checkSeriesLimit() *seriesLimitError {
 func (l *limiter) checkMemory() error {
 	i := l.ing
 	switch {
+	case !l.startAdmits():
+		return errOthersLoading
 	case !l.memoryAdmits():
 		// The error stays retryable, even after the timeout, if other tenants have filled the memory; see staysFull.
 		return &memoryFullError{limit: i.cfg.MemoryLimit, permanent: l.staysFull()}

@@ -2,6 +2,7 @@ package ingester
 
 import (
 	"context"
+	"errors"
 	runtimemetrics "runtime/metrics"
 	"slices"
 	"sync"
@@ -30,7 +31,7 @@ const (
 	urgentPercent    = 95 // Large queries are preempted when this much is live in total.
 	minQueryPercent  = 5  // Queries may always use this much.
 	growthPercent    = 3  // New series may use this much while a measurement is in progress. Further ones wait for it.
-	reservePercent   = 8  // New series may use this much while memory is full; see seriesReserve.
+	reservePercent   = 8  // New series may use this much while memory is full, or a start lasts; see seriesReserve.
 	headsPercent     = 2  // Tenants that are opened while memory is full may use this much, without their series.
 )
 
@@ -80,6 +81,8 @@ func (m *memoryMonitor) freeing() bool { return m.evictions.Load() > 0 }
 // seriesReserve is the memory for new series while memory is full. It is only for tenants below their share of the
 // head. Each may take from it as long as it holds less than what is left, so the first gets at most half, and the next
 // half of the rest. This is the dynamic threshold of Choudhury and Hahne (IEEE/ACM Transactions on Networking, 1998).
+//
+// During a start, all tenants are held to it. The memory that looks free then is needed by those that have yet to load.
 type seriesReserve struct {
 	mu     sync.Mutex
 	left   int64
@@ -129,6 +132,14 @@ func (l *limiter) memoryAdmits() bool {
 	return l.belowShare() && l.ing.memory.reserve.admits(l.name)
 }
 
+// startAdmits reports whether another series of the tenant leaves enough memory for the tenants that are loading.
+func (l *limiter) startAdmits() bool {
+	i := l.ing
+	return i.ready.Load() || i.cfg.MemoryLimit == 0 || i.memory.reserve.admits(l.name)
+}
+
+var errOthersLoading = errors.New("ingester is starting, and needs its memory for the series on disk; retry later")
+
 // belowShare reports whether memory is full because of other tenants.
 func (l *limiter) belowShare() bool {
 	m := &l.ing.memory
@@ -176,6 +187,9 @@ type histogramMemory struct {
 // observe accounts for a histogram that has been appended to a series.
 func (m *histogramMemory) observe(id uint64, s *head.Sample) {
 	size := int64(s.Size())
+	if size <= seriesBytes { // It is not worth a lookup and an entry in the map.
+		return
+	}
 	if largest, ok := m.bySeries.Load(id); ok && largest.(int64) >= size {
 		return
 	}
@@ -196,7 +210,11 @@ func (i *Ingester) admitHead(tenant string) error {
 	if !i.memFull.Load() {
 		return nil
 	}
-	if h, _ := i.acquire(tenant, forRead); h != nil {
+	h, err := i.acquire(tenant, forRead)
+	if err != nil {
+		return err
+	}
+	if h != nil {
 		h.release()
 		return nil
 	}
@@ -214,7 +232,8 @@ func (l *limiter) chargeSeries(bytes int64) {
 	if m := &l.ing.memory; bytes > 0 && m.measuring.Load() {
 		m.created.Add(bytes)
 	}
-	if l.ing.memFull.Load() && l.head != nil { // l.head is nil while series are loaded from disk, which is exempt.
+	usesReserve := l.ing.memFull.Load() || !l.ing.ready.Load()
+	if usesReserve && l.head != nil { // l.head is nil while series are loaded from disk, which is exempt.
 		l.ing.memory.reserve.add(l.name, bytes)
 	}
 }
@@ -236,6 +255,9 @@ func (l *limiter) checkHistogramMemory(s *head.Sample) error {
 // samples because another has filled the memory, or because an eviction is slow.
 func (l *limiter) staysFull() bool {
 	i := l.ing
+	if !i.ready.Load() { // The shares leave out the tenants that are still loading.
+		return false
+	}
 	return !l.belowShare() && !i.memory.freeing() && i.memoryTimeoutExpired(i.memFullSince.Load())
 }
 

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"path/filepath"
+	"slices"
 	"time"
 
 	"github.com/oklog/ulid/v2"
@@ -59,33 +60,63 @@ func (t *tenantEnv) blockMeta(block string) (*bucket.Meta, error) {
 	return bucket.ReadMetaFile(filepath.Join(t.dir, block))
 }
 
-// quarantineIfCorrupt quarantines a local block if it is too corrupt to open. It first reports data loss, unless the
-// block is stray or in the bucket.
-func (t *tenantDB) quarantineIfCorrupt(name string) error {
-	id := ulid.MustParse(name) // See blockDirs.
-	cause := t.checkBlock(name, id)
-	if cause == nil {
-		return nil
-	}
-	if bucket.Classify(cause) == bucket.Transient {
-		return fmt.Errorf("open block %s: %w", name, cause)
+// recoverBlocks deals with the local blocks that are missing, or too corrupt to open. It leaves each to the bucket or
+// reports it as lost, and only then quarantines the corrupt ones.
+func (t *tenantDB) recoverBlocks() error {
+	var unreadable []tsdb.BlockMeta
+	present := blockDirs(t.dir)
+	entry, _ := t.ing.inventory.get(t.name)
+	for id := range entry.Blocks {
+		if !slices.Contains(present, id.String()) {
+			unreadable = append(unreadable, t.describeUnreadable(id))
+		}
 	}
 
-	if t.isStray(id) {
-		return t.quarantine(name, cause)
+	causes := map[string]error{}
+	for _, name := range present {
+		id := ulid.MustParse(name) // See blockDirs.
+		cause := t.checkBlock(name, id)
+		if cause == nil {
+			continue
+		}
+		if bucket.Classify(cause) == bucket.Transient {
+			return fmt.Errorf("open block %s: %w", name, cause)
+		}
+		causes[name] = cause
+		if !t.isStray(id) {
+			unreadable = append(unreadable, t.describeUnreadable(id))
+		}
 	}
-	meta := t.describeCorruptBlock(name, id)
-	if t.inBucket(meta) {
-		if err := t.shipper.withdrawUnlessVisible(meta); err != nil {
+
+	lost := t.notInBucket(unreadable)
+	for _, meta := range unreadable {
+		var err error
+		if lost.Has(meta.ULID) {
+			err = t.reportLostBlock(meta)
+		} else {
+			err = t.shipper.withdrawUnlessVisible(meta)
+		}
+		if err != nil {
 			return err
 		}
-		return t.quarantine(name, cause)
 	}
+
+	for name, cause := range causes {
+		if err := t.quarantine(name, cause); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (t *tenantDB) reportLostBlock(meta tsdb.BlockMeta) error {
+	lost := series.LostRange{From: meta.MinTime, To: meta.MaxTime - 1}
+	t.log.Error("local block is missing or corrupt, acknowledged samples may be lost", "block", meta.ULID, "range", lost)
 	t.ing.held.addUnknown() // The block could hold any series, so HeldSlots returns all slots from now on.
-	if err := t.ing.opts.OnDataLoss(series.LostRange{From: meta.MinTime, To: meta.MaxTime}); err != nil {
-		return fmt.Errorf("report loss of block %s: %w", name, err)
+	if err := t.ing.opts.OnDataLoss(lost); err != nil {
+		return fmt.Errorf("report loss of block %s: %w", meta.ULID, err)
 	}
-	return t.quarantine(name, cause)
+	return nil
 }
 
 // recordedTimes returns the time range that the ingester has noted for a block. It reports false if there is none.
@@ -98,12 +129,12 @@ func (t *tenantDB) recordedTimes(id ulid.ULID) (block.TimeRange, bool) {
 	return block.TimeRange{From: times.From, To: times.To + 1}, listed
 }
 
-// isStray reports whether a directory that is named like a block cannot have the only copy of any sample. The inventory
-// lists each block from before its samples leave the head until they are in the bucket.
+// isStray reports whether a directory is only named like a block. The inventory lists each block from before its
+// samples leave the head until they are in the bucket. It may be an old copy, however, so a meta.json counts too.
 func (t *tenantDB) isStray(id ulid.ULID) bool {
 	_, hasInventory := t.ing.inventory.get(t.name)
 	_, recorded := t.recordedTimes(id)
-	return hasInventory && !recorded
+	return hasInventory && !recorded && t.lacks(filepath.Join(id.String(), bucket.MetaFile))
 }
 
 // checkBlock returns an error if a block cannot be opened, or if its meta.json, which has no checksum, is wrong.
@@ -122,31 +153,36 @@ func (t *tenantDB) checkBlock(name string, id ulid.ULID) error {
 	return nil
 }
 
-// describeCorruptBlock returns the ID and the time range of a block that checkBlock has rejected. If nothing tells the
-// range, it is all the time up to the block's creation, because a sample backfill can be of any age.
-func (t *tenantDB) describeCorruptBlock(name string, id ulid.ULID) tsdb.BlockMeta {
+// describeUnreadable returns the ID and the time range of a missing or corrupt block. If nothing tells the range, it is
+// all the time up to the block's creation, because a sample backfill can be of any age.
+func (t *tenantDB) describeUnreadable(id ulid.ULID) tsdb.BlockMeta {
 	meta := tsdb.BlockMeta{ULID: id, Compaction: tsdb.BlockMetaCompaction{Sources: []ulid.ULID{id}}}
 	times, recorded := t.recordedTimes(id)
-	stored, err := t.blockMeta(name)
+	stored, err := t.blockMeta(id.String())
 	switch {
 	case recorded:
 		meta.MinTime, meta.MaxTime = times.From, times.To
 	case err == nil:
 		meta.MinTime, meta.MaxTime = stored.MinTime, stored.MaxTime
 	default:
-		meta.MaxTime = int64(id.Time())
+		meta.MaxTime = int64(id.Time()) + 1 // It is exclusive.
 	}
 	return meta
 }
 
-// inBucket reports whether the bucket has a local block. If the bucket does not answer, it goes by the local record of
-// the upload.
-func (t *tenantDB) inBucket(meta tsdb.BlockMeta) bool {
+// notInBucket returns those of the given local blocks that the bucket lacks. If the bucket does not answer, it goes by
+// the local records of the uploads.
+func (t *tenantDB) notInBucket(metas []tsdb.BlockMeta) series.BlockSet {
 	ctx, cancel := context.WithTimeout(bucket.FailFast(t.ing.ctx), 10*time.Second)
 	defer cancel()
-	missing, err := t.ing.catalog.MissingTSDBBlocks(ctx, t.name, []tsdb.BlockMeta{meta})
-	if err != nil {
-		return t.shipper.state(meta.ULID).Uploaded != 0
+	if missing, err := t.ing.catalog.MissingTSDBBlocks(ctx, t.name, metas); err == nil {
+		return missing
 	}
-	return len(missing) == 0
+	missing := series.BlockSet{}
+	for _, meta := range metas {
+		if t.shipper.state(meta.ULID).Uploaded == 0 {
+			missing[meta.ULID] = struct{}{}
+		}
+	}
+	return missing
 }

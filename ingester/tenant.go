@@ -191,13 +191,8 @@ func (t *tenantDB) open() (*tenantHead, error) {
 	if err := t.ing.fatalErr(); err != nil {
 		return nil, err
 	}
-	if err := t.checkMissingBlocks(); err != nil {
+	if err := t.recoverBlocks(); err != nil {
 		return nil, err
-	}
-	for _, name := range blockDirs(t.dir) {
-		if err := t.quarantineIfCorrupt(name); err != nil {
-			return nil, err
-		}
 	}
 	entry, listed := t.ing.inventory.get(t.name)
 	headDeleted := !listed && t.lacks(head.Dir) && !t.lacks(oldHeadMarker)

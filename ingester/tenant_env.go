@@ -39,17 +39,16 @@ type tenantEnv struct {
 	log  *slog.Logger
 }
 
-// hasData reports whether the tenant's directory may contain a head or blocks, or should.
+// hasData reports whether the tenant's directory may contain a head or blocks.
 func (t *tenantEnv) hasData() bool {
-	_, listed := t.ing.inventory.get(t.name)
-	mayHaveHead := listed || !t.lacks(head.Dir) || !t.lacks(oldHeadMarker)
+	mayHaveHead := !t.lacks(head.Dir) || !t.lacks(oldHeadMarker)
 	entries, err := os.ReadDir(t.dir)
 	isUnreadable := err != nil && !errors.Is(err, fs.ErrNotExist)
 	return mayHaveHead || isUnreadable || slices.ContainsFunc(entries, isBlockDir)
 }
 
-// headBytes estimates the work of opening the tenant by the size of its head's files. It skips unreadable ones.
-func (t *tenantEnv) headBytes() (bytes int64) {
+// headFileBytes estimates the work of opening the tenant by the size of its head's files. It skips unreadable ones.
+func (t *tenantEnv) headFileBytes() (bytes int64) {
 	_ = filepath.Walk(filepath.Join(t.dir, head.Dir), func(_ string, info fs.FileInfo, err error) error {
 		if err == nil {
 			bytes += info.Size()
