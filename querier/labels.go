@@ -175,14 +175,17 @@ func (s *stores) labels(
 	blockCtx, cancel := o.blockContext()
 	defer cancel()
 	blocks := scan.Blocks{Reader: s.bucket.Reader(), Ranges: scan.FullRanges(all)}
-	older, warnings, err := blocks.Labels(blockCtx, req, name)
+	older, warnings, err := blocks.Labels(bucket.FailFast(blockCtx), req, name)
 	switch {
 	case !errors.Is(err, bucket.ErrHanging):
 		err = o.ofBlocks(err)
 	case s.ingestersServe(ctx, req, all):
 		err = nil
-	default:
+	case s.canDoWithoutBucket(ctx, req.Start):
 		err = o.ofListing(err, req.Start)
+	default: // Only the bucket has the answer, so sit out a short stall.
+		older, warnings, err = blocks.Labels(blockCtx, req, name)
+		err = o.ofBlocks(err)
 	}
 	if err != nil {
 		return nil, nil, err

@@ -110,7 +110,7 @@ func (s *stores) open(ctx context.Context, r read) (*selected, error) {
 		sel := s.newSelected(ctx, r, needs)
 		err := sel.scanAll()
 		// Even if the scan has succeeded from caches, reading the samples might not.
-		if from, _ := sel.rules.ReadRange(r.start, r.end); sel.readsBlocks && s.avoidsBucket(ctx, from) {
+		if sel.readsBlocks && s.bucketIsHanging(err) && sel.canDoWithoutBucket() {
 			sel.Close()
 			r.withoutBucket = !r.prefersBucket // Preferring the ingesters may be enough for a complete result.
 			r.prefersBucket = false
@@ -152,6 +152,11 @@ func (sel *selected) Close() {
 	if sel.cancel != nil {
 		sel.cancel()
 	}
+}
+
+func (sel *selected) canDoWithoutBucket() bool {
+	from, _ := sel.rules.ReadRange(sel.read.start, sel.read.end)
+	return sel.stores.canDoWithoutBucket(sel.ctx, from)
 }
 
 // scanAll scans every source of a read, and sets sel.Set. The ingesters come first, because the choice of blocks
@@ -502,6 +507,9 @@ func (sel *selected) blockContext() context.Context {
 func (sel *selected) newBlockContext(ctx context.Context) (context.Context, context.CancelFunc) {
 	r := &sel.read
 	hasAlternative := r.prefersBucket && sel.stores.ingestersCover(block.UTCDays.Base(r.start).To)
+	if hasAlternative || sel.canDoWithoutBucket() {
+		ctx = bucket.FailFast(ctx)
+	}
 	if hasAlternative {
 		return sel.stores.withBucketTimeout(ctx)
 	}

@@ -22,6 +22,7 @@ import (
 	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/blocks/versions"
 	"github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -157,11 +158,15 @@ func (s *stores) ingestersCover(mint int64) bool {
 	return s.cfg.IngesterRetention > 0 && mint > since.UnixMilli()
 }
 
-// avoidsBucket reports whether a read of the samples since mint should turn to the ingesters because the bucket hangs.
-func (s *stores) avoidsBucket(ctx context.Context, mint int64) bool {
-	hangs := s.bucketHangs != nil && s.bucketHangs()
+// canDoWithoutBucket reports whether the ingesters can answer a read of the samples since mint, with a warning.
+func (s *stores) canDoWithoutBucket(ctx context.Context, mint int64) bool {
 	canWarn := !requestOptions(ctx).NoWarnings
-	return hangs && canWarn && s.ingestersCover(mint)
+	return canWarn && s.ingestersCover(mint)
+}
+
+// bucketIsHanging reports whether the bucket hangs. err is the result of a read from it, and may be nil.
+func (s *stores) bucketIsHanging(err error) bool {
+	return errors.Is(err, bucket.ErrHanging) || (s.bucketHangs != nil && s.bucketHangs())
 }
 
 // dataLossWarnings returns a warning for each known loss of ingester data that overlaps [mint, maxt].
@@ -208,8 +213,7 @@ func (o *outage) ofListing(err error, mint int64) error {
 		return nil
 	}
 	bucketIsDown := series.KindOf(err) == series.Unavailable && o.ctx.Err() == nil
-	canWarn := !requestOptions(o.ctx).NoWarnings
-	if bucketIsDown && canWarn && o.stores.ingestersCover(mint) {
+	if bucketIsDown && o.stores.canDoWithoutBucket(o.ctx, mint) {
 		o.warnings.Add(fmt.Errorf("bucket is unavailable, result contains ingester data only: %w", err))
 		return nil
 	}

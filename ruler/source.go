@@ -303,7 +303,7 @@ func (s *source) readGroup(ctx context.Context, key string) (stored storedGroup,
 
 // withBucketTimeout returns the context for a call to the bucket that evaluations or requests wait for.
 func withBucketTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
-	return context.WithTimeout(bucket.FailFast(ctx), bucketTimeout)
+	return context.WithTimeout(bucket.LimitWait(ctx), bucketTimeout)
 }
 
 func readObject(ctx context.Context, bkt objstore.BucketReader, name string, limit int64) ([]byte, error) {

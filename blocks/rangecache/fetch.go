@@ -19,7 +19,7 @@ type flight struct {
 	done       chan struct{} // closed once the fields below are set
 	data       []byte        // nil if the data must be read from the cache
 	err        error
-	abandoned  bool // the reader that started the flight was canceled, so waiters must start another
+	abandoned  bool // the reader that started the flight gave up, so waiters must start another
 }
 
 // fetch waits for the flight that includes the segment with index first. If there is none, it starts one, which also
@@ -82,7 +82,8 @@ func (o *object) execute(fl *flight, buffered int64) {
 	dl := &download{obj: o, off: fl.first * segmentSize, end: min(fl.end*segmentSize, o.size)}
 	dl.data = make([]byte, min(dl.end-dl.off, buffered*segmentSize))
 	fl.err = o.getWithRetries(dl)
-	fl.abandoned = o.ctx.Err() != nil && fl.err != nil
+	gaveUp := o.ctx.Err() != nil || errors.Is(fl.err, bucket.ErrHanging) // A waiter may be more patient.
+	fl.abandoned = gaveUp && fl.err != nil
 	if fl.err == nil && fl.end-fl.first <= buffered {
 		fl.data = dl.data
 	}

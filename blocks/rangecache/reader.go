@@ -47,15 +47,15 @@ type Config struct {
 	// Reserve is the number of bytes to leave free on Dir's file system. The cache takes at most half of the space that
 	// other files leave beyond that, and shrinks as they grow.
 	Reserve int64
-	// FailFast applies bucket.FailFast to all reads.
-	FailFast bool
+	// LimitWait applies bucket.LimitWait to all reads.
+	LimitWait bool
 }
 
 // Reader reads objects. It is safe for concurrent use.
 type Reader struct {
 	bkt          objstore.BucketReader
 	local        bool // filesystem bucket
-	failFast     bool
+	limitWait    bool
 	openFiles    atomic.Int64 // files held open by queries
 	cache        *cache
 	metrics      *metrics
@@ -75,7 +75,7 @@ func New(cfg Config, bkt objstore.BucketReader, logger *slog.Logger, reg prometh
 	r := &Reader{
 		bkt:          bkt,
 		local:        provider != nil && provider.Provider() == objstore.FILESYSTEM,
-		failFast:     cfg.FailFast,
+		limitWait:    cfg.LimitWait,
 		metrics:      newMetrics(reg),
 		stallTimeout: 2 * time.Second,
 		requests:     fair.NewGate(maxRequests, nil),
@@ -159,8 +159,8 @@ type object struct {
 }
 
 func (r *Reader) object(ctx context.Context, name string, size int64) *object {
-	if r.failFast {
-		ctx = bucket.FailFast(ctx)
+	if r.limitWait {
+		ctx = bucket.LimitWait(ctx)
 	}
 	o := &object{reader: r, ctx: ctx, stats: querystats.FromContext(ctx), name: name, size: size}
 	hash := sha256.Sum256(fmt.Appendf(nil, "%d %s", size, name))

@@ -198,8 +198,9 @@ func (s *Store) canServe(t *tenantState, list *blockList) bool {
 	return known == nil || slices.EqualFunc(known.Deletions(), list.Version.Deletions(), same)
 }
 
-// maxRefreshWait is how long a sync may delay the queries that can do without it.
-const maxRefreshWait = time.Second
+// maxRefreshWait is how long a sync may delay the queries that can do without it. It allows for a slow store,
+// because a query that does not wait misses the latest commits.
+const maxRefreshWait = 3 * time.Second
 
 // refresh starts a sync unless an earlier call's is still running. The result is closed when that sync has ended, or
 // has taken maxRefreshWait. Queries thus share one wait, however many arrive while the sync hangs.
@@ -334,7 +335,7 @@ func (s *Store) start(f func()) {
 
 // syncLocked runs one sync and records its outcome. The caller must hold t.syncLock.
 func (s *Store) syncLocked(t *tenantState) error {
-	err := s.loadBlockList(bucket.FailFast(s.ctx), t)
+	err := s.loadBlockList(bucket.LimitWait(s.ctx), t)
 	switch {
 	case s.ctx.Err() != nil:
 		return series.Errorf(series.Unavailable, "sync block list: store is closing")

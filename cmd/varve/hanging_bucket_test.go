@@ -58,6 +58,37 @@ func TestHangingBucketStopsOnlyWhatNeedsIt(t *testing.T) {
 		_, body := s.request(t, http.MethodGet, "/api/v1/alerts", "")
 		assert.Contains(c, body, `"firing"`)
 	}, time.Minute, 100*time.Millisecond)
-	require.LessOrEqual(t, saves.Load(), int64(1), "more than one evaluation has waited for its checkpoint")
+	// The first save may time out just before the bucket has hung for long enough to give up on it.
+	require.LessOrEqual(t, saves.Load(), int64(2), "evaluations go on waiting for their checkpoints")
 	require.LessOrEqual(t, downloads.Load(), int64(4), "more than one query has waited for the block")
+}
+
+func TestQueryThatNeedsBucketSitsOutStall(t *testing.T) {
+	t.Parallel()
+	s3, args := newEmptyStore(t)
+	s, stop := startServer(t, args...)
+	s.waitReady(t, http.StatusOK, "")
+	s.writeSample(t)
+	s.requireResponse(t, http.MethodPost, "/ingester/flush", http.StatusOK, "flushed")
+	stop()
+
+	for _, path := range []string{"query?query=last_over_time(x[1h])", "labels?match[]=x"} {
+		t.Run(path, func(t *testing.T) {
+			s, _ := startServer(t, "--read-only", "--storage.path="+t.TempDir(), "--objstore.config-file="+s3.config)
+			s.waitReady(t, http.StatusOK, "")
+			require.NoError(t, s.bucketStore.Sync(t.Context(), s.flags.Tenant.Default))
+
+			// The stall lasts until the server has noticed it.
+			var noticed atomic.Bool
+			s3.setFault(func(*http.Request) (int, string) {
+				for !noticed.Load() && !s.bucket.Hanging() && t.Context().Err() == nil {
+					time.Sleep(10 * time.Millisecond)
+				}
+				noticed.Store(true)
+				return 0, ""
+			})
+			s.requireResponse(t, http.MethodGet, "/api/v1/"+path, http.StatusOK, `"__name__"`)
+			require.True(t, noticed.Load(), "the query has not read from the bucket")
+		})
+	}
 }

@@ -305,7 +305,7 @@ func (s *server) initBucketStore() (err error) {
 		Bytes:   int64(s.flags.BucketStore.CacheSize),
 		Reserve: s.flags.diskReserve(),
 		// Queries of the past must not keep the query slots from those of the present.
-		FailFast: true,
+		LimitWait: true,
 	}, s.bucket, s.log.With("component", "range-cache"), s.registry)
 	if err != nil {
 		return err

@@ -3,7 +3,7 @@
 //
 // Clients opened by this package upload objects atomically and never return a truncated response as a complete object.
 // Their calls fail after a minute without progress, so callers need a timeout only to meet a deadline of their own.
-// See FailFast for calls that must not wait that long.
+// See FailFast and LimitWait for calls that must not wait that long.
 package bucket
 
 import (

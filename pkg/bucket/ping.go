@@ -8,37 +8,48 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// A bucket that accepts requests and never answers them is worse than one that is down: its callers hold their locks
-// and query slots until they time out. Calls that somebody is waiting for therefore use FailFast.
+// A bucket that accepts requests and never answers them is worse than one that refuses them: its callers hold their
+// locks and query slots until they time out. Calls that somebody is waiting for therefore use FailFast or LimitWait.
 //
-// One slow call proves little, so it only causes a ping, a request for the existence of an object. The bucket hangs
-// from the time that a ping is overdue until one is answered.
+// One slow call proves little, so it only causes a ping, a request that is trivial for a working store. The bucket
+// hangs from the time that a ping is overdue until one is answered. Once a ping has timed out, the hang is lasting.
 const (
-	// pingAfter is how long a FailFast call makes no progress before it causes a ping.
+	// pingAfter is how long a call makes no progress before it causes a ping.
 	pingAfter = time.Second
 	// minPingWait is how long a ping takes at least before it is overdue.
 	minPingWait = 2 * time.Second
 	// pingTimeout is when a ping is replaced, because its connection may stay dead after the bucket has returned.
-	pingTimeout = 5 * time.Second
-	// pingObject does not exist.
-	pingObject = "__varve__/ping"
+	pingTimeout = 10 * time.Second
+
+	// pingObject is installation.Object. It exists, so that reading it takes more than the store's index.
+	pingObject = "__varve__/installation.json"
+	// pingDir does not exist. Listings have their own pings, because queries can do without them for a long time.
+	pingDir = "__varve__/ping/"
 )
 
-// ErrHanging is the error of FailFast calls while the bucket hangs. It is of kind series.Unavailable.
+// ErrHanging is the error of calls that do not wait for a bucket that hangs. It is of kind series.Unavailable.
 var ErrHanging = series.Errorf(series.Unavailable, "bucket has stopped answering requests")
 
-type failFastKey struct{}
+type (
+	failFastKey  struct{}
+	limitWaitKey struct{}
+)
 
 // FailFast returns a context whose calls fail with ErrHanging as soon as the bucket is known to hang. That takes three
-// seconds for the first call, and no time for later ones.
+// seconds for the first call, and no time for later ones. It is for callers that have an alternative to the bucket, and
+// takes precedence over LimitWait.
 func FailFast(ctx context.Context) context.Context {
 	return context.WithValue(ctx, failFastKey{}, true)
 }
 
-func failsFast(ctx context.Context) bool { return ctx.Value(failFastKey{}) != nil }
+// LimitWait returns a context whose calls sit out a short stall, but fail with ErrHanging once the bucket has hung for
+// ten seconds. It is for callers that need the bucket, and hold up other work while they wait.
+func LimitWait(ctx context.Context) context.Context {
+	return context.WithValue(ctx, limitWaitKey{}, true)
+}
 
-// Hanging reports whether the bucket is known to hang. It does no I/O.
-func (c *Client) Hanging() bool { return c.watched != nil && isClosed(c.watched.pinger.hangs()) }
+// Hanging reports whether reads of objects are known to hang. It does no I/O.
+func (c *Client) Hanging() bool { return c.watched != nil && c.watched.objectPinger.isHanging() }
 
 // pinger finds out whether a bucket hangs. It is safe for concurrent use.
 type pinger struct {
@@ -52,21 +63,37 @@ type pinger struct {
 	mu      sync.Mutex    // Guards the fields below.
 	running bool          // A goroutine is in run.
 	hanging chan struct{} // Closed while the bucket hangs, and replaced afterward.
+	lasting chan struct{} // Likewise, but closed only once a ping has timed out.
 	// wait is how long a ping may take. It follows the latency, so that a slow bucket is not taken for a hanging one.
 	wait time.Duration
 }
 
 func newPinger(ping func(context.Context), onTimeout func()) *pinger {
-	p := &pinger{ping: ping, onTimeout: onTimeout, hanging: make(chan struct{}), wait: minPingWait}
+	p := &pinger{ping: ping, onTimeout: onTimeout, wait: minPingWait}
+	p.hanging = make(chan struct{})
+	p.lasting = make(chan struct{})
 	p.ctx, p.stop = context.WithCancel(context.Background())
 	return p
 }
 
-// hangs returns a channel that is closed if the bucket hangs, or once it does.
-func (p *pinger) hangs() <-chan struct{} {
+func (p *pinger) isHanging() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.hanging
+	return isClosed(p.hanging)
+}
+
+// giveUp returns a channel that is closed once a call with ctx must fail with ErrHanging, or nil if it never must.
+func (p *pinger) giveUp(ctx context.Context) <-chan struct{} {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	switch {
+	case ctx.Value(failFastKey{}) != nil:
+		return p.hanging
+	case ctx.Value(limitWaitKey{}) != nil:
+		return p.lasting
+	default:
+		return nil
+	}
 }
 
 // start pings in the background, unless that is going on already.
@@ -89,11 +116,14 @@ func (p *pinger) run(wait time.Duration) {
 			continue
 		}
 		inTime := latency < wait
-		wait = max(minPingWait, 2*latency)
+		wait = min(max(minPingWait, 2*latency), pingTimeout)
 
 		p.mu.Lock()
 		if isClosed(p.hanging) {
 			p.hanging = make(chan struct{})
+		}
+		if isClosed(p.lasting) {
+			p.lasting = make(chan struct{})
 		}
 		p.wait = wait
 		p.running = !inTime
@@ -104,10 +134,10 @@ func (p *pinger) run(wait time.Duration) {
 	}
 }
 
-// pingOnce returns the latency of a ping, and marks the bucket as hanging as soon as that exceeds wait.
+// pingOnce returns the latency of a ping. Meanwhile, it closes p.hanging after wait, and p.lasting after pingTimeout.
 func (p *pinger) pingOnce(wait time.Duration) time.Duration {
 	start := time.Now()
-	ctx, cancel := context.WithTimeout(p.ctx, pingTimeout)
+	ctx, cancel := context.WithCancel(p.ctx)
 	defer cancel()
 	done := make(chan struct{})
 	go func() {
@@ -115,24 +145,21 @@ func (p *pinger) pingOnce(wait time.Duration) time.Duration {
 		p.ping(ctx)
 	}()
 
-	select {
-	case <-done:
-	case <-ctx.Done():
-	case <-time.After(wait):
+	closeAfter := func(d time.Duration, signal chan struct{}) {
+		select {
+		case <-done:
+		case <-time.After(d - time.Since(start)):
+			if !isClosed(signal) {
+				close(signal)
+			}
+		}
 	}
-	if time.Since(start) >= min(wait, pingTimeout) {
-		p.markHanging()
-	}
+	// Only the goroutine in run closes or replaces these channels, so it needs no lock to read the fields.
+	closeAfter(wait, p.hanging)
+	closeAfter(pingTimeout, p.lasting)
+	cancel()
 	<-done // On a hung mount, this waits for the mount to return.
 	return time.Since(start)
-}
-
-func (p *pinger) markHanging() {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if !isClosed(p.hanging) {
-		close(p.hanging)
-	}
 }
 
 func isClosed(c <-chan struct{}) bool {

@@ -47,7 +47,7 @@ var ErrUnsafeStore = errors.New("the object store does not support conditional w
 
 func unsafeStore(evidence string) error {
 	return series.Errorf(series.Unavailable, "%w: %s. Nothing is committed, because writers could overwrite each "+
-		"other's commits. Upgrade or reconfigure the store, or use another, and then restart Varve",
+		"other's commits. Upgrade or reconfigure the store, or use another; running servers then need a restart",
 		ErrUnsafeStore, evidence)
 }
 
@@ -132,11 +132,14 @@ func (b *probedBucket) fail(failure error) error {
 }
 
 func (b *probedBucket) check(ctx context.Context) error {
+	if valid, failure := b.verdict(); valid { // Do not wait for a finished probe to clean up.
+		return failure
+	}
 	if err := b.probing.Acquire(ctx, 1); err != nil {
 		return err
 	}
 	defer b.probing.Release(1)
-	if valid, failure := b.verdict(); valid {
+	if valid, failure := b.verdict(); valid { // Another caller has probed meanwhile.
 		return failure
 	}
 

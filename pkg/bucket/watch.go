@@ -39,8 +39,10 @@ type watchedBucket struct {
 	log       *slog.Logger
 	failures  *prometheus.CounterVec
 	abandoned atomic.Int64
-	pinger    *pinger
 	prefix    string // The configured prefix, to which the credentials may be limited.
+
+	listPinger   *pinger // For listings.
+	objectPinger *pinger // For all other calls.
 }
 
 func newClient(provider objstore.Bucket, localDir string) *Client {
@@ -50,18 +52,21 @@ func newClient(provider objstore.Bucket, localDir string) *Client {
 		Name: "varve_bucket_operation_failures_total",
 		Help: "Total number of bucket operations that failed, by reason: error, or stalled without progress.",
 	}, []string{"operation", "reason"})
-	b.pinger = newPinger(b.ping, b.reportStalledPing)
+	b.listPinger = newPinger(b.pingListing, func() { b.reportStall("ping", pingDir) })
+	b.objectPinger = newPinger(b.pingObject, func() { b.reportStall("ping", pingObject) })
 	probed := newProbedBucket(b)
 	return &Client{Bucket: probed, LocalDir: localDir, probed: probed, watched: b}
 }
 
 func (b *watchedBucket) current() objstore.Bucket { return *b.provider.Load() }
 
-func (b *watchedBucket) ping(ctx context.Context) {
-	_, _ = b.current().Exists(ctx, path.Join(b.prefix, pingObject))
+func (b *watchedBucket) pingListing(ctx context.Context) {
+	_, _ = List(ctx, b.current(), path.Join(b.prefix, pingDir)+"/")
 }
 
-func (b *watchedBucket) reportStalledPing() { b.reportStall("ping", pingObject) }
+func (b *watchedBucket) pingObject(ctx context.Context) {
+	_, _ = ReadObject(ctx, b.current(), path.Join(b.prefix, pingObject), MaxMetadataBytes)
+}
 
 func (b *watchedBucket) reportStall(operation, name string) {
 	b.log.Warn("bucket operation stalled", "operation", operation, "name", name)
@@ -69,7 +74,8 @@ func (b *watchedBucket) reportStall(operation, name string) {
 }
 
 func (b *watchedBucket) Close() error {
-	b.pinger.stop()
+	b.listPinger.stop()
+	b.objectPinger.stop()
 	return b.current().Close()
 }
 
@@ -114,20 +120,23 @@ func (b *watchedBucket) newCall(ctx context.Context, operation, name string) *ca
 	return c
 }
 
-// await returns the result of f, unless the call stalls or fails fast. It then cancels the call and abandons f, because
+// await returns the result of f, unless the call stalls or gives up. It then cancels the call and abandons f, because
 // system calls and some providers' requests for credentials ignore cancellation.
 func await[T any](c *call, f func(context.Context) (T, error)) (zero T, _ error) {
 	if c.bucket.abandoned.Load() >= maxAbandoned {
 		return zero, c.stall()
 	}
 
-	var hangs <-chan struct{} // These two stay nil unless the call fails fast.
-	var pingDue <-chan time.Time
-	if failsFast(c.ctx) {
-		hangs = c.bucket.pinger.hangs()
+	pinger := c.bucket.objectPinger
+	if c.operation == "list" {
+		pinger = c.bucket.listPinger
+	}
+	giveUp := pinger.giveUp(c.ctx)
+	var pingDue <-chan time.Time // Nil for a call that never gives up.
+	if giveUp != nil {
 		pingDue = time.After(pingAfter)
 	}
-	if isClosed(hangs) {
+	if isClosed(giveUp) {
 		c.cancel(ErrHanging)
 		return zero, ErrHanging
 	}
@@ -153,9 +162,9 @@ func await[T any](c *call, f func(context.Context) (T, error)) (zero T, _ error)
 				pingDue = time.After(pingAfter)
 			}
 		case <-pingDue:
-			c.bucket.pinger.start()
+			pinger.start()
 			pingDue = time.After(pingAfter)
-		case <-hangs:
+		case <-giveUp:
 			c.bucket.abandon(done)
 			c.cancel(ErrHanging)
 			return zero, ErrHanging
