@@ -68,34 +68,39 @@ type Config struct {
 	maxMetadataFamilies int           // Maximum metric families in one tenant's metadata cache.
 }
 
+// DefaultResourceAttributes returns the default of Config.PromoteResourceAttributes.
+func DefaultResourceAttributes() []string {
+	return []string{
+		// These are recommended by https://prometheus.io/docs/guides/opentelemetry.
+		"service.instance.id", "service.name", "service.namespace", "cloud.availability_zone", "cloud.region",
+		"container.name", "deployment.environment.name", "k8s.cluster.name", "k8s.container.name", "k8s.cronjob.name",
+		"k8s.daemonset.name", "k8s.deployment.name", "k8s.job.name", "k8s.namespace.name", "k8s.pod.name",
+		"k8s.replicaset.name", "k8s.statefulset.name",
+		// These name the machine.
+		"host.name", "k8s.node.name",
+	}
+}
+
 // DefaultConfig returns the default configuration.
 func DefaultConfig() Config {
 	return Config{
-		MaxBodyBytes:           16 << 20,
-		MaxDecodedBytes:        32 << 20,
-		MaxRequestBytes:        256 << 20,
-		MaxInflightBytes:       1 << 30,
-		MaxLabelNamesPerSeries: 256,
-		MaxLabelNameLength:     1024,
-		MaxLabelValueLength:    8 << 10,
-		CreationGracePeriod:    10 * time.Minute,
-		LateAfter:              time.Minute,
-		Exemplars:              true,
-		DivertOutOfRange:       true,
-		CacheBytes:             1 << 30,
-		MaxTenants:             10_000,
-		PromoteResourceAttributes: []string{
-			// These are recommended by https://prometheus.io/docs/guides/opentelemetry.
-			"service.instance.id", "service.name", "service.namespace", "cloud.availability_zone", "cloud.region",
-			"container.name", "deployment.environment.name", "k8s.cluster.name", "k8s.container.name",
-			"k8s.cronjob.name", "k8s.daemonset.name", "k8s.deployment.name", "k8s.job.name", "k8s.namespace.name",
-			"k8s.pod.name", "k8s.replicaset.name", "k8s.statefulset.name",
-			// These name the machine.
-			"host.name", "k8s.node.name",
-		},
-		bodyStallTimeout:    10 * time.Second,
-		retryAfter:          5 * time.Second,
-		maxMetadataFamilies: 20_000,
+		MaxBodyBytes:              16 << 20,
+		MaxDecodedBytes:           32 << 20,
+		MaxRequestBytes:           256 << 20,
+		MaxInflightBytes:          1 << 30,
+		MaxLabelNamesPerSeries:    256,
+		MaxLabelNameLength:        1024,
+		MaxLabelValueLength:       8 << 10,
+		CreationGracePeriod:       10 * time.Minute,
+		LateAfter:                 time.Minute,
+		Exemplars:                 true,
+		DivertOutOfRange:          true,
+		CacheBytes:                1 << 30,
+		MaxTenants:                10_000,
+		PromoteResourceAttributes: DefaultResourceAttributes(),
+		bodyStallTimeout:          10 * time.Second,
+		retryAfter:                5 * time.Second,
+		maxMetadataFamilies:       20_000,
 	}
 }
 

@@ -74,7 +74,7 @@ func sharedSeriesWarning(metric string, a, b pcommon.Resource) string {
 	maps.DeleteFunc(differing, func(name string, _ any) bool { return reflect.DeepEqual(inA[name], inB[name]) })
 	names := strings.Join(slices.Sorted(maps.Keys(differing)), ", ")
 	return fmt.Sprintf("metric %.200q: resources that differ in %.200q are stored as one series; "+
-		"add an attribute that tells them apart to --otlp.promote-resource-attributes", metric, names)
+		"promote an attribute that tells them apart, as in --otlp.promote-resource-attributes=default,NAME", metric, names)
 }
 
 // hashAttributes returns a hash of the attributes whose names satisfy include, regardless of their order.

@@ -11,7 +11,6 @@ import (
 	"os"
 	"path/filepath"
 	"runtime"
-	"strings"
 	"time"
 
 	"github.com/varvedb/varve/blocks/store"
@@ -264,10 +263,7 @@ func (f *serveCmd) distributorConfig() distributor.Config {
 	c.CreationGracePeriod = f.Limits.CreationGracePeriod
 	c.LateAfter = f.Rules.QueryOffset
 	c.ClusterLabels = withCustom(f.Slots.ClusterLabels, gpu.DefaultConfig().ClusterLabels)
-	c.PromoteResourceAttributes = nil
-	for _, name := range f.PromoteResourceAttributes { // The help shows the default with spaces.
-		c.PromoteResourceAttributes = append(c.PromoteResourceAttributes, strings.TrimSpace(name))
-	}
+	c.PromoteResourceAttributes = expandResourceAttributes(f.PromoteResourceAttributes)
 	c.RetrySeriesLimit = f.Limits.SeriesRetry
 	c.MaxLabelNamesPerSeries = f.Limits.MaxLabelNamesPerSeries
 	c.MaxLabelNameLength = f.Limits.MaxLabelNameLength
@@ -311,4 +307,16 @@ func (f *serveCmd) bucketStoreConfig() store.Config {
 	// Ingesters assume that queriers see an uploaded block after VisibleAfter, so older block lists must not be used.
 	c.MaxBlockListAge = max(f.Ingester.VisibleAfter-c.SyncInterval, c.SyncInterval)
 	return c
+}
+
+// expandResourceAttributes replaces the word "default" in --otlp.promote-resource-attributes.
+func expandResourceAttributes(given []string) (names []string) {
+	for _, name := range given {
+		if name == "default" {
+			names = append(names, distributor.DefaultResourceAttributes()...)
+		} else {
+			names = append(names, name)
+		}
+	}
+	return names
 }

@@ -68,7 +68,7 @@ ingester:
   min-free-disk: 1MiB
 limits: {max-global-series-per-tenant: 7, ingestion-rate: 2.5}
 otlp:
-  promote-resource-attributes: [host.name, a.b]
+  promote-resource-attributes: [default, a.b]
 `, "--limits.max-global-series-per-tenant=8")
 	require.NoError(t, err)
 	require.Equal(t, "127.0.0.1:1", f.Web.ListenAddress)
@@ -76,7 +76,7 @@ otlp:
 	require.EqualValues(t, 1<<20, f.Ingester.MinFreeDisk)
 	require.Equal(t, 8, f.Limits.MaxGlobalSeriesPerTenant, "the command line takes precedence")
 	require.Equal(t, 2.5, f.Limits.IngestionRate)
-	require.Equal(t, []string{"host.name", "a.b"}, f.PromoteResourceAttributes)
+	require.Subset(t, f.distributorConfig().PromoteResourceAttributes, []string{"k8s.container.name", "a.b"})
 }
 
 func TestInvalidConfigFile(t *testing.T) {

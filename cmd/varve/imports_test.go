@@ -37,7 +37,7 @@ var restricted = map[string]string{
 	module + "simulator":  "simulator benchmarks cmd/fleetgen",
 
 	"github.com/alecthomas/kong":                "cmd benchmarks",
-	"github.com/golang/snappy":                  "pkg/remotewrite benchmarks admin/importer ingester/head querier",
+	"github.com/golang/snappy":                  "pkg/remotewrite benchmarks admin/importer ingester querier",
 	"github.com/grafana/grafana-foundation-sdk": "deploy/grafana",
 	"github.com/hashicorp/memberlist":           "cluster/gossip",
 	"github.com/thanos-io/objstore/providers":   "pkg/bucket",

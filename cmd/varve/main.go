@@ -12,7 +12,6 @@ import (
 	"os"
 	"os/signal"
 	"reflect"
-	"strings"
 	"syscall"
 	"time"
 
@@ -121,14 +120,10 @@ func newParser(c *commands, options ...kong.Option) *kong.Kong {
 
 // flagHelp appends the default value to the help of a flag that has a placeholder. Kong omits it for such flags.
 func flagHelp(v *kong.Value) string {
-	if v.Flag == nil || v.Flag.PlaceHolder == "" || !v.HasDefault {
-		return v.Help
+	if v.Flag != nil && v.Flag.PlaceHolder != "" && v.HasDefault {
+		return v.Help + " Default: " + v.Default
 	}
-	const maxWordLen = 70 // Kong wraps lines only at spaces.
-	if len(v.Default) > maxWordLen {
-		return v.Help + " Default: " + strings.ReplaceAll(v.Default, ",", ", ")
-	}
-	return v.Help + " Default: " + v.Default
+	return v.Help
 }
 
 func decodeDuration(ctx *kong.DecodeContext, target reflect.Value) error {
