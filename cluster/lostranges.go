@@ -15,12 +15,16 @@ import (
 // a directory in the bucket. Before resolveLoss clears any of those losses, the range gets a registry entry of its own,
 // which stays until an operator dismisses it.
 
-// LostRanges returns the time ranges in which acknowledged samples may be permanently missing, in order.
+// LostRanges returns the time ranges in which acknowledged samples may be permanently missing.
 func (c *Cluster) LostRanges() []series.LostRange { return c.current.Load().LostRanges }
 
 func (c *Cluster) recordLostRange(ctx context.Context, r series.LostRange) error {
 	now := c.cfg.Now()
-	e := registry.Entry{Name: fmt.Sprintf("lost range %d-%d", r.From, r.To), LostRange: &r, Written: now}
+	name := fmt.Sprintf("lost range %d-%d", r.From, r.To)
+	if r.Tenant != "" {
+		name += " of " + r.Tenant
+	}
+	e := registry.Entry{Name: name, LostRange: &r, Written: now}
 	defer loop.Notify(c.wakeRegistryReader)
 	return new(registry.Writer).Write(ctx, c.bucket, e, now)
 }
@@ -49,5 +53,8 @@ func (c *Cluster) dismissLostRanges(ctx context.Context) error {
 }
 
 func logLostRange(log *slog.Logger, r series.LostRange) {
+	if r.Tenant != "" {
+		log = log.With("tenant", r.Tenant)
+	}
 	log.Error("acknowledged samples may be permanently lost", "range", r.String())
 }

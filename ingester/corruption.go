@@ -206,7 +206,7 @@ func (s *shipper) rescue(ctx context.Context, b *tsdb.Block, corruption error) (
 	meta := b.Meta()
 	s.log.Error("block was corrupted before upload, rescuing readable data", "block", meta.ULID, "err", corruption)
 	// Report first. After the repair, nothing would show a restarted process that samples are missing.
-	if err := s.ing.opts.OnDataLoss(series.LostRange{From: meta.MinTime, To: meta.MaxTime - 1}); err != nil {
+	if err := s.reportLoss(series.LostRange{From: meta.MinTime, To: meta.MaxTime - 1}); err != nil {
 		return err
 	}
 

@@ -50,7 +50,7 @@ func (h *tenantHead) checkFiles() error {
 	lost := series.LostRange{From: h.oldestLocalOnly(), To: max(h.ing.now().UnixMilli(), h.newest())}
 	// The range is empty if all samples are visible in the bucket: oldestLocalOnly is math.MaxInt64 then.
 	if lost.From <= lost.To {
-		err = errors.Join(err, h.ing.opts.OnDataLoss(lost))
+		err = errors.Join(err, h.reportLoss(lost))
 	}
 	return h.ing.fail(err)
 }
@@ -59,4 +59,10 @@ func (h *tenantHead) checkFiles() error {
 func (i *Ingester) checkFiles() {
 	i.forEachOpen(func(h *tenantHead) { _ = h.checkFiles() })
 	_ = i.checkLock() // Last, so that losses are reported before the shutdown begins.
+}
+
+// reportLoss reports that samples of the tenant are lost; see Options.OnDataLoss.
+func (t *tenantEnv) reportLoss(lost series.LostRange) error {
+	lost.Tenant = t.name
+	return t.ing.opts.OnDataLoss(lost)
 }

@@ -126,6 +126,10 @@ func (ti *testIngester) startWith(opts Options) {
 	opts.Now = ti.clock.now
 	ti.lost.Store(new([]series.LostRange))
 	opts.OnDataLoss = func(r series.LostRange) error {
+		if r.Tenant == "" {
+			ti.t.Errorf("lost range %s names no tenant", r)
+		}
+		r.Tenant = "" // Tests compare only the times.
 		ti.lossReports.Add(1)
 		ti.lost.Store(new(append(*ti.lost.Load(), r)))
 		return ti.lossErr

@@ -35,7 +35,7 @@ func (t *tenantEnv) reportDamage(d head.Damage) error {
 
 	lost := series.LostRange{From: d.Lost.Min, To: d.Lost.Max}
 	log.Error("file of the head is missing, incomplete or corrupt, acknowledged samples may be lost", "range", lost)
-	if err := t.ing.opts.OnDataLoss(lost); err != nil {
+	if err := t.reportLoss(lost); err != nil {
 		return fmt.Errorf("report damage to %s: %w", d.Path, err)
 	}
 	t.ing.metrics.observeDamage(d)
@@ -113,7 +113,7 @@ func (t *tenantDB) reportLostBlock(meta tsdb.BlockMeta) error {
 	lost := series.LostRange{From: meta.MinTime, To: meta.MaxTime - 1}
 	t.log.Error("local block is missing or corrupt, acknowledged samples may be lost", "block", meta.ULID, "range", lost)
 	t.ing.held.addUnknown() // The block could hold any series, so HeldSlots returns all slots from now on.
-	if err := t.ing.opts.OnDataLoss(lost); err != nil {
+	if err := t.reportLoss(lost); err != nil {
 		return fmt.Errorf("report loss of block %s: %w", meta.ULID, err)
 	}
 	return nil

@@ -61,7 +61,7 @@ func (s cacheSource) AddVersions(ctx context.Context, dst versions.Hours) error 
 	defer cancel()
 	for _, tenantID := range tenant.AllFromContext(ctx) {
 		mint, maxt := dst.Bounds()
-		if len(s.q.stores.dataLossWarnings(mint, maxt)) > 0 {
+		if len(s.q.stores.dataLossWarnings(tenantID, mint, maxt)) > 0 {
 			return errors.New("samples were lost")
 		}
 		own := versions.Hours{First: dst.First, Values: make([]uint64, len(dst.Values))}

@@ -127,7 +127,7 @@ func (o *scanOpener) chooseBlocks(ctx context.Context, sc *plan.Scan) (annotatio
 	l := &leaf{scan: sc, selected: o.q.stores.newSelected(ctx, r, merge.Needs{})}
 	err = l.selected.scanRecentAndPlan()
 	o.register(l)
-	return l.annos.Merge(l.selected.outage.report(r.start, r.end)), err
+	return l.annos.Merge(l.selected.outage.report(r.tenant, r.start, r.end)), err
 }
 
 // describe adds what a node reads to its explanation.

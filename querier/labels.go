@@ -165,7 +165,7 @@ func (s *stores) labels(
 	}
 	if listErr != nil {
 		err := o.ofListing(listErr, req.Start)
-		return recent, annos.Merge(o.report(req.Start, req.End)), err
+		return recent, annos.Merge(o.report(req.Tenant, req.Start, req.End)), err
 	}
 
 	all := slices.Concat(view.DownsampledOnly(req.Start, req.End), view.Raw(req.Start, req.End))
@@ -196,7 +196,7 @@ func (s *stores) labels(
 	}
 	annos.Merge(warnings)
 	annos.Merge(removedLabelWarnings(all, slices.Concat(unrestricted...)))
-	annos.Merge(o.report(req.Start, req.End))
+	annos.Merge(o.report(req.Tenant, req.Start, req.End))
 	return source.Union(recent, older), annos, nil
 }
 

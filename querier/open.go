@@ -597,7 +597,7 @@ func (sel *selected) blocksToMerge(mint, maxt int64) []scan.Range {
 // annotate adds the annotations that are known before any series is read.
 func (sel *selected) annotate() {
 	r := &sel.read
-	sel.annos.Merge(sel.outage.report(r.start, r.end))
+	sel.annos.Merge(sel.outage.report(r.tenant, r.start, r.end))
 	if sel.view == nil {
 		return
 	}

@@ -445,7 +445,7 @@ func (p *projectedScan) annotations() annotations.Annotations {
 			}
 		}
 	}
-	return annos.Merge(p.sel.outage.report(r.start, r.end))
+	return annos.Merge(p.sel.outage.report(r.tenant, r.start, r.end))
 }
 
 // noteUnreadable counts a failure to read a period, unless the query has ended or run out of memory.

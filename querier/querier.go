@@ -30,7 +30,7 @@ type Options struct {
 	// the ingester that held them has left. During a bucket outage, a query must start after this time, and within
 	// Config.IngesterRetention, to be served from the ingesters alone. It is nil outside a cluster.
 	IngestersCompleteSince func() time.Time
-	// LostRanges returns the time ranges over which all queries get a warning about lost samples. It may be nil.
+	// LostRanges returns the time ranges over which queries get a warning about lost samples. It may be nil.
 	LostRanges func() []series.LostRange
 	// Queriers returns the queriers that share large queries, including this one, sorted by name. It is nil outside a
 	// cluster.

@@ -104,7 +104,7 @@ func (s *stores) checkComplete(ctx context.Context, r read) error {
 	if !requestOptions(ctx).RequireComplete || r.mode == lookup {
 		return nil
 	}
-	if lost := s.dataLossWarnings(r.start, r.end).AsErrors(); len(lost) > 0 {
+	if lost := s.dataLossWarnings(r.tenant, r.start, r.end).AsErrors(); len(lost) > 0 {
 		return series.Errorf(series.Invalid, "%w; add allow_expired=true to the URL to get those that remain", lost[0])
 	}
 	view, err := s.view(ctx, r.tenant)

@@ -169,14 +169,15 @@ func (s *stores) bucketIsHanging(err error) bool {
 	return errors.Is(err, bucket.ErrHanging) || (s.bucketHangs != nil && s.bucketHangs())
 }
 
-// dataLossWarnings returns a warning for each known loss of ingester data that overlaps [mint, maxt].
-func (s *stores) dataLossWarnings(mint, maxt int64) (warnings annotations.Annotations) {
+// dataLossWarnings returns a warning for each known loss of ingester data that affects a tenant in [mint, maxt].
+func (s *stores) dataLossWarnings(tenantID string, mint, maxt int64) (warnings annotations.Annotations) {
 	if s.lostRanges == nil {
 		return warnings
 	}
 	for _, r := range s.lostRanges() {
-		if r.From <= maxt && mint <= r.To {
-			warnings.Add(fmt.Errorf("samples from %s may be missing, because the disks that had them failed", r))
+		if r.Affects(tenantID, mint, maxt) {
+			warnings.Add(fmt.Errorf("samples from %s may be missing, because ingesters lost them before uploading them; "+
+				`see "VarveSamplesLost" in docs/guides/runbook.md`, r))
 		}
 	}
 	return warnings
@@ -238,9 +239,9 @@ func (o *outage) blockContext() (context.Context, context.CancelFunc) {
 	return o.stores.withBucketTimeout(o.ctx)
 }
 
-// report returns the warnings, along with those about samples in [mint, maxt] (Unix ms) that were lost earlier.
-func (o *outage) report(mint, maxt int64) annotations.Annotations {
-	o.warnings.Merge(o.stores.dataLossWarnings(mint, maxt))
+// report returns the warnings, along with those about a tenant's samples in [mint, maxt] (Unix ms) that were lost.
+func (o *outage) report(tenantID string, mint, maxt int64) annotations.Annotations {
+	o.warnings.Merge(o.stores.dataLossWarnings(tenantID, mint, maxt))
 	if len(o.warnings) > 0 {
 		o.stores.metrics.partialResponses.Inc()
 	}

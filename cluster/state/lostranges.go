@@ -93,7 +93,9 @@ func (s *State) deriveLostRanges(cfg Config, in Input, abandoned []string) {
 	losses := diskLosses(slices.Concat(s.Entries, s.Markers), abandoned)
 	quorum := cfg.ReplicationFactor/2 + 1
 	implied, ok := unrecoverable(losses, quorum)
-	coversImplied := func(r series.LostRange) bool { return r.From <= implied.From && implied.To <= r.To }
+	coversImplied := func(r series.LostRange) bool {
+		return r.Tenant == "" && r.From <= implied.From && implied.To <= r.To
+	}
 	if ok && !slices.ContainsFunc(ranges, coversImplied) {
 		// The range would vanish with the losses that imply it, so Cluster.resolveLoss records it before it removes one.
 		s.UnrecordedRange = &implied
@@ -102,12 +104,15 @@ func (s *State) deriveLostRanges(cfg Config, in Input, abandoned []string) {
 	s.LostRanges = MergeLostRanges(ranges)
 }
 
-// MergeLostRanges returns the union of ranges and more, sorted and disjoint. It does not modify its arguments.
+// MergeLostRanges returns the union of ranges and more, sorted by tenant and time. Those of one tenant are disjoint.
+// It does not modify its arguments.
 func MergeLostRanges(ranges []series.LostRange, more ...series.LostRange) (merged []series.LostRange) {
 	ranges = slices.Concat(ranges, more)
-	slices.SortFunc(ranges, func(a, b series.LostRange) int { return cmp.Compare(a.From, b.From) })
+	slices.SortFunc(ranges, func(a, b series.LostRange) int {
+		return cmp.Or(cmp.Compare(a.Tenant, b.Tenant), cmp.Compare(a.From, b.From))
+	})
 	for _, r := range ranges {
-		if n := len(merged); n > 0 && r.From <= merged[n-1].To {
+		if n := len(merged); n > 0 && r.Tenant == merged[n-1].Tenant && r.From <= merged[n-1].To {
 			merged[n-1].To = max(merged[n-1].To, r.To)
 		} else {
 			merged = append(merged, r)

@@ -91,3 +91,11 @@ func TestLostRanges(t *testing.T) {
 		})
 	}
 }
+
+func TestMergeLostRangesKeepsTenantsApart(t *testing.T) {
+	got := MergeLostRanges(nil,
+		series.LostRange{From: 1, To: 3, Tenant: "a"}, series.LostRange{From: 2, To: 9, Tenant: "b"},
+		series.LostRange{From: 3, To: 4, Tenant: "a"}, series.LostRange{From: 2, To: 3})
+	want := []series.LostRange{{From: 2, To: 3}, {From: 1, To: 4, Tenant: "a"}, {From: 2, To: 9, Tenant: "b"}}
+	require.Equal(t, want, got)
+}

@@ -63,7 +63,7 @@ type State struct {
 	CompleteSince    time.Time // Samples before this time may no longer be on Replicas, only in the bucket.
 	PartitionedSince time.Time // Since when enough ingesters to form a write quorum have been unreachable, or zero.
 
-	LostRanges      []series.LostRange // INVARIANT: sorted and disjoint.
+	LostRanges      []series.LostRange // INVARIANT: a result of MergeLostRanges.
 	UnrecordedRange *series.LostRange  // The part of LostRanges that is only implied by Losses, if any.
 
 	ClockErr  error // Set if the local clock is skewed.

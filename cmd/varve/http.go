@@ -199,9 +199,13 @@ func (s *server) serveFlush(w http.ResponseWriter, r *http.Request) {
 	}
 	recovering := s.cluster != nil && s.cluster.HasLostSamples()
 	if recovering || len(s.lostRanges()) > 0 {
+		alert := "VarveSamplesLost"
+		if recovering {
+			alert = "VarveIngesterDataLoss"
+		}
 		// A retry would change nothing, so this is no error.
 		fmt.Fprintln(w, "flushed what is on this ingester's disk, but acknowledged samples were lost and may be "+
-			`missing from the bucket; see "VarveSamplesLost" and "VarveIngesterDataLoss" in docs/guides/runbook.md`)
+			`missing from the bucket; see "`+alert+`" in docs/guides/runbook.md`)
 		return
 	}
 	fmt.Fprintln(w, "flushed: the bucket has every sample that this ingester had acknowledged")

@@ -2,6 +2,7 @@ package main
 
 import (
 	"net/http"
+	"net/http/httptest"
 	"os"
 	"path/filepath"
 	"testing"
@@ -34,6 +35,12 @@ func TestRemovedTenantIsReportedUntilDismissed(t *testing.T) {
 
 	s, stop = start()
 	require.Contains(t, call(s, http.MethodGet, "/api/v1/query?query=x"), warning)
+	ofOtherTenant := httptest.NewRequest(http.MethodGet, "http://127.0.0.1/api/v1/query?query=x", nil)
+	ofOtherTenant.Header.Set("X-Scope-OrgID", "other")
+	response := httptest.NewRecorder()
+	s.http.Handler.ServeHTTP(response, ofOtherTenant)
+	require.Equal(t, http.StatusOK, response.Code, response.Body)
+	require.NotContains(t, response.Body.String(), warning)
 	require.NotContains(t, call(s, http.MethodPost, "/ingester/flush"), complete)
 	call(s, http.MethodPost, "/cluster/forget?lost_ranges=true")
 	stop()

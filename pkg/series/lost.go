@@ -5,11 +5,19 @@ import (
 	"time"
 )
 
-// LostRange is a time range in which acknowledged samples of any tenant may be permanently missing, because every disk
-// that had them failed. Both ends are inclusive and in Unix milliseconds. From is 0 if the start is unknown.
+// LostRange is a time range in which acknowledged samples may be permanently missing, because every disk that had them
+// has lost them. Both ends are inclusive and in Unix milliseconds. From is 0 if the start is unknown.
 type LostRange struct {
 	From int64 `json:"from"`
 	To   int64 `json:"to"`
+	// Tenant is the only tenant that is affected, or empty if any may be.
+	Tenant string `json:"tenant,omitempty"`
+}
+
+// Affects reports whether a tenant may lack samples in [mint, maxt].
+func (r LostRange) Affects(tenant string, mint, maxt int64) bool {
+	ofTenant := r.Tenant == "" || r.Tenant == tenant
+	return ofTenant && r.From <= maxt && mint <= r.To
 }
 
 // String formats the range in RFC 3339, rounded outward to seconds.
