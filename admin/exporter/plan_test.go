@@ -39,6 +39,7 @@ func TestPlanDay(t *testing.T) {
 	deduplicated.Labels = nil
 	deduplicated.RemovedReplicaLabels = []string{"replica"}
 	next := manifest(24, 26, "d")
+	deduplicated.NextSources = next.Sources
 	tr := block.TimeRange{From: testDay.UnixMilli(), To: testDay.UnixMilli() + 24*hour}
 	now := tr.To + 100*hour
 	// A plan either reads one block directly, or merges inputs. The choice of an HA replica depends on samples just
