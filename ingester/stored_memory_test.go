@@ -84,6 +84,13 @@ func TestMemoryIsChargedToItsTenant(t *testing.T) {
 			b.Metadata = largeMetadata(500)
 			ti.append("a", b)
 		}},
+		{name: "label names", fill: func(ti *testIngester) {
+			var pairs []string
+			for i := range 250 {
+				pairs = append(pairs, fmt.Sprintf("l%03d", i), "v")
+			}
+			ti.append("a", new(batch).floats(metric("x", pairs...), sampleAt(0, 1)))
+		}},
 		{name: "native histograms", fill: func(ti *testIngester) {
 			const buckets = 60_000
 			h := &histogram.Histogram{

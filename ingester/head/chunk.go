@@ -82,7 +82,8 @@ const (
 	maxChunkSamples        = 120
 	maxHistogramChunkBytes = 16 << 10
 	// maxDecodedChunkBytes limits the total Sample.Size of a chunk's histograms, each with the buckets of all. A sample
-	// of a few bytes can cause the whole chunk to be decoded.
+	// of a few bytes can cause the whole chunk to be decoded. It also limits histogramChunk.recodedBytes, because each
+	// sample can have a new bucket.
 	maxDecodedChunkBytes = 256 << 10
 )
 
@@ -111,6 +112,8 @@ type histogramChunk struct {
 	chunkenc.Appender
 	chunk      chunkenc.Chunk
 	sampleSize int // The Sample.Size of a histogram with all of the chunk's buckets.
+	// recodedBytes adds up the decoded size of the chunk each time that it was rewritten to make room for new buckets.
+	recodedBytes int
 }
 
 // add appends a sample. If that closes the open chunk, it appends the chunk to closed. No chunk crosses a multiple of
@@ -142,7 +145,7 @@ func (b *chunkBuilder) fits(s *Sample) bool {
 	n := open.chunk.NumSamples()
 	decodedBytes := (n + 1) * max(open.sampleSize, s.Size())
 	full := n >= maxChunkSamples || len(open.chunk.Bytes()) >= maxHistogramChunkBytes ||
-		decodedBytes > maxDecodedChunkBytes
+		max(decodedBytes, open.recodedBytes) > maxDecodedChunkBytes
 	return !full && open.chunk.Encoding() == encodingFor(s)
 }
 
@@ -188,10 +191,13 @@ func (b *chunkBuilder) addHistogram(closed chunkList, open *histogramChunk, s *S
 	if replacement == nil {
 		return closed
 	}
-	if !recoded { // After a counter reset or a change of schema, the replacement has only the new sample.
+	if recoded {
+		open.recodedBytes += replacement.NumSamples() * open.sampleSize
+	} else { // After a counter reset or a change of schema, the replacement has only the new sample.
 		closed = closed.append(b.chunk())
 		b.setMinTime(s.T, width)
 		open.sampleSize = padded.Size()
+		open.recodedBytes = 0
 	}
 	open.chunk = replacement
 	return closed

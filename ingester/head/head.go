@@ -49,7 +49,7 @@ type Options struct {
 	Logger    *slog.Logger
 
 	// OnSeries is called when a series enters the head (delta 1), also during Open, or leaves it (delta -1). bytes is
-	// the size of the labels that enter or leave with it. Calls do not overlap, and must not use the head.
+	// the memory of the labels that enter or leave with it. Calls do not overlap, and must not use the head.
 	OnSeries func(s *Series, delta, bytes int)
 	// OnDamage is called for each damaged file. If it fails, so does the operation that has found the damage.
 	OnDamage func(Damage) error

@@ -2,6 +2,7 @@ package head
 
 import (
 	"cmp"
+	"context"
 	"iter"
 	"slices"
 	"strings"
@@ -48,10 +49,11 @@ type seriesIndex struct {
 // labelSet holds the labels of some series, without the metric name.
 type labelSet struct {
 	source.LabelSet
-	id       uint64
-	series   []*Series // Sorted by the ID of the metric, unless byMetric is set.
-	byMetric map[*metric]*Series
-	shardKey uint8
+	id            uint64
+	series        []*Series // Sorted by the ID of the metric, unless byMetric is set.
+	byMetric      map[*metric]*Series
+	postingsBytes uint32 // What the set has added to the postings; see newPostingsBytes.
+	shardKey      uint8
 }
 
 // maxSetShift is the number of series that an insertion would have to move for a label set to switch to byMetric, which
@@ -202,9 +204,24 @@ func (x *seriesIndex) addSet(id uint64, key source.SetKey) *labelSet {
 	x.builder.SetUnsafeAdd(true) // Copy the strings, or a value that outlives the set would retain all of its labels.
 	for _, l := range x.list {
 		x.builder.Add(l.Name, l.Value)
+		set.postingsBytes += x.newPostingsBytes(l)
 	}
 	x.postings.Add(storage.SeriesRef(id), x.builder.Labels())
 	return set
+}
+
+// newPostingsBytes returns the approximate memory that the postings need for a label, if they lack it. That is far more
+// than its text: a series with 250 label names of its own has 3 kB of labels, but takes 180 kB.
+func (x *seriesIndex) newPostingsBytes(l labels.Label) uint32 {
+	const valueBytes, nameBytes = 128, 600
+	ctx := context.Background() // Neither lookup can block.
+	if x.postings.Postings(ctx, l.Name, l.Value).Next() {
+		return 0
+	}
+	if values := x.postings.LabelValues(ctx, l.Name, &storage.LabelHints{Limit: 1}); len(values) > 0 {
+		return valueBytes
+	}
+	return valueBytes + nameBytes
 }
 
 // addSeries adds a series that does not exist. The caller must hold mu.
@@ -224,10 +241,10 @@ func (x *seriesIndex) addSeries(id uint64, set *labelSet, m *metric) *Series {
 	return s
 }
 
-// unsharedBytes returns the size of those labels of s that no other series has, given how many series its set has.
+// unsharedBytes returns the memory of those labels of s that no other series has, given how many series its set has.
 func unsharedBytes(s *Series, inSet int) (bytes int) {
 	if inSet == 1 {
-		bytes += s.set.Key().Len()
+		bytes += s.set.Key().Len() + int(s.set.postingsBytes)
 	}
 	if s.metric.numSeries == 1 {
 		bytes += len(s.metric.name)

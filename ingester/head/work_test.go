@@ -307,3 +307,21 @@ func TestResendAfterBlockIsDeleted(t *testing.T) {
 	require.NoError(t, h.DeleteBlock(h.Blocks()[0]))
 	h.mustSend(Late, "a", resend)
 }
+
+// A histogram with a new bucket makes the encoder rewrite its chunk.
+func TestNewBucketInEveryHistogram(t *testing.T) {
+	h := newWorkHead(t)
+	samples := make([]Sample, 2400)
+	for i := range samples {
+		samples[i] = Sample{T: int64(i), H: &histogram.Histogram{
+			CounterResetHint: histogram.GaugeType, Schema: 8, Count: 1, PositiveBuckets: []int64{1},
+			PositiveSpans: []histogram.Span{{Offset: int32(2 * i), Length: 1}},
+		}}
+	}
+	var before, after runtime.MemStats
+	runtime.ReadMemStats(&before)
+	h.mustSend(InOrder, "x", samples...)
+	runtime.ReadMemStats(&after)
+	bytesPerSample := int(after.TotalAlloc-before.TotalAlloc) / len(samples)
+	require.Less(t, bytesPerSample, 48<<10)
+}
