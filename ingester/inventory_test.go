@@ -118,6 +118,10 @@ func TestMissingFilesAreReported(t *testing.T) {
 	revert := func(image string, patterns ...string) func(*testing.T) {
 		return func(t *testing.T) { ti.revert(t, image, patterns...) }
 	}
+	replaceByFile := func(t *testing.T) {
+		ti.remove(t, "a")
+		require.NoError(t, os.WriteFile(filepath.Join(ti.cfg.Dir, "a"), []byte("junk"), 0o666))
+	}
 	emptyLastWAL := func(t *testing.T) {
 		for _, path := range slices.Concat(ti.glob(t, last+".wal/*"), ti.glob(t, last+".committed")) {
 			require.NoError(t, os.Truncate(path, 0))
@@ -139,6 +143,7 @@ func TestMissingFilesAreReported(t *testing.T) {
 		{name: "ingester reverted", damage: revert(beforeBlocks, "."), lost: notUploaded},
 		{name: "tenant removed", damage: remove("a"), lost: notUploaded},
 		{name: "tenant emptied", damage: remove("a/*"), lost: notUploaded},
+		{name: "tenant replaced by a file", damage: replaceByFile, lost: notUploaded},
 		{name: "one pending block removed", damage: remove(blocks[1]), lost: []time.Duration{firstBlock}},
 		{name: "head removed", damage: remove("a/head"), lost: inHead},
 		{name: "head reverted to an earlier checkpoint", damage: revert(beforeBlocks, "a/head"), lost: inHead},

@@ -81,6 +81,9 @@ func newTenant(ing *Ingester, name string) (*tenantDB, error) {
 
 // initDir creates the tenant's directory, removes temporary files, and loads the metadata and the upload state.
 func (t *tenantDB) initDir() (err error) {
+	if err := t.moveStrayFile(); err != nil {
+		return err
+	}
 	if err := os.MkdirAll(t.dir, 0o777); err != nil {
 		return err
 	}

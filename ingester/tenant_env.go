@@ -88,6 +88,23 @@ func (t *tenantEnv) quarantine(name string, cause error) error {
 	return nil
 }
 
+// moveStrayFile renames a file or a dangling link that has taken the place of the tenant's directory, and would keep
+// the ingester from starting. If the directory had samples, the inventory then reveals their loss.
+func (t *tenantEnv) moveStrayFile() error {
+	if _, err := os.Lstat(t.dir); err != nil {
+		return nil // Nothing is in the way, or creating the directory will fail with a better error.
+	}
+	info, err := os.Stat(t.dir)
+	isDangling := errors.Is(err, fs.ErrNotExist)
+	isFile := err == nil && !info.IsDir()
+	if !isDangling && !isFile {
+		return nil
+	}
+	dest := t.dir + "~stray"
+	t.log.Error("renaming a file that is in the place of the tenant's directory", "dest", dest)
+	return os.Rename(t.dir, dest)
+}
+
 // blockDirs returns the names of the block directories in dir, or nil if dir cannot be read.
 func blockDirs(dir string) []string {
 	entries, err := os.ReadDir(dir)
