@@ -97,8 +97,8 @@ func (s *server) watchBucketConfig(ctx context.Context) error {
 	})
 }
 
-// verifyBucket checks that a new client can read the bucket, and finds this installation there. The same name is no
-// proof, because some stores give each account its own buckets.
+// verifyBucket checks that a new client finds this installation in the bucket, and can write if the process commits.
+// The same name is no proof, because some stores give each account its own buckets.
 func (s *server) verifyBucket(ctx context.Context, next *bucket.Client) error {
 	const timeout = 5 * time.Second // No other file is reloaded meanwhile.
 	ctx, cancel := context.WithTimeout(ctx, timeout)
@@ -109,15 +109,21 @@ func (s *server) verifyBucket(ctx context.Context, next *bucket.Client) error {
 	} else {
 		err = installation.Compare(ctx, s.flags.Installation(), next)
 	}
-	if err == nil {
-		return nil
-	}
 	if errors.Is(err, installation.ErrRefused) { // Its advice is for a process that starts.
 		return fmt.Errorf("with the new settings, bucket %s does not hold this installation; "+
 			"use a key of the same account", next.Location)
 	}
 	// Even a rejection may pass, because a new key takes a while to become valid.
-	return fmt.Errorf("%w; %w", next.ProbeError("identify", err), errReloadAgain)
+	if err != nil {
+		return fmt.Errorf("%w; %w", next.ProbeError("identify", err), errReloadAgain)
+	}
+	if s.flags.ReadOnly || !s.probe.commits {
+		return nil
+	}
+	if err := next.CheckRoundTrip(ctx); err != nil {
+		return fmt.Errorf("%w; %w", err, errReloadAgain)
+	}
+	return nil
 }
 
 // placeOf describes where a directory is, such as "host-1:/var/lib/varve".

@@ -186,6 +186,12 @@ func TestBucketCheck(t *testing.T) {
 		require.Equal(t, before, s.keys(t, ""))
 		require.NoDirExists(t, dir)
 	})
+	t.Run("configured directory is not mounted", func(t *testing.T) {
+		dir := filepath.Join(t.TempDir(), "mount", "bucket")
+		config := writeConfig(t, "{type: FILESYSTEM, config: {directory: "+dir+"}}")
+		_, err := check(t, "--storage.path="+t.TempDir(), "--objstore.config-file="+config)
+		require.ErrorContains(t, err, dir+" does not exist")
+	})
 	t.Run("new directory", func(t *testing.T) {
 		dir := t.TempDir()
 		_, err := check(t, "--storage.path="+filepath.Join(dir, "data"))
@@ -207,6 +213,10 @@ func TestBucketKeyIsReloaded(t *testing.T) {
 			switch authorization := r.Header.Get("Authorization"); {
 			case strings.Contains(authorization, "Credential="+key+"/"):
 				return 0, ""
+			case strings.Contains(authorization, "Credential=reader/") && r.Method == http.MethodPut:
+				return http.StatusForbidden, "AccessDenied"
+			case strings.Contains(authorization, "Credential=reader/"):
+				return 0, ""
 			case strings.Contains(authorization, "Credential=foreign/"):
 				return http.StatusNotFound, "NoSuchKey"
 			}
@@ -222,6 +232,7 @@ func TestBucketKeyIsReloaded(t *testing.T) {
 	for _, c := range []struct{ name, from, to, want string }{
 		{"invalid file", "secret_key", "secret", "unknown key"},
 		{"other prefix", "some/where", "else/where", "prefix has changed"},
+		{"key that cannot write", "access_key: a", "access_key: reader", "AccessDenied"},
 		{"key of another account", "access_key: a", "access_key: foreign", "does not hold this installation"},
 	} {
 		t.Run(c.name, func(t *testing.T) {

@@ -1,10 +1,13 @@
 package bucket
 
 import (
+	"bytes"
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"net/http"
+	"slices"
 
 	"github.com/Azure/azure-sdk-for-go/sdk/azcore"
 	"github.com/minio/minio-go/v7"
@@ -24,6 +27,36 @@ func (c *Client) Probe(ctx context.Context, write bool) error {
 	}
 	if err := c.CheckCommits(ctx); err != nil {
 		return c.ProbeError("write", err)
+	}
+	return nil
+}
+
+// CheckRoundTrip writes an object under ProbePrefix, checks that it is visible at once, and deletes it.
+func (c *Client) CheckRoundTrip(ctx context.Context) error {
+	name := ProbePrefix + rand.Text()
+	content := []byte(name)
+	if err := WriteObject(ctx, c, name, content); err != nil {
+		return c.ProbeError("write", err)
+	}
+	visibleErr := c.checkVisible(ctx, name, content)
+	if err := Delete(context.WithoutCancel(ctx), c, name); err != nil {
+		return errors.Join(visibleErr, c.ProbeError("clean up", err))
+	}
+	return visibleErr
+}
+
+func (c *Client) checkVisible(ctx context.Context, name string, want []byte) error {
+	got, err := ReadObject(ctx, c, name, MaxMetadataBytes)
+	if err != nil && !c.IsObjNotFoundErr(err) {
+		return c.ProbeError("read", err)
+	}
+	names, err := List(ctx, c, ProbePrefix)
+	if err != nil {
+		return c.ProbeError("list objects", err)
+	}
+	if !bytes.Equal(got, want) || !slices.Contains(names, name) {
+		return errors.New("the object store is not strongly consistent: a read or a listing has missed a new object; " +
+			"remove any caching proxy, or use another store")
 	}
 	return nil
 }

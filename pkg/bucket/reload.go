@@ -28,7 +28,7 @@ func (c *Client) Reload(ctx context.Context, data []byte, verify func(*Client) e
 		return err
 	}
 	if err := verify(next); err != nil {
-		_ = next.Close() // It has only read.
+		_ = next.Close()
 		return err
 	}
 	// The previous provider is not closed, because requests may still be using it.

@@ -86,8 +86,8 @@ func (f *StorageFlags) OpenAnyBucket(ctx context.Context) (*bucket.Client, error
 	return bkt, nil
 }
 
-// OpenBucketForCheck is like OpenAnyBucket, but creates no directory. For a bucket directory that does not exist yet,
-// it opens the one in which that would be created, which is on the same file system.
+// OpenBucketForCheck is like OpenAnyBucket, but creates no directory. If the default bucket does not exist yet, it
+// opens the directory in which that would be created.
 func (f *StorageFlags) OpenBucketForCheck(ctx context.Context) (*bucket.Client, error) {
 	dir := f.bucketDir()
 	if dir == "" {
@@ -95,6 +95,9 @@ func (f *StorageFlags) OpenBucketForCheck(ctx context.Context) (*bucket.Client, 
 	}
 	if err := f.CheckUser(); err != nil {
 		return nil, err
+	}
+	if f.ObjstoreConfigFile != "" && !exists(dir) { // Its parent may be on another file system.
+		return nil, fmt.Errorf("bucket directory %s does not exist; mount or create it", dir)
 	}
 	return bucket.OpenDir(nearestExisting(dir))
 }

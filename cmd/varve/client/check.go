@@ -1,16 +1,11 @@
 package client
 
 import (
-	"bytes"
 	"cmp"
-	"context"
-	"crypto/rand"
 	"errors"
 	"fmt"
-	"slices"
 
 	"github.com/varvedb/varve/cmd/varve/cli"
-	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/cliutil"
 )
 
@@ -45,7 +40,7 @@ func (*bucketCheckCmd) Run(e cli.Env, parent *bucketCmd) error {
 		run  func() error
 	}{
 		{"list objects", func() error { return bkt.Probe(e.Ctx, false) }},
-		{"write, read and delete an object", func() error { return checkRoundTrip(e.Ctx, bkt) }},
+		{"write, read and delete an object", func() error { return bkt.CheckRoundTrip(e.Ctx) }},
 		{"atomic conditional writes", func() error { return bkt.Probe(e.Ctx, true) }},
 	} {
 		row := checkResult{Check: check.name, Result: "ok"}
@@ -60,35 +55,8 @@ func (*bucketCheckCmd) Run(e cli.Env, parent *bucketCmd) error {
 		return err
 	}
 	fmt.Fprintf(e.Stderr, "%s has passed all checks\n", cmp.Or(bkt.LocalDir, bkt.Location))
-	return nil
-}
-
-// checkRoundTrip writes an object, checks that it is visible at once, and deletes it.
-func checkRoundTrip(ctx context.Context, bkt *bucket.Client) error {
-	name := bucket.ProbePrefix + rand.Text()
-	content := []byte(name)
-	if err := bucket.WriteObject(ctx, bkt, name, content); err != nil {
-		return bkt.ProbeError("write", err)
-	}
-	visibleErr := checkVisible(ctx, bkt, name, content)
-	if err := bucket.Delete(context.WithoutCancel(ctx), bkt, name); err != nil {
-		return errors.Join(visibleErr, bkt.ProbeError("clean up", err))
-	}
-	return visibleErr
-}
-
-func checkVisible(ctx context.Context, bkt *bucket.Client, name string, want []byte) error {
-	got, err := bucket.ReadObject(ctx, bkt, name, bucket.MaxMetadataBytes)
-	if err != nil && !bkt.IsObjNotFoundErr(err) {
-		return bkt.ProbeError("read", err)
-	}
-	names, err := bucket.List(ctx, bkt, bucket.ProbePrefix)
-	if err != nil {
-		return bkt.ProbeError("list objects", err)
-	}
-	if !bytes.Equal(got, want) || !slices.Contains(names, name) {
-		return errors.New("the object store is not strongly consistent: a read or a listing has missed a new object; " +
-			"remove any caching proxy, or use another store")
+	if parent.ObjstoreConfigFile == "" {
+		fmt.Fprintln(e.Stderr, "that is the file system of the default bucket; for another, set --objstore.config-file")
 	}
 	return nil
 }
