@@ -1,6 +1,7 @@
 package rpc
 
 import (
+	"errors"
 	"unsafe"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -30,34 +31,57 @@ func (l *inflightLimiter) register(reg prometheus.Registerer) {
 	}, func() float64 { return float64(l.quota.Used()) })
 }
 
-// admit reserves memory for a request and returns the number of bytes the caller must release. The request's own size
-// is excluded from the check so that oversized requests can succeed. Requests with labels, which may be slow because
-// they create series, are rejected once their tenant uses half the limit. That leaves room for samples of existing
-// series.
-func (l *inflightLimiter) admit(account *fair.Account, in *ingesterpb.AppendRequest) (reserved int64, err error) {
-	used := l.quota.Used()
-	mayCreateSeries := len(in.GetLabeled()) > 0
-	if mayCreateSeries && account.TenantUsed() >= l.limit/2 {
-		return 0, l.reject(account.TenantUsed(), l.limit/2)
+// admit reserves memory for a request, except for its resolved labels. The request's own size is excluded from all
+// checks so that oversized requests can succeed.
+func (l *inflightLimiter) admit(account *fair.Account, in *ingesterpb.AppendRequest) (reservation, error) {
+	r := reservation{limiter: l, account: account}
+	if len(in.GetLabeled()) > 0 {
+		if err := r.checkRoomForLabels(); err != nil {
+			return reservation{}, err
+		}
 	}
 	// Asking for one byte tests whether there is any room. A tenant below its fair share may exceed the limit.
 	if !account.Allows(1, l.limit) {
-		return 0, l.reject(used, l.limit)
+		return reservation{}, l.reject(l.quota.Used(), l.limit)
 	}
-	reserved = requestSize(in)
-	account.Add(reserved)
-	return reserved, nil
+	r.grow(requestSize(in))
+	return r, nil
 }
+
+var errOverloaded = errors.New("ingester overloaded")
 
 // reject counts a rejected request, and returns its error.
 func (l *inflightLimiter) reject(used, limit int64) error {
 	l.rejected.Inc()
-	return series.Errorf(series.Unavailable,
-		"ingester overloaded: %d bytes of writes in flight (limit %d)", used, limit)
+	return series.Errorf(series.Unavailable, "%w: %d bytes of writes in flight (limit %d)", errOverloaded, used, limit)
+}
+
+// reservation is the memory of one request.
+type reservation struct {
+	limiter *inflightLimiter
+	account *fair.Account
+	bytes   int64
+}
+
+func (r *reservation) grow(n int) {
+	r.bytes += int64(n)
+	r.account.Add(int64(n))
+}
+
+func (r *reservation) release() { r.account.Add(-r.bytes) }
+
+// checkRoomForLabels fails if the tenant's other requests use half the limit. Requests with labels may be slow, because
+// they create series, and must leave room for samples of existing series.
+func (r *reservation) checkRoomForLabels() error {
+	others := r.account.TenantUsed() - r.bytes
+	if limit := r.limiter.limit / 2; others >= limit {
+		return r.limiter.reject(others, limit)
+	}
+	return nil
 }
 
 // requestSize estimates the bytes used by a request and its decoded batch, excluding resolved labels.
-func requestSize(in *ingesterpb.AppendRequest) int64 {
+func requestSize(in *ingesterpb.AppendRequest) int {
 	const (
 		perNumber = 8
 		perSample = int(unsafe.Sizeof(series.Sample{}))
@@ -72,5 +96,5 @@ func requestSize(in *ingesterpb.AppendRequest) int64 {
 	for _, m := range in.GetMetadata() {
 		size += 2 * (len(m.GetMetricFamilyName()) + len(m.GetType()) + len(m.GetUnit()) + len(m.GetHelp()))
 	}
-	return int64(size)
+	return size
 }

@@ -3,12 +3,15 @@ package rpc
 import (
 	"context"
 	"fmt"
+	"runtime"
+	"strings"
 	"testing"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/testutil"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/transport"
 	"github.com/varvedb/varve/proto/ingesterpb"
@@ -101,5 +104,43 @@ func TestInflightLimitOversizedRequest(t *testing.T) {
 	in := &ingesterpb.AppendRequest{Tenant: "a", Refs: []int64{1}, Timestamps: []int64{1}, Values: []float64{1}}
 	_, err := s.Append(context.Background(), in)
 	require.NoError(t, err)
+	require.Zero(t, s.inflight.quota.Used())
+}
+
+// Each request has 100 kB, which resolve to 64 MB of labels.
+func TestResolvedLabelsAreReserved(t *testing.T) {
+	const numSeries, labelBytes = 1000, 64_000
+	shared := strings.Repeat("x", labelBytes)
+	b := &series.Batch{}
+	for i := range numSeries {
+		e := series.Entry{Samples: series.Range{From: uint32(i), To: uint32(i + 1)}}
+		e.Labels = series.FromStrings("__name__", "x", "i", fmt.Sprint(i), "shared", shared)
+		b.Samples = append(b.Samples, series.Sample{T: at(0)})
+		b.Entries = append(b.Entries, e)
+	}
+	in := &new(WriteClient).NewCall("a", b, nil).in
+
+	s := NewWriteServer(countingAppender{}, 16<<20, nil)
+	account := s.inflight.quota.Open(fair.Client{Tenant: "a"})
+	defer account.Close()
+	first, err := s.inflight.admit(account, in)
+	require.NoError(t, err)
+	second, err := s.inflight.admit(account, in)
+	require.NoError(t, err, "neither has resolved its labels yet")
+
+	var before, after runtime.MemStats
+	runtime.ReadMemStats(&before)
+	require.NoError(t, new(request).decode(in, &first))
+	runtime.ReadMemStats(&after)
+	require.InEpsilon(t, numSeries*labelBytes, first.bytes, 0.01)
+	require.Less(t, after.TotalAlloc-before.TotalAlloc, uint64(2*numSeries*labelBytes))
+
+	err = new(request).decode(in, &second)
+	require.ErrorIs(t, err, errOverloaded)
+	require.Equal(t, series.Unavailable, series.KindOf(err))
+	require.Less(t, second.bytes, int64(2*maxArenaBytes))
+
+	first.release()
+	second.release()
 	require.Zero(t, s.inflight.quota.Used())
 }

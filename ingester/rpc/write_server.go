@@ -2,6 +2,7 @@ package rpc
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"sync"
 
@@ -46,7 +47,7 @@ type request struct {
 	batch     series.Batch
 	res       series.AppendResult
 	cursor    remotewrite.Cursor
-	arena     []byte // backs the label bytes in labeled
+	arena     []byte // Backs the labels of the last entries in labeled.
 	labeled   []series.Entry
 	notStored []*ingesterpb.NotStored // Not pooled, because gRPC marshals the response after Append has returned.
 }
@@ -62,21 +63,21 @@ func (s *WriteServer) Append(ctx context.Context, in *ingesterpb.AppendRequest) 
 
 	account := s.inflight.quota.Open(fair.Client{Tenant: in.GetTenant()})
 	defer account.Close()
-	reserved, err := s.inflight.admit(account, in)
+	memory, err := s.inflight.admit(account, in)
 	if err != nil {
 		return nil, transport.ToStatus(err)
 	}
-	defer func() { account.Add(-reserved) }()
+	defer memory.release()
 
-	if err := req.decode(in); err != nil {
+	err = req.decode(in, &memory)
+	if errors.Is(err, errOverloaded) {
+		return nil, transport.ToStatus(err)
+	}
+	if err != nil {
 		// Report Internal, not Invalid: the fault lies with the distributor, which may run a different version, and a
 		// 4xx response would make the remote write sender drop its samples.
 		err = series.Errorf(series.Internal, "decode append request for tenant %s: %w", in.GetTenant(), err)
 		return nil, transport.ToStatus(err)
-	}
-	if n := int64(len(req.arena)); n > 0 { // The label size is only known after decoding.
-		reserved += n
-		account.Add(n)
 	}
 
 	if err := s.appender.Append(ctx, in.GetTenant(), &req.batch, &req.res); err != nil {
@@ -100,13 +101,13 @@ func (s *WriteServer) recycle(req *request) {
 	s.requests.Put(req)
 }
 
-func (req *request) decode(in *ingesterpb.AppendRequest) error {
+func (req *request) decode(in *ingesterpb.AppendRequest, memory *reservation) error {
 	req.arena = req.arena[:0]
 	req.batch.LabelsOf = noLabels
 	if err := req.decodeByRef(in); err != nil {
 		return err
 	}
-	if err := req.decodeLabeled(in.GetLabeled()); err != nil {
+	if err := req.decodeLabeled(in.GetLabeled(), memory); err != nil {
 		return fmt.Errorf("series with labels: %w", err)
 	}
 	if err := req.restoreOrder(in.GetLabeledIndexes()); err != nil {
@@ -186,11 +187,16 @@ func (req *request) decodeByRef(in *ingesterpb.AppendRequest) error {
 	return nil
 }
 
-// maxLabelBytes limits the size of a request's labels after symbols are resolved.
-const maxLabelBytes = 256 << 20
+const (
+	// maxLabelBytes limits the size of a request's labels after symbols are resolved.
+	maxLabelBytes = 256 << 20
+	// maxArenaBytes is the size at which a request starts another arena. Growing one further would retain all its copies.
+	maxArenaBytes = 2 << 20
+)
 
-// decodeLabeled decodes the entries sent with labels, which use the remote write 2.0 format.
-func (req *request) decodeLabeled(body []byte) error {
+// decodeLabeled decodes the entries sent with labels, which use the remote write 2.0 format. Shared strings are sent
+// only once, so it reserves memory as it resolves them.
+func (req *request) decodeLabeled(body []byte, memory *reservation) error {
 	if len(body) == 0 {
 		return nil
 	}
@@ -203,6 +209,13 @@ func (req *request) decodeLabeled(body []byte) error {
 		}
 		if err := series.LabelBytes(lbls).Validate(); err != nil {
 			return err
+		}
+		if len(req.arena)+len(lbls) > maxArenaBytes {
+			memory.grow(len(req.arena))
+			if err := memory.checkRoomForLabels(); err != nil {
+				return err
+			}
+			req.arena = make([]byte, 0, maxArenaBytes)
 		}
 		// If the arena grows, earlier entries keep pointing into its old array, which stays valid.
 		start := len(req.arena)
@@ -218,6 +231,7 @@ func (req *request) decodeLabeled(body []byte) error {
 			Exemplars:  s.Exemplars,
 		})
 	}
+	memory.grow(len(req.arena))
 	return req.cursor.Err()
 }
 
