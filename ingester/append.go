@@ -50,7 +50,6 @@ func (i *Ingester) Append(ctx context.Context, tenant string, b *series.Batch, r
 		return err
 	}
 	defer h.release()
-	h.limiter.awaitSeriesCreation(ctx, b)
 	return h.append(ctx, b, res)
 }
 
@@ -284,6 +283,11 @@ func (a *batchAppender) appendEntry(i int) error {
 		a.deferred = append(a.deferred, i)
 		return nil
 	}
+	if a.series == nil && a.head.ing.hasGrown() {
+		if err := a.pause(a.head.ing.checkMemoryIfGrown); err != nil {
+			return err
+		}
+	}
 
 	if err := a.appendFloats(e); err != nil {
 		return err
@@ -468,7 +472,8 @@ func (a *batchAppender) rejectUnlessResent(ls series.LabelBytes, s *head.Sample,
 }
 
 // rejectOverLimit rejects the current sample for an error of the limiter. The client is asked to retry, unless
-// memory has been full for too long, or the tenant is at its series limit even without its idle series.
+// memory has been full for too long, the tenant is at its series limit even without its idle series, or it has too many
+// label names.
 func (a *batchAppender) rejectOverLimit(at int64, err error) {
 	if memory, ok := errors.AsType[*memoryFullError](err); ok {
 		a.head.ing.metrics.memoryRejections.Inc()
@@ -485,6 +490,10 @@ func (a *batchAppender) rejectOverLimit(at int64, err error) {
 	}
 	if limit, ok := errors.AsType[*seriesLimitError](err); ok && limit.idleCounted {
 		a.reject(series.ReasonSeriesLimit, limit.Error)
+		return
+	}
+	if names, ok := errors.AsType[*labelNamesError](err); ok {
+		a.reject(series.ReasonTooManyLabels, names.Error)
 		return
 	}
 	a.rejectRetryable("create series", err)

@@ -288,7 +288,7 @@ func (i *Ingester) Start(ctx context.Context) error {
 	}
 	i.repeat(i.ctx, time.Minute, nil, i.tickClock)
 	i.repeat(i.ctx, cmp.Or(i.opts.diskInterval, time.Second), nil, i.monitor)
-	i.repeat(i.ctx, 100*time.Millisecond, nil, func(context.Context) { i.checkMemory() }) // Series can take 100 MB/s.
+	i.repeat(i.ctx, 100*time.Millisecond, nil, func(context.Context) { i.checkMemory() })
 	i.repeat(i.ctx, cmp.Or(i.opts.diskInterval, inventoryInterval), nil, func(context.Context) { i.refreshInventory() })
 	i.listed.Store(true)
 

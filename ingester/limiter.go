@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"sync/atomic"
 
+	"github.com/prometheus/common/model"
+
 	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -104,9 +106,12 @@ func (e *seriesLimitError) Error() string {
 		e.limit)
 }
 
-// admitSeries rejects a new series if the tenant is at its limit, memory is full, or queriers do not know yet to ask
+// admitSeries rejects a new series if the tenant is at a limit, memory is full, or queriers do not know yet to ask
 // this ingester for it (see claimSlot). The caller holds tenantHead.createMu.
 func (l *limiter) admitSeries(ls series.LabelBytes) error {
+	if err := l.checkLabelNames(ls); err != nil {
+		return err
+	}
 	// A series whose slot has just moved here may already exist in the cluster, so limitApplies allows it a higher limit.
 	if err := l.checkSeriesLimit(); err != nil && l.limitApplies(ls, err) {
 		return err
@@ -115,6 +120,30 @@ func (l *limiter) admitSeries(ls series.LabelBytes) error {
 		return err
 	}
 	return l.claimSlot(ls)
+}
+
+// maxLabelNames limits the distinct label names in a head, which the last series may exceed by its own. Each name costs
+// as much as a series in every index, and is listed in the manifest of every block.
+const maxLabelNames = 20_000
+
+// labelNamesError rejects a series whose label would exceed maxLabelNames.
+type labelNamesError struct{ name string }
+
+func (e *labelNamesError) Error() string {
+	return fmt.Sprintf("label name %.80q is new, and the tenant has reached the limit of %d label names; "+
+		"put IDs into the values of labels instead of their names", e.name, maxLabelNames)
+}
+
+func (l *limiter) checkLabelNames(ls series.LabelBytes) error {
+	if l.head.NumLabelNames() < maxLabelNames {
+		return nil
+	}
+	for name, _, rest, ok := ls.Next(); ok; name, _, rest, ok = rest.Next() {
+		if string(name) != model.MetricNameLabel && !l.head.HasLabelName(string(name)) {
+			return &labelNamesError{name: string(name)}
+		}
+	}
+	return nil
 }
 
 // checkSeriesLimit returns an error if the tenant has reached its limit of active series.

@@ -1,10 +1,8 @@
 package ingester
 
 import (
-	"context"
 	"errors"
 	runtimemetrics "runtime/metrics"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -30,7 +28,7 @@ const (
 	ceilingPercent   = 90 // Queries may use this much, less what the rest of the process uses.
 	urgentPercent    = 95 // Large queries are preempted when this much is live in total.
 	minQueryPercent  = 5  // Queries may always use this much.
-	growthPercent    = 3  // New series may use this much while a measurement is in progress. Further ones wait for it.
+	growthPercent    = 3  // New series may use this much between two checks; see checkMemoryIfGrown.
 	reservePercent   = 8  // New series may use this much while memory is full, or a start lasts; see seriesReserve.
 	headsPercent     = 2  // Tenants that are opened while memory is full may use this much, without their series.
 )
@@ -68,8 +66,7 @@ type memoryMonitor struct {
 	evictions     atomic.Int64 // The evictions that are waiting, running or being measured.
 	endEvictionMu sync.Mutex   // Serializes endEviction.
 
-	measuring   atomic.Bool                     // Set while heapExceeds runs.
-	created     atomic.Int64                    // Bytes of the series created during the current measurement.
+	created     atomic.Int64                    // Bytes of the series created since the last check began.
 	multiTenant atomic.Bool                     // Whether the ingester has several tenants.
 	overShare   atomic.Pointer[map[string]bool] // See tenantsOverShare. INVARIANT: Not nil while memory is full.
 	reserve     seriesReserve
@@ -229,9 +226,7 @@ func (i *Ingester) admitHead(tenant string) error {
 // chargeSeries accounts for the bytes of a series that has been created, or deleted if they are negative.
 func (l *limiter) chargeSeries(bytes int64) {
 	l.seriesMemory.Add(bytes)
-	if m := &l.ing.memory; bytes > 0 && m.measuring.Load() {
-		m.created.Add(bytes)
-	}
+	l.ing.memory.created.Add(max(0, bytes))
 	usesReserve := l.ing.memFull.Load() || !l.ing.ready.Load()
 	if usesReserve && l.head != nil { // l.head is nil while series are loaded from disk, which is exempt.
 		l.ing.memory.reserve.add(l.name, bytes)
@@ -272,6 +267,26 @@ func (i *Ingester) checkMemory() {
 	}
 	i.memory.mu.Lock()
 	defer i.memory.mu.Unlock()
+	i.checkMemoryLocked()
+}
+
+// hasGrown reports whether new series have used up growthPercent since the last check of memory began.
+func (i *Ingester) hasGrown() bool {
+	return i.cfg.MemoryLimit > 0 && i.memory.created.Load() > i.percentOfLimit(growthPercent)
+}
+
+// checkMemoryIfGrown is what a request calls before it creates a series while hasGrown holds. However fast requests
+// create series, they thus cannot outrun the periodic check, or a measurement that is in progress.
+func (i *Ingester) checkMemoryIfGrown() {
+	i.memory.mu.Lock()
+	defer i.memory.mu.Unlock()
+	if i.hasGrown() { // Another request may have checked meanwhile.
+		i.checkMemoryLocked()
+	}
+}
+
+func (i *Ingester) checkMemoryLocked() {
+	i.memory.created.Store(0)
 	i.collectIfDue()
 	i.limitQueries()
 	full := i.isMemoryFull()
@@ -349,10 +364,6 @@ func (i *Ingester) isMemoryFull() bool {
 // heapExceeds reports whether the live heap exceeds bytes without queries and their caches. It drains the queries
 // unless the answer is no even with them running.
 func (i *Ingester) heapExceeds(bytes int64) bool {
-	i.memory.created.Store(0)
-	i.memory.measuring.Store(true)
-	defer i.memory.measuring.Store(false)
-
 	live, withoutQueries := i.measureHeap()
 	urgent := live > i.percentOfLimit(urgentPercent)
 	if withoutQueries > bytes || urgent {
@@ -370,20 +381,4 @@ func (i *Ingester) measureHeap() (live, withoutQueries int64) {
 	live = i.opts.readHeap().live
 	i.memory.measuredAt = time.Now()
 	return live, live - i.opts.Queries.Cached() - i.opts.Queries.Used()
-}
-
-// awaitSeriesCreation delays a batch that may have new series until the current measurement of the heap ends, if the
-// series created during that measurement have already used up growthPercent.
-func (l *limiter) awaitSeriesCreation(ctx context.Context, b *series.Batch) {
-	i := l.ing
-	mustWait := func() bool {
-		return i.memory.measuring.Load() && i.memory.created.Load() > i.percentOfLimit(growthPercent)
-	}
-	mayBeNew := func(e series.Entry) bool { return e.Ref.ID == 0 }
-	if !mustWait() || !slices.ContainsFunc(b.Entries, mayBeNew) {
-		return
-	}
-	for ctx.Err() == nil && mustWait() {
-		time.Sleep(10 * time.Millisecond)
-	}
 }

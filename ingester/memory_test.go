@@ -92,6 +92,34 @@ func TestShareCountsLabels(t *testing.T) {
 	require.Zero(t, ti.append("large", new(batch).floats(metric("new"), sampleAt(0, 1))).Samples)
 }
 
+func TestLabelNamesAreLimited(t *testing.T) {
+	t.Parallel()
+	const namesPerSeries = 250
+	ti := newTestIngester(t, nil)
+	b := new(batch)
+	for i := range maxLabelNames/namesPerSeries + 3 {
+		var pairs []string
+		for k := range namesPerSeries {
+			pairs = append(pairs, fmt.Sprintf("l%06d", i*namesPerSeries+k), "v")
+		}
+		b.floats(metric("m", pairs...), sampleAt(0, 1))
+	}
+	res := ti.append("a", b)
+	require.Equal(t, maxLabelNames/namesPerSeries, res.Samples)
+	require.Equal(t, map[series.Reason]int{series.ReasonTooManyLabels: 3}, countByReason(&res.Rejected))
+	require.Contains(t, res.Rejected.First, `label name "l020000" is new`)
+
+	accepts := func(tenant, labelName string) bool {
+		return ti.append(tenant, new(batch).floats(metric("other", labelName, "w"), sampleAt(0, 1))).Samples == 1
+	}
+	require.True(t, accepts("a", "l000007"), "known name")
+	require.True(t, accepts("b", "new"), "other tenant")
+	ti.restart()
+	require.False(t, accepts("a", "new"), "after a restart")
+	ti.emptyHead()
+	require.True(t, accepts("a", "new"), "after the series have left the head")
+}
+
 func TestExistingSeriesCannotGrowWhileMemoryIsFull(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, func(c *Config) { c.MemoryLimit = 1000 })
@@ -211,6 +239,29 @@ func newWithRoomFor(t *testing.T, n int64) *testIngester {
 	})
 	running.Store(ti.Ingester)
 	return ti
+}
+
+// No periodic check is fast enough for every request, so this test has none.
+func TestOneRequestCannotOverfillMemory(t *testing.T) {
+	t.Parallel()
+	const limit = 10 << 20
+	ti := newTestIngester(t, func(c *Config) { c.MemoryLimit = limit })
+	ti.stopBackground()
+	ti.stopping.Store(false)
+	used := func() (bytes int64) {
+		ti.forEachOpen(func(h *tenantHead) { bytes += h.memory() })
+		return bytes
+	}
+	ti.opts.readHeap = func() heapStats { return heapStats{live: used(), used: used()} }
+
+	b := new(batch)
+	for i := range 2 * limit / seriesBytes {
+		b.floats(metric("m", "i", fmt.Sprint(i)), sampleAt(0, 1))
+	}
+	res := ti.append("a", b)
+	require.Positive(t, res.Shed)
+	require.Greater(t, used(), ti.percentOfLimit(fullPercent))
+	require.LessOrEqual(t, used(), ti.percentOfLimit(measurePercent+growthPercent+1))
 }
 
 // Series are replaced without stale markers by a sender that retries, until they have filled memory several times.

@@ -183,6 +183,12 @@ func (h *Head) FilesBefore(t int64) (n int) {
 // NumSeries returns the number of series in the head.
 func (h *Head) NumSeries() uint64 { return uint64(h.index.numSeries.Load()) }
 
+// NumLabelNames returns the number of distinct label names in the head, other than that of the metric name.
+func (h *Head) NumLabelNames() int { return int(h.index.numNames.Load()) }
+
+// HasLabelName reports whether NumLabelNames counts the given name.
+func (h *Head) HasLabelName(name string) bool { return h.index.hasLabelName(name) }
+
 // NumStaleSeries returns the number of series that end in a stale marker.
 func (h *Head) NumStaleSeries() uint64 { return uint64(h.numStale.Load()) }
 

@@ -33,6 +33,7 @@ type seriesIndex struct {
 	setsByID  idTable[labelSet]
 	postings  *index.MemPostings // Maps labels to set IDs. It may still list sets that have been removed.
 	numSeries atomic.Int64
+	numNames  atomic.Int64 // The label names in the postings.
 
 	mu      sync.RWMutex // Guards the fields below, and the lists of series in sets and metrics.
 	sets    map[source.SetKey]*labelSet
@@ -52,7 +53,7 @@ type labelSet struct {
 	id            uint64
 	series        []*Series // Sorted by the ID of the metric, unless byMetric is set.
 	byMetric      map[*metric]*Series
-	postingsBytes uint32 // What the set has added to the postings; see newPostingsBytes.
+	postingsBytes uint32 // The memory of the labels that the set has added to the postings.
 	shardKey      uint8
 }
 
@@ -204,24 +205,32 @@ func (x *seriesIndex) addSet(id uint64, key source.SetKey) *labelSet {
 	x.builder.SetUnsafeAdd(true) // Copy the strings, or a value that outlives the set would retain all of its labels.
 	for _, l := range x.list {
 		x.builder.Add(l.Name, l.Value)
-		set.postingsBytes += x.newPostingsBytes(l)
+		switch {
+		case x.hasLabel(l):
+		case x.hasLabelName(l.Name):
+			set.postingsBytes += labelValueBytes
+		default:
+			set.postingsBytes += labelValueBytes + labelNameBytes
+			x.numNames.Add(1)
+		}
 	}
 	x.postings.Add(storage.SeriesRef(id), x.builder.Labels())
 	return set
 }
 
-// newPostingsBytes returns the approximate memory that the postings need for a label, if they lack it. That is far more
-// than its text: a series with 250 label names of its own has 3 kB of labels, but takes 180 kB.
-func (x *seriesIndex) newPostingsBytes(l labels.Label) uint32 {
-	const valueBytes, nameBytes = 128, 600
-	ctx := context.Background() // Neither lookup can block.
-	if x.postings.Postings(ctx, l.Name, l.Value).Next() {
-		return 0
-	}
-	if values := x.postings.LabelValues(ctx, l.Name, &storage.LabelHints{Limit: 1}); len(values) > 0 {
-		return valueBytes
-	}
-	return valueBytes + nameBytes
+// The approximate memory that the postings need for a new value or name of a label. That is far more than the text: a
+// series with 250 label names of its own has 3 kB of labels, but takes 180 kB.
+const (
+	labelValueBytes = 128
+	labelNameBytes  = 600
+)
+
+func (x *seriesIndex) hasLabel(l labels.Label) bool {
+	return x.postings.Postings(context.Background(), l.Name, l.Value).Next()
+}
+
+func (x *seriesIndex) hasLabelName(name string) bool {
+	return len(x.postings.LabelValues(context.Background(), name, &storage.LabelHints{Limit: 1})) > 0
 }
 
 // addSeries adds a series that does not exist. The caller must hold mu.
@@ -307,6 +316,7 @@ func (x *seriesIndex) finishRemoval(r *removal) {
 
 	x.mu.Lock()
 	defer x.mu.Unlock()
+	x.numNames.Store(int64(len(x.postings.LabelNames())))
 	x.symbols = nil // It may have the labels of removed sets.
 	x.builder = labels.ScratchBuilder{}
 }
