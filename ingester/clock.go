@@ -40,9 +40,9 @@ type steadyClock struct {
 // savedClock is the content of clockFile.
 type savedClock struct {
 	steadyClock
-	// KeepsInventory is always saved as true. Every start rewrites the file, so a build that does not know the field
+	// HasInventory is always saved as true. Every start rewrites the file, so a build that does not know the field
 	// gives itself away by dropping it.
-	KeepsInventory bool `json:"keeps_inventory"`
+	HasInventory bool `json:"has_inventory"`
 }
 
 // at returns the reading for a later uptime, at which the wall clock shows now (Unix ms).
@@ -101,7 +101,7 @@ func (i *Ingester) tickClock(context.Context) {
 			"by", time.Duration(now-next.Time)*time.Millisecond)
 	}
 
-	data, _ := json.Marshal(savedClock{steadyClock: next, KeepsInventory: true}) // It cannot fail.
+	data, _ := json.Marshal(savedClock{steadyClock: next, HasInventory: true}) // It cannot fail.
 	// An outdated reading only extends the window, and a failing disk is reported elsewhere.
 	_ = disk.WriteFile(filepath.Join(i.cfg.Dir, clockFile), data)
 }

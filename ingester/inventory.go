@@ -34,8 +34,8 @@ import (
 //   - at startup and shutdown, and every inventoryInterval, which keeps it close to the end of each WAL.
 
 const (
-	// inventorySuffix is appended to Config.Dir to name the file.
-	inventorySuffix = "-inventory.json"
+	// inventoryPrefix precedes the directory's name in that of the file, which thus survives "rm -r ingester*".
+	inventoryPrefix = "inventory-"
 	// inventoryInterval bounds the writes before a crash whose removal from both a WAL and its summary goes unnoticed.
 	inventoryInterval = 5 * time.Second
 )
@@ -110,7 +110,10 @@ func (v *inventory) remove(name string) {
 	v.unsaved = true
 }
 
-func (c Config) inventoryFile() string { return filepath.Clean(c.Dir) + inventorySuffix }
+func (c Config) inventoryFile() string {
+	parent, name := filepath.Split(filepath.Clean(c.Dir))
+	return filepath.Join(parent, inventoryPrefix+name+".json")
+}
 
 // loadInventory reads the file, given what the last process has saved in clockFile. Call it before tickClock.
 func (i *Ingester) loadInventory(last savedClock) error {
@@ -132,7 +135,7 @@ func (i *Ingester) loadInventory(last savedClock) error {
 		return nil
 	}
 	// After a rollback, a build that knows no inventory may have had good reason to delete what it lists.
-	olderBuildRanSince := !last.KeepsInventory && last.Time > record.Clock
+	olderBuildRanSince := !last.HasInventory && last.Time > record.Clock
 	if olderBuildRanSince {
 		return os.Remove(path)
 	}

@@ -122,6 +122,9 @@ func TestMissingFilesAreReported(t *testing.T) {
 		ti.remove(t, "a")
 		require.NoError(t, os.WriteFile(filepath.Join(ti.cfg.Dir, "a"), []byte("junk"), 0o666))
 	}
+	truncateTombstones := func(t *testing.T) {
+		require.NoError(t, os.Truncate(ti.glob(t, blocks[1]+"/tombstones")[0], 6))
+	}
 	emptyLastWAL := func(t *testing.T) {
 		for _, path := range slices.Concat(ti.glob(t, last+".wal/*"), ti.glob(t, last+".committed")) {
 			require.NoError(t, os.Truncate(path, 0))
@@ -136,10 +139,12 @@ func TestMissingFilesAreReported(t *testing.T) {
 		{name: "uploaded block removed", damage: remove(blocks[0])},
 		{name: "upload state removed", damage: remove("a/" + uploadStateFile)},
 		{name: "uploaded block and upload state removed", damage: remove(blocks[0], "a/"+uploadStateFile)},
+		{name: "tombstones of a pending block truncated", damage: truncateTombstones},
 		{name: "summary removed", damage: remove(last + ".committed")},
-		{name: "inventory removed", damage: remove("../*" + inventorySuffix)},
-		{name: "inventory reverted", damage: revert(beforeBlocks, "../*"+inventorySuffix)},
+		{name: "inventory removed", damage: remove("../" + inventoryPrefix + "*")},
+		{name: "inventory reverted", damage: revert(beforeBlocks, "../"+inventoryPrefix+"*")},
 		{name: "ingester removed", damage: remove("."), lost: notUploaded},
+		{name: "ingester* removed", damage: remove("../" + filepath.Base(ti.cfg.Dir) + "*"), lost: notUploaded},
 		{name: "ingester reverted", damage: revert(beforeBlocks, "."), lost: notUploaded},
 		{name: "tenant removed", damage: remove("a"), lost: notUploaded},
 		{name: "tenant emptied", damage: remove("a/*"), lost: notUploaded},
@@ -237,7 +242,7 @@ func TestOutdatedRecordsHideNoLostBlock(t *testing.T) {
 		beforeCut := ti.copyDir()
 		ti.emptyHead()
 		require.NoError(t, ti.Close())
-		ti.revert(t, beforeCut, "../*"+inventorySuffix)
+		ti.revert(t, beforeCut, "../"+inventoryPrefix+"*")
 		require.NoError(t, os.Truncate(ti.glob(t, "a/0*/index")[0], 10))
 		ti.start()
 		require.NotEmpty(t, ti.lostRanges(0, 0))

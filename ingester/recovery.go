@@ -4,12 +4,14 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
 	"path/filepath"
 	"slices"
 	"time"
 
 	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/prometheus/tsdb"
+	"github.com/prometheus/prometheus/tsdb/tombstones"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/ingester/head"
@@ -140,6 +142,9 @@ func (t *tenantDB) isStray(id ulid.ULID) bool {
 // checkBlock returns an error if a block cannot be opened, or if its meta.json, which has no checksum, is wrong.
 // Queries would overlook the samples outside the time range in that file.
 func (t *tenantDB) checkBlock(name string, id ulid.ULID) error {
+	if err := t.removeCorruptTombstones(name); err != nil {
+		return err
+	}
 	b, err := tsdb.OpenBlock(t.log, filepath.Join(t.dir, name), nil, nil)
 	if err != nil {
 		return err
@@ -151,6 +156,20 @@ func (t *tenantDB) checkBlock(name string, id ulid.ULID) error {
 		return errors.New("meta.json does not describe the block")
 	}
 	return nil
+}
+
+// removeCorruptTombstones removes a block's file of TSDB tombstones if it is corrupt and had none, as in every block
+// that Varve writes. TSDB can open a block without that file, but not with a corrupt one.
+func (t *tenantDB) removeCorruptTombstones(name string) error {
+	dir := filepath.Join(t.dir, name)
+	if _, _, err := tombstones.ReadTombstones(dir); bucket.Classify(err) != bucket.Corrupt {
+		return nil
+	}
+	if meta, err := t.blockMeta(name); err != nil || meta.Stats.NumTombstones > 0 {
+		return err
+	}
+	t.log.Warn("removing corrupt tombstones file, which the block does not need", "block", name)
+	return os.RemoveAll(filepath.Join(dir, tombstones.TombstonesFilename))
 }
 
 // describeUnreadable returns the ID and the time range of a missing or corrupt block. If nothing tells the range, it is
