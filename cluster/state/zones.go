@@ -43,10 +43,14 @@ func (s *State) overdue(eligible []slots.Member) (members []slots.Member) {
 			continue
 		}
 		m := s.Gossip.Get(e.Name)
-		switch {
-		case m == nil && !e.Joining:
-			members = append(members, slots.Member{Name: e.Name, Zone: e.Zone, Host: e.Host, Down: true})
-		case m != nil && !m.Alive && !isFirstStart(m, s.Entries):
+		if m == nil { // It went down before this process started, so only the registry knows it.
+			if !e.Joining {
+				members = append(members, slots.Member{Name: e.Name, Zone: e.Zone, Host: e.Host, Down: true})
+			}
+			continue
+		}
+		hasBeenActive := !isFirstStart(m, s.Entries)
+		if hasBeenActive && !m.Alive {
 			members = append(members, slots.Member{Name: m.Name, Zone: m.Zone, Host: m.Host, Down: true})
 		}
 	}

@@ -118,10 +118,14 @@ func (h *Head) startsIntact(path string) (bool, error) {
 		return false, err
 	}
 	payload, err := c.readFrame(h.fs, 0)
-	if payload == nil && err == nil {
+	if err != nil {
+		return false, err
+	}
+	isIntact := payload != nil
+	if !isIntact {
 		h.opts.Logger.Warn("file is not a checkpoint of the head, or is corrupt", "path", path)
 	}
-	return payload != nil, err
+	return isIntact, nil
 }
 
 // errHasRecord stops reading a log at its first record.

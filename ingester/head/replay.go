@@ -298,8 +298,8 @@ type walContents struct {
 func (c walContents) lost(hostCrashed bool) Range {
 	if c.summary == nil {
 		mayBeEmptied := c.records == 0 && !c.emptyIsPlausible
-		mayLackRecords := hostCrashed || c.lacksEarlier || !c.endsCleanly || mayBeEmptied || c.records < c.expected
-		if mayLackRecords {
+		mayLackEnd := hostCrashed || !c.endsCleanly || c.records < c.expected
+		if c.lacksEarlier || mayLackEnd || mayBeEmptied {
 			return AllTime() // Nothing says what the log held.
 		}
 		return c.orphaned
