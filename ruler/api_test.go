@@ -16,6 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.yaml.in/yaml/v3"
 
+	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -168,6 +169,19 @@ func TestUnreadableGroupsKeepRunning(t *testing.T) {
 		w.run("querier").expect("a", http.MethodDelete, "/ns/g", "", http.StatusAccepted, "")
 		w.until(9)
 		require.Empty(t, m.get("a", "rules").listing())
+	})
+}
+
+func TestHiddenFilesAreIgnored(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.run("querier").post("a", "ns", "g")
+		for _, name := range []string{"__varve__/rules/a/._g.json", "__varve__/late/a/._x.json"} {
+			require.NoError(t, w.bucket.Upload(t.Context(), name, strings.NewReader("junk")))
+		}
+		w.run("querier").expect("a", http.MethodGet, "", "", http.StatusOK, "name: g")
+		queues, err := late.List(t.Context(), w.bucket, "a")
+		require.NoError(t, err)
+		require.Empty(t, queues)
 	})
 }
 

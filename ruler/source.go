@@ -198,7 +198,7 @@ func (s *source) sync(ctx context.Context, tenant string) error {
 	prefix := strings.TrimPrefix(tenant+"/", "/") // Empty for all tenants.
 	listed := map[string]time.Time{}              // Modification times, by key.
 	err := s.bucket.IterWithAttributes(listCtx, groupsPrefix+prefix, func(o objstore.IterObjectAttributes) error {
-		if path.Ext(o.Name) == ".json" {
+		if bucket.IsJSON(o.Name) {
 			listed[strings.TrimPrefix(o.Name, groupsPrefix)], _ = o.LastModified()
 		}
 		return nil

@@ -74,7 +74,7 @@ func List(ctx context.Context, bkt objstore.BucketReader, tenant string) (map[st
 	names, err := bucket.List(ctx, bkt, path.Join(prefix, tenant)+"/", objstore.WithRecursiveIter())
 	byTenant := map[string][]string{}
 	for _, name := range names {
-		if path.Ext(name) == ".json" {
+		if bucket.IsJSON(name) {
 			owner := path.Base(path.Dir(name))
 			byTenant[owner] = append(byTenant[owner], name)
 		}

@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"net/http"
+	"path"
+	"strings"
 	"time"
 
 	kitlog "github.com/go-kit/log"
@@ -25,6 +27,12 @@ func List(ctx context.Context, bkt objstore.BucketReader, dir string, o ...objst
 		return nil, fmt.Errorf("list %s: %w", dir, err)
 	}
 	return names, nil
+}
+
+// IsJSON reports whether a listed name is that of a JSON object. Hidden files are not: macOS, for example, keeps the
+// attributes of "a.json" in "._a.json".
+func IsJSON(name string) bool {
+	return path.Ext(name) == ".json" && !strings.HasPrefix(path.Base(name), ".")
 }
 
 // WriteObject creates or replaces an object.
