@@ -317,14 +317,16 @@ func TestFullMemoryRecovers(t *testing.T) {
 					ti.runEviction(t.Context())
 				}
 				ti.runEviction(t.Context()) // Waits for the one in the background.
-				ti.memory.mu.Lock()         // Memory must not become full halfway through the request.
+
+				// Memory must not become full halfway through the request, nor seem to stay so while the clock jumps.
+				ti.memory.mu.Lock()
 				res, err := ti.tryAppend(tenantOf(g), b)
-				ti.memory.mu.Unlock()
-				require.NoError(t, err)
-				require.Equal(t, c.series, res.Samples)
 				if c.live {
 					ti.clock.advance(c.lifetime)
 				}
+				ti.memory.mu.Unlock()
+				require.NoError(t, err)
+				require.Equal(t, c.series, res.Samples)
 			}
 			ti.restart()
 			for g := range generations {
