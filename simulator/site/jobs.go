@@ -1,0 +1,129 @@
+package site
+
+import (
+	"slices"
+	"sort"
+)
+
+// job is a Slurm job, or a Kubernetes Job with a pod on each of its nodes.
+type job struct {
+	Span // In which it holds its GPUs.
+
+	id        int
+	team      string
+	parts     []part
+	stoppedAt int64 // When it stops working. That is before To if a failure has stopped it.
+	suspended Span
+}
+
+// part is what a job holds on one node.
+type part struct {
+	node *node
+	gpus []int
+}
+
+// leftover is the label of a job that has ended without an epilog.
+type leftover struct {
+	Span
+	job *job
+}
+
+func (j *job) numGPUs() (n int) {
+	for _, p := range j.parts {
+		n += len(p.gpus)
+	}
+	return n
+}
+
+func (j *job) worksAt(t int64) bool {
+	return j.From <= t && t < j.stoppedAt && !j.suspended.contains(t)
+}
+
+// jobAt returns the job that holds a GPU, or nil.
+func (n *node) jobAt(gpu int, t int64) *job {
+	jobs := n.jobs[gpu]
+	i := sort.Search(len(jobs), func(i int) bool { return jobs[i].To > t })
+	if i == len(jobs) || !jobs[i].contains(t) {
+		return nil
+	}
+	return jobs[i]
+}
+
+// freeGPUs returns the GPUs that a new job can have. A node that has died gets none, even before the scheduler knows.
+func (n *node) freeGPUs(t int64) (gpus []int) {
+	isStopping := func(e eviction) bool { return Span{e.stopsAt, e.endsAt}.contains(t) }
+	isInService := n.life.contains(t) && !n.closed.contain(t) && !n.down.contain(t)
+	if !isInService || slices.ContainsFunc(n.evictions, isStopping) {
+		return nil
+	}
+	for gpu := range gpusPerNode {
+		if n.jobAt(gpu, t) == nil {
+			gpus = append(gpus, gpu)
+		}
+	}
+	return gpus
+}
+
+// placeJobs submits a job every few minutes, and drops those that do not fit.
+func (s *Site) placeJobs(rng random) {
+	teams := []string{"llm", "speech", "vision"}
+	for t := s.span.From; t < s.span.To-hour; t += rng.between(minute, 10*minute) {
+		j := &job{id: 1000 + len(s.jobs), team: pick(rng, teams), parts: s.findGPUs(rng, t)}
+		if j.parts == nil {
+			continue
+		}
+		j.Span = Span{t, min(t+rng.between(20*minute, 8*hour), s.span.To-10*minute)}
+		j.applyEvictions()
+		length := j.stoppedAt - j.From
+		if slices.Contains(s.cfg.Operations, Suspension) && length > hour && rng.oneIn(5) {
+			j.suspended = Span{j.From + length/3, j.From + length/2}
+		}
+
+		for _, p := range j.parts {
+			for _, gpu := range p.gpus {
+				p.node.jobs[gpu] = append(p.node.jobs[gpu], j)
+			}
+		}
+		s.jobs = append(s.jobs, j)
+	}
+}
+
+// findGPUs draws the size of a job, and returns the GPUs for it, or nil.
+func (s *Site) findGPUs(rng random, t int64) (parts []part) {
+	type size struct{ nodes, gpusPerNode int }
+	want := pick(rng, []size{{1, 1}, {1, 2}, {1, gpusPerNode}, {2, 2}, {2, gpusPerNode}})
+	for _, i := range rng.Perm(len(s.nodes)) {
+		free := s.nodes[i].freeGPUs(t)
+		if len(free) < want.gpusPerNode {
+			continue
+		}
+		parts = append(parts, part{node: s.nodes[i], gpus: free[:want.gpusPerNode]})
+		if len(parts) == want.nodes {
+			return parts
+		}
+	}
+	return nil
+}
+
+// applyEvictions ends a job at the first eviction that hits it.
+func (j *job) applyEvictions() {
+	first := eviction{stopsAt: j.To, endsAt: j.To}
+	var where part
+	for _, p := range j.parts {
+		for _, e := range p.node.evictions {
+			isSpared := e.onlyFirstGPU && !slices.Contains(p.gpus, 0)
+			if !isSpared && j.From <= e.stopsAt && e.stopsAt < first.stopsAt {
+				first, where = e, p
+			}
+		}
+	}
+	j.stoppedAt = first.stopsAt
+	j.To = first.endsAt
+	if first.labelsStayUntil == 0 {
+		return
+	}
+	for _, gpu := range where.gpus {
+		label := leftover{Span: Span{j.To, first.labelsStayUntil}, job: j}
+		where.node.leftovers[gpu] = append(where.node.leftovers[gpu], label)
+	}
+}

@@ -1,0 +1,227 @@
+package site
+
+import (
+	"fmt"
+	"math"
+	"math/rand/v2"
+	"slices"
+	"strconv"
+
+	"github.com/prometheus/prometheus/model/value"
+
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// Appender receives samples. Those of each series arrive in order.
+type Appender interface {
+	Sample(ls series.LabelBytes, t int64, v float64)
+}
+
+// Scrape scrapes each node's exporter and the scheduler once a minute, for the whole history. As in Prometheus, each
+// target has its own offset, and a series that disappears gets a stale marker.
+func (s *Site) Scrape(app Appender) {
+	rng := random{rand.New(rand.NewPCG(s.cfg.Seed, 1))}
+	for _, n := range s.nodes {
+		scrape(app, n.life, rng, func(p *page) { s.exposeGPUs(p, n, rng) })
+	}
+
+	exposeScheduler := s.exposeKubernetes
+	if s.cfg.Scheduler == Slurm {
+		exposeScheduler = s.exposeSlurm
+	}
+	var running []*job
+	waiting := s.jobs
+	scrape(app, s.span, rng, func(p *page) {
+		for len(waiting) > 0 && waiting[0].From <= p.t {
+			running = append(running, waiting[0])
+			waiting = waiting[1:]
+		}
+		running = slices.DeleteFunc(running, func(j *job) bool { return j.To <= p.t })
+		exposeScheduler(p, running)
+	})
+}
+
+// page is one scrape of a target.
+type page struct {
+	t       int64
+	app     Appender
+	exposed map[string]bool // By encoded labels.
+}
+
+// add exposes a sample. pairs are the names and values of labels.
+func (p *page) add(metric string, v float64, pairs ...string) {
+	ls := series.FromStrings(slices.Concat([]string{"__name__", metric}, pairs)...)
+	p.exposed[string(ls)] = true
+	p.app.Sample(ls, p.t, v)
+}
+
+// scrape calls expose for each scrape of a target in its life.
+func scrape(app Appender, life Span, rng random, expose func(*page)) {
+	var previous map[string]bool
+	for t := life.From + rng.between(0, minute); t < life.To+minute; t += minute {
+		p := &page{t: t, app: app, exposed: make(map[string]bool, len(previous))}
+		if life.contains(t) {
+			expose(p)
+		}
+		var ended []string
+		for ls := range previous {
+			if !p.exposed[ls] {
+				ended = append(ended, ls)
+			}
+		}
+		slices.Sort(ended)
+		for _, ls := range ended {
+			app.Sample(series.LabelBytes(ls), t, math.Float64frombits(value.StaleNaN))
+		}
+		previous = p.exposed
+	}
+}
+
+func boolToFloat(b bool) float64 {
+	if b {
+		return 1
+	}
+	return 0
+}
+
+// exposeGPUs is dcgm-exporter.
+func (s *Site) exposeGPUs(p *page, n *node, rng random) {
+	if n.silent.contain(p.t) {
+		return
+	}
+	for gpu := range gpusPerNode {
+		holder := n.jobAt(gpu, p.t)
+		var utilization, xid float64
+		watts := 70 + rng.Float64()
+		if holder != nil && holder.worksAt(p.t) {
+			utilization = float64(rng.between(85, 99))
+			watts = float64(rng.between(550, 650))
+		}
+		if gpu == 0 && n.offTheBus.contain(p.t) {
+			xid = 79
+		}
+
+		id := []string{
+			"UUID", fmt.Sprintf("GPU-%s-%d", n.name, gpu), "gpu", strconv.Itoa(gpu), "Hostname", n.name, "modelName", "H100",
+		}
+		for _, workload := range s.workloadLabels(n, gpu, p.t) {
+			labels := slices.Concat(id, workload)
+			p.add("DCGM_FI_DEV_GPU_UTIL", utilization, labels...)
+			p.add("DCGM_FI_DEV_POWER_USAGE", watts, labels...)
+			p.add("DCGM_FI_DEV_XID_ERRORS", xid, labels...)
+		}
+	}
+}
+
+// workloadLabels returns a set of labels for each workload that the exporter names on a GPU, or one empty set.
+func (s *Site) workloadLabels(n *node, gpu int, t int64) (sets [][]string) {
+	if j := n.jobAt(gpu, t); j != nil && s.cfg.Scheduler == Slurm {
+		sets = append(sets, []string{"hpc_job", strconv.Itoa(j.id)})
+	} else if j != nil {
+		sets = append(sets, j.podLabels(n))
+	}
+	for _, l := range n.leftovers[gpu] {
+		if l.contains(t) {
+			sets = append(sets, []string{"hpc_job", strconv.Itoa(l.job.id)})
+		}
+	}
+	if sets == nil {
+		return [][]string{nil}
+	}
+	return sets
+}
+
+func (j *job) podLabels(n *node) []string {
+	return []string{"namespace", j.team, "pod", fmt.Sprintf("job-%d-%s", j.id, n.name)}
+}
+
+// exposeKubernetes is kube-state-metrics.
+func (s *Site) exposeKubernetes(p *page, running []*job) {
+	const resource = "nvidia_com_gpu"
+	for _, n := range s.nodes {
+		if !n.life.contains(p.t) {
+			continue
+		}
+		condition := func(name string, isTrue bool) {
+			p.add("kube_node_status_condition", boolToFloat(isTrue), "node", n.name, "condition", name, "status", "true")
+		}
+		p.add("kube_node_info", 1, "node", n.name)
+		p.add("kube_node_spec_unschedulable", boolToFloat(n.closed.contain(p.t)), "node", n.name)
+		p.add("kube_node_status_capacity", gpusPerNode, "node", n.name, "resource", resource)
+		p.add("kube_node_status_allocatable", gpusPerNode, "node", n.name, "resource", resource)
+		condition("Ready", !n.down.contain(p.t))
+		for _, c := range n.conditions {
+			if c.contains(p.t) {
+				condition(c.text, true)
+			}
+		}
+		if taint, ok := n.taints.at(p.t); ok {
+			p.add("kube_node_spec_taint", 1, "node", n.name, "key", taint.text, "effect", "NoSchedule")
+		}
+	}
+
+	for _, j := range running {
+		for _, part := range j.parts {
+			add := func(metric string, v float64, pairs ...string) {
+				p.add(metric, v, slices.Concat(j.podLabels(part.node), pairs)...)
+			}
+			add("kube_pod_owner", 1, "owner_kind", "Job", "owner_name", fmt.Sprint("job-", j.id))
+			add("kube_pod_status_phase", 1, "phase", "Running")
+			add("kube_pod_container_resource_requests", float64(len(part.gpus)), "node", part.node.name, "resource", resource)
+		}
+	}
+}
+
+// exposeSlurm is slurm_exporter, and Varve's job-info.sh.
+func (s *Site) exposeSlurm(p *page, running []*job) {
+	for _, n := range s.nodes {
+		if !n.life.contains(p.t) {
+			continue
+		}
+		p.add("slurm_node_gpus", gpusPerNode, "node", n.name)
+		p.add("slurm_node_status", 1, "node", n.name, "status", n.slurmState(p.t))
+		closure, isClosed := n.closed.at(p.t)
+		switch {
+		case isClosed && closure.text != "":
+			p.add("slurm_node_drain_reason_info", 1, "node", n.name, "reason", closure.text)
+		case n.down.contain(p.t):
+			p.add("slurm_node_drain_reason_info", 1, "node", n.name, "reason", "Not responding")
+		}
+	}
+
+	allocated := 0
+	for _, j := range running {
+		allocated += j.numGPUs()
+		if !j.suspended.contains(p.t) { // The script lists only running jobs.
+			p.add("slurm_job_info", 1, "job_id", strconv.Itoa(j.id), "account", j.team, "gpus", strconv.Itoa(j.numGPUs()))
+		}
+	}
+	p.add("slurm_gpus_alloc", float64(allocated))
+}
+
+// slurmState returns a node's state as sinfo prints it.
+func (n *node) slurmState(t int64) string {
+	hasJobs := false
+	for gpu := range gpusPerNode {
+		// A suspended job keeps its GPUs but not its CPUs, which alone decide the state.
+		if j := n.jobAt(gpu, t); j != nil && !j.suspended.contains(t) {
+			hasJobs = true
+		}
+	}
+	isClosed := n.closed.contain(t)
+	isDown := n.down.contain(t)
+	switch {
+	case isDown && isClosed:
+		return "drained*"
+	case isDown:
+		return "down*"
+	case isClosed && hasJobs:
+		return "draining"
+	case isClosed:
+		return "drained"
+	case hasJobs:
+		return "mixed"
+	default:
+		return "idle"
+	}
+}

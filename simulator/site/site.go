@@ -1,0 +1,154 @@
+// Package site simulates the routine operations of a GPU cluster: upgrades, autoscaling, crashes and the like, under
+// Kubernetes or Slurm. It knows who owes for each moment of each GPU, and which failures have really happened, so that
+// tests can judge the GPU model by its metrics.
+//
+// Package fleet computes detailed hardware readings for any moment without state, so its jobs cannot react to what
+// happens on a node. A Site has few readings, but a scheduler. New first plans what happens to each node
+// (operations.go), and then places jobs around that (jobs.go). Scrape turns the result into samples (metrics.go).
+//
+// Times and durations are in milliseconds, and times count from the Unix epoch.
+package site
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"time"
+)
+
+// Scheduler determines the metrics of a site, and some of its operations.
+type Scheduler string
+
+// The schedulers.
+const (
+	Kubernetes Scheduler = "kubernetes"
+	Slurm      Scheduler = "slurm"
+)
+
+// Config describes a site. Equal configurations give identical samples.
+type Config struct {
+	Seed      uint64
+	Scheduler Scheduler
+	Nodes     int // The permanent ones. Autoscaled and spot nodes come on top.
+	From, To  time.Time
+	// Operations are mixed at random, about eight a day. They must be among those of Operations(Scheduler).
+	Operations []Operation
+}
+
+const (
+	second = int64(1000)
+	minute = 60 * second
+	hour   = 60 * minute
+
+	gpusPerNode = 4
+)
+
+// Span is a period that includes From and excludes To.
+type Span struct{ From, To int64 }
+
+func (s Span) contains(t int64) bool { return s.From <= t && t < s.To }
+
+// Overlaps reports whether two spans have a moment in common.
+func (s Span) Overlaps(o Span) bool { return s.From < o.To && o.From < s.To }
+
+// period is a span in which something is true of a node.
+type period struct {
+	Span
+	text string // A reason or the name of a condition, if there is one.
+}
+
+type periods []period
+
+func (ps periods) at(t int64) (_ period, found bool) {
+	for _, p := range ps {
+		if p.contains(t) {
+			return p, true
+		}
+	}
+	return period{}, false
+}
+
+func (ps periods) contain(t int64) bool {
+	_, found := ps.at(t)
+	return found
+}
+
+func (ps *periods) add(from, to int64, text string) { *ps = append(*ps, period{Span{from, to}, text}) }
+
+// node is a server, and all that ever happens to it.
+type node struct {
+	name string
+	life Span // In which the scheduler lists it.
+
+	silent     periods // Its exporter cannot be scraped.
+	down       periods // The scheduler reports it as not ready.
+	closed     periods // It is cordoned or drained. Only Slurm shows the reason.
+	conditions periods // Kubernetes shows a bad condition.
+	taints     periods
+	offTheBus  periods // GPU 0 has XID 79.
+
+	evictions []eviction
+	jobs      [gpusPerNode][]*job // Sorted by time.
+	leftovers [gpusPerNode][]leftover
+}
+
+// Failure is a node's failure that a report must list.
+type Failure struct {
+	Span
+	Node  string
+	Cause Operation
+}
+
+// Site is the complete history of a cluster. It is immutable.
+type Site struct {
+	cfg      Config
+	span     Span
+	nodes    []*node
+	jobs     []*job // Sorted by their start.
+	failures []Failure
+}
+
+// New simulates a site. It fails if cfg is invalid.
+func New(cfg Config) (*Site, error) {
+	if cfg.Scheduler != Kubernetes && cfg.Scheduler != Slurm {
+		return nil, fmt.Errorf("unknown scheduler %q", cfg.Scheduler)
+	}
+	if cfg.Nodes < 1 || !cfg.From.Before(cfg.To) {
+		return nil, fmt.Errorf("site needs nodes and time, but has %d from %s to %s", cfg.Nodes, cfg.From, cfg.To)
+	}
+	for _, op := range cfg.Operations {
+		if !slices.Contains(Operations(cfg.Scheduler), op) {
+			return nil, fmt.Errorf("%s has no operation %q", cfg.Scheduler, op)
+		}
+	}
+
+	s := &Site{cfg: cfg, span: Span{cfg.From.UnixMilli(), cfg.To.UnixMilli()}}
+	for i := range cfg.Nodes {
+		s.nodes = append(s.nodes, &node{name: fmt.Sprint("node-", i+1), life: s.span})
+	}
+	rng := random{rand.New(rand.NewPCG(cfg.Seed, 0))}
+	s.planOperations(rng)
+	s.placeJobs(rng)
+	return s, nil
+}
+
+// Failures returns the true failures, in order. Each has ended by Config.To.
+func (s *Site) Failures() []Failure { return slices.Clone(s.failures) }
+
+// GPUHours returns what each team owes. A team pays for what it holds, unless a failure has stopped its job.
+func (s *Site) GPUHours() map[string]float64 {
+	hours := map[string]float64{}
+	for _, j := range s.jobs {
+		hours[j.team] += float64(j.numGPUs()) * float64(j.stoppedAt-j.From) / float64(hour)
+	}
+	return hours
+}
+
+type random struct{ *rand.Rand }
+
+// between returns a number from low up to, but not including, high.
+func (r random) between(low, high int64) int64 { return low + r.Int64N(high-low) }
+
+func (r random) oneIn(n int) bool { return r.IntN(n) == 0 }
+
+func pick[T any](r random, choices []T) T { return choices[r.IntN(len(choices))] }
