@@ -31,8 +31,12 @@ type store struct {
 	t      *testing.T
 	head   *tsdb.Head
 	engine *promql.Engine
-	app    storage.Appender
-	refs   map[string]storage.SeriesRef
+
+	// The state of Sample.
+	app     storage.Appender // Nil if no sample is pending.
+	pending int
+	refs    map[string]storage.SeriesRef
+	builder labels.ScratchBuilder
 }
 
 func newStore(t *testing.T) *store {
@@ -46,7 +50,9 @@ func newStore(t *testing.T) *store {
 	require.NoError(t, head.Init(math.MinInt64))
 	t.Cleanup(func() { require.NoError(t, head.Close()) })
 	engine := promql.NewEngine(promql.EngineOpts{MaxSamples: 1e9, Timeout: time.Hour, EnableAtModifier: true})
-	return &store{t: t, head: head, engine: engine, refs: map[string]storage.SeriesRef{}}
+	return &store{
+		t: t, head: head, engine: engine, refs: map[string]storage.SeriesRef{}, builder: labels.NewScratchBuilder(0),
+	}
 }
 
 func (s *store) Querier(mint, maxt int64) (storage.Querier, error) {
@@ -70,17 +76,37 @@ func (s *store) append(ctx context.Context, m promql.Matrix) (err error) {
 	return app.Commit()
 }
 
+// Sample appends a simulator's sample. Call commit after the last one.
 func (s *store) Sample(ls series.LabelBytes, t int64, v float64) {
-	ref := s.refs[string(ls)]
+	if s.app == nil {
+		s.app = s.head.Appender(s.t.Context())
+	}
+	ref, known := s.refs[string(ls)]
 	lset := labels.EmptyLabels()
-	if ref == 0 {
-		lset = ls.Labels(new(labels.NewScratchBuilder(0)))
+	if !known {
+		lset = slices.Clone(ls).Labels(&s.builder)
 	}
 	ref, err := s.app.Append(ref, lset, t, v)
-	s.refs[string(ls)] = ref
 	if err != nil {
 		s.t.Fatal(err)
 	}
+	if !known {
+		s.refs[string(ls)] = ref
+	}
+
+	const batchSize = 1000 // A month in one batch would take gigabytes.
+	s.pending++
+	if s.pending == batchSize {
+		s.commit()
+	}
+}
+
+func (s *store) commit() {
+	if s.app != nil {
+		require.NoError(s.t, s.app.Commit())
+	}
+	s.app = nil
+	s.pending = 0
 }
 
 func (*store) Histogram(series.LabelBytes, int64, *histogram.Histogram) {}
@@ -88,11 +114,10 @@ func (*store) Histogram(series.LabelBytes, int64, *histogram.Histogram) {}
 func (s *store) scrape(fl *fleet.Fleet, from, to time.Time) {
 	for i := range fl.Targets() {
 		for scraper := fl.NewScraper(&fl.Targets()[i], 0, from.UnixMilli()); scraper.At() <= to.UnixMilli(); {
-			s.app = s.head.Appender(s.t.Context())
 			scraper.Scrape(s)
-			require.NoError(s.t, s.app.Commit())
 		}
 	}
+	s.commit()
 }
 
 // record computes the model in (from, to].
