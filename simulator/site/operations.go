@@ -1,6 +1,7 @@
 package site
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 )
@@ -101,7 +102,7 @@ func (s *Site) planOperations(rng random) {
 		case LastingConditions, Suspension: // They belong to nodes and jobs, not to a moment.
 		}
 	}
-	slices.SortFunc(s.failures, func(a, b Failure) int { return int(a.From - b.From) })
+	slices.SortFunc(s.failures, func(a, b Failure) int { return cmp.Compare(a.From, b.From) })
 }
 
 // Each of the following methods starts an operation at t. Those for a permanent node return when it is over.
