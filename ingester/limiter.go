@@ -122,8 +122,8 @@ func (l *limiter) admitSeries(ls series.LabelBytes) error {
 	return l.claimSlot(ls)
 }
 
-// maxLabelNames limits the distinct label names in a head, which the last series may exceed by its own. Each name costs
-// as much as a series in every index, and is listed in the manifest of every block.
+// maxLabelNames is the number of distinct label names at which a head stops accepting new ones. Each name takes about
+// as much memory as a series, and is listed in the manifest of its block.
 const maxLabelNames = 20_000
 
 // labelNamesError rejects a series whose label would exceed maxLabelNames.
