@@ -39,14 +39,12 @@ func (c *Cluster) CompleteSince() time.Time { return c.current.Load().CompleteSi
 // OwnsCompaction reports whether the compaction job with the given key is assigned to this member. While members' views
 // differ, a job may briefly have two owners or none.
 func (c *Cluster) OwnsCompaction(key string) bool {
-	rank, _ := c.current.Load().Compactors.Rank(key, c.cfg.NodeName)
-	return rank == 0
+	return c.current.Load().Compactors.Owns(key, c.cfg.NodeName)
 }
 
-// RulerRank returns this member's place in the order of the n rulers for a rule group, or -1 if it is not among them.
-// The first one owns the group. While members' views differ, a group may briefly have two owners or none.
-func (c *Cluster) RulerRank(key string) (rank, n int) {
-	return c.current.Load().rulers.Rank(key, c.cfg.NodeName)
+// OwnsRuleGroup is like OwnsCompaction for the rule group with the given key.
+func (c *Cluster) OwnsRuleGroup(key string) bool {
+	return c.current.Load().rulers.Owns(key, c.cfg.NodeName)
 }
 
 // CheckClock returns a series.Unavailable error while the local clock is too far from the cluster median.

@@ -61,11 +61,6 @@ type progress struct {
 // another ruler has got further, as when this one was frozen or cut off from the cluster. While the bucket is
 // unavailable, the group is evaluated without its checkpoint, because a late alert is better than none.
 func (r *runner) restore(ctx context.Context) {
-	// Of the rulers that share a GPU model, only the first has alerts and a checkpoint. The others never set
-	// progress.restored, so save writes none for them.
-	if r.rank.recordsOnlyLanes() {
-		return
-	}
 	data, err := readObject(ctx, r.opts.Bucket, checkpointPrefix+r.id, maxCheckpointBytes)
 	missing := err != nil && r.opts.Bucket.IsObjNotFoundErr(err)
 	if err != nil && !missing {

@@ -106,10 +106,9 @@ type Options struct {
 	ReplicaLabels func(tenant string) []string
 	Limits        tenant.LimitsFunc
 
-	// Rank returns this ruler's place among the n rulers for the group with the given key, or -1. The first evaluates the
-	// group. If the group is a GPU model, the others take over some of its lanes (subsets of the GPUs). Peers calls
-	// Status on the other rulers, and its result is valid in spite of an error. Both are nil outside a cluster.
-	Rank  func(key string) (rank, n int)
+	// Owns reports whether this ruler evaluates the group with the given key. Peers calls Status on the other rulers,
+	// and its result is valid in spite of an error. Both are nil outside a cluster.
+	Owns  func(key string) bool
 	Peers func(ctx context.Context, tenant string) ([]*clusterpb.RuleStatesResponse, error)
 
 	// Memory, if set, returns the bytes that the process uses, and its limit.

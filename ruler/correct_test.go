@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"math"
-	"net/http"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -327,10 +326,9 @@ func TestPortStateFollowsLateSamples(t *testing.T) {
 	})
 }
 
-// Rulers divide the GPUs among themselves in groups called lanes. Four rulers, even if three are killed in turn, must
-// record and page the same as one, while each writes only a part of the series.
-func TestLanesGiveTheSameResults(t *testing.T) {
-	run := func(rulers int, killed ...int) (results map[string]map[int64]float64, pages []string, written []int) {
+// Rulers that take over the model from killed ones must record and page the same as one that keeps running.
+func TestKilledRulersGiveTheSameResults(t *testing.T) {
+	run := func(kills int) (results map[string]map[int64]float64, pages []string) {
 		simulate(t, func(t *testing.T, w *world) {
 			w.withModel()
 			for i := range 24 {
@@ -347,38 +345,25 @@ func TestLanesGiveTheSameResults(t *testing.T) {
 			w.send(`DCGM_FI_DEV_POWER_USAGE{UUID="GPU-new", Hostname="n1", rack="r0", gpu="1"}`, 25, 40, constant(70))
 			w.send("DCGM_FI_DEV_XID_ERRORS{"+fleetLabels(2)+"}", 8, 12, constant(119))
 			w.send("DCGM_FI_DEV_XID_ERRORS{"+fleetLabels(10)+"}", 17, 40, constant(48))
-			for i := range 24 { // Signals need the nodes and workloads of all lanes.
+			for i := range 24 {
 				w.send(fmt.Sprintf(`train_loss{node="n%d", gpu="%d"}`, i/4, i%4), 0, 40, constant(float64(i)))
 			}
 			w.send(`node_infiniband_state_id{instance="n3:9100", device="mlx5_0"}`, 0, 40, changeAt(5, portActive, portDown))
 
-			written = make([]int, rulers)
-			configure := w.configure
-			var members []*member
-			for i := range rulers {
-				w.configure = func(c *ruler.Config, o *ruler.Options) {
-					configure(c, o)
-					write := o.Write
-					o.Write = func(ctx context.Context, tenant string, m promql.Matrix) (*series.Rejections, error) {
-						written[i] += len(m)
-						return write(ctx, tenant, m)
-					}
-				}
-				members = append(members, w.run(fmt.Sprint("r", i)))
-			}
-			for k, i := range killed {
+			owner := w.run("r0")
+			for k := range kills {
 				w.until(15.9 + float64(5*k))
-				members[i].kill()
+				owner.kill()
+				owner = w.run(fmt.Sprint("r", k+1))
 			}
 			w.until(36.5)
 			w.requireEmptyQueue()
-			require.Equal(t, http.StatusOK, members[rulers-1].request("a", http.MethodGet, "/api/v1/rules", "").Code)
-			require.Empty(t, members[rulers-1].get("a", "rules").Warnings)
+			require.Empty(t, owner.get("a", "rules").Warnings)
 			results = map[string]map[int64]float64{}
 			pages = w.allPages()
 			model := rules.Selector{labels.MustNewMatcher(labels.MatchRegexp, "__name__", "varve:.*")}
 			for _, s := range w.selectSeries("a", model) {
-				key := labels.NewBuilder(s.Metric).Del("lanes").Labels().String() // Each ruler has a part of the usage.
+				key := s.Metric.String()
 				for _, p := range s.Floats {
 					if value.IsStaleNaN(p.F) {
 						continue
@@ -386,26 +371,20 @@ func TestLanesGiveTheSameResults(t *testing.T) {
 					if results[key] == nil {
 						results[key] = map[int64]float64{}
 					}
-					minute := p.T / 60_000 % 1000                       // Short enough to read in a diff.
-					results[key][minute] += math.Round(p.F * (1 << 30)) // Whole numbers add up alike in any order.
+					minute := p.T / 60_000 % 1000                      // Short enough to read in a diff.
+					results[key][minute] = math.Round(p.F * (1 << 30)) // The last bits of a sum depend on its order.
 				}
 			}
 		})
-		return results, pages, written
+		return results, pages
 	}
-	want, wantPages, total := run(1)
+	want, wantPages := run(0)
 	// GPUMissing for GPUs 5 and 9, GPUNeedsReset for GPUs 2 (XID 119) and 10 (XID 48), and PortDown for n3.
 	require.Len(t, wantPages, 5)
 	require.Contains(t, want, `{__name__="varve:workload_loss", namespace="team-0", team="team-0", workload="job0"}`)
-	for _, killed := range [][]int{nil, {0, 1, 2}} {
-		got, pages, written := run(4, killed...)
-		require.Equal(t, want, got, killed)
-		require.ElementsMatch(t, wantPages, pages, killed)
-		for _, n := range written {
-			// The bound is loose. An even share would be 1/4, but survivors take over the lanes of killed rulers.
-			require.Less(t, n, total[0]*3/4, killed)
-		}
-	}
+	got, pages := run(3)
+	require.Equal(t, want, got)
+	require.ElementsMatch(t, wantPages, pages)
 }
 
 // Reports read the sums of the ledger, which are ordinary rules.

@@ -12,8 +12,6 @@ import (
 // kind holds what differs between a tenant's own groups and the built-in one. The runner has what they share: the
 // schedule, the alerts, the quarantine and the takeover.
 type kind interface {
-	// maxRulers returns how many rulers can share the work.
-	maxRulers() int
 	// start returns the context and the driver of a new runner. It may change the environment of its rules.
 	start(context.Context, *runner, *rules.Env) (context.Context, driver)
 	// describe completes the status of the group, whether or not this ruler evaluates it.
@@ -38,7 +36,6 @@ type driver interface {
 // late), which a worker computes later. That computation is called a fill.
 type ruleKind struct{}
 
-func (ruleKind) maxRulers() int        { return 1 }
 func (ruleKind) describe(*groupStatus) {}
 
 // page implements kind. These alerts link to their rule's expression instead.

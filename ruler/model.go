@@ -21,8 +21,7 @@ import (
 )
 
 // This file runs the GPU model live, and correct.go over the past. Package gpu has all of its logic and state.
-// The GPUs are divided into lanes, which the rulers share by rank. Each ruler records the series of its own lanes. A
-// gap is a range of steps that is queued to be computed again; see package late.
+// A gap is a range of steps that is queued to be computed again; see package late.
 
 // modelPrincipal is who the work of the GPU model is charged to. No credential's name starts with a colon.
 const modelPrincipal = ":gpu-model"
@@ -83,11 +82,9 @@ func (r *Ruler) defineModel(tenant string, overrides []*rules.Group) []definitio
 	return []definition{d}
 }
 
-// modelKind is the kind of the built-in group. All rulers record their part of the model, and then the first evaluates
-// the rules. Incomplete steps are corrected.
+// modelKind is the kind of the built-in group. Each step records the model, and then evaluates the rules.
+// Incomplete steps are corrected.
 type modelKind struct{ *gpu.Spec }
-
-func (modelKind) maxRulers() int { return gpu.NumLanes }
 
 func (modelKind) page(a *rules.Alert) (string, url.Values, bool) { return gpu.Page(a) }
 
@@ -97,8 +94,7 @@ func (k modelKind) describe(s *groupStatus) {
 }
 
 func (k modelKind) start(ctx context.Context, r *runner, env *rules.Env) (context.Context, driver) {
-	rank := gpu.Rank{Index: r.rank.index, Count: r.rank.count}
-	opts := gpu.Options{Rank: rank, MaxBytes: r.maxResultBytes(), Logger: r.log}
+	opts := gpu.Options{MaxBytes: r.maxResultBytes(), Logger: r.log}
 	d := &modelDriver{runner: r, recorder: gpu.NewRecorder(k.Spec, opts), pruner: pruner{ruler: r.Ruler}}
 	d.workloadAlerts = r.model.NewWorkloadAlerts()
 	// The pruner skips queries for metrics that have no samples around the step.
@@ -138,15 +134,10 @@ func (m *modelDriver) eval(ctx context.Context, d *definition, step rules.Steps)
 	// After a rejection, the other series are stored, so the alerts can still run. advance then makes a gap.
 	case err != nil && !isRejection(err):
 		return m.evaluator.Fail(errs[0])
-	case !active || m.rank.recordsOnlyLanes():
+	case !active:
 		return append(errs, m.evaluator.EvalEmpty(ctx, step)...)
-	case m.rank.count > 1: // The rules also read what the other rulers record.
-		if err := gpu.AwaitLanes(ctx, m.query, step); err != nil {
-			m.err = err
-			return m.evaluator.Fail(err)
-		}
 	}
-	m.pruner.list(ctx, step.Start) // Any ruler may have recorded a new metric.
+	m.pruner.list(ctx, step.Start) // The step may have recorded a new metric.
 	errs = append(errs, m.evaluator.Eval(ctx, step)...)
 	if err := m.workloadAlerts.Record(ctx, m.query, step, m.evaluator.States, m.store); err != nil {
 		errs = append(errs, fmt.Errorf("record the alerts of workloads: %w", err))
@@ -177,13 +168,11 @@ func (m *modelDriver) advance(_ *definition, step rules.Steps) {
 	isRejected := func(s *rules.State) bool { return s.Rule.BuiltIn && !s.Rule.Alerting && isRejection(s.Err) }
 	incomplete := m.err != nil || slices.ContainsFunc(m.evaluator.States, isRejected)
 	missedSteps := step.Start > p.evaluated+step.Interval
-	// Only the first ruler has a rule group checkpoint to continue from.
-	justJoined := m.rank.recordsOnlyLanes() && p.evaluated == 0
 	switch {
 	// takenOver means that another runner evaluated p.evaluated. If no step was missed, the gap holds only this one.
 	case p.evaluated > 0 && (p.takenOver || missedSteps):
 		p.gaps = append(p.gaps, late.Gap{Group: m.id, From: p.evaluated + 1, To: step.Start})
-	case incomplete || justJoined:
+	case incomplete:
 		p.gaps = append(p.gaps, late.Gap{Group: m.id, From: step.Start, To: step.Start})
 	}
 	p.advanced = true

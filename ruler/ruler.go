@@ -81,8 +81,8 @@ func New(cfg Config, opts Options) (_ *Ruler, err error) {
 	if opts.Catalog == nil {
 		opts.Catalog = catalog.New(opts.Bucket)
 	}
-	if opts.Rank == nil {
-		opts.Rank = func(string) (int, int) { return 0, 1 }
+	if opts.Owns == nil {
+		opts.Owns = func(string) bool { return true }
 	}
 	tenantLimit := func(tenant string) int { return opts.Limits.For(tenant).MaxConcurrentQueries }
 	onePerTenant := func(string) int { return 1 }
@@ -307,7 +307,7 @@ func (r *Ruler) reconcile(
 		switch {
 		case run.done.Load():
 			delete(r.runners, id)
-		case r.rankFor(id, run.maxRulers) != run.rank:
+		case !r.opts.Owns(id):
 			run.stop() // The group has moved, so its series and alerts go on.
 		case suspended[run.tenant]:
 			run.stop() // Its checkpoint stays for an undo.
@@ -319,32 +319,11 @@ func (r *Ruler) reconcile(
 		}
 	}
 	for id, d := range desired {
-		if r.runners[id] != nil || suspended[d.tenant] {
-			continue
-		}
-		if rank := r.rankFor(id, d.kind.maxRulers()); rank.count > 0 {
-			r.runners[id] = r.startRunner(ctx, wg, id, d, rank)
+		if r.runners[id] == nil && !suspended[d.tenant] && r.opts.Owns(id) {
+			r.runners[id] = r.startRunner(ctx, wg, id, d)
 		}
 	}
 	r.metrics.groups.Set(float64(len(r.runners)))
-}
-
-// rank is a ruler's place among those that work on a group. The first evaluates the rules, and has the alerts, the
-// checkpoint and the status.
-type rank struct{ index, count int }
-
-// recordsOnlyLanes reports whether the ruler only records its lanes (subsets of the GPUs) of a GPU model, and leaves
-// the rules to the first ruler.
-func (r rank) recordsOnlyLanes() bool { return r.index > 0 }
-
-// rankFor returns the zero rank if this ruler has no part in a group.
-func (r *Ruler) rankFor(id string, maxRulers int) rank {
-	index, count := r.opts.Rank(id)
-	count = min(count, maxRulers)
-	if index < 0 || index >= count {
-		return rank{}
-	}
-	return rank{index: index, count: count}
 }
 
 // quota returns the limits on the alerts and results of a tenant's principal. The caller must hold r.mu.

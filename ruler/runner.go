@@ -28,8 +28,6 @@ import (
 type runner struct {
 	*Ruler
 	id, tenant string
-	rank       rank
-	maxRulers  int
 	page       func(*rules.Alert) (string, url.Values, bool)
 	log        *slog.Logger
 	ctx        context.Context
@@ -60,9 +58,9 @@ type runner struct {
 }
 
 // startRunner adds a runner to wg. The caller must hold r.mu.
-func (r *Ruler) startRunner(ctx context.Context, wg *sync.WaitGroup, id string, d definition, rank rank) *runner {
+func (r *Ruler) startRunner(ctx context.Context, wg *sync.WaitGroup, id string, d definition) *runner {
 	run := &runner{
-		Ruler: r, id: id, tenant: d.tenant, rank: rank, maxRulers: d.kind.maxRulers(), page: d.kind.page,
+		Ruler: r, id: id, tenant: d.tenant, page: d.kind.page,
 		log: r.opts.Logger.With("tenant", d.tenant, "file", d.group.File, "group", d.group.Name),
 	}
 	run.crashes.record, run.crashes.unsaved = r.unsavedCrashes[id]
@@ -80,24 +78,12 @@ func (r *Ruler) startRunner(ctx context.Context, wg *sync.WaitGroup, id string, 
 	}
 	ctx, run.driver = d.kind.start(tenant.NewContext(ctx, d.tenant), run, &env)
 	env.Quota = r.quota(fair.Reader(ctx))
-	d = run.ownPart(d)
 	run.evaluator = rules.NewEvaluator(d.group, env)
 	run.ctx, run.stop = context.WithCancel(ctx)
 	d.ctx, d.cancel = context.WithCancel(run.ctx)
 	run.wanted.Store(&d)
 	wg.Go(func() { run.run(run.ctx) })
 	return run
-}
-
-// ownPart exempts a ruler that evaluates no rules from their quarantine.
-// Several rulers can share a GPU model, each recording some lanes (subsets of the GPUs). Only the first evaluates the
-// rules. noVersion marks work that cannot be quarantined.
-func (r *runner) ownPart(d definition) definition {
-	if r.rank.recordsOnlyLanes() {
-		d.version = noVersion
-		d.exemptRules = nil
-	}
-	return d
 }
 
 // update replaces the group's definition, and cancels the work on the old one.
@@ -108,7 +94,6 @@ func (r *runner) update(d *definition) {
 		return
 	}
 	if d != nil {
-		*d = r.ownPart(*d)
 		d.ctx, d.cancel = context.WithCancel(r.ctx)
 	}
 	r.wanted.Store(d)

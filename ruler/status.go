@@ -156,8 +156,7 @@ func (r *Ruler) localStatus(tenant string) (s tenantStatus) {
 		r.mu.Lock()
 		run := r.runners[groupID(tenant, g.File, g.Name)]
 		r.mu.Unlock()
-		// Several rulers can share a GPU model, but only the first evaluates its rules and knows their state.
-		if run == nil || run.rank.recordsOnlyLanes() || run.status.Load() == nil {
+		if run == nil || run.status.Load() == nil {
 			status := newGroupStatus(rules.NewEvaluator(g, rules.Env{}), time.Time{}, 0, nil)
 			d.kind.describe(status)
 			s.Groups = append(s.Groups, status)

@@ -76,11 +76,10 @@ func (r *Ruler) runWorkers(ctx context.Context) {
 	}
 }
 
-// ownsQueue reports whether this ruler processes a tenant's queue. That falls to the ruler that ranks first for the
+// ownsQueue reports whether this ruler processes a tenant's queue. That falls to the ruler that owns the
 // tenant's GPU model, even if there are no GPUs. The ruler must have listed all groups, or it would drop their gaps.
 func (r *Ruler) ownsQueue(name string) bool {
-	rank, _ := r.opts.Rank(modelID(name))
-	return rank == 0 && r.source.listed.Load() && tenant.Validate(name) == nil && !r.suspended(name)
+	return r.opts.Owns(modelID(name)) && r.source.listed.Load() && tenant.Validate(name) == nil && !r.suspended(name)
 }
 
 func (r *Ruler) newWorker(tenant string) *worker {

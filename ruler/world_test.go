@@ -330,7 +330,7 @@ func (w *world) run(name string, prepare ...func(*member)) *member {
 		return nil
 	}
 	opts := ruler.Options{
-		Bucket: memberBucket{w.bucket, m}, Rank: m.rank, Peers: m.peers, Now: time.Now, Registerer: m.registry,
+		Bucket: memberBucket{w.bucket, m}, Owns: m.owns, Peers: m.peers, Now: time.Now, Registerer: m.registry,
 		Logger: slog.New(slog.DiscardHandler), ReplicaLabels: func(string) []string { return nil },
 		Blocks: w.blocks, Reload: w.reload,
 		Ready: func() error { return errIf(m.notReady.Load()) },
@@ -414,9 +414,9 @@ func (m *member) view() map[string]*member {
 	return view
 }
 
-// rank implements ruler.Options.Rank: m's place among the n rulers that it sees. The first evaluates the group.
-func (m *member) rank(key string) (rank, n int) {
-	return slots.Rendezvous(slices.Collect(maps.Keys(m.view()))).Rank(key, m.name)
+// owns implements ruler.Options.Owns among the rulers that m sees.
+func (m *member) owns(key string) bool {
+	return slots.Rendezvous(slices.Collect(maps.Keys(m.view()))).Owns(key, m.name)
 }
 
 func (m *member) peers(_ context.Context, tenant string) (responses []*clusterpb.RuleStatesResponse, errs error) {

@@ -52,8 +52,7 @@ func TestCompactors(t *testing.T) {
 				owners := map[string]bool{}
 				for job := range 100 {
 					for _, m := range in.Gossip.Members {
-						// Rank 0 is the owner of the job.
-						if rank, _ := s.Compactors.Rank(fmt.Sprint(job), m.Name); rank == 0 {
+						if s.Compactors.Owns(fmt.Sprint(job), m.Name) {
 							owners[m.Name] = true
 						}
 					}

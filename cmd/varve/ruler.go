@@ -127,7 +127,7 @@ func (s *server) initRuler() (err error) {
 		options.Write = s.distributor.WriteResults
 	}
 	if c := s.cluster; c != nil {
-		options.Rank = c.RulerRank
+		options.Owns = c.OwnsRuleGroup
 		options.Peers = c.RuleStates
 	}
 	if s.ruler, err = ruler.New(s.flags.rulerConfig(s.listener.Addr().String()), options); err != nil {

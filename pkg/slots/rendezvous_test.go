@@ -23,10 +23,10 @@ func members(n int) (all []string) {
 	return all
 }
 
-// owner returns the member with rank 0, or "" if there is none.
+// owner returns the member that owns key, or "" if there is none.
 func owner(r Rendezvous, key string) string {
 	for _, name := range r {
-		if rank, _ := r.Rank(key, name); rank == 0 {
+		if r.Owns(key, name) {
 			return name
 		}
 	}
