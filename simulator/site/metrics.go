@@ -6,6 +6,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"strconv"
+	"strings"
 
 	"github.com/prometheus/prometheus/model/value"
 
@@ -25,20 +26,38 @@ func (s *Site) Scrape(app Appender) {
 		scrape(app, n.life, rng, func(p *page) { s.exposeGPUs(p, n, rng) })
 	}
 
-	exposeScheduler := s.exposeKubernetes
-	if s.cfg.Scheduler == Slurm {
-		exposeScheduler = s.exposeSlurm
+	if s.cfg.WithoutSchedulerMetrics {
+		return
 	}
-	var running []*job
-	waiting := s.jobs
+	jobs := jobCursor{waiting: s.jobs}
+	if s.cfg.Scheduler == Kubernetes {
+		scrape(app, s.span, rng, func(p *page) { s.exposeKubernetes(p, jobs.advanceTo(p.t)) })
+		return
+	}
+	// cron also runs once a minute, so each scrape finds a list of the same age.
+	listAge := rng.between(0, minute)
 	scrape(app, s.span, rng, func(p *page) {
-		for len(waiting) > 0 && waiting[0].From <= p.t {
-			running = append(running, waiting[0])
-			waiting = waiting[1:]
-		}
-		running = slices.DeleteFunc(running, func(j *job) bool { return j.To <= p.t })
-		exposeScheduler(p, running)
+		listedAt := max(p.t-listAge, s.span.From)
+		p.add("slurm_job_list_timestamp_seconds", float64(listedAt/second))
+		s.exposeSlurmNodes(p, listedAt)
+		exposeSlurmJobs(p, jobs.advanceTo(listedAt))
 	})
+}
+
+// jobCursor follows the jobs through time.
+type jobCursor struct {
+	waiting []*job // Sorted by their start.
+	running []*job
+}
+
+// advanceTo returns the jobs that hold GPUs at t, which must not decrease.
+func (c *jobCursor) advanceTo(t int64) []*job {
+	for len(c.waiting) > 0 && c.waiting[0].From <= t {
+		c.running = append(c.running, c.waiting[0])
+		c.waiting = c.waiting[1:]
+	}
+	c.running = slices.DeleteFunc(c.running, func(j *job) bool { return j.To <= t })
+	return c.running
 }
 
 // page is one scrape of a target.
@@ -115,6 +134,9 @@ func (s *Site) exposeGPUs(p *page, n *node, rng random) {
 
 // workloadLabels returns a set of labels for each workload that the exporter names on a GPU, or one empty set.
 func (s *Site) workloadLabels(n *node, gpu int, t int64) (sets [][]string) {
+	if s.cfg.WithoutProlog {
+		return [][]string{nil}
+	}
 	if j := n.jobAt(gpu, t); j != nil && s.cfg.Scheduler == Slurm {
 		sets = append(sets, []string{"hpc_job", strconv.Itoa(j.id)})
 	} else if j != nil {
@@ -172,31 +194,43 @@ func (s *Site) exposeKubernetes(p *page, running []*job) {
 	}
 }
 
-// exposeSlurm is slurm_exporter, and Varve's job-info.sh.
-func (s *Site) exposeSlurm(p *page, running []*job) {
+// exposeSlurmNodes is what Varve's job-info.sh has written about the nodes at listedAt.
+func (s *Site) exposeSlurmNodes(p *page, listedAt int64) {
 	for _, n := range s.nodes {
-		if !n.life.contains(p.t) {
+		if !n.life.contains(listedAt) {
 			continue
 		}
 		p.add("slurm_node_gpus", gpusPerNode, "node", n.name)
-		p.add("slurm_node_status", 1, "node", n.name, "status", n.slurmState(p.t))
-		closure, isClosed := n.closed.at(p.t)
+		p.add("slurm_node_status", 1, "node", n.name, "status", n.slurmState(listedAt))
+		closure, isClosed := n.closed.at(listedAt)
 		switch {
 		case isClosed && closure.text != "":
 			p.add("slurm_node_drain_reason_info", 1, "node", n.name, "reason", closure.text)
-		case n.down.contain(p.t):
+		case n.down.contain(listedAt):
 			p.add("slurm_node_drain_reason_info", 1, "node", n.name, "reason", "Not responding")
 		}
 	}
+}
 
-	allocated := 0
-	for _, j := range running {
-		allocated += j.numGPUs()
-		if !j.suspended.contains(p.t) { // The script lists only running jobs.
-			p.add("slurm_job_info", 1, "job_id", strconv.Itoa(j.id), "account", j.team, "gpus", strconv.Itoa(j.numGPUs()))
+// exposeSlurmJobs is what job-info.sh writes about running and suspended jobs.
+func exposeSlurmJobs(p *page, jobs []*job) {
+	for _, j := range jobs {
+		id := strconv.Itoa(j.id)
+		p.add("slurm_job_info", 1, "job_id", id, "account", j.team, "gpus", strconv.Itoa(j.numGPUs()))
+		p.add("slurm_job_start_timestamp_seconds", float64(j.From/second), "job_id", id)
+		for _, part := range j.parts {
+			p.add("slurm_job_gpus", float64(len(part.gpus)), "job_id", id, "node", part.node.name, "indexes", part.indexes())
 		}
 	}
-	p.add("slurm_gpus_alloc", float64(allocated))
+}
+
+// indexes returns the GPUs as a list such as "0,1,3".
+func (p part) indexes() string {
+	var indexes []string
+	for _, gpu := range p.gpus {
+		indexes = append(indexes, strconv.Itoa(gpu))
+	}
+	return strings.Join(indexes, ",")
 }
 
 // slurmState returns a node's state as sinfo prints it.

@@ -33,6 +33,11 @@ type Config struct {
 	From, To  time.Time
 	// Operations are mixed at random, about eight a day. They must be among those of Operations(Scheduler).
 	Operations []Operation
+
+	// WithoutProlog omits the exporter's hpc_job labels. It needs Slurm. The history stays the same.
+	WithoutProlog bool
+	// WithoutSchedulerMetrics omits kube-state-metrics or job-info.sh. The history stays the same.
+	WithoutSchedulerMetrics bool
 }
 
 const (
@@ -115,6 +120,9 @@ func New(cfg Config) (*Site, error) {
 	}
 	if cfg.Nodes < 1 || !cfg.From.Before(cfg.To) {
 		return nil, fmt.Errorf("site needs nodes and time, but has %d from %s to %s", cfg.Nodes, cfg.From, cfg.To)
+	}
+	if cfg.WithoutProlog && cfg.Scheduler != Slurm {
+		return nil, fmt.Errorf("%s has no prolog to omit", cfg.Scheduler)
 	}
 	for _, op := range cfg.Operations {
 		if !slices.Contains(Operations(cfg.Scheduler), op) {

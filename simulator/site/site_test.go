@@ -3,6 +3,7 @@ package site
 import (
 	"hash/fnv"
 	"math"
+	"strings"
 	"testing"
 	"time"
 
@@ -58,6 +59,58 @@ func TestSchedulerShowsWhatTeamsOwe(t *testing.T) {
 	}
 }
 
+// Under Slurm, the list of jobs suffices, although it is older than its scrape.
+func TestJobListShowsWhatTeamsOwe(t *testing.T) {
+	s, err := New(testConfig(Slurm))
+	require.NoError(t, err)
+	accounts := map[string]string{}
+	held := map[string]float64{}
+	var listAge int64
+	s.Scrape(appenderFunc(func(ls series.LabelBytes, at int64, v float64) {
+		if value.IsStaleNaN(v) {
+			return
+		}
+		id := string(ls.Get("job_id"))
+		switch string(ls.Get("__name__")) {
+		case "slurm_job_list_timestamp_seconds":
+			listAge = at - int64(v)*second
+		case "slurm_job_info":
+			accounts[id] = string(ls.Get("account"))
+		case "slurm_job_gpus":
+			held[accounts[id]] += v / 60
+		}
+	}))
+	require.Greater(t, listAge, second)
+	require.Len(t, held, 3)
+	for team, hours := range s.GPUHours() {
+		require.InEpsilon(t, hours, held[team], 0.005, team)
+	}
+}
+
+func TestOmittedMetrics(t *testing.T) {
+	type seen struct{ jobLabels, scheduler bool }
+	for _, c := range []struct {
+		name   string
+		change func(*Config)
+		want   seen
+	}{
+		{"nothing", func(*Config) {}, seen{jobLabels: true, scheduler: true}},
+		{"prolog", func(c *Config) { c.WithoutProlog = true }, seen{scheduler: true}},
+		{"scheduler", func(c *Config) { c.WithoutSchedulerMetrics = true }, seen{jobLabels: true}},
+	} {
+		cfg := testConfig(Slurm)
+		c.change(&cfg)
+		s, err := New(cfg)
+		require.NoError(t, err)
+		var got seen
+		s.Scrape(appenderFunc(func(ls series.LabelBytes, _ int64, _ float64) {
+			got.jobLabels = got.jobLabels || len(ls.Get("hpc_job")) > 0
+			got.scheduler = got.scheduler || strings.HasPrefix(string(ls.Get("__name__")), "slurm_")
+		}))
+		require.Equal(t, c.want, got, c.name)
+	}
+}
+
 func TestNoGPUHasTwoJobs(t *testing.T) {
 	for _, scheduler := range []Scheduler{Kubernetes, Slurm} {
 		cfg := testConfig(scheduler)
@@ -80,6 +133,7 @@ func TestNoGPUHasTwoJobs(t *testing.T) {
 func TestInvalidConfig(t *testing.T) {
 	for want, change := range map[string]func(*Config){
 		`unknown scheduler "lsf"`:                  func(c *Config) { c.Scheduler = "lsf" },
+		"kubernetes has no prolog":                 func(c *Config) { c.WithoutProlog = true },
 		"site needs nodes and time":                func(c *Config) { c.To = c.From },
 		`kubernetes has no operation "suspension"`: func(c *Config) { c.Operations = []Operation{Suspension} },
 	} {
