@@ -31,10 +31,17 @@ type check struct {
 	// minute too long, cancels out. A day or a node that is billed twice and another that is not billed do not.
 	Difference float64 `json:"difference"`
 
-	worst amount // The hour with the largest difference.
+	// unowned is the part of Difference that the scheduler has allocated, and that has no owner in the ledger.
+	unowned float64
+
+	mostDifferent, mostUnowned amount // The worst hours.
 }
 
 func (c check) differs() bool { return c.Difference > maxDifference*c.Scheduler }
+
+// lacksOwners reports whether too much time is billed to nobody. No other difference stops the closing of a month: an
+// exporter may start late, or name workloads that the scheduler does not count.
+func (c check) lacksOwners() bool { return c.unowned > maxDifference*c.Scheduler }
 
 func (c check) status() string {
 	switch {
@@ -72,18 +79,25 @@ func checksOf(sides timeline, clusters []string) (checks []check) {
 				continue
 			}
 			scheduler := both.where("side", gpu.SideScheduler).sum()
-			ledger := both.where("side", gpu.SideLedger).sum()
+			booked := both.where("side", gpu.SideLedger).sum()
 			c := sums[key]
 			c.Hours++
 			c.Scheduler += scheduler
-			c.Ledger += ledger
+			c.Ledger += booked
 			ofNodes := both.where("side", "").sum() // From gpu.LedgerUnaccountedSeconds.
 			// Errors of different nodes can cancel out in the totals, but not in ofNodes. Both may show the same error, so
 			// they are not added.
-			difference := max(math.Abs(scheduler-ledger), ofNodes)
+			difference := max(math.Abs(scheduler-booked), ofNodes)
 			c.Difference += difference
-			if difference > c.worst.value {
-				c.worst = amount{value: difference, start: start}
+			if difference > c.mostDifferent.value {
+				c.mostDifferent = amount{value: difference, start: start}
+			}
+			if both[0].Get("check") == gpu.CheckAllocation {
+				unowned := max(scheduler-booked, ofNodes, 0)
+				c.unowned += unowned
+				if unowned > c.mostUnowned.value {
+					c.mostUnowned = amount{value: unowned, start: start}
+				}
 			}
 			sums[key] = c
 		}
@@ -121,14 +135,24 @@ func (c check) subject() string {
 	return fmt.Sprintf("The ledger of cluster %q", c.Cluster)
 }
 
+// describe says how a check has failed.
+func (c check) describe() string {
+	finding := fmt.Sprintf("differs from the scheduler's %s by %.1f", c.Check, c.Difference/3600)
+	worst := c.mostDifferent
+	if c.lacksOwners() {
+		finding = fmt.Sprintf("lacks an owner for %.1f", c.unowned/3600)
+		worst = c.mostUnowned
+	}
+	example := time.Unix(worst.start, 0).Add(time.Hour / 2).UTC().Format(time.RFC3339)
+	return fmt.Sprintf("%s %s of %.1f GPU-hours. Run varve gpu doctor --time=%s for the nodes and workloads of the "+
+		"worst hour.", c.subject(), finding, c.Scheduler/3600, example)
+}
+
 // describeDifferences returns a note for each check that has failed.
 func describeDifferences(checks []check) (notes []string) {
 	for _, c := range checks {
 		if c.differs() {
-			example := hourAt(c.worst.start).Start.Add(time.Hour / 2).UTC().Format(time.RFC3339)
-			notes = append(notes, fmt.Sprintf("%s differs from the scheduler's %s by %.1f of %.1f GPU-hours. "+
-				"Run varve gpu doctor --time=%s for the nodes and workloads of the worst hour.",
-				c.subject(), c.Check, c.Difference/3600, c.Scheduler/3600, example))
+			notes = append(notes, c.describe())
 		}
 	}
 	return notes
@@ -182,6 +206,7 @@ func (b builder) reconciliation() *Table {
 	measures := []measure{
 		column("difference", "Difference", unitHours, func(c check) float64 { return c.Difference / 3600 }),
 		column("differenceRatio", "Share", unitRatio, func(c check) float64 { return c.Difference / c.Scheduler }),
+		column("unowned", "Without an owner", unitHours, func(c check) float64 { return c.unowned / 3600 }),
 		column("scheduler", "Scheduler", unitHours, func(c check) float64 { return c.Scheduler / 3600 }),
 		column("ledger", "Ledger", unitHours, func(c check) float64 { return c.Ledger / 3600 }),
 		column("checked", "Checked", unitDuration, func(c check) float64 { return float64(c.Hours) }),
@@ -190,6 +215,6 @@ func (b builder) reconciliation() *Table {
 	t := table("reconciliation", "Checks against the scheduler", by,
 		slices.Collect(maps.Keys(rows)), measures, measures[0])
 	t.Note = "Allocation compares the allocated GPUs with those that have an owner, and capacity all GPUs with those " +
-		"that report. The difference adds up those of each hour."
+		"that report. The difference adds up those of each hour. Only time without an owner can stop a month from closing."
 	return t
 }

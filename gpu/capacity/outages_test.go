@@ -163,38 +163,64 @@ func TestErrorsOfNodesDoNotCancel(t *testing.T) {
 		"allocation | differs | 4 | 4")
 }
 
+// billingHandler returns a handler that can close March, at a price of 1.
+func (s *store) billingHandler() *Handler {
+	h := s.handler(Settings{Currency: "EUR", Prices: Prices{{PerHour: 1}}}, monday.AddDate(0, 0, 7))
+	h.opts.Reload = func() error { return nil }
+	return h
+}
+
+// poster returns a function that makes a request, checks its status code, and returns the body.
+func poster(t *testing.T, h *Handler) func(path string, code int) string {
+	return func(path string, code int) string {
+		w := httptest.NewRecorder()
+		h.ServeHTTP(w, httptest.NewRequestWithContext(tenant.NewContext(t.Context(), "a"), http.MethodPost, path, nil))
+		require.Equal(t, code, w.Code, w.Body)
+		return w.Body.String()
+	}
+}
+
 func TestClosingChecksTheLedger(t *testing.T) {
 	for _, c := range []struct {
-		name    string
-		ledger  []float64 // For each hour, in which the scheduler has allocated 100 GPUs.
-		refused bool
-		note    string
+		name         string
+		check        string    // By default, the allocation.
+		ledger       []float64 // For each hour, in which the scheduler counts 100 GPUs.
+		unaccounted  float64   // GPUs in each hour.
+		refused      bool
+		status, note string
 	}{
-		{name: "no figures", note: "was not checked"},
-		{name: "figures for one hour", ledger: []float64{100}, note: "not checked in 1 of 2 hours"},
+		{name: "no figures", status: "not checked", note: "was not checked"},
+		{name: "figures for one hour", ledger: []float64{100}, status: "agrees", note: "not checked in 1 of 2 hours"},
 		// maxDifference allows 1% of the 200 GPU-hours.
-		{name: "small difference", ledger: []float64{100, 98.5}},
-		{name: "large difference", ledger: []float64{100, 97}, refused: true, note: "by 3.0 of 200.0 GPU-hours"},
-		{name: "hours do not cancel out", ledger: []float64{110, 90}, refused: true, note: "by 20.0 of 200.0"},
+		{name: "small shortfall", ledger: []float64{100, 98.5}, status: "agrees"},
+		{name: "large shortfall", ledger: []float64{100, 97}, refused: true, status: "differs", note: "for 3.0 of 200.0"},
+		{
+			name: "hours do not cancel out", ledger: []float64{120, 90}, refused: true, status: "differs",
+			note: "for 10.0 of 200.0 GPU-hours. Run varve gpu doctor --time=2026-03-30T01:30:00Z",
+		},
+		{
+			name: "nodes do not cancel out", ledger: []float64{100, 99}, unaccounted: 2, refused: true, status: "differs",
+			note: "for 4.0 of 200.0",
+		},
+		{name: "surplus", ledger: []float64{110, 100}, status: "differs", note: "allocation by 10.0 of 200.0"},
+		{
+			name: "capacity", check: "capacity", ledger: []float64{90, 90}, unaccounted: 10, status: "differs",
+			note: "capacity by 20.0 of 200.0",
+		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			s := newStore(t)
 			s.book(0, 2, 100, "state=busy team=a")
 			s.during(0, 2, 100*3600, gpu.LedgerTotalSeconds, "")
+			name := cmp.Or(c.check, "allocation")
 			for hour, gpus := range c.ledger {
-				s.during(hour, hour+1, 100*3600, gpu.LedgerCheckSeconds, "check=allocation side=scheduler")
-				s.during(hour, hour+1, gpus*3600, gpu.LedgerCheckSeconds, "check=allocation side=ledger")
+				s.during(hour, hour+1, c.unaccounted*3600, gpu.LedgerUnaccountedSeconds, "check="+name)
+				s.during(hour, hour+1, 100*3600, gpu.LedgerCheckSeconds, "side=scheduler check="+name)
+				s.during(hour, hour+1, gpus*3600, gpu.LedgerCheckSeconds, "side=ledger check="+name)
 			}
-			prices, err := ParsePrices([]string{"1"})
-			require.NoError(t, err)
-			h := s.handler(Settings{Currency: "EUR", Prices: prices}, monday.AddDate(0, 0, 7))
-			h.opts.Reload = func() error { return nil }
-			post := func(path string, code int) string {
-				w := httptest.NewRecorder()
-				h.ServeHTTP(w, httptest.NewRequestWithContext(tenant.NewContext(t.Context(), "a"), http.MethodPost, path, nil))
-				require.Equal(t, code, w.Code, w.Body)
-				return w.Body.String()
-			}
+			assert.Contains(t, s.report("", monday.AddDate(0, 0, 7)).lines("reconciliation", "check status"),
+				name+" | "+c.status)
+			post := poster(t, s.billingHandler())
 			path := ClosePath + "?month=2026-03"
 			if c.refused {
 				assert.Contains(t, post(path, http.StatusBadRequest), c.note)
@@ -202,7 +228,7 @@ func TestClosingChecksTheLedger(t *testing.T) {
 			}
 			assert.Contains(t, post(path, http.StatusOK), c.note)
 			ofTeam := post("/?range=2026-03&team=a", http.StatusOK)
-			assert.Equal(t, c.refused, strings.Contains(ofTeam, "differed from the scheduler"))
+			assert.Equal(t, c.refused, strings.Contains(ofTeam, "had no owner"))
 			assert.NotContains(t, ofTeam, "of 200.0", "a team must not learn the size of the cluster")
 		})
 	}

@@ -239,11 +239,11 @@ func (r Request) close(ctx context.Context, query rules.QueryFunc, force bool) (
 	if s.Checks, err = r.checkMonth(ctx, query, s.span, days); err != nil {
 		return nil, err
 	}
-	if differences := describeDifferences(s.Checks); len(differences) > 0 {
+	if i := slices.IndexFunc(s.Checks, check.lacksOwners); i >= 0 {
 		if !force {
-			return nil, series.Errorf(series.Invalid, "cannot close %s without --force: %s", s.Month, differences[0])
+			return nil, series.Errorf(series.Invalid, "cannot close %s without --force: %s", s.Month, s.Checks[i].describe())
 		}
-		s.Notes = append(s.Notes, "The ledger differed from the scheduler by over 1%, so some time may be billed wrongly.")
+		s.Notes = append(s.Notes, "Over 1% of the allocated time had no owner, so some bills may be too low.")
 	}
 	if !provisionalFrom.IsZero() {
 		s.Notes = append(s.Notes, "Hours from "+provisionalFrom.Format(timeFormat)+" on were provisional.")
