@@ -15,6 +15,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/benchmarks/realdata"
+	"github.com/varvedb/varve/gpu/allocation"
+	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/rules"
 )
 
@@ -34,11 +36,9 @@ type phases map[int]load
 
 const lastMinute = 110
 
-// gpuUUID returns the UUID of a node's GPU, such as GPU-n1-1 for the first of n1. Its last digit selects the lane, and
-// depends on the node too, so that the GPUs of a job are spread over rulers.
-// A lane is a group of GPUs that one ruler records.
+// gpuUUID returns the UUID of a node's GPU, such as GPU-n1-1 for the first of n1.
 func gpuUUID(node string, index int) string {
-	return fmt.Sprintf("GPU-%s-%x", node, (index+int(node[1]))%NumLanes)
+	return fmt.Sprintf("GPU-%s-%x", node, (index+int(node[1]))%16)
 }
 
 // run adds GPUs to a node, which a job or a pod holds unless its name is empty. See ownerLabelsOf.
@@ -220,7 +220,7 @@ var activityCases = []struct {
 			db.run("n1", 0, 1, "a", phases{0: training, 20: resting, 50: training})
 			db.run("n2", 0, 1, "a", phases{0: training, 20: absent, 30: training})
 		},
-		// n1 is idle at minute 20. n2 stays silent beyond minSilence, so n1 is then blocked until it works again.
+		// n1 is idle at minute 20. n2 stays silent beyond MinSilence, so n1 is then blocked until it works again.
 		minutes: map[string]float64{"a/idle/": 1, "a/blocked/n2": 29},
 		alerts:  "GPUWorkloadBlocked:warning=1",
 	},
@@ -362,11 +362,11 @@ func TestStalledAndBlockedTime(t *testing.T) {
 	for _, c := range activityCases {
 		t.Run(c.name, func(t *testing.T) {
 			o := replayModel(t, spec, activityFleet(c.setup), minute(0), minute(lastMinute))
-			lost := fmt.Sprintf(`sum_over_time(%s{state=~"stalled|blocked|idle"}[2h]) / 60`, LedgerGPUSeconds)
+			lost := fmt.Sprintf(`sum_over_time(%s{state=~"stalled|blocked|idle"}[2h]) / 60`, ledger.GPUSeconds)
 			got := o.by(minute(lastMinute), lost, "workload", "state", "failed_node")
 			assert.True(t, maps.Equal(c.minutes, got), "got %v, want %v", got, c.minutes)
 			assert.Equal(t, c.alerts, o.alerts())
-			for id, seconds := range o.by(minute(lastMinute), "sum_over_time("+LedgerGPUSeconds+"[1h])", "uuid") {
+			for id, seconds := range o.by(minute(lastMinute), "sum_over_time("+ledger.GPUSeconds+"[1h])", "uuid") {
 				assert.Equal(t, 3600.0, seconds, id)
 			}
 		})
@@ -387,7 +387,7 @@ func TestPodsOfOneWorkload(t *testing.T) {
 		}
 	}
 	o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(2))
-	assert.Equal(t, map[string]float64{"set": 2, "big": 2}, o.by(minute(2), metricShare, "workload"))
+	assert.Equal(t, map[string]float64{"set": 2, "big": 2}, o.by(minute(2), allocation.MetricShare, "workload"))
 	assert.Equal(t, map[string]float64{"big": 1}, o.by(minute(2), "varve:workload_ignores_stalls", "workload"))
 }
 
@@ -406,57 +406,26 @@ func TestActivityIsTheSameOnAnyRulers(t *testing.T) {
 	}
 }
 
-// requireSameOnAnyRulers compares one recorder with three that take over at a minute. They learn of each other's GPUs
-// only from checkpoints, and are replaced every few steps.
+// requireSameOnAnyRulers compares one recorder with those that take over from a minute on, every other step.
 func requireSameOnAnyRulers(t *testing.T, spec *Spec, db memDB, from, to int) {
 	all := recordMinutes(t, NewRecorder(spec, Options{}), db.query, 0, to)
 	want := memDB{}
 	got := memDB{}
 	db.insert(filter(all, func(p promql.FPoint) bool { return p.T < minute(from) })...)
 	want.insert(filter(all, func(p promql.FPoint) bool { return p.T >= minute(from) })...)
-	rulers := make([]*Recorder, 3)
+	var r *Recorder
 	for n := from; n <= to; n++ {
-		for i := range rulers {
-			if n == from || n%4 == i {
-				rulers[i] = NewRecorder(spec, Options{Rank: Rank{Index: i, Count: len(rulers)}})
-			}
-			// Follow replaces the tracker if it rewinds to a corrected state. The others' results must not look like
-			// one.
-			tracker := rulers[i].tracker
-			require.NoError(t, rulers[i].Follow(t.Context(), db.query, minute(n)))
-			require.True(t, tracker == rulers[i].tracker, "nothing has been recomputed before minute %d", n)
-			m := recordMinutes(t, rulers[i], db.query, n, n)
-			db.insert(m...)
-			got.insert(m...)
+		if (n-from)%2 == 0 {
+			r = NewRecorder(spec, Options{})
 		}
+		before := r.pipeline // Follow replaces it if it rewinds to a corrected state.
+		require.NoError(t, r.Follow(t.Context(), db.query, minute(n)))
+		require.True(t, before == r.pipeline, "nothing has been recomputed before minute %d", n)
+		m := recordMinutes(t, r, db.query, n, n)
+		db.insert(m...)
+		got.insert(m...)
 	}
-	require.Equal(t, want.matrix().String(), mergeLanes(got).String())
-}
-
-// mergeLanes combines the parts of the usage that rulers have recorded.
-// Each ruler records the varve:usage_ series of its own GPUs under a "lanes" label. Sizes in bytes combine by their
-// maximum, and the rest by their sum. Duplicates of any other series are kept, so that they fail the comparison.
-func mergeLanes(db memDB) promql.Matrix {
-	merged := memDB{}
-	for _, s := range db.matrix() {
-		merged.insert(promql.Series{Metric: labels.NewBuilder(s.Metric).Del("lanes").Labels(), Floats: s.Floats})
-	}
-	m := merged.matrix()
-	for i, s := range m {
-		name := s.Metric.Get("__name__")
-		m[i].Floats = nil
-		for _, p := range s.Floats {
-			switch last := len(m[i].Floats) - 1; {
-			case last < 0 || m[i].Floats[last].T != p.T || !strings.HasPrefix(name, "varve:usage_"):
-				m[i].Floats = append(m[i].Floats, p)
-			case strings.HasSuffix(name, "_bytes"):
-				m[i].Floats[last].F = max(m[i].Floats[last].F, p.F)
-			default:
-				m[i].Floats[last].F += p.F
-			}
-		}
-	}
-	return m
+	require.Equal(t, want.matrix().String(), got.matrix().String())
 }
 
 // dcgm-exporter collects every 30 s, whenever it is scraped, so the energy counter seems to grow unevenly.
@@ -474,7 +443,7 @@ func TestSpinningWithHeldReadings(t *testing.T) {
 		}
 	}
 	o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(40))
-	assert.Equal(t, "10-40", o.spans(LedgerGPUSeconds+`{state="stalled"}`))
+	assert.Equal(t, "10-40", o.spans(ledger.GPUSeconds+`{state="stalled"}`))
 }
 
 // Nodes 039a and 6a5e started work together. The GPUs of the first spun once the second had fallen off the bus.
@@ -489,7 +458,7 @@ func TestRealHang(t *testing.T) {
 	episodes := func(data []realdata.Series) (list []string) {
 		from, to, _ := realdata.Bounds(data)
 		o := replayModel(t, defaultSpec(t, step), realDB(data), from, to)
-		expr := fmt.Sprintf(`count by (node, state, failed_node) (%s{state=~"stalled|blocked"})`, LedgerGPUSeconds)
+		expr := fmt.Sprintf(`count by (node, state, failed_node) (%s{state=~"stalled|blocked"})`, ledger.GPUSeconds)
 		m, err := o.recorded.query(t.Context(), rules.Query{Expr: expr, Steps: rules.StepsIn(from, to, step)})
 		require.NoError(t, err)
 		for _, s := range m {

@@ -16,6 +16,9 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/benchmarks/realdata"
+	"github.com/varvedb/varve/gpu/allocation"
+	"github.com/varvedb/varve/gpu/inventory"
+	"github.com/varvedb/varve/gpu/source"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/simulator/fleet"
 )
@@ -47,13 +50,13 @@ func TestAlertsAreDocumented(t *testing.T) {
 	// Each GPU alert must be in one of the tables, or among the six below that need no particular field.
 	for _, need := range alertNeeds {
 		assert.Subset(t, slices.Collect(maps.Keys(names)), strings.Fields(need.alerts))
-		assert.Subset(t, append(slices.Collect(maps.Keys(fields)), needRack, needWorkload, needWhole, inMIGMode), need.oneOf)
+		assert.Subset(t, append(slices.Collect(maps.Keys(source.Traits)), needRack, needWorkload, needWhole, inMIGMode), need.oneOf)
 		for name := range strings.FieldsSeq(need.alerts) {
 			names[name] = false
 		}
 	}
 	for _, need := range fleetNeeds {
-		assert.Contains(t, fields, need.field)
+		assert.Contains(t, source.Traits, need.field)
 		for name := range strings.FieldsSeq(need.alerts) {
 			assert.Contains(t, names, name)
 			names[name] = false
@@ -277,7 +280,7 @@ func TestHealthyFleetIsSilent(t *testing.T) {
 			_, db := scrapeFleet(t, cfg, end)
 			o := replayModel(t, defaultSpec(t, c.interval), db, minute(0), end)
 			assert.Empty(t, o.firings)
-			workloads := o.by(end, "last_over_time("+metricShare+"[8d])", "workload")
+			workloads := o.by(end, "last_over_time("+allocation.MetricShare+"[8d])", "workload")
 			t.Logf("%d workloads in %d hours", len(workloads), c.hours)
 			assert.True(t, len(workloads) > 10 || c.convention == fleet.NvidiaSMI)
 		})
@@ -358,8 +361,8 @@ func TestRealIncidents(t *testing.T) {
 		require.NoError(t, err)
 		return float64(m.TotalSamples()) * step.Hours()
 	}
-	const lost = metricFault + `{xid="79"}`
+	const lost = inventory.MetricFault + `{xid="79"}`
 	// The incidents add up to 1878.7 GPU-hours; see benchmarks/realdata/README.md.
-	assert.InEpsilon(t, 1878.7, hours(lost+` unless on (uuid) `+metricFault+`{reason="missing"}`), 0.002)
-	assert.Zero(t, hours(metricUtilization+" and on (uuid) "+lost))
+	assert.InEpsilon(t, 1878.7, hours(lost+` unless on (uuid) `+inventory.MetricFault+`{reason="missing"}`), 0.002)
+	assert.Zero(t, hours(inventory.MetricUtilization+" and on (uuid) "+lost))
 }

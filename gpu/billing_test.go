@@ -12,6 +12,9 @@ import (
 	"github.com/prometheus/prometheus/model/value"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/gpu/failure"
+	"github.com/varvedb/varve/gpu/ledger"
 )
 
 // kubeNode adds a node that is ready before a minute, and then not.
@@ -636,9 +639,9 @@ func TestBilledTime(t *testing.T) {
 			db := memDB{}
 			c.setup(db)
 			o := replayModel(t, m.Spec(nil, nil), db, minute(0), end)
-			got := o.by(end, "sum_over_time("+LedgerTeamSeconds+"[100m]) / 60", "state", "team", "failed_node")
+			got := o.by(end, "sum_over_time("+ledger.TeamSeconds+"[100m]) / 60", "state", "team", "failed_node")
 			assert.True(t, maps.Equal(c.minutes, got), "got %v, want %v", got, c.minutes)
-			assert.Equal(t, c.failures, o.by(end, "sum_over_time("+LedgerFailures+"[2h])")[""])
+			assert.Equal(t, c.failures, o.by(end, "sum_over_time("+failure.MetricFailedParts+"[2h])")[""])
 			assert.Equal(t, c.alerts, o.alerts())
 			if c.doctor != "" {
 				d, err := m.Diagnose(t.Context(), db.query, time.UnixMilli(end), Patient{})

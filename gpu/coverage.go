@@ -4,6 +4,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/varvedb/varve/gpu/inventory"
+	"github.com/varvedb/varve/gpu/source"
 	"github.com/varvedb/varve/pkg/rules"
 )
 
@@ -28,55 +30,55 @@ const (
 
 // Labels and properties that alerts need like fields.
 const (
-	needRack     field = "rack label"
-	needWorkload field = "workload labels"
-	needWhole    field = "a GPU without MIG"
+	needRack     source.Field = "rack label"
+	needWorkload source.Field = "workload labels"
+	needWhole    source.Field = "a GPU without MIG"
 	// inMIGMode is the opposite of needWhole. A GPU in MIG mode cannot report some fields, such as its utilization.
 	// Listing inMIGMode as their alternative keeps checkAlerts from advising to enable them.
-	inMIGMode field = "MIG"
+	inMIGMode source.Field = "MIG"
 )
 
 // alertNeeds lists the status of alerts on a GPU that has none of some fields. The first entry that applies counts.
 var alertNeeds = []struct {
 	alerts, status string
-	oneOf          []field
+	oneOf          []source.Field
 }{
-	{"GPURackCoolingFailure", cannotFire, []field{needRack}},
-	{"GPURackCoolingFailure GPUTemperatureHigh GPUTemperatureCritical", cannotFire, []field{fieldTemperature}},
-	{"GPUTemperatureHigh GPUTemperatureCritical", fallbackCoverage, []field{fieldTemperatureLimit, fieldHeadroom}},
-	{"GPUMemoryTemperatureHigh GPUMemoryTemperatureCritical", cannotFire, []field{fieldMemoryTemperature}},
-	{"GPUMemoryTemperatureHigh GPUMemoryTemperatureCritical", fallbackCoverage, []field{fieldMemoryLimit}},
-	{"GPUNodeTemperatureHigh GPUNodeTemperatureCritical", cannotFire, []field{fieldTemperature, fieldMemoryTemperature}},
-	{"GPUPowerBrake", cannotFire, []field{"power_brake"}},
-	{"GPUHardwareSlowdown", cannotFire, []field{"hardware_slowdown"}},
-	{"GPUThermalThrottling", cannotFire, []field{"thermal_throttling_ratio", fieldClock}},
-	{"GPUThermalThrottling", fallbackCoverage, []field{"thermal_throttling_ratio"}},
-	{"GPULost GPUNeedsReset GPUApplicationError GPUDegrading GPUUnclassifiedXID", unconfirmed, []field{fieldXID}},
-	{"GPURowRemapFailed", cannotFire, []field{fieldRemapFailed}},
-	{"GPURowRemapPending", cannotFire, []field{"row_remap_pending"}},
-	{"GPUUncorrectableMemoryErrors", cannotFire, []field{"uncorrected_ecc_errors", "recent_uncorrectable_remapped_rows"}},
-	{"GPUUncorrectableMemoryErrors", fallbackCoverage, []field{"uncorrected_ecc_errors"}},
-	{"GPUCorrectedMemoryErrors", cannotFire, []field{"recent_corrected_ecc_errors"}},
-	{"GPUUnhealthy", cannotFire, []field{fieldUnhealthy}},
-	{"GPUHealthCheckFailing", cannotFire, []field{fieldFailedCheck}},
-	{"GPULinkErrors", unconfirmed, []field{"recent_link_errors", fieldXID}},
-	{"GPULinkErrors", fallbackCoverage, []field{"recent_link_errors"}},
-	{"GPUPCIeReplays", cannotFire, []field{"recent_pcie_replays"}},
-	{"GPUPCIeWidthDegraded", cannotFire, []field{fieldPCIeWidth}},
-	{"GPUPCIeWidthDegraded", cannotFire, []field{fieldPCIeMaxWidth}},
-	{"GPUStraggler GPUAllocatedButIdle GPUBusyWithoutOwner", cannotFire, []field{needWorkload}},
-	{"GPUWorkloadStalled GPUWorkloadBlocked GPUNodeSlow", cannotFire, []field{needWorkload}},
-	{"GPUWorkloadStalled", cannotFire, []field{needWhole}},
-	{"GPUWorkloadStalled", cannotFire, []field{fieldUtilization, inMIGMode}},
-	{"GPUWorkloadStalled", cannotFire, []field{fieldMemoryActivity, inMIGMode}},
-	{"GPUWorkloadStalled", cannotFire, []field{fieldEnergy}},
-	{"GPUNodeSlow GPUStraggler", cannotFire, []field{fieldClock}},
-	{"GPUStraggler GPUAllocatedButIdle", cannotFire, []field{fieldUtilization, fieldPartition}},
-	{"GPUTelemetryFrozen GPUNodeTelemetryFrozen", cannotFire, []field{fieldPower}},
+	{"GPURackCoolingFailure", cannotFire, []source.Field{needRack}},
+	{"GPURackCoolingFailure GPUTemperatureHigh GPUTemperatureCritical", cannotFire, []source.Field{source.FieldTemperature}},
+	{"GPUTemperatureHigh GPUTemperatureCritical", fallbackCoverage, []source.Field{source.FieldTemperatureLimit, source.FieldHeadroom}},
+	{"GPUMemoryTemperatureHigh GPUMemoryTemperatureCritical", cannotFire, []source.Field{source.FieldMemoryTemperature}},
+	{"GPUMemoryTemperatureHigh GPUMemoryTemperatureCritical", fallbackCoverage, []source.Field{source.FieldMemoryLimit}},
+	{"GPUNodeTemperatureHigh GPUNodeTemperatureCritical", cannotFire, []source.Field{source.FieldTemperature, source.FieldMemoryTemperature}},
+	{"GPUPowerBrake", cannotFire, []source.Field{"power_brake"}},
+	{"GPUHardwareSlowdown", cannotFire, []source.Field{"hardware_slowdown"}},
+	{"GPUThermalThrottling", cannotFire, []source.Field{"thermal_throttling_ratio", source.FieldClock}},
+	{"GPUThermalThrottling", fallbackCoverage, []source.Field{"thermal_throttling_ratio"}},
+	{"GPULost GPUNeedsReset GPUApplicationError GPUDegrading GPUUnclassifiedXID", unconfirmed, []source.Field{source.FieldXID}},
+	{"GPURowRemapFailed", cannotFire, []source.Field{source.FieldRemapFailed}},
+	{"GPURowRemapPending", cannotFire, []source.Field{"row_remap_pending"}},
+	{"GPUUncorrectableMemoryErrors", cannotFire, []source.Field{"uncorrected_ecc_errors", "recent_uncorrectable_remapped_rows"}},
+	{"GPUUncorrectableMemoryErrors", fallbackCoverage, []source.Field{"uncorrected_ecc_errors"}},
+	{"GPUCorrectedMemoryErrors", cannotFire, []source.Field{"recent_corrected_ecc_errors"}},
+	{"GPUUnhealthy", cannotFire, []source.Field{source.FieldUnhealthy}},
+	{"GPUHealthCheckFailing", cannotFire, []source.Field{source.FieldFailedCheck}},
+	{"GPULinkErrors", unconfirmed, []source.Field{"recent_link_errors", source.FieldXID}},
+	{"GPULinkErrors", fallbackCoverage, []source.Field{"recent_link_errors"}},
+	{"GPUPCIeReplays", cannotFire, []source.Field{"recent_pcie_replays"}},
+	{"GPUPCIeWidthDegraded", cannotFire, []source.Field{source.FieldPCIeWidth}},
+	{"GPUPCIeWidthDegraded", cannotFire, []source.Field{source.FieldPCIeMaxWidth}},
+	{"GPUStraggler GPUAllocatedButIdle GPUBusyWithoutOwner", cannotFire, []source.Field{needWorkload}},
+	{"GPUWorkloadStalled GPUWorkloadBlocked GPUNodeSlow", cannotFire, []source.Field{needWorkload}},
+	{"GPUWorkloadStalled", cannotFire, []source.Field{needWhole}},
+	{"GPUWorkloadStalled", cannotFire, []source.Field{source.FieldUtilization, inMIGMode}},
+	{"GPUWorkloadStalled", cannotFire, []source.Field{source.FieldMemoryActivity, inMIGMode}},
+	{"GPUWorkloadStalled", cannotFire, []source.Field{source.FieldEnergy}},
+	{"GPUNodeSlow GPUStraggler", cannotFire, []source.Field{source.FieldClock}},
+	{"GPUStraggler GPUAllocatedButIdle", cannotFire, []source.Field{source.FieldUtilization, source.FieldPartition}},
+	{"GPUTelemetryFrozen GPUNodeTelemetryFrozen", cannotFire, []source.Field{source.FieldPower}},
 }
 
 // checkAlerts lists the alerts that are limited on some GPUs of a source, and the configuration that would help.
-func (d *doctor) checkAlerts(s *source, devices []*device) {
+func (d *doctor) checkAlerts(s *source.Source, devices []*inventory.Device) {
 	var lines []string
 	// A GPU counts once for each alert, under the first need that it lacks.
 	type alertOnGPU struct{ alert, id string }
@@ -87,7 +89,10 @@ func (d *doctor) checkAlerts(s *source, devices []*device) {
 			continue
 		}
 		status := need.status
-		lacks, enable := s.supply(need.oneOf)
+		lacks, enable := s.Supply(need.oneOf)
+		if f := need.oneOf[0]; f == needRack || f == needWorkload || f == needWhole {
+			lacks = []string{string(f)}
+		}
 		if onWholeNode { // Otherwise the exporters have the field enabled, and a GPU does not deliver it.
 			lines = append(lines, enable...)
 		}
@@ -100,7 +105,7 @@ func (d *doctor) checkAlerts(s *source, devices []*device) {
 		for alert := range strings.FieldsSeq(need.alerts) {
 			before := len(limited)
 			for _, g := range lacking {
-				limited[alertOnGPU{alert: alert, id: g.id}] = true
+				limited[alertOnGPU{alert: alert, id: g.ID}] = true
 			}
 			if n := len(limited) - before; n > 0 {
 				d.Alerts = append(d.Alerts, AlertCoverage{Alert: alert, Status: status, GPUs: n, Lacks: lacks})
@@ -114,57 +119,36 @@ func (d *doctor) checkAlerts(s *source, devices []*device) {
 }
 
 // lacking returns the GPUs that have none of the fields, and whether some node does not even export one.
-func (d *doctor) lacking(devices []*device, oneOf []field) (lacking []*device, onWholeNode bool) {
-	supplied := map[nodeKey]bool{}
+func (d *doctor) lacking(devices []*inventory.Device, oneOf []source.Field) (lacking []*inventory.Device, onWholeNode bool) {
+	supplied := map[source.NodeKey]bool{}
 	for _, g := range devices {
-		has := func(f field) bool { return d.has[gpuField{g.id, f}] }
+		has := func(f source.Field) bool { return d.has[gpuField{g.ID, f}] }
 		// A field can be exported without a usable value, such as a memory temperature of 0.
-		isExported := func(f field) bool { return has(f) || d.exported[gpuField{g.id, f}] }
+		isExported := func(f source.Field) bool { return has(f) || d.exported[gpuField{g.ID, f}] }
 		if slices.ContainsFunc(oneOf, isExported) {
-			supplied[nodeKey{g.cluster, g.node}] = true
+			supplied[source.NodeKey{Cluster: g.Cluster, Node: g.Node}] = true
 		}
 		if !slices.ContainsFunc(oneOf, has) {
 			lacking = append(lacking, g)
 		}
 	}
 	for _, g := range lacking {
-		if !supplied[nodeKey{g.cluster, g.node}] {
+		if !supplied[source.NodeKey{Cluster: g.Cluster, Node: g.Node}] {
 			return lacking, true
 		}
 	}
 	return lacking, false
 }
 
-// supply returns the metrics or labels that would supply some fields, and the lines that enable the metrics.
-func (s *source) supply(wanted []field) (names, lines []string) {
-	for _, f := range wanted {
-		if f == needRack || f == needWorkload || f == needWhole {
-			names = append(names, string(f))
-		}
-		// The first matcher of a source's selector is always that of the metric name.
-		for _, m := range s.Fields[f] {
-			name := m.Selector[0].Value
-			kind := "gauge"
-			if m.isCounter(f) {
-				kind = "counter"
-			}
-			fill := strings.NewReplacer("$metric", name, "$METRIC", strings.ToUpper(name), "$type", kind)
-			names = append(names, name)
-			lines = append(lines, fill.Replace(s.Enable.Line))
-		}
-	}
-	return names, lines
-}
-
 // fleetNeeds lists the alerts that need a field of another source than the GPU's exporter.
 var fleetNeeds = []struct {
 	alerts string
-	field  field
+	field  source.Field
 }{
-	{"GPUExporterDown", fieldNodeReady},
-	{"GPUWithdrawn", fieldNodeAllocatable},
-	{"PortDown", fieldPortActive},
-	{"PortLinkDowned PortFlapping", fieldPortLinkDowns},
+	{"GPUExporterDown", source.FieldNodeReady},
+	{"GPUWithdrawn", source.FieldNodeAllocatable},
+	{"PortDown", source.FieldPortActive},
+	{"PortLinkDowned PortFlapping", source.FieldPortLinkDowns},
 	{"PortRateDegraded", "port_rate_bytes_per_second"},
 	{"PortFailing PortErrors", "port_errors"},
 	{"CoolantFlowLow", "coolant_flow_liters_per_minute"},
@@ -173,13 +157,13 @@ var fleetNeeds = []struct {
 }
 
 // checkFleetAlerts lists the alerts that cannot fire because the tenant has none of the metrics of a field.
-func (d *doctor) checkFleetAlerts(readers []reader) {
+func (d *doctor) checkFleetAlerts(readers []source.Reader) {
 	for _, need := range fleetNeeds {
 		var names []string
-		for _, r := range allReads(readers) {
-			if r.field == need.field {
+		for _, r := range source.AllReads(readers) {
+			if r.Field == need.field {
 				// The first matcher of the first selector holds the metric name.
-				names = append(names, r.scan.inputs[0][0].Value)
+				names = append(names, r.Scan.Inputs[0][0].Value)
 			}
 		}
 		names = slices.Compact(names)

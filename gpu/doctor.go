@@ -15,18 +15,18 @@ import (
 	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/promql"
 
+	"github.com/varvedb/varve/gpu/allocation"
+	"github.com/varvedb/varve/gpu/inventory"
+	"github.com/varvedb/varve/gpu/output"
+	"github.com/varvedb/varve/gpu/signal"
+	"github.com/varvedb/varve/gpu/source"
 	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/outofrange"
 	"github.com/varvedb/varve/pkg/rules"
 )
 
-// The doctor runs the GPU model in memory, and inspects its state. It uses the model's terms:
-//
-//   - A source describes the metrics of one kind of exporter or scheduler.
-//   - A field is a quantity, such as power. A read supplies a field from one metric, and a row is one series of a read.
-//   - A presence row shows that a GPU exists. Its values are the times of scrapes, in Unix seconds.
-//   - The tracker joins rows into devices (GPUs) and their holders, the pods or jobs that use them.
+// The doctor runs the GPU model in memory, and inspects the results of its stages.
 
 // Diagnosis describes a tenant's GPU metrics at one time, and what the built-in rules can make of them.
 type Diagnosis struct {
@@ -74,7 +74,7 @@ type Patient struct {
 
 type gpuField struct {
 	id    string
-	field field
+	field source.Field
 }
 
 // doctor holds the state of Diagnose. After a query has failed, it runs no others.
@@ -100,32 +100,33 @@ func (m *Model) Diagnose(ctx context.Context, query rules.QueryFunc, at time.Tim
 		exported:  map[gpuField]bool{},
 	}
 
-	// Several steps show how the energy counter grows, and let the tracker see GPUs that are rarely scraped.
-	const step = minSilence - time.Minute
+	// Several steps show how the energy counter grows, and let the model see GPUs that are rarely scraped.
+	const step = source.MinSilence - time.Minute
 	steps := rules.Steps{Start: at.Add(-3 * step).UnixMilli(), End: at.UnixMilli(), Interval: step.Milliseconds()}
 	var custom [][]byte
 	if p.Sources != "" {
 		custom = bytes.Split([]byte(p.Sources), []byte(sourceSeparator))
 	}
 	spec := m.Spec(nil, custom)
-	scanner := newScanner(spec, Options{})
-	scanner.asStored = true // The report lists the labels that each exporter uses.
-	in, err := scanner.readFields(ctx, query, anyTrait, steps, false)
+	scanner := source.NewScanner(spec.cfg, spec.readers, 0)
+	scanner.AsStored = true // The report lists the labels that each exporter uses.
+	in, err := scanner.ReadFields(ctx, query, source.AnyTrait, steps, false)
 	if err != nil {
 		return nil, err
 	}
 
-	// These checks need the points of all steps, so they come before the tracker, which consumes them.
-	rows := slices.Collect(in.rows)
+	// These checks need the points of all steps, so they come before the model, which consumes them.
+	rows := slices.Collect(in.Rows)
 	d.checkUnits(rows)
 	d.checkScrapes(rows)
 
 	// Compute the model in memory, and keep the series that have a value at the last step.
-	t := newTracker(spec, scanner.lanes)
-	out := newOutput()
-	t.run(in, out)
+	t := newPipeline(spec)
+	t.step.Config.Interval = step
+	out := output.New()
+	t.run(in, decisions{}, out)
 	var computed promql.Matrix
-	_ = out.flush(ctx, appendTo(&computed)) // That cannot fail.
+	_ = out.Flush(ctx, appendTo(&computed)) // That cannot fail.
 	hasEnded := func(s promql.Series) bool { return value.IsStaleNaN(s.Floats[len(s.Floats)-1].F) }
 	computed = slices.DeleteFunc(computed, hasEnded)
 
@@ -134,14 +135,14 @@ func (m *Model) Diagnose(ctx context.Context, query rules.QueryFunc, at time.Tim
 	d.checkFaultSources(t, rows)
 	recorded := d.modelSeries(computed)
 	d.count(recorded)
-	if len(t.devices) > 0 {
+	if !t.isEmpty() {
 		d.checkLedger(t, recorded)
 		d.checkUnowned(t)
 	}
 	for _, from := range spec.readers {
 		d.checkExporter(from, rows)
 	}
-	d.checkIgnored(rows, t.skipped)
+	d.checkIgnored(rows, t.inventory.Skipped)
 	if d.Silent() {
 		d.explainSilence(p.OtherTenants)
 	} else {
@@ -164,7 +165,7 @@ func (d *doctor) query(expr string, at time.Time, lookback time.Duration) promql
 }
 
 func (d *doctor) instant(format string, args ...any) promql.Matrix {
-	return d.query(fmt.Sprintf(format, args...), d.Time, lookback)
+	return d.query(fmt.Sprintf(format, args...), d.Time, source.Lookback)
 }
 
 // stored reports whether a metric has samples under exactly this name. Aliases do not apply to regular expressions.
@@ -182,36 +183,36 @@ func (d *doctor) reportOnce(fix, format string, args ...any) {
 }
 
 // checkExporter describes the reporting GPUs that a reader finds, and what they lack.
-func (d *doctor) checkExporter(from reader, rows []*row) {
-	devices := map[string]*device{}
+func (d *doctor) checkExporter(from source.Reader, rows []*source.Row) {
+	devices := map[string]*inventory.Device{}
 	conventions := map[string]bool{}
 	for _, r := range rows {
-		if r.read == from.presence && r.showsGPU() && r.device != nil && r.device.reporting(d.Time.UnixMilli()) {
-			devices[r.device.id] = r.device
-			r.addConventions(conventions, d.cfg)
+		g := inventory.DeviceOf(r)
+		if r.Read == from.Presence && r.ShowsGPU() && g != nil && g.Reporting(d.Time.UnixMilli()) {
+			devices[g.ID] = g
+			addConventions(r, conventions, d.cfg)
 		}
 	}
 	if len(devices) == 0 {
 		return
 	}
 	d.Exporters = append(d.Exporters, Exporter{
-		Name:        cmp.Or(from.presence.Exporter, from.presence.Name),
+		Name:        cmp.Or(from.Presence.Exporter, from.Presence.Name),
 		GPUs:        len(devices),
 		Conventions: slices.Sorted(maps.Keys(conventions)),
 	})
 
 	// Query each metric by its bare name, the first matcher of its selector, to see which GPUs export it. The rows do
 	// not tell, because they lack the series that fail the read's condition.
-	for _, r := range from.reads {
-		for _, s := range d.instant("%s", r.scan.inputs[0][:1]) {
-			found := &row{labelSet: newLabelSet(r.schema.appendKey(nil, s.Metric)), read: r}
-			found.identify(d.cfg)
+	for _, r := range from.Reads {
+		for _, s := range d.instant("%s", r.Scan.Inputs[0][:1]) {
+			found := r.RowOf(s.Metric, d.cfg)
 			// The condition of a fault picks out the bad values, and that of a reading the valid ones.
-			isFiltered := r.traits&isFault == 0 && r.If != "" && r.Function == "" && len(s.Floats) > 0
-			isUsable := !isFiltered || r.If.holds(s.Floats[0].F)
-			// If two GPUs report the same ID, the tracker may know this one by its twinID.
-			for _, id := range []string{found.id, found.twinID(d.cfg)} {
-				key := gpuField{id, r.field}
+			isFiltered := r.Traits&source.IsFault == 0 && r.If != "" && r.Function == "" && len(s.Floats) > 0
+			isUsable := !isFiltered || r.If.Holds(s.Floats[0].F)
+			// If two GPUs report the same ID, the model may know this one by its TwinID.
+			for _, id := range []string{found.ID, found.TwinID(d.cfg)} {
+				key := gpuField{id, r.Field}
 				d.exported[key] = true
 				d.has[key] = d.has[key] || isUsable
 			}
@@ -219,17 +220,17 @@ func (d *doctor) checkExporter(from reader, rows []*row) {
 	}
 	for id, g := range devices {
 		// A GPU that is divided by MIG (Multi-Instance GPU) has series of instances, but no utilization.
-		isMIG := slices.ContainsFunc(g.info, (*row).isOfInstance) && !d.has[gpuField{id, fieldUtilization}]
+		isMIG := slices.ContainsFunc(g.Info, (*source.Row).IsOfInstance) && !d.has[gpuField{id, source.FieldUtilization}]
 		d.has[gpuField{id, inMIGMode}] = isMIG
 		d.has[gpuField{id, needWhole}] = !isMIG
 	}
-	d.checkAlerts(from.presence.source, slices.Collect(maps.Values(devices)))
+	d.checkAlerts(from.Presence.Source, slices.Collect(maps.Values(devices)))
 }
 
 // addConventions notes the labels in which a presence row names its node, its workload and the like.
-func (r *row) addConventions(conventions map[string]bool, cfg *Config) {
+func addConventions(r *source.Row, conventions map[string]bool, cfg *Config) {
 	note := func(what string, names []string) {
-		usable := func(name string) bool { return r.get(name) != "" && !r.ExporterPods.matches(r.get(name)) }
+		usable := func(name string) bool { return r.Get(name) != "" && !r.ExporterPods.Matches(r.Get(name)) }
 		if i := slices.IndexFunc(names, usable); i >= 0 {
 			conventions[what+" in "+names[i]] = true
 		}
@@ -245,15 +246,15 @@ func (r *row) addConventions(conventions map[string]bool, cfg *Config) {
 // modelSeries prefers the recorded series to the computed ones, because they reflect the server's flags and remember
 // missing GPUs.
 func (d *doctor) modelSeries(computed promql.Matrix) promql.Matrix {
-	// The value of metricCompletion is the time of a recorded step, in seconds.
-	last := d.instant("max(last_over_time(%s[%s]) <= time())", metricCompletion, model.Duration(d.cfg.Expiry))
+	// The value of MetricCompletion is the time of a recorded step, in seconds.
+	last := d.instant("max(last_over_time(%s[%s]) <= time())", output.MetricCompletion, model.Duration(d.cfg.Expiry))
 	if len(last) > 0 {
-		d.LastRecorded = time.UnixMilli(millis(last[0].Floats[0].F)).UTC()
+		d.LastRecorded = time.UnixMilli(source.Millis(last[0].Floats[0].F)).UTC()
 	}
-	d.ModelRunning = d.Time.Sub(d.LastRecorded) <= lookback
+	d.ModelRunning = d.Time.Sub(d.LastRecorded) <= source.Lookback
 	if d.ModelRunning {
-		wanted := rules.Named(metricInfo, metricFault, metricAllocated, metricFailedReads, metricUnmatched,
-			metricUnaccounted, metricNodeAbsent)
+		wanted := rules.Named(inventory.MetricInfo, inventory.MetricFault, allocation.MetricAllocated, signal.MetricFailedReads, signal.MetricUnmatched,
+			allocation.MetricUnaccounted, allocation.MetricNodeAbsent)
 		// A lookback of 1 ms selects only the samples of that step.
 		return d.query(wanted.String(), d.LastRecorded, time.Millisecond)
 	}
@@ -273,28 +274,28 @@ func (d *doctor) count(series promql.Matrix) {
 		name := s.Metric.Get(model.MetricNameLabel)
 		id := s.Metric.Get("uuid")
 		switch {
-		case name == metricInfo:
+		case name == inventory.MetricInfo:
 			d.has[gpuField{id, needRack}] = s.Metric.Has("rack")
 			c.Reporting++
 			if !s.Metric.Has("rack") {
 				d.reportOnce("Add the label rack to the exporter's targets, or name another label with --gpu.rack-labels.",
 					"Some GPUs have no rack, such as %s.", id)
 			}
-		case name == metricFault && s.Metric.Get("reason") == reasonMissing:
-			c.Reporting-- // A missing GPU has metricInfo too, which counts it as reporting.
+		case name == inventory.MetricFault && s.Metric.Get("reason") == inventory.ReasonMissing:
+			c.Reporting-- // A missing GPU has MetricInfo too, which counts it as reporting.
 			c.Missing++
 			d.reportOnce("Check their nodes, exporters and senders. If they were removed on purpose, run varve gpu retire.",
-				"Some GPUs are missing, such as %s of %s since %s.", id, s.Metric.Get("node"), cliutil.Time(millis(s.Floats[0].F)))
-		case name == metricAllocated:
+				"Some GPUs are missing, such as %s of %s since %s.", id, s.Metric.Get("node"), cliutil.Time(source.Millis(s.Floats[0].F)))
+		case name == allocation.MetricAllocated:
 			d.has[gpuField{id, needWorkload}] = true
 			allocated := int(s.Floats[0].F) // 0 or 1.
 			c.Allocated += allocated
 			c.Free += 1 - allocated
-		case name == metricUnmatched:
+		case name == signal.MetricUnmatched:
 			d.report("Label them with their pod and namespace, their Slurm job, or their node and GPU, as the GPUs are. "+
 				"If they run without GPUs, nothing is wrong.", "Some series of the source %s match no workload.",
 				s.Metric.Get("source"))
-		case name == metricFailedReads:
+		case name == signal.MetricFailedReads:
 			d.reportOnce("Correct the source "+s.Metric.Get("source")+".", "The model cannot read %s", s.Metric.Get("error"))
 		}
 	}
@@ -307,92 +308,91 @@ func (d *doctor) count(series promql.Matrix) {
 }
 
 // checkJoins reports the metrics of schedulers that apply to no GPU.
-func (d *doctor) checkJoins(t *tracker, rows []*row) {
+func (d *doctor) checkJoins(t *pipeline, rows []*source.Row) {
 	// GPUs are joined with descriptions of nodes, of pods and of batch jobs. One match shows that a join works.
 	type join struct {
-		field field
+		field source.Field
 		jobs  bool
 	}
 	matched := map[join]bool{}
 	example := map[join]string{}
-	try := func(j join, name string, candidates []*row, cluster string) {
-		if len(t.inCluster(candidates, cluster)) > 0 {
+	try := func(j join, name string, candidates []*source.Row, cluster string) {
+		if len(t.step.InCluster(candidates, cluster)) > 0 {
 			matched[j] = true
 		}
 		example[j] = max(example[j], name) // The maximum does not depend on the order of the map.
 	}
-	for _, g := range t.devices {
-		try(join{field: fieldNodeInfo}, g.node, t.nodes[g.node], g.cluster)
-		for _, h := range g.holders {
-			if h.isNamed() {
-				try(join{fieldWorkloadInfo, h.row.claim.job != ""}, h.key.name, t.workloads[h.key], g.cluster)
+	for _, g := range t.allocation.GPUs {
+		try(join{field: source.FieldNodeInfo}, g.Node, t.step.About(t.step.Nodes, g.Host.NodeKey), g.Cluster)
+		for _, h := range g.Holders {
+			if h.IsNamed() {
+				try(join{source.FieldWorkloadInfo, h.Key.IsJob()}, h.Key.Name, t.step.Workloads[h.Key], g.Cluster)
 			}
 		}
 	}
 	for _, r := range rows {
-		j := join{field: r.field, jobs: len(r.Labels.Job) > 0}
+		j := join{field: r.Field, jobs: r.Field == source.FieldWorkloadInfo && len(r.Labels.Job) > 0}
 		if example[j] != "" && !matched[j] {
 			d.report("Make the labels for clusters, nodes and workloads agree. Until then, racks or teams are unknown.",
-				"%s matches no GPU: it has %s, but the GPUs have names such as %s.", r.Selector[0].Value, r.labelSet, example[j])
+				"%s matches no GPU: it has %s, but the GPUs have names such as %s.", r.Selector[0].Value, r.LabelSet, example[j])
 			matched[j] = true // Report each join once.
 		}
 	}
 }
 
 // checkOwners reports where exporters and schedulers disagree on who holds a GPU.
-func (d *doctor) checkOwners(t *tracker) {
+func (d *doctor) checkOwners(t *pipeline) {
 	describesJobs := false
-	for key := range t.workloads {
-		describesJobs = describesJobs || key.isJob()
+	for key := range t.step.Workloads {
+		describesJobs = describesJobs || key.IsJob()
 	}
-	for _, g := range t.order {
-		for _, h := range g.holders {
+	for _, g := range t.allocation.GPUs {
+		for _, h := range g.Holders {
 			d.checkHolder(t, g, h, describesJobs)
 		}
-		for _, r := range g.info {
-			key := r.claims().key()
-			isContradicted := g.current(r) && t.namesWorkload(r) && t.hasLeft(g, key)
-			if !isContradicted {
-				continue
-			}
-			if key.isJob() {
+		for _, key := range g.Overruled {
+			if key.IsJob() {
 				d.reportOnce("Make the epilog remove the job's mapping files. The ledger follows the scheduler.",
-					"The exporter names the job %s on %s, but the scheduler says that the node is idle.", key.name, g.node)
+					"The exporter names the job %s on %s, but the scheduler says that it has left that GPU.", key.Name, g.Node)
 			} else {
 				d.reportOnce("Unless the pod has just ended, restart the exporter. The ledger follows the scheduler.",
 					"The exporter names the pod %s/%s on %s, but the scheduler says that it has left.",
-					key.namespace, key.name, g.node)
+					key.Namespace, key.Name, g.Node)
 			}
 		}
-		// unnamed holds the scheduler's requests on this node whose pod the exporter names on too few GPUs.
-		if len(g.host.unnamed) == 0 || g.host.reporting == 0 {
+		// Slurm's jobs need no labels.
+		if len(g.Host.Unnamed) == 0 || g.Host.Reporting == 0 || g.Host.Unnamed[0].Workload.IsJob() {
 			continue
 		}
-		pod := g.host.unnamed[0].claims().pod
+		pod := g.Host.Unnamed[0].Workload
 		const summary = "The running pod %s/%s has requested more GPUs of %s than the exporter names it on."
-		if g.host.isSliced {
+		if g.Host.IsSliced {
 			d.reportOnce("The node shares its GPUs, so set KUBERNETES_VIRTUAL_GPUS=true for dcgm-exporter. Until then, such "+
-				"pods pay nothing.", summary, pod.namespace, pod.name, g.node)
+				"pods pay nothing.", summary, pod.Namespace, pod.Name, g.Node)
 		} else {
 			d.reportOnce("Unless the pod has just started, check that the exporter can read the kubelet's pod-resources "+
-				"socket. Until then, such pods get the node's GPUs that have no owner.", summary, pod.namespace, pod.name, g.node)
+				"socket. Until then, such pods get the node's GPUs that have no owner.", summary, pod.Namespace, pod.Name, g.Node)
 		}
 	}
 }
 
-func (d *doctor) checkHolder(t *tracker, g *device, h holder, describesJobs bool) {
-	isJob := h.row.claims().job != ""
-	hasTeam := slices.Contains(h.labels, "team")
-	isBusy := g.reading(fieldUtilization) >= busyThreshold // A pod that is still starting has its GPUs already.
+func (d *doctor) checkHolder(t *pipeline, g *allocation.GPU, h allocation.Holder, describesJobs bool) {
+	isJob := h.Row.Claims().Job != ""
+	hasTeam := slices.Contains(h.Labels, "team")
+	isBusy := g.Reading(source.FieldUtilization) >= inventory.BusyThreshold // A pod that is still starting has its GPUs already.
 	switch {
-	case !h.isNamed():
+	case !h.IsNamed():
 	case isJob && !hasTeam && !describesJobs:
 		d.reportOnce("Export slurm_job_info, as the script deploy/examples/slurm/job-info.sh does.",
-			"Slurm jobs such as %s have no team.", h.key.name)
-	case !isJob && isBusy && len(t.running) > 0 && g.host.ready && !t.isRunning(g.cluster, h.key):
+			"Slurm jobs such as %s have no team.", h.Key.Name)
+	case isJob && describesJobs && g.Host.ListTime == 0:
+		d.reportOnce("Check that the current deploy/examples/slurm/job-info.sh runs every minute, and that the exporter has "+
+			"Slurm's name for the node. Until then, bills follow the exporter's labels.",
+			"No recent list of Slurm's jobs covers nodes such as %s.", g.Node)
+	case !isJob && isBusy && len(t.step.Running) > 0 && g.Host.Ready && !t.step.IsRunning(g.Cluster, h.Key):
 		d.reportOnce("Unless the pod has just started or ended, restart the exporter. Its team pays until then.",
 			"The exporter names the pod %s/%s on %s, but the scheduler does not list it as running.",
-			h.key.namespace, h.key.name, g.node)
+			h.Key.Namespace, h.Key.Name, g.Node)
 	}
 }
 
@@ -422,39 +422,39 @@ var misreadings = []misreading{
 }
 
 // checkUnits reports the reads whose last values lie in the range of a misreading.
-func (d *doctor) checkUnits(rows []*row) {
+func (d *doctor) checkUnits(rows []*source.Row) {
 	power := map[string]float64{} // In watts, for the GPUs that report a plausible value.
 	for _, r := range rows {
-		if v := r.points[len(r.points)-1].F; r.field == fieldPower && v > 1 && v <= 5e3 {
-			power[r.id] = v
+		if v := r.Points[len(r.Points)-1].F; r.Field == source.FieldPower && v > 1 && v <= 5e3 {
+			power[r.ID] = v
 		}
 	}
-	reported := map[*read]bool{}
+	reported := map[*source.Read]bool{}
 	for _, r := range rows {
-		first, last := r.points[0], r.points[len(r.points)-1]
+		first, last := r.Points[0], r.Points[len(r.Points)-1]
 		v := last.F
-		if r.field == fieldEnergy {
+		if r.Field == source.FieldEnergy {
 			// With a single point or no plausible power, v is NaN or infinite, and so lies in no range below.
-			watts := (last.F - first.F) / seconds(last.T-first.T)
-			v = watts / power[r.id] // About 1 if the counter is in joules.
+			watts := (last.F - first.F) / source.Seconds(last.T-first.T)
+			v = watts / power[r.ID] // About 1 if the counter is in joules.
 		}
 		for _, m := range misreadings {
-			applies, _ := path.Match(m.fields, string(r.field)) // It fails only for an invalid pattern.
-			if applies && v > m.above && v <= m.max && !reported[r.read] {
-				name, fix := d.fixUnit(r.read, m.factor)
-				d.report(fix, "%s seems to hold %s, for example on the GPU %s.", name, m.unit, r.id)
-				reported[r.read] = true
+			applies, _ := path.Match(m.fields, string(r.Field)) // It fails only for an invalid pattern.
+			if applies && v > m.above && v <= m.max && !reported[r.Read] {
+				name, fix := d.fixUnit(r.Read, m.factor)
+				d.report(fix, "%s seems to hold %s, for example on the GPU %s.", name, m.unit, r.ID)
+				reported[r.Read] = true
 			}
 		}
 	}
 }
 
 // fixUnit names the fields behind a read whose values are too large by a factor, and says how to correct them.
-func (d *doctor) fixUnit(r *read, factor float64) (field, fix string) {
+func (d *doctor) fixUnit(r *source.Read, factor float64) (field, fix string) {
 	// If the values arrive through a metric alias, the alias needs the correction. Otherwise, the source does.
 	var names, aliases []string
 	for _, p := range alias.DCGM() {
-		if r.scan.inputs[0][0].Value == p.Alias && d.stored(p.Name) {
+		if r.Scan.Inputs[0][0].Value == p.Alias && d.stored(p.Name) {
 			names = append(names, p.Name)
 			aliases = append(aliases, fmt.Sprintf("%s=%s*%.7g", p.Name, p.Alias, p.Factor*factor))
 		}
@@ -463,8 +463,8 @@ func (d *doctor) fixUnit(r *read, factor float64) (field, fix string) {
 		return strings.Join(names, " or "),
 			fmt.Sprintf("Start Varve with --query.metric-aliases='dcgm,%s'.", strings.Join(aliases, ","))
 	}
-	return r.scan.inputs[0][0].Value, fmt.Sprintf("Override the field %s of the source %s with the factor %.7g; "+
-		"see varve gpu rules --help.", r.field, r.Name, cmp.Or(r.Factor, 1)/factor)
+	return r.Scan.Inputs[0][0].Value, fmt.Sprintf("Override the field %s of the source %s with the factor %.7g; "+
+		"see varve gpu rules --help.", r.Field, r.Name, cmp.Or(r.Factor, 1)/factor)
 }
 
 // unread lists a pattern for the metrics of each accelerator, scheduler or inference server that has no source.
@@ -485,13 +485,13 @@ var unread = []struct{ pattern, description string }{
 
 // checkIgnored reports the series that identify no GPU, the metrics that no source reads, and those whose values are
 // so far off that they were not stored under their own name.
-func (d *doctor) checkIgnored(rows []*row, skipped int) {
+func (d *doctor) checkIgnored(rows []*source.Row, skipped int) {
 	if skipped > 0 {
-		// There is such a row, because the tracker counts skipped by the same condition.
-		i := slices.IndexFunc(rows, func(r *row) bool { return r.field == fieldPresence && !r.showsGPU() })
+		// There is such a row, because the model counts skipped by the same condition.
+		i := slices.IndexFunc(rows, func(r *source.Row) bool { return r.Field == source.FieldPresence && !r.ShowsGPU() })
 		d.report("Keep the label that holds the UUID or serial number when relabeling. If an application happens to use "+
 			"the same metric name, nothing is wrong.", "The model ignores %d series that do not identify a GPU, such as "+
-			"%s of the source %s.", skipped, rows[i].labelSet, rows[i].Name)
+			"%s of the source %s.", skipped, rows[i].LabelSet, rows[i].Name)
 	}
 	for _, u := range unread {
 		if d.stored(u.pattern) {
@@ -503,7 +503,7 @@ func (d *doctor) checkIgnored(rows []*row, skipped int) {
 	// neither a stray sample nor a sentinel is a sign of a wrong unit. The sentinels of 32-bit fields lie between 2^31
 	// - 16 and 2^31, and the others start at 2^47. In PromQL, x > 2^31 < 2^47 applies both filters to x.
 	diverted := d.instant("count by (%s) (count_over_time(%s[%s]) > 2 and (%[2]s < 2^31 - 16 or %[2]s > 2^31 < 2^47))",
-		outofrange.SourceLabel, outofrange.MetricName, model.Duration(2*lookback))
+		outofrange.SourceLabel, outofrange.MetricName, model.Duration(2*source.Lookback))
 	for _, s := range diverted {
 		d.report("Correct the exporter, or pass --write.keep-out-of-range and override its factor in the source.",
 			"%.0f series of %s keep having impossible values, which are stored as %s. Its unit may be wrong.",
@@ -519,41 +519,41 @@ func (d *doctor) explainSilence(others []string) {
 	case len(down) > 0:
 		exporters := cliutil.Plural(int(down[0].Floats[0].F), "exporter")
 		d.report("Check that the exporters run, and that Prometheus can reach them.",
-			silent+", and the scrapes of %s fail.", model.Duration(lookback), exporters)
+			silent+", and the scrapes of %s fail.", model.Duration(source.Lookback), exporters)
 	case d.GPUs.Missing > 0: // count has already reported the missing GPUs.
 	case len(d.instant(`count({__name__!=""})`)) > 0:
 		d.report("Scrape dcgm-exporter, AMD's device-metrics-exporter or nvidia_gpu_exporter, and check the relabeling. "+
 			"In a source file, check presence and labels.",
-			silent+", although the tenant receives other metrics.", model.Duration(lookback))
+			silent+", although the tenant receives other metrics.", model.Duration(source.Lookback))
 	case len(others) > 0:
 		d.report("Check --tenant against the senders' X-Scope-OrgID header.",
 			silent+", nor has any scrape target of this tenant. Other tenants have samples: %.200s.",
-			model.Duration(lookback), strings.Join(others, ", "))
+			model.Duration(source.Lookback), strings.Join(others, ", "))
 	default:
 		d.report("Check the senders' remote write. For imported history, pass --time.",
-			silent+", nor has any scrape target of a tenant that you may read.", model.Duration(lookback))
+			silent+", nor has any scrape target of a tenant that you may read.", model.Duration(source.Lookback))
 	}
 }
 
 // checkScrapes reports the targets that are scraped too rarely or answer for several nodes, and the positions that
 // several GPUs hold at once.
-func (d *doctor) checkScrapes(rows []*row) {
+func (d *doctor) checkScrapes(rows []*source.Row) {
 	type scrapeTarget struct{ cluster, instance string }
 	type gpuPlace struct{ cluster, node, position string }
 	nodes := map[scrapeTarget]string{} // The first node that each target has served.
 	ids := map[gpuPlace]string{}       // The first GPU that was seen in each place.
 	for _, r := range rows {
-		if !r.showsGPU() {
+		if !r.ShowsGPU() {
 			continue
 		}
-		cluster := r.first(d.cfg.ClusterLabels)
-		node := r.node(d.cfg)
-		target := r.get(model.InstanceLabel)
+		cluster := r.First(d.cfg.ClusterLabels)
+		node := r.Node(d.cfg)
+		target := r.Get(model.InstanceLabel)
 		// r is a presence row, so its values are scrape times in seconds.
-		for i := 1; i < len(r.points); i++ {
-			if gap := r.points[i].F - r.points[i-1].F; gap > (frozenAfter + time.Minute).Seconds() {
+		for i := 1; i < len(r.Points); i++ {
+			if gap := r.Points[i].F - r.Points[i-1].F; gap > (inventory.FrozenAfter + time.Minute).Seconds() {
 				d.reportOnce("Scrape at least every ten minutes, or GPUs may seem missing.",
-					"The GPU %s had no sample for %.0f minutes.", r.id, gap/60)
+					"The GPU %s had no sample for %.0f minutes.", r.ID, gap/60)
 			}
 		}
 
@@ -566,17 +566,17 @@ func (d *doctor) checkScrapes(rows []*row) {
 				"The target %s serves several nodes, such as %s and %s.", target, nodes[key], node)
 		}
 
-		isCurrent := r.points[len(r.points)-1].T == d.Time.UnixMilli()
-		if r.position() == "" || !isCurrent {
+		isCurrent := r.Points[len(r.Points)-1].T == d.Time.UnixMilli()
+		if r.Position() == "" || !isCurrent {
 			continue
 		}
-		place := gpuPlace{cluster: cluster, node: node, position: r.position()}
+		place := gpuPlace{cluster: cluster, node: node, position: r.Position()}
 		if ids[place] == "" {
-			ids[place] = r.id
+			ids[place] = r.ID
 		}
-		if ids[place] != r.id {
+		if ids[place] != r.ID {
 			d.reportOnce("If nodes of several clusters have the same name, add the external label cluster.",
-				"The GPUs %s and %s both report from position %s of %s.", ids[place], r.id, r.position(), node)
+				"The GPUs %s and %s both report from position %s of %s.", ids[place], r.ID, r.Position(), node)
 		}
 	}
 }

@@ -12,6 +12,10 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/gpu/allocation"
+	"github.com/varvedb/varve/gpu/failure"
+	"github.com/varvedb/varve/gpu/ledger"
 )
 
 // scenario is like an entry of billingCases, and also checks outages and the comparison with the scheduler.
@@ -45,13 +49,13 @@ func runScenarios(t *testing.T, scenarios []scenario) {
 			db := memDB{}
 			c.setup(db)
 			o := replayModel(t, spec, db, minute(0), end)
-			minutes := o.by(end, "sum_over_time("+LedgerTeamSeconds+"[100m]) / 60", "state", "team", "failed_node")
+			minutes := o.by(end, "sum_over_time("+ledger.TeamSeconds+"[100m]) / 60", "state", "team", "failed_node")
 			assert.Equal(t, c.minutes, minutes)
-			assert.Equal(t, c.failures, o.by(end, "sum_over_time("+LedgerFailures+"[2h])")[""], "failures")
+			assert.Equal(t, c.failures, o.by(end, "sum_over_time("+failure.MetricFailedParts+"[2h])")[""], "failures")
 			assert.Equal(t, c.outages, o.outages())
 			assert.Equal(t, c.alerts, o.alerts())
 			if c.checks != nil {
-				assert.Equal(t, c.checks, o.by(end, LedgerCheckSeconds+" / 60", "check", "side"))
+				assert.Equal(t, c.checks, o.by(end, allocation.CheckSeconds+" / 60", "check", "side"))
 			}
 			if c.doctor != "" {
 				d, err := m.Diagnose(t.Context(), db.query, time.UnixMilli(end), Patient{Sources: c.source})
@@ -70,7 +74,7 @@ func runScenarios(t *testing.T, scenarios []scenario) {
 func (o outcome) outages() (list []string) {
 	reasons := map[string][]string{}
 	ends := map[string]float64{}
-	for _, s := range o.at(minute(lastMinute), "max_over_time("+LedgerOutages+"[3h])") {
+	for _, s := range o.at(minute(lastMinute), "max_over_time("+failure.MetricOutages+"[3h])") {
 		// The label is the start of the outage, and the value its end so far, both in Unix seconds.
 		since, err := strconv.ParseInt(s.Metric.Get("since"), 10, 64)
 		require.NoError(o.t, err)
@@ -379,7 +383,7 @@ func TestThresholdsFollowTheAlerts(t *testing.T) {
 	require.NoError(t, err)
 	signals, err := fs.ReadFile(Files(), "rules/signals.yml")
 	require.NoError(t, err)
-	thresholds := newTracker(spec, laneSet{}).thresholds
+	thresholds := newPipeline(spec).step.Thresholds
 	require.NotEmpty(t, thresholds)
 	for metric, reads := range thresholds {
 		for _, r := range reads {
@@ -398,20 +402,20 @@ func TestKindsOfReasons(t *testing.T) {
 	// The patterns under node_fault and node_maintenance in sources/slurm.yml and sources/kubernetes.yml decide. A
 	// reason that matches both is maintenance, and one that matches neither explains nothing.
 	cases := []struct{ reason, status, want string }{ // A reason with a status is a condition.
-		{"GPU fell off the bus, needs reboot", "", OutageFailure},
-		{"bad DIMM, replacement scheduled", "", OutageFailure},
-		{"Node unexpectedly rebooted", "", OutageFailure},
-		{"upgrade failed", "", OutageFailure},
-		{"upgrade default kernel", "", OutageMaintenance},
-		{"maintenance: NHC upgrade", "", OutageMaintenance},
-		{"Reboot ASAP", "", OutageMaintenance},
-		{"none", "", OutageUnexplained},
-		{"IBLinkFlapping", "true", OutageFailure},
-		{"GPUCheckPassed", "false", OutageFailure},
-		{"VMEventScheduled", "true", OutageMaintenance},
-		{"NoGpuErrors", "true", OutageUnexplained},
-		{"SlurmNodeStateIdle", "true", OutageUnexplained},
-		{"GpuMemWatch", "false", OutageUnexplained},
+		{"GPU fell off the bus, needs reboot", "", failure.OutageFailure},
+		{"bad DIMM, replacement scheduled", "", failure.OutageFailure},
+		{"Node unexpectedly rebooted", "", failure.OutageFailure},
+		{"upgrade failed", "", failure.OutageFailure},
+		{"upgrade default kernel", "", failure.OutageMaintenance},
+		{"maintenance: NHC upgrade", "", failure.OutageMaintenance},
+		{"Reboot ASAP", "", failure.OutageMaintenance},
+		{"none", "", failure.OutageUnexplained},
+		{"IBLinkFlapping", "true", failure.OutageFailure},
+		{"GPUCheckPassed", "false", failure.OutageFailure},
+		{"VMEventScheduled", "true", failure.OutageMaintenance},
+		{"NoGpuErrors", "true", failure.OutageUnexplained},
+		{"SlurmNodeStateIdle", "true", failure.OutageUnexplained},
+		{"GpuMemWatch", "false", failure.OutageUnexplained},
 	}
 	db := memDB{}
 	for i, c := range cases {
@@ -426,7 +430,7 @@ func TestKindsOfReasons(t *testing.T) {
 	}
 	o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(3))
 	for i, c := range cases {
-		kinds := o.by(minute(3), fmt.Sprintf(`group by (kind) (%s{node="n%d"})`, LedgerOutages, i), "kind")
+		kinds := o.by(minute(3), fmt.Sprintf(`group by (kind) (%s{node="n%d"})`, failure.MetricOutages, i), "kind")
 		assert.Equal(t, map[string]float64{c.want: 1}, kinds, c.reason)
 	}
 }

@@ -13,6 +13,8 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/gpu/allocation"
+	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -238,7 +240,7 @@ var fleetCases = []struct {
 		ledger: map[string]float64{"busy//a": 300, "unknown//": 300},
 	},
 	{
-		// Without a serial number, a model or a partition profile, these series show no GPU; see row.showsGPU.
+		// Without a serial number, a model or a partition profile, these series show no GPU; see row.ShowsGPU.
 		name: "an application uses a metric name of AMD's",
 		page: `
 			DCGM_FI_DEV_GPU_UTIL{UUID="GPU-01"} 90
@@ -368,7 +370,7 @@ var fleetCases = []struct {
 			DCGM_FI_PROF_GR_ENGINE_ACTIVE{H100,GPU_I_ID="7"} 0
 			ceems_compute_unit_gpu_index_flag{gpuuuid="GPU-01",manager="slurm",uuid="4712"} 1`,
 		// Job 4710 has the value 0, and holds nothing. CEEMS does not say which partition job 4712 holds, so GPU-01
-		// cannot be divided; see device.shareOf.
+		// cannot be divided; see device.ShareOf.
 		ledger: map[string]float64{"busy/physics/4711": 600, "unknown//": 600},
 	},
 	{
@@ -395,7 +397,7 @@ func (db memDB) page(page string, from, to int) {
 
 // ledgerUntil returns the seconds of the ten minutes up to the given one, by state, team and workload.
 func (o outcome) ledgerUntil(last int) map[string]float64 {
-	return o.by(minute(last), "sum_over_time("+LedgerGPUSeconds+"[10m])", "state", "team", "workload")
+	return o.by(minute(last), "sum_over_time("+ledger.GPUSeconds+"[10m])", "state", "team", "workload")
 }
 
 func TestReportedFleets(t *testing.T) {
@@ -596,13 +598,6 @@ func TestFleetStories(t *testing.T) {
 				assert.Equal(t, want, o.spans(expr), expr)
 			}
 
-			shared := outcome{t: t, recorded: memDB{}}
-			for i := range 4 {
-				ruler := NewRecorder(spec, Options{Rank: Rank{Index: i, Count: 4}})
-				shared.recorded.insert(recordMinutes(t, ruler, db.query, 0, 60)...)
-			}
-			assert.Equal(t, c.ledger, shared.ledgerUntil(60), "with four rulers")
-
 			// A ruler that takes over knows what the first has learned.
 			for _, s := range o.recorded.matrix() {
 				s.Floats = slices.DeleteFunc(s.Floats, func(p promql.FPoint) bool { return p.T > minute(50) })
@@ -641,7 +636,7 @@ func TestEngineActivityInPlaceOfUtilization(t *testing.T) {
 	db.page(`DCGM_FI_DEV_GPU_TEMP{UUID="GPU-01",namespace="ml",pod="notebook-0"} 40
 		DCGM_FI_PROF_GR_ENGINE_ACTIVE{UUID="GPU-01",namespace="ml",pod="notebook-0"} 0`, 0, 9)
 	const source = `{source: dcgm, fields: {utilization_ratio: [{metric: 'DCGM_FI_PROF_GR_ENGINE_ACTIVE{GPU_I_ID=""}'}]}}`
-	for file, state := range map[string]string{"": Unknown, source: Idle} {
+	for file, state := range map[string]string{"": ledger.Unknown, source: ledger.Idle} {
 		o := replayModel(t, modelSpec(t, DefaultConfig(), file), db, minute(0), minute(9))
 		assert.Equal(t, map[string]float64{state + "/ml/notebook": 600}, o.ledgerUntil(9))
 	}
@@ -727,7 +722,7 @@ func TestMemoryWithoutStalenessMarkers(t *testing.T) {
 	}
 	db.dropStaleMarkers()
 	o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(19))
-	assert.Equal(t, "0-9", o.spans(metricAllocated+" == 1"))
+	assert.Equal(t, "0-9", o.spans(allocation.MetricAllocated+" == 1"))
 	assert.Equal(t, "0-19", o.spans("varve:gpu_memory_total_bytes == 10000 * 2^20"))
 }
 

@@ -1,17 +1,18 @@
 // Package gpu turns the metrics of GPU exporters into one vendor-neutral model, and defines alerts on that model.
 //
-// The files in the sources directory map the metrics and labels of exporters to the model's fields. A tracker combines
-// those with its inventory of GPUs, and records the series named varve:gpu_*. The files in the rules directory are
-// Prometheus rule files, which read those series. See docs/reference/gpu-model.md.
+// The files in the sources directory map the metrics and labels of exporters to the model's fields. The files in the
+// rules directory are Prometheus rule files, which read the model's series. See docs/reference/gpu-model.md.
 //
-// The model is computed in steps, one for each evaluation interval. A Recorder drives each step through three stages:
+// The model is computed in steps, one for each evaluation interval. A Recorder drives each step through these stages.
+// Each is a package with its own state and its own part of the checkpoint, and imports only those above it.
 //
-//  1. The scanner runs the reads that the sources define, and returns their series as rows (scanner.go, source.go).
-//  2. The tracker applies the rows to its GPUs (device.go) and nodes (scheduler.go), decides which workload holds
-//     each GPU (owner.go, lease.go), and books the step's GPU time in the ledger (ledger.go, activity.go).
-//  3. The output writes the resulting series, which include the tracker's own state (output.go, checkpoint.go).
-//
-// Several rulers can share the work by dividing the GPUs into lanes (lane.go).
+//	source      What do the metrics say at this step?
+//	inventory   Which GPUs exist, what do they read, and which faults do they have?
+//	allocation  Who holds what, and which nodes are in service?
+//	activity    Which GPUs and jobs work, idle or hang?
+//	signal      What do ports, coolant loops and workloads report?
+//	failure     Which failures are open?
+//	ledger      Which state is each GPU in, and who pays?
 package gpu
 
 import (
@@ -26,6 +27,8 @@ import (
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 
+	"github.com/varvedb/varve/gpu/inventory"
+	"github.com/varvedb/varve/gpu/source"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -45,22 +48,10 @@ const (
 
 	// runbook is where the web UI shows docs/guides/gpu-alerts.md.
 	runbook = "{{ $externalURL }}/runbook#"
-
-	reservedPrefix = series.ModelPrefix
-	modelPrefix    = reservedPrefix + "gpu_"
 )
 
 // Config configures the model.
-type Config struct {
-	// Each list names the labels that may hold a property. The first one that a series has is used.
-	ClusterLabels, NodeLabels, RackLabels, TeamLabels []string
-	// Expiry is how long a missing GPU stays in the inventory.
-	Expiry time.Duration
-	// QuerySettings describes the server's settings that change what queries return, such as metric aliases.
-	QuerySettings string
-	// Defaults set the interval and offset of the group.
-	rules.Defaults
-}
+type Config = source.Config
 
 // DefaultConfig returns the default configuration.
 func DefaultConfig() Config {
@@ -124,13 +115,13 @@ func isRaw(s rules.Selector) bool {
 
 // loadSources returns the built-in sources, followed by the tenant's own. A custom file that has the name of an earlier
 // source changes that source instead of adding one.
-func loadSources(custom ...[]byte) (sources []*source, _ error) {
+func loadSources(custom ...[]byte) (sources []*source.Source, _ error) {
 	var builtin []string
 	entries, _ := files.ReadDir("sources") // It is embedded.
 	for _, e := range entries {
-		s := &source{}
+		s := &source.Source{}
 		content, _ := files.ReadFile("sources/" + e.Name())
-		if err := parseSource(s, content); err != nil {
+		if err := source.Parse(s, content); err != nil {
 			return nil, fmt.Errorf("%s: %w", e.Name(), err)
 		}
 		sources = append(sources, s)
@@ -139,13 +130,13 @@ func loadSources(custom ...[]byte) (sources []*source, _ error) {
 
 	var errs error
 	for _, content := range custom {
-		name := sourceName(content)
-		i := slices.IndexFunc(sources, func(s *source) bool { return s.Name == name })
+		name := source.NameOf(content)
+		i := slices.IndexFunc(sources, func(s *source.Source) bool { return s.Name == name })
 		if i < 0 {
 			i = len(sources)
-			sources = append(sources, &source{})
+			sources = append(sources, &source.Source{})
 		}
-		err := parseSource(sources[i], content)
+		err := source.Parse(sources[i], content)
 		if err != nil && i >= len(builtin) {
 			err = fmt.Errorf("%w (%q is a new source; the built-in ones are %s)", err, name, strings.Join(builtin, ", "))
 		}
@@ -155,13 +146,8 @@ func loadSources(custom ...[]byte) (sources []*source, _ error) {
 	// Partition sizes and rated power depend on the hardware, not on its exporter. A source that lacks them takes them
 	// from the first source of the same vendor.
 	for _, s := range sources {
-		first := sources[slices.IndexFunc(sources, func(o *source) bool { return o.Vendor == s.Vendor })]
-		if s.Partitions == nil {
-			s.Partitions = first.Partitions
-		}
-		if s.RatedPower == nil {
-			s.RatedPower = first.RatedPower
-		}
+		first := sources[slices.IndexFunc(sources, func(o *source.Source) bool { return o.Vendor == s.Vendor })]
+		s.Inherit(first)
 	}
 	return sources, errs
 }
@@ -185,7 +171,7 @@ func Parse(file string, content []byte, defaults rules.Defaults) ([]*rules.Group
 				return nil, series.Errorf(series.Invalid, "%s: group %q, rule %q: %w", g.File, g.Name, r.Name, ErrReserved)
 			case Extends(g) && !series.IsModelMetric(r.Name):
 				return nil, series.Errorf(series.Invalid, "%s: group %q extends the GPU model, so the name of its rule %q "+
-					"must start with %s", g.File, g.Name, r.Name, reservedPrefix)
+					"must start with %s", g.File, g.Name, r.Name, source.ReservedPrefix)
 			}
 		}
 	}
@@ -193,11 +179,11 @@ func Parse(file string, content []byte, defaults rules.Defaults) ([]*rules.Group
 }
 
 // IsSource reports whether a file describes an exporter, instead of holding rules.
-func IsSource(content []byte) bool { return sourceName(content) != "" }
+func IsSource(content []byte) bool { return source.NameOf(content) != "" }
 
 // Errors that say why a client may not write a metric.
 var (
-	ErrReserved = errors.New("metric names that start with " + reservedPrefix + " are reserved for the GPU model")
+	ErrReserved = errors.New("metric names that start with " + source.ReservedPrefix + " are reserved for the GPU model")
 	ErrAction   = errors.New("retiring or clearing GPUs needs the admin scope")
 )
 
@@ -289,66 +275,6 @@ func (m *Model) Clashes(groups ...*rules.Group) (warnings []string) {
 	return warnings
 }
 
-// Metrics that the tracker computes.
-const (
-	metricInfo          = modelPrefix + "info"
-	metricHealthy       = modelPrefix + "healthy"
-	metricFault         = modelPrefix + "fault_timestamp_seconds"
-	metricXID           = modelPrefix + "xid_timestamp_seconds"
-	metricAllocated     = modelPrefix + "allocated"
-	metricShare         = modelPrefix + "workload_share_ratio"
-	metricWorkloadBusy  = modelPrefix + "workload_busy_ratio"
-	metricWorkloadPower = modelPrefix + "workload_power_watts"
-	metricHeldMemory    = modelPrefix + "workload_memory_used_bytes"
-	metricBusyClock     = modelPrefix + "busy_clock_hertz"
-	metricUtilization   = modelPrefix + string(fieldUtilization)
-	metricEnergy        = modelPrefix + string(fieldEnergy)
-	metricReporting     = modelPrefix + "model_reporting_gpus"
-	metricSkipped       = modelPrefix + "model_skipped_series"
-	metricFailedReads   = modelPrefix + "model_failed_reads"
-	metricJobHost       = modelPrefix + "model_job_host_timestamp_seconds"
-	metricIdlePower     = modelPrefix + "model_idle_power_watts"
-	metricActivity      = modelPrefix + "activity_timestamp_seconds"
-	metricNodeReporting = reservedPrefix + "node_reporting_gpus"
-	metricNodeSilent    = reservedPrefix + "node_silent_gpus"
-	metricNodeWithdrawn = reservedPrefix + "node_withdrawn_gpus"
-	metricNodeAbsent    = reservedPrefix + "node_absent_gpus"
-	metricUnaccounted   = reservedPrefix + "node_unaccounted_gpus"
-	metricPowerLimit    = modelPrefix + "model_power_limit_watts"
-	metricStuckRequests = reservedPrefix + "workload_stuck_requests"
-	metricReplicas      = reservedPrefix + "workload_replicas"
-	metricCompletion    = modelPrefix + "model_timestamp_seconds"
-	metricSettings      = modelPrefix + "model_settings_hash"
-	metricCheckpoint    = modelPrefix + "model_checkpoint"
-	metricDigest        = modelPrefix + "model_checkpoint_hash"
-)
-
-// NodeFaults is 1 for each fault that a source states for a node, whether or not that is in service.
-const NodeFaults = reservedPrefix + "node_fault"
-
-// trackedMetrics returns the sorted names of all series that the tracker records.
-func trackedMetrics() []string {
-	names := []string{
-		metricInfo, metricHealthy, metricFault, metricXID, metricAllocated, metricShare, metricWorkloadBusy,
-		metricWorkloadPower, metricEnergy, metricReporting, metricSkipped, metricFailedReads, metricJobHost,
-		metricNodeReporting, metricNodeSilent, metricCompletion,
-		fieldMemoryUsed.metricName(), fieldMemoryTotal.metricName(),
-		fieldHeadroom.metricName(), fieldMemoryHeadroom.metricName(), fieldPCIeWidthRatio.metricName(),
-		LedgerGPUSeconds, LedgerGPUJoules, LedgerFailures, LedgerRecordedSeconds, metricActivity, metricIdlePower,
-		metricLossNotFinite, metricUnmatched, metricSettings, metricCheckpoint, metricDigest,
-		metricNodeWithdrawn, metricReplicas, WorkloadActiveSeconds, WorkloadMeasuredSeconds, WorkloadMemoryBytes,
-		WorkloadOversizedSeconds, TeamActiveSeconds, TeamMeasuredSeconds, TeamMemoryBytes, metricBusyClock,
-		metricHeldMemory, LedgerOutages, LedgerCheckSeconds, NodeFaults, metricNodeAbsent, metricUnaccounted,
-		metricPowerLimit, metricStuckRequests,
-	}
-	for f, traits := range fields {
-		if traits&(isRecorded|sumsByNode) != 0 {
-			names = append(names, f.metricName())
-		}
-	}
-	return slices.Sorted(slices.Values(names))
-}
-
 // ActionMetric records an operator's decision. Its value is the time of the decision in Unix seconds, its "action"
 // label is ActionRetire or ActionClear, and its "uuid" label names the GPU. As a stored series, it also takes effect
 // when the model is computed again.
@@ -356,6 +282,6 @@ const ActionMetric = "varve_gpu_action_timestamp_seconds"
 
 // Values of ActionMetric's "action" label.
 const (
-	ActionRetire = "retire" // Removes a missing GPU from the inventory.
-	ActionClear  = "clear"  // Ends a latched XID fault.
+	ActionRetire = inventory.ActionRetire
+	ActionClear  = inventory.ActionClear
 )

@@ -21,6 +21,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/benchmarks/realdata"
+	"github.com/varvedb/varve/gpu/output"
+	"github.com/varvedb/varve/gpu/source"
 	"github.com/varvedb/varve/pkg/promparser"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
@@ -289,9 +291,9 @@ func (o outcome) by(t int64, expr string, names ...string) map[string]float64 {
 func (o outcome) spans(expr string) string {
 	o.t.Helper()
 	afterAllScenarios := minute(366 * 24 * 60)
-	// The value of metricCompletion is the time of a recorded step, in seconds.
-	last := o.at(afterAllScenarios, "last_over_time("+metricCompletion+"[2y])")[0].Floats[0].F
-	steps := rules.StepsIn(minute(0), millis(last), time.Minute)
+	// The value of MetricCompletion is the time of a recorded step, in seconds.
+	last := o.at(afterAllScenarios, "last_over_time("+output.MetricCompletion+"[2y])")[0].Floats[0].F
+	steps := rules.StepsIn(minute(0), source.Millis(last), time.Minute)
 	m, err := o.recorded.query(o.t.Context(), rules.Query{Expr: "count(" + expr + ")", Steps: steps})
 	require.NoError(o.t, err)
 	var spans []string

@@ -7,7 +7,10 @@ import (
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/metadata"
 	"go.yaml.in/yaml/v3"
+
+	"github.com/varvedb/varve/gpu/source"
 )
+
 
 //go:embed metadata.yml
 var helpTable []byte
@@ -36,7 +39,7 @@ func Metadata() (map[string]metadata.Metadata, error) {
 				m.Unit = unit
 			}
 		}
-		all[reservedPrefix+name] = m
+		all[source.ReservedPrefix+name] = m
 	}
 	return all, nil
 }

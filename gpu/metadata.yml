@@ -8,7 +8,7 @@ gpu_xid_timestamp_seconds: When the GPU's last XID was first seen.
 gpu_model_settings_hash: Hash of the sources, recording rules and flags with which the GPU model recorded a step.
 gpu_model_checkpoint: Internal state from which the GPU model continues after a step.
 gpu_model_checkpoint_hash: Hash of the internal state of the GPU model before and after a step.
-gpu_model_timestamp_seconds: Time of the last evaluation of a lane of the GPU model.
+gpu_model_timestamp_seconds: Time of the last evaluation of the GPU model.
 gpu_model_reporting_gpus: GPUs that report.
 gpu_model_skipped_series: Series of GPU exporters that identify no GPU.
 gpu_model_unmatched_series: Series of training jobs and inference servers that match no workload.
@@ -40,7 +40,7 @@ gpu_row_remap_pending: 1 while a faulty memory row is still to be replaced.
 gpu_row_remap_failed: 1 if a faulty memory row could not be replaced.
 gpu_failed_check: 1 for each health check that the GPU fails.
 gpu_recent_pcie_replays: Recently repeated PCIe transfers, if any.
-gpu_pcie_width_ratio: Fraction of the PCIe lanes in use, if it is below 1.
+gpu_pcie_width_ratio: Fraction of its usual PCIe lanes that the GPU uses, if it is below 1.
 gpu_recent_link_errors: The largest of the recent NVLink error counts, if any.
 
 gpu_allocated: 1 if a workload holds any part of the GPU, and otherwise 0.
@@ -48,7 +48,7 @@ gpu_workload_share_ratio: Fraction of the GPU that a workload holds.
 gpu_workload_busy_ratio: A workload's share of the GPU times its utilization.
 gpu_workload_power_watts: A workload's share of the GPU's power.
 gpu_workload_memory_used_bytes: Memory in use on the GPU, or on the MIG instances, that a workload has to itself.
-gpu_activity_timestamp_seconds: When a GPU that may be stalled or blocked last worked, or when the failure occurred.
+gpu_activity_timestamp_seconds: When a GPU that idles or looks hung last worked.
 workload_ignores_stalls: 1 for each workload that has opted out of the alert for stalls.
 workload_replicas: Independent replicas of a service that hold GPUs.
 gpu_busy_clock_hertz: Clock of a GPU, with the labels of each workload that is busy on it.
@@ -108,8 +108,10 @@ workload_kv_cache_ratio: Fraction of the KV cache in use, in the fullest replica
 
 ledger_gpu_seconds: Time of a GPU in each state during one step. Add it up with sum_over_time.
 ledger_gpu_joules: Energy of a GPU in each state during one step. Add it up with sum_over_time.
-ledger_unaccounted_seconds: GPU-seconds of one step by which nodes have differed from their scheduler for 15 minutes.
-ledger_gpu_failures: 1 at the step at which a GPU fails. Add it up with sum_over_time.
+ledger_unaccounted_seconds: GPU-seconds of one step that the scheduler counts and the ledger has lacked for 15 minutes.
+ledger_gpu_failures: 1 at the step at which a GPU or another part fails. Add it up with sum_over_time.
+ledger_failure_end_timestamp_seconds: Time of the next step, for each reason of an open failure.
+ledger_failure_down_seconds: Downtime of a failure during one step. Add it up with sum_over_time.
 ledger_workload_seconds: GPU time of a workload in each state during one step. Add it up with sum_over_time.
 ledger_team_seconds: GPU time of a team in each state during one step. Add it up with sum_over_time.
 ledger_total_seconds: Time of all GPUs during one step. Add it up with sum_over_time.

@@ -12,10 +12,15 @@ import (
 	"time"
 	"weak"
 
+	"github.com/prometheus/prometheus/promql"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/benchmarks/realdata"
+	"github.com/varvedb/varve/gpu/allocation"
+	"github.com/varvedb/varve/gpu/inventory"
+	"github.com/varvedb/varve/gpu/source"
+	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/simulator/fleet"
 )
 
@@ -46,17 +51,17 @@ func TestModelOfExporterPages(t *testing.T) {
 	for name, page := range pages {
 		o := replayModel(t, spec, realDB(page), minute(0), minute(0))
 		get := func(expr string) float64 { return o.by(minute(0), expr)[""] }
-		got := counts{gpus: get(metricInfo), allocated: get("sum(varve:gpu_allocated) or vector(-1)")}
+		got := counts{gpus: get(inventory.MetricInfo), allocated: get("sum(varve:gpu_allocated) or vector(-1)")}
 		assert.Equal(t, want[name], got, name)
-		assert.Equal(t, want[name].gpus, get(metricHealthy), name)
+		assert.Equal(t, want[name].gpus, get(inventory.MetricHealthy), name)
 		assert.Empty(t, o.alerts(), name)
 		if name == "mig" {
 			// These are the page's own readings. It has four instances, and a workload holds one slice of seven.
 			assert.Equal(t, 112.252, get("varve:gpu_power_watts"))
-			assert.Equal(t, 6890.956, get(metricEnergy))
+			assert.Equal(t, 6890.956, get(inventory.MetricEnergy))
 			assert.Equal(t, float64(6+4384+6+13)*(1<<20), get("varve:gpu_memory_used_bytes"))
-			assert.InDelta(t, 0.408493/7, get(metricUtilization), 1e-9)
-			assert.InDelta(t, 1.0/7, get(metricShare), 1e-9)
+			assert.InDelta(t, 0.408493/7, get(inventory.MetricUtilization), 1e-9)
+			assert.InDelta(t, 1.0/7, get(allocation.MetricShare), 1e-9)
 		}
 	}
 }
@@ -91,18 +96,18 @@ func TestModelMatchesSimulator(t *testing.T) {
 func compareWithSimulator(t *testing.T, f *fleet.Fleet, o outcome, at int64, seen map[string]bool) {
 	c := f.Config()
 	byGPU := func(expr string) map[string]float64 { return o.by(at, expr, "uuid") }
-	healthy := byGPU(metricHealthy)
-	allocated := byGPU(metricAllocated)
+	healthy := byGPU(inventory.MetricHealthy)
+	allocated := byGPU(allocation.MetricAllocated)
 	power := byGPU("varve:gpu_power_watts")
-	utilization := byGPU(metricUtilization)
+	utilization := byGPU(inventory.MetricUtilization)
 	memory := byGPU("varve:gpu_memory_temperature_celsius")
-	shares := byGPU(metricShare)
-	teams := o.by(at, metricShare, "uuid", "team")
+	shares := byGPU(allocation.MetricShare)
+	teams := o.by(at, allocation.MetricShare, "uuid", "team")
 	if c.Convention == fleet.Mixed { // Its targets have a team label, which takes precedence.
-		teams = o.by(at, metricShare, "uuid", "namespace")
+		teams = o.by(at, allocation.MetricShare, "uuid", "namespace")
 	}
-	named := byGPU(metricShare + `{workload!=""}`)
-	nodes := o.by(at, metricInfo, "uuid", "cluster", "node")
+	named := byGPU(allocation.MetricShare + `{workload!=""}`)
+	nodes := o.by(at, inventory.MetricInfo, "uuid", "cluster", "node")
 	count := map[string]int{}
 	const perGPU = `{uuid!="", __name__=~"varve:gpu_.*", __name__!~"varve:gpu_(workload|busy|activity|model)_.*"}`
 	for _, s := range o.at(at, perGPU) {
@@ -119,7 +124,7 @@ func compareWithSimulator(t *testing.T, f *fleet.Fleet, o outcome, at int64, see
 		scraped := f.NewScraper(target, 0, at-c.ScrapeInterval.Milliseconds()+1).At()
 		for index := range c.GPUsPerNode {
 			g := f.GPUAt(node, index, scraped)
-			id := NormalizeID(g.ID)
+			id := source.NormalizeID(g.ID)
 			where := []any{"%s/%d at minute %d: %+v", g.Node, index, (at - minute(0)) / 60_000, g}
 			seen[string(g.Health)] = true
 			seen["free"] = seen["free"] || (g.Health == fleet.Healthy && len(g.Owners) == 0)
@@ -181,7 +186,7 @@ func TestMIGShares(t *testing.T) {
 		db.constant("DCGM_FI_PROF_GR_ENGINE_ACTIVE"+instance, 0, 0, 1)
 	}
 	o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(0))
-	for _, metric := range []string{metricShare, metricUtilization, metricWorkloadBusy} {
+	for _, metric := range []string{allocation.MetricShare, inventory.MetricUtilization, allocation.MetricWorkloadBusy} {
 		assert.InDeltaMapValues(t, want, o.by(minute(0), metric, "uuid"), 1e-9, metric)
 	}
 }
@@ -220,7 +225,7 @@ func TestSchedulerLabels(t *testing.T) {
 		map[string]float64{
 			"r1/n1/vision/train/": 1, "/n2/web/llm/": 1, "/n3/physics/17/al": 1, "/n4//18/bo": 1, "/n5/old/job/": 1,
 		},
-		o.by(minute(0), metricShare, "rack", "node", "team", "workload", "user"))
+		o.by(minute(0), allocation.MetricShare, "rack", "node", "team", "workload", "user"))
 	assert.Equal(t, map[string]float64{"capacity": 8, "allocated": 1, "queued": 4},
 		o.by(minute(0), "varve:scheduler_gpus", "state"))
 }
@@ -314,15 +319,15 @@ func TestModelReleasesItsInputs(t *testing.T) {
 		db.constant(fmt.Sprintf(`kube_pod_labels{pod="p%d"}`, n), n, n, 1)
 	}
 	r := NewRecorder(defaultSpec(t, time.Minute), Options{})
-	var early []weak.Pointer[labelSet]
+	var early []weak.Pointer[source.LabelSet]
 	for n := range 30 {
 		recordMinutes(t, r, db.query, n, n)
-		for _, c := range r.scanner.caches {
-			for _, set := range c.byKey {
-				if n < 10 {
-					early = append(early, weak.Make(set))
-				}
-			}
+		if n >= 10 {
+			continue
+		}
+		early = append(early, weak.Make(r.pipeline.inventory.Devices[0].Info[0].LabelSet))
+		for _, rows := range r.pipeline.step.Workloads {
+			early = append(early, weak.Make(rows[0].LabelSet))
 		}
 	}
 	runtime.GC()
@@ -331,5 +336,8 @@ func TestModelReleasesItsInputs(t *testing.T) {
 		require.Nil(t, set.Value())
 	}
 	// Keeping even one series for each of the 30 pods would exceed this.
-	require.Less(t, len(r.out.byGPU["a"].series), 20)
+	var written promql.Matrix
+	_, err := r.Record(t.Context(), db.query, rules.StepsIn(minute(30), minute(30), time.Minute), appendTo(&written))
+	require.NoError(t, err)
+	require.Less(t, len(written), 40)
 }

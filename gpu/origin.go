@@ -10,6 +10,9 @@ import (
 	"github.com/cespare/xxhash/v2"
 	"go.yaml.in/yaml/v3"
 
+	"github.com/varvedb/varve/gpu/ledger"
+	"github.com/varvedb/varve/gpu/output"
+	"github.com/varvedb/varve/gpu/source"
 	"github.com/varvedb/varve/pkg/rules"
 )
 
@@ -20,7 +23,7 @@ func (m *Model) hashSettings(custom [][]byte, recording []*rules.Rule) float64 {
 	group := rules.Group{Interval: c.Interval, Rules: recording}
 	fmt.Fprintf(h, "%q", []any{
 		c.ClusterLabels, c.NodeLabels, c.RackLabels, c.TeamLabels, c.Expiry, c.QuerySettings, group.Fingerprint(),
-		checkpointVersion,
+		output.CheckpointVersion,
 	})
 	names, _ := fs.Glob(files, "sources/*") // It fails only for an invalid pattern.
 	for _, name := range names {
@@ -54,10 +57,9 @@ func (s *Spec) Origins(ctx context.Context, query rules.QueryFunc, steps rules.S
 		return fmt.Sprintf("%s(%[1]s_over_time(%s[%dms]))", f, metric, steps.Interval)
 	}
 	// The result is 0 for the same settings, and otherwise the seconds that the recorded step stands for.
-	// metricSettings holds the result of hashSettings for each lane (group of GPUs), so min == max == s.settings means
-	// that all lanes match. A step that has no ledger, but only its completion marker, gives 1.
+	// metricSettings holds the result of hashSettings. A step that has no ledger, but only its completion marker, gives 1.
 	expr := fmt.Sprintf("0 * (%s == %s == %.0f) or %s or group(%s)", over("min", metricSettings),
-		over("max", metricSettings), s.settings, over("max", LedgerRecordedSeconds), over("max", metricCompletion))
+		over("max", metricSettings), s.settings, over("max", ledger.RecordedSeconds), over("max", output.MetricCompletion))
 	// A step stands for the interval that ends with it. If that used to be five minutes, the step at 10:05 also covers
 	// today's steps from 10:01 to 10:04. So read beyond the end, and mark backward from each recorded step.
 	ahead := steps
@@ -72,7 +74,7 @@ func (s *Spec) Origins(ctx context.Context, query rules.QueryFunc, steps rules.S
 		for _, p := range result.Floats {
 			// This stands only if p.F is 0. Otherwise the loop below overwrites it.
 			origins[ahead.Index(p.T)] = SameSettings
-			for t := p.T; t >= steps.Start && seconds(p.T-t) < p.F; t -= steps.Interval {
+			for t := p.T; t >= steps.Start && source.Seconds(p.T-t) < p.F; t -= steps.Interval {
 				origins[ahead.Index(t)] = OtherSettings
 			}
 		}

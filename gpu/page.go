@@ -18,6 +18,8 @@ const pageMargin = time.Hour
 func Page(a *rules.Alert) (path string, params url.Values, ok bool) {
 	var names []string
 	switch ls := a.Labels; {
+	case ls.Has("failure"):
+		return "/failure", url.Values{"id": {ls.Get("failure")}}, true
 	case ls.Has("uuid"):
 		path = "/gpu"
 		names = []string{"uuid"}

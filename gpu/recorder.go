@@ -5,57 +5,57 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
-	"strings"
 	"time"
 
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 
+	"github.com/varvedb/varve/gpu/inventory"
+	"github.com/varvedb/varve/gpu/output"
+	"github.com/varvedb/varve/gpu/source"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/rules"
 )
 
-// The model is computed in steps, which are identified by their time in Unix ms, or 0 for none. Rulers divide the GPUs
-// among them in groups called lanes; see lane.go. Besides its results, each step stores these series:
+// Steps are identified by their time in Unix ms, or 0 for none. Besides its results, each step stores these series:
 //
-//   - A checkpoint of the tracker's state. It includes the bulletin: what the next step must know about other lanes.
+//   - A checkpoint of the stages' state.
 //   - Digests of the state before and after the step, together called a link. If the links of consecutive steps do
 //     not fit, the earlier step has been computed again.
-//   - A completion marker for each lane.
+//   - A completion marker.
 
 // Options configure a Recorder. The zero value is valid.
 type Options struct {
-	Rank Rank
 	// MaxBytes limits the memory of what the tenant's own sources read at once, unless it is zero.
 	MaxBytes int64
 	Logger   *slog.Logger
 }
 
-// Recorder computes a tenant's model, or one ruler's part of it. It does the I/O around the tracker: it restores a
+// Recorder computes a tenant's model. It does the I/O around the pipeline: it restores a
 // checkpoint, scans the sources, and writes the results. It is not safe for concurrent use.
 type Recorder struct {
 	spec *Spec
 	opts Options
-	out  *output
+	out  *output.Writer
 
 	// These are nil until a checkpoint has been restored.
-	tracker *tracker
-	scanner *scanner
-	// chainedSince is the first step since which the stored checkpoints lead to the tracker's state.
+	pipeline *pipeline
+	scanner  *source.Scanner
+	// chainedSince is the first step since which the stored checkpoints lead to the pipeline's state.
 	chainedSince int64
 }
 
 // NewRecorder returns a recorder that continues from the last checkpoint before its first step.
 func NewRecorder(spec *Spec, opts Options) *Recorder {
 	opts.Logger = cmp.Or(opts.Logger, slog.New(slog.DiscardHandler))
-	return &Recorder{spec: spec, opts: opts, out: newOutput()}
+	return &Recorder{spec: spec, opts: opts, out: output.New()}
 }
 
 // Update applies a changed model from the next step on.
 func (r *Recorder) Update(spec *Spec) {
 	if spec.settings != r.spec.settings {
-		r.tracker = nil
+		r.pipeline = nil
 	}
 	r.spec = spec
 }
@@ -63,9 +63,9 @@ func (r *Recorder) Update(spec *Spec) {
 // Record computes and writes the given steps, which must follow those of the last call. It reports whether the tenant
 // has any GPU at them. If so, an error is that of write.
 func (r *Recorder) Record(
-	ctx context.Context, query rules.QueryFunc, steps rules.Steps, write WriteFunc,
+	ctx context.Context, query rules.QueryFunc, steps rules.Steps, write output.WriteFunc,
 ) (active bool, _ error) {
-	if r.tracker == nil || r.tracker.time == 0 { // Look again if no step was found: one may have been stored since.
+	if r.pipeline == nil || r.pipeline.step.Time == 0 { // Look again if no step was found: one may have been stored since.
 		if err := r.restoreLast(ctx, query, steps.Start-1); err != nil {
 			return false, fmt.Errorf("restore the model checkpoint: %w", err)
 		}
@@ -74,54 +74,38 @@ func (r *Recorder) Record(
 	if err != nil {
 		return false, err
 	}
-	if err = r.out.flush(ctx, write); err != nil {
+	if err = r.out.Flush(ctx, write); err != nil {
 		// The stored checkpoints may be incomplete. Follow must not mistake them for recomputed ones.
 		r.chainedSince = steps.End + 1
 	}
 	return active, err
 }
 
-// advance runs the tracker, and leaves its results in r.out.
+// advance runs the pipeline, and leaves its results in r.out.
 func (r *Recorder) advance(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (active bool, _ error) {
-	t := r.tracker
-	r.out.steps = steps
-	in, err := r.scanner.readFields(ctx, query, anyTrait, steps, len(t.devices) > 0)
+	p := r.pipeline
+	r.out.Steps = steps
+	in, err := r.scanner.ReadFields(ctx, query, source.AnyTrait, steps, !p.isEmpty())
 	if err != nil {
 		return false, err
 	}
-	if len(t.devices) == 0 && !in.hasGPUs {
-		return false, in.firstFailure() // Nothing is recorded, so metricFailedReads cannot show a failed read.
+	if p.isEmpty() && !in.HasGPUs {
+		return false, in.FirstFailure() // Nothing is recorded, so MetricFailedReads cannot show a failed read.
 	}
 
-	if in.actions, err = readActions(ctx, query, t.time, steps); err != nil {
+	var decided decisions
+	if decided.actions, err = readActions(ctx, query, p.step.Time, steps); err != nil {
 		return false, fmt.Errorf("read operator actions: %w", err)
 	}
-	if t.lanes.recordsShared() {
-		if in.signals, err = r.scanner.readSignals(ctx, query, steps); err != nil {
-			return false, err
-		}
+	if decided.corrections, err = readCorrections(ctx, query, steps); err != nil {
+		return false, fmt.Errorf("read operator corrections: %w", err)
 	}
-	// The bulletin in memory covers only this ruler's lanes. The others are in the last step's checkpoint.
-	if !t.lanes.isComplete() && t.time != 0 {
-		kinds := labels.MustNewMatcher(labels.MatchRegexp, "record", strings.Join(bulletinRecords, "|"))
-		records, err := readRecords(ctx, query, t.time, append(versioned(metricCheckpoint), kinds))
-		if err != nil {
-			return false, fmt.Errorf("read the activity of other lanes: %w", err)
-		}
-		t.bulletin.load(records)
+	if in.Signals, err = r.scanner.ReadSignals(ctx, query, steps); err != nil {
+		return false, err
 	}
-	t.run(in, r.out)
-	active = r.out.time >= steps.Start // The tracker advances the output's time only at the steps that it records.
+	p.run(in, decided, r.out)
+	active = r.out.Time >= steps.Start // The pipeline advances the output's time only at the steps that it records.
 	return active, nil
-}
-
-func (in *input) firstFailure() error {
-	for r := range in.rows {
-		if r.field == fieldFailure {
-			return fmt.Errorf("source %s: %s", r.Name, r.get("error"))
-		}
-	}
-	return nil
 }
 
 // readActions returns the operator's actions since the last step, which may be 0. It looks back further, because an
@@ -131,7 +115,7 @@ func readActions(ctx context.Context, query rules.QueryFunc, last int64, steps r
 	if last != 0 {
 		sinceLast = max(sinceLast, steps.Start-last)
 	}
-	window := sinceLast + lookback.Milliseconds()
+	window := sinceLast + source.Lookback.Milliseconds()
 	expr := fmt.Sprintf("max_over_time(%s[%dms])", ActionMetric, window)
 	return query(ctx, rules.Query{Expr: expr, Steps: steps, Internal: true})
 }
@@ -143,11 +127,11 @@ const FollowWindow = 15 * time.Minute
 // Follow prepares the step next. If recent steps have been computed again with another outcome, as when a backlog shows
 // a fault, the recorder continues from their checkpoint.
 func (r *Recorder) Follow(ctx context.Context, query rules.QueryFunc, next int64) error {
-	if r.tracker == nil || len(r.tracker.devices) == 0 { // Record looks for the last checkpoint.
-		r.tracker = nil
+	if r.pipeline == nil || r.pipeline.isEmpty() { // Record looks for the last checkpoint.
+		r.pipeline = nil
 		return nil
 	}
-	last := r.tracker.time
+	last := r.pipeline.step.Time
 	recent := rules.StepsIn(max(r.chainedSince, next-FollowWindow.Milliseconds()), last, r.spec.cfg.Interval)
 	if recent.Len() == 0 {
 		return nil
@@ -156,7 +140,7 @@ func (r *Recorder) Follow(ctx context.Context, query rules.QueryFunc, next int64
 	if err != nil {
 		return err
 	}
-	replaced := r.tracker.firstReplaced(links, recent)
+	replaced := r.pipeline.firstReplaced(links, recent)
 	if replaced == 0 {
 		return nil
 	}
@@ -167,7 +151,7 @@ func (r *Recorder) Follow(ctx context.Context, query rules.QueryFunc, next int64
 	if err := rewound.catchUp(ctx, query, replaced, last); err != nil {
 		return fmt.Errorf("continue from a recomputed step: %w", err)
 	}
-	r.tracker = rewound.tracker
+	r.pipeline = rewound.pipeline
 	r.scanner = rewound.scanner
 	r.chainedSince = next
 	return nil
@@ -175,12 +159,12 @@ func (r *Recorder) Follow(ctx context.Context, query rules.QueryFunc, next int64
 
 // catchUp restores the checkpoint of the step from, and computes the later ones up to the step to without results.
 func (r *Recorder) catchUp(ctx context.Context, query rules.QueryFunc, from, to int64) error {
-	r.out.discards = true
+	r.out.Discards = true
 	if err := r.restore(ctx, query, from); err != nil {
 		return err
 	}
 	interval := r.spec.cfg.Interval
-	// One step at a time, because each needs the bulletins of the other lanes.
+	// One step at a time, because the input of several takes much more memory.
 	for at := from + interval.Milliseconds(); at <= to; at += interval.Milliseconds() {
 		if _, err := r.advance(ctx, query, rules.StepsIn(at, at, interval)); err != nil {
 			return err
@@ -197,7 +181,7 @@ func (r *Recorder) Diverges(
 ) (bool, error) {
 	expiry := r.spec.cfg.Expiry.Milliseconds()
 	// A marker's value is its own time. Evaluated at last+expiry, this gives the first stored step after last.
-	expr := fmt.Sprintf("min(min_over_time(%s[%dms]))", metricCompletion, expiry)
+	expr := fmt.Sprintf("min(min_over_time(%s[%dms]))", output.MetricCompletion, expiry)
 	next, err := readStep(ctx, query, expr, last+expiry)
 	if err != nil {
 		return false, err
@@ -209,16 +193,16 @@ func (r *Recorder) Diverges(
 	if step == last {
 		assumed = stored.after
 	}
-	inScope := func(p section) bool { return scope.Matches(labels.FromStrings("cluster", p.cluster)) }
-	// readLinks omits a step that some lane has not stored, which leaves assumed empty. A later step then counts as
+	inScope := func(cluster string) bool { return scope.Matches(labels.FromStrings("cluster", cluster)) }
+	// readLinks omits a step that is incomplete, which leaves assumed empty. A later step then counts as
 	// diverged, since its starting state is unknown. If last itself is incomplete, there is nothing to compare with.
-	return (isComplete || step > last) && differ(r.tracker.digests, assumed, inScope), err
+	return (isComplete || step > last) && differ(r.pipeline.digests, assumed, inScope), err
 }
 
 // RecordedUntil returns the last stored step that can depend on the state at the given one, or else that step.
 func (r *Recorder) RecordedUntil(ctx context.Context, query rules.QueryFunc, step int64) (int64, error) {
 	expiry := r.spec.cfg.Expiry.Milliseconds()
-	last, err := readStep(ctx, query, fmt.Sprintf("max(max_over_time(%s[%dms]))", metricCompletion, expiry), step+expiry)
+	last, err := readStep(ctx, query, fmt.Sprintf("max(max_over_time(%s[%dms]))", output.MetricCompletion, expiry), step+expiry)
 	return max(step, last), err
 }
 
@@ -237,26 +221,26 @@ func (r *Recorder) restore(ctx context.Context, query rules.QueryFunc, step int6
 	if err != nil {
 		return err
 	}
-	scanner := newScanner(r.spec, r.opts)
-	t := newTracker(r.spec, scanner.lanes)
-	t.load(c)
-	if len(t.devices) > 0 {
+	scanner := source.NewScanner(r.spec.cfg, r.spec.readers, r.opts.MaxBytes)
+	p := newPipeline(r.spec)
+	p.load(c)
+	if !p.isEmpty() {
 		if len(c.digests) == 0 {
 			r.opts.Logger.Warn("the GPU model has no checkpoint of this version, so it keeps its inventory but forgets "+
-				"earlier faults", "step", cliutil.Time(step), "version", checkpointVersion)
+				"earlier faults", "step", cliutil.Time(step), "version", output.CheckpointVersion)
 		}
-		if err := r.restoreHistory(ctx, query, t); err != nil {
+		if err := r.restoreHistory(ctx, query, p); err != nil {
 			return err
 		}
 		steps := rules.Steps{Start: step, End: step, Interval: r.spec.cfg.Interval.Milliseconds()}
-		in, err := scanner.readFields(ctx, query, anyTrait, steps, true)
+		in, err := scanner.ReadFields(ctx, query, source.AnyTrait, steps, true)
 		if err != nil {
 			return err
 		}
 		// Recover what the checkpoint omits, such as who works on each GPU, from the input of its step.
-		t.repeat(c, in)
+		p.restore(c, in)
 	}
-	r.tracker = t
+	r.pipeline = p
 	r.scanner = scanner
 	r.chainedSince = step
 	return nil
@@ -265,38 +249,34 @@ func (r *Recorder) restore(ctx context.Context, query rules.QueryFunc, step int6
 // historyWindow holds three samples at the longest scrape interval, which is what it takes to find a GPU frozen.
 const historyWindow = 30 * time.Minute
 
-// restoreHistory recomputes the history of the GPUs from the samples up to the tracker's last step.
-func (r *Recorder) restoreHistory(ctx context.Context, query rules.QueryFunc, t *tracker) error {
-	steps := rules.StepsIn(max(0, t.time-historyWindow.Milliseconds()), t.time, t.cfg.Interval)
+// restoreHistory recomputes the history of the GPUs from the samples up to the pipeline's last step.
+func (r *Recorder) restoreHistory(ctx context.Context, query rules.QueryFunc, p *pipeline) error {
+	steps := rules.StepsIn(max(0, p.step.Time-historyWindow.Milliseconds()), p.step.Time, r.spec.cfg.Interval)
 	if steps.Len() == 0 {
 		return nil
 	}
-	in, err := newScanner(r.spec, r.opts).readFields(ctx, query, ofHistory, steps, true)
+	in, err := source.NewScanner(r.spec.cfg, r.spec.readers, r.opts.MaxBytes).ReadFields(ctx, query, source.OfHistory, steps, true)
 	if err != nil {
 		return err
 	}
-	past := newTracker(r.spec, t.lanes)
-	for at := steps.Start; at <= steps.End; at += steps.Interval {
-		past.updateDevices(at, in)
-	}
-	t.loadHistory(past, steps.Start)
+	p.loadHistory(in)
 	return nil
 }
 
-// lastStep returns the last step that all lanes have recorded up to the given time, or 0 if its inventory would have
+// lastStep returns the last step that has been recorded up to the given time, or 0 if its inventory would have
 // expired.
 //
 // The value of a completion marker is its own timestamp. An import can hold others, and restoring from a step that was
 // never recorded would lose the inventory.
 func lastStep(ctx context.Context, query rules.QueryFunc, cfg Config, until int64) (int64, error) {
-	window := cfg.Expiry + lookback
-	recent := fmt.Sprintf("last_over_time(%s[%s])", metricCompletion, model.Duration(window))
+	window := cfg.Expiry + source.Lookback
+	recent := fmt.Sprintf("last_over_time(%s[%s])", output.MetricCompletion, model.Duration(window))
 	oldest := until - window.Milliseconds()
 
-	// Usually, the last completion markers of all lanes agree. Otherwise this query is negative, so that readStep
-	// returns invalidStep and the search below runs. Without any markers, the query is empty and step is 0.
-	agreed := fmt.Sprintf("min(%s) == max(%[1]s) and count(%[1]s) == %d or -count(%[1]s)", recent, NumLanes)
-	step, err := readStep(ctx, query, agreed, until)
+	// Usually, there is one series of markers. Otherwise this query is negative, so that readStep returns invalidStep
+	// and the search below runs. Without any markers, the query is empty and step is 0.
+	sole := fmt.Sprintf("max(%s) and count(%[1]s) == 1 or -count(%[1]s)", recent)
+	step, err := readStep(ctx, query, sole, until)
 	if err != nil {
 		return 0, err
 	}
@@ -304,9 +284,9 @@ func lastStep(ctx context.Context, query rules.QueryFunc, cfg Config, until int6
 		return step, nil
 	}
 
-	// Search the window for the last step at which every lane has a valid completion marker, which is slower.
-	lastValid := fmt.Sprintf("max_over_time((vector(time()) and count(%s == time()) == %d)[%s:%s])",
-		metricCompletion, NumLanes, model.Duration(window), model.Duration(cfg.Interval))
+	// Search the window for the last step that has a valid completion marker, which is slower.
+	lastValid := fmt.Sprintf("max_over_time((vector(time()) and count(%s == time()))[%s:%s])",
+		output.MetricCompletion, model.Duration(window), model.Duration(cfg.Interval))
 	step, err = readStep(ctx, query, lastValid, until)
 	if err != nil {
 		return 0, err
@@ -327,27 +307,31 @@ func readStep(ctx context.Context, query rules.QueryFunc, expr string, at int64)
 	if err != nil || len(m) == 0 || len(m[0].Floats) == 0 {
 		return 0, err
 	}
-	if v := m[0].Floats[0].F; v >= 1 && v <= seconds(at) {
-		return millis(v), nil
+	if v := m[0].Floats[0].F; v >= 1 && v <= source.Seconds(at) {
+		return source.Millis(v), nil
 	}
 	return invalidStep, nil
 }
 
 // versioned selects the series of a metric that this version of Varve understands.
 func versioned(metric string) rules.Selector {
-	return append(rules.Named(metric), labels.MustNewMatcher(labels.MatchEqual, "version", checkpointVersion))
+	return append(rules.Named(metric), labels.MustNewMatcher(labels.MatchEqual, "version", output.CheckpointVersion))
 }
 
 func readCheckpoint(ctx context.Context, query rules.QueryFunc, step int64) (c *checkpoint, err error) {
-	c = &checkpoint{time: step}
+	c = &checkpoint{time: step, records: output.Records{}}
 	if step == 0 {
 		return c, nil
 	}
-	if c.inventory, err = readRecords(ctx, query, step, rules.Named(metricInfo)); err != nil {
+	if c.inventory, err = readRecords(ctx, query, step, rules.Named(inventory.MetricInfo)); err != nil {
 		return nil, err
 	}
-	if c.records, err = readRecords(ctx, query, step, versioned(metricCheckpoint)); err != nil {
+	records, err := readRecords(ctx, query, step, versioned(output.MetricCheckpoint))
+	if err != nil {
 		return nil, err
+	}
+	for _, r := range records {
+		c.records[r.Get("record")] = append(c.records[r.Get("record")], r)
 	}
 	links, err := readLinks(ctx, query, rules.At(step))
 	c.digests = links[step].after
@@ -360,19 +344,19 @@ func readExactly(ctx context.Context, query rules.QueryFunc, expr string, steps 
 	return query(ctx, rules.Query{Expr: expr, Steps: steps, Lookback: time.Millisecond, Internal: true})
 }
 
-func readRecords(ctx context.Context, query rules.QueryFunc, step int64, s rules.Selector) (list []record, _ error) {
+func readRecords(ctx context.Context, query rules.QueryFunc, step int64, s rules.Selector) (list []output.Record, _ error) {
 	m, err := readExactly(ctx, query, s.String(), rules.At(step))
 	for _, found := range m {
 		for _, p := range found.Floats {
-			list = append(list, record{Labels: found.Metric, value: p.F})
+			list = append(list, output.Record{Labels: found.Metric, Value: p.F})
 		}
 	}
 	return list, err
 }
 
-// readLinks returns the digests of those steps that all lanes have stored.
+// readLinks returns the digests of those steps that are complete.
 func readLinks(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (map[int64]link, error) {
-	expr := fmt.Sprintf("%s and on () count(%s) >= %d", versioned(metricDigest), metricCompletion, NumLanes)
+	expr := fmt.Sprintf("%s and on () %s", versioned(metricDigest), output.MetricCompletion)
 	m, err := readExactly(ctx, query, expr, steps)
 	if err != nil {
 		return nil, fmt.Errorf("read the hashes of model checkpoints: %w", err)
@@ -380,10 +364,10 @@ func readLinks(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (m
 	links := map[int64]link{}
 	for _, s := range m {
 		of := s.Metric.Get("of")
-		key := section{s.Metric.Get("cluster"), s.Metric.Get("lane")}
+		key := s.Metric.Get("cluster")
 		for _, p := range s.Floats {
 			if _, ok := links[p.T]; !ok {
-				links[p.T] = link{before: digests{}, after: digests{}}
+				links[p.T] = link{before: output.Digests{}, after: output.Digests{}}
 			}
 			if of == digestBefore {
 				links[p.T].before[key] = uint32(p.F)

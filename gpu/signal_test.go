@@ -17,6 +17,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/benchmarks/realdata"
+	"github.com/varvedb/varve/gpu/signal"
+	"github.com/varvedb/varve/gpu/source"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/simulator/fleet"
@@ -117,7 +119,7 @@ func TestWorkloadSignals(t *testing.T) {
 	assert.Empty(t, o.at(minute(end),
 		`{__name__=~"varve:workload_.*"} unless ignoring (model, state) varve:ledger_workload_seconds`))
 	// Two series match no workload: train_tokens_per_second is ambiguous, and the pod small-0 has no GPU.
-	assert.Equal(t, map[string]float64{"training": 1, "vllm": 1}, o.by(minute(end), metricUnmatched, "source"))
+	assert.Equal(t, map[string]float64{"training": 1, "vllm": 1}, o.by(minute(end), signal.MetricUnmatched, "source"))
 	assert.Equal(t, "4-4", o.spans("varve:workload_checkpoint_seconds == 80"))
 	// While rank 1 reports NaN, the loss is that of rank 0.
 	assert.Equal(t, "3-5", o.spans(`varve:workload_loss{team="bio"} == 2 and varve:workload_loss_not_finite`))
@@ -171,7 +173,7 @@ func (db memDB) port(metric, device string, v func(int) float64) {
 
 // reboot makes n1 boot 30 seconds before the given minute.
 func (db memDB) reboot(at float64) {
-	boot := seconds(minute(0))
+	boot := source.Seconds(minute(0))
 	db.scrape(`node_boot_time_seconds{instance="10.9.9.9:9100"}`, 0, portEnd, 1, stairs(boot-86400, at, boot+60*at-30))
 }
 
@@ -212,7 +214,7 @@ func TestPorts(t *testing.T) {
 				db.port(rate, "a", stairs(50e9, 5, 1.25e9, 25, 25e9, 40, 50e9))
 			},
 			alerts: "PortDown:critical=1 PortRateDegraded:warning=1",
-			expr:   metricPortExpectedRate + " == 50e9 unless " + metricPortDown,
+			expr:   source.MetricPortExpectedRate + " == 50e9 unless " + source.MetricPortDown,
 			spans:  "25-39",
 		},
 		{
@@ -264,7 +266,7 @@ func TestPorts(t *testing.T) {
 				db.port(state, "a", stairs(4, 5, 1))
 			},
 			alerts: "PortDown:critical=1",
-			expr:   metricPortDown,
+			expr:   source.MetricPortDown,
 			spans:  "5-19",
 		},
 	} {
@@ -353,23 +355,17 @@ func TestSignalsDoNotBurdenTheModel(t *testing.T) {
 	db := memDB{}
 	db.busyGPU(1, 0, "", 5)
 	var portQueries int
-	record := func(rank Rank) outcome {
-		query := func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
-			if strings.Contains(q.Expr, "infiniband") {
-				portQueries++
-			}
-			if strings.Contains(q.Expr, "train_loss") {
-				return nil, series.Errorf(series.Invalid, "too many samples")
-			}
-			return db.query(ctx, q)
+	query := func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
+		if strings.Contains(q.Expr, "infiniband") {
+			portQueries++
 		}
-		m := recordMinutes(t, NewRecorder(defaultSpec(t, time.Minute), Options{Rank: rank}), query, 5, 5)
-		o := outcome{t: t, recorded: memDB{}}
-		o.recorded.insert(m...)
-		return o
+		if strings.Contains(q.Expr, "train_loss") {
+			return nil, series.Errorf(series.Invalid, "too many samples")
+		}
+		return db.query(ctx, q)
 	}
-	assert.Equal(t, map[string]float64{"training": 1}, record(Rank{}).by(minute(5), metricFailedReads, "source"))
-	// Of two rulers, the second has the first lane, and with it the signals; see lanesOf.
-	assert.Empty(t, record(Rank{Index: 0, Count: 2}).at(minute(5), metricFailedReads))
-	assert.Equal(t, 1, portQueries, "an absent source takes one query of one ruler")
+	o := outcome{t: t, recorded: memDB{}}
+	o.recorded.insert(recordMinutes(t, NewRecorder(defaultSpec(t, time.Minute), Options{}), query, 5, 5)...)
+	assert.Equal(t, map[string]float64{"training": 1}, o.by(minute(5), signal.MetricFailedReads, "source"))
+	assert.Equal(t, 1, portQueries, "an absent source takes one query")
 }

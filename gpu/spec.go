@@ -9,6 +9,9 @@ import (
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/promql"
 
+	"github.com/varvedb/varve/gpu/allocation"
+	"github.com/varvedb/varve/gpu/output"
+	"github.com/varvedb/varve/gpu/source"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -25,14 +28,14 @@ type Spec struct {
 	Output          rules.Selector
 
 	cfg      Config
-	readers  []reader
+	readers  []source.Reader
 	settings float64 // Identifies what determines the recorded series, apart from samples. Each step records it.
 }
 
 // Names of the series that say which steps have been recorded, and at which of those any GPU was reporting.
 const (
-	CompletionMetric = metricCompletion
-	ReportingMetric  = metricReporting
+	CompletionMetric = output.MetricCompletion
+	ReportingMetric  = allocation.MetricReporting
 )
 
 // sourceSeparator joins a tenant's source files into one YAML stream.
@@ -57,11 +60,11 @@ func (m *Model) newSpec(overrides []*rules.Group, sources [][]byte) *Spec {
 		readers: m.readers(sources),
 	}
 	s.settings = m.hashSettings(sources, s.Group.Recording().Rules)
-	for _, r := range allReads(s.readers) {
-		if r.field == fieldTargetInfo || r.traits&ofHost != 0 {
-			s.Context = append(s.Context, r.scan.inputs...)
+	for _, r := range source.AllReads(s.readers) {
+		if r.Field == source.FieldTargetInfo || r.Traits&source.OfHost != 0 {
+			s.Context = append(s.Context, r.Scan.Inputs...)
 		} else {
-			s.Inputs = append(s.Inputs, r.scan.inputs...)
+			s.Inputs = append(s.Inputs, r.Scan.Inputs...)
 		}
 	}
 	return s
@@ -69,14 +72,14 @@ func (m *Model) newSpec(overrides []*rules.Group, sources [][]byte) *Spec {
 
 // readers returns the reads of all sources, given a tenant's source files.
 // A source describes an exporter, and a read supplies one field of the model from one of its metrics.
-func (m *Model) readers(custom [][]byte) (readers []reader) {
+func (m *Model) readers(custom [][]byte) (readers []source.Reader) {
 	// plain is the Spec of tenants without files of their own. It is nil only while New builds it.
 	if len(custom) == 0 && m.plain != nil {
 		return m.plain.readers
 	}
 	sources, _ := loadSources(custom...) // New and Parse have checked the files.
 	for _, s := range sources {
-		readers = append(readers, s.readers(m.cfg)...)
+		readers = append(readers, s.Readers(m.cfg)...)
 	}
 	if len(custom) == 0 {
 		return readers
@@ -85,16 +88,16 @@ func (m *Model) readers(custom [][]byte) (readers []reader) {
 	// Mark the tenant's own reads, which the scanner limits in memory and lets fail permanently without failing the
 	// step. A file may change only part of a built-in source, so a read counts as the tenant's own only if no built-in
 	// read has the same query and keeps the same labels.
-	describe := func(r *read) string { return fmt.Sprint(r.scan.expr(0 /* interval */), r.schema.names) }
+	describe := func(r *source.Read) string { return fmt.Sprint(r.Scan.Expr(0 /* interval */), r.Schema.Names) }
 	builtin := map[string]bool{}
-	for _, r := range allReads(m.plain.readers) {
+	for _, r := range source.AllReads(m.plain.readers) {
 		builtin[describe(r)] = true
 	}
-	for _, r := range allReads(readers) {
-		r.custom = !builtin[describe(r)]
+	for _, r := range source.AllReads(readers) {
+		r.Custom = !builtin[describe(r)]
 		// then is an optional follow-up read.
-		if r.then != nil {
-			r.then.custom = r.custom
+		if r.Then != nil {
+			r.Then.Custom = r.Custom
 		}
 	}
 	return readers
@@ -135,7 +138,7 @@ func (s *Spec) AddTo(replay *rules.Replay) *Recorder {
 }
 
 // appendTo returns a WriteFunc that collects the series in dst.
-func appendTo(dst *promql.Matrix) WriteFunc {
+func appendTo(dst *promql.Matrix) output.WriteFunc {
 	return func(_ context.Context, m promql.Matrix) error {
 		for _, s := range m {
 			*dst = append(*dst, promql.Series{Metric: s.Metric, Floats: slices.Clone(s.Floats)})

@@ -15,6 +15,12 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/gpu/allocation"
+	"github.com/varvedb/varve/gpu/failure"
+	"github.com/varvedb/varve/gpu/inventory"
+	"github.com/varvedb/varve/gpu/ledger"
+	"github.com/varvedb/varve/gpu/output"
+	"github.com/varvedb/varve/gpu/source"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/simulator/fleet"
 )
@@ -47,7 +53,7 @@ func (db memDB) working(labels string, from, to int) {
 }
 
 func (db memDB) act(action, id string, at int) {
-	db.constant(fmt.Sprintf("%s{action=%q, uuid=%q}", ActionMetric, action, id), at, at, seconds(minute(at)))
+	db.constant(fmt.Sprintf("%s{action=%q, uuid=%q}", ActionMetric, action, id), at, at, source.Seconds(minute(at)))
 }
 
 const (
@@ -93,7 +99,7 @@ var inventoryCases = []inventoryCase{
 			db.dropStaleMarkers()
 		},
 		listed: "0-60",
-		// The sample of minute 19 counts for the five minutes of minSilence.
+		// The sample of minute 19 counts for the five minutes of MinSilence.
 		unhealthy: "25-60",
 		alerts:    "GPUMissing:critical=1",
 	},
@@ -149,7 +155,7 @@ var inventoryCases = []inventoryCase{
 			db.working(`UUID="new", Hostname="n1", gpu="0"`, 22, 60)
 			db.dropStaleMarkers()
 		},
-		// Without stale markers, it counts as reporting for minSilence. prune removes it as soon as it is missing.
+		// Without stale markers, it counts as reporting for MinSilence. prune removes it as soon as it is missing.
 		listed: "0-24",
 	},
 	{
@@ -335,7 +341,7 @@ var inventoryCases = []inventoryCase{
 		setup: func(db memDB) {
 			db.working(gpuA, 0, 60)
 			db.constant(xidA, 0, 10, 48)
-			// After a short gap, this is still the old XID. After the gap of more than minSilence, it is a new one.
+			// After a short gap, this is still the old XID. After the gap of more than MinSilence, it is a new one.
 			db.constant(xidA, 12, 29, 48)
 			db.constant(xidA, 40, 60, 48)
 		},
@@ -360,7 +366,7 @@ var inventoryCases = []inventoryCase{
 			db.constant(`nvidia_smi_gpu_info{uuid="a"}`, 0, 60, 1)
 			db.constant(`nvidia_smi_temperature_gpu{uuid="a"}`, 0, 60, 40)
 			db.scrape(`nvidia_smi_xid_last_timestamp_seconds{uuid="a", xid="48"}`, 0, 60, 1,
-				switchAt(40, seconds(minute(-60)), seconds(minute(40))))
+				switchAt(40, source.Seconds(minute(-60)), source.Seconds(minute(40))))
 		},
 		listed:    "0-60",
 		unhealthy: "40-60",
@@ -390,7 +396,7 @@ var inventoryCases = []inventoryCase{
 		name: "frozen",
 		setup: func(db memDB) {
 			db.scrape("DCGM_FI_DEV_POWER_USAGE{"+gpuA+"}", 0, 60, 1,
-				// The power is constant from minute 5 to 49, and frozenAfter is ten minutes.
+				// The power is constant from minute 5 to 49, and FrozenAfter is ten minutes.
 				func(m int) float64 { return 300.5 + float64(min(m, 5)+max(m, 49)) })
 		},
 		listed:    "0-60",
@@ -454,7 +460,7 @@ func TestFailuresAreCountedOnce(t *testing.T) {
 			db := memDB{}
 			inventoryCases[i].setup(db)
 			o := replayModel(t, inventorySpec(t), db, minute(0), minute(60))
-			assert.Equal(t, c.countedAt, o.spans(LedgerFailures+`{uuid="a"}`))
+			assert.Equal(t, c.countedAt, o.spans(failure.MetricFailedParts+`{uuid="a"}`))
 		})
 	}
 }
@@ -525,7 +531,7 @@ func TestRestoreIgnoresImpossibleHeartbeats(t *testing.T) {
 		for _, more := range []string{"", `{job="other"}`} {
 			stored := maps.Clone(db)
 			stored.insert(before.matrix()...)
-			ls, err := parser.NewParser(parser.Options{}).ParseMetric(metricCompletion + more)
+			ls, err := parser.NewParser(parser.Options{}).ParseMetric(output.MetricCompletion + more)
 			require.NoError(t, err)
 			stored.insert(promql.Series{Metric: ls, Floats: []promql.FPoint{{T: minute(29) + 1, F: v}}})
 			m := recordMinutes(t, NewRecorder(spec, Options{}), stored.query, 30, 40)
@@ -533,7 +539,7 @@ func TestRestoreIgnoresImpossibleHeartbeats(t *testing.T) {
 			after.recorded.insert(m...)
 			// The steps 30 to 40 have 60 seconds each.
 			assert.Equal(t, map[string]float64{"a": 660, "b": 660},
-				after.by(minute(40), "sum_over_time("+LedgerGPUSeconds+"[1h])", "uuid"), "%s%s %v", metricCompletion, more, v)
+				after.by(minute(40), "sum_over_time("+ledger.GPUSeconds+"[1h])", "uuid"), "%s%s %v", output.MetricCompletion, more, v)
 		}
 	}
 }
@@ -572,9 +578,9 @@ func TestOwnershipWithoutStalenessMarkers(t *testing.T) {
 	db.working(gpuA, 20, 40)
 	db.dropStaleMarkers()
 	o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(40))
-	assert.Equal(t, "0-9", o.spans(metricShare+`{workload="first"} == 1`))
-	assert.Equal(t, "10-19", o.spans(metricShare+`{workload="second"} == 1`))
-	assert.Equal(t, "20-40", o.spans(metricAllocated+" == 0"))
+	assert.Equal(t, "0-9", o.spans(allocation.MetricShare+`{workload="first"} == 1`))
+	assert.Equal(t, "10-19", o.spans(allocation.MetricShare+`{workload="second"} == 1`))
+	assert.Equal(t, "20-40", o.spans(allocation.MetricAllocated+" == 0"))
 }
 
 // The first job's last readings are higher than those of the second, and stay within the lookback.
@@ -592,9 +598,9 @@ func TestReadingsWithoutStalenessMarkers(t *testing.T) {
 		}
 		db.dropStaleMarkers()
 		o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(59))
-		assert.Equal(t, "0-19", o.spans(LedgerGPUSeconds+`{state="busy"}`), e.util)
+		assert.Equal(t, "0-19", o.spans(ledger.GPUSeconds+`{state="busy"}`), e.util)
 		assert.Equal(t, "40-59", o.spans("varve:gpu_power_watts < 200"), e.util)
-		assert.Empty(t, o.spans(metricFault), e.util)
+		assert.Empty(t, o.spans(inventory.MetricFault), e.util)
 	}
 }
 
@@ -607,7 +613,7 @@ func TestTwoExporters(t *testing.T) {
 	db.constant(`nvidia_smi_temperature_gpu{uuid="a"}`, 0, 30, 41)
 	db.constant(`nvidia_smi_power_draw_watts{uuid="a"}`, 0, 30, 300)
 	o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(30))
-	assert.Len(t, o.recorded[metricInfo], 1)
+	assert.Len(t, o.recorded[inventory.MetricInfo], 1)
 	assert.Equal(t, "0-30", o.spans(`varve:gpu_temperature_celsius{node="n1"} == 40`))
-	assert.Equal(t, "0-30", o.spans(metricWorkloadPower+`{workload="train"} == 300`))
+	assert.Equal(t, "0-30", o.spans(allocation.MetricWorkloadPower+`{workload="train"} == 300`))
 }

@@ -10,6 +10,8 @@ import (
 
 	"github.com/prometheus/prometheus/model/labels"
 
+	"github.com/varvedb/varve/gpu/ledger"
+	"github.com/varvedb/varve/gpu/output"
 	"github.com/varvedb/varve/pkg/rules"
 )
 
@@ -31,7 +33,7 @@ var hardwareLabels = []string{"uuid", "node", "rack"}
 // It is not safe for concurrent use.
 type WorkloadAlerts struct {
 	shared map[string]bool // Names of the alerts to record. All are built in: a tenant's could be about any team.
-	out    *output
+	out    *output.Writer
 }
 
 // NewWorkloadAlerts returns a recorder for one tenant.
@@ -41,12 +43,12 @@ func (m *Model) NewWorkloadAlerts() *WorkloadAlerts {
 		shared[r.Name] = r.Alerting
 	}
 	delete(shared, "GPUApplicationError") // It is about a job that has failed, which may be another team's.
-	return &WorkloadAlerts{shared: shared, out: newOutput()}
+	return &WorkloadAlerts{shared: shared, out: output.New()}
 }
 
 // Record writes one step, given the states of the model's rules after it. It runs no query unless an alert fires.
 func (w *WorkloadAlerts) Record(
-	ctx context.Context, query rules.QueryFunc, step rules.Steps, states []*rules.State, write WriteFunc,
+	ctx context.Context, query rules.QueryFunc, step rules.Steps, states []*rules.State, write output.WriteFunc,
 ) error {
 	var found [][]string
 	for label, alerts := range w.firing(states) {
@@ -62,12 +64,12 @@ func (w *WorkloadAlerts) Record(
 			}
 		}
 	}
-	w.out.steps = step
-	w.out.time = step.Start
+	w.out.Steps = step
+	w.out.Time = step.Start
 	for _, pairs := range found {
-		w.out.maxTotal(metricWorkloadAlerts, 1, pairs...) // Duplicate label sets yield a single 1.
+		w.out.MaxTotal(metricWorkloadAlerts, 1, pairs...) // Duplicate label sets yield a single 1.
 	}
-	return w.out.flush(ctx, write)
+	return w.out.Flush(ctx, write)
 }
 
 // firing returns the firing hardware alerts by the name, and then the value, of their most specific hardware label.
@@ -100,7 +102,7 @@ func readHolders(
 	ctx context.Context, query rules.QueryFunc, step rules.Steps, label string, names []string,
 ) (holders []labels.Labels, _ error) {
 	const namesPerQuery = 256 // The size of a query is limited.
-	dropped := []string{"rack", "node", "gpu", "uuid", "model", "state", "ownership", "failed_node", "failed_uuid"}
+	dropped := []string{"rack", "node", "gpu", "uuid", "model", "state", "ownership", "failed_node", "failure"}
 	dropped = slices.DeleteFunc(dropped, func(name string) bool { return name == label })
 	for batch := range slices.Chunk(names, namesPerQuery) {
 		var patterns []string
@@ -108,7 +110,7 @@ func readHolders(
 			patterns = append(patterns, regexp.QuoteMeta(name))
 		}
 		expr := fmt.Sprintf(`group without (%s) (%s{workload!="", %s=~%q})`,
-			strings.Join(dropped, ", "), LedgerGPUSeconds, label, strings.Join(patterns, "|"))
+			strings.Join(dropped, ", "), ledger.GPUSeconds, label, strings.Join(patterns, "|"))
 		// With the usual lookback, a former holder whose series has ended without a stale marker would match too.
 		m, err := readExactly(ctx, query, expr, step)
 		if err != nil {

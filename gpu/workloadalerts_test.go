@@ -7,6 +7,7 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -60,7 +61,7 @@ func TestWorkloadAlerts(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			db := memDB{}
 			hold := func(at int, team, cluster, node, uuid string) {
-				ls := labels.FromStrings("__name__", LedgerGPUSeconds, "cluster", cluster, "rack", "r", "node", node,
+				ls := labels.FromStrings("__name__", ledger.GPUSeconds, "cluster", cluster, "rack", "r", "node", node,
 					"uuid", uuid, "team", team, "workload", "job")
 				db.Sample(series.AppendLabels(nil, ls), minute(at), 60)
 			}

@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -75,8 +76,8 @@ func TestWritesOfReservedNames(t *testing.T) {
 	} {
 		// A repeated series finds the cache entry that the other writer has left.
 		for _, c := range []struct{ token, name, want string }{
-			{"user", gpu.LedgerTeamSeconds, "reserved for the GPU model"},
-			{"admin", gpu.LedgerTeamSeconds, "reserved for the GPU model"},
+			{"user", ledger.TeamSeconds, "reserved for the GPU model"},
+			{"admin", ledger.TeamSeconds, "reserved for the GPU model"},
 			{"user", "renamed_gpu_model_timestamp_seconds", "reserved for the GPU model"},
 			{"user", gpu.ActionMetric, "needs the admin scope"},
 			{"admin", gpu.ActionMetric, ""},
@@ -95,7 +96,7 @@ func TestWritesOfReservedNames(t *testing.T) {
 	s.waitModel(t, `count(ordinary) == 9 and count({case!=""}) == 12 and count(`+gpu.ActionMetric+`) == 3`,
 		bearer("user")...)
 
-	_, err := execute(t, "config", "check", "--query.metric-aliases="+gpu.LedgerTeamSeconds+"=other")
+	_, err := execute(t, "config", "check", "--query.metric-aliases="+ledger.TeamSeconds+"=other")
 	require.ErrorContains(t, err, "reserved for the GPU model")
 }
 
@@ -119,14 +120,14 @@ func TestRulesThatChangeTheModel(t *testing.T) {
 		status                    int
 		want                      string
 	}{
-		{"user", "POST", config, record("g", gpu.LedgerTeamSeconds), 400, reserved},
-		{"admin", "POST", config, record("varve.gpus", gpu.LedgerTeamSeconds), 400, reserved},
+		{"user", "POST", config, record("g", ledger.TeamSeconds), 400, reserved},
+		{"admin", "POST", config, record("varve.gpus", ledger.TeamSeconds), 400, reserved},
 		// Neither a YAML alias nor a __name__ label gets a reserved name past the check.
 		{"user", "POST", config, "{name: &n 'varve:x', rules: [{record: *n, expr: up}]}", 400, reserved},
 		{"user", "POST", config, "{name: g, rules: [{record: r, expr: up, labels: {__name__: 'varve:x'}}]}", 400, "__name__"},
 		{"user", "POST", config, "{name: g, labels: {__name__: 'varve:x'}, rules: [{record: r, expr: up}]}", 400, "__name__"},
-		{"admin", "POST", backfill, "groups: [" + record("g", gpu.LedgerTeamSeconds) + "]", 400, reserved},
-		{"user", "POST", config, record("varve.gpu.x", gpu.LedgerTeamSeconds), 403, reserved},
+		{"admin", "POST", backfill, "groups: [" + record("g", ledger.TeamSeconds) + "]", 400, reserved},
+		{"user", "POST", config, record("varve.gpu.x", ledger.TeamSeconds), 403, reserved},
 		{"user", "POST", config, record("varve.gpu.dcgm", "varve:custom"), 403, admin},
 		{"user", "POST", config, record("g", gpu.ActionMetric), 403, admin},
 		{"admin", "POST", config, record("g", gpu.ActionMetric), 202, ""},

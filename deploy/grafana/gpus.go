@@ -5,14 +5,15 @@ import (
 
 	"github.com/grafana/grafana-foundation-sdk/go/dashboard"
 
-	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/failure"
+	"github.com/varvedb/varve/gpu/ledger"
 )
 
 // states are those of the ledger, with their colors. The ledger's series book each GPU's time to an owner and a state.
 // Each sample is the amount of one step, not a running total, so queries add them up with sum_over_time.
 var states = []struct{ name, color string }{
-	{gpu.Busy, blue}, {gpu.Idle, orange}, {gpu.Stalled, yellow}, {gpu.Blocked, purple}, {gpu.Free, skyBlue},
-	{gpu.Unhealthy, vermillion}, {gpu.Unknown, gray}, {gpu.Unavailable, green},
+	{ledger.Busy, blue}, {ledger.Idle, orange}, {ledger.Stalled, yellow}, {ledger.Blocked, purple}, {ledger.Free, skyBlue},
+	{ledger.Unhealthy, vermillion}, {ledger.Unknown, gray}, {ledger.Unavailable, green},
 }
 
 // Patterns for sets of states. Blocked time is neither charged to a team nor its waste.
@@ -42,7 +43,7 @@ func wattHours(metric, by string) string { return total(metric, by, "") + " / 36
 
 // perRecordedSecond divides by the time that the ledger covers in each step of a graph. That series has no labels, so a
 // credential that is restricted by matchers, such as {team="a"}, cannot read it, and divides by the whole step instead.
-const perRecordedSecond = " / (sum(sum_over_time(" + gpu.LedgerRecordedSeconds +
+const perRecordedSecond = " / (sum(sum_over_time(" + ledger.RecordedSeconds +
 	"[$__interval])) or vector($__interval))"
 
 // averageGPUs returns the average number of GPUs in a state during each step of a graph.
@@ -84,7 +85,7 @@ func fleet() *board {
 		`count(varve:rack_cooling_fault{$filter}) or 0 * count(varve:gpu_info{$filter})`)
 
 	b.row("Use")
-	b.gpusByState(12, gpu.LedgerRackSeconds)
+	b.gpusByState(12, ledger.RackSeconds)
 	b.graph(12, "Utilization", "percentunit", "Averages over the working GPUs. MIG hides tensor activity.",
 		query{name: "Utilization", expr: `avg(varve:gpu_utilization_ratio{$filter})`},
 		query{name: "Tensor activity", expr: `avg(varve:gpu_tensor_activity_ratio{$filter})`},
@@ -131,9 +132,9 @@ func node() *board {
 	b.filter("gpu", "GPU", "varve:gpu_info")
 
 	b.inventory(4)
-	b.stat(4, "Energy", "watth", "Energy of the GPU boards in the time range.", wattHours(gpu.LedgerGPUJoules, ""))
+	b.stat(4, "Energy", "watth", "Energy of the GPU boards in the time range.", wattHours(ledger.GPUJoules, ""))
 	b.alarm(4, "Failures", "How often a GPU became unhealthy in the time range.",
-		orZero(total(gpu.LedgerFailures, "", ""), gpu.LedgerGPUSeconds, ""))
+		orZero(total(failure.MetricFailedParts, "", ""), ledger.GPUSeconds, ""))
 	now := func(name, unit, metric string) query {
 		return query{name: name, unit: unit, expr: "max by (gpu, uuid) (" + metric + "{$filter})"}
 	}
@@ -159,12 +160,12 @@ func node() *board {
 	b.row("Ledger")
 	var columns []query
 	for _, state := range states {
-		expr := orZero(hours(gpu.LedgerGPUSeconds, "cluster, gpu", state.name), gpu.LedgerGPUSeconds, "cluster, gpu")
+		expr := orZero(hours(ledger.GPUSeconds, "cluster, gpu", state.name), ledger.GPUSeconds, "cluster, gpu")
 		columns = append(columns, query{name: state.name, unit: gpuHours, expr: expr})
 	}
 	b.table(12, "Hours by GPU", "How each GPU spent the time range.", "gpu cluster", columns...)
 	b.table(12, "Hours by workload", "Who held the GPUs in the time range.", "team workload state cluster",
-		query{name: "GPU-hours", unit: gpuHours, expr: hours(gpu.LedgerGPUSeconds, "cluster, team, workload, state", ".+")})
+		query{name: "GPU-hours", unit: gpuHours, expr: hours(ledger.GPUSeconds, "cluster, team, workload, state", ".+")})
 	return b
 }
 
@@ -172,23 +173,23 @@ func capacity() *board {
 	b := newBoard("capacity", "GPU capacity", "now-30d", "1h",
 		"Where the GPU-hours went. For the date on which capacity runs out, see Varve's UI or 'varve capacity'.")
 	b.Refresh("")
-	b.filter("cluster", "Cluster", gpu.LedgerTeamSeconds)
+	b.filter("cluster", "Cluster", ledger.TeamSeconds)
 	b.WithVariable(dashboard.NewTextBoxVariableBuilder("price").Label("Price of a GPU-hour").
 		DefaultValue(dashboard.StringOrMap{String: new("2.5")}).Current(option("2.5", "2.5")))
 	b.linkTo("/capacity")
 	b.annotate("Critical alerts", firing(`$filter, severity="critical"`), "cluster")
 
-	const teams, workloads = gpu.LedgerTeamSeconds, gpu.LedgerWorkloadSeconds
+	const teams, workloads = ledger.TeamSeconds, ledger.WorkloadSeconds
 	waste := orZero(hours(teams, "", wasted), teams, "")
 	b.stat(4, "GPU-hours", "short", "The time of all GPUs in the inventory.", hours(teams, "", ".+"))
 	b.stat(4, "Busy share", "percentunit", "The part of the observed time in which GPUs were busy.",
 		"("+orZero(total(teams, "", `, state="busy"`), teams, "")+") / "+total(teams, "", `, state!="unknown"`))
 	b.stat(4, "Wasted GPU-hours", "short", "The time in which allocated GPUs were idle or stalled.", waste)
 	b.stat(4, "Cost of waste", "short", "Wasted GPU-hours times the price above.", "("+waste+") * $price")
-	b.stat(4, "Energy", "watth", "Energy of the GPU boards.", wattHours(gpu.LedgerTeamJoules, ""))
+	b.stat(4, "Energy", "watth", "Energy of the GPU boards.", wattHours(ledger.TeamJoules, ""))
 	// A team's credential cannot read the series of racks, so it sees no value rather than a misleading 0.
 	b.stat(4, "Failures", "none", "How often a GPU became unhealthy or left its node.",
-		orZero(total(gpu.LedgerFailures, "", ""), gpu.LedgerRackSeconds, ""))
+		orZero(total(failure.MetricFailedParts, "", ""), ledger.RackSeconds, ""))
 
 	b.row("Supply and demand")
 	b.gpusByState(12, teams)
@@ -199,7 +200,7 @@ func capacity() *board {
 		query{name: "Allocated", expr: held},
 		query{name: "Allocated and queued", expr: held + `
 			+ sum(sum_over_time(varve:scheduler_gpus{$filter, state="queued"}[$__interval]))
-			/ (sum(count_over_time(` + gpu.LedgerRecordedSeconds + `[$__interval]))
+			/ (sum(count_over_time(` + ledger.RecordedSeconds + `[$__interval]))
 			or max(count_over_time(varve:scheduler_gpus{$filter}[$__interval])))`},
 		query{name: "Healthy GPUs", expr: averageGPUs(teams, allocated+"|free"), color: gray})
 
@@ -209,23 +210,23 @@ func capacity() *board {
 	}
 	b.table(12, "Teams", "Teams pay for busy, idle and stalled time, and waste the last two.", "team",
 		query{name: "Wasted", unit: gpuHours, expr: ofTeams(wasted)},
-		query{name: "Busy", unit: gpuHours, expr: ofTeams(gpu.Busy)},
-		query{name: "Blocked", unit: gpuHours, expr: ofTeams(gpu.Blocked)},
+		query{name: "Busy", unit: gpuHours, expr: ofTeams(ledger.Busy)},
+		query{name: "Blocked", unit: gpuHours, expr: ofTeams(ledger.Blocked)},
 		query{name: "Cost", unit: "short", expr: ofTeams(charged) + " * $price"},
-		query{name: "Energy", unit: "watth", expr: total(gpu.LedgerTeamJoules, "team", `, team!=""`) + " / 3600"})
+		query{name: "Energy", unit: "watth", expr: total(ledger.TeamJoules, "team", `, team!=""`) + " / 3600"})
 	b.table(12, "Most wasteful workloads", "The 20 workloads with the most idle or stalled GPU-hours.",
 		"team workload cluster",
 		query{name: "Wasted", unit: gpuHours, expr: "topk(20, " + hours(workloads, "cluster, team, workload", wasted) + ")"})
 	b.graph(24, "Fragmentation", "none", "Free GPUs in nodes that are partly in use cannot take a job that needs a node.",
-		query{name: "Free", expr: averageGPUs(teams, gpu.Free), color: skyBlue},
+		query{name: "Free", expr: averageGPUs(teams, ledger.Free), color: skyBlue},
 		query{name: "Free in partly used nodes", expr: fmt.Sprintf(
-			"sum(sum_over_time(%s{$filter}[$__interval]))", gpu.LedgerStrandedSeconds) + perRecordedSecond})
+			"sum(sum_over_time(%s{$filter}[$__interval]))", ledger.StrandedSeconds) + perRecordedSecond})
 
 	b.row("Reliability")
-	failures := total(gpu.LedgerFailures, "cluster, node, gpu, uuid", "")
+	failures := total(failure.MetricFailedParts, "cluster, node, gpu, uuid", "")
 	b.table(14, "Failed GPUs", "The 20 GPUs that failed most often.", "node gpu uuid cluster",
 		query{name: "Failures", unit: "none", expr: "topk(20, " + failures + ")"})
 	b.racks(10, "GPU-hours lost by rack", "short", "The time in which GPUs were unhealthy, blocked or did not report.",
-		hours(gpu.LedgerRackSeconds, "cluster, rack", "unhealthy|blocked|unknown"))
+		hours(ledger.RackSeconds, "cluster, rack", "unhealthy|blocked|unknown"))
 	return b
 }

@@ -16,7 +16,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/ledger"
 )
 
 func TestDashboardsAreCurrent(t *testing.T) {
@@ -74,13 +74,13 @@ func checkQuery(t *testing.T, b *board, query, metrics string) {
 	literals := strings.NewReplacer("$__rate_interval", "1m", "$__interval", "1m", "$__range", "1h", "$price", "1")
 	expr, err := parser.NewParser(parser.Options{}).ParseExpr(literals.Replace(query))
 	require.NoError(t, err, query)
-	require.NotRegexp(t, `/ sum\(\w+\(`+gpu.LedgerRecordedSeconds, query, "restricted credentials cannot read it")
+	require.NotRegexp(t, `/ sum\(\w+\(`+ledger.RecordedSeconds, query, "restricted credentials cannot read it")
 	parser.Inspect(expr, func(n parser.Node, _ []parser.Node) error {
 		if a, ok := n.(*parser.AggregateExpr); ok {
 			checkAggregation(t, a)
 		}
 		s, ok := n.(*parser.VectorSelector)
-		if !ok || s.Name == gpu.LedgerRecordedSeconds { // It has no labels.
+		if !ok || s.Name == ledger.RecordedSeconds { // It has no labels.
 			return nil
 		}
 		require.Regexp(t, metrics, s.Name, query)

@@ -271,7 +271,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: GPU {{ $labels.gpu }} of {{ $labels.node }} uses {{ $value | humanizePercentage }} of its PCIe lanes.
+          summary: GPU {{ $labels.gpu }} of {{ $labels.node }} uses {{ $value | humanizePercentage }} of its usual lanes.
           action: Reboot the node, and reseat the GPU if the link stays narrow.
 
       # Missing and frozen GPUs.
@@ -362,11 +362,36 @@ groups:
           action: Read the node's kernel log. Reset the GPU if it does not respond, and otherwise restart the exporter.
           workloads: *workloads
       - alert: GPUSourceFailing
-        expr: max without (lane) (varve:gpu_model_failed_reads)
+        expr: varve:gpu_model_failed_reads
         labels: {severity: warning}
         annotations:
           summary: The model cannot read all of the source {{ $labels.source }}.
           action: Correct the source file. Until then, its GPUs lack readings or seem missing.
+
+      # A failure that no other alert covers, as an event of 30 minutes. The faults that Varve finds by itself have
+      # alerts of their own. So do a missing GPU, a silent node and a blocked job, but only if they last: this alert
+      # waits while one of those is pending, and stays silent if it has fired.
+      - alert: GPUFailure
+        expr: |
+          group by (cluster, rack, node, failure, cause) (last_over_time(varve:ledger_failure_end_timestamp_seconds[30m]))
+          and on (failure) last_over_time(varve:ledger_gpu_failures[30m])
+          unless on (failure) (
+            last_over_time(varve:ledger_failure_end_timestamp_seconds{source="varve", reason!~"missing|node not .*"}[1h])
+            or varve:ledger_failure_end_timestamp_seconds{reason="missing"}
+            or count_over_time(varve:ledger_failure_end_timestamp_seconds{reason="missing"}[1h])
+              * scalar(varve:ledger_recorded_seconds) > 5 * 60
+            or varve:ledger_team_seconds{state="blocked"}
+            or count_over_time(varve:ledger_team_seconds{state="blocked"}[1h])
+              * scalar(varve:ledger_recorded_seconds) > 10 * 60)
+          unless on (cluster, node) (
+            varve:node_silent_gpus{status=""}
+            or count_over_time(varve:node_silent_gpus{status=""}[1h]) * scalar(varve:ledger_recorded_seconds) > 15 * 60)
+        for: 2m
+        keep_firing_for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} has failed: {{ $labels.cause }}."
+          action: Open the failure's page for its evidence and its jobs. If it was planned work, run varve gpu correct.
 
       # The ledger's checks. Missing GPUs have alerts of their own.
       - alert: GPULedgerMismatch
@@ -377,11 +402,9 @@ groups:
             unless on (cluster, node) varve:gpu_fault_timestamp_seconds{reason="missing"}
           ) or (
             abs(
-              varve:ledger_check_seconds{side="scheduler"} - ignoring (side) varve:ledger_check_seconds{side="ledger"}
+              varve:ledger_check_seconds{check="allocation", side="scheduler"}
+              - ignoring (side) varve:ledger_check_seconds{side="ledger"}
             ) > ignoring (side) 0.01 * varve:ledger_check_seconds{side="scheduler"}
-            unless on (cluster, check) (
-              varve:ledger_check_seconds{check="capacity"}
-              and on (cluster) varve:gpu_fault_timestamp_seconds{reason="missing"})
           ) / scalar(varve:ledger_recorded_seconds)
         for: 30m
         keep_firing_for: 10m
@@ -495,7 +518,7 @@ groups:
           action: Look for the rank that the others wait for, and for port errors. Restart the job from a checkpoint.
       - alert: GPUWorkloadBlocked
         expr: |
-          sum without (model, state, ownership, failed_uuid) (varve:ledger_workload_seconds{state="blocked"})
+          sum without (model, state, ownership, failure) (varve:ledger_workload_seconds{state="blocked"})
             / scalar(varve:ledger_recorded_seconds)
         for: 10m
         keep_firing_for: 5m

@@ -25,7 +25,7 @@ groups:
       - record: varve:ledger_unaccounted_seconds
         expr: |
           sum by (cluster, check) (
-            min_over_time(varve:node_unaccounted_gpus[15m])
+            min_over_time(varve:node_unaccounted_gpus{larger="scheduler"}[15m])
             and count_over_time(varve:node_unaccounted_gpus[15m]) * scalar(varve:ledger_recorded_seconds) >= 15 * 60
           ) * scalar(varve:ledger_recorded_seconds)
       # Tokens, and the time and energy of just those steps in which they were counted. A trainer that hangs keeps

@@ -63,13 +63,6 @@ fields:
         kube_node_status_condition{status="false", condition=~".+(Ready|Healthy|OK|Ok|Passed)|No[A-Z].*Errors?",
           condition!~".*Not.*"}
       reason: $condition=false
-  # A job may run slower with these faults, or not start, but they do not end one that is running.
-  node_warning:
-    - metric: >-
-        kube_node_status_condition{status="true",
-          condition=~"(.*(NTP|Ntp|Time[Ss]ync|Clock|Thermal|Fan|Slow|Degraded|Inforom|Warn|NonFatal)|Frequent).*",
-          condition!~".*(Shutdown|Trip|Critical|Fan.*Fail).*"}
-      reason: $condition
   node_maintenance:
     - metric: >-
         kube_node_status_condition{status="true", condition=~".*(Maintenance|Scheduled|Upgrad|Terminat).*",

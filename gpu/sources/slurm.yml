@@ -1,15 +1,18 @@
-# Slurm's exporters do not map jobs to accounts. A site can export slurm_job_info{job_id, account, user} to do so.
+# Varve's job-info.sh, and Slurm's exporters. Only the script says which job has which GPUs, and for which account.
 source: slurm
+scheduler: slurm
 labels:
   job: [job_id]
   user: [user]
   resource: [gres_type]
+  index: [indexes]
 fields:
+  list_timestamp_seconds: [{metric: slurm_job_list_timestamp_seconds}]
   workload_info: [{metric: slurm_job_info}]
   workload_running: [{metric: slurm_job_info}]
-  workload_needs_gpu: [{metric: 'slurm_job_info{gpus!~"|0"}'}]
-  cluster_allocated_gpus: [{metric: slurm_gpus_alloc}, {metric: slurm_jobs_gpus_alloc}]
-  cluster_capacity_gpus: [{metric: slurm_gpus_total}]
+  workload_requested_gpus: [{metric: slurm_job_gpus}]
+  workload_needs_gpu: [{metric: slurm_job_gpu_shares}, {metric: 'slurm_job_info{gpus!~"|0"}'}]
+  node_info: [{metric: 'slurm_node_status{status!=""}'}]
   node_capacity_gpus: [{metric: slurm_node_gpus}, {metric: 'slurm_node_gres_total{gres_type=~"gpu(:.*)?"}'}]
   # slurm_exporter has the states of sinfo; some versions only as a label of other metrics. The suffix * means not
   # responding, $ maintenance, and ~ % # ^ that the node is powered down, or on its way down or up.
@@ -35,7 +38,8 @@ fields:
     - metric: slurm_node_drain_reason_info{reason!~"(?i)|none|unknown|.?null.?"}
       reason: $reason
   node_maintenance:
-    - metric: slurm_node_drain_reason_info{reason=~"(?i)maint.*"}
+    # Slinky's operator drains a node whenever it replaces its pod.
+    - metric: slurm_node_drain_reason_info{reason=~"(?i)maint.*|slurm-operator:.Pod.*(terminating|cordoned|scale).*"}
       reason: $reason
     - metric: >-
         slurm_node_drain_reason_info{

@@ -1,5 +1,5 @@
 # The conditions of Varve's own hardware alerts, as faults. One of them explains why its node is taken out of service
-# within the next hour. The model needs no entry for XIDs, for missing and unhealthy GPUs, or for ports that go down.
+# soon afterward. The model needs no entry for XIDs, for missing and unhealthy GPUs, or for ports that go down.
 source: varve
 fields:
   node_fault:

@@ -19,6 +19,7 @@ import (
 
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/source"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/secret"
@@ -216,7 +217,7 @@ func (c *gpuActionFlags) selectUUIDs(faults model.Vector) (selected model.Vector
 		return faults, nil
 	}
 	for _, id := range c.UUIDs {
-		i := slices.IndexFunc(faults, func(s *model.Sample) bool { return string(s.Metric["uuid"]) == gpu.NormalizeID(id) })
+		i := slices.IndexFunc(faults, func(s *model.Sample) bool { return string(s.Metric["uuid"]) == source.NormalizeID(id) })
 		if i < 0 {
 			return nil, fmt.Errorf("no GPU with the UUID %s", id)
 		}

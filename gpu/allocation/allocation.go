@@ -1,0 +1,194 @@
+// Package allocation is the stage of the GPU model that knows who holds what, and which nodes are in service.
+//
+// The scheduler says who pays. Where it states that a workload has some whole GPUs of a node, that amount holds, and
+// the exporter's labels only choose which GPUs those are. A workload that only an exporter names holds what is left.
+package allocation
+
+import (
+	"slices"
+
+	"github.com/varvedb/varve/gpu/inventory"
+	"github.com/varvedb/varve/gpu/output"
+	"github.com/varvedb/varve/gpu/source"
+)
+
+// The series of this stage.
+const (
+	MetricAllocated     = source.ModelPrefix + "allocated"
+	MetricShare         = source.ModelPrefix + "workload_share_ratio"
+	MetricWorkloadBusy  = source.ModelPrefix + "workload_busy_ratio"
+	MetricWorkloadPower = source.ModelPrefix + "workload_power_watts"
+	MetricReporting     = source.ModelPrefix + "model_reporting_gpus"
+	metricJobHost       = source.ModelPrefix + "model_job_host_timestamp_seconds"
+	metricNodeReporting = source.ReservedPrefix + "node_reporting_gpus"
+	metricNodeSilent    = source.ReservedPrefix + "node_silent_gpus"
+	metricNodeWithdrawn = source.ReservedPrefix + "node_withdrawn_gpus"
+	MetricNodeAbsent    = source.ReservedPrefix + "node_absent_gpus"
+	MetricUnaccounted   = source.ReservedPrefix + "node_unaccounted_gpus"
+	metricReplicas      = source.ReservedPrefix + "workload_replicas"
+)
+
+// Metrics returns the names of the series that this stage computes.
+func Metrics() []string {
+	return []string{
+		MetricAllocated, MetricShare, MetricWorkloadBusy, MetricWorkloadPower, MetricReporting, metricJobHost,
+		metricNodeReporting, metricNodeSilent, metricNodeWithdrawn, MetricNodeAbsent, MetricUnaccounted, metricReplicas,
+		CheckSeconds,
+	}
+}
+
+// GPU is a GPU of the inventory, and who has it.
+type GPU struct {
+	*inventory.Device
+	Host *Host
+
+	// These are worked out again at each step, and are empty while the GPU is silent.
+	Holders   []Holder
+	Usages    []Usage              // Also empty if the size of a partition is unknown.
+	Overruled []source.WorkloadKey // The workloads that the exporter names, but that have left according to their scheduler.
+
+	Leases         []Lease
+	LastJobs       []Job // Those of its leases at the previous step.
+	OwnershipKnown bool  // Workloads have been named for it or its scrape job, so without a holder it is free.
+	attributed     bool  // Some GPU of its cluster and scrape job names a workload.
+	Withdrawn      bool  // The scheduler has stopped offering it; see withdraw.
+}
+
+// IsDisabled reports whether a fault keeps a reporting GPU from being used. A workload may compute on it in spite of one.
+func (d *GPU) IsDisabled() bool {
+	isInUse := len(d.Holders) > 0
+	return d.IsFaulty() && (!isInUse || !d.Works())
+}
+
+// JobOf returns the job that an owner has on the GPU.
+func (d *GPU) JobOf(o *Owner) Job { return Job{d.Cluster, o.Peers} }
+
+// AppendJobs appends the jobs that have a lease on the GPU.
+func (d *GPU) AppendJobs(jobs []Job) []Job {
+	for _, l := range d.Leases {
+		jobs = append(jobs, d.JobOf(l.Owner))
+	}
+	return jobs
+}
+
+// Tracker holds the state of the stage.
+type Tracker struct {
+	GPUs  []*GPU // In the order of the inventory.
+	Hosts map[source.NodeKey]*Host
+
+	step       *source.Step
+	byID       map[string]*GPU
+	hostOfFact map[source.NodeKey]*Host // By the names that the facts of schedulers have for them.
+	jobHosts   map[jobHostKey]int64     // The last step at which each set of pods ran a job.
+}
+
+// New returns the state before the first step.
+func New(step *source.Step) *Tracker {
+	return &Tracker{
+		step: step, Hosts: map[source.NodeKey]*Host{}, byID: map[string]*GPU{}, jobHosts: map[jobHostKey]int64{},
+	}
+}
+
+// follow adds and removes GPUs as the inventory has.
+func (t *Tracker) follow(devices []*inventory.Device) {
+	for _, d := range t.GPUs {
+		if d.Removed {
+			delete(t.byID, d.ID)
+		}
+	}
+	t.GPUs = make([]*GPU, len(devices))
+	for i, d := range devices {
+		if t.byID[d.ID] == nil {
+			t.byID[d.ID] = &GPU{Device: d}
+		}
+		t.GPUs[i] = t.byID[d.ID]
+	}
+}
+
+// Run decides who holds each GPU at the current step, and adds the stage's series and checkpoint to out.
+func (t *Tracker) Run(devices []*inventory.Device, out *output.Writer) {
+	t.follow(devices)
+	t.groupHosts()
+	for _, h := range t.Hosts {
+		t.findJobHosts(h)
+	}
+	for _, h := range t.Hosts {
+		t.allocate(h)
+		if !h.Ready && !h.Down { // No scheduler reports the node's state.
+			h.Ready = t.runsBatchJob(h)
+		}
+		t.withdraw(h)
+	}
+	t.findKnownOwnership()
+
+	for _, d := range t.GPUs {
+		out.Begin(d.Location())
+		d.Usages = nil
+		if d.OwnershipKnown && d.Reporting(t.step.Time) {
+			out.Add(MetricAllocated, float64(min(1, len(d.Holders))))
+			d.Usages = recordOwners(out, d)
+			d.remember()
+		}
+		d.save(out)
+	}
+	for _, h := range t.Hosts {
+		h.save(out)
+	}
+	t.recordJobHosts(out)
+	t.recordTotals(out)
+	t.recordServices(out)
+	t.recordChecks(out)
+}
+
+func (t *Tracker) findKnownOwnership() {
+	// A GPU without a workload's labels is known to be free only if its exporter would name a workload. One GPU that
+	// has such labels shows this for its whole scrape job.
+	type scrapeJob struct{ cluster, name string }
+	attributed := map[scrapeJob]bool{}
+	for _, d := range t.GPUs {
+		names := func(r *source.Row) bool { return d.Current(r) && t.namesWorkload(r) }
+		key := scrapeJob{cluster: d.Cluster, name: d.ScrapeJob}
+		if !attributed[key] && slices.ContainsFunc(d.Info, names) {
+			attributed[key] = true
+		}
+	}
+	for _, d := range t.GPUs {
+		d.attributed = attributed[scrapeJob{cluster: d.Cluster, name: d.ScrapeJob}]
+		d.OwnershipKnown = d.OwnershipKnown || d.attributed || len(d.Holders) > 0
+	}
+}
+
+// recordTotals records what the presence of the GPUs and the schedulers tell.
+func (t *Tracker) recordTotals(out *output.Writer) {
+	total := 0
+	for _, d := range t.GPUs {
+		switch h := d.Host; {
+		case h.Reporting == 0:
+			out.AddTotal(metricNodeSilent, 1,
+				"cluster", d.Cluster, "rack", d.Rack, "node", d.Node, "scheduler", d.Scheduler, "status", h.status())
+		case d == h.GPUs[0]: // Once for each node.
+			total += h.Reporting
+			out.AddTotal(metricNodeReporting, float64(h.Reporting), "cluster", d.Cluster, "node", d.Node)
+			if h.Withdrawn > 0 && !h.Closed {
+				out.AddTotal(metricNodeWithdrawn, float64(h.Withdrawn), "cluster", d.Cluster, "rack", d.Rack, "node", d.Node)
+			}
+		}
+	}
+	if total > 0 {
+		out.AddTotal(MetricReporting, float64(total))
+	}
+}
+
+// recordServices counts the replicas of each service.
+func (t *Tracker) recordServices(out *output.Writer) {
+	seen := map[Job]bool{}
+	for _, d := range t.GPUs {
+		for _, l := range d.Leases {
+			j := Job{d.Cluster, l.Peers}
+			if j.replica != "" && l.Confirmed == t.step.Time && !seen[j] {
+				seen[j] = true
+				out.AddTotal(metricReplicas, 1, l.AppendWorkloadLabels([]string{"cluster", d.Cluster})...)
+			}
+		}
+	}
+}

@@ -1,0 +1,148 @@
+package allocation
+
+import (
+	"slices"
+
+	"github.com/varvedb/varve/gpu/inventory"
+	"github.com/varvedb/varve/gpu/source"
+)
+
+// maxUnconfirmed is how long a GPU keeps an owner that nobody confirms. A node that has crashed may be charged for that
+// long, as it is anyway without stale markers.
+const maxUnconfirmed = source.MinSilence
+
+// Lease carries an owner of a GPU from one step to the next, also while the GPU is silent.
+type Lease struct {
+	*Owner
+	basis     string
+	Confirmed int64 // The last step at which the exporter or the scheduler confirmed the owner.
+	scheduled bool  // The scheduler has listed it as running, and so will tell when it ends.
+
+	// As last observed.
+	Share  float64
+	Unused bool
+}
+
+// Values of lease.basis.
+const (
+	byExporter = "exporter" // The exporter names the owner.
+	byRequest  = "request"  // The owner has requested GPUs of the node, and fill has chosen this one.
+	byMemory   = "memory"   // The owner, or its description, is remembered from an earlier step.
+	// The job on a silent GPU is no longer listed. It pays nothing, but may be back after a missed scrape.
+	dormant = "dormant"
+)
+
+// Pays reports whether the owner still counts as holding the GPU.
+func (l Lease) Pays() bool { return l.basis != dormant }
+
+// renewLeases gives a GPU to the holders that its exporter names. One that its scheduler no longer describes keeps its
+// team and name.
+func (t *Tracker) renewLeases(d *GPU) {
+	renewed := make([]Lease, 0, 8)
+	for i, h := range d.Holders {
+		next := Lease{Owner: h.Owner, basis: byExporter, Confirmed: t.step.Time, scheduled: t.runsOn(d, h.Key)}
+		if last := d.lease(h.Key); last != nil && last.described && !h.described {
+			next.Owner = last.Owner
+			next.basis = byMemory
+			d.Holders[i].Owner = last.Owner
+		}
+		if h.IsNamed() && !slices.ContainsFunc(renewed, func(l Lease) bool { return l.Key == h.Key }) {
+			renewed = append(renewed, next)
+		}
+	}
+	d.Leases = append(d.Leases[:0], renewed...)
+}
+
+// expireLeases ends the leases of workloads that have ended, or that nobody has confirmed for too long.
+func (t *Tracker) expireLeases(d *GPU) {
+	kept := d.Leases[:0]
+	for _, l := range d.Leases {
+		running := t.runsOn(d, l.Key)
+		isSilent := !d.Reporting(t.step.Time)
+		isJob := l.Key.IsJob()
+		// Slurm ends the jobs of a dead node, but Kubernetes goes on listing its pods.
+		if running && isSilent && (d.Host.Ready || d.Host.Reporting > 0 || isJob) {
+			l.Confirmed = t.step.Time
+		}
+		l.scheduled = l.scheduled || running
+
+		hasEnded := l.scheduled && !running
+		switch {
+		case hasEnded && isSilent && isJob && d.Host.ListTime == 0:
+			l.basis = dormant
+		case hasEnded:
+			continue
+		case l.basis != byRequest:
+			l.basis = byMemory
+		}
+
+		since := l.Confirmed
+		if isSilent && !l.scheduled && d.Overdue(t.step.Time) {
+			// Without stale markers, the last sample has kept confirming the lease for minutes. Counting from the
+			// last confirmation would grant maxUnconfirmed twice.
+			since = d.SampleTime
+		}
+		if t.step.Time-since <= maxUnconfirmed.Milliseconds() {
+			kept = append(kept, l)
+		}
+	}
+	d.Leases = kept
+}
+
+// runsOn reports whether a scheduler says that a pod or job runs, and not that it has moved away from a GPU's node.
+func (t *Tracker) runsOn(d *GPU, key source.WorkloadKey) bool {
+	isHere := d.Host.hasRequest(key)
+	hasMoved := !isHere && d.Host.Ready && len(t.step.InCluster(t.step.Requested[key], d.Cluster)) > 0
+	return !hasMoved && t.step.IsRunning(d.Cluster, key)
+}
+
+// runsBatchJob reports whether a scheduler lists a job on a node as running. Slurm ends the jobs of a dead node, so
+// this shows that the node is up, even if nothing reports its state.
+func (t *Tracker) runsBatchJob(h *Host) bool {
+	isRunning := func(l Lease) bool { return l.Key.IsJob() && l.scheduled && l.Confirmed == t.step.Time }
+	for _, d := range h.GPUs {
+		if slices.ContainsFunc(d.Leases, isRunning) {
+			return true
+		}
+	}
+	return false
+}
+
+// lease returns the GPU's lease to a pod or job, or nil.
+func (d *GPU) lease(key source.WorkloadKey) *Lease {
+	for i := range d.Leases {
+		if d.Leases[i].Key == key {
+			return &d.Leases[i]
+		}
+	}
+	return nil
+}
+
+func (h *Host) hasLease(key source.WorkloadKey) bool {
+	return slices.ContainsFunc(h.GPUs, func(d *GPU) bool { return d.lease(key) != nil })
+}
+
+// keepOwnersWhileBusy bridges the scrapes in which an exporter has failed to name the workload of a GPU.
+// The GPU must be reporting, so that it has a presence row in d.info.
+func (d *GPU) keepOwnersWhileBusy() {
+	if len(d.Leases) == 0 || source.Known(d.Reading(source.FieldUtilization), 0) < inventory.BusyThreshold || !d.IsWhole() {
+		d.Leases = nil
+	}
+	hasItsAmount := func(l Lease) bool {
+		return d.isCounted() && !d.Host.lapsed && d.Host.hasRequest(l.Key) && !d.Host.hasJustEnded(l.Key)
+	}
+	d.Leases = slices.DeleteFunc(d.Leases, hasItsAmount)
+	for _, l := range d.Leases {
+		d.Holders = append(d.Holders, Holder{Owner: l.Owner, Row: d.Info[0], Share: l.Share})
+	}
+}
+
+// remember notes what the owners of a reporting GPU do with it.
+func (d *GPU) remember() {
+	for _, u := range d.Usages {
+		if l := d.lease(u.Key); l != nil {
+			l.Share = u.Share - u.Unknown
+			l.Unused = u.Active == 0
+		}
+	}
+}

@@ -1,0 +1,273 @@
+package allocation
+
+import (
+	"cmp"
+	"math"
+	"slices"
+
+	"github.com/varvedb/varve/gpu/inventory"
+	"github.com/varvedb/varve/gpu/source"
+)
+
+// Host is a node of the inventory at one step.
+type Host struct {
+	source.NodeKey
+	GPUs      []*GPU
+	Reporting int // The number of its GPUs that have a current sample.
+
+	// A node that no scheduler describes has none of these.
+	Listed bool // Its scheduler describes it.
+	Ready  bool // It responds to its scheduler.
+	Down   bool // Its scheduler says that it does not respond.
+	Closed bool // It has been cordoned, tainted, drained or powered down.
+	empty  bool // It runs no batch job.
+	lapsed bool // Its scheduler is silent, so these are the last known facts.
+
+	IsSliced  bool    // The scheduler counts slices of its GPUs.
+	capacity  float64 // In GPUs or slices. NaN if it is unknown.
+	Withdrawn int     // The GPUs that the scheduler has stopped offering.
+	requests  []Request
+	Unnamed   []Request // The requests whose workload the exporter names on too few GPUs.
+
+	// The reasons that sources state; see applyStatements.
+	Faults, ClosedFor, Maintenance []source.Statement
+
+	ListTime int64 // When the scheduler was asked for its jobs, if it says so.
+
+	// These pass from one step to the next.
+	marks             map[string]int64             // See mark.
+	strays, unlabeled map[source.WorkloadKey]int64 // See compareLabels.
+}
+
+// IsOutOfService reports whether the scheduler has closed the node (cordoned, tainted, drained or powered it down), or
+// says that it does not respond.
+func (h *Host) IsOutOfService() bool { return h.Closed || h.Down }
+
+// IsClosedFor reports whether a source gives a fault as the very reason for which a node is closed, as Slurm does.
+func (h *Host) IsClosedFor(f source.Statement) bool {
+	return slices.Contains(h.Faults, f) && slices.Contains(h.ClosedFor, f)
+}
+
+// First returns the GPU whose rack and model stand for those of the node.
+func (h *Host) First() *GPU {
+	return slices.MinFunc(h.GPUs, func(a, b *GPU) int { return cmp.Compare(a.ID, b.ID) })
+}
+
+// Labels returns the names and values of the node's labels, and of some more.
+func (h *Host) Labels(more ...string) []string {
+	d := h.First()
+	return append([]string{"cluster", d.Cluster, "rack", d.Rack, "node", d.Node, "model", d.Model}, more...)
+}
+
+// groupHosts gives each GPU its host.
+func (t *Tracker) groupHosts() {
+	previous := t.Hosts
+	t.hostOfFact = make(map[source.NodeKey]*Host, len(t.hostOfFact))
+	t.Hosts = make(map[source.NodeKey]*Host, len(t.Hosts))
+	for _, d := range t.GPUs {
+		key := source.NodeKey{Cluster: d.Cluster, Node: d.Node}
+		d.Host = t.Hosts[key]
+		if d.Host == nil {
+			d.Host = &Host{NodeKey: key}
+			t.Hosts[key] = d.Host
+		}
+		d.Host.GPUs = append(d.Host.GPUs, d)
+		if d.Reporting(t.step.Time) {
+			d.Host.Reporting++
+		}
+	}
+
+	unknown := &Host{}
+	for key, h := range t.Hosts {
+		facts := t.step.About(t.step.NodeFacts, key)
+		for _, r := range facts {
+			t.hostOfFact[t.step.NodeOfFact(r)] = h
+		}
+		t.applyFacts(h, facts, cmp.Or(previous[key], unknown))
+	}
+}
+
+// applyFacts describes a node, given what it was at the last step.
+func (t *Tracker) applyFacts(h *Host, facts []*source.Row, previous *Host) {
+	if len(facts) > 0 {
+		slices.SortFunc(h.GPUs, func(a, b *GPU) int {
+			return cmp.Or(cmp.Compare(a.Index, b.Index), cmp.Compare(a.ID, b.ID))
+		})
+	}
+
+	var capacity, allocatable resourceSum
+	for _, r := range t.step.About(t.step.Nodes, h.NodeKey) {
+		h.Listed = true
+		h.ListTime = max(h.ListTime, t.step.ListTime(r))
+	}
+	for i, r := range facts {
+		if slices.ContainsFunc(facts[:i], r.Repeats) {
+			continue
+		}
+		h.Listed = h.Listed || r.Traits&source.ListsNodes != 0
+		h.lapsed = h.lapsed || r.Lapsed
+		switch r.Field {
+		case source.FieldNodeReady:
+			h.Ready = h.Ready || r.Value > 0
+			h.Down = h.Down || r.Value == 0
+		case source.FieldNodeEmpty:
+			h.empty = true
+		case source.FieldNodeCapacity:
+			capacity.add(r)
+		case source.FieldNodeAllocatable:
+			allocatable.add(r)
+		case source.FieldRequest:
+			if t.step.IsRunning(h.Cluster, r.Claims().Key()) {
+				h.addRequest(r)
+			}
+		}
+	}
+	h.Ready = h.Ready && !h.Down
+
+	// A scheduler that counts at least twice the node's GPUs counts slices. If it offers 28 of the 32 slices of eight
+	// GPUs, it has withdrawn an eighth of them, which is one GPU.
+	h.capacity = capacity.value()
+	offered := allocatable.value()
+	gpus := float64(len(h.GPUs))
+	h.IsSliced = gpus > 0 && source.Known(h.capacity, offered) >= 2*gpus
+	if offered >= 0 && offered < h.capacity {
+		withdrawnFraction := 1 - offered/h.capacity
+		h.Withdrawn = int(math.Round(min(gpus, h.capacity) * withdrawnFraction))
+	}
+
+	h.strays = previous.strays
+	h.unlabeled = previous.unlabeled
+	t.applyStatements(h, facts, previous)
+}
+
+// resourceSum adds up the kinds of GPUs that a node has. Only the first metric counts, because Slurm may run within
+// Kubernetes, or have two exporters.
+type resourceSum struct {
+	metric string
+	sum    float64
+}
+
+func (s *resourceSum) add(r *source.Row) {
+	s.metric = cmp.Or(s.metric, r.Selector[0].Value)
+	if s.metric == r.Selector[0].Value {
+		s.sum += r.Value
+	}
+}
+
+// value returns NaN if nothing has been added.
+func (s *resourceSum) value() float64 {
+	if s.metric == "" {
+		return math.NaN()
+	}
+	return s.sum
+}
+
+// status returns the label of metricNodeSilent that explains the silence, or "".
+func (h *Host) status() string {
+	switch {
+	case h.Closed:
+		return "unavailable"
+	case h.Ready && !h.lapsed:
+		return "ready"
+	}
+	return ""
+}
+
+// applyStatements sets the reasons for which a node is faulty, closed or under maintenance. previous is the node at the
+// last step.
+func (t *Tracker) applyStatements(h *Host, facts []*source.Row, previous *Host) {
+	if !h.Listed { // While its scheduler is silent, nothing is known to have changed.
+		h.marks = previous.marks
+	}
+	for _, r := range facts {
+		if r.Traits&source.HasReason == 0 {
+			continue
+		}
+		f := r.State(r.Get)
+		if r.OnlyNew && !t.mark(h, f.Reason, previous) {
+			continue
+		}
+		switch r.Field {
+		case source.FieldNodeFault:
+			h.Faults = append(h.Faults, f)
+		case source.FieldNodeClosed:
+			h.ClosedFor = append(h.ClosedFor, f)
+		case source.FieldNodeMaintenance:
+			h.Maintenance = append(h.Maintenance, f)
+		}
+	}
+	h.Closed = len(h.ClosedFor) > 0
+	// Maintenance overrides a fault with the same reason, so a source can call all drain reasons faults, and list the
+	// exceptions.
+	h.Faults = slices.DeleteFunc(h.Faults, func(f source.Statement) bool { return slices.Contains(h.Maintenance, f) })
+}
+
+// mark notes since when a reason of an entry with only_new has been new, and reports whether it is: whether the node was
+// once seen without it. For example, a taint that reserves a pool of nodes is there from the start, and one that
+// isolates a node is not.
+func (t *Tracker) mark(h *Host, reason string, previous *Host) (isNew bool) {
+	since, continues := previous.marks[reason]
+	if !continues && previous.Listed {
+		since = t.step.Time
+	}
+	// A taint that does not keep pods away only reserves its node. One may have been starting when the taint came.
+	isUnexplained := len(previous.Faults)+len(previous.Maintenance) == 0
+	if since != 0 && isUnexplained && t.step.Since(since) > source.Lookback && h.hasNewWorkload(previous) {
+		since = 0
+	}
+	setTime(&h.marks, reason, since)
+	return since != 0
+}
+
+func (h *Host) hasNewWorkload(previous *Host) bool {
+	isNew := func(q Request) bool { return !previous.hasRequest(q.Workload) }
+	return previous.Listed && slices.ContainsFunc(h.requests, isNew)
+}
+
+// setTime adds to a map that may be nil, as those of most nodes are.
+func setTime[K comparable](m *map[K]int64, key K, at int64) {
+	if *m == nil {
+		*m = map[K]int64{}
+	}
+	(*m)[key] = at
+}
+
+// withdraw marks the GPUs that the scheduler has probably stopped offering. It gives only their number.
+func (t *Tracker) withdraw(h *Host) {
+	for _, d := range h.GPUs {
+		// The kubelet withdraws the GPUs of a dead device plugin, and stops counting them five minutes later. A count of
+		// zero thus continues a withdrawal, unless the GPU is partitioned or in use, as under MIG or DRA.
+		d.Withdrawn = d.Withdrawn && h.capacity == 0 && d.IsWhole() && len(d.Holders) == 0
+	}
+	if h.Withdrawn == 0 {
+		return
+	}
+	likely := slices.SortedStableFunc(slices.Values(h.GPUs), func(a, b *GPU) int {
+		return cmp.Or(
+			TrueFirst(t.isBroken(a), t.isBroken(b)),
+			TrueFirst(a.HasXID(), b.HasXID()),
+			TrueFirst(!a.isBusy(), !b.isBusy()),
+			cmp.Compare(len(a.Holders), len(b.Holders)),
+		)
+	})
+	for _, d := range likely[:min(h.Withdrawn, len(likely))] {
+		d.Withdrawn = true
+	}
+}
+
+func (t *Tracker) isBroken(d *GPU) bool {
+	return d.IsFaulty() || (!d.Reporting(t.step.Time) && d.Host.Reporting > 0)
+}
+
+func (d *GPU) isBusy() bool { return d.Utilization >= inventory.BusyThreshold }
+
+// TrueFirst compares two conditions.
+func TrueFirst(a, b bool) int {
+	switch {
+	case a == b:
+		return 0
+	case a:
+		return -1
+	}
+	return 1
+}

@@ -1,0 +1,271 @@
+package allocation
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+
+	"github.com/varvedb/varve/gpu/output"
+	"github.com/varvedb/varve/gpu/source"
+)
+
+// The labels of a row make a claim, which names a pod or a batch job. If that is a real workload, it becomes an owner,
+// with the team and the name that its scheduler reports. A holder ties an owner to a GPU or to one partition, and a usage
+// adds up all that an owner holds of one GPU.
+
+// jobHostKey identifies a set of pods that run batch jobs, such as Slurm's workers in Kubernetes.
+type jobHostKey struct {
+	cluster string
+	stem    source.WorkloadKey
+}
+
+// observeClaim notes the pods that a GPU's row shows not to be workloads: exporters, and hosts of batch jobs. For
+// example, with pod="exporter-x" and exported_pod="train-0", the former is the exporter's own pod.
+func (t *Tracker) observeClaim(r *source.Row) {
+	c := r.Claims()
+	if c.Pod.Name != c.TargetPod.Pod { // The scrape has renamed the workload's label, because the target has its own.
+		t.step.ExporterPods[c.TargetPod] = true
+	}
+	if c.Job != "" && c.Pod.Name != "" {
+		t.jobHosts[jobHostKey{r.First(t.step.Config.ClusterLabels), c.Stem()}] = t.step.Time
+	}
+}
+
+// findJobHosts notes the pods of a node that are no owners. One that has all GPUs of a node on which batch jobs run is
+// such a pod: its jobs pay, and its other GPUs are free.
+func (t *Tracker) findJobHosts(h *Host) {
+	runsJobs := slices.ContainsFunc(h.requests, func(q Request) bool { return q.Workload.IsJob() })
+	for _, d := range h.GPUs {
+		for _, r := range d.Info {
+			t.observeClaim(r)
+			runsJobs = runsJobs || (r.Claims().Job != "" && d.Current(r))
+		}
+	}
+	for _, q := range h.requests {
+		if runsJobs && !q.Workload.IsJob() && q.gpus >= len(h.GPUs) {
+			t.jobHosts[jobHostKey{h.Cluster, q.row.Claims().Stem()}] = t.step.Time
+		}
+	}
+}
+
+// recordJobHosts records the sets of pods that only wait for jobs, and forgets those that have expired.
+func (t *Tracker) recordJobHosts(out *output.Writer) {
+	for k, lastJob := range t.jobHosts {
+		if t.step.Time-lastJob > t.step.Config.Expiry.Milliseconds() {
+			delete(t.jobHosts, k)
+			continue
+		}
+		pairs := []string{"namespace", k.stem.Namespace, "workload", k.stem.Name}
+		out.SaveOfNode(source.NodeKey{Cluster: k.cluster}, recordJobHost, source.Seconds(lastJob), pairs...)
+		out.AddTotal(metricJobHost, source.Seconds(lastJob), append(pairs, "cluster", k.cluster)...)
+	}
+}
+
+// Owner is a workload that holds a GPU or one of its partitions.
+type Owner struct {
+	Key       source.WorkloadKey // Zero if the GPU is in use, but the exporter does not say by whom.
+	Labels    []string           // Names and values, sorted by name.
+	Peers     PeerGroup
+	described bool // A scheduler has contributed to the labels.
+}
+
+// PeerGroup identifies the GPUs of a cluster that work in step: those of a job, or of one replica of a service.
+type PeerGroup struct {
+	source.WorkloadKey
+	replica string
+}
+
+// Job identifies GPUs that work in step. It has no name if their workload is unknown.
+type Job struct {
+	Cluster string
+	PeerGroup
+}
+
+func newOwner(key source.WorkloadKey, values map[string]string, replica string) *Owner {
+	o := &Owner{Key: key, Peers: PeerGroup{source.WorkloadKey{Namespace: values["namespace"], Name: values["workload"]}, replica}}
+	for _, name := range slices.Sorted(maps.Keys(values)) {
+		if values[name] != "" {
+			o.Labels = append(o.Labels, name, values[name])
+		}
+	}
+	return o
+}
+
+// IsNamed reports whether the workload is known. The zero owner only says that a GPU or a partition is taken.
+func (o *Owner) IsNamed() bool { return o.Labels != nil }
+
+// AppendWorkloadLabels appends the owner's labels except for the pod, whose name would only multiply the series.
+func (o *Owner) AppendWorkloadLabels(dst []string) []string {
+	for pair := range slices.Chunk(o.Labels, 2) {
+		if pair[0] != "pod" {
+			dst = append(dst, pair...)
+		}
+	}
+	return dst
+}
+
+// Holder is the hold of an owner on one partition, or on a whole GPU.
+type Holder struct {
+	*Owner
+	Row   *source.Row
+	Share float64 // The fraction of the GPU that it pays for; see divideAmongHolders.
+}
+
+// findHolders sets the holders that the exporters name for a GPU. An owner that several scrapes report counts once.
+func (t *Tracker) findHolders(d *GPU) {
+	d.Holders = nil
+	d.Overruled = nil
+	if !d.Reporting(t.step.Time) {
+		return
+	}
+	add := func(r *source.Row) {
+		if key := r.Claims().Key(); t.hasLeft(d, key) {
+			d.Overruled = append(d.Overruled, key)
+		} else {
+			d.Holders = addHolder(d.Holders, t.ownerOf(d, r), r)
+		}
+	}
+	for _, r := range d.Info {
+		if d.Current(r) && t.namesWorkload(r) {
+			add(r)
+		}
+	}
+	for _, r := range d.Holds {
+		if t.namesWorkload(r) {
+			add(r)
+		}
+	}
+	// A partition that uses more memory than an idle one is taken, even if nothing says by whom.
+	for _, r := range d.PartReadings {
+		isPartitionMemory := r.Field == source.FieldMemoryUsed && r.Partition != ""
+		if isPartitionMemory && r.IdlePartitionBytes > 0 && r.Value > r.IdlePartitionBytes {
+			d.Holders = addHolder(d.Holders, &Owner{}, r)
+		}
+	}
+}
+
+// hasLeft reports whether a pod or job has ended, although an exporter names it.
+func (t *Tracker) hasLeft(d *GPU, key source.WorkloadKey) bool {
+	if t.step.IsRunning(d.Cluster, key) {
+		return false
+	}
+	if len(t.step.InCluster(t.step.Ended[key], d.Cluster)) > 0 {
+		return true
+	}
+	// Without a list of jobs, only an idle node rules one out. Descriptions are read ahead, so they include a job that
+	// the exporter has seen first.
+	isIdle := d.Host.empty && !d.Host.lapsed && d.Host.ListTime == 0
+	return key.IsJob() && isIdle && len(t.step.InCluster(t.step.Workloads[key], d.Cluster)) == 0
+}
+
+// addHolder lets an owner hold the partition or GPU of a row, unless it does already. An unnamed owner holds only what
+// nobody else does, and gives way to a named one.
+func addHolder(holders []Holder, o *Owner, r *source.Row) []Holder {
+	for _, h := range holders {
+		if h.Row.Partition == r.Partition && (h.Key == o.Key || !o.IsNamed()) {
+			return holders
+		}
+	}
+	holders = slices.DeleteFunc(holders, func(h Holder) bool { return h.Row.Partition == r.Partition && !h.IsNamed() })
+	return append(holders, Holder{Owner: o, Row: r})
+}
+
+// namesWorkload reports whether a row names a job or a pod. The exporter's own pod does not count, nor do pods such as
+// Slurm's workers that only wait for jobs.
+func (t *Tracker) namesWorkload(r *source.Row) bool {
+	c := r.Claims()
+	if c.Job != "" {
+		return true
+	}
+	if c.Pod.Name == "" || c.Pod.Name == "N/A" {
+		return false
+	}
+	isJobHost := len(t.jobHosts) > 0 && t.jobHosts[jobHostKey{r.First(t.step.Config.ClusterLabels), c.Stem()}] != 0
+	if isJobHost {
+		return false
+	}
+	isExporter := c.Pod.Name == c.TargetPod.Pod && t.step.ExporterPods[c.TargetPod]
+	return !isExporter
+}
+
+// cachedOwner is the owner of a label set, and the label sets from which it was derived.
+type cachedOwner struct {
+	owner  *Owner
+	joined []*source.LabelSet
+}
+
+// ownerOf describes the workload of a row, with the help of what its scheduler reports.
+func (t *Tracker) ownerOf(d *GPU, r *source.Row) *Owner {
+	c := r.Claims()
+	key := c.Key()
+	// info has the scheduler's descriptions of the workload, and targets the up series of the row's scrape target.
+	info := t.step.InCluster(t.step.Workloads[key], d.Cluster)
+	targets := t.step.InCluster(t.step.Targets[c.TargetPod.Instance], d.Cluster)
+	listing := info // The rows that show that a scheduler knows the workload.
+	if len(info) == 0 {
+		listing = t.step.InCluster(t.step.Running[key], d.Cluster)
+	}
+
+	// The row's label set caches the owner for as long as it is joined with the same rows.
+	joined := make([]*source.LabelSet, 0, 8)
+	for _, listed := range listing {
+		joined = append(joined, listed.LabelSet)
+	}
+	for _, target := range targets {
+		joined = append(joined, target.LabelSet)
+	}
+	if cached, ok := r.Cache.Owner.(cachedOwner); ok && slices.Equal(joined, cached.joined) {
+		return cached.owner
+	}
+
+	// A pod in a namespace such as runai-reservation only reserves the GPU for other pods, so it stays unnamed.
+	o := &Owner{}
+	if !r.ReservationNamespaces.Matches(key.Namespace) {
+		o = newOwner(key, t.ownerLabels(r, info, targets), source.ReplicaOf(c, listing))
+		o.described = len(info) > 0
+	}
+	r.Cache.Owner = cachedOwner{owner: o, joined: append([]*source.LabelSet(nil), joined...)}
+	return o
+}
+
+// ownerLabels combines the labels of a GPU's row with those of the scheduler's rows for its workload.
+func (t *Tracker) ownerLabels(r *source.Row, info, targets []*source.Row) map[string]string {
+	c := r.Claims()
+	workload := c.Job
+	user := r.First(r.Labels.User)
+	var namespace, pod string
+	if c.Job == "" {
+		namespace = c.Pod.Namespace
+		pod = c.Pod.Name
+	}
+	for _, i := range info {
+		workload = cmp.Or(workload, i.WorkloadName())
+		user = cmp.Or(user, i.First(i.Labels.User))
+	}
+	workload = cmp.Or(workload, c.Stem().Name)
+	values := map[string]string{"workload": workload, "namespace": namespace, "pod": pod, "user": user}
+
+	// The first team label with a value names the team. A value that the scrape target has too, such as team="infra"
+	// on all series of an exporter, says little about the workload, and is only the last resort.
+	var team, targetTeam string
+	for _, name := range t.step.Config.TeamLabels { // Keep them all: a credential may be restricted by any of them.
+		value := ""
+		for _, from := range slices.Concat([]*source.Row{r}, info) {
+			v := from.Get(name)
+			isTargetLabel := slices.ContainsFunc(targets, func(up *source.Row) bool { return up.Get(name) == v })
+			if !isTargetLabel {
+				value = cmp.Or(value, v)
+			} else if name != "namespace" {
+				targetTeam = cmp.Or(targetTeam, v)
+			}
+		}
+		// The literal label may be the exporter's namespace, so use that of the claim, which is empty for a batch job.
+		if name == "namespace" {
+			value = namespace
+		}
+		team = cmp.Or(team, value)
+		values[name] = value
+	}
+	values["team"] = cmp.Or(team, targetTeam)
+	return values
+}

@@ -1,0 +1,275 @@
+package allocation
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+
+	"github.com/varvedb/varve/gpu/source"
+)
+
+// Request is the scheduler's statement that a running pod or job has a number of GPUs on a node.
+type Request struct {
+	row      *source.Row
+	Workload source.WorkloadKey // Unlike the row, it is still valid at the next step.
+	gpus     int
+}
+
+func (h *Host) addRequest(r *source.Row) {
+	key := r.Claims().Key()
+	i := slices.IndexFunc(h.requests, func(q Request) bool { return q.Workload == key })
+	if i < 0 {
+		i = len(h.requests)
+		h.requests = append(h.requests, Request{row: r, Workload: key})
+	}
+	h.requests[i].gpus += int(min(r.Value, float64(len(h.GPUs))))
+}
+
+func (h *Host) hasRequest(key source.WorkloadKey) bool {
+	return slices.ContainsFunc(h.requests, func(q Request) bool { return q.Workload == key })
+}
+
+// lists reports whether the scheduler gives the index of a GPU for the request, as Slurm does.
+func (q Request) lists(d *GPU) bool {
+	indexes := q.row.First(q.row.Labels.Index)
+	return indexes != "" && slices.Contains(strings.Split(indexes, ","), d.Index)
+}
+
+// allocate sets the holders of a node's reporting GPUs, and the leases of all.
+func (t *Tracker) allocate(h *Host) {
+	// Start from the exporter's labels, and take away what the scheduler contradicts.
+	for _, d := range h.GPUs {
+		d.LastJobs = d.AppendJobs(d.LastJobs[:0])
+		t.findHolders(d)
+	}
+	t.compareLabels(h)
+	for _, d := range h.GPUs {
+		d.overrule(func(key source.WorkloadKey) bool { return key.IsJob() && h.ListTime != 0 && t.isOldStray(h, key) })
+	}
+	for _, q := range h.requests {
+		h.trim(q)
+	}
+	for _, d := range h.GPUs {
+		t.unshare(d)
+		if len(d.Holders) > 0 {
+			t.renewLeases(d)
+		} else {
+			t.expireLeases(d)
+		}
+	}
+
+	// Then give each request what it still lacks. New workloads choose first, or an idle one would move to the busy GPU
+	// that a new one has taken over.
+	for _, q := range h.requests {
+		// On a node that shares its GPUs, q.gpus counts slices, which may all be on one GPU.
+		named := t.countNamed(h, q)
+		isShort := named == 0 || (named < q.gpus && !h.IsSliced)
+		if isShort && !h.hasJustEnded(q.Workload) {
+			h.Unnamed = append(h.Unnamed, q)
+		}
+	}
+	slices.SortStableFunc(h.Unnamed, func(a, b Request) int {
+		return TrueFirst(!h.hasLease(a.Workload), !h.hasLease(b.Workload))
+	})
+	for _, q := range h.Unnamed {
+		t.fill(h, q)
+	}
+	for _, d := range h.GPUs {
+		if d.Reporting(t.step.Time) && len(d.Holders) == 0 {
+			d.keepOwnersWhileBusy()
+		}
+	}
+}
+
+// compareLabels notes since which scrape the exporter has disagreed with the scheduler about each workload. Each sees a
+// start or an end up to a minute late, and the newer of the two is right.
+//
+// A stray is a workload that the exporter names, but that the scheduler does not have on the node. If its label appeared
+// at 10:00:30, a list from 10:00:00 says nothing about it, but one from 10:01:00 shows the label to be left over. An
+// unlabeled workload is the opposite: the scheduler has it, but the exporter has stopped naming it.
+func (t *Tracker) compareLabels(h *Host) {
+	if h.Reporting == 0 { // The labels will be the same after a restart of the exporter.
+		return
+	}
+	strays, unlabeled := h.strays, h.unlabeled
+	h.strays, h.unlabeled = nil, nil
+	if h.ListTime == 0 && len(h.requests) == 0 {
+		return
+	}
+	for _, d := range h.GPUs {
+		for _, o := range d.Holders {
+			if !t.isStray(h, o) {
+				continue
+			}
+			since, continues := strays[o.Key]
+			if !continues && !h.hasLease(o.Key) { // With a lease, the label is old, and it is the list that has changed.
+				since = d.SampleTime
+			}
+			setTime(&h.strays, o.Key, since)
+		}
+	}
+
+	for _, q := range h.requests {
+		if h.ListTime == 0 || t.countNamed(h, q) > 0 {
+			continue
+		}
+		since := unlabeled[q.Workload]
+		for _, d := range h.GPUs {
+			if l := d.lease(q.Workload); l != nil && l.basis == byExporter && d.Reporting(t.step.Time) {
+				since = d.SampleTime
+			}
+		}
+		if since > h.ListTime {
+			setTime(&h.unlabeled, q.Workload, since)
+		}
+	}
+}
+
+func (t *Tracker) isStray(h *Host, o Holder) bool {
+	if !o.IsNamed() || h.hasRequest(o.Key) {
+		return false
+	}
+	// One that runs without any request has its GPUs by other means, such as shards or a DRA claim.
+	isElsewhere := len(t.step.InCluster(t.step.Requested[o.Key], h.Cluster)) > 0
+	return isElsewhere || !t.step.IsRunning(h.Cluster, o.Key)
+}
+
+// isOldStray reports whether a stray's label is older than the scheduler's list. An undated list counts as a step old.
+func (t *Tracker) isOldStray(h *Host, key source.WorkloadKey) bool {
+	since, isStray := h.strays[key]
+	return isStray && since <= cmp.Or(h.ListTime, t.step.Time-t.step.Length())
+}
+
+// hasJustEnded reports whether the exporter has dropped a workload's labels since the scheduler listed it.
+func (h *Host) hasJustEnded(key source.WorkloadKey) bool { return h.unlabeled[key] > h.ListTime }
+
+// isCounted reports whether a GPU is one unit of the scheduler's amounts.
+func (d *GPU) isCounted() bool { return !d.Host.IsSliced && len(d.Grants) == 0 && d.IsWhole() }
+
+func (d *GPU) isHeldBy(key source.WorkloadKey) bool {
+	return slices.ContainsFunc(d.Holders, func(o Holder) bool { return o.Key == key })
+}
+
+// overrule takes a GPU away from some of the workloads that its exporter names.
+func (d *GPU) overrule(hasLeft func(source.WorkloadKey) bool) {
+	for _, o := range d.Holders {
+		if hasLeft(o.Key) {
+			d.Overruled = append(d.Overruled, o.Key)
+		}
+	}
+	d.Holders = slices.DeleteFunc(d.Holders, func(o Holder) bool { return slices.Contains(d.Overruled, o.Key) })
+	d.Leases = slices.DeleteFunc(d.Leases, func(l Lease) bool { return slices.Contains(d.Overruled, l.Key) })
+}
+
+// trim takes away the GPUs on which the exporter names a workload beyond its request.
+func (h *Host) trim(q Request) {
+	named := make([]*GPU, 0, 8)
+	for _, d := range h.GPUs {
+		if d.isHeldBy(q.Workload) && d.isCounted() {
+			named = append(named, d)
+		}
+	}
+	if len(named) <= q.gpus {
+		return
+	}
+	slices.SortStableFunc(named, func(a, b *GPU) int {
+		return cmp.Or(TrueFirst(q.lists(a), q.lists(b)), cmp.Compare(len(a.Holders), len(b.Holders)))
+	})
+	for _, d := range named[q.gpus:] {
+		d.overrule(func(key source.WorkloadKey) bool { return key == q.Workload })
+	}
+}
+
+// unshare gives a GPU on which the exporter names several workloads to the first that has requested whole GPUs.
+func (t *Tracker) unshare(d *GPU) {
+	h := d.Host
+	if len(d.Holders) < 2 || !d.isCounted() {
+		return
+	}
+	i := slices.IndexFunc(d.Holders, func(o Holder) bool { return h.hasRequest(o.Key) })
+	if i < 0 {
+		return
+	}
+	first := d.Holders[i].Key
+	// Pods request time slices under the name of whole GPUs. Only the node's capacity shows that they do not.
+	isExclusive := first.IsJob() || h.capacity <= float64(len(h.GPUs))
+	d.overrule(func(key source.WorkloadKey) bool { return key != first && (isExclusive || t.isOldStray(h, key)) })
+}
+
+// countNamed returns how many of a workload's GPUs the exporter accounts for: all for a pod that only hosts batch jobs.
+func (t *Tracker) countNamed(h *Host, q Request) (n int) {
+	c := q.row.Claims()
+	// See findJobHosts. The stem is the pod's name without its generated suffix, so its sibling pods count too.
+	if len(t.jobHosts) > 0 && t.jobHosts[jobHostKey{h.Cluster, c.Stem()}] != 0 {
+		return len(h.GPUs)
+	}
+	for _, d := range h.GPUs {
+		// The holder is then a job inside the pod, or is unnamed because the pod only reserves the GPU.
+		namesPod := func(o Holder) bool { return !q.Workload.IsJob() && o.Row.Claims().Pod == c.Pod }
+		if d.isHeldBy(q.Workload) || slices.ContainsFunc(d.Holders, namesPod) {
+			n++
+		}
+	}
+	return n
+}
+
+// fill gives a workload further GPUs of a node, up to the number that it has requested.
+func (t *Tracker) fill(h *Host, q Request) {
+	if h.IsSliced { // A request for slices does not say how many GPUs the pod has.
+		return
+	}
+	wanted := q.gpus - t.countNamed(h, q)
+	var candidates []*GPU
+	for _, d := range h.GPUs {
+		if !d.Reporting(t.step.Time) && d.lease(q.Workload) != nil { // The workload keeps this silent GPU.
+			wanted--
+		} else if t.canTake(q, d) {
+			candidates = append(candidates, d)
+		}
+	}
+
+	isOwn := func(d *GPU) bool { return d.lease(q.Workload) != nil }
+	isSuitable := func(d *GPU) bool { return isOwn(d) || (len(d.Leases) == 0 && !d.IsFaulty()) }
+	slices.SortStableFunc(candidates, func(a, b *GPU) int {
+		return cmp.Or(
+			TrueFirst(q.lists(a), q.lists(b)),
+			TrueFirst(isSuitable(a), isSuitable(b)),
+			TrueFirst(a.isBusy(), b.isBusy()),
+			TrueFirst(isOwn(a), isOwn(b)),
+		)
+	})
+	granted := max(0, min(wanted, len(candidates)))
+	for _, d := range candidates[:granted] {
+		t.grant(q, d)
+	}
+}
+
+// canTake reports whether a request may be given a GPU.
+func (t *Tracker) canTake(q Request, d *GPU) bool {
+	h := d.Host
+	if q.row.Lapsed { // The workload may have ended since its scheduler fell silent, so it only keeps what it was given.
+		l := d.lease(q.Workload)
+		return l != nil && l.basis == byRequest && len(d.Holders) == 0
+	}
+	if !d.Reporting(t.step.Time) {
+		lacksOnlyExporter := h.Ready && h.Reporting == 0
+		return lacksOnlyExporter && len(d.Leases) == 0
+	}
+	// A batch job does not give way to a pod, because it may run inside of it.
+	stays := func(o Holder) bool { return o.Key.IsJob() || !t.isOldStray(h, o.Key) }
+	return d.IsWhole() && !slices.ContainsFunc(d.Holders, stays)
+}
+
+func (t *Tracker) grant(q Request, d *GPU) {
+	o := t.ownerOf(d, q.row)
+	if l := d.lease(q.Workload); l != nil { // The exporter may have known more about it.
+		o = l.Owner
+	}
+	d.overrule(func(source.WorkloadKey) bool { return true })
+	if o.IsNamed() {
+		d.Leases = append(d.Leases[:0], Lease{Owner: o, basis: byRequest, Confirmed: t.step.Time, scheduled: true, Share: 1})
+	}
+	if d.Reporting(t.step.Time) {
+		d.Holders = []Holder{{Owner: o, Row: q.row}}
+	}
+}

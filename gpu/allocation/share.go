@@ -1,0 +1,133 @@
+package allocation
+
+import (
+	"math"
+	"slices"
+
+	"github.com/varvedb/varve/gpu/inventory"
+	"github.com/varvedb/varve/gpu/output"
+	"github.com/varvedb/varve/gpu/source"
+)
+
+// statedShare returns the part of a GPU that a scheduler such as HAMi has given a workload, or 0 if none says so. It is
+// the larger of its parts of the cores and of the memory: a pod with 10% of the cores and half of the memory leaves
+// room for only one more like it.
+func (d *GPU) statedShare(workload source.WorkloadKey) float64 {
+	if len(d.Grants) == 0 || !d.IsWhole() {
+		return 0
+	}
+	// Memory is granted in bytes, and cores as a fraction. known returns its second argument if the first is NaN.
+	memory := d.granted(workload, source.FieldHolderMemory) / source.Known(d.Reading(source.FieldSharedMemory), d.TotalMemory())
+	if !source.IsFinite(memory) {
+		memory = 0
+	}
+	return min(1, max(memory, d.granted(workload, source.FieldHolderCores)))
+}
+
+// granted returns the sum of a field over the containers of a workload. To count no container twice, it uses only the
+// first metric (read) that supplies the field, and skips the rows that another replica of the exporter repeats.
+func (d *GPU) granted(workload source.WorkloadKey, f source.Field) (sum float64) {
+	var counted []*source.Row
+	for _, r := range d.Grants {
+		if r.Field != f || r.Claims().Key() != workload {
+			continue
+		}
+		isOtherMetric := len(counted) > 0 && counted[0].Read != r.Read
+		if !isOtherMetric && !slices.ContainsFunc(counted, r.Repeats) {
+			counted = append(counted, r)
+			sum += r.Value
+		}
+	}
+	return sum
+}
+
+// divideAmongHolders sets the share of each holder. Those without a stated one get equal parts of their partition or
+// GPU. It returns false if the size of a partition is unknown.
+func (d *GPU) divideAmongHolders() (ok bool) {
+	total := 0.0
+	for i := range d.Holders {
+		h := &d.Holders[i]
+		if stated := d.statedShare(h.Key); stated > 0 {
+			h.Share = stated
+		} else if h.Share == 0 { // A holder from keepOwnersWhileBusy keeps its last share.
+			h.Share = d.ShareOf(h.Row) / d.Sharers(*h)
+		}
+		total += h.Share
+	}
+	// A scheduler may oversubscribe a GPU, and sources may disagree, but a GPU is never counted twice.
+	for i := range d.Holders {
+		d.Holders[i].Share /= max(1, total)
+	}
+	// ShareOf returns NaN for a partition of unknown size.
+	return !math.IsNaN(total)
+}
+
+// Sharers returns the number of holders that have the same partition or whole GPU as h, including h.
+func (d *GPU) Sharers(h Holder) (n float64) {
+	for _, other := range d.Holders {
+		if other.Row.Partition == h.Row.Partition {
+			n++
+		}
+	}
+	return n
+}
+
+// UtilizationOf returns that of what a holder has, or NaN. An exporter may measure it for each of the pods on a GPU.
+func (d *GPU) UtilizationOf(h Holder) float64 {
+	if math.IsNaN(d.Utilization) {
+		return d.Utilization
+	}
+	for _, p := range d.Partitions {
+		if h.Row.Partition != "" && p.Partition == h.Row.Partition {
+			return p.Value
+		}
+	}
+	if h.Row.IsOfInstance() { // The GPU's average says nothing about it.
+		return math.NaN()
+	}
+	// Several readings can be one for each pod. The holder's is the one with the same labels as its own row.
+	for _, u := range d.Utilizations {
+		if len(d.Utilizations) > 1 && u.LabelSet == h.Row.LabelSet {
+			return u.Value
+		}
+	}
+	return d.Utilization
+}
+
+// Usage is what a workload holds and uses of one GPU.
+type Usage struct {
+	*Owner
+	Share float64 // The fraction of the GPU that it holds.
+	busy  float64 // That fraction, weighted by its utilization.
+	// The parts of share that are not idle, and that have no known activity.
+	Active, Unknown float64
+}
+
+// recordOwners divides a GPU among its workloads. It returns nil if the size of a partition is unknown.
+func recordOwners(out *output.Writer, d *GPU) (usages []Usage) {
+	if !d.divideAmongHolders() {
+		return nil
+	}
+	for _, h := range d.Holders {
+		i := slices.IndexFunc(usages, func(u Usage) bool { return u.Key == h.Key })
+		if i < 0 {
+			i = len(usages)
+			usages = append(usages, Usage{Owner: h.Owner})
+		}
+		share := h.Share
+		activity := d.UtilizationOf(h)
+		usages[i].Share += share
+		usages[i].busy += share * activity
+		if activity >= inventory.BusyThreshold {
+			usages[i].Active += share
+		} else if math.IsNaN(activity) {
+			usages[i].Unknown += share
+		}
+	}
+	for _, u := range usages {
+		out.Add(MetricShare, u.Share, u.Labels...)
+		out.Add(MetricWorkloadBusy, u.busy, u.Labels...)
+		out.Add(MetricWorkloadPower, u.Share*d.Power, u.Labels...)
+	}
+	return usages
+}

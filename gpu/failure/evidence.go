@@ -1,0 +1,272 @@
+package failure
+
+import (
+	"cmp"
+	"slices"
+	"time"
+
+	"github.com/varvedb/varve/gpu/allocation"
+	"github.com/varvedb/varve/gpu/inventory"
+	"github.com/varvedb/varve/gpu/source"
+)
+
+const (
+	// standingAfter is how long a node must be in service with a fault for that to become standing.
+	standingAfter = time.Hour
+	// faultMemory is how long a fault can have consequences after it has ended. A GPU cools down once its job has been
+	// moved, and its node is cordoned only then.
+	faultMemory = 15 * time.Minute
+	// maxUnlisted is how long nothing is known to have changed on a node that its scheduler has stopped describing.
+	maxUnlisted = 24 * time.Hour
+)
+
+// The reasons of a node that has stopped answering.
+const (
+	ReasonSilent  = "node not reporting"
+	reasonUnready = "node not ready"
+)
+
+// evidence is a current or recent fault of a node, and what has come of it.
+type evidence struct {
+	inventory.Fault
+	noticed, seen int64 // The first and the last step at which it held.
+	// A standing fault was there when its node was first seen, or the node has long been in service with it. It is shown,
+	// but explains nothing.
+	standing       bool
+	toleratedSince int64            // Since when the node has been in service with it, or 0.
+	jobs           []allocation.Job // Those that had its GPU or node when it began. The exporter may no longer name them.
+	failure        *Failure
+}
+
+// disables reports whether the fault disables a GPU. A GPU has one such fault at a time, whose reason can change.
+func (e *evidence) disables() bool {
+	return e.Kind == inventory.KindFatal || e.Kind == inventory.KindDisabling
+}
+
+// isSymptom reports whether the fault says that a node is down, but not why.
+func (e *evidence) isSymptom() bool {
+	return e.Kind == inventory.KindSilence || e.Kind == inventory.KindUnready
+}
+
+// isTolerable reports whether a node can do its work with the fault, so that it can become standing.
+func (e *evidence) isTolerable() bool {
+	return e.Kind == inventory.KindLink || e.Kind == inventory.KindStated || e.Kind == inventory.KindWarning
+}
+
+func (e *evidence) makeStanding() {
+	*e = evidence{Fault: e.Fault, seen: e.seen, standing: true}
+	e.Since = 0
+}
+
+func (t *Tracker) isCurrent(e *evidence) bool { return e.seen == t.step.Time }
+
+// compareEvidence puts first the fault that explains a consequence best.
+func compareEvidence(a, b *evidence) int {
+	kinds := []inventory.FaultKind{inventory.KindFatal, inventory.KindDisabling, inventory.KindLink, inventory.KindStated, inventory.KindDeclared, inventory.KindWarning, inventory.KindSilence, inventory.KindUnready}
+	return cmp.Or(
+		cmp.Compare(b.seen, a.seen),
+		allocation.TrueFirst(a.failure != nil, b.failure != nil),
+		cmp.Compare(slices.Index(kinds, a.Kind), slices.Index(kinds, b.Kind)),
+		cmp.Compare(a.Since, b.Since),
+		cmp.Compare(a.Reason, b.Reason), cmp.Compare(a.Source, b.Source), cmp.Compare(a.GPUID, b.GPUID),
+	)
+}
+
+// observe brings the faults and the outage of a node up to date. signals has the faults of its ports and its coolant.
+func (t *Tracker) observe(h *allocation.Host, signals []inventory.Fault, isUnmonitored bool) *node {
+	n := t.nodes[h.NodeKey]
+	isNew := n == nil || n.host == nil
+	if isNew {
+		n = &node{key: h.NodeKey}
+		t.nodes[h.NodeKey] = n
+	}
+	isNewToScheduler := isNew || (h.Listed && n.lastListed == 0)
+	n.host = h
+	if h.Listed {
+		n.lastListed = t.step.Time
+	} else if t.step.Since(n.lastListed) > maxUnlisted {
+		n.lastListed = 0
+	}
+
+	for _, f := range slices.Concat(signals, t.currentFaults(n, isUnmonitored)) {
+		e := t.note(n, f)
+		isFirstSight := isNew || (isNewToScheduler && e.Kind == inventory.KindStated)
+		if isFirstSight && e.isTolerable() {
+			e.makeStanding()
+		}
+	}
+	for _, e := range n.faults {
+		if e.seen == t.previous && t.cannotHaveEnded(n, e) {
+			e.seen = t.step.Time
+		}
+	}
+	t.updateOutage(n, isNewToScheduler)
+	t.ageFaults(n)
+	slices.SortFunc(n.faults, compareEvidence)
+	return n
+}
+
+// currentFaults returns what the samples of the current step say against a node and its GPUs.
+func (t *Tracker) currentFaults(n *node, isUnmonitored bool) (faults []inventory.Fault) {
+	h := n.host
+	for _, d := range h.GPUs {
+		if d.Reporting(t.step.Time) {
+			faults = d.AppendFaults(faults, t.step.Time, d.Withdrawn)
+		} else if h.Reporting > 0 { // The exporter works, so this GPU has vanished.
+			missing := inventory.OwnStatement(inventory.ReasonMissing)
+			faults = append(faults, inventory.Fault{Statement: missing, Kind: inventory.KindDisabling, GPUID: d.ID, Since: t.onset(d.SampleTime)})
+		}
+	}
+	for _, s := range h.Faults {
+		faults = append(faults, inventory.Fault{Statement: s, Kind: inventory.KindStated})
+	}
+	if h.Down {
+		faults = append(faults, inventory.Fault{Statement: inventory.OwnStatement(reasonUnready), Kind: inventory.KindUnready})
+	}
+	if !isUnmonitored && t.isSilent(h) && (!h.Ready || n.hasLostGPUUnseen()) {
+		faults = append(faults, t.silenceOf(h))
+	}
+	if c := t.correctionOf(n); c.declares() {
+		faults = append(faults, inventory.Fault{Statement: c.statement(), Kind: inventory.KindDeclared})
+	}
+	return faults
+}
+
+// isSilent reports whether all GPUs of a node have missed a scrape, with stale markers or without.
+func (t *Tracker) isSilent(h *allocation.Host) bool {
+	isHeard := func(d *allocation.GPU) bool { return d.Reporting(t.step.Time) && !d.Late(t.step.Time) }
+	return !slices.ContainsFunc(h.GPUs, isHeard)
+}
+
+func lastSample(h *allocation.Host) (last int64) {
+	for _, d := range h.GPUs {
+		last = max(last, d.SampleTime)
+	}
+	return last
+}
+
+// onset dates a fault that consists of missing samples. If they have long been missing for a harmless reason, such as a
+// broken exporter, that time does not count.
+func (t *Tracker) onset(lastSample int64) int64 {
+	if t.step.Since(lastSample) > source.Lookback+t.step.Config.Interval {
+		return t.step.Time
+	}
+	return lastSample
+}
+
+func (t *Tracker) silenceOf(h *allocation.Host) inventory.Fault {
+	return inventory.Fault{Statement: inventory.OwnStatement(ReasonSilent), Kind: inventory.KindSilence, Since: t.onset(lastSample(h))}
+}
+
+// hasLostGPUUnseen reports whether the scheduler has singled out GPUs since the node's last sample, as when a dying GPU
+// takes the exporter with it. A restart of the device plugin withdraws all of them.
+func (n *node) hasLostGPUUnseen() bool {
+	h := n.host
+	isNew := n.withdrawal.since == 0 || n.withdrawal.since > lastSample(h)
+	return h.Withdrawn > 0 && h.Withdrawn < len(h.GPUs) && isNew
+}
+
+// silentClusters returns the clusters of several nodes that are all silent. Their monitoring has failed.
+func (t *Tracker) silentClusters(hosts map[source.NodeKey]*allocation.Host) map[string]bool {
+	isHeard := map[string]bool{}
+	silentNodes := map[string]int{}
+	for key, h := range hosts {
+		if !t.isSilent(h) {
+			isHeard[key.Cluster] = true
+		} else if !h.Closed {
+			silentNodes[key.Cluster]++
+		}
+	}
+	silent := map[string]bool{}
+	for cluster, nodes := range silentNodes {
+		silent[cluster] = nodes > 1 && !isHeard[cluster]
+	}
+	return silent
+}
+
+// cannotHaveEnded reports whether a fault is absent only because its source is. Missing metrics are no evidence.
+func (t *Tracker) cannotHaveEnded(n *node, e *evidence) bool {
+	switch {
+	case e.standing && e.isTolerable() && n.host.Down: // A reboot clears it, but only until it is found again.
+		return true
+	case e.GPUID != "":
+		return n.host.Reporting == 0 && n.gpuOf(e) != nil && (e.disables() || e.standing)
+	case e.Kind == inventory.KindSilence:
+		return e.failure != nil && !n.host.Ready && t.isSilent(n.host)
+	}
+	return e.Kind == inventory.KindStated && n.isUnlisted()
+}
+
+// note notes that a fault holds at the current step.
+func (t *Tracker) note(n *node, f inventory.Fault) *evidence {
+	fresh := &evidence{Fault: f, noticed: t.step.Time, seen: t.step.Time}
+	e := n.find(fresh)
+	switch {
+	case e == nil:
+		e = fresh
+		n.faults = append(n.faults, e)
+	case e.seen >= t.previous, e.Kind == inventory.KindWarning, e.Kind == inventory.KindStated && !n.host.IsClosedFor(e.Statement):
+		// A reading that hovers around its threshold, or a condition that comes and goes, is one fault.
+		e.Statement = f.Statement
+		e.Kind = f.Kind
+		e.seen = t.step.Time
+		t.dropEndedFailure(e)
+		return e
+	default:
+		fresh.failure = e.failure
+		*e = *fresh
+		t.dropEndedFailure(e)
+	}
+	e.Since = cmp.Or(e.Since, t.step.Time)
+	if e.disables() || e.Kind == inventory.KindSilence {
+		for _, d := range n.gpusOf(e) {
+			e.jobs = distinctJobs(d.AppendJobs(slices.Concat(e.jobs, d.LastJobs)))
+		}
+	}
+	return e
+}
+
+// dropEndedFailure makes a fault that has returned need a consequence of its own.
+func (t *Tracker) dropEndedFailure(e *evidence) {
+	if e.failure != nil && e.failure.lastOpen < t.previous {
+		e.failure = nil
+	}
+}
+
+// find returns the node's evidence of the same fault, or nil.
+func (n *node) find(like *evidence) *evidence {
+	for _, e := range n.faults {
+		if e.GPUID == like.GPUID && e.disables() == like.disables() && (e.disables() || e.Statement == like.Statement) {
+			return e
+		}
+	}
+	return nil
+}
+
+// ageFaults makes the faults standing with which a node has been in service for long enough.
+func (t *Tracker) ageFaults(n *node) {
+	for _, e := range n.faults {
+		switch {
+		case e.standing || !e.isTolerable():
+		case n.outage.since != 0:
+			e.toleratedSince = 0
+		case e.toleratedSince == 0:
+			e.toleratedSince = t.step.Time
+		case t.isCurrent(e) && t.step.Since(e.toleratedSince) >= standingAfter:
+			e.makeStanding()
+		}
+	}
+}
+
+// forgetFaults drops the faults that have long ended, or have been repaired: those must not explain the next outage,
+// however soon that follows.
+func (t *Tracker) forgetFaults(n *node) {
+	n.faults = slices.DeleteFunc(n.faults, func(e *evidence) bool {
+		if t.isCurrent(e) {
+			return false
+		}
+		isInService := n.host != nil && n.outage.since == 0
+		isRepaired := isInService && e.failure != nil && e.failure.hadOutage
+		return isRepaired || t.step.Since(e.seen) > faultMemory
+	})
+}

@@ -1,0 +1,312 @@
+// Package failure is the stage of the GPU model that knows which failures are open.
+//
+// A fault is only a statement. A [Failure] is a record with an ID, and only a consequence opens one: a GPU is disabled,
+// a node dies or is closed (node.go), or a job stops (job.go). The faults, outages and blocked GPUs that belong to a
+// failure point to it, and it is open for as long as any of them lasts.
+package failure
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/cespare/xxhash/v2"
+
+	"github.com/varvedb/varve/gpu/activity"
+	"github.com/varvedb/varve/gpu/allocation"
+	"github.com/varvedb/varve/gpu/inventory"
+	"github.com/varvedb/varve/gpu/output"
+	"github.com/varvedb/varve/gpu/source"
+)
+
+// The series of this stage.
+const (
+	// MetricRecords exists while a failure is open, once for each reason. Its value is the time of the next step in Unix
+	// seconds, so its maximum is the end. The label "failure" has the ID, and "since" the start.
+	MetricRecords = "varve:ledger_failure_end_timestamp_seconds"
+	// MetricDowntime is the length of each step in which a failure's node or one of its GPUs cannot be used.
+	MetricDowntime = "varve:ledger_failure_down_seconds"
+	// MetricFailedParts is 1 at the step at which a GPU is disabled, or a failure opens without that.
+	MetricFailedParts = "varve:ledger_gpu_failures"
+	// MetricOutages is like MetricRecords for the periods in which a node is out of service. The label "step" has the
+	// length of a step in milliseconds.
+	MetricOutages = "varve:ledger_outage_end_timestamp_seconds"
+	// MetricNodeFaults is 1 for each fault that a source states for a node, whether or not that is in service.
+	MetricNodeFaults = "varve:node_fault"
+)
+
+// Metrics returns the names of the series that this stage computes.
+func Metrics() []string {
+	return []string{MetricRecords, MetricDowntime, MetricFailedParts, MetricOutages, MetricNodeFaults}
+}
+
+// Values of the label "kind" of MetricOutages. An outage can move up this list as its reasons become known.
+const (
+	OutageFailure     = "failure"
+	OutageMaintenance = "maintenance"
+	OutageUnexplained = "unexplained"
+)
+
+// Failure is one incident, however many parts, sources and jobs it involves.
+type Failure struct {
+	ID string
+	source.NodeKey
+	rack, model string
+	cause       source.Statement // The fault with which it opened.
+	since       int64
+
+	hadOutage  bool  // Its node has been out of service for it.
+	lastBroken int64 // The last step before its repair. Jobs may wait for longer.
+	lastOpen   int64
+}
+
+// newID returns an ID such as 20260330-015000-1a2b3c4d. It is the same whenever the same samples are computed.
+func newID(since int64, subject ...string) string {
+	hash := xxhash.Sum64String(strings.Join(subject, "\xff"))
+	return fmt.Sprintf("%s-%08x", time.UnixMilli(since).UTC().Format("20060102-150405"), uint32(hash))
+}
+
+// idOf returns the ID of a failure, or "" for nil.
+func idOf(f *Failure) string {
+	if f == nil {
+		return ""
+	}
+	return f.ID
+}
+
+// Correction is an operator's verdict on a node or a workload. It overrules the model.
+type Correction struct {
+	// Either Node or Workload is set. All four are matched exactly.
+	Cluster, Node       string
+	Namespace, Workload string
+	From, To            int64 // It covers the steps from From up to, but not including, To.
+	IsFailure           bool  // If false, what looked like a failure was none.
+	Reason              string
+}
+
+const operatorSource = "operator"
+
+func (c *Correction) statement() source.Statement {
+	return source.Statement{Reason: cmp.Or(c.Reason, "declared"), Source: operatorSource}
+}
+
+// These two allow nil.
+func (c *Correction) declares() bool  { return c != nil && c.IsFailure }
+func (c *Correction) dismisses() bool { return c != nil && !c.IsFailure }
+
+// correctionKey is the subject of a correction.
+type correctionKey struct {
+	node     source.NodeKey
+	workload source.WorkloadKey
+}
+
+// Input holds the results of the earlier stages.
+type Input struct {
+	Departed    map[source.NodeKey]bool // See the inventory.
+	Allocation  *allocation.Tracker
+	Activity    *activity.Tracker
+	Signals     map[source.NodeKey][]inventory.Fault
+	Corrections []Correction // Later ones take precedence.
+}
+
+// Tracker holds the state of the stage.
+type Tracker struct {
+	step     *source.Step
+	previous int64 // The step before the current one.
+	failures map[string]*Failure
+	nodes    map[source.NodeKey]*node
+	blocks   map[blockKey]block
+
+	// These are valid for one step.
+	out         *output.Writer
+	corrections map[correctionKey]*Correction
+	blockedJobs map[allocation.Job]bool
+}
+
+// New returns the state before the first step.
+func New(step *source.Step) *Tracker {
+	return &Tracker{
+		step: step, failures: map[string]*Failure{}, nodes: map[source.NodeKey]*node{}, blocks: map[blockKey]block{},
+	}
+}
+
+// Run opens and ends the failures of the current step, and adds the stage's series and checkpoint to out.
+func (t *Tracker) Run(in Input, out *output.Writer) {
+	now := t.step.Time
+	t.out = out
+	t.corrections = map[correctionKey]*Correction{}
+	for i, c := range in.Corrections {
+		if c.From <= now && now < c.To {
+			key := correctionKey{source.NodeKey{Cluster: c.Cluster, Node: c.Node}, source.WorkloadKey{Namespace: c.Namespace, Name: c.Workload}}
+			t.corrections[key] = &in.Corrections[i]
+		}
+	}
+
+	for key, n := range t.nodes {
+		if n.host != nil && in.Allocation.Hosts[key] == nil {
+			t.remove(n, in.Departed[key])
+		}
+	}
+	unmonitored := t.silentClusters(in.Allocation.Hosts)
+	for key, h := range in.Allocation.Hosts {
+		n := t.observe(h, in.Signals[key], unmonitored[key.Cluster])
+		t.judge(n)
+	}
+	t.updateBlocks(in)
+
+	for key, n := range t.nodes {
+		t.forgetFaults(n)
+		if n.host != nil {
+			t.recordNode(n)
+		} else if len(n.faults) == 0 {
+			delete(t.nodes, key)
+		}
+	}
+	// INVARIANT: nothing points to a failure that has been closed for faultMemory, because ended faults and the blocks
+	// of absent jobs are forgotten by then.
+	for id, f := range t.failures {
+		if f.lastOpen == now {
+			t.recordReason(f, f.cause)
+		} else if t.step.Since(f.lastOpen) > faultMemory {
+			delete(t.failures, id)
+		}
+	}
+	t.save()
+	t.previous = now
+}
+
+// keepOpen notes that a failure has not been repaired at the current step.
+func (t *Tracker) keepOpen(f *Failure) {
+	f.lastBroken = t.step.Time
+	f.lastOpen = t.step.Time
+}
+
+func (t *Tracker) nextStep() float64 { return source.Seconds(t.step.Time + t.step.Length()) }
+
+func (t *Tracker) recordReason(f *Failure, s source.Statement, more ...string) {
+	pairs := []string{
+		"cluster", f.Cluster, "rack", f.rack, "node", f.Node, "model", f.model, "failure", f.ID,
+		"since", formatInt(f.since / 1000), "cause", f.cause.Reason, "reason", s.Reason, "source", s.Source,
+	}
+	t.out.MaxTotal(MetricRecords, t.nextStep(), append(pairs, more...)...)
+}
+
+// recordNode records the faults of a node, its outage, and the evidence and the downtime of its failures.
+func (t *Tracker) recordNode(n *node) {
+	h := n.host
+	if len(n.faults) == 0 && n.outage.since == 0 && n.withdrawal.since == 0 {
+		return
+	}
+	for _, e := range n.faults {
+		if e.Kind == inventory.KindStated && t.isCurrent(e) {
+			pairs := h.Labels("reason", e.Reason, "source", e.Source, "standing", output.Flag(e.standing))
+			t.out.MaxTotal(MetricNodeFaults, 1, pairs...)
+		}
+		if e.failure == nil || e.failure.lastOpen != t.step.Time || e.isSymptom() {
+			continue
+		}
+		if d := n.gpuOf(e); d != nil {
+			t.recordReason(e.failure, e.Statement, "gpu", d.Index, "uuid", d.ID)
+		} else {
+			t.recordReason(e.failure, e.Statement)
+		}
+	}
+	for _, d := range h.GPUs {
+		v := t.VerdictOn(d)
+		for _, id := range []string{v.DownFor, v.ClosedFor} {
+			if id != "" {
+				t.out.MaxTotal(MetricDowntime, source.Seconds(t.step.Length()), "cluster", h.Cluster, "node", h.Node, "failure", id)
+			}
+		}
+	}
+	if h.IsOutOfService() {
+		t.recordOutage(n)
+	}
+}
+
+func (t *Tracker) recordOutage(n *node) {
+	h, o := n.host, n.outage
+	kind := OutageUnexplained
+	reasons := slices.Concat(h.Maintenance, h.ClosedFor)
+	switch {
+	case o.failure != nil:
+		kind = OutageFailure
+		reasons = []source.Statement{o.failure.cause}
+	case o.planned:
+		kind = OutageMaintenance
+	}
+	if len(reasons) == 0 {
+		reasons = []source.Statement{inventory.OwnStatement(reasonUnready)}
+	}
+	add := func(s source.Statement, isHint bool) {
+		t.out.MaxTotal(MetricOutages, t.nextStep(), h.Labels(
+			"since", formatInt(o.since/1000), "step", formatInt(t.step.Length()), "kind", kind, "failure", idOf(o.failure),
+			"reason", s.Reason, "source", s.Source, "standing", output.Flag(isHint))...)
+	}
+	for _, s := range reasons {
+		add(s, false)
+	}
+	for _, e := range n.faults {
+		switch {
+		case e.isSymptom():
+		case o.failure != nil:
+			if e.failure == o.failure {
+				add(e.Statement, false)
+			}
+		case t.isCurrent(e) && (e.standing || e.Kind == inventory.KindStated):
+			add(e.Statement, e.standing)
+		}
+	}
+}
+
+func formatInt(n int64) string { return strconv.FormatInt(n, 10) }
+
+// Verdict says what the failures of its node mean for a GPU.
+type Verdict struct {
+	Disabled  bool   // A fault of its own keeps it from being used.
+	Dismissed bool   // An operator says that it has not failed, whatever its faults.
+	DownFor   string // The ID of the failure for which it is disabled or missing, if any.
+	ClosedFor string // The ID of the failure for which the scheduler does not offer it, if any.
+}
+
+// VerdictOn returns the verdict on a GPU at the current step.
+func (t *Tracker) VerdictOn(d *allocation.GPU) (v Verdict) {
+	n := t.nodes[d.Host.NodeKey]
+	if t.correctionOf(n).dismisses() {
+		return Verdict{Dismissed: true}
+	}
+	if d.Host.IsOutOfService() {
+		v.ClosedFor = idOf(n.outage.failure)
+	} else if d.Withdrawn {
+		v.ClosedFor = idOf(n.withdrawal.failure)
+	}
+	isMissing := !d.Reporting(t.step.Time)
+	if isMissing {
+		v.DownFor = v.ClosedFor
+	}
+	for _, e := range n.faults {
+		switch {
+		case !t.isCurrent(e):
+		case e.disables() && e.GPUID == d.ID && (isMissing || d.IsDisabled()):
+			v.Disabled = true
+			v.DownFor = idOf(e.failure)
+			return v
+		case !isMissing || v.DownFor != "":
+		case e.failure != nil && (e.Kind == inventory.KindSilence || e.Kind == inventory.KindDeclared):
+			v.DownFor = e.failure.ID
+		case t.isUnexplainedSilence(n, e):
+			// The time carries the ID in advance. If the node returns soon, no record gets that ID, and nothing has failed.
+			v.DownFor = n.idFor(e, e.Since)
+		}
+	}
+	return v
+}
+
+// AwaitsRepair reports whether a node was out of service at the last step, for more than just having fallen silent.
+func (t *Tracker) AwaitsRepair(key source.NodeKey) bool {
+	n := t.nodes[key]
+	return n != nil && n.outage.failure != nil && (n.host.Closed || n.outage.failure.cause != inventory.OwnStatement(ReasonSilent))
+}

@@ -1,0 +1,295 @@
+package failure
+
+import (
+	"cmp"
+	"slices"
+	"time"
+
+	"github.com/varvedb/varve/gpu/allocation"
+	"github.com/varvedb/varve/gpu/inventory"
+	"github.com/varvedb/varve/gpu/source"
+)
+
+const (
+	// maxHarmlessSilence is how long a node without a scheduler may be silent. It allows for a reboot.
+	maxHarmlessSilence = 30 * time.Minute
+	// togetherWithin is how close in time the parts of a node in service must fail to be one failure.
+	togetherWithin = time.Hour
+)
+
+// node is what is remembered of a node.
+type node struct {
+	key        source.NodeKey
+	host       *allocation.Host // Nil once it has left the inventory. Its faults may still stop jobs.
+	lastListed int64            // The last step at which a scheduler described it.
+	faults     []*evidence
+
+	outage     outage // The node is closed, or does not respond to its scheduler.
+	withdrawal outage // The node is in service, but its scheduler does not offer some of its GPUs.
+}
+
+// outage is a period in which the scheduler does not offer something. The zero value means none.
+type outage struct {
+	since    int64
+	closedAt int64 // When it was closed, or 0 while it only fails to respond.
+	planned  bool  // A source has called it maintenance.
+	excused  bool  // Its start is no failure: the node has never been in service, or an operator says so.
+	failure  *Failure
+}
+
+// wasExpected reports whether the node may go down without having failed.
+func (o *outage) wasExpected() bool {
+	return o.planned || o.excused || (o.closedAt != 0 && o.closedAt <= o.since)
+}
+
+// isUnlisted reports whether the node's scheduler has stopped describing it.
+func (n *node) isUnlisted() bool { return n.lastListed != 0 && !n.host.Listed }
+
+// gpusOf returns the GPU of a fault, or all GPUs for a fault of the node.
+func (n *node) gpusOf(e *evidence) []*allocation.GPU {
+	if n.host == nil {
+		return nil
+	}
+	isSpared := func(d *allocation.GPU) bool { return e.GPUID != "" && d.ID != e.GPUID }
+	return slices.DeleteFunc(slices.Clone(n.host.GPUs), isSpared)
+}
+
+// gpuOf returns the GPU of a fault, or nil.
+func (n *node) gpuOf(e *evidence) *allocation.GPU {
+	for _, d := range n.host.GPUs {
+		if d.ID == e.GPUID {
+			return d
+		}
+	}
+	return nil
+}
+
+func (t *Tracker) correctionOf(n *node) *Correction {
+	return t.corrections[correctionKey{node: n.key}]
+}
+
+// updateOutage begins and ends the outage and the withdrawal of a node.
+func (t *Tracker) updateOutage(n *node, isFirstSight bool) {
+	h, o, now := n.host, &n.outage, t.step.Time
+	switch {
+	case h.IsOutOfService():
+		o.since = cmp.Or(o.since, now)
+		o.planned = o.planned || len(h.Maintenance) > 0
+		o.excused = o.excused || isFirstSight
+		if h.Closed {
+			o.closedAt = cmp.Or(o.closedAt, now)
+		}
+		return
+	case n.isUnlisted():
+		return
+	case o.since != 0: // The node is back. Whatever has ended by now was repaired, or was part of the work.
+		*o = outage{}
+		n.faults = slices.DeleteFunc(n.faults, func(e *evidence) bool { return !t.isCurrent(e) && !e.standing })
+	}
+
+	if !slices.ContainsFunc(h.GPUs, func(d *allocation.GPU) bool { return d.Withdrawn }) {
+		n.withdrawal = outage{}
+	} else if n.withdrawal.since == 0 {
+		n.withdrawal = outage{since: now, closedAt: now, excused: isFirstSight}
+	}
+}
+
+// judge opens the failures that the state of a node shows, and keeps open those that have not been repaired.
+func (t *Tracker) judge(n *node) {
+	t.applyCorrection(n)
+	if t.correctionOf(n).dismisses() {
+		return
+	}
+	for _, e := range n.faults {
+		if e.failure == nil && t.isCurrent(e) && t.isFailureInItself(n, e) {
+			t.open(n, e, cmp.Or(e.Since, t.step.Time))
+		}
+	}
+	t.explain(n, &n.outage)
+	t.explain(n, &n.withdrawal)
+	for _, e := range n.faults {
+		if e.failure != nil && t.isCurrent(e) {
+			t.keepOpen(e.failure)
+		}
+	}
+}
+
+// isFailureInItself reports whether a fault needs no further consequence.
+func (t *Tracker) isFailureInItself(n *node, e *evidence) bool {
+	switch e.Kind {
+	case inventory.KindFatal, inventory.KindDeclared:
+		return true
+	case inventory.KindDisabling:
+		return n.outage.since == 0
+	}
+	return t.isUnexplainedSilence(n, e) && t.step.Since(e.Since) >= maxHarmlessSilence
+}
+
+// isUnexplainedSilence reports whether a node is silent, and no scheduler says whether it is up.
+func (t *Tracker) isUnexplainedSilence(n *node, e *evidence) bool {
+	return e.Kind == inventory.KindSilence && t.isCurrent(e) && !e.standing && !n.host.Ready && n.outage.since == 0 && !n.isUnlisted()
+}
+
+// explain makes an outage a failure if a fault is its cause.
+func (t *Tracker) explain(n *node, o *outage) {
+	if o.since == 0 {
+		return
+	}
+	if o.failure == nil {
+		causes := slices.DeleteFunc(slices.Clone(n.faults), func(e *evidence) bool { return !t.explains(n, e, o) })
+		if len(causes) == 0 {
+			return
+		}
+		if o.closedAt != 0 && t.step.Time > o.closedAt+t.step.Length() {
+			o.since = t.step.Time // For example, a node fails its test after an upgrade. The time so far stays planned.
+		}
+		best := slices.MinFunc(causes, compareEvidence)
+		if best.failure == nil {
+			t.open(n, best, o.since)
+		}
+		o.failure = best.failure
+		for _, e := range causes {
+			t.join(n, e, o.failure)
+		}
+	}
+	t.keepOpen(o.failure)
+	if o != &n.outage {
+		return
+	}
+	o.failure.hadOutage = true
+	for _, e := range n.faults { // What is found during a repair is part of it.
+		if t.isCurrent(e) && !e.standing {
+			t.join(n, e, o.failure)
+		}
+	}
+}
+
+// explains reports whether a fault can be the cause of an outage.
+func (t *Tracker) explains(n *node, e *evidence, o *outage) bool {
+	isCurrent := t.isCurrent(e)
+	switch {
+	case e.standing:
+		return false
+	case isCurrent && (e.Kind == inventory.KindDeclared || n.host.IsClosedFor(e.Statement)):
+		return true
+	case isCurrent && e.failure != nil: // Only the first maintenance after a failure is its repair.
+		return !o.planned || !e.failure.hadOutage
+	case e.Kind == inventory.KindSilence && o == &n.withdrawal:
+		return isCurrent && n.hasLostGPUUnseen()
+	case e.Kind == inventory.KindSilence: // The node has died.
+		return isCurrent && n.host.Down && !o.wasExpected()
+	case e.Kind == inventory.KindUnready: // Only its kubelet may have stopped.
+		return false
+	case o.planned && (e.Kind == inventory.KindWarning || !isCurrent): // Weak evidence does not overrule a plan.
+		return false
+	}
+	// Whatever is done to a node once it is closed, such as a reboot, looks like a fault.
+	cameLater := o.closedAt != 0 && e.noticed > o.closedAt+t.step.Length()
+	return !cameLater && !o.excused
+}
+
+func (n *node) idFor(e *evidence, since int64) string {
+	return newID(since, n.key.Cluster, n.key.Node, e.Reason)
+}
+
+// open gives a fault that has had a consequence a failure: the one that its node is in the midst of, or a new one.
+func (t *Tracker) open(n *node, e *evidence, since int64) {
+	f := n.outage.failure
+	for _, other := range n.faults {
+		if f == nil && other.failure != nil && t.isCurrent(other) && t.step.Since(other.failure.since) <= togetherWithin {
+			f = other.failure
+		}
+	}
+	if f == nil {
+		d := cmp.Or(n.gpuOf(e), n.host.First())
+		f = t.add(&Failure{
+			ID: n.idFor(e, since), NodeKey: n.key, rack: d.Rack, model: d.Model, cause: e.Statement, since: since,
+		})
+		if !e.disables() {
+			t.count(n, e, f)
+		}
+	}
+	t.join(n, e, f)
+	t.keepOpen(f)
+}
+
+// add returns the failure that has the ID of f, which is f if there is none yet.
+func (t *Tracker) add(f *Failure) *Failure {
+	t.failures[f.ID] = cmp.Or(t.failures[f.ID], f)
+	return t.failures[f.ID]
+}
+
+// join makes a fault one of the reasons of a failure, unless it has one.
+func (t *Tracker) join(n *node, e *evidence, f *Failure) {
+	if e.failure != nil {
+		return
+	}
+	e.failure = f
+	if e.disables() {
+		t.count(n, e, f)
+	}
+}
+
+// count records that a part has failed.
+func (t *Tracker) count(n *node, e *evidence, f *Failure) {
+	pairs := []string{"reason", e.Reason, "source", e.Source, "failure", f.ID}
+	if d := n.gpuOf(e); d != nil {
+		t.out.Begin(d.Location())
+		t.out.Add(MetricFailedParts, 1, append(pairs, "model", d.Model)...)
+	} else {
+		t.out.AddTotal(MetricFailedParts, 1, n.host.Labels(pairs...)...)
+	}
+}
+
+// remove ends the outages of a node that has left the inventory. It has died if its scheduler has removed it without
+// notice, and under a workload.
+func (t *Tracker) remove(n *node, byScheduler bool) {
+	h := n.host
+	hadWorkload := slices.ContainsFunc(h.GPUs, func(d *allocation.GPU) bool { return len(d.Leases) > 0 })
+	wasExpected := n.outage.wasExpected() || len(h.Maintenance) > 0 || t.correctionOf(n).dismisses()
+	if byScheduler && hadWorkload && !wasExpected && n.outage.failure == nil {
+		e := t.note(n, t.silenceOf(h))
+		if e.failure == nil && !e.standing {
+			t.open(n, e, cmp.Or(e.Since, t.step.Time))
+		}
+	}
+	faults := slices.DeleteFunc(n.faults, func(e *evidence) bool { return e.failure == nil })
+	for _, e := range faults {
+		e.seen = min(e.seen, e.failure.lastOpen)
+	}
+	*n = node{key: n.key, faults: faults}
+}
+
+// isOverruled reports whether an operator says that a node has no failure now, or has declared one that is over.
+func (t *Tracker) isOverruled(f *Failure) bool {
+	if f == nil {
+		return false
+	}
+	c := t.corrections[correctionKey{node: f.NodeKey}]
+	return c.dismisses() || (f.cause.Source == operatorSource && !c.declares())
+}
+
+// applyCorrection detaches a node from the failures that are overruled. What an operator has dismissed does not become a
+// failure after the correction's range either, unless a GPU is still disabled.
+func (t *Tracker) applyCorrection(n *node) {
+	isDismissed := t.correctionOf(n).dismisses()
+	for _, o := range []*outage{&n.outage, &n.withdrawal} {
+		if t.isOverruled(o.failure) {
+			o.failure = nil
+			o.since = t.step.Time
+			o.excused = true
+		}
+		o.excused = o.excused || (isDismissed && o.since != 0)
+	}
+	n.faults = slices.DeleteFunc(n.faults, func(e *evidence) bool { return e.Kind == inventory.KindDeclared && !t.isCurrent(e) })
+	for _, e := range n.faults {
+		switch {
+		case !isDismissed && !t.isOverruled(e.failure):
+		case e.disables():
+			e.failure = nil
+			e.Since = 0
+		default:
+			e.makeStanding()
+		}
+	}
+}

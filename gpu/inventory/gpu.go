@@ -1,0 +1,376 @@
+package inventory
+
+import (
+	"cmp"
+	"math"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/varvedb/varve/gpu/output"
+	"github.com/varvedb/varve/gpu/source"
+)
+
+// Device is the state of one physical GPU. Times are in Unix milliseconds.
+type Device struct {
+	ID string
+	identity
+	added   int64 // When it first reported from its node and slot, or 0 if that is unknown.
+	Removed bool  // It is no longer in the inventory.
+
+	// listedIn is the cluster label of the scheduler's series for its node, which may differ from its own.
+	listedIn string
+
+	history
+	// arrivals holds the first sample from each position, while its ID is reported from several. See hasTwin.
+	arrivals map[string]float64
+	isTwin   bool // The last step has shown that several GPUs have its ID.
+
+	xid           event   // The last XID, while the exporter reports it.
+	fault         event   // The most severe XID that has made the GPU unhealthy. It stays latched until a reset.
+	reportedSince int64   // Since when the exporter has declared it unhealthy.
+	widest        float64 // The most PCIe lanes that it has used in its slot.
+
+	observation
+}
+
+// history summarizes the recent samples of a GPU. Checkpoints do not hold it, so a restore recomputes it.
+type history struct {
+	// SampleTime is the timestamp of its newest sample, and PreviousTime that of the newest before it.
+	SampleTime, PreviousTime int64
+	// interval estimates the time between samples. It errs on the long side.
+	interval int64
+
+	last           vitals // The last value of each, even if it is no longer reported.
+	unchangedSince int64
+	repeats        int // Consecutive samples in which the vitals have not changed.
+	changes        int // Consecutive samples since the latched fault in which they have.
+
+	xidSeen int64 // The last sample with an XID since the GPU was reset.
+}
+
+// identity holds the labels of a GPU.
+type identity struct {
+	Cluster, Rack, Node, Index     string
+	Model, vendor, slot, Scheduler string
+	driver, serial                 string
+	ScrapeJob                      string  // The scrape job, which is not recorded.
+	RatedPower                     float64 // In watts, or 0. It is not recorded either.
+}
+
+// observation holds what the sources say about a GPU at the current step.
+type observation struct {
+	// Info holds the presence rows, whose value is the time of their scrape in Unix seconds. A GPU has several if it
+	// is partitioned, shared or scraped twice, or if its labels have changed within the lookback.
+	Info []*source.Row
+
+	partitionInfo            []*source.Row
+	Utilizations             []*source.Row // All rows of FieldUtilization. An exporter may have one for each pod.
+	xids                     []*source.Row
+	Holds                    []*source.Row // The rows of FieldHolder.
+	Grants                   []*source.Row // The cores and memory that a scheduler has given each holder.
+	checks                   []*source.Row // The failed health checks.
+	counters                 []*source.Row // The input of addRecentErrors.
+	readings                 []*source.Row // One per field.
+	Partitions, PartReadings []*source.Row // One per field and partition.
+	unhealthy                bool
+
+	// Record derives these. The exporter of a frozen or lost GPU only repeats old readings, so they are NaN then.
+	Utilization, Power float64
+	warnings           []source.Statement // The thresholds that its readings exceed.
+}
+
+// reset clears the slices as well, because a row behind the end of one would keep the table of its read alive.
+func (o *observation) reset() {
+	for _, rows := range [...]*[]*source.Row{
+		&o.Info, &o.partitionInfo, &o.Utilizations, &o.xids, &o.Holds, &o.checks, &o.readings, &o.Partitions,
+		&o.PartReadings, &o.counters, &o.Grants,
+	} {
+		*rows = slices.Delete(*rows, 0, len(*rows))
+	}
+	o.unhealthy = false
+	o.Utilization = math.NaN()
+	o.Power = math.NaN()
+	o.warnings = nil
+}
+
+// Reading returns the value of a field, or NaN.
+func (o *observation) Reading(f source.Field) float64 {
+	for _, r := range o.readings {
+		if r.Field == f {
+			return r.Value
+		}
+	}
+	return math.NaN()
+}
+
+// choose adds r to rows, or keeps the better of r and the row that it conflicts with. The row of the earlier read wins,
+// unless the field is a fault. Next, for fields with a series per workload (OfOwner), the newer scrape wins, because
+// without stale markers an old series remains for the whole lookback. Otherwise the larger value wins.
+func (o *observation) choose(rows []*source.Row, r *source.Row, conflicts func(*source.Row) bool) []*source.Row {
+	i := slices.IndexFunc(rows, conflicts)
+	if i < 0 {
+		return source.InsertRow(rows, r)
+	}
+	old := rows[i]
+	if r.Read != old.Read && r.Traits&source.IsFault == 0 {
+		return rows
+	}
+	byTime := 0
+	if r.Traits&source.OfOwner != 0 {
+		byTime = cmp.Compare(o.scrapeTime(r), o.scrapeTime(old))
+	}
+	if byTime > 0 || (byTime == 0 && cmp.Less(old.Value, r.Value)) {
+		rows[i] = r
+	}
+	return rows
+}
+
+// scrapeTime returns the timestamp of a row's sample in seconds, or 0. It is the value of the info row that has all of
+// its labels and the fewest others.
+func (o *observation) scrapeTime(r *source.Row) float64 {
+	var best *source.Row
+	for _, info := range o.Info {
+		if !r.IsSubsetOf(info.LabelSet) {
+			continue
+		}
+		if best == nil || info.NumLabels() < best.NumLabels() {
+			best = info
+		}
+	}
+	if best == nil {
+		return 0
+	}
+	return best.Value
+}
+
+// vitals are the readings that keep changing on a working GPU. NaN means unknown.
+type vitals struct{ power, temperature, energy float64 }
+
+// event is an XID and the time of its first sample. The time is 0 ("undated") if the XID was already there when the GPU
+// was first seen. The zero value means no XID.
+type event struct {
+	code int
+	time int64
+}
+
+func (e event) labels() []string {
+	return []string{"xid", strconv.Itoa(e.code), "class", xidClass(e.code)}
+}
+
+func (e event) reason() string { return reasonXID + " " + strconv.Itoa(e.code) }
+
+// Reasons for which a GPU is unhealthy.
+const (
+	ReasonMissing  = "missing"
+	reasonFrozen   = "frozen"
+	reasonXID      = "xid"
+	reasonReported = "reported"
+)
+
+const (
+	// BusyThreshold is the utilization from which a GPU or a partition is busy.
+	BusyThreshold = 0.05
+	// MaxSpinActivity is the most activity that the memory and the tensor cores of a hung GPU show.
+	MaxSpinActivity = 0.01
+	// A GPU is frozen once its vitals have stayed the same for this long, and in this many further samples.
+	FrozenAfter      = 10 * time.Minute
+	minFrozenRepeats = 2
+	// minLiveChanges is how many consecutive samples must change to show that a GPU works. After a fault, power and
+	// energy can still change once.
+	minLiveChanges = 2
+	// resetRatio is the fraction of its last value below which the energy counter has been reset. Smaller decreases
+	// occur when deduplication switches between HA replicas.
+	resetRatio = 0.99
+)
+
+// update applies the current observation.
+func (d *Device) update() {
+	newest := int64(0)
+	for _, r := range d.Info {
+		newest = max(newest, source.Millis(r.Value))
+	}
+	if newest > d.SampleTime {
+		if d.SampleTime != 0 {
+			// The estimate rises to a longer gap at once, but falls by at most a quarter with each sample.
+			gap := newest - d.SampleTime
+			d.interval = min(max(gap, d.interval*3/4), source.Lookback.Milliseconds())
+		}
+		d.PreviousTime = d.SampleTime
+		d.SampleTime = newest
+		d.updateVitals()
+		d.updateXID()
+	}
+	if !d.unhealthy {
+		d.reportedSince = 0
+	} else if d.reportedSince == 0 {
+		d.reportedSince = d.SampleTime
+	}
+}
+
+// updateVitals compares the vitals of a new sample with the last ones, which shows resets and frozen readings.
+func (d *Device) updateVitals() {
+	energy := d.Reading(source.FieldEnergy)
+	if energy < d.last.energy*resetRatio { // The driver has been reloaded, so the GPU has been reset.
+		d.fault = event{}
+		d.xidSeen = 0
+	}
+
+	powerChanged := updateVital(&d.last.power, d.Reading(source.FieldPower))
+	temperatureChanged := updateVital(&d.last.temperature, d.Reading(source.FieldTemperature))
+	energyChanged := updateVital(&d.last.energy, energy)
+	changed := powerChanged || temperatureChanged || energyChanged
+
+	if changed || d.unchangedSince == 0 {
+		d.unchangedSince = d.SampleTime
+		d.repeats = 0
+	} else {
+		d.repeats++
+	}
+	// Once enough consecutive changes have shown the GPU to be alive, a repeated sample no longer restarts the count.
+	if changed || d.changes >= minLiveChanges {
+		d.changes++
+	} else {
+		d.changes = 0
+	}
+}
+
+// updateVital stores a value unless it is NaN, and reports whether it differs from a known last one.
+func updateVital(last *float64, value float64) (changed bool) {
+	if math.IsNaN(value) {
+		return false
+	}
+	changed = !math.IsNaN(*last) && *last != value
+	*last = value
+	return changed
+}
+
+// updateXID detects new XIDs. An exporter keeps reporting the last code, so only a change is an event.
+func (d *Device) updateXID() {
+	current := event{}
+	for _, r := range d.xids {
+		e := d.eventOf(r)
+		if e.code <= 0 {
+			continue
+		}
+		// Neither a repeated nor an undated event is newer, so neither makes the GPU unhealthy.
+		if e.time > d.xid.time {
+			d.latch(e)
+		}
+		if current.code == 0 || e.time > current.time {
+			current = e
+		}
+	}
+
+	if current.code != 0 {
+		d.xid = current
+		d.xidSeen = d.SampleTime
+	} else if d.xid.code == d.fault.code || d.PreviousTime-d.xidSeen >= source.MinSilence.Milliseconds() {
+		// A code is forgotten only after MinSilence, or one that a few scrapes lack would return as a new event. The
+		// code of the latched fault need not wait, because latch ignores a repeat, and the check below needs it gone.
+		d.xid = event{}
+	}
+
+	// A GPU that had left the bus and works again has been rebooted, even if its energy counter is absent or has already
+	// passed its old value.
+	if d.fault.code == xidOffTheBus && !d.lost() && d.xid.code != d.fault.code {
+		d.fault = event{}
+	}
+}
+
+// eventOf dates the XID of a row. One that a GPU had from the start may be months old, so it stays undated unless the
+// readings show that the GPU has not recovered from it.
+func (d *Device) eventOf(r *source.Row) event {
+	e := event{code: int(r.Value), time: d.SampleTime}
+	undated := d.PreviousTime == 0 // This is the GPU's first sample.
+	if code, err := strconv.Atoi(r.First(r.Labels.XID)); err == nil {
+		// This exporter has the code in a label, and the time of the event in the value.
+		e = event{code: code, time: source.Millis(r.Value)}
+		// While the last XID is undated, so is any event from before the previous sample: it is not a new one.
+		lastIsUndated := d.xid.code != 0 && d.xid.time == 0
+		if lastIsUndated && e.time <= d.PreviousTime {
+			undated = true
+		}
+	} else if e.code == d.xid.code { // The exporter repeats the last event.
+		e = d.xid
+		undated = d.xid.time == 0
+	}
+	if !undated {
+		return e
+	}
+
+	unreadable := math.IsNaN(d.Reading(source.FieldPower)) && math.IsNaN(d.Reading(source.FieldTemperature))
+	if xidRank(e.code) > 0 && (d.frozen() || unreadable) {
+		e.time = d.SampleTime
+	} else {
+		e.time = 0
+	}
+	return e
+}
+
+// latch makes an XID the GPU's fault, if it is more severe than the current one.
+func (d *Device) latch(e event) {
+	if xidRank(e.code) > xidRank(d.fault.code) {
+		d.fault = e
+		d.changes = 0
+	}
+}
+
+// Reporting reports whether the GPU has a current sample at time t.
+func (d *Device) Reporting(t int64) bool { return len(d.Info) > 0 && !d.Overdue(t) }
+
+// Overdue reports whether the GPU has had no sample for too long at time t.
+func (d *Device) Overdue(t int64) bool {
+	return d.Late(t) && t-d.SampleTime > source.MinSilence.Milliseconds()
+}
+
+// Late reports whether the GPU has missed a scrape at time t.
+func (d *Device) Late(t int64) bool { return t-d.SampleTime > d.interval*3/2 }
+
+// Current reports whether a row whose value is a timestamp belongs to its exporter's latest scrape of the GPU. Without
+// stale markers, a series whose labels have changed would otherwise count for the whole lookback.
+func (d *Device) Current(r *source.Row) bool {
+	since := cmp.Or(d.PreviousTime, d.SampleTime-time.Minute.Milliseconds()) // The first step has no previous one.
+	if source.Millis(r.Value) > since {
+		return true
+	}
+	for _, other := range d.Info {
+		if other.Value > r.Value && other.Read == r.Read && other.Get("job") == r.Get("job") {
+			return false
+		}
+	}
+	return true
+}
+
+// frozen reports whether the GPU's readings have stopped changing. Whole watts alone can be constant on an idle GPU.
+func (d *Device) frozen() bool {
+	power := d.last.power
+	if math.IsNaN(power) {
+		return false
+	}
+	hasOnlyWholeWatts := math.IsNaN(d.last.energy) && power == math.Trunc(power)
+	if hasOnlyWholeWatts {
+		return false
+	}
+	return d.repeats >= minFrozenRepeats && d.SampleTime-d.unchangedSince >= FrozenAfter.Milliseconds()
+}
+
+func (d *Device) IsFaulty() bool { return d.fault.code != 0 || d.reportedSince != 0 || d.frozen() }
+
+// Works reports whether the GPU evidently computes, whatever faults it has had.
+func (d *Device) Works() bool {
+	isLive := d.changes > minLiveChanges && d.repeats < minFrozenRepeats
+	// A hung GPU can spin at full utilization, but then hardly accesses its memory.
+	return isLive && d.Reading(source.FieldUtilization) >= BusyThreshold &&
+		d.Reading(source.FieldMemoryActivity) > MaxSpinActivity
+}
+
+// lost reports whether the GPU has fallen off the bus, after which an exporter keeps reporting its last readings.
+func (d *Device) lost() bool {
+	return xidClass(d.fault.code) == classNode && d.changes < minLiveChanges
+}
+
+// Location returns the labels of the GPU's series.
+func (d *Device) Location() output.Location {
+	return output.Location{ID: d.ID, Cluster: d.Cluster, Rack: d.Rack, Node: d.Node, Index: d.Index}
+}

@@ -1,0 +1,290 @@
+// Package ledger is the last stage of the GPU model. It alone decides which state each GPU is in, and who pays: a team
+// pays for what it holds, unless the GPU is down or an open failure blocks it. The stage has no state.
+package ledger
+
+import (
+	"cmp"
+	"math"
+
+	"github.com/varvedb/varve/gpu/activity"
+	"github.com/varvedb/varve/gpu/allocation"
+	"github.com/varvedb/varve/gpu/failure"
+	"github.com/varvedb/varve/gpu/inventory"
+	"github.com/varvedb/varve/gpu/output"
+	"github.com/varvedb/varve/gpu/source"
+)
+
+// The ledger accounts for the time and energy of every GPU in the inventory. Each sample holds the amount for the
+// interval that ends at its step, so sum_over_time gives the total for any range, at any resolution. The metrics for
+// workloads, teams and racks are sums of those for GPUs; see rules/ledger.yml.
+const (
+	GPUSeconds      = "varve:ledger_gpu_seconds"
+	GPUJoules       = "varve:ledger_gpu_joules"
+	WorkloadSeconds = "varve:ledger_workload_seconds"
+	TeamSeconds     = "varve:ledger_team_seconds"
+	TeamJoules      = "varve:ledger_team_joules"
+	RackSeconds     = "varve:ledger_rack_seconds"
+	// TotalSeconds is the sum of TeamSeconds when it was recorded, so it reveals a later loss.
+	TotalSeconds = "varve:ledger_total_seconds"
+	// StrandedSeconds is the free time of GPUs in nodes whose other GPUs are in use.
+	StrandedSeconds = "varve:ledger_stranded_seconds"
+	// RecordedSeconds is the length of each step that has been recorded.
+	RecordedSeconds = "varve:ledger_recorded_seconds"
+)
+
+const (
+	metricBusyClock  = source.ModelPrefix + "busy_clock_hertz"
+	metricHeldMemory = source.ModelPrefix + "workload_memory_used_bytes"
+)
+
+// Metrics returns the names of the series that this stage computes.
+func Metrics() []string {
+	return []string{
+		GPUSeconds, GPUJoules, RecordedSeconds, metricBusyClock, metricHeldMemory,
+		WorkloadActiveSeconds, WorkloadMeasuredSeconds, WorkloadMemoryBytes, WorkloadOversizedSeconds,
+		TeamActiveSeconds, TeamMeasuredSeconds, TeamMemoryBytes,
+	}
+}
+
+// Values of the ledger's "state" label.
+const (
+	Busy        = "busy"
+	Idle        = "idle"    // Allocated, but not busy.
+	Stalled     = "stalled" // Spinning, while no GPU of its workload works.
+	Blocked     = "blocked" // Idle or hung since a failure has stopped its workload.
+	Free        = "free"
+	Unavailable = "unavailable" // Not allocated, and not offered by the scheduler.
+	Unhealthy   = "unhealthy"
+	Unknown     = "unknown"
+)
+
+// Unobserved is the value of the ledger's label "ownership" for the time of a GPU that is only thought to go on as
+// before, because its exporter is silent.
+const Unobserved = "unobserved"
+
+// quantum is the unit of the ledger in seconds. Its multiples are exact in binary and in decimal, so the shares of a
+// GPU add up to exactly 3,600 seconds an hour, in any order and in any tool.
+const quantum = 1.0 / 64
+
+// entry is a part of one GPU's time.
+type entry struct {
+	state string
+	owner *allocation.Owner // Nil if no workload holds this part.
+	share float64
+
+	failure    string // The ID of the failure to which the time is lost, if any.
+	failedNode string // Its node, if the time is blocked or unavailable.
+}
+
+// ledger records the entries of one step.
+type ledger struct {
+	out      *output.Writer
+	activity *activity.Tracker
+	failures *failure.Tracker
+	seconds  float64 // The length of the step.
+	entries  []entry // Those of the current GPU.
+	labels   []string
+}
+
+// Run books the current step of all GPUs.
+func Run(gpus []*allocation.GPU, tasks *activity.Tracker, failures *failure.Tracker, out *output.Writer) {
+	l := &ledger{out: out, activity: tasks, failures: failures, seconds: source.Seconds(out.Steps.Interval)}
+	out.AddTotal(RecordedSeconds, l.seconds)
+	usage := newUsageRecorder(gpus, out)
+	for _, d := range gpus {
+		out.Begin(d.Location())
+		v := failures.VerdictOn(d)
+		l.entries = l.entries[:0]
+		if d.Reporting(out.Time) {
+			l.addReporting(d, v)
+		} else {
+			l.addMissing(d, v)
+		}
+		l.bookAll(d, d.Power)
+		l.recordBusyClock(d)
+		usage.add(d, l.entries)
+	}
+}
+
+// addReporting makes the entries of a GPU that reports.
+func (l *ledger) addReporting(d *allocation.GPU, v failure.Verdict) {
+	isSized := len(d.Usages) > 0 || len(d.Holders) == 0 // Otherwise, the sizes of its partitions are unknown.
+	utilization := d.Utilization
+	if !isSized {
+		utilization = math.NaN()
+	}
+	l.entries = divide(l.entries, d, v.Disabled, utilization, d.Usages)
+	for i := range l.entries {
+		e := &l.entries[i]
+		switch {
+		case e.state == Unhealthy:
+			e.failure = v.DownFor
+		case e.state == Unknown && e.owner != nil && v.Dismissed && d.IsDisabled():
+			e.state = Busy // Its readings are frozen, but an operator says that only the exporter is at fault.
+		case e.share > 0 && (e.state == Busy || e.state == Idle):
+			l.markStopped(d, e)
+		}
+	}
+	if isSized && (d.Host.IsOutOfService() || d.Withdrawn) {
+		l.markUnavailable(d, v)
+	}
+}
+
+// markStopped changes an entry whose task is blocked or stalled.
+func (l *ledger) markStopped(d *allocation.GPU, e *entry) {
+	j := allocation.Job{Cluster: d.Cluster, PeerGroup: e.peers()}
+	if f := l.failures.BlockedBy(d, j); f != nil {
+		e.state = Blocked
+		e.failure = f.ID
+		e.failedNode = f.Node
+	} else if e.state == Busy && l.activity.IsStalled(d, j) {
+		e.state = Stalled
+	}
+}
+
+func (e entry) peers() allocation.PeerGroup {
+	if e.owner == nil {
+		return allocation.PeerGroup{}
+	}
+	return e.owner.Peers
+}
+
+// divide splits the current step of a reporting GPU. The shares add up to 1. utilization is NaN if it is unknown.
+func divide(entries []entry, d *allocation.GPU, disabled bool, utilization float64, usages []allocation.Usage) []entry {
+	wholeState := "" // If set, it applies to every part of the GPU.
+	switch {
+	case disabled:
+		wholeState = Unhealthy
+	case math.IsNaN(utilization):
+		wholeState = Unknown
+	}
+	add := func(state string, o *allocation.Owner, share float64) {
+		entries = append(entries, entry{state: state, owner: o, share: share})
+	}
+
+	rest := 1.0   // The share that has no entry yet.
+	active := 0.0 // The share that is busy for an owner.
+	for _, u := range usages {
+		rest -= u.Share
+		active += u.Active
+		if wholeState != "" {
+			add(wholeState, u.Owner, u.Share)
+		} else {
+			add(Busy, u.Owner, u.Active)
+			add(Unknown, u.Owner, u.Unknown)
+			add(Idle, u.Owner, u.Share-u.Active-u.Unknown)
+		}
+	}
+	if wholeState != "" {
+		add(wholeState, nil, rest)
+		return entries
+	}
+
+	// Nobody holds the rest. It is free, apart from the partitions that the exporter omits and what is busy anyway.
+	if unseen := min(rest, d.UnseenShare()); unseen > 0 {
+		add(Unknown, nil, unseen)
+		rest -= unseen
+	}
+	unowned := 0.0 // The share that is busy without a known workload.
+	for _, p := range d.Partitions {
+		if p.Value >= inventory.BusyThreshold {
+			unowned += source.Known(d.ShareOf(p), 0)
+		}
+	}
+	if len(d.Partitions) == 0 && len(usages) == 0 && utilization >= inventory.BusyThreshold {
+		unowned = 1
+	}
+	// The loop above has counted all busy partitions, so subtract those that have an owner.
+	unowned = min(rest, max(0, unowned-active))
+	add(Busy, nil, unowned)
+	add(Free, nil, rest-unowned)
+	return entries
+}
+
+// addMissing makes the entries of a GPU that does not report. Its owners go on paying as before, unless it is down or
+// their job is blocked.
+func (l *ledger) addMissing(d *allocation.GPU, v failure.Verdict) {
+	rest := 1.0
+	for _, held := range d.Leases {
+		if v.Disabled || d.Host.Down || !held.Pays() || l.failures.IsBlocked(d.JobOf(held.Owner)) {
+			continue
+		}
+		e := entry{state: Busy, owner: held.Owner, share: held.Share}
+		if held.Unused {
+			e.state = Idle
+		}
+		l.entries = append(l.entries, e)
+		rest -= e.share
+	}
+	l.entries = append(l.entries, entry{state: Unknown, share: rest, failure: v.DownFor})
+	if d.Host.Closed {
+		l.markUnavailable(d, v)
+	}
+}
+
+// markUnavailable changes the unheld entries of a GPU that the scheduler does not offer.
+func (l *ledger) markUnavailable(d *allocation.GPU, v failure.Verdict) {
+	for i := range l.entries {
+		e := &l.entries[i]
+		if e.owner != nil || (e.state != Free && e.state != Unknown) {
+			continue
+		}
+		e.state = Unavailable
+		e.failure = cmp.Or(v.ClosedFor, v.DownFor)
+		if e.failure != "" {
+			e.failedNode = d.Node
+		}
+	}
+}
+
+// bookAll records the entries. power is NaN if it is unknown.
+func (l *ledger) bookAll(d *allocation.GPU, power float64) {
+	total := 0.0
+	booked := 0.0
+	for i, e := range l.entries {
+		// Rounding the running total, rather than each entry, keeps the sum exact. A seventh of a minute rounds to
+		// 549 quanta, and seven of those would exceed the minute's 3,840.
+		total += e.share
+		upTo := min(l.seconds, math.Round(total*l.seconds/quantum)*quantum)
+		if i == len(l.entries)-1 {
+			upTo = l.seconds
+		}
+		if upTo <= booked {
+			continue
+		}
+		l.book(d, e, upTo-booked, math.Round((upTo-booked)*power))
+		booked = upTo
+	}
+}
+
+// book records the seconds and joules of one entry. The label "ownership" is set only if the owner is in doubt.
+func (l *ledger) book(d *allocation.GPU, e entry, seconds, joules float64) {
+	ownership := ""
+	switch {
+	case e.state == Unavailable: // The scheduler says so, whatever the exporter knows.
+	case d.Host.Reporting == 0 && e.failure == "" && (e.owner != nil || d.Host.Ready):
+		// The whole exporter is silent. Either addMissing has carried an owner over, or the scheduler says that the
+		// node is up.
+		ownership = Unobserved
+	case !d.OwnershipKnown && e.state != Unknown:
+		// No workload has been named for this GPU or its scrape job, so time that looks free may be allocated.
+		ownership = "unknown"
+	}
+	l.labels = append(l.labels[:0], "model", d.Model, "state", e.state, "ownership", ownership,
+		"failed_node", e.failedNode, "failure", e.failure)
+	if e.owner != nil {
+		l.labels = e.owner.AppendWorkloadLabels(l.labels)
+	}
+	l.out.Add(GPUSeconds, seconds, l.labels...)
+	l.out.Add(GPUJoules, joules, l.labels...)
+}
+
+// recordBusyClock records the clock once for each workload that is busy on a GPU, which spares the rules three joins.
+func (l *ledger) recordBusyClock(d *allocation.GPU) {
+	for _, e := range l.entries {
+		if e.state == Busy && e.share > 0 && e.peers().Name != "" {
+			l.labels = e.owner.AppendWorkloadLabels(append(l.labels[:0], "model", d.Model))
+			l.out.AddMax(metricBusyClock, d.Reading(source.FieldClock), l.labels...)
+		}
+	}
+}

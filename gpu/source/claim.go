@@ -1,0 +1,120 @@
+package source
+
+import (
+	"regexp"
+
+	"github.com/prometheus/common/model"
+)
+
+// WorkloadKey identifies a pod or, without a namespace, a batch job within a cluster.
+type WorkloadKey struct{ Namespace, Name string }
+
+// IsJob reports whether the key is that of a batch job.
+func (k WorkloadKey) IsJob() bool { return k.Namespace == "" }
+
+// Claim is what the labels of a row say about a workload.
+type Claim struct {
+	Job string
+	Pod WorkloadKey
+	// TargetPod is the label that may also have come from the scrape target, whose pod is the exporter's.
+	TargetPod TargetKey
+	stemName  string // Caches stem.
+}
+
+// TargetKey identifies the pod of a scrape target.
+type TargetKey struct{ Instance, Pod string }
+
+// These match what Kubernetes appends to the name of a workload. Generated names contain no vowels.
+var (
+	deploymentSuffix = regexp.MustCompile(`-[b-df-hj-np-tv-z2-9]{8,10}-[b-df-hj-np-tv-z2-9]{5}$`) // Of its pods.
+	replicaSetSuffix = regexp.MustCompile(`-[b-df4-9]{5,10}$|-[b-df-hj-np-tv-z2-9]{8,10}$`)
+	// Of the pods of other controllers, and of training operators.
+	memberSuffix = regexp.MustCompile(`(-(master|worker|launcher|chief)(-\d+)?|-\d{1,3})?(-[b-df-hj-np-tv-z2-9]{5})?$`)
+	// Of a pod whose name gives its role in a job.
+	roleSuffix = regexp.MustCompile(`-(master|worker|launcher|chief)(-\d+)?(-[b-df-hj-np-tv-z2-9]{5})?$`)
+)
+
+// Claims parses the labels of a row.
+func (r *Row) Claims() *Claim {
+	if r.claim != nil {
+		return r.claim
+	}
+	c := &Claim{
+		Job: r.First(r.Labels.Job), Pod: WorkloadKey{r.First(r.Labels.Namespace), r.podName()},
+		TargetPod: TargetKey{r.Get(model.InstanceLabel), r.Get("pod")},
+	}
+	if c.Job == "0" || (c.Job != "" && placeholder.MatchString(c.Job)) {
+		c.Job = ""
+	}
+	r.claim = c
+	return c
+}
+
+// podName returns the first pod in the labels that is not known to be an exporter's.
+func (r *Row) podName() string {
+	for _, name := range r.Labels.Pod {
+		if pod := r.Get(name); pod != "" && !r.ExporterPods.Matches(pod) {
+			return pod
+		}
+	}
+	return ""
+}
+
+// Stem returns the pod without its generated suffix.
+func (c *Claim) Stem() WorkloadKey {
+	if c.stemName == "" {
+		suffix := memberSuffix
+		if deploymentSuffix.MatchString(c.Pod.Name) {
+			suffix = deploymentSuffix
+		}
+		c.stemName = suffix.ReplaceAllString(c.Pod.Name, "")
+	}
+	return WorkloadKey{c.Pod.Namespace, c.stemName}
+}
+
+// Key identifies the innermost workload: a batch job that runs inside a pod takes precedence over the pod.
+func (c *Claim) Key() WorkloadKey {
+	if c.Job != "" {
+		return WorkloadKey{Name: c.Job}
+	}
+	return c.Pod
+}
+
+// ReplicaOf names the replica of a service that a pod belongs to, or returns "" for a member of a job. listing has the
+// scheduler's rows for the pod.
+//
+// An independent pod is a replica of its own, under the pod's name. In order of precedence:
+//  1. The first row with a replica label names the replica.
+//  2. The last row with a kind or a workload decides. The pod is independent only if that kind is in IndependentKinds.
+//  3. A claim with a job is not independent.
+//  4. A pod is independent if it is named like a Deployment's, or if it is listed and its name has a suffix that is
+//     not a role: notebook-1, but not train-worker-1.
+func ReplicaOf(c *Claim, listing []*Row) string {
+	independent := c.Job == "" && deploymentSuffix.MatchString(c.Pod.Name)
+	if c.Job == "" && len(listing) > 0 && c.Stem() != c.Pod {
+		// Unless the scheduler names a controller below, notebook-1 and notebook-2 have only their name in common.
+		independent = independent || !roleSuffix.MatchString(c.Pod.Name)
+	}
+	for _, i := range listing {
+		if replica := i.First(i.Labels.Replica); replica != "" {
+			return replica
+		}
+		if kind := i.First(i.Labels.Kind); kind != "" {
+			independent = i.IndependentKinds.Matches(kind)
+		} else if i.First(i.Labels.Workload) != "" {
+			independent = false
+		}
+	}
+	if independent {
+		return c.Pod.Name
+	}
+	return ""
+}
+
+// WorkloadName returns the name that a row of FieldWorkloadInfo has for a workload, or "".
+func (r *Row) WorkloadName() string {
+	if r.First(r.Labels.Kind) == "ReplicaSet" { // Its Deployment outlasts it.
+		return replicaSetSuffix.ReplaceAllString(r.First(r.Labels.Workload), "")
+	}
+	return r.First(r.Labels.Workload)
+}

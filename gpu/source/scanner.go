@@ -1,0 +1,338 @@
+package source
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
+
+	"github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/pkg/rules"
+)
+
+// Input holds what the sources say at some steps.
+type Input struct {
+	Steps   rules.Steps
+	tables  [][]Row // One for each read. Those of presence come first, because they add GPUs to the inventory.
+	HasGPUs bool    // Some row shows a GPU.
+	Signals []*Row
+}
+
+// Rows yields the rows of all tables.
+func (in *Input) Rows(yield func(*Row) bool) {
+	for _, table := range in.tables {
+		for i := range table {
+			if !yield(&table[i]) {
+				return
+			}
+		}
+	}
+}
+
+// Scanner reads the inputs of one model. It looks at the labels of a series only when its ID is new, and reuses the
+// memory of its rows, so each run invalidates the previous input.
+type Scanner struct {
+	cfg      Config
+	readers  []Reader
+	maxBytes int64 // See NewScanner.
+	AsStored bool  // Renamed labels keep the names that the exporters sent.
+
+	run         int   // Counts the calls of ReadFields. Cached values note the last run that used them.
+	customBytes int64 // What the tenant's own reads have returned in this run.
+	caches      map[*Schema]*labelCache
+	tables      map[*Read]*table
+	samples     map[*Read]sample
+	hasSignals  map[int]bool // The readers that had any in the last run.
+}
+
+// NewScanner returns a scanner. maxBytes limits the memory of what the tenant's own sources read, unless it is zero.
+func NewScanner(cfg Config, readers []Reader, maxBytes int64) *Scanner {
+	return &Scanner{
+		cfg: cfg, readers: readers, maxBytes: cmp.Or(maxBytes, math.MaxInt64),
+		caches: map[*Schema]*labelCache{}, tables: map[*Read]*table{}, samples: map[*Read]sample{},
+	}
+}
+
+// ReadFields starts a run, and reads the fields that have any of the wanted traits. The fields of schedulers are read
+// only if a GPU is reporting or in the inventory.
+func (s *Scanner) ReadFields(
+	ctx context.Context, query rules.QueryFunc, wanted Trait, steps rules.Steps, hasInventory bool,
+) (*Input, error) {
+	s.startRun()
+	in := &Input{Steps: steps}
+	var ofSchedulers []*Read
+	var ofFields [][]Row // Held back, because all GPUs must be in the inventory before their fields are applied.
+	readAll := func(reads []*Read) error {
+		for _, r := range reads {
+			if wanted != AnyTrait && r.Traits&wanted == 0 {
+				continue
+			}
+			rows, err := s.read(ctx, query, r, steps, nil)
+			if err != nil {
+				return err
+			}
+			ofFields = append(ofFields, rows)
+			// r.then is a follow-up query, such as for the earlier values of error counters that are not zero.
+			if r.Then == nil || !r.needsMore(rows) {
+				continue
+			}
+			rows, err = s.read(ctx, query, r.Then, steps, nil)
+			if err != nil {
+				return err
+			}
+			ofFields = append(ofFields, rows)
+		}
+		return nil
+	}
+
+	for _, reader := range s.readers {
+		isScheduler := reader.Presence == nil // Only exporters have a metric that shows which GPUs exist.
+		if isScheduler {
+			ofSchedulers = append(ofSchedulers, reader.Reads...)
+			continue
+		}
+		presence, err := s.read(ctx, query, reader.Presence, steps, nil)
+		if err != nil {
+			return nil, err
+		}
+		in.tables = append(in.tables, presence)
+		if !slices.ContainsFunc(presence, func(r Row) bool { return r.ShowsGPU() }) {
+			continue
+		}
+		in.HasGPUs = true
+		if err := readAll(reader.Reads); err != nil {
+			return nil, err
+		}
+	}
+
+	if in.HasGPUs || hasInventory {
+		if err := readAll(ofSchedulers); err != nil {
+			return nil, err
+		}
+	}
+	in.tables = append(in.tables, ofFields...)
+	return in, nil
+}
+
+// startRun forgets what the last run has not used.
+func (s *Scanner) startRun() {
+	maps.DeleteFunc(s.tables, func(_ *Read, t *table) bool { return t.run != s.run })
+	// Of the sampled reads (see sampled.go), keep only those of one step, which the next steps can share.
+	maps.DeleteFunc(s.samples, func(_ *Read, last sample) bool { return last.steps.Len() > 1 })
+	for _, c := range s.caches {
+		c.sweep(s.run)
+	}
+	s.run++
+	s.customBytes = 0
+}
+
+// readSteps is like read, but queries every step.
+func (s *Scanner) readSteps(
+	ctx context.Context, query rules.QueryFunc, r *Read, steps rules.Steps, only *labels.Matcher,
+) ([]Row, error) {
+	sc := r.Scan.narrow(only)
+	if !s.AsStored {
+		sc = sc.acrossRenames(r.Schema)
+	}
+	q := rules.Query{Expr: sc.Expr(steps.Interval), Steps: steps, Lookback: Lookback}
+	// A scheduler may describe a workload later than the exporter names it, so that query runs ahead of the model's
+	// steps; see descriptionDelay. table.finish moves the points back.
+	q.Steps.Start += r.Scan.ahead.Milliseconds()
+	q.Steps.End += r.Scan.ahead.Milliseconds()
+	// Series of workloads and of a scheduler's state (facts) must end soon even without a stale marker.
+	if r.Traits&(OfWorkload|isFact) != 0 {
+		q.Lookback = MinSilence
+	}
+
+	t, err := s.fillTable(ctx, query, r, q)
+	if err != nil {
+		isOptional := r.Custom || r.Traits&isSignal != 0
+		if isOptional && ctx.Err() == nil && !rules.Retryable(err) {
+			return r.failure(err, steps), nil
+		}
+		return nil, fmt.Errorf("read %s of source %s: %w", r.Field, r.Name, err)
+	}
+	if r.Custom {
+		s.customBytes += t.bytes
+	}
+	// Keep the table, so that the next run reuses its memory. Runs of more steps are rare, and their tables large.
+	if len(t.rows) > 0 && steps.Len() <= 2 {
+		s.tables[r] = t
+	}
+	return t.finish(), nil
+}
+
+// fillTable runs the query of a read, and collects its series.
+func (s *Scanner) fillTable(ctx context.Context, query rules.QueryFunc, r *Read, q rules.Query) (*table, error) {
+	t := s.emptyTable(r)
+	if err := q.Into(ctx, query, t); err != nil {
+		return nil, err
+	}
+	if t.bytes > t.maxBytes {
+		return nil, fmt.Errorf("the series of the tenant's own sources take too much memory: the limit is %d bytes",
+			s.maxBytes)
+	}
+	return t, nil
+}
+
+// failure returns the row that stands in for a read that a retry would not help, and that the model can do without.
+func (r *Read) failure(err error, steps rules.Steps) []Row {
+	reason := labels.Label{Name: "error", Value: fmt.Sprintf("%s: %.200s", r.Field, err)}
+	failed := Row{LabelSet: &LabelSet{labels: []labels.Label{reason}}, Read: &Read{Source: r.Source, Field: FieldFailedRead}}
+	for at := steps.Start; at <= steps.End; at += steps.Interval {
+		failed.Points = append(failed.Points, promql.FPoint{T: at, F: 1})
+	}
+	return []Row{failed}
+}
+
+// labelCache holds the label sets of a schema.
+type labelCache struct {
+	byID  map[uint64]*LabelSet // Several series have the same set if they differ only in labels that the schema lacks.
+	byKey map[string]*LabelSet
+	added int // The series of the current run, counted once for each read.
+	key   []byte
+}
+
+// sweep drops the label sets that a run did not have.
+func (c *labelCache) sweep(run int) {
+	if len(c.byID) > 2*c.added { // Most IDs are of ended series, which the loops below keep if their set is in use.
+		clear(c.byID)
+	}
+	c.added = 0
+	maps.DeleteFunc(c.byID, func(_ uint64, s *LabelSet) bool { return s.run != run })
+	maps.DeleteFunc(c.byKey, func(_ string, s *LabelSet) bool { return s.run != run })
+}
+
+// table collects the rows of a read. It implements rules.Sink.
+type table struct {
+	cfg   *Config
+	read  *Read
+	cache *labelCache
+	run   int
+
+	rows            []Row
+	points          []promql.FPoint // Backs those of the rows.
+	bytes, maxBytes int64
+}
+
+func (s *Scanner) emptyTable(r *Read) *table {
+	if s.caches[r.Schema] == nil {
+		s.caches[r.Schema] = &labelCache{byID: map[uint64]*LabelSet{}, byKey: map[string]*LabelSet{}}
+	}
+	t := &table{cfg: &s.cfg, read: r, cache: s.caches[r.Schema], run: s.run, maxBytes: math.MaxInt64}
+	if r.Custom {
+		t.maxBytes = s.maxBytes - s.customBytes
+	}
+	if old := s.tables[r]; old != nil {
+		clear(old.rows)
+		t.rows = old.rows[:0]
+		t.points = old.points[:0]
+	}
+	return t
+}
+
+// Approximate sizes in memory.
+const (
+	rowBytes   = 64
+	pointBytes = 16
+)
+
+// Add implements rules.Sink.
+func (t *table) Add(id uint64, ls rules.LabelReader, points []promql.FPoint) {
+	if t.bytes > t.maxBytes {
+		return
+	}
+	set := t.labelSet(id, ls)
+	set.run = t.run
+	t.bytes += rowSize(set, points)
+	if len(t.points)+len(points) > cap(t.points) { // The earlier rows keep the old array.
+		t.points = make([]promql.FPoint, 0, max(len(points), min(2*cap(t.points), maxTablePoints)))
+	}
+	start := len(t.points)
+	t.points = append(t.points, points...)
+	t.rows = append(t.rows, Row{LabelSet: set, Read: t.read, Points: slices.Clip(t.points[start:])})
+}
+
+func rowSize(set *LabelSet, points []promql.FPoint) int64 {
+	return int64(rowBytes + len(set.key) + pointBytes*len(points))
+}
+
+// maxTablePoints limits the unused room of a table.
+const maxTablePoints = 1 << 18
+
+func (t *table) labelSet(id uint64, ls rules.LabelReader) *LabelSet {
+	c := t.cache
+	c.added++
+	if set := c.byID[id]; set != nil {
+		return set
+	}
+	c.key = t.read.Schema.appendKey(c.key[:0], ls)
+	set := c.byKey[string(c.key)]
+	if set == nil {
+		set = newLabelSet(c.key)
+		// The row is temporary: identify stores the GPU and partition in the label set.
+		r := Row{LabelSet: set, Read: t.read}
+		r.identify(t.cfg)
+		c.byKey[set.key] = set
+	}
+	c.byID[id] = set
+	return set
+}
+
+// Retract implements rules.Sink. It drops the rows that begin at or after from, where the query is starting over.
+func (t *table) Retract(from int64) {
+	n := len(t.rows)
+	for _, r := range t.rows {
+		if r.Points[0].T >= from {
+			t.bytes -= rowSize(r.LabelSet, r.Points)
+		}
+	}
+	t.rows = slices.DeleteFunc(t.rows, func(r Row) bool { return r.Points[0].T >= from })
+	if len(t.rows) < n {
+		// Retracted series may have had incomplete labels, so their IDs may map to the wrong sets.
+		clear(t.cache.byID)
+	}
+}
+
+// finish converts the rows to the steps and the unit of their field, and merges those that have the same label set.
+func (t *table) finish() []Row {
+	merged := t.rows[:0]
+	for _, r := range t.rows {
+		ahead := r.Scan.ahead.Milliseconds()
+		factor := cmp.Or(r.Factor, 1)
+		for i, p := range r.Points {
+			r.Points[i] = promql.FPoint{T: p.T - ahead, F: alias.Multiply(p.F, factor)}
+		}
+		// rowIndex is a field of the shared label set, and finds its earlier row without a map. It may be left over
+		// from another table, so it counts only if the row there does have this set.
+		if i := r.rowIndex; i < len(merged) && merged[i].LabelSet == r.LabelSet {
+			merged[i].Points = maxPoints(merged[i].Points, r.Points)
+			continue
+		}
+		r.rowIndex = len(merged)
+		merged = append(merged, r)
+	}
+	return merged
+}
+
+// maxPoints returns the larger value at each time. Any number is larger than NaN.
+func maxPoints(a, b []promql.FPoint) []promql.FPoint {
+	all := slices.Concat(a, b)
+	slices.SortFunc(all, func(p, q promql.FPoint) int { return cmp.Or(cmp.Compare(p.T, q.T), cmp.Compare(q.F, p.F)) })
+	return slices.CompactFunc(all, func(p, q promql.FPoint) bool { return p.T == q.T })
+}
+
+// FirstFailure returns the error of the first read that has failed, if any.
+func (in *Input) FirstFailure() error {
+	for r := range in.Rows {
+		if r.Field == FieldFailedRead {
+			return fmt.Errorf("source %s: %s", r.Name, r.Get("error"))
+		}
+	}
+	return nil
+}

@@ -1,0 +1,458 @@
+package source
+
+import (
+	"bytes"
+	"cmp"
+	"errors"
+	"fmt"
+	"maps"
+	"math"
+	"math/bits"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+	"go.yaml.in/yaml/v3"
+
+	"github.com/varvedb/varve/pkg/promparser"
+	"github.com/varvedb/varve/pkg/rules"
+)
+
+// Source describes an exporter. docs/reference/gpu-model.md explains the keys of its file.
+// Presence selects the metrics by which its GPUs are discovered.
+type Source struct {
+	Name      string `yaml:"source"`
+	Exporter  string
+	Vendor    string
+	Scheduler string
+	Prefixes  []string
+	Presence  []Selector
+	Labels    struct {
+		ID, Index, Slot, Model, Partition, Profile, XID, Check []string
+		Driver, Serial                                         []string
+		Job, User, Pod, Namespace, Workload, Kind, Resource    []string
+		Host, Device, Port, Rack, CDU, Loop, Replica, Engine   []string
+	}
+	Fields map[Field][]metric
+	Enable struct{ Where, Line string }
+
+	IDsMayRepeat          bool    `yaml:"ids_may_repeat"`
+	PlaceholderIDs        Pattern `yaml:"placeholder_ids"`
+	ExporterPods          Pattern `yaml:"exporter_pods"`
+	ReservationNamespaces Pattern `yaml:"reservation_namespaces"`
+	IndependentKinds      Pattern `yaml:"independent_kinds"`
+	ExcludedDevices       Pattern `yaml:"excluded_devices"`
+	Partitions            []struct {
+		Model, Profile Pattern
+		Share          string
+	}
+	PartitionsAreComplete bool    `yaml:"partitions_are_complete"`
+	PartitionsHaveIndexes bool    `yaml:"partitions_have_indexes"`
+	IdlePartitionBytes    float64 `yaml:"idle_partition_bytes"`
+
+	RatedPower []struct {
+		Model Pattern
+		Watts float64
+	} `yaml:"rated_power"`
+}
+
+// metric supplies a field.
+type metric struct {
+	Selector Selector `yaml:"metric"`
+	If       Condition
+	Function Function
+	Factor   float64 // Converts to the field's unit. Zero means 1.
+	Limit    float64 // The limit of a temperature, for GPUs that report none.
+	Combine  string  // How the series of one workload become one.
+	Kind     string  // The kind of port errors that the metric counts.
+	Bits     bitMask
+	Reason   string // Explains a statement about a node. $name stands for the value of a label.
+	OnlyNew  bool   `yaml:"only_new"` // The statement counts only if its node was once seen without it.
+}
+
+func (m metric) isCounter(f Field) bool { return Traits[f]&isCounter != 0 || m.Function == rate }
+
+// The errors of the YAML decoder name Go types, which mean nothing to an operator. goType cuts the type short, and
+// yamlTerms rewords the rest: "cannot unmarshal !!map into []string" becomes "unexpected mapping, want a list".
+var (
+	goType    = regexp.MustCompile(`(?m)( in type| into (?:\[\]|\w+)).*$`)
+	yamlTerms = strings.NewReplacer("yaml: unmarshal errors:\n  ", "", " in type", "", "cannot unmarshal", "unexpected",
+		"!!seq", "list", "!!map", "mapping", "!!str", "string", "!!", "", " into []", ", want a list",
+		" into map", ", want a mapping", " into struct", ", want a mapping", " into gpu", ", want a mapping",
+		" into float64", ", want a number", " into bool", ", want true or false", " into string", ", want a string")
+)
+
+// Parse applies a source file to s. The keys that the file lacks keep their values.
+func Parse(s *Source, content []byte) error {
+	decoder := yaml.NewDecoder(bytes.NewReader(content))
+	decoder.KnownFields(true)
+	if err := decoder.Decode(s); err != nil {
+		return errors.New(yamlTerms.Replace(goType.ReplaceAllString(err.Error(), "$1")))
+	}
+
+	// Decode the file again, to learn which entries and keys it sets itself.
+	var written struct {
+		Fields map[Field][]writtenKeys
+	}
+	_ = yaml.Unmarshal(content, &written) // It has just been decoded.
+	for _, name := range slices.Sorted(maps.Keys(s.Fields)) {
+		for i, keys := range written.Fields[name] {
+			if err := s.Fields[name][i].check(name, keys); err != nil {
+				return err
+			}
+		}
+		switch {
+		case slices.ContainsFunc(s.Fields[name], func(m metric) bool { return m.Selector == nil }):
+			return fmt.Errorf("field %s: an entry has no metric", name)
+		case len(s.Presence) == 0 && Traits[name]&(ofScheduler|isSignal|ofSharing) == 0:
+			return fmt.Errorf("field %s: the source has no presence, the metrics that every GPU reports", name)
+		}
+	}
+
+	if len(s.Presence) == 0 && s.Fields == nil {
+		return errors.New("the source has neither presence nor fields")
+	}
+	if slices.ContainsFunc(s.Presence, func(s Selector) bool { return s == nil }) {
+		return errors.New("presence: an entry is empty")
+	}
+	if len(s.Presence) > 0 && len(s.Labels.ID)+len(s.Labels.Index)+len(s.Labels.Slot) == 0 {
+		return errors.New("labels: id, index or slot is required")
+	}
+	return nil
+}
+
+// writtenKeys holds keys of a metric as YAML nodes, which tell "factor: 0" from an absent key, and know their line.
+type writtenKeys struct{ Factor, Limit yaml.Node }
+
+// check validates an entry of the field f.
+func (m metric) check(f Field, written writtenKeys) error {
+	hasFactor := !written.Factor.IsZero()
+	if hasFactor && (m.Factor == 0 || !IsFinite(m.Factor)) {
+		return errorAt(&written.Factor, "factor must be a number other than 0")
+	}
+	hasLimit := !written.Limit.IsZero()
+	if hasLimit && f != FieldTemperature && f != FieldMemoryTemperature {
+		return errorAt(&written.Limit, "only %s and %s have a limit", FieldTemperature, FieldMemoryTemperature)
+	}
+	if err := m.checkSignal(f); err != nil {
+		return err
+	}
+	return m.checkReason(f)
+}
+
+// NameOf returns the name of the source that a file describes, or "" if it is not a source file.
+func NameOf(content []byte) string {
+	var file struct{ Source string }
+	if !bytes.Contains(content, []byte("source")) || rules.CheckYAML(content) != nil {
+		return ""
+	}
+	_ = yaml.Unmarshal(content, &file) // The parser of rule files reports what is wrong.
+	return file.Source
+}
+
+func errorAt(n *yaml.Node, format string, args ...any) error {
+	return fmt.Errorf("line %d: %w", n.Line, fmt.Errorf(format, args...))
+}
+
+// Selector selects the series of one metric. Its first matcher is that of the name.
+type Selector rules.Selector
+
+func (s *Selector) UnmarshalYAML(n *yaml.Node) error {
+	parsed, err := promparser.Parser{Limiter: &promparser.Limiter{}}.ParseMetricSelectors([]string{n.Value})
+	if err != nil {
+		return errorAt(n, "%w", err)
+	}
+	matchers := parsed[0]
+	i := slices.IndexFunc(matchers, func(m *labels.Matcher) bool {
+		return m.Name == model.MetricNameLabel && m.Type == labels.MatchEqual
+	})
+	if i < 0 {
+		return errorAt(n, "selector %s must name one metric", n.Value)
+	}
+	*s = slices.Concat(matchers[i:i+1], matchers[:i], matchers[i+1:])
+	return nil
+}
+
+// renamed adds a prefix and a suffix to the metric's name.
+func (s Selector) renamed(prefix, suffix string) rules.Selector {
+	return append(rules.Named(prefix+s[0].Value+suffix), s[1:]...)
+}
+
+// Pattern is an anchored regular expression. The zero value matches nothing.
+type Pattern struct{ *regexp.Regexp }
+
+func (p *Pattern) UnmarshalYAML(n *yaml.Node) (err error) {
+	if p.Regexp, err = regexp.Compile("^(?:" + n.Value + ")$"); err != nil {
+		return errorAt(n, "%w", err)
+	}
+	return nil
+}
+
+func (p Pattern) Matches(s string) bool { return p.Regexp != nil && p.MatchString(s) }
+
+// Condition compares a sample with a number.
+type Condition string
+
+const isPositive Condition = "> 0"
+
+var validCondition = regexp.MustCompile(`^([<>]=?|[=!]=)(?: bool)? *(-?\d+(?:\.\d+)?)$`)
+
+func (c *Condition) UnmarshalYAML(n *yaml.Node) error {
+	*c = Condition(n.Value)
+	if !validCondition.MatchString(n.Value) {
+		return errorAt(n, "invalid condition %q, want a comparison with a number such as \"> 0\"", n.Value)
+	}
+	return nil
+}
+
+// Holds reports whether a value satisfies a valid condition.
+func (c Condition) Holds(v float64) bool {
+	parts := validCondition.FindStringSubmatch(string(c))
+	operator := parts[1]
+	limit, _ := strconv.ParseFloat(parts[2], 64) // The pattern has checked it.
+	switch operator {
+	case "<":
+		return v < limit
+	case "<=":
+		return v <= limit
+	case ">":
+		return v > limit
+	case ">=":
+		return v >= limit
+	case "==":
+		return v == limit
+	}
+	return v != limit
+}
+
+// bitMask selects adjacent bits of a sample, whose value becomes 1 if any of them is set. Zero leaves it as it is.
+type bitMask uint32
+
+func (b *bitMask) UnmarshalYAML(n *yaml.Node) error {
+	mask, err := strconv.ParseUint(n.Value, 0, 32)
+	width := bits.Len64(mask) - bits.TrailingZeros64(mask)
+	if err != nil || bits.OnesCount64(mask) != width {
+		return errorAt(n, "invalid bits %q, want a mask of adjacent bits such as 0x60", n.Value)
+	}
+	*b = bitMask(mask)
+	return nil
+}
+
+// apply tests the bits in PromQL, which has no bitwise operators. For example, 0x60 gives (expr % 128 >= bool 32).
+func (b bitMask) apply(expr string) string {
+	if b == 0 {
+		return expr
+	}
+	return fmt.Sprintf("((%s) %% %d >= bool %d)", expr, 1<<bits.Len32(uint32(b)), 1<<bits.TrailingZeros32(uint32(b)))
+}
+
+func (f *Function) UnmarshalYAML(n *yaml.Node) error {
+	*f = Function(n.Value)
+	valid := []Function{average, HistogramMean, histogramP95, histogramP99, increase, rate}
+	if !slices.Contains(valid, *f) {
+		return errorAt(n, "unknown function %q, want one of %v", n.Value, valid)
+	}
+	return nil
+}
+
+// Share returns the fraction of a GPU that a partition has, or NaN if that is unknown.
+func (s *Source) Share(model, profile string) float64 {
+	for _, p := range s.Partitions {
+		matchesModel := p.Model.Regexp == nil || p.Model.Matches(model)
+		if !matchesModel || !p.Profile.Matches(profile) {
+			continue
+		}
+		// Share is a fraction that may refer to groups of the profile's pattern, such as "$1/7".
+		numerator, denominator, _ := strings.Cut(p.Profile.ReplaceAllString(profile, p.Share), "/")
+		n, _ := strconv.ParseFloat(numerator, 64)
+		d, _ := strconv.ParseFloat(denominator, 64)
+		if share := n / d; share > 0 && share <= 1 {
+			return share
+		}
+	}
+	return math.NaN()
+}
+
+// RatedPowerOf returns the watts for which a model of GPU is designed, or 0 if they are unknown.
+func (s *Source) RatedPowerOf(model string) float64 {
+	for _, p := range s.RatedPower {
+		if p.Model.Matches(model) {
+			return p.Watts
+		}
+	}
+	return 0
+}
+
+// Inherit fills in what depends on the hardware, not on its exporter, from another source of the same vendor.
+func (s *Source) Inherit(from *Source) {
+	if s.Partitions == nil {
+		s.Partitions = from.Partitions
+	}
+	if s.RatedPower == nil {
+		s.RatedPower = from.RatedPower
+	}
+}
+
+// Reader holds the reads of a source for one of its prefixes. If presence finds no GPU, the others are skipped.
+type Reader struct {
+	Presence   *Read // Nil for a source without GPUs.
+	Reads      []*Read
+	signals    []*Read // They do not depend on presence.
+	thresholds []*Read // They run no query; see metric.isThreshold.
+}
+
+func AllReads(readers []Reader) (reads []*Read) {
+	for _, r := range readers {
+		reads = slices.Concat(reads, r.Reads, r.signals)
+		if r.Presence != nil {
+			reads = append(reads, r.Presence)
+		}
+	}
+	return reads
+}
+
+// Read supplies a field from one metric.
+type Read struct {
+	*Source
+	metric
+	Scan         Scan
+	Field        Field
+	Traits       Trait
+	RecordedName string  // The metric name under which a reading is recorded.
+	Schema       *Schema // The labels that the model keeps. Series that differ only in others count once.
+	Then         *Read   // A follow-up read, which runs only if needsMore says so. It may be nil.
+	Custom       bool    // A tenant has written or changed the scan.
+	Weighs       bool    // Its values are the weights of a HistogramMean.
+}
+
+func (s *Source) newRead(name Field, m metric, schema *Schema, sc Scan) *Read {
+	return &Read{
+		Source: s, metric: m, Scan: sc, Field: name, Traits: Traits[name], RecordedName: name.MetricName(), Schema: schema,
+	}
+}
+
+// Readers returns the reads of a source.
+func (s *Source) Readers(cfg Config) (readers []Reader) {
+	prefixes := s.Prefixes
+	if len(prefixes) == 0 {
+		prefixes = []string{""}
+	}
+	fieldSchema := s.fieldSchema(cfg)
+	signalSchema := s.signalSchema(cfg)
+	for _, prefix := range prefixes {
+		readers = append(readers, s.newReader(prefix, fieldSchema, signalSchema))
+	}
+	return readers
+}
+
+// newReader returns the reads of a source for one prefix of its metrics, sorted by field.
+func (s *Source) newReader(prefix string, fieldSchema, signalSchema *Schema) Reader {
+	r := Reader{Presence: s.presenceRead(fieldSchema, prefix)}
+	for _, name := range slices.Sorted(maps.Keys(s.Fields)) {
+		for _, m := range s.Fields[name] {
+			if m.isThreshold(name) {
+				r.thresholds = append(r.thresholds, s.newRead(name, m, fieldSchema, Scan{}))
+				continue
+			}
+			suffixes := []string{""}
+			if m.isCounter(name) && !strings.HasSuffix(m.Selector[0].Value, "_total") {
+				suffixes = append(suffixes, "_total") // OTLP's translation adds it to counters.
+			}
+			for _, suffix := range suffixes {
+				if Traits[name]&isSignal != 0 {
+					r.signals = append(r.signals, s.signalReads(signalSchema, name, m, prefix, suffix)...)
+				} else {
+					r.Reads = append(r.Reads, s.fieldRead(fieldSchema, name, m, m.Selector.renamed(prefix, suffix)))
+				}
+			}
+		}
+	}
+	return r
+}
+
+// presenceRead returns the read whose values are the times of each GPU's last scrape, in Unix seconds. It returns nil
+// for a source that reports no GPUs.
+func (s *Source) presenceRead(schema *Schema, prefix string) *Read {
+	if len(s.Presence) == 0 {
+		return nil
+	}
+	sc := Scan{function: scrapeTime}
+	for _, m := range s.Presence {
+		sc.Inputs = append(sc.Inputs, m.renamed(prefix, ""))
+	}
+	return s.newRead(FieldPresence, metric{}, schema, sc)
+}
+
+// fieldRead returns the read for one entry of a field of GPUs or schedulers.
+func (s *Source) fieldRead(schema *Schema, name Field, m metric, input rules.Selector) *Read {
+	isRecent := Traits[name]&IsRecent != 0
+	if isRecent && m.If != "" { // The condition is on the increase.
+		m.Function = cmp.Or(m.Function, increase)
+	}
+	if Traits[name]&IsFault != 0 {
+		m.If = cmp.Or(m.If, isPositive)
+	}
+	sc := Scan{Inputs: []rules.Selector{input}, function: m.Function, bits: m.Bits, condition: m.If}
+	r := s.newRead(name, m, schema, sc)
+	switch {
+	case m.Function != "": // The function gives the value, without a follow-up read.
+	case isRecent: // device.addRecentErrors subtracts the recent minimum from the current value.
+		r.Then = s.newRead(name, m, schema, Scan{Inputs: sc.Inputs, function: recentMinimum})
+	case name == FieldWorkloadInfo:
+		// Read every description from the minutes around the step. If a workload has several, the follow-up read, with
+		// the unchanged sc, finds the one at the step itself; see Step.describe.
+		r.Scan.function = lastValue
+		r.Scan.ahead = descriptionDelay
+		r.Then = s.newRead(name, m, schema, sc)
+	}
+	return r
+}
+
+// descriptionDelay is how much later than the exporter a scheduler may tell of a workload. Live evaluation sees only as
+// far ahead as its query offset.
+const descriptionDelay = 2 * time.Minute
+
+// needsMore reports whether the rows of a read call for those of r.then: the earlier values of counters that are not
+// zero, or the current description of a workload that has had several.
+func (r *Read) needsMore(rows []Row) bool {
+	if r.Field != FieldWorkloadInfo {
+		return len(rows) > 0 // The scan's condition, isPositive, has dropped the counters that are zero.
+	}
+	workloads := make(map[WorkloadKey]bool, len(rows))
+	for i := range rows {
+		workloads[rows[i].Claims().Key()] = true
+	}
+	return len(workloads) < len(rows)
+}
+
+// fieldSchema lists the labels that the model reads from the fields of GPUs and schedulers.
+func (s *Source) fieldSchema(cfg Config) *Schema {
+	l := &s.Labels
+	return newSchema(slices.Concat(
+		cfg.ClusterLabels, cfg.RackLabels, cfg.NodeLabels, cfg.TeamLabels, []string{model.InstanceLabel, model.JobLabel},
+		l.ID, l.Index, l.Slot, l.Model, l.Partition, l.Profile, l.XID, l.Check, l.Job, l.User, l.Pod, l.Namespace, l.Workload,
+		l.Kind, l.Resource, l.Replica, l.Driver, l.Serial, s.reasonLabels(), FactNodeLabels,
+	))
+}
+
+// Supply returns the metrics that would supply some fields, and the lines that enable them.
+func (s *Source) Supply(wanted []Field) (names, lines []string) {
+	for _, f := range wanted {
+		// The first matcher of a source's selector is always that of the metric name.
+		for _, m := range s.Fields[f] {
+			name := m.Selector[0].Value
+			kind := "gauge"
+			if m.isCounter(f) {
+				kind = "counter"
+			}
+			fill := strings.NewReplacer("$metric", name, "$METRIC", strings.ToUpper(name), "$type", kind)
+			names = append(names, name)
+			lines = append(lines, fill.Replace(s.Enable.Line))
+		}
+	}
+	return names, lines
+}
