@@ -17,6 +17,8 @@ import (
 // The metrics that a capacity report reads from the ledger, in which Varve books each GPU's time to an owner and a
 // state. See docs/guides/capacity.md.
 const (
+	failureDowntime = "varve:ledger_failure_down_seconds"
+	failureRecords  = "varve:ledger_failure_end_timestamp_seconds"
 	gpuFailures     = "varve:ledger_gpu_failures"
 	gpuSeconds      = "varve:ledger_gpu_seconds"
 	rackSeconds     = "varve:ledger_rack_seconds"
@@ -43,6 +45,7 @@ type ledgerRow struct {
 
 // ledgerBuilder sums amounts into rows.
 type ledgerBuilder struct {
+	day     time.Time
 	rows    map[encoding.ID]*ledgerRow
 	hasher  encoding.Hasher
 	builder labels.ScratchBuilder
@@ -72,7 +75,9 @@ func ledgerTeam(i int64) string { return fmt.Sprint("team-", i) }
 // the day ends.
 func newLedgerDay(nodes int, tr block.TimeRange) *ledgerDay {
 	const workloadHours = 12
-	b := &ledgerBuilder{rows: map[encoding.ID]*ledgerRow{}, builder: labels.NewScratchBuilder(16)}
+	b := &ledgerBuilder{
+		day: time.UnixMilli(tr.From).UTC(), rows: map[encoding.ID]*ledgerRow{}, builder: labels.NewScratchBuilder(16),
+	}
 	b.add(recordedSeconds, 0, 24, 3600)
 	for node := range nodes {
 		for from := 0; from < 24; {
@@ -109,29 +114,50 @@ func (b *ledgerBuilder) addWorkload(node, workload, from, to int) {
 
 	model := []string{"cluster", clusterName(node), "model", fmt.Sprint("model-", node%2)}
 	rack := []string{"rack", fmt.Sprint("r", node/nodesPerRack)}
-	sums := map[string]int64{} // by state
+	type key struct{ state, failure string }
+	sums := map[key]int64{}
 	for i := range gpusPerNode {
 		gpuStates := states
+		failure := ""
 		id := []string{"node", nodeName(node), "gpu", fmt.Sprint(i), "uuid", fmt.Sprint("GPU-", node, "-", i)}
 		// A day usually has parts of three workloads, so one draw in 3,000 is about one in 1,000 days.
 		if mix(node, workload, i, from)%3000 == 0 {
 			gpuStates = map[string]int64{"unhealthy": 3600}
-			b.add(gpuFailures, from, from+1, 1, model, rack, id, []string{"reason", "xid"})
+			failure = b.addFailure(node, i, from, to, slices.Concat(model, rack, id))
+			id = append(id, "failure", failure)
 		}
 		for state, seconds := range gpuStates {
 			b.add(gpuSeconds, from, to, seconds, model, []string{"state", state}, team, name, rack, id)
-			sums[state] += seconds
+			sums[key{state, failure}] += seconds
 		}
 	}
-	for state, seconds := range sums {
-		common := slices.Concat(model, []string{"state", state})
+	for k, seconds := range sums {
+		common := slices.Concat(model, []string{"state", k.state})
 		b.add(rackSeconds, from, to, seconds, common, rack)
+		if k.failure != "" {
+			common = append(common, "failure", k.failure)
+		}
 		b.add(teamSeconds, from, to, seconds, common, team)
 		b.add(teamJoules, from, to, 500*seconds, common, team) // Each GPU draws 500 W.
 		if name != nil {
 			b.add(workloadSeconds, from, to, seconds, common, team, name)
 		}
 	}
+}
+
+// addFailure records that a GPU is down in the hours [from, to), and returns the ID of that failure.
+func (b *ledgerBuilder) addFailure(node, gpu, from, to int, gpuLabels []string) string {
+	start := b.day.Add(time.Duration(from) * time.Hour)
+	id := fmt.Sprintf("%s-%08x", start.Format("20060102-150405"), node*gpusPerNode+gpu)
+	reason := []string{"failure", id, "reason", "xid"}
+	b.add(gpuFailures, from, from+1, 1, gpuLabels, reason)
+	b.add(failureDowntime, from, to, 3600, []string{"cluster", clusterName(node), "node", nodeName(node), "failure", id})
+	record := []string{"since", fmt.Sprint(start.Unix()), "cause", "xid"}
+	for hour := from; hour < to; hour++ {
+		end := b.day.Add(time.Duration(hour+1) * time.Hour)
+		b.add(failureRecords, hour, hour+1, end.Unix(), gpuLabels, reason, record)
+	}
+	return id
 }
 
 func (day *ledgerDay) shards(nodes int) (shards []build.FloatSource) {
@@ -152,7 +178,10 @@ func (day *ledgerDay) LabelSets() (ids []encoding.ID, sets []labels.Labels) {
 
 // Metrics implements build.FloatSource, which requires sorted names.
 func (day *ledgerDay) Metrics() []string {
-	return []string{gpuFailures, gpuSeconds, rackSeconds, recordedSeconds, teamJoules, teamSeconds, workloadSeconds}
+	return []string{
+		failureDowntime, failureRecords, gpuFailures, gpuSeconds, rackSeconds, recordedSeconds, teamJoules, teamSeconds,
+		workloadSeconds,
+	}
 }
 
 // EachSeries implements build.FloatSource.

@@ -76,9 +76,11 @@ func newCosts(t *testing.T) *store {
 	s := newStore(t)
 	const ann, bob = "team=a user=ann workload=train model=H100 ", "team=b user=bob workload=hang model=A100 "
 	s.book(0, 72, 8, ann+"state=busy")
-	s.book(10, 20, 7, ann+"state=blocked failed_node=n1 failed_uuid=u1")
-	s.book(10, 20, 1, ann+"state=unhealthy node=n1 gpu=3 uuid=u1")
-	s.during(10, 11, 1, gpu.LedgerFailures, "node=n1 gpu=3 uuid=u1 model=H100 reason=xid")
+	id := s.fail(10, 20, "node=n1 gpu=3 uuid=u1 model=H100 reason=xid")
+	s.during(10, 20, 3600, metricDowntime, id)
+	s.book(10, 20, 7, ann+"state=blocked failed_node=n1"+id)
+	s.book(10, 20, 1, ann+"state=unhealthy node=n1 gpu=3 uuid=u1"+id)
+	s.during(10, 11, 1, gpu.LedgerFailures, "node=n1 gpu=3 uuid=u1 model=H100 reason=xid"+id)
 	s.book(0, 2, 1, "team=a user=al workload=shell model=A100 state=idle")
 	s.book(0, 4, 4, bob+"state=stalled")
 	s.book(0, 5, 1, "model=A100 state=busy")
@@ -111,6 +113,7 @@ func TestCosts(t *testing.T) {
 		"from": "2026-03-30T10:00:00Z", "to": "2026-03-30T20:00:00Z", "cluster": "", "node": "n1", "gpu": "3",
 		"status": "", "reasons": "xid", "sources": "", "downtime": 10.0, "team": "a", "workload": "train",
 		"failureCost": 240.0, "lost": 80.0, "unhealthy": 10.0, "missing": 0.0, "blocked": 70.0, "unavailable": 0.0,
+		"id": "20260330-100000-316b6f61",
 	}}, report.records("failures"))
 
 	for _, table := range []string{"teams", "users", "workloads"} {
@@ -134,15 +137,15 @@ func TestFailureAloneNamesNoTeam(t *testing.T) {
 	// Seven GPUs look idle for ten minutes before they count as blocked. That is under a quarter of the 14 blocked
 	// GPU-hours, so Report.mostWaste names no team, and the finding on failures comes first.
 	s.book(0, 1, 7.0/6, "team=a workload=train state=idle")
-	s.book(0, 2, 7, "team=a workload=train state=blocked failed_node=n1 failed_uuid=u1")
+	s.book(0, 2, 7, "team=a workload=train state=blocked failed_node=n1"+s.fail(0, 2, "node=n1"))
 	require.Equal(t, "failures", s.report("", monday.AddDate(0, 0, 7)).Findings[0].ID)
 }
 
 func TestFailuresOfEquallyNamedNodes(t *testing.T) {
 	s := newStore(t)
 	for cluster, blockedGPUs := range map[string]float64{"east": 7, "west": 3} {
-		s.during(3, 4, 1, gpu.LedgerFailures, "node=n1 reason=xid cluster="+cluster+" uuid="+cluster)
-		s.book(3, 4, blockedGPUs, "workload=w state=blocked failed_node=n1 cluster="+cluster)
+		id := s.fail(3, 4, "node=n1 reason=xid cluster="+cluster)
+		s.book(3, 4, blockedGPUs, "workload=w state=blocked failed_node=n1 cluster="+cluster+id)
 	}
 	require.Equal(t, map[string]float64{"east": 7, "west": 3}, sums(t, s.export("table=failures"), "blocked", "cluster"))
 }
@@ -207,35 +210,6 @@ func TestMisspelledNames(t *testing.T) {
 	}
 	// The team has no time in the last day, but its name is known from earlier ones.
 	s.get("/?team=robotics&range=1d", http.StatusOK)
-}
-
-func TestOngoingFailure(t *testing.T) {
-	s := newStore(t)
-	onset := monday.Add(3*time.Hour + 24*time.Minute)
-	s.book(3, 4, 0.1, "team=a workload=train state=unhealthy node=n1 uuid=u1")
-	// The value of faultMetric is the time at which the fault began. The end is known only to the hour.
-	s.during(3, 4, float64(onset.Unix()), faultMetric, "node=n1 uuid=u1 reason=xid")
-	for age, want := range map[time.Duration]string{6 * time.Minute: "ongoing", time.Hour: "2026-03-30T04:00:00Z"} {
-		row := s.report("", onset.Add(age)).records("failures")[0]
-		require.Equal(t, "2026-03-30T03:24:00Z", row["from"])
-		require.Equal(t, want, row.text("to")+row.text("status"))
-		require.Equal(t, "train", row["workload"])
-	}
-}
-
-func TestFailureOutlastsAJobOnItsGPU(t *testing.T) {
-	s := newStore(t)
-	for _, hour := range []int{3, 6, 9} {
-		s.book(hour, hour+1, 1, "state=unhealthy node=n1 uuid=u1")
-		s.during(hour, hour+1, 60, gpu.LedgerWorkloadSeconds, "state=blocked failed_node=n1 failed_uuid=u1 workload=w")
-		// No new fault is counted in hour 6, so that hour resumes the failure of hour 3.
-		if hour != 6 {
-			s.during(hour, hour+1, 1, gpu.LedgerFailures, "node=n1 uuid=u1 reason=xid")
-		}
-	}
-	rows := s.report("", monday.AddDate(0, 0, 1)).records("failures")
-	require.Len(t, rows, 2)
-	require.Equal(t, "2026-03-30T07:00:00Z", rows[0].text("to"))
 }
 
 func TestForecastOfEachModel(t *testing.T) {

@@ -31,15 +31,14 @@ type data struct {
 	workloadCount            amounts
 	teamUsage, workloadUsage usage
 	candidates               candidates
-	// Sums over each hour of the range; see readLosses.
-	losses timeline
-	// onsets has the start of each GPU's fault, by hour. ongoing has the failures that still cost time at Request.AsOf.
-	onsets  timeline
-	ongoing amounts
+	failureData
+	nodeFailures []listedFailure
+	// Seconds by the ID of the failure: those in the range and, if it has ended, those since its start.
+	downtime, wholeDowntime map[string]amounts
 	// The series of gpu.LedgerOutages in the range, and at AsOf.
-	outageSeries, currentOutageSeries amounts
-	sides                             timeline // See readChecks.
-	tokens                            tokenTotals
+	outages, currentOutages amounts
+	sides                   timeline // See readChecks.
+	tokens                  tokenTotals
 	// Sums over each local day, or part of one, of the range and of the forecast's history.
 	seconds, joules, recorded, queued, failures timeline
 	// The faults and the inventory at AsOf.
@@ -242,10 +241,8 @@ func (r *Request) read(ctx context.Context, query rules.QueryFunc) (_ *data, err
 		rd.group.Go(func() error { return r.readCandidates(rd, &d.candidates) })
 	}
 	rd.group.Go(func() error { return r.readUsage(rd, &d.teamUsage, teamUsage, []string{"team"}) })
-	d.losses = r.readLosses(rd)
-	r.readFailureTimes(rd, d)
-	r.readOutages(rd, &d.outageSeries)
-	rd.startInstant(&d.currentOutageSeries, r.selector(gpu.LedgerOutages), r.AsOf)
+	r.readFailures(rd, &d.failureData)
+	r.readOutages(rd, d)
 	d.sides = r.readChecks(rd, r.span())
 	if r.Table == "" || r.Table == tokensTable {
 		rd.group.Go(func() error { return r.readTokens(rd, &d.tokens) })
@@ -279,11 +276,14 @@ func (r *Request) read(ctx context.Context, query rules.QueryFunc) (_ *data, err
 	d.queued = daily(r.queuedSeconds)
 	d.failures = sums(gpu.LedgerFailures, "cluster", "rack", "node", "gpu", "uuid", "model", "reason")
 
-	d.warnings, err = rd.wait()
+	if d.warnings, err = rd.wait(); err != nil {
+		return nil, err
+	}
 	for hour, seconds := range d.losses {
 		r.setPrices(seconds, time.Unix(hour, 0))
 	}
-	return d, err
+	d.nodeFailures = r.listFailures(d.failureData)
+	return d, r.readDowntime(ctx, query, d)
 }
 
 // maxUnranked is the most workloads that are read for a table that shows fewer.

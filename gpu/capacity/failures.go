@@ -2,62 +2,69 @@ package capacity
 
 import (
 	"cmp"
+	"context"
 	"fmt"
-	"maps"
-	"math"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
 	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/pkg/rules"
 )
 
-// This file attributes lost GPU time to the failures of nodes.
-//
-// A loss is one series' sum over one hour. If it has a state label, it counts the GPU-seconds spent in that state.
-// Otherwise it is from gpu.LedgerFailures, and counts new faults. groupLosses chains the losses of consecutive hours
-// into failures, joinOutages aligns those with the periods in which the node was out of service, and setTimings
-// refines their times. For example, an XID at 10:20, the time for which it blocks a job, and a drain until 13:05
-// become one failure.
+// The GPU model decides what a failure is. It writes a record of each, and puts its ID on the time that was lost to
+// it. This file only lists the records, and adds up that time.
 
-// minSilence is how long GPUs must be missing for that alone to be a failure. It allows for a reboot.
-const minSilence = 30 * time.Minute
+const (
+	metricRecords  = "varve:ledger_failure_end_timestamp_seconds"
+	metricDowntime = "varve:ledger_failure_down_seconds"
+)
 
-// readLosses starts to read, for each hour, the number of new faults and the seconds that were lost to faults.
-//
-// Time in the state unknown counts only for a missing GPU. Two cases are failures of the monitoring, and are excluded:
-// the node was up (the ledger then sets the label ownership; see gpu.Unobserved), or the whole cluster was silent for
-// at least half of the time that the GPU was missing.
-func (r *Request) readLosses(rd *reader) timeline {
-	sum := func(metric, by string, matchers ...string) string {
-		return r.sumOver(metric, time.Hour, strings.Fields("cluster model "+by), matchers...)
-	}
-	const ofGPU = "rack node gpu uuid state reason source"
-	const missing = `count_over_time(` + faultMetric + `{reason="missing"}[1h])`
-	const clusterSilent = "count_over_time(varve:cluster_silent_nodes[1h])"
-	losses := timeline{}
-	for _, expr := range []string{
-		sum(gpu.LedgerFailures, ofGPU+" failed_uuid"),
-		sum(gpu.LedgerGPUSeconds, ofGPU+" team workload", inState(gpu.Unhealthy)),
-		sum(gpu.LedgerGPUSeconds, ofGPU, inState(gpu.Unknown), `ownership=""`) +
-			fmt.Sprintf(" and on (uuid) (%s unless %[1]s <= on (cluster) group_left () 2 * %s)", missing, clusterSilent),
-		sum(gpu.LedgerWorkloadSeconds, "failed_node failed_uuid team workload state", inState(gpu.Blocked)),
-		sum(gpu.LedgerTeamSeconds, "failed_node failed_uuid state", inState(gpu.Unavailable), `failed_uuid!=""`),
-	} {
-		rd.startTimeline(losses, expr, r.span().everyHour())
-	}
-	return losses
+// lostStates are those in which time can be lost to a failure.
+var lostStates = []string{gpu.Unhealthy, gpu.Unknown, gpu.Blocked, gpu.Unavailable}
+
+// failureData holds the results of the queries about the failures in a range.
+type failureData struct {
+	records amounts  // One for each reason, with the Unix time of its end.
+	losses  timeline // GPU-seconds by hour. They include all unhealthy time, for the table of GPUs.
+	open    amounts  // The failures that have not ended at Request.AsOf.
+	// withoutID is not empty if the range has failures from a build that wrote no records.
+	withoutID amounts
 }
 
-// readFailureTimes starts to read when failures began, and which have not ended.
-// The value of an onset is the Unix time, in seconds, at which a fault or a blockage began.
-func (r *Request) readFailureTimes(rd *reader, d *data) {
-	d.onsets = timeline{}
-	rd.startTimeline(d.onsets, "min by (uuid) (min_over_time("+faultMetric+"[1h]))", r.span().everyHour())
-	const blockedSince = `varve:gpu_activity_timestamp_seconds{activity="blocked", failed_uuid!=""}`
-	rd.startTimeline(d.onsets, "min by (failed_uuid) (min_over_time("+blockedSince+"[1h]))", r.span().everyHour())
-	rd.startInstant(&d.ongoing, fmt.Sprintf("group by (failed_uuid) (%s) or group by (uuid) (%s)",
-		r.selector(gpu.LedgerTeamSeconds, `failed_uuid!=""`), faultMetric), r.AsOf)
+// readFailures starts to fill d.
+func (r *Request) readFailures(rd *reader, d *failureData) {
+	const hasID = `failure!=""`
+	by := strings.Fields("failure cluster node model since cause reason source gpu")
+	rd.startInstant(&d.records, r.peak(metricRecords, by), r.End)
+	rd.startInstant(&d.open, fmt.Sprintf("group by (failure) (%s or %s)",
+		r.selector(metricRecords), r.selector(gpu.LedgerTeamSeconds, hasID)), r.AsOf)
+
+	// Each state comes from the smallest metric that has the labels for it.
+	d.losses = timeline{}
+	readLosses := func(metric, by string, matchers ...string) {
+		expr := r.sumOver(metric, time.Hour, strings.Fields("failure cluster model state team "+by), matchers...)
+		rd.startTimeline(d.losses, expr, r.span().everyHour())
+	}
+	readLosses(gpu.LedgerGPUSeconds, "node gpu uuid workload", inState(gpu.Unhealthy))
+	readLosses(gpu.LedgerGPUSeconds, "node workload", inState(gpu.Unknown), hasID)
+	readLosses(gpu.LedgerWorkloadSeconds, "failed_node workload", inState(gpu.Blocked), hasID)
+	readLosses(gpu.LedgerTeamSeconds, "failed_node", inState(gpu.Unavailable), hasID)
+
+	rd.startInstant(&d.withoutID, r.total(gpu.LedgerFailures, nil, `failure=""`), r.End)
+	rd.startInstant(&d.withoutID, r.total(gpu.LedgerTeamSeconds, nil, `failed_uuid!=""`), r.End)
+}
+
+// describeUnlisted returns a note if the range has failures without records.
+func (r *Request) describeUnlisted(d failureData) []string {
+	if len(d.withoutID) == 0 {
+		return nil
+	}
+	return []string{fmt.Sprintf("Failures that an earlier build of Varve recorded are not listed, and are left out of "+
+		"the cost of failures and the availability. If their samples still exist, run: "+
+		"varve rules backfill --gpu --replace --start=%s --end=%s",
+		r.Start.Format(time.RFC3339), r.End.Format(time.RFC3339))}
 }
 
 // timing says when a failure or an outage began and ended.
@@ -74,182 +81,92 @@ func (t timing) cells() []string {
 	return []string{t.Start.Format(time.RFC3339), t.End.Format(time.RFC3339), ""}
 }
 
-// part returns the ID of the GPU, port or fault that a loss or an onset belongs to.
-func (x amount) part() string { return cmp.Or(x.Get("failed_uuid"), x.Get("uuid")) }
+// timingOf reads the series of one failure or outage. They have its start in the label "since", and its end as their
+// peak value, both in Unix seconds. It returns false if they do not, because an import can hold anything.
+func (r *Request) timingOf(series amounts) (timing, bool) {
+	since, err := strconv.ParseInt(series[0].Get("since"), 10, 64)
+	s := span{r.localTime(since), r.localTime(int64(series.peak()))}
+	return timing{span: s, ongoing: s.End.After(r.End)}, err == nil && s.length() > 0
+}
 
-// setTimings sets the timing of each failure. The start is exact if a GPU had a fault or was blocked, or the node was
-// out of service. The end is exact if it is the end of the outage, and is otherwise rounded up to the hour.
-func (b builder) setTimings() {
-	type partHour struct {
-		part  string
-		start int64
-	}
-	onsets := map[partHour]int64{}
-	for _, x := range b.onsets.all() {
-		key := partHour{x.part(), x.start}
-		onsets[key] = min(int64(x.value), cmp.Or(onsets[key], math.MaxInt64))
-	}
-	lasts := map[string]bool{} // The parts whose failure has not ended.
-	for _, x := range b.ongoing {
-		lasts[x.part()] = true
-	}
+func (r *Request) localTime(unix int64) time.Time { return time.Unix(unix, 0).In(r.Start.Location()) }
 
-	for _, f := range b.nodeFailures {
-		t := timing{span: f.span()}
-		// Start at the earliest of the outage and the onsets in the failure's first hour. Without an outage, t.Start is
-		// only that hour, so the first onset replaces it even if it is later: 10:00 becomes 10:20.
-		isExact := f.outage != nil
-		for _, x := range f.losses {
-			onset, ok := onsets[partHour{x.part(), f.start.Unix()}]
-			if ok && f.beginsWithLoss && (!isExact || onset < t.Start.Unix()) {
-				t.Start = time.Unix(onset, 0).In(f.start.Location())
-				isExact = true
-			}
+// listedFailure is a failure, with what was lost to it in the range.
+type listedFailure struct {
+	timing
+	id, cluster, node string
+	records           amounts // Empty in a team's view.
+	losses            amounts
+}
+
+// listFailures returns the failures in the order of their starts.
+func (r *Request) listFailures(d failureData) (failures []listedFailure) {
+	records := d.records.groups("failure")
+	losses := d.losses.all().groups("failure")
+	open := d.open.groups("failure")
+	ids := slices.Concat(keys(records), keys(losses))
+	slices.Sort(ids) // An ID begins with the start.
+	for _, id := range slices.Compact(ids) {
+		f := listedFailure{id: id, records: records[id], losses: losses[id]}
+		var ok bool
+		if len(f.records) > 0 {
+			f.timing, ok = r.timingOf(f.records)
+		} else {
+			f.timing, ok = r.timingOfLosses(id, f.losses)
 		}
-		if f.outage != nil && t.End.Equal(f.outage.End) {
-			t.ongoing = f.outage.ongoing
-		} else if t.End.After(b.AsOf.Add(-maxLag)) { // It reaches the present, as far as the ledger has been written.
-			t.ongoing = slices.ContainsFunc(f.losses, func(x amount) bool { return lasts[x.part()] })
+		if !ok {
+			continue
 		}
-		f.timing = t
-	}
-}
-
-// failure is one incident on a node, however many of its GPUs take part, with all that was lost to it.
-type failure struct {
-	start, end    time.Time // Whole hours.
-	cluster, node string
-	losses        amounts
-	outage        *outage // Nil if the node stayed in service.
-	// beginsWithLoss is false if an earlier failure of the node has the first loss of the hour in which this one starts.
-	beginsWithLoss bool
-	timing         timing // Only a report sets it.
-}
-
-// span returns the times of a failure, as far as its outage and the hours of its losses tell.
-func (f *failure) span() span {
-	if f.outage == nil {
-		return span{f.start, f.end}
-	}
-	s := f.outage.span
-	for _, x := range f.losses { // A node can return to service with a GPU that is still down.
-		if hour := time.Unix(x.start, 0).In(s.End.Location()); x.Has("state") && !hour.Before(s.End) {
-			s.End = hour.Add(time.Hour)
-		}
-	}
-	return s
-}
-
-// reports returns the series that give the reasons of a failure.
-func (f *failure) reports() amounts {
-	if f.outage == nil {
-		return f.losses
-	}
-	return slices.Concat(f.outage.reports, f.losses)
-}
-
-// cause returns the reason with which a failure began.
-func (f *failure) cause(rangeStart time.Time) string {
-	if f.outage != nil {
-		return f.outage.cause()
-	}
-	return f.reasons(rangeStart)
-}
-
-// model returns the model of the node's own GPUs. Blocked GPUs may be of another.
-func (f *failure) model() string {
-	own := f.reports().where("state", "", gpu.Unhealthy, gpu.Unknown, gpu.Unavailable)
-	if len(own) == 0 {
-		own = f.losses
-	}
-	return slices.Min(keys(own.groups("model")))
-}
-
-// hours returns the GPU-hours that were lost in some states.
-func (f *failure) hours(states ...string) float64 {
-	return f.losses.where("state", states...).sum() / 3600
-}
-
-// reasons says why the GPUs failed.
-func (f *failure) reasons(rangeStart time.Time) string {
-	// If no series gives a reason, either the fault began before the report's range, or the GPUs have only gone silent.
-	if f.start.Equal(rangeStart) || f.hours(gpu.Unhealthy) > 0 {
-		return cmp.Or(f.reports().list("reason"), "began earlier")
-	}
-	return cmp.Or(f.reports().list("reason"), gpu.ReasonSilent)
-}
-
-// resumesWith reports whether a later loss of one of its GPUs still belongs to the failure. A faulty GPU loses no time
-// while a job works on it, and a new fault would have been counted as a failure.
-func (f *failure) resumesWith(x amount) bool {
-	return x.Get("state") == gpu.Unhealthy && f.losses.list("reason") != ""
-}
-
-// lostStates are those of the seconds in a failure, in the order in which groupLosses assigns them.
-var lostStates = []string{gpu.Unhealthy, gpu.Unknown, gpu.Blocked, gpu.Unavailable}
-
-// failuresOf returns the failures in the order of time, given the result of readLosses, which begins at from.
-func failuresOf(losses timeline, outages []*outage, from time.Time) []*failure {
-	failures := joinOutages(groupLosses(losses, from), outages)
-	return slices.DeleteFunc(failures, func(f *failure) bool { return !f.counts() })
-}
-
-// counts reports whether a failure is more than a short silence.
-func (f *failure) counts() bool {
-	if f.outage != nil && f.outage.cause() != gpu.ReasonSilent {
-		return true
-	}
-	// Blocked time has no failed_uuid as long as the suspected GPU may only have missed some scrapes.
-	isCertain := func(x amount) bool { return !x.Has("state") || x.Get("state") == gpu.Unhealthy || x.Has("failed_uuid") }
-	silent := f.losses.where("state", gpu.Unknown)
-	perGPU := silent.sum() / float64(max(1, len(silent.groups("uuid"))))
-	return perGPU >= minSilence.Seconds() || slices.ContainsFunc(f.losses, isCertain)
-}
-
-// groupLosses makes failures of whole hours. A failure lasts while each hour adds to it, or resumes it. GPUs of a node
-// that fail in the same hour or the next have failed together.
-func groupLosses(losses timeline, from time.Time) (failures []*failure) {
-	byGPU := map[string]*failure{}
-	byNode := map[[2]string]*failure{}
-	for _, start := range slices.Sorted(maps.Keys(losses)) {
-		hour := time.Unix(start, 0).In(from.Location())
-		// Failures have no state and so come first. The time of faulty GPUs follows, because it can resume a failure.
-		slices.SortFunc(losses[start], func(a, b amount) int {
-			return slices.Index(lostStates, a.Get("state")) - slices.Index(lostStates, b.Get("state"))
-		})
-		for _, x := range losses[start] {
-			// If no GPU is named, the node stands for it. Its name is unique only within its cluster.
-			failedNode := x.Get("cluster") + keySeparator + x.Get("failed_node")
-			id := cmp.Or(x.Get("failed_uuid"), x.Get("uuid"), failedNode)
-			node := [2]string{x.Get("cluster"), cmp.Or(x.Get("failed_node"), x.Get("node"))}
-			isNewFault := !x.Has("state")
-
-			// Prefer the running failure of the GPU, then that of its node, and otherwise begin a new one.
-			f := byGPU[id]
-			if f != nil && f.end.Before(hour) && f.resumesWith(x) {
-				f.end = hour
-			}
-			if !f.reaches(hour) || isNewFault {
-				f = byNode[node]
-			}
-			if !f.reaches(hour) || (isNewFault && hour.Sub(f.start) > time.Hour) {
-				f = &failure{start: hour, cluster: node[0], node: node[1], beginsWithLoss: true}
-				byNode[node] = f
-				failures = append(failures, f)
-			}
-			byGPU[id] = f
-			f.end = hour.Add(time.Hour)
-			f.losses = append(f.losses, x)
-		}
+		f.ongoing = f.ongoing || len(open[id]) > 0
+		first := slices.Concat(f.records, f.losses)[0]
+		f.cluster = first.Get("cluster")
+		f.node = cmp.Or(first.Get("failed_node"), first.Get("node"))
+		failures = append(failures, f)
 	}
 	return failures
 }
 
-// reaches reports whether f, which may be nil, lasts at least until t.
-func (f *failure) reaches(t time.Time) bool { return f != nil && !f.end.Before(t) }
+// timingOfLosses serves a team, which sees no records. For it, a failure ends with the last hour in which it lost time.
+// It returns false if the losses prove no failure: a silent node's time has an ID before the silence counts as one.
+func (r *Request) timingOfLosses(id string, losses amounts) (timing, bool) {
+	const layout = "20060102-150405"
+	start, err := time.Parse(layout, id[:min(len(id), len(layout))])
+	isOnlySilence := len(losses.where("state", gpu.Unknown).where("team", "")) == len(losses)
+	last := slices.MaxFunc(losses, func(x, y amount) int { return cmp.Compare(x.start, y.start) })
+	s := span{r.localTime(start.Unix()), r.localTime(last.start).Add(time.Hour)}
+	return timing{span: s}, err == nil && !isOnlySilence
+}
 
-// lossMeasures returns the measures of all that was lost, given its groups. They have no query, because only
-// failuresOf tells which time belongs to a failure.
+// model returns the model of the node's own GPUs or, for a workload's failure, that of the blocked ones.
+func (f listedFailure) model() string {
+	first, _, _ := strings.Cut(cmp.Or(f.records.list("model"), f.losses.list("model")), ", ")
+	return first
+}
+
+// readDowntime sets the downtime of d.nodeFailures.
+func (r *Request) readDowntime(ctx context.Context, query rules.QueryFunc, d *data) error {
+	whole := r.span()
+	for _, f := range d.nodeFailures {
+		// A failure's first step books the interval before it.
+		if start := hourStart(f.Start.Add(-time.Second)); !f.ongoing && start.Before(whole.Start) {
+			whole.Start = start
+		}
+	}
+	var inRange, total amounts
+	by := []string{"failure"}
+	rd := newReader(ctx, query)
+	rd.warnings = d.warnings
+	rd.startInstant(&inRange, r.total(metricDowntime, by), r.End)
+	rd.startInstant(&total, r.sumOver(metricDowntime, whole.length(), by), r.End)
+	warnings, err := rd.wait()
+	d.warnings = warnings
+	d.downtime = inRange.groups(by...)
+	d.wholeDowntime = total.groups(by...)
+	return err
+}
+
+// lossMeasures returns the measures of all that was lost, given its groups. They have no query, because not every ID
+// in the ledger is that of a failure; see timingOfLosses.
 func (b builder) lossMeasures(groups map[string]amounts, hoursTitle, costTitle string) []measure {
 	hours := b.hours("lost", hoursTitle, "", nil, groups, lostStates...)
 	cost := b.cost("failureCost", costTitle, "", nil, groups, lostStates...)
@@ -270,15 +187,12 @@ func (b builder) failureCosts() *Table {
 	groups := map[string]amounts{}
 	downtime := map[string]float64{}
 	for _, f := range b.nodeFailures {
-		reasons := f.reasons(b.Start)
-		if b.seesSubset() { // The failures themselves belong to no team, so they may be hidden.
-			reasons = f.losses.list("reason")
-		}
-		row := append(f.timing.cells(), f.cluster, f.node, f.losses.where("state", "", gpu.Unhealthy).list("gpu"),
-			reasons, f.reports().list("source"), f.losses.list("team"), f.losses.list("workload"))
+		gpus := slices.Concat(f.records, f.losses).list("gpu")
+		row := append(f.cells(), f.cluster, f.node, gpus, f.records.list("reason"), f.records.list("source"),
+			f.losses.list("team"), f.losses.list("workload"), f.id)
 		key := strings.Join(row, keySeparator)
 		groups[key] = f.losses
-		downtime[key] = f.downtime(b.span())
+		downtime[key] = b.downtime[f.id].sum() / 3600
 	}
 
 	measures := b.lossMeasures(groups, "Lost", "Cost")
@@ -294,10 +208,12 @@ func (b builder) failureCosts() *Table {
 		m.Query = ""
 		measures = append(measures, m)
 	}
-	by := strings.Fields("from to status cluster node gpu reasons sources team workload")
+	by := strings.Fields("from to status cluster node gpu reasons sources team workload id")
 	t := table("failures", "Cost of each failure", by, keys(groups), measures, measures[0])
 	t.Note = "GPUs of a node that fail together count once. Blocked GPUs are those of the workload that waited for " +
-		"them, and unavailable ones were drained for the repair. If the node stayed in service, the end is rounded up " +
-		"to the hour."
+		"them, and unavailable ones were drained for the repair."
+	if b.seesSubset() {
+		t.Note += " For a team, a failure ends with the last hour in which the team lost time to it."
+	}
 	return t
 }

@@ -103,9 +103,9 @@ func TestOutagesInTheReport(t *testing.T) {
 	assert.InDelta(t, 1-6.75/50, report.figure("availability"), 1e-9)
 	assert.Equal(t, []string{"not checked", "not checked"}, report.lines("reconciliation", "status"))
 
-	// The GPU's fault is over before this range, so the failure dates from the cordon at minute 125.
+	// A failure has the same start in every range.
 	later := s.report("start=2026-03-30T03:00:00Z&end=2026-03-30T04:00:00Z", all.End)
-	assert.Equal(t, []string{"xid | 02:05 | ongoing | 1"}, later.lines("failures", "node from status downtime"))
+	assert.Equal(t, []string{"xid | 01:50 | ongoing | 1"}, later.lines("failures", "node from status downtime"))
 }
 
 func TestUnrelatedFaultsStayApart(t *testing.T) {
@@ -121,29 +121,6 @@ func TestUnrelatedFaultsStayApart(t *testing.T) {
 	assert.ElementsMatch(t,
 		[]string{"before | 01:05 | reported", "before | 02:55 | fan", "after | 01:05 | fan", "after | 01:45 | reported"},
 		s.report("", all.End).lines("failures", "node from reasons"))
-}
-
-func TestEarlierFailureIsNotPartOfAnOutage(t *testing.T) {
-	for _, c := range []struct{ name, reason string }{
-		{name: "port", reason: "port"},
-		{name: "silence"},
-	} {
-		t.Run(c.name, func(t *testing.T) {
-			s := newStore(t)
-			all := minutes(0, 301)
-			s.expose(all, 0, freeGPU, "n1")
-			s.expose(minutes(175, 240), 1, drainReason, "n1", "fan")
-			s.record(all.Start, all.End, testStep)
-			// From 01:00 to 02:00, a part of n1 blocks a workload. With failed_uuid, that counts as a failure
-			// (failure.counts), which is called silent unless the ledger has a reason for it.
-			s.book(1, 2, 0.5, "state=blocked workload=w failed_node=n1 failed_uuid=part")
-			if c.reason != "" {
-				s.during(1, 2, 1, gpu.LedgerFailures, "node=n1 failed_uuid=part reason="+c.reason)
-			}
-			assert.ElementsMatch(t, []string{"01:00 | " + cmp.Or(c.reason, gpu.ReasonSilent), "02:55 | fan"},
-				s.report("", all.End).lines("failures", "from reasons"))
-		})
-	}
 }
 
 func TestErrorsOfNodesDoNotCancel(t *testing.T) {

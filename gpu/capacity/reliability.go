@@ -5,7 +5,6 @@ import (
 	"math"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/varvedb/varve/gpu"
 )
@@ -33,7 +32,7 @@ func (b builder) reliabilityMeasures(by ...string) (rows []string, measures []me
 	}
 
 	for _, f := range b.nodeFailures {
-		values := map[string]string{"cause": f.cause(b.Start), "model": f.model()}
+		values := map[string]string{"cause": f.records.list("cause"), "model": f.model()}
 		var cells []string
 		for _, name := range by {
 			cells = append(cells, values[name])
@@ -41,13 +40,10 @@ func (b builder) reliabilityMeasures(by ...string) (rows []string, measures []me
 		key := strings.Join(cells, keySeparator)
 		g := groups[key]
 		g.failures++
-		g.downtime += f.downtime(b.span())
-		g.lostGPUHours += f.hours(lostStates...)
-		// The time to repair needs a failure's whole downtime. The failure must have ended, and have either begun in
-		// the report's range or an outage (a period with the node out of service), which also records the time before
-		// the range. A failure that has only blocked a job has no downtime, and is left out.
-		isWhole := !f.timing.ongoing && (f.outage != nil || !f.timing.Start.Before(b.Start))
-		if hours := f.downtime(span{time.Unix(0, 0), b.End}); isWhole && hours > 0 {
+		g.downtime += b.downtime[f.id].sum() / 3600
+		g.lostGPUHours += f.losses.sum() / 3600
+		// A failure that has only blocked a job has no downtime, and needed no repair.
+		if hours := b.wholeDowntime[f.id].sum() / 3600; !f.ongoing && hours > 0 {
 			g.repairs++
 			g.repairHours += hours
 		}

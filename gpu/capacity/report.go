@@ -102,7 +102,7 @@ var (
 var byWorkload = []string{"cluster", "team", "workload"}
 
 // titles are those of labels and states that are not just their capitalized names.
-var titles = map[string]string{"gpu": "GPU", "uuid": "UUID", gpu.Idle: "Allocated but idle"}
+var titles = map[string]string{"gpu": "GPU", "id": "ID", "uuid": "UUID", gpu.Idle: "Allocated but idle"}
 
 func titleOf(name string) string { return cmp.Or(titles[name], strings.ToUpper(name[:1])+name[1:]) }
 
@@ -136,10 +136,7 @@ func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, erro
 		}
 	}
 
-	outages := r.outagesOf(d.outageSeries, d.currentOutageSeries)
-	b := builder{Request: &r, data: d, outages: outages, nodeFailures: failuresOf(d.losses, outages, r.Start)}
-	b.setTimings()
-
+	b := builder{Request: &r, data: d}
 	report := &Report{
 		Start: r.Start, End: r.End, Timezone: r.Start.Location().String(), Period: r.Period, Currency: r.currency,
 		AsOf: r.AsOf.Truncate(time.Second), ProvisionalFrom: r.firstProvisional(r.Start, r.End),
@@ -197,8 +194,6 @@ func hidesSums(r tenant.Restriction) bool {
 type builder struct {
 	*Request
 	*data
-	outages      []*outage
-	nodeFailures []*failure
 }
 
 // only returns the table that the request names.
@@ -592,6 +587,7 @@ func (b builder) notes() []string {
 		notes = append(notes, fmt.Sprintf("%.1f GPU-hours are charged although their exporter was silent. They count as "+
 			"busy, or as idle if the workload was idle before.", hours))
 	}
+	notes = append(notes, b.describeUnlisted(b.failureData)...)
 	notes = append(notes, slices.Concat(describeDifferences(b.checks()), b.priceNotes(), b.statementNotes())...)
 	return append(notes, b.warnings...)
 }

@@ -169,7 +169,8 @@ func TestAsOf(t *testing.T) {
 		"often": {30, 8, 3, 2}, "twice": {9, 7}, "earlier": {25, 24, 23}, "once": {20},
 	} {
 		for _, n := range daysAgo {
-			s.add(now.AddDate(0, 0, -n), 1, gpu.LedgerFailures, "uuid", id)
+			hour := int(now.AddDate(0, 0, -n).Sub(monday).Hours())
+			s.during(hour-1, hour, 1, gpu.LedgerFailures, "uuid="+id+s.fail(hour-1, hour, "uuid="+id))
 		}
 	}
 	s.add(now, 1, "varve:gpu_fault_timestamp_seconds", "uuid", "often", "reason", "xid")

@@ -71,6 +71,3 @@ func stepsOf(spans []span) (runs []rules.Steps) {
 func (s span) overlap(o span) time.Duration {
 	return min(s.length(), o.length(), s.End.Sub(o.Start), o.End.Sub(s.Start))
 }
-
-// hourAt returns the hour that starts at a Unix time.
-func hourAt(start int64) span { return span{time.Unix(start, 0), time.Unix(start+3600, 0)} }

@@ -42,9 +42,9 @@ type Suspect struct {
 	Alerts []string `json:"alerts"`
 }
 
-// Episode is a failure of one or more GPUs of a node. Its times are those at which the node was out of service, or
-// else whole hours.
+// Episode is a failure of a node.
 type Episode struct {
+	ID      string    `json:"id"`
 	Start   time.Time `json:"start"`
 	End     time.Time `json:"end"`
 	Reasons string    `json:"reasons"`
@@ -58,11 +58,11 @@ func FindSuspects(ctx context.Context, query rules.QueryFunc, r Request) (*Suspe
 	firing := func(names string) string {
 		return r.selector("ALERTS", `alertstate="firing"`, `severity!="info"`, fmt.Sprintf("alertname=~%q", names))
 	}
-	var recorded, flaps, faults, alerts, outageSeries amounts
+	var recorded, flaps, faults, alerts amounts
+	var failures failureData
 	rd := newReader(ctx, query)
 	slow := timeline{}
-	losses := r.readLosses(rd)
-	r.readOutages(rd, &outageSeries)
+	r.readFailures(rd, &failures)
 	// The queries run concurrently until rd.wait, and append to their results. faults gets those of nodes here, and those
 	// of GPUs below.
 	rd.startInstant(&faults, r.selector(gpu.NodeFaults), r.AsOf)
@@ -86,6 +86,7 @@ func FindSuspects(ctx context.Context, query rules.QueryFunc, r Request) (*Suspe
 	if days := recorded.sum() / 86400; days < suspectWindow.Hours()/24-1 {
 		s.Notes = append(s.Notes, fmt.Sprintf("The ledger covers only %.1f of the 28 days.", days))
 	}
+	s.Notes = append(s.Notes, r.describeUnlisted(failures)...)
 
 	nodes := map[string]*Suspect{}
 	at := func(cluster, node string) *Suspect {
@@ -96,11 +97,10 @@ func FindSuspects(ctx context.Context, query rules.QueryFunc, r Request) (*Suspe
 		return nodes[key]
 	}
 	of := func(x amount) *Suspect { return at(x.Get("cluster"), x.Get("node")) }
-	for _, f := range failuresOf(losses, r.outagesOf(outageSeries, nil), r.Start) {
+	for _, f := range r.listFailures(failures) {
 		n := at(f.cluster, f.node)
-		times := f.span()
-		n.Episodes = append(n.Episodes, Episode{Start: times.Start, End: times.End, Reasons: f.reasons(r.Start)})
-		n.BlockedGPUHours += f.hours(gpu.Blocked)
+		n.Episodes = append(n.Episodes, Episode{ID: f.id, Start: f.Start, End: f.End, Reasons: f.records.list("reason")})
+		n.BlockedGPUHours += f.losses.where("state", gpu.Blocked).sum() / 3600
 	}
 	for _, x := range flaps {
 		of(x).LinkFlaps += x.value
@@ -129,7 +129,7 @@ func FindSuspects(ctx context.Context, query rules.QueryFunc, r Request) (*Suspe
 }
 
 // lastFailure returns the start of the latest episode, or zero.
-// Episodes are in the order of time, as failuresOf returns them.
+// Episodes are in the order of time, as listFailures returns them.
 func (s *Suspect) lastFailure() time.Time {
 	if len(s.Episodes) == 0 {
 		return time.Time{}

@@ -1,0 +1,120 @@
+package capacity
+
+import (
+	"fmt"
+	"hash/crc32"
+	"net/http"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/gpu"
+)
+
+// fail records a failure in the hours [from, to), with the labels of each of its reasons. It returns " failure=ID".
+func (s *store) fail(from, to int, reasons ...string) string {
+	start := monday.Add(time.Duration(from) * time.Hour)
+	id := fmt.Sprintf(" failure=%s-%08x", start.Format("20060102-150405"), crc32.ChecksumIEEE([]byte(reasons[0])))
+	for _, labels := range reasons {
+		for hour := from; hour < to; hour++ {
+			end := monday.Add(time.Duration(hour+1) * time.Hour)
+			s.during(hour, hour+1, float64(end.Unix()), metricRecords, fmt.Sprint(labels, id, " since=", start.Unix()))
+		}
+	}
+	return id
+}
+
+func TestViewsOfAFailure(t *testing.T) {
+	s := newStore(t)
+	id := s.fail(2, 8, "node=n1 reason=xid source=varve", "node=n1 reason=fan source=slurm")
+	s.during(2, 8, 3600, metricDowntime, id)
+	s.book(2, 4, 7, "state=blocked team=a workload=train failed_node=n1"+id)
+	s.book(2, 3, 1, "state=unhealthy team=b workload=serve node=n1"+id)
+	s.book(4, 8, 8, "state=unavailable failed_node=n1"+id)
+	s.book(2, 3, 1, "state=busy team=c")
+	// These belong to no failure.
+	s.book(2, 3, 1, "state=unhealthy node=n2")
+	s.book(2, 3, 0.2, "state=unknown node=n3 failure=20260330-020000-00000000")
+
+	day := monday.AddDate(0, 0, 1)
+	during := monday.Add(3*time.Hour + 31*time.Minute)
+	for _, c := range []struct {
+		name, params string
+		now          time.Time
+		want         string
+	}{
+		{"operator", "", day, "n1 | 02:00 | 08:00 | - | fan, xid | a, b | 47 | 6"},
+		{"ongoing", "", during, "n1 | 02:00 | - | ongoing | fan, xid | a, b | 15 | 2"},
+		{"later range", "start=2026-03-30T07:00:00Z", day, "n1 | 02:00 | 08:00 | - | fan, xid | - | 8 | 1"},
+		{"blocked team", "team=a", day, "n1 | 02:00 | 04:00 | - | - | a | 14 | -"},
+		{"team that is still blocked", "team=a", during, "n1 | 02:00 | - | ongoing | - | a | 14 | -"},
+		{"team that held the GPU", "team=b", day, "n1 | 02:00 | 03:00 | - | - | b | 1 | -"},
+		{"other team", "team=c", day, ""},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			rows := s.report(c.params, c.now).lines("failures", "node from to status reasons team lost downtime")
+			require.Equal(t, c.want, strings.Join(rows, "\n"))
+		})
+	}
+	t.Run("the time to repair includes the time before the range", func(t *testing.T) {
+		require.Equal(t, 6.0, s.report("start=2026-03-30T07:00:00Z", day).figure("timeToRepair"))
+	})
+}
+
+func TestStandingFaultIsAHint(t *testing.T) {
+	s := newStore(t)
+	all := minutes(0, 181)
+	s.expose(all, 0, freeGPU, "n1")
+	s.expose(all, 1, condition, "n1", "GpuPowerWatch")
+	s.expose(minutes(90, 120), 1, cordon, "n1")
+	s.record(all.Start, all.End, testStep)
+	report := s.report("", all.End)
+	require.Empty(t, report.records("failures"))
+	require.Equal(t, []string{"cordoned | GpuPowerWatch"}, report.lines("unexplained", "reasons hints"))
+}
+
+func TestFailuresOfAnEarlierBuild(t *testing.T) {
+	const command = "varve rules backfill --gpu --replace --start="
+	for _, c := range []struct {
+		name, metric, labels string
+		isNoted              bool
+	}{
+		{"failed GPU", gpu.LedgerFailures, "uuid=u1", true},
+		{"repair that began before the range", gpu.LedgerTeamSeconds, "state=unavailable failed_uuid=u1", true},
+		{"this build", gpu.LedgerFailures, "uuid=u1 failure=20260330-000000-00000000", false},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			s := newStore(t)
+			s.book(0, 1, 1, "state=free")
+			s.during(0, 1, 1, c.metric, c.labels)
+			for _, path := range []string{"/", SuspectsPath} {
+				require.Equal(t, c.isNoted, strings.Contains(s.get(path, http.StatusOK), command), path)
+			}
+		})
+	}
+}
+
+// A backfill replaces failed_uuid by an ID, and any recomputation can change an ID.
+func TestRelabeledFailureChangesNoBill(t *testing.T) {
+	before, after := newStore(t), newStore(t)
+	for s, label := range map[*store]string{before: " failed_uuid=u1", after: after.fail(0, 2, "node=n1")} {
+		s.book(0, 2, 1, "state=busy team=a")
+		s.book(0, 2, 7, "state=blocked team=a failed_node=n1"+label)
+		s.during(0, 2, 8*3600, gpu.LedgerTotalSeconds, "")
+	}
+	h := before.billingHandler()
+	post := poster(t, h)
+	post(ClosePath+"?month=2026-03", http.StatusOK)
+	bills := func() (text string) {
+		for _, table := range []string{"months", "teams", "corrections", focusTable} {
+			text += post("/?range=this-year&format=csv&table="+table, http.StatusOK)
+		}
+		return text
+	}
+	want := bills()
+	require.Contains(t, want, "2026-03,closed,a,2,0,2")
+	h.opts.Query = after.query
+	require.Equal(t, want, bills())
+}
