@@ -42,7 +42,7 @@ var clients = []struct{ name, permissions, header string }{
 // access lists who may use which paths. It deliberately repeats the route table, so that granting access takes two
 // changes. Paths without a leading slash are under /api/v1.
 var access = map[string]string{
-	"everyone": `/-/ready /-/healthy /{$} /node /gpu /workload /team /capacity /suspects /graph /alerts /status
+	"everyone": `/-/ready /-/healthy /{$} /node /gpu /workload /failure /team /capacity /suspects /graph /alerts /status
 		/inventory /runbook /docs/{page...} /assets/{file}`,
 	// These routes serve no tenant's data, so it does not matter that neighbor names a tenant that it may not read.
 	"reader restricted multi neighbor": `/version status/session status/buildinfo status/walreplay features openapi.yaml

@@ -9,6 +9,7 @@ import { ThemeContext, useThemeSetting } from "./lib/theme";
 import { currentPage, href, interceptLink, navigate, param, setParams, useLocation } from "./lib/url";
 import { AlertsPage } from "./pages/alerts";
 import { CapacityPage } from "./pages/capacity";
+import { FailurePage } from "./pages/failure";
 import { FleetPage } from "./pages/fleet";
 import { GPUPage, NodePage } from "./pages/hardware";
 import { InventoryPage } from "./pages/inventory";
@@ -26,6 +27,7 @@ const pages: Record<string, FunctionComponent> = {
   node: NodePage,
   gpu: GPUPage,
   workload: WorkloadPage,
+  failure: FailurePage,
   team: TeamPage,
   capacity: CapacityPage,
   suspects: SuspectsPage,
@@ -60,7 +62,9 @@ function App() {
   }, []);
   const section = currentPage() in menu ? currentPage() : (sections[currentPage()] ?? "");
   // A page starts afresh when its subject changes, so that it never shows the previous subject's data.
-  const subject = [currentPage(), ...["tenant", "node", "uuid", "workload"].map((name) => param(name))].join("\n");
+  const subject = [currentPage(), ...["tenant", "node", "uuid", "workload", "id"].map((name) => param(name))].join(
+    "\n",
+  );
   const content = () => {
     // The runbook needs neither a credential nor a querier.
     if (currentPage() === "runbook") return <RunbookPage />;

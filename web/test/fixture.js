@@ -98,6 +98,7 @@ function jobSeries() {
     series("vllm:num_requests_waiting", chat, () => 7),
     series("kube_node_info", { node: "drained" }, () => 1),
     series("kube_node_spec_unschedulable", { node: "drained" }, () => 1),
+    series("kube_node_status_condition", { node: "drained", condition: "GpuPowerWatch", status: "true" }, () => 1),
     series("ALERTS", flapping, () => 1, [30, 40]),
   ];
 }
@@ -171,7 +172,13 @@ export async function startFleet() {
   await eventually(() => write(varve.url, gpus.flatMap(exporterSeries), as("anonymous")));
   const rackless = gpus.map((g) => (g.node === "node-b" ? { ...g, rack: "" } : g));
   await eventually(() => write(varve.url, rackless.flatMap(exporterSeries), as("rackless")));
-  await eventually(() => write(varve.url, [...exporterSeries(hostileGPU), hostileMetric], as("hostile")));
+  const drain = series(
+    "slurm_node_drain_reason_info",
+    { cluster: HOSTILE, node: HOSTILE, reason: HOSTILE },
+    () => 1,
+    [10, 20],
+  );
+  await eventually(() => write(varve.url, [...exporterSeries(hostileGPU), hostileMetric, drain], as("hostile")));
   await eventually(() => write(varve.url, [...jobs.flatMap(exporterSeries), ...jobSeries()], as("jobs")));
   await eventually(() => write(varve.url, siteSeries(), as("site")));
   const untilNow = exporterSeries({ ...gpus[0], minutes: [0, 60] });

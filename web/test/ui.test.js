@@ -1,5 +1,6 @@
 // Uses every page in Chromium, against a real Varve. Run it with "make test-ui".
 import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
 import { once } from "node:events";
 import { createServer, request } from "node:http";
 import { after, before } from "node:test";
@@ -428,6 +429,67 @@ uiTest("stalled time is waste, and blocked time is not", { path: "team?team=rese
   assert.ok(broken.Blocked > 0.5 && broken["Wasted share"] < 10, JSON.stringify(broken));
   await link(card(page, "Cost of each failure"), "broken").click();
   await shows(page.locator("h1"), "broken");
+});
+
+uiTest("a failure's evidence and jobs", { path: workload("broken") }, async (page) => {
+  await link(page, "this failure").click();
+  await shows(page.locator(".page-header"), /Failure of broken.*ongoing/);
+  const id = param(page, "id");
+  await shows(card(page, "Evidence"), /Causexid 79.*xid 79varveGPU 3.*GMT/);
+  await shows(card(page, "Jobs"), /Unhealthy.*Blocked.*broken/);
+  await shows(tile(page, "Downtime"), /^\d\dm$/);
+  await link(card(page, "Evidence"), "broken").click();
+  await card(page, "Failures").getByRole("link").click();
+  assert.equal(param(page, "id"), id);
+
+  await page.goto("./node?node=slurm-1&tenant=site");
+  await link(page, "See the failure").click();
+  await shows(card(page, "Evidence"), /Out of servicesince.*bad fanslurm/);
+  await shows(card(page, "Jobs"), "1339154");
+});
+
+uiTest("a failure costs what the report says", {}, (page) =>
+  // It is ongoing, so a step can pass between the two pages.
+  eventually(async () => {
+    await page.goto("./capacity?tenant=jobs&price=1000");
+    const cost = await tile(page, "Cost of failures").innerText();
+    await button(page, "Failures").click();
+    await card(page, "Cost of each failure").locator("tbody a").first().click();
+    assert.equal(`${await tile(page, "Cost").innerText()} USD`, cost);
+  }),
+);
+
+uiTest("a failure's correction is safe to paste", { path: "suspects?tenant=hostile" }, async (page) => {
+  await page.locator(".evidence a").click();
+  await shows(page.locator(".page-header"), "ended");
+  const command = await card(page, "If this was no failure").locator("pre").innerText();
+  const words = execFileSync("sh", ["-c", `printf '%s\\n' ${command}`], { encoding: "utf8" }).split("\n");
+  const flags = Object.fromEntries(words.map((word) => word.split(/=(.*)/)));
+  assert.deepEqual([flags["--tenant"], flags["--cluster"], flags["--node"]], ["hostile", HOSTILE, HOSTILE]);
+  const minutes = (Date.parse(flags["--end"]) - Date.parse(flags["--start"])) / 60_000;
+  await shows(tile(page, "Downtime"), `${minutes}m`);
+});
+
+uiTest("a team sees only its own part of a failure", { path: workload("broken"), token: "research" }, async (page) => {
+  await link(page, "this failure").click();
+  await shows(card(page, "Jobs"), "broken");
+  await shows(tile(page, "Cost"), /^[1-9]/);
+  assert.doesNotMatch(await page.locator("main").innerText(), /xid|varve gpu correct/i);
+  await page.goto("./team?team=research&tenant=jobs");
+  await shows(card(page, "Cost of each failure"), /ongoing.*broken/);
+});
+
+uiTest("an unknown failure", {}, async (page) => {
+  for (const id of ["", HOSTILE, "20260330-015000-1a2b3c4d", "29990330-015000-1a2b3c4d"]) {
+    await page.goto(`./failure?id=${encodeURIComponent(id)}`);
+    await shows(page.locator("main"), "No failure has this ID");
+  }
+});
+
+uiTest("a standing fault is a hint, and no failure", { path: "node?node=drained&tenant=jobs" }, async (page) => {
+  await shows(page.locator("main"), /Out of service: cordoned.*hint: it already had GpuPowerWatch/);
+  await page.goto("./alerts?tab=history&tenant=jobs");
+  await shows(card(page, "Out of service for an unknown reason"), /Hints.*GpuPowerWatch/);
 });
 
 uiTest("suspect nodes", { path: "suspects" }, async (page) => {

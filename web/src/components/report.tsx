@@ -319,7 +319,7 @@ export function TableCard({ id, report, period, only = () => true }: TableCardPr
   const labelsOf = (row: Row) => Object.fromEntries(table.columns.map((c, i) => [c.id, row[i]])) as Labels;
   const targets = targetsOf(report);
   const oneCluster = id !== "clusters" && tableOf(report, "clusters").rows.length === 1;
-  const hidden = ["to", oneCluster && "cluster", report.team && "team"];
+  const hidden = ["to", "id", oneCluster && "cluster", report.team && "team"];
   const columns = table.columns.map((c, i): Column<Row> => {
     const column = { title: c.title, value: (row: Row) => row[i] };
     if (c.id === "status") {
@@ -328,7 +328,8 @@ export function TableCard({ id, report, period, only = () => true }: TableCardPr
     }
     if (c.id === "from") {
       const render = (row: Row) => formatTimeWithoutZone(wallClock(row[i] as string));
-      return { ...column, caption: report.timezone, render };
+      const link = (row: Row) => (id === "failures" ? links.failure(labelsOf(row).id) : undefined);
+      return { ...column, caption: report.timezone, render, link };
     }
     if (!c.unit) return { ...column, link: (row) => targets[c.id]?.(labelsOf(row)) };
     const bar = ["teams", "users", "workloads"].includes(id) && ["busy", "idle"].includes(c.id) ? c.id : undefined;

@@ -381,12 +381,14 @@ export const links = {
   workload: ({ cluster, team, workload }: Labels, time = sameTime()) =>
     href("workload", { cluster, team, workload, ...time }),
   team: ({ team }: Labels) => href("team", { team }),
+  failure: (id: string) => href("failure", { id, price: param("price") }),
 };
 
 /** Returns the most specific part of the fleet that an alert's labels name. */
 export function subjectOf(l: Labels, time = sameTime()) {
   // The port of a node, or the coolant loop of a rack.
   const named = (place: string) => [place, l.device, l.cdu].filter(Boolean).join(" ");
+  if (l.alertname === "GPUFailure" && l.failure) return { name: l.node ?? l.failure, link: links.failure(l.failure) };
   if (l.uuid) return { name: gpuName(l), link: links.gpu(l, time) };
   if (l.node) return { name: named(l.node), link: links.node(l, time) };
   if (l.workload) return { name: workloadName(l), link: links.workload(l, time) };

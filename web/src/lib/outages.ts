@@ -1,4 +1,4 @@
-// The nodes that their scheduler has cordoned, drained or lost; see gpu/outage.go.
+// The nodes that their scheduler has cordoned, drained or lost; see gpu/failure.
 import { type Client, type Labels, type Matchers, selector } from "./api";
 import { groupBy } from "./math";
 
@@ -17,6 +17,9 @@ const kinds: Labels = {
 
 export const hostKey = ({ cluster, node }: Labels) => `${cluster}\n${node}`;
 
+const listReasons = (all: Labels[]) =>
+  [...new Set(all.map((l) => (l.source === "varve" ? l.reason : `${l.reason} (${l.source})`)))].join(", ");
+
 /** Returns, by hostKey, the nodes that are out of service or have a fault that a source states. */
 export async function loadNodeStatus(api: Client, labels: Matchers, time: number) {
   const match = selector(labels);
@@ -25,8 +28,10 @@ export async function loadNodeStatus(api: Client, labels: Matchers, time: number
   const statuses = new Map<string, NodeStatus>();
   for (const [key, all] of groupBy(reports, hostKey)) {
     const [labels] = all;
-    const reasons = new Set(all.map((l) => (l.source === "varve" ? l.reason : `${l.reason} (${l.source})`)));
-    const text = `${kinds[labels.kind] ?? "In service, with a fault"}: ${[...reasons].join(", ")}`;
+    const hints = labels.kind ? all.filter((l) => l.standing) : [];
+    const reasons = all.filter((l) => !hints.includes(l));
+    let text = `${kinds[labels.kind] ?? "In service, with a fault"}: ${listReasons(reasons)}`;
+    if (hints.length) text += ` (hint: it already had ${listReasons(hints)})`;
     statuses.set(key, { labels, text, since: Number(labels.since) || undefined });
   }
   return statuses;

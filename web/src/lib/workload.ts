@@ -81,7 +81,7 @@ async function loadUsage(api: Client, labels: Labels, window: Window, members: M
 export async function loadWorkload(api: Client, labels: Labels, window: Window) {
   const match = selector(labels);
   const stepped = withLastStep(window);
-  const by = "state, failed_node, failed_uuid";
+  const by = "state, failed_node, failure";
   const highest = (name: string) => overLast(window.range)(`varve:workload_${name}${match}`, "max");
   const [history, current, seconds, joules, serving] = await Promise.all([
     api.queryRange(`group by (${by}) (${overStep(window)(`varve:ledger_workload_seconds${match}`, "sum")})`, stepped),
@@ -264,19 +264,28 @@ async function loadPrices(api: Client, cluster: string, models: string[], window
     .filter((p) => p.start < p.end);
 }
 
-/** Returns the prices of a workload's GPUs, and its cost, which is NaN if a model has no price. */
-export async function loadCharges(api: Client, labels: Labels, window: Window, entered: string) {
-  const paid = (seconds: number, end: number) =>
-    api.query(ledger("workload_seconds", selector({ ...labels, state: PAID }), "model", seconds), end);
-  const all = await paid(window.range, window.end);
+/** Returns the prices of some time in a metric of the ledger, and its cost, which is NaN if a model has no price. */
+export async function loadCost(
+  api: Client,
+  metric: string,
+  labels: Matchers & { cluster: string },
+  window: Window,
+  entered: string,
+) {
+  const byModel = (seconds: number, end: number) => api.query(ledger(metric, selector(labels), "model", seconds), end);
+  const all = await byModel(window.range, window.end);
   const models = all.map((s) => s.labels.model ?? "");
   const prices = await loadPrices(api, labels.cluster, models, window, entered);
   let cost = 0;
   for (const { start, end, models } of prices) {
-    const samples = prices.length > 1 ? await paid(end - start, end) : all;
+    const samples = prices.length > 1 ? await byModel(end - start, end) : all;
     for (const s of samples) cost += (s.value / HOUR) * (models[s.labels.model ?? ""] ?? NaN);
   }
   return { prices, cost };
 }
+
+/** Like loadCost, for the time that a workload pays for. */
+export const loadCharges = (api: Client, labels: Labels, window: Window, entered: string) =>
+  loadCost(api, "workload_seconds", { ...labels, cluster: labels.cluster, state: PAID }, window, entered);
 
 export type Charges = Awaited<ReturnType<typeof loadCharges>>;

@@ -20,6 +20,7 @@ import { TicketButton } from "../components/ticket";
 import type { Episode } from "../lib/alerts";
 import { type Labels, type Load, type Sample, selector, useLoad, useSession } from "../lib/api";
 import { type Hardware, loadErrors, loadSurroundings } from "../lib/diagnostics";
+import { loadFailures } from "../lib/failures";
 import { format, formatSpan, formatTime } from "../lib/format";
 import {
   type GPU,
@@ -98,6 +99,7 @@ export function NodePage() {
       <Loaded load={load} what="the node">
         {(gpus) => (gpus.length ? <NodeSummary gpus={withAlerts(gpus, firing)} window={window} /> : absent("node"))}
       </Loaded>
+      <NodeFailures {...{ labels, window }} />
       <History {...{ labels, window, episodes }} hardware={{ cluster: labels.cluster, nodes: [labels.node] }} />
     </>
   );
@@ -116,7 +118,7 @@ function NodeStatus({ labels: { cluster, node }, window }: Scope) {
   if (load.error)
     return <Notice tone="warning">Cannot tell whether the node is in service: {load.error.message}</Notice>;
   const { current = [], past = [] } = load.data ?? {};
-  return (current.length ? current : past).map(({ text, since }) => (
+  return (current.length ? current : past).map(({ labels, text, since }) => (
     <Notice tone="warning">
       <b>
         {node}
@@ -124,6 +126,7 @@ function NodeStatus({ labels: { cluster, node }, window }: Scope) {
       </b>{" "}
       {text}
       {since && `, ${formatSpan(since)}`}
+      {labels.failure && [". ", <a href={links.failure(labels.failure)}>See the failure</a>]}
     </Notice>
   ));
 }
@@ -146,6 +149,34 @@ function IdleSilences({ subject, firing }: { subject: Labels; firing: Labels[] }
         </div>
       ))}
     </Notice>
+  );
+}
+
+function NodeFailures({ labels, window }: Scope) {
+  const load = useLoad((api) => loadFailures(api, labels, { ...window, range: 365 * DAY }), [labels, window.end]);
+  if (!load.error && !load.data?.length) return null;
+  return (
+    <Card title="Failures" note="In the year up to the end of this time range">
+      <Loaded load={load} what="the node's failures">
+        {(rows) => (
+          <Table
+            id="failures"
+            rows={rows}
+            limit={5}
+            columns={[
+              {
+                title: "From",
+                value: (f) => f.start,
+                render: (f) => formatTime(f.start),
+                link: (f) => links.failure(f.labels.failure),
+              },
+              { title: "To", value: (f) => f.end, render: (f) => (f.ongoing ? "Ongoing" : formatTime(f.end)) },
+              { title: "Cause", wrap: true, value: (f) => f.labels.cause },
+            ]}
+          />
+        )}
+      </Loaded>
+    </Card>
   );
 }
 
@@ -270,7 +301,8 @@ function Identity({ labels, window }: Scope) {
 
 function Failures({ labels, window }: Scope) {
   const year = withLastStep({ ...window, range: 365 * DAY, step: HOUR });
-  const query = `group by (cluster, node, reason) (sum_over_time(varve:ledger_gpu_failures${selector(labels)}[1h]))`;
+  const counts = `sum_over_time(varve:ledger_gpu_failures${selector(labels)}[1h])`;
+  const query = `group by (cluster, node, reason, failure) (${counts})`;
   const load = useLoad(
     async (api) => {
       const times = steps(year);
@@ -298,7 +330,11 @@ function Failures({ labels, window }: Scope) {
                   <a href={links.gpu(labels as Labels, around(f.hour, f.hour + HOUR))}>{formatTime(f.hour)}</a>
                 ),
               },
-              { title: "Reason", value: (f) => faultName(f.labels).replace("xid", "XID") },
+              {
+                title: "Reason",
+                value: (f) => faultName(f.labels).replace("xid", "XID"),
+                link: (f) => f.labels.failure && links.failure(f.labels.failure),
+              },
               { title: "Node", value: (f) => f.labels.node },
             ]}
           />

@@ -3,14 +3,14 @@ import { Badge, Card, Loaded, Notice, PageHeader } from "../components/layout";
 import { type Column, Table } from "../components/table";
 import { type Sample, useLoad } from "../lib/api";
 import { formatDate, formatTime } from "../lib/format";
-import { around, during, faultName, links } from "../lib/model";
+import { during, faultName, links } from "../lib/model";
 import { MINUTE, parseTime, useNow } from "../lib/time";
 
 interface Suspect {
   rank: number;
   cluster: string;
   node: string;
-  episodes: { start: string; end: string; reasons: string }[];
+  episodes: { id: string; start: string; end: string; reasons: string }[];
   blockedGpuHours: number;
   linkFlaps: number;
   slowHours: number;
@@ -68,8 +68,7 @@ export function SuspectsPage() {
 }
 
 function columnsOf({ start, end, nodes, critical }: Suspects & { critical: Sample[] }): Column<Suspect>[] {
-  const page = ({ cluster, node }: Suspect, time = during(parseTime(start), parseTime(end))) =>
-    links.node({ cluster, node }, time);
+  const page = ({ cluster, node }: Suspect) => links.node({ cluster, node }, during(parseTime(start), parseTime(end)));
   const severalClusters = new Set(nodes.map((n) => n.cluster)).size > 1;
   const fault = (text: string) => faultName({ reason: text, xid: text.match(/^xid (\d+)$/)?.[1] ?? "" });
   const isCritical = (n: Suspect, name: string) =>
@@ -106,7 +105,7 @@ function columnsOf({ start, end, nodes, critical }: Suspects & { critical: Sampl
             .slice(0, 5)
             .map((e) => (
               <span>
-                <a href={page(n, around(parseTime(e.start), parseTime(e.end)))}>{formatTime(parseTime(e.start))}</a>{" "}
+                <a href={links.failure(e.id)}>{formatTime(parseTime(e.start))}</a>{" "}
                 <span class="muted">{e.reasons}</span>
               </span>
             ))}

@@ -218,9 +218,14 @@ function Wait({
         "Stalled GPUs report full utilization, but do no work, as when a collective operation hangs."
       ) : (
         <>
-          Its GPUs {ongoing ? "wait" : "waited"} for{" "}
-          <a href={links.node(failed, around(start, end))}>hardware of {failed.node}</a> that failed. The team is not
-          charged for this.
+          {failed.node && (
+            <>
+              Its GPUs {ongoing ? "wait" : "waited"} for{" "}
+              <a href={links.node(failed, around(start, end))}>hardware of {failed.node}</a> that failed.{" "}
+            </>
+          )}
+          The team is not charged for{" "}
+          {labels.failure ? <a href={links.failure(labels.failure)}>this failure</a> : "this"}.
         </>
       )}{" "}
       {format(hours)} GPU-hours are lost in this time range.

@@ -1,0 +1,128 @@
+// The records of failures, which the GPU model writes; see gpu/failure.
+import { type Client, type Labels, type Matchers, type Sample, selector } from "./api";
+import { isoTime } from "./format";
+import { groupBy, max } from "./math";
+import { ledger } from "./model";
+import { HOUR, MINUTE, type Window, formatDuration, makeWindow, parseTime } from "./time";
+
+// These have a series for each reason. Its value is the time of the next step, and its label "since" is the start.
+const RECORDS = "varve:ledger_failure_end_timestamp_seconds";
+const OUTAGES = "varve:ledger_outage_end_timestamp_seconds";
+
+/** A failure, or a period in which a node was out of service. */
+export interface Period {
+  labels: Labels;
+  start: number;
+  end: number;
+  ongoing: boolean;
+}
+
+const over = (fn: string, series: string, window: Window) =>
+  `${fn}_over_time(${series}[${formatDuration(window.range)}])`;
+
+/** Returns the failures or outages in a window, the latest first. The label tells them apart. */
+async function loadPeriods(api: Client, series: string, label: string, window: Window) {
+  const [ends, current] = await Promise.all([
+    api.query(over("max", series, window), window.end),
+    api.query(series, window.end),
+  ]);
+  const periods = [...groupBy(ends, (s) => s.labels[label])].map(([key, reasons]): Period => ({
+    labels: reasons[0].labels,
+    start: Number(reasons[0].labels.since),
+    end: max(reasons.map((s) => s.value)),
+    ongoing: current.some((s) => s.labels[label] === key),
+  }));
+  return periods.sort((a, b) => b.start - a.start);
+}
+
+/** Returns the failures of a node or a GPU in a window, the latest first. */
+export const loadFailures = (api: Client, labels: Matchers, window: Window) =>
+  loadPeriods(api, RECORDS + selector(labels), "failure", window);
+
+/** Returns the reasons of a failure, each with the first and the last step at which it was recorded. */
+async function loadReasons(api: Client, match: string, window: Window) {
+  const stepLength = `scalar(avg(${over("avg", "varve:ledger_recorded_seconds", window)}))`;
+  const step = (fn: string) =>
+    api.query(
+      `${fn} by (reason, source, gpu, uuid) (${over(fn, RECORDS + match, window)}) - ${stepLength}`,
+      window.end,
+    );
+  const [firsts, lasts] = await Promise.all([step("min"), step("max")]);
+  const lastOf = new Map(lasts.map((s) => [selector(s.labels), s.value]));
+  return firsts
+    .map(({ labels, value }) => ({ labels, first: value, last: lastOf.get(selector(labels)) ?? value }))
+    .sort((a, b) => a.first - b.first);
+}
+
+/** Returns a loss of zero for each workload on a node just before a time. A job that a crash ends loses no GPU time. */
+const loadHolders = (api: Client, node: Labels, time: number) =>
+  api.query(`0 * ${ledger("gpu_seconds", selector(node), "cluster, team, workload", 5 * MINUTE)}`, time);
+
+/** Returns the time with which an ID such as 20260330-015000-1a2b3c4d begins, or NaN. */
+export function startOf(id: string) {
+  const [, year, month, day, hour, minute, second] = id.match(/^(\d{4})(\d\d)(\d\d)-(\d\d)(\d\d)(\d\d)-/) ?? [];
+  return year ? parseTime(`${year}-${month}-${day}T${hour}:${minute}:${second}Z`) : NaN;
+}
+
+/** A silent node's time has an ID before the silence counts as a failure. */
+const isMereSilence = ({ labels }: Sample) => labels.state === "unknown" && !labels.team;
+
+/** Returns all that the credential sees of a failure, or null. A team sees its own losses, but no record. */
+export async function loadFailure(api: Client, id: string, now: number) {
+  const start = startOf(id);
+  if (Number.isNaN(start) || start > now) return null;
+  // Whole hours can be read from aggregates. The first step books the interval before it.
+  const from = Math.floor((start - 1) / HOUR) * HOUR;
+  const until = (end: number) => makeWindow(end - from, end, now);
+  const record = (await loadFailures(api, { failure: id }, until(now))).at(0);
+  const window = until(record ? Math.min(now, Math.ceil(record.end / HOUR) * HOUR) : now);
+
+  const match = selector({ failure: id });
+  const total = (metric: string, by: string) => api.query(ledger(metric, match, by, window.range), window.end);
+  const [reasons, outages, downtime, losses] = await Promise.all([
+    loadReasons(api, match, window),
+    loadPeriods(api, OUTAGES + match, "since", window),
+    total("failure_down_seconds", ""),
+    total("gpu_seconds", "cluster, team, namespace, workload, state"),
+  ]);
+  if (!record && losses.every(isMereSilence)) return null;
+  const cluster = (record ?? losses[0]).labels.cluster ?? "";
+  const holders = record?.labels.node ? await loadHolders(api, { cluster, node: record.labels.node }, start) : [];
+  return {
+    id,
+    holders,
+    cluster,
+    start,
+    window,
+    record,
+    reasons,
+    outages,
+    downtime: downtime.at(0)?.value ?? 0,
+    losses,
+  };
+}
+
+export type Failure = NonNullable<Awaited<ReturnType<typeof loadFailure>>>;
+
+/** Label values are untrusted, and an operator pastes them into a shell. Control characters would act on a terminal. */
+function shellWord(text: string) {
+  if (/^[\w.:/-]+$/.test(text)) return text;
+  return `'${text.replace(/\p{Cc}/gu, "?").replaceAll("'", `'\\''`)}'`;
+}
+
+/** Returns the command which states that a failure was none. */
+export function correctionCommand({ cluster, losses, window }: Failure, record: Period, tenant: string) {
+  const { node } = record.labels;
+  const { namespace, workload } = losses.at(0)?.labels ?? {};
+  const flags = {
+    tenant,
+    cluster,
+    ...(node ? { node } : { namespace, workload: workload ?? "NAME" }),
+    start: isoTime(record.start),
+    end: isoTime(Math.min(record.end, window.end)), // The command refuses a time in the future.
+    verdict: "no-failure",
+    reason: "what really happened",
+  };
+  const words = Object.entries(flags).flatMap(([name, value]) => (value ? `--${name}=${shellWord(value)}` : []));
+  return `varve gpu correct ${words.join(" ")}`;
+}

@@ -1,0 +1,162 @@
+// The page of one failure: its evidence, its jobs and its cost.
+import { Badge, Card, Facts, Loaded, Notice, PageHeader, Tile } from "../components/layout";
+import { Crumbs, columns } from "../components/panels";
+import { type Column, Table } from "../components/table";
+import { type Sample, useLoad, useSession } from "../lib/api";
+import { type Failure, type Period, correctionCommand, loadFailure, startOf } from "../lib/failures";
+import { format, formatSpan, formatTime } from "../lib/format";
+import { groupBy, sum } from "../lib/math";
+import { around, links } from "../lib/model";
+import { HOUR, useNow } from "../lib/time";
+import { href, param } from "../lib/url";
+import { loadCost } from "../lib/workload";
+
+/** The states in which time is lost, with their titles in the report. */
+const lostStates = { unhealthy: "Unhealthy", unknown: "Missing", blocked: "Blocked", unavailable: "Unavailable" };
+
+const hours = (losses: Sample[]) => sum(losses.map((s) => s.value)) / HOUR;
+const hoursIn = (state: string, losses: Sample[]) => hours(losses.filter((s) => s.labels.state === state));
+const describe = ({ start, end, ongoing }: Period) => formatSpan(start, ongoing ? undefined : end);
+
+export function FailurePage() {
+  const id = param("id");
+  const now = useNow();
+  const load = useLoad((api) => loadFailure(api, id, now), [id, now]);
+  const record = load.data?.record;
+  return (
+    <>
+      <PageHeader
+        title={record?.labels.node ? `Failure of ${record.labels.node}` : "Failure"}
+        above={<Crumbs labels={record?.labels ?? {}} levels={["cluster", "rack", "node"]} />}
+        below={id}
+      >
+        {record && <Badge tone={record.ongoing ? "bad" : undefined}>{record.ongoing ? "ongoing" : "ended"}</Badge>}
+      </PageHeader>
+      <Loaded load={load} what="the failure">
+        {(failure) => (failure ? <Details failure={failure} /> : <Unknown id={id} now={now} />)}
+      </Loaded>
+    </>
+  );
+}
+
+function Unknown({ id, now }: { id: string; now: number }) {
+  const time = startOf(id) <= now ? around(startOf(id)) : undefined;
+  return (
+    <Notice tone="warning">
+      <b>No failure has this ID</b>, or your credential may not see it. An ID can change or disappear when the past is
+      recomputed, as after late samples or a correction. See the{" "}
+      <a href={href("alerts", { tab: "history", ...time })}>{time ? "failures of that time" : "latest failures"}</a>.
+    </Notice>
+  );
+}
+
+function Details({ failure }: { failure: Failure }) {
+  const { record, start } = failure;
+  return (
+    <>
+      {!record && (
+        <Notice>
+          This failure began on {formatTime(start)}. Your credential sees the time that its own GPUs have lost, but not
+          the evidence.
+        </Notice>
+      )}
+      <Costs failure={failure} />
+      {record && <Evidence {...{ failure, record }} />}
+      <Jobs failure={failure} />
+      {record && <Correction {...{ failure, record }} />}
+    </>
+  );
+}
+
+function Costs({ failure: { id, cluster, window, losses, record, downtime } }: { failure: Failure }) {
+  const { currency } = useSession();
+  const price = param("price");
+  const load = useLoad((api) => loadCost(api, "gpu_seconds", { cluster, failure: id }, window, price), [window, price]);
+  return (
+    <Loaded load={load} what="the cost">
+      {({ prices, cost }) => (
+        <div class="tiles narrow">
+          {prices.length > 0 && (
+            <Tile
+              label="Cost"
+              value={format(cost, "money")}
+              detail={Number.isNaN(cost) ? "A GPU model has no price" : `${currency} that no team pays`}
+            />
+          )}
+          {record && <Tile label="Downtime" value={format(downtime, "duration")} detail="of the node or a GPU" />}
+          <Tile label="Lost" value={format(hours(losses))} detail="GPU-hours" />
+          {Object.entries(lostStates).map(([state, title]) => (
+            <Tile label={title} color={state} value={format(hoursIn(state, losses))} detail="GPU-hours" />
+          ))}
+        </div>
+      )}
+    </Loaded>
+  );
+}
+
+function Evidence({ failure: { reasons, outages }, record }: { failure: Failure; record: Period }) {
+  const { node, cause } = record.labels;
+  const time = around(record.start, record.end);
+  return (
+    <Card title="Evidence">
+      <Facts
+        facts={{
+          Cause: cause,
+          Time: describe(record),
+          Node: node && <a href={links.node(record.labels, time)}>{node}</a>,
+          "Out of service": node && (outages.toReversed().map(describe).join("; ") || "Not reported by a scheduler"),
+        }}
+      />
+      <Table
+        id="reasons"
+        rows={reasons}
+        columns={[
+          { title: "Reason", wrap: true, value: (r) => r.labels.reason },
+          { title: "Source", value: (r) => r.labels.source },
+          {
+            title: "GPU",
+            value: (r) => r.labels.uuid && `GPU ${r.labels.gpu ?? r.labels.uuid}`,
+            link: (r) => links.gpu(r.labels, time),
+          },
+          { title: "First recorded", value: (r) => r.first, render: (r) => formatTime(r.first) },
+          { title: "Last recorded", value: (r) => r.last, render: (r) => formatTime(r.last) },
+        ]}
+      />
+    </Card>
+  );
+}
+
+function Jobs({ failure: { losses, holders, start, record } }: { failure: Failure }) {
+  const owned = [...losses, ...holders].filter((s) => s.labels.workload);
+  const jobs = [...groupBy(owned, (s) => `${s.labels.team}\n${s.labels.workload}`).values()]
+    .map((losses) => ({ labels: losses[0].labels, losses }))
+    .sort((a, b) => hours(b.losses) - hours(a.losses));
+  const lost = Object.entries(lostStates).map(([state, title]): Column<(typeof jobs)[number]> => ({
+    title,
+    unit: "number",
+    caption: "GPU-hours",
+    value: (job) => hoursIn(state, job.losses) || undefined,
+  }));
+  return (
+    <Card title="Jobs" note="Those that lost time to it, or were on the node in the five minutes before">
+      <Table
+        id="jobs"
+        rows={jobs}
+        empty="None."
+        columns={[
+          { ...columns.workload, link: (job) => links.workload(job.labels, around(start, record?.end)) },
+          ...lost,
+        ]}
+      />
+    </Card>
+  );
+}
+
+function Correction({ failure, record }: { failure: Failure; record: Period }) {
+  const note = "With the admin scope, this command removes the failure. Teams then pay for the time that it blocked.";
+  return (
+    <Card title="If this was no failure" note={record.ongoing ? `${note} It covers only the time so far.` : note}>
+      <pre class="command">{correctionCommand(failure, record, param("tenant"))}</pre>
+    </Card>
+  );
+}
