@@ -63,8 +63,8 @@ func (r *Request) describeUnlisted(d failureData) []string {
 	}
 	return []string{fmt.Sprintf("Failures that an earlier build of Varve recorded are not listed, and are left out of "+
 		"the cost of failures and the availability. If their samples still exist, run: "+
-		"varve rules backfill --gpu --replace --start=%s --end=%s",
-		r.Start.Format(time.RFC3339), r.End.Format(time.RFC3339))}
+		"varve rules backfill --gpu --replace --start=%s --end=%s --tenant=%s",
+		r.Start.Format(time.RFC3339), r.End.Format(time.RFC3339), r.Tenant)}
 }
 
 // timing says when a failure or an outage began and ended.
