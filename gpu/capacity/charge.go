@@ -12,12 +12,13 @@ import (
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 
-	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
+
 
 // The ledger is the set of recorded series that book GPU time to teams, and late samples can still change it. Closing a
 // month freezes its hours and prices in a statement (statement.go). If the ledger of a closed day changes afterward,
@@ -66,7 +67,7 @@ func (r *Request) readCharges(ctx context.Context, query rules.QueryFunc, d *dat
 		}
 		c := &charge{span: s, bill: r.billOf(s.Start)}
 		d.charges = append(d.charges, c)
-		rd.group.Go(func() error { return r.readPriced(rd, &c.seconds, []span{s}, gpu.LedgerTeamSeconds, by) })
+		rd.group.Go(func() error { return r.readPriced(rd, &c.seconds, []span{s}, ledger.TeamSeconds, by) })
 	}
 	if d.warnings, err = rd.wait(); err != nil {
 		return err
@@ -169,7 +170,7 @@ func (r *Request) visible(lines []lineItem, restriction []*labels.Matcher) (seco
 			continue
 		}
 		b.Reset()
-		b.Add(model.MetricNameLabel, gpu.LedgerTeamSeconds)
+		b.Add(model.MetricNameLabel, ledger.TeamSeconds)
 		for name, v := range l.Labels {
 			b.Add(name, v)
 		}

@@ -9,10 +9,11 @@ import (
 	"strings"
 	"time"
 
-	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/allocation"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/tenant"
 )
+
 
 // maxDifference is the share of a cluster's GPU time by which the ledger may differ from the scheduler.
 const maxDifference = 0.01
@@ -21,7 +22,7 @@ const maxDifference = 0.01
 // The ledger is the GPU time that the GPU model has recorded, and a statement is the bill of a closed month.
 type check struct {
 	Cluster string `json:"cluster"`
-	Check   string `json:"check"` // See gpu.CheckAllocation.
+	Check   string `json:"check"` // See allocation.CheckAllocation.
 	Hours   int    `json:"hours"` // The number of hours for which the scheduler gave figures.
 
 	// These are in GPU-seconds.
@@ -55,12 +56,12 @@ func (c check) status() string {
 
 // readChecks starts to read both sides of the checks for each hour, and the lasting differences of nodes.
 // The result maps the start of each hour to its sums, and is complete only after rd.wait.
-// A node's difference is lasting once it has persisted for 15 minutes; see gpu.LedgerUnaccountedSeconds.
+// A node's difference is lasting once it has persisted for 15 minutes; see allocation.UnaccountedSeconds.
 func (r *Request) readChecks(rd *reader, of span) timeline {
 	sides := timeline{}
 	by := []string{"cluster", "check", "side"}
-	rd.startTimeline(sides, r.sumOver(gpu.LedgerCheckSeconds, time.Hour, by), of.everyHour())
-	rd.startTimeline(sides, r.sumOver(gpu.LedgerUnaccountedSeconds, time.Hour, by), of.everyHour())
+	rd.startTimeline(sides, r.sumOver(allocation.CheckSeconds, time.Hour, by), of.everyHour())
+	rd.startTimeline(sides, r.sumOver(allocation.UnaccountedSeconds, time.Hour, by), of.everyHour())
 	return sides
 }
 
@@ -68,23 +69,23 @@ func (r *Request) readChecks(rd *reader, of span) timeline {
 func checksOf(sides timeline, clusters []string) (checks []check) {
 	sums := map[string]check{}
 	for _, cluster := range clusters {
-		for _, name := range []string{gpu.CheckAllocation, gpu.CheckCapacity} {
+		for _, name := range []string{allocation.CheckAllocation, allocation.CheckCapacity} {
 			sums[cluster+keySeparator+name] = check{}
 		}
 	}
 
 	for _, start := range slices.Sorted(maps.Keys(sides)) {
 		for key, both := range sides[start].groups("cluster", "check") {
-			if len(both.where("side", gpu.SideScheduler)) == 0 {
+			if len(both.where("side", allocation.SideScheduler)) == 0 {
 				continue
 			}
-			scheduler := both.where("side", gpu.SideScheduler).sum()
-			booked := both.where("side", gpu.SideLedger).sum()
+			scheduler := both.where("side", allocation.SideScheduler).sum()
+			booked := both.where("side", allocation.SideLedger).sum()
 			c := sums[key]
 			c.Hours++
 			c.Scheduler += scheduler
 			c.Ledger += booked
-			ofNodes := both.where("side", "").sum() // From gpu.LedgerUnaccountedSeconds.
+			ofNodes := both.where("side", "").sum() // From allocation.UnaccountedSeconds.
 			// Errors of different nodes can cancel out in the totals, but not in ofNodes. Both may show the same error, so
 			// they are not added.
 			difference := max(math.Abs(scheduler-booked), ofNodes)
@@ -92,7 +93,7 @@ func checksOf(sides timeline, clusters []string) (checks []check) {
 			if difference > c.mostDifferent.value {
 				c.mostDifferent = amount{value: difference, start: start}
 			}
-			if both[0].Get("check") == gpu.CheckAllocation {
+			if both[0].Get("check") == allocation.CheckAllocation {
 				unowned := max(scheduler-booked, ofNodes, 0)
 				c.unowned += unowned
 				if unowned > c.mostUnowned.value {
@@ -171,7 +172,7 @@ func (s *statement) describeUnchecked() (notes []string) {
 	}
 	for _, c := range s.Checks {
 		switch {
-		case c.Check != gpu.CheckAllocation:
+		case c.Check != allocation.CheckAllocation:
 		case c.Hours == 0:
 			notes = append(notes, c.subject()+" was not checked, because no scheduler reported its allocated GPUs.")
 		case c.Hours < recorded:

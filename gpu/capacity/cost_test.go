@@ -14,9 +14,11 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/failure"
+	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/tenant"
 )
+
 
 var monday = time.Date(2026, 3, 30, 0, 0, 0, 0, time.UTC)
 
@@ -31,8 +33,8 @@ func (s *store) during(from, to int, v float64, metric, labels string) {
 // book adds the time of some GPUs to the ledger and its sums.
 // The ledger is the series of GPU-seconds by state that the GPU model records. Its sums are by workload and by team.
 func (s *store) book(from, to int, gpus float64, labels string) {
-	for _, metric := range []string{gpu.LedgerGPUSeconds, gpu.LedgerWorkloadSeconds, gpu.LedgerTeamSeconds} {
-		if metric != gpu.LedgerWorkloadSeconds || strings.Contains(labels, "workload=") {
+	for _, metric := range []string{ledger.GPUSeconds, ledger.WorkloadSeconds, ledger.TeamSeconds} {
+		if metric != ledger.WorkloadSeconds || strings.Contains(labels, "workload=") {
 			s.during(from, to, 3600*gpus, metric, labels)
 		}
 	}
@@ -77,10 +79,10 @@ func newCosts(t *testing.T) *store {
 	const ann, bob = "team=a user=ann workload=train model=H100 ", "team=b user=bob workload=hang model=A100 "
 	s.book(0, 72, 8, ann+"state=busy")
 	id := s.fail(10, 20, "node=n1 gpu=3 uuid=u1 model=H100 reason=xid")
-	s.during(10, 20, 3600, metricDowntime, id)
+	s.during(10, 20, 3600, failure.MetricDowntime, id)
 	s.book(10, 20, 7, ann+"state=blocked failed_node=n1"+id)
 	s.book(10, 20, 1, ann+"state=unhealthy node=n1 gpu=3 uuid=u1"+id)
-	s.during(10, 11, 1, gpu.LedgerFailures, "node=n1 gpu=3 uuid=u1 model=H100 reason=xid"+id)
+	s.during(10, 11, 1, failure.MetricFailedParts, "node=n1 gpu=3 uuid=u1 model=H100 reason=xid"+id)
 	s.book(0, 2, 1, "team=a user=al workload=shell model=A100 state=idle")
 	s.book(0, 4, 4, bob+"state=stalled")
 	s.book(0, 5, 1, "model=A100 state=busy")
@@ -215,7 +217,7 @@ func TestMisspelledNames(t *testing.T) {
 func TestForecastOfEachModel(t *testing.T) {
 	const days = 30
 	s := newStore(t)
-	s.during(0, 24*days, 3600, gpu.LedgerRecordedSeconds, "")
+	s.during(0, 24*days, 3600, ledger.RecordedSeconds, "")
 	s.book(0, 24*days, 1000, "model=A100 state=free")
 	for day := range days {
 		s.book(24*day, 24*day+24, float64(day), "model=H100 state=busy")
@@ -235,7 +237,7 @@ func TestExportsAreComplete(t *testing.T) {
 	for _, n := range []int{74, maxUnranked + 1} {
 		s := newStore(t)
 		for i := range n {
-			s.during(0, 1, 3600*float64(i+1), gpu.LedgerWorkloadSeconds, fmt.Sprintf("state=idle workload=job%d", i+1))
+			s.during(0, 1, 3600*float64(i+1), ledger.WorkloadSeconds, fmt.Sprintf("state=idle workload=job%d", i+1))
 		}
 		require.Len(t, s.export("table=workloads"), n)
 		require.Contains(t, s.get("/?format=html", http.StatusOK), ">job1<")

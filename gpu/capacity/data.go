@@ -15,9 +15,11 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/failure"
+	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/rules"
 )
+
 
 // data holds the results of a report's queries. Most read the ledger: the gpu.Ledger* series, in which each sample is
 // the amount (such as GPU-seconds) of one step of the GPU model, so that sum_over_time gives a total.
@@ -35,7 +37,7 @@ type data struct {
 	nodeFailures []listedFailure
 	// Seconds by the ID of the failure: those in the range and, if it has ended, those since its start.
 	downtime, wholeDowntime map[string]amounts
-	// The series of gpu.LedgerOutages in the range, and at AsOf.
+	// The series of failure.MetricOutages in the range, and at AsOf.
 	outages, currentOutages amounts
 	sides                   timeline // See readChecks.
 	tokens                  tokenTotals
@@ -124,11 +126,11 @@ func (r *Request) total(metric string, by []string, matchers ...string) string {
 
 // selector returns PromQL for the series of a metric in the request's cluster and team.
 func (r *Request) selector(metric string, matchers ...string) string {
-	// gpu.LedgerRecordedSeconds has neither label, so a matcher would hide it.
-	if r.Cluster != "" && metric != gpu.LedgerRecordedSeconds {
+	// ledger.RecordedSeconds has neither label, so a matcher would hide it.
+	if r.Cluster != "" && metric != ledger.RecordedSeconds {
 		matchers = append(slices.Clip(matchers), fmt.Sprintf("cluster=%q", r.Cluster))
 	}
-	if r.Team != "" && metric != gpu.LedgerRecordedSeconds {
+	if r.Team != "" && metric != ledger.RecordedSeconds {
 		matchers = append(slices.Clip(matchers), fmt.Sprintf("team=%q", r.Team))
 	}
 	// The credential is restricted by a label that the recorded sums may lack, such as user; see hidesSums.
@@ -249,14 +251,14 @@ func (r *Request) read(ctx context.Context, query rules.QueryFunc) (_ *data, err
 	}
 	rd.group.Go(func() error {
 		by := strings.Fields("cluster team user model state")
-		return r.readPriced(rd, &d.users, r.spans, gpu.LedgerWorkloadSeconds, by, inState(allocatedStates...))
+		return r.readPriced(rd, &d.users, r.spans, ledger.WorkloadSeconds, by, inState(allocatedStates...))
 	})
 	total := func(dst *amounts, metric, by string) {
 		rd.startInstant(dst, r.total(metric, strings.Fields(by)), r.End)
 	}
-	total(&d.energy, gpu.LedgerTeamJoules, "cluster team")
-	total(&d.racks, gpu.LedgerRackSeconds, "cluster rack model state")
-	total(&d.stranded, gpu.LedgerStrandedSeconds, "cluster")
+	total(&d.energy, ledger.TeamJoules, "cluster team")
+	total(&d.racks, ledger.RackSeconds, "cluster rack model state")
+	total(&d.stranded, ledger.StrandedSeconds, "cluster")
 	rd.startInstant(&d.faults, r.selector(faultMetric), r.AsOf)
 	rd.startInstant(&d.inventory, "group by (uuid) ("+r.selector("varve:gpu_healthy")+")", r.AsOf)
 
@@ -270,11 +272,11 @@ func (r *Request) read(ctx context.Context, query rules.QueryFunc) (_ *data, err
 	sums := func(metric string, by ...string) timeline {
 		return daily(func(length time.Duration) string { return r.sumOver(metric, length, by) })
 	}
-	d.seconds = sums(gpu.LedgerTeamSeconds, "cluster", "model", "state")
-	d.joules = sums(gpu.LedgerTeamJoules)
-	d.recorded = sums(gpu.LedgerRecordedSeconds)
+	d.seconds = sums(ledger.TeamSeconds, "cluster", "model", "state")
+	d.joules = sums(ledger.TeamJoules)
+	d.recorded = sums(ledger.RecordedSeconds)
 	d.queued = daily(r.queuedSeconds)
-	d.failures = sums(gpu.LedgerFailures, "cluster", "rack", "node", "gpu", "uuid", "model", "reason")
+	d.failures = sums(failure.MetricFailedParts, "cluster", "rack", "node", "gpu", "uuid", "model", "reason")
 
 	if d.warnings, err = rd.wait(); err != nil {
 		return nil, err
@@ -291,7 +293,7 @@ const maxUnranked = 5000
 
 // readWorkloads ranks the workloads before it reads their details if there are many. A year can have millions.
 func (r *Request) readWorkloads(rd *reader, d *data) error {
-	const metric = gpu.LedgerWorkloadSeconds
+	const metric = ledger.WorkloadSeconds
 	allocated := inState(allocatedStates...)
 	// A limit of 0 shows all rows. If the count is skipped, its sum is 0, and all workloads are read.
 	if r.limit > 0 && r.limit < maxUnranked {
@@ -332,9 +334,9 @@ func (r *Request) intervals() []rules.Steps {
 }
 
 // queuedSeconds returns PromQL for the GPU-seconds that each cluster's queue has waited for: the queued GPUs, summed
-// over the steps of the model, times the mean length of a step, which is the value of gpu.LedgerRecordedSeconds.
+// over the steps of the model, times the mean length of a step, which is the value of ledger.RecordedSeconds.
 // Averaging the queue instead would be wrong, because a step with an empty queue has no sample.
 func (r *Request) queuedSeconds(d time.Duration) string {
 	return fmt.Sprintf("%s * scalar(avg(avg_over_time(%s[%s])))",
-		r.sumOver(queuedMetric, d, []string{"cluster"}, `state="queued"`), gpu.LedgerRecordedSeconds, model.Duration(d))
+		r.sumOver(queuedMetric, d, []string{"cluster"}, `state="queued"`), ledger.RecordedSeconds, model.Duration(d))
 }

@@ -9,20 +9,17 @@ import (
 	"strings"
 	"time"
 
-	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/failure"
+	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/rules"
 )
+
 
 // The GPU model decides what a failure is. It writes a record of each, and puts its ID on the time that was lost to
 // it. This file only lists the records, and adds up that time.
 
-const (
-	metricRecords  = "varve:ledger_failure_end_timestamp_seconds"
-	metricDowntime = "varve:ledger_failure_down_seconds"
-)
-
 // lostStates are those in which time can be lost to a failure.
-var lostStates = []string{gpu.Unhealthy, gpu.Unknown, gpu.Blocked, gpu.Unavailable}
+var lostStates = []string{ledger.Unhealthy, ledger.Unknown, ledger.Blocked, ledger.Unavailable}
 
 // failureData holds the results of the queries about the failures in a range.
 type failureData struct {
@@ -37,9 +34,9 @@ type failureData struct {
 func (r *Request) readFailures(rd *reader, d *failureData) {
 	const hasID = `failure!=""`
 	by := strings.Fields("failure cluster node model since cause reason source gpu")
-	rd.startInstant(&d.records, r.peak(metricRecords, by), r.End)
+	rd.startInstant(&d.records, r.peak(failure.MetricRecords, by), r.End)
 	rd.startInstant(&d.open, fmt.Sprintf("group by (failure) (%s or %s)",
-		r.selector(metricRecords), r.selector(gpu.LedgerTeamSeconds, hasID)), r.AsOf)
+		r.selector(failure.MetricRecords), r.selector(ledger.TeamSeconds, hasID)), r.AsOf)
 
 	// Each state comes from the smallest metric that has the labels for it.
 	d.losses = timeline{}
@@ -47,13 +44,13 @@ func (r *Request) readFailures(rd *reader, d *failureData) {
 		expr := r.sumOver(metric, time.Hour, strings.Fields("failure cluster model state team "+by), matchers...)
 		rd.startTimeline(d.losses, expr, r.span().everyHour())
 	}
-	readLosses(gpu.LedgerGPUSeconds, "node gpu uuid workload", inState(gpu.Unhealthy))
-	readLosses(gpu.LedgerGPUSeconds, "node workload", inState(gpu.Unknown), hasID)
-	readLosses(gpu.LedgerWorkloadSeconds, "failed_node workload", inState(gpu.Blocked), hasID)
-	readLosses(gpu.LedgerTeamSeconds, "failed_node", inState(gpu.Unavailable), hasID)
+	readLosses(ledger.GPUSeconds, "node gpu uuid workload", inState(ledger.Unhealthy))
+	readLosses(ledger.GPUSeconds, "node workload", inState(ledger.Unknown), hasID)
+	readLosses(ledger.WorkloadSeconds, "failed_node workload", inState(ledger.Blocked), hasID)
+	readLosses(ledger.TeamSeconds, "failed_node", inState(ledger.Unavailable), hasID)
 
-	rd.startInstant(&d.withoutID, r.total(gpu.LedgerFailures, nil, `failure=""`), r.End)
-	rd.startInstant(&d.withoutID, r.total(gpu.LedgerTeamSeconds, nil, `failed_uuid!=""`), r.End)
+	rd.startInstant(&d.withoutID, r.total(failure.MetricFailedParts, nil, `failure=""`), r.End)
+	rd.startInstant(&d.withoutID, r.total(ledger.TeamSeconds, nil, `failed_uuid!=""`), r.End)
 }
 
 // describeUnlisted returns a note if the range has failures without records.
@@ -131,7 +128,7 @@ func (r *Request) listFailures(d failureData) (failures []listedFailure) {
 func (r *Request) timingOfLosses(id string, losses amounts) (timing, bool) {
 	const layout = "20060102-150405"
 	start, err := time.Parse(layout, id[:min(len(id), len(layout))])
-	isOnlySilence := len(losses.where("state", gpu.Unknown).where("team", "")) == len(losses)
+	isOnlySilence := len(losses.where("state", ledger.Unknown).where("team", "")) == len(losses)
 	last := slices.MaxFunc(losses, func(x, y amount) int { return cmp.Compare(x.start, y.start) })
 	s := span{r.localTime(start.Unix()), r.localTime(last.start).Add(time.Hour)}
 	return timing{span: s}, err == nil && !isOnlySilence
@@ -156,8 +153,8 @@ func (r *Request) readDowntime(ctx context.Context, query rules.QueryFunc, d *da
 	by := []string{"failure"}
 	rd := newReader(ctx, query)
 	rd.warnings = d.warnings
-	rd.startInstant(&inRange, r.total(metricDowntime, by), r.End)
-	rd.startInstant(&total, r.sumOver(metricDowntime, whole.length(), by), r.End)
+	rd.startInstant(&inRange, r.total(failure.MetricDowntime, by), r.End)
+	rd.startInstant(&total, r.sumOver(failure.MetricDowntime, whole.length(), by), r.End)
 	warnings, err := rd.wait()
 	d.warnings = warnings
 	d.downtime = inRange.groups(by...)
@@ -201,7 +198,7 @@ func (b builder) failureCosts() *Table {
 	}
 	for _, state := range lostStates {
 		id := state
-		if state == gpu.Unknown { // Unknown time belongs to a failure only if the GPU was missing.
+		if state == ledger.Unknown { // Unknown time belongs to a failure only if the GPU was missing.
 			id = "missing"
 		}
 		m := b.hours(id, titleOf(id), "", nil, groups, state)

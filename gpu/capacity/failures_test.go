@@ -10,8 +10,10 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/failure"
+	"github.com/varvedb/varve/gpu/ledger"
 )
+
 
 // fail records a failure in the hours [from, to), with the labels of each of its reasons. It returns " failure=ID".
 func (s *store) fail(from, to int, reasons ...string) string {
@@ -20,7 +22,7 @@ func (s *store) fail(from, to int, reasons ...string) string {
 	for _, labels := range reasons {
 		for hour := from; hour < to; hour++ {
 			end := monday.Add(time.Duration(hour+1) * time.Hour)
-			s.during(hour, hour+1, float64(end.Unix()), metricRecords, fmt.Sprint(labels, id, " since=", start.Unix()))
+			s.during(hour, hour+1, float64(end.Unix()), failure.MetricRecords, fmt.Sprint(labels, id, " since=", start.Unix()))
 		}
 	}
 	return id
@@ -29,7 +31,7 @@ func (s *store) fail(from, to int, reasons ...string) string {
 func TestViewsOfAFailure(t *testing.T) {
 	s := newStore(t)
 	id := s.fail(2, 8, "node=n1 reason=xid source=varve", "node=n1 reason=fan source=slurm")
-	s.during(2, 8, 3600, metricDowntime, id)
+	s.during(2, 8, 3600, failure.MetricDowntime, id)
 	s.book(2, 4, 7, "state=blocked team=a workload=train failed_node=n1"+id)
 	s.book(2, 3, 1, "state=unhealthy team=b workload=serve node=n1"+id)
 	s.book(4, 8, 8, "state=unavailable failed_node=n1"+id)
@@ -81,9 +83,9 @@ func TestFailuresOfAnEarlierBuild(t *testing.T) {
 		name, metric, labels string
 		isNoted              bool
 	}{
-		{"failed GPU", gpu.LedgerFailures, "uuid=u1", true},
-		{"repair that began before the range", gpu.LedgerTeamSeconds, "state=unavailable failed_uuid=u1", true},
-		{"this build", gpu.LedgerFailures, "uuid=u1 failure=20260330-000000-00000000", false},
+		{"failed GPU", failure.MetricFailedParts, "uuid=u1", true},
+		{"repair that began before the range", ledger.TeamSeconds, "state=unavailable failed_uuid=u1", true},
+		{"this build", failure.MetricFailedParts, "uuid=u1 failure=20260330-000000-00000000", false},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			s := newStore(t)
@@ -102,7 +104,7 @@ func TestRelabeledFailureChangesNoBill(t *testing.T) {
 	for s, label := range map[*store]string{before: " failed_uuid=u1", after: after.fail(0, 2, "node=n1")} {
 		s.book(0, 2, 1, "state=busy team=a")
 		s.book(0, 2, 7, "state=blocked team=a failed_node=n1"+label)
-		s.during(0, 2, 8*3600, gpu.LedgerTotalSeconds, "")
+		s.during(0, 2, 8*3600, ledger.TotalSeconds, "")
 	}
 	h := before.billingHandler()
 	post := poster(t, h)

@@ -6,9 +6,10 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/cliutil"
 )
+
 
 // Finding is the short answer to one of the questions for which people open a report.
 type Finding struct {
@@ -61,7 +62,7 @@ func (r *Report) money(cost any) string {
 }
 
 func (r *Report) mostWaste() Finding {
-	wasted := func(team record) float64 { return team.number(gpu.Idle) + team.number(gpu.Stalled) }
+	wasted := func(team record) float64 { return team.number(ledger.Idle) + team.number(ledger.Stalled) }
 	teams := slices.DeleteFunc(r.records("teams"), func(t record) bool { return t.text("team") == "" || wasted(t) == 0 })
 	if len(teams) == 0 || r.Team != "" {
 		return Finding{}
@@ -69,7 +70,7 @@ func (r *Report) mostWaste() Finding {
 	team := slices.MaxFunc(teams, func(a, b record) int { return cmp.Compare(wasted(a), wasted(b)) })
 	// A GPU is blocked if a hardware fault has stopped its workload, but counts as idle until the fault is noticed. A
 	// little waste beside much blocked time is probably that delay, for which the team is not to blame.
-	if wasted(team) < team.number(gpu.Blocked)/4 {
+	if wasted(team) < team.number(ledger.Blocked)/4 {
 		return Finding{}
 	}
 	detail := fmt.Sprintf("%s GPU-hours were idle or stalled, %s of its allocation",
@@ -101,7 +102,7 @@ func (r *Report) failureCost() Finding {
 		answer = cmp.Or(r.money(r.Summary[i].Value), answer)
 	}
 	detail := fmt.Sprintf("Failures: %d. GPU-hours lost: %s unhealthy, %s missing, %s blocked and %s unavailable.",
-		len(failures), hours(gpu.Unhealthy), hours("missing"), hours(gpu.Blocked), hours(gpu.Unavailable))
+		len(failures), hours(ledger.Unhealthy), hours("missing"), hours(ledger.Blocked), hours(ledger.Unavailable))
 	return Finding{ID: "failures", Title: "Cost of failures", Answer: answer, Detail: detail}
 }
 

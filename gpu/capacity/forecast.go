@@ -8,8 +8,9 @@ import (
 	"strings"
 	"time"
 
-	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/ledger"
 )
+
 
 // Forecast predicts when the demand for a cluster's GPUs will exceed its healthy inventory. Amounts are daily averages
 // in GPUs.
@@ -157,7 +158,7 @@ func median(values []float64) float64 {
 
 func (r *Request) forecastQueries(f *Forecast) map[string]string {
 	const day = 24 * time.Hour
-	perSecond := fmt.Sprintf(" / scalar(%s)", r.sumOver(gpu.LedgerRecordedSeconds, day, nil))
+	perSecond := fmt.Sprintf(" / scalar(%s)", r.sumOver(ledger.RecordedSeconds, day, nil))
 	queries := map[string]string{}
 	by := []string{"cluster"}
 	if f.Model == "" {
@@ -165,8 +166,8 @@ func (r *Request) forecastQueries(f *Forecast) map[string]string {
 	} else {
 		by = append(by, "model")
 	}
-	queries["allocated"] = r.sumOver(gpu.LedgerTeamSeconds, day, by, inState(allocatedStates...)) + perSecond
-	queries["capacity"] = r.sumOver(gpu.LedgerTeamSeconds, day, by, inState(healthyStates...)) + perSecond
+	queries["allocated"] = r.sumOver(ledger.TeamSeconds, day, by, inState(allocatedStates...)) + perSecond
+	queries["capacity"] = r.sumOver(ledger.TeamSeconds, day, by, inState(healthyStates...)) + perSecond
 	return queries
 }
 

@@ -21,10 +21,12 @@ import (
 	"github.com/varvedb/varve/benchmarks/realdata"
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/failure"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/simulator/fleet"
 )
+
 
 // store is a TSDB head with Prometheus' engine.
 type store struct {
@@ -308,7 +310,7 @@ func TestLedgerMatchesSimulation(t *testing.T) {
 			}
 		}
 		for _, table := range report.Tables {
-			mayBeEmpty := []string{"corrections", oversizedTable, tokensTable, gpu.OutageUnexplained, gpu.OutageMaintenance}
+			mayBeEmpty := []string{"corrections", oversizedTable, tokensTable, failure.OutageUnexplained, failure.OutageMaintenance}
 			require.True(t, len(table.Rows) > 0 || slices.Contains(mayBeEmpty, table.ID), table.ID)
 			for i, row := range report.records(table.ID) {
 				for _, c := range table.Columns {

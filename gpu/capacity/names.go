@@ -7,10 +7,11 @@ import (
 	"strings"
 	"time"
 
-	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 )
+
 
 const maxSuggestions = 5
 
@@ -27,7 +28,7 @@ func (r Request) checkNames(ctx context.Context, query rules.QueryFunc) error {
 	rd := newReader(ctx, query)
 	all := r.withHistory()
 	by := []string{"cluster", "team"}
-	rd.startInstant(&known, r.sumOver(gpu.LedgerTeamSeconds, all.length(), by), all.End)
+	rd.startInstant(&known, r.sumOver(ledger.TeamSeconds, all.length(), by), all.End)
 	if _, err := rd.wait(); err != nil || len(known) == 0 {
 		return err
 	}

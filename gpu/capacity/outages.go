@@ -8,20 +8,21 @@ import (
 	"strings"
 	"time"
 
-	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/failure"
 )
+
 
 // readOutages starts to read the periods in which nodes were out of service.
 func (r *Request) readOutages(rd *reader, d *data) {
 	by := strings.Fields("cluster node since step kind reason standing")
-	rd.startInstant(&d.outages, r.peak(gpu.LedgerOutages, by), r.End)
-	rd.startInstant(&d.currentOutages, r.selector(gpu.LedgerOutages), r.AsOf)
+	rd.startInstant(&d.outages, r.peak(failure.MetricOutages, by), r.End)
+	rd.startInstant(&d.currentOutages, r.selector(failure.MetricOutages), r.AsOf)
 }
 
 // outageTable lists the outages of a kind.
 func (b builder) outageTable(kind, title, note string) *Table {
 	by := strings.Fields("from to status cluster node reasons")
-	hasHints := kind == gpu.OutageUnexplained
+	hasHints := kind == failure.OutageUnexplained
 	if hasHints {
 		by = append(by, "hints")
 	}
@@ -55,11 +56,11 @@ func (b builder) outageTable(kind, title, note string) *Table {
 func downtimeColumn() Column { return Column{ID: "downtime", Title: "Downtime", Unit: unitDuration} }
 
 func (b builder) unexplained() *Table {
-	return b.outageTable(gpu.OutageUnexplained, "Out of service for an unknown reason",
+	return b.outageTable(failure.OutageUnexplained, "Out of service for an unknown reason",
 		"No new fault or maintenance explains these. Hints are faults that the node had while it was in service, or from "+
 			"the start. If one of these outages was a failure, say so with varve gpu correct.")
 }
 
 func (b builder) maintenance() *Table {
-	return b.outageTable(gpu.OutageMaintenance, "Maintenance", "This includes nodes that were powered down on purpose.")
+	return b.outageTable(failure.OutageMaintenance, "Maintenance", "This includes nodes that were powered down on purpose.")
 }

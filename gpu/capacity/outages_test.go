@@ -16,9 +16,11 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/allocation"
+	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/tenant"
 )
+
 
 // An outage is a period in which a node is drained or cordoned. Tests supply exporters' series with expose, and record
 // runs the GPU model on them to fill the ledger. book and during (cost_test.go) write to the ledger directly, and take
@@ -188,12 +190,12 @@ func TestClosingChecksTheLedger(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			s := newStore(t)
 			s.book(0, 2, 100, "state=busy team=a")
-			s.during(0, 2, 100*3600, gpu.LedgerTotalSeconds, "")
+			s.during(0, 2, 100*3600, ledger.TotalSeconds, "")
 			name := cmp.Or(c.check, "allocation")
 			for hour, gpus := range c.ledger {
-				s.during(hour, hour+1, c.unaccounted*3600, gpu.LedgerUnaccountedSeconds, "check="+name)
-				s.during(hour, hour+1, 100*3600, gpu.LedgerCheckSeconds, "side=scheduler check="+name)
-				s.during(hour, hour+1, gpus*3600, gpu.LedgerCheckSeconds, "side=ledger check="+name)
+				s.during(hour, hour+1, c.unaccounted*3600, allocation.UnaccountedSeconds, "check="+name)
+				s.during(hour, hour+1, 100*3600, allocation.CheckSeconds, "side=scheduler check="+name)
+				s.during(hour, hour+1, gpus*3600, allocation.CheckSeconds, "side=ledger check="+name)
 			}
 			assert.Contains(t, s.report("", monday.AddDate(0, 0, 7)).lines("reconciliation", "check status"),
 				name+" | "+c.status)

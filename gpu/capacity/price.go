@@ -18,10 +18,11 @@ import (
 	"github.com/prometheus/common/model"
 	"go.yaml.in/yaml/v3"
 
-	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/tenant"
 )
+
 
 // Price is the cost of a GPU-hour from a given date. Fields that are empty match everything.
 type Price struct {
@@ -366,7 +367,7 @@ func (r Request) visibleProducts(ctx context.Context, query rules.QueryFunc, mod
 	r.perGPU = hidesSums(restriction)
 	var seconds amounts
 	rd := newReader(ctx, query)
-	rd.startInstant(&seconds, r.total(gpu.LedgerTeamSeconds, []string{"cluster", "model"}), r.End)
+	rd.startInstant(&seconds, r.total(ledger.TeamSeconds, []string{"cluster", "model"}), r.End)
 	if _, err := rd.wait(); err != nil {
 		return nil, err
 	}

@@ -6,8 +6,9 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/ledger"
 )
+
 
 // reliability holds the totals of the failures in one row of a table. downtime is in hours.
 type reliability struct {
@@ -25,7 +26,7 @@ func (b builder) reliabilityMeasures(by ...string) (rows []string, measures []me
 	// Unknown time is neither available nor lost, unless it belongs to a failure.
 	known := b.data.teams.where("state", observedStates...)
 	for _, f := range b.nodeFailures {
-		known = append(known, f.losses.where("state", gpu.Unknown)...)
+		known = append(known, f.losses.where("state", ledger.Unknown)...)
 	}
 	for _, x := range known {
 		byModel[x.Get("model")] += x.value / 3600

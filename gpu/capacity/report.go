@@ -12,11 +12,13 @@ import (
 
 	"github.com/prometheus/common/model"
 
-	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/failure"
+	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
+
 
 // A report summarizes the ledger: the recorded series that assign each second of each GPU to a state and an owner. See
 // gpu/ledger.go.
@@ -89,20 +91,20 @@ type Table struct {
 
 // Sets of the ledger's states.
 var (
-	wastedStates = []string{gpu.Idle, gpu.Stalled}
+	wastedStates = []string{ledger.Idle, ledger.Stalled}
 	// Teams pay for chargedStates, and the operator carries operatorStates.
-	chargedStates   = []string{gpu.Busy, gpu.Idle, gpu.Stalled}
-	operatorStates  = []string{gpu.Blocked, gpu.Free, gpu.Unavailable, gpu.Unhealthy, gpu.Unknown}
-	allocatedStates = append(slices.Clip(chargedStates), gpu.Blocked)
-	healthyStates   = append(slices.Clip(allocatedStates), gpu.Free)
-	observedStates  = append(slices.Clip(healthyStates), gpu.Unavailable, gpu.Unhealthy)
+	chargedStates   = []string{ledger.Busy, ledger.Idle, ledger.Stalled}
+	operatorStates  = []string{ledger.Blocked, ledger.Free, ledger.Unavailable, ledger.Unhealthy, ledger.Unknown}
+	allocatedStates = append(slices.Clip(chargedStates), ledger.Blocked)
+	healthyStates   = append(slices.Clip(allocatedStates), ledger.Free)
+	observedStates  = append(slices.Clip(healthyStates), ledger.Unavailable, ledger.Unhealthy)
 	allStates       = slices.Concat(chargedStates, operatorStates)
 )
 
 var byWorkload = []string{"cluster", "team", "workload"}
 
 // titles are those of labels and states that are not just their capitalized names.
-var titles = map[string]string{"gpu": "GPU", "id": "ID", "uuid": "UUID", gpu.Idle: "Allocated but idle"}
+var titles = map[string]string{"gpu": "GPU", "id": "ID", "uuid": "UUID", ledger.Idle: "Allocated but idle"}
 
 func titleOf(name string) string { return cmp.Or(titles[name], strings.ToUpper(name[:1])+name[1:]) }
 
@@ -178,7 +180,7 @@ func hidesSums(r tenant.Restriction) bool {
 	for _, m := range r.Matchers {
 		switch m.Name {
 		case model.MetricNameLabel:
-			if !m.Matches(gpu.LedgerTeamSeconds) {
+			if !m.Matches(ledger.TeamSeconds) {
 				return true
 			}
 		case "rack", "node", "gpu", "uuid", "workload", "user":
@@ -313,7 +315,7 @@ func (r *Request) order(metric string, by []string, groups map[string]amounts) m
 func (b builder) energyMeasures(by []string) []measure {
 	groups := b.energy.groups(by...)
 	energy := measure{
-		Column{ID: "energy", Title: "Energy", Unit: unitEnergy, Query: b.total(gpu.LedgerTeamJoules, by) + " / 3.6e6"},
+		Column{ID: "energy", Title: "Energy", Unit: unitEnergy, Query: b.total(ledger.TeamJoules, by) + " / 3.6e6"},
 		func(key string) float64 { return groups[key].sum() / 3.6e6 },
 	}
 	if b.energyPrice == 0 {
@@ -332,26 +334,26 @@ func (b builder) fleetMeasures(by ...string) []measure {
 	groups := b.data.teams.groups(by...)
 	stranded := b.stranded.groups(by...)
 	hours := func(id, title string, states ...string) measure {
-		return b.hours(id, title, gpu.LedgerTeamSeconds, by, groups, states...)
+		return b.hours(id, title, ledger.TeamSeconds, by, groups, states...)
 	}
-	free := hours("free", "Free", gpu.Free)
+	free := hours("free", "Free", ledger.Free)
 	observed := hours("", "", observedStates...)
 	return slices.Concat(
-		[]measure{hours("total", "Inventory"), ratio("busyShare", "Busy share", hours("", "", gpu.Busy), observed)},
-		b.allocation(gpu.LedgerTeamSeconds, by, groups),
+		[]measure{hours("total", "Inventory"), ratio("busyShare", "Busy share", hours("", "", ledger.Busy), observed)},
+		b.allocation(ledger.TeamSeconds, by, groups),
 		[]measure{
-			free, ratio("fragmentation", "Fragmentation", b.hours("", "", gpu.LedgerStrandedSeconds, by, stranded), free),
-			hours("unavailable", "Unavailable", gpu.Unavailable),
-			hours("unhealthy", "Unhealthy", gpu.Unhealthy), hours("unknown", "Unknown", gpu.Unknown),
+			free, ratio("fragmentation", "Fragmentation", b.hours("", "", ledger.StrandedSeconds, by, stranded), free),
+			hours("unavailable", "Unavailable", ledger.Unavailable),
+			hours("unhealthy", "Unhealthy", ledger.Unhealthy), hours("unknown", "Unknown", ledger.Unknown),
 		},
 		b.energyMeasures(by),
-		b.ifPriced(b.cost("totalCost", "Total cost", gpu.LedgerTeamSeconds, by, groups, allStates...)),
+		b.ifPriced(b.cost("totalCost", "Total cost", ledger.TeamSeconds, by, groups, allStates...)),
 	)
 }
 
 // payers divide the total cost by who pays.
 func (b builder) payers() []measure {
-	const metric = gpu.LedgerTeamSeconds
+	const metric = ledger.TeamSeconds
 	owned := slices.DeleteFunc(slices.Clone(b.data.teams), func(x amount) bool { return !x.Has("team") })
 	charge := func(id, title, matcher string, seconds amounts) measure {
 		m := b.cost(id, title, metric, nil, seconds.groups(), chargedStates...)
@@ -378,7 +380,7 @@ func (b builder) owners(id, metric string, by []string, seconds amounts, more ..
 func (b builder) teams() *Table {
 	by := []string{"team"}
 	more := slices.Concat(b.efficiency(b.teamUsage, teamUsage, by...), b.energyMeasures(by))
-	t := b.owners("teams", gpu.LedgerTeamSeconds, by, b.data.teams, more...)
+	t := b.owners("teams", ledger.TeamSeconds, by, b.data.teams, more...)
 	t.Note = "Teams pay for busy, idle and stalled time, and waste the last two. The operator carries blocked time."
 	if slices.ContainsFunc(t.Rows, func(row []any) bool { return row[0] == "" }) {
 		t.Note += " The row without a team has the time that no exporter attributes to one, and the energy of free GPUs."
@@ -387,12 +389,12 @@ func (b builder) teams() *Table {
 }
 
 func (b builder) users() *Table {
-	return b.owners("users", gpu.LedgerWorkloadSeconds, []string{"team", "user"}, b.data.users)
+	return b.owners("users", ledger.WorkloadSeconds, []string{"team", "user"}, b.data.users)
 }
 
 func (b builder) workloads() *Table {
 	efficiency := b.efficiency(b.workloadUsage, workloadUsage, byWorkload...)
-	t := b.owners("workloads", gpu.LedgerWorkloadSeconds, byWorkload, b.data.workloads, efficiency...)
+	t := b.owners("workloads", ledger.WorkloadSeconds, byWorkload, b.data.workloads, efficiency...)
 	// Only the top workloads may have been read, so their number comes from a separate query.
 	t.TotalRows = int(b.workloadCount.sum())
 	return t
@@ -409,14 +411,14 @@ func (b builder) clusters() *Table {
 func (b builder) failureCount(by []string) measure {
 	groups := b.failures.within(b.Start, b.End).groups(by...)
 	return measure{
-		Column{ID: "failures", Title: "Failures", Unit: unitCount, Query: b.total(gpu.LedgerFailures, by)},
+		Column{ID: "failures", Title: "Failures", Unit: unitCount, Query: b.total(failure.MetricFailedParts, by)},
 		func(key string) float64 { return groups[key].sum() },
 	}
 }
 
 func (b builder) failureRates(id, title string, by ...string) *Table {
 	groups := b.racks.groups(by...)
-	total := b.hours("total", "Inventory", gpu.LedgerRackSeconds, by, groups)
+	total := b.hours("total", "Inventory", ledger.RackSeconds, by, groups)
 	failures := b.failureCount(by)
 	const hoursPer1000Days = 24000
 	query := fmt.Sprintf("%d * %s / (%s)", hoursPer1000Days, failures.Query, total.Query)
@@ -424,7 +426,7 @@ func (b builder) failureRates(id, title string, by ...string) *Table {
 		Column: Column{ID: "failureRate", Title: "Failure rate", Unit: unitRate, Query: query},
 		value:  func(key string) float64 { return hoursPer1000Days * failures.value(key) / total.value(key) },
 	}
-	unhealthy := b.hours("unhealthy", "Unhealthy", gpu.LedgerRackSeconds, by, groups, gpu.Unhealthy)
+	unhealthy := b.hours("unhealthy", "Unhealthy", ledger.RackSeconds, by, groups, ledger.Unhealthy)
 	return table(id, title, by, keys(groups), []measure{total, failures, rate, unhealthy}, rate)
 }
 
@@ -434,7 +436,7 @@ func (b builder) recentFailures() (map[string]amounts, measure) {
 	from, to := b.historyStart(), hourEnd(b.AsOf)
 	groups := b.failures.within(from, to).groups("uuid")
 	query := fmt.Sprintf("sum by (uuid) (sum_over_time(%s[%s] @ %d))",
-		b.selector(gpu.LedgerFailures), model.Duration(to.Sub(from)), to.Unix())
+		b.selector(failure.MetricFailedParts), model.Duration(to.Sub(from)), to.Unix())
 	return groups, measure{
 		Column{ID: "recentFailures", Title: "Failures in 6 months", Unit: unitCount, Query: query},
 		func(key string) float64 { return groups[key].sum() },
@@ -451,7 +453,7 @@ func (a amounts) list(label string) string {
 func (b builder) offenders() *Table {
 	by := []string{"uuid"}
 	failures := b.failures.within(b.Start, b.End).groups(by...)
-	downtime := b.losses.all().where("state", gpu.Unhealthy).groups(by...)
+	downtime := b.losses.all().where("state", ledger.Unhealthy).groups(by...)
 	faults := b.faults.groups(by...)
 	inventory := b.inventory.groups(by...)
 	status := func(id string) string {
@@ -469,7 +471,7 @@ func (b builder) offenders() *Table {
 
 	past, recent := b.recentFailures()
 	count := b.failureCount(by)
-	hours := b.hours("unhealthy", "Unhealthy", gpu.LedgerGPUSeconds, by, downtime, gpu.Unhealthy)
+	hours := b.hours("unhealthy", "Unhealthy", ledger.GPUSeconds, by, downtime, ledger.Unhealthy)
 	repeating := slices.DeleteFunc(keys(past), func(id string) bool {
 		return recent.value(id) < minRepeats || status(id) == statusRemoved
 	})
@@ -507,10 +509,10 @@ func (b builder) periods() *Table {
 	daysIn := map[string]int{"day": 1, "week": 7, "month": 30}
 	length := time.Duration(daysIn[b.Period]) * 24 * time.Hour
 	for _, state := range allStates {
-		query := b.sumOver(gpu.LedgerTeamSeconds, length, nil, inState(state)) + " / 3600"
+		query := b.sumOver(ledger.TeamSeconds, length, nil, inState(state)) + " / 3600"
 		t.Columns = append(t.Columns, Column{ID: state, Title: titleOf(state), Unit: unitHours, Query: query})
 	}
-	query := b.sumOver(gpu.LedgerTeamJoules, length, nil) + " / 3.6e6"
+	query := b.sumOver(ledger.TeamJoules, length, nil) + " / 3.6e6"
 	t.Columns = append(t.Columns, Column{ID: "energy", Title: "Energy", Unit: unitEnergy, Query: query})
 
 	seconds := b.seconds.between(b.Start, b.End, b.Period)
@@ -573,16 +575,16 @@ func (b builder) notes() []string {
 				"If GPUs were reporting, check the tenant, and run varve gpu doctor.")
 	}
 	notes := append([]string{}, b.coverageNotes()...)
-	if hours := b.data.teams.where("ownership", "unknown").where("state", gpu.Free).sum() / 3600; hours >= 0.5 {
+	if hours := b.data.teams.where("ownership", "unknown").where("state", ledger.Free).sum() / 3600; hours >= 0.5 {
 		notes = append(notes, fmt.Sprintf("%.0f GPU-hours count as free but may have been allocated, because their "+
 			"exporter reports no workloads.", hours))
 	}
-	if share := b.data.teams.where("state", gpu.Unknown).sum() / b.data.teams.sum(); share >= minNotedUnknown {
+	if share := b.data.teams.where("state", ledger.Unknown).sum() / b.data.teams.sum(); share >= minNotedUnknown {
 		notes = append(notes, fmt.Sprintf("%.0f%% of the GPU-hours are unknown, because those GPUs reported no "+
 			"utilization. The operator carries them. After an import, all GPUs are unknown until live samples arrive.",
 			100*share))
 	}
-	unobserved := b.data.teams.where("ownership", gpu.Unobserved).where("state", chargedStates...)
+	unobserved := b.data.teams.where("ownership", ledger.Unobserved).where("state", chargedStates...)
 	if hours := unobserved.sum() / 3600; hours >= 0.5 {
 		notes = append(notes, fmt.Sprintf("%.1f GPU-hours are charged although their exporter was silent. They count as "+
 			"busy, or as idle if the workload was idle before.", hours))

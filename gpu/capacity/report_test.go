@@ -18,9 +18,11 @@ import (
 	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/failure"
+	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/tenant"
 )
+
 
 func TestParseRequest(t *testing.T) {
 	now := time.Date(2026, 11, 4, 10, 20, 0, 0, time.UTC) // A Wednesday.
@@ -82,9 +84,9 @@ func newLedger(t *testing.T, days int, demand func(day int) float64) (_ *store, 
 		}
 		require.NoError(t, s.append(t.Context(), promql.Matrix{series}))
 	}
-	add(func(float64) float64 { return 3600 }, gpu.LedgerRecordedSeconds)
-	add(func(d float64) float64 { return 3600 * min(100, d) }, gpu.LedgerTeamSeconds, "state", gpu.Idle, "team", hostile)
-	add(func(d float64) float64 { return 3600 * max(0, 100-d) }, gpu.LedgerTeamSeconds, "state", gpu.Free)
+	add(func(float64) float64 { return 3600 }, ledger.RecordedSeconds)
+	add(func(d float64) float64 { return 3600 * min(100, d) }, ledger.TeamSeconds, "state", ledger.Idle, "team", hostile)
+	add(func(d float64) float64 { return 3600 * max(0, 100-d) }, ledger.TeamSeconds, "state", ledger.Free)
 	add(func(d float64) float64 { return max(0, d-100) }, queuedMetric, "state", "queued")
 	return s, start.AddDate(0, 0, days)
 }
@@ -140,16 +142,16 @@ func TestForecastWithUnknownTime(t *testing.T) {
 	s := newStore(t)
 	start := time.Date(2026, 1, 5, 0, 0, 0, 0, time.UTC)
 	for h := range 24 * 60 {
-		gpus := map[string]float64{gpu.Busy: 60, gpu.Free: 40}
+		gpus := map[string]float64{ledger.Busy: 60, ledger.Free: 40}
 		if h >= 24*50 {
-			gpus = map[string]float64{gpu.Busy: 60, gpu.Free: 24, gpu.Unknown: 16}
+			gpus = map[string]float64{ledger.Busy: 60, ledger.Free: 24, ledger.Unknown: 16}
 		}
 		if h/24 == 58 && h%24 < 12 { // The whole fleet is silent for half a day.
-			gpus = map[string]float64{gpu.Unknown: 100}
+			gpus = map[string]float64{ledger.Unknown: 100}
 		}
-		s.add(start.Add(time.Duration(h+1)*time.Hour), 3600, gpu.LedgerRecordedSeconds)
+		s.add(start.Add(time.Duration(h+1)*time.Hour), 3600, ledger.RecordedSeconds)
 		for state, n := range gpus {
-			s.add(start.Add(time.Duration(h+1)*time.Hour), 3600*n, gpu.LedgerTeamSeconds, "state", state)
+			s.add(start.Add(time.Duration(h+1)*time.Hour), 3600*n, ledger.TeamSeconds, "state", state)
 		}
 	}
 	// history leaves out day 58, on which only 42 GPUs were observed on average. The other recent days have 60 + 24.
@@ -170,7 +172,7 @@ func TestAsOf(t *testing.T) {
 	} {
 		for _, n := range daysAgo {
 			hour := int(now.AddDate(0, 0, -n).Sub(monday).Hours())
-			s.during(hour-1, hour, 1, gpu.LedgerFailures, "uuid="+id+s.fail(hour-1, hour, "uuid="+id))
+			s.during(hour-1, hour, 1, failure.MetricFailedParts, "uuid="+id+s.fail(hour-1, hour, "uuid="+id))
 		}
 	}
 	s.add(now, 1, "varve:gpu_fault_timestamp_seconds", "uuid", "often", "reason", "xid")
@@ -213,7 +215,7 @@ func TestDaysFollowDaylightSavingTime(t *testing.T) {
 
 func TestRestrictedCredential(t *testing.T) {
 	s, end := newLedger(t, 35, func(int) float64 { return 50 })
-	s.add(end, 1e9, gpu.LedgerRackSeconds) // It includes the time of other teams.
+	s.add(end, 1e9, ledger.RackSeconds) // It includes the time of other teams.
 	ctx := tenant.Restrict(t.Context(), []*labels.Matcher{labels.MustNewMatcher(labels.MatchRegexp, "team", "a|")})
 	r := httptest.NewRequestWithContext(ctx, http.MethodPost, "/", strings.NewReader("format=text"))
 	r.Header.Set("Content-Type", "application/x-www-form-urlencoded")
@@ -227,7 +229,7 @@ func TestRestrictedCredential(t *testing.T) {
 func TestCredentialRestrictedToAUser(t *testing.T) {
 	s := newStore(t)
 	now := time.Date(2026, 1, 5, 0, 0, 0, 0, time.UTC)
-	s.add(now, 7200, gpu.LedgerGPUSeconds, "state", gpu.Idle, "team", "a", "user", "bob")
+	s.add(now, 7200, ledger.GPUSeconds, "state", ledger.Idle, "team", "a", "user", "bob")
 	req, err := ParseRequest(nil, Settings{}, now)
 	require.NoError(t, err)
 	ctx := tenant.Restrict(t.Context(), []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, "user", "bob")})
@@ -302,7 +304,7 @@ func TestReportExplainsWhatItLacks(t *testing.T) {
 	require.NotContains(t, text("range=1d"), "are unknown")
 
 	require.NoError(t, s.append(t.Context(), promql.Matrix{{
-		Metric: labels.FromStrings("__name__", gpu.LedgerTeamSeconds, "state", gpu.Unknown),
+		Metric: labels.FromStrings("__name__", ledger.TeamSeconds, "state", ledger.Unknown),
 		Floats: []promql.FPoint{{T: end.UnixMilli(), F: 800 * 3600}},
 	}}))
 	// 800 unknown GPU-hours have joined the 2,400 of newLedger's day.

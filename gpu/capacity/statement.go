@@ -8,12 +8,13 @@ import (
 	"slices"
 	"time"
 
-	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
+
 
 // The ledger is the set of series in which the GPU model records GPU-seconds at each evaluation step.
 //
@@ -61,7 +62,7 @@ type billedDay struct {
 	total float64 // The control total, if the day has just been read.
 }
 
-// lineItem is the sum of a series of gpu.LedgerTeamSeconds. It keeps all labels, because any may restrict a credential.
+// lineItem is the sum of a series of ledger.TeamSeconds. It keeps all labels, because any may restrict a credential.
 type lineItem struct {
 	Labels  map[string]string `json:"labels"`
 	Seconds float64           `json:"seconds"`
@@ -75,9 +76,9 @@ func (r *Request) readDays(ctx context.Context, query rules.QueryFunc, days []sp
 	parts, totals := timeline{}, timeline{}
 	// One query, so that the count and the sum are of the same samples.
 	control := fmt.Sprintf(`sum(sum_over_time(%s[1h])) or label_replace(sum(count_over_time(%[1]s[1h])), `+
-		`"of", "steps", "", "")`, gpu.LedgerTotalSeconds)
+		`"of", "steps", "", "")`, ledger.TotalSeconds)
 	for _, steps := range stepsOf(days) {
-		rd.startTimeline(parts, fmt.Sprintf("sum_over_time(%s[%dms])", gpu.LedgerTeamSeconds, steps.Interval), steps)
+		rd.startTimeline(parts, fmt.Sprintf("sum_over_time(%s[%dms])", ledger.TeamSeconds, steps.Interval), steps)
 		// The steps are the ends of days of equal length. A timeline is keyed by the start of each day or hour.
 		covered := span{Start: time.UnixMilli(steps.Start - steps.Interval), End: time.UnixMilli(steps.End)}
 		if covered.length() >= time.Hour {

@@ -11,9 +11,11 @@ import (
 	"text/tabwriter"
 	"time"
 
-	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/failure"
+	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/rules"
 )
+
 
 // suspectWindow is how far back evidence counts.
 const suspectWindow = 28 * 24 * time.Hour
@@ -65,8 +67,8 @@ func FindSuspects(ctx context.Context, query rules.QueryFunc, r Request) (*Suspe
 	r.readFailures(rd, &failures)
 	// The queries run concurrently until rd.wait, and append to their results. faults gets those of nodes here, and those
 	// of GPUs below.
-	rd.startInstant(&faults, r.selector(gpu.NodeFaults), r.AsOf)
-	rd.startInstant(&recorded, r.total(gpu.LedgerRecordedSeconds, nil), r.End)
+	rd.startInstant(&faults, r.selector(failure.MetricNodeFaults), r.AsOf)
+	rd.startInstant(&recorded, r.total(ledger.RecordedSeconds, nil), r.End)
 	rd.startInstant(&flaps, r.total("varve:port_link_downs", []string{"cluster", "node"}), r.End)
 	rd.startTimeline(slow, "group by (cluster, node) (count_over_time("+firing("GPUNodeSlow|GPUStraggler")+"[1h]))",
 		r.span().everyHour())
@@ -100,7 +102,7 @@ func FindSuspects(ctx context.Context, query rules.QueryFunc, r Request) (*Suspe
 	for _, f := range r.listFailures(failures) {
 		n := at(f.cluster, f.node)
 		n.Episodes = append(n.Episodes, Episode{ID: f.id, Start: f.Start, End: f.End, Reasons: f.records.list("reason")})
-		n.BlockedGPUHours += f.losses.where("state", gpu.Blocked).sum() / 3600
+		n.BlockedGPUHours += f.losses.where("state", ledger.Blocked).sum() / 3600
 	}
 	for _, x := range flaps {
 		of(x).LinkFlaps += x.value

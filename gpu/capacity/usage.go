@@ -11,8 +11,9 @@ import (
 
 	"github.com/prometheus/common/model"
 
-	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/ledger"
 )
+
 
 // usageMetrics names the series that say how much teams or workloads use of their GPUs.
 // active is GPU-seconds times a reading, such as utilization, and measured is the GPU-seconds in which that reading was
@@ -20,8 +21,8 @@ import (
 type usageMetrics struct{ active, measured, memory string }
 
 var (
-	teamUsage     = usageMetrics{gpu.TeamActiveSeconds, gpu.TeamMeasuredSeconds, gpu.TeamMemoryBytes}
-	workloadUsage = usageMetrics{gpu.WorkloadActiveSeconds, gpu.WorkloadMeasuredSeconds, gpu.WorkloadMemoryBytes}
+	teamUsage     = usageMetrics{ledger.TeamActiveSeconds, ledger.TeamMeasuredSeconds, ledger.TeamMemoryBytes}
+	workloadUsage = usageMetrics{ledger.WorkloadActiveSeconds, ledger.WorkloadMeasuredSeconds, ledger.WorkloadMemoryBytes}
 )
 
 // usage holds the totals of usageMetrics over the report's range, and the peak of the memory.
@@ -64,9 +65,9 @@ func (r *Request) efficiency(u usage, m usageMetrics, by ...string) []measure {
 	}
 	memory := u.memory.groups(by...)
 	return []measure{
-		mean("utilization", "Utilization", gpu.ReadingUtilization),
-		mean("smActivity", "SM activity", gpu.ReadingSM),
-		mean("tensorActivity", "Tensor activity", gpu.ReadingTensor),
+		mean("utilization", "Utilization", ledger.ReadingUtilization),
+		mean("smActivity", "SM activity", ledger.ReadingSM),
+		mean("tensorActivity", "Tensor activity", ledger.ReadingTensor),
 		{
 			Column{ID: "peakMemory", Title: "Peak memory", Unit: unitMemory, Query: r.peak(m.memory, by) + " / 2^30"},
 			func(key string) float64 { return memory[key].peak() / (1 << 30) },
@@ -99,7 +100,7 @@ const (
 // readCandidates finds the candidates' names before it reads their details, because few workloads qualify.
 func (r *Request) readCandidates(rd *reader, c *candidates) error {
 	samples := fmt.Sprintf("count_over_time(%s[%s])",
-		r.selector(gpu.WorkloadOversizedSeconds), model.Duration(r.span().length()))
+		r.selector(ledger.WorkloadOversizedSeconds), model.Duration(r.span().length()))
 	// Each sample is one step. "fits" changes with the load, so the steps are added up over that label. The other
 	// labels take the maximum, so that series which exist side by side do not count a step twice.
 	expr := fmt.Sprintf("max%s(sum without (fits) (%s)) >= %d", grouping(byCandidate), samples, minOversized)
@@ -115,13 +116,13 @@ func (r *Request) readCandidates(rd *reader, c *candidates) error {
 	byProfile := append(slices.Clip(byCandidate), "held", "fits")
 	for names := range slices.Chunk(keys(c.steps.groups("workload")), namesPerQuery) {
 		named := isOneOf("workload", names)
-		if err := r.readPriced(rd, &c.oversized, r.spans, gpu.WorkloadOversizedSeconds, byProfile, named); err != nil {
+		if err := r.readPriced(rd, &c.oversized, r.spans, ledger.WorkloadOversizedSeconds, byProfile, named); err != nil {
 			return err
 		}
 		if err := r.readUsage(rd, &c.usage, workloadUsage, byCandidate, named); err != nil {
 			return err
 		}
-		busy := r.total(gpu.LedgerWorkloadSeconds, byCandidate, named, inState(gpu.Busy))
+		busy := r.total(ledger.WorkloadSeconds, byCandidate, named, inState(ledger.Busy))
 		if err := rd.instant(&c.busy, busy, r.End); err != nil {
 			return err
 		}
@@ -139,20 +140,20 @@ func isOneOf(label string, values []string) string {
 
 // downsizing is a smaller profile for a workload.
 type downsizing struct {
-	profile        gpu.Profile
+	profile        ledger.Profile
 	fitting, saved amounts // The seconds in which it would have sufficed, and the part of them that it frees.
 }
 
 // smallestFit returns the smallest profile that holds a workload's peak memory, and suffices for the needed seconds.
 func smallestFit(oversized amounts, peakMemory, needed float64) (_ downsizing, ok bool) {
 	for _, name := range slices.Sorted(maps.Keys(oversized.groups("fits"))) { // Names sort by their number of slices.
-		p, isValid := gpu.ParseProfile(name)
+		p, isValid := ledger.ParseProfile(name)
 		if !isValid || !p.Holds(peakMemory) {
 			continue
 		}
 		f := downsizing{profile: p}
 		for _, x := range oversized {
-			held, _ := gpu.ParseProfile(x.Get("held"))
+			held, _ := ledger.ParseProfile(x.Get("held"))
 			// Time that fits a smaller profile also fits p. Comparing names works because a GPU has at most 7 slices,
 			// so each starts with one digit: "1g.10gb" <= "2g.20gb".
 			suffices := x.Get("fits") <= name
@@ -173,8 +174,8 @@ func smallestFit(oversized amounts, peakMemory, needed float64) (_ downsizing, o
 // oversized lists the workloads that would fit a smaller MIG profile.
 func (b builder) oversized() *Table {
 	c := b.candidates
-	active := c.active.where("reading", gpu.ReadingUtilization).groups(byCandidate...)
-	measured := c.measured.where("reading", gpu.ReadingUtilization).groups(byCandidate...)
+	active := c.active.where("reading", ledger.ReadingUtilization).groups(byCandidate...)
+	measured := c.measured.where("reading", ledger.ReadingUtilization).groups(byCandidate...)
 	memory := c.memory.groups(byCandidate...)
 	busy := c.busy.groups(byCandidate...)
 	fitting := map[string]amounts{}
