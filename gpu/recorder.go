@@ -93,12 +93,9 @@ func (r *Recorder) advance(ctx context.Context, query rules.QueryFunc, steps rul
 		return false, in.FirstFailure() // Nothing is recorded, so MetricFailedReads cannot show a failed read.
 	}
 
-	var decided decisions
+	decided := decisions{corrections: r.spec.corrections}
 	if decided.actions, err = readActions(ctx, query, p.step.Time, steps); err != nil {
 		return false, fmt.Errorf("read operator actions: %w", err)
-	}
-	if decided.corrections, err = readCorrections(ctx, query, steps); err != nil {
-		return false, fmt.Errorf("read operator corrections: %w", err)
 	}
 	if in.Signals, err = r.scanner.ReadSignals(ctx, query, steps); err != nil {
 		return false, err

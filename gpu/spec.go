@@ -10,6 +10,7 @@ import (
 	"github.com/prometheus/prometheus/promql"
 
 	"github.com/varvedb/varve/gpu/allocation"
+	"github.com/varvedb/varve/gpu/failure"
 	"github.com/varvedb/varve/gpu/output"
 	"github.com/varvedb/varve/gpu/source"
 	"github.com/varvedb/varve/pkg/rules"
@@ -30,6 +31,8 @@ type Spec struct {
 	cfg      Config
 	readers  []source.Reader
 	settings float64 // Identifies what determines the recorded series, apart from samples. Each step records it.
+
+	corrections []failure.Correction
 }
 
 // Names of the series that say which steps have been recorded, and at which of those any GPU was reporting.

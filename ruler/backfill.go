@@ -222,17 +222,19 @@ func (b *backfill) run(ctx context.Context, tr block.TimeRange) (p part, err err
 	return p, err
 }
 
+// prepare inspects and plans p, which may shorten or skip it. It changes nothing in the bucket.
+func (b *backfill) prepare(ctx context.Context, p *part) (masks []ulid.ULID, hasWork bool, err error) {
+	masks, p.skipped, err = b.inspect(ctx, p.TimeRange)
+	if err != nil || p.skipped != "" {
+		return nil, false, err
+	}
+	hasWork, err = b.subject.plan(ctx, p)
+	return masks, hasWork, err
+}
+
 // try makes one attempt at computing and publishing p, and records the outcome in p.
 func (b *backfill) try(ctx context.Context, p *part) error {
-	masks, reason, err := b.inspect(ctx, p.TimeRange)
-	if err != nil {
-		return err
-	}
-	if reason != "" {
-		p.skipped = reason
-		return nil
-	}
-	hasWork, err := b.subject.plan(ctx, p)
+	masks, hasWork, err := b.prepare(ctx, p)
 	if err != nil || !hasWork {
 		return err
 	}

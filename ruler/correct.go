@@ -295,8 +295,12 @@ func (b *modelSubject) replay(ctx context.Context, p *part, made *results) (_ *g
 		}
 		return p.failures.add(r, steps, err)
 	}
-	recorder := b.spec.AddTo(&replay)
-	_, err := replay.Run(ctx)
+	log, err := b.readDecisions(ctx, b.tenant)
+	if err != nil {
+		return nil, 0, err
+	}
+	recorder := b.spec.WithCorrections(log.corrections()).AddTo(&replay)
+	_, err = replay.Run(ctx)
 	return recorder, observed, err
 }
 

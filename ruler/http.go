@@ -31,15 +31,17 @@ import (
 func (r *Ruler) Handler() http.Handler {
 	mux := http.NewServeMux()
 	routes := map[string]func(w http.ResponseWriter, req *http.Request, tenant string) error{
-		"GET /api/v1/rules":            r.serveRules,
-		"GET /api/v1/alerts":           r.serveAlerts,
-		"GET /api/v1/alertmanagers":    r.serveAlertmanagers,
-		"POST /api/v1/rules/backtest":  r.serveBacktest,
-		"POST /api/v1/rules/backfill":  r.serveBackfill,
-		"GET /api/v1/silences":         r.serveSilences,
-		"POST /api/v1/silences/create": r.createSilence,
-		"POST /api/v1/silences/expire": r.expireSilence,
-		"GET /api/v1/gpu/doctor":       r.serveDoctor,
+		"GET /api/v1/rules":              r.serveRules,
+		"GET /api/v1/alerts":             r.serveAlerts,
+		"GET /api/v1/alertmanagers":      r.serveAlertmanagers,
+		"POST /api/v1/rules/backtest":    r.serveBacktest,
+		"POST /api/v1/rules/backfill":    r.serveBackfill,
+		"GET /api/v1/silences":           r.serveSilences,
+		"POST /api/v1/silences/create":   r.createSilence,
+		"POST /api/v1/silences/expire":   r.expireSilence,
+		"GET /api/v1/gpu/doctor":         r.serveDoctor,
+		"GET /api/v1/gpu/corrections":    r.serveCorrections,
+		"POST /api/v1/admin/gpu/correct": r.serveCorrect,
 		// Mimir's ruler configuration API.
 		"GET /config/v1/rules":                        r.getGroups,
 		"GET /config/v1/rules/{namespace}":            r.getGroups,

@@ -164,12 +164,16 @@ func (n note) problem() gpu.Problem {
 		Fix: "As long as that is so, a backfill cannot correct them either.",
 	}
 	if n.backfillHelps() {
-		p.Fix = fmt.Sprintf("A backfill computes those days again, from the stored samples and with today's settings. "+
-			"It needs a server with --web.enable-admin-api:\n"+
-			"varve rules backfill --gpu --replace --start=%s --end=%s", cliutil.Day(n.From),
-			cliutil.Day(block.UTCDays.Day(n.To).To))
+		p.Fix = n.backfillAdvice()
 	}
 	return p
+}
+
+func (n note) backfillAdvice() string {
+	return fmt.Sprintf("A backfill computes those days again, from the stored samples and with today's settings. "+
+		"It needs a server with --web.enable-admin-api:\n"+
+		"varve rules backfill --gpu --replace --start=%s --end=%s", cliutil.Day(n.From),
+		cliutil.Day(block.UTCDays.Day(n.To).To))
 }
 
 // warning converts a note about one of the tenant's own groups.

@@ -256,13 +256,14 @@ func readRuleObjects(ctx context.Context, bkt objstore.Bucket, names []string, o
 
 // ruleDirs returns the directories of Record.Rules, in the order in which they are read.
 //
+//   - corrections has the operators' verdicts on failures. Each is followed by an entry in late.
 //   - ruler has the rule group and model checkpoints, which say up to which step rulers have evaluated.
 //   - late has the queue of earlier steps that they have yet to compute or correct; see package late.
 //   - rules has the rule groups, and statements has the bills of closed months.
 //
 // A ruler queues the steps that it has missed before it saves a checkpoint beyond them. If the queue were read first, a
 // backup could have that checkpoint without those steps, and a restored ruler would never compute them.
-func ruleDirs() []string { return []string{"ruler", "late", "rules", "statements"} }
+func ruleDirs() []string { return []string{"corrections", "ruler", "late", "rules", "statements"} }
 
 // isRuleObject reports whether name is like "__varve__/rules/acme/1f3c.json", and so can be in Record.Rules.
 func isRuleObject(name string) bool {

@@ -54,11 +54,11 @@ var access = map[string]string{
 		status/active_queries`,
 	"reader restricted": "status/tsdb rules/backtest capacity capacity/prices",
 	"ruler":             "/config/v1/rules /config/v1/rules/{namespace} /config/v1/rules/{namespace}/{group}",
-	"reader":            "status/tsdb/blocks status/tenant rules alerts silences gpu/suspects gpu/doctor",
+	"reader":            "status/tsdb/blocks status/tenant rules alerts silences gpu/suspects gpu/doctor gpu/corrections",
 	"writer":            "write push /otlp/v1/metrics otlp/v1/metrics",
 	"admin operator": `admin/tsdb/delete_series admin/tsdb/deletions admin/tsdb/cancel_deletion
 		admin/tsdb/clean_tombstones admin/tsdb/snapshot rules/backfill admin/log admin/undo admin/erase
-		admin/billing/close admin/billing/reopen`,
+		admin/billing/close admin/billing/reopen admin/gpu/correct`,
 	"operator": `/-/reload /debug/pprof/ /debug/pprof/profile /debug/pprof/symbol /debug/pprof/trace /cluster
 		/cluster/leave /cluster/forget /ingester/flush admin/delete_tenant
 		admin/active_queries status/runtimeinfo`,
