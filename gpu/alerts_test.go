@@ -47,10 +47,11 @@ func TestAlertsAreDocumented(t *testing.T) {
 	}
 	assert.Len(t, names, strings.Count(string(runbook), "\n### "))
 
-	// Each GPU alert must be in one of the tables, or among the six below that need no particular field.
+	// Each GPU alert must be in one of the tables, or among those below that need no particular field.
 	for _, need := range alertNeeds {
 		assert.Subset(t, slices.Collect(maps.Keys(names)), strings.Fields(need.alerts))
-		assert.Subset(t, append(slices.Collect(maps.Keys(source.Traits)), needRack, needWorkload, needWhole, inMIGMode), need.oneOf)
+		fields := slices.Collect(maps.Keys(source.Traits))
+		assert.Subset(t, append(fields, needRack, needWorkload, needWhole, inMIGMode), need.oneOf)
 		for name := range strings.FieldsSeq(need.alerts) {
 			names[name] = false
 		}
@@ -64,7 +65,8 @@ func TestAlertsAreDocumented(t *testing.T) {
 	}
 	maps.DeleteFunc(names, func(_ string, needsNothing bool) bool { return !needsNothing })
 	assert.Equal(t, []string{
-		"GPUClusterSilent", "GPULedgerMismatch", "GPUMissing", "GPUNodeIncomplete", "GPUNodeSilent", "GPUSourceFailing",
+		"GPUClusterSilent", "GPUFailure", "GPULedgerMismatch", "GPUMissing", "GPUNodeIncomplete", "GPUNodeSilent",
+		"GPUSourceFailing",
 	}, slices.Sorted(maps.Keys(names)))
 }
 

@@ -9,8 +9,7 @@ import (
 	"github.com/varvedb/varve/pkg/rules"
 )
 
-// This is the part of Diagnose that tells which built-in alerts lack their inputs. A field is a reading under a name
-// that is independent of the exporter, and a source maps the metrics of one exporter or scheduler to fields.
+// This is the part of Diagnose that tells which built-in alerts lack their inputs.
 
 // AlertCoverage says how an alert is limited on some of the reporting GPUs.
 type AlertCoverage struct {
@@ -38,43 +37,51 @@ const (
 	inMIGMode source.Field = "MIG"
 )
 
+type fields []source.Field
+
 // alertNeeds lists the status of alerts on a GPU that has none of some fields. The first entry that applies counts.
 var alertNeeds = []struct {
 	alerts, status string
-	oneOf          []source.Field
+	oneOf          fields
 }{
-	{"GPURackCoolingFailure", cannotFire, []source.Field{needRack}},
-	{"GPURackCoolingFailure GPUTemperatureHigh GPUTemperatureCritical", cannotFire, []source.Field{source.FieldTemperature}},
-	{"GPUTemperatureHigh GPUTemperatureCritical", fallbackCoverage, []source.Field{source.FieldTemperatureLimit, source.FieldHeadroom}},
-	{"GPUMemoryTemperatureHigh GPUMemoryTemperatureCritical", cannotFire, []source.Field{source.FieldMemoryTemperature}},
-	{"GPUMemoryTemperatureHigh GPUMemoryTemperatureCritical", fallbackCoverage, []source.Field{source.FieldMemoryLimit}},
-	{"GPUNodeTemperatureHigh GPUNodeTemperatureCritical", cannotFire, []source.Field{source.FieldTemperature, source.FieldMemoryTemperature}},
-	{"GPUPowerBrake", cannotFire, []source.Field{"power_brake"}},
-	{"GPUHardwareSlowdown", cannotFire, []source.Field{"hardware_slowdown"}},
-	{"GPUThermalThrottling", cannotFire, []source.Field{"thermal_throttling_ratio", source.FieldClock}},
-	{"GPUThermalThrottling", fallbackCoverage, []source.Field{"thermal_throttling_ratio"}},
-	{"GPULost GPUNeedsReset GPUApplicationError GPUDegrading GPUUnclassifiedXID", unconfirmed, []source.Field{source.FieldXID}},
-	{"GPURowRemapFailed", cannotFire, []source.Field{source.FieldRemapFailed}},
-	{"GPURowRemapPending", cannotFire, []source.Field{"row_remap_pending"}},
-	{"GPUUncorrectableMemoryErrors", cannotFire, []source.Field{"uncorrected_ecc_errors", "recent_uncorrectable_remapped_rows"}},
-	{"GPUUncorrectableMemoryErrors", fallbackCoverage, []source.Field{"uncorrected_ecc_errors"}},
-	{"GPUCorrectedMemoryErrors", cannotFire, []source.Field{"recent_corrected_ecc_errors"}},
-	{"GPUUnhealthy", cannotFire, []source.Field{source.FieldUnhealthy}},
-	{"GPUHealthCheckFailing", cannotFire, []source.Field{source.FieldFailedCheck}},
-	{"GPULinkErrors", unconfirmed, []source.Field{"recent_link_errors", source.FieldXID}},
-	{"GPULinkErrors", fallbackCoverage, []source.Field{"recent_link_errors"}},
-	{"GPUPCIeReplays", cannotFire, []source.Field{"recent_pcie_replays"}},
-	{"GPUPCIeWidthDegraded", cannotFire, []source.Field{source.FieldPCIeWidth}},
-	{"GPUPCIeWidthDegraded", cannotFire, []source.Field{source.FieldPCIeMaxWidth}},
-	{"GPUStraggler GPUAllocatedButIdle GPUBusyWithoutOwner", cannotFire, []source.Field{needWorkload}},
-	{"GPUWorkloadStalled GPUWorkloadBlocked GPUNodeSlow", cannotFire, []source.Field{needWorkload}},
-	{"GPUWorkloadStalled", cannotFire, []source.Field{needWhole}},
-	{"GPUWorkloadStalled", cannotFire, []source.Field{source.FieldUtilization, inMIGMode}},
-	{"GPUWorkloadStalled", cannotFire, []source.Field{source.FieldMemoryActivity, inMIGMode}},
-	{"GPUWorkloadStalled", cannotFire, []source.Field{source.FieldEnergy}},
-	{"GPUNodeSlow GPUStraggler", cannotFire, []source.Field{source.FieldClock}},
-	{"GPUStraggler GPUAllocatedButIdle", cannotFire, []source.Field{source.FieldUtilization, source.FieldPartition}},
-	{"GPUTelemetryFrozen GPUNodeTelemetryFrozen", cannotFire, []source.Field{source.FieldPower}},
+	{"GPURackCoolingFailure", cannotFire, fields{needRack}},
+	{"GPURackCoolingFailure GPUTemperatureHigh GPUTemperatureCritical", cannotFire, fields{source.FieldTemperature}},
+	{
+		"GPUTemperatureHigh GPUTemperatureCritical", fallbackCoverage,
+		fields{source.FieldTemperatureLimit, source.FieldHeadroom},
+	},
+	{"GPUMemoryTemperatureHigh GPUMemoryTemperatureCritical", cannotFire, fields{source.FieldMemoryTemperature}},
+	{"GPUMemoryTemperatureHigh GPUMemoryTemperatureCritical", fallbackCoverage, fields{source.FieldMemoryLimit}},
+	{
+		"GPUNodeTemperatureHigh GPUNodeTemperatureCritical", cannotFire,
+		fields{source.FieldTemperature, source.FieldMemoryTemperature},
+	},
+	{"GPUPowerBrake", cannotFire, fields{"power_brake"}},
+	{"GPUHardwareSlowdown", cannotFire, fields{"hardware_slowdown"}},
+	{"GPUThermalThrottling", cannotFire, fields{"thermal_throttling_ratio", source.FieldClock}},
+	{"GPUThermalThrottling", fallbackCoverage, fields{"thermal_throttling_ratio"}},
+	{"GPULost GPUNeedsReset GPUApplicationError GPUDegrading GPUUnclassifiedXID", unconfirmed, fields{source.FieldXID}},
+	{"GPURowRemapFailed", cannotFire, fields{source.FieldRemapFailed}},
+	{"GPURowRemapPending", cannotFire, fields{"row_remap_pending"}},
+	{"GPUUncorrectableMemoryErrors", cannotFire, fields{"uncorrected_ecc_errors", "recent_uncorrectable_remapped_rows"}},
+	{"GPUUncorrectableMemoryErrors", fallbackCoverage, fields{"uncorrected_ecc_errors"}},
+	{"GPUCorrectedMemoryErrors", cannotFire, fields{"recent_corrected_ecc_errors"}},
+	{"GPUUnhealthy", cannotFire, fields{source.FieldUnhealthy}},
+	{"GPUHealthCheckFailing", cannotFire, fields{source.FieldFailedCheck}},
+	{"GPULinkErrors", unconfirmed, fields{"recent_link_errors", source.FieldXID}},
+	{"GPULinkErrors", fallbackCoverage, fields{"recent_link_errors"}},
+	{"GPUPCIeReplays", cannotFire, fields{"recent_pcie_replays"}},
+	{"GPUPCIeWidthDegraded", cannotFire, fields{source.FieldPCIeWidth}},
+	{"GPUPCIeWidthDegraded", cannotFire, fields{source.FieldPCIeMaxWidth}},
+	{"GPUStraggler GPUAllocatedButIdle GPUBusyWithoutOwner", cannotFire, fields{needWorkload}},
+	{"GPUWorkloadStalled GPUWorkloadBlocked GPUNodeSlow", cannotFire, fields{needWorkload}},
+	{"GPUWorkloadStalled", cannotFire, fields{needWhole}},
+	{"GPUWorkloadStalled", cannotFire, fields{source.FieldUtilization, inMIGMode}},
+	{"GPUWorkloadStalled", cannotFire, fields{source.FieldMemoryActivity, inMIGMode}},
+	{"GPUWorkloadStalled", cannotFire, fields{source.FieldEnergy}},
+	{"GPUNodeSlow GPUStraggler", cannotFire, fields{source.FieldClock}},
+	{"GPUStraggler GPUAllocatedButIdle", cannotFire, fields{source.FieldUtilization, source.FieldPartition}},
+	{"GPUTelemetryFrozen GPUNodeTelemetryFrozen", cannotFire, fields{source.FieldPower}},
 }
 
 // checkAlerts lists the alerts that are limited on some GPUs of a source, and the configuration that would help.
@@ -119,7 +126,7 @@ func (d *doctor) checkAlerts(s *source.Source, devices []*inventory.Device) {
 }
 
 // lacking returns the GPUs that have none of the fields, and whether some node does not even export one.
-func (d *doctor) lacking(devices []*inventory.Device, oneOf []source.Field) (lacking []*inventory.Device, onWholeNode bool) {
+func (d *doctor) lacking(devices []*inventory.Device, oneOf fields) (lacking []*inventory.Device, onWholeNode bool) {
 	supplied := map[source.NodeKey]bool{}
 	for _, g := range devices {
 		has := func(f source.Field) bool { return d.has[gpuField{g.ID, f}] }

@@ -253,8 +253,8 @@ func (d *doctor) modelSeries(computed promql.Matrix) promql.Matrix {
 	}
 	d.ModelRunning = d.Time.Sub(d.LastRecorded) <= source.Lookback
 	if d.ModelRunning {
-		wanted := rules.Named(inventory.MetricInfo, inventory.MetricFault, allocation.MetricAllocated, signal.MetricFailedReads, signal.MetricUnmatched,
-			allocation.MetricUnaccounted, allocation.MetricNodeAbsent)
+		wanted := rules.Named(inventory.MetricInfo, inventory.MetricFault, allocation.MetricAllocated,
+			signal.MetricFailedReads, signal.MetricUnmatched, allocation.MetricUnaccounted, allocation.MetricNodeAbsent)
 		// A lookback of 1 ms selects only the samples of that step.
 		return d.query(wanted.String(), d.LastRecorded, time.Millisecond)
 	}
@@ -285,7 +285,8 @@ func (d *doctor) count(series promql.Matrix) {
 			c.Reporting-- // A missing GPU has MetricInfo too, which counts it as reporting.
 			c.Missing++
 			d.reportOnce("Check their nodes, exporters and senders. If they were removed on purpose, run varve gpu retire.",
-				"Some GPUs are missing, such as %s of %s since %s.", id, s.Metric.Get("node"), cliutil.Time(source.Millis(s.Floats[0].F)))
+				"Some GPUs are missing, such as %s of %s since %s.",
+				id, s.Metric.Get("node"), cliutil.Time(source.Millis(s.Floats[0].F)))
 		case name == allocation.MetricAllocated:
 			d.has[gpuField{id, needWorkload}] = true
 			allocated := int(s.Floats[0].F) // 0 or 1.
@@ -379,7 +380,7 @@ func (d *doctor) checkOwners(t *pipeline) {
 func (d *doctor) checkHolder(t *pipeline, g *allocation.GPU, h allocation.Holder, describesJobs bool) {
 	isJob := h.Row.Claims().Job != ""
 	hasTeam := slices.Contains(h.Labels, "team")
-	isBusy := g.Reading(source.FieldUtilization) >= inventory.BusyThreshold // A pod that is still starting has its GPUs already.
+	isBusy := g.Utilization >= inventory.BusyThreshold // A pod that is still starting has its GPUs already.
 	switch {
 	case !h.IsNamed():
 	case isJob && !hasTeam && !describesJobs:

@@ -11,7 +11,6 @@ import (
 	"github.com/varvedb/varve/gpu/source"
 )
 
-
 //go:embed metadata.yml
 var helpTable []byte
 

@@ -64,6 +64,7 @@ rack_cooling_fault: 1 while the rack's cooling appears to have failed.
 node_reporting_gpus: GPUs of the node that are not missing.
 node_hot_gpus: GPUs of the node that are near a temperature limit, if any.
 node_frozen_gpus: GPUs of the node whose readings are frozen without an XID, if any.
+node_missing_gpus: GPUs of the node that are missing while others report, if any.
 node_withdrawn_gpus: GPUs of the node that its scheduler has stopped offering, if any.
 node_silent_gpus: GPUs of a node on which all are missing.
 node_absent_gpus: GPUs by which the node is smaller than the others of its model, if any.

@@ -199,7 +199,8 @@ func (r *Recorder) Diverges(
 // RecordedUntil returns the last stored step that can depend on the state at the given one, or else that step.
 func (r *Recorder) RecordedUntil(ctx context.Context, query rules.QueryFunc, step int64) (int64, error) {
 	expiry := r.spec.cfg.Expiry.Milliseconds()
-	last, err := readStep(ctx, query, fmt.Sprintf("max(max_over_time(%s[%dms]))", output.MetricCompletion, expiry), step+expiry)
+	expr := fmt.Sprintf("max(max_over_time(%s[%dms]))", output.MetricCompletion, expiry)
+	last, err := readStep(ctx, query, expr, step+expiry)
 	return max(step, last), err
 }
 
@@ -252,7 +253,8 @@ func (r *Recorder) restoreHistory(ctx context.Context, query rules.QueryFunc, p 
 	if steps.Len() == 0 {
 		return nil
 	}
-	in, err := source.NewScanner(r.spec.cfg, r.spec.readers, r.opts.MaxBytes).ReadFields(ctx, query, source.OfHistory, steps, true)
+	scanner := source.NewScanner(r.spec.cfg, r.spec.readers, r.opts.MaxBytes)
+	in, err := scanner.ReadFields(ctx, query, source.OfHistory, steps, true)
 	if err != nil {
 		return err
 	}
@@ -341,7 +343,8 @@ func readExactly(ctx context.Context, query rules.QueryFunc, expr string, steps 
 	return query(ctx, rules.Query{Expr: expr, Steps: steps, Lookback: time.Millisecond, Internal: true})
 }
 
-func readRecords(ctx context.Context, query rules.QueryFunc, step int64, s rules.Selector) (list []output.Record, _ error) {
+func readRecords(ctx context.Context, query rules.QueryFunc, step int64, s rules.Selector) ([]output.Record, error) {
+	var list []output.Record
 	m, err := readExactly(ctx, query, s.String(), rules.At(step))
 	for _, found := range m {
 		for _, p := range found.Floats {

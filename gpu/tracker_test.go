@@ -539,7 +539,8 @@ func TestRestoreIgnoresImpossibleHeartbeats(t *testing.T) {
 			after.recorded.insert(m...)
 			// The steps 30 to 40 have 60 seconds each.
 			assert.Equal(t, map[string]float64{"a": 660, "b": 660},
-				after.by(minute(40), "sum_over_time("+ledger.GPUSeconds+"[1h])", "uuid"), "%s%s %v", output.MetricCompletion, more, v)
+				after.by(minute(40), "sum_over_time("+ledger.GPUSeconds+"[1h])", "uuid"),
+				"%s%s %v", output.MetricCompletion, more, v)
 		}
 	}
 }

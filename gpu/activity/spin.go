@@ -90,7 +90,8 @@ func (t *Tracker) Observe(devices []*inventory.Device) {
 // samples move to 10:03 through 10:09, and their energy likewise, as if it had never paused.
 func (run suspicion) extend(d *inventory.Device) suspicion {
 	s := powerSample{time: d.SampleTime, power: d.Reading(source.FieldPower), energy: d.Reading(source.FieldEnergy)}
-	looksHung := d.Reading(source.FieldUtilization) >= minSpinUtilized && d.Reading(source.FieldMemoryActivity) <= inventory.MaxSpinActivity &&
+	looksHung := d.Reading(source.FieldUtilization) >= minSpinUtilized &&
+		d.Reading(source.FieldMemoryActivity) <= inventory.MaxSpinActivity &&
 		source.Known(d.Reading(source.FieldTensorActivity), 0) <= inventory.MaxSpinActivity
 	last := run.last()
 	switch {

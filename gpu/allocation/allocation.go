@@ -45,7 +45,7 @@ type GPU struct {
 	// These are worked out again at each step, and are empty while the GPU is silent.
 	Holders   []Holder
 	Usages    []Usage              // Also empty if the size of a partition is unknown.
-	Overruled []source.WorkloadKey // The workloads that the exporter names, but that have left according to their scheduler.
+	Overruled []source.WorkloadKey // The exporter names them, but their scheduler contradicts it.
 
 	Leases         []Lease
 	LastJobs       []Job // Those of its leases at the previous step.
@@ -54,7 +54,7 @@ type GPU struct {
 	Withdrawn      bool  // The scheduler has stopped offering it; see withdraw.
 }
 
-// IsDisabled reports whether a fault keeps a reporting GPU from being used. A workload may compute on it in spite of one.
+// IsDisabled reports whether a fault keeps a reporting GPU from being used. A workload may compute in spite of one.
 func (d *GPU) IsDisabled() bool {
 	isInUse := len(d.Holders) > 0
 	return d.IsFaulty() && (!isInUse || !d.Works())

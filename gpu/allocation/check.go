@@ -172,8 +172,8 @@ func (c *reconciler) allocations() map[allocationKey]*allocation {
 		for i, r := range rows {
 			node := c.step.NodeOfFact(r)
 			isQueued := node.Node == "" && !workload.IsJob()
-			isRepeated := slices.ContainsFunc(rows[:i], func(o *source.Row) bool { return r.Repeats(o) && c.step.NodeOfFact(o) == node })
-			if isQueued || isRepeated {
+			repeats := func(o *source.Row) bool { return r.Repeats(o) && c.step.NodeOfFact(o) == node }
+			if isQueued || slices.ContainsFunc(rows[:i], repeats) {
 				continue
 			}
 			a := of(node.Cluster, workload)

@@ -125,7 +125,8 @@ func (h *Host) hasLease(key source.WorkloadKey) bool {
 // keepOwnersWhileBusy bridges the scrapes in which an exporter has failed to name the workload of a GPU.
 // The GPU must be reporting, so that it has a presence row in d.info.
 func (d *GPU) keepOwnersWhileBusy() {
-	if len(d.Leases) == 0 || source.Known(d.Reading(source.FieldUtilization), 0) < inventory.BusyThreshold || !d.IsWhole() {
+	isUtilized := d.Reading(source.FieldUtilization) >= inventory.BusyThreshold
+	if len(d.Leases) == 0 || !isUtilized || !d.IsWhole() {
 		d.Leases = nil
 	}
 	hasItsAmount := func(l Lease) bool {

@@ -202,8 +202,8 @@ func (t *Tracker) applyStatements(h *Host, facts []*source.Row, previous *Host) 
 	h.Faults = slices.DeleteFunc(h.Faults, func(f source.Statement) bool { return slices.Contains(h.Maintenance, f) })
 }
 
-// mark notes since when a reason of an entry with only_new has been new, and reports whether it is: whether the node was
-// once seen without it. For example, a taint that reserves a pool of nodes is there from the start, and one that
+// mark notes since when a reason of an entry with only_new has been new, and reports whether it is: whether the node
+// was once seen without it. For example, a taint that reserves a pool of nodes is there from the start, and one that
 // isolates a node is not.
 func (t *Tracker) mark(h *Host, reason string, previous *Host) (isNew bool) {
 	since, continues := previous.marks[reason]

@@ -10,8 +10,8 @@ import (
 )
 
 // The labels of a row make a claim, which names a pod or a batch job. If that is a real workload, it becomes an owner,
-// with the team and the name that its scheduler reports. A holder ties an owner to a GPU or to one partition, and a usage
-// adds up all that an owner holds of one GPU.
+// with the team and the name that its scheduler reports. A holder ties an owner to a GPU or to one partition, and a
+// usage adds up all that an owner holds of one GPU.
 
 // jobHostKey identifies a set of pods that run batch jobs, such as Slurm's workers in Kubernetes.
 type jobHostKey struct {
@@ -82,7 +82,8 @@ type Job struct {
 }
 
 func newOwner(key source.WorkloadKey, values map[string]string, replica string) *Owner {
-	o := &Owner{Key: key, Peers: PeerGroup{source.WorkloadKey{Namespace: values["namespace"], Name: values["workload"]}, replica}}
+	workload := source.WorkloadKey{Namespace: values["namespace"], Name: values["workload"]}
+	o := &Owner{Key: key, Peers: PeerGroup{workload, replica}}
 	for _, name := range slices.Sorted(maps.Keys(values)) {
 		if values[name] != "" {
 			o.Labels = append(o.Labels, name, values[name])

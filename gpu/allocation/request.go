@@ -84,9 +84,9 @@ func (t *Tracker) allocate(h *Host) {
 // compareLabels notes since which scrape the exporter has disagreed with the scheduler about each workload. Each sees a
 // start or an end up to a minute late, and the newer of the two is right.
 //
-// A stray is a workload that the exporter names, but that the scheduler does not have on the node. If its label appeared
-// at 10:00:30, a list from 10:00:00 says nothing about it, but one from 10:01:00 shows the label to be left over. An
-// unlabeled workload is the opposite: the scheduler has it, but the exporter has stopped naming it.
+// A stray is a workload that the exporter names, but that the scheduler does not have on the node. If its label
+// appeared at 10:00:30, a list from 10:00:00 says nothing about it, but one from 10:01:00 shows the label to be left
+// over. An unlabeled workload is the opposite: the scheduler has it, but the exporter has stopped naming it.
 func (t *Tracker) compareLabels(h *Host) {
 	if h.Reporting == 0 { // The labels will be the same after a restart of the exporter.
 		return

@@ -16,8 +16,9 @@ func (d *GPU) statedShare(workload source.WorkloadKey) float64 {
 	if len(d.Grants) == 0 || !d.IsWhole() {
 		return 0
 	}
-	// Memory is granted in bytes, and cores as a fraction. known returns its second argument if the first is NaN.
-	memory := d.granted(workload, source.FieldHolderMemory) / source.Known(d.Reading(source.FieldSharedMemory), d.TotalMemory())
+	// Memory is granted in bytes, and cores as a fraction.
+	shared := source.Known(d.Reading(source.FieldSharedMemory), d.TotalMemory())
+	memory := d.granted(workload, source.FieldHolderMemory) / shared
 	if !source.IsFinite(memory) {
 		memory = 0
 	}

@@ -14,7 +14,6 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-
 // maxDifference is the share of a cluster's GPU time by which the ledger may differ from the scheduler.
 const maxDifference = 0.01
 

@@ -19,7 +19,6 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-
 var monday = time.Date(2026, 3, 30, 0, 0, 0, 0, time.UTC)
 
 // during adds a sample in the middle of each hour in [from, to), counted from monday. labels are like "a=b c=d".

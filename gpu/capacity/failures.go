@@ -14,7 +14,6 @@ import (
 	"github.com/varvedb/varve/pkg/rules"
 )
 
-
 // The GPU model decides what a failure is. It writes a record of each, and puts its ID on the time that was lost to
 // it. This file only lists the records, and adds up that time.
 

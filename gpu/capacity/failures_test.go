@@ -14,7 +14,6 @@ import (
 	"github.com/varvedb/varve/gpu/ledger"
 )
 
-
 // fail records a failure in the hours [from, to), with the labels of each of its reasons. It returns " failure=ID".
 func (s *store) fail(from, to int, reasons ...string) string {
 	start := monday.Add(time.Duration(from) * time.Hour)

@@ -10,7 +10,6 @@ import (
 	"github.com/varvedb/varve/pkg/cliutil"
 )
 
-
 // Finding is the short answer to one of the questions for which people open a report.
 type Finding struct {
 	ID     string `json:"id"`

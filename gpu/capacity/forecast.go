@@ -11,7 +11,6 @@ import (
 	"github.com/varvedb/varve/gpu/ledger"
 )
 
-
 // Forecast predicts when the demand for a cluster's GPUs will exceed its healthy inventory. Amounts are daily averages
 // in GPUs.
 type Forecast struct {

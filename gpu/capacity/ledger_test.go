@@ -27,7 +27,6 @@ import (
 	"github.com/varvedb/varve/simulator/fleet"
 )
 
-
 // store is a TSDB head with Prometheus' engine.
 type store struct {
 	t      *testing.T

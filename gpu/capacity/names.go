@@ -12,7 +12,6 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-
 const maxSuggestions = 5
 
 // checkNames returns an error if the ledger (the recorded series of GPU time) has entries in the range or the months

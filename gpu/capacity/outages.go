@@ -11,7 +11,6 @@ import (
 	"github.com/varvedb/varve/gpu/failure"
 )
 
-
 // readOutages starts to read the periods in which nodes were out of service.
 func (r *Request) readOutages(rd *reader, d *data) {
 	by := strings.Fields("cluster node since step kind reason standing")

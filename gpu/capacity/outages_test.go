@@ -21,7 +21,6 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-
 // An outage is a period in which a node is drained or cordoned. Tests supply exporters' series with expose, and record
 // runs the GPU model on them to fill the ledger. book and during (cost_test.go) write to the ledger directly, and take
 // hours since monday, 2026-03-30.

@@ -23,7 +23,6 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-
 // Price is the cost of a GPU-hour from a given date. Fields that are empty match everything.
 type Price struct {
 	From    time.Time `json:"from,omitzero"`

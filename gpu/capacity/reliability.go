@@ -9,7 +9,6 @@ import (
 	"github.com/varvedb/varve/gpu/ledger"
 )
 
-
 // reliability holds the totals of the failures in one row of a table. downtime is in hours.
 type reliability struct {
 	failures, downtime   float64

@@ -19,7 +19,6 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-
 // A report summarizes the ledger: the recorded series that assign each second of each GPU to a state and an owner. See
 // gpu/ledger.go.
 

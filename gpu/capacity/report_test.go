@@ -23,7 +23,6 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-
 func TestParseRequest(t *testing.T) {
 	now := time.Date(2026, 11, 4, 10, 20, 0, 0, time.UTC) // A Wednesday.
 	// want is either the start, end and period, or a part of the error.

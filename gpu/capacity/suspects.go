@@ -16,7 +16,6 @@ import (
 	"github.com/varvedb/varve/pkg/rules"
 )
 
-
 // suspectWindow is how far back evidence counts.
 const suspectWindow = 28 * 24 * time.Hour
 

@@ -14,7 +14,6 @@ import (
 	"github.com/varvedb/varve/gpu/ledger"
 )
 
-
 // usageMetrics names the series that say how much teams or workloads use of their GPUs.
 // active is GPU-seconds times a reading, such as utilization, and measured is the GPU-seconds in which that reading was
 // known. Their ratio is its mean.

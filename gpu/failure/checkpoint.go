@@ -24,8 +24,9 @@ const (
 
 func (t *Tracker) save() {
 	for _, f := range t.failures {
-		t.out.SaveOfNode(f.NodeKey, recordFailure, source.Seconds(f.lastOpen), "failure", f.ID, "rack", f.rack, "model", f.model,
-			"reason", f.cause.Reason, "source", f.cause.Source, "since", formatInt(f.since), "had_outage", output.Flag(f.hadOutage))
+		t.out.SaveOfNode(f.NodeKey, recordFailure, source.Seconds(f.lastOpen),
+			"failure", f.ID, "rack", f.rack, "model", f.model, "reason", f.cause.Reason, "source", f.cause.Source,
+			"since", formatInt(f.since), "had_outage", output.Flag(f.hadOutage))
 		if f.lastBroken != f.lastOpen {
 			t.out.SaveOfNode(f.NodeKey, recordRepair, source.Seconds(f.lastBroken), "failure", f.ID)
 		}
@@ -58,8 +59,10 @@ func (e *evidence) save(out *output.Writer, key source.NodeKey) {
 
 func (t *Tracker) evidenceIn(r output.Record) *evidence {
 	return &evidence{
-		Fault: inventory.Fault{Statement: statementIn(r), Kind: inventory.FaultKind(r.Get("kind")), GPUID: r.Get("of_gpu"), Since: r.Int("since")},
-		seen:  r.Time(), noticed: r.Int("noticed"), toleratedSince: r.Int("tolerated_since"),
+		Fault: inventory.Fault{
+			Statement: statementIn(r), Kind: inventory.FaultKind(r.Get("kind")), GPUID: r.Get("of_gpu"), Since: r.Int("since"),
+		},
+		seen: r.Time(), noticed: r.Int("noticed"), toleratedSince: r.Int("tolerated_since"),
 		standing: r.Has("standing"), failure: t.failures[r.Get("failure")],
 	}
 }
@@ -115,15 +118,16 @@ func (t *Tracker) Restore(hosts map[source.NodeKey]*allocation.Host, records out
 			t.nodes[n.key] = n
 		}
 	}
-	for _, r := range slices.Concat(records[recordVictim], records[recordOutage], records[recordWithdrawal], records[recordUnlisted]) {
+	for _, r := range records[recordVictim] {
+		n := cmp.Or(t.nodes[r.Node()], &node{})
+		if e := n.find(t.evidenceIn(r)); e != nil {
+			e.jobs = append(e.jobs, allocation.JobIn(r))
+		}
+	}
+	for _, r := range slices.Concat(records[recordOutage], records[recordWithdrawal], records[recordUnlisted]) {
 		n := t.nodes[r.Node()]
 		switch kind := r.Get("record"); {
-		case n == nil:
-		case kind == recordVictim:
-			if e := n.find(t.evidenceIn(r)); e != nil {
-				e.jobs = append(e.jobs, allocation.JobIn(r))
-			}
-		case n.host == nil:
+		case hosts[r.Node()] == nil:
 		case kind == recordOutage:
 			n.outage = t.outageIn(r)
 		case kind == recordWithdrawal:

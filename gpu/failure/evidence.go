@@ -62,7 +62,10 @@ func (t *Tracker) isCurrent(e *evidence) bool { return e.seen == t.step.Time }
 
 // compareEvidence puts first the fault that explains a consequence best.
 func compareEvidence(a, b *evidence) int {
-	kinds := []inventory.FaultKind{inventory.KindFatal, inventory.KindDisabling, inventory.KindLink, inventory.KindStated, inventory.KindDeclared, inventory.KindWarning, inventory.KindSilence, inventory.KindUnready}
+	kinds := []inventory.FaultKind{
+		inventory.KindFatal, inventory.KindDisabling, inventory.KindLink, inventory.KindStated, inventory.KindDeclared,
+		inventory.KindWarning, inventory.KindSilence, inventory.KindUnready,
+	}
 	return cmp.Or(
 		cmp.Compare(b.seen, a.seen),
 		allocation.TrueFirst(a.failure != nil, b.failure != nil),
@@ -113,15 +116,16 @@ func (t *Tracker) currentFaults(n *node, isUnmonitored bool) (faults []inventory
 		if d.Reporting(t.step.Time) {
 			faults = d.AppendFaults(faults, t.step.Time, d.Withdrawn)
 		} else if h.Reporting > 0 { // The exporter works, so this GPU has vanished.
-			missing := inventory.OwnStatement(inventory.ReasonMissing)
-			faults = append(faults, inventory.Fault{Statement: missing, Kind: inventory.KindDisabling, GPUID: d.ID, Since: t.onset(d.SampleTime)})
+			missing := inventory.OwnFault(inventory.KindDisabling, inventory.ReasonMissing, t.onset(d.SampleTime))
+			missing.GPUID = d.ID
+			faults = append(faults, missing)
 		}
 	}
 	for _, s := range h.Faults {
 		faults = append(faults, inventory.Fault{Statement: s, Kind: inventory.KindStated})
 	}
 	if h.Down {
-		faults = append(faults, inventory.Fault{Statement: inventory.OwnStatement(reasonUnready), Kind: inventory.KindUnready})
+		faults = append(faults, inventory.OwnFault(inventory.KindUnready, reasonUnready, t.step.Time))
 	}
 	if !isUnmonitored && t.isSilent(h) && (!h.Ready || n.hasLostGPUUnseen()) {
 		faults = append(faults, t.silenceOf(h))
@@ -155,7 +159,7 @@ func (t *Tracker) onset(lastSample int64) int64 {
 }
 
 func (t *Tracker) silenceOf(h *allocation.Host) inventory.Fault {
-	return inventory.Fault{Statement: inventory.OwnStatement(ReasonSilent), Kind: inventory.KindSilence, Since: t.onset(lastSample(h))}
+	return inventory.OwnFault(inventory.KindSilence, ReasonSilent, t.onset(lastSample(h)))
 }
 
 // hasLostGPUUnseen reports whether the scheduler has singled out GPUs since the node's last sample, as when a dying GPU
@@ -201,12 +205,13 @@ func (t *Tracker) cannotHaveEnded(n *node, e *evidence) bool {
 func (t *Tracker) note(n *node, f inventory.Fault) *evidence {
 	fresh := &evidence{Fault: f, noticed: t.step.Time, seen: t.step.Time}
 	e := n.find(fresh)
+	// A reading that hovers around its threshold, or a condition that comes and goes, is one fault.
+	mayFlap := f.Kind == inventory.KindWarning || (f.Kind == inventory.KindStated && !n.host.IsClosedFor(f.Statement))
 	switch {
 	case e == nil:
 		e = fresh
 		n.faults = append(n.faults, e)
-	case e.seen >= t.previous, e.Kind == inventory.KindWarning, e.Kind == inventory.KindStated && !n.host.IsClosedFor(e.Statement):
-		// A reading that hovers around its threshold, or a condition that comes and goes, is one fault.
+	case e.seen >= t.previous || mayFlap:
 		e.Statement = f.Statement
 		e.Kind = f.Kind
 		e.seen = t.step.Time

@@ -140,8 +140,9 @@ func (t *Tracker) Run(in Input, out *output.Writer) {
 	t.corrections = map[correctionKey]*Correction{}
 	for i, c := range in.Corrections {
 		if c.From <= now && now < c.To {
-			key := correctionKey{source.NodeKey{Cluster: c.Cluster, Node: c.Node}, source.WorkloadKey{Namespace: c.Namespace, Name: c.Workload}}
-			t.corrections[key] = &in.Corrections[i]
+			node := source.NodeKey{Cluster: c.Cluster, Node: c.Node}
+			workload := source.WorkloadKey{Namespace: c.Namespace, Name: c.Workload}
+			t.corrections[correctionKey{node, workload}] = &in.Corrections[i]
 		}
 	}
 
@@ -239,7 +240,7 @@ func (t *Tracker) recordOutage(n *node) {
 		kind = OutageMaintenance
 	}
 	if len(reasons) == 0 {
-		reasons = []source.Statement{inventory.OwnStatement(reasonUnready)}
+		reasons = []source.Statement{{Reason: reasonUnready, Source: inventory.OwnSource}}
 	}
 	add := func(s source.Statement, isHint bool) {
 		t.out.MaxTotal(MetricOutages, t.nextStep(), h.Labels(
@@ -308,5 +309,5 @@ func (t *Tracker) VerdictOn(d *allocation.GPU) (v Verdict) {
 // AwaitsRepair reports whether a node was out of service at the last step, for more than just having fallen silent.
 func (t *Tracker) AwaitsRepair(key source.NodeKey) bool {
 	n := t.nodes[key]
-	return n != nil && n.outage.failure != nil && (n.host.Closed || n.outage.failure.cause != inventory.OwnStatement(ReasonSilent))
+	return n != nil && n.outage.failure != nil && (n.host.Closed || n.outage.failure.cause.Reason != ReasonSilent)
 }

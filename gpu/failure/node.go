@@ -127,7 +127,8 @@ func (t *Tracker) isFailureInItself(n *node, e *evidence) bool {
 
 // isUnexplainedSilence reports whether a node is silent, and no scheduler says whether it is up.
 func (t *Tracker) isUnexplainedSilence(n *node, e *evidence) bool {
-	return e.Kind == inventory.KindSilence && t.isCurrent(e) && !e.standing && !n.host.Ready && n.outage.since == 0 && !n.isUnlisted()
+	lacksScheduler := !n.host.Ready && n.outage.since == 0 && !n.isUnlisted()
+	return e.Kind == inventory.KindSilence && t.isCurrent(e) && !e.standing && lacksScheduler
 }
 
 // explain makes an outage a failure if a fault is its cause.
@@ -269,8 +270,8 @@ func (t *Tracker) isOverruled(f *Failure) bool {
 	return c.dismisses() || (f.cause.Source == operatorSource && !c.declares())
 }
 
-// applyCorrection detaches a node from the failures that are overruled. What an operator has dismissed does not become a
-// failure after the correction's range either, unless a GPU is still disabled.
+// applyCorrection detaches a node from the failures that are overruled. What an operator has dismissed does not become
+// a failure after the correction's range either, unless a GPU is still disabled.
 func (t *Tracker) applyCorrection(n *node) {
 	isDismissed := t.correctionOf(n).dismisses()
 	for _, o := range []*outage{&n.outage, &n.withdrawal} {
@@ -281,7 +282,8 @@ func (t *Tracker) applyCorrection(n *node) {
 		}
 		o.excused = o.excused || (isDismissed && o.since != 0)
 	}
-	n.faults = slices.DeleteFunc(n.faults, func(e *evidence) bool { return e.Kind == inventory.KindDeclared && !t.isCurrent(e) })
+	hasExpired := func(e *evidence) bool { return e.Kind == inventory.KindDeclared && !t.isCurrent(e) }
+	n.faults = slices.DeleteFunc(n.faults, hasExpired)
 	for _, e := range n.faults {
 		switch {
 		case !isDismissed && !t.isOverruled(e.failure):

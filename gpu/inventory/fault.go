@@ -27,16 +27,21 @@ const (
 	KindDeclared  FaultKind = "declared"  // An operator says that the node has failed.
 )
 
-// OwnStatement returns a statement that the model makes by itself.
-func OwnStatement(reason string) source.Statement {
-	return source.Statement{Reason: reason, Source: "varve"}
+// OwnSource is the source of the faults that the model finds by itself.
+const OwnSource = "varve"
+
+// OwnFault returns such a fault of a node.
+func OwnFault(kind FaultKind, reason string, since int64) Fault {
+	return Fault{Statement: source.Statement{Reason: reason, Source: OwnSource}, Kind: kind, Since: since}
 }
 
-// AppendFaults appends the faults that the samples of a reporting GPU show at a time. If its scheduler has withdrawn it,
-// any recent XID counts, because a harmless code often overwrites the fatal one.
+// AppendFaults appends the faults that the samples of a reporting GPU show at a time. If its scheduler has withdrawn
+// it, any recent XID counts, because a harmless code often overwrites the fatal one.
 func (d *Device) AppendFaults(faults []Fault, now int64, isWithdrawn bool) []Fault {
 	add := func(kind FaultKind, reason string, since int64) {
-		faults = append(faults, Fault{Statement: OwnStatement(reason), Kind: kind, GPUID: d.ID, Since: since})
+		f := OwnFault(kind, reason, since)
+		f.GPUID = d.ID
+		faults = append(faults, f)
 	}
 	isNewXID := d.xid.time != 0 && now-d.xid.time <= source.Lookback.Milliseconds()
 	switch {

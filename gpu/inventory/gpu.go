@@ -355,6 +355,7 @@ func (d *Device) frozen() bool {
 	return d.repeats >= minFrozenRepeats && d.SampleTime-d.unchangedSince >= FrozenAfter.Milliseconds()
 }
 
+// IsFaulty reports whether the GPU has a latched XID or frozen readings, or its exporter calls it unhealthy.
 func (d *Device) IsFaulty() bool { return d.fault.code != 0 || d.reportedSince != 0 || d.frozen() }
 
 // Works reports whether the GPU evidently computes, whatever faults it has had.

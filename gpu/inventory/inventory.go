@@ -13,7 +13,6 @@ import (
 	"github.com/varvedb/varve/gpu/source"
 )
 
-
 // The series of this stage, besides the readings.
 const (
 	MetricInfo        = source.ModelPrefix + "info"
@@ -114,7 +113,7 @@ func (t *Tracker) deviceOf(r *source.Row) *Device {
 	d := t.devices[id]
 	// A GPU that has left the inventory must not return because its last sample is still within the lookback of 15
 	// minutes. If steps are further apart than MinSilence, any sample since the previous step is new enough.
-	if d == nil && r.ShowsGPU() && t.step.Time-source.Millis(r.Value) < max(source.MinSilence, t.step.Config.Interval).Milliseconds() {
+	if d == nil && r.ShowsGPU() && t.step.Since(source.Millis(r.Value)) < max(source.MinSilence, t.step.Config.Interval) {
 		d = t.add(id)
 	}
 	r.Cache.GPU = d

@@ -109,7 +109,8 @@ func (t *Tracker) recordReadings(out *output.Writer, d *Device) (utilization flo
 	out.Add(source.ModelPrefix+string(source.FieldMemoryTotal), d.TotalMemory())
 
 	// These series exist only while their value is alarming. An unknown value is NaN, and fails the comparison.
-	if h := source.Known(d.Reading(source.FieldHeadroom), d.headroom(source.FieldTemperature, source.FieldTemperatureLimit)); h <= maxHeadroom {
+	toLimit := d.headroom(source.FieldTemperature, source.FieldTemperatureLimit)
+	if h := source.Known(d.Reading(source.FieldHeadroom), toLimit); h <= maxHeadroom {
 		t.addReading(out, d, source.FieldHeadroom.MetricName(), h)
 	}
 	if h := d.headroom(source.FieldMemoryTemperature, source.FieldMemoryLimit); h <= maxHeadroom {
@@ -197,7 +198,8 @@ func (d *Device) Memory(f source.Field) float64 {
 
 // TotalMemory returns the size of the GPU's memory in bytes, or NaN.
 func (d *Device) TotalMemory() float64 {
-	sum := d.Memory(source.FieldMemoryUsed) + d.Memory(source.FieldMemoryFree) + source.Known(d.Memory(source.FieldMemoryReserved), 0)
+	reserved := source.Known(d.Memory(source.FieldMemoryReserved), 0)
+	sum := d.Memory(source.FieldMemoryUsed) + d.Memory(source.FieldMemoryFree) + reserved
 	return source.Known(d.Memory(source.FieldMemoryTotal), sum)
 }
 

@@ -67,12 +67,14 @@ type usageRecorder struct {
 }
 
 func newUsageRecorder(gpus []*allocation.GPU, out *output.Writer) *usageRecorder {
-	u := &usageRecorder{out: out, seconds: source.Seconds(out.Steps.Interval), gpus: map[allocation.Job]int{}, slices: map[string]int{}}
+	u := &usageRecorder{
+		out: out, seconds: source.Seconds(out.Steps.Interval), gpus: map[allocation.Job]int{}, slices: map[string]int{},
+	}
 	for _, d := range gpus {
 		for _, l := range d.Leases {
 			// Leases also remember former owners. Count only those that are confirmed at this step.
 			if l.Confirmed == out.Time {
-				u.gpus[allocation.Job{Cluster: d.Cluster, PeerGroup: l.Peers}]++
+				u.gpus[d.JobOf(l.Owner)]++
 			}
 		}
 	}
@@ -152,7 +154,7 @@ func (u *usageRecorder) secondsOf(fraction float64) float64 {
 
 // addOversized records the smallest profile that has room for a holder's memory and load, if it has a larger one.
 func (u *usageRecorder) addOversized(d *allocation.GPU, h allocation.Holder, share, memory, load float64) {
-	if u.gpus[allocation.Job{Cluster: d.Cluster, PeerGroup: h.Peers}] != 1 { // A job on several GPUs cannot move to MIG instances.
+	if u.gpus[d.JobOf(h.Owner)] != 1 { // A job on several GPUs cannot move to MIG instances.
 		return
 	}
 	total := u.slicesOf(d)

@@ -55,8 +55,8 @@ func Flag(b bool) string {
 	return ""
 }
 
-// Digests hash a checkpoint by cluster. Each step records those of the state that it started from and of the one that it
-// left. If two consecutive steps disagree, the first has been computed again, and the second is out of date.
+// Digests hash a checkpoint by cluster. Each step records those of the state that it started from and of the one that
+// it left. If two consecutive steps disagree, the first has been computed again, and the second is out of date.
 //
 // They cover the labels of the records. Their values would differ after nearly every late sample, to no effect.
 type Digests map[string]uint32

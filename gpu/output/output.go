@@ -61,6 +61,7 @@ type outputSeries struct {
 	isOpen bool            // Its last stored sample may be a value.
 }
 
+// New returns a writer without any series.
 func New() *Writer {
 	return &Writer{byGPU: map[string]*seriesGroup{}, totals: map[uint64]*seriesGroup{}, digests: Digests{}}
 }

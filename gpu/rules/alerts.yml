@@ -271,7 +271,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: GPU {{ $labels.gpu }} of {{ $labels.node }} uses {{ $value | humanizePercentage }} of its usual lanes.
+          summary: GPU {{ $labels.gpu }} of {{ $labels.node }} uses {{ $value | humanizePercentage }} of its PCIe lanes.
           action: Reboot the node, and reseat the GPU if the link stays narrow.
 
       # Missing and frozen GPUs.
@@ -279,6 +279,10 @@ groups:
         expr: |
           count by (cluster) (
             varve:node_silent_gpus{status!="unavailable"} unless on (cluster) varve:node_reporting_gpus) > 1
+      - record: varve:node_missing_gpus
+        expr: |
+          count by (cluster, rack, node) (varve:gpu_fault_timestamp_seconds{reason="missing"})
+          and on (cluster, node) varve:node_reporting_gpus
       # Several GPUs of a node are one alert.
       - alert: GPUMissing
         expr: |
@@ -373,18 +377,19 @@ groups:
       # waits while one of those is pending, and stays silent if it has fired.
       - alert: GPUFailure
         expr: |
-          group by (cluster, rack, node, failure, cause) (last_over_time(varve:ledger_failure_end_timestamp_seconds[30m]))
+          group by (cluster, rack, node, failure, cause) (
+            last_over_time(varve:ledger_failure_end_timestamp_seconds[30m]))
           and on (failure) last_over_time(varve:ledger_gpu_failures[30m])
           unless on (failure) (
-            last_over_time(varve:ledger_failure_end_timestamp_seconds{source="varve", reason!~"missing|node not .*"}[1h])
-            or varve:ledger_failure_end_timestamp_seconds{reason="missing"}
-            or count_over_time(varve:ledger_failure_end_timestamp_seconds{reason="missing"}[1h])
-              * scalar(varve:ledger_recorded_seconds) > 5 * 60
+            last_over_time(
+              varve:ledger_failure_end_timestamp_seconds{source="varve", reason!~"missing|node not .*"}[1h])
             or varve:ledger_team_seconds{state="blocked"}
             or count_over_time(varve:ledger_team_seconds{state="blocked"}[1h])
               * scalar(varve:ledger_recorded_seconds) > 10 * 60)
           unless on (cluster, node) (
-            varve:node_silent_gpus{status=""}
+            varve:node_missing_gpus
+            or count_over_time(varve:node_missing_gpus[1h]) * scalar(varve:ledger_recorded_seconds) > 5 * 60
+            or varve:node_silent_gpus{status=""}
             or count_over_time(varve:node_silent_gpus{status=""}[1h]) * scalar(varve:ledger_recorded_seconds) > 15 * 60)
         for: 2m
         keep_firing_for: 15m

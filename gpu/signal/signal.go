@@ -138,7 +138,8 @@ func (t *Tracker) Run(rows []*source.Row, gpus []*allocation.GPU, out *output.Wr
 	}
 	s.serving.record(out)
 	for k, level := range t.fallen {
-		out.SaveOfNode(source.NodeKey{Cluster: k.cluster, Node: k.node}, recordLevel, level, append(k.labels(), "metric", k.metric)...)
+		node := source.NodeKey{Cluster: k.cluster, Node: k.node}
+		out.SaveOfNode(node, recordLevel, level, append(k.labels(), "metric", k.metric)...)
 	}
 }
 
@@ -254,7 +255,7 @@ func (s *signalStep) addPortLevel(r *source.Row, previous float64) {
 // notePort notes that a port is down, or has been since the last step.
 func (t *Tracker) notePort(k signalKey) {
 	node := source.NodeKey{Cluster: k.cluster, Node: k.node}
-	t.Faults[node] = append(t.Faults[node], inventory.Fault{Statement: inventory.OwnStatement("port " + k.device), Kind: inventory.KindLink})
+	t.Faults[node] = append(t.Faults[node], inventory.OwnFault(inventory.KindLink, "port "+k.device, t.step.Time))
 }
 
 // addSignal records a signal, and notes the thresholds that it exceeds.

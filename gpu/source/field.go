@@ -200,6 +200,7 @@ var Traits = map[Field]Trait{
 	"workload_kv_cache_ratio":          OfWorkload | IsRecorded,
 }
 
+// UnmarshalYAML implements yaml.Unmarshaler.
 func (f *Field) UnmarshalYAML(n *yaml.Node) error {
 	*f = Field(n.Value)
 	if _, ok := Traits[*f]; !ok {

@@ -47,6 +47,7 @@ type LabelSet struct {
 	rowIndex int // Its position in the last table that had it.
 }
 
+// Get returns the value of a label, or "".
 func (s *LabelSet) Get(name string) string {
 	for _, l := range s.labels {
 		if l.Name == name {

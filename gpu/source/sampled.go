@@ -19,6 +19,7 @@ const (
 	maxSamplePeriod = 5 * time.Minute
 )
 
+// IsSampled reports whether the read runs only every few steps.
 func (r *Read) IsSampled() bool { return r.Function.isPercentile() || r.Traits&SumsByNode != 0 }
 
 // sample holds the rows of a read at some sampled steps.

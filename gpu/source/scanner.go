@@ -183,7 +183,8 @@ func (s *Scanner) fillTable(ctx context.Context, query rules.QueryFunc, r *Read,
 // failure returns the row that stands in for a read that a retry would not help, and that the model can do without.
 func (r *Read) failure(err error, steps rules.Steps) []Row {
 	reason := labels.Label{Name: "error", Value: fmt.Sprintf("%s: %.200s", r.Field, err)}
-	failed := Row{LabelSet: &LabelSet{labels: []labels.Label{reason}}, Read: &Read{Source: r.Source, Field: FieldFailedRead}}
+	set := &LabelSet{labels: []labels.Label{reason}}
+	failed := Row{LabelSet: set, Read: &Read{Source: r.Source, Field: FieldFailedRead}}
 	for at := steps.Start; at <= steps.End; at += steps.Interval {
 		failed.Points = append(failed.Points, promql.FPoint{T: at, F: 1})
 	}

@@ -161,6 +161,7 @@ func errorAt(n *yaml.Node, format string, args ...any) error {
 // Selector selects the series of one metric. Its first matcher is that of the name.
 type Selector rules.Selector
 
+// UnmarshalYAML implements yaml.Unmarshaler.
 func (s *Selector) UnmarshalYAML(n *yaml.Node) error {
 	parsed, err := promparser.Parser{Limiter: &promparser.Limiter{}}.ParseMetricSelectors([]string{n.Value})
 	if err != nil {
@@ -185,6 +186,7 @@ func (s Selector) renamed(prefix, suffix string) rules.Selector {
 // Pattern is an anchored regular expression. The zero value matches nothing.
 type Pattern struct{ *regexp.Regexp }
 
+// UnmarshalYAML implements yaml.Unmarshaler.
 func (p *Pattern) UnmarshalYAML(n *yaml.Node) (err error) {
 	if p.Regexp, err = regexp.Compile("^(?:" + n.Value + ")$"); err != nil {
 		return errorAt(n, "%w", err)
@@ -192,6 +194,7 @@ func (p *Pattern) UnmarshalYAML(n *yaml.Node) (err error) {
 	return nil
 }
 
+// Matches reports whether the pattern matches all of s.
 func (p Pattern) Matches(s string) bool { return p.Regexp != nil && p.MatchString(s) }
 
 // Condition compares a sample with a number.
@@ -201,6 +204,7 @@ const isPositive Condition = "> 0"
 
 var validCondition = regexp.MustCompile(`^([<>]=?|[=!]=)(?: bool)? *(-?\d+(?:\.\d+)?)$`)
 
+// UnmarshalYAML implements yaml.Unmarshaler.
 func (c *Condition) UnmarshalYAML(n *yaml.Node) error {
 	*c = Condition(n.Value)
 	if !validCondition.MatchString(n.Value) {
@@ -250,6 +254,7 @@ func (b bitMask) apply(expr string) string {
 	return fmt.Sprintf("((%s) %% %d >= bool %d)", expr, 1<<bits.Len32(uint32(b)), 1<<bits.TrailingZeros32(uint32(b)))
 }
 
+// UnmarshalYAML implements yaml.Unmarshaler.
 func (f *Function) UnmarshalYAML(n *yaml.Node) error {
 	*f = Function(n.Value)
 	valid := []Function{average, HistogramMean, histogramP95, histogramP99, increase, rate}
@@ -305,6 +310,7 @@ type Reader struct {
 	thresholds []*Read // They run no query; see metric.isThreshold.
 }
 
+// AllReads returns the reads that run a query.
 func AllReads(readers []Reader) (reads []*Read) {
 	for _, r := range readers {
 		reads = slices.Concat(reads, r.Reads, r.signals)
