@@ -6,7 +6,6 @@ import (
 	"math"
 	"net/http"
 	"net/http/httptest"
-	"os"
 	"slices"
 	"strings"
 	"testing"
@@ -127,9 +126,9 @@ func scoreSite(t *testing.T, cfg site.Config) score {
 	result := scoreFailures(truth.Failures(), listedFailures(t, report, cfg.To), time.Minute)
 	if result.missed+result.repeated+result.invented > 0 {
 		for _, f := range truth.Failures() {
-			t.Logf("true: %s | %s | %s", f.Node, time.UnixMilli(f.From).UTC().Format("15:04"), f.Cause)
+			t.Logf("true: %s | %s | %s", f.Node, time.UnixMilli(f.From).UTC().Format(time.DateTime), f.Cause)
 		}
-		for _, line := range report.lines("failures", "node from to reasons") {
+		for _, line := range report.lines("failures", "node id to reasons") {
 			t.Log("listed:", line)
 		}
 	}
@@ -156,32 +155,23 @@ func scoreSite(t *testing.T, cfg site.Config) score {
 	return result
 }
 
-// TestRoutineOperations compares the failures and the bills of simulated sites with the truth. Each must be right,
-// unless testdata/operations.txt has its wrong result.
+// TestRoutineOperations compares the failures and the bills of simulated sites with the truth.
 func TestRoutineOperations(t *testing.T) {
 	t.Parallel()
-	content, err := os.ReadFile("testdata/operations.txt")
-	require.NoError(t, err)
-	knownWrong := map[string]string{}
-	for line := range strings.Lines(string(content)) {
-		if !strings.HasPrefix(line, "#") {
-			name, result, _ := strings.Cut(strings.TrimSpace(line), ": ")
-			knownWrong[name] = result
-		}
-	}
-
 	from := time.Date(2026, 3, 1, 0, 0, 0, 0, time.UTC)
 	run := func(name string, cfg site.Config) {
 		name = fmt.Sprintf("%s, %s", cfg.Scheduler, name)
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			got := scoreSite(t, cfg).String()
-			t.Logf("%s: %s", name, got)
-			if want, ok := knownWrong[name]; ok {
-				require.Equal(t, want, got, "if this is better, update testdata/operations.txt")
+			got := scoreSite(t, cfg)
+			t.Logf("%s: %s (largest error of a bill: %.2f%%)", name, got, 100*got.billError)
+			if cfg.WithoutSchedulerMetrics { // The exporter cannot tell a crash from a reboot.
+				require.Less(t, got.missed, got.failures)
+				require.Zero(t, got.repeated)
+				require.False(t, got.needsForce)
 				return
 			}
-			require.NotContains(t, got, "WRONG")
+			require.NotContains(t, got.String(), "WRONG")
 		})
 	}
 	for _, scheduler := range []site.Scheduler{site.Kubernetes, site.Slurm} {
@@ -199,6 +189,14 @@ func TestRoutineOperations(t *testing.T) {
 		}
 		cfg.Operations = site.Operations(scheduler)
 		cfg.To = from.AddDate(0, 1, 0)
+		blind := cfg
+		blind.WithoutSchedulerMetrics = true
+		run("without the scheduler's metrics", blind)
+		if scheduler == site.Slurm {
+			unlabeled := cfg
+			unlabeled.WithoutProlog = true
+			run("without the prolog", unlabeled)
+		}
 		for seed := 1; seed <= *months; seed++ {
 			cfg.Seed = uint64(seed)
 			run(fmt.Sprint("a month of seed ", seed), cfg)

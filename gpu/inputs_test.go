@@ -1,0 +1,133 @@
+package gpu
+
+import (
+	"fmt"
+	"maps"
+	"math"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/model/value"
+	"github.com/prometheus/prometheus/promql"
+)
+
+// load is what a GPU does, in the units of dcgm-exporter. The gauge shows power, while the energy counter grows at
+// meanPower if that is set. Negative values are not reported.
+type load struct{ utilization, memory, tensor, power, meanPower, clock float64 }
+
+var (
+	training = load{utilization: 99, memory: 45, tensor: 0.6, power: 620, clock: 1980}
+	hanging  = load{utilization: 100, power: 110, clock: 1980}
+	resting  = load{power: 70, clock: 345}
+	absent   = load{-1, -1, -1, -1, -1, -1}
+)
+
+// phases maps minutes to the load that begins at them.
+type phases map[int]load
+
+const lastMinute = 110
+
+// gpuUUID returns the UUID of a node's GPU, such as GPU-n1-1 for the first of n1.
+func gpuUUID(node string, index int) string {
+	return fmt.Sprintf("GPU-%s-%x", node, (index+int(node[1]))%16)
+}
+
+// run adds GPUs to a node, which a job or a pod holds unless its name is empty. See ownerLabelsOf.
+func (db memDB) run(node string, first, count int, job string, p phases) {
+	for i := first; i < first+count; i++ {
+		ls := fmt.Sprintf(`{UUID=%q, Hostname=%q, gpu="%d", modelName="H100", %s}`,
+			gpuUUID(node, i), node, i, ownerLabelsOf(job))
+		starts := slices.Sorted(maps.Keys(p))
+		energy := 1e9
+		for k, from := range starts {
+			l := p[from]
+			to := lastMinute
+			if k+1 < len(starts) {
+				to = starts[k+1] - 1
+			}
+			add := func(name string, present float64, v func(minute int) float64) {
+				if present >= 0 {
+					db.scrape("DCGM_FI_"+name+ls, from, to, 1, v)
+				}
+			}
+			for name, v := range map[string]float64{
+				"DEV_GPU_UTIL": l.utilization, "DEV_MEM_COPY_UTIL": l.memory, "PROF_PIPE_TENSOR_ACTIVE": l.tensor,
+				"DEV_SM_CLOCK": l.clock,
+			} {
+				add(name, v, func(int) float64 { return v })
+			}
+			// The power varies by up to a watt, which is steady enough for device.spinning.
+			add("DEV_POWER_USAGE", l.power, func(m int) float64 { return l.power + float64((m+i)%3)/2 })
+			add("DEV_TOTAL_ENERGY_CONSUMPTION", l.power, func(int) float64 {
+				energy += 60e3 * max(l.power, l.meanPower) // The millijoules of one minute.
+				return energy
+			})
+		}
+	}
+	db.dropOverwritten()
+}
+
+// dropOverwritten keeps the last of several samples at one time, so that a value replaces an earlier stale marker.
+func (db memDB) dropOverwritten() {
+	for _, byLabels := range db {
+		for _, s := range byLabels {
+			slices.Reverse(s.Floats)
+			s.Floats = slices.CompactFunc(s.Floats, func(a, b promql.FPoint) bool { return a.T == b.T })
+			slices.Reverse(s.Floats)
+		}
+	}
+}
+
+func switchAt(at int, before, after float64) func(int) float64 {
+	return func(m int) float64 {
+		if m < at {
+			return before
+		}
+		return after
+	}
+}
+
+// kubePod adds a pod, given as "namespace/name", that runs from one minute to another and then stays listed.
+func (db memDB) kubePod(node, pod string, gpus float64, from, to int) {
+	ls := ownerLabelsOf(pod)
+	db.scrape(`kube_pod_status_phase{phase="Running", `+ls+"}", from, lastMinute, 1, switchAt(to+1, 1, 0))
+	for _, replica := range []string{"a", "b"} { // kube-state-metrics has two replicas.
+		db.constant(fmt.Sprintf(`kube_pod_container_resource_requests{%s, node=%q, resource="nvidia_com_gpu", instance=%q}`,
+			ls, node, replica), from, lastMinute, gpus)
+	}
+}
+
+// ownerLabelsOf returns the labels of a pod, given as "namespace/name", or of a Slurm job.
+func ownerLabelsOf(owner string) string {
+	if namespace, pod, ok := strings.Cut(owner, "/"); ok {
+		return fmt.Sprintf("namespace=%q, pod=%q", namespace, pod)
+	}
+	return fmt.Sprintf("hpc_job=%q", owner)
+}
+
+// interrupt makes the scrapes of the matching series fail from one minute to another.
+func (db memDB) interrupt(pattern string, from, to int) {
+	for _, byLabels := range db {
+		for _, s := range byLabels {
+			if !regexp.MustCompile(pattern).MatchString(s.Metric.String()) {
+				continue
+			}
+			for i, p := range s.Floats {
+				if p.T >= minute(from) && p.T <= minute(to) {
+					s.Floats[i].F = math.Float64frombits(value.StaleNaN)
+				}
+			}
+		}
+	}
+}
+
+// setModel changes the model name of all GPUs so far.
+func (db memDB) setModel(model string) {
+	for _, byLabels := range db {
+		for _, s := range byLabels {
+			s.Metric = labels.NewBuilder(s.Metric).Set("modelName", model).Labels()
+		}
+	}
+}
