@@ -29,7 +29,9 @@ import (
 type Options struct {
 	// MaxBytes limits the memory of what the tenant's own sources read at once, unless it is zero.
 	MaxBytes int64
-	Logger   *slog.Logger
+	// Concurrency is how many queries of a step may run at once, if it is above 1.
+	Concurrency int
+	Logger      *slog.Logger
 }
 
 // Recorder computes a tenant's model. It does the I/O around the pipeline: it restores a
@@ -220,6 +222,7 @@ func (r *Recorder) restore(ctx context.Context, query rules.QueryFunc, step int6
 		return err
 	}
 	scanner := source.NewScanner(r.spec.cfg, r.spec.readers, r.opts.MaxBytes)
+	scanner.Concurrency = r.opts.Concurrency
 	p := newPipeline(r.spec)
 	p.load(c)
 	if !p.isEmpty() {

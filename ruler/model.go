@@ -93,8 +93,15 @@ func (k modelKind) describe(s *groupStatus) {
 	s.Inactive = s.LastEvaluation.IsZero()
 }
 
+// clusterReads is how many queries a live step runs at once in a cluster, where reading from ingesters takes most of
+// its time. A single process would only need more memory.
+const clusterReads = 4
+
 func (k modelKind) start(ctx context.Context, r *runner, env *rules.Env) (context.Context, driver) {
 	opts := gpu.Options{MaxBytes: r.maxResultBytes(), Logger: r.log}
+	if r.opts.Peers != nil {
+		opts.Concurrency = clusterReads
+	}
 	d := &modelDriver{runner: r, recorder: gpu.NewRecorder(k.Spec, opts), pruner: pruner{ruler: r.Ruler}}
 	d.workloadAlerts = r.model.NewWorkloadAlerts()
 	// The pruner skips queries for metrics that have no samples around the step.

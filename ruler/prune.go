@@ -54,6 +54,7 @@ func (p *pruner) add(names ...string) {
 	}
 }
 
+// query is safe for concurrent use, but not during list or add.
 func (p *pruner) query(ctx context.Context, q rules.Query) (promql.Matrix, error) {
 	isOfStep := q.Steps.Start >= p.step && q.Steps.End <= p.step+pruneAhead.Milliseconds()
 	isCovered := p.present != nil && isOfStep && q.Lookback <= pruneBehind

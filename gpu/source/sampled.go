@@ -32,6 +32,8 @@ type sample struct {
 func (s *Scanner) read(
 	ctx context.Context, query rules.QueryFunc, r *Read, steps rules.Steps, only *labels.Matcher,
 ) ([]Row, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
 	period := steps.Interval * min(stepsPerSample, maxSamplePeriod.Milliseconds()/steps.Interval)
 	if !r.IsSampled() || period <= steps.Interval {
 		return s.readSteps(ctx, query, r, steps, only)

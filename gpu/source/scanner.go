@@ -6,13 +6,17 @@ import (
 	"fmt"
 	"maps"
 	"math"
+	"runtime/debug"
 	"slices"
+	"sync"
 
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 // Input holds what the sources say at some steps.
@@ -41,7 +45,12 @@ type Scanner struct {
 	readers  []Reader
 	maxBytes int64 // See NewScanner.
 	AsStored bool  // Renamed labels keep the names that the exporters sent.
+	// Concurrency is how many queries may run at once, if it is above 1. It does not affect the results.
+	Concurrency int
 
+	// mu guards what concurrent reads share: the fields below, and the label sets. A read holds it except during its
+	// query, which is the costly part.
+	mu          sync.Mutex
 	run         int   // Counts the calls of ReadFields. Cached values note the last run that used them.
 	customBytes int64 // What the tenant's own reads have returned in this run.
 	caches      map[*Schema]*labelCache
@@ -68,14 +77,17 @@ func (s *Scanner) ReadFields(
 	var ofSchedulers []*Read
 	var ofFields [][]Row // Held back, because all GPUs must be in the inventory before their fields are applied.
 	readAll := func(reads []*Read) error {
-		for _, r := range reads {
+		tables, err := s.readEach(ctx, reads, func(ctx context.Context, r *Read) ([]Row, error) {
 			if wanted != AnyTrait && r.Traits&wanted == 0 {
-				continue
+				return nil, nil
 			}
-			rows, err := s.read(ctx, query, r, steps, nil)
-			if err != nil {
-				return err
-			}
+			return s.read(ctx, query, r, steps, nil)
+		})
+		if err != nil {
+			return err
+		}
+		for i, r := range reads {
+			rows := tables[i]
 			ofFields = append(ofFields, rows)
 			// r.then is a follow-up query, such as for the earlier values of error counters that are not zero.
 			if r.Then == nil || !r.needsMore(rows) {
@@ -119,6 +131,41 @@ func (s *Scanner) ReadFields(
 	return in, nil
 }
 
+// readEach calls read for each of the reads, and returns the results in the same order.
+func (s *Scanner) readEach(
+	ctx context.Context, reads []*Read, read func(context.Context, *Read) ([]Row, error),
+) (_ [][]Row, err error) {
+	tables := make([][]Row, len(reads))
+	var serial []int
+	group, groupCtx := errgroup.WithContext(ctx)
+	group.SetLimit(s.Concurrency)
+	for i, r := range reads {
+		// The tenant's own reads share a limit, so their order decides which of them fail.
+		if s.Concurrency <= 1 || r.Custom {
+			serial = append(serial, i)
+			continue
+		}
+		group.Go(func() (err error) {
+			defer func() {
+				if p := recover(); p != nil { // The caller could not recover from it.
+					err = series.Errorf(series.Unavailable, "read of %s panicked: %v\n%s", r.Field, p, debug.Stack())
+				}
+			}()
+			tables[i], err = read(groupCtx, r)
+			return err
+		})
+	}
+	if err := group.Wait(); err != nil {
+		return nil, err
+	}
+	for _, i := range serial {
+		if tables[i], err = read(ctx, reads[i]); err != nil {
+			return nil, err
+		}
+	}
+	return tables, nil
+}
+
 // startRun forgets what the last run has not used.
 func (s *Scanner) startRun() {
 	maps.DeleteFunc(s.tables, func(_ *Read, t *table) bool { return t.run != s.run })
@@ -131,7 +178,7 @@ func (s *Scanner) startRun() {
 	s.customBytes = 0
 }
 
-// readSteps is like read, but queries every step.
+// readSteps is like read, but queries every step. The caller must hold s.mu.
 func (s *Scanner) readSteps(
 	ctx context.Context, query rules.QueryFunc, r *Read, steps rules.Steps, only *labels.Matcher,
 ) ([]Row, error) {
@@ -157,6 +204,8 @@ func (s *Scanner) readSteps(
 		}
 		return nil, fmt.Errorf("read %s of source %s: %w", r.Field, r.Name, err)
 	}
+	maps.Copy(t.cache.byID, t.newIDs)
+	t.newIDs = nil
 	if r.Custom {
 		s.customBytes += t.bytes
 	}
@@ -167,9 +216,11 @@ func (s *Scanner) readSteps(
 	return t.finish(), nil
 }
 
-// fillTable runs the query of a read, and collects its series.
+// fillTable runs the query of a read, and collects its series. It releases s.mu meanwhile.
 func (s *Scanner) fillTable(ctx context.Context, query rules.QueryFunc, r *Read, q rules.Query) (*table, error) {
 	t := s.emptyTable(r)
+	s.mu.Unlock()
+	defer s.mu.Lock()
 	if err := q.Into(ctx, query, t); err != nil {
 		return nil, err
 	}
@@ -214,7 +265,10 @@ type table struct {
 	cfg   *Config
 	read  *Read
 	cache *labelCache
+	mu    *sync.Mutex // Guards cache.
 	run   int
+	// newIDs joins cache.byID once the query has succeeded. Until then, its labels may be incomplete; see Retract.
+	newIDs map[uint64]*LabelSet
 
 	rows            []Row
 	points          []promql.FPoint // Backs those of the rows.
@@ -225,7 +279,8 @@ func (s *Scanner) emptyTable(r *Read) *table {
 	if s.caches[r.Schema] == nil {
 		s.caches[r.Schema] = &labelCache{byID: map[uint64]*LabelSet{}, byKey: map[string]*LabelSet{}}
 	}
-	t := &table{cfg: &s.cfg, read: r, cache: s.caches[r.Schema], run: s.run, maxBytes: math.MaxInt64}
+	t := &table{cfg: &s.cfg, read: r, cache: s.caches[r.Schema], mu: &s.mu, run: s.run, maxBytes: math.MaxInt64}
+	t.newIDs = map[uint64]*LabelSet{}
 	if r.Custom {
 		t.maxBytes = s.maxBytes - s.customBytes
 	}
@@ -248,6 +303,8 @@ func (t *table) Add(id uint64, ls rules.LabelReader, points []promql.FPoint) {
 	if t.bytes > t.maxBytes {
 		return
 	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
 	set := t.labelSet(id, ls)
 	set.run = t.run
 	t.bytes += rowSize(set, points)
@@ -281,7 +338,7 @@ func (t *table) labelSet(id uint64, ls rules.LabelReader) *LabelSet {
 		r.identify(t.cfg)
 		c.byKey[set.key] = set
 	}
-	c.byID[id] = set
+	t.newIDs[id] = set
 	return set
 }
 
@@ -296,7 +353,7 @@ func (t *table) Retract(from int64) {
 	t.rows = slices.DeleteFunc(t.rows, func(r Row) bool { return r.Points[0].T >= from })
 	if len(t.rows) < n {
 		// Retracted series may have had incomplete labels, so their IDs may map to the wrong sets.
-		clear(t.cache.byID)
+		clear(t.newIDs)
 	}
 }
 

@@ -146,19 +146,21 @@ func (s *Scanner) ReadSignals(ctx context.Context, query rules.QueryFunc, steps 
 func (s *Scanner) appendSignals(
 	ctx context.Context, query rules.QueryFunc, steps rules.Steps, rows []*Row, reads []*Read,
 ) ([]*Row, error) {
-	for _, read := range reads {
+	tables, err := s.readEach(ctx, reads, func(ctx context.Context, read *Read) ([]Row, error) {
 		readSteps := steps
 		if Levels[read.Field] != "" { // A level is compared with that of the step before.
 			readSteps.Start -= steps.Interval
 		}
 		only, needed := changedTargets(ctx, query, readSteps, read)
 		if !needed {
-			continue
+			return nil, nil
 		}
-		found, err := s.read(ctx, query, read, readSteps, only)
-		if err != nil {
-			return nil, err
-		}
+		return s.read(ctx, query, read, readSteps, only)
+	})
+	if err != nil {
+		return nil, err
+	}
+	for _, found := range tables {
 		first := len(rows)
 		for i := range found {
 			rows = append(rows, &found[i])
