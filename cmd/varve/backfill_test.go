@@ -86,6 +86,7 @@ type pastSeries struct {
 }
 
 // each calls f with each sample. The values differ in their low bits, which aggregates must not disturb.
+// They are 0 if the series has the label "zero".
 func (p pastSeries) each(f func(ls labels.Labels, t int64, v float64)) {
 	b := labels.NewBuilder(labels.EmptyLabels())
 	for _, m := range selector(p.selector) {
@@ -93,7 +94,11 @@ func (p pastSeries) each(f func(ls labels.Labels, t int64, v float64)) {
 	}
 	ls := b.Labels()
 	for t := p.from; t.Before(p.to); t = t.Add(time.Minute) {
-		f(ls, t.UnixMilli(), 50+math.Sin(float64(t.Unix())))
+		v := 50 + math.Sin(float64(t.Unix()))
+		if ls.Has("zero") {
+			v = 0
+		}
+		f(ls, t.UnixMilli(), v)
 	}
 }
 

@@ -26,10 +26,10 @@ func (s *simulation) corrections() string {
 	return out
 }
 
-// trainingGPU returns a busy GPU of the workload "train" on the node "n".
+// trainingGPU returns an idle GPU of the workload "train" on the node "n".
 func trainingGPU(cluster, namespace string, from, to time.Time) pastSeries {
-	const format = `DCGM_FI_DEV_GPU_UTIL{UUID="%s%s",gpu=%[2]q,Hostname="n",cluster=%[1]q,namespace=%q,pod="train"}`
-	return pastSeries{fmt.Sprintf(format, cluster, namespace), from, to}
+	const format = `{UUID="%s%s",gpu=%[2]q,Hostname="n",cluster=%[1]q,namespace=%q,pod="train",zero="1"}`
+	return pastSeries{"DCGM_FI_DEV_GPU_UTIL" + fmt.Sprintf(format, cluster, namespace), from, to}
 }
 
 const declareFailure = "--workload=train --verdict=failure --reason=storage"
@@ -53,7 +53,7 @@ func TestCorrectionsChangeBills(t *testing.T) {
 		_, err := s.replay("backfill", "", start, start.Add(day), "--gpu", "--replace")
 		require.NoError(t, err)
 	}
-	// The pod is named for 55 minutes, and billed for 60, because the GPU stays busy.
+	// The pod is named for 55 minutes, and billed for 60, because the GPU is busy afterward.
 	const unowned = `DCGM_FI_DEV_GPU_UTIL{UUID="easta",gpu="a",Hostname="n",cluster="east"}`
 	s.importSeries(trainingGPU("east", "a", minute(60), minute(115)), pastSeries{unowned, minute(115), minute(180)})
 	s.settle()

@@ -31,7 +31,7 @@ type gpuCorrectCmd struct {
 
 func (*gpuCorrectCmd) Help() string {
 	return `The ledger and the failures of the range are computed again. Where corrections overlap, the latest counts.
-This needs the admin scope.
+Time in which a GPU worked is billed even during a failure. This needs the admin scope.
 
 Examples:
 
