@@ -405,7 +405,7 @@ func TestLargeResultsFailTheirRules(t *testing.T) {
 		w.also(func(_ *ruler.Config, o *ruler.Options) {
 			query := o.Query
 			o.Query = func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
-				if !strings.Contains(q.Expr, "large") {
+				if !strings.Contains(q.Expr, "large_metric") {
 					return query(ctx, q)
 				}
 				// 600 series of 1 MiB exceed the 512 MiB that results may take.
@@ -413,14 +413,14 @@ func TestLargeResultsFailTheirRules(t *testing.T) {
 				return slices.Repeat(promql.Matrix{{Metric: ls, Floats: []promql.FPoint{{T: q.Steps.Start}}}}, 600), nil
 			}
 		})
-		w.setRules("{record: r, expr: large}")
+		w.setRules("{record: r, expr: large_metric}")
 		m := w.run("1")
 		w.until(2)
 		require.Contains(t, m.request("a", "GET", "/api/v1/rules", "").Body.String(), want)
 		path := fmt.Sprintf("/api/v1/rules/backtest?start=%d&end=%d", w.start.Unix(), w.minute(1).Unix())
 		for _, file := range []string{
-			"groups: [{name: g, rules: [{record: r, expr: large}, {alert: A, expr: up}]}]",
-			"{source: x, presence: [large], labels: {id: [id], user: [l]}}",
+			"groups: [{name: g, rules: [{record: r, expr: large_metric}, {alert: A, expr: up}]}]",
+			"{source: x, presence: [large_metric], labels: {id: [id], user: [l]}}",
 		} {
 			require.Contains(t, m.request("a", "POST", path, file).Body.String(), want)
 		}
