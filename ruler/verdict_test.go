@@ -8,8 +8,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// A node is drained from minute 10 on. The verdict on its first minutes must reach all later steps, and live evaluation,
-// which does not read it.
+// A node is drained from minute 10 on. The verdict on its first minutes must reach all later steps, and live
+// evaluation, which does not read it.
 func TestVerdictReachesLaterSteps(t *testing.T) {
 	for _, tc := range []struct {
 		name string
