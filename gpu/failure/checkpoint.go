@@ -42,7 +42,7 @@ func (t *Tracker) save() {
 		}
 	}
 	for key, b := range t.blocks {
-		pairs := key.job.Labels("of_gpu", key.gpuID, "failure", b.failure.ID)
+		pairs := key.job.Labels("of_gpu", key.gpuID, "failure", idOf(b.failure))
 		t.out.SaveOfNode(source.NodeKey{Cluster: key.job.Cluster}, recordBlock, source.Seconds(b.seen), pairs...)
 	}
 }
@@ -100,7 +100,7 @@ func (t *Tracker) Restore(hosts map[source.NodeKey]*allocation.Host, records out
 		}
 	}
 	for _, r := range records[recordBlock] {
-		if f := t.failures[r.Get("failure")]; f != nil {
+		if f := t.failures[r.Get("failure")]; f != nil || !r.Has("failure") {
 			t.blocks[blockKey{r.Get("of_gpu"), allocation.JobIn(r)}] = block{failure: f, seen: r.Time()}
 		}
 	}

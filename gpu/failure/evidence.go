@@ -163,11 +163,10 @@ func (t *Tracker) silenceOf(h *allocation.Host) inventory.Fault {
 }
 
 // hasLostGPUUnseen reports whether the scheduler has singled out GPUs since the node's last sample, as when a dying GPU
-// takes the exporter with it. A restart of the device plugin withdraws all of them.
+// takes the exporter with it.
 func (n *node) hasLostGPUUnseen() bool {
-	h := n.host
-	isNew := n.withdrawal.since == 0 || n.withdrawal.since > lastSample(h)
-	return h.Withdrawn > 0 && h.Withdrawn < len(h.GPUs) && isNew
+	isNew := n.withdrawal.since == 0 || n.withdrawal.since > lastSample(n.host)
+	return n.hasSingledOutGPUs() && isNew
 }
 
 // silentClusters returns the clusters of several nodes that are all silent. Their monitoring has failed.
@@ -191,7 +190,7 @@ func (t *Tracker) silentClusters(hosts map[source.NodeKey]*allocation.Host) map[
 // cannotHaveEnded reports whether a fault is absent only because its source is. Missing metrics are no evidence.
 func (t *Tracker) cannotHaveEnded(n *node, e *evidence) bool {
 	switch {
-	case e.standing && e.isTolerable() && n.host.Down: // A reboot clears it, but only until it is found again.
+	case e.standing && e.isTolerable() && n.host.IsOutOfService(): // A reboot clears it until it is found again.
 		return true
 	case e.GPUID != "":
 		return n.host.Reporting == 0 && n.gpuOf(e) != nil && (e.disables() || e.standing)

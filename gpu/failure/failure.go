@@ -202,7 +202,7 @@ func (t *Tracker) recordNode(n *node) {
 		return
 	}
 	for _, e := range n.faults {
-		if e.Kind == inventory.KindStated && t.isCurrent(e) {
+		if slices.Contains(h.Faults, e.Statement) {
 			pairs := h.Labels("reason", e.Reason, "source", e.Source, "standing", output.Flag(e.standing))
 			t.out.MaxTotal(MetricNodeFaults, 1, pairs...)
 		}

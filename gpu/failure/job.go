@@ -12,7 +12,7 @@ import (
 	"github.com/varvedb/varve/gpu/source"
 )
 
-// restartGrace is how long after a repair an idle GPU stays blocked. By then, its job could have been restarted.
+// restartGrace is how long after a repair a GPU stays blocked. By then, its job could have been restarted.
 const restartGrace = time.Hour
 
 // blockKey identifies a task.
@@ -24,8 +24,8 @@ type blockKey struct {
 // block says that a failure keeps a task from working. It outlasts a short absence of the job from the GPU, because a
 // workload may restart its pods after a failure, and then go on waiting.
 type block struct {
-	failure *Failure
-	seen    int64 // The last step at which the task was waiting.
+	failure *Failure // Nil if an operator says that none does. That holds until the task works again.
+	seen    int64    // The last step at which the task was waiting.
 }
 
 // BlockedBy returns the failure that keeps a GPU from working for a job, or nil.
@@ -90,43 +90,55 @@ func (t *Tracker) updateBlocks(in Input) {
 	maps.DeleteFunc(t.blocks, func(_ blockKey, b block) bool { return t.isOverruled(b.failure) })
 	for _, d := range in.Allocation.GPUs {
 		for _, k := range in.Activity.TasksOf(d) {
-			if k.State == activity.Unseen {
-				continue
-			}
 			key := blockKey{d.ID, k.Job}
-			f := t.blockerOf(d, k, threats[k.Job], in.Activity)
-			if f == nil {
+			switch {
+			case k.State == activity.Working || k.Job.Name == "":
 				delete(t.blocks, key)
-				continue
+			case k.State != activity.Unseen:
+				t.updateBlock(key, d, k, threats[k.Job], in.Activity.Works(k.Job))
 			}
-			t.blocks[key] = block{failure: f, seen: t.step.Time}
-			t.blockedJobs[k.Job] = true
-			f.lastOpen = t.step.Time
 		}
 	}
 	maps.DeleteFunc(t.blocks, func(_ blockKey, b block) bool { return t.step.Since(b.seen) > faultMemory })
 }
 
-// blockerOf returns the failure that a task waits for, or nil.
-func (t *Tracker) blockerOf(d *allocation.GPU, k activity.Task, threats []threat, jobs *activity.Tracker) *Failure {
-	if k.State == activity.Working || k.Job.Name == "" {
-		return nil
-	}
+// updateBlock decides which failure a stopped task waits for, if any.
+func (t *Tracker) updateBlock(key blockKey, d *allocation.GPU, k activity.Task, threats []threat, jobWorks bool) {
 	c := t.corrections[correctionKey{source.NodeKey{Cluster: d.Cluster}, k.Job.WorkloadKey}]
-	if c.dismisses() {
-		return nil
+	last, wasWaiting := t.blocks[key]
+	wasDismissed := wasWaiting && last.failure == nil
+	if c.dismisses() || (wasDismissed && c == nil) {
+		t.blocks[key] = block{seen: t.step.Time}
+		return
 	}
-	if f := t.blocks[blockKey{d.ID, k.Job}].failure; f != nil {
-		if k.LooksHung() || t.step.Since(f.lastBroken) <= restartGrace {
-			return f
-		}
+
+	f := last.failure
+	if f == nil || t.step.Since(f.lastBroken) > restartGrace {
+		f = t.findBlocker(k, threats, jobWorks)
 	}
+	if f == nil && c.declares() {
+		f = t.add(&Failure{
+			ID: newID(c.From, c.Cluster, c.Namespace, c.Workload), NodeKey: source.NodeKey{Cluster: c.Cluster},
+			model: d.Model, cause: c.statement(), since: c.From,
+		})
+	}
+	if f == nil {
+		delete(t.blocks, key)
+		return
+	}
+	t.blocks[key] = block{failure: f, seen: t.step.Time}
+	t.blockedJobs[k.Job] = true
+	f.lastOpen = t.step.Time
+}
+
+// findBlocker returns the failure with which a task has stopped, or nil. It opens one if the whole job has stopped.
+func (t *Tracker) findBlocker(k activity.Task, threats []threat, jobWorks bool) *Failure {
 	for _, threat := range threats {
 		n, e := threat.node, threat.evidence
 		if !t.hasStoppedWith(k, e) {
 			continue
 		}
-		if e.failure == nil && !jobs.Works(k.Job) && t.canStop(n, e, k) {
+		if e.failure == nil && !jobWorks && t.canStop(n, e, k) {
 			t.open(n, e, e.Since)
 			t.explain(n, &n.outage)
 		}
@@ -134,13 +146,7 @@ func (t *Tracker) blockerOf(d *allocation.GPU, k activity.Task, threats []threat
 			return e.failure
 		}
 	}
-	if !c.declares() {
-		return nil
-	}
-	return t.add(&Failure{
-		ID: newID(c.From, c.Cluster, c.Namespace, c.Workload), NodeKey: source.NodeKey{Cluster: c.Cluster}, model: d.Model,
-		cause: c.statement(), since: c.From,
-	})
+	return nil
 }
 
 // hasStoppedWith reports whether a task last worked at about the time at which a fault began. The surer it is that
@@ -152,6 +158,10 @@ func (t *Tracker) hasStoppedWith(k activity.Task, e *evidence) bool {
 		return true
 	case k.Worked == 0: // A job that starts on a dead link never gets to work.
 		return e.Kind == inventory.KindLink && t.isCurrent(e) && k.State == activity.Spinning
+	case e.Kind == inventory.KindStated && !k.LooksHung(): // Jobs go idle for many reasons, and its effect is unknown.
+		return false
+	case e.Kind == inventory.KindLink && !k.LooksHung():
+		before = 2 * time.Minute // The port may be scraped later than the GPU.
 	case e.disables():
 		before, after = 30*time.Minute, 15*time.Minute
 	case e.Kind == inventory.KindSilence:
@@ -161,16 +171,15 @@ func (t *Tracker) hasStoppedWith(k activity.Task, e *evidence) bool {
 	return k.Worked >= e.Since-before.Milliseconds() && k.Worked <= e.Since+after.Milliseconds()
 }
 
-// canStop reports whether a job that has stopped with a fault makes that a failure. Jobs go idle for many reasons, so
-// for a fault of unknown effect, only a hang does.
+// canStop reports whether a job that has stopped with a fault makes that a failure.
 func (t *Tracker) canStop(n *node, e *evidence, k activity.Task) bool {
 	if n.outage.wasExpected() {
 		return false
 	}
 	switch e.Kind {
-	case inventory.KindLink:
+	case inventory.KindLink, inventory.KindStated:
 		return true
-	case inventory.KindStated, inventory.KindUnready:
+	case inventory.KindUnready:
 		return k.LooksHung()
 	}
 	return t.isUnexplainedSilence(n, e) && t.step.Since(e.Since) > source.MinSilence

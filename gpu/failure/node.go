@@ -175,18 +175,47 @@ func (t *Tracker) explains(n *node, e *evidence, o *outage) bool {
 		return true
 	case isCurrent && e.failure != nil: // Only the first maintenance after a failure is its repair.
 		return !o.planned || !e.failure.hadOutage
-	case e.Kind == inventory.KindSilence && o == &n.withdrawal:
-		return isCurrent && n.hasLostGPUUnseen()
-	case e.Kind == inventory.KindSilence: // The node has died.
-		return isCurrent && n.host.Down && !o.wasExpected()
-	case e.Kind == inventory.KindUnready: // Only its kubelet may have stopped.
+	case o.excused:
 		return false
-	case o.planned && (e.Kind == inventory.KindWarning || !isCurrent): // Weak evidence does not overrule a plan.
-		return false
+	case o == &n.withdrawal:
+		return t.explainsWithdrawal(n, e)
+	case e.Kind == inventory.KindSilence:
+		return isCurrent && t.hasDied(n, e)
+	case o.closedAt == 0:
+		// Only its kubelet may have stopped, unless the scheduler states a reason, as Slurm does when it ends the jobs.
+		return e.Kind == inventory.KindStated && isCurrent && e.noticed >= o.since
+	case o.planned: // Only strong evidence overrules a plan.
+		return isCurrent && !e.isSymptom() && e.Kind != inventory.KindWarning && e.noticed <= o.closedAt
 	}
-	// Whatever is done to a node once it is closed, such as a reboot, looks like a fault.
-	cameLater := o.closedAt != 0 && e.noticed > o.closedAt+t.step.Length()
-	return !cameLater && !o.excused
+	return !e.isSymptom() && t.precedes(e, o)
+}
+
+// precedes reports whether a fault was there when an outage was closed, allowing for different scrapes. Whatever is
+// done to a node afterward, such as a reboot, looks like a fault too.
+func (t *Tracker) precedes(e *evidence, o *outage) bool {
+	return e.noticed <= o.closedAt+t.step.Length()
+}
+
+// hasDied reports whether a silent node has gone down before anybody closed it.
+func (t *Tracker) hasDied(n *node, silence *evidence) bool {
+	o := &n.outage
+	// A remediation may cordon a node within the step at which it is found down. It was silent a step earlier, then.
+	wasSilentFirst := silence.noticed <= o.closedAt && silence.Since <= o.closedAt-2*t.step.Length()
+	return n.host.Down && !o.planned && (!o.wasExpected() || wasSilentFirst)
+}
+
+// explainsWithdrawal is explains for GPUs that the scheduler has stopped offering. A device plugin that starts or
+// restarts offers none at all, so only an XID explains that.
+func (t *Tracker) explainsWithdrawal(n *node, e *evidence) bool {
+	if e.isSymptom() {
+		return t.isCurrent(e) && n.hasLostGPUUnseen()
+	}
+	isXID := e.Kind == inventory.KindLink && e.GPUID != ""
+	return (isXID || n.hasSingledOutGPUs()) && t.precedes(e, &n.withdrawal)
+}
+
+func (n *node) hasSingledOutGPUs() bool {
+	return n.host.Withdrawn > 0 && n.host.Withdrawn < len(n.host.GPUs)
 }
 
 func (n *node) idFor(e *evidence, since int64) string {
@@ -267,7 +296,15 @@ func (t *Tracker) isOverruled(f *Failure) bool {
 		return false
 	}
 	c := t.corrections[correctionKey{node: f.NodeKey}]
-	return c.dismisses() || (f.cause.Source == operatorSource && !c.declares())
+	if c != nil || f.cause.Source != operatorSource {
+		return c.dismisses()
+	}
+	// A declared failure outlasts its range only if something has joined it that would have opened one anyway.
+	n := t.nodes[f.NodeKey]
+	standsAlone := func(e *evidence) bool {
+		return e.failure == f && t.isCurrent(e) && (e.disables() || n.host.IsClosedFor(e.Statement))
+	}
+	return n == nil || n.host == nil || !slices.ContainsFunc(n.faults, standsAlone)
 }
 
 // applyCorrection detaches a node from the failures that are overruled. What an operator has dismissed does not become

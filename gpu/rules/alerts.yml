@@ -372,25 +372,33 @@ groups:
           summary: The model cannot read all of the source {{ $labels.source }}.
           action: Correct the source file. Until then, its GPUs lack readings or seem missing.
 
-      # A failure that no other alert covers, as an event of 30 minutes. The faults that Varve finds by itself have
-      # alerts of their own. So do a missing GPU, a silent node and a blocked job, but only if they last: this alert
-      # waits while one of those is pending, and stays silent if it has fired.
+      # A failure that no other alert covers, as an event of 30 minutes. XIDs, unhealthy GPUs and thresholds have alerts
+      # of their own. So do a blocked job, a silent node, a missing GPU and a port, but only if they last: this alert
+      # waits while one of those is pending, and stays silent if it has fired. Backtests have no ALERTS to ask.
       - alert: GPUFailure
         expr: |
           group by (cluster, rack, node, failure, cause) (
             last_over_time(varve:ledger_failure_end_timestamp_seconds[30m]))
           and on (failure) last_over_time(varve:ledger_gpu_failures[30m])
+          unless on (failure) last_over_time(
+            varve:ledger_failure_end_timestamp_seconds{source="varve", reason!~"missing|(node|port) .*|xid 63"}[1h])
           unless on (failure) (
-            last_over_time(
-              varve:ledger_failure_end_timestamp_seconds{source="varve", reason!~"missing|node not .*"}[1h])
-            or varve:ledger_team_seconds{state="blocked"}
+            varve:ledger_team_seconds{state="blocked"}
             or count_over_time(varve:ledger_team_seconds{state="blocked"}[1h])
               * scalar(varve:ledger_recorded_seconds) > 10 * 60)
-          unless on (cluster, node) (
-            varve:node_missing_gpus
-            or count_over_time(varve:node_missing_gpus[1h]) * scalar(varve:ledger_recorded_seconds) > 5 * 60
-            or varve:node_silent_gpus{status=""}
-            or count_over_time(varve:node_silent_gpus{status=""}[1h]) * scalar(varve:ledger_recorded_seconds) > 15 * 60)
+          unless on (failure) (
+            last_over_time(varve:ledger_gpu_seconds{state="unknown", failure!=""}[1h]) and on (cluster, node) (
+              varve:node_silent_gpus{status=""}
+              or count_over_time(varve:node_silent_gpus{status=""}[1h])
+                * scalar(varve:ledger_recorded_seconds) > 15 * 60))
+          unless on (failure) (
+            last_over_time(varve:ledger_failure_end_timestamp_seconds{reason="missing"}[1h]) and on (cluster, node) (
+              varve:node_missing_gpus
+              or count_over_time(varve:node_missing_gpus[1h]) * scalar(varve:ledger_recorded_seconds) > 5 * 60))
+          unless on (failure) (
+            last_over_time(varve:ledger_failure_end_timestamp_seconds{reason=~"port .*"}[1h]) and on (cluster, node) (
+              varve:port_down or last_over_time(varve:port_link_downs[1h])
+              or count_over_time(varve:port_down[1h]) * scalar(varve:ledger_recorded_seconds) > 6 * 60))
         for: 2m
         keep_firing_for: 15m
         labels: {severity: warning}
