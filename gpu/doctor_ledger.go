@@ -96,7 +96,7 @@ func (d *doctor) checkUnowned(t *pipeline) {
 		// An owner is expected if the model records whether the GPU is allocated, or if any workload is running.
 		expectsOwner := d.has[gpuField{g.ID, needWorkload}] || len(t.step.Running) > 0
 		isBusy := g.Reporting(t.step.Time) && !g.IsFaulty() && g.Reading(source.FieldUtilization) >= inventory.BusyThreshold
-		// A lease is a workload's hold on the GPU. Closed (cordoned or drained) nodes run stress tests without one.
+		// Closed nodes run stress tests without an owner.
 		if expectsOwner && isBusy && len(g.Leases) == 0 && !g.Host.Closed {
 			nodes[describeNode(g.Host.NodeKey)] = true
 		}
@@ -107,8 +107,7 @@ func (d *doctor) checkUnowned(t *pipeline) {
 	}
 }
 
-// checkFaultSources reports a tenant's own checker if it finds a fault on a node that the model does not know.
-// A checker is a custom source of node faults, and each row is one series of a source.
+// checkFaultSources reports a tenant's own source if it finds a fault on a node that the model does not know.
 func (d *doctor) checkFaultSources(t *pipeline, rows []*source.Row) {
 	for _, r := range rows {
 		if !r.Custom || r.Field != source.FieldNodeFault {

@@ -73,7 +73,7 @@ var fleetCases = []struct {
 			DCGM_FI_DEV_GPU_UTIL{OP,UUID="GPU-02",exported_namespace="slurm",exported_pod="worker-0"} 0
 			DCGM_FI_DEV_GPU_UTIL{OP,UUID="GPU-03",exported_namespace="slurm",exported_pod="worker-1"} 0
 			slurm_job_info{job_id="4711",account="physics",user="ada"} 1`,
-		// A pod that runs a Slurm job is no owner. Nor is worker-1, because tracker.observeClaim notes such pods by
+		// A pod that runs a Slurm job is no owner. Nor is worker-1, because observeClaim notes such pods by
 		// their name without the suffix. GPU-02 and GPU-03 are thus free, not idle.
 		ledger: map[string]float64{"busy/physics/4711": 600, "free//": 1200},
 		holds:  []string{"sum(varve:gpu_allocated) == 1"},
@@ -240,7 +240,7 @@ var fleetCases = []struct {
 		ledger: map[string]float64{"busy//a": 300, "unknown//": 300},
 	},
 	{
-		// Without a serial number, a model or a partition profile, these series show no GPU; see row.ShowsGPU.
+		// Without a serial number, a model or a partition profile, these series show no GPU; see Row.ShowsGPU.
 		name: "an application uses a metric name of AMD's",
 		page: `
 			DCGM_FI_DEV_GPU_UTIL{UUID="GPU-01"} 90
@@ -370,7 +370,7 @@ var fleetCases = []struct {
 			DCGM_FI_PROF_GR_ENGINE_ACTIVE{H100,GPU_I_ID="7"} 0
 			ceems_compute_unit_gpu_index_flag{gpuuuid="GPU-01",manager="slurm",uuid="4712"} 1`,
 		// Job 4710 has the value 0, and holds nothing. CEEMS does not say which partition job 4712 holds, so GPU-01
-		// cannot be divided; see device.ShareOf.
+		// cannot be divided; see Device.ShareOf.
 		ledger: map[string]float64{"busy/physics/4711": 600, "unknown//": 600},
 	},
 	{
@@ -504,7 +504,7 @@ var fleetStories = []struct {
 	},
 	{
 		// n1 reports at minute 0 and n2 at 2, which could be a move. n1's sample at 4 proves that there are two GPUs
-		// (device.hasTwin), and the next step separates them.
+		// (Device.hasTwin), and the next step separates them.
 		name: "GPUs of two nodes have one serial number, and are scraped in turn",
 		setup: func(db memDB) {
 			db.scrape(`gpu_gfx_activity{serial_number="123",hostname="n1",gpu_id="0"}`, 0, 60, 4, func(int) float64 { return 0 })

@@ -58,7 +58,7 @@ func (db memDB) run(node string, first, count int, job string, p phases) {
 			} {
 				add(name, v, func(int) float64 { return v })
 			}
-			// The power varies by up to a watt, which is steady enough for device.spinning.
+			// The power varies by up to a watt, which is steady enough to count as spinning.
 			add("DEV_POWER_USAGE", l.power, func(m int) float64 { return l.power + float64((m+i)%3)/2 })
 			add("DEV_TOTAL_ENERGY_CONSUMPTION", l.power, func(int) float64 {
 				energy += 60e3 * max(l.power, l.meanPower) // The millijoules of one minute.

@@ -72,7 +72,7 @@ type inventoryCase struct {
 	alerts    string
 }
 
-// An XID is an error code of NVIDIA's driver; see xid.go. 48, 119, 120 and 136 keep a GPU unhealthy until it is reset,
+// The XIDs 48, 119, 120 and 136 (see inventory/xid.go) keep a GPU unhealthy until it is reset,
 // and of these only 136 is a warning. 79 means that the GPU has fallen off the bus. 31, 43 and 45 leave it healthy. An
 // XID that a GPU has in its first sample may be months old, and counts only if the readings are frozen or absent.
 //
@@ -155,11 +155,11 @@ var inventoryCases = []inventoryCase{
 			db.working(`UUID="new", Hostname="n1", gpu="0"`, 22, 60)
 			db.dropStaleMarkers()
 		},
-		// Without stale markers, it counts as reporting for MinSilence. prune removes it as soon as it is missing.
+		// Without stale markers, it counts as reporting for MinSilence. Prune removes it as soon as it is missing.
 		listed: "0-24",
 	},
 	{
-		// Only a GPU that arrives after the last sample of a missing one replaces it; see device.replaces.
+		// Only a GPU that arrives after the last sample of a missing one replaces it; see Device.replaces.
 		name: "not replaced by a neighbor that moves up",
 		setup: func(db memDB) {
 			db.working(gpuA, 0, 19)
@@ -414,7 +414,7 @@ var inventoryCases = []inventoryCase{
 		alerts:    "GPUTelemetryFrozen:warning=1",
 	},
 	{
-		// Without an energy counter, a constant integer is no sign of frozen readings; see device.frozen.
+		// Without an energy counter, a constant integer is no sign of frozen readings; see Device.frozen.
 		name: "idle at whole watts",
 		setup: func(db memDB) {
 			db.constant("DCGM_FI_DEV_POWER_USAGE{"+gpuA+"}", 0, 60, 60)
@@ -519,7 +519,7 @@ func TestRestore(t *testing.T) {
 	}
 }
 
-// The heartbeats are completion markers, whose value must be their own timestamp; see lastStep.
+// The value of a completion marker must be its own timestamp; see lastStep.
 func TestRestoreIgnoresImpossibleHeartbeats(t *testing.T) {
 	t.Parallel()
 	spec := defaultSpec(t, time.Minute)

@@ -109,7 +109,7 @@ type checkpoint struct {
 	digests   output.Digests // Empty if another version has written it.
 }
 
-// A new pipeline gets the state of a checkpoint from load, LoadHistory and restore, in this order.
+// A new pipeline gets the state of a checkpoint from load, loadHistory and restore, in this order.
 
 // load applies the stored inventory.
 func (p *pipeline) load(c *checkpoint) {
@@ -118,7 +118,7 @@ func (p *pipeline) load(c *checkpoint) {
 	p.inventory.Load(c.inventory, c.records)
 }
 
-// LoadHistory adds what the samples of the steps up to the checkpoint show.
+// loadHistory adds what the samples of the steps up to the checkpoint show.
 func (p *pipeline) loadHistory(in *source.Input) {
 	step := source.NewStep(p.step.Config, nil)
 	past := inventory.New(step)
@@ -142,7 +142,7 @@ func (p *pipeline) restore(c *checkpoint, in *source.Input) {
 	p.allocation.Restore(p.inventory.Devices, c.records, discard)
 	p.activity.Restore(p.allocation.GPUs, c.records, discard)
 	p.signals.Restore(c.records)
-	if len(c.digests) > 0 { // Otherwise the nodes count as new, or their old faults would.
+	if len(c.digests) > 0 { // Without records, the nodes must count as new, so that their faults become standing.
 		p.failures.Restore(p.allocation.Hosts, c.records)
 	}
 }

@@ -18,7 +18,7 @@ import (
 	"github.com/varvedb/varve/pkg/rules"
 )
 
-// Steps are identified by their time in Unix ms, or 0 for none. Besides its results, each step stores these series:
+// Besides its results, each step stores these series:
 //
 //   - A checkpoint of the stages' state.
 //   - Digests of the state before and after the step, together called a link. If the links of consecutive steps do
@@ -34,8 +34,8 @@ type Options struct {
 	Logger      *slog.Logger
 }
 
-// Recorder computes a tenant's model. It does the I/O around the pipeline: it restores a
-// checkpoint, scans the sources, and writes the results. It is not safe for concurrent use.
+// Recorder computes a tenant's model. It does the I/O around the pipeline: it restores a checkpoint, scans the
+// sources, and writes the results. It is not safe for concurrent use.
 type Recorder struct {
 	spec *Spec
 	opts Options

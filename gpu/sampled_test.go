@@ -18,7 +18,7 @@ func TestSampledFieldsKeepTheirValue(t *testing.T) {
 	spec := defaultSpec(t, time.Minute)
 	o := replayModel(t, spec, db, minute(0), minute(40))
 	const sent = "varve:node_pcie_transmit_bytes_per_second"
-	// The samples from minute 2 to 30 are read at every fifth step, and held for five; see sampled.go.
+	// The samples from minute 2 to 30 are read at every fifth step, and held for five; see source/sampled.go.
 	assert.Equal(t, "5-34", o.spans(sent))
 	assert.Equal(t, "15-19", o.spans(sent+" == 15"))
 	requireSameAfterRestarts(t, spec, db, 8, 16, 2)

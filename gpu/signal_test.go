@@ -214,7 +214,7 @@ func TestPorts(t *testing.T) {
 				db.port(rate, "a", stairs(50e9, 5, 1.25e9, 25, 25e9, 40, 50e9))
 			},
 			alerts: "PortDown:critical=1 PortRateDegraded:warning=1",
-			expr:   source.MetricPortExpectedRate + " == 50e9 unless " + source.MetricPortDown,
+			expr:   "varve:port_expected_rate_bytes_per_second == 50e9 unless varve:port_down",
 			spans:  "25-39",
 		},
 		{
@@ -266,7 +266,7 @@ func TestPorts(t *testing.T) {
 				db.port(state, "a", stairs(4, 5, 1))
 			},
 			alerts: "PortDown:critical=1",
-			expr:   source.MetricPortDown,
+			expr:   "varve:port_down",
 			spans:  "5-19",
 		},
 	} {

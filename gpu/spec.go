@@ -74,9 +74,8 @@ func (m *Model) newSpec(overrides []*rules.Group, sources [][]byte) *Spec {
 }
 
 // readers returns the reads of all sources, given a tenant's source files.
-// A source describes an exporter, and a read supplies one field of the model from one of its metrics.
 func (m *Model) readers(custom [][]byte) (readers []source.Reader) {
-	// plain is the Spec of tenants without files of their own. It is nil only while New builds it.
+	// m.plain is nil only while New builds it.
 	if len(custom) == 0 && m.plain != nil {
 		return m.plain.readers
 	}
@@ -98,7 +97,6 @@ func (m *Model) readers(custom [][]byte) (readers []source.Reader) {
 	}
 	for _, r := range source.AllReads(readers) {
 		r.Custom = !builtin[describe(r)]
-		// then is an optional follow-up read.
 		if r.Then != nil {
 			r.Then.Custom = r.Custom
 		}

@@ -184,7 +184,7 @@ func (t *Tracker) recordServices(out *output.Writer) {
 	seen := map[Job]bool{}
 	for _, d := range t.GPUs {
 		for _, l := range d.Leases {
-			j := Job{d.Cluster, l.Peers}
+			j := d.JobOf(l.Owner)
 			if j.replica != "" && l.Confirmed == t.step.Time && !seen[j] {
 				seen[j] = true
 				out.AddTotal(metricReplicas, 1, l.AppendWorkloadLabels([]string{"cluster", d.Cluster})...)

@@ -193,7 +193,7 @@ func (c *reconciler) allocations() map[allocationKey]*allocation {
 				continue
 			}
 			// A current description (renewLeases marks an old one byMemory) shows that the job's scheduler is scraped.
-			// It can precede the job's demand, because descriptions are read descriptionDelay ahead of the step.
+			// It can precede the job's demand, because descriptions are read ahead of the step.
 			isKnownJob := l.Key.IsJob() && l.described && l.basis == byExporter
 			if demands := c.step.InCluster(c.step.Demands[l.Key], d.Cluster); len(demands) > 0 {
 				of(demands[0].First(c.step.Config.ClusterLabels), l.Key).held++
@@ -236,8 +236,7 @@ func (c *reconciler) compareAllocation(a *allocation) {
 		}
 	case !running: // A pod that is starting may or may not have its GPUs yet.
 		return
-	// jobHosts has the pods that run batch jobs, and whose jobs pay instead.
-	case len(c.tracker.jobHosts) > 0 && c.tracker.jobHosts[jobHostKey{h.Cluster, a.demand.Claims().Stem()}] != 0:
+	case c.tracker.isJobHost(h.Cluster, a.demand.Claims()): // Its jobs pay instead.
 		return
 	case a.requested > 0 && (h.countsWholeGPUs() || hasWholeNode):
 		result.Scheduler = a.requested

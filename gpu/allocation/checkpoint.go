@@ -65,7 +65,7 @@ func leaseIn(r output.Record, teamLabels []string) Lease {
 	o := newOwner(source.WorkloadKey{Namespace: r.Get("namespace"), Name: r.Get("holder")}, values, r.Get("peers"))
 	o.described = r.Get("described") == "true"
 	return Lease{
-		Owner: o, basis: r.Get("basis"), Confirmed: source.Millis(r.Value), scheduled: r.Get("scheduled") == "true",
+		Owner: o, basis: r.Get("basis"), Confirmed: r.Time(), scheduled: r.Get("scheduled") == "true",
 		Share: share, Unused: r.Get("unused") == "true",
 	}
 }

@@ -23,7 +23,7 @@ type Lease struct {
 	Unused bool
 }
 
-// Values of lease.basis.
+// Values of Lease.basis.
 const (
 	byExporter = "exporter" // The exporter names the owner.
 	byRequest  = "request"  // The owner has requested GPUs of the node, and fill has chosen this one.
@@ -123,7 +123,7 @@ func (h *Host) hasLease(key source.WorkloadKey) bool {
 }
 
 // keepOwnersWhileBusy bridges the scrapes in which an exporter has failed to name the workload of a GPU.
-// The GPU must be reporting, so that it has a presence row in d.info.
+// The GPU must be reporting, so that it has a presence row in d.Info.
 func (d *GPU) keepOwnersWhileBusy() {
 	isUtilized := d.Reading(source.FieldUtilization) >= inventory.BusyThreshold
 	if len(d.Leases) == 0 || !isUtilized || !d.IsWhole() {

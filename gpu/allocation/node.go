@@ -39,8 +39,7 @@ type Host struct {
 	strays, unlabeled map[source.WorkloadKey]int64 // See compareLabels.
 }
 
-// IsOutOfService reports whether the scheduler has closed the node (cordoned, tainted, drained or powered it down), or
-// says that it does not respond.
+// IsOutOfService reports whether the scheduler has closed the node, or says that it does not respond.
 func (h *Host) IsOutOfService() bool { return h.Closed || h.Down }
 
 // IsClosedFor reports whether a source gives a fault as the very reason for which a node is closed, as Slurm does.
@@ -261,7 +260,7 @@ func (t *Tracker) isBroken(d *GPU) bool {
 
 func (d *GPU) isBusy() bool { return d.Utilization >= inventory.BusyThreshold }
 
-// TrueFirst compares two conditions.
+// TrueFirst is a comparison that sorts true before false.
 func TrueFirst(a, b bool) int {
 	switch {
 	case a == b:

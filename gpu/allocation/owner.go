@@ -19,6 +19,11 @@ type jobHostKey struct {
 	stem    source.WorkloadKey
 }
 
+// isJobHost reports whether a pod or one of its siblings has run batch jobs.
+func (t *Tracker) isJobHost(cluster string, c *source.Claim) bool {
+	return len(t.jobHosts) > 0 && t.jobHosts[jobHostKey{cluster, c.Stem()}] != 0
+}
+
 // observeClaim notes the pods that a GPU's row shows not to be workloads: exporters, and hosts of batch jobs. For
 // example, with pod="exporter-x" and exported_pod="train-0", the former is the exporter's own pod.
 func (t *Tracker) observeClaim(r *source.Row) {
@@ -181,8 +186,7 @@ func (t *Tracker) namesWorkload(r *source.Row) bool {
 	if c.Pod.Name == "" || c.Pod.Name == "N/A" {
 		return false
 	}
-	isJobHost := len(t.jobHosts) > 0 && t.jobHosts[jobHostKey{r.First(t.step.Config.ClusterLabels), c.Stem()}] != 0
-	if isJobHost {
+	if t.isJobHost(r.First(t.step.Config.ClusterLabels), c) {
 		return false
 	}
 	isExporter := c.Pod.Name == c.TargetPod.Pod && t.step.ExporterPods[c.TargetPod]

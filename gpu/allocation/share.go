@@ -26,7 +26,7 @@ func (d *GPU) statedShare(workload source.WorkloadKey) float64 {
 }
 
 // granted returns the sum of a field over the containers of a workload. To count no container twice, it uses only the
-// first metric (read) that supplies the field, and skips the rows that another replica of the exporter repeats.
+// first metric that supplies the field, and skips the rows that another replica of the exporter repeats.
 func (d *GPU) granted(workload source.WorkloadKey, f source.Field) (sum float64) {
 	var counted []*source.Row
 	for _, r := range d.Grants {
@@ -73,7 +73,7 @@ func (d *GPU) Sharers(h Holder) (n float64) {
 	return n
 }
 
-// UtilizationOf returns that of what a holder has, or NaN. An exporter may measure it for each of the pods on a GPU.
+// UtilizationOf returns the utilization of what a holder has, or NaN. An exporter may measure it for each pod.
 func (d *GPU) UtilizationOf(h Holder) float64 {
 	if math.IsNaN(d.Utilization) {
 		return d.Utilization
@@ -100,7 +100,7 @@ type Usage struct {
 	*Owner
 	Share float64 // The fraction of the GPU that it holds.
 	busy  float64 // That fraction, weighted by its utilization.
-	// The parts of share that are not idle, and that have no known activity.
+	// The parts of Share that are not idle, and that have no known activity.
 	Active, Unknown float64
 }
 

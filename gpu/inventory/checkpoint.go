@@ -16,7 +16,7 @@ const (
 	recordFault    = "fault"      // The XID that makes it unhealthy.
 	recordXID      = "xid"        // Its last XID.
 	recordEnergy   = "energy"     // The last known reading, while the exporter reports none.
-	recordWidest   = "pcie_width" // The most lanes that it has used, while it uses fewer.
+	recordWidest   = "pcie_width" // The most PCIe lanes that it has used, while it uses fewer.
 )
 
 func (d *Device) save(out *output.Writer) {
@@ -74,8 +74,8 @@ func (d *Device) loadIdentity(r output.Record, step int64) {
 }
 
 func (d *Device) loadHealth(r output.Record) {
-	code, _ := strconv.Atoi(r.Get("xid"))
-	since := source.Millis(r.Value)
+	code := int(r.Int("xid"))
+	since := r.Time()
 	switch r.Get("record") {
 	case recordMissing:
 		d.SampleTime = since
@@ -115,7 +115,7 @@ func (t *Tracker) LoadHistory(past *Tracker, since int64) {
 		d.history = p.history
 		d.arrivals = p.arrivals
 		// past began empty, so it has added every older GPU at its first step. Only a later time is a real arrival, by
-		// which device.replaces recognizes a replacement.
+		// which Device.replaces recognizes a replacement.
 		if p.added > since {
 			d.added = p.added
 		}

@@ -1,8 +1,6 @@
 package inventory
 
-import (
-	"github.com/varvedb/varve/gpu/source"
-)
+import "github.com/varvedb/varve/gpu/source"
 
 // Fault is a statement that something is wrong with a node or one of its parts. It does not say what that costs.
 type Fault struct {
@@ -30,7 +28,7 @@ const (
 // OwnSource is the source of the faults that the model finds by itself.
 const OwnSource = "varve"
 
-// OwnFault returns such a fault of a node.
+// OwnFault returns a fault whose source is OwnSource.
 func OwnFault(kind FaultKind, reason string, since int64) Fault {
 	return Fault{Statement: source.Statement{Reason: reason, Source: OwnSource}, Kind: kind, Since: since}
 }

@@ -11,7 +11,7 @@ import (
 	"github.com/varvedb/varve/gpu/source"
 )
 
-// Device is the state of one physical GPU. Times are in Unix milliseconds.
+// Device is the state of one physical GPU.
 type Device struct {
 	ID string
 	identity
@@ -54,14 +54,14 @@ type identity struct {
 	Cluster, Rack, Node, Index     string
 	Model, vendor, slot, Scheduler string
 	driver, serial                 string
-	ScrapeJob                      string  // The scrape job, which is not recorded.
+	ScrapeJob                      string  // It is not recorded.
 	RatedPower                     float64 // In watts, or 0. It is not recorded either.
 }
 
 // observation holds what the sources say about a GPU at the current step.
 type observation struct {
-	// Info holds the presence rows, whose value is the time of their scrape in Unix seconds. A GPU has several if it
-	// is partitioned, shared or scraped twice, or if its labels have changed within the lookback.
+	// Info holds the presence rows. A GPU has several if it is partitioned, shared or scraped twice, or if its
+	// labels have changed within the lookback.
 	Info []*source.Row
 
 	partitionInfo            []*source.Row
@@ -126,8 +126,8 @@ func (o *observation) choose(rows []*source.Row, r *source.Row, conflicts func(*
 	return rows
 }
 
-// scrapeTime returns the timestamp of a row's sample in seconds, or 0. It is the value of the info row that has all of
-// its labels and the fewest others.
+// scrapeTime returns the timestamp of a row's sample in seconds, or 0. It is the value of the presence row that has all
+// of its labels and the fewest others.
 func (o *observation) scrapeTime(r *source.Row) float64 {
 	var best *source.Row
 	for _, info := range o.Info {

@@ -134,7 +134,7 @@ func (t *Tracker) observeDevice(r *source.Row) {
 		d.Holds = source.InsertRow(d.Holds, r)
 	case r.Field == source.FieldHolderCores, r.Field == source.FieldHolderMemory:
 		d.Grants = source.InsertRow(d.Grants, r)
-	case r.Traits&source.IsRecent != 0 && r.Function == "": // A raw counter or its recent minimum; see source.fieldRead.
+	case r.Traits&source.IsRecent != 0 && r.Function == "": // A raw counter or its recent minimum; see addRecentErrors.
 		d.counters = append(d.counters, r)
 	case r.Field == source.FieldFailedCheck:
 		sameCheck := func(o *source.Row) bool { return o.First(o.Labels.Check) == r.First(r.Labels.Check) }
@@ -228,7 +228,7 @@ func (t *Tracker) identify(d *Device) {
 		id.Rack = cmp.Or(id.Rack, d.Rack)
 		id.Scheduler = cmp.Or(id.Scheduler, d.Scheduler)
 	}
-	// A GPU that has moved counts as a new arrival, so it can replace a missing one there; see device.replaces.
+	// A GPU that has moved counts as a new arrival, so it can replace a missing one there; see Device.replaces.
 	if id.Cluster != d.Cluster || id.Node != d.Node || id.slot != d.slot {
 		d.added = t.step.Time
 		d.widest = 0

@@ -149,7 +149,7 @@ func (t *Tracker) addReading(out *output.Writer, d *Device, metric string, v flo
 func (d *Device) addRecentErrors() {
 	for _, r := range d.counters {
 		// d.counters holds both the current values and, from their follow-up reads, the recent minimums.
-		if r.Then == nil || !d.isLatest(r) { // Only a current value has a follow-up read, r.then.
+		if r.Then == nil || !d.isLatest(r) { // Only a current value has a follow-up read.
 			continue
 		}
 		lowest := r.Value
@@ -175,8 +175,7 @@ func (d *Device) MediaActivity() float64 {
 	return 0
 }
 
-// isLatest reports whether a row is from the GPU's latest scrape, and so newer than d.PreviousTime, the scrape before.
-// A row whose scrape time is unknown (0) counts as latest.
+// isLatest reports whether a row is from the GPU's latest scrape, or has no known scrape time.
 func (d *Device) isLatest(r *source.Row) bool {
 	at := source.Millis(d.scrapeTime(r))
 	return at == 0 || at > d.PreviousTime

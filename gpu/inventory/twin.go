@@ -87,7 +87,7 @@ func (d *Device) apart(a, b *source.Row, cfg *source.Config) bool {
 		return sameScrape && differ(a.Position(), b.Position()) && d.ShareOf(a) == 1
 	}
 	// Two targets report the same node name. Machines can share a name, unless Kubernetes has named them, and their
-	// GPUs then share an ID if that is derived from the name (row.place). An equal UUID means one GPU, scraped twice.
+	// GPUs then share an ID if that is derived from the name (Row.Place). An equal UUID means one GPU, scraped twice.
 	inKubernetes := a.Get("node") != "" || a.Get("pod") != "" || b.Get("node") != "" || b.Get("pod") != ""
 	return differ(a.Host(), b.Host()) && a.ID == a.Place(cfg) && !inKubernetes
 }

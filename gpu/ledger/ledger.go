@@ -100,7 +100,7 @@ func Run(gpus []*allocation.GPU, tasks *activity.Tracker, failures *failure.Trac
 		} else {
 			l.addMissing(d, v)
 		}
-		l.bookAll(d, d.Power)
+		l.bookAll(d)
 		l.recordBusyClock(d)
 		usage.add(d, l.entries)
 	}
@@ -113,7 +113,7 @@ func (l *ledger) addReporting(d *allocation.GPU, v failure.Verdict) {
 	if !isSized {
 		utilization = math.NaN()
 	}
-	l.entries = divide(l.entries, d, v.Disabled, utilization, d.Usages)
+	l.entries = divide(l.entries, d, v.Disabled, utilization)
 	for i := range l.entries {
 		e := &l.entries[i]
 		switch {
@@ -150,7 +150,7 @@ func (e entry) peers() allocation.PeerGroup {
 }
 
 // divide splits the current step of a reporting GPU. The shares add up to 1. utilization is NaN if it is unknown.
-func divide(entries []entry, d *allocation.GPU, disabled bool, utilization float64, usages []allocation.Usage) []entry {
+func divide(entries []entry, d *allocation.GPU, disabled bool, utilization float64) []entry {
 	wholeState := "" // If set, it applies to every part of the GPU.
 	switch {
 	case disabled:
@@ -164,7 +164,7 @@ func divide(entries []entry, d *allocation.GPU, disabled bool, utilization float
 
 	rest := 1.0   // The share that has no entry yet.
 	active := 0.0 // The share that is busy for an owner.
-	for _, u := range usages {
+	for _, u := range d.Usages {
 		rest -= u.Share
 		active += u.Active
 		if wholeState != "" {
@@ -191,7 +191,7 @@ func divide(entries []entry, d *allocation.GPU, disabled bool, utilization float
 			unowned += source.Known(d.ShareOf(p), 0)
 		}
 	}
-	if len(d.Partitions) == 0 && len(usages) == 0 && utilization >= inventory.BusyThreshold {
+	if len(d.Partitions) == 0 && len(d.Usages) == 0 && utilization >= inventory.BusyThreshold {
 		unowned = 1
 	}
 	// The loop above has counted all busy partitions, so subtract those that have an owner.
@@ -237,8 +237,8 @@ func (l *ledger) markUnavailable(d *allocation.GPU, v failure.Verdict) {
 	}
 }
 
-// bookAll records the entries. power is NaN if it is unknown.
-func (l *ledger) bookAll(d *allocation.GPU, power float64) {
+// bookAll records the entries of a GPU.
+func (l *ledger) bookAll(d *allocation.GPU) {
 	total := 0.0
 	booked := 0.0
 	for i, e := range l.entries {
@@ -252,7 +252,7 @@ func (l *ledger) bookAll(d *allocation.GPU, power float64) {
 		if upTo <= booked {
 			continue
 		}
-		l.book(d, e, upTo-booked, math.Round((upTo-booked)*power))
+		l.book(d, e, upTo-booked, math.Round((upTo-booked)*d.Power))
 		booked = upTo
 	}
 }

@@ -28,10 +28,10 @@ type WriteFunc func(context.Context, promql.Matrix) error
 // Writer collects the samples of a model. It remembers the series that have a value, so it builds their labels only
 // once, writes them in the same order each time, and ends them with stale markers. It outlives the model's state.
 type Writer struct {
-	groups            []*seriesGroup
-	byGPU             map[string]*seriesGroup
-	totals            map[uint64]*seriesGroup // A series that belongs to no GPU is a group of its own.
-	completionMarkers seriesGroup
+	groups           []*seriesGroup
+	byGPU            map[string]*seriesGroup
+	totals           map[uint64]*seriesGroup // A series that belongs to no GPU is a group of its own.
+	completionMarker seriesGroup
 	// Discards is set while the model repeats steps that have been stored.
 	Discards bool
 
@@ -45,7 +45,7 @@ type Writer struct {
 	group   *seriesGroup
 	place   uint64  // A hash of the GPU's labels.
 	digests Digests // The hashes of the step's checkpoint so far.
-	key     []byte  // Scratch space for hash.
+	key     []byte  // Scratch space for Hash.
 }
 
 // seriesGroup holds the series of one GPU. It is dropped once it is empty.
@@ -66,7 +66,7 @@ func New() *Writer {
 	return &Writer{byGPU: map[string]*seriesGroup{}, totals: map[uint64]*seriesGroup{}, digests: Digests{}}
 }
 
-// Begin selects the GPU that add and save record.
+// Begin selects the GPU that Add, AddMax and Save record.
 func (o *Writer) Begin(d Location) {
 	o.device = d
 	o.place = o.Hash(d.ID, []string{"cluster", d.Cluster, "rack", d.Rack, "node", d.Node, "gpu", d.Index})
@@ -105,7 +105,7 @@ func (o *Writer) Add(metric string, v float64, pairs ...string) {
 	}
 }
 
-// AddMax is like add, but keeps the largest value.
+// AddMax is like Add, but keeps the largest value.
 func (o *Writer) AddMax(metric string, v float64, pairs ...string) {
 	if !math.IsNaN(v) && !o.Discards {
 		o.raise(o.ofDevice(metric, pairs), v)
@@ -124,7 +124,7 @@ func (o *Writer) ofDevice(metric string, pairs []string) *outputSeries {
 	return s
 }
 
-// AddTotal is like add for a series that belongs to no GPU.
+// AddTotal is like Add for a series that belongs to no GPU.
 func (o *Writer) AddTotal(metric string, v float64, pairs ...string) {
 	if !o.Discards {
 		o.accumulate(o.total(metric, pairs), v)
@@ -153,7 +153,7 @@ func (o *Writer) total(metric string, pairs []string) *outputSeries {
 // AddCompletionMarker declares that the step is complete. It is stored after all other series.
 func (o *Writer) AddCompletionMarker() {
 	if !o.Discards {
-		s := o.seriesIn(&o.completionMarkers, o.Hash(MetricCompletion, nil), MetricCompletion, nil)
+		s := o.seriesIn(&o.completionMarker, o.Hash(MetricCompletion, nil), MetricCompletion, nil)
 		o.accumulate(s, source.Seconds(o.Time))
 	}
 }
@@ -231,19 +231,18 @@ func (o *Writer) markStale(s *outputSeries, next int64) {
 	}
 }
 
-// Flush writes the samples of o.steps.
+// Flush writes the samples of o.Steps.
 func (o *Writer) Flush(ctx context.Context, write WriteFunc) error {
 	err := o.write(ctx, write, o.groups...)
 	if !rules.Retryable(err) {
-		// Completion markers declare the steps complete, so they come last. Samples that were rejected for good do not hold
-		// them back, because computing the steps again would not help.
-		if markerErr := o.write(ctx, write, &o.completionMarkers); markerErr != nil {
+		// Samples that were rejected for good do not hold the markers back: computing the steps again would not help.
+		if markerErr := o.write(ctx, write, &o.completionMarker); markerErr != nil {
 			err = markerErr
 		}
 	}
 
 	stored := !rules.Retryable(err)
-	o.completionMarkers.finish(stored)
+	o.completionMarker.finish(stored)
 	for _, g := range o.groups {
 		g.finish(stored)
 	}
@@ -286,7 +285,7 @@ func (o *Writer) write(ctx context.Context, write WriteFunc, groups ...*seriesGr
 func (g *seriesGroup) finish(stored bool) {
 	for i := range g.series {
 		s := &g.series[i]
-		// If they are stored, output.write has left each series with a value or a stale marker.
+		// If they are stored, Writer.write has left each series with a value or a stale marker.
 		s.isOpen = !stored || !value.IsStaleNaN(s.points[len(s.points)-1].F)
 		s.points = s.points[:0]
 	}
@@ -314,7 +313,7 @@ func (o *Writer) renewSymbols() {
 		return
 	}
 	o.builder = nil
-	for _, g := range append(slices.Clip(o.groups), &o.completionMarkers) {
+	for _, g := range append(slices.Clip(o.groups), &o.completionMarker) {
 		for i, s := range g.series {
 			b := o.newLabels("", nil)
 			s.labels.Range(func(l labels.Label) { b.Set(l.Name, l.Value) })

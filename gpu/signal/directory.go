@@ -16,7 +16,7 @@ type directory struct {
 	step     *source.Step
 	gpus     []*allocation.GPU
 	subjects map[name][]*subject
-	hosts    map[string][]*source.Row // By row.node.
+	hosts    map[string][]*source.Row // By Row.Node.
 }
 
 // subject is a node, a rack or a workload.
@@ -223,7 +223,7 @@ func (dir *directory) locateLoop(key *signalKey, r *source.Row) {
 func (dir *directory) workloadOf(r *source.Row) *subject {
 	c := r.Claims()
 	if c.Job != "" || c.Pod.Name != "" {
-		// The stem is the pod's name without its generated suffix, which may be the name of its workload.
+		// The pod's stem may be the name of its workload.
 		return dir.find(r.First(dir.step.Config.ClusterLabels), name{kind: holderName, name: c.Job},
 			name{holderName, c.Pod.Namespace, c.Pod.Name}, name{workloadName, c.Pod.Namespace, c.Stem().Name})
 	}

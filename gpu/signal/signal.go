@@ -27,7 +27,7 @@ func Metrics() []string {
 	return []string{metricLossNotFinite, metricStuckRequests, MetricUnmatched, MetricFailedReads}
 }
 
-// recordLevel is the kind of the checkpoint's records: the level to which a port has yet to return.
+// recordLevel is the kind of the checkpoint's records, which hold Tracker.fallen.
 const recordLevel = "level"
 
 // Tracker holds the state of the stage.
@@ -35,7 +35,7 @@ type Tracker struct {
 	Faults map[source.NodeKey][]inventory.Fault // Those of the current step, in any order.
 
 	step   *source.Step
-	fallen map[signalKey]float64 // The level to which a port has yet to return.
+	fallen map[signalKey]float64 // The level to which a port has yet to return; see addPortLevel.
 }
 
 // New returns the state before the first step.
@@ -151,7 +151,7 @@ type signalStep struct {
 	values  map[signalKey]*combination
 	serving engines
 
-	// lastFallen is tracker.fallen of the last step: the level to which each port has yet to return; see addPortLevel.
+	// lastFallen is Tracker.fallen of the last step.
 	lastFallen map[signalKey]float64
 	// lastSum has the name of the last histogram that had a usable sum. Its weights are read right after its sums.
 	lastSum map[*source.LabelSet]*labels.Matcher
@@ -170,17 +170,17 @@ func (s *signalStep) add(r *source.Row) {
 		return
 	}
 	switch {
-	case r.Field == source.FieldFailedRead: // The row stands in for a read that has failed.
+	case r.Field == source.FieldFailedRead:
 		s.out.AddTotal(MetricFailedReads, 1, "source", r.Name, "error", r.Get("error"))
 	case r.Weighs && s.lastSum[r.LabelSet] != r.Selector[0]:
-	// The histogram's sum is NaN or has ended, so its weight must not count either.
+		// The histogram's sum is NaN or has ended, so its weight must not count either.
 	case r.Traits&source.OfWorkload != 0:
 		s.addWorkloadSignal(r)
 	case r.Traits&source.OfLoop != 0:
 		key := signalKey{metric: r.RecordedName}
 		s.dir.locateLoop(&key, r)
 		combine(s.values, key, r, r.Value)
-	case source.Levels[r.Field] == "": // Only ports remain. levels lists their state and rate; the rest are counters.
+	case source.Levels[r.Field] == "": // Only ports remain. Levels has their state and rate; the rest are counters.
 		s.addPortCounter(r)
 	default:
 		s.addPortLevel(r, previous)

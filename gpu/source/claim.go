@@ -18,7 +18,7 @@ type Claim struct {
 	Pod WorkloadKey
 	// TargetPod is the label that may also have come from the scrape target, whose pod is the exporter's.
 	TargetPod TargetKey
-	stemName  string // Caches stem.
+	stemName  string // Caches Stem.
 }
 
 // TargetKey identifies the pod of a scrape target.

@@ -72,9 +72,10 @@ const (
 	FieldPCIeWidthRatio Field = "pcie_width_ratio"
 )
 
-// Trait is a set of bits that say how a field is read and recorded. In the comments below, "it" is the field.
+// Trait is a set of bits that say how a field is read and recorded.
 type Trait int
 
+// The traits. In their comments, "it" is the field.
 const (
 	IsRecorded  Trait = 1 << iota // The model records it as it is, under its own name.
 	IsFault                       // It matters only if it is above 0, which need not mean a fault.
@@ -212,7 +213,7 @@ func (f *Field) UnmarshalYAML(n *yaml.Node) error {
 // MetricName returns the name under which a reading or a signal is recorded.
 func (f Field) MetricName() string {
 	if Traits[f]&isSignal != 0 {
-		// The state and the rate of a port are recorded only once they have fallen, under other names; see levels.
+		// The state and the rate of a port are recorded only once they have fallen, under other names; see Levels.
 		return cmp.Or(Levels[f], ReservedPrefix+string(f))
 	}
 	if Traits[f]&SumsByNode != 0 {

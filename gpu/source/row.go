@@ -17,13 +17,11 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Row is one series of a read, which is the query of one exporter metric. The read supplies a field, such as power, and
-// says which labels its exporter uses. Values are in the unit of the field. A row is valid until the scanner repeats
-// its read.
+// Row is one series of a read, in the unit of its field. It is valid until the scanner repeats that read.
 type Row struct {
 	*LabelSet
 	*Read
-	Points []promql.FPoint // The samples from the current step on; see advance.
+	Points []promql.FPoint // The samples from the current step on; see Advance.
 	Value  float64         // At the current step.
 	Lapsed bool            // The value is the last known one from a scheduler that no longer reports.
 }
@@ -35,7 +33,7 @@ type LabelSet struct {
 	labels []labels.Label
 
 	ID        string // The GPU's ID. Empty if the series belongs to none, or does not say to which.
-	idIsPlace bool   // The GPU has no usable UUID or serial number; see row.place.
+	idIsPlace bool   // The GPU has no usable UUID or serial number; see Row.Place.
 	Partition string
 
 	size  *partitionSize
@@ -113,7 +111,7 @@ var placeholder = regexp.MustCompile(`^(?i:[\[<]*(n/?a|none|null|nil|unknown.*|n
 // Slot returns the PCI address of the row's GPU, if it has a usable one.
 func (r *Row) Slot() string { return r.KnownLabel(r.Labels.Slot) }
 
-// KnownLabel is like first, but ignores a placeholder.
+// KnownLabel is like First, but ignores a placeholder.
 func (r *Row) KnownLabel(names []string) string {
 	if v := r.First(names); v != "" && !placeholder.MatchString(v) {
 		return v
@@ -165,15 +163,15 @@ func (r *Row) Place(cfg *Config) string {
 		}
 	}
 	place := path.Join(r.First(cfg.ClusterLabels), r.Node(cfg), r.Vendor, position)
-	if len(place) > maxPositionLength {
+	if len(place) > maxPlaceLength {
 		return ""
 	}
 	return place
 }
 
-// maxPositionLength keeps a place, which joins several label values, within the limit for a single value. Otherwise the
+// maxPlaceLength keeps a place, which joins several label values, within the limit for a single value. Otherwise the
 // results would be rejected, and every step computed again.
-const maxPositionLength = 1024
+const maxPlaceLength = 1024
 
 // NormalizeID returns the value of a GPU's "uuid" label. Exporters disagree on the prefix and the case of a UUID.
 func NormalizeID(id string) string {
@@ -188,7 +186,7 @@ func NormalizeID(id string) string {
 	return id
 }
 
-// IgnorePrevious is the interval for a caller of row.advance that does not need the previous value.
+// IgnorePrevious is the interval for a caller of Row.Advance that does not need the previous value.
 const IgnorePrevious = 0
 
 // Advance moves a row to a step, and reports whether it has a value there. previous is that of the step before, or NaN.
@@ -237,7 +235,7 @@ func (r *Row) ProfileIn(others []*Row) string {
 
 type partitionKind struct{ model, profile string }
 
-// partitionSize caches a result of source.share, which runs regular expressions.
+// partitionSize caches a result of Source.Share, which runs regular expressions.
 type partitionSize struct {
 	partitionKind
 	share float64

@@ -25,7 +25,7 @@ type Scan struct {
 	window    time.Duration // Of the functions of histograms.
 	ahead     time.Duration // How long after each step the scan is evaluated; see descriptionDelay.
 	bits      bitMask
-	condition Condition // It may be empty.
+	condition condition // It may be empty.
 	// endsWithSeries drops the result once the series is stale, or it would count for the next workload on the node.
 	endsWithSeries bool
 }
@@ -87,7 +87,7 @@ func (s Scan) acrossRenames(kept *Schema) Scan {
 	return s
 }
 
-// joinsOperands reports whether expr has a binary operator between vectors. acrossRenames skips such scans: they have
+// joinsOperands reports whether Expr has a binary operator between vectors. acrossRenames skips such scans: they have
 // always ended a series at a rename, and recomputing the past must give the results that were recorded.
 func (s Scan) joinsOperands() bool {
 	hasOperator := s.function == average || s.function == rate || s.function == stepIncrease

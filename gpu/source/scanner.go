@@ -89,7 +89,6 @@ func (s *Scanner) ReadFields(
 		for i, r := range reads {
 			rows := tables[i]
 			ofFields = append(ofFields, rows)
-			// r.then is a follow-up query, such as for the earlier values of error counters that are not zero.
 			if r.Then == nil || !r.needsMore(rows) {
 				continue
 			}
@@ -169,7 +168,7 @@ func (s *Scanner) readEach(
 // startRun forgets what the last run has not used.
 func (s *Scanner) startRun() {
 	maps.DeleteFunc(s.tables, func(_ *Read, t *table) bool { return t.run != s.run })
-	// Of the sampled reads (see sampled.go), keep only those of one step, which the next steps can share.
+	// Of the sampled reads, keep only those of one step, which the next steps can share.
 	maps.DeleteFunc(s.samples, func(_ *Read, last sample) bool { return last.steps.Len() > 1 })
 	for _, c := range s.caches {
 		c.sweep(s.run)
@@ -187,11 +186,10 @@ func (s *Scanner) readSteps(
 		sc = sc.acrossRenames(r.Schema)
 	}
 	q := rules.Query{Expr: sc.Expr(steps.Interval), Steps: steps, Lookback: Lookback}
-	// A scheduler may describe a workload later than the exporter names it, so that query runs ahead of the model's
-	// steps; see descriptionDelay. table.finish moves the points back.
+	// Descriptions are read ahead of the steps; table.finish moves the points back.
 	q.Steps.Start += r.Scan.ahead.Milliseconds()
 	q.Steps.End += r.Scan.ahead.Milliseconds()
-	// Series of workloads and of a scheduler's state (facts) must end soon even without a stale marker.
+	// Facts and the signals of workloads must end soon even without a stale marker.
 	if r.Traits&(OfWorkload|isFact) != 0 {
 		q.Lookback = MinSilence
 	}

@@ -31,12 +31,10 @@ const (
 
 // Levels are the signals of a port that matter only once they have fallen. The series that is named here then holds
 // the level to which the port has yet to return.
-var Levels = map[Field]string{FieldPortActive: MetricPortDown, "port_rate_bytes_per_second": MetricPortExpectedRate}
-
-const (
-	MetricPortDown         = ReservedPrefix + "port_down"
-	MetricPortExpectedRate = ReservedPrefix + "port_expected_rate_bytes_per_second"
-)
+var Levels = map[Field]string{
+	FieldPortActive:              ReservedPrefix + "port_down",
+	"port_rate_bytes_per_second": ReservedPrefix + "port_expected_rate_bytes_per_second",
+}
 
 // Ways to combine the series of one subject. The default is the maximum.
 const (
@@ -181,7 +179,7 @@ func changedTargets(
 	if of.Scan.function != stepIncrease || of.If != isPositive {
 		return nil, true
 	}
-	// stepIncrease subtracts the last value at the previous step, which can be up to lookback older than that step.
+	// stepIncrease subtracts the last value at the previous step, which can be up to Lookback older than that step.
 	window := Lookback.Milliseconds() + steps.Interval
 	expr := fmt.Sprintf("group by (instance) (changes(%s[%dms]) > 0)", of.Scan.Inputs[0], window)
 	m, err := query(ctx, rules.Query{Expr: expr, Steps: steps})

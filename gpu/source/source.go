@@ -22,7 +22,7 @@ import (
 	"github.com/varvedb/varve/pkg/rules"
 )
 
-// Source describes an exporter. docs/reference/gpu-model.md explains the keys of its file.
+// Source describes an exporter or a scheduler. docs/reference/gpu-model.md explains the keys of its file.
 // Presence selects the metrics by which its GPUs are discovered.
 type Source struct {
 	Name      string `yaml:"source"`
@@ -41,13 +41,13 @@ type Source struct {
 	Enable struct{ Where, Line string }
 
 	IDsMayRepeat          bool    `yaml:"ids_may_repeat"`
-	PlaceholderIDs        Pattern `yaml:"placeholder_ids"`
-	ExporterPods          Pattern `yaml:"exporter_pods"`
-	ReservationNamespaces Pattern `yaml:"reservation_namespaces"`
-	IndependentKinds      Pattern `yaml:"independent_kinds"`
-	ExcludedDevices       Pattern `yaml:"excluded_devices"`
+	PlaceholderIDs        pattern `yaml:"placeholder_ids"`
+	ExporterPods          pattern `yaml:"exporter_pods"`
+	ReservationNamespaces pattern `yaml:"reservation_namespaces"`
+	IndependentKinds      pattern `yaml:"independent_kinds"`
+	ExcludedDevices       pattern `yaml:"excluded_devices"`
 	Partitions            []struct {
-		Model, Profile Pattern
+		Model, Profile pattern
 		Share          string
 	}
 	PartitionsAreComplete bool    `yaml:"partitions_are_complete"`
@@ -55,7 +55,7 @@ type Source struct {
 	IdlePartitionBytes    float64 `yaml:"idle_partition_bytes"`
 
 	RatedPower []struct {
-		Model Pattern
+		Model pattern
 		Watts float64
 	} `yaml:"rated_power"`
 }
@@ -63,7 +63,7 @@ type Source struct {
 // metric supplies a field.
 type metric struct {
 	Selector Selector `yaml:"metric"`
-	If       Condition
+	If       condition
 	Function Function
 	Factor   float64 // Converts to the field's unit. Zero means 1.
 	Limit    float64 // The limit of a temperature, for GPUs that report none.
@@ -183,11 +183,11 @@ func (s Selector) renamed(prefix, suffix string) rules.Selector {
 	return append(rules.Named(prefix+s[0].Value+suffix), s[1:]...)
 }
 
-// Pattern is an anchored regular expression. The zero value matches nothing.
-type Pattern struct{ *regexp.Regexp }
+// pattern is an anchored regular expression. The zero value matches nothing.
+type pattern struct{ *regexp.Regexp }
 
 // UnmarshalYAML implements yaml.Unmarshaler.
-func (p *Pattern) UnmarshalYAML(n *yaml.Node) (err error) {
+func (p *pattern) UnmarshalYAML(n *yaml.Node) (err error) {
 	if p.Regexp, err = regexp.Compile("^(?:" + n.Value + ")$"); err != nil {
 		return errorAt(n, "%w", err)
 	}
@@ -195,18 +195,18 @@ func (p *Pattern) UnmarshalYAML(n *yaml.Node) (err error) {
 }
 
 // Matches reports whether the pattern matches all of s.
-func (p Pattern) Matches(s string) bool { return p.Regexp != nil && p.MatchString(s) }
+func (p pattern) Matches(s string) bool { return p.Regexp != nil && p.MatchString(s) }
 
-// Condition compares a sample with a number.
-type Condition string
+// condition compares a sample with a number.
+type condition string
 
-const isPositive Condition = "> 0"
+const isPositive condition = "> 0"
 
 var validCondition = regexp.MustCompile(`^([<>]=?|[=!]=)(?: bool)? *(-?\d+(?:\.\d+)?)$`)
 
 // UnmarshalYAML implements yaml.Unmarshaler.
-func (c *Condition) UnmarshalYAML(n *yaml.Node) error {
-	*c = Condition(n.Value)
+func (c *condition) UnmarshalYAML(n *yaml.Node) error {
+	*c = condition(n.Value)
 	if !validCondition.MatchString(n.Value) {
 		return errorAt(n, "invalid condition %q, want a comparison with a number such as \"> 0\"", n.Value)
 	}
@@ -214,7 +214,7 @@ func (c *Condition) UnmarshalYAML(n *yaml.Node) error {
 }
 
 // Holds reports whether a value satisfies a valid condition.
-func (c Condition) Holds(v float64) bool {
+func (c condition) Holds(v float64) bool {
 	parts := validCondition.FindStringSubmatch(string(c))
 	operator := parts[1]
 	limit, _ := strconv.ParseFloat(parts[2], 64) // The pattern has checked it.
@@ -302,7 +302,7 @@ func (s *Source) Inherit(from *Source) {
 	}
 }
 
-// Reader holds the reads of a source for one of its prefixes. If presence finds no GPU, the others are skipped.
+// Reader holds the reads of a source for one of its prefixes. If Presence finds no GPU, the others are skipped.
 type Reader struct {
 	Presence   *Read // Nil for a source without GPUs.
 	Reads      []*Read
@@ -380,8 +380,7 @@ func (s *Source) newReader(prefix string, fieldSchema, signalSchema *Schema) Rea
 	return r
 }
 
-// presenceRead returns the read whose values are the times of each GPU's last scrape, in Unix seconds. It returns nil
-// for a source that reports no GPUs.
+// presenceRead returns the read of the presence rows, or nil for a source that reports no GPUs.
 func (s *Source) presenceRead(schema *Schema, prefix string) *Read {
 	if len(s.Presence) == 0 {
 		return nil
@@ -406,11 +405,10 @@ func (s *Source) fieldRead(schema *Schema, name Field, m metric, input rules.Sel
 	r := s.newRead(name, m, schema, sc)
 	switch {
 	case m.Function != "": // The function gives the value, without a follow-up read.
-	case isRecent: // device.addRecentErrors subtracts the recent minimum from the current value.
+	case isRecent: // The inventory subtracts the recent minimum from the current value.
 		r.Then = s.newRead(name, m, schema, Scan{Inputs: sc.Inputs, function: recentMinimum})
 	case name == FieldWorkloadInfo:
-		// Read every description from the minutes around the step. If a workload has several, the follow-up read, with
-		// the unchanged sc, finds the one at the step itself; see Step.describe.
+		// Step.describe combines these two reads.
 		r.Scan.function = lastValue
 		r.Scan.ahead = descriptionDelay
 		r.Then = s.newRead(name, m, schema, sc)
@@ -422,7 +420,7 @@ func (s *Source) fieldRead(schema *Schema, name Field, m metric, input rules.Sel
 // far ahead as its query offset.
 const descriptionDelay = 2 * time.Minute
 
-// needsMore reports whether the rows of a read call for those of r.then: the earlier values of counters that are not
+// needsMore reports whether the rows of a read call for those of r.Then: the earlier values of counters that are not
 // zero, or the current description of a workload that has had several.
 func (r *Read) needsMore(rows []Row) bool {
 	if r.Field != FieldWorkloadInfo {
@@ -448,7 +446,6 @@ func (s *Source) fieldSchema(cfg Config) *Schema {
 // Supply returns the metrics that would supply some fields, and the lines that enable them.
 func (s *Source) Supply(wanted []Field) (names, lines []string) {
 	for _, f := range wanted {
-		// The first matcher of a source's selector is always that of the metric name.
 		for _, m := range s.Fields[f] {
 			name := m.Selector[0].Value
 			kind := "gauge"

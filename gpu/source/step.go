@@ -45,12 +45,12 @@ func NewStep(cfg Config, readers []Reader) *Step {
 // Length returns the time between steps in milliseconds.
 func (s *Step) Length() int64 { return s.Config.Interval.Milliseconds() }
 
-// Since returns the time from another one to the step.
+// Since returns the time that has passed from at to the step.
 func (s *Step) Since(at int64) time.Duration {
 	return time.Duration(s.Time-at) * time.Millisecond
 }
 
-// LoadHistory takes the last known facts of silent schedulers from one that has seen the preceding steps.
+// LoadHistory takes the last known facts of silent schedulers from a Step that has seen the preceding steps.
 func (s *Step) LoadHistory(past *Step) { s.factSets = past.factSets }
 
 // Advance moves to a later step, and calls observeGPU with each row of a GPU, beginning with the presence rows.
@@ -218,7 +218,6 @@ func (s *Step) indexFact(r *Row, cluster string) {
 // If a workload has several, the follow-up read returns the one at the step itself, which replaces them.
 func (s *Step) describe(r *Row) {
 	key := r.Claims().Key()
-	// o.then is the follow-up of the read that returned o.
 	superseded := func(o *Row) bool {
 		return o.Then == r.Read && o.First(s.Config.ClusterLabels) == r.First(s.Config.ClusterLabels)
 	}
