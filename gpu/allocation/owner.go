@@ -195,8 +195,9 @@ func (t *Tracker) namesWorkload(r *source.Row) bool {
 
 // cachedOwner is the owner of a label set, and the label sets from which it was derived.
 type cachedOwner struct {
-	owner  *Owner
-	joined []*source.LabelSet
+	owner        *Owner
+	joined       []*source.LabelSet
+	descriptions int // One series can both describe a job and say that it runs.
 }
 
 // ownerOf describes the workload of a row, with the help of what its scheduler reports.
@@ -219,7 +220,8 @@ func (t *Tracker) ownerOf(d *GPU, r *source.Row) *Owner {
 	for _, target := range targets {
 		joined = append(joined, target.LabelSet)
 	}
-	if cached, ok := r.Cache.Owner.(cachedOwner); ok && slices.Equal(joined, cached.joined) {
+	cached, ok := r.Cache.Owner.(cachedOwner)
+	if ok && slices.Equal(joined, cached.joined) && cached.descriptions == len(info) {
 		return cached.owner
 	}
 
@@ -229,7 +231,7 @@ func (t *Tracker) ownerOf(d *GPU, r *source.Row) *Owner {
 		o = newOwner(key, t.ownerLabels(r, info, targets), source.ReplicaOf(c, listing))
 		o.described = len(info) > 0
 	}
-	r.Cache.Owner = cachedOwner{owner: o, joined: append([]*source.LabelSet(nil), joined...)}
+	r.Cache.Owner = cachedOwner{owner: o, joined: append([]*source.LabelSet(nil), joined...), descriptions: len(info)}
 	return o
 }
 

@@ -2,6 +2,7 @@ package allocation
 
 import (
 	"cmp"
+	"math"
 	"slices"
 	"strings"
 
@@ -22,7 +23,7 @@ func (h *Host) addRequest(r *source.Row) {
 		i = len(h.requests)
 		h.requests = append(h.requests, Request{row: r, Workload: key})
 	}
-	h.requests[i].gpus += int(min(r.Value, float64(len(h.GPUs))))
+	h.requests[i].gpus += int(min(math.Ceil(r.Value), float64(len(h.GPUs))))
 }
 
 func (h *Host) hasRequest(key source.WorkloadKey) bool {

@@ -22,7 +22,7 @@ const (
 
 // The reasons of a node that has stopped answering.
 const (
-	ReasonSilent  = "node not reporting"
+	reasonSilent  = "node not reporting"
 	reasonUnready = "node not ready"
 )
 
@@ -159,7 +159,7 @@ func (t *Tracker) onset(lastSample int64) int64 {
 }
 
 func (t *Tracker) silenceOf(h *allocation.Host) inventory.Fault {
-	return inventory.OwnFault(inventory.KindSilence, ReasonSilent, t.onset(lastSample(h)))
+	return inventory.OwnFault(inventory.KindSilence, reasonSilent, t.onset(lastSample(h)))
 }
 
 // hasLostGPUUnseen reports whether the scheduler has singled out GPUs since the node's last sample, as when a dying GPU
@@ -193,7 +193,7 @@ func (t *Tracker) cannotHaveEnded(n *node, e *evidence) bool {
 	case e.standing && e.isTolerable() && n.host.IsOutOfService(): // A reboot clears it until it is found again.
 		return true
 	case e.GPUID != "":
-		return n.host.Reporting == 0 && n.gpuOf(e) != nil && (e.disables() || e.standing)
+		return n.host.Reporting == 0 && n.gpuOf(e) != nil && (e.standing || (e.disables() && e.failure != nil))
 	case e.Kind == inventory.KindSilence:
 		return e.failure != nil && !n.host.Ready && t.isSilent(n.host)
 	}

@@ -77,7 +77,8 @@ func idOf(f *Failure) string {
 	return f.ID
 }
 
-// Correction is an operator's verdict on a node or a workload. It overrules the model.
+// Correction is an operator's verdict on a node or a workload. It overrules the model. An outage or a stall that it
+// dismisses stays dismissed to its end.
 type Correction struct {
 	// Either Node or Workload is set. All four are matched exactly.
 	Cluster, Node       string
@@ -289,25 +290,35 @@ func (t *Tracker) VerdictOn(d *allocation.GPU) (v Verdict) {
 		v.DownFor = v.ClosedFor
 	}
 	for _, e := range n.faults {
-		switch {
-		case !t.isCurrent(e):
-		case e.disables() && e.GPUID == d.ID && (isMissing || d.IsDisabled()):
+		if !t.isCurrent(e) {
+			continue
+		}
+		if e.disables() && e.GPUID == d.ID && (isMissing || d.IsDisabled()) {
 			v.Disabled = true
 			v.DownFor = idOf(e.failure)
 			return v
-		case !isMissing || v.DownFor != "":
-		case e.failure != nil && (e.Kind == inventory.KindSilence || e.Kind == inventory.KindDeclared):
-			v.DownFor = e.failure.ID
-		case t.isUnexplainedSilence(n, e):
-			// The time carries the ID in advance. If the node returns soon, no record gets that ID, and nothing has failed.
-			v.DownFor = n.idFor(e, e.Since)
+		}
+		if isMissing {
+			v.DownFor = cmp.Or(v.DownFor, t.idOfSilence(n, e))
 		}
 	}
 	return v
 }
 
+// idOfSilence returns the ID under which a fault books the time of a silent node, or "".
+func (t *Tracker) idOfSilence(n *node, e *evidence) string {
+	if e.failure == nil && t.isUnexplainedSilence(n, e) {
+		// The time carries the ID in advance. If the node returns soon, no record gets that ID, and nothing has failed.
+		return n.idFor(e, e.Since)
+	}
+	if e.Kind == inventory.KindSilence || e.Kind == inventory.KindDeclared {
+		return idOf(e.failure)
+	}
+	return ""
+}
+
 // AwaitsRepair reports whether a node was out of service at the last step, for more than just having fallen silent.
 func (t *Tracker) AwaitsRepair(key source.NodeKey) bool {
 	n := t.nodes[key]
-	return n != nil && n.outage.failure != nil && (n.host.Closed || n.outage.failure.cause.Reason != ReasonSilent)
+	return n != nil && n.outage.failure != nil && (n.host.Closed || n.outage.failure.cause.Reason != reasonSilent)
 }

@@ -88,22 +88,40 @@ func (t *Tracker) updateBlocks(in Input) {
 	threats := t.threats()
 	t.blockedJobs = map[allocation.Job]bool{}
 	maps.DeleteFunc(t.blocks, func(_ blockKey, b block) bool { return t.isOverruled(b.failure) })
+	type stoppedTask struct {
+		gpu  *allocation.GPU
+		task activity.Task
+	}
+	var stopped []stoppedTask
 	for _, d := range in.Allocation.GPUs {
 		for _, k := range in.Activity.TasksOf(d) {
-			key := blockKey{d.ID, k.Job}
-			switch {
-			case k.State == activity.Working || k.Job.Name == "":
-				delete(t.blocks, key)
-			case k.State != activity.Unseen:
-				t.updateBlock(key, d, k, threats[k.Job], in.Activity.Works(k.Job))
+			if k.State == activity.Working {
+				delete(t.blocks, blockKey{d.ID, k.Job})
+			} else if k.State != activity.Unseen && k.Job.Name != "" {
+				stopped = append(stopped, stoppedTask{d, k})
 			}
 		}
+	}
+	// A task can open a failure for the later ones, and the order of the inventory changes with a restart.
+	slices.SortFunc(stopped, func(a, b stoppedTask) int {
+		return cmp.Or(cmp.Compare(a.gpu.ID, b.gpu.ID), cmp.Compare(a.task.Job.Name, b.task.Job.Name))
+	})
+	blockers := map[activity.Task]*Failure{} // A job may have a threat on each of its nodes, but few distinct tasks.
+	blockerOf := func(k activity.Task) *Failure {
+		if _, isKnown := blockers[k]; !isKnown && len(threats[k.Job]) > 0 {
+			blockers[k] = t.findBlocker(k, threats[k.Job], in.Activity.Works(k.Job))
+		}
+		return blockers[k]
+	}
+	for _, s := range stopped {
+		t.updateBlock(s.gpu, s.task, blockerOf)
 	}
 	maps.DeleteFunc(t.blocks, func(_ blockKey, b block) bool { return t.step.Since(b.seen) > faultMemory })
 }
 
 // updateBlock decides which failure a stopped task waits for, if any.
-func (t *Tracker) updateBlock(key blockKey, d *allocation.GPU, k activity.Task, threats []threat, jobWorks bool) {
+func (t *Tracker) updateBlock(d *allocation.GPU, k activity.Task, blockerOf func(activity.Task) *Failure) {
+	key := blockKey{d.ID, k.Job}
 	c := t.corrections[correctionKey{source.NodeKey{Cluster: d.Cluster}, k.Job.WorkloadKey}]
 	last, wasWaiting := t.blocks[key]
 	wasDismissed := wasWaiting && last.failure == nil
@@ -113,8 +131,8 @@ func (t *Tracker) updateBlock(key blockKey, d *allocation.GPU, k activity.Task, 
 	}
 
 	f := last.failure
-	if f == nil || t.step.Since(f.lastBroken) > restartGrace {
-		f = t.findBlocker(k, threats, jobWorks)
+	if f == nil || !t.stillWaits(k, f) {
+		f = blockerOf(k)
 	}
 	if f == nil && c.declares() {
 		f = t.add(&Failure{
@@ -129,6 +147,11 @@ func (t *Tracker) updateBlock(key blockKey, d *allocation.GPU, k activity.Task, 
 	t.blocks[key] = block{failure: f, seen: t.step.Time}
 	t.blockedJobs[k.Job] = true
 	f.lastOpen = t.step.Time
+}
+
+// stillWaits reports whether a blocked task stays so. A hang outlasts the repair if Varve has seen the fault itself.
+func (t *Tracker) stillWaits(k activity.Task, f *Failure) bool {
+	return t.step.Since(f.lastBroken) <= restartGrace || (k.LooksHung() && f.cause.Source == inventory.OwnSource)
 }
 
 // findBlocker returns the failure with which a task has stopped, or nil. It opens one if the whole job has stopped.
@@ -177,10 +200,10 @@ func (t *Tracker) canStop(n *node, e *evidence, k activity.Task) bool {
 		return false
 	}
 	switch e.Kind {
-	case inventory.KindLink, inventory.KindStated:
+	case inventory.KindLink:
 		return true
-	case inventory.KindUnready:
-		return k.LooksHung()
+	case inventory.KindStated, inventory.KindUnready: // A job also looks hung for a moment while it writes a checkpoint.
+		return k.State == activity.Spinning
 	}
 	return t.isUnexplainedSilence(n, e) && t.step.Since(e.Since) > source.MinSilence
 }

@@ -285,12 +285,13 @@ func (t *Tracker) remove(n *node, byScheduler bool) {
 	}
 	faults := slices.DeleteFunc(n.faults, func(e *evidence) bool { return e.failure == nil })
 	for _, e := range faults {
-		e.seen = min(e.seen, e.failure.lastOpen)
+		e.seen = min(e.seen, e.failure.lastOpen) // It must be forgotten no later than its failure.
 	}
 	*n = node{key: n.key, faults: faults}
 }
 
 // isOverruled reports whether an operator says that a node has no failure now, or has declared one that is over.
+// That of a workload always counts as over, because updateBlock applies its correction again at each step.
 func (t *Tracker) isOverruled(f *Failure) bool {
 	if f == nil {
 		return false

@@ -82,7 +82,7 @@ var (
 	goType    = regexp.MustCompile(`(?m)( in type| into (?:\[\]|\w+)).*$`)
 	yamlTerms = strings.NewReplacer("yaml: unmarshal errors:\n  ", "", " in type", "", "cannot unmarshal", "unexpected",
 		"!!seq", "list", "!!map", "mapping", "!!str", "string", "!!", "", " into []", ", want a list",
-		" into map", ", want a mapping", " into struct", ", want a mapping", " into gpu", ", want a mapping",
+		" into map", ", want a mapping", " into struct", ", want a mapping", " into source", ", want a mapping",
 		" into float64", ", want a number", " into bool", ", want true or false", " into string", ", want a string")
 )
 
