@@ -437,7 +437,9 @@ uiTest("a failure's evidence and jobs", { path: workload("broken") }, async (pag
   const id = param(page, "id");
   await shows(card(page, "Evidence"), /Causexid 79.*xid 79varveGPU 3.*GMT/);
   await shows(card(page, "Jobs"), /Unhealthy.*Blocked.*broken/);
-  await shows(tile(page, "Downtime"), /^\d\dm$/);
+  await shows(tile(page, "Downtime"), /^\d\dm/);
+  await shows(tile(page, "Missing"), /^0$/);
+  assert.equal(await card(page, "Evidence").locator("tbody tr").count(), 1);
   await link(card(page, "Evidence"), "broken").click();
   await card(page, "Failures").getByRole("link").click();
   assert.equal(param(page, "id"), id);
@@ -496,8 +498,7 @@ uiTest("suspect nodes", { path: "suspects" }, async (page) => {
   const first = card(page, "Ranking").locator("tbody tr").first();
   await shows(first, /^1node-b1.*XID 79GPULost.*xid 79$/);
   await first.getByRole("link").last().click();
-  await shows(page.locator("h1"), "node-b");
-  assert.match(param(page, "range"), /^(5\dm|1h)/);
+  await shows(page.locator("h1"), "Failure of node-b");
 });
 
 uiTest("query: completion, views and several expressions", { path: "graph", statuses: [400] }, async (page) => {

@@ -49,7 +49,10 @@ async function loadReasons(api: Client, match: string, window: Window) {
     );
   const [firsts, lasts] = await Promise.all([step("min"), step("max")]);
   const lastOf = new Map(lasts.map((s) => [selector(s.labels), s.value]));
+  // The cause is always recorded for the node too. If it is a GPU's, that says nothing new.
+  const ofGPUs = new Set(firsts.filter((s) => s.labels.uuid).map((s) => s.labels.reason));
   return firsts
+    .filter(({ labels }) => labels.uuid || !ofGPUs.has(labels.reason))
     .map(({ labels, value }) => ({ labels, first: value, last: lastOf.get(selector(labels)) ?? value }))
     .sort((a, b) => a.first - b.first);
 }

@@ -14,7 +14,7 @@ import { loadCost } from "../lib/workload";
 /** The states in which time is lost, with their titles in the report. */
 const lostStates = { unhealthy: "Unhealthy", unknown: "Missing", blocked: "Blocked", unavailable: "Unavailable" };
 
-const hours = (losses: Sample[]) => sum(losses.map((s) => s.value)) / HOUR;
+const hours = (losses: Sample[]) => sum([0, ...losses.map((s) => s.value)]) / HOUR;
 const hoursIn = (state: string, losses: Sample[]) => hours(losses.filter((s) => s.labels.state === state));
 const describe = ({ start, end, ongoing }: Period) => formatSpan(start, ongoing ? undefined : end);
 
