@@ -136,9 +136,9 @@ func TestErrorsOfNodesDoNotCancel(t *testing.T) {
 		s.expose(all, 1, `kube_pod_container_resource_requests{resource="nvidia_com_gpu", node=%q, `+pod+"}", node)
 	}
 	s.record(all.Start, all.End, testStep)
-	// Both sides count two GPUs for two hours, but on different nodes.
-	assert.Contains(t, s.report("", all.End).lines("reconciliation", "check status scheduler ledger"),
-		"allocation | differs | 4 | 4")
+	// The first pod holds only the GPU that it has requested, so nothing makes up for the second pod's.
+	assert.Contains(t, s.report("", all.End).lines("reconciliation", "check status scheduler ledger unowned"),
+		"allocation | differs | 4 | 2 | 2")
 }
 
 // billingHandler returns a handler that can close March, at a price of 1.
