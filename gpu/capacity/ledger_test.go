@@ -309,7 +309,9 @@ func TestLedgerMatchesSimulation(t *testing.T) {
 			}
 		}
 		for _, table := range report.Tables {
-			mayBeEmpty := []string{"corrections", oversizedTable, tokensTable, failure.OutageUnexplained, failure.OutageMaintenance}
+			mayBeEmpty := []string{
+				"corrections", oversizedTable, tokensTable, failure.OutageUnexplained, failure.OutageMaintenance,
+			}
 			require.True(t, len(table.Rows) > 0 || slices.Contains(mayBeEmpty, table.ID), table.ID)
 			for i, row := range report.records(table.ID) {
 				for _, c := range table.Columns {

@@ -61,5 +61,6 @@ func (b builder) unexplained() *Table {
 }
 
 func (b builder) maintenance() *Table {
-	return b.outageTable(failure.OutageMaintenance, "Maintenance", "This includes nodes that were powered down on purpose.")
+	return b.outageTable(failure.OutageMaintenance, "Maintenance",
+		"This includes nodes that were powered down on purpose.")
 }
