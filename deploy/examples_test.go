@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/csv"
 	"log/slog"
+	"maps"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -60,26 +61,145 @@ func TestSlurmGPUJobs(t *testing.T) {
 	}
 }
 
-func TestSlurmJobInfo(t *testing.T) {
-	dir := t.TempDir()
-	t.Setenv("PATH", dir+":"+os.Getenv("PATH"))
-	file := filepath.Join(dir, "slurm.prom")
-	run := func(squeue string) error {
-		require.NoError(t, os.WriteFile(filepath.Join(dir, "squeue"), []byte("#!/bin/sh\n"+squeue), 0o700))
-		return exec.Command("examples/slurm/job-info.sh", file).Run()
+// slurmOutput is what Slurm's commands print, by the names of their files in testdata/slurm. A command without an entry
+// fails.
+type slurmOutput map[string]string
+
+func readSlurmOutput(t *testing.T, capture string) slurmOutput {
+	paths, err := filepath.Glob(filepath.Join("testdata/slurm", capture, "*.txt"))
+	require.NoError(t, err)
+	output := slurmOutput{}
+	for _, path := range paths {
+		output[filepath.Base(path)] = string(readFile(t, path))
 	}
-	// The script calls squeue twice: for the jobs' names, and for their other fields. The name of job 7 has an invalid
-	// byte, and a line break after which it poses as a job 9.
-	require.NoError(t, run(`case "$*" in
-		*,Name:) printf '7|llama\377\n9|forged|eve\n' ;;
-		*) echo '7|"physics"|ada|cpu=8,gres/gpu=16,gres/gpu:h100=16|h100'; echo '8|(null)|bob|cpu=1|cpu' ;;
-		esac`))
-	require.Error(t, run("exit 1"))
-	require.Equal(t, `slurm_job_info{job_id="7",account="physics",user="ada",partition="h100",name="llama?",gpus="16"} 1
-slurm_job_info{job_id="8",account="",user="bob",partition="cpu",name=""} 1
-`, string(readFile(t, file)), "a failure must keep the last jobs")
-	require.NoError(t, run("true"))
-	require.Empty(t, readFile(t, file))
+	return output
+}
+
+// oldJobList is in the file before job-info.sh runs.
+const oldJobList = "slurm_job_list_timestamp_seconds 1\n"
+
+// runJobInfo returns the file that job-info.sh leaves, and its messages.
+func runJobInfo(t *testing.T, output slurmOutput) (metrics, messages string, err error) {
+	const replay = `#!/bin/sh
+case "$*" in *--details*) suffix=-details ;; esac
+sed "s/@MARK/$MARK/g" "$0$suffix.txt"`
+	files := map[string]string{
+		"scontrol": replay, "squeue": replay, "sinfo": replay, "date": "#!/bin/sh\necho 1800000000",
+		"slurm.prom": oldJobList,
+	}
+	maps.Copy(files, output)
+	dir := t.TempDir()
+	for name, content := range files {
+		require.NoError(t, os.WriteFile(filepath.Join(dir, name), []byte(content), 0o700))
+	}
+
+	file := filepath.Join(dir, "slurm.prom")
+	cmd := exec.Command("examples/slurm/job-info.sh", file)
+	cmd.Env = []string{"PATH=" + dir + ":" + os.Getenv("PATH"), "TMPDIR=" + dir}
+	out, runErr := cmd.CombinedOutput()
+	entries, err := os.ReadDir(dir)
+	require.NoError(t, err)
+	require.Len(t, entries, len(files), "temporary files must be removed")
+	return string(readFile(t, file)), string(out), runErr
+}
+
+// testdata/slurm/README.md describes the jobs.
+func TestSlurmJobInfo(t *testing.T) {
+	for _, capture := range []string{"ordinary", "forged"} {
+		t.Run(capture, func(t *testing.T) {
+			metrics, messages, err := runJobInfo(t, readSlurmOutput(t, capture))
+			require.NoError(t, err, messages)
+			require.Empty(t, messages)
+			require.Equal(t, string(readFile(t, filepath.Join("testdata/slurm", capture, "want.prom"))), metrics)
+		})
+	}
+}
+
+// Each case replaces a regular expression in captured output.
+func TestSlurmJobInfoVariants(t *testing.T) {
+	for _, c := range []struct {
+		name, capture, file, pattern, replacement string
+		want                                      []string
+		unwanted, message                         string
+	}{
+		{
+			name: "several ranges of nodes", capture: "ordinary", file: "scontrol-details.txt",
+			pattern: ` Nodes=gpu11`, replacement: " Nodes=a-1,r[9-10]n[008,099-100]",
+			want: []string{`"a-1"`, `"r9n008"`, `"r9n099"`, `"r10n100"`}, unwanted: "n009",
+		},
+		{
+			name: "indexes with a gap", capture: "ordinary", file: "scontrol-details.txt",
+			pattern: `IDX:0-3`, replacement: "IDX:0,9-11",
+			want: []string{`slurm_job_gpus{job_id="5",node="gpu11",indexes="0,9,10,11"} 4`},
+		},
+		{
+			name: "GPUs without device files", capture: "ordinary", file: "scontrol-details.txt",
+			pattern: `:4\(IDX:0-3\)`, replacement: "(CNT:4)",
+			want: []string{`slurm_job_gpus{job_id="5",node="gpu11"} 4`},
+		},
+		{
+			name: "shards in later versions", capture: "ordinary", file: "scontrol-details.txt",
+			pattern: `shard:3\(IDX:0\)`, replacement: "shard:h100:5(4/4,1/4)",
+			want: []string{`slurm_job_gpu_shares{job_id="3",node="shared"} 5`},
+		},
+		{
+			name: "GPUs with sockets", capture: "ordinary", file: "sinfo.txt",
+			pattern: `gpu:h100:4`, replacement: "gpu:h100:4(S:0,2),gpu:l4:2(S:1)",
+			want: []string{`slurm_node_gpus{node="gpu08"} 6`},
+		},
+		{
+			name: "free text as the account, without slurmdbd", capture: "ordinary", file: "squeue.txt",
+			pattern: `physics`, replacement: "a\"\n1|b",
+			want: []string{`account="a??1|b",user="root"`},
+		},
+		{
+			name: "no jobs", capture: "ordinary", file: "squeue.txt", pattern: `(?s).*`,
+			want: []string{"slurm_job_list_timestamp_seconds 1800000000", "slurm_node_status"}, unwanted: "job_id",
+		},
+		{
+			name: "a job starts between the calls", capture: "ordinary", file: "squeue.txt",
+			pattern: `(?m)^5@MARK\d+@MARK\d+`, replacement: "99@MARK1800000000@MARK1800000000",
+			unwanted: `job_id="99"`,
+		},
+		{
+			name: "a forger ends between the calls", capture: "forged", file: "squeue.txt",
+			pattern: `(?ms)^17@MARK.*?@MARK\n`,
+			want:    []string{`slurm_job_info{job_id="18"`}, unwanted: `slurm_job_gpus{job_id="18"`,
+			message: "job-info.sh: cannot tell from scontrol's output which GPUs job 18 holds\n",
+		},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			output := readSlurmOutput(t, c.capture)
+			require.Regexp(t, c.pattern, output[c.file])
+			output[c.file] = regexp.MustCompile(c.pattern).ReplaceAllString(output[c.file], c.replacement)
+			metrics, messages, err := runJobInfo(t, output)
+			require.NoError(t, err, messages)
+			require.Equal(t, c.message, messages)
+			for _, want := range c.want {
+				require.Contains(t, metrics, want)
+			}
+			if c.unwanted != "" {
+				require.NotContains(t, metrics, c.unwanted)
+			}
+		})
+	}
+}
+
+func TestSlurmJobInfoKeepsFileOnFailure(t *testing.T) {
+	for name, change := range map[string]func(slurmOutput){
+		"scontrol --details fails":  func(o slurmOutput) { delete(o, "scontrol-details.txt") },
+		"scontrol fails":            func(o slurmOutput) { delete(o, "scontrol.txt") },
+		"squeue fails":              func(o slurmOutput) { delete(o, "squeue.txt") },
+		"sinfo fails":               func(o slurmOutput) { delete(o, "sinfo.txt") },
+		"squeue ignores the format": func(o slurmOutput) { o["squeue.txt"] = "16 main victim root R 0:05 1 gpu08\n" },
+		"sinfo ignores the format":  func(o slurmOutput) { o["sinfo.txt"] = "gpu08 1 main* mix\n" },
+	} {
+		output := readSlurmOutput(t, "forged")
+		change(output)
+		metrics, _, err := runJobInfo(t, output)
+		require.Error(t, err, name)
+		require.Equal(t, oldJobList, metrics, name)
+	}
 }
 
 func TestCountersFileHasEveryField(t *testing.T) {

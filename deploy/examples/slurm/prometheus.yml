@@ -1,4 +1,4 @@
-# Prometheus for a Slurm cluster. gpu-jobs.sh and job-info.sh attribute its GPUs to jobs and accounts.
+# Prometheus for a Slurm cluster. job-info.sh attributes its GPUs to jobs and accounts.
 global:
   scrape_interval: 30s
   external_labels:
@@ -15,28 +15,18 @@ scrape_configs:
     relabel_configs:
       - {source_labels: [__address__], regex: '([^.:]+).*', target_label: node}
 
-  # The host that runs job-info.sh.
+  # The host that runs job-info.sh, which exports the jobs, and the nodes' states and drain reasons.
   - job_name: node-exporter
     static_configs:
       - targets: [slurmctld:9100]
 
-  # Capacity and the queue. They need Slurm 25.11, with MetricsType=metrics/openmetrics in slurm.conf. Each scrape takes
-  # locks in the controller, hence the longer interval.
+  # Optional: the length of the queue. It needs Slurm 25.11, with MetricsType=metrics/openmetrics in slurm.conf. On
+  # older versions, scrape slurm_exporter instead. Each scrape takes locks in the controller, hence the longer interval.
   - job_name: slurm
     scrape_interval: 1m
+    metrics_path: /metrics/jobs
     static_configs:
       - targets: [slurmctld:6817]
-        labels: {endpoint: jobs}
-      - targets: [slurmctld:6817]
-        labels: {endpoint: nodes}
-    relabel_configs:
-      - {source_labels: [endpoint], target_label: __metrics_path__, replacement: /metrics/$1}
-
-  # The states of nodes and their drain reasons, from slurm_exporter. Without them, a drain counts as no failure.
-  - job_name: slurm-exporter
-    scrape_interval: 1m
-    static_configs:
-      - targets: [slurmctld:9341]
 
 remote_write:
   - url: https://varve.example.net/api/v1/write
