@@ -91,6 +91,10 @@ test-stores: ## Run the tests that need MinIO, Azurite and SeaweedFS (needs scri
 	./scripts/with-seaweedfs.sh 4.09 $(GOTEST) -count=1 -run TestProbeOfSeaweedFS ./pkg/bucket
 	./scripts/with-seaweedfs.sh 4.18 $(GOTEST) -count=1 -run TestProbeOfSeaweedFS ./pkg/bucket
 
+.PHONY: test-slurm
+test-slurm: ## Compare bills with those of a real Slurm (needs root, make tools, and the packages in .ci/nightly).
+	VARVE_SLURM_REQUIRED=1 VARVE_TOOLS_REQUIRED=1 $(GOTEST) -count=1 -timeout 20m -v -run TestSlurm ./e2e
+
 .PHONY: test-upgrade
 test-upgrade: ## Upgrade a cluster member by member from the Git revision FROM, and roll it back.
 	VARVE_UPGRADE_FROM='$(or $(FROM),$(error set FROM to a Git revision))' \

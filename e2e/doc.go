@@ -13,4 +13,5 @@
 //   - VARVE_MINIO is the address of a MinIO server that replaces the in-memory S3 server. TestSoak requires it, and
 //     scripts/with-stores.sh sets it.
 //   - VARVE_TOOLS_REQUIRED fails tests that would otherwise be skipped because a program in .tools is missing.
+//   - VARVE_SLURM_REQUIRED fails TestSlurm if it cannot run Slurm, instead of skipping it.
 package e2e

@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        targets: [test-long, test-stores, faults, race, vulncheck]
+        targets: [test-long, test-stores, test-slurm, faults, race, vulncheck]
     runs-on: ubuntu-latest
     # scripts/tools.sh takes Prometheus 2 from Debian 12 and needs root to update the package index.
     container:
