@@ -169,13 +169,14 @@ func (c *reconciler) allocations() map[allocationKey]*allocation {
 	}
 	hasDemands := map[class]bool{}
 	for workload, rows := range c.step.Demands {
-		for i, r := range rows {
+		counted := map[source.NodeKey][]*source.Row{}
+		for _, r := range rows {
 			node := c.step.NodeOfFact(r)
 			isQueued := node.Node == "" && !workload.IsJob()
-			repeats := func(o *source.Row) bool { return r.Repeats(o) && c.step.NodeOfFact(o) == node }
-			if isQueued || slices.ContainsFunc(rows[:i], repeats) {
+			if isQueued || slices.ContainsFunc(counted[node], r.Repeats) {
 				continue
 			}
+			counted[node] = append(counted[node], r)
 			a := of(node.Cluster, workload)
 			a.demand = r
 			a.addHost(c.hostOf(node))
@@ -190,6 +191,11 @@ func (c *reconciler) allocations() map[allocationKey]*allocation {
 	for _, d := range c.tracker.GPUs {
 		for _, l := range d.Leases {
 			if l.Confirmed != c.step.Time {
+				continue
+			}
+			// Usually, both sides have the same name for the cluster. That spares a search of a large job's rows.
+			if a := all[allocationKey{d.Cluster, l.Key}]; a != nil && a.demand != nil {
+				a.held++
 				continue
 			}
 			// A current description (renewLeases marks an old one byMemory) shows that the job's scheduler is scraped.

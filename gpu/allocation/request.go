@@ -200,8 +200,7 @@ func (t *Tracker) unshare(d *GPU) {
 // countNamed returns how many of a workload's GPUs the exporter accounts for: all for a pod that only hosts batch jobs.
 func (t *Tracker) countNamed(h *Host, q Request) (n int) {
 	c := q.row.Claims()
-	// See findJobHosts. The stem is the pod's name without its generated suffix, so its sibling pods count too.
-	if len(t.jobHosts) > 0 && t.jobHosts[jobHostKey{h.Cluster, c.Stem()}] != 0 {
+	if t.isJobHost(h.Cluster, c) {
 		return len(h.GPUs)
 	}
 	for _, d := range h.GPUs {

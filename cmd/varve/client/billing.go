@@ -16,7 +16,7 @@ type billingCmd struct {
 
 type monthFlags struct {
 	Month string `arg:"" help:"The month, such as 2026-11."`
-	Force bool   `help:"Go ahead although the month's ledger differs from the scheduler, or parts of it were deleted, have expired or are still being computed."`
+	Force bool   `help:"Go ahead although allocated time has no owner, or parts of the month's ledger were deleted, have expired or are still being computed."`
 
 	serverFlags
 }
