@@ -94,7 +94,7 @@ func TestRealHang(t *testing.T) {
 			during[i].Labels = labels.NewBuilder(s.Labels).Set("hpc_job", "1").Labels()
 		}
 	}
-	var want []string
+	want := []string{"2025-03-15 13:50 4 blocked node_039a node_6a5e"}
 	for minutes := 0; minutes < 60; minutes += 10 {
 		want = append(want, fmt.Sprintf("2025-03-15 14:%02d 4 blocked node_039a node_6a5e", minutes))
 	}

@@ -309,7 +309,7 @@ func (t *Tracker) VerdictOn(d *allocation.GPU) (v Verdict) {
 func (t *Tracker) idOfSilence(n *node, e *evidence) string {
 	if e.failure == nil && t.isUnexplainedSilence(n, e) {
 		// The time carries the ID in advance. If the node returns soon, no record gets that ID, and nothing has failed.
-		return n.idFor(e, e.Since)
+		return cmp.Or(idOf(t.ongoing(n, e)), n.idFor(e, e.Since))
 	}
 	if e.Kind == inventory.KindSilence || e.Kind == inventory.KindDeclared {
 		return idOf(e.failure)

@@ -222,14 +222,26 @@ func (n *node) idFor(e *evidence, since int64) string {
 	return newID(since, n.key.Cluster, n.key.Node, e.Reason)
 }
 
-// open gives a fault that has had a consequence a failure: the one that its node is in the midst of, or a new one.
-func (t *Tracker) open(n *node, e *evidence, since int64) {
-	f := n.outage.failure
+// ongoing returns the failure of a node that a further fault is part of, or nil.
+func (t *Tracker) ongoing(n *node, e *evidence) *Failure {
+	if n.outage.failure != nil {
+		return n.outage.failure
+	}
 	for _, other := range n.faults {
-		if f == nil && other.failure != nil && t.isCurrent(other) && t.step.Since(other.failure.since) <= togetherWithin {
-			f = other.failure
+		if other.failure == nil || !t.isCurrent(other) {
+			continue
+		}
+		isSwitchedOffForRepair := e.Kind == inventory.KindSilence && other.disables()
+		if isSwitchedOffForRepair || t.step.Since(other.failure.since) <= togetherWithin {
+			return other.failure
 		}
 	}
+	return nil
+}
+
+// open gives a fault that has had a consequence a failure: the one that its node is in the midst of, or a new one.
+func (t *Tracker) open(n *node, e *evidence, since int64) {
+	f := t.ongoing(n, e)
 	if f == nil {
 		d := cmp.Or(n.gpuOf(e), n.host.First())
 		f = t.add(&Failure{
