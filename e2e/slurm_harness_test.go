@@ -51,7 +51,7 @@ func requireSlurm(t *testing.T) {
 }
 
 // startSlurm starts a cluster, and waits until its nodes are idle.
-func startSlurm(t *testing.T) *slurmCluster {
+func startSlurm(t *testing.T, accounts ...string) *slurmCluster {
 	examples, err := filepath.Abs("../deploy/examples/slurm")
 	require.NoError(t, err)
 	s := &slurmCluster{t: t, dir: t.TempDir(), examples: examples}
@@ -76,6 +76,11 @@ func startSlurm(t *testing.T) *slurmCluster {
 		"--socket="+s.path("db.sock")).waitLog("ready for connections")
 	s.start("slurmdbd", "-D").waitLog("started")
 	s.run("sacctmgr", "--immediate", "add", "cluster", "test")
+	// slurmctld 22.05 can crash if accounts are added in quick succession while it runs.
+	for _, account := range accounts {
+		s.run("sacctmgr", "--immediate", "add", "account", account)
+		s.run("sacctmgr", "--immediate", "add", "user", "root", "account="+account)
+	}
 	s.start("slurmctld", "-D").waitLog("Running as primary")
 	for node := range strings.FieldsSeq(slurmNodes) {
 		s.startNode(node)

@@ -23,7 +23,8 @@ func TestSlurm(t *testing.T) {
 	skipIfShort(t)
 	requireSlurm(t)
 	prometheus := toolPath(t, "prometheus-2")
-	slurm := startSlurm(t)
+	slurm := startSlurm(t,
+		"multinode", "array", "heterogeneous", "suspended", "requeued", "killed", "forger", "lost", "successor")
 	varve := startVarve(t, t.TempDir(), "--gpu.model", "--rules.poll-interval=200ms",
 		fmt.Sprint("--rules.evaluation-interval=", slurmStep), fmt.Sprint("--rules.query-offset=", slurmStep))
 	cron := slurm.monitor(prometheus, varve, slurmStep)
@@ -68,11 +69,6 @@ func TestSlurm(t *testing.T) {
 // runSlurmJobs runs a job of each kind under an account of that name, and returns when all have ended. n3 has no
 // prolog, and n4 is lost.
 func runSlurmJobs(t *testing.T, s *slurmCluster) {
-	accounts := "multinode,array,heterogeneous,suspended,requeued,killed,forger,lost,successor"
-	for account := range strings.SplitSeq(accounts, ",") {
-		s.run("sacctmgr", "--immediate", "add", "account", account)
-		s.run("sacctmgr", "--immediate", "add", "user", "root", "account="+account)
-	}
 	const length = 9 * slurmStep // Half of a bill is well above the tolerance.
 	place := func(account, nodes string, gpus int) []string {
 		return []string{"--account=" + account, "--nodelist=" + nodes, fmt.Sprint("--gpus=", gpus)}
