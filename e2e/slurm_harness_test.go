@@ -21,8 +21,9 @@ import (
 
 // These must agree with testdata/slurm.
 const (
-	slurmNodes       = "n1 n2 n3 n4"
-	slurmGPUsPerNode = 4
+	slurmNodes             = "n1 n2 n3 n4"
+	slurmGPUsPerNode       = 4
+	slurmNodeWithoutProlog = "n3"
 )
 
 // slurmCluster is a real Slurm with fake GPUs. It has namespaces of its own, because slurmdbd listens on all addresses,
@@ -153,23 +154,27 @@ func (s *slurmCluster) labeledJobs(node string, gpu int) []string {
 	return strings.Fields(string(content))
 }
 
-// exposeGPUs is a node's dcgm-exporter. All GPUs are busy, so their readings say nothing about their owners.
+// exposeGPUs is a node's dcgm-exporter. A GPU works while it has a label, and always on the node without a prolog.
 func (s *slurmCluster) exposeGPUs(w io.Writer, node string) {
 	for gpu := range slurmGPUsPerNode {
 		jobs := s.labeledJobs(node, gpu)
+		utilization, watts := 0, 70
+		if len(jobs) > 0 || node == slurmNodeWithoutProlog {
+			utilization, watts = 90, 550
+		}
 		if len(jobs) == 0 {
 			jobs = []string{""}
 		}
 		for _, job := range jobs {
 			labels := fmt.Sprintf(`{UUID="GPU-%s-%d",gpu="%[2]d",Hostname=%[1]q,modelName="H100",hpc_job=%[3]q}`, node, gpu, job)
-			fmt.Fprintf(w, "DCGM_FI_DEV_GPU_UTIL%s 90\n", labels)
-			fmt.Fprintf(w, "DCGM_FI_DEV_POWER_USAGE%s %d\n", labels, 550+time.Now().Second())
+			fmt.Fprintf(w, "DCGM_FI_DEV_GPU_UTIL%s %d\n", labels, utilization)
+			fmt.Fprintf(w, "DCGM_FI_DEV_POWER_USAGE%s %d\n", labels, watts+time.Now().Second()%7)
 		}
 	}
 }
 
-// monitor runs job-info.sh and has Prometheus scrape the cluster, each once per interval. It returns the loop that
-// stands in for cron.
+// monitor runs job-info.sh once per interval, and has Prometheus scrape twice as often, as in the example
+// configuration. It returns the loop that stands in for cron.
 func (s *slurmCluster) monitor(prometheus string, varve *server, interval time.Duration) *process {
 	cron := s.start("sh", "-c", `while :; do "$0" "$1" & sleep "$2"; done`,
 		filepath.Join(s.examples, "job-info.sh"), s.path("slurm.prom"), fmt.Sprint(interval.Seconds()))
@@ -186,10 +191,10 @@ func (s *slurmCluster) monitor(prometheus string, varve *server, interval time.D
 	}
 
 	config := fmt.Appendf(nil, `
-global: {scrape_interval: %s, external_labels: {cluster: test}}
+global: {scrape_interval: %dms, external_labels: {cluster: test}}
 scrape_configs: [{job_name: exporters, static_configs: [{targets: [%s]}]}]
 remote_write: [{url: "%s/api/v1/write", queue_config: {batch_send_deadline: 200ms}}]`,
-		interval, strings.Join(targets, ", "), varve.url)
+		interval.Milliseconds()/2, strings.Join(targets, ", "), varve.url)
 	require.NoError(s.t, os.WriteFile(s.path("prometheus.yml"), config, 0o600))
 	startProcess(s.t, prometheus, "--config.file="+s.path("prometheus.yml"), "--storage.tsdb.path="+s.path("tsdb"),
 		"--web.listen-address="+freeAddress(s.t))

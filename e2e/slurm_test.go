@@ -14,7 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// slurmStep is the interval of the model, the scrapes and job-info.sh. A real site has a minute for each.
+// slurmStep is the interval of the model and of job-info.sh. A real site has a minute for each.
 const slurmStep = 5 * time.Second
 
 // TestSlurm runs jobs on a real Slurm and loses a node. Each job's bill must be within two steps of what sacct has
