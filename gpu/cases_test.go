@@ -243,7 +243,7 @@ func (c *testCase) run(m *Model) string {
 	if testing.Short() {
 		requireSameAfterRestarts(t, spec, c.db, 33, lastMinute, lastMinute) // Most faults begin at minute 31.
 	} else {
-		requireSameAfterRestarts(t, spec, c.db, 1, lastMinute, 1)
+		requireSameAfterRestarts(t, spec, c.db, 2, lastMinute, 5)
 	}
 	return strings.Join(lines, "\n")
 }

@@ -105,7 +105,7 @@ func parseDecision(params url.Values, now time.Time) (d Decision, _ error) {
 	case start < minTime || !d.Start.Before(d.End):
 		return d, invalid("start must be after the year 2000, and before end")
 	case d.End.After(now):
-		return d, invalid("end is in the future, but only the past can be corrected")
+		return d, invalid("end is in the future, but only the past can be corrected; try --end=now")
 	case d.End.After(d.Start.AddDate(0, 0, maxDecisionDays)):
 		return d, invalid("the range is longer than %d days; correct it in parts", maxDecisionDays)
 	case !slices.Contains([]Verdict{Failure, NoFailure, Withdrawn}, d.Verdict):

@@ -58,7 +58,8 @@ func (r *Request) describeUnlisted(d failureData) []string {
 		return nil
 	}
 	return []string{fmt.Sprintf("Failures that an earlier build of Varve recorded are not listed, and are left out of "+
-		"the cost of failures and the availability. If their samples still exist, run: "+
+		"the cost of failures. A backfill lists them, but also bills those whole days by today's rules. It needs their "+
+		"raw samples, and a server with --web.enable-admin-api. Run on one line: "+
 		"varve rules backfill --gpu --replace --start=%s --end=%s --tenant=%s",
 		r.Start.Format(time.RFC3339), r.End.Format(time.RFC3339), r.Tenant)}
 }

@@ -62,7 +62,8 @@ func (b builder) reliabilityMeasures(by ...string) (rows []string, measures []me
 	recordedHours := b.recorded.within(b.Start, b.End).sum() / 3600
 	column := func(id, title, unit string, value func(reliability, string) float64) measure {
 		return measure{Column{ID: id, Title: title, Unit: unit}, func(key string) float64 {
-			if b.seesSubset() { // Most of a failure belongs to no team.
+			// Most of a failure belongs to no team, and those of an earlier build would seem not to have happened.
+			if b.seesSubset() || len(b.withoutID) > 0 {
 				return math.NaN()
 			}
 			return value(groups[key], key)

@@ -233,6 +233,9 @@ func (t *Tracker) recordOutage(n *node) {
 	h, o := n.host, n.outage
 	kind := OutageUnexplained
 	reasons := slices.Concat(h.Maintenance, h.ClosedFor)
+	if c := t.correctionOf(n); c.dismisses() {
+		reasons = append(reasons, c.statement())
+	}
 	switch {
 	case o.failure != nil:
 		kind = OutageFailure
@@ -278,7 +281,9 @@ type Verdict struct {
 func (t *Tracker) VerdictOn(d *allocation.GPU) (v Verdict) {
 	n := t.nodes[d.Host.NodeKey]
 	if t.correctionOf(n).dismisses() {
-		return Verdict{Dismissed: true}
+		// A broken exporter can make a GPU seem frozen or missing, but a fatal XID is beyond doubt.
+		isFatal := func(e *evidence) bool { return e.Kind == inventory.KindFatal && e.GPUID == d.ID && t.isCurrent(e) }
+		return Verdict{Dismissed: true, Disabled: d.IsDisabled() && slices.ContainsFunc(n.faults, isFatal)}
 	}
 	if d.Host.IsOutOfService() {
 		v.ClosedFor = idOf(n.outage.failure)

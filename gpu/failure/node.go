@@ -32,7 +32,7 @@ type node struct {
 type outage struct {
 	since    int64
 	closedAt int64 // When it was closed, or 0 while it only fails to respond.
-	planned  bool  // A source has called it maintenance.
+	planned  bool  // A source or an operator has called it maintenance.
 	excused  bool  // Its start is no failure: the node has never been in service, or an operator says so.
 	failure  *Failure
 }
@@ -330,7 +330,10 @@ func (t *Tracker) applyCorrection(n *node) {
 			o.since = t.step.Time
 			o.excused = true
 		}
-		o.excused = o.excused || (isDismissed && o.since != 0)
+		if isDismissed && o.since != 0 {
+			o.excused = true
+			o.planned = true
+		}
 	}
 	hasExpired := func(e *evidence) bool { return e.Kind == inventory.KindDeclared && !t.isCurrent(e) }
 	n.faults = slices.DeleteFunc(n.faults, hasExpired)

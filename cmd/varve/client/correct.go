@@ -24,7 +24,7 @@ type gpuCorrectCmd struct {
 
 	Verdict  string `required:"" xor:"verdict" placeholder:"VERDICT" help:"What really happened: failure or no-failure."`
 	Withdraw bool   `required:"" xor:"verdict" help:"Instead of giving a verdict, withdraw the corrections of the node or workload that lie within the range."`
-	Reason   string `placeholder:"TEXT" help:"The reason for the verdict."`
+	Reason   string `placeholder:"TEXT" help:"The reason for the verdict, which needs one."`
 
 	serverFlags
 }
