@@ -64,6 +64,7 @@ func TestKindsOfReasons(t *testing.T) {
 		{"upgrade default kernel", "", failure.OutageMaintenance},
 		{"maintenance: NHC upgrade", "", failure.OutageMaintenance},
 		{"Reboot ASAP", "", failure.OutageMaintenance},
+		{"POWER_DOWN_ASAP", "", failure.OutageMaintenance},
 		{"none", "", failure.OutageUnexplained},
 		{"IBLinkFlapping", "true", failure.OutageFailure},
 		{"GPUCheckPassed", "false", failure.OutageFailure},

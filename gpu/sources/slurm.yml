@@ -28,7 +28,7 @@ fields:
       reason: $status
     - metric: slurm_node_cpu_total{status=~"(?i)(.*[+])?(drain|drng|fail|maint|inval|power|reboot).*|.*[$~%#^]"}
       reason: $status
-    - metric: slurm_node_drain_reason_info{reason!~"(?i)|none|not responding"}
+    - metric: slurm_node_drain_reason_info{reason!~"(?i)|none|not responding|reboot requested"}
       reason: $reason
   node_empty:
     - metric: slurm_node_status{status=~"(?i)(idle|drained|planned).*", status!~"(?i).*comp.*"}
@@ -38,8 +38,10 @@ fields:
     - metric: slurm_node_drain_reason_info{reason!~"(?i)|none|unknown|.?null.?"}
       reason: $reason
   node_maintenance:
-    # Slinky's operator drains a node whenever it replaces its pod.
-    - metric: slurm_node_drain_reason_info{reason=~"(?i)maint.*|slurm-operator:.Pod.*(terminating|cordoned|scale).*"}
+    # The fixed texts of Slurm's power saving, and of Slinky's operator when it replaces a node's pod.
+    - metric: slurm_node_drain_reason_info{reason=~"POWER_DOWN.*|slurm-operator:.Pod.*(terminat|cordon|scale).*"}
+      reason: $reason
+    - metric: slurm_node_drain_reason_info{reason=~"(?i)maint.*"}
       reason: $reason
     - metric: >-
         slurm_node_drain_reason_info{
