@@ -173,7 +173,7 @@ const (
 	BusyThreshold = 0.05
 	// MaxSpinActivity is the most activity that the memory and the tensor cores of a hung GPU show.
 	MaxSpinActivity = 0.01
-	// A GPU is frozen once its vitals have stayed the same for this long, and in this many further samples.
+	// FrozenAfter is how long the vitals of a frozen GPU have stayed the same, in minFrozenRepeats further samples.
 	FrozenAfter      = 10 * time.Minute
 	minFrozenRepeats = 2
 	// minLiveChanges is how many consecutive samples must change to show that a GPU works. After a fault, power and

@@ -220,7 +220,8 @@ func (c *gpuActionFlags) selectUUIDs(faults model.Vector) (selected model.Vector
 		return faults, nil
 	}
 	for _, id := range c.UUIDs {
-		i := slices.IndexFunc(faults, func(s *model.Sample) bool { return string(s.Metric["uuid"]) == source.NormalizeID(id) })
+		uuid := model.LabelValue(source.NormalizeID(id))
+		i := slices.IndexFunc(faults, func(s *model.Sample) bool { return s.Metric["uuid"] == uuid })
 		if i < 0 {
 			return nil, fmt.Errorf("no GPU with the UUID %s", id)
 		}
