@@ -9,7 +9,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/allocation"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/tenant"
 )
@@ -21,7 +21,7 @@ const maxDifference = 0.01
 // The ledger is the GPU time that the GPU model has recorded, and a statement is the bill of a closed month.
 type check struct {
 	Cluster string `json:"cluster"`
-	Check   string `json:"check"` // See gpu.CheckAllocation.
+	Check   string `json:"check"` // See allocation.CheckAllocation.
 	Hours   int    `json:"hours"` // The number of hours for which the scheduler gave figures.
 
 	// These are in GPU-seconds.
@@ -31,10 +31,17 @@ type check struct {
 	// minute too long, cancels out. A day or a node that is billed twice and another that is not billed do not.
 	Difference float64 `json:"difference"`
 
-	worst amount // The hour with the largest difference.
+	// unowned is the part of Difference that the scheduler has allocated, and that has no owner in the ledger.
+	unowned float64
+
+	mostDifferent, mostUnowned amount // The worst hours.
 }
 
 func (c check) differs() bool { return c.Difference > maxDifference*c.Scheduler }
+
+// lacksOwners reports whether too much time is billed to nobody. No other difference stops the closing of a month: an
+// exporter may start late, or name workloads that the scheduler does not count.
+func (c check) lacksOwners() bool { return c.unowned > maxDifference*c.Scheduler }
 
 func (c check) status() string {
 	switch {
@@ -48,12 +55,12 @@ func (c check) status() string {
 
 // readChecks starts to read both sides of the checks for each hour, and the lasting differences of nodes.
 // The result maps the start of each hour to its sums, and is complete only after rd.wait.
-// A node's difference is lasting once it has persisted for 15 minutes; see gpu.LedgerUnaccountedSeconds.
+// A node's difference is lasting once it has persisted for 15 minutes; see allocation.UnaccountedSeconds.
 func (r *Request) readChecks(rd *reader, of span) timeline {
 	sides := timeline{}
 	by := []string{"cluster", "check", "side"}
-	rd.startTimeline(sides, r.sumOver(gpu.LedgerCheckSeconds, time.Hour, by), of.everyHour())
-	rd.startTimeline(sides, r.sumOver(gpu.LedgerUnaccountedSeconds, time.Hour, by), of.everyHour())
+	rd.startTimeline(sides, r.sumOver(allocation.CheckSeconds, time.Hour, by), of.everyHour())
+	rd.startTimeline(sides, r.sumOver(allocation.UnaccountedSeconds, time.Hour, by), of.everyHour())
 	return sides
 }
 
@@ -61,29 +68,36 @@ func (r *Request) readChecks(rd *reader, of span) timeline {
 func checksOf(sides timeline, clusters []string) (checks []check) {
 	sums := map[string]check{}
 	for _, cluster := range clusters {
-		for _, name := range []string{gpu.CheckAllocation, gpu.CheckCapacity} {
+		for _, name := range []string{allocation.CheckAllocation, allocation.CheckCapacity} {
 			sums[cluster+keySeparator+name] = check{}
 		}
 	}
 
 	for _, start := range slices.Sorted(maps.Keys(sides)) {
 		for key, both := range sides[start].groups("cluster", "check") {
-			if len(both.where("side", gpu.SideScheduler)) == 0 {
+			if len(both.where("side", allocation.SideScheduler)) == 0 {
 				continue
 			}
-			scheduler := both.where("side", gpu.SideScheduler).sum()
-			ledger := both.where("side", gpu.SideLedger).sum()
+			scheduler := both.where("side", allocation.SideScheduler).sum()
+			booked := both.where("side", allocation.SideLedger).sum()
 			c := sums[key]
 			c.Hours++
 			c.Scheduler += scheduler
-			c.Ledger += ledger
-			ofNodes := both.where("side", "").sum() // From gpu.LedgerUnaccountedSeconds.
+			c.Ledger += booked
+			ofNodes := both.where("side", "").sum() // From allocation.UnaccountedSeconds.
 			// Errors of different nodes can cancel out in the totals, but not in ofNodes. Both may show the same error, so
 			// they are not added.
-			difference := max(math.Abs(scheduler-ledger), ofNodes)
+			difference := max(math.Abs(scheduler-booked), ofNodes)
 			c.Difference += difference
-			if difference > c.worst.value {
-				c.worst = amount{value: difference, start: start}
+			if difference > c.mostDifferent.value {
+				c.mostDifferent = amount{value: difference, start: start}
+			}
+			if both[0].Get("check") == allocation.CheckAllocation {
+				unowned := max(scheduler-booked, ofNodes, 0)
+				c.unowned += unowned
+				if unowned > c.mostUnowned.value {
+					c.mostUnowned = amount{value: unowned, start: start}
+				}
 			}
 			sums[key] = c
 		}
@@ -121,14 +135,24 @@ func (c check) subject() string {
 	return fmt.Sprintf("The ledger of cluster %q", c.Cluster)
 }
 
+// describe says how a check has failed.
+func (c check) describe() string {
+	finding := fmt.Sprintf("differs from the scheduler's %s by %.1f", c.Check, c.Difference/3600)
+	worst := c.mostDifferent
+	if c.lacksOwners() {
+		finding = fmt.Sprintf("lacks an owner for %.1f", c.unowned/3600)
+		worst = c.mostUnowned
+	}
+	example := time.Unix(worst.start, 0).Add(time.Hour / 2).UTC().Format(time.RFC3339)
+	return fmt.Sprintf("%s %s of %.1f GPU-hours. Run varve gpu doctor --time=%s for the nodes and workloads of the "+
+		"worst hour.", c.subject(), finding, c.Scheduler/3600, example)
+}
+
 // describeDifferences returns a note for each check that has failed.
 func describeDifferences(checks []check) (notes []string) {
 	for _, c := range checks {
 		if c.differs() {
-			example := hourAt(c.worst.start).Start.Add(time.Hour / 2).UTC().Format(time.RFC3339)
-			notes = append(notes, fmt.Sprintf("%s differs from the scheduler's %s by %.1f of %.1f GPU-hours. "+
-				"Run varve gpu doctor --time=%s for the nodes and workloads of the worst hour.",
-				c.subject(), c.Check, c.Difference/3600, c.Scheduler/3600, example))
+			notes = append(notes, c.describe())
 		}
 	}
 	return notes
@@ -147,7 +171,7 @@ func (s *statement) describeUnchecked() (notes []string) {
 	}
 	for _, c := range s.Checks {
 		switch {
-		case c.Check != gpu.CheckAllocation:
+		case c.Check != allocation.CheckAllocation:
 		case c.Hours == 0:
 			notes = append(notes, c.subject()+" was not checked, because no scheduler reported its allocated GPUs.")
 		case c.Hours < recorded:
@@ -182,6 +206,7 @@ func (b builder) reconciliation() *Table {
 	measures := []measure{
 		column("difference", "Difference", unitHours, func(c check) float64 { return c.Difference / 3600 }),
 		column("differenceRatio", "Share", unitRatio, func(c check) float64 { return c.Difference / c.Scheduler }),
+		column("unowned", "Without an owner", unitHours, func(c check) float64 { return c.unowned / 3600 }),
 		column("scheduler", "Scheduler", unitHours, func(c check) float64 { return c.Scheduler / 3600 }),
 		column("ledger", "Ledger", unitHours, func(c check) float64 { return c.Ledger / 3600 }),
 		column("checked", "Checked", unitDuration, func(c check) float64 { return float64(c.Hours) }),
@@ -190,6 +215,6 @@ func (b builder) reconciliation() *Table {
 	t := table("reconciliation", "Checks against the scheduler", by,
 		slices.Collect(maps.Keys(rows)), measures, measures[0])
 	t.Note = "Allocation compares the allocated GPUs with those that have an owner, and capacity all GPUs with those " +
-		"that report. The difference adds up those of each hour."
+		"that report. The difference adds up those of each hour. Only time without an owner can stop a month from closing."
 	return t
 }

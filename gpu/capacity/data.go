@@ -15,7 +15,8 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/failure"
+	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/rules"
 )
 
@@ -31,15 +32,14 @@ type data struct {
 	workloadCount            amounts
 	teamUsage, workloadUsage usage
 	candidates               candidates
-	// Sums over each hour of the range; see readLosses.
-	losses timeline
-	// onsets has the start of each GPU's fault, by hour. ongoing has the failures that still cost time at Request.AsOf.
-	onsets  timeline
-	ongoing amounts
-	// The series of gpu.LedgerOutages in the range, and at AsOf.
-	outageSeries, currentOutageSeries amounts
-	sides                             timeline // See readChecks.
-	tokens                            tokenTotals
+	failureData
+	nodeFailures []listedFailure
+	// Seconds by the ID of the failure: those in the range and, if it has ended, those since its start.
+	downtime, wholeDowntime map[string]amounts
+	// The series of failure.MetricOutages in the range, and at AsOf.
+	outages, currentOutages amounts
+	sides                   timeline // See readChecks.
+	tokens                  tokenTotals
 	// Sums over each local day, or part of one, of the range and of the forecast's history.
 	seconds, joules, recorded, queued, failures timeline
 	// The faults and the inventory at AsOf.
@@ -125,11 +125,11 @@ func (r *Request) total(metric string, by []string, matchers ...string) string {
 
 // selector returns PromQL for the series of a metric in the request's cluster and team.
 func (r *Request) selector(metric string, matchers ...string) string {
-	// gpu.LedgerRecordedSeconds has neither label, so a matcher would hide it.
-	if r.Cluster != "" && metric != gpu.LedgerRecordedSeconds {
+	// ledger.RecordedSeconds has neither label, so a matcher would hide it.
+	if r.Cluster != "" && metric != ledger.RecordedSeconds {
 		matchers = append(slices.Clip(matchers), fmt.Sprintf("cluster=%q", r.Cluster))
 	}
-	if r.Team != "" && metric != gpu.LedgerRecordedSeconds {
+	if r.Team != "" && metric != ledger.RecordedSeconds {
 		matchers = append(slices.Clip(matchers), fmt.Sprintf("team=%q", r.Team))
 	}
 	// The credential is restricted by a label that the recorded sums may lack, such as user; see hidesSums.
@@ -242,24 +242,22 @@ func (r *Request) read(ctx context.Context, query rules.QueryFunc) (_ *data, err
 		rd.group.Go(func() error { return r.readCandidates(rd, &d.candidates) })
 	}
 	rd.group.Go(func() error { return r.readUsage(rd, &d.teamUsage, teamUsage, []string{"team"}) })
-	d.losses = r.readLosses(rd)
-	r.readFailureTimes(rd, d)
-	r.readOutages(rd, &d.outageSeries)
-	rd.startInstant(&d.currentOutageSeries, r.selector(gpu.LedgerOutages), r.AsOf)
+	r.readFailures(rd, &d.failureData)
+	r.readOutages(rd, d)
 	d.sides = r.readChecks(rd, r.span())
 	if r.Table == "" || r.Table == tokensTable {
 		rd.group.Go(func() error { return r.readTokens(rd, &d.tokens) })
 	}
 	rd.group.Go(func() error {
 		by := strings.Fields("cluster team user model state")
-		return r.readPriced(rd, &d.users, r.spans, gpu.LedgerWorkloadSeconds, by, inState(allocatedStates...))
+		return r.readPriced(rd, &d.users, r.spans, ledger.WorkloadSeconds, by, inState(allocatedStates...))
 	})
 	total := func(dst *amounts, metric, by string) {
 		rd.startInstant(dst, r.total(metric, strings.Fields(by)), r.End)
 	}
-	total(&d.energy, gpu.LedgerTeamJoules, "cluster team")
-	total(&d.racks, gpu.LedgerRackSeconds, "cluster rack model state")
-	total(&d.stranded, gpu.LedgerStrandedSeconds, "cluster")
+	total(&d.energy, ledger.TeamJoules, "cluster team")
+	total(&d.racks, ledger.RackSeconds, "cluster rack model state")
+	total(&d.stranded, ledger.StrandedSeconds, "cluster")
 	rd.startInstant(&d.faults, r.selector(faultMetric), r.AsOf)
 	rd.startInstant(&d.inventory, "group by (uuid) ("+r.selector("varve:gpu_healthy")+")", r.AsOf)
 
@@ -273,17 +271,20 @@ func (r *Request) read(ctx context.Context, query rules.QueryFunc) (_ *data, err
 	sums := func(metric string, by ...string) timeline {
 		return daily(func(length time.Duration) string { return r.sumOver(metric, length, by) })
 	}
-	d.seconds = sums(gpu.LedgerTeamSeconds, "cluster", "model", "state")
-	d.joules = sums(gpu.LedgerTeamJoules)
-	d.recorded = sums(gpu.LedgerRecordedSeconds)
+	d.seconds = sums(ledger.TeamSeconds, "cluster", "model", "state")
+	d.joules = sums(ledger.TeamJoules)
+	d.recorded = sums(ledger.RecordedSeconds)
 	d.queued = daily(r.queuedSeconds)
-	d.failures = sums(gpu.LedgerFailures, "cluster", "rack", "node", "gpu", "uuid", "model", "reason")
+	d.failures = sums(failure.MetricFailedParts, "cluster", "rack", "node", "gpu", "uuid", "model", "reason")
 
-	d.warnings, err = rd.wait()
+	if d.warnings, err = rd.wait(); err != nil {
+		return nil, err
+	}
 	for hour, seconds := range d.losses {
 		r.setPrices(seconds, time.Unix(hour, 0))
 	}
-	return d, err
+	d.nodeFailures = r.listFailures(d.failureData)
+	return d, r.readDowntime(ctx, query, d)
 }
 
 // maxUnranked is the most workloads that are read for a table that shows fewer.
@@ -291,7 +292,7 @@ const maxUnranked = 5000
 
 // readWorkloads ranks the workloads before it reads their details if there are many. A year can have millions.
 func (r *Request) readWorkloads(rd *reader, d *data) error {
-	const metric = gpu.LedgerWorkloadSeconds
+	const metric = ledger.WorkloadSeconds
 	allocated := inState(allocatedStates...)
 	// A limit of 0 shows all rows. If the count is skipped, its sum is 0, and all workloads are read.
 	if r.limit > 0 && r.limit < maxUnranked {
@@ -332,9 +333,9 @@ func (r *Request) intervals() []rules.Steps {
 }
 
 // queuedSeconds returns PromQL for the GPU-seconds that each cluster's queue has waited for: the queued GPUs, summed
-// over the steps of the model, times the mean length of a step, which is the value of gpu.LedgerRecordedSeconds.
+// over the steps of the model, times the mean length of a step, which is the value of ledger.RecordedSeconds.
 // Averaging the queue instead would be wrong, because a step with an empty queue has no sample.
 func (r *Request) queuedSeconds(d time.Duration) string {
 	return fmt.Sprintf("%s * scalar(avg(avg_over_time(%s[%s])))",
-		r.sumOver(queuedMetric, d, []string{"cluster"}, `state="queued"`), gpu.LedgerRecordedSeconds, model.Duration(d))
+		r.sumOver(queuedMetric, d, []string{"cluster"}, `state="queued"`), ledger.RecordedSeconds, model.Duration(d))
 }

@@ -7,7 +7,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -27,7 +27,7 @@ func (r Request) checkNames(ctx context.Context, query rules.QueryFunc) error {
 	rd := newReader(ctx, query)
 	all := r.withHistory()
 	by := []string{"cluster", "team"}
-	rd.startInstant(&known, r.sumOver(gpu.LedgerTeamSeconds, all.length(), by), all.End)
+	rd.startInstant(&known, r.sumOver(ledger.TeamSeconds, all.length(), by), all.End)
 	if _, err := rd.wait(); err != nil || len(known) == 0 {
 		return err
 	}

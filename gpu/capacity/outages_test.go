@@ -16,7 +16,8 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/allocation"
+	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
@@ -103,9 +104,9 @@ func TestOutagesInTheReport(t *testing.T) {
 	assert.InDelta(t, 1-6.75/50, report.figure("availability"), 1e-9)
 	assert.Equal(t, []string{"not checked", "not checked"}, report.lines("reconciliation", "status"))
 
-	// The GPU's fault is over before this range, so the failure dates from the cordon at minute 125.
+	// A failure has the same start in every range.
 	later := s.report("start=2026-03-30T03:00:00Z&end=2026-03-30T04:00:00Z", all.End)
-	assert.Equal(t, []string{"xid | 02:05 | ongoing | 1"}, later.lines("failures", "node from status downtime"))
+	assert.Equal(t, []string{"xid | 01:50 | ongoing | 1"}, later.lines("failures", "node from status downtime"))
 }
 
 func TestUnrelatedFaultsStayApart(t *testing.T) {
@@ -123,29 +124,6 @@ func TestUnrelatedFaultsStayApart(t *testing.T) {
 		s.report("", all.End).lines("failures", "node from reasons"))
 }
 
-func TestEarlierFailureIsNotPartOfAnOutage(t *testing.T) {
-	for _, c := range []struct{ name, reason string }{
-		{name: "port", reason: "port"},
-		{name: "silence"},
-	} {
-		t.Run(c.name, func(t *testing.T) {
-			s := newStore(t)
-			all := minutes(0, 301)
-			s.expose(all, 0, freeGPU, "n1")
-			s.expose(minutes(175, 240), 1, drainReason, "n1", "fan")
-			s.record(all.Start, all.End, testStep)
-			// From 01:00 to 02:00, a part of n1 blocks a workload. With failed_uuid, that counts as a failure
-			// (failure.counts), which is called silent unless the ledger has a reason for it.
-			s.book(1, 2, 0.5, "state=blocked workload=w failed_node=n1 failed_uuid=part")
-			if c.reason != "" {
-				s.during(1, 2, 1, gpu.LedgerFailures, "node=n1 failed_uuid=part reason="+c.reason)
-			}
-			assert.ElementsMatch(t, []string{"01:00 | " + cmp.Or(c.reason, gpu.ReasonSilent), "02:55 | fan"},
-				s.report("", all.End).lines("failures", "from reasons"))
-		})
-	}
-}
-
 func TestErrorsOfNodesDoNotCancel(t *testing.T) {
 	s := newStore(t)
 	all := minutes(0, 121)
@@ -158,43 +136,69 @@ func TestErrorsOfNodesDoNotCancel(t *testing.T) {
 		s.expose(all, 1, `kube_pod_container_resource_requests{resource="nvidia_com_gpu", node=%q, `+pod+"}", node)
 	}
 	s.record(all.Start, all.End, testStep)
-	// Both sides count two GPUs for two hours, but on different nodes.
-	assert.Contains(t, s.report("", all.End).lines("reconciliation", "check status scheduler ledger"),
-		"allocation | differs | 4 | 4")
+	// The first pod holds only the GPU that it has requested, so nothing makes up for the second pod's.
+	assert.Contains(t, s.report("", all.End).lines("reconciliation", "check status scheduler ledger unowned"),
+		"allocation | differs | 4 | 2 | 2")
+}
+
+// billingHandler returns a handler that can close March, at a price of 1.
+func (s *store) billingHandler() *Handler {
+	h := s.handler(Settings{Currency: "EUR", Prices: Prices{{PerHour: 1}}}, monday.AddDate(0, 0, 7))
+	h.opts.Reload = func() error { return nil }
+	return h
+}
+
+// poster returns a function that makes a request, checks its status code, and returns the body.
+func poster(t *testing.T, h *Handler) func(path string, code int) string {
+	return func(path string, code int) string {
+		w := httptest.NewRecorder()
+		h.ServeHTTP(w, httptest.NewRequestWithContext(tenant.NewContext(t.Context(), "a"), http.MethodPost, path, nil))
+		require.Equal(t, code, w.Code, w.Body)
+		return w.Body.String()
+	}
 }
 
 func TestClosingChecksTheLedger(t *testing.T) {
 	for _, c := range []struct {
-		name    string
-		ledger  []float64 // For each hour, in which the scheduler has allocated 100 GPUs.
-		refused bool
-		note    string
+		name         string
+		check        string    // By default, the allocation.
+		ledger       []float64 // For each hour, in which the scheduler counts 100 GPUs.
+		unaccounted  float64   // GPUs in each hour.
+		refused      bool
+		status, note string
 	}{
-		{name: "no figures", note: "was not checked"},
-		{name: "figures for one hour", ledger: []float64{100}, note: "not checked in 1 of 2 hours"},
+		{name: "no figures", status: "not checked", note: "was not checked"},
+		{name: "figures for one hour", ledger: []float64{100}, status: "agrees", note: "not checked in 1 of 2 hours"},
 		// maxDifference allows 1% of the 200 GPU-hours.
-		{name: "small difference", ledger: []float64{100, 98.5}},
-		{name: "large difference", ledger: []float64{100, 97}, refused: true, note: "by 3.0 of 200.0 GPU-hours"},
-		{name: "hours do not cancel out", ledger: []float64{110, 90}, refused: true, note: "by 20.0 of 200.0"},
+		{name: "small shortfall", ledger: []float64{100, 98.5}, status: "agrees"},
+		{name: "large shortfall", ledger: []float64{100, 97}, refused: true, status: "differs", note: "for 3.0 of 200.0"},
+		{
+			name: "hours do not cancel out", ledger: []float64{120, 90}, refused: true, status: "differs",
+			note: "for 10.0 of 200.0 GPU-hours. Run varve gpu doctor --time=2026-03-30T01:30:00Z",
+		},
+		{
+			name: "nodes do not cancel out", ledger: []float64{100, 99}, unaccounted: 2, refused: true, status: "differs",
+			note: "for 4.0 of 200.0",
+		},
+		{name: "surplus", ledger: []float64{110, 100}, status: "differs", note: "allocation by 10.0 of 200.0"},
+		{
+			name: "capacity", check: "capacity", ledger: []float64{90, 90}, unaccounted: 10, status: "differs",
+			note: "capacity by 20.0 of 200.0",
+		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			s := newStore(t)
 			s.book(0, 2, 100, "state=busy team=a")
-			s.during(0, 2, 100*3600, gpu.LedgerTotalSeconds, "")
+			s.during(0, 2, 100*3600, ledger.TotalSeconds, "")
+			name := cmp.Or(c.check, "allocation")
 			for hour, gpus := range c.ledger {
-				s.during(hour, hour+1, 100*3600, gpu.LedgerCheckSeconds, "check=allocation side=scheduler")
-				s.during(hour, hour+1, gpus*3600, gpu.LedgerCheckSeconds, "check=allocation side=ledger")
+				s.during(hour, hour+1, c.unaccounted*3600, allocation.UnaccountedSeconds, "check="+name)
+				s.during(hour, hour+1, 100*3600, allocation.CheckSeconds, "side=scheduler check="+name)
+				s.during(hour, hour+1, gpus*3600, allocation.CheckSeconds, "side=ledger check="+name)
 			}
-			prices, err := ParsePrices([]string{"1"})
-			require.NoError(t, err)
-			h := s.handler(Settings{Currency: "EUR", Prices: prices}, monday.AddDate(0, 0, 7))
-			h.opts.Reload = func() error { return nil }
-			post := func(path string, code int) string {
-				w := httptest.NewRecorder()
-				h.ServeHTTP(w, httptest.NewRequestWithContext(tenant.NewContext(t.Context(), "a"), http.MethodPost, path, nil))
-				require.Equal(t, code, w.Code, w.Body)
-				return w.Body.String()
-			}
+			assert.Contains(t, s.report("", monday.AddDate(0, 0, 7)).lines("reconciliation", "check status"),
+				name+" | "+c.status)
+			post := poster(t, s.billingHandler())
 			path := ClosePath + "?month=2026-03"
 			if c.refused {
 				assert.Contains(t, post(path, http.StatusBadRequest), c.note)
@@ -202,7 +206,7 @@ func TestClosingChecksTheLedger(t *testing.T) {
 			}
 			assert.Contains(t, post(path, http.StatusOK), c.note)
 			ofTeam := post("/?range=2026-03&team=a", http.StatusOK)
-			assert.Equal(t, c.refused, strings.Contains(ofTeam, "differed from the scheduler"))
+			assert.Equal(t, c.refused, strings.Contains(ofTeam, "had no owner"))
 			assert.NotContains(t, ofTeam, "of 200.0", "a team must not learn the size of the cluster")
 		})
 	}

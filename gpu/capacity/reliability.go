@@ -5,9 +5,8 @@ import (
 	"math"
 	"slices"
 	"strings"
-	"time"
 
-	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/ledger"
 )
 
 // reliability holds the totals of the failures in one row of a table. downtime is in hours.
@@ -26,14 +25,14 @@ func (b builder) reliabilityMeasures(by ...string) (rows []string, measures []me
 	// Unknown time is neither available nor lost, unless it belongs to a failure.
 	known := b.data.teams.where("state", observedStates...)
 	for _, f := range b.nodeFailures {
-		known = append(known, f.losses.where("state", gpu.Unknown)...)
+		known = append(known, f.losses.where("state", ledger.Unknown)...)
 	}
 	for _, x := range known {
 		byModel[x.Get("model")] += x.value / 3600
 	}
 
 	for _, f := range b.nodeFailures {
-		values := map[string]string{"cause": f.cause(b.Start), "model": f.model()}
+		values := map[string]string{"cause": f.records.list("cause"), "model": f.model()}
 		var cells []string
 		for _, name := range by {
 			cells = append(cells, values[name])
@@ -41,13 +40,10 @@ func (b builder) reliabilityMeasures(by ...string) (rows []string, measures []me
 		key := strings.Join(cells, keySeparator)
 		g := groups[key]
 		g.failures++
-		g.downtime += f.downtime(b.span())
-		g.lostGPUHours += f.hours(lostStates...)
-		// The time to repair needs a failure's whole downtime. The failure must have ended, and have either begun in
-		// the report's range or an outage (a period with the node out of service), which also records the time before
-		// the range. A failure that has only blocked a job has no downtime, and is left out.
-		isWhole := !f.timing.ongoing && (f.outage != nil || !f.timing.Start.Before(b.Start))
-		if hours := f.downtime(span{time.Unix(0, 0), b.End}); isWhole && hours > 0 {
+		g.downtime += b.downtime[f.id].sum() / 3600
+		g.lostGPUHours += f.losses.sum() / 3600
+		// A failure that has only blocked a job has no downtime, and needed no repair.
+		if hours := b.wholeDowntime[f.id].sum() / 3600; !f.ongoing && hours > 0 {
 			g.repairs++
 			g.repairHours += hours
 		}
@@ -66,7 +62,8 @@ func (b builder) reliabilityMeasures(by ...string) (rows []string, measures []me
 	recordedHours := b.recorded.within(b.Start, b.End).sum() / 3600
 	column := func(id, title, unit string, value func(reliability, string) float64) measure {
 		return measure{Column{ID: id, Title: title, Unit: unit}, func(key string) float64 {
-			if b.seesSubset() { // Most of a failure belongs to no team.
+			// Most of a failure belongs to no team, and those of an earlier build would seem not to have happened.
+			if b.seesSubset() || len(b.withoutID) > 0 {
 				return math.NaN()
 			}
 			return value(groups[key], key)

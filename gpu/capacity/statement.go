@@ -8,7 +8,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
@@ -61,7 +61,7 @@ type billedDay struct {
 	total float64 // The control total, if the day has just been read.
 }
 
-// lineItem is the sum of a series of gpu.LedgerTeamSeconds. It keeps all labels, because any may restrict a credential.
+// lineItem is the sum of a series of ledger.TeamSeconds. It keeps all labels, because any may restrict a credential.
 type lineItem struct {
 	Labels  map[string]string `json:"labels"`
 	Seconds float64           `json:"seconds"`
@@ -75,9 +75,9 @@ func (r *Request) readDays(ctx context.Context, query rules.QueryFunc, days []sp
 	parts, totals := timeline{}, timeline{}
 	// One query, so that the count and the sum are of the same samples.
 	control := fmt.Sprintf(`sum(sum_over_time(%s[1h])) or label_replace(sum(count_over_time(%[1]s[1h])), `+
-		`"of", "steps", "", "")`, gpu.LedgerTotalSeconds)
+		`"of", "steps", "", "")`, ledger.TotalSeconds)
 	for _, steps := range stepsOf(days) {
-		rd.startTimeline(parts, fmt.Sprintf("sum_over_time(%s[%dms])", gpu.LedgerTeamSeconds, steps.Interval), steps)
+		rd.startTimeline(parts, fmt.Sprintf("sum_over_time(%s[%dms])", ledger.TeamSeconds, steps.Interval), steps)
 		// The steps are the ends of days of equal length. A timeline is keyed by the start of each day or hour.
 		covered := span{Start: time.UnixMilli(steps.Start - steps.Interval), End: time.UnixMilli(steps.End)}
 		if covered.length() >= time.Hour {
@@ -239,11 +239,11 @@ func (r Request) close(ctx context.Context, query rules.QueryFunc, force bool) (
 	if s.Checks, err = r.checkMonth(ctx, query, s.span, days); err != nil {
 		return nil, err
 	}
-	if differences := describeDifferences(s.Checks); len(differences) > 0 {
+	if i := slices.IndexFunc(s.Checks, check.lacksOwners); i >= 0 {
 		if !force {
-			return nil, series.Errorf(series.Invalid, "cannot close %s without --force: %s", s.Month, differences[0])
+			return nil, series.Errorf(series.Invalid, "cannot close %s without --force: %s", s.Month, s.Checks[i].describe())
 		}
-		s.Notes = append(s.Notes, "The ledger differed from the scheduler by over 1%, so some time may be billed wrongly.")
+		s.Notes = append(s.Notes, "Over 1% of the allocated time had no owner, so some bills may be too low.")
 	}
 	if !provisionalFrom.IsZero() {
 		s.Notes = append(s.Notes, "Hours from "+provisionalFrom.Format(timeFormat)+" on were provisional.")

@@ -279,6 +279,10 @@ groups:
         expr: |
           count by (cluster) (
             varve:node_silent_gpus{status!="unavailable"} unless on (cluster) varve:node_reporting_gpus) > 1
+      - record: varve:node_missing_gpus
+        expr: |
+          count by (cluster, rack, node) (varve:gpu_fault_timestamp_seconds{reason="missing"})
+          and on (cluster, node) varve:node_reporting_gpus
       # Several GPUs of a node are one alert.
       - alert: GPUMissing
         expr: |
@@ -362,11 +366,45 @@ groups:
           action: Read the node's kernel log. Reset the GPU if it does not respond, and otherwise restart the exporter.
           workloads: *workloads
       - alert: GPUSourceFailing
-        expr: max without (lane) (varve:gpu_model_failed_reads)
+        expr: varve:gpu_model_failed_reads
         labels: {severity: warning}
         annotations:
           summary: The model cannot read all of the source {{ $labels.source }}.
           action: Correct the source file. Until then, its GPUs lack readings or seem missing.
+
+      # A failure that no other alert covers, as an event of 30 minutes. XIDs, unhealthy GPUs and thresholds have alerts
+      # of their own. So do a blocked job, a silent node, a missing GPU and a port, but only if they last: this alert
+      # waits while one of those is pending, and stays silent if it has fired. Backtests have no ALERTS to ask.
+      - alert: GPUFailure
+        expr: |
+          group by (cluster, rack, node, failure, cause) (
+            last_over_time(varve:ledger_failure_end_timestamp_seconds[30m]))
+          and on (failure) last_over_time(varve:ledger_gpu_failures[30m])
+          unless on (failure) last_over_time(
+            varve:ledger_failure_end_timestamp_seconds{source="varve", reason!~"missing|(node|port) .*|xid 63"}[1h])
+          unless on (failure) (
+            varve:ledger_team_seconds{state="blocked"}
+            or count_over_time(varve:ledger_team_seconds{state="blocked"}[1h])
+              * scalar(varve:ledger_recorded_seconds) > 10 * 60)
+          unless on (failure) (
+            last_over_time(varve:ledger_gpu_seconds{state="unknown", failure!=""}[1h]) and on (cluster, node) (
+              varve:node_silent_gpus{status=""}
+              or count_over_time(varve:node_silent_gpus{status=""}[1h])
+                * scalar(varve:ledger_recorded_seconds) > 15 * 60))
+          unless on (failure) (
+            last_over_time(varve:ledger_failure_end_timestamp_seconds{reason="missing"}[1h]) and on (cluster, node) (
+              varve:node_missing_gpus
+              or count_over_time(varve:node_missing_gpus[1h]) * scalar(varve:ledger_recorded_seconds) > 5 * 60))
+          unless on (failure) (
+            last_over_time(varve:ledger_failure_end_timestamp_seconds{reason=~"port .*"}[1h]) and on (cluster, node) (
+              varve:port_down or last_over_time(varve:port_link_downs[1h])
+              or count_over_time(varve:port_down[1h]) * scalar(varve:ledger_recorded_seconds) > 6 * 60))
+        for: 2m
+        keep_firing_for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} has failed: {{ $labels.cause }}."
+          action: Open the failure's page for its evidence and its jobs. If it was planned work, run varve gpu correct.
 
       # The ledger's checks. Missing GPUs have alerts of their own.
       - alert: GPULedgerMismatch
@@ -377,11 +415,9 @@ groups:
             unless on (cluster, node) varve:gpu_fault_timestamp_seconds{reason="missing"}
           ) or (
             abs(
-              varve:ledger_check_seconds{side="scheduler"} - ignoring (side) varve:ledger_check_seconds{side="ledger"}
+              varve:ledger_check_seconds{check="allocation", side="scheduler"}
+              - ignoring (side) varve:ledger_check_seconds{side="ledger"}
             ) > ignoring (side) 0.01 * varve:ledger_check_seconds{side="scheduler"}
-            unless on (cluster, check) (
-              varve:ledger_check_seconds{check="capacity"}
-              and on (cluster) varve:gpu_fault_timestamp_seconds{reason="missing"})
           ) / scalar(varve:ledger_recorded_seconds)
         for: 30m
         keep_firing_for: 10m
@@ -495,7 +531,7 @@ groups:
           action: Look for the rank that the others wait for, and for port errors. Restart the job from a checkpoint.
       - alert: GPUWorkloadBlocked
         expr: |
-          sum without (model, state, ownership, failed_uuid) (varve:ledger_workload_seconds{state="blocked"})
+          sum without (model, state, ownership, failure) (varve:ledger_workload_seconds{state="blocked"})
             / scalar(varve:ledger_recorded_seconds)
         for: 10m
         keep_firing_for: 5m

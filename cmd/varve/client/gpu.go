@@ -19,6 +19,7 @@ import (
 
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/source"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/secret"
@@ -29,6 +30,9 @@ type gpuCmd struct {
 	Doctor   gpuDoctorCmd   `cmd:"" help:"Report the exporters and GPUs found, the alerts that cannot fire, and wrong units."`
 	Suspects gpuSuspectsCmd `cmd:"" help:"Rank nodes by their faults in the last 28 days, with the evidence for each."`
 	Retire   gpuRetireCmd   `cmd:"" help:"Remove missing GPUs from the inventory."`
+
+	Correct     gpuCorrectCmd     `cmd:"" help:"State that an outage or a stall was a failure, or that a failure was none."`
+	Corrections gpuCorrectionsCmd `cmd:"" help:"List the corrections in force, oldest first."`
 
 	Clear gpuClearCmd `cmd:"" help:"Mark GPUs as healthy again after an XID error, if no reset has been detected."`
 	Rules gpuRulesCmd `cmd:"" help:"List or print the built-in rule and source files."`
@@ -216,7 +220,8 @@ func (c *gpuActionFlags) selectUUIDs(faults model.Vector) (selected model.Vector
 		return faults, nil
 	}
 	for _, id := range c.UUIDs {
-		i := slices.IndexFunc(faults, func(s *model.Sample) bool { return string(s.Metric["uuid"]) == gpu.NormalizeID(id) })
+		uuid := model.LabelValue(source.NormalizeID(id))
+		i := slices.IndexFunc(faults, func(s *model.Sample) bool { return s.Metric["uuid"] == uuid })
 		if i < 0 {
 			return nil, fmt.Errorf("no GPU with the UUID %s", id)
 		}
