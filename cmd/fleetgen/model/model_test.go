@@ -88,14 +88,14 @@ func checkStory(t *testing.T, stored storage.Queryable, start time.Time) {
 	assert.Len(t, by(`ALERTS{alertname=~"GPUWorkload.*|PortFlapping"}`, "alertname"), 3)
 	assert.Empty(t, by(`count_over_time(ALERTS{alertname="GPUAllocatedButIdle", team!~"robotics|notebooks"}[4d])`))
 
-	// Each value is GPUs times minutes. Spinning takes ten minutes to detect, and a failure one step to block others.
+	// Each value is GPUs times minutes. Spinning takes ten minutes to detect.
 	// In demo.Scenario, a job of 16 GPUs has hung for 70 minutes, and one GPU has blocked its 15 peers for 95. Earlier
-	// it did so for 14 hours, in a period whose step is 30 minutes instead of one.
+	// it did so for 14 hours.
 	// The tolerance of 16 is one minute of such a job.
 	assert.InDeltaMapValues(t, map[string]float64{
 		"stalled " + hung:                           16 * (70 - 10),
-		"blocked " + blocked + " node-00006":        15 * (95 - 1),
-		"blocked " + blockedEarlier + " node-00006": 15 * (14*60 - 30),
+		"blocked " + blocked + " node-00006":        15 * 95,
+		"blocked " + blockedEarlier + " node-00006": 15 * 14 * 60,
 	}, by(`sum_over_time(varve:ledger_gpu_seconds{state=~"stalled|blocked"}[4d]) / 60`,
 		"state", "workload", "failed_node"), 16)
 
