@@ -142,9 +142,7 @@ func (p *pipeline) restore(c *checkpoint, in *source.Input) {
 	p.allocation.Restore(p.inventory.Devices, c.records, discard)
 	p.activity.Restore(p.allocation.GPUs, c.records, discard)
 	p.signals.Restore(c.records)
-	if len(c.digests) > 0 { // Without records, the nodes must count as new, so that their faults become standing.
-		p.failures.Restore(p.allocation.Hosts, c.records)
-	}
+	p.failures.Restore(p.allocation.Hosts, c.records)
 }
 
 // Values of metricDigest's label "of".

@@ -373,9 +373,9 @@ func readLinks(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (m
 				links[p.T] = link{before: output.Digests{}, after: output.Digests{}}
 			}
 			if of == digestBefore {
-				links[p.T].before[key] = uint32(p.F)
+				links[p.T].before[key] += uint32(p.F)
 			} else {
-				links[p.T].after[key] = uint32(p.F)
+				links[p.T].after[key] += uint32(p.F)
 			}
 		}
 	}

@@ -103,7 +103,7 @@ func TestGPUCommands(t *testing.T) {
 	out, err = gpu("retire", "--node=n1")
 	require.NoError(t, err)
 	require.Contains(t, out, "retire: node n1, GPU 1, 1\n")
-	s.waitModel(t, `count(varve:gpu_info) == 1 unless on () ALERTS`)
+	s.waitModel(t, `count(varve:gpu_info) == 1 unless on () ALERTS{alertname="GPUMissing"}`)
 
 	out, err = execute(t, "gpu", "rules")
 	require.NoError(t, err)

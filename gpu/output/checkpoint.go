@@ -22,7 +22,7 @@ const (
 
 // CheckpointVersion is the value of the label "version". It must change with the meaning of any record, and with any
 // change of the computation that must not be applied to recorded steps.
-const CheckpointVersion = "4"
+const CheckpointVersion = "3"
 
 // Record is one series of a checkpoint. Its labels are its fields.
 type Record struct {
