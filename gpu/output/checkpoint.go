@@ -21,7 +21,7 @@ const (
 )
 
 // CheckpointVersion is the value of the label "version". It must change with the meaning of any record, and with any
-// change of the computation that must not be applied to recorded steps.
+// change of the computation that must not be applied to recorded steps, unless a built-in source changes with it.
 const CheckpointVersion = "3"
 
 // Record is one series of a checkpoint. Its labels are its fields.
