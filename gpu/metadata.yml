@@ -69,7 +69,7 @@ node_withdrawn_gpus: GPUs of the node that its scheduler has stopped offering, i
 node_silent_gpus: GPUs of a node on which all are missing.
 node_absent_gpus: GPUs by which the node is smaller than the others of its model, if any.
 node_unaccounted_gpus: GPUs of the node on which the ledger and the scheduler disagree, if any.
-node_fault: 1 for each fault that a source states for the node.
+node_fault: 1 for each current fault of the node or its parts.
 node_power_limit_watts: Sum of the power limits of the node's GPUs.
 node_nvlink_transmit_bytes_per_second: Traffic that the node's GPUs transmit over NVLink.
 node_nvlink_receive_bytes_per_second: Traffic that the node's GPUs receive over NVLink.

@@ -192,8 +192,11 @@ func (t *Tracker) updateIdlePower(gpus []*allocation.GPU, out *output.Writer) {
 
 // isEmpty reports whether a GPU shows the power that its model needs to do nothing.
 func isEmpty(d *allocation.GPU) bool {
-	return len(d.Holders) == 0 && !d.IsFaulty() && d.Reading(source.FieldUtilization) == 0 && d.Power > 0 &&
-		source.Known(d.Memory(source.FieldMemoryUsed), 0) <= maxEmptyBytes
+	if len(d.Holders) > 0 || d.IsFaulty() {
+		return false
+	}
+	hasProcess := source.Known(d.Memory(source.FieldMemoryUsed), 0) > maxEmptyBytes
+	return !hasProcess && d.Reading(source.FieldUtilization) == 0 && d.Power > 0
 }
 
 // Restore gives a new tracker the state after the current step. It must have observed the recent steps.

@@ -61,14 +61,16 @@ func (t *Tracker) expireLeases(d *GPU) {
 		isSilent := !d.Reporting(t.step.Time)
 		isJob := l.Key.IsJob()
 		// Slurm ends the jobs of a dead node, but Kubernetes goes on listing its pods.
-		if running && isSilent && (d.Host.Ready || d.Host.Reporting > 0 || isJob) {
+		nodeIsUp := d.Host.Ready || d.Host.Reporting > 0 || isJob
+		if running && isSilent && nodeIsUp {
 			l.Confirmed = t.step.Time
 		}
 		l.scheduled = l.scheduled || running
 
 		hasEnded := l.scheduled && !running
+		mayBeMissedScrape := isSilent && isJob && d.Host.ListTime == 0
 		switch {
-		case hasEnded && isSilent && isJob && d.Host.ListTime == 0:
+		case hasEnded && mayBeMissedScrape:
 			l.basis = dormant
 		case hasEnded:
 			continue
@@ -99,13 +101,16 @@ func (t *Tracker) runsOn(d *GPU, key source.WorkloadKey) bool {
 // runsBatchJob reports whether a scheduler lists a job on a node as running. Slurm ends the jobs of a dead node, so
 // this shows that the node is up, even if nothing reports its state.
 func (t *Tracker) runsBatchJob(h *Host) bool {
-	isRunning := func(l Lease) bool { return l.Key.IsJob() && l.scheduled && l.Confirmed == t.step.Time }
-	for _, d := range h.GPUs {
-		if slices.ContainsFunc(d.Leases, isRunning) {
-			return true
-		}
-	}
-	return false
+	return h.anyLease(func(l Lease) bool { return l.Key.IsJob() && l.scheduled && l.Confirmed == t.step.Time })
+}
+
+// RunsWorkload reports whether the scheduler says that a holder of the node's GPUs is still running.
+func (h *Host) RunsWorkload() bool {
+	return !h.lapsed && h.anyLease(func(l Lease) bool { return l.scheduled && l.Pays() })
+}
+
+func (h *Host) anyLease(matches func(Lease) bool) bool {
+	return slices.ContainsFunc(h.GPUs, func(d *GPU) bool { return slices.ContainsFunc(d.Leases, matches) })
 }
 
 // lease returns the GPU's lease to a pod or job, or nil.
@@ -119,7 +124,7 @@ func (d *GPU) lease(key source.WorkloadKey) *Lease {
 }
 
 func (h *Host) hasLease(key source.WorkloadKey) bool {
-	return slices.ContainsFunc(h.GPUs, func(d *GPU) bool { return d.lease(key) != nil })
+	return h.anyLease(func(l Lease) bool { return l.Key == key })
 }
 
 // keepOwnersWhileBusy bridges the scrapes in which an exporter has failed to name the workload of a GPU.

@@ -66,7 +66,7 @@ func FindSuspects(ctx context.Context, query rules.QueryFunc, r Request) (*Suspe
 	r.readFailures(rd, &failures)
 	// The queries run concurrently until rd.wait, and append to their results. faults gets those of nodes here, and those
 	// of GPUs below.
-	rd.startInstant(&faults, r.selector(failure.MetricNodeFaults), r.AsOf)
+	rd.startInstant(&faults, r.selector(failure.MetricNodeFaults, `source!="varve"`), r.AsOf)
 	rd.startInstant(&recorded, r.total(ledger.RecordedSeconds, nil), r.End)
 	rd.startInstant(&flaps, r.total("varve:port_link_downs", []string{"cluster", "node"}), r.End)
 	rd.startTimeline(slow, "group by (cluster, node) (count_over_time("+firing("GPUNodeSlow|GPUStraggler")+"[1h]))",

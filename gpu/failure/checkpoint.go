@@ -111,10 +111,8 @@ func (t *Tracker) Restore(hosts map[source.NodeKey]*allocation.Host, records out
 	}
 
 	for key, h := range hosts {
-		t.nodes[key] = &node{key: key, host: h}
-		if h.Listed {
-			t.nodes[key].lastListed = t.step.Time
-		}
+		t.nodes[key] = &node{key: key}
+		t.setHost(t.nodes[key], h)
 	}
 	for _, r := range records[recordEvidence] {
 		if e := t.evidenceIn(r); hosts[r.Node()] != nil || e.failure != nil {

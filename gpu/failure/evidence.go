@@ -84,12 +84,7 @@ func (t *Tracker) observe(h *allocation.Host, signals []inventory.Fault, isUnmon
 		t.nodes[h.NodeKey] = n
 	}
 	isNewToScheduler := isNew || (h.Listed && n.lastListed == 0)
-	n.host = h
-	if h.Listed {
-		n.lastListed = t.step.Time
-	} else if t.step.Since(n.lastListed) > maxUnlisted {
-		n.lastListed = 0
-	}
+	t.setHost(n, h)
 
 	for _, f := range slices.Concat(signals, t.currentFaults(n, isUnmonitored)) {
 		e := t.note(n, f)
@@ -107,6 +102,18 @@ func (t *Tracker) observe(h *allocation.Host, signals []inventory.Fault, isUnmon
 	t.ageFaults(n)
 	slices.SortFunc(n.faults, compareEvidence)
 	return n
+}
+
+func (t *Tracker) setHost(n *node, h *allocation.Host) {
+	n.host = h
+	if h.RunsWorkload() {
+		n.lastHeld = t.step.Time
+	}
+	if h.Listed {
+		n.lastListed = t.step.Time
+	} else if t.step.Since(n.lastListed) > maxUnlisted {
+		n.lastListed = 0
+	}
 }
 
 // currentFaults returns what the samples of the current step say against a node and its GPUs.
@@ -193,7 +200,9 @@ func (t *Tracker) cannotHaveEnded(n *node, e *evidence) bool {
 	case e.standing && e.isTolerable() && n.host.IsOutOfService(): // A reboot clears it until it is found again.
 		return true
 	case e.GPUID != "":
-		return n.host.Reporting == 0 && n.gpuOf(e) != nil && (e.standing || (e.disables() && e.failure != nil))
+		isOutOfSight := n.host.Reporting == 0 && n.gpuOf(e) != nil
+		needsRepair := e.disables() && e.failure != nil
+		return isOutOfSight && (e.standing || needsRepair)
 	case e.Kind == inventory.KindSilence:
 		return e.failure != nil && !n.host.Ready && t.isSilent(n.host)
 	}

@@ -34,7 +34,7 @@ const (
 	// MetricOutages is like MetricRecords for the periods in which a node is out of service. The label "step" has the
 	// length of a step in milliseconds.
 	MetricOutages = "varve:ledger_outage_end_timestamp_seconds"
-	// MetricNodeFaults is 1 for each fault that a source states for a node, whether or not that is in service.
+	// MetricNodeFaults is 1 for each current fault of a node or its parts, whether or not that is in service.
 	MetricNodeFaults = "varve:node_fault"
 )
 
@@ -203,7 +203,8 @@ func (t *Tracker) recordNode(n *node) {
 		return
 	}
 	for _, e := range n.faults {
-		if slices.Contains(h.Faults, e.Statement) {
+		isMeasured := e.Source == inventory.OwnSource && h.Reporting > 0 && t.isCurrent(e) && !e.isSymptom()
+		if isMeasured || slices.Contains(h.Faults, e.Statement) {
 			pairs := h.Labels("reason", e.Reason, "source", e.Source, "standing", output.Flag(e.standing))
 			t.out.MaxTotal(MetricNodeFaults, 1, pairs...)
 		}

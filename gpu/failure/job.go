@@ -196,7 +196,7 @@ func (t *Tracker) hasStoppedWith(k activity.Task, e *evidence) bool {
 
 // canStop reports whether a job that has stopped with a fault makes that a failure.
 func (t *Tracker) canStop(n *node, e *evidence, k activity.Task) bool {
-	if n.outage.wasExpected() {
+	if n.outage.wasExpected() && !t.struckWhileDraining(n, e) {
 		return false
 	}
 	switch e.Kind {

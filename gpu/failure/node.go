@@ -15,6 +15,10 @@ const (
 	maxHarmlessSilence = 30 * time.Minute
 	// togetherWithin is how close in time the parts of a node in service must fail to be one failure.
 	togetherWithin = time.Hour
+	// maxEvictionDelay is how soon after closing a node somebody acts who does not mean to wait for its jobs.
+	maxEvictionDelay = time.Hour
+	// maxListLag is how long a scheduler's metrics can go on showing a job that has ended.
+	maxListLag = 2 * time.Minute
 )
 
 // node is what is remembered of a node.
@@ -22,6 +26,7 @@ type node struct {
 	key        source.NodeKey
 	host       *allocation.Host // Nil once it has left the inventory. Its faults may still stop jobs.
 	lastListed int64            // The last step at which a scheduler described it.
+	lastHeld   int64            // The last step at which that ran a workload on it.
 	faults     []*evidence
 
 	outage     outage // The node is closed, or does not respond to its scheduler.
@@ -40,6 +45,16 @@ type outage struct {
 // wasExpected reports whether the node may go down without having failed.
 func (o *outage) wasExpected() bool {
 	return o.planned || o.excused || (o.closedAt != 0 && o.closedAt <= o.since)
+}
+
+// struckWhileDraining reports whether a fault of a closed node cannot be part of the work on it, because that is still
+// waiting for a job to end. Under Slurm, a node may drain for days.
+func (t *Tracker) struckWhileDraining(n *node, e *evidence) bool {
+	o := &n.outage
+	wasLeftRunning := o.closedAt != 0 && !o.excused && e.Since > o.closedAt+maxEvictionDelay.Milliseconds()
+	// Slurm ends the job as it marks the node down, so the previous step counts too.
+	jobOutlastedIt := n.lastHeld >= t.previous && n.lastHeld > e.Since+maxListLag.Milliseconds()
+	return wasLeftRunning && jobOutlastedIt
 }
 
 // isUnlisted reports whether the node's scheduler has stopped describing it.
@@ -83,8 +98,11 @@ func (t *Tracker) updateOutage(n *node, isFirstSight bool) {
 	case n.isUnlisted():
 		return
 	case o.since != 0: // The node is back. Whatever has ended by now was repaired, or was part of the work.
+		n.faults = slices.DeleteFunc(n.faults, func(e *evidence) bool {
+			mayReturn := e.standing && !o.excused // Those of a new node only belonged to its boot.
+			return !t.isCurrent(e) && !mayReturn
+		})
 		*o = outage{}
-		n.faults = slices.DeleteFunc(n.faults, func(e *evidence) bool { return !t.isCurrent(e) && !e.standing })
 	}
 
 	if !slices.ContainsFunc(h.GPUs, func(d *allocation.GPU) bool { return d.Withdrawn }) {
@@ -120,7 +138,7 @@ func (t *Tracker) isFailureInItself(n *node, e *evidence) bool {
 	case inventory.KindFatal, inventory.KindDeclared:
 		return true
 	case inventory.KindDisabling:
-		return n.outage.since == 0
+		return n.outage.since == 0 || t.struckWhileDraining(n, e)
 	}
 	return t.isUnexplainedSilence(n, e) && t.step.Since(e.Since) >= maxHarmlessSilence
 }
@@ -146,7 +164,7 @@ func (t *Tracker) explain(n *node, o *outage) {
 		}
 		best := slices.MinFunc(causes, compareEvidence)
 		if best.failure == nil {
-			t.open(n, best, o.since)
+			t.open(n, best, t.startOfFailure(n, o, causes))
 		}
 		o.failure = best.failure
 		for _, e := range causes {
@@ -163,6 +181,21 @@ func (t *Tracker) explain(n *node, o *outage) {
 			t.join(n, e, o.failure)
 		}
 	}
+}
+
+// startOfFailure dates the failure behind an outage. A scheduler takes minutes to notice a death, so that is dated from
+// the node's last sample.
+func (t *Tracker) startOfFailure(n *node, o *outage, causes []*evidence) int64 {
+	isSilence := func(e *evidence) bool { return e.Kind == inventory.KindSilence }
+	if slices.ContainsFunc(causes, isSilence) && t.wasHeardUntil(n, o) {
+		return min(o.since, lastSample(n.host))
+	}
+	return o.since
+}
+
+// wasHeardUntil reports whether a node's exporter worked until shortly before an outage.
+func (t *Tracker) wasHeardUntil(n *node, o *outage) bool {
+	return o.since-lastSample(n.host) <= (source.MinSilence + maxListLag + t.step.Config.Interval).Milliseconds()
 }
 
 // explains reports whether a fault can be the cause of an outage.
@@ -196,12 +229,19 @@ func (t *Tracker) precedes(e *evidence, o *outage) bool {
 	return e.noticed <= o.closedAt+t.step.Length()
 }
 
-// hasDied reports whether a silent node has gone down before anybody closed it.
+// hasDied reports whether a silent node has gone down, and nobody meant it to.
 func (t *Tracker) hasDied(n *node, silence *evidence) bool {
 	o := &n.outage
+	if !n.host.Down {
+		return false
+	}
+	// An exporter that was broken anyway says nothing, so the outage must be too long for a kubelet's restart.
+	if !t.wasHeardUntil(n, o) && t.step.Since(o.since) < source.MinSilence {
+		return false
+	}
 	// A remediation may cordon a node within the step at which it is found down. It was silent a step earlier, then.
-	wasSilentFirst := silence.noticed <= o.closedAt && silence.Since <= o.closedAt-2*t.step.Length()
-	return n.host.Down && !o.planned && (!o.wasExpected() || wasSilentFirst)
+	wasSilentFirst := !o.planned && silence.noticed <= o.closedAt && silence.Since <= o.closedAt-2*t.step.Length()
+	return !o.wasExpected() || wasSilentFirst || t.struckWhileDraining(n, silence)
 }
 
 // explainsWithdrawal is explains for GPUs that the scheduler has stopped offering. A device plugin that starts or

@@ -372,16 +372,16 @@ groups:
           summary: The model cannot read all of the source {{ $labels.source }}.
           action: Correct the source file. Until then, its GPUs lack readings or seem missing.
 
-      # A failure that no other alert covers, as an event of 30 minutes. XIDs, unhealthy GPUs and thresholds have alerts
-      # of their own. So do a blocked job, a silent node, a missing GPU and a port, but only if they last: this alert
-      # waits while one of those is pending, and stays silent if it has fired. Backtests have no ALERTS to ask.
+      # A failure that no other alert covers, as an event of 30 minutes. XIDs and leaks always have an alert. So do a
+      # blocked job, a silent node and Varve's other faults, but only if they last: this alert waits while one of those
+      # is pending, and stays silent if it has fired. Backtests have no ALERTS to ask.
       - alert: GPUFailure
         expr: |
           group by (cluster, rack, node, failure, cause) (
             last_over_time(varve:ledger_failure_end_timestamp_seconds[30m]))
           and on (failure) last_over_time(varve:ledger_gpu_failures[30m])
-          unless on (failure) last_over_time(
-            varve:ledger_failure_end_timestamp_seconds{source="varve", reason!~"missing|(node|port) .*|xid 63"}[1h])
+          unless on (failure) last_over_time(varve:ledger_failure_end_timestamp_seconds{
+            source="varve", reason=~"xid .*|CoolantLeak", reason!="xid 63"}[1h])
           unless on (failure) (
             varve:ledger_team_seconds{state="blocked"}
             or count_over_time(varve:ledger_team_seconds{state="blocked"}[1h])
@@ -392,9 +392,12 @@ groups:
               or count_over_time(varve:node_silent_gpus{status=""}[1h])
                 * scalar(varve:ledger_recorded_seconds) > 15 * 60))
           unless on (failure) (
-            last_over_time(varve:ledger_failure_end_timestamp_seconds{reason="missing"}[1h]) and on (cluster, node) (
-              varve:node_missing_gpus
-              or count_over_time(varve:node_missing_gpus[1h]) * scalar(varve:ledger_recorded_seconds) > 5 * 60))
+            last_over_time(varve:ledger_failure_end_timestamp_seconds{source="varve", reason!~"(xid|port) .*"}[1h])
+            and on (cluster, node, reason) (
+              varve:node_fault
+              or count_over_time(varve:node_fault[1h]) * scalar(varve:ledger_recorded_seconds) > 15 * 60
+              or count_over_time(varve:node_fault{reason!="GPUPCIeWidthDegraded"}[1h])
+                * scalar(varve:ledger_recorded_seconds) > 5 * 60))
           unless on (failure) (
             last_over_time(varve:ledger_failure_end_timestamp_seconds{reason=~"port .*"}[1h]) and on (cluster, node) (
               varve:port_down or last_over_time(varve:port_link_downs[1h])

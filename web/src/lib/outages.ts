@@ -23,7 +23,8 @@ const listReasons = (all: Labels[]) =>
 /** Returns, by hostKey, the nodes that are out of service or have a fault that a source states. */
 export async function loadNodeStatus(api: Client, labels: Matchers, time: number) {
   const match = selector(labels);
-  const query = `varve:ledger_outage_end_timestamp_seconds${match} or on (cluster, node) varve:node_fault${match}`;
+  const stated = `(varve:node_fault${match} unless varve:node_fault{source="varve"})`;
+  const query = `varve:ledger_outage_end_timestamp_seconds${match} or on (cluster, node) ${stated}`;
   const reports = (await api.query(query, time)).map((s) => s.labels);
   const statuses = new Map<string, NodeStatus>();
   for (const [key, all] of groupBy(reports, hostKey)) {
