@@ -19,6 +19,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/gpu/failure"
+	"github.com/varvedb/varve/gpu/inventory"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/gpu/source"
 	"github.com/varvedb/varve/pkg/rules"
@@ -126,7 +127,7 @@ func (c *testCase) add(words []string) {
 	case "model":
 		c.db.setModel(text(1))
 	case "clear":
-		c.db.act(ActionClear, words[1], int(c.number(words[2])))
+		c.db.act(inventory.ActionClear, words[1], int(c.number(words[2])))
 	case "list":
 		from, to := c.span(words[1])
 		age := c.number(words[2])

@@ -27,7 +27,6 @@ import (
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 
-	"github.com/varvedb/varve/gpu/inventory"
 	"github.com/varvedb/varve/gpu/source"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
@@ -276,12 +275,6 @@ func (m *Model) Clashes(groups ...*rules.Group) (warnings []string) {
 }
 
 // ActionMetric records an operator's decision. Its value is the time of the decision in Unix seconds, its "action"
-// label is ActionRetire or ActionClear, and its "uuid" label names the GPU. As a stored series, it also takes effect
-// when the model is computed again.
+// label is inventory.ActionRetire or inventory.ActionClear, and its "uuid" label names the GPU. As a stored series, it
+// also takes effect when the model is computed again.
 const ActionMetric = "varve_gpu_action_timestamp_seconds"
-
-// Values of ActionMetric's "action" label.
-const (
-	ActionRetire = inventory.ActionRetire
-	ActionClear  = inventory.ActionClear
-)

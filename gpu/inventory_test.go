@@ -176,9 +176,9 @@ var inventoryCases = []inventoryCase{
 			db.working(gpuA, 0, 9)
 			db.working(gpuA, 30, 34)
 			db.working(gpuC, 0, 60)
-			db.act(ActionRetire, "a", 5) // It is still reporting.
-			db.act(ActionRetire, "a", 20)
-			db.act(ActionRetire, "a", 45)
+			db.act(inventory.ActionRetire, "a", 5) // It is still reporting.
+			db.act(inventory.ActionRetire, "a", 20)
+			db.act(inventory.ActionRetire, "a", 45)
 		},
 		listed:    "0-19 30-44",
 		unhealthy: "10-19 35-44",
@@ -293,8 +293,8 @@ var inventoryCases = []inventoryCase{
 			db.working(gpuA, 0, 60)
 			db.constant(xidA, 20, 38, 119)
 			db.constant(xidA, 40, 60, 120)
-			db.act(ActionClear, "a", 25)
-			db.act(ActionClear, "a", 45)
+			db.act(inventory.ActionClear, "a", 25)
+			db.act(inventory.ActionClear, "a", 45)
 		},
 		listed:    "0-60",
 		unhealthy: "20-24 40-44",

@@ -9,7 +9,6 @@ import (
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/promql"
 
-	"github.com/varvedb/varve/gpu/allocation"
 	"github.com/varvedb/varve/gpu/failure"
 	"github.com/varvedb/varve/gpu/output"
 	"github.com/varvedb/varve/gpu/source"
@@ -34,12 +33,6 @@ type Spec struct {
 
 	corrections []failure.Correction
 }
-
-// Names of the series that say which steps have been recorded, and at which of those any GPU was reporting.
-const (
-	CompletionMetric = output.MetricCompletion
-	ReportingMetric  = allocation.MetricReporting
-)
 
 // sourceSeparator joins a tenant's source files into one YAML stream.
 const sourceSeparator = "\n--- # Next file.\n"

@@ -14,6 +14,8 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/allocation"
+	"github.com/varvedb/varve/gpu/output"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/rules"
@@ -196,7 +198,7 @@ func (b *modelSubject) deletedRanges(
 	if err != nil {
 		return nil, nil, err
 	}
-	completionMarker := labels.FromStrings(model.MetricNameLabel, gpu.CompletionMetric)
+	completionMarker := labels.FromStrings(model.MetricNameLabel, output.MetricCompletion)
 	inputs := block.TimeRange{From: tr.From - reach(b.spec.Group.Rules, tr.From), To: tr.To}
 	for _, op := range v.Deletions() {
 		if op.State == block.TombstoneCanceled || !op.Overlaps(inputs) {
@@ -229,7 +231,7 @@ const maxLoss = 45 * time.Minute
 func (b *modelSubject) lacksInputs(ctx context.Context, p *part, observed int) (bool, error) {
 	interval := b.spec.Group.Interval
 	m, err := b.query(ctx, rules.Query{
-		Expr: "count(" + gpu.ReportingMetric + ")", Steps: b.stepsOf(p), Lookback: interval, Internal: true,
+		Expr: "count(" + allocation.MetricReporting + ")", Steps: b.stepsOf(p), Lookback: interval, Internal: true,
 	})
 	if err != nil {
 		return false, err
@@ -276,7 +278,7 @@ func (b *modelSubject) replay(ctx context.Context, p *part, made *results) (_ *g
 	}
 	replay.Append = func(ctx context.Context, m promql.Matrix) error {
 		for _, s := range m {
-			if s.Metric.Get(model.MetricNameLabel) == gpu.ReportingMetric {
+			if s.Metric.Get(model.MetricNameLabel) == allocation.MetricReporting {
 				// A single series counts the whole fleet, so each value is one step. As in lacksInputs, p.scope is
 				// ignored.
 				observed += countValues(s)

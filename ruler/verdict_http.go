@@ -16,6 +16,7 @@ import (
 	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/gpu/ledger"
+	"github.com/varvedb/varve/gpu/output"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/rules"
 )
@@ -215,7 +216,7 @@ func (r *Ruler) lastAffected(ctx context.Context, spec *gpu.Spec, d Decision) (i
 		return last, nil // Live evaluation may be about to record these steps, without the decision.
 	}
 	// History that ends in the past, as an import does, must not grow. A marker's value is its time.
-	expr := fmt.Sprintf("max(max_over_time(%s[%dms]))", gpu.CompletionMetric, last-d.Start.UnixMilli()+1)
+	expr := fmt.Sprintf("max(max_over_time(%s[%dms]))", output.MetricCompletion, last-d.Start.UnixMilli()+1)
 	m, err := r.query(ctx, rules.Query{Expr: expr, Steps: rules.At(last), Internal: true})
 	if err != nil || len(m) == 0 {
 		return last, err

@@ -19,6 +19,7 @@ import (
 
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/inventory"
 	"github.com/varvedb/varve/gpu/source"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/remotewrite"
@@ -135,13 +136,13 @@ Examples:
 }
 
 func (c *gpuRetireCmd) Run(e cli.Env) error {
-	return c.act(e, gpu.ActionRetire, "missing", "is missing")
+	return c.act(e, inventory.ActionRetire, "missing", "is missing")
 }
 
 type gpuClearCmd struct{ gpuActionFlags }
 
 func (c *gpuClearCmd) Run(e cli.Env) error {
-	return c.act(e, gpu.ActionClear, "xid", "has an XID fault")
+	return c.act(e, inventory.ActionClear, "xid", "has an XID fault")
 }
 
 // queryFaults returns the faults with the given reason of the GPUs that --node, --rack and --cluster select.
