@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"maps"
-	"regexp"
 	"slices"
 	"strings"
 
@@ -105,12 +104,8 @@ func readHolders(
 	dropped := []string{"rack", "node", "gpu", "uuid", "model", "state", "ownership", "failed_node", "failure"}
 	dropped = slices.DeleteFunc(dropped, func(name string) bool { return name == label })
 	for batch := range slices.Chunk(names, namesPerQuery) {
-		var patterns []string
-		for _, name := range batch {
-			patterns = append(patterns, regexp.QuoteMeta(name))
-		}
 		expr := fmt.Sprintf(`group without (%s) (%s{workload!="", %s=~%q})`,
-			strings.Join(dropped, ", "), ledger.GPUSeconds, label, strings.Join(patterns, "|"))
+			strings.Join(dropped, ", "), ledger.GPUSeconds, label, rules.AnyOf(batch))
 		// With the usual lookback, a former holder whose series has ended without a stale marker would match too.
 		m, err := readExactly(ctx, query, expr, step)
 		if err != nil {

@@ -5,13 +5,13 @@ import (
 	"fmt"
 	"maps"
 	"math"
-	"regexp"
 	"slices"
 	"strings"
 
 	"github.com/prometheus/common/model"
 
 	"github.com/varvedb/varve/gpu/ledger"
+	"github.com/varvedb/varve/pkg/rules"
 )
 
 // usageMetrics names the series that say how much teams or workloads use of their GPUs.
@@ -130,11 +130,7 @@ func (r *Request) readCandidates(rd *reader, c *candidates) error {
 }
 
 func isOneOf(label string, values []string) string {
-	patterns := make([]string, len(values))
-	for i, v := range values {
-		patterns[i] = regexp.QuoteMeta(v)
-	}
-	return fmt.Sprintf("%s=~%q", label, strings.Join(patterns, "|"))
+	return fmt.Sprintf("%s=~%q", label, rules.AnyOf(values))
 }
 
 // downsizing is a smaller profile for a workload.

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -188,9 +187,9 @@ func changedTargets(
 	}
 	var targets []string
 	for _, s := range m {
-		targets = append(targets, regexp.QuoteMeta(s.Metric.Get(model.InstanceLabel)))
+		targets = append(targets, s.Metric.Get(model.InstanceLabel))
 	}
-	only, _ := labels.NewMatcher(labels.MatchRegexp, model.InstanceLabel, strings.Join(targets, "|"))
+	only, _ := labels.NewMatcher(labels.MatchRegexp, model.InstanceLabel, rules.AnyOf(targets))
 	return only, len(m) > 0
 }
 

@@ -20,11 +20,16 @@ func Named(names ...string) Selector {
 	if len(names) == 1 {
 		return Selector{labels.MustNewMatcher(labels.MatchEqual, model.MetricNameLabel, names[0])}
 	}
-	quoted := make([]string, len(names))
-	for i, name := range names {
-		quoted[i] = regexp.QuoteMeta(name)
+	return Selector{labels.MustNewMatcher(labels.MatchRegexp, model.MetricNameLabel, AnyOf(names))}
+}
+
+// AnyOf returns the pattern of a matcher that accepts exactly the given values.
+func AnyOf(values []string) string {
+	quoted := make([]string, len(values))
+	for i, v := range values {
+		quoted[i] = regexp.QuoteMeta(v)
 	}
-	return Selector{labels.MustNewMatcher(labels.MatchRegexp, model.MetricNameLabel, strings.Join(quoted, "|"))}
+	return strings.Join(quoted, "|")
 }
 
 // String returns the selector in PromQL syntax.
