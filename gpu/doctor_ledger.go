@@ -113,7 +113,7 @@ func (d *doctor) checkFaultSources(t *pipeline, rows []*source.Row) {
 		if !r.Custom || r.Field != source.FieldNodeFault {
 			continue
 		}
-		_, isCurrent := r.Advance(t.step.Time, source.IgnorePrevious)
+		isCurrent := r.Advance(t.step.Time)
 		if isCurrent && !t.allocation.KnowsNodeOf(r) {
 			d.reportOnce("If that node has GPUs, give the checker's series the same cluster and node labels as theirs.",
 				"The source %s reports a fault that matches no GPU: %s%s.", r.Name, r.Selector[0].Value, r.LabelSet)

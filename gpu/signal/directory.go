@@ -47,10 +47,7 @@ func newDirectory(step *source.Step, gpus []*allocation.GPU, signals []*source.R
 	var wanted source.Trait
 	for _, r := range signals {
 		wanted |= r.Traits
-		if r.Traits&source.OfHost == 0 {
-			continue
-		}
-		if _, ok := r.Advance(step.Time, source.IgnorePrevious); ok {
+		if r.Traits&source.OfHost != 0 && r.Advance(step.Time) {
 			node := r.Node(&step.Config)
 			dir.hosts[node] = append(dir.hosts[node], r)
 		}

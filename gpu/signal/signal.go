@@ -162,8 +162,12 @@ type signalStep struct {
 
 // add moves a row to the current step, and adds its value to the series of its subject.
 func (s *signalStep) add(r *source.Row) {
-	previous, ok := r.Advance(s.tracker.step.Time, s.out.Steps.Interval)
-	if !ok || r.Traits&source.OfHost != 0 { // The rows of hosts serve only the directory.
+	now := s.tracker.step.Time
+	previous := math.NaN()
+	if r.Advance(now - s.out.Steps.Interval) {
+		previous = r.Value
+	}
+	if !r.Advance(now) || r.Traits&source.OfHost != 0 { // The rows of hosts serve only the directory.
 		return
 	}
 	if !source.IsFinite(r.Value) && r.Field != source.FieldLoss {

@@ -2,7 +2,6 @@ package source
 
 import (
 	"cmp"
-	"math"
 	"net"
 	"path"
 	"regexp"
@@ -186,23 +185,17 @@ func NormalizeID(id string) string {
 	return id
 }
 
-// IgnorePrevious is the interval for a caller of Row.Advance that does not need the previous value.
-const IgnorePrevious = 0
-
-// Advance moves a row to a step, and reports whether it has a value there. previous is that of the step before, or NaN.
-// It drops the earlier points, so a row cannot move back.
-func (r *Row) Advance(t, interval int64) (previous float64, ok bool) {
-	previous = math.NaN()
-	for ; len(r.Points) > 0 && r.Points[0].T < t; r.Points = r.Points[1:] {
-		if r.Points[0].T == t-interval {
-			previous = r.Points[0].F
-		}
+// Advance moves a row to a step, and reports whether it has a value there. It drops the earlier points, so a row cannot
+// move back.
+func (r *Row) Advance(t int64) bool {
+	for len(r.Points) > 0 && r.Points[0].T < t {
+		r.Points = r.Points[1:]
 	}
 	if len(r.Points) == 0 || r.Points[0].T != t {
-		return previous, false
+		return false
 	}
 	r.Value = r.Points[0].F
-	return previous, true
+	return true
 }
 
 // TwinID identifies a GPU that has the same ID as another.

@@ -71,7 +71,7 @@ func (s *Step) Advance(at int64, in *Input, observeGPU func(*Row)) {
 
 	heard := map[feed]*factSet{}
 	for r := range in.Rows {
-		if _, ok := r.Advance(at, IgnorePrevious); !ok || !IsFinite(r.Value) {
+		if !r.Advance(at) || !IsFinite(r.Value) {
 			continue
 		}
 		switch {
