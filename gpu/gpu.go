@@ -66,9 +66,10 @@ func DefaultConfig() Config {
 
 // Model holds what the models of all tenants have in common. It is immutable.
 type Model struct {
-	cfg     Config
-	builtin []member
-	plain   *Spec // Shared by all tenants that have neither overrides nor source files.
+	cfg            Config
+	builtin        []member
+	builtinReaders []source.Reader
+	plain          *Spec // Shared by all tenants that have neither overrides nor source files.
 }
 
 // New parses the built-in rules.
@@ -97,9 +98,11 @@ func New(cfg Config) (*Model, error) {
 			}
 		}
 	}
-	if _, err := loadSources(); err != nil {
+	sources, err := loadSources()
+	if err != nil {
 		return nil, err
 	}
+	m.builtinReaders = source.Readers(sources, cfg)
 	m.plain = m.newSpec(nil, nil)
 	return m, nil
 }
@@ -146,7 +149,12 @@ func loadSources(custom ...[]byte) (sources []*source.Source, _ error) {
 	// from the first source of the same vendor.
 	for _, s := range sources {
 		first := sources[slices.IndexFunc(sources, func(o *source.Source) bool { return o.Vendor == s.Vendor })]
-		s.Inherit(first)
+		if s.Partitions == nil {
+			s.Partitions = first.Partitions
+		}
+		if s.RatedPower == nil {
+			s.RatedPower = first.RatedPower
+		}
 	}
 	return sources, errs
 }

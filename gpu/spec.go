@@ -67,25 +67,19 @@ func (m *Model) newSpec(overrides []*rules.Group, sources [][]byte) *Spec {
 }
 
 // readers returns the reads of all sources, given a tenant's source files.
-func (m *Model) readers(custom [][]byte) (readers []source.Reader) {
-	// m.plain is nil only while New builds it.
-	if len(custom) == 0 && m.plain != nil {
-		return m.plain.readers
+func (m *Model) readers(custom [][]byte) []source.Reader {
+	if len(custom) == 0 {
+		return m.builtinReaders
 	}
 	sources, _ := loadSources(custom...) // New and Parse have checked the files.
-	for _, s := range sources {
-		readers = append(readers, s.Readers(m.cfg)...)
-	}
-	if len(custom) == 0 {
-		return readers
-	}
+	readers := source.Readers(sources, m.cfg)
 
 	// Mark the tenant's own reads, which the scanner limits in memory and lets fail permanently without failing the
 	// step. A file may change only part of a built-in source, so a read counts as the tenant's own only if no built-in
 	// read has the same query and keeps the same labels.
 	describe := func(r *source.Read) string { return fmt.Sprint(r.Scan.Expr(0 /* interval */), r.Schema.Names) }
 	builtin := map[string]bool{}
-	for _, r := range source.AllReads(m.plain.readers) {
+	for _, r := range source.AllReads(m.builtinReaders) {
 		builtin[describe(r)] = true
 	}
 	for _, r := range source.AllReads(readers) {

@@ -292,16 +292,6 @@ func (s *Source) RatedPowerOf(model string) float64 {
 	return 0
 }
 
-// Inherit fills in what depends on the hardware, not on its exporter, from another source of the same vendor.
-func (s *Source) Inherit(from *Source) {
-	if s.Partitions == nil {
-		s.Partitions = from.Partitions
-	}
-	if s.RatedPower == nil {
-		s.RatedPower = from.RatedPower
-	}
-}
-
 // Reader holds the reads of a source for one of its prefixes. If Presence finds no GPU, the others are skipped.
 type Reader struct {
 	Presence   *Read // Nil for a source without GPUs.
@@ -341,16 +331,18 @@ func (s *Source) newRead(name Field, m metric, schema *Schema, sc Scan) *Read {
 	}
 }
 
-// Readers returns the reads of a source.
-func (s *Source) Readers(cfg Config) (readers []Reader) {
-	prefixes := s.Prefixes
-	if len(prefixes) == 0 {
-		prefixes = []string{""}
-	}
-	fieldSchema := s.fieldSchema(cfg)
-	signalSchema := s.signalSchema(cfg)
-	for _, prefix := range prefixes {
-		readers = append(readers, s.newReader(prefix, fieldSchema, signalSchema))
+// Readers returns the reads of some sources.
+func Readers(sources []*Source, cfg Config) (readers []Reader) {
+	for _, s := range sources {
+		prefixes := s.Prefixes
+		if len(prefixes) == 0 {
+			prefixes = []string{""}
+		}
+		fieldSchema := s.fieldSchema(cfg)
+		signalSchema := s.signalSchema(cfg)
+		for _, prefix := range prefixes {
+			readers = append(readers, s.newReader(prefix, fieldSchema, signalSchema))
+		}
 	}
 	return readers
 }
