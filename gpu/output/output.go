@@ -145,26 +145,22 @@ func (o *Writer) raise(s *outputSeries, v float64) {
 	last.F = max(last.F, v)
 }
 
+// total returns a series that belongs to no GPU, which it adds if necessary.
 func (o *Writer) total(metric string, pairs []string) *outputSeries {
 	key := o.Hash(metric, pairs)
-	return o.seriesIn(groupOf(o, o.totals, key), key, metric, pairs)
-}
-
-// AddCompletionMarker declares that the step is complete. It is stored after all other series.
-func (o *Writer) AddCompletionMarker() {
-	if !o.Discards {
-		s := o.seriesIn(&o.completionMarker, o.Hash(MetricCompletion, nil), MetricCompletion, nil)
-		o.accumulate(s, source.Seconds(o.Time))
+	group := &o.completionMarker // It is stored after all other series.
+	if metric != MetricCompletion {
+		group = groupOf(o, o.totals, key)
 	}
-}
-
-func (o *Writer) seriesIn(g *seriesGroup, key uint64, metric string, pairs []string) *outputSeries {
-	s, isNew := g.find(key)
+	s, isNew := group.find(key)
 	if isNew {
 		s.labels = o.newLabels(metric, pairs).Labels()
 	}
 	return s
 }
+
+// AddCompletionMarker declares that the step is complete.
+func (o *Writer) AddCompletionMarker() { o.AddTotal(MetricCompletion, source.Seconds(o.Time)) }
 
 // find returns the series with a key, which it adds if necessary.
 func (g *seriesGroup) find(key uint64) (_ *outputSeries, isNew bool) {
