@@ -245,10 +245,7 @@ func (b builder) corrections() *Table {
 
 // hoursOf and costOf return measures (table columns) without a PromQL query, because statements cannot be queried.
 func hoursOf(id, title string, groups map[string]amounts) measure {
-	return measure{
-		Column: Column{ID: id, Title: title, Unit: unitHours},
-		value:  func(key string) float64 { return groups[key].sum() / 3600 },
-	}
+	return sumOf(Column{ID: id, Title: title, Unit: unitHours}, groups, 3600)
 }
 
 func costOf(id, title string, groups map[string]amounts) measure {

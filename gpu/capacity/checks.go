@@ -160,15 +160,7 @@ func describeDifferences(checks []check) (notes []string) {
 
 // describeUnchecked returns a note for each cluster whose bills nothing confirms, for all or some of their hours.
 func (s *statement) describeUnchecked() (notes []string) {
-	// Count the hours in which the ledger has any data. day.Steps has the number of recorded steps for each hour.
-	recorded := 0
-	for _, day := range s.Days {
-		for _, steps := range day.Steps {
-			if steps > 0 {
-				recorded++
-			}
-		}
-	}
+	recorded, _ := countHours(s.Days)
 	for _, c := range s.Checks {
 		switch {
 		case c.Check != allocation.CheckAllocation:

@@ -20,8 +20,8 @@ import (
 	"github.com/varvedb/varve/pkg/rules"
 )
 
-// data holds the results of a report's queries. Most read the ledger: the gpu.Ledger* series, in which each sample is
-// the amount (such as GPU-seconds) of one step of the GPU model, so that sum_over_time gives a total.
+// data holds the results of a report's queries. Most read the ledger, in which each sample is the amount (such as
+// GPU-seconds) of one step of the GPU model, so that sum_over_time gives a total.
 type data struct {
 	charges []*charge
 	// The days of closed months that cannot be corrected.

@@ -20,7 +20,7 @@ import (
 )
 
 // A report summarizes the ledger: the recorded series that assign each second of each GPU to a state and an owner. See
-// gpu/ledger.go.
+// package ledger.
 
 // A report is built in two steps. Request.read runs the queries, and a builder then computes the tables without I/O.
 //
@@ -248,17 +248,18 @@ func table(id, title string, by, keys []string, measures []measure, sortBy measu
 	return t
 }
 
+// sumOf returns the measure that adds up the amounts of each row. divisor converts them to the column's unit.
+func sumOf(c Column, groups map[string]amounts, divisor float64) measure {
+	return measure{Column: c, value: func(key string) float64 { return groups[key].sum() / divisor }}
+}
+
 // hours returns the measure of the time in some states, or in all, given the groups of a metric.
 func (r *Request) hours(id, title, metric string, by []string, groups map[string]amounts, states ...string) measure {
-	var matchers []string
-	if len(states) > 0 {
-		matchers = append(matchers, inState(states...))
+	if len(states) == 0 {
+		return sumOf(Column{ID: id, Title: title, Unit: unitHours, Query: r.total(metric, by) + " / 3600"}, groups, 3600)
 	}
-	column := Column{ID: id, Title: title, Unit: unitHours, Query: r.total(metric, by, matchers...) + " / 3600"}
+	column := Column{ID: id, Title: title, Unit: unitHours, Query: r.total(metric, by, inState(states...)) + " / 3600"}
 	return measure{Column: column, value: func(key string) float64 {
-		if len(states) == 0 {
-			return groups[key].sum() / 3600
-		}
 		return groups[key].where("state", states...).sum() / 3600
 	}}
 }
@@ -312,11 +313,8 @@ func (r *Request) order(metric string, by []string, groups map[string]amounts) m
 }
 
 func (b builder) energyMeasures(by []string) []measure {
-	groups := b.energy.groups(by...)
-	energy := measure{
-		Column{ID: "energy", Title: "Energy", Unit: unitEnergy, Query: b.total(ledger.TeamJoules, by) + " / 3.6e6"},
-		func(key string) float64 { return groups[key].sum() / 3.6e6 },
-	}
+	column := Column{ID: "energy", Title: "Energy", Unit: unitEnergy, Query: b.total(ledger.TeamJoules, by) + " / 3.6e6"}
+	energy := sumOf(column, b.energy.groups(by...), 3.6e6)
 	if b.energyPrice == 0 {
 		return []measure{energy}
 	}
@@ -408,11 +406,8 @@ func (b builder) clusters() *Table {
 }
 
 func (b builder) failureCount(by []string) measure {
-	groups := b.failures.within(b.Start, b.End).groups(by...)
-	return measure{
-		Column{ID: "failures", Title: "Failures", Unit: unitCount, Query: b.total(failure.MetricFailedParts, by)},
-		func(key string) float64 { return groups[key].sum() },
-	}
+	column := Column{ID: "failures", Title: "Failures", Unit: unitCount, Query: b.total(failure.MetricFailedParts, by)}
+	return sumOf(column, b.failures.within(b.Start, b.End).groups(by...), 1)
 }
 
 func (b builder) failureRates(id, title string, by ...string) *Table {
@@ -436,10 +431,8 @@ func (b builder) recentFailures() (map[string]amounts, measure) {
 	groups := b.failures.within(from, to).groups("uuid")
 	query := fmt.Sprintf("sum by (uuid) (sum_over_time(%s[%s] @ %d))",
 		b.selector(failure.MetricFailedParts), model.Duration(to.Sub(from)), to.Unix())
-	return groups, measure{
-		Column{ID: "recentFailures", Title: "Failures in 6 months", Unit: unitCount, Query: query},
-		func(key string) float64 { return groups[key].sum() },
-	}
+	column := Column{ID: "recentFailures", Title: "Failures in 6 months", Unit: unitCount, Query: query}
+	return groups, sumOf(column, groups, 1)
 }
 
 // list returns the distinct values of a label, separated by commas.

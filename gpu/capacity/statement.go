@@ -271,17 +271,23 @@ func (r Request) close(ctx context.Context, query rules.QueryFunc, force bool) (
 	return s, nil
 }
 
-// describeOmissions says what a new statement lacks for reasons that may be harmless, such as a fleet's first day.
-func (r *Request) describeOmissions(days []billedDay) (notes []string) {
-	empty := 0
+// countHours returns the numbers of hours in which the ledger has any step, and in which it has none.
+func countHours(days []billedDay) (recorded, empty int) {
 	for _, day := range days {
 		for _, steps := range day.Steps {
-			if steps == 0 {
+			if steps > 0 {
+				recorded++
+			} else {
 				empty++
 			}
 		}
 	}
-	if empty > 0 {
+	return recorded, empty
+}
+
+// describeOmissions says what a new statement lacks for reasons that may be harmless, such as a fleet's first day.
+func (r *Request) describeOmissions(days []billedDay) (notes []string) {
+	if _, empty := countHours(days); empty > 0 {
 		notes = append(notes, fmt.Sprintf("The ledger had no entries for %s of the month. Either no GPU was reporting, or "+
 			"the entries had been deleted or had expired.", cliutil.Plural(empty, "hour")))
 	}

@@ -29,10 +29,8 @@ func (r *Request) readTokens(rd *reader, dst *tokenTotals) error {
 // Each measure is a column, with a function that computes its value from the key of a row, here a workload.
 func (b builder) tokenCosts() *Table {
 	tokens := b.tokens.tokens.groups(byWorkload...)
-	millions := measure{
-		Column{ID: "tokens", Title: "Tokens", Unit: "million", Query: b.total(tokensMetric, byWorkload) + " / 1e6"},
-		func(key string) float64 { return tokens[key].sum() / 1e6 },
-	}
+	column := Column{ID: "tokens", Title: "Tokens", Unit: "million", Query: b.total(tokensMetric, byWorkload) + " / 1e6"}
+	millions := sumOf(column, tokens, 1e6)
 	perMillion := func(m measure) measure {
 		return measure{m.Column, func(key string) float64 { return m.value(key) / millions.value(key) }}
 	}

@@ -58,7 +58,7 @@ func (r *Request) efficiency(u usage, m usageMetrics, by ...string) []measure {
 		total := func(metric string, seconds amounts) measure {
 			groups := seconds.where("reading", reading).groups(by...)
 			query := r.total(metric, by, `reading="`+reading+`"`)
-			return measure{Column{Query: query}, func(key string) float64 { return groups[key].sum() }}
+			return sumOf(Column{Query: query}, groups, 1)
 		}
 		return ratio(id, title, total(m.active, u.active), total(m.measured, u.measured))
 	}
