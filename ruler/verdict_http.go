@@ -66,18 +66,31 @@ func (r *Ruler) serveCorrect(w http.ResponseWriter, req *http.Request, tenant st
 	if err != nil {
 		return err
 	}
+	gap := late.Gap{Group: modelID(tenant), Cluster: d.Cluster, From: d.Start.UnixMilli(), To: last}
+	if err := r.storeAndQueue(ctx, tenant, log, d, gap); err != nil {
+		return err
+	}
+	return respond(w, d, warnings)
+}
 
-	// A client that disconnects must not leave the decision without its gap.
+// storeAndQueue stores a decision, and queues its gap both before and after that. The first entry applies the decision
+// if this process crashes, and is harmless without it. The second does so if a worker has started on the first too
+// early. That is rare, because a new gap waits for a minute by default, in which the two are merged.
+func (r *Ruler) storeAndQueue(ctx context.Context, tenant string, log decisionLog, d Decision, gap late.Gap) error {
+	// A client that disconnects must not interrupt these writes.
 	ctx, cancel := withBucketTimeout(context.WithoutCancel(ctx))
 	defer cancel()
+	entries := late.Entries{Gaps: []late.Gap{gap}}
+	if _, err := late.Add(ctx, r.opts.Bucket, tenant, entries); err != nil {
+		return fmt.Errorf("queue the recomputation; nothing has changed, so try again: %w", err)
+	}
 	if err := r.appendDecision(ctx, tenant, log, d); err != nil {
 		return fmt.Errorf("store the correction; try again: %w", err)
 	}
-	gap := late.Gap{Group: modelID(tenant), Cluster: d.Cluster, From: d.Start.UnixMilli(), To: last}
-	if _, err := late.Add(ctx, r.opts.Bucket, tenant, late.Entries{Gaps: []late.Gap{gap}}); err != nil {
-		return fmt.Errorf("the change is stored, but its recomputation is not queued; try again: %w", err)
+	if _, err := late.Add(ctx, r.opts.Bucket, tenant, entries); err != nil {
+		return fmt.Errorf("the change is stored, but may not take effect; try again: %w", err)
 	}
-	return respond(w, d, warnings)
+	return nil
 }
 
 func parseDecision(params url.Values, now time.Time) (d Decision, _ error) {

@@ -1,12 +1,37 @@
 package ruler_test
 
 import (
+	"context"
 	"fmt"
+	"io"
 	"net/http"
+	"net/http/httptest"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/ruler"
 )
+
+const minutesDown = "sum(count_over_time(varve:ledger_failure_down_seconds[2h]))"
+
+// drainNode enables the model, and gives it the node n0, which seems to have failed from minute 10 on.
+func (w *world) drainNode() {
+	w.withModel()
+	w.sendGPU(3, 0, 110)
+	w.send(`slurm_node_status{node="n0", status="idle"}`, 0, 110, changeAt(10, 1, 0))
+	w.send(`slurm_node_status{node="n0", status="drained"}`, 10, 110, constant(1))
+	w.send(`slurm_node_drain_reason_info{node="n0", reason="ticket 7"}`, 10, 110, constant(1))
+}
+
+// decide gives a verdict on the node n0 between two minutes.
+func (m *member) decide(verdict string, start, end float64) *httptest.ResponseRecorder {
+	path := fmt.Sprintf("/api/v1/admin/gpu/correct?node=n0&start=%d&end=%d&reason=planned&verdict=%s",
+		m.w.minute(start).Unix(), m.w.minute(end).Unix(), verdict)
+	return m.request("a", http.MethodPost, path, "")
+}
 
 // A node is drained from minute 10 on. The verdict on its first minutes must reach all later steps, and live
 // evaluation, which does not read it.
@@ -20,19 +45,12 @@ func TestVerdictReachesLaterSteps(t *testing.T) {
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			simulate(t, func(t *testing.T, w *world) {
-				w.withModel()
-				w.sendGPU(3, 0, 110)
-				w.send(`slurm_node_status{node="n0", status="idle"}`, 0, 110, changeAt(10, 1, 0))
-				w.send(`slurm_node_status{node="n0", status="drained"}`, 10, 110, constant(1))
-				w.send(`slurm_node_drain_reason_info{node="n0", reason="ticket 7"}`, 10, 110, constant(1))
+				w.drainNode()
 				m := w.run("r1")
 				decide := func(verdict string) {
-					path := fmt.Sprintf("/api/v1/admin/gpu/correct?node=n0&start=%d&end=%d&reason=planned&verdict=%s",
-						w.minute(5).Unix(), w.minute(tc.end).Unix(), verdict)
-					resp := m.request("a", http.MethodPost, path, "")
+					resp := m.decide(verdict, 5, tc.end)
 					require.Equal(t, http.StatusOK, resp.Code, resp.Body)
 				}
-				const minutesDown = "sum(count_over_time(varve:ledger_failure_down_seconds[2h]))"
 
 				w.until(60.5)
 				require.Equal(t, 50.0, w.value(minutesDown, 59))
@@ -46,4 +64,54 @@ func TestVerdictReachesLaterSteps(t *testing.T) {
 			})
 		})
 	}
+}
+
+// decisionHook is a bucket that calls a function before and after it stores a decision.
+type decisionHook struct {
+	objstore.Bucket
+	before, after func()
+}
+
+func (b decisionHook) Upload(ctx context.Context, name string, r io.Reader, o ...objstore.ObjectUploadOption) error {
+	if strings.HasPrefix(name, "__varve__/corrections/") {
+		b.before()
+		defer b.after()
+	}
+	return b.Bucket.Upload(ctx, name, r, o...)
+}
+
+func (w *world) hookDecisions(before, after func()) {
+	configure := w.configure
+	w.configure = func(cfg *ruler.Config, opts *ruler.Options) {
+		configure(cfg, opts)
+		opts.Bucket = decisionHook{Bucket: opts.Bucket, before: before, after: after}
+	}
+}
+
+func TestStoredVerdictTakesEffect(t *testing.T) {
+	simulateCase(t, "ruler crashes after storing it", func(t *testing.T, w *world) {
+		var m *member
+		w.drainNode()
+		w.hookDecisions(func() {}, func() { m.kill() })
+		m = w.run("r1")
+		w.until(30.5)
+		require.Contains(t, m.decide("no-failure", 5, 15).Body.String(), "the change is stored")
+		m = w.run("r1")
+		w.until(50.5)
+		require.Zero(t, w.value(minutesDown, 49))
+
+		require.Contains(t, m.decide("withdrawn", 5, 15).Body.String(), "the change is stored")
+		m = w.run("r1")
+		w.until(70.5)
+		require.Equal(t, 60.0, w.value(minutesDown, 69))
+	})
+	simulateCase(t, "range is recomputed before it is stored", func(t *testing.T, w *world) {
+		w.drainNode()
+		w.hookDecisions(func() { w.until(35.5) }, func() {})
+		m := w.run("r1")
+		w.until(30.5)
+		require.Equal(t, http.StatusOK, m.decide("no-failure", 5, 15).Code)
+		w.until(55.5)
+		require.Zero(t, w.value(minutesDown, 54))
+	})
 }
