@@ -114,6 +114,24 @@ func (l decisionLog) inForce() []Decision {
 	return list
 }
 
+// checkReplacement rejects a correction that would replace another, because withdrawing it would not bring that one
+// back. The same verdict on the same range is allowed, so that a request can be repeated, or its reason reworded.
+func (l decisionLog) checkReplacement(d Decision) error {
+	if d.Verdict == Withdrawn {
+		return nil
+	}
+	for _, o := range l.inForce() {
+		replaces := o.Target == d.Target && d.spans(o)
+		repeats := o.Verdict == d.Verdict && o.spans(d)
+		if replaces && !repeats {
+			return invalid("the range contains an earlier correction (%s: %s); "+
+				"remove that first, with --withdraw %s --start=%s --end=%s",
+				o.Verdict, o.Reason, o.Target, o.Start.Format(time.RFC3339), o.End.Format(time.RFC3339))
+		}
+	}
+	return nil
+}
+
 // corrections converts the decisions in force for the model.
 func (l decisionLog) corrections() (list []failure.Correction) {
 	for _, d := range l.inForce() {

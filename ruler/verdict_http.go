@@ -62,6 +62,9 @@ func (r *Ruler) serveCorrect(w http.ResponseWriter, req *http.Request, tenant st
 	if d.Target, err = r.resolveTarget(ctx, log, d, params); err != nil {
 		return err
 	}
+	if err := log.checkReplacement(d); err != nil {
+		return err
+	}
 	last, err := r.lastAffected(ctx, spec, d)
 	if err != nil {
 		return err

@@ -115,3 +115,31 @@ func TestStoredVerdictTakesEffect(t *testing.T) {
 		require.Zero(t, w.value(minutesDown, 54))
 	})
 }
+
+func TestVerdictDoesNotReplaceAnother(t *testing.T) {
+	for _, tc := range []struct {
+		name, verdict string
+		start, end    float64
+		rejected      bool
+	}{
+		{"opposite verdict", "failure", 5, 15, true},
+		{"wider range", "no-failure", 4, 16, true},
+		{"repetition", "no-failure", 5, 15, false},
+		{"exception within the range", "failure", 7, 9, false},
+		{"partial overlap", "failure", 10, 18, false},
+	} {
+		simulateCase(t, tc.name, func(t *testing.T, w *world) {
+			w.drainNode()
+			m := w.run("r1")
+			w.until(20.5)
+			require.Equal(t, http.StatusOK, m.decide("no-failure", 5, 15).Code)
+			if tc.rejected {
+				resp := m.decide(tc.verdict, tc.start, tc.end)
+				require.Equal(t, http.StatusBadRequest, resp.Code)
+				require.Regexp(t, "--withdraw .* --start=2000-01-02T00:05:00Z --end=2000-01-02T00:15:00Z", resp.Body)
+				require.Equal(t, http.StatusOK, m.decide("withdrawn", 5, 15).Code)
+			}
+			require.Equal(t, http.StatusOK, m.decide(tc.verdict, tc.start, tc.end).Code)
+		})
+	}
+}
