@@ -66,3 +66,39 @@ func TestNewerGroupIsLeftAlone(t *testing.T) {
 		require.Equal(t, newerObject, string(w.bucket.Objects()[name]))
 	})
 }
+
+// These objects are frozen: every later release must read them. A new format gets new ones beside them.
+func TestVerdictFormat(t *testing.T) {
+	const (
+		ofNode = `"node":"n0","start":"2000-01-02T00:05:00Z","end":"2000-01-02T00:15:00Z",` +
+			`"verdict":"no-failure","reason":"planned","decided":"2000-01-02T00:20:30Z"`
+		ofWorkload = `"cluster":"east","namespace":"ml","workload":"train","start":"2000-01-01T01:00:00Z",` +
+			`"end":"2000-01-01T02:00:00Z","verdict":"failure","reason":"storage","decided":"2000-01-02T00:21:00.5Z"`
+		withdrawalOfNode = `"node":"n0","start":"2000-01-02T00:00:00Z","end":"2000-01-02T00:20:00Z",` +
+			`"verdict":"withdrawn","decided":"2000-01-02T00:22:00Z"`
+	)
+	const dir = "__varve__/corrections/a/"
+	inFormat1 := func(fields string) string { return `{"format":1,` + fields + "}" }
+
+	simulateCase(t, "write", func(t *testing.T, w *world) {
+		w.drainNode()
+		m := w.run("r1")
+		w.until(20.5)
+		require.Equal(t, http.StatusOK, m.decide("no-failure", 5, 15).Code)
+		require.JSONEq(t, inFormat1(ofNode), string(w.bucket.Objects()[dir+"000001.json"]))
+	})
+	simulateCase(t, "read", func(t *testing.T, w *world) {
+		m := w.run("r1")
+		listAfter := func(name, object string) string {
+			require.NoError(t, w.bucket.Upload(t.Context(), dir+name, strings.NewReader(object)))
+			return m.request("a", http.MethodGet, "/api/v1/gpu/corrections", "").Body.String()
+		}
+		require.Contains(t, listAfter("000001.json", inFormat1(ofNode)), "[{"+ofNode+"}]")
+		require.Contains(t, listAfter("000002.json", inFormat1(ofWorkload)), "[{"+ofNode+"},{"+ofWorkload+"}]")
+		require.Contains(t, listAfter("000003.json", inFormat1(withdrawalOfNode)), "[{"+ofWorkload+"}]")
+
+		refusal := listAfter("000004.json", newerObject)
+		require.Contains(t, refusal, newerError)
+		require.NotContains(t, refusal, "corrupt")
+	})
+}

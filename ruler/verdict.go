@@ -2,6 +2,7 @@ package ruler
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"path"
 	"slices"
@@ -83,7 +84,11 @@ func (r *Ruler) readDecisions(ctx context.Context, tenant string) (log decisionL
 			return log, err
 		}
 		var d Decision
-		if err := format.Unmarshal(data, &d); err != nil {
+		err = format.Unmarshal(data, &d)
+		if errors.Is(err, format.ErrNewer) {
+			return log, fmt.Errorf("%s: %w", name, err)
+		}
+		if err != nil {
 			return log, fmt.Errorf("decode %s (if it is corrupt, move it away and restore a backup): %w", name, err)
 		}
 		log.decisions = append(log.decisions, d)
