@@ -64,6 +64,10 @@ func TestCorrectionsChangeBills(t *testing.T) {
 	require.Regexp(t, `^\S+  failure +--cluster="east" --namespace="a" --workload="train" `+
 		`--start=\S+T01:10:00Z --end=\S+T01:30:00Z  storage\n$`, s.corrections())
 
+	causes, err := s.client("capacity", "--range="+month(0), "--table=causes")
+	require.NoError(t, err)
+	require.Contains(t, causes, "\nstorage,,0,", "a workload's failure is listed, but is no node failure")
+
 	// The later decision counts.
 	const recorded = "sum_over_time(varve:ledger_recorded_seconds[1d])"
 	before := s.values(recorded, start.Add(day))
@@ -74,7 +78,7 @@ func TestCorrectionsChangeBills(t *testing.T) {
 	s.requireBill(month(0), bill{"a": 40})
 
 	backup := t.TempDir()
-	_, err := s.catalogCommand("backup", backup)
+	_, err = s.catalogCommand("backup", backup)
 	require.NoError(t, err)
 	require.NoError(t, os.RemoveAll(filepath.Join(s.dir, "bucket/__varve__/corrections")))
 	require.Empty(t, s.corrections())

@@ -39,7 +39,10 @@ func (b builder) reliabilityMeasures(by ...string) (rows []string, measures []me
 		}
 		key := strings.Join(cells, keySeparator)
 		g := groups[key]
-		g.failures++
+		isOfWorkload := f.node == "" && f.records.list("source") == "operator"
+		if !isOfWorkload {
+			g.failures++
+		}
 		g.downtime += b.downtime[f.id].sum() / 3600
 		g.lostGPUHours += f.losses.sum() / 3600
 		// A failure that has only blocked a job has no downtime, and needed no repair.
