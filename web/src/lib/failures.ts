@@ -113,19 +113,32 @@ function shellWord(text: string) {
   return `'${text.replace(/\p{Cc}/gu, "?").replaceAll("'", `'\\''`)}'`;
 }
 
-/** Returns the command which states that a failure was none. */
-export function correctionCommand({ cluster, losses, window }: Failure, record: Period, tenant: string) {
+/** Reports whether a failure began with an operator's correction. */
+export const isDeclared = ({ reasons }: Failure, record: Period) =>
+  reasons.some(({ labels }) => labels.source === "operator" && labels.reason === record.labels.cause);
+
+function command(name: string, flags: Record<string, string | undefined>) {
+  const words = Object.entries(flags).flatMap(([flag, value]) => (value ? `--${flag}=${shellWord(value)}` : []));
+  return [name, ...words].join(" ");
+}
+
+/** Returns the command which states that a failure was none, or those which withdraw a declared one. */
+export function correctionCommand(failure: Failure, record: Period, tenant: string) {
+  const { cluster, losses, window } = failure;
   const { node } = record.labels;
   const { namespace, workload } = losses.at(0)?.labels ?? {};
-  const flags = {
-    tenant,
-    cluster,
-    ...(node ? { node } : { namespace, workload: workload ?? "NAME" }),
+  const target = { tenant, cluster, ...(node ? { node } : { namespace, workload: workload ?? "NAME" }) };
+  if (isDeclared(failure, record)) {
+    // A withdrawal needs the whole range of the correction, and the failure may cover only a part of that.
+    const list = command("varve gpu corrections", { tenant });
+    const withdraw = command("varve gpu correct --withdraw", { ...target, start: "START", end: "END" });
+    return `${list}\n${withdraw}`;
+  }
+  return command("varve gpu correct", {
+    ...target,
     start: isoTime(record.start),
     end: isoTime(Math.min(record.end, window.end)), // The command refuses a time in the future.
     verdict: "no-failure",
     reason: "what really happened",
-  };
-  const words = Object.entries(flags).flatMap(([name, value]) => (value ? `--${name}=${shellWord(value)}` : []));
-  return `varve gpu correct ${words.join(" ")}`;
+  });
 }

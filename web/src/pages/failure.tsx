@@ -3,7 +3,7 @@ import { Badge, Card, Facts, Loaded, Notice, PageHeader, Tile } from "../compone
 import { Crumbs, columns } from "../components/panels";
 import { type Column, Table } from "../components/table";
 import { type Sample, useLoad, useSession } from "../lib/api";
-import { type Failure, type Period, correctionCommand, loadFailure, startOf } from "../lib/failures";
+import { type Failure, type Period, correctionCommand, isDeclared, loadFailure, startOf } from "../lib/failures";
 import { format, formatSpan, formatTime } from "../lib/format";
 import { groupBy, sum } from "../lib/math";
 import { around, links } from "../lib/model";
@@ -154,8 +154,10 @@ function Jobs({ failure: { losses, holders, start, record } }: { failure: Failur
 
 function Correction({ failure, record }: { failure: Failure; record: Period }) {
   const note = "With the admin scope, this command removes the failure. Teams then pay for the time that it blocked.";
+  const toDismiss = record.ongoing ? `${note} It covers only the time so far.` : note;
+  const toWithdraw = "An operator has declared it. Look up that correction's range, and withdraw it (admin scope).";
   return (
-    <Card title="If this was no failure" note={record.ongoing ? `${note} It covers only the time so far.` : note}>
+    <Card title="If this was no failure" note={isDeclared(failure, record) ? toWithdraw : toDismiss}>
       <pre class="command">{correctionCommand(failure, record, param("tenant"))}</pre>
     </Card>
   );
