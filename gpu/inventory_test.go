@@ -545,6 +545,22 @@ func TestRestoreIgnoresImpossibleHeartbeats(t *testing.T) {
 	}
 }
 
+// These are the conditions under which builds with lanes continue from a step, and warn that they forget faults.
+func TestCheckpointAfterRollback(t *testing.T) {
+	t.Parallel()
+	db := memDB{}
+	db.working(gpuA, 0, 20)
+	db.working(gpuB, 0, 5)
+	o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(20))
+	for _, tc := range []struct{ name, expr string }{
+		{"step is complete", `count(varve:gpu_model_timestamp_seconds{lane=~"[0-9a-f]"} == time()) == 16`},
+		{"missing GPU is remembered", `varve:gpu_model_checkpoint{version="3", record="missing", uuid="b"}`},
+		{"warning is logged", `absent(varve:gpu_model_checkpoint_hash{version="3"})`},
+	} {
+		assert.Len(t, o.at(minute(20), tc.expr), 1, tc.name)
+	}
+}
+
 func TestScrapeIntervals(t *testing.T) {
 	t.Parallel()
 	spec := defaultSpec(t, time.Minute)

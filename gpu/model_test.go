@@ -339,5 +339,5 @@ func TestModelReleasesItsInputs(t *testing.T) {
 	var written promql.Matrix
 	_, err := r.Record(t.Context(), db.query, rules.StepsIn(minute(30), minute(30), time.Minute), appendTo(&written))
 	require.NoError(t, err)
-	require.Less(t, len(written), 40)
+	require.Less(t, len(written), 55)
 }

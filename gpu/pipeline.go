@@ -151,9 +151,13 @@ const (
 	digestAfter  = "after"
 )
 
+// digestVersion hides the digests from builds that predate failure records. After a rollback, they thus warn that they
+// forget faults, but still read the records that they know.
+const digestVersion = output.CheckpointVersion + ".1"
+
 func addDigests(out *output.Writer, of string, all output.Digests) {
 	for cluster, digest := range all {
-		out.AddTotal(metricDigest, float64(digest), "version", output.CheckpointVersion, "of", of, "cluster", cluster)
+		out.AddTotal(metricDigest, float64(digest), "version", digestVersion, "of", of, "cluster", cluster)
 	}
 }
 

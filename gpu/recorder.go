@@ -275,10 +275,10 @@ func lastStep(ctx context.Context, query rules.QueryFunc, cfg Config, until int6
 	recent := fmt.Sprintf("last_over_time(%s[%s])", output.MetricCompletion, model.Duration(window))
 	oldest := until - window.Milliseconds()
 
-	// Usually, there is one series of markers. Otherwise this query is negative, so that readStep returns invalidStep
+	// Usually, all copies of the marker agree. Otherwise this query is negative, so that readStep returns invalidStep
 	// and the search below runs. Without any markers, the query is empty and step is 0.
-	sole := fmt.Sprintf("max(%s) and count(%[1]s) == 1 or -count(%[1]s)", recent)
-	step, err := readStep(ctx, query, sole, until)
+	agreed := fmt.Sprintf("min(%s) == max(%[1]s) and count(%[1]s) == %d or -count(%[1]s)", recent, len(output.MarkerLanes))
+	step, err := readStep(ctx, query, agreed, until)
 	if err != nil {
 		return 0, err
 	}
@@ -359,7 +359,8 @@ func readRecords(ctx context.Context, query rules.QueryFunc, step int64, s rules
 
 // readLinks returns the digests of those steps that are complete.
 func readLinks(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (map[int64]link, error) {
-	expr := fmt.Sprintf("%s and on () %s", versioned(metricDigest), output.MetricCompletion)
+	versions := output.CheckpointVersion + "|" + digestVersion
+	expr := fmt.Sprintf("%s{version=~%q} and on () %s", metricDigest, versions, output.MetricCompletion)
 	m, err := readExactly(ctx, query, expr, steps)
 	if err != nil {
 		return nil, fmt.Errorf("read the hashes of model checkpoints: %w", err)
