@@ -187,15 +187,15 @@ func (t *Tracker) explain(n *node, o *outage) {
 // the node's last sample.
 func (t *Tracker) startOfFailure(n *node, o *outage, causes []*evidence) int64 {
 	isSilence := func(e *evidence) bool { return e.Kind == inventory.KindSilence }
-	if slices.ContainsFunc(causes, isSilence) && t.wasHeardUntil(n, o) {
+	if slices.ContainsFunc(causes, isSilence) && t.wasHeardUntil(n, o.since) {
 		return min(o.since, lastSample(n.host))
 	}
 	return o.since
 }
 
-// wasHeardUntil reports whether a node's exporter worked until shortly before an outage.
-func (t *Tracker) wasHeardUntil(n *node, o *outage) bool {
-	return o.since-lastSample(n.host) <= (source.MinSilence + maxListLag + t.step.Config.Interval).Milliseconds()
+// wasHeardUntil reports whether a node's exporter worked until shortly before a time.
+func (t *Tracker) wasHeardUntil(n *node, at int64) bool {
+	return at-lastSample(n.host) <= (source.MinSilence + maxListLag + t.step.Config.Interval).Milliseconds()
 }
 
 // explains reports whether a fault can be the cause of an outage.
@@ -235,8 +235,10 @@ func (t *Tracker) hasDied(n *node, silence *evidence) bool {
 	if !n.host.Down {
 		return false
 	}
-	// An exporter that was broken anyway says nothing, so the outage must be too long for a kubelet's restart.
-	if !t.wasHeardUntil(n, o) && t.step.Since(o.since) < source.MinSilence {
+	// An exporter that was broken anyway says nothing, so the node must be down too long for a kubelet's restart. The
+	// outage of a draining node is older than that, but a silence is only noticed once the node is not ready.
+	downSince := max(o.since, silence.noticed)
+	if !t.wasHeardUntil(n, downSince) && t.step.Since(downSince) < source.MinSilence {
 		return false
 	}
 	// A remediation may cordon a node within the step at which it is found down. It was silent a step earlier, then.
@@ -281,12 +283,12 @@ func (t *Tracker) ongoing(n *node, e *evidence) *Failure {
 
 // open gives a fault that has had a consequence a failure: the one that its node is in the midst of, or a new one.
 func (t *Tracker) open(n *node, e *evidence, since int64) {
-	f := t.ongoing(n, e)
+	// A node that dies again before its exporter is back has the same last sample, and so continues the same failure.
+	id := n.idFor(e, since)
+	f := cmp.Or(t.ongoing(n, e), t.failures[id])
 	if f == nil {
 		d := cmp.Or(n.gpuOf(e), n.host.First())
-		f = t.add(&Failure{
-			ID: n.idFor(e, since), NodeKey: n.key, rack: d.Rack, model: d.Model, cause: e.Statement, since: since,
-		})
+		f = t.add(&Failure{ID: id, NodeKey: n.key, rack: d.Rack, model: d.Model, cause: e.Statement, since: since})
 		if !e.disables() {
 			t.count(n, e, f)
 		}
