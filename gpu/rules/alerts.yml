@@ -389,7 +389,7 @@ groups:
           unless on (failure) (
             last_over_time(varve:ledger_gpu_seconds{state="unknown", failure!=""}[1h]) and on (cluster, node) (
               varve:node_silent_gpus{status=""}
-              or count_over_time(varve:node_silent_gpus{status=""}[1h])
+              or max_over_time(count_over_time(varve:node_silent_gpus{status=""}[16m])[1h:1m])
                 * scalar(varve:ledger_recorded_seconds) > 15 * 60))
           unless on (failure) (
             last_over_time(varve:ledger_failure_end_timestamp_seconds{source="varve", reason!~"(xid|port) .*"}[1h])
