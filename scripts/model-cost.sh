@@ -11,7 +11,9 @@ url=http://127.0.0.1:9433
 dir=$(mktemp -d)
 trap 'kill -9 $(jobs -p); wait 2>/dev/null; rm -rf "$dir"' EXIT
 cd "$dir"
-"$binary" serve --rules.evaluation-interval="${interval}s" --rules.query-offset="${interval}s" >server.log 2>&1 &
+# If the ruler found the tenant late, it would recompute the first steps during the measurement.
+"$binary" serve --rules.evaluation-interval="${interval}s" --rules.query-offset="$((2 * interval))s" \
+  --rules.poll-interval=2s >server.log 2>&1 &
 server=$!
 curl -sf --retry 30 --retry-delay 1 --retry-all-errors -o /dev/null "$url/-/ready"
 "$fleetgen" load --nodes="$nodes" --convention=operator --kubernetes --interval="${interval}s" >sender.log 2>&1 &
