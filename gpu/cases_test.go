@@ -21,6 +21,7 @@ import (
 	"github.com/varvedb/varve/gpu/failure"
 	"github.com/varvedb/varve/gpu/inventory"
 	"github.com/varvedb/varve/gpu/ledger"
+	"github.com/varvedb/varve/gpu/run"
 	"github.com/varvedb/varve/gpu/source"
 	"github.com/varvedb/varve/pkg/rules"
 )
@@ -57,6 +58,7 @@ type testCase struct {
 	corrections []failure.Correction
 	doctor      string   // A part of the diagnosis at the end.
 	shown       []string // Further expressions to print.
+	showsRuns   bool
 }
 
 func (c *testCase) number(text string) float64 {
@@ -149,6 +151,14 @@ func (c *testCase) add(words []string) {
 		c.sources = append(c.sources, []byte(text(1)))
 	case "doctor":
 		c.doctor = text(1)
+	case "runs":
+		c.showsRuns = true
+	case "times":
+		name := slices.IndexFunc(words[1:], func(w string) bool { return w[0] > '9' }) + 1
+		for _, value := range words[1:name] {
+			minutes, at, _ := strings.Cut(value, "=")
+			c.series([]string{fmt.Sprint(minutes, "=", minute(int(c.number(at)))/1000)}, "%s", text(name))
+		}
 	case "show":
 		c.shown = append(c.shown, text(1))
 	default:
@@ -223,6 +233,9 @@ func (c *testCase) run(m *Model) string {
 	spec := m.Spec(nil, c.sources).WithCorrections(c.corrections)
 	o := replayModel(t, spec, c.db, minute(0), minute(lastMinute))
 	lines := slices.Concat(o.states(), o.failures(), o.outages())
+	if c.showsRuns {
+		lines = append(lines, o.runs()...)
+	}
 	for _, expr := range c.shown {
 		for _, s := range o.at(minute(lastMinute), expr) {
 			lines = append(lines, fmt.Sprint(s.Metric, " ", s.Floats[0].F))
@@ -235,6 +248,10 @@ func (c *testCase) run(m *Model) string {
 	assert.Empty(t, o.spans("sum by (uuid) ("+ledger.GPUSeconds+") != 60"), "%s: a GPU's time must add up", c.pos)
 	assert.Empty(t, o.spans(ledger.GPUSeconds+`{state="blocked"} unless on (failure) `+failure.MetricRecords),
 		"%s: only an open failure may block", c.pos)
+	assert.Empty(t, o.spans("sum by (workload) ("+run.MetricSeconds+") != sum by (workload) ("+ledger.GPUSeconds+")"),
+		"%s: a run's phases must add up", c.pos)
+	assert.Empty(t, o.at(minute(lastMinute), "sum by (workload, phase) (sum_over_time("+run.MetricSeconds+"[3h])) < 0"),
+		"%s: only booked time may move", c.pos)
 	if c.doctor != "" {
 		d, err := m.Diagnose(t.Context(), c.db.query, time.UnixMilli(minute(lastMinute)), Patient{Sources: spec.Sources})
 		require.NoError(t, err)
@@ -362,6 +379,39 @@ func (o outcome) failures() (lines []string) {
 			i+1, when, downtime[id], parts[id], reasons))
 	}
 	return lines
+}
+
+// runs lists the runs, as in "run 7 0-60 completed, waited 5m: 10 starting, 50 productive".
+func (o outcome) runs() (lines []string) {
+	end := minute(lastMinute)
+	for _, s := range o.at(end, "topk by (workload, run) (1, max_over_time("+run.MetricInfo+"[3h]))") {
+		get := s.Metric.Get
+		read := func(function, metric, by string) map[string]float64 {
+			return o.by(end, fmt.Sprintf("%s(%s{workload=%q, run=%q}[3h])", function, metric, get("workload"), get("run")), by)
+		}
+		from := minuteOf(read("last_over_time", run.MetricStart, "cluster")[""])
+		to := minuteOf(read("last_over_time", run.MetricEnd, "cluster")[""])
+		line := fmt.Sprintf("run %s %s %s", path.Join(get("user"), get("workload")), formatSpan(max(0, from), to), get("state"))
+		for _, seconds := range read("sum_over_time", run.MetricWaitSeconds, "cluster") {
+			line += fmt.Sprintf(", waited %vm", seconds/60)
+		}
+		interruptions := read("sum_over_time", run.MetricInterruptions, "failure")
+		for _, id := range slices.Sorted(maps.Keys(interruptions)) {
+			line += fmt.Sprintf(", interrupted %v", interruptions[id])
+			if id != "" {
+				line += fmt.Sprint(" by #", slices.Index(o.failureIDs(), id)+1)
+			}
+		}
+		var parts []string
+		seconds := read("sum_over_time", run.MetricSeconds, "phase")
+		for _, phase := range append(run.Phases(), run.Serving) {
+			if seconds[phase] != 0 {
+				parts = append(parts, fmt.Sprint(seconds[phase]/60, " ", phase))
+			}
+		}
+		lines = append(lines, line+":\n  "+strings.Join(parts, ", "))
+	}
+	return slices.Sorted(slices.Values(lines))
 }
 
 // outages lists the outages, as in "outage n1 31-60 unexplained: cordoned".

@@ -59,6 +59,7 @@ func DefaultConfig() Config {
 		NodeLabels:    []string{"node", "kubernetes_node", "k8s_node_name", "Hostname", "hostname"},
 		RackLabels:    []string{"rack", "label_rack"},
 		TeamLabels:    []string{"label_team", "team", "account", "exported_namespace", "namespace"},
+		UserLabels:    []string{"label_user"},
 		Expiry:        7 * 24 * time.Hour,
 		Defaults:      rules.Defaults{Interval: time.Minute, Offset: time.Minute},
 	}

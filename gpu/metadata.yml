@@ -133,3 +133,20 @@ usage_workload_oversized_seconds: GPU time of a workload during one step in whic
 usage_team_active_seconds: GPU time of a team during one step, times a reading such as its utilization.
 usage_team_measured_seconds: GPU time of a team during one step for which a reading is known.
 usage_team_memory_bytes: Memory in use on a team's fullest GPU or partition.
+run_info_timestamp_seconds: Time of the evaluation, with the state and the name of a run.
+run_start_timestamp_seconds: Time at which the run first started.
+run_end_timestamp_seconds: Last time at which the run had GPUs.
+run_gpus: GPUs that the run holds.
+run_seconds: GPU-seconds of a run in one evaluation interval, by phase. A negative amount has moved to another phase.
+run_billed_seconds: GPU-seconds of a run in one evaluation interval that its team pays for.
+run_node_seconds: Node-seconds of a job in one evaluation interval.
+run_interruptions: Interruptions of a job in one evaluation interval.
+run_wait_seconds: Time that a run has waited in the queue, once for each start.
+run_waits: 1 for each start of a run whose wait is known.
+run_team_seconds: Sum of varve:run_seconds by team.
+run_team_node_seconds: Sum of varve:run_node_seconds by team.
+run_team_interruptions: Sum of varve:run_interruptions by team.
+run_team_wait_seconds: Sum of varve:run_wait_seconds by team.
+run_team_waits: Sum of varve:run_waits by team.
+run_pause_seconds: Time since the last training step of the run.
+run_steps_per_second: Speed of the run since its previous training step.

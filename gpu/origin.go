@@ -23,7 +23,7 @@ func (m *Model) hashSettings(custom [][]byte, recording []*rules.Rule) float64 {
 	group := rules.Group{Interval: c.Interval, Rules: recording}
 	fmt.Fprintf(h, "%q", []any{
 		c.ClusterLabels, c.NodeLabels, c.RackLabels, c.TeamLabels, c.Expiry, c.QuerySettings, group.Fingerprint(),
-		output.CheckpointVersion,
+		c.UserLabels, output.CheckpointVersion,
 	})
 	names, _ := fs.Glob(files, "sources/*") // It fails only for an invalid pattern.
 	for _, name := range names {

@@ -11,6 +11,8 @@ import (
 	"github.com/varvedb/varve/gpu/inventory"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/gpu/output"
+	"github.com/varvedb/varve/gpu/progress"
+	"github.com/varvedb/varve/gpu/run"
 	"github.com/varvedb/varve/gpu/signal"
 	"github.com/varvedb/varve/gpu/source"
 	"github.com/varvedb/varve/pkg/rules"
@@ -26,7 +28,7 @@ func trackedMetrics() []string {
 	names := slices.Concat(
 		[]string{metricSettings, metricDigest, output.MetricCompletion, output.MetricCheckpoint},
 		source.RecordedMetrics(), inventory.Metrics(), allocation.Metrics(), activity.Metrics(), signal.Metrics(),
-		failure.Metrics(), ledger.Metrics(),
+		failure.Metrics(), ledger.Metrics(), run.Metrics(),
 	)
 	return slices.Sorted(slices.Values(names))
 }
@@ -37,9 +39,11 @@ type pipeline struct {
 	step       *source.Step
 	inventory  *inventory.Tracker
 	allocation *allocation.Tracker
-	activity   *activity.Tracker
 	signals    *signal.Tracker
+	progress   *progress.Tracker
+	activity   *activity.Tracker
 	failures   *failure.Tracker
+	runs       *run.Tracker
 
 	settings float64        // See Spec.
 	digests  output.Digests // Those of the last checkpoint.
@@ -47,10 +51,12 @@ type pipeline struct {
 
 func newPipeline(spec *Spec) *pipeline {
 	step := source.NewStep(spec.cfg, spec.readers)
-	return &pipeline{
-		step: step, inventory: inventory.New(step), allocation: allocation.New(step), activity: activity.New(step),
-		signals: signal.New(step), failures: failure.New(step), settings: spec.settings,
+	p := &pipeline{
+		step: step, inventory: inventory.New(step), allocation: allocation.New(step), signals: signal.New(step),
+		progress: progress.New(step), failures: failure.New(step), runs: run.New(step), settings: spec.settings,
 	}
+	p.activity = activity.New(step, p.progress)
+	return p
 }
 
 func (p *pipeline) isEmpty() bool { return len(p.inventory.Devices) == 0 }
@@ -82,14 +88,16 @@ func (p *pipeline) runStep(at int64, in *source.Input, decided decisions, out *o
 	p.inventory.Prune(decided.actions, p.failures.AwaitsRepair)
 	p.inventory.Record(out)
 	p.allocation.Run(p.inventory.Devices, out)
+	p.signals.Run(in.Signals, p.allocation.GPUs, out)
+	p.progress.Run(p.signals.Reports, p.allocation.GPUs, out)
 	p.activity.Observe(p.inventory.Devices)
 	p.activity.Run(p.allocation.GPUs, out)
-	p.signals.Run(in.Signals, p.allocation.GPUs, out)
 	p.failures.Run(failure.Input{
 		Departed: p.inventory.Departed, Allocation: p.allocation, Activity: p.activity, Signals: p.signals.Faults,
 		Corrections: decided.corrections,
 	}, out)
-	ledger.Run(p.allocation.GPUs, p.activity, p.failures, out)
+	holdings := ledger.Run(p.allocation.GPUs, p.activity, p.failures, out)
+	p.runs.Run(run.Input{Holdings: holdings, Hosts: p.allocation.Hosts, Progress: p.progress, Failures: p.failures}, out)
 
 	for _, r := range p.step.FailedReads {
 		out.AddTotal(signal.MetricFailedReads, 1, "source", r.Name, "error", r.Get("error"))
@@ -142,7 +150,9 @@ func (p *pipeline) restore(c *checkpoint, in *source.Input) {
 	p.allocation.Restore(p.inventory.Devices, c.records, discard)
 	p.activity.Restore(p.allocation.GPUs, c.records, discard)
 	p.signals.Restore(c.records)
+	p.progress.Restore(c.records)
 	p.failures.Restore(p.allocation.Hosts, c.records)
+	p.runs.Restore(c.records)
 }
 
 // Values of metricDigest's label "of".

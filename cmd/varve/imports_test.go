@@ -24,8 +24,8 @@ var layerings = []string{
 	"querier/internal/queriertest > querier/api > querier > querier/cache querier/exec querier/reader querier/quorum > " +
 		"querier/merge querier/rangefn querier/split > querier/steps > querier/plan querier/stream querier/vector > " +
 		"querier/internal",
-	"gpu/capacity > gpu > gpu/ledger > gpu/failure > gpu/activity gpu/signal > gpu/allocation > gpu/inventory > " +
-		"gpu/output > gpu/source",
+	"gpu/capacity > gpu > gpu/run > gpu/ledger > gpu/failure > gpu/activity > gpu/progress > gpu/signal > " +
+		"gpu/allocation > gpu/inventory > gpu/output > gpu/source",
 	"admin/exporter > admin/backup admin/importer admin/inventory",
 	"ingester/rpc > ingester > ingester/local > ingester/head",
 	"cmd/varve > cmd/varve/client > cmd/varve/cli",

@@ -37,6 +37,7 @@ type rulerFlags struct {
 	GPU struct {
 		Model      bool          `default:"true" negatable:"" help:"Record the GPU model and evaluate the built-in alerts for tenants that send GPU metrics."`
 		TeamLabels []string      `default:"label_team,team,account,exported_namespace,namespace" placeholder:"LABEL" help:"Labels that name the team of a workload; the first one present is used."`
+		UserLabels []string      `default:"label_user" placeholder:"LABEL" help:"Labels of kube_pod_labels or of a GPU's series that name the user of a pod; the first one present is used."`
 		RackLabels []string      `default:"rack,label_rack" placeholder:"LABEL" help:"Labels that name the rack of a GPU or of its node; the first one present is used."`
 		Expiry     time.Duration `default:"168h" help:"How long a missing GPU stays in the inventory unless it is replaced or retired."`
 	} `embed:"" prefix:"gpu." group:"Rules"`
@@ -84,6 +85,7 @@ func (f *serveCmd) rulerConfig(address string) ruler.Config {
 	model.Defaults = c.Defaults
 	model.Expiry = f.GPU.Expiry
 	model.TeamLabels = cli.SplitList(f.GPU.TeamLabels...)
+	model.UserLabels = cli.SplitList(f.GPU.UserLabels...)
 	model.RackLabels = cli.SplitList(f.GPU.RackLabels...)
 	model.ClusterLabels = withCustom(f.Slots.ClusterLabels, model.ClusterLabels)
 	model.NodeLabels = withCustom(f.Slots.NodeLabels, model.NodeLabels)

@@ -10,6 +10,7 @@ import (
 	"github.com/varvedb/varve/gpu/allocation"
 	"github.com/varvedb/varve/gpu/inventory"
 	"github.com/varvedb/varve/gpu/output"
+	"github.com/varvedb/varve/gpu/progress"
 	"github.com/varvedb/varve/gpu/source"
 )
 
@@ -55,6 +56,7 @@ func (k Task) LooksHung() bool { return k.State == Suspect || k.State == Spinnin
 // Tracker holds the state of the stage.
 type Tracker struct {
 	step      *source.Step
+	progress  *progress.Tracker
 	tasks     map[*allocation.GPU][]Task
 	working   map[allocation.Job]bool
 	suspects  map[string]suspicion // By GPU.
@@ -62,20 +64,23 @@ type Tracker struct {
 }
 
 // New returns the state before the first step.
-func New(step *source.Step) *Tracker {
-	return &Tracker{step: step, tasks: map[*allocation.GPU][]Task{}, idlePower: map[string]float64{}}
+func New(step *source.Step, p *progress.Tracker) *Tracker {
+	return &Tracker{step: step, progress: p, tasks: map[*allocation.GPU][]Task{}, idlePower: map[string]float64{}}
 }
 
 // TasksOf returns the tasks of a GPU.
 func (t *Tracker) TasksOf(d *allocation.GPU) []Task { return t.tasks[d] }
 
-// Works reports whether any GPU of a named job is working.
-func (t *Tracker) Works(j allocation.Job) bool { return t.working[j] }
+// Works reports whether any GPU of a named job is working, or the job itself says so.
+func (t *Tracker) Works(j allocation.Job) bool {
+	return t.working[j] || t.progress.Of(j.Workload()).Advanced()
+}
 
-// IsStalled reports whether a GPU spins while no GPU of its job works.
+// IsStalled reports whether a busy GPU hangs. Unless its job knows better, it does if it spins while no other works.
 func (t *Tracker) IsStalled(d *allocation.GPU, j allocation.Job) bool {
 	spins := func(k Task) bool { return k.State == Spinning && k.Job == j }
-	return slices.ContainsFunc(t.tasks[d], spins) && !t.working[j]
+	looksHung := slices.ContainsFunc(t.tasks[d], spins) && !t.working[j]
+	return t.progress.Hangs(j, looksHung)
 }
 
 // Run decides what each GPU does at the current step, and adds the stage's series and checkpoint to out. Observe must

@@ -56,13 +56,18 @@ func (l Lease) save(out *output.Writer) {
 	}, l.Labels...)...)
 }
 
-func leaseIn(r output.Record, teamLabels []string) Lease {
+// OwnerIn returns the owner whose labels a record has.
+func OwnerIn(r output.Record, teamLabels []string) *Owner {
 	values := map[string]string{}
 	for _, name := range append([]string{"workload", "namespace", "pod", "user", "team"}, teamLabels...) {
 		values[name] = r.Get(name)
 	}
+	return newOwner(source.WorkloadKey{Namespace: r.Get("namespace"), Name: r.Get("holder")}, values, r.Get("peers"))
+}
+
+func leaseIn(r output.Record, teamLabels []string) Lease {
 	share, _ := strconv.ParseFloat(r.Get("share"), 64)
-	o := newOwner(source.WorkloadKey{Namespace: r.Get("namespace"), Name: r.Get("holder")}, values, r.Get("peers"))
+	o := OwnerIn(r, teamLabels)
 	o.described = r.Get("described") == "true"
 	return Lease{
 		Owner: o, basis: r.Get("basis"), Confirmed: r.Time(), scheduled: r.Get("scheduled") == "true",

@@ -86,6 +86,23 @@ type Job struct {
 	PeerGroup
 }
 
+// Workload identifies a batch job, or the pods that have one controller.
+type Workload struct {
+	Cluster string
+	source.WorkloadKey
+}
+
+// Workload returns the workload that the job is, or is a replica of.
+func (j Job) Workload() Workload { return Workload{j.Cluster, j.WorkloadKey} }
+
+// Labels returns the names and values that identify the workload.
+func (w Workload) Labels() []string {
+	return []string{"cluster", w.Cluster, "namespace", w.Namespace, "workload", w.Name}
+}
+
+// IsReplica reports whether the owner does not depend on the other pods of its workload, as in a Deployment.
+func (o *Owner) IsReplica() bool { return o.Peers.replica != "" }
+
 func newOwner(key source.WorkloadKey, values map[string]string, replica string) *Owner {
 	workload := source.WorkloadKey{Namespace: values["namespace"], Name: values["workload"]}
 	o := &Owner{Key: key, Peers: PeerGroup{workload, replica}}
@@ -239,7 +256,7 @@ func (t *Tracker) ownerOf(d *GPU, r *source.Row) *Owner {
 func (t *Tracker) ownerLabels(r *source.Row, info, targets []*source.Row) map[string]string {
 	c := r.Claims()
 	workload := c.Job
-	user := r.First(r.Labels.User)
+	user := cmp.Or(r.First(r.Labels.User), r.First(t.step.Config.UserLabels))
 	var namespace, pod string
 	if c.Job == "" {
 		namespace = c.Pod.Namespace
@@ -247,7 +264,7 @@ func (t *Tracker) ownerLabels(r *source.Row, info, targets []*source.Row) map[st
 	}
 	for _, i := range info {
 		workload = cmp.Or(workload, i.WorkloadName())
-		user = cmp.Or(user, i.First(i.Labels.User))
+		user = cmp.Or(user, i.First(i.Labels.User), i.First(t.step.Config.UserLabels))
 	}
 	workload = cmp.Or(workload, c.Stem().Name)
 	values := map[string]string{"workload": workload, "namespace": namespace, "pod": pod, "user": user}

@@ -1,4 +1,4 @@
-// Package ledger is the last stage of the GPU model. It alone decides which state each GPU is in, and who pays: a team
+// Package ledger is the stage of the GPU model that alone decides which state each GPU is in, and who pays: a team
 // pays for what it holds, unless the GPU is down or an open failure blocks it. The stage has no state.
 package ledger
 
@@ -50,7 +50,7 @@ func Metrics() []string {
 const (
 	Busy        = "busy"
 	Idle        = "idle"    // Allocated, but not busy.
-	Stalled     = "stalled" // Spinning, while no GPU of its workload works.
+	Stalled     = "stalled" // Busy, while its workload hangs.
 	Blocked     = "blocked" // Idle or hung since a failure has stopped its workload.
 	Free        = "free"
 	Unavailable = "unavailable" // Not allocated, and not offered by the scheduler.
@@ -76,6 +76,8 @@ type entry struct {
 	failedNode string // Its node, if the time is blocked or unavailable.
 }
 
+func (e entry) isBilled() bool { return e.state == Busy || e.state == Idle || e.state == Stalled }
+
 // ledger records the entries of one step.
 type ledger struct {
 	out      *output.Writer
@@ -84,11 +86,14 @@ type ledger struct {
 	seconds  float64 // The length of the step.
 	entries  []entry // Those of the current GPU.
 	labels   []string
+	holdings Holdings
 }
 
-// Run books the current step of all GPUs.
-func Run(gpus []*allocation.GPU, tasks *activity.Tracker, failures *failure.Tracker, out *output.Writer) {
-	l := &ledger{out: out, activity: tasks, failures: failures, seconds: source.Seconds(out.Steps.Interval)}
+// Run books the current step of all GPUs, and returns what each workload has held.
+func Run(gpus []*allocation.GPU, tasks *activity.Tracker, failures *failure.Tracker, out *output.Writer) Holdings {
+	l := &ledger{
+		out: out, activity: tasks, failures: failures, seconds: source.Seconds(out.Steps.Interval), holdings: Holdings{},
+	}
 	out.AddTotal(RecordedSeconds, l.seconds)
 	usage := newUsageRecorder(gpus, out)
 	for _, d := range gpus {
@@ -104,6 +109,7 @@ func Run(gpus []*allocation.GPU, tasks *activity.Tracker, failures *failure.Trac
 		l.recordBusyClock(d)
 		usage.add(d, l.entries)
 	}
+	return l.holdings
 }
 
 // addReporting makes the entries of a GPU that reports.
@@ -272,8 +278,9 @@ func (l *ledger) book(d *allocation.GPU, e entry, seconds, joules float64) {
 	}
 	l.labels = append(l.labels[:0], "model", d.Model, "state", e.state, "ownership", ownership,
 		"failed_node", e.failedNode, "failure", e.failure)
-	if e.owner != nil {
+	if e.owner != nil && e.owner.IsNamed() {
 		l.labels = e.owner.AppendWorkloadLabels(l.labels)
+		l.holdings.add(d, e, seconds)
 	}
 	l.out.Add(GPUSeconds, seconds, l.labels...)
 	l.out.Add(GPUJoules, joules, l.labels...)

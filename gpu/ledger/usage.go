@@ -85,8 +85,7 @@ func newUsageRecorder(gpus []*allocation.GPU, out *output.Writer) *usageRecorder
 func (u *usageRecorder) add(d *allocation.GPU, entries []entry) {
 	for _, h := range d.Holders {
 		pays := func(e entry) bool {
-			isCharged := e.state == Busy || e.state == Idle || e.state == Stalled
-			return isCharged && e.share > 0 && e.owner != nil && e.owner.Key == h.Key
+			return e.isBilled() && e.share > 0 && e.owner != nil && e.owner.Key == h.Key
 		}
 		if !h.IsNamed() || !slices.ContainsFunc(entries, pays) {
 			continue

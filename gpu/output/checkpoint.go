@@ -79,6 +79,22 @@ func (o *Writer) SaveOfFleet(kind string, v float64, pairs ...string) {
 	o.AddTotal(MetricCheckpoint, v, append([]string{"version", CheckpointVersion, "record", kind}, pairs...)...)
 }
 
+// SaveFields adds a record that no digest covers for each of some named numbers, unless that is zero.
+func (o *Writer) SaveFields(kind string, fields map[string]*float64, pairs ...string) {
+	for name, v := range fields {
+		if *v != 0 {
+			o.SaveOfFleet(kind, *v, append([]string{"field", name}, pairs...)...)
+		}
+	}
+}
+
+// LoadField sets the number for which SaveFields has added the record.
+func (r Record) LoadField(fields map[string]*float64) {
+	if v := fields[r.Get("field")]; v != nil {
+		*v = r.Value
+	}
+}
+
 // Digest adds state to the digest of a cluster, without storing it.
 func (o *Writer) Digest(cluster, name string, pairs ...string) {
 	o.digests[cluster] += uint32(o.Hash(name, pairs))

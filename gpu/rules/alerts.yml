@@ -515,22 +515,26 @@ groups:
             {{ $labels.workload }}.
           action: Check the node's power limits, power supplies and cooling. Replace it in the job if they are in order.
       # Spinning takes ten minutes to detect, so this fires half an hour into a hang. Unlike "for", the count is not
-      # reset by a missed scrape, or by a rank that stirs for a moment.
+      # reset by a missed scrape, or by a rank that stirs for a moment. A job whose steps have stopped may also be idle.
       - alert: GPUWorkloadStalled
         expr: |
-          sum without (model, state, ownership) (varve:ledger_workload_seconds{state="stalled"})
-            / scalar(varve:ledger_recorded_seconds)
-          and on (cluster, namespace, workload)
-            count_over_time(varve:ledger_workload_seconds{state="stalled"}[30m])
-              * scalar(varve:ledger_recorded_seconds) > 20 * 60
+          (
+            sum without (run) (varve:run_gpus and ignoring (late, stopped) varve:run_pause_seconds{stopped="true"})
+            or on (cluster, namespace, workload)
+            sum without (model, state, ownership) (varve:ledger_workload_seconds{state="stalled"})
+              / scalar(varve:ledger_recorded_seconds)
+            and on (cluster, namespace, workload)
+              count_over_time(varve:ledger_workload_seconds{state="stalled"}[30m])
+                * scalar(varve:ledger_recorded_seconds) > 20 * 60
+          )
           unless on (cluster, namespace, workload) varve:ledger_workload_seconds{state="blocked"}
           unless on (cluster, namespace, workload) varve:workload_ignores_stalls
         keep_firing_for: 5m
         labels: {severity: warning}
         annotations:
           summary: >-
-            {{ $labels.workload }} appears to hang: its {{ $value | humanize }} GPU{{ if ne $value 1.0 }}s{{ end }}
-            show full utilization, but do no work.
+            {{ $labels.workload }} appears to hang: it makes no progress on its {{ $value | humanize }}
+            GPU{{ if ne $value 1.0 }}s{{ end }}.
           action: Look for the rank that the others wait for, and for port errors. Restart the job from a checkpoint.
       - alert: GPUWorkloadBlocked
         expr: |

@@ -28,13 +28,14 @@ groups:
             min_over_time(varve:node_unaccounted_gpus{larger="scheduler"}[15m])
             and count_over_time(varve:node_unaccounted_gpus[15m]) * scalar(varve:ledger_recorded_seconds) >= 15 * 60
           ) * scalar(varve:ledger_recorded_seconds)
-      # Tokens, and the time and energy of just those steps in which they were counted. A trainer that hangs keeps
+      # Tokens, and the time and energy of just those steps in which they were counted. A trainer that pauses keeps
       # reporting the throughput of its last step, which must not count.
       - record: varve:ledger_tokens
         expr: |
           varve:workload_tokens_per_second * scalar(varve:ledger_recorded_seconds)
+          unless on (cluster, namespace, workload) varve:run_pause_seconds{late="true"}
           unless on (cluster, namespace, workload) (
-            varve:ledger_workload_seconds{state=~"stalled|blocked"}
+            (varve:ledger_workload_seconds{state=~"stalled|blocked"} or varve:run_pause_seconds > 0)
             unless on (cluster, namespace, workload) varve:ledger_workload_seconds{state="busy"})
       - record: varve:ledger_token_seconds
         expr: |

@@ -90,6 +90,19 @@ groups:
 
   - name: varve.gpu.training
     rules:
+      # A pause is one low sample, which has left the window before the alert can fire.
+      - alert: WorkloadSlowedDown
+        expr: |
+          min without (run) (
+            avg_over_time(varve:run_steps_per_second[20m]) / avg_over_time(varve:run_steps_per_second[6h] offset 20m)
+          ) < 0.8
+          and on (cluster, namespace, workload) varve:run_pause_seconds
+        for: 25m
+        keep_firing_for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.workload }} has slowed down to {{ $value | humanizePercentage }} of its earlier speed."
+          action: Look for a slow node, port errors and slow storage. If its steps have become larger, ignore this.
       - alert: WorkloadLossNotFinite
         expr: varve:workload_loss_not_finite
         keep_firing_for: 10m

@@ -22,7 +22,8 @@ type directory struct {
 // subject is a node, a rack or a workload.
 type subject struct {
 	cluster, rack, node string
-	labels              []string // Of a workload, as in the ledger.
+	workload            allocation.Workload
+	labels              []string // Of that workload, as in the ledger.
 }
 
 // name is a name of a subject within its cluster.
@@ -94,7 +95,7 @@ func (dir *directory) addWorkloads(out *output.Writer) {
 			pairs = h.AppendWorkloadLabels(append(pairs[:0], "cluster", d.Cluster))
 			hash := out.Hash("", pairs)
 			if workloads[hash] == nil {
-				workloads[hash] = &subject{cluster: d.Cluster, labels: slices.Clone(pairs)}
+				workloads[hash] = &subject{cluster: d.Cluster, workload: d.JobOf(h.Owner).Workload(), labels: slices.Clone(pairs)}
 			}
 			// A signal may name the holder, its pod with or without a namespace, the workload, or only where it runs.
 			pod := h.Row.Claims().Pod

@@ -13,9 +13,10 @@ type engineKey struct {
 
 // engineState is what an inference engine reports at one step.
 type engineState struct {
-	requests     float64 // Running and waiting.
-	countsTokens bool
-	progresses   bool
+	requests       float64 // Running and waiting.
+	countsRequests bool
+	countsTokens   bool
+	progresses     bool
 }
 
 type engines map[engineKey]engineState
@@ -27,6 +28,7 @@ func (all engines) add(workload *subject, r *source.Row) {
 	switch r.Field {
 	case source.FieldRunningRequests, source.FieldWaitingRequests:
 		e.requests += r.Value
+		e.countsRequests = true
 	case source.FieldTokens, source.FieldPromptTokens: // An embedding model only reads tokens.
 		// Without this flag, an engine that exports no token counter would look stuck.
 		e.countsTokens = true
@@ -38,9 +40,13 @@ func (all engines) add(workload *subject, r *source.Row) {
 	all[key] = e
 }
 
-// record records the requests of the engines that have processed no token lately.
-func (all engines) record(out *output.Writer) {
+// record records the requests of the engines that have processed no token lately, and adds all to the reports.
+func (all engines) record(out *output.Writer, reports Reports) {
 	for key, e := range all {
+		if e.countsRequests {
+			isStuck := reports.of(key.workload.workload).IsStuck
+			isStuck[key.pod] = isStuck[key.pod] || (e.requests > 0 && !e.progresses)
+		}
 		if e.requests > 0 && e.countsTokens && !e.progresses {
 			out.AddTotal(metricStuckRequests, e.requests, append([]string{"pod", key.pod}, key.workload.labels...)...)
 		}

@@ -32,7 +32,8 @@ const recordLevel = "level"
 
 // Tracker holds the state of the stage.
 type Tracker struct {
-	Faults map[source.NodeKey][]inventory.Fault // Those of the current step, in any order.
+	Faults  map[source.NodeKey][]inventory.Fault // Those of the current step, in any order.
+	Reports Reports                              // Likewise.
 
 	step   *source.Step
 	fallen map[signalKey]float64 // The level to which a port has yet to return; see addPortLevel.
@@ -108,6 +109,7 @@ func combine(values map[signalKey]*combination, key signalKey, r *source.Row, v 
 // Run adds the signals of the current step and the stage's checkpoint to out.
 func (t *Tracker) Run(rows []*source.Row, gpus []*allocation.GPU, out *output.Writer) {
 	t.Faults = map[source.NodeKey][]inventory.Fault{}
+	t.Reports = Reports{}
 	lastFallen := t.fallen
 	t.fallen = map[signalKey]float64{}
 	if len(rows) == 0 {
@@ -136,7 +138,7 @@ func (t *Tracker) Run(rows []*source.Row, gpus []*allocation.GPU, out *output.Wr
 			t.addSignal(out, gpus, key, c.value)
 		}
 	}
-	s.serving.record(out)
+	s.serving.record(out, t.Reports)
 	for k, level := range t.fallen {
 		node := source.NodeKey{Cluster: k.cluster, Node: k.node}
 		out.SaveOfNode(node, recordLevel, level, append(k.labels(), "metric", k.metric)...)
@@ -179,7 +181,7 @@ func (s *signalStep) add(r *source.Row) {
 	case r.Weighs && s.lastSum[r.LabelSet] != r.Selector[0]:
 		// The histogram's sum is NaN or has ended, so its weight must not count either.
 	case r.Traits&source.OfWorkload != 0:
-		s.addWorkloadSignal(r)
+		s.addWorkloadSignal(r, previous)
 	case r.Traits&source.OfLoop != 0:
 		key := signalKey{metric: r.RecordedName}
 		s.dir.locateLoop(&key, r)
@@ -191,7 +193,7 @@ func (s *signalStep) add(r *source.Row) {
 	}
 }
 
-func (s *signalStep) addWorkloadSignal(r *source.Row) {
+func (s *signalStep) addWorkloadSignal(r *source.Row, previous float64) {
 	if r.Function == source.HistogramMean {
 		s.lastSum[r.LabelSet] = r.Selector[0]
 	}
@@ -200,6 +202,10 @@ func (s *signalStep) addWorkloadSignal(r *source.Row) {
 		if !r.IsSampled() { // A sampled value can be minutes old, and its pod may have ended since.
 			s.out.AddTotal(MetricUnmatched, 1, "source", r.Name)
 		}
+		return
+	}
+	if r.Traits&source.CountsProgress != 0 {
+		s.tracker.Reports.of(key.workload.workload).counter(r.Field).add(r.Value, previous)
 		return
 	}
 	if !source.IsFinite(r.Value) { // Recording it would spoil every average of the loss.

@@ -23,7 +23,7 @@ import (
 // Config configures the model.
 type Config struct {
 	// Each list names the labels that may hold a property. The first one that a series has is used.
-	ClusterLabels, NodeLabels, RackLabels, TeamLabels []string
+	ClusterLabels, NodeLabels, RackLabels, TeamLabels, UserLabels []string
 	// Expiry is how long a missing GPU stays in the inventory.
 	Expiry time.Duration
 	// QuerySettings describes the server's settings that change what queries return, such as metric aliases.

@@ -39,6 +39,11 @@ const (
 	FieldNodeMaintenance Field = "node_maintenance"
 	fieldListTime        Field = "list_timestamp_seconds"
 
+	FieldCreateTime Field = "workload_create_timestamp_seconds"
+	FieldSubmitTime Field = "workload_submit_timestamp_seconds"
+	FieldStartTime  Field = "workload_start_timestamp_seconds"
+	FieldEndTime    Field = "workload_end_timestamp_seconds"
+
 	FieldHolderCores  Field = "holder_cores_ratio"
 	FieldHolderMemory Field = "holder_memory_bytes"
 	FieldSharedMemory Field = "shared_memory_bytes"
@@ -77,25 +82,27 @@ type Trait int
 
 // The traits. In their comments, "it" is the field.
 const (
-	IsRecorded  Trait = 1 << iota // The model records it as it is, under its own name.
-	IsFault                       // It matters only if it is above 0, which need not mean a fault.
-	isCounter                     // Its metric is a counter.
-	IsRecent                      // Its value is the recent increase of that counter.
-	IsMemory                      // It adds up over partitions.
-	IsProfiled                    // Under MIG, each instance has its own.
-	OfOwner                       // Its series are told apart by the labels of their workload.
-	ofScheduler                   // It belongs to no GPU.
-	isFact                        // It is the current state of a scheduler; see factSet.
-	ListsNodes                    // Every node has it.
-	OfHistory                     // A restore reads its recent samples, for the history of GPUs and schedulers.
-	ofPort                        // It belongs to a network port.
-	OfLoop                        // It belongs to a coolant loop.
-	OfWorkload                    // It belongs to a workload.
-	OfHost                        // It describes the host that other signals come from.
-	isEvent                       // Its histogram has few observations, whose times matter.
-	HasReason                     // It is a statement about a node.
-	ofSharing                     // It says how a GPU that another source reports is shared.
-	SumsByNode                    // Only its sum for each node is recorded.
+	IsRecorded     Trait = 1 << iota // The model records it as it is, under its own name.
+	IsFault                          // It matters only if it is above 0, which need not mean a fault.
+	isCounter                        // Its metric is a counter.
+	IsRecent                         // Its value is the recent increase of that counter.
+	IsMemory                         // It adds up over partitions.
+	IsProfiled                       // Under MIG, each instance has its own.
+	OfOwner                          // Its series are told apart by the labels of their workload.
+	ofScheduler                      // It belongs to no GPU.
+	isFact                           // It is the current state of a scheduler; see factSet.
+	ListsNodes                       // Every node has it.
+	OfHistory                        // A restore reads its recent samples, for the history of GPUs and schedulers.
+	ofPort                           // It belongs to a network port.
+	OfLoop                           // It belongs to a coolant loop.
+	OfWorkload                       // It belongs to a workload.
+	OfHost                           // It describes the host that other signals come from.
+	isEvent                          // Its histogram has few observations, whose times matter.
+	HasReason                        // It is a statement about a node.
+	ofSharing                        // It says how a GPU that another source reports is shared.
+	SumsByNode                       // Only its sum for each node is recorded.
+	isTime                           // It is a time in the life of a pod or job.
+	CountsProgress                   // It is a workload's count of its steps or checkpoints.
 
 	AnyTrait      Trait = 0
 	isSignal            = ofPort | OfLoop | OfWorkload | OfHost
@@ -118,6 +125,10 @@ var Traits = map[Field]Trait{
 	fieldNodeAlias:     schedulerFact,
 	FieldWorkloadInfo:  ofScheduler,
 	FieldTargetInfo:    ofScheduler,
+	FieldCreateTime:    ofScheduler | isTime,
+	FieldSubmitTime:    ofScheduler | isTime,
+	FieldStartTime:     ofScheduler | isTime,
+	FieldEndTime:       ofScheduler | isTime,
 
 	FieldNodeReady:       schedulerFact | ListsNodes,
 	FieldNodeClosed:      schedulerFact | IsFault | HasReason,
@@ -199,6 +210,10 @@ var Traits = map[Field]Trait{
 	FieldRunningRequests:               OfWorkload | IsRecorded,
 	FieldWaitingRequests:               OfWorkload | IsRecorded,
 	"workload_kv_cache_ratio":          OfWorkload | IsRecorded,
+
+	FieldSteps:                          OfWorkload | CountsProgress,
+	FieldCheckpoints:                    OfWorkload | CountsProgress,
+	"workload_checkpoint_seconds_total": OfWorkload | CountsProgress,
 }
 
 // UnmarshalYAML implements yaml.Unmarshaler.

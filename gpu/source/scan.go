@@ -43,6 +43,9 @@ const (
 	// Percentiles of the recent observations. The inputs are a native histogram and the buckets of a classic one.
 	histogramP95 Function = "histogram_p95"
 	histogramP99 Function = "histogram_p99"
+	// The number and the sum of all observations. The inputs are a native histogram and that series of a classic one.
+	histogramCount Function = "histogram_count"
+	histogramSum   Function = "histogram_sum"
 )
 
 // The functions that only the model uses.
@@ -52,8 +55,8 @@ const (
 	recentMinimum Function = "recent_minimum"
 	stepIncrease  Function = "step_increase" // It is negative at a counter reset.
 	// The rates of a histogram. The inputs are its native series, and the sum and count of its classic ones.
-	histogramSum   Function = "histogram_sum"
-	histogramCount Function = "histogram_count"
+	sumRate   Function = "sum_rate"
+	countRate Function = "count_rate"
 )
 
 // narrow returns the scan of those series that also satisfy m, which may be nil.
@@ -120,15 +123,17 @@ func (s Scan) Expr(interval int64) string {
 	case stepIncrease:
 		expr = fmt.Sprintf("last_over_time(%s[%s]) - last_over_time(%[1]s[%[2]s] offset %[3]dms)",
 			input, model.Duration(Lookback), interval)
+	case histogramCount, histogramSum:
+		expr = fmt.Sprintf("(%s or %s(%s))", s.Inputs[1], s.function, input)
 	case histogramP95:
 		expr = s.histogramQuantile(0.95)
 	case histogramP99:
 		expr = s.histogramQuantile(0.99)
-	case histogramSum:
+	case sumRate:
 		// "and" drops the rate as soon as the series is stale.
 		expr = fmt.Sprintf("(rate(%[1]s[%[3]s]) and %[1]s or histogram_sum(rate(%[2]s[%[3]s]) and %[2]s))",
 			s.Inputs[1], input, model.Duration(s.window))
-	case histogramCount: // It counts only together with its sum, and thus ends with the series too.
+	case countRate: // It counts only together with its sum, and thus ends with the series too.
 		expr = fmt.Sprintf("(rate(%[1]s[%[3]s]) or histogram_count(rate(%[2]s[%[3]s])))",
 			s.Inputs[2], input, model.Duration(s.window))
 	}
@@ -146,6 +151,8 @@ func (s Scan) histogramQuantile(q float64) string {
 }
 
 func (f Function) isPercentile() bool { return f == histogramP95 || f == histogramP99 }
+
+func (f Function) isOfHistogram() bool { return strings.HasPrefix(string(f), "histogram_") }
 
 // Schema lists the sorted names of the labels that some reads of a source keep.
 type Schema struct{ Names []string }

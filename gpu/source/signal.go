@@ -26,6 +26,9 @@ const (
 	FieldPromptTokens    Field = "workload_prompt_tokens_per_second"
 	FieldRunningRequests Field = "workload_running_requests"
 	FieldWaitingRequests Field = "workload_waiting_requests"
+
+	FieldSteps       Field = "workload_steps_total"
+	FieldCheckpoints Field = "workload_checkpoints_total"
 )
 
 // Levels are the signals of a port that matter only once they have fallen. The series that is named here then holds
@@ -44,7 +47,7 @@ const (
 // checkSignal rejects the keys of an entry that do not apply to its field.
 func (m metric) checkSignal(f Field) error {
 	switch {
-	case Traits[f]&OfWorkload == 0 && (m.Function == HistogramMean || m.Function.isPercentile() || m.Combine != ""):
+	case Traits[f]&OfWorkload == 0 && (m.Function.isOfHistogram() || m.Combine != ""):
 		return fmt.Errorf("field %s: only the fields of workloads have combine and the functions of histograms", f)
 	case !slices.Contains([]string{"", "max", combineSum, CombineMean}, m.Combine):
 		return fmt.Errorf("field %s: unknown combine %q, want max, %s or %s", f, m.Combine, combineSum, CombineMean)
@@ -82,8 +85,8 @@ func (s *Source) signalReads(schema *Schema, name Field, m metric, prefix, suffi
 		}
 		sum := s.newRead(name, m, schema, sc)
 		weight := s.newRead(name, m, schema, sc)
-		sum.Scan.function = histogramSum
-		weight.Scan.function = histogramCount
+		sum.Scan.function = sumRate
+		weight.Scan.function = countRate
 		weight.Factor = 1 // A count needs no unit conversion.
 		weight.Weighs = true
 		return []*Read{sum, weight}
@@ -91,6 +94,9 @@ func (s *Source) signalReads(schema *Schema, name Field, m metric, prefix, suffi
 		sc.Inputs = append(sc.Inputs, m.Selector.renamed(prefix, "_bucket"))
 		sc.function = m.Function
 		sc.window = 5 * time.Minute
+	case m.Function == histogramCount, m.Function == histogramSum:
+		sc.Inputs = append(sc.Inputs, m.Selector.renamed(prefix, strings.TrimPrefix(string(m.Function), "histogram")))
+		sc.function = m.Function
 	case m.Function != "":
 		sc.function = m.Function
 		// The function's window outlasts a stale series, whose result would then count for the node's next workload.
@@ -145,7 +151,7 @@ func (s *Scanner) appendSignals(
 ) ([]*Row, error) {
 	tables, err := s.readEach(ctx, reads, func(ctx context.Context, read *Read) ([]Row, error) {
 		readSteps := steps
-		if Levels[read.Field] != "" { // A level is compared with that of the step before.
+		if Levels[read.Field] != "" || read.Traits&CountsProgress != 0 { // These are compared with the step before.
 			readSteps.Start -= steps.Interval
 		}
 		only, needed := changedTargets(ctx, query, readSteps, read)

@@ -33,7 +33,7 @@ type Source struct {
 	Presence  []Selector
 	Labels    struct {
 		ID, Index, Slot, Model, Partition, Profile, XID, Check []string
-		Driver, Serial                                         []string
+		Driver, Serial, Title, Queue, State                    []string
 		Job, User, Pod, Namespace, Workload, Kind, Resource    []string
 		Host, Device, Port, Rack, CDU, Loop, Replica, Engine   []string
 	}
@@ -257,7 +257,7 @@ func (b bitMask) apply(expr string) string {
 // UnmarshalYAML implements yaml.Unmarshaler.
 func (f *Function) UnmarshalYAML(n *yaml.Node) error {
 	*f = Function(n.Value)
-	valid := []Function{average, HistogramMean, histogramP95, histogramP99, increase, rate}
+	valid := []Function{average, histogramCount, HistogramMean, histogramP95, histogramP99, histogramSum, increase, rate}
 	if !slices.Contains(valid, *f) {
 		return errorAt(n, "unknown function %q, want one of %v", n.Value, valid)
 	}
@@ -431,7 +431,8 @@ func (s *Source) fieldSchema(cfg Config) *Schema {
 	return newSchema(slices.Concat(
 		cfg.ClusterLabels, cfg.RackLabels, cfg.NodeLabels, cfg.TeamLabels, []string{model.InstanceLabel, model.JobLabel},
 		l.ID, l.Index, l.Slot, l.Model, l.Partition, l.Profile, l.XID, l.Check, l.Job, l.User, l.Pod, l.Namespace, l.Workload,
-		l.Kind, l.Resource, l.Replica, l.Driver, l.Serial, s.reasonLabels(), FactNodeLabels,
+		l.Kind, l.Resource, l.Replica, l.Driver, l.Serial, l.Title, l.Queue, l.State, cfg.UserLabels, s.reasonLabels(),
+		FactNodeLabels,
 	))
 }
 

@@ -28,6 +28,7 @@ type Step struct {
 	Workloads, Running map[WorkloadKey][]*Row
 	Requested, Ended   map[WorkloadKey][]*Row
 	Demands            map[WorkloadKey][]*Row // Requests, and the rows of fieldNeedsGPU.
+	Times              map[WorkloadKey][]*Row // When pods and jobs were submitted, started and so on.
 	ExporterPods       map[TargetKey]bool
 	FailedReads        []*Row // The rows of FieldFailedRead.
 
@@ -65,6 +66,7 @@ func (s *Step) Advance(at int64, in *Input, observeGPU func(*Row)) {
 	s.Requested = make(map[WorkloadKey][]*Row, len(s.Requested))
 	s.Ended = make(map[WorkloadKey][]*Row, len(s.Ended))
 	s.Demands = make(map[WorkloadKey][]*Row, len(s.Demands))
+	s.Times = make(map[WorkloadKey][]*Row, len(s.Times))
 	s.listing = map[schedulerKey]bool{}
 	s.ExporterPods = make(map[TargetKey]bool, len(s.ExporterPods))
 	s.FailedReads = nil
@@ -83,6 +85,9 @@ func (s *Step) Advance(at int64, in *Input, observeGPU func(*Row)) {
 			target := r.Claims().TargetPod
 			s.Targets[target.Instance] = InsertRow(s.Targets[target.Instance], r)
 			s.ExporterPods[target] = true
+		case r.Traits&isTime != 0:
+			key := r.Claims().Key()
+			s.Times[key] = InsertRow(s.Times[key], r)
 		case r.Field == FieldWorkloadInfo:
 			s.describe(r)
 		default:
@@ -202,7 +207,7 @@ func (s *Step) indexFact(r *Row, cluster string) {
 		s.Running[key] = append(s.Running[key], r)
 	case fieldWorkloadEnded:
 		key := r.Claims().Key()
-		s.Ended[key] = append(s.Ended[key], r)
+		s.Ended[key] = InsertRow(s.Ended[key], r)
 	case FieldRequest:
 		key := r.Claims().Key()
 		s.Requested[key] = append(s.Requested[key], r)

@@ -7,6 +7,7 @@ labels:
   # The pods of a JobSet or a LeaderWorkerSet have several owners.
   workload: [label_jobset_sigs_k8s_io_jobset_name, label_leaderworkerset_sigs_k8s_io_name, owner_name]
   kind: [owner_kind]
+  state: [phase]
   replica: [label_leaderworkerset_sigs_k8s_io_group_index]
   resource: [resource, exported_container, container]
 # The pods of these controllers do not wait for each other.
@@ -19,6 +20,8 @@ fields:
   workload_info: [{metric: kube_pod_labels}, {metric: 'kube_pod_owner{owner_kind!~"Node|<none>|"}'}]
   workload_running: [{metric: 'kube_pod_status_phase{phase="Running"}'}]
   workload_ended: [{metric: 'kube_pod_status_phase{phase=~"Succeeded|Failed"}'}]
+  workload_submit_timestamp_seconds: [{metric: kube_pod_created}]
+  workload_start_timestamp_seconds: [{metric: kube_pod_start_time}]
   workload_requested_gpus:
     - metric: kube_pod_container_resource_requests{resource=~"(nvidia|amd).com.gpu(.shared)?|gpu.intel.com.(i915|xe)"}
   # Any other kind of accelerator, or part of one, so that the ledger notices if it cannot see its owner.

@@ -1,0 +1,49 @@
+package run
+
+import (
+	"github.com/varvedb/varve/gpu/allocation"
+	"github.com/varvedb/varve/gpu/output"
+	"github.com/varvedb/varve/gpu/source"
+)
+
+// Kinds of checkpoint records.
+const (
+	recordRun   = "run"       // Its labels are what rarely changes. The value is lastPresent.
+	recordField = "run_field" // One of its other numbers.
+)
+
+func (r *run) fields() map[string]*float64 {
+	return map[string]*float64{
+		"start": &r.start, "end": &r.end, "created": &r.created, "unbooked": &r.unbooked, "since": &r.since,
+		"scheduled_at": &r.scheduledAt, "unsaved": &r.unsaved, "paused_productive": &r.pausedProductive,
+		"paused_idle": &r.pausedIdle, "heard": &r.heard,
+	}
+}
+
+func (r *run) save(out *output.Writer) {
+	out.SaveOfNode(source.NodeKey{Cluster: r.Cluster}, recordRun, r.lastPresent, r.labels(
+		"state", r.state, "title", r.title, "of_queue", r.queue, "holder", r.holder, "of_node", r.node,
+		"failure", r.failure, "serves", output.Flag(r.serves), "counts_steps", output.Flag(r.countsIterations),
+		"counts_checkpoints", output.Flag(r.countsCheckpoints), "worked", output.Flag(r.hasWorked),
+		"iterated", output.Flag(r.hasIterated), "interrupted", output.Flag(r.isInterrupted))...)
+	out.SaveFields(recordField, r.fields(), r.Labels()...)
+}
+
+// Restore gives a new tracker the state of a checkpoint.
+func (t *Tracker) Restore(records output.Records) {
+	for _, r := range records[recordRun] {
+		key := allocation.JobIn(r).Workload()
+		t.runs[key] = &run{
+			Workload: key, id: r.Get("run"), owner: allocation.OwnerIn(r, t.step.Config.TeamLabels).Labels,
+			state: r.Get("state"), title: r.Get("title"), queue: r.Get("of_queue"), holder: r.Get("holder"),
+			node: r.Get("of_node"), failure: r.Get("failure"), lastPresent: r.Value, serves: r.Has("serves"),
+			countsIterations: r.Has("counts_steps"), countsCheckpoints: r.Has("counts_checkpoints"),
+			attempt: attempt{hasWorked: r.Has("worked"), hasIterated: r.Has("iterated"), isInterrupted: r.Has("interrupted")},
+		}
+	}
+	for _, r := range records[recordField] {
+		if found := t.runs[allocation.JobIn(r).Workload()]; found != nil {
+			r.LoadField(found.fields())
+		}
+	}
+}

@@ -1,0 +1,161 @@
+package run
+
+import (
+	"math"
+
+	"github.com/varvedb/varve/gpu/ledger"
+	"github.com/varvedb/varve/gpu/progress"
+)
+
+// Each step books a run's time by what is known then. What that time was good for often shows only later: a pause
+// turns out to be a checkpoint or a hang, and work is lost. The later step then moves it, by booking a negative amount
+// in one phase and the same amount in another. Recorded steps thus never change, and every step adds up.
+
+// Values of the label "phase". Goodput is the productive share of all but Serving.
+const (
+	Starting      = "starting"
+	Productive    = "productive"
+	Checkpointing = "checkpointing"
+	Redone        = "redone" // The work between the last checkpoint and an interruption.
+	Idle          = "idle"
+	Stalled       = "stalled"
+	Blocked       = "blocked"
+	Serving       = "serving" // All time of a service.
+)
+
+// Phases returns the phases of a job, in their usual order.
+func Phases() []string {
+	return []string{Starting, Productive, Checkpointing, Redone, Idle, Stalled, Blocked}
+}
+
+func (t *Tracker) addTo(r *run, phase string, seconds float64) {
+	if seconds != 0 {
+		t.add(r, phaseSeconds, seconds, "phase", phase)
+	}
+}
+
+func (t *Tracker) move(r *run, from, to string, seconds float64) {
+	t.addTo(r, from, -seconds)
+	t.addTo(r, to, seconds)
+}
+
+// book divides the current step of a run into phases.
+func (t *Tracker) book(r *run, h *ledger.Holding, p progress.Status) {
+	if r.isService() {
+		t.addTo(r, Serving, h.Total())
+		return
+	}
+	if p.CountsIterations || p.CountsCheckpoints {
+		r.heard = t.now
+	}
+	if p.Advanced() && !r.hasIterated { // Its GPUs may have been warming up before its metrics appeared.
+		t.reclassifyPause(r, Starting)
+		t.move(r, Idle, Starting, r.pausedIdle)
+		r.pausedIdle = 0
+		r.hasIterated = true
+	}
+	if works := p.Advanced() || (h.Busy > 0 && !p.CountsIterations); works {
+		r.hasWorked = true
+	}
+	// The ledger goes on booking a node that has just died, and a job is busy while it starts again. So only iterations
+	// show that a job which counts them has recovered.
+	if hasRecovered := p.Advanced() || (h.Busy > 0 && !r.countsIterations); hasRecovered && !h.IsBlocked() {
+		r.isInterrupted = false
+		r.failure = ""
+	}
+
+	if t.isStarting(r, h, p) {
+		t.addTo(r, Starting, h.Total())
+	} else {
+		t.bookByState(r, h, p)
+	}
+	if p.Saved {
+		t.bookCheckpoint(r, h, p)
+	}
+	t.bookLostWork(r)
+
+	// Without metrics for that long, it may have iterated and saved any number of times.
+	isUnobserved := t.now-max(r.heard, r.since) > progress.MaxStartup.Seconds()
+	if isUnobserved {
+		r.unsaved = 0
+	}
+	if p.Advanced() || p.Saved || isUnobserved {
+		r.pausedProductive = 0
+		r.pausedIdle = 0
+	}
+}
+
+func (t *Tracker) isStarting(r *run, h *ledger.Holding, p progress.Status) bool {
+	if p.CountsIterations {
+		return !r.hasIterated && !p.IsStopped && h.Stalled == 0
+	}
+	return !r.hasWorked && h.Idle == h.Total() && t.now-r.since < progress.MaxStartup.Seconds()
+}
+
+func (t *Tracker) bookByState(r *run, h *ledger.Holding, p progress.Status) {
+	productive, idle := h.Busy, h.Idle
+	if p.Advanced() && productive == 0 { // The scrape has hit a quiet moment.
+		productive, idle = idle, 0
+	}
+	t.addTo(r, Productive, productive)
+	t.addTo(r, Idle, idle)
+	t.addTo(r, Stalled, h.Stalled)
+	t.addTo(r, Blocked, h.Blocked+h.Unhealthy)
+	r.unsaved += productive
+	if p.Advanced() {
+		return
+	}
+
+	r.pausedProductive += productive
+	r.pausedIdle += idle
+	// A hang or a failure is recognized late, but began after the last iteration.
+	switch {
+	case !r.hasIterated:
+	case h.IsBlocked():
+		t.reclassifyPause(r, Blocked)
+	case h.Stalled > 0:
+		t.reclassifyPause(r, Stalled)
+	}
+}
+
+// reclassifyPause moves the time that has counted as productive since the last iteration.
+func (t *Tracker) reclassifyPause(r *run, phase string) {
+	t.move(r, Productive, phase, r.pausedProductive)
+	r.unsaved -= r.pausedProductive
+	r.pausedProductive = 0
+}
+
+// bookCheckpoint moves the time that a checkpoint has taken. The GPUs may have looked idle or busy meanwhile.
+func (t *Tracker) bookCheckpoint(r *run, h *ledger.Holding, p progress.Status) {
+	seconds := math.Round(p.Saving * h.Total() / t.seconds)
+	// A job that was held up has paused for all but the first and the last step of that. Otherwise, it was saving in the
+	// background.
+	if longestWait := r.pausedIdle + r.pausedProductive + 2*h.Total(); seconds > longestWait {
+		seconds = r.pausedIdle + r.pausedProductive
+	}
+	fromIdle := min(seconds, r.pausedIdle)
+	t.move(r, Idle, Checkpointing, fromIdle)
+	t.move(r, Productive, Checkpointing, min(seconds-fromIdle, r.unsaved))
+	r.unsaved = 0
+}
+
+// loseWork gives up what an attempt has done since its last checkpoint.
+func (t *Tracker) loseWork(r *run) {
+	if r.hasIterated {
+		t.reclassifyPause(r, Stalled)
+	} else if r.countsIterations {
+		t.reclassifyPause(r, Starting)
+	}
+	r.unbooked += r.unsaved
+	r.unsaved = 0
+	r.pausedProductive = 0
+	t.bookLostWork(r)
+}
+
+// bookLostWork waits until a run counts its checkpoints, because that metric may appear only with the first.
+func (t *Tracker) bookLostWork(r *run) {
+	if r.countsCheckpoints {
+		t.move(r, Productive, Redone, r.unbooked)
+		r.unbooked = 0
+	}
+}

@@ -1,0 +1,242 @@
+// Package run is the last stage of the GPU model. It follows each run from its start to its end, and says how much of
+// its time became progress (phase.go). It changes no bill.
+//
+// A run is one Slurm job or Kubernetes workload, with its restarts. An attempt is its part from one start to the next.
+package run
+
+import (
+	"cmp"
+	"strconv"
+	"time"
+
+	"github.com/varvedb/varve/gpu/allocation"
+	"github.com/varvedb/varve/gpu/failure"
+	"github.com/varvedb/varve/gpu/ledger"
+	"github.com/varvedb/varve/gpu/output"
+	"github.com/varvedb/varve/gpu/progress"
+	"github.com/varvedb/varve/gpu/source"
+)
+
+// Values of the label "state" of MetricInfo. Any other is a scheduler's word for an end, in lower case.
+const (
+	Running   = "running"
+	Requeued  = "requeued"
+	Ended     = "unknown" // It has released its GPUs, and no scheduler says why.
+	Completed = "completed"
+
+	canceled   = "cancelled" //nolint:misspell // As in Slurm.
+	nodeFailed = "node_fail"
+	preempted  = "preempted"
+)
+
+// restartWithin is how long a run is remembered that has not completed, and is not known to be in the queue again.
+const restartWithin = time.Hour
+
+// run is what is remembered of a run.
+type run struct {
+	allocation.Workload
+	id    string   // Tells it from others of its name; see newRun.
+	owner []string // The labels of its workload in the ledger.
+	state string
+
+	title, queue string
+	// What it has ever reported. Either of the first two makes it a job, whatever else it does.
+	countsIterations, countsCheckpoints, serves bool
+
+	// One of its last pods and nodes, by which its end is recognized.
+	holder, node string
+	failure      string // The ID of a failure that has hit it since it last made progress.
+
+	// These are in Unix seconds, and 0 if they are unknown.
+	start, end  float64
+	created     float64 // When its Kubernetes Job was.
+	lastPresent float64 // The last step at which it held a GPU, or may have, or waited for one.
+
+	attempt
+	unbooked float64 // The GPU-seconds that it has lost, if it turns out to count its checkpoints.
+}
+
+// attempt is the state of a run that a restart discards.
+type attempt struct {
+	since       float64 // Its first step.
+	scheduledAt float64 // The latest start that its scheduler has stated for any of its holders.
+
+	hasWorked, hasIterated bool
+	isInterrupted          bool // That has been counted.
+
+	// These are GPU-seconds that may yet move to another phase; see phase.go.
+	unsaved                      float64 // The productive ones since the last checkpoint.
+	pausedProductive, pausedIdle float64 // Those since the last iteration.
+	heard                        float64 // The last step at which it counted either.
+}
+
+func (r *run) isService() bool { return r.serves && !r.countsIterations && !r.countsCheckpoints }
+
+// Input holds the results of the earlier stages.
+type Input struct {
+	Holdings ledger.Holdings
+	Hosts    map[source.NodeKey]*allocation.Host
+	Progress *progress.Tracker
+	Failures *failure.Tracker
+}
+
+// Tracker holds the state of the stage.
+type Tracker struct {
+	step *source.Step
+	runs map[allocation.Workload]*run
+
+	// These are valid for one step.
+	out          *output.Writer
+	now, seconds float64 // Its time and its length.
+}
+
+// New returns the state before the first step.
+func New(step *source.Step) *Tracker {
+	return &Tracker{step: step, runs: map[allocation.Workload]*run{}}
+}
+
+// Run brings the runs up to the current step, and adds the stage's series and checkpoint to out.
+func (t *Tracker) Run(in Input, out *output.Writer) {
+	t.out = out
+	t.now = source.Seconds(t.step.Time)
+	t.seconds = source.Seconds(t.step.Length())
+	for key, h := range in.Holdings {
+		t.hold(key, h, in.Progress.Of(key))
+	}
+	for key, r := range t.runs {
+		if in.Holdings[key] == nil {
+			t.release(r, in)
+		}
+		if r.state == Completed || t.now-r.lastPresent > restartWithin.Seconds() {
+			delete(t.runs, key)
+			continue
+		}
+		r.save(out)
+	}
+}
+
+// newRun starts a run. Slurm's IDs are unique, but Kubernetes' names are used again, so those runs also get a time. A
+// replicated service is one run for as long as it keeps its name.
+func (t *Tracker) newRun(key allocation.Workload, h *ledger.Holding, s schedule) *run {
+	r := &run{Workload: key, state: Running, start: t.now - t.seconds, attempt: attempt{since: t.now}}
+	if !key.IsJob() && !h.Owner.IsReplica() {
+		r.id = strconv.FormatInt(int64(cmp.Or(s.created, s.firstStart, t.now)), 10)
+	}
+	t.runs[key] = r
+	return r
+}
+
+// hold books a step in which a workload has GPUs.
+func (t *Tracker) hold(key allocation.Workload, h *ledger.Holding, p progress.Status) {
+	s := t.scheduleOf(key, h.Holders)
+	r := t.runs[key]
+	if r != nil && r.created != 0 && s.created > r.created { // Another Job has taken its name.
+		if r.state == Running {
+			r.state = Ended
+			t.recordState(r)
+		}
+		r = nil
+	}
+	if r == nil {
+		r = t.newRun(key, h, s)
+	}
+	r.owner = h.Owner.AppendWorkloadLabels(r.owner[:0])
+	r.holder = h.Owner.Key.Name
+	r.node = h.Node
+	r.title = cmp.Or(s.title, r.title)
+	r.queue = cmp.Or(s.queue, r.queue)
+	r.created = cmp.Or(r.created, s.created)
+	r.failure = cmp.Or(r.failure, h.Failure)
+	r.countsIterations = r.countsIterations || p.CountsIterations
+	r.countsCheckpoints = r.countsCheckpoints || p.CountsCheckpoints
+	r.serves = r.serves || p.Serves || h.Owner.IsReplica()
+
+	switch {
+	case t.wasRescheduled(r, s):
+		t.interrupt(r)
+		r.attempt = attempt{since: t.now}
+	case p.Restarted && r.hasIterated:
+		t.interrupt(r)
+		r.attempt = attempt{since: t.now, scheduledAt: r.scheduledAt, isInterrupted: true}
+	case h.IsBlocked() && r.hasWorked && !r.countsIterations: // A count would show whether it has to start again.
+		t.interrupt(r)
+	}
+	t.noteStart(r, s)
+	r.state = Running
+	r.end = t.now
+	r.lastPresent = t.now
+
+	t.book(r, h, p)
+	t.recordHolding(r, h, p)
+	t.recordState(r)
+}
+
+// wasRescheduled reports whether a run has got its GPUs anew.
+func (t *Tracker) wasRescheduled(r *run, s schedule) bool {
+	if s.firstStart != 0 && r.scheduledAt != 0 {
+		return s.firstStart > r.scheduledAt
+	}
+	mayBeMissedScrape := r.state == Ended && t.now-r.lastPresent <= 2*t.seconds
+	return r.state != Running && !mayBeMissedScrape
+}
+
+// noteStart records the wait of an attempt, as soon as its scheduler says when it started.
+func (t *Tracker) noteStart(r *run, s schedule) {
+	isNews := r.scheduledAt == 0 && s.firstStart != 0
+	r.scheduledAt = max(r.scheduledAt, s.lastStart)
+	if !isNews {
+		return
+	}
+	submitted := s.submitted
+	if isFirstAttempt := r.since <= r.start+t.seconds; isFirstAttempt {
+		r.start = s.firstStart
+		submitted = cmp.Or(s.created, submitted) // Under Kueue, a Job has no pods while it waits.
+	}
+	if submitted != 0 && submitted <= s.firstStart {
+		t.add(r, waitSeconds, s.firstStart-submitted)
+		t.add(r, waits, 1)
+	}
+}
+
+// release follows a run that has no GPUs. Its scheduler may take some steps to say why.
+func (t *Tracker) release(r *run, in Input) {
+	state, end := t.outcomeOf(r)
+	node := source.NodeKey{Cluster: r.Cluster, Node: r.node}
+	if r.state == Running {
+		r.failure = cmp.Or(r.failure, in.Failures.DeathOf(node))
+		host := in.Hosts[node]
+		isOutOfSight := host != nil && host.Reporting == 0 && !host.Down && !host.IsKnownToBeUp()
+		if isOutOfSight && state == Ended && r.failure == "" {
+			r.lastPresent = t.now
+			return
+		}
+	}
+	if state == Requeued {
+		r.lastPresent = t.now
+	}
+	isForgottenByScheduler := state == Ended && r.state != Running && r.state != Requeued
+	if state == r.state || isForgottenByScheduler {
+		return
+	}
+
+	r.state = state
+	r.end = cmp.Or(end, r.end)
+	t.recordState(r)
+	switch {
+	case state == Completed:
+	case state == Requeued, state == nodeFailed, state == preempted, r.failure != "":
+		t.interrupt(r)
+	case state != Ended && state != canceled: // For example, it has crashed or timed out.
+		t.loseWork(r)
+	}
+}
+
+// interrupt counts an interruption, however many signs there are of it.
+func (t *Tracker) interrupt(r *run) {
+	t.loseWork(r)
+	if !r.isInterrupted && !r.isService() {
+		t.add(r, interruptions, 1, "failure", r.failure)
+	}
+	r.isInterrupted = true
+	r.failure = ""
+}

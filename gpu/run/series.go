@@ -1,0 +1,108 @@
+package run
+
+import (
+	"slices"
+
+	"github.com/varvedb/varve/gpu/ledger"
+	"github.com/varvedb/varve/gpu/output"
+	"github.com/varvedb/varve/gpu/progress"
+)
+
+// The series of a run have the labels of its workload in the ledger, and "run". Together with "cluster", "namespace"
+// and "workload", that identifies it. It is empty if those suffice.
+//
+// These three are recorded while it has GPUs, and whenever its state changes afterward. They hold Unix seconds.
+const (
+	// MetricInfo is the time of the step, so the series with the largest value describes the run. Its further labels
+	// are "state", "job_name", "job_queue", and the flags "service", "counts_steps" and "counts_checkpoints".
+	MetricInfo = "varve:run_info_timestamp_seconds"
+	// MetricStart is its first start, and MetricEnd the last time at which it had GPUs. The scheduler may correct either
+	// by a step or two, so the last sample counts.
+	MetricStart = "varve:run_start_timestamp_seconds"
+	MetricEnd   = "varve:run_end_timestamp_seconds"
+)
+
+// Like those of the ledger, these samples hold the amount for one step. Those of teams lack "workload", "user" and
+// "run".
+const (
+	MetricSeconds       = "varve:run_seconds"        // GPU-seconds by "phase". See phase.go for why some are negative.
+	MetricBilledSeconds = "varve:run_billed_seconds" // The GPU-seconds that its team pays for, by "model".
+	MetricNodeSeconds   = "varve:run_node_seconds"   // Services have none.
+	MetricInterruptions = "varve:run_interruptions"  // By the ID of the "failure", if there was one.
+	MetricWaitSeconds   = "varve:run_wait_seconds"   // The time in the queue, at each start for which that is known.
+	MetricWaits         = "varve:run_waits"          // The number of those starts.
+
+	TeamSeconds       = "varve:run_team_seconds"
+	TeamNodeSeconds   = "varve:run_team_node_seconds"
+	TeamInterruptions = "varve:run_team_interruptions"
+	TeamWaitSeconds   = "varve:run_team_wait_seconds"
+	TeamWaits         = "varve:run_team_waits"
+)
+
+// These are gauges.
+const (
+	MetricGPUs  = "varve:run_gpus"
+	metricPause = "varve:run_pause_seconds"    // Since its last iteration, with the flags "late" and "stopped".
+	metricRate  = "varve:run_steps_per_second" // It exists at the steps with new iterations.
+)
+
+// Metrics returns the names of the series that this stage computes.
+func Metrics() []string {
+	return []string{
+		MetricInfo, MetricStart, MetricEnd, MetricSeconds, MetricBilledSeconds, MetricNodeSeconds, MetricInterruptions,
+		MetricWaitSeconds, MetricWaits, TeamSeconds, TeamNodeSeconds, TeamInterruptions, TeamWaitSeconds, TeamWaits,
+		MetricGPUs, metricPause, metricRate,
+	}
+}
+
+// amount names a series of runs, and its sum by team.
+type amount struct{ ofRun, ofTeam string }
+
+var (
+	phaseSeconds  = amount{MetricSeconds, TeamSeconds}
+	nodeSeconds   = amount{MetricNodeSeconds, TeamNodeSeconds}
+	interruptions = amount{MetricInterruptions, TeamInterruptions}
+	waitSeconds   = amount{MetricWaitSeconds, TeamWaitSeconds}
+	waits         = amount{MetricWaits, TeamWaits}
+)
+
+func (r *run) labels(more ...string) []string {
+	return slices.Concat([]string{"cluster", r.Cluster, "run", r.id}, r.owner, more)
+}
+
+func (t *Tracker) add(r *run, a amount, v float64, more ...string) {
+	pairs := r.labels(more...)
+	t.out.AddTotal(a.ofRun, v, pairs...)
+	for pair := range slices.Chunk(pairs, 2) {
+		if pair[0] == "workload" || pair[0] == "user" || pair[0] == "run" {
+			pair[1] = ""
+		}
+	}
+	t.out.AddTotal(a.ofTeam, v, pairs...)
+}
+
+func (t *Tracker) recordState(r *run) {
+	t.out.AddTotal(MetricInfo, t.now, r.labels(
+		"state", r.state, "job_name", r.title, "job_queue", r.queue, "service", output.Flag(r.isService()),
+		"counts_steps", output.Flag(r.countsIterations), "counts_checkpoints", output.Flag(r.countsCheckpoints))...)
+	pairs := r.labels()
+	t.out.MaxTotal(MetricStart, r.start, pairs...)
+	t.out.MaxTotal(MetricEnd, r.end, pairs...)
+}
+
+func (t *Tracker) recordHolding(r *run, h *ledger.Holding, p progress.Status) {
+	t.out.AddTotal(MetricGPUs, h.Total()/t.seconds, r.labels()...)
+	for model, seconds := range h.Billed {
+		t.out.AddTotal(MetricBilledSeconds, seconds, r.labels("model", model)...)
+	}
+	if !r.isService() {
+		t.add(r, nodeSeconds, float64(len(h.Nodes))*t.seconds)
+	}
+	if p.CountsIterations {
+		pairs := r.labels("late", output.Flag(p.IsLate), "stopped", output.Flag(p.IsStopped))
+		t.out.AddTotal(metricPause, p.Pause.Seconds(), pairs...)
+	}
+	if p.Advanced() {
+		t.out.AddTotal(metricRate, p.Rate, r.labels()...)
+	}
+}

@@ -1,0 +1,73 @@
+package signal
+
+import (
+	"math"
+
+	"github.com/varvedb/varve/gpu/allocation"
+	"github.com/varvedb/varve/gpu/source"
+)
+
+// Report is what a workload says about its own progress at one step.
+type Report struct {
+	Steps, Checkpoints, CheckpointSeconds Counter
+	// IsStuck has an entry for each pod that serves requests, or for "" if its metrics name none. The entry is true if
+	// the pod has requests, and nothing shows that it works on them.
+	IsStuck map[string]bool
+}
+
+// Counter combines the series that the ranks of a job have for one counter.
+type Counter struct {
+	Exists bool
+	Max    float64
+
+	// These cover the series that had a value at the previous step too.
+	continued int // Those that are still zero are left out, because often only one rank counts.
+	increase  float64
+	hasFallen bool
+}
+
+func (c *Counter) add(value, previous float64) {
+	c.Exists = true
+	c.Max = max(c.Max, value)
+	if math.IsNaN(previous) || max(value, previous) == 0 {
+		return
+	}
+	c.continued++
+	c.increase += max(0, value-previous)
+	c.hasFallen = c.hasFallen || value < previous
+}
+
+// Change returns by how much the counter has risen, or else whether it was reset. last is its last known Max, which
+// bridges missed scrapes and new pods. While any rank goes on counting, the job has not started again.
+func (c Counter) Change(last float64) (increase float64, wasReset bool) {
+	switch {
+	case !c.Exists:
+		return 0, false
+	case c.continued == 0:
+		return max(0, c.Max-last), c.Max < last
+	case c.increase > 0:
+		return c.increase / float64(c.continued), false
+	}
+	return 0, c.hasFallen
+}
+
+// counter returns the counter of a field with the trait source.CountsProgress.
+func (r *Report) counter(f source.Field) *Counter {
+	switch f {
+	case source.FieldSteps:
+		return &r.Steps
+	case source.FieldCheckpoints:
+		return &r.Checkpoints
+	}
+	return &r.CheckpointSeconds
+}
+
+// Reports holds the reports of the workloads that have any.
+type Reports map[allocation.Workload]*Report
+
+func (all Reports) of(w allocation.Workload) *Report {
+	if all[w] == nil {
+		all[w] = &Report{IsStuck: map[string]bool{}}
+	}
+	return all[w]
+}

@@ -1,0 +1,7 @@
+# kube-state-metrics' Jobs. Their series name the workload where others name a pod.
+source: kubernetes-jobs
+labels:
+  pod: [job_name]
+  namespace: [exported_namespace, namespace]
+fields:
+  workload_create_timestamp_seconds: [{metric: kube_job_created}]
