@@ -255,7 +255,7 @@ func (c *testCase) run(m *Model) string {
 	if c.doctor != "" {
 		d, err := m.Diagnose(t.Context(), c.db.query, time.UnixMilli(minute(lastMinute)), Patient{Sources: spec.Sources})
 		require.NoError(t, err)
-		assert.Contains(t, fmt.Sprint(d.Problems, d.Alerts), c.doctor, c.pos)
+		assert.Contains(t, fmt.Sprint(d.Problems, d.Alerts, d.Runs), c.doctor, c.pos)
 	}
 	t.Log(c.pos)
 	if testing.Short() {
@@ -391,7 +391,8 @@ func (o outcome) runs() (lines []string) {
 		}
 		from := minuteOf(read("last_over_time", run.MetricStart, "cluster")[""])
 		to := minuteOf(read("last_over_time", run.MetricEnd, "cluster")[""])
-		line := fmt.Sprintf("run %s %s %s", path.Join(get("user"), get("workload")), formatSpan(max(0, from), to), get("state"))
+		name := path.Join(get("user"), get("workload"))
+		line := fmt.Sprintf("run %s %s %s", name, formatSpan(max(0, from), to), get("state"))
 		for _, seconds := range read("sum_over_time", run.MetricWaitSeconds, "cluster") {
 			line += fmt.Sprintf(", waited %vm", seconds/60)
 		}

@@ -38,6 +38,7 @@ type Diagnosis struct {
 	GPUs         Census          `json:"gpus"`
 	Alerts       []AlertCoverage `json:"alerts"` // Those that lack something.
 	Problems     []Problem       `json:"problems"`
+	Runs         []Problem       `json:"runs,omitempty"` // What the list of runs shows as unknown. Nothing else depends on it.
 }
 
 // Silent reports whether no GPU is reporting, according to both the exporters and the recorded model.
@@ -138,6 +139,7 @@ func (m *Model) Diagnose(ctx context.Context, query rules.QueryFunc, at time.Tim
 	if !t.isEmpty() {
 		d.checkLedger(t, recorded)
 		d.checkUnowned(t)
+		d.checkRuns(t)
 	}
 	for _, from := range spec.readers {
 		d.checkExporter(from, rows)

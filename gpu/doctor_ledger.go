@@ -107,6 +107,39 @@ func (d *doctor) checkUnowned(t *pipeline) {
 	}
 }
 
+// checkRuns says how to get what no run of a scheduler has.
+func (d *doctor) checkRuns(t *pipeline) {
+	type known struct{ exist, wait, user bool }
+	var jobs, pods known
+	for _, g := range t.allocation.GPUs {
+		for _, l := range g.Leases {
+			k := &pods
+			if l.Key.IsJob() {
+				k = &jobs
+			}
+			isSubmitTime := func(r *source.Row) bool { return r.Field == source.FieldSubmitTime }
+			k.exist = true
+			k.wait = k.wait || slices.ContainsFunc(t.step.Times[l.Key], isSubmitTime)
+			k.user = k.user || slices.Contains(l.Labels, "user")
+		}
+	}
+	report := func(summary, fix string) { d.Runs = append(d.Runs, Problem{Summary: summary, Fix: fix}) }
+	if jobs.exist && !jobs.wait {
+		report("The waits and ends of Slurm's jobs are unknown.",
+			"Run the current deploy/examples/slurm/job-info.sh every minute.")
+	}
+	if pods.exist && !pods.wait {
+		report("The waits of Kubernetes' jobs are unknown.",
+			"Send kube_pod_created, kube_pod_start_time and kube_job_created from kube-state-metrics. How they end is in "+
+				"kube_pod_status_phase.")
+	}
+	if pods.exist && !pods.user {
+		report("The users of Kubernetes' jobs are unknown.",
+			"Give pods the label user, and add it to --metric-labels-allowlist of kube-state-metrics. To use another "+
+				"label, set --gpu.user-labels.")
+	}
+}
+
 // checkFaultSources reports a tenant's own source if it finds a fault on a node that the model does not know.
 func (d *doctor) checkFaultSources(t *pipeline, rows []*source.Row) {
 	for _, r := range rows {

@@ -9,10 +9,12 @@
 //	source      What do the metrics say at this step?
 //	inventory   Which GPUs exist, what do they read, and which faults do they have?
 //	allocation  Who holds what, and which nodes are in service?
-//	activity    Which GPUs and jobs work, idle or hang?
 //	signal      What do ports, coolant loops and workloads report?
+//	progress    Which workloads get anywhere, by their own account?
+//	activity    Which GPUs and jobs work, idle or hang?
 //	failure     Which failures are open?
 //	ledger      Which state is each GPU in, and who pays?
+//	run         When do runs start and end, and how much of their time is progress?
 package gpu
 
 import (

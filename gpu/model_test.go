@@ -335,9 +335,11 @@ func TestModelReleasesItsInputs(t *testing.T) {
 	for _, set := range early {
 		require.Nil(t, set.Value())
 	}
-	// Keeping even one series for each of the 30 pods would exceed this.
+	// Keeping even one series for each of the 30 pods would exceed this. Their runs are remembered for an hour.
+	db.working(gpuA, 30, 100)
+	recordMinutes(t, r, db.query, 30, 99)
 	var written promql.Matrix
-	_, err := r.Record(t.Context(), db.query, rules.StepsIn(minute(30), minute(30), time.Minute), appendTo(&written))
+	_, err := r.Record(t.Context(), db.query, rules.StepsIn(minute(100), minute(100), time.Minute), appendTo(&written))
 	require.NoError(t, err)
 	require.Less(t, len(written), 55)
 }

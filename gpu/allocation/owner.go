@@ -95,11 +95,6 @@ type Workload struct {
 // Workload returns the workload that the job is, or is a replica of.
 func (j Job) Workload() Workload { return Workload{j.Cluster, j.WorkloadKey} }
 
-// Labels returns the names and values that identify the workload.
-func (w Workload) Labels() []string {
-	return []string{"cluster", w.Cluster, "namespace", w.Namespace, "workload", w.Name}
-}
-
 // IsReplica reports whether the owner does not depend on the other pods of its workload, as in a Deployment.
 func (o *Owner) IsReplica() bool { return o.Peers.replica != "" }
 

@@ -43,6 +43,8 @@ func (s Status) Advanced() bool { return s.Rate > 0 }
 
 // trainer is what is remembered of a workload that counts iterations or checkpoints. Its times are in seconds.
 type trainer struct {
+	owner *allocation.Owner // Its first holder by name. Credentials are restricted by its labels.
+
 	iterations, checkpoints, checkpointSeconds float64 // The last known values of its counters.
 
 	held, heard             float64 // The last steps at which it had a GPU, and at which it counted iterations.
@@ -79,7 +81,9 @@ func New(step *source.Step) *Tracker {
 // Restore gives a new tracker the state of a checkpoint.
 func (t *Tracker) Restore(records output.Records) {
 	for _, r := range records[recordTrainer] {
-		r.LoadField(t.trainerOf(allocation.JobIn(r).Workload()).fields())
+		w := t.trainerOf(allocation.JobIn(r).Workload())
+		w.owner = allocation.OwnerIn(r, t.step.Config.TeamLabels)
+		r.LoadField(w.fields())
 	}
 }
 
@@ -119,27 +123,31 @@ func (t *Tracker) Run(reports signal.Reports, gpus []*allocation.GPU, out *outpu
 	t.isStuck = make(map[allocation.Job]bool, len(t.isStuck))
 	for _, d := range gpus {
 		for _, l := range d.Leases {
-			t.noteHolder(d.JobOf(l.Owner), l.Key, reports)
+			t.noteHolder(d.JobOf(l.Owner), l.Owner, reports)
 		}
 	}
 	maps.DeleteFunc(t.trainers, func(_ allocation.Workload, w *trainer) bool {
-		return t.step.Since(source.Millis(w.held)) > MaxStartup
+		return w.owner == nil || t.step.Since(source.Millis(w.held)) > MaxStartup
 	})
 	for key, w := range t.trainers {
-		out.SaveFields(recordTrainer, w.fields(), key.Labels()...)
+		out.SaveFields(recordTrainer, w.fields(), w.owner.AppendWorkloadLabels([]string{"cluster", key.Cluster})...)
 	}
 }
 
 // noteHolder notes that a pod or a batch job has a GPU. One pod's requests speak for its whole replica.
-func (t *Tracker) noteHolder(j allocation.Job, holder source.WorkloadKey, reports signal.Reports) {
+func (t *Tracker) noteHolder(j allocation.Job, holder *allocation.Owner, reports signal.Reports) {
 	if w := t.trainers[j.Workload()]; w != nil {
-		w.held = source.Seconds(t.step.Time)
+		now := source.Seconds(t.step.Time)
+		if w.held != now || holder.Key.Name < w.owner.Key.Name {
+			w.owner = holder
+		}
+		w.held = now
 	}
 	report := reports[j.Workload()]
 	if report == nil {
 		return
 	}
-	for _, pod := range []string{holder.Name, ""} {
+	for _, pod := range []string{holder.Key.Name, ""} {
 		if isStuck, serves := report.IsStuck[pod]; serves {
 			t.isStuck[j] = t.isStuck[j] || isStuck
 		}

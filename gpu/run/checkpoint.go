@@ -26,7 +26,7 @@ func (r *run) save(out *output.Writer) {
 		"failure", r.failure, "serves", output.Flag(r.serves), "counts_steps", output.Flag(r.countsIterations),
 		"counts_checkpoints", output.Flag(r.countsCheckpoints), "worked", output.Flag(r.hasWorked),
 		"iterated", output.Flag(r.hasIterated), "interrupted", output.Flag(r.isInterrupted))...)
-	out.SaveFields(recordField, r.fields(), r.Labels()...)
+	out.SaveFields(recordField, r.fields(), r.labels()...)
 }
 
 // Restore gives a new tracker the state of a checkpoint.

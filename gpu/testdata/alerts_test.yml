@@ -235,6 +235,8 @@ tests:
       - {series: 'varve:ledger_gpu_seconds{node="n", state="busy"}', values: 60x70}
       - {series: 'varve:ledger_team_seconds{state="busy"}', values: 60x70}
       - {series: 'varve:workload_stuck_requests{workload="w"}', values: 9x70}
+      - {series: 'varve:run_steps_per_second{workload="slow"}', values: 4x30 1x40}
+      - {series: 'varve:run_pause_seconds{workload="slow"}', values: 0x70}
       - {series: 'varve:ledger_failure_end_timestamp_seconds{node="drained", failure="f"}', values: _x60 1x10}
       - {series: 'varve:ledger_gpu_failures{node="drained", failure="f"}', values: _x60 1}
     promql_expr_test:
@@ -247,6 +249,7 @@ tests:
           - {labels: '{alertname="GPUHardwareSlowdown"}', value: 1}
           - {labels: '{alertname="GPUNodeIncomplete"}', value: 1}
           - {labels: '{alertname="GPUFailure"}', value: 1}
+          - {labels: '{alertname="WorkloadSlowedDown"}', value: 1}
           - {labels: '{alertname="GPULedgerMismatch"}', value: 1}
           - {labels: '{alertname="GPUBusyWithoutOwner"}', value: 1}
           - {labels: '{alertname="WorkloadServingStopped"}', value: 1}

@@ -104,7 +104,7 @@ func printDiagnosis(out io.Writer, d *gpu.Diagnosis) error {
 	for _, a := range d.Alerts {
 		fmt.Fprintf(w, "%s\t%s\t%d\t%s\n", a.Alert, a.Status, a.GPUs, strings.Join(a.Lacks, ",\n\t\t\t"))
 	}
-	for _, p := range d.Problems {
+	for _, p := range slices.Concat(d.Problems, d.Runs) {
 		fmt.Fprintf(w, "\n%s\n  %s\n", p.Summary, strings.ReplaceAll(p.Fix, "\n", "\n  "))
 	}
 	return w.Flush()
