@@ -136,6 +136,15 @@ type query struct {
 	color      string // Of a series. By default, its index in the palette.
 }
 
+// quantiles returns the median and the 99th percentile of a histogram, whether it is stored as a classic or native one.
+func quantiles(metric, matchers string) []query {
+	expr := func(q float64) string {
+		return fmt.Sprintf(`histogram_quantile(%[1]g, sum by (le) (rate(%[2]s_bucket{%[3]s}[$__rate_interval])))
+			or histogram_quantile(%[1]g, sum(rate(%[2]s{%[3]s}[$__rate_interval])))`, q, metric, matchers)
+	}
+	return []query{{name: "Median", expr: expr(0.5)}, {name: "99th percentile", expr: expr(0.99)}}
+}
+
 func (b *board) target(i int, q query) *prometheus.DataqueryBuilder {
 	return prometheus.NewDataqueryBuilder().RefId(string(rune('A' + i))).Datasource(datasource).
 		Expr(b.expand(q.expr)).LegendFormat(q.name)
@@ -284,4 +293,6 @@ func (b *board) table(width uint32, title, description, labels string, columns .
 }
 
 // labelWidths are the widths in pixels of the columns that need more or less than an equal share.
-var labelWidths = map[string]int{"gpu": 70, "xid": 60, "node": 190, "workload": 240, "model": 210, "uuid": 310}
+var labelWidths = map[string]int{
+	"gpu": 70, "xid": 60, "node": 190, "workload": 240, "model": 210, "uuid": 310, "cause": 200,
+}

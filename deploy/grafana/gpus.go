@@ -7,6 +7,7 @@ import (
 
 	"github.com/varvedb/varve/gpu/failure"
 	"github.com/varvedb/varve/gpu/ledger"
+	"github.com/varvedb/varve/gpu/run"
 )
 
 // states are those of the ledger, with their colors. The ledger's series book each GPU's time to an owner and a state.
@@ -83,6 +84,7 @@ func fleet() *board {
 	b.stat(4, "Hottest GPU", "celsius", "The highest temperature of a die.", `max(varve:gpu_temperature_celsius{$filter})`)
 	b.alarm(4, "Overheating racks", "Racks whose cooling appears to have failed.",
 		`count(varve:rack_cooling_fault{$filter}) or 0 * count(varve:gpu_info{$filter})`)
+	b.causes()
 
 	b.row("Use")
 	b.gpusByState(12, ledger.RackSeconds)
@@ -106,12 +108,11 @@ func fleet() *board {
 		query{name: "Hottest memory", expr: `max(varve:gpu_memory_temperature_celsius{$filter})`, color: vermillion})
 	b.racks(8, "Hottest racks", "celsius", "The average temperature of each rack's GPUs.",
 		`max by (cluster, rack) (varve:rack_gpu_temperature_celsius{$filter})`)
-
-	b.row("Health")
-	b.table(12, "Faults", "Why GPUs are unhealthy now, and for how long.", "node gpu reason xid cluster",
-		query{name: "Duration", unit: "s", expr: `topk(100, time() - varve:gpu_fault_timestamp_seconds{$filter})`})
-	b.table(12, "Hottest GPUs", "The 20 GPUs with the highest temperature.", "node gpu rack cluster",
+	b.coolant()
+	b.table(24, "Hottest GPUs", "The 20 GPUs with the highest temperature.", "node gpu rack cluster",
 		query{name: "Temperature", unit: "celsius", expr: `topk(20, varve:gpu_temperature_celsius{$filter})`})
+
+	b.hardwareErrors()
 	return b
 }
 
@@ -124,17 +125,18 @@ func node() *board {
 	b.WithVariable(b.variable("cluster", "Cluster of the node", "varve:gpu_info").Name("node_cluster").
 		Hide(dashboard.VariableHideHideVariable))
 	b.linkTo("/node", "cluster=${node_cluster:percentencode}", "node=${node:percentencode}")
-	// The empty alternative in "$gpu|" admits the alerts that have no gpu label.
-	ofNode := firing(`$filter, gpu=~"$gpu|"`)
+	b.choose("gpu", "GPU", "varve:gpu_info")
+	// The empty alternative admits the series and alerts of the whole node, which have no gpu label.
+	b.matchers = append(b.matchers, `gpu=~"$gpu|"`)
+	ofNode := firing("$filter")
 	ofRack := firing(`cluster=~"$cluster", rack!="", node=""`) + " and on (cluster, rack) varve:gpu_info{$filter}"
 	b.annotate("Alerts", ofNode+" or "+ofRack, "cluster", "rack", "node", "gpu")
-	// This comes after the annotation, where a matcher for the GPU in $filter would hide the alerts of the whole node.
-	b.filter("gpu", "GPU", "varve:gpu_info")
 
 	b.inventory(4)
 	b.stat(4, "Energy", "watth", "Energy of the GPU boards in the time range.", wattHours(ledger.GPUJoules, ""))
-	b.alarm(4, "Failures", "How often a GPU became unhealthy in the time range.",
+	b.alarm(4, "Failures", "How often a GPU or another part failed in the time range.",
 		orZero(total(failure.MetricFailedParts, "", ""), ledger.GPUSeconds, ""))
+	b.causes()
 	now := func(name, unit, metric string) query {
 		return query{name: name, unit: unit, expr: "max by (gpu, uuid) (" + metric + "{$filter})"}
 	}
@@ -145,6 +147,7 @@ func node() *board {
 		now("Memory", "bytes", "varve:gpu_memory_used_bytes"),
 		now("Power", "watt", "varve:gpu_power_watts"),
 		now("Temperature", "celsius", "varve:gpu_temperature_celsius"))
+	b.gpusByState(24, ledger.GPUSeconds)
 
 	b.row("Readings")
 	reading := func(title, unit, description, metric string) {
@@ -156,6 +159,10 @@ func node() *board {
 	reading("Clock", "hertz", "Heat and power limits lower it.", "varve:gpu_clock_hertz")
 	reading("Temperature", "celsius", "The temperature of the die.", "varve:gpu_temperature_celsius")
 	reading("Memory temperature", "celsius", "Only GPUs with HBM report it.", "varve:gpu_memory_temperature_celsius")
+	b.traffic("NVLink traffic", "nvlink")
+	b.traffic("PCIe traffic", "pcie")
+
+	b.hardwareErrors()
 
 	b.row("Ledger")
 	var columns []query
@@ -180,12 +187,13 @@ func capacity() *board {
 	b.annotate("Critical alerts", firing(`$filter, severity="critical"`), "cluster")
 
 	const teams, workloads = ledger.TeamSeconds, ledger.WorkloadSeconds
+	const estimate = " The cost is an estimate from the one price above. For bills, use Varve's capacity report."
 	waste := orZero(hours(teams, "", wasted), teams, "")
 	b.stat(4, "GPU-hours", "short", "The time of all GPUs in the inventory.", hours(teams, "", ".+"))
 	b.stat(4, "Busy share", "percentunit", "The part of the observed time in which GPUs were busy.",
 		"("+orZero(total(teams, "", `, state="busy"`), teams, "")+") / "+total(teams, "", `, state!="unknown"`))
 	b.stat(4, "Wasted GPU-hours", "short", "The time in which allocated GPUs were idle or stalled.", waste)
-	b.stat(4, "Cost of waste", "short", "Wasted GPU-hours times the price above.", "("+waste+") * $price")
+	b.stat(4, "Estimated cost of waste", "short", "Idle and stalled time."+estimate, "("+waste+") * $price")
 	b.stat(4, "Energy", "watth", "Energy of the GPU boards.", wattHours(ledger.TeamJoules, ""))
 	// A team's credential cannot read the series of racks, so it sees no value rather than a misleading 0.
 	b.stat(4, "Failures", "none", "How often a GPU became unhealthy or left its node.",
@@ -208,21 +216,23 @@ func capacity() *board {
 	ofTeams := func(states string) string {
 		return total(teams, "team", fmt.Sprintf(`, team!="", state=~%q`, states)) + " / 3600"
 	}
-	b.table(12, "Teams", "Teams pay for busy, idle and stalled time, and waste the last two.", "team",
+	b.table(12, "Teams", "Teams pay for busy, idle and stalled time, and waste the last two."+estimate, "team",
 		query{name: "Wasted", unit: gpuHours, expr: ofTeams(wasted)},
 		query{name: "Busy", unit: gpuHours, expr: ofTeams(ledger.Busy)},
 		query{name: "Blocked", unit: gpuHours, expr: ofTeams(ledger.Blocked)},
-		query{name: "Cost", unit: "short", expr: ofTeams(charged) + " * $price"},
+		query{name: "Estimated cost", unit: "short", expr: ofTeams(charged) + " * $price"},
 		query{name: "Energy", unit: "watth", expr: total(ledger.TeamJoules, "team", `, team!=""`) + " / 3600"})
 	b.table(12, "Most wasteful workloads", "The 20 workloads with the most idle or stalled GPU-hours.",
 		"team workload cluster",
 		query{name: "Wasted", unit: gpuHours, expr: "topk(20, " + hours(workloads, "cluster, team, workload", wasted) + ")"})
+	b.goodputTable("Goodput by team", "team", run.TeamSeconds)
 	b.graph(24, "Fragmentation", "none", "Free GPUs in nodes that are partly in use cannot take a job that needs a node.",
 		query{name: "Free", expr: averageGPUs(teams, ledger.Free), color: skyBlue},
 		query{name: "Free in partly used nodes", expr: fmt.Sprintf(
 			"sum(sum_over_time(%s{$filter}[$__interval]))", ledger.StrandedSeconds) + perRecordedSecond})
 
 	b.row("Reliability")
+	b.repairs()
 	failures := total(failure.MetricFailedParts, "cluster, node, gpu, uuid", "")
 	b.table(14, "Failed GPUs", "The 20 GPUs that failed most often.", "node gpu uuid cluster",
 		query{name: "Failures", unit: "none", expr: "topk(20, " + failures + ")"})

@@ -35,7 +35,7 @@ func TestDashboardsAreCurrent(t *testing.T) {
 }
 
 // TestPanels checks the layout, and that queries read only the permitted metrics and honor the dashboard's filter.
-// TestDashboards in e2e runs them.
+// TestPanelsOnIncidents, and TestDashboards in e2e, run them.
 func TestPanels(t *testing.T) {
 	for _, c := range []struct {
 		board   *board
@@ -44,7 +44,7 @@ func TestPanels(t *testing.T) {
 		{fleet(), "^varve:"},
 		{node(), "^varve:"},
 		{capacity(), "^varve:"},
-		{workloads(), "^(varve:|vllm:|megatron_)"},
+		{workloads(), "^varve:"},
 		{server(), "^(varve|process)_"},
 	} {
 		b := c.board
@@ -60,6 +60,12 @@ func TestPanels(t *testing.T) {
 			for _, target := range p.Panel.Targets {
 				query := target.(prometheus.Dataquery).Expr
 				checkQuery(t, b, query, c.metrics)
+				if strings.Contains(query, "$price") {
+					assert.Contains(t, *p.Panel.Description, "estimate")
+				}
+				if p.Panel.Type == "timeseries" {
+					assert.NotRegexp(t, "varve:run_(team_)?seconds", query, "single steps can be negative")
+				}
 			}
 		}
 		// Each row of panels must fill Grafana's grid of 24 columns.
@@ -111,7 +117,7 @@ func TestAnnotations(t *testing.T) {
 		ALERTS{alertname="VarveDown", FIRING, instance="i"} 1x10`, "FIRING", `alertstate="firing", cluster="c"`))
 	engine := promqltest.NewTestEngine(t, false, 0, promqltest.DefaultMaxSamplesPerQuery)
 	variables := strings.NewReplacer("$__interval", "10m", "$cluster", "c", "$rack", "r", "$node", "n", "$gpu", "0",
-		"$team", "t", "$job", "j", "$instance", "i")
+		"$team", "t", "$workload", ".*", "$job", "j", "$instance", "i")
 	for _, c := range []struct {
 		board *board
 		want  []string

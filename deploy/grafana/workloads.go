@@ -1,76 +1,111 @@
 package main
 
-import "fmt"
+import (
+	"fmt"
+	"strings"
 
-// quantiles returns the median and the 99th percentile of a histogram, whether it is stored as a classic or native one.
-func quantiles(metric, matchers string) []query {
-	expr := func(q float64) string {
-		return fmt.Sprintf(`histogram_quantile(%[1]g, sum by (le) (rate(%[2]s_bucket{%[3]s}[$__rate_interval])))
-			or histogram_quantile(%[1]g, sum(rate(%[2]s{%[3]s}[$__rate_interval])))`, q, metric, matchers)
-	}
-	return []query{{name: "Median", expr: expr(0.5)}, {name: "99th percentile", expr: expr(0.99)}}
+	"github.com/varvedb/varve/gpu/ledger"
+	"github.com/varvedb/varve/gpu/run"
+)
+
+const byWorkload = "cluster, team, workload"
+
+// perWorkload aggregates the current values of a metric. matchers is as for total.
+func perWorkload(aggregation, metric, matchers string) string {
+	return fmt.Sprintf(`%s by (%s) (%s{$filter, workload!=""%s})`, aggregation, byWorkload, metric, matchers)
 }
 
 func workloads() *board {
-	b := newBoard("workloads", "Training and inference", "now-3h", "30s",
-		"What workloads do with their GPUs. The training panels need Megatron's metrics, and the inference panels vLLM's.")
-	// Each call adds a dashboard variable. Only filter also adds its matcher to $filter; see board.go.
-	b.filter("cluster", "Cluster", "varve:gpu_info")
-	b.choose("team", "Team", "varve:gpu_workload_share_ratio")
-	b.choose("run", "Training run", "megatron_training_loss")
-	b.choose("model_name", "Served model", "vllm:num_requests_running")
+	b := newBoard("workloads", "Training and inference", "now-3h", "1m",
+		"What workloads do with their GPUs. The last two rows need their own metrics, such as Megatron's or SGLang's.")
+	b.filter("cluster", "Cluster", ledger.TeamSeconds)
+	b.filter("team", "Team", ledger.TeamSeconds)
+	b.filter("workload", "Workload", ledger.WorkloadSeconds)
 	b.linkTo("/")
-	b.annotate("Alerts", firing(`$filter, team=~"$team", workload!="", severity!="info"`), "cluster", "team", "workload")
+	b.annotate("Alerts", firing(`$filter, workload!="", severity!="info"`), "cluster", "team", "workload")
 
-	const ofTeam = `{$filter, team=~"$team", workload!=""}`
-	sum := func(metric string) string { return "sum by (cluster, team, workload) (" + metric + ofTeam + ")" }
-	// share is the fraction of a GPU that a workload holds, so its sum counts GPUs. The busy ratio is that fraction
-	// times the utilization, so busy / share is the mean utilization.
-	share := sum("varve:gpu_workload_share_ratio")
-	largest := func(expr string) string { return expr + " and topk(100, " + share + ")" }
-	b.table(12, "Workloads", "The 100 workloads that hold the most GPUs.", "team workload cluster",
-		query{name: "GPUs", unit: "none", expr: largest(share)},
-		query{name: "Utilization", unit: "percentunit", expr: largest(sum("varve:gpu_workload_busy_ratio") + " / " + share)},
-		query{name: "Power", unit: "watt", expr: largest(sum("varve:gpu_workload_power_watts"))})
+	b.currentWorkloads()
+	b.goodputTable("Goodput", "team workload cluster", run.MetricSeconds)
+	b.gpusByState(12, ledger.WorkloadSeconds)
 	b.table(12, "Stragglers",
 		"GPUs whose clock was over 20% below that of their busy peers in the node at any time in the last 15 minutes.",
 		"node gpu workload cluster", query{name: "Shortfall", unit: "percentunit",
-			expr: "topk(10, 1 - avg_over_time(varve:gpu_slow_clock_ratio" + ofTeam + "[15m]))"})
+			expr: `topk(10, 1 - avg_over_time(varve:gpu_slow_clock_ratio{$filter, workload!=""}[15m]))`})
+
+	graph := func(width uint32, title, unit, description, expr string) {
+		b.graph(width, title, unit, description, query{name: "{{team}}/{{workload}} {{cluster}}", expr: expr})
+	}
+	sum := func(signal string) string { return perWorkload("sum", "varve:workload_"+signal, "") }
+	highest := func(signal string) string { return perWorkload("max", "varve:workload_"+signal, "") }
+	servers := fmt.Sprintf("(%s or %s)", sum("running_requests"), sum("waiting_requests"))
 
 	b.row("Training")
-	const ofRun = `{$filter, run=~"$run"}`
-	perRun := func(expr string) query { return query{name: "{{run}} {{cluster}}", expr: expr} }
-	step := func(part string) string {
-		return "sum by (cluster, run) (rate(megatron_training_step_duration_ms_milliseconds_" + part + ofRun +
-			"[$__rate_interval]))"
-	}
-	b.graph(12, "Loss", "none", "A gap can mean that the loss is NaN.",
-		perRun("max by (cluster, run) (megatron_training_loss"+ofRun+")"))
-	b.graph(12, "Step time", "ms", "The average duration of a step.", perRun(step("sum")+" / ("+step("count")+" > 0)"))
-	b.graph(12, "Training throughput", "suffix: tokens/s", "Tokens per second over all GPUs of a run.",
-		perRun("max by (cluster, run) (megatron_training_tokens_per_sec_per_second"+ofRun+")"))
-	b.graph(12, "Compute per GPU", "tflops", "Divide by the GPU's peak for the model FLOPS utilization.",
-		perRun("max by (cluster, run) (megatron_training_throughput_tflops_TFLOP_per_second"+ofRun+")"))
+	graph(12, "Time since the last step", "s", "It keeps rising if a job hangs, however busy its GPUs look.",
+		perWorkload("max", "varve:run_pause_seconds", ""))
+	graph(12, "Step time", "s", "The average duration of a step.", highest("step_seconds"))
+	// A hung trainer goes on reporting its last throughput, but the ledger books no tokens for it.
+	graph(12, "Training throughput", "suffix: tokens/s", "It has a gap while a job makes no progress.",
+		sum("tokens_per_second")+" and "+perWorkload("sum", "varve:ledger_tokens", "")+" unless "+servers)
+	graph(12, "Loss", "none", "A gap can mean that the loss is NaN.", highest("loss"))
 
 	b.row("Inference")
-	const ofModel = `$filter, model_name=~"$model_name"`
-	rate := func(name, metric, matchers string) query {
-		return query{name: name, expr: "sum(rate(" + metric + "{" + ofModel + matchers + "}[$__rate_interval]))"}
-	}
-	b.graph(8, "Requests", "reqps", "Finished requests.",
-		rate("Completed", "vllm:request_success_total", `, finished_reason!="abort"`),
-		rate("Aborted", "vllm:request_success_total", `, finished_reason="abort"`))
-	b.graph(8, "Tokens", "short", "Tokens per second.",
-		rate("Generated", "vllm:generation_tokens_total", ""), rate("Prompt", "vllm:prompt_tokens_total", ""))
-	b.stack(8, "Concurrent requests", "short", "Requests wait when the engines are saturated.",
-		query{name: "Running", expr: "sum(vllm:num_requests_running{" + ofModel + "})"},
-		query{name: "Waiting", expr: "sum(vllm:num_requests_waiting{" + ofModel + "})"})
-	b.graph(8, "Time to first token", "s", "It includes the time in the queue.",
-		quantiles("vllm:time_to_first_token_seconds", ofModel)...)
-	b.graph(8, "Request latency", "s", "The time until the last token.",
-		quantiles("vllm:e2e_request_latency_seconds", ofModel)...)
-	b.graph(8, "KV cache", "percentunit", "An engine preempts requests when its cache is full.",
-		query{name: "Average", expr: "avg(vllm:kv_cache_usage_perc{" + ofModel + "})"},
-		query{name: "Fullest engine", expr: "max(vllm:kv_cache_usage_perc{" + ofModel + "})"})
+	graph(6, "Running requests", "short", "Summed over all replicas.", sum("running_requests"))
+	graph(6, "Waiting requests", "short", "Requests wait when the engines are saturated.", sum("waiting_requests"))
+	graph(6, "Generated tokens", "suffix: tokens/s", "Summed over all replicas.",
+		sum("tokens_per_second")+" and "+servers)
+	graph(6, "Prompt tokens", "suffix: tokens/s", "Summed over all replicas.", sum("prompt_tokens_per_second"))
+	graph(8, "Time to first token", "s", "The 99th percentile on the slowest replica, including the time in the queue.",
+		highest("first_token_p99_seconds"))
+	graph(8, "Request latency", "s", "The 99th percentile on the slowest replica, until the last token.",
+		highest("request_p99_seconds"))
+	graph(8, "KV cache", "percentunit", "That of the fullest replica. An engine preempts requests when its cache is full.",
+		highest("kv_cache_ratio"))
 	return b
+}
+
+// currentWorkloads adds a table that is sorted by stalled GPUs, because by its utilization a hung job looks best.
+func (b *board) currentWorkloads() {
+	sum := func(metric string) string { return perWorkload("sum", metric, "") }
+	inState := func(pattern string) string {
+		return perWorkload("sum", ledger.WorkloadSeconds, fmt.Sprintf(", state=~%q", pattern))
+	}
+	held := sum(ledger.WorkloadSeconds)
+	listed := fmt.Sprintf(" and (topk(100, %s) or %s)", held, inState("stalled|blocked"))
+	var columns []query
+	for _, state := range []string{ledger.Stalled, ledger.Blocked, ledger.Idle, ledger.Busy} {
+		expr := fmt.Sprintf("(%s or 0 * %s) / %[2]s", inState(state), held)
+		columns = append(columns, query{name: state, unit: "percentunit", expr: expr + listed})
+	}
+	// share is the fraction of a GPU that a workload holds, so its sum counts GPUs. The busy ratio is that fraction
+	// times the utilization, so busy / share is the mean utilization.
+	share := sum("varve:gpu_workload_share_ratio")
+	columns = append(columns,
+		query{name: "GPUs", unit: "none", expr: share + listed},
+		query{name: "Utilization", unit: "percentunit", expr: sum("varve:gpu_workload_busy_ratio") + " / " + share + listed},
+		query{name: "Power", unit: "watt", expr: sum("varve:gpu_workload_power_watts") + listed})
+	b.table(24, "Workloads", "The share of their GPUs in each state now, for the 100 largest workloads, and all that are "+
+		"stalled (hung) or blocked (by failed hardware).", "team workload cluster", columns...)
+}
+
+// goodputTable adds the phases of jobs, summed over the dashboard's range. They cannot be drawn as a graph, because a
+// step moves earlier time out of a phase with a negative sample. If the range has only that sample, and not the time
+// that it takes back, even the sum is negative, so it is clamped.
+func (b *board) goodputTable(title, labels, metric string) {
+	by := strings.ReplaceAll(labels, " ", ", ")
+	held := total(metric, by, fmt.Sprintf(", phase!=%q", run.Serving))
+	listed := "topk(100, " + held + " >= 1)" // Moves alone add up to zero, but for rounding errors.
+	inPhase := func(phase string) string {
+		return "clamp_min(" + total(metric, by, fmt.Sprintf(", phase=%q", phase)) + ", 0)"
+	}
+	columns := []query{
+		{name: "GPU-hours", unit: gpuHours, expr: listed + " / 3600"},
+		{name: "Goodput", unit: "percentunit",
+			expr: fmt.Sprintf("clamp_max((%s or 0 * %s) / %s, 1)", inPhase(run.Productive), held, listed)},
+	}
+	for _, phase := range run.Phases() {
+		columns = append(columns, query{name: phase, unit: gpuHours, expr: inPhase(phase) + " / 3600 and " + listed})
+	}
+	b.table(24, title, "The productive share of jobs' time in the range, for the top 100. Without checkpoint metrics, "+
+		"redone work is unknown, and goodput is an upper bound. Lost work counts when it is found, even if it was done "+
+		"before the range. Varve's Jobs page has the figures of whole runs.", labels, columns...)
 }
