@@ -203,8 +203,10 @@ func TestSlurmJobInfoKeepsFileOnFailure(t *testing.T) {
 }
 
 func TestCountersFileHasEveryField(t *testing.T) {
+	content := readFile(t, "examples/dcgm-exporter/counters.csv")
+	withOptional := bytes.ReplaceAll(content, []byte("\n#DCGM_"), []byte("\nDCGM_"))
 	// dcgm-exporter parses the file in the same way.
-	r := csv.NewReader(bytes.NewReader(readFile(t, "examples/dcgm-exporter/counters.csv")))
+	r := csv.NewReader(bytes.NewReader(withOptional))
 	r.Comment = '#'
 	r.FieldsPerRecord = 3
 	records, err := r.ReadAll()

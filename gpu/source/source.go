@@ -72,6 +72,7 @@ type metric struct {
 	Bits     bitMask
 	Reason   string // Explains a statement about a node. $name stands for the value of a label.
 	OnlyNew  bool   `yaml:"only_new"` // The statement counts only if its node was once seen without it.
+	Optional bool   // The doctor does not ask for it, because enabling it is not safe everywhere.
 }
 
 func (m metric) isCounter(f Field) bool { return Traits[f]&isCounter != 0 || m.Function == rate }
@@ -440,6 +441,9 @@ func (s *Source) fieldSchema(cfg Config) *Schema {
 func (s *Source) Supply(wanted []Field) (names, lines []string) {
 	for _, f := range wanted {
 		for _, m := range s.Fields[f] {
+			if m.Optional {
+				continue
+			}
 			name := m.Selector[0].Value
 			kind := "gauge"
 			if m.isCounter(f) {

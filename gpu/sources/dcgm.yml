@@ -83,6 +83,16 @@ fields:
     - {metric: DCGM_FI_DEV_NVLINK_CRC_DATA_ERROR_COUNT_TOTAL}
     - {metric: DCGM_FI_DEV_NVLINK_REPLAY_ERROR_COUNT_TOTAL}
     - {metric: DCGM_FI_DEV_NVLINK_RECOVERY_ERROR_COUNT_TOTAL}
+    # Blackwell has these instead. Its other counts are of traffic, of bit errors that the link repairs, and of packets
+    # that were damaged or held up elsewhere in the fabric. With DCGM 4.4.1, enabling them can hide ECC errors.
+    - {metric: DCGM_FI_DEV_NVLINK_COUNT_RX_ERRORS, optional: true}
+    - {metric: DCGM_FI_DEV_NVLINK_COUNT_RX_MALFORMED_PACKET_ERRORS, optional: true}
+    - {metric: DCGM_FI_DEV_NVLINK_COUNT_RX_GENERAL_ERRORS, optional: true}
+    - {metric: DCGM_FI_DEV_NVLINK_COUNT_RX_BUFFER_OVERRUN_ERRORS, optional: true}
+    - {metric: DCGM_FI_DEV_NVLINK_COUNT_RX_SYMBOL_ERRORS, optional: true}
+    - {metric: DCGM_FI_DEV_NVLINK_COUNT_LOCAL_LINK_INTEGRITY_ERRORS, optional: true}
+    - {metric: DCGM_FI_DEV_NVLINK_COUNT_LINK_RECOVERY_SUCCESSFUL_EVENTS, optional: true}
+    - {metric: DCGM_FI_DEV_NVLINK_COUNT_LINK_RECOVERY_FAILED_EVENTS, optional: true}
   xid: [{metric: DCGM_FI_DEV_XID_ERRORS}]
   # Other checks, such as those of IMEX and NVLink, also fail on GPUs that work. XIDs count by their class.
   unhealthy:
