@@ -15,12 +15,19 @@ prometheus:
     serviceMonitorSelectorNilUsesHelmValues: false
     podMonitorSelectorNilUsesHelmValues: false
     ruleSelectorNilUsesHelmValues: false
+  # Scrape the pods that have a port with this name; see ../training/metrics.py.
+  additionalPodMonitors:
+    - name: training
+      namespaceSelector: {any: true}
+      selector: {matchLabels: {}}
+      podMetricsEndpoints: [{port: train-metrics}]
 
-# Without these labels, a workload's team is its namespace, and a GPU has no rack.
+# Without these labels, a workload's team is its namespace, a job has no user, and a GPU has no rack.
+# If you restrict the metrics, keep those in gpu/sources/kubernetes*.yml and gpu/rules.
 kube-state-metrics:
   metricLabelsAllowlist:
     - nodes=[rack]
-    - "pods=[team,varve-ignore-stalls,jobset.sigs.k8s.io/jobset-name,\
+    - "pods=[team,user,varve-ignore-stalls,jobset.sigs.k8s.io/jobset-name,\
       leaderworkerset.sigs.k8s.io/name,leaderworkerset.sigs.k8s.io/group-index]"
 
 grafana:

@@ -20,6 +20,13 @@ scrape_configs:
     static_configs:
       - targets: [slurmctld:9100]
 
+  # Optional: the steps and checkpoints of ../training/metrics.py. For each node, list as many ports as jobs can share
+  # it, from 9500 up to 9507. A port is down while no job uses it.
+  - job_name: training
+    static_configs:
+      - targets: [gpu001:9500, gpu002:9500, gpu003:9500, gpu004:9500]
+      - targets: [gpu001:9501, gpu002:9501, gpu003:9501, gpu004:9501]
+
   # Optional: the length of the queue. It needs Slurm 25.11, with MetricsType=metrics/openmetrics in slurm.conf. On
   # older versions, scrape slurm_exporter instead. Each scrape takes locks in the controller, hence the longer interval.
   - job_name: slurm
