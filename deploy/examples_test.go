@@ -159,7 +159,7 @@ func TestSlurmJobInfoVariants(t *testing.T) {
 		{
 			name: "a job starts between the calls", capture: "ordinary", file: "squeue.txt",
 			pattern: `(?m)^5@MARK\d+@MARK\d+`, replacement: "99@MARK1800000000@MARK1800000000",
-			unwanted: `job_id="99"`,
+			unwanted: `slurm_job_info{job_id="99"`,
 		},
 		{
 			name: "a forger ends between the calls", capture: "forged", file: "squeue.txt",
@@ -181,6 +181,41 @@ func TestSlurmJobInfoVariants(t *testing.T) {
 			if c.unwanted != "" {
 				require.NotContains(t, metrics, c.unwanted)
 			}
+		})
+	}
+}
+
+// Each case adds a job that holds no GPUs to the output of squeue.
+func TestSlurmJobInfoInactiveJobs(t *testing.T) {
+	const submitted = `slurm_job_submit_timestamp_seconds{job_id="99"} 100`
+	ended := func(state string) []string {
+		return []string{`slurm_job_end_timestamp_seconds{job_id="99",state="` + state + `"} 300`, submitted}
+	}
+	const forgery = "x@0cpu=1@0COMPLETED@0300@00@0\n5@0100@0200@0gpu11@0a@0root@0main@0x"
+	for _, c := range []struct {
+		name, jobName, nodes, state, end, restarts string
+		want                                       []string
+	}{
+		{"completed", "x", "gpu08", "COMPLETED", "300", "0", ended("COMPLETED")},
+		{"out of memory after a requeue", "x", "gpu08", "OUT_OF_MEMORY", "300", "1", ended("OUT_OF_MEMORY")},
+		{"ended at an unknown time", "x", "gpu08", "FAILED", "Unknown", "0", []string{submitted}},
+		{"completing", "x", "gpu08", "COMPLETING", "300", "0", []string{submitted}},
+		{"requeued", "x", "", "PENDING", "300", "1", []string{submitted}},
+		{"requeued and held", "x", "", "REQUEUE_HOLD", "N/A", "1", []string{submitted}},
+		{"pending for the first time", "x", "", "PENDING", "N/A", "0", nil},
+		{"ended without having started", "x", "", "DEADLINE", "300", "0", nil},
+		{"its name imitates the end of another job", forgery, "gpu08", "FAILED", "300", "0", ended("FAILED")},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			row := []string{"99", "100", "200", c.nodes, "a", "root", "main", c.jobName, "cpu=1", c.state, c.end, c.restarts}
+			output := readSlurmOutput(t, "ordinary")
+			// The pending tasks of an array share one ID, so a row can come twice.
+			output["squeue.txt"] = strings.Repeat(strings.Join(row, "@MARK")+"@MARK\n", 2) + output["squeue.txt"]
+			metrics, messages, err := runJobInfo(t, output)
+			require.NoError(t, err, messages)
+			require.Empty(t, messages)
+			others := strings.Split(string(readFile(t, "testdata/slurm/ordinary/want.prom")), "\n")
+			require.ElementsMatch(t, append(others, c.want...), strings.Split(metrics, "\n"))
 		})
 	}
 }

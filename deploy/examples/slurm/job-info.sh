@@ -1,6 +1,6 @@
 #!/bin/sh
-# Exports Slurm's jobs with their accounts and GPUs, and its nodes with their states and drain reasons. Run it every
-# minute on one host, with a file in the directory of node_exporter's --collector.textfile.directory:
+# Exports Slurm's jobs with their accounts, GPUs and times, and its nodes with their states and drain reasons. Run it
+# every minute on one host, with a file in the directory of node_exporter's --collector.textfile.directory:
 #   * * * * * root /etc/slurm/job-info.sh /var/lib/node_exporter/slurm.prom
 # It asks Slurm three or four times, however many jobs there are. If Slurm does not answer, the file stays as it is.
 #
@@ -30,13 +30,17 @@ else
   SLURM_TIME_FORMAT=%s$MARK scontrol --all show job >"$work/plain"
 fi
 # squeue comes after scontrol, so each of its jobs has a record. Without a sort key, both print the same order.
-fields=$(printf "%s:$MARK," JobID SubmitTime StartTime NodeList Account UserName Partition Name tres-alloc)
-SLURM_TIME_FORMAT=%s SQUEUE_FORMAT2=${fields%,} squeue --all --noheader --states=$states --sort=+ >"$work/jobs"
+# Without --array, it would merge a requeued task into the pending rest of its array.
+fields=$(printf "%s:$MARK," JobID SubmitTime StartTime NodeList Account UserName Partition Name tres-alloc \
+  State EndTime RestartCnt)
+SLURM_TIME_FORMAT=%s SQUEUE_FORMAT2=${fields%,} squeue --all --array --noheader --states=all --sort=+ >"$work/jobs"
 sinfo --all --noheader --Node --format="%N$MARK%T$MARK%G$MARK%E$MARK" >"$work/nodes"
 
 cat >"$work/export.awk" <<'EOF'
 BEGIN {
   mark = ENVIRON["MARK"]
+  # COMPLETING is not among these, because a job also passes through it on its way back to the queue.
+  final_states = "BOOT_FAIL,CANCELLED,COMPLETED,DEADLINE,FAILED,NODE_FAIL,OUT_OF_MEMORY,PREEMPTED,TIMEOUT"
   # Printable UTF-8 without quotes and backslashes. One invalid byte would make node_exporter reject the file.
   more = "[\200-\277]"
   safe_prefix = "^([] !#-Z[^-~]|[\302-\337]" more \
@@ -53,6 +57,8 @@ function label(name, text,    value) {
 }
 
 function sample(metric, labels, value) { print metric "{" substr(labels, 2) "} " value }
+
+function is_in(list, item) { return index("," list ",", "," item ",") }
 
 function value_of(pair) { return substr(pair, index(pair, "=") + 1) }
 
@@ -128,10 +134,20 @@ input == "nodes" {
 }
 
 input == "jobs" {
-  if (!read_row(9)) next
+  if (!read_row(12)) next
   id = row[1]
+  state = row[10]
+  has_ever_started = row[4] != "" || row[12] + 0 > 0 # The rest of the queue would only cost series.
+  if (!has_ever_started || id in is_exported) next
+  is_exported[id] = 1
+
+  # Slurm resets this time when it requeues a job. It lists a job that has ended for MinJobAge.
+  sample("slurm_job_submit_timestamp_seconds", label("job_id", id), row[2])
+  has_ended = is_in(final_states, state) && row[11] ~ /^[0-9]+$/
+  if (has_ended) sample("slurm_job_end_timestamp_seconds", label("job_id", id) label("state", state), row[11])
+
   is_too_new = row[3] + 0 >= listed_at + 0 # scontrol may have missed it.
-  if (is_too_new || id in job_key) next
+  if (is_too_new || !is_in(states, state)) next
   jobs[++num_jobs] = id
   job_key[id] = row[2] " " row[3] " " row[4]
 
@@ -159,7 +175,7 @@ index($0, mark) {
     record_input[++r] = input
     if (num_ids == 1) record_id[r] = id
     num_ids = 0
-    is_active[r] = index("," states ",", "," state ",")
+    is_active[r] = is_in(states, state)
     times = time_of($1)
   }
   if (/^   StartTime=/) times = times " " time_of($1)
