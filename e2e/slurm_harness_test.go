@@ -132,10 +132,15 @@ func (s *slurmCluster) waitNode(node, state string) {
 	})
 }
 
+// enqueue submits a job, and returns its ID.
+func (s *slurmCluster) enqueue(script string, options ...string) string {
+	return s.run(slices.Concat([]string{"sbatch", "--parsable", "--chdir=" + s.dir, "--wrap=" + script}, options)...)
+}
+
 // submit starts a job that sleeps, and returns its ID once it runs. The job writes the PID of its slurmstepd to ID.pid.
 func (s *slurmCluster) submit(length time.Duration, options ...string) string {
-	script := fmt.Sprintf("--wrap=echo $PPID >$SLURM_JOB_ID.pid; sleep %.0f", length.Seconds())
-	id := s.run(slices.Concat([]string{"sbatch", "--parsable", "--chdir=" + s.dir, script}, options)...)
+	script := fmt.Sprintf("echo $PPID >$SLURM_JOB_ID.pid; sleep %.0f", length.Seconds())
+	id := s.enqueue(script, options...)
 	waitFor(s.t, "job "+id+" runs", func() bool {
 		_, err := os.Stat(s.path(id + ".pid"))
 		return err == nil

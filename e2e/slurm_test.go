@@ -18,13 +18,13 @@ import (
 const slurmStep = 5 * time.Second
 
 // TestSlurm runs jobs on a real Slurm and loses a node. Each job's bill must be within two steps of what sacct has
-// recorded, and the lost node must be the only failure.
+// recorded, its run must agree with sacct exactly, and the lost node must be the only failure.
 func TestSlurm(t *testing.T) {
 	skipIfShort(t)
 	requireSlurm(t)
 	prometheus := toolPath(t, "prometheus-2")
 	slurm := startSlurm(t,
-		"multinode", "array", "heterogeneous", "suspended", "requeued", "killed", "forger", "lost", "successor")
+		"multinode", "array", "heterogeneous", "suspended", "requeued", "killed", "forger", "lost", "successor", "waiter")
 	varve := startVarve(t, t.TempDir(), "--gpu.model", "--rules.poll-interval=200ms",
 		fmt.Sprint("--rules.evaluation-interval=", slurmStep), fmt.Sprint("--rules.query-offset=", slurmStep))
 	cron := slurm.monitor(prometheus, varve, slurmStep)
@@ -38,14 +38,9 @@ func TestSlurm(t *testing.T) {
 	waitResult(fmt.Sprint("timestamp(varve:ledger_gpu_seconds) > ", time.Now().Add(3*slurmStep).Unix()))
 	assert.Empty(t, cron.log.String(), "messages of job-info.sh")
 
-	billed := map[string]float64{}
 	const bills = `sum by (team, workload) (sum_over_time(
 		varve:ledger_workload_seconds{workload!="", state!~"unhealthy|blocked|unavailable", failure=""}[1h]))`
-	for _, s := range varve.instant(bills, time.Now()) {
-		seconds, err := strconv.ParseFloat(strings.Trim(string(s.Value[1]), `"`), 64)
-		require.NoError(t, err)
-		billed[s.Metric["team"]+"/"+s.Metric["workload"]] = seconds
-	}
+	billed := valuesByJob(t, varve, bills)
 	accounted := slurm.accountedJobs()
 	jobs := slices.Sorted(maps.Keys(accounted))
 	assert.Equal(t, jobs, slices.Sorted(maps.Keys(billed)))
@@ -57,13 +52,57 @@ func TestSlurm(t *testing.T) {
 		assert.InDelta(t, job.seconds, seconds, 2*slurmStep.Seconds(), name)
 		states = append(states, job.states...)
 	}
-	assert.Subset(t, states, []string{"COMPLETED", "REQUEUED", "CANCELLED", "NODE_FAIL"}) //nolint:misspell // Slurm's.
+	//nolint:misspell // Slurm's spelling.
+	assert.Subset(t, states, []string{"COMPLETED", "REQUEUED", "CANCELLED", "NODE_FAIL", "FAILED"})
+	checkSlurmRuns(t, varve, accounted)
 
 	const records = `max by (node, failure, cause) (max_over_time(varve:ledger_failure_end_timestamp_seconds[1h]))`
 	failures := varve.instant(records, time.Now())
 	require.Len(t, failures, 1)
 	t.Log("failure:", failures[0].Metric)
 	require.Equal(t, "n4", failures[0].Metric["node"])
+
+	blamed := varve.instant(`sum_over_time(varve:run_interruptions{failure!=""}[1h])`, time.Now())
+	require.Len(t, blamed, 1)
+	assert.Equal(t, "lost", blamed[0].Metric["team"])
+	assert.Equal(t, failures[0].Metric["failure"], blamed[0].Metric["failure"])
+}
+
+// valuesByJob returns the result of a query by account/ID.
+func valuesByJob(t *testing.T, varve *server, query string) map[string]float64 {
+	values := map[string]float64{}
+	for _, s := range varve.instant(query, time.Now()) {
+		value, err := strconv.ParseFloat(strings.Trim(string(s.Value[1]), `"`), 64)
+		require.NoError(t, err)
+		values[s.Metric["team"]+"/"+s.Metric["workload"]] = value
+	}
+	return values
+}
+
+// checkSlurmRuns compares the runs with sacct. They take their times from Slurm, so there is no tolerance.
+func checkSlurmRuns(t *testing.T, varve *server, accounted map[string]accountedJob) {
+	waits := valuesByJob(t, varve, `sum_over_time(varve:run_wait_seconds[1h])`)
+	attempts := valuesByJob(t, varve, `sum_over_time(varve:run_waits[1h])`)
+	ends := valuesByJob(t, varve, `last_over_time(varve:run_end_timestamp_seconds[1h])`)
+	interruptions := valuesByJob(t, varve, `sum by (team, workload) (sum_over_time(varve:run_interruptions[1h]))`)
+	states := map[string]string{}
+	const lastInfo = `topk by (workload) (1, max_over_time(varve:run_info_timestamp_seconds[1h]))`
+	for _, s := range varve.instant(lastInfo, time.Now()) {
+		states[s.Metric["team"]+"/"+s.Metric["workload"]] = strings.ToUpper(s.Metric["state"])
+	}
+
+	for _, name := range slices.Sorted(maps.Keys(accounted)) {
+		job := accounted[name]
+		t.Logf("%-18s waited %2.0f s, %.0f interruptions, %s", name, waits[name], interruptions[name], states[name])
+		assert.Equal(t, job.wait, int(waits[name]), "wait of %s", name)
+		assert.Len(t, job.states, int(attempts[name]), "attempts of %s", name)
+		assert.Equal(t, job.end, int(ends[name]), "end of %s", name)
+		assert.Equal(t, job.states[len(job.states)-1], states[name], "state of %s", name)
+		assert.Equal(t, job.interruptions, int(interruptions[name]), "interruptions of %s", name)
+		if strings.HasPrefix(name, "waiter/") {
+			assert.Greater(t, waits[name], 2*slurmStep.Seconds(), "%s must really have waited", name)
+		}
+	}
 }
 
 // runSlurmJobs runs a job of each kind under an account of that name, and returns when all have ended. n3 has no
@@ -79,6 +118,8 @@ func runSlurmJobs(t *testing.T, s *slurmCluster) {
 	requeued := s.submit(length, place("requeued", "n1", 1)...)
 	killed := s.submit(time.Hour, place("killed", "n1", 1)...)
 	s.submit(length, append(place("multinode", "n2,n3", 7), "--nodes=2")...)
+	// n1 is full until its job is requeued.
+	s.enqueue(fmt.Sprintf("sleep %.0f; exit 1", length.Seconds()), place("waiter", "n1", 1)...)
 	time.Sleep(length / 2)
 
 	s.run("scontrol", "suspend", suspended)
@@ -103,28 +144,38 @@ func runSlurmJobs(t *testing.T, s *slurmCluster) {
 	assert.Equal(t, []string{lost}, s.labeledJobs("n4", 0), "the epilog must have been lost")
 }
 
-// accountedJob is the sum of a job's runs.
+// accountedJob is the sum of a job's attempts.
 type accountedJob struct {
 	gpus    int
 	seconds int // From start to end, so including a suspension.
 	states  []string
+
+	wait          int // In seconds.
+	end           int // In Unix seconds.
+	interruptions int
 }
 
 // accountedJobs returns sacct's jobs by account/ID.
 func (s *slurmCluster) accountedJobs() map[string]accountedJob {
 	out := s.run("sacct", "--allocations", "--duplicates", "--noheader", "--parsable2", "--starttime=now-1hour",
-		"--format=Account,JobIDRaw,Start,End,State,AllocTRES")
-	pattern := regexp.MustCompile(`^(\w+)\|(\d+)\|(\d+)\|(\d+)\|(\w+).*gres/gpu=(\d+).*`)
+		"--format=Account,JobIDRaw,Submit,Start,End,State,AllocTRES")
+	pattern := regexp.MustCompile(`^(\w+)\|(\d+)\|(\d+)\|(\d+)\|(\d+)\|(\w+).*gres/gpu=(\d+).*`)
 	jobs := map[string]accountedJob{}
 	for line := range strings.Lines(out) {
 		var name, state string
-		var start, end, gpus int
-		_, err := fmt.Sscan(pattern.ReplaceAllString(line, "$1/$2 $3 $4 $5 $6"), &name, &start, &end, &state, &gpus)
+		var submit, start, end, gpus int
+		fields := pattern.ReplaceAllString(line, "$1/$2 $3 $4 $5 $6 $7")
+		_, err := fmt.Sscan(fields, &name, &submit, &start, &end, &state, &gpus)
 		require.NoError(s.t, err, line)
 		job := jobs[name]
 		job.gpus = gpus
 		job.seconds += end - start
 		job.states = append(job.states, state)
+		job.wait += start - submit
+		job.end = end
+		if state == "REQUEUED" || state == "NODE_FAIL" {
+			job.interruptions++
+		}
 		jobs[name] = job
 	}
 	return jobs
