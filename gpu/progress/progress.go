@@ -163,7 +163,8 @@ func (t *Tracker) countIterations(w *trainer, c signal.Counter, s *Status) {
 	increase, wasReset := c.Change(w.iterations)
 	// Time without GPUs is no pause, and neither is time in which iterations went on unseen.
 	wentOnUnseen := increase > 0 && w.heard < previous
-	if w.heard == 0 || wasReset || (w.held < previous && !wentOnUnseen) {
+	isFirstReading := w.heard == 0 || wasReset || (w.held < previous && !wentOnUnseen)
+	if isFirstReading {
 		w.pausedSince = previous
 		w.lastPause = 0
 	}
@@ -192,7 +193,8 @@ func (t *Tracker) countIterations(w *trainer, c signal.Counter, s *Status) {
 	s.Restarted = wasReset
 	s.Pause = t.step.Since(source.Millis(w.pausedSince))
 	s.IsLate = s.Pause.Seconds() > 2*max(w.lastPause, now-previous)
-	s.isUnusual = s.Pause.Seconds() > 2*w.longestPause
+	// It takes two readings to see a pause. Otherwise, at steps of 30 minutes, every new job would begin as stopped.
+	s.isUnusual = !isFirstReading && s.Pause.Seconds() > 2*w.longestPause
 	s.IsStopped = s.isUnusual && s.Pause >= limit
 }
 
