@@ -219,11 +219,11 @@ func TestDashboards(t *testing.T) {
 	// The tolerances are empirical: the truth is sampled every five minutes, but the dashboards' data every minute.
 	assert.InEpsilon(t, wattHours, capacity.value(t, "Energy", 0), 0.03)
 	assert.InEpsilon(t, busyHours, capacity.value(t, "Busy share", 0)*capacity.value(t, "GPU-hours", 0), 0.05)
-	assert.Equal(t, 1.0, capacity.value(t, "Failed GPUs", 0))
 	assert.True(t, hasNumber(views["fleet"]["Faults"][0]))
 	assert.True(t, hasNumber(views["workloads"]["Goodput"][1]))
 	assert.True(t, hasNumber(capacity["Goodput by team"][1]))
 	assert.True(t, hasNumber(capacity["Failures by cause"][0]))
+	assert.Len(t, capacity["Failed GPUs"][0], 2, "the dead one, and that of the Slurm job")
 	worstStraggler := slices.MaxFunc(views["workloads"]["Stragglers"][0], func(a, b *model.SampleStream) int {
 		return int(1000 * (a.Values[0].Value - b.Values[0].Value))
 	})

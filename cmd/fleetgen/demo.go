@@ -120,6 +120,7 @@ Varve is running at %s (after %.0f s). Some things to find out:
 
   Why did diffusion-xl-pretrain-tgjh7 slow down in the last two hours?
   Which job hangs, and which rack is overheating?
+  Why did ada's last run of protein-finetune take longer than the one before?
 
 Alerts go to a stand-in for Alertmanager, which keeps only silences. The data and varve.log are in %s,
 which is deleted at the end. Press Ctrl-C to stop.

@@ -80,7 +80,26 @@ func (s Scenario) Config() fleet.Config {
 	// The port starts flapping well after the job below hangs, or the GPU model would blame the hang on it.
 	inject("port_flap", "node-00001", s.Start.Add(-55*time.Minute), 0)
 	inject("hung_job", "node-00002", s.Start.Add(-70*time.Minute), 0)
+	inject("memory_error", slurmNode+"/2", s.Start.Add(-84*time.Minute), 10*time.Minute)
+	cfg.SlurmJobs = s.slurmJobs()
 	return cfg
+}
+
+// slurmNode is lent to Slurm, because the training nodes are all busy with other incidents.
+const slurmNode = "gpu-eu-01-node-00008"
+
+// slurmJobs returns two runs of the same work. A memory error hits the second 15 minutes after its first checkpoint.
+func (s Scenario) slurmJobs() []fleet.SlurmJob {
+	ago := func(minutes time.Duration) time.Time { return s.Start.Add(-minutes * time.Minute) }
+	undisturbed := fleet.SlurmJob{
+		ID: "48211", Name: "protein-finetune", Account: "bio", User: "ada", Node: slurmNode,
+		Submitted: ago(178), Attempts: []fleet.Attempt{{Start: ago(174), End: ago(126)}},
+	}
+	interrupted := undisturbed
+	interrupted.ID = "48230"
+	interrupted.Submitted = ago(125)
+	interrupted.Attempts = []fleet.Attempt{{Start: ago(122), End: ago(78)}, {Start: ago(60), End: ago(32)}}
+	return []fleet.SlurmJob{undisturbed, interrupted}
 }
 
 // Period is a time range, without its end, in which the fleet is scraped in one way.
@@ -88,7 +107,7 @@ type Period struct {
 	From, To time.Time
 	Config   fleet.Config
 	Step     time.Duration // The interval of the GPU model.
-	// Sparse keeps only those samples of training jobs and vLLM that the model reads.
+	// Sparse keeps only those samples of pods, training jobs and vLLM that the model reads.
 	Sparse bool
 }
 
@@ -116,7 +135,6 @@ func (s Scenario) coarse(from, to time.Time, interval, step time.Duration) Perio
 	cfg := s.Config()
 	cfg.ScrapeInterval = interval
 	cfg.Cooling = false
-	cfg.Kubelet = false
 	cfg.InfiniBand = false
 	cfg.TargetSeries = false
 	cfg.Metrics = []string{

@@ -67,6 +67,8 @@ type Config struct {
 
 	// Inject adds failures at fixed times. Random failures that would overlap them on a node are dropped.
 	Inject []Injection
+	// SlurmJobs adds jobs at fixed times.
+	SlurmJobs []SlurmJob
 
 	// NoIdleJobs removes the notebooks, 5% of all jobs, that hold GPUs without using them.
 	NoIdleJobs bool

@@ -74,6 +74,7 @@ type gpuNode struct {
 	failureProne   bool          // fails ten times as often as other nodes
 	injected       []Failure     // INVARIANT: they do not overlap, reboots included
 	injectedJobs   []injectedJob // INVARIANT: they do not overlap
+	slurmJobs      []*SlurmJob
 }
 
 // nodePool is a range of nodes that share a job schedule, and that one job may span. Its size is a power of two.
@@ -120,6 +121,11 @@ func New(cfg Config) (*Fleet, error) {
 			n++
 		}
 		f.addCluster(c, n)
+	}
+	for _, j := range cfg.SlurmJobs {
+		if err := f.addSlurmJob(&j); err != nil {
+			return nil, invalid("run Slurm job %s on %q: %v", j.ID, j.Node, err)
+		}
 	}
 	f.addTargets()
 	for i, in := range cfg.Inject {

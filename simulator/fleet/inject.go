@@ -115,11 +115,13 @@ func (f *Fleet) injectInto(n *gpuNode, failure Failure) error {
 	return nil
 }
 
-// injectedJob is a job that a failure brings with it, so that its symptoms do not depend on the schedule.
+// injectedJob is a job that a failure brings with it, so that its symptoms do not depend on the schedule, or an
+// attempt of a SlurmJob.
 type injectedJob struct {
 	span
 	cause            Failure
-	firstNode, nodes int // in terms of gpuNode.indexInCluster
+	slurm            *SlurmJob // if set, there is no cause
+	firstNode, nodes int       // in terms of gpuNode.indexInCluster
 }
 
 // healthyLead is how long a job on two nodes runs before its failure, and after a slowdown.
@@ -152,11 +154,18 @@ func (f *Fleet) injectJob(n *gpuNode, x Failure) error {
 		if member.role == roleMIG {
 			return fmt.Errorf("node %s has partitioned GPUs", n.name)
 		}
-		if slices.ContainsFunc(member.injectedJobs, func(o injectedJob) bool { return o.from < j.to && j.from < o.to }) {
-			return fmt.Errorf("node %s runs the job of another failure at that time", member.name)
+		if err := member.addJob(j); err != nil {
+			return err
 		}
-		member.injectedJobs = append(member.injectedJobs, j)
 	}
+	return nil
+}
+
+func (n *gpuNode) addJob(j injectedJob) error {
+	if slices.ContainsFunc(n.injectedJobs, func(o injectedJob) bool { return o.from < j.to && j.from < o.to }) {
+		return fmt.Errorf("node %s runs a Slurm job or the job of another failure at that time", n.name)
+	}
+	n.injectedJobs = append(n.injectedJobs, j)
 	return nil
 }
 
@@ -181,6 +190,10 @@ func (in *injectedJob) on(f *Fleet, n *gpuNode) *job {
 		units = 1
 	}
 	j := f.newJob(n, x.key, kind, in.span, first, units)
+	if in.slurm != nil {
+		in.slurm.configure(j, n)
+		return j
+	}
 	switch x.Kind {
 	case hungJob, blockedJob:
 		j.stalledAt = x.At

@@ -134,6 +134,8 @@ func (s *kubeletSource) gpuPods(t int64) (pods []kubePod) {
 	return pods
 }
 
+var users = [...]string{"amara", "bo", "carlos", "dana", "emil", "farah"}
+
 // addPod adds a pod's kube-state-metrics series to state, and its cAdvisor series to usage.
 func (s *kubeletSource) addPod(p kubePod, state, usage *seriesList) {
 	j := p.of
@@ -148,6 +150,13 @@ func (s *kubeletSource) addPod(p kubePod, state, usage *seriesList) {
 	memory := (1 + 128*gpus) * (1 << 30)
 	state.add("kube_pod_info", gauge, constantly(1), pod(node, label{"host_ip", s.node.address()})...)
 	state.add("kube_pod_owner", gauge, constantly(1), pod(label{"owner_kind", p.owner}, label{"owner_name", p.job})...)
+	// These draws use the job's key, so that its pods agree.
+	user := users[j.key.child(314).pick(len(users))]
+	wait := math.Floor(j.key.child(315).logNormal(seconds(5*minute), 1))
+	started := math.Floor(seconds(j.allocatedAt))
+	state.add("kube_pod_labels", gauge, constantly(1), pod(label{"label_user", user})...)
+	state.add("kube_pod_created", gauge, constantly(started-wait), pod()...)
+	state.add("kube_pod_start_time", gauge, constantly(started), pod()...)
 	pending := func(t int64, _ randKey) float64 { return boolToFloat(t < j.readyAt()) }
 	running := func(t int64, _ randKey) float64 { return boolToFloat(t >= j.readyAt()) }
 	state.add("kube_pod_status_phase", gauge, pending, pod(label{"phase", "Pending"})...)

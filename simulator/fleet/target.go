@@ -18,6 +18,7 @@ const (
 
 	kubeletTarget TargetKind = "kubelet" // cAdvisor and kube-state-metrics
 	queueTarget   TargetKind = "queue"   // kube-state-metrics of a cluster's pending pods
+	slurmTarget   TargetKind = "slurm"   // job-info.sh
 )
 
 // Target is a scrape target.
@@ -59,7 +60,7 @@ func (tg *Target) Labels(t int64) map[string]string {
 
 var targetPorts = map[TargetKind]int{
 	NodeTarget: 9400, cduTarget: 9500, trainTarget: 9600, vllmTarget: 8000, hostTarget: 9100,
-	kubeletTarget: 10250, queueTarget: 8080,
+	kubeletTarget: 10250, queueTarget: 8080, slurmTarget: 9100,
 }
 
 // ReplicaLabel is the external label that tells the Prometheus servers of an HA pair apart.
@@ -91,6 +92,9 @@ func (tg *Target) labels(replica int) []label {
 	case tg.Kind == queueTarget:
 		ls = append(ls, label{"cluster", tg.rack.cluster}, label{"region", tg.rack.region},
 			label{"instance", fmt.Sprintf("kube-state-metrics:%d", targetPorts[tg.Kind])})
+	case tg.Kind == slurmTarget:
+		ls = append(ls, label{"cluster", tg.node.cluster},
+			label{"instance", fmt.Sprintf("%s:%d", tg.node.address(), targetPorts[tg.Kind])})
 	case tg.node != nil:
 		n := tg.node
 		address := n.address()
@@ -168,6 +172,16 @@ func (f *Fleet) addTargets() {
 			add(queueTarget, r.cluster, "pending-pods", nil, r)
 		}
 	}
+	for i := range f.nodes {
+		n := &f.nodes[i]
+		if len(n.slurmJobs) == 0 {
+			continue
+		}
+		add(slurmTarget, n.name, "slurm", n, nil)
+		if f.cfg.Training && n.role != roleTraining {
+			add(trainTarget, n.name, "training", n, nil)
+		}
+	}
 }
 
 // Targets returns all scrape targets. The caller must not modify the slice.
@@ -187,6 +201,8 @@ func (tg *Target) newSource(replica int) source {
 		return &vllmSource{baseSource: base}
 	case kubeletTarget:
 		return &kubeletSource{baseSource: base}
+	case slurmTarget:
+		return &slurmSource{baseSource: base}
 	case queueTarget:
 		return &queueSource{baseSource: base}
 	default:

@@ -66,7 +66,10 @@ func (s *trainingSource) build(t int64) {
 	extra := s.checkpoints.appendSeries(nil)
 	empty := nativeHistogram(j.stepDurations(1), 0, 0)
 	extra = append(extra, extraSeries{family: &trainStep, name: trainStep.name, native: empty})
-	rank := (s.node.indexInCluster - j.firstUnit) * s.fleet.cfg.GPUsPerNode
+	rank := 0
+	if j.spansNodes {
+		rank = (s.node.indexInCluster - j.firstUnit) * s.fleet.cfg.GPUsPerNode
+	}
 	ls := []label{{"run", j.name}, {"rank", strconv.Itoa(rank)}, {"gpu", "0"}}
 	s.rank = newGroup(s.target.groupSpec(s.replica, ls), nil, extra)
 	s.current = append(s.current, s.rank)

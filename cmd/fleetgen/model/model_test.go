@@ -29,6 +29,8 @@ const (
 	blocked        = "llm-7b-pretrain-fvvjs"
 	blockedEarlier = "diffusion-xl-pretrain-bpv8c"
 	slow           = "diffusion-xl-pretrain-tgjh7" // The README and the demo name it.
+	undisturbed    = "48211"
+	interrupted    = "48230"
 )
 
 // TestDemo checks that each incident in the last three days of the demo gives its state and alerts, and nothing else
@@ -82,6 +84,7 @@ func checkStory(t *testing.T, stored storage.Queryable, start time.Time) {
 		"GPUWorkloadStalled " + hung, "GPUWorkloadBlocked " + blocked, "GPUWorkloadBlocked " + blockedEarlier,
 		"GPULost node-00006", "GPUNodeSlow node-00004 " + slow, "PortLinkDowned node-00001", "PortFlapping node-00001",
 		"GPUStraggler node-00007 moe-8x22b-pretrain-srpdj", "GPURackCoolingFailure", "CoolantFlowLow",
+		"WorkloadSlowedDown " + slow, "GPUNeedsReset node-00008", "GPUUncorrectableMemoryErrors node-00008",
 	}, slices.Collect(maps.Keys(alerts)))
 	assert.Empty(t, by(`ALERTS{alertname="GPUNodeSlow"}`), "the node has recovered")
 	// GPUWorkloadStalled, GPUWorkloadBlocked and PortFlapping are still active.
@@ -90,12 +93,13 @@ func checkStory(t *testing.T, stored storage.Queryable, start time.Time) {
 
 	// Each value is GPUs times minutes. Spinning takes ten minutes to detect.
 	// In demo.Scenario, a job of 16 GPUs has hung for 70 minutes, and one GPU has blocked its 15 peers for 95. Earlier
-	// it did so for 14 hours.
+	// it did so for 14 hours. A memory error blocked a Slurm job for the six minutes until it was requeued.
 	// The tolerance of 16 is one minute of such a job.
 	assert.InDeltaMapValues(t, map[string]float64{
 		"stalled " + hung:                           16 * (70 - 10),
 		"blocked " + blocked + " node-00006":        15 * 95,
 		"blocked " + blockedEarlier + " node-00006": 15 * 14 * 60,
+		"blocked " + interrupted + " node-00008":    7 * 6,
 	}, by(`sum_over_time(varve:ledger_gpu_seconds{state=~"stalled|blocked"}[4d]) / 60`,
 		"state", "workload", "failed_node"), 16)
 
@@ -107,4 +111,29 @@ func checkStory(t *testing.T, stored storage.Queryable, start time.Time) {
 	assert.Contains(t, by(`count_over_time(varve:workload_checkpoint_seconds[1h])`, "workload"), slow)
 	assert.Contains(t, by(`count_over_time(varve:workload_step_seconds[4d])`, "workload"), blockedEarlier)
 	assert.NotEmpty(t, by(`varve:workload_first_token_seconds offset 2d`))
+
+	checkRuns(t, by)
+}
+
+func checkRuns(t *testing.T, by func(expr string, names ...string) map[string]float64) {
+	const last = `topk by (workload) (1, max_over_time(varve:run_info_timestamp_seconds{user="ada"}[4d])) > bool 0`
+	assert.Equal(t, map[string]float64{
+		undisturbed + " bio protein-finetune batch completed": 1, interrupted + " bio protein-finetune batch completed": 1,
+	}, by(last, "workload", "team", "job_name", "job_queue", "state"))
+	assert.Equal(t, map[string]float64{undisturbed: 4, interrupted: 3 + 18},
+		by(`sum_over_time(varve:run_wait_seconds{user="ada"}[4d]) / 60`, "workload"))
+
+	once := map[string]float64{interrupted: 1}
+	assert.Equal(t, once, by(`sum_over_time(varve:run_interruptions{user="ada"}[4d])`, "workload"))
+	assert.Equal(t, once, by(`sum_over_time(varve:run_interruptions{user="ada", failure!=""}[4d])`, "workload"))
+	redoneMinutes := by(`sum_over_time(varve:run_seconds{user="ada", phase="redone"}[4d]) / 8 / 60`, "workload")
+	assert.InDeltaMapValues(t, map[string]float64{interrupted: 15}, redoneMinutes, 2)
+
+	// The hung job began before the Recent period.
+	for _, pods := range []string{hung, blockedEarlier} {
+		waits := fmt.Sprintf(`sum_over_time(varve:run_wait_seconds{workload=%q, user!=""}[4d]) > 0`, pods)
+		assert.NotEmpty(t, by(waits), "%s has a user and a wait", pods)
+		info := fmt.Sprintf(`count_over_time(varve:run_info_timestamp_seconds{workload=%q}[4d])`, pods)
+		assert.Len(t, by(info, "run", "user"), 1, "%s is one run", pods)
+	}
 }
