@@ -75,3 +75,8 @@ export async function download(page, control) {
   const [file] = await Promise.all([page.waitForEvent("download"), control.click()]);
   return readFileSync(await file.path(), "utf8");
 }
+
+/** Opens the folded sections with these titles. */
+export async function unfold(page, ...titles) {
+  for (const title of titles) await page.locator(".fold > summary").getByText(title, { exact: true }).click();
+}
