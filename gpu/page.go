@@ -40,9 +40,6 @@ func Page(a *rules.Alert) (path string, params url.Values, ok bool) {
 		"range": {model.Duration(to.Sub(from).Round(time.Minute)).String()},
 		"end":   {strconv.FormatInt(to.Unix(), 10)},
 	}
-	if path == "/" { // The fleet's map shows one instant.
-		params.Set("at", strconv.FormatInt(a.FiredAt/1000, 10))
-	}
 	for _, name := range names {
 		if a.Labels.Has(name) {
 			params.Set(name, a.Labels.Get(name))

@@ -15,7 +15,7 @@ func TestPage(t *testing.T) {
 		{"GPU", "cluster c node n uuid u workload w", "/gpu?end=4500&range=2h5m&uuid=u"},
 		{"node", "cluster c rack r node n&m", "/node?cluster=c&end=4500&node=n%26m&range=2h5m"},
 		{"workload", "team t workload w failed_node n", "/workload?end=4500&range=2h5m&team=t&workload=w"},
-		{"rack", "rack r", "/?at=900&end=4500&rack=r&range=2h5m"},
+		{"rack", "rack r", "/?end=4500&rack=r&range=2h5m"},
 		{"failure", "node n failure f", "/failure?id=f"},
 		{"no part of the fleet", "source dcgm", "?"},
 	} {

@@ -300,6 +300,20 @@ uiTest("no page looks calm while an alert fires", { path: "?tenant=jobs&color=he
   }
 });
 
+const minutesAgo = (minutes) => Math.floor(Date.now() / 1000) - minutes * 60;
+
+uiTest("a page is about now, or says that it is about the past", { path: "status" }, async (page) => {
+  for (const [name, path, isLive] of [
+    ["a fresh link", `?rack=rack-b&end=${minutesAgo(-30)}`, true],
+    ["an instant of a live range", `?rack=rack-b&end=${minutesAgo(-30)}&at=${minutesAgo(45)}`, false],
+    ["a page without alerts", `inventory?end=${minutesAgo(45)}`, false],
+  ]) {
+    await page.goto(`./${path}`);
+    assert.equal(await button(page, "Now").getAttribute("aria-pressed"), String(isLive), name);
+    assert.equal(await page.getByText(/The past: \d+m ago/).count(), isLive ? 0 : 1, name);
+  }
+});
+
 uiTest("past alerts belong to what was there", { path: "gpu?tenant=jobs&uuid=turns-0" }, async (page) => {
   await shows(alerts(page), /PortFlappingcritical, ended.*turns mlx5_0/);
   await page.goto(`./${workload("early")}`);

@@ -2,9 +2,9 @@ import type { ComponentProps } from "preact";
 import { useEffect, useRef, useState } from "preact/hooks";
 import { zoneName } from "../lib/format";
 import { modelUUID } from "../lib/model";
-import { type SetWindow, type Window, clock, formatDuration, parseDuration, parseTime } from "../lib/time";
+import { type SetWindow, type Window, clock, formatAge, formatDuration, parseDuration, parseTime } from "../lib/time";
 import { param, setParams } from "../lib/url";
-import { Icon, Notice } from "./layout";
+import { Badge, Icon, Notice } from "./layout";
 
 interface ChoiceProps {
   label: string;
@@ -175,11 +175,13 @@ function localInput(seconds: number) {
 /** Chooses the length and the end of a window. With instant, it chooses only the end. */
 export function TimePicker(props: { window: Window; onChange: SetWindow; instant?: boolean }) {
   const { range, end, live } = props.window;
+  const age = clock() - end;
   const moveTo = (time: number) => props.onChange(range, time < clock() ? Math.round(time) : undefined);
   const lengths = ["1h", "6h", "1d", "7d", "30d", "1y"];
   const current = formatDuration(range, 2);
   return (
     <div class="controls">
+      {!live && age > 0 && <Badge tone="warning">The past: {formatAge(age)} ago</Badge>}
       {!props.instant && (
         <Segmented
           label="Time range"

@@ -54,10 +54,17 @@ function currentFilter(): Filter {
   return { cluster, rack, team, state, words: searchWords() };
 }
 
+/** Returns the window up to the instant that the page shows. Once the slider has chosen one, the page is not live. */
+function untilShown(window: Window): Window {
+  const at = timeParam("at");
+  return at === undefined ? window : { ...window, end: at, live: false };
+}
+
 export function FleetPage() {
   const restricted = useSession().matchers.length > 0;
   const window = useWindow(param("rack") ? 2 * HOUR : DAY); // A rack overheats within minutes.
-  const time = timeParam("at") ?? window.end;
+  const shown = untilShown(window);
+  const { end: time, live } = shown;
   const load = useLoad(
     async (api) => {
       // The inventory remembers GPUs for days after their last sample, for example after an import.
@@ -70,13 +77,12 @@ export function FleetPage() {
     },
     [time],
   );
-  const live = window.live && !param("at");
   return (
     <>
       <PageHeader title={param("rack") ? `Rack ${param("rack")}` : "Fleet"} below={live ? "Live" : formatTime(time)}>
         <FilterChips names={[...filterNames, "state"]} />
         {param("rack") && <ExternalLinks labels={{ cluster: param("cluster"), rack: param("rack") }} window={window} />}
-        <TimePicker window={window} onChange={setWindow} />
+        <TimePicker window={shown} onChange={setWindow} />
       </PageHeader>
       {searchWords().length > 0 && <Found words={searchWords()} window={window} />}
       <Loaded load={load} what="the fleet">
@@ -293,7 +299,7 @@ function RackLayout({ totals, troubled, map, workloads, time, window }: Moment &
   const episodes = useEpisodes(scope, time);
   return (
     <MarksContext value={marksOf(episodes.data)}>
-      <AlertBanner load={episodes} {...scope} />
+      <AlertBanner load={episodes} {...scope} window={untilShown(window)} />
       {totals && <GPUTiles totals={totals} linked />}
       <AlertsCard load={episodes} note="Of this rack, and of its nodes, GPUs and workloads" wide />
       <RackPanels {...scope} />
