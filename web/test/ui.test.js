@@ -290,14 +290,15 @@ uiTest("no page looks calm while an alert fires", { path: "?tenant=jobs&color=he
   }
   for (const path of [`gpu?uuid=${UUID}`, "node?node=chat", "?rack=rack-c"]) {
     await page.goto(`./${path}&tenant=jobs`);
-    await shows(page.getByRole("status"), "GPUUncorrectableMemoryErrors chat / 0");
+    await shows(page.getByRole("status"), "Needs attention now: 1 problem.");
     await shows(alerts(page), /warning, firing.*What to do: Restart the affected job/s);
     assert.equal(await alerts(page).getByRole("listitem").count(), 1, path);
   }
-  for (const path of ["team?team=research&range=last-year", "node?node=broken&end=1700000000"]) {
-    await page.goto(`./${path}&tenant=jobs`);
-    await shows(alert(page), /Firing now:GPULost broken \/ 3/);
-  }
+  await page.goto("./team?team=research&range=last-year&tenant=jobs");
+  await shows(alert(page), /Firing now:GPULost broken \/ 3/);
+  await page.goto("./node?node=broken&end=1700000000&tenant=jobs");
+  await shows(alert(page), /Needs attention now.*This page shows the past/);
+  await shows(alerts(page), /GPULostcritical, firing now.*broken \/ 3/);
 });
 
 const minutesAgo = (minutes) => Math.floor(Date.now() / 1000) - minutes * 60;
@@ -311,6 +312,54 @@ uiTest("a page is about now, or says that it is about the past", { path: "status
     await page.goto(`./${path}`);
     assert.equal(await button(page, "Now").getAttribute("aria-pressed"), String(isLive), name);
     assert.equal(await page.getByText(/The past: \d+m ago/).count(), isLive ? 0 : 1, name);
+  }
+});
+
+uiTest("an old link lists each alert once, as it is now", { path: "status" }, async (page) => {
+  // Silence buttons need an Alertmanager, which this fleet lacks.
+  await settled(page);
+  await page.route("**/status/session*", async (route) => {
+    const json = await (await route.fetch()).json();
+    json.data.alertmanager = true;
+    await route.fulfill({ json });
+  });
+  const none = { status: "success", data: { silences: [], alerts: [] } };
+  await page.route("**/v1/silences*", (route) => route.fulfill({ json: none }));
+
+  for (const [name, end] of [
+    ["while it fired", minutesAgo(0)],
+    ["before it began", minutesAgo(45)],
+  ]) {
+    await page.goto(`./gpu?uuid=node-b3&end=${end}`);
+    await shows(page.locator("main"), "GPULost");
+    await settled(page);
+    assert.equal(await page.getByText("GPULost", { exact: true }).count(), 1, name);
+    const lost = alerts(page)
+      .getByRole("listitem")
+      .filter({ hasText: /^GPULostcritical, firing now/ });
+    assert.equal(await button(lost, "Silence").count(), 1, name);
+    assert.equal(await button(page, "Silence").count(), await page.getByText(", firing now").count(), name);
+  }
+
+  await page.goto(`./gpu?tenant=jobs&uuid=turns-0&end=${minutesAgo(28)}`);
+  await shows(alerts(page), "PortFlappingcritical, ended");
+  assert.equal(await button(page, "Silence").count(), 0);
+});
+
+uiTest("an alert has the same start on every page", { path: "node?node=node-b" }, async (page) => {
+  const timeIn = async (locator) => (await locator.innerText()).match(/\d+:\d+ GMT/)?.[0];
+  const lost = alerts(page)
+    .getByRole("listitem")
+    .filter({ hasText: /^GPULost/ });
+  const start = await timeIn(lost);
+  assert.ok(start);
+  for (const [path, locator] of [
+    ["alerts?tab=history", card(page, "Alert history").getByRole("row", { name: "GPULost" })],
+    ["alerts", card(page, "GPULost")],
+    [`?rack=rack-b&range=5m&end=${minutesAgo(5)}`, lost],
+  ]) {
+    await page.goto(`./${path}`);
+    assert.equal(await timeIn(locator), start, path);
   }
 });
 

@@ -1,29 +1,28 @@
 // Shows the alerts and faults of a GPU, a node, a rack or a workload.
-import type { ComponentChildren } from "preact";
 import { useState } from "preact/hooks";
 import { type Episode, loadEpisodes } from "../lib/alerts";
 import { type Load, type Sample, selector, useLoad, useSession } from "../lib/api";
-import { formatSpan, plural } from "../lib/format";
+import { formatSpan, formatTime, plural } from "../lib/format";
 import { groupBy, trueFirst } from "../lib/math";
 import { LEDGER, alertsOf, around, severities, severityOf, subjectOf } from "../lib/model";
 import { type Runbook, runbookLink, useRunbook } from "../lib/runbook";
 import { useSilences } from "../lib/silences";
 import { formatAge, setWindow, useNow } from "../lib/time";
-import { type Params, href } from "../lib/url";
+import { href } from "../lib/url";
 import type { Mark } from "./chart";
 import { Badge, Card, Loaded, Notice } from "./layout";
 import { Markdown } from "./markdown";
 import type { Scope } from "./panels";
-import { SilenceButton, SilenceNote, SilenceOf } from "./silences";
+import { SilenceButton, SilenceNote } from "./silences";
 
 export const useEpisodes = ({ labels, window }: Scope, time = window.end) =>
-  useLoad((api) => loadEpisodes(api, labels, window, time), [labels, window, time]);
+  useLoad((api) => loadEpisodes(api, labels, window, time), [labels, window, time, useNow()]);
 
 const urgency = (e: Episode) => severities[e.severity].rank;
 
-/** Groups episodes that need the same explanation. The ongoing ones come first, and then the more severe. */
+/** Groups episodes that need the same explanation. The active ones come first, and then the more severe. */
 function kinds(episodes: Episode[]) {
-  const sorted = episodes.toSorted((a, b) => trueFirst(a.ongoing, b.ongoing) || urgency(a) - urgency(b));
+  const sorted = episodes.toSorted((a, b) => trueFirst(a.activeNow, b.activeNow) || urgency(a) - urgency(b));
   return [...groupBy(sorted, (e) => `${e.name} ${e.labels.xid} ${e.severity}`).values()];
 }
 
@@ -42,26 +41,28 @@ export const marksOf = (episodes: Episode[] = []): Mark[] =>
       end,
     }));
 
-/** Names what is ongoing, for the top of a page. AlertsCard explains it, and reports errors. */
-export function AlertBanner({ load, labels, window }: Scope & { load: Load<Episode[]> }) {
-  const ongoing = load.data?.filter((e) => e.ongoing) ?? [];
+/** Says whether a page shows the past, and how much is wrong now. AlertsCard lists that, and reports errors. */
+export function AlertBanner({ load, window }: Scope & { load: Load<Episode[]> }) {
+  const { muted } = useSilences();
+  const urgent = kinds(load.data?.filter((e) => e.activeNow && !isInformational(e) && !muted(e.labels)) ?? []);
+  if (window.live && !urgent.length) return null;
   return (
-    <>
-      <Ongoing episodes={ongoing} />
-      {/* A link into the past must not hide what is wrong at present. */}
-      {!window.live && (
-        <FiringNow labels={labels} lead="This page shows the past. Firing now:">
-          <button onClick={() => setWindow(window.range)}>Show the present</button>
-        </FiringNow>
-      )}
-    </>
+    <Notice tone={urgent.length ? severities[urgent[0][0].severity].tone : "warning"}>
+      <div class="alerts">
+        {urgent.length > 0 && <b>Needs attention now: {plural(urgent.length, "problem")}.</b>}
+        {!window.live && (
+          <span>
+            <b>This page shows the past.</b> Its states and readings are those of {formatTime(window.end)}.
+            <button onClick={() => setWindow(window.range)}>Show the present</button>
+          </span>
+        )}
+      </div>
+    </Notice>
   );
 }
 
-type Framed = { lead?: string; children?: ComponentChildren };
-
 /** Names the present alerts of some GPUs, whatever time the page shows. */
-export function FiringNow({ labels, ...frame }: Pick<Scope, "labels"> & Framed) {
+export function FiringNow({ labels, lead }: Pick<Scope, "labels"> & { lead: string }) {
   const now = useNow();
   const query = alertsOf(labels, LEDGER + selector(labels));
   const load = useLoad((api) => api.query(query, now), [query, now]);
@@ -73,18 +74,18 @@ export function FiringNow({ labels, ...frame }: Pick<Scope, "labels"> & Framed) 
     start: now,
     end: now,
     ongoing: true,
+    activeNow: true,
   });
   return (
     <Loaded load={load} what="the present alerts">
-      {(alerts) => <Ongoing episodes={alerts.map(toEpisode)} time={{}} {...frame} />}
+      {(alerts) => <Ongoing episodes={alerts.map(toEpisode)} lead={lead} />}
     </Loaded>
   );
 }
 
 const MAX_SILENCES = 3;
 
-/** time is that of the links, by default the page's. */
-function Ongoing({ episodes, time, lead, children }: Framed & { episodes: Episode[]; time?: Params }) {
+function Ongoing({ episodes, lead }: { episodes: Episode[]; lead: string }) {
   const { muted } = useSilences();
   const urgent = episodes.filter((e) => !isInformational(e));
   const ongoing = kinds(urgent.filter((e) => !muted(e.labels)));
@@ -93,7 +94,7 @@ function Ongoing({ episodes, time, lead, children }: Framed & { episodes: Episod
     (e) => muted(e.labels)!.silence,
   );
   const describe = (episodes: Episode[]) => {
-    const subject = subjectOf(episodes[0].labels, time);
+    const subject = subjectOf(episodes[0].labels, {});
     return (
       <span>
         <b>{episodes[0].name}</b> {subject && <a href={subject.link}>{subject.name}</a>}
@@ -107,10 +108,9 @@ function Ongoing({ episodes, time, lead, children }: Framed & { episodes: Episod
       {ongoing.length > 0 && (
         <Notice tone={severities[ongoing[0][0].severity].tone}>
           <div class="alerts">
-            {lead && <span>{lead}</span>}
+            <span>{lead}</span>
             {ongoing.map(describe)}
             {ongoing.length > 1 && <SilenceButton text="Silence all" alerts={ongoing.flat().map((e) => e.labels)} />}
-            {children}
           </div>
         </Notice>
       )}
@@ -131,7 +131,7 @@ function Ongoing({ episodes, time, lead, children }: Framed & { episodes: Episod
 /** Puts silenced alerts after the others, and folds informational ones away if there are any others. */
 function EpisodeList({ episodes, runbook }: { episodes: Episode[]; runbook: Runbook }) {
   const { muted } = useSilences();
-  const needsAction = (kind: Episode[]) => kind.some((e) => e.ongoing && !muted(e.labels));
+  const needsAction = (kind: Episode[]) => kind.some((e) => e.activeNow && !muted(e.labels));
   const list = (episodes: Episode[]) => (
     <ul class="episodes">
       {kinds(episodes)
@@ -184,7 +184,7 @@ const remedies: Record<string, string> = {
 
 function Kind({ episodes, runbook }: { episodes: Episode[]; runbook: Runbook }) {
   const [shown, setShown] = useState(3);
-  const { name, severity, ongoing, labels } = episodes[0];
+  const { name, severity, activeNow, labels } = episodes[0];
   const xid = labels.xid ? runbook.xid(labels.xid) : undefined;
   const entry = labels.alertname ? runbook.alert(name) : (xid ?? runbook.alert(remedies[labels.reason]));
   const xidPrefix = labels.alertname ? `XID ${labels.xid}: ` : ""; // A fault has the XID in its name.
@@ -193,11 +193,12 @@ function Kind({ episodes, runbook }: { episodes: Episode[]; runbook: Runbook }) 
     <li style={{ borderColor: `var(--${severities[severity].color})` }}>
       <div class="controls">
         <b>{name}</b>
-        {ongoing ? (
-          <Badge tone={severities[severity].tone}>{labels.alertname ? `${severity}, firing` : "ongoing"}</Badge>
+        {activeNow ? (
+          <Badge tone={severities[severity].tone}>{labels.alertname ? `${severity}, firing now` : "ongoing"}</Badge>
         ) : (
           <Badge>{labels.alertname ? `${severity}, ended` : "ended"}</Badge>
         )}
+        <SilenceButton alerts={episodes.filter((e) => e.activeNow).map((e) => e.labels)} />
       </div>
       {(xid || labels.alertname) && meaning && <p>{meaning}</p>}
       {episodes.slice(0, shown).map((episode) => (
@@ -213,22 +214,24 @@ function Kind({ episodes, runbook }: { episodes: Episode[]; runbook: Runbook }) 
           <b>What to do:</b> <Markdown tokens={entry.action} /> <a href={runbookLink(entry.alert)}>Runbook</a>
         </p>
       ) : (
-        <a href={href("alerts", { tab: ongoing ? undefined : "rules", q: name })}>Details</a>
+        <a href={href("alerts", { tab: activeNow ? undefined : "rules", q: name })}>Details</a>
       )}
     </li>
   );
 }
 
-function Occurrence({ labels, start, end, ongoing }: Episode) {
+function Occurrence({ labels, start, end, ongoing, activeNow }: Episode) {
+  const muted = useSilences().muted(labels);
   const subject = subjectOf(labels, around(start, end));
   return (
     <div class="occurrence">
       {subject && <a href={subject.link}>{subject.name}</a>}
       <span>
-        {formatSpan(start, ongoing ? undefined : end)}
+        {formatSpan(start, activeNow ? undefined : end)}
+        {ongoing && !activeNow && " or later"}
         {end > start && ` (${formatAge(end - start)})`}
       </span>
-      {ongoing && <SilenceOf alert={labels} />}
+      {activeNow && muted && <SilenceNote silence={muted.silence} />}
     </div>
   );
 }

@@ -3,7 +3,16 @@
 // The queries here return a series for each alert or fault. Its value is the Unix time at which that began, or 1 if
 // the start was not recorded. Each series is cut into spans, one for each occurrence, and a span with a name and a
 // severity is an episode.
-import { type Client, type Labels, type Matchers, type Series, also, matchingWords, selector } from "./api";
+import {
+  type Client,
+  type Labels,
+  type Matchers,
+  type Sample,
+  type Series,
+  also,
+  matchingWords,
+  selector,
+} from "./api";
 import { groupBy } from "./math";
 import {
   FAULT,
@@ -17,7 +26,8 @@ import {
   severityOf,
   withStart,
 } from "./model";
-import { HOUR, MINUTE, type Window, steps, withLastStep } from "./time";
+import { alertKey } from "./silences";
+import { HOUR, MINUTE, type Window, clock, steps, withLastStep } from "./time";
 
 /** A time in which an alert fired, or a GPU had a fault. */
 export interface Episode {
@@ -29,6 +39,8 @@ export interface Episode {
   end: number;
   /** Whether it lasts at the time that the page shows. */
   ongoing: boolean;
+  /** Whether it lasts at present, whatever time the page shows. Only then is it called firing, or can be silenced. */
+  activeNow: boolean;
 }
 
 type Span = Omit<Episode, "name" | "severity">;
@@ -36,11 +48,17 @@ type Span = Omit<Episode, "name" | "severity">;
 /** Returns an expression whose values are times of start, given a function that makes a selector cover a step. */
 type Query = (over?: (series: string) => string) => string;
 
-/** Returns the episodes of a window, the latest first. time decides which are ongoing. */
+/** Returns the episodes of a window and of the present, the latest first. time decides which are ongoing. */
 export function loadEpisodes(api: Client, labels: Matchers, window: Window, time: number) {
   // Steps that are finer than a chart's keep episodes apart. The API allows 11,000, which suits only a few GPUs.
   const maxSteps = labels.uuid || labels.node ? 10_500 : 1500;
   return readEpisodes(api, (over) => query(labels, over), window, time, maxSteps);
+}
+
+/** Returns the recorded starts of the alerts that fire at a time, by alertKey. */
+export async function loadStarts(api: Client, time: number) {
+  const alerts = await api.query(withStart("{}", firingAlerts("{}")), time);
+  return new Map(alerts.filter((a) => isTime(a.value)).map((a) => [alertKey(a.labels), a.value]));
 }
 
 /** The most distinct alerts of one severity in the history of the fleet. */
@@ -66,54 +84,62 @@ export async function loadFleetEpisodes(api: Client, words: string[], window: Wi
   const parts = await Promise.all(
     ['{severity="critical"}', '{severity!~"critical|info"}', '{severity="info"}'].map(read),
   );
-  return parts.flat().sort((a, b) => b.start - a.start);
+  return parts
+    .flat()
+    .filter((e) => e.start <= window.end)
+    .sort((a, b) => b.start - a.start);
 }
 
 async function readEpisodes(api: Client, query: Query, window: Window, time: number, maxSteps: number) {
   const step = [MINUTE, 5 * MINUTE, HOUR].find((step) => window.range / step <= maxSteps) ?? window.step;
   const fine = withLastStep({ ...window, step });
   const over = (series: string) => overStep(fine)(series, "max");
-  const [past, present] = await Promise.all([api.queryRange(query(over), fine), api.query(query(), time)]);
+  const now = window.live ? window.end : clock();
+  const [past, shown, present = shown] = await Promise.all([
+    api.queryRange(query(over), fine),
+    api.query(query(), time),
+    time === now ? undefined : api.query(query(), now),
+  ]);
 
   const times = steps(fine);
   const seen = past.flatMap((series) => spans(series, times, step));
 
-  // Mark the spans that the instant query has also found. What only that query has found gets a span of its own.
+  // Mark the spans that the instant queries have also found. What only they have found gets a span of its own.
   const bySeries = groupBy(seen, (span) => JSON.stringify(span.labels));
-  for (const { labels, value } of present) {
-    const span = bySeries.get(JSON.stringify(labels))?.findLast((s) => s.start <= time && time <= s.end + step);
-    if (span) span.ongoing = true;
-    else if (value) seen.push({ labels, start: isTime(value) ? value : time, end: time, ongoing: true });
-  }
+  const spanOf = ({ labels, value }: Sample, at: number) => {
+    const key = JSON.stringify(labels);
+    const known = bySeries.get(key) ?? [];
+    // An alert that has fired since 01:00 continues a span that the window cuts off at 02:00. One since 03:00 is new.
+    const start = isTime(value) ? value : at;
+    // A team sees no recorded starts. What fired at the page's time and fires now is then listed once.
+    const continues = (s: Span) => start <= s.end + step || (s.ongoing && !isTime(value));
+    const found = known.findLast((s) => s.start <= at && continues(s));
+    if (found) return found;
+    const added = { labels, start, end: at, ongoing: false, activeNow: false };
+    bySeries.set(key, [...known, added]);
+    return added;
+  };
+  for (const sample of shown.filter((s) => s.value)) spanOf(sample, time).ongoing = true;
+  for (const sample of present.filter((s) => s.value)) spanOf(sample, now).activeNow = true;
 
-  const episodes = seen.map((span) => toEpisode(span, window, time));
-  backdateXIDAlerts(episodes);
-  const visible = episodes.filter((e) => e.start <= window.end && (e.ongoing || e.end >= window.end - window.range));
+  const episodes = [...bySeries.values()].flat().map((span) => toEpisode(span, window, time, now));
+  const isInWindow = (e: Episode) => e.start <= window.end && (e.ongoing || e.end >= window.end - window.range);
+  const visible = episodes.filter((e) => e.activeNow || isInWindow(e));
   return withoutSymptoms(visible).sort((a, b) => b.start - a.start);
 }
 
 /** The labels tell what a span is: an alert has an alertname, a fault has a reason, and a harmless XID has neither. */
-function toEpisode({ labels, start, end, ongoing }: Span, window: Window, time: number): Episode {
+function toEpisode(span: Span, window: Window, time: number, now: number): Episode {
+  const { labels, start, end, ongoing, activeNow } = span;
   const name = labels.alertname ?? faultName(labels);
   if (!labels.alertname && !labels.reason) {
     // The exporter repeats a harmless XID for a long time, but it is a single event.
-    return { labels, name, severity: "info", start, end: start, ongoing: false };
+    return { labels, name, severity: "info", start, end: start, ongoing: false, activeNow: false };
   }
   const faultSeverity = labels.reason === "missing" ? "warning" : "critical";
   const severity = labels.alertname ? severityOf(labels) : faultSeverity;
   const lastSeen = Math.max(start, end, ongoing ? time : 0);
-  return { labels, name, severity, start, end: Math.min(window.end, lastSeen), ongoing };
-}
-
-/** Moves the start of each alert on an XID back to the start of its fault, which may predate the ruler's start. */
-function backdateXIDAlerts(episodes: Episode[]) {
-  const withXID = episodes.filter((e) => e.labels.xid);
-  for (const alike of groupBy(withXID, (e) => `${e.labels.uuid} ${e.labels.xid}`).values()) {
-    for (const alert of alike.filter((e) => e.labels.alertname)) {
-      const fault = alike.find((e) => e.labels.reason && e.start < alert.start && alert.start <= e.end);
-      if (fault) alert.start = fault.start;
-    }
-  }
+  return { ...span, name, severity, end: activeNow ? now : Math.min(window.end, lastSeen) };
 }
 
 /**
@@ -149,7 +175,7 @@ function spans({ labels, values }: Series, times: number[], step: number) {
       last.start = Math.min(last.start, start);
       last.end = times[i];
     } else {
-      all.push({ labels, start, end: times[i], ongoing: false });
+      all.push({ labels, start, end: times[i], ongoing: false, activeNow: false });
     }
   });
   return all;

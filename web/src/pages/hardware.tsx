@@ -59,12 +59,13 @@ const absent = (noun: string) => (
 const nodeOf = (labels: Labels) => pick(labels, ["cluster", "node"]);
 
 const firingOf = (episodes: Load<Episode[]>) =>
-  episodes.data?.filter((e) => e.ongoing && e.labels.alertname).map((e) => e.labels) ?? [];
+  episodes.data?.filter((e) => e.activeNow && e.labels.alertname).map((e) => e.labels) ?? [];
 
 export function NodePage() {
   const labels = { cluster: param("cluster") || undefined, node: param("node") };
   const { load, window, episodes, first } = useGPUs(labels);
   const firing = firingOf(episodes);
+  const firingThen = episodes.data?.filter((e) => e.ongoing && e.labels.alertname).map((e) => e.labels) ?? [];
   const { muted } = useSilences();
   const subject = pick({ ...labels, ...first }, ["cluster", "rack", "node"]);
   const own = firing.filter((l) => l.node && !muted(l)).map(({ alertname }) => ({ ...nodeOf(subject), alertname }));
@@ -97,7 +98,7 @@ export function NodePage() {
       <IdleSilences subject={subject} firing={firing} />
       <AlertsCard load={episodes} note="Of this node, and of its GPUs, rack and workloads" />
       <Loaded load={load} what="the node">
-        {(gpus) => (gpus.length ? <NodeSummary gpus={withAlerts(gpus, firing)} window={window} /> : absent("node"))}
+        {(gpus) => (gpus.length ? <NodeSummary gpus={withAlerts(gpus, firingThen)} window={window} /> : absent("node"))}
       </Loaded>
       <NodeFailures {...{ labels, window }} />
       <History {...{ labels, window, episodes }} hardware={{ cluster: labels.cluster, nodes: [labels.node] }} />

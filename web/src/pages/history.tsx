@@ -9,7 +9,7 @@ import { type Episode, loadFleetEpisodes } from "../lib/alerts";
 import { useLoad } from "../lib/api";
 import { formatTime } from "../lib/format";
 import { around, severities, subjectOf } from "../lib/model";
-import { DAY, HOUR, MINUTE, type Window, formatAge, setWindow, useWindow } from "../lib/time";
+import { DAY, HOUR, MINUTE, type Window, formatAge, setWindow, useNow, useWindow } from "../lib/time";
 
 export function History() {
   const window = useWindow(DAY, 5 * MINUTE);
@@ -24,7 +24,7 @@ export function History() {
 
 function PastAlerts({ window }: { window: Window }) {
   const words = searchWords();
-  const load = useLoad((api) => loadFleetEpisodes(api, words, window), [words, window]);
+  const load = useLoad((api) => loadFleetEpisodes(api, words, window), [words, window, useNow(5 * MINUTE)]);
   const subject = (e: Episode) => subjectOf(e.labels, around(e.start, e.end));
   const otherLabels = ({ labels: { alertname: _name, severity: _severity, ...others } }: Episode) => others;
   return (
@@ -59,8 +59,8 @@ function PastAlerts({ window }: { window: Window }) {
               {
                 title: "Status",
                 wrap: true,
-                value: (e) => Number(e.ongoing),
-                render: (e) => (e.ongoing ? ["Firing. ", <SilenceOf alert={e.labels} />] : "Ended"),
+                value: (e) => Number(e.activeNow),
+                render: (e) => (e.activeNow ? ["Firing. ", <SilenceOf alert={e.labels} />] : "Ended"),
               },
             ]}
           />
