@@ -4,6 +4,7 @@ import { MarksContext } from "../components/chart";
 import { TimePicker } from "../components/controls";
 import { Diagnostics } from "../components/diagnostics";
 import { ExternalLinks } from "../components/external";
+import { Fold } from "../components/fold";
 import { Card, Loaded, Notice, PageHeader, StateLabel, Tile } from "../components/layout";
 import {
   Crumbs,
@@ -347,17 +348,28 @@ function Failures({ labels, window }: Scope) {
 
 const NO_ERRORS = "No throttling, memory errors or link errors are on record. Status says which are not exported.";
 
+/** Charts of errors appear only if there are any, so they are evidence. What healthy hardware also has is folded. */
 function History({ episodes, hardware, ...scope }: Scope & { episodes: Load<Episode[]>; hardware?: Hardware }) {
   const { labels, window } = scope;
   return (
     <MarksContext value={marksOf(episodes.data)}>
       {hardware && <Diagnostics loader={loadErrors} none={NO_ERRORS} {...{ hardware, window }} />}
-      <div class="grid">
-        <WorkloadHistory {...scope} />
-        <StatesPanel {...scope} metric="gpu_seconds" {...(labels.uuid && { title: "Time by state", unit: "ratio" })} />
-        <ReadingPanels {...scope} />
-      </div>
-      {hardware && <Diagnostics loader={loadSurroundings} {...{ hardware, window }} />}
+      <Fold title="Readings" note="Utilization, power, temperature, memory, traffic and host load">
+        <div class="grid">
+          <ReadingPanels {...scope} />
+        </div>
+        {hardware && <Diagnostics loader={loadSurroundings} {...{ hardware, window }} />}
+      </Fold>
+      <Fold title="Usage" note="Workloads and states in this time range">
+        <div class="grid">
+          <WorkloadHistory {...scope} />
+          <StatesPanel
+            {...scope}
+            metric="gpu_seconds"
+            {...(labels.uuid && { title: "Time by state", unit: "ratio" })}
+          />
+        </div>
+      </Fold>
     </MarksContext>
   );
 }
