@@ -40,6 +40,7 @@ type data struct {
 	outages, currentOutages amounts
 	sides                   timeline // See readChecks.
 	tokens                  tokenTotals
+	runTotals               runTotals
 	// Sums over each local day, or part of one, of the range and of the forecast's history.
 	seconds, joules, recorded, queued, failures timeline
 	// The faults and the inventory at AsOf.
@@ -144,7 +145,8 @@ func (r *Request) selector(metric string, matchers ...string) string {
 
 // finestMetric replaces the name of a sum by that of the metric with the most labels.
 var finestMetric = strings.NewReplacer(
-	"ledger_team_", "ledger_gpu_", "ledger_workload_", "ledger_gpu_", "usage_team_", "usage_workload_")
+	"ledger_team_", "ledger_gpu_", "ledger_workload_", "ledger_gpu_", "usage_team_", "usage_workload_",
+	"run_team_", "run_")
 
 func inState(states ...string) string {
 	if len(states) == 1 {
@@ -244,6 +246,7 @@ func (r *Request) read(ctx context.Context, query rules.QueryFunc) (_ *data, err
 	rd.group.Go(func() error { return r.readUsage(rd, &d.teamUsage, teamUsage, []string{"team"}) })
 	r.readFailures(rd, &d.failureData)
 	r.readOutages(rd, d)
+	r.readRunTotals(rd, &d.runTotals)
 	d.sides = r.readChecks(rd, r.span())
 	if r.Table == "" || r.Table == tokensTable {
 		rd.group.Go(func() error { return r.readTokens(rd, &d.tokens) })

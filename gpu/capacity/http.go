@@ -2,6 +2,7 @@ package capacity
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"math"
@@ -32,6 +33,7 @@ type Handler struct {
 // The other endpoints of Handler; see docs/reference/http-api.md.
 const (
 	SuspectsPath = "/api/v1/gpu/suspects"
+	RunsPath     = "/api/v1/gpu/runs"
 	PricesPath   = "/api/v1/capacity/prices"
 	ClosePath    = "/api/v1/admin/billing/close"
 	ReopenPath   = "/api/v1/admin/billing/reopen"
@@ -173,10 +175,14 @@ func (h *Handler) loadStatements(ctx context.Context, req *Request) (err error) 
 	return err
 }
 
-// render serves the endpoints that change nothing: suspects, prices and reports.
+// render serves the endpoints that change nothing: suspects, runs, prices and reports.
 func (h *Handler) render(r *http.Request) (contentType string, body []byte, err error) {
 	ctx := r.Context()
 	params := r.Form
+	if r.URL.Path == RunsPath {
+		params.Set("table", runsTable)
+		params.Set("limit", cmp.Or(params.Get("limit"), runsPerPage))
+	}
 	req, err := h.newRequest(ctx, params)
 	if err != nil {
 		return "", nil, err
@@ -196,6 +202,13 @@ func (h *Handler) render(r *http.Request) (contentType string, body []byte, err 
 		}
 	}
 
+	if r.URL.Path == RunsPath {
+		page, err := h.listRuns(ctx, req)
+		if err != nil {
+			return "", nil, err
+		}
+		return encodeJSON(page)
+	}
 	if r.URL.Path == PricesPath {
 		if len(params["model"]) > maxPrices {
 			return "", nil, series.Errorf(series.Invalid, "at most %d models are allowed", maxPrices)
@@ -211,7 +224,7 @@ func (h *Handler) render(r *http.Request) (contentType string, body []byte, err 
 	if err != nil {
 		return "", nil, err
 	}
-	report, err := Build(ctx, h.opts.Query, req)
+	report, err := h.report(ctx, req)
 	if err != nil {
 		return "", nil, err
 	}
@@ -235,6 +248,18 @@ func (h *Handler) render(r *http.Request) (contentType string, body []byte, err 
 		err = series.Errorf(series.Invalid, "format must be json, text, csv or html, got %q", format)
 	}
 	return contentType, out.Bytes(), err
+}
+
+// report builds a report. The table of runs needs none of the usual queries.
+func (h *Handler) report(ctx context.Context, req Request) (*Report, error) {
+	if req.Table != runsTable {
+		return Build(ctx, h.opts.Query, req)
+	}
+	page, err := h.listRuns(ctx, req)
+	if err != nil {
+		return nil, err
+	}
+	return req.reportOfRuns(page), nil
 }
 
 func parseWidth(text string) (int, error) {

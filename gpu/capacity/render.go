@@ -94,18 +94,27 @@ func (t *Table) Omission() string {
 	if len(t.Rows) == t.TotalRows {
 		return ""
 	}
+	if t.ID == runsTable {
+		return fmt.Sprintf("Showing %d of %d rows, from --offset=%d. For all, use --limit=0.",
+			len(t.Rows), t.TotalRows, t.offset)
+	}
 	return fmt.Sprintf("Showing the first %d of %d rows. For all, use --limit=0 or --table=%s.",
 		len(t.Rows), t.TotalRows, t.ID)
 }
 
 // Caveats returns the notes, and says which hours are provisional.
 func (r *Report) Caveats() []string {
-	if r.ProvisionalFrom.IsZero() {
-		return r.Notes
+	return append(slices.Clip(r.Notes), describeProvisional(r.ProvisionalFrom)...)
+}
+
+// describeProvisional returns a note, unless from is zero.
+func describeProvisional(from time.Time) []string {
+	if from.IsZero() {
+		return nil
 	}
-	return append(slices.Clip(r.Notes), fmt.Sprintf(
+	return []string{fmt.Sprintf(
 		"Hours from %s on are provisional: some have yet to be recomputed after an import, late samples or an outage.",
-		r.ProvisionalFrom.Format(timeFormat)))
+		from.Format(timeFormat))}
 }
 
 func (r *Report) forecastTitle(f Forecast) string {

@@ -86,6 +86,7 @@ type Table struct {
 	Rows    [][]any  `json:"rows"`
 	// TotalRows is more than the number of Rows if the table has been shortened.
 	TotalRows int `json:"totalRows"`
+	offset    int // The number of rows before the first of Rows.
 }
 
 // Sets of the ledger's states.
@@ -145,11 +146,12 @@ func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, erro
 	}
 	efficiency := b.efficiency(b.teamUsage, teamUsage)
 	_, reliability := b.reliabilityMeasures()
-	for _, m := range slices.Concat(b.payers(), b.fleetMeasures(), b.failureTotals(), reliability, efficiency) {
+	summary := slices.Concat(b.payers(), b.fleetMeasures(), b.failureTotals(), reliability, efficiency, b.runMeasures())
+	for _, m := range summary {
 		report.Summary = append(report.Summary, Figure{Column: m.Column, Value: cell(m.value(""))})
 	}
 	report.Tables = []*Table{
-		b.teams(), b.months(), b.corrections(), b.users(), b.workloads(), b.oversized(), b.tokenCosts(),
+		b.teams(), b.months(), b.corrections(), b.users(), b.workloads(), b.oversized(), b.tokenCosts(), b.goodput(),
 		b.failureCosts(), b.unexplained(), b.maintenance(), b.offenders(),
 		b.reliabilityTable("causes", "Failures by cause", "cause", "model"),
 		b.reliabilityTable("availability", "Availability by model", "model"),
@@ -209,6 +211,7 @@ func (b builder) only(tables []*Table) (*Table, error) {
 		}
 		ids = append(ids, t.ID)
 	}
+	ids = append(ids, runsTable)
 	return nil, fmt.Errorf("table must be one of %s or %s, got %q", strings.Join(ids, ", "), focusTable, b.Table)
 }
 
@@ -583,6 +586,7 @@ func (b builder) notes() []string {
 	}
 	notes = append(notes, b.describeUnlisted(b.failureData)...)
 	notes = append(notes, slices.Concat(describeDifferences(b.checks()), b.priceNotes(), b.statementNotes())...)
+	notes = append(notes, b.runTotals.notes...)
 	return append(notes, b.warnings...)
 }
 

@@ -1,6 +1,6 @@
-// Package capacity builds capacity and cost reports, and the list of suspect nodes, from the GPU ledger. Each is a
-// function of the results of a few PromQL queries, and of the statements of closed months. See docs/guides/capacity.md
-// and docs/guides/billing.md.
+// Package capacity builds capacity and cost reports, and the lists of runs and suspect nodes, from the GPU ledger. Each
+// is a function of the results of a few PromQL queries, and of the statements of closed months. See
+// docs/guides/capacity.md and docs/guides/billing.md.
 package capacity
 
 import (
@@ -59,6 +59,7 @@ type Request struct {
 	byCost      bool // Sort teams, users and workloads by their cost instead of their waste.
 	limit       int  // The most rows in a table, or 0 for all.
 	perGPU      bool // Read the series of GPUs in place of their sums by team or workload.
+	runs        runOptions
 
 	// These are known once the charges have been read.
 	products []product
@@ -133,7 +134,11 @@ func ParseRequest(params url.Values, defaults Settings, now time.Time) (r Reques
 func (r *Request) parseRows(params url.Values) (err error) {
 	order := params.Get("sort")
 	format := params.Get("format")
-	if !slices.Contains([]string{"", "waste", "cost"}, order) {
+	if r.Table == runsTable {
+		if r.runs, err = parseRunOptions(params); err != nil {
+			return err
+		}
+	} else if !slices.Contains([]string{"", "waste", "cost"}, order) {
 		return fmt.Errorf("sort must be waste or cost, got %q", order)
 	}
 	r.byCost = order == "cost"
@@ -146,7 +151,8 @@ func (r *Request) parseRows(params url.Values) (err error) {
 		}
 	}
 	// FOCUS is the FinOps format for billing data.
-	if r.limit > 0 && (format == "csv" || r.Table == focusTable) {
+	isExport := r.Table == focusTable || (format == "csv" && r.Table != runsTable)
+	if r.limit > 0 && isExport {
 		return errors.New("an export is always complete, so it cannot have a limit")
 	}
 	return nil

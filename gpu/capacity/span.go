@@ -71,3 +71,14 @@ func stepsOf(spans []span) (runs []rules.Steps) {
 func (s span) overlap(o span) time.Duration {
 	return min(s.length(), o.length(), s.End.Sub(o.Start), o.End.Sub(s.Start))
 }
+
+// union returns the shortest span that contains both.
+func (s span) union(o span) span {
+	if o.Start.Before(s.Start) {
+		s.Start = o.Start
+	}
+	if o.End.After(s.End) {
+		s.End = o.End
+	}
+	return s
+}

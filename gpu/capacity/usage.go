@@ -52,6 +52,14 @@ func (a amounts) peak() float64 {
 	return slices.MaxFunc(a, func(x, y amount) int { return cmp.Compare(x.value, y.value) }).value
 }
 
+// least returns the smallest value, or NaN.
+func (a amounts) least() float64 {
+	if len(a) == 0 {
+		return math.NaN()
+	}
+	return slices.MinFunc(a, func(x, y amount) int { return cmp.Compare(x.value, y.value) }).value
+}
+
 // efficiency returns the mean of each reading, and the peak memory.
 func (r *Request) efficiency(u usage, m usageMetrics, by ...string) []measure {
 	mean := func(id, title, reading string) measure {

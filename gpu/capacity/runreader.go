@@ -1,0 +1,306 @@
+package capacity
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/promql"
+
+	"github.com/varvedb/varve/gpu/run"
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
+)
+
+// A month can have 100,000 runs, and the history millions. So the runs of the range are found first, and the few that
+// extend beyond it are followed by name. Only what filters and sorts them is read of all, and the rest for one page.
+
+// fact is what one query says about a run.
+type fact int
+
+const (
+	factFirstStart fact = iota
+	factLastStart
+	factEnd
+	factInfo
+	factGPUs
+	factWait
+	factInterruptions
+	factPhases
+	factBilled
+	factCount
+)
+
+// factQueries use only functions that hourly aggregates answer exactly. Each combines the series of a run, of which
+// there are several if its team or user has changed.
+var factQueries = [factCount]struct {
+	operator, function, metric string
+	by                         []string // Besides the labels of RunID.
+}{
+	factFirstStart: {"min", "min_over_time", run.MetricStart, nil},
+	factLastStart:  {"max", "last_over_time", run.MetricStart, nil},
+	factEnd:        {"max", "last_over_time", run.MetricEnd, nil},
+	factInfo: {"max", "max_over_time", run.MetricInfo, []string{
+		"team", "user", "state", "job_name", "job_queue", "service", "counts_steps", "counts_checkpoints",
+	}},
+	factGPUs:          {"max", "max_over_time", run.MetricGPUs, nil},
+	factWait:          {"sum", "sum_over_time", run.MetricWaitSeconds, nil},
+	factInterruptions: {"sum", "sum_over_time", run.MetricInterruptions, []string{"failure"}},
+	factPhases:        {"sum", "sum_over_time", run.MetricSeconds, []string{"phase"}},
+	factBilled:        {"sum", "sum_over_time", run.MetricBilledSeconds, []string{"model"}},
+}
+
+// factQuery returns PromQL for a fact, which is to be evaluated at the end of s.
+func (r *Request) factQuery(f fact, s span, matchers ...string) string {
+	q := factQueries[f]
+	by := append([]string{"cluster", "namespace", "workload", "run"}, q.by...)
+	return fmt.Sprintf("%s%s(%s(%s[%s]))",
+		q.operator, grouping(by), q.function, r.selector(q.metric, matchers...), model.Duration(s.length()))
+}
+
+func (x amount) runID() RunID {
+	return RunID{Cluster: x.Get("cluster"), Namespace: x.Get("namespace"), Workload: x.Get("workload"), Run: x.Get("run")}
+}
+
+// listRuns returns the requested page of runs. The statements of the request's range must have been loaded.
+func (h *Handler) listRuns(ctx context.Context, req Request) (*Runs, error) {
+	req.perGPU = hidesSums(tenant.RestrictionFromContext(ctx))
+	runs, warnings, err := req.findRuns(ctx, h.opts.Query)
+	if err != nil {
+		return nil, err
+	}
+	rr := newRunReader(req, h.opts.Query, warnings)
+	if err := rr.widenWindows(ctx, runs); err != nil {
+		return nil, err
+	}
+	if window := rr.windowOf(runs); !req.isEstimate && window.Start.Before(req.Start) {
+		j := journal{bucket: h.opts.Bucket, tenant: req.Tenant}
+		if rr.req.statements, err = j.load(ctx, window); err != nil { // They have the prices of earlier months.
+			return nil, err
+		}
+	}
+	page, err := rr.readPage(ctx, runs)
+	if err != nil {
+		return nil, err
+	}
+	notes, err := req.runNotes(ctx, rr.query, page.Runs)
+	page.Notes = append(page.Notes, notes...)
+	return page, err
+}
+
+// findRuns returns the runs that had GPUs in the range, while they had the requested labels.
+func (r *Request) findRuns(
+	ctx context.Context, query rules.QueryFunc,
+) (runs []*runRecord, warnings []string, err error) {
+	var found amounts
+	rd := newReader(ctx, query)
+	rd.startInstant(&found, r.factQuery(factGPUs, r.span(), r.runs.matchers...), r.End)
+	if warnings, err = rd.wait(); err != nil {
+		return nil, nil, err
+	}
+	if len(found) == 0 {
+		return nil, warnings, r.checkNames(ctx, query)
+	}
+	for _, x := range found {
+		runs = append(runs, &runRecord{RunID: x.runID(), window: r.span()})
+	}
+	return runs, warnings, nil
+}
+
+// runReader reads the facts of runs that have been found.
+type runReader struct {
+	req      Request
+	query    rules.QueryFunc
+	warnings []string
+}
+
+func newRunReader(req Request, query rules.QueryFunc, warnings []string) *runReader {
+	req.Team = "" // A run may have had another team for some time.
+	// The tenant's maximum query length applies to the range. One old service must not make every list fail.
+	unlimited := func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
+		q.Internal = true
+		return query(ctx, q)
+	}
+	return &runReader{req: req, query: unlimited, warnings: warnings}
+}
+
+// scan returns a fact of each of the runs during s. It also returns those of others, if that makes the query cheaper.
+func (rr *runReader) scan(
+	ctx context.Context, runs []*runRecord, f fact, s span, matchers ...string,
+) (map[RunID]amounts, error) {
+	byRun := make(map[RunID]amounts, len(runs))
+	if len(runs) == 0 {
+		return byRun, nil
+	}
+	if len(runs) <= maxUnranked {
+		names := map[string]bool{}
+		for _, r := range runs {
+			names[r.Workload] = true
+		}
+		matchers = append(slices.Clip(matchers), isOneOf("workload", slices.Sorted(maps.Keys(names))))
+	}
+	parts := []span{s}
+	if f == factBilled {
+		parts = s.split(rr.req.priceChanges())
+	}
+	results := make([]amounts, len(parts))
+	rd := newReader(ctx, rr.query)
+	rd.warnings = rr.warnings
+	for i, part := range parts {
+		rd.startInstant(&results[i], rr.req.factQuery(f, part, matchers...), part.End)
+	}
+	var err error
+	if rr.warnings, err = rd.wait(); err != nil {
+		return nil, err
+	}
+	for i, result := range results {
+		if f == factBilled {
+			rr.req.setPrices(result, parts[i].Start)
+		}
+		for _, x := range result {
+			id := x.runID()
+			byRun[id] = append(byRun[id], x)
+		}
+	}
+	return byRun, nil
+}
+
+// maxPause is how long a run may have no samples, and still be followed beyond the range. That does not limit the time
+// for which it is known to be in the queue again.
+const maxPause = 7 * 24 * time.Hour
+
+// widenWindows finds out how far the runs extend beyond the range, and reads their factFirstStart.
+func (rr *runReader) widenWindows(ctx context.Context, runs []*runRecord) error {
+	// Each pass looks twice as far back, but only for the runs that have started before the time known so far.
+	known := rr.req.span()
+	earlier := slices.Clone(runs)
+	for margin := maxPause; len(earlier) > 0 && margin < maxLength; margin *= 2 {
+		wider := span{known.Start.Add(-margin), known.End}
+		starts, err := rr.scan(ctx, earlier, factFirstStart, wider)
+		if err != nil {
+			return err
+		}
+		for _, r := range earlier {
+			r.facts[factFirstStart] = starts[r.RunID]
+		}
+		// A start is a step before the first sample, or at most maxStartCorrection after it.
+		edge := float64(known.Start.Add(maxStartCorrection).Unix())
+		earlier = slices.DeleteFunc(earlier, func(r *runRecord) bool { return r.start() > edge })
+		for _, r := range earlier {
+			r.window.Start = wider.Start
+		}
+		known = wider
+	}
+
+	present := hourEnd(rr.req.Now)
+	if !known.End.Before(present) {
+		return nil
+	}
+	later, err := rr.scan(ctx, runs, factEnd, span{known.End, known.End.Add(maxPause)})
+	if err != nil {
+		return err
+	}
+	requeued, err := rr.scan(ctx, runs, factInfo, rr.req.span(), inState(run.Requeued))
+	if err != nil {
+		return err
+	}
+	for _, r := range runs {
+		if later[r.RunID] != nil || requeued[r.RunID] != nil {
+			r.window.End = present
+		}
+	}
+	return nil
+}
+
+// windowOf returns the span of the windows of some runs.
+func (rr *runReader) windowOf(runs []*runRecord) span {
+	window := rr.req.span()
+	for _, r := range runs {
+		window = window.union(r.window)
+	}
+	return window
+}
+
+// read sets some facts of the runs.
+func (rr *runReader) read(ctx context.Context, runs []*runRecord, facts ...fact) error {
+	// If there are too many to name, most need only the range. The others must not make that scan cover the history.
+	var bulk, rest []*runRecord
+	for _, r := range runs {
+		if len(runs) > maxUnranked && rr.req.span().contains(r.window) {
+			bulk = append(bulk, r)
+		} else {
+			rest = append(rest, r)
+		}
+	}
+	for _, batch := range append(slices.Collect(slices.Chunk(rest, maxUnranked)), bulk) {
+		for _, f := range facts {
+			byRun, err := rr.scan(ctx, batch, f, rr.windowOf(batch))
+			if err != nil {
+				return err
+			}
+			for _, r := range batch {
+				r.facts[f] = byRun[r.RunID]
+			}
+		}
+	}
+	return nil
+}
+
+// readPage filters and sorts the runs, and describes those of the requested page.
+func (rr *runReader) readPage(ctx context.Context, runs []*runRecord) (*Runs, error) {
+	opts := rr.req.runs
+	if opts.state != "" || opts.search != "" {
+		if err := rr.read(ctx, runs, factInfo); err != nil {
+			return nil, err
+		}
+		runs = slices.DeleteFunc(runs, func(r *runRecord) bool { return !opts.accepts(r, rr.req.Now) })
+	}
+	if err := rr.read(ctx, runs, opts.order.needs...); err != nil {
+		return nil, err
+	}
+	opts.sort(runs)
+	shown := runs[min(opts.offset, len(runs)):]
+	if rr.req.limit > 0 {
+		shown = shown[:min(rr.req.limit, len(shown))]
+	}
+
+	err := rr.read(ctx, shown,
+		factLastStart, factEnd, factInfo, factGPUs, factWait, factInterruptions, factPhases, factBilled)
+	if err != nil {
+		return nil, err
+	}
+	opts.sort(shown) // Their starts are now exact.
+	page := &Runs{Total: len(runs), Currency: rr.req.currency, Notes: append([]string{}, rr.warnings...), Runs: []*Run{}}
+	for _, r := range shown {
+		if r.facts[factFirstStart] == nil || r.facts[factEnd] == nil || r.facts[factGPUs] == nil {
+			return nil, series.Errorf(series.Unavailable, "some varve:run_* series of workload %q are missing; try again, "+
+				"and check that no deletion or restriction hides them", r.Workload)
+		}
+		page.Runs = append(page.Runs, rr.req.describeRun(r))
+	}
+	return page, nil
+}
+
+// runNotes says what the list of the range, or the figures of the given runs, may lack.
+func (r Request) runNotes(ctx context.Context, query rules.QueryFunc, shown []*Run) ([]string, error) {
+	for _, d := range shown {
+		wider := r.span().union(span{hourStart(d.Start), hourEnd(d.End)})
+		r.Start, r.End = wider.Start, wider.End // r is a copy.
+	}
+	notes, err := r.describeMissingRuns(ctx, query)
+	if err != nil {
+		return nil, err
+	}
+	if r.Restriction != "" {
+		notes = append(notes, fmt.Sprintf("This credential is restricted to %s. The figures cover only those series.",
+			r.Restriction))
+	}
+	if slices.ContainsFunc(shown, func(d *Run) bool { return d.Cost == nil }) {
+		notes = append(notes, "A run has no cost if its GPUs lack a price. Give one, or start Varve with --capacity.price.")
+	}
+	return append(notes, describeProvisional(r.firstProvisional(r.Start, r.End))...), nil
+}

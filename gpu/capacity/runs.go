@@ -1,0 +1,287 @@
+package capacity
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"math"
+	"net/url"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/varvedb/varve/gpu/run"
+)
+
+const (
+	runsTable   = "runs"
+	runsPerPage = "50" // The default limit at RunsPath.
+)
+
+// Runs is a page of the runs that had GPUs in a time range.
+type Runs struct {
+	Total    int      `json:"total"` // Of all pages.
+	Currency string   `json:"currency"`
+	Notes    []string `json:"notes"`
+	Runs     []*Run   `json:"runs"`
+}
+
+// RunID identifies a run.
+type RunID struct {
+	Cluster   string `json:"cluster"`
+	Namespace string `json:"namespace"`
+	Workload  string `json:"workload"`
+	Run       string `json:"run"`
+}
+
+// Run describes the whole of a run; see docs/reference/http-api.md. A value of type any is a number, or nil if it is
+// unknown.
+type Run struct {
+	RunID
+	Name    string `json:"name"`
+	Queue   string `json:"queue"`
+	Team    string `json:"team"`
+	User    string `json:"user"`
+	State   string `json:"state"`
+	Service bool   `json:"service"`
+
+	Start           time.Time `json:"start"`
+	End             time.Time `json:"end"`
+	DurationSeconds float64   `json:"durationSeconds"`
+	WaitSeconds     any       `json:"waitSeconds"`
+	GPUs            float64   `json:"gpus"`
+	Interruptions   float64   `json:"interruptions"`
+	Failures        []string  `json:"failures"`
+
+	GPUHours            float64        `json:"gpuHours"`
+	Phases              map[string]any `json:"phases"`
+	Goodput             any            `json:"goodput"`
+	GoodputIsUpperBound bool           `json:"goodputIsUpperBound"`
+	CountsSteps         bool           `json:"countsSteps"`
+	CountsCheckpoints   bool           `json:"countsCheckpoints"`
+	Cost                any            `json:"cost"`
+}
+
+// runRecord holds what has been read of a run.
+type runRecord struct {
+	RunID
+	window span // Whole hours that contain the request's range, and all samples of the run.
+	facts  [factCount]amounts
+}
+
+const (
+	// maxStartCorrection is how far a scheduler may move a run's start. A larger change means that the model had forgotten
+	// the run, which has then resumed.
+	maxStartCorrection = 15 * time.Minute
+	// maxSilence is how long a run counts as running after its last sample.
+	maxSilence = time.Hour
+)
+
+// start returns Unix seconds. Until factLastStart has been read, they may be a step or two early.
+func (r *runRecord) start() float64 {
+	first := r.facts[factFirstStart].least()
+	if last := r.facts[factLastStart].peak(); last-first <= maxStartCorrection.Seconds() {
+		return last
+	}
+	return first
+}
+
+func (r *runRecord) duration() float64      { return r.facts[factEnd].peak() - r.start() }
+func (r *runRecord) gpus() float64          { return r.facts[factGPUs].peak() }
+func (r *runRecord) wait() float64          { return r.facts[factWait].peak() } // NaN if there is no sum.
+func (r *runRecord) interruptions() float64 { return r.facts[factInterruptions].sum() }
+func (r *runRecord) cost() float64          { return r.facts[factBilled].cost() }
+
+// info returns the latest description of the run.
+func (r *runRecord) info() (latest amount) {
+	for _, x := range r.facts[factInfo] {
+		if x.value > latest.value {
+			latest = x
+		}
+	}
+	return latest
+}
+
+func (r *runRecord) everHad(flag string) bool {
+	return slices.ContainsFunc(r.facts[factInfo], func(x amount) bool { return x.Has(flag) })
+}
+
+func (r *runRecord) state(now time.Time) string {
+	info := r.info()
+	isSilent := float64(now.Unix())-info.value > maxSilence.Seconds()
+	if info.Get("state") == run.Running && isSilent { // For example, an import has ended in the middle of it.
+		return run.Ended
+	}
+	return info.Get("state")
+}
+
+func (r *runRecord) goodput() float64 {
+	if r.info().Has("service") {
+		return math.NaN()
+	}
+	seconds := r.facts[factPhases]
+	return seconds.where("phase", run.Productive).sum() / seconds.where("phase", run.Phases()...).sum()
+}
+
+// describeRun needs all facts of a run.
+func (r *Request) describeRun(rec *runRecord) *Run {
+	info := rec.info()
+	local := func(seconds float64) time.Time { return time.Unix(int64(seconds), 0).In(r.Start.Location()) }
+	d := &Run{
+		RunID: rec.RunID, Name: info.Get("job_name"), Queue: info.Get("job_queue"),
+		Team: info.Get("team"), User: info.Get("user"), State: rec.state(r.Now), Service: info.Has("service"),
+		Start: local(rec.start()), End: local(rec.facts[factEnd].peak()), DurationSeconds: rec.duration(),
+		WaitSeconds: cell(rec.wait()), GPUs: rec.gpus(), Interruptions: rec.interruptions(), Failures: []string{},
+		GPUHours: rec.facts[factPhases].sum() / 3600, Goodput: cell(rec.goodput()),
+		CountsSteps: rec.everHad("counts_steps"), CountsCheckpoints: rec.everHad("counts_checkpoints"),
+	}
+	for _, x := range rec.facts[factInterruptions] {
+		if x.Has("failure") {
+			d.Failures = append(d.Failures, x.Get("failure"))
+		}
+	}
+	slices.Sort(d.Failures)
+	if r.isPriced() {
+		d.Cost = cell(rec.cost())
+	}
+	if d.Service {
+		return d
+	}
+
+	d.Phases = map[string]any{}
+	for _, phase := range run.Phases() {
+		d.Phases[phase] = rec.facts[factPhases].where("phase", phase).sum() / 3600
+	}
+	if !d.CountsCheckpoints {
+		d.Phases[run.Checkpointing] = nil
+		d.Phases[run.Redone] = nil
+		d.GoodputIsUpperBound = true
+	}
+	return d
+}
+
+// runOrder is a figure by which runs can be sorted. It is NaN if it is unknown.
+type runOrder struct {
+	figure func(*runRecord) float64
+	needs  []fact // Besides factFirstStart, which is read of all runs.
+}
+
+var runOrders = map[string]runOrder{
+	"start":         {(*runRecord).start, nil},
+	"duration":      {(*runRecord).duration, []fact{factEnd}},
+	"gpus":          {(*runRecord).gpus, []fact{factGPUs}},
+	"wait":          {(*runRecord).wait, []fact{factWait}},
+	"interruptions": {(*runRecord).interruptions, []fact{factInterruptions}},
+	"goodput":       {(*runRecord).goodput, []fact{factPhases, factInfo}},
+	"cost":          {(*runRecord).cost, []fact{factBilled}},
+}
+
+// runOptions are the parameters that only a list of runs has.
+type runOptions struct {
+	matchers      []string
+	state, search string // In lower case.
+	order         runOrder
+	isAscending   bool
+	offset        int
+}
+
+func parseRunOptions(params url.Values) (o runOptions, err error) {
+	for _, label := range []string{"user", "namespace", "workload", "run"} {
+		if value := params.Get(label); value != "" {
+			o.matchers = append(o.matchers, fmt.Sprintf("%s=%q", label, value))
+		}
+	}
+	o.state = strings.ToLower(params.Get("state"))
+	o.search = strings.ToLower(params.Get("search"))
+
+	o.order = runOrders[cmp.Or(params.Get("sort"), "start")]
+	if o.order.figure == nil {
+		names := strings.Join(slices.Sorted(maps.Keys(runOrders)), ", ")
+		return o, fmt.Errorf("sort must be one of %s, got %q", names, params.Get("sort"))
+	}
+	direction := params.Get("order")
+	if !slices.Contains([]string{"", "asc", "desc"}, direction) {
+		return o, fmt.Errorf("order must be asc or desc, got %q", direction)
+	}
+	o.isAscending = direction == "asc"
+	if o.offset, err = strconv.Atoi(cmp.Or(params.Get("offset"), "0")); err != nil || o.offset < 0 {
+		return o, fmt.Errorf("offset must be a number of rows, got %q", params.Get("offset"))
+	}
+	return o, nil
+}
+
+// accepts applies the filters that need factInfo.
+func (o runOptions) accepts(r *runRecord, now time.Time) bool {
+	if o.state != "" && r.state(now) != o.state {
+		return false
+	}
+	return strings.Contains(strings.ToLower(r.Workload), o.search) ||
+		strings.Contains(strings.ToLower(r.info().Get("job_name")), o.search)
+}
+
+// sort puts unknown figures last in either direction. No two runs are equal, so pages do not overlap.
+func (o runOptions) sort(runs []*runRecord) {
+	type ranked struct {
+		*runRecord
+		score float64
+	}
+	ranking := make([]ranked, len(runs))
+	for i, r := range runs {
+		ranking[i] = ranked{r, o.order.figure(r)}
+		if o.isAscending {
+			ranking[i].score *= -1
+		}
+	}
+	slices.SortFunc(ranking, func(a, b ranked) int {
+		if c := cmp.Compare(b.score, a.score); c != 0 {
+			return c
+		}
+		return cmp.Or(strings.Compare(a.Workload, b.Workload), strings.Compare(a.Run, b.Run),
+			strings.Compare(a.Namespace, b.Namespace), strings.Compare(a.Cluster, b.Cluster))
+	})
+	for i, r := range ranking {
+		runs[i] = r.runRecord
+	}
+}
+
+// reportOfRuns returns a report that has only the table of some runs.
+func (r *Request) reportOfRuns(page *Runs) *Report {
+	labels := strings.Fields("cluster namespace workload run name queue team user state start end failures")
+	t := table(runsTable, "Runs", labels, nil, nil, measure{})
+	t.Note = "Figures are for the whole run. Where the redone work is unknown, the goodput is an upper bound."
+	t.TotalRows = page.Total
+	t.offset = r.runs.offset
+	t.Columns = append(t.Columns,
+		Column{ID: "gpus", Title: "GPUs", Unit: unitCount},
+		Column{ID: "waitSeconds", Title: "Wait", Unit: "seconds"},
+		Column{ID: "durationSeconds", Title: "Duration", Unit: "seconds"},
+		Column{ID: "interruptions", Title: "Interruptions", Unit: unitCount},
+		Column{ID: "goodput", Title: "Goodput", Unit: unitRatio},
+		Column{ID: "cost", Title: "Cost", Unit: unitCurrency},
+		Column{ID: "gpuHours", Title: "Held", Unit: unitHours},
+	)
+	for _, phase := range run.Phases() {
+		t.Columns = append(t.Columns, Column{ID: phase, Title: titleOf(phase), Unit: unitHours})
+	}
+	for _, d := range page.Runs {
+		row := []any{
+			d.Cluster, d.Namespace, d.Workload, d.Run, d.Name, d.Queue, d.Team, d.User, d.State,
+			d.Start.Format(time.RFC3339), d.End.Format(time.RFC3339), strings.Join(d.Failures, ", "),
+			d.GPUs, d.WaitSeconds, d.DurationSeconds, d.Interruptions, d.Goodput, d.Cost, d.GPUHours,
+		}
+		for _, phase := range run.Phases() {
+			row = append(row, d.Phases[phase])
+		}
+		t.Rows = append(t.Rows, row)
+	}
+	notes := page.Notes
+	if page.Total == 0 {
+		notes = append(notes, "No such run had GPUs in this time range.")
+	}
+	return &Report{
+		Start: r.Start, End: r.End, Timezone: r.Start.Location().String(), Team: r.Team, Period: r.Period,
+		Currency: r.currency, AsOf: r.Now.Truncate(time.Second), Tables: []*Table{t}, Notes: notes,
+		Findings: []Finding{}, Summary: []Figure{}, Forecasts: []Forecast{},
+	}
+}
