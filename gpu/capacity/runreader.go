@@ -291,6 +291,9 @@ func (r Request) runNotes(ctx context.Context, query rules.QueryFunc, shown []*R
 		wider := r.span().union(span{hourStart(d.Start), hourEnd(d.End)})
 		r.Start, r.End = wider.Start, wider.End // r is a copy.
 	}
+	if limit := r.End.Add(-maxLength); r.Start.Before(limit) { // A scheduler may state any start.
+		r.Start = limit
+	}
 	notes, err := r.describeMissingRuns(ctx, query)
 	if err != nil {
 		return nil, err

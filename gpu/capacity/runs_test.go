@@ -1,0 +1,217 @@
+package capacity
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/gpu/run"
+	"github.com/varvedb/varve/pkg/tenant"
+)
+
+// fetchData returns the data of a successful response.
+func fetchData[T any](t *testing.T, h *Handler, path string, restriction ...*labels.Matcher) *T {
+	ctx := tenant.Restrict(tenant.NewContext(t.Context(), "acme"), restriction)
+	w := httptest.NewRecorder()
+	h.ServeHTTP(w, httptest.NewRequestWithContext(ctx, http.MethodGet, path, nil))
+	require.Equal(t, http.StatusOK, w.Code, w.Body)
+	var response struct{ Data *T }
+	require.NoError(t, json.Unmarshal(w.Body.Bytes(), &response))
+	return response.Data
+}
+
+func afterHours(n int) time.Time { return monday.Add(time.Duration(n) * time.Hour) }
+
+// hold records that a run has productive GPUs in the hours [from, to). info has the further labels of run.MetricInfo.
+func (s *store) hold(from, to int, gpus float64, owner, info string) {
+	s.during(from, to, gpus, run.MetricGPUs, owner)
+	s.during(from, to, 3600*gpus, run.MetricSeconds, owner+" phase=productive")
+	s.during(from, to, 3600*gpus, run.MetricBilledSeconds, owner+" model=H100")
+	s.during(from, to, float64(afterHours(from).Unix()), run.MetricStart, owner)
+	for h := from; h < to; h++ {
+		end := float64(afterHours(h + 1).Unix())
+		s.during(h, h+1, end, run.MetricEnd, owner)
+		s.during(h, h+1, end, run.MetricInfo, owner+" "+info)
+	}
+}
+
+func workloadsOf(page *Runs) string {
+	var names []string
+	for _, r := range page.Runs {
+		names = append(names, r.Workload)
+	}
+	return strings.Join(names, " ")
+}
+
+const (
+	onMonday     = "start=2026-03-30&end=2026-03-31&"
+	runsOnMonday = RunsPath + "?" + onMonday
+)
+
+// A job holds a GPU for ten hours. It takes 20 minutes to start, fails 45 minutes after a checkpoint, waits for 15, and
+// takes 20 to start again.
+func TestGoodputFromRawSamples(t *testing.T) {
+	const saved, failed, restarted, resumed, ended = 255, 300, 315, 335, 600
+	s := newStore(t)
+	var steps, checkpoints float64
+	for m := 1; m <= ended; m++ {
+		utilization, port := 0.0, 4.0
+		switch {
+		case m <= 20, m > restarted && m <= resumed:
+			steps, checkpoints = 0, 0
+		case m > failed && m <= restarted:
+			port = 1 // Down.
+		default:
+			utilization = 95
+			steps += 60
+		}
+		if m == saved {
+			checkpoints++
+		}
+		at := monday.Add(time.Duration(m) * time.Minute)
+		s.add(at, utilization, "DCGM_FI_DEV_GPU_UTIL", "UUID", "u", "Hostname", "n1", "modelName", "H100", "hpc_job", "7")
+		s.add(at, port, "node_infiniband_state_id", "node", "n1", "device", "mlx5_0")
+		s.add(at, steps, "train_step_total", "job_id", "7")
+		s.add(at, checkpoints, "train_checkpoint_duration_seconds_count", "job_id", "7")
+		s.add(at, float64(afterHours(-2).Unix()), "slurm_job_submit_timestamp_seconds", "job_id", "7")
+		s.add(at, float64(monday.Unix()), "slurm_job_start_timestamp_seconds", "job_id", "7")
+	}
+	s.record(monday, afterHours(10), time.Minute)
+	h := s.handler(Settings{Currency: "EUR", Prices: Prices{{PerHour: 2}}}, afterHours(10))
+
+	page := fetchData[Runs](t, h, RunsPath+"?range=1h&end=2026-03-30T03:00:00Z")
+	require.Empty(t, page.Notes)
+	require.Len(t, page.Runs, 1)
+	job := page.Runs[0]
+	require.Equal(t, map[string]any{
+		"starting": 40.0 / 60, "productive": 500.0 / 60, "checkpointing": 0.0, "redone": 0.75, "idle": 0.0,
+		"stalled": 0.0, "blocked": 0.25,
+	}, job.Phases)
+	require.InDelta(t, 0.833, job.Goodput, 0.0005)
+	require.False(t, job.GoodputIsUpperBound)
+	require.Equal(t, run.Running, job.State)
+	require.Equal(t, 36000.0, job.DurationSeconds)
+	require.Equal(t, 7200.0, job.WaitSeconds)
+
+	report := fetchData[Report](t, h, "/?range=10h")
+	require.InDelta(t, report.records("workloads")[0]["cost"], job.Cost, 1e-9)
+	require.Equal(t, []string{report.records("failures")[0].text("id")}, job.Failures)
+	require.InDelta(t, 0.833, report.figure("goodput"), 0.0005)
+	// One interruption in ten node-hours makes 2,400 in 1,000 node-days.
+	require.Equal(t, []string{"0.83 | 2 | 2,400 | 0.75"},
+		report.lines("goodput", "goodput meanWait interruptionRate redone"))
+}
+
+func TestRuns(t *testing.T) {
+	s := newStore(t)
+	// This one changes its team, and extends for weeks beyond the range.
+	s.hold(-600, 2, 1, "workload=long team=a user=ann", "state=running")
+	s.hold(2, 30, 1, "workload=long team=b user=ann", "state=running")
+	s.hold(30, 300, 16, "workload=long team=b user=ann", "state=timeout")
+	// The model has forgotten this one in between.
+	s.hold(-50, -48, 2, "workload=resumed team=b", "state=unknown")
+	s.hold(10, 12, 2, "workload=resumed team=b", "state=completed job_name=Llama-7B")
+	s.during(-49, -48, 1, run.MetricInterruptions, "workload=resumed team=b failure=f1")
+	s.during(-50, -49, 60, run.MetricWaitSeconds, "workload=resumed team=b")
+	s.during(-50, -49, 3600, run.MetricSeconds, "workload=resumed team=b phase=idle")
+	s.hold(5, 6, 4, "workload=queued team=a", "state=requeued")
+	s.hold(400, 401, 4, "workload=queued team=a", "state=completed")
+	s.hold(3, 20, 8, "workload=chat namespace=ml run=1 team=a", "state=running service=true")
+	s.hold(-5, 0, 8, "workload=chat namespace=ml run=0 team=a", "state=completed")
+	h := s.handler(Settings{Currency: "EUR", Prices: Prices{{From: monday, PerHour: 3}, {PerHour: 1}}}, afterHours(500))
+
+	for _, c := range []struct{ name, params, want string }{
+		{"latest start first", "", "queued chat resumed long"},
+		{"ascending", "order=asc", "long resumed chat queued"},
+		{"second page", "limit=2&offset=1", "chat resumed"},
+		{"beyond the last page", "offset=9", ""},
+		{"whole duration", "sort=duration&limit=3", "long queued resumed"},
+		{"peak after the range", "sort=gpus&limit=1", "long"},
+		{"interruption before the range", "sort=interruptions&limit=1", "resumed"},
+		{"unknown waits last", "sort=wait&order=asc&limit=1", "resumed"},
+		{"services last", "sort=goodput&order=asc&limit=3", "resumed long queued"},
+		{"whole cost", "sort=cost&limit=1", "long"},
+		{"state after the range", "state=timeout", "long"},
+		{"long wait in the queue", "state=completed", "queued resumed"},
+		{"silent while running", "state=unknown", "chat"},
+		{"earlier team", "team=a", "queued chat long"},
+		{"user", "user=ann", "long"},
+		{"identity", "namespace=ml&workload=chat&run=1", "chat"},
+		{"namesake before the range", "workload=chat&run=0", ""},
+		{"part of a name", "search=llama", "resumed"},
+		{"part of a workload", "search=eue", "queued"},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			require.Equal(t, c.want, workloadsOf(fetchData[Runs](t, h, runsOnMonday+c.params)))
+		})
+	}
+	t.Run("figures are for the whole run", func(t *testing.T) {
+		long := fetchData[Runs](t, h, runsOnMonday+"team=a&workload=long").Runs[0]
+		require.Equal(t, "b", long.Team)
+		require.Equal(t, 600+3*(30+270*16.0), long.Cost)
+	})
+	t.Run("fields", func(t *testing.T) {
+		require.JSONEq(t, `{"total": 4, "currency": "EUR", "notes": [], "runs": [{
+			"cluster": "", "namespace": "", "workload": "resumed", "run": "", "name": "Llama-7B", "queue": "", "team": "b",
+			"user": "", "state": "completed", "service": false, "start": "2026-03-27T22:00:00Z",
+			"end": "2026-03-30T12:00:00Z", "durationSeconds": 223200, "waitSeconds": 60, "gpus": 2, "interruptions": 1,
+			"failures": ["f1"], "gpuHours": 9, "phases": {"starting": 0, "productive": 8, "checkpointing": null,
+			"redone": null, "idle": 1, "stalled": 0, "blocked": 0}, "goodput": 0.8888888888888888,
+			"goodputIsUpperBound": true, "countsSteps": false, "countsCheckpoints": false, "cost": 16}]}`,
+			string(*fetchData[json.RawMessage](t, h, runsOnMonday+"offset=2&limit=1")))
+	})
+	t.Run("table", func(t *testing.T) {
+		const params = onMonday + "table=runs&price=2&offset=1&limit=2"
+		require.Equal(t, map[string]float64{"chat": 272, "resumed": 16}, sums(t, s.export(params), "cost", "workload"))
+		require.Contains(t, s.get("/?format=text&"+params, http.StatusOK), "Showing 2 of 4 rows, from --offset=1.")
+	})
+	t.Run("goodput of a user comes from the series of runs", func(t *testing.T) {
+		ann := labels.MustNewMatcher(labels.MatchEqual, "user", "ann")
+		require.Equal(t, 1.0, fetchData[Report](t, h, "/?"+onMonday, ann).figure("goodput"))
+	})
+	for _, name := range []string{"sort", "order", "offset", "limit"} {
+		t.Run("invalid "+name, func(t *testing.T) {
+			require.Contains(t, s.get(runsOnMonday+name+"=-1", http.StatusBadRequest), name+" must be")
+		})
+	}
+}
+
+func TestTooManyRunsToName(t *testing.T) {
+	s := newStore(t)
+	for i := range maxUnranked + 1 {
+		s.hold(5, 6, float64(1+i), fmt.Sprint("workload=", i), "state=completed")
+	}
+	s.hold(-20, 1, 1000, "workload=early", "state=completed")
+	s.hold(23, 33, 1000, "workload=late", "state=completed")
+	page := fetchData[Runs](t, s.handler(Settings{}, afterHours(48)), runsOnMonday+"sort=cost&price=1")
+	require.Equal(t, maxUnranked+3, page.Total)
+	require.Len(t, page.Runs, 50)
+	require.Regexp(t, "^early late 5000 4999 ", workloadsOf(page))
+}
+
+func TestRunsExplainWhatTheyLack(t *testing.T) {
+	s := newStore(t)
+	s.book(0, 5, 1, "state=busy cluster=upgraded workload=w")
+	s.during(3, 5, 3600, run.TeamSeconds, "cluster=upgraded phase=productive")
+	s.book(0, 5, 1, "state=busy cluster=anonymous")
+	h := s.handler(Settings{}, afterHours(24))
+	require.Empty(t, fetchData[Runs](t, h, runsOnMonday+"cluster=anonymous").Notes)
+
+	h.opts.EvaluationGaps = func(context.Context, string) ([]block.TimeRange, error) {
+		return []block.TimeRange{{From: afterHours(8).UnixMilli(), To: afterHours(9).UnixMilli()}}, nil
+	}
+	notes := fetchData[Runs](t, h, runsOnMonday+"cluster=upgraded").Notes
+	require.Len(t, notes, 2)
+	require.Contains(t, notes[0], "backfill --gpu --replace --start=2026-03-30T00:00:00Z --end=2026-03-30T03:00:00Z")
+	require.Contains(t, notes[1], "from 2026-03-30 08:00 on are provisional")
+	require.Contains(t, fetchData[Report](t, h, "/?cluster=upgraded").Notes, notes[0])
+}
