@@ -73,6 +73,7 @@ func TestUsageErrors(t *testing.T) {
 		{"surplus argument", "query up log", "unexpected argument log$"},
 		{"unknown flag", "version --json", "unknown flag --json$"},
 		{"CSV of a report", "capacity --format=csv", "requires --table"},
+		{"filter of runs in a report", "capacity --user=ada", "require --table=runs"},
 		{"HTML of a table", "capacity --format=html --table=teams", "requires --format=csv"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {

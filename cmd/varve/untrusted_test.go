@@ -192,6 +192,25 @@ func TestTeamSeesOnlyThePricesOfItsGPUs(t *testing.T) {
 	}
 }
 
+func TestTeamSeesOnlyItsRuns(t *testing.T) {
+	t.Parallel()
+	s := newSimulationWithTokens(t)
+	var recorded []pastSeries
+	for _, owner := range []string{`{team="a",workload="own-job"}`, `{team="b",workload="other-job"}`} {
+		for _, name := range []string{"gpus", "start_timestamp_seconds", "end_timestamp_seconds", "info_timestamp_seconds"} {
+			recorded = append(recorded, pastSeries{"varve:run_" + name + owner, pastDay(0), pastDay(0).Add(time.Hour)})
+		}
+	}
+	s.importSeries(recorded...)
+	require.NoError(t, s.server.bucketStore.Sync(t.Context(), modelTenant))
+	for _, token := range []string{"reader", "team"} {
+		code, body := s.requestAs(token, http.MethodGet, "/api/v1/gpu/runs")
+		require.Equal(t, http.StatusOK, code, body)
+		require.Contains(t, body, "own-job")
+		require.Equal(t, token == "reader", strings.Contains(body, "other-job"), "%s: %s", token, body)
+	}
+}
+
 func TestTenantDoesNotSeeItsPredecessorsLog(t *testing.T) {
 	t.Parallel()
 	s := newSimulationWithTokens(t)

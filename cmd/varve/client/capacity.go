@@ -26,19 +26,33 @@ type capacityCmd struct {
 	Cluster  string           `placeholder:"NAME" help:"Report on one cluster only."`
 	Team     string           `placeholder:"NAME" help:"Report on one team only."`
 
-	Sort string `placeholder:"NAME" help:"Order of teams, users and workloads: waste, which is the default, or cost."`
+	Sort string `placeholder:"NAME" help:"Order of teams, users and workloads: waste, which is the default, or cost. Order of runs: start, which is the default, duration, gpus, wait, interruptions, goodput or cost."`
 
-	Limit       string   `xor:"rows" placeholder:"N" help:"Most rows in a table, or 0 for all. Defaults to 20 in text, and otherwise to all."`
+	Limit       string   `placeholder:"N" help:"Most rows in a table, or 0 for all. Defaults to 20 in text, and otherwise to all."`
 	Price       []string `sep:"none" placeholder:"[MODEL=]PRICE" help:"Price of a GPU-hour, for the models whose name has the words MODEL, or else for all others. Can be repeated. The report is then an estimate that ignores the server's prices and closed months."`
 	EnergyPrice string   `placeholder:"PRICE" help:"Price of a kWh. Defaults to the server's --capacity.energy-price."`
 	Currency    string   `placeholder:"NAME" help:"Currency of the prices."`
 
 	Format string `enum:"auto,text,json,html,csv" default:"auto" help:"Output format. One of: ${enum}. The default is text, or CSV with --table. HTML is a self-contained web page with charts."`
-	Table  string `xor:"rows" placeholder:"NAME" help:"Print all rows of one table, as CSV or JSON: teams, months, corrections, users, workloads, oversized for those that fit a smaller MIG profile, tokens, failures, unexplained, maintenance, offenders, causes, availability, models, racks, clusters, reconciliation, periods, or focus for FinOps FOCUS 1.2."`
+	Table  string `placeholder:"NAME" help:"Print all rows of one table, as CSV or JSON: teams, months, corrections, users, workloads, oversized for those that fit a smaller MIG profile, tokens, goodput, failures, unexplained, maintenance, offenders, causes, availability, models, racks, clusters, reconciliation, periods, or focus for FinOps FOCUS 1.2. The table runs lists jobs, and also takes --limit and --format=text."`
 	PromQL bool   `name:"promql" help:"Show the query behind each figure. JSON and HTML always include them."`
 	Width  int    `placeholder:"N" help:"Width of the text in characters. Wider tables are printed in parts. Defaults to the terminal's width, or else 80."`
 
+	Runs runFlags `embed:""`
+
 	serverFlags
+}
+
+// runFlags apply only to --table=runs.
+type runFlags struct {
+	User      string `placeholder:"NAME" help:"List the runs of one user only."`
+	State     string `placeholder:"NAME" help:"List the runs in one state only, such as running, completed or failed."`
+	Namespace string `placeholder:"NAME" help:"List the runs of one namespace only."`
+	Workload  string `placeholder:"NAME" help:"List the runs of one workload or Slurm job ID only."`
+	Run       string `placeholder:"ID" help:"List only the runs with this value in the column run."`
+	Search    string `placeholder:"TEXT" help:"List only the runs whose workload or name contains this text, in any case."`
+	Order     string `placeholder:"NAME" help:"Direction in which runs are sorted: desc, which is the default, or asc."`
+	Offset    int    `placeholder:"N" help:"Number of runs to skip."`
 }
 
 func (*capacityCmd) Help() string {
@@ -47,7 +61,25 @@ func (*capacityCmd) Help() string {
 	varve capacity --range=last-week
 	varve capacity --range=last-month --timezone=Asia/Tokyo --price=H100=2.50 --price=1.20 --format=html > report.html
 	varve capacity --range=7d --team=robotics --sort=cost
+	varve capacity --range=7d --table=runs --user=ada --sort=goodput --order=asc --format=text
 	varve capacity --range=2026-11 --table=focus > focus.csv`
+}
+
+func (c *capacityCmd) listsRuns() bool { return c.Table == "runs" }
+
+// Validate is called by the flag parser.
+func (c *capacityCmd) Validate() error {
+	if c.listsRuns() {
+		return nil
+	}
+	if c.Runs != (runFlags{}) {
+		return errors.New("--user, --state, --namespace, --workload, --run, --search, --order and --offset " +
+			"require --table=runs")
+	}
+	if c.Table != "" && c.Limit != "" {
+		return errors.New("--limit and --table can't be used together, except with --table=runs")
+	}
+	return nil
 }
 
 // outputFormat resolves --format=auto, and checks that the format fits --table.
@@ -64,7 +96,7 @@ func (c *capacityCmd) outputFormat() (string, error) {
 			return "", errors.New("--format=csv requires --table, such as --table=teams")
 		}
 	case "text", "html":
-		if oneTable {
+		if oneTable && !c.listsRuns() {
 			return "", errors.New("--table requires --format=csv or --format=json")
 		}
 	}
@@ -89,6 +121,14 @@ func (c *capacityCmd) Run(e cli.Env) error {
 		"sort":         {c.Sort},
 		"limit":        {c.Limit},
 		"table":        {c.Table},
+		"user":         {c.Runs.User},
+		"state":        {c.Runs.State},
+		"namespace":    {c.Runs.Namespace},
+		"workload":     {c.Runs.Workload},
+		"run":          {c.Runs.Run},
+		"search":       {c.Runs.Search},
+		"order":        {c.Runs.Order},
+		"offset":       {strconv.Itoa(c.Runs.Offset)},
 		"period":       {c.Period},
 		"format":       {format},
 		"promql":       {strconv.FormatBool(c.PromQL)},
