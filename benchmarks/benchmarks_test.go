@@ -493,6 +493,10 @@ func TestCommands(t *testing.T) {
 			// 8 GPUs * 19 recorded metrics * 2 replicas * 2,880 scrapes are 0.876 million samples.
 			[]string{"compact", "--gpus=8", "--recorded", store("varve")}, []string{"varve | 8 | 0.876"},
 		},
+		"capacity of runs": {
+			[]string{"capacity", "--dir=" + t.TempDir(), "--nodes=20", "--days=3", "--jobs-rounds=1", store("varve")},
+			[]string{"Report | varve | 160", "Jobs page | varve | 160"},
+		},
 		"capacity": {
 			[]string{"capacity", "--dir=" + t.TempDir(), "--nodes=20", "--days=3", store("varve")},
 			[]string{"Report | varve | 160", "Report of one team | varve | 160"},

@@ -21,6 +21,8 @@ type capacityCommand struct {
 	Days    int           `default:"90" help:"Days in the report."`
 	End     time.Time     `format:"2006-01-02" default:"2026-10-01" help:"Day at whose start the ledger ends."`
 	Timeout time.Duration `default:"10m" help:"Maximum duration of a request."`
+
+	JobsRounds int `help:"Compare the Jobs page with the report instead, in this many alternating rounds."`
 }
 
 // Validate is called by the flag parser.
@@ -43,17 +45,30 @@ func (c *capacityCommand) Run(ctx context.Context, targets []*target, stdout io.
 	if err := compactAll(ctx, targets[0], c.Dir); err != nil {
 		return err
 	}
+	requests := c.requests()
+	costs := make([]requestCosts, len(requests)*len(targets))
 	results := newTable("Request", "Store", "GPUs", "Wall, s", "CPU, s", "Peak RSS, MB")
 	defer func() { results.write(stdout) }()
-	for _, req := range c.requests() {
-		for _, t := range targets {
-			if err := c.measure(ctx, t, req, &results); err != nil {
-				return fmt.Errorf("%s, %s: %w", t.name, req.Name, err)
+	rounds := max(1, c.JobsRounds)
+	for round := 1; round <= rounds; round++ {
+		for i, req := range requests {
+			for k, t := range targets {
+				cost := &costs[i*len(targets)+k]
+				if err := c.measure(ctx, t, req, cost); err != nil {
+					return fmt.Errorf("%s, %s: %w", t.name, req.Name, err)
+				}
+				if round == rounds {
+					results.add(req.Name, t.name, c.Nodes*gpusPerNode,
+						quantile(cost.wall, 0.5), quantile(cost.cpu, 0.5), quantile(cost.peakRSS, 0.5))
+				}
 			}
 		}
 	}
 	return nil
 }
+
+// requestCosts has the seconds and megabytes of a request in each round.
+type requestCosts struct{ wall, cpu, peakRSS []float64 }
 
 // writeLedger uploads the days of the ledger (the series that account for GPU time) that the bucket lacks. They have
 // only hourly aggregates, which is what a report reads.
@@ -78,7 +93,10 @@ func (c *capacityCommand) writeLedger(ctx context.Context) error {
 	})
 }
 
-const capacityPath = "/api/v1/capacity"
+const (
+	capacityPath = "/api/v1/capacity"
+	runsPath     = "/api/v1/gpu/runs"
+)
 
 func (c *capacityCommand) requests() []request {
 	report := func(name, key, value string) request {
@@ -87,6 +105,17 @@ func (c *capacityCommand) requests() []request {
 			"start": {start.Format(time.RFC3339)}, "end": {c.End.Format(time.RFC3339)}, "price": {"2"}, key: {value},
 			"limit": {"1000"}, // as in the web UI
 		}}
+	}
+	jobs := func(name, order string) request {
+		req := report(name, "sort", order)
+		req.path = runsPath
+		req.params.Del("limit")
+		return req
+	}
+	if c.JobsRounds > 0 {
+		return []request{
+			report("Report", "timezone", "UTC"), jobs("Jobs page", "start"), jobs("Jobs page by goodput", "goodput"),
+		}
 	}
 	sum := func(by, metric string) string {
 		return fmt.Sprintf("sum by (%s) (sum_over_time(%s[$__interval]))", by, metric)
@@ -102,7 +131,7 @@ func (c *capacityCommand) requests() []request {
 }
 
 // measure sends req to a new process of t, and adds its cost to results.
-func (c *capacityCommand) measure(ctx context.Context, t *target, req request, results *table) error {
+func (c *capacityCommand) measure(ctx context.Context, t *target, req request, results *requestCosts) error {
 	// The long interval keeps further compactor passes out of the measurement.
 	s, err := startStore(ctx, t, c.Dir, "--compactor.interval=24h", fmt.Sprint("--query.timeout=", c.Timeout))
 	if err != nil {
@@ -117,12 +146,35 @@ func (c *capacityCommand) measure(ctx context.Context, t *target, req request, r
 	if err == nil && coversAllGPUs {
 		err = c.checkHours(body)
 	}
+	if err == nil && req.path == runsPath {
+		err = checkRuns(body)
+	}
 	u, usageErr := s.usage()
 	if err := errors.Join(err, usageErr); err != nil {
 		return err
 	}
-	results.add(req.Name, t.name, c.Nodes*gpusPerNode, cost.wall.Seconds(), cost.cpu.Seconds(), megabytes(u.peakRSS))
+	results.wall = append(results.wall, cost.wall.Seconds())
+	results.cpu = append(results.cpu, cost.cpu.Seconds())
+	results.peakRSS = append(results.peakRSS, megabytes(u.peakRSS))
 	return s.stop()
+}
+
+// checkRuns verifies that a list has runs, and no note that it is incomplete or approximate.
+func checkRuns(body []byte) error {
+	var page struct {
+		Data struct {
+			Total int
+			Notes []string
+		}
+	}
+	if err := json.Unmarshal(body, &page); err != nil {
+		return fmt.Errorf("parse runs: %w", err)
+	}
+	if page.Data.Total == 0 || len(page.Data.Notes) > 0 {
+		return fmt.Errorf("got %d runs and the notes %q; try a new --dir", page.Data.Total, page.Data.Notes)
+	}
+	slog.Info("listed runs", "total", page.Data.Total)
+	return nil
 }
 
 // checkHours verifies that a report accounts for all GPUs.

@@ -11,6 +11,7 @@ import (
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/gpu/run"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -28,7 +29,10 @@ const (
 	workloadSeconds = "varve:ledger_workload_seconds"
 )
 
-const hourMillis = int64(time.Hour / time.Millisecond)
+const (
+	hourMillis    = int64(time.Hour / time.Millisecond)
+	workloadHours = 12
+)
 
 // ledgerDay provides a day of a simulated ledger to build.DownsampleFloats, with one sample per hour.
 type ledgerDay struct {
@@ -74,7 +78,6 @@ func ledgerTeam(i int64) string { return fmt.Sprint("team-", i) }
 // are free, and a quarter of the workloads are partly idle. A GPU fails once in 1,000 days, until its workload or
 // the day ends.
 func newLedgerDay(nodes int, tr block.TimeRange) *ledgerDay {
-	const workloadHours = 12
 	b := &ledgerBuilder{
 		day: time.UnixMilli(tr.From).UTC(), rows: map[encoding.ID]*ledgerRow{}, builder: labels.NewScratchBuilder(16),
 	}
@@ -143,6 +146,42 @@ func (b *ledgerBuilder) addWorkload(node, workload, from, to int) {
 			b.add(workloadSeconds, from, to, seconds, common, team, name)
 		}
 	}
+	if name == nil {
+		return
+	}
+
+	ofTeam := slices.Concat([]string{"cluster", clusterName(node)}, team)
+	phases := map[string]string{"busy": run.Productive, "idle": run.Idle, "unhealthy": run.Blocked}
+	for k, seconds := range sums {
+		phase := []string{"phase", phases[k.state]}
+		b.add(run.MetricSeconds, from, to, seconds, ofTeam, name, phase)
+		b.add(run.TeamSeconds, from, to, seconds, ofTeam, phase)
+		if k.failure == "" {
+			b.add(run.MetricBilledSeconds, from, to, seconds, model, team, name)
+		} else {
+			b.add(run.MetricInterruptions, from, from+1, 1, ofTeam, name, []string{"failure", k.failure})
+		}
+	}
+	start := int64(workload*workloadHours-node) * 3600
+	b.addRun(start, from, to, slices.Concat(ofTeam, name))
+}
+
+// addRun records the state of a run in the hours [from, to). start is in Unix seconds.
+func (b *ledgerBuilder) addRun(start int64, from, to int, owner []string) {
+	b.add(run.MetricGPUs, from, to, gpusPerNode, owner)
+	b.add(run.MetricStart, from, to, start, owner)
+	for hour := from; hour < to; hour++ {
+		end := b.day.Add(time.Duration(hour+1) * time.Hour).Unix()
+		state := run.Running
+		switch age := (end - start) / 3600; age {
+		case 1:
+			b.add(run.MetricWaitSeconds, hour, hour+1, 600, owner)
+		case workloadHours:
+			state = run.Completed
+		}
+		b.add(run.MetricEnd, hour, hour+1, end, owner)
+		b.add(run.MetricInfo, hour, hour+1, end, owner, []string{"state", state})
+	}
 }
 
 // addFailure records that a GPU is down in the hours [from, to), and returns the ID of that failure.
@@ -180,7 +219,8 @@ func (day *ledgerDay) LabelSets() (ids []encoding.ID, sets []labels.Labels) {
 func (day *ledgerDay) Metrics() []string {
 	return []string{
 		failureDowntime, failureRecords, gpuFailures, gpuSeconds, rackSeconds, recordedSeconds, teamJoules, teamSeconds,
-		workloadSeconds,
+		workloadSeconds, run.MetricBilledSeconds, run.MetricEnd, run.MetricGPUs, run.MetricInfo, run.MetricInterruptions,
+		run.MetricSeconds, run.MetricStart, run.TeamSeconds, run.MetricWaitSeconds,
 	}
 }
 
