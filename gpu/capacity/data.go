@@ -197,10 +197,12 @@ func (rd *reader) instant(dst *amounts, expr string, at time.Time) error {
 	return rd.run(expr, rules.At(at.UnixMilli()), func(_ int64, a amount) { *dst = append(*dst, a) })
 }
 
+const queriesAtOnce = 4
+
 func newReader(ctx context.Context, query rules.QueryFunc) *reader {
 	rd := &reader{query: query}
 	rd.group, rd.ctx = errgroup.WithContext(ctx)
-	rd.group.SetLimit(4)
+	rd.group.SetLimit(queriesAtOnce)
 	return rd
 }
 

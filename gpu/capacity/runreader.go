@@ -5,10 +5,12 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/promql"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/varvedb/varve/gpu/run"
 	"github.com/varvedb/varve/pkg/rules"
@@ -74,6 +76,9 @@ func (h *Handler) listRuns(ctx context.Context, req Request) (*Runs, error) {
 		return nil, err
 	}
 	rr := newRunReader(req, h.opts.Query, warnings)
+	if runs, err = rr.withGPUsInRange(ctx, runs); err != nil {
+		return nil, err
+	}
 	if err := rr.widenWindows(ctx, runs); err != nil {
 		return nil, err
 	}
@@ -92,13 +97,13 @@ func (h *Handler) listRuns(ctx context.Context, req Request) (*Runs, error) {
 	return page, err
 }
 
-// findRuns returns the runs that had GPUs in the range, while they had the requested labels.
+// findRuns returns the runs that have samples with the requested labels in the range, and their factFirstStart there.
 func (r *Request) findRuns(
 	ctx context.Context, query rules.QueryFunc,
 ) (runs []*runRecord, warnings []string, err error) {
 	var found amounts
 	rd := newReader(ctx, query)
-	rd.startInstant(&found, r.factQuery(factGPUs, r.span(), r.runs.matchers...), r.End)
+	rd.startInstant(&found, r.factQuery(factFirstStart, r.span(), r.runs.matchers...), r.End)
 	if warnings, err = rd.wait(); err != nil {
 		return nil, nil, err
 	}
@@ -106,15 +111,19 @@ func (r *Request) findRuns(
 		return nil, warnings, r.checkNames(ctx, query)
 	}
 	for _, x := range found {
-		runs = append(runs, &runRecord{RunID: x.runID(), window: r.span()})
+		rec := &runRecord{RunID: x.runID(), window: r.span()}
+		rec.facts[factFirstStart] = amounts{x}
+		runs = append(runs, rec)
 	}
 	return runs, warnings, nil
 }
 
 // runReader reads the facts of runs that have been found.
 type runReader struct {
-	req      Request
-	query    rules.QueryFunc
+	req   Request
+	query rules.QueryFunc
+
+	mu       sync.Mutex
 	warnings []string
 }
 
@@ -132,7 +141,7 @@ func newRunReader(req Request, query rules.QueryFunc, warnings []string) *runRea
 func (rr *runReader) scan(
 	ctx context.Context, runs []*runRecord, f fact, s span, matchers ...string,
 ) (map[RunID]amounts, error) {
-	byRun := make(map[RunID]amounts, len(runs))
+	byRun := map[RunID]amounts{}
 	if len(runs) == 0 {
 		return byRun, nil
 	}
@@ -149,14 +158,17 @@ func (rr *runReader) scan(
 	}
 	results := make([]amounts, len(parts))
 	rd := newReader(ctx, rr.query)
-	rd.warnings = rr.warnings
 	for i, part := range parts {
 		rd.startInstant(&results[i], rr.req.factQuery(f, part, matchers...), part.End)
 	}
-	var err error
-	if rr.warnings, err = rd.wait(); err != nil {
+	warnings, err := rd.wait()
+	if err != nil {
 		return nil, err
 	}
+	rr.mu.Lock()
+	rr.warnings = append(rr.warnings, warnings...)
+	rr.mu.Unlock()
+
 	for i, result := range results {
 		if f == factBilled {
 			rr.req.setPrices(result, parts[i].Start)
@@ -169,31 +181,51 @@ func (rr *runReader) scan(
 	return byRun, nil
 }
 
+// startedBy returns the runs that may have samples up to t.
+func startedBy(runs []*runRecord, t time.Time) []*runRecord {
+	latest := float64(t.Add(maxStartCorrection).Unix())
+	return slices.DeleteFunc(slices.Clone(runs), func(r *runRecord) bool { return r.start() > latest })
+}
+
+// withGPUsInRange drops the runs that have only changed their state in the range, such as a job that was canceled while
+// it waited to restart. One that has started in the range needs no check.
+func (rr *runReader) withGPUsInRange(ctx context.Context, runs []*runRecord) ([]*runRecord, error) {
+	earlier := startedBy(runs, rr.req.Start)
+	gpus, err := rr.scan(ctx, earlier, factGPUs, rr.req.span())
+	if err != nil {
+		return nil, err
+	}
+	lacksGPUs := map[*runRecord]bool{}
+	for _, r := range earlier {
+		lacksGPUs[r] = gpus[r.RunID] == nil
+	}
+	return slices.DeleteFunc(runs, func(r *runRecord) bool { return lacksGPUs[r] }), nil
+}
+
 // maxPause is how long a run may have no samples, and still be followed beyond the range. That does not limit the time
 // for which it is known to be in the queue again.
 const maxPause = 7 * 24 * time.Hour
 
-// widenWindows finds out how far the runs extend beyond the range, and reads their factFirstStart.
+// widenWindows finds out how far the runs extend beyond the range, and completes their factFirstStart.
 func (rr *runReader) widenWindows(ctx context.Context, runs []*runRecord) error {
-	// Each pass looks twice as far back, but only for the runs that have started before the time known so far.
+	// The first pass looks for all runs, because one that has resumed states a later start. Each further pass looks twice
+	// as far back, but only for the runs that have started before the end of the last one.
 	known := rr.req.span()
-	earlier := slices.Clone(runs)
+	earlier := runs
 	for margin := maxPause; len(earlier) > 0 && margin < maxLength; margin *= 2 {
-		wider := span{known.Start.Add(-margin), known.End}
-		starts, err := rr.scan(ctx, earlier, factFirstStart, wider)
+		before := span{known.Start.Add(-margin), known.Start}
+		starts, err := rr.scan(ctx, earlier, factFirstStart, before)
 		if err != nil {
 			return err
 		}
 		for _, r := range earlier {
-			r.facts[factFirstStart] = starts[r.RunID]
+			if start := starts[r.RunID]; start != nil {
+				r.facts[factFirstStart] = append(r.facts[factFirstStart], start...)
+				r.window.Start = before.Start
+			}
 		}
-		// A start is a step before the first sample, or at most maxStartCorrection after it.
-		edge := float64(known.Start.Add(maxStartCorrection).Unix())
-		earlier = slices.DeleteFunc(earlier, func(r *runRecord) bool { return r.start() > edge })
-		for _, r := range earlier {
-			r.window.Start = wider.Start
-		}
-		known = wider
+		earlier = startedBy(earlier, before.End)
+		known.Start = before.Start
 	}
 
 	present := hourEnd(rr.req.Now)
@@ -236,18 +268,20 @@ func (rr *runReader) read(ctx context.Context, runs []*runRecord, facts ...fact)
 			rest = append(rest, r)
 		}
 	}
+	group, ctx := errgroup.WithContext(ctx)
+	group.SetLimit(queriesAtOnce)
 	for _, batch := range append(slices.Collect(slices.Chunk(rest, maxUnranked)), bulk) {
 		for _, f := range facts {
-			byRun, err := rr.scan(ctx, batch, f, rr.windowOf(batch))
-			if err != nil {
+			group.Go(func() error {
+				byRun, err := rr.scan(ctx, batch, f, rr.windowOf(batch))
+				for _, r := range batch {
+					r.facts[f] = byRun[r.RunID]
+				}
 				return err
-			}
-			for _, r := range batch {
-				r.facts[f] = byRun[r.RunID]
-			}
+			})
 		}
 	}
-	return nil
+	return group.Wait()
 }
 
 // readPage filters and sorts the runs, and describes those of the requested page.
@@ -269,12 +303,14 @@ func (rr *runReader) readPage(ctx context.Context, runs []*runRecord) (*Runs, er
 	}
 
 	err := rr.read(ctx, shown,
-		factLastStart, factEnd, factInfo, factGPUs, factWait, factInterruptions, factPhases, factBilled)
+		factFirstStart, factLastStart, factEnd, factInfo, factGPUs, factWait, factInterruptions, factPhases, factBilled)
 	if err != nil {
 		return nil, err
 	}
 	opts.sort(shown) // Their starts are now exact.
-	page := &Runs{Total: len(runs), Currency: rr.req.currency, Notes: append([]string{}, rr.warnings...), Runs: []*Run{}}
+	slices.Sort(rr.warnings)
+	notes := append([]string{}, slices.Compact(rr.warnings)...)
+	page := &Runs{Total: len(runs), Currency: rr.req.currency, Notes: notes, Runs: []*Run{}}
 	for _, r := range shown {
 		if r.facts[factFirstStart] == nil || r.facts[factEnd] == nil || r.facts[factGPUs] == nil {
 			return nil, series.Errorf(series.Unavailable, "some varve:run_* series of workload %q are missing; try again, "+

@@ -127,6 +127,8 @@ func TestRuns(t *testing.T) {
 	s.hold(400, 401, 4, "workload=queued team=a", "state=completed")
 	s.hold(3, 20, 8, "workload=chat namespace=ml run=1 team=a", "state=running service=true")
 	s.hold(-5, 0, 8, "workload=chat namespace=ml run=0 team=a", "state=completed")
+	// Its end is recorded in the range.
+	s.during(0, 1, float64(afterHours(-5).Unix()), run.MetricStart, "workload=chat namespace=ml run=0 team=a")
 	h := s.handler(Settings{Currency: "EUR", Prices: Prices{{From: monday, PerHour: 3}, {PerHour: 1}}}, afterHours(500))
 
 	for _, c := range []struct{ name, params, want string }{
