@@ -11,7 +11,6 @@ import (
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
-	"github.com/varvedb/varve/gpu/run"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -27,6 +26,19 @@ const (
 	teamJoules      = "varve:ledger_team_joules"
 	teamSeconds     = "varve:ledger_team_seconds"
 	workloadSeconds = "varve:ledger_workload_seconds"
+)
+
+// The metrics that the Jobs page reads.
+const (
+	runBilledSeconds = "varve:run_billed_seconds"
+	runEnd           = "varve:run_end_timestamp_seconds"
+	runGPUs          = "varve:run_gpus"
+	runInfo          = "varve:run_info_timestamp_seconds"
+	runInterruptions = "varve:run_interruptions"
+	runSeconds       = "varve:run_seconds"
+	runStart         = "varve:run_start_timestamp_seconds"
+	runWaitSeconds   = "varve:run_wait_seconds"
+	runTeamSeconds   = "varve:run_team_seconds"
 )
 
 const (
@@ -151,15 +163,15 @@ func (b *ledgerBuilder) addWorkload(node, workload, from, to int) {
 	}
 
 	ofTeam := slices.Concat([]string{"cluster", clusterName(node)}, team)
-	phases := map[string]string{"busy": run.Productive, "idle": run.Idle, "unhealthy": run.Blocked}
+	phases := map[string]string{"busy": "productive", "idle": "idle", "unhealthy": "blocked"}
 	for k, seconds := range sums {
 		phase := []string{"phase", phases[k.state]}
-		b.add(run.MetricSeconds, from, to, seconds, ofTeam, name, phase)
-		b.add(run.TeamSeconds, from, to, seconds, ofTeam, phase)
+		b.add(runSeconds, from, to, seconds, ofTeam, name, phase)
+		b.add(runTeamSeconds, from, to, seconds, ofTeam, phase)
 		if k.failure == "" {
-			b.add(run.MetricBilledSeconds, from, to, seconds, model, team, name)
+			b.add(runBilledSeconds, from, to, seconds, model, team, name)
 		} else {
-			b.add(run.MetricInterruptions, from, from+1, 1, ofTeam, name, []string{"failure", k.failure})
+			b.add(runInterruptions, from, from+1, 1, ofTeam, name, []string{"failure", k.failure})
 		}
 	}
 	start := int64(workload*workloadHours-node) * 3600
@@ -168,19 +180,19 @@ func (b *ledgerBuilder) addWorkload(node, workload, from, to int) {
 
 // addRun records the state of a run in the hours [from, to). start is in Unix seconds.
 func (b *ledgerBuilder) addRun(start int64, from, to int, owner []string) {
-	b.add(run.MetricGPUs, from, to, gpusPerNode, owner)
-	b.add(run.MetricStart, from, to, start, owner)
+	b.add(runGPUs, from, to, gpusPerNode, owner)
+	b.add(runStart, from, to, start, owner)
 	for hour := from; hour < to; hour++ {
 		end := b.day.Add(time.Duration(hour+1) * time.Hour).Unix()
-		state := run.Running
+		state := "running"
 		switch age := (end - start) / 3600; age {
 		case 1:
-			b.add(run.MetricWaitSeconds, hour, hour+1, 600, owner)
+			b.add(runWaitSeconds, hour, hour+1, 600, owner)
 		case workloadHours:
-			state = run.Completed
+			state = "completed"
 		}
-		b.add(run.MetricEnd, hour, hour+1, end, owner)
-		b.add(run.MetricInfo, hour, hour+1, end, owner, []string{"state", state})
+		b.add(runEnd, hour, hour+1, end, owner)
+		b.add(runInfo, hour, hour+1, end, owner, []string{"state", state})
 	}
 }
 
@@ -219,8 +231,8 @@ func (day *ledgerDay) LabelSets() (ids []encoding.ID, sets []labels.Labels) {
 func (day *ledgerDay) Metrics() []string {
 	return []string{
 		failureDowntime, failureRecords, gpuFailures, gpuSeconds, rackSeconds, recordedSeconds, teamJoules, teamSeconds,
-		workloadSeconds, run.MetricBilledSeconds, run.MetricEnd, run.MetricGPUs, run.MetricInfo, run.MetricInterruptions,
-		run.MetricSeconds, run.MetricStart, run.TeamSeconds, run.MetricWaitSeconds,
+		workloadSeconds, runBilledSeconds, runEnd, runGPUs, runInfo, runInterruptions,
+		runSeconds, runStart, runTeamSeconds, runWaitSeconds,
 	}
 }
 
