@@ -4,7 +4,7 @@ import { type Client, type Labels, containing, matchingWords, useLoad } from "..
 import { compareText, formatDate } from "../lib/format";
 import { groupBy } from "../lib/math";
 import { SHARE, gpuName, ledger, links, workloadName } from "../lib/model";
-import { JOB_INFO, JOB_NAME_LABELS } from "../lib/owners";
+import { RUN_INFO } from "../lib/owners";
 import { type Window, formatDuration } from "../lib/time";
 import { href, navigate, param, setParams } from "../lib/url";
 import { Card, Facts, Loaded } from "./layout";
@@ -36,7 +36,7 @@ async function find(api: Client, words: string[], { range, end, live }: Window):
     return [...groups.values()].map(([labels]) => labels).sort((a, b) => compareText(a[name], b[name]));
   };
   const mayBeID = words.every((word) => word.length >= MIN_ID_LENGTH);
-  const [teams, workloads, pods, nodes, uuids, serials, drivers, ...jobs] = await Promise.all([
+  const [teams, workloads, pods, nodes, uuids, serials, drivers, jobs] = await Promise.all([
     owners("team_seconds", "team", ["team"]),
     owners("workload_seconds", "cluster, team, workload", ["workload", "team", "user"]),
     series(SHARE, "pod", "workload"),
@@ -44,7 +44,7 @@ async function find(api: Client, words: string[], { range, end, live }: Window):
     mayBeID ? series("varve:gpu_info", "uuid") : [],
     mayBeID ? series("varve:gpu_info", "serial", "uuid") : [],
     api.get<string[]>("label/driver/values", having("varve:gpu_info", "driver")),
-    ...JOB_NAME_LABELS.map((name) => series(JOB_INFO, name, "job_id")),
+    series(RUN_INFO, "job_name", "workload"),
   ]);
   api.warnings.delete("results truncated due to limit"); // The lists say so.
 
@@ -55,10 +55,7 @@ async function find(api: Client, words: string[], { range, end, live }: Window):
   return {
     Teams: teams.map((l) => ({ name: l.team, link: links.team(l) })),
     Workloads: workloads.map((l) => ({ name: workloadName(l), link: toRun(l) })),
-    "Slurm jobs": jobs.flat().map(({ name, job_name, job_id, cluster }) => ({
-      name: `${name ?? job_name} (${job_id})`,
-      link: toRun({ cluster, workload: job_id }),
-    })),
+    "Slurm jobs": jobs.map((l) => ({ name: `${l.job_name} (${l.workload})`, link: toRun(l) })),
     Pods: pods.filter((l) => !matchesWorkload(l)).map((l) => ({ name: l.pod, link: toRun(l) })),
     Nodes: nodes.map((l) => ({
       name: hasNamesake(l) ? `${l.node} (${l.cluster ?? "no cluster"})` : l.node,

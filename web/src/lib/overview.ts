@@ -35,7 +35,7 @@ import {
   severityOf,
   withStart,
 } from "./model";
-import { JOB_INFO, JOB_NAME_LABELS } from "./owners";
+import { RUN_INFO } from "./owners";
 
 export interface Filter {
   cluster?: string;
@@ -148,14 +148,10 @@ export class Overview {
     const { match } = this;
     const having = (name: string) => also(match, containing(name, word));
     const named = Object.entries({ ...reasons, xid: "XID" }).filter(([, name]) => name.toLowerCase().includes(word));
-    // The workload of a Slurm job is its number, so a search for its name goes through the job_id of JOB_INFO.
-    const ofJobs = (jobMatch: string, on: string) => {
-      const jobs = JOB_NAME_LABELS.map((name) => JOB_INFO + also(jobMatch, containing(name, word))).join(" or ");
-      return `${SHARE}${also(match, 'workload=~"[0-9].*"')} and on (${on}) label_join(${jobs}, "workload", "", "job_id")`;
-    };
+    const heldByJobs = SHARE + also(match, 'workload=~"[0-9].*"');
     const sets = [
-      ofJobs('{cluster!=""}', "cluster, workload"),
-      ofJobs('{cluster=""}', "workload"),
+      // The workload of a Slurm job is its number, so a search for its name goes through RUN_INFO.
+      `${heldByJobs} and on (cluster, workload) ${RUN_INFO}{${containing("job_name", word)}}`,
       ...[...LOCATION.split(", "), "model", "serial", "driver"].map((name) => this.inventory(having(name))),
       ...["team", "workload", "user", "pod"].map((name) => SHARE + having(name)),
       FAULT + having("xid"),

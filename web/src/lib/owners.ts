@@ -4,22 +4,19 @@ import { compareText } from "./format";
 import { SHARE, ledger } from "./model";
 import { DAY, type Window, formatDuration } from "./time";
 
-/** See deploy/examples/slurm/job-info.sh. Other exporters call the label job_name instead of name. */
-export const JOB_INFO = "slurm_job_info";
-export const JOB_NAME_LABELS = ["name", "job_name"];
+/** It has a Slurm job's name and partition. Unlike Slurm's own series, it has the labels that a team's token needs. */
+export const RUN_INFO = "varve:run_info_timestamp_seconds";
 
 export async function loadOwner(api: Client, labels: Labels, { range, end }: Window) {
   const seen = (series: string) => `max_over_time(${series}[${formatDuration(range)}])`;
-  const job = selector({ job_id: labels.workload, cluster: labels.cluster ? [labels.cluster, ""] : undefined });
   const holders = `group by (namespace, pod, user) (${seen(SHARE + selector(labels))})`;
-  const jobs = `group by (job_id, user, partition, ${JOB_NAME_LABELS}) (${seen(JOB_INFO + job)})`;
+  const jobs = `group by (job_name, job_queue) (${seen(RUN_INFO + selector(labels))})`;
   const found = await api.query(`${holders} or ${jobs}`, end);
-  const values = (...names: string[]) =>
-    [...new Set(found.flatMap((s) => names.flatMap((name) => s.labels[name] ?? [])))].sort(compareText);
+  const values = (name: string) => [...new Set(found.flatMap((s) => s.labels[name] ?? []))].sort(compareText);
   return {
-    name: values(...JOB_NAME_LABELS).join(", "),
+    name: values("job_name").join(", "),
     user: values("user").join(", "),
-    partition: values("partition").join(", "),
+    partition: values("job_queue").join(", "),
     namespaces: values("namespace"),
     pods: values("pod"),
   };
@@ -34,14 +31,12 @@ export type Owner = Awaited<ReturnType<typeof loadOwner>>;
 export async function findWorkloads(api: Client, { cluster, team, workload }: Labels, window: Window) {
   const longer = [7 * DAY, 30 * DAY, 365 * DAY].filter((range) => range > window.range);
   for (const range of [window.range, ...longer]) {
-    const named = (label: string) =>
-      `max_over_time(${JOB_INFO}${selector({ [label]: workload })}[${formatDuration(range)}])`;
-    const query = `topk(100, group by (cluster, job_id) (${JOB_NAME_LABELS.map(named).join(" or ")}))`;
+    const named = `max_over_time(${RUN_INFO}${selector({ job_name: workload })}[${formatDuration(range)}])`;
+    const query = `topk(100, max by (cluster, workload) (${named}))`;
     const jobs = (await api.query(query, window.end)).map((s) => s.labels);
-    const ids = jobs.flatMap((job) => job.job_id ?? []);
+    const ids = jobs.flatMap((job) => job.workload ?? []);
     // Each cluster numbers its own jobs.
-    const isJob = (l: Labels) =>
-      jobs.some((job) => job.job_id === l.workload && (job.cluster ?? l.cluster) === l.cluster);
+    const isJob = (l: Labels) => jobs.some((job) => job.workload === l.workload && job.cluster === l.cluster);
     const match = selector({ cluster: cluster || undefined, team: team || undefined, workload: [workload, ...ids] });
     const all = await api.query(ledger("workload_seconds", match, "cluster, team, workload", range), window.end);
     const found = all.filter((s) => s.labels.workload === workload || isJob(s.labels));
