@@ -41,7 +41,7 @@ Prometheus data source.</p>
 func Patterns() []string {
 	return []string{
 		"/{$}", "/node", "/gpu", "/workload", "/team", "/capacity", "/suspects", "/graph", "/alerts", "/status",
-		"/failure", "/inventory", "/runbook", "/docs/{page...}", "/assets/{file}",
+		"/failure", "/inventory", "/jobs", "/runbook", "/docs/{page...}", "/assets/{file}",
 	}
 }
 

@@ -43,7 +43,7 @@ var clients = []struct{ name, permissions, header string }{
 // changes. Paths without a leading slash are under /api/v1.
 var access = map[string]string{
 	"everyone": `/-/ready /-/healthy /{$} /node /gpu /workload /failure /team /capacity /suspects /graph /alerts /status
-		/inventory /runbook /docs/{page...} /assets/{file}`,
+		/inventory /jobs /runbook /docs/{page...} /assets/{file}`,
 	// These routes serve no tenant's data, so it does not matter that neighbor names a tenant that it may not read.
 	"reader restricted multi neighbor": `/version status/session status/buildinfo status/walreplay features openapi.yaml
 		notifications notifications/live alertmanagers scrape_pools scrape_pools/config targets targets/metadata

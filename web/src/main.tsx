@@ -13,6 +13,7 @@ import { FailurePage } from "./pages/failure";
 import { FleetPage } from "./pages/fleet";
 import { GPUPage, NodePage } from "./pages/hardware";
 import { InventoryPage } from "./pages/inventory";
+import { JobsPage } from "./pages/jobs";
 import { QueryPage } from "./pages/query";
 import { RunbookPage } from "./pages/runbook";
 import { StatusPage } from "./pages/status";
@@ -26,6 +27,7 @@ const pages: Record<string, FunctionComponent> = {
   "": FleetPage,
   node: NodePage,
   gpu: GPUPage,
+  jobs: JobsPage,
   workload: WorkloadPage,
   failure: FailurePage,
   team: TeamPage,
@@ -39,6 +41,7 @@ const pages: Record<string, FunctionComponent> = {
 const menu = {
   "": "Fleet",
   alerts: "Alerts",
+  jobs: "Jobs",
   capacity: "Capacity",
   inventory: "Inventory",
   suspects: "Suspects",
@@ -46,7 +49,7 @@ const menu = {
   status: "Status",
 };
 /** The entries of the menu for pages that have none, unless that is the fleet. */
-const sections: Record<string, string> = { team: "capacity", runbook: "alerts" };
+const sections: Record<string, string> = { workload: "jobs", team: "capacity", runbook: "alerts" };
 
 function App() {
   useLocation();
@@ -62,9 +65,8 @@ function App() {
   }, []);
   const section = currentPage() in menu ? currentPage() : (sections[currentPage()] ?? "");
   // A page starts afresh when its subject changes, so that it never shows the previous subject's data.
-  const subject = [currentPage(), ...["tenant", "node", "uuid", "workload", "id"].map((name) => param(name))].join(
-    "\n",
-  );
+  const subjectParams = ["tenant", "node", "uuid", "workload", "run", "id"];
+  const subject = [currentPage(), ...subjectParams.map((name) => param(name))].join("\n");
   const content = () => {
     // The runbook needs neither a credential nor a querier.
     if (currentPage() === "runbook") return <RunbookPage />;

@@ -5,7 +5,7 @@ import { createServer } from "node:http";
 import { json } from "node:stream/consumers";
 import { after, before } from "node:test";
 import { eventually, launchBrowser, settled, startAlertmanager, startDemo } from "./harness.js";
-import { alerts, button, card, link, shows, testsOf } from "./page.js";
+import { alerts, button, card, link, shows, testsOf, unfold } from "./page.js";
 
 const notifications = [];
 const pager = createServer(async (request, response) => {
@@ -82,6 +82,7 @@ uiTest("a rack has lost its coolant", {}, async (page) => {
 uiTest("a job hangs", {}, async (page) => {
   await openNotification(page, "GPUWorkloadStalled");
   await shows(card(page, "Owner"), /Team.+Pods.+/);
+  await unfold(page, "Its GPUs");
   await shows(card(page, "GPUs side by side"), /Stalled.*Lost share/);
   await settled(page);
   const [, start] = (await page.locator("main").innerText()).match(/This workload is stalled \((since .*? GMT)/);

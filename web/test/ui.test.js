@@ -19,6 +19,7 @@ import {
   shows,
   testsOf,
   tile,
+  unfold,
   unheard,
 } from "./page.js";
 
@@ -202,6 +203,7 @@ uiTest("from the fleet to a GPU, a node and a workload", { path: "?range=1h" }, 
   await hoverShows(page, card(page, "Power"), "300 W");
 
   await link(page, "vision / train").click();
+  await unfold(page, "Its GPUs", "Usage and timeline");
   await shows(card(page, "GPUs side by side").locator("tbody tr"), /GPU 3.*Straggler 50%/);
   assert.equal(await page.getByText("Straggler", { exact: true }).count(), 1);
   await eventually(async () => {
@@ -229,6 +231,7 @@ const laneHas = (page, name, value) =>
   });
 
 uiTest("the timeline of a slow job", { path: workload("slow") }, async (page) => {
+  await unfold(page, "Usage and timeline");
   await shows(card(page, "Clock").locator("header"), /Below the others: slow-3$/);
   const lanes = () => card(page, "Timeline").locator("h3").allTextContents();
   await settlesAt(page, lanes, ["Step time", "Loss", "Power", "Clock", "Utilization", "Temperature", "GPUs by state"]);
@@ -241,6 +244,7 @@ uiTest("the timeline of a slow job", { path: workload("slow") }, async (page) =>
 
 uiTest("the timeline of an inference server", { path: workload("chat") }, async (page) => {
   await shows(alerts(page), "GPUUncorrectableMemoryErrors");
+  await unfold(page, "Usage and timeline");
   await laneHas(page, "Queue", "7");
   const costs = (text) => laneHas(page, "Cost per million tokens", text);
   await costs("1.00"); // 3.60 an hour, for 1,000 tokens a second.
@@ -250,6 +254,7 @@ uiTest("the timeline of an inference server", { path: workload("chat") }, async 
 });
 
 uiTest("a busy workload that uses little of its GPU", { path: workload("small") }, async (page) => {
+  await unfold(page, "Usage and timeline");
   await shows(tile(page, "Busy share"), /^100%$/);
   await shows(tile(page, "Mean utilization"), /^6%$/);
   await shows(tile(page, "Peak memory"), /^1.5 GiB$/);
@@ -267,6 +272,7 @@ uiTest("a GPU's identity and earlier failures", { path: "gpu?uuid=node-b3&range=
 
 uiTest("stalled and blocked workloads say so", { path: workload("hung") }, async (page) => {
   await shows(alert(page), "This workload is stalled");
+  await unfold(page, "Usage and timeline");
   await shows(tile(page, "Stalled"), /^1\.\d$/);
   await shows(tile(page, "Busy share"), /^\d\d?%$/);
   await shows(tile(page, "Cost"), /^[678]\.\d\d$/); // Two GPUs for an hour.
@@ -274,6 +280,7 @@ uiTest("stalled and blocked workloads say so", { path: workload("hung") }, async
   await page.goto(`./${workload("broken")}`);
   await shows(alert(page), /This workload is blocked.*hardware of broken/);
   await shows(alerts(page), /GPULost.*broken \/ 3/);
+  await unfold(page, "Usage and timeline");
   await hoverShows(page, card(page, "Power"), "GPULost");
   assert.equal(await alerts(page).getByText("fallen off the bus").count(), 1, "the alert stands for its fault");
   await link(page, "hardware of broken").click();
@@ -393,6 +400,7 @@ uiTest("search covers the time range", { path: "?tenant=jobs&q=research+EARLY" }
   await settled(page);
   await link(card(page, "Found"), "research / early").click();
   await page.waitForURL(/workload\?.*range=\d+h/); // It zooms to the run.
+  await unfold(page, "Usage and timeline");
   await shows(tile(page, "GPUs"), /^1$/);
   for (const cells of ["", 4]) {
     await page.goto(`./?tenant=jobs&cells=${cells}&q=${UUID}`);
@@ -424,11 +432,13 @@ for (const width of [1440, 390]) {
       "alerts?tab=history&",
       "capacity?",
       "inventory?",
+      "jobs?",
       "suspects?",
       "node?node=broken&",
     ].map((path) => `${path}tenant=jobs`);
     for (const path of [...pages, workload("broken")]) {
       await page.goto(`./${path}`);
+      if (path.startsWith("workload")) await unfold(page, "Usage and timeline", "Its GPUs");
       await page.locator("tbody a").first().waitFor();
       await settled(page);
       const clipped = (all) => all.filter((e) => e.scrollWidth > e.clientWidth + 1).map((e) => e.textContent);
@@ -548,7 +558,7 @@ uiTest("a failure's correction is safe to paste", { path: "suspects?tenant=hosti
 });
 
 uiTest("a team sees only its own part of a failure", { path: workload("broken"), token: "research" }, async (page) => {
-  await link(page, "this failure").click();
+  await link(page.getByRole("group", { name: "Interruptions" }), "Failure 1").click();
   await shows(card(page, "Jobs"), "broken");
   await shows(tile(page, "Cost"), /^[1-9]/);
   assert.doesNotMatch(await page.locator("main").innerText(), /xid|varve gpu correct/i);
@@ -654,7 +664,9 @@ uiTest("a restricted token", { token: "", statuses: [400, 401, 403] }, async (pa
     await settled(page);
     assert.doesNotMatch(await page.locator("main").innerText(), /\bvision|node-a|Could not/);
   };
-  await visit("robotics / notebook", page.locator("main"), "100% of its time");
+  await visit("robotics / notebook", tile(page, "Goodput"), /^≤ 0%$/);
+  await unfold(page, "Usage and timeline", "Its GPUs");
+  await shows(page.locator("main"), "100% of its time");
   await visit("GPU 0", tile(page, "State"), "Allocated but idle");
   await visit("Capacity", card(page, "Teams"), "robotics");
   await visit("robotics", card(page, "Workloads"), "notebook");
@@ -682,6 +694,7 @@ uiTest("a team sees the memory, clocks and alerts of its GPUs", { path: "alerts"
   await openSection(page, "Readings");
   await hoverShows(page, card(page, "Clock"), "1 GHz");
   await page.goto(`./${workload("slow")}`);
+  await unfold(page, "Usage and timeline");
   await shows(card(page, "Clock"), "Below the others: slow-3");
   await page.goto(`./${workload("broken")}`);
   await shows(alerts(page), /GPULost.*broken \/ 3/);
@@ -728,6 +741,7 @@ uiTest("labels and annotations are only text", { path: "?tenant=hostile&range=1h
   await literal(page.locator("h1"), `${HOSTILE} / ${HOSTILE}`);
   await openSection(page, "Usage");
   await link(card(page, "Workloads"), `${HOSTILE} / ${HOSTILE}`).click();
+  await unfold(page, "Its GPUs");
   await literal(card(page, "GPUs side by side"));
   await link(page, "Capacity").click();
   await button(page, "Usage").click();
@@ -879,6 +893,7 @@ uiTest("a job is found by any of its names", { path: "?tenant=site" }, async (pa
 
 uiTest("an idle replica is not blamed", { path: "workload?tenant=site&workload=serve" }, async (page) => {
   await shows(card(page, "Owner"), /Podsserve-.*bbbbb, serve-.*zzzzz/);
+  await unfold(page, "Usage and timeline");
   await shows(card(page, "Power").locator("header"), /range of its GPUs$/);
 });
 
@@ -886,6 +901,7 @@ uiTest("the pages of a GPU, a node and a job say why it failed", { path: "?tenan
   for (const path of ["gpu?uuid=slurm-1-0", "node?node=slurm-1", "workload?workload=1339154"]) {
     await page.goto(`./${path}&tenant=site&range=1h`);
     if (!path.startsWith("workload")) await openSection(page, "Readings");
+    if (path.startsWith("workload")) await unfold(page, "Usage and timeline", "Network and hosts");
     for (const [chart, value] of [
       ["Throttling", "heat100%"],
       ["Memory errors", "uncorrectable2"],

@@ -19,6 +19,8 @@ export interface Column<Row> {
   caption?: string;
   /** Lets long text wrap. */
   wrap?: boolean;
+  /** Its name in a serverOrder, if the server can sort by it. */
+  sortKey?: string;
 }
 
 interface Props<Row> {
@@ -28,18 +30,22 @@ interface Props<Row> {
   rows: Row[];
   empty?: ComponentChildren;
   limit?: number;
+  /** For rows that are one page of a list, which only the server can sort. */
+  serverOrder?: { key: string; descending: boolean; onChange(key: string, descending: boolean): void };
 }
 
 const missing = (v: unknown) => v == null || v === "" || Number.isNaN(v);
 
-export function Table<Row>({ id, rows, empty = "Nothing to show.", limit = 10, ...props }: Props<Row>) {
+export function Table<Row>({ id, rows, empty = "Nothing to show.", limit = 10, serverOrder, ...props }: Props<Row>) {
   const [shown, setShown] = useState(limit);
   if (!rows.length) return <Empty>{empty}</Empty>;
   const columns = props.columns.filter((c) => rows.some((row) => !missing(c.value(row))));
   const order = param(`sort.${id}`);
-  const descending = order.startsWith("-");
-  const sortBy = columns.find((c) => c.title === order.replace(/^-/, ""));
-  if (sortBy) {
+  const descending = serverOrder?.descending ?? order.startsWith("-");
+  const sortBy = columns.find((c) =>
+    serverOrder ? c.sortKey === serverOrder.key : c.title === order.replace(/^-/, ""),
+  );
+  if (sortBy && !serverOrder) {
     rows = rows.toSorted((x, y) => {
       const a = sortBy.value(x);
       const b = sortBy.value(y);
@@ -51,7 +57,8 @@ export function Table<Row>({ id, rows, empty = "Nothing to show.", limit = 10, .
   const sort = (c: Column<Row>) => {
     // The first click sorts numbers in descending order and text in ascending order. The next reverses that.
     const descend = c === sortBy ? !descending : Boolean(c.unit);
-    setParams({ [`sort.${id}`]: descend ? `-${c.title}` : c.title }, "replaceState");
+    if (serverOrder) serverOrder.onChange(c.sortKey!, descend);
+    else setParams({ [`sort.${id}`]: descend ? `-${c.title}` : c.title }, "replaceState");
   };
   const direction = descending ? "descending" : "ascending";
   const largest = max(columns.flatMap((c) => (c.bar && c.unit !== "ratio" ? (rows.map(c.value) as number[]) : [])));
@@ -63,7 +70,7 @@ export function Table<Row>({ id, rows, empty = "Nothing to show.", limit = 10, .
             <tr>
               {columns.map((c) => (
                 <th class={c.unit && "number"} aria-sort={c === sortBy ? direction : undefined}>
-                  <button onClick={() => sort(c)}>{c.title}</button>
+                  {serverOrder && !c.sortKey ? c.title : <button onClick={() => sort(c)}>{c.title}</button>}
                   {c.caption && <small>{c.caption}</small>}
                 </th>
               ))}

@@ -4,11 +4,13 @@ import { MarksContext } from "../components/chart";
 import { TimePicker } from "../components/controls";
 import { Diagnostics } from "../components/diagnostics";
 import { ExternalLinks } from "../components/external";
+import { Fold } from "../components/fold";
 import { Badge, Card, Empty, Facts, Loaded, Notice, PageHeader, StateLabel, Tile } from "../components/layout";
 import { Crumbs, columns } from "../components/panels";
 import { Strip } from "../components/strip";
 import { Table } from "../components/table";
 import { Timeline } from "../components/timeline";
+import { Verdict } from "../components/verdict";
 import type { Episode } from "../lib/alerts";
 import { type Labels, useLoad, useSession } from "../lib/api";
 import { loadSurroundings } from "../lib/diagnostics";
@@ -35,8 +37,6 @@ function WorkloadView() {
   const labels = { cluster: param("cluster"), team: param("team"), workload: param("workload") };
   const window = useWindow();
   const load = useLoad((api) => loadWorkload(api, labels, window), [labels, window]);
-  const price = param("price");
-  const { data: charges, error } = useLoad((api) => loadCharges(api, labels, window, price), [labels, window, price]);
   const owner = useLoad((api) => loadOwner(api, labels, window), [labels, window]);
   const alerts = useEpisodes({ labels, window });
   const { waits, aligned } = alignStarts(load.data?.waits ?? [], alerts.data);
@@ -69,23 +69,22 @@ function WorkloadView() {
                 <Wait {...wait} cluster={labels.cluster} />
               ))}
               <AlertBanner load={episodes} {...{ labels, window }} />
+              <Stragglers count={workload.members.filter(isStraggler).length} />
+              {labels.workload && <Verdict {...{ labels, window }} />}
               <Loaded load={owner} what="the owner">
                 {(owner) => <OwnerFacts team={labels.team} {...owner} />}
               </Loaded>
-              {error && <Notice tone="warning">Cannot show costs: {error.message}</Notice>}
-              <Summary {...{ workload, charges }} />
-              <div class="with-aside">
-                <AlertsCard
-                  load={episodes}
-                  note="Of the workload, and of its GPUs, nodes and racks while it held them"
-                />
-                <MarksContext value={marks}>
-                  <Timeline {...{ labels, workload, charges }} />
-                </MarksContext>
-              </div>
-              <Members workload={workload} />
+              <AlertsCard load={episodes} note="Of the workload, and of its GPUs, nodes and racks while it held them" />
               <MarksContext value={marks}>
-                <Hosts cluster={labels.cluster} workload={workload} />
+                <Fold title="Usage and timeline" note="Steps, power, clocks and errors in this time range">
+                  <UsageOverTime {...{ labels, workload }} />
+                </Fold>
+                <Fold title="Its GPUs" note="Side by side, with links to their nodes">
+                  <Members workload={workload} />
+                </Fold>
+                <Fold title="Network and hosts" note="Traffic, CPU and memory of its nodes">
+                  <Hosts cluster={labels.cluster} workload={workload} />
+                </Fold>
               </MarksContext>
             </>
           ) : (
@@ -187,11 +186,16 @@ function Hosts({ cluster, workload: { nodes, window } }: { cluster: string; work
     <>
       {nodes.length > MAX_HOSTS && (
         <p class="muted">
-          Traffic and host load are charted for the first {MAX_HOSTS} nodes above. The others have them on their own
-          pages.
+          Traffic and host load are charted for the first {MAX_HOSTS} nodes of its GPUs. The others have them on their
+          own pages.
         </p>
       )}
-      <Diagnostics loader={loadSurroundings} hardware={{ cluster, nodes: nodes.slice(0, MAX_HOSTS) }} window={window} />
+      <Diagnostics
+        loader={loadSurroundings}
+        hardware={{ cluster, nodes: nodes.slice(0, MAX_HOSTS) }}
+        window={window}
+        none="Its nodes report none of these."
+      />
     </>
   );
 }
@@ -257,48 +261,61 @@ function Usage({ utilization, sm, tensor, memory, size }: Workload["usage"]) {
   );
 }
 
+function Stragglers({ count }: { count: number }) {
+  if (!count) return null;
+  return (
+    <Notice tone="warning">
+      <b>{plural(count, "straggler")}.</b> A GPU with a much lower clock than its peers may be holding up the whole job.
+    </Notice>
+  );
+}
+
+function UsageOverTime({ labels, workload }: { labels: Labels; workload: Workload }) {
+  const { window } = workload;
+  const price = param("price");
+  const { data: charges, error } = useLoad((api) => loadCharges(api, labels, window, price), [labels, window, price]);
+  return (
+    <>
+      {error && <Notice tone="warning">Cannot show costs: {error.message}</Notice>}
+      <Summary {...{ workload, charges }} />
+      <Timeline {...{ labels, workload, charges }} />
+    </>
+  );
+}
+
 function Summary({ workload, charges }: { workload: Workload; charges?: Charges }) {
   const { members, hours, energy, usage } = workload;
   const { currency } = useSession();
   const observed = sum((Object.keys(states) as State[]).filter((state) => state !== "unknown").map(hours));
-  const stragglers = members.filter(isStraggler).length;
   const nodes = new Set(members.map((m) => m.labels.node)).size;
   const lost = LOST.filter(hours);
   return (
-    <>
-      {stragglers > 0 && (
-        <Notice tone="warning">
-          <b>{plural(stragglers, "straggler")}.</b> A GPU with a much lower clock than its peers may be holding up the
-          whole job.
-        </Notice>
-      )}
-      <div class="tiles narrow">
-        <Tile label="GPUs" value={format(members.length)} detail={`on ${plural(nodes, "node")}`} />
+    <div class="tiles narrow">
+      <Tile label="GPUs" value={format(members.length)} detail={`on ${plural(nodes, "node")}`} />
+      <Tile
+        label="Busy share"
+        color="busy"
+        value={format(Math.min(hours("busy") / observed, lost.length ? 0.99 : 1), "ratio")} // Not rounded up to all.
+        detail={`${format(hours("busy"))} of ${format(observed)} GPU-hours`}
+      />
+      {[...lost, "idle" as const].map((state) => (
         <Tile
-          label="Busy share"
-          color="busy"
-          value={format(Math.min(hours("busy") / observed, lost.length ? 0.99 : 1), "ratio")} // Not rounded up to all.
-          detail={`${format(hours("busy"))} of ${format(observed)} GPU-hours`}
+          label={states[state]}
+          color={state}
+          value={format(hours(state))}
+          detail={`GPU-hours, ${format(hours(state) / observed, "ratio")} of its time`}
         />
-        {[...lost, "idle" as const].map((state) => (
-          <Tile
-            label={states[state]}
-            color={state}
-            value={format(hours(state))}
-            detail={`GPU-hours, ${format(hours(state) / observed, "ratio")} of its time`}
-          />
-        ))}
-        <Usage {...usage} />
-        {charges?.prices[0] && (
-          <Tile
-            label="Cost"
-            value={format(charges.cost, "money")}
-            detail={`${currency} for busy, idle and stalled time`}
-          />
-        )}
-        <Tile label="Energy" value={format(energy, "kWh")} detail="drawn by its GPUs" />
-      </div>
-    </>
+      ))}
+      <Usage {...usage} />
+      {charges?.prices[0] && (
+        <Tile
+          label="Cost in this range"
+          value={format(charges.cost, "money")}
+          detail={`${currency} for busy, idle and stalled time`}
+        />
+      )}
+      <Tile label="Energy" value={format(energy, "kWh")} detail="drawn by its GPUs" />
+    </div>
   );
 }
 

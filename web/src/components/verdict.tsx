@@ -1,0 +1,172 @@
+// How a run went as a whole, whichever part of it the time range covers.
+import { type Client, type Labels, type Value, useLoad } from "../lib/api";
+import { format, formatSpan, plural } from "../lib/format";
+import { links } from "../lib/model";
+import {
+  LOOKBACK_DAYS,
+  type Run,
+  baseName,
+  explainDuration,
+  findPrevious,
+  formatCost,
+  formatGoodput,
+  formatWait,
+  hasEnded,
+  loadRuns,
+  loadStepTime,
+  phases,
+  runLink,
+  runName,
+  stateName,
+} from "../lib/runs";
+import { MINUTE, type Window, formatAge, parseTime } from "../lib/time";
+import { href, param } from "../lib/url";
+import { Card, Loaded, Notice, Swatch, Tile } from "./layout";
+
+const spanOf = (run: Run) => formatSpan(parseTime(run.start), hasEnded(run) ? parseTime(run.end) : undefined);
+
+/** Shows the run that the address names, or else the workload's latest in the window. */
+export function Verdict({ labels, window }: { labels: Labels; window: Window }) {
+  const time = { start: window.end - window.range, end: window.end };
+  const filter = { ...labels, ...time, namespace: param("namespace"), run: param("run"), limit: 1 };
+  const load = useLoad((api) => loadRuns(api, filter, param("price")), [filter, param("price")]);
+  const all = <a href={href("jobs", { ...labels, ...time })}>List its runs</a>;
+  return (
+    <Loaded load={load} what="the run">
+      {({ runs: [run], total, currency }) =>
+        run ? (
+          <>
+            {total > 1 && (
+              <Notice>
+                This is the latest of {total} runs in this time range. {all}
+              </Notice>
+            )}
+            <Totals {...{ run, currency }} />
+            {!run.service && (
+              <div class="grid">
+                <Phases run={run} />
+                <Comparison key={run.start} run={run} />
+              </div>
+            )}
+          </>
+        ) : (
+          <Notice>This run is not on record in this time range. {all}</Notice>
+        )
+      }
+    </Loaded>
+  );
+}
+
+function Totals({ run, currency }: { run: Run; currency: string }) {
+  const failures = run.failures.map((id, i) => [i > 0 && ", ", <a href={links.failure(id)}>Failure {i + 1}</a>]);
+  const waitDetail = run.waitSeconds === null ? "The scheduler does not export it" : "in the queue";
+  const costDetail = run.cost === null ? "Its GPUs have no price" : `${currency} for the whole run`;
+  return (
+    <div class="tiles">
+      <Tile label="State" value={stateName(run)} detail={spanOf(run)} />
+      <Tile label="Duration" value={formatAge(run.durationSeconds)} detail={`on ${plural(run.gpus, "GPU")}`} />
+      {!run.service && (
+        <>
+          <Tile label="Goodput" value={formatGoodput(run)} detail={`of ${format(run.gpuHours)} GPU-hours`} />
+          <Tile label="Interruptions" value={format(run.interruptions)} detail={failures} />
+        </>
+      )}
+      <Tile label="Wait" value={formatWait(run)} detail={waitDetail} />
+      <Tile label="Cost" value={formatCost(run)} detail={costDetail} />
+    </div>
+  );
+}
+
+function Phases({ run }: { run: Run }) {
+  const parts = Object.entries(phases).map(([phase, style]) => ({ ...style, hours: run.phases?.[phase] ?? null }));
+  const share = (hours: Value) => (hours === null ? "unknown" : format(hours / run.gpuHours, "ratio"));
+  return (
+    <Card title="Where its GPU time went" note="Goodput is the productive share.">
+      <div class="phases" aria-hidden="true">
+        {parts.map(({ title, color, hours }) => (
+          <i
+            title={`${title}: ${format(hours)} GPU-hours`}
+            style={{ width: `${(100 * (hours ?? 0)) / run.gpuHours}%`, background: `var(--${color})` }}
+          />
+        ))}
+      </div>
+      <div class="legend">
+        {parts.map(({ title, color, hours }) => (
+          <span>
+            <Swatch color={color} />
+            {title} {share(hours)}
+          </span>
+        ))}
+      </div>
+      {run.goodputIsUpperBound && (
+        <p class="footnote">
+          Without checkpoint metrics, lost work counts as productive, so goodput is an upper bound.
+        </p>
+      )}
+    </Card>
+  );
+}
+
+async function loadComparison(api: Client, run: Run) {
+  const previous = await findPrevious(api, run);
+  if (!previous) return null;
+  const [stepTime, previousStepTime] = await Promise.all([loadStepTime(api, run), loadStepTime(api, previous)]);
+  return { previous, stepTime, previousStepTime };
+}
+
+function Comparison({ run }: { run: Run }) {
+  const load = useLoad((api) => loadComparison(api, run), [run.state]);
+  return (
+    <Card title="Compared with the previous run">
+      <Loaded load={load} what="the previous run">
+        {(found) =>
+          found ? (
+            <Differences run={run} {...found} />
+          ) : (
+            <p class="muted">
+              Its owner has no ended run named {baseName(run)} in the {LOOKBACK_DAYS} days before it.
+            </p>
+          )
+        }
+      </Loaded>
+    </Card>
+  );
+}
+
+function Differences(props: { run: Run; previous: Run; stepTime?: number; previousStepTime?: number }) {
+  const { run, previous, stepTime, previousStepTime } = props;
+  const amount = (seconds: number) => formatAge(Math.round(Math.abs(seconds) / MINUTE) * MINUTE);
+  const extra = run.durationSeconds - previous.durationSeconds;
+  const difference = `${amount(extra)} ${extra > 0 ? "longer" : "less"} than`;
+  const contrast = (lead: string, now: string, then: string) => now !== then && `${lead} ${now} instead of ${then}. `;
+  const knowsStepTimes = stepTime !== undefined && previousStepTime !== undefined;
+  const knowsWaits = run.waitSeconds !== null && previous.waitSeconds !== null;
+  const haveSameMetrics =
+    run.countsSteps === previous.countsSteps && run.countsCheckpoints === previous.countsCheckpoints;
+  return (
+    <>
+      <p>
+        <b>
+          This run {hasEnded(run) ? "took" : "has so far taken"} {Math.abs(extra) < MINUTE ? "as long as" : difference}
+        </b>{" "}
+        <a href={runLink(previous)}>{runName(previous)}</a> ({stateName(previous).toLowerCase()}, {spanOf(previous)}).
+      </p>
+      <ul class="reasons">
+        {explainDuration(run, previous).map(({ seconds, activity }) => (
+          <li>
+            It spent {amount(seconds)} {seconds > 0 ? "more" : "less"} {activity}.
+          </li>
+        ))}
+      </ul>
+      <p>
+        {contrast("It had", plural(run.interruptions, "interruption"), plural(previous.interruptions, "interruption"))}
+        {contrast("It ran on", plural(run.gpus, "GPU"), plural(previous.gpus, "GPU"))}
+        {knowsStepTimes && contrast("A step took", format(stepTime, "seconds"), format(previousStepTime, "seconds"))}
+        {knowsWaits && contrast("It waited in the queue for", formatWait(run), formatWait(previous))}
+      </p>
+      {!haveSameMetrics && (
+        <p class="footnote">The two runs export different metrics, so their phases compare only roughly.</p>
+      )}
+    </>
+  );
+}

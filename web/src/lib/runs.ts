@@ -1,0 +1,146 @@
+// The client of /api/v1/gpu/runs, and how two runs compare.
+import { type Client, type Labels, type Value, selector } from "./api";
+import { format } from "./format";
+import { links } from "./model";
+import { DAY, HOUR, MINUTE, clock, formatAge, formatDuration, parseTime } from "./time";
+import { type Params, param, search } from "./url";
+
+/** activity completes "20m more". */
+export const phases = {
+  starting: { title: "Starting", color: "series-4", activity: "starting up" },
+  productive: { title: "Productive", color: "busy", activity: "on productive work" },
+  checkpointing: { title: "Checkpointing", color: "series-2", activity: "writing checkpoints" },
+  redone: { title: "Redone", color: "series-5", activity: "on work that was lost before a checkpoint saved it" },
+  idle: { title: "Idle", color: "idle", activity: "with idle GPUs" },
+  stalled: { title: "Stalled", color: "stalled", activity: "stalled, without progress" },
+  blocked: { title: "Blocked", color: "blocked", activity: "blocked by failed hardware" },
+};
+
+/** Its figures are for the whole run. Null is unknown. */
+export interface Run {
+  cluster: string;
+  namespace: string;
+  workload: string;
+  run: string;
+  name: string;
+  team: string;
+  user: string;
+  state: string;
+  service: boolean;
+  start: string;
+  end: string;
+  durationSeconds: number;
+  waitSeconds: Value;
+  gpus: number;
+  interruptions: number;
+  failures: string[];
+  gpuHours: number;
+  /** GPU-hours. A service has none. */
+  phases: Record<string, Value> | null;
+  goodput: Value;
+  goodputIsUpperBound: boolean;
+  countsSteps: boolean;
+  countsCheckpoints: boolean;
+  cost: Value;
+}
+
+/** prices is a list separated by commas, as the user enters it. */
+export function loadRuns(api: Client, filter: Params, prices = "") {
+  const params = new URLSearchParams(search(filter));
+  for (const price of prices.split(",")) if (price.trim()) params.append("price", price.trim());
+  return api.get<{ total: number; currency: string; notes: string[]; runs: Run[] }>(`gpu/runs?${params}`);
+}
+
+/** A scheduler may have further words for an end. */
+export const runStates: Labels = {
+  running: "Running",
+  requeued: "Requeued",
+  completed: "Completed",
+  failed: "Failed",
+  cancelled: "Canceled",
+  timeout: "Timed out",
+  out_of_memory: "Out of memory",
+  node_fail: "Node failed",
+  preempted: "Preempted",
+  unknown: "Ended, outcome unknown",
+};
+
+export const hasEnded = (run: Run) => run.state !== "running" && run.state !== "requeued";
+export const stateName = (run: Run) => runStates[run.state] ?? run.state;
+export const runName = (run: Run) => (run.name ? `${run.name} (${run.workload})` : run.workload || "Unnamed workload");
+export const formatWait = (run: Run) => (run.waitSeconds === null ? "unknown" : formatAge(run.waitSeconds));
+export const formatCost = (run: Run) => (run.cost === null ? "unknown" : format(run.cost, "money"));
+
+export function formatGoodput(run: Run) {
+  if (run.service) return "–";
+  if (run.goodput === null) return "unknown";
+  return (run.goodputIsUpperBound ? "≤ " : "") + format(run.goodput, "ratio");
+}
+
+/** Returns the page of a run, with the run's own time. */
+export function runLink(run: Run) {
+  const { cluster, team, workload, namespace } = run;
+  const start = Math.floor(parseTime(run.start)) - MINUTE;
+  const end = hasEnded(run) ? Math.min(Math.ceil(parseTime(run.end)) + MINUTE, clock()) : undefined;
+  return links.workload({ cluster, team, workload }, { namespace, run: run.run, start, end, price: param("price") });
+}
+
+/** As in train-2026-03-30, train-20260330-0150, and a CronJob's train-29581230. */
+const DATED_SUFFIX = /-(\d{4}-\d\d-\d\d|\d{8,})([-t]\d+)*$/;
+/** As in train-x7k2p. Kubernetes generates no vowels, so train-large keeps its name. */
+const GENERATED_SUFFIX = /-[bcdfghjklmnpqrstvwxz2456789]{5}$/;
+
+/** Returns the name that the runs of a recurring job share. */
+export const baseName = (run: Run) => run.name || run.workload.replace(GENERATED_SUFFIX, "").replace(DATED_SUFFIX, "");
+
+export const LOOKBACK_DAYS = 30;
+
+/** Returns the latest run of the same owner and name that started earlier and has ended. */
+export async function findPrevious(api: Client, run: Run) {
+  const { cluster, namespace, team, user } = run;
+  const start = Math.floor(parseTime(run.start));
+  const filter = {
+    cluster,
+    namespace,
+    team,
+    user,
+    search: baseName(run),
+    start: start - LOOKBACK_DAYS * DAY,
+    end: start,
+  };
+  // The filter lets more through: a search for train also finds pretrain, and an unknown user matches everybody.
+  const identity = (r: Run) => [r.cluster, r.namespace, r.team, r.user, baseName(r)].join("\n");
+  const precedes = (r: Run) => identity(r) === identity(run) && parseTime(r.start) < start && hasEnded(r);
+  const limit = 500;
+  for (let offset = 0; ; offset += limit) {
+    const { runs, total } = await loadRuns(api, { ...filter, limit, offset });
+    const previous = runs.find(precedes);
+    if (previous || offset + limit >= total) return previous;
+  }
+}
+
+/** Returns the usual seconds per training step, if the run counts its steps. */
+export async function loadStepTime(api: Client, { cluster, namespace, workload, run, end, durationSeconds }: Run) {
+  const rates = `varve:run_steps_per_second${selector({ cluster, namespace, workload, run })}`;
+  const query = `1 / avg(avg_over_time(${rates}[${formatDuration(Math.max(MINUTE, durationSeconds))}]))`;
+  return (await api.query(query, parseTime(end))).at(0)?.value;
+}
+
+/** Divides the difference between two runs' durations into activities. Those that explain the most of it come first. */
+export function explainDuration(run: Run, previous: Run) {
+  // 16 GPU-hours of a run on 8 GPUs are two hours on the clock.
+  const onClock = (r: Run, gpuHours?: Value) => ((gpuHours ?? 0) * HOUR) / r.gpus;
+  const change = (secondsOf: (r: Run) => number) => secondsOf(run) - secondsOf(previous);
+  const parts = Object.entries(phases).map(([phase, { activity }]) => ({
+    activity,
+    seconds: change((r) => onClock(r, r.phases?.[phase])),
+  }));
+  parts.push({
+    activity: "without GPUs on record, as when it waits for a restart",
+    seconds: change((r) => r.durationSeconds - onClock(r, r.gpuHours)),
+  });
+  const direction = run.durationSeconds >= previous.durationSeconds ? 1 : -1;
+  // The model's steps blur each part by a minute.
+  const significant = parts.filter((part) => Math.round(Math.abs(part.seconds)) > MINUTE);
+  return significant.sort((a, b) => direction * (b.seconds - a.seconds));
+}
