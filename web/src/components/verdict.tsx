@@ -28,19 +28,24 @@ const spanOf = (run: Run) => formatSpan(parseTime(run.start), hasEnded(run) ? pa
 /** Shows the run that the address names, or else the workload's latest in the window. */
 export function Verdict({ labels, window }: { labels: Labels; window: Window }) {
   const time = { start: window.end - window.range, end: window.end };
-  const filter = { ...labels, ...time, namespace: param("namespace"), run: param("run"), limit: 1 };
-  const load = useLoad((api) => loadRuns(api, filter, param("price")), [filter, param("price")]);
+  const filter = { ...labels, ...time, namespace: param("namespace"), run: param("run"), limit: 500 };
+  // The API widens the range to whole hours, and takes an empty cluster or team to mean any.
+  const isInWindow = (run: Run) => parseTime(run.start) < time.end && parseTime(run.end) >= time.start;
+  const isOfWorkload = (run: Run) => run.cluster === labels.cluster && run.team === labels.team;
+  const load = useLoad(
+    async (api) => {
+      const { runs, currency } = await loadRuns(api, filter, param("price"));
+      return { runs: runs.filter(isInWindow).filter(isOfWorkload), currency };
+    },
+    [filter, param("price")],
+  );
   const all = <a href={href("jobs", { ...labels, ...time })}>List its runs</a>;
   return (
     <Loaded load={load} what="the run">
-      {({ runs: [run], total, currency }) =>
+      {({ runs: [run, earlier], currency }) =>
         run ? (
           <>
-            {total > 1 && (
-              <Notice>
-                This is the latest of {total} runs in this time range. {all}
-              </Notice>
-            )}
+            {earlier && <Notice>This is the latest of several runs in this time range. {all}</Notice>}
             <Totals {...{ run, currency }} />
             {!run.service && (
               <div class="grid">
@@ -139,6 +144,7 @@ function Differences(props: { run: Run; previous: Run; stepTime?: number; previo
   const extra = run.durationSeconds - previous.durationSeconds;
   const difference = `${amount(extra)} ${extra > 0 ? "longer" : "less"} than`;
   const contrast = (lead: string, now: string, then: string) => now !== then && `${lead} ${now} instead of ${then}. `;
+  const times = (count: number) => (count === 1 ? "once" : `${count} times`);
   const knowsStepTimes = stepTime !== undefined && previousStepTime !== undefined;
   const knowsWaits = run.waitSeconds !== null && previous.waitSeconds !== null;
   const haveSameMetrics =
@@ -159,7 +165,7 @@ function Differences(props: { run: Run; previous: Run; stepTime?: number; previo
         ))}
       </ul>
       <p>
-        {contrast("It had", plural(run.interruptions, "interruption"), plural(previous.interruptions, "interruption"))}
+        {contrast("It was interrupted", times(run.interruptions), times(previous.interruptions))}
         {contrast("It ran on", plural(run.gpus, "GPU"), plural(previous.gpus, "GPU"))}
         {knowsStepTimes && contrast("A step took", format(stepTime, "seconds"), format(previousStepTime, "seconds"))}
         {knowsWaits && contrast("It waited in the queue for", formatWait(run), formatWait(previous))}
