@@ -37,16 +37,20 @@ function nightly(job_id, user, span, stepsAt) {
   ];
 }
 
-const pod = (namespace, name, span) => holdGPU(name, { namespace, pod: name }, span);
+function kubernetesJob(namespace, name, span) {
+  const pod = { namespace, pod: `${name}-bbbbb` };
+  const owner = { owner_kind: "Job", owner_name: name, owner_is_controller: "true" };
+  return [...holdGPU(name, pod, span), series("kube_pod_owner", { ...pod, ...owner }, span, () => 1)];
+}
 
 const fleet = [
   nightly(101, "ada", [4, 14], (minute) => 60 * (minute - 4)),
   nightly(102, "bob", [15, 19], (minute) => 60 * (minute - 15)),
   nightly(103, "ada", [22, 52], (minute) => 30 * (minute <= 37 ? minute - 22 : minute - 38)), // It starts over.
-  pod("vision", "tune-2026-03-29", [5, 10]),
-  pod("vision", "tune-large", [12, 15]),
-  pod("vision", "tune-x7k2p", [20, 40]),
-  ...Array.from({ length: 50 }, (_, i) => pod("sweeps", `trial${i}`, [6, 9])),
+  kubernetesJob("vision", "tune-2026-03-29", [5, 10]),
+  kubernetesJob("vision", "tune-large", [12, 15]),
+  kubernetesJob("vision", "tune-x7k2p", [20, 40]),
+  ...Array.from({ length: 50 }, (_, i) => kubernetesJob("sweeps", `trial${i}`, [6, 9])),
 ].flat();
 
 const credentials = [

@@ -67,7 +67,7 @@ function Totals({ run, currency }: { run: Run; currency: string }) {
   const waitDetail = run.waitSeconds === null ? "The scheduler does not export it" : "in the queue";
   const costDetail = run.cost === null ? "Its GPUs have no price" : `${currency} for the whole run`;
   return (
-    <div class="tiles">
+    <div class="tiles narrow">
       <Tile label="State" value={stateName(run)} detail={spanOf(run)} />
       <Tile label="Duration" value={formatAge(run.durationSeconds)} detail={`on ${plural(run.gpus, "GPU")}`} />
       {!run.service && (
@@ -144,7 +144,7 @@ function Differences(props: { run: Run; previous: Run; stepTime?: number; previo
   const extra = run.durationSeconds - previous.durationSeconds;
   const difference = `${amount(extra)} ${extra > 0 ? "longer" : "less"} than`;
   const contrast = (lead: string, now: string, then: string) => now !== then && `${lead} ${now} instead of ${then}. `;
-  const times = (count: number) => (count === 1 ? "once" : `${count} times`);
+  const times = (count: number) => ["not at all", "once"][count] ?? `${count} times`;
   const knowsStepTimes = stepTime !== undefined && previousStepTime !== undefined;
   const knowsWaits = run.waitSeconds !== null && previous.waitSeconds !== null;
   const haveSameMetrics =
