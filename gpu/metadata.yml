@@ -149,4 +149,5 @@ run_team_interruptions: Sum of varve:run_interruptions by team.
 run_team_wait_seconds: Sum of varve:run_wait_seconds by team.
 run_team_waits: Sum of varve:run_waits by team.
 run_pause_seconds: Time since the last training step of the run.
+run_stop_timestamp_seconds: Time of the last training step of a run that has stopped.
 run_steps_per_second: Speed of the run since its previous training step.

@@ -519,7 +519,7 @@ groups:
       - alert: GPUWorkloadStalled
         expr: |
           (
-            sum without (run) (varve:run_gpus and ignoring (late, stopped) varve:run_pause_seconds{stopped="true"})
+            sum without (run) (varve:run_gpus and varve:run_stop_timestamp_seconds)
             or on (cluster, namespace, workload)
             sum without (model, state, ownership) (varve:ledger_workload_seconds{state="stalled"})
               / scalar(varve:ledger_recorded_seconds)

@@ -42,8 +42,9 @@ const (
 // These are gauges.
 const (
 	MetricGPUs  = "varve:run_gpus"
-	metricPause = "varve:run_pause_seconds"    // Since its last iteration, with the flags "late" and "stopped".
-	metricRate  = "varve:run_steps_per_second" // It exists at the steps with new iterations.
+	metricPause = "varve:run_pause_seconds"          // Since its last iteration, with the flag "late".
+	metricStop  = "varve:run_stop_timestamp_seconds" // The time of that iteration, once the pause is a stop.
+	metricRate  = "varve:run_steps_per_second"       // It exists at the steps with new iterations.
 )
 
 // Metrics returns the names of the series that this stage computes.
@@ -51,7 +52,7 @@ func Metrics() []string {
 	return []string{
 		MetricInfo, MetricStart, MetricEnd, MetricSeconds, MetricBilledSeconds, MetricNodeSeconds, MetricInterruptions,
 		MetricWaitSeconds, MetricWaits, TeamSeconds, TeamNodeSeconds, TeamInterruptions, TeamWaitSeconds, TeamWaits,
-		MetricGPUs, metricPause, metricRate,
+		MetricGPUs, metricPause, metricStop, metricRate,
 	}
 }
 
@@ -99,8 +100,10 @@ func (t *Tracker) recordHolding(r *run, h *ledger.Holding, p progress.Status) {
 		t.add(r, nodeSeconds, float64(len(h.Nodes))*t.seconds)
 	}
 	if p.CountsIterations {
-		pairs := r.labels("late", output.Flag(p.IsLate), "stopped", output.Flag(p.IsStopped))
-		t.out.AddTotal(metricPause, p.Pause.Seconds(), pairs...)
+		t.out.AddTotal(metricPause, p.Pause.Seconds(), r.labels("late", output.Flag(p.IsLate))...)
+	}
+	if p.IsStopped {
+		t.out.AddTotal(metricStop, t.now-p.Pause.Seconds(), r.labels()...)
 	}
 	if p.Advanced() {
 		t.out.AddTotal(metricRate, p.Rate, r.labels()...)

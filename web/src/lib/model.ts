@@ -181,12 +181,14 @@ export function withStart(match: string, alerts: string, over = (series: string)
   // This alert becomes active half an hour after the job has last worked, which would put a hang after its effects.
   const stalls = over(`ALERTS${also(match, 'alertname="GPUWorkloadStalled", alertstate="firing"')}`);
   const spinning = over('varve:gpu_activity_timestamp_seconds{activity="spinning"}');
+  const stopped = over("varve:run_stop_timestamp_seconds");
   const job = "cluster, namespace, workload";
   // An alert on an XID begins with its fault, which may predate the ruler's start.
   const xids = over(`ALERTS${also(match, 'xid!="", alertstate="firing"')}`);
   const faults = over(`${FAULT}{xid!=""}`);
   // The first of these sources that has an alert gives it its value.
   const starts = [
+    `${stalls} * on (${job}) group_left () max by (${job}) (${stopped})`,
     `${stalls} * on (${job}) group_left () (max by (${job}) (${spinning}) > 0)`,
     `${xids} * on (uuid, xid) group_left () max by (uuid, xid) (${faults})`,
     over(`ALERTS_FOR_STATE${match}`),

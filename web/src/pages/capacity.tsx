@@ -69,7 +69,7 @@ function ReportView({ report }: { report: Report }) {
     usage: (
       <>
         <Figures report={report} ids={[...efficiency, "fragmentation", "energy"]} />
-        {cards("clusters", "workloads", "oversized", "tokens", "users", "periods")}
+        {cards("clusters", "goodput", "workloads", "oversized", "tokens", "users", "periods")}
       </>
     ),
     failures: (

@@ -38,9 +38,8 @@ function WorkloadView() {
   const window = useWindow();
   const load = useLoad((api) => loadWorkload(api, labels, window), [labels, window]);
   const owner = useLoad((api) => loadOwner(api, labels, window), [labels, window]);
-  const alerts = useEpisodes({ labels, window });
-  const { waits, aligned } = alignStarts(load.data?.waits ?? [], alerts.data);
-  const episodes = { ...alerts, data: aligned };
+  const episodes = useEpisodes({ labels, window });
+  const waits = load.data?.waits.map((wait) => withStartOfAlert(wait, episodes.data)) ?? [];
   const { first = 0, last = 0 } = load.data ?? {};
   // An alert can be older than the workload.
   const marks = marksOf(episodes.data).map((mark) => ({ ...mark, start: Math.max(mark.start, first) }));
@@ -66,7 +65,7 @@ function WorkloadView() {
           workload ? (
             <>
               {waits.map((wait) => (
-                <Wait {...wait} cluster={labels.cluster} />
+                <Wait {...wait} ongoing={wait.ongoing && window.live} cluster={labels.cluster} />
               ))}
               <AlertBanner load={episodes} {...{ labels, window }} />
               <Stragglers count={workload.members.filter(isStraggler).length} />
@@ -105,17 +104,11 @@ function describeRun({ first, last, running, window }: Workload) {
 
 const waitAlerts: Labels = { stalled: "GPUWorkloadStalled", blocked: "GPUWorkloadBlocked" };
 
-/** Gives a wait and its alert the same start. The alert begins late, but the window may have cut off the wait. */
-function alignStarts(waits: Workload["waits"], episodes?: Episode[]) {
-  const aligned = episodes?.map((e) => ({ ...e }));
-  const align = (wait: Workload["waits"][number]) => {
-    const overlaps = (e: Episode) => e.start <= wait.end && e.end >= wait.start;
-    const alert = aligned?.find((e) => e.name === waitAlerts[wait.labels.state] && overlaps(e));
-    if (!alert) return wait;
-    alert.start = Math.min(alert.start, wait.start);
-    return { ...wait, start: alert.start };
-  };
-  return { waits: waits.map(align), aligned };
+/** The ledger notices a hang late, and the window may have cut it off, so a wait takes the start of its alert. */
+function withStartOfAlert(wait: Workload["waits"][number], episodes?: Episode[]) {
+  const overlaps = (e: Episode) => e.start <= wait.end && e.end >= wait.start;
+  const alert = episodes?.find((e) => e.name === waitAlerts[wait.labels.state] && overlaps(e));
+  return { ...wait, start: Math.min(wait.start, alert?.start ?? Infinity) };
 }
 
 const MAX_PODS = 3;
@@ -219,7 +212,7 @@ function Wait({
       ({span}
       {earlier && ", and earlier"}).{" "}
       {labels.state === "stalled" ? (
-        "Stalled GPUs report full utilization, but do no work, as when a collective operation hangs."
+        "Stalled GPUs look busy, but make no progress, as when a collective operation hangs."
       ) : (
         <>
           {failed.node && (
