@@ -29,8 +29,6 @@ after(() => Promise.all([browser?.close(), varve?.stop()]));
 
 const uiTest = testsOf(() => ({ browser, varve }));
 
-const openSection = (page, title) => page.locator(".fold > summary").getByText(title, { exact: true }).click();
-
 uiTest("fleet: search, colors, filters and time", {}, async (page) => {
   await shows(tile(page, "GPUs"), /^8$/);
   await shows(tile(page, "Allocated but idle"), /^2$/);
@@ -185,9 +183,9 @@ uiTest("from the fleet to a GPU, a node and a workload", { path: "?range=1h" }, 
   await page.keyboard.press("Enter");
   await shows(page.locator("h1"), "node-a / 1");
   await shows(tile(page, "Power"), "600 W");
-  await openSection(page, "Usage");
+  await unfold(page, "Usage");
   await shows(card(page, "Workloads"), "vision / train");
-  await openSection(page, "Readings");
+  await unfold(page, "Readings");
   await hoverShows(page, card(page, "Utilization"), "95%");
   await button(page, "1y").click();
   await settled(page);
@@ -198,7 +196,7 @@ uiTest("from the fleet to a GPU, a node and a workload", { path: "?range=1h" }, 
   await button(card(page, "GPUs"), "Power").click();
   await button(card(page, "GPUs"), "Power ↓").click();
   await shows(card(page, "GPUs").locator("tbody tr"), /GPU 3.*300 W/);
-  await openSection(page, "Readings");
+  await unfold(page, "Readings");
   await button(card(page, "Power"), "GPU 3").click();
   await hoverShows(page, card(page, "Power"), "300 W");
 
@@ -688,10 +686,10 @@ uiTest("a team sees the memory, clocks and alerts of its GPUs", { path: "alerts"
   await link(page, "Fleet").click();
   await shows(card(page, "Needs attention"), /broken \/ 3.*GPULost/);
   await page.goto("./gpu?uuid=small-0&range=1h");
-  await openSection(page, "Readings");
+  await unfold(page, "Readings");
   await hoverShows(page, card(page, "Memory used"), "1.5 GiB");
   await page.goto("./node?node=slow-3&range=1h");
-  await openSection(page, "Readings");
+  await unfold(page, "Readings");
   await hoverShows(page, card(page, "Clock"), "1 GHz");
   await page.goto(`./${workload("slow")}`);
   await unfold(page, "Usage and timeline");
@@ -735,11 +733,11 @@ uiTest("labels and annotations are only text", { path: "?tenant=hostile&range=1h
   await literal(page.getByRole("tooltip"));
   await page.keyboard.press("Shift+Enter");
   await literal(page.locator("h1"));
-  await openSection(page, "Readings");
+  await unfold(page, "Readings");
   await hoverShows(page, card(page, "Power"), HOSTILE);
   await link(page, `GPU ${HOSTILE}`).click();
   await literal(page.locator("h1"), `${HOSTILE} / ${HOSTILE}`);
-  await openSection(page, "Usage");
+  await unfold(page, "Usage");
   await link(card(page, "Workloads"), `${HOSTILE} / ${HOSTILE}`).click();
   await unfold(page, "Its GPUs");
   await literal(card(page, "GPUs side by side"));
@@ -900,7 +898,7 @@ uiTest("an idle replica is not blamed", { path: "workload?tenant=site&workload=s
 uiTest("the pages of a GPU, a node and a job say why it failed", { path: "?tenant=site" }, async (page) => {
   for (const path of ["gpu?uuid=slurm-1-0", "node?node=slurm-1", "workload?workload=1339154"]) {
     await page.goto(`./${path}&tenant=site&range=1h`);
-    if (!path.startsWith("workload")) await openSection(page, "Readings");
+    if (!path.startsWith("workload")) await unfold(page, "Readings");
     if (path.startsWith("workload")) await unfold(page, "Usage and timeline", "Network and hosts");
     for (const [chart, value] of [
       ["Throttling", "heat100%"],
