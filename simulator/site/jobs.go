@@ -14,6 +14,11 @@ type job struct {
 	parts     []part
 	stoppedAt int64 // When it stops working. That is before To if a failure has stopped it.
 	suspended Span
+
+	// These need Config.Training.
+	run       *run
+	attempt   int // Its index in run.attempts.
+	processes []*process
 }
 
 // part is what a job holds on one node.
@@ -36,6 +41,9 @@ func (j *job) numGPUs() (n int) {
 }
 
 func (j *job) worksAt(t int64) bool {
+	if j.run != nil {
+		return j.run.looksBusy(j.activityAt(t))
+	}
 	return j.From <= t && t < j.stoppedAt && !j.suspended.contains(t)
 }
 
@@ -66,9 +74,8 @@ func (n *node) freeGPUs(t int64) (gpus []int) {
 
 // placeJobs submits a job every few minutes, and drops those that do not fit.
 func (s *Site) placeJobs(rng random) {
-	teams := []string{"llm", "speech", "vision"}
 	for t := s.span.From; t < s.span.To-hour; t += rng.between(minute, 10*minute) {
-		j := &job{id: 1000 + len(s.jobs), team: pick(rng, teams), parts: s.findGPUs(rng, t)}
+		j := &job{id: firstJobID + len(s.jobs), team: drawTeam(rng), parts: s.findGPUs(rng, drawSize(rng), t)}
 		if j.parts == nil {
 			continue
 		}
@@ -78,20 +85,29 @@ func (s *Site) placeJobs(rng random) {
 		if slices.Contains(s.cfg.Operations, Suspension) && length > hour && rng.oneIn(5) {
 			j.suspended = Span{j.From + length/3, j.From + length/2}
 		}
-
-		for _, p := range j.parts {
-			for _, gpu := range p.gpus {
-				p.node.jobs[gpu] = append(p.node.jobs[gpu], j)
-			}
-		}
-		s.jobs = append(s.jobs, j)
+		s.addJob(j)
 	}
 }
 
-// findGPUs draws the size of a job, and returns the GPUs for it, or nil.
-func (s *Site) findGPUs(rng random, t int64) (parts []part) {
-	type size struct{ nodes, gpusPerNode int }
-	want := pick(rng, []size{{1, 1}, {1, 2}, {1, gpusPerNode}, {2, 2}, {2, gpusPerNode}})
+func (s *Site) addJob(j *job) {
+	for _, p := range j.parts {
+		for _, gpu := range p.gpus {
+			p.node.jobs[gpu] = append(p.node.jobs[gpu], j)
+		}
+	}
+	s.jobs = append(s.jobs, j)
+}
+
+func drawTeam(rng random) string { return pick(rng, []string{"llm", "speech", "vision"}) }
+
+type size struct{ nodes, gpusPerNode int }
+
+func drawSize(rng random) size {
+	return pick(rng, []size{{1, 1}, {1, 2}, {1, gpusPerNode}, {2, 2}, {2, gpusPerNode}})
+}
+
+// findGPUs returns the GPUs for a job, or nil.
+func (s *Site) findGPUs(rng random, want size, t int64) (parts []part) {
 	for _, i := range rng.Perm(len(s.nodes)) {
 		free := s.nodes[i].freeGPUs(t)
 		if len(free) < want.gpusPerNode {

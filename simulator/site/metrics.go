@@ -25,13 +25,19 @@ func (s *Site) Scrape(app Appender) {
 	for _, n := range s.nodes {
 		scrape(app, n.life, rng, func(p *page) { s.exposeGPUs(p, n, rng) })
 	}
+	if s.cfg.Training {
+		s.scrapeTrainers(app, rng)
+	}
 
 	if s.cfg.WithoutSchedulerMetrics {
 		return
 	}
 	jobs := jobCursor{waiting: s.jobs}
 	if s.cfg.Scheduler == Kubernetes {
-		scrape(app, s.span, rng, func(p *page) { s.exposeKubernetes(p, jobs.advanceTo(p.t)) })
+		scrape(app, s.span, rng, func(p *page) {
+			s.exposeKubernetes(p, jobs.advanceTo(p.t))
+			exposeKubernetesRuns(p, s.listRuns(p.t))
+		})
 		return
 	}
 	// cron also runs once a minute, so each scrape finds a list of the same age.
@@ -41,6 +47,7 @@ func (s *Site) Scrape(app Appender) {
 		p.add("slurm_job_list_timestamp_seconds", float64(listedAt/second))
 		s.exposeSlurmNodes(p, listedAt)
 		exposeSlurmJobs(p, jobs.advanceTo(listedAt))
+		exposeSlurmRuns(p, s.listRuns(listedAt))
 	})
 }
 
@@ -116,6 +123,10 @@ func (s *Site) exposeGPUs(p *page, n *node, rng random) {
 			utilization = float64(rng.between(85, 99))
 			watts = float64(rng.between(550, 650))
 		}
+		if holder != nil && holder.activityAt(p.t) == hanging { // It spins in a collective.
+			utilization = 100
+			watts += 60
+		}
 		if gpu == 0 && n.offTheBus.contain(p.t) {
 			xid = 79
 		}
@@ -143,8 +154,11 @@ func (s *Site) workloadLabels(n *node, gpu int, t int64) (sets [][]string) {
 		sets = append(sets, j.podLabels(n))
 	}
 	for _, l := range n.leftovers[gpu] {
-		if l.contains(t) {
-			sets = append(sets, []string{"hpc_job", strconv.Itoa(l.job.id)})
+		set := []string{"hpc_job", strconv.Itoa(l.job.id)}
+		// A requeued job may have come back to the same GPU.
+		isNamed := slices.ContainsFunc(sets, func(other []string) bool { return slices.Equal(other, set) })
+		if l.contains(t) && !isNamed {
+			sets = append(sets, set)
 		}
 	}
 	if sets == nil {
@@ -154,6 +168,10 @@ func (s *Site) workloadLabels(n *node, gpu int, t int64) (sets [][]string) {
 }
 
 func (j *job) podLabels(n *node) []string {
+	if j.run != nil {
+		rank := slices.IndexFunc(j.parts, func(p part) bool { return p.node == n })
+		return j.run.podLabels(j.attempt, rank)
+	}
 	return []string{"namespace", j.team, "pod", fmt.Sprintf("job-%d-%s", j.id, n.name)}
 }
 

@@ -5,6 +5,7 @@
 // Package fleet computes detailed hardware readings for any moment without state, so its jobs cannot react to what
 // happens on a node. A Site has few readings, but a scheduler. New first plans what happens to each node
 // (operations.go), and then places jobs around that (jobs.go). Scrape turns the result into samples (metrics.go).
+// With Config.Training, runs.go places the jobs instead, and runmetrics.go adds their samples.
 //
 // Times and durations are in milliseconds, and times count from the Unix epoch.
 package site
@@ -33,6 +34,9 @@ type Config struct {
 	From, To  time.Time
 	// Operations are mixed at random, about eight a day. They must be among those of Operations(Scheduler).
 	Operations []Operation
+	// Training makes each job wait in a queue, start up, iterate, save checkpoints, sometimes hang, and resume after an
+	// interruption. See Site.Runs. The operations stay the same.
+	Training bool
 
 	// WithoutProlog omits the exporter's hpc_job labels. It needs Slurm. The history stays the same.
 	WithoutProlog bool
@@ -46,6 +50,7 @@ const (
 	hour   = 60 * minute
 
 	gpusPerNode = 4
+	firstJobID  = 1000
 )
 
 // Span is a period that includes From and excludes To.
@@ -110,6 +115,7 @@ type Site struct {
 	span     Span
 	nodes    []*node
 	jobs     []*job // Sorted by their start.
+	runs     []*run // Sorted by their submission.
 	failures []Failure
 }
 
@@ -136,7 +142,11 @@ func New(cfg Config) (*Site, error) {
 	}
 	rng := random{rand.New(rand.NewPCG(cfg.Seed, 0))}
 	s.planOperations(rng)
-	s.placeJobs(rng)
+	if cfg.Training {
+		s.placeRuns(rng)
+	} else {
+		s.placeJobs(rng)
+	}
 	return s, nil
 }
 
