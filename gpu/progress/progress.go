@@ -33,6 +33,7 @@ type Status struct {
 	isUnusual bool          // It is over twice as long as any earlier one.
 	IsStopped bool          // It is unusual, and has lasted for minStop.
 	Restarted bool          // Its count of iterations has fallen.
+	Appeared  bool          // That count is new or has fallen, and is already above zero.
 
 	Saved  bool    // It has finished a checkpoint.
 	Saving float64 // The seconds that this took.
@@ -182,6 +183,7 @@ func (t *Tracker) countIterations(w *trainer, c signal.Counter, s *Status) {
 		w.lastPause = pause
 		w.pausedSince = now
 	}
+	s.Appeared = c.Max > 0 && (w.heard < previous || wasReset)
 	w.iterations = c.Max
 	w.heard = now
 

@@ -2,6 +2,7 @@ package run
 
 import (
 	"math"
+	"time"
 
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/gpu/progress"
@@ -46,14 +47,14 @@ func (t *Tracker) book(r *run, h *ledger.Holding, p progress.Status) {
 		return
 	}
 	if p.CountsIterations || p.CountsCheckpoints {
-		r.heard = t.now
+		r.unobserved = 0
+	} else if h.Busy > 0 {
+		r.unobserved += t.seconds
 	}
-	if p.Advanced() && !r.hasIterated { // Its GPUs may have been warming up before its metrics appeared.
-		t.reclassifyPause(r, Starting)
-		t.move(r, Idle, Starting, r.pausedIdle)
-		r.pausedIdle = 0
-		r.hasIterated = true
+	if p.Advanced() && !r.hasIterated {
+		t.endStartup(r)
 	}
+	r.maybeProductive = 0
 	if works := p.Advanced() || (h.Busy > 0 && !p.CountsIterations); works {
 		r.hasWorked = true
 	}
@@ -66,6 +67,9 @@ func (t *Tracker) book(r *run, h *ledger.Holding, p progress.Status) {
 
 	if t.isStarting(r, h, p) {
 		t.addTo(r, Starting, h.Total())
+		if isFirstStep := t.now <= r.start+t.seconds; p.Appeared && !isFirstStep {
+			r.maybeProductive = h.Busy
+		}
 	} else {
 		t.bookByState(r, h, p)
 	}
@@ -75,7 +79,7 @@ func (t *Tracker) book(r *run, h *ledger.Holding, p progress.Status) {
 	t.bookLostWork(r)
 
 	// Without metrics for that long, it may have iterated and saved any number of times.
-	isUnobserved := t.now-max(r.heard, r.since) > progress.MaxStartup.Seconds()
+	isUnobserved := r.unobserved > progress.MaxStartup.Seconds()
 	if isUnobserved {
 		r.unsaved = 0
 	}
@@ -83,6 +87,18 @@ func (t *Tracker) book(r *run, h *ledger.Holding, p progress.Status) {
 		r.pausedProductive = 0
 		r.pausedIdle = 0
 	}
+}
+
+// endStartup corrects the time before the first iteration that an attempt is seen to make.
+func (t *Tracker) endStartup(r *run) {
+	// Its GPUs may have been warming up before its metrics appeared.
+	t.reclassifyPause(r, Starting)
+	t.move(r, Idle, Starting, r.pausedIdle)
+	r.pausedIdle = 0
+	// A count that appears at 500 may only have been loaded from a checkpoint. If it rises at once, it was under way.
+	t.move(r, Starting, Productive, r.maybeProductive)
+	r.unsaved += r.maybeProductive
+	r.hasIterated = true
 }
 
 func (t *Tracker) isStarting(r *run, h *ledger.Holding, p progress.Status) bool {
@@ -94,8 +110,9 @@ func (t *Tracker) isStarting(r *run, h *ledger.Holding, p progress.Status) bool 
 
 func (t *Tracker) bookByState(r *run, h *ledger.Holding, p progress.Status) {
 	productive, idle := h.Busy, h.Idle
-	if p.Advanced() && productive == 0 { // The scrape has hit a quiet moment.
-		productive, idle = idle, 0
+	if p.Advanced() {
+		productive = t.iteratingSeconds(r, h)
+		idle -= productive - h.Busy
 	}
 	t.addTo(r, Productive, productive)
 	t.addTo(r, Idle, idle)
@@ -116,6 +133,22 @@ func (t *Tracker) bookByState(r *run, h *ledger.Holding, p progress.Status) {
 	case h.Stalled > 0:
 		t.reclassifyPause(r, Stalled)
 	}
+}
+
+// peakLasts is how long GPUs that were busy count as taking part in a job's iterations.
+const peakLasts = 10 * time.Minute
+
+// iteratingSeconds returns the productive GPU-seconds of a step with iterations. The scrape of any node may have hit a
+// quiet moment, such as the edge of a checkpoint, so as many GPUs count as have recently been busy together.
+func (t *Tracker) iteratingSeconds(r *run, h *ledger.Holding) float64 {
+	if h.Busy >= r.peakBusy || t.now-r.peakAt > peakLasts.Seconds() {
+		r.peakBusy = h.Busy
+		r.peakAt = t.now
+	}
+	if r.peakBusy == 0 { // Nothing says which of them do the work.
+		return h.Idle
+	}
+	return min(r.peakBusy, h.Busy+h.Idle)
 }
 
 // reclassifyPause moves the time that has counted as productive since the last iteration.

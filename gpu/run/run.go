@@ -67,7 +67,10 @@ type attempt struct {
 	// These are GPU-seconds that may yet move to another phase; see phase.go.
 	unsaved                      float64 // The productive ones since the last checkpoint.
 	pausedProductive, pausedIdle float64 // Those since the last iteration.
-	heard                        float64 // The last step at which it counted either.
+	maybeProductive              float64 // Those of the last step, if its count appeared in it.
+
+	unobserved       float64 // The seconds for which it has been busy since it last counted iterations or checkpoints.
+	peakBusy, peakAt float64 // The most busy GPU-seconds of a recent step with iterations, and its time.
 }
 
 func (r *run) isService() bool { return r.serves && !r.countsIterations && !r.countsCheckpoints }
@@ -87,7 +90,8 @@ type Tracker struct {
 
 	// These are valid for one step.
 	out          *output.Writer
-	now, seconds float64 // Its time and its length.
+	now, seconds float64                              // Its time and its length.
+	waiting      map[source.WorkloadKey][]*source.Row // See waitingPods.
 }
 
 // New returns the state before the first step.
@@ -98,6 +102,7 @@ func New(step *source.Step) *Tracker {
 // Run brings the runs up to the current step, and adds the stage's series and checkpoint to out.
 func (t *Tracker) Run(in Input, out *output.Writer) {
 	t.out = out
+	t.waiting = nil
 	t.now = source.Seconds(t.step.Time)
 	t.seconds = source.Seconds(t.step.Length())
 	for key, h := range in.Holdings {
@@ -153,6 +158,12 @@ func (t *Tracker) hold(key allocation.Workload, h *ledger.Holding, p progress.St
 
 	switch {
 	case t.wasRescheduled(r, s):
+		// After a quick requeue, the news of this step is from the last scrape of the old attempt.
+		if p.Saved {
+			t.bookCheckpoint(r, h, p)
+		}
+		p.Saved = false
+		p.Rate = 0
 		t.interrupt(r)
 		r.attempt = attempt{since: t.now}
 	case p.Restarted && r.hasIterated:

@@ -2,6 +2,7 @@ package run
 
 import (
 	"cmp"
+	"slices"
 	"strings"
 
 	"github.com/varvedb/varve/gpu/allocation"
@@ -56,13 +57,46 @@ func (t *Tracker) outcomeOf(r *run) (state string, end float64) {
 	if row != nil && end >= max(submitted, r.scheduledAt) {
 		return stateIn(row), end
 	}
+	state = Ended
 	if rows := t.step.InCluster(t.step.Ended[key], r.Cluster); len(rows) > 0 {
-		return stateIn(rows[0]), 0
+		state = stateIn(rows[0])
 	}
-	if r.scheduledAt != 0 && submitted > r.scheduledAt {
+	isResubmitted := state == Ended && submitted > r.scheduledAt
+	if r.scheduledAt != 0 && state != Completed && (isResubmitted || t.awaitsNewPod(r)) {
 		return Requeued, 0
 	}
-	return Ended, 0
+	return state, 0
+}
+
+// awaitsNewPod reports whether a run's controller has created a pod since its last start, which has yet to start.
+func (t *Tracker) awaitsNewPod(r *run) bool {
+	created, _ := t.latest(r.Cluster, r.WorkloadKey, source.FieldCreateTime)
+	if hasLostItsName := created > r.created; hasLostItsName || r.IsJob() {
+		return false
+	}
+	isNew := func(submission *source.Row) bool { return submission.Value > r.scheduledAt }
+	return slices.ContainsFunc(t.step.InCluster(t.waitingPods()[r.WorkloadKey], r.Cluster), isNew)
+}
+
+// waitingPods returns the submissions of the pods that have neither started nor ended, by their workload.
+func (t *Tracker) waitingPods() map[source.WorkloadKey][]*source.Row {
+	if t.waiting != nil {
+		return t.waiting
+	}
+	t.waiting = map[source.WorkloadKey][]*source.Row{}
+	isBeyondSubmission := func(r *source.Row) bool { return r.Field != source.FieldSubmitTime }
+	for pod, times := range t.step.Times {
+		if slices.ContainsFunc(times, isBeyondSubmission) || len(t.step.Ended[pod]) > 0 {
+			continue
+		}
+		var name string
+		for _, info := range t.step.Workloads[pod] {
+			name = cmp.Or(name, info.WorkloadName())
+		}
+		key := source.WorkloadKey{Namespace: pod.Namespace, Name: cmp.Or(name, times[0].Claims().Stem().Name)}
+		t.waiting[key] = append(t.waiting[key], times...)
+	}
+	return t.waiting
 }
 
 // stateIn returns the state in a row that says that a pod or job has ended.

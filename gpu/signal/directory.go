@@ -83,30 +83,36 @@ func (dir *directory) addNodesAndRacks() {
 	}
 }
 
-// addWorkloads indexes the workloads that hold a reporting GPU.
+// addWorkloads indexes the workloads that hold a GPU. Their own metrics go on while its exporter is silent.
 func (dir *directory) addWorkloads(out *output.Writer) {
 	workloads := map[uint64]*subject{} // By the hash of their labels.
 	var pairs []string
+	add := func(d *allocation.GPU, o *allocation.Owner, pod source.WorkloadKey) {
+		pairs = o.AppendWorkloadLabels(append(pairs[:0], "cluster", d.Cluster))
+		hash := out.Hash("", pairs)
+		if workloads[hash] == nil {
+			workloads[hash] = &subject{cluster: d.Cluster, workload: d.JobOf(o).Workload(), labels: slices.Clone(pairs)}
+		}
+		// A signal may name the holder, its pod with or without a namespace, the workload, or only where it runs.
+		dir.add(workloads[hash],
+			name{kind: holderName, scope: o.Key.Namespace, name: o.Key.Name},
+			name{kind: holderName, scope: pod.Namespace, name: pod.Name},
+			name{kind: holderName, name: pod.Name},
+			name{kind: workloadName, scope: o.Peers.Namespace, name: o.Peers.Name},
+			name{kind: gpuName, scope: d.Node, name: d.Index},
+			name{kind: gpuName, scope: d.Node},
+		)
+	}
 	for _, d := range dir.gpus {
 		for _, h := range d.Holders {
-			if !h.IsNamed() {
-				continue
+			if h.IsNamed() {
+				add(d, h.Owner, h.Row.Claims().Pod)
 			}
-			pairs = h.AppendWorkloadLabels(append(pairs[:0], "cluster", d.Cluster))
-			hash := out.Hash("", pairs)
-			if workloads[hash] == nil {
-				workloads[hash] = &subject{cluster: d.Cluster, workload: d.JobOf(h.Owner).Workload(), labels: slices.Clone(pairs)}
+		}
+		for _, l := range d.Leases {
+			if len(d.Holders) == 0 && l.Pays() {
+				add(d, l.Owner, l.Key)
 			}
-			// A signal may name the holder, its pod with or without a namespace, the workload, or only where it runs.
-			pod := h.Row.Claims().Pod
-			dir.add(workloads[hash],
-				name{kind: holderName, scope: h.Key.Namespace, name: h.Key.Name},
-				name{kind: holderName, scope: pod.Namespace, name: pod.Name},
-				name{kind: holderName, name: pod.Name},
-				name{kind: workloadName, scope: h.Peers.Namespace, name: h.Peers.Name},
-				name{kind: gpuName, scope: d.Node, name: d.Index},
-				name{kind: gpuName, scope: d.Node},
-			)
 		}
 	}
 }

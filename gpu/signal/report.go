@@ -23,6 +23,7 @@ type Counter struct {
 	// These cover the series that had a value at the previous step too.
 	continued int // Those that are still zero are left out, because often only one rank counts.
 	increase  float64
+	risenTo   float64 // The highest value of those that have risen.
 	hasFallen bool
 }
 
@@ -35,6 +36,9 @@ func (c *Counter) add(value, previous float64) {
 	c.continued++
 	c.increase += max(0, value-previous)
 	c.hasFallen = c.hasFallen || value < previous
+	if value > previous {
+		c.risenTo = max(c.risenTo, value)
+	}
 }
 
 // Change returns by how much the counter has risen, or else whether it was reset. last is its last known Max, which
@@ -45,8 +49,11 @@ func (c Counter) Change(last float64) (increase float64, wasReset bool) {
 		return 0, false
 	case c.continued == 0:
 		return max(0, c.Max-last), c.Max < last
+	case c.increase > 0 && c.risenTo == last:
+		// Each rank is scraped at its own time, so this one only repeats what another has shown a step ago.
+		return 0, false
 	case c.increase > 0:
-		return c.increase / float64(c.continued), false
+		return max(c.risenTo-last, c.increase/float64(c.continued)), false
 	}
 	return 0, c.hasFallen
 }
