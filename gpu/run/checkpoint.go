@@ -26,7 +26,8 @@ func (r *run) save(out *output.Writer) {
 		"state", r.state, "title", r.title, "of_queue", r.queue, "holder", r.holder, "of_node", r.node,
 		"failure", r.failure, "serves", output.Flag(r.serves), "counts_steps", output.Flag(r.countsIterations),
 		"counts_checkpoints", output.Flag(r.countsCheckpoints), "worked", output.Flag(r.hasWorked),
-		"iterated", output.Flag(r.hasIterated), "interrupted", output.Flag(r.isInterrupted))...)
+		"iterated", output.Flag(r.hasIterated), "interrupted", output.Flag(r.isInterrupted),
+		"late", output.Flag(r.isLate))...)
 	out.SaveFields(recordField, r.fields(), r.labels()...)
 }
 
@@ -39,7 +40,10 @@ func (t *Tracker) Restore(records output.Records) {
 			state: r.Get("state"), title: r.Get("title"), queue: r.Get("of_queue"), holder: r.Get("holder"),
 			node: r.Get("of_node"), failure: r.Get("failure"), lastPresent: r.Value, serves: r.Has("serves"),
 			countsIterations: r.Has("counts_steps"), countsCheckpoints: r.Has("counts_checkpoints"),
-			attempt: attempt{hasWorked: r.Has("worked"), hasIterated: r.Has("iterated"), isInterrupted: r.Has("interrupted")},
+			attempt: attempt{
+				hasWorked: r.Has("worked"), hasIterated: r.Has("iterated"), isInterrupted: r.Has("interrupted"),
+				isLate: r.Has("late"),
+			},
 		}
 	}
 	for _, r := range records[recordField] {

@@ -48,6 +48,7 @@ func (t *Tracker) book(r *run, h *ledger.Holding, p progress.Status) {
 	}
 	if p.CountsIterations || p.CountsCheckpoints {
 		r.unobserved = 0
+		r.isLate = p.IsLate
 	} else if h.Busy > 0 {
 		r.unobserved += t.seconds
 	}

@@ -63,6 +63,7 @@ type attempt struct {
 
 	hasWorked, hasIterated bool
 	isInterrupted          bool // That has been counted.
+	isLate                 bool // Its next iteration was overdue when it last counted them.
 
 	// These are GPU-seconds that may yet move to another phase; see phase.go.
 	unsaved                      float64 // The productive ones since the last checkpoint.
@@ -233,6 +234,10 @@ func (t *Tracker) release(r *run, in Input) {
 	r.state = state
 	r.end = cmp.Or(end, r.end)
 	t.recordState(r)
+	// A pause that no iteration follows was no progress, however the run ends. For example, its user cancels a hang.
+	if wasObserved := r.unobserved <= 2*t.seconds; r.isLate && wasObserved && r.hasIterated {
+		t.reclassifyPause(r, Stalled)
+	}
 	switch {
 	case state == Completed:
 	case state == Requeued, state == nodeFailed, state == preempted, r.failure != "":
