@@ -27,7 +27,9 @@ type Status struct {
 	CountsIterations  bool
 	CountsCheckpoints bool
 
-	Rate      float64       // Iterations per second since the last ones, or 0 if there are no new ones.
+	Iterations, NewIterations float64 // Its count of them, and by how much that has risen since the last step.
+
+	Rate      float64       // Iterations per second, if there are new ones and the previous ones were seen. Or else 0.
 	Pause     time.Duration // The time since its last iteration.
 	IsLate    bool          // The pause is over twice as long as the last one.
 	isUnusual bool          // It is over twice as long as any earlier one.
@@ -40,7 +42,7 @@ type Status struct {
 }
 
 // Advanced reports whether the workload has finished an iteration since the last step.
-func (s Status) Advanced() bool { return s.Rate > 0 }
+func (s Status) Advanced() bool { return s.NewIterations > 0 }
 
 // trainer is what is remembered of a workload that counts iterations or checkpoints. Its times are in seconds.
 type trainer struct {
@@ -175,9 +177,9 @@ func (t *Tracker) countIterations(w *trainer, c signal.Counter, s *Status) {
 	}
 	if increase > 0 {
 		pause := now - w.pausedSince
-		s.Rate = increase / pause
-		wasStarting := w.lastPause == 0
+		wasStarting := w.lastPause == 0 // The count may have jumped from 0 to that of a checkpoint.
 		if !wasStarting && !wentOnUnseen {
+			s.Rate = increase / pause
 			w.longestPause = max(w.longestPause, pause)
 		}
 		w.lastPause = pause
@@ -192,6 +194,8 @@ func (t *Tracker) countIterations(w *trainer, c signal.Counter, s *Status) {
 		limit = MaxStartup
 	}
 	s.CountsIterations = true
+	s.Iterations = c.Max
+	s.NewIterations = increase
 	s.Restarted = wasReset
 	s.Pause = t.step.Since(source.Millis(w.pausedSince))
 	s.IsLate = s.Pause.Seconds() > 2*max(w.lastPause, now-previous)

@@ -17,7 +17,7 @@ func (r *run) fields() map[string]*float64 {
 		"start": &r.start, "end": &r.end, "created": &r.created, "unbooked": &r.unbooked, "since": &r.since,
 		"scheduled_at": &r.scheduledAt, "unsaved": &r.unsaved, "paused_productive": &r.pausedProductive,
 		"paused_idle": &r.pausedIdle, "maybe_productive": &r.maybeProductive, "unobserved": &r.unobserved,
-		"peak_busy": &r.peakBusy, "peak_at": &r.peakAt,
+		"peak_busy": &r.peakBusy, "peak_at": &r.peakAt, "lost": &r.lost, "iterations": &r.iterations,
 	}
 }
 

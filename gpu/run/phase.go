@@ -56,6 +56,9 @@ func (t *Tracker) book(r *run, h *ledger.Holding, p progress.Status) {
 		t.endStartup(r)
 	}
 	r.maybeProductive = 0
+	if p.Advanced() {
+		r.recoverSavedWork(p)
+	}
 	if works := p.Advanced() || (h.Busy > 0 && !p.CountsIterations); works {
 		r.hasWorked = true
 	}
@@ -181,9 +184,24 @@ func (t *Tracker) loseWork(r *run) {
 		t.reclassifyPause(r, Starting)
 	}
 	r.unbooked += r.unsaved
+	r.lost += r.unsaved
 	r.unsaved = 0
 	r.pausedProductive = 0
 	t.bookLostWork(r)
+}
+
+// recoverSavedWork takes back a loss if a run goes on counting where it had stopped. For example, a preempted job saves
+// a checkpoint at step 900 and exits before the next scrape, but its next attempt counts from 900.
+func (r *run) recoverSavedWork(p progress.Status) {
+	if mayHaveJumped := p.Rate == 0; mayHaveJumped && r.lost > 0 { // Wait for a rise that consists only of new work.
+		return
+	}
+	resumedAt := p.Iterations - p.NewIterations
+	if r.iterations > 0 && resumedAt >= r.iterations {
+		r.unbooked -= r.lost
+	}
+	r.lost = 0
+	r.iterations = p.Iterations
 }
 
 // bookLostWork waits until a run counts its checkpoints, because that metric may appear only with the first.

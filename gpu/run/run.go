@@ -53,7 +53,9 @@ type run struct {
 	lastPresent float64 // The last step at which it held a GPU, or may have, or waited for one.
 
 	attempt
-	unbooked float64 // The GPU-seconds that it has lost, if it turns out to count its checkpoints.
+	unbooked   float64 // The GPU-seconds that it has lost, if it turns out to count its checkpoints.
+	lost       float64 // Those that it has lost since its last iteration, unless it resumes from there.
+	iterations float64 // Its count at that iteration.
 }
 
 // attempt is the state of a run that a restart discards.
@@ -164,7 +166,7 @@ func (t *Tracker) hold(key allocation.Workload, h *ledger.Holding, p progress.St
 			t.bookCheckpoint(r, h, p)
 		}
 		p.Saved = false
-		p.Rate = 0
+		p.NewIterations = 0
 		t.interrupt(r)
 		r.attempt = attempt{since: t.now}
 	case p.Restarted && r.hasIterated:

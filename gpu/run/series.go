@@ -105,7 +105,7 @@ func (t *Tracker) recordHolding(r *run, h *ledger.Holding, p progress.Status) {
 	if p.IsStopped {
 		t.out.AddTotal(metricStop, t.now-p.Pause.Seconds(), r.labels()...)
 	}
-	if p.Advanced() {
+	if p.Rate > 0 {
 		t.out.AddTotal(metricRate, p.Rate, r.labels()...)
 	}
 }
