@@ -761,6 +761,7 @@ uiTest("labels and annotations are only text", { path: "?tenant=hostile&range=1h
   await link(card(page, "Models and drivers"), HOSTILE).click();
   await literal(card(page, "GPUs"));
   await link(page, "Status").click();
+  await card(page, "Series by metric").getByRole("button", { name: "Show more" }).click();
   await link(page, HOSTILE).click();
   await shows(card(page, "Values by label"), "Of one metric");
   await literal(card(page, "Values by label").locator("tbody"));
