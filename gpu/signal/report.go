@@ -22,6 +22,7 @@ type Counter struct {
 
 	// These cover the series that had a value at the previous step too.
 	continued int // Those that are still zero are left out, because often only one rank counts.
+	risen     int
 	increase  float64
 	risenTo   float64 // The highest value of those that have risen.
 	hasFallen bool
@@ -37,6 +38,7 @@ func (c *Counter) add(value, previous float64) {
 	c.increase += max(0, value-previous)
 	c.hasFallen = c.hasFallen || value < previous
 	if value > previous {
+		c.risen++
 		c.risenTo = max(c.risenTo, value)
 	}
 }
@@ -52,6 +54,9 @@ func (c Counter) Change(last float64) (increase float64, wasReset bool) {
 	case c.increase > 0 && c.risenTo == last:
 		// Each rank is scraped at its own time, so this one only repeats what another has shown a step ago.
 		return 0, false
+	case c.increase > 0 && c.risenTo < last:
+		// A Pushgateway keeps the series of an earlier attempt, which must not dilute the speed of this one.
+		return c.increase / float64(c.risen), false
 	case c.increase > 0:
 		return max(c.risenTo-last, c.increase/float64(c.continued)), false
 	}
