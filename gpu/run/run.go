@@ -29,7 +29,7 @@ const (
 	preempted  = "preempted"
 )
 
-// restartWithin is how long a run is remembered that has not completed, and is not known to be in the queue again.
+// restartWithin is how long a run is remembered that may go on, but is not known to be in the queue again.
 const restartWithin = time.Hour
 
 // run is what is remembered of a run.
@@ -112,10 +112,11 @@ func (t *Tracker) Run(in Input, out *output.Writer) {
 		t.hold(key, h, in.Progress.Of(key))
 	}
 	for key, r := range t.runs {
-		if in.Holdings[key] == nil {
+		if in.Holdings[key] == nil && r.state != Completed {
 			t.release(r, in)
 		}
-		if r.state == Completed || t.now-r.lastPresent > restartWithin.Seconds() {
+		isOver := r.state == Completed && r.created == 0 // A Job may have further pods to run.
+		if isOver || t.now-r.lastPresent > restartWithin.Seconds() {
 			delete(t.runs, key)
 			continue
 		}
@@ -138,7 +139,7 @@ func (t *Tracker) newRun(key allocation.Workload, h *ledger.Holding, s schedule)
 func (t *Tracker) hold(key allocation.Workload, h *ledger.Holding, p progress.Status) {
 	s := t.scheduleOf(key, h.Holders)
 	r := t.runs[key]
-	if r != nil && r.created != 0 && s.created > r.created { // Another Job has taken its name.
+	if r != nil && r.hasLostNameTo(s) {
 		if r.state == Running {
 			r.state = Ended
 			t.recordState(r)
@@ -148,6 +149,8 @@ func (t *Tracker) hold(key allocation.Workload, h *ledger.Holding, p progress.St
 	if r == nil {
 		r = t.newRun(key, h, s)
 	}
+	isRescheduled := t.wasRescheduled(r, s)
+	isNextTask := isRescheduled && t.hasSucceeded(r) // This asks about the previous holder.
 	r.owner = h.Owner.AppendWorkloadLabels(r.owner[:0])
 	r.holder = h.Owner.Key.Name
 	r.node = h.Node
@@ -160,7 +163,9 @@ func (t *Tracker) hold(key allocation.Workload, h *ledger.Holding, p progress.St
 	r.serves = r.serves || p.Serves || h.Owner.IsReplica()
 
 	switch {
-	case t.wasRescheduled(r, s):
+	case isNextTask: // For example, an indexed Job goes on to its next index. Nothing is lost.
+		r.attempt = attempt{since: t.now}
+	case isRescheduled:
 		// After a quick requeue, the news of this step is from the last scrape of the old attempt.
 		if p.Saved {
 			t.bookCheckpoint(r, h, p)
@@ -183,6 +188,20 @@ func (t *Tracker) hold(key allocation.Workload, h *ledger.Holding, p progress.St
 	t.book(r, h, p)
 	t.recordHolding(r, h, p)
 	t.recordState(r)
+}
+
+// hasLostNameTo reports whether s is of another workload than the run's Kubernetes Job.
+func (r *run) hasLostNameTo(s schedule) bool {
+	if r.state == Completed {
+		return s.created != r.created
+	}
+	return r.created != 0 && s.created > r.created
+}
+
+// hasSucceeded reports whether a run's last holder has finished its work.
+func (t *Tracker) hasSucceeded(r *run) bool {
+	state, _ := t.outcomeOf(r)
+	return r.state == Completed || state == Completed
 }
 
 // wasRescheduled reports whether a run has got its GPUs anew.
