@@ -38,7 +38,7 @@ type Diagnosis struct {
 	GPUs         Census          `json:"gpus"`
 	Alerts       []AlertCoverage `json:"alerts"` // Those that lack something.
 	Problems     []Problem       `json:"problems"`
-	Runs         []Problem       `json:"runs,omitempty"` // What the list of runs shows as unknown. Nothing else depends on it.
+	Runs         []Problem       `json:"runs,omitempty"` // What the list of runs shows as unknown.
 }
 
 // Silent reports whether no GPU is reporting, according to both the exporters and the recorded model.

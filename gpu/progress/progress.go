@@ -190,7 +190,7 @@ func (t *Tracker) countIterations(w *trainer, c signal.Counter, s *Status) {
 	w.heard = now
 
 	limit := minStop
-	if isStarting := w.lastPause == 0; isStarting { // Its count may be that of a checkpoint, rather than 0.
+	if c.Max == 0 {
 		limit = MaxStartup
 	}
 	s.CountsIterations = true

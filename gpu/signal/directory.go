@@ -37,7 +37,8 @@ type nameKind int
 const (
 	nodeName     nameKind = iota // The name or the address of a node, without a scope.
 	rackName                     // A rack, without a scope.
-	holderName                   // A pod in the scope of its namespace, or a pod or job without a scope.
+	jobName                      // A batch job, without a scope.
+	podName                      // A pod, with or without the scope of its namespace.
 	workloadName                 // A workload in the scope of its namespace.
 	gpuName                      // A GPU's index, or "" for any, in the scope of its node. It names its workloads.
 )
@@ -94,10 +95,13 @@ func (dir *directory) addWorkloads(out *output.Writer) {
 			workloads[hash] = &subject{cluster: d.Cluster, workload: d.JobOf(o).Workload(), labels: slices.Clone(pairs)}
 		}
 		// A signal may name the holder, its pod with or without a namespace, the workload, or only where it runs.
+		if o.Key.IsJob() {
+			dir.add(workloads[hash], name{kind: jobName, name: o.Key.Name})
+		}
 		dir.add(workloads[hash],
-			name{kind: holderName, scope: o.Key.Namespace, name: o.Key.Name},
-			name{kind: holderName, scope: pod.Namespace, name: pod.Name},
-			name{kind: holderName, name: pod.Name},
+			name{kind: podName, scope: o.Key.Namespace, name: o.Key.Name},
+			name{kind: podName, scope: pod.Namespace, name: pod.Name},
+			name{kind: podName, name: pod.Name},
 			name{kind: workloadName, scope: o.Peers.Namespace, name: o.Peers.Name},
 			name{kind: gpuName, scope: d.Node, name: d.Index},
 			name{kind: gpuName, scope: d.Node},
@@ -228,8 +232,8 @@ func (dir *directory) workloadOf(r *source.Row) *subject {
 	c := r.Claims()
 	if c.Job != "" || c.Pod.Name != "" {
 		// The pod's stem may be the name of its workload.
-		return dir.find(r.First(dir.step.Config.ClusterLabels), name{kind: holderName, name: c.Job},
-			name{holderName, c.Pod.Namespace, c.Pod.Name}, name{workloadName, c.Pod.Namespace, c.Stem().Name})
+		return dir.find(r.First(dir.step.Config.ClusterLabels), name{kind: jobName, name: c.Job},
+			name{podName, c.Pod.Namespace, c.Pod.Name}, name{workloadName, c.Pod.Namespace, c.Stem().Name})
 	}
 	node, _ := dir.nodeOf(r)
 	return dir.find(node.cluster, name{gpuName, node.node, r.First(r.Labels.Index)})

@@ -26,12 +26,21 @@ type Counter struct {
 	increase  float64
 	risenTo   float64 // The highest value of those that have risen.
 	hasFallen bool
+
+	// These cover the others.
+	hasNew   bool
+	maxOfNew float64
 }
 
 func (c *Counter) add(value, previous float64) {
 	c.Exists = true
 	c.Max = max(c.Max, value)
-	if math.IsNaN(previous) || max(value, previous) == 0 {
+	if math.IsNaN(previous) {
+		c.hasNew = true
+		c.maxOfNew = max(c.maxOfNew, value)
+		return
+	}
+	if max(value, previous) == 0 {
 		return
 	}
 	c.continued++
@@ -60,7 +69,9 @@ func (c Counter) Change(last float64) (increase float64, wasReset bool) {
 	case c.increase > 0:
 		return max(c.risenTo-last, c.increase/float64(c.continued)), false
 	}
-	return 0, c.hasFallen
+	// Without stale markers, as with OTLP, the series of the old process stands still beside that of the new one.
+	isReplaced := c.hasNew && c.maxOfNew > 0 && c.maxOfNew < last
+	return 0, c.hasFallen || isReplaced
 }
 
 // counter returns the counter of a field with the trait source.CountsProgress.
