@@ -37,7 +37,7 @@ const (
 	runInterruptions = "varve:run_interruptions"
 	runSeconds       = "varve:run_seconds"
 	runStart         = "varve:run_start_timestamp_seconds"
-	runWaitSeconds   = "varve:run_wait_seconds"
+	runWaitSeconds   = "varve:run_attempt_wait_seconds"
 	runTeamSeconds   = "varve:run_team_seconds"
 )
 

@@ -393,7 +393,7 @@ func (o outcome) runs() (lines []string) {
 		to := minuteOf(read("last_over_time", run.MetricEnd, "cluster")[""])
 		name := path.Join(get("user"), get("workload"))
 		line := fmt.Sprintf("run %s %s %s", name, formatSpan(max(0, from), to), get("state"))
-		for _, seconds := range read("sum_over_time", run.MetricWaitSeconds, "cluster") {
+		for _, seconds := range read("max_over_time", run.MetricAttemptWait, "cluster") {
 			line += fmt.Sprintf(", waited %vm", seconds/60)
 		}
 		interruptions := read("sum_over_time", run.MetricInterruptions, "failure")

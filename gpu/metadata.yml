@@ -142,6 +142,7 @@ run_billed_seconds: GPU-seconds of a run in one evaluation interval that its tea
 run_node_seconds: Node-seconds of a job in one evaluation interval.
 run_interruptions: Interruptions of a job in one evaluation interval.
 run_wait_seconds: Time that a run has waited in the queue, once for each start.
+run_attempt_wait_seconds: Time that a run has waited in the queue before one of its starts.
 run_waits: 1 for each start of a run whose wait is known.
 run_team_seconds: Sum of varve:run_seconds by team.
 run_team_node_seconds: Sum of varve:run_node_seconds by team.

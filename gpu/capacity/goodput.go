@@ -78,7 +78,7 @@ func (b builder) goodput() *Table {
 	t := table(goodputTable, "Goodput by team", by, keys(b.runTotals.seconds.groups(by...)), measures, held)
 	t.Note = "Goodput is the productive share of the time of jobs; services have none. It is an upper bound for jobs " +
 		"without checkpoint metrics, whose redone work is unknown. Work is deducted when it is lost, so the productive " +
-		"time of a short range can be negative."
+		"time of a short range can be negative. Unlike the ledger's, stalled and blocked time counts from the last step."
 	return t
 }
 

@@ -27,6 +27,7 @@ type fact int
 const (
 	factFirstStart fact = iota
 	factLastStart
+	factFirstStep
 	factEnd
 	factInfo
 	factGPUs
@@ -45,12 +46,13 @@ var factQueries = [factCount]struct {
 }{
 	factFirstStart: {"min", "min_over_time", run.MetricStart, nil},
 	factLastStart:  {"max", "last_over_time", run.MetricStart, nil},
+	factFirstStep:  {"min", "min_over_time", run.MetricInfo, nil},
 	factEnd:        {"max", "last_over_time", run.MetricEnd, nil},
 	factInfo: {"max", "max_over_time", run.MetricInfo, []string{
 		"team", "user", "state", "job_name", "job_queue", "service", "counts_steps", "counts_checkpoints",
 	}},
 	factGPUs:          {"max", "max_over_time", run.MetricGPUs, nil},
-	factWait:          {"sum", "sum_over_time", run.MetricWaitSeconds, nil},
+	factWait:          {"sum", "max_over_time", run.MetricAttemptWait, nil},
 	factInterruptions: {"sum", "sum_over_time", run.MetricInterruptions, []string{"failure"}},
 	factPhases:        {"sum", "sum_over_time", run.MetricSeconds, []string{"phase"}},
 	factBilled:        {"sum", "sum_over_time", run.MetricBilledSeconds, []string{"model"}},
@@ -302,8 +304,8 @@ func (rr *runReader) readPage(ctx context.Context, runs []*runRecord) (*Runs, er
 		shown = shown[:min(rr.req.limit, len(shown))]
 	}
 
-	err := rr.read(ctx, shown,
-		factFirstStart, factLastStart, factEnd, factInfo, factGPUs, factWait, factInterruptions, factPhases, factBilled)
+	err := rr.read(ctx, shown, factFirstStart, factLastStart, factFirstStep, factEnd,
+		factInfo, factGPUs, factWait, factInterruptions, factPhases, factBilled)
 	if err != nil {
 		return nil, err
 	}
@@ -337,6 +339,9 @@ func (r Request) runNotes(ctx context.Context, query rules.QueryFunc, shown []*R
 	if r.Restriction != "" {
 		notes = append(notes, fmt.Sprintf("This credential is restricted to %s. The figures cover only those series.",
 			r.Restriction))
+	}
+	if slices.ContainsFunc(shown, func(d *Run) bool { return !d.RecordedFrom.IsZero() }) {
+		notes = append(notes, "Some runs began before their first record. Their GPU-hours, goodput and cost omit that time.")
 	}
 	if slices.ContainsFunc(shown, func(d *Run) bool { return d.Cost == nil }) {
 		notes = append(notes, "A run has no cost if its GPUs lack a price. Give one, or start Varve with --capacity.price.")

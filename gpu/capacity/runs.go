@@ -47,6 +47,7 @@ type Run struct {
 	Service bool   `json:"service"`
 
 	Start           time.Time `json:"start"`
+	RecordedFrom    time.Time `json:"recordedFrom,omitzero"` // Set if its first record is much later.
 	End             time.Time `json:"end"`
 	DurationSeconds float64   `json:"durationSeconds"`
 	WaitSeconds     any       `json:"waitSeconds"`
@@ -135,6 +136,9 @@ func (r *Request) describeRun(rec *runRecord) *Run {
 		WaitSeconds: cell(rec.wait()), GPUs: rec.gpus(), Interruptions: rec.interruptions(), Failures: []string{},
 		GPUHours: rec.facts[factPhases].sum() / 3600, Goodput: cell(rec.goodput()),
 		CountsSteps: rec.everHad("counts_steps"), CountsCheckpoints: rec.everHad("counts_checkpoints"),
+	}
+	if first := rec.facts[factFirstStep].least(); first-rec.start() > maxSilence.Seconds() {
+		d.RecordedFrom = local(first)
 	}
 	for _, x := range rec.facts[factInterruptions] {
 		if x.Has("failure") {

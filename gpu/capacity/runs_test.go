@@ -121,7 +121,8 @@ func TestRuns(t *testing.T) {
 	s.hold(-50, -48, 2, "workload=resumed team=b", "state=unknown")
 	s.hold(10, 12, 2, "workload=resumed team=b", "state=completed job_name=Llama-7B")
 	s.during(-49, -48, 1, run.MetricInterruptions, "workload=resumed team=b failure=f1")
-	s.during(-50, -49, 60, run.MetricWaitSeconds, "workload=resumed team=b")
+	s.during(-50, -49, 60, run.MetricAttemptWait, "workload=resumed team=b")
+	s.during(-49, -48, 60, run.MetricAttemptWait, "workload=resumed team=b") // Another backfill has found the same start.
 	s.during(-50, -49, 3600, run.MetricSeconds, "workload=resumed team=b phase=idle")
 	s.hold(5, 6, 4, "workload=queued team=a", "state=requeued")
 	s.hold(400, 401, 4, "workload=queued team=a", "state=completed")

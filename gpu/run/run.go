@@ -225,8 +225,15 @@ func (t *Tracker) noteStart(r *run, s schedule) {
 		r.start = s.firstStart
 		submitted = cmp.Or(s.created, submitted) // Under Kueue, a Job has no pods while it waits.
 	}
-	if submitted != 0 && submitted <= s.firstStart {
-		t.add(r, waitSeconds, s.firstStart-submitted)
+	if submitted == 0 || submitted > s.firstStart {
+		return
+	}
+	// If periods are computed independently, each discovers the runs that are under way. So the run's wait has a series
+	// for each start, and only a recent start adds to the amounts. A pod has started before its image is pulled.
+	wait := s.firstStart - submitted
+	t.out.AddTotal(MetricAttemptWait, wait, r.labels("attempt", strconv.FormatInt(int64(s.firstStart), 10))...)
+	if t.now-s.firstStart <= t.seconds+progress.MaxStartup.Seconds() {
+		t.add(r, waitSeconds, wait)
 		t.add(r, waits, 1)
 	}
 }

@@ -41,6 +41,9 @@ const (
 
 // These are gauges.
 const (
+	// MetricAttemptWait is the time in the queue before the start in the label "attempt". It has at least one sample.
+	MetricAttemptWait = "varve:run_attempt_wait_seconds"
+
 	MetricGPUs  = "varve:run_gpus"
 	metricPause = "varve:run_pause_seconds"          // Since its last iteration, with the flag "late".
 	metricStop  = "varve:run_stop_timestamp_seconds" // The time of that iteration, once the pause is a stop.
@@ -52,7 +55,7 @@ func Metrics() []string {
 	return []string{
 		MetricInfo, MetricStart, MetricEnd, MetricSeconds, MetricBilledSeconds, MetricNodeSeconds, MetricInterruptions,
 		MetricWaitSeconds, MetricWaits, TeamSeconds, TeamNodeSeconds, TeamInterruptions, TeamWaitSeconds, TeamWaits,
-		MetricGPUs, metricPause, metricStop, metricRate,
+		MetricAttemptWait, MetricGPUs, metricPause, metricStop, metricRate,
 	}
 }
 

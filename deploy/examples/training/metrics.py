@@ -1,9 +1,9 @@
 """Exports the steps and checkpoints of a training loop. See ../README.md#training-loops."""
 import contextlib, os, time, warnings
-from prometheus_client import Summary, start_http_server
-
+from prometheus_client import Gauge, Summary, start_http_server
 JOB = os.environ.get("SLURM_JOB_ID", "")  # On Kubernetes, Prometheus adds the pod instead.
 STEP = Summary("train_step_seconds", "Finished steps.", ["slurm_job_id"]).labels(JOB)
+GLOBAL_STEP = Gauge("train_step_total", "Steps, including loaded ones.", ["slurm_job_id"]).labels(JOB)
 CHECKPOINT = Summary("train_checkpoint_duration_seconds", "Saved checkpoints.", ["slurm_job_id"]).labels(JOB)
 
 @contextlib.contextmanager

@@ -46,6 +46,12 @@ export function Verdict({ labels, window }: { labels: Labels; window: Window }) 
         run ? (
           <>
             {earlier && <Notice>This is the latest of several runs in this time range. {all}</Notice>}
+            {!window.live && parseTime(run.end) > time.end && (
+              <Notice>The figures of the run also cover its time after this range.</Notice>
+            )}
+            {run.recordedFrom && (
+              <Notice>Its goodput and cost cover only its time {formatSpan(parseTime(run.recordedFrom))}.</Notice>
+            )}
             <Totals {...{ run, currency }} />
             {!run.service && (
               <div class="grid">
@@ -64,7 +70,7 @@ export function Verdict({ labels, window }: { labels: Labels; window: Window }) 
 
 function Totals({ run, currency }: { run: Run; currency: string }) {
   const failures = run.failures.map((id, i) => [i > 0 && ", ", <a href={links.failure(id)}>Failure {i + 1}</a>]);
-  const waitDetail = run.waitSeconds === null ? "The scheduler does not export it" : "in the queue";
+  const waitDetail = run.waitSeconds === null ? "The scheduler does not export it" : "in the queue, over all starts";
   const costDetail = run.cost === null ? "Its GPUs have no price" : `${currency} for the whole run`;
   return (
     <div class="tiles narrow">
@@ -144,7 +150,7 @@ function Differences(props: { run: Run; previous: Run; stepTime?: number; previo
   const extra = run.durationSeconds - previous.durationSeconds;
   const difference = `${amount(extra)} ${extra > 0 ? "longer" : "less"} than`;
   const contrast = (lead: string, now: string, then: string) => now !== then && `${lead} ${now} instead of ${then}. `;
-  const times = (count: number) => ["not at all", "once"][count] ?? `${count} times`;
+  const times = (count: number) => (count === 1 ? "once" : `${count} times`);
   const knowsStepTimes = stepTime !== undefined && previousStepTime !== undefined;
   const knowsWaits = run.waitSeconds !== null && previous.waitSeconds !== null;
   const haveSameMetrics =

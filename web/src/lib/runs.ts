@@ -28,6 +28,8 @@ export interface Run {
   state: string;
   service: boolean;
   start: string;
+  /** Set if its first record is much later than its start. */
+  recordedFrom?: string;
   end: string;
   durationSeconds: number;
   waitSeconds: Value;
@@ -137,7 +139,7 @@ export function explainDuration(run: Run, previous: Run) {
   }));
   parts.push({
     activity: "without GPUs on record, as when it waits for a restart",
-    seconds: change((r) => r.durationSeconds - onClock(r, r.gpuHours)),
+    seconds: change((r) => (r.interruptions ? Math.max(0, r.durationSeconds - onClock(r, r.gpuHours)) : 0)),
   });
   const direction = run.durationSeconds >= previous.durationSeconds ? 1 : -1;
   // The model's steps blur each part by a minute.

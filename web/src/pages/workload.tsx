@@ -65,7 +65,7 @@ function WorkloadView() {
           workload ? (
             <>
               {waits.map((wait) => (
-                <Wait {...wait} ongoing={wait.ongoing && window.live} cluster={labels.cluster} />
+                <Wait {...wait} live={window.live} cluster={labels.cluster} />
               ))}
               <AlertBanner load={episodes} {...{ labels, window }} />
               <Stragglers count={workload.members.filter(isStraggler).length} />
@@ -201,13 +201,16 @@ function Wait({
   ongoing,
   hours,
   cluster,
-}: Workload["waits"][number] & { cluster: string }) {
+  live,
+}: Workload["waits"][number] & { cluster: string; live: boolean }) {
+  const stillIs = live ? "is" : "was still";
   const failed: Labels = { cluster, node: labels.failed_node };
   const span = formatSpan(start, ongoing ? undefined : end);
   return (
     <Notice tone={ongoing ? "bad" : "warning"}>
       <b>
-        This workload {ongoing ? "is" : "was"} {labels.state}
+        This workload {ongoing ? stillIs : "was"} {labels.state}
+        {ongoing && !live && " at the end of this time range"}
       </b>{" "}
       ({span}
       {earlier && ", and earlier"}).{" "}
