@@ -31,7 +31,8 @@ export function Verdict({ labels, window }: { labels: Labels; window: Window }) 
   const filter = { ...labels, ...time, namespace: param("namespace"), run: param("run"), limit: 500 };
   // The API widens the range to whole hours, and takes an empty cluster or team to mean any.
   const isInWindow = (run: Run) => parseTime(run.start) < time.end && parseTime(run.end) >= time.start;
-  const isOfWorkload = (run: Run) => run.cluster === labels.cluster && run.team === labels.team;
+  const isOfTeam = (run: Run) => labels.team !== "" || run.team === ""; // run.team is only the latest of its teams.
+  const isOfWorkload = (run: Run) => run.cluster === labels.cluster && isOfTeam(run);
   const load = useLoad(
     async (api) => {
       const { runs, currency } = await loadRuns(api, filter, param("price"));
