@@ -351,6 +351,15 @@ uiTest("an old link lists each alert once, as it is now", { path: "status" }, as
     assert.equal(await button(page, "Silence").count(), await page.getByText(", firing now").count(), name);
   }
 
+  await page.goto(`./?at=${minutesAgo(0)}`);
+  await shows(page.locator("main"), /Problems at.*GPULost/s);
+  assert.equal(await button(page, "Silence").count(), 0, "the fleet's past");
+
+  await page.goto("./?rack=rack-b");
+  await shows(alerts(page), "GPULost");
+  await settled(page);
+  assert.equal(await page.getByRole("row", { name: "GPULost" }).count(), 0, "a rack has no second list");
+
   await page.goto(`./gpu?tenant=jobs&uuid=turns-0&end=${minutesAgo(28)}`);
   await shows(alerts(page), "PortFlappingcritical, ended");
   assert.equal(await button(page, "Silence").count(), 0);

@@ -7,7 +7,7 @@ import { groupBy, trueFirst } from "../lib/math";
 import { LEDGER, alertsOf, around, severities, severityOf, subjectOf } from "../lib/model";
 import { type Runbook, runbookLink, useRunbook } from "../lib/runbook";
 import { useSilences } from "../lib/silences";
-import { formatAge, setWindow, useNow } from "../lib/time";
+import { type Window, formatAge, setWindow, useNow } from "../lib/time";
 import { href } from "../lib/url";
 import type { Mark } from "./chart";
 import { Badge, Card, Loaded, Notice } from "./layout";
@@ -42,7 +42,7 @@ export const marksOf = (episodes: Episode[] = []): Mark[] =>
     }));
 
 /** Says whether a page shows the past, and how much is wrong now. AlertsCard lists that, and reports errors. */
-export function AlertBanner({ load, window }: Scope & { load: Load<Episode[]> }) {
+export function AlertBanner({ load, window }: { load: Load<Episode[]>; window: Window }) {
   const { muted } = useSilences();
   const urgent = kinds(load.data?.filter((e) => e.activeNow && !isInformational(e) && !muted(e.labels)) ?? []);
   if (window.live && !urgent.length) return null;

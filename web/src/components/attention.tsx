@@ -1,5 +1,5 @@
 import { type Load, useLoad, useSession } from "../lib/api";
-import { plural } from "../lib/format";
+import { formatTime, plural } from "../lib/format";
 import { groupBy } from "../lib/math";
 import { type GPU, around, severities, subjectOf } from "../lib/model";
 import { type NodeStatus, hostKey, loadNodeStatus } from "../lib/outages";
@@ -18,10 +18,17 @@ const USUAL_SILENCES = 50;
 
 export type Troubled = Load<{ gpus: GPU[]; hot: Set<string>; more?: boolean }>;
 
+interface Moment {
+  time: number;
+  /** Whether that is the present. An alert of the past may have ended, so it cannot be silenced. */
+  live: boolean;
+}
+
 /** Lists what has an alert or a fault, is stuck, or is close to a temperature limit. */
-export function Attention({ troubled, filter, time }: { troubled: Troubled; filter: Filter; time: number }) {
+export function Attention({ troubled, filter, time, live }: Moment & { troubled: Troubled; filter: Filter }) {
   const restricted = useSession().matchers.length > 0;
-  const { muted, load: silences } = useSilences();
+  const { muted: mutedNow, load: silences } = useSilences();
+  const muted = live ? mutedNow : () => undefined; // Today's silence must not hide yesterday's problem.
   // A query cannot tell which alerts are silenced, so it must return enough to leave some others.
   const limit = MAX_ALERTS + Math.min(MAX_ROWS, Math.max(USUAL_SILENCES, silences.data?.muted.size ?? 0));
   const load = useLoad(
@@ -37,13 +44,14 @@ export function Attention({ troubled, filter, time }: { troubled: Troubled; filt
     },
     [filter, time, limit],
   );
+  const title = live ? "Needs attention" : `Problems at ${formatTime(time)}`;
   return (
-    <Card title="Needs attention" note={troubled.data?.more ? `Only ${MAX_ROWS} of the GPUs are listed.` : undefined}>
+    <Card title={title} note={troubled.data?.more ? `Only ${MAX_ROWS} of the GPUs are listed.` : undefined}>
       <Loaded load={troubled} what="the faults and temperature limits">
         {(gpus) => (
           <Loaded load={load} what="the alerts">
             {({ nodes, ...found }) => (
-              <Problems problems={findProblems({ ...gpus, ...found, muted })} {...{ nodes, time, restricted }} />
+              <Problems problems={findProblems({ ...gpus, ...found, muted })} {...{ nodes, time, live, restricted }} />
             )}
           </Loaded>
         )}
@@ -52,8 +60,8 @@ export function Attention({ troubled, filter, time }: { troubled: Troubled; filt
   );
 }
 
-function Problems(props: { problems: Problem[]; nodes: Map<string, NodeStatus>; time: number; restricted: boolean }) {
-  const { problems, nodes, time, restricted } = props;
+function Problems(props: Moment & { problems: Problem[]; nodes: Map<string, NodeStatus>; restricted: boolean }) {
+  const { problems, nodes, time, live, restricted } = props;
   const subject = ({ labels, since, more }: Problem) =>
     subjectOf(labels, since ? around(since, time) : undefined) ?? {
       name: more ?? labels.cluster ?? "Fleet",
@@ -65,7 +73,7 @@ function Problems(props: { problems: Problem[]; nodes: Map<string, NodeStatus>; 
       title: "Problem",
       wrap: true,
       value: (p) => p.symptoms[0].text,
-      render: (p) => <Symptoms problem={p} node={nodes.get(hostKey(p.labels))} />,
+      render: (p) => <Symptoms problem={p} node={nodes.get(hostKey(p.labels))} live={live} />,
     },
     clusterColumn(problems),
     { title: "For", unit: "seconds", value: (p) => time - p.since, render: (p) => formatAge(time - p.since) },
@@ -88,7 +96,7 @@ function Problems(props: { problems: Problem[]; nodes: Map<string, NodeStatus>; 
   );
 }
 
-function Symptoms({ problem: { symptoms, more }, node }: { problem: Problem; node?: NodeStatus }) {
+function Symptoms({ problem: { symptoms, more }, node, live }: { problem: Problem; node?: NodeStatus; live: boolean }) {
   const distinct = [...groupBy(symptoms, (s) => s.text).values()].map(([first]) => first);
   const silences = new Set(symptoms.filter((s) => s.muted).map((s) => s.muted!.silence));
   return (
@@ -100,7 +108,7 @@ function Symptoms({ problem: { symptoms, more }, node }: { problem: Problem; nod
       {[...silences].map((silence) => (
         <SilenceNote silence={silence} />
       ))}
-      {!more && <SilenceButton alerts={symptoms.map((s) => s.labels)} />}
+      {live && !more && <SilenceButton alerts={symptoms.map((s) => s.labels)} />}
     </span>
   );
 }

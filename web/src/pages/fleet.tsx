@@ -285,7 +285,7 @@ function Layout(props: Moment & Parts) {
   return (
     <>
       {totals && <GPUTiles totals={totals} linked />}
-      <Attention filter={currentFilter()} {...{ troubled, time }} />
+      <Attention filter={currentFilter()} live={untilShown(window).live} {...{ troubled, time }} />
       {map}
       <States window={window} />
       {workloads}
@@ -293,17 +293,16 @@ function Layout(props: Moment & Parts) {
   );
 }
 
-function RackLayout({ totals, troubled, map, workloads, time, window }: Moment & Parts) {
+function RackLayout({ totals, map, workloads, time, window }: Moment & Parts) {
   const { cluster, rack } = currentFilter();
   const scope = { labels: { cluster, rack }, window };
   const episodes = useEpisodes(scope, time);
   return (
     <MarksContext value={marksOf(episodes.data)}>
-      <AlertBanner load={episodes} {...scope} window={untilShown(window)} />
+      <AlertBanner load={episodes} window={untilShown(window)} />
       {totals && <GPUTiles totals={totals} linked />}
       <AlertsCard load={episodes} note="Of this rack, and of its nodes, GPUs and workloads" wide />
       <RackPanels {...scope} />
-      <Attention filter={currentFilter()} {...{ troubled, time }} />
       {map}
       {workloads}
       <States window={window} />

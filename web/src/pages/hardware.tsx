@@ -94,7 +94,7 @@ export function NodePage() {
           </div>
         </Notice>
       )}
-      <AlertBanner load={episodes} {...{ labels, window }} />
+      <AlertBanner load={episodes} window={window} />
       <NodeStatus {...{ labels, window }} />
       <IdleSilences subject={subject} firing={firing} />
       <AlertsCard load={episodes} note="Of this node, and of its GPUs, rack and workloads" />
@@ -244,7 +244,7 @@ export function GPUPage() {
         />
         <TimePicker window={window} onChange={setWindow} />
       </PageHeader>
-      <AlertBanner load={episodes} {...{ labels, window }} />
+      <AlertBanner load={episodes} window={window} />
       {first?.node && <NodeStatus labels={first} window={window} />}
       <IdleSilences {...{ subject, firing }} />
       <AlertsCard load={episodes} note="Of this GPU, and of its node, rack and workloads" />

@@ -75,7 +75,7 @@ export function NoGPUs({ time }: { time: number }) {
       {({ receiving, alerts }) => (
         <>
           {alerts.length > 0 && (
-            <Attention troubled={{ ...load, data: { gpus: [], hot: new Set() } }} filter={{}} time={time} />
+            <Attention troubled={{ ...load, data: { gpus: [], hot: new Set() } }} filter={{}} time={time} live />
           )}
           <section class="card welcome">
             <h2>{headline(receiving)}</h2>

@@ -67,7 +67,7 @@ function WorkloadView() {
               {waits.map((wait) => (
                 <Wait {...wait} live={window.live} cluster={labels.cluster} />
               ))}
-              <AlertBanner load={episodes} {...{ labels, window }} />
+              <AlertBanner load={episodes} window={window} />
               <Stragglers count={workload.members.filter(isStraggler).length} />
               {labels.workload && <Verdict {...{ labels, window }} />}
               <Loaded load={owner} what="the owner">
