@@ -21,6 +21,9 @@ import (
 // A month can have 100,000 runs, and the history millions. So the runs of the range are found first, and the few that
 // extend beyond it are followed by name. Only what filters and sorts them is read of all, and the rest for one page.
 
+// maxNamed is the most runs that one query selects by name.
+const maxNamed = maxUnranked
+
 // fact is what one query says about a run.
 type fact int
 
@@ -81,12 +84,17 @@ func (h *Handler) listRuns(ctx context.Context, req Request) (*Runs, error) {
 	if runs, err = rr.withGPUsInRange(ctx, runs); err != nil {
 		return nil, err
 	}
-	if err := rr.widenWindows(ctx, runs); err != nil {
+	if err := rr.followBack(ctx, runs); err != nil {
 		return nil, err
 	}
-	if window := rr.windowOf(runs); !req.isEstimate && window.Start.Before(req.Start) {
+	if err := rr.followForward(ctx, runs); err != nil {
+		return nil, err
+	}
+	window := rr.windowOf(runs)
+	needsEarlierPrices := !req.isEstimate && window.Start.Before(req.Start)
+	if needsEarlierPrices {
 		j := journal{bucket: h.opts.Bucket, tenant: req.Tenant}
-		if rr.req.statements, err = j.load(ctx, window); err != nil { // They have the prices of earlier months.
+		if rr.req.statements, err = j.load(ctx, window); err != nil {
 			return nil, err
 		}
 	}
@@ -147,7 +155,7 @@ func (rr *runReader) scan(
 	if len(runs) == 0 {
 		return byRun, nil
 	}
-	if len(runs) <= maxUnranked {
+	if len(runs) <= maxNamed {
 		names := map[string]bool{}
 		for _, r := range runs {
 			names[r.Workload] = true
@@ -208,14 +216,14 @@ func (rr *runReader) withGPUsInRange(ctx context.Context, runs []*runRecord) ([]
 // for which it is known to be in the queue again.
 const maxPause = 7 * 24 * time.Hour
 
-// widenWindows finds out how far the runs extend beyond the range, and completes their factFirstStart.
-func (rr *runReader) widenWindows(ctx context.Context, runs []*runRecord) error {
+// followBack widens the windows of the runs that began before the range, and completes their factFirstStart.
+func (rr *runReader) followBack(ctx context.Context, runs []*runRecord) error {
 	// The first pass looks for all runs, because one that has resumed states a later start. Each further pass looks twice
 	// as far back, but only for the runs that have started before the end of the last one.
-	known := rr.req.span()
+	searchedFrom := rr.req.Start
 	earlier := runs
 	for margin := maxPause; len(earlier) > 0 && margin < maxLength; margin *= 2 {
-		before := span{known.Start.Add(-margin), known.Start}
+		before := span{searchedFrom.Add(-margin), searchedFrom}
 		starts, err := rr.scan(ctx, earlier, factFirstStart, before)
 		if err != nil {
 			return err
@@ -227,14 +235,18 @@ func (rr *runReader) widenWindows(ctx context.Context, runs []*runRecord) error 
 			}
 		}
 		earlier = startedBy(earlier, before.End)
-		known.Start = before.Start
+		searchedFrom = before.Start
 	}
+	return nil
+}
 
+// followForward extends the windows of the runs that may go on after the range, up to the present.
+func (rr *runReader) followForward(ctx context.Context, runs []*runRecord) error {
 	present := hourEnd(rr.req.Now)
-	if !known.End.Before(present) {
+	if !rr.req.End.Before(present) {
 		return nil
 	}
-	later, err := rr.scan(ctx, runs, factEnd, span{known.End, known.End.Add(maxPause)})
+	later, err := rr.scan(ctx, runs, factEnd, span{rr.req.End, rr.req.End.Add(maxPause)})
 	if err != nil {
 		return err
 	}
@@ -264,15 +276,18 @@ func (rr *runReader) read(ctx context.Context, runs []*runRecord, facts ...fact)
 	// If there are too many to name, most need only the range. The others must not make that scan cover the history.
 	var bulk, rest []*runRecord
 	for _, r := range runs {
-		if len(runs) > maxUnranked && rr.req.span().contains(r.window) {
+		if len(runs) > maxNamed && rr.req.span().contains(r.window) {
 			bulk = append(bulk, r)
 		} else {
 			rest = append(rest, r)
 		}
 	}
+	batches := slices.Collect(slices.Chunk(rest, maxNamed))
+	batches = append(batches, bulk)
+
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(queriesAtOnce)
-	for _, batch := range append(slices.Collect(slices.Chunk(rest, maxUnranked)), bulk) {
+	for _, batch := range batches {
 		for _, f := range facts {
 			group.Go(func() error {
 				byRun, err := rr.scan(ctx, batch, f, rr.windowOf(batch))
@@ -311,7 +326,7 @@ func (rr *runReader) readPage(ctx context.Context, runs []*runRecord) (*Runs, er
 	}
 	opts.sort(shown) // Their starts are now exact.
 	slices.Sort(rr.warnings)
-	notes := append([]string{}, slices.Compact(rr.warnings)...)
+	notes := append([]string{}, slices.Compact(rr.warnings)...) // JSON would show nil as null.
 	page := &Runs{Total: len(runs), Currency: rr.req.currency, Notes: notes, Runs: []*Run{}}
 	for _, r := range shown {
 		if r.facts[factFirstStart] == nil || r.facts[factEnd] == nil || r.facts[factGPUs] == nil {

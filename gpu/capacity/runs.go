@@ -82,7 +82,11 @@ const (
 // start returns Unix seconds. Until factLastStart has been read, they may be a step or two early.
 func (r *runRecord) start() float64 {
 	first := r.facts[factFirstStart].least()
-	if last := r.facts[factLastStart].peak(); last-first <= maxStartCorrection.Seconds() {
+	if r.facts[factLastStart] == nil {
+		return first
+	}
+	last := r.facts[factLastStart].peak()
+	if isCorrection := last-first <= maxStartCorrection.Seconds(); isCorrection {
 		return last
 	}
 	return first
@@ -238,7 +242,7 @@ func (o runOptions) sort(runs []*runRecord) {
 		}
 	}
 	slices.SortFunc(ranking, func(a, b ranked) int {
-		if c := cmp.Compare(b.score, a.score); c != 0 {
+		if c := cmp.Compare(b.score, a.score); c != 0 { // It takes NaN for the lowest score.
 			return c
 		}
 		return cmp.Or(strings.Compare(a.Workload, b.Workload), strings.Compare(a.Run, b.Run),

@@ -19,7 +19,7 @@ type Holding struct {
 	Node    string            // The first of the nodes that have the fewest reporting GPUs.
 	Failure string            // The ID of a failure to which it loses time, if any.
 
-	reporting int // The GPUs of Node that do.
+	reporting int // The number of reporting GPUs in Node.
 }
 
 // Total returns the GPU-seconds that the workload has held.
@@ -43,11 +43,14 @@ func (all Holdings) add(d *allocation.GPU, e entry, seconds float64) {
 	}
 	h.Holders[e.owner.Key] = true
 	h.Nodes[d.Node] = true
+	// The choice of one failure, owner and node must not depend on the order of the GPUs.
 	h.Failure = max(h.Failure, e.failure)
 	if e.owner.Key.Name < h.Owner.Key.Name {
 		h.Owner = e.owner
 	}
-	if cmp.Or(cmp.Compare(d.Host.Reporting, h.reporting), cmp.Compare(d.Node, h.Node)) < 0 {
+	// If a dead node ends the workload, it is the one that has stopped reporting.
+	isQuieter := cmp.Or(cmp.Compare(d.Host.Reporting, h.reporting), cmp.Compare(d.Node, h.Node)) < 0
+	if isQuieter {
 		h.Node = d.Node
 		h.reporting = d.Host.Reporting
 	}
