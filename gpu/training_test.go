@@ -36,6 +36,7 @@ for minute in range(111):
         work(metrics.CHECKPOINT, fails=minute == 40)
     elif 10 <= minute <= 60:
         work(metrics.STEP)
+        metrics.GLOBAL_STEP.set(9000 + minute)
     scrape = http.client.HTTPConnection("127.0.0.1", port)
     scrape.request("GET", "/metrics")
     print(scrape.getresponse().read().decode(), end="\f")

@@ -126,7 +126,7 @@ func (r *runRecord) goodput() float64 {
 		return math.NaN()
 	}
 	seconds := r.facts[factPhases]
-	return seconds.where("phase", run.Productive).sum() / seconds.where("phase", run.Phases()...).sum()
+	return seconds.where("phase", run.Productive).sum() / seconds.sum()
 }
 
 // describeRun needs all facts of a run.
@@ -161,6 +161,8 @@ func (r *Request) describeRun(rec *runRecord) *Run {
 	for _, phase := range run.Phases() {
 		d.Phases[phase] = rec.facts[factPhases].where("phase", phase).sum() / 3600
 	}
+	// A job with an inference engine, as in reinforcement learning, looks like a service until its first step.
+	d.Phases[run.Starting] = rec.facts[factPhases].where("phase", run.Starting, run.Serving).sum() / 3600
 	if !d.CountsCheckpoints {
 		d.Phases[run.Checkpointing] = nil
 		d.Phases[run.Redone] = nil

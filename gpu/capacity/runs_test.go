@@ -111,6 +111,21 @@ func TestGoodputFromRawSamples(t *testing.T) {
 		report.lines("goodput", "goodput meanWait interruptionRate redone"))
 }
 
+func TestRunThatBeganBeforeItsRecordsAsAService(t *testing.T) {
+	s := newStore(t)
+	const owner = "workload=rl team=a"
+	s.hold(5, 8, 1, owner, "state=completed")
+	s.during(4, 5, 3600, run.MetricSeconds, owner+" phase=serving")
+	s.during(4, 5, float64(afterHours(1).Unix()), run.MetricStart, owner+" user=ann")
+	page := fetchData[Runs](t, s.handler(Settings{}, afterHours(30)), runsOnMonday)
+
+	got := page.Runs[0]
+	require.Equal(t, afterHours(6), got.RecordedFrom.UTC())
+	require.Contains(t, strings.Join(page.Notes, " "), "began before their first record")
+	require.Equal(t, 1.0, got.Phases[run.Starting])
+	require.Equal(t, 0.75, got.Goodput)
+}
+
 func TestRuns(t *testing.T) {
 	s := newStore(t)
 	// This one changes its team, and extends for weeks beyond the range.
