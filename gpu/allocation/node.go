@@ -42,9 +42,6 @@ type Host struct {
 // IsOutOfService reports whether the scheduler has closed the node, or says that it does not respond.
 func (h *Host) IsOutOfService() bool { return h.Closed || h.Down }
 
-// IsKnownToBeUp reports whether the scheduler currently says that the node responds.
-func (h *Host) IsKnownToBeUp() bool { return h.Ready && !h.lapsed }
-
 // IsClosedFor reports whether a source gives a fault as the very reason for which a node is closed, as Slurm does.
 func (h *Host) IsClosedFor(f source.Statement) bool {
 	return slices.Contains(h.Faults, f) && slices.Contains(h.ClosedFor, f)
@@ -169,7 +166,7 @@ func (h *Host) status() string {
 	switch {
 	case h.Closed:
 		return "unavailable"
-	case h.IsKnownToBeUp():
+	case h.Ready && !h.lapsed:
 		return "ready"
 	}
 	return ""

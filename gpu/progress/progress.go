@@ -69,6 +69,7 @@ const recordTrainer = "trainer"
 // Tracker holds the state of the stage.
 type Tracker struct {
 	step     *source.Step
+	lastStep float64 // In seconds. It is not the previous one if the ruler has skipped some.
 	trainers map[allocation.Workload]*trainer
 
 	// These are valid for one step.
@@ -83,6 +84,7 @@ func New(step *source.Step) *Tracker {
 
 // Restore gives a new tracker the state of a checkpoint.
 func (t *Tracker) Restore(records output.Records) {
+	t.lastStep = source.Seconds(t.step.Time)
 	for _, r := range records[recordTrainer] {
 		w := t.trainerOf(allocation.JobIn(r).Workload())
 		w.owner = allocation.OwnerIn(r, t.step.Config.TeamLabels)
@@ -117,7 +119,7 @@ func (t *Tracker) Run(reports signal.Reports, gpus []*allocation.GPU, out *outpu
 		if report.Steps.Exists {
 			t.countIterations(t.trainerOf(key), report.Steps, &s)
 		}
-		if report.Checkpoints.Exists {
+		if report.Checkpoints.Exists || s.Restarted { // A new process may lack the metric until its first checkpoint.
 			t.trainerOf(key).countCheckpoints(report, &s)
 		}
 		t.statuses[key] = s
@@ -135,6 +137,7 @@ func (t *Tracker) Run(reports signal.Reports, gpus []*allocation.GPU, out *outpu
 	for key, w := range t.trainers {
 		out.SaveFields(recordTrainer, w.fields(), w.owner.AppendWorkloadLabels([]string{"cluster", key.Cluster})...)
 	}
+	t.lastStep = source.Seconds(t.step.Time)
 }
 
 // noteHolder notes that a pod or a batch job has a GPU. One pod's requests speak for its whole replica.
@@ -166,14 +169,10 @@ func (t *Tracker) countIterations(w *trainer, c signal.Counter, s *Status) {
 	increase, wasReset := c.Change(w.iterations)
 	// Time without GPUs is no pause, and neither is time in which iterations went on unseen.
 	wentOnUnseen := increase > 0 && w.heard < previous
-	isFirstReading := w.heard == 0 || wasReset || (w.held < previous && !wentOnUnseen)
+	isFirstReading := w.heard == 0 || wasReset || (w.held < t.lastStep && !wentOnUnseen)
 	if isFirstReading {
 		w.pausedSince = previous
 		w.lastPause = 0
-	}
-	if wasReset {
-		w.checkpoints = 0
-		w.checkpointSeconds = 0
 	}
 	if increase > 0 {
 		pause := now - w.pausedSince
@@ -206,7 +205,7 @@ func (t *Tracker) countIterations(w *trainer, c signal.Counter, s *Status) {
 
 func (w *trainer) countCheckpoints(report *signal.Report, s *Status) {
 	saved, _ := report.Checkpoints.Change(w.checkpoints)
-	s.CountsCheckpoints = true
+	s.CountsCheckpoints = report.Checkpoints.Exists
 	s.Saved = saved > 0
 	s.Saving, _ = report.CheckpointSeconds.Change(w.checkpointSeconds)
 	w.checkpoints = report.Checkpoints.Max

@@ -1,6 +1,8 @@
 package run
 
 import (
+	"fmt"
+
 	"github.com/varvedb/varve/gpu/allocation"
 	"github.com/varvedb/varve/gpu/output"
 	"github.com/varvedb/varve/gpu/source"
@@ -29,6 +31,9 @@ func (r *run) save(out *output.Writer) {
 		"iterated", output.Flag(r.hasIterated), "interrupted", output.Flag(r.isInterrupted),
 		"late", output.Flag(r.isLate))...)
 	out.SaveFields(recordField, r.fields(), r.labels()...)
+	if r.countsCheckpoints { // If a recomputation changes this, it changes what a later interruption costs.
+		out.Digest(r.Cluster, r.Name, "unsaved", fmt.Sprint(r.unsaved))
+	}
 }
 
 // Restore gives a new tracker the state of a checkpoint.

@@ -245,7 +245,7 @@ func (t *Tracker) release(r *run, in Input) {
 	if r.state == Running {
 		r.failure = cmp.Or(r.failure, in.Failures.DeathOf(node))
 		host := in.Hosts[node]
-		isOutOfSight := host != nil && host.Reporting == 0 && !host.Down && !host.IsKnownToBeUp()
+		isOutOfSight := host != nil && host.Reporting == 0 && !host.Down
 		if isOutOfSight && state == Ended && r.failure == "" {
 			r.lastPresent = t.now
 			return

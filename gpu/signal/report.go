@@ -68,6 +68,8 @@ func (c Counter) Change(last float64) (increase float64, wasReset bool) {
 		return c.increase / float64(c.risen), false
 	case c.increase > 0:
 		return max(c.risenTo-last, c.increase/float64(c.continued)), false
+	case c.Max > last && !c.hasFallen: // It rose in a step that was skipped, or whose sample arrived late.
+		return c.Max - last, false
 	}
 	// Without stale markers, as with OTLP, the series of the old process stands still beside that of the new one.
 	isReplaced := c.hasNew && c.maxOfNew > 0 && c.maxOfNew < last

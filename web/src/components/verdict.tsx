@@ -35,15 +35,15 @@ export function Verdict({ labels, window }: { labels: Labels; window: Window }) 
   const isOfWorkload = (run: Run) => run.cluster === labels.cluster && isOfTeam(run);
   const load = useLoad(
     async (api) => {
-      const { runs, currency } = await loadRuns(api, filter, param("price"));
-      return { runs: runs.filter(isInWindow).filter(isOfWorkload), currency };
+      const { runs, currency, notes } = await loadRuns(api, filter, param("price"));
+      return { runs: runs.filter(isInWindow).filter(isOfWorkload), currency, notes };
     },
     [filter, param("price")],
   );
   const all = <a href={href("jobs", { ...labels, ...time })}>List its runs</a>;
   return (
     <Loaded load={load} what="the run">
-      {({ runs: [run, earlier], currency }) =>
+      {({ runs: [run, earlier], currency, notes }) =>
         run ? (
           <>
             {earlier && <Notice>This is the latest of several runs in this time range. {all}</Notice>}
@@ -60,6 +60,9 @@ export function Verdict({ labels, window }: { labels: Labels; window: Window }) 
                 <Comparison key={run.start} run={run} />
               </div>
             )}
+            {notes.map((note) => (
+              <p class="footnote">{note}</p>
+            ))}
           </>
         ) : (
           <Notice>This run is not on record in this time range. {all}</Notice>
