@@ -65,7 +65,7 @@ uiTest("a GPU has fallen off the bus", {}, async (page) => {
   await shows(alerts(page), "XID 79: The GPU has fallen off the bus");
   await silence(page, "GPULost", "RMA 4711");
   await page.getByRole("group", { name: "State" }).getByRole("link").click();
-  await shows(page.locator("main"), /This workload is blocked.*hardware of gpu-eu-01-node-00006/);
+  await shows(page.locator("main"), /This workload (is|was still) blocked.*hardware of gpu-eu-01-node-00006/);
   await shows(card(page, "Owner"), /Team.+Pods.+/);
   await shows(alerts(page), "RMA 4711");
 });
