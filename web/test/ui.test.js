@@ -817,6 +817,7 @@ uiTest("a path prefix, on a phone", { base: prefixProxy, ...phone }, async (page
     ["Status", "Replication factor"],
     ["Query", "Enter a PromQL expression"],
   ]) {
+    if (name === "node-a") await unfold(page, "Its GPUs");
     await link(page, name).click();
     await shows(page.locator("main"), text);
     await settled(page);
