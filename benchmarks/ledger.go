@@ -229,11 +229,11 @@ func (day *ledgerDay) LabelSets() (ids []encoding.ID, sets []labels.Labels) {
 
 // Metrics implements build.FloatSource, which requires sorted names.
 func (day *ledgerDay) Metrics() []string {
-	return []string{
+	return slices.Sorted(slices.Values([]string{
 		failureDowntime, failureRecords, gpuFailures, gpuSeconds, rackSeconds, recordedSeconds, teamJoules, teamSeconds,
 		workloadSeconds, runBilledSeconds, runEnd, runGPUs, runInfo, runInterruptions,
 		runSeconds, runStart, runTeamSeconds, runWaitSeconds,
-	}
+	}))
 }
 
 // EachSeries implements build.FloatSource.
