@@ -28,7 +28,23 @@ const (
 	workloadSeconds = "varve:ledger_workload_seconds"
 )
 
-const hourMillis = int64(time.Hour / time.Millisecond)
+// The metrics that the Jobs page reads.
+const (
+	runBilledSeconds = "varve:run_billed_seconds"
+	runEnd           = "varve:run_end_timestamp_seconds"
+	runGPUs          = "varve:run_gpus"
+	runInfo          = "varve:run_info_timestamp_seconds"
+	runInterruptions = "varve:run_interruptions"
+	runSeconds       = "varve:run_seconds"
+	runStart         = "varve:run_start_timestamp_seconds"
+	runWaitSeconds   = "varve:run_attempt_wait_seconds"
+	runTeamSeconds   = "varve:run_team_seconds"
+)
+
+const (
+	hourMillis    = int64(time.Hour / time.Millisecond)
+	workloadHours = 12
+)
 
 // ledgerDay provides a day of a simulated ledger to build.DownsampleFloats, with one sample per hour.
 type ledgerDay struct {
@@ -74,7 +90,6 @@ func ledgerTeam(i int64) string { return fmt.Sprint("team-", i) }
 // are free, and a quarter of the workloads are partly idle. A GPU fails once in 1,000 days, until its workload or
 // the day ends.
 func newLedgerDay(nodes int, tr block.TimeRange) *ledgerDay {
-	const workloadHours = 12
 	b := &ledgerBuilder{
 		day: time.UnixMilli(tr.From).UTC(), rows: map[encoding.ID]*ledgerRow{}, builder: labels.NewScratchBuilder(16),
 	}
@@ -143,6 +158,42 @@ func (b *ledgerBuilder) addWorkload(node, workload, from, to int) {
 			b.add(workloadSeconds, from, to, seconds, common, team, name)
 		}
 	}
+	if name == nil {
+		return
+	}
+
+	ofTeam := slices.Concat([]string{"cluster", clusterName(node)}, team)
+	phases := map[string]string{"busy": "productive", "idle": "idle", "unhealthy": "blocked"}
+	for k, seconds := range sums {
+		phase := []string{"phase", phases[k.state]}
+		b.add(runSeconds, from, to, seconds, ofTeam, name, phase)
+		b.add(runTeamSeconds, from, to, seconds, ofTeam, phase)
+		if k.failure == "" {
+			b.add(runBilledSeconds, from, to, seconds, model, team, name)
+		} else {
+			b.add(runInterruptions, from, from+1, 1, ofTeam, name, []string{"failure", k.failure})
+		}
+	}
+	start := int64(workload*workloadHours-node) * 3600
+	b.addRun(start, from, to, slices.Concat(ofTeam, name))
+}
+
+// addRun records the state of a run in the hours [from, to). start is in Unix seconds.
+func (b *ledgerBuilder) addRun(start int64, from, to int, owner []string) {
+	b.add(runGPUs, from, to, gpusPerNode, owner)
+	b.add(runStart, from, to, start, owner)
+	for hour := from; hour < to; hour++ {
+		end := b.day.Add(time.Duration(hour+1) * time.Hour).Unix()
+		state := "running"
+		switch age := (end - start) / 3600; age {
+		case 1:
+			b.add(runWaitSeconds, hour, hour+1, 600, owner)
+		case workloadHours:
+			state = "completed"
+		}
+		b.add(runEnd, hour, hour+1, end, owner)
+		b.add(runInfo, hour, hour+1, end, owner, []string{"state", state})
+	}
 }
 
 // addFailure records that a GPU is down in the hours [from, to), and returns the ID of that failure.
@@ -178,10 +229,11 @@ func (day *ledgerDay) LabelSets() (ids []encoding.ID, sets []labels.Labels) {
 
 // Metrics implements build.FloatSource, which requires sorted names.
 func (day *ledgerDay) Metrics() []string {
-	return []string{
+	return slices.Sorted(slices.Values([]string{
 		failureDowntime, failureRecords, gpuFailures, gpuSeconds, rackSeconds, recordedSeconds, teamJoules, teamSeconds,
-		workloadSeconds,
-	}
+		workloadSeconds, runBilledSeconds, runEnd, runGPUs, runInfo, runInterruptions,
+		runSeconds, runStart, runTeamSeconds, runWaitSeconds,
+	}))
 }
 
 // EachSeries implements build.FloatSource.

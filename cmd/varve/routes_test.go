@@ -43,7 +43,7 @@ var clients = []struct{ name, permissions, header string }{
 // changes. Paths without a leading slash are under /api/v1.
 var access = map[string]string{
 	"everyone": `/-/ready /-/healthy /{$} /node /gpu /workload /failure /team /capacity /suspects /graph /alerts /status
-		/inventory /runbook /docs/{page...} /assets/{file}`,
+		/inventory /jobs /runbook /docs/{page...} /assets/{file}`,
 	// These routes serve no tenant's data, so it does not matter that neighbor names a tenant that it may not read.
 	"reader restricted multi neighbor": `/version status/session status/buildinfo status/walreplay features openapi.yaml
 		notifications notifications/live alertmanagers scrape_pools scrape_pools/config targets targets/metadata
@@ -52,7 +52,7 @@ var access = map[string]string{
 	"reader restricted multi": `query query_range query_exemplars explain series labels label/{name}/values
 		search/metric_names search/label_names search/label_values read /federate metadata format_query parse_query
 		status/active_queries`,
-	"reader restricted": "status/tsdb rules/backtest capacity capacity/prices",
+	"reader restricted": "status/tsdb rules/backtest capacity capacity/prices gpu/runs",
 	"ruler":             "/config/v1/rules /config/v1/rules/{namespace} /config/v1/rules/{namespace}/{group}",
 	"reader":            "status/tsdb/blocks status/tenant rules alerts silences gpu/suspects gpu/doctor gpu/corrections",
 	"writer":            "write push /otlp/v1/metrics otlp/v1/metrics",

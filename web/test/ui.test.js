@@ -19,6 +19,7 @@ import {
   shows,
   testsOf,
   tile,
+  unfold,
   unheard,
 } from "./page.js";
 
@@ -182,7 +183,9 @@ uiTest("from the fleet to a GPU, a node and a workload", { path: "?range=1h" }, 
   await page.keyboard.press("Enter");
   await shows(page.locator("h1"), "node-a / 1");
   await shows(tile(page, "Power"), "600 W");
+  await unfold(page, "Usage");
   await shows(card(page, "Workloads"), "vision / train");
+  await unfold(page, "Readings");
   await hoverShows(page, card(page, "Utilization"), "95%");
   await button(page, "1y").click();
   await settled(page);
@@ -193,10 +196,12 @@ uiTest("from the fleet to a GPU, a node and a workload", { path: "?range=1h" }, 
   await button(card(page, "GPUs"), "Power").click();
   await button(card(page, "GPUs"), "Power ↓").click();
   await shows(card(page, "GPUs").locator("tbody tr"), /GPU 3.*300 W/);
+  await unfold(page, "Readings");
   await button(card(page, "Power"), "GPU 3").click();
   await hoverShows(page, card(page, "Power"), "300 W");
 
   await link(page, "vision / train").click();
+  await unfold(page, "Its GPUs", "Usage and timeline");
   await shows(card(page, "GPUs side by side").locator("tbody tr"), /GPU 3.*Straggler 50%/);
   assert.equal(await page.getByText("Straggler", { exact: true }).count(), 1);
   await eventually(async () => {
@@ -224,6 +229,7 @@ const laneHas = (page, name, value) =>
   });
 
 uiTest("the timeline of a slow job", { path: workload("slow") }, async (page) => {
+  await unfold(page, "Usage and timeline");
   await shows(card(page, "Clock").locator("header"), /Below the others: slow-3$/);
   const lanes = () => card(page, "Timeline").locator("h3").allTextContents();
   await settlesAt(page, lanes, ["Step time", "Loss", "Power", "Clock", "Utilization", "Temperature", "GPUs by state"]);
@@ -236,6 +242,7 @@ uiTest("the timeline of a slow job", { path: workload("slow") }, async (page) =>
 
 uiTest("the timeline of an inference server", { path: workload("chat") }, async (page) => {
   await shows(alerts(page), "GPUUncorrectableMemoryErrors");
+  await unfold(page, "Usage and timeline");
   await laneHas(page, "Queue", "7");
   const costs = (text) => laneHas(page, "Cost per million tokens", text);
   await costs("1.00"); // 3.60 an hour, for 1,000 tokens a second.
@@ -245,6 +252,7 @@ uiTest("the timeline of an inference server", { path: workload("chat") }, async 
 });
 
 uiTest("a busy workload that uses little of its GPU", { path: workload("small") }, async (page) => {
+  await unfold(page, "Usage and timeline");
   await shows(tile(page, "Busy share"), /^100%$/);
   await shows(tile(page, "Mean utilization"), /^6%$/);
   await shows(tile(page, "Peak memory"), /^1.5 GiB$/);
@@ -262,6 +270,7 @@ uiTest("a GPU's identity and earlier failures", { path: "gpu?uuid=node-b3&range=
 
 uiTest("stalled and blocked workloads say so", { path: workload("hung") }, async (page) => {
   await shows(alert(page), "This workload is stalled");
+  await unfold(page, "Usage and timeline");
   await shows(tile(page, "Stalled"), /^1\.\d$/);
   await shows(tile(page, "Busy share"), /^\d\d?%$/);
   await shows(tile(page, "Cost"), /^[678]\.\d\d$/); // Two GPUs for an hour.
@@ -269,6 +278,7 @@ uiTest("stalled and blocked workloads say so", { path: workload("hung") }, async
   await page.goto(`./${workload("broken")}`);
   await shows(alert(page), /This workload is blocked.*hardware of broken/);
   await shows(alerts(page), /GPULost.*broken \/ 3/);
+  await unfold(page, "Usage and timeline");
   await hoverShows(page, card(page, "Power"), "GPULost");
   assert.equal(await alerts(page).getByText("fallen off the bus").count(), 1, "the alert stands for its fault");
   await link(page, "hardware of broken").click();
@@ -290,14 +300,93 @@ uiTest("no page looks calm while an alert fires", { path: "?tenant=jobs&color=he
   }
   for (const path of [`gpu?uuid=${UUID}`, "node?node=chat", "?rack=rack-c"]) {
     await page.goto(`./${path}&tenant=jobs`);
-    await shows(page.getByRole("status"), "GPUUncorrectableMemoryErrors chat / 0");
+    await shows(page.getByRole("status"), "Needs attention now: 1 problem.");
     await shows(alerts(page), /warning, firing.*What to do: Restart the affected job/s);
     assert.equal(await alerts(page).getByRole("listitem").count(), 1, path);
   }
-  for (const path of ["team?team=research&range=last-year", "node?node=broken&end=1700000000"]) {
-    await page.goto(`./${path}&tenant=jobs`);
-    await shows(alert(page), /Firing now:GPULost broken \/ 3/);
+  await page.goto("./team?team=research&range=last-year&tenant=jobs");
+  await shows(alert(page), /Firing now:GPULost broken \/ 3/);
+  await page.goto("./node?node=broken&end=1700000000&tenant=jobs");
+  await shows(alert(page), /Needs attention now.*This page shows the past/);
+  await shows(alerts(page), /GPULostcritical, firing now.*broken \/ 3/);
+});
+
+const minutesAgo = (minutes) => Math.floor(Date.now() / 1000) - minutes * 60;
+
+uiTest("a page is about now, or says that it is about the past", { path: "status" }, async (page) => {
+  for (const [name, path, isLive] of [
+    ["a fresh link", `?rack=rack-b&end=${minutesAgo(-30)}`, true],
+    ["an instant of a live range", `?rack=rack-b&end=${minutesAgo(-30)}&at=${minutesAgo(45)}`, false],
+    ["a page without alerts", `inventory?end=${minutesAgo(45)}`, false],
+  ]) {
+    await page.goto(`./${path}`);
+    assert.equal(await button(page, "Now").getAttribute("aria-pressed"), String(isLive), name);
+    assert.equal(await page.getByText(/The past: \d+m ago/).count(), isLive ? 0 : 1, name);
   }
+});
+
+uiTest("an old link lists each alert once, as it is now", { path: "status" }, async (page) => {
+  // Silence buttons need an Alertmanager, which this fleet lacks.
+  await settled(page);
+  await page.route("**/status/session*", async (route) => {
+    const json = await (await route.fetch()).json();
+    json.data.alertmanager = true;
+    await route.fulfill({ json });
+  });
+  const none = { status: "success", data: { silences: [], alerts: [] } };
+  await page.route("**/v1/silences*", (route) => route.fulfill({ json: none }));
+
+  for (const [name, end] of [
+    ["while it fired", minutesAgo(0)],
+    ["before it began", minutesAgo(45)],
+  ]) {
+    await page.goto(`./gpu?uuid=node-b3&end=${end}`);
+    await shows(page.locator("main"), "GPULost");
+    await settled(page);
+    assert.equal(await page.getByText("GPULost", { exact: true }).count(), 1, name);
+    const lost = alerts(page)
+      .getByRole("listitem")
+      .filter({ hasText: /^GPULostcritical, firing now/ });
+    assert.equal(await button(lost, "Silence").count(), 1, name);
+    assert.equal(await button(page, "Silence").count(), await page.getByText(", firing now").count(), name);
+  }
+
+  await page.goto(`./?at=${minutesAgo(0)}`);
+  await shows(page.locator("main"), /Problems at.*GPULost/s);
+  assert.equal(await button(page, "Silence").count(), 0, "the fleet's past");
+
+  await page.goto("./?rack=rack-b");
+  await shows(alerts(page), "GPULost");
+  await settled(page);
+  assert.equal(await page.getByRole("row", { name: "GPULost" }).count(), 0, "a rack has no second list");
+
+  await page.goto(`./gpu?tenant=jobs&uuid=turns-0&end=${minutesAgo(28)}`);
+  await shows(alerts(page), "PortFlappingcritical, ended");
+  assert.equal(await button(page, "Silence").count(), 0);
+});
+
+uiTest("an alert has the same start on every page", { path: "node?node=node-b" }, async (page) => {
+  const timeIn = async (locator) => (await locator.innerText()).match(/\d+:\d+ GMT/)?.[0];
+  const lost = alerts(page)
+    .getByRole("listitem")
+    .filter({ hasText: /^GPULost/ });
+  const start = await timeIn(lost);
+  assert.ok(start);
+  for (const [path, locator] of [
+    ["alerts?tab=history", card(page, "Alert history").getByRole("row", { name: "GPULost" })],
+    ["alerts", card(page, "GPULost")],
+    [`?rack=rack-b&range=5m&end=${minutesAgo(5)}`, lost],
+  ]) {
+    await page.goto(`./${path}`);
+    assert.equal(await timeIn(locator), start, path);
+  }
+});
+
+uiTest("a node shows its evidence, and folds the rest", { path: "node?node=slurm-1&tenant=site" }, async (page) => {
+  await card(page, "Memory errors").waitFor();
+  await settled(page);
+  const cards = await page.locator("h2").allTextContents();
+  assert.deepEqual(cards, ["Alerts and faults", "GPUs", "Failures", "Throttling", "Memory errors"]);
 });
 
 uiTest("past alerts belong to what was there", { path: "gpu?tenant=jobs&uuid=turns-0" }, async (page) => {
@@ -318,6 +407,7 @@ uiTest("search covers the time range", { path: "?tenant=jobs&q=research+EARLY" }
   await settled(page);
   await link(card(page, "Found"), "research / early").click();
   await page.waitForURL(/workload\?.*range=\d+h/); // It zooms to the run.
+  await unfold(page, "Usage and timeline");
   await shows(tile(page, "GPUs"), /^1$/);
   for (const cells of ["", 4]) {
     await page.goto(`./?tenant=jobs&cells=${cells}&q=${UUID}`);
@@ -349,11 +439,13 @@ for (const width of [1440, 390]) {
       "alerts?tab=history&",
       "capacity?",
       "inventory?",
+      "jobs?",
       "suspects?",
       "node?node=broken&",
     ].map((path) => `${path}tenant=jobs`);
     for (const path of [...pages, workload("broken")]) {
       await page.goto(`./${path}`);
+      if (path.startsWith("workload")) await unfold(page, "Usage and timeline", "Its GPUs");
       await page.locator("tbody a").first().waitFor();
       await settled(page);
       const clipped = (all) => all.filter((e) => e.scrollWidth > e.clientWidth + 1).map((e) => e.textContent);
@@ -473,7 +565,7 @@ uiTest("a failure's correction is safe to paste", { path: "suspects?tenant=hosti
 });
 
 uiTest("a team sees only its own part of a failure", { path: workload("broken"), token: "research" }, async (page) => {
-  await link(page, "this failure").click();
+  await link(page.getByRole("group", { name: "Interruptions" }), "Failure 1").click();
   await shows(card(page, "Jobs"), "broken");
   await shows(tile(page, "Cost"), /^[1-9]/);
   assert.doesNotMatch(await page.locator("main").innerText(), /xid|varve gpu correct/i);
@@ -579,7 +671,9 @@ uiTest("a restricted token", { token: "", statuses: [400, 401, 403] }, async (pa
     await settled(page);
     assert.doesNotMatch(await page.locator("main").innerText(), /\bvision|node-a|Could not/);
   };
-  await visit("robotics / notebook", page.locator("main"), "100% of its time");
+  await visit("robotics / notebook", tile(page, "Goodput"), /^≤ 0%$/);
+  await unfold(page, "Usage and timeline", "Its GPUs");
+  await shows(page.locator("main"), "100% of its time");
   await visit("GPU 0", tile(page, "State"), "Allocated but idle");
   await visit("Capacity", card(page, "Teams"), "robotics");
   await visit("robotics", card(page, "Workloads"), "notebook");
@@ -601,10 +695,13 @@ uiTest("a team sees the memory, clocks and alerts of its GPUs", { path: "alerts"
   await link(page, "Fleet").click();
   await shows(card(page, "Needs attention"), /broken \/ 3.*GPULost/);
   await page.goto("./gpu?uuid=small-0&range=1h");
+  await unfold(page, "Readings");
   await hoverShows(page, card(page, "Memory used"), "1.5 GiB");
   await page.goto("./node?node=slow-3&range=1h");
+  await unfold(page, "Readings");
   await hoverShows(page, card(page, "Clock"), "1 GHz");
   await page.goto(`./${workload("slow")}`);
+  await unfold(page, "Usage and timeline");
   await shows(card(page, "Clock"), "Below the others: slow-3");
   await page.goto(`./${workload("broken")}`);
   await shows(alerts(page), /GPULost.*broken \/ 3/);
@@ -645,10 +742,13 @@ uiTest("labels and annotations are only text", { path: "?tenant=hostile&range=1h
   await literal(page.getByRole("tooltip"));
   await page.keyboard.press("Shift+Enter");
   await literal(page.locator("h1"));
+  await unfold(page, "Readings");
   await hoverShows(page, card(page, "Power"), HOSTILE);
   await link(page, `GPU ${HOSTILE}`).click();
   await literal(page.locator("h1"), `${HOSTILE} / ${HOSTILE}`);
+  await unfold(page, "Usage");
   await link(card(page, "Workloads"), `${HOSTILE} / ${HOSTILE}`).click();
+  await unfold(page, "Its GPUs");
   await literal(card(page, "GPUs side by side"));
   await link(page, "Capacity").click();
   await button(page, "Usage").click();
@@ -670,6 +770,7 @@ uiTest("labels and annotations are only text", { path: "?tenant=hostile&range=1h
   await link(card(page, "Models and drivers"), HOSTILE).click();
   await literal(card(page, "GPUs"));
   await link(page, "Status").click();
+  await card(page, "Series by metric").getByRole("button", { name: "Show more" }).click();
   await link(page, HOSTILE).click();
   await shows(card(page, "Values by label"), "Of one metric");
   await literal(card(page, "Values by label").locator("tbody"));
@@ -708,7 +809,7 @@ uiTest("a path prefix, on a phone", { base: prefixProxy, ...phone }, async (page
   for (const [name, text] of [
     ["Fleet", "XID 79"],
     ["vision / train", "Straggler"],
-    ["node-a", "Peak temperature"],
+    ["node-a", "Readings"],
     ["Capacity", "robotics"],
     ["robotics", "Its GPUs now"],
     ["Suspects", "XID 79"],
@@ -716,6 +817,7 @@ uiTest("a path prefix, on a phone", { base: prefixProxy, ...phone }, async (page
     ["Status", "Replication factor"],
     ["Query", "Enter a PromQL expression"],
   ]) {
+    if (name === "node-a") await unfold(page, "Its GPUs");
     await link(page, name).click();
     await shows(page.locator("main"), text);
     await settled(page);
@@ -800,12 +902,15 @@ uiTest("a job is found by any of its names", { path: "?tenant=site" }, async (pa
 
 uiTest("an idle replica is not blamed", { path: "workload?tenant=site&workload=serve" }, async (page) => {
   await shows(card(page, "Owner"), /Podsserve-.*bbbbb, serve-.*zzzzz/);
+  await unfold(page, "Usage and timeline");
   await shows(card(page, "Power").locator("header"), /range of its GPUs$/);
 });
 
 uiTest("the pages of a GPU, a node and a job say why it failed", { path: "?tenant=site" }, async (page) => {
   for (const path of ["gpu?uuid=slurm-1-0", "node?node=slurm-1", "workload?workload=1339154"]) {
     await page.goto(`./${path}&tenant=site&range=1h`);
+    if (!path.startsWith("workload")) await unfold(page, "Readings");
+    if (path.startsWith("workload")) await unfold(page, "Usage and timeline", "Network and hosts");
     for (const [chart, value] of [
       ["Throttling", "heat100%"],
       ["Memory errors", "uncorrectable2"],

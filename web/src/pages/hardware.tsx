@@ -4,6 +4,7 @@ import { MarksContext } from "../components/chart";
 import { TimePicker } from "../components/controls";
 import { Diagnostics } from "../components/diagnostics";
 import { ExternalLinks } from "../components/external";
+import { Fold } from "../components/fold";
 import { Card, Loaded, Notice, PageHeader, StateLabel, Tile } from "../components/layout";
 import {
   Crumbs,
@@ -59,12 +60,13 @@ const absent = (noun: string) => (
 const nodeOf = (labels: Labels) => pick(labels, ["cluster", "node"]);
 
 const firingOf = (episodes: Load<Episode[]>) =>
-  episodes.data?.filter((e) => e.ongoing && e.labels.alertname).map((e) => e.labels) ?? [];
+  episodes.data?.filter((e) => e.activeNow && e.labels.alertname).map((e) => e.labels) ?? [];
 
 export function NodePage() {
   const labels = { cluster: param("cluster") || undefined, node: param("node") };
   const { load, window, episodes, first } = useGPUs(labels);
   const firing = firingOf(episodes);
+  const firingThen = episodes.data?.filter((e) => e.ongoing && e.labels.alertname).map((e) => e.labels) ?? [];
   const { muted } = useSilences();
   const subject = pick({ ...labels, ...first }, ["cluster", "rack", "node"]);
   const own = firing.filter((l) => l.node && !muted(l)).map(({ alertname }) => ({ ...nodeOf(subject), alertname }));
@@ -92,12 +94,12 @@ export function NodePage() {
           </div>
         </Notice>
       )}
-      <AlertBanner load={episodes} {...{ labels, window }} />
+      <AlertBanner load={episodes} window={window} />
       <NodeStatus {...{ labels, window }} />
       <IdleSilences subject={subject} firing={firing} />
       <AlertsCard load={episodes} note="Of this node, and of its GPUs, rack and workloads" />
       <Loaded load={load} what="the node">
-        {(gpus) => (gpus.length ? <NodeSummary gpus={withAlerts(gpus, firing)} window={window} /> : absent("node"))}
+        {(gpus) => (gpus.length ? <NodeSummary gpus={withAlerts(gpus, firingThen)} window={window} /> : absent("node"))}
       </Loaded>
       <NodeFailures {...{ labels, window }} />
       <History {...{ labels, window, episodes }} hardware={{ cluster: labels.cluster, nodes: [labels.node] }} />
@@ -242,7 +244,7 @@ export function GPUPage() {
         />
         <TimePicker window={window} onChange={setWindow} />
       </PageHeader>
-      <AlertBanner load={episodes} {...{ labels, window }} />
+      <AlertBanner load={episodes} window={window} />
       {first?.node && <NodeStatus labels={first} window={window} />}
       <IdleSilences {...{ subject, firing }} />
       <AlertsCard load={episodes} note="Of this GPU, and of its node, rack and workloads" />
@@ -346,17 +348,28 @@ function Failures({ labels, window }: Scope) {
 
 const NO_ERRORS = "No throttling, memory errors or link errors are on record. Status says which are not exported.";
 
+/** Charts of errors appear only if there are any, so they are evidence. What healthy hardware also has is folded. */
 function History({ episodes, hardware, ...scope }: Scope & { episodes: Load<Episode[]>; hardware?: Hardware }) {
   const { labels, window } = scope;
   return (
     <MarksContext value={marksOf(episodes.data)}>
       {hardware && <Diagnostics loader={loadErrors} none={NO_ERRORS} {...{ hardware, window }} />}
-      <div class="grid">
-        <WorkloadHistory {...scope} />
-        <StatesPanel {...scope} metric="gpu_seconds" {...(labels.uuid && { title: "Time by state", unit: "ratio" })} />
-        <ReadingPanels {...scope} />
-      </div>
-      {hardware && <Diagnostics loader={loadSurroundings} {...{ hardware, window }} />}
+      <Fold title="Readings" note="Utilization, power, temperature, memory, traffic and host load">
+        <div class="grid">
+          <ReadingPanels {...scope} />
+        </div>
+        {hardware && <Diagnostics loader={loadSurroundings} {...{ hardware, window }} />}
+      </Fold>
+      <Fold title="Usage" note="Workloads and states in this time range">
+        <div class="grid">
+          <WorkloadHistory {...scope} />
+          <StatesPanel
+            {...scope}
+            metric="gpu_seconds"
+            {...(labels.uuid && { title: "Time by state", unit: "ratio" })}
+          />
+        </div>
+      </Fold>
     </MarksContext>
   );
 }

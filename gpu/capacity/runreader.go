@@ -1,0 +1,365 @@
+package capacity
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/promql"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/varvedb/varve/gpu/run"
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
+)
+
+// A month can have 100,000 runs, and the history millions. So the runs of the range are found first, and the few that
+// extend beyond it are followed by name. Only what filters and sorts them is read of all, and the rest for one page.
+
+// maxNamed is the most runs that one query selects by name.
+const maxNamed = maxUnranked
+
+// fact is what one query says about a run.
+type fact int
+
+const (
+	factFirstStart fact = iota
+	factLastStart
+	factFirstStep
+	factEnd
+	factInfo
+	factGPUs
+	factWait
+	factInterruptions
+	factPhases
+	factBilled
+	factCount
+)
+
+// factQueries use only functions that hourly aggregates answer exactly. Each combines the series of a run, of which
+// there are several if its team or user has changed.
+var factQueries = [factCount]struct {
+	operator, function, metric string
+	by                         []string // Besides the labels of RunID.
+}{
+	factFirstStart: {"min", "min_over_time", run.MetricStart, nil},
+	factLastStart:  {"max", "last_over_time", run.MetricStart, nil},
+	factFirstStep:  {"min", "min_over_time", run.MetricInfo, nil},
+	factEnd:        {"max", "last_over_time", run.MetricEnd, nil},
+	factInfo: {"max", "max_over_time", run.MetricInfo, []string{
+		"team", "user", "state", "job_name", "job_queue", "service", "counts_steps", "counts_checkpoints",
+	}},
+	factGPUs:          {"max", "max_over_time", run.MetricGPUs, nil},
+	factWait:          {"sum", "max_over_time", run.MetricAttemptWait, nil},
+	factInterruptions: {"sum", "sum_over_time", run.MetricInterruptions, []string{"failure"}},
+	factPhases:        {"sum", "sum_over_time", run.MetricSeconds, []string{"phase"}},
+	factBilled:        {"sum", "sum_over_time", run.MetricBilledSeconds, []string{"model"}},
+}
+
+// factQuery returns PromQL for a fact, which is to be evaluated at the end of s.
+func (r *Request) factQuery(f fact, s span, matchers ...string) string {
+	q := factQueries[f]
+	by := append([]string{"cluster", "namespace", "workload", "run"}, q.by...)
+	return fmt.Sprintf("%s%s(%s(%s[%s]))",
+		q.operator, grouping(by), q.function, r.selector(q.metric, matchers...), model.Duration(s.length()))
+}
+
+func (x amount) runID() RunID {
+	return RunID{Cluster: x.Get("cluster"), Namespace: x.Get("namespace"), Workload: x.Get("workload"), Run: x.Get("run")}
+}
+
+// listRuns returns the requested page of runs. The statements of the request's range must have been loaded.
+func (h *Handler) listRuns(ctx context.Context, req Request) (*Runs, error) {
+	req.perGPU = hidesSums(tenant.RestrictionFromContext(ctx))
+	runs, warnings, err := req.findRuns(ctx, h.opts.Query)
+	if err != nil {
+		return nil, err
+	}
+	rr := newRunReader(req, h.opts.Query, warnings)
+	if runs, err = rr.withGPUsInRange(ctx, runs); err != nil {
+		return nil, err
+	}
+	if err := rr.followBack(ctx, runs); err != nil {
+		return nil, err
+	}
+	if err := rr.followForward(ctx, runs); err != nil {
+		return nil, err
+	}
+	window := rr.windowOf(runs)
+	needsEarlierPrices := !req.isEstimate && window.Start.Before(req.Start)
+	if needsEarlierPrices {
+		j := journal{bucket: h.opts.Bucket, tenant: req.Tenant}
+		if rr.req.statements, err = j.load(ctx, window); err != nil {
+			return nil, err
+		}
+	}
+	page, err := rr.readPage(ctx, runs)
+	if err != nil {
+		return nil, err
+	}
+	notes, err := req.runNotes(ctx, rr.query, page.Runs)
+	page.Notes = append(page.Notes, notes...)
+	return page, err
+}
+
+// findRuns returns the runs that have samples with the requested labels in the range, and their factFirstStart there.
+func (r *Request) findRuns(
+	ctx context.Context, query rules.QueryFunc,
+) (runs []*runRecord, warnings []string, err error) {
+	var found amounts
+	rd := newReader(ctx, query)
+	rd.startInstant(&found, r.factQuery(factFirstStart, r.span(), r.runs.matchers...), r.End)
+	if warnings, err = rd.wait(); err != nil {
+		return nil, nil, err
+	}
+	if len(found) == 0 {
+		return nil, warnings, r.checkNames(ctx, query)
+	}
+	for _, x := range found {
+		rec := &runRecord{RunID: x.runID(), window: r.span()}
+		rec.facts[factFirstStart] = amounts{x}
+		runs = append(runs, rec)
+	}
+	return runs, warnings, nil
+}
+
+// runReader reads the facts of runs that have been found.
+type runReader struct {
+	req   Request
+	query rules.QueryFunc
+
+	mu       sync.Mutex
+	warnings []string
+}
+
+func newRunReader(req Request, query rules.QueryFunc, warnings []string) *runReader {
+	req.Team = "" // A run may have had another team for some time.
+	// The tenant's maximum query length applies to the range. One old service must not make every list fail.
+	unlimited := func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
+		q.Internal = true
+		return query(ctx, q)
+	}
+	return &runReader{req: req, query: unlimited, warnings: warnings}
+}
+
+// scan returns a fact of each of the runs during s. It also returns those of others, if that makes the query cheaper.
+func (rr *runReader) scan(
+	ctx context.Context, runs []*runRecord, f fact, s span, matchers ...string,
+) (map[RunID]amounts, error) {
+	byRun := map[RunID]amounts{}
+	if len(runs) == 0 {
+		return byRun, nil
+	}
+	if len(runs) <= maxNamed {
+		names := map[string]bool{}
+		for _, r := range runs {
+			names[r.Workload] = true
+		}
+		matchers = append(slices.Clip(matchers), isOneOf("workload", slices.Sorted(maps.Keys(names))))
+	}
+	parts := []span{s}
+	if f == factBilled {
+		parts = s.split(rr.req.priceChanges())
+	}
+	results := make([]amounts, len(parts))
+	rd := newReader(ctx, rr.query)
+	for i, part := range parts {
+		rd.startInstant(&results[i], rr.req.factQuery(f, part, matchers...), part.End)
+	}
+	warnings, err := rd.wait()
+	if err != nil {
+		return nil, err
+	}
+	rr.mu.Lock()
+	rr.warnings = append(rr.warnings, warnings...)
+	rr.mu.Unlock()
+
+	for i, result := range results {
+		if f == factBilled {
+			rr.req.setPrices(result, parts[i].Start)
+		}
+		for _, x := range result {
+			id := x.runID()
+			byRun[id] = append(byRun[id], x)
+		}
+	}
+	return byRun, nil
+}
+
+// startedBy returns the runs that may have samples up to t.
+func startedBy(runs []*runRecord, t time.Time) []*runRecord {
+	latest := float64(t.Add(maxStartCorrection).Unix())
+	return slices.DeleteFunc(slices.Clone(runs), func(r *runRecord) bool { return r.start() > latest })
+}
+
+// withGPUsInRange drops the runs that have only changed their state in the range, such as a job that was canceled while
+// it waited to restart. One that has started in the range needs no check.
+func (rr *runReader) withGPUsInRange(ctx context.Context, runs []*runRecord) ([]*runRecord, error) {
+	earlier := startedBy(runs, rr.req.Start)
+	gpus, err := rr.scan(ctx, earlier, factGPUs, rr.req.span())
+	if err != nil {
+		return nil, err
+	}
+	lacksGPUs := map[*runRecord]bool{}
+	for _, r := range earlier {
+		lacksGPUs[r] = gpus[r.RunID] == nil
+	}
+	return slices.DeleteFunc(runs, func(r *runRecord) bool { return lacksGPUs[r] }), nil
+}
+
+// maxPause is how long a run may have no samples, and still be followed beyond the range. That does not limit the time
+// for which it is known to be in the queue again.
+const maxPause = 7 * 24 * time.Hour
+
+// followBack widens the windows of the runs that began before the range, and completes their factFirstStart.
+func (rr *runReader) followBack(ctx context.Context, runs []*runRecord) error {
+	// The first pass looks for all runs, because one that has resumed states a later start. Each further pass looks twice
+	// as far back, but only for the runs that have started before the end of the last one.
+	searchedFrom := rr.req.Start
+	earlier := runs
+	for margin := maxPause; len(earlier) > 0 && margin < maxLength; margin *= 2 {
+		before := span{searchedFrom.Add(-margin), searchedFrom}
+		starts, err := rr.scan(ctx, earlier, factFirstStart, before)
+		if err != nil {
+			return err
+		}
+		for _, r := range earlier {
+			if start := starts[r.RunID]; start != nil {
+				r.facts[factFirstStart] = append(r.facts[factFirstStart], start...)
+				r.window.Start = before.Start
+			}
+		}
+		earlier = startedBy(earlier, before.End)
+		searchedFrom = before.Start
+	}
+	return nil
+}
+
+// followForward extends the windows of the runs that may go on after the range, up to the present.
+func (rr *runReader) followForward(ctx context.Context, runs []*runRecord) error {
+	present := hourEnd(rr.req.Now)
+	if !rr.req.End.Before(present) {
+		return nil
+	}
+	later, err := rr.scan(ctx, runs, factEnd, span{rr.req.End, rr.req.End.Add(maxPause)})
+	if err != nil {
+		return err
+	}
+	requeued, err := rr.scan(ctx, runs, factInfo, rr.req.span(), inState(run.Requeued))
+	if err != nil {
+		return err
+	}
+	for _, r := range runs {
+		if later[r.RunID] != nil || requeued[r.RunID] != nil {
+			r.window.End = present
+		}
+	}
+	return nil
+}
+
+// windowOf returns the span of the windows of some runs.
+func (rr *runReader) windowOf(runs []*runRecord) span {
+	window := rr.req.span()
+	for _, r := range runs {
+		window = window.union(r.window)
+	}
+	return window
+}
+
+// read sets some facts of the runs.
+func (rr *runReader) read(ctx context.Context, runs []*runRecord, facts ...fact) error {
+	// If there are too many to name, most need only the range. The others must not make that scan cover the history.
+	var bulk, rest []*runRecord
+	for _, r := range runs {
+		if len(runs) > maxNamed && rr.req.span().contains(r.window) {
+			bulk = append(bulk, r)
+		} else {
+			rest = append(rest, r)
+		}
+	}
+	batches := slices.Collect(slices.Chunk(rest, maxNamed))
+	batches = append(batches, bulk)
+
+	group, ctx := errgroup.WithContext(ctx)
+	group.SetLimit(queriesAtOnce)
+	for _, batch := range batches {
+		for _, f := range facts {
+			group.Go(func() error {
+				byRun, err := rr.scan(ctx, batch, f, rr.windowOf(batch))
+				for _, r := range batch {
+					r.facts[f] = byRun[r.RunID]
+				}
+				return err
+			})
+		}
+	}
+	return group.Wait()
+}
+
+// readPage filters and sorts the runs, and describes those of the requested page.
+func (rr *runReader) readPage(ctx context.Context, runs []*runRecord) (*Runs, error) {
+	opts := rr.req.runs
+	if opts.state != "" || opts.search != "" {
+		if err := rr.read(ctx, runs, factInfo); err != nil {
+			return nil, err
+		}
+		runs = slices.DeleteFunc(runs, func(r *runRecord) bool { return !opts.accepts(r, rr.req.Now) })
+	}
+	if err := rr.read(ctx, runs, opts.order.needs...); err != nil {
+		return nil, err
+	}
+	opts.sort(runs)
+	shown := runs[min(opts.offset, len(runs)):]
+	if rr.req.limit > 0 {
+		shown = shown[:min(rr.req.limit, len(shown))]
+	}
+
+	err := rr.read(ctx, shown, factFirstStart, factLastStart, factFirstStep, factEnd,
+		factInfo, factGPUs, factWait, factInterruptions, factPhases, factBilled)
+	if err != nil {
+		return nil, err
+	}
+	opts.sort(shown) // Their starts are now exact.
+	slices.Sort(rr.warnings)
+	notes := append([]string{}, slices.Compact(rr.warnings)...) // JSON would show nil as null.
+	page := &Runs{Total: len(runs), Currency: rr.req.currency, Notes: notes, Runs: []*Run{}}
+	for _, r := range shown {
+		if r.facts[factFirstStart] == nil || r.facts[factEnd] == nil || r.facts[factGPUs] == nil {
+			return nil, series.Errorf(series.Unavailable, "some varve:run_* series of workload %q are missing; try again, "+
+				"and check that no deletion or restriction hides them", r.Workload)
+		}
+		page.Runs = append(page.Runs, rr.req.describeRun(r))
+	}
+	return page, nil
+}
+
+// runNotes says what the list of the range, or the figures of the given runs, may lack.
+func (r Request) runNotes(ctx context.Context, query rules.QueryFunc, shown []*Run) ([]string, error) {
+	for _, d := range shown {
+		wider := r.span().union(span{hourStart(d.Start), hourEnd(d.End)})
+		r.Start, r.End = wider.Start, wider.End // r is a copy.
+	}
+	if limit := r.End.Add(-maxLength); r.Start.Before(limit) { // A scheduler may state any start.
+		r.Start = limit
+	}
+	notes, err := r.describeMissingRuns(ctx, query)
+	if err != nil {
+		return nil, err
+	}
+	if r.Restriction != "" {
+		notes = append(notes, fmt.Sprintf("This credential is restricted to %s. The figures cover only those series.",
+			r.Restriction))
+	}
+	if slices.ContainsFunc(shown, func(d *Run) bool { return !d.RecordedFrom.IsZero() }) {
+		notes = append(notes, "Some runs began before their first record. Their GPU-hours, goodput and cost omit that time.")
+	}
+	if slices.ContainsFunc(shown, func(d *Run) bool { return d.Cost == nil }) {
+		notes = append(notes, "A run has no cost if its GPUs lack a price. Give one, or start Varve with --capacity.price.")
+	}
+	return append(notes, describeProvisional(r.firstProvisional(r.Start, r.End))...), nil
+}

@@ -1,0 +1,112 @@
+package run
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+
+	"github.com/varvedb/varve/gpu/allocation"
+	"github.com/varvedb/varve/gpu/source"
+)
+
+// schedule is what the scheduler says about the current attempt of a run. Times are in Unix seconds, or 0.
+type schedule struct {
+	title, queue          string
+	created               float64 // Of its Kubernetes Job.
+	submitted             float64 // Of the holder that started first.
+	firstStart, lastStart float64
+}
+
+func (t *Tracker) scheduleOf(w allocation.Workload, holders map[source.WorkloadKey]bool) (s schedule) {
+	s.created, _ = t.latest(w.Cluster, w.WorkloadKey, source.FieldCreateTime)
+	for _, r := range t.step.InCluster(t.step.Workloads[w.WorkloadKey], w.Cluster) {
+		s.title = cmp.Or(s.title, r.First(r.Labels.Title))
+		s.queue = cmp.Or(s.queue, r.First(r.Labels.Queue))
+	}
+	for key := range holders {
+		start, _ := t.latest(w.Cluster, key, source.FieldStartTime)
+		if start == 0 {
+			continue
+		}
+		submitted, _ := t.latest(w.Cluster, key, source.FieldSubmitTime)
+		isEarlier := cmp.Or(cmp.Compare(start, s.firstStart), cmp.Compare(submitted, s.submitted)) < 0
+		if s.firstStart == 0 || isEarlier {
+			s.firstStart = start
+			s.submitted = submitted
+		}
+		s.lastStart = max(s.lastStart, start)
+	}
+	return s
+}
+
+// latest returns the latest time that a field has for a pod or job, and its row. Without one, it returns 0 and nil.
+func (t *Tracker) latest(cluster string, key source.WorkloadKey, f source.Field) (at float64, row *source.Row) {
+	for _, r := range t.step.InCluster(t.step.Times[key], cluster) {
+		if r.Field == f && r.Value > at {
+			at, row = r.Value, r
+		}
+	}
+	return at, row
+}
+
+// outcomeOf returns the state of a run without GPUs, and the time of its end if the scheduler states that.
+func (t *Tracker) outcomeOf(r *run) (state string, end float64) {
+	key := source.WorkloadKey{Namespace: r.Namespace, Name: r.holder}
+	submitted, _ := t.latest(r.Cluster, key, source.FieldSubmitTime)
+	end, row := t.latest(r.Cluster, key, source.FieldEndTime)
+	if row != nil && end >= max(submitted, r.scheduledAt) {
+		return stateIn(row), end
+	}
+	state = Ended
+	if rows := t.step.InCluster(t.step.Ended[key], r.Cluster); len(rows) > 0 {
+		state = stateIn(rows[0])
+	}
+	isResubmitted := state == Ended && submitted > r.scheduledAt
+	if r.scheduledAt != 0 && state != Completed && (isResubmitted || t.awaitsNewPod(r)) {
+		return Requeued, 0
+	}
+	return state, 0
+}
+
+// awaitsNewPod reports whether a run's controller has created a pod since its last start, which has yet to start.
+func (t *Tracker) awaitsNewPod(r *run) bool {
+	created, _ := t.latest(r.Cluster, r.WorkloadKey, source.FieldCreateTime)
+	if hasLostItsName := created > r.created; hasLostItsName || r.IsJob() {
+		return false
+	}
+	isNew := func(submission *source.Row) bool { return submission.Value > r.scheduledAt }
+	return slices.ContainsFunc(t.step.InCluster(t.waitingPods()[r.WorkloadKey], r.Cluster), isNew)
+}
+
+// waitingPods returns the submissions of the pods that have neither started nor ended, by their workload.
+func (t *Tracker) waitingPods() map[source.WorkloadKey][]*source.Row {
+	if t.waiting != nil {
+		return t.waiting
+	}
+	t.waiting = map[source.WorkloadKey][]*source.Row{}
+	isBeyondSubmission := func(r *source.Row) bool { return r.Field != source.FieldSubmitTime }
+	for pod, times := range t.step.Times {
+		if slices.ContainsFunc(times, isBeyondSubmission) || len(t.step.Ended[pod]) > 0 {
+			continue
+		}
+		var name string
+		for _, info := range t.step.Workloads[pod] {
+			name = cmp.Or(name, info.WorkloadName())
+		}
+		key := source.WorkloadKey{Namespace: pod.Namespace, Name: cmp.Or(name, times[0].Claims().Stem().Name)}
+		t.waiting[key] = append(t.waiting[key], times...)
+	}
+	return t.waiting
+}
+
+// stateIn returns the state in a row that says that a pod or job has ended.
+func stateIn(r *source.Row) string {
+	switch state := strings.ToLower(r.First(r.Labels.State)); state {
+	case "succeeded":
+		return Completed
+	case "", Running:
+		return Ended
+	default:
+		return state
+	}
+}
