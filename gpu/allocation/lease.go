@@ -110,7 +110,12 @@ func (h *Host) RunsWorkload() bool {
 }
 
 func (h *Host) anyLease(matches func(Lease) bool) bool {
-	return slices.ContainsFunc(h.GPUs, func(d *GPU) bool { return slices.ContainsFunc(d.Leases, matches) })
+	for _, d := range h.GPUs {
+		if slices.ContainsFunc(d.Leases, matches) {
+			return true
+		}
+	}
+	return false
 }
 
 // lease returns the GPU's lease to a pod or job, or nil.

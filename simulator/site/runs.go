@@ -124,7 +124,14 @@ func (j *job) activityAt(t int64) activity {
 }
 
 func (r *run) looksBusy(a activity) bool {
-	return a == iterating || (a == starting && r.startsBusy) || (a == saving && r.savesBusy)
+	switch a {
+	case starting:
+		return r.startsBusy
+	case saving:
+		return r.savesBusy
+	default:
+		return a == iterating
+	}
 }
 
 // queuedAt returns when a run has entered the queue for its nth attempt, counted from 0.
