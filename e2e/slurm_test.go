@@ -81,8 +81,8 @@ func valuesByJob(t *testing.T, varve *server, query string) map[string]float64 {
 
 // checkSlurmRuns compares the runs with sacct. They take their times from Slurm, so there is no tolerance.
 func checkSlurmRuns(t *testing.T, varve *server, accounted map[string]accountedJob) {
-	waits := valuesByJob(t, varve, `sum_over_time(varve:run_wait_seconds[1h])`)
-	attempts := valuesByJob(t, varve, `sum_over_time(varve:run_waits[1h])`)
+	waits := valuesByJob(t, varve, `sum by (team, workload) (max_over_time(varve:run_attempt_wait_seconds[1h]))`)
+	attempts := valuesByJob(t, varve, `count by (team, workload) (max_over_time(varve:run_attempt_wait_seconds[1h]))`)
 	ends := valuesByJob(t, varve, `last_over_time(varve:run_end_timestamp_seconds[1h])`)
 	interruptions := valuesByJob(t, varve, `sum by (team, workload) (sum_over_time(varve:run_interruptions[1h]))`)
 	states := map[string]string{}

@@ -396,6 +396,9 @@ func (o outcome) runs() (lines []string) {
 		for _, seconds := range read("max_over_time", run.MetricAttemptWait, "cluster") {
 			line += fmt.Sprintf(", waited %vm", seconds/60)
 		}
+		if _, isLowerBound := read("max_over_time", run.MetricAttemptWait, "lower_bound")["true"]; isLowerBound {
+			line += " or more"
+		}
 		interruptions := read("sum_over_time", run.MetricInterruptions, "failure")
 		for _, id := range slices.Sorted(maps.Keys(interruptions)) {
 			line += fmt.Sprintf(", interrupted %v", interruptions[id])

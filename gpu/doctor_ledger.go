@@ -111,6 +111,7 @@ func (d *doctor) checkUnowned(t *pipeline) {
 func (d *doctor) checkRuns(t *pipeline) {
 	type known struct{ exist, wait, user bool }
 	var jobs, pods known
+	var undatedKind string
 	for _, g := range t.allocation.GPUs {
 		for _, l := range g.Leases {
 			k := &pods
@@ -121,6 +122,7 @@ func (d *doctor) checkRuns(t *pipeline) {
 			k.exist = true
 			k.wait = k.wait || slices.ContainsFunc(t.step.Times[l.Key], isSubmitTime)
 			k.user = k.user || slices.Contains(l.Labels, "user")
+			undatedKind = max(undatedKind, undatedJobKind(t.step, l.Key))
 		}
 	}
 	report := func(summary, fix string) { d.Runs = append(d.Runs, Problem{Summary: summary, Fix: fix}) }
@@ -133,11 +135,28 @@ func (d *doctor) checkRuns(t *pipeline) {
 			"Send kube_pod_created, kube_pod_start_time and kube_job_created from kube-state-metrics. How they end is in "+
 				"kube_pod_status_phase.")
 	}
+	if pods.wait && undatedKind != "" {
+		report(fmt.Sprintf("The waits of %ss omit any time before their pods exist, as in Kueue.", undatedKind),
+			"Send kube_job_created from kube-state-metrics, or kube_customresource_job_created for a custom resource. "+
+				"See docs/guides/jobs.md.")
+	}
 	if pods.exist && !pods.user {
 		report("The users of Kubernetes' jobs are unknown.",
 			"Give pods the label user, and add it to --metric-labels-allowlist of kube-state-metrics. To use another "+
 				"label, set --gpu.user-labels.")
 	}
+}
+
+// undatedJobKind returns the kind of a pod's controller, such as PyTorchJob, if that is a job of unknown age.
+func undatedJobKind(step *source.Step, pod source.WorkloadKey) string {
+	for _, info := range step.Workloads[pod] {
+		kind := info.First(info.Labels.Kind)
+		controller := source.WorkloadKey{Namespace: pod.Namespace, Name: info.WorkloadName()}
+		if strings.HasSuffix(kind, "Job") && len(step.Times[controller]) == 0 {
+			return kind
+		}
+	}
+	return ""
 }
 
 // checkFaultSources reports a tenant's own source if it finds a fault on a node that the model does not know.

@@ -141,14 +141,12 @@ run_seconds: GPU-seconds of a run in one evaluation interval, by phase. A negati
 run_billed_seconds: GPU-seconds of a run in one evaluation interval that its team pays for.
 run_node_seconds: Node-seconds of a job in one evaluation interval.
 run_interruptions: Interruptions of a job in one evaluation interval.
-run_wait_seconds: Time that a run has waited in the queue, once for each start.
 run_attempt_wait_seconds: Time that a run has waited in the queue before one of its starts.
-run_waits: 1 for each start of a run whose wait is known.
 run_team_seconds: Sum of varve:run_seconds by team.
 run_team_node_seconds: Sum of varve:run_node_seconds by team.
 run_team_interruptions: Sum of varve:run_interruptions by team.
-run_team_wait_seconds: Sum of varve:run_wait_seconds by team.
-run_team_waits: Sum of varve:run_waits by team.
+run_team_wait_seconds: Time that a team's runs have waited in the queue, once for each start.
+run_team_waits: Starts of a team's runs whose wait is known.
 run_pause_seconds: Time since the last training step of the run.
 run_stop_timestamp_seconds: Time of the last training step of a run that has stopped.
 run_steps_per_second: Speed of the run since its previous training step.

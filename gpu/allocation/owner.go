@@ -71,6 +71,7 @@ type Owner struct {
 	Key       source.WorkloadKey // Zero if the GPU is in use, but the exporter does not say by whom.
 	Labels    []string           // Names and values, sorted by name.
 	Peers     PeerGroup
+	IsService bool // Its controller keeps replicas running, as a Deployment does.
 	described bool // A scheduler has contributed to the labels.
 }
 
@@ -94,9 +95,6 @@ type Workload struct {
 
 // Workload returns the workload that the job is, or is a replica of.
 func (j Job) Workload() Workload { return Workload{j.Cluster, j.WorkloadKey} }
-
-// IsReplica reports whether the owner does not depend on the other pods of its workload, as in a Deployment.
-func (o *Owner) IsReplica() bool { return o.Peers.replica != "" }
 
 func newOwner(key source.WorkloadKey, values map[string]string, replica string) *Owner {
 	workload := source.WorkloadKey{Namespace: values["namespace"], Name: values["workload"]}
@@ -240,7 +238,9 @@ func (t *Tracker) ownerOf(d *GPU, r *source.Row) *Owner {
 	// A pod in a namespace such as runai-reservation only reserves the GPU for other pods, so it stays unnamed.
 	o := &Owner{}
 	if !r.ReservationNamespaces.Matches(key.Namespace) {
-		o = newOwner(key, t.ownerLabels(r, info, targets), source.ReplicaOf(c, listing))
+		replica, isService := source.ReplicaOf(c, listing)
+		o = newOwner(key, t.ownerLabels(r, info, targets), replica)
+		o.IsService = isService
 		o.described = len(info) > 0
 	}
 	r.Cache.Owner = cachedOwner{owner: o, joined: append([]*source.LabelSet(nil), joined...), descriptions: len(info)}

@@ -57,7 +57,7 @@ func (s *store) modeledRuns(from, to time.Time) map[string]*modeledRun {
 		r.held += v
 	})
 	each(total, run.MetricInterruptions, func(r *modeledRun, _ func(string) string, v float64) { r.interruptions += v })
-	each(total, run.MetricWaitSeconds, func(r *modeledRun, _ func(string) string, v float64) { r.wait += v })
+	each(total, run.MetricAttemptWait, func(r *modeledRun, _ func(string) string, v float64) { r.wait += v })
 	return runs
 }
 

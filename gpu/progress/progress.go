@@ -5,6 +5,7 @@
 package progress
 
 import (
+	"cmp"
 	"maps"
 	"time"
 
@@ -17,6 +18,8 @@ import (
 const (
 	// minStop is the shortest pause that counts as a stop.
 	minStop = 30 * time.Minute
+	// minStuck is how long a server must be stuck until it hangs, whatever its GPUs show.
+	minStuck = 10 * time.Minute
 	// MaxStartup is how long a job may take to begin its work.
 	MaxStartup = time.Hour
 )
@@ -34,52 +37,54 @@ type Status struct {
 	IsLate    bool          // The pause is over twice as long as the last one.
 	isUnusual bool          // It is over twice as long as any earlier one.
 	IsStopped bool          // It is unusual, and has lasted for minStop.
-	Restarted bool          // Its count of iterations has fallen.
-	Appeared  bool          // That count is new or has fallen, and is already above zero.
 
-	Saved  bool    // It has finished a checkpoint.
-	Saving float64 // The seconds that this took.
+	Restarted bool // Its counts show a new process, or one that has gone back to a checkpoint.
+	// EarlyWork is for how many seconds it had iterated before the step at which its count first rose. That is stated
+	// once after each start, when its pace is known.
+	EarlyWork float64
+
+	Saved    bool    // It has finished a checkpoint.
+	Saving   float64 // The seconds that this took.
+	HasSaved bool    // It has finished one since it started.
 }
 
 // Advanced reports whether the workload has finished an iteration since the last step.
 func (s Status) Advanced() bool { return s.NewIterations > 0 }
 
-// trainer is what is remembered of a workload that counts iterations or checkpoints. Its times are in seconds.
-type trainer struct {
-	owner *allocation.Owner // Its first holder by name. Credentials are restricted by its labels.
+// Kinds of checkpoint records.
+const (
+	recordTrainer = "trainer"
+	recordStuck   = "stuck_server"
+)
 
-	iterations, checkpoints, checkpointSeconds float64 // The last known values of its counters.
-
-	held, heard             float64 // The last steps at which it had a GPU, and at which it counted iterations.
-	pausedSince             float64
-	lastPause, longestPause float64 // lastPause is 0 until the first iteration after a start.
+// server identifies a pod or batch job that reports requests.
+type server struct {
+	cluster string
+	source.WorkloadKey
 }
 
-// fields names the values of the checkpoint.
-func (w *trainer) fields() map[string]*float64 {
-	return map[string]*float64{
-		"iterations": &w.iterations, "checkpoints": &w.checkpoints, "checkpoint_seconds": &w.checkpointSeconds,
-		"held": &w.held, "heard": &w.heard, "paused_since": &w.pausedSince, "last_pause": &w.lastPause,
-		"longest_pause": &w.longestPause,
-	}
+// verdict is what the servers of one replica say about it.
+type verdict struct {
+	state      signal.ServerState
+	hasStopped bool // One has been stuck for minStuck.
 }
-
-const recordTrainer = "trainer"
 
 // Tracker holds the state of the stage.
 type Tracker struct {
 	step     *source.Step
 	lastStep float64 // In seconds. It is not the previous one if the ruler has skipped some.
 	trainers map[allocation.Workload]*trainer
+	// stuckSince has the first step, in seconds, of each server that is stuck.
+	stuckSince map[server]float64
 
 	// These are valid for one step.
 	statuses map[allocation.Workload]Status
-	isStuck  map[allocation.Job]bool // Of the replicas that report requests.
+	replicas map[allocation.Job]verdict // Those that report requests.
 }
 
 // New returns the state before the first step.
 func New(step *source.Step) *Tracker {
-	return &Tracker{step: step, trainers: map[allocation.Workload]*trainer{}}
+	return &Tracker{step: step, trainers: map[allocation.Workload]*trainer{}, stuckSince: map[server]float64{}}
 }
 
 // Restore gives a new tracker the state of a checkpoint.
@@ -89,6 +94,10 @@ func (t *Tracker) Restore(records output.Records) {
 		w := t.trainerOf(allocation.JobIn(r).Workload())
 		w.owner = allocation.OwnerIn(r, t.step.Config.TeamLabels)
 		r.LoadField(w.fields())
+	}
+	for _, r := range records[recordStuck] {
+		holder := source.WorkloadKey{Namespace: r.Get("namespace"), Name: r.Get("holder")}
+		t.stuckSince[server{r.Get("cluster"), holder}] = r.Value
 	}
 }
 
@@ -107,28 +116,31 @@ func (t *Tracker) Hangs(j allocation.Job, looksHung bool) bool {
 	if s := t.statuses[j.Workload()]; s.CountsIterations {
 		return s.IsStopped || (s.isUnusual && looksHung)
 	}
-	isStuck, serves := t.isStuck[j]
-	return looksHung && (isStuck || !serves)
+	v := t.replicas[j]
+	return v.hasStopped || (looksHung && v.state != signal.Responsive)
 }
 
 // Run finds the statuses of the current step, and adds the stage's checkpoint to out.
 func (t *Tracker) Run(reports signal.Reports, gpus []*allocation.GPU, out *output.Writer) {
+	at := clock{
+		now: source.Seconds(t.step.Time), previous: source.Seconds(t.step.Time - t.step.Length()), lastStep: t.lastStep,
+	}
 	t.statuses = make(map[allocation.Workload]Status, len(reports))
 	for key, report := range reports {
-		s := Status{Serves: len(report.IsStuck) > 0}
-		if report.Steps.Exists {
-			t.countIterations(t.trainerOf(key), report.Steps, &s)
+		var s Status
+		if report.Steps.Exists || report.Checkpoints.Exists {
+			s = t.trainerOf(key).count(report, at)
 		}
-		if report.Checkpoints.Exists || s.Restarted { // A new process may lack the metric until its first checkpoint.
-			t.trainerOf(key).countCheckpoints(report, &s)
-		}
+		s.Serves = len(report.Servers) > 0
 		t.statuses[key] = s
 	}
+	t.judgeServers(reports, gpus, out)
 
-	t.isStuck = make(map[allocation.Job]bool, len(t.isStuck))
 	for _, d := range gpus {
 		for _, l := range d.Leases {
-			t.noteHolder(d.JobOf(l.Owner), l.Owner, reports)
+			if w := t.trainers[d.JobOf(l.Owner).Workload()]; w != nil {
+				w.noteHolder(l.Owner, at.now)
+			}
 		}
 	}
 	maps.DeleteFunc(t.trainers, func(_ allocation.Workload, w *trainer) bool {
@@ -137,77 +149,34 @@ func (t *Tracker) Run(reports signal.Reports, gpus []*allocation.GPU, out *outpu
 	for key, w := range t.trainers {
 		out.SaveFields(recordTrainer, w.fields(), w.owner.AppendWorkloadLabels([]string{"cluster", key.Cluster})...)
 	}
-	t.lastStep = source.Seconds(t.step.Time)
+	t.lastStep = at.now
 }
 
-// noteHolder notes that a pod or a batch job has a GPU. One pod's requests speak for its whole replica.
-func (t *Tracker) noteHolder(j allocation.Job, holder *allocation.Owner, reports signal.Reports) {
-	if w := t.trainers[j.Workload()]; w != nil {
-		now := source.Seconds(t.step.Time)
-		if w.held != now || holder.Key.Name < w.owner.Key.Name {
-			w.owner = holder
-		}
-		w.held = now
-	}
-	report := reports[j.Workload()]
-	if report == nil {
-		return
-	}
-	for _, pod := range []string{holder.Key.Name, ""} {
-		if isStuck, serves := report.IsStuck[pod]; serves {
-			t.isStuck[j] = t.isStuck[j] || isStuck
-		}
-	}
-}
-
-func (t *Tracker) countIterations(w *trainer, c signal.Counter, s *Status) {
+// judgeServers finds the verdict on each replica. One pod's requests speak for its whole replica.
+func (t *Tracker) judgeServers(reports signal.Reports, gpus []*allocation.GPU, out *output.Writer) {
 	now := source.Seconds(t.step.Time)
-	previous := source.Seconds(t.step.Time - t.step.Length())
-	if w.heard == 0 { // Nothing says when the iterations so far were done.
-		w.iterations = c.Max
-	}
-	increase, wasReset := c.Change(w.iterations)
-	// Time without GPUs is no pause, and neither is time in which iterations went on unseen.
-	wentOnUnseen := increase > 0 && w.heard < previous
-	isFirstReading := w.heard == 0 || wasReset || (w.held < t.lastStep && !wentOnUnseen)
-	if isFirstReading {
-		w.pausedSince = previous
-		w.lastPause = 0
-	}
-	if increase > 0 {
-		pause := now - w.pausedSince
-		wasStarting := w.lastPause == 0 // The count may have jumped from 0 to that of a checkpoint.
-		if !wasStarting && !wentOnUnseen {
-			s.Rate = increase / pause
-			w.longestPause = max(w.longestPause, pause)
+	earlier := t.stuckSince
+	t.stuckSince = map[server]float64{}
+	t.replicas = make(map[allocation.Job]verdict, len(t.replicas))
+	for _, d := range gpus {
+		for _, l := range d.Leases {
+			j := d.JobOf(l.Owner)
+			report := reports[j.Workload()]
+			if report == nil || len(report.Servers) == 0 {
+				continue
+			}
+			state := max(report.Servers[l.Key.Name], report.Servers[""])
+			v := t.replicas[j]
+			v.state = max(v.state, state)
+			key := server{j.Cluster, l.Key}
+			if isFirstGPU := t.stuckSince[key] == 0; isFirstGPU && state == signal.Stuck {
+				since := cmp.Or(earlier[key], now)
+				t.stuckSince[key] = since
+				v.hasStopped = v.hasStopped || now-since >= minStuck.Seconds()
+				pairs := l.AppendWorkloadLabels([]string{"holder", l.Key.Name})
+				out.SaveOfNode(source.NodeKey{Cluster: j.Cluster}, recordStuck, since, pairs...)
+			}
+			t.replicas[j] = v
 		}
-		w.lastPause = pause
-		w.pausedSince = now
 	}
-	s.Appeared = c.Max > 0 && (w.heard < previous || wasReset)
-	w.iterations = c.Max
-	w.heard = now
-
-	limit := minStop
-	if c.Max == 0 {
-		limit = MaxStartup
-	}
-	s.CountsIterations = true
-	s.Iterations = c.Max
-	s.NewIterations = increase
-	s.Restarted = wasReset
-	s.Pause = t.step.Since(source.Millis(w.pausedSince))
-	s.IsLate = s.Pause.Seconds() > 2*max(w.lastPause, now-previous)
-	// It takes two readings to see a pause. Otherwise, at steps of 30 minutes, every new job would begin as stopped.
-	s.isUnusual = !isFirstReading && s.Pause.Seconds() > 2*w.longestPause
-	s.IsStopped = s.isUnusual && s.Pause >= limit
-}
-
-func (w *trainer) countCheckpoints(report *signal.Report, s *Status) {
-	saved, _ := report.Checkpoints.Change(w.checkpoints)
-	s.CountsCheckpoints = report.Checkpoints.Exists
-	s.Saved = saved > 0
-	s.Saving, _ = report.CheckpointSeconds.Change(w.checkpointSeconds)
-	w.checkpoints = report.Checkpoints.Max
-	w.checkpointSeconds = report.CheckpointSeconds.Max
 }

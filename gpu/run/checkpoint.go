@@ -16,10 +16,11 @@ const (
 
 func (r *run) fields() map[string]*float64 {
 	return map[string]*float64{
-		"start": &r.start, "end": &r.end, "created": &r.created, "unbooked": &r.unbooked, "since": &r.since,
-		"scheduled_at": &r.scheduledAt, "unsaved": &r.unsaved, "paused_productive": &r.pausedProductive,
-		"paused_idle": &r.pausedIdle, "maybe_productive": &r.maybeProductive, "unobserved": &r.unobserved,
-		"peak_busy": &r.peakBusy, "peak_at": &r.peakAt, "lost": &r.lost, "iterations": &r.iterations,
+		"start": &r.start, "end": &r.end, "created": &r.created, "since": &r.since, "scheduled_at": &r.scheduledAt,
+		"deferred_loss": &r.deferredLoss, "revocable_loss": &r.revocableLoss, "iterations": &r.iterations,
+		"unsaved": &r.unsaved, "paused_productive": &r.pausedProductive, "paused_idle": &r.pausedIdle,
+		"starting": &r.starting, "final_pause": &r.finalPause, "unobserved": &r.unobserved,
+		"peak_busy": &r.peakBusy, "peak_at": &r.peakAt,
 	}
 }
 

@@ -46,36 +46,15 @@ func (t *Tracker) book(r *run, h *ledger.Holding, p progress.Status) {
 		t.addTo(r, Serving, h.Total())
 		return
 	}
-	if p.CountsIterations || p.CountsCheckpoints {
-		r.unobserved = 0
-		r.isLate = p.IsLate
-	} else if h.Busy > 0 {
-		r.unobserved += t.seconds
-	}
-	if p.Advanced() && !r.hasIterated {
-		t.endStartup(r)
-	}
-	r.maybeProductive = 0
-	if p.Advanced() {
-		r.recoverSavedWork(p)
-	}
-	if works := p.Advanced() || (h.Busy > 0 && !p.CountsIterations); works {
-		r.hasWorked = true
-	}
-	// The ledger goes on booking a node that has just died, and a job is busy while it starts again. So only iterations
-	// show that a job which counts them has recovered.
-	if hasRecovered := p.Advanced() || (h.Busy > 0 && !r.countsIterations); hasRecovered && !h.IsBlocked() {
-		r.isInterrupted = false
-		r.failure = ""
-	}
-
+	t.noteProgress(r, h, p)
 	if t.isStarting(r, h, p) {
 		t.addTo(r, Starting, h.Total())
-		if isFirstStep := t.now <= r.start+t.seconds; p.Appeared && !isFirstStep {
-			r.maybeProductive = h.Busy
-		}
+		r.starting += h.Total()
 	} else {
 		t.bookByState(r, h, p)
+	}
+	if p.EarlyWork > 0 {
+		t.bookEarlyWork(r, p)
 	}
 	if p.Saved {
 		t.bookCheckpoint(r, h, p)
@@ -93,16 +72,96 @@ func (t *Tracker) book(r *run, h *ledger.Holding, p progress.Status) {
 	}
 }
 
+// noteProgress brings what is known about a job's work up to the current step.
+func (t *Tracker) noteProgress(r *run, h *ledger.Holding, p progress.Status) {
+	if p.CountsIterations || p.CountsCheckpoints {
+		r.unobserved = 0
+		r.isLate = p.IsLate
+	} else if h.Busy > 0 {
+		r.unobserved += t.seconds
+	}
+	if p.Advanced() && !r.hasIterated {
+		t.endStartup(r)
+	}
+	if p.Advanced() {
+		r.recoverSavedWork(p)
+	}
+	if works := p.Advanced() || (h.Busy > 0 && !p.CountsIterations); works {
+		r.hasWorked = true
+	}
+	// The ledger goes on booking a node that has just died, and a job is busy while it starts again. So only iterations
+	// show that a job which counts them has recovered.
+	if hasRecovered := p.Advanced() || (h.Busy > 0 && !r.countsIterations); hasRecovered && !h.IsBlocked() {
+		r.isInterrupted = false
+		r.failure = ""
+	}
+}
+
+// rebookAsService takes a server's startup out of its team's jobs. Until it has loaded its model, it has no metrics.
+func (t *Tracker) rebookAsService(r *run, h *ledger.Holding) {
+	booked := r.starting + r.pausedProductive + r.pausedIdle
+	if booked == 0 {
+		return
+	}
+	t.move(r, Starting, Serving, r.starting)
+	t.move(r, Idle, Serving, r.pausedIdle)
+	t.reclassifyPause(r, Serving)
+	r.starting = 0
+	r.pausedIdle = 0
+	steps := booked / h.Total()
+	t.add(r, nodeSeconds, -steps*float64(len(h.Nodes))*t.seconds)
+}
+
 // endStartup corrects the time before the first iteration that an attempt is seen to make.
 func (t *Tracker) endStartup(r *run) {
 	// Its GPUs may have been warming up before its metrics appeared.
+	r.starting += r.pausedProductive + r.pausedIdle
 	t.reclassifyPause(r, Starting)
 	t.move(r, Idle, Starting, r.pausedIdle)
 	r.pausedIdle = 0
-	// A count that appears at 500 may only have been loaded from a checkpoint. If it rises at once, it was under way.
-	t.move(r, Starting, Productive, r.maybeProductive)
-	r.unsaved += r.maybeProductive
 	r.hasIterated = true
+}
+
+// bookUnseenStartup moves the busy time for which a job that has restarted in place was without metrics.
+func (t *Tracker) bookUnseenStartup(r *run, h *ledger.Holding) {
+	seconds := min(r.pausedProductive, r.unobserved*h.Total()/t.seconds)
+	t.move(r, Productive, Starting, seconds)
+	r.pausedProductive -= seconds
+	r.unsaved -= seconds
+}
+
+// bookEarlyWork takes the first iterations out of the startup, which has lasted until they were reported.
+func (t *Tracker) bookEarlyWork(r *run, p progress.Status) {
+	seconds := min(r.starting, math.Round(p.EarlyWork*r.peakBusy/t.seconds))
+	t.move(r, Starting, Productive, seconds)
+	r.starting = 0
+	if !p.HasSaved {
+		r.unsaved += seconds
+	}
+}
+
+// maxFinalSave is the longest pause at the end of a job that is taken for a checkpoint, and not for an evaluation.
+const maxFinalSave = 10 * time.Minute
+
+// bookFinalPause judges the time after the last iteration of a run that has released its GPUs. If its user has canceled
+// it, that was a hang. But its scheduler may say later that it has succeeded.
+func (t *Tracker) bookFinalPause(r *run) {
+	if wasObserved := r.unobserved <= 2*t.seconds; r.isLate && wasObserved && r.hasIterated {
+		r.finalPause += r.pausedProductive
+		t.reclassifyPause(r, Stalled)
+	}
+	if r.state != Completed {
+		return
+	}
+	// A job that succeeds has saved its work, although it may have exited before a scrape could show that.
+	hasSavedUnseen := r.countsCheckpoints && r.unsaved > 0
+	gpus := r.peakBusy / t.seconds
+	if hasSavedUnseen && r.finalPause <= gpus*maxFinalSave.Seconds() {
+		t.move(r, Stalled, Checkpointing, r.finalPause)
+	} else {
+		t.move(r, Stalled, Productive, r.finalPause)
+	}
+	r.finalPause = 0
 }
 
 func (t *Tracker) isStarting(r *run, h *ledger.Holding, p progress.Status) bool {
@@ -183,8 +242,8 @@ func (t *Tracker) loseWork(r *run) {
 	} else if r.countsIterations {
 		t.reclassifyPause(r, Starting)
 	}
-	r.unbooked += r.unsaved
-	r.lost += r.unsaved
+	r.deferredLoss += r.unsaved
+	r.revocableLoss += r.unsaved
 	r.unsaved = 0
 	r.pausedProductive = 0
 	t.bookLostWork(r)
@@ -193,21 +252,21 @@ func (t *Tracker) loseWork(r *run) {
 // recoverSavedWork takes back a loss if a run goes on counting where it had stopped. For example, a preempted job saves
 // a checkpoint at step 900 and exits before the next scrape, but its next attempt counts from 900.
 func (r *run) recoverSavedWork(p progress.Status) {
-	if mayHaveJumped := p.Rate == 0; mayHaveJumped && r.lost > 0 { // Wait for a rise that consists only of new work.
+	if mayHaveJumped := p.Rate == 0; mayHaveJumped && r.revocableLoss > 0 { // Wait for a rise that consists only of new work.
 		return
 	}
 	resumedAt := p.Iterations - p.NewIterations
 	if r.iterations > 0 && resumedAt >= r.iterations {
-		r.unbooked -= r.lost
+		r.deferredLoss -= r.revocableLoss
 	}
-	r.lost = 0
+	r.revocableLoss = 0
 	r.iterations = p.Iterations
 }
 
 // bookLostWork waits until a run counts its checkpoints, because that metric may appear only with the first.
 func (t *Tracker) bookLostWork(r *run) {
 	if r.countsCheckpoints {
-		t.move(r, Productive, Redone, r.unbooked)
-		r.unbooked = 0
+		t.move(r, Productive, Redone, r.deferredLoss)
+		r.deferredLoss = 0
 	}
 }

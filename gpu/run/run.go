@@ -53,9 +53,9 @@ type run struct {
 	lastPresent float64 // The last step at which it held a GPU, or may have, or waited for one.
 
 	attempt
-	unbooked   float64 // The GPU-seconds that it has lost, if it turns out to count its checkpoints.
-	lost       float64 // Those that it has lost since its last iteration, unless it resumes from there.
-	iterations float64 // Its count at that iteration.
+	deferredLoss  float64 // The GPU-seconds that become redone if it turns out to count its checkpoints.
+	revocableLoss float64 // Those that it gets back if it resumes from its last iteration.
+	iterations    float64 // Its count at that iteration.
 }
 
 // attempt is the state of a run that a restart discards.
@@ -70,7 +70,8 @@ type attempt struct {
 	// These are GPU-seconds that may yet move to another phase; see phase.go.
 	unsaved                      float64 // The productive ones since the last checkpoint.
 	pausedProductive, pausedIdle float64 // Those since the last iteration.
-	maybeProductive              float64 // Those of the last step, if its count appeared in it.
+	starting                     float64 // Those of its startup.
+	finalPause                   float64 // Those after its last iteration, which are stalled unless it has succeeded.
 
 	unobserved       float64 // The seconds for which it has been busy since it last counted iterations or checkpoints.
 	peakBusy, peakAt float64 // The most busy GPU-seconds of a recent step with iterations, and its time.
@@ -128,7 +129,7 @@ func (t *Tracker) Run(in Input, out *output.Writer) {
 // replicated service is one run for as long as it keeps its name.
 func (t *Tracker) newRun(key allocation.Workload, h *ledger.Holding, s schedule) *run {
 	r := &run{Workload: key, state: Running, start: t.now - t.seconds, attempt: attempt{since: t.now}}
-	if !key.IsJob() && !h.Owner.IsReplica() {
+	if !key.IsJob() && !h.Owner.IsService {
 		r.id = strconv.FormatInt(int64(cmp.Or(s.created, s.firstStart, t.now)), 10)
 	}
 	t.runs[key] = r
@@ -151,6 +152,7 @@ func (t *Tracker) hold(key allocation.Workload, h *ledger.Holding, p progress.St
 	}
 	isRescheduled := t.wasRescheduled(r, s)
 	isNextTask := isRescheduled && t.hasSucceeded(r) // This asks about the previous holder.
+	wasService := r.isService()
 	r.owner = h.Owner.AppendWorkloadLabels(r.owner[:0])
 	r.holder = h.Owner.Key.Name
 	r.node = h.Node
@@ -160,7 +162,10 @@ func (t *Tracker) hold(key allocation.Workload, h *ledger.Holding, p progress.St
 	r.failure = cmp.Or(r.failure, h.Failure)
 	r.countsIterations = r.countsIterations || p.CountsIterations
 	r.countsCheckpoints = r.countsCheckpoints || p.CountsCheckpoints
-	r.serves = r.serves || p.Serves || h.Owner.IsReplica()
+	r.serves = r.serves || p.Serves || h.Owner.IsService
+	if r.isService() && !wasService {
+		t.rebookAsService(r, h)
+	}
 
 	switch {
 	case isNextTask: // For example, an indexed Job goes on to its next index. Nothing is lost.
@@ -175,6 +180,7 @@ func (t *Tracker) hold(key allocation.Workload, h *ledger.Holding, p progress.St
 		t.interrupt(r)
 		r.attempt = attempt{since: t.now}
 	case p.Restarted && r.hasIterated:
+		t.bookUnseenStartup(r, h)
 		t.interrupt(r)
 		r.attempt = attempt{since: t.now, scheduledAt: r.scheduledAt, isInterrupted: true}
 	case h.IsBlocked() && r.hasWorked && !r.countsIterations: // A count would show whether it has to start again.
@@ -221,9 +227,14 @@ func (t *Tracker) noteStart(r *run, s schedule) {
 		return
 	}
 	submitted := s.submitted
+	isLowerBound := false
 	if isFirstAttempt := r.since <= r.start+t.seconds; isFirstAttempt {
 		r.start = s.firstStart
-		submitted = cmp.Or(s.created, submitted) // Under Kueue, a Job has no pods while it waits.
+		// Under Kueue or Volcano, a workload has no pods while it waits.
+		created := cmp.Or(s.created, t.controllerCreated(r))
+		submitted = cmp.Or(created, submitted)
+		hasController := r.holder != r.Name
+		isLowerBound = hasController && created == 0 && !r.isService()
 	}
 	if submitted == 0 || submitted > s.firstStart {
 		return
@@ -231,10 +242,11 @@ func (t *Tracker) noteStart(r *run, s schedule) {
 	// If periods are computed independently, each discovers the runs that are under way. So the run's wait has a series
 	// for each start, and only a recent start adds to the amounts. A pod has started before its image is pulled.
 	wait := s.firstStart - submitted
-	t.out.AddTotal(MetricAttemptWait, wait, r.labels("attempt", strconv.FormatInt(int64(s.firstStart), 10))...)
+	start := strconv.FormatInt(int64(s.firstStart), 10)
+	t.out.AddTotal(MetricAttemptWait, wait, r.labels("attempt", start, "lower_bound", output.Flag(isLowerBound))...)
 	if t.now-s.firstStart <= t.seconds+progress.MaxStartup.Seconds() {
-		t.add(r, waitSeconds, wait)
-		t.add(r, waits, 1)
+		t.out.AddTotal(TeamWaitSeconds, wait, ofTeam(r.labels())...)
+		t.out.AddTotal(TeamWaits, 1, ofTeam(r.labels())...)
 	}
 }
 
@@ -262,10 +274,7 @@ func (t *Tracker) release(r *run, in Input) {
 	r.state = state
 	r.end = cmp.Or(end, r.end)
 	t.recordState(r)
-	// A pause that no iteration follows was no progress, however the run ends. For example, its user cancels a hang.
-	if wasObserved := r.unobserved <= 2*t.seconds; r.isLate && wasObserved && r.hasIterated {
-		t.reclassifyPause(r, Stalled)
-	}
+	t.bookFinalPause(r)
 	switch {
 	case state == Completed:
 	case state == Requeued, state == nodeFailed, state == preempted, r.failure != "":

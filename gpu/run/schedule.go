@@ -39,6 +39,17 @@ func (t *Tracker) scheduleOf(w allocation.Workload, holders map[source.WorkloadK
 	return s
 }
 
+// controllerCreated returns when the Job of a run's pod was created, or 0. Under a JobSet, that has another name.
+func (t *Tracker) controllerCreated(r *run) (created float64) {
+	pod := source.WorkloadKey{Namespace: r.Namespace, Name: r.holder}
+	for _, info := range t.step.InCluster(t.step.Workloads[pod], r.Cluster) {
+		controller := source.WorkloadKey{Namespace: r.Namespace, Name: info.WorkloadName()}
+		at, _ := t.latest(r.Cluster, controller, source.FieldCreateTime)
+		created = max(created, at)
+	}
+	return created
+}
+
 // latest returns the latest time that a field has for a pod or job, and its row. Without one, it returns 0 and nil.
 func (t *Tracker) latest(cluster string, key source.WorkloadKey, f source.Field) (at float64, row *source.Row) {
 	for _, r := range t.step.InCluster(t.step.Times[key], cluster) {

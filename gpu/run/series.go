@@ -29,19 +29,18 @@ const (
 	MetricBilledSeconds = "varve:run_billed_seconds" // The GPU-seconds that its team pays for, by "model".
 	MetricNodeSeconds   = "varve:run_node_seconds"   // Services have none.
 	MetricInterruptions = "varve:run_interruptions"  // By the ID of the "failure", if there was one.
-	MetricWaitSeconds   = "varve:run_wait_seconds"   // The time in the queue, at each start for which that is known.
-	MetricWaits         = "varve:run_waits"          // The number of those starts.
 
 	TeamSeconds       = "varve:run_team_seconds"
 	TeamNodeSeconds   = "varve:run_team_node_seconds"
 	TeamInterruptions = "varve:run_team_interruptions"
-	TeamWaitSeconds   = "varve:run_team_wait_seconds"
-	TeamWaits         = "varve:run_team_waits"
+	TeamWaitSeconds   = "varve:run_team_wait_seconds" // The time in the queue, at each start for which that is known.
+	TeamWaits         = "varve:run_team_waits"        // The number of those starts.
 )
 
 // These are gauges.
 const (
 	// MetricAttemptWait is the time in the queue before the start in the label "attempt". It has at least one sample.
+	// The flag "lower_bound" says that it omits any time for which the workload had no pods yet.
 	MetricAttemptWait = "varve:run_attempt_wait_seconds"
 
 	MetricGPUs  = "varve:run_gpus"
@@ -54,7 +53,7 @@ const (
 func Metrics() []string {
 	return []string{
 		MetricInfo, MetricStart, MetricEnd, MetricSeconds, MetricBilledSeconds, MetricNodeSeconds, MetricInterruptions,
-		MetricWaitSeconds, MetricWaits, TeamSeconds, TeamNodeSeconds, TeamInterruptions, TeamWaitSeconds, TeamWaits,
+		TeamSeconds, TeamNodeSeconds, TeamInterruptions, TeamWaitSeconds, TeamWaits,
 		MetricAttemptWait, MetricGPUs, metricPause, metricStop, metricRate,
 	}
 }
@@ -66,8 +65,6 @@ var (
 	phaseSeconds  = amount{MetricSeconds, TeamSeconds}
 	nodeSeconds   = amount{MetricNodeSeconds, TeamNodeSeconds}
 	interruptions = amount{MetricInterruptions, TeamInterruptions}
-	waitSeconds   = amount{MetricWaitSeconds, TeamWaitSeconds}
-	waits         = amount{MetricWaits, TeamWaits}
 )
 
 func (r *run) labels(more ...string) []string {
@@ -77,12 +74,17 @@ func (r *run) labels(more ...string) []string {
 func (t *Tracker) add(r *run, a amount, v float64, more ...string) {
 	pairs := r.labels(more...)
 	t.out.AddTotal(a.ofRun, v, pairs...)
+	t.out.AddTotal(a.ofTeam, v, ofTeam(pairs)...)
+}
+
+// ofTeam turns the labels of a run into those of its team, in place.
+func ofTeam(pairs []string) []string {
 	for pair := range slices.Chunk(pairs, 2) {
 		if pair[0] == "workload" || pair[0] == "user" || pair[0] == "run" {
 			pair[1] = ""
 		}
 	}
-	t.out.AddTotal(a.ofTeam, v, pairs...)
+	return pairs
 }
 
 func (t *Tracker) recordState(r *run) {

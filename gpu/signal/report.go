@@ -10,10 +10,19 @@ import (
 // Report is what a workload says about its own progress at one step.
 type Report struct {
 	Steps, Checkpoints, CheckpointSeconds Counter
-	// IsStuck has an entry for each pod that serves requests, or for "" if its metrics name none. The entry is true if
-	// the pod has requests, and nothing shows that it works on them.
-	IsStuck map[string]bool
+	// Servers has an entry for each pod that serves requests, or for "" if its metrics name none.
+	Servers map[string]ServerState
 }
+
+// ServerState says how a server gets on with its requests. That of several is the highest.
+type ServerState int
+
+// The states of a server.
+const (
+	Responsive ServerState = iota + 1 // It has no requests, or processes tokens.
+	Occupied                          // It has requests, and does not count its tokens.
+	Stuck                             // It has requests, and has processed no token lately.
+)
 
 // Counter combines the series that the ranks of a job have for one counter.
 type Counter struct {
@@ -92,7 +101,7 @@ type Reports map[allocation.Workload]*Report
 
 func (all Reports) of(w allocation.Workload) *Report {
 	if all[w] == nil {
-		all[w] = &Report{IsStuck: map[string]bool{}}
+		all[w] = &Report{Servers: map[string]ServerState{}}
 	}
 	return all[w]
 }

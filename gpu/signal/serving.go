@@ -19,6 +19,16 @@ type engineState struct {
 	progresses     bool
 }
 
+func (e engineState) state() ServerState {
+	switch {
+	case e.requests == 0 || e.progresses:
+		return Responsive
+	case e.countsTokens:
+		return Stuck
+	}
+	return Occupied
+}
+
 type engines map[engineKey]engineState
 
 // add notes a signal of a workload.
@@ -44,10 +54,10 @@ func (all engines) add(workload *subject, r *source.Row) {
 func (all engines) record(out *output.Writer, reports Reports) {
 	for key, e := range all {
 		if e.countsRequests {
-			isStuck := reports.of(key.workload.workload).IsStuck
-			isStuck[key.pod] = isStuck[key.pod] || (e.requests > 0 && !e.progresses)
+			servers := reports.of(key.workload.workload).Servers
+			servers[key.pod] = max(servers[key.pod], e.state())
 		}
-		if e.requests > 0 && e.countsTokens && !e.progresses {
+		if e.state() == Stuck {
 			out.AddTotal(metricStuckRequests, e.requests, append([]string{"pod", key.pod}, key.workload.labels...)...)
 		}
 	}

@@ -1,7 +1,9 @@
 package source
 
 import (
+	"cmp"
 	"regexp"
+	"slices"
 
 	"github.com/prometheus/common/model"
 )
@@ -80,39 +82,46 @@ func (c *Claim) Key() WorkloadKey {
 	return c.Pod
 }
 
-// ReplicaOf names the replica of a service that a pod belongs to, or returns "" for a member of a job. listing has the
-// scheduler's rows for the pod.
-//
-// An independent pod is a replica of its own, under the pod's name. In order of precedence:
-//  1. The first row with a replica label names the replica.
-//  2. The last row with a kind or a workload decides. The pod is independent only if that kind is in IndependentKinds.
-//  3. A claim with a job is not independent.
-//  4. A pod is independent if it is named like a Deployment's, or if it is listed and its name has a suffix that is
-//     not a role: notebook-1, but not train-worker-1.
-func ReplicaOf(c *Claim, listing []*Row) string {
-	independent := c.Job == "" && deploymentSuffix.MatchString(c.Pod.Name)
-	if c.Job == "" && len(listing) > 0 && c.Stem() != c.Pod {
-		// Unless the scheduler names a controller below, notebook-1 and notebook-2 have only their name in common.
-		independent = independent || !roleSuffix.MatchString(c.Pod.Name)
-	}
+// barePod is the kind of a row of FieldWorkloadInfo which says that its pod has no controller.
+const barePod = "Pod"
+
+// ReplicaOf names the part of its workload with which a pod works in step, or returns "" if that is all of it.
+// isService says that those parts are known to be the replicas of a service. listing has the scheduler's rows for the
+// pod. Names decide only if the scheduler states no controller.
+func ReplicaOf(c *Claim, listing []*Row) (replica string, isService bool) {
 	for _, i := range listing {
 		if replica := i.First(i.Labels.Replica); replica != "" {
-			return replica
-		}
-		if kind := i.First(i.Labels.Kind); kind != "" {
-			independent = i.IndependentKinds.Matches(kind)
-		} else if i.First(i.Labels.Workload) != "" {
-			independent = false
+			return replica, true
 		}
 	}
-	if independent {
-		return c.Pod.Name
+	for _, i := range slices.Backward(listing) {
+		kind := cmp.Or(i.Kind, i.First(i.Labels.Kind))
+		if kind != "" && i.IndependentKinds.Matches(kind) {
+			return c.Pod.Name, true
+		}
+		if kind != "" || i.First(i.Labels.Workload) != "" {
+			return "", false
+		}
 	}
-	return ""
+	if c.Job != "" {
+		return "", false
+	}
+	if deploymentSuffix.MatchString(c.Pod.Name) {
+		return c.Pod.Name, true
+	}
+	// Unlike train-worker-1 and train-worker-2, notebook-1 and notebook-2 may have only their name in common.
+	hasOtherSuffix := c.Stem() != c.Pod && !roleSuffix.MatchString(c.Pod.Name)
+	if len(listing) > 0 && hasOtherSuffix {
+		return c.Pod.Name, false
+	}
+	return "", false
 }
 
 // WorkloadName returns the name that a row of FieldWorkloadInfo has for a workload, or "".
 func (r *Row) WorkloadName() string {
+	if r.Kind == barePod { // It is a workload of its own, unless its name gives it a role in one.
+		return roleSuffix.ReplaceAllString(r.Claims().Pod.Name, "")
+	}
 	if r.First(r.Labels.Kind) == "ReplicaSet" { // Its Deployment outlasts it.
 		return replicaSetSuffix.ReplaceAllString(r.First(r.Labels.Workload), "")
 	}

@@ -1,7 +1,8 @@
-# kube-state-metrics' Jobs. Their series name the workload where others name a pod.
+# kube-state-metrics' Jobs, and custom resources such as PyTorchJobs. Their series name the workload where others name a
+# pod.
 source: kubernetes-jobs
 labels:
   pod: [job_name]
   namespace: [exported_namespace, namespace]
 fields:
-  workload_create_timestamp_seconds: [{metric: kube_job_created}]
+  workload_create_timestamp_seconds: [{metric: kube_job_created}, {metric: kube_customresource_job_created}]

@@ -17,7 +17,10 @@ fields:
   node_info: [{metric: kube_node_info}, {metric: kube_node_labels}]
   # Without NODE_NAME in its environment, an exporter reports its pod's name as the host name.
   node_alias: [{metric: 'kube_pod_info{pod=~".*(dcgm|metrics)-exporter.*", node!=""}'}]
-  workload_info: [{metric: kube_pod_labels}, {metric: 'kube_pod_owner{owner_kind!~"Node|<none>|"}'}]
+  workload_info:
+    - {metric: kube_pod_labels}
+    - {metric: 'kube_pod_owner{owner_kind!~"Node|<none>|"}'}
+    - {metric: 'kube_pod_owner{owner_kind=~"<none>|"}', kind: Pod}
   workload_running: [{metric: 'kube_pod_status_phase{phase="Running"}'}]
   workload_ended: [{metric: 'kube_pod_status_phase{phase=~"Succeeded|Failed"}'}]
   workload_submit_timestamp_seconds: [{metric: kube_pod_created}]

@@ -121,7 +121,7 @@ func checkRuns(t *testing.T, by func(expr string, names ...string) map[string]fl
 		undisturbed + " bio protein-finetune batch completed": 1, interrupted + " bio protein-finetune batch completed": 1,
 	}, by(last, "workload", "team", "job_name", "job_queue", "state"))
 	assert.Equal(t, map[string]float64{undisturbed: 4, interrupted: 3 + 18},
-		by(`sum_over_time(varve:run_wait_seconds{user="ada"}[4d]) / 60`, "workload"))
+		by(`sum by (workload) (max_over_time(varve:run_attempt_wait_seconds{user="ada"}[4d])) / 60`, "workload"))
 
 	once := map[string]float64{interrupted: 1}
 	assert.Equal(t, once, by(`sum_over_time(varve:run_interruptions{user="ada"}[4d])`, "workload"))
@@ -131,7 +131,7 @@ func checkRuns(t *testing.T, by func(expr string, names ...string) map[string]fl
 
 	// The hung job began before the Recent period.
 	for _, pods := range []string{hung, blockedEarlier} {
-		waits := fmt.Sprintf(`sum_over_time(varve:run_wait_seconds{workload=%q, user!=""}[4d]) > 0`, pods)
+		waits := fmt.Sprintf(`max_over_time(varve:run_attempt_wait_seconds{workload=%q, user!=""}[4d]) > 0`, pods)
 		assert.NotEmpty(t, by(waits), "%s has a user and a wait", pods)
 		info := fmt.Sprintf(`count_over_time(varve:run_info_timestamp_seconds{workload=%q}[4d])`, pods)
 		assert.Len(t, by(info, "run", "user"), 1, "%s is one run", pods)
