@@ -59,7 +59,7 @@ func replay(ctx context.Context, p demo.Period, stored storage.Queryable, store 
 		Query: func(ctx context.Context, query rules.Query) (promql.Matrix, error) {
 			return query.Exec(ctx, q.Engine(), stored)
 		},
-		OnResolve: func(_ *rules.Rule, a rules.Alert) { firings = append(firings, firing(a, p.To)) },
+		OnResolve: func(_ *rules.Rule, a rules.Alert) { firings = append(firings, firing(a, p.To)...) },
 	}
 	// The demo has neither rule groups that extend the model nor source files of its own.
 	m.Spec(nil, nil).AddTo(&r)
@@ -73,24 +73,31 @@ func replay(ctx context.Context, p demo.Period, stored storage.Queryable, store 
 	for _, s := range evaluators[0].States {
 		for _, a := range s.Alerts {
 			if a.State() == "firing" {
-				firings = append(firings, firing(*a, p.To))
+				firings = append(firings, firing(*a, p.To)...)
 			}
 		}
 	}
 	return evaluators[0], store(ctx, firings)
 }
 
-// firing returns the samples of ALERTS that a ruler would have written for an alert, up to the given end.
-// It assumes steps of whole minutes: otherwise, it could skip ResolvedAt.
-func firing(a rules.Alert, end time.Time) promql.Series {
-	name := labels.NewBuilder(a.Labels).Set("__name__", "ALERTS").Set("alertstate", "firing")
-	s := promql.Series{Metric: name.Labels()}
+// firing returns the series that a ruler would have written while an alert fired, up to the given end.
+func firing(a rules.Alert, end time.Time) promql.Matrix {
+	state := labels.NewBuilder(a.Labels).Set("__name__", "ALERTS").Set("alertstate", "firing")
+	start := labels.NewBuilder(a.Labels).Set("__name__", "ALERTS_FOR_STATE")
+	return promql.Matrix{
+		{Metric: state.Labels(), Floats: whileFiring(a, end, 1)},
+		{Metric: start.Labels(), Floats: whileFiring(a, end, float64(a.ActiveAt/1000))},
+	}
+}
+
+// whileFiring repeats a value. It assumes steps of whole minutes: otherwise, it could skip ResolvedAt.
+func whileFiring(a rules.Alert, end time.Time, v float64) (points []promql.FPoint) {
 	for t := a.FiredAt; t <= end.UnixMilli(); t += time.Minute.Milliseconds() {
 		if t == a.ResolvedAt {
-			s.Floats = append(s.Floats, promql.FPoint{T: t, F: math.Float64frombits(value.StaleNaN)})
+			points = append(points, promql.FPoint{T: t, F: math.Float64frombits(value.StaleNaN)})
 			break
 		}
-		s.Floats = append(s.Floats, promql.FPoint{T: t, F: 1})
+		points = append(points, promql.FPoint{T: t, F: v})
 	}
-	return s
+	return points
 }

@@ -87,6 +87,7 @@ func checkStory(t *testing.T, stored storage.Queryable, start time.Time) {
 		"WorkloadSlowedDown " + slow, "GPUNeedsReset node-00008", "GPUUncorrectableMemoryErrors node-00008",
 	}, slices.Collect(maps.Keys(alerts)))
 	assert.Empty(t, by(`ALERTS{alertname="GPUNodeSlow"}`), "the node has recovered")
+	assert.Empty(t, by(`ALERTS unless ignoring (alertstate) ALERTS_FOR_STATE`, "alertname"), "each has its start")
 	// GPUWorkloadStalled, GPUWorkloadBlocked and PortFlapping are still active.
 	assert.Len(t, by(`ALERTS{alertname=~"GPUWorkload.*|PortFlapping"}`, "alertname"), 3)
 	assert.Empty(t, by(`count_over_time(ALERTS{alertname="GPUAllocatedButIdle", team!~"robotics|notebooks"}[4d])`))
