@@ -63,6 +63,7 @@ async function silence(page, alertname, comment) {
 uiTest("a GPU has fallen off the bus", {}, async (page) => {
   await openNotification(page, "GPULost");
   await shows(alerts(page), "XID 79: The GPU has fallen off the bus");
+  assert.equal(await alerts(page).getByText("fallen off the bus").count(), 1, "the alert stands for its fault");
   await silence(page, "GPULost", "RMA 4711");
   await page.getByRole("group", { name: "State" }).getByRole("link").click();
   await shows(page.locator("main"), /This workload (is|was still) blocked.*hardware of gpu-eu-01-node-00006/);
@@ -85,7 +86,10 @@ uiTest("a job hangs", {}, async (page) => {
   await unfold(page, "Its GPUs");
   await shows(card(page, "GPUs side by side"), /Stalled.*Lost share/);
   await settled(page);
-  const [, start] = (await page.locator("main").innerText()).match(/This workload is stalled \((since .*? GMT)/);
+  const [, start] = (await page.locator("main").innerText()).match(
+    /This workload is stalled \(alert active (since .*? GMT)/,
+  );
+  await shows(page.locator("main"), /Its work stopped at .*\d+:\d+ GMT/);
   await shows(
     alerts(page)
       .getByRole("listitem")

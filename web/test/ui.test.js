@@ -273,14 +273,13 @@ uiTest("stalled and blocked workloads say so", { path: workload("hung") }, async
   await unfold(page, "Usage and timeline");
   await shows(tile(page, "Stalled"), /^1\.\d$/);
   await shows(tile(page, "Busy share"), /^\d\d?%$/);
-  await shows(tile(page, "Cost"), /^[678]\.\d\d$/); // Two GPUs for an hour.
+  await shows(tile(page, "Cost in this range"), /^[678]\.\d\d$/); // Two GPUs for an hour.
   await laneHas(page, "Throughput", "0"); // Its gauge is stuck at 5,000.
   await page.goto(`./${workload("broken")}`);
   await shows(alert(page), /This workload is blocked.*hardware of broken/);
   await shows(alerts(page), /GPULost.*broken \/ 3/);
   await unfold(page, "Usage and timeline");
-  await hoverShows(page, card(page, "Power"), "GPULost");
-  assert.equal(await alerts(page).getByText("fallen off the bus").count(), 1, "the alert stands for its fault");
+  await hoverShows(page, card(page, "Power"), "XID 79"); // It precedes the ruler, and so its alert, by 20 minutes.
   await link(page, "hardware of broken").click();
   await shows(alerts(page), /GPULost.*broken \/ 3/);
   assert.equal(param(page, "node"), "broken");
@@ -379,6 +378,33 @@ uiTest("an alert has the same start on every page", { path: "node?node=node-b" }
   ]) {
     await page.goto(`./${path}`);
     assert.equal(await timeIn(locator), start, path);
+  }
+});
+
+uiTest("a start does not depend on the range, or is given as a bound", { path: "status" }, async (page) => {
+  const now = Math.floor(minutesAgo(0) / 60) * 60;
+  const ago = (minutes) => now - minutes * 60;
+  const series = (name, labels, value, from, to) => ({
+    labels: { __name__: name, ...labels },
+    samples: Array.from({ length: from - to + 1 }, (_, i) => [ago(from - i), value]),
+  });
+  const firing = (alertname) => series("ALERTS", { alertname, alertstate: "firing" }, 1, 40, 0);
+  const history = [
+    ...["Complete", "RecordedLate", "Unrecorded"].map(firing),
+    series("ALERTS_FOR_STATE", { alertname: "Complete" }, ago(42), 40, 0),
+    series("ALERTS_FOR_STATE", { alertname: "RecordedLate" }, ago(42), 2, 0),
+  ];
+  await eventually(() => write(varve.url, history, { Authorization: "Bearer admin", "X-Scope-OrgID": "starts" }));
+
+  const startOf = (name) => page.getByRole("row", { name }).getByRole("cell").first().innerText();
+  let start;
+  for (const range of ["5m", "1h", "7d", `5m&end=${ago(25)}`]) {
+    await page.goto(`./alerts?tab=history&tenant=starts&range=${range}`);
+    start ??= await startOf("RecordedLate");
+    assert.doesNotMatch(start, /before/);
+    assert.equal(await startOf("RecordedLate"), start, range);
+    assert.equal(await startOf("Complete"), start, range);
+    assert.match(await startOf("Unrecorded"), /^before /, range);
   }
 });
 
@@ -691,7 +717,7 @@ uiTest("a team sees the memory, clocks and alerts of its GPUs", { path: "alerts"
   await shows(card(page, "Firing alerts"), /criticalGPULostbroken \/ 3/);
   await link(page, "broken / 3").click();
   await shows(tile(page, "State"), "Unhealthy");
-  await shows(alerts(page), /GPULost.*XID 79/);
+  await shows(alerts(page), /GPULost.*XID 79.*since before/);
   await link(page, "Fleet").click();
   await shows(card(page, "Needs attention"), /broken \/ 3.*GPULost/);
   await page.goto("./gpu?uuid=small-0&range=1h");
@@ -949,7 +975,7 @@ uiTest("inventory and a vendor's ticket", { path: "inventory" }, async (page) =>
 });
 
 uiTest("the history of the fleet", { path: "alerts?tab=history&tenant=jobs" }, async (page) => {
-  await shows(card(page, "Alert history"), /PortFlappingturns mlx5_0\d+mEnded/);
+  await shows(card(page, "Alert history"), /PortFlappingturns mlx5_0at least \d+mEnded/);
   await shows(card(page, "Cost of each failure"), /broken.*xid 79/);
   await shows(card(page, "Out of service for an unknown reason"), "cordoned");
   await page.getByRole("searchbox", { name: "Filter" }).fill("turns");

@@ -1,13 +1,13 @@
 // Shows the alerts and faults of a GPU, a node, a rack or a workload.
 import { useState } from "preact/hooks";
-import { type Episode, loadEpisodes } from "../lib/alerts";
+import { type Episode, formatEpisode, formatLength, loadEpisodes } from "../lib/alerts";
 import { type Load, type Sample, selector, useLoad, useSession } from "../lib/api";
-import { formatSpan, formatTime, plural } from "../lib/format";
+import { formatTime, plural } from "../lib/format";
 import { groupBy, trueFirst } from "../lib/math";
 import { LEDGER, alertsOf, around, severities, severityOf, subjectOf } from "../lib/model";
 import { type Runbook, runbookLink, useRunbook } from "../lib/runbook";
 import { useSilences } from "../lib/silences";
-import { type Window, formatAge, setWindow, useNow } from "../lib/time";
+import { type Window, setWindow, useNow } from "../lib/time";
 import { href } from "../lib/url";
 import type { Mark } from "./chart";
 import { Badge, Card, Loaded, Notice } from "./layout";
@@ -220,16 +220,16 @@ function Kind({ episodes, runbook }: { episodes: Episode[]; runbook: Runbook }) 
   );
 }
 
-function Occurrence({ labels, start, end, ongoing, activeNow }: Episode) {
+function Occurrence(episode: Episode) {
+  const { labels, start, end, activeNow } = episode;
   const muted = useSilences().muted(labels);
   const subject = subjectOf(labels, around(start, end));
   return (
     <div class="occurrence">
       {subject && <a href={subject.link}>{subject.name}</a>}
       <span>
-        {formatSpan(start, activeNow ? undefined : end)}
-        {ongoing && !activeNow && " or later"}
-        {end > start && ` (${formatAge(end - start)})`}
+        {formatEpisode(episode)}
+        {end > start && ` (${formatLength(episode)})`}
       </span>
       {activeNow && muted && <SilenceNote silence={muted.silence} />}
     </div>

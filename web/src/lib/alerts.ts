@@ -13,6 +13,7 @@ import {
   matchingWords,
   selector,
 } from "./api";
+import { formatSpan } from "./format";
 import { groupBy } from "./math";
 import {
   FAULT,
@@ -26,8 +27,7 @@ import {
   severityOf,
   withStart,
 } from "./model";
-import { alertKey } from "./silences";
-import { HOUR, MINUTE, type Window, clock, steps, withLastStep } from "./time";
+import { HOUR, MINUTE, type Window, clock, formatAge, steps, withLastStep } from "./time";
 
 /** A time in which an alert fired, or a GPU had a fault. */
 export interface Episode {
@@ -36,6 +36,8 @@ export interface Episode {
   severity: Severity;
   /** When its condition began, which for an alert includes the time in which it was pending. */
   start: number;
+  /** When it was first seen, if its start is unknown. start is then only an estimate, for charts and sorting. */
+  startedBefore?: number;
   end: number;
   /** Whether it lasts at the time that the page shows. */
   ongoing: boolean;
@@ -55,10 +57,17 @@ export function loadEpisodes(api: Client, labels: Matchers, window: Window, time
   return readEpisodes(api, (over) => query(labels, over), window, time, maxSteps);
 }
 
-/** Returns the recorded starts of the alerts that fire at a time, by alertKey. */
-export async function loadStarts(api: Client, time: number) {
-  const alerts = await api.query(withStart("{}", firingAlerts("{}")), time);
-  return new Map(alerts.filter((a) => isTime(a.value)).map((a) => [alertKey(a.labels), a.value]));
+/** Says when an episode was, as in "since 02:10 GMT" or "before 02:15 to 02:40 GMT". */
+export function formatEpisode({ start, startedBefore, end, ongoing, activeNow }: Episode) {
+  const span = formatSpan(startedBefore ?? start, activeNow ? undefined : end, startedBefore ? "before " : "");
+  return ongoing && !activeNow ? `${span} or later` : span;
+}
+
+/** Says how long an episode has lasted, which is a lower bound unless both of its ends are known. */
+export function formatLength({ start, startedBefore, end, ongoing, activeNow }: Episode) {
+  const endsLater = ongoing && !activeNow;
+  const length = formatAge(end - (startedBefore ?? start));
+  return startedBefore || endsLater ? `at least ${length}` : length;
 }
 
 /** The most distinct alerts of one severity in the history of the fleet. */
@@ -110,12 +119,14 @@ async function readEpisodes(api: Client, query: Query, window: Window, time: num
     const key = JSON.stringify(labels);
     const known = bySeries.get(key) ?? [];
     // An alert that has fired since 01:00 continues a span that the window cuts off at 02:00. One since 03:00 is new.
-    const start = isTime(value) ? value : at;
-    // A team sees no recorded starts. What fired at the page's time and fires now is then listed once.
-    const continues = (s: Span) => start <= s.end + step || (s.ongoing && !isTime(value));
+    const continues = (s: Span) => (isTime(value) ? value <= s.end : at <= s.end + step);
     const found = known.findLast((s) => s.start <= at && continues(s));
-    if (found) return found;
-    const added = { labels, start, end: at, ongoing: false, activeNow: false };
+    if (found) {
+      learnStart(found, value, at);
+      return found;
+    }
+    const added = { labels, start: at, startedBefore: at, end: at, ongoing: false, activeNow: false };
+    learnStart(added, value, at);
     bySeries.set(key, [...known, added]);
     return added;
   };
@@ -162,6 +173,17 @@ function query(labels: Matchers, over = (series: string) => series) {
 /** Tells a time of start from the value 1 of an alert whose start was not recorded. */
 const isTime = (value: number) => value > 1;
 
+/** Applies a sample to a span whose start is unknown. The sample either has the start, or is an upper bound of it. */
+function learnStart(span: Span, value: number, at: number) {
+  if (span.startedBefore === undefined) return;
+  if (isTime(value)) {
+    span.start = value;
+    span.startedBefore = undefined;
+  } else {
+    span.startedBefore = Math.min(span.startedBefore, at);
+  }
+}
+
 /** Divides a series wherever its time of start changes or, if it has none, at its gaps. */
 function spans({ labels, values }: Series, times: number[], step: number) {
   const all: Span[] = [];
@@ -169,14 +191,13 @@ function spans({ labels, values }: Series, times: number[], step: number) {
     if (!value) return;
     const last = all.at(-1);
     const continues = isTime(value) ? last && value <= last.end : values[i - 1];
-    const start = isTime(value) ? value : times[i] - step + MINUTE;
-    if (last && continues) {
-      // The recorded start can appear some steps after the alert, and name a time before the alert's first step.
-      last.start = Math.min(last.start, start);
-      last.end = times[i];
-    } else {
-      all.push({ labels, start, end: times[i], ongoing: false, activeNow: false });
+    const at = times[i];
+    if (!continues) {
+      all.push({ labels, start: at - step + MINUTE, startedBefore: at, end: at, ongoing: false, activeNow: false });
     }
+    const span = all.at(-1)!;
+    span.end = at;
+    learnStart(span, value, at);
   });
   return all;
 }

@@ -90,10 +90,10 @@ const formatDay = dateFormat({ month: "short", day: "numeric" });
 const formatHour = dateFormat({ timeStyle: "short" });
 
 /** Formats a time range, which may be open, and leaves out the dates that go without saying. */
-export function formatSpan(start: number, end?: number) {
+export function formatSpan(start: number, end?: number, startPrefix = "") {
   const relativeTo = (other: number, time: number) =>
     formatDate(time) === formatDate(other) ? formatHour(time) : `${formatDay(time)}, ${formatHour(time)}`;
-  const from = relativeTo(clock(), start);
+  const from = startPrefix + relativeTo(clock(), start);
   if (end === undefined) return `since ${from} ${zoneName(start)}`;
   return `${end > start ? `${from} to ${relativeTo(start, end)}` : from} ${zoneName(end)}`;
 }

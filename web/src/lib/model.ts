@@ -174,27 +174,15 @@ export function alertsOf(labels: Matchers, entries: string, over = (series: stri
 }
 
 /**
- * Gives alerts the time at which they became active as their value. It stays 1 where that was not recorded. match
- * selects at least those alerts. Every page takes the start of an alert from here, so that they agree.
+ * Gives alerts their start as their value. match selects at least those alerts.
+ *
+ * An alert starts when the ruler makes it active, which is also activeAt in the rules API. No other source will do: a
+ * fault or a job's last step would give an answer that depends on the time of the query and on the credential. The
+ * value stays 1 where the start cannot be read, as for a team's copy of a hardware alert.
  */
 export function withStart(match: string, alerts: string, over = (series: string) => series) {
-  // This alert becomes active half an hour after the job has last worked, which would put a hang after its effects.
-  const stalls = over(`ALERTS${also(match, 'alertname="GPUWorkloadStalled", alertstate="firing"')}`);
-  const spinning = over('varve:gpu_activity_timestamp_seconds{activity="spinning"}');
-  const stopped = over("varve:run_stop_timestamp_seconds");
-  const job = "cluster, namespace, workload";
-  // An alert on an XID begins with its fault, which may predate the ruler's start.
-  const xids = over(`ALERTS${also(match, 'xid!="", alertstate="firing"')}`);
-  const faults = over(`${FAULT}{xid!=""}`);
-  // The first of these sources that has an alert gives it its value.
-  const starts = [
-    `${stalls} * on (${job}) group_left () max by (${job}) (${stopped})`,
-    `${stalls} * on (${job}) group_left () (max by (${job}) (${spinning}) > 0)`,
-    `${xids} * on (uuid, xid) group_left () max by (uuid, xid) (${faults})`,
-    over(`ALERTS_FOR_STATE${match}`),
-    firingAlerts(match, over),
-  ];
-  return `max without (alertstate) ((${starts.join(" or ignoring (alertstate) ")}) and ignoring (alertstate) (${alerts}))`;
+  const starts = `${over(`ALERTS_FOR_STATE${match}`)} or ignoring (alertstate) ${firingAlerts(match, over)}`;
+  return `max without (alertstate) ((${starts}) and ignoring (alertstate) (${alerts}))`;
 }
 
 /** Identifies the most specific part of the fleet that some labels name, as subjectOf chooses it. */

@@ -113,10 +113,13 @@ export async function loadWorkload(api: Client, labels: Labels, window: Window) 
       };
     });
   const members = await loadMembers(api, labels, window, last);
+  const stall = waits.find((wait) => wait.labels.state === "stalled");
+  const lastProgress = stall && (await loadLastProgress(api, labels, window, stall.end));
   return {
     window,
     first: times[active[0]] - window.step,
     last,
+    lastProgress,
     waits: waits.sort((a, b) => b.end - a.end),
     hours: (state: State) => sum(seconds.map((s) => (s.labels.state === state ? s.value : 0))) / HOUR,
     energy: joules[0]?.value / JOULES_PER_KWH,
@@ -130,6 +133,15 @@ export async function loadWorkload(api: Client, labels: Labels, window: Window) 
 }
 
 export type Workload = NonNullable<Awaited<ReturnType<typeof loadWorkload>>>;
+
+/** Returns when a workload that was stalled at some time had last worked, by its steps or else by its GPUs. */
+async function loadLastProgress(api: Client, labels: Labels, window: Window, time: number) {
+  const over = (series: string) => overStep(window)(series, "max");
+  const stopped = over(`varve:run_stop_timestamp_seconds${selector(labels)}`);
+  const spinning = over('varve:gpu_activity_timestamp_seconds{activity="spinning"}');
+  const own = `${spinning} and on (cluster, namespace, workload) ${over(SHARE + selector(labels))}`;
+  return (await api.query(`max(${stopped}) or max(${own}) > 0`, time)).at(0)?.value;
+}
 
 /** Lays the series of a GPU's lost states over that of its utilization. */
 function mergeHistory(series: Series[]) {

@@ -4,14 +4,13 @@ import { Search, Segmented, searchFilter } from "../components/controls";
 import { Badge, Card, Empty, Facts, LabelList, Loaded, Notice, PageHeader, Tile } from "../components/layout";
 import { SilenceNote, SilenceOf } from "../components/silences";
 import { Table } from "../components/table";
-import { loadStarts } from "../lib/alerts";
-import { type Client, type Labels, useLoad, useSession } from "../lib/api";
-import { compareText, format, formatSpan, isoTime, plural } from "../lib/format";
+import { type Labels, useLoad, useSession } from "../lib/api";
+import { compareText, format, formatSpan, plural } from "../lib/format";
 import { graphLink } from "../lib/links";
 import { min } from "../lib/math";
 import { bySeverity, firingAlerts, severities, severityOf, subjectOf } from "../lib/model";
 import { type Runbook, runbookLink, useRunbook } from "../lib/runbook";
-import { alertKey, useSilences } from "../lib/silences";
+import { useSilences } from "../lib/silences";
 import { formatDuration, parseTime, useNow } from "../lib/time";
 import { choice, href, setParams } from "../lib/url";
 import { Backtest } from "./backtest";
@@ -142,24 +141,9 @@ function TeamAlerts() {
 
 const RunbookContext = createContext<Runbook | undefined>(undefined);
 
-/** Loads the rules, and gives their alerts the starts that the other pages show. It works even if queries fail. */
-async function loadRules(api: Client, now: number) {
-  const warn = (error: Error) => {
-    api.warnings.add(`Alerts may have begun earlier than shown: ${error.message}`);
-    return new Map<string, number>();
-  };
-  const [rules, starts] = await Promise.all([api.get<{ groups: Group[] }>("rules"), loadStarts(api, now).catch(warn)]);
-  const alerts = rules.groups.flatMap((g) => g.rules).flatMap((r) => r.alerts ?? []);
-  for (const alert of alerts) {
-    const start = starts.get(alertKey(alert.labels));
-    if (start) alert.activeAt = isoTime(start);
-  }
-  return rules;
-}
-
 function Current({ tab }: { tab: "active" | "rules" }) {
   const now = useNow(30);
-  const load = useLoad((api) => loadRules(api, now), [now]);
+  const load = useLoad((api) => api.get<{ groups: Group[] }>("rules"), [now]);
   return (
     <RunbookContext value={useRunbook().data}>
       <Loaded load={load} what="the rules and alerts">

@@ -5,11 +5,11 @@ import { clusterColumn } from "../components/panels";
 import { type Report, TableCard } from "../components/report";
 import { SilenceOf } from "../components/silences";
 import { Table } from "../components/table";
-import { type Episode, loadFleetEpisodes } from "../lib/alerts";
+import { type Episode, formatLength, loadFleetEpisodes } from "../lib/alerts";
 import { useLoad } from "../lib/api";
 import { formatTime } from "../lib/format";
 import { around, severities, subjectOf } from "../lib/model";
-import { DAY, HOUR, MINUTE, type Window, formatAge, setWindow, useNow, useWindow } from "../lib/time";
+import { DAY, HOUR, MINUTE, type Window, setWindow, useNow, useWindow } from "../lib/time";
 
 export function History() {
   const window = useWindow(DAY, 5 * MINUTE);
@@ -37,7 +37,11 @@ function PastAlerts({ window }: { window: Window }) {
             limit={15}
             empty="None in this time range."
             columns={[
-              { title: "From", value: (e) => e.start, render: (e) => formatTime(e.start) },
+              {
+                title: "From",
+                value: (e) => e.start,
+                render: (e) => (e.startedBefore ? `before ${formatTime(e.startedBefore)}` : formatTime(e.start)),
+              },
               {
                 title: "Alert",
                 value: (e) => `${severities[e.severity].rank} ${e.name}`,
@@ -54,7 +58,7 @@ function PastAlerts({ window }: { window: Window }) {
                 title: "For",
                 unit: "seconds",
                 value: (e) => e.end - e.start,
-                render: (e) => formatAge(e.end - e.start),
+                render: formatLength,
               },
               {
                 title: "Status",

@@ -11,7 +11,7 @@ import { Strip } from "../components/strip";
 import { Table } from "../components/table";
 import { Timeline } from "../components/timeline";
 import { Verdict } from "../components/verdict";
-import type { Episode } from "../lib/alerts";
+import { type Episode, formatEpisode } from "../lib/alerts";
 import { type Labels, useLoad, useSession } from "../lib/api";
 import { loadSurroundings } from "../lib/diagnostics";
 import { format, formatSpan, plural } from "../lib/format";
@@ -39,7 +39,6 @@ function WorkloadView() {
   const load = useLoad((api) => loadWorkload(api, labels, window), [labels, window]);
   const owner = useLoad((api) => loadOwner(api, labels, window), [labels, window]);
   const episodes = useEpisodes({ labels, window });
-  const waits = load.data?.waits.map((wait) => withStartOfAlert(wait, episodes.data)) ?? [];
   const { first = 0, last = 0 } = load.data ?? {};
   // An alert can be older than the workload.
   const marks = marksOf(episodes.data).map((mark) => ({ ...mark, start: Math.max(mark.start, first) }));
@@ -64,8 +63,14 @@ function WorkloadView() {
         {(workload) =>
           workload ? (
             <>
-              {waits.map((wait) => (
-                <Wait {...wait} live={window.live} cluster={labels.cluster} />
+              {workload.waits.map((wait) => (
+                <Wait
+                  {...wait}
+                  when={describeWait(wait, episodes.data)}
+                  lastProgress={workload.lastProgress}
+                  live={window.live}
+                  cluster={labels.cluster}
+                />
               ))}
               <AlertBanner load={episodes} window={window} />
               <Stragglers count={workload.members.filter(isStraggler).length} />
@@ -104,11 +109,13 @@ function describeRun({ first, last, running, window }: Workload) {
 
 const waitAlerts: Labels = { stalled: "GPUWorkloadStalled", blocked: "GPUWorkloadBlocked" };
 
-/** The ledger notices a hang late, and the window may have cut it off, so a wait takes the start of its alert. */
-function withStartOfAlert(wait: Workload["waits"][number], episodes?: Episode[]) {
-  const overlaps = (e: Episode) => e.start <= wait.end && e.end >= wait.start;
+/** A wait that has an alert is dated by it, so that the page gives one start for both. */
+function describeWait(wait: Workload["waits"][number], episodes?: Episode[]) {
+  const overlaps = (e: Episode) => (e.ongoing && wait.ongoing) || (e.start <= wait.end && e.end >= wait.start);
   const alert = episodes?.find((e) => e.name === waitAlerts[wait.labels.state] && overlaps(e));
-  return { ...wait, start: Math.min(wait.start, alert?.start ?? Infinity) };
+  if (alert) return `alert active ${formatEpisode(alert)}`;
+  const span = formatSpan(wait.start, wait.ongoing ? undefined : wait.end);
+  return wait.earlier ? `${span}, and earlier` : span;
 }
 
 const MAX_PODS = 3;
@@ -193,29 +200,23 @@ function Hosts({ cluster, workload: { nodes, window } }: { cluster: string; work
   );
 }
 
-function Wait({
-  labels,
-  start,
-  end,
-  earlier,
-  ongoing,
-  hours,
-  cluster,
-  live,
-}: Workload["waits"][number] & { cluster: string; live: boolean }) {
+type WaitProps = Workload["waits"][number] & { when: string; lastProgress?: number; cluster: string; live: boolean };
+
+function Wait({ labels, start, end, ongoing, hours, when, lastProgress, cluster, live }: WaitProps) {
   const stillIs = live ? "is" : "was still";
   const failed: Labels = { cluster, node: labels.failed_node };
-  const span = formatSpan(start, ongoing ? undefined : end);
   return (
     <Notice tone={ongoing ? "bad" : "warning"}>
       <b>
         This workload {ongoing ? stillIs : "was"} {labels.state}
         {ongoing && !live && " at the end of this time range"}
       </b>{" "}
-      ({span}
-      {earlier && ", and earlier"}).{" "}
+      ({when}).{" "}
       {labels.state === "stalled" ? (
-        "Stalled GPUs look busy, but make no progress, as when a collective operation hangs."
+        <>
+          {lastProgress && `Its work stopped at ${formatSpan(lastProgress, lastProgress)}. `}
+          Stalled GPUs look busy, but make no progress, as when a collective operation hangs.
+        </>
       ) : (
         <>
           {failed.node && (
