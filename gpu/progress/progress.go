@@ -169,7 +169,7 @@ func (t *Tracker) judgeServers(reports signal.Reports, gpus []*allocation.GPU, o
 			v := t.replicas[j]
 			v.state = max(v.state, state)
 			key := server{j.Cluster, l.Key}
-			if isFirstGPU := t.stuckSince[key] == 0; isFirstGPU && state == signal.Stuck {
+			if isRecorded := t.stuckSince[key] != 0; state == signal.Stuck && !isRecorded {
 				since := cmp.Or(earlier[key], now)
 				t.stuckSince[key] = since
 				v.hasStopped = v.hasStopped || now-since >= minStuck.Seconds()

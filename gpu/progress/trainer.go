@@ -1,7 +1,6 @@
 package progress
 
 import (
-	"cmp"
 	"time"
 
 	"github.com/varvedb/varve/gpu/allocation"
@@ -78,12 +77,14 @@ func (w *trainer) count(report *signal.Report, at clock) (s Status) {
 
 func (w *trainer) countIterations(report *signal.Report, at clock, s *Status) {
 	count := report.Steps.Max
-	if w.heard == 0 { // Nothing says when the iterations so far were done.
+	// Nothing says when the iterations of the first count were done. They may only have been loaded from a checkpoint.
+	isFirstCount := w.iterations == 0 && count > 0 && w.lastPause == 0
+	if isFirstCount {
 		w.iterations = count
 	}
 	increase, hasFallen := report.Steps.Change(w.iterations)
 	s.Restarted = w.hasRestarted(report, at)
-	if s.Restarted {
+	if s.Restarted || isFirstCount {
 		increase = 0
 	}
 
@@ -93,7 +94,7 @@ func (w *trainer) countIterations(report *signal.Report, at clock, s *Status) {
 	if isFirstReading {
 		w.process = process{}
 	}
-	if isFirstReading || hasFallen {
+	if isFirstReading || isFirstCount || hasFallen {
 		w.pausedSince = at.previous
 	}
 	if increase > 0 {
@@ -138,18 +139,15 @@ func (w *trainer) hasRestarted(report *signal.Report, at clock) bool {
 func (w *trainer) endPause(increase float64, at clock, s *Status) {
 	pause := at.now - w.pausedSince
 	switch {
-	case w.lastPause == 0: // It has been starting, and the count may have jumped from 0 to that of a checkpoint.
-		w.firstCount = cmp.Or(w.iterations, increase)
-		if w.iterations > 0 {
-			w.firstPause = pause - at.stepLength()
-		}
+	case w.lastPause == 0: // It has been starting, so this says nothing about its pace.
+		w.firstCount = w.iterations
+		w.firstPause = pause - at.stepLength()
 	case w.heard >= at.previous:
 		s.Rate = increase / pause
-		// One of two pauses may have been for something else, such as compiling after the first iteration.
-		knowsTwoPauses := w.rate > 0
 		w.rate = max(w.rate, s.Rate)
-		if knowsTwoPauses && w.firstCount > 0 {
-			s.EarlyWork = w.earlyWork(min(pause, w.lastPause), at)
+		if w.firstCount > 0 {
+			// One of the two pauses may have been for something else, such as compiling after the first iteration.
+			s.EarlyWork = w.earlyWork(min(pause, w.firstPause), at)
 			w.firstCount = 0
 			w.firstPause = 0
 		}

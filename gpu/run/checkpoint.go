@@ -20,7 +20,7 @@ func (r *run) fields() map[string]*float64 {
 		"deferred_loss": &r.deferredLoss, "revocable_loss": &r.revocableLoss, "iterations": &r.iterations,
 		"unsaved": &r.unsaved, "paused_productive": &r.pausedProductive, "paused_idle": &r.pausedIdle,
 		"starting": &r.starting, "final_pause": &r.finalPause, "unobserved": &r.unobserved,
-		"peak_busy": &r.peakBusy, "peak_at": &r.peakAt,
+		"peak_busy": &r.peakBusy, "peak_at": &r.peakAt, "released": &r.released,
 	}
 }
 

@@ -44,6 +44,9 @@ func (t *Tracker) move(r *run, from, to string, seconds float64) {
 func (t *Tracker) book(r *run, h *ledger.Holding, p progress.Status) {
 	if r.isService() {
 		t.addTo(r, Serving, h.Total())
+		if !h.Owner.IsService { // See rebookStartup.
+			r.starting += h.Total()
+		}
 		return
 	}
 	t.noteProgress(r, h, p)
@@ -81,7 +84,8 @@ func (t *Tracker) noteProgress(r *run, h *ledger.Holding, p progress.Status) {
 		r.unobserved += t.seconds
 	}
 	if p.Advanced() && !r.hasIterated {
-		t.endStartup(r)
+		t.extendStartup(r)
+		r.hasIterated = true
 	}
 	if p.Advanced() {
 		r.recoverSavedWork(p)
@@ -97,29 +101,28 @@ func (t *Tracker) noteProgress(r *run, h *ledger.Holding, p progress.Status) {
 	}
 }
 
-// rebookAsService takes a server's startup out of its team's jobs. Until it has loaded its model, it has no metrics.
-func (t *Tracker) rebookAsService(r *run, h *ledger.Holding) {
-	booked := r.starting + r.pausedProductive + r.pausedIdle
-	if booked == 0 {
+// rebookStartup moves the time of a run that has turned out to be a service, or none. A server has no metrics until it
+// has loaded its model, and a job of reinforcement learning reports requests before its first iteration.
+func (t *Tracker) rebookStartup(r *run, h *ledger.Holding) {
+	t.extendStartup(r)
+	if r.starting == 0 {
 		return
 	}
-	t.move(r, Starting, Serving, r.starting)
-	t.move(r, Idle, Serving, r.pausedIdle)
-	t.reclassifyPause(r, Serving)
-	r.starting = 0
-	r.pausedIdle = 0
-	steps := booked / h.Total()
-	t.add(r, nodeSeconds, -steps*float64(len(h.Nodes))*t.seconds)
+	toJobs := r.starting
+	if r.isService() {
+		toJobs = -r.starting
+	}
+	t.move(r, Serving, Starting, toJobs)
+	gpusPerNode := h.Total() / t.seconds / float64(len(h.Nodes))
+	t.add(r, nodeSeconds, toJobs/gpusPerNode)
 }
 
-// endStartup corrects the time before the first iteration that an attempt is seen to make.
-func (t *Tracker) endStartup(r *run) {
-	// Its GPUs may have been warming up before its metrics appeared.
+// extendStartup counts the current pause as starting. A run's GPUs may have been warming up before it had metrics.
+func (t *Tracker) extendStartup(r *run) {
 	r.starting += r.pausedProductive + r.pausedIdle
 	t.reclassifyPause(r, Starting)
 	t.move(r, Idle, Starting, r.pausedIdle)
 	r.pausedIdle = 0
-	r.hasIterated = true
 }
 
 // bookUnseenStartup moves the busy time for which a job that has restarted in place was without metrics.
@@ -237,9 +240,9 @@ func (t *Tracker) bookCheckpoint(r *run, h *ledger.Holding, p progress.Status) {
 
 // loseWork gives up what an attempt has done since its last checkpoint.
 func (t *Tracker) loseWork(r *run) {
-	if r.hasIterated {
+	if r.hasIterated && r.isLate {
 		t.reclassifyPause(r, Stalled)
-	} else if r.countsIterations {
+	} else if !r.hasIterated && r.countsIterations {
 		t.reclassifyPause(r, Starting)
 	}
 	r.deferredLoss += r.unsaved

@@ -29,8 +29,11 @@ const (
 	preempted  = "preempted"
 )
 
-// restartWithin is how long a run is remembered that may go on, but is not known to be in the queue again.
-const restartWithin = time.Hour
+// A run that may go on, but is not known to be in the queue again, is remembered for a while.
+const (
+	restartWithin = time.Hour
+	resumeWithin  = 24 * time.Hour // If its Job still exists. Kueue preempts a Job by deleting its pods.
+)
 
 // run is what is remembered of a run.
 type run struct {
@@ -49,7 +52,8 @@ type run struct {
 
 	// These are in Unix seconds, and 0 if they are unknown.
 	start, end  float64
-	created     float64 // When its Kubernetes Job was.
+	created     float64 // When its Kubernetes Job or its only pod was.
+	released    float64 // The step at which it was last found to have given up its GPUs.
 	lastPresent float64 // The last step at which it held a GPU, or may have, or waited for one.
 
 	attempt
@@ -78,6 +82,9 @@ type attempt struct {
 }
 
 func (r *run) isService() bool { return r.serves && !r.countsIterations && !r.countsCheckpoints }
+
+// hasJobController reports whether the run is known to be a Kubernetes Job or the like, which outlives its pods.
+func (r *run) hasJobController() bool { return r.created != 0 && r.holder != r.Name }
 
 // Input holds the results of the earlier stages.
 type Input struct {
@@ -116,13 +123,22 @@ func (t *Tracker) Run(in Input, out *output.Writer) {
 		if in.Holdings[key] == nil && r.state != Completed {
 			t.release(r, in)
 		}
-		isOver := r.state == Completed && r.created == 0 // A Job may have further pods to run.
-		if isOver || t.now-r.lastPresent > restartWithin.Seconds() {
+		if !t.mayGoOn(r) {
 			delete(t.runs, key)
 			continue
 		}
 		r.save(out)
 	}
+}
+
+// mayGoOn reports whether a run is worth remembering.
+func (t *Tracker) mayGoOn(r *run) bool {
+	absence := t.now - r.lastPresent
+	if absence <= restartWithin.Seconds() {
+		return r.state != Completed || r.hasJobController() // A Job may have further pods to run.
+	}
+	stillExists := r.hasJobController() && t.createdAt(r.Workload) == r.created
+	return stillExists && r.state != Completed && absence <= resumeWithin.Seconds()
 }
 
 // newRun starts a run. Slurm's IDs are unique, but Kubernetes' names are used again, so those runs also get a time. A
@@ -162,9 +178,9 @@ func (t *Tracker) hold(key allocation.Workload, h *ledger.Holding, p progress.St
 	r.failure = cmp.Or(r.failure, h.Failure)
 	r.countsIterations = r.countsIterations || p.CountsIterations
 	r.countsCheckpoints = r.countsCheckpoints || p.CountsCheckpoints
-	r.serves = r.serves || p.Serves || h.Owner.IsService
-	if r.isService() && !wasService {
-		t.rebookAsService(r, h)
+	r.serves = r.serves || h.Owner.IsService || (p.Serves && !r.hasJobController())
+	if r.isService() != wasService {
+		t.rebookStartup(r, h)
 	}
 
 	switch {
@@ -224,18 +240,23 @@ func (t *Tracker) noteStart(r *run, s schedule) {
 	isNews := r.scheduledAt == 0 && s.firstStart != 0
 	r.scheduledAt = max(r.scheduledAt, s.lastStart)
 	if !isNews {
+		if r.scheduledAt != 0 { // It has only missed some scrapes, if anything.
+			r.released = 0
+		}
 		return
 	}
+	// Under Kueue or Volcano, a workload has no pods while it waits. It does so from when its controller is created, or
+	// has lost its previous pods.
 	submitted := s.submitted
-	isLowerBound := false
+	created := cmp.Or(s.created, t.controllerCreated(r))
 	if isFirstAttempt := r.since <= r.start+t.seconds; isFirstAttempt {
 		r.start = s.firstStart
-		// Under Kueue or Volcano, a workload has no pods while it waits.
-		created := cmp.Or(s.created, t.controllerCreated(r))
 		submitted = cmp.Or(created, submitted)
-		hasController := r.holder != r.Name
-		isLowerBound = hasController && created == 0 && !r.isService()
+	} else if created != 0 && r.released != 0 {
+		submitted = min(submitted, max(created, r.released))
 	}
+	r.released = 0
+	isLowerBound := created == 0 && !r.IsJob() && !r.isService()
 	if submitted == 0 || submitted > s.firstStart {
 		return
 	}
@@ -262,6 +283,7 @@ func (t *Tracker) release(r *run, in Input) {
 			r.lastPresent = t.now
 			return
 		}
+		r.released = t.now
 	}
 	if state == Requeued {
 		r.lastPresent = t.now

@@ -12,13 +12,13 @@ import (
 // schedule is what the scheduler says about the current attempt of a run. Times are in Unix seconds, or 0.
 type schedule struct {
 	title, queue          string
-	created               float64 // Of its Kubernetes Job.
+	created               float64 // See createdAt.
 	submitted             float64 // Of the holder that started first.
 	firstStart, lastStart float64
 }
 
 func (t *Tracker) scheduleOf(w allocation.Workload, holders map[source.WorkloadKey]bool) (s schedule) {
-	s.created, _ = t.latest(w.Cluster, w.WorkloadKey, source.FieldCreateTime)
+	s.created = t.createdAt(w)
 	for _, r := range t.step.InCluster(t.step.Workloads[w.WorkloadKey], w.Cluster) {
 		s.title = cmp.Or(s.title, r.First(r.Labels.Title))
 		s.queue = cmp.Or(s.queue, r.First(r.Labels.Queue))
@@ -37,6 +37,15 @@ func (t *Tracker) scheduleOf(w allocation.Workload, holders map[source.WorkloadK
 		s.lastStart = max(s.lastStart, start)
 	}
 	return s
+}
+
+// createdAt returns when the Kubernetes Job or the pod that is a workload was created, or 0.
+func (t *Tracker) createdAt(w allocation.Workload) float64 {
+	created, _ := t.latest(w.Cluster, w.WorkloadKey, source.FieldCreateTime)
+	if created == 0 && !w.IsJob() {
+		created, _ = t.latest(w.Cluster, w.WorkloadKey, source.FieldSubmitTime)
+	}
+	return created
 }
 
 // controllerCreated returns when the Job of a run's pod was created, or 0. Under a JobSet, that has another name.
@@ -72,6 +81,9 @@ func (t *Tracker) outcomeOf(r *run) (state string, end float64) {
 	if rows := t.step.InCluster(t.step.Ended[key], r.Cluster); len(rows) > 0 {
 		state = stateIn(rows[0])
 	}
+	if hasLostItsName := t.createdAt(r.Workload) > r.created; hasLostItsName {
+		return state, 0
+	}
 	isResubmitted := state == Ended && submitted > r.scheduledAt
 	if r.scheduledAt != 0 && state != Completed && (isResubmitted || t.awaitsNewPod(r)) {
 		return Requeued, 0
@@ -81,8 +93,7 @@ func (t *Tracker) outcomeOf(r *run) (state string, end float64) {
 
 // awaitsNewPod reports whether a run's controller has created a pod since its last start, which has yet to start.
 func (t *Tracker) awaitsNewPod(r *run) bool {
-	created, _ := t.latest(r.Cluster, r.WorkloadKey, source.FieldCreateTime)
-	if hasLostItsName := created > r.created; hasLostItsName || r.IsJob() {
+	if r.IsJob() {
 		return false
 	}
 	isNew := func(submission *source.Row) bool { return submission.Value > r.scheduledAt }
