@@ -170,14 +170,16 @@ type reader struct {
 	warnings []string
 }
 
+func (rd *reader) addWarnings(a annotations.Annotations) {
+	rd.mu.Lock()
+	defer rd.mu.Unlock()
+	warnings, infos := a.AsStrings("", 0, 0)
+	rd.warnings = slices.Concat(rd.warnings, warnings, infos)
+}
+
 // run evaluates expr, and calls store with each sample and its time in Unix milliseconds. Calls do not overlap.
 func (rd *reader) run(expr string, steps rules.Steps, store func(t int64, a amount)) error {
-	m, err := rd.query(rd.ctx, rules.Query{Expr: expr, Steps: steps, OnAnnotations: func(a annotations.Annotations) {
-		rd.mu.Lock()
-		defer rd.mu.Unlock()
-		warnings, infos := a.AsStrings("", 0, 0)
-		rd.warnings = slices.Concat(rd.warnings, warnings, infos)
-	}})
+	m, err := rd.query(rd.ctx, rules.Query{Expr: expr, Steps: steps, OnAnnotations: rd.addWarnings})
 	if err != nil {
 		return fmt.Errorf("query %s: %w", expr, err)
 	}

@@ -69,10 +69,6 @@ func (r *Request) factQuery(f fact, s span, matchers ...string) string {
 		q.operator, grouping(by), q.function, r.selector(q.metric, matchers...), model.Duration(s.length()))
 }
 
-func (x amount) runID() RunID {
-	return RunID{Cluster: x.Get("cluster"), Namespace: x.Get("namespace"), Workload: x.Get("workload"), Run: x.Get("run")}
-}
-
 // listRuns returns the requested page of runs. The statements of the request's range must have been loaded.
 func (h *Handler) listRuns(ctx context.Context, req Request) (*Runs, error) {
 	req.perGPU = hidesSums(tenant.RestrictionFromContext(ctx))
@@ -111,18 +107,17 @@ func (h *Handler) listRuns(ctx context.Context, req Request) (*Runs, error) {
 func (r *Request) findRuns(
 	ctx context.Context, query rules.QueryFunc,
 ) (runs []*runRecord, warnings []string, err error) {
-	var found amounts
 	rd := newReader(ctx, query)
-	rd.startInstant(&found, r.factQuery(factFirstStart, r.span(), r.runs.matchers...), r.End)
+	starts := rd.startFact(factFirstStart, r.factQuery(factFirstStart, r.span(), r.runs.matchers...), r.End)
 	if warnings, err = rd.wait(); err != nil {
 		return nil, nil, err
 	}
-	if len(found) == 0 {
+	if len(starts.found) == 0 {
 		return nil, warnings, r.checkNames(ctx, query)
 	}
-	for _, x := range found {
-		rec := &runRecord{RunID: x.runID(), window: r.span()}
-		rec.facts[factFirstStart] = amounts{x}
+	for i, id := range starts.ids {
+		rec := &runRecord{RunID: id, window: r.span()}
+		rec.facts[factFirstStart] = amounts{starts.found[i]}
 		runs = append(runs, rec)
 	}
 	return runs, warnings, nil
@@ -139,7 +134,8 @@ type runReader struct {
 
 func newRunReader(req Request, query rules.QueryFunc, warnings []string) *runReader {
 	req.Team = "" // A run may have had another team for some time.
-	// The tenant's maximum query length applies to the range. One old service must not make every list fail.
+	// The tenant's maximum query length applies to the range. One old service must not make every list fail. All
+	// other limits, and the credential's restriction, apply to these queries too.
 	unlimited := func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
 		q.Internal = true
 		return query(ctx, q)
@@ -151,9 +147,8 @@ func newRunReader(req Request, query rules.QueryFunc, warnings []string) *runRea
 func (rr *runReader) scan(
 	ctx context.Context, runs []*runRecord, f fact, s span, matchers ...string,
 ) (map[RunID]amounts, error) {
-	byRun := map[RunID]amounts{}
 	if len(runs) == 0 {
-		return byRun, nil
+		return map[RunID]amounts{}, nil
 	}
 	if len(runs) <= maxNamed {
 		names := map[string]bool{}
@@ -166,10 +161,10 @@ func (rr *runReader) scan(
 	if f == factBilled {
 		parts = s.split(rr.req.priceChanges())
 	}
-	results := make([]amounts, len(parts))
+	results := make([]*factSink, len(parts))
 	rd := newReader(ctx, rr.query)
 	for i, part := range parts {
-		rd.startInstant(&results[i], rr.req.factQuery(f, part, matchers...), part.End)
+		results[i] = rd.startFact(f, rr.req.factQuery(f, part, matchers...), part.End)
 	}
 	warnings, err := rd.wait()
 	if err != nil {
@@ -179,13 +174,13 @@ func (rr *runReader) scan(
 	rr.warnings = append(rr.warnings, warnings...)
 	rr.mu.Unlock()
 
+	byRun := make(map[RunID]amounts, min(len(runs), len(results[0].found)))
 	for i, result := range results {
 		if f == factBilled {
-			rr.req.setPrices(result, parts[i].Start)
+			rr.req.setPrices(result.found, parts[i].Start)
 		}
-		for _, x := range result {
-			id := x.runID()
-			byRun[id] = append(byRun[id], x)
+		for k, id := range result.ids {
+			byRun[id] = append(byRun[id], result.found[k])
 		}
 	}
 	return byRun, nil
@@ -311,6 +306,11 @@ func (rr *runReader) readPage(ctx context.Context, runs []*runRecord) (*Runs, er
 		runs = slices.DeleteFunc(runs, func(r *runRecord) bool { return !opts.accepts(r, rr.req.Now) })
 	}
 	if err := rr.read(ctx, runs, opts.order.needs...); err != nil {
+		return nil, err
+	}
+	// Services have no goodput. Only factInfo tells them from jobs, but the phases, if they were read, rule out most runs.
+	mayBeServices := slices.DeleteFunc(slices.Clone(runs), func(r *runRecord) bool { return !r.hasServed() })
+	if err := rr.read(ctx, mayBeServices, factInfo); err != nil {
 		return nil, err
 	}
 	opts.sort(runs)

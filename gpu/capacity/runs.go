@@ -112,6 +112,10 @@ func (r *runRecord) everHad(flag string) bool {
 	return slices.ContainsFunc(r.facts[factInfo], func(x amount) bool { return x.Has(flag) })
 }
 
+func (r *runRecord) hasServed() bool {
+	return slices.ContainsFunc(r.facts[factPhases], func(x amount) bool { return x.Get("phase") == run.Serving })
+}
+
 func (r *runRecord) state(now time.Time) string {
 	info := r.info()
 	isSilent := float64(now.Unix())-info.value > maxSilence.Seconds()
@@ -183,7 +187,7 @@ var runOrders = map[string]runOrder{
 	"gpus":          {(*runRecord).gpus, []fact{factGPUs}},
 	"wait":          {(*runRecord).wait, []fact{factWait}},
 	"interruptions": {(*runRecord).interruptions, []fact{factInterruptions}},
-	"goodput":       {(*runRecord).goodput, []fact{factPhases, factInfo}},
+	"goodput":       {(*runRecord).goodput, []fact{factPhases}},
 	"cost":          {(*runRecord).cost, []fact{factBilled}},
 }
 
@@ -234,11 +238,12 @@ func (o runOptions) accepts(r *runRecord, now time.Time) bool {
 func (o runOptions) sort(runs []*runRecord) {
 	type ranked struct {
 		*runRecord
-		score float64
+		score    float64
+		workload string // It breaks most ties. Reading it from the record would miss the CPU's cache.
 	}
 	ranking := make([]ranked, len(runs))
 	for i, r := range runs {
-		ranking[i] = ranked{r, o.order.figure(r)}
+		ranking[i] = ranked{r, o.order.figure(r), r.Workload}
 		if o.isAscending {
 			ranking[i].score *= -1
 		}
@@ -247,7 +252,10 @@ func (o runOptions) sort(runs []*runRecord) {
 		if c := cmp.Compare(b.score, a.score); c != 0 { // It takes NaN for the lowest score.
 			return c
 		}
-		return cmp.Or(strings.Compare(a.Workload, b.Workload), strings.Compare(a.Run, b.Run),
+		if c := strings.Compare(a.workload, b.workload); c != 0 {
+			return c
+		}
+		return cmp.Or(strings.Compare(a.Run, b.Run),
 			strings.Compare(a.Namespace, b.Namespace), strings.Compare(a.Cluster, b.Cluster))
 	})
 	for i, r := range ranking {

@@ -31,10 +31,14 @@ func fetchData[T any](t *testing.T, h *Handler, path string, restriction ...*lab
 
 func afterHours(n int) time.Time { return monday.Add(time.Duration(n) * time.Hour) }
 
-// hold records that a run has productive GPUs in the hours [from, to). info has the further labels of run.MetricInfo.
+// hold records that a run has busy GPUs in the hours [from, to). info has the further labels of run.MetricInfo.
 func (s *store) hold(from, to int, gpus float64, owner, info string) {
 	s.during(from, to, gpus, run.MetricGPUs, owner)
-	s.during(from, to, 3600*gpus, run.MetricSeconds, owner+" phase=productive")
+	phase := run.Productive
+	if strings.Contains(info, "service=true") {
+		phase = run.Serving
+	}
+	s.during(from, to, 3600*gpus, run.MetricSeconds, owner+" phase="+phase)
 	s.during(from, to, 3600*gpus, run.MetricBilledSeconds, owner+" model=H100")
 	s.during(from, to, float64(afterHours(from).Unix()), run.MetricStart, owner)
 	for h := from; h < to; h++ {

@@ -1,0 +1,75 @@
+package capacity
+
+import (
+	"fmt"
+	"math"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
+
+	"github.com/varvedb/varve/pkg/rules"
+)
+
+// factSink is a rules.Sink for the query of a fact. For 100,000 runs, building and sorting the label sets of a matrix
+// would take longer than reading the samples.
+type factSink struct {
+	names   []string                 // The labels that amounts keep.
+	shared  map[string]labels.Labels // By their joined values. Many runs have the same, such as phase="idle".
+	builder labels.ScratchBuilder
+
+	found amounts
+	ids   []RunID // The run of each amount.
+}
+
+// startFact starts a query from factQuery. The result is complete only after wait.
+func (rd *reader) startFact(f fact, expr string, at time.Time) *factSink {
+	names := append([]string{"cluster"}, factQueries[f].by...) // Prices depend on the cluster.
+	sink := &factSink{names: names, shared: map[string]labels.Labels{}, builder: labels.NewScratchBuilder(len(names))}
+	rd.group.Go(func() error {
+		q := rules.Query{Expr: expr, Steps: rules.At(at.UnixMilli()), OnAnnotations: rd.addWarnings}
+		if err := q.Into(rd.ctx, rd.query, sink); err != nil {
+			return fmt.Errorf("query %s: %w", expr, err)
+		}
+		return nil
+	})
+	return sink
+}
+
+// Retract drops everything, because the query has only one step.
+func (s *factSink) Retract(int64) {
+	s.found = nil
+	s.ids = nil
+}
+
+func (s *factSink) Add(_ uint64, ls rules.LabelReader, points []promql.FPoint) {
+	if math.IsNaN(points[0].F) {
+		return
+	}
+	id := RunID{
+		Cluster: ls.Get("cluster"), Namespace: ls.Get("namespace"), Workload: ls.Get("workload"), Run: ls.Get("run"),
+	}
+	s.ids = append(s.ids, id)
+	s.found = append(s.found, amount{Labels: s.keptOf(ls), value: points[0].F})
+}
+
+func (s *factSink) keptOf(ls rules.LabelReader) labels.Labels {
+	var key []byte
+	for _, name := range s.names {
+		key = append(key, ls.Get(name)...)
+		key = append(key, keySeparator...)
+	}
+	if kept, ok := s.shared[string(key)]; ok {
+		return kept
+	}
+	s.builder.Reset()
+	for _, name := range s.names {
+		if value := ls.Get(name); value != "" {
+			s.builder.Add(name, value)
+		}
+	}
+	s.builder.Sort()
+	kept := s.builder.Labels()
+	s.shared[string(key)] = kept
+	return kept
+}
