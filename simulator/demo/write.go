@@ -113,8 +113,8 @@ func scrapeSparsely(s *fleet.Scraper, p Period, app *appender) {
 	app.only = []string{
 		"megatron_training_loss", "megatron_training_tokens_per_sec_per_second",
 		"vllm:generation_tokens_total", "vllm:num_requests_waiting", "vllm:kv_cache_usage_perc",
-		// A run is identified by its start, so without these, it would be another run in each period.
-		"kube_pod_created", "kube_pod_start_time", "kube_pod_labels",
+		// A run is identified by its owner and its start, so without these, it would be another run in each period.
+		"kube_pod_owner", "kube_pod_created", "kube_pod_start_time", "kube_pod_labels",
 	}
 	for _, name := range []string{
 		"megatron_training_step_duration_ms_milliseconds", "train_checkpoint_duration_seconds",
