@@ -12,6 +12,8 @@ import (
 	"github.com/prometheus/prometheus/promql"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/varvedb/varve/gpu/ledger"
+	"github.com/varvedb/varve/gpu/progress"
 	"github.com/varvedb/varve/gpu/run"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
@@ -296,6 +298,17 @@ func (rr *runReader) read(ctx context.Context, runs []*runRecord, facts ...fact)
 	return group.Wait()
 }
 
+// readRecorded returns the seconds that the model has recorded in each UTC hour in which a run of the window may have
+// been starting.
+func (rr *runReader) readRecorded(ctx context.Context, window span) (timeline, error) {
+	hours := span{window.Start.Add(-progress.MaxStartup).UTC(), window.End.UTC()}.wholeHours()
+	recorded := timeline{}
+	rd := newReader(ctx, rr.query)
+	rd.startTimeline(recorded, rr.req.sumOver(ledger.RecordedSeconds, time.Hour, nil), hours.everyHour())
+	_, err := rd.wait()
+	return recorded, err
+}
+
 // readPage filters and sorts the runs, and describes those of the requested page.
 func (rr *runReader) readPage(ctx context.Context, runs []*runRecord) (*Runs, error) {
 	opts := rr.req.runs
@@ -324,6 +337,10 @@ func (rr *runReader) readPage(ctx context.Context, runs []*runRecord) (*Runs, er
 	if err != nil {
 		return nil, err
 	}
+	recorded, err := rr.readRecorded(ctx, rr.windowOf(shown))
+	if err != nil {
+		return nil, err
+	}
 	opts.sort(shown) // Their starts are now exact.
 	slices.Sort(rr.warnings)
 	notes := append([]string{}, slices.Compact(rr.warnings)...) // JSON would show nil as null.
@@ -333,7 +350,7 @@ func (rr *runReader) readPage(ctx context.Context, runs []*runRecord) (*Runs, er
 			return nil, series.Errorf(series.Unavailable, "some varve:run_* series of workload %q are missing; try again, "+
 				"and check that no deletion or restriction hides them", r.Workload)
 		}
-		page.Runs = append(page.Runs, rr.req.describeRun(r))
+		page.Runs = append(page.Runs, rr.req.describeRun(r, recorded))
 	}
 	return page, nil
 }
@@ -341,7 +358,7 @@ func (rr *runReader) readPage(ctx context.Context, runs []*runRecord) (*Runs, er
 // runNotes says what the list of the range, or the figures of the given runs, may lack.
 func (r Request) runNotes(ctx context.Context, query rules.QueryFunc, shown []*Run) ([]string, error) {
 	for _, d := range shown {
-		wider := r.span().union(span{hourStart(d.Start), hourEnd(d.End)})
+		wider := r.span().union(span{d.Start, d.End}.wholeHours())
 		r.Start, r.End = wider.Start, wider.End // r is a copy.
 	}
 	if limit := r.End.Add(-maxLength); r.Start.Before(limit) { // A scheduler may state any start.

@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/varvedb/varve/gpu/progress"
 	"github.com/varvedb/varve/gpu/run"
 )
 
@@ -47,7 +48,7 @@ type Run struct {
 	Service bool   `json:"service"`
 
 	Start           time.Time `json:"start"`
-	RecordedFrom    time.Time `json:"recordedFrom,omitzero"` // Set if its first record is much later.
+	RecordedFrom    time.Time `json:"recordedFrom,omitzero"` // Set if its beginning is not on record.
 	End             time.Time `json:"end"`
 	DurationSeconds float64   `json:"durationSeconds"`
 	WaitSeconds     any       `json:"waitSeconds"`
@@ -77,6 +78,8 @@ const (
 	maxStartCorrection = 15 * time.Minute
 	// maxSilence is how long a run counts as running after its last sample.
 	maxSilence = time.Hour
+	// usualLag is how far scrapes and the model's steps may be behind the scheduler.
+	usualLag = 5 * time.Minute
 )
 
 // start returns Unix seconds. Until factLastStart has been read, they may be a step or two early.
@@ -133,8 +136,40 @@ func (r *runRecord) goodput() float64 {
 	return seconds.where("phase", run.Productive).sum() / seconds.sum()
 }
 
-// describeRun needs all facts of a run.
-func (r *Request) describeRun(rec *runRecord) *Run {
+// beforeRecords returns the time from a run's start to its first record.
+func (r *runRecord) beforeRecords() span {
+	start := time.Unix(int64(r.start()), 0).UTC()
+	if r.facts[factFirstStep] == nil {
+		return span{start, start}
+	}
+	return span{start, time.Unix(int64(r.facts[factFirstStep].least()), 0).UTC()}
+}
+
+// lacksBeginning reports whether a run may have used GPUs before its first record. A pod that starts at 9:25 and is
+// first recorded at 10:02 was pulling its image, unless the model has missed a part of those two hours. recorded has
+// the model's seconds in each hour.
+func (r *runRecord) lacksBeginning(recorded timeline, now time.Time) bool {
+	delay := r.beforeRecords()
+	if delay.length() <= usualLag {
+		return false
+	}
+	if delay.length() > progress.MaxStartup {
+		return true
+	}
+	hours := delay.wholeHours()
+	var seconds float64
+	for hour := hours.Start; hour.Before(hours.End); hour = hour.Add(time.Hour) {
+		seconds += recorded[hour.Unix()].sum()
+	}
+	if isHiddenByRestriction := seconds == 0; isHiddenByRestriction {
+		return false
+	}
+	elapsed := min(hours.length(), now.Sub(hours.Start))
+	return elapsed.Seconds()-seconds > usualLag.Seconds()
+}
+
+// describeRun needs all facts of a run, and the result of readRecorded.
+func (r *Request) describeRun(rec *runRecord, recorded timeline) *Run {
 	info := rec.info()
 	local := func(seconds float64) time.Time { return time.Unix(int64(seconds), 0).In(r.Start.Location()) }
 	d := &Run{
@@ -145,8 +180,8 @@ func (r *Request) describeRun(rec *runRecord) *Run {
 		GPUHours: rec.facts[factPhases].sum() / 3600, Goodput: cell(rec.goodput()),
 		CountsSteps: rec.everHad("counts_steps"), CountsCheckpoints: rec.everHad("counts_checkpoints"),
 	}
-	if first := rec.facts[factFirstStep].least(); first-rec.start() > maxSilence.Seconds() {
-		d.RecordedFrom = local(first)
+	if rec.lacksBeginning(recorded, r.Now) {
+		d.RecordedFrom = local(rec.facts[factFirstStep].least())
 	}
 	for _, x := range rec.facts[factInterruptions] {
 		if x.Has("failure") {

@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/gpu/run"
 	"github.com/varvedb/varve/pkg/tenant"
 )
@@ -128,6 +129,36 @@ func TestRunThatBeganBeforeItsRecordsAsAService(t *testing.T) {
 	require.Contains(t, strings.Join(page.Notes, " "), "began before their first record")
 	require.Equal(t, 1.0, got.Phases[run.Starting])
 	require.Equal(t, 0.75, got.Goodput)
+}
+
+func TestRunWhoseFirstRecordIsLate(t *testing.T) {
+	const firstRecord, now = 130, 150 // All times are in minutes.
+	at := func(minute int) time.Time { return monday.Add(time.Duration(minute) * time.Minute) }
+	for _, c := range []struct {
+		name              string
+		start, modelStart int
+		wantFlag          bool
+	}{
+		{"image pull", 90, 1, false},
+		{"before the model", 90, firstRecord, true},
+		{"before the model, in the same hour", 121, firstRecord, true},
+		{"together with the model", 128, firstRecord, false},
+		{"too long for an image pull", 60, 1, true},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			s := newStore(t)
+			for m := c.modelStart; m < now; m++ {
+				s.add(at(m), 60, ledger.RecordedSeconds)
+			}
+			step := at(firstRecord)
+			s.add(step, float64(at(c.start).Unix()), run.MetricStart, "workload", "w")
+			s.add(step, float64(step.Unix()), run.MetricEnd, "workload", "w")
+			s.add(step, float64(step.Unix()), run.MetricInfo, "workload", "w")
+			s.add(step, 1, run.MetricGPUs, "workload", "w")
+			page := fetchData[Runs](t, s.handler(Settings{}, at(now)), RunsPath+"?start=2026-03-30T02:00:00Z")
+			require.Equal(t, c.wantFlag, page.Runs[0].RecordedFrom.Equal(step))
+		})
+	}
 }
 
 func TestRuns(t *testing.T) {

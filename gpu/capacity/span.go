@@ -26,6 +26,9 @@ func (s span) has(t time.Time) bool  { return !t.Before(s.Start) && t.Before(s.E
 func (s span) contains(o span) bool  { return s.has(o.Start) && !o.End.After(s.End) }
 func (s span) overlaps(o span) bool  { return s.has(o.Start) || o.has(s.Start) }
 
+// wholeHours widens s to the hours that it touches.
+func (s span) wholeHours() span { return span{hourStart(s.Start), hourEnd(s.End)} }
+
 // starts returns the starts of the days or months that overlap s.
 func (s span) starts(period string) (times []time.Time) {
 	for t := s.Start; t.Before(s.End); t = nextDay(t) {
