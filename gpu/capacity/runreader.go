@@ -57,7 +57,7 @@ var factQueries = [factCount]struct {
 		"team", "user", "state", "job_name", "job_queue", "service", "counts_steps", "counts_checkpoints",
 	}},
 	factGPUs:          {"max", "max_over_time", run.MetricGPUs, nil},
-	factWait:          {"sum", "max_over_time", run.MetricAttemptWait, nil},
+	factWait:          {"sum", "max_over_time", run.MetricAttemptWait, []string{"lower_bound"}},
 	factInterruptions: {"sum", "sum_over_time", run.MetricInterruptions, []string{"failure"}},
 	factPhases:        {"sum", "sum_over_time", run.MetricSeconds, []string{"phase"}},
 	factBilled:        {"sum", "sum_over_time", run.MetricBilledSeconds, []string{"model"}},
@@ -374,6 +374,9 @@ func (r Request) runNotes(ctx context.Context, query rules.QueryFunc, shown []*R
 	}
 	if slices.ContainsFunc(shown, func(d *Run) bool { return !d.RecordedFrom.IsZero() }) {
 		notes = append(notes, "Some runs began before their first record. Their GPU-hours, goodput and cost omit that time.")
+	}
+	if slices.ContainsFunc(shown, func(d *Run) bool { return d.WaitIsLowerBound }) {
+		notes = append(notes, "Some waits omit any time before the run had pods, as in Kueue. See docs/guides/jobs.md.")
 	}
 	if slices.ContainsFunc(shown, func(d *Run) bool { return d.Cost == nil }) {
 		notes = append(notes, "A run has no cost if its GPUs lack a price. Give one, or start Varve with --capacity.price.")

@@ -47,14 +47,15 @@ type Run struct {
 	State   string `json:"state"`
 	Service bool   `json:"service"`
 
-	Start           time.Time `json:"start"`
-	RecordedFrom    time.Time `json:"recordedFrom,omitzero"` // Set if its beginning is not on record.
-	End             time.Time `json:"end"`
-	DurationSeconds float64   `json:"durationSeconds"`
-	WaitSeconds     any       `json:"waitSeconds"`
-	GPUs            float64   `json:"gpus"`
-	Interruptions   float64   `json:"interruptions"`
-	Failures        []string  `json:"failures"`
+	Start            time.Time `json:"start"`
+	RecordedFrom     time.Time `json:"recordedFrom,omitzero"` // Set if its beginning is not on record.
+	End              time.Time `json:"end"`
+	DurationSeconds  float64   `json:"durationSeconds"`
+	WaitSeconds      any       `json:"waitSeconds"`
+	WaitIsLowerBound bool      `json:"waitIsLowerBound,omitempty"`
+	GPUs             float64   `json:"gpus"`
+	Interruptions    float64   `json:"interruptions"`
+	Failures         []string  `json:"failures"`
 
 	GPUHours            float64        `json:"gpuHours"`
 	Phases              map[string]any `json:"phases"`
@@ -97,9 +98,15 @@ func (r *runRecord) start() float64 {
 
 func (r *runRecord) duration() float64      { return r.facts[factEnd].peak() - r.start() }
 func (r *runRecord) gpus() float64          { return r.facts[factGPUs].peak() }
-func (r *runRecord) wait() float64          { return r.facts[factWait].peak() } // NaN if there is no sum.
 func (r *runRecord) interruptions() float64 { return r.facts[factInterruptions].sum() }
 func (r *runRecord) cost() float64          { return r.facts[factBilled].cost() }
+
+func (r *runRecord) wait() float64 {
+	if len(r.facts[factWait]) == 0 {
+		return math.NaN()
+	}
+	return r.facts[factWait].sum()
+}
 
 // info returns the latest description of the run.
 func (r *runRecord) info() (latest amount) {
@@ -189,6 +196,7 @@ func (r *Request) describeRun(rec *runRecord, recorded timeline) *Run {
 		}
 	}
 	slices.Sort(d.Failures)
+	d.WaitIsLowerBound = slices.ContainsFunc(rec.facts[factWait], func(x amount) bool { return x.Has("lower_bound") })
 	if r.isPriced() {
 		d.Cost = cell(rec.cost())
 	}

@@ -176,6 +176,8 @@ func TestRuns(t *testing.T) {
 	s.during(-50, -49, 3600, run.MetricSeconds, "workload=resumed team=b phase=idle")
 	s.hold(5, 6, 4, "workload=queued team=a", "state=requeued")
 	s.hold(400, 401, 4, "workload=queued team=a", "state=completed")
+	s.during(5, 6, 10, run.MetricAttemptWait, "workload=queued team=a attempt=1 lower_bound=true")
+	s.during(400, 401, 20, run.MetricAttemptWait, "workload=queued team=a attempt=2")
 	s.hold(3, 20, 8, "workload=chat namespace=ml run=1 team=a", "state=running service=true")
 	s.hold(-5, 0, 8, "workload=chat namespace=ml run=0 team=a", "state=completed")
 	// Its end is recorded in the range.
@@ -211,6 +213,11 @@ func TestRuns(t *testing.T) {
 		long := fetchData[Runs](t, h, runsOnMonday+"team=a&workload=long").Runs[0]
 		require.Equal(t, "b", long.Team)
 		require.Equal(t, 600+3*(30+270*16.0), long.Cost)
+	})
+	t.Run("a wait that is known in part", func(t *testing.T) {
+		queued := fetchData[Runs](t, h, runsOnMonday+"workload=queued").Runs[0]
+		require.Equal(t, 30.0, queued.WaitSeconds)
+		require.True(t, queued.WaitIsLowerBound)
 	})
 	t.Run("fields", func(t *testing.T) {
 		require.JSONEq(t, `{"total": 4, "currency": "EUR", "notes": [], "runs": [{

@@ -33,6 +33,7 @@ export interface Run {
   end: string;
   durationSeconds: number;
   waitSeconds: Value;
+  waitIsLowerBound?: boolean;
   gpus: number;
   interruptions: number;
   failures: string[];
@@ -70,7 +71,10 @@ export const runStates: Labels = {
 export const hasEnded = (run: Run) => run.state !== "running" && run.state !== "requeued";
 export const stateName = (run: Run) => runStates[run.state] ?? run.state;
 export const runName = (run: Run) => (run.name ? `${run.name} (${run.workload})` : run.workload || "Unnamed workload");
-export const formatWait = (run: Run) => (run.waitSeconds === null ? "unknown" : formatAge(run.waitSeconds));
+export function formatWait(run: Run) {
+  if (run.waitSeconds === null) return "unknown";
+  return (run.waitIsLowerBound ? "≥ " : "") + formatAge(run.waitSeconds);
+}
 export const formatCost = (run: Run) => (run.cost === null ? "unknown" : format(run.cost, "money"));
 
 export function formatGoodput(run: Run) {
