@@ -142,7 +142,7 @@ func TestSimulatedRuns(t *testing.T) {
 			}
 			require.NotZero(t, interruptions)
 			// benchmarks/results/operations.md explains the known misses. These numbers may only fall.
-			knownMisses := map[site.Scheduler]int{site.Kubernetes: 7, site.Slurm: 6}
+			knownMisses := map[site.Scheduler]int{site.Kubernetes: 7, site.Slurm: 5}
 			if testing.Short() {
 				knownMisses = nil
 			}

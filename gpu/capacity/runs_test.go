@@ -176,7 +176,7 @@ func TestRuns(t *testing.T) {
 	s.during(-50, -49, 3600, run.MetricSeconds, "workload=resumed team=b phase=idle")
 	s.hold(5, 6, 4, "workload=queued team=a", "state=requeued")
 	s.hold(400, 401, 4, "workload=queued team=a", "state=completed")
-	s.during(5, 6, 10, run.MetricAttemptWait, "workload=queued team=a attempt=1 lower_bound=true")
+	s.during(5, 6, 100, run.MetricAttemptWait, "workload=queued team=a attempt=1 lower_bound=true")
 	s.during(400, 401, 20, run.MetricAttemptWait, "workload=queued team=a attempt=2")
 	s.hold(3, 20, 8, "workload=chat namespace=ml run=1 team=a", "state=running service=true")
 	s.hold(-5, 0, 8, "workload=chat namespace=ml run=0 team=a", "state=completed")
@@ -216,7 +216,7 @@ func TestRuns(t *testing.T) {
 	})
 	t.Run("a wait that is known in part", func(t *testing.T) {
 		queued := fetchData[Runs](t, h, runsOnMonday+"workload=queued").Runs[0]
-		require.Equal(t, 30.0, queued.WaitSeconds)
+		require.Equal(t, 120.0, queued.WaitSeconds)
 		require.True(t, queued.WaitIsLowerBound)
 	})
 	t.Run("fields", func(t *testing.T) {

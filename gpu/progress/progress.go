@@ -38,7 +38,8 @@ type Status struct {
 	isUnusual bool          // It is over twice as long as any earlier one.
 	IsStopped bool          // It is unusual, and has lasted for minStop.
 
-	Restarted bool // Its counts show a new process, or one that has gone back to a checkpoint.
+	IsFirstCount bool // Its count has just left zero.
+	Restarted    bool // Its counts show a new process, or one that has gone back to a checkpoint.
 	// EarlyWork is for how many seconds it had iterated before the step at which its count first rose. That is stated
 	// once after each start, when its pace is known.
 	EarlyWork float64

@@ -78,13 +78,13 @@ func (w *trainer) count(report *signal.Report, at clock) (s Status) {
 func (w *trainer) countIterations(report *signal.Report, at clock, s *Status) {
 	count := report.Steps.Max
 	// Nothing says when the iterations of the first count were done. They may only have been loaded from a checkpoint.
-	isFirstCount := w.iterations == 0 && count > 0 && w.lastPause == 0
-	if isFirstCount {
+	s.IsFirstCount = w.iterations == 0 && count > 0 && w.lastPause == 0
+	if s.IsFirstCount {
 		w.iterations = count
 	}
 	increase, hasFallen := report.Steps.Change(w.iterations)
 	s.Restarted = w.hasRestarted(report, at)
-	if s.Restarted || isFirstCount {
+	if s.Restarted || s.IsFirstCount {
 		increase = 0
 	}
 
@@ -94,7 +94,7 @@ func (w *trainer) countIterations(report *signal.Report, at clock, s *Status) {
 	if isFirstReading {
 		w.process = process{}
 	}
-	if isFirstReading || isFirstCount || hasFallen {
+	if isFirstReading || s.IsFirstCount || hasFallen {
 		w.pausedSince = at.previous
 	}
 	if increase > 0 {

@@ -30,7 +30,7 @@ func (r *run) save(out *output.Writer) {
 		"failure", r.failure, "serves", output.Flag(r.serves), "counts_steps", output.Flag(r.countsIterations),
 		"counts_checkpoints", output.Flag(r.countsCheckpoints), "worked", output.Flag(r.hasWorked),
 		"iterated", output.Flag(r.hasIterated), "interrupted", output.Flag(r.isInterrupted),
-		"late", output.Flag(r.isLate))...)
+		"late", output.Flag(r.isLate), "own_count", output.Flag(r.hasOwnCount))...)
 	out.SaveFields(recordField, r.fields(), r.labels()...)
 	if r.countsCheckpoints { // If a recomputation changes this, it changes what a later interruption costs.
 		out.Digest(r.Cluster, r.Name, "unsaved", fmt.Sprint(r.unsaved))
@@ -48,7 +48,7 @@ func (t *Tracker) Restore(records output.Records) {
 			countsIterations: r.Has("counts_steps"), countsCheckpoints: r.Has("counts_checkpoints"),
 			attempt: attempt{
 				hasWorked: r.Has("worked"), hasIterated: r.Has("iterated"), isInterrupted: r.Has("interrupted"),
-				isLate: r.Has("late"),
+				isLate: r.Has("late"), hasOwnCount: r.Has("own_count"),
 			},
 		}
 	}

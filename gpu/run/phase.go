@@ -83,6 +83,9 @@ func (t *Tracker) noteProgress(r *run, h *ledger.Holding, p progress.Status) {
 	} else if h.Busy > 0 {
 		r.unobserved += t.seconds
 	}
+	if p.Advanced() || p.IsFirstCount {
+		r.hasOwnCount = true
+	}
 	if p.Advanced() && !r.hasIterated {
 		t.extendStartup(r)
 		r.hasIterated = true

@@ -68,6 +68,7 @@ type attempt struct {
 	scheduledAt float64 // The latest start that its scheduler has stated for any of its holders.
 
 	hasWorked, hasIterated bool
+	hasOwnCount            bool // Until then, a count that falls is that of the previous attempt.
 	isInterrupted          bool // That has been counted.
 	isLate                 bool // Its next iteration was overdue when it last counted them.
 
@@ -193,9 +194,10 @@ func (t *Tracker) hold(key allocation.Workload, h *ledger.Holding, p progress.St
 		}
 		p.Saved = false
 		p.NewIterations = 0
+		p.IsFirstCount = false
 		t.interrupt(r)
 		r.attempt = attempt{since: t.now}
-	case p.Restarted && r.hasIterated:
+	case p.Restarted && r.hasOwnCount:
 		t.bookUnseenStartup(r, h)
 		t.interrupt(r)
 		r.attempt = attempt{since: t.now, scheduledAt: r.scheduledAt, isInterrupted: true}
