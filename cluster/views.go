@@ -176,6 +176,7 @@ func (c *Cluster) buildReadView(s *state.State) *quorum.View {
 		}
 		if member := s.Gossip.Get(r.Name); member != nil {
 			m.Zone = member.Zone
+			m.Started = member.Started.UnixMilli()
 		}
 		if p := c.peers[r.Name]; p != nil && r.GRPC != "" {
 			m.Ingester = p.store

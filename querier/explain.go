@@ -156,6 +156,9 @@ func (o *scanOpener) describeScan(s tenantScan, e *plan.Explanation) {
 
 	mint, maxt := s.Bounds()
 	lines := o.q.stores.describeSelector(s, mint, maxt)
+	if recent := l.selected.recent(); recent.Matched+recent.Refetched > 0 {
+		lines = append(lines, fmt.Sprintf("digests: %d series matched, %d refetched", recent.Matched, recent.Refetched))
+	}
 	lines = append(lines, req.Describe()...)
 	e.Details = append(e.Details, s.label(lines)...)
 	if l.stats != nil {

@@ -372,12 +372,29 @@ func (sel *selected) scanIngesters(probed []*catalog.Period) error {
 		sel.read.bypassedIngesters.Store(true)
 	}
 
+	if len(probed) == 0 && sel.allowsDigestRead(from, to) {
+		rules := &sel.rules
+		req.Output = &source.Output{Start: rules.Start, End: rules.End, Deduplicate: rules.HAReplicas, Now: rules.Now}
+	}
+
 	recent, err := sel.stores.ingesters.Scan(sel.ctx, req)
 	if err != nil {
 		return sel.outage.ofIngesters(err)
 	}
 	sel.inputs.Recent = recent
 	return nil
+}
+
+// allowsDigestRead reports whether a read of [from, to] (Unix ms) without planned ranges meets the conditions of
+// source.Request.Output.
+func (sel *selected) allowsDigestRead(from, to int64) bool {
+	if canRetry := sel.read.mode.hasWindow() && !sel.read.allReplicas; !canRetry {
+		return false
+	}
+	if len(sel.rules.Tombstones) > 0 || sel.rules.MergesAliases() {
+		return false
+	}
+	return sel.view == nil || len(sel.view.Raw(from, to)) == 0
 }
 
 // maxLocalSeries is the number of series up to which an ingester's own blocks are preferred to today's copies. For the

@@ -47,6 +47,8 @@ type Request struct {
 	Shard      encoding.Shard
 	// Within promises that only this range will be streamed, so the source may omit other series.
 	Within IDRange
+	// SkipShardKeys has a bit for each ID.ShardKey whose series the source may omit too.
+	SkipShardKeys uint64
 	Identity
 
 	// LabelsOnly promises that no samples will be read.
@@ -62,6 +64,9 @@ type Request struct {
 	PartialResponse bool
 	// AllReplicas reads every ingester that has the series instead of a quorum. See replicas.ErrUnconfirmed.
 	AllReplicas bool
+	// Output, if set, allows a digest read. The caller must take the series from no other source, neither mask nor rename
+	// them, and handle replicas.ErrUnconfirmed.
+	Output *Output
 
 	// The remaining fields concern only ingesters, whose samples may be in the bucket too.
 
@@ -81,15 +86,12 @@ func (r *Request) ShardKeys() (keys uint64) {
 	if len(r.Renames) > 0 || slices.ContainsFunc(r.ReplicaLabels, encoding.IsShardLabel) {
 		return math.MaxUint64 // The Identity may give a series another key than its stored labels do.
 	}
-	from, to := r.Within.From, r.Within.To
 	for key := range uint8(encoding.MaxShards) {
-		// The key is the top bits of an ID. Although To is exclusive, smaller IDs can have its key, hence the <=.
-		inRange := (from == nil || key >= from.ShardKey()) && (to == nil || key <= to.ShardKey())
-		if inRange && r.Shard.Contains(encoding.FirstID(key)) {
+		if r.Within.MayHave(key) && r.Shard.Contains(encoding.FirstID(key)) {
 			keys |= 1 << key
 		}
 	}
-	return keys
+	return keys &^ r.SkipShardKeys
 }
 
 // Selection is the result of a scan. It is safe for concurrent use.
@@ -133,9 +135,11 @@ type Summary struct {
 	Opened []ulid.ULID
 	// Unconfirmed is set if a quorum of ingesters was read, but not all that have the series.
 	Unconfirmed bool
+	// Matched and Refetched count the stored series that a digest read takes from one ingester, and from several.
+	Matched, Refetched int
 }
 
-// Add makes s describe the series of o too. It leaves Blocks and Opened as they are.
+// Add makes s describe the series of o too. It leaves Blocks, Opened, Matched and Refetched as they are.
 func (s *Summary) Add(o Summary) {
 	if o.Rows > s.Rows || len(s.Quantiles) == 0 {
 		s.Quantiles = o.Quantiles
@@ -234,6 +238,12 @@ type Pacer interface {
 
 // IDRange is the range [From, To) of series IDs. A nil bound is unlimited.
 type IDRange struct{ From, To *encoding.ID }
+
+// MayHave reports whether an ID in r may have the given shard key.
+func (r IDRange) MayHave(key uint8) bool {
+	// The key is the top bits of an ID. Although To is exclusive, smaller IDs can have its key, hence the <=.
+	return (r.From == nil || key >= r.From.ShardKey()) && (r.To == nil || key <= r.To.ShardKey())
+}
 
 // Clip returns those of the sorted refs that are in r.
 func (r IDRange) Clip(refs []Ref) []Ref {

@@ -341,6 +341,7 @@ func (s *server) initQuerier() error {
 	if s.cluster != nil {
 		cfg := quorum.DefaultConfig()
 		cfg.Keys = s.flags.slotKeys()
+		cfg.Zone = s.flags.Node.Zone
 		options.Ingesters = quorum.New(cfg, s.cluster.ReadView, s.registry)
 		options.IngestersCompleteSince = s.cluster.CompleteSince
 		options.Queriers = s.cluster.Queriers

@@ -133,6 +133,7 @@ func (a *Appender) store(s *Series, sample *Sample) (_ Outcome, inMemory bool, _
 		freeUntil = found.freeUntil
 	}
 
+	s.sums.add(sample, s.pace.Last)
 	// The head has no sample of the series after pace.Last, but a block may; see Series.freeUntil.
 	if t <= s.pace.Last {
 		s.insertLate(sample, freeUntil, a.head.opts.ChunkRange)

@@ -222,6 +222,7 @@ func (c *checkpoint) addSeries(s *Series) chunkList {
 	// cut has moved to blocks.
 	if covered := c.head.covered; covered != nil {
 		s.pace.Forget(covered.maxTime)
+		s.forgetSums(covered.maxTime)
 	}
 	state := seriesState{pace: s.pace, stale: s.stale}
 	if s.open != nil {

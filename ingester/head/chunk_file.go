@@ -201,6 +201,7 @@ func (h *Head) dropDamagedPages(ctx context.Context) (found bool, _ error) {
 		for s := range h.AllSeries() {
 			s.mu.Lock()
 			s.pace.Forget(s.pace.Last)
+			s.forgetSums(s.pace.Last)
 			s.mu.Unlock()
 		}
 	}

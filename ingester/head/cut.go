@@ -217,6 +217,7 @@ func (h *Head) reviewAfterCut(s *Series) (hasSamples bool, _ error) {
 	}
 	if newest < s.pace.Last {
 		s.pace.Restart(newest)
+		s.forgetSums(newest)
 		// A block now has samples after pace.Last, so appends must search for duplicates again.
 		s.forgetFreeRanges()
 		h.setStale(s, false)

@@ -275,6 +275,7 @@ func (r *replayer) restoreState(s *Series, state seriesState) error {
 	}
 	// Restore the pace last. With pace.Last already set, store would take the samples above for late ones.
 	s.pace = state.pace
+	s.forgetSums(s.pace.Last)
 	// The series' closed chunks up to this checkpoint are in chunk files.
 	s.filed = r.checkpoint
 	r.head.setStale(s, state.stale)

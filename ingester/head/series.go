@@ -10,7 +10,7 @@ import (
 	"github.com/varvedb/varve/blocks/source"
 )
 
-// Series is a series in the head. There are tens of millions, so the struct is kept to 112 bytes.
+// Series is a series in the head. There are tens of millions, so the struct is kept to 128 bytes.
 type Series struct {
 	id     uint64
 	set    *labelSet
@@ -22,6 +22,7 @@ type Series struct {
 	//
 	// INVARIANT: Neither memory nor a chunk file has a sample after pace.Last. A sample up to that time is late.
 	pace dedup.Pace
+	sums hourSums // Whatever removes samples or sets pace.Last must call forgetSums.
 	// freeUntil spares samples that are in order a search for duplicates. It is math.MaxInt64 unless the series is
 	// filling in time ranges that blocks already cover, or has yet to find out.
 	//

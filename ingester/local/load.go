@@ -9,6 +9,7 @@ import (
 	"github.com/varvedb/varve/blocks/dedup"
 	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/ingester/head"
 )
 
 // piecesOf yields the pieces of a series in the order of their blocks.
@@ -105,6 +106,14 @@ func (s *selection) Pace(ref source.Ref, from, to int64) (_ dedup.Pace, known bo
 	default:
 		return dedup.EmptyPace(), true
 	}
+}
+
+// Checksum implements source.Checksummer. Only the head keeps checksums.
+func (s *selection) Checksum(ref source.Ref) (checksum uint64, known bool) {
+	if isInBlock := s.chains != nil && s.chains[ref.Row].first != 0; isInBlock {
+		return 0, false
+	}
+	return s.headSeriesOf(ref).Checksum(head.Range{Min: s.req.Start, Max: s.req.End})
 }
 
 // blockPace reads the chunks of a piece, unless an earlier query has measured them. AppendChunks reports any error.

@@ -51,11 +51,7 @@ func (c *ReadClient) Scan(ctx context.Context, req source.Request) (source.Selec
 
 	list := fromSummary(summary)
 	if !summary.GetInline() {
-		req.Probe = nil // The summary already says which of these time ranges have samples.
-		if !list.Info.Truncated {
-			req.Limit = 0 // New series must not displace those of a result that is reported as complete.
-		}
-		return &largeSelection{List: list, client: c, req: req, opened: summary.GetOpened()}, nil
+		return c.newLargeSelection(req, list, summary)
 	}
 
 	req.Retain = true // Several parts of a query may read the batches.
@@ -86,9 +82,54 @@ type largeSelection struct {
 	closers []func()
 }
 
+func (c *ReadClient) newLargeSelection(
+	req source.Request, list source.List, summary *storepb.Summary,
+) (source.Selection, error) {
+	req.Probe = nil // The summary already says which of these time ranges have samples.
+	if !list.Info.Truncated {
+		req.Limit = 0 // New series must not displace those of a result that is reported as complete.
+	}
+	sel := &largeSelection{List: list, client: c, req: req, opened: summary.GetOpened()}
+	if summary.GetDigests() == nil || req.Output == nil {
+		return sel, nil
+	}
+	digests, err := fromDigests(summary.GetDigests())
+	if err != nil {
+		return nil, c.invalidResponse(err)
+	}
+	return divisibleSelection{sel, digests}, nil
+}
+
+// divisibleSelection implements source.Divisible.
+type divisibleSelection struct {
+	*largeSelection
+	digests []source.Digest
+}
+
+func (s divisibleSelection) Digests() []source.Digest { return s.digests }
+
+func (s divisibleSelection) StreamsOf(ctx context.Context, ids source.IDRange, share source.Share) []source.Stream {
+	in := s.readRequest(ids)
+	in.Share = &storepb.Share{Sole: toGroups(share.Sole, ids), Joint: toGroups(share.Joint, ids)}
+	if len(in.Share.Sole)+len(in.Share.Joint) == 0 {
+		return nil
+	}
+	if len(s.Replicas) < 2 { // A second HA replica would be new, and must stay separate for describes to leave it out.
+		in.Scan.Output.Deduplicate = false
+	}
+	return s.read(ctx, in)
+}
+
 func (s *largeSelection) Streams(ctx context.Context, ids source.IDRange) []source.Stream {
+	return s.read(ctx, s.readRequest(ids))
+}
+
+func (s *largeSelection) readRequest(ids source.IDRange) *storepb.ReadRequest {
+	return &storepb.ReadRequest{Scan: toRequest(s.req), From: toID(ids.From), To: toID(ids.To)}
+}
+
+func (s *largeSelection) read(ctx context.Context, in *storepb.ReadRequest) []source.Stream {
 	ctx, cancel := context.WithCancel(ctx)
-	in := &storepb.ReadRequest{Scan: toRequest(s.req), From: toID(ids.From), To: toID(ids.To)}
 	stream, err := s.client.rpc.Read(ctx, in) // Ask now, so that the ingesters work in parallel.
 	r := s.client.newFrameReader(ctx, s.req, stream)
 	s.mu.Lock()
@@ -119,7 +160,7 @@ func (s *largeSelection) describes(name source.Name, haReplica string) bool {
 	_, hasMetric := slices.BinarySearch(s.Info.Metrics, name.Metric)
 	// A summary lists at most two HA replicas (see source.AddHAReplica), so a list of two rules none out.
 	hasReplica := len(s.Replicas) > 1 || slices.Contains(s.Replicas, haReplica)
-	isNew := func(l labels.Label) bool { return !s.HasLabel(l.Name) }
+	isNew := func(l labels.Label) bool { return !s.HasLabel(l.Name) && !slices.Contains(s.req.ReplicaLabels, l.Name) }
 	if !hasMetric || !hasReplica {
 		return false
 	}

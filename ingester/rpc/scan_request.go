@@ -17,7 +17,7 @@ import (
 
 // This file converts requests and summaries to and from their protobuf messages.
 
-// toRequest omits Within, which the server takes from the bounds of a ReadRequest.
+// toRequest omits Within and SkipShardKeys, which the server derives from a ReadRequest.
 func toRequest(req source.Request) *storepb.ScanRequest {
 	out := &storepb.ScanRequest{
 		Tenant:        req.Tenant,
@@ -31,6 +31,9 @@ func toRequest(req source.Request) *storepb.ScanRequest {
 		LabelsOnly:    req.LabelsOnly,
 		Limit:         uint64(req.Limit),
 		Probe:         convert(req.Probe, toTimeRange),
+	}
+	if o := req.Output; o != nil {
+		out.Output = &storepb.Output{Start: o.Start, End: o.End, Deduplicate: o.Deduplicate, Now: o.Now}
 	}
 	for _, pair := range req.Renames {
 		out.Renames = append(out.Renames, pair[:]...)
@@ -57,6 +60,9 @@ func fromRequest(in *storepb.ScanRequest) (req source.Request, err error) {
 		Probe:        convert(in.GetProbe(), fromTimeRange),
 		Uploaded:     series.BlockSet{},
 		SkipUploaded: true,
+	}
+	if o := in.GetOutput(); o != nil {
+		req.Output = &source.Output{Start: o.GetStart(), End: o.GetEnd(), Deduplicate: o.GetDeduplicate(), Now: o.GetNow()}
 	}
 	if err := req.Shard.Validate(); err != nil {
 		return req, err
@@ -133,6 +139,41 @@ func fromSummary(in *storepb.Summary) source.List {
 		Quantiles:  convert(in.GetQuantiles(), func(id *storepb.SeriesID) encoding.ID { return *fromID(id) }),
 	}
 	return source.List{Info: info, Replicas: convert(in.GetHaReplicas(), toString)}
+}
+
+func toDigests(digests []source.Digest) *storepb.Digests {
+	out := &storepb.Digests{}
+	for _, d := range digests {
+		out.Groups = append(out.Groups, uint64(d.Group))
+		out.Series = append(out.Series, d.Series)
+		out.Known = append(out.Known, d.Known)
+		out.Checksums = append(out.Checksums, d.Checksum)
+	}
+	return out
+}
+
+func fromDigests(in *storepb.Digests) ([]source.Digest, error) {
+	n := len(in.Groups)
+	if len(in.Series) != n || len(in.Known) != n || len(in.Checksums) != n {
+		return nil, fmt.Errorf("column lengths differ in the digests of %d groups", n)
+	}
+	digests := make([]source.Digest, n)
+	for i, group := range in.Groups {
+		digests[i] = source.Digest{
+			Group: source.Group(group), Series: in.Series[i], Known: in.Known[i], Checksum: in.Checksums[i],
+		}
+	}
+	return digests, nil
+}
+
+// toGroups returns those of the groups that may have series in a range of IDs.
+func toGroups(groups []source.Group, ids source.IDRange) (out []uint64) {
+	for _, g := range groups {
+		if ids.MayHave(g.ShardKey()) {
+			out = append(out, uint64(g))
+		}
+	}
+	return out
 }
 
 func toID(id *encoding.ID) *storepb.SeriesID {

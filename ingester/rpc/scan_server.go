@@ -2,8 +2,9 @@ package rpc
 
 import (
 	"context"
+	"errors"
 	"fmt"
-	"math"
+	"slices"
 
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
@@ -22,48 +23,96 @@ const (
 	// maxInlineSeries is the most series that a lookup returns at once, which saves most queries a second call. Larger
 	// selections are read only when an operator is ready for them, so that they wait neither here nor in the querier.
 	maxInlineSeries = 2048
+	// fewSeries is the most series for which neither compression nor the second call of a digest read pays.
+	fewSeries = 256
+	// maxDigests limits a summary to a few megabytes. The largest fleets have a tenth as many nodes.
+	maxDigests = 1 << 18
 )
 
 type frameStream = grpc.ServerStreamingServer[storepb.ScanFrame]
 
 // Lookup sends the summary of a selection, and also its series if they are few.
 func (s *readServer) Lookup(in *storepb.ScanRequest, stream frameStream) error {
-	allIDs := source.IDRange{}
-	return s.scan(stream, in, allIDs, maxInlineSeries)
-}
-
-// Read selects the series again, and sends the summary and all series in a range of IDs.
-func (s *readServer) Read(in *storepb.ReadRequest, stream frameStream) error {
-	ids := source.IDRange{From: fromID(in.GetFrom()), To: fromID(in.GetTo())}
-	return s.scan(stream, in.GetScan(), ids, math.MaxInt)
-}
-
-// scan sends the summary of a selection, and then its series unless there are more than maxSeries.
-func (s *readServer) scan(stream frameStream, in *storepb.ScanRequest, within source.IDRange, maxSeries int) error {
 	req, err := fromRequest(in)
 	if err != nil {
 		return invalidRequest("scan", in.GetTenant(), err)
 	}
-	req.Within = within
+	return s.scan(stream, req, func(w *frameWriter, sel source.Selection) error {
+		summary := toSummary(sel)
+		summary.Digests = offerDigests(req, sel)
+		summary.Inline = summary.Series <= maxInlineSeries && summary.Digests == nil
+		if err := stream.Send(&storepb.ScanFrame{Summary: summary}); err != nil || !summary.Inline {
+			return err
+		}
+		return w.writeAll(sel)
+	})
+}
+
+// offerDigests returns the digests of a selection, or nil if it is better read without them.
+func offerDigests(req source.Request, sel source.Selection) *storepb.Digests {
+	list, ok := sel.(*source.List)
+	if !ok || req.Output == nil || list.Info.Series <= fewSeries {
+		return nil
+	}
+	digests := source.Digests(req, list)
+	// After a restart, none is known. They still tell the querier which groups it can compare among other ingesters, but
+	// so would the series themselves.
+	mayMatch := slices.ContainsFunc(digests, func(d source.Digest) bool { return d.Known })
+	isBetterInline := !mayMatch && list.Info.Series <= maxInlineSeries
+	if isBetterInline || len(digests) > maxDigests {
+		return nil
+	}
+	return toDigests(digests)
+}
+
+// Read selects the series again, and sends the summary and the series in a range of IDs.
+func (s *readServer) Read(in *storepb.ReadRequest, stream frameStream) error {
+	req, err := fromRequest(in.GetScan())
+	if err != nil {
+		return invalidRequest("scan", req.Tenant, err)
+	}
+	req.Within = source.IDRange{From: fromID(in.GetFrom()), To: fromID(in.GetTo())}
+	share := in.GetShare()
+	if share != nil && req.Output == nil {
+		return invalidRequest("scan", req.Tenant, errors.New("a share requires an output"))
+	}
+	if share != nil {
+		req.SkipShardKeys = ^(shardKeysOf(share.Sole) | shardKeysOf(share.Joint))
+	}
+	return s.scan(stream, req, func(w *frameWriter, sel source.Selection) error {
+		if err := stream.Send(&storepb.ScanFrame{Summary: toSummary(sel)}); err != nil {
+			return err
+		}
+		if share != nil {
+			return w.writeShare(sel, share)
+		}
+		return w.writeAll(sel)
+	})
+}
+
+func shardKeysOf(groups []uint64) (keys uint64) {
+	for _, g := range groups {
+		keys |= 1 << source.Group(g).ShardKey()
+	}
+	return keys
+}
+
+// scan selects the series of a request, and passes them to respond.
+func (s *readServer) scan(
+	stream frameStream, req source.Request, respond func(*frameWriter, source.Selection) error,
+) error {
 	return s.serve(stream.Context(), req.Tenant, func(ctx context.Context) error {
 		sel, err := s.ingester.Scan(ctx, req)
 		if err != nil {
 			return transport.ToStatus(err)
 		}
 		defer sel.Close()
-		summary := toSummary(sel)
-		summary.Inline = sel.Summary().Series <= maxSeries
-		if err := stream.Send(&storepb.ScanFrame{Summary: summary}); err != nil {
-			return err
+		if sel.Summary().Series > fewSeries {
+			_ = grpc.SetSendCompressor(ctx, transport.Compressor) // It fails if the querier runs an earlier build.
 		}
-		if !summary.Inline {
-			return nil
-		}
-
 		frame := s.getFrame()
 		defer s.putFrame(frame)
-		w := frameWriter{ctx: ctx, req: req, stream: stream, frame: frame}
-		return w.writeAll(sel, within)
+		return respond(&frameWriter{ctx: ctx, req: req, stream: stream, frame: frame}, sel)
 	})
 }
 
@@ -108,13 +157,37 @@ type frameWriter struct {
 	chunks      []replicas.Chunk // The chunks of the current series.
 }
 
-func (w *frameWriter) writeAll(sel source.Selection, ids source.IDRange) error {
-	join := source.NewJoin(sel.Streams(w.ctx, ids))
+func (w *frameWriter) writeAll(sel source.Selection) error { return w.writeEach(sel, w.writeStored) }
+
+// writeShare writes an ingester's part of a digest read. A group that the share does not list is read from another
+// ingester, or was created after the query had started.
+func (w *frameWriter) writeShare(sel source.Selection, share *storepb.Share) error {
+	isSole := make(map[source.Group]bool, len(share.Sole)+len(share.Joint))
+	for _, g := range share.Sole {
+		isSole[source.Group(g)] = true
+	}
+	for _, g := range share.Joint {
+		isSole[source.Group(g)] = false
+	}
+	grouper := source.NewGrouper(w.req)
+	builder := &outputBuilder{req: &w.req}
+	return w.writeEach(sel, func(copies []source.Copy) error {
+		switch sole, isListed := isSole[grouper.Of(copies[0].Table, copies[0].Ref)]; {
+		case sole:
+			return w.writeOutput(builder, copies)
+		case isListed:
+			return w.writeStored(copies)
+		}
+		return nil
+	})
+}
+
+// writeEach calls write with the stored series of each ID, and sends the last frame.
+func (w *frameWriter) writeEach(sel source.Selection, write func([]source.Copy) error) error {
+	join := source.NewJoin(sel.Streams(w.ctx, w.req.Within))
 	for join.Next() {
-		for _, c := range join.Copies {
-			if err := w.write(c); err != nil {
-				return err
-			}
+		if err := write(join.Copies); err != nil {
+			return err
 		}
 	}
 	if err := join.Err(); err != nil {
@@ -123,12 +196,39 @@ func (w *frameWriter) writeAll(sel source.Selection, ids source.IDRange) error {
 	return w.flush()
 }
 
-// write adds a series. If the frame fills up, the series continues in the next one, with its labels repeated.
-func (w *frameWriter) write(c source.Copy) error {
-	if err := w.load(c); err != nil {
-		metric := c.Table.Get(c.Row, model.MetricNameLabel)
-		return transport.ToStatus(fmt.Errorf("read chunks of metric %s: %w", metric, err))
+func (w *frameWriter) writeStored(copies []source.Copy) error {
+	for _, c := range copies {
+		if err := w.load(c); err != nil {
+			return readError(c, err)
+		}
+		if err := w.write(c); err != nil {
+			return err
+		}
 	}
+	return nil
+}
+
+func (w *frameWriter) writeOutput(b *outputBuilder, copies []source.Copy) (err error) {
+	w.chunks, err = b.build(w.chunks[:0], copies)
+	switch {
+	case errors.Is(err, errNoOutput):
+		return w.writeStored(copies)
+	case err != nil:
+		return readError(copies[0], err)
+	case len(w.chunks) == 0:
+		return nil
+	}
+	return w.write(copies[0])
+}
+
+func readError(c source.Copy, err error) error {
+	metric := c.Table.Get(c.Row, model.MetricNameLabel)
+	return transport.ToStatus(fmt.Errorf("read chunks of metric %s: %w", metric, err))
+}
+
+// write adds a series with w.chunks. If the frame fills up, the series continues in the next one, with its labels
+// repeated.
+func (w *frameWriter) write(c source.Copy) error {
 	w.addSeries(c)
 	for i, chunk := range w.chunks {
 		if i > 0 && w.full() {

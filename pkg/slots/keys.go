@@ -50,6 +50,12 @@ func (k *Keys) Validate() error {
 	return nil
 }
 
+// Ignores reports whether none of the labels ever affects a slot.
+func (k *Keys) Ignores(names []string) bool {
+	isHashed := func(name string) bool { return !slices.Contains(k.replica, name) }
+	return !slices.ContainsFunc(names, isHashed)
+}
+
 // separator delimits hashed fields. It cannot occur in valid UTF-8.
 const separator = 0xff
 

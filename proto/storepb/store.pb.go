@@ -143,6 +143,7 @@ type ScanRequest struct {
 	Limit         uint64                 `protobuf:"varint,11,opt,name=limit,proto3" json:"limit,omitempty"`
 	Probe         []*TimeRange           `protobuf:"bytes,12,rep,name=probe,proto3" json:"probe,omitempty"`
 	SkipBlocks    [][]byte               `protobuf:"bytes,13,rep,name=skip_blocks,json=skipBlocks,proto3" json:"skip_blocks,omitempty"` // ULIDs of local blocks that the querier reads from the bucket instead.
+	Output        *Output                `protobuf:"bytes,14,opt,name=output,proto3" json:"output,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -268,6 +269,204 @@ func (x *ScanRequest) GetSkipBlocks() [][]byte {
 	return nil
 }
 
+func (x *ScanRequest) GetOutput() *Output {
+	if x != nil {
+		return x.Output
+	}
+	return nil
+}
+
+// Output mirrors source.Output.
+type Output struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Start         int64                  `protobuf:"varint,1,opt,name=start,proto3" json:"start,omitempty"`
+	End           int64                  `protobuf:"varint,2,opt,name=end,proto3" json:"end,omitempty"`
+	Deduplicate   bool                   `protobuf:"varint,3,opt,name=deduplicate,proto3" json:"deduplicate,omitempty"`
+	Now           int64                  `protobuf:"varint,4,opt,name=now,proto3" json:"now,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Output) Reset() {
+	*x = Output{}
+	mi := &file_store_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Output) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Output) ProtoMessage() {}
+
+func (x *Output) ProtoReflect() protoreflect.Message {
+	mi := &file_store_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Output.ProtoReflect.Descriptor instead.
+func (*Output) Descriptor() ([]byte, []int) {
+	return file_store_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *Output) GetStart() int64 {
+	if x != nil {
+		return x.Start
+	}
+	return 0
+}
+
+func (x *Output) GetEnd() int64 {
+	if x != nil {
+		return x.End
+	}
+	return 0
+}
+
+func (x *Output) GetDeduplicate() bool {
+	if x != nil {
+		return x.Deduplicate
+	}
+	return false
+}
+
+func (x *Output) GetNow() int64 {
+	if x != nil {
+		return x.Now
+	}
+	return 0
+}
+
+// Digests holds a source.Digest in each row.
+type Digests struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Groups        []uint64               `protobuf:"fixed64,1,rep,packed,name=groups,proto3" json:"groups,omitempty"`
+	Series        []uint32               `protobuf:"varint,2,rep,packed,name=series,proto3" json:"series,omitempty"`
+	Known         []bool                 `protobuf:"varint,3,rep,packed,name=known,proto3" json:"known,omitempty"`
+	Checksums     []uint64               `protobuf:"fixed64,4,rep,packed,name=checksums,proto3" json:"checksums,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Digests) Reset() {
+	*x = Digests{}
+	mi := &file_store_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Digests) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Digests) ProtoMessage() {}
+
+func (x *Digests) ProtoReflect() protoreflect.Message {
+	mi := &file_store_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Digests.ProtoReflect.Descriptor instead.
+func (*Digests) Descriptor() ([]byte, []int) {
+	return file_store_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *Digests) GetGroups() []uint64 {
+	if x != nil {
+		return x.Groups
+	}
+	return nil
+}
+
+func (x *Digests) GetSeries() []uint32 {
+	if x != nil {
+		return x.Series
+	}
+	return nil
+}
+
+func (x *Digests) GetKnown() []bool {
+	if x != nil {
+		return x.Known
+	}
+	return nil
+}
+
+func (x *Digests) GetChecksums() []uint64 {
+	if x != nil {
+		return x.Checksums
+	}
+	return nil
+}
+
+// Share mirrors source.Share.
+type Share struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Sole          []uint64               `protobuf:"fixed64,1,rep,packed,name=sole,proto3" json:"sole,omitempty"`
+	Joint         []uint64               `protobuf:"fixed64,2,rep,packed,name=joint,proto3" json:"joint,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Share) Reset() {
+	*x = Share{}
+	mi := &file_store_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Share) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Share) ProtoMessage() {}
+
+func (x *Share) ProtoReflect() protoreflect.Message {
+	mi := &file_store_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Share.ProtoReflect.Descriptor instead.
+func (*Share) Descriptor() ([]byte, []int) {
+	return file_store_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *Share) GetSole() []uint64 {
+	if x != nil {
+		return x.Sole
+	}
+	return nil
+}
+
+func (x *Share) GetJoint() []uint64 {
+	if x != nil {
+		return x.Joint
+	}
+	return nil
+}
+
 // TimeRange is half-open.
 type TimeRange struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -279,7 +478,7 @@ type TimeRange struct {
 
 func (x *TimeRange) Reset() {
 	*x = TimeRange{}
-	mi := &file_store_proto_msgTypes[3]
+	mi := &file_store_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -291,7 +490,7 @@ func (x *TimeRange) String() string {
 func (*TimeRange) ProtoMessage() {}
 
 func (x *TimeRange) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[3]
+	mi := &file_store_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -304,7 +503,7 @@ func (x *TimeRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TimeRange.ProtoReflect.Descriptor instead.
 func (*TimeRange) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{3}
+	return file_store_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *TimeRange) GetFrom() int64 {
@@ -331,7 +530,7 @@ type SeriesID struct {
 
 func (x *SeriesID) Reset() {
 	*x = SeriesID{}
-	mi := &file_store_proto_msgTypes[4]
+	mi := &file_store_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -343,7 +542,7 @@ func (x *SeriesID) String() string {
 func (*SeriesID) ProtoMessage() {}
 
 func (x *SeriesID) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[4]
+	mi := &file_store_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -356,7 +555,7 @@ func (x *SeriesID) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SeriesID.ProtoReflect.Descriptor instead.
 func (*SeriesID) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{4}
+	return file_store_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *SeriesID) GetLocality() uint64 {
@@ -376,15 +575,16 @@ func (x *SeriesID) GetHash() uint64 {
 type ReadRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Scan          *ScanRequest           `protobuf:"bytes,1,opt,name=scan,proto3" json:"scan,omitempty"`
-	From          *SeriesID              `protobuf:"bytes,2,opt,name=from,proto3" json:"from,omitempty"` // Inclusive, or absent.
-	To            *SeriesID              `protobuf:"bytes,3,opt,name=to,proto3" json:"to,omitempty"`     // Exclusive, or absent.
+	From          *SeriesID              `protobuf:"bytes,2,opt,name=from,proto3" json:"from,omitempty"`   // Inclusive, or absent.
+	To            *SeriesID              `protobuf:"bytes,3,opt,name=to,proto3" json:"to,omitempty"`       // Exclusive, or absent.
+	Share         *Share                 `protobuf:"bytes,4,opt,name=share,proto3" json:"share,omitempty"` // Absent for all series. It requires scan.output.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReadRequest) Reset() {
 	*x = ReadRequest{}
-	mi := &file_store_proto_msgTypes[5]
+	mi := &file_store_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -396,7 +596,7 @@ func (x *ReadRequest) String() string {
 func (*ReadRequest) ProtoMessage() {}
 
 func (x *ReadRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[5]
+	mi := &file_store_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -409,7 +609,7 @@ func (x *ReadRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadRequest.ProtoReflect.Descriptor instead.
 func (*ReadRequest) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{5}
+	return file_store_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ReadRequest) GetScan() *ScanRequest {
@@ -433,27 +633,37 @@ func (x *ReadRequest) GetTo() *SeriesID {
 	return nil
 }
 
+func (x *ReadRequest) GetShare() *Share {
+	if x != nil {
+		return x.Share
+	}
+	return nil
+}
+
 // Summary mirrors source.Summary.
 type Summary struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Series        uint64                 `protobuf:"varint,1,opt,name=series,proto3" json:"series,omitempty"`
-	Rows          int64                  `protobuf:"varint,2,opt,name=rows,proto3" json:"rows,omitempty"`
-	Metrics       [][]byte               `protobuf:"bytes,3,rep,name=metrics,proto3" json:"metrics,omitempty"`
-	Labels        [][]byte               `protobuf:"bytes,4,rep,name=labels,proto3" json:"labels,omitempty"`
-	Histograms    bool                   `protobuf:"varint,5,opt,name=histograms,proto3" json:"histograms,omitempty"`
-	Quantiles     []*SeriesID            `protobuf:"bytes,6,rep,name=quantiles,proto3" json:"quantiles,omitempty"`
-	Truncated     bool                   `protobuf:"varint,7,opt,name=truncated,proto3" json:"truncated,omitempty"`
-	Occupied      []*TimeRange           `protobuf:"bytes,8,rep,name=occupied,proto3" json:"occupied,omitempty"`
-	HaReplicas    [][]byte               `protobuf:"bytes,9,rep,name=ha_replicas,json=haReplicas,proto3" json:"ha_replicas,omitempty"`
-	Inline        bool                   `protobuf:"varint,10,opt,name=inline,proto3" json:"inline,omitempty"` // The series follow in the same stream.
-	Opened        [][]byte               `protobuf:"bytes,11,rep,name=opened,proto3" json:"opened,omitempty"`  // ULIDs.
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	Series     uint64                 `protobuf:"varint,1,opt,name=series,proto3" json:"series,omitempty"`
+	Rows       int64                  `protobuf:"varint,2,opt,name=rows,proto3" json:"rows,omitempty"`
+	Metrics    [][]byte               `protobuf:"bytes,3,rep,name=metrics,proto3" json:"metrics,omitempty"`
+	Labels     [][]byte               `protobuf:"bytes,4,rep,name=labels,proto3" json:"labels,omitempty"`
+	Histograms bool                   `protobuf:"varint,5,opt,name=histograms,proto3" json:"histograms,omitempty"`
+	Quantiles  []*SeriesID            `protobuf:"bytes,6,rep,name=quantiles,proto3" json:"quantiles,omitempty"`
+	Truncated  bool                   `protobuf:"varint,7,opt,name=truncated,proto3" json:"truncated,omitempty"`
+	Occupied   []*TimeRange           `protobuf:"bytes,8,rep,name=occupied,proto3" json:"occupied,omitempty"`
+	HaReplicas [][]byte               `protobuf:"bytes,9,rep,name=ha_replicas,json=haReplicas,proto3" json:"ha_replicas,omitempty"`
+	Inline     bool                   `protobuf:"varint,10,opt,name=inline,proto3" json:"inline,omitempty"` // The series follow in the same stream.
+	Opened     [][]byte               `protobuf:"bytes,11,rep,name=opened,proto3" json:"opened,omitempty"`  // ULIDs.
+	// Present if a Lookup offers a digest read. A build that groups series or deduplicates them differently must use
+	// another field number.
+	Digests       *Digests `protobuf:"bytes,12,opt,name=digests,proto3" json:"digests,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Summary) Reset() {
 	*x = Summary{}
-	mi := &file_store_proto_msgTypes[6]
+	mi := &file_store_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -465,7 +675,7 @@ func (x *Summary) String() string {
 func (*Summary) ProtoMessage() {}
 
 func (x *Summary) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[6]
+	mi := &file_store_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -478,7 +688,7 @@ func (x *Summary) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Summary.ProtoReflect.Descriptor instead.
 func (*Summary) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{6}
+	return file_store_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Summary) GetSeries() uint64 {
@@ -558,6 +768,13 @@ func (x *Summary) GetOpened() [][]byte {
 	return nil
 }
 
+func (x *Summary) GetDigests() *Digests {
+	if x != nil {
+		return x.Digests
+	}
+	return nil
+}
+
 // ScanFrame holds about 256 KiB of series in a columnar encoding, in the order of a source.Stream. Label sets are
 // concatenated in labels, each encoded as the sorted label fields of a remote write 1.0 TimeSeries (see
 // series.LabelBytes). Chunks are concatenated in data, unmodified. For example:
@@ -593,7 +810,7 @@ type ScanFrame struct {
 
 func (x *ScanFrame) Reset() {
 	*x = ScanFrame{}
-	mi := &file_store_proto_msgTypes[7]
+	mi := &file_store_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -605,7 +822,7 @@ func (x *ScanFrame) String() string {
 func (*ScanFrame) ProtoMessage() {}
 
 func (x *ScanFrame) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[7]
+	mi := &file_store_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -618,7 +835,7 @@ func (x *ScanFrame) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanFrame.ProtoReflect.Descriptor instead.
 func (*ScanFrame) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{7}
+	return file_store_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ScanFrame) GetSummary() *Summary {
@@ -701,7 +918,7 @@ type LabelsRequest struct {
 
 func (x *LabelsRequest) Reset() {
 	*x = LabelsRequest{}
-	mi := &file_store_proto_msgTypes[8]
+	mi := &file_store_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -713,7 +930,7 @@ func (x *LabelsRequest) String() string {
 func (*LabelsRequest) ProtoMessage() {}
 
 func (x *LabelsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[8]
+	mi := &file_store_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -726,7 +943,7 @@ func (x *LabelsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LabelsRequest.ProtoReflect.Descriptor instead.
 func (*LabelsRequest) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{8}
+	return file_store_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *LabelsRequest) GetScan() *ScanRequest {
@@ -753,7 +970,7 @@ type LabelsFrame struct {
 
 func (x *LabelsFrame) Reset() {
 	*x = LabelsFrame{}
-	mi := &file_store_proto_msgTypes[9]
+	mi := &file_store_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -765,7 +982,7 @@ func (x *LabelsFrame) String() string {
 func (*LabelsFrame) ProtoMessage() {}
 
 func (x *LabelsFrame) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[9]
+	mi := &file_store_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -778,7 +995,7 @@ func (x *LabelsFrame) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LabelsFrame.ProtoReflect.Descriptor instead.
 func (*LabelsFrame) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{9}
+	return file_store_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *LabelsFrame) GetValues() [][]byte {
@@ -800,7 +1017,7 @@ type ExemplarsRequest struct {
 
 func (x *ExemplarsRequest) Reset() {
 	*x = ExemplarsRequest{}
-	mi := &file_store_proto_msgTypes[10]
+	mi := &file_store_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -812,7 +1029,7 @@ func (x *ExemplarsRequest) String() string {
 func (*ExemplarsRequest) ProtoMessage() {}
 
 func (x *ExemplarsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[10]
+	mi := &file_store_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -825,7 +1042,7 @@ func (x *ExemplarsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExemplarsRequest.ProtoReflect.Descriptor instead.
 func (*ExemplarsRequest) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{10}
+	return file_store_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ExemplarsRequest) GetTenant() string {
@@ -868,7 +1085,7 @@ type Exemplar struct {
 
 func (x *Exemplar) Reset() {
 	*x = Exemplar{}
-	mi := &file_store_proto_msgTypes[11]
+	mi := &file_store_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -880,7 +1097,7 @@ func (x *Exemplar) String() string {
 func (*Exemplar) ProtoMessage() {}
 
 func (x *Exemplar) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[11]
+	mi := &file_store_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -893,7 +1110,7 @@ func (x *Exemplar) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Exemplar.ProtoReflect.Descriptor instead.
 func (*Exemplar) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{11}
+	return file_store_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Exemplar) GetLabels() []byte {
@@ -934,7 +1151,7 @@ type ExemplarSeries struct {
 
 func (x *ExemplarSeries) Reset() {
 	*x = ExemplarSeries{}
-	mi := &file_store_proto_msgTypes[12]
+	mi := &file_store_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -946,7 +1163,7 @@ func (x *ExemplarSeries) String() string {
 func (*ExemplarSeries) ProtoMessage() {}
 
 func (x *ExemplarSeries) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[12]
+	mi := &file_store_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -959,7 +1176,7 @@ func (x *ExemplarSeries) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExemplarSeries.ProtoReflect.Descriptor instead.
 func (*ExemplarSeries) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{12}
+	return file_store_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ExemplarSeries) GetLabels() []byte {
@@ -985,7 +1202,7 @@ type ExemplarsResponse struct {
 
 func (x *ExemplarsResponse) Reset() {
 	*x = ExemplarsResponse{}
-	mi := &file_store_proto_msgTypes[13]
+	mi := &file_store_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -997,7 +1214,7 @@ func (x *ExemplarsResponse) String() string {
 func (*ExemplarsResponse) ProtoMessage() {}
 
 func (x *ExemplarsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[13]
+	mi := &file_store_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1010,7 +1227,7 @@ func (x *ExemplarsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExemplarsResponse.ProtoReflect.Descriptor instead.
 func (*ExemplarsResponse) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{13}
+	return file_store_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ExemplarsResponse) GetSeries() []*ExemplarSeries {
@@ -1030,7 +1247,7 @@ type MetadataRequest struct {
 
 func (x *MetadataRequest) Reset() {
 	*x = MetadataRequest{}
-	mi := &file_store_proto_msgTypes[14]
+	mi := &file_store_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1042,7 +1259,7 @@ func (x *MetadataRequest) String() string {
 func (*MetadataRequest) ProtoMessage() {}
 
 func (x *MetadataRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[14]
+	mi := &file_store_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1055,7 +1272,7 @@ func (x *MetadataRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataRequest.ProtoReflect.Descriptor instead.
 func (*MetadataRequest) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{14}
+	return file_store_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *MetadataRequest) GetTenant() string {
@@ -1081,7 +1298,7 @@ type MetadataResponse struct {
 
 func (x *MetadataResponse) Reset() {
 	*x = MetadataResponse{}
-	mi := &file_store_proto_msgTypes[15]
+	mi := &file_store_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1093,7 +1310,7 @@ func (x *MetadataResponse) String() string {
 func (*MetadataResponse) ProtoMessage() {}
 
 func (x *MetadataResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[15]
+	mi := &file_store_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1106,7 +1323,7 @@ func (x *MetadataResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataResponse.ProtoReflect.Descriptor instead.
 func (*MetadataResponse) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{15}
+	return file_store_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *MetadataResponse) GetMetadata() []*MetricMetadata {
@@ -1129,7 +1346,7 @@ type MetricMetadata struct {
 
 func (x *MetricMetadata) Reset() {
 	*x = MetricMetadata{}
-	mi := &file_store_proto_msgTypes[16]
+	mi := &file_store_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1141,7 +1358,7 @@ func (x *MetricMetadata) String() string {
 func (*MetricMetadata) ProtoMessage() {}
 
 func (x *MetricMetadata) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[16]
+	mi := &file_store_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1154,7 +1371,7 @@ func (x *MetricMetadata) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetricMetadata.ProtoReflect.Descriptor instead.
 func (*MetricMetadata) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{16}
+	return file_store_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *MetricMetadata) GetMetricFamilyName() string {
@@ -1195,7 +1412,7 @@ type HeadStatsRequest struct {
 
 func (x *HeadStatsRequest) Reset() {
 	*x = HeadStatsRequest{}
-	mi := &file_store_proto_msgTypes[17]
+	mi := &file_store_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1207,7 +1424,7 @@ func (x *HeadStatsRequest) String() string {
 func (*HeadStatsRequest) ProtoMessage() {}
 
 func (x *HeadStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[17]
+	mi := &file_store_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1220,7 +1437,7 @@ func (x *HeadStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeadStatsRequest.ProtoReflect.Descriptor instead.
 func (*HeadStatsRequest) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{17}
+	return file_store_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *HeadStatsRequest) GetTenant() string {
@@ -1246,7 +1463,7 @@ type HeadStatsResponse struct {
 
 func (x *HeadStatsResponse) Reset() {
 	*x = HeadStatsResponse{}
-	mi := &file_store_proto_msgTypes[18]
+	mi := &file_store_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1258,7 +1475,7 @@ func (x *HeadStatsResponse) String() string {
 func (*HeadStatsResponse) ProtoMessage() {}
 
 func (x *HeadStatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[18]
+	mi := &file_store_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1271,7 +1488,7 @@ func (x *HeadStatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeadStatsResponse.ProtoReflect.Descriptor instead.
 func (*HeadStatsResponse) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{18}
+	return file_store_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *HeadStatsResponse) GetStats() *HeadStats {
@@ -1300,7 +1517,7 @@ type HeadStats struct {
 
 func (x *HeadStats) Reset() {
 	*x = HeadStats{}
-	mi := &file_store_proto_msgTypes[19]
+	mi := &file_store_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1312,7 +1529,7 @@ func (x *HeadStats) String() string {
 func (*HeadStats) ProtoMessage() {}
 
 func (x *HeadStats) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[19]
+	mi := &file_store_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1325,7 +1542,7 @@ func (x *HeadStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeadStats.ProtoReflect.Descriptor instead.
 func (*HeadStats) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{19}
+	return file_store_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *HeadStats) GetSeries() uint64 {
@@ -1409,7 +1626,7 @@ type Distinct struct {
 
 func (x *Distinct) Reset() {
 	*x = Distinct{}
-	mi := &file_store_proto_msgTypes[20]
+	mi := &file_store_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1421,7 +1638,7 @@ func (x *Distinct) String() string {
 func (*Distinct) ProtoMessage() {}
 
 func (x *Distinct) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[20]
+	mi := &file_store_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1434,7 +1651,7 @@ func (x *Distinct) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Distinct.ProtoReflect.Descriptor instead.
 func (*Distinct) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{20}
+	return file_store_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Distinct) GetCount() uint64 {
@@ -1462,7 +1679,7 @@ type VersionsRequest struct {
 
 func (x *VersionsRequest) Reset() {
 	*x = VersionsRequest{}
-	mi := &file_store_proto_msgTypes[21]
+	mi := &file_store_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1474,7 +1691,7 @@ func (x *VersionsRequest) String() string {
 func (*VersionsRequest) ProtoMessage() {}
 
 func (x *VersionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[21]
+	mi := &file_store_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1487,7 +1704,7 @@ func (x *VersionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionsRequest.ProtoReflect.Descriptor instead.
 func (*VersionsRequest) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{21}
+	return file_store_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *VersionsRequest) GetTenant() string {
@@ -1520,7 +1737,7 @@ type VersionsResponse struct {
 
 func (x *VersionsResponse) Reset() {
 	*x = VersionsResponse{}
-	mi := &file_store_proto_msgTypes[22]
+	mi := &file_store_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1532,7 +1749,7 @@ func (x *VersionsResponse) String() string {
 func (*VersionsResponse) ProtoMessage() {}
 
 func (x *VersionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[22]
+	mi := &file_store_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1545,7 +1762,7 @@ func (x *VersionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionsResponse.ProtoReflect.Descriptor instead.
 func (*VersionsResponse) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{22}
+	return file_store_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *VersionsResponse) GetVersions() []uint64 {
@@ -1565,7 +1782,7 @@ const file_store_proto_rawDesc = "" +
 	"\x04name\x18\x02 \x01(\fR\x04name\x12\x14\n" +
 	"\x05value\x18\x03 \x01(\fR\x05value\"I\n" +
 	"\rLabelMatchers\x128\n" +
-	"\bmatchers\x18\x01 \x03(\v2\x1c.varve.store.v1.LabelMatcherR\bmatchers\"\xbb\x03\n" +
+	"\bmatchers\x18\x01 \x03(\v2\x1c.varve.store.v1.LabelMatcherR\bmatchers\"\xeb\x03\n" +
 	"\vScanRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12;\n" +
 	"\tselectors\x18\x02 \x03(\v2\x1d.varve.store.v1.LabelMatchersR\tselectors\x12\x14\n" +
@@ -1584,17 +1801,32 @@ const file_store_proto_rawDesc = "" +
 	"\x05limit\x18\v \x01(\x04R\x05limit\x12/\n" +
 	"\x05probe\x18\f \x03(\v2\x19.varve.store.v1.TimeRangeR\x05probe\x12\x1f\n" +
 	"\vskip_blocks\x18\r \x03(\fR\n" +
-	"skipBlocks\"/\n" +
+	"skipBlocks\x12.\n" +
+	"\x06output\x18\x0e \x01(\v2\x16.varve.store.v1.OutputR\x06output\"d\n" +
+	"\x06Output\x12\x14\n" +
+	"\x05start\x18\x01 \x01(\x03R\x05start\x12\x10\n" +
+	"\x03end\x18\x02 \x01(\x03R\x03end\x12 \n" +
+	"\vdeduplicate\x18\x03 \x01(\bR\vdeduplicate\x12\x10\n" +
+	"\x03now\x18\x04 \x01(\x03R\x03now\"m\n" +
+	"\aDigests\x12\x16\n" +
+	"\x06groups\x18\x01 \x03(\x06R\x06groups\x12\x16\n" +
+	"\x06series\x18\x02 \x03(\rR\x06series\x12\x14\n" +
+	"\x05known\x18\x03 \x03(\bR\x05known\x12\x1c\n" +
+	"\tchecksums\x18\x04 \x03(\x06R\tchecksums\"1\n" +
+	"\x05Share\x12\x12\n" +
+	"\x04sole\x18\x01 \x03(\x06R\x04sole\x12\x14\n" +
+	"\x05joint\x18\x02 \x03(\x06R\x05joint\"/\n" +
 	"\tTimeRange\x12\x12\n" +
 	"\x04from\x18\x01 \x01(\x03R\x04from\x12\x0e\n" +
 	"\x02to\x18\x02 \x01(\x03R\x02to\":\n" +
 	"\bSeriesID\x12\x1a\n" +
 	"\blocality\x18\x01 \x01(\x06R\blocality\x12\x12\n" +
-	"\x04hash\x18\x02 \x01(\x06R\x04hash\"\x96\x01\n" +
+	"\x04hash\x18\x02 \x01(\x06R\x04hash\"\xc3\x01\n" +
 	"\vReadRequest\x12/\n" +
 	"\x04scan\x18\x01 \x01(\v2\x1b.varve.store.v1.ScanRequestR\x04scan\x12,\n" +
 	"\x04from\x18\x02 \x01(\v2\x18.varve.store.v1.SeriesIDR\x04from\x12(\n" +
-	"\x02to\x18\x03 \x01(\v2\x18.varve.store.v1.SeriesIDR\x02to\"\xe5\x02\n" +
+	"\x02to\x18\x03 \x01(\v2\x18.varve.store.v1.SeriesIDR\x02to\x12+\n" +
+	"\x05share\x18\x04 \x01(\v2\x15.varve.store.v1.ShareR\x05share\"\x98\x03\n" +
 	"\aSummary\x12\x16\n" +
 	"\x06series\x18\x01 \x01(\x04R\x06series\x12\x12\n" +
 	"\x04rows\x18\x02 \x01(\x03R\x04rows\x12\x18\n" +
@@ -1610,7 +1842,8 @@ const file_store_proto_rawDesc = "" +
 	"haReplicas\x12\x16\n" +
 	"\x06inline\x18\n" +
 	" \x01(\bR\x06inline\x12\x16\n" +
-	"\x06opened\x18\v \x03(\fR\x06opened\"\xaf\x02\n" +
+	"\x06opened\x18\v \x03(\fR\x06opened\x121\n" +
+	"\adigests\x18\f \x01(\v2\x17.varve.store.v1.DigestsR\adigests\"\xaf\x02\n" +
 	"\tScanFrame\x121\n" +
 	"\asummary\x18\x01 \x01(\v2\x17.varve.store.v1.SummaryR\asummary\x12\x16\n" +
 	"\x06labels\x18\x02 \x01(\fR\x06labels\x12\x1f\n" +
@@ -1714,77 +1947,83 @@ func file_store_proto_rawDescGZIP() []byte {
 	return file_store_proto_rawDescData
 }
 
-var file_store_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
+var file_store_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
 var file_store_proto_goTypes = []any{
 	(*LabelMatcher)(nil),      // 0: varve.store.v1.LabelMatcher
 	(*LabelMatchers)(nil),     // 1: varve.store.v1.LabelMatchers
 	(*ScanRequest)(nil),       // 2: varve.store.v1.ScanRequest
-	(*TimeRange)(nil),         // 3: varve.store.v1.TimeRange
-	(*SeriesID)(nil),          // 4: varve.store.v1.SeriesID
-	(*ReadRequest)(nil),       // 5: varve.store.v1.ReadRequest
-	(*Summary)(nil),           // 6: varve.store.v1.Summary
-	(*ScanFrame)(nil),         // 7: varve.store.v1.ScanFrame
-	(*LabelsRequest)(nil),     // 8: varve.store.v1.LabelsRequest
-	(*LabelsFrame)(nil),       // 9: varve.store.v1.LabelsFrame
-	(*ExemplarsRequest)(nil),  // 10: varve.store.v1.ExemplarsRequest
-	(*Exemplar)(nil),          // 11: varve.store.v1.Exemplar
-	(*ExemplarSeries)(nil),    // 12: varve.store.v1.ExemplarSeries
-	(*ExemplarsResponse)(nil), // 13: varve.store.v1.ExemplarsResponse
-	(*MetadataRequest)(nil),   // 14: varve.store.v1.MetadataRequest
-	(*MetadataResponse)(nil),  // 15: varve.store.v1.MetadataResponse
-	(*MetricMetadata)(nil),    // 16: varve.store.v1.MetricMetadata
-	(*HeadStatsRequest)(nil),  // 17: varve.store.v1.HeadStatsRequest
-	(*HeadStatsResponse)(nil), // 18: varve.store.v1.HeadStatsResponse
-	(*HeadStats)(nil),         // 19: varve.store.v1.HeadStats
-	(*Distinct)(nil),          // 20: varve.store.v1.Distinct
-	(*VersionsRequest)(nil),   // 21: varve.store.v1.VersionsRequest
-	(*VersionsResponse)(nil),  // 22: varve.store.v1.VersionsResponse
-	nil,                       // 23: varve.store.v1.HeadStats.SeriesByMetricEntry
-	nil,                       // 24: varve.store.v1.HeadStats.SeriesByPairEntry
-	nil,                       // 25: varve.store.v1.HeadStats.BytesByLabelEntry
-	nil,                       // 26: varve.store.v1.HeadStats.ValuesByLabelEntry
+	(*Output)(nil),            // 3: varve.store.v1.Output
+	(*Digests)(nil),           // 4: varve.store.v1.Digests
+	(*Share)(nil),             // 5: varve.store.v1.Share
+	(*TimeRange)(nil),         // 6: varve.store.v1.TimeRange
+	(*SeriesID)(nil),          // 7: varve.store.v1.SeriesID
+	(*ReadRequest)(nil),       // 8: varve.store.v1.ReadRequest
+	(*Summary)(nil),           // 9: varve.store.v1.Summary
+	(*ScanFrame)(nil),         // 10: varve.store.v1.ScanFrame
+	(*LabelsRequest)(nil),     // 11: varve.store.v1.LabelsRequest
+	(*LabelsFrame)(nil),       // 12: varve.store.v1.LabelsFrame
+	(*ExemplarsRequest)(nil),  // 13: varve.store.v1.ExemplarsRequest
+	(*Exemplar)(nil),          // 14: varve.store.v1.Exemplar
+	(*ExemplarSeries)(nil),    // 15: varve.store.v1.ExemplarSeries
+	(*ExemplarsResponse)(nil), // 16: varve.store.v1.ExemplarsResponse
+	(*MetadataRequest)(nil),   // 17: varve.store.v1.MetadataRequest
+	(*MetadataResponse)(nil),  // 18: varve.store.v1.MetadataResponse
+	(*MetricMetadata)(nil),    // 19: varve.store.v1.MetricMetadata
+	(*HeadStatsRequest)(nil),  // 20: varve.store.v1.HeadStatsRequest
+	(*HeadStatsResponse)(nil), // 21: varve.store.v1.HeadStatsResponse
+	(*HeadStats)(nil),         // 22: varve.store.v1.HeadStats
+	(*Distinct)(nil),          // 23: varve.store.v1.Distinct
+	(*VersionsRequest)(nil),   // 24: varve.store.v1.VersionsRequest
+	(*VersionsResponse)(nil),  // 25: varve.store.v1.VersionsResponse
+	nil,                       // 26: varve.store.v1.HeadStats.SeriesByMetricEntry
+	nil,                       // 27: varve.store.v1.HeadStats.SeriesByPairEntry
+	nil,                       // 28: varve.store.v1.HeadStats.BytesByLabelEntry
+	nil,                       // 29: varve.store.v1.HeadStats.ValuesByLabelEntry
 }
 var file_store_proto_depIdxs = []int32{
 	0,  // 0: varve.store.v1.LabelMatchers.matchers:type_name -> varve.store.v1.LabelMatcher
 	1,  // 1: varve.store.v1.ScanRequest.selectors:type_name -> varve.store.v1.LabelMatchers
-	3,  // 2: varve.store.v1.ScanRequest.probe:type_name -> varve.store.v1.TimeRange
-	2,  // 3: varve.store.v1.ReadRequest.scan:type_name -> varve.store.v1.ScanRequest
-	4,  // 4: varve.store.v1.ReadRequest.from:type_name -> varve.store.v1.SeriesID
-	4,  // 5: varve.store.v1.ReadRequest.to:type_name -> varve.store.v1.SeriesID
-	4,  // 6: varve.store.v1.Summary.quantiles:type_name -> varve.store.v1.SeriesID
-	3,  // 7: varve.store.v1.Summary.occupied:type_name -> varve.store.v1.TimeRange
-	6,  // 8: varve.store.v1.ScanFrame.summary:type_name -> varve.store.v1.Summary
-	2,  // 9: varve.store.v1.LabelsRequest.scan:type_name -> varve.store.v1.ScanRequest
-	1,  // 10: varve.store.v1.ExemplarsRequest.selectors:type_name -> varve.store.v1.LabelMatchers
-	11, // 11: varve.store.v1.ExemplarSeries.exemplars:type_name -> varve.store.v1.Exemplar
-	12, // 12: varve.store.v1.ExemplarsResponse.series:type_name -> varve.store.v1.ExemplarSeries
-	16, // 13: varve.store.v1.MetadataResponse.metadata:type_name -> varve.store.v1.MetricMetadata
-	1,  // 14: varve.store.v1.HeadStatsRequest.selectors:type_name -> varve.store.v1.LabelMatchers
-	19, // 15: varve.store.v1.HeadStatsResponse.stats:type_name -> varve.store.v1.HeadStats
-	23, // 16: varve.store.v1.HeadStats.series_by_metric:type_name -> varve.store.v1.HeadStats.SeriesByMetricEntry
-	24, // 17: varve.store.v1.HeadStats.series_by_pair:type_name -> varve.store.v1.HeadStats.SeriesByPairEntry
-	25, // 18: varve.store.v1.HeadStats.bytes_by_label:type_name -> varve.store.v1.HeadStats.BytesByLabelEntry
-	26, // 19: varve.store.v1.HeadStats.values_by_label:type_name -> varve.store.v1.HeadStats.ValuesByLabelEntry
-	20, // 20: varve.store.v1.HeadStats.ValuesByLabelEntry.value:type_name -> varve.store.v1.Distinct
-	2,  // 21: varve.store.v1.Store.Lookup:input_type -> varve.store.v1.ScanRequest
-	5,  // 22: varve.store.v1.Store.Read:input_type -> varve.store.v1.ReadRequest
-	8,  // 23: varve.store.v1.Store.Labels:input_type -> varve.store.v1.LabelsRequest
-	10, // 24: varve.store.v1.Store.Exemplars:input_type -> varve.store.v1.ExemplarsRequest
-	14, // 25: varve.store.v1.Store.Metadata:input_type -> varve.store.v1.MetadataRequest
-	17, // 26: varve.store.v1.Store.HeadStats:input_type -> varve.store.v1.HeadStatsRequest
-	21, // 27: varve.store.v1.Store.Versions:input_type -> varve.store.v1.VersionsRequest
-	7,  // 28: varve.store.v1.Store.Lookup:output_type -> varve.store.v1.ScanFrame
-	7,  // 29: varve.store.v1.Store.Read:output_type -> varve.store.v1.ScanFrame
-	9,  // 30: varve.store.v1.Store.Labels:output_type -> varve.store.v1.LabelsFrame
-	13, // 31: varve.store.v1.Store.Exemplars:output_type -> varve.store.v1.ExemplarsResponse
-	15, // 32: varve.store.v1.Store.Metadata:output_type -> varve.store.v1.MetadataResponse
-	18, // 33: varve.store.v1.Store.HeadStats:output_type -> varve.store.v1.HeadStatsResponse
-	22, // 34: varve.store.v1.Store.Versions:output_type -> varve.store.v1.VersionsResponse
-	28, // [28:35] is the sub-list for method output_type
-	21, // [21:28] is the sub-list for method input_type
-	21, // [21:21] is the sub-list for extension type_name
-	21, // [21:21] is the sub-list for extension extendee
-	0,  // [0:21] is the sub-list for field type_name
+	6,  // 2: varve.store.v1.ScanRequest.probe:type_name -> varve.store.v1.TimeRange
+	3,  // 3: varve.store.v1.ScanRequest.output:type_name -> varve.store.v1.Output
+	2,  // 4: varve.store.v1.ReadRequest.scan:type_name -> varve.store.v1.ScanRequest
+	7,  // 5: varve.store.v1.ReadRequest.from:type_name -> varve.store.v1.SeriesID
+	7,  // 6: varve.store.v1.ReadRequest.to:type_name -> varve.store.v1.SeriesID
+	5,  // 7: varve.store.v1.ReadRequest.share:type_name -> varve.store.v1.Share
+	7,  // 8: varve.store.v1.Summary.quantiles:type_name -> varve.store.v1.SeriesID
+	6,  // 9: varve.store.v1.Summary.occupied:type_name -> varve.store.v1.TimeRange
+	4,  // 10: varve.store.v1.Summary.digests:type_name -> varve.store.v1.Digests
+	9,  // 11: varve.store.v1.ScanFrame.summary:type_name -> varve.store.v1.Summary
+	2,  // 12: varve.store.v1.LabelsRequest.scan:type_name -> varve.store.v1.ScanRequest
+	1,  // 13: varve.store.v1.ExemplarsRequest.selectors:type_name -> varve.store.v1.LabelMatchers
+	14, // 14: varve.store.v1.ExemplarSeries.exemplars:type_name -> varve.store.v1.Exemplar
+	15, // 15: varve.store.v1.ExemplarsResponse.series:type_name -> varve.store.v1.ExemplarSeries
+	19, // 16: varve.store.v1.MetadataResponse.metadata:type_name -> varve.store.v1.MetricMetadata
+	1,  // 17: varve.store.v1.HeadStatsRequest.selectors:type_name -> varve.store.v1.LabelMatchers
+	22, // 18: varve.store.v1.HeadStatsResponse.stats:type_name -> varve.store.v1.HeadStats
+	26, // 19: varve.store.v1.HeadStats.series_by_metric:type_name -> varve.store.v1.HeadStats.SeriesByMetricEntry
+	27, // 20: varve.store.v1.HeadStats.series_by_pair:type_name -> varve.store.v1.HeadStats.SeriesByPairEntry
+	28, // 21: varve.store.v1.HeadStats.bytes_by_label:type_name -> varve.store.v1.HeadStats.BytesByLabelEntry
+	29, // 22: varve.store.v1.HeadStats.values_by_label:type_name -> varve.store.v1.HeadStats.ValuesByLabelEntry
+	23, // 23: varve.store.v1.HeadStats.ValuesByLabelEntry.value:type_name -> varve.store.v1.Distinct
+	2,  // 24: varve.store.v1.Store.Lookup:input_type -> varve.store.v1.ScanRequest
+	8,  // 25: varve.store.v1.Store.Read:input_type -> varve.store.v1.ReadRequest
+	11, // 26: varve.store.v1.Store.Labels:input_type -> varve.store.v1.LabelsRequest
+	13, // 27: varve.store.v1.Store.Exemplars:input_type -> varve.store.v1.ExemplarsRequest
+	17, // 28: varve.store.v1.Store.Metadata:input_type -> varve.store.v1.MetadataRequest
+	20, // 29: varve.store.v1.Store.HeadStats:input_type -> varve.store.v1.HeadStatsRequest
+	24, // 30: varve.store.v1.Store.Versions:input_type -> varve.store.v1.VersionsRequest
+	10, // 31: varve.store.v1.Store.Lookup:output_type -> varve.store.v1.ScanFrame
+	10, // 32: varve.store.v1.Store.Read:output_type -> varve.store.v1.ScanFrame
+	12, // 33: varve.store.v1.Store.Labels:output_type -> varve.store.v1.LabelsFrame
+	16, // 34: varve.store.v1.Store.Exemplars:output_type -> varve.store.v1.ExemplarsResponse
+	18, // 35: varve.store.v1.Store.Metadata:output_type -> varve.store.v1.MetadataResponse
+	21, // 36: varve.store.v1.Store.HeadStats:output_type -> varve.store.v1.HeadStatsResponse
+	25, // 37: varve.store.v1.Store.Versions:output_type -> varve.store.v1.VersionsResponse
+	31, // [31:38] is the sub-list for method output_type
+	24, // [24:31] is the sub-list for method input_type
+	24, // [24:24] is the sub-list for extension type_name
+	24, // [24:24] is the sub-list for extension extendee
+	0,  // [0:24] is the sub-list for field type_name
 }
 
 func init() { file_store_proto_init() }
@@ -1798,7 +2037,7 @@ func file_store_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_store_proto_rawDesc), len(file_store_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   27,
+			NumMessages:   30,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -334,7 +334,7 @@ func BenchmarkMinimalReadSet(b *testing.B) {
 			fx := newFixture(b, n).withCurrentView().withZones(3)
 			tracker := newFailureTracker(&fx.view, slots.All(), 0, nil)
 			for seed := range uint64(b.N) {
-				fx.view.minimalReadSet(slots.All(), tracker, seed, func(int) bool { return true })
+				fx.view.minimalReadSet(slots.All(), tracker, preference{seed: seed}, func(int) bool { return true })
 			}
 		})
 	}

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"math"
 	"slices"
 	"sync"
 	"time"
@@ -54,11 +55,19 @@ func (s *Store) newRead(ctx context.Context, wanted slots.Set, mint, maxt int64)
 }
 
 // minimize turns the ingesters that a quorum does not need into standbys. Unless it has found one slow, every querier
-// makes the same choice for the same request and view, so an unacknowledged sample on one ingester does not appear and
-// disappear between queries.
+// of a zone makes the same choice for the same request and view, so an unacknowledged sample on one ingester does not
+// appear and disappear between queries.
 func (r *read) minimize(req source.Request) {
+	r.queried, r.standby = r.view.minimalReadSet(r.wanted, r.tracker, r.store.preference(req), r.isReliable)
+}
+
+func (s *Store) preference(req source.Request) preference {
 	seed := xxhash.Sum64String(fmt.Sprint(req.Tenant, req.Selectors))
-	r.queried, r.standby = r.view.minimalReadSet(r.wanted, r.tracker, seed, r.isReliable)
+	p := preference{zone: s.cfg.Zone, since: math.MaxInt64, seed: seed}
+	if req.Output != nil { // Missed samples cost only a digest read anything. Its checksums cover whole hours.
+		p.since = req.Start - req.Start%time.Hour.Milliseconds()
+	}
+	return p
 }
 
 // isReliable reports whether an ingester can be expected to respond promptly.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/prometheus/prometheus/model/labels"
@@ -17,8 +18,8 @@ import (
 )
 
 // Scan implements source.Source. The result has the streams of each ingester, and leaves it to the caller to merge the
-// replicas of a series. If an ingester fails while its stream is read, and only a standby could replace it, the stream
-// returns replicas.ErrUnconfirmed.
+// replicas of a series. If an ingester fails while its stream is read, and the other streams cannot replace it, the
+// stream returns replicas.ErrUnconfirmed.
 // A standby is an ingester that was not asked, because the others are a quorum; see read.minimize.
 func (s *Store) Scan(ctx context.Context, req source.Request) (source.Selection, error) {
 	r, err := s.startRead(ctx, req)
@@ -35,6 +36,7 @@ func (s *Store) Scan(ctx context.Context, req source.Request) (source.Selection,
 		sel.Close()
 		return nil, err
 	}
+	sel.compareDigests(req)
 	return sel, nil
 }
 
@@ -81,7 +83,9 @@ func (s *Store) matching(tenant string, selectors [][]*labels.Matcher) (wanted s
 // selection implements source.Selection.
 type selection struct {
 	*read
-	members []response[source.Selection]
+	members  []response[source.Selection]
+	division division  // It is zero unless this is a digest read.
+	counted  sync.Once // The division is added to the metrics when it is first used.
 }
 
 func (s *selection) Summary() (all source.Summary) {
@@ -90,6 +94,8 @@ func (s *selection) Summary() (all source.Summary) {
 	}
 	// The standbys were not read, so a conflict between the others must make the caller read all replicas.
 	all.Unconfirmed = len(s.standby) > 0
+	all.Matched = s.division.matched
+	all.Refetched = s.division.refetched
 	return all
 }
 
@@ -113,14 +119,29 @@ func (s *selection) Close() {
 }
 
 func (s *selection) Streams(ctx context.Context, ids source.IDRange) (streams []source.Stream) {
-	for _, m := range s.members {
+	s.counted.Do(func() {
+		s.store.metrics.matched.Add(float64(s.division.matched))
+		s.store.metrics.refetched.Add(float64(s.division.refetched))
+	})
+	for i, m := range s.members {
 		memberCtx, abandon := context.WithCancelCause(ctx) // It ends with the request.
 		scan := &memberScan{selection: s, member: m.member, ctx: memberCtx, abandon: abandon}
-		for _, next := range m.value.Streams(memberCtx, ids) {
+		for _, next := range s.streamsOf(memberCtx, i, ids) {
 			streams = append(streams, func() (*source.Batch, error) { return scan.nextBatch(ctx, next) })
 		}
 	}
 	return streams
+}
+
+// isDivided reports whether any series is read from only one of the ingesters that have it.
+func (s *selection) isDivided() bool { return s.division.matched > 0 }
+
+// streamsOf returns the streams of s.members[i].
+func (s *selection) streamsOf(ctx context.Context, i int, ids source.IDRange) []source.Stream {
+	if divisible, ok := s.members[i].value.(source.Divisible); ok && s.isDivided() {
+		return divisible.StreamsOf(ctx, ids, s.division.shares[i])
+	}
+	return s.members[i].value.Streams(ctx, ids)
 }
 
 // memberScan is what the streams of one ingester share, so that giving up on one of them ends them all.
@@ -172,8 +193,8 @@ func (s *selection) streamFailed(member int, err error) error {
 	if errors.Is(err, errTimeout) {
 		s.store.timeouts.markSlow(s.name(member))
 	}
-	// The ingesters that are being read are no longer a quorum. The error makes the caller read all replicas.
-	if len(s.standby) > 0 && !s.completeWithout(s.standby) {
+	needsStandby := len(s.standby) > 0 && !s.completeWithout(s.standby)
+	if needsStandby || s.isDivided() { // The error makes the caller read all series from all replicas.
 		s.store.metrics.hedged.WithLabelValues(hedgeFailure).Inc()
 		return series.Errorf(series.Unavailable, "%w: %s (%w)", replicas.ErrUnconfirmed, s.name(member), err)
 	}

@@ -22,6 +22,7 @@ import (
 // Config configures a Store.
 type Config struct {
 	Keys slots.Keys // the labels that determine a series' slot, the hash partition that assigns it to ingesters
+	Zone string     // the querier's own, whose ingesters it prefers
 	// timeout is how long to wait for a slow ingester if the others can form a quorum without it. Otherwise only the
 	// query deadline applies.
 	timeout time.Duration
@@ -141,6 +142,8 @@ type metrics struct {
 	queried  prometheus.Histogram
 	failures *prometheus.CounterVec
 	hedged   *prometheus.CounterVec
+
+	matched, refetched prometheus.Counter
 }
 
 func newMetrics(reg prometheus.Registerer) *metrics {
@@ -160,6 +163,13 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 			Help: "Total number of reads sent to additional ingesters, by reason: failure or slow.",
 		}, []string{"reason"}),
 	}
+	digested := factory.NewCounterVec(prometheus.CounterOpts{
+		Name: "varve_querier_digest_series_total",
+		Help: "Total number of stored series in digest reads, by result: matched if one ingester sent them, or refetched " +
+			"if several had to, because their checksums differed or were unknown.",
+	}, []string{"result"})
+	m.matched = digested.WithLabelValues("matched")
+	m.refetched = digested.WithLabelValues("refetched")
 	// Export both counters from the start.
 	m.hedged.WithLabelValues(hedgeFailure)
 	m.hedged.WithLabelValues(hedgeSlow)

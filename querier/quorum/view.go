@@ -7,16 +7,12 @@
 package quorum
 
 import (
-	"cmp"
 	"context"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"slices"
 	"strings"
 	"sync"
-
-	"github.com/cespare/xxhash/v2"
 
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/series"
@@ -27,6 +23,8 @@ import (
 type Member struct {
 	Name string
 	Zone string
+	// Started is when its process has started, in Unix ms, or 0.
+	Started int64
 	// Held is the set of slots for which the ingester may have samples that are not yet uploaded: those it reports
 	// having data for and those it receives writes for, or its last known slots if it is unreachable.
 	Held slots.Set
@@ -106,12 +104,12 @@ func (v *View) readSet(wanted slots.Set) []int {
 
 // minimalReadSet splits the result of readSet into ingesters to query and standbys, which a quorum does not need. A
 // slot can do without maxFailures replicas, and its standbys share that allowance with its failed and unreliable (slow
-// or suspect) replicas. The seed picks among equally good splits.
+// or suspect) replicas. Within that rule, the least preferred ingesters become standbys.
 //
 // With replicas A, B and C, the allowance is one. If all are healthy, one of them becomes the standby. If A is slow, it
 // uses up the allowance, so all three are queried, and the read can finish without A.
 func (v *View) minimalReadSet(
-	wanted slots.Set, tracker *failureTracker, seed uint64, reliable func(i int) bool,
+	wanted slots.Set, tracker *failureTracker, p preference, reliable func(i int) bool,
 ) (queried, standby []int) {
 	queried = v.readSet(wanted)
 	if v.Current == nil || !v.Current() {
@@ -130,19 +128,13 @@ func (v *View) minimalReadSet(
 	}
 
 	type candidate struct {
-		member             int
-		holds              slots.Set
-		zoneHash, nameHash uint64
+		member int
+		holds  slots.Set
 	}
 	var order []candidate
 	for _, i := range queried {
 		m := &v.Members[i]
-		c := candidate{
-			member:   i,
-			holds:    m.Held.Intersection(wanted),
-			zoneHash: seededHash(m.Zone, seed),
-			nameHash: seededHash(m.Name, seed),
-		}
+		c := candidate{member: i, holds: m.Held.Intersection(wanted)}
 		if c.holds.Empty() {
 			continue
 		}
@@ -158,12 +150,10 @@ func (v *View) minimalReadSet(
 		}
 	}
 
-	// Ingesters in one zone usually share no slots, so sorting by zone lets all of them be standbys at once.
-	slices.SortFunc(order, func(a, b candidate) int {
-		return cmp.Or(cmp.Compare(a.zoneHash, b.zoneHash), cmp.Compare(a.nameHash, b.nameHash))
-	})
+	compare := p.compare(v)
+	slices.SortFunc(order, func(a, b candidate) int { return compare(b.member, a.member) })
 
-	// In that order, make a standby of each ingester that all of its slots can spare.
+	// From the least preferred on, make a standby of each ingester that all of its slots can spare.
 	queried = queried[:0]
 	for _, c := range order {
 		redundant := true
@@ -188,13 +178,6 @@ func (v *View) minimalReadSet(
 		}
 	}
 	return queried, standby
-}
-
-func seededHash(name string, seed uint64) uint64 {
-	buf := make([]byte, 0, 64) // Most names need no allocation.
-	buf = append(buf, name...)
-	buf = binary.LittleEndian.AppendUint64(buf, seed)
-	return xxhash.Sum64(buf)
 }
 
 // failureTracker records failed ingesters and decides whether the rest form a quorum.

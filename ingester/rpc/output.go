@@ -1,0 +1,110 @@
+package rpc
+
+import (
+	"errors"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+
+	"github.com/varvedb/varve/blocks/dedup"
+	"github.com/varvedb/varve/blocks/replicas"
+	"github.com/varvedb/varve/blocks/samples"
+	"github.com/varvedb/varve/blocks/source"
+)
+
+// errNoOutput means that a series must be sent as it is stored, which is always allowed.
+var errNoOutput = errors.New("only the querier can merge these series")
+
+// outputBuilder computes the source.Request.Output of one series at a time, as querier/merge would. It reuses its
+// buffers.
+type outputBuilder struct {
+	req      *source.Request
+	stored   []*haReplica
+	replicas []dedup.Replica
+	floats   samples.Floats
+	chunk    chunkenc.XOR2Chunk
+}
+
+// build takes all HA replicas of a series, and appends at most one chunk, which is valid until the next call. It may
+// fail with errNoOutput.
+func (b *outputBuilder) build(dst []replicas.Chunk, copies []source.Copy) ([]replicas.Chunk, error) {
+	out := b.req.Output
+	if len(copies) > 1 && !out.Deduplicate {
+		return nil, errNoOutput
+	}
+	metric := copies[0].Table.Get(copies[0].Row, model.MetricNameLabel)
+	b.replicas = b.replicas[:0]
+	for i, c := range copies {
+		if isAlias := c.Table.Get(c.Row, model.MetricNameLabel) != metric; isAlias {
+			return nil, errNoOutput
+		}
+		if i == len(b.stored) {
+			b.stored = append(b.stored, &haReplica{req: b.req})
+		}
+		b.stored[i].copy = c
+		b.replicas = append(b.replicas, dedup.Replica{ID: c.Table.HAReplica(c.Row), Samples: b.stored[i]})
+	}
+
+	b.floats.Truncate(0)
+	var err error
+	if len(copies) == 1 {
+		err = b.stored[0].AppendFloats(&b.floats, out.Start, out.End, samples.All)
+	} else {
+		s := dedup.Series{Replicas: b.replicas, From: out.Start, To: out.End, Now: out.Now, Up: metric == "up"}
+		err = s.AppendFloats(&b.floats, out.Start, out.End, samples.All)
+	}
+	if errors.Is(err, samples.ErrHistograms) || b.floats.Len() > maxOutputSamples {
+		return nil, errNoOutput
+	}
+	if err != nil || b.floats.Len() == 0 {
+		return dst, err
+	}
+	return append(dst, b.encode()), nil
+}
+
+// maxOutputSamples keeps a chunk below frameBytes, and its count within 16 bits. It covers two hours at one second.
+const maxOutputSamples = 8192
+
+func (b *outputBuilder) encode() replicas.Chunk {
+	b.chunk.Reset(append(b.chunk.Bytes()[:0], 0, 0, 0)) // The header of an empty chunk.
+	app, _ := b.chunk.Appender()                        // It cannot fail for an empty chunk.
+	times := b.floats.Times
+	for i, t := range times {
+		app.Append(b.floats.StartAt(i), t, b.floats.At(i))
+	}
+	return replicas.Chunk{Samples: &b.chunk, MinTime: times[0], MaxTime: times[len(times)-1]}
+}
+
+// haReplica reads one HA replica on demand. It implements samples.Reader and dedup.Pacer.
+type haReplica struct {
+	req  *source.Request
+	copy source.Copy
+
+	// Buffers for AppendFloats.
+	chunks []replicas.Chunk
+	merged replicas.Series
+}
+
+func (r *haReplica) AppendFloats(dst *samples.Floats, mint, maxt int64, limit int) (err error) {
+	if r.chunks, err = r.copy.Table.AppendChunks(r.chunks[:0], r.copy.Ref, mint); err != nil {
+		return err
+	}
+	r.merged.Reset(r.chunks, r.req.Start, r.req.End)
+	return r.merged.AppendFloats(dst, mint, maxt, limit)
+}
+
+// HasHistograms leaves it to AppendFloats to find any.
+func (r *haReplica) HasHistograms() bool { return false }
+
+// Iterator is needed only for histograms, which have no output.
+func (r *haReplica) Iterator(chunkenc.Iterator) chunkenc.Iterator {
+	return samples.ErrIterator(samples.ErrHistograms)
+}
+
+func (r *haReplica) Pace(from, to int64) (_ dedup.Pace, known bool) {
+	pacer, ok := r.copy.Table.(*source.NameTable).Loader.(source.Pacer)
+	if !ok {
+		return dedup.Pace{}, false
+	}
+	return pacer.Pace(r.copy.Ref, from, to)
+}
