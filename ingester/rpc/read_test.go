@@ -314,15 +314,18 @@ const largeSeries = maxInlineSeries + 500
 // newFakeReader returns a reader of n series with one chunk each.
 func newFakeReader(t testing.TB, n, chunkBytes int) *fakeReader {
 	f := &fakeReader{}
-	chunks := []replicas.Chunk{zeroChunk(t, chunkBytes)}
+	chunks := []replicas.Chunk{randomChunk(t, chunkBytes)}
 	for i := range n {
 		f.add(chunks, "__name__", "m", "node", fmt.Sprint("node-", i))
 	}
 	return f
 }
 
-func zeroChunk(t testing.TB, size int) replicas.Chunk {
-	c, err := chunkenc.FromData(chunkenc.EncXOR, make([]byte, size))
+// randomChunk returns a chunk without samples, whose bytes do not compress.
+func randomChunk(t testing.TB, size int) replicas.Chunk {
+	data := make([]byte, size)
+	_, _ = rand.NewChaCha8([32]byte{}).Read(data[min(2, size):])
+	c, err := chunkenc.FromData(chunkenc.EncXOR, data)
 	require.NoError(t, err)
 	return replicas.Chunk{Samples: c}
 }
@@ -382,7 +385,7 @@ func TestScanAllEncodings(t *testing.T) {
 		}
 	}
 	large := func(mint, maxt int64) replicas.Chunk {
-		c := zeroChunk(t, 3*frameBytes)
+		c := randomChunk(t, 3*frameBytes)
 		c.MinTime, c.MaxTime = mint, maxt
 		return c
 	}
