@@ -47,13 +47,17 @@ func NewGrouper(req Request) *Grouper {
 
 // Of returns the group of a series in a NameTable.
 func (g *Grouper) Of(table Table, ref Ref) Group {
-	name := table.(*NameTable).Names[ref.Row]
-	namesNode := func(label string) bool { return series.IsHostName(name.Get(label)) }
-	if !g.bySlot || slices.ContainsFunc(g.keys.Node, namesNode) {
+	name := &table.(*NameTable).Names[ref.Row]
+	if !g.bySlot || ref.hasNode || hasNode(*name) {
 		return Group(ref.ID.Node())
 	}
 	g.buf = name.AppendLabelBytes(g.buf[:0])
 	return Group(encoding.FirstID(ref.ID.ShardKey()).Locality | uint64(g.keys.Slot(g.tenant, g.buf)))
+}
+
+func hasNode(name Name) bool {
+	namesNode := func(label string) bool { return series.IsHostName(name.Get(label)) }
+	return slices.ContainsFunc(slots.DefaultKeys().Node, namesNode)
 }
 
 // Digest describes what one ingester has selected of a group.

@@ -108,6 +108,7 @@ type identified struct {
 	id        encoding.ID
 	haReplica string
 	names     unique.Handle[string] // The label names, each followed by 0xff. Few sets differ in them.
+	hasNode   bool
 }
 
 // identify caches its result in the label set, which the series of many metrics and blocks may share.
@@ -123,6 +124,7 @@ func (i *Identifier) identify(n Name) *identified {
 		names = append(names, 0xff)
 	}
 	known := &identified{key: i.key, haReplica: i.HAReplica(n.Get), names: unique.Make(string(names))}
+	known.hasNode = hasNode(n)
 	known.id = i.ID(i.labels) // It may rename i.labels, whereas names must hold the stored ones.
 	n.Set.identified.Store(known)
 	return known

@@ -146,7 +146,7 @@ func (l *List) identify(req Request, table *NameTable) []Ref {
 		if !req.Shard.Contains(known.id) {
 			continue
 		}
-		refs = append(refs, Ref{ID: known.id, Row: uint32(row)})
+		refs = append(refs, Ref{ID: known.id, Row: uint32(row), hasNode: known.hasNode})
 		table.HAReplicas[row] = known.haReplica
 		if previous == nil || name.Metric != previousMetric {
 			metrics[name.Metric] = true

@@ -209,6 +209,8 @@ type Ref struct {
 	N      uint32
 	First  int64
 	Inside bool
+
+	hasNode bool // If it is set, Grouper need not read the labels.
 }
 
 // Table provides the labels and samples of series.

@@ -13,6 +13,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -404,4 +405,25 @@ func (h *history) check() {
 		require.NoError(h.t, err, "a checkpoint has not repaired the chunk file")
 	}
 	h.compare(got)
+	h.checkChecksums()
+}
+
+// checkChecksums requires each known checksum to cover exactly the samples that the head has. A history that starts
+// before 0 crosses the end of an hour.
+func (h *history) checkChecksums() {
+	const hour = 3_600_000
+	current := head.AlignDown(h.now, hour)
+	for _, start := range []int64{current - hour, current} {
+		times := head.Range{Min: start, Max: start + hour - 1}
+		v := h.head.View(times)
+		for s := range h.head.AllSeries() {
+			got, known := s.Checksum(times)
+			chunks, err := v.AppendChunks(nil, s, start)
+			if known && err == nil {
+				want := head.ChecksumOf(replicas.Merge(chunks, times.Min, times.Max).Iterator(nil))
+				require.Equal(h.t, want, got, "checksum of %v", point{nameOfSeries(s), start})
+			}
+		}
+		v.Close()
+	}
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
 )
@@ -116,6 +117,42 @@ func TestMinimalReadSet(t *testing.T) {
 		_, _, err = fx.query(t.Context(), eq("cluster", "c"), eq("node", "node-7"))
 		require.NoError(t, err)
 		require.Equal(t, 3, fx.takeCalls(), "a stale view must query all replicas")
+	}
+}
+
+func TestPreferredIngesters(t *testing.T) {
+	const hour = 3_600_000
+	for _, c := range []struct {
+		name      string
+		zone      string
+		startedAt int64 // Of an ingester in zone-1. The read covers the second half of the second hour.
+		skipped   []string
+	}{
+		{name: "the own zone is never left out", zone: "zone-0", skipped: []string{"zone-1", "zone-2"}},
+		{name: "a restart in the read's hour", zone: "zone-0", startedAt: hour + 1, skipped: []string{"zone-1"}},
+		{name: "an earlier restart", zone: "zone-0", startedAt: hour - 1, skipped: []string{"zone-1", "zone-2"}},
+		{name: "a restart in the own zone", zone: "zone-1", startedAt: hour + 1, skipped: []string{"zone-0", "zone-2"}},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			fx := newFixture(t, 6).withCurrentView().withZones(3)
+			fx.store.cfg.Zone = c.zone
+			fx.view.Members[1].Started = c.startedAt
+			var skipped []string
+			for k := range 20 {
+				req := fx.request(seedMatcher(k))
+				req.Start, req.End = hour*3/2, 2*hour
+				req.Output = &source.Output{Start: req.Start, End: req.End}
+				sel, err := fx.store.Scan(t.Context(), req)
+				require.NoError(t, err)
+				sel.Close()
+				for i, f := range fx.fakes {
+					if f.calls.Swap(0) == 0 {
+						skipped = append(skipped, fx.view.Members[i].Zone)
+					}
+				}
+			}
+			require.Equal(t, c.skipped, source.Union(skipped))
+		})
 	}
 }
 
