@@ -160,6 +160,7 @@ func newCluster(t *testing.T, h *history, shards int) *cluster {
 	})
 	c.querier = queriertest.NewServer(t, func(_ *querier.Config, opts *querier.Options) {
 		cfg := quorum.DefaultConfig()
+		cfg.Zone = ownZone
 		opts.Now = now
 		opts.Ingesters = quorum.New(cfg, c.view.Load, opts.Registerer)
 	})
@@ -234,6 +235,7 @@ func (c *cluster) deliverRest(t *testing.T, from int) {
 type route struct {
 	own, second, third int
 	thirdIsDown        bool
+	noStandby          bool // All three are asked, as after a change of membership.
 }
 
 func routesWithStandby() (routes []route) {
@@ -254,7 +256,7 @@ func routesWithOutage() []route {
 
 func (c *cluster) take(r route) {
 	zones := map[int]string{r.own: ownZone, r.second: "second", r.third: "third"}
-	view := &quorum.View{ReplicationFactor: numCopies, Current: func() bool { return true }}
+	view := &quorum.View{ReplicationFactor: numCopies, Current: func() bool { return !r.noStandby }}
 	for i, ing := range c.ingesters {
 		m := quorum.Member{Name: fmt.Sprint("ingester-", i), Zone: zones[ing.copy], Held: ing.held, Ingester: ing.client}
 		if r.thirdIsDown && ing.copy == r.third {
@@ -266,7 +268,7 @@ func (c *cluster) take(r route) {
 	c.view.Store(view)
 }
 
-// query is an instant query, or a range query if it has a span.
+// query is an instant query, or a range query of six steps if it has a span.
 type query struct {
 	expr            string
 	ago, span       int64 // in ms; it ends that long ago
@@ -280,7 +282,8 @@ func (c *cluster) ask(t *testing.T, s *queriertest.Server, q query) queriertest.
 	if q.span > 0 {
 		path = "/api/v1/query_range"
 	}
-	form := queriertest.RangeParams(end-q.span, end, "query", q.expr, "time", queriertest.Seconds(end), "step", "290s")
+	step := queriertest.Seconds(q.span / 6)
+	form := queriertest.RangeParams(end-q.span, end, "query", q.expr, "time", queriertest.Seconds(end), "step", step)
 	resp := s.Do(http.MethodGet, path, form, "X-Prometheus-Use-Start-Timestamps", fmt.Sprint(q.startTimestamps))
 	require.Equal(t, http.StatusOK, resp.Code, "%+v: %s", q, resp.Error)
 	require.Contains(t, resp.Body, `"metric"`, "%+v has no result", q)
@@ -292,8 +295,44 @@ func (c *cluster) check(t *testing.T, q query, routes ...route) {
 	t.Helper()
 	want := c.ask(t, c.single, q)
 	for _, r := range routes {
-		c.take(r)
-		requireSame(t, want, c.ask(t, c.querier, q), fmt.Sprintf("query %+v, route %+v", q, r))
+		c.checkRoute(t, q, r, want)
+	}
+}
+
+func (c *cluster) checkRoute(t *testing.T, q query, r route, want queriertest.Response) {
+	t.Helper()
+	c.take(r)
+	requireSame(t, want, c.ask(t, c.querier, q), fmt.Sprintf("query %+v, route %+v", q, r))
+}
+
+// digestCounts holds the values of varve_querier_digest_series_total.
+type digestCounts struct{ matched, refetched float64 }
+
+func (c *cluster) digestCounts(t *testing.T) digestCounts {
+	families, err := c.querier.Registry.Gather()
+	require.NoError(t, err)
+	byResult := map[string]float64{}
+	for _, family := range families {
+		if family.GetName() != "varve_querier_digest_series_total" {
+			continue
+		}
+		for _, m := range family.Metric {
+			byResult[m.Label[0].GetValue()] = m.GetCounter().GetValue()
+		}
+	}
+	return digestCounts{matched: byResult["matched"], refetched: byResult["refetched"]}
+}
+
+// checkBothPaths is like check, and also requires that on each route, some series match and others are refetched.
+func (c *cluster) checkBothPaths(t *testing.T, q query, routes ...route) {
+	t.Helper()
+	want := c.ask(t, c.single, q)
+	for _, r := range routes {
+		before := c.digestCounts(t)
+		c.checkRoute(t, q, r, want)
+		after := c.digestCounts(t)
+		require.Greater(t, after.matched, before.matched, "matched: query %+v, route %+v", q, r)
+		require.Greater(t, after.refetched, before.refetched, "refetched: query %+v, route %+v", q, r)
 	}
 }
 

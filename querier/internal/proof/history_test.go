@@ -17,7 +17,8 @@ const (
 	minute = 60 * second // also the scrape interval, so a sample's index is its minute since start
 	start  = queriertest.Base
 
-	numCopies = 3 // the replication factor
+	firstMinute = 45 // Earlier samples would only make the tests slower.
+	numCopies   = 3  // the replication factor
 )
 
 // The metrics of each GPU. Only mixedMetric has histograms and start timestamps, which take another evaluator.
@@ -37,7 +38,7 @@ type sample struct {
 	minority    float64 // The value of the copy whose fate is outvoted.
 }
 
-type fate int
+type fate uint8
 
 const (
 	punctual fate = iota
@@ -136,8 +137,12 @@ var losses = []incident{
 	}},
 }
 
-// outages are losses that need not be tried at different minutes.
+// outages need not be tried at different minutes.
 var outages = []incident{
+	{"only b exists", func(s site) {
+		withhold(s.a)
+		s.b[s.i].v = staleMarker()
+	}},
 	{"one misses the newest samples", func(s site) { miss(s.x, s.a[s.i:], s.b[s.i:]) }},
 	{"one misses replica a", func(s site) { miss(s.x, s.a) }},
 	{"one misses a GPU", func(s site) { miss(s.x, s.a, s.b) }},
@@ -206,7 +211,7 @@ func swapValues(loser int, p, q *sample) {
 type history struct {
 	rng          *rand.Rand
 	minutes      int // its length
-	gpusPerNode  int
+	nodeLabel    string
 	replicaLabel string
 	padding      int // the length of a label that makes series large
 
@@ -216,7 +221,7 @@ type history struct {
 
 func newHistory(seed uint64, minutes int) *history {
 	rng := rand.New(rand.NewPCG(seed, uint64(minutes)))
-	return &history{rng: rng, minutes: minutes, gpusPerNode: 2, replicaLabel: "prometheus_replica"}
+	return &history{rng: rng, minutes: minutes, nodeLabel: "node", replicaLabel: "prometheus_replica"}
 }
 
 func (h *history) now() int64 { return start + int64(h.minutes)*minute }
@@ -231,9 +236,11 @@ func (h *history) addHealthyNodes() {
 	}
 }
 
-// addFleet adds healthy nodes, and nodes with every incident but conflicts.
+// addFleet adds nodes with every incident but conflicts. Any two copies agree on most of them.
 func (h *history) addFleet() {
-	h.addHealthyNodes()
+	for range 8 {
+		h.addNode(healthy, 0)
+	}
 	thisHour := h.minutes / 60 * 60
 	minutes := []int{
 		h.recentMinute(),
@@ -264,10 +271,10 @@ func (h *history) addNode(inc incident, at int) {
 	}
 	for _, metric := range []string{floatMetric, mixedMetric, upMetric} {
 		var all [][]sample
-		for gpu := range h.gpusPerNode {
+		for gpu := range 2 {
 			for _, replica := range []string{"a", "b"} {
 				ls := labels.FromStrings(
-					"__name__", metric, "cluster", "c", "node", fmt.Sprint("n", h.nodes), "gpu", fmt.Sprint(gpu),
+					"__name__", metric, "cluster", "c", h.nodeLabel, fmt.Sprint("n", h.nodes), "gpu", fmt.Sprint(gpu),
 					"incident", inc.name, "minute", fmt.Sprint(at), h.replicaLabel, replica,
 					"padding", strings.Repeat("x", 1+h.padding),
 				)
@@ -290,6 +297,7 @@ func (h *history) scrape(metric string, offset int64) []sample {
 		s := &samples[i]
 		elapsed := int64(i)*minute + offset
 		s.t = start + elapsed
+		s.unsent = i < firstMinute
 		s.v = float64(elapsed + h.rng.Int64N(second))
 		switch metric {
 		case upMetric:

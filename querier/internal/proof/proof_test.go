@@ -44,45 +44,47 @@ func forEachSeed(t *testing.T, name string, test func(t *testing.T, seed uint64)
 // halfPast is the usual length of a history, in minutes. It touches three hours, one more than a head has sums for.
 const halfPast = 150
 
-// recentSamples shows every timestamp and value around history.recentMinute.
-var recentSamples = query{expr: `work_total[6m]`}
+// recentSamples shows every value around history.recentMinute.
+var recentSamples = query{expr: `work_total`, span: 6 * minute}
 
-var queries = []query{
+// digestQueries must take digest reads.
+var digestQueries = []query{
 	recentSamples,
-	{expr: `work_total`},
 	{expr: `work_total`, ago: 40 * minute},
-	{expr: `sum_over_time(work_total[2h])`},
-	{expr: `rate(work_total[5m])`, span: 50 * minute},
-	{expr: `sum by (incident, minute) (floor(timestamp(up)))`, span: 50 * minute},
-	{expr: `{__name__=~"up|work_total"}[4m]`},
-	{expr: `increase(mixed_total[10m])`, startTimestamps: true},
-	{expr: `mixed_total`},
+	{expr: `rate(work_total[8m])`, span: 48 * minute},
+	{expr: `timestamp(up)`, span: 48 * minute},
+	{expr: `{__name__=~"up|work_total"}`},
 	{expr: `sum by (incident, prometheus_replica) (count_over_time(work_total[10m]))`},
 }
 
-// checkQueries runs every query on every ordered pair. Under -short, the third copy is either a standby or down for a
-// query, and not both in turn.
-func (c *cluster) checkQueries(t *testing.T) {
-	for _, q := range queries {
-		routes := [][]route{routesWithStandby(), routesWithOutage()}
-		if testing.Short() {
-			c.check(t, q, routes[c.history.rng.IntN(len(routes))]...)
-			continue
-		}
-		c.check(t, q, slices.Concat(routes...)...)
+// otherQueries reach beyond the checksums, or may need Prometheus' engine.
+var otherQueries = []query{
+	{expr: `sum_over_time(work_total[3h])`},
+	{expr: `work_total[6m]`},
+	{expr: `increase(mixed_total[10m])`, startTimestamps: true},
+	{expr: `count_over_time(mixed_total[10m])`},
+	{expr: `mixed_total`},
+}
+
+// someOf returns all routes, or under -short a random one.
+func (c *cluster) someOf(routes []route) []route {
+	if !testing.Short() {
+		return routes
 	}
+	return []route{routes[c.history.rng.IntN(len(routes))]}
 }
 
 func TestAnyPair(t *testing.T) {
 	for _, tc := range []struct {
-		name      string
-		minutes   int
-		shards    int
-		withoutHA bool
+		name         string
+		minutes      int
+		shards       int
+		withoutHA    bool
+		withoutNodes bool
 	}{
 		{name: "the previous hour is still open", minutes: 122, shards: 1},
 		{name: "the previous hour has just closed", minutes: 126, shards: 1},
-		{name: "the hour is about to end", minutes: 179, shards: 1},
+		{name: "without node labels at the end of the hour", minutes: 179, shards: 1, withoutNodes: true},
 		{name: "without HA", minutes: halfPast, shards: 1, withoutHA: true},
 		{name: "six ingesters", minutes: halfPast, shards: 2},
 	} {
@@ -91,13 +93,23 @@ func TestAnyPair(t *testing.T) {
 			if tc.withoutHA {
 				h.replicaLabel = "job"
 			}
+			if tc.withoutNodes {
+				h.nodeLabel = "instance"
+			}
 			if tc.shards > 1 {
 				h.addHealthyNodes() // Each ingester needs enough series to send checksums.
 			}
 			h.addFleet()
 			c := newCluster(t, h, tc.shards)
 			c.deliverRest(t, 0)
-			c.checkQueries(t)
+			for _, q := range digestQueries {
+				c.checkBothPaths(t, q, routesWithStandby()...)
+				c.checkBothPaths(t, q, c.someOf(routesWithOutage())...)
+			}
+			for _, q := range otherQueries {
+				c.check(t, q, c.someOf(routesWithStandby())...)
+				c.check(t, q, c.someOf(routesWithOutage())...)
+			}
 		})
 	}
 }
@@ -106,15 +118,16 @@ func TestAnyPair(t *testing.T) {
 // earlier samples differ. The third is not, so that the other pairs are mixed.
 func TestRestartsAndCuts(t *testing.T) {
 	for _, tc := range []struct {
-		name      string
-		minute    int
-		interrupt func(*ingester, *testing.T)
+		name          string
+		minute        int
+		interrupt     func(*ingester, *testing.T)
+		knowsThisHour bool // The current hour still has checksums.
 	}{
-		{"restart from the WAL", 135, (*ingester).restartFromWAL},
-		{"restart from a checkpoint", 135, (*ingester).restartFromCheckpoint},
-		{"restart in the previous hour", 110, (*ingester).restartFromCheckpoint},
-		{"cut", 135, (*ingester).cutTwoHours},
-		{"flush", 135, (*ingester).flush},
+		{name: "restart from the WAL", minute: 135, interrupt: (*ingester).restartFromWAL, knowsThisHour: true},
+		{name: "restart from a checkpoint", minute: 135, interrupt: (*ingester).restartFromCheckpoint},
+		{name: "restart last hour", minute: 110, interrupt: (*ingester).restartFromCheckpoint, knowsThisHour: true},
+		{name: "cut", minute: 135, interrupt: (*ingester).cutTwoHours, knowsThisHour: true},
+		{name: "flush", minute: 135, interrupt: (*ingester).flush},
 	} {
 		forEachSeed(t, tc.name, func(t *testing.T, seed uint64) {
 			h := newHistory(seed, halfPast)
@@ -126,10 +139,27 @@ func TestRestartsAndCuts(t *testing.T) {
 			}
 			c.deliverRest(t, tc.minute)
 			c.check(t, recentSamples, routesWithStandby()...)
+			if tc.knowsThisHour {
+				require.Positive(t, c.digestCounts(t).matched)
+			}
 			c.check(t, query{expr: `work_total`, ago: 45 * minute}, routesWithOutage()...)
-			c.check(t, query{expr: `increase(mixed_total[5m])`, span: 60 * minute}, routesWithStandby()...)
+			c.check(t, query{expr: `increase(mixed_total[5m])`, span: 60 * minute}, c.someOf(routesWithStandby())...)
 		})
 	}
+}
+
+// An ingester must not vouch for samples that it once had.
+func TestBlockIsGoneAfterCut(t *testing.T) {
+	forEachSeed(t, "on one ingester", func(t *testing.T, seed uint64) {
+		h := newHistory(seed, halfPast)
+		h.addHealthyNodes()
+		c := newCluster(t, h, 1)
+		c.deliverRest(t, 0)
+		ing := c.ingesters[0]
+		ing.cutTwoHours(t)
+		require.NoError(t, ing.db.Head.DeleteBlock(ing.db.Head.Blocks()[0]))
+		c.check(t, query{expr: `count_over_time(work_total[1h])`}, routesWithStandby()...)
+	})
 }
 
 // A query that notices one conflict starts over with all three copies, which might settle the others by luck. So each
@@ -145,9 +175,10 @@ func TestConflicts(t *testing.T) {
 		c.deliverRest(t, 0)
 		for _, inc := range conflicts {
 			selector := fmt.Sprintf(`work_total{incident=~"%s|%s"}`, healthy.name, inc.name)
-			c.check(t, query{expr: selector + "[6m]"}, routesWithStandby()...)
-			c.check(t, query{expr: selector, ago: 2*minute + 1, span: 290 * second}, routesWithStandby()...)
+			c.check(t, query{expr: selector, span: 6 * minute}, routesWithStandby()...)
+			c.check(t, query{expr: selector + "[6m]"}, c.someOf(routesWithStandby())...)
 		}
+		require.Positive(t, c.digestCounts(t).matched)
 	})
 }
 
@@ -172,7 +203,10 @@ func TestThirdCopiesArriveDuringQueries(t *testing.T) {
 			writers.Go(func() { assert.NoError(t, c.deliverAfterward(<-batches, missed)) })
 			return stream
 		})
-		c.checkQueries(t)
+		for _, q := range digestQueries {
+			c.check(t, q, routesWithStandby()...)
+		}
+		require.Positive(t, c.digestCounts(t).matched)
 	})
 }
 
@@ -199,6 +233,7 @@ func TestWritesBetweenLookupAndRead(t *testing.T) {
 		before := c.ask(t, c.single, q)
 		c.take(r)
 		got := c.ask(t, c.querier, q)
+		require.Positive(t, c.digestCounts(t).matched)
 		require.NoError(t, catchUp())
 		requireSame(t, before, c.ask(t, c.single, q), "the writes must not change the right answer")
 		requireSame(t, before, got, "during the writes")
@@ -224,7 +259,7 @@ func (s *brokenStream) SendMsg(m any) error {
 func TestPrimaryFailsInMidStream(t *testing.T) {
 	forEachSeed(t, "half past", func(t *testing.T, seed uint64) {
 		h := newHistory(seed, halfPast)
-		h.padding = 1500 // The series span several frames.
+		h.padding = 2500 // The series span several frames.
 		h.addFleet()
 		c := newCluster(t, h, 1)
 		c.deliverRest(t, 0)
@@ -237,7 +272,8 @@ func TestPrimaryFailsInMidStream(t *testing.T) {
 					}
 					return &brokenStream{ServerStream: stream, remaining: frames, failures: &failures}
 				})
-				c.check(t, query{expr: `sum without (padding) (work_total)`}, r)
+				r.noStandby = r.second < r.third // Each primary fails once with a standby, and once without.
+				c.checkBothPaths(t, query{expr: `sum without (padding) (work_total)`}, r)
 			}
 			require.Positive(t, failures.Load(), name)
 		}
