@@ -115,7 +115,9 @@ var losses = []incident{
 		if s.metric == upMetric {
 			loser = s.y
 		}
-		s.a[s.i].v = 1
+		for i := range s.a {
+			s.a[i].v = 1 // Only their names tell the metrics apart.
+		}
 		s.a[s.i].fates[loser] = missed
 	}},
 	{"one misses the same sample of two GPUs", func(s site) { // These would cancel out in an XOR.
@@ -160,6 +162,12 @@ var conflicts = []incident{
 			s.b[i].t = s.a[i].t
 		}
 		swapValues(s.x, &s.a[s.i], &s.b[s.i])
+	}},
+	{"whole HA replicas swapped", func(s site) {
+		for i := range s.b {
+			s.b[i].t = s.a[i].t
+			swapValues(s.x, &s.a[i], &s.b[i])
+		}
 	}},
 }
 

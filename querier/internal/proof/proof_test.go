@@ -83,10 +83,9 @@ func TestAnyPair(t *testing.T) {
 		withoutNodes bool
 	}{
 		{name: "the previous hour is still open", minutes: 122, shards: 1},
-		{name: "the previous hour has just closed", minutes: 126, shards: 1},
 		{name: "without node labels at the end of the hour", minutes: 179, shards: 1, withoutNodes: true},
 		{name: "without HA", minutes: halfPast, shards: 1, withoutHA: true},
-		{name: "six ingesters", minutes: halfPast, shards: 2},
+		{name: "six ingesters just after the hour has closed", minutes: 126, shards: 2},
 	} {
 		forEachSeed(t, tc.name, func(t *testing.T, seed uint64) {
 			h := newHistory(seed, tc.minutes)
