@@ -29,6 +29,7 @@ type compactCommand struct {
 	Metrics  int           `default:"25" help:"Maximum number of metrics per GPU."`
 	Interval time.Duration `default:"30s" help:"Scrape interval."`
 	Shards   int           `help:"Shards of the 2h blocks, if more than their size calls for."`
+	Copies   int           `default:"1" help:"Ingesters that upload each sample: 3 for a cluster."`
 	Recorded bool          `help:"Use the metrics and values of recorded A100s, instead of simulated ones."`
 }
 
@@ -38,6 +39,9 @@ const ingesterBlockDuration = 2 * time.Hour
 func (c *compactCommand) Validate() error {
 	if c.Metrics < 1 {
 		return errors.New("--metrics must be positive")
+	}
+	if c.Copies < 1 {
+		return errors.New("--copies must be positive")
 	}
 	if c.Shards < 0 {
 		return errors.New("--shards must not be negative")
@@ -88,8 +92,8 @@ func (c *compactCommand) shipDay(ctx context.Context, dir string) error {
 	l.metrics = l.metrics[:min(c.Metrics, len(l.metrics))]
 	// Give each metric its own file, as the 2h blocks of a large fleet do.
 	shipper := build.Shipper{Ranges: block.UTCDays, TargetFileSize: 1, MinShards: c.Shards}
-	return inParallel(ctx, int(dayLength/ingesterBlockDuration), func(i int) error {
-		from := time.Duration(i) * ingesterBlockDuration
+	return inParallel(ctx, c.Copies*int(dayLength/ingesterBlockDuration), func(i int) error {
+		from := time.Duration(i/c.Copies) * ingesterBlockDuration
 		return withTempDir(func(dir string) error {
 			blockDir, err := realdata.WriteBlock(ctx, dir, l.seriesIn(l.rounds(from), l.rounds(from+ingesterBlockDuration)))
 			if err != nil {
@@ -169,6 +173,7 @@ func (c *compactCommand) measure(ctx context.Context, t *target, input, dir stri
 		samples += m.Samples
 		bytes += m.Bytes()
 	}
+	samples /= int64(c.Copies)
 	if err := os.CopyFS(bucketDir(dir), os.DirFS(input)); err != nil {
 		return err
 	}

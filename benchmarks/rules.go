@@ -38,7 +38,7 @@ func (c *rulesCommand) Run(ctx context.Context, targets []*target, stdout io.Wri
 		return err
 	}
 	results := newTable("Store", "Tenants", "GPUs", "Model", "Cores", "Busiest ruler", "Peak RSS, MB",
-		"Peak anonymous memory, MB", "Missed steps")
+		"Peak anonymous memory, MB", "Missed steps", "Mean step, s")
 	defer func() { results.write(stdout) }()
 	for _, t := range targets {
 		for _, model := range c.Model {
@@ -70,6 +70,7 @@ func (c *rulesCommand) measure(ctx context.Context, s *store, model bool, result
 	if err := stream.sendLive(ctx, c.WarmUp); err != nil {
 		return err
 	}
+	warmUpSteps, warmUpSeconds := s.evaluations(ctx)
 	start := time.Now()
 	// sendLive counts from the start of the load. l.Duration includes the warm-up, so this takes c.Duration.
 	u, err := s.during(func() error { return stream.sendLive(ctx, l.Duration) })
@@ -91,9 +92,22 @@ func (c *rulesCommand) measure(ctx context.Context, s *store, model bool, result
 		}
 	}
 	missed, _ := s.metric(ctx, "varve_ruler_missed_evaluations_total") // It is absent while there are none.
+	steps, seconds := s.evaluations(ctx)
+	meanStep := "none"
+	if steps > warmUpSteps {
+		meanStep = formatNumber((seconds - warmUpSeconds) / (steps - warmUpSteps))
+	}
 	results.add(s.name, c.Tenants, l.gpus(), model, u.cpu.Seconds()/elapsed, busiest.Seconds()/elapsed,
-		megabytes(u.peakRSS), megabytes(s.memory.peak()), int(missed))
+		megabytes(u.peakRSS), megabytes(s.memory.peak()), int(missed), meanStep)
 	return nil
+}
+
+// evaluations returns how many steps the rulers have completed, and their total wall time.
+func (s *store) evaluations(ctx context.Context) (steps, seconds float64) {
+	// The metrics are absent before the first step.
+	steps, _ = s.metric(ctx, "varve_ruler_evaluations_total")
+	seconds, _ = s.metric(ctx, "varve_ruler_evaluation_seconds_total")
+	return steps, seconds
 }
 
 // sendLive sends each round once it is over, until the load is d old.

@@ -312,9 +312,16 @@ func (r *runner) runSteadily(ctx context.Context) error {
 		}
 	}
 	uploadsBlock := r.Load.Duration > blockDue && r.store.Kind == varveKind
+	peakBeforeCut := r.store.memory.peak()
+	start := time.Now()
 	cutting, err := r.writeAndQuery(ctx, r.Load.Duration, uploadsBlock)
 	if err != nil {
 		return err
+	}
+	if uploadsBlock {
+		r.record("From a full head to its upload, CPU s", cutting.Seconds())
+		r.record("From a full head to its upload, wall s", time.Since(start).Seconds())
+		r.record("Peak anonymous memory before the cut, MB", megabytes(peakBeforeCut))
 	}
 	samples := float64(r.stream.series() * max(1, r.stream.round-first))
 	r.record("CPU per sample with queries and blocks, µs", 1e6*(filling+cutting).Seconds()/samples)
