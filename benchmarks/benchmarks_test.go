@@ -489,6 +489,10 @@ func TestCommands(t *testing.T) {
 		},
 		"size":    {[]string{"size", "--datasets=dcgm-15s", store("varve")}, []string{"dcgm-15s | varve"}},
 		"compact": {[]string{"compact", "--gpus=8", "--shards=2", "--metrics=2", store("varve")}, []string{"varve | 8"}},
+		"compact three copies": {
+			// 8 GPUs * 2 metrics * 2 replicas * 2,880 scrapes are 0.0922 million samples.
+			[]string{"compact", "--gpus=8", "--metrics=2", "--copies=3", store("varve")}, []string{"varve | 8 | 0.0922"},
+		},
 		"compact recorded values": {
 			// 8 GPUs * 19 recorded metrics * 2 replicas * 2,880 scrapes are 0.876 million samples.
 			[]string{"compact", "--gpus=8", "--recorded", store("varve")}, []string{"varve | 8 | 0.876"},
@@ -516,6 +520,27 @@ func TestCommands(t *testing.T) {
 			require.NotRegexp(t, "no data|differs|annotations", out)
 		})
 	}
+}
+
+func TestCluster(t *testing.T) {
+	if _, err := exec.LookPath("ss"); err != nil {
+		t.Skip("needs ss, from iproute2")
+	}
+	binary := varveBinary(t)
+	out, err := report(t, "cluster", "--store=varve,binary="+binary, "--store=varve-zones,binary="+binary,
+		"--phases=live,quiet,model,restart,backlog,flush", "--gpus=16", "--duration=5m", "--interval=5s", "--backlog=1m",
+		"--repeat=1", "--window=50ms", "--model-interval=1s")
+	require.NoError(t, err)
+	t.Log(out)
+	const positive = `[0.]*[1-9]`
+	for _, row := range []string{
+		"Load: 1,000 samples", "Live: count", "Quiet: panel of rates", "Model: a step", "Restarted: count",
+		"Backlog: 1,000 samples",
+	} {
+		require.Regexp(t, row+`, kB between zones \| none \| `+positive, out)
+	}
+	require.Regexp(t, `Flush: bucket, MB \| `+positive, out)
+	require.NotRegexp(t, "no data|differs|annotations", out)
 }
 
 func TestBuiltinTargets(t *testing.T) {

@@ -251,13 +251,18 @@ func (s *sender) request(round, i int) []byte {
 	replica := i % len(s.replicas)
 	first := i / len(s.replicas) * s.nodesPerRequest()
 	for node := first; node < min(first+s.nodesPerRequest(), s.nodes); node++ {
-		pod := podAt(node, s.roundStart(round))
-		s.encodePod(node, replica, round, pod, false)
-		if previous := podAt(node, s.roundStart(round-1)); previous != pod && round > 0 {
-			s.encodePod(node, replica, round, previous, true)
-		}
+		s.encodeScrape(node, replica, round)
 	}
 	return s.enc.Snappy()
+}
+
+// encodeScrape adds a node's samples, and the stale markers of a pod that has just ended.
+func (s *sender) encodeScrape(node, replica, round int) {
+	pod := podAt(node, s.roundStart(round))
+	s.encodePod(node, replica, round, pod, false)
+	if previous := podAt(node, s.roundStart(round-1)); previous != pod && round > 0 {
+		s.encodePod(node, replica, round, previous, true)
+	}
 }
 
 // encodePod adds a sample, or a stale marker, to each series of a pod.

@@ -20,6 +20,7 @@ type commands struct {
 	Corpus corpusCommand `cmd:"" help:"Measure the queries of typical dashboards and rules, from an hour to a year."`
 
 	Today    todayCommand    `cmd:"" help:"Measure queries of the uncompacted day beside those of compacted days."`
+	Cluster  clusterCommand  `cmd:"" help:"Measure the CPU time and traffic of a cluster beside a single process."`
 	Size     sizeCommand     `cmd:"" help:"Measure the stored bytes per sample on real data."`
 	Compact  compactCommand  `cmd:"" help:"Measure the compaction of a day."`
 	Capacity capacityCommand `cmd:"" help:"Measure the capacity report and the fleet page on a simulated ledger."`

@@ -14,6 +14,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 	"sync/atomic"
 	"syscall"
@@ -93,9 +94,11 @@ func (s *store) start(ctx context.Context) (err error) {
 	// The members of a cluster may need each other to become ready, so launch all of them first.
 	for _, spec := range s.Processes {
 		for i := range max(1, spec.Replicas) {
-			if err := s.launch(spec, fmt.Sprint(spec.Name, "-", i+1)); err != nil {
+			p, err := s.launch(spec, fmt.Sprint(spec.Name, "-", i+1))
+			if err != nil {
 				return err
 			}
+			s.processes = append(s.processes, p)
 		}
 	}
 	for _, p := range s.processes {
@@ -107,12 +110,41 @@ func (s *store) start(ctx context.Context) (err error) {
 	return nil
 }
 
-func (s *store) launch(spec processSpec, name string) error {
+// startSome replaces the selected processes, which must have stopped, with ones that have further arguments. It waits
+// until the whole store is ready.
+func (s *store) startSome(ctx context.Context, selected func(*process) bool, args ...string) error {
+	for i, p := range s.processes {
+		if !selected(p) {
+			continue
+		}
+		successor, err := s.launch(p.spec, p.name, args...)
+		if err != nil {
+			return err
+		}
+		s.processes[i] = successor
+	}
+	for _, p := range s.processes {
+		if err := p.waitReady(ctx); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// restartSome restarts the selected processes cleanly, with further arguments.
+func (s *store) restartSome(ctx context.Context, selected func(*process) bool, args ...string) error {
+	if err := s.stopSome(selected); err != nil {
+		return err
+	}
+	return s.startSome(ctx, selected, args...)
+}
+
+func (s *store) launch(spec processSpec, name string, args ...string) (*process, error) {
 	command := []string{s.Binary}
 	if spec.Binary != "" {
 		command[0] = filepath.Join(filepath.Dir(s.Binary), spec.Binary)
 	}
-	for _, arg := range slices.Concat(s.Args, spec.Args, s.args) {
+	for _, arg := range slices.Concat(s.Args, spec.Args, s.args, args) {
 		command = append(command, s.expand(arg, name))
 	}
 	if s.cpus != "" { // taskset execs the command, so the PID is unchanged.
@@ -124,28 +156,35 @@ func (s *store) launch(spec processSpec, name string) error {
 	}
 	log, err := os.Create(p.logPath)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	defer log.Close()
 	p.cmd.Dir = s.dir
 	p.cmd.Stdout = log
 	p.cmd.Stderr = log
 	if err := p.cmd.Start(); err != nil {
-		return err
+		return nil, err
 	}
 	go func() {
 		_ = p.cmd.Wait() // The outcome is in ProcessState.
 		close(p.exited)
 	}()
 	go s.memory.watch(p)
-	s.processes = append(s.processes, p)
-	return nil
+	return p, nil
+}
+
+var zones = [...]string{"a", "b", "c"}
+
+// zoneOf spreads the replicas of a process over the zones: ingester-1 and ingester-4 are in the first.
+func zoneOf(processName string) string {
+	number, _ := strconv.Atoi(processName[strings.LastIndex(processName, "-")+1:]) // Every name ends in one.
+	return zones[(number+len(zones)-1)%len(zones)]
 }
 
 var placeholder = regexp.MustCompile(`\{\{[^{}]+\}\}`)
 
-// expand replaces the placeholders in text for the named process; see target. All but {{dir}} and {{name}} stand for an
-// address, which is chosen on first use: for the process ingester-2, {{grpc}} is {{ingester-2.grpc}}.
+// expand replaces the placeholders in text for the named process; see target. An address is chosen on first use.
+// For the process ingester-2, {{grpc}} is {{ingester-2.grpc}}.
 func (s *store) expand(text, processName string) string {
 	return placeholder.ReplaceAllStringFunc(text, func(match string) string {
 		key := strings.Trim(match, "{}")
@@ -154,6 +193,8 @@ func (s *store) expand(text, processName string) string {
 			return s.dir
 		case key == "name":
 			return processName
+		case key == "zone":
+			return zoneOf(processName)
 		case !strings.Contains(key, "."):
 			key = processName + "." + key
 		}
@@ -220,7 +261,16 @@ func (p *process) tail() string {
 // stop shuts the processes down cleanly, in the reverse order of their start.
 func (s *store) stop() error {
 	defer s.kill()
+	return s.stopSome(func(*process) bool { return true })
+}
+
+// stopSome shuts the selected processes down cleanly.
+func (s *store) stopSome(selected func(*process) bool) error {
+	defer s.client.CloseIdleConnections()
 	for _, p := range slices.Backward(s.processes) {
+		if !selected(p) {
+			continue
+		}
 		if err := p.checkAlive(); err != nil {
 			return err
 		}

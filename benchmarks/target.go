@@ -27,8 +27,8 @@ const (
 // target describes how to start a store, which must keep its data in {{dir}}/data.
 //
 // Arguments, files and URLs may use placeholders. {{dir}} is the store's directory, and {{name}} the name of the
-// process, such as ingester-2. Any other is a free loopback address: {{grpc}} belongs to the process itself, and
-// {{ingester-2.grpc}} to the named one. Every process serves HTTP at {{http}}.
+// process, such as ingester-2. {{zone}} is its zone; see zoneOf. Any other is a free loopback address: {{grpc}} belongs
+// to the process itself, and {{ingester-2.grpc}} to the named one. Every process serves HTTP at {{http}}.
 type target struct {
 	Kind      string            `yaml:"kind"`
 	Binary    string            `yaml:"binary"`
