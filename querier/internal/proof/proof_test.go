@@ -6,6 +6,7 @@ package proof_test
 
 import (
 	"cmp"
+	"context"
 	"flag"
 	"fmt"
 	"os"
@@ -209,33 +210,91 @@ func TestThirdCopiesArriveDuringQueries(t *testing.T) {
 	})
 }
 
-// Ingesters that agree at the lookup may differ by the time that one is read. Here the primary then has a gap in
-// replica a, and would select b for the whole hour. No single process would: neither before the writes, nor after.
-func TestWritesBetweenLookupAndRead(t *testing.T) {
-	forEachSeed(t, "the primary misses one", func(t *testing.T, seed uint64) {
-		const backlog = 4 // minutes
-		r := routesWithStandby()[seed%6]
-		h := newHistory(seed, halfPast)
-		h.addHealthyNodes()
-		h.addNode(incident{"new gap", func(s site) { s.a[s.i].fates[r.own] = missed }}, h.recentMinute())
-		c := newCluster(t, h, 1)
-		require.NoError(t, c.deliver(0, halfPast-backlog))
+// earlierBuild ignores the offer of a digest read, as an ingester does that does not know the field.
+type earlierBuild struct{ grpc.ServerStream }
 
-		catchUp := sync.OnceValue(func() error { return c.deliver(halfPast-backlog, halfPast) })
-		c.setHook(func(_ *ingester, method string, stream grpc.ServerStream) grpc.ServerStream {
-			if method == storepb.Store_Read_FullMethodName {
-				assert.NoError(t, catchUp())
+func (s earlierBuild) RecvMsg(m any) error {
+	err := s.ServerStream.RecvMsg(m)
+	if lookup, ok := m.(*storepb.ScanRequest); ok {
+		lookup.Output = nil
+	}
+	return err
+}
+
+func TestMemberOfEarlierBuild(t *testing.T) {
+	forEachSeed(t, "one of three", func(t *testing.T, seed uint64) {
+		h := newHistory(seed, halfPast)
+		h.addFleet()
+		for range 3 {
+			h.addHealthyNodes()
+		}
+		c := newCluster(t, h, 1)
+		c.deliverRest(t, 0)
+		c.setHook(func(ing *ingester, _ string, stream grpc.ServerStream) grpc.ServerStream {
+			if ing.copy == 0 {
+				return earlierBuild{stream}
 			}
 			return stream
 		})
+		inOneCall := query{expr: `work_total`}
+		inTwoCalls := query{expr: `{__name__=~"up|work_total"}`}
+		c.check(t, inOneCall, routesWithOutage()...)
+		c.check(t, inTwoCalls, routesWithOutage()...)
+	})
+}
+
+// No read is a snapshot of the cluster: it sees any subset of the writes that are acknowledged while it runs. Here one
+// ingester answers before a backlog arrives, and the primary afterward, with a gap in replica a. The result then comes
+// from replica b, although no single process would select that. A digest read must do no worse than an ordinary one.
+func TestWritesBetweenTwoAnswers(t *testing.T) {
+	forEachSeed(t, "the primary misses one", func(t *testing.T, seed uint64) {
+		const backlog = 4 // minutes
+		r := routesWithOutage()[seed%6]
 		q := query{expr: `work_total`, ago: 10 * minute}
-		before := c.ask(t, c.single, q)
-		c.take(r)
-		got := c.ask(t, c.querier, q)
-		require.Positive(t, c.digestCounts(t).matched)
-		require.NoError(t, catchUp())
-		requireSame(t, before, c.ask(t, c.single, q), "the writes must not change the right answer")
-		requireSame(t, before, got, "during the writes")
+		prepare := func() (c *cluster, catchUp func()) {
+			h := newHistory(seed, halfPast)
+			h.addHealthyNodes()
+			h.addNode(incident{"new gap", func(s site) { s.a[s.i].fates[r.own] = missed }}, h.recentMinute())
+			h.addNode(incident{"new histograms", useHistograms}, halfPast+1)
+			c = newCluster(t, h, 1)
+			c.take(r)
+			require.NoError(t, c.deliver(0, halfPast-backlog))
+			c.ask(t, c.querier, q) // Only the first query looks its series up twice, as it finds HA replicas.
+			return c, sync.OnceFunc(func() { assert.NoError(t, c.deliver(halfPast-backlog, halfPast)) })
+		}
+
+		ordinary, catchUp := prepare()
+		otherCall := make(chan context.Context, 1)
+		ordinary.setHook(func(ing *ingester, _ string, stream grpc.ServerStream) grpc.ServerStream {
+			if ing.copy == r.own {
+				<-(<-otherCall).Done()
+				catchUp()
+			} else {
+				otherCall <- stream.Context()
+			}
+			return earlierBuild{stream}
+		})
+		want := ordinary.ask(t, ordinary.querier, q)
+		require.NotEqual(t, bySeries(t, ordinary.ask(t, ordinary.single, q)), bySeries(t, want))
+
+		withBacklogBeforeRead := func() *cluster {
+			c, catchUp := prepare()
+			c.setHook(func(_ *ingester, method string, stream grpc.ServerStream) grpc.ServerStream {
+				if method == storepb.Store_Read_FullMethodName {
+					catchUp()
+				}
+				return stream
+			})
+			return c
+		}
+		c := withBacklogBeforeRead()
+		requireSame(t, want, c.ask(t, c.querier, q), "during the writes")
+		c.checkBothPaths(t, q, r)
+
+		c = withBacklogBeforeRead()
+		histograms := query{expr: `mixed_total{incident!="new gap"}`}
+		got := c.ask(t, c.querier, histograms)
+		requireSame(t, c.ask(t, c.single, histograms), got, "histograms that the checksums did not show")
 	})
 }
 
