@@ -108,6 +108,7 @@ func (c *clusterCommand) Run(ctx context.Context, targets []*target, stdout io.W
 func (r *comparison) loadBefore(end time.Time, length time.Duration) (*load, error) {
 	flags := loadFlags{
 		Profile: fleet.Default25, HA: true, Duration: length, Interval: r.Interval, Batch: 2000, Senders: 4, Tenants: 1,
+		distinctNodes: min(r.GPUs/gpusPerNode, 250), // Repeated values would flatter compression.
 	}
 	l, err := newLoad(flags, r.GPUs, end)
 	if err != nil || !r.OnlyQueried {

@@ -36,6 +36,8 @@ type loadFlags struct {
 
 	UniqueLabels bool `help:"Add a label that differs by metric, so that no two series share a label set."`
 	Histograms   bool `help:"Send native histograms instead of floats. Use it with --sets=histograms."`
+
+	distinctNodes int // Raises templateNodes.
 }
 
 const (
@@ -86,7 +88,7 @@ func newLoad(f loadFlags, gpus int, now time.Time) (*load, error) {
 	l.start = start.UnixMilli()
 
 	// Simulate the template nodes, whose values all other nodes repeat.
-	cfg := plainFleet(templateNodes, f.Interval)
+	cfg := plainFleet(max(templateNodes, f.distinctNodes), f.Interval)
 	cfg.Profile = f.Profile
 	cfg.Failures = 0
 	cfg.Churn = 0
