@@ -60,7 +60,7 @@ func (i *Ingester) Labels(
 // otherwise fails. It calls f again if f fails on such a block.
 func (h *tenantHead) read(req source.Request, f func(local.DB, source.Request) error) error {
 	skip := func(id ulid.ULID) bool { return h.shipper.state(id).suspect && h.shipper.isSeenBy(req, id) }
-	db := local.DB{Head: h.db, Cache: h.ing.indexCache, OnBlockError: h.shipper.onBlockError, Skip: skip}
+	db := local.DB{Head: h.db, Cache: h.ing.indexCache, Epoch: h.epoch, OnBlockError: h.shipper.onBlockError, Skip: skip}
 	localReq := req
 	if req.SkipUploaded {
 		localReq.Uploaded = h.skippable(req.Uploaded)

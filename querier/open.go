@@ -372,7 +372,7 @@ func (sel *selected) scanIngesters(probed []*catalog.Period) error {
 		sel.read.bypassedIngesters.Store(true)
 	}
 
-	if len(probed) == 0 && sel.allowsDigestRead(from, to) {
+	if sel.allowsDigestRead(from, to, probed) {
 		rules := &sel.rules
 		req.Output = &source.Output{Start: rules.Start, End: rules.End, Deduplicate: rules.HAReplicas, Now: rules.Now}
 	}
@@ -385,16 +385,16 @@ func (sel *selected) scanIngesters(probed []*catalog.Period) error {
 	return nil
 }
 
-// allowsDigestRead reports whether a read of [from, to] (Unix ms) without planned ranges meets the conditions of
-// source.Request.Output.
-func (sel *selected) allowsDigestRead(from, to int64) bool {
+// allowsDigestRead reports whether a read of [from, to] (Unix ms) meets the conditions of source.Request.Output.
+func (sel *selected) allowsDigestRead(from, to int64, probed []*catalog.Period) bool {
 	if canRetry := sel.read.mode.hasWindow() && !sel.read.allReplicas; !canRetry {
 		return false
 	}
 	if len(sel.rules.Tombstones) > 0 || sel.rules.MergesAliases() {
 		return false
 	}
-	return sel.view == nil || len(sel.view.Raw(from, to)) == 0
+	hasRawBlocks := sel.view != nil && len(sel.view.Raw(from, to)) > 0
+	return !hasRawBlocks && len(probed) == 0
 }
 
 // maxLocalSeries is the number of series up to which an ingester's own blocks are preferred to today's copies. For the

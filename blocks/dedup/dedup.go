@@ -7,6 +7,8 @@
 //
 // Timestamps and values are never altered, and the result does not depend on the query range. The package does no I/O
 // and reads no clock. Package replicas must merge the ingesters' copies first. See docs/design/deduplication.md.
+//
+// Ingesters run it for queriers, so a change of its results needs a new number for Summary.digests in store.proto.
 package dedup
 
 import (

@@ -67,8 +67,8 @@ const MaxShards = 1 << shardBits
 // ShardKey returns the bits of the ID that determine its shard, a number below MaxShards.
 func (i ID) ShardKey() uint8 { return uint8(i.Locality >> (64 - shardBits)) }
 
-// Node returns the lowest Locality that a series of the same node can have.
-func (i ID) Node() uint64 { return i.Locality >> gpuBits << gpuBits }
+// NodeLocality returns the lowest Locality that a series of the same node can have.
+func (i ID) NodeLocality() uint64 { return i.Locality >> gpuBits << gpuBits }
 
 // FirstID returns the lowest ID with the given shard key.
 func FirstID(shardKey uint8) ID { return ID{Locality: uint64(shardKey) << (64 - shardBits)} }

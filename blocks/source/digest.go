@@ -21,11 +21,10 @@ type Output struct {
 	Now         int64 // See dedup.Series.Now.
 }
 
-// Group names series that ingesters compare as a whole: those of one node, or else those of one slot. It begins with
-// their shard key.
+// Group names series that ingesters compare as a whole: those of one node, or else those of one slot and shard key. It
+// begins with that key.
 //
-// INVARIANT: The HA replicas of a series are in one group. That all series of a group are on the same ingesters affects
-// only speed.
+// INVARIANT: All series that a Join returns together are in one group.
 type Group uint64
 
 // ShardKey returns the encoding.ID.ShardKey of the group's series.
@@ -35,21 +34,22 @@ func (g Group) ShardKey() uint8 { return encoding.ID{Locality: uint64(g)}.ShardK
 type Grouper struct {
 	tenant string
 	keys   slots.Keys
-	bySlot bool // Slots keep the request's HA replicas together.
+	bySlot bool // Slots keep the request's HA replicas and aliases together.
 	buf    []byte
 }
 
-// NewGrouper returns a Grouper for a request without Renames.
+// NewGrouper returns a Grouper for a request without Renames. It assumes the default slot labels. With others, a group
+// may be spread over several ingesters of a zone. Its digests then never match, which affects only speed.
 func NewGrouper(req Request) *Grouper {
 	keys := slots.DefaultKeys()
-	return &Grouper{tenant: req.Tenant, keys: keys, bySlot: keys.Ignores(req.ReplicaLabels)}
+	return &Grouper{tenant: req.Tenant, keys: keys, bySlot: !req.IgnoreMetric && keys.Ignores(req.ReplicaLabels)}
 }
 
 // Of returns the group of a series in a NameTable.
 func (g *Grouper) Of(table Table, ref Ref) Group {
 	name := &table.(*NameTable).Names[ref.Row]
 	if !g.bySlot || ref.hasNode || hasNode(*name) {
-		return Group(ref.ID.Node())
+		return Group(ref.ID.NodeLocality())
 	}
 	g.buf = name.AppendLabelBytes(g.buf[:0])
 	return Group(encoding.FirstID(ref.ID.ShardKey()).Locality | uint64(g.keys.Slot(g.tenant, g.buf)))

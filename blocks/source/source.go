@@ -5,6 +5,8 @@
 // the credential of a request: querier/merge applies those rules to all sources alike. Labels stay encoded and samples
 // stay on disk until they are needed, because most queries read few of the labels, and because building labels.Labels
 // costs more than decoding an hour of samples.
+//
+// The one exception is a digest read, in which an ingester deduplicates for the querier; see Request.Output.
 package source
 
 import (
@@ -133,13 +135,15 @@ type Summary struct {
 	// Opened lists those of Blocks that overlap the time range. A remote scan that takes several calls compares it
 	// between them; see checkBlocks in ingester/rpc.
 	Opened []ulid.ULID
+	// Epoch changes whenever an ingester may have lost samples: when it reopens its head, or drops damaged chunks.
+	Epoch uint64
 	// Unconfirmed is set if a quorum of ingesters was read, but not all that have the series.
 	Unconfirmed bool
 	// Matched and Refetched count the stored series that a digest read takes from one ingester, and from several.
 	Matched, Refetched int
 }
 
-// Add makes s describe the series of o too. It leaves Blocks, Opened, Matched and Refetched as they are.
+// Add makes s describe the series of o too. It leaves Blocks, Opened, Epoch, Matched and Refetched as they are.
 func (s *Summary) Add(o Summary) {
 	if o.Rows > s.Rows || len(s.Quantiles) == 0 {
 		s.Quantiles = o.Quantiles

@@ -140,7 +140,7 @@ type serveCmd struct {
 	ReplicationFactor int `default:"3" group:"Cluster" help:"Number of ingesters that store each series. A write is acknowledged once a quorum of them has stored it."`
 	Node              struct {
 		Name string `placeholder:"NAME" help:"Unique name of this member. An ingester must keep its name across restarts. Defaults to the hostname."`
-		Zone string `placeholder:"NAME" help:"Failure domain of this member, such as a rack or an availability zone. Replicas are spread across zones."`
+		Zone string `placeholder:"NAME" help:"Failure domain of this member, such as a rack or an availability zone. Replicas are spread across zones, and queries prefer their own."`
 		Host string `placeholder:"NAME" help:"Machine that this member runs on. Replicas of a series are never placed on the same host. Defaults to the hostname, so set it in containers."`
 	} `embed:"" prefix:"node." group:"Cluster"`
 	Gossip struct {

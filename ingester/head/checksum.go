@@ -33,9 +33,9 @@ func (s *hourSums) add(sample *Sample, last int64) {
 	switch {
 	case age >= int64(len(s)):
 		return
-	case age == -1:
+	case age == -1: // It starts the next hour.
 		*s = hourSums{0, s[0]}
-	case age < -1:
+	case age < -1: // It follows an empty hour.
 		*s = hourSums{}
 	}
 	sum := &s[max(age, 0)]
@@ -65,6 +65,9 @@ func (s *Series) forgetSums(t int64) {
 func (s *Series) Checksum(r Range) (checksum uint64, known bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	if s.pace.Last < r.Min { // If a view has selected the series, a cut has taken those samples since.
+		return 0, false
+	}
 	newest := hourOf(s.pace.Last)
 	for hour := hourOf(r.Min); hour <= min(newest, hourOf(r.Max)); hour++ {
 		age := newest - hour

@@ -208,6 +208,9 @@ func (h *Head) dropDamagedPages(ctx context.Context) (found bool, _ error) {
 	h.betweenAppends(func() {
 		h.files = files
 		h.suspect = false
+		if found {
+			h.repairs++
+		}
 	})
 	return found, nil
 }

@@ -108,6 +108,7 @@ type Head struct {
 	newest  int64    // See Stats.Newest.
 	changed bool     // See Stats.Changed.
 	suspect bool     // A read has found a damaged chunk file.
+	repairs uint64   // See View.Repairs.
 	walErr  error    // See Err.
 
 	lastCheckpoint uint32

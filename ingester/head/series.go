@@ -22,7 +22,7 @@ type Series struct {
 	//
 	// INVARIANT: Neither memory nor a chunk file has a sample after pace.Last. A sample up to that time is late.
 	pace dedup.Pace
-	sums hourSums // Whatever removes samples or sets pace.Last must call forgetSums.
+	sums hourSums // Whatever removes samples or moves pace.Last without appending must call forgetSums.
 	// freeUntil spares samples that are in order a search for duplicates. It is math.MaxInt64 unless the series is
 	// filling in time ranges that blocks already cover, or has yet to find out.
 	//

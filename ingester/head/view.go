@@ -14,11 +14,12 @@ import (
 // It holds up neither appends nor checkpoints nor cuts, but keeps the space of deleted files in use. It is safe for
 // concurrent use.
 type View struct {
-	head   *Head
-	times  Range
-	stored Range                        // Stats.Times when the view was opened.
-	files  atomic.Pointer[[]*chunkFile] // Changed under head.mu.
-	blocks []*localBlock                // Guarded by head.mu.
+	head    *Head
+	times   Range
+	stored  Range // Stats.Times when the view was opened.
+	repairs uint64
+	files   atomic.Pointer[[]*chunkFile] // Changed under head.mu.
+	blocks  []*localBlock                // Guarded by head.mu.
 }
 
 // View opens a view, which the caller must close.
@@ -28,6 +29,7 @@ func (h *Head) View(times Range) *View {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	v.stored = h.times()
+	v.repairs = h.repairs
 	for _, f := range h.files {
 		v.pin(f)
 	}
@@ -37,6 +39,9 @@ func (h *Head) View(times Range) *View {
 
 // Times returns Stats.Times as of the moment when the view was opened.
 func (v *View) Times() Range { return v.stored }
+
+// Repairs returns how often the head had dropped damaged chunks when the view was opened.
+func (v *View) Repairs() uint64 { return v.repairs }
 
 // pin adds a file if the view needs it. The caller must hold head.mu.
 // A checkpoint also pins its new file in all open views, before the file's chunks leave memory.

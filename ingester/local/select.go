@@ -22,8 +22,8 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// selection collects the series of one request from the head and the blocks. It implements source.Loader and
-// source.Pacer.
+// selection collects the series of one request from the head and the blocks. It implements source.Loader,
+// source.Pacer and source.Checksummer.
 //
 // Each selected series has a row, which is its index in names. What one block has of a series is a piece. The pieces of
 // all series share one slice, in which those of each series are linked into a chain.

@@ -27,6 +27,7 @@ import (
 type DB struct {
 	Head  *head.Head
 	Cache *Cache
+	Epoch uint64 // A random number that is chosen whenever the head is opened.
 	// OnBlockError, if set, is called when reading a block fails with a sign of corruption.
 	OnBlockError func(ulid.ULID, error)
 	// Skip, if set, reports whether to leave a block to the bucket, whatever the request says.
@@ -74,6 +75,7 @@ func (db DB) Scan(ctx context.Context, req source.Request) (source.Selection, er
 	}
 	list.Info.Blocks = sel.served
 	list.Info.Truncated = sel.truncated
+	list.Info.Epoch = db.Epoch + sel.view.Repairs()
 	for _, b := range sel.blocks {
 		list.Info.Opened = append(list.Info.Opened, b.id)
 	}

@@ -25,11 +25,14 @@ type outputBuilder struct {
 	chunk    chunkenc.XOR2Chunk
 }
 
-// build takes all HA replicas of a series, and appends at most one chunk, which is valid until the next call. It may
-// fail with errNoOutput.
+// build takes all HA replicas of a series, and returns chunks in the memory of dst, which must be empty. They are valid
+// until the next call. It may fail with errNoOutput.
 func (b *outputBuilder) build(dst []replicas.Chunk, copies []source.Copy) ([]replicas.Chunk, error) {
 	out := b.req.Output
-	if len(copies) > 1 && !out.Deduplicate {
+	if len(copies) == 1 { // There is nothing to merge, so its chunks need no decoding.
+		return loadChunks(dst, copies[0], out.Start)
+	}
+	if !out.Deduplicate {
 		return nil, errNoOutput
 	}
 	metric := copies[0].Table.Get(copies[0].Row, model.MetricNameLabel)
@@ -46,13 +49,8 @@ func (b *outputBuilder) build(dst []replicas.Chunk, copies []source.Copy) ([]rep
 	}
 
 	b.floats.Truncate(0)
-	var err error
-	if len(copies) == 1 {
-		err = b.stored[0].AppendFloats(&b.floats, out.Start, out.End, samples.All)
-	} else {
-		s := dedup.Series{Replicas: b.replicas, From: out.Start, To: out.End, Now: out.Now, Up: metric == "up"}
-		err = s.AppendFloats(&b.floats, out.Start, out.End, samples.All)
-	}
+	s := dedup.Series{Replicas: b.replicas, From: out.Start, To: out.End, Now: out.Now, Up: metric == "up"}
+	err := s.AppendFloats(&b.floats, out.Start, out.End, samples.All)
 	if errors.Is(err, samples.ErrHistograms) || b.floats.Len() > maxOutputSamples {
 		return nil, errNoOutput
 	}

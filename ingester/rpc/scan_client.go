@@ -51,7 +51,7 @@ func (c *ReadClient) Scan(ctx context.Context, req source.Request) (source.Selec
 
 	list := fromSummary(summary)
 	if !summary.GetInline() {
-		return c.newLargeSelection(req, list, summary)
+		return c.newLargeSelection(ctx, req, list, summary)
 	}
 
 	req.Retain = true // Several parts of a query may read the batches.
@@ -83,7 +83,7 @@ type largeSelection struct {
 }
 
 func (c *ReadClient) newLargeSelection(
-	req source.Request, list source.List, summary *storepb.Summary,
+	ctx context.Context, req source.Request, list source.List, summary *storepb.Summary,
 ) (source.Selection, error) {
 	req.Probe = nil // The summary already says which of these time ranges have samples.
 	if !list.Info.Truncated {
@@ -97,8 +97,17 @@ func (c *ReadClient) newLargeSelection(
 	if err != nil {
 		return nil, c.invalidResponse(err)
 	}
+	memory := budget.FromContext(ctx)
+	size := int64(len(digests)) * digestBytes
+	if err := memory.Reserve(size); err != nil {
+		return nil, err
+	}
+	sel.closers = append(sel.closers, sync.OnceFunc(func() { memory.Release(size) }))
 	return divisibleSelection{sel, digests}, nil
 }
+
+// digestBytes approximates the memory of a digest, and of its group's entry in a share.
+const digestBytes = 40
 
 // divisibleSelection implements source.Divisible.
 type divisibleSelection struct {
@@ -142,6 +151,9 @@ func (s *largeSelection) read(ctx context.Context, in *storepb.ReadRequest) []so
 	r.onSummary = func(now *storepb.Summary) error {
 		if s.hasGrown(fromSummary(now)) {
 			r.keep = s.describes
+		}
+		if isDigestRead := in.Share != nil; isDigestRead && now.GetEpoch() != s.Info.Epoch {
+			return series.Errorf(series.Unavailable, "%s may have lost samples since it sent its digests", s.client.peer)
 		}
 		return s.checkBlocks(now.GetOpened())
 	}

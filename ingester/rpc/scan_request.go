@@ -119,6 +119,7 @@ func toSummary(sel source.Selection) *storepb.Summary {
 		Labels:     convert(s.Labels, toBytes),
 		Histograms: s.Histograms,
 		Truncated:  s.Truncated,
+		Epoch:      s.Epoch,
 		Occupied:   convert(s.Occupied, toTimeRange),
 		Quantiles:  convert(s.Quantiles, func(id encoding.ID) *storepb.SeriesID { return toID(&id) }),
 		HaReplicas: convert(sel.HAReplicas(), toBytes),
@@ -135,6 +136,7 @@ func fromSummary(in *storepb.Summary) source.List {
 		Labels:     convert(in.GetLabels(), toString),
 		Histograms: in.GetHistograms(),
 		Truncated:  in.GetTruncated(),
+		Epoch:      in.GetEpoch(),
 		Occupied:   convert(in.GetOccupied(), fromTimeRange),
 		Quantiles:  convert(in.GetQuantiles(), func(id *storepb.SeriesID) encoding.ID { return *fromID(id) }),
 	}

@@ -55,8 +55,7 @@ func offerDigests(req source.Request, sel source.Selection) *storepb.Digests {
 		return nil
 	}
 	digests := source.Digests(req, list)
-	// After a restart, none is known. They still tell the querier which groups it can compare among other ingesters, but
-	// so would the series themselves.
+	// If no checksum is known, as after a restart, nothing can match, so a small selection is better sent at once.
 	mayMatch := slices.ContainsFunc(digests, func(d source.Digest) bool { return d.Known })
 	isBetterInline := !mayMatch && list.Info.Series <= maxInlineSeries
 	if isBetterInline || len(digests) > maxDigests {
@@ -162,24 +161,27 @@ func (w *frameWriter) writeAll(sel source.Selection) error { return w.writeEach(
 // writeShare writes an ingester's part of a digest read. A group that the share does not list is read from another
 // ingester, or was created after the query had started.
 func (w *frameWriter) writeShare(sel source.Selection, share *storepb.Share) error {
-	isSole := make(map[source.Group]bool, len(share.Sole)+len(share.Joint))
-	for _, g := range share.Sole {
-		isSole[source.Group(g)] = true
-	}
-	for _, g := range share.Joint {
-		isSole[source.Group(g)] = false
-	}
+	isSole := groupSet(share.Sole)
+	isJoint := groupSet(share.Joint)
 	grouper := source.NewGrouper(w.req)
 	builder := &outputBuilder{req: &w.req}
 	return w.writeEach(sel, func(copies []source.Copy) error {
-		switch sole, isListed := isSole[grouper.Of(copies[0].Table, copies[0].Ref)]; {
-		case sole:
+		switch group := grouper.Of(copies[0].Table, copies[0].Ref); {
+		case isSole[group]:
 			return w.writeOutput(builder, copies)
-		case isListed:
+		case isJoint[group]:
 			return w.writeStored(copies)
 		}
 		return nil
 	})
+}
+
+func groupSet(groups []uint64) map[source.Group]bool {
+	set := make(map[source.Group]bool, len(groups))
+	for _, g := range groups {
+		set[source.Group(g)] = true
+	}
+	return set
 }
 
 // writeEach calls write with the stored series of each ID, and sends the last frame.
@@ -196,10 +198,12 @@ func (w *frameWriter) writeEach(sel source.Selection, write func([]source.Copy) 
 	return w.flush()
 }
 
-func (w *frameWriter) writeStored(copies []source.Copy) error {
+func (w *frameWriter) writeStored(copies []source.Copy) (err error) {
 	for _, c := range copies {
-		if err := w.load(c); err != nil {
-			return readError(c, err)
+		if !w.req.LabelsOnly {
+			if w.chunks, err = loadChunks(w.chunks[:0], c, w.req.Start); err != nil {
+				return readError(c, err)
+			}
 		}
 		if err := w.write(c); err != nil {
 			return err
@@ -245,17 +249,14 @@ func (w *frameWriter) write(c source.Copy) error {
 	return nil
 }
 
-// load sets w.chunks.
-func (w *frameWriter) load(c source.Copy) (err error) {
-	if w.req.LabelsOnly {
-		return nil
-	}
-	if w.chunks, err = c.Table.AppendChunks(w.chunks[:0], c.Ref, w.req.Start); err != nil {
-		return err
+// loadChunks returns the chunks of a series that do not end before since, in the memory of dst, which must be empty.
+func loadChunks(dst []replicas.Chunk, c source.Copy, since int64) ([]replicas.Chunk, error) {
+	chunks, err := c.Table.AppendChunks(dst, c.Ref, since)
+	if err != nil {
+		return nil, err
 	}
 	// The querier resolves conflicting values by vote. Compact merges overlapping chunks, so this ingester votes once.
-	w.chunks, err = replicas.Compact(w.chunks)
-	return err
+	return replicas.Compact(chunks)
 }
 
 func (w *frameWriter) addSeries(c source.Copy) {

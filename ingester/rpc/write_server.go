@@ -286,8 +286,10 @@ func (req *request) response(labeledIndexes []uint32) *ingesterpb.AppendResponse
 		NotStored:       req.notStored,
 		RejectedMessage: req.res.Rejected.First,
 		DroppedMessage:  req.res.Dropped.First,
-		Rejected:        toCounts(&req.res.Rejected),
-		Dropped:         toCounts(&req.res.Dropped),
+
+		AcceptsCompression: true,
+		Rejected:           toCounts(&req.res.Rejected),
+		Dropped:            toCounts(&req.res.Dropped),
 	}
 	for _, i := range labeledIndexes {
 		ref := req.batch.Entries[i].Ref

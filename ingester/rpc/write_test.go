@@ -32,7 +32,7 @@ import (
 func TestMain(m *testing.M) { leaks.Main(m) }
 
 // connect starts a gRPC server on loopback, and returns a connection to it.
-func connect(t testing.TB, register func(*grpc.Server)) *grpc.ClientConn {
+func connect(t testing.TB, register func(*grpc.Server), options ...grpc.DialOption) *grpc.ClientConn {
 	t.Helper()
 	server := grpc.NewServer()
 	register(server)
@@ -40,7 +40,8 @@ func connect(t testing.TB, register func(*grpc.Server)) *grpc.ClientConn {
 	require.NoError(t, err)
 	served := make(chan error, 1)
 	go func() { served <- server.Serve(listener) }()
-	conn, err := grpc.NewClient(listener.Addr().String(), grpc.WithTransportCredentials(insecure.NewCredentials()))
+	options = append(options, grpc.WithTransportCredentials(insecure.NewCredentials()))
+	conn, err := grpc.NewClient(listener.Addr().String(), options...)
 	require.NoError(t, err)
 	t.Cleanup(func() {
 		require.NoError(t, conn.Close())

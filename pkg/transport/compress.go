@@ -15,7 +15,7 @@ const Compressor = "s2"
 // gRPC takes compressors only during initialization.
 func init() { encoding.RegisterCompressor(&compressor{}) }
 
-// compressedBlockBytes is the most that is compressed at a time. Each reader and writer has buffers of that size.
+// compressedBlockBytes is the most that is compressed at a time. Readers reject more, so it must not grow.
 const compressedBlockBytes = 128 << 10
 
 // compressor implements encoding.Compressor.

@@ -91,7 +91,8 @@ func (s *Set) SamplesWith(scratch *Scratch, period []source.Copy) (chunkenc.Iter
 	return s.deduplicate(scratch, period)
 }
 
-// deduplicate merges the copies of a series that is stored under one name.
+// deduplicate merges the copies of a series that is stored under one name. In a digest read, outputBuilder in
+// ingester/rpc does the same.
 func (s *Set) deduplicate(scratch *Scratch, copies []source.Copy) (chunkenc.Iterable, error) {
 	mint, maxt := s.Bounds(copies[0])
 	from, to := s.ReadRange(mint, maxt)

@@ -32,9 +32,9 @@ func (p preference) compare(v *View) func(a, b int) int {
 		return cmp.Or(
 			cmp.Compare(distance(a), distance(b)),
 			cmp.Compare(lastStart[a.Zone], lastStart[b.Zone]),
-			cmp.Compare(p.hash(b.Zone), p.hash(a.Zone)),
+			cmp.Compare(p.hash(a.Zone), p.hash(b.Zone)),
 			cmp.Compare(max(a.Started, p.since), max(b.Started, p.since)),
-			cmp.Compare(p.hash(b.Name), p.hash(a.Name)),
+			cmp.Compare(p.hash(a.Name), p.hash(b.Name)),
 		)
 	}
 }

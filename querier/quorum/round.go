@@ -64,7 +64,7 @@ func (r *read) minimize(req source.Request) {
 func (s *Store) preference(req source.Request) preference {
 	seed := xxhash.Sum64String(fmt.Sprint(req.Tenant, req.Selectors))
 	p := preference{zone: s.cfg.Zone, since: math.MaxInt64, seed: seed}
-	if req.Output != nil { // Missed samples cost only a digest read anything. Its checksums cover whole hours.
+	if req.Output != nil { // A restart matters only to a digest read, whose checksums cover whole hours.
 		p.since = req.Start - req.Start%time.Hour.Milliseconds()
 	}
 	return p
