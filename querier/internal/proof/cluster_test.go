@@ -53,9 +53,10 @@ func (ing *ingester) Scan(ctx context.Context, req source.Request) (source.Selec
 }
 
 func (ing *ingester) open(t *testing.T) {
-	h, err := head.Open(t.Context(), ing.dir, head.Options{ChunkRange: 15 * minute, SegmentSize: 1 << 20})
+	opts := head.Options{ChunkRange: 15 * minute, SegmentSize: 1 << 20, OnDamage: func(head.Damage) error { return nil }}
+	h, err := head.Open(t.Context(), ing.dir, opts)
 	require.NoError(t, err)
-	ing.db = local.DB{Head: h, Cache: local.NewCache(64 << 20)}
+	ing.db = local.DB{Head: h, Cache: local.NewCache(64 << 20), Epoch: ing.db.Epoch + 1000}
 }
 
 func (ing *ingester) restartFromWAL(t *testing.T) {

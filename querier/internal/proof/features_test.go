@@ -1,9 +1,12 @@
 package proof_test
 
 import (
+	"errors"
 	"fmt"
 	"math"
 	"net/http"
+	"os"
+	"path/filepath"
 	"sync"
 	"testing"
 	"time"
@@ -18,6 +21,7 @@ import (
 	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/proto/storepb"
@@ -200,11 +204,40 @@ func (c *cluster) beforeFirstRead(f func(*ingester)) {
 	})
 }
 
+func (ing *ingester) loseDisk(t *testing.T) {
+	require.NoError(t, os.RemoveAll(ing.dir))
+	require.NoError(t, os.Mkdir(ing.dir, 0o777))
+	_ = ing.db.Head.Close() // Its files are gone.
+	ing.open(t)
+}
+
+// dropDamagedChunks damages a chunk file, lets a read notice that, and repairs the head.
+func (ing *ingester) dropDamagedChunks(t *testing.T) {
+	h := ing.db.Head
+	require.NoError(t, h.Checkpoint(t.Context(), math.MaxInt64))
+	paths, err := filepath.Glob(filepath.Join(ing.dir, head.Dir, "*.chunks"))
+	require.NoError(t, err)
+	f, err := os.OpenFile(paths[0], os.O_WRONLY, 0)
+	require.NoError(t, err)
+	_, err = f.WriteAt(make([]byte, 20_000), 0)
+	require.NoError(t, errors.Join(err, f.Close()))
+
+	v := h.View(head.AllTime())
+	for s := range h.AllSeries() {
+		_, _ = v.AppendChunks(nil, s, 0)
+	}
+	v.Close()
+	require.True(t, h.Stats().NeedsRepair)
+	require.NoError(t, h.Checkpoint(t.Context(), math.MinInt64))
+}
+
 func TestPrimaryChangesBeforeRead(t *testing.T) {
 	for name, change := range map[string]func(*ingester, *testing.T){
-		"cut":     (*ingester).cutTwoHours,
-		"flush":   (*ingester).flush,
-		"restart": (*ingester).restartFromCheckpoint,
+		"cut":       (*ingester).cutTwoHours,
+		"flush":     (*ingester).flush,
+		"restart":   (*ingester).restartFromCheckpoint,
+		"lost disk": (*ingester).loseDisk,
+		"repair":    (*ingester).dropDamagedChunks,
 	} {
 		t.Run(name, func(t *testing.T) {
 			c := newFleet(t)
