@@ -78,11 +78,6 @@ func (c *rulesCommand) measure(ctx context.Context, s *store, model bool, result
 	if err != nil {
 		return err
 	}
-	if model {
-		if err := checkModel(ctx, s, stream, time.Now().Add(-c.Offset)); err != nil {
-			return err
-		}
-	}
 
 	var busiest time.Duration
 	for i, p := range s.processes {
@@ -99,7 +94,11 @@ func (c *rulesCommand) measure(ctx context.Context, s *store, model bool, result
 	}
 	results.add(s.name, c.Tenants, l.gpus(), model, u.cpu.Seconds()/elapsed, busiest.Seconds()/elapsed,
 		megabytes(u.peakRSS), megabytes(s.memory.peak()), int(missed), meanStep)
-	return nil
+	if !model {
+		return nil
+	}
+	// The latest step may still be on its way to the ingesters.
+	return checkModel(ctx, s, stream, time.Now().Add(-c.Offset-c.Interval))
 }
 
 // evaluations returns how many steps the rulers have completed, and their total wall time.
