@@ -97,8 +97,7 @@ func (c *rulesCommand) measure(ctx context.Context, s *store, model bool, result
 	if !model {
 		return nil
 	}
-	// The latest step may still be on its way to the ingesters.
-	return checkModel(ctx, s, stream, time.Now().Add(-c.Offset-c.Interval))
+	return checkModel(ctx, s, stream, time.Now().Add(-c.Offset))
 }
 
 // evaluations returns how many steps the rulers have completed, and their total wall time.
@@ -128,7 +127,8 @@ func checkModel(ctx context.Context, s *store, stream *stream, at time.Time) err
 		return err
 	}
 	for _, e := range stream.endpoints {
-		const expr = "count(count by (uuid) (varve:gpu_workload_power_watts))"
+		// When its pod changes, a GPU of an HA pair can be absent for one step; see docs/design/deduplication.md.
+		const expr = "count(count by (uuid) (count_over_time(varve:gpu_workload_power_watts[2m])))"
 		gpus, err := e.value(ctx, expr, at.UnixMilli())
 		if err != nil {
 			return err
