@@ -14,6 +14,9 @@ import (
 // A digest read fetches a series from one ingester, if checksums show that the others have nothing to add. That
 // ingester then has all that HA deduplication needs, and sends only the result. See docs/design/replication.md.
 
+// FewSeries is the most series on an ingester for which neither compression nor the second call of a digest read pays.
+const FewSeries = 256
+
 // Output describes the samples that the caller will make of each series.
 type Output struct {
 	Start, End  int64 // Inclusive, in Unix ms.

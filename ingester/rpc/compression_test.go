@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/stats"
 
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/proto/ingesterpb"
 	"github.com/varvedb/varve/proto/storepb"
@@ -31,13 +32,13 @@ func (s *savings) HandleRPC(_ context.Context, event stats.RPCStats) {
 }
 
 func TestLargeScansAreCompressed(t *testing.T) {
-	for name, n := range map[string]int{"few": fewSeries, "inline": maxInlineSeries, "large": largeSeries} {
+	for name, n := range map[string]int{"few": source.FewSeries, "inline": maxInlineSeries, "large": largeSeries} {
 		t.Run(name, func(t *testing.T) {
 			var saved savings
 			server := &readServer{ingester: newFakeReader(t, n, 20)}
 			conn := connect(t, func(s *grpc.Server) { storepb.RegisterStoreServer(s, server) }, grpc.WithStatsHandler(&saved))
 			require.Len(t, scanChunks(t, NewReadClient("ingester", conn), everything()), n)
-			require.Equal(t, n > fewSeries, saved.Load() > 0)
+			require.Equal(t, n > source.FewSeries, saved.Load() > 0)
 		})
 	}
 }

@@ -23,8 +23,6 @@ const (
 	// maxInlineSeries is the most series that a lookup returns at once, which saves most queries a second call. Larger
 	// selections are read only when an operator is ready for them, so that they wait neither here nor in the querier.
 	maxInlineSeries = 2048
-	// fewSeries is the most series for which neither compression nor the second call of a digest read pays.
-	fewSeries = 256
 	// maxDigests limits a summary to a few megabytes. The largest fleets have a tenth as many nodes.
 	maxDigests = 1 << 18
 )
@@ -51,7 +49,7 @@ func (s *readServer) Lookup(in *storepb.ScanRequest, stream frameStream) error {
 // offerDigests returns the digests of a selection, or nil if it is better read without them.
 func offerDigests(req source.Request, sel source.Selection) *storepb.Digests {
 	list, ok := sel.(*source.List)
-	if !ok || req.Output == nil || list.Info.Series <= fewSeries {
+	if !ok || req.Output == nil || list.Info.Series <= source.FewSeries {
 		return nil
 	}
 	digests := source.Digests(req, list)
@@ -106,7 +104,7 @@ func (s *readServer) scan(
 			return transport.ToStatus(err)
 		}
 		defer sel.Close()
-		if sel.Summary().Series > fewSeries {
+		if sel.Summary().Series > source.FewSeries {
 			_ = grpc.SetSendCompressor(ctx, transport.Compressor) // It fails if the querier runs an earlier build.
 		}
 		frame := s.getFrame()

@@ -59,11 +59,8 @@ func divide(digests [][]source.Digest) division {
 
 // compareDigests sets s.division, unless the scan gains nothing from it, or an ingester cannot take part.
 func (s *selection) compareDigests(req source.Request) {
-	isDivisible := func(m response[source.Selection]) bool {
-		_, ok := m.value.(source.Divisible)
-		return ok
-	}
-	if !slices.ContainsFunc(s.members, isDivisible) {
+	hasManySeries := func(m response[source.Selection]) bool { return m.value.Summary().Series > source.FewSeries }
+	if req.Output == nil || !slices.ContainsFunc(s.members, hasManySeries) {
 		return
 	}
 	compare := s.store.preference(req).compare(s.view)
@@ -74,7 +71,7 @@ func (s *selection) compareDigests(req source.Request) {
 		switch sel := m.value.(type) {
 		case source.Divisible:
 			digests[i] = sel.Digests()
-		case *source.List: // It has sent its few series already, so the others must send theirs as they are stored.
+		case *source.List: // It has sent its series already, so the others must send theirs as they are stored.
 			digests[i] = source.Digests(req, sel)
 			for k := range digests[i] {
 				digests[i][k].Known = false

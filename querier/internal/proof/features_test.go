@@ -274,13 +274,22 @@ func TestExplainCountsPermittedSeries(t *testing.T) {
 
 	secondGPU := []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, "gpu", "1")}
 	ctx := tenant.Restrict(tenant.NewContext(t.Context(), queriertest.Tenant), secondGPU)
-	ctx, explanation := querier.WithExplanation(ctx, true)
-	server := c.querier.Querier
-	q, err := server.Engine().NewInstantQuery(ctx, server.Queryable(), nil, floatMetric, time.UnixMilli(h.now()))
-	require.NoError(t, err)
-	defer q.Close()
-	require.NoError(t, q.Exec(ctx).Err)
-	require.Contains(t, explanation.String(), "digests: 300 series matched, 0 refetched")
+	for _, tc := range []struct {
+		name, expr, want string
+		analyze          bool
+	}{
+		{name: "planned", expr: `work_total`, want: "300 series matched, 0 refetched"},
+		{name: "analyzed", expr: `work_total`, want: "300 series matched, 0 refetched", analyze: true},
+		{name: "beyond the checksums", expr: `rate(work_total[2h])`, want: "0 series matched, 300 refetched"},
+	} {
+		ctx, explanation := querier.WithExplanation(ctx, tc.analyze)
+		server := c.querier.Querier
+		q, err := server.Engine().NewInstantQuery(ctx, server.Queryable(), nil, tc.expr, time.UnixMilli(h.now()))
+		require.NoError(t, err)
+		t.Cleanup(q.Close)
+		require.NoError(t, q.Exec(ctx).Err)
+		require.Contains(t, explanation.String(), "digests: "+tc.want, tc.name)
+	}
 }
 
 // Queriers divide a scan by shard, and their workers by ranges of IDs, which may end within a group.
