@@ -258,7 +258,8 @@ func (t *Tracker) loseWork(r *run) {
 // recoverSavedWork takes back a loss if a run goes on counting where it had stopped. For example, a preempted job saves
 // a checkpoint at step 900 and exits before the next scrape, but its next attempt counts from 900.
 func (r *run) recoverSavedWork(p progress.Status) {
-	if mayHaveJumped := p.Rate == 0; mayHaveJumped && r.revocableLoss > 0 { // Wait for a rise that consists only of new work.
+	// Wait for a rise that consists only of new work.
+	if mayHaveJumped := p.Rate == 0; mayHaveJumped && r.revocableLoss > 0 {
 		return
 	}
 	resumedAt := p.Iterations - p.NewIterations

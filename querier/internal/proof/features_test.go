@@ -168,7 +168,8 @@ func TestBlockInBucket(t *testing.T) {
 			require.Positive(t, c.checkInstant(t, `work_total`))
 
 			var pairs []string
-			h.series[0].labels.DropMetricName().Range(func(l labels.Label) { pairs = append(pairs, l.Name, l.Value) })
+			unnamed := labels.NewBuilder(h.series[0].labels).Del("__name__")
+			unnamed.Range(func(l labels.Label) { pairs = append(pairs, l.Name, l.Value) })
 			missing := h.series[0].samples[at]
 			c.querier.UploadDir(c.single.Upload(queriertest.Sample(missing.t, missing.v, nil, floatMetric, pairs...)))
 			c.checkInstant(t, `work_total`)
