@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -195,14 +196,18 @@ func TestUnusualSamples(t *testing.T) {
 }
 
 // beforeFirstRead calls f once, between the lookup on the first ingester and the reading of its samples.
-func (c *cluster) beforeFirstRead(f func(*ingester)) {
-	var once sync.Once
+// The querier may give up on a slow f and try again, so later calls wait for it, and the test must too.
+func (c *cluster) beforeFirstRead(f func(*ingester)) (wait func()) {
+	call := sync.OnceFunc(func() { f(c.ingesters[0]) })
+	var hasBegun atomic.Bool
 	c.setHook(func(ing *ingester, method string, stream grpc.ServerStream) grpc.ServerStream {
-		if ing.copy == 0 && method == storepb.Store_Read_FullMethodName {
-			once.Do(func() { f(ing) })
+		if ing.copy == 0 && (method == storepb.Store_Read_FullMethodName || hasBegun.Load()) {
+			hasBegun.Store(true)
+			call()
 		}
 		return stream
 	})
+	return call
 }
 
 func (ing *ingester) loseDisk(t *testing.T) {
@@ -242,7 +247,8 @@ func TestPrimaryChangesBeforeRead(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			c := newFleet(t)
-			c.beforeFirstRead(func(ing *ingester) { change(ing, t) })
+			wait := c.beforeFirstRead(func(ing *ingester) { change(ing, t) })
+			defer wait()
 			c.checkBothPaths(t, query{expr: `sum_over_time(work_total[1h])`}, routesWithStandby()[0])
 		})
 	}
