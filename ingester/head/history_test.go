@@ -418,11 +418,15 @@ func (h *history) checkChecksums() {
 		v := h.head.View(times)
 		for s := range h.head.AllSeries() {
 			got, known := s.Checksum(times)
-			chunks, err := v.AppendChunks(nil, s, start)
-			if known && err == nil {
-				want := head.ChecksumOf(replicas.Merge(chunks, times.Min, times.Max).Iterator(nil))
-				require.Equal(h.t, want, got, "checksum of %v", point{nameOfSeries(s), start})
+			if !known {
+				continue
 			}
+			chunks, err := v.AppendChunks(nil, s, start)
+			if err != nil { // A damaged file fails the read too, so its checksum vouches for nothing.
+				continue
+			}
+			want := head.ChecksumOf(replicas.Merge(chunks, times.Min, times.Max).Iterator(nil))
+			require.Equal(h.t, want, got, "checksum of %v", point{nameOfSeries(s), start})
 		}
 		v.Close()
 	}
