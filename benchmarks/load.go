@@ -101,7 +101,10 @@ func newLoad(f loadFlags, gpus int, now time.Time) (*load, error) {
 	byMetric := map[string][][]float64{}
 	for _, s := range set {
 		name := s.Labels.Get(model.MetricNameLabel)
-		byMetric[name] = append(byMetric[name], s.Values)
+		// The load ends its series itself. A stale marker of the simulator would count as a missing sample.
+		if values := slices.DeleteFunc(s.Values, value.IsStaleNaN); len(values) > 0 {
+			byMetric[name] = append(byMetric[name], values)
+		}
 	}
 	for _, name := range slices.Sorted(maps.Keys(byMetric)) {
 		m := templateMetric{label: series.FromStrings(model.MetricNameLabel, name), values: byMetric[name]}
