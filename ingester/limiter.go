@@ -45,7 +45,7 @@ func newLimiter(env *tenantEnv) *limiter {
 // count accounts for a series that has entered the head (delta 1) or left it (delta -1). labelBytes is the memory
 // for labels that was allocated or freed with it.
 func (l *limiter) count(s *head.Series, delta, labelBytes int) {
-	l.chargeSeries(int64(delta * (seriesBytes + labelBytes)))
+	l.chargeSeries(s.Name().Metric, int64(delta*(seriesBytes+labelBytes)))
 	if delta > 0 {
 		l.seriesCreated.Add(1)
 	}
@@ -109,17 +109,23 @@ func (e *seriesLimitError) Error() string {
 // admitSeries rejects a new series if the tenant is at a limit, memory is full, or queriers do not know yet to ask
 // this ingester for it (see claimSlot). The caller holds tenantHead.createMu.
 func (l *limiter) admitSeries(ls series.LabelBytes) error {
-	if err := l.checkLabelNames(ls); err != nil {
+	// A series that the reserves cannot take keeps its ordinary error, so priority never makes a rejection permanent.
+	if err := l.checkLimits(ls); err != nil && !l.reservesAdmit(ls) {
+		return err
+	}
+	return l.claimSlot(ls)
+}
+
+// checkLimits returns an error if a series without priority must be rejected.
+func (l *limiter) checkLimits(ls series.LabelBytes) error {
+	if err := l.checkLabelNames(ls, maxLabelNames); err != nil {
 		return err
 	}
 	// A series whose slot has just moved here may already exist in the cluster, so limitApplies allows it a higher limit.
 	if err := l.checkSeriesLimit(); err != nil && l.limitApplies(ls, err) {
 		return err
 	}
-	if err := l.checkMemory(); err != nil {
-		return err
-	}
-	return l.claimSlot(ls)
+	return l.checkMemory()
 }
 
 // maxLabelNames is the number of distinct label names at which a head stops accepting new ones. Each name takes about
@@ -134,8 +140,8 @@ func (e *labelNamesError) Error() string {
 		"put IDs into the values of labels instead of their names", e.name, maxLabelNames)
 }
 
-func (l *limiter) checkLabelNames(ls series.LabelBytes) error {
-	if l.head.NumLabelNames() < maxLabelNames {
+func (l *limiter) checkLabelNames(ls series.LabelBytes, limit int) error {
+	if l.head.NumLabelNames() < limit {
 		return nil
 	}
 	for name, _, rest, ok := ls.Next(); ok; name, _, rest, ok = rest.Next() {

@@ -75,31 +75,44 @@ type memoryMonitor struct {
 // freeing reports whether an eviction is under way. Rejections for lack of memory stay retryable meanwhile.
 func (m *memoryMonitor) freeing() bool { return m.evictions.Load() > 0 }
 
-// seriesReserve is the memory for new series while memory is full. It is only for tenants below their share of the
-// head. Each may take from it as long as it holds less than what is left, so the first gets at most half, and the next
-// half of the rest. This is the dynamic threshold of Choudhury and Hahne (IEEE/ACM Transactions on Networking, 1998).
+// seriesReserve is the memory for new series while memory is full. It is for priority metrics (see priority.go), and
+// for all series of the tenants below their share of the head.
+//
+// Each priority metric of a tenant has an account, and its other metrics share one. An account may take from the
+// reserve as long as it and its tenant, added up, hold less than what is left. So the first account gets at most a
+// third, and the first tenant at most half, which always leaves some for the next. This is the dynamic threshold of
+// Choudhury and Hahne (IEEE/ACM Transactions on Networking, 1998), on two levels.
 //
 // During a start, all tenants are held to it. The memory that looks free then is needed by those that have yet to load.
 type seriesReserve struct {
-	mu     sync.Mutex
-	left   int64
-	taken  map[string]int64 // Bytes by tenant.
-	opened map[string]bool  // The tenants that have been allowed to open their heads.
+	mu        sync.Mutex
+	left      int64
+	byTenant  map[string]int64 // Bytes taken.
+	byAccount map[reserveAccount]int64
+	opened    map[string]bool // The tenants that have been allowed to open their heads.
+}
+
+type reserveAccount struct {
+	tenant         string
+	priorityMetric string // Empty for all other metrics.
 }
 
 func (r *seriesReserve) reset(bytes int64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.left = bytes
-	r.taken = map[string]int64{}
+	r.byTenant = map[string]int64{}
+	r.byAccount = map[reserveAccount]int64{}
 	r.opened = map[string]bool{}
 }
 
-// admits reports whether the tenant, after one more series, would hold no more than what is then left.
-func (r *seriesReserve) admits(tenant string) bool {
+// admits reports whether the account would still be within its threshold after one more series.
+func (r *seriesReserve) admits(a reserveAccount) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return r.taken[tenant]+seriesBytes <= r.left-seriesBytes
+	ofAccount := r.byAccount[a] + seriesBytes
+	ofTenant := r.byTenant[a.tenant] + seriesBytes
+	return ofAccount+ofTenant <= r.left-seriesBytes
 }
 
 // admitsHead reports whether the tenant is among the first limit tenants that have asked to open their heads.
@@ -112,12 +125,13 @@ func (r *seriesReserve) admitsHead(tenant string, limit int) bool {
 	return r.opened[tenant]
 }
 
-// add charges bytes to the tenant. If they are negative, it refunds at most what the tenant holds.
-func (r *seriesReserve) add(tenant string, bytes int64) {
+// add charges bytes to an account. If they are negative, it refunds at most what the account holds.
+func (r *seriesReserve) add(a reserveAccount, bytes int64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	bytes = max(bytes, -r.taken[tenant])
-	r.taken[tenant] += bytes
+	bytes = max(bytes, -r.byAccount[a])
+	r.byAccount[a] += bytes
+	r.byTenant[a.tenant] += bytes
 	r.left -= bytes
 }
 
@@ -126,13 +140,18 @@ func (l *limiter) memoryAdmits() bool {
 	if !l.ing.memFull.Load() {
 		return true
 	}
-	return l.belowShare() && l.ing.memory.reserve.admits(l.name)
+	return l.belowShare() && l.ing.memory.reserve.admits(reserveAccount{tenant: l.name})
 }
 
 // startAdmits reports whether another series of the tenant leaves enough memory for the tenants that are loading.
 func (l *limiter) startAdmits() bool {
 	i := l.ing
-	return i.ready.Load() || i.cfg.MemoryLimit == 0 || i.memory.reserve.admits(l.name)
+	return i.ready.Load() || i.cfg.MemoryLimit == 0 || i.memory.reserve.admits(reserveAccount{tenant: l.name})
+}
+
+// usesReserve reports whether new series are charged to the seriesReserve.
+func (i *Ingester) usesReserve() bool {
+	return i.cfg.MemoryLimit > 0 && (i.memFull.Load() || !i.ready.Load())
 }
 
 var errOthersLoading = errors.New("ingester is starting, and needs its memory for the series on disk; retry later")
@@ -224,13 +243,17 @@ func (i *Ingester) admitHead(tenant string) error {
 }
 
 // chargeSeries accounts for the bytes of a series that has been created, or deleted if they are negative.
-func (l *limiter) chargeSeries(bytes int64) {
+func (l *limiter) chargeSeries(metric string, bytes int64) {
 	l.seriesMemory.Add(bytes)
 	l.ing.memory.created.Add(max(0, bytes))
-	usesReserve := l.ing.memFull.Load() || !l.ing.ready.Load()
-	if usesReserve && l.head != nil { // l.head is nil while series are loaded from disk, which is exempt.
-		l.ing.memory.reserve.add(l.name, bytes)
+	if !l.ing.usesReserve() || l.head == nil { // l.head is nil while series are loaded from disk, which is exempt.
+		return
 	}
+	account := reserveAccount{tenant: l.name}
+	if l.hasPriority(metric) {
+		account.priorityMetric = metric
+	}
+	l.ing.memory.reserve.add(account, bytes)
 }
 
 // maxHistogramBytesWhenFull is the size of about 500 buckets. Client libraries usually stop at 160.

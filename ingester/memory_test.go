@@ -57,11 +57,11 @@ func TestFullMemoryHasAReserveForOtherTenants(t *testing.T) {
 	// The share is the size-weighted mean, about 1,700 series (tenantsOverShare), so only a is over it.
 	require.Zero(t, flood("a", "more", 1000))
 
-	// Tenant b gets half of the reserve, for series whose labels make them four times as large. The next tenant gets
-	// half of the rest.
+	// Tenant b gets a third of the reserve, for series whose labels make them four times as large. The next tenant gets
+	// a third of the rest.
 	const reserve = limit * reservePercent / 100
-	require.InEpsilon(t, reserve/2/(4*seriesBytes), flood("b", strings.Repeat("x", 3*seriesBytes), 1000), .05)
-	require.InEpsilon(t, reserve/4/seriesBytes, flood("new", "", 1000), .05)
+	require.InEpsilon(t, reserve/3/(4*seriesBytes), flood("b", strings.Repeat("x", 3*seriesBytes), 1000), .05)
+	require.InEpsilon(t, reserve*2/9/seriesBytes, flood("new", "", 1000), .05)
 
 	// Pretend that memory has been full for longer than memoryFullTimeout.
 	ti.memFullSince.Store(0)
@@ -95,7 +95,7 @@ func TestShareCountsLabels(t *testing.T) {
 func TestLabelNamesAreLimited(t *testing.T) {
 	t.Parallel()
 	const namesPerSeries = 250
-	ti := newTestIngester(t, nil)
+	ti := newTestIngester(t, func(c *Config) { c.HasPriority = gpusFirst })
 	b := new(batch)
 	for i := range maxLabelNames/namesPerSeries + 3 {
 		var pairs []string
@@ -114,6 +114,7 @@ func TestLabelNamesAreLimited(t *testing.T) {
 	}
 	require.True(t, accepts("a", "l000007"), "known name")
 	require.True(t, accepts("b", "new"), "other tenant")
+	require.Equal(t, 1, ti.flood("a", "gpu_xid", 1).Samples, "priority metric")
 	ti.restart()
 	require.False(t, accepts("a", "new"), "after a restart")
 	ti.emptyHead()

@@ -92,6 +92,17 @@ func newSeriesIndex(onSeries func(*Series, int, int)) *seriesIndex {
 // AllSeries yields the series in the head. It may miss those that are created meanwhile.
 func (h *Head) AllSeries() iter.Seq[*Series] { return h.index.series.all() }
 
+// NumSeriesOf returns the number of series with a metric name, including inactive ones.
+func (h *Head) NumSeriesOf(name string) uint64 {
+	h.index.mu.RLock()
+	defer h.index.mu.RUnlock()
+	m := h.index.metrics[name]
+	if m == nil {
+		return 0
+	}
+	return uint64(m.numSeries)
+}
+
 // search returns the position of a metric's series in set.series, which must be sorted, and whether it exists.
 func (set *labelSet) search(m *metric) (int, bool) {
 	// Each step of the search is a cache miss, and new series usually arrive in order.
