@@ -71,6 +71,7 @@ type nonCanonical struct {
 	invalid *validationError
 	labels  series.LabelBytes // The canonical form, after relabeling. Nil if it is the raw one.
 	origin  uint64            // See series.Entry.Origin.
+	renamed bool              // Relabeling has changed the metric name.
 	needs   privilege
 }
 

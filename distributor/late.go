@@ -195,7 +195,10 @@ func firstValue(ls series.LabelBytes, names ...string) string {
 type samplePosition struct{ entry, pos int }
 
 // markNotStored records a sample that the appender did not store. It is a series.AppendResult.OnNotStored.
-func (req *request) markNotStored(entry, pos int, _ series.Reason) {
+func (req *request) markNotStored(entry, pos int, reason series.Reason) {
+	if keepsSeriesOut(reason) {
+		req.noteLoss(req.entries[entry], reason)
+	}
 	if req.notStored == nil {
 		req.notStored = map[samplePosition]bool{}
 	}

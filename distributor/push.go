@@ -47,6 +47,7 @@ type request struct {
 	tombstonesPending bool  // The tenant's tombstones are still being listed for the first time.
 	minUndeleted      int64 // Lowest timestamp that is valid and after all tombstones.
 
+	lost        []lostSeries
 	notStored   map[samplePosition]bool               // What the appender did not store.
 	onNotStored func(entry, pos int, _ series.Reason) // markNotStored, bound once to save an allocation per request.
 
@@ -121,6 +122,7 @@ func (req *request) resetBatch() {
 	req.diverted = 0
 	req.outOfRange = nil
 	req.notStored = nil
+	req.lost = slices.Delete(req.lost, 0, len(req.lost))
 	req.relabelDrops.Reset()
 }
 
@@ -207,11 +209,13 @@ func (d *Distributor) processSeries(t *tenantState, req *request, s *remotewrite
 		return err
 	}
 	if e.nonCanonical == droppedByRule {
+		req.noteLoss(e, reasonRelabeled)
 		req.dropSeries(s)
 		return nil
 	}
 	req.received += s.Samples.Len() + s.Histograms.Len() + s.BadHistograms
 	if v := e.validationError(req.privilege); v != nil {
+		req.noteLoss(e, v.reason)
 		req.rejectSeries(s, v)
 		return nil
 	}
@@ -239,6 +243,9 @@ func (d *Distributor) appendSeries(t *tenantState, req *request, s *remotewrite.
 	if relabeled {
 		origin = e.nonCanonical.origin
 		req.advanceStaleMarkers(s)
+	}
+	if relabeled && e.nonCanonical.renamed {
+		req.noteLoss(e, reasonRelabeled)
 	}
 
 	req.filterSamples(s, e, d.cfg.DivertOutOfRange)
@@ -419,6 +426,7 @@ func (req *request) checkTimestamp(t int64, e *cacheEntry) bool {
 	if t > req.maxTime {
 		reason = series.ReasonTooFarInFuture
 	}
+	req.noteLoss(e, reason)
 	req.local.Rejected.Add(reason, 1, func() string {
 		return fmt.Sprintf("series %s: %s", e, describeBadTimestamp(t, req.now, req.maxTime))
 	})
@@ -604,6 +612,7 @@ func (d *Distributor) commit(ctx context.Context, t *tenantState, req *request, 
 	res.Dropped, req.local.Dropped = req.local.Dropped, res.Dropped
 
 	d.metrics.countAppended(res)
+	d.recordLosses(t, req)
 	if res.ShedErr == nil { // A request with shed samples is counted when the sender retries it.
 		t.usage.count(req, res)
 		if req.privilege != privilegeRuler {

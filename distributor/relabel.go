@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/cespare/xxhash/v2"
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/relabel"
 	"github.com/prometheus/prometheus/model/value"
@@ -24,13 +25,16 @@ import (
 func (lv *labelValidator) resolve(raw []byte, rules []*relabel.Config) (*nonCanonical, error) {
 	relabeled := raw
 	var origin uint64
+	renamed := false
 	if len(rules) > 0 && lv.load(raw) {
 		before := lv.encodeBuilder()
+		name := lv.builder.Get(model.MetricNameLabel)
 		if !relabel.ProcessBuilder(&lv.builder, rules...) {
 			return droppedByRule, nil
 		}
 		if after := lv.encodeBuilder(); !bytes.Equal(before, after) {
 			relabeled = after
+			renamed = lv.builder.Get(model.MetricNameLabel) != name
 			origin = xxhash.Sum64(before) | 1 // Never 0, which means that the labels are unchanged.
 		}
 	}
@@ -49,7 +53,7 @@ func (lv *labelValidator) resolve(raw []byte, rules []*relabel.Config) (*nonCano
 	// Canonical labels are sorted and have no empty values. Some metric names are reserved for the ruler or for admins.
 	switch needs := neededPrivilege(canonical); {
 	case !bytes.Equal(canonical, raw):
-		return &nonCanonical{labels: bytes.Clone(canonical), origin: origin, needs: needs}, nil
+		return &nonCanonical{labels: bytes.Clone(canonical), origin: origin, renamed: renamed, needs: needs}, nil
 	case needs == privilegeRuler:
 		return onlyForRuler, nil
 	case needs != privilegeClient:

@@ -6,6 +6,7 @@ import (
 
 	"github.com/prometheus/prometheus/promql"
 
+	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
@@ -79,4 +80,4 @@ func (d *Distributor) writeBatch(
 	return err
 }
 
-const reasonRelabeled series.Reason = "dropped_by_relabeling"
+const reasonRelabeled series.Reason = gpu.ReasonRelabeled

@@ -135,6 +135,7 @@ func (d *Distributor) IngestionStatus(tenant string) *clusterpb.IngestionStatusR
 	}
 	now := d.now()
 	status.OtlpRejections = t.otlpRejections.messages(now)
+	status.Lost = t.losses.list(now)
 	t.recent.mu.Lock()
 	defer t.recent.mu.Unlock()
 	status.SamplesPerSecond = float64(t.recent.accepted.sum(now)) / rateWindow.Seconds()

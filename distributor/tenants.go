@@ -35,6 +35,7 @@ type tenantState struct {
 
 	recent         *recentWrites
 	otlpRejections *otlpRejections
+	losses         recentLosses // They start over with new relabeling rules, so that a correction shows at once.
 }
 
 // find returns the tenant's state, or nil. Unlike get, it does not count as a write.

@@ -26,14 +26,14 @@ import (
 func TestAlertsAreDocumented(t *testing.T) {
 	runbook, err := os.ReadFile("../docs/guides/gpu-alerts.md")
 	require.NoError(t, err)
-	// names has all alerts. The value is true for an alert named GPU* that neither alertNeeds nor fleetNeeds lists. Those
-	// tables tell the doctor which fields an alert cannot fire without.
+	// names has all alerts. The value is true for one that is in none of the tables that tell the doctor which fields an
+	// alert cannot fire without.
 	names := map[string]bool{}
 	for _, r := range defaultSpec(t, time.Minute).Group.Rules {
 		if !r.Alerting {
 			continue
 		}
-		names[r.Name] = strings.HasPrefix(r.Name, "GPU") // The others need nothing of a GPU.
+		names[r.Name] = true
 		assert.Regexp(t, `^(critical|warning|info|{{[^}]*}})+$`, r.Labels.Get("severity"), r.Name)
 		assert.NotEmpty(t, r.Annotations.Get("summary"), r.Name)
 		assert.NotEmpty(t, r.Annotations.Get("action"), r.Name)
@@ -56,7 +56,7 @@ func TestAlertsAreDocumented(t *testing.T) {
 			names[name] = false
 		}
 	}
-	for _, need := range fleetNeeds {
+	for _, need := range slices.Concat(fleetNeeds, optionalNeeds) {
 		assert.Contains(t, source.Traits, need.field)
 		for name := range strings.FieldsSeq(need.alerts) {
 			assert.Contains(t, names, name)
@@ -65,8 +65,7 @@ func TestAlertsAreDocumented(t *testing.T) {
 	}
 	maps.DeleteFunc(names, func(_ string, needsNothing bool) bool { return !needsNothing })
 	assert.Equal(t, []string{
-		"GPUClusterSilent", "GPUFailure", "GPULedgerMismatch", "GPUMissing", "GPUNodeIncomplete", "GPUNodeSilent",
-		"GPUSourceFailing",
+		"GPUClusterSilent", "GPUInputsLost", "GPUMissing", "GPUNodeIncomplete", "GPUNodeSilent", "GPUSourceFailing",
 	}, slices.Sorted(maps.Keys(names)))
 }
 

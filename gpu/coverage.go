@@ -147,11 +147,13 @@ func (d *doctor) lacking(devices []*inventory.Device, oneOf fields) (lacking []*
 	return lacking, false
 }
 
-// fleetNeeds lists the alerts that need a field of another source than the GPU's exporter.
-var fleetNeeds = []struct {
+type fleetNeed struct {
 	alerts string
 	field  source.Field
-}{
+}
+
+// fleetNeeds lists the alerts that need a field of another source than the GPU's exporter.
+var fleetNeeds = []fleetNeed{
 	{"GPUExporterDown", source.FieldNodeReady},
 	{"GPUWithdrawn", source.FieldNodeAllocatable},
 	{"PortDown", source.FieldPortActive},
@@ -161,6 +163,34 @@ var fleetNeeds = []struct {
 	{"CoolantFlowLow", "coolant_flow_liters_per_minute"},
 	{"CoolantSupplyTemperatureHigh", "coolant_supply_temperature_celsius"},
 	{"CoolantLeak", "coolant_leak"},
+}
+
+// optionalNeeds is like fleetNeeds, for fields that many sites lack by design. The doctor does not ask for them.
+var optionalNeeds = []fleetNeed{
+	{"GPUFailure", source.FieldNodeFault},
+	{"GPUFailure", source.FieldNodeClosed},
+	{"GPULedgerMismatch", source.FieldRequest},
+	{"GPULedgerMismatch GPUWithdrawn", source.FieldNodeCapacity},
+	{"WorkloadSlowedDown", source.FieldSteps},
+	{"WorkloadLossNotFinite", source.FieldLoss},
+	{"WorkloadServingStopped", source.FieldTokens},
+	{"WorkloadServingStopped", source.FieldRunningRequests},
+	{"WorkloadServingStopped", source.FieldWaitingRequests},
+}
+
+// alertsThatNeed returns the built-in alerts that a field can make fire, possibly with duplicates.
+func alertsThatNeed(f source.Field) (alerts []string) {
+	for _, need := range alertNeeds {
+		if need.status != fallbackCoverage && slices.Contains(need.oneOf, f) {
+			alerts = append(alerts, strings.Fields(need.alerts)...)
+		}
+	}
+	for _, need := range slices.Concat(fleetNeeds, optionalNeeds) {
+		if need.field == f {
+			alerts = append(alerts, strings.Fields(need.alerts)...)
+		}
+	}
+	return alerts
 }
 
 // checkFleetAlerts lists the alerts that cannot fire because the tenant has none of the metrics of a field.

@@ -71,6 +71,8 @@ type Problem struct {
 type Patient struct {
 	Sources      string   // See Spec.Sources.
 	OtherTenants []string // Those that have recent samples.
+
+	LostMetrics map[string][]string // See Spec.Losses.
 }
 
 type gpuField struct {
@@ -109,6 +111,9 @@ func (m *Model) Diagnose(ctx context.Context, query rules.QueryFunc, at time.Tim
 		custom = bytes.Split([]byte(p.Sources), []byte(sourceSeparator))
 	}
 	spec := m.Spec(nil, custom)
+	for _, l := range spec.Losses(p.LostMetrics) { // First, because they explain much of what follows.
+		d.Problems = append(d.Problems, l.problem())
+	}
 	scanner := source.NewScanner(spec.cfg, spec.readers, 0)
 	scanner.AsStored = true // The report lists the labels that each exporter uses.
 	in, err := scanner.ReadFields(ctx, query, source.AnyTrait, steps, false)

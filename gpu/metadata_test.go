@@ -10,9 +10,8 @@ import (
 )
 
 func TestMetadataIsComplete(t *testing.T) {
-	recorded := recordedNames(defaultSpec(t, time.Minute))
-	slices.Sort(recorded)
+	recorded := defaultSpec(t, time.Minute).OutputMetrics()
 	all, err := Metadata()
 	require.NoError(t, err)
-	require.ElementsMatch(t, slices.Compact(recorded), slices.Collect(maps.Keys(all)), "update metadata.yml")
+	require.ElementsMatch(t, recorded, slices.Collect(maps.Keys(all)), "update metadata.yml")
 }

@@ -57,13 +57,18 @@ func (m *Model) newSpec(overrides []*rules.Group, sources [][]byte) *Spec {
 	}
 	s.settings = m.hashSettings(sources, s.Group.Recording().Rules)
 	for _, r := range source.AllReads(s.readers) {
-		if r.Field == source.FieldTargetInfo || r.Traits&source.OfHost != 0 {
+		if isContext(r) {
 			s.Context = append(s.Context, r.Scan.Inputs...)
 		} else {
 			s.Inputs = append(s.Inputs, r.Scan.Inputs...)
 		}
 	}
 	return s
+}
+
+// isContext reports whether a read belongs to Spec.Context.
+func isContext(r *source.Read) bool {
+	return r.Field == source.FieldTargetInfo || r.Traits&source.OfHost != 0
 }
 
 // readers returns the reads of all sources, given a tenant's source files.
@@ -104,6 +109,16 @@ func (s *Spec) InputMetrics() (names []string) {
 	}
 	slices.Sort(names)
 	return slices.DeleteFunc(slices.Compact(names), series.IsModelMetric)
+}
+
+// OutputMetrics returns the sorted names of the metrics that the model and its rules record.
+func (s *Spec) OutputMetrics() []string {
+	names := append(trackedMetrics(), metricLostInputs)
+	for _, r := range s.Group.Recording().Rules {
+		names = append(names, r.Name)
+	}
+	slices.Sort(names)
+	return slices.Compact(names)
 }
 
 // WithCorrections returns a copy of s that applies an operator's corrections, which must be in the order in which they

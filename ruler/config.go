@@ -100,6 +100,8 @@ type Options struct {
 	Tenants func(context.Context) ([]string, error)
 	// OtherTenants returns the other active tenants that the credential of ctx may read, for diagnoses.
 	OtherTenants func(ctx context.Context, tenant string) []string
+	// Ingestion, if set, returns the status of each distributor. The result may be valid in spite of an error.
+	Ingestion func(ctx context.Context, tenant string) ([]*clusterpb.IngestionStatusResponse, error)
 	// Reload makes all processes that query or write, including this one, list the tenant's blocks and fences again. A
 	// fence is a tombstone by which a backfill makes distributors reject the samples that it is about to replace.
 	Reload        func(ctx context.Context, tenant string) error

@@ -13,6 +13,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/output"
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/rules"
@@ -104,6 +105,7 @@ func (k modelKind) start(ctx context.Context, r *runner, env *rules.Env) (contex
 	}
 	d := &modelDriver{runner: r, recorder: gpu.NewRecorder(k.Spec, opts), pruner: pruner{ruler: r.Ruler}}
 	d.workloadAlerts = r.model.NewWorkloadAlerts()
+	d.lossSeries = output.New()
 	// The pruner skips queries for metrics that have no samples around the step.
 	env.Query = d.pruner.query
 	// Later rules of the same step may read these results, so the pruner must learn of their metrics.
@@ -124,6 +126,7 @@ type modelDriver struct {
 	recorder       *gpu.Recorder
 	pruner         pruner
 	workloadAlerts *gpu.WorkloadAlerts
+	lossSeries     *output.Writer
 
 	// The outcome of the last step.
 	inactive bool // The tenant has no GPUs.
@@ -131,7 +134,11 @@ type modelDriver struct {
 }
 
 func (m *modelDriver) eval(ctx context.Context, d *definition, step rules.Steps) (errs []error) {
-	active, err := m.record(ctx, d.kind.(modelKind).Spec, step)
+	spec := d.kind.(modelKind).Spec
+	active, err := m.record(ctx, spec, step)
+	losses := spec.Losses(m.lostMetrics(ctx, m.tenant))
+	// A tenant that seems to have no GPUs, because none of their series is stored, needs the alert most.
+	active = active || slices.ContainsFunc(losses, func(l gpu.Loss) bool { return l.HidesGPUs })
 	m.inactive = !active && err == nil
 	m.err = err
 	if err != nil {
@@ -143,6 +150,9 @@ func (m *modelDriver) eval(ctx context.Context, d *definition, step rules.Steps)
 		return m.evaluator.Fail(errs[0])
 	case !active:
 		return append(errs, m.evaluator.EvalEmpty(ctx, step)...)
+	}
+	if err := gpu.RecordLosses(ctx, losses, step, m.lossSeries, m.store); err != nil {
+		errs = append(errs, fmt.Errorf("record the lost inputs: %w", err))
 	}
 	m.pruner.list(ctx, step.Start) // The step may have recorded a new metric.
 	errs = append(errs, m.evaluator.Eval(ctx, step)...)

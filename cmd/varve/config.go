@@ -69,7 +69,7 @@ func (c *configCheckCmd) Run(e cli.Env) error {
 
 // validateComponents validates the configuration of every enabled component without creating the component.
 func (f *serveCmd) validateComponents(ctx context.Context, warnings io.Writer) error {
-	errs := []error{f.validateWeb()}
+	errs := []error{f.validateWeb(), f.checkRelabeling(warnings)}
 	if f.roles.Writes() {
 		errs = append(errs, f.distributorConfig().Validate())
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"maps"
 	"net/url"
 	"os"
 	"path/filepath"
@@ -24,7 +25,7 @@ import (
 
 type rulerFlags struct {
 	Rules struct {
-		Dir                string        `type:"path" placeholder:"DIR" help:"Directory of Prometheus rule files or PrometheusRule objects, as DIR/<tenant>/*.yml or *.json. It is reloaded when it changes, and must be the same on all rulers."`
+		Dir                string        `type:"path" placeholder:"DIR" help:"Directory of Prometheus rule files or PrometheusRule objects, as DIR/<tenant>/*.yml or *.json. It is reloaded when it changes, and must be the same on all rulers. Distributors and ingesters read it for the names of the GPU model's inputs."`
 		EvaluationInterval time.Duration `default:"1m" help:"Interval of the GPU model, and of the groups that do not set one."`
 		QueryOffset        time.Duration `default:"1m" help:"How long to wait for samples before evaluating rules at their time. A group's query_offset overrides it."`
 		MaxConcurrent      int           `default:"8" help:"Maximum number of queries that rules run at once in one process. The GPU models have as many slots of their own."`
@@ -58,6 +59,47 @@ func (f *rulerFlags) validateRulesDir(dir string, warnings io.Writer) error {
 		fmt.Fprintln(warnings, "Warning:", warning)
 	}
 	return err
+}
+
+// checkRelabeling warns of relabeling rules that take metrics from the GPU model.
+func (f *serveCmd) checkRelabeling(warnings io.Writer) error {
+	if !f.GPU.Model {
+		return nil
+	}
+	metrics, err := f.newModelMetrics()
+	if err != nil {
+		return err
+	}
+	if content, err := ruler.ReadDir(f.Rules.Dir); err == nil {
+		_ = metrics.LoadDir(content) // validateRulesDir reports the errors of both.
+	}
+	tenants := append(slices.Collect(maps.Keys(f.limits.Tenants)), f.Tenant.Default)
+	slices.Sort(tenants)
+	for _, name := range slices.Compact(tenants) {
+		for _, warning := range metrics.CheckRelabeling(name, f.limits.For(name).Relabeling.Rules) {
+			fmt.Fprintf(warnings, "Warning: tenant %s: %s\n", name, warning)
+		}
+	}
+	return nil
+}
+
+func (f *serveCmd) newModelMetrics() (*ruler.ModelMetrics, error) {
+	cfg := f.rulerConfig("")
+	return ruler.NewModelMetrics(cfg.Doctor, cfg.Aliases)
+}
+
+// initPriority gives the metrics of the GPU model priority over others.
+func (s *server) initPriority() error {
+	metrics, err := s.flags.newModelMetrics()
+	if err != nil {
+		return err
+	}
+	s.hasPriority = metrics.Has
+	// A mistake in a rule file must not keep an ingester from starting. The other files still apply.
+	if err := s.reloader.watchWith("sources", s.flags.Rules.Dir, ruler.ReadDir, metrics.LoadDir); err != nil {
+		s.log.Warn("failed to load --rules.dir, the metrics of its sources may lack priority", "err", err)
+	}
+	return nil
 }
 
 // rulerConfig returns the configuration of a ruler that listens on the given address.
@@ -124,6 +166,7 @@ func (s *server) initRuler() (err error) {
 		Tenants:       s.activeTenants,
 		MetricNames:   s.querier.MetricNames,
 		OtherTenants:  s.otherTenants,
+		Ingestion:     s.ingestionStatuses,
 	}
 	if s.distributor != nil {
 		options.Write = s.distributor.WriteResults

@@ -89,6 +89,7 @@ type server struct {
 
 	currentLimits  atomic.Pointer[cli.TenantLimits]
 	reportSettings atomic.Pointer[capacity.Settings]
+	hasPriority    func(tenant, metric string) bool // Nil without the GPU model.
 
 	bucket      *bucket.Client
 	catalog     *catalog.Catalog
@@ -176,10 +177,12 @@ func newServer(ctx context.Context, f *serveCmd, log *slog.Logger) (_ *server, e
 // later one, as the ingester needs the cluster, it gets a closure that reads the field of s when it is called.
 func (s *server) initComponents() error {
 	f := s.flags
+	admitsSeries := f.roles.Has(gossip.Ingester) || f.roles.Has(gossip.Distributor)
 	components := []struct {
 		enabled bool
 		init    func() error
 	}{
+		{admitsSeries && f.GPU.Model, s.initPriority},
 		{f.roles.Has(gossip.Ingester), s.initIngester},
 		{f.clustered(), s.initCluster},
 		{f.roles.Queries(), s.initBucketStore},
@@ -264,6 +267,7 @@ func (s *server) initIngester() (err error) {
 
 	cfg := s.flags.ingesterConfig()
 	cfg.Limits = s.limits
+	cfg.HasPriority = s.hasPriority
 	s.ingester, err = ingester.New(cfg, options)
 	return err
 }
@@ -419,6 +423,7 @@ var _ distributor.Forgetter = (*replicate.Replicator)(nil)
 func (s *server) initDistributor() (err error) {
 	cfg := s.flags.distributorConfig()
 	cfg.Limits = s.limits
+	cfg.HasPriority = s.hasPriority
 	var appender distributor.Appender = s.ingester
 	if s.cluster != nil {
 		replicationCfg := replicate.DefaultConfig()

@@ -371,6 +371,15 @@ groups:
         annotations:
           summary: The model cannot read all of the source {{ $labels.source }}.
           action: Correct the source file. Until then, its GPUs lack readings or seem missing.
+      - alert: GPUInputsLost
+        expr: group by (source, reason) (varve:gpu_model_lost_inputs)
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            Varve does not store some samples of the source {{ $labels.source }} ({{ $labels.reason }}).
+            {{- range printf "varve:gpu_model_lost_inputs{source=%q,reason=%q}" $labels.source $labels.reason | query }}
+            They belong to {{ .Labels.metrics }}. {{ .Labels.effect }}{{ end }}
+          action: Run varve gpu doctor. Correct the tenant's relabeling, or remove the cause of the rejections.
 
       # A failure that no other alert covers, as an event of 30 minutes. XIDs and leaks always have an alert. So do a
       # blocked job, a silent node and Varve's other faults, but only if they last: this alert waits while one of those

@@ -7,12 +7,11 @@
 package clusterpb
 
 import (
+	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
+	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
-
-	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
-	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 )
 
 const (
@@ -756,6 +755,7 @@ type IngestionStatusResponse struct {
 	OtlpRejections   []string               `protobuf:"bytes,1,rep,name=otlp_rejections,json=otlpRejections,proto3" json:"otlp_rejections,omitempty"`
 	SamplesPerSecond float64                `protobuf:"fixed64,2,opt,name=samples_per_second,json=samplesPerSecond,proto3" json:"samples_per_second,omitempty"` // Accepted in the last minute.
 	Rejected         []*RejectedSamples     `protobuf:"bytes,3,rep,name=rejected,proto3" json:"rejected,omitempty"`
+	Lost             []*LostMetric          `protobuf:"bytes,4,rep,name=lost,proto3" json:"lost,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -811,6 +811,66 @@ func (x *IngestionStatusResponse) GetRejected() []*RejectedSamples {
 	return nil
 }
 
+func (x *IngestionStatusResponse) GetLost() []*LostMetric {
+	if x != nil {
+		return x.Lost
+	}
+	return nil
+}
+
+// LostMetric is a priority metric of which samples have recently been rejected, or dropped by relabeling.
+type LostMetric struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Reason        string                 `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LostMetric) Reset() {
+	*x = LostMetric{}
+	mi := &file_cluster_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LostMetric) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LostMetric) ProtoMessage() {}
+
+func (x *LostMetric) ProtoReflect() protoreflect.Message {
+	mi := &file_cluster_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LostMetric.ProtoReflect.Descriptor instead.
+func (*LostMetric) Descriptor() ([]byte, []int) {
+	return file_cluster_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *LostMetric) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *LostMetric) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
 // RejectedSamples describes the rejections for one reason in the last hour.
 type RejectedSamples struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -824,7 +884,7 @@ type RejectedSamples struct {
 
 func (x *RejectedSamples) Reset() {
 	*x = RejectedSamples{}
-	mi := &file_cluster_proto_msgTypes[12]
+	mi := &file_cluster_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -836,7 +896,7 @@ func (x *RejectedSamples) String() string {
 func (*RejectedSamples) ProtoMessage() {}
 
 func (x *RejectedSamples) ProtoReflect() protoreflect.Message {
-	mi := &file_cluster_proto_msgTypes[12]
+	mi := &file_cluster_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -849,7 +909,7 @@ func (x *RejectedSamples) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RejectedSamples.ProtoReflect.Descriptor instead.
 func (*RejectedSamples) Descriptor() ([]byte, []int) {
-	return file_cluster_proto_rawDescGZIP(), []int{12}
+	return file_cluster_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *RejectedSamples) GetReason() string {
@@ -957,11 +1017,16 @@ const file_cluster_proto_rawDesc = "" +
 	"\asamples\x18\x01 \x01(\x03R\asamples\x12\x19\n" +
 	"\bmin_time\x18\x02 \x01(\x03R\aminTime\x12\x19\n" +
 	"\bmax_time\x18\x03 \x01(\x03R\amaxTime\x12#\n" +
-	"\rlast_rejected\x18\x04 \x01(\x03R\flastRejected\"\xaf\x01\n" +
+	"\rlast_rejected\x18\x04 \x01(\x03R\flastRejected\"\xe1\x01\n" +
 	"\x17IngestionStatusResponse\x12'\n" +
 	"\x0fotlp_rejections\x18\x01 \x03(\tR\x0eotlpRejections\x12,\n" +
 	"\x12samples_per_second\x18\x02 \x01(\x01R\x10samplesPerSecond\x12=\n" +
-	"\brejected\x18\x03 \x03(\v2!.varve.cluster.v1.RejectedSamplesR\brejected\"\x82\x01\n" +
+	"\brejected\x18\x03 \x03(\v2!.varve.cluster.v1.RejectedSamplesR\brejected\x120\n" +
+	"\x04lost\x18\x04 \x03(\v2\x1c.varve.cluster.v1.LostMetricR\x04lost\"8\n" +
+	"\n" +
+	"LostMetric\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
+	"\x06reason\x18\x02 \x01(\tR\x06reason\"\x82\x01\n" +
 	"\x0fRejectedSamples\x12\x16\n" +
 	"\x06reason\x18\x01 \x01(\tR\x06reason\x12\x18\n" +
 	"\asamples\x18\x02 \x01(\x03R\asamples\x12\x18\n" +
@@ -990,7 +1055,7 @@ func file_cluster_proto_rawDescGZIP() []byte {
 	return file_cluster_proto_rawDescData
 }
 
-var file_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
+var file_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
 var file_cluster_proto_goTypes = []any{
 	(*Empty)(nil),                   // 0: varve.cluster.v1.Empty
 	(*DefendNameRequest)(nil),       // 1: varve.cluster.v1.DefendNameRequest
@@ -1004,41 +1069,43 @@ var file_cluster_proto_goTypes = []any{
 	(*TenantsResponse)(nil),         // 9: varve.cluster.v1.TenantsResponse
 	(*TooOldResponse)(nil),          // 10: varve.cluster.v1.TooOldResponse
 	(*IngestionStatusResponse)(nil), // 11: varve.cluster.v1.IngestionStatusResponse
-	(*RejectedSamples)(nil),         // 12: varve.cluster.v1.RejectedSamples
-	nil,                             // 13: varve.cluster.v1.Rule.LabelsEntry
-	nil,                             // 14: varve.cluster.v1.Alerting.AnnotationsEntry
-	nil,                             // 15: varve.cluster.v1.Alert.LabelsEntry
-	nil,                             // 16: varve.cluster.v1.Alert.AnnotationsEntry
+	(*LostMetric)(nil),              // 12: varve.cluster.v1.LostMetric
+	(*RejectedSamples)(nil),         // 13: varve.cluster.v1.RejectedSamples
+	nil,                             // 14: varve.cluster.v1.Rule.LabelsEntry
+	nil,                             // 15: varve.cluster.v1.Alerting.AnnotationsEntry
+	nil,                             // 16: varve.cluster.v1.Alert.LabelsEntry
+	nil,                             // 17: varve.cluster.v1.Alert.AnnotationsEntry
 }
 var file_cluster_proto_depIdxs = []int32{
 	5,  // 0: varve.cluster.v1.RuleStatesResponse.groups:type_name -> varve.cluster.v1.RuleGroup
 	6,  // 1: varve.cluster.v1.RuleGroup.rules:type_name -> varve.cluster.v1.Rule
-	13, // 2: varve.cluster.v1.Rule.labels:type_name -> varve.cluster.v1.Rule.LabelsEntry
+	14, // 2: varve.cluster.v1.Rule.labels:type_name -> varve.cluster.v1.Rule.LabelsEntry
 	7,  // 3: varve.cluster.v1.Rule.alerting:type_name -> varve.cluster.v1.Alerting
-	14, // 4: varve.cluster.v1.Alerting.annotations:type_name -> varve.cluster.v1.Alerting.AnnotationsEntry
+	15, // 4: varve.cluster.v1.Alerting.annotations:type_name -> varve.cluster.v1.Alerting.AnnotationsEntry
 	8,  // 5: varve.cluster.v1.Alerting.alerts:type_name -> varve.cluster.v1.Alert
-	15, // 6: varve.cluster.v1.Alert.labels:type_name -> varve.cluster.v1.Alert.LabelsEntry
-	16, // 7: varve.cluster.v1.Alert.annotations:type_name -> varve.cluster.v1.Alert.AnnotationsEntry
-	12, // 8: varve.cluster.v1.IngestionStatusResponse.rejected:type_name -> varve.cluster.v1.RejectedSamples
-	1,  // 9: varve.cluster.v1.Member.DefendName:input_type -> varve.cluster.v1.DefendNameRequest
-	2,  // 10: varve.cluster.v1.Member.ReloadTombstones:input_type -> varve.cluster.v1.TenantRequest
-	2,  // 11: varve.cluster.v1.Member.RuleStates:input_type -> varve.cluster.v1.TenantRequest
-	0,  // 12: varve.cluster.v1.Member.Tenants:input_type -> varve.cluster.v1.Empty
-	2,  // 13: varve.cluster.v1.Member.TooOld:input_type -> varve.cluster.v1.TenantRequest
-	2,  // 14: varve.cluster.v1.Member.IngestionStatus:input_type -> varve.cluster.v1.TenantRequest
-	3,  // 15: varve.cluster.v1.Member.CheckNoSamplesBefore:input_type -> varve.cluster.v1.NoSamplesRequest
-	0,  // 16: varve.cluster.v1.Member.DefendName:output_type -> varve.cluster.v1.Empty
-	0,  // 17: varve.cluster.v1.Member.ReloadTombstones:output_type -> varve.cluster.v1.Empty
-	4,  // 18: varve.cluster.v1.Member.RuleStates:output_type -> varve.cluster.v1.RuleStatesResponse
-	9,  // 19: varve.cluster.v1.Member.Tenants:output_type -> varve.cluster.v1.TenantsResponse
-	10, // 20: varve.cluster.v1.Member.TooOld:output_type -> varve.cluster.v1.TooOldResponse
-	11, // 21: varve.cluster.v1.Member.IngestionStatus:output_type -> varve.cluster.v1.IngestionStatusResponse
-	0,  // 22: varve.cluster.v1.Member.CheckNoSamplesBefore:output_type -> varve.cluster.v1.Empty
-	16, // [16:23] is the sub-list for method output_type
-	9,  // [9:16] is the sub-list for method input_type
-	9,  // [9:9] is the sub-list for extension type_name
-	9,  // [9:9] is the sub-list for extension extendee
-	0,  // [0:9] is the sub-list for field type_name
+	16, // 6: varve.cluster.v1.Alert.labels:type_name -> varve.cluster.v1.Alert.LabelsEntry
+	17, // 7: varve.cluster.v1.Alert.annotations:type_name -> varve.cluster.v1.Alert.AnnotationsEntry
+	13, // 8: varve.cluster.v1.IngestionStatusResponse.rejected:type_name -> varve.cluster.v1.RejectedSamples
+	12, // 9: varve.cluster.v1.IngestionStatusResponse.lost:type_name -> varve.cluster.v1.LostMetric
+	1,  // 10: varve.cluster.v1.Member.DefendName:input_type -> varve.cluster.v1.DefendNameRequest
+	2,  // 11: varve.cluster.v1.Member.ReloadTombstones:input_type -> varve.cluster.v1.TenantRequest
+	2,  // 12: varve.cluster.v1.Member.RuleStates:input_type -> varve.cluster.v1.TenantRequest
+	0,  // 13: varve.cluster.v1.Member.Tenants:input_type -> varve.cluster.v1.Empty
+	2,  // 14: varve.cluster.v1.Member.TooOld:input_type -> varve.cluster.v1.TenantRequest
+	2,  // 15: varve.cluster.v1.Member.IngestionStatus:input_type -> varve.cluster.v1.TenantRequest
+	3,  // 16: varve.cluster.v1.Member.CheckNoSamplesBefore:input_type -> varve.cluster.v1.NoSamplesRequest
+	0,  // 17: varve.cluster.v1.Member.DefendName:output_type -> varve.cluster.v1.Empty
+	0,  // 18: varve.cluster.v1.Member.ReloadTombstones:output_type -> varve.cluster.v1.Empty
+	4,  // 19: varve.cluster.v1.Member.RuleStates:output_type -> varve.cluster.v1.RuleStatesResponse
+	9,  // 20: varve.cluster.v1.Member.Tenants:output_type -> varve.cluster.v1.TenantsResponse
+	10, // 21: varve.cluster.v1.Member.TooOld:output_type -> varve.cluster.v1.TooOldResponse
+	11, // 22: varve.cluster.v1.Member.IngestionStatus:output_type -> varve.cluster.v1.IngestionStatusResponse
+	0,  // 23: varve.cluster.v1.Member.CheckNoSamplesBefore:output_type -> varve.cluster.v1.Empty
+	17, // [17:24] is the sub-list for method output_type
+	10, // [10:17] is the sub-list for method input_type
+	10, // [10:10] is the sub-list for extension type_name
+	10, // [10:10] is the sub-list for extension extendee
+	0,  // [0:10] is the sub-list for field type_name
 }
 
 func init() { file_cluster_proto_init() }
@@ -1055,7 +1122,7 @@ func file_cluster_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cluster_proto_rawDesc), len(file_cluster_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   17,
+			NumMessages:   18,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

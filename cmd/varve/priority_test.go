@@ -1,0 +1,137 @@
+package main
+
+import (
+	"bytes"
+	"fmt"
+	"io"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/cmd/varve/cli"
+	"github.com/varvedb/varve/pkg/remotewrite"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// writeSeries writes a sample to each of n series of a tenant's metric, which look like GPUs, and returns the status.
+func (s *server) writeSeries(t *testing.T, tenant, metric string, n int, more ...string) int {
+	t.Helper()
+	e := remotewrite.NewEncoder(remotewrite.Protocol1)
+	for i := range n {
+		pairs := append([]string{"__name__", metric, "UUID", fmt.Sprint("GPU-", i), "Hostname", "n1"}, more...)
+		e.Series(series.AppendLabels(nil, labels.FromStrings(pairs...)))
+		e.Sample(0, time.Now().UnixMilli(), 1)
+	}
+	status, _ := s.requestWith(t, http.MethodPost, "/api/v1/write", string(e.Snappy()),
+		"Content-Type", "application/x-protobuf", "X-Scope-OrgID", tenant)
+	return status
+}
+
+// rulesDirWithSource returns a rules directory in which a tenant reads temperatures from acme_temp.
+func rulesDirWithSource(t *testing.T, tenant string) string {
+	dir := t.TempDir()
+	const source = "source: acme\npresence: [acme_up]\nlabels: {id: [UUID]}\n" +
+		"fields: {temperature_celsius: [{metric: acme_temp}]}\n"
+	require.NoError(t, os.Mkdir(filepath.Join(dir, tenant), 0o777))
+	require.NoError(t, os.WriteFile(filepath.Join(dir, tenant, "acme.yml"), []byte(source), 0o666))
+	return dir
+}
+
+func TestWhichMetricsHavePriority(t *testing.T) {
+	t.Parallel()
+	s := startGPUServer(t, "--limits.max-global-series-per-tenant=500", "--rules.dir="+rulesDirWithSource(t, "a"),
+		"--query.metric-aliases=dcgm,my_xid=DCGM_FI_DEV_XID_ERRORS*1")
+	for _, tenant := range []string{"a", "b"} {
+		require.Equal(t, http.StatusBadRequest, s.writeSeries(t, tenant, "app", 600))
+	}
+	for name, c := range map[string]struct {
+		tenant, metric string
+		want           int
+	}{
+		"an exporter's input":     {"b", "DCGM_FI_DEV_XID_ERRORS", http.StatusNoContent},
+		"a scheduler's input":     {"b", "kube_pod_owner", http.StatusNoContent},
+		"a built-in alias":        {"b", "DCGM_FI_DEV_SM_CLOCK_HERTZ", http.StatusNoContent},
+		"the site's alias":        {"b", "my_xid", http.StatusNoContent},
+		"the tenant's source":     {"a", "acme_temp", http.StatusNoContent},
+		"another tenant's source": {"b", "acme_temp", http.StatusBadRequest},
+		"not an input":            {"b", "DCGM_FI_DEV_VGPU_LICENSE_STATUS", http.StatusBadRequest},
+	} {
+		assert.Equal(t, c.want, s.writeSeries(t, c.tenant, c.metric, 1), name)
+	}
+}
+
+func TestLostInputsAreReported(t *testing.T) {
+	t.Parallel()
+	limits := writeConfig(t, `tenants:
+  dropped: {metric_relabel_configs: [{action: drop, source_labels: [job], regex: debug}]}
+  renamed: {metric_relabel_configs: [{source_labels: [__name__], regex: .*(XID).*, target_label: __name__}]}
+  hidden: {metric_relabel_configs: [{action: drop, source_labels: [__name__], regex: DCGM.*}]}
+  flooded: {max_series: 500}
+`)
+	s := startGPUServer(t, "--limits.file="+limits)
+	const xid = "DCGM_FI_DEV_XID_ERRORS"
+	for _, c := range []struct {
+		tenant, metric string
+		series         int
+		job            string
+		reason, want   string
+	}{
+		{"dropped", xid, 1, "debug", "dropped_by_relabeling", "GPULost"},
+		{"renamed", xid, 1, "gpu", "dropped_by_relabeling", "GPULost"},
+		{"hidden", xid, 1, "gpu", "dropped_by_relabeling", "none of their hardware alerts can fire"},
+		{"flooded", "DCGM_FI_DEV_SM_CLOCK_HERTZ", 2000, "gpu", "series_limit", "GPUNodeSlow"},
+		{"invalid", "kube_node_status_condition", 1, strings.Repeat("x", 20_000), "label_too_long", "GPUExporterDown"},
+	} {
+		t.Run(c.tenant, func(t *testing.T) {
+			s.writeSeries(t, c.tenant, "up", 1, "job", "debug") // Dropping it is harmless.
+			for _, metric := range []string{"GPU_TEMP", "GPU_UTIL", "POWER_USAGE"} {
+				s.writeSeries(t, c.tenant, "DCGM_FI_DEV_"+metric, 1)
+			}
+			s.writeSeries(t, c.tenant, c.metric, c.series, "job", c.job)
+
+			require.EventuallyWithT(t, func(collect *assert.CollectT) {
+				_, body := s.send(t, http.MethodGet, "/api/v1/alerts", "X-Scope-OrgID", c.tenant)
+				assert.Regexp(collect, `\(`+c.reason+`\)\. They belong to [^"]*`+c.want, body)
+				assert.Equal(collect, 1, strings.Count(body, `"GPUInputsLost"`))
+			}, time.Minute, 100*time.Millisecond)
+
+			// The command fails if no GPU is reporting.
+			out, _ := execute(t, "gpu", "doctor", "--url=http://"+s.listener.Addr().String(), "--tenant="+c.tenant)
+			require.Regexp(t, `not stored \(`+c.reason+`\)\. [^.]*`+c.want, strings.Join(strings.Fields(out), " "))
+		})
+	}
+
+	require.NoError(t, os.WriteFile(limits, []byte("tenants: {flooded: {max_series: 500}}"), 0o666))
+	require.NoError(t, s.reloader.reload(true))
+	s.writeSeries(t, "dropped", xid, 1, "job", "debug")
+	s.waitModel(t, `absent(ALERTS{alertname="GPUInputsLost"})`, "X-Scope-OrgID", "dropped")
+}
+
+func TestConfigCheckWarnsOfLostInputs(t *testing.T) {
+	t.Parallel()
+	dir := rulesDirWithSource(t, "a")
+	const byName = "source_labels: [__name__], "
+	for name, c := range map[string]struct{ rule, want string }{
+		"drop an input":    {byName + "action: drop, regex: .*XID_ERRORS", "tenant a: .*DCGM_FI_DEV_XID_ERRORS.*GPULost"},
+		"drop an alias":    {byName + "action: drop, regex: .*SM_CLOCK_HERTZ", "GPUNodeSlow"},
+		"drop an own one":  {byName + "action: drop, regex: acme_temp", "source acme .*GPUTemperatureHigh"},
+		"rename an input":  {byName + "regex: .*(XID).*, target_label: __name__", "GPULost"},
+		"keep only inputs": {byName + "action: keep, regex: DCGM.*", "varve:.* which the GPU model writes"},
+		"drop others":      {byName + "action: drop, regex: go_.*", "^$"},
+		"keep some jobs":   {"source_labels: [job], action: keep, regex: gpus", "^$"},
+		"drop a label":     {"action: labeldrop, regex: hash", "^$"},
+	} {
+		limits := writeConfig(t, "tenants: {a: {metric_relabel_configs: [{"+c.rule+"}]}}")
+		var warnings bytes.Buffer
+		env := cli.Env{Ctx: t.Context(), Stdout: io.Discard, Stderr: &warnings, Now: time.Now}
+		require.NoError(t, run(env, []string{"config", "check", "--limits.file=" + limits, "--rules.dir=" + dir}), name)
+		assert.Regexp(t, c.want, warnings.String(), name)
+	}
+}

@@ -1,0 +1,120 @@
+package gpu
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/varvedb/varve/gpu/output"
+	"github.com/varvedb/varve/gpu/source"
+	"github.com/varvedb/varve/pkg/rules"
+)
+
+// metricLostInputs is 1 for each Loss. Stored samples do not show what was rejected, so it is recorded only live.
+const metricLostInputs = source.ModelPrefix + "model_lost_inputs"
+
+// ReasonRelabeled is the Loss.Reason of samples that the tenant's relabeling drops, or gives another metric name.
+const ReasonRelabeled = "dropped_by_relabeling"
+
+// AlertMetrics returns the names of the series that record alerts.
+func AlertMetrics() []string { return []string{"ALERTS", "ALERTS_FOR_STATE", metricWorkloadAlerts} }
+
+// Loss describes inputs of the model that reach Varve, but are not stored.
+type Loss struct {
+	Source  string
+	Reason  string   // That of a rejection, or ReasonRelabeled.
+	Metrics []string // Sorted.
+	Alerts  []string // The built-in alerts that need them, sorted.
+	// HidesGPUs is set if Metrics has all those by which the source's GPUs are discovered.
+	HidesGPUs bool
+}
+
+// Losses explains what the model lacks, given the names of the lost metrics by reason. It ignores those that no source
+// reads.
+func (s *Spec) Losses(byReason map[string][]string) (losses []Loss) {
+	for _, reason := range slices.Sorted(maps.Keys(byReason)) {
+		for _, reader := range s.readers {
+			if l := lossOf(reader, reason, byReason[reason]); len(l.Metrics) > 0 {
+				losses = append(losses, l)
+			}
+		}
+	}
+	return losses
+}
+
+func lossOf(reader source.Reader, reason string, lost []string) Loss {
+	l := Loss{Reason: reason}
+	for _, r := range source.AllReads([]source.Reader{reader}) {
+		// A rule that drops a whole scrape job also drops its up, which does the model no harm.
+		if reason == ReasonRelabeled && isContext(r) {
+			continue
+		}
+		var names []string
+		for _, input := range r.Scan.Inputs {
+			if name := input[0].Value; slices.Contains(lost, name) {
+				names = append(names, name)
+			}
+		}
+		if len(names) == 0 {
+			continue
+		}
+		l.Source = r.Name
+		l.Metrics = append(l.Metrics, names...)
+		l.Alerts = append(l.Alerts, alertsThatNeed(r.Field)...)
+		if r == reader.Presence && len(names) == len(r.Scan.Inputs) {
+			l.HidesGPUs = true
+		}
+	}
+	slices.Sort(l.Metrics)
+	l.Metrics = slices.Compact(l.Metrics)
+	slices.Sort(l.Alerts)
+	l.Alerts = slices.Compact(l.Alerts)
+	return l
+}
+
+// Examples names the first few metrics, as in "a, b, c and 2 more".
+func (l Loss) Examples() string {
+	const shown = 3
+	if len(l.Metrics) <= shown {
+		return strings.Join(l.Metrics, ", ")
+	}
+	return fmt.Sprintf("%s and %d more", strings.Join(l.Metrics[:shown], ", "), len(l.Metrics)-shown)
+}
+
+// Effect says in one sentence which alerts cannot fire.
+func (l Loss) Effect() string {
+	switch {
+	case l.HidesGPUs:
+		return "The GPUs concerned are missing or unknown, so none of their hardware alerts can fire."
+	case len(l.Alerts) > 0:
+		return "These alerts cannot fire on the lost series: " + strings.Join(l.Alerts, ", ") + "."
+	}
+	return "No alert needs these metrics, but pages and bills may be incomplete."
+}
+
+// problem returns the doctor's description.
+func (l Loss) problem() Problem {
+	fix := "The Status page has an example of the error. If a limit has been reached, look for a runaway label on " +
+		"these metrics."
+	if l.Reason == ReasonRelabeled {
+		fix = "Make the tenant's metric_relabel_configs in --limits.file keep these metrics."
+	}
+	summary := fmt.Sprintf("Samples of %s are not stored (%s). %s", l.Examples(), l.Reason, l.Effect())
+	return Problem{Summary: summary, Fix: fix}
+}
+
+// RecordLosses writes one step of the series that the alert GPUInputsLost reads. Pass the same out at every step, so
+// that it ends the series of earlier losses.
+func RecordLosses(
+	ctx context.Context, losses []Loss, step rules.Steps, out *output.Writer, write output.WriteFunc,
+) error {
+	out.Steps = step
+	out.Time = step.Start
+	for _, l := range losses {
+		out.MaxTotal(metricLostInputs, 1,
+			"source", l.Source, "reason", l.Reason, "metrics", l.Examples(), "effect", l.Effect())
+	}
+	return out.Flush(ctx, write)
+}

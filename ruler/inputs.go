@@ -1,0 +1,142 @@
+package ruler
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/model/relabel"
+
+	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// ModelMetrics knows the names of the metrics that each tenant's GPU model reads or writes. Writes depend on it, so it
+// goes by the rules directory alone, and needs neither a Ruler nor the bucket. It is safe for concurrent use.
+type ModelMetrics struct {
+	model   *gpu.Model
+	aliases *alias.Table
+	source  *source
+	builtin tenantMetrics
+	custom  atomic.Pointer[map[string]tenantMetrics] // For the tenants that have files.
+}
+
+type tenantMetrics struct {
+	spec  *gpu.Spec
+	names map[string]bool // Apart from those that start with series.ModelPrefix.
+}
+
+// NewModelMetrics returns the metrics of the built-in model.
+func NewModelMetrics(cfg gpu.Config, aliases *alias.Table) (*ModelMetrics, error) {
+	gpuModel, err := gpu.New(cfg)
+	if err != nil {
+		return nil, err
+	}
+	m := &ModelMetrics{model: gpuModel, aliases: aliases, source: &source{defaults: cfg.Defaults}}
+	m.builtin = m.describe(gpuModel.Spec(nil, nil))
+	m.custom.Store(&map[string]tenantMetrics{})
+	return m, nil
+}
+
+func (m *ModelMetrics) describe(spec *gpu.Spec) tenantMetrics {
+	names := map[string]bool{}
+	for _, name := range slices.Concat(withAliases(spec.InputMetrics(), m.aliases), gpu.AlertMetrics()) {
+		names[name] = true
+	}
+	return tenantMetrics{spec: spec, names: names}
+}
+
+// LoadDir is like Ruler.LoadDir. Its calls must not overlap.
+func (m *ModelMetrics) LoadDir(content []byte) error {
+	err := m.source.loadDir(content)
+	tenants, _ := m.source.tenants()
+	slices.Sort(tenants)
+	custom := map[string]tenantMetrics{}
+	for _, tenant := range slices.Compact(tenants) {
+		groups, _ := m.source.groups(tenant) // err has the same errors.
+		_, overrides := splitOverrides(groups)
+		custom[tenant] = m.describe(m.model.Spec(overrides, m.source.exporters(tenant)))
+	}
+	m.custom.Store(&custom)
+	return err
+}
+
+func (m *ModelMetrics) of(tenant string) tenantMetrics {
+	if t, ok := (*m.custom.Load())[tenant]; ok {
+		return t
+	}
+	return m.builtin
+}
+
+// Has reports whether the tenant's model or its alerts read or write a metric.
+func (m *ModelMetrics) Has(tenant, metric string) bool {
+	return series.IsModelMetric(metric) || m.of(tenant).names[metric]
+}
+
+// CheckRelabeling warns of the metrics that a tenant's relabeling rules would take from its model.
+func (m *ModelMetrics) CheckRelabeling(tenant string, rules []*relabel.Config) (warnings []string) {
+	t := m.of(tenant)
+	var lost []string
+	for name := range t.names {
+		if losesMetric(rules, name) {
+			lost = append(lost, name)
+		}
+	}
+	for _, l := range t.spec.Losses(map[string][]string{gpu.ReasonRelabeled: withAliases(lost, m.aliases)}) {
+		warnings = append(warnings, fmt.Sprintf("metric_relabel_configs drop %s, which the GPU model's source %s reads. %s",
+			l.Examples(), l.Source, l.Effect()))
+	}
+
+	results := gpu.Loss{Metrics: slices.Concat(t.spec.OutputMetrics(), gpu.AlertMetrics())}
+	results.Metrics = slices.DeleteFunc(results.Metrics, func(name string) bool { return !losesMetric(rules, name) })
+	if len(results.Metrics) > 0 {
+		warnings = append(warnings, fmt.Sprintf("metric_relabel_configs drop %s, which the GPU model writes. "+
+			"Its alerts and bills need them, so keep %s.* and ALERTS.*.", results.Examples(), series.ModelPrefix))
+	}
+	return warnings
+}
+
+// losesMetric reports whether the rules drop or rename a metric, whatever its other labels are. What depends on those,
+// such as keeping only some scrape jobs, shows once samples arrive.
+func losesMetric(rules []*relabel.Config, name string) bool {
+	b := labels.NewBuilder(labels.FromStrings(model.MetricNameLabel, name))
+	for _, rule := range rules {
+		isOtherLabel := func(l model.LabelName) bool { return l != model.MetricNameLabel }
+		comparesLabels := rule.Action == relabel.KeepEqual || rule.Action == relabel.DropEqual
+		if comparesLabels || slices.ContainsFunc(rule.SourceLabels, isOtherLabel) {
+			continue
+		}
+		if !relabel.ProcessBuilder(b, rule) {
+			return true
+		}
+	}
+	return b.Get(model.MetricNameLabel) != name
+}
+
+// lossesTimeout limits how long an unreachable distributor can delay the alerts.
+const lossesTimeout = time.Second
+
+// lostMetrics returns, by reason, the metrics of a tenant's model that distributors have recently failed to store.
+func (r *Ruler) lostMetrics(ctx context.Context, tenant string) map[string][]string {
+	if r.opts.Ingestion == nil {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, lossesTimeout)
+	defer cancel()
+	statuses, err := r.opts.Ingestion(ctx, tenant)
+	if err != nil { // Senders move to the other distributors, which then report the same.
+		r.opts.Logger.Debug("failed to ask some distributors for lost metrics", "tenant", tenant, "err", err)
+	}
+	byReason := map[string][]string{}
+	for _, status := range statuses {
+		for _, lost := range status.Lost {
+			byReason[lost.Reason] = append(byReason[lost.Reason], withAliases([]string{lost.Name}, r.cfg.Aliases)...)
+		}
+	}
+	return byReason
+}
