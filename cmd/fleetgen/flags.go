@@ -44,6 +44,8 @@ type fleetFlags struct {
 	HostSeries   int      `default:"0" help:"node_exporter-like series per node."`
 	Kubernetes   bool     `help:"Add the series of kube-state-metrics and cAdvisor for each node and its pods."`
 	InfiniBand   bool     `name:"infiniband" help:"Add the state and errors of InfiniBand ports. Injecting port_flap implies it."`
+
+	KubePrometheus bool `help:"Add all that kube-prometheus scrapes of a node, about 11,600 series. It implies --kubernetes and --infiniband."`
 }
 
 func (f *fleetFlags) build(now time.Time) (*fleet.Fleet, error) {
@@ -72,6 +74,7 @@ func (f *fleetFlags) build(now time.Time) (*fleet.Fleet, error) {
 		WastefulTeam:    f.WastefulTeam,
 		InfiniBand:      f.InfiniBand,
 		Kubelet:         f.Kubernetes,
+		KubePrometheus:  f.KubePrometheus,
 		Cooling:         !f.OnlyGPUs,
 		Training:        !f.OnlyGPUs,
 		VLLM:            !f.OnlyGPUs,

@@ -93,6 +93,9 @@ type Config struct {
 	InfiniBand bool
 	// Kubelet adds the cAdvisor and kube-state-metrics series of each node and its pods.
 	Kubelet bool
+	// KubePrometheus adds all that kube-prometheus scrapes of a node: about 11,600 series of node-exporter, cAdvisor and
+	// kube-state-metrics. They include those of InfiniBand and Kubelet. HostSeries must be 0.
+	KubePrometheus bool
 
 	// TargetSeries adds up, which Prometheus generates for each scrape.
 	TargetSeries bool
@@ -145,6 +148,8 @@ func (c *Config) validate() error {
 		return invalid("invalid collect interval %v: must be 100ms to 1h", c.CollectInterval)
 	case c.Churn < 0 || c.Failures < 0:
 		return invalid("invalid churn or failure multiplier (%v, %v): must not be negative", c.Churn, c.Failures)
+	case c.KubePrometheus && c.HostSeries != 0:
+		return invalid("kube-prometheus has its own node-exporter, and excludes a host series count")
 	case c.HostSeries < 0 || c.HostSeries > 100_000:
 		return invalid("invalid host series count %d: must be 0 to 100000", c.HostSeries)
 	}

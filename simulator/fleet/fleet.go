@@ -42,6 +42,7 @@ type Fleet struct {
 	racks   []*rack
 	targets []Target
 	metrics metricSet
+	capture capture // nil without Config.KubePrometheus
 }
 
 // role is a node's workload type.
@@ -102,7 +103,9 @@ type rack struct {
 // New builds the fleet that cfg describes.
 func New(cfg Config) (*Fleet, error) {
 	cfg.Convention = cmp.Or(cfg.Convention, Mixed)
-	if cfg.InfiniBand {
+	if cfg.KubePrometheus {
+		cfg.InfiniBand = true
+	} else if cfg.InfiniBand {
 		// Every ten host series include one port, and the fourth ten has the boot time; see hostSource.addSeries.
 		cfg.HostSeries = max(cfg.HostSeries, 40)
 	}
@@ -114,6 +117,11 @@ func New(cfg Config) (*Fleet, error) {
 		return nil, err
 	}
 	f := &Fleet{cfg: cfg, key: randKey(0).child(cfg.Seed), metrics: metrics}
+	if cfg.KubePrometheus {
+		if f.capture, err = loadCapture(); err != nil {
+			return nil, fmt.Errorf("load the captured node: %w", err)
+		}
+	}
 	f.nodes = make([]gpuNode, 0, cfg.Nodes) // It must not move, because racks point into it.
 	for c := range cfg.Clusters {
 		n := cfg.Nodes / cfg.Clusters

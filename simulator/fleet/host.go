@@ -3,7 +3,6 @@ package fleet
 import (
 	"fmt"
 	"math"
-	"slices"
 	"strconv"
 )
 
@@ -29,18 +28,14 @@ type seriesList struct {
 
 func (l *seriesList) add(name, kind string, read valueReader, ls ...label) {
 	f := &family{name: name, kind: kind, help: l.help}
-	// The /metrics page groups series by their *family, so series of one name must share the pointer.
-	if i := slices.IndexFunc(l.extra, func(x extraSeries) bool { return x.name == name }); i >= 0 {
-		f = l.extra[i].family
-	}
 	l.extra = append(l.extra, extraSeries{family: f, name: name, labels: ls})
 	l.readers = append(l.readers, read)
 }
 
-func newHostSource(base baseSource) source {
+func newHostSource(base baseSource, numSeries int) source {
 	s := &hostSource{baseSource: base}
 	list := seriesList{help: "Host metric."}
-	for i := range s.fleet.cfg.HostSeries {
+	for i := range numSeries {
 		s.addSeries(i, &list)
 	}
 	s.current = []*group{newGroup(s.target.groupSpec(s.replica, nil), nil, list.extra)}
@@ -150,7 +145,10 @@ func (s *hostSource) uptime(t int64, noise randKey) float64 {
 	return max(0, seconds(t-s.driver.loadedAt)-2*noise.uniform())
 }
 
-// refresh implements source. It reports whether the target is up at t. Values change every five seconds.
+// hostCollectInterval is how often the values of a host change.
+const hostCollectInterval = 5 * second
+
+// refresh implements source. It reports whether the target is up at t.
 func (s *hostSource) refresh(t int64) bool {
 	if !s.valid.contains(t) {
 		driver, driverValid := s.fleet.driverAt(s.node, t)
@@ -162,7 +160,7 @@ func (s *hostSource) refresh(t int64) bool {
 	if s.driver.down.contains(t) || s.nodeDownAt(t) {
 		return false
 	}
-	if at := floorDiv(t, 5*second) * 5 * second; s.startCollection(at) {
+	if at := floorDiv(t, hostCollectInterval) * hostCollectInterval; s.startCollection(at) {
 		noise := s.node.key.child(301).child(uint64(at))
 		for i, read := range s.readers {
 			s.current[0].vals[i] = read(at, noise.child(uint64(i)))

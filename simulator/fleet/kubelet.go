@@ -12,12 +12,16 @@ type kubeletSource struct {
 	baseSource
 	readers [][]valueReader // parallel to the groups and their values
 	valid   span            // times during which the set of pods does not change
+	down    bool            // whether the node is down during those times
 }
 
-// refresh implements source. It reports the target as up even while the node is down; see build.
+// refresh implements source. A target with kube-state-metrics is up even while the node is down; see build.
 func (s *kubeletSource) refresh(t int64) bool {
 	if !s.valid.contains(t) {
 		s.build(t)
+	}
+	if s.down && s.target.Kind == cadvisorTarget {
+		return false
 	}
 	if s.startCollection(t) {
 		for i, g := range s.current {
@@ -72,16 +76,28 @@ func (s *kubeletSource) build(t int64) {
 		usage = seriesList{}
 	}
 
-	spec := s.target.groupSpec(s.replica, nil)
-	s.current = append(s.current, newGroup(spec, nil, usage.extra))
+	s.down = down
 
-	// kube-state-metrics has only those target labels that the whole cluster shares.
-	shared := slices.DeleteFunc(spec.target, func(l label) bool {
-		return !slices.Contains([]string{"cluster", "region", "prometheus", ReplicaLabel}, l.name)
-	})
-	spec.target = append(shared, label{"job", "kube-state-metrics"}, label{"instance", "kube-state-metrics:8080"})
-	s.current = append(s.current, newGroup(spec, nil, state.extra))
-	s.readers = [][]valueReader{usage.readers, state.readers}
+	spec := s.target.groupSpec(s.replica, nil)
+	switch s.target.Kind {
+	case cadvisorTarget:
+		s.addGroup(spec, usage)
+	case kubeStateTarget:
+		s.addGroup(spec, state)
+	default:
+		s.addGroup(spec, usage)
+		// kube-state-metrics has only those target labels that the whole cluster shares.
+		shared := slices.DeleteFunc(spec.target, func(l label) bool {
+			return !slices.Contains([]string{"cluster", "region", "prometheus", ReplicaLabel}, l.name)
+		})
+		spec.target = append(shared, label{"job", "kube-state-metrics"}, label{"instance", "kube-state-metrics:8080"})
+		s.addGroup(spec, state)
+	}
+}
+
+func (s *kubeletSource) addGroup(spec groupSpec, list seriesList) {
+	s.current = append(s.current, newGroup(spec, nil, list.extra))
+	s.readers = append(s.readers, list.readers)
 }
 
 const gpuResource = "nvidia_com_gpu"

@@ -28,23 +28,24 @@ func (p *Page) Write(w io.Writer, t int64) error {
 		return series.Errorf(series.Unavailable, "scrape %s: target is down", p.target.Path())
 	}
 	var order []*family // The lines of a family must be adjacent.
-	text := map[*family][]byte{}
+	text := map[string][]byte{}
 	for _, g := range p.src.groups() {
 		for i, v := range g.vals {
 			desc := g.series(i)
 			if isAbsent(v) || desc.native != nil {
 				continue
 			}
-			if text[desc.family] == nil {
+			if text[desc.family.name] == nil {
 				order = append(order, desc.family)
 			}
 			// Clipping makes labels append to a copy of g.head.
 			ls, _ := g.labels(slices.Clip(g.head), i)
-			text[desc.family] = appendLine(text[desc.family], ls, v)
+			text[desc.family.name] = appendLine(text[desc.family.name], ls, v)
 		}
 	}
 	for _, f := range order {
-		if _, err := fmt.Fprintf(w, "# HELP %s %s\n# TYPE %[1]s %[3]s\n%s", f.name, f.help, f.kind, text[f]); err != nil {
+		lines := text[f.name]
+		if _, err := fmt.Fprintf(w, "# HELP %s %s\n# TYPE %[1]s %[3]s\n%s", f.name, f.help, f.kind, lines); err != nil {
 			return err
 		}
 	}

@@ -19,6 +19,11 @@ const (
 	kubeletTarget TargetKind = "kubelet" // cAdvisor and kube-state-metrics
 	queueTarget   TargetKind = "queue"   // kube-state-metrics of a cluster's pending pods
 	slurmTarget   TargetKind = "slurm"   // job-info.sh
+
+	// With Config.KubePrometheus, these replace hostTarget and kubeletTarget.
+	nodeExporterTarget TargetKind = "node-exporter"
+	cadvisorTarget     TargetKind = "cadvisor"
+	kubeStateTarget    TargetKind = "kube-state-metrics"
 )
 
 // Target is a scrape target.
@@ -89,6 +94,8 @@ func (tg *Target) labels(replica int) []label {
 	cfg := &tg.fleet.cfg
 	ls := []label{{"job", tg.job}}
 	switch {
+	case tg.Kind == nodeExporterTarget, tg.Kind == cadvisorTarget, tg.Kind == kubeStateTarget:
+		ls = append(ls, tg.kubePrometheusLabels()...)
 	case tg.Kind == queueTarget:
 		ls = append(ls, label{"cluster", tg.rack.cluster}, label{"region", tg.rack.region},
 			label{"instance", fmt.Sprintf("kube-state-metrics:%d", targetPorts[tg.Kind])})
@@ -161,8 +168,12 @@ func (f *Fleet) addTargets() {
 	}
 	// A target's random key depends on its index. Add these last, so that enabling them does not affect other targets.
 	for i := range f.nodes {
-		if f.cfg.Kubelet {
-			n := &f.nodes[i]
+		n := &f.nodes[i]
+		if f.cfg.KubePrometheus {
+			add(nodeExporterTarget, n.name, "node-exporter", n, nil)
+			add(cadvisorTarget, n.name, "kubelet", n, nil)
+			add(kubeStateTarget, n.name, "kube-state-metrics", n, nil)
+		} else if f.cfg.Kubelet {
 			add(kubeletTarget, n.name, "kubelet", n, nil)
 		}
 	}
@@ -205,7 +216,11 @@ func (tg *Target) newSource(replica int) source {
 		return &slurmSource{baseSource: base}
 	case queueTarget:
 		return &queueSource{baseSource: base}
+	case nodeExporterTarget:
+		return newCaptureSource(base, newHostSource(base, kubePrometheusHostSeries))
+	case cadvisorTarget, kubeStateTarget:
+		return newCaptureSource(base, &kubeletSource{baseSource: base})
 	default:
-		return newHostSource(base)
+		return newHostSource(base, tg.fleet.cfg.HostSeries)
 	}
 }
