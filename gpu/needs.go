@@ -1,0 +1,83 @@
+package gpu
+
+import (
+	"slices"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+
+	"github.com/varvedb/varve/pkg/outofrange"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// uiMetrics are read by the web UI. The browser test web/test/needs.test.js notices if one is missing.
+var uiMetrics = []string{
+	"ALERTS",
+	"ALERTS_FOR_STATE",
+	"ALERTS_FOR_WORKLOAD",
+	"DCGM_FI_PROF_NVLINK_RX_BYTES",
+	"DCGM_FI_PROF_NVLINK_TX_BYTES",
+	"DCGM_FI_PROF_PCIE_RX_BYTES",
+	"DCGM_FI_PROF_PCIE_TX_BYTES",
+	"node_cpu_seconds_total",
+	"node_infiniband_port_data_received_bytes_total",
+	"node_infiniband_port_data_transmitted_bytes_total",
+	"node_memory_MemAvailable_bytes",
+	"node_memory_MemTotal_bytes",
+	"node_network_receive_bytes_total",
+	"node_network_transmit_bytes_total",
+	"node_uname_info",
+}
+
+// dashboardMetrics are read by the Grafana dashboards. A test in deploy/grafana notices if one is missing.
+var dashboardMetrics = []string{
+	"process_cpu_seconds_total",
+	"process_resident_memory_bytes",
+	"varve_bucket_store_blocks_loaded",
+	"varve_bucket_store_blocks_unreadable",
+	"varve_bucket_store_sync_failures_total",
+	"varve_build_info",
+	"varve_cache_bytes",
+	"varve_cache_limit_bytes",
+	"varve_compactor_failures_total",
+	"varve_compactor_todo_compactions",
+	"varve_discarded_samples_total",
+	"varve_distributor_request_duration_seconds",
+	"varve_distributor_request_duration_seconds_bucket",
+	"varve_distributor_request_duration_seconds_count",
+	"varve_distributor_samples_in_total",
+	"varve_ingester_blocks_pending_upload",
+	"varve_ingester_disk_full",
+	"varve_ingester_memory_full",
+	"varve_ingester_memory_series",
+	"varve_ingester_shipper_upload_failures_total",
+	"varve_queries_memory_bytes",
+	"varve_queries_memory_limit_bytes",
+	"varve_query_duration_seconds",
+	"varve_query_duration_seconds_bucket",
+	"varve_query_duration_seconds_count",
+	"varve_ruler_evaluations_total",
+	"varve_ruler_groups",
+	"varve_ruler_missed_evaluations_total",
+	"varve_ruler_rule_failures_total",
+}
+
+// PageMetrics returns the sorted names of the metrics that the web UI, the Grafana dashboards and the doctor read
+// directly, without their aliases and without the model's own series. Reports read only the latter. A few are also
+// among [Spec.InputMetrics], but the pages read them whatever a tenant's sources say.
+func PageMetrics() []string {
+	names := slices.Concat(uiMetrics, dashboardMetrics, doctorMetrics())
+	slices.Sort(names)
+	return slices.Compact(names)
+}
+
+// doctorMetrics returns what the doctor reads besides the model's inputs. It omits open patterns such as trtllm.+: the
+// hint that Varve does not read an exporter is no reason to store all of its metrics.
+func doctorMetrics() []string {
+	names := []string{"up", outofrange.MetricName}
+	for _, u := range unread {
+		matcher := labels.MustNewMatcher(labels.MatchRegexp, model.MetricNameLabel, u.pattern)
+		names = append(names, series.PossibleValues(matcher)...)
+	}
+	return names
+}
