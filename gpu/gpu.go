@@ -30,6 +30,7 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 
 	"github.com/varvedb/varve/gpu/source"
+	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -63,6 +64,7 @@ func DefaultConfig() Config {
 		TeamLabels:    []string{"label_team", "team", "account", "exported_namespace", "namespace"},
 		UserLabels:    []string{"label_user"},
 		Expiry:        7 * 24 * time.Hour,
+		Aliases:       alias.NewTable(alias.DCGM()),
 		Defaults:      rules.Defaults{Interval: time.Minute, Offset: time.Minute},
 	}
 }

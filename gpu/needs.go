@@ -6,7 +6,9 @@ import (
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 
+	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/outofrange"
+	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -62,9 +64,9 @@ var dashboardMetrics = []string{
 	"varve_ruler_rule_failures_total",
 }
 
-// PageMetrics returns the sorted names of the metrics that the web UI, the Grafana dashboards and the doctor read
-// directly, without their aliases and without the model's own series. Reports read only the latter. A few are also
-// among [Spec.InputMetrics], but the pages read them whatever a tenant's sources say.
+// PageMetrics returns the sorted names of the metrics that the web UI, the dashboards, reports and the doctor read
+// directly, without their aliases and without the model's own series. A few are also among [Spec.InputMetrics], but
+// the pages read them whatever a tenant's sources say.
 func PageMetrics() []string {
 	names := slices.Concat(uiMetrics, dashboardMetrics, doctorMetrics())
 	slices.Sort(names)
@@ -80,4 +82,67 @@ func doctorMetrics() []string {
 		names = append(names, series.PossibleValues(matcher)...)
 	}
 	return names
+}
+
+// NeededMetrics returns the sorted names of all metrics that the GPU features need from senders, and of those that some
+// further groups read, with their aliases.
+func (s *Spec) NeededMetrics(groups ...*rules.Group) []string {
+	ofGroups := sentMetrics(selectorsOf(groups...))
+	return s.withAliases(slices.Concat(s.InputMetrics(), PageMetrics(), ofGroups))
+}
+
+// OpenSelectors returns the selectors of some groups that no list of names can cover, such as {__name__=~"ipmi_.+"}
+// and {job="ipmi"}.
+func OpenSelectors(groups ...*rules.Group) (open []rules.Selector) {
+	for _, selector := range selectorsOf(groups...) {
+		if _, ok := sentMetricsOf(selector); !ok {
+			open = append(open, selector)
+		}
+	}
+	return open
+}
+
+func selectorsOf(groups ...*rules.Group) (selectors []rules.Selector) {
+	for _, g := range groups {
+		for _, r := range g.Rules {
+			selectors = append(selectors, r.Inputs...)
+		}
+	}
+	return selectors
+}
+
+// sentMetrics returns the senders' metrics that some selectors name.
+func sentMetrics(selectors []rules.Selector) (names []string) {
+	for _, selector := range selectors {
+		named, _ := sentMetricsOf(selector) // OpenSelectors reports the others.
+		names = append(names, named...)
+	}
+	return names
+}
+
+// sentMetricsOf returns the metrics that a selector can match, apart from the model's own. ok is false if they cannot
+// be listed.
+func sentMetricsOf(selector rules.Selector) (names []string, ok bool) {
+	for _, m := range selector {
+		if m.Name != model.MetricNameLabel {
+			continue
+		}
+		if m.Type == labels.MatchRegexp && series.IsModelMetric(m.Prefix()) {
+			return nil, true // For example, varve:gpu_.+ is open, but matches nothing that a sender may write.
+		}
+		if values := series.PossibleValues(m); len(values) > 0 {
+			return slices.DeleteFunc(slices.Clone(values), series.IsModelMetric), true
+		}
+	}
+	return nil, false
+}
+
+// withAliases returns some names and their aliases, sorted and without duplicates.
+func (s *Spec) withAliases(names []string) []string {
+	all := slices.Clone(names)
+	for _, name := range names {
+		all = append(all, alias.Names(s.cfg.Aliases.Aliases(name))...)
+	}
+	slices.Sort(all)
+	return slices.Compact(all)
 }

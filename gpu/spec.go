@@ -6,14 +6,12 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/promql"
 
 	"github.com/varvedb/varve/gpu/failure"
 	"github.com/varvedb/varve/gpu/output"
 	"github.com/varvedb/varve/gpu/source"
 	"github.com/varvedb/varve/pkg/rules"
-	"github.com/varvedb/varve/pkg/series"
 )
 
 // Spec defines the model of one tenant. It is immutable.
@@ -96,19 +94,11 @@ func (m *Model) readers(custom [][]byte) []source.Reader {
 	return readers
 }
 
-// InputMetrics returns the sorted names of the exporters' metrics that the model and its rules read.
-func (s *Spec) InputMetrics() (names []string) {
-	selectors := slices.Concat(s.Inputs, s.Context)
-	for _, r := range s.Group.Rules {
-		selectors = append(selectors, r.Inputs...)
-	}
-	for _, m := range slices.Concat(selectors...) {
-		if m.Name == model.MetricNameLabel {
-			names = append(names, series.PossibleValues(m)...)
-		}
-	}
-	slices.Sort(names)
-	return slices.DeleteFunc(slices.Compact(names), series.IsModelMetric)
+// InputMetrics returns the sorted names of the exporters' metrics that the model and its rules read, with their
+// aliases. It cannot name those that a tenant's rule selects by an open pattern; see [OpenSelectors].
+func (s *Spec) InputMetrics() []string {
+	selectors := slices.Concat(s.Inputs, s.Context, selectorsOf(s.Group))
+	return s.withAliases(sentMetrics(selectors))
 }
 
 // OutputMetrics returns the sorted names of the metrics that the model and its rules record.

@@ -125,6 +125,7 @@ func (f *serveCmd) rulerConfig(address string) ruler.Config {
 
 	model := gpu.DefaultConfig()
 	model.Defaults = c.Defaults
+	model.Aliases = c.Aliases
 	model.Expiry = f.GPU.Expiry
 	model.TeamLabels = cli.SplitList(f.GPU.TeamLabels...)
 	model.UserLabels = cli.SplitList(f.GPU.UserLabels...)

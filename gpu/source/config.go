@@ -16,6 +16,7 @@ import (
 	"math"
 	"time"
 
+	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -28,6 +29,8 @@ type Config struct {
 	Expiry time.Duration
 	// QuerySettings describes the server's settings that change what queries return, such as metric aliases.
 	QuerySettings string
+	// Aliases are those that queries apply. They tell under which other names the inputs may arrive.
+	Aliases *alias.Table
 	// Defaults set the interval and offset of the group.
 	rules.Defaults
 }
