@@ -109,6 +109,8 @@ type Period struct {
 	Step     time.Duration // The interval of the GPU model.
 	// Sparse keeps only those samples of pods, training jobs and vLLM that the model reads.
 	Sparse bool
+	// Dropped, if set, names the metrics that the sender's relabeling drops.
+	Dropped func(metric string) bool
 }
 
 // Recent returns the hours before the start, in which the current incidents begin.

@@ -91,6 +91,7 @@ func scrape(ctx context.Context, head *tsdb.Head, p Period) error {
 		group.Go(func() error {
 			app := &appender{Appender: head.Appender(ctx), from: p.From.UnixMilli(), refs: map[string]storage.SeriesRef{}}
 			app.builder = labels.NewScratchBuilder(0)
+			app.dropped = p.Dropped
 			// One earlier scrape tells which series need a stale marker in the first.
 			// Only HA replica 0 is simulated.
 			s := f.NewScraper(&f.Targets()[i], 0, p.From.Add(-p.Config.ScrapeInterval).UnixMilli())
@@ -137,6 +138,7 @@ type appender struct {
 	storage.Appender
 	from    int64                        // Earlier samples are dropped.
 	only    []string                     // The metrics to keep, or nil for all.
+	dropped func(metric string) bool     // See Period.Dropped.
 	refs    map[string]storage.SeriesRef // By encoded labels.
 	builder labels.ScratchBuilder
 	err     error
@@ -153,6 +155,9 @@ func (a *appender) add(encoded series.LabelBytes, t int64, v float64, h *histogr
 		return
 	}
 	if a.only != nil && !slices.Contains(a.only, string(encoded.Get("__name__"))) {
+		return
+	}
+	if a.dropped != nil && a.dropped(string(encoded.Get("__name__"))) {
 		return
 	}
 	ref, known := a.refs[string(encoded)]

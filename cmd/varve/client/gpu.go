@@ -37,6 +37,8 @@ type gpuCmd struct {
 
 	Clear gpuClearCmd `cmd:"" help:"Mark GPUs as healthy again after an XID error, if no reset has been detected."`
 	Rules gpuRulesCmd `cmd:"" help:"List or print the built-in rule and source files."`
+
+	Metrics gpuMetricsCmd `cmd:"" help:"List the metrics that the GPU features need, or print a rule that keeps only those."`
 }
 
 type gpuDoctorCmd struct {

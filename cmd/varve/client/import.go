@@ -19,8 +19,6 @@ import (
 	"github.com/varvedb/varve/admin/importer/pull"
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/cmd/varve/cli"
-	"github.com/varvedb/varve/gpu"
-	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/promparser"
@@ -226,22 +224,14 @@ func (c *importCmd) selectors() (selectors []block.Selector, _ error) {
 
 // gpuMetrics selects the inputs of the GPU model under all of their names.
 func (c *importCmd) gpuMetrics() (block.Selector, error) {
-	pairs, err := c.ParseAliases()
+	model, err := modelWithAliases(c.MetricAliases)
 	if err != nil {
 		return nil, err
 	}
-	model, err := gpu.New(gpu.DefaultConfig())
-	if err != nil {
-		return nil, err
-	}
-	// Only the built-in model counts, without a tenant's rule groups or source files.
+	// Only the built-in model counts, without a tenant's rule groups or source files. The names are sorted, which
+	// matters because the selector identifies the import when it is resumed.
 	names := model.Spec(nil, nil).InputMetrics()
-	aliases := alias.NewTable(pairs)
-	for _, name := range names {
-		names = append(names, alias.Names(aliases.Aliases(name))...)
-	}
-	slices.Sort(names) // The selector identifies the import when it is resumed.
-	return block.Selector(rules.Named(slices.Compact(names)...)), nil
+	return block.Selector(rules.Named(names...)), nil
 }
 
 // sourceClient ignores VARVE_TOKEN, which is not meant for another server.
