@@ -16,7 +16,9 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/gpu/ledger"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 func TestDashboardsAreCurrent(t *testing.T) {
@@ -90,6 +92,7 @@ func checkQuery(t *testing.T, b *board, query, metrics string) {
 			return nil
 		}
 		require.Regexp(t, metrics, s.Name, query)
+		checkListed(t, s.Name)
 		for _, want := range b.matchers {
 			require.True(t, slices.ContainsFunc(s.LabelMatchers, func(m *labels.Matcher) bool {
 				return m.String() == want
@@ -97,6 +100,28 @@ func checkQuery(t *testing.T, b *board, query, metrics string) {
 		}
 		return nil
 	})
+}
+
+// checkListed checks that a site which sends only what "varve gpu metrics" lists has a metric.
+func checkListed(t *testing.T, name string) {
+	t.Helper()
+	if !series.IsModelMetric(name) {
+		assert.Contains(t, gpu.PageMetrics(), name, "add it to gpu/needs.go")
+	}
+}
+
+// TestSelectorsAreListed also covers variables and annotations, which TestPanels does not parse.
+func TestSelectorsAreListed(t *testing.T) {
+	files, err := generate()
+	require.NoError(t, err)
+	selector := regexp.MustCompile(`([\w:]+)\{\w+[=!]|label_values\(([\w:]+)[,{]`)
+	for name, content := range files {
+		matches := selector.FindAllStringSubmatch(string(content), -1)
+		require.NotEmpty(t, matches, name)
+		for _, match := range matches {
+			checkListed(t, match[1]+match[2]) // Only one group matches.
+		}
+	}
 }
 
 func TestAnnotations(t *testing.T) {

@@ -59,10 +59,11 @@ async function startServer(binary, argsIn, files = {}) {
   return { url, stop };
 }
 
+export const VARVE = process.env.VARVE ?? inRepository("bin/varve");
+
 /** Starts bin/varve, or $VARVE, on a free port. */
 export function startVarve(args, files) {
-  const binary = process.env.VARVE ?? inRepository("bin/varve");
-  return startServer(binary, () => ["--web.listen-address=127.0.0.1:0", ...args], files);
+  return startServer(VARVE, () => ["--web.listen-address=127.0.0.1:0", ...args], files);
 }
 
 /** Starts the Alertmanager from "make tools". */
