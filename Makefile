@@ -146,8 +146,9 @@ vulncheck: ## Report known vulnerabilities in the Go code that the binaries can 
 	$(GO) run golang.org/x/vuln/cmd/govulncheck@$(GOVULNCHECK_VERSION) ./cmd/varve ./cmd/fleetgen
 
 .PHONY: generate
-generate: ## Regenerate the configuration and metrics references, the Grafana dashboards and the README's chart.
+generate: ## Regenerate the references, the examples' patterns, the Grafana dashboards and the README's chart.
 	$(GOTEST) -run 'Reference$$' ./cmd/varve -update
+	$(GOTEST) -run 'TestExamplePatternsAreCurrent' ./deploy -update
 	$(GO) run ./deploy/grafana deploy/grafana/dashboards
 	$(GO) run ./docs/chart <README.md >docs/images/benchmarks.svg
 

@@ -206,11 +206,12 @@ func TestPrometheusHAPair(t *testing.T) {
 			t.Fatal(err)
 		}
 		replicas[cfg.GlobalConfig.ExternalLabels.Get("prometheus_replica")] = true
-		rw := cfg.RemoteWriteConfigs
-		if len(rw) != 1 || !rw[0].SendNativeHistograms || !rw[0].SendExemplars {
-			t.Fatalf("%s: got remote write configs %+v, want one that sends native histograms and exemplars", path, rw)
+		for _, rw := range cfg.RemoteWriteConfigs {
+			if !rw.SendNativeHistograms || !rw.SendExemplars {
+				t.Errorf("%s: the queue %s does not send native histograms and exemplars", path, rw.Name)
+			}
+			checkAddress(t, c, path, rw.URL.String())
 		}
-		checkAddress(t, c, path, rw[0].URL.String())
 		for _, sc := range cfg.ScrapeConfigs {
 			for _, r := range sc.RelabelConfigs {
 				if r.TargetLabel == "__address__" {

@@ -1,6 +1,7 @@
 # Run vmagent with:
 #   vmagent -promscrape.config=scrape.yml \
-#     -remoteWrite.url=https://varve.example.net/api/v1/write \
+#     -remoteWrite.url=https://varve.example.net/api/v1/write -remoteWrite.urlRelabelConfig=gpu.yml \
+#     -remoteWrite.url=https://varve.example.net/api/v1/write -remoteWrite.urlRelabelConfig=other.yml \
 #     -remoteWrite.bearerTokenFile=/etc/vmagent/varve.token \
 #     -remoteWrite.forcePromProto \
 #     -remoteWrite.tmpDataPath=/var/lib/vmagent -remoteWrite.maxDiskUsagePerURL=10GB

@@ -86,6 +86,11 @@ export function NoGPUs({ time }: { time: number }) {
               <li>
                 <b>Send metrics to Varve.</b> Add this to <code>prometheus.yml</code>, and reload Prometheus:
                 <pre>{remoteWrite()}</pre>
+                Before you rely on alerts, give the GPU metrics{" "}
+                <a href={`${href("runbook", { page: "guides/getting-started.md" })}#send-metrics`}>
+                  a queue of their own
+                </a>
+                .
               </li>
               <li>
                 <b>Scrape a GPU exporter:</b> dcgm-exporter, AMD's device-metrics-exporter or nvidia_gpu_exporter. The
