@@ -13,6 +13,7 @@ import (
 
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/pkg/outofrange"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -32,20 +33,21 @@ type tenantMetrics struct {
 }
 
 // NewModelMetrics returns the metrics of the built-in model.
-func NewModelMetrics(cfg gpu.Config, aliases *alias.Table) (*ModelMetrics, error) {
+func NewModelMetrics(cfg gpu.Config) (*ModelMetrics, error) {
 	gpuModel, err := gpu.New(cfg)
 	if err != nil {
 		return nil, err
 	}
-	m := &ModelMetrics{model: gpuModel, aliases: aliases, source: &source{defaults: cfg.Defaults}}
-	m.builtin = m.describe(gpuModel.Spec(nil, nil))
+	m := &ModelMetrics{model: gpuModel, aliases: cfg.Aliases, source: &source{defaults: cfg.Defaults}}
+	m.builtin = newTenantMetrics(gpuModel.Spec(nil, nil))
 	m.custom.Store(&map[string]tenantMetrics{})
 	return m, nil
 }
 
-func (m *ModelMetrics) describe(spec *gpu.Spec) tenantMetrics {
-	names := map[string]bool{}
-	for _, name := range slices.Concat(withAliases(spec.InputMetrics(), m.aliases), gpu.AlertMetrics()) {
+func newTenantMetrics(spec *gpu.Spec) tenantMetrics {
+	// The sentinels of a failing GPU are stored under another name. Refusing them would block the queue of the inputs.
+	names := map[string]bool{outofrange.MetricName: true}
+	for _, name := range slices.Concat(spec.InputMetrics(), gpu.AlertMetrics()) {
 		names[name] = true
 	}
 	return tenantMetrics{spec: spec, names: names}
@@ -60,7 +62,7 @@ func (m *ModelMetrics) LoadDir(content []byte) error {
 	for _, tenant := range slices.Compact(tenants) {
 		groups, _ := m.source.groups(tenant) // err has the same errors.
 		_, overrides := splitOverrides(groups)
-		custom[tenant] = m.describe(m.model.Spec(overrides, m.source.exporters(tenant)))
+		custom[tenant] = newTenantMetrics(m.model.Spec(overrides, m.source.exporters(tenant)))
 	}
 	m.custom.Store(&custom)
 	return err

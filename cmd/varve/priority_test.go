@@ -65,6 +65,12 @@ func TestWhichMetricsHavePriority(t *testing.T) {
 	} {
 		assert.Equal(t, c.want, s.writeSeries(t, c.tenant, c.metric, 1), name)
 	}
+
+	// A sentinel becomes a series of varve_out_of_range.
+	require.Equal(t, http.StatusBadRequest, s.writeSeries(t, "anonymous", "app", 600))
+	s.writeGPUs(t, func(b gpuBatch) {
+		b.Sample(series.FromStrings("__name__", "DCGM_FI_DEV_GPU_TEMP"), time.Now().UnixMilli(), 0x7ffffff0)
+	})
 }
 
 func TestLostInputsAreReported(t *testing.T) {

@@ -84,8 +84,7 @@ func (f *serveCmd) checkRelabeling(warnings io.Writer) error {
 }
 
 func (f *serveCmd) newModelMetrics() (*ruler.ModelMetrics, error) {
-	cfg := f.rulerConfig("")
-	return ruler.NewModelMetrics(cfg.Doctor, cfg.Aliases)
+	return ruler.NewModelMetrics(*f.rulerConfig("").GPU)
 }
 
 // initPriority gives the metrics of the GPU model priority over others.
