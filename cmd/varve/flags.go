@@ -139,9 +139,10 @@ type serveCmd struct {
 	} `embed:"" prefix:"cluster." group:"Cluster"`
 	ReplicationFactor int `default:"3" group:"Cluster" help:"Number of ingesters that store each series. A write is acknowledged once a quorum of them has stored it."`
 	Node              struct {
-		Name string `placeholder:"NAME" help:"Unique name of this member. An ingester must keep its name across restarts. Defaults to the hostname."`
-		Zone string `placeholder:"NAME" help:"Failure domain of this member, such as a rack or an availability zone. Replicas are spread across zones, and queries prefer their own."`
-		Host string `placeholder:"NAME" help:"Machine that this member runs on. Replicas of a series are never placed on the same host. Defaults to the hostname, so set it in containers."`
+		Name     string `placeholder:"NAME" help:"Unique name of this member. An ingester must keep its name across restarts. Defaults to the hostname."`
+		Zone     string `placeholder:"NAME" help:"Failure domain of this member, such as a rack or an availability zone. Replicas are spread across zones, and queries prefer their own."`
+		ZoneFile string `type:"path" placeholder:"FILE" help:"File with the value for --node.zone, which is read at startup. See varve kubernetes-zone."`
+		Host     string `placeholder:"NAME" help:"Machine that this member runs on. Replicas of a series are never placed on the same host. Defaults to the hostname, so set it in containers."`
 	} `embed:"" prefix:"node." group:"Cluster"`
 	Gossip struct {
 		ListenAddress string `placeholder:"ADDRESS" help:"Address to listen on for gossip (UDP and TCP). Clustering is enabled if this flag or --cluster.join is set, or if --target is not all. Defaults to :9435 in a cluster."`
@@ -290,6 +291,9 @@ func (f *serveCmd) validateBacklogWindow() error {
 
 // completeCluster validates the flags that only a cluster member uses, and fills in their defaults.
 func (f *serveCmd) completeCluster() error {
+	if err := f.completeZone(); err != nil {
+		return err
+	}
 	if f.Cluster.SecretFile != "" {
 		text, err := os.ReadFile(f.Cluster.SecretFile)
 		if err != nil {

@@ -29,6 +29,8 @@ type commands struct {
 	Config struct {
 		Check configCheckCmd `cmd:"" help:"Validate a configuration file."`
 	} `cmd:"" help:"Work with configuration files."`
+	KubernetesZone kubernetesZoneCmd `cmd:"" help:"Write the zone of a Kubernetes node to a file, for --node.zone-file."`
+
 	Version    versionCmd    `cmd:"" help:"Print the version."`
 	Completion completionCmd `cmd:"" help:"Print a shell completion script."`
 	Help       helpCmd       `cmd:"" help:"Describe a command."`
