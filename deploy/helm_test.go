@@ -3,6 +3,7 @@ package deploy_test
 import (
 	"archive/zip"
 	"bytes"
+	"cmp"
 	"crypto/ed25519"
 	"crypto/rand"
 	"crypto/x509"
@@ -26,6 +27,7 @@ import (
 	corev1 "k8s.io/api/core/v1"
 	networkingv1 "k8s.io/api/networking/v1"
 	policyv1 "k8s.io/api/policy/v1"
+	rbacv1 "k8s.io/api/rbac/v1"
 	"sigs.k8s.io/yaml"
 )
 
@@ -36,7 +38,15 @@ const (
 	minimalValues = "--values=testdata/values-minimal.yaml"
 	clusterValues = "--values=testdata/values-cluster.yaml"
 	fullValues    = "--values=testdata/values-full.yaml"
+	siteValues    = "--values=testdata/values-site.yaml"
 	threeZones    = "--set=cluster.zones={a,b,c}"
+	haMode        = "--set=mode=ha"
+	oldKubernetes = "--kube-version=1.34.2-eks"
+
+	proxyValues = "--set=oauth2Proxy.enabled=true,oauth2Proxy.existingSecret=my-sign-on," +
+		"oauth2Proxy.ingress.enabled=true,oauth2Proxy.ingress.host=gpus.example.net"
+	proxyFiles = "--set-file=oauth2Proxy.config=examples/oauth2-proxy/oauth2-proxy.cfg," +
+		"auth.credentials=examples/oauth2-proxy/credentials.yaml"
 )
 
 // requireHelm skips the test with -short, and if Helm is missing unless VARVE_TOOLS_REQUIRED is set.
@@ -73,7 +83,10 @@ type helmRelease struct {
 	policies   map[string]networkingv1.NetworkPolicy
 	ingresses  map[string]networkingv1.Ingress
 	cronJobs   map[string]batchv1.CronJob
-	custom     map[string][]byte // By kind.
+	roles      map[string]rbacv1.ClusterRole
+	bindings   map[string]rbacv1.ClusterRoleBinding
+	custom     map[string][]byte            // By kind.
+	labels     map[string]map[string]string // Of all objects, by kind/name.
 }
 
 // workload is a Deployment or a StatefulSet.
@@ -101,16 +114,28 @@ func render(t *testing.T, args ...string) helmRelease {
 	t.Helper()
 	out, err := helm(append([]string{"template", "varve", chart, "--namespace=metrics", minimalValues}, args...)...)
 	require.NoError(t, err)
-	r := helmRelease{workloads: map[string]workload{}, custom: map[string][]byte{}}
+	r := helmRelease{
+		workloads: map[string]workload{}, custom: map[string][]byte{}, labels: map[string]map[string]string{},
+	}
 	for _, doc := range strings.Split("\n"+out, "\n---\n")[1:] {
 		var head struct {
 			Kind     string
-			Metadata struct{ Name, Namespace string }
+			Metadata struct {
+				Name, Namespace string
+				Labels          map[string]string
+			}
 		}
 		require.NoError(t, yaml.Unmarshal([]byte(doc), &head))
-		require.Equal(t, "metrics", head.Metadata.Namespace, doc)
+		if !strings.HasPrefix(head.Kind, "Cluster") {
+			require.Equal(t, "metrics", head.Metadata.Namespace, doc)
+		}
 		name := head.Metadata.Name
+		r.labels[head.Kind+"/"+name] = head.Metadata.Labels
 		switch head.Kind {
+		case "ClusterRole":
+			decodeInto(t, &r.roles, name, doc)
+		case "ClusterRoleBinding":
+			decodeInto(t, &r.bindings, name, doc)
 		case "Deployment":
 			// Workloads need only the strict decoding, so their map is thrown away.
 			s := decodeInto(t, new(map[string]appsv1.Deployment), name, doc).Spec
@@ -137,6 +162,7 @@ func render(t *testing.T, args ...string) helmRelease {
 		case "Ingress":
 			decodeInto(t, &r.ingresses, name, doc)
 		case "ServiceMonitor", "PrometheusRule":
+			require.NoError(t, yaml.UnmarshalStrict([]byte(doc), new(any)), "duplicate keys")
 			r.custom[head.Kind] = []byte(doc)
 		default:
 			t.Fatalf("unexpected kind %q", head.Kind)
@@ -183,12 +209,15 @@ func TestHelm(t *testing.T) {
 	require.NoError(t, os.WriteFile(sizing, example[1], 0o600))
 
 	for name, args := range map[string][]string{
-		"single":            nil,
-		"single, full":      {fullValues},
-		"single, anonymous": {"--set=auth.credentials=null,auth.anonymousScopes={read,write}"},
-		"cluster":           {clusterValues},
-		"cluster, full":     {clusterValues, fullValues, threeZones},
-		"cluster, sizing":   {clusterValues, "--values=" + sizing},
+		"single":                nil,
+		"single, full":          {fullValues},
+		"single, anonymous":     {"--set=auth.credentials=null,auth.anonymousScopes={read,write}"},
+		"single, named account": {"--set=serviceAccount.name=metrics"},
+		"ha":                    {clusterValues, haMode},
+		"ha, full":              {clusterValues, haMode, fullValues, threeZones},
+		"cluster":               {clusterValues},
+		"cluster, full":         {clusterValues, fullValues, threeZones},
+		"cluster, sizing":       {clusterValues, "--values=" + sizing},
 		"cluster, existing secrets": {
 			"--set=mode=cluster,auth.credentials=null,auth.existingSecret=my-credentials",
 			"--set=objstore.existingSecret=my-bucket,cluster.existingSecret=my-cluster",
@@ -203,6 +232,11 @@ func TestHelm(t *testing.T) {
 			all := []string{"varve"}
 			writer := "varve"
 			reader := "varve"
+			if strings.HasPrefix(name, "ha") {
+				writer, reader = "varve-ingester", "varve-ingester"
+				all = []string{"varve-ingester"}
+				require.Equal(t, all, r.selected(r.budgets["varve-ingester"].Spec.Selector.MatchLabels))
+			}
 			if strings.HasPrefix(name, "cluster") {
 				writer, reader = "varve-distributor", "varve-querier"
 				all = []string{"varve-compactor", writer, "varve-ingester", reader, "varve-ruler"}
@@ -303,6 +337,19 @@ func checkConfig(t *testing.T, varve string, r helmRelease, w workload) {
 // localArgs recreates a container's volumes in a directory, and returns its arguments for that directory.
 func (r helmRelease) localArgs(t *testing.T, w workload) []string {
 	t.Helper()
+	pod := localPod{root: t.TempDir(), env: map[string]string{"POD_IP": "10.0.0.1"}}
+	return r.containerArgs(t, w, w.Spec.Containers[0], pod)
+}
+
+// localPod is what the containers of a pod share when they run as local processes.
+type localPod struct {
+	root string            // Volumes are mounted below this directory.
+	env  map[string]string // Other variables have the value "example".
+}
+
+// containerArgs is like localArgs, for any container of a given pod.
+func (r helmRelease) containerArgs(t *testing.T, w workload, c corev1.Container, pod localPod) []string {
+	t.Helper()
 	volumes := map[string]map[string][]byte{}
 	for _, claim := range w.claims {
 		volumes[claim.Name] = nil
@@ -311,18 +358,15 @@ func (r helmRelease) localArgs(t *testing.T, w workload) []string {
 		require.NotContains(t, volumes, v.Name)
 		volumes[v.Name] = r.files(t, v)
 	}
-	c := w.Spec.Containers[0]
-	root := t.TempDir()
+	root := pod.root
 	var replacements []string
 	for _, m := range c.VolumeMounts {
 		require.Contains(t, volumes, m.Name)
+		require.NoError(t, os.MkdirAll(root+m.MountPath, 0o700))
 		replacements = append(replacements, m.MountPath, root+m.MountPath)
 	}
 	for _, e := range c.Env {
-		value := "example"
-		if e.Name == "POD_IP" {
-			value = "10.0.0.1"
-		}
+		value := cmp.Or(pod.env[e.Name], "example")
 		replacements = append(replacements, "$("+e.Name+")", value)
 	}
 	expand := strings.NewReplacer(replacements...).Replace
@@ -471,6 +515,115 @@ func TestHelmOptions(t *testing.T) {
 	require.Contains(t, r.configMaps["varve-dashboard-node"].Data["varve-node.json"], `"https://example.net/varve"`)
 }
 
+func containerNames(containers []corev1.Container) []string {
+	var names []string
+	for _, c := range containers {
+		names = append(names, c.Name)
+	}
+	return names
+}
+
+func TestHelmSiteValues(t *testing.T) {
+	requireHelm(t)
+	args := []string{clusterValues, fullValues, threeZones, oldKubernetes, proxyValues, proxyFiles}
+	before := render(t, args...)
+	r := render(t, append(args, siteValues)...)
+	ingester := r.workloads["varve-ingester"].Spec
+	job := r.cronJobs["varve-backup"].Spec.JobTemplate
+	backup := job.Spec.Template
+
+	t.Run("common labels", func(t *testing.T) {
+		for name, labels := range r.labels {
+			require.Equal(t, "42", labels["cost-center"], name)
+		}
+		for name, w := range r.workloads {
+			require.Equal(t, "42", w.Labels["cost-center"], name)
+		}
+		require.Equal(t, "42", job.Labels["cost-center"])
+		require.Equal(t, "42", backup.Labels["cost-center"])
+		require.Equal(t, "monitoring", r.labels["ServiceMonitor/varve"]["release"], "an object's own label wins")
+	})
+	t.Run("selectors and claims do not change", func(t *testing.T) {
+		for name, w := range before.workloads {
+			require.Equal(t, w.selector, r.workloads[name].selector, name)
+			require.Equal(t, w.claims, r.workloads[name].claims, name)
+		}
+		for name, s := range before.services {
+			require.Equal(t, s.Spec.Selector, r.services[name].Spec.Selector, name)
+		}
+	})
+	t.Run("digest", func(t *testing.T) {
+		require.Equal(t, "registry.example.net/varve:1.0", before.workloads["varve-ruler"].Spec.Containers[0].Image)
+		for _, c := range []corev1.Container{ingester.InitContainers[0], ingester.Containers[0], backup.Spec.Containers[0]} {
+			require.Regexp(t, `^registry.example.net/varve@sha256:9f86\w{60}$`, c.Image, c.Name)
+		}
+	})
+	t.Run("existing account", func(t *testing.T) {
+		require.Empty(t, r.accounts)
+		require.Equal(t, "my-account", ingester.ServiceAccountName)
+		require.Equal(t, "my-account", backup.Spec.ServiceAccountName)
+		require.Equal(t, "my-account", r.bindings["varve.metrics.zones"].Subjects[0].Name)
+	})
+	t.Run("extra containers", func(t *testing.T) {
+		require.Equal(t, []string{"zone", "prepare"}, containerNames(ingester.InitContainers))
+		require.Equal(t, []string{"varve", "logs"}, containerNames(ingester.Containers))
+		require.Equal(t, []string{"varve", "cache"}, containerNames(r.workloads["varve-querier"].Spec.Containers))
+		require.Equal(t, []string{"prepare"}, containerNames(backup.Spec.InitContainers))
+		require.Equal(t, []string{"backup"}, containerNames(backup.Spec.Containers))
+		rules := r.policies["varve"].Spec.Ingress
+		require.EqualValues(t, 8080, rules[len(rules)-1].Ports[0].Port.IntVal)
+	})
+	t.Run("extra objects", func(t *testing.T) {
+		require.Contains(t, r.configMaps, "varve-object")
+		require.Equal(t, "{{ $value }}", r.configMaps["text"].Data["literal"])
+	})
+}
+
+func TestHelmOmitsClusterRole(t *testing.T) {
+	requireHelm(t)
+	for name, args := range map[string][]string{
+		"no zones":             {oldKubernetes},
+		"pods know their zone": {threeZones, "--kube-version=1.35.0-gke.1"},
+		"the site grants it":   {threeZones, oldKubernetes, "--set=rbac.create=false"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			r := render(t, append(args, clusterValues)...)
+			require.Empty(t, r.roles)
+			require.Empty(t, r.bindings)
+		})
+	}
+}
+
+func TestHelmSignOn(t *testing.T) {
+	requireHelm(t)
+	const name = "varve-oauth2-proxy"
+	r := render(t, clusterValues, haMode, fullValues, proxyValues, proxyFiles)
+	proxy := r.workloads[name]
+	server := r.workloads["varve-ingester"]
+
+	checkRestricted(t, proxy.Spec)
+	require.Empty(t, proxy.Spec.ServiceAccountName, "the servers' account may have access to the bucket")
+	require.Empty(t, proxy.Spec.Containers[0].EnvFrom, "so may their environment")
+	require.Subset(t, r.localArgs(t, proxy), []string{
+		"--upstream=https://varve-read.metrics.svc:9433/", "--redirect-url=https://gpus.example.net/oauth2/callback",
+	})
+	require.Equal(t, name, r.ingresses[name].Spec.Rules[0].HTTP.Paths[0].Backend.Service.Name)
+	for service, s := range r.services {
+		require.Equal(t, service == name, matches(s.Spec.Selector, proxy.Labels), service)
+	}
+	peers := r.policies["varve"].Spec.Ingress[0].From
+	require.Len(t, peers, 2, "networkPolicy.httpFrom, and the proxy")
+	require.Equal(t, []string{name}, r.selected(peers[1].PodSelector.MatchLabels))
+
+	require.Subset(t, server.Spec.Containers[0].Args, []string{
+		"--web.external-url=https://gpus.example.net", "--alertmanager.url=https://alerts.example.net",
+	})
+	var credentials []struct{ Scopes []string }
+	require.NoError(t, yaml.Unmarshal(r.secrets["varve-credentials"].Data["credentials.yaml"], &credentials))
+	require.Contains(t, credentials[0].Scopes, "silence")
+	checkConfig(t, buildVarve(t), r, server)
+}
+
 // TestHelmBackup runs the command of the CronJob on a bucket with blocks.
 func TestHelmBackup(t *testing.T) {
 	requireHelm(t)
@@ -602,7 +755,18 @@ func TestHelmInvalidValues(t *testing.T) {
 		{clusterValues + " --set=ruler.replicas=0 " + fullValues, "no effect while ruler.replicas is 0"},
 		{clusterValues + " --set=cluster.zones={a,b}", "a zone for each of the 3 replicas"},
 		{clusterValues + " --set=ingester.replicas=4 " + threeZones, "multiple of the 3 zones"},
-		{clusterValues + " --kube-version=1.34.2-eks " + threeZones, "needs Kubernetes 1.35"},
+		{haMode, "needs a bucket"},
+		{clusterValues + " --set=cluster.replicationFactor=1 " + haMode, "replicationFactor of at least 3"},
+		{"--set=image.digest=9f86", "/image/digest"},
+		{"--set=image.repository=varve@sha256", "Set image.digest"},
+		{`--set=commonLabels.app\.kubernetes\.io/name=a`, "cannot change app.kubernetes.io/name"},
+		{fullValues + " --set=serviceAccount.create=false", "serviceAccount.annotations have no effect"},
+		{"--set=pod.extraContainers[0].name=a", "/pod/extraContainers/0"},
+		{"--set=backup.extraContainers[0].name=a", "'extraContainers' not allowed"},
+		{"--set=extraObjects[0].kind=Secret", "/extraObjects/0"},
+		{proxyValues, `oauth2Proxy.config and .*\n- oauth2Proxy needs an oidc entry`},
+		{proxyValues + " --set=oauth2Proxy.ingress.host=", "oauth2Proxy.ingress.host is required"},
+		{proxyValues + " --set=ingress.enabled=true,ingress.host=gpus.example.net", "must differ from ingress.host"},
 		{clusterValues + " --set=pod.affinity.nodeAffinity.a=b " + threeZones, "sets the ingesters' nodeAffinity"},
 	} {
 		_, err := helm(append([]string{"template", chart, minimalValues}, strings.Fields(c.args)...)...)

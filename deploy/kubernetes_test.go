@@ -28,6 +28,7 @@ import (
 // controlPlane is a Kubernetes cluster without kubelets. Its pods are admitted and scheduled, but never run.
 type controlPlane struct {
 	url, token string
+	caFile     string
 	client     http.Client
 }
 
@@ -81,6 +82,7 @@ func startControlPlane(t *testing.T) *controlPlane {
 	c := &controlPlane{url: "https://" + l.Addr().String(), token: rand.Text(), client: http.Client{
 		Timeout: time.Minute, Transport: &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true}},
 	}}
+	c.caFile = filepath.Join(dir, "apiserver.crt") // The API server creates it.
 	private, err := rsa.GenerateKey(rand.Reader, 2048)
 	require.NoError(t, err)
 	block := &pem.Block{Type: "RSA PRIVATE KEY", Bytes: x509.MarshalPKCS1PrivateKey(private)}

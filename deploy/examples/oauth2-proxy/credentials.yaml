@@ -1,7 +1,7 @@
 # For varve serve --auth.credentials-file. A user gets the first entry that matches, so list the widest one first.
 - name: gpu-operators
   tenants: [fleet]
-  scopes: [read, rules]
+  scopes: [read, rules, silence]
   oidc:
     issuer: https://login.example.com
     audience: varve # oauth2-proxy's client_id.

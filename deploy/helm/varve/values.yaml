@@ -1,13 +1,23 @@
-# single runs all roles in one pod. cluster runs each role as its own workload, and needs a bucket.
+# single   One pod with all roles, configured under single.
+# ha       Three pods with all roles, configured under ingester. It survives the loss of one, and needs a bucket.
+# cluster  A workload for each role. It needs a bucket.
 mode: single
 
 # The prefix of all object names. Defaults to the release name, followed by -varve unless it contains that word.
 fullnameOverride: ""
 
+# Labels for the chart's objects and pods. Selectors and volume claims do not get them, so an upgrade can change them.
+commonLabels: {}
+
+# Further Kubernetes objects, as text or as objects. They are templates, so they can use {{ .Release.Namespace }} or
+# {{ include "varve.labels" . }}. For a literal {{, write {{ "{{" }}.
+extraObjects: []
+
 image:
   # Required. A released chart names its release's image. Otherwise, build deploy/Dockerfile and push it to a registry.
   repository: ""
   tag: "" # Defaults to the chart's appVersion.
+  digest: "" # sha256:..., which takes the place of the tag.
   pullPolicy: IfNotPresent
   pullSecrets: [] # Names of Secrets.
 
@@ -58,12 +68,12 @@ alertmanager:
   # /etc/varve/alertmanager, so that file can refer to other keys.
   existingSecret: ""
 
-# Settings of cluster mode. See docs/guides/cluster.md.
+# Settings of the modes ha and cluster. See docs/guides/cluster.md.
 cluster:
   # It cannot be changed by an upgrade.
   replicationFactor: 3
   # Values of the node label topology.kubernetes.io/zone. Ingesters then run only in these zones, evenly spread, so the
-  # cluster survives the loss of one. This needs Kubernetes 1.35. Without a list, zones are used where possible.
+  # cluster survives the loss of one. Before Kubernetes 1.35, see rbac. Without a list, zones are used where possible.
   zones: []
   # A Secret with the output of `openssl rand -base64 32` under the key cluster-secret. By default, the chart generates
   # one and keeps it across upgrades. Set this if you render the chart without access to the cluster, as Argo CD and
@@ -83,6 +93,8 @@ pod:
   extraEnvFrom: []
   extraVolumes: []
   extraVolumeMounts: []
+  extraInitContainers: []
+  extraContainers: [] # Open their ports in networkPolicy.extraIngress.
 
 # Varve sizes its caches and query limits from the memory limit. These defaults are for up to two million active series
 # in a single process, and five million in a cluster. An HA pair on 20,000 GPUs with 25 metrics makes 1.4 million,
@@ -130,7 +142,7 @@ compactor:
   scratchSize: 50Gi # For building blocks.
 
 # A CronJob that runs `varve bucket backup`. It needs a bucket in objstore. Like a role, it inherits the settings in pod
-# and can replace them, but it does not inherit extraArgs. See docs/guides/recovery.md.
+# and can replace them, but it does not inherit extraArgs or extraContainers. See docs/guides/recovery.md.
 backup:
   enabled: false
   schedule: "30 3 * * *"
@@ -157,9 +169,17 @@ securityContext:
   readOnlyRootFilesystem: true
   capabilities: {drop: [ALL]}
 
-# Varve does not use the Kubernetes API. The account exists for workload identity, which can grant access to the bucket.
+# The account of the servers and backups. Through workload identity, it can grant access to the bucket.
 serviceAccount:
+  create: true
+  name: "" # Defaults to the prefix of all object names, or to "default" if create is false.
   annotations: {}
+  automount: false # Varve needs no token for the Kubernetes API, but extra containers may.
+
+# With cluster.zones before Kubernetes 1.35, an init container reads the zone of its node from the API. Only then does
+# the chart create a ClusterRole, which lets the account get nodes. With false, grant that yourself.
+rbac:
+  create: true
 
 # The services NAME-write and NAME-read, on port 9433. They have the same names in both modes.
 service:
@@ -171,8 +191,10 @@ networkPolicy:
   enabled: true
   # The NetworkPolicy peers that can reach the HTTP port. By default, anyone can.
   httpFrom: []
+  # Further rules, such as [{ports: [{port: 8080}]}].
+  extraIngress: []
 
-# In cluster mode, evict at most one pod of each role at a time.
+# Evict at most one pod of each replicated workload at a time.
 podDisruptionBudget:
   enabled: true
 
@@ -187,6 +209,27 @@ ingress:
   className: ""
   annotations: {}
   tlsSecret: ""
+
+# Single sign-on for the UI, at the service NAME-oauth2-proxy on port 4180. See README.md. It inherits only the labels
+# and scheduling in pod, and can set any of its keys except for containers. With tls.existingSecret, that Secret needs
+# the key ca.crt, and a certificate for NAME-read.NAMESPACE.svc.
+oauth2Proxy:
+  enabled: false
+  config: "" # The text of your copy of deploy/examples/oauth2-proxy/oauth2-proxy.cfg.
+  existingSecret: "" # A Secret with the keys client-secret and cookie-secret.
+  image: {repository: quay.io/oauth2-proxy/oauth2-proxy, tag: v7.15.1, digest: ""}
+  replicas: 2
+  resources:
+    requests: {cpu: 50m, memory: 128Mi}
+    limits: {memory: 128Mi}
+  # The host name for browsers, to which alerts and dashboards then link. It must be served over HTTPS. For the large
+  # cookies, ingress-nginx needs the annotation nginx.ingress.kubernetes.io/proxy-buffer-size: 16k.
+  ingress:
+    enabled: false
+    host: ""
+    className: ""
+    annotations: {}
+    tlsSecret: ""
 
 # The next two need the Prometheus Operator.
 serviceMonitor:

@@ -4,15 +4,18 @@
 {{- $role := last . -}}
 {{- $v := $.Values -}}
 {{- $name := include "varve.name" $ -}}
-{{- $cluster := eq $v.mode "cluster" -}}
+{{- $cluster := ne $v.mode "single" -}}
 {{- $zones := ternary $v.cluster.zones list (eq $role "ingester") -}}
 {{- $pod := deepCopy $v.pod -}}
 {{- range $key, $value := get $v $role }}{{ $_ := set $pod $key $value }}{{ end -}}
 {{- $selector := set (include "varve.selector" $ | fromYaml) "app.kubernetes.io/component" $role -}}
 {{- $configured := include "varve.flags" $v.config | splitList " " -}}
 {{- $scheme := ternary "HTTP" "HTTPS" (empty $v.tls.existingSecret) -}}
+{{- $browserURL := include "varve.browserURL" $ -}}
+{{- $looksUpZone := include "varve.looksUpZones" $ -}}
+{{- $target := ternary $role "all" (eq $v.mode "cluster") -}}
 {{- /* Queriers need the rules for backfills, and the Alertmanagers for silences. */ -}}
-{{- $hasRules := has $role (list "single" "ruler" "querier") -}}
+{{- $hasRules := has $target (list "all" "ruler" "querier") -}}
 
 {{- /* The Secrets to mount, by their directory in /etc/varve. */ -}}
 {{- $secrets := dict
@@ -24,12 +27,13 @@
 
 metadata:
   labels:
-    {{- merge (deepCopy $selector) ($pod.labels | default dict) | toYaml | nindent 4 }}
+    {{- include "varve.podLabels" (list $ $pod $selector) | nindent 4 }}
   annotations:
     {{- /* Varve reloads its other files, so they must not restart the pods. */}}
     checksum/config: {{ list $v.config $v.objstore.config | toJson | sha256sum | quote }}
     {{- with $pod.annotations }}{{ toYaml . | nindent 4 }}{{ end }}
 spec:
+  {{- include "varve.podAccount" $ | nindent 2 }}
   {{- include "varve.podSettings" (list $ $pod) | nindent 2 }}
   terminationGracePeriodSeconds: 300 {{- /* For in-flight requests, and then the head snapshot. */}}
   {{- if or $zones $pod.affinity }}
@@ -63,6 +67,25 @@ spec:
       {{- end }}
     {{- end }}
   {{- end }}
+  {{- if or $looksUpZone $pod.extraInitContainers }}
+  initContainers:
+    {{- if $looksUpZone }}
+    - name: zone
+      {{- include "varve.containerSettings" (list $ (pick $pod "resources")) | nindent 6 }}
+      args:
+        - kubernetes-zone
+        - --node=$(NODE_NAME)
+        - --file=/etc/varve/zone/zone
+        - --token-file=/etc/varve/kubernetes/token
+        - --ca-file=/etc/varve/kubernetes/ca.crt
+      env:
+        - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+      volumeMounts:
+        - {name: zone, mountPath: /etc/varve/zone}
+        - {name: kubernetes, mountPath: /etc/varve/kubernetes}
+    {{- end }}
+    {{- with $pod.extraInitContainers }}{{ toYaml . | nindent 4 }}{{ end }}
+  {{- end }}
   containers:
     - name: varve
       {{- include "varve.containerSettings" (list $ $pod) | nindent 6 }}
@@ -71,8 +94,8 @@ spec:
         - --limits.file=/etc/varve/config/limits.yaml
         - --storage.path=/var/lib/varve
         - --web.listen-address=:9433
-        {{- if and $v.ingress.enabled $hasRules (not (has "web.external-url" $configured)) }}
-        - --web.external-url={{ include "varve.ingressURL" $ }}
+        {{- if and $browserURL $hasRules (not (has "web.external-url" $configured)) }}
+        - --web.external-url={{ $browserURL }}
         {{- end }}
         {{- if $secrets.tls }}
         - --web.tls.cert-file=/etc/varve/tls/tls.crt
@@ -95,21 +118,25 @@ spec:
         - {{ print "--alertmanager.url=" . | quote }}
         {{- end }}
         {{- end }}
-        {{- if and $v.prices (has $role (list "single" "querier")) }}
+        {{- if and $v.prices (has $target (list "all" "querier")) }}
         - --capacity.prices-file=/etc/varve/config/prices.yaml
         {{- end }}
         {{- if $secrets.alertmanager }}
         - --alertmanager.http-config-file=/etc/varve/alertmanager/http-config.yaml
         {{- end }}
         {{- if $cluster }}
-        - --target={{ $role }}
+        - --target={{ $target }}
         - --cluster.join={{ $name }}-headless:9435
         - --cluster.secret-file=/etc/varve/cluster/cluster-secret
         - --cluster.advertise-address=$(POD_IP)
         - --replication-factor={{ $v.cluster.replicationFactor }}
         - --node.name=$(POD_NAME)
         - --node.host=$(NODE_NAME)
+        {{- if $looksUpZone }}
+        - --node.zone-file=/etc/varve/zone/zone
+        {{- else }}
         - --node.zone=$(NODE_ZONE)
+        {{- end }}
         {{- end }}
         {{- with $pod.extraArgs }}{{ toYaml . | nindent 8 }}{{ end }}
       {{- if or $cluster $pod.extraEnv }}
@@ -130,6 +157,16 @@ spec:
         - {name: gossip, containerPort: 9435, protocol: TCP}
         - {name: gossip-udp, containerPort: 9435, protocol: UDP}
         {{- end }}
+      {{- if eq $v.mode "ha" }}
+      {{- /*
+      An update must not move on while this pod recovers from data loss or rejects writes. The readiness probe cannot
+      check that, or full disks would also stop all queries. A restart would not help, so this probe never gives up.
+      */}}
+      startupProbe:
+        httpGet: {path: "/-/ready?next=true", port: http, scheme: {{ $scheme }}}
+        periodSeconds: 2
+        failureThreshold: 2147483647
+      {{- end }}
       readinessProbe:
         httpGet: {path: /-/ready, port: http, scheme: {{ $scheme }}}
         periodSeconds: 2
@@ -148,7 +185,11 @@ spec:
         - {name: {{ $dir }}, mountPath: /etc/varve/{{ $dir }}}
         {{- end }}
         {{- end }}
+        {{- if $looksUpZone }}
+        - {name: zone, mountPath: /etc/varve/zone}
+        {{- end }}
         {{- with $pod.extraVolumeMounts }}{{ toYaml . | nindent 8 }}{{ end }}
+    {{- with $pod.extraContainers }}{{ toYaml . | nindent 4 }}{{ end }}
   volumes:
     {{- with $pod.scratchSize }}
     - {name: data, emptyDir: {sizeLimit: {{ . }}}}
@@ -170,15 +211,35 @@ spec:
     - {name: {{ $dir }}, secret: {secretName: {{ quote $secret }}}}
     {{- end }}
     {{- end }}
+    {{- if $looksUpZone }}
+    - {name: zone, emptyDir: {}}
+    - name: kubernetes
+      projected:
+        sources:
+          - serviceAccountToken: {path: token}
+          - configMap: {name: kube-root-ca.crt}
+    {{- end }}
     {{- with $pod.extraVolumes }}{{ toYaml . | nindent 4 }}{{ end }}
 {{- end -}}
 
-{{/* What the pods of servers and backups share. It takes a list of the root context and the pod's values. */}}
+{{/* It takes a list of the root context, the pod's values and the labels that select the pod. */}}
+{{- define "varve.podLabels" -}}
+{{- $ := first . -}}
+{{- $pod := index . 1 -}}
+{{- $selector := last . -}}
+{{- mergeOverwrite dict ($.Values.commonLabels | default dict) ($pod.labels | default dict) $selector | toYaml -}}
+{{- end -}}
+
+{{/* The identity of the pods of servers and backups. */}}
+{{- define "varve.podAccount" -}}
+serviceAccountName: {{ include "varve.serviceAccountName" . | quote }}
+automountServiceAccountToken: {{ .Values.serviceAccount.automount }}
+{{- end -}}
+
+{{/* What all pods share. It takes a list of the root context and the pod's values. */}}
 {{- define "varve.podSettings" -}}
 {{- $ := first . -}}
 {{- $pod := last . -}}
-serviceAccountName: {{ include "varve.name" $ }}
-automountServiceAccountToken: false
 enableServiceLinks: false
 securityContext: {{ toJson $.Values.podSecurityContext }}
 {{- with $.Values.image.pullSecrets }}
@@ -194,11 +255,12 @@ imagePullSecrets:
 {{- end }}
 {{- end -}}
 
-{{/* Like varve.podSettings, for their containers. */}}
+{{/* Like varve.podSettings, for the containers that run Varve's image. */}}
 {{- define "varve.containerSettings" -}}
 {{- $ := first . -}}
 {{- $pod := last . -}}
-image: {{ print $.Values.image.repository ":" ($.Values.image.tag | default $.Chart.AppVersion) | quote }}
+{{- $image := set (deepCopy $.Values.image) "tag" ($.Values.image.tag | default $.Chart.AppVersion) -}}
+image: {{ include "varve.image" $image | quote }}
 imagePullPolicy: {{ $.Values.image.pullPolicy }}
 {{- with $pod.extraEnvFrom }}
 envFrom: {{ toJson . }}

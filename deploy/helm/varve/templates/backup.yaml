@@ -14,20 +14,29 @@ spec:
   timeZone: {{ quote $v.backup.timeZone }}
   concurrencyPolicy: Forbid
   jobTemplate:
+    metadata:
+      labels:
+        {{- include "varve.podLabels" (list . $pod $labels) | nindent 8 }}
     spec:
       backoffLimit: 2
       template:
         metadata:
-          labels: {{ merge $labels ($pod.labels | default dict) | toJson }}
+          labels:
+            {{- include "varve.podLabels" (list . $pod $labels) | nindent 12 }}
           {{- with $pod.annotations }}
           annotations: {{ toJson . }}
           {{- end }}
         spec:
           restartPolicy: Never
+          {{- include "varve.podAccount" . | nindent 10 }}
           {{- include "varve.podSettings" (list . $pod) | nindent 10 }}
           {{- with $pod.affinity }}
           affinity: {{ toJson . }}
           {{- end }}
+          {{- with $pod.extraInitContainers }}
+          initContainers: {{ toJson . }}
+          {{- end }}
+          {{- /* With pod.extraContainers, the job would never finish. */}}
           containers:
             - name: backup
               {{- include "varve.containerSettings" (list . $pod) | nindent 14 }}

@@ -4,8 +4,7 @@
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
-  {{- include "varve.metadata" (list $ "") | nindent 2 }}
-    {{- with .labels }}{{ toYaml . | nindent 4 }}{{ end }}
+  {{- include "varve.metadata" (list $ "" .labels) | nindent 2 }}
 spec:
   jobLabel: app.kubernetes.io/name
   selector:
@@ -34,8 +33,7 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
-  {{- include "varve.metadata" (list $ "") | nindent 2 }}
-    {{- with .labels }}{{ toYaml . | nindent 4 }}{{ end }}
+  {{- include "varve.metadata" (list $ "" .labels) | nindent 2 }}
 spec:
   {{- $.Files.Get "files/varve-alerts.yml" | nindent 2 }}
 {{- end }}
@@ -43,7 +41,7 @@ spec:
 {{- with .Values.dashboards }}
 {{- if .enabled }}
 {{- $local := "http://127.0.0.1:9433" }}
-{{- $url := .varveURL | default (ternary (include "varve.ingressURL" $) $local $.Values.ingress.enabled) }}
+{{- $url := .varveURL | default (include "varve.browserURL" $) | default $local }}
 {{- range $path, $_ := $.Files.Glob "files/dashboards/*.json" }}
 {{- $values := $.Values.dashboards }}
 ---
@@ -53,8 +51,7 @@ metadata:
   name: {{ include "varve.name" $ }}-dashboard-{{ base $path | trimSuffix ".json" | lower | replace "_" "-" }}
   namespace: {{ $values.namespace | default $.Release.Namespace | quote }}
   labels:
-    {{- include "varve.labels" $ | nindent 4 }}
-    {{- with $values.labels }}{{ toYaml . | nindent 4 }}{{ end }}
+    {{- mergeOverwrite (include "varve.labels" $ | fromYaml) ($values.labels | default dict) | toYaml | nindent 4 }}
   {{- with $values.annotations }}
   annotations: {{ toJson . }}
   {{- end }}

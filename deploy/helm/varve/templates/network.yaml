@@ -1,4 +1,4 @@
-{{- $cluster := eq .Values.mode "cluster" }}
+{{- $cluster := ne .Values.mode "single" }}
 {{- $name := include "varve.name" . }}
 {{- /* For peer discovery and scraping. Pods must join the cluster to become ready, so it lists those that are not. */}}
 apiVersion: v1
@@ -29,7 +29,8 @@ spec:
   type: {{ $.Values.service.type }}
   selector:
     {{- include "varve.selector" $ | nindent 4 }}
-    app.kubernetes.io/component: {{ ternary $role "single" $cluster }}
+    {{- /* The other modes have only one workload. */}}
+    app.kubernetes.io/component: {{ ternary $role (include "varve.roles" $) (eq $.Values.mode "cluster") }}
   ports:
     - {name: http, port: 9433, protocol: TCP, appProtocol: http{{ if $.Values.tls.existingSecret }}s{{ end }}}
 {{- end }}
@@ -48,7 +49,13 @@ spec:
     - ports:
         - {port: 9433, protocol: TCP}
       {{- with .Values.networkPolicy.httpFrom }}
-      from: {{ toJson . }}
+      from:
+        {{- toYaml . | nindent 8 }}
+        {{- if $.Values.oauth2Proxy.enabled }}
+        - podSelector:
+            matchLabels:
+              {{- include "varve.proxySelector" $ | nindent 14 }}
+        {{- end }}
       {{- end }}
     {{- if $cluster }}
     - ports:
@@ -60,6 +67,7 @@ spec:
             matchLabels:
               {{- include "varve.selector" . | nindent 14 }}
     {{- end }}
+    {{- with .Values.networkPolicy.extraIngress }}{{ toYaml . | nindent 4 }}{{ end }}
 {{- end }}
 {{- with .Values.ingress }}
 {{- if .enabled }}

@@ -16,7 +16,7 @@ metadata:
 data:
   bucket.yaml: {{ toYaml . | b64enc }}
 {{- end }}
-{{- if and (eq .Values.mode "cluster") (not .Values.cluster.existingSecret) }}
+{{- if and (ne .Values.mode "single") (not .Values.cluster.existingSecret) }}
 {{- $current := lookup "v1" "Secret" .Release.Namespace (print (include "varve.name" .) "-cluster") }}
 ---
 apiVersion: v1

@@ -1,11 +1,24 @@
 {{- /* Reports all problems that values.schema.json cannot express or explain. It renders nothing. */ -}}
 {{- $v := .Values -}}
-{{- $cluster := eq $v.mode "cluster" -}}
+{{- $cluster := ne $v.mode "single" -}}
 {{- $name := include "varve.name" . -}}
 {{- $errors := list -}}
 
 {{- if not $v.image.repository -}}
   {{- $errors = append $errors "image.repository is required. Build and push the image from deploy/Dockerfile." -}}
+{{- end -}}
+{{- if contains "@" (toString $v.image.repository) -}}
+  {{- $errors = append $errors "image.repository must not contain a digest. Set image.digest." -}}
+{{- end -}}
+{{- $chartLabels := list "app.kubernetes.io/name" "app.kubernetes.io/instance" "app.kubernetes.io/component"
+  "app.kubernetes.io/managed-by" "helm.sh/chart" -}}
+{{- range $label, $_ := $v.commonLabels -}}
+  {{- if has $label $chartLabels -}}
+    {{- $errors = append $errors (printf "commonLabels cannot change %s, which is set by the chart." $label) -}}
+  {{- end -}}
+{{- end -}}
+{{- if and $v.serviceAccount.annotations (not $v.serviceAccount.create) -}}
+  {{- $errors = append $errors "serviceAccount.annotations have no effect while serviceAccount.create is false." -}}
 {{- end -}}
 {{- if not (or $v.auth.credentials $v.auth.existingSecret $v.auth.anonymousScopes) -}}
   {{- $errors = append $errors (print "auth.credentials or auth.existingSecret is required. Run\n"
@@ -37,24 +50,30 @@
     {{- else if mod $replicas (len .) -}}
       {{- $errors = append $errors (printf "ingester.replicas must be a multiple of the %d zones." (len .)) -}}
     {{- end -}}
-    {{- if semverCompare "<1.35.0-0" $.Capabilities.KubeVersion.Version -}}
-      {{- $errors = append $errors "cluster.zones needs Kubernetes 1.35, which tells pods their zone." -}}
-    {{- end -}}
     {{- if dig "nodeAffinity" nil (dig "affinity" $v.pod.affinity $v.ingester | default dict) -}}
       {{- $errors = append $errors "cluster.zones sets the ingesters' nodeAffinity. Use nodeSelector instead." -}}
     {{- end -}}
   {{- end -}}
-  {{- if and (not $v.ruler.replicas) (or $v.rules $v.alertmanager.urls) -}}
+  {{- if and (eq $v.mode "ha") (lt $factor 3) -}}
+    {{- $errors = append $errors "mode: ha needs a cluster.replicationFactor of at least 3." -}}
+  {{- end -}}
+  {{- if and (eq $v.mode "cluster") (not $v.ruler.replicas) (or $v.rules $v.alertmanager.urls) -}}
     {{- $errors = append $errors "rules and alertmanager.urls have no effect while ruler.replicas is 0." -}}
   {{- end -}}
 {{- else if $v.cluster.zones -}}
-  {{- $errors = append $errors "cluster.zones needs mode: cluster." -}}
+  {{- $errors = append $errors "cluster.zones needs mode: cluster or mode: ha." -}}
 {{- end -}}
 
 {{- $other := print $name (ternary "" "-ingester" $cluster) -}}
 {{- if and .Release.IsUpgrade (lookup "apps/v1" "StatefulSet" .Release.Namespace $other) -}}
   {{- $errors = append $errors (printf
-    "mode cannot change in an upgrade: that would abandon the samples on the volumes of %s." $other) -}}
+    "mode cannot change in an upgrade to or from single: that would abandon the samples on the volumes of %s."
+    $other) -}}
+{{- end -}}
+{{- $distributor := print $name "-distributor" -}}
+{{- if and .Release.IsUpgrade (eq $v.mode "ha") (lookup "apps/v1" "Deployment" .Release.Namespace $distributor) -}}
+  {{- $errors = append $errors (print "mode cannot change from cluster to ha: until they have restarted, the ingesters "
+    "would reject writes, and senders would drop them.") -}}
 {{- end -}}
 
 {{- if $v.backup.enabled -}}
@@ -70,6 +89,22 @@
 {{- if and $v.ingress.enabled (not $v.ingress.host) -}}
   {{- $errors = append $errors "ingress.host is required." -}}
 {{- end -}}
+{{- if $v.oauth2Proxy.enabled -}}
+  {{- $proxy := $v.oauth2Proxy -}}
+  {{- if not (and $proxy.config $proxy.existingSecret) -}}
+    {{- $errors = append $errors "oauth2Proxy.config and oauth2Proxy.existingSecret are required." -}}
+  {{- end -}}
+  {{- if not (or $v.auth.existingSecret (contains "oidc" (toJson $v.auth.credentials))) -}}
+    {{- $errors = append $errors "oauth2Proxy needs an oidc entry in auth.credentials, which says who is admitted." -}}
+  {{- end -}}
+  {{- if $proxy.ingress.enabled -}}
+    {{- if not $proxy.ingress.host -}}
+      {{- $errors = append $errors "oauth2Proxy.ingress.host is required." -}}
+    {{- else if and $v.ingress.enabled (eq $proxy.ingress.host $v.ingress.host) -}}
+      {{- $errors = append $errors "oauth2Proxy.ingress.host must differ from ingress.host, which is for tokens." -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}
 {{- if $v.serviceMonitor.enabled -}}
   {{- if not (or $v.serviceMonitor.tokenSecret (has "metrics" $v.auth.anonymousScopes)) -}}
     {{- $errors = append $errors "serviceMonitor.tokenSecret is required, unless auth.anonymousScopes has metrics." -}}
@@ -82,7 +117,7 @@
 {{- /* The chart's arguments would silently override these keys. */ -}}
 {{- $owners := dict
   "target" "mode" "cluster.join" "mode" "gossip.listen-address" "mode" "grpc.listen-address" "mode"
-  "node.name" "mode" "node.host" "mode" "node.zone" "cluster.zones"
+  "node.name" "mode" "node.host" "mode" "node.zone" "cluster.zones" "node.zone-file" "cluster.zones"
   "cluster.secret-file" "cluster.existingSecret" "replication-factor" "cluster.replicationFactor"
   "web.listen-address" "service" "web.tls.cert-file" "tls" "web.tls.key-file" "tls"
   "auth.credentials-file" "auth.credentials" "auth.anonymous-scopes" "auth.anonymousScopes"

@@ -1,11 +1,3 @@
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  {{- include "varve.metadata" (list . "") | nindent 2 }}
-  {{- with .Values.serviceAccount.annotations }}
-  annotations: {{ toJson . }}
-  {{- end }}
-automountServiceAccountToken: false
 {{- /*
 All ingesters form one StatefulSet, even across zones. Kubernetes would update one per zone at the same time, and writes
 would lose their quorum.
