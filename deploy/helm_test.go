@@ -515,6 +515,19 @@ func TestHelmOptions(t *testing.T) {
 	require.Contains(t, r.configMaps["varve-dashboard-node"].Data["varve-node.json"], `"https://example.net/varve"`)
 }
 
+func TestHelmGivesIngestersTheFilesOfTheModel(t *testing.T) {
+	requireHelm(t)
+	r := render(t, clusterValues, fullValues, `--set=rules.fleet.source\.yml.source=acme`,
+		`--set=rules.fleet.override\.yml.groups[0].name=varve.gpu`)
+	for _, name := range []string{"varve-ingester", "varve-distributor"} {
+		pod := r.workloads[name].Spec
+		require.Contains(t, pod.Containers[0].Args, "--rules.dir=/etc/varve/rules")
+		i := slices.IndexFunc(pod.Volumes, func(v corev1.Volume) bool { return v.Name == "rules" })
+		files := slices.Sorted(maps.Keys(r.files(t, pod.Volumes[i])))
+		require.Equal(t, []string{"fleet/override.yml", "fleet/source.yml"}, files)
+	}
+}
+
 func containerNames(containers []corev1.Container) []string {
 	var names []string
 	for _, c := range containers {

@@ -17,6 +17,22 @@
 {{- /* Queriers need the rules for backfills, and the Alertmanagers for silences. */ -}}
 {{- $hasRules := has $target (list "all" "ruler" "querier") -}}
 
+{{- /*
+Distributors and ingesters need only the files that change the GPU model, to give its inputs priority. Mounting the
+others would restart the ingesters whenever one is added.
+*/ -}}
+{{- $ruleItems := list -}}
+{{- range $tenant, $files := $v.rules -}}
+{{- range $file, $content := $files -}}
+{{- $fields := ternary $content (toYaml $content) (kindIs "string" $content) | fromYaml -}}
+{{- $changesModel := or (hasKey $fields "source") (contains "\"name\":\"varve.gpu" (toJson $fields)) -}}
+{{- if or $hasRules (and $changesModel (ne $target "compactor")) -}}
+{{- $key := print (sha256sum $tenant | trunc 8) "-" $file -}}
+{{- $ruleItems = append $ruleItems (dict "key" $key "path" (print $tenant "/" $file)) -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+
 {{- /* The Secrets to mount, by their directory in /etc/varve. */ -}}
 {{- $secrets := dict
   "credentials" ($v.auth.existingSecret | default (ternary "" (print $name "-credentials") (empty $v.auth.credentials)))
@@ -110,10 +126,10 @@ spec:
         {{- if $secrets.bucket }}
         - --objstore.config-file=/etc/varve/bucket/bucket.yaml
         {{- end }}
-        {{- if $hasRules }}
-        {{- if $v.rules }}
+        {{- if $ruleItems }}
         - --rules.dir=/etc/varve/rules
         {{- end }}
+        {{- if $hasRules }}
         {{- range $v.alertmanager.urls }}
         - {{ print "--alertmanager.url=" . | quote }}
         {{- end }}
@@ -177,7 +193,7 @@ spec:
       volumeMounts:
         - {name: data, mountPath: /var/lib/varve}
         - {name: config, mountPath: /etc/varve/config}
-        {{- if and $hasRules $v.rules }}
+        {{- if $ruleItems }}
         - {name: rules, mountPath: /etc/varve/rules}
         {{- end }}
         {{- range $dir, $secret := $secrets }}
@@ -195,16 +211,12 @@ spec:
     - {name: data, emptyDir: {sizeLimit: {{ . }}}}
     {{- end }}
     - {name: config, configMap: {name: {{ $name }}}}
-    {{- if and $hasRules $v.rules }}
+    {{- if $ruleItems }}
     - name: rules
       configMap:
         name: {{ $name }}-rules
         items:
-          {{- range $tenant, $files := $v.rules }}
-          {{- range $file, $_ := $files }}
-          - {key: {{ sha256sum $tenant | trunc 8 }}-{{ $file }}, path: {{ print $tenant "/" $file | quote }}}
-          {{- end }}
-          {{- end }}
+          {{- toYaml $ruleItems | nindent 10 }}
     {{- end }}
     {{- range $dir, $secret := $secrets }}
     {{- if $secret }}
