@@ -63,6 +63,9 @@ func (s *server) startPeriodicWork(ctx context.Context) {
 	if s.standalone != nil {
 		s.goBackground(func() { s.standalone.Run(ctx, s.ingester.NextWatermark) })
 	}
+	if s.backupDue != nil {
+		s.goBackground(func() { s.watchBackupDue(ctx) })
+	}
 	if s.compactor != nil {
 		s.background.Go(func() error { return s.compactor.Run(ctx) })
 	}

@@ -115,6 +115,8 @@ type server struct {
 	stopping   atomic.Bool
 	shutdown   context.CancelFunc // Makes run return.
 	bootMarker cluster.BootMarker // File that reveals a host crash at the next start. Zero without an ingester.
+
+	backupDue prometheus.Gauge // Only on ingesters, which every installation has.
 }
 
 // newServer wires the components without starting them. It opens the listener first, so that a port conflict is
@@ -191,6 +193,7 @@ func (s *server) initComponents() error {
 		{f.roles.Writes(), s.initDistributor},
 		{f.roles.Queries(), s.initRuler},
 		{f.compacts(), s.initCompactor},
+		{f.roles.Has(gossip.Ingester), s.initBackupDue},
 	}
 	for _, component := range components {
 		if !component.enabled {

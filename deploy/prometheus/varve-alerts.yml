@@ -265,6 +265,15 @@ groups:
           runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varvecompactorstalled
           description: >-
             {{ $labels.instance }} has not completed a pass for six hours. Long-range queries will slow down.
+      - alert: VarveBackupOverdue
+        expr: time() - max by (job, namespace) (varve_backup_due_timestamp_seconds > 0) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: A backup is overdue.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varvebackupoverdue
+          description: >-
+            varve bucket backup should have succeeded {{ $value | humanizeDuration }} ago.
 
       # Cluster health.
       - alert: VarveClockSkew

@@ -13,6 +13,19 @@ tests:
           - {labels: '{alertname="VarveAbsent"}', value: 1}
           - {labels: '{alertname="VarveDown", instance="a"}', value: 1}
 
+  - name: a backup is overdue only where one is expected
+    interval: 1m
+    input_series:
+      - {series: 'varve_build_info', values: 1x30}
+      - {series: 'varve_backup_due_timestamp_seconds{namespace="late"}', values: 600x30}
+      - {series: 'varve_backup_due_timestamp_seconds{namespace="punctual"}', values: 600x8 9000x21}
+      - {series: 'varve_backup_due_timestamp_seconds{namespace="none"}', values: 0x30}
+    promql_expr_test:
+      - eval_time: 30m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="VarveBackupOverdue", namespace="late"}', value: 1}
+
   - name: the only process stops for twelve minutes
     interval: 1m
     input_series:

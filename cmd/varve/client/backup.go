@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/varvedb/varve/admin/backup"
 	"github.com/varvedb/varve/blocks/block"
@@ -108,17 +109,26 @@ func (e *bucketEnv) printChanges(changes []backup.Change, err error, summary str
 type bucketBackupCmd struct {
 	Dest string `arg:"" help:"Directory, or a file like --objstore.config-file."`
 	Keep uint16 `placeholder:"N" help:"After a successful backup, delete all but the newest N. The last backup before a catalog was rebuilt, or restored after a loss, also stays. By default, nothing is ever deleted."`
+
+	AlertAfter time.Duration `default:"48h" help:"Have VarveBackupOverdue fire unless another backup succeeds within this time. Pass 0 for a one-off backup, which leaves that alert as it is."`
 	CheckFlags
 }
 
 func (c *bucketBackupCmd) Run(e cli.Env, parent *bucketCmd) error { return parent.run(e, c.backup) }
 
 func (c *bucketBackupCmd) backup(e *bucketEnv) error {
+	if c.AlertAfter < 0 {
+		return series.Errorf(series.Invalid, "--alert-after must not be negative, got %s", c.AlertAfter)
+	}
 	if _, err := e.existingTenants(allTenants); err != nil {
 		return err
 	}
 	if err := e.requireLive(); err != nil {
 		return err
+	}
+	// A job that fails from its first run on must become overdue too. An unreadable time is replaced after a success.
+	if due, err := backup.ReadDue(e.Ctx, e.bucket); err == nil && due.IsZero() {
+		c.setDue(e)
 	}
 	dst, err := c.claimDestination(e)
 	if err != nil {
@@ -141,10 +151,23 @@ func (c *bucketBackupCmd) backup(e *bucketEnv) error {
 	if err != nil {
 		return err
 	}
+	c.setDue(e)
 	if c.Keep > 0 {
 		return c.explainProtected(e, dst)
 	}
 	return nil
+}
+
+// setDue tells the servers when the next backup is due. It only warns of a failure, because read access to the live
+// bucket is enough for a backup.
+func (c *bucketBackupCmd) setDue(e *bucketEnv) {
+	if c.AlertAfter == 0 {
+		return
+	}
+	if err := backup.WriteDue(e.Ctx, e.bucket, e.Now().Add(c.AlertAfter)); err != nil {
+		fmt.Fprintf(e.Stderr, "warning: VarveBackupOverdue will not know of this backup: %v; "+
+			"allow writes to %s, or pass --alert-after=0\n", err, backup.DueObject)
+	}
 }
 
 // explainProtected names the backups that have stayed in spite of --keep.
