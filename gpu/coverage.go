@@ -171,6 +171,7 @@ var optionalNeeds = []fleetNeed{
 	{"GPUFailure", source.FieldNodeClosed},
 	{"GPULedgerMismatch", source.FieldRequest},
 	{"GPULedgerMismatch GPUWithdrawn", source.FieldNodeCapacity},
+	{"HAServerSilent", source.FieldTargetInfo},
 	{"WorkloadSlowedDown", source.FieldSteps},
 	{"WorkloadLossNotFinite", source.FieldLoss},
 	{"WorkloadServingStopped", source.FieldTokens},

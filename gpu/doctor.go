@@ -72,7 +72,8 @@ type Patient struct {
 	Sources      string   // See Spec.Sources.
 	OtherTenants []string // Those that have recent samples.
 
-	LostMetrics map[string][]string // See Spec.Losses.
+	ReplicaLabels []string            // Those by which its queries are deduplicated.
+	LostMetrics   map[string][]string // See Spec.Losses.
 }
 
 type gpuField struct {
@@ -136,6 +137,7 @@ func (m *Model) Diagnose(ctx context.Context, query rules.QueryFunc, at time.Tim
 	hasEnded := func(s promql.Series) bool { return value.IsStaleNaN(s.Floats[len(s.Floats)-1].F) }
 	computed = slices.DeleteFunc(computed, hasEnded)
 
+	d.checkReplicas(spec.readers, p.ReplicaLabels)
 	d.checkJoins(t, rows)
 	d.checkOwners(t)
 	d.checkFaultSources(t, rows)

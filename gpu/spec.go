@@ -103,7 +103,7 @@ func (s *Spec) InputMetrics() []string {
 
 // OutputMetrics returns the sorted names of the metrics that the model and its rules record.
 func (s *Spec) OutputMetrics() []string {
-	names := append(trackedMetrics(), metricLostInputs)
+	names := append(trackedMetrics(), metricLostInputs, metricHAPartners)
 	for _, r := range s.Group.Recording().Rules {
 		names = append(names, r.Name)
 	}

@@ -31,7 +31,11 @@ func (r *Ruler) serveDoctor(w http.ResponseWriter, req *http.Request, tenant str
 		return err
 	}
 	status := r.clusterStatus(ctx, tenant)
-	patient := gpu.Patient{OtherTenants: r.opts.OtherTenants(ctx, tenant), LostMetrics: r.lostMetrics(ctx, tenant)}
+	patient := gpu.Patient{
+		OtherTenants:  r.opts.OtherTenants(ctx, tenant),
+		ReplicaLabels: r.opts.ReplicaLabels(tenant),
+		LostMetrics:   r.lostMetrics(ctx, tenant),
+	}
 	for _, g := range status.Groups {
 		patient.Sources += g.Sources // The tenant's descriptions of exporters. Only the GPU model's group has any.
 	}

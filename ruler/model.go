@@ -106,6 +106,7 @@ func (k modelKind) start(ctx context.Context, r *runner, env *rules.Env) (contex
 	d := &modelDriver{runner: r, recorder: gpu.NewRecorder(k.Spec, opts), pruner: pruner{ruler: r.Ruler}}
 	d.workloadAlerts = r.model.NewWorkloadAlerts()
 	d.lossSeries = output.New()
+	d.partners = r.model.NewHAPartners(r.opts.ReplicaLabels(r.tenant))
 	// The pruner skips queries for metrics that have no samples around the step.
 	env.Query = d.pruner.query
 	// Later rules of the same step may read these results, so the pruner must learn of their metrics.
@@ -127,10 +128,13 @@ type modelDriver struct {
 	pruner         pruner
 	workloadAlerts *gpu.WorkloadAlerts
 	lossSeries     *output.Writer
+	partners       *gpu.HAPartners
 
 	// The outcome of the last step.
 	inactive bool // The tenant has no GPUs.
 	err      error
+	// partnersErr does not fail the step, because the ledger must not depend on a query of all targets.
+	partnersErr error
 }
 
 func (m *modelDriver) eval(ctx context.Context, d *definition, step rules.Steps) (errs []error) {
@@ -154,6 +158,7 @@ func (m *modelDriver) eval(ctx context.Context, d *definition, step rules.Steps)
 	if err := gpu.RecordLosses(ctx, losses, step, m.lossSeries, m.store); err != nil {
 		errs = append(errs, fmt.Errorf("record the lost inputs: %w", err))
 	}
+	m.partnersErr = m.partners.Record(ctx, m.pruner.query, step, m.store)
 	m.pruner.list(ctx, step.Start) // The step may have recorded a new metric.
 	errs = append(errs, m.evaluator.Eval(ctx, step)...)
 	if err := m.workloadAlerts.Record(ctx, m.query, step, m.evaluator.States, m.store); err != nil {
@@ -208,6 +213,9 @@ func (m *modelDriver) resume(c checkpoint, first bool) {
 
 func (m *modelDriver) describe(s *groupStatus) {
 	s.Inactive = m.inactive
+	if m.partnersErr != nil {
+		s.warning = "HAServerSilent cannot fire: " + m.partnersErr.Error()
+	}
 	if isRejection(m.err) { // Any other error shows in the rules.
 		s.warning = "the GPU model is incomplete: " + m.err.Error()
 	}

@@ -121,3 +121,22 @@ groups:
         annotations:
           summary: '{{ or $labels.pod $labels.workload }} has {{ $value }} requests, but processes no tokens.'
           action: Restart the replica, and read the engine's log. Its health check may still pass.
+
+  - name: varve.gpu.senders
+    rules:
+      # A server that was in a pair is gone, and another is left alone. A server that comes back under a new
+      # name, as a pod does, overlaps with its old one for five minutes, which does not make them a pair.
+      - alert: HAServerSilent
+        expr: |
+          sum_over_time(varve:ha_partners[1d]) * scalar(varve:ledger_recorded_seconds) > 10 * 60
+          unless varve:ha_partners
+          and on (cluster) (
+            varve:ha_partners == 0
+            and sum_over_time(varve:ha_partners[1d]) * scalar(varve:ledger_recorded_seconds) > 10 * 60)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            The server {{ $labels.server }} of an HA pair{{ with $labels.cluster }} in {{ . }}{{ end }} has stopped
+            sending samples.
+          action: Check that Prometheus and its remote write. Until it is back, nothing fills the other server's gaps.

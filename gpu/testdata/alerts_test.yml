@@ -36,6 +36,32 @@ tests:
               summary: "GPUs of n1 still work, but fail a health check: IMEX NVLINK."
               action: Run dcgmi health -c on the node. For IMEX and NVLink, check whether the node is meant to use them.
 
+  - name: only a pair that is left with one server alerts
+    interval: 1m
+    input_series:
+      - {series: varve:ledger_recorded_seconds, values: 60x60}
+      - {series: 'varve:ha_partners{cluster="halved", server="a"}', values: 1x20 0x39}
+      - {series: 'varve:ha_partners{cluster="halved", server="b"}', values: 1x20 stale}
+      - {series: 'varve:ha_partners{cluster="replaced", server="a"}', values: 1x60}
+      - {series: 'varve:ha_partners{cluster="replaced", server="b"}', values: 1x20 stale}
+      - {series: 'varve:ha_partners{cluster="replaced", server="c"}', values: _x20 1x40}
+      - {series: 'varve:ha_partners{cluster="renamed", server="old"}', values: 0x15 1x4 stale}
+      - {series: 'varve:ha_partners{cluster="renamed", server="new"}', values: _x16 1x4 0x39}
+      - {series: 'varve:ha_partners{cluster="sharded", server="a"}', values: 0x60}
+      - {series: 'varve:ha_partners{cluster="sharded", server="b"}', values: 0x20 stale}
+      - {series: 'varve:ha_partners{cluster="gone", server="a"}', values: 1x20 stale}
+      - {series: 'varve:ha_partners{cluster="gone", server="b"}', values: 1x20 stale}
+    alert_rule_test:
+      - {eval_time: 24m, alertname: HAServerSilent}
+      - eval_time: 60m
+        alertname: HAServerSilent
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: halved, server: b}
+            exp_annotations:
+              summary: The server b of an HA pair in halved has stopped sending samples.
+              action: >-
+                Check that Prometheus and its remote write. Until it is back, nothing fills the other server's gaps.
+
   - name: only a storm of corrected errors alerts
     interval: 1m
     input_series:
