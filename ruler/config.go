@@ -49,6 +49,8 @@ type Config struct {
 	AlertmanagerURLs []string
 	// AlertmanagerHTTPConfigFile names a file with Prometheus' HTTP client settings. It may be empty.
 	AlertmanagerHTTPConfigFile string
+	// AlertmanagerExternalURL is where users reach Alertmanager. If it is nil, the first of AlertmanagerURLs is.
+	AlertmanagerExternalURL *url.URL
 	// ExternalURL is the base of the links in alerts.
 	ExternalURL *url.URL
 	// DefaultTenant is the tenant whose alerts do not get the label varve_tenant.
@@ -71,6 +73,12 @@ func (c Config) Validate() error {
 		return errors.New("--rules.max-concurrent and --rules.poll-interval must be positive")
 	case c.GPU != nil && c.GPU.Expiry <= 0:
 		return fmt.Errorf("--gpu.expiry: must be positive, got %s", c.GPU.Expiry)
+	}
+	if u := c.AlertmanagerExternalURL; u != nil {
+		isWeb := u.Scheme == "http" || u.Scheme == "https"
+		if !isWeb || u.Host == "" {
+			return fmt.Errorf("--alertmanager.external-url: must be an http or https URL, got %q", u.Redacted())
+		}
 	}
 	_, err := parseAlertmanagers(c)
 	return err

@@ -33,6 +33,7 @@ func (r *Ruler) Handler() http.Handler {
 	routes := map[string]func(w http.ResponseWriter, req *http.Request, tenant string) error{
 		"GET /api/v1/rules":              r.serveRules,
 		"GET /api/v1/alerts":             r.serveAlerts,
+		"GET /api/v1/alerts/external":    r.serveExternalAlerts,
 		"GET /api/v1/alertmanagers":      r.serveAlertmanagers,
 		"POST /api/v1/rules/backtest":    r.serveBacktest,
 		"POST /api/v1/rules/backfill":    r.serveBackfill,

@@ -42,6 +42,8 @@ type Ruler struct {
 	backtests, backfills, modelBackfills, fills *fair.Gate
 	// diagnoses limits the runs of the doctor, each of which holds a whole fleet outside the budget of queries.
 	diagnoses *fair.Gate
+	// lookups limits the queries of a tenant in lookUp. Tenants do not wait for each other.
+	lookups *fair.Gate
 	// lagging paces the corrections for lagging senders; see correctThrottled.
 	lagging *fair.Gate
 	// uploads limits the groups that are parsed at once. It admits one per tenant, so that concurrent uploads cannot
@@ -103,6 +105,7 @@ func New(cfg Config, opts Options) (_ *Ruler, err error) {
 		modelBackfills: fair.NewGate(1, onePerTenant),
 		fills:          fair.NewGate(2, nil),
 		diagnoses:      fair.NewGate(2, onePerTenant),
+		lookups:        fair.NewGate(math.MaxInt32, onePerTenant),
 		lagging:        fair.NewGate(1, nil),
 		uploads:        fair.NewGate(2, onePerTenant),
 		silencing:      fair.NewGate(math.MaxInt32, onePerTenant),

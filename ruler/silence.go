@@ -13,6 +13,7 @@ import (
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 
+	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/rules"
 )
 
@@ -22,10 +23,11 @@ import (
 const (
 	maxSilenceDuration = model.Duration(90 * 24 * time.Hour)
 	maxSilenceText     = 1024 // In bytes, for each parameter.
-	maxSilences        = 1000 // Active ones, for each tenant.
+	maxSilences        = 1000 // Active and planned ones, for each tenant.
 	// The sizes are those of the JSON. Alertmanager keeps and lists a silence for five days after its end, by default,
 	// so expired ones count toward a tenant's total.
 	maxSilenceBytes       = 8 << 10
+	maxWholeSilenceBytes  = 128 << 10 // It lists the names of all rules.
 	maxTenantSilenceBytes = 16 << 20
 )
 
@@ -49,6 +51,18 @@ type silence struct {
 }
 
 func (s silence) isActive() bool { return s.Status.State == "active" }
+
+func (s silence) isPlanned() bool { return s.Status.State == "pending" }
+
+func (s silence) isUnexpired() bool { return s.isActive() || s.isPlanned() }
+
+// maxBytes limits the size of its JSON.
+func (s silence) maxBytes() int {
+	if slices.ContainsFunc(s.Matchers, silenceMatcher.isAllRules) {
+		return maxWholeSilenceBytes
+	}
+	return maxSilenceBytes
+}
 
 type silenceMatcher struct {
 	Name    string `json:"name"`
@@ -89,72 +103,106 @@ func newSilencer(tenantValue string, status tenantStatus) *silencer {
 		tenantValue: tenantValue, alertNames: map[string]bool{}, postings: map[labels.Label][]int{},
 		incomplete: status.incomplete,
 	}
-	for _, g := range status.Groups {
-		for _, rule := range g.Rules {
-			if rule.Type == "alerting" {
-				t.alertNames[rule.Name] = true
-			}
-			for _, a := range rule.Alerts {
-				post := func(l labels.Label) { t.postings[l] = append(t.postings[l], len(t.alerts)) }
-				post(labels.Label{})
-				a.Labels.Range(post)
-				t.alerts = append(t.alerts, a.Labels)
-			}
+	for _, rule := range status.alertingRules() {
+		t.alertNames[rule.Name] = true
+		for _, a := range rule.Alerts {
+			t.addAlert(a.Labels)
 		}
 	}
 	return t
 }
 
-// build returns the silence that the parameters of a request describe. credential is empty for an anonymous request.
-func (t *silencer) build(params url.Values, credential string, now time.Time) (silence, error) {
+func (t *silencer) addAlert(alert labels.Labels) {
+	post := func(l labels.Label) { t.postings[l] = append(t.postings[l], len(t.alerts)) }
+	post(labels.Label{})
+	alert.Range(post)
+	t.alerts = append(t.alerts, alert)
+}
+
+// newSilence returns the silence that the parameters of a request describe, without its matchers. credential is empty
+// for an anonymous request.
+func newSilence(params url.Values, credential string, now time.Time) (silence, error) {
 	if err := checkSilenceParams(params); err != nil {
 		return silence{}, err
 	}
-	duration, err := model.ParseDuration(params.Get("duration"))
-	if err != nil || time.Duration(duration) < time.Minute || duration > maxSilenceDuration {
-		return silence{}, invalid("duration must be from 1m to %s, got %q", maxSilenceDuration, params.Get("duration"))
+	start, end, err := silenceWindow(params, now)
+	if err != nil {
+		return silence{}, err
 	}
 	if !params.Has("comment") {
 		return silence{}, invalid("comment is required: tell others what is being done")
 	}
-	name := params.Get(model.AlertNameLabel)
-	subject := slices.DeleteFunc(slices.Sorted(maps.Keys(params)), func(param string) bool {
-		return slices.Contains([]string{model.AlertNameLabel, "duration", "comment", "author"}, param)
-	})
-	if err := t.checkTarget(name, subject); err != nil {
-		return silence{}, t.unlessIncomplete(err)
-	}
-
 	s := silence{
-		Matchers: []silenceMatcher{equality(tenantLabel, t.tenantValue), equality(model.AlertNameLabel, name)},
-		// Alertmanager moves a start in the past to its own present, so its clock need not agree with this one.
-		StartsAt:  now.Add(-time.Hour),
-		EndsAt:    now.Add(time.Duration(duration)),
+		StartsAt:  start,
+		EndsAt:    end,
 		CreatedBy: cmp.Or(credential, params.Get("author"), "anonymous"),
 		Comment:   params.Get("comment"),
+	}
+	if !start.After(now) {
+		// Alertmanager moves a start in the past to its own present, so its clock need not agree with this one.
+		s.StartsAt = now.Add(-time.Hour)
 	}
 	if credential != "" && params.Has("author") { // A team may share a token, but nobody may hide it.
 		s.CreatedBy = params.Get("author") + " (" + credential + ")"
 	}
-	for _, label := range subject {
-		s.Matchers = append(s.Matchers, equality(label, params.Get(label)))
-	}
 	return s, nil
+}
+
+// silenceWindow parses the parameters start, which defaults to now, and duration.
+func silenceWindow(params url.Values, now time.Time) (start, end time.Time, _ error) {
+	duration, err := model.ParseDuration(params.Get("duration"))
+	if err != nil || time.Duration(duration) < time.Minute || duration > maxSilenceDuration {
+		return start, end, invalid("duration must be from 1m to %s, got %q", maxSilenceDuration, params.Get("duration"))
+	}
+	millis, err := cliutil.ParseTime(params.Get("start"), now, now.UnixMilli())
+	if err != nil {
+		return start, end, invalid("start: %w", err)
+	}
+	start = time.UnixMilli(millis)
+	end = start.Add(time.Duration(duration))
+	if start.Sub(now) > time.Duration(maxSilenceDuration) {
+		return start, end, invalid("start must be at most %s from now, got %q", maxSilenceDuration, params.Get("start"))
+	}
+	if !end.After(now) {
+		return start, end, invalid("the silence would end in the past, at %s", cliutil.Time(end.UnixMilli()))
+	}
+	return start, end, nil
+}
+
+// subjectOf returns the names of the parameters that are labels, other than the alert's name.
+func subjectOf(params url.Values) []string {
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(params)), func(param string) bool {
+		return slices.Contains([]string{model.AlertNameLabel, "start", "duration", "comment", "author"}, param)
+	})
+}
+
+// matchAlert returns the matchers for a request that names an alert.
+func (t *silencer) matchAlert(params url.Values) ([]silenceMatcher, error) {
+	name := params.Get(model.AlertNameLabel)
+	subject := subjectOf(params)
+	if err := t.checkTarget(name, subject); err != nil {
+		return nil, t.unlessIncomplete(err)
+	}
+	matchers := []silenceMatcher{equality(tenantLabel, t.tenantValue), equality(model.AlertNameLabel, name)}
+	for _, label := range subject {
+		matchers = append(matchers, equality(label, params.Get(label)))
+	}
+	return matchers, nil
 }
 
 // silenceUsage is what the silences of a tenant take in Alertmanager.
 type silenceUsage struct {
-	active int
-	bytes  int // Includes expired silences.
+	unexpired int
+	bytes     int // Includes expired silences.
 }
 
 // checkRoom returns an error unless the tenant may add a silence of the given size in bytes.
-func (u silenceUsage) checkRoom(size int) error {
+func (u silenceUsage) checkRoom(size, maxSize int) error {
 	switch {
-	case size > maxSilenceBytes:
+	case size > maxSize:
 		return invalid("silence has %d bytes once it is encoded, limit is %d: give fewer labels or a shorter comment",
-			size, maxSilenceBytes)
-	case u.active >= maxSilences:
+			size, maxSize)
+	case u.unexpired >= maxSilences:
 		return invalid("the tenant has reached the limit of %d silences: expire some, or silence a whole rack", maxSilences)
 	case u.bytes+size > maxTenantSilenceBytes:
 		return invalid("the tenant's silences, including expired ones, have reached the limit of %d bytes: "+
@@ -184,7 +232,8 @@ func checkSilenceParams(params url.Values) error {
 // the names of its labels.
 func (t *silencer) checkTarget(name string, subject []string) error {
 	if !t.alertNames[name] {
-		return invalid("alertname: the tenant has no alerting rule %q", name)
+		return invalid("alertname: the tenant has no alerting rule %q; if Prometheus evaluates it, "+
+			"silence it in Alertmanager", name)
 	}
 	anyAlert := func(test func(labels.Labels) bool) bool {
 		named := t.postings[labels.Label{Name: model.AlertNameLabel, Value: name}]
@@ -224,11 +273,12 @@ func (t *silencer) owns(s silence) bool {
 	return slices.Contains(s.Matchers, equality(tenantLabel, t.tenantValue))
 }
 
-// target returns the alert name and the subject of a silence that has the form of those from build, and otherwise nil.
+// target returns the alert name, if any, and the subject of a silence that has the matchers of matchAlert or
+// matchPlace. For any other silence, it returns nil.
 func (t *silencer) target(s silence) map[string]string {
 	target := map[string]string{}
 	for _, m := range s.Matchers {
-		if m == equality(tenantLabel, t.tenantValue) {
+		if m == equality(tenantLabel, t.tenantValue) || m.isAllRules() {
 			continue
 		}
 		if m.Name == tenantLabel || m.matchType() != labels.MatchEqual {
@@ -236,7 +286,9 @@ func (t *silencer) target(s silence) map[string]string {
 		}
 		target[m.Name] = m.Value
 	}
-	if !t.owns(s) || !t.alertNames[target[model.AlertNameLabel]] {
+	isWhole := slices.ContainsFunc(s.Matchers, silenceMatcher.isAllRules)
+	namesOwnRules := isWhole || t.alertNames[target[model.AlertNameLabel]]
+	if !t.owns(s) || !namesOwnRules {
 		return nil
 	}
 	return target
@@ -280,6 +332,8 @@ type silenceList struct {
 
 type silenceStatus struct {
 	ID        string    `json:"id"`
+	StartsAt  time.Time `json:"startsAt"`
+	Planned   bool      `json:"planned,omitempty"` // It has not started yet.
 	EndsAt    time.Time `json:"endsAt"`
 	CreatedBy string    `json:"createdBy"`
 	Comment   string    `json:"comment"`
@@ -294,21 +348,45 @@ type silencedAlert struct {
 	SilencedBy string `json:"silencedBy,omitempty"`
 }
 
-// list returns what the tenant may know of some active silences.
+// list returns what the tenant may know of some unexpired silences. It adds the external alerts to t.
 //
 // A silence that was made by hand may not name the tenant, such as {node="n1"}. It can be about anybody's node, or
 // about alerts that are not Varve's. So it is listed only while it mutes one of the tenant's alerts, and only if
 // seesShared is set. Otherwise, the tenant learns just that its alert is silenced.
-func (t *silencer) list(active []silence, seesShared bool) silenceList {
+func (t *silencer) list(silences []silence, external []externalAlert, seesShared bool) silenceList {
+	// Each HA replica's copy of an alert notifies on its own, so the alert is silenced only if all of them are.
+	type shownAlert struct {
+		labels labels.Labels
+		copies []int // Indexes into t.alerts.
+	}
+	var shown []shownAlert
+	for i, alert := range t.alerts {
+		shown = append(shown, shownAlert{labels: alert, copies: []int{i}})
+	}
+	for _, a := range external {
+		if a.labels.Has(tenantLabel) { // Alertmanager takes it for an alert of the tenant that it names.
+			continue
+		}
+		alert := shownAlert{labels: a.labels}
+		for _, ls := range a.copies {
+			alert.copies = append(alert.copies, len(t.alerts))
+			t.addAlert(ls)
+		}
+		shown = append(shown, alert)
+	}
+
 	list := silenceList{Silences: []silenceStatus{}, Alerts: []silencedAlert{}}
 	silencedBy := map[int]string{} // By the index of the alert.
 	longestFirst := func(a, b silence) int { return b.EndsAt.Compare(a.EndsAt) }
-	for _, s := range slices.SortedFunc(slices.Values(active), longestFirst) {
+	for _, s := range slices.SortedFunc(slices.Values(silences), longestFirst) {
 		selector, ok := t.selector(s)
 		if !ok {
 			continue
 		}
-		muted := t.matching(selector)
+		var muted []int
+		if s.isActive() {
+			muted = t.matching(selector)
+		}
 		visibleID := ""
 		if t.owns(s) || (seesShared && len(muted) > 0) {
 			visibleID = s.ID
@@ -318,8 +396,15 @@ func (t *silencer) list(active []silence, seesShared bool) silenceList {
 			silencedBy[i] = cmp.Or(silencedBy[i], visibleID)
 		}
 	}
-	for _, i := range slices.Sorted(maps.Keys(silencedBy)) {
-		list.Alerts = append(list.Alerts, silencedAlert{Labels: t.alerts[i], SilencedBy: silencedBy[i]})
+
+	notifies := func(i int) bool {
+		_, isMuted := silencedBy[i]
+		return !isMuted
+	}
+	for _, a := range shown {
+		if !slices.ContainsFunc(a.copies, notifies) {
+			list.Alerts = append(list.Alerts, silencedAlert{Labels: a.labels, SilencedBy: silencedBy[a.copies[0]]})
+		}
 	}
 	return list
 }
@@ -327,6 +412,7 @@ func (t *silencer) list(active []silence, seesShared bool) silenceList {
 func (t *silencer) describe(s silence, selector rules.Selector) silenceStatus {
 	status := silenceStatus{
 		ID: s.ID, EndsAt: s.EndsAt, CreatedBy: s.CreatedBy, Comment: s.Comment, Matchers: []string{}, Target: t.target(s),
+		StartsAt: s.StartsAt, Planned: s.isPlanned(),
 	}
 	for _, m := range selector {
 		status.Matchers = append(status.Matchers, m.String())

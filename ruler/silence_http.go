@@ -12,6 +12,9 @@ import (
 	"slices"
 	"time"
 
+	"github.com/prometheus/common/model"
+
+	"github.com/varvedb/varve/gpu/inventory"
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/fair"
 )
@@ -20,7 +23,7 @@ import (
 const listTimeout = 3 * time.Second
 
 func (r *Ruler) serveSilences(w http.ResponseWriter, req *http.Request, tenant string) error {
-	own, err := r.sender.findSilences(req.Context(), r.cfg.tenantLabelValue(tenant), silence.isActive)
+	own, err := r.sender.findSilences(req.Context(), r.cfg.tenantLabelValue(tenant), silence.isUnexpired)
 	if err != nil {
 		return err
 	}
@@ -29,17 +32,27 @@ func (r *Ruler) serveSilences(w http.ResponseWriter, req *http.Request, tenant s
 	if err != nil {
 		warnings = append(warnings, fmt.Sprintf("silences that name no single tenant are missing: %v", err))
 	}
-	active := append(own.kept, shared...)
-	if len(active) == 0 { // Every open page polls this, so spare the rulers.
+	silences := append(own.kept, shared...)
+	if len(silences) == 0 { // Every open page polls this, so spare the rulers.
 		return respond(w, silenceList{Silences: []silenceStatus{}, Alerts: []silencedAlert{}}, warnings)
 	}
-	silencer := r.silencer(req.Context(), tenant)
+	status := r.clusterStatus(req.Context(), tenant)
+	silencer := newSilencer(r.cfg.tenantLabelValue(tenant), status)
 	if silencer.incomplete {
 		warnings = append(warnings, errRulesIncomplete.Error())
 	}
+	// Any other tenant could forge an alert to learn whether the site has silenced it.
+	var external []externalAlert
+	if tenant == r.cfg.DefaultTenant {
+		firing, err := r.readFiring(req.Context(), tenant)
+		if err != nil {
+			warnings = append(warnings, fmt.Sprintf("the silences of Prometheus' alerts are missing: %v", err))
+		}
+		external = externalAlerts(firing, status, r.opts.ReplicaLabels(tenant))
+	}
 	// The default tenant's alerts have no tenantLabel, so neither do the silences that Alertmanager's UI makes for them.
 	seesShared := auth.FromContext(req.Context()).HasTenant(r.cfg.DefaultTenant)
-	return respond(w, silencer.list(active, seesShared), warnings)
+	return respond(w, silencer.list(silences, external, seesShared), warnings)
 }
 
 func (r *Ruler) createSilence(w http.ResponseWriter, req *http.Request, tenant string) error {
@@ -48,7 +61,16 @@ func (r *Ruler) createSilence(w http.ResponseWriter, req *http.Request, tenant s
 	}
 	ctx := req.Context()
 	silencer := r.silencer(ctx, tenant)
-	s, err := silencer.build(req.Form, auth.FromContext(ctx).Name, r.opts.Now())
+	s, err := newSilence(req.Form, auth.FromContext(ctx).Name, r.opts.Now())
+	if err != nil {
+		return err
+	}
+	var warnings []string
+	if req.Form.Has(model.AlertNameLabel) {
+		s.Matchers, err = silencer.matchAlert(req.Form)
+	} else {
+		s.Matchers, warnings, err = r.matchWhole(ctx, silencer, req.Form)
+	}
 	if err != nil {
 		return err
 	}
@@ -66,7 +88,7 @@ func (r *Ruler) createSilence(w http.ResponseWriter, req *http.Request, tenant s
 	if err != nil {
 		return err
 	}
-	if err := own.usage.checkRoom(len(body)); err != nil {
+	if err := own.usage.checkRoom(len(body), s.maxBytes()); err != nil {
 		return err
 	}
 	// Alertmanagers replicate silences among themselves, so posting to a second one would make a duplicate.
@@ -75,7 +97,28 @@ func (r *Ruler) createSilence(w http.ResponseWriter, req *http.Request, tenant s
 	if err := own.api.call(ctx, http.MethodPost, own.api.base.JoinPath("silences"), body, readID); err != nil {
 		return fmt.Errorf("create silence: %w", err)
 	}
-	return respond(w, map[string]string{"id": created.SilenceID}, nil)
+	return respond(w, map[string]string{"id": created.SilenceID}, warnings)
+}
+
+// matchWhole looks up the node or rack that a request names, and returns the matchers for all alerts on it.
+func (r *Ruler) matchWhole(
+	ctx context.Context, t *silencer, params url.Values,
+) (_ []silenceMatcher, warnings []string, _ error) {
+	place, err := placeOf(params)
+	if err != nil {
+		return nil, nil, err
+	}
+	// The hour covers any interval of the model, and a restart of its ruler.
+	gpus, err := r.lookUp(ctx, fmt.Sprintf("group by (cluster) (last_over_time(%s%s[1h]))", inventory.MetricInfo, place))
+	if err != nil {
+		return nil, nil, fmt.Errorf("look up %s: %w", place, err)
+	}
+	clusters := t.clustersOf(place, gpus)
+	if len(clusters) == 0 { // It may be about to be installed, or have no GPUs.
+		warnings = append(warnings, fmt.Sprintf("no GPU or alert has %s: check the name, and give its cluster", place))
+	}
+	matchers, err := t.matchPlace(place, clusters)
+	return matchers, warnings, err
 }
 
 func (r *Ruler) expireSilence(w http.ResponseWriter, req *http.Request, tenant string) error {
@@ -84,7 +127,7 @@ func (r *Ruler) expireSilence(w http.ResponseWriter, req *http.Request, tenant s
 	if id == "" {
 		return invalid("id is required")
 	}
-	isWanted := func(s silence) bool { return s.ID == id && s.isActive() }
+	isWanted := func(s silence) bool { return s.ID == id && s.isUnexpired() }
 	own, err := r.sender.findSilences(ctx, r.cfg.tenantLabelValue(tenant), isWanted)
 	if err != nil {
 		return err
@@ -93,7 +136,7 @@ func (r *Ruler) expireSilence(w http.ResponseWriter, req *http.Request, tenant s
 	// target is nil unless the silence has the form of those that Varve makes for this tenant. The error is the same as
 	// for an unknown ID, so that it does not reveal other tenants' silences.
 	if len(own.kept) == 0 || silencer.target(own.kept[0]) == nil {
-		err := fmt.Errorf("silence %.64q %w among the active ones that Varve has made for this tenant", id, errNotFound)
+		err := fmt.Errorf("silence %.64q %w among the current ones that Varve has made for this tenant", id, errNotFound)
 		return silencer.unlessIncomplete(err)
 	}
 	if err := own.api.call(ctx, http.MethodDelete, own.api.base.JoinPath("silence", id), nil, nil); err != nil {
@@ -156,8 +199,8 @@ func (a *alertmanagerAPI) ownSilences(
 			return
 		}
 		own.usage.bytes += size
-		if s.isActive() {
-			own.usage.active++
+		if s.isUnexpired() {
+			own.usage.unexpired++
 		}
 		if keep(s) {
 			own.kept = append(own.kept, s)

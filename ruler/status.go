@@ -135,6 +135,20 @@ type tenantStatus struct {
 	Alertmanagers []string
 
 	incomplete bool // Some ruler has not answered.
+	// starting has the GPU model while Groups omits it only because it has not been evaluated yet, as after a restart.
+	starting []*groupStatus
+}
+
+// alertingRules returns the alerting rules of all groups, including those that are starting.
+func (s tenantStatus) alertingRules() (alerting []*ruleStatus) {
+	for _, g := range slices.Concat(s.Groups, s.starting) {
+		for _, rule := range g.Rules {
+			if rule.Type == "alerting" {
+				alerting = append(alerting, rule)
+			}
+		}
+	}
+	return alerting
 }
 
 // Warnings of the rules and alerts APIs. The UI and the doctor recognize them by their text.
@@ -212,6 +226,11 @@ func (r *Ruler) clusterStatus(ctx context.Context, tenant string) (s tenantStatu
 		return cmp.Or(cmp.Compare(a.File, b.File), cmp.Compare(a.Name, b.Name), b.LastEvaluation.Compare(a.LastEvaluation))
 	})
 	s.Groups = slices.CompactFunc(s.Groups, func(a, b *groupStatus) bool { return a.File == b.File && a.Name == b.Name })
+	for _, g := range s.Groups {
+		if g.Inactive && g.LastEvaluation.IsZero() && !s.incomplete {
+			s.starting = append(s.starting, g)
+		}
+	}
 	// Omit the GPU model of a tenant without GPUs. But modelKind.describe also marks a model as Inactive where it has
 	// not been evaluated. If a ruler did not answer, it may be running that model, which is then listed as unknown.
 	s.Groups = slices.DeleteFunc(s.Groups, func(g *groupStatus) bool {

@@ -173,7 +173,7 @@ func (s *server) addRulerRoutes(t *routeTable) {
 	t.add(t.info, rules, "/api/v1/alertmanagers")
 	t.add(t.readTenant, rules, "/api/v1/silences")
 	t.add(auth.Policy{Scope: auth.Silence}, rules, "/api/v1/silences/create", "/api/v1/silences/expire")
-	t.add(t.queryOneTenant, rules, "/api/v1/rules/backtest")
+	t.add(t.queryOneTenant, rules, "/api/v1/rules/backtest", "/api/v1/alerts/external")
 	t.add(t.adminTenant, rules, "/api/v1/rules/backfill") // It bypasses the limits of writes.
 	t.add(auth.Policy{Scope: auth.Rules}, rules,
 		"/config/v1/rules", "/config/v1/rules/{namespace}", "/config/v1/rules/{namespace}/{group}")

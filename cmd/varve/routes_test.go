@@ -52,7 +52,7 @@ var access = map[string]string{
 	"reader restricted multi": `query query_range query_exemplars explain series labels label/{name}/values
 		search/metric_names search/label_names search/label_values read /federate metadata format_query parse_query
 		status/active_queries`,
-	"reader restricted": "status/tsdb rules/backtest capacity capacity/prices gpu/runs",
+	"reader restricted": "status/tsdb alerts/external rules/backtest capacity capacity/prices gpu/runs",
 	"ruler":             "/config/v1/rules /config/v1/rules/{namespace} /config/v1/rules/{namespace}/{group}",
 	"reader":            "status/tsdb/blocks status/tenant rules alerts silences gpu/suspects gpu/doctor gpu/corrections",
 	"writer":            "write push /otlp/v1/metrics otlp/v1/metrics",

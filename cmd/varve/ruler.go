@@ -33,6 +33,7 @@ type rulerFlags struct {
 	} `embed:"" prefix:"rules." group:"Rules"`
 	Alertmanager struct {
 		URL            []string `sep:"none" placeholder:"URL" help:"Alertmanager to send all alerts to, such as http://alertmanager:9093. Repeat the flag for each member of a cluster, or prefix the URL with dns+ or dnssrv+ to look them up. Queriers need it too, for silences."`
+		ExternalURL    *url.URL `placeholder:"URL" help:"URL under which users reach Alertmanager, for the links beside Prometheus' alerts. Defaults to the first --alertmanager.url."`
 		HTTPConfigFile string   `name:"http-config-file" type:"path" placeholder:"FILE" help:"Authentication and TLS settings for Alertmanagers, in the format of Prometheus' http_config."`
 	} `embed:"" prefix:"alertmanager." group:"Rules"`
 	GPU struct {
@@ -110,6 +111,7 @@ func (f *serveCmd) rulerConfig(address string) ruler.Config {
 		MaxConcurrent:              f.Rules.MaxConcurrent,
 		PollInterval:               f.Rules.PollInterval,
 		AlertmanagerURLs:           f.Alertmanager.URL,
+		AlertmanagerExternalURL:    f.Alertmanager.ExternalURL,
 		AlertmanagerHTTPConfigFile: f.Alertmanager.HTTPConfigFile,
 		ExternalURL:                &url.URL{Scheme: f.webScheme(), Host: address},
 		DefaultTenant:              f.Tenant.Default,

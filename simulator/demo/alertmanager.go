@@ -4,6 +4,7 @@ import (
 	"crypto/rand"
 	"encoding/json"
 	"io"
+	"maps"
 	"net/http"
 	"sync"
 	"time"
@@ -18,7 +19,7 @@ func NewAlertmanager(now func() time.Time) http.Handler {
 	})
 	mux.HandleFunc("POST /api/v2/silences", func(w http.ResponseWriter, r *http.Request) {
 		id := rand.Text()
-		silence := map[string]any{"id": id, "status": map[string]string{"state": "active"}}
+		silence := map[string]any{"id": id}
 		if err := json.NewDecoder(r.Body).Decode(&silence); err != nil {
 			http.Error(w, err.Error(), http.StatusBadRequest)
 			return
@@ -27,14 +28,24 @@ func NewAlertmanager(now func() time.Time) http.Handler {
 		_ = json.NewEncoder(w).Encode(map[string]string{"silenceID": id})
 	})
 	mux.HandleFunc("GET /api/v2/silences", func(w http.ResponseWriter, _ *http.Request) {
-		active := []any{}
-		for _, silence := range silences.Range {
-			text, _ := silence.(map[string]any)["endsAt"].(string)
-			if end, err := time.Parse(time.RFC3339, text); err == nil && end.After(now()) {
-				active = append(active, silence)
+		isFuture := func(field any) bool {
+			text, _ := field.(string)
+			t, err := time.Parse(time.RFC3339, text)
+			return err == nil && t.After(now())
+		}
+		unexpired := []any{}
+		for _, stored := range silences.Range {
+			silence := maps.Clone(stored.(map[string]any))
+			state := "active"
+			if isFuture(silence["startsAt"]) {
+				state = "pending"
+			}
+			silence["status"] = map[string]string{"state": state}
+			if isFuture(silence["endsAt"]) {
+				unexpired = append(unexpired, silence)
 			}
 		}
-		_ = json.NewEncoder(w).Encode(active)
+		_ = json.NewEncoder(w).Encode(unexpired)
 	})
 	mux.HandleFunc("DELETE /api/v2/silence/{id}", func(_ http.ResponseWriter, r *http.Request) {
 		silences.Delete(r.PathValue("id"))
