@@ -4,7 +4,7 @@ import { once } from "node:events";
 import { createServer } from "node:http";
 import { json } from "node:stream/consumers";
 import { after, before } from "node:test";
-import { eventually, launchBrowser, settled, startAlertmanager, startDemo } from "./harness.js";
+import { eventually, launchBrowser, settled, startAlertmanager, startDemo, write } from "./harness.js";
 import { alerts, button, card, link, shows, testsOf, unfold } from "./page.js";
 
 const notifications = [];
@@ -59,6 +59,95 @@ async function silence(page, alertname, comment) {
   await shows(alerts(page), new RegExp(`Silenced by Ada until .*: ${comment}`));
   await hasState(alertname, "suppressed");
 }
+
+const api = async (path) => (await (await fetch(`${varve.url}/api/v1/${path}`)).json()).data;
+
+/** Sends an alert on the node of the lost GPU as Prometheus does, and returns the labels of GPULost. */
+async function sendExternalAlert(alertname) {
+  const lost = await eventually(() => notifications.find((n) => n.labels.alertname === "GPULost").labels);
+  const labels = { __name__: "ALERTS", alertstate: "firing", alertname, cluster: lost.cluster, node: lost.node };
+  const now = Math.floor(Date.now() / 1000);
+  await write(varve.url, [{ labels, samples: [180, 120, 60, 0].map((age) => [now - age, 1]) }]);
+  return lost;
+}
+
+uiTest("an alert of Prometheus is silenced in Alertmanager", {}, async (page) => {
+  const { node } = await sendExternalAlert("KubeNodeNotReady");
+  await page.goto(`./node?node=${node}`);
+  const item = alerts(page)
+    .getByRole("listitem")
+    .filter({ hasText: /^KubeNodeNotReady/ });
+  await shows(item, "From Prometheus");
+  assert.equal(await alerts(page).getByText("From Prometheus").count(), 1);
+  assert.equal(await button(item, "Silence").count(), 0);
+  const target = decodeURIComponent(await link(item, "Open in Alertmanager").getAttribute("href"));
+  assert.match(target, new RegExp(`^${alertmanager.url}/#/alerts.*alertname="KubeNodeNotReady"`));
+
+  const matchers = [{ name: "alertname", value: "KubeNodeNotReady", isRegex: false }];
+  const times = { startsAt: new Date(), endsAt: new Date(Date.now() + 3600_000) };
+  await fetch(`${alertmanager.url}/api/v2/silences`, {
+    method: "POST",
+    headers: { "Content-Type": "application/json" },
+    body: JSON.stringify({ matchers, ...times, createdBy: "Eve", comment: "New kubelet" }),
+  });
+  await page.reload();
+  await shows(item, /Silenced by Eve.*New kubelet/);
+});
+
+uiTest("Silence all skips Prometheus' alerts, and goes on after an error", { statuses: [503] }, async (page) => {
+  await sendExternalAlert("NodeDiskFull");
+  const { team } = await eventually(
+    () => notifications.find((n) => n.labels.alertname === "GPUWorkloadBlocked").labels,
+  );
+  await page.goto(`./team?team=${team}`);
+  await shows(page.locator("main"), /NodeDiskFull.*From Prometheus/);
+  const asked = [];
+  await page.route("**/silences/create*", (route) => {
+    asked.push(new URLSearchParams(route.request().postData()).get("alertname"));
+    const failure = { status: 503, json: { status: "error", error: "too busy" } };
+    return route.fulfill(asked.length === 1 ? failure : { json: { status: "success", data: {} } });
+  });
+  await button(page, "Silence all").click();
+  await page.getByLabel("Your name").fill("Bob");
+  await page.getByLabel("Comment").fill("Known");
+  await button(page, "Create silence").click();
+  await shows(page.getByRole("dialog"), /Silenced [1-9]\d* of \d+\..*too busy/);
+  assert.ok(!asked.includes("NodeDiskFull"));
+  assert.equal(await page.getByRole("dialog").getByRole("checkbox").count(), 1, "only the failed one is left");
+});
+
+uiTest("a whole node is silenced", {}, async (page) => {
+  await openNotification(page, "GPULost");
+  await link(page, "gpu-eu-01-node-00006").click();
+  await button(page, "Silence node").click();
+  await page.getByLabel("Your name").fill("Bob");
+  await page.getByLabel("Comment").fill("New baseboard");
+  await button(page, "Create silence").click();
+  await hasState("GPULost", "suppressed");
+  await page.goto("./alerts?tab=silences");
+  await button(page.getByRole("row", { name: /All of Varve's alerts.*New baseboard/ }), "Expire").click();
+  await button(page, "Expire it, and notify again").click();
+  await hasState("GPULost", "active");
+});
+
+uiTest("a rack is silenced for a planned window", {}, async (page) => {
+  await openNotification(page, "GPURackCoolingFailure");
+  const day = new Date(Date.now() + 3 * 86400_000).toISOString().slice(0, 10);
+  await button(page, "Silence rack").click();
+  const dialog = page.getByRole("dialog");
+  await dialog.getByLabel("From").fill(`${day}T08:00`);
+  await dialog.getByLabel("Until").fill(`${day}T10:30`);
+  await page.getByLabel("Your name").fill("Bob");
+  await page.getByLabel("Comment").fill("New pump");
+  await button(page, "Create silence").click();
+  await shows(page.locator("main"), /All of Varve's alerts.*Silence planned by Bob.*New pump/);
+  const { startsAt, endsAt } = (await api("silences")).silences.find((s) => s.planned);
+  assert.deepEqual([startsAt, endsAt], [`${day}T02:30:00Z`, `${day}T05:00:00Z`], "the browser is in India");
+  await hasState("GPURackCoolingFailure", "active");
+  await button(page.locator(".silence", { hasText: "New pump" }), "Expire").click();
+  await button(page, "Cancel it").click();
+  await page.getByText("New pump").waitFor({ state: "detached" });
+});
 
 uiTest("a GPU has fallen off the bus", {}, async (page) => {
   await openNotification(page, "GPULost");
@@ -116,7 +205,7 @@ uiTest("a node is silenced ahead of a reboot", { path: "node?node=gpu-eu-01-node
   await page.getByLabel("Your name").fill("Bob");
   await page.getByLabel("Comment").fill("<b>Reboot</b>");
   await page.keyboard.press("Enter");
-  await shows(page.locator("main"), /GPUMissing Silenced by Bob.*<b>Reboot<\/b>/);
+  await shows(page.locator("main"), /GPUMissing on gpu-eu-01-node-00015: Silenced by Bob.*<b>Reboot<\/b>/);
   await page.goto("./alerts?tab=silences");
   await shows(card(page, "Silences"), "GPUMissinggpu-eu-01-node-00015");
 });

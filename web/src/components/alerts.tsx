@@ -13,10 +13,13 @@ import type { Mark } from "./chart";
 import { Badge, Card, Loaded, Notice } from "./layout";
 import { Markdown } from "./markdown";
 import type { Scope } from "./panels";
-import { SilenceButton, SilenceNote } from "./silences";
+import { ExternalNote, SilenceButton, SilenceNote } from "./silences";
 
 export const useEpisodes = ({ labels, window }: Scope, time = window.end) =>
   useLoad((api) => loadEpisodes(api, labels, window, time), [labels, window, time, useNow()]);
+
+export const firingOf = (episodes: Load<Episode[]>) =>
+  episodes.data?.filter((e) => e.activeNow && e.labels.alertname).map((e) => e.labels) ?? [];
 
 const urgency = (e: Episode) => severities[e.severity].rank;
 
@@ -99,7 +102,7 @@ function Ongoing({ episodes, lead }: { episodes: Episode[]; lead: string }) {
       <span>
         <b>{episodes[0].name}</b> {subject && <a href={subject.link}>{subject.name}</a>}
         {episodes.length > 1 && ` and ${episodes.length - 1} more`}{" "}
-        <SilenceButton alerts={episodes.map((e) => e.labels)} />
+        <ExternalNote alerts={episodes.map((e) => e.labels)} /> <SilenceButton alerts={episodes.map((e) => e.labels)} />
       </span>
     );
   };
@@ -186,6 +189,9 @@ function Kind({ episodes, runbook }: { episodes: Episode[]; runbook: Runbook }) 
   const [shown, setShown] = useState(3);
   const { name, severity, activeNow, labels } = episodes[0];
   const xid = labels.xid ? runbook.xid(labels.xid) : undefined;
+  const { isExternal } = useSilences();
+  const ownTab = activeNow ? undefined : "rules";
+  const detailsTab = isExternal(labels) ? "history" : ownTab; // The other tabs have only Varve's rules.
   const entry = labels.alertname ? runbook.alert(name) : (xid ?? runbook.alert(remedies[labels.reason]));
   const xidPrefix = labels.alertname ? `XID ${labels.xid}: ` : ""; // A fault has the XID in its name.
   const meaning = xid ? xidPrefix + xid.meaning : entry?.meaning;
@@ -214,7 +220,7 @@ function Kind({ episodes, runbook }: { episodes: Episode[]; runbook: Runbook }) 
           <b>What to do:</b> <Markdown tokens={entry.action} /> <a href={runbookLink(entry.alert)}>Runbook</a>
         </p>
       ) : (
-        <a href={href("alerts", { tab: activeNow ? undefined : "rules", q: name })}>Details</a>
+        <a href={href("alerts", { tab: detailsTab, q: name })}>Details</a>
       )}
     </li>
   );
@@ -231,6 +237,7 @@ function Occurrence(episode: Episode) {
         {formatEpisode(episode)}
         {end > start && ` (${formatLength(episode)})`}
       </span>
+      {activeNow && <ExternalNote alerts={[labels]} />}
       {activeNow && muted && <SilenceNote silence={muted.silence} />}
     </div>
   );

@@ -10,7 +10,7 @@ import { formatAge } from "../lib/time";
 import { href } from "../lib/url";
 import { Badge, Card, Loaded } from "./layout";
 import { clusterColumn } from "./panels";
-import { SilenceButton, SilenceNote } from "./silences";
+import { ExternalNote, SilenceButton, SilenceNote } from "./silences";
 import { type Column, Table } from "./table";
 
 /** With room for this many, the alerts need not be loaded again when the silences arrive. */
@@ -108,6 +108,7 @@ function Symptoms({ problem: { symptoms, more }, node, live }: { problem: Proble
       {[...silences].map((silence) => (
         <SilenceNote silence={silence} />
       ))}
+      {live && !more && <ExternalNote alerts={symptoms.map((s) => s.labels)} />}
       {live && !more && <SilenceButton alerts={symptoms.map((s) => s.labels)} />}
     </span>
   );

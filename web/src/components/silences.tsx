@@ -3,17 +3,20 @@ import type { ComponentChildren } from "preact";
 import { useState } from "preact/hooks";
 import { Client, type Labels, useLoad, useSession } from "../lib/api";
 import { formatSpan } from "../lib/format";
+import { groupBy } from "../lib/math";
 import { subjectOf } from "../lib/model";
 import {
   type Proposal,
   type Silence,
   SilencesContext,
   alertKey,
+  alertmanagerLink,
+  loadExternalAlerts,
   loadSilences,
   targetOf,
   useSilences,
 } from "../lib/silences";
-import { parseTime, useNow } from "../lib/time";
+import { clock, parseTime, useNow } from "../lib/time";
 import { Segmented, Select } from "./controls";
 import { Dialog, LabelList, Notice } from "./layout";
 
@@ -22,11 +25,15 @@ export function SilencesProvider({ children }: { children: ComponentChildren }) 
   const { alertmanager, matchers, scopes } = useSession();
   const enabled = alertmanager && !matchers.length;
   const load = useLoad(async (api) => (enabled ? loadSilences(api) : { silences: [], muted: new Map() }), [useNow(30)]);
+  const external = useLoad(loadExternalAlerts, [useNow(30)]);
+  const isExternal = (alert: Labels) => external.data?.keys.has(alertKey(alert)) ?? false;
   // The dialog is here, because a refresh can remove the button that has opened it.
   const [proposal, propose] = useState<Proposal>();
   const muted = (alert: Labels) => (load.data?.muted.size ? load.data.muted.get(alertKey(alert)) : undefined);
   return (
-    <SilencesContext value={{ enabled, canChange: scopes.includes("silence"), load, muted, propose }}>
+    <SilencesContext
+      value={{ enabled, canChange: scopes.includes("silence"), load, muted, external, isExternal, propose }}
+    >
       {load.error && (
         <Notice tone="warning">
           <b>Silences are unavailable, so somebody may already be working on an alert.</b>{" "}
@@ -43,9 +50,10 @@ export function SilencesProvider({ children }: { children: ComponentChildren }) 
 }
 
 export function SilenceButton({ alerts, subject, text = "Silence" }: Proposal & { text?: string }) {
-  const { enabled, muted, propose } = useSilences();
-  const audible = alerts.filter((alert) => alert.alertname && !muted(alert));
-  if (!enabled || (!audible.length && !subject)) return null;
+  const { enabled, muted, external, isExternal, propose } = useSilences();
+  const audible = alerts.filter((alert) => alert.alertname && !muted(alert) && !isExternal(alert));
+  const awaitsOrigins = !external.data && !external.error;
+  if (!enabled || awaitsOrigins || (!audible.length && !subject)) return null;
   return (
     <button class={subject ? undefined : "small"} onClick={() => propose({ alerts: audible, subject })}>
       {text}
@@ -53,18 +61,83 @@ export function SilenceButton({ alerts, subject, text = "Silence" }: Proposal & 
   );
 }
 
+/** Offers to silence a node or a rack as a whole. */
+export function SilenceWholeButton({ subject, text }: { subject: Labels; text: string }) {
+  const { enabled, propose } = useSilences();
+  return enabled ? <button onClick={() => propose({ alerts: [subject], subject })}>{text}</button> : null;
+}
+
+/** Marks those of some firing alerts that Prometheus has sent, and links to where they can be silenced. */
+export function ExternalNote({ alerts }: { alerts: Labels[] }) {
+  const { external, isExternal } = useSilences();
+  if (external.error && alerts.some((alert) => alert.alertname)) {
+    return (
+      <span class="muted" title={external.error.message}>
+        Origin unknown
+      </span>
+    );
+  }
+  const alertmanager = external.data?.alertmanager;
+  const hasSeveralNames = alerts.some((alert) => alert.alertname !== alerts[0].alertname);
+  return (
+    <>
+      {[...groupBy(alerts.filter(isExternal), (alert) => alert.alertname)].map(([name, [alert]]) => (
+        <span class="muted">
+          {hasSeveralNames ? `${name} is from Prometheus.` : "From Prometheus."}{" "}
+          {alertmanager && (
+            <a href={alertmanagerLink(alertmanager, alert)} target="_blank" rel="noreferrer">
+              Open in Alertmanager
+            </a>
+          )}
+        </span>
+      ))}
+    </>
+  );
+}
+
+export const targetName = (target: Labels) => target.alertname ?? "All of Varve's alerts";
+
+/** Lists the silences of a rack, a node or a GPU that the page's alerts do not show, such as planned ones. */
+export function IdleSilences({ subject, firing }: { subject: Labels; firing: Labels[] }) {
+  const { load, muted } = useSilences();
+  const shown = new Set(firing.map((alert) => muted(alert)?.silence));
+  const applies = (target: Labels = {}) => {
+    const shared = ["cluster", "rack", "node", "uuid"].filter((name) => target[name] && subject[name]);
+    return shared.some((name) => name !== "cluster") && shared.every((name) => target[name] === subject[name]);
+  };
+  const idle = load.data?.silences.filter((s) => applies(s.target) && !shown.has(s));
+  if (!idle?.length) return null;
+  return (
+    <Notice>
+      {idle.map((silence) => (
+        <div>
+          <b>{targetName(silence.target!)}</b> on {subjectOf(silence.target!)?.name}: <SilenceNote silence={silence} />
+        </div>
+      ))}
+    </Notice>
+  );
+}
+
 /** Says who has silenced an alert, or else offers to do so. */
 export function SilenceOf({ alert }: { alert: Labels }) {
   const muted = useSilences().muted(alert);
-  return muted ? <SilenceNote silence={muted.silence} /> : <SilenceButton alerts={[alert]} />;
+  return (
+    <>
+      <ExternalNote alerts={[alert]} />{" "}
+      {muted ? <SilenceNote silence={muted.silence} /> : <SilenceButton alerts={[alert]} />}
+    </>
+  );
 }
 
 export function SilenceNote({ silence }: { silence?: Silence }) {
   if (!silence) return <span class="silence">Silenced in Alertmanager, from outside this tenant</span>;
   const end = parseTime(silence.endsAt);
+  const when = silence.planned
+    ? `for ${formatSpan(parseTime(silence.startsAt), end)}`
+    : `until ${formatSpan(end, end)}`;
   return (
     <span class="silence">
-      Silenced by <b>{silence.createdBy}</b> until {formatSpan(end, end)}: <q>{silence.comment}</q>{" "}
+      {silence.planned ? "Silence planned" : "Silenced"} by <b>{silence.createdBy}</b> {when}: <q>{silence.comment}</q>{" "}
       <ExpireButton key={silence.id} silence={silence} />
     </span>
   );
@@ -84,7 +157,7 @@ function ExpireButton({ silence }: { silence: Silence }) {
       </button>{" "}
       {asked && (
         <button class="small" onClick={expire}>
-          Expire it, and notify again
+          {silence.planned ? "Cancel it" : "Expire it, and notify again"}
         </button>
       )}
       {error && <Notice tone="bad">{error.message}</Notice>}
@@ -93,10 +166,11 @@ function ExpireButton({ silence }: { silence: Silence }) {
 }
 
 /** Says exactly what a silence will match. */
-function Target({ target: { alertname, ...labels } }: { target: Labels }) {
+function Target({ target }: { target: Labels }) {
+  const { alertname: _name, ...labels } = target;
   return (
     <span>
-      <b>{alertname}</b> {subjectOf(labels) && `on ${subjectOf(labels)!.name}`}
+      <b>{targetName(target)}</b> {subjectOf(labels) && `on ${subjectOf(labels)!.name}`}
       <LabelList labels={labels} />
     </span>
   );
@@ -105,11 +179,21 @@ function Target({ target: { alertname, ...labels } }: { target: Labels }) {
 const durations = { "1h": "1 hour", "4h": "4 hours", "12h": "12 hours", "3d": "3 days", "14d": "14 days" };
 const AUTHOR_KEY = "varve.author";
 
+/** Returns the parameters for the dialog's times, which are in the browser's zone. Either may be empty. */
+function windowOf(from: string, until: string, duration: string) {
+  const start = from ? parseTime(from) : undefined;
+  if (!until) return { start, duration };
+  const seconds = Math.round(parseTime(until) - (start ?? clock()));
+  if (seconds <= 0) throw new Error("The silence must end after it starts.");
+  return { start, duration: `${seconds}s` };
+}
+
 function SilenceDialog({ alerts, subject, onClose }: Proposal & { onClose(): void }) {
   const { canChange, load } = useSilences();
   const { credential } = useSession();
   const [choices, setChoices] = useState(alerts);
   const [duration, setDuration] = useState("4h");
+  const [until, setUntil] = useState("");
   const [error, setError] = useState("");
   const [busy, setBusy] = useState(false);
   // Each becomes a silence of its own.
@@ -120,11 +204,33 @@ function SilenceDialog({ alerts, subject, onClose }: Proposal & { onClose(): voi
     if (!keys.length) throw new Error("Choose an alert.");
     const author = String(form.get("author")).trim();
     localStorage.setItem(AUTHOR_KEY, author);
+    const common = {
+      ...windowOf(String(form.get("from")), until, duration),
+      author,
+      comment: String(form.get("comment")),
+    };
+    const failures: string[] = [];
     for (const key of keys) {
       const target = targetOf(byKey.get(key)!);
-      await new Client().post("silences/create", { ...target, duration, author, comment: String(form.get("comment")) });
-      setChoices((all) => all.filter((alert) => alertKey(alert) !== key)); // A retry must not repeat it.
+      try {
+        await new Client().post("silences/create", { ...target, ...common });
+        setChoices((all) => all.filter((alert) => alertKey(alert) !== key)); // A retry must not repeat it.
+      } catch (error) {
+        failures.push(`${targetName(target)}: ${(error as Error).message}.`);
+      }
     }
+    if (failures.length) {
+      throw new Error(
+        `Silenced ${keys.length - failures.length} of ${keys.length}. ${[...new Set(failures)].join(" ")}`,
+      );
+    }
+  };
+  // Whoever picks single alerts no longer means the whole subject.
+  const addAlert = (alertname: string) =>
+    setChoices([...choices.filter((c) => c.alertname), { ...subject, alertname }]);
+  const chooseDuration = (chosen: string) => {
+    setDuration(chosen);
+    setUntil("");
   };
   const submit = async (event: Event) => {
     event.preventDefault();
@@ -153,8 +259,18 @@ function SilenceDialog({ alerts, subject, onClose }: Proposal & { onClose(): voi
             <Target target={targetOf(alert)} />
           </label>
         ))}
-        {subject && <AlertPicker onPick={(alertname) => setChoices([...choices, { ...subject, alertname }])} />}
-        <Segmented label="Duration" options={durations} value={duration} onChange={setDuration} />
+        {subject && <AlertPicker onPick={addAlert} />}
+        <Segmented label="Duration" options={durations} value={until ? "" : duration} onChange={chooseDuration} />
+        <div class="controls">
+          <label class="field">
+            From (default: now)
+            <input name="from" type="datetime-local" />
+          </label>
+          <label class="field">
+            Until (optional)
+            <input type="datetime-local" value={until} onInput={(e) => setUntil(e.currentTarget.value)} />
+          </label>
+        </div>
         <label class="field">
           Comment
           <input name="comment" placeholder="What is being done, or a ticket" required autofocus autocomplete="off" />

@@ -1,15 +1,18 @@
 // Alertmanager's silences, as ruler/silence.go serves them.
 import { createContext } from "preact";
 import { useContext } from "preact/hooks";
-import type { Client, Labels, Load } from "./api";
+import { type Client, type Labels, type Load, selector } from "./api";
 
 export interface Silence {
   id: string;
+  startsAt: string;
+  /** Whether it has yet to start. */
+  planned?: boolean;
   endsAt: string;
   createdBy: string;
   comment: string;
   matchers: string[];
-  /** The alert name and the subject. Only a silence that has them can be expired here. */
+  /** The subject and, unless that is silenced as a whole, the alert name. Varve expires no silence without it. */
   target?: Labels;
 }
 
@@ -38,6 +41,24 @@ export async function loadSilences(api: Client): Promise<SilenceList> {
   return { silences, muted };
 }
 
+/** The firing alerts that Prometheus has sent; see ruler/external.go. */
+interface ExternalAlerts {
+  /** By alertKey. */
+  keys: Set<string>;
+  alertmanager?: string;
+}
+
+export async function loadExternalAlerts(api: Client): Promise<ExternalAlerts> {
+  const { alerts, alertmanager } = await api.get<{ alerts: Labels[]; alertmanager?: string }>("alerts/external");
+  return { keys: new Set(alerts.map(alertKey)), alertmanager };
+}
+
+/** Links to an alert in Alertmanager's UI. It uses few labels, because relabeling may have changed others. */
+export function alertmanagerLink(base: string, alert: Labels) {
+  const filter = selector(pick(alert, ["alertname", "node", "instance"]));
+  return `${base}/#/alerts?silenced=true&inhibited=true&filter=${encodeURIComponent(filter)}`;
+}
+
 /** Returns those of the named labels that have a value. */
 export function pick(labels: Partial<Labels>, names: string[]): Labels {
   return Object.fromEntries(names.filter((name) => labels[name]).map((name) => [name, labels[name]!]));
@@ -45,6 +66,7 @@ export function pick(labels: Partial<Labels>, names: string[]): Labels {
 
 /** What the dialog offers to silence. With a subject, it also offers that subject's other alerts. */
 export interface Proposal {
+  /** One without an alertname stands for a whole node or rack. */
   alerts: Labels[];
   subject?: Labels;
 }
@@ -55,6 +77,8 @@ interface Silences {
   canChange: boolean;
   load: Load<SilenceList>;
   muted(alert: Labels): Muted | undefined;
+  external: Load<ExternalAlerts>;
+  isExternal(alert: Labels): boolean;
   propose(proposal: Proposal): void;
 }
 

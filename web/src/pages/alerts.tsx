@@ -2,7 +2,7 @@ import { createContext } from "preact";
 import { useContext } from "preact/hooks";
 import { Search, Segmented, searchFilter } from "../components/controls";
 import { Badge, Card, Empty, Facts, LabelList, Loaded, Notice, PageHeader, Tile } from "../components/layout";
-import { SilenceNote, SilenceOf } from "../components/silences";
+import { ExternalNote, SilenceNote, SilenceOf, targetName } from "../components/silences";
 import { Table } from "../components/table";
 import { type Labels, useLoad, useSession } from "../lib/api";
 import { compareText, format, formatSpan, plural } from "../lib/format";
@@ -74,7 +74,7 @@ function Silences({ restricted }: { restricted: boolean }) {
   if (restricted) return <Notice>A credential that is restricted to some series sees no silences.</Notice>;
   if (!enabled) return <Notice>To see and create silences, start this querier with --alertmanager.url.</Notice>;
   return (
-    <Card title="Silences" note="Create one from an alert, or on the page of a GPU or a node.">
+    <Card title="Silences" note="Create one from an alert, or on the page of a GPU, a node or a rack.">
       <Loaded load={load} what="the silences">
         {({ silences, muted }) => (
           <Table
@@ -83,7 +83,7 @@ function Silences({ restricted }: { restricted: boolean }) {
             limit={25}
             empty={silences.length ? "No silence matches." : "Nothing is silenced."}
             columns={[
-              { title: "Alert", value: (s) => s.target?.alertname },
+              { title: "Alert", value: (s) => s.target && targetName(s.target) },
               {
                 title: "Subject",
                 value: (s) => subjectOf(s.target ?? {})?.name ?? s.matchers.join(", "),
@@ -130,7 +130,12 @@ function TeamAlerts() {
                 link: (l) => runbook?.alert(l.alertname) && runbookLink(l.alertname),
               },
               { title: "Subject", value: (l) => subjectOf(l)?.name, link: (l) => subjectOf(l)?.link },
-              { title: "Meaning", wrap: true, value: (l) => runbook?.alert(l.alertname)?.meaning },
+              {
+                title: "Meaning",
+                wrap: true,
+                value: (l) => runbook?.alert(l.alertname)?.meaning ?? "",
+                render: (l) => [runbook?.alert(l.alertname)?.meaning, " ", <ExternalNote alerts={[l]} />],
+              },
             ]}
           />
         )}

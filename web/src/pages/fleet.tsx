@@ -1,7 +1,7 @@
 import type { ComponentChildren } from "preact";
 import { useMemo } from "preact/hooks";
 
-import { AlertBanner, AlertsCard, marksOf, useEpisodes } from "../components/alerts";
+import { AlertBanner, AlertsCard, firingOf, marksOf, useEpisodes } from "../components/alerts";
 import { Attention, type Troubled } from "../components/attention";
 import { MarksContext } from "../components/chart";
 import { FilterChips, Segmented, TimePicker, searchFilter, searchWords, useDraft } from "../components/controls";
@@ -11,6 +11,7 @@ import { GroupMap, looksOf } from "../components/groupmap";
 import { HeatMap } from "../components/heatmap";
 import { Card, Empty, Loaded, PageHeader, Swatch } from "../components/layout";
 import { GPUTiles, RackPanels, StatesPanel, columns } from "../components/panels";
+import { IdleSilences, SilenceWholeButton } from "../components/silences";
 import { Table } from "../components/table";
 import { type Client, type Sample, selector, useLoad, useSession } from "../lib/api";
 import { type Coloring, colorings } from "../lib/coloring";
@@ -31,6 +32,7 @@ import {
   workloadKey,
 } from "../lib/model";
 import { type Filter, type Group, MAX_ROWS, Overview, type Summary, total } from "../lib/overview";
+import { pick } from "../lib/silences";
 import { useTheme } from "../lib/theme";
 import { DAY, HOUR, type Window, setWindow, steps, timeParam, useWindow } from "../lib/time";
 import { choice, param, setParams } from "../lib/url";
@@ -53,6 +55,8 @@ function currentFilter(): Filter {
   const state = Object.hasOwn(states, param("state")) ? (param("state") as State) : undefined;
   return { cluster, rack, team, state, words: searchWords() };
 }
+
+const currentRack = () => pick({ cluster: param("cluster"), rack: param("rack") }, ["cluster", "rack"]);
 
 /** Returns the window up to the instant that the page shows. Once the slider has chosen one, the page is not live. */
 function untilShown(window: Window): Window {
@@ -82,6 +86,7 @@ export function FleetPage() {
       <PageHeader title={param("rack") ? `Rack ${param("rack")}` : "Fleet"} below={live ? "Live" : formatTime(time)}>
         <FilterChips names={[...filterNames, "state"]} />
         {param("rack") && <ExternalLinks labels={{ cluster: param("cluster"), rack: param("rack") }} window={window} />}
+        {param("rack") && <SilenceWholeButton text="Silence rack" subject={currentRack()} />}
         <TimePicker window={shown} onChange={setWindow} />
       </PageHeader>
       {searchWords().length > 0 && <Found words={searchWords()} window={window} />}
@@ -300,6 +305,7 @@ function RackLayout({ totals, map, workloads, time, window }: Moment & Parts) {
   return (
     <MarksContext value={marksOf(episodes.data)}>
       <AlertBanner load={episodes} window={untilShown(window)} />
+      <IdleSilences subject={currentRack()} firing={firingOf(episodes)} />
       {totals && <GPUTiles totals={totals} linked />}
       <AlertsCard load={episodes} note="Of this rack, and of its nodes, GPUs and workloads" wide />
       <RackPanels {...scope} />

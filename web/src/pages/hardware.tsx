@@ -1,5 +1,5 @@
 // The pages of a node and of a GPU.
-import { AlertBanner, AlertsCard, marksOf, useEpisodes } from "../components/alerts";
+import { AlertBanner, AlertsCard, firingOf, marksOf, useEpisodes } from "../components/alerts";
 import { MarksContext } from "../components/chart";
 import { TimePicker } from "../components/controls";
 import { Diagnostics } from "../components/diagnostics";
@@ -15,7 +15,7 @@ import {
   WorkloadHistory,
   columns,
 } from "../components/panels";
-import { SilenceButton, SilenceNote } from "../components/silences";
+import { IdleSilences, SilenceButton, SilenceWholeButton } from "../components/silences";
 import { Table } from "../components/table";
 import { TicketButton } from "../components/ticket";
 import type { Episode } from "../lib/alerts";
@@ -37,7 +37,7 @@ import {
   workloadName,
 } from "../lib/model";
 import { loadNodeStatus } from "../lib/outages";
-import { pick, useSilences } from "../lib/silences";
+import { pick } from "../lib/silences";
 import { DAY, HOUR, type Window, formatDuration, setWindow, steps, useNow, useWindow, withLastStep } from "../lib/time";
 import { param } from "../lib/url";
 
@@ -59,17 +59,12 @@ const absent = (noun: string) => (
 /** All alerts of a node, its GPUs and its ports have these labels. */
 const nodeOf = (labels: Labels) => pick(labels, ["cluster", "node"]);
 
-const firingOf = (episodes: Load<Episode[]>) =>
-  episodes.data?.filter((e) => e.activeNow && e.labels.alertname).map((e) => e.labels) ?? [];
-
 export function NodePage() {
   const labels = { cluster: param("cluster") || undefined, node: param("node") };
   const { load, window, episodes, first } = useGPUs(labels);
   const firing = firingOf(episodes);
   const firingThen = episodes.data?.filter((e) => e.ongoing && e.labels.alertname).map((e) => e.labels) ?? [];
-  const { muted } = useSilences();
   const subject = pick({ ...labels, ...first }, ["cluster", "rack", "node"]);
-  const own = firing.filter((l) => l.node && !muted(l)).map(({ alertname }) => ({ ...nodeOf(subject), alertname }));
   const clusters = [...new Set(load.data?.map((gpu) => gpu.labels.cluster))];
   return (
     <>
@@ -79,9 +74,7 @@ export function NodePage() {
         below={first?.model}
       >
         <ExternalLinks labels={subject} window={window} />
-        {load.data && clusters.length < 2 && (
-          <SilenceButton text="Silence node" alerts={own} subject={nodeOf(subject)} />
-        )}
+        {load.data && clusters.length < 2 && <SilenceWholeButton text="Silence node" subject={nodeOf(subject)} />}
         <TimePicker window={window} onChange={setWindow} />
       </PageHeader>
       {clusters.length > 1 && (
@@ -131,27 +124,6 @@ function NodeStatus({ labels: { cluster, node }, window }: Scope) {
       {labels.failure && [". ", <a href={links.failure(labels.failure)}>See the failure</a>]}
     </Notice>
   ));
-}
-
-/** Lists the silences of a node or a GPU that the page's alerts do not show, such as those for a planned reboot. */
-function IdleSilences({ subject, firing }: { subject: Labels; firing: Labels[] }) {
-  const { load, muted } = useSilences();
-  const shown = new Set(firing.map((alert) => muted(alert)?.silence));
-  const applies = (target: Labels = {}) => {
-    const shared = ["cluster", "rack", "node", "uuid"].filter((name) => target[name] && subject[name]);
-    return shared.some((name) => name !== "cluster") && shared.every((name) => target[name] === subject[name]);
-  };
-  const idle = load.data?.silences.filter((s) => applies(s.target) && !shown.has(s));
-  if (!idle?.length) return null;
-  return (
-    <Notice>
-      {idle.map((silence) => (
-        <div>
-          <b>{silence.target!.alertname}</b> <SilenceNote silence={silence} />
-        </div>
-      ))}
-    </Notice>
-  );
 }
 
 function NodeFailures({ labels, window }: Scope) {
