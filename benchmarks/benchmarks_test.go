@@ -483,6 +483,14 @@ func TestCommands(t *testing.T) {
 				"history | 90d | varve | 18 | 0", "history | 90d-india | varve | 18 | 0", "history | 90d, refresh | varve | 13 | 0",
 			},
 		},
+		"site": {
+			[]string{"site", "--nodes=1", "--duration=2m", "--settle=0s", "--min-cpu=0", store("varve")},
+			[]string{"Query CPU, ms: workloads, memory", "Failed writes | 0"},
+		},
+		"day of a site": {
+			[]string{"site", "--nodes=1", "--day", "--interval=1h", store("varve")},
+			[]string{"Deduplicated samples, MB", "Stored, MB"},
+		},
 		"today": {
 			[]string{"today", "--dir=" + t.TempDir(), "--nodes=2", "--hostname=mixed", "--min-cpu=0", store("varve")},
 			[]string{"Start alone, blocks written | 0", "Today, by team, raw, CPU ms"},
@@ -575,7 +583,7 @@ func TestLoad(t *testing.T) {
 	active := map[string]int{}
 	ended := 0
 	for round := range l.rounds(f.Duration) {
-		for i := range l.requestsPerRound() {
+		for i := range l.requestsIn(round) {
 			req, err := decodeRequest(s.request(round, i))
 			require.NoError(t, err)
 			for _, ts := range req.Timeseries {
@@ -626,6 +634,26 @@ func TestLoadOfHistogramsWithUniqueLabels(t *testing.T) {
 	require.Len(t, byLabelSet, l.series())
 }
 
+func TestSiteScattersEachScrapeOverAllQueues(t *testing.T) {
+	c := siteCommand{Nodes: 1, Duration: time.Minute, Interval: time.Minute, Queues: 8}
+	l, err := c.newLoad(t.Context(), time.Date(2024, 1, 20, 12, 0, 0, 0, time.UTC))
+	require.NoError(t, err)
+	require.Equal(t, 2*c.Queues, l.requestsIn(0))
+	s := l.newStream(endpoint{}).senders[0]
+	seen := map[string]bool{}
+	for i := range l.requestsIn(0) {
+		req, err := decodeRequest(s.request(0, i))
+		require.NoError(t, err)
+		scrapes := map[int64]bool{}
+		for _, ts := range req.Timeseries {
+			seen[fmt.Sprint(ts.Labels)] = true
+			scrapes[ts.Samples[0].Timestamp] = true
+		}
+		require.Len(t, scrapes, 4, "one replica's scrapes of the node's four exporters")
+	}
+	require.Equal(t, l.series(), len(seen))
+}
+
 func BenchmarkLoad(b *testing.B) {
 	f := loadFlags{
 		Profile: fleet.Default25, Duration: time.Hour, Interval: time.Minute, Batch: 2000, Senders: 1,
@@ -635,7 +663,7 @@ func BenchmarkLoad(b *testing.B) {
 	require.NoError(b, err)
 	s := l.newStream(endpoint{}).senders[0]
 	for i := 0; b.Loop(); i++ {
-		s.request(1, i%l.requestsPerRound())
+		s.request(1, i%l.requestsIn(1))
 	}
 	b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N*f.Batch), "ns/sample")
 }

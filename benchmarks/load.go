@@ -61,6 +61,7 @@ type load struct {
 	start    int64    // of round 0, in Unix milliseconds
 	metrics  []templateMetric
 	hostname hostnameSpelling // for encodeHistory
+	recorded *recording       // If set, a stream sends this instead of the metrics.
 }
 
 // templateMetric holds the simulated values of a metric, by GPU and round.
@@ -120,7 +121,12 @@ func newLoad(f loadFlags, gpus int, now time.Time) (*load, error) {
 func (l *load) gpus() int { return l.nodes * l.nodeSize }
 
 // series returns the number of active series, which is also that of the samples in a round without stale markers.
-func (l *load) series() int { return l.seriesPerMetric() * len(l.metrics) }
+func (l *load) series() int {
+	if l.recorded != nil {
+		return l.recorded.series
+	}
+	return l.seriesPerMetric() * len(l.metrics)
+}
 
 // seriesPerMetric returns the number of active series of one metric, in all tenants and HA replicas.
 func (l *load) seriesPerMetric() int { return l.Tenants * l.gpus() * len(l.replicas) }
@@ -246,12 +252,18 @@ type sender struct {
 
 func (l *load) nodesPerRequest() int { return max(1, l.Batch/gpusPerNode/len(l.metrics)) }
 
-func (l *load) requestsPerRound() int {
+func (l *load) requestsIn(round int) int {
+	if l.recorded != nil {
+		return len(l.recorded.requests[round])
+	}
 	return len(l.replicas) * ((l.nodes + l.nodesPerRequest() - 1) / l.nodesPerRequest())
 }
 
 // request returns the ith request of a round. It is valid until the next call.
 func (s *sender) request(round, i int) []byte {
+	if s.recorded != nil {
+		return s.recorded.requests[round][i]
+	}
 	s.enc.Reset()
 	replica := i % len(s.replicas)
 	first := i / len(s.replicas) * s.nodesPerRequest()
@@ -342,8 +354,8 @@ func (l *load) newStream(e endpoint) *stream {
 
 // sendUntil sends the rounds before end. Each is complete before the next begins, which keeps every series in order.
 func (s *stream) sendUntil(ctx context.Context, end int) error {
-	requests := s.Tenants * s.requestsPerRound()
 	for ; s.round < end; s.round++ {
+		requests := s.Tenants * s.requestsIn(s.round)
 		var taken atomic.Int64
 		group, ctx := errgroup.WithContext(ctx)
 		for _, sender := range s.senders {

@@ -8,7 +8,7 @@ import (
 	"github.com/varvedb/varve/pkg/remotewrite"
 )
 
-// runReport holds the results of the run and today commands.
+// runReport holds the results of the run, site and today commands.
 type runReport struct {
 	load     *load
 	protocol remotewrite.Protocol
@@ -85,6 +85,11 @@ func (r *runReport) check(t *target, q query, body []byte) error {
 	if r.load.HA { // Only Varve deduplicates by the replica label, so compare only stores of the same kind.
 		key += t.Kind
 	}
+	return r.compare(key, t, q, body)
+}
+
+// compare notes how a response differs from the first one with the same key.
+func (r *runReport) compare(key string, t *target, q query, body []byte) error {
 	if r.checkers[key] == nil {
 		r.checkers[key] = &checker{}
 	}

@@ -103,12 +103,18 @@ func bucketDir(dir string) string { return filepath.Join(dir, "data", "bucket") 
 
 // compactAll runs Varve in dir until it has compacted and downsampled the bucket and deleted the superseded blocks.
 func compactAll(ctx context.Context, t *target, dir string, args ...string) error {
+	_, err := measureCompactAll(ctx, t, dir, args...)
+	return err
+}
+
+// measureCompactAll is like compactAll, and returns what Varve has used, including its start.
+func measureCompactAll(ctx context.Context, t *target, dir string, args ...string) (usage, error) {
 	s, err := startStore(ctx, t, dir, append(args, "--compactor.interval=500ms", "--compactor.wait-period=1ms",
 		"--compactor.deletion-delay=1ms",
 		// The server raises the deletion delay to visible-after - sync-interval + query.timeout, here about 1.5s.
 		"--query.timeout=1ms", "--bucket-store.sync-interval=500ms", "--ingester.visible-after=2s")...)
 	if err != nil {
-		return err
+		return usage{}, err
 	}
 	defer s.kill()
 	// A pass may leave work for the next, so wait until the bucket has not changed for longer than the deletion delay.
@@ -136,7 +142,8 @@ func compactAll(ctx context.Context, t *target, dir string, args ...string) erro
 		return passes == quietPasses, nil
 	})
 	if err != nil {
-		return err
+		return usage{}, err
 	}
-	return s.stop()
+	u, err := s.usage()
+	return u, errors.Join(err, s.stop())
 }
