@@ -48,7 +48,8 @@ func TestKubePrometheusSeries(t *testing.T) {
 	}
 	require.Len(t, c.valuesOf("node_cpu_seconds_total", "cpu"), 2*192*8)
 	require.Len(t, c.valuesOf("kube_node_status_allocatable", "resource"), 2*9)
-	require.ElementsMatch(t, c.valuesOf("node_infiniband_info", "device"), c.valuesOf("node_infiniband_state_id", "device"))
+	devices := c.valuesOf("node_infiniband_info", "device")
+	require.ElementsMatch(t, devices, c.valuesOf("node_infiniband_state_id", "device"))
 
 	for _, name := range []string{"pod", "uid"} {
 		values := slices.Sorted(slices.Values(c.valuesOf("kube_pod_info", name)))
