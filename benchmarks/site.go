@@ -95,7 +95,8 @@ func (c *siteCommand) newLoad(ctx context.Context, now time.Time) (_ *load, err 
 	rounds := 1 + l.rounds(c.Duration) // measureWrites takes a further round to create the series.
 	if c.Day {
 		l.Duration = dayLength
-		l.start = now.Add(-2 * dayLength).Truncate(dayLength).UnixMilli() // Yesterday may not be due for compaction.
+		// Varve would cut a small head of any earlier day into one block, instead of the usual twelve.
+		l.start = now.Add(-dayLength).Truncate(dayLength).UnixMilli()
 		rounds = l.rounds(dayLength)
 	}
 	l.recorded, err = recordSite(ctx, l, rounds, c.Queues)
@@ -177,7 +178,8 @@ func (r *runner) compactVarve(ctx context.Context) (cpu time.Duration, size int6
 	if err := s.stop(); err != nil {
 		return 0, 0, err
 	}
-	u, err := measureCompactAll(ctx, s.target, s.dir)
+	// The compactor leaves yesterday open for uploads until a few hours after midnight.
+	u, err := measureCompactAll(ctx, s.target, s.dir, "--clock-skew=6h")
 	if err != nil {
 		return 0, 0, err
 	}
