@@ -36,7 +36,7 @@ type seriesIndex struct {
 	numNames  atomic.Int64 // The label names in the postings.
 
 	mu      sync.RWMutex // Guards the fields below, and the lists of series in sets and metrics.
-	sets    map[source.SetKey]*labelSet
+	sets    *source.SetTable[*labelSet]
 	metrics map[string]*metric
 	lastID  struct{ series, set, metric uint64 }
 
@@ -84,7 +84,7 @@ func newSeriesIndex(onSeries func(*Series, int, int)) *seriesIndex {
 	return &seriesIndex{
 		onSeries: onSeries,
 		postings: index.NewMemPostings(),
-		sets:     map[source.SetKey]*labelSet{},
+		sets:     source.NewSetTable[*labelSet](),
 		metrics:  map[string]*metric{},
 	}
 }
@@ -101,6 +101,17 @@ func (h *Head) NumSeriesOf(name string) uint64 {
 		return 0
 	}
 	return uint64(m.numSeries)
+}
+
+// StoredLabels returns the head's own copy of key, if a series has that label set.
+func (h *Head) StoredLabels(key source.SetKey) (_ source.SetKey, ok bool) {
+	h.index.mu.RLock()
+	defer h.index.mu.RUnlock()
+	set := h.index.sets.Get(key)
+	if set == nil {
+		return source.SetKey{}, false
+	}
+	return set.Key(), true
 }
 
 // search returns the position of a metric's series in set.series, which must be sorted, and whether it exists.
@@ -150,7 +161,7 @@ func (x *seriesIndex) lookup(ls series.LabelBytes) *Series {
 	name, key := source.Split(ls)
 	x.mu.RLock()
 	defer x.mu.RUnlock()
-	set := x.sets[key]
+	set := x.sets.Get(key)
 	m := x.metrics[name]
 	if set == nil || m == nil {
 		return nil
@@ -170,19 +181,19 @@ func (x *seriesIndex) getOrCreate(ls series.LabelBytes, w *wal) *Series {
 	if m == nil {
 		x.lastID.metric++
 		m = x.addMetric(x.lastID.metric, name)
-		putMetric(&w.queued, m)
+		putMetric(w.queue(), m)
 	}
-	set := x.sets[key]
+	set := x.sets.Get(key)
 	if set == nil {
 		x.lastID.set++
 		set = x.addSet(x.lastID.set, key)
-		putSet(&w.queued, set)
+		putSet(w.queue(), set)
 	}
 	s := set.get(m)
 	if s == nil {
 		x.lastID.series++
 		s = x.addSeries(x.lastID.series, set, m)
-		putSeries(&w.queued, s)
+		putSeries(w.queue(), s)
 	}
 	if w.queued.Len() >= definitionRecordBytes {
 		w.endQueuedRecord()
@@ -205,7 +216,7 @@ func (x *seriesIndex) addSet(id uint64, key source.SetKey) *labelSet {
 	set := &labelSet{LabelSet: source.NewLabelSet(key), id: id}
 	x.list = set.Append(x.list[:0])
 	set.shardKey = x.hasher.SliceID(x.list).ShardKey()
-	x.sets[set.Key()] = set
+	x.sets.Add(set)
 	x.setsByID.add(id, set)
 
 	if x.symbols == nil || x.symbols.Len() > maxScratchSymbols {
@@ -297,7 +308,7 @@ func (x *seriesIndex) remove(set *labelSet, members []*Series, r *removal) {
 	}
 	set.series = slices.DeleteFunc(set.series, x.isRemoved)
 	if len(set.series) == 0 {
-		delete(x.sets, set.Key())
+		x.sets.Delete(set.Key())
 		x.setsByID.remove(set.id)
 		r.sets = append(r.sets, set)
 	}

@@ -222,7 +222,7 @@ func (r *replayer) defineSet(id uint64, labels []byte) {
 		return
 	}
 	_, key := source.Split(labels)
-	set := x.sets[key]
+	set := x.sets.Get(key)
 	if set == nil {
 		set = x.addSet(id, key)
 	}

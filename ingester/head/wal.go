@@ -44,6 +44,10 @@ type wal struct {
 	summary     walSummary
 	frame       []byte // A buffer.
 	err         error  // The error of the first commit that failed.
+
+	// buffers holds *[]byte for records of definitions. Without it, new series would leave five times their labels as
+	// garbage. A pool empties itself, so a tenant keeps no buffer once its series exist.
+	buffers sync.Pool
 }
 
 // walSummary says what has been committed to a WAL. It has a file of its own, which each commit overwrites. The log
@@ -210,6 +214,22 @@ func (w *wal) logRequest(samples []byte, times Range) error {
 // several times its size in memory, and the new series of one request can have 100 MB of labels.
 const definitionRecordBytes = 1 << 20
 
+// takeBuffer returns an empty slice, with the capacity of an earlier one if possible.
+func (w *wal) takeBuffer() []byte {
+	if b, ok := w.buffers.Get().(*[]byte); ok {
+		return (*b)[:0]
+	}
+	return nil
+}
+
+// queue returns the record to which definitions are added. The caller must hold queueMu.
+func (w *wal) queue() *encoding.Encbuf {
+	if w.queued.B == nil {
+		w.queued.B = w.takeBuffer()
+	}
+	return &w.queued
+}
+
 // endQueuedRecord makes further definitions go to a new record. The caller must hold queueMu.
 func (w *wal) endQueuedRecord() {
 	if w.queued.Len() > 0 {
@@ -225,8 +245,8 @@ func (w *wal) logDefinitions() error {
 	w.queuedRecords = nil
 	w.queueMu.Unlock()
 
-	var body []byte
 	for _, record := range records {
+		body := w.takeBuffer()
 		body = snappy.Encode(body[:cap(body)], record)
 		if err := w.logRecord(w.definitions, definitionsSequence, body); err != nil {
 			return err
@@ -234,6 +254,8 @@ func (w *wal) logDefinitions() error {
 		if err := w.logRecord(w.log, definitionsSequence, body); err != nil {
 			return err
 		}
+		w.buffers.Put(&record)
+		w.buffers.Put(&body)
 	}
 	return nil
 }
