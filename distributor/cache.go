@@ -6,6 +6,7 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
@@ -20,7 +21,7 @@ import (
 //
 // A GPU has about a hundred series that differ only in the metric name. An entry therefore consists of two interned
 // fragments, the name and the remaining labels. This cuts memory use to a quarter and keeps the compared bytes in the
-// CPU cache.
+// CPU cache. If the process has an ingester, the cache does not even hold those bytes itself; see borrow.go.
 //
 // Entries leave only when they have gone unused; see sweep. A full cache admits no more, because senders cycle through
 // their series: evicting one to admit another would make every lookup a miss, instead of only those of the excess.
@@ -106,7 +107,11 @@ const (
 )
 
 func newLabelCache(budget cacheBudget, hash func([]byte) uint64) *labelCache {
-	return &labelCache{hashBytes: hash, budget: budget}
+	return &labelCache{
+		hashBytes: hash,
+		fragments: fragmentTable{fragments: source.NewSetTable[*fragment]()},
+		budget:    budget,
+	}
 }
 
 // hash returns the hash of raw labels. Its upper half selects the stripe, and does not depend on the metric name.
@@ -167,22 +172,27 @@ func (e *cacheEntry) touch() {
 
 // prediction returns the entry's raw labels in the form that remotewrite.Cursor.Expect takes.
 func (e *cacheEntry) prediction() remotewrite.Prediction {
-	at := e.rest.nameOffset
-	return remotewrite.Prediction{Before: e.rest.raw[:at], Name: e.name.raw, After: e.rest.raw[at:]}
+	return remotewrite.Prediction{Before: e.rest.before(), Name: e.nameField(), After: e.rest.after()}
 }
 
-// matches reports whether raw equals e.rest with e.name inserted at its offset.
+// nameField returns the encoded __name__ label, which is empty if there is none.
+func (e *cacheEntry) nameField() series.LabelBytes { return e.name.after() }
+
+// rawLen returns the size of the raw labels.
+func (e *cacheEntry) rawLen() int { return e.name.len() + e.rest.len() }
+
+// matches reports whether raw equals e.rest with e.name inserted in its place.
 func (e *cacheEntry) matches(raw []byte) bool {
-	i := e.rest.nameOffset
-	j := i + len(e.name.raw)
-	return len(raw) == len(e.rest.raw)+len(e.name.raw) && bytes.Equal(raw[i:j], e.name.raw) &&
-		bytes.Equal(raw[:i], e.rest.raw[:i]) && bytes.Equal(raw[j:], e.rest.raw[i:])
+	i := int(e.rest.beforeLen)
+	j := i + e.name.len()
+	return len(raw) == e.rawLen() && bytes.Equal(raw[i:j], e.nameField()) &&
+		bytes.Equal(raw[:i], e.rest.before()) && bytes.Equal(raw[j:], e.rest.after())
 }
 
 func (e *cacheEntry) appendRaw(dst []byte) []byte {
-	dst = append(dst, e.rest.raw[:e.rest.nameOffset]...)
-	dst = append(dst, e.name.raw...)
-	return append(dst, e.rest.raw[e.rest.nameOffset:]...)
+	dst = append(dst, e.rest.before()...)
+	dst = append(dst, e.nameField()...)
+	return append(dst, e.rest.after()...)
 }
 
 // appendLabels appends the canonical labels of a valid entry to dst.

@@ -67,8 +67,8 @@ func newTestCache(maxBytes int64, hash func([]byte) uint64) *labelCache {
 // Senders cycle through their series. If a full cache evicted its oldest entry for each new one, it would have no hits
 // at all once the series no longer fit.
 func TestFullCacheMissesOnlyTheExcess(t *testing.T) {
-	// A series takes about 220 bytes (entryOverhead, fragmentOverhead and its label), so about 900 fit.
-	c := newTestCache(200_000, seededHash())
+	// A series takes about 190 bytes (entryOverhead, fragmentOverhead and its label), so about 900 fit.
+	c := newTestCache(170_000, seededHash())
 	keys := makeKeys("m", 0, 1000)
 	c.lookupAll(keys)
 	cached, _ := c.size()
@@ -81,7 +81,7 @@ func TestFullCacheMissesOnlyTheExcess(t *testing.T) {
 }
 
 func TestSweepMakesRoomForNewSeries(t *testing.T) {
-	c := newTestCache(200_000, seededHash())
+	c := newTestCache(170_000, seededHash())
 	steady := makeKeys("steady", 0, 100)
 	c.lookupAll(steady)
 	// A series is evicted by the second sweep after its last use. The cache thus holds at most three rounds and the
@@ -98,6 +98,9 @@ func TestSweepMakesRoomForNewSeries(t *testing.T) {
 func TestCacheEntryFitsCacheLine(t *testing.T) {
 	if n := unsafe.Sizeof(cacheEntry{}); n != 64 {
 		t.Errorf("got entry size %d, want 64", n)
+	}
+	if n := unsafe.Sizeof(fragment{}); n != 64 {
+		t.Errorf("got fragment size %d, want 64", n)
 	}
 }
 
@@ -140,7 +143,7 @@ func (c *labelCache) actualBytes() int64 {
 			total += e.size()
 		}
 	}
-	for _, p := range c.fragments.fragments {
+	for _, p := range c.fragments.all() {
 		total += p.size()
 	}
 	return total
@@ -222,8 +225,8 @@ func TestCacheMatchesModel(t *testing.T) {
 			}
 		}
 		c.close()
-		if n, bytes := c.size(); n != 0 || bytes != 0 || len(c.fragments.fragments) != 0 {
-			t.Fatalf("closed cache has %d entries, %d bytes, %d fragments", n, bytes, len(c.fragments.fragments))
+		if n, bytes := c.size(); n != 0 || bytes != 0 || len(c.fragments.all()) != 0 {
+			t.Fatalf("closed cache has %d entries, %d bytes, %d fragments", n, bytes, len(c.fragments.all()))
 		}
 	})
 }

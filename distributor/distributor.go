@@ -53,6 +53,7 @@ type Distributor struct {
 	hash       func([]byte) uint64 // For the label caches.
 	instances  func() int          // See SetInstanceCount.
 	catalog    *catalog.Catalog    // See SetCatalog. May be nil.
+	labelStore LabelStore          // See SetLabelStore. May be nil.
 	logger     *slog.Logger
 	metrics    *metrics
 	tenants    tenants
@@ -155,5 +156,6 @@ func (d *Distributor) sweep() {
 	}
 	for _, t := range d.tenants.all() {
 		d.forget(t, t.cache.sweep())
+		d.SyncLabels(t.name)
 	}
 }

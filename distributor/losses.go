@@ -57,8 +57,9 @@ func (d *Distributor) recordLosses(t *tenantState, req *request) {
 		return
 	}
 	now := d.now()
+	var values valuePool
 	for _, l := range req.lost {
-		sent := l.entry.name.firstValue(model.MetricNameLabel)
+		sent := l.entry.name.firstValue(&values, model.MetricNameLabel)
 		metric := sent
 		if x := l.entry.nonCanonical; x != nil && x.renamed {
 			metric = firstValue(x.labels, model.MetricNameLabel)

@@ -183,7 +183,7 @@ func (d *Distributor) scan(t *tenantState, req *request, p remotewrite.Protocol,
 func (req *request) countLabels(s *remotewrite.Series, e *cacheEntry, limit int) error {
 	const samplesPerCount = 64
 	times := 1 + (s.Samples.Len()+s.Histograms.Len())/samplesPerCount
-	req.labelBytes += times * (len(e.name.raw) + len(e.rest.raw))
+	req.labelBytes += times * e.rawLen()
 	if req.labelBytes <= limit {
 		return nil
 	}
@@ -549,7 +549,7 @@ func (d *Distributor) addMetadata(t *tenantState, req *request, e *cacheEntry, m
 	}
 	if f == nil {
 		if e != nil {
-			metricName := series.LabelBytes(e.name.raw).Get(model.MetricNameLabel)
+			metricName := e.nameField().Get(model.MetricNameLabel)
 			m.Family = familyName(metricName, m.Type)
 		}
 		var reason series.Reason
@@ -593,7 +593,7 @@ func (d *Distributor) commit(ctx context.Context, t *tenantState, req *request, 
 			t.limiter.charge(d.now(), -req.received)
 			return err
 		}
-		unused = req.cacheRefs(t.cache)
+		unused = d.cacheRefs(t, req)
 		d.noteLate(t.name, req)
 	}
 
@@ -629,15 +629,16 @@ func (d *Distributor) commit(ctx context.Context, t *tenantState, req *request, 
 
 // cacheRefs stores the series references that the appender has left in the batch. It returns the references that the
 // cache has replaced or cannot keep.
-func (req *request) cacheRefs(cache *labelCache) (unused []series.Ref) {
+func (d *Distributor) cacheRefs(t *tenantState, req *request) (unused []series.Ref) {
 	for i, e := range req.entries {
 		ref := req.batch.Entries[i].Ref
 		if ref == e.ref() {
 			continue
 		}
-		if old := cache.setRef(e, ref); old != (series.Ref{}) {
+		if old := t.cache.setRef(e, ref); old != (series.Ref{}) {
 			unused = append(unused, old)
 		}
+		d.borrowForNewSeries(t, e)
 	}
 	return unused
 }

@@ -1017,9 +1017,9 @@ func TestConcurrentWrites(t *testing.T) {
 		t.Errorf("got %d series, want 1100", n)
 	}
 	entries := int(srv.tenants.cachedSeries())
-	// A cached series takes over 200 bytes (entryOverhead and fragmentOverhead), so 30,000 bytes hold fewer than 150.
-	if entries > 150 {
-		t.Errorf("got %d cached series, want at most 150", entries)
+	// A cached series takes over 176 bytes (entryOverhead and fragmentOverhead), so 30,000 bytes hold at most 170.
+	if entries > 170 {
+		t.Errorf("got %d cached series, want at most 170", entries)
 	}
 }
 

@@ -156,6 +156,7 @@ func (h *tenantHead) evict(ctx context.Context, cutoff int64) error {
 	if err := h.cut(ctx, allSamples, cutoff); err != nil {
 		return err
 	}
+	h.ing.opts.OnEviction(h.name)
 	h.log.Info("evicted inactive series", "series_before", before, "series_after", h.db.NumSeries())
 	return nil
 }

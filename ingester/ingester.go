@@ -79,6 +79,9 @@ type Options struct {
 	// Shutdown is called if someone deletes files that the ingester is using, after the loss has been reported. The
 	// process must then call Close and exit. It may be nil, and must not block.
 	Shutdown func()
+	// OnEviction is called after inactive series have been evicted, and before the effect on memory is measured. It
+	// should release what refers to their labels; see Ingester.StoredLabels. It may be nil.
+	OnEviction func(tenant string)
 	// HostCrashed indicates that the host rebooted while a previous process was using the directory. The end of the
 	// WAL may never have reached the disk, which leaves no detectable corruption, so data loss is assumed.
 	HostCrashed bool
@@ -174,6 +177,9 @@ const lockFile = "lock~"
 func (opts *Options) setDefaults(memoryLimit int64) {
 	if opts.ReplicaLabels == nil {
 		opts.ReplicaLabels = func(string) []string { return nil }
+	}
+	if opts.OnEviction == nil {
+		opts.OnEviction = func(string) {}
 	}
 	if opts.BeforeAppend == nil {
 		opts.BeforeAppend = func(context.Context) error { return nil }

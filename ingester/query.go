@@ -214,3 +214,14 @@ func (i *Ingester) Tenants() (names []string) {
 	}
 	return names
 }
+
+// StoredLabels returns the copy of key in the tenant's head, if that is open and has the label set. A caller that keeps
+// the result needs no copy of its own, but should heed Options.OnEviction.
+func (i *Ingester) StoredLabels(tenant string, key source.SetKey) (_ source.SetKey, ok bool) {
+	h, err := i.acquire(tenant, forRead)
+	if err != nil || h == nil {
+		return source.SetKey{}, false
+	}
+	defer h.release()
+	return h.db.StoredLabels(key)
+}

@@ -63,7 +63,7 @@ func divideMemory(limit int64, roles gossip.Role) memoryShares {
 		pageCache:     limit / 32,
 		resultsCache:  limit / 32,
 		indexCache:    limit / 16,
-		labelCache:    limit / 8, // A GPU's series takes a fifth as much there as in the head.
+		labelCache:    limit / 8, // A series takes a fifth as much there as in the head, which has its labels.
 	}
 	if roles&gossip.Ingester == 0 {
 		shares.metadataCache = limit / 8
