@@ -204,7 +204,8 @@ func (i *Ingester) HeadStats(
 		return nil, err
 	}
 	defer h.release()
-	return local.HeadStats(ctx, h.db, selectors)
+	activeSince := i.now().Add(-seriesIdleTimeout)
+	return local.HeadStats(ctx, h.db, selectors, activeSince.UnixMilli())
 }
 
 // Tenants returns the names of the tenants that have a directory on this ingester, including closed ones.

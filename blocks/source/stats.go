@@ -15,6 +15,7 @@ type HeadStats struct {
 	MinTime, MaxTime int64 // In Unix milliseconds.
 
 	Metrics Counts              // Series by metric name.
+	Active  Counts              // Those of Metrics that are not stale, and have a recent sample.
 	Pairs   Counts              // Series by "name=value".
 	Bytes   Counts              // Memory by label name.
 	Values  map[string]Distinct // By label name.
@@ -30,7 +31,7 @@ const MaxStats = 10_000
 func NewHeadStats() *HeadStats {
 	return &HeadStats{
 		MinTime: math.MaxInt64, MaxTime: math.MinInt64,
-		Metrics: Counts{}, Pairs: Counts{}, Bytes: Counts{}, Values: map[string]Distinct{},
+		Metrics: Counts{}, Active: Counts{}, Pairs: Counts{}, Bytes: Counts{}, Values: map[string]Distinct{},
 	}
 }
 
@@ -43,6 +44,7 @@ func MergeHeadStats(heads []*HeadStats, replicas float64) *HeadStats {
 		all.MinTime = min(all.MinTime, h.MinTime)
 		all.MaxTime = max(all.MaxTime, h.MaxTime)
 		all.Metrics.add(h.Metrics)
+		all.Active.add(h.Active)
 		all.Pairs.add(h.Pairs)
 		all.Bytes.add(h.Bytes)
 		for name, values := range h.Values {
@@ -56,7 +58,7 @@ func MergeHeadStats(heads []*HeadStats, replicas float64) *HeadStats {
 	divide := func(n uint64) uint64 { return uint64(math.Ceil(float64(n) / replicas)) }
 	all.Series = divide(all.Series)
 	all.Chunks = divide(all.Chunks)
-	for _, counts := range []Counts{all.Metrics, all.Pairs, all.Bytes} {
+	for _, counts := range []Counts{all.Metrics, all.Active, all.Pairs, all.Bytes} {
 		for name, n := range counts {
 			counts[name] = divide(n)
 		}

@@ -12,15 +12,14 @@ import (
 	"github.com/varvedb/varve/ingester/head"
 )
 
-// HeadStats is source.Recent.HeadStats for one head.
-func HeadStats(ctx context.Context, h *head.Head, selectors [][]*labels.Matcher) (*source.HeadStats, error) {
+// HeadStats is source.Recent.HeadStats for one head. An active series has a sample since activeSince (Unix ms).
+func HeadStats(
+	ctx context.Context, h *head.Head, selectors [][]*labels.Matcher, activeSince int64,
+) (*source.HeadStats, error) {
 	c := headCounter{source.NewHeadStats()}
 	times := h.Stats().Times
 	c.MinTime = times.Min
 	c.MaxTime = times.Max
-	for s := range h.AllSeries() {
-		c.Chunks += uint64(s.NumChunks())
-	}
 
 	view := h.View(head.AllTime())
 	defer view.Close()
@@ -28,6 +27,10 @@ func HeadStats(ctx context.Context, h *head.Head, selectors [][]*labels.Matcher)
 	bySet := map[*source.LabelSet]uint64{}
 	count := func(s *head.Series) bool {
 		c.Series++
+		c.Chunks += uint64(s.NumChunks())
+		if last, stale := s.Last(); last >= activeSince && !stale {
+			c.Active[s.Name().Metric]++
+		}
 		byMetric[s.Name().Metric]++
 		bySet[s.Name().Set]++
 		return true
@@ -54,6 +57,8 @@ func HeadStats(ctx context.Context, h *head.Head, selectors [][]*labels.Matcher)
 	for _, name := range slices.Sorted(maps.Keys(byLabel)) {
 		c.addLabel(name, byLabel[name])
 	}
+	wasTruncated := func(metric string, _ uint64) bool { return c.Metrics[metric] == 0 }
+	maps.DeleteFunc(c.Active, wasTruncated)
 	return c.HeadStats, nil
 }
 

@@ -117,6 +117,7 @@ func fromHeadStats(in *storepb.HeadStats) *source.HeadStats {
 	s.Truncated = in.GetTruncated()
 	s.Estimated = in.GetEstimated()
 	maps.Copy(s.Metrics, in.GetSeriesByMetric())
+	maps.Copy(s.Active, in.GetActiveByMetric())
 	maps.Copy(s.Pairs, in.GetSeriesByPair())
 	maps.Copy(s.Bytes, in.GetBytesByLabel())
 	for name, d := range in.GetValuesByLabel() {

@@ -120,6 +120,7 @@ func toHeadStats(s *source.HeadStats) *storepb.HeadStats {
 		MinTime:        s.MinTime,
 		MaxTime:        s.MaxTime,
 		SeriesByMetric: s.Metrics,
+		ActiveByMetric: s.Active,
 		SeriesByPair:   s.Pairs,
 		BytesByLabel:   s.Bytes,
 		ValuesByLabel:  values,

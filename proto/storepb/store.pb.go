@@ -1519,6 +1519,7 @@ type HeadStats struct {
 	ValuesByLabel  map[string]*Distinct   `protobuf:"bytes,8,rep,name=values_by_label,json=valuesByLabel,proto3" json:"values_by_label,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	Truncated      bool                   `protobuf:"varint,9,opt,name=truncated,proto3" json:"truncated,omitempty"`
 	Estimated      bool                   `protobuf:"varint,10,opt,name=estimated,proto3" json:"estimated,omitempty"`
+	ActiveByMetric map[string]uint64      `protobuf:"bytes,11,rep,name=active_by_metric,json=activeByMetric,proto3" json:"active_by_metric,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -1621,6 +1622,13 @@ func (x *HeadStats) GetEstimated() bool {
 		return x.Estimated
 	}
 	return false
+}
+
+func (x *HeadStats) GetActiveByMetric() map[string]uint64 {
+	if x != nil {
+		return x.ActiveByMetric
+	}
+	return nil
 }
 
 // Distinct is a k-minimum-values sketch of a set of strings.
@@ -1900,7 +1908,7 @@ const file_store_proto_rawDesc = "" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12;\n" +
 	"\tselectors\x18\x02 \x03(\v2\x1d.varve.store.v1.LabelMatchersR\tselectors\"J\n" +
 	"\x11HeadStatsResponse\x12/\n" +
-	"\x05stats\x18\x02 \x01(\v2\x19.varve.store.v1.HeadStatsR\x05statsJ\x04\b\x01\x10\x02\"\xa3\x06\n" +
+	"\x05stats\x18\x02 \x01(\v2\x19.varve.store.v1.HeadStatsR\x05statsJ\x04\b\x01\x10\x02\"\xbf\a\n" +
 	"\tHeadStats\x12\x16\n" +
 	"\x06series\x18\x01 \x01(\x04R\x06series\x12\x16\n" +
 	"\x06chunks\x18\x02 \x01(\x04R\x06chunks\x12\x19\n" +
@@ -1912,7 +1920,8 @@ const file_store_proto_rawDesc = "" +
 	"\x0fvalues_by_label\x18\b \x03(\v2,.varve.store.v1.HeadStats.ValuesByLabelEntryR\rvaluesByLabel\x12\x1c\n" +
 	"\ttruncated\x18\t \x01(\bR\ttruncated\x12\x1c\n" +
 	"\testimated\x18\n" +
-	" \x01(\bR\testimated\x1aA\n" +
+	" \x01(\bR\testimated\x12W\n" +
+	"\x10active_by_metric\x18\v \x03(\v2-.varve.store.v1.HeadStats.ActiveByMetricEntryR\x0eactiveByMetric\x1aA\n" +
 	"\x13SeriesByMetricEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1a?\n" +
@@ -1924,7 +1933,10 @@ const file_store_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1aZ\n" +
 	"\x12ValuesByLabelEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12.\n" +
-	"\x05value\x18\x02 \x01(\v2\x18.varve.store.v1.DistinctR\x05value:\x028\x01\"8\n" +
+	"\x05value\x18\x02 \x01(\v2\x18.varve.store.v1.DistinctR\x05value:\x028\x01\x1aA\n" +
+	"\x13ActiveByMetricEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"8\n" +
 	"\bDistinct\x12\x14\n" +
 	"\x05count\x18\x01 \x01(\x04R\x05count\x12\x16\n" +
 	"\x06hashes\x18\x02 \x03(\x06R\x06hashes\"^\n" +
@@ -1956,7 +1968,7 @@ func file_store_proto_rawDescGZIP() []byte {
 	return file_store_proto_rawDescData
 }
 
-var file_store_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
+var file_store_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
 var file_store_proto_goTypes = []any{
 	(*LabelMatcher)(nil),      // 0: varve.store.v1.LabelMatcher
 	(*LabelMatchers)(nil),     // 1: varve.store.v1.LabelMatchers
@@ -1988,6 +2000,7 @@ var file_store_proto_goTypes = []any{
 	nil,                       // 27: varve.store.v1.HeadStats.SeriesByPairEntry
 	nil,                       // 28: varve.store.v1.HeadStats.BytesByLabelEntry
 	nil,                       // 29: varve.store.v1.HeadStats.ValuesByLabelEntry
+	nil,                       // 30: varve.store.v1.HeadStats.ActiveByMetricEntry
 }
 var file_store_proto_depIdxs = []int32{
 	0,  // 0: varve.store.v1.LabelMatchers.matchers:type_name -> varve.store.v1.LabelMatcher
@@ -2013,26 +2026,27 @@ var file_store_proto_depIdxs = []int32{
 	27, // 20: varve.store.v1.HeadStats.series_by_pair:type_name -> varve.store.v1.HeadStats.SeriesByPairEntry
 	28, // 21: varve.store.v1.HeadStats.bytes_by_label:type_name -> varve.store.v1.HeadStats.BytesByLabelEntry
 	29, // 22: varve.store.v1.HeadStats.values_by_label:type_name -> varve.store.v1.HeadStats.ValuesByLabelEntry
-	23, // 23: varve.store.v1.HeadStats.ValuesByLabelEntry.value:type_name -> varve.store.v1.Distinct
-	2,  // 24: varve.store.v1.Store.Lookup:input_type -> varve.store.v1.ScanRequest
-	8,  // 25: varve.store.v1.Store.Read:input_type -> varve.store.v1.ReadRequest
-	11, // 26: varve.store.v1.Store.Labels:input_type -> varve.store.v1.LabelsRequest
-	13, // 27: varve.store.v1.Store.Exemplars:input_type -> varve.store.v1.ExemplarsRequest
-	17, // 28: varve.store.v1.Store.Metadata:input_type -> varve.store.v1.MetadataRequest
-	20, // 29: varve.store.v1.Store.HeadStats:input_type -> varve.store.v1.HeadStatsRequest
-	24, // 30: varve.store.v1.Store.Versions:input_type -> varve.store.v1.VersionsRequest
-	10, // 31: varve.store.v1.Store.Lookup:output_type -> varve.store.v1.ScanFrame
-	10, // 32: varve.store.v1.Store.Read:output_type -> varve.store.v1.ScanFrame
-	12, // 33: varve.store.v1.Store.Labels:output_type -> varve.store.v1.LabelsFrame
-	16, // 34: varve.store.v1.Store.Exemplars:output_type -> varve.store.v1.ExemplarsResponse
-	18, // 35: varve.store.v1.Store.Metadata:output_type -> varve.store.v1.MetadataResponse
-	21, // 36: varve.store.v1.Store.HeadStats:output_type -> varve.store.v1.HeadStatsResponse
-	25, // 37: varve.store.v1.Store.Versions:output_type -> varve.store.v1.VersionsResponse
-	31, // [31:38] is the sub-list for method output_type
-	24, // [24:31] is the sub-list for method input_type
-	24, // [24:24] is the sub-list for extension type_name
-	24, // [24:24] is the sub-list for extension extendee
-	0,  // [0:24] is the sub-list for field type_name
+	30, // 23: varve.store.v1.HeadStats.active_by_metric:type_name -> varve.store.v1.HeadStats.ActiveByMetricEntry
+	23, // 24: varve.store.v1.HeadStats.ValuesByLabelEntry.value:type_name -> varve.store.v1.Distinct
+	2,  // 25: varve.store.v1.Store.Lookup:input_type -> varve.store.v1.ScanRequest
+	8,  // 26: varve.store.v1.Store.Read:input_type -> varve.store.v1.ReadRequest
+	11, // 27: varve.store.v1.Store.Labels:input_type -> varve.store.v1.LabelsRequest
+	13, // 28: varve.store.v1.Store.Exemplars:input_type -> varve.store.v1.ExemplarsRequest
+	17, // 29: varve.store.v1.Store.Metadata:input_type -> varve.store.v1.MetadataRequest
+	20, // 30: varve.store.v1.Store.HeadStats:input_type -> varve.store.v1.HeadStatsRequest
+	24, // 31: varve.store.v1.Store.Versions:input_type -> varve.store.v1.VersionsRequest
+	10, // 32: varve.store.v1.Store.Lookup:output_type -> varve.store.v1.ScanFrame
+	10, // 33: varve.store.v1.Store.Read:output_type -> varve.store.v1.ScanFrame
+	12, // 34: varve.store.v1.Store.Labels:output_type -> varve.store.v1.LabelsFrame
+	16, // 35: varve.store.v1.Store.Exemplars:output_type -> varve.store.v1.ExemplarsResponse
+	18, // 36: varve.store.v1.Store.Metadata:output_type -> varve.store.v1.MetadataResponse
+	21, // 37: varve.store.v1.Store.HeadStats:output_type -> varve.store.v1.HeadStatsResponse
+	25, // 38: varve.store.v1.Store.Versions:output_type -> varve.store.v1.VersionsResponse
+	32, // [32:39] is the sub-list for method output_type
+	25, // [25:32] is the sub-list for method input_type
+	25, // [25:25] is the sub-list for extension type_name
+	25, // [25:25] is the sub-list for extension extendee
+	0,  // [0:25] is the sub-list for field type_name
 }
 
 func init() { file_store_proto_init() }
@@ -2046,7 +2060,7 @@ func file_store_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_store_proto_rawDesc), len(file_store_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   30,
+			NumMessages:   31,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -161,7 +161,7 @@ func (ing *Ingester) HeadStats(
 	if m == nil || tenant != Tenant {
 		return nil, err
 	}
-	stats, err := local.HeadStats(ctx, m.Head, selectors)
+	stats, err := local.HeadStats(ctx, m.Head, selectors, 0)
 	if err != nil {
 		return stats, err
 	}
