@@ -166,10 +166,10 @@ func (c *Catalog) readUnlessRecent(ctx context.Context, tenant string) error {
 }
 
 // RulerObjects returns what a tenant has outside its prefix: its rule groups, the state that rulers save of them, the
-// records of groups that crashed a ruler, its queue of steps to compute (see package late), its statements, and
-// its operators' corrections.
+// records of groups that crashed a ruler, its queue of steps to compute (see package late), its statements, its
+// operators' corrections, and its record of reads.
 func (c *Catalog) RulerObjects(ctx context.Context, tenant string) (objects []string, _ error) {
-	for _, dir := range []string{"rules", "ruler", "quarantine", "late", "statements", "corrections"} {
+	for _, dir := range []string{"rules", "ruler", "quarantine", "late", "statements", "corrections", "reads"} {
 		prefix := fmt.Sprintf("__varve__/%s/%s/", dir, tenant)
 		names, err := bucket.List(bucket.WithoutCache(ctx), c.Bucket, prefix, objstore.WithRecursiveIter())
 		if err != nil {

@@ -1,0 +1,157 @@
+// Package usage records which metrics are read, reports what each costs and who needs it, and proposes relabeling rules
+// for the unused ones.
+//
+// Whoever applies a wrong proposal loses data. Wherever this package is unsure, it therefore takes a metric for used.
+package usage
+
+import (
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql/parser"
+
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// The bounds of a Record.
+const (
+	maxNames        = 20_000
+	maxNameBytes    = 200 // A longer name is kept as a pattern.
+	maxPatterns     = 1_000
+	maxPatternBytes = 4 << 10
+)
+
+// Record holds the time of the last read of a tenant's metrics, in Unix seconds. Records can be merged in any order,
+// and more than once.
+//
+// INVARIANT: it has every read after Since. To stay within its bounds, it forgets the oldest reads and advances Since.
+// A flood of reads can thus shorten the record, but cannot make a metric look unused.
+type Record struct {
+	Started int64 `json:"started"`
+	// Forgotten is the time of the latest read that may have been dropped, or 0.
+	Forgotten int64            `json:"forgotten,omitzero"`
+	Names     map[string]int64 `json:"names"`
+	// Patterns holds the selectors that do not list their metrics, such as {__name__=~"node_.+"} and {job="node"}.
+	Patterns map[string]int64 `json:"patterns"`
+}
+
+func newRecord(now int64) *Record {
+	return &Record{Started: now, Names: map[string]int64{}, Patterns: map[string]int64{}}
+}
+
+// Since returns the time from which the record is complete.
+func (r *Record) Since() time.Time { return time.Unix(max(r.Started, r.Forgotten), 0).UTC() }
+
+func (r *Record) add(selector []*labels.Matcher, now int64) {
+	names := listedNames(selector)
+	for _, name := range names {
+		advance(r.Names, name, now)
+	}
+	if len(names) == 0 {
+		advance(r.Patterns, patternOf(selector), now)
+	}
+	r.trim()
+}
+
+func (r *Record) merge(o *Record) {
+	r.Started = min(r.Started, o.Started)
+	r.Forgotten = max(r.Forgotten, o.Forgotten)
+	for name, t := range o.Names {
+		advance(r.Names, name, t)
+	}
+	for pattern, t := range o.Patterns {
+		advance(r.Patterns, pattern, t)
+	}
+	r.trim()
+}
+
+func advance(times map[string]int64, key string, t int64) {
+	if t > times[key] {
+		times[strings.Clone(key)] = t // The key may be part of a large request.
+	}
+}
+
+func (r *Record) trim() {
+	r.forgetOldest(r.Names, maxNames)
+	r.forgetOldest(r.Patterns, maxPatterns)
+}
+
+// forgetOldest reduces times to half of limit if it exceeds that limit, so that it rarely has to sort.
+func (r *Record) forgetOldest(times map[string]int64, limit int) {
+	if len(times) <= limit {
+		return
+	}
+	sorted := slices.Sorted(maps.Values(times))
+	last := sorted[len(sorted)-limit/2]
+	maps.DeleteFunc(times, func(_ string, t int64) bool { return t <= last })
+	r.Forgotten = max(r.Forgotten, last)
+}
+
+// listedNames returns the metrics that a selector names one by one, as up and {__name__=~"a|b"} do.
+func listedNames(selector []*labels.Matcher) []string {
+	isLong := func(name string) bool { return len(name) > maxNameBytes }
+	for _, m := range selector {
+		if m.Name != model.MetricNameLabel {
+			continue
+		}
+		if names := series.PossibleValues(m); len(names) > 0 && !slices.ContainsFunc(names, isLong) {
+			return names
+		}
+	}
+	return nil
+}
+
+// patternOf returns a selector of bounded length that matches at least the same metrics.
+func patternOf(selector []*labels.Matcher) string {
+	// Like a name, a pattern of names counts whatever the other labels are. Otherwise a dashboard with
+	// {__name__=~"node_.+", instance="$node"} would take an entry for each node.
+	hasNamePattern := slices.ContainsFunc(selector, func(m *labels.Matcher) bool {
+		return m.Name == model.MetricNameLabel && m.Type == labels.MatchRegexp && narrows(m)
+	})
+	var kept []string
+	size := 0
+	for _, m := range selector {
+		if !narrows(m) || (hasNamePattern && m.Name != model.MetricNameLabel) {
+			continue
+		}
+		text := m.String()
+		if size+len(text) < maxPatternBytes { // Leaving out a matcher only selects more.
+			kept = append(kept, text)
+			size += len(text) + len(",")
+		}
+	}
+	return "{" + strings.Join(kept, ",") + "}"
+}
+
+// narrows is false for the usual ways to select every series, such as __name__!="".
+func narrows(m *labels.Matcher) bool {
+	isRegexp := m.Type == labels.MatchRegexp
+	acceptsAll := isRegexp && m.Value == ".*"
+	acceptsNonEmpty := (isRegexp && m.Value == ".+") || (m.Type == labels.MatchNotEqual && m.Value == "")
+	acceptsAllNames := acceptsNonEmpty && m.Name == model.MetricNameLabel
+	return !acceptsAll && !acceptsAllNames
+}
+
+// SelectsAll reports whether a selector plainly matches every series.
+func SelectsAll(selector []*labels.Matcher) bool { return !slices.ContainsFunc(selector, narrows) }
+
+// AppendSelectors appends the selectors of all that an expression reads.
+func AppendSelectors(dst [][]*labels.Matcher, node parser.Node) [][]*labels.Matcher {
+	switch n := node.(type) {
+	case *parser.VectorSelector:
+		return append(dst, n.LabelMatchers)
+	case *parser.Call:
+		if n.Func.Name == "info" { // It reads this metric without naming it.
+			implied := labels.MustNewMatcher(labels.MatchEqual, model.MetricNameLabel, "target_info")
+			dst = append(dst, []*labels.Matcher{implied})
+		}
+	}
+	for child := range parser.ChildrenIter(node) {
+		dst = AppendSelectors(dst, child)
+	}
+	return dst
+}
