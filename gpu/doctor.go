@@ -1,7 +1,6 @@
 package gpu
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"fmt"
@@ -107,11 +106,7 @@ func (m *Model) Diagnose(ctx context.Context, query rules.QueryFunc, at time.Tim
 	// Several steps show how the energy counter grows, and let the model see GPUs that are rarely scraped.
 	const step = source.MinSilence - time.Minute
 	steps := rules.Steps{Start: at.Add(-3 * step).UnixMilli(), End: at.UnixMilli(), Interval: step.Milliseconds()}
-	var custom [][]byte
-	if p.Sources != "" {
-		custom = bytes.Split([]byte(p.Sources), []byte(sourceSeparator))
-	}
-	spec := m.Spec(nil, custom)
+	spec := m.Spec(nil, SplitSources(p.Sources))
 	for _, l := range spec.Losses(p.LostMetrics) { // First, because they explain much of what follows.
 		d.Problems = append(d.Problems, l.problem())
 	}

@@ -35,6 +35,14 @@ type Spec struct {
 // sourceSeparator joins a tenant's source files into one YAML stream.
 const sourceSeparator = "\n--- # Next file.\n"
 
+// SplitSources returns the files in Spec.Sources.
+func SplitSources(sources string) [][]byte {
+	if sources == "" {
+		return nil
+	}
+	return bytes.Split([]byte(sources), []byte(sourceSeparator))
+}
+
 // Spec returns the model of a tenant, given the groups that extend it and the source files. Parse must have accepted
 // them.
 func (m *Model) Spec(overrides []*rules.Group, sources [][]byte) *Spec {
