@@ -28,6 +28,7 @@ type exemplarQuerier struct {
 }
 
 func (q exemplarQuerier) Select(start, end int64, selectors ...[]*labels.Matcher) ([]exemplar.QueryResult, error) {
+	q.stores.recordRead(q.ctx, selectors...)
 	byTenant := map[string][]tenantSelector{}
 	for _, matchers := range selectors {
 		for _, s := range selectTenants(q.ctx, matchers) {

@@ -36,6 +36,7 @@ const (
 func (a *adapter) LabelNames(
 	ctx context.Context, hints *storage.LabelHints, matchers ...*labels.Matcher,
 ) ([]string, annotations.Annotations, error) {
+	a.stores.recordLookup(ctx, matchers)
 	u := a.newLabelUnion(ctx, hints)
 	for _, s := range selectTenants(ctx, matchers) {
 		names := u.lookup(s.ctx, listNames, noLimit, a.storedSelectors(s))
@@ -51,6 +52,9 @@ func (a *adapter) LabelNames(
 func (a *adapter) LabelValues(
 	ctx context.Context, name string, hints *storage.LabelHints, matchers ...*labels.Matcher,
 ) ([]string, annotations.Annotations, error) {
+	if name != model.MetricNameLabel { // Listing metrics is no use of them.
+		a.stores.recordLookup(ctx, matchers)
+	}
 	u := a.newLabelUnion(ctx, hints)
 	// s.tenant is set only in a request of several tenants, whose series get tenant.Label without storing it.
 	for _, s := range selectTenants(ctx, matchers) {

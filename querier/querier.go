@@ -1,6 +1,7 @@
 package querier
 
 import (
+	"context"
 	"log/slog"
 	"time"
 
@@ -16,6 +17,7 @@ import (
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/promparser"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/usage"
 	"github.com/varvedb/varve/querier/split"
 )
 
@@ -37,6 +39,10 @@ type Options struct {
 	Queriers func() []split.Querier
 	// Metadata describes the series that Varve records itself, by name.
 	Metadata map[string]metadata.Metadata
+	// Reads records which metrics are read. It is nil on a read-only server.
+	Reads *usage.Recorder
+	// Needs returns the metrics that a tenant must keep, or some of them and an error. It is required with Reads.
+	Needs func(ctx context.Context, tenant string) ([]usage.Need, error)
 	// Memory is shared by the budgets of all requests, and provides the tenants' limits. It defaults to twice
 	// Config.MaxMemory, without such limits.
 	Memory *budget.Pool
@@ -78,7 +84,7 @@ func New(cfg Config, opts Options) (*Querier, error) {
 	q.stores = &stores{
 		ingesters: opts.Ingesters, bucket: opts.Bucket, cfg: cfg, now: opts.Now, metrics: newMetrics(opts.Registerer),
 		completeSince: opts.IngestersCompleteSince, lostRanges: opts.LostRanges, bucketHangs: opts.BucketHangs,
-		aliases: alias.NewTable(cfg.MetricAliases), logger: opts.Logger,
+		aliases: alias.NewTable(cfg.MetricAliases), logger: opts.Logger, reads: opts.Reads,
 	}
 	// Callers of Options must not bypass q.stores, which limits a request to the series that its credential may read.
 	q.opts.Ingesters = nil
@@ -94,7 +100,9 @@ func New(cfg Config, opts Options) (*Querier, error) {
 
 // Engine returns the PromQL engine. It enforces the timeout, and the memory budget in a query's context. The caller
 // must limit concurrency.
-func (q *Querier) Engine() promql.QueryEngine { return q.cached }
+func (q *Querier) Engine() promql.QueryEngine {
+	return recordingEngine{next: q.cached, stores: q.stores}
+}
 
 // Queryable returns a merged view of the ingesters and the bucket. Query contexts must carry the tenants.
 func (q *Querier) Queryable() Queryable { return queryable{stores: q.stores} }

@@ -80,6 +80,13 @@ func (a *adapter) Select(
 	if isSeriesLookup(hints) {
 		r.mode = lookup
 	}
+	switch {
+	case a.usage != nil: // recordingEngine has seen this selector of a PromQL query.
+	case r.mode == lookup:
+		a.stores.recordLookup(ctx, matchers)
+	default:
+		a.stores.recordRead(ctx, matchers)
+	}
 
 	list := &seriesList{ctx: ctx}
 	for _, s := range selectTenants(ctx, matchers) {

@@ -25,6 +25,8 @@ type RequestOptions struct {
 	MaxResolution *time.Duration
 	// NoCache bypasses the results cache, which is then neither read nor written.
 	NoCache bool
+	// Unrecorded keeps the request out of the record of reads, because it only examines which metrics there are.
+	Unrecorded bool
 	// OnError, if set, is called with each ingester or bucket error. It must be safe for concurrent use.
 	OnError func(context.Context, error)
 

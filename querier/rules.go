@@ -64,7 +64,7 @@ func (q *Querier) evaluate(ctx context.Context, query rules.Query) (promql.Matri
 	if err := limiter.Check(query.Expr); err != nil {
 		return nil, classifyRuleError(ctx, err)
 	}
-	m, err := query.Exec(ctx, engine, q.Queryable())
+	m, err := query.Exec(ctx, recordingEngine{next: engine, stores: q.stores}, q.Queryable())
 	if err != nil {
 		return nil, classifyRuleError(ctx, err)
 	}

@@ -26,6 +26,7 @@ import (
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
+	"github.com/varvedb/varve/pkg/usage"
 )
 
 // Bucket lists and reads the blocks in the bucket. See store.Store for the methods.
@@ -50,6 +51,7 @@ type stores struct {
 	metrics   *metrics
 	logger    *slog.Logger
 	aliases   *alias.Table
+	reads     *usage.Recorder // may be nil
 
 	completeSince func() time.Time          // see Options.IngestersCompleteSince; may be nil
 	lostRanges    func() []series.LostRange // may be nil

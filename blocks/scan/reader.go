@@ -196,3 +196,21 @@ func (r *Reader) openFile(ctx context.Context, object string, file block.File) (
 		return f, f.MemorySize(), nil
 	})
 }
+
+// AddMetricBytes adds the compressed size of each metric in a block to sizes. It reads only the footers of the files.
+func (r *Reader) AddMetricBytes(ctx context.Context, tenant string, m *block.Manifest, sizes map[string]int64) error {
+	if m.Err() != nil {
+		return r.readError(ctx, tenant, m, m.Name(), m.Err())
+	}
+	for _, desc := range m.Data {
+		object := path.Join(block.TenantPrefix(tenant), desc.Name)
+		file, err := r.openFile(ctx, object, desc)
+		if err != nil {
+			return r.readError(ctx, tenant, m, object, err)
+		}
+		for _, metric := range desc.Metrics {
+			sizes[metric] += file.SectionSize(metric)
+		}
+	}
+	return nil
+}

@@ -26,6 +26,9 @@ func (s *server) run(ctx context.Context) error {
 		s.goBackground(func() { s.distributor.Run(backgroundCtx) })
 		s.goBackground(func() { s.reportLateSamples(backgroundCtx) })
 	}
+	if s.reads != nil {
+		s.goBackground(func() { s.reads.Run(backgroundCtx) })
+	}
 	// In a single process, left stays nil and so never ends awaitShutdown.
 	var left <-chan struct{}
 	if s.cluster != nil {
@@ -244,6 +247,7 @@ func (s *server) stop() error {
 	}{
 		{"http", true, s.stopHTTP},
 		{"background", true, s.background.Wait},
+		{"reads", s.reads != nil, s.reads.Close},
 		{"distributor", s.distributor != nil, s.stopDistributor},
 		{"cluster", s.cluster != nil, s.stopCluster},
 		{"bucket-store", s.bucketStore != nil, s.bucketStore.Close},

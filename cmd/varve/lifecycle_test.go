@@ -564,7 +564,10 @@ type crashingBucket struct {
 	beforeManifest  atomic.Pointer[func()] // Called once, before a manifest is uploaded.
 }
 
-func (b *crashingBucket) write(op func() error) error {
+func (b *crashingBucket) write(name string, op func() error) error {
+	if strings.HasPrefix(name, "__varve__/reads/") { // Saved in the background, which would make the count random.
+		return op()
+	}
 	n := b.writes.Add(1)
 	crashAt := b.crashAt.Load()
 	if crashAt > 0 && n >= crashAt {
@@ -579,11 +582,11 @@ func (b *crashingBucket) Upload(ctx context.Context, name string, r io.Reader, o
 			(*f)()
 		}
 	}
-	return b.write(func() error { return b.Bucket.Upload(ctx, name, r, o...) })
+	return b.write(name, func() error { return b.Bucket.Upload(ctx, name, r, o...) })
 }
 
 func (b *crashingBucket) Delete(ctx context.Context, name string) error {
-	return b.write(func() error { return b.Bucket.Delete(ctx, name) })
+	return b.write(name, func() error { return b.Bucket.Delete(ctx, name) })
 }
 
 func seconds(ms int64) string { return fmt.Sprintf("%.3f", float64(ms)/1000) }

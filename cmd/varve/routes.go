@@ -148,7 +148,7 @@ func (s *server) addQueryRoutes(t *routeTable) {
 	t.add(t.adminTenant, reports.ServeHTTP, capacity.ClosePath, capacity.ReopenPath)
 	t.add(t.readTenant, reports.ServeHTTP, capacity.SuspectsPath) // A ranking of only some nodes would mislead.
 
-	api(t.readTenant, "status/tsdb/blocks")
+	api(t.readTenant, "status/tsdb/blocks", "status/usage")
 	t.add(t.readTenant, s.serveTenantStatus, "/api/v1/status/tenant")
 	api(t.info, "status/buildinfo", "status/walreplay", "features", "openapi.yaml", "notifications",
 		"notifications/live", "scrape_pools", "scrape_pools/config", "targets", "targets/metadata",
@@ -168,7 +168,8 @@ func (s *server) addRulerRoutes(t *routeTable) {
 	rules := s.ruler.Handler().ServeHTTP
 	alerts := auth.Policy{Scope: auth.Read, Instead: "query ALERTS and ALERTS_FOR_WORKLOAD"}
 	t.add(alerts, rules, "/api/v1/rules", "/api/v1/alerts")
-	t.add(t.readTenant, rules, "/api/v1/gpu/doctor", "/api/v1/gpu/corrections")
+	t.add(t.readTenant, unrecorded(rules), "/api/v1/gpu/doctor") // Without GPUs, it counts all series.
+	t.add(t.readTenant, rules, "/api/v1/gpu/corrections")
 	t.add(t.adminTenant, rules, "/api/v1/admin/gpu/correct")
 	t.add(t.info, rules, "/api/v1/alertmanagers")
 	t.add(t.readTenant, rules, "/api/v1/silences")

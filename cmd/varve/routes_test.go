@@ -54,8 +54,9 @@ var access = map[string]string{
 		status/active_queries`,
 	"reader restricted": "status/tsdb alerts/external rules/backtest capacity capacity/prices gpu/runs",
 	"ruler":             "/config/v1/rules /config/v1/rules/{namespace} /config/v1/rules/{namespace}/{group}",
-	"reader":            "status/tsdb/blocks status/tenant rules alerts silences gpu/suspects gpu/doctor gpu/corrections",
-	"writer":            "write push /otlp/v1/metrics otlp/v1/metrics",
+	"reader": `status/tsdb/blocks status/tenant status/usage rules alerts silences gpu/suspects gpu/doctor
+		gpu/corrections`,
+	"writer": "write push /otlp/v1/metrics otlp/v1/metrics",
 	"admin operator": `admin/tsdb/delete_series admin/tsdb/deletions admin/tsdb/cancel_deletion
 		admin/tsdb/clean_tombstones admin/tsdb/snapshot rules/backfill admin/log admin/undo admin/erase
 		admin/billing/close admin/billing/reopen admin/gpu/correct`,

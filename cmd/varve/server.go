@@ -38,6 +38,7 @@ import (
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/usage"
 	"github.com/varvedb/varve/proto/clusterpb"
 	"github.com/varvedb/varve/querier"
 	"github.com/varvedb/varve/querier/api"
@@ -99,6 +100,7 @@ type server struct {
 	ingester    *ingester.Ingester
 	rangeCache  *rangecache.Reader
 	bucketStore *store.Store
+	reads       *usage.Recorder // Nil with --read-only.
 	querier     *querier.Querier
 	queryAPI    *api.API              // Nil without the querier role, although a ruler has a querier.
 	replicator  *replicate.Replicator // Nil if standalone.
@@ -188,6 +190,7 @@ func (s *server) initComponents() error {
 		{f.roles.Has(gossip.Ingester), s.initIngester},
 		{f.clustered(), s.initCluster},
 		{f.roles.Queries(), s.initBucketStore},
+		{f.roles.Queries() && !f.ReadOnly, s.initReads},
 		{f.roles.Queries(), s.initQuerier},
 		{f.roles.Has(gossip.Querier), s.initQueryAPI},
 		{f.roles.Writes(), s.initDistributor},
@@ -343,6 +346,8 @@ func (s *server) initQuerier() error {
 		Bucket:      s.bucketStore,
 		BucketHangs: s.bucket.Hanging,
 		LostRanges:  s.lostRanges,
+		Reads:       s.reads,
+		Needs:       s.metricNeeds,
 		Memory:      s.queries,
 		Logger:      s.log.With("component", "querier"),
 		Registerer:  s.registry,

@@ -249,6 +249,7 @@ func TestTenantDeletionEndsWithItsWindow(t *testing.T) {
 	s.mustAdmin("undo", url.Values{"id": {fmt.Sprint(s.logged(catalog.KindTenantDeletion)[0].ID)}})
 	s.requireValues("1450", count, pastDay(12))
 
+	firstRecord := s.usageReport().RecordedSince
 	s.deleteMatching("in") // It must not outlive the tenant.
 	_, err := s.catalogCommand("delete-tenant", "--tenant="+modelTenant)
 	require.NoError(t, err)
@@ -259,6 +260,7 @@ func TestTenantDeletionEndsWithItsWindow(t *testing.T) {
 	s.requireValues("", count, pastDay(12))
 	s.importSeries(pastSeries{"in", pastDay(0), pastDay(0).Add(time.Hour)})
 	s.requireValues("60", count, pastDay(12))
+	require.Greater(t, s.usageReport().RecordedSince, firstRecord, "the record of reads has outlived the tenant")
 }
 
 // An ingester that was cut off for a whole deletion first learns of it when it uploads.

@@ -84,6 +84,7 @@ func (a *API) routes(upstream http.Handler) map[string]*endpoint {
 	add(a.wrap(a.serveMetadata), a.queryGate, get, "/metadata")
 	add(a.forTenant(a.tsdbStatus), a.queryGate, get, "/status/tsdb")
 	add(a.forTenant(a.serveBlocks), a.queryGate, get, "/status/tsdb/blocks")
+	add(a.forTenant(a.serveUsage), a.queryGate, get, "/status/usage")
 	add(a.wrap(a.serveActiveQueries), nil, get, "/status/active_queries")
 	add(a.wrap(a.serveAllActiveQueries), nil, get, "/admin/active_queries")
 	add(a.wrap(a.serveBuildInfo), nil, get, "/status/buildinfo")
@@ -383,12 +384,17 @@ func parseOptions(
 	if err != nil {
 		return nil, err
 	}
+	recordRead, err := boolParam(form, "record_read", true)
+	if err != nil {
+		return nil, err
+	}
 
 	isFederation := e.name == "federate"
 	copiesData := e.remoteRead || isFederation
 	opts := querier.RequestOptions{
 		PartialResponse: partial && !e.noWarnings,
 		NoDedup:         !dedup,
+		Unrecorded:      !recordRead,
 		// Remote read and federation copy data to other servers, so they get each metric only under its stored name.
 		NoAliases: !aliases || copiesData,
 		// NoWarnings makes a bucket outage an error. Federation is exempt, because the ingesters hold all that it reads.

@@ -6,6 +6,7 @@ type Commands struct {
 	Query    queryCmd    `cmd:"" help:"Run a PromQL query on a server, or show its plan."`
 	Capacity capacityCmd `cmd:"" help:"Report on the use, waste, cost, failures and future of a GPU fleet."`
 	Billing  billingCmd  `cmd:"" help:"Close and reopen the months of the GPU ledger."`
+	Usage    usageCmd    `cmd:"" help:"Show the cost and use of each metric, and print rules that drop the unused ones."`
 	Import   importCmd   `cmd:"" help:"Import history from Prometheus, Thanos, Mimir or VictoriaMetrics."`
 	Export   exportCmd   `cmd:"" help:"Export samples as TSDB blocks, OpenMetrics text, or a Parquet or CSV table."`
 	Bucket   bucketCmd   `cmd:"" help:"Examine the bucket."`

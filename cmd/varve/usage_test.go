@@ -1,0 +1,262 @@
+package main
+
+import (
+	"encoding/json"
+	"fmt"
+	"net"
+	"net/http"
+	"net/url"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/golang/snappy"
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/model/relabel"
+	"github.com/prometheus/prometheus/prompb"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"go.yaml.in/yaml/v3"
+
+	"github.com/varvedb/varve/pkg/remotewrite"
+	"github.com/varvedb/varve/pkg/tenant"
+	"github.com/varvedb/varve/pkg/usage"
+)
+
+func (s *simulation) usageReport(args ...string) (report usage.Report) {
+	s.t.Helper()
+	out, err := s.client(append([]string{"usage", "--format=json", "--top=0"}, args...)...)
+	require.NoError(s.t, err)
+	require.NoError(s.t, json.Unmarshal([]byte(out), &report))
+	return report
+}
+
+// sendMetrics sends a recent series of each metric, whose job has the same name.
+func (s *simulation) sendMetrics(names ...string) {
+	for _, name := range names {
+		s.mustSend(s.now.Add(-time.Minute), s.now, 1, "__name__", name, "job", name)
+	}
+}
+
+func usageRulesFlag(t *testing.T, rules string) string {
+	dir := t.TempDir()
+	require.NoError(t, os.Mkdir(filepath.Join(dir, tenant.Default), 0o777))
+	file := "groups:\n- name: g\n  interval: 1y\n  rules:" + rules
+	require.NoError(t, os.WriteFile(filepath.Join(dir, tenant.Default, "rules.yml"), []byte(file), 0o666))
+	return "--rules.dir=" + dir
+}
+
+func TestUsageCountsReadsByAnyRoute(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0)
+	const all = "a b1 b2 target_info x"
+	s.sendMetrics(strings.Fields(all)...)
+
+	get := func(path, value string, header ...string) func() {
+		return func() {
+			code, body := s.server.send(t, http.MethodGet, path+url.QueryEscape(value), header...)
+			require.Equal(t, http.StatusOK, code, body)
+		}
+	}
+	query := func(expr string, header ...string) func() { return get("/api/v1/query?query=", expr, header...) }
+	remoteRead := func(kind prompb.ReadRequest_ResponseType) func() {
+		return func() {
+			body, err := (&prompb.ReadRequest{
+				AcceptedResponseTypes: []prompb.ReadRequest_ResponseType{kind},
+				Queries:               []*prompb.Query{{Matchers: []*prompb.LabelMatcher{{Name: "__name__", Value: "a"}}}},
+			}).Marshal()
+			require.NoError(t, err)
+			require.Equal(t, http.StatusOK, s.post("/api/v1/read", nil, snappy.Encode(nil, body)).Code)
+		}
+	}
+	graph := panel{query: "sum(a)", span: time.Hour, step: time.Minute, end: s.now.Truncate(time.Hour).Add(-3 * time.Hour)}
+	loadGraph := func() { s.load(graph) }
+	both := tenant.Default + "|other"
+
+	for _, tc := range []struct {
+		name string
+		read func()
+		want string
+	}{
+		{"instant query", query(`a + max_over_time(rate(b1[5m] @ 0)[5m:])`), "a b1"},
+		{"empty result", query(`a{job="none"}`), "a"},
+		{"range query", loadGraph, "a"},
+		{"cached result", func() { assert.Equal(t, 61, s.cachedSteps(loadGraph)) }, "a"},
+		{"list of names", query(`{__name__=~"a|b2"}`), "a b2"},
+		{"pattern", query(`{__name__=~"b.+", job="none"}`), "b1 b2"},
+		{"negation", query(`{__name__!~"b.+", job!=""}`), "a target_info x"},
+		{"no name", query(`{job="b1"}`), "b1"},
+		{"any name", query(`{__name__=~".+", job="b2"}`), "b2"},
+		{"everything", query(`{__name__!=""}`), all},
+		{"selector too long to keep", query(`{job=~"a|` + strings.Repeat("z", 5000) + `"}`), all},
+		{"alias", query(`y`), "x"},
+		{"info function", query(`info(a)`), "a target_info"},
+		{"several tenants", query(`a or b1{__tenant_id__="other"}`, tenant.Header, both), "a"},
+		{"another tenant", query(`a`, tenant.Header, "other"), ""},
+		{"remote read", remoteRead(prompb.ReadRequest_SAMPLES), "a"},
+		{"streamed remote read", remoteRead(prompb.ReadRequest_STREAMED_XOR_CHUNKS), "a"},
+		{"federation", get("/federate?match[]=", `{job=~"b.*"}`), "b1 b2"},
+		{"exemplars", get("/api/v1/query_exemplars?query=", "a"), "a"},
+		{"series", get("/api/v1/series?match[]=", "a"), "a"},
+		{"label names", get("/api/v1/labels?match[]=", "a"), "a"},
+		{"label values", get("/api/v1/label/job/values?match[]=", "a"), "a"},
+		{"all series", get("/api/v1/series?match[]=", `{__name__=~".+"}`), ""},
+		{"all label values", get("/api/v1/label/job/values", ""), ""},
+		{"metric names", get("/api/v1/label/__name__/values?match[]=", `{job="a"}`), ""},
+		{"doctor", get("/api/v1/gpu/doctor", ""), ""},
+		{"usage", get("/api/v1/status/usage", ""), ""},
+		{"opting out", get("/api/v1/query?record_read=false&query=", "a"), ""},
+	} {
+		s.setTime(s.now.Add(time.Second))
+		tc.read()
+		var read []string
+		for _, m := range s.usageReport().Metrics {
+			if m.LastRead.Unix() == s.now.Unix() {
+				read = append(read, m.Name)
+			}
+		}
+		assert.ElementsMatch(t, strings.Fields(tc.want), read, tc.name)
+	}
+}
+
+func TestUsageProposesOnlyUnusedMetrics(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0, usageRulesFlag(t, `
+  - {record: result, expr: 'input + {__name__=~"pattern_.+"} + {job="of_job", state="failed"}'}
+  - alert: Rare
+    expr: ruled_sum < 0
+    annotations:
+      a: '{{ printf "templated{%s}" "" | query }}'
+      b: '{{ query "{__name__=~\"quoted_.+\"}" }}'`))
+	needed := map[string]string{
+		"DCGM_FI_DEV_XID_ERRORS": "model", "node_network_receive_bytes_total": "pages",
+		"input": "rule result", "pattern_a": "rule result", "of_job": "rule result", "result": "rule result",
+		"ruled_sum": "rule Rare", "templated": "rule Rare", "quoted_a": "rule Rare",
+	}
+	unused := []string{"read_long_ago", "idle_bucket", "idle_sum", "idle_count", "a.b", "odd|.*\"\n\\é#: "}
+	kept := []string{
+		"aXb", "latency_bucket", "latency_count", "native_bucket", "ruled_count", "x", "x_count", "grown_sum",
+	}
+	for name := range needed {
+		kept = append(kept, name)
+	}
+	s.sendMetrics(slices.Concat(unused, kept)...)
+	s.result("read_long_ago", s.now)
+	started := s.now
+
+	s.restartAt(started.Add(2 * time.Hour))
+	kept = append(kept, "newcomer", "grown_bucket")
+	s.sendMetrics(slices.Concat(unused, kept)...)
+	s.result("aXb or latency_bucket or native or y", s.now)
+	s.restart()
+
+	report := s.usageReport()
+	require.Equal(t, started.Unix(), report.RecordedSince.Unix())
+	for _, m := range report.Metrics {
+		assert.Equal(t, needed[m.Name], strings.Join(m.NeededBy, ","), m.Name)
+	}
+	require.Equal(t, 3, s.usageReport("--unused-for=1h", "--metric=idle_sum").Total.Metrics, "a filter splits no family")
+	require.Zero(t, s.usageReport("--unused-for=1h55m", "--metric=read_long_ago").Total, "a repeat may be unsaved")
+
+	printed := func(format string) []byte {
+		out, err := s.client("usage", "--unused-for=1h", "--top=1", "--format="+format)
+		require.NoError(t, err)
+		require.Contains(t, out, "Saves 6 of 25 active series")
+		require.Contains(t, out, "Direct reads of the bucket are not counted")
+		return []byte(out)
+	}
+	var remoteWrite map[string][]*relabel.Config
+	require.NoError(t, yaml.Unmarshal(printed("prometheus"), &remoteWrite))
+	limits, err := tenant.ParseLimits(printed("varve"), tenant.Limits{})
+	require.NoError(t, err)
+	for format, rules := range map[string][]*relabel.Config{
+		"prometheus": remoteWrite["write_relabel_configs"], "varve": limits.For(tenant.Default).Relabeling.Rules,
+	} {
+		require.NoError(t, rules[0].Validate(model.UTF8Validation))
+		isKept := func(name string) bool {
+			return relabel.ProcessBuilder(labels.NewBuilder(labels.FromStrings("__name__", name)), rules...)
+		}
+		require.Equal(t, unused, slices.DeleteFunc(slices.Concat(unused, kept), isKept), format)
+	}
+
+	for flag, want := range map[string]string{
+		"--unused-for=3h":   "3h is longer than the record of reads",
+		"--unused-for=0":    "must be a positive duration",
+		"--unused-for=soon": "must be a positive duration",
+		"--metric=(":        "must be a regular expression",
+		"--format=varve":    "need --unused-for",
+	} {
+		_, err := s.client("usage", flag)
+		require.ErrorContains(t, err, want, flag)
+	}
+}
+
+func TestUsageShowsCosts(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0)
+	for pod, end := range map[string]time.Time{"a": s.now, "b": s.now, "ended": s.now.Add(-10 * time.Minute)} {
+		s.mustSend(end.Add(-time.Minute), end, 1, "__name__", "m", "job", "j", "pod", pod)
+	}
+	out, err := s.client("usage")
+	require.NoError(t, err)
+	require.Regexp(t, `(?s)\nm +2 +0 B +pod \(3\), job \(1\) +- .*recorded since.*Bytes per day are unknown`, out)
+
+	inspected := func(at time.Time) int64 {
+		out, err := s.catalogCommand("inspect", "--metric=m", "--format=json", "--time="+at.Format(time.RFC3339))
+		require.NoError(t, err)
+		var rows []struct{ Bytes int64 }
+		require.NoError(t, json.Unmarshal([]byte(out), &rows), out)
+		require.Positive(t, rows[0].Bytes)
+		return rows[0].Bytes
+	}
+	require.NoError(t, s.server.ingester.Flush(t.Context()))
+	s.restart()
+	require.InDelta(t, 12*inspected(s.now), s.usageReport().Total.BytesPerDay, 12, "a block of two hours")
+
+	yesterday := s.now.Truncate(day).Add(-day)
+	s.importSeries(pastSeries{"m", yesterday, yesterday.Add(day)})
+	s.restart()
+	require.InDelta(t, inspected(yesterday), s.usageReport().Total.BytesPerDay, 1, "a whole day")
+}
+
+func TestUsageCoversTheCluster(t *testing.T) {
+	t.Parallel()
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	seed := listener.Addr().String()
+	require.NoError(t, listener.Close())
+	bucket := writeConfig(t, fmt.Sprintf("{type: FILESYSTEM, config: {directory: %q}}", t.TempDir()))
+	start := func(args ...string) (*server, func()) {
+		s, stop := startServer(t, append(args, "--storage.path="+t.TempDir(), "--objstore.config-file="+bucket,
+			"--replication-factor=1", "--shutdown-delay=0s", "--gossip.fast", "--grpc.listen-address=127.0.0.1:0")...)
+		s.waitReady(t, http.StatusOK, "ready")
+		return s, stop
+	}
+	join := func(role string, args ...string) (*server, func()) {
+		return start(append(args, "--node.name="+role, "--target="+role, "--gossip.listen-address=127.0.0.1:0",
+			"--cluster.join="+seed)...)
+	}
+	first, _ := start("--node.name=first", "--target=distributor,ingester,querier", "--gossip.listen-address="+seed)
+	p := &patient{at: time.Now(), encoder: remotewrite.NewEncoder(remotewrite.Protocol1)}
+	for _, name := range []string{"ignored", "queried", "ruled"} {
+		p.add(name, 1, 0)
+	}
+	code, body := first.requestWith(t, http.MethodPost, "/api/v1/write", string(p.encoder.Snappy()))
+	require.Equal(t, http.StatusNoContent, code, body)
+
+	querier, scaleAway := join("querier")
+	querier.waitResponse(t, "/api/v1/query?query=queried", `"__name__":"queried"`)
+	querier.waitResponse(t, "/api/v1/status/usage", `"name":"ignored","activeSeries":1`)
+	querier.waitResponse(t, "/api/v1/status/usage", "Rules may need more metrics")
+	scaleAway()
+
+	const proposal = "/api/v1/status/usage?unused_for=1ms"
+	first.requireResponse(t, http.MethodGet, proposal, http.StatusServiceUnavailable, "no ruler is running")
+	join("ruler", usageRulesFlag(t, " [{alert: Rare, expr: ruled < 0}]"))
+	first.waitResponse(t, "/api/v1/status/usage", `"neededBy":["rule Rare"]`)
+	first.waitResponse(t, proposal, `regex: \"ignored\"`)
+}
