@@ -40,6 +40,8 @@ interface PanelProps extends Partial<ChartProps> {
   title: string;
   query: string;
   window: Window;
+  /** Further parameters of the query. */
+  params?: Params;
   toLines(series: Series[]): Line[];
   /** Hides the panel if it has too few values for a line. */
   optional?: boolean;
@@ -47,9 +49,9 @@ interface PanelProps extends Partial<ChartProps> {
 }
 
 /** A card with the chart of a range query. */
-export function Panel({ title, query, window, toLines, optional, wide, ...chart }: PanelProps) {
+export function Panel({ title, query, window, params, toLines, optional, wide, ...chart }: PanelProps) {
   const load = useLoad(
-    async (api) => ({ times: steps(window), lines: toLines(await api.queryRange(query, window)) }),
+    async (api) => ({ times: steps(window), lines: toLines(await api.queryRange(query, window, params)) }),
     [query, steps(window).at(-1), window.range],
   );
   const drawable = (line: Line) => line.values.filter((v) => v !== null).length >= (chart.kind === "bars" ? 1 : 2);

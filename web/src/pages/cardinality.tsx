@@ -1,13 +1,14 @@
-// The part of the status page that shows where series come from, and how their number changes.
-import { Segmented } from "../components/controls";
+// The part of the status page that shows where series come from, how their number changes, and who reads them.
+import { Search, Segmented } from "../components/controls";
 import { Card, Icon, Loaded, Tile } from "../components/layout";
 import { Panel } from "../components/panels";
 import { type Column, Table } from "../components/table";
-import { type Client, escapeRegex, selector, useLoad } from "../lib/api";
+import { type Client, escapeRegex, selector, useLoad, useSession } from "../lib/api";
 import { format, formatTime } from "../lib/format";
 import { sum } from "../lib/math";
 import { MINUTE, clock, makeWindow, parseDuration } from "../lib/time";
-import { choice, href, param, setParams } from "../lib/url";
+import { choice, param, setParams, withParams } from "../lib/url";
+import { type MetricUsage, UnusedMetrics, UsageNotes, type UsageReport } from "./unused";
 
 interface HeadStatus {
   headStats: { numSeries: number; numLabelPairs: number; chunkCount: number; minTime: number };
@@ -15,7 +16,7 @@ interface HeadStatus {
   labelValueCountByLabelName: { name: string; value: number }[];
 }
 
-interface Growth {
+interface Growth extends Partial<MetricUsage> {
   name: string;
   inMemory?: number;
   active?: number;
@@ -26,7 +27,9 @@ const TOP = 30;
 /** The most series whose growth is counted unasked. That reads each of them twice. */
 const MAX_COUNTED = 200_000;
 const periods = { "1h": "1h", "1d": "1d", "7d": "7d", "30d": "30d" };
-const asStored = { dedup: "false", aliases: "false" };
+/** Looking at the size of a metric must not make it count as read. */
+const unrecorded = { record_read: "false" };
+const asStored = { dedup: "false", aliases: "false", ...unrecorded };
 
 /** Counts something now and a period ago. */
 async function growth(rows: Growth[], period: string, count: (time: number) => Promise<Map<string, number>>) {
@@ -39,8 +42,7 @@ async function counts(api: Client, query: string, time: number, label: string) {
   return new Map((await api.query(query, time, asStored)).map((s) => [s.labels[label], s.value]));
 }
 
-function metricGrowth(api: Client, head: HeadStatus, period: string) {
-  const rows = head.seriesCountByMetricName.map(({ name, value }) => ({ name, inMemory: value }));
+function metricGrowth(api: Client, rows: Growth[], period: string) {
   const pattern = rows.map((row) => escapeRegex(row.name)).join("|");
   const query = `count by (__name__) ({__name__=~${JSON.stringify(pattern)}})`;
   return growth(rows, period, (time) => counts(api, query, time, "__name__"));
@@ -72,8 +74,12 @@ export function Cardinality({ maxSeries }: { maxSeries?: number }) {
   const period = choice("period", periods);
   const metric = param("metric");
   const head = useLoad((api) => api.get<HeadStatus>("status/tsdb", { limit: TOP }), []);
-  const picker = (
-    <Segmented label="Growth period" options={periods} value={period} onChange={(period) => setParams({ period })} />
+  const restricted = useSession().matchers.length > 0;
+  const actions = (
+    <>
+      {!restricted && <Search label="Find metrics" placeholder="Find metrics" />}
+      <Segmented label="Growth period" options={periods} value={period} onChange={(period) => setParams({ period })} />
+    </>
   );
   return (
     <Loaded load={head} what="the cardinality">
@@ -101,13 +107,18 @@ export function Cardinality({ maxSeries }: { maxSeries?: number }) {
               />
             </div>
             <div class="grid">
-              <Card title="Series by metric" note="Choose a metric to see which of its labels grow." actions={picker}>
-                <Metrics head={head} period={period} />
+              <Card
+                title="Series by metric"
+                note="The largest metrics. Choose one to see which of its labels grow."
+                actions={actions}
+                wide
+              >
+                <Metrics head={head} period={period} restricted={restricted} />
               </Card>
               {metric ? (
                 <MetricLabels key={metric} metric={metric} period={period} />
               ) : (
-                <Card title="Values by label" note="Of all series in memory">
+                <Card title="Values by label" note="Of all series in memory" wide>
                   <Table
                     id="labels"
                     rows={head.labelValueCountByLabelName}
@@ -120,6 +131,7 @@ export function Cardinality({ maxSeries }: { maxSeries?: number }) {
                 </Card>
               )}
               {metric && <MetricHistory metric={metric} period={period} />}
+              {!restricted && <UnusedMetrics />}
             </div>
           </>
         );
@@ -134,26 +146,53 @@ const growthColumns = (period: string): Column<Growth>[] => [
   { title: `Change in ${period}`, unit: "signed", value: (r) => r.active! - r.before! },
 ];
 
-function Metrics({ head, period }: { head: HeadStatus; period: string }) {
-  const counted = sum(head.seriesCountByMetricName.map((m) => m.value)) <= MAX_COUNTED;
-  const load = useLoad(async (api) => (counted ? metricGrowth(api, head, period) : undefined), [period]);
-  const table = (rows: Growth[]) => (
-    <Table
-      id="metrics"
-      rows={rows}
-      empty="There are no series."
-      columns={[
-        { title: "Metric", value: (r) => r.name, link: (r) => href("status", { period, metric: r.name }) },
-        ...growthColumns(period).slice(0, counted ? undefined : 1),
-      ]}
-    />
+const usageColumns: Column<Growth>[] = [
+  { title: "Bytes per day", unit: "bytes", value: (r) => r.bytesPerDay || undefined },
+  {
+    title: "Most values",
+    wrap: true,
+    value: (r) => r.labels?.map((l) => `${l.name} (${format(l.values)})`).join(", "),
+  },
+  {
+    title: "Last read",
+    value: (r) => (r.lastRead ? Date.parse(r.lastRead) : 0),
+    render: (r) => <span title={r.readAs}>{r.lastRead ? formatTime(Date.parse(r.lastRead) / 1000) : "Not read"}</span>,
+  },
+  { title: "Needed by", wrap: true, value: (r) => r.neededBy?.join(", ") },
+];
+
+function Metrics({ head, period, restricted }: { head: HeadStatus; period: string; restricted: boolean }) {
+  const metric = `(?i).*${escapeRegex(param("q").trim())}.*`;
+  const usage = useLoad(
+    async (api) => (restricted ? undefined : api.get<UsageReport>("status/usage", { metric })),
+    [metric],
   );
-  // Counting can exceed the query limits just when it matters most, so the sizes do not depend on it.
-  const sizes = head.seriesCountByMetricName.map(({ name, value }) => ({ name, inMemory: value }));
+  // Usage needs the bucket, and counting can exceed the query limits just when it matters most. The sizes depend on
+  // neither.
+  const sizes: Growth[] =
+    usage.data?.metrics.map((m) => ({ ...m, inMemory: m.seriesInMemory, active: m.activeSeries })) ??
+    head.seriesCountByMetricName.map(({ name, value }) => ({ name, inMemory: value }));
+  const counted = !usage.loading && sum(sizes.map((m) => m.inMemory!)) <= MAX_COUNTED;
+  const grown = useLoad(
+    async (api) => (counted ? metricGrowth(api, sizes, period) : undefined),
+    [counted, metric, period],
+  );
   return (
     <>
-      {load.data || load.error ? <Loaded load={load} what="the growth" children={(rows) => table(rows!)} /> : null}
-      {!load.data && table(sizes)}
+      {(grown.data || grown.error) && <Loaded load={grown} what="the growth" children={() => null} />}
+      <Table
+        id="metrics"
+        rows={grown.data ?? sizes}
+        empty="There are no series."
+        columns={[
+          { title: "Metric", value: (r) => r.name, link: (r) => withParams({ metric: r.name }) },
+          ...growthColumns(period),
+          ...(usage.data ? usageColumns : []),
+        ]}
+      />
+      {!restricted && (
+        <Loaded load={usage} what="the use of metrics" children={(report) => <UsageNotes {...report!} />} />
+      )}
     </>
   );
 }
@@ -186,9 +225,9 @@ function MetricHistory({ metric, period }: { metric: string; period: string }) {
       title="Active series of the metric, without HA replicas"
       query={`count(${selector({ __name__: metric })})`}
       window={makeWindow(parseDuration(period), undefined, clock(), MINUTE)}
+      params={unrecorded}
       toLines={(series) => series.map(({ values }) => ({ label: "", values }))}
       onZoom={undefined}
-      wide
     />
   );
 }
