@@ -61,6 +61,7 @@ rules: {}
 prices: null
 
 # Rulers send alerts, and queriers serve silences, so Alertmanager must accept connections from both.
+# The UI links to it, so set config.alertmanager.external-url to an address that browsers can reach.
 alertmanager:
   # Every member of the Alertmanager cluster, such as dns+http://alertmanager-operated.monitoring.svc:9093.
   urls: []
