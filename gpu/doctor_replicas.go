@@ -63,7 +63,7 @@ func (d *doctor) scrapesByGPU(presence *source.Read) map[string]promql.Matrix {
 		}
 		for _, s := range scrapes {
 			if row := presence.RowOf(s.Metric, d.cfg); row.ShowsGPU() {
-				key := row.LabelSet.String() + upOf(s.Metric).String()
+				key := row.String() + upOf(s.Metric).String()
 				byGPU[key] = append(byGPU[key], s)
 			}
 		}
