@@ -42,12 +42,11 @@ func (s *simulation) sendMetrics(names ...string) {
 	}
 }
 
-func usageRulesFlag(t *testing.T, rules string) string {
-	dir := t.TempDir()
-	require.NoError(t, os.Mkdir(filepath.Join(dir, tenant.Default), 0o777))
+// writeUsageRules adds a group of the default tenant to a rules directory.
+func writeUsageRules(t *testing.T, dir, rules string) {
+	require.NoError(t, os.MkdirAll(filepath.Join(dir, tenant.Default), 0o777))
 	file := "groups:\n- name: g\n  interval: 1y\n  rules:" + rules
 	require.NoError(t, os.WriteFile(filepath.Join(dir, tenant.Default, "rules.yml"), []byte(file), 0o666))
-	return "--rules.dir=" + dir
 }
 
 func TestUsageCountsReadsByAnyRoute(t *testing.T) {
@@ -125,13 +124,15 @@ func TestUsageCountsReadsByAnyRoute(t *testing.T) {
 
 func TestUsageProposesOnlyUnusedMetrics(t *testing.T) {
 	t.Parallel()
-	s := newSimulation(t, 0, usageRulesFlag(t, `
+	dir := t.TempDir()
+	writeUsageRules(t, dir, `
   - {record: result, expr: 'input + {__name__=~"pattern_.+"} + {job="of_job", state="failed"}'}
   - alert: Rare
     expr: ruled_sum < 0
     annotations:
       a: '{{ printf "templated{%s}" "" | query }}'
-      b: '{{ query "{__name__=~\"quoted_.+\"}" }}'`))
+      b: '{{ query "{__name__=~\"quoted_.+\"}" }}'`)
+	s := newSimulation(t, 0, "--rules.dir="+dir)
 	needed := map[string]string{
 		"DCGM_FI_DEV_XID_ERRORS": "model", "node_network_receive_bytes_total": "pages",
 		"input": "rule result", "pattern_a": "rule result", "of_job": "rule result", "result": "rule result",
@@ -195,6 +196,32 @@ func TestUsageProposesOnlyUnusedMetrics(t *testing.T) {
 	}
 }
 
+func TestUsageKeepsTheMetricsOfOwnSources(t *testing.T) {
+	t.Parallel()
+	for _, tc := range []struct {
+		name, owner string
+		unused      []string
+	}{
+		{"the tenant's source", tenant.Default, []string{"acme_fan"}},
+		{"another tenant's source", "other", []string{"acme_fan", "acme_temp", "acme_temp_old", "acme_up"}},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			// The model is off, so that only the source file can protect a metric, and no read does.
+			s := newSimulation(t, 0, "--no-gpu.model", "--rules.dir="+rulesDirWithSource(t, tc.owner),
+				"--query.metric-aliases=acme_temp=acme_temp_old")
+			s.sendMetrics("acme_fan", "acme_temp", "acme_temp_old", "acme_up")
+			s.usageReport() // Starts the record of reads.
+			s.setTime(s.now.Add(2 * time.Minute))
+
+			var proposed []string
+			for _, m := range s.usageReport("--unused-for=1m").Metrics {
+				proposed = append(proposed, m.Name)
+			}
+			require.ElementsMatch(t, tc.unused, proposed)
+		})
+	}
+}
+
 func TestUsageShowsCosts(t *testing.T) {
 	t.Parallel()
 	s := newSimulation(t, 0)
@@ -242,7 +269,7 @@ func TestUsageCoversTheCluster(t *testing.T) {
 	}
 	first, _ := start("--node.name=first", "--target=distributor,ingester,querier", "--gossip.listen-address="+seed)
 	p := &patient{at: time.Now(), encoder: remotewrite.NewEncoder(remotewrite.Protocol1)}
-	for _, name := range []string{"ignored", "queried", "ruled"} {
+	for _, name := range []string{"acme_temp", "ignored", "queried", "ruled"} {
 		p.add(name, 1, 0)
 	}
 	code, body := first.requestWith(t, http.MethodPost, "/api/v1/write", string(p.encoder.Snappy()))
@@ -256,7 +283,12 @@ func TestUsageCoversTheCluster(t *testing.T) {
 
 	const proposal = "/api/v1/status/usage?unused_for=1ms"
 	first.requireResponse(t, http.MethodGet, proposal, http.StatusServiceUnavailable, "no ruler is running")
-	join("ruler", usageRulesFlag(t, " [{alert: Rare, expr: ruled < 0}]"))
+
+	// Only the ruler has the files, so the querier must learn of the rule and of the source from it.
+	dir := rulesDirWithSource(t, tenant.Default)
+	writeUsageRules(t, dir, " [{alert: Rare, expr: ruled < 0}]")
+	join("ruler", "--gpu.model", "--rules.dir="+dir)
+	first.waitResponse(t, "/api/v1/status/usage?metric=acme_temp", `"neededBy":["model"]`)
 	first.waitResponse(t, "/api/v1/status/usage", `"neededBy":["rule Rare"]`)
 	first.waitResponse(t, proposal, `regex: \"ignored\"`)
 }
