@@ -32,11 +32,12 @@ type Loss struct {
 }
 
 // Losses explains what the model lacks, given the names of the lost metrics by reason. It ignores those that no source
-// reads.
+// reads under any alias.
 func (s *Spec) Losses(byReason map[string][]string) (losses []Loss) {
 	for _, reason := range slices.Sorted(maps.Keys(byReason)) {
+		lost := s.cfg.Aliases.Expand(byReason[reason]...)
 		for _, reader := range s.readers {
-			if l := lossOf(reader, reason, byReason[reason]); len(l.Metrics) > 0 {
+			if l := lossOf(reader, reason, lost); len(l.Metrics) > 0 {
 				losses = append(losses, l)
 			}
 		}
@@ -67,10 +68,8 @@ func lossOf(reader source.Reader, reason string, lost []string) Loss {
 			l.HidesGPUs = true
 		}
 	}
-	slices.Sort(l.Metrics)
-	l.Metrics = slices.Compact(l.Metrics)
-	slices.Sort(l.Alerts)
-	l.Alerts = slices.Compact(l.Alerts)
+	l.Metrics = sortedSet(l.Metrics)
+	l.Alerts = sortedSet(l.Alerts)
 	return l
 }
 

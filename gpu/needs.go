@@ -6,7 +6,6 @@ import (
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 
-	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/outofrange"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
@@ -69,8 +68,7 @@ var dashboardMetrics = []string{
 // the pages read them whatever a tenant's sources say.
 func PageMetrics() []string {
 	names := slices.Concat(uiMetrics, dashboardMetrics, doctorMetrics())
-	slices.Sort(names)
-	return slices.Compact(names)
+	return sortedSet(names)
 }
 
 // doctorMetrics returns what the doctor reads besides the model's inputs. It omits open patterns such as trtllm.+: the
@@ -88,7 +86,8 @@ func doctorMetrics() []string {
 // further groups read, with their aliases.
 func (s *Spec) NeededMetrics(groups ...*rules.Group) []string {
 	ofGroups := sentMetrics(selectorsOf(groups...))
-	return s.withAliases(slices.Concat(s.InputMetrics(), PageMetrics(), ofGroups))
+	names := slices.Concat(s.InputMetrics(), PageMetrics(), ofGroups)
+	return sortedSet(s.cfg.Aliases.Expand(names...))
 }
 
 // OpenSelectors returns the selectors of some groups that no list of names can cover, such as {__name__=~"ipmi_.+"}
@@ -137,12 +136,7 @@ func sentMetricsOf(selector rules.Selector) (names []string, ok bool) {
 	return nil, false
 }
 
-// withAliases returns some names and their aliases, sorted and without duplicates.
-func (s *Spec) withAliases(names []string) []string {
-	all := slices.Clone(names)
-	for _, name := range names {
-		all = append(all, alias.Names(s.cfg.Aliases.Aliases(name))...)
-	}
-	slices.Sort(all)
-	return slices.Compact(all)
+// sortedSet returns the names in order, without duplicates.
+func sortedSet(names []string) []string {
+	return slices.Compact(slices.Sorted(slices.Values(names)))
 }

@@ -106,7 +106,8 @@ func (m *Model) readers(custom [][]byte) []source.Reader {
 // aliases. It cannot name those that a tenant's rule selects by an open pattern; see [OpenSelectors].
 func (s *Spec) InputMetrics() []string {
 	selectors := slices.Concat(s.Inputs, s.Context, selectorsOf(s.Group))
-	return s.withAliases(sentMetrics(selectors))
+	names := sentMetrics(selectors)
+	return sortedSet(s.cfg.Aliases.Expand(names...))
 }
 
 // OutputMetrics returns the sorted names of the metrics that the model and its rules record.
@@ -115,8 +116,7 @@ func (s *Spec) OutputMetrics() []string {
 	for _, r := range s.Group.Recording().Rules {
 		names = append(names, r.Name)
 	}
-	slices.Sort(names)
-	return slices.Compact(names)
+	return sortedSet(names)
 }
 
 // WithCorrections returns a copy of s that applies an operator's corrections, which must be in the order in which they

@@ -148,7 +148,7 @@ func (s *schedule) addSamples(samples late.Samples, now time.Time) {
 	lagging := s.trackSender(samples, now)
 	var metrics rules.Selector // Nil overlaps every selector.
 	if len(samples.Metrics) > 0 {
-		metrics = rules.Named(withAliases(samples.Metrics, s.aliases)...)
+		metrics = rules.Named(s.aliases.Expand(samples.Metrics...)...)
 	}
 	reads := func(r *rules.Rule) bool { return r.ReadsSeries(metrics) }
 	m := s.model
@@ -178,15 +178,6 @@ func (s *schedule) addSamples(samples late.Samples, now time.Time) {
 			}
 		}
 	}
-}
-
-// withAliases adds the other names under which rules read the metrics.
-func withAliases(metrics []string, aliases *alias.Table) []string {
-	metrics = slices.Clip(metrics)
-	for _, name := range metrics {
-		metrics = append(metrics, alias.Names(aliases.Aliases(name))...)
-	}
-	return metrics
 }
 
 // reach returns how many milliseconds after its time a sample can affect the results of any chain of the rules,

@@ -12,7 +12,6 @@ import (
 	"github.com/prometheus/prometheus/model/relabel"
 
 	"github.com/varvedb/varve/gpu"
-	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/outofrange"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -21,7 +20,6 @@ import (
 // goes by the rules directory alone, and needs neither a Ruler nor the bucket. It is safe for concurrent use.
 type ModelMetrics struct {
 	model   *gpu.Model
-	aliases *alias.Table
 	source  *source
 	builtin tenantMetrics
 	custom  atomic.Pointer[map[string]tenantMetrics] // For the tenants that have files.
@@ -38,7 +36,7 @@ func NewModelMetrics(cfg gpu.Config) (*ModelMetrics, error) {
 	if err != nil {
 		return nil, err
 	}
-	m := &ModelMetrics{model: gpuModel, aliases: cfg.Aliases, source: &source{defaults: cfg.Defaults}}
+	m := &ModelMetrics{model: gpuModel, source: &source{defaults: cfg.Defaults}}
 	m.builtin = newTenantMetrics(gpuModel.Spec(nil, nil))
 	m.custom.Store(&map[string]tenantMetrics{})
 	return m, nil
@@ -89,7 +87,7 @@ func (m *ModelMetrics) CheckRelabeling(tenant string, rules []*relabel.Config) (
 			lost = append(lost, name)
 		}
 	}
-	for _, l := range t.spec.Losses(map[string][]string{gpu.ReasonRelabeled: withAliases(lost, m.aliases)}) {
+	for _, l := range t.spec.Losses(map[string][]string{gpu.ReasonRelabeled: lost}) {
 		warnings = append(warnings, fmt.Sprintf("metric_relabel_configs drop %s, which the GPU model's source %s reads. %s",
 			l.Examples(), l.Source, l.Effect()))
 	}
@@ -137,7 +135,7 @@ func (r *Ruler) lostMetrics(ctx context.Context, tenant string) map[string][]str
 	byReason := map[string][]string{}
 	for _, status := range statuses {
 		for _, lost := range status.Lost {
-			byReason[lost.Reason] = append(byReason[lost.Reason], withAliases([]string{lost.Name}, r.cfg.Aliases)...)
+			byReason[lost.Reason] = append(byReason[lost.Reason], lost.Name)
 		}
 	}
 	return byReason

@@ -49,7 +49,7 @@ func (p *pruner) add(names ...string) {
 	if p.present == nil {
 		return
 	}
-	for _, name := range withAliases(names, p.ruler.cfg.Aliases) {
+	for _, name := range p.ruler.cfg.Aliases.Expand(names...) {
 		p.present[name] = true
 	}
 }

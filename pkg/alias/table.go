@@ -90,6 +90,15 @@ func (t *Table) Aliases(metric string) []Alias {
 	return t.aliases[metric]
 }
 
+// Expand returns the metrics, followed by their aliases. It may repeat a name.
+func (t *Table) Expand(metrics ...string) []string {
+	all := slices.Clone(metrics)
+	for _, name := range metrics {
+		all = append(all, Names(t.Aliases(name))...)
+	}
+	return all
+}
+
 // RenamesLabels reports whether RenamedLabels applies, which it does if any DCGM metric has an alias.
 func (t *Table) RenamesLabels() bool { return t != nil && t.hasDCGM }
 

@@ -82,7 +82,7 @@ func (f Facts) Describe(ctx context.Context, metrics []Metric) error {
 	// A read of an alias returns the samples of the metric too.
 	readBy := map[string][]*Metric{}
 	for i, m := range metrics {
-		for _, name := range append(alias.Names(f.Aliases.Aliases(m.Name)), m.Name) {
+		for _, name := range f.Aliases.Expand(m.Name) {
 			readBy[name] = append(readBy[name], &metrics[i])
 			metrics[i].noteRead(name, f.Record.Names[name])
 		}
