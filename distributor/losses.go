@@ -64,7 +64,7 @@ func (d *Distributor) recordLosses(t *tenantState, req *request) {
 		if x := l.entry.nonCanonical; x != nil && x.renamed {
 			metric = firstValue(x.labels, model.MetricNameLabel)
 		}
-		if l.reason == reasonRelabeled {
+		if l.reason == series.ReasonRelabeled {
 			if metric != sent && d.cfg.HasPriority(t.name, metric) { // The rule translates one input into another.
 				continue
 			}

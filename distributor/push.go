@@ -209,7 +209,7 @@ func (d *Distributor) processSeries(t *tenantState, req *request, s *remotewrite
 		return err
 	}
 	if e.nonCanonical == droppedByRule {
-		req.noteLoss(e, reasonRelabeled)
+		req.noteLoss(e, series.ReasonRelabeled)
 		req.dropSeries(s)
 		return nil
 	}
@@ -245,7 +245,7 @@ func (d *Distributor) appendSeries(t *tenantState, req *request, s *remotewrite.
 		req.advanceStaleMarkers(s)
 	}
 	if relabeled && e.nonCanonical.renamed {
-		req.noteLoss(e, reasonRelabeled)
+		req.noteLoss(e, series.ReasonRelabeled)
 	}
 
 	req.filterSamples(s, e, d.cfg.DivertOutOfRange)

@@ -6,7 +6,6 @@ import (
 
 	"github.com/prometheus/prometheus/promql"
 
-	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
@@ -71,7 +70,7 @@ func (d *Distributor) writeBatch(
 		return err
 	}
 	// A sender expects its relabeling to drop series, but a rule would silently lose its result.
-	rejected.Add(reasonRelabeled, req.relabelDrops.Samples+req.relabelDrops.Histograms, func() string {
+	rejected.Add(series.ReasonRelabeled, req.relabelDrops.Samples+req.relabelDrops.Histograms, func() string {
 		return "the tenant's metric_relabel_configs drop the result"
 	})
 	var res series.AppendResult
@@ -79,5 +78,3 @@ func (d *Distributor) writeBatch(
 	rejected.Merge(&res.Rejected)
 	return err
 }
-
-const reasonRelabeled series.Reason = gpu.ReasonRelabeled

@@ -23,6 +23,7 @@ import (
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/outofrange"
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 // The doctor runs the GPU model in memory, and inspects the results of its stages.
@@ -71,8 +72,8 @@ type Patient struct {
 	Sources      string   // See Spec.Sources.
 	OtherTenants []string // Those that have recent samples.
 
-	ReplicaLabels []string            // Those by which its queries are deduplicated.
-	LostMetrics   map[string][]string // See Spec.Losses.
+	ReplicaLabels []string                   // Those by which its queries are deduplicated.
+	LostMetrics   map[series.Reason][]string // See Spec.Losses.
 }
 
 type gpuField struct {

@@ -10,13 +10,11 @@ import (
 	"github.com/varvedb/varve/gpu/output"
 	"github.com/varvedb/varve/gpu/source"
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 // metricLostInputs is 1 for each Loss. Stored samples do not show what was rejected, so it is recorded only live.
 const metricLostInputs = source.ModelPrefix + "model_lost_inputs"
-
-// ReasonRelabeled is the Loss.Reason of samples that the tenant's relabeling drops, or gives another metric name.
-const ReasonRelabeled = "dropped_by_relabeling"
 
 // AlertMetrics returns the names of the series that record alerts.
 func AlertMetrics() []string { return []string{"ALERTS", "ALERTS_FOR_STATE", metricWorkloadAlerts} }
@@ -24,7 +22,7 @@ func AlertMetrics() []string { return []string{"ALERTS", "ALERTS_FOR_STATE", met
 // Loss describes inputs of the model that reach Varve, but are not stored.
 type Loss struct {
 	Source  string
-	Reason  string   // That of a rejection, or ReasonRelabeled.
+	Reason  series.Reason
 	Metrics []string // Sorted.
 	Alerts  []string // The built-in alerts that need them, sorted.
 	// HidesGPUs is set if Metrics has all those by which the source's GPUs are discovered.
@@ -33,7 +31,7 @@ type Loss struct {
 
 // Losses explains what the model lacks, given the names of the lost metrics by reason. It ignores those that no source
 // reads under any alias.
-func (s *Spec) Losses(byReason map[string][]string) (losses []Loss) {
+func (s *Spec) Losses(byReason map[series.Reason][]string) (losses []Loss) {
 	for _, reason := range slices.Sorted(maps.Keys(byReason)) {
 		lost := s.cfg.Aliases.Expand(byReason[reason]...)
 		for _, reader := range s.readers {
@@ -45,11 +43,11 @@ func (s *Spec) Losses(byReason map[string][]string) (losses []Loss) {
 	return losses
 }
 
-func lossOf(reader source.Reader, reason string, lost []string) Loss {
+func lossOf(reader source.Reader, reason series.Reason, lost []string) Loss {
 	l := Loss{Reason: reason}
 	for _, r := range source.AllReads([]source.Reader{reader}) {
 		// A rule that drops a whole scrape job also drops its up, which does the model no harm.
-		if reason == ReasonRelabeled && isContext(r) {
+		if reason == series.ReasonRelabeled && isContext(r) {
 			continue
 		}
 		var names []string
@@ -97,7 +95,7 @@ func (l Loss) Effect() string {
 func (l Loss) problem() Problem {
 	fix := "The Status page has an example of the error. If a limit has been reached, look for a runaway label on " +
 		"these metrics."
-	if l.Reason == ReasonRelabeled {
+	if l.Reason == series.ReasonRelabeled {
 		fix = "Make the tenant's metric_relabel_configs in --limits.file keep these metrics."
 	}
 	summary := fmt.Sprintf("Samples of %s are not stored (%s). %s", l.Examples(), l.Reason, l.Effect())
@@ -113,7 +111,7 @@ func RecordLosses(
 	out.Time = step.Start
 	for _, l := range losses {
 		out.MaxTotal(metricLostInputs, 1,
-			"source", l.Source, "reason", l.Reason, "metrics", l.Examples(), "effect", l.Effect())
+			"source", l.Source, "reason", string(l.Reason), "metrics", l.Examples(), "effect", l.Effect())
 	}
 	return out.Flush(ctx, write)
 }

@@ -87,7 +87,7 @@ func (m *ModelMetrics) CheckRelabeling(tenant string, rules []*relabel.Config) (
 			lost = append(lost, name)
 		}
 	}
-	for _, l := range t.spec.Losses(map[string][]string{gpu.ReasonRelabeled: lost}) {
+	for _, l := range t.spec.Losses(map[series.Reason][]string{series.ReasonRelabeled: lost}) {
 		warnings = append(warnings, fmt.Sprintf("metric_relabel_configs drop %s, which the GPU model's source %s reads. %s",
 			l.Examples(), l.Source, l.Effect()))
 	}
@@ -122,7 +122,7 @@ func losesMetric(rules []*relabel.Config, name string) bool {
 const lossesTimeout = time.Second
 
 // lostMetrics returns, by reason, the metrics of a tenant's model that distributors have recently failed to store.
-func (r *Ruler) lostMetrics(ctx context.Context, tenant string) map[string][]string {
+func (r *Ruler) lostMetrics(ctx context.Context, tenant string) map[series.Reason][]string {
 	if r.opts.Ingestion == nil {
 		return nil
 	}
@@ -132,10 +132,11 @@ func (r *Ruler) lostMetrics(ctx context.Context, tenant string) map[string][]str
 	if err != nil { // Senders move to the other distributors, which then report the same.
 		r.opts.Logger.Debug("failed to ask some distributors for lost metrics", "tenant", tenant, "err", err)
 	}
-	byReason := map[string][]string{}
+	byReason := map[series.Reason][]string{}
 	for _, status := range statuses {
 		for _, lost := range status.Lost {
-			byReason[lost.Reason] = append(byReason[lost.Reason], lost.Name)
+			reason := series.Reason(lost.Reason)
+			byReason[reason] = append(byReason[reason], lost.Name)
 		}
 	}
 	return byReason

@@ -34,6 +34,8 @@ const (
 	ReasonDeltaTemporality Reason = "delta_temporality"
 	ReasonUntranslatable   Reason = "untranslatable"
 
+	// The tenant's relabeling has dropped the series, or given it another metric name. It is no error for a sender.
+	ReasonRelabeled Reason = "dropped_by_relabeling"
 	// Relabeling has given the series the same labels as another one that is receiving samples.
 	ReasonRelabelCollision Reason = "relabel_collision"
 	// The tenant has reached its series limit.
