@@ -16,9 +16,6 @@ import (
 // metricLostInputs is 1 for each Loss. Stored samples do not show what was rejected, so it is recorded only live.
 const metricLostInputs = source.ModelPrefix + "model_lost_inputs"
 
-// AlertMetrics returns the names of the series that record alerts.
-func AlertMetrics() []string { return []string{"ALERTS", "ALERTS_FOR_STATE", metricWorkloadAlerts} }
-
 // Loss describes inputs of the model that reach Varve, but are not stored.
 type Loss struct {
 	Source  string

@@ -11,11 +11,11 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// uiMetrics are read by the web UI. The browser test web/test/needs.test.js notices if one is missing.
+// AlertMetrics returns the names of the series that record alerts.
+func AlertMetrics() []string { return []string{"ALERTS", "ALERTS_FOR_STATE", metricWorkloadAlerts} }
+
+// uiMetrics are read by the web UI, besides AlertMetrics. The test web/test/needs.test.js notices if one is missing.
 var uiMetrics = []string{
-	"ALERTS",
-	"ALERTS_FOR_STATE",
-	"ALERTS_FOR_WORKLOAD",
 	"DCGM_FI_PROF_NVLINK_RX_BYTES",
 	"DCGM_FI_PROF_NVLINK_TX_BYTES",
 	"DCGM_FI_PROF_PCIE_RX_BYTES",
@@ -67,7 +67,7 @@ var dashboardMetrics = []string{
 // directly, without their aliases and without the model's own series. A few are also among [Spec.InputMetrics], but
 // the pages read them whatever a tenant's sources say.
 func PageMetrics() []string {
-	names := slices.Concat(uiMetrics, dashboardMetrics, doctorMetrics())
+	names := slices.Concat(AlertMetrics(), uiMetrics, dashboardMetrics, doctorMetrics())
 	return sortedSet(names)
 }
 
