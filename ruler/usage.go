@@ -44,9 +44,6 @@ func (r *Ruler) Needs(ctx context.Context, tenant string) (needs []usage.Need, i
 		for _, name := range spec.InputMetrics() {
 			add("model", rules.Named(name))
 		}
-		for _, selector := range slices.Concat(spec.Inputs, spec.Context) { // A tenant's source may use patterns.
-			add("model", selector)
-		}
 	}
 	add("model", rules.Selector{labels.MustNewMatcher(labels.MatchRegexp, model.MetricNameLabel, series.ModelPrefix+".*")})
 	for _, name := range gpu.PageMetrics() {
