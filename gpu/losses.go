@@ -99,16 +99,21 @@ func (l Loss) problem() Problem {
 	return Problem{Summary: summary, Fix: fix}
 }
 
-// RecordLosses writes one step of the series that the alert GPUInputsLost reads. Pass the same out at every step, so
-// that it ends the series of earlier losses.
-func RecordLosses(
-	ctx context.Context, losses []Loss, step rules.Steps, out *output.Writer, write output.WriteFunc,
-) error {
-	out.Steps = step
-	out.Time = step.Start
+// LostInputs records the series that the alert GPUInputsLost reads. It is not safe for concurrent use.
+type LostInputs struct {
+	out *output.Writer
+}
+
+// NewLostInputs returns a recorder for one tenant.
+func NewLostInputs() *LostInputs { return &LostInputs{out: output.New()} }
+
+// Record writes one step, and ends the series of the losses that are over.
+func (r *LostInputs) Record(ctx context.Context, losses []Loss, step rules.Steps, write output.WriteFunc) error {
+	r.out.Steps = step
+	r.out.Time = step.Start
 	for _, l := range losses {
-		out.MaxTotal(metricLostInputs, 1,
+		r.out.MaxTotal(metricLostInputs, 1,
 			"source", l.Source, "reason", string(l.Reason), "metrics", l.Examples(), "effect", l.Effect())
 	}
-	return out.Flush(ctx, write)
+	return r.out.Flush(ctx, write)
 }

@@ -13,7 +13,6 @@ import (
 
 	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/gpu"
-	"github.com/varvedb/varve/gpu/output"
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/rules"
@@ -105,7 +104,7 @@ func (k modelKind) start(ctx context.Context, r *runner, env *rules.Env) (contex
 	}
 	d := &modelDriver{runner: r, recorder: gpu.NewRecorder(k.Spec, opts), pruner: pruner{ruler: r.Ruler}}
 	d.workloadAlerts = r.model.NewWorkloadAlerts()
-	d.lossSeries = output.New()
+	d.lostInputs = gpu.NewLostInputs()
 	d.partners = r.model.NewHAPartners(r.opts.ReplicaLabels(r.tenant))
 	// The pruner skips queries for metrics that have no samples around the step.
 	env.Query = d.pruner.query
@@ -127,7 +126,7 @@ type modelDriver struct {
 	recorder       *gpu.Recorder
 	pruner         pruner
 	workloadAlerts *gpu.WorkloadAlerts
-	lossSeries     *output.Writer
+	lostInputs     *gpu.LostInputs
 	partners       *gpu.HAPartners
 
 	// The outcome of the last step.
@@ -155,7 +154,7 @@ func (m *modelDriver) eval(ctx context.Context, d *definition, step rules.Steps)
 	case !active:
 		return append(errs, m.evaluator.EvalEmpty(ctx, step)...)
 	}
-	if err := gpu.RecordLosses(ctx, losses, step, m.lossSeries, m.store); err != nil {
+	if err := m.lostInputs.Record(ctx, losses, step, m.store); err != nil {
 		errs = append(errs, fmt.Errorf("record the lost inputs: %w", err))
 	}
 	m.partnersErr = m.partners.Record(ctx, m.pruner.query, step, m.store)
