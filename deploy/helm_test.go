@@ -665,6 +665,7 @@ func TestHelmBackup(t *testing.T) {
 	out, err := exec.Command(varve, "bucket", "backups", destination).CombinedOutput()
 	require.NoError(t, err, "%s", out)
 	require.Regexp(t, `^.*\n *2 .*\n$`, string(out), "only the second backup is kept")
+	require.FileExists(t, filepath.Join(data, "bucket/__varve__/backup-due.json"), "the next backup is expected")
 }
 
 // TestHelmRestarts checks that changes restart the pods only if Varve does not reload them.

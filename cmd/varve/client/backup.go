@@ -110,7 +110,7 @@ type bucketBackupCmd struct {
 	Dest string `arg:"" help:"Directory, or a file like --objstore.config-file."`
 	Keep uint16 `placeholder:"N" help:"After a successful backup, delete all but the newest N. The last backup before a catalog was rebuilt, or restored after a loss, also stays. By default, nothing is ever deleted."`
 
-	AlertAfter time.Duration `default:"48h" help:"Have VarveBackupOverdue fire unless another backup succeeds within this time. Pass 0 for a one-off backup, which leaves that alert as it is."`
+	AlertAfter time.Duration `placeholder:"DURATION" help:"For scheduled backups: have VarveBackupOverdue fire unless another backup succeeds within this time, such as 48h. By default, a backup leaves that alert as it is."`
 	CheckFlags
 }
 
@@ -166,7 +166,7 @@ func (c *bucketBackupCmd) setDue(e *bucketEnv) {
 	}
 	if err := backup.WriteDue(e.Ctx, e.bucket, e.Now().Add(c.AlertAfter)); err != nil {
 		fmt.Fprintf(e.Stderr, "warning: VarveBackupOverdue will not know of this backup: %v; "+
-			"allow writes to %s, or pass --alert-after=0\n", err, backup.DueObject)
+			"allow writes to %s, or omit --alert-after\n", err, backup.DueObject)
 	}
 }
 

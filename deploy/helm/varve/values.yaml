@@ -147,6 +147,8 @@ compactor:
 backup:
   enabled: false
   schedule: "30 3 * * *"
+  # VarveBackupOverdue fires after this long without a backup. Keep it longer than the schedule's interval.
+  alertAfter: 48h
   timeZone: Etc/UTC
   # The bucket to copy to, in the format of objstore.config.
   destination: {}

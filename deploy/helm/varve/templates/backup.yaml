@@ -46,6 +46,7 @@ spec:
                 - /etc/varve/destination/bucket.yaml
                 - --objstore.config-file=/etc/varve/bucket/bucket.yaml
                 - --storage.path=/var/lib/varve
+                - --alert-after={{ $v.backup.alertAfter }}
                 {{- with $v.backup.keep }}
                 - --keep={{ . }}
                 {{- end }}
