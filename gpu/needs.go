@@ -1,6 +1,7 @@
 package gpu
 
 import (
+	"bytes"
 	"slices"
 
 	"github.com/prometheus/common/model"
@@ -9,6 +10,7 @@ import (
 	"github.com/varvedb/varve/pkg/outofrange"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/usage"
 )
 
 // AlertMetrics returns the names of the series that record alerts.
@@ -67,20 +69,16 @@ var dashboardMetrics = []string{
 // directly, without their aliases and without the model's own series. A few are also among [Spec.InputMetrics], but
 // the pages read them whatever a tenant's sources say.
 func PageMetrics() []string {
-	names := slices.Concat(AlertMetrics(), uiMetrics, dashboardMetrics, doctorMetrics())
+	names := slices.Concat(AlertMetrics(), uiMetrics, dashboardMetrics, doctorMetrics)
 	return sortedSet(names)
 }
 
-// doctorMetrics returns what the doctor reads besides the model's inputs. It omits open patterns such as trtllm.+: the
-// hint that Varve does not read an exporter is no reason to store all of its metrics.
-func doctorMetrics() []string {
-	names := []string{"up", outofrange.MetricName}
-	for _, u := range unread {
-		matcher := labels.MustNewMatcher(labels.MatchRegexp, model.MetricNameLabel, u.pattern)
-		names = append(names, series.PossibleValues(matcher)...)
-	}
-	return names
-}
+// doctorMetrics are read by the doctor, besides the model's inputs. They omit those in unread: the hint that Varve does
+// not read an exporter is no reason to store its metrics.
+var doctorMetrics = []string{"up", outofrange.MetricName}
+
+// JoinSources is the inverse of SplitSources.
+func JoinSources(files [][]byte) string { return string(bytes.Join(files, []byte(sourceSeparator))) }
 
 // NeededMetrics returns the sorted names of all metrics that the GPU features need from senders, and of those that some
 // further groups read, with their aliases.
@@ -104,7 +102,9 @@ func OpenSelectors(groups ...*rules.Group) (open []rules.Selector) {
 func selectorsOf(groups ...*rules.Group) (selectors []rules.Selector) {
 	for _, g := range groups {
 		for _, r := range g.Rules {
-			selectors = append(selectors, r.Inputs...)
+			for _, selector := range usage.AppendSelectors(nil, r.Expr) { // r.Inputs lacks what info() implies.
+				selectors = append(selectors, selector)
+			}
 		}
 	}
 	return selectors

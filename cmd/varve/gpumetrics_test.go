@@ -44,7 +44,9 @@ func TestGPUMetrics(t *testing.T) {
 		has, lacks string
 	}{
 		{name: "sources and rules", has: "DCGM_FI_DEV_XID_ERRORS up slurm_jobs_pending", lacks: "varve:gpu_info"},
-		{name: "pages", has: "node_cpu_seconds_total ALERTS varve_build_info slurm_node_job", lacks: "node_load1"},
+		{name: "pages", has: "node_cpu_seconds_total ALERTS varve_build_info", lacks: "node_load1"},
+		{name: "exporters that the doctor only mentions", lacks: "slurm_node_job habanalabs_utilization"},
+		{name: "info function", args: []string{writeAlertFile(t, "site", "info(foo)")}, has: "foo target_info"},
 		{name: "an operator's actions", has: "varve_gpu_action_timestamp_seconds"},
 		{name: "histograms", has: "train_step_seconds train_step_seconds_sum vllm:e2e_request_latency_seconds_bucket"},
 		{name: "OTLP's spellings", has: "DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION_total vllm_generation_tokens_total"},
