@@ -157,11 +157,14 @@ const (
 	NoDelivery     = "alerts reach no Alertmanager, so nobody is notified: check --alertmanager.url and the rulers' logs"
 )
 
+// notLoaded starts each warning that some rules or sources may be missing. Ruler.allGroups recognizes it.
+const notLoaded = "not loaded: "
+
 // localStatus lists all groups of a tenant. Those that this ruler has not evaluated have an unknown state.
 func (r *Ruler) localStatus(tenant string) (s tenantStatus) {
 	definitions, errs := r.definitionsOf(tenant)
 	for _, err := range errs {
-		s.Warnings = append(s.Warnings, err.Error())
+		s.Warnings = append(s.Warnings, notLoaded+err.Error())
 	}
 	s.Alertmanagers = r.sender.urls()
 	for _, d := range definitions {

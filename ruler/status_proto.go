@@ -13,6 +13,7 @@ import (
 // Status returns the state of a tenant's groups on this ruler, for Options.Peers.
 func (r *Ruler) Status(tenant string) *clusterpb.RuleStatesResponse {
 	s := r.localStatus(tenant)
+	s.Groups = append(s.Groups, r.unusedModelFiles(tenant)...)
 	return &clusterpb.RuleStatesResponse{
 		Groups:        convertAll(s.Groups, groupToProto),
 		Warnings:      convertAll(s.Warnings, validUTF8),

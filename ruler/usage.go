@@ -83,8 +83,30 @@ func (r *Ruler) allGroups(ctx context.Context, tenant string) (groups []*groupSt
 	}
 	for _, response := range responses {
 		groups = append(groups, statusFromProto(response).Groups...)
+		for _, warning := range response.Warnings {
+			if strings.HasPrefix(warning, notLoaded) {
+				errs = append(errs, errors.New(warning))
+			}
+		}
 	}
 	return groups, errors.Join(append(errs, err)...)
+}
+
+// unusedModelFiles returns the sources and the rules that a tenant adds to the GPU model, if this ruler has no model
+// whose status would show them. They form a group that is evaluated and inactive, which only allGroups keeps.
+func (r *Ruler) unusedModelFiles(tenant string) []*groupStatus {
+	groups, _ := r.source.groups(tenant) // localStatus reports the errors.
+	_, overrides := splitOverrides(groups)
+	sources := r.source.exporters(tenant)
+	if len(overrides)+len(sources) == 0 || len(r.defineModel(tenant, overrides)) > 0 {
+		return nil
+	}
+	status := &groupStatus{Inactive: true, LastEvaluation: r.opts.Now(), Sources: gpu.JoinSources(sources)}
+	for _, g := range overrides {
+		unevaluated := newGroupStatus(rules.NewEvaluator(g, rules.Env{}), time.Time{}, 0, nil)
+		status.Rules = append(status.Rules, unevaluated.Rules...)
+	}
+	return []*groupStatus{status}
 }
 
 // selectors returns what a rule reads and writes. Relabeling that drops its results would make it fail.
