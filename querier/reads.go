@@ -2,6 +2,7 @@ package querier
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	"github.com/prometheus/prometheus/model/labels"
@@ -20,21 +21,32 @@ func (s *stores) recordRead(ctx context.Context, selectors ...[]*labels.Matcher)
 	if s.reads == nil || requestOptions(ctx).Unrecorded {
 		return
 	}
-	if tenants := tenant.AllFromContext(ctx); len(tenants) == 1 {
-		s.reads.Add(tenants[0], selectors...)
-		return
+	tenants := tenant.AllFromContext(ctx)
+	restriction := tenant.RestrictionFromContext(ctx).Matchers
+	add := func(tenantID string, matchers []*labels.Matcher) {
+		s.reads.Add(tenantID, append(slices.Clip(matchers), restriction...))
 	}
 	for _, matchers := range selectors {
+		if slices.ContainsFunc(matchers, ignoresUsage) {
+			continue
+		}
+		if len(tenants) == 1 {
+			add(tenants[0], matchers)
+			continue
+		}
 		for _, selected := range selectTenants(ctx, matchers) {
-			s.reads.Add(selected.tenant, selected.matchers)
+			add(selected.tenant, selected.matchers)
 		}
 	}
 }
 
+// ignoresUsage recognizes the matcher that Grafana's Metrics Drilldown adds when it previews all metrics.
+func ignoresUsage(m *labels.Matcher) bool { return m.Name == "__ignore_usage__" }
+
 // recordLookup is recordRead for a request of series or labels. A dashboard's variable depends on the metrics that it
-// selects, but an editor that lists all labels depends on none.
+// names, but an editor that lists the labels of {job="node"} depends on none.
 func (s *stores) recordLookup(ctx context.Context, matchers []*labels.Matcher) {
-	if !usage.SelectsAll(matchers) {
+	if usage.SelectsByName(matchers) {
 		s.recordRead(ctx, matchers)
 	}
 }

@@ -51,9 +51,12 @@ func writeUsageRules(t *testing.T, dir, rules string) {
 
 func TestUsageCountsReadsByAnyRoute(t *testing.T) {
 	t.Parallel()
-	s := newSimulation(t, 0)
-	const all = "a b1 b2 target_info x"
+	s := newSimulationWithTokens(t)
+	const all = "a b1 b2 target_info up x" // The doctor asks for up by name.
 	s.sendMetrics(strings.Fields(all)...)
+	s.mustSend(s.now.Add(-time.Minute), s.now, 1, "__name__", "b2", "team", "a")
+	past := s.now.Add(-3 * day)
+	s.mustSend(past.Add(-time.Minute), past, 1, "__name__", "b1", "job", "old")
 
 	get := func(path, value string, header ...string) func() {
 		return func() {
@@ -87,11 +90,13 @@ func TestUsageCountsReadsByAnyRoute(t *testing.T) {
 		{"cached result", func() { assert.Equal(t, 61, s.cachedSteps(loadGraph)) }, "a"},
 		{"list of names", query(`{__name__=~"a|b2"}`), "a b2"},
 		{"pattern", query(`{__name__=~"b.+", job="none"}`), "b1 b2"},
-		{"negation", query(`{__name__!~"b.+", job!=""}`), "a target_info x"},
+		{"negation", query(`{__name__!~"b.+", job!=""}`), "a target_info up x"},
 		{"no name", query(`{job="b1"}`), "b1"},
 		{"any name", query(`{__name__=~".+", job="b2"}`), "b2"},
 		{"everything", query(`{__name__!=""}`), all},
 		{"selector too long to keep", query(`{job=~"a|` + strings.Repeat("z", 5000) + `"}`), all},
+		{"series that have ended", query(`{job="old"} offset 3d`), "b1"},
+		{"restricted token", query(`count({__name__=~".+"})`, "Authorization", "Bearer team"), "b2"},
 		{"alias", query(`y`), "x"},
 		{"info function", query(`info(a)`), "a target_info"},
 		{"several tenants", query(`a or b1{__tenant_id__="other"}`, tenant.Header, both), "a"},
@@ -103,9 +108,13 @@ func TestUsageCountsReadsByAnyRoute(t *testing.T) {
 		{"series", get("/api/v1/series?match[]=", "a"), "a"},
 		{"label names", get("/api/v1/labels?match[]=", "a"), "a"},
 		{"label values", get("/api/v1/label/job/values?match[]=", "a"), "a"},
+		{"labels of a pattern", get("/api/v1/labels?match[]=", `{__name__=~"b.+"}`), "b1 b2"},
+		{"labels of a job", get("/api/v1/labels?match[]=", `{job="a"}`), ""},
+		{"series of a job", get("/api/v1/series?match[]=", `{job="a", __name__!="x"}`), ""},
+		{"Grafana's previews", query(`a{__ignore_usage__=""} or b1`), "b1"},
 		{"all series", get("/api/v1/series?match[]=", `{__name__=~".+"}`), ""},
 		{"all label values", get("/api/v1/label/job/values", ""), ""},
-		{"metric names", get("/api/v1/label/__name__/values?match[]=", `{job="a"}`), ""},
+		{"metric names", get("/api/v1/label/__name__/values?match[]=", "a"), ""},
 		{"doctor", get("/api/v1/gpu/doctor", ""), ""},
 		{"usage", get("/api/v1/status/usage", ""), ""},
 		{"opting out", get("/api/v1/query?record_read=false&query=", "a"), ""},
@@ -269,7 +278,7 @@ func TestUsageCoversTheCluster(t *testing.T) {
 	}
 	first, _ := start("--node.name=first", "--target=distributor,ingester,querier", "--gossip.listen-address="+seed)
 	p := &patient{at: time.Now(), encoder: remotewrite.NewEncoder(remotewrite.Protocol1)}
-	for _, name := range []string{"acme_temp", "ignored", "queried", "ruled"} {
+	for _, name := range []string{"acme_temp", "extended", "ignored", "queried", "ruled"} {
 		p.add(name, 1, 0)
 	}
 	code, body := first.requestWith(t, http.MethodPost, "/api/v1/write", string(p.encoder.Snappy()))
@@ -287,8 +296,20 @@ func TestUsageCoversTheCluster(t *testing.T) {
 	// Only the ruler has the files, so the querier must learn of the rule and of the source from it.
 	dir := rulesDirWithSource(t, tenant.Default)
 	writeUsageRules(t, dir, " [{alert: Rare, expr: ruled < 0}]")
-	join("ruler", "--gpu.model", "--rules.dir="+dir)
-	first.waitResponse(t, "/api/v1/status/usage?metric=acme_temp", `"neededBy":["model"]`)
-	first.waitResponse(t, "/api/v1/status/usage", `"neededBy":["rule Rare"]`)
-	first.waitResponse(t, proposal, `regex: \"ignored\"`)
+	extension := filepath.Join(dir, tenant.Default, "extension.yml")
+	require.NoError(t, os.Rename(writeAlertFile(t, "varve.gpu", "extended < 0"), extension))
+	for _, modelFlag := range []string{"--gpu.model", "--no-gpu.model"} {
+		_, stop := join("ruler", modelFlag, "--rules.dir="+dir)
+		first.waitResponse(t, "/api/v1/status/usage?metric=acme_temp", `"neededBy":["model"]`)
+		first.waitResponse(t, "/api/v1/status/usage", `"neededBy":["rule Rare"]`)
+		first.waitResponse(t, proposal, `regex: \"ignored\"`)
+		_, listed := first.send(t, http.MethodGet, "/api/v1/rules")
+		require.NotContains(t, listed, `"inactive":true`, modelFlag)
+		stop()
+	}
+
+	join("ruler", "--rules.dir="+dir)
+	require.NoError(t, os.WriteFile(extension, []byte("groups: ["), 0o666))
+	first.waitResponse(t, "/api/v1/status/usage", "extension.yml")
+	first.requireResponse(t, http.MethodGet, proposal, http.StatusServiceUnavailable, "extension.yml")
 }

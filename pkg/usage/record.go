@@ -14,6 +14,7 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql/parser"
 
+	"github.com/varvedb/varve/pkg/promparser"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -28,8 +29,8 @@ const (
 // Record holds the time of the last read of a tenant's metrics, in Unix seconds. Records can be merged in any order,
 // and more than once.
 //
-// INVARIANT: it has every read after Since. To stay within its bounds, it forgets the oldest reads and advances Since.
-// A flood of reads can thus shorten the record, but cannot make a metric look unused.
+// INVARIANT: it has every read after Since. To stay within its bounds, it widens patterns, or else forgets the oldest
+// reads and advances Since. A flood of reads can thus shorten the record, but cannot make a metric look unused.
 type Record struct {
 	Started int64 `json:"started"`
 	// Forgotten is the time of the latest read that may have been dropped, or 0.
@@ -77,7 +78,34 @@ func advance(times map[string]int64, key string, t int64) {
 
 func (r *Record) trim() {
 	r.forgetOldest(r.Names, maxNames)
-	r.forgetOldest(r.Patterns, maxPatterns)
+	if len(r.Patterns) > maxPatterns {
+		r.Patterns = widen(r.Patterns)
+		r.forgetOldest(r.Patterns, maxPatterns*3/4) // Leaves room, so that the next read need not parse them all again.
+	}
+}
+
+// widen merges the patterns that differ only in the values of labels other than the metric name and the job. Those of a
+// dashboard with {job="kubelet", pod="$pod"} all become {job="kubelet", pod!=""}.
+func widen(patterns map[string]int64) map[string]int64 {
+	widened := map[string]int64{}
+	limited := promparser.Parser{Limiter: &promparser.Limiter{}}
+	for pattern, t := range patterns {
+		selector, err := limited.ParseMetricSelector(pattern)
+		if err != nil {
+			selector = nil // Take it for a read of everything.
+		}
+		var wider []*labels.Matcher
+		for _, m := range selector {
+			switch {
+			case m.Name == model.MetricNameLabel || m.Name == model.JobLabel:
+				wider = append(wider, m)
+			case !m.Matches(""): // Otherwise, as in pod!="a", a series need not even have the label.
+				wider = append(wider, labels.MustNewMatcher(labels.MatchNotEqual, m.Name, ""))
+			}
+		}
+		advance(widened, patternOf(wider), t)
+	}
+	return widened
 }
 
 // forgetOldest reduces times to half of limit if it exceeds that limit, so that it rarely has to sort.
@@ -109,9 +137,7 @@ func listedNames(selector []*labels.Matcher) []string {
 func patternOf(selector []*labels.Matcher) string {
 	// Like a name, a pattern of names counts whatever the other labels are. Otherwise a dashboard with
 	// {__name__=~"node_.+", instance="$node"} would take an entry for each node.
-	hasNamePattern := slices.ContainsFunc(selector, func(m *labels.Matcher) bool {
-		return m.Name == model.MetricNameLabel && m.Type == labels.MatchRegexp && narrows(m)
-	})
+	hasNamePattern := SelectsByName(selector)
 	var kept []string
 	size := 0
 	for _, m := range selector {
@@ -136,8 +162,13 @@ func narrows(m *labels.Matcher) bool {
 	return !acceptsAll && !acceptsAllNames
 }
 
-// SelectsAll reports whether a selector plainly matches every series.
-func SelectsAll(selector []*labels.Matcher) bool { return !slices.ContainsFunc(selector, narrows) }
+// SelectsByName reports whether a selector asks for certain metrics, as up and {__name__=~"node_.+"} do.
+func SelectsByName(selector []*labels.Matcher) bool {
+	return slices.ContainsFunc(selector, func(m *labels.Matcher) bool {
+		isPositive := m.Type == labels.MatchEqual || m.Type == labels.MatchRegexp
+		return m.Name == model.MetricNameLabel && isPositive && narrows(m)
+	})
+}
 
 // AppendSelectors appends the selectors of all that an expression reads.
 func AppendSelectors(dst [][]*labels.Matcher, node parser.Node) [][]*labels.Matcher {

@@ -112,6 +112,30 @@ func TestFloodShortensTheRecord(t *testing.T) {
 	}
 }
 
+func TestDashboardVariablesDoNotShortenTheRecord(t *testing.T) {
+	for _, tc := range []struct {
+		name string
+		kind labels.MatchType
+		want string
+	}{
+		{"equality", labels.MatchEqual, `{job="j",pod!=""}`},
+		{"regexp", labels.MatchRegexp, `{job="j",pod!=""}`},
+		{"negation", labels.MatchNotEqual, `{job="j"}`},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			r := newRecorder(objstore.NewInMemBucket())
+			for i := range 1_001 {
+				r.Add("a", append(equal("job", "j"), labels.MustNewMatcher(tc.kind, "pod", fmt.Sprint("pod-", i))))
+			}
+			record, err := r.Sync(t.Context(), "a")
+			require.NoError(t, err)
+			require.Zero(t, record.Forgotten)
+			require.Len(t, record.Patterns, 1)
+			require.Contains(t, record.Patterns, tc.want)
+		})
+	}
+}
+
 type deniedBucket struct{ objstore.Bucket }
 
 func (deniedBucket) Upload(context.Context, string, io.Reader, ...objstore.ObjectUploadOption) error {

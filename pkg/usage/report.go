@@ -94,7 +94,7 @@ func (f Facts) Describe(ctx context.Context, metrics []Metric) error {
 	for _, need := range f.Needs {
 		// An alert on {job="node", state="failed"} matches nothing until it matters, so only the job counts.
 		selector := matchersOn(need.Selector, model.MetricNameLabel, model.JobLabel)
-		needed, err := f.resolve(ctx, readBy, selector, f.Now)
+		needed, err := f.resolve(ctx, readBy, selector)
 		if err != nil {
 			return err
 		}
@@ -117,7 +117,7 @@ func (f Facts) addPatternReads(ctx context.Context, readBy map[string][]*Metric)
 		if err != nil {
 			selector = nil // Take it for a read of everything.
 		}
-		read, err := f.resolve(ctx, readBy, selector, time.Unix(times[pattern], 0))
+		read, err := f.resolve(ctx, readBy, selector)
 		if err != nil {
 			return err
 		}
@@ -152,9 +152,9 @@ func (m *Metric) noteNeed(by string) {
 	}
 }
 
-// resolve returns the metrics that a selector read at the given time, or would read now. It may repeat some.
+// resolve returns the metrics that a selector may have read, or would read now. It may repeat some.
 func (f Facts) resolve(
-	ctx context.Context, readBy map[string][]*Metric, selector []*labels.Matcher, at time.Time,
+	ctx context.Context, readBy map[string][]*Metric, selector []*labels.Matcher,
 ) (metrics []*Metric, _ error) {
 	names := listedNames(selector)
 	switch {
@@ -166,14 +166,13 @@ func (f Facts) resolve(
 				names = append(names, name)
 			}
 		}
-	default: // Only the series can tell. Those of {pod="x"} may have ended since the read.
-		for _, end := range slices.Compact([]time.Time{at, f.Now}) {
-			found, err := f.Lookup(selector, end.Add(-24*time.Hour), end)
-			if err != nil {
-				return nil, err
-			}
-			names = append(names, found...)
+	default:
+		// Only the series can tell, and a query may have asked for any time: {job="old"} may have ended a year ago.
+		found, err := f.Lookup(selector, time.Unix(0, 0), f.Now)
+		if err != nil {
+			return nil, err
 		}
+		names = found
 	}
 	for _, name := range names {
 		metrics = append(metrics, readBy[name]...)
