@@ -26,7 +26,8 @@ func (lv *labelValidator) resolve(raw []byte, rules []*relabel.Config) (*nonCano
 	relabeled := raw
 	var origin uint64
 	renamed := false
-	if len(rules) > 0 && lv.load(raw) {
+	// The rules are written for senders. One that keeps only some scrape jobs would drop all results of the GPU model.
+	if len(rules) > 0 && lv.load(raw) && !series.IsModelMetric(lv.builder.Get(model.MetricNameLabel)) {
 		before := lv.encodeBuilder()
 		name := lv.builder.Get(model.MetricNameLabel)
 		if !relabel.ProcessBuilder(&lv.builder, rules...) {

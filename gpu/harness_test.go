@@ -256,6 +256,15 @@ func recordMinutes(t *testing.T, r *Recorder, query rules.QueryFunc, from, to in
 	return filter(m, func(p promql.FPoint) bool { return !value.IsStaleNaN(p.F) })
 }
 
+// recordedNames returns the names of all series of a model.
+func recordedNames(spec *Spec) []string {
+	names := append(trackedMetrics(), metricLostInputs, metricHAPartners)
+	for _, r := range spec.Recording().Group.Rules {
+		names = append(names, r.Name)
+	}
+	return sortedSet(names)
+}
+
 // at evaluates an expression on the recorded series.
 func (o outcome) at(t int64, expr string) promql.Matrix {
 	o.t.Helper()

@@ -10,7 +10,7 @@ import (
 )
 
 func TestMetadataIsComplete(t *testing.T) {
-	recorded := defaultSpec(t, time.Minute).OutputMetrics()
+	recorded := recordedNames(defaultSpec(t, time.Minute))
 	all, err := Metadata()
 	require.NoError(t, err)
 	require.ElementsMatch(t, recorded, slices.Collect(maps.Keys(all)), "update metadata.yml")

@@ -295,7 +295,7 @@ func TestAlertsDoNotReplaceRecordingRules(t *testing.T) {
 func TestReferenceListsAllSeries(t *testing.T) {
 	doc, err := os.ReadFile("../docs/reference/gpu-model.md")
 	require.NoError(t, err)
-	for _, name := range defaultSpec(t, time.Minute).OutputMetrics() {
+	for _, name := range recordedNames(defaultSpec(t, time.Minute)) {
 		assert.True(t, strings.HasPrefix(name, "varve:ledger_") || strings.Contains(string(doc), "`"+name+"`"), name)
 	}
 }

@@ -1,7 +1,6 @@
 package gpu
 
 import (
-	"bytes"
 	"slices"
 
 	"github.com/prometheus/common/model"
@@ -76,9 +75,6 @@ func PageMetrics() []string {
 // doctorMetrics are read by the doctor, besides the model's inputs. They omit those in unread: the hint that Varve does
 // not read an exporter is no reason to store its metrics.
 var doctorMetrics = []string{"up", outofrange.MetricName}
-
-// JoinSources is the inverse of SplitSources.
-func JoinSources(files [][]byte) string { return string(bytes.Join(files, []byte(sourceSeparator))) }
 
 // NeededMetrics returns the sorted names of all metrics that the GPU features need from senders, and of those that some
 // further groups read, with their aliases.

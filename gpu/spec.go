@@ -35,6 +35,9 @@ type Spec struct {
 // sourceSeparator joins a tenant's source files into one YAML stream.
 const sourceSeparator = "\n--- # Next file.\n"
 
+// JoinSources is the inverse of SplitSources.
+func JoinSources(files [][]byte) string { return string(bytes.Join(files, []byte(sourceSeparator))) }
+
 // SplitSources returns the files in Spec.Sources.
 func SplitSources(sources string) [][]byte {
 	if sources == "" {
@@ -55,7 +58,7 @@ func (m *Model) Spec(overrides []*rules.Group, sources [][]byte) *Spec {
 func (m *Model) newSpec(overrides []*rules.Group, sources [][]byte) *Spec {
 	s := &Spec{
 		Group:   m.group(overrides),
-		Sources: string(bytes.Join(sources, []byte(sourceSeparator))),
+		Sources: JoinSources(sources),
 		Inputs:  []rules.Selector{rules.Named(ActionMetric)},
 		Output:  rules.Named(trackedMetrics()...),
 		cfg:     m.cfg,
@@ -108,15 +111,6 @@ func (s *Spec) InputMetrics() []string {
 	selectors := slices.Concat(s.Inputs, s.Context, selectorsOf(s.Group))
 	names := sentMetrics(selectors)
 	return sortedSet(s.cfg.Aliases.Expand(names...))
-}
-
-// OutputMetrics returns the sorted names of the metrics that the model and its rules record.
-func (s *Spec) OutputMetrics() []string {
-	names := append(trackedMetrics(), metricLostInputs, metricHAPartners)
-	for _, r := range s.Group.Recording().Rules {
-		names = append(names, r.Name)
-	}
-	return sortedSet(names)
 }
 
 // WithCorrections returns a copy of s that applies an operator's corrections, which must be in the order in which they

@@ -92,11 +92,12 @@ func (m *ModelMetrics) CheckRelabeling(tenant string, rules []*relabel.Config) (
 			l.Examples(), l.Source, l.Effect()))
 	}
 
-	results := gpu.Loss{Metrics: slices.Concat(t.spec.OutputMetrics(), gpu.AlertMetrics())}
-	results.Metrics = slices.DeleteFunc(results.Metrics, func(name string) bool { return !losesMetric(rules, name) })
-	if len(results.Metrics) > 0 {
-		warnings = append(warnings, fmt.Sprintf("metric_relabel_configs drop %s, which the GPU model writes. "+
-			"Its alerts and bills need them, so keep %s.* and ALERTS.*.", results.Examples(), series.ModelPrefix))
+	for _, name := range gpu.AlertMetrics() {
+		// The built-in alerts have no labels of a scrape target, so a rule that requires one drops them too.
+		b := labels.NewBuilder(labels.FromStrings(model.MetricNameLabel, name))
+		if !relabel.ProcessBuilder(b, rules...) {
+			warnings = append(warnings, fmt.Sprintf("metric_relabel_configs can drop %s, which Varve's pages read.", name))
+		}
 	}
 	return warnings
 }

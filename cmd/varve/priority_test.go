@@ -120,6 +120,25 @@ func TestLostInputsAreReported(t *testing.T) {
 	s.waitModel(t, `absent(ALERTS{alertname="GPUInputsLost"})`, "X-Scope-OrgID", "dropped")
 }
 
+func TestRelabelingSparesTheModel(t *testing.T) {
+	t.Parallel()
+	s := startGPUServer(t, "--limits.file="+writeConfig(t, `tenants:
+  keep-job: {metric_relabel_configs: [{action: keep, source_labels: [job], regex: gpus}]}
+  keep-names: {metric_relabel_configs: [{action: keep, source_labels: [__name__], regex: DCGM.*}]}
+  keep-labels: {metric_relabel_configs: [{action: labelkeep, regex: __name__|UUID|Hostname}]}
+`))
+	for _, tenant := range []string{"keep-job", "keep-names", "keep-labels"} {
+		t.Run(tenant, func(t *testing.T) {
+			s.writeSeries(t, tenant, "DCGM_FI_DEV_GPU_TEMP", 1, "job", "gpus")
+			s.writeSeries(t, tenant, "DCGM_FI_DEV_ROW_REMAP_FAILURE", 1, "job", "gpus")
+			require.EventuallyWithT(t, func(collect *assert.CollectT) {
+				_, body := s.send(t, http.MethodGet, "/api/v1/alerts", "X-Scope-OrgID", tenant)
+				assert.Regexp(collect, `"GPURowRemapFailed"[^}]*"node":"n1"`, body)
+			}, time.Minute, 100*time.Millisecond)
+		})
+	}
+}
+
 func TestConfigCheckWarnsOfLostInputs(t *testing.T) {
 	t.Parallel()
 	dir := rulesDirWithSource(t, "a")
@@ -129,9 +148,9 @@ func TestConfigCheckWarnsOfLostInputs(t *testing.T) {
 		"drop an alias":    {byName + "action: drop, regex: .*SM_CLOCK_HERTZ", "GPUNodeSlow"},
 		"drop an own one":  {byName + "action: drop, regex: acme_temp", "source acme .*GPUTemperatureHigh"},
 		"rename an input":  {byName + "regex: .*(XID).*, target_label: __name__", "GPULost"},
-		"keep only inputs": {byName + "action: keep, regex: DCGM.*", "varve:.* which the GPU model writes"},
+		"keep only inputs": {byName + "action: keep, regex: DCGM.*", "can drop ALERTS,"},
 		"drop others":      {byName + "action: drop, regex: go_.*", "^$"},
-		"keep some jobs":   {"source_labels: [job], action: keep, regex: gpus", "^$"},
+		"keep some jobs":   {"source_labels: [job], action: keep, regex: gpus", `^(.* can drop ALERTS.*\n)+$`},
 		"drop a label":     {"action: labeldrop, regex: hash", "^$"},
 	} {
 		limits := writeConfig(t, "tenants: {a: {metric_relabel_configs: [{"+c.rule+"}]}}")

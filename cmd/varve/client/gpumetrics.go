@@ -10,7 +10,6 @@ import (
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/rules"
-	"github.com/varvedb/varve/pkg/series"
 )
 
 type gpuMetricsCmd struct {
@@ -69,9 +68,9 @@ func (c *gpuMetricsCmd) render(names []string, files *tenantFiles) string {
 	case "prometheus":
 		return fmt.Sprintf(keepRule, "write_relabel_configs", rules.AnyOf(names))
 	case "varve":
-		// Varve also relabels what its model and its rules record.
+		// Varve also relabels what the tenant's rules record.
 		named := rules.AnyOf(slices.Concat(names, files.recordedMetrics()))
-		return fmt.Sprintf(keepRule, "metric_relabel_configs", series.ModelPrefix+".+|"+named)
+		return fmt.Sprintf(keepRule, "metric_relabel_configs", named)
 	default:
 		return strings.Join(names, "\n")
 	}
