@@ -308,8 +308,9 @@ func TestUsageCoversTheCluster(t *testing.T) {
 		stop()
 	}
 
-	join("ruler", "--rules.dir="+dir)
+	withBadFile, _ := join("ruler", "--rules.dir="+dir)
 	require.NoError(t, os.WriteFile(extension, []byte("groups: ["), 0o666))
+	require.Error(t, withBadFile.reloader.reload(true))
 	first.waitResponse(t, "/api/v1/status/usage", "extension.yml")
 	first.requireResponse(t, http.MethodGet, proposal, http.StatusServiceUnavailable, "extension.yml")
 }
