@@ -75,11 +75,13 @@ func (m *memAppender) Append(_ context.Context, tenant string, b *series.Batch, 
 	lb := labels.NewScratchBuilder(0)
 	for i := range b.Entries {
 		if i < m.rejectEntries {
+			res.NotStored(i, 0, series.ReasonSeriesLimit)
 			msg := func() string { return "too many series" }
 			res.Rejected.Add(series.ReasonSeriesLimit, b.Entries[i].Samples.Len(), msg)
 			continue
 		}
 		if i < m.shedEntries {
+			res.NotStored(i, 0, "")
 			res.Shed += b.Entries[i].Samples.Len()
 			res.ShedErr = series.Errorf(series.Unavailable, "memory is full")
 			continue

@@ -89,6 +89,7 @@ func (d *Distributor) admit(w http.ResponseWriter, r *http.Request) (*tenantStat
 	t := d.tenants.get(name, now)
 	if wait := t.limiter.retryAfter(now); wait > 0 {
 		t.usage.rateLimited.Add(1)
+		t.losses.add(lossKey{reason: series.ReasonRateLimited}, now)
 		setRetryAfter(w.Header(), wait)
 		return nil, series.Errorf(series.Limited, "tenant %s exceeded the ingestion rate limit of %s, retry in %s",
 			name, t.limiter, wait)

@@ -215,9 +215,7 @@ type samplePosition struct{ entry, pos int }
 
 // markNotStored records a sample that the appender did not store. It is a series.AppendResult.OnNotStored.
 func (req *request) markNotStored(entry, pos int, reason series.Reason) {
-	if keepsSeriesOut(reason) {
-		req.noteLoss(req.entries[entry], reason)
-	}
+	req.noteRefusal(entry, reason)
 	if req.notStored == nil {
 		req.notStored = map[samplePosition]bool{}
 	}

@@ -18,8 +18,8 @@ var resultEncoders = sync.Pool{New: func() any { return remotewrite.NewEncoder(r
 
 // WriteResults writes the results of rules in order, as if they had been sent by remote write. They count toward the
 // ingestion rate, but are not rejected by it, so that a flood of samples cannot stop alerts. They may have reserved
-// names. It returns the samples that were permanently rejected. An error is retryable, and means that later series were
-// not written.
+// names. It returns the samples that were refused, which is permanent except for series.ReasonRetryLater. An error is
+// retryable, and means that later series were not written.
 func (d *Distributor) WriteResults(ctx context.Context, tenant string, m promql.Matrix) (*series.Rejections, error) {
 	encoder := resultEncoders.Get().(*remotewrite.Encoder)
 	defer resultEncoders.Put(encoder)
@@ -76,5 +76,9 @@ func (d *Distributor) writeBatch(
 	var res series.AppendResult
 	err := d.commit(ctx, t, req, &res)
 	rejected.Merge(&res.Rejected)
+	if res.Shed > 0 { // The rest of the batch is stored, and later batches may be.
+		rejected.Add(series.ReasonRetryLater, res.Shed, res.ShedErr.Error)
+		return nil
+	}
 	return err
 }

@@ -116,7 +116,7 @@ func (d *Distributor) recordRefusal(ctx context.Context, req *request, err error
 	case series.Invalid:
 		reason = series.ReasonRequestRejected
 	case series.Limited:
-		reason = "rate_limited"
+		reason = series.ReasonRateLimited
 	default:
 		reason = "unavailable"
 	}

@@ -1,6 +1,7 @@
 package distributor
 
 import (
+	"fmt"
 	"testing"
 	"time"
 
@@ -82,4 +83,66 @@ func TestIngestionStatusOfDeletedTenant(t *testing.T) {
 	s.writeBefore(remotewrite.Protocol1, "x", 1, 0)
 	require.Empty(t, s.rejectedByReason())
 	require.Zero(t, s.IngestionStatus(tenant.Default).SamplesPerSecond)
+}
+
+func TestRetriesAreLossesIfTheyLast(t *testing.T) {
+	for name, c := range map[string]struct {
+		limits         tenant.LimitsFunc
+		shed, rejected int
+		want           string
+	}{
+		"memory is full":            {shed: 1, want: "x retry_later"},
+		"the series limit is a 429": {rejected: 1, want: "x retry_later"},
+		"the rate is exceeded":      {limits: rateLimit(0.001, 1), want: " rate_limited"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := newTestServer(t, func(cfg *Config) {
+				cfg.Limits = c.limits
+				cfg.RetrySeriesLimit = true
+				cfg.Priority = func(_, _ string) string { return "all" }
+			})
+			s.store.shedEntries = c.shed
+			s.store.rejectEntries = c.rejected
+			lostAfter := func(writes int, interval time.Duration) (lost []string) {
+				for range writes {
+					s.advance(interval)
+					s.writeBefore(remotewrite.Protocol1, "x", 1, 2, 1, 0)
+				}
+				for _, l := range s.IngestionStatus(tenant.Default).Lost {
+					lost = append(lost, l.Name+" "+l.Reason)
+				}
+				return lost
+			}
+			require.NotContains(t, lostAfter(4, 2*time.Minute), c.want, "now and then")
+			require.NotContains(t, lostAfter(2, 30*time.Second), c.want, "for a minute")
+			require.Contains(t, lostAfter(1, 30*time.Second), c.want)
+			s.advance(lossExpiry)
+			require.Empty(t, lostAfter(0, 0))
+		})
+	}
+}
+
+func TestSlowedBackfillIsNoLoss(t *testing.T) {
+	s := newTestServer(t, func(c *Config) { c.Priority = func(_, _ string) string { return "all" } })
+	s.store.shedEntries = 1
+	for range 10 {
+		s.advance(30 * time.Second)
+		s.writeBefore(remotewrite.Protocol1, "x", 1, 2*backfillAge.Milliseconds())
+	}
+	require.Empty(t, s.IngestionStatus(tenant.Default).Lost)
+}
+
+func TestShedResultsDoNotStopLaterBatches(t *testing.T) {
+	s := newTestServer(t, nil)
+	s.store.shedEntries = 1 // Of each batch.
+	const labelBytes = 1000
+	var m promql.Matrix
+	for i := range resultBatchBytes / labelBytes * 3 / 2 {
+		ls := labels.FromStrings("__name__", "r", "id", fmt.Sprintf("%0*d", labelBytes, i))
+		m = append(m, promql.Series{Metric: ls, Floats: []promql.FPoint{{T: ms(testNow)}}})
+	}
+	refused, err := s.WriteResults(t.Context(), tenant.Default, m)
+	require.NoError(t, err)
+	require.Equal(t, 2, refused.Count(series.ReasonRetryLater))
+	require.Len(t, s.store.order, len(m)-2)
 }

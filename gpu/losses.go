@@ -30,6 +30,10 @@ type Loss struct {
 // reads under any alias.
 func (s *Spec) Losses(byReason map[series.Reason][]string) (losses []Loss) {
 	for _, reason := range slices.Sorted(maps.Keys(byReason)) {
+		if reason == series.ReasonRateLimited { // The requests were not read.
+			losses = append(losses, Loss{Source: "all", Reason: reason, Metrics: []string{"any metric"}})
+			continue
+		}
 		lost := s.cfg.Aliases.Expand(byReason[reason]...)
 		for _, reader := range s.readers {
 			if l := lossOf(reader, reason, lost); len(l.Metrics) > 0 {
@@ -80,6 +84,8 @@ func (l Loss) Examples() string {
 // Effect says in one sentence which alerts cannot fire.
 func (l Loss) Effect() string {
 	switch {
+	case l.Reason == series.ReasonRetryLater || l.Reason == series.ReasonRateLimited:
+		return "The sender's queue is held up, so any GPU alert can be late or fail to fire."
 	case l.HidesGPUs:
 		return "The GPUs concerned are missing or unknown, so none of their hardware alerts can fire."
 	case len(l.Alerts) > 0:
@@ -92,8 +98,11 @@ func (l Loss) Effect() string {
 func (l Loss) problem() Problem {
 	fix := "The Status page has an example of the error. If a limit has been reached, look for a runaway label on " +
 		"these metrics."
-	if l.Reason == series.ReasonRelabeled {
+	switch l.Reason {
+	case series.ReasonRelabeled:
 		fix = "Make the tenant's metric_relabel_configs in --limits.file keep these metrics."
+	case series.ReasonRateLimited:
+		fix = "Send fewer samples, or raise the tenant's ingestion_rate in --limits.file."
 	}
 	summary := fmt.Sprintf("Samples of %s are not stored (%s). %s", l.Examples(), l.Reason, l.Effect())
 	return Problem{Summary: summary, Fix: fix}

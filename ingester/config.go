@@ -38,9 +38,10 @@ type Config struct {
 	// this ingester or, if Options.OwnedSlots is set, to the whole cluster, counting replicated series once. Only new
 	// series are rejected. Active and inactive series together are limited to twice this number.
 	Limits tenant.LimitsFunc
-	// HasPriority selects the metrics that may exceed MaxSeries and use full memory, within reserves; see priority.go.
-	// It must select a bounded number of names, and must not block. If it is nil, no metric has priority.
-	HasPriority func(tenant, metric string) bool
+	// Priority returns a group for each metric that may exceed MaxSeries and use full memory, and "" for any other. No
+	// group can use up the reserves; see priority.go. Priority may be nil. It must select a bounded number of names, and
+	// must not block.
+	Priority func(tenant, metric string) (group string)
 	// SeriesLimitGracePeriod is how long MaxSeries is doubled for a slot after it moves to this
 	// ingester. Its series look new here, but may already exist in the cluster.
 	SeriesLimitGracePeriod time.Duration

@@ -30,7 +30,7 @@ func (i *Ingester) requestEvictions() {
 	}
 }
 
-// evictIfNeeded evicts inactive series if the head is above evictionThreshold, or memory is full.
+// evictIfNeeded evicts inactive series if the head is above evictionThreshold, or memory or a reserve is short.
 func (t *tenantDB) evictIfNeeded(ctx context.Context) {
 	t.evictMu.Lock()
 	defer t.evictMu.Unlock()
@@ -48,7 +48,7 @@ func (t *tenantDB) evictIfNeeded(ctx context.Context) {
 }
 
 func (h *tenantHead) needsEviction() bool {
-	return h.ing.memFull.Load() || h.limiter.headExceeds(evictionThreshold)
+	return h.ing.memFull.Load() || h.limiter.headExceeds(evictionThreshold) || h.limiter.seriesReserveIsShort()
 }
 
 // progress detects that a head's newest timestamp has stopped advancing, so that no more of its series become idle.

@@ -31,15 +31,23 @@ func (l *limiter) countOwned(n uint64, owned slots.Set) float64 {
 	return float64(inOwned*n) / float64(max(1, l.head.NumSeries()))
 }
 
+// shareOf returns this ingester's share of limit.
+func (l *limiter) shareOf(limit float64) float64 {
+	if l.seriesBySlot == nil { // Not in a cluster.
+		return limit
+	}
+	owned := l.ing.opts.OwnedSlots()
+	return limit * float64(owned.Len()) / slots.Count
+}
+
 // reachesShare reports whether n of the series in the head reach this ingester's share of limit.
 func (l *limiter) reachesShare(n uint64, limit float64) bool {
 	if l.seriesBySlot == nil { // Not in a cluster.
 		return float64(n) >= limit
 	}
-	owned := l.ing.opts.OwnedSlots()
-	share := limit * float64(owned.Len()) / slots.Count
+	share := l.shareOf(limit)
 	// This runs for every new series, so the slots are only added up if all n series would reach the share.
-	return share > 0 && float64(n) >= share && l.countOwned(n, owned) >= share
+	return share > 0 && float64(n) >= share && l.countOwned(n, l.ing.opts.OwnedSlots()) >= share
 }
 
 // handoverLimitFactor multiplies the series limit for slots that recently moved to this ingester.

@@ -236,7 +236,6 @@ func New(cfg Config, opts Options) (*Ingester, error) {
 		uploadSlots:   semaphore.NewWeighted(uploadConcurrency),
 		evictionSlots: semaphore.NewWeighted(evictionConcurrency),
 	}
-	i.memory.reserve.reset(i.percentOfLimit(reservePercent))
 	opts.Queries.AddCache(i.indexCache.Size)
 	budget.ExportCache(opts.Registerer, "index", i.indexCache.Size, cfg.IndexCacheBytes)
 	i.steady.Store(&steadyClock{Time: opts.Now().UnixMilli(), uptime: opts.Uptime()})

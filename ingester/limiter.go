@@ -32,6 +32,10 @@ type limiter struct {
 	limitLoweredAt atomic.Int64 // When a write first saw a lower series limit, in Unix ms.
 	// overLimitSince is when the head reached hardLimitFactor times the series limit, in Unix ms, or 0 if it is below.
 	overLimitSince atomic.Int64
+
+	seriesReserve   reserve // Beyond the series limit and hardLimitFactor times that.
+	lastReserveSize int64   // Of seriesReserve. Guarded by tenantHead.createMu.
+	namesReserve    reserve // Beyond maxLabelNames.
 }
 
 func newLimiter(env *tenantEnv) *limiter {
@@ -48,6 +52,8 @@ func (l *limiter) count(s *head.Series, delta, labelBytes int) {
 	l.chargeSeries(s.Name().Metric, int64(delta*(seriesBytes+labelBytes)))
 	if delta > 0 {
 		l.seriesCreated.Add(1)
+	} else {
+		l.seriesReserve.add(l.accountOf(s.Name().Metric), -1)
 	}
 	if l.ing.held.keys == nil { // Only a cluster hashes series to slots.
 		return
@@ -109,17 +115,17 @@ func (e *seriesLimitError) Error() string {
 // admitSeries rejects a new series if the tenant is at a limit, memory is full, or queriers do not know yet to ask
 // this ingester for it (see claimSlot). The caller holds tenantHead.createMu.
 func (l *limiter) admitSeries(ls series.LabelBytes) error {
-	// A series that the reserves cannot take keeps its ordinary error, so priority never makes a rejection permanent.
-	if err := l.checkLimits(ls); err != nil && !l.reservesAdmit(ls) {
-		return err
+	l.renewReserves()
+	if err := l.checkLimits(ls); err != nil {
+		return l.admitFromReserves(ls, err)
 	}
 	return l.claimSlot(ls)
 }
 
 // checkLimits returns an error if a series without priority must be rejected.
 func (l *limiter) checkLimits(ls series.LabelBytes) error {
-	if err := l.checkLabelNames(ls, maxLabelNames); err != nil {
-		return err
+	if names := l.excessLabelNames(ls); len(names) > 0 {
+		return &labelNamesError{name: names[0]}
 	}
 	// A series whose slot has just moved here may already exist in the cluster, so limitApplies allows it a higher limit.
 	if err := l.checkSeriesLimit(); err != nil && l.limitApplies(ls, err) {
@@ -140,16 +146,17 @@ func (e *labelNamesError) Error() string {
 		"put IDs into the values of labels instead of their names", e.name, maxLabelNames)
 }
 
-func (l *limiter) checkLabelNames(ls series.LabelBytes, limit int) error {
-	if l.head.NumLabelNames() < limit {
+// excessLabelNames returns the new label names of a series if the head has reached maxLabelNames.
+func (l *limiter) excessLabelNames(ls series.LabelBytes) (names []string) {
+	if l.head.NumLabelNames() < maxLabelNames {
 		return nil
 	}
 	for name, _, rest, ok := ls.Next(); ok; name, _, rest, ok = rest.Next() {
 		if string(name) != model.MetricNameLabel && !l.head.HasLabelName(string(name)) {
-			return &labelNamesError{name: string(name)}
+			names = append(names, string(name))
 		}
 	}
-	return nil
+	return names
 }
 
 // checkSeriesLimit returns an error if the tenant has reached its limit of active series.

@@ -29,7 +29,7 @@ const (
 	urgentPercent    = 95 // Large queries are preempted when this much is live in total.
 	minQueryPercent  = 5  // Queries may always use this much.
 	growthPercent    = 3  // New series may use this much between two checks; see checkMemoryIfGrown.
-	reservePercent   = 8  // New series may use this much while memory is full, or a start lasts; see seriesReserve.
+	reservePercent   = 8  // New series may use this much while memory is full, or a start lasts; see memoryMonitor.
 	headsPercent     = 2  // Tenants that are opened while memory is full may use this much, without their series.
 )
 
@@ -69,70 +69,42 @@ type memoryMonitor struct {
 	created     atomic.Int64                    // Bytes of the series created since the last check began.
 	multiTenant atomic.Bool                     // Whether the ingester has several tenants.
 	overShare   atomic.Pointer[map[string]bool] // See tenantsOverShare. INVARIANT: Not nil while memory is full.
-	reserve     seriesReserve
+
+	// reserve is the bytes for new series while memory is full. It is for priority metrics, and for all series of the
+	// tenants below their share of the head. During a start, all tenants are held to it, because the memory that looks
+	// free is needed by those that have yet to load.
+	reserve reserve
+	opened  openedHeads
 }
 
 // freeing reports whether an eviction is under way. Rejections for lack of memory stay retryable meanwhile.
 func (m *memoryMonitor) freeing() bool { return m.evictions.Load() > 0 }
 
-// seriesReserve is the memory for new series while memory is full. It is for priority metrics (see priority.go), and
-// for all series of the tenants below their share of the head.
-//
-// Each priority metric of a tenant has an account, and its other metrics share one. An account may take from the
-// reserve as long as it and its tenant, added up, hold less than what is left. So the first account gets at most a
-// third, and the first tenant at most half, which always leaves some for the next. This is the dynamic threshold of
-// Choudhury and Hahne (IEEE/ACM Transactions on Networking, 1998), on two levels.
-//
-// During a start, all tenants are held to it. The memory that looks free then is needed by those that have yet to load.
-type seriesReserve struct {
-	mu        sync.Mutex
-	left      int64
-	byTenant  map[string]int64 // Bytes taken.
-	byAccount map[reserveAccount]int64
-	opened    map[string]bool // The tenants that have been allowed to open their heads.
+// openedHeads holds the tenants that have been allowed to open their heads since memory became full.
+type openedHeads struct {
+	mu      sync.Mutex
+	tenants map[string]bool // Not nil while memory is full.
 }
 
-type reserveAccount struct {
-	tenant         string
-	priorityMetric string // Empty for all other metrics.
+func (o *openedHeads) reset() {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	o.tenants = map[string]bool{}
 }
 
-func (r *seriesReserve) reset(bytes int64) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.left = bytes
-	r.byTenant = map[string]int64{}
-	r.byAccount = map[reserveAccount]int64{}
-	r.opened = map[string]bool{}
-}
-
-// admits reports whether the account would still be within its threshold after one more series.
-func (r *seriesReserve) admits(a reserveAccount) bool {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	ofAccount := r.byAccount[a] + seriesBytes
-	ofTenant := r.byTenant[a.tenant] + seriesBytes
-	return ofAccount+ofTenant <= r.left-seriesBytes
-}
-
-// admitsHead reports whether the tenant is among the first limit tenants that have asked to open their heads.
-func (r *seriesReserve) admitsHead(tenant string, limit int) bool {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if len(r.opened) < limit {
-		r.opened[tenant] = true
+// admits reports whether the tenant is among the first limit tenants that have asked.
+func (o *openedHeads) admits(tenant string, limit int) bool {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if len(o.tenants) < limit {
+		o.tenants[tenant] = true
 	}
-	return r.opened[tenant]
+	return o.tenants[tenant]
 }
 
-// add charges bytes to an account. If they are negative, it refunds at most what the account holds.
-func (r *seriesReserve) add(a reserveAccount, bytes int64) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	bytes = max(bytes, -r.byAccount[a])
-	r.byAccount[a] += bytes
-	r.byTenant[a.tenant] += bytes
-	r.left -= bytes
+// memoryReserveAdmits reports whether a may take another series from memoryMonitor.reserve.
+func (i *Ingester) memoryReserveAdmits(a account) bool {
+	return i.memory.reserve.admits(a, seriesBytes, i.percentOfLimit(reservePercent))
 }
 
 // memoryAdmits reports whether there is memory for another series of the tenant.
@@ -140,16 +112,16 @@ func (l *limiter) memoryAdmits() bool {
 	if !l.ing.memFull.Load() {
 		return true
 	}
-	return l.belowShare() && l.ing.memory.reserve.admits(reserveAccount{tenant: l.name})
+	return l.belowShare() && l.ing.memoryReserveAdmits(l.ordinaryAccount())
 }
 
 // startAdmits reports whether another series of the tenant leaves enough memory for the tenants that are loading.
 func (l *limiter) startAdmits() bool {
 	i := l.ing
-	return i.ready.Load() || i.cfg.MemoryLimit == 0 || i.memory.reserve.admits(reserveAccount{tenant: l.name})
+	return i.ready.Load() || i.cfg.MemoryLimit == 0 || i.memoryReserveAdmits(l.ordinaryAccount())
 }
 
-// usesReserve reports whether new series are charged to the seriesReserve.
+// usesReserve reports whether new series are charged to memoryMonitor.reserve.
 func (i *Ingester) usesReserve() bool {
 	return i.cfg.MemoryLimit > 0 && (i.memFull.Load() || !i.ready.Load())
 }
@@ -235,7 +207,7 @@ func (i *Ingester) admitHead(tenant string) error {
 		return nil
 	}
 	maxHeads := max(1, int(i.percentOfLimit(headsPercent)/headBytes))
-	if !i.memory.reserve.admitsHead(tenant, maxHeads) {
+	if !i.memory.opened.admits(tenant, maxHeads) {
 		return series.Errorf(series.Unavailable, "open tenant %s: memory is full (limit %d bytes); "+
 			"new and idle tenants are rejected until memory is freed", tenant, i.cfg.MemoryLimit)
 	}
@@ -249,11 +221,7 @@ func (l *limiter) chargeSeries(metric string, bytes int64) {
 	if !l.ing.usesReserve() || l.head == nil { // l.head is nil while series are loaded from disk, which is exempt.
 		return
 	}
-	account := reserveAccount{tenant: l.name}
-	if l.hasPriority(metric) {
-		account.priorityMetric = metric
-	}
-	l.ing.memory.reserve.add(account, bytes)
+	l.ing.memory.reserve.add(l.accountOf(metric), bytes)
 }
 
 // maxHistogramBytesWhenFull is the size of about 500 buckets. Client libraries usually stop at 160.
@@ -321,7 +289,8 @@ func (i *Ingester) checkMemoryLocked() {
 	}
 
 	// Writers that see memFull set use the reserve and memFullSince, so memFull changes last.
-	i.memory.reserve.reset(i.percentOfLimit(reservePercent))
+	i.memory.reserve.reset()
+	i.memory.opened.reset()
 	i.memFullSince.Store(i.now().UnixMilli())
 	i.memFull.Store(full)
 	h := i.opts.readHeap()

@@ -57,11 +57,11 @@ func TestFullMemoryHasAReserveForOtherTenants(t *testing.T) {
 	// The share is the size-weighted mean, about 1,700 series (tenantsOverShare), so only a is over it.
 	require.Zero(t, flood("a", "more", 1000))
 
-	// Tenant b gets a third of the reserve, for series whose labels make them four times as large. The next tenant gets
-	// a third of the rest.
+	// Tenant b gets 3/8 of the reserve, for series whose labels make them four times as large. The next tenant gets
+	// half of the rest.
 	const reserve = limit * reservePercent / 100
-	require.InEpsilon(t, reserve/3/(4*seriesBytes), flood("b", strings.Repeat("x", 3*seriesBytes), 1000), .05)
-	require.InEpsilon(t, reserve*2/9/seriesBytes, flood("new", "", 1000), .05)
+	require.InEpsilon(t, reserve*3/8/(4*seriesBytes), flood("b", strings.Repeat("x", 3*seriesBytes), 1000), .05)
+	require.InEpsilon(t, reserve*5/16/seriesBytes, flood("new", "", 1000), .05)
 
 	// Pretend that memory has been full for longer than memoryFullTimeout.
 	ti.memFullSince.Store(0)
@@ -95,7 +95,7 @@ func TestShareCountsLabels(t *testing.T) {
 func TestLabelNamesAreLimited(t *testing.T) {
 	t.Parallel()
 	const namesPerSeries = 250
-	ti := newTestIngester(t, func(c *Config) { c.HasPriority = gpusFirst })
+	ti := newTestIngester(t, func(c *Config) { c.Priority = gpusFirst })
 	b := new(batch)
 	for i := range maxLabelNames/namesPerSeries + 3 {
 		var pairs []string

@@ -3,15 +3,23 @@ package ingester
 import (
 	"fmt"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
-func gpusFirst(_, metric string) bool { return strings.HasPrefix(metric, "gpu_") }
+// gpusFirst gives priority to two groups of metrics, gpu_* and job_*.
+func gpusFirst(_, metric string) string {
+	if prefix, _, _ := strings.Cut(metric, "_"); prefix == "gpu" || prefix == "job" {
+		return prefix
+	}
+	return ""
+}
 
 // flood sends n series of a metric, and returns the result.
 func (ti *testIngester) flood(tenant, name string, n int) series.AppendResult {
@@ -31,24 +39,87 @@ func TestPriorityAtSeriesLimit(t *testing.T) {
 	}
 	for name, writes := range map[string][]write{
 		"an application fills the limit":    {{"app", 500, 100}, {"gpu_xid", 8, 8}, {"other", 1, 0}},
-		"a priority metric fills the limit": {{"gpu_temp", 500, 100}, {"gpu_xid", 8, 8}, {"other", 1, 0}},
-		"each flood leaves half":            {{"app", 500, 100}, {"gpu_a", 500, 50}, {"gpu_b", 500, 25}, {"gpu_xid", 8, 8}},
+		"a priority metric fills the limit": {{"gpu_temp", 500, 137}, {"gpu_xid", 8, 8}, {"other", 1, 0}},
+		"floods in two groups":              {{"app", 500, 100}, {"gpu_a", 500, 37}, {"job_a", 500, 37}, {"gpu_xid", 8, 8}},
+		"each flood leaves half":            {{"app", 500, 100}, {"gpu_a", 500, 37}, {"gpu_b", 500, 19}, {"gpu_xid", 8, 8}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			ti := newTestIngester(t, func(c *Config) {
 				c.Limits = maxSeries(limit)
-				c.HasPriority = gpusFirst
+				c.Priority = gpusFirst
 			})
-			for _, phase := range []string{"at first", "after a restart"} {
+			for _, phase := range []string{"at first", "when resent"} {
 				for _, w := range writes {
 					res := ti.flood("a", w.metric, w.sent)
 					require.Equal(t, w.stored, res.Samples, "%s, %s", w.metric, phase)
 					require.Equal(t, w.sent-w.stored, res.Rejected.Count(series.ReasonSeriesLimit), "%s, %s", w.metric, phase)
 				}
-				ti.restart()
 			}
 		})
 	}
+}
+
+func TestReserveOutlastsFloods(t *testing.T) {
+	t.Parallel()
+	const limit = 100
+	for name, prepare := range map[string]func(ti *testIngester, setLimit func(int64)){
+		"the limit is set after a flood": func(ti *testIngester, setLimit func(int64)) {
+			setLimit(0)
+			ti.flood("a", "gpu_temp", 10*limit)
+			setLimit(limit)
+		},
+		"all metrics of another group flood in turn": func(ti *testIngester, _ func(int64)) {
+			for i := range 20 {
+				ti.flood("a", fmt.Sprint("job_", i), 2*limit)
+			}
+		},
+		"the limit is lowered during a flood": func(ti *testIngester, setLimit func(int64)) {
+			ti.flood("a", "gpu_temp", 10*limit)
+			setLimit(limit / 2)
+		},
+		"the ingester restarts": func(ti *testIngester, _ func(int64)) {
+			ti.flood("a", "gpu_temp", 10*limit)
+			ti.restart()
+		},
+		"the limit has had room for all in between": func(ti *testIngester, setLimit func(int64)) {
+			for i := range 20 {
+				ti.flood("a", fmt.Sprint("gpu_", i), 2*limit)
+			}
+			// The new limit has a reserve of 132 for the group, of which these floods leave 16 if it is renewed.
+			setLimit(176)
+			for _, name := range []string{"app", "gpu_a", "gpu_b", "gpu_c"} {
+				ti.flood("a", name, limit)
+			}
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			var current atomic.Int64
+			current.Store(limit)
+			ti := newTestIngester(t, func(c *Config) {
+				c.Limits = func(name string) *tenant.Limits { return maxSeries(int(current.Load()))(name) }
+				c.Priority = gpusFirst
+			})
+			prepare(ti, current.Store)
+			require.Zero(t, ti.flood("a", "other", 1).Samples)
+			require.Equal(t, 8, ti.flood("a", "gpu_xid", 8).Samples)
+		})
+	}
+}
+
+func TestPriorityMetricFloodsLabelNames(t *testing.T) {
+	t.Parallel()
+	const namesPerSeries = 250
+	ti := newTestIngester(t, func(c *Config) { c.Priority = gpusFirst })
+	b := new(batch)
+	for i := range (maxLabelNames + labelNamesReserve) / namesPerSeries {
+		var pairs []string
+		for k := range namesPerSeries {
+			pairs = append(pairs, fmt.Sprintf("l%d_%d", i, k), "v")
+		}
+		b.floats(metric("gpu_temp", pairs...), sampleAt(0, 1))
+	}
+	require.Equal(t, (maxLabelNames+labelNamesReserve/8)/namesPerSeries, ti.append("a", b).Samples)
+	require.Equal(t, 8, ti.flood("a", "gpu_xid", 8).Samples)
 }
 
 // Pods keep changing, while a flood takes whatever room their old series leave.
@@ -57,7 +128,7 @@ func TestPriorityOutlastsChurn(t *testing.T) {
 	const limit, gpus = 200, 8
 	ti := newTestIngester(t, func(c *Config) {
 		c.Limits = maxSeries(limit)
-		c.HasPriority = func(_, metric string) bool { return metric == "m" }
+		c.Priority = func(_, metric string) string { return map[string]string{"m": "gpu"}[metric] }
 	})
 	for pod := range 10 * limit / gpus {
 		now := time.Duration(pod) * time.Second
@@ -74,7 +145,7 @@ func TestPriorityInFullMemory(t *testing.T) {
 	const reserve = limit * reservePercent / 100 / seriesBytes // In series, without their labels.
 	ti := newTestIngester(t, func(c *Config) {
 		c.MemoryLimit = limit
-		c.HasPriority = gpusFirst
+		c.Priority = gpusFirst
 	})
 	ti.flood("a", "app", 2000)
 	ti.flood("b", "app", 10)
@@ -83,7 +154,7 @@ func TestPriorityInFullMemory(t *testing.T) {
 	require.Equal(t, 1, ti.flood("a", "other", 1).Shed)
 
 	res := ti.flood("a", "gpu_temp", 2000)
-	require.InEpsilon(t, reserve/3, res.Samples, .05)
+	require.InEpsilon(t, reserve/8, res.Samples, .05)
 	require.Equal(t, 2000-res.Samples, res.Shed, "the rest can be retried")
 	require.Equal(t, 8, ti.flood("a", "gpu_xid", 8).Samples)
 
@@ -91,7 +162,8 @@ func TestPriorityInFullMemory(t *testing.T) {
 	for i := range 20 {
 		taken += ti.flood("a", fmt.Sprint("gpu_", i), 200).Samples
 	}
-	require.LessOrEqual(t, taken, reserve/2, "many metrics stay within the tenant's share")
+	require.LessOrEqual(t, taken, reserve/4, "many metrics stay within the group's share")
+	require.Equal(t, 8, ti.flood("a", "job_loss", 8).Samples)
 	require.Positive(t, ti.flood("b", "other", 2000).Shed)
 	require.Equal(t, 8, ti.flood("b", "gpu_xid", 8).Samples, "even after the tenant's other metrics have had their part")
 }
@@ -102,7 +174,7 @@ func TestExhaustedReserveKeepsTheReason(t *testing.T) {
 	ti := newTestIngester(t, func(c *Config) {
 		c.MemoryLimit = 1000
 		c.Limits = maxSeries(10)
-		c.HasPriority = gpusFirst
+		c.Priority = gpusFirst
 	})
 	ti.flood("a", "app", 10)
 	ti.setHeap(1000, 1000)

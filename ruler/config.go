@@ -100,7 +100,8 @@ type Options struct {
 	Query rules.QueryFunc
 	// MetricNames returns at least the metrics of that tenant that have samples from mint to maxt, in Unix milliseconds.
 	MetricNames func(ctx context.Context, mint, maxt int64) ([]string, error)
-	// Write stores results, and returns those that were rejected. It is nil unless Config.Evaluates is set.
+	// Write stores results, and returns those that were refused, which is permanent except for series.ReasonRetryLater.
+	// It is nil unless Config.Evaluates is set.
 	Write func(ctx context.Context, tenant string, m promql.Matrix) (*series.Rejections, error)
 	// Ready returns an error while the process cannot query or write.
 	Ready func() error

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -408,6 +409,32 @@ func TestRejectedSumsOfTheLedgerAreRecomputed(t *testing.T) {
 		w.until(12.5)
 		w.requireEmptyQueue()
 		require.Equal(t, "0-11:60", w.points(metric))
+	})
+}
+
+// From minute 5 on, ingesters ask for a retry of all results about one GPU, as they do while their memory is full.
+func TestShedResultsDoNotStopOtherAlerts(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.withModel()
+		w.also(func(_ *ruler.Config, o *ruler.Options) {
+			o.Write = func(_ context.Context, tenant string, m promql.Matrix) (*series.Rejections, error) {
+				kept := slices.DeleteFunc(slices.Clone(m), func(s promql.Series) bool { return s.Metric.Get("node") == "new" })
+				refused := w.write(tenant, kept)
+				refused.Add(series.ReasonRetryLater, len(m)-len(kept), nil)
+				return refused, nil
+			}
+		})
+		w.sendUtilization("c", "old", 0, 20)
+		w.sendUtilization("c", "new", 5, 20)
+		w.send(`DCGM_FI_DEV_XID_ERRORS{cluster="c", UUID="old", Hostname="old", gpu="0"}`, 0, 20, changeAt(5, 0, 79))
+		w.run("r1")
+		w.until(10.5)
+		const lost = `ALERTS{alertname="GPULost", alertstate="firing"}`
+		require.Zero(t, w.value(lost, 5), "the first such step fails")
+		require.EqualValues(t, 1, w.value(lost, 6))
+
+		w.until(20.5)
+		require.EqualValues(t, 2*60, w.value("sum(varve:ledger_team_seconds)", 8), "the steps are computed again")
 	})
 }
 

@@ -3,6 +3,7 @@ package ruler
 import (
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -26,8 +27,8 @@ type ModelMetrics struct {
 }
 
 type tenantMetrics struct {
-	spec  *gpu.Spec
-	names map[string]bool // Apart from those that start with series.ModelPrefix.
+	spec   *gpu.Spec
+	groups map[string]string // By name, apart from those that start with series.ModelPrefix; see ModelMetrics.Group.
 }
 
 // NewModelMetrics returns the metrics of the built-in model.
@@ -43,12 +44,19 @@ func NewModelMetrics(cfg gpu.Config) (*ModelMetrics, error) {
 }
 
 func newTenantMetrics(spec *gpu.Spec) tenantMetrics {
-	// The sentinels of a failing GPU are stored under another name. Refusing them would block the queue of the inputs.
-	names := map[string]bool{outofrange.MetricName: true}
-	for _, name := range slices.Concat(spec.InputMetrics(), gpu.AlertMetrics()) {
-		names[name] = true
+	groups := map[string]string{}
+	add := func(group string, names ...string) {
+		for _, name := range names {
+			groups[name] = group
+		}
 	}
-	return tenantMetrics{spec: spec, names: names}
+	add("others", spec.InputMetrics()...)
+	add("results", gpu.AlertMetrics()...)
+	add("workloads", spec.WorkloadMetrics()...)
+	add("GPUs", spec.GPUMetrics()...)
+	// The sentinels of a failing GPU are stored under another name. Refusing them would block the queue of the inputs.
+	add("GPUs", outofrange.MetricName)
+	return tenantMetrics{spec: spec, groups: groups}
 }
 
 // LoadDir is like Ruler.LoadDir. Its calls must not overlap.
@@ -73,17 +81,24 @@ func (m *ModelMetrics) of(tenant string) tenantMetrics {
 	return m.builtin
 }
 
-// Has reports whether the tenant's model or its alerts read or write a metric.
-func (m *ModelMetrics) Has(tenant, metric string) bool {
-	return series.IsModelMetric(metric) || m.of(tenant).names[metric]
+// Tenants returns the tenants that have files.
+func (m *ModelMetrics) Tenants() []string { return slices.Collect(maps.Keys(*m.custom.Load())) }
+
+// Group returns the group of a metric that the tenant's model or its alerts read or write, and "" for any other.
+// A runaway label hits many metrics at once, but usually of one group.
+func (m *ModelMetrics) Group(tenant, metric string) string {
+	if series.IsModelMetric(metric) {
+		return "results"
+	}
+	return m.of(tenant).groups[metric]
 }
 
 // CheckRelabeling warns of the metrics that a tenant's relabeling rules would take from its model.
 func (m *ModelMetrics) CheckRelabeling(tenant string, rules []*relabel.Config) (warnings []string) {
 	t := m.of(tenant)
 	var lost []string
-	for name := range t.names {
-		if losesMetric(rules, name) {
+	for name := range t.groups {
+		if stored := relabelName(rules, name); t.groups[stored] == "" {
 			lost = append(lost, name)
 		}
 	}
@@ -102,9 +117,9 @@ func (m *ModelMetrics) CheckRelabeling(tenant string, rules []*relabel.Config) (
 	return warnings
 }
 
-// losesMetric reports whether the rules drop or rename a metric, whatever its other labels are. What depends on those,
-// such as keeping only some scrape jobs, shows once samples arrive.
-func losesMetric(rules []*relabel.Config, name string) bool {
+// relabelName returns the name that the rules give a metric whatever its other labels are, or "" if they drop it.
+// What depends on other labels, such as keeping only some scrape jobs, shows once samples arrive.
+func relabelName(rules []*relabel.Config, name string) string {
 	b := labels.NewBuilder(labels.FromStrings(model.MetricNameLabel, name))
 	for _, rule := range rules {
 		isOtherLabel := func(l model.LabelName) bool { return l != model.MetricNameLabel }
@@ -113,10 +128,10 @@ func losesMetric(rules []*relabel.Config, name string) bool {
 			continue
 		}
 		if !relabel.ProcessBuilder(b, rule) {
-			return true
+			return ""
 		}
 	}
-	return b.Get(model.MetricNameLabel) != name
+	return b.Get(model.MetricNameLabel)
 }
 
 // lossesTimeout limits how long an unreachable distributor can delay the alerts.

@@ -115,7 +115,7 @@ func (k modelKind) start(ctx context.Context, r *runner, env *rules.Env) (contex
 				d.pruner.add(name)
 			}
 		}
-		return r.store(ctx, m)
+		return d.storeResults(ctx, m)
 	}
 	return budget.Routine(asModel(ctx)), d
 }
@@ -134,10 +134,30 @@ type modelDriver struct {
 	err      error
 	// partnersErr does not fail the step, because the ledger must not depend on a query of all targets.
 	partnersErr error
+
+	shedNow, shedBefore bool // Whether the current and the previous step have had a shedError.
+}
+
+// storeResults stores results of the current step. The first step with a shedError fails, so that no alert ends over a
+// brief refusal. If the refusals go on, as when memory is full, they count as rejections: the other GPUs' alerts must
+// not wait for them, and the steps are computed again later.
+func (m *modelDriver) storeResults(ctx context.Context, results promql.Matrix) error {
+	err := m.store(ctx, results)
+	shed, ok := errors.AsType[shedError](err)
+	if !ok {
+		return err
+	}
+	m.shedNow = true
+	if m.shedBefore {
+		return fmt.Errorf("results were rejected: %w", shed.refused)
+	}
+	return err
 }
 
 func (m *modelDriver) eval(ctx context.Context, d *definition, step rules.Steps) (errs []error) {
 	spec := d.kind.(modelKind).Spec
+	m.shedBefore = m.shedNow
+	m.shedNow = false
 	active, err := m.record(ctx, spec, step)
 	losses := spec.Losses(m.lostMetrics(ctx, m.tenant))
 	// A tenant that seems to have no GPUs, because none of their series is stored, needs the alert most.
@@ -154,13 +174,13 @@ func (m *modelDriver) eval(ctx context.Context, d *definition, step rules.Steps)
 	case !active:
 		return append(errs, m.evaluator.EvalEmpty(ctx, step)...)
 	}
-	if err := m.lostInputs.Record(ctx, losses, step, m.store); err != nil {
+	if err := m.lostInputs.Record(ctx, losses, step, m.storeResults); err != nil {
 		errs = append(errs, fmt.Errorf("record the lost inputs: %w", err))
 	}
-	m.partnersErr = m.partners.Record(ctx, m.pruner.query, step, m.store)
+	m.partnersErr = m.partners.Record(ctx, m.pruner.query, step, m.storeResults)
 	m.pruner.list(ctx, step.Start) // The step may have recorded a new metric.
 	errs = append(errs, m.evaluator.Eval(ctx, step)...)
-	if err := m.workloadAlerts.Record(ctx, m.query, step, m.evaluator.States, m.store); err != nil {
+	if err := m.workloadAlerts.Record(ctx, m.query, step, m.evaluator.States, m.storeResults); err != nil {
 		errs = append(errs, fmt.Errorf("record the alerts of workloads: %w", err))
 	}
 	return errs
@@ -173,7 +193,7 @@ func (m *modelDriver) record(ctx context.Context, spec *gpu.Spec, step rules.Ste
 		return false, err
 	}
 	m.pruner.list(ctx, step.Start)
-	return m.recorder.Record(ctx, m.pruner.query, step, m.store)
+	return m.recorder.Record(ctx, m.pruner.query, step, m.storeResults)
 }
 
 func isRejection(err error) bool { return errors.As(err, new(*series.Rejections)) }
@@ -187,7 +207,7 @@ func (m *modelDriver) advance(_ *definition, step rules.Steps) {
 	}
 	// The ledger must be complete even if ingesters reject a part of it.
 	isRejected := func(s *rules.State) bool { return s.Rule.BuiltIn && !s.Rule.Alerting && isRejection(s.Err) }
-	incomplete := m.err != nil || slices.ContainsFunc(m.evaluator.States, isRejected)
+	incomplete := m.err != nil || m.shedNow || slices.ContainsFunc(m.evaluator.States, isRejected)
 	missedSteps := step.Start > p.evaluated+step.Interval
 	switch {
 	// takenOver means that another runner evaluated p.evaluated. If no step was missed, the gap holds only this one.

@@ -401,12 +401,20 @@ func (r *runner) deleteObjects(ctx context.Context) error {
 	return bucket.Delete(ctx, r.opts.Bucket, objects...)
 }
 
+// shedError means that ingesters have refused some results for now, and stored the others.
+type shedError struct{ refused *series.Rejections }
+
+func (e shedError) Error() string { return e.refused.Error() }
+
 // write stores results. After a takeover, some are already stored, so conflicts are not errors.
 func (r *Ruler) write(ctx context.Context, m promql.Matrix) error {
 	name, _ := tenant.FromContext(ctx)
 	rejected, err := r.opts.Write(ctx, name, m)
 	if err != nil {
 		return err
+	}
+	if rejected.Count(series.ReasonRetryLater) > 0 {
+		return series.Errorf(series.Unavailable, "write rule results: %w", shedError{refused: rejected})
 	}
 	n := 0
 	rejected.Each(func(reason series.Reason, count int) {

@@ -73,6 +73,23 @@ func TestWhichMetricsHavePriority(t *testing.T) {
 	})
 }
 
+func TestFloodsOfOtherInputsSpareGPUAlerts(t *testing.T) {
+	t.Parallel()
+	s := startGPUServer(t, "--limits.max-global-series-per-tenant=2000")
+	inputs, err := execute(t, "gpu", "metrics", "--inputs")
+	require.NoError(t, err)
+	for _, metric := range strings.Fields(inputs) {
+		if strings.HasPrefix(metric, "vllm:") || strings.HasPrefix(metric, "kube_") {
+			s.writeSeries(t, "anonymous", metric, 2000)
+		}
+	}
+	require.Equal(t, http.StatusBadRequest, s.writeSeries(t, "anonymous", "train_loss", 1))
+	for _, metric := range []string{"DCGM_FI_DEV_GPU_TEMP", "DCGM_FI_DEV_ROW_REMAP_FAILURE"} {
+		require.Equal(t, http.StatusNoContent, s.writeSeries(t, "anonymous", metric, 1))
+	}
+	s.waitModel(t, `ALERTS{alertname="GPURowRemapFailed"}`)
+}
+
 func TestLostInputsAreReported(t *testing.T) {
 	t.Parallel()
 	limits := writeConfig(t, `tenants:
@@ -149,11 +166,12 @@ func TestConfigCheckWarnsOfLostInputs(t *testing.T) {
 		"drop an own one":  {byName + "action: drop, regex: acme_temp", "source acme .*GPUTemperatureHigh"},
 		"rename an input":  {byName + "regex: .*(XID).*, target_label: __name__", "GPULost"},
 		"keep only inputs": {byName + "action: keep, regex: DCGM.*", "can drop ALERTS,"},
+		"translate inputs": {byName + "regex: vllm_(.*), replacement: 'vllm:$1', target_label: __name__", "^$"},
 		"drop others":      {byName + "action: drop, regex: go_.*", "^$"},
 		"keep some jobs":   {"source_labels: [job], action: keep, regex: gpus", `^(.* can drop ALERTS.*\n)+$`},
 		"drop a label":     {"action: labeldrop, regex: hash", "^$"},
 	} {
-		limits := writeConfig(t, "tenants: {a: {metric_relabel_configs: [{"+c.rule+"}]}}")
+		limits := writeConfig(t, "defaults: {metric_relabel_configs: [{"+c.rule+"}]}")
 		var warnings bytes.Buffer
 		env := cli.Env{Ctx: t.Context(), Stdout: io.Discard, Stderr: &warnings, Now: time.Now}
 		require.NoError(t, run(env, []string{"config", "check", "--limits.file=" + limits, "--rules.dir=" + dir}), name)

@@ -75,6 +75,7 @@ func (f *serveCmd) checkRelabeling(warnings io.Writer) error {
 		_ = metrics.LoadDir(content) // validateRulesDir reports the errors of both.
 	}
 	tenants := append(slices.Collect(maps.Keys(f.limits.Tenants)), f.Tenant.Default)
+	tenants = append(tenants, metrics.Tenants()...)
 	slices.Sort(tenants)
 	for _, name := range slices.Compact(tenants) {
 		for _, warning := range metrics.CheckRelabeling(name, f.limits.For(name).Relabeling.Rules) {
@@ -94,7 +95,7 @@ func (s *server) initPriority() error {
 	if err != nil {
 		return err
 	}
-	s.hasPriority = metrics.Has
+	s.priority = metrics.Group
 	// A mistake in a rule file must not keep an ingester from starting. The other files still apply.
 	if err := s.reloader.watchWith("sources", s.flags.Rules.Dir, ruler.ReadDir, metrics.LoadDir); err != nil {
 		s.log.Warn("failed to load --rules.dir, the metrics of its sources may lack priority", "err", err)

@@ -90,7 +90,7 @@ type server struct {
 
 	currentLimits  atomic.Pointer[cli.TenantLimits]
 	reportSettings atomic.Pointer[capacity.Settings]
-	hasPriority    func(tenant, metric string) bool // Nil without the GPU model.
+	priority       func(tenant, metric string) (group string) // Nil without the GPU model.
 
 	bucket      *bucket.Client
 	catalog     *catalog.Catalog
@@ -276,7 +276,7 @@ func (s *server) initIngester() (err error) {
 
 	cfg := s.flags.ingesterConfig()
 	cfg.Limits = s.limits
-	cfg.HasPriority = s.hasPriority
+	cfg.Priority = s.priority
 	s.ingester, err = ingester.New(cfg, options)
 	return err
 }
@@ -434,7 +434,7 @@ var _ distributor.Forgetter = (*replicate.Replicator)(nil)
 func (s *server) initDistributor() (err error) {
 	cfg := s.flags.distributorConfig()
 	cfg.Limits = s.limits
-	cfg.HasPriority = s.hasPriority
+	cfg.Priority = s.priority
 	var appender distributor.Appender = s.ingester
 	if s.cluster != nil {
 		replicationCfg := replicate.DefaultConfig()

@@ -92,17 +92,6 @@ func newSeriesIndex(onSeries func(*Series, int, int)) *seriesIndex {
 // AllSeries yields the series in the head. It may miss those that are created meanwhile.
 func (h *Head) AllSeries() iter.Seq[*Series] { return h.index.series.all() }
 
-// NumSeriesOf returns the number of series with a metric name, including inactive ones.
-func (h *Head) NumSeriesOf(name string) uint64 {
-	h.index.mu.RLock()
-	defer h.index.mu.RUnlock()
-	m := h.index.metrics[name]
-	if m == nil {
-		return 0
-	}
-	return uint64(m.numSeries)
-}
-
 // StoredLabels returns the head's own copy of key, if a series has that label set.
 func (h *Head) StoredLabels(key source.SetKey) (_ source.SetKey, ok bool) {
 	h.index.mu.RLock()

@@ -46,6 +46,10 @@ const (
 	// Ingesters rejected the request as a whole, for example because they have reached their maximum number of tenants.
 	ReasonRequestRejected Reason = "request_rejected"
 
+	// Refusals that ask for a retry. An AppendResult has neither.
+	ReasonRetryLater  Reason = "retry_later"  // Of single samples; see AppendResult.Shed.
+	ReasonRateLimited Reason = "rate_limited" // Of a whole request, before it is read.
+
 	// Dropped exemplars and metadata. These never fail the request.
 	ReasonExemplarInvalid   Reason = "exemplar_invalid"
 	ReasonExemplarTooLong   Reason = "exemplar_too_long"
