@@ -98,8 +98,8 @@ pod:
   extraContainers: [] # Open their ports in networkPolicy.extraIngress.
 
 # Varve sizes its caches and query limits from the memory limit. These defaults are for up to two million active series
-# in a single process, and five million in a cluster. An HA pair on 20,000 GPUs with 25 metrics makes 1.4 million,
-# including the GPU model. See docs/guides/sizing.md.
+# in a single process, and five million in a cluster. That is 80 and 200 GPU nodes, if an HA pair sends all that
+# kube-prometheus scrapes: about 24,000 series per node. See docs/guides/sizing.md.
 single:
   resources:
     requests: {cpu: "1", memory: 4Gi}
