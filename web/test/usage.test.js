@@ -38,6 +38,7 @@ uiTest("from a metric's use to a rule that drops it", { path: "status", token: "
   await shows(unused, "30d is longer than the record of reads");
   await ask("1ms");
   await shows(unused.locator("pre"), /Saves 2 of 6 active series.*write_relabel_configs.*regex: "ignored"/s);
+  await shows(unused.locator("tbody"), /ignored\s*2/);
   await button(unused, "Varve").click();
   await shows(unused.locator("pre"), /metric_relabel_configs.*regex: "ignored"/s);
 

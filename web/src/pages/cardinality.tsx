@@ -150,7 +150,6 @@ const usageColumns: Column<Growth>[] = [
   { title: "Bytes per day", unit: "bytes", value: (r) => r.bytesPerDay || undefined },
   {
     title: "Most values",
-    wrap: true,
     value: (r) => r.labels?.map((l) => `${l.name} (${format(l.values)})`).join(", "),
   },
   {
@@ -158,7 +157,7 @@ const usageColumns: Column<Growth>[] = [
     value: (r) => (r.lastRead ? Date.parse(r.lastRead) : 0),
     render: (r) => <span title={r.readAs}>{r.lastRead ? formatTime(Date.parse(r.lastRead) / 1000) : "Not read"}</span>,
   },
-  { title: "Needed by", wrap: true, value: (r) => r.neededBy?.join(", ") },
+  { title: "Needed by", value: (r) => r.neededBy?.join(", ") },
 ];
 
 function Metrics({ head, period, restricted }: { head: HeadStatus; period: string; restricted: boolean }) {

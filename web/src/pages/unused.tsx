@@ -1,6 +1,7 @@
 // The part of the status page that proposes relabeling rules for unused metrics.
 import { Field, Segmented } from "../components/controls";
 import { Card, Empty, Loaded } from "../components/layout";
+import { Table } from "../components/table";
 import { useLoad } from "../lib/api";
 import { formatTime } from "../lib/format";
 import { choice, param, setParams } from "../lib/url";
@@ -53,11 +54,21 @@ export function UnusedMetrics() {
 }
 
 function Proposal({ unusedFor, target }: { unusedFor: string; target: string }) {
-  const load = useLoad((api) => api.get<UsageReport>("status/usage", { unused_for: unusedFor, limit: 1 }), []);
+  const load = useLoad((api) => api.get<UsageReport>("status/usage", { unused_for: unusedFor }), []);
   return (
     <Loaded load={load} what="the unused metrics">
       {(report) => (
         <>
+          <Table
+            id="proposed"
+            rows={report.metrics}
+            empty="There is nothing to drop."
+            columns={[
+              { title: "Largest unused metrics", value: (m) => m.name },
+              { title: "Active series", unit: "number", value: (m) => m.activeSeries },
+              { title: "Bytes per day", unit: "bytes", value: (m) => m.bytesPerDay || undefined },
+            ]}
+          />
           <pre class="command">{report.rules![target]}</pre>
           <UsageNotes {...report} />
         </>
