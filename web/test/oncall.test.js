@@ -201,7 +201,7 @@ uiTest("a job hangs", {}, async (page) => {
 
 uiTest("a node is silenced ahead of a reboot", { path: "node?node=gpu-eu-01-node-00015" }, async (page) => {
   await button(page, "Silence node").click();
-  await page.getByLabel("Add an alert").selectOption("GPUMissing");
+  await page.getByLabel("Silence only one alert").selectOption("GPUMissing");
   await page.getByLabel("Your name").fill("Bob");
   await page.getByLabel("Comment").fill("<b>Reboot</b>");
   await page.keyboard.press("Enter");

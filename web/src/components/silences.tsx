@@ -198,6 +198,7 @@ function SilenceDialog({ alerts, subject, onClose }: Proposal & { onClose(): voi
   const [busy, setBusy] = useState(false);
   // Each becomes a silence of its own.
   const byKey = new Map(choices.map((alert) => [alertKey(alert), alert]));
+  const isWhole = choices.some((choice) => !choice.alertname);
 
   const create = async (form: FormData) => {
     const keys = form.getAll("alert") as string[];
@@ -259,7 +260,7 @@ function SilenceDialog({ alerts, subject, onClose }: Proposal & { onClose(): voi
             <Target target={targetOf(alert)} />
           </label>
         ))}
-        {subject && <AlertPicker onPick={addAlert} />}
+        {subject && <AlertPicker label={isWhole ? "Silence only one alert" : "Add an alert"} onPick={addAlert} />}
         <Segmented label="Duration" options={durations} value={until ? "" : duration} onChange={chooseDuration} />
         <div class="controls">
           <label class="field">
@@ -271,6 +272,7 @@ function SilenceDialog({ alerts, subject, onClose }: Proposal & { onClose(): voi
             <input type="datetime-local" value={until} onInput={(e) => setUntil(e.currentTarget.value)} />
           </label>
         </div>
+        <p class="muted">Times are in your browser's zone, {Intl.DateTimeFormat().resolvedOptions().timeZone}.</p>
         <label class="field">
           Comment
           <input name="comment" placeholder="What is being done, or a ticket" required autofocus autocomplete="off" />
@@ -289,11 +291,11 @@ function SilenceDialog({ alerts, subject, onClose }: Proposal & { onClose(): voi
 }
 
 /** Offers the alerts that do not fire yet, for example before a reboot. */
-function AlertPicker({ onPick }: { onPick(name: string): void }) {
+function AlertPicker({ label, onPick }: { label: string; onPick(name: string): void }) {
   type Rules = { groups: { rules: { name: string }[] }[] };
   const { data, error } = useLoad((api) => api.get<Rules>("rules", { type: "alert", exclude_alerts: "true" }), []);
   if (error) return <Notice tone="bad">{error.message}</Notice>;
   const names = data?.groups.flatMap((g) => g.rules.map((r) => r.name)).sort() ?? [];
-  const options = Object.fromEntries([["", "Add an alert…"], ...names.map((name) => [name, name])]);
-  return <Select label="Add an alert" options={options} value="" onChange={onPick} />;
+  const options = Object.fromEntries([["", `${label}…`], ...names.map((name) => [name, name])]);
+  return <Select label={label} options={options} value="" onChange={onPick} />;
 }

@@ -245,7 +245,7 @@ function Active({ groups, now }: { groups: Group[]; now: number }) {
         </details>
       )}
       {!active.length && !silenced.length && (
-        <Card title="Active alerts">
+        <Card title="Active alerts" note="Of Varve's rules, without those that Prometheus evaluates">
           <Empty>{alerts.length ? "No alert matches." : "No alerts are firing or pending."}</Empty>
         </Card>
       )}
