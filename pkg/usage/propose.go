@@ -150,7 +150,8 @@ func formatRules(tenant string, unused []Metric, all Total, unusedFor time.Durat
 		cliutil.Plural(saved.Metrics, "metric"), model.Duration(unusedFor), saving, bucketNote)
 
 	// Unlike metric_relabel_configs, write_relabel_configs leaves Prometheus the metrics for its own rules.
-	prometheus := "# Append to the rules of Prometheus' remote_write for Varve.\n" +
+	prometheus := "# Append to the rules of Prometheus' remote_write for Varve (varve-other in the examples).\n" +
+		"# For the Prometheus Operator, write writeRelabelConfigs and sourceLabels.\n" +
 		"write_relabel_configs:\n" + dropRule(unused, "  ")
 	varve := "# Append to the tenant's rules in --limits.file. Its list replaces the one under defaults.\n" +
 		fmt.Sprintf("tenants:\n  %q:\n    metric_relabel_configs:\n", tenant) + dropRule(unused, "      ")
