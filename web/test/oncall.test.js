@@ -63,11 +63,12 @@ async function silence(page, alertname, comment) {
 const api = async (path) => (await (await fetch(`${varve.url}/api/v1/${path}`)).json()).data;
 
 /** Sends an alert on the node of the lost GPU as Prometheus does, and returns the labels of GPULost. */
-async function sendExternalAlert(alertname) {
+async function sendExternalAlert(alertname, more = {}) {
   const lost = await eventually(() => notifications.find((n) => n.labels.alertname === "GPULost").labels);
   const labels = { __name__: "ALERTS", alertstate: "firing", alertname, cluster: lost.cluster, node: lost.node };
   const now = Math.floor(Date.now() / 1000);
-  await write(varve.url, [{ labels, samples: [180, 120, 60, 0].map((age) => [now - age, 1]) }]);
+  const samples = [180, 120, 60, 0].map((age) => [now - age, 1]);
+  await write(varve.url, [{ labels: { ...labels, ...more }, samples }]);
   return lost;
 }
 
@@ -92,6 +93,14 @@ uiTest("an alert of Prometheus is silenced in Alertmanager", {}, async (page) =>
   });
   await page.reload();
   await shows(item, /Silenced by Eve.*New kubelet/);
+});
+
+uiTest("an alert with the severity none needs no attention", {}, async (page) => {
+  await sendExternalAlert("InfoInhibitor", { severity: "none" });
+  await sendExternalAlert("NodeClockSkew", { severity: "critical" }); // Moves the node into the first rows.
+  await page.reload();
+  await shows(card(page, "Needs attention"), "NodeClockSkew");
+  assert.doesNotMatch(await card(page, "Needs attention").textContent(), /InfoInhibitor/);
 });
 
 uiTest("Silence all skips Prometheus' alerts, and goes on after an error", { statuses: [503] }, async (page) => {
@@ -128,6 +137,19 @@ uiTest("a whole node is silenced", {}, async (page) => {
   await button(page.getByRole("row", { name: /All of Varve's alerts.*New baseboard/ }), "Expire").click();
   await button(page, "Expire it, and notify again").click();
   await hasState("GPULost", "active");
+});
+
+uiTest("the dialog shows a warning about a new silence", { path: "node?node=gpu-eu-01-node-00016" }, async (page) => {
+  const response = { status: "success", data: {}, warnings: ["check the name"] };
+  await page.route("**/silences/create*", (route) => route.fulfill({ json: response }));
+  await button(page, "Silence node").click();
+  await page.getByLabel("Your name").fill("Bob");
+  await page.getByLabel("Comment").fill("Installation");
+  await button(page, "Create silence").click();
+  await shows(page.getByRole("dialog"), "Silenced, with a warning: check the name.");
+  assert.equal(await button(page, "Create silence").count(), 0);
+  await page.keyboard.press("Escape");
+  await page.getByRole("dialog").waitFor({ state: "detached" });
 });
 
 uiTest("a rack is silenced for a planned window", {}, async (page) => {

@@ -195,6 +195,8 @@ function SilenceDialog({ alerts, subject, onClose }: Proposal & { onClose(): voi
   const [duration, setDuration] = useState("4h");
   const [until, setUntil] = useState("");
   const [error, setError] = useState("");
+  const [warnings, setWarnings] = useState<string[]>([]);
+  const [done, setDone] = useState(false);
   const [busy, setBusy] = useState(false);
   // Each becomes a silence of its own.
   const byKey = new Map(choices.map((alert) => [alertKey(alert), alert]));
@@ -210,21 +212,25 @@ function SilenceDialog({ alerts, subject, onClose }: Proposal & { onClose(): voi
       author,
       comment: String(form.get("comment")),
     };
+    const api = new Client();
     const failures: string[] = [];
     for (const key of keys) {
       const target = targetOf(byKey.get(key)!);
       try {
-        await new Client().post("silences/create", { ...target, ...common });
+        await api.post("silences/create", { ...target, ...common });
         setChoices((all) => all.filter((alert) => alertKey(alert) !== key)); // A retry must not repeat it.
       } catch (error) {
         failures.push(`${targetName(target)}: ${(error as Error).message}.`);
       }
     }
+    setWarnings([...api.warnings]);
     if (failures.length) {
       throw new Error(
         `Silenced ${keys.length - failures.length} of ${keys.length}. ${[...new Set(failures)].join(" ")}`,
       );
     }
+    if (api.warnings.size) setDone(true);
+    else onClose();
   };
   // Whoever picks single alerts no longer means the whole subject.
   const addAlert = (alertname: string) =>
@@ -236,11 +242,19 @@ function SilenceDialog({ alerts, subject, onClose }: Proposal & { onClose(): voi
   const submit = async (event: Event) => {
     event.preventDefault();
     setBusy(true);
-    await create(new FormData(event.target as HTMLFormElement)).then(onClose, (e) => setError(e.message));
+    await create(new FormData(event.target as HTMLFormElement)).catch((e) => setError(e.message));
     setBusy(false);
     load.retry();
   };
 
+  const notices = warnings.map((warning) => <Notice tone="warning">Silenced, with a warning: {warning}.</Notice>);
+  if (done) {
+    return (
+      <Dialog title="Silence alerts" onClose={onClose}>
+        {notices}
+      </Dialog>
+    );
+  }
   if (!canChange) {
     return (
       <Dialog title="Silence alerts" onClose={onClose}>
@@ -281,6 +295,7 @@ function SilenceDialog({ alerts, subject, onClose }: Proposal & { onClose(): voi
           Your name
           <input name="author" required={!credential} defaultValue={localStorage.getItem(AUTHOR_KEY) ?? ""} />
         </label>
+        {notices}
         {error && <Notice tone="bad">{error}</Notice>}
         <button class="primary" disabled={busy}>
           Create silence

@@ -200,7 +200,9 @@ export class Overview {
       this.query(`count ${by} (${this.firing()})`),
       this.query(`topk ${by} (${limit}, ${withStart(nearby(this.labels), this.firing())})`),
     ]);
-    return { counts, examples };
+    // The severity "none" marks alerts that report no problem, such as kube-prometheus' Watchdog, which always fires.
+    const isProblem = (alert: Sample) => alert.labels.severity !== "none";
+    return { counts: counts.filter(isProblem), examples: examples.filter(isProblem) };
   }
 
   /** Counts the GPUs of each rack. */
