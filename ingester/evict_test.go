@@ -44,6 +44,20 @@ func (ti *testIngester) appendStaleSeries(tenant string) {
 	}
 }
 
+func TestSeriesStayActiveAfterEarlyCut(t *testing.T) {
+	t.Parallel()
+	ti := newWithStaleSeries(t, nil)
+	ti.fillMemory()
+	ti.runEviction(t.Context())
+	ti.clock.advance(base.Add(time.Minute).Sub(ti.clock.now())) // Back to when the samples were recent.
+
+	stats, err := ti.HeadStats(t.Context(), "a", nil)
+	require.NoError(t, err)
+	require.Zero(t, stats.Chunks, "all samples are in a block")
+	require.Equal(t, source.Counts{"active": 1}, stats.Metrics)
+	require.Equal(t, source.Counts{"active": 1}, stats.Active)
+}
+
 // A nonzero Origin marks a series as relabeled. Full memory keeps this one out of the head, so the resend is found in a
 // block, and there is no series for which appendSample could record the origin.
 func TestResentSampleOfEvictedRelabeledSeries(t *testing.T) {

@@ -33,6 +33,12 @@ func (v *View) Select(
 	return v.visit(ctx, v.head.index.matching(ctx, matchers), inShard, yield)
 }
 
+// MatchingSeries yields the series in memory that satisfy all matchers. Unlike View.Select, it includes those whose
+// samples have all been cut into blocks. It stops early if ctx is done.
+func (h *Head) MatchingSeries(ctx context.Context, matchers []*labels.Matcher) iter.Seq[*Series] {
+	return h.index.matching(ctx, matchers)
+}
+
 // visit calls yield for those candidates that are wanted and have chunks in the time range, until it returns false.
 func (v *View) visit(ctx context.Context, candidates iter.Seq[*Series], wanted, yield func(*Series) bool) error {
 	for s := range candidates {

@@ -21,11 +21,9 @@ func HeadStats(
 	c.MinTime = times.Min
 	c.MaxTime = times.Max
 
-	view := h.View(head.AllTime())
-	defer view.Close()
 	byMetric := source.Counts{}
 	bySet := map[*source.LabelSet]uint64{}
-	count := func(s *head.Series) bool {
+	count := func(s *head.Series) {
 		c.Series++
 		c.Chunks += uint64(s.NumChunks())
 		if last, stale := s.Last(); last >= activeSince && !stale {
@@ -33,13 +31,15 @@ func HeadStats(
 		}
 		byMetric[s.Name().Metric]++
 		bySet[s.Name().Set]++
-		return true
 	}
 	// Selectors are disjoint (see source.Request), so no series is counted twice.
 	for _, matchers := range selectors {
-		if err := view.Select(ctx, matchers, head.AllShards, count); err != nil {
-			return nil, err
+		for s := range h.MatchingSeries(ctx, matchers) {
+			count(s)
 		}
+	}
+	if err := ctx.Err(); err != nil {
+		return nil, err
 	}
 
 	// Many series share a label set, so the labels are visited once per set instead of once per series.

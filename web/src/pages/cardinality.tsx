@@ -11,7 +11,7 @@ import { choice, param, setParams, withParams } from "../lib/url";
 import { type MetricUsage, UnusedMetrics, UsageNotes, type UsageReport } from "./unused";
 
 interface HeadStatus {
-  headStats: { numSeries: number; numLabelPairs: number; chunkCount: number; minTime: number };
+  headStats: { numSeries: number; numLabelPairs: number; chunkCount: number; minTime: number; maxTime: number };
   seriesCountByMetricName: { name: string; value: number }[];
   labelValueCountByLabelName: { name: string; value: number }[];
 }
@@ -84,7 +84,8 @@ export function Cardinality({ maxSeries }: { maxSeries?: number }) {
   return (
     <Loaded load={head} what="the cardinality">
       {(head) => {
-        const { numSeries, numLabelPairs, chunkCount, minTime } = head.headStats;
+        const { numSeries, numLabelPairs, chunkCount, minTime, maxTime } = head.headStats;
+        const hasSamples = minTime <= maxTime; // After an early cut, there are series without any.
         const top = sum(head.seriesCountByMetricName.slice(0, 10).map((m) => m.value));
         return (
           <>
@@ -103,7 +104,7 @@ export function Cardinality({ maxSeries }: { maxSeries?: number }) {
               <Tile
                 label="Chunks"
                 value={format(chunkCount)}
-                detail={numSeries > 0 && `since ${formatTime(minTime / 1000)}`}
+                detail={numSeries > 0 && hasSamples && `since ${formatTime(minTime / 1000)}`}
               />
             </div>
             <div class="grid">
