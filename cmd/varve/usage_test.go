@@ -205,6 +205,21 @@ func TestUsageProposesOnlyUnusedMetrics(t *testing.T) {
 	}
 }
 
+func TestUsageSavesNothingOnEndedMetrics(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0)
+	s.sendMetrics("ended", "latency_bucket", "latency_count")
+	s.usageReport() // Starts the record of reads.
+	require.NoError(t, s.server.ingester.Flush(t.Context()))
+	s.restartAt(s.now.Add(10 * time.Minute))
+	s.sendMetrics("latency_count")
+	require.Positive(t, s.usageReport("--metric=latency_bucket").Total.BytesPerDay)
+
+	proposal := s.usageReport("--unused-for=1m")
+	assert.Contains(t, proposal.Rules["prometheus"], `regex: "latency_bucket|latency_count"`)
+	assert.Equal(t, s.usageReport("--metric=latency_count").Total.BytesPerDay, proposal.Total.BytesPerDay)
+}
+
 func TestUsageKeepsTheMetricsOfOwnSources(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct {
@@ -239,7 +254,8 @@ func TestUsageShowsCosts(t *testing.T) {
 	}
 	out, err := s.client("usage")
 	require.NoError(t, err)
-	require.Regexp(t, `(?s)\nm +2 +0 B +pod \(3\), job \(1\) +- .*recorded since.*Bytes per day are unknown`, out)
+	require.Regexp(t, `(?s)\nm +2 +- +pod \(3\), job \(1\) +- .*recorded since.*Bytes per day are unknown`, out)
+	require.Contains(t, out, "In all: 1 metric, 2 active series.")
 
 	inspected := func(at time.Time) int64 {
 		out, err := s.catalogCommand("inspect", "--metric=m", "--format=json", "--time="+at.Format(time.RFC3339))

@@ -32,8 +32,8 @@ func (f Facts) Report(metrics []Metric, wanted func(name string) bool) *Report {
 	return r
 }
 
-// Propose reports the families that nothing needs or has read for the given time, and that have a wanted metric.
-// metrics must be all of the tenant's, after Describe.
+// Propose reports the families that nothing needs or has read for the given time, and that have a wanted metric with
+// active series. metrics must be all of the tenant's, after Describe.
 func (f Facts) Propose(metrics []Metric, wanted func(name string) bool, unusedFor time.Duration) (*Report, error) {
 	cutoff := f.Now.Add(-unusedFor)
 	if since := f.Record.Since(); cutoff.Before(since) {
@@ -46,12 +46,13 @@ func (f Facts) Propose(metrics []Metric, wanted func(name string) bool, unusedFo
 		return nil, err
 	}
 
+	metrics = withFutureCosts(metrics)
 	families := newFamilies(f.Aliases)
 	// The bucket may lack a read that has followed the recorded one within the resolution.
 	used := f.usedFamilies(families, metrics, cutoff.Add(-resolution))
 	proposed := map[string]bool{}
 	for _, m := range metrics {
-		if family := families.of(m.Name); wanted(m.Name) && !used[family] {
+		if family := families.of(m.Name); wanted(m.Name) && m.arrives() && !used[family] {
 			proposed[family] = true
 		}
 	}
@@ -72,6 +73,20 @@ func (f Facts) Propose(metrics []Metric, wanted func(name string) bool, unusedFo
 	}
 	r.Rules = formatRules(f.Tenant, r.Metrics, sum(metrics), unusedFor)
 	return r, nil
+}
+
+func (m *Metric) arrives() bool { return m.ActiveSeries > 0 }
+
+// withFutureCosts returns a copy in which the metrics that no longer arrive cost nothing. If x_bucket is already
+// dropped, it is still listed with x_sum and x_count, but its bytes of yesterday cannot be saved again.
+func withFutureCosts(metrics []Metric) []Metric {
+	metrics = slices.Clone(metrics)
+	for i, m := range metrics {
+		if !m.arrives() {
+			metrics[i].BytesPerDay = 0
+		}
+	}
+	return metrics
 }
 
 // usedFamilies returns the families that are needed, or have been read since the given time.
@@ -137,7 +152,8 @@ func stem(name string) string {
 // formatRules returns Report.Rules. all is the total of the tenant.
 func formatRules(tenant string, unused []Metric, all Total, unusedFor time.Duration) map[string]string {
 	if len(unused) == 0 { // Not an empty list, which would replace the rules that the operator has.
-		comment := fmt.Sprintf("# No metric has been unused for %s.\n# %s\n", model.Duration(unusedFor), bucketNote)
+		comment := fmt.Sprintf("# No metric with active series has been unused for %s.\n# %s\n",
+			model.Duration(unusedFor), bucketNote)
 		return map[string]string{"prometheus": comment, "varve": comment}
 	}
 

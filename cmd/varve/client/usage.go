@@ -66,7 +66,7 @@ func (c *usageCmd) Run(e cli.Env) error {
 type usageRow struct {
 	Metric   string    `column:"METRIC"`
 	Series   int64     `column:"ACTIVE SERIES"`
-	Bytes    int64     `column:"BYTES/DAY"`
+	Bytes    string    `column:"BYTES/DAY"`
 	Labels   string    `column:"MOST VALUES"`
 	LastRead time.Time `column:"LAST READ (UTC)"`
 	NeededBy string    `column:"NEEDED BY"`
@@ -80,8 +80,12 @@ func printUsage(w io.Writer, report usage.Report) error {
 		for _, l := range m.Labels {
 			counts = append(counts, fmt.Sprintf("%s (%d)", l.Name, l.Values))
 		}
+		size := "-" // Unknown, because the measured blocks do not have the metric.
+		if m.BytesPerDay > 0 {
+			size = cliutil.Bytes(m.BytesPerDay)
+		}
 		rows = append(rows, usageRow{
-			Metric: usageCell(m.Name), Series: m.ActiveSeries, Bytes: m.BytesPerDay, Labels: usageCell(counts...),
+			Metric: usageCell(m.Name), Series: m.ActiveSeries, Bytes: size, Labels: usageCell(counts...),
 			LastRead: m.LastRead, NeededBy: usageCell(m.NeededBy...), ReadAs: fmt.Sprintf("%.80s", usageCell(m.ReadAs)),
 		})
 	}
@@ -89,8 +93,11 @@ func printUsage(w io.Writer, report usage.Report) error {
 		return err
 	}
 	total := report.Total
-	_, err := fmt.Fprintf(w, "\nIn all: %s, %s active series, %s per day.\n",
-		cliutil.Plural(total.Metrics, "metric"), cliutil.Count(total.ActiveSeries), cliutil.Bytes(total.BytesPerDay))
+	totals := []string{cliutil.Plural(total.Metrics, "metric"), cliutil.Count(total.ActiveSeries) + " active series"}
+	if total.BytesPerDay > 0 {
+		totals = append(totals, cliutil.Bytes(total.BytesPerDay)+" per day")
+	}
+	_, err := fmt.Fprintf(w, "\nIn all: %s.\n", strings.Join(totals, ", "))
 	return err
 }
 
