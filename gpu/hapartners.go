@@ -10,8 +10,8 @@ import (
 	"github.com/varvedb/varve/pkg/rules"
 )
 
-// metricHAPartners has a series for each server that sends with a replica label. Its value is the most other servers
-// that scrape one of its targets: 1 in a pair, and 0 for a single server or a shard. The rule HAServerSilent reads it,
+// metricHAPartners has a series for each server that sends with a replica label. Its value is 1 if another server
+// scrapes one of its targets, as in a pair, and 0 for a single server or a shard. The rule HAServerSilent reads it,
 // because a rule file cannot name the tenant's replica labels. It is recorded only live, and never recomputed.
 const metricHAPartners = source.ReservedPrefix + "ha_partners"
 
@@ -47,7 +47,9 @@ func (p *HAPartners) Record(
 	p.out.Steps = step
 	p.out.Time = step.Start
 	for s, count := range partners {
-		p.out.MaxTotal(metricHAPartners, count, "cluster", s.cluster, "server", s.server)
+		// HAServerSilent sums the values to get the time spent in a pair. A single server that was renamed three times
+		// overlaps with three old names for four minutes, which must not count as twelve.
+		p.out.MaxTotal(metricHAPartners, min(count, 1), "cluster", s.cluster, "server", s.server)
 	}
 	return p.out.Flush(ctx, write)
 }

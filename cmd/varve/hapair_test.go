@@ -70,9 +70,13 @@ func TestSilentHAServer(t *testing.T) {
 		up("shards", "n1", "a")
 		up("shards", "n2", "b")
 		up("halved", "n1", "a")
+		for _, pod := range []string{"a", "b", "c", "d"} {
+			up("renamed", "n1", pod)
+		}
 	})
 	s.waitModel(t, `count(varve:ha_partners{cluster="pair"} == 1) == 2`)
 	s.waitModel(t, `count(varve:ha_partners{cluster="shards"} == 0) == 2`)
+	s.waitModel(t, `count(varve:ha_partners{cluster="renamed"} == 1) == 4`)
 
 	// Give the third cluster a past of 15 minutes as a pair.
 	var past []promql.FPoint
