@@ -51,13 +51,7 @@ func (r *Ruler) serveDoctor(w http.ResponseWriter, req *http.Request, tenant str
 // A note is a record in the bucket of steps that were not computed, or of a lagging sender of samples.
 func (r *Ruler) knownProblems(ctx context.Context, tenant string, warnings []string) (problems []gpu.Problem) {
 	for _, warning := range warnings {
-		problem := gpu.Problem{Summary: warning, Fix: "Correct the file, and check it with varve rules check."}
-		if warning == NoAlertmanager || warning == NoDelivery {
-			// Both warnings have the form "problem: remedy".
-			summary, fix, _ := strings.Cut(warning, ": ")
-			problem = gpu.Problem{Summary: strings.ToUpper(summary) + ".", Fix: "To have them delivered, " + fix + "."}
-		}
-		problems = append(problems, problem)
+		problems = append(problems, warningProblem(warning))
 	}
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
@@ -66,6 +60,23 @@ func (r *Ruler) knownProblems(ctx context.Context, tenant string, warnings []str
 		return append(problems, gpu.Problem{Summary: fmt.Sprint("failed to list gaps: ", err), Fix: "Check the bucket."})
 	}
 	return append(problems, modelProblems(tenant, notes)...)
+}
+
+// warningProblem adds a fix to a ruler's warning.
+func warningProblem(warning string) gpu.Problem {
+	switch {
+	case warning == NoAlertmanager || warning == NoDelivery:
+		// Both warnings have the form "problem: remedy".
+		summary, fix, _ := strings.Cut(warning, ": ")
+		return gpu.Problem{Summary: strings.ToUpper(summary) + ".", Fix: "To have them delivered, " + fix + "."}
+	case strings.HasPrefix(warning, notLoaded):
+		return gpu.Problem{Summary: warning, Fix: "Correct the file, and check it with varve rules check."}
+	case strings.Contains(warning, "the GPU model is incomplete"): // See modelDriver.describe.
+		const fix = "Some of the model's results are rejected. If a limit has been reached, raise it, or find what to " +
+			"drop with varve usage."
+		return gpu.Problem{Summary: warning, Fix: fix}
+	}
+	return gpu.Problem{Summary: warning, Fix: "If this names no remedy, check that the rulers run, and read their logs."}
 }
 
 // modelProblems converts the notes about senders and the GPU model.

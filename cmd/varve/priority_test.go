@@ -128,6 +128,7 @@ func TestLostInputsAreReported(t *testing.T) {
 			// The command fails if no GPU is reporting.
 			out, _ := execute(t, "gpu", "doctor", "--url=http://"+s.listener.Addr().String(), "--tenant="+c.tenant)
 			require.Regexp(t, `not stored \(`+c.reason+`\)\. [^.]*`+c.want, strings.Join(strings.Fields(out), " "))
+			require.NotContains(t, out, "have what they need")
 		})
 	}
 

@@ -101,7 +101,7 @@ func printDiagnosis(out io.Writer, d *gpu.Diagnosis) error {
 		c.Reporting, c.Allocated, c.Free, c.AllocationUnknown, c.Missing)
 
 	if len(d.Alerts) > 0 {
-		fmt.Fprint(w, "\nThese alerts lack some input. All others have what they need.\nALERT\tSTATUS\tGPUS\tLACKS\n")
+		fmt.Fprint(w, "\nThese alerts lack some input.\nALERT\tSTATUS\tGPUS\tLACKS\n")
 	}
 	for _, a := range d.Alerts {
 		fmt.Fprintf(w, "%s\t%s\t%d\t%s\n", a.Alert, a.Status, a.GPUs, strings.Join(a.Lacks, ",\n\t\t\t"))
