@@ -28,7 +28,8 @@ scrape_configs:
       - targets: [gpu001:9501, gpu002:9501, gpu003:9501, gpu004:9501]
 
   # Optional: the length of the queue. It needs Slurm 25.11, with MetricsType=metrics/openmetrics in slurm.conf. On
-  # older versions, scrape slurm_exporter instead. Each scrape takes locks in the controller, hence the longer interval.
+  # older versions, scrape slurm_exporter instead. Slurm's own counts of GPUs need 26.05, but job-info.sh has those too.
+  # Each scrape takes locks in the controller, hence the longer interval.
   - job_name: slurm
     scrape_interval: 1m
     metrics_path: /metrics/jobs
