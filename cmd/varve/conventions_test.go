@@ -17,14 +17,18 @@ import (
 func TestCommandConventions(t *testing.T) {
 	reference, err := os.ReadFile("../../docs/reference/configuration.md")
 	require.NoError(t, err)
+	sectionOf := func(cmd *kong.Node) string {
+		_, rest, _ := strings.Cut(string(reference), "\n## "+cmd.FullPath()+"\n")
+		section, _, _ := strings.Cut(rest, "\n## ")
+		return section
+	}
 	synonyms := strings.Fields("json html csv yaml output min-time max-time from to since until at day date")
 	requireTenant := []string{"bucket delete-tenant", "bucket erase", "token create"}
 
 	for _, cmd := range newParser(&commands{}).Model.Leaves(true) {
 		t.Run(cmd.Path(), func(t *testing.T) {
-			_, section, found := strings.Cut(string(reference), "\n## "+cmd.FullPath()+"\n")
-			require.True(t, found, "the reference lacks the command")
-			section, _, _ = strings.Cut(section, "\n## ")
+			require.NotEmpty(t, sectionOf(cmd), "the reference lacks the command")
+			section := sectionOf(cmd.Parent) + sectionOf(cmd)
 
 			tenantRequired := false
 			for _, f := range visibleFlags(cmd) {

@@ -87,27 +87,62 @@ func TestConfigurationReference(t *testing.T) {
 		writeFlags(&b, byGroup[group])
 	}
 
+	// The flags that many commands share are described once: those for the bucket under serve, and those for reaching
+	// a server under query.
+	describers := []*kong.Node{app.DefaultCmd}
+	introduced := map[*kong.Node]bool{app.Node: true}
 	for _, cmd := range app.Leaves(true) {
 		if cmd == app.DefaultCmd {
 			continue
 		}
-		var own []*kong.Flag
-		var shared []string
-		for _, f := range visibleFlags(cmd) {
-			isSame := func(other *kong.Flag) bool { return other.Name == f.Name && other.Help == f.Help }
-			if slices.ContainsFunc(app.DefaultCmd.Flags, isSame) {
-				shared = append(shared, "`--"+f.Name+"`")
-			} else {
-				own = append(own, f)
-			}
+		if group := cmd.Parent; len(group.Flags) > 0 && !introduced[group] {
+			introduced[group] = true
+			writeCommand(&b, group, describers)
+			fmt.Fprintf(&b, "\nThese flags apply to all `%s` commands.\n", group.FullPath())
 		}
-		fmt.Fprintf(&b, "\n## varve %s\n\n%s\n", cmd.Path(), cmd.Help)
-		writeFlags(&b, own, cmd.Positional...)
-		if len(shared) > 0 {
-			fmt.Fprintf(&b, "| %s |  | As for [varve serve](#varve-serve). |\n", strings.Join(shared, ", "))
+		writeCommand(&b, cmd, describers)
+		if cmd.Path() == "query" {
+			describers = append(describers, cmd)
 		}
 	}
 	checkGenerated(t, "configuration.md", b.String())
+}
+
+// writeCommand writes the section of a command. For a flag that one of the describers has too, it only links there.
+func writeCommand(b *strings.Builder, cmd *kong.Node, describers []*kong.Node) {
+	var own []*kong.Flag
+	shared := map[*kong.Node][]string{}
+	for _, f := range cmd.Flags {
+		if f.Hidden {
+			continue
+		}
+		if d := commandWithFlag(describers, f); d != nil {
+			shared[d] = append(shared[d], "`--"+f.Name+"`")
+		} else {
+			own = append(own, f)
+		}
+	}
+	fmt.Fprintf(b, "\n## varve %s\n\n%s\n", cmd.Path(), cmd.Help)
+	if len(own)+len(shared)+len(cmd.Positional) == 0 {
+		return
+	}
+	writeFlags(b, own, cmd.Positional...)
+	for _, d := range describers {
+		if names := shared[d]; len(names) > 0 {
+			fmt.Fprintf(b, "| %s |  | As for [varve %s](#varve-%s). |\n", strings.Join(names, ", "), d.Name, d.Name)
+		}
+	}
+}
+
+// commandWithFlag returns the first of cmds that has a flag with the name and meaning of f, or nil.
+func commandWithFlag(cmds []*kong.Node, f *kong.Flag) *kong.Node {
+	isSame := func(other *kong.Flag) bool { return other.Name == f.Name && other.Help == f.Help }
+	for _, cmd := range cmds {
+		if slices.ContainsFunc(cmd.Flags, isSame) {
+			return cmd
+		}
+	}
+	return nil
 }
 
 // visibleFlags returns the flags of a command and of its parents, other than --help and --version.
@@ -120,9 +155,6 @@ func visibleFlags(cmd *kong.Node) []*kong.Flag {
 }
 
 func writeFlags(b *strings.Builder, flags []*kong.Flag, args ...*kong.Positional) {
-	if len(flags)+len(args) == 0 {
-		return
-	}
 	b.WriteString("\n| Name | Default | Description |\n| --- | --- | --- |\n")
 	for _, arg := range args {
 		writeFlag(b, strings.ToUpper(arg.Name), arg)
@@ -139,6 +171,8 @@ func writeFlag(b *strings.Builder, name string, v *kong.Value) {
 	switch {
 	case v.Default != "":
 		defaultValue = "`" + strings.ReplaceAll(v.Default, "|", `\|`) + "`"
+	case v.Required && len(v.Tag.Xor) > 0:
+		defaultValue = "one is required"
 	case v.Required:
 		defaultValue = "required"
 	}
