@@ -189,7 +189,7 @@ func (r *runner) compactVarve(ctx context.Context) (cpu time.Duration, size int6
 	}
 	var replicas, deduplicated, aggregates int64
 	for _, m := range blocks.Raw {
-		if m.IsDeduplicated() {
+		if m.HasRemovedReplicas() {
 			deduplicated += m.Bytes()
 		} else {
 			replicas += m.Bytes()

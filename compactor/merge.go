@@ -24,11 +24,10 @@ func (c *Compactor) newReader() *scan.Reader {
 // plan merges the input blocks into one, preserving HA replica labels. If that has been done and has left HA replicas,
 // or if any input is deduplicated, it deduplicates instead.
 func (j mergeJob) plan(c *Compactor, t *tenantView, w *workspace) output {
-	// An HA pair thus takes two jobs. IsDeduplicated means that a block's replica labels have been removed, whereas
-	// Deduplicated means that the block needs no further deduplication by the given labels.
+	// An HA pair thus takes two jobs.
 	isMerged := len(j.inputs) == 1 && j.inputs[0].TimeRange() == j.TimeRange
-	hasLostReplicas := slices.ContainsFunc(j.inputs, (*block.Manifest).IsDeduplicated)
-	if hasLostReplicas || (isMerged && !j.inputs[0].Deduplicated(t.replicaLabels)) {
+	hasRemovedReplicas := slices.ContainsFunc(j.inputs, (*block.Manifest).HasRemovedReplicas)
+	if hasRemovedReplicas || (isMerged && !j.inputs[0].IsDeduplicatedBy(t.replicaLabels)) {
 		// After a purge of deleted samples, base allows reusing the unaffected shards of the earlier deduplicated
 		// block.
 		return output{Plan: build.PlanRaw(c.deduplicationInput(t, w, j)), base: c.deduplicatedBeforePurge(t, j.period)}
@@ -78,7 +77,7 @@ func (t *tenantView) awaitsFinalLabels(j mergeJob) bool {
 		return false
 	}
 	return slices.ContainsFunc(j.inputs, func(m *block.Manifest) bool {
-		return m.IsDeduplicated() || !m.FullyRetained()
+		return m.HasRemovedReplicas() || !m.FullyRetained()
 	})
 }
 

@@ -55,7 +55,7 @@ func planMonths(t *tenantView, rewrites []rewriteJob) (jobs []job) {
 		// Days that still have the series of both HA replicas get a separate monthly block, because they would otherwise
 		// add replica labels to the block of the deduplicated days.
 		for _, deduplicated := range []bool{false, true} {
-			include := func(m *block.Manifest) bool { return m.Deduplicated(t.replicaLabels) == deduplicated }
+			include := func(m *block.Manifest) bool { return m.IsDeduplicatedBy(t.replicaLabels) == deduplicated }
 			j, dropsData := newMonthJob(days, include, rewrites)
 			if dropsData || (isFinal && j.isSplit()) {
 				jobs = append(jobs, j)

@@ -56,7 +56,7 @@ func (s *server) writeBlock(from, to int64, dirs ...string) {
 		in.Blocks = []build.Block{{Manifest: m, Reader: reader, Tenant: testTenant}}
 		return m
 	}
-	if m := write(); !m.Deduplicated(replica) {
+	if m := write(); !m.IsDeduplicatedBy(replica) {
 		in.ReplicaLabels = replica
 		in.KeepReplicaLabels = nil
 		write()

@@ -152,7 +152,7 @@ func (s *sources) deduplicated() bool {
 	if s.expired(nil) {
 		blocks = slices.Concat(blocks, s.downsampled)
 	}
-	return slices.ContainsFunc(blocks, (*block.Manifest).IsDeduplicated)
+	return slices.ContainsFunc(blocks, (*block.Manifest).HasRemovedReplicas)
 }
 
 // precomputed returns a downsampled block that has all of a metric's data, or nil if there is none. A block with

@@ -94,7 +94,7 @@ func haStatus(m *block.Manifest, replicaLabels []string) string {
 	switch {
 	case m.Err() != nil:
 		return "-"
-	case m.IsDeduplicated():
+	case m.HasRemovedReplicas():
 		return "deduplicated"
 	case m.HasHAReplicas(replicaLabels):
 		return "separate"

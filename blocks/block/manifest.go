@@ -390,8 +390,8 @@ func NewestTime(sources []ulid.ULID, limit int64) (newest int64) {
 	return newest
 }
 
-// Deduplicated reports whether the block can directly serve queries that deduplicate by replicaLabels.
-func (m *Manifest) Deduplicated(replicaLabels []string) bool {
+// IsDeduplicatedBy reports whether the block can directly serve queries that deduplicate by replicaLabels.
+func (m *Manifest) IsDeduplicatedBy(replicaLabels []string) bool {
 	if m.err != nil || m.HasHAReplicas(replicaLabels) {
 		return false
 	}
@@ -399,10 +399,9 @@ func (m *Manifest) Deduplicated(replicaLabels []string) bool {
 	return isSubset(m.RemovedReplicaLabels, replicaLabels) && isSubset(m.SingleReplicaLabels, replicaLabels)
 }
 
-// IsDeduplicated reports whether HA deduplication has removed replica labels. Such a block no longer has the samples of
-// each replica, so it cannot be deduplicated in another way.
-// Unlike Deduplicated, it is false for a block that never had replica labels.
-func (m *Manifest) IsDeduplicated() bool { return len(m.RemovedReplicaLabels) > 0 }
+// HasRemovedReplicas reports whether HA deduplication has removed replica labels. Such a block no longer has the
+// samples of each replica, so it cannot be deduplicated in another way.
+func (m *Manifest) HasRemovedReplicas() bool { return len(m.RemovedReplicaLabels) > 0 }
 
 // HasHAReplicas reports whether the block may contain series that differ only in replicaLabels.
 func (m *Manifest) HasHAReplicas(replicaLabels []string) bool {
@@ -411,10 +410,10 @@ func (m *Manifest) HasHAReplicas(replicaLabels []string) bool {
 	})
 }
 
-// NeedsDeduplication reports whether the block is not yet deduplicated by replicaLabels, but can be. It cannot be if an
+// CanDeduplicateBy reports whether the block is, or can still be, deduplicated by replicaLabels. It cannot be if an
 // earlier deduplication removed a label that is not in replicaLabels.
-func (m *Manifest) NeedsDeduplication(replicaLabels []string) bool {
-	return m.err == nil && !m.Deduplicated(replicaLabels) && isSubset(m.RemovedReplicaLabels, replicaLabels)
+func (m *Manifest) CanDeduplicateBy(replicaLabels []string) bool {
+	return m.err == nil && isSubset(m.RemovedReplicaLabels, replicaLabels)
 }
 
 func isSubset(subset, set []string) bool {

@@ -64,7 +64,7 @@ func (w *writer) isMixed(copies []inputSeries) bool {
 	var labeled, unlabeled bool
 	for _, s := range copies {
 		if p, ok := w.inputs[s.input].(*parquetReader); ok {
-			isDeduplicated := p.IsDeduplicated() // It no longer shows how the series was received.
+			isDeduplicated := p.HasRemovedReplicas() // It no longer shows how the series was received.
 			if isDeduplicated || !p.TimeRange().Overlaps(w.manifest.TimeRange()) {
 				continue
 			}

@@ -109,8 +109,7 @@ func PlanRaw(in Input) *Plan {
 
 	// Applied tombstones count as sources, but do not add them when first deduplicating a block. With more sources than
 	// the original, the result would supersede it, and the data of the individual HA replicas would be deleted early.
-	isDeduplicated := func(b Block) bool { return b.IsDeduplicated() }
-	isFirstDeduplication := len(in.ReplicaLabels) > 0 && !slices.ContainsFunc(overlapping, isDeduplicated)
+	isFirstDeduplication := len(in.ReplicaLabels) > 0 && !slices.ContainsFunc(overlapping, Block.HasRemovedReplicas)
 	isCopy := in.Disposable || isFirstDeduplication
 	inherit(m, overlapping, !isCopy)
 	m.Disposable = in.Disposable

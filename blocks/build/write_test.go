@@ -407,7 +407,7 @@ func TestWriteSingleReplica(t *testing.T) {
 		}
 		// Days 0 and 1 have one HA replica, so they serve deduplicating queries as they are. Their series IDs omit the
 		// replica label, so only day 2 can be read directly by a query that passes no replica labels.
-		if m.Deduplicated(replicaLabels) != (day < 2) || m.Deduplicated(nil) != (day == 2) {
+		if m.IsDeduplicatedBy(replicaLabels) != (day < 2) || m.IsDeduplicatedBy(nil) != (day == 2) {
 			t.Errorf("day %d: only day 2 has two HA replicas and needs deduplication, got manifest %+v", day, m)
 		}
 		if _, err := m.Encode("t"); err != nil { // Assigns the name.

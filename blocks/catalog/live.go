@@ -77,7 +77,7 @@ func containsTSDBBlock(live []*block.Manifest, b tsdb.BlockMeta) bool {
 func Uploaded(raw []*block.Manifest) series.BlockSet {
 	uploaded := series.BlockSet{}
 	for _, m := range raw {
-		if m.IsDeduplicated() {
+		if m.HasRemovedReplicas() {
 			continue
 		}
 		for _, id := range m.Sources {

@@ -174,7 +174,7 @@ func (p *Period) stateOf(m *block.Manifest) State {
 		return Absent
 	case slices.ContainsFunc(p.Received, hasNewSources) || p.missesNext(m):
 		return Outdated
-	case !m.Deduplicated(p.replicaLabels):
+	case !m.IsDeduplicatedBy(p.replicaLabels):
 		return OtherLabels
 	}
 	return Current

@@ -25,7 +25,7 @@ func (p *Period) Inputs() block.TimeRange {
 
 // hasAllReplicas reports whether the samples of each HA replica can still be read, and thus deduplicated again.
 func (p *Period) hasAllReplicas() bool {
-	return len(p.Unreadable) == 0 && !slices.ContainsFunc(p.Received, (*block.Manifest).IsDeduplicated)
+	return len(p.Unreadable) == 0 && !slices.ContainsFunc(p.Received, (*block.Manifest).HasRemovedReplicas)
 }
 
 func (p *Period) hasReplicaLabel(m *block.Manifest) bool {
@@ -61,7 +61,7 @@ func (p *Period) maySwitchReplicas() bool {
 	return slices.ContainsFunc(p.Next, func(m *block.Manifest) bool {
 		// SingleReplica holds the values of the replica labels, if all series of a block agree on them.
 		isSameSender := own.SingleReplica != "" && m.SingleReplica == own.SingleReplica
-		return !isSameSender && (p.hasReplicaLabel(m) || (*block.Manifest).IsDeduplicated(m))
+		return !isSameSender && (p.hasReplicaLabel(m) || m.HasRemovedReplicas())
 	})
 }
 

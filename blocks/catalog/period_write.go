@@ -35,11 +35,10 @@ func (p *Period) Compacted() *block.Manifest {
 // NeedsCompaction reports whether the received blocks have yet to be merged or deduplicated.
 func (p *Period) NeedsCompaction() bool { return len(p.Received) > 0 && p.Compacted() == nil }
 
-// lacksFormerLabel reports whether deduplication has removed a label from m that is no longer a replica label. Only
-// then is an intact block neither deduplicated by the present labels nor able to be. If m is a received block, that
-// cannot be corrected, so Compacted takes it as it is.
+// lacksFormerLabel reports whether deduplication has removed a label from m that is no longer a replica label. If m is
+// a received block, that cannot be corrected, so Compacted takes it as it is.
 func (p *Period) lacksFormerLabel(m *block.Manifest) bool {
-	return !m.Deduplicated(p.replicaLabels) && !m.NeedsDeduplication(p.replicaLabels)
+	return !m.CanDeduplicateBy(p.replicaLabels)
 }
 
 // canChangeLabels reports whether all aggregates can be built again with the present replica labels.
@@ -56,7 +55,7 @@ func (p *Period) IsDownsampled(a Aggregates) bool {
 // Lasting returns the versions of the aggregates, except those that are about to be rebuilt with other replica labels.
 func (p *Period) Lasting(a Aggregates) []*block.Manifest {
 	return where(a.Versions, func(m *block.Manifest) bool {
-		return m.Deduplicated(p.replicaLabels) || !p.canChangeLabels()
+		return m.IsDeduplicatedBy(p.replicaLabels) || !p.canChangeLabels()
 	})
 }
 
@@ -126,7 +125,7 @@ func (p *Period) DispensableReplicas() *block.Manifest {
 	}
 	// In MixedMetrics, deduplication has merged HA replicas with a series that may have had another writer, such as a
 	// rule. The copy may then lack more than duplicates.
-	if (*block.Manifest).IsDeduplicated(received) || len(p.Deduplicated.Block.MixedMetrics) > 0 {
+	if received.HasRemovedReplicas() || len(p.Deduplicated.Block.MixedMetrics) > 0 {
 		return nil
 	}
 	// Without the replicas, nothing would show anymore that the aggregates predate a change to Next.
@@ -156,7 +155,7 @@ func (p *Period) BeforePurge(candidates []*block.Manifest) *block.Manifest {
 		return nil
 	}
 	return first(candidates, func(m *block.Manifest) bool {
-		hasSameShape := m.TimeRange() == p.TimeRange && !m.IsPartOfMonth() && m.Deduplicated(p.replicaLabels)
+		hasSameShape := m.TimeRange() == p.TimeRange && !m.IsPartOfMonth() && m.IsDeduplicatedBy(p.replicaLabels)
 		if !hasSameShape || !m.FullyRetained() || !raw.Supersedes(m) {
 			return false
 		}
