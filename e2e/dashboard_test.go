@@ -176,7 +176,7 @@ func TestDashboards(t *testing.T) {
 	cfg.ScrapeInterval = time.Minute
 	bkt, err := bucket.OpenDir(filepath.Join(dir, "bucket"))
 	require.NoError(t, err)
-	period := demo.Period{From: end.Add(-2 * time.Hour), To: end, Config: cfg, Step: time.Minute}
+	period := demo.Phase{From: end.Add(-2 * time.Hour), To: end, Config: cfg, Step: time.Minute}
 	require.NoError(t, demo.Write(t.Context(), bkt, "demo", period, demomodel.Recorder(bkt, "demo")))
 	varve := startVarve(t, dir, "--gpu.model").withTenant("demo")
 	views := map[string]view{}

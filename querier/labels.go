@@ -144,7 +144,7 @@ func (s *stores) labels(
 	if req.Tenant, err = tenant.FromContext(ctx); err != nil {
 		return nil, nil, err
 	}
-	o := outage{ctx: ctx, stores: s}
+	o := outagePolicy{ctx: ctx, stores: s}
 	unrestricted := req.Selectors
 	req.Selectors = restrict(ctx, req.Selectors)
 	req.PartialResponse = requestOptions(ctx).PartialResponse

@@ -86,7 +86,7 @@ type selected struct {
 	ctx    context.Context
 	stores *stores
 	read   read
-	outage outage
+	outage outagePolicy
 	rules  merge.Rules
 	inputs merge.Inputs
 	plan   plan.Request // The blocks that were chosen, and why.
@@ -135,7 +135,8 @@ func (s *stores) open(ctx context.Context, r read) (*selected, error) {
 func (s *stores) newSelected(ctx context.Context, r read, needs merge.Needs) *selected {
 	// Pin one version of the catalog for this read, unless its request has done so for all reads.
 	ctx = withPins(ctx, &pins{})
-	sel := &selected{ctx: ctx, stores: s, read: r, outage: outage{ctx: ctx, stores: s}, plan: plan.Request{Scan: r.Scan}}
+	outage := outagePolicy{ctx: ctx, stores: s}
+	sel := &selected{ctx: ctx, stores: s, read: r, outage: outage, plan: plan.Request{Scan: r.Scan}}
 	if r.mode != rawOnly {
 		sel.plan.MaxResolution = maxResolution(ctx)
 	}
@@ -530,7 +531,7 @@ func (sel *selected) newBlockContext(ctx context.Context) (context.Context, cont
 	if hasAlternative {
 		return sel.stores.withBucketTimeout(ctx)
 	}
-	return (&outage{ctx: ctx, stores: sel.stores}).blockContext()
+	return (&outagePolicy{ctx: ctx, stores: sel.stores}).blockContext()
 }
 
 // maxConcurrentRanges limits how many of a read's merged ranges are looked up at a time.

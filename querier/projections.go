@@ -53,8 +53,8 @@ type projectedPeriod struct {
 
 	state  *catalog.Period
 	names  []*projectedName
-	steps  plan.Period // The steps of the query that the period answers.
-	labels []string    // The sorted stored labels that the series may have. Nil if inspect fails.
+	steps  plan.Segment // The steps of the query that the period answers.
+	labels []string     // The sorted stored labels that the series may have. Nil if inspect fails.
 
 	hasRename      bool // A series is stored under several names, which the scan must merge.
 	hasRenameAtEnd bool // The same, for this period and the next together.
@@ -70,7 +70,7 @@ func (o *scanOpener) vectorize(ctx context.Context, root *plan.Node) *plan.Node 
 	if o.q.stores == nil || o.q.e.wrap != nil {
 		return root
 	}
-	return plan.Vectorize(root, func(sc *plan.Scan) (periods []plan.Period, reason string) {
+	return plan.Vectorize(root, func(sc *plan.Scan) (segments []plan.Segment, reason string) {
 		switch {
 		case hasSeveralTenants(ctx):
 			return nil, "the query has several tenants"
@@ -88,9 +88,9 @@ func (o *scanOpener) vectorize(ctx context.Context, root *plan.Node) *plan.Node 
 		}
 		o.projections[sc] = p
 		for _, period := range p.periods {
-			periods = append(periods, period.steps)
+			segments = append(segments, period.steps)
 		}
-		return periods, strings.Join(source.Union(p.omitted), "; ")
+		return segments, strings.Join(source.Union(p.omitted), "; ")
 	})
 }
 
@@ -414,7 +414,7 @@ func (p *projectedScan) instants(d *projectedPeriod) (instants []int) {
 // gets that step if it can be read together with Tuesday. Otherwise the step is left to the usual read.
 func (p *projectedScan) assignSteps() error {
 	for i, d := range p.periods {
-		d.steps = plan.Period{From: p.stepsUntil(d.Block.From), To: p.stepsUntil(d.Block.To - 1)}
+		d.steps = plan.Segment{From: p.stepsUntil(d.Block.From), To: p.stepsUntil(d.Block.To - 1)}
 		next := p.next(i)
 		hasStepAtEnd := p.stepsUntil(d.Block.To) != d.steps.To
 		if hasStepAtEnd && next != nil && !d.hasRenameAtEnd {
@@ -478,7 +478,7 @@ var vectorBuffers = sync.Pool{New: func() any { return new(vector.Vector) }}
 
 // Open implements exec.Projection. steps lies within one of p.periods, because plan.Vectorize only intersects them.
 func (p *projectedScan) Open(
-	ctx context.Context, steps plan.Period, reserve func(int),
+	ctx context.Context, steps plan.Segment, reserve func(int),
 ) (_ vector.Operand, done func(), _ error) {
 	index := sort.Search(len(p.periods), func(i int) bool { return p.periods[i].steps.To > steps.From })
 	d := p.periods[index]

@@ -185,8 +185,9 @@ func (s *stores) dataLossWarnings(tenantID string, mint, maxt int64) (warnings a
 	return warnings
 }
 
-// outage decides whether a request can do without the ingesters or the bucket, and collects the warnings if it does.
-type outage struct {
+// outagePolicy decides whether a request can do without the ingesters or the bucket, and collects the warnings if it
+// does.
+type outagePolicy struct {
 	ctx      context.Context
 	stores   *stores
 	warnings annotations.Annotations
@@ -194,7 +195,7 @@ type outage struct {
 
 // ofIngesters takes the error of reading the ingesters, which may be nil, and returns the error that fails the request.
 // If the request allows a partial response, it adds a warning and returns nil instead.
-func (o *outage) ofIngesters(err error) error {
+func (o *outagePolicy) ofIngesters(err error) error {
 	if err == nil || o.tolerate("ingesters", err) {
 		return nil
 	}
@@ -202,7 +203,7 @@ func (o *outage) ofIngesters(err error) error {
 }
 
 // ofBlocks is like ofIngesters for reading blocks.
-func (o *outage) ofBlocks(err error) error {
+func (o *outagePolicy) ofBlocks(err error) error {
 	if err == nil || o.tolerate("bucket", err) {
 		return nil
 	}
@@ -211,7 +212,7 @@ func (o *outage) ofBlocks(err error) error {
 
 // ofListing is like ofIngesters for listing blocks, which is also dispensable if the ingesters hold all samples from
 // mint on.
-func (o *outage) ofListing(err error, mint int64) error {
+func (o *outagePolicy) ofListing(err error, mint int64) error {
 	if err == nil || o.tolerate("bucket", err) {
 		return nil
 	}
@@ -225,7 +226,7 @@ func (o *outage) ofListing(err error, mint int64) error {
 
 // tolerate turns err into a warning if the request allows a partial response, and reports whether it did. A request
 // that has ended or exceeded its budget always fails, because the store is not at fault.
-func (o *outage) tolerate(store string, err error) bool {
+func (o *outagePolicy) tolerate(store string, err error) bool {
 	if !requestOptions(o.ctx).PartialResponse || o.ctx.Err() != nil || errors.Is(err, budget.ErrExceeded) {
 		return false
 	}
@@ -234,7 +235,7 @@ func (o *outage) tolerate(store string, err error) bool {
 }
 
 // blockContext leaves time to respond without the bucket if it hangs and the request allows that.
-func (o *outage) blockContext() (context.Context, context.CancelFunc) {
+func (o *outagePolicy) blockContext() (context.Context, context.CancelFunc) {
 	if !requestOptions(o.ctx).PartialResponse {
 		return o.ctx, func() {}
 	}
@@ -242,7 +243,7 @@ func (o *outage) blockContext() (context.Context, context.CancelFunc) {
 }
 
 // report returns the warnings, along with those about a tenant's samples in [mint, maxt] (Unix ms) that were lost.
-func (o *outage) report(tenantID string, mint, maxt int64) annotations.Annotations {
+func (o *outagePolicy) report(tenantID string, mint, maxt int64) annotations.Annotations {
 	o.warnings.Merge(o.stores.dataLossWarnings(tenantID, mint, maxt))
 	if len(o.warnings) > 0 {
 		o.stores.metrics.partialResponses.Inc()

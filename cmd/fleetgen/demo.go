@@ -249,7 +249,7 @@ func (d *demoRun) writeHistory(ctx context.Context) error {
 }
 
 // recordWithProgress is model.Record, and shows how far into the period the stored results have advanced.
-func (d *demoRun) recordWithProgress(ctx context.Context, p demo.Period, in storage.Queryable, store demo.Store) error {
+func (d *demoRun) recordWithProgress(ctx context.Context, p demo.Phase, in storage.Queryable, store demo.Store) error {
 	progress := cliutil.NewProgress(d.out, time.Now)
 	defer progress.End()
 	done := int64(0)

@@ -155,7 +155,7 @@ func TestGPUMetricsSufficeForTheDemo(t *testing.T) {
 }
 
 // serveDemo starts a server with a period of the demo. ask sends it a request about that period.
-func serveDemo(t *testing.T, p demo.Period) (ask func(t *testing.T, request string) string) {
+func serveDemo(t *testing.T, p demo.Phase) (ask func(t *testing.T, request string) string) {
 	dir := t.TempDir()
 	bkt, err := bucket.OpenDir(filepath.Join(dir, "bucket"))
 	require.NoError(t, err)

@@ -32,11 +32,11 @@ type refTable struct {
 	lastRequestID uint32
 
 	// outages tracks the owners that are missing this tenant's writes, by name.
-	outages map[string]outage
+	outages map[string]missedWrites
 }
 
-// outage holds the times of the first and the most recent write that an owner missed.
-type outage struct{ since, last time.Time }
+// missedWrites holds the times of the first and the most recent write that an owner missed.
+type missedWrites struct{ since, last time.Time }
 
 // inflightRequest is a request with unfinished sub-batches. A sub-batch is the part that goes to one owner.
 type inflightRequest struct {
@@ -116,7 +116,7 @@ func newRefTable(maxSeries int) *refTable {
 		epoch:    newEpoch(),
 		max:      min(maxSeries, math.MaxUint32),
 		inflight: map[uint32]*inflightRequest{},
-		outages:  map[string]outage{},
+		outages:  map[string]missedWrites{},
 	}
 }
 

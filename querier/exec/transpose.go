@@ -14,10 +14,9 @@ import (
 )
 
 // An operand of a vectorized aggregation that has no projections, such as a small metric or a range function, is
-// evaluated as a stream for all steps and held in memory. Each plan.Period then transposes the points at its steps from
-// a list per series to a vector per step.
+// evaluated as a stream for all steps and held in memory. Each plan.Segment then transposes the points at its steps
+// from a list per series to a vector per step.
 //
-// A projection is a file that already stores such vectors (docs/design/projections.md). A period is a run of steps.
 // ErrNeedsStreams asks the caller to evaluate the query series by series instead.
 
 // heldOperand is a scalar, or else the series of a vector.
@@ -58,25 +57,25 @@ func pointsIn(points []stream.Point, from, to int) []stream.Point {
 	return points[search(from):search(to)]
 }
 
-// transpose returns the period's part of an operand.
+// transpose returns the segment's part of an operand.
 // Point.Step, p.From, p.To and the argument of At all index the steps of the whole aggregation. Only vectors counts
-// from the start of the period.
-func (p *period) transpose(in heldOperand) (out vector.Operand, err error) {
+// from the start of the segment.
+func (sb *segmentBuilder) transpose(in heldOperand) (out vector.Operand, err error) {
 	var rows []*stream.Labels
-	vectors := make([]vector.Vector, p.To-p.From)
+	vectors := make([]vector.Vector, sb.To-sb.From)
 	names := map[string]bool{}
 	var list []labels.Label
 	for _, chunk := range in.series {
 		for i := range chunk {
-			points := pointsIn(chunk[i].Points, p.From, p.To)
+			points := pointsIn(chunk[i].Points, sb.From, sb.To)
 			if len(points) == 0 {
 				continue
 			}
-			if err := p.reserve(2 * pointBytes * len(points)); err != nil {
+			if err := sb.reserve(2 * pointBytes * len(points)); err != nil {
 				return out, err
 			}
 			for _, point := range points {
-				v := &vectors[point.Step-p.From]
+				v := &vectors[point.Step-sb.From]
 				v.Rows = append(v.Rows, uint32(len(rows)))
 				v.Values = append(v.Values, point.V)
 			}
@@ -92,8 +91,8 @@ func (p *period) transpose(in heldOperand) (out vector.Operand, err error) {
 	if names[model.MetricTypeLabel] || names[model.MetricUnitLabel] {
 		return out, ErrNeedsStreams
 	}
-	out.Table = p.tableOf(rows, slices.Sorted(maps.Keys(names)))
-	out.At = func(step int) (vector.Vector, error) { return vectors[step-p.From], nil }
+	out.Table = sb.tableOf(rows, slices.Sorted(maps.Keys(names)))
+	out.At = func(step int) (vector.Vector, error) { return vectors[step-sb.From], nil }
 	if in.mixed {
 		// The samples of a step must differ in more than the metric name. If not, At returns ErrNeedsStreams.
 		out = requireUniqueVectors(out)
@@ -102,10 +101,10 @@ func (p *period) transpose(in heldOperand) (out vector.Operand, err error) {
 }
 
 // tableOf returns a table of label sets, given the sorted names of all their labels.
-func (p *period) tableOf(rows []*stream.Labels, names []string) *vector.Table {
-	return &vector.Table{Len: len(rows), Names: names, Reserve: p.mustReserve, Load: func(name string) vector.Column {
+func (sb *segmentBuilder) tableOf(rows []*stream.Labels, names []string) *vector.Table {
+	return &vector.Table{Len: len(rows), Names: names, Reserve: sb.mustReserve, Load: func(name string) vector.Column {
 		// Each row takes a uint32 in Index and a string in Values.
-		p.mustReserve((4 + vector.StringBytes) * len(rows))
+		sb.mustReserve((4 + vector.StringBytes) * len(rows))
 		c := vector.Column{Values: make([]string, len(rows)), Index: make([]uint32, len(rows))}
 		for row, ls := range rows {
 			c.Values[row] = ls.Get(name)

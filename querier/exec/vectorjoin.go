@@ -12,14 +12,14 @@ import (
 
 // This file implements joins for vectorized aggregations. A match group is the rows that agree on the matching labels.
 // At each step, it may have any number of samples on the "many" side, but at most one, their partner, on the "one"
-// side. Rows are assigned to groups once per period, so that matching at a step only indexes arrays.
+// side. Rows are assigned to groups once per segment, so that matching at a step only indexes arrays.
 //
-// An operand has a table with the labels of the period's series, one per row. At each step, it returns a vector of row
+// An operand has a table with the labels of the segment's series, one per row. At each step, it returns a vector of row
 // numbers and values, which the caller may modify in place. Groups.Of[0] maps the rows of the left ("many") table to
 // their groups, and Groups.Of[1] those of the right ("one") table.
 
 // join evaluates an operator between vectors.
-func (p *period) join(n *plan.Node, left, right vector.Operand) (vector.Operand, error) {
+func (sb *segmentBuilder) join(n *plan.Node, left, right vector.Operand) (vector.Operand, error) {
 	e := n.Expr.(*parser.BinaryExpr)
 	m := e.VectorMatching
 	by := matchedBy(m)
@@ -43,7 +43,7 @@ func (p *period) join(n *plan.Node, left, right vector.Operand) (vector.Operand,
 		j.taken = newMarks(groups.Len)
 		t = t.Keep(keptOneToOne(m).keeps)
 	case len(m.Include) > 0:
-		return p.include(j, t)
+		return sb.include(j, t)
 	}
 	return j.apply(vector.Operand{Table: t, At: j.match}), nil
 }
@@ -157,8 +157,8 @@ func (j *vectorJoin) apply(matches vector.Operand) vector.Operand {
 		for i, partner := range j.paired {
 			others[i] = j.oneSide.Values[partner]
 		}
-		// period.join has swapped the operands of group_right, so swap them back. others then has the expression's left
-		// values, which are also the ones that a filter returns.
+		// segmentBuilder.join has swapped the operands of group_right, so swap them back. others then has the
+		// expression's left values, which are also the ones that a filter returns.
 		if j.VectorMatching.Card == parser.CardOneToMany {
 			return applyPairwise(j.BinaryExpr, vector.Vector{Rows: v.Rows, Values: others}, others, v.Values), nil
 		}
@@ -167,7 +167,7 @@ func (j *vectorJoin) apply(matches vector.Operand) vector.Operand {
 }
 
 // variants lists the combinations of copied labels that each match group has on the "one" side of a join.
-// With on (gpu) group_left (pod), a GPU that runs two pods in the course of the period is a group with two variants.
+// With on (gpu) group_left (pod), a GPU that runs two pods in the course of the segment is a group with two variants.
 type variants struct {
 	of       []uint32 // the variant, by row
 	position []uint32 // among the variants of its group, by variant
@@ -205,15 +205,16 @@ func (j *vectorJoin) newVariants(names []string) variants {
 func (v variants) in(group uint32) []uint32 { return v.rows[v.starts[group]:v.starts[group+1]] }
 
 // include evaluates a join that copies labels from the "one" side. t has the labels that the "many" side keeps. The
-// partner of a series may change within the period, so the result has a row for each row of t and variant of its group.
-func (p *period) include(j *vectorJoin, t *vector.Table) (vector.Operand, error) {
+// partner of a series may change within the segment, so the result has a row for each row of t and variant of its
+// group.
+func (sb *segmentBuilder) include(j *vectorJoin, t *vector.Table) (vector.Operand, error) {
 	names := source.Union(j.VectorMatching.Include) // Sorted, without duplicates.
 	variants := j.newVariants(names)
 	total := 0
 	for _, group := range j.groups.Of[0] {
 		total += len(variants.in(group))
 	}
-	if err := p.reserve(total * rowBytes); err != nil {
+	if err := sb.reserve(total * rowBytes); err != nil {
 		return j.many, err
 	}
 

@@ -125,7 +125,7 @@ func toInt(b bool) (n int) {
 }
 
 // relabel evaluates label_replace and label_join, once for each distinct combination of their source labels.
-func (p *period) relabel(n *plan.Node, in vector.Operand) (vector.Operand, error) {
+func (sb *segmentBuilder) relabel(n *plan.Node, in vector.Operand) (vector.Operand, error) {
 	f, ok := newLabelFunc(n.Expr.(*parser.Call))
 	if !ok {
 		return in, ErrNeedsStreams
@@ -148,7 +148,7 @@ func (p *period) relabel(n *plan.Node, in vector.Operand) (vector.Operand, error
 			output = in.Get(row, f.target)
 		}
 		column.Values = append(column.Values, output)
-		if err := p.reserve(len(output)); err != nil {
+		if err := sb.reserve(len(output)); err != nil {
 			return in, err
 		}
 	}

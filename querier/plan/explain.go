@@ -92,9 +92,9 @@ func Explain(root *Node, observers ...func(*Node, *Explanation)) *Explanation {
 	return explain(root, Steps{})
 }
 
-// describe returns a line for each run of adjacent periods, and for each operand without projections.
+// describe returns a line for each run of adjacent segments, and for each operand without projections.
 func (v *Vectorized) describe() (lines []string) {
-	for rest := v.Periods; len(rest) > 0; rest = rest[1:] {
+	for rest := v.Segments; len(rest) > 0; rest = rest[1:] {
 		from := rest[0].From
 		for len(rest) > 1 && rest[1].From == rest[0].To {
 			rest = rest[1:]

@@ -16,27 +16,27 @@ import (
 // compacted day or, until the day is compacted, a two-hour range that has settled (see docs/design/periods.md).
 //
 // This file finds the aggregations that can read projections. A node is covered at the steps where it can, and those
-// steps are divided into periods. Any other steps, such as those of the last few hours, are evaluated on streams.
+// steps are divided into segments. Any other steps, such as those of the last few hours, are evaluated on streams.
 //
 // A stream yields all steps of one series at a time, and a vector holds all series at one step. Turning a stream into
 // vectors is called transposing.
 
-// Period is the steps from From to To-1. Unlike a catalog.Period, it holds indexes of steps, not times.
-type Period struct{ From, To int }
+// Segment is a run of steps that each scan reads from a single projection: those with the indexes From to To-1.
+type Segment struct{ From, To int }
 
 // Vectorized is an aggregation that is evaluated on projections, a step at a time. See docs/design/projections.md.
 type Vectorized struct {
 	*Node // Its leaves are numbers, scans that read projections, and OpInput nodes.
-	// Periods are sorted and disjoint. Within one of them, each scan reads a single day or two-hour range.
-	Periods []Period
+	// Segments are sorted and disjoint.
+	Segments []Segment
 	// Operands is the number of inputs of the OpVectorized node that OpInput nodes refer to. They come first.
 	Operands int
 }
 
 // Vectorize replaces the highest aggregations that can read projections by OpVectorized nodes, and returns the new
-// root. Other aggregations get a Note. projected returns the periods that a scan can read from one projection
+// root. Other aggregations get a Note. projected returns the segments that a scan can read from one projection
 // each, and why there are none or some are left out.
-func Vectorize(root *Node, projected func(*Scan) (_ []Period, reason string)) *Node {
+func Vectorize(root *Node, projected func(*Scan) (_ []Segment, reason string)) *Node {
 	v := vectorizer{projected: projected, replaced: map[*Node]*Node{}, coverage: map[*Node]coverage{}}
 	root = v.replace(root)
 	markShared(root)
@@ -45,7 +45,7 @@ func Vectorize(root *Node, projected func(*Scan) (_ []Period, reason string)) *N
 
 // VectorizableScans returns the scans of a plan that would read only projections if every day had one.
 func VectorizableScans(root *Node) []*Scan {
-	allSteps := func(sc *Scan) ([]Period, string) { return []Period{{To: sc.Steps.Len()}}, "" }
+	allSteps := func(sc *Scan) ([]Segment, string) { return []Segment{{To: sc.Steps.Len()}}, "" }
 	root = Vectorize(root, allSteps)
 	streamed := root.Scans() // One scan can be read both ways, as in x > scalar(avg(x)).
 	return slices.DeleteFunc(root.ProjectedScans(), func(sc *Scan) bool { return slices.Contains(streamed, sc) })
@@ -62,16 +62,16 @@ func (n *Node) ProjectedScans() (scans []*Scan) {
 }
 
 type vectorizer struct {
-	projected func(*Scan) ([]Period, string)
+	projected func(*Scan) ([]Segment, string)
 	replaced  map[*Node]*Node
 	coverage  map[*Node]coverage
 }
 
-// coverage holds the periods in which a node can be evaluated on vectors, and why there are none or no more.
+// coverage holds the segments in which a node can be evaluated on vectors, and why there are none or no more.
 type coverage struct {
-	periods []Period
-	reason  string
-	// mayBeLarge is set if a node without periods may return all series of a large metric. A selector that merely lacks
+	segments []Segment
+	reason   string
+	// mayBeLarge is set if a node without segments may return all series of a large metric. A selector that merely lacks
 	// projections is assumed to be small.
 	mayBeLarge bool
 }
@@ -85,8 +85,8 @@ func (v *vectorizer) replace(n *Node) *Node {
 	if n.Op == OpAggregate && n.Steps.End-n.Steps.Start >= minVectorizedRange && n.Steps.Len() > 1 {
 		c = v.cover(n)
 	}
-	if len(c.periods) > 0 {
-		v.replaced[n] = v.vectorized(n, c.periods)
+	if len(c.segments) > 0 {
+		v.replaced[n] = v.vectorized(n, c.segments)
 		return v.replaced[n]
 	}
 
@@ -105,7 +105,7 @@ func (v *vectorizer) replace(n *Node) *Node {
 // minVectorizedRange is the shortest range, in ms, for which projections are considered.
 const minVectorizedRange = 2 * encoding.InstantInterval
 
-// cover finds the periods of a node. An operator needs projections for only one of its operands, if the others
+// cover finds the segments of a node. An operator needs projections for only one of its operands, if the others
 // are worth evaluating as usual and transposing.
 func (v *vectorizer) cover(n *Node) coverage {
 	c, ok := v.coverage[n]
@@ -117,7 +117,7 @@ func (v *vectorizer) cover(n *Node) coverage {
 	case c.reason != "":
 		c.mayBeLarge = true
 	case n.Op == OpScan:
-		c.periods, c.reason = v.projected(n.Scan)
+		c.segments, c.reason = v.projected(n.Scan)
 	default:
 		c = v.coverInputs(n)
 	}
@@ -126,7 +126,7 @@ func (v *vectorizer) cover(n *Node) coverage {
 	return c
 }
 
-// coverInputs intersects the periods of those inputs of n that have any.
+// coverInputs intersects the segments of those inputs of n that have any.
 func (v *vectorizer) coverInputs(n *Node) (c coverage) {
 	for i, input := range n.Inputs {
 		own := v.cover(input)
@@ -134,15 +134,15 @@ func (v *vectorizer) coverInputs(n *Node) (c coverage) {
 		case own.mayBeLarge && !isLookupSide(n, i):
 			// Transposing would hold this operand in memory, whereas streams pass it through series by series.
 			return own
-		case len(own.periods) == 0:
+		case len(own.segments) == 0:
 			if input.Expr.Type() != parser.ValueTypeScalar {
 				c.reason = cmp.Or(c.reason, own.reason)
 			}
-		case c.periods == nil:
-			c.periods = own.periods
+		case c.segments == nil:
+			c.segments = own.segments
 		default:
-			c.periods = overlaps(c.periods, own.periods)
-			if len(c.periods) == 0 {
+			c.segments = overlaps(c.segments, own.segments)
+			if len(c.segments) == 0 {
 				return coverage{reason: "the operands have projections on different days", mayBeLarge: true}
 			}
 		}
@@ -170,10 +170,10 @@ func isLookupSide(n *Node, i int) bool {
 	return i == 1
 }
 
-// overlaps returns the intersections of two lists of sorted and disjoint periods.
-func overlaps(a, b []Period) (common []Period) {
+// overlaps returns the intersections of two lists of sorted and disjoint segments.
+func overlaps(a, b []Segment) (common []Segment) {
 	for len(a) > 0 && len(b) > 0 {
-		p := Period{From: max(a[0].From, b[0].From), To: min(a[0].To, b[0].To)}
+		p := Segment{From: max(a[0].From, b[0].From), To: min(a[0].To, b[0].To)}
 		if p.From < p.To {
 			common = append(common, p)
 		}
@@ -248,9 +248,9 @@ func (s *Scan) obstacle() string {
 	return ""
 }
 
-// vectorized returns the node that evaluates n on vectors in the given periods, and as usual between them.
-func (v *vectorizer) vectorized(n *Node, periods []Period) *Node {
-	out := &Node{Op: OpVectorized, Expr: n.Expr, Steps: n.Steps, Vectorized: &Vectorized{Periods: periods}}
+// vectorized returns the node that evaluates n on vectors in the given segments, and as usual between them.
+func (v *vectorizer) vectorized(n *Node, segments []Segment) *Node {
+	out := &Node{Op: OpVectorized, Expr: n.Expr, Steps: n.Steps, Vectorized: &Vectorized{Segments: segments}}
 	addOperand := func(operand *Node) *Node {
 		out.Inputs = append(out.Inputs, v.replace(operand))
 		input := &Node{Op: OpInput, Expr: operand.Expr, Steps: n.Steps, Input: len(out.Inputs) - 1}
@@ -263,14 +263,14 @@ func (v *vectorizer) vectorized(n *Node, periods []Period) *Node {
 	out.Vectorized.Operands = len(out.Inputs)
 
 	for _, node := range n.Nodes() {
-		if c := v.coverage[node]; node.Op == OpScan && len(c.periods) > 0 && c.reason != "" {
+		if c := v.coverage[node]; node.Op == OpScan && len(c.segments) > 0 && c.reason != "" {
 			out.Note = "not vectorized at some steps: " + c.reason
 		}
 	}
 
-	// After the operands comes one input for each run of steps before, between or after the periods.
+	// After the operands comes one input for each run of steps before, between or after the segments.
 	from := 0
-	for _, p := range periods {
+	for _, p := range segments {
 		if from < p.From {
 			out.Inputs = append(out.Inputs, v.streamed(n, n.Steps.Slice(from, p.From)))
 		}
@@ -282,8 +282,8 @@ func (v *vectorizer) vectorized(n *Node, periods []Period) *Node {
 	return out
 }
 
-// streamed returns a copy of n that evaluates a run of its steps without projections. The operands that have no periods
-// are evaluated for all steps anyway, so it takes a slice of their results.
+// streamed returns a copy of n that evaluates a run of its steps without projections. The operands that have no
+// segments are evaluated for all steps anyway, so it takes a slice of their results.
 func (v *vectorizer) streamed(n *Node, steps Steps) *Node {
 	out := v.copyCovered(n, steps, map[*Node]*Node{}, func(operand *Node) *Node {
 		return &Node{Op: OpSlice, Expr: operand.Expr, Steps: steps, Inputs: []*Node{v.replace(operand)}}
@@ -292,13 +292,13 @@ func (v *vectorizer) streamed(n *Node, steps Steps) *Node {
 	return out
 }
 
-// copyCovered returns a copy of a node that has periods, which is evaluated at the given steps. other returns what
+// copyCovered returns a copy of a node that has segments, which is evaluated at the given steps. other returns what
 // stands for an operand that has none.
 func (v *vectorizer) copyCovered(n *Node, steps Steps, copies map[*Node]*Node, other func(*Node) *Node) *Node {
 	if c := copies[n]; c != nil {
 		return c
 	}
-	if n.Op != OpNumber && len(v.cover(n).periods) == 0 {
+	if n.Op != OpNumber && len(v.cover(n).segments) == 0 {
 		copies[n] = other(n)
 		return copies[n]
 	}

@@ -19,7 +19,7 @@ const (
 // Scenario is the demo that starts at a given time.
 type Scenario struct{ Start time.Time }
 
-// midnight returns the end of the history: the last UTC midnight before the Recent period.
+// midnight returns the end of the history: the last UTC midnight before the Recent phase.
 func (s Scenario) midnight() time.Time { return s.Start.Add(-detailed).Truncate(day) }
 
 // first returns the start of the history, which covers five weeks and the last calendar month.
@@ -72,7 +72,7 @@ func (s Scenario) Config() fleet.Config {
 	inject("memory_error", "node-00010/1", ago(130), 4*time.Hour)
 	inject("idle", "node-00014/0", ago(100), 0)
 
-	// Incidents in the Recent period. Those with a duration of 0 are never repaired.
+	// Incidents in the Recent phase. Those with a duration of 0 are never repaired.
 	inject("straggler", "node-00007/5", s.Start.Add(-150*time.Minute), 0)
 	inject("blocked_job", worstGPU, s.Start.Add(-95*time.Minute), 0)
 	inject("coolant_loss", "r0003", s.Start.Add(-25*time.Minute), 0)
@@ -102,8 +102,8 @@ func (s Scenario) slurmJobs() []fleet.SlurmJob {
 	return []fleet.SlurmJob{undisturbed, interrupted}
 }
 
-// Period is a time range, without its end, in which the fleet is scraped in one way.
-type Period struct {
+// Phase is a time range, without its end, in which the fleet is scraped in one way.
+type Phase struct {
 	From, To time.Time
 	Config   fleet.Config
 	Step     time.Duration // The interval of the GPU model.
@@ -114,26 +114,26 @@ type Period struct {
 }
 
 // Recent returns the hours before the start, in which the current incidents begin.
-func (s Scenario) Recent() Period {
-	return Period{From: s.Start.Add(-detailed), To: s.Start, Config: s.Config(), Step: time.Minute}
+func (s Scenario) Recent() Phase {
+	return Phase{From: s.Start.Add(-detailed), To: s.Start, Config: s.Config(), Step: time.Minute}
 }
 
-// Past returns the periods before Recent, oldest first. No failure spans two, so they can be recorded in any order.
-func (s Scenario) Past() []Period {
+// Past returns the phases before Recent, oldest first. No failure spans two, so they can be recorded in any order.
+func (s Scenario) Past() []Phase {
 	midnight := s.midnight()
 	from := s.Start.Add(-detailed)
 	oldest := s.coarse(s.first(), midnight.Add(-workloadDays*day), 15*time.Minute, 30*time.Minute)
 	oldest.Config.Training = false
 	oldest.Config.VLLM = false
-	return []Period{
+	return []Phase{
 		oldest,
 		s.coarse(oldest.To, midnight, 15*time.Minute, 30*time.Minute),
 		s.coarse(midnight, from, 2*time.Minute, time.Minute),
 	}
 }
 
-// coarse returns a period with little more than the GPU model needs.
-func (s Scenario) coarse(from, to time.Time, interval, step time.Duration) Period {
+// coarse returns a phase with little more than the GPU model needs.
+func (s Scenario) coarse(from, to time.Time, interval, step time.Duration) Phase {
 	cfg := s.Config()
 	cfg.ScrapeInterval = interval
 	cfg.Cooling = false
@@ -144,5 +144,5 @@ func (s Scenario) coarse(from, to time.Time, interval, step time.Duration) Perio
 		"DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION", "DCGM_FI_DEV_GPU_TEMP", "DCGM_FI_DEV_MEMORY_TEMP", "DCGM_FI_DEV_XID_ERRORS",
 		"DCGM_FI_DEV_MEM_COPY_UTIL", "DCGM_FI_DEV_SM_CLOCK",
 	}
-	return Period{From: from, To: to, Config: cfg, Step: step, Sparse: true}
+	return Phase{From: from, To: to, Config: cfg, Step: step, Sparse: true}
 }

@@ -26,15 +26,15 @@ import (
 	"github.com/varvedb/varve/simulator/fleet"
 )
 
-// Recorder evaluates rules over the stored samples of a period, and passes their results to store.
-type Recorder func(ctx context.Context, p Period, stored storage.Queryable, store Store) error
+// Recorder evaluates rules over the stored samples of a phase, and passes their results to store.
+type Recorder func(ctx context.Context, p Phase, stored storage.Queryable, store Store) error
 
 // Store appends series.
 type Store func(context.Context, promql.Matrix) error
 
-// Write uploads a period, with the series that record adds, as one block for each UTC day. This takes a fraction of the
+// Write uploads a phase, with the series that record adds, as one block for each UTC day. This takes a fraction of the
 // time of remote write. record may be nil.
-func Write(ctx context.Context, bkt objstore.Bucket, tenant string, p Period, record Recorder) error {
+func Write(ctx context.Context, bkt objstore.Bucket, tenant string, p Phase, record Recorder) error {
 	dir, err := os.MkdirTemp("", "fleetgen")
 	if err != nil {
 		return err
@@ -79,8 +79,8 @@ func Write(ctx context.Context, bkt objstore.Bucket, tenant string, p Period, re
 	return nil
 }
 
-// scrape appends the samples of a period.
-func scrape(ctx context.Context, head *tsdb.Head, p Period) error {
+// scrape appends the samples of a phase.
+func scrape(ctx context.Context, head *tsdb.Head, p Phase) error {
 	f, err := fleet.New(p.Config)
 	if err != nil {
 		return err
@@ -110,11 +110,11 @@ func scrape(ctx context.Context, head *tsdb.Head, p Period) error {
 
 // scrapeSparsely scrapes a workload just often enough for the rates over two and five minutes that the GPU model
 // takes at each step. It drops all metrics but those listed here.
-func scrapeSparsely(s *fleet.Scraper, p Period, app *appender) {
+func scrapeSparsely(s *fleet.Scraper, p Phase, app *appender) {
 	app.only = []string{
 		"megatron_training_loss", "megatron_training_tokens_per_sec_per_second",
 		"vllm:generation_tokens_total", "vllm:num_requests_waiting", "vllm:kv_cache_usage_perc",
-		// A run is identified by its owner and its start, so without these, it would be another run in each period.
+		// A run is identified by its owner and its start, so without these, it would be another run in each phase.
 		"kube_pod_owner", "kube_pod_created", "kube_pod_start_time", "kube_pod_labels",
 	}
 	for _, name := range []string{
@@ -138,7 +138,7 @@ type appender struct {
 	storage.Appender
 	from    int64                        // Earlier samples are dropped.
 	only    []string                     // The metrics to keep, or nil for all.
-	dropped func(metric string) bool     // See Period.Dropped.
+	dropped func(metric string) bool     // See Phase.Dropped.
 	refs    map[string]storage.SeriesRef // By encoded labels.
 	builder labels.ScratchBuilder
 	err     error

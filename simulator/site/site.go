@@ -61,41 +61,43 @@ func (s Span) contains(t int64) bool { return s.From <= t && t < s.To }
 // Overlaps reports whether two spans have a moment in common.
 func (s Span) Overlaps(o Span) bool { return s.From < o.To && o.From < s.To }
 
-// period is a span in which something is true of a node.
-type period struct {
+// timelineEntry is a span in which something is true of a node.
+type timelineEntry struct {
 	Span
 	text string // A reason or the name of a condition, if there is one.
 }
 
-type periods []period
+type timeline []timelineEntry
 
-func (ps periods) at(t int64) (_ period, found bool) {
-	for _, p := range ps {
-		if p.contains(t) {
-			return p, true
+func (tl timeline) at(t int64) (_ timelineEntry, found bool) {
+	for _, entry := range tl {
+		if entry.contains(t) {
+			return entry, true
 		}
 	}
-	return period{}, false
+	return timelineEntry{}, false
 }
 
-func (ps periods) contain(t int64) bool {
-	_, found := ps.at(t)
+func (tl timeline) contain(t int64) bool {
+	_, found := tl.at(t)
 	return found
 }
 
-func (ps *periods) add(from, to int64, text string) { *ps = append(*ps, period{Span{from, to}, text}) }
+func (tl *timeline) add(from, to int64, text string) {
+	*tl = append(*tl, timelineEntry{Span{from, to}, text})
+}
 
 // node is a server, and all that ever happens to it.
 type node struct {
 	name string
 	life Span // In which the scheduler lists it.
 
-	silent     periods // Its exporter cannot be scraped.
-	down       periods // The scheduler reports it as not ready.
-	closed     periods // It is cordoned or drained. Only Slurm shows the reason.
-	conditions periods // Kubernetes shows a bad condition.
-	taints     periods
-	offTheBus  periods // GPU 0 has XID 79.
+	silent     timeline // Its exporter cannot be scraped.
+	down       timeline // The scheduler reports it as not ready.
+	closed     timeline // It is cordoned or drained. Only Slurm shows the reason.
+	conditions timeline // Kubernetes shows a bad condition.
+	taints     timeline
+	offTheBus  timeline // GPU 0 has XID 79.
 
 	evictions []eviction
 	jobs      [gpusPerNode][]*job // Sorted by time.

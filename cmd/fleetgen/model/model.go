@@ -22,7 +22,7 @@ import (
 
 // Recorder returns a recorder that leaves the last state of the alerts in bkt, so that they go on firing in the server.
 func Recorder(bkt objstore.Bucket, tenant string) demo.Recorder {
-	return func(ctx context.Context, p demo.Period, stored storage.Queryable, store demo.Store) error {
+	return func(ctx context.Context, p demo.Phase, stored storage.Queryable, store demo.Store) error {
 		e, err := replay(ctx, p, stored, store)
 		if err != nil {
 			return err
@@ -31,14 +31,14 @@ func Recorder(bkt objstore.Bucket, tenant string) demo.Recorder {
 	}
 }
 
-// Record is a demo.Recorder for a period that the server does not continue.
-func Record(ctx context.Context, p demo.Period, stored storage.Queryable, store demo.Store) error {
+// Record is a demo.Recorder for a phase that the server does not continue.
+func Record(ctx context.Context, p demo.Phase, stored storage.Queryable, store demo.Store) error {
 	_, err := replay(ctx, p, stored, store)
 	return err
 }
 
 // replay stores the results of the built-in rules, and returns their final state.
-func replay(ctx context.Context, p demo.Period, stored storage.Queryable, store demo.Store) (*rules.Evaluator, error) {
+func replay(ctx context.Context, p demo.Phase, stored storage.Queryable, store demo.Store) (*rules.Evaluator, error) {
 	cfg := gpu.DefaultConfig()
 	cfg.Interval = p.Step
 	m, err := gpu.New(cfg)
@@ -51,7 +51,7 @@ func replay(ctx context.Context, p demo.Period, stored storage.Queryable, store 
 	}
 
 	var firings promql.Matrix
-	// Replay's range is inclusive. A step reads the samples before it, so the period has the steps in (From, To].
+	// Replay's range is inclusive. A step reads the samples before it, so the phase has the steps in (From, To].
 	r := rules.Replay{
 		From:   p.From.UnixMilli() + 1,
 		To:     p.To.UnixMilli(),

@@ -46,7 +46,7 @@ func TestDemo(t *testing.T) {
 	require.NoError(t, err)
 	defer results.Close()
 	collect := func(ctx context.Context, m promql.Matrix) error { return build.Append(ctx, results, m) }
-	record := func(ctx context.Context, p demo.Period, stored storage.Queryable, store demo.Store) error {
+	record := func(ctx context.Context, p demo.Phase, stored storage.Queryable, store demo.Store) error {
 		return Record(ctx, p, stored, func(ctx context.Context, m promql.Matrix) error {
 			return errors.Join(collect(ctx, m), store(ctx, m))
 		})
