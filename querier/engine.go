@@ -23,7 +23,7 @@ import (
 // A query runs in three layers. evaluate applies the timeout, and splits a large query among queriers (split.go).
 // execLocally runs it in this process, as one or more attempts. Each attempt plans and executes the whole query, on
 // optimistic assumptions: for example, that aggregates give the exact result. If one of them proves wrong, the attempt
-// fails and records a lesson (scans.go), and the next does without that assumption.
+// fails and records a hint (scans.go), and the next does without that assumption.
 
 // engine implements promql.QueryEngine with plans and the executor. Prometheus' engine parses and validates queries,
 // and evaluates the nodes of a plan that have no operator.
@@ -137,20 +137,20 @@ func (q *query) evaluate(ctx context.Context, analyze bool) (*promql.Result, *pl
 }
 
 // execLocally is like evaluate, but does not split the query, and leaves its timeout and errors to the caller. It makes
-// another attempt as long as a failed one teaches it something new.
+// another attempt as long as a failed one adds a retry hint.
 func (q *query) execLocally(ctx context.Context, analyze bool) (*promql.Result, *plan.Explanation) {
 	parsed := q.Query
-	learned := &lessons{}
+	hints := &retryHints{}
 	for {
-		known := learned.count.Load()
-		scans := q.newScanOpener(ctx, parsed, learned, analyze)
+		known := hints.count.Load()
+		scans := q.newScanOpener(ctx, parsed, hints, analyze)
 		result, explanation := q.attempt(ctx, parsed, scans)
 		// The attempt may have bypassed the ingesters for the bucket (see read.prefersBucket). Turning back to them is the
 		// last resort, because any other remedy is cheaper.
-		if learned.count.Load() == known {
-			scans.learnFromBypass(result.Err)
+		if hints.count.Load() == known {
+			scans.noteBypassError(result.Err)
 		}
-		canRetry := ctx.Err() == nil && learned.count.Load() > known
+		canRetry := ctx.Err() == nil && hints.count.Load() > known
 		if result.Err == nil || !canRetry {
 			return result, explanation
 		}
@@ -220,9 +220,9 @@ func (q *query) attempt(
 
 	// Discard a result that mixes versions of the catalog, but only once, or a slow query might never finish.
 	// pins holds one version for the attempt, and moves on only if that version becomes too old to use.
-	if scans.pins.moved.Load() && !scans.lessons.has(pinMoved, wholeQuery) {
+	if scans.pins.moved.Load() && !scans.hints.has(pinMoved, wholeQuery) {
 		*result = promql.Result{Err: errPinMoved}
-		scans.lessons.learn(nil, errPinMoved)
+		scans.hints.noteScanError(nil, errPinMoved)
 	}
 
 	// The result can need more than the attempt has reserved. Series can share a long label, but the results cache and

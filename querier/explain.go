@@ -90,7 +90,7 @@ func (q *query) explain(ctx context.Context, e *Explanation) (result *promql.Res
 func (q *query) planScans(ctx context.Context) (*promql.Result, *plan.Explanation) {
 	q.tasks, q.splitReason = q.e.splitter.split(ctx, q)
 	root := q.plan(ctx, q.Query)
-	firstAttempt := &lessons{} // No earlier attempt has failed.
+	firstAttempt := &retryHints{} // No earlier attempt has failed.
 	scans := q.newScanOpener(ctx, q.Query, firstAttempt, false /* analyze */)
 	defer scans.close()
 	scans.planOnly = true

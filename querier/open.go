@@ -56,7 +56,7 @@ type read struct {
 
 	// prefersBucket makes the read take recent periods from the bucket, although the ingesters may still have their
 	// samples. If it does so, it sets *bypassedIngesters.
-	// That flag lets a query that fails try again with the ingesters; see scanOpener.learnFromBypass.
+	// That flag lets a query that fails try again with the ingesters; see scanOpener.noteBypassError.
 	prefersBucket     bool
 	bypassedIngesters *atomic.Bool
 	// withoutBucket makes the read do without the bucket, with a warning, as if it could not be listed.

@@ -41,7 +41,7 @@ import (
 // projectedScan implements exec.Projection.
 type projectedScan struct {
 	sel      *selected // The state of the read. Its Set is nil, because no series are merged.
-	lessons  *lessons
+	hints    *retryHints
 	planOnly bool               // See scanOpener.
 	periods  []*projectedPeriod // Sorted by time. Never empty after choosePeriods: keepPeriods fails instead.
 	omitted  []string           // Why other compacted periods are not among them.
@@ -77,8 +77,7 @@ func (o *scanOpener) vectorize(ctx context.Context, root *plan.Node) *plan.Node 
 		case requestOptions(ctx).explanation != nil && tenant.RestrictionFromContext(ctx).Applies():
 			// Whether projections apply depends on which other series exist.
 			return nil, "a restricted credential is shown the plan without projections, which its query may still read"
-		case o.lessons.has(needsStreams, wholeQuery):
-			// Lessons record why earlier attempts at this query have failed.
+		case o.hints.has(needsStreams, wholeQuery):
 			return nil, "a first attempt met duplicate matches, an invalid parameter, native histograms, " +
 				"unreadable projections or the memory limit"
 		}
@@ -97,14 +96,15 @@ func (o *scanOpener) vectorize(ctx context.Context, root *plan.Node) *plan.Node 
 // projection implements exec.Env.Projection.
 func (o *scanOpener) projection(sc *plan.Scan) exec.Projection { return o.projections[sc] }
 
-// finishVectors adds the annotations of the projections that a plan has read to its result, or learns from its error.
+// finishVectors adds the annotations of the projections that a plan has read to its result, or derives a retry hint
+// from its error.
 func (o *scanOpener) finishVectors(root *plan.Node, result *promql.Result) {
 	if len(o.projections) == 0 {
 		return
 	}
 	scans := root.ProjectedScans()
 	if result.Err != nil {
-		if len(scans) > 0 && o.lessons.learnFromVectors(result.Err) {
+		if len(scans) > 0 && o.hints.noteVectorError(result.Err) {
 			o.q.e.metrics.vectorRestarts.Inc()
 		}
 		return
@@ -123,7 +123,7 @@ func (o *scanOpener) findProjections(ctx context.Context, sc *plan.Scan) (*proje
 		return nil, err
 	}
 	r.forProjections = true
-	p := &projectedScan{sel: o.q.stores.newSelected(ctx, r, merge.Needs{}), lessons: o.lessons, planOnly: o.planOnly}
+	p := &projectedScan{sel: o.q.stores.newSelected(ctx, r, merge.Needs{}), hints: o.hints, planOnly: o.planOnly}
 	defer p.sel.Close()
 	if err := p.choosePeriods(); err != nil {
 		return nil, err
@@ -147,7 +147,7 @@ func (q *query) projectsDays(ctx context.Context) bool {
 	if err != nil {
 		return false
 	}
-	scans := q.newScanOpener(ctx, parsed, &lessons{}, false)
+	scans := q.newScanOpener(ctx, parsed, &retryHints{}, false)
 	scans.planOnly = true
 	root := scans.vectorize(scans.ctx, q.plan(ctx, parsed))
 	for _, sc := range root.ProjectedScans() {
@@ -206,7 +206,7 @@ func (p *projectedScan) choosePeriods() error {
 		return err
 	}
 	return p.keepPeriods(unreadableReason, func(d *projectedPeriod) bool {
-		return !p.lessons.has(unreadableProjection, d.Block.Name())
+		return !p.hints.has(unreadableProjection, d.Block.Name())
 	})
 }
 

@@ -69,7 +69,7 @@ func (a *adapter) Select(
 ) storage.SeriesSet {
 	ctx = withPins(ctx, &a.pins)
 	// Read all ingesters that replicate a series. A quorum of them may leave samples unconfirmed, and unlike a scan (see
-	// lessons), the caller cannot then repeat the read.
+	// retryHints), the caller cannot then repeat the read.
 	// The mode retained keeps the samples readable, in any order, until Close.
 	r := read{start: a.mint, end: a.maxt, mode: retained, allReplicas: true}
 	limit := 0

@@ -29,85 +29,85 @@ import (
 	"github.com/varvedb/varve/querier/stream"
 )
 
-// lessons holds what failed attempts at a query have taught, so that the next one can succeed. It is safe for
-// concurrent use.
+// retryHints records why attempts at a query have failed, so that the next one can succeed. It is safe for concurrent
+// use.
 //
 // For example, a scan that fails with reader.ErrNeedsRaw records needsRaw for its selector, and the next attempt reads
 // raw samples for it. query.execLocally retries only if count has grown, so the same failure is not retried twice.
-type lessons struct {
-	learned sync.Map // set of lesson
-	count   atomic.Int64
+type retryHints struct {
+	set   sync.Map // set of retryHint
+	count atomic.Int64
 }
 
-// lesson is a fact about a selector, or about the whole query.
-type lesson struct {
-	kind    lessonKind
+// retryHint is a fact about a selector, or about the whole query.
+type retryHint struct {
+	kind    hintKind
 	subject string // A selector, a corrupt block's error, a manifest's name, or wholeQuery.
 }
 
-// wholeQuery is the subject of a lesson that was added without one.
+// wholeQuery is the subject of a hint that was added without one.
 const wholeQuery = ""
 
-type lessonKind int
+type hintKind int
 
 const (
-	needsRaw             lessonKind = iota // Aggregates do not give the exact result.
-	hasHistograms                          // A metric has series of floats as well as of native histograms.
-	unconfirmed                            // A quorum of ingesters did not settle the query.
-	corruptBlock                           // A block is corrupt. The store now lists its substitutes, if any.
-	pinMoved                               // The attempt's version of the catalog is no longer usable; see pins.moved.
-	unreadableProjection                   // The subject is the block's manifest.
-	needsStreams                           // The query must not be vectorized.
-	needsIngesters                         // The bucket has failed; see read.prefersBucket.
+	needsRaw             hintKind = iota // Aggregates do not give the exact result.
+	hasHistograms                        // A metric has series of floats as well as of native histograms.
+	unconfirmed                          // A quorum of ingesters did not settle the query.
+	corruptBlock                         // A block is corrupt. The store now lists the reinstated blocks, if any.
+	pinMoved                             // The attempt's version of the catalog is no longer usable; see pins.moved.
+	unreadableProjection                 // The subject is the block's manifest.
+	needsStreams                         // The query must not be vectorized.
+	needsIngesters                       // The bucket has failed; see read.prefersBucket.
 )
 
-// maxLessons is the number of lessons after which a further corrupt block no longer causes another attempt.
-const maxLessons = 16
+// maxHints is the number of hints after which a further corrupt block no longer causes another attempt.
+const maxHints = 16
 
-// learn records what a scan's error, which may be nil, says about the next attempt, if anything.
-func (l *lessons) learn(sc *plan.Scan, err error) {
+// noteScanError records what a scan's error, which may be nil, says about the next attempt, if anything.
+func (h *retryHints) noteScanError(sc *plan.Scan, err error) {
 	switch {
 	case errors.Is(err, reader.ErrNeedsRaw):
-		l.add(lesson{kind: needsRaw, subject: sc.Selector()})
+		h.add(retryHint{kind: needsRaw, subject: sc.Selector()})
 	case errors.Is(err, samples.ErrHistograms):
-		l.add(lesson{kind: hasHistograms, subject: sc.Selector()})
+		h.add(retryHint{kind: hasHistograms, subject: sc.Selector()})
 	case errors.Is(err, replicas.ErrUnconfirmed):
-		l.add(lesson{kind: unconfirmed})
+		h.add(retryHint{kind: unconfirmed})
 	case errors.Is(err, errPinMoved):
-		l.add(lesson{kind: pinMoved})
-	case series.KindOf(err) == series.Corrupt && l.count.Load() < maxLessons:
-		l.add(lesson{kind: corruptBlock, subject: err.Error()})
+		h.add(retryHint{kind: pinMoved})
+	case series.KindOf(err) == series.Corrupt && h.count.Load() < maxHints:
+		h.add(retryHint{kind: corruptBlock, subject: err.Error()})
 	}
 }
 
-func (l *lessons) add(next lesson) {
-	if _, known := l.learned.LoadOrStore(next, nil); !known {
-		l.count.Add(1)
+func (h *retryHints) add(next retryHint) {
+	if _, known := h.set.LoadOrStore(next, nil); !known {
+		h.count.Add(1)
 	}
 }
 
-// maxProjectionLessons is the number of lessons after which an unreadable projection rules out all of them.
-const maxProjectionLessons = 3
+// maxProjectionHints is the number of hints after which an unreadable projection rules out all of them.
+const maxProjectionHints = 3
 
-// learnFromVectors records what the error of a vectorized attempt says about the next one, and reports whether the
+// noteVectorError records what the error of a vectorized attempt says about the next one, and reports whether the
 // error is one that reading fewer projections may avoid.
 // Projections hold precomputed results of instant selectors. They only speed up queries, so a retry can do without.
-func (l *lessons) learnFromVectors(err error) bool {
+func (h *retryHints) noteVectorError(err error) bool {
 	unreadable, isUnreadable := errors.AsType[projectionError](err)
 	exceeded := errors.Is(err, budget.ErrExceeded)
 	switch {
-	case isUnreadable && !exceeded && l.count.Load() < maxProjectionLessons:
-		l.add(lesson{kind: unreadableProjection, subject: unreadable.manifest})
+	case isUnreadable && !exceeded && h.count.Load() < maxProjectionHints:
+		h.add(retryHint{kind: unreadableProjection, subject: unreadable.manifest})
 	case isUnreadable || exceeded || errors.Is(err, exec.ErrNeedsStreams):
-		l.add(lesson{kind: needsStreams})
+		h.add(retryHint{kind: needsStreams})
 	default:
 		return false
 	}
 	return true
 }
 
-func (l *lessons) has(kind lessonKind, subject string) bool {
-	_, ok := l.learned.Load(lesson{kind: kind, subject: subject})
+func (h *retryHints) has(kind hintKind, subject string) bool {
+	_, ok := h.set.Load(retryHint{kind: kind, subject: subject})
 	return ok
 }
 
@@ -116,7 +116,7 @@ type scanOpener struct {
 	ctx     context.Context // of the attempt
 	q       *query
 	usages  plan.Usages
-	lessons *lessons
+	hints   *retryHints
 	pins    *pins // Each attempt has its own, so that it sees which blocks have been marked as corrupt.
 	analyze bool
 
@@ -130,11 +130,11 @@ type scanOpener struct {
 	closers []func()
 }
 
-func (q *query) newScanOpener(ctx context.Context, parsed promql.Query, learned *lessons, analyze bool) *scanOpener {
+func (q *query) newScanOpener(ctx context.Context, parsed promql.Query, hints *retryHints, analyze bool) *scanOpener {
 	usages := plan.FindUsages(parsed.Statement().(*parser.EvalStmt).Expr, q.planOptions(ctx))
 	p := &pins{}
 	return &scanOpener{
-		ctx: withPins(ctx, p), pins: p, q: q, usages: usages, lessons: learned, analyze: analyze,
+		ctx: withPins(ctx, p), pins: p, q: q, usages: usages, hints: hints, analyze: analyze,
 		leaves: map[*plan.Scan]*leaf{}, divided: map[*plan.Scan][]tenantScan{},
 		projections: map[*plan.Scan]*projectedScan{},
 	}
@@ -157,7 +157,7 @@ type leaf struct {
 	*reader.Reader // Nil if the scan was only planned.
 
 	scan     *plan.Scan
-	lessons  *lessons
+	hints    *retryHints
 	selected *selected // Nil for a foreign storage.Queryable.
 	annos    annotations.Annotations
 	// stats and memory account for this scan alone. They are nil unless the query is analyzed.
@@ -186,7 +186,7 @@ func (o *scanOpener) openScan(ctx context.Context, sc *plan.Scan) (exec.Leaf, er
 
 // openLeaf is like openScan, for a single tenant.
 func (o *scanOpener) openLeaf(ctx context.Context, sc *plan.Scan) (exec.Leaf, error) {
-	l := &leaf{scan: sc, lessons: o.lessons}
+	l := &leaf{scan: sc, hints: o.hints}
 	if o.analyze {
 		ctx, _ = budget.Scope(ctx) // The scope ends with the attempt's.
 		ctx, l.stats = querystats.NewContext(ctx)
@@ -200,7 +200,7 @@ func (o *scanOpener) openLeaf(ctx context.Context, sc *plan.Scan) (exec.Leaf, er
 		return nil, nil
 	}
 	if err != nil {
-		o.lessons.learn(sc, err)
+		o.hints.noteScanError(sc, err)
 		return nil, asAPIError(o.ctx, err)
 	}
 	return l, nil
@@ -212,7 +212,7 @@ func (o *scanOpener) openReader(ctx context.Context, l *leaf) error {
 	if err != nil {
 		return err
 	}
-	l.Reader, err = reader.New(ctx, req, set, o.lessons.has(hasHistograms, l.scan.Selector()))
+	l.Reader, err = reader.New(ctx, req, set, o.hints.has(hasHistograms, l.scan.Selector()))
 	if err != nil {
 		return err
 	}
@@ -253,12 +253,12 @@ func (o *scanOpener) register(l *leaf) {
 	o.leaves[l.scan] = l
 }
 
-// newRead returns the read for a scan, with the lessons of earlier attempts applied.
+// newRead returns the read for a scan, with the hints of earlier attempts applied.
 func (o *scanOpener) newRead(ctx context.Context, sc *plan.Scan) (r read, err error) {
-	r = read{Scan: sc, promQL: true, allReplicas: o.lessons.has(unconfirmed, wholeQuery)}
+	r = read{Scan: sc, promQL: true, allReplicas: o.hints.has(unconfirmed, wholeQuery)}
 	r.start, r.end = sc.Bounds()
 	r.aliases = o.q.stores.metricAliases(ctx, sc.Matchers)
-	if o.lessons.has(needsRaw, sc.Selector()) {
+	if o.hints.has(needsRaw, sc.Selector()) {
 		r.mode = rawOnly
 	}
 
@@ -266,7 +266,7 @@ func (o *scanOpener) newRead(ctx context.Context, sc *plan.Scan) (r read, err er
 	// few hours have hardly any, and alerts should not wait for the bucket, so recent scans prefer the ingesters.
 	stores := o.q.stores
 	isRecent := stores.ingestersCover(r.start) && r.start > stores.now().Add(-unsettledRange).UnixMilli()
-	bucketHasFailed := o.lessons.has(needsIngesters, wholeQuery)
+	bucketHasFailed := o.hints.has(needsIngesters, wholeQuery)
 	// A scan BesideProjections is what plan.Vectorize has left of a longer one, so its own start does not count.
 	r.prefersBucket = (sc.BesideProjections || !isRecent) && !bucketHasFailed
 	r.bypassedIngesters = &o.bypassedIngesters
@@ -278,19 +278,19 @@ func (o *scanOpener) newRead(ctx context.Context, sc *plan.Scan) (r read, err er
 // See "Today" in docs/design/periods.md.
 const unsettledRange = 6 * time.Hour
 
-// learnFromBypass makes the next attempt prefer the ingesters if this one may have failed by reading the bucket.
-func (o *scanOpener) learnFromBypass(err error) {
+// noteBypassError makes the next attempt prefer the ingesters if this one may have failed by reading the bucket.
+func (o *scanOpener) noteBypassError(err error) {
 	// In a cluster, a read takes uploaded blocks from the bucket whatever it prefers. stores.open avoids that once the
 	// bucket is known to hang.
 	if errors.Is(err, bucket.ErrHanging) {
-		o.lessons.add(lesson{kind: needsIngesters})
+		o.hints.add(retryHint{kind: needsIngesters})
 	}
 	if err == nil || !o.bypassedIngesters.Load() {
 		return
 	}
 	kind := series.KindOf(err)
 	if kind == series.Unavailable || kind == series.Corrupt || errors.Is(err, context.DeadlineExceeded) {
-		o.lessons.add(lesson{kind: needsIngesters})
+		o.hints.add(retryHint{kind: needsIngesters})
 	}
 }
 
@@ -321,7 +321,7 @@ func (l *leaf) Read(ctx context.Context, from, to *encoding.ID, keep func(*strea
 	return func() (*stream.Series, error) {
 		s, err := next()
 		if err != nil {
-			l.lessons.learn(l.scan, err)
+			l.hints.noteScanError(l.scan, err)
 		}
 		return s, err
 	}
@@ -329,7 +329,7 @@ func (l *leaf) Read(ctx context.Context, from, to *encoding.ID, keep func(*strea
 
 func (l *leaf) Err() error {
 	err := l.Reader.Err()
-	l.lessons.learn(l.scan, err)
+	l.hints.noteScanError(l.scan, err)
 	return err
 }
 

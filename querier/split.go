@@ -169,8 +169,8 @@ func (s *splitter) estimate(
 	return work, nil
 }
 
-// fallbackScans returns a stand-in for each selector that Prometheus' engine reads by itself: a scan with a single step
-// whose window covers the selector's whole time range.
+// fallbackScans returns a placeholder for each selector that Prometheus' engine reads by itself: a scan with a single
+// step whose window covers the selector's whole time range.
 func fallbackScans(root *plan.Node, lookback time.Duration) (scans []*plan.Scan) {
 	for _, n := range root.Nodes() {
 		if !n.IsWholeFallback() {

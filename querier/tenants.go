@@ -176,7 +176,7 @@ func (t *tenantsLeaf) RowsRead() (rows int64) {
 }
 
 // Err returns the first error. It still asks every leaf, because leaf.Err also records how a retry of the query can
-// avoid the error; see lessons in scans.go.
+// avoid the error; see retryHints in scans.go.
 func (t *tenantsLeaf) Err() (first error) {
 	for _, l := range t.leaves {
 		err := l.Err()

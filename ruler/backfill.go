@@ -59,8 +59,8 @@ type backfill struct {
 // and the commit.
 type subject interface {
 	fmt.Stringer
-	// veto returns the reason why the stored blocks rule out a range, or "".
-	veto(stored []*block.Manifest, _ block.TimeRange) string
+	// reasonToSkip returns the reason why the stored blocks rule out a range, or "".
+	reasonToSkip(stored []*block.Manifest, _ block.TimeRange) string
 	// plan may shorten p, and reports whether there is anything to compute in it.
 	plan(_ context.Context, p *part) (bool, error)
 	// compute adds the results for p to made, and returns the stored series that they replace. It may skip p instead.
@@ -270,7 +270,7 @@ func (b *backfill) inspect(ctx context.Context, tr block.TimeRange) (masks []uli
 	if err != nil {
 		return nil, "", err
 	}
-	reason = cmp.Or(b.checkRetention(visible, tr), b.subject.veto(stored, tr))
+	reason = cmp.Or(b.checkRetention(visible, tr), b.subject.reasonToSkip(stored, tr))
 
 	tombstones := b.opts.Blocks.Tombstones(b.tenant, tr.From, tr.To-1)
 	for _, r := range block.Replacements(stored...) {

@@ -38,10 +38,10 @@ func (s *ruleSubject) String() string {
 	return fmt.Sprintf("%s, starting with %s,", cliutil.Plural(len(s.rules), "rule"), s.rules[0].Name)
 }
 
-// veto, plan and afterPublish implement subject. Only the GPU model needs them.
-func (*ruleSubject) veto([]*block.Manifest, block.TimeRange) string { return "" }
-func (*ruleSubject) plan(context.Context, *part) (bool, error)      { return true, nil }
-func (*ruleSubject) afterPublish(context.Context, *part) error      { return nil }
+// reasonToSkip, plan and afterPublish implement subject. Only the GPU model needs them.
+func (*ruleSubject) reasonToSkip([]*block.Manifest, block.TimeRange) string { return "" }
+func (*ruleSubject) plan(context.Context, *part) (bool, error)              { return true, nil }
+func (*ruleSubject) afterPublish(context.Context, *part) error              { return nil }
 
 // computeTimeout limits how long a tenant's own rules keep the other backfills waiting, for one day of results.
 const computeTimeout = time.Hour

@@ -99,7 +99,7 @@ func (b backfill) ofModel(spec *gpu.Spec, clusters []string) *backfill {
 
 func (*modelSubject) String() string { return "the GPU model" }
 
-func (b *modelSubject) veto(stored []*block.Manifest, tr block.TimeRange) string {
+func (b *modelSubject) reasonToSkip(stored []*block.Manifest, tr block.TimeRange) string {
 	isImported := func(m *block.Manifest) bool { return m.ImportedModel && m.TimeRange().Overlaps(tr) }
 	if b.mode != replacing && slices.ContainsFunc(stored, isImported) {
 		return reasonImported

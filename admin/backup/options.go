@@ -207,7 +207,7 @@ func unknownManifests(v *catalog.Version, objects []string) []string {
 	})
 }
 
-// listObjects returns the sorted names of a tenant's files and manifests. A manifest is listed even if only its spare
+// listObjects returns the sorted names of a tenant's files and manifests. A manifest is listed even if only its backup
 // copy exists.
 func listObjects(ctx context.Context, bkt objstore.Bucket, tenant string) (objects []string, _ error) {
 	names, err := bucket.List(ctx, bkt, block.TenantPrefix(tenant)+"/", objstore.WithRecursiveIter())

@@ -66,7 +66,7 @@ func (inv *Inventory) Expired(
 	cache := map[string]int64{}
 	kept := map[string]bool{}
 	for _, m := range inv.LiveBlocks() {
-		expected, unbudgeted, err := inv.futureStandIns(ctx, r, rules, periods.Of(m), now, cache)
+		expected, unbudgeted, err := inv.futureSubstitutes(ctx, r, rules, periods.Of(m), now, cache)
 		if err != nil {
 			return nil, 0, err
 		}
@@ -97,10 +97,9 @@ func (inv *Inventory) Expired(
 	return slices.DeleteFunc(rows, func(e Expiry) bool { return e.Bytes == 0 }), len(kept), nil
 }
 
-// futureStandIns returns the stand-ins that a period will have once the compactor has caught up with the rules, and
-// those that it would have without the size budget of downsampling. Stand-ins are the aggregates that allow raw samples
-// to expire; see catalog.Period.StandIns.
-func (inv *Inventory) futureStandIns(
+// futureSubstitutes returns the substitutes that a period will have once the compactor has caught up with the rules,
+// and those that it would have without the size budget of downsampling. See [catalog.Period.RawSubstitutes].
+func (inv *Inventory) futureSubstitutes(
 	ctx context.Context, r *scan.Reader, rules retention.Rules, p *catalog.Period, now time.Time, cache map[string]int64,
 ) (expected, unbudgeted []*block.Manifest, err error) {
 	completed, err := rules.FullDownsampling(p, now, func(f block.Filter) (int64, error) {
@@ -109,8 +108,8 @@ func (inv *Inventory) futureStandIns(
 	if err != nil {
 		return nil, nil, err
 	}
-	expected = slices.Concat(p.StandIns(), completed)
-	// Each a is one resolution. To stay within the size budget, its block may omit metrics, and is then no stand-in.
+	expected = slices.Concat(p.RawSubstitutes(), completed)
+	// Each a is one resolution. To stay within the size budget, its block may omit metrics, and is then no substitute.
 	// completed has those that the compactor will write in full after all, because that frees more space.
 	for _, a := range p.Aggregates {
 		if !p.IsDownsampled(a) {

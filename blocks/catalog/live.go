@@ -12,8 +12,8 @@ import (
 
 // Live returns the blocks that hold each source once, sorted by start time. It omits a block if others that cover its
 // time range contain all of its sources, the TSDB blocks it was built from: a deduplicated copy, a repeated upload or a
-// retired block that stands in for a corrupt one (see Periods.spares). Of two equal blocks, it keeps the first. Corrupt
-// manifests are always kept, as their sources are unknown.
+// retired block that stands in for a corrupt one (see Periods.reinstated). Of two equal blocks, it keeps the first.
+// Corrupt manifests are always kept, as their sources are unknown.
 //
 // This is narrower than Listing.Live and Version.Blocks, where every block is live until a commit retires it.
 func Live(blocks []*block.Manifest) (live []*block.Manifest) {

@@ -198,9 +198,9 @@ func (p *Period) MayHaveMetric(metric string) bool {
 	return slices.ContainsFunc(p.Derived(), has)
 }
 
-// Witness returns the coarsest block if it has every matching series that a tombstone masks in m, and otherwise nil.
+// CoveringBlock returns the coarsest block if it has every matching series that a tombstone masks in m, or else nil.
 // That block is usually monthly, so one lookup can show for 30 days that the tombstone masks nothing.
-func (p *Period) Witness(m *block.Manifest, t *block.Tombstone, matchers []*labels.Matcher) *block.Manifest {
+func (p *Period) CoveringBlock(m *block.Manifest, t *block.Tombstone, matchers []*labels.Matcher) *block.Manifest {
 	if !p.answers(p.Coarsest().Part) {
 		return nil
 	}

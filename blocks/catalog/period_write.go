@@ -64,9 +64,9 @@ func (a Aggregates) Complete() []*block.Manifest { return where(a.Versions, isCo
 
 func isComplete(m *block.Manifest) bool { return !m.Partial() }
 
-// StandIns returns the downsampled blocks that can take the place of the raw samples, finest first. While late samples
-// await downsampling there are none, so all raw samples stay visible, and queries can merge them.
-func (p *Period) StandIns() (blocks []*block.Manifest) {
+// RawSubstitutes returns the downsampled blocks that can take the place of the raw samples, finest first. While late
+// samples await downsampling there are none, so all raw samples stay visible, and queries can merge them.
+func (p *Period) RawSubstitutes() (blocks []*block.Manifest) {
 	for _, a := range p.Aggregates {
 		if p.IsDownsampled(a) && isComplete(a.Block) && a.Block.SupersedesAll(p.Unreadable) {
 			blocks = append(blocks, a.Block)
@@ -83,7 +83,7 @@ func (p *Period) OmittedBytes(a Aggregates) int64 {
 	return a.Block.OmittedBytes
 }
 
-// Planned returns a manifest without files for the stand-in that downsampling all metrics would write.
+// Planned returns a manifest without files for the substitute that downsampling all metrics would write.
 func (p *Period) Planned(a Aggregates) *block.Manifest {
 	m := &block.Manifest{From: p.From, To: p.To, Resolution: a.Width}
 	if raw := p.Compacted(); raw != nil {

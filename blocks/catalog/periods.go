@@ -26,7 +26,7 @@ type Periods struct {
 	replicaLabels []string
 	corrupt       map[Ref]bool
 
-	blocks []*block.Manifest // The live ones and the spares, sorted by block.Sort.
+	blocks []*block.Manifest // The live ones and the reinstated ones, sorted by block.Sort.
 	all    []*Period
 	raw    []*block.Manifest // See Raw.
 }
@@ -39,7 +39,7 @@ func (l Listing) Periods(opts PeriodOptions) *Periods {
 			ps.corrupt[RefOf(m)] = true
 		}
 	}
-	blocks := slices.Concat(l.Raw, l.Downsampled, ps.spares())
+	blocks := slices.Concat(l.Raw, l.Downsampled, ps.reinstated())
 	block.Sort(blocks)
 	return ps.with(blocks, opts.ReplicaLabels)
 }
@@ -47,17 +47,17 @@ func (l Listing) Periods(opts PeriodOptions) *Periods {
 func (ps *Periods) isCorrupt(m *block.Manifest) bool { return m.Err() != nil || ps.corrupt[RefOf(m)] }
 func (ps *Periods) isIntact(m *block.Manifest) bool  { return !ps.isCorrupt(m) }
 
-// spares returns the retired blocks that a corrupt block has replaced. They count as live again.
-func (ps *Periods) spares() []*block.Manifest {
+// reinstated returns the retired blocks that a corrupt block has replaced. They count as live again.
+func (ps *Periods) reinstated() []*block.Manifest {
 	corrupt := where(slices.Concat(ps.listing.Raw, ps.listing.Downsampled), ps.isCorrupt)
-	return where(ps.listing.Retired, func(spare *block.Manifest) bool {
+	return where(ps.listing.Retired, func(retired *block.Manifest) bool {
 		hasReplaced := func(m *block.Manifest) bool {
 			// Without its manifest, the sources of m are unknown. Any retired aggregates of the same day can stand in for
 			// it, because aggregates are used only for the sources that they list.
-			unknownAggregates := m.Err() != nil && m.Resolution > 0 && m.TimeRange() == spare.TimeRange()
-			return m.Resolution == spare.Resolution && (m.Supersedes(spare) || unknownAggregates)
+			unknownAggregates := m.Err() != nil && m.Resolution > 0 && m.TimeRange() == retired.TimeRange()
+			return m.Resolution == retired.Resolution && (m.Supersedes(retired) || unknownAggregates)
 		}
-		return spare.Err() == nil && !spare.Disposable && slices.ContainsFunc(corrupt, hasReplaced)
+		return retired.Err() == nil && !retired.Disposable && slices.ContainsFunc(corrupt, hasReplaced)
 	})
 }
 

@@ -44,30 +44,29 @@ func (rules Rules) RawExpired(label func(name string) string, to int64, now time
 // Expired returns a filter that hides the expired series of m, a block of p, or nil if there are none. Raw samples that
 // aggregates are to outlive expire only once those have been written.
 func (rules Rules) Expired(p *catalog.Period, m *block.Manifest, now time.Time) block.Filter {
-	return rules.expired(m, p.StandIns(), now)
+	return rules.expired(m, p.RawSubstitutes(), now)
 }
 
-// expired is like Expired for the given stand-ins, which may be hypothetical. Stand-ins are the downsampled blocks that
-// can take the place of a period's raw samples; see catalog.Period.StandIns.
-func (rules Rules) expired(m *block.Manifest, standIns []*block.Manifest, now time.Time) block.Filter {
-	f := rules.filter(m, standIns, now)
+// expired is like Expired for the given substitutes, which may be hypothetical. See [catalog.Period.RawSubstitutes].
+func (rules Rules) expired(m *block.Manifest, substitutes []*block.Manifest, now time.Time) block.Filter {
+	f := rules.filter(m, substitutes, now)
 	if !slices.ContainsFunc(f, func(c block.Clause) bool { return c.Hidden }) {
 		return nil
 	}
-	return rules.keepMixed(f, m, standIns, now)
+	return rules.keepMixed(f, m, substitutes, now)
 }
 
 // keepMixed exempts from f, which has one clause per rule, the raw samples of mixed metrics for as long as their
 // aggregates are retained. A metric is mixed if one of its series arrived both with and without a replica label. The
 // deduplicated aggregates may then represent only one of two different writers; see block.Shard.MixedMetrics.
 func (rules Rules) keepMixed(
-	f block.Filter, m *block.Manifest, standIns []*block.Manifest, now time.Time,
+	f block.Filter, m *block.Manifest, substitutes []*block.Manifest, now time.Time,
 ) (exempted block.Filter) {
 	if m.Resolution != 0 {
 		return f
 	}
 	var names []string
-	for _, o := range standIns {
+	for _, o := range substitutes {
 		names = source.Union(names, o.MixedMetrics)
 	}
 	if len(names) == 0 {
@@ -101,9 +100,9 @@ func matchAtLeast(metrics []string) *labels.Matcher {
 }
 
 // ExpiredByRule returns one filter per rule, hiding the series of m that expire under that rule once its period has
-// the given stand-ins; see catalog.Period.StandIns.
-func (rules Rules) ExpiredByRule(m *block.Manifest, standIns []*block.Manifest, now time.Time) []block.Filter {
-	f := rules.filter(m, standIns, now)
+// the given substitutes; see catalog.Period.RawSubstitutes.
+func (rules Rules) ExpiredByRule(m *block.Manifest, substitutes []*block.Manifest, now time.Time) []block.Filter {
+	f := rules.filter(m, substitutes, now)
 	filters := make([]block.Filter, len(rules))
 	for i := range rules {
 		// The clauses of the other rules stay, as visible ones, so that they still claim their own series.
@@ -111,13 +110,13 @@ func (rules Rules) ExpiredByRule(m *block.Manifest, standIns []*block.Manifest, 
 		for k := range f {
 			filters[i][k].Hidden = f[k].Hidden && k == i
 		}
-		filters[i] = rules.keepMixed(filters[i], m, standIns, now)
+		filters[i] = rules.keepMixed(filters[i], m, substitutes, now)
 	}
 	return filters
 }
 
 // filter returns one clause per rule, which is hidden if that rule's series have expired from m.
-func (rules Rules) filter(m *block.Manifest, standIns []*block.Manifest, now time.Time) (f block.Filter) {
+func (rules Rules) filter(m *block.Manifest, substitutes []*block.Manifest, now time.Time) (f block.Filter) {
 	for _, r := range rules {
 		if r.matchers.Uses(m.RemovedReplicaLabels) != "" {
 			// Deduplication has removed a label that the rule matches on. The rule might govern any series that its
@@ -128,7 +127,7 @@ func (rules Rules) filter(m *block.Manifest, standIns []*block.Manifest, now tim
 		}
 		// For a downsampled block, pastRetention equals isGone, so only raw blocks reach isDownsampled.
 		isGone := r.pastAllRetention(m.To, now)
-		hidden := isGone || (r.pastRetention(m.Resolution, m.To, now) && r.isDownsampled(m, standIns, f))
+		hidden := isGone || (r.pastRetention(m.Resolution, m.To, now) && r.isDownsampled(m, substitutes, f))
 		f = append(f, block.Clause{Series: r.matchers, Hidden: hidden})
 	}
 	return f
@@ -190,15 +189,15 @@ func (r *Rule) DeletableFrom(m *block.Manifest) time.Time {
 	return time.UnixMilli(m.WholeBlock().To).Add(r.period(m.Resolution))
 }
 
-// isDownsampled reports whether the stand-ins of a raw block can replace r's series in it. preceding has one clause for
-// each rule ahead of r; the series that those match are not r's.
-func (r *Rule) isDownsampled(raw *block.Manifest, standIns []*block.Manifest, preceding block.Filter) bool {
+// isDownsampled reports whether the substitutes of a raw block can replace r's series in it. preceding has one clause
+// for each rule ahead of r; the series that those match are not r's.
+func (r *Rule) isDownsampled(raw *block.Manifest, substitutes []*block.Manifest, preceding block.Filter) bool {
 	for _, res := range downsample.Resolutions {
-		i := slices.IndexFunc(standIns, func(m *block.Manifest) bool { return m.Resolution == res.Width })
+		i := slices.IndexFunc(substitutes, func(m *block.Manifest) bool { return m.Resolution == res.Width })
 		if i < 0 {
 			return false
 		}
-		m := standIns[i]
+		m := substitutes[i]
 		if m.SplitBy(m.MaskingTombstones(r.matchers)) {
 			return false // Without raw samples, a deletion of part of the day would remove whole 5m or 1h intervals.
 		}

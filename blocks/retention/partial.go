@@ -30,9 +30,9 @@ func (rules Rules) FullDownsampling(
 		}
 		added += p.OmittedBytes(a)
 		planned = append(planned, p.Planned(a))
-		// Raw samples expire only if every resolution has a stand-in, a block that omits no metric. Count the planned
+		// Raw samples expire only if every resolution has a substitute, a block that omits no metric. Count the planned
 		// ones as written, to see what they would free.
-		next := rules.expired(raw, slices.Concat(planned, p.StandIns()), now)
+		next := rules.expired(raw, slices.Concat(planned, p.RawSubstitutes()), now)
 		if next.Equal(current) {
 			continue // The blocks planned so far let nothing more expire.
 		}

@@ -113,10 +113,8 @@ type tombstoneCheck struct {
 func (c *tombstoneCheck) masksPeriod(ctx context.Context, p *catalog.Period) bool {
 	for _, m := range p.Current() {
 		for _, tomb := range m.MaskingTombstones(c.matchers) {
-			// A witness is the period's coarsest block, if it has every series in question. It is usually monthly, so
-			// one cached result can clear a month of days.
-			witness := p.Witness(m, tomb, c.matchers)
-			if witness != nil && !c.masksBlock(ctx, witness, tomb) {
+			covering := p.CoveringBlock(m, tomb, c.matchers)
+			if covering != nil && !c.masksBlock(ctx, covering, tomb) {
 				continue
 			}
 			if c.masksBlock(ctx, m, tomb) {

@@ -106,7 +106,7 @@ func (h *Host) isPartitioned() bool {
 
 // compareCapacity leaves out the GPUs that the scheduler itself knows to be out of service.
 func (c *reconciler) compareCapacity(h *Host) {
-	if source.Known(h.capacity, 0) <= 0 || h.lapsed || h.IsOutOfService() || !h.countsWholeGPUs() {
+	if source.Known(h.capacity, 0) <= 0 || h.schedulerSilent || h.IsOutOfService() || !h.countsWholeGPUs() {
 		return
 	}
 	reporting := float64(h.Reporting)
@@ -147,7 +147,7 @@ func (a *allocation) addHost(h *Host) {
 // isExempt reports whether the scheduler's figures for a workload are out of date. For example, Kubernetes goes on
 // listing the pods of a dead node.
 func (h *Host) isExempt(workload source.WorkloadKey) bool {
-	return h.lapsed || h.Down || h.hasJustEnded(workload)
+	return h.schedulerSilent || h.Down || h.hasJustEnded(workload)
 }
 
 // allocations joins the demands of workloads with their leases. It does so by the workload, because the bill is right
@@ -222,7 +222,7 @@ func (c *reconciler) compareAllocation(a *allocation) {
 		if a.demand == nil { // Its only demand is from the time when it was queued.
 			return
 		}
-		h = &Host{NodeKey: source.NodeKey{Cluster: c.clusterOf(a.demand)}, lapsed: a.demand.Lapsed}
+		h = &Host{NodeKey: source.NodeKey{Cluster: c.clusterOf(a.demand)}, schedulerSilent: a.demand.IsLastKnown}
 	}
 	if h.isExempt(a.workload) {
 		return

@@ -106,7 +106,7 @@ func (t *Tracker) runsBatchJob(h *Host) bool {
 
 // RunsWorkload reports whether the scheduler says that a holder of the node's GPUs is still running.
 func (h *Host) RunsWorkload() bool {
-	return !h.lapsed && h.anyLease(func(l Lease) bool { return l.scheduled && l.Pays() })
+	return !h.schedulerSilent && h.anyLease(func(l Lease) bool { return l.scheduled && l.Pays() })
 }
 
 func (h *Host) anyLease(matches func(Lease) bool) bool {
@@ -140,7 +140,7 @@ func (d *GPU) keepOwnersWhileBusy() {
 		d.Leases = nil
 	}
 	hasItsAmount := func(l Lease) bool {
-		return d.isCounted() && !d.Host.lapsed && d.Host.hasRequest(l.Key) && !d.Host.hasJustEnded(l.Key)
+		return d.isCounted() && !d.Host.schedulerSilent && d.Host.hasRequest(l.Key) && !d.Host.hasJustEnded(l.Key)
 	}
 	d.Leases = slices.DeleteFunc(d.Leases, hasItsAmount)
 	for _, l := range d.Leases {

@@ -16,12 +16,12 @@ type Host struct {
 	Reporting int // The number of its GPUs that have a current sample.
 
 	// A node that no scheduler describes has none of these.
-	Listed bool // Its scheduler describes it.
-	Ready  bool // It responds to its scheduler.
-	Down   bool // Its scheduler says that it does not respond.
-	Closed bool // It has been cordoned, tainted, drained or powered down.
-	empty  bool // It runs no batch job.
-	lapsed bool // Its scheduler is silent, so these are the last known facts.
+	Listed          bool // Its scheduler describes it.
+	Ready           bool // It responds to its scheduler.
+	Down            bool // Its scheduler says that it does not respond.
+	Closed          bool // It has been cordoned, tainted, drained or powered down.
+	empty           bool // It runs no batch job.
+	schedulerSilent bool // The other fields hold the last known facts.
 
 	IsSliced  bool    // The scheduler counts slices of its GPUs.
 	capacity  float64 // In GPUs or slices. NaN if it is unknown.
@@ -104,7 +104,7 @@ func (t *Tracker) applyFacts(h *Host, facts []*source.Row, previous *Host) {
 			continue
 		}
 		h.Listed = h.Listed || r.Traits&source.ListsNodes != 0
-		h.lapsed = h.lapsed || r.Lapsed
+		h.schedulerSilent = h.schedulerSilent || r.IsLastKnown
 		switch r.Field {
 		case source.FieldNodeReady:
 			h.Ready = h.Ready || r.Value > 0
@@ -166,7 +166,7 @@ func (h *Host) status() string {
 	switch {
 	case h.Closed:
 		return "unavailable"
-	case h.Ready && !h.lapsed:
+	case h.Ready && !h.schedulerSilent:
 		return "ready"
 	}
 	return ""

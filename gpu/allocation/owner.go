@@ -170,7 +170,7 @@ func (t *Tracker) hasLeft(d *GPU, key source.WorkloadKey) bool {
 	}
 	// Without a list of jobs, only an idle node rules one out. Descriptions are read ahead, so they include a job that
 	// the exporter has seen first.
-	isIdle := d.Host.empty && !d.Host.lapsed && d.Host.ListTime == 0
+	isIdle := d.Host.empty && !d.Host.schedulerSilent && d.Host.ListTime == 0
 	return key.IsJob() && isIdle && len(t.step.InCluster(t.step.Workloads[key], d.Cluster)) == 0
 }
 

@@ -247,7 +247,8 @@ func (t *Tracker) fill(h *Host, q Request) {
 // canTake reports whether a request may be given a GPU.
 func (t *Tracker) canTake(q Request, d *GPU) bool {
 	h := d.Host
-	if q.row.Lapsed { // The workload may have ended since its scheduler fell silent, so it only keeps what it was given.
+	if q.row.IsLastKnown {
+		// The workload may have ended since its scheduler fell silent, so it only keeps what it was given.
 		l := d.lease(q.Workload)
 		return l != nil && l.basis == byRequest && len(d.Holders) == 0
 	}

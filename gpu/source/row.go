@@ -20,9 +20,9 @@ import (
 type Row struct {
 	*LabelSet
 	*Read
-	Points []promql.FPoint // The samples from the current step on; see Advance.
-	Value  float64         // At the current step.
-	Lapsed bool            // The value is the last known one from a scheduler that no longer reports.
+	Points      []promql.FPoint // The samples from the current step on; see Advance.
+	Value       float64         // At the current step.
+	IsLastKnown bool            // The value is the last known one from a scheduler that no longer reports.
 }
 
 // LabelSet holds the labels of a series that its schema names. All fields of a GPU usually have the same, and keep it

@@ -167,7 +167,7 @@ func (s *Step) indexFacts() {
 			continue
 		}
 		for i := range set.rows {
-			set.rows[i].Lapsed = age > 0
+			set.rows[i].IsLastKnown = age > 0
 			s.indexFact(&set.rows[i], key.cluster)
 		}
 	}
@@ -195,7 +195,7 @@ func (s *Step) indexFact(r *Row, cluster string) {
 	switch r.Field {
 	case FieldNodeInfo:
 		s.Nodes[node] = InsertRow(s.Nodes[node], r)
-		if !r.Lapsed {
+		if !r.IsLastKnown {
 			s.listing[schedulerKey{r.Scheduler, cluster}] = true
 		}
 	case fieldListTime: // It is about no node, whatever labels its scrape has added.

@@ -94,7 +94,7 @@ func (a *Appender) InBlocks(ls series.LabelBytes, sample *Sample) (bool, error) 
 		return false, nil
 	}
 
-	// The finder takes a series. This stand-in has no samples in the head, so only the blocks are searched.
+	// The finder takes a series. This placeholder has no samples in the head, so only the blocks are searched.
 	name, key := source.Split(ls)
 	absent := newSeries(0, &labelSet{LabelSet: source.NewLabelSet(key)}, &metric{name: name})
 	found, err := a.finder.compare(a.ctx, a.head, absent, sample)

@@ -154,7 +154,7 @@ func span(end int64, day []distDay) (from, to int64) {
 	return end - plan.DayMillis + lead*minuteMillis, to
 }
 
-// addEdges appends stand-ins for the samples that the steps around midnight see: for each day, the sample exactly at
+// addEdges appends placeholders for the samples that the steps around midnight see: for each day, the sample exactly at
 // its start, a stale marker where its weights take over, and its last sample. Those steps are then evaluated as
 // usual, whether the neighboring day has a distribution or raw samples.
 func (c *distSeries) addEdges(days []distDay) {
