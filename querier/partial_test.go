@@ -105,10 +105,9 @@ func TestPartialBlocks(t *testing.T) {
 			downsample.Resolutions[0]: nil, downsample.Coarsest(): slices.DeleteFunc(raw.MetricNames(), isSparse),
 		} {
 			b := build.Block{Manifest: raw.OnlyMetrics(metrics), Reader: s.Store.Reader(), Tenant: testTenant}
-			// Any positive size marks the block as partial.
-			b.OmittedBytes = 1
+			partial := &block.Manifest{Resolution: res.Width, Data: b.Data, OmittedBytes: 1}
 			out := build.Output{Dir: t.TempDir()}
-			m, err := build.PlanDownsample(b, res).Write(t.Context(), out)
+			m, err := build.PlanLike(b, partial).Write(t.Context(), out)
 			require.NoError(t, err)
 			require.NoError(t, catalogtest.Upload(t.Context(), s.Bucket, testTenant, out.Dir, m))
 		}
