@@ -186,7 +186,7 @@ func (t *task) reuse(ctx context.Context, i int) (*block.Manifest, error) {
 		return nil, nil
 	}
 	reader := t.c.newReader()
-	shard := t.base.SplitShards(encoding.Shard{})[i]
+	shard := t.base.SplitShards(encoding.AllSeries())[i]
 	// Verify the files first, so that corrupt ones are neither read below nor published under a new manifest.
 	if err := t.c.verify(ctx, t.tenant.name, shard); err != nil {
 		return nil, err

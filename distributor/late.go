@@ -38,7 +38,14 @@ type lateKey struct {
 
 type lateWindow struct {
 	late.Samples
-	metrics map[string]bool // The names of the late metrics. Nil means that any metric may be late.
+	anyMetric bool            // Any metric may be late, because there was no room for their names.
+	metrics   map[string]bool // Otherwise, the names of the late metrics.
+}
+
+// widen makes the window apply to all metrics.
+func (w *lateWindow) widen() {
+	w.anyMetric = true
+	w.metrics = nil
 }
 
 const (
@@ -72,7 +79,7 @@ func (l *lateWindows) window(key lateKey, example func() string) *lateWindow {
 		return w
 	}
 
-	w := &lateWindow{Samples: late.Samples{From: math.MaxInt64}}
+	w := &lateWindow{Samples: late.Samples{From: math.MaxInt64}, anyMetric: full}
 	if !full {
 		w.Example = example()
 		w.metrics = map[string]bool{}
@@ -83,11 +90,11 @@ func (l *lateWindows) window(key lateKey, example func() string) *lateWindow {
 
 // addMetric names a metric in w, one of the windows of l.
 func (l *lateWindows) addMetric(w *lateWindow, name string) {
-	if w.metrics == nil || w.metrics[name] {
+	if w.anyMetric || w.metrics[name] {
 		return
 	}
 	if len(w.metrics) >= maxLateMetrics || l.nameBytes >= maxLateNameBytes {
-		w.metrics = nil
+		w.widen()
 		return
 	}
 	const entryBytes = 32
@@ -105,8 +112,8 @@ func (l *lateSamples) putBack(tenant string, unreported *lateWindows) {
 		w.From = min(w.From, old.From)
 		w.To = max(w.To, old.To)
 		w.Stored = max(w.Stored, old.Stored)
-		if old.metrics == nil {
-			w.metrics = nil
+		if old.anyMetric {
+			w.widen()
 		}
 		for name := range old.metrics {
 			windows.addMetric(w, name)

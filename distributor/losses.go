@@ -36,12 +36,12 @@ func (req *request) noteLoss(e *cacheEntry, reason series.Reason) {
 	}
 }
 
-// noteRefusal notes that the appender has refused a sample of batch entry i. An empty reason means shed.
+// noteRefusal notes that the appender has refused a sample of batch entry i.
 func (req *request) noteRefusal(i int, reason series.Reason) {
 	samples := req.batch.SamplesOf(&req.batch.Entries[i])
 	isBackfill := len(samples) > 0 && samples[0].T < req.now-backfillAge.Milliseconds()
 	switch {
-	case reason == "" && !isBackfill:
+	case reason == series.NotRejected && !isBackfill:
 		req.noteLoss(req.entries[i], series.ReasonRetryLater)
 	case keepsSeriesOut(reason):
 		req.noteLoss(req.entries[i], reason)

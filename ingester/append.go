@@ -499,14 +499,11 @@ func (a *batchAppender) rejectOverLimit(at int64, err error) {
 	a.rejectRetryable("create series", err)
 }
 
-// reasonShed is the empty reason, by which series.AppendResult.NotStored marks a sample that should be retried.
-const reasonShed series.Reason = ""
-
 // rejectRetryable rejects the current sample, because the named operation on its series is not possible yet, and asks
 // the client to retry.
 func (a *batchAppender) rejectRetryable(operation string, err error) {
 	a.res.Shed++
-	a.res.NotStored(a.entryIdx, a.sampleIdx, reasonShed)
+	a.res.NotStored(a.entryIdx, a.sampleIdx, series.NotRejected)
 	if a.res.ShedErr == nil {
 		a.res.ShedErr = series.Errorf(series.Unavailable, "%s %s: %w", operation, a.labels(), err)
 	}

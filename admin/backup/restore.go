@@ -553,7 +553,7 @@ func (r *restorer) prepare(
 		slices.SortFunc(saved[i].Sources, ulid.ULID.Compare)
 		saved[i].Sources = slices.Compact(saved[i].Sources)
 		if len(sources) > 0 {
-			saved[i].OpeningSources = nil // Any hour may have changed.
+			saved[i].OpeningSources = block.AllSources() // Any hour may have changed.
 		}
 	}
 	return saved, revived, nil

@@ -109,7 +109,7 @@ func (t *tableExporter) findSchema(ctx context.Context, days []block.TimeRange) 
 	hasHistograms := false
 	for i, m := range blocks {
 		t.progress.Show(fmt.Sprintf("finding labels in %d of %d blocks", i, len(blocks)))
-		for _, shard := range m.SplitShards(encoding.Shard{}) {
+		for _, shard := range m.SplitShards(encoding.AllSeries()) {
 			found, err := t.findLabels(ctx, shard, names)
 			if err != nil {
 				return schema{}, err

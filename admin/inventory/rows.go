@@ -71,8 +71,7 @@ func (inv *Inventory) Blocks(replicaLabels []string) []Block {
 			HAReplicas:     haStatus(m, replicaLabels), State: states[m.Name()],
 		}
 		b.Detail = b.Resolution
-		if m.Disposable && m.Resolution > 0 {
-			// Such a block has no aggregates, only each series' value at every fifth minute; see build.PlanProjection.
+		if m.IsProjectionOnly() {
 			b.Detail = "projection"
 		} else if b.Partial {
 			b.Detail += " (partial)"

@@ -51,9 +51,9 @@ type Manifest struct {
 	//
 	// INVARIANT: sorted.
 	Sources []ulid.ULID `json:"sources,omitzero"`
-	// OpeningSources are those of a raw block's Sources that may have changed its first hour, sorted. Nil means all.
+	// OpeningSources are those of a raw block's Sources that may have changed its first hour.
 	// HA deduplication of the preceding block looks into that hour, and records what it saw in its NextSources.
-	OpeningSources []ulid.ULID `json:"opening_sources,omitzero"`
+	OpeningSources SourceSubset `json:"opening_sources,omitzero"`
 	// NextSources are the sources of the hour after To that were considered for RemovedReplicaLabels or
 	// SingleReplicaLabels, sorted. See SourcesAt.
 	NextSources []ulid.ULID `json:"next_sources,omitzero"`

@@ -9,9 +9,11 @@ import (
 // Partial reports whether a downsampled block omits some of its raw block's metrics to save space. Such a block only
 // speeds up queries. It never replaces raw samples, so retention does not count it, and it can be dropped at any time.
 func (m *Manifest) Partial() bool {
-	onlyProjection := m.Disposable && m.Resolution > 0 // build.PlanProjection writes no aggregates.
-	return m.OmittedBytes > 0 || onlyProjection
+	return m.OmittedBytes > 0 || m.IsProjectionOnly()
 }
+
+// IsProjectionOnly reports whether the block has a projection, but neither samples nor aggregates.
+func (m *Manifest) IsProjectionOnly() bool { return m.Disposable && m.Resolution > 0 }
 
 // filesWithSamples returns the files that a deletion or retention must consider. Those include the projections of a
 // partial block, which have values that none of its data files has.

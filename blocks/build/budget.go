@@ -47,7 +47,8 @@ func PlanWithinBudget(b Block, res downsample.Resolution, spent int64) *Plan {
 	p := PlanDownsample(b, res)
 	p.write = func(ctx context.Context, out Output) (*block.Manifest, error) {
 		if len(out.otherParts) > 0 { // All shards omit the same metrics.
-			return downsampleWithout(ctx, out, b, res, out.otherParts[0].Omitted, out.otherParts[0].OmittedBytes)
+			first := out.otherParts[0]
+			return downsampleWithout(ctx, out, b, res, omission{metrics: first.Omitted, bytes: first.OmittedBytes})
 		}
 		return downsampleWithinBudget(ctx, out, b, res, spent)
 	}
@@ -220,22 +221,19 @@ func downsampleSubset(
 		}
 	}
 	slices.Sort(metrics)
-	return downsampleWithout(ctx, out, b, res, metrics, bytes)
+	return downsampleWithout(ctx, out, b, res, omission{metrics: metrics, bytes: bytes})
 }
 
-// downsampleWithout writes a part that lacks the given sorted metrics. In a sharded block, Omitted lists them.
+// downsampleWithout writes a part that lacks some metrics. In a sharded block, Omitted lists them.
 func downsampleWithout(
-	ctx context.Context, out Output, b Block, res downsample.Resolution, omitted []string, omittedBytes int64,
+	ctx context.Context, out Output, b Block, res downsample.Resolution, omitted omission,
 ) (*block.Manifest, error) {
-	b.Manifest = new(*b.Manifest)
-	// The copy of the raw manifest only carries OmittedBytes to the header that planDownsample makes.
-	b.OmittedBytes = omittedBytes
 	m, err := planDownsample(b, res, omitted, nil).write(ctx, out)
 	if err != nil {
 		return m, err
 	}
 	if b.NumShards() > 1 { // The other shards must omit the same metrics. Plan.Join clears the list.
-		m.Omitted = omitted
+		m.Omitted = omitted.metrics
 	}
 	return m, nil
 }
@@ -249,7 +247,7 @@ func estimateCosts(ctx context.Context, out Output, b Block, res downsample.Reso
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
 
-	shards := b.shards(encoding.Shard{})
+	shards := b.shards(encoding.AllSeries())
 	largest := slices.MaxFunc(shards, func(a, b Block) int { return cmp.Compare(a.Samples, b.Samples) })
 	shard := encoding.Shard{Index: uint32(slices.Index(shards, largest)), Count: uint32(len(shards))}
 	skip := int(largest.Samples / trialSamples) // Series to skip after each one that is read.

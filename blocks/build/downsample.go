@@ -18,17 +18,14 @@ import (
 // previous lists earlier versions at this resolution; if some of a metric's series have expired, they tell whether it
 // is a counter or histogram.
 func PlanDownsample(b Block, res downsample.Resolution, previous ...*block.Manifest) *Plan {
-	return planDownsample(b, res, nil, previous)
+	return planDownsample(b, res, omission{}, previous)
 }
 
 // PlanLike is like PlanDownsample, but has the resolution of an earlier version, and omits the metrics that it omits.
 func PlanLike(b Block, earlier *block.Manifest) *Plan {
 	res, _ := downsample.ByWidth(earlier.Resolution)
-	b.Manifest = new(*b.Manifest)
-	// A nonzero OmittedBytes marks a block as partial. planDownsample takes it from b, so set it on the copy.
-	b.OmittedBytes = earlier.OmittedBytes
-	omitted := slices.DeleteFunc(b.MetricNames(), earlier.HasMetric)
-	return planDownsample(b, res, omitted, nil)
+	metrics := slices.DeleteFunc(b.MetricNames(), earlier.HasMetric)
+	return planDownsample(b, res, omission{metrics: metrics, bytes: earlier.OmittedBytes}, nil)
 }
 
 // PlanProjection plans a disposable 5m block that has a projection of a base range, but no aggregates.
@@ -36,13 +33,24 @@ func PlanLike(b Block, earlier *block.Manifest) *Plan {
 // range of an uploaded block, normally 2h.
 func PlanProjection(b Block) *Plan {
 	res, _ := downsample.ByWidth(encoding.InstantInterval)
-	p := planDownsample(b, res, b.MetricNames(), nil)
+	p := planDownsample(b, res, omission{projectionOnly: true}, nil)
 	p.header.Disposable = true
 	return p
 }
 
-// planDownsample plans a block that has no aggregates of the given sorted metrics.
-func planDownsample(b Block, res downsample.Resolution, omitted []string, previous []*block.Manifest) *Plan {
+// omission says which metrics get no aggregates. They are projected all the same.
+type omission struct {
+	projectionOnly bool     // No metric gets aggregates.
+	metrics        []string // The metrics that do not fit into the size budget, sorted.
+	bytes          int64    // Their estimated size.
+}
+
+func (o omission) has(metric string) bool {
+	return o.projectionOnly || block.Contains(o.metrics, metric)
+}
+
+// planDownsample is like PlanDownsample, but can omit aggregates.
+func planDownsample(b Block, res downsample.Resolution, omitted omission, previous []*block.Manifest) *Plan {
 	p := &Plan{Shards: b.NumShards(), header: &block.Manifest{
 		Version:              block.Version,
 		From:                 b.From,
@@ -55,7 +63,7 @@ func planDownsample(b Block, res downsample.Resolution, omitted []string, previo
 		SingleReplicaLabels:  b.SingleReplicaLabels,
 		Expired:              b.Expired,
 		PartiallyExpired:     b.PartiallyExpired,
-		OmittedBytes:         b.OmittedBytes,
+		OmittedBytes:         omitted.bytes,
 		Shard:                block.Shard{MixedMetrics: b.MixedMetrics},
 	}}
 	p.write = func(ctx context.Context, out Output) (*block.Manifest, error) {
@@ -63,7 +71,7 @@ func planDownsample(b Block, res downsample.Resolution, omitted []string, previo
 		part := p.newPart()
 		read := b
 		if !isProjected(part, p.Shards, b.LabelSets) { // Only a projection needs the samples of omitted metrics.
-			read.Manifest = b.WithoutMetrics(func(metric string) bool { return block.Contains(omitted, metric) })
+			read.Manifest = b.WithoutMetrics(omitted.has)
 		}
 		opts := downsampleOptions{omitted: omitted, projected: floatMetrics(b), previous: previous}
 		return writeDownsampled(ctx, out, newRawBlockInput(read, out.shard, skipNoSeries), part, opts)
@@ -91,7 +99,7 @@ type (
 )
 
 type downsampleOptions struct {
-	omitted   []string          // Sorted metrics that get no aggregates.
+	omitted   omission
 	projected []string          // See writer.beginProjection.
 	previous  []*block.Manifest // See PlanDownsample.
 }
@@ -101,9 +109,6 @@ func writeDownsampled(
 	ctx context.Context, out Output, src downsampleInput, m *block.Manifest, opts downsampleOptions,
 ) (_ *block.Manifest, err error) {
 	res, _ := downsample.ByWidth(m.Resolution)
-	if !res.HasDistribution(m.From, m.To) {
-		res.DistributionWidth = 0
-	}
 	m.Version = block.Version
 	m.Kinds = map[string]block.AggregateKind{}
 
@@ -224,7 +229,7 @@ type downsampleWriter struct {
 
 // writeMetric reads a metric twice: first to find out how it behaves, then to downsample it.
 func (w *downsampleWriter) writeMetric(ctx context.Context, metric string) error {
-	if block.Contains(w.omitted, metric) {
+	if w.omitted.has(metric) {
 		return w.project(ctx, metric)
 	}
 	var profile downsample.Profile
@@ -245,11 +250,9 @@ func (w *downsampleWriter) writeMetric(ctx context.Context, metric string) error
 	if !onlyFloats || (someExpired && hadKind(block.KindHistogram)) {
 		return w.writeHistograms(ctx, metric)
 	}
-	// A counter rarely repeats a value, so it gets no value distribution. A width of 0 tells the builder so.
-	w.builder.DistributionWidth = w.res.DistributionWidth
-	isCounter := profile.IsCounter() && (!someExpired || hadKind(block.KindCounter))
-	if w.res.DistributionWidth > 0 && isCounter {
-		w.builder.DistributionWidth = 0
+	w.builder.IsCounter = profile.IsCounter() && (!someExpired || hadKind(block.KindCounter))
+	if w.builder.IsCounter && w.res.HasDistribution(w.manifest.From, w.manifest.To) {
+		// Readers must know that this metric lacks the distribution that the others have.
 		w.manifest.Kinds[metric] = block.KindCounter
 	}
 	w.isGauge = profile.IsGauge()

@@ -138,20 +138,19 @@ func PlanRaw(in Input) *Plan {
 }
 
 // openingSources returns block.Manifest.OpeningSources for m, which has its sources.
-func openingSources(m *block.Manifest, in Input) []ulid.ULID {
+func openingSources(m *block.Manifest, in Input) block.SourceSubset {
 	opening := slices.DeleteFunc(sourcesAt(in.Blocks, in.From), func(id ulid.ULID) bool { return !m.HasSource(id) })
 	startsEarly := func(b tsdb.BlockReader) bool { return b.Meta().MinTime < block.HourFrom(in.From).To }
 	if slices.ContainsFunc(in.TSDBBlocks, startsEarly) {
 		opening = sortedIDs(append(opening, in.Sources...))
 	}
 	if slices.Equal(opening, m.Sources) {
-		return nil // Stands for all sources.
+		return block.AllSources()
 	}
-	return opening
+	return block.OnlySources(opening)
 }
 
-// sourcesAt returns the sorted sources of the hour from t, with the tombstones that reading it applies. The result is
-// never nil.
+// sourcesAt returns the sorted sources of the hour from t, with the tombstones that reading it applies.
 func sourcesAt(inputs []Block, t int64) []ulid.ULID {
 	ids := []ulid.ULID{}
 	for _, b := range inputs {

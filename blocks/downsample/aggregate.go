@@ -135,10 +135,12 @@ func (a *Aggregates) reset(scale int) {
 type Builder struct {
 	Resolution
 	From, To int64 // Time range of the block in Unix milliseconds.
+	// IsCounter says that the series is a counter. It rarely repeats a value, so it gets no distribution.
+	IsCounter bool
 
 	Aggregates   Aggregates
 	Boundary     Samples
-	Distribution Distribution // Empty if DistributionWidth is 0.
+	Distribution Distribution // Empty for a counter, or if the block has none; see [Resolution.HasDistribution].
 	acc          accumulator
 }
 
@@ -186,7 +188,10 @@ func (b *Builder) Build(s *Samples) bool {
 			b.Boundary.add(t, v)
 		}
 	}
-	b.Distribution.build(s, b.DistributionWidth)
+	b.Distribution.reset(s.Scale)
+	if !b.IsCounter && b.HasDistribution(b.From, b.To) {
+		b.Distribution.build(s, b.DistributionWidth)
+	}
 	return b.flush()
 }
 

@@ -56,14 +56,14 @@ func (d *Distribution) addRow(end, value, count, minutes, carry int64) {
 	d.Carry = append(d.Carry, carry)
 }
 
-// build replaces d with the distribution of s over days of the given width. If width is 0, it leaves d empty.
-func (d *Distribution) build(s *Samples, width int64) {
+func (d *Distribution) reset(scale int) {
 	d.truncate(0)
-	d.Scale = s.Scale
+	d.Scale = scale
 	d.Rounded = false
-	if width <= 0 {
-		return
-	}
+}
+
+// build adds the rows of each day of a series. width is the length of a day.
+func (d *Distribution) build(s *Samples, width int64) {
 	times, values := s.Times, s.Values
 	for len(times) > 0 {
 		end := IntervalEnd(times[0]+1, width) // A sample at midnight belongs to the day that it starts.

@@ -74,8 +74,11 @@ func (i ID) NodeLocality() uint64 { return i.Locality >> gpuBits << gpuBits }
 func FirstID(shardKey uint8) ID { return ID{Locality: uint64(shardKey) << (64 - shardBits)} }
 
 // Shard is one of Count consecutive ranges of IDs that hold about equally many nodes. If Count is a power of two, the
-// IDs in a shard are those that start with Index. The zero Shard holds all series.
+// IDs in a shard are those that start with Index.
 type Shard struct{ Index, Count uint32 }
+
+// AllSeries returns the Shard that holds all series. It is the zero value.
+func AllSeries() Shard { return Shard{} }
 
 // Validate checks that s is zero, or one of at most MaxShards shards.
 func (s Shard) Validate() error {

@@ -95,7 +95,7 @@ func (r *Reader) eachProjection(
 	var group errgroup.Group
 	group.SetLimit(maxConcurrentLookups)
 	rows := 0
-	for i, shard := range m.SplitShards(encoding.Shard{}) {
+	for i, shard := range m.SplitShards(encoding.AllSeries()) {
 		firstRow := uint32(rows)
 		rows += shard.LabelSets
 		if !block.Contains(shard.Projection.Metrics, metric) {
@@ -168,7 +168,7 @@ func (s *projectedShard) selectRows(
 func (r *Reader) projectsOmitted(
 	ctx context.Context, tenant string, m *block.Manifest, matchers []*labels.Matcher,
 ) (bool, error) {
-	for _, shard := range m.SplitShards(encoding.Shard{}) {
+	for _, shard := range m.SplitShards(encoding.AllSeries()) {
 		for _, metric := range shard.OmittedAmong(shard.Projection.MatchingMetrics(matchers)) {
 			req := VectorRequest{Tenant: tenant, Metric: metric, Selectors: [][]*labels.Matcher{matchers}, Block: shard}
 			v, err := r.Vectors(ctx, req)
@@ -204,7 +204,7 @@ func (r *Reader) Selectivity(ctx context.Context, req VectorRequest) (float64, e
 			return nil
 		})
 	})
-	for _, shard := range req.Block.SplitShards(encoding.Shard{}) {
+	for _, shard := range req.Block.SplitShards(encoding.AllSeries()) {
 		for _, matchers := range req.Selectors {
 			group.Go(func() error {
 				t, rows, err := r.openMatching(ctx, req.Tenant, shard, matchers)

@@ -325,7 +325,8 @@ func (v *Vectors) addMidnight(r *Reader) error {
 		return err
 	}
 
-	finder := &rowFinder{ctx: v.ctx, reader: r, tenant: v.req.Tenant, shards: v.req.Block.SplitShards(encoding.Shard{})}
+	shards := v.req.Block.SplitShards(encoding.AllSeries())
+	finder := &rowFinder{ctx: v.ctx, reader: r, tenant: v.req.Tenant, shards: shards}
 	for _, s := range byShard {
 		if s == nil { // The shard has no values of the metric.
 			continue

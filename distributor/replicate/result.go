@@ -42,7 +42,7 @@ func (req *request) subtractSamples(i int, res *series.AppendResult) {
 			res.Rejected.Add(s.reason, 1, nil)
 			res.NotStored(i, k, s.reason)
 		case retryLater:
-			res.NotStored(i, k, "") // No reason means shed.
+			res.NotStored(i, k, series.NotRejected)
 			res.Shed++
 			if res.ShedErr == nil {
 				res.ShedErr = req.retryError(i, s)

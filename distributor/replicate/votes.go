@@ -157,7 +157,7 @@ func (req *request) readResponse(sb *subBatch, call Call) (unknown []int, err er
 // addNotAccepted records a sample that the owner did not accept. entry is an index into the sub-batch.
 func (req *request) addNotAccepted(entry, pos int, reason series.Reason) {
 	v := voteReject
-	isShed := reason == "" // Refused for now, but worth a retry; see series.AppendResult.OnNotStored.
+	isShed := reason == series.NotRejected
 	if isShed {
 		v = voteRetry
 	}

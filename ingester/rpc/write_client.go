@@ -226,7 +226,7 @@ func (call *Call) AddTo(res *series.AppendResult) {
 		res.Dropped.Add(series.Reason(d.GetReason()), int(d.GetCount()), out.GetDroppedMessage)
 	}
 	for _, n := range out.GetNotStored() {
-		if n.GetReason() == "" { // The samples were shed, and should be retried.
+		if series.Reason(n.GetReason()) == series.NotRejected { // The samples were shed, and should be retried.
 			res.Shed += len(n.GetPositions())
 			if res.ShedErr == nil {
 				res.ShedErr = series.Errorf(series.Unavailable, "ingester %s: %s", call.client.name, out.GetShedMessage())

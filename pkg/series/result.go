@@ -10,6 +10,9 @@ import (
 // the values must remain stable.
 type Reason string
 
+// NotRejected takes the place of a reason for a sample that was shed; see [AppendResult.Shed].
+const NotRejected = Reason("")
+
 // Rejection reasons.
 const (
 	// Invalid label sets.
@@ -155,7 +158,7 @@ type AppendResult struct {
 	Unknown []int
 
 	// OnNotStored, which is optional, is called for each sample in Rejected or Shed and for each exemplar in Dropped.
-	// reason is empty for a shed sample. Reset does not clear it.
+	// reason is [NotRejected] for a shed sample. Reset does not clear it.
 	//
 	// entry is an index into Batch.Entries. pos is the item's index within that entry, counting floats, then
 	// histograms, then exemplars, each stably sorted by timestamp. All ingesters therefore report the same pos for the

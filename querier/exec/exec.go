@@ -98,6 +98,7 @@ type node struct {
 	// In a query that is split by series, Merge sets shards to the node's results from all shards. An aggregation whose
 	// groups span shards passes on its intermediate states instead of values: returnsStates is set where it runs on a
 	// shard, and merging where the states are combined.
+	evaluatedByShards      bool
 	shards                 promql.Matrix
 	returnsStates, merging bool
 
@@ -234,8 +235,7 @@ func (x *Execution) openScans() error {
 	needed := map[*plan.Node]bool{}
 	for _, n := range x.root.Nodes() {
 		isNeeded := needed[n] || slices.Contains(x.outputs, n)
-		evaluatedByShards := x.nodes[n].shards != nil
-		if !isNeeded || evaluatedByShards {
+		if !isNeeded || x.nodes[n].evaluatedByShards {
 			continue
 		}
 		// Nodes lists a node before its inputs, so one pass finds all that are needed.
@@ -533,7 +533,7 @@ func (n *node) buildOperator() (v value, err error) {
 	if err := n.x.ctx.Err(); err != nil {
 		return v, err
 	}
-	if n.shards != nil {
+	if n.evaluatedByShards {
 		return n.mergeShards()
 	}
 	inputs, err := n.buildInputs()

@@ -53,10 +53,11 @@ func (x *Execution) RunShard(
 }
 
 // Merge makes Run derive a node from its results on all shards instead of evaluating it.
-// A non-nil node.shards marks such a node, and keeps the scans that only it needs from being opened.
+// The scans that only this node needs are not opened.
 func (x *Execution) Merge(s plan.Shardable, shards []promql.Matrix) {
 	n := x.nodes[s.Node]
-	n.shards = append(promql.Matrix{}, slices.Concat(shards...)...) // not nil, even without series
+	n.evaluatedByShards = true
+	n.shards = slices.Concat(shards...)
 	n.merging = s.PartialAggregation
 }
 

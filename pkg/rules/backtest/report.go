@@ -27,6 +27,8 @@ type Report struct {
 	Incidents []Incident `json:"incidents,omitzero"`
 }
 
+func (r *Report) isScored() bool { return r.Incidents != nil }
+
 // Alert summarizes the firings of the rules with one name.
 type Alert struct {
 	Name    string         `json:"name"`
@@ -168,7 +170,7 @@ func (r *Report) Print(out io.Writer, n int) error {
 		a.printFirings(w, n)
 	}
 	row := func(cells ...any) {
-		if r.Incidents == nil {
+		if !r.isScored() {
 			cells = cells[:4] // Only a scored report has hits and false alarms.
 		}
 		fmt.Fprintf(w, strings.Repeat("%v\t", len(cells)-1)+"%v\n", cells...)
@@ -185,7 +187,7 @@ func (r *Report) Print(out io.Writer, n int) error {
 		falseAlarms += a.FalseAlarms
 	}
 	fmt.Fprintf(w, "\nFirings: %d, or %.1f notifications a week before Alertmanager groups them.\n", total, perWeek)
-	if r.Incidents != nil {
+	if r.isScored() {
 		hits := r.printIncidents(w)
 		fmt.Fprintf(w, "\nIncidents in the time range: %d found, %d missed. False alarms: %d.\n",
 			hits, len(r.Incidents)-hits, falseAlarms)
