@@ -42,7 +42,8 @@ func (n *node) buildJoinInputs(e *parser.BinaryExpr) ([]value, error) {
 // reduce restricts the scan under the large operand, if possible. That consumes the stream of the small operand, so it
 // returns a replacement. smallIsOne is set if the small operand is the "one" side of the join.
 func (n *node) reduce(e *parser.BinaryExpr, large *node, small stream.Stream, smallIsOne bool) (stream.Stream, error) {
-	scan, by, unique := large.reducibleScan(matchedBy(e.VectorMatching))
+	matching := matchedBy(e.VectorMatching)
+	scan, by := large.reducibleScan(matching)
 	if scan == nil {
 		return small, nil
 	}
@@ -60,7 +61,7 @@ func (n *node) reduce(e *parser.BinaryExpr, large *node, small stream.Stream, sm
 	if checksDuplicates && smallIsOne && hasDuplicates(keys) {
 		return t.stream(), nil // Any sample of the large operand can trigger the error.
 	}
-	if checksDuplicates && !smallIsOne && !unique {
+	if checksDuplicates && !smallIsOne && !large.isUniqueBy(matching) {
 		// The large operand is the "one" side. Keep reading its possible duplicates, so that the join sees them.
 		if err := scan.addDuplicateKeys(keys, by); err != nil {
 			return stream.Stream{}, err
@@ -106,53 +107,77 @@ func (n *node) size() (int64, bool) {
 }
 
 // reducibleScan returns the scan under n whose series can be skipped if their key under the returned grouping has no
-// match, or nil. unique reports that n returns at most one series per match group.
-func (n *node) reducibleScan(by grouping) (scan *node, _ grouping, unique bool) {
-	aggregated := false
-	// Descend through the operators that keep the matching labels. The other consumers of a shared node need all of its
-	// series, and metadata labels (__name__, __type__, __unit__) may be dropped on the way up from the scan.
-	for !n.Shared && !slices.ContainsFunc(metadataLabels, by.keeps) {
-		var next *plan.Node
-		switch n.Op {
-		case plan.OpScan:
-			noLabels := !by.without && len(by.names) == 0
-			if noLabels || !n.maySkipSeries() {
-				return nil, by, false
-			}
-			// The series of one metric differ in some other label, so each is then alone in its match group.
-			// (The names of a "without" grouping always include metadataLabels.)
-			ignoresOnlyMetadata := by.without && len(by.names) == len(metadataLabels)
-			return n, by, unique || (!aggregated && ignoresOnlyMetadata)
-		case plan.OpMap, plan.OpNegate, plan.OpRepeat:
-			next = n.Inputs[0]
-		case plan.OpSubquery:
-			// As in maySkipSeries, a skipped series could have made rate warn that it might not be a counter.
-			if len(n.Inputs) == 1 && !plan.IsCounterFunc(n.Window.Func) {
-				next = n.Inputs[0]
-			}
-		case plan.OpBinary:
-			if i := slices.IndexFunc(n.Inputs, func(input *plan.Node) bool { return input.Op == plan.OpNumber }); i >= 0 {
-				next = n.Inputs[1-i]
-			}
-		case plan.OpAggregate:
-			e := n.Expr.(*parser.AggregateExpr)
-			if e.Without || e.Param != nil {
-				break
-			}
-			// Only the labels of the groups can still match.
-			kept := slices.DeleteFunc(slices.Clone(e.Grouping), func(name string) bool { return !by.keeps(name) })
-			// If the join matches on all labels of the outermost aggregation, no two of its groups share a match group.
-			unique = unique || (!aggregated && len(kept) == len(e.Grouping))
-			next = n.Inputs[0]
-			by = newGrouping(kept, false)
-			aggregated = true
-		}
-		if next == nil {
-			break
-		}
-		n = n.x.nodes[next]
+// match, or nil.
+func (n *node) reducibleScan(by grouping) (*node, grouping) {
+	// The other consumers of a shared node need all of its series, and metadata labels (__name__, __type__, __unit__)
+	// may be dropped on the way up from the scan.
+	if n.Shared || slices.ContainsFunc(metadataLabels, by.keeps) {
+		return nil, grouping{}
 	}
-	return nil, by, false
+	if n.Op == plan.OpScan {
+		noLabels := !by.without && len(by.names) == 0
+		if noLabels || !n.maySkipSeries() {
+			return nil, grouping{}
+		}
+		return n, by
+	}
+
+	input := n.reducibleInput()
+	if input == nil {
+		return nil, grouping{}
+	}
+	if n.Op == plan.OpAggregate {
+		// Only the labels of the groups can still match: under "sum by (node)", "on (node, gpu)" becomes "on (node)".
+		groupLabels := n.Expr.(*parser.AggregateExpr).Grouping
+		by = newGrouping(keptLabels(groupLabels, by), false)
+	}
+	return input.reducibleScan(by)
+}
+
+// reducibleInput returns the input from which n takes its labels, if skipping series of that input does nothing but
+// remove their results. Otherwise it returns nil.
+func (n *node) reducibleInput() *node {
+	switch n.Op {
+	case plan.OpMap, plan.OpNegate, plan.OpRepeat:
+		return n.x.nodes[n.Inputs[0]]
+	case plan.OpSubquery:
+		// As in maySkipSeries, a skipped series could have made rate warn that it might not be a counter.
+		if len(n.Inputs) == 1 && !plan.IsCounterFunc(n.Window.Func) {
+			return n.x.nodes[n.Inputs[0]]
+		}
+	case plan.OpBinary:
+		isNumber := func(input *plan.Node) bool { return input.Op == plan.OpNumber }
+		if number := slices.IndexFunc(n.Inputs, isNumber); number >= 0 {
+			return n.x.nodes[n.Inputs[1-number]]
+		}
+	case plan.OpAggregate:
+		if e := n.Expr.(*parser.AggregateExpr); !e.Without && e.Param == nil {
+			return n.x.nodes[n.Inputs[0]]
+		}
+	}
+	return nil
+}
+
+// isUniqueBy reports whether n is known to return at most one series per match group. n must have a reducibleScan.
+func (n *node) isUniqueBy(by grouping) bool {
+	switch n.Op {
+	case plan.OpScan:
+		// The series of one metric differ in some other label, so each is then alone in its match group.
+		// (The names of a "without" grouping always include metadataLabels.)
+		ignoresOnlyMetadata := by.without && len(by.names) == len(metadataLabels)
+		return ignoresOnlyMetadata
+	case plan.OpAggregate:
+		// If the join matches on all labels of an aggregation, no two of its groups share a match group.
+		groupLabels := n.Expr.(*parser.AggregateExpr).Grouping
+		return len(keptLabels(groupLabels, by)) == len(groupLabels)
+	default:
+		return n.reducibleInput().isUniqueBy(by)
+	}
+}
+
+// keptLabels returns those of the label names that a grouping keeps.
+func keptLabels(names []string, by grouping) []string {
+	return slices.DeleteFunc(slices.Clone(names), func(name string) bool { return !by.keeps(name) })
 }
 
 // maySkipSeries reports whether a scan is open, and none of its series can cause an error or an annotation.
