@@ -140,10 +140,11 @@ func (s *splitter) parsePiece(ctx context.Context, p *split.Piece) (promql.Query
 	opts := promql.NewPrometheusQueryOpts(false, lookback, new(p.GetStartTimestamps()))
 	start, end := time.UnixMilli(p.GetStart()), time.UnixMilli(p.GetEnd())
 	step := time.Duration(p.GetStep()) * time.Millisecond
+	stored := queryable{stores: s.stores}
 	if step == 0 {
-		return s.engine.NewInstantQuery(ctx, s.Queryable(), opts, string(p.GetQuery()), start)
+		return s.engine.NewInstantQuery(ctx, stored, opts, string(p.GetQuery()), start)
 	}
-	return s.engine.NewRangeQuery(ctx, s.Queryable(), opts, string(p.GetQuery()), start, end, step)
+	return s.engine.NewRangeQuery(ctx, stored, opts, string(p.GetQuery()), start, end, step)
 }
 
 // evaluate evaluates a piece in this process. The result has a matrix for each of the piece's nodes, or a single one if

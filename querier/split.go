@@ -31,7 +31,13 @@ import (
 
 // splitter splits queries, and evaluates the pieces of other queriers.
 type splitter struct {
-	*Querier
+	stores       *stores
+	engine       promql.QueryEngine // Prepares the queries of pieces.
+	parser       parser.Parser
+	queriers     func() []split.Querier // See [Options.Queriers].
+	splitSamples int64                  // See [Config.SplitSamples].
+	now          func() time.Time
+
 	coordinator  *split.Coordinator
 	configHash   uint64
 	recentCounts *lru.Cache[uint64, int] // Caches the results of recentSeries.
@@ -46,7 +52,12 @@ func newSplitter(q *Querier) *splitter {
 	}
 	settings := fmt.Sprint(q.cfg.ReplicaLabels, q.cfg.TenantReplicaLabels, q.cfg.MetricAliases)
 	return &splitter{
-		Querier:      q,
+		stores:       q.stores,
+		engine:       &q.engine, // A pointer, because the engine is created with its splitter.
+		parser:       q.parser,
+		queriers:     q.opts.Queriers,
+		splitSamples: q.cfg.SplitSamples,
+		now:          q.opts.Now,
 		coordinator:  coordinator,
 		configHash:   xxhash.Sum64String(settings),
 		recentCounts: lru.New[uint64, int](recentCountsBytes),
@@ -64,11 +75,11 @@ func (s *splitter) split(ctx context.Context, q *query) (_ []split.Task, reason 
 		return nil, ""
 	}
 	tenantID, err := tenant.FromContext(ctx)
-	queriers := s.opts.Queriers()
+	queriers := s.queriers()
 	switch {
 	case err != nil:
 		return nil, "only queries of a single tenant are split"
-	case s.cfg.SplitSamples == 0:
+	case s.splitSamples == 0:
 		return nil, "--query.split-samples is 0"
 	case len(queriers) < 2:
 		return nil, "no other querier with this version is active"
@@ -88,11 +99,11 @@ func (s *splitter) split(ctx context.Context, q *query) (_ []split.Task, reason 
 	all := slices.Collect(maps.Values(work))
 	total, recent := split.Sum(all)
 	reason = fmt.Sprintf("estimated work of %.0f samples, %.0f of them in ingesters; "+
-		"each piece needs %d (--query.split-samples)", total, recent, s.cfg.SplitSamples)
+		"each piece needs %d (--query.split-samples)", total, recent, s.splitSamples)
 	if tenant.RestrictionFromContext(ctx).Applies() { // The estimate counts other series too.
 		reason = "by the estimated work (--query.split-samples)"
 	}
-	n := split.Count(all, s.cfg.SplitSamples, len(queriers))
+	n := split.Count(all, s.splitSamples, len(queriers))
 	if n < 2 {
 		return nil, reason
 	}
@@ -154,7 +165,7 @@ func (s *splitter) estimate(
 		}
 		periods := view.Periods(s.stores.tenantReplicaLabels(tenantID), req.Selectors()...)
 		w := split.Estimate(req, periods, slices.Contains(vectorizable, sc))
-		if r := w.RecentRange(periods, s.opts.Now().UnixMilli()); r.From < r.To {
+		if r := w.RecentRange(periods, s.now().UnixMilli()); r.From < r.To {
 			n, err := s.recentSeries(ctx, tenantID, sc)
 			if err != nil {
 				return nil, err
@@ -228,7 +239,7 @@ func (s *splitter) cutBySeries(
 		for _, sc := range node.Scans() {
 			below = append(below, work[sc])
 		}
-		if split.WorthSharding(node, below, s.cfg.SplitSamples) {
+		if split.WorthSharding(node, below, s.splitSamples) {
 			// Each querier plans the query again, so an index into FindShardable identifies the node.
 			nodes = append(nodes, uint32(i))
 			sharded = append(sharded, below...)
@@ -237,7 +248,7 @@ func (s *splitter) cutBySeries(
 	if len(nodes) == 0 {
 		return nil, "no subexpression that can run per shard reads enough for what it returns"
 	}
-	count := uint32(split.Count(sharded, s.cfg.SplitSamples, min(n, encoding.MaxShards)))
+	count := uint32(split.Count(sharded, s.splitSamples, min(n, encoding.MaxShards)))
 	for index := range count {
 		p := q.newPiece()
 		p.Nodes = nodes
