@@ -17,10 +17,12 @@ import (
 	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/tsdb"
+	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/cliutil"
@@ -42,7 +44,7 @@ import (
 //     tombstone that makes distributors reject the samples that the replacement would hide.
 //  4. commit inspects again. If a new mask or reason has appeared, the part starts over.
 type backfill struct {
-	*Ruler
+	env    backfillEnv
 	tenant string
 	mode   mode
 	// operation is the ID under which all that a request has replaced can be undone, or 0 before its first commit.
@@ -53,6 +55,38 @@ type backfill struct {
 	groups   []*rules.Group // Without alerts.
 	flows    []flow
 	partGate *fair.Gate // Limits the parts that all backfills of this kind of subject compute at once.
+}
+
+// backfillEnv is what a backfill needs of its ruler. [Config] and [Options] describe the fields.
+type backfillEnv struct {
+	aliases     *alias.Table
+	blockRanges block.Ranges
+	dir         string
+	minFreeDisk int64
+
+	bucket        objstore.Bucket
+	catalog       *catalog.Catalog
+	blocks        *store.Store
+	query         rules.QueryFunc
+	reload        func(ctx context.Context, tenant string) error
+	replicaLabels func(tenant string) []string
+	now           func() time.Time
+}
+
+func (r *Ruler) backfillEnv() backfillEnv {
+	return backfillEnv{
+		aliases:       r.cfg.Aliases,
+		blockRanges:   r.cfg.BlockRanges,
+		dir:           r.cfg.Dir,
+		minFreeDisk:   r.cfg.MinFreeDisk,
+		bucket:        r.opts.Bucket,
+		catalog:       r.opts.Catalog,
+		blocks:        r.opts.Blocks,
+		query:         r.query,
+		reload:        r.opts.Reload,
+		replicaLabels: r.opts.ReplicaLabels,
+		now:           r.opts.Now,
+	}
 }
 
 // subject is what a backfill computes: a tenant's rules, or its GPU model. The backfill sees to deletions, retention
@@ -160,7 +194,7 @@ func (b *backfill) addFlow(f flow) {
 			if m.Name != model.MetricNameLabel {
 				continue
 			}
-			if names := alias.Names(b.cfg.Aliases.Aliases(m.Value)); len(names) > 0 {
+			if names := alias.Names(b.env.aliases.Aliases(m.Value)); len(names) > 0 {
 				f.inputs = append(f.inputs, rules.Named(names...))
 			}
 		}
@@ -175,7 +209,7 @@ func (b *backfill) isExclusive() bool { return b.groups[0].Exclusive }
 // day backfills a whole day, up to the newest step that live evaluation has reached, and adds the outcome to res.
 func (b *backfill) day(ctx context.Context, day block.TimeRange, res *DayResult) error {
 	for _, g := range b.groups {
-		day.To = min(day.To, b.opts.Now().Add(-g.Offset).UnixMilli())
+		day.To = min(day.To, b.env.now().Add(-g.Offset).UnixMilli())
 	}
 	for day.From < day.To {
 		p, err := b.run(ctx, day)
@@ -207,14 +241,14 @@ func (b *backfill) run(ctx context.Context, tr block.TimeRange) (p part, err err
 	if err := slot.Wait(ctx); err != nil {
 		return p, err
 	}
-	if err := os.MkdirAll(b.cfg.Dir, 0o777); err != nil {
+	if err := os.MkdirAll(b.env.dir, 0o777); err != nil {
 		return p, err
 	}
 
 	const maxAttempts = 3
 	for range maxAttempts {
 		p = part{TimeRange: tr}
-		err = disk.Guard(ctx, b.cfg.Dir, b.cfg.MinFreeDisk, func(ctx context.Context) error { return b.try(ctx, &p) })
+		err = disk.Guard(ctx, b.env.dir, b.env.minFreeDisk, func(ctx context.Context) error { return b.try(ctx, &p) })
 		if !errors.Is(err, errChanged) {
 			break
 		}
@@ -239,7 +273,7 @@ func (b *backfill) try(ctx context.Context, p *part) error {
 		return err
 	}
 
-	made, err := newResults(filepath.Join(b.cfg.Dir, b.newID().String()))
+	made, err := newResults(filepath.Join(b.env.dir, b.newID().String()))
 	if err != nil {
 		return err
 	}
@@ -263,16 +297,16 @@ const reasonDeletion = "a deletion of the rules' inputs or results can still be 
 // inspect lists the tenant's blocks again. It returns the IDs of the tombstones and replacements that would mask the
 // results, and the reason why tr cannot be computed, if there is one.
 func (b *backfill) inspect(ctx context.Context, tr block.TimeRange) (masks []ulid.ULID, reason string, err error) {
-	if err := b.opts.Blocks.Sync(ctx, b.tenant); err != nil {
+	if err := b.env.blocks.Sync(ctx, b.tenant); err != nil {
 		return nil, "", err
 	}
-	stored, visible, err := b.opts.Blocks.Stored(ctx, b.tenant)
+	stored, visible, err := b.env.blocks.Stored(ctx, b.tenant)
 	if err != nil {
 		return nil, "", err
 	}
 	reason = cmp.Or(b.checkRetention(visible, tr), b.subject.reasonToSkip(stored, tr))
 
-	tombstones := b.opts.Blocks.Tombstones(b.tenant, tr.From, tr.To-1)
+	tombstones := b.env.blocks.Tombstones(b.tenant, tr.From, tr.To-1)
 	for _, r := range block.Replacements(stored...) {
 		tombstones = append(tombstones, r.Tombstone())
 	}
@@ -389,10 +423,12 @@ func countValues(s promql.Series) int {
 	return n
 }
 
-// stored returns the last sample in tr of each series of a selector.
-func (b *backfill) stored(ctx context.Context, selector rules.Selector, tr block.TimeRange) (promql.Matrix, error) {
+// lastSamples returns the last sample in tr of each stored series of a selector.
+func lastSamples(
+	ctx context.Context, query rules.QueryFunc, selector rules.Selector, tr block.TimeRange,
+) (promql.Matrix, error) {
 	expr := fmt.Sprintf("last_over_time(%s[%dms])", selector, tr.To-tr.From)
-	return b.query(ctx, rules.Query{Expr: expr, Steps: rules.At(tr.To - 1), Internal: true})
+	return query(ctx, rules.Query{Expr: expr, Steps: rules.At(tr.To - 1), Internal: true})
 }
 
 // describe returns the reason for the commits of a range.
@@ -436,7 +472,7 @@ func (b *backfill) noteOperation(v *catalog.Version) {
 // fence makes all distributors reject the samples that a replacement will mask.
 func (b *backfill) fence(ctx context.Context, r *block.Replacement) error {
 	fence := r.Tombstone().Stored()
-	v, err := b.opts.Catalog.Update(ctx, b.tenant, func(v *catalog.Version) (*catalog.Commit, error) {
+	v, err := b.env.catalog.Update(ctx, b.tenant, func(v *catalog.Version) (*catalog.Commit, error) {
 		if err := b.admitFence(ctx, v, fence); err != nil {
 			return nil, err
 		}
@@ -500,7 +536,7 @@ func joinFence(fences []block.StoredTombstone, id ulid.ULID) {
 
 // unfence removes the fence of r after a failure, unless its block m has been committed after all.
 func (b *backfill) unfence(ctx context.Context, r *block.Replacement, m *block.Manifest) error {
-	_, err := b.opts.Catalog.Update(ctx, b.tenant, func(v *catalog.Version) (*catalog.Commit, error) {
+	_, err := b.env.catalog.Update(ctx, b.tenant, func(v *catalog.Version) (*catalog.Commit, error) {
 		// Find also accepts the ID of one of an operation's tombstones.
 		op, _ := v.Find(r.ID.String())
 		if op.State != block.TombstonePending || slices.Contains(v.Blocks, catalog.RefOf(m)) {
@@ -516,31 +552,31 @@ func (b *backfill) unfence(ctx context.Context, r *block.Replacement, m *block.M
 func (b *backfill) reload(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, bucketTimeout)
 	defer cancel()
-	return b.opts.Reload(ctx, b.tenant)
+	return b.env.reload(ctx, b.tenant)
 }
 
 func (b *backfill) newID() ulid.ULID {
-	return ulid.MustNew(ulid.Timestamp(b.opts.Now()), ulid.DefaultEntropy())
+	return ulid.MustNew(ulid.Timestamp(b.env.now()), ulid.DefaultEntropy())
 }
 
 // publish writes and uploads the block of the results, which the given masks spare.
 func (b *backfill) publish(ctx context.Context, made *results, r *block.Replacement, masks []ulid.ULID) error {
 	// The time ranges of blocks must nest, so the block spans either a two-hour range or the whole day.
-	span := b.cfg.BlockRanges.Base(r.From)
+	span := b.env.blockRanges.Base(r.From)
 	if r.To > span.To {
-		span = b.cfg.BlockRanges.Day(r.From)
+		span = b.env.blockRanges.Day(r.From)
 	}
 	// A block supersedes those whose sources it contains. A later backfill may list r.ID and all these masks as its own
 	// masks, but never the extra ID, so it cannot supersede results that it does not replace.
 	m, err := build.Write(ctx, build.Output{Dir: made.dir}, build.Input{
 		From: span.From, To: span.To, TSDBBlocks: []tsdb.BlockReader{made}, Replacement: r,
-		Sources: append([]ulid.ULID{b.newID(), r.ID}, masks...), KeepReplicaLabels: b.opts.ReplicaLabels(b.tenant),
+		Sources: append([]ulid.ULID{b.newID(), r.ID}, masks...), KeepReplicaLabels: b.env.replicaLabels(b.tenant),
 	})
 	if err != nil {
 		return fmt.Errorf("write block: %w", err)
 	}
 	for _, file := range m.Files() {
-		if err := catalog.UploadFile(ctx, b.opts.Bucket, b.tenant, made.dir, file); err != nil {
+		if err := catalog.UploadFile(ctx, b.env.bucket, b.tenant, made.dir, file); err != nil {
 			return err
 		}
 	}
@@ -570,7 +606,7 @@ func (b *backfill) commitFenced(ctx context.Context, m *block.Manifest, r *block
 // commit adds the block of the results to the catalog, unless a mask has appeared that does not spare them.
 func (b *backfill) commit(ctx context.Context, m *block.Manifest, r *block.Replacement) error {
 	tr := r.Tombstone().TimeRange()
-	v, err := b.opts.Catalog.Publish(ctx, b.tenant, m, func(v *catalog.Version) (*catalog.Commit, error) {
+	v, err := b.env.catalog.Publish(ctx, b.tenant, m, func(v *catalog.Version) (*catalog.Commit, error) {
 		// inspect sees v or a later version. In the second case, this commit conflicts anyway.
 		masks, reason, err := b.inspect(ctx, tr)
 		if err != nil {

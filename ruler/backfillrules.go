@@ -15,23 +15,36 @@ import (
 
 // ruleSubject is the subject of a backfill that computes a tenant's own recording rules.
 type ruleSubject struct {
-	*backfill
-	rules []*rules.Rule
+	tenant string
+	mode   mode
+	groups []*rules.Group // Without alerts.
+	rules  []*rules.Rule  // Those of all groups.
+
+	query          rules.QueryFunc
+	maxResultBytes func() int64
+	replicaLabels  func(tenant string) []string
 }
 
-// ofRules returns a backfill like b for the recording rules of some groups.
-func (b backfill) ofRules(groups []*rules.Group) *backfill {
-	s := &ruleSubject{backfill: &b}
+// newRuleBackfill returns a backfill of the recording rules of some groups.
+func (r *Ruler) newRuleBackfill(tenant string, m mode, groups []*rules.Group) *backfill {
+	b := &backfill{env: r.backfillEnv(), tenant: tenant, mode: m, partGate: r.backfills}
+	var recordingRules []*rules.Rule
 	for _, g := range groups {
 		if recording := g.Recording(); len(recording.Rules) > 0 {
 			b.addGroup(recording)
-			s.rules = append(s.rules, recording.Rules...)
+			recordingRules = append(recordingRules, recording.Rules...)
 		}
 	}
-	b.subject = s
-	// All backfills of rules share this gate, which limits how many parts are computed at once.
-	b.partGate = b.backfills
-	return &b
+	b.subject = &ruleSubject{
+		tenant:         tenant,
+		mode:           m,
+		groups:         b.groups,
+		rules:          recordingRules,
+		query:          r.query,
+		maxResultBytes: r.maxResultBytes,
+		replicaLabels:  r.opts.ReplicaLabels,
+	}
+	return b
 }
 
 func (s *ruleSubject) String() string {
@@ -67,7 +80,7 @@ func (s *ruleSubject) compute(ctx context.Context, p *part, made *results) (repl
 	if s.mode == adding {
 		replay.Preserve = true
 		replay.OnError = p.failures.add
-		replay.ReplicaLabels = s.opts.ReplicaLabels(s.tenant)
+		replay.ReplicaLabels = s.replicaLabels(s.tenant)
 	}
 	if _, err := replay.Run(ctx); err != nil {
 		return nil, causeOr(ctx, err)

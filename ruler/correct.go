@@ -13,6 +13,7 @@ import (
 	"github.com/prometheus/prometheus/promql"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/gpu/allocation"
 	"github.com/varvedb/varve/gpu/output"
@@ -39,7 +40,7 @@ func (w *worker) correct(ctx context.Context, j *job) (err error) {
 	for _, g := range j.gaps {
 		clusters = append(clusters, g.Cluster)
 	}
-	b := backfill{Ruler: w.Ruler, tenant: w.tenant, mode: correcting}.ofModel(j.model, clusters)
+	b := w.newModelBackfill(w.tenant, correcting, j.model, clusters)
 	tr := block.TimeRange{From: j.From, To: min(j.To, w.cfg.BlockRanges.Day(j.From).To)}
 	var p part
 	panicked := w.guard(asModel(ctx), modelID(w.tenant), noVersion, func(ctx context.Context) {
@@ -83,18 +84,39 @@ func (w *worker) correctThrottled(ctx context.Context, j *job) error {
 
 // modelSubject is the subject of a backfill that computes a tenant's GPU model and the recording rules of its group.
 type modelSubject struct {
-	*backfill
+	tenant   string
+	mode     mode
 	spec     *gpu.Spec // Without alerts.
 	clusters []string  // The clusters to correct; see clusterSelector.
+	flows    []flow
+
+	catalog          *catalog.Catalog
+	query            rules.QueryFunc
+	queryBehindModel rules.QueryFunc
+	maxResultBytes   func() int64
+	readDecisions    func(ctx context.Context, tenant string) (decisionLog, error)
+	clearNotes       func(ctx context.Context, tenant string, tr block.TimeRange) error
 }
 
-// ofModel returns a backfill like b for a GPU model.
-func (b backfill) ofModel(spec *gpu.Spec, clusters []string) *backfill {
-	b.subject = &modelSubject{backfill: &b, spec: spec, clusters: clusters}
-	b.partGate = b.modelBackfills
+// newModelBackfill returns a backfill of a GPU model.
+func (r *Ruler) newModelBackfill(tenant string, m mode, spec *gpu.Spec, clusters []string) *backfill {
+	b := &backfill{env: r.backfillEnv(), tenant: tenant, mode: m, partGate: r.modelBackfills}
 	b.addFlow(flow{inputs: slices.Concat(spec.Inputs, spec.Context), output: spec.Output})
 	b.addGroup(spec.Group)
-	return &b
+	b.subject = &modelSubject{
+		tenant:           tenant,
+		mode:             m,
+		spec:             spec,
+		clusters:         clusters,
+		flows:            b.flows,
+		catalog:          r.opts.Catalog,
+		query:            r.query,
+		queryBehindModel: r.queryBehindModel,
+		maxResultBytes:   r.maxResultBytes,
+		readDecisions:    r.readDecisions,
+		clearNotes:       r.clearNotes,
+	}
+	return b
 }
 
 func (*modelSubject) String() string { return "the GPU model" }
@@ -194,7 +216,7 @@ func clusterSelector(clusters []string) rules.Selector {
 func (b *modelSubject) deletedRanges(
 	ctx context.Context, tr block.TimeRange,
 ) (ranges, erased []block.TimeRange, _ error) {
-	v, err := b.opts.Catalog.Read(ctx, b.tenant)
+	v, err := b.catalog.Read(ctx, b.tenant)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -310,7 +332,8 @@ var errIrreproducible = errors.New("a rule of the model's group fails at steps t
 
 // checkUnrecorded returns errIrreproducible if a failing rule has results that the model's replacement would hide.
 func (b *modelSubject) checkUnrecorded(ctx context.Context, r *rules.Rule, steps rules.Steps) error {
-	old, err := b.stored(ctx, r.Output, block.TimeRange{From: steps.Start - steps.Interval + 1, To: steps.End + 1})
+	tr := block.TimeRange{From: steps.Start - steps.Interval + 1, To: steps.End + 1}
+	old, err := lastSamples(ctx, b.query, r.Output, tr)
 	if len(old) > 0 {
 		return errIrreproducible
 	}

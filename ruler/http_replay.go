@@ -259,12 +259,15 @@ func (r *Ruler) serveBackfill(w http.ResponseWriter, req *http.Request, tenant s
 
 // newBackfills returns one for the GPU model, and then one for the other groups, which may read it.
 func (r *Ruler) newBackfills(tenant string, p replayRequest, m mode) (list []*backfill) {
-	base := backfill{Ruler: r, tenant: tenant, mode: m, operation: new(int64)}
 	if p.model != nil {
-		list = append(list, base.ofModel(p.model.Recording(), nil))
+		list = append(list, r.newModelBackfill(tenant, m, p.model.Recording(), nil))
 	}
-	if b := base.ofRules(p.groups); len(b.groups) > 0 {
+	if b := r.newRuleBackfill(tenant, m, p.groups); len(b.groups) > 0 {
 		list = append(list, b)
+	}
+	operation := new(int64) // They share it, so that one undo covers the whole request.
+	for _, b := range list {
+		b.operation = operation
 	}
 	return list
 }
@@ -275,7 +278,7 @@ const maxListedSeries = 100
 // listSeries returns the time range and the selectors of the rules, each followed by the stored series that it would
 // replace. The stored series of the GPU model are not listed, because no client can have written them.
 func (b *backfill) listSeries(ctx context.Context, days []block.TimeRange) (lines []string, _ error) {
-	tr := block.TimeRange{From: days[0].From, To: min(days[len(days)-1].To, b.opts.Now().UnixMilli()+1)}
+	tr := block.TimeRange{From: days[0].From, To: min(days[len(days)-1].To, b.env.now().UnixMilli()+1)}
 	lines = []string{fmt.Sprintf("from %s to %s UTC:", cliutil.Time(tr.From), cliutil.Time(tr.To))}
 	for _, f := range b.flows {
 		if b.mode != replacing || b.isExclusive() {
@@ -284,7 +287,7 @@ func (b *backfill) listSeries(ctx context.Context, days []block.TimeRange) (line
 			}
 			continue
 		}
-		m, err := b.stored(ctx, f.output, tr)
+		m, err := lastSamples(ctx, b.env.query, f.output, tr)
 		if err != nil {
 			return nil, fmt.Errorf("list the stored series of %s: %w", f.output, err)
 		}

@@ -193,7 +193,7 @@ func (r *Ruler) candidates(ctx context.Context, log decisionLog, d Decision) (fo
 func (r *Ruler) checkRecomputable(
 	ctx context.Context, tenant string, spec *gpu.Spec, d Decision,
 ) (warnings []string, _ error) {
-	b := backfill{Ruler: r, tenant: tenant, mode: correcting}.ofModel(spec, nil)
+	b := r.newModelBackfill(tenant, correcting, spec, nil)
 	var notes []note
 	steps := rules.StepsIn(d.Start.UnixMilli(), d.End.UnixMilli()-1, spec.Group.Interval)
 	for steps.Len() > 0 {
