@@ -61,19 +61,19 @@ type progress struct {
 // another ruler has got further, as when this one was frozen or cut off from the cluster. While the bucket is
 // unavailable, the group is evaluated without its checkpoint, because a late alert is better than none.
 func (r *runner) restore(ctx context.Context) {
-	data, err := readObject(ctx, r.opts.Bucket, checkpointPrefix+r.id, maxCheckpointBytes)
-	missing := err != nil && r.opts.Bucket.IsObjNotFoundErr(err)
+	data, err := readObject(ctx, r.ruler.opts.Bucket, checkpointPrefix+r.id, maxCheckpointBytes)
+	missing := err != nil && r.ruler.opts.Bucket.IsObjNotFoundErr(err)
 	if err != nil && !missing {
-		r.fail(ctx, "checkpoint", "failed to read rule group checkpoint", err, "group", r.id)
+		r.ruler.fail(ctx, "checkpoint", "failed to read rule group checkpoint", err, "group", r.id)
 		return
 	}
 	p := &r.progress
 	if err := format.Check(data); err != nil {
 		p.restored = false // Do not overwrite a format that this binary cannot read.
-		r.fail(ctx, "checkpoint", "failed to read rule group checkpoint", err, "group", r.id)
+		r.ruler.fail(ctx, "checkpoint", "failed to read rule group checkpoint", err, "group", r.id)
 		return
 	}
-	now := r.opts.Now()
+	now := r.ruler.opts.Now()
 	first := !p.restored
 	p.restored = true
 	if missing {
@@ -81,7 +81,7 @@ func (r *runner) restore(ctx context.Context) {
 	}
 	var c checkpoint
 	if err := json.Unmarshal(data, &c); err != nil {
-		r.fail(ctx, "checkpoint", "ignoring corrupt rule group checkpoint", err, "group", r.id)
+		r.ruler.fail(ctx, "checkpoint", "ignoring corrupt rule group checkpoint", err, "group", r.id)
 		return
 	}
 	c.capTimes(now.UnixMilli())
@@ -146,7 +146,7 @@ func HandOver(ctx context.Context, bkt objstore.Bucket, tenant string, e *rules.
 }
 
 func (r *runner) currentCheckpoint() checkpoint {
-	c := newCheckpoint(r.evaluator, r.progress.evaluated, r.opts.Now())
+	c := newCheckpoint(r.evaluator, r.progress.evaluated, r.ruler.opts.Now())
 	c.Version = r.progress.version
 	c.Recorded = r.progress.recorded
 	return c
@@ -181,8 +181,8 @@ func (r *runner) save(ctx context.Context, force bool) {
 	writeCtx, cancel := withBucketTimeout(ctx)
 	defer cancel()
 	p := &r.progress
-	if _, err := late.Add(writeCtx, r.opts.Bucket, r.tenant, late.Entries{Gaps: p.gaps}); err != nil {
-		r.fail(ctx, "checkpoint", "failed to queue missed steps", err, "group", r.id)
+	if _, err := late.Add(writeCtx, r.ruler.opts.Bucket, r.tenant, late.Entries{Gaps: p.gaps}); err != nil {
+		r.ruler.fail(ctx, "checkpoint", "failed to queue missed steps", err, "group", r.id)
 		return
 	}
 	p.gaps = nil
@@ -205,7 +205,7 @@ func (r *runner) save(ctx context.Context, force bool) {
 	}
 
 	if err := r.writeCheckpoint(writeCtx, c); err != nil {
-		r.fail(ctx, "checkpoint", "failed to write rule group checkpoint", err, "group", r.id)
+		r.ruler.fail(ctx, "checkpoint", "failed to write rule group checkpoint", err, "group", r.id)
 		return
 	}
 	p.saved = hash
@@ -218,5 +218,5 @@ func (r *runner) writeCheckpoint(ctx context.Context, c checkpoint) error {
 	if err != nil {
 		return err
 	}
-	return bucket.WriteObject(ctx, r.opts.Bucket, checkpointPrefix+r.id, data)
+	return bucket.WriteObject(ctx, r.ruler.opts.Bucket, checkpointPrefix+r.id, data)
 }

@@ -40,10 +40,10 @@ func (w *worker) correct(ctx context.Context, j *job) (err error) {
 	for _, g := range j.gaps {
 		clusters = append(clusters, g.Cluster)
 	}
-	b := w.newModelBackfill(w.tenant, correcting, j.model, clusters)
-	tr := block.TimeRange{From: j.From, To: min(j.To, w.cfg.BlockRanges.Day(j.From).To)}
+	b := w.ruler.newModelBackfill(w.tenant, correcting, j.model, clusters)
+	tr := block.TimeRange{From: j.From, To: min(j.To, w.ruler.cfg.BlockRanges.Day(j.From).To)}
 	var p part
-	panicked := w.guard(asModel(ctx), modelID(w.tenant), noVersion, func(ctx context.Context) {
+	panicked := w.ruler.guard(asModel(ctx), modelID(w.tenant), noVersion, func(ctx context.Context) {
 		p, err = b.run(ctx, tr)
 	})
 	switch {
@@ -56,7 +56,7 @@ func (w *worker) correct(ctx context.Context, j *job) (err error) {
 	case p.skipped != "":
 		j.skip(p.To, p.skipped)
 	case p.published:
-		w.opts.Logger.Info("recomputed the GPU model", "tenant", w.tenant, "series", p.scope,
+		w.ruler.opts.Logger.Info("recomputed the GPU model", "tenant", w.tenant, "series", p.scope,
 			"from", cliutil.Time(p.From), "to", cliutil.Time(p.To), "samples", p.samples)
 	}
 	j.next = p.To
@@ -70,7 +70,7 @@ const laggingPause = 9
 
 // correctThrottled is like correct, but takes at most a tenth of the ruler's time for all tenants together.
 func (w *worker) correctThrottled(ctx context.Context, j *job) error {
-	slot := w.lagging.Request(fair.Reader(ctx))
+	slot := w.ruler.lagging.Request(fair.Reader(ctx))
 	if err := slot.Wait(ctx); err != nil {
 		slot.Release()
 		return err

@@ -27,12 +27,12 @@ func (w *worker) fill(ctx context.Context, j *job) error {
 	// A gap is a range of steps that a group has yet to compute; see gaps.go. schedule.take gives a fill exactly one,
 	// and the job covers its steps in [j.From, j.To).
 	g := j.gaps[0]
-	if oldest := w.opts.Now().Add(-maxFillAge); j.From < oldest.UnixMilli() {
+	if oldest := w.ruler.opts.Now().Add(-maxFillAge); j.From < oldest.UnixMilli() {
 		// Skip an hour more, or the rest of the gap would be too old again by the time of the next job.
 		j.skip(min(j.To, oldest.Add(time.Hour).UnixMilli()), "the steps are more than a week old")
 		return nil
 	}
-	slot := w.fills.Request(fair.Reader(ctx))
+	slot := w.ruler.fills.Request(fair.Reader(ctx))
 	defer slot.Release()
 	if err := slot.Wait(ctx); err != nil {
 		return err
@@ -40,7 +40,7 @@ func (w *worker) fill(ctx context.Context, j *job) error {
 
 	// Like live evaluation, a fill can crash the process; see quarantine.go.
 	id := g.Group + fillSuffix
-	record, err := w.readRecord(ctx, id)
+	record, err := w.ruler.readRecord(ctx, id)
 	if err != nil {
 		return err
 	}
@@ -50,11 +50,11 @@ func (w *worker) fill(ctx context.Context, j *job) error {
 		j.skip(j.To, "the group's gaps are not filled until it changes, because "+record.Reason)
 		return nil
 	}
-	stopWatching := w.watchMemory(ctx, id, g.Version, suspect)
-	panicked := w.guard(ctx, id, g.Version, func(ctx context.Context) { err = w.replayGap(ctx, j) })
+	stopWatching := w.ruler.watchMemory(ctx, id, g.Version, suspect)
+	panicked := w.ruler.guard(ctx, id, g.Version, func(ctx context.Context) { err = w.replayGap(ctx, j) })
 	if hasRecord := stopWatching(); hasRecord {
 		// The process has survived, so the record is withdrawn even if the fill has failed.
-		withdrawErr := w.writeRecord(context.WithoutCancel(ctx), id, crashRecord{})
+		withdrawErr := w.ruler.writeRecord(context.WithoutCancel(ctx), id, crashRecord{})
 		if err == nil {
 			err = withdrawErr
 		}
@@ -77,15 +77,15 @@ func (w *worker) replayGap(ctx context.Context, j *job) error {
 	// have recorded nothing, so stored series that merely share a rule's name do not count as results.
 	replay := rules.Replay{
 		Groups:        []*rules.Group{&j.group},
-		Query:         w.queryBehindModel,
-		MaxBytes:      w.maxResultBytes(),
+		Query:         w.ruler.queryBehindModel,
+		MaxBytes:      w.ruler.maxResultBytes(),
 		From:          j.From,
 		To:            end - 1,
 		Preserve:      true,
 		Missed:        g.Missed,
-		ReplicaLabels: w.opts.ReplicaLabels(w.tenant),
+		ReplicaLabels: w.ruler.opts.ReplicaLabels(w.tenant),
 		OnError:       failed.add,
-		Write:         func(ctx context.Context, _ *rules.Rule, m promql.Matrix) error { return w.write(ctx, m) },
+		Write:         func(ctx context.Context, _ *rules.Rule, m promql.Matrix) error { return w.ruler.write(ctx, m) },
 		Progress:      func(t int64) { j.next = t + 1 },
 	}
 	_, err := replay.Run(ctx)
@@ -101,7 +101,7 @@ func (j *job) skip(next int64, reason string) {
 
 func (w *worker) reportFailures(j *job, f failures) {
 	if f.count > 0 {
-		w.metrics.failures.WithLabelValues(w.tenant).Add(float64(f.count))
+		w.ruler.metrics.failures.WithLabelValues(w.tenant).Add(float64(f.count))
 		j.notes = append(j.notes, note{Group: j.gaps[0].Group, From: f.from, To: f.to, Reason: f.first})
 	}
 }

@@ -42,7 +42,7 @@ func (ruleKind) describe(*groupStatus) {}
 func (ruleKind) page(*rules.Alert) (string, url.Values, bool) { return "", nil, false }
 
 func (ruleKind) start(ctx context.Context, r *runner, env *rules.Env) (context.Context, driver) {
-	env.Throttle = r.throttleTemplates
+	env.Throttle = r.ruler.throttleTemplates
 	return ctx, ruleDriver{r}
 }
 
@@ -135,6 +135,6 @@ func (r ruleDriver) resume(c checkpoint, first bool) {
 			r.addRuleGap(i, step, p.first)
 		}
 		// A time in the future, from a ruler with a wrong clock, would hide the steps that are missed until then.
-		p.recorded[i] = min(max(p.recorded[i], step), r.opts.Now().UnixMilli())
+		p.recorded[i] = min(max(p.recorded[i], step), r.ruler.opts.Now().UnixMilli())
 	}
 }

@@ -98,14 +98,14 @@ func (k modelKind) describe(s *groupStatus) {
 const clusterReads = 4
 
 func (k modelKind) start(ctx context.Context, r *runner, env *rules.Env) (context.Context, driver) {
-	opts := gpu.Options{MaxBytes: r.maxResultBytes(), Logger: r.log}
-	if r.opts.Peers != nil {
+	opts := gpu.Options{MaxBytes: r.ruler.maxResultBytes(), Logger: r.log}
+	if r.ruler.opts.Peers != nil {
 		opts.Concurrency = clusterReads
 	}
-	d := &modelDriver{runner: r, recorder: gpu.NewRecorder(k.Spec, opts), pruner: pruner{ruler: r.Ruler}}
-	d.workloadAlerts = r.model.NewWorkloadAlerts()
+	d := &modelDriver{runner: r, recorder: gpu.NewRecorder(k.Spec, opts), pruner: pruner{ruler: r.ruler}}
+	d.workloadAlerts = r.ruler.model.NewWorkloadAlerts()
 	d.lostInputs = gpu.NewLostInputs()
-	d.partners = r.model.NewHAPartners(r.opts.ReplicaLabels(r.tenant))
+	d.partners = r.ruler.model.NewHAPartners(r.ruler.opts.ReplicaLabels(r.tenant))
 	// The pruner skips queries for metrics that have no samples around the step.
 	env.Query = d.pruner.query
 	// Later rules of the same step may read these results, so the pruner must learn of their metrics.
@@ -159,7 +159,7 @@ func (m *modelDriver) eval(ctx context.Context, d *definition, step rules.Steps)
 	m.shedBefore = m.shedNow
 	m.shedNow = false
 	active, err := m.record(ctx, spec, step)
-	losses := spec.Losses(m.lostMetrics(ctx, m.tenant))
+	losses := spec.Losses(m.ruler.lostMetrics(ctx, m.tenant))
 	// A tenant that seems to have no GPUs, because none of their series is stored, needs the alert most.
 	active = active || slices.ContainsFunc(losses, func(l gpu.Loss) bool { return l.HidesGPUs })
 	m.inactive = !active && err == nil
@@ -180,7 +180,7 @@ func (m *modelDriver) eval(ctx context.Context, d *definition, step rules.Steps)
 	m.partnersErr = m.partners.Record(ctx, m.pruner.query, step, m.storeResults)
 	m.pruner.list(ctx, step.Start) // The step may have recorded a new metric.
 	errs = append(errs, m.evaluator.Eval(ctx, step)...)
-	if err := m.workloadAlerts.Record(ctx, m.query, step, m.evaluator.States, m.storeResults); err != nil {
+	if err := m.workloadAlerts.Record(ctx, m.ruler.query, step, m.evaluator.States, m.storeResults); err != nil {
 		errs = append(errs, fmt.Errorf("record the alerts of workloads: %w", err))
 	}
 	return errs
@@ -189,7 +189,7 @@ func (m *modelDriver) eval(ctx context.Context, d *definition, step rules.Steps)
 func (m *modelDriver) record(ctx context.Context, spec *gpu.Spec, step rules.Steps) (active bool, _ error) {
 	m.recorder.Update(spec)
 	// If a correction has changed recent steps, continue from its state instead of the recorder's own.
-	if err := m.recorder.Follow(ctx, m.query, step.Start); err != nil {
+	if err := m.recorder.Follow(ctx, m.ruler.query, step.Start); err != nil {
 		return false, err
 	}
 	m.pruner.list(ctx, step.Start)

@@ -105,7 +105,7 @@ func (r *runner) notify() {
 	// r.resolved includes the alerts of removed rules, which the evaluator no longer has.
 	r.outbox.replace(append(r.resolved, r.notifications()...))
 	r.resolved = nil
-	r.outbox.flush(time.Now(), r.opts.Now().Add(alertValidity), false, r.sender.send)
+	r.outbox.flush(time.Now(), r.ruler.opts.Now().Add(alertValidity), false, r.ruler.sender.send)
 }
 
 // renewAlerts keeps alerts from expiring while an evaluation hangs, and between those of a group with a long interval.
@@ -114,7 +114,7 @@ func (r *runner) renewAlerts(ctx context.Context) {
 		if time.Since(last) > resendInterval { // The process was frozen.
 			r.outbox.postponeRenewal(time.Now())
 		}
-		r.outbox.flush(time.Now(), r.opts.Now().Add(alertValidity), true, r.sender.send)
+		r.outbox.flush(time.Now(), r.ruler.opts.Now().Add(alertValidity), true, r.ruler.sender.send)
 	}
 }
 
@@ -132,7 +132,7 @@ func (r *runner) notifications() (list []notification) {
 
 // notification converts an alert. Its EndsAt is zero while it fires.
 func (r *runner) notification(rule *rules.Rule, a *rules.Alert) notification {
-	b := labels.NewBuilder(a.Labels).Set(tenantLabel, r.cfg.tenantLabelValue(r.tenant))
+	b := labels.NewBuilder(a.Labels).Set(tenantLabel, r.ruler.cfg.tenantLabelValue(r.tenant))
 	n := notification{
 		Labels:       b.Labels(),
 		Annotations:  a.Annotations,
@@ -143,7 +143,7 @@ func (r *runner) notification(rule *rules.Rule, a *rules.Alert) notification {
 	}
 	n.hash = n.Labels.Hash()
 	if a.ResolvedAt != 0 {
-		n.EndsAt = time.UnixMilli(min(a.ResolvedAt, r.opts.Now().UnixMilli()))
+		n.EndsAt = time.UnixMilli(min(a.ResolvedAt, r.ruler.opts.Now().UnixMilli()))
 	}
 	return n
 }
@@ -154,12 +154,12 @@ func (r *runner) link(rule *rules.Rule, a *rules.Alert) string {
 	if path, params, ok := r.page(a); ok {
 		params.Set("tenant", r.tenant)
 		if query := params.Encode(); len(query) <= maxLinkBytes {
-			return r.cfg.ExternalURL.String() + path + "?" + query
+			return r.ruler.cfg.ExternalURL.String() + path + "?" + query
 		}
 	}
 	if r.lastLink.rule != rule {
 		r.lastLink.rule = rule
-		r.lastLink.url = r.cfg.ExternalURL.String()
+		r.lastLink.url = r.ruler.cfg.ExternalURL.String()
 		if path := strutil.TableLinkForExpression(rule.Text()); len(path) <= maxLinkBytes {
 			r.lastLink.url += path + "&tenant=" + url.QueryEscape(r.tenant)
 		}

@@ -81,12 +81,12 @@ func (r *runner) syncRecord(ctx context.Context, version string) {
 	_, applies := r.crashes.against(version)
 	switch {
 	case r.crashes.unsaved:
-		err = r.writeRecord(ctx, r.id, record)
+		err = r.ruler.writeRecord(ctx, r.id, record)
 	case !r.crashes.read || applies:
-		record, err = r.readRecord(ctx, r.id)
+		record, err = r.ruler.readRecord(ctx, r.id)
 	}
 	if err != nil {
-		r.fail(ctx, "quarantine", "failed to synchronize rule group quarantine", err, "group", r.id)
+		r.ruler.fail(ctx, "quarantine", "failed to synchronize rule group quarantine", err, "group", r.id)
 		return
 	}
 	r.crashes = crashState{record: record, read: true}
@@ -234,7 +234,7 @@ func (r *Ruler) startTrial(ctx context.Context) (end func()) {
 
 // reportQuarantine logs and counts a change of whether the group is quarantined. err is the result of quarantine.
 func (r *runner) reportQuarantine(err error) {
-	gauge := r.metrics.quarantined
+	gauge := r.ruler.metrics.quarantined
 	switch {
 	case err != nil && !r.quarantined:
 		r.log.Error("rule group is quarantined", "object", quarantinePrefix+r.id, "err", err)

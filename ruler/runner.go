@@ -26,7 +26,7 @@ import (
 // Its progress is saved in a checkpoint (checkpoint.go). Steps that it misses become gaps, which are filled later
 // (worker.go). A group that crashes a ruler is quarantined (quarantine.go).
 type runner struct {
-	*Ruler
+	ruler      *Ruler
 	id, tenant string
 	page       func(*rules.Alert) (string, url.Values, bool)
 	log        *slog.Logger
@@ -60,7 +60,7 @@ type runner struct {
 // startRunner adds a runner to wg. The caller must hold r.mu.
 func (r *Ruler) startRunner(ctx context.Context, wg *sync.WaitGroup, id string, d definition) *runner {
 	run := &runner{
-		Ruler: r, id: id, tenant: d.tenant, page: d.kind.page,
+		ruler: r, id: id, tenant: d.tenant, page: d.kind.page,
 		log: r.opts.Logger.With("tenant", d.tenant, "file", d.group.File, "group", d.group.Name),
 	}
 	run.crashes.record, run.crashes.unsaved = r.unsavedCrashes[id]
@@ -111,7 +111,7 @@ func (r *runner) run(ctx context.Context) {
 	defer r.stop()
 	r.restore(ctx)
 	wg.Go(func() { r.renewAlerts(ctx) }) // The other rulers count on this one even while it cannot query yet.
-	if !r.waitReady(ctx) {
+	if !r.ruler.waitReady(ctx) {
 		return
 	}
 	r.syncRecord(ctx, noVersion)
@@ -127,7 +127,7 @@ func (r *runner) run(ctx context.Context) {
 		g := r.apply(d)
 		interval := g.Interval.Milliseconds()
 		delay := r.delay(g)
-		now := r.opts.Now().UnixMilli()
+		now := r.ruler.opts.Now().UnixMilli()
 		// With an interval of 1m and a delay of 70s, the step 10:00:00 is due from 10:01:10 until 10:02:10.
 		due := (now - delay) / interval * interval
 		distrusted := r.distrustsClock(d, last, due)
@@ -168,7 +168,7 @@ func (r *runner) evaluateDue(ctx context.Context, d *definition, last, due int64
 	interval := r.evaluator.Group.Interval.Milliseconds()
 	missed := last > 0 && due > last+interval
 	if missed {
-		r.metrics.missed.WithLabelValues(r.tenant).Add(float64((due-last)/interval - 1))
+		r.ruler.metrics.missed.WithLabelValues(r.tenant).Add(float64((due-last)/interval - 1))
 	}
 	lacksCheckpoint := last > 0 && !r.progress.restored
 	if missed || lacksCheckpoint { // Another ruler may have evaluated the missed steps.
@@ -230,8 +230,8 @@ func (r *runner) noteLeap(d *definition, t int64) {
 // reportPause fails the rules of a group whose current step is not to be evaluated.
 func (r *runner) reportPause(d *definition, reason error) {
 	errs := r.evaluator.Fail(reason)
-	r.metrics.failures.WithLabelValues(r.tenant).Add(float64(len(errs)))
-	r.setStatus(d, r.opts.Now(), 0)
+	r.ruler.metrics.failures.WithLabelValues(r.tenant).Add(float64(len(errs)))
+	r.setStatus(d, r.ruler.opts.Now(), 0)
 }
 
 func (r *runner) setStatus(d *definition, at time.Time, seconds float64) {
@@ -247,14 +247,14 @@ func (r *runner) setStatus(d *definition, at time.Time, seconds float64) {
 func (r *runner) awaitSenders(ctx context.Context) {
 	g := r.evaluator.Group
 	// The step that is due is at least two after the last complete one, so one or more have been skipped.
-	missed := r.readyAt.Add(-g.Offset).Sub(time.UnixMilli(r.progress.evaluated)) >= 2*g.Interval
+	missed := r.ruler.readyAt.Add(-g.Offset).Sub(time.UnixMilli(r.progress.evaluated)) >= 2*g.Interval
 	changed := r.progress.version != g.Fingerprint()
 	hasAlerts := len(g.Recording().Rules) < len(g.Rules)
 	if changed || !missed || hasAlerts {
 		return
 	}
 	// A clock that is set back ends the wait too.
-	for r.opts.Now().Sub(r.readyAt).Abs() < min(g.Offset, r.cfg.Interval) && ctx.Err() == nil {
+	for r.ruler.opts.Now().Sub(r.ruler.readyAt).Abs() < min(g.Offset, r.ruler.cfg.Interval) && ctx.Err() == nil {
 		sleep(ctx, reconcileInterval)
 	}
 }
@@ -284,14 +284,14 @@ func (r *runner) evalRules(ctx context.Context, d *definition, step rules.Steps)
 		// An OOM kill leaves no trace, so watchMemory writes a crash record in advance if memory runs low. One such
 		// record makes the group a suspect, and a second quarantines it.
 		_, suspect := r.crashes.against(version)
-		stopWatching = r.watchMemory(ctx, r.id, version, suspect)
+		stopWatching = r.ruler.watchMemory(ctx, r.id, version, suspect)
 	case d.exemptRules == nil:
 		return r.evaluator.Fail(err)
 	default:
 		version = noVersion // The built-in alerts are never quarantined.
 	}
 	r.apply(d)
-	panicked := r.guard(ctx, r.id, version, func(ctx context.Context) { errs = r.driver.eval(ctx, d, step) })
+	panicked := r.ruler.guard(ctx, r.id, version, func(ctx context.Context) { errs = r.driver.eval(ctx, d, step) })
 	if hasRecord := stopWatching(); hasRecord {
 		r.setRecord(ctx, crashRecord{}) // The process has survived.
 	}
@@ -299,7 +299,7 @@ func (r *runner) evalRules(ctx context.Context, d *definition, step rules.Steps)
 		return errs
 	}
 	if version != noVersion {
-		r.setRecord(ctx, crashRecord{Version: version, Reason: "its evaluation panicked at " + r.timestamp()})
+		r.setRecord(ctx, crashRecord{Version: version, Reason: "its evaluation panicked at " + r.ruler.timestamp()})
 	}
 	return r.evaluator.Fail(panicked)
 }
@@ -309,7 +309,7 @@ func (r *runner) evaluate(ctx context.Context, d *definition, step rules.Steps) 
 	start := time.Now()
 	r.evaluating.Store(true)
 	defer r.evaluating.Store(false)
-	r.store = r.write
+	r.store = r.ruler.write
 	if step.Start <= r.progress.evaluated { // The previous owner has recorded it, possibly with other rules or flags.
 		r.store = func(context.Context, promql.Matrix) error { return nil }
 	}
@@ -320,9 +320,9 @@ func (r *runner) evaluate(ctx context.Context, d *definition, step rules.Steps) 
 	}
 
 	took := time.Since(start)
-	r.metrics.evaluations.WithLabelValues(r.tenant).Inc()
-	r.metrics.failures.WithLabelValues(r.tenant).Add(float64(len(errs)))
-	r.metrics.seconds.WithLabelValues(r.tenant).Add(took.Seconds())
+	r.ruler.metrics.evaluations.WithLabelValues(r.tenant).Inc()
+	r.ruler.metrics.failures.WithLabelValues(r.tenant).Add(float64(len(errs)))
+	r.ruler.metrics.seconds.WithLabelValues(r.tenant).Add(took.Seconds())
 	errorText := fmt.Sprint(errs)
 	if len(errs) > 0 && errorText != r.lastError {
 		r.log.Warn("failed to evaluate rules", "failed", len(errs), "err", errs[0])
@@ -333,7 +333,7 @@ func (r *runner) evaluate(ctx context.Context, d *definition, step rules.Steps) 
 	if r.progress.failing || took > r.evaluator.Group.Interval {
 		r.restore(ctx) // Another ruler may be doing better. This one must not contradict it.
 	}
-	r.setStatus(d, r.opts.Now(), took.Seconds())
+	r.setStatus(d, r.ruler.opts.Now(), took.Seconds())
 	r.notify()
 	r.save(ctx, false)
 }
@@ -381,9 +381,9 @@ func (r *runner) delete(ctx context.Context, last int64) {
 	r.done.Store(true) // The group may be created again.
 
 	// If the rules have only moved to another group, its results come first, and the markers are rejected.
-	wait := end.Add(empty.Offset + min(empty.Interval, time.Minute)).Sub(r.opts.Now())
+	wait := end.Add(empty.Offset + min(empty.Interval, time.Minute)).Sub(r.ruler.opts.Now())
 	if len(markers) > 0 && sleep(ctx, wait) {
-		if err := r.write(ctx, markers); err != nil {
+		if err := r.ruler.write(ctx, markers); err != nil {
 			r.log.Warn("failed to end the series of a deleted group", "err", err)
 		}
 	}
@@ -395,10 +395,10 @@ func (r *runner) deleteObjects(ctx context.Context) error {
 	defer cancel()
 	objects := []string{checkpointPrefix + r.id, quarantinePrefix + r.id + fillSuffix}
 	// Do not delete objects in the format of a newer release.
-	if err := format.CheckObjects(ctx, r.opts.Bucket, objects...); err != nil {
+	if err := format.CheckObjects(ctx, r.ruler.opts.Bucket, objects...); err != nil {
 		return err
 	}
-	return bucket.Delete(ctx, r.opts.Bucket, objects...)
+	return bucket.Delete(ctx, r.ruler.opts.Bucket, objects...)
 }
 
 // shedError means that ingesters have refused some results for now, and stored the others.

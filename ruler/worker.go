@@ -25,7 +25,7 @@ import (
 // A gap is a range of a group's steps that must be computed again. Its kind says whether it belongs to the tenant's own
 // rules or to the GPU model, and one job of each kind runs at a time. A note tells the tenant about skipped steps.
 type worker struct {
-	*Ruler
+	ruler    *Ruler
 	tenant   string
 	schedule schedule
 	jobs     [numGapKinds]*job
@@ -84,7 +84,7 @@ func (r *Ruler) ownsQueue(name string) bool {
 
 func (r *Ruler) newWorker(tenant string) *worker {
 	s := schedule{modelID: modelID(tenant), aliases: r.cfg.Aliases, unit: min(r.cfg.Interval, time.Minute)}
-	return &worker{Ruler: r, tenant: tenant, schedule: s}
+	return &worker{ruler: r, tenant: tenant, schedule: s}
 }
 
 // run returns once there is nothing left to do or to remember, or the queue has another owner.
@@ -96,20 +96,20 @@ func (w *worker) run(ctx context.Context) {
 	defer w.setGauge(0)
 	finished := make(chan gapKind, numGapKinds)
 	poll := time.After(0)
-	for ctx.Err() == nil && w.ownsQueue(w.tenant) {
+	for ctx.Err() == nil && w.ruler.ownsQueue(w.tenant) {
 		select {
 		case <-ctx.Done():
 		case kind := <-finished:
 			w.finish(ctx, kind)
 		case <-poll:
 			err := errors.Join(w.read(ctx), w.save(ctx))
-			w.fail(ctx, "recompute", "failed to update the queue of late samples", err, "tenant", w.tenant)
+			w.ruler.fail(ctx, "recompute", "failed to update the queue of late samples", err, "tenant", w.tenant)
 			// Any remaining gap is in one of w.objects. Senders are tracked only in memory, so the worker must outlast them.
 			idle := len(w.objects) == 0 && len(w.notes) == 0 && len(w.schedule.senders) == 0
 			if err == nil && idle {
 				return
 			}
-			poll = time.After(w.cfg.PollInterval)
+			poll = time.After(w.ruler.cfg.PollInterval)
 		}
 		for kind := range numGapKinds {
 			if work := w.nextJob(ctx, kind); work != nil {
@@ -124,28 +124,28 @@ func (w *worker) run(ctx context.Context) {
 }
 
 func (w *worker) setGauge(n int) {
-	w.metrics.gaps.Add(float64(n - w.gauge))
+	w.ruler.metrics.gaps.Add(float64(n - w.gauge))
 	w.gauge = n
 }
 
 // read updates the schedule with the tenant's groups, and with the new objects of its queue.
 func (w *worker) read(ctx context.Context) error {
-	w.schedule.expireSenders(w.opts.Now())
-	queues, err := late.List(ctx, w.opts.Bucket, w.tenant)
+	w.schedule.expireSenders(w.ruler.opts.Now())
+	queues, err := late.List(ctx, w.ruler.opts.Bucket, w.tenant)
 	if err != nil || len(queues) == 0 {
 		return err
 	}
 	// Ruler.gaps also calls read on a querier, where no poll keeps the stored groups current.
-	if !w.cfg.Evaluates {
-		if err := w.source.sync(ctx, w.tenant); err != nil {
+	if !w.ruler.cfg.Evaluates {
+		if err := w.ruler.source.sync(ctx, w.tenant); err != nil {
 			return err
 		}
 	}
-	groups, errs := w.source.groups(w.tenant)
+	groups, errs := w.ruler.source.groups(w.tenant)
 	// Overrides are the tenant's groups that change the GPU model. They run as part of the model's group.
 	groups, overrides := splitOverrides(groups)
-	if w.model != nil {
-		w.schedule.model = w.model.Spec(overrides, w.source.exporters(w.tenant)).Recording()
+	if w.ruler.model != nil {
+		w.schedule.model = w.ruler.model.Spec(overrides, w.ruler.source.exporters(w.tenant)).Recording()
 		groups = append(groups, w.schedule.model.Group)
 	}
 	w.loadErr = errors.Join(errs...)
@@ -158,10 +158,10 @@ func (w *worker) read(ctx context.Context) error {
 		if slices.Contains(w.objects, name) {
 			continue
 		}
-		entries, err := late.Read(ctx, w.opts.Bucket, name)
+		entries, err := late.Read(ctx, w.ruler.opts.Bucket, name)
 		// Another worker's save has moved the object's gaps to a newer one, so list again. Mark the object as read
 		// first: a cached listing may keep showing it, and the recursion must end.
-		if err != nil && w.opts.Bucket.IsObjNotFoundErr(err) {
+		if err != nil && w.ruler.opts.Bucket.IsObjNotFoundErr(err) {
 			w.objects = append(w.objects, name)
 			w.changed = true
 			return w.read(ctx)
@@ -169,8 +169,8 @@ func (w *worker) read(ctx context.Context) error {
 		if err != nil && !errors.Is(err, late.ErrCorrupt) {
 			return err
 		}
-		w.fail(ctx, "recompute", "ignoring late samples", err)
-		w.schedule.add(entries, w.opts.Now())
+		w.ruler.fail(ctx, "recompute", "ignoring late samples", err)
+		w.schedule.add(entries, w.ruler.opts.Now())
 		w.objects = append(w.objects, name)
 		w.changed = true
 	}
@@ -182,8 +182,8 @@ func (w *worker) save(ctx context.Context) error {
 	if !w.changed && len(w.notes) == 0 {
 		return nil
 	}
-	err := w.addNotes(ctx, w.tenant, append(w.schedule.laggingSenders(), w.notes...))
-	w.fail(ctx, "recompute", "failed to save notes", err, "tenant", w.tenant)
+	err := w.ruler.addNotes(ctx, w.tenant, append(w.schedule.laggingSenders(), w.notes...))
+	w.ruler.fail(ctx, "recompute", "failed to save notes", err, "tenant", w.tenant)
 	if err == nil {
 		w.notes = nil
 	}
@@ -194,14 +194,14 @@ func (w *worker) save(ctx context.Context) error {
 		remaining.Gaps = append(remaining.Gaps, g.Gap)
 	}
 	old := w.objects
-	name, err := late.Add(ctx, w.opts.Bucket, w.tenant, remaining)
+	name, err := late.Add(ctx, w.ruler.opts.Bucket, w.tenant, remaining)
 	if err != nil {
 		return err
 	}
 	if name != "" { // Without gaps, Add writes no object.
 		w.objects = append(w.objects, name)
 	}
-	if err := bucket.Delete(ctx, w.opts.Bucket, old...); err != nil {
+	if err := bucket.Delete(ctx, w.ruler.opts.Bucket, old...); err != nil {
 		return err
 	}
 	w.objects = w.objects[len(old):]
@@ -212,7 +212,7 @@ func (w *worker) save(ctx context.Context) error {
 // nextJob returns the work of a kind to start, or nil. It cancels a job that is obsolete or in the way.
 func (w *worker) nextJob(ctx context.Context, kind gapKind) (work func()) {
 	s := &w.schedule
-	now := w.opts.Now()
+	now := w.ruler.opts.Now()
 	// A correction for a lagging sender gives way to an ordinary one, because Ruler.modelBackfills admits only one.
 	yields := kind == laggingGap && w.jobs[modelGap] != nil
 	if j := w.jobs[kind]; j != nil && (yields || s.rulesOf(j.gaps[0]) == nil) {
@@ -243,8 +243,8 @@ func (w *worker) nextJob(ctx context.Context, kind gapKind) (work func()) {
 	w.jobs[kind] = j
 	return func() {
 		defer j.cancel()
-		w.metrics.jobs.Inc()
-		defer w.metrics.jobs.Dec()
+		w.ruler.metrics.jobs.Inc()
+		defer w.ruler.metrics.jobs.Dec()
 		err := w.compute(ctx, j)
 		if ctx.Err() == nil { // A canceled job does not count as a failure.
 			j.err = err
@@ -277,13 +277,13 @@ func (w *worker) compute(ctx context.Context, j *job) error {
 
 func (w *worker) finish(ctx context.Context, kind gapKind) {
 	j := w.jobs[kind]
-	w.fail(ctx, "recompute", "failed to compute past steps, will retry", j.err,
+	w.ruler.fail(ctx, "recompute", "failed to compute past steps, will retry", j.err,
 		"tenant", w.tenant, "group", j.group.Name, "from", cliutil.Time(j.From))
 	for _, n := range j.notes {
-		w.opts.Logger.Warn("leaving past steps as they are", "tenant", w.tenant, "group", j.group.Name,
+		w.ruler.opts.Logger.Warn("leaving past steps as they are", "tenant", w.tenant, "group", j.group.Name,
 			"from", cliutil.Time(n.From), "to", cliutil.Time(n.To), "reason", n.Reason)
 	}
-	w.schedule.finish(j, w.opts.Now())
+	w.schedule.finish(j, w.ruler.opts.Now())
 	w.notes = append(w.notes, j.notes...)
 	w.jobs[kind] = nil
 	w.changed = true
