@@ -244,7 +244,8 @@ func TestAliasesInBlocksMatchHead(t *testing.T) {
 		for gpu := range int64(6) {
 			upgrade := int64(midnight + (24+gpu*4)*hour)
 			for at := from + gpu; at < to; at += 60_000 {
-				busy := float64((at/60_000*7 + gpu) % 101)
+				const risePerMinute, percentages = 7, 101 // A sawtooth that takes every value from 0 to 100.
+				busy := float64((at/60_000*risePerMinute + gpu) % percentages)
 				used := float64((at - midnight) / 10)
 				host := "Hostname"
 				names := []string{util, energy}

@@ -104,26 +104,41 @@ type irregularSeries struct {
 	values []float64
 }
 
+// irregularOdds says how rare the events of an irregularSeries are: each happens at one in so many samples.
+type irregularOdds struct {
+	disruption int // For each of a gap, a stale marker and a counter reset.
+	peak       int
+}
+
 func generateIrregular(rng *rand.Rand, from, to int64) (all []irregularSeries) {
-	for i := range 30 {
-		name := irregularMetrics[i%5]
+	const (
+		seriesPerMetric = 6
+		seriesWithNaNs  = 7 // The second series of irregular_total.
+		fiveMinutes     = 300_000
+	)
+	withinHour := irregularOdds{disruption: 400, peak: 10_020}
+	onTheHour := irregularOdds{disruption: 8, peak: 24}
+
+	for i := range seriesPerMetric * len(irregularMetrics) {
+		name := irregularMetrics[i%len(irregularMetrics)]
+		gpu := i / len(irregularMetrics)
 		s := irregularSeries{
-			labels: labelSet("__name__", name, "cluster", string(rune('a'+i%3)), "gpu", strconv.Itoa(i/5)),
+			labels: labelSet("__name__", name, "cluster", string(rune('a'+i%3)), "gpu", strconv.Itoa(gpu)),
 		}
 		interval := []int64{15_000, 30_000, 20_000, 60_000}[rng.IntN(4)]
 		at := from + rng.Int64N(2)*rng.Int64N(interval)
 		v := 0.
 		for ; at < to; at += interval {
-			oneIn := 400
+			odds := withinHour
 			if boundary := downsample.IntervalEnd(at, hour); boundary-at < interval && rng.IntN(2) == 0 {
 				at = boundary // make events likelier on hour and day boundaries
-				oneIn = 8
+				odds = onTheHour
 			}
-			switch rng.IntN(oneIn) {
+			switch rng.IntN(odds.disruption) {
 			case 0: // a gap, possibly ending on an interval boundary
 				at += rng.Int64N(3 * hour)
 				if rng.IntN(2) == 0 {
-					at = downsample.IntervalEnd(at, 300_000) + rng.Int64N(2)*rng.Int64N(2)
+					at = downsample.IntervalEnd(at, fiveMinutes) + rng.Int64N(2)*rng.Int64N(2)
 				}
 			case 1: // the series ends
 				s.times = append(s.times, at)
@@ -133,7 +148,7 @@ func generateIrregular(rng *rand.Rand, from, to int64) (all []irregularSeries) {
 			case 2: // a counter reset
 				v = 0
 			}
-			if boundary := downsample.IntervalEnd(at, 300_000); boundary-at < interval && rng.IntN(10) == 0 {
+			if boundary := downsample.IntervalEnd(at, fiveMinutes); boundary-at < interval && rng.IntN(10) == 0 {
 				at = boundary
 			}
 			switch name {
@@ -144,7 +159,7 @@ func generateIrregular(rng *rand.Rand, from, to int64) (all []irregularSeries) {
 			case "irregular_total":
 				v += float64(rng.IntN(3)) / 8
 				// Only one of the counters has NaNs.
-				if i == 7 && rng.IntN(50) == 0 {
+				if i == seriesWithNaNs && rng.IntN(50) == 0 {
 					s.times = append(s.times, at)
 					s.values = append(s.values, math.NaN())
 					continue
@@ -159,7 +174,7 @@ func generateIrregular(rng *rand.Rand, from, to int64) (all []irregularSeries) {
 			}
 			s.times = append(s.times, at)
 			s.values = append(s.values, v)
-			if name == util && rng.IntN(oneIn*oneIn/16+20) == 0 {
+			if name == util && rng.IntN(odds.peak) == 0 {
 				s.values[len(s.values)-1] = 808_334_905 // a rare peak
 			}
 		}

@@ -26,8 +26,9 @@ func TestTableOfIrregularLabels(t *testing.T) {
 	for row := range ids {
 		ls := map[string]string{}
 		for range rng.IntN(12) {
-			// Early rows have many distinct names. "A" sorts before __name__, and "a" after it.
-			name := fmt.Sprint([]string{"A", "a"}[rng.IntN(2)], rng.IntN(1+tableGroupRows/(1+row)))
+			distinctNames := 1 + tableGroupRows/(1+row) // Early rows have many.
+			// "A" sorts before __name__, and "a" after it.
+			name := fmt.Sprint([]string{"A", "a"}[rng.IntN(2)], rng.IntN(distinctNames))
 			ls[name] = fmt.Sprint(rng.Int())
 			names[name] = true
 		}
