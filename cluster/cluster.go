@@ -2,8 +2,8 @@
 // connections to peers. It feeds gossip and the registry (a directory in the bucket with one entry per ingester) to
 // package state, and publishes the result as views for distributors, queriers and compactors.
 //
-// The package maintains one invariant: an ingester's registry entry lists the slot (a hash partition of the series; see
-// package slots) of every sample that the ingester has acknowledged and that queriers cannot yet read from the bucket.
+// The package maintains one invariant: an ingester's registry entry lists the [slots.Slot] of every sample that the
+// ingester has acknowledged and that queriers cannot yet read from the bucket.
 // Queriers can therefore tell when a result may be incomplete. See docs/design/replication.md.
 package cluster
 

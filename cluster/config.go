@@ -95,7 +95,6 @@ func isLoopback(address string) bool {
 }
 
 // clusterID identifies the cluster in the registry. It includes the replication factor, on which quorum reads depend.
-// The registry is the directory in the bucket that has an entry for every ingester.
 func (cfg *Config) clusterID() string {
 	return fmt.Sprintf("%s, replication factor %d", cfg.ClusterName, cfg.ReplicationFactor)
 }

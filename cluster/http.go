@@ -34,7 +34,6 @@ type clusterStatus struct {
 }
 
 // slotStatus counts slots by how many of the ingesters assigned to them accept writes.
-// Each series is hashed to a slot, which is the unit of assignment; see package slots.
 type slotStatus struct {
 	Total       int `json:"total"`
 	Healthy     int `json:"healthy"`     // All of them.

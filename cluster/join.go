@@ -30,8 +30,8 @@ func (c *Cluster) Activate(ctx context.Context) error {
 	return c.markActive()
 }
 
-// ensureRegistered blocks until the ingester has an entry in the registry (a directory in the bucket) and queriers have
-// had time to see it. Otherwise the ingester could accept samples that no querier would ask it for.
+// ensureRegistered blocks until the ingester has an entry in the registry and queriers have had time to see it.
+// Otherwise the ingester could accept samples that no querier would ask it for.
 func (c *Cluster) ensureRegistered(ctx context.Context) error {
 	// Tell the ingester which slots it had registered before the restart. It accepts new series only in those.
 	c.registration.restoreAnnounced()

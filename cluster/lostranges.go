@@ -10,10 +10,10 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// If a write quorum of the ingesters of a slot (a hash partition of the series) loses its data, recovery cannot bring
-// back every sample. Each member derives the affected time range from the losses that ingesters record in the registry,
-// a directory in the bucket. Before resolveLoss clears any of those losses, the range gets a registry entry of its own,
-// which stays until an operator dismisses it.
+// If a write quorum of the ingesters of a slot loses its data, recovery cannot bring back every sample. Each member
+// derives the affected time range from the losses that ingesters record in the registry.
+// Before resolveLoss clears any of those losses, the range gets a registry entry of its own, which stays until an
+// operator dismisses it.
 
 // LostRanges returns the time ranges in which acknowledged samples may be permanently missing.
 func (c *Cluster) LostRanges() []series.LostRange { return c.current.Load().LostRanges }

@@ -20,19 +20,16 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// registration maintains the local ingester's entry in the registry (a directory in the bucket), which tells queriers
-// what data the ingester may have, and the related files on disk. Only this process writes the entry, but peers may
-// remove it. Updates are ordered so that the entry remains correct after a crash at any point:
+// registration maintains the local ingester's entry in the registry, which tells queriers what data the ingester may
+// have, and the related files on disk. Only this process writes the entry, but peers may remove it. Updates are ordered
+// so that the entry remains correct after a crash at any point:
 //
 //   - Queriers get time to see a slot in the entry before its first series is accepted, and new series are
 //     rejected before the slot is removed. See announce.go, which also defines the held, required and announced slots.
-//   - The upload watermark (the time before which all samples are in the bucket) is lowered in the entry before older
-//     samples are accepted, and raised in the entry only after the ingester enforces the higher value; see
-//     watermark.go.
+//   - The upload watermark is lowered in the entry before older samples are accepted, and raised in the entry only
+//     after the ingester enforces the higher value; see watermark.go.
 //   - A new ingester's entry stops saying that it is empty before the first write is accepted; see empty.go.
 //   - Data loss stays recorded on disk or in the entry until recovery completes.
-//
-// A slot is a hash partition of the series; see package slots.
 //
 // Lock order: writeLock, then lossMu.
 type registration struct {

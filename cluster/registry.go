@@ -21,7 +21,7 @@ const (
 	idleReadInterval = 5 * time.Minute
 )
 
-// registryCopy is a copy of the registry, the directory in the bucket that has an entry for every ingester.
+// registryCopy is a copy of the registry; see package [registry].
 type registryCopy struct {
 	entries []registry.Entry
 	readAt  time.Time // When the read started; zero before the first read.

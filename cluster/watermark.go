@@ -11,11 +11,10 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// An ingester's upload watermark is the time before which all of its samples are visible in the bucket, so queries for
-// older data do not need the ingester. Queriers read the published watermark from the ingester's registry entry. The
-// ingester itself checks samples against the enforced watermark, which is never below the published one, and lowers
-// both before it accepts an older sample. An entry read after a query started is therefore correct for every sample
-// acknowledged before the query.
+// Queries for data before an ingester's [registry.Entry.Watermark] do not need the ingester. Queriers read the
+// published watermark from the ingester's registry entry. The ingester itself checks samples against the enforced
+// watermark, which is never below the published one, and lowers both before it accepts an older sample. An entry read
+// after a query started is therefore correct for every sample acknowledged before the query.
 
 // restoreWatermark adopts the watermark that the previous process published in its registry entry e, which is nil if
 // the entry is missing or unreadable. The caller must hold writeLock.

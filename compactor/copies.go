@@ -14,8 +14,7 @@ import (
 // Nearly every dashboard includes today, which is not compacted until tomorrow morning. Meanwhile, each base range that
 // has settled is treated like a small day: it is deduplicated, and then projected. The results are disposable.
 //
-// A base range is the time range of an uploaded block, normally 2h. A projection holds each series' value at every
-// fifth minute. A disposable block only speeds up queries, and a day is open while uploads for it are still expected.
+// A day is open while uploads for it are still expected.
 
 // copyJob writes the next disposable copy of a base range.
 type copyJob struct {

@@ -22,8 +22,7 @@ func (j rewriteJob) describe() string { return "rewrite block " + j.original.Nam
 
 func (j rewriteJob) plan(c *Compactor, t *tenantView, w *workspace) (out output) {
 	period := t.periods.Of(j.original)
-	// A partial block is a downsampled one that omits the aggregates of some metrics to save space. It still has
-	// projections (the values at each multiple of 5m) of those metrics, so it is rebuilt from the raw samples.
+	// A partial block still has projections of the metrics that it omits, so it is rebuilt from the raw samples.
 	if raw := period.ProjectedFrom(j.original); raw != nil && j.forRetention {
 		retained := raw.WithoutTombstones().Without(j.Expired...)
 		return output{Plan: build.PlanLike(w.open(retained)[0], j.Manifest)}

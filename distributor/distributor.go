@@ -21,7 +21,7 @@ import (
 // Appender stores validated batches. It is a local ingester or, in a cluster, a replicate.Replicator.
 type Appender interface {
 	// Append stores b for the tenant. Entries are in request order, and a series may appear in several of them. Append
-	// counts every sample in res, which is initially empty, as stored, rejected (permanently) or shed (to be retried).
+	// counts every sample in res, which is initially empty, as stored, rejected or shed.
 	// It sets each Entry.Ref to the series reference that the caller should pass for that series next time.
 	//
 	// An error means that none of b is acknowledged. Its series.Kind determines the HTTP status: Unavailable and

@@ -597,7 +597,7 @@ func (d *Distributor) commit(ctx context.Context, t *tenantState, req *request, 
 		d.noteLate(t.name, req)
 	}
 
-	// Refund the shed (temporarily rejected) samples, because they are charged again when the sender retries them.
+	// Refund the shed samples, because they are charged again when the sender retries them.
 	t.limiter.charge(d.now(), -res.Shed)
 	accounted := res.Samples + res.Histograms + res.Rejected.Total() + res.Shed
 	if accounted != sent {

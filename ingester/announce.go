@@ -8,10 +8,9 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// announcement is the set of slots (hash partitions of the series) that this ingester has published to queriers. A
-// querier only contacts ingesters that it expects to have data, so samples in an unannounced slot would silently be
-// missing from results. New series in a slot are therefore rejected until its announcement has had time to reach every
-// querier.
+// announcement is the set of slots that this ingester has published to queriers. A querier only contacts ingesters that
+// it expects to have data, so samples in an unannounced slot would silently be missing from results. New series in a
+// slot are therefore rejected until its announcement has had time to reach every querier.
 type announcement struct {
 	current  slots.Set // In effect before nextFrom.
 	next     slots.Set // In effect starting at nextFrom.

@@ -17,17 +17,14 @@ import (
 )
 
 // This file is the write path. A batch consists of entries, each with the samples and exemplars of one series. Unless
-// the whole request fails, each sample of an identifiable series has one of three outcomes:
+// the whole request fails, each sample of an identifiable series is stored, rejected or shed; see
+// [series.AppendResult]. A sample also counts as stored if an identical one was stored before.
 //
-//   - stored: it has been added to the head, or an identical sample was stored before;
-//   - rejected: a retry would not help, for example because the sample is too old;
-//   - shed: there is no room for it yet, and the client should retry.
-//
-// Checkpoints and cuts (which move samples from the head to blocks) wait for every open head.Appender, and hold up new
-// ones meanwhile. Slow steps therefore run before batchAppender.begin, or inside batchAppender.pause.
+// Checkpoints and cuts wait for every open head.Appender, and hold up new ones meanwhile. Slow steps therefore run
+// before batchAppender.begin, or inside batchAppender.pause.
 
 // Append stores b for tenant and records the outcome of each sample in res. If it returns nil, every sample that res
-// counts as stored is in the WAL, even if other samples were shed, that is, rejected with the retryable res.ShedErr.
+// counts as stored is in the WAL, even if other samples were shed.
 //
 // An error fails the whole request, although some of it may have been stored. Retrying is safe because samples that are
 // already stored are recognized as duplicates.

@@ -91,8 +91,7 @@ func (h *tenantHead) restore() error {
 	dir := filepath.Join(h.dir, exemplarsDir)
 	h.exemplars = openExemplarStore(dir, h.ing.cfg.MaxExemplars, h.oldestLocal(), h.ing.now(), h.log)
 	h.limiter.head = h.db
-	// Queriers must keep asking this ingester for the slots (hash partitions of the series) of the blocks that are not
-	// yet visible in the bucket.
+	// Queriers must keep asking this ingester for the slots of the blocks that are not yet visible in the bucket.
 	return h.shipper.addBlockSlots(h.db.Blocks(), h.ing.held.add)
 }
 

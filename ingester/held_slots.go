@@ -18,7 +18,6 @@ import (
 
 // heldSlots tracks the slots for which this ingester has samples that queriers may not be able to
 // read from the bucket yet. It can include slots that the ingester no longer owns.
-// A slot is the unit by which series are sharded among ingesters; see package slots.
 //
 // When in doubt, a slot is included. An extra slot costs an unnecessary request, and can fail a query if this ingester
 // and another are both down. A missing slot makes results silently incomplete.

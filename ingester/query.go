@@ -87,7 +87,7 @@ func (h *tenantHead) skippable(blocks series.BlockSet) series.BlockSet {
 	ranges := block.Ranges(h.ing.cfg.BlockDuration.Milliseconds())
 	for _, b := range h.db.Blocks() {
 		meta := b.Meta()
-		// As in build.split, a block within one base range (normally 2h) is uploaded whole. Any other is cut into days.
+		// As in build.split, a block within one base range is uploaded whole. Any other is cut into days.
 		inOnePiece := meta.MaxTime <= ranges.Base(meta.MinTime).To
 		if blocks.Has(meta.ULID) && inOnePiece {
 			skip[meta.ULID] = struct{}{}

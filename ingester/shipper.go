@@ -279,7 +279,6 @@ func (s *shipper) verifyUploads(ctx context.Context, db *head.Head, force bool) 
 
 // markMissing marks a block as not uploaded. To make queriers read it from this ingester again, it also lowers the
 // watermark and adds the block's slots to HeldSlots.
-// The watermark is the time before which queriers expect all of this ingester's samples to be in the bucket.
 func (s *shipper) markMissing(ctx context.Context, b *tsdb.Block) error {
 	id := b.Meta().ULID
 	uploaded := s.state(id).Uploaded

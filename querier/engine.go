@@ -204,8 +204,7 @@ func (q *query) attempt(
 	defer scans.close()
 
 	root := q.plan(ctx, parsed)
-	// vectorize rewrites the plan to read projections (precomputed values at fixed steps) where it can; see
-	// projections.go.
+	// vectorize rewrites the plan to read projections where it can; see projections.go.
 	if q.run == nil && !q.isCutBySeries() { // The shards of a split query and their merge must agree on the plan.
 		root = scans.vectorize(ctx, root)
 	}

@@ -14,10 +14,9 @@ import (
 	"github.com/varvedb/varve/querier/vector"
 )
 
-// A projection holds the values of a period's series at fixed instants; see projections.go. An upgrade of an exporter
-// can rename a metric (an alias) or a label (a spelling, such as Hostname and hostname), and a query sees the old and
-// the new series as one. A scan of projections cannot merge the two, but rarely has to: in most periods, each series is
-// stored under one metric name and one spelling, and only needs renaming.
+// An upgrade of an exporter can rename a metric (an alias) or a label (a spelling, such as Hostname and hostname), and
+// a query sees the old and the new series as one. A scan of projections cannot merge the two, but rarely has to: in
+// most periods, each series is stored under one metric name and one spelling, and only needs renaming.
 
 // projectedName is a name under which a period stores the metric of a scan.
 type projectedName struct {

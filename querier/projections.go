@@ -29,14 +29,12 @@ import (
 	"github.com/varvedb/varve/querier/vector"
 )
 
-// A projection stores what an instant selector returns at every fifth minute of a period. Those times are its instants.
-//
-// A projection is used only for a period in which it is known to give the same result as the usual read. Any doubt or
-// failure leaves that period to the usual read, which also reports errors and outages. See docs/design/projections.md.
+// An [encoding.Projection] is used only for a [catalog.Period] in which it is known to give the same result as the
+// usual read. Any doubt or failure leaves that period to the usual read, which also reports errors and outages. See
+// docs/design/projections.md.
 //
 // findProjections narrows down the periods of a scan while the query is planned. The executor then calls Open for each
 // that remains, and reads one vector per step.
-// A period is a compacted day, or two hours of a day that is not compacted yet.
 
 // projectedScan implements exec.Projection.
 type projectedScan struct {

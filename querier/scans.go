@@ -91,7 +91,7 @@ const maxProjectionHints = 3
 
 // noteVectorError records what the error of a vectorized attempt says about the next one, and reports whether the
 // error is one that reading fewer projections may avoid.
-// Projections hold precomputed results of instant selectors. They only speed up queries, so a retry can do without.
+// Projections only speed up queries, so a retry can do without.
 func (h *retryHints) noteVectorError(err error) bool {
 	unreadable, isUnreadable := errors.AsType[projectionError](err)
 	exceeded := errors.Is(err, budget.ErrExceeded)

@@ -40,7 +40,6 @@ const (
 )
 
 // progress tracks a group's evaluations and its checkpoint.
-// A gap is a range of steps that must be computed later, because they were missed or incomplete.
 type progress struct {
 	evaluated int64      // The last complete step, or 0.
 	takenOver bool       // That step was evaluated by another runner.

@@ -111,8 +111,8 @@ type Options struct {
 	OtherTenants func(ctx context.Context, tenant string) []string
 	// Ingestion, if set, returns the status of each distributor. The result may be valid in spite of an error.
 	Ingestion func(ctx context.Context, tenant string) ([]*clusterpb.IngestionStatusResponse, error)
-	// Reload makes all processes that query or write, including this one, list the tenant's blocks and fences again. A
-	// fence is a tombstone by which a backfill makes distributors reject the samples that it is about to replace.
+	// Reload makes all processes that query or write, including this one, list the tenant's blocks and fences again.
+	// See [backfill].
 	Reload        func(ctx context.Context, tenant string) error
 	ReplicaLabels func(tenant string) []string
 	Limits        tenant.LimitsFunc

@@ -24,8 +24,7 @@ const (
 // fill records steps that a tenant's own rules have missed or failed at. It only adds samples, by the path and within
 // the limits of live evaluation.
 func (w *worker) fill(ctx context.Context, j *job) error {
-	// A gap is a range of steps that a group has yet to compute; see gaps.go. schedule.take gives a fill exactly one,
-	// and the job covers its steps in [j.From, j.To).
+	// schedule.take gives a fill exactly one gap, and the job covers its steps in [j.From, j.To).
 	g := j.gaps[0]
 	if oldest := w.ruler.opts.Now().Add(-maxFillAge); j.From < oldest.UnixMilli() {
 		// Skip an hour more, or the rest of the gap would be too old again by the time of the next job.

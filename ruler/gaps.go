@@ -11,7 +11,7 @@ import (
 	"github.com/varvedb/varve/pkg/rules"
 )
 
-// A gap is a range of a group's steps that must be computed after live evaluation has passed them. It is closed by
+// A [late.Gap] is closed by
 //
 //   - a fill (fill.go), which adds the steps that a tenant's own rules have not recorded, and changes no sample, or
 //   - a correction (correct.go), which replaces steps of the GPU model that were missed or lacked late samples.

@@ -21,7 +21,6 @@ import (
 )
 
 // This file runs the GPU model live, and correct.go over the past. Package gpu has all of its logic and state.
-// A gap is a range of steps that is queued to be computed again; see package late.
 
 // modelPrincipal is who the work of the GPU model is charged to. No credential's name starts with a colon.
 const modelPrincipal = ":gpu-model"

@@ -22,8 +22,8 @@ import (
 // (see package late and gaps.go). It evaluates no alerts, so episodes that have ended page no one, and live
 // evaluation does not wait for it.
 //
-// A gap is a range of a group's steps that must be computed again. Its kind says whether it belongs to the tenant's own
-// rules or to the GPU model, and one job of each kind runs at a time. A note tells the tenant about skipped steps.
+// The kind of a [late.Gap] says whether it belongs to the tenant's own rules or to the GPU model, and one job of each
+// kind runs at a time. A note tells the tenant about skipped steps.
 type worker struct {
 	ruler    *Ruler
 	tenant   string

@@ -40,8 +40,8 @@ func describe(m *block.Manifest, others blocks) string {
 
 // HasMissingSamples reports whether m, a raw block from u.Adoptable, has a sample that is neither live nor deleted.
 //
-// Comparing Manifest.Sources, the IDs of the original TSDB blocks, is not enough. A flush that fails just before its
-// commit leaves a complete block behind, and the next flush uploads the same samples under a new source.
+// Comparing [block.Manifest.Sources] is not enough. A flush that fails just before its commit leaves a complete block
+// behind, and the next flush uploads the same samples under a new source.
 func (u Unknown) HasMissingSamples(
 	ctx context.Context, reader *scan.Reader, tenant string, m *block.Manifest,
 ) (bool, error) {

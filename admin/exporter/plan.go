@@ -56,7 +56,6 @@ func planDay(periods *catalog.Periods, tr block.TimeRange, replicaLabels []strin
 	if len(replicaLabels) > 0 {
 		candidates = nil
 		for _, period := range periods.Overlapping(tr) {
-			// A disposable block is a temporary copy that only speeds up queries until its day is compacted.
 			if m := period.Deduplicated.Block; m != nil && !m.Disposable {
 				candidates = append(candidates, m)
 			}

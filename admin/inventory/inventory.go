@@ -77,8 +77,7 @@ func (inv *Inventory) blocksAt(resolution string) (blocks []*block.Manifest) {
 	return slices.DeleteFunc(blocks, func(m *block.Manifest) bool { return resolutionName(m) != resolution })
 }
 
-// Values of Block.State. A disposable block is a copy that only speeds up queries. A retired block is no longer live,
-// but still has its files. See catalog.Listing.
+// Values of Block.State. See catalog.Listing.
 const (
 	stateLive        = "live"
 	stateDisposable  = "disposable"

@@ -95,7 +95,7 @@ func (inv *Inventory) Usage(ctx context.Context, r *scan.Reader, resolution, per
 func (inv *Inventory) measure(ctx context.Context, r *scan.Reader, blocks []*block.Manifest, u *Usage) error {
 	matchers := block.MetricSelector(u.Metric)
 	ranges := scan.FullRanges(blocks)
-	// A fragment is the metric's rows in one data file. There is no memory budget, and no pages are prefetched.
+	// There is no memory budget, and no pages are prefetched.
 	fragments, err := r.Fragments(ctx, nil, inv.tenant, matchers, ranges, math.MinInt64, scan.MaxTime, false)
 	if err != nil {
 		return err

@@ -42,8 +42,8 @@ type Manifest struct {
 	// From and To are the half-open time range in Unix milliseconds.
 	//
 	// INVARIANT: the time ranges of any two blocks are nested or disjoint, because every block spans exactly one base
-	// range (normally 2h; see Ranges), day or month. catalog.Live relies on this: it only looks for superseding
-	// blocks that cover its entire range.
+	// range (see [Ranges]), day or month. catalog.Live relies on this: it only looks for superseding blocks that cover
+	// its entire range.
 	From int64 `json:"from"`
 	To   int64 `json:"to"`
 	// Sources holds the IDs of the original TSDB blocks that the data came from, and of the tombstones already applied

@@ -17,7 +17,6 @@ func (m *Manifest) IsProjectionOnly() bool { return m.Disposable && m.Resolution
 
 // filesWithSamples returns the files that a deletion or retention must consider. Those include the projections of a
 // partial block, which have values that none of its data files has.
-// A projection holds each series' value at every fifth minute; see docs/design/projections.md.
 func (m *Manifest) filesWithSamples() []File {
 	if !m.Partial() {
 		return m.Data

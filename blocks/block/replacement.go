@@ -34,8 +34,8 @@ func (r *Replacement) Tombstone() *Tombstone {
 }
 
 // MayHaveSamples reports whether m, which overlaps tr, may have samples in it. A block that holds only recomputed
-// results spans a whole base range (normally 2h) or day, which often includes the present, but has samples only within
-// its Replacements. Without this check, live rules would need the bucket at each step.
+// results spans a whole base range or day, which often includes the present, but has samples only within its
+// Replacements. Without this check, live rules would need the bucket at each step.
 func (m *Manifest) MayHaveSamples(tr TimeRange) bool {
 	overlaps := func(r *Replacement) bool { return tr.Overlaps(TimeRange{r.From, r.To}) }
 	return !m.OnlyReplacements || slices.ContainsFunc(m.Replacements, overlaps)

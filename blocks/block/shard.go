@@ -23,9 +23,9 @@ type Shard struct {
 	// HA replicas. It may have had another writer, such as a rule, so the day's samples must stay as they were received.
 	MixedMetrics []string `json:"mixed_metrics,omitempty"`
 	SeriesTable  File     `json:"series_table,omitzero"`
-	// Projection holds what instant selectors return at every fifth minute; see encoding.Projection. Only a 5m block
-	// may have one. For each metric that it lists, it has all of the shard's series, of which there may be none. It can
-	// also list metrics whose aggregates the block omits; see Manifest.Partial.
+	// Projection is the file of the shard's [encoding.Projection]. Only a 5m block may have one. For each metric that
+	// it lists, it has all of the shard's series, of which there may be none. It can also list metrics whose aggregates
+	// the block omits; see Manifest.Partial.
 	Projection File `json:"projection,omitzero"`
 }
 

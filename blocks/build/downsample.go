@@ -29,8 +29,7 @@ func PlanLike(b Block, earlier *block.Manifest) *Plan {
 }
 
 // PlanProjection plans a disposable 5m block that has a projection of a base range, but no aggregates.
-// A projection holds each series' value at every fifth minute; see docs/design/projections.md. A base range is the time
-// range of an uploaded block, normally 2h.
+// See [encoding.Projection] and [block.Ranges].
 func PlanProjection(b Block) *Plan {
 	res, _ := downsample.ByWidth(encoding.InstantInterval)
 	p := planDownsample(b, res, omission{projectionOnly: true}, nil)
@@ -307,8 +306,8 @@ func (w *downsampleWriter) writeSeries(
 	if b.Distribution.Rounded {
 		w.manifest.Kinds[sections.metric] = block.KindRounded
 	}
-	// A series has three kinds of rows: an aggregate per interval, boundary samples (the raw samples of an interval's
-	// last seconds), and a value distribution for quantiles. See docs/design/downsampling.md.
+	// A series has three kinds of rows: an aggregate per interval, boundary samples, and a value distribution for
+	// quantiles. See docs/design/downsampling.md.
 	// The monotonic schema omits the columns that can be derived, but needs a data file of its own. A gauge's series
 	// stay in the ordinary file even if some of them happen never to decrease.
 	monotonic := !w.isGauge && b.Aggregates.Monotonic()

@@ -16,9 +16,9 @@ import (
 	"github.com/varvedb/varve/pkg/alias"
 )
 
-// A projection stores the value of each series at every 5m instant of a period, which is a day or a two-hour range.
-// The projection of a period is derived from its 5m aggregates as they are written, whether those are new or copied.
-// The last sample of an interval is what an instant selector returns at its end. See docs/design/projections.md.
+// The [encoding.Projection] of a period is derived from its 5m aggregates as they are written, whether those are new or
+// copied. The last sample of an interval is what an instant selector returns at its end. See
+// docs/design/projections.md.
 
 // minProjectedSeries returns the number of series in a period from which a metric is projected. A sharded block
 // projects all of its metrics, because its shards are written independently and must agree.

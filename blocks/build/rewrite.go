@@ -192,7 +192,7 @@ func (w *rewriter) writeMetric(ctx context.Context, metric string) error {
 	for i, b := range w.in.Blocks {
 		matchers := block.MetricSelector(metric)
 		full := scan.FullRanges([]*block.Manifest{b.Manifest})
-		// A fragment is the series of one metric in one data file. Read them without a memory budget, and prefetch.
+		// Read the fragments without a memory budget, and prefetch.
 		fragments, err := b.Reader.Fragments(ctx, nil, b.Tenant, matchers, full, math.MinInt64, scan.MaxTime, true)
 		if err != nil {
 			return err

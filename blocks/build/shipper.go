@@ -147,8 +147,8 @@ func (s Shipper) edit(meta tsdb.BlockMeta, tr block.TimeRange) catalog.Edit {
 	}
 }
 
-// split returns the time ranges of the blocks to write for b: the base range (normally 2h) that contains it or, if
-// there is none, every day that it overlaps.
+// split returns the time ranges of the blocks to write for b: the base range that contains it or, if there is none,
+// every day that it overlaps.
 func split(ranges block.Ranges, b tsdb.BlockMeta) []block.TimeRange {
 	tr := block.TSDBRange(b)
 	if base := ranges.Base(tr.From); tr.To <= base.To {

@@ -9,12 +9,8 @@ import (
 	"github.com/varvedb/varve/blocks/downsample"
 )
 
-// A block's sources are the IDs of the TSDB blocks that its samples came from, and of the tombstones applied to it. One
-// block supersedes another if it covers its time range and has all of its sources. A disposable block is a copy of a
-// base range that only speeds up queries until the day is compacted; see Listing.Disposable.
-
-// Period is the state of a UTC day, or of a base range (normally 2h) of a day that has not been compacted. Its parts
-// are derived from each other:
+// Period is the state of a UTC day, or of a base range (see [block.Ranges]) of a day that has not been compacted. Its
+// parts are derived from each other:
 //
 //	Received --> Deduplicated --> Aggregates (5m with the projection, and 1h)
 //

@@ -12,8 +12,7 @@ import (
 // Monday was compacted, Monday's parts (its deduplicated block and its aggregates) are outdated. Once Monday has lost
 // its HA replicas, it stays as it is.
 //
-// Period.Received holds the period's raw blocks as they arrived, and Period.Next those of the following hour. Sources
-// are the IDs of the uploads in a block. A part records the sources that it saw of that hour in its NextSources.
+// A part records the sources that it saw of the following hour in its NextSources.
 
 // Inputs returns the time range whose samples can change the parts.
 func (p *Period) Inputs() block.TimeRange {

@@ -10,9 +10,8 @@ import (
 
 // This file has what queries and exports ask of a period: which blocks have the series that they select.
 //
-// A Period is a day, or a shorter range of an uncompacted day. Its parts are the blocks derived from the received ones:
-// the deduplicated block, and the aggregates of each resolution. A block can lack series for two reasons: retention has
-// removed them, which its filters record (block.Manifest.Missing), or it is partial, and omits metrics to save space.
+// A block can lack series for two reasons: retention has removed them, which its filters record
+// (block.Manifest.Missing), or it is partial, and omits metrics to save space.
 
 // Read describes what a query wants of a period.
 type Read struct {
@@ -20,7 +19,6 @@ type Read struct {
 	// MaxResolution is the width of the coarsest aggregates that may be read, in milliseconds.
 	MaxResolution int64
 	// Projected is the selected metric, if a projection of it will do in place of aggregates.
-	// A projection holds each series' value at every fifth minute.
 	Projected string
 	// Dirty is set if ingesters or tombstones have changes to the selected series that no block reflects yet.
 	Dirty bool

@@ -8,10 +8,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 )
 
-// This file tells compaction and retention which parts of a period are due, and which blocks may go. The parts are
-// derived from each other: Received --> Deduplicated --> Aggregates; see Period. A block's sources are the IDs of the
-// uploads that it was built from, and of the tombstones purged from it. A block supersedes another if it covers its
-// time range and has all of its sources. Next is the hour after the period, which deduplication also reads.
+// This file tells compaction and retention which parts of a period are due, and which blocks may go. See [Period].
 
 // Merged returns the received block if there is only one and it spans the period, and otherwise nil.
 func (p *Period) Merged() *block.Manifest {
@@ -136,7 +133,7 @@ func (p *Period) DispensableReplicas() *block.Manifest {
 }
 
 // ProjectedFrom returns the raw block that is needed to rewrite the downsampled block m, or nil. A partial block needs
-// one, because its projections (values stored by time instead of by series) also cover the metrics that it omits.
+// one, because its projections also cover the metrics that it omits.
 func (p *Period) ProjectedFrom(m *block.Manifest) *block.Manifest {
 	if !m.Partial() || len(m.Projections()) == 0 || p.Deduplicated.State != Current {
 		return nil

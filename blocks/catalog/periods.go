@@ -7,10 +7,6 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 )
 
-// A period is a day, or a base range (normally 2h) of a day that has not been compacted; see Period. A block supersedes
-// another if it covers its time range and has all of its sources. Listing explains live, retired and disposable blocks.
-// If Manifest.Err is set, the manifest is unreadable, and only its name, range and resolution are known.
-
 // PeriodOptions is what the state of a period depends on, besides its blocks.
 type PeriodOptions struct {
 	// ReplicaLabels are the sorted labels by which HA replicas are to be deduplicated.

@@ -14,13 +14,6 @@ import (
 	tsdbenc "github.com/prometheus/prometheus/tsdb/encoding"
 )
 
-// A projection holds what an instant selector returns at every fifth minute of a day, ordered by time instead of by
-// series. Instants are numbered from 1, at 00:05, to LastInstant, at 24:00. Instant 0 holds the samples at exactly
-// 00:00, including stale markers, which take precedence over the last instant of the day before. The projection of
-// a shorter block counts instants from its own start, and leaves the later ones empty.
-//
-// The format is specified in docs/reference/storage-format.md.
-
 const (
 	// InstantInterval is the time between two instants, and the lookback delta that they assume, in milliseconds.
 	InstantInterval = 5 * 60_000
@@ -60,6 +53,13 @@ func pageInstants(page int) (instants []int) {
 }
 
 // Projection is an open projection file. It holds only the directory, and is safe for concurrent use.
+//
+// A projection holds what an instant selector returns at every fifth minute of a day, ordered by time instead of by
+// series. Instants are numbered from 1, at 00:05, to LastInstant, at 24:00. Instant 0 holds the samples at exactly
+// 00:00, including stale markers, which take precedence over the last instant of the day before. The projection of
+// a shorter block counts instants from its own start, and leaves the later ones empty.
+//
+// The format is specified in docs/reference/storage-format.md, and its use in docs/design/projections.md.
 type Projection struct {
 	size    int64
 	indexes map[string]blob // By metric.

@@ -8,9 +8,8 @@ import (
 	"slices"
 )
 
-// ProjectionWriter writes a projection, one metric at a time. A projection holds the value of each series at every
-// fifth minute (instant) of a day; see projection.go. A metric's series are divided into parts, and a part's instants
-// into pages. Each page is two blobs: a bitmap per instant of the series that have a value, and those values.
+// ProjectionWriter writes a [Projection], one metric at a time. A metric's series are divided into parts, and a part's
+// instants into pages. Each page is two blobs: a bitmap per instant of the series that have a value, and those values.
 type ProjectionWriter struct {
 	// MaxPartValues is the number of values after which the next series starts a new part. It bounds the writer's memory.
 	MaxPartValues int

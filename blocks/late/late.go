@@ -32,7 +32,8 @@ type Samples struct {
 	Example string `json:"example,omitempty"`
 }
 
-// Gap is an evaluation gap: a range of a rule group's steps that have yet to be computed.
+// Gap is an evaluation gap: a range of a rule group's steps that must be computed after live evaluation has passed
+// them, because they were missed or their inputs were incomplete.
 type Gap struct {
 	Group string `json:"group"`
 	From  int64  `json:"from"`

@@ -196,8 +196,8 @@ func (c *Cursor) appendAggregates(dst *downsample.Aggregates, first int64, n int
 	return nil
 }
 
-// Distribution replaces dst with the unmasked value distributions (daily counts of each value) of rr that overlap
-// [mint, maxt]. It reads the minutes and the sample counts only if requested, and leaves them empty otherwise.
+// Distribution replaces dst with the unmasked value distributions of rr that overlap [mint, maxt]. It reads the minutes
+// and the sample counts only if requested, and leaves them empty otherwise.
 func (c *Cursor) Distribution(
 	rr source.Ref, mint, maxt int64, minutes, counts bool, dst *downsample.Distribution,
 ) (err error) {

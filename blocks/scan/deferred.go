@@ -13,8 +13,7 @@ import (
 
 // Under churn, a long query reads tens of millions of series. Listing them all beforehand would take gigabytes, so a
 // selection defers that for a large fragment: it keeps the search instead, and its streams repeat that a part at a
-// time. A part is a few thousand consecutive series in a metric's index; see encoding.Part.
-// A fragment is one metric's data in one file. A search's rows field is a mask over the block's series table, with one
+// time. See [Fragment] and [encoding.Part]. A search's rows field is a mask over the block's series table, with one
 // byte per label set, or nil to select all. Fragment.rows, in contrast, counts rows of the data file.
 
 const (

@@ -204,7 +204,7 @@ func (l *labelLookup) searchMetrics(ctx context.Context, m *block.Manifest, matc
 	if err != nil || t == nil {
 		return err
 	}
-	// A fragment is one metric in one file. Both callbacks return whether to continue.
+	// Both callbacks return whether to continue.
 	return t.eachSection(ctx, FullRanges([]*block.Manifest{m})[0], matchers, func(frag *Fragment) (bool, error) {
 		if !l.isMissing(frag.Metric) {
 			return true, nil

@@ -44,7 +44,7 @@ func (r *Reader) Metrics(tenant string, m *block.Manifest, mint, maxt int64) *Me
 func (r *MetricReader) Select(ctx context.Context, metric string, matchers ...*labels.Matcher) error {
 	matchers = append(block.MetricSelector(metric), matchers...)
 	ranges := FullRanges([]*block.Manifest{r.block})
-	// A fragment is the metric's rows in one data file. There is no memory budget, and the pages are prefetched.
+	// There is no memory budget, and the pages are prefetched.
 	fragments, err := r.reader.Fragments(ctx, nil, r.tenant, matchers, ranges, r.mint, r.maxt, true)
 	if err != nil {
 		return err

@@ -144,7 +144,6 @@ func (t *SeriesTable) prefetchIndexes(
 }
 
 // prefetchPages fetches the pages that hold the series of the fragments, which must belong to the table.
-// A fragment is one metric's rows in one data file.
 func (t *SeriesTable) prefetchPages(ctx context.Context, fragments []*Fragment) error {
 	r := t.reader.newRound(ctx, t.tenant)
 	ctx, cancel := context.WithCancel(ctx)
@@ -193,8 +192,7 @@ func (f *Fragment) prefetchColumns() []encoding.Column {
 // PrefetchVectors fetches what Vectors needs to read the given instants and labels. It fails if the index of one of the
 // day's projections is unreadable.
 //
-// A projection holds the values of series at instants, five minutes apart; see encoding/projection.go. At the last
-// instant, midnight, the samples in instant 0 of req.Next take precedence.
+// At the last instant, midnight, the samples in instant 0 of req.Next take precedence.
 func (r *Reader) PrefetchVectors(ctx context.Context, req VectorRequest, instants []int, names []string) error {
 	var pages []int
 	for _, instant := range instants {

@@ -15,9 +15,8 @@ import (
 	"github.com/varvedb/varve/blocks/encoding"
 )
 
-// A projection is a second copy of a block's values, ordered by time instead of by series; see
-// docs/design/projections.md. Each shard has its own. Its index divides a metric into parts, each with consecutive
-// series. A series is identified by its row in the shard's series table, which holds the labels.
+// Each shard has its own [encoding.Projection]. Its index divides a metric into parts, each with consecutive series. A
+// series is identified by its row in the shard's series table, which holds the labels.
 
 // projectedShard is one metric in the projection of a shard.
 type projectedShard struct {
@@ -161,7 +160,7 @@ func (s *projectedShard) selectRows(
 }
 
 // projectsOmitted reports whether the projections of a partial block have a series that satisfies matchers, of a metric
-// that the block has no aggregates of. A partial block is a downsampled block that omits some metrics to save space.
+// that the block has no aggregates of. See [block.Manifest.Partial].
 //
 // A corrupt projection may hold a deleted series, so here it makes the block count as corrupt. The block is then
 // rebuilt, which loses nothing, because a partial block has no data of its own.

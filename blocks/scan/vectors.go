@@ -16,8 +16,8 @@ import (
 	"github.com/varvedb/varve/pkg/budget"
 )
 
-// A projection holds the value of each series at every fifth minute, its "instants"; see encoding.Projection. This file
-// speaks of days and midnight, but the same holds for a projected two-hour range and its end.
+// This file reads the instants of an [encoding.Projection]. It speaks of days and midnight, but the same holds for a
+// projected two-hour range and its end.
 //
 // A series has up to four indexes:
 //

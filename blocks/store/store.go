@@ -82,7 +82,6 @@ func (s *Store) Blocks(ctx context.Context, tenant string) ([]tsdb.BlockMeta, er
 
 // syntheticULID derives a stable ULID for a Parquet block, with the time of its newest source.
 func syntheticULID(m *block.Manifest) (id ulid.ULID) {
-	// The sources of a block are the ULIDs of the TSDB blocks that it was made from.
 	hash := sha256.Sum256(fmt.Append(nil, m.Name(), m.From))
 	copy(id[:], hash[:])
 	newest := max(0, block.NewestTime(m.Sources, math.MaxInt64))

@@ -44,7 +44,7 @@ func Losses(ingesters, markers []registry.Entry, abandoned []string) (losses []L
 }
 
 // PendingUploaders returns the ingesters that share a slot with l and have not completed a recovery upload for it.
-// A slot is a hash partition of the series, so those ingesters may have the remaining replicas; see package slots.
+// They may have the remaining replicas.
 // Entry.RecoveryUploads holds the Time of the last loss of each name that the ingester has uploaded for.
 func (l *Loss) PendingUploaders(ingesters []registry.Entry) (names []string) {
 	for _, e := range ingesters {

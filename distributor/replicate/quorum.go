@@ -2,8 +2,8 @@ package replicate
 
 import "github.com/varvedb/varve/pkg/series"
 
-// decision is the outcome of replicating a sample. Each owner (an ingester that the series is assigned to) casts one
-// vote. With replication factor rf, a quorum is rf/2+1 owners, so with rf 3, two owners outvote the third.
+// decision is the outcome of replicating a sample. Each owner casts one vote. With replication factor rf, a quorum is
+// rf/2+1 owners, so with rf 3, two owners outvote the third.
 //
 // Senders drop rejected samples, so a sample is only rejected if a retry would not help. If one owner accepts it, one
 // rejects it and the third is unreachable, the sender must retry, because the third may come back and accept it.

@@ -10,13 +10,12 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// refTable holds a record for each of a tenant's series, with its slot (the hash partition that decides which ingesters
-// store it). It deals with two kinds of series.Ref:
+// refTable holds a record for each of a tenant's series, with its [slots.Slot]. It deals with two kinds of series.Ref:
 //
 //   - A table reference identifies a record. The distributor caches it, so a known series is routed without reading
 //     its labels. Its ID holds the record's version in the upper 32 bits and its 1-based index in the lower 32.
-//   - An owner reference is assigned by an owner (an ingester that stores the slot) and is kept in the record. It is
-//     sent to that owner in place of the labels.
+//   - An owner reference is assigned by an owner and is kept in the record. It is sent to that owner in place of the
+//     labels.
 type refTable struct {
 	mu    sync.Mutex // Guards all fields. Callers must hold it, except for forget, finishSubBatch and updateRefs.
 	epoch uint64     // Epoch of the table's references. Changes whenever the table is reset.
@@ -38,7 +37,7 @@ type refTable struct {
 // missedWrites holds the times of the first and the most recent write that an owner missed.
 type missedWrites struct{ since, last time.Time }
 
-// inflightRequest is a request with unfinished sub-batches. A sub-batch is the part that goes to one owner.
+// inflightRequest is a request with unfinished sub-batches.
 type inflightRequest struct {
 	subBatches []*subBatch
 	pending    int // Number of unfinished sub-batches.

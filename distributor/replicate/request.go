@@ -9,8 +9,8 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// request is the state of one Append call. Each batch entry (a series with its samples) hashes to a slot, and goes to
-// the slot's owners, the ingesters assigned to it. Their responses are tallied as votes.
+// request is the state of one Append call. Each batch entry goes to the owners of its slot. Their responses are tallied
+// as votes.
 type request struct {
 	r      *Replicator
 	tenant string

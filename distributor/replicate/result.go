@@ -30,7 +30,7 @@ func (req *request) fillResult(res *series.AppendResult) {
 	res.Dropped.Add(series.ReasonMetadataLimit, req.droppedMetadata, nil)
 }
 
-// subtractSamples moves entry i's samples that no quorum accepted from stored to rejected or shed (to be retried).
+// subtractSamples moves entry i's samples that no quorum accepted from stored to rejected or shed.
 // A sample is rejected if too few ingesters are left that could accept it, and shed if a retry could still reach a
 // quorum. With three replicas, the votes accept, reject and unreachable shed it; see tally.decide.
 func (req *request) subtractSamples(i int, res *series.AppendResult) {

@@ -10,8 +10,8 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// subBatch is the part of a request that goes to one owner (an ingester that some of its series are assigned to). The
-// request returns once it has a quorum, so the sub-batch of a slow owner outlives it.
+// subBatch is the part of a request that goes to one owner. The request returns once it has a quorum, so the sub-batch
+// of a slow owner outlives it.
 //
 // To keep each series' samples in order, a sub-batch waits for its predecessors: the same owner's sub-batches of the
 // most recent earlier requests that contained any of the request's series.

@@ -9,8 +9,8 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// wait counts the responses of owners (the ingesters that a series is assigned to) as votes, until the outcome of every
-// batch entry is decided; see decision. If too few owners respond for even one entry, the whole request fails.
+// wait counts the responses of owners as votes, until the outcome of every batch entry is decided; see decision. If too
+// few owners respond for even one entry, the whole request fails.
 func (req *request) wait(ctx context.Context) error {
 	for req.undecided > 0 {
 		select {

@@ -19,9 +19,9 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// The ledger is the set of recorded series that book GPU time to teams, and late samples can still change it. Closing a
-// month freezes its hours and prices in a statement (statement.go). If the ledger of a closed day changes afterward,
-// the difference is a correction, which is billed in the next month that is closed.
+// Late samples can still change the ledger. Closing a month freezes its hours and prices in a statement (statement.go).
+// If the ledger of a closed day changes afterward, the difference is a correction, which is billed in the next month
+// that is closed.
 
 // charge holds the teams' GPU time during a span in which no price changes. Every bill is a sum of charges.
 type charge struct {

@@ -18,7 +18,6 @@ import (
 const maxDifference = 0.01
 
 // check compares the ledger of a cluster with its scheduler over some hours. Statements store it.
-// The ledger is the GPU time that the GPU model has recorded, and a statement is the bill of a closed month.
 type check struct {
 	Cluster string `json:"cluster"`
 	Check   string `json:"check"` // See allocation.CheckAllocation.

@@ -21,7 +21,7 @@ import (
 
 // journal holds a tenant's statements in the bucket. They have consecutive numbers and are never overwritten, so of two
 // concurrent changes, one fails. Each has a copy, because the loss of the last one would silently reopen its month.
-// A statement is the bill of a closed month, or its withdrawal; see statement.go.
+// See statement.go.
 type journal struct {
 	bucket objstore.Bucket
 	tenant string

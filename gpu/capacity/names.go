@@ -14,8 +14,8 @@ import (
 
 const maxSuggestions = 5
 
-// checkNames returns an error if the ledger (the recorded series of GPU time) has entries in the range or the months
-// before, but none of the request's team or cluster. A misspelled name must not look like a bill of 0.
+// checkNames returns an error if the ledger has entries in the range or the months before, but none of the request's
+// team or cluster. A misspelled name must not look like a bill of 0.
 func (r Request) checkNames(ctx context.Context, query rules.QueryFunc) error {
 	wanted := map[string]string{"cluster": r.Cluster, "team": r.Team}
 	if r.Cluster == "" && r.Team == "" {

@@ -15,8 +15,6 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// The ledger is the set of series in which the GPU model records GPU-seconds at each evaluation step.
-//
 // Closing a month copies the teams' sums of the ledger into a statement, with their prices. Whatever the ledger says
 // differently later is a correction, which belongs to the first open month, and is stored when that is closed.
 //

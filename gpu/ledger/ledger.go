@@ -1,5 +1,6 @@
 // Package ledger is the stage of the GPU model that alone decides which state each GPU is in, and who pays: a team
-// pays for what it holds, unless the GPU is down or an open failure blocks it. The stage has no state.
+// pays for what it holds, unless the GPU is down or an open failure blocks it. The stage has no state. The series in
+// which it records GPU-seconds at each step are called the ledger.
 package ledger
 
 import (

@@ -99,8 +99,8 @@ func (in *blockInput) findSeries(ctx context.Context) error {
 	for high, word := range bitmap {
 		for ; word != 0; word &= word - 1 { // Clears the lowest bit that is set.
 			id := high*64 + uint64(bits.TrailingZeros64(word))
-			// The series exists: f.offers accepts only chunks that have not been cut (moved to a block), and
-			// removeEmptySeries keeps the series that have any.
+			// The series exists: f.offers accepts only chunks that have not been cut, and removeEmptySeries keeps the
+			// series that have any.
 			s := in.head.index.series.get(id)
 			bySet[s.set] = append(bySet[s.set], s)
 		}

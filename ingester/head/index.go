@@ -22,8 +22,8 @@ import (
 // postings list only rows, so the 147 series of a GPU have one entry per label instead of 147.
 //
 // Series, label sets and metrics each have IDs that count from 1, and are not reused while the head is open. After a
-// restart, a new series may get the ID of one whose chunks have been cut (moved to a block). Chunk files may still
-// contain those chunks, but never return them; see chunkFile.offers.
+// restart, a new series may get the ID of one whose chunks have been cut. Chunk files may still contain those chunks,
+// but never return them; see chunkFile.offers.
 type seriesIndex struct {
 	// onSeries is called with mu held when a series is added (delta 1) or removed (-1). For bytes, see unsharedBytes.
 	onSeries func(s *Series, delta, bytes int)

@@ -62,7 +62,7 @@ type seriesKey struct {
 type headSeries struct {
 	*head.Series
 	// pace describes the evenly spaced samples at the end of the series, for HA deduplication. It is saved before the
-	// blocks are listed, because a later cut (which moves samples to a block) changes Series.Pace, but not the view.
+	// blocks are listed, because a later cut changes Series.Pace, but not the view.
 	pace dedup.Pace
 }
 

@@ -16,7 +16,7 @@ import (
 // Count is the fixed number of slots. It is small enough for a Set, at 128 bytes, to fit in gossip metadata.
 const Count = 1024
 
-// Slot is a slot number in [0, Count).
+// Slot is a hash partition of the series, and the unit in which they are assigned to ingesters. It is in [0, Count).
 type Slot uint16
 
 // Set is a set of slots. The zero value is empty; sets can be compared with ==.

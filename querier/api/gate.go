@@ -10,8 +10,8 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// gate limits the number of concurrent requests. Its queue is bounded by wait time, not by length. A slot is the right
-// to run one request, and is unrelated to the hash slots of ingesters.
+// gate limits the number of concurrent requests. Its queue is bounded by wait time, not by length. Each request needs a
+// [fair.Slot].
 type gate struct {
 	*fair.Gate
 	name     string

@@ -26,7 +26,6 @@ type StoredName struct {
 func (n StoredName) Compare(o StoredName) int { return cmp.Or(n.metric-o.metric, n.labels-o.labels) }
 
 // StoredName returns the name under which a copy is stored.
-// A copy is what one table, of a block or an ingester, has of a series.
 func (s *Set) StoredName(c source.Copy) (n StoredName) {
 	if !s.MergesAliases() {
 		return n
@@ -53,7 +52,7 @@ func (s *Set) StoredName(c source.Copy) (n StoredName) {
 }
 
 // SortByPrecedence sorts the copies of one period by their stored names.
-// A period is a time range that is read as a unit; see Periods.
+// See [Periods].
 func (s *Set) SortByPrecedence(period []source.Copy) {
 	slices.SortStableFunc(period, func(a, b source.Copy) int { return s.StoredName(a).Compare(s.StoredName(b)) })
 }

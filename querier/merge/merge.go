@@ -9,8 +9,8 @@
 // Sources return series in one order, so a single pass finds everything that belongs together. A series with one clean
 // source skips all four steps. See docs/design/queries.md.
 //
-// A copy is what one source has of one stored series. The time of a query is divided into periods, which are merged
-// separately: compacted ranges, for which one block has everything, and the merged ranges between them.
+// The input is a [source.Copy] from each source of a series. The time of a query is divided into periods, which are
+// merged separately: compacted ranges, for which one block has everything, and the merged ranges between them.
 package merge
 
 import (

@@ -15,9 +15,6 @@ import (
 	"github.com/varvedb/varve/blocks/source"
 )
 
-// A copy is what one source, such as an ingester or a block's file, has of a series. A period is either a compacted
-// range, for which a block has all the data, or a merged range (Inputs.Merged), whose sources must be combined.
-//
 // The copies of a period have the same From, which identifies the period and is not the time of a sample. Three ranges
 // go with it, each containing the one before:
 //

@@ -195,7 +195,7 @@ type Scan struct {
 	SkipBuckets bool
 	Shard       encoding.Shard // the series to read; all unless the query is split
 	// BesideProjections is set if the selector reads projections at the other steps of the query.
-	// Projections are precomputed results of instant selectors; see encoding.Projection.
+	// See [encoding.Projection].
 	// The scan then prefers the bucket to the ingesters even for recent samples, as a scan of all those steps would.
 	BesideProjections bool
 }

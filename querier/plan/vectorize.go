@@ -12,8 +12,8 @@ import (
 	"github.com/varvedb/varve/blocks/encoding"
 )
 
-// A projection stores what an instant selector returns for all series of a metric at each multiple of 5m. It spans a
-// compacted day or, until the day is compacted, a two-hour range that has settled (see docs/design/periods.md).
+// An [encoding.Projection] spans a compacted day or, until the day is compacted, a two-hour range that has settled (see
+// docs/design/periods.md).
 //
 // This file finds the aggregations that can read projections. A node is covered at the steps where it can, and those
 // steps are divided into segments. Any other steps, such as those of the last few hours, are evaluated on streams.

@@ -18,8 +18,8 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// read holds what the calls of one request have in common: a view of the cluster, the slots (hash partitions of the
-// series) to read, and the ingesters that have failed. Its result is complete if each slot has a quorum.
+// read holds what the calls of one request have in common: a view of the cluster, the slots to read, and the ingesters
+// that have failed. Its result is complete if each slot has a quorum.
 type read struct {
 	store           *Store
 	view            *View

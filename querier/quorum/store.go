@@ -21,7 +21,7 @@ import (
 
 // Config configures a Store.
 type Config struct {
-	Keys slots.Keys // the labels that determine a series' slot, the hash partition that assigns it to ingesters
+	Keys slots.Keys // the labels that determine a series' slot
 	Zone string     // the querier's own, whose ingesters it prefers
 	// timeout is how long to wait for a slow ingester if the others can form a quorum without it. Otherwise only the
 	// query deadline applies.

@@ -13,7 +13,7 @@ import (
 )
 
 // AddVersions adds the versions of the tenant's samples on the ingesters to dst. They reflect every acknowledged write.
-// A version is a number that changes with the samples of an hour, and is summed over all sources; see package versions.
+// See package [versions].
 //
 // It fails unless the reachable ingesters form a read quorum and all of them respond promptly. Responses from a mere
 // quorum would not do: a sample on its way to a second replica may already be counted by one ingester, while the read

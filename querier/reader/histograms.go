@@ -22,7 +22,6 @@ import (
 // function's result is then corrected for the skipped samples.
 
 // loadPoints reads one series into w.points.
-// A copy is what one block or ingester has of the series, and a period is the copies of one time range.
 func (w *worker) loadPoints(copies []source.Copy) error {
 	w.points = w.points[:0]
 	w.decoder.startSeries()

@@ -19,9 +19,8 @@ import (
 	"github.com/varvedb/varve/querier/stream"
 )
 
-// A copy is what one source has of a series, and a period is the copies of one time range; see package merge.
-// Downsampled blocks hold aggregates per interval, boundary samples (raw samples kept from the end of each interval),
-// and distributions of values. A threshold scan evaluates a function of a subquery such as (x < bool 5)[30d:1m].
+// For the terms, see [source.Copy], [merge.Periods] and package [downsample]. A threshold scan evaluates a function of
+// a subquery such as (x < bool 5)[30d:1m].
 
 // worker evaluates one series at a time, reusing its buffers.
 type worker struct {
