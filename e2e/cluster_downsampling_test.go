@@ -102,7 +102,6 @@ func TestClusterQueriesMonthlyBlock(t *testing.T) {
 
 // The compactor merges the ingesters' copies of today's ranges and projects them, and a querier reads the projections
 // although the ingesters still have the samples.
-// A projection holds each series' value at every fifth minute.
 func TestClusterProjectsToday(t *testing.T) {
 	t.Parallel()
 	const (

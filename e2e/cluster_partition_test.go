@@ -18,9 +18,9 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// waitHandover waits until no ingester lists more than maxSlots slots (hash partitions of the series) in the registry,
-// a directory in the bucket that tells queriers which ingesters have data for which slots. The first ingesters to start
-// own more than their share, and those slots stay listed for a while after others join.
+// waitHandover waits until no ingester lists more than maxSlots slots in the registry, a directory in the bucket that
+// tells queriers which ingesters have data for which slots. The first ingesters to start own more than their share, and
+// those slots stay listed for a while after others join.
 func (c *cluster) waitHandover(maxSlots int) {
 	c.t.Helper()
 	bucket, err := filesystem.NewBucket(filepath.Join(c.dir, "bucket"))

@@ -22,8 +22,7 @@ import (
 // After a slot moves to another ingester, it stays in HeldSlots only until queriers can read its
 // samples from the bucket. Otherwise, long after a scale-up, queries would fail whenever two ingesters that once shared
 // a slot were both down.
-// A slot is a hash partition of the series; see package slots. An ingester owns the slots whose writes it should get,
-// and holds those for which queries need it.
+// An ingester owns the slots whose writes it should get, and holds those for which queries need it.
 func TestMovedSlotsAreReleased(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, func(c *Config) { c.IdleTimeout = 0 })

@@ -30,7 +30,6 @@ func (e exporter) appendTo(t *testing.T, app storage.AppenderV2, node int) {
 	}
 }
 
-// A projection stores what an instant selector returns at every fifth minute of a day; see docs/design/projections.md.
 // Seven nodes keep the old exporter, and the cases differ in node n0.
 // Projections cannot merge stored series. A day on which the query sees two of them as one is therefore not projected,
 // and neither is a step at midnight across which that happens, or at which the stored metric names change. Series that

@@ -27,9 +27,8 @@ import (
 )
 
 // projectedServer has three compacted days of the metrics x and y. They are too sparse to get 5m aggregates, so the 5m
-// blocks have nothing but their projections. A projection holds each series' value at every fifth minute, ordered by
-// time, and a query that reads projections is called vectorized. The tests call setRetention(400) without rules to
-// restart the querier, which then sees the current bucket with empty caches.
+// blocks have nothing but their projections. The tests call setRetention(400) without rules to restart the querier,
+// which then sees the current bucket with empty caches.
 type projectedServer struct {
 	*lifecycle
 	days []*block.Manifest // the 5m blocks
