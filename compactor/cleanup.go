@@ -142,7 +142,7 @@ func (c *Compactor) expendable(ctx context.Context, t *tenantView) (blocks []*bl
 		}
 		// Every live block that overlaps m, and is raw or downsampled as m is, counts as a replacement.
 		live := t.state.Raw
-		if m.Resolution > 0 {
+		if !m.IsRaw() {
 			live = t.state.Downsampled
 		}
 		intact := true

@@ -69,7 +69,7 @@ func mergeAwaitsPurge(j mergeJob, tombstones []*block.Tombstone, replicaLabels [
 // deduplicatedBeforePurge returns the period's deduplicated block that a purge has retired, if some of its shards may
 // be reused; see catalog.Period.BeforePurge.
 func (c *Compactor) deduplicatedBeforePurge(t *tenantView, p *catalog.Period) *block.Manifest {
-	unusable := func(m *block.Manifest) bool { return m.Resolution > 0 || c.isCorrupt(m) }
+	unusable := func(m *block.Manifest) bool { return !m.IsRaw() || c.isCorrupt(m) }
 	return p.BeforePurge(slices.DeleteFunc(slices.Clone(t.state.Retired), unusable))
 }
 

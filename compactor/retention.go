@@ -29,7 +29,7 @@ func (j rewriteJob) plan(c *Compactor, t *tenantView, w *workspace) (out output)
 	}
 
 	inputs := w.open(j.Manifest)
-	if j.Resolution > 0 {
+	if !j.IsRaw() {
 		out.Plan = build.PlanRewrite(inputs...)
 	} else {
 		out.Plan = build.PlanRaw(build.Input{
@@ -39,14 +39,14 @@ func (j rewriteJob) plan(c *Compactor, t *tenantView, w *workspace) (out output)
 	}
 
 	if j.forRetention {
-		if j.Resolution == 0 { // Only aggregates will remain of the dropped samples, so have them verified.
+		if j.IsRaw() { // Only aggregates will remain of the dropped samples, so have them verified.
 			out.reliesOn = period.Downsampled()
 		}
 		return out
 	}
 	// A purge reuses the shards that it does not affect. But rewriting aggregates drops their SingleReplicaLabels, and
 	// reused shards would still have them.
-	dropsLabels := j.Resolution != 0 && len(j.SingleReplicaLabels) > 0
+	dropsLabels := !j.IsRaw() && len(j.SingleReplicaLabels) > 0
 	if !dropsLabels {
 		out.base = j.Manifest
 	}
@@ -84,7 +84,7 @@ func (c *Compactor) deletable(t *tenantView) map[*block.Manifest]block.Filter {
 		// The results of a rule backfill are kept out of their day for as long as it can be undone.
 		isMerged := day.Merged() != nil && !anyOverlaps(t.undoable, day.From, day.To)
 		for _, m := range c.retained(t, day) {
-			if m.Resolution == 0 && !isMerged {
+			if m.IsRaw() && !isMerged {
 				continue
 			}
 			if filter := rules.Deletable(day, m, t.now); m.AffectedBy(filter) {
@@ -107,7 +107,7 @@ func (c *Compactor) planRetention(t *tenantView) (jobs []rewriteJob) {
 	// makes that final. A different filter could delete data that has had no undo window, so it must be the same now.
 	final := catalog.Targets(t.version.Select(catalog.KindRetention, block.TombstoneFinal))
 	for _, m := range blocks {
-		if m.Resolution == 0 && m.SplitBy(t.tombstones) {
+		if m.IsRaw() && m.SplitBy(t.tombstones) {
 			continue // Aggregates cannot be split, so deleting part of a day needs its raw samples.
 		}
 		if filter, ok := final[catalog.RefOf(m)]; ok && filter.Equal(c.deletable(t)[m]) {

@@ -291,7 +291,7 @@ func (t *task) publish(ctx context.Context, parts []*block.Manifest) error {
 		"series", m.Series, "samples", m.Samples, "bytes", m.Bytes(), "shards", t.Shards,
 		"resolution", time.Duration(m.Resolution)*time.Millisecond,
 		"replica_labels", strings.Join(m.RemovedReplicaLabels, ","))
-	if m.Resolution == 0 && !m.Disposable && len(m.MixedMetrics) > 0 {
+	if m.IsRaw() && !m.Disposable && len(m.MixedMetrics) > 0 {
 		c.opts.Logger.Warn("keeping all samples of day, series arrived both with and without an HA replica label",
 			"tenant", tenant, "day", cliutil.Day(m.From), "metrics", len(m.MixedMetrics), "example", m.MixedMetrics[0])
 	}

@@ -287,7 +287,7 @@ func (s *survey) addHidden(ctx context.Context) error {
 	if err != nil {
 		return series.Errorf(series.Unavailable, "delete series: list blocks: %w", err)
 	}
-	isDownsampled := func(m *block.Manifest) bool { return m.Resolution != 0 }
+	isDownsampled := func(m *block.Manifest) bool { return !m.IsRaw() }
 	raw := slices.DeleteFunc(slices.Clone(stored), isDownsampled)
 	ctx = budget.NewContext(ctx, nil) // as in run
 	tr := s.tombstone.TimeRange()

@@ -604,7 +604,7 @@ func (sel *selected) blocksToMerge(mint, maxt int64) []scan.Range {
 	ranges := scan.FullRanges(blocks)
 	for i := range ranges {
 		tr := &ranges[i].TimeRange
-		if ranges[i].Resolution == 0 {
+		if ranges[i].IsRaw() {
 			tr.From = max(tr.From, mint)
 			tr.To = min(tr.To-1, maxt) + 1 // To is exclusive, and maxt+1 could overflow.
 		}

@@ -136,7 +136,7 @@ func (s *stores) checkComplete(ctx context.Context, r read) error {
 		if expired {
 			return incompleteError(m, "raw samples of %s have expired", block.Selector(r.Matchers))
 		}
-		if m.Resolution != 0 {
+		if !m.IsRaw() {
 			continue
 		}
 		for _, name := range m.RemovedReplicaLabels {
@@ -154,7 +154,7 @@ func (s *stores) checkComplete(ctx context.Context, r read) error {
 func (s *stores) hasExpiredSamples(
 	ctx context.Context, r read, raw []*block.Manifest, m *block.Manifest,
 ) (bool, error) {
-	if m.Resolution == 0 {
+	if m.IsRaw() {
 		return !m.RetainsAny(r.Matchers), nil
 	}
 	expired := false

@@ -305,7 +305,7 @@ func (l *leaf) noteFallback(reason error) {
 // mostCompact returns the value of the source label of varve_query_scans_total.
 func mostCompact(ranges []scan.Range) string {
 	switch {
-	case slices.ContainsFunc(ranges, func(r scan.Range) bool { return r.Resolution > 0 }):
+	case slices.ContainsFunc(ranges, func(r scan.Range) bool { return !r.IsRaw() }):
 		return "downsampled"
 	case len(ranges) > 0:
 		return "raw"

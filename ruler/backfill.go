@@ -341,7 +341,7 @@ func (b *backfill) checkRetention(visible []*block.Manifest, tr block.TimeRange)
 	var raw, downsampled bool
 	for _, m := range visible {
 		within := m.TimeRange().Overlaps(tr)
-		if m.Resolution != 0 {
+		if !m.IsRaw() {
 			downsampled = downsampled || within
 			continue
 		}

@@ -79,11 +79,11 @@ func retains(m, o *block.Manifest) bool {
 	switch {
 	// Deduplication has removed a replica label from m that o still has.
 	case o.HasHAReplicas(m.RemovedReplicaLabels),
-		o.Resolution == 0 && slices.ContainsFunc(m.RemovedReplicaLabels, hasLabel):
+		o.IsRaw() && slices.ContainsFunc(m.RemovedReplicaLabels, hasLabel):
 		return false
 	// Resolution 0 is raw. Raw samples can replace aggregates, but only if none have expired.
 	case m.Resolution != o.Resolution:
-		return m.Resolution == 0 && m.FullyRetained()
+		return m.IsRaw() && m.FullyRetained()
 	}
 	// m.Covers(o) means that every series that retention has cut from m is incomplete in o too. o.Exceeds(m) means that
 	// o covers m and may have more. Both are needed: if x has expired from both blocks and was then backfilled into o,
@@ -117,7 +117,7 @@ func (b blocks) beyond(others blocks, ignored map[ulid.ULID]bool) blocks {
 // omits metrics to save space, so it never stands in for raw samples.
 func (b blocks) essential(ignored map[ulid.ULID]bool) blocks {
 	raw := blocks(catalog.Live(b.at(0)))
-	aggregates := b.where(func(m *block.Manifest) bool { return m.Resolution > 0 && !m.Partial() })
+	aggregates := b.where(func(m *block.Manifest) bool { return !m.IsRaw() && !m.Partial() })
 	return slices.Concat(raw, aggregates.beyond(raw, ignored))
 }
 
@@ -172,11 +172,11 @@ func mergeable(added, kept *block.Manifest, deletions map[ulid.ULID]bool) bool {
 		return true
 	case maskEachOther(added, kept): // If both have recomputed the same hour of a rule, neither result is visible.
 		return false
-	case kept.Resolution > 0: // Aggregates do not reveal which samples they have in common.
+	case !kept.IsRaw(): // Aggregates do not reveal which samples they have in common.
 		// A series is therefore taken whole from one version. If added has x from upload A and kept has it from B, one
 		// part is lost. So added must be of another resolution, and have all uploads of kept.
 		return added.Resolution != kept.Resolution && !slices.ContainsFunc(kept.Sources, newer)
-	case added.Resolution > 0: // The raw block has late samples.
+	case !added.IsRaw(): // The raw block has late samples.
 		// One late sample of x would replace the aggregates of its whole day, but for holdBackLateSamples.
 		return true
 	}
@@ -225,7 +225,7 @@ func (b blocks) makeUpFor(m *block.Manifest, saved blocks, deletions map[ulid.UL
 	// The manifest is unreadable, so the sources are unknown. Either the block can be computed again from complete raw
 	// samples, or the very same block has been saved.
 	raw := b.at(0)
-	derivable := m.Resolution > 0 && len(raw) > 0 && len(raw.where((*block.Manifest).FullyRetained)) == len(raw)
+	derivable := !m.IsRaw() && len(raw) > 0 && len(raw.where((*block.Manifest).FullyRetained)) == len(raw)
 	return derivable || slices.Contains(catalog.Refs(saved...), catalog.RefOf(m))
 }
 

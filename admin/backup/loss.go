@@ -32,7 +32,7 @@ func describe(m *block.Manifest, others blocks) string {
 	} else if m.Err() == nil {
 		data = "up to " + cliutil.Plural(int(m.Samples), "raw sample")
 	}
-	if m.Resolution == 0 && m.Err() == nil && slices.ContainsFunc(others.at(0), isDeduplicatedCopy) {
+	if m.IsRaw() && m.Err() == nil && slices.ContainsFunc(others.at(0), isDeduplicatedCopy) {
 		data = "the separate HA replicas, but not the deduplicated samples,"
 	}
 	return fmt.Sprintf("%s from %s to %s", data, cliutil.Time(m.From), cliutil.Time(m.To))

@@ -720,7 +720,7 @@ func (r *restorer) rewrite(ctx context.Context, m *block.Manifest) (*block.Manif
 	}
 
 	in := build.Block{Manifest: m, Reader: scan.NewReader(scan.Dir(inputs), math.MaxInt64, nil), Tenant: r.tenant}
-	if m.Resolution > 0 {
+	if !m.IsRaw() {
 		return build.PlanRewrite(in).Write(ctx, out)
 	}
 	return build.Write(ctx, out, build.Input{

@@ -79,7 +79,7 @@ func (inv *Inventory) Expired(
 				return nil, 0, err
 			}
 			// If more would expire without the size budget, these raw samples stay in place of their aggregates.
-			if m.Resolution == 0 && !due[i].Equal(filter) {
+			if m.IsRaw() && !due[i].Equal(filter) {
 				dueBytes, err := inv.reclaimableBytes(ctx, r, m, due[i], cache)
 				if err != nil {
 					return nil, 0, err

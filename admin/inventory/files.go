@@ -46,7 +46,7 @@ func (inv *Inventory) Files(resolution, table string, replicaLabels []string) (f
 		switch current, listed := upToDate[day]; {
 		case listed && !current:
 			warnings = append(warnings, day+" is outdated until its month is compacted again")
-		case !listed && (m.Resolution == 0 || resolutionName(m) == resolution):
+		case !listed && (m.IsRaw() || resolutionName(m) == resolution):
 			warnings = append(warnings, day+" is omitted: it has no fully compacted block at this resolution")
 		}
 	}

@@ -58,7 +58,7 @@ func (inv *Inventory) Days() []*block.Manifest { return inv.allBlocks }
 const Raw = "raw"
 
 func resolutionName(m *block.Manifest) string {
-	if m.Resolution == 0 {
+	if m.IsRaw() {
 		return Raw
 	}
 	res, _ := downsample.ByWidth(m.Resolution)

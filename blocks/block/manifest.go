@@ -121,6 +121,9 @@ func (m *Manifest) Name() string { return m.name }
 // TimeRange returns the time range of the block.
 func (m *Manifest) TimeRange() TimeRange { return TimeRange{m.From, m.To} }
 
+// IsRaw reports whether the block holds samples, as opposed to being downsampled.
+func (m *Manifest) IsRaw() bool { return m.Resolution == 0 }
+
 // Err is non-nil if the manifest is corrupt, in which case only its name, range and resolution are known.
 func (m *Manifest) Err() error { return m.err }
 

@@ -13,7 +13,7 @@ func (m *Manifest) Partial() bool {
 }
 
 // IsProjectionOnly reports whether the block has a projection, but neither samples nor aggregates.
-func (m *Manifest) IsProjectionOnly() bool { return m.Disposable && m.Resolution > 0 }
+func (m *Manifest) IsProjectionOnly() bool { return m.Disposable && !m.IsRaw() }
 
 // filesWithSamples returns the files that a deletion or retention must consider. Those include the projections of a
 // partial block, which have values that none of its data files has.

@@ -201,7 +201,7 @@ func (w *writer) file(kind encoding.Kind) (*file, error) {
 	}
 	f.encoder = encoding.NewWriter(f, kind)
 	m := w.manifest
-	isDailyRaw := m.Resolution == 0 && m.To-m.From >= (24*time.Hour).Milliseconds()
+	isDailyRaw := m.IsRaw() && m.To-m.From >= (24*time.Hour).Milliseconds()
 	if isDailyRaw {
 		f.encoder.EffortBytes = longTermEffortBytes
 	}

@@ -278,7 +278,7 @@ func (w *writer) writeAll(ctx context.Context, metrics []string, write metricFun
 	// Queries estimate their cost from LargeMetrics. At most maxLargeMetrics metrics can have this share of the samples.
 	large := max(minLargeMetricSamples, m.Samples/maxLargeMetrics)
 	maps.DeleteFunc(counts, func(_ string, n int64) bool { return n < large })
-	if m.Resolution == 0 && len(counts) > 0 {
+	if m.IsRaw() && len(counts) > 0 {
 		m.LargeMetrics = counts
 	}
 

@@ -121,7 +121,7 @@ func (p *Period) offerCopy(m *block.Manifest) {
 		return
 	}
 	part := &p.Deduplicated
-	if m.Resolution > 0 {
+	if !m.IsRaw() {
 		part = &p.Aggregates[0].Part // m is a projection, and those belong to the finest resolution.
 	}
 	if part.State == Absent {

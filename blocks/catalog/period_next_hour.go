@@ -91,6 +91,6 @@ func (p *Period) dependsOnNext(m *block.Manifest) bool {
 	}
 	// After a loss of raw samples, aggregates can have more than the received blocks, although nothing has expired.
 	// HasAllRawSamples rules out only expiry, so if CanRebuild fails too, m is kept: a rebuild would lose data.
-	hasLostSamples := m.Resolution > 0 && p.HasAllRawSamples() && !p.CanRebuild(m)
+	hasLostSamples := !m.IsRaw() && p.HasAllRawSamples() && !p.CanRebuild(m)
 	return !hasLostSamples
 }

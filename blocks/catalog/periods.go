@@ -50,7 +50,7 @@ func (ps *Periods) reinstated() []*block.Manifest {
 		hasReplaced := func(m *block.Manifest) bool {
 			// Without its manifest, the sources of m are unknown. Any retired aggregates of the same day can stand in for
 			// it, because aggregates are used only for the sources that they list.
-			unknownAggregates := m.Err() != nil && m.Resolution > 0 && m.TimeRange() == retired.TimeRange()
+			unknownAggregates := m.Err() != nil && !m.IsRaw() && m.TimeRange() == retired.TimeRange()
 			return m.Resolution == retired.Resolution && (m.Supersedes(retired) || unknownAggregates)
 		}
 		return retired.Err() == nil && !retired.Disposable && slices.ContainsFunc(corrupt, hasReplaced)
@@ -124,7 +124,7 @@ func (ps *Periods) Visible(expired func(*Period, *block.Manifest) block.Filter) 
 		}
 		// Hide the series of a raw block only if it has all of the period's sources. Otherwise samples have arrived
 		// since the operation began. The aggregates lack those, so queries must merge them with the raw samples.
-		if m.Resolution > 0 || m.SupersedesAll(p.Raw()) {
+		if !m.IsRaw() || m.SupersedesAll(p.Raw()) {
 			views[i] = views[i].Without(filter)
 		}
 	}
@@ -156,7 +156,7 @@ func (ps *Periods) At(tr block.TimeRange) *Period {
 		following = found[0]
 	}
 	// A base range of a day has the day's raw blocks that reach into it, but none of its aggregates.
-	belongs := func(m *block.Manifest) bool { return m.Resolution == 0 && m.MayHaveSamples(tr) }
+	belongs := func(m *block.Manifest) bool { return m.IsRaw() && m.MayHaveSamples(tr) }
 	return ps.newPeriod(tr, where(block.Overlapping(blocks, tr.From, tr.To), belongs), following)
 }
 
@@ -196,7 +196,7 @@ func (ps *Periods) Corrupt() []*block.Manifest { return where(ps.blocks, ps.isCo
 
 // Downsampled returns the Intact blocks that are downsampled.
 func (ps *Periods) Downsampled() []*block.Manifest {
-	return where(ps.Intact(), func(m *block.Manifest) bool { return m.Resolution > 0 })
+	return where(ps.Intact(), func(m *block.Manifest) bool { return !m.IsRaw() })
 }
 
 // Redundant returns the live blocks whose samples other live blocks have, and the disposable ones that are of no use.

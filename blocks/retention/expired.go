@@ -62,7 +62,7 @@ func (rules Rules) expired(m *block.Manifest, substitutes []*block.Manifest, now
 func (rules Rules) keepMixed(
 	f block.Filter, m *block.Manifest, substitutes []*block.Manifest, now time.Time,
 ) (exempted block.Filter) {
-	if m.Resolution != 0 {
+	if !m.IsRaw() {
 		return f
 	}
 	var names []string

@@ -147,7 +147,7 @@ func (sr *Range) hasIDsOf(identity source.Identity) bool {
 // Deduplicable returns those of the replica labels by which the block's series can be deduplicated. Aggregates cannot,
 // so they keep a replica label that was configured after their raw samples had expired.
 func (sr *Range) Deduplicable(replicaLabels []string) []string {
-	if sr.Resolution == 0 || !sr.HasHAReplicas(replicaLabels) {
+	if sr.IsRaw() || !sr.HasHAReplicas(replicaLabels) {
 		return replicaLabels
 	}
 	isKept := func(name string) bool { return sr.HasHAReplicas([]string{name}) }

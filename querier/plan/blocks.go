@@ -115,7 +115,7 @@ func (req *Request) Plan(periods, clean []*catalog.Period) (annos annotations.An
 	// Fall back to raw blocks in all periods. Where c.Raw is nil, appendRange leaves the period to be merged.
 	if !downsampledOnly && !req.worthDownsampling(chosen) {
 		for _, r := range chosen {
-			if r.Resolution > 0 {
+			if !r.IsRaw() {
 				req.Note(r.TimeRange, "aggregates cover too little of the scan to be faster")
 			}
 		}
@@ -183,7 +183,7 @@ func (req *Request) chooseAggregates(c candidates) scan.Range {
 // columnsFor returns the sorted aggregate columns that the scan needs from r. needsBoundary indicates that the plan
 // reads boundary samples.
 func (req *Request) columnsFor(r scan.Range, needsBoundary bool) (columns []encoding.Column) {
-	if r.Manifest == nil || r.Resolution == 0 || r.Histograms {
+	if r.Manifest == nil || r.IsRaw() || r.Histograms {
 		return nil
 	}
 	if !r.Distributions {
@@ -279,7 +279,7 @@ func (req *Request) worthDownsampling(scanRanges []scan.Range) bool {
 	raw := min(max(0, maxt-blocksEnd), DayMillis)
 	for _, r := range scanRanges {
 		length := min(r.TimeRange.To, maxt+1) - max(r.TimeRange.From, mint)
-		if r.Resolution > 0 {
+		if !r.IsRaw() {
 			downsampled += length
 		} else {
 			raw += length
@@ -321,7 +321,7 @@ func Granularity(r scan.Range) int64 {
 // see DownsampledOnlyRanges.
 func (req *Request) chooseHistograms(c candidates) scan.Range {
 	c.Downsampled = slices.DeleteFunc(slices.Clone(c.Downsampled), func(m *block.Manifest) bool {
-		return m.Resolution > 0 && m.Kind(req.Metric) != block.KindHistogram
+		return !m.IsRaw() && m.Kind(req.Metric) != block.KindHistogram
 	})
 	needsEverySample := req.Func == "changes" || req.Func == "timestamp" // Downsampling retains only some.
 	c.Raw = nil

@@ -63,7 +63,7 @@ func (req *Request) distributionChooser(cands []candidates) func(candidates) sca
 	// Use distributions only if they serve some day for which aggregates give no exact result.
 	beatsAggregates := func(c candidates) bool {
 		r := req.chooseAggregates(c)
-		hasExactAggregates := r.Manifest != nil && r.Resolution != 0 && !r.Coarse
+		hasExactAggregates := r.Manifest != nil && !r.IsRaw() && !r.Coarse
 		return !hasExactAggregates && choose(c).Distributions
 	}
 	if !slices.ContainsFunc(cands, beatsAggregates) {

@@ -75,7 +75,7 @@ type Reader struct {
 func New(ctx context.Context, req plan.Request, set *merge.Set, sawHistograms bool) (*Reader, error) {
 	rd := &Reader{Request: req, set: set, schema: set.Schema(), budget: budget.FromContext(ctx)}
 	for _, r := range req.Ranges {
-		if r.Resolution > 0 {
+		if !r.IsRaw() {
 			rd.addDownsampled(r)
 		}
 	}

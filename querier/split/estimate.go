@@ -151,7 +151,7 @@ func scrapeInterval(all *catalog.Periods) float64 {
 // costPerMilli returns the cost of reading all series of a block for 1 ms, given the scrape interval in ms.
 func costPerMilli(m *block.Manifest, interval float64) float64 {
 	cost := float64(m.Samples)
-	if m.Resolution > 0 {
+	if !m.IsRaw() {
 		// Samples counts the raw samples that the block represents, of which each aggregate covers Resolution/interval.
 		cost = cost*aggregateCost*interval/float64(m.Resolution) + seriesCost*float64(m.Series)
 	}

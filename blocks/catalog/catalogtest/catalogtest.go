@@ -54,7 +54,7 @@ func Remove(ctx context.Context, bkt objstore.Bucket, tenant string, blocks ...*
 func Periods(blocks []*block.Manifest, replicaLabels ...string) *catalog.Periods {
 	var l catalog.Listing
 	for _, m := range blocks {
-		if m.Resolution == 0 {
+		if m.IsRaw() {
 			l.Raw = append(l.Raw, m)
 		} else {
 			l.Downsampled = append(l.Downsampled, m)

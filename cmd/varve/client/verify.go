@@ -111,7 +111,7 @@ func (e *bucketEnv) unknownBlocks(name string) (rows []inventory.Corruption, _ e
 		fmt.Fprintf(e.Stderr, "warning: %s is not in the catalog, so queries ignore it\n", manifest)
 	}
 	for _, m := range u.Adoptable { // Complete blocks whose manifests list data that the live blocks lack.
-		isDerived := m.Resolution > 0 || m.OnlyReplacements // Aggregates, or only recomputed results of rules.
+		isDerived := !m.IsRaw() || m.OnlyReplacements // Aggregates, or only recomputed results of rules.
 		if isDerived {
 			continue
 		}
