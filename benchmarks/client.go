@@ -118,10 +118,10 @@ func (e endpoint) value(ctx context.Context, expr string, at int64) (float64, er
 	return magnitude, nil
 }
 
-// countSamples returns the number of samples that a selector has in [from, to], in Unix milliseconds.
-func (e endpoint) countSamples(ctx context.Context, selector string, from, to int64) (int, error) {
-	// A PromQL range excludes its start, so it takes one more millisecond to include from.
-	n, err := e.value(ctx, fmt.Sprintf("sum(count_over_time(%s[%dms]))", selector, to-from+1), to)
+// countSamples returns the number of samples that a selector has in [mint, maxt], in Unix milliseconds.
+func (e endpoint) countSamples(ctx context.Context, selector string, mint, maxt int64) (int, error) {
+	// A PromQL range excludes its start, so it takes one more millisecond to include mint.
+	n, err := e.value(ctx, fmt.Sprintf("sum(count_over_time(%s[%dms]))", selector, maxt-mint+1), maxt)
 	return int(n), err
 }
 

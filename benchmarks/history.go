@@ -185,7 +185,7 @@ func newHistoryDay(d *dataset, tr block.TimeRange) *historyDay {
 	builder := labels.NewScratchBuilder(32)
 	for gpu := range d.Nodes * gpusPerNode {
 		node := gpu / gpusPerNode
-		for pod := podAt(node, tr.From); pod <= podAt(node, tr.To-1); pod++ {
+		for pod := podAt(node, tr.From); pod <= podAt(node, tr.MaxTime()); pod++ {
 			g.set(gpu, pod, "")
 			encoded = g.with(encoded[:0], nil)
 			ls := encoded.Labels(&builder)

@@ -180,7 +180,7 @@ func TestForgetNewIngesters(t *testing.T) {
 			c.updateViews(c.gossip.Membership())
 			require.Len(t, c.LostRanges(), tc.lostRanges)
 			for _, r := range c.LostRanges() {
-				require.Greater(t, r.From, time.Now().Add(-24*time.Hour).UnixMilli())
+				require.Greater(t, r.MinTime, time.Now().Add(-24*time.Hour).UnixMilli())
 			}
 		})
 	}

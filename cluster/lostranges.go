@@ -20,7 +20,7 @@ func (c *Cluster) LostRanges() []series.LostRange { return c.current.Load().Lost
 
 func (c *Cluster) recordLostRange(ctx context.Context, r series.LostRange) error {
 	now := c.cfg.Now()
-	name := fmt.Sprintf("lost range %d-%d", r.From, r.To)
+	name := fmt.Sprintf("lost range %d-%d", r.MinTime, r.MaxTime)
 	if r.Tenant != "" {
 		name += " of " + r.Tenant
 	}

@@ -195,7 +195,7 @@ func (c *Cluster) giveUpDeadIngester(ctx context.Context, name string, known boo
 // giveUp records that the named ingester's data will not come back. Without other replicas, it is lost.
 func (c *Cluster) giveUp(ctx context.Context, name string, l localLoss) error {
 	if c.cfg.isUnreplicated() && !l.slots.Empty() {
-		return c.recordLostRange(ctx, series.LostRange{From: l.watermark, To: l.detectedAt.UnixMilli()})
+		return c.recordLostRange(ctx, series.LostRange{MinTime: l.watermark, MaxTime: l.detectedAt.UnixMilli()})
 	}
 	return c.cfg.markUnderReplicated(ctx, c.bucket, name, l.slots, &l)
 }

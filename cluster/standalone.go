@@ -73,7 +73,7 @@ func NewStandalone(bkt objstore.Bucket, dir string, now time.Time, log *slog.Log
 func (s *Standalone) decode(data []byte) (rec standaloneRecord) {
 	if err := json.Unmarshal(data, &rec); err != nil {
 		s.log.Error("record of data loss is unreadable, assuming the worst", "name", standaloneFile, "err", err)
-		return standaloneRecord{LostRanges: []series.LostRange{{To: s.startedAt.UnixMilli()}}}
+		return standaloneRecord{LostRanges: []series.LostRange{{MaxTime: s.startedAt.UnixMilli()}}}
 	}
 	return rec
 }
@@ -200,7 +200,7 @@ func (s *Standalone) SucceedDisk(ctx context.Context, bkt objstore.Bucket, stopp
 	}
 	if readErr == nil {
 		earlier := s.decode(data)
-		notUploaded := series.LostRange{From: earlier.Watermark, To: stopped.UnixMilli()}
+		notUploaded := series.LostRange{MinTime: earlier.Watermark, MaxTime: stopped.UnixMilli()}
 		logLostRange(s.log, notUploaded)
 		lost = append(lost, earlier.LostRanges...)
 		lost = append(lost, notUploaded)

@@ -38,7 +38,7 @@ func TestStandaloneReportsLossWithoutWriting(t *testing.T) {
 	s := newStandalone(unwritableBucket{bkt}, t.TempDir(), 2)
 	for range 2 {
 		require.Error(t, s.sync(t.Context(), 1))
-		require.Equal(t, []series.LostRange{{From: 1, To: 2}}, s.LostRanges())
+		require.Equal(t, []series.LostRange{{MinTime: 1, MaxTime: 2}}, s.LostRanges())
 		require.ErrorContains(t, s.Ready(), standaloneObject, "the loss of this disk would go unnoticed")
 	}
 }
@@ -49,10 +49,10 @@ func TestStandaloneKeepsLostRanges(t *testing.T) {
 	bkt := objstore.NewInMemBucket()
 	dir := t.TempDir()
 	s := newStandalone(bkt, dir, 10)
-	require.NoError(t, s.ReportLoss(series.LostRange{From: 1, To: 3}))
-	require.NoError(t, s.ReportLoss(series.LostRange{From: 2, To: 4}))
+	require.NoError(t, s.ReportLoss(series.LostRange{MinTime: 1, MaxTime: 3}))
+	require.NoError(t, s.ReportLoss(series.LostRange{MinTime: 2, MaxTime: 4}))
 	require.Error(t, s.Ready()) // The bucket has no record of this disk until the first sync.
-	want := []series.LostRange{{From: 1, To: 4}}
+	want := []series.LostRange{{MinTime: 1, MaxTime: 4}}
 	s = newStandalone(bkt, dir, 20)
 	require.Equal(t, want, s.LostRanges())
 	require.NoError(t, s.sync(t.Context(), 15))
@@ -65,7 +65,7 @@ func TestStandaloneKeepsLostRanges(t *testing.T) {
 	s = newStandalone(bkt, dir, 30)
 	require.NoError(t, s.sync(t.Context(), 25))
 	// A new disk loses the time from the old disk's last watermark to the start of the new process.
-	require.Equal(t, append(want, series.LostRange{From: 15, To: 30}), s.LostRanges())
+	require.Equal(t, append(want, series.LostRange{MinTime: 15, MaxTime: 30}), s.LostRanges())
 
 	mux := http.NewServeMux()
 	w := httptest.NewRecorder()
@@ -77,7 +77,7 @@ func TestStandaloneKeepsLostRanges(t *testing.T) {
 	// An unreadable record counts as the loss of everything before the process started. A nil bucket stands for one on
 	// the same disk.
 	require.NoError(t, os.WriteFile(filepath.Join(dir, standaloneFile), []byte("{"), 0o666))
-	require.Equal(t, []series.LostRange{{To: 50}}, newStandalone(nil, dir, 50).LostRanges(), "corrupt record")
+	require.Equal(t, []series.LostRange{{MaxTime: 50}}, newStandalone(nil, dir, 50).LostRanges(), "corrupt record")
 }
 
 func TestStandaloneLeavesNewerRecordAlone(t *testing.T) {

@@ -82,7 +82,7 @@ func planCopies(t *tenantView, merges []mergeJob, cfg Config) (jobs []job) {
 // at 15:00, so with a wait period of 20 minutes, the range settles at 15:20 or later.
 func isSettled(p *catalog.Period, cfg Config, now time.Time) bool {
 	// With HA replicas, Inputs includes the next hour. As in Prometheus, a block is cut half a range after its end.
-	last := cfg.blockRanges.Base(p.Inputs().To - 1)
+	last := cfg.blockRanges.Base(p.Inputs().MaxTime())
 	cutAt := time.UnixMilli(last.To + int64(cfg.blockRanges)/2)
 	return min(now.Sub(cutAt), quietFor(p, now)) >= cfg.WaitPeriod
 }

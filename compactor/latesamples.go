@@ -77,7 +77,7 @@ func (c *Compactor) findLateSamples(
 			continue
 		}
 		example := labels.EmptyLabels()
-		err := reader.EachSeries(ctx, t.name, nil, scan.FullRanges(j.inputs[i:i+1]), m.From, m.To-1,
+		err := reader.EachSeries(ctx, t.name, nil, scan.FullRanges(j.inputs[i:i+1]), m.From, m.MaxTime(),
 			func(ls labels.Labels, _ *scan.Cursor, _ source.Ref) error {
 				if example.IsEmpty() && expired(ls) {
 					example = ls

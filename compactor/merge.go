@@ -52,10 +52,10 @@ func (c *Compactor) deduplicationInput(t *tenantView, w *workspace, j mergeJob) 
 	in := c.mergeInput(t, w, j)
 	in.ReplicaLabels = t.replicaLabels
 	// HA replicas are chosen per time window, and a switch just after j.To can drop samples before it. ReadRange widens
-	// the range to those windows. Its bounds are inclusive, whereas j.To and m.To are not.
-	from, to := dedup.ReadRange(j.From, j.To-1, in.Now)
+	// the range to those windows.
+	mint, maxt := dedup.ReadRange(j.From, j.MaxTime(), in.Now)
 	for _, m := range t.periods.Received() {
-		isAdjacent := m.From <= to && m.To > from && !j.Overlaps(m.TimeRange())
+		isAdjacent := m.From <= maxt && m.To > mint && !j.Overlaps(m.TimeRange())
 		if isAdjacent {
 			in.Blocks = append(in.Blocks, w.open(m)...)
 		}

@@ -59,8 +59,8 @@ func (c *Compactor) newTask(tenant *tenantView, j job) *task {
 	t := &task{output: j.plan(c, tenant, w), c: c, tenant: tenant, job: j}
 	// plan has recorded the blocks that it opened in w.blocks. They may include neighbors, which deduplication reads too.
 	t.inputs = block.Overlapping(sorted(w.blocks), t.TimeRange().From, t.TimeRange().To)
-	from, to := dedup.ReadRange(t.TimeRange().From, t.TimeRange().To-1, c.opts.Now().UnixMilli())
-	isCorrupt := func(m *block.Manifest) bool { return m.From <= to && m.To > from && c.corrupt[m.Name()] }
+	mint, maxt := dedup.ReadRange(t.TimeRange().From, t.TimeRange().MaxTime(), c.opts.Now().UnixMilli())
+	isCorrupt := func(m *block.Manifest) bool { return m.From <= maxt && m.To > mint && c.corrupt[m.Name()] }
 	t.alone = slices.ContainsFunc(tenant.state.Live(), isCorrupt)
 	if t.Shards == 1 {
 		return t

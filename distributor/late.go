@@ -79,7 +79,7 @@ func (l *lateWindows) window(key lateKey, example func() string) *lateWindow {
 		return w
 	}
 
-	w := &lateWindow{Samples: late.Samples{From: math.MaxInt64}, anyMetric: full}
+	w := &lateWindow{Samples: late.Samples{MinTime: math.MaxInt64}, anyMetric: full}
 	if !full {
 		w.Example = example()
 		w.metrics = map[string]bool{}
@@ -109,8 +109,8 @@ func (l *lateSamples) putBack(tenant string, unreported *lateWindows) {
 	windows := l.of(tenant)
 	for key, old := range unreported.byKey {
 		w := windows.window(key, func() string { return old.Example })
-		w.From = min(w.From, old.From)
-		w.To = max(w.To, old.To)
+		w.MinTime = min(w.MinTime, old.MinTime)
+		w.MaxTime = max(w.MaxTime, old.MaxTime)
 		w.Stored = max(w.Stored, old.Stored)
 		if old.anyMetric {
 			w.widen()
@@ -154,8 +154,8 @@ func (d *Distributor) noteLate(tenant string, req *request) {
 				w = windows.window(key, e.String)
 				lastMetric = ""
 			}
-			w.From = min(w.From, t)
-			w.To = max(w.To, t)
+			w.MinTime = min(w.MinTime, t)
+			w.MaxTime = max(w.MaxTime, t)
 			w.Stored = now
 			if metric != lastMetric {
 				windows.addMetric(w, metric)

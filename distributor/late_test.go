@@ -50,7 +50,7 @@ func TestReportsOnlyLateSamplesThatWereStored(t *testing.T) {
 	require.NoError(t, err)
 	var got []string
 	for _, r := range entries.Samples {
-		got = append(got, fmt.Sprint(r.Cluster, r.Metrics, (now-r.From)/minute, (now-r.To)/minute))
+		got = append(got, fmt.Sprint(r.Cluster, r.Metrics, (now-r.MinTime)/minute, (now-r.MaxTime)/minute))
 	}
 	// Each window is shown as its cluster, its metrics, and the ages of its first and last sample in minutes.
 	// Windows are ten minutes wide (lateWindowWidth), so each sample of the backlog has its own.

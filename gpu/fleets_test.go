@@ -648,7 +648,7 @@ func TestFailingSource(t *testing.T) {
 	db := memDB{}
 	backtest := func(kind series.Kind) (outcome, error) {
 		replay := rules.Replay{
-			From: minute(0), To: minute(9),
+			MinTime: minute(0), MaxTime: minute(9),
 			Query: func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
 				if strings.Contains(q.Expr, "acme_up") {
 					return nil, series.Errorf(kind, "too many samples")

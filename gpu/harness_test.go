@@ -240,7 +240,7 @@ type outcome struct {
 func replayModel(t *testing.T, spec *Spec, db memDB, from, to int64) outcome {
 	t.Helper()
 	o := outcome{t: t, recorded: memDB{}}
-	replay := rules.Replay{From: from, To: to, Query: db.query, Append: o.recorded.write}
+	replay := rules.Replay{MinTime: from, MaxTime: to, Query: db.query, Append: o.recorded.write}
 	spec.AddTo(&replay)
 	var err error
 	o.firings, err = rules.Backtest(t.Context(), replay)

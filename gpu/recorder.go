@@ -156,15 +156,15 @@ func (r *Recorder) Follow(ctx context.Context, query rules.QueryFunc, next int64
 	return nil
 }
 
-// catchUp restores the checkpoint of the step from, and computes the later ones up to the step to without results.
-func (r *Recorder) catchUp(ctx context.Context, query rules.QueryFunc, from, to int64) error {
+// catchUp restores the state at the step checkpointed, and computes the later steps up to last without results.
+func (r *Recorder) catchUp(ctx context.Context, query rules.QueryFunc, checkpointed, last int64) error {
 	r.out.Discards = true
-	if err := r.restore(ctx, query, from); err != nil {
+	if err := r.restore(ctx, query, checkpointed); err != nil {
 		return err
 	}
 	interval := r.spec.cfg.Interval
 	// One step at a time, because the input of several takes much more memory.
-	for at := from + interval.Milliseconds(); at <= to; at += interval.Milliseconds() {
+	for at := checkpointed + interval.Milliseconds(); at <= last; at += interval.Milliseconds() {
 		if _, err := r.advance(ctx, query, rules.StepsIn(at, at, interval)); err != nil {
 			return err
 		}

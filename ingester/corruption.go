@@ -17,6 +17,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunks"
 	"github.com/prometheus/prometheus/tsdb/index"
 
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/bucket"
@@ -54,7 +55,7 @@ func (s *shipper) withdrawUnlessVisible(meta tsdb.BlockMeta) error {
 	s.update(meta.ULID, func(b *blockState) {
 		b.Withdrawn = true
 		b.Uploaded = cmp.Or(b.Uploaded, s.ing.now().UnixMilli()) // The record of the upload may have been lost.
-		b.MinTime, b.MaxTime = meta.MinTime, meta.MaxTime
+		b.From, b.To = meta.MinTime, meta.MaxTime
 	})
 	if err := s.save(); err != nil {
 		return fmt.Errorf("withdraw block %s: %w", meta.ULID, err)
@@ -79,7 +80,7 @@ func (s *shipper) withdrawn() map[ulid.ULID]blockState {
 // checkWithdrawn returns a series.Unavailable error if the sender of a request would miss a withdrawn block.
 func (s *shipper) checkWithdrawn(req source.Request) error {
 	for id, state := range s.withdrawn() {
-		overlaps := state.MinTime <= req.End && req.Start < state.MaxTime
+		overlaps := state.From <= req.End && req.Start < state.To
 		if overlaps && !s.isSeenBy(req, id) {
 			return series.Errorf(series.Unavailable,
 				"local block %s is corrupt or gone, and the querier has yet to see its copy in the bucket; retry later", id)
@@ -206,7 +207,7 @@ func (s *shipper) rescue(ctx context.Context, b *tsdb.Block, corruption error) (
 	meta := b.Meta()
 	s.log.Error("block was corrupted before upload, rescuing readable data", "block", meta.ULID, "err", corruption)
 	// Report first. After the repair, nothing would show a restarted process that samples are missing.
-	if err := s.reportLoss(series.LostRange{From: meta.MinTime, To: meta.MaxTime - 1}); err != nil {
+	if err := s.reportLoss(series.LostRange{MinTime: meta.MinTime, MaxTime: block.TSDBMaxTime(meta)}); err != nil {
 		return err
 	}
 

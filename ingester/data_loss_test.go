@@ -69,7 +69,7 @@ func (ti *testIngester) corrupt(file string, change func([]byte)) {
 // lostRanges returns the ranges reported since the last start that overlap two offsets from base.
 func (ti *testIngester) lostRanges(from, to time.Duration) []series.LostRange {
 	return slices.DeleteFunc(slices.Clone(*ti.lost.Load()), func(r series.LostRange) bool {
-		return r.To < at(from) || r.From > at(to)
+		return r.MaxTime < at(from) || r.MinTime > at(to)
 	})
 }
 

@@ -47,9 +47,9 @@ func (h *tenantHead) checkFiles() error {
 	h.filesDeleted.Store(true) // First, so that no later sample is acknowledged.
 	err := h.writeErr()
 	// Local blocks may have been deleted along with the WAL, so report all samples that are not visible in the bucket.
-	lost := series.LostRange{From: h.oldestLocalOnly(), To: max(h.ing.now().UnixMilli(), h.newest())}
+	lost := series.LostRange{MinTime: h.oldestLocalOnly(), MaxTime: max(h.ing.now().UnixMilli(), h.newest())}
 	// The range is empty if all samples are visible in the bucket: oldestLocalOnly is math.MaxInt64 then.
-	if lost.From <= lost.To {
+	if lost.MinTime <= lost.MaxTime {
 		err = errors.Join(err, h.reportLoss(lost))
 	}
 	return h.ing.fail(err)

@@ -125,7 +125,7 @@ func (t *tenantDB) reportNextGeneration(v *catalog.Version) error {
 	if v.Erasing() || newest < deletedAt {
 		return nil
 	}
-	return t.reportLoss(series.LostRange{From: deletedAt, To: newest})
+	return t.reportLoss(series.LostRange{MinTime: deletedAt, MaxTime: newest})
 }
 
 // drop closes a deleted tenant and removes its directory. A deletion completes without this ingester only if an

@@ -16,6 +16,7 @@ import (
 
 	"github.com/oklog/ulid/v2"
 
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/series"
@@ -63,15 +64,15 @@ type tenantInventory struct {
 // The result is empty if it had none.
 func (v tenantInventory) bound(lost head.Range, now int64) head.Range {
 	if lost.Min == math.MinInt64 {
-		lost.Min = v.Times.From
+		lost.Min = v.Times.MinTime
 	}
 	if lost.Max != math.MaxInt64 {
 		return lost
 	}
 	if v.Closed {
-		return head.Range{Min: lost.Min, Max: v.Times.To}
+		return head.Range{Min: lost.Min, Max: v.Times.MaxTime}
 	}
-	return head.Range{Min: lost.Min, Max: max(lost.Min, v.Times.To, now)}
+	return head.Range{Min: lost.Min, Max: max(lost.Min, v.Times.MaxTime, now)}
 }
 
 // inventory is the inventoryRecord in memory. It is safe for concurrent use.
@@ -213,15 +214,15 @@ func (h *tenantHead) updateInventory() {
 	entry := tenantInventory{
 		Head:   h.db.Inventory(),
 		Closed: h.closed.Load(),
-		Times:  series.LostRange{From: stats.Times.Min, To: stats.Times.Max},
+		Times:  series.LostRange{MinTime: stats.Times.Min, MaxTime: stats.Times.Max},
 		Blocks: map[ulid.ULID]series.LostRange{},
 	}
 	if !entry.Closed {
-		entry.Times.From = min(entry.Times.From, h.oldestAcceptable(stats.Newest))
+		entry.Times.MinTime = min(entry.Times.MinTime, h.oldestAcceptable(stats.Newest))
 	}
 	for _, b := range h.db.Blocks() {
 		if id := b.Meta().ULID; h.needsLocalCopy(id) {
-			entry.Blocks[id] = series.LostRange{From: b.MinTime(), To: b.MaxTime() - 1}
+			entry.Blocks[id] = series.LostRange{MinTime: b.MinTime(), MaxTime: block.TSDBMaxTime(b.Meta())}
 		}
 	}
 	h.ing.inventory.put(h.name, entry)

@@ -168,7 +168,7 @@ func (i *Ingester) deletedSeriesAreGone(ctx context.Context, tenant string, end 
 	tombstones = slices.DeleteFunc(tombstones, func(t *block.Tombstone) bool { return t.To != end })
 	for _, t := range tombstones {
 		for _, selector := range t.Series {
-			req := source.Request{Tenant: tenant, Selectors: [][]*labels.Matcher{selector}, Start: t.From, End: t.To - 1}
+			req := source.Request{Tenant: tenant, Selectors: [][]*labels.Matcher{selector}, Start: t.From, End: t.MaxTime()}
 			metrics, _, err := i.Labels(ctx, req, model.MetricNameLabel)
 			if err != nil || len(metrics) > 0 {
 				return false, err

@@ -35,7 +35,7 @@ func (t *tenantEnv) reportDamage(d head.Damage) error {
 		return nil
 	}
 
-	lost := series.LostRange{From: d.Lost.Min, To: d.Lost.Max}
+	lost := series.LostRange{MinTime: d.Lost.Min, MaxTime: d.Lost.Max}
 	log.Error("file of the head is missing, incomplete or corrupt, acknowledged samples may be lost", "range", lost)
 	if err := t.reportLoss(lost); err != nil {
 		return fmt.Errorf("report damage to %s: %w", d.Path, err)
@@ -112,7 +112,7 @@ func (t *tenantDB) recoverBlocks() error {
 }
 
 func (t *tenantDB) reportLostBlock(meta tsdb.BlockMeta) error {
-	lost := series.LostRange{From: meta.MinTime, To: meta.MaxTime - 1}
+	lost := series.LostRange{MinTime: meta.MinTime, MaxTime: block.TSDBMaxTime(meta)}
 	t.log.Error("local block is missing or corrupt, acknowledged samples may be lost", "block", meta.ULID, "range", lost)
 	t.ing.held.addUnknown() // The block could hold any series, so HeldSlots returns all slots from now on.
 	if err := t.reportLoss(lost); err != nil {
@@ -123,12 +123,12 @@ func (t *tenantDB) reportLostBlock(meta tsdb.BlockMeta) error {
 
 // recordedTimes returns the time range that the ingester has noted for a block. It reports false if there is none.
 func (t *tenantDB) recordedTimes(id ulid.ULID) (block.TimeRange, bool) {
-	if state := t.shipper.state(id); state.MinTime < state.MaxTime {
-		return block.TimeRange{From: state.MinTime, To: state.MaxTime}, true
+	if state := t.shipper.state(id); state.From < state.To {
+		return block.TimeRange{From: state.From, To: state.To}, true
 	}
 	entry, _ := t.ing.inventory.get(t.name)
 	times, listed := entry.Blocks[id]
-	return block.TimeRange{From: times.From, To: times.To + 1}, listed
+	return block.Inclusive(times.MinTime, times.MaxTime), listed
 }
 
 // isStray reports whether a directory is only named like a block. The inventory lists each block from before its

@@ -44,9 +44,9 @@ type shipper struct {
 type blockState struct {
 	Uploaded int64         `json:"uploaded"`       // When the upload finished, or 0.
 	Refs     []catalog.Ref `json:"refs,omitempty"` // The results of the last upload.
-	// MinTime and MaxTime are those of the uploaded block, whose meta.json has no checksum. Both are 0 if unknown.
-	MinTime int64 `json:"min_time,omitempty"`
-	MaxTime int64 `json:"max_time,omitempty"`
+	// From and To are the time range of the uploaded block, whose meta.json has no checksum. Both are 0 if unknown.
+	From int64 `json:"min_time,omitempty"`
+	To   int64 `json:"max_time,omitempty"`
 	// Withdrawn is set if the local copy was corrupt or missing before the upload was visible; see corruption.go.
 	Withdrawn bool `json:"withdrawn,omitempty"`
 
@@ -104,7 +104,7 @@ func (s *shipper) recordUpload(db *head.Head, meta tsdb.BlockMeta) error {
 	s.update(meta.ULID, func(b *blockState) {
 		b.Uploaded = now
 		b.verified = now
-		b.MinTime, b.MaxTime = meta.MinTime, meta.MaxTime
+		b.From, b.To = meta.MinTime, meta.MaxTime
 	})
 
 	local := db.Blocks()

@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/versions"
 )
 
@@ -21,7 +22,7 @@ func (i *Ingester) AddVersions(_ context.Context, tenant string, dst versions.Ho
 	// Deleting a local block can change results: retention applies only to its copy in the bucket.
 	blocks := map[versions.Item]bool{}
 	for _, b := range h.db.Blocks() {
-		blocks[versions.Item{ID: b.Meta().ULID.String(), MinTime: b.MinTime(), MaxTime: b.MaxTime() - 1}] = true
+		blocks[versions.Item{ID: b.Meta().ULID.String(), MinTime: b.MinTime(), MaxTime: block.TSDBMaxTime(b.Meta())}] = true
 	}
 	// Track changes the versions of the hours of each block that has appeared or gone since the last call.
 	h.versions.Track(blocks)

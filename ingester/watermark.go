@@ -108,7 +108,7 @@ func (h *tenantHead) oldestLocal() int64 {
 func (h *tenantHead) oldestLocalOnly() int64 {
 	oldest := h.oldestExcept(h.shipper.visibleInBucket)
 	for _, state := range h.shipper.withdrawn() {
-		oldest = min(oldest, state.MinTime)
+		oldest = min(oldest, state.From)
 	}
 	return oldest
 }

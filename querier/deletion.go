@@ -147,7 +147,7 @@ func (d *Deletion) checkWholeDays(ctx context.Context) error {
 
 // rangeParams formats tr as parameters of the HTTP API.
 func rangeParams(tr block.TimeRange) string {
-	end := "end=" + time.UnixMilli(tr.To-1).UTC().Format(time.RFC3339Nano)
+	end := "end=" + time.UnixMilli(tr.MaxTime()).UTC().Format(time.RFC3339Nano)
 	const aboutYearZero = -365 * 1970 * plan.DayMillis
 	if tr.From < aboutYearZero { // The start is unbounded, which RFC 3339 cannot express.
 		return end
@@ -204,7 +204,7 @@ func (d *Deletion) Remaining(ctx context.Context, maxt int64) (warnings annotati
 				"are not deleted, although they hold samples of %s under another name; delete them explicitly", sel))
 		}
 		if maxt >= t.To {
-			check(block.TimeRange{From: t.To, To: min(maxt, scan.MaxTime-1) + 1}, sel, nil,
+			check(block.Inclusive(t.To, min(maxt, scan.MaxTime-1)), sel, nil,
 				"keep their samples that are dated after the time of this request")
 		}
 	}
@@ -328,7 +328,7 @@ func (s *survey) addHidden(ctx context.Context) error {
 // readVisible adds the series of sel that have raw samples in tr.
 func (s *survey) readVisible(ctx context.Context, tr block.TimeRange, sel block.Selector) error {
 	r := read{Scan: plan.Select(sel, plan.Usage{}, nil), tenant: s.tenant, mode: streamed, allReplicas: true}
-	r.start, r.end = tr.From, tr.To-1
+	r.start, r.end = tr.From, tr.MaxTime()
 	visible, err := s.stores.open(ctx, r)
 	if err != nil {
 		return err
@@ -343,7 +343,7 @@ func (s *survey) readBlock(
 	ctx context.Context, m *block.Manifest, tr block.TimeRange, sel block.Selector,
 	add func(ls labels.Labels, first, last int64),
 ) error {
-	req := source.Request{Tenant: s.tenant, Selectors: [][]*labels.Matcher{sel}, Start: tr.From, End: tr.To - 1}
+	req := source.Request{Tenant: s.tenant, Selectors: [][]*labels.Matcher{sel}, Start: tr.From, End: tr.MaxTime()}
 	blocks := scan.Blocks{Reader: s.stores.bucket.Reader(), Ranges: scan.FullRanges([]*block.Manifest{m})}
 	selection, err := blocks.Scan(ctx, req)
 	if err != nil {

@@ -256,7 +256,7 @@ func (s *stores) describeSelector(sc tenantScan, mint, maxt int64) (lines []stri
 			// A PromQL range excludes its start, so mint-1 is the round time that the user would expect.
 			lines = append(lines, fmt.Sprintf("tombstone: %s masks %s from %s to %s", t.ID,
 				strings.Join(slices.Compact(deleted), " or "),
-				plan.FormatTime(max(t.From, mint-1)), plan.FormatTime(min(t.To-1, maxt))))
+				plan.FormatTime(max(t.From, mint-1)), plan.FormatTime(min(t.MaxTime(), maxt))))
 		}
 	}
 

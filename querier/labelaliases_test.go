@@ -252,7 +252,7 @@ func TestGPUModelAcrossRenamedLabels(t *testing.T) {
 			}
 		})
 		recorded := map[string]string{}
-		replay := rules.Replay{From: base, To: end, Query: s.Querier.Evaluate}
+		replay := rules.Replay{MinTime: base, MaxTime: end, Query: s.Querier.Evaluate}
 		replay.Append = func(_ context.Context, m promql.Matrix) error {
 			for _, series := range m {
 				recorded[series.Metric.String()] += fmt.Sprint(series.Floats)

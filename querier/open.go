@@ -263,8 +263,8 @@ func (sel *selected) listBlocks() (err error) {
 
 // findTombstones sets the tombstones that apply to the ingesters.
 func (sel *selected) findTombstones() {
-	from, to := sel.rules.ReadRange(sel.read.start, sel.read.end)
-	tombstones := sel.stores.tombstones(sel.view, sel.read.tenant, from, to)
+	mint, maxt := sel.rules.ReadRange(sel.read.start, sel.read.end)
+	tombstones := sel.stores.tombstones(sel.view, sel.read.tenant, mint, maxt)
 	sel.rules.Tombstones = slices.DeleteFunc(tombstones, sel.isUnaffectedBy)
 	// Only its samples tell whether a series that a tombstone selects is left with any.
 	sel.rules.LabelsOnly = sel.read.mode == lookup && len(sel.rules.Tombstones) == 0
@@ -353,11 +353,11 @@ func (sel *selected) keepsReplicas() bool {
 // scanIngesters sets sel.inputs.Recent. It also asks the ingesters whether they have samples that affect the probed
 // periods (see inputsOf). Such samples were backfilled or uploaded recently, so the compacted blocks may lack them.
 func (sel *selected) scanIngesters(probed []*catalog.Period) error {
-	from, to := sel.rules.ReadRange(sel.read.start, sel.read.end)
-	req := sel.request(sel.selectors(), from, to)
+	mint, maxt := sel.rules.ReadRange(sel.read.start, sel.read.end)
+	req := sel.request(sel.selectors(), mint, maxt)
 	req.Probe = sel.probes(probed)
 	if sel.view != nil {
-		req.Uploaded = sel.stores.uploadedBlocks(sel.view, from, to)
+		req.Uploaded = sel.stores.uploadedBlocks(sel.view, mint, maxt)
 		// A query of compacted periods takes all it can from the bucket, because Parquet is faster to scan in bulk.
 		inBulk := sel.read.forProjections || sel.read.BesideProjections || slices.ContainsFunc(probed, isDay)
 		hasCopies := slices.ContainsFunc(probed, (*catalog.Period).HasDisposableParts)
@@ -373,7 +373,7 @@ func (sel *selected) scanIngesters(probed []*catalog.Period) error {
 		sel.read.bypassedIngesters.Store(true)
 	}
 
-	if sel.allowsDigestRead(from, to, probed) {
+	if sel.allowsDigestRead(mint, maxt, probed) {
 		rules := &sel.rules
 		req.Output = &source.Output{Start: rules.Start, End: rules.End, Deduplicate: rules.HAReplicas, Now: rules.Now}
 	}
@@ -386,15 +386,15 @@ func (sel *selected) scanIngesters(probed []*catalog.Period) error {
 	return nil
 }
 
-// allowsDigestRead reports whether a read of [from, to] (Unix ms) meets the conditions of source.Request.Output.
-func (sel *selected) allowsDigestRead(from, to int64, probed []*catalog.Period) bool {
+// allowsDigestRead reports whether a read of [mint, maxt] (Unix ms) meets the conditions of source.Request.Output.
+func (sel *selected) allowsDigestRead(mint, maxt int64, probed []*catalog.Period) bool {
 	if canRetry := sel.read.mode.hasWindow() && !sel.read.allReplicas; !canRetry {
 		return false
 	}
 	if len(sel.rules.Tombstones) > 0 || sel.rules.MergesAliases() {
 		return false
 	}
-	hasRawBlocks := sel.view != nil && len(sel.view.Raw(from, to)) > 0
+	hasRawBlocks := sel.view != nil && len(sel.view.Raw(mint, maxt)) > 0
 	return !hasRawBlocks && len(probed) == 0
 }
 
@@ -449,8 +449,8 @@ func (sel *selected) checkRestriction() error {
 	if sel.view == nil {
 		return nil
 	}
-	from, to := sel.rules.ReadRange(sel.read.start, sel.read.end)
-	return checkRestriction(sel.ctx, slices.Concat(sel.view.Raw(from, to), sel.view.DownsampledOnly(from, to)))
+	mint, maxt := sel.rules.ReadRange(sel.read.start, sel.read.end)
+	return checkRestriction(sel.ctx, slices.Concat(sel.view.Raw(mint, maxt), sel.view.DownsampledOnly(mint, maxt)))
 }
 
 // planRanges chooses a block and a resolution for each range that needs no merging. The rest is merged.
@@ -508,7 +508,7 @@ func (sel *selected) noteNoRanges() {
 
 // noteAll explains how the whole time range is read.
 func (sel *selected) noteAll(reason string) {
-	sel.plan.Note(block.TimeRange{From: sel.read.start, To: min(sel.read.end, scan.MaxTime) + 1}, reason)
+	sel.plan.Note(block.Inclusive(sel.read.start, sel.read.end), reason)
 }
 
 // blockContext returns the context that the reads of blocks share. The first call starts its timeout, if it has one.
@@ -572,9 +572,9 @@ func (sel *selected) scanBlocks() error {
 	mergedErrs := make([]error, len(remaining))
 	for i, bounds := range remaining {
 		merged := &sel.inputs.Merged[i]
-		merged.From, merged.To = bounds[0], bounds[1]
-		from, to := sel.rules.ReadRange(merged.From, merged.To)
-		start(&merged.Blocks, &mergedErrs[i], sel.request(sel.selectors(), from, to), sel.blocksToMerge(from, to))
+		merged.MinTime, merged.MaxTime = bounds[0], bounds[1]
+		mint, maxt := sel.rules.ReadRange(merged.MinTime, merged.MaxTime)
+		start(&merged.Blocks, &mergedErrs[i], sel.request(sel.selectors(), mint, maxt), sel.blocksToMerge(mint, maxt))
 	}
 	_ = group.Wait() // Each scan keeps its own error, because a partial response warns about all of them.
 
@@ -605,8 +605,7 @@ func (sel *selected) blocksToMerge(mint, maxt int64) []scan.Range {
 	for i := range ranges {
 		tr := &ranges[i].TimeRange
 		if ranges[i].IsRaw() {
-			tr.From = max(tr.From, mint)
-			tr.To = min(tr.To-1, maxt) + 1 // To is exclusive, and maxt+1 could overflow.
+			*tr = tr.Intersect(block.Inclusive(mint, maxt))
 		}
 	}
 	return ranges
@@ -620,9 +619,9 @@ func (sel *selected) annotate() {
 		return
 	}
 	for _, merged := range sel.inputs.Merged {
-		blocks := sel.view.Raw(merged.From, merged.To)
+		blocks := sel.view.Raw(merged.MinTime, merged.MaxTime)
 		if r.mode == lookup {
-			blocks = slices.Concat(sel.view.DownsampledOnly(merged.From, merged.To), blocks)
+			blocks = slices.Concat(sel.view.DownsampledOnly(merged.MinTime, merged.MaxTime), blocks)
 		}
 		for _, matchers := range sel.selectors() {
 			sel.annos.Merge(removedLabelWarnings(blocks, matchers))
@@ -639,11 +638,11 @@ func (sel *selected) annotate() {
 // warnIfExpired warns if a merged range omits series that only have aggregates.
 func (sel *selected) warnIfExpired(merged merge.Range) {
 	s := sel.stores
-	if s.ingestersCover(merged.From) || requestOptions(sel.ctx).NoDedup {
+	if s.ingestersCover(merged.MinTime) || requestOptions(sel.ctx).NoDedup {
 		return
 	}
 	req := plan.Request{Scan: sel.read.Scan, Aliases: sel.read.aliases, MaxResolution: maxResolution(sel.ctx)}
-	periods := req.Periods(sel.periods(), merged.From, merged.To)
+	periods := req.Periods(sel.periods(), merged.MinTime, merged.MaxTime)
 	if days := req.DownsampledOnlyRanges(periods); len(days) > 0 {
 		sel.annos.Add(fmt.Errorf("%w: the query needs raw samples of %s, and omits those that have expired from %s to %s",
 			annotations.PromQLWarning, block.Selector(req.Matchers),

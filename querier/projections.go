@@ -256,7 +256,7 @@ func (p *projectedScan) keepCleanPeriods() error {
 	view := sel.view
 	// The ingesters have nothing to say about the other times, for which looking up their series would be expensive.
 	sel.read.start = max(sel.read.start, p.periods[0].Block.From)
-	sel.read.end = min(sel.read.end, p.periods[len(p.periods)-1].Block.To-1)
+	sel.read.end = min(sel.read.end, p.periods[len(p.periods)-1].Block.MaxTime())
 	probed, err := sel.scanRecent()
 	if err != nil {
 		return err
@@ -412,7 +412,7 @@ func (p *projectedScan) instants(d *projectedPeriod) (instants []int) {
 // gets that step if it can be read together with Tuesday. Otherwise the step is left to the usual read.
 func (p *projectedScan) assignSteps() error {
 	for i, d := range p.periods {
-		d.steps = plan.Segment{From: p.stepsUntil(d.Block.From), To: p.stepsUntil(d.Block.To - 1)}
+		d.steps = plan.Segment{From: p.stepsUntil(d.Block.From), To: p.stepsUntil(d.Block.MaxTime())}
 		next := p.next(i)
 		hasStepAtEnd := p.stepsUntil(d.Block.To) != d.steps.To
 		if hasStepAtEnd && next != nil && !d.hasRenameAtEnd {

@@ -271,7 +271,7 @@ func TestUnreadableBlockLongRange(t *testing.T) {
 // remote read, which cannot carry warnings, succeeds only with allow_expired.
 func TestRemoteReadAfterIngesterDataLoss(t *testing.T) {
 	s := newServer(t, func(_ *querier.Config, o *querier.Options) {
-		o.LostRanges = func() []series.LostRange { return []series.LostRange{{From: base, To: base + hour}} }
+		o.LostRanges = func() []series.LostRange { return []series.LostRange{{MinTime: base, MaxTime: base + hour}} }
 	})
 	s.Upload(queriertest.Gauge("x", base, base+hour))
 	for _, kind := range queriertest.ReadResponseTypes {

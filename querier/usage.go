@@ -57,8 +57,8 @@ func (q *Querier) Usage(ctx context.Context, tenantID string, req UsageRequest) 
 	}
 	facts := usage.Facts{
 		Tenant: tenantID, Now: q.opts.Now(), Record: record, Needs: needs, Aliases: q.stores.aliases,
-		Lookup: func(selector []*labels.Matcher, from, to time.Time) ([]string, error) {
-			return q.stores.matchingMetrics(ctx, selector, from, to)
+		Lookup: func(selector []*labels.Matcher, mint, maxt time.Time) ([]string, error) {
+			return q.stores.matchingMetrics(ctx, selector, mint, maxt)
 		},
 	}
 	if err := facts.Describe(ctx, metrics); err != nil {
@@ -82,11 +82,11 @@ func (q *Querier) Usage(ctx context.Context, tenantID string, req UsageRequest) 
 }
 
 func (s *stores) matchingMetrics(
-	ctx context.Context, selector []*labels.Matcher, from, to time.Time,
+	ctx context.Context, selector []*labels.Matcher, mint, maxt time.Time,
 ) ([]string, error) {
 	ctx, endScope := budget.Scope(ctx) // A report makes many lookups, and keeps none of their results.
 	defer endScope(0)
-	a := &adapter{queryable: queryable{stores: s}, mint: from.UnixMilli(), maxt: to.UnixMilli()}
+	a := &adapter{queryable: queryable{stores: s}, mint: mint.UnixMilli(), maxt: maxt.UnixMilli()}
 	defer a.Close()
 	names, _, err := a.LabelValues(ctx, model.MetricNameLabel, nil, selector...)
 	return names, err

@@ -172,7 +172,7 @@ func (d *DayResult) add(p part, m mode) {
 		d.Reasons = append(d.Reasons, p.skipped)
 	}
 	if f := p.failures; f.count > 0 {
-		d.Reasons = append(d.Reasons, fmt.Sprintf("from %s to %s, %s", cliutil.Time(f.from), cliutil.Time(f.to), f.first))
+		d.Reasons = append(d.Reasons, fmt.Sprintf("from %s to %s, %s", cliutil.Time(f.mint), cliutil.Time(f.maxt), f.first))
 	}
 	for _, name := range p.empty {
 		d.Reasons = append(d.Reasons, fmt.Sprintf("rule %s has no results, so it replaces nothing", name))
@@ -232,7 +232,7 @@ var errChanged = series.Errorf(series.Unavailable, "the data changed during the 
 
 // run computes the first part of tr, which must lie within one day.
 func (b *backfill) run(ctx context.Context, tr block.TimeRange) (p part, err error) {
-	hasSteps := func(g *rules.Group) bool { return rules.StepsIn(tr.From, tr.To-1, g.Interval).Len() > 0 }
+	hasSteps := func(g *rules.Group) bool { return rules.StepsIn(tr.From, tr.MaxTime(), g.Interval).Len() > 0 }
 	if !slices.ContainsFunc(b.groups, hasSteps) {
 		return part{TimeRange: tr}, nil
 	}
@@ -306,7 +306,7 @@ func (b *backfill) inspect(ctx context.Context, tr block.TimeRange) (masks []uli
 	}
 	reason = cmp.Or(b.checkRetention(visible, tr), b.subject.reasonToSkip(stored, tr))
 
-	tombstones := b.env.blocks.Tombstones(b.tenant, tr.From, tr.To-1)
+	tombstones := b.env.blocks.Tombstones(b.tenant, tr.From, tr.MaxTime())
 	for _, r := range block.Replacements(stored...) {
 		tombstones = append(tombstones, r.Tombstone())
 	}
@@ -428,7 +428,7 @@ func lastSamples(
 	ctx context.Context, query rules.QueryFunc, selector rules.Selector, tr block.TimeRange,
 ) (promql.Matrix, error) {
 	expr := fmt.Sprintf("last_over_time(%s[%dms])", selector, tr.To-tr.From)
-	return query(ctx, rules.Query{Expr: expr, Steps: rules.At(tr.To - 1), Internal: true})
+	return query(ctx, rules.Query{Expr: expr, Steps: rules.At(tr.MaxTime()), Internal: true})
 }
 
 // describe returns the reason for the commits of a range.

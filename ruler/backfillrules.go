@@ -68,7 +68,8 @@ func (s *ruleSubject) compute(ctx context.Context, p *part, made *results) (repl
 	defer cancel()
 	hasResults := map[*rules.Rule]bool{} // Not by name, because another rule may record the same one.
 	replay := rules.Replay{
-		Groups: s.groups, From: p.From, To: p.To - 1, Query: s.query, Append: made.append, MaxBytes: s.maxResultBytes(),
+		Groups: s.groups, MinTime: p.From, MaxTime: p.MaxTime(),
+		Query: s.query, Append: made.append, MaxBytes: s.maxResultBytes(),
 		OnResult: func(r *rules.Rule, m promql.Matrix) {
 			if slices.ContainsFunc(m, func(s promql.Series) bool { return countValues(s) > 0 }) {
 				hasResults[r] = true

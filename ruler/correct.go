@@ -138,7 +138,7 @@ func (b *modelSubject) afterPublish(ctx context.Context, p *part) error {
 }
 
 func (b *modelSubject) stepsOf(p *part) rules.Steps {
-	return rules.StepsIn(p.From, p.To-1, b.spec.Group.Interval)
+	return rules.StepsIn(p.From, p.MaxTime(), b.spec.Group.Interval)
 }
 
 // plan shortens p to its leading steps that get the same verdict, and decides what to do with them. Steps that have not
@@ -168,7 +168,7 @@ func (b *modelSubject) plan(ctx context.Context, p *part) (compute bool, _ error
 		reason          string
 	}
 	judge := func(t int64) verdict {
-		step := block.TimeRange{From: t, To: t + 1}
+		step := block.Inclusive(t, t)
 		origin := origins[steps.Index(t)]
 		switch {
 		case b.mode == correcting && slices.ContainsFunc(erased, step.Overlaps):
@@ -294,7 +294,7 @@ func (b *modelSubject) compute(ctx context.Context, p *part, made *results) (rep
 
 // replay adds the results that are in the scope of p to made. See lacksInputs for observed.
 func (b *modelSubject) replay(ctx context.Context, p *part, made *results) (_ *gpu.Recorder, observed int, _ error) {
-	replay := rules.Replay{From: p.From, To: p.To - 1, Query: b.query, MaxBytes: b.maxResultBytes()}
+	replay := rules.Replay{MinTime: p.From, MaxTime: p.MaxTime(), Query: b.query, MaxBytes: b.maxResultBytes()}
 	if b.mode == correcting {
 		replay.Query = b.queryBehindModel
 	}
@@ -332,7 +332,7 @@ var errIrreproducible = errors.New("a rule of the model's group fails at steps t
 
 // checkUnrecorded returns errIrreproducible if a failing rule has results that the model's replacement would hide.
 func (b *modelSubject) checkUnrecorded(ctx context.Context, r *rules.Rule, steps rules.Steps) error {
-	tr := block.TimeRange{From: steps.Start - steps.Interval + 1, To: steps.End + 1}
+	tr := block.Inclusive(steps.Start-steps.Interval+1, steps.End)
 	old, err := lastSamples(ctx, b.query, r.Output, tr)
 	if len(old) > 0 {
 		return errIrreproducible

@@ -45,7 +45,7 @@ func (w *world) send(name string, from, to int, v func(minute int) float64) {
 	if s.Floats[0].T <= now-time.Minute.Milliseconds() {
 		_, err := late.Add(w.t.Context(), w.bucket, "a", late.Entries{Samples: []late.Samples{{
 			Metrics: []string{ls.Get("__name__")}, Cluster: ls.Get("cluster"), Example: name,
-			From: s.Floats[0].T, To: min(now, s.Floats[to-from].T), Stored: now,
+			MinTime: s.Floats[0].T, MaxTime: min(now, s.Floats[to-from].T), Stored: now,
 		}}})
 		require.NoError(w.t, err)
 	}

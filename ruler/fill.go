@@ -6,6 +6,7 @@ import (
 
 	"github.com/prometheus/prometheus/promql"
 
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/rules"
 )
@@ -70,7 +71,7 @@ func (w *worker) replayGap(ctx context.Context, j *job) error {
 	defer cancel()
 	g := j.gaps[0]
 	maxSteps := int64(maxFillSteps) >> g.failures
-	end := min(j.To, j.From+maxSteps*j.group.Interval.Milliseconds())
+	tr := block.TimeRange{From: j.From, To: min(j.To, j.From+maxSteps*j.group.Interval.Milliseconds())}
 	var failed failures
 	// Preserve skips the steps at which a rule already has results. Up to the timestamp g.Missed, the group is known to
 	// have recorded nothing, so stored series that merely share a rule's name do not count as results.
@@ -78,8 +79,8 @@ func (w *worker) replayGap(ctx context.Context, j *job) error {
 		Groups:        []*rules.Group{&j.group},
 		Query:         w.ruler.queryBehindModel,
 		MaxBytes:      w.ruler.maxResultBytes(),
-		From:          j.From,
-		To:            end - 1,
+		MinTime:       tr.From,
+		MaxTime:       tr.MaxTime(),
 		Preserve:      true,
 		Missed:        g.Missed,
 		ReplicaLabels: w.ruler.opts.ReplicaLabels(w.tenant),
@@ -95,31 +96,32 @@ func (w *worker) replayGap(ctx context.Context, j *job) error {
 // skip leaves the steps before next as they are, and tells the tenant why.
 func (j *job) skip(next int64, reason string) {
 	j.next = next
-	j.notes = append(j.notes, note{Group: j.gaps[0].Group, From: j.From, To: next - 1, Reason: reason})
+	tr := block.TimeRange{From: j.From, To: next}
+	j.notes = append(j.notes, note{Group: j.gaps[0].Group, MinTime: tr.From, MaxTime: tr.MaxTime(), Reason: reason})
 }
 
 func (w *worker) reportFailures(j *job, f failures) {
 	if f.count > 0 {
 		w.ruler.metrics.failures.WithLabelValues(w.tenant).Add(float64(f.count))
-		j.notes = append(j.notes, note{Group: j.gaps[0].Group, From: f.from, To: f.to, Reason: f.first})
+		j.notes = append(j.notes, note{Group: j.gaps[0].Group, MinTime: f.mint, MaxTime: f.maxt, Reason: f.first})
 	}
 }
 
 // failures sums up the evaluations of a replay that have failed.
 type failures struct {
-	count    int
-	from, to int64  // The first and the last step.
-	first    string // The message of the first failure.
+	count      int
+	mint, maxt int64  // The first and the last step.
+	first      string // The message of the first failure.
 }
 
 // add is a rules.Replay.OnError.
 // It returns nil, so that the replay goes on with the other steps.
 func (f *failures) add(r *rules.Rule, steps rules.Steps, err error) error {
 	if f.count == 0 {
-		f.from = steps.Start
+		f.mint = steps.Start
 		f.first = "rule " + r.Name + " failed: " + err.Error()
 	}
-	f.from, f.to = min(f.from, steps.Start), max(f.to, steps.End)
+	f.mint, f.maxt = min(f.mint, steps.Start), max(f.maxt, steps.End)
 	f.count += steps.Len()
 	return nil
 }

@@ -18,7 +18,7 @@ import (
 //
 // Gaps and reports of late samples arrive in the tenant's queue in the bucket, from which a worker adds them to its
 // schedule. There, a gap waits for its late samples to stop coming. take hands it to a job, and finish puts back what
-// the job has left. Times of steps are Unix milliseconds, and a gap includes both From and To.
+// the job has left. Times of steps are Unix milliseconds.
 
 const (
 	// maxLookback is how long a sample can affect the steps after it, apart from the ranges in a rule. It is longest in
@@ -53,7 +53,7 @@ func (kind gapKind) waits(unit time.Duration) (minWait, quietPeriod, maxWait tim
 }
 
 // gap is a late.Gap with the state of its wait, which starts over on another ruler.
-// In a ruleGap, the steps from From to Missed have no results. Those after Missed, up to To, were evaluated live, but
+// In a ruleGap, the steps from MinTime to Missed have no results. The rest, up to MaxTime, were evaluated live, but
 // possibly before their inputs were back.
 type gap struct {
 	late.Gap
@@ -102,7 +102,7 @@ func (s *schedule) add(e late.Entries, now time.Time) {
 
 // addGap adds g to the waiting gaps, and merges those into it that it continues.
 func (s *schedule) addGap(g *gap) {
-	if g.From > g.To {
+	if g.MinTime > g.MaxTime {
 		return
 	}
 	s.gaps = slices.DeleteFunc(s.gaps, func(o *gap) bool {
@@ -124,13 +124,13 @@ func (g *gap) continues(o *gap) bool {
 		// Being close is not enough, because a fill would take the recorded steps between the two for missed ones.
 		return o.Missed == g.Missed && o.Version == g.Version && slices.Equal(o.Rules, g.Rules)
 	}
-	return o.From <= g.To+maxDistance && g.From <= o.To+maxDistance
+	return o.MinTime <= g.MaxTime+maxDistance && g.MinTime <= o.MaxTime+maxDistance
 }
 
 // absorb extends g to cover o.
 func (g *gap) absorb(o *gap) {
-	g.From = min(g.From, o.From)
-	g.To = max(g.To, o.To)
+	g.MinTime = min(g.MinTime, o.MinTime)
+	g.MaxTime = max(g.MaxTime, o.MaxTime)
 	if o.since.Before(g.since) {
 		g.since = o.since
 	}
@@ -153,26 +153,26 @@ func (s *schedule) addSamples(samples late.Samples, now time.Time) {
 	reads := func(r *rules.Rule) bool { return r.ReadsSeries(metrics) }
 	m := s.model
 	if m != nil && (slices.ContainsFunc(m.Inputs, metrics.Overlaps) || slices.ContainsFunc(m.Group.Rules, reads)) {
-		lastAffected := samples.To + reach(m.Group.Rules, samples.Stored)
+		lastAffected := samples.MaxTime + reach(m.Group.Rules, samples.Stored)
 		lastEvaluated := samples.Stored - m.Group.Offset.Milliseconds() // Later steps have seen the samples live.
-		to := min(lastAffected, lastEvaluated)
-		g := late.Gap{Group: s.modelID, From: samples.From, To: to, Cluster: samples.Cluster, Lagging: lagging}
+		maxt := min(lastAffected, lastEvaluated)
+		g := late.Gap{Group: s.modelID, MinTime: samples.MinTime, MaxTime: maxt, Cluster: samples.Cluster, Lagging: lagging}
 		s.addGap(&gap{Gap: g, since: now, lastSample: now})
 	}
 
 	for _, g := range s.all() {
-		if samples.To < g.From-maxDistance {
+		if samples.MaxTime < g.MinTime-maxDistance {
 			continue
 		}
 		coversAllClusters := g.kind() == modelGap && g.Cluster == ""
-		feedsMissedSteps := g.kind() == ruleGap && max(g.From, samples.From) <= g.Missed
+		feedsMissedSteps := g.kind() == ruleGap && max(g.MinTime, samples.MinTime) <= g.Missed
 		switch {
-		case coversAllClusters && !lagging && samples.From <= g.To:
+		case coversAllClusters && !lagging && samples.MinTime <= g.MaxTime:
 			// The gap of the samples' own cluster was postponed by addGap above.
 			g.lastSample = now
 		case feedsMissedSteps && s.rulesOf(g) != nil:
 			// horizon subtracts one unit, so this extends the gap to one unit past the step that is due now.
-			g.To = max(g.To, s.horizon(g, now.Add(2*s.unit))) // Live evaluation is still ahead of the backlog.
+			g.MaxTime = max(g.MaxTime, s.horizon(g, now.Add(2*s.unit))) // Live evaluation is still ahead of the backlog.
 			if slices.ContainsFunc(s.rulesOf(g), reads) {
 				g.lastSample = now
 			}
@@ -236,13 +236,13 @@ func (s *schedule) isDue(g *gap, now time.Time) bool {
 	waited := now.Sub(g.since)
 	settled := waited >= maxWait || now.Sub(g.lastSample) >= quietPeriod
 	// A gap without rules is only dropped, so it need not wait for live evaluation to pass it.
-	passed := g.From <= s.horizon(g, now) || s.rulesOf(g) == nil
+	passed := g.MinTime <= s.horizon(g, now) || s.rulesOf(g) == nil
 	return waited >= minWait && settled && passed && !now.Before(g.retryAt)
 }
 
 // take starts the gaps of a kind to compute next, if any are due. Recent ones go first.
 func (s *schedule) take(kind gapKind, now time.Time) (taken []*gap) {
-	slices.SortStableFunc(s.gaps, func(a, b *gap) int { return cmp.Compare(b.To, a.To) })
+	slices.SortStableFunc(s.gaps, func(a, b *gap) int { return cmp.Compare(b.MaxTime, a.MaxTime) })
 	for _, g := range s.gaps {
 		if g.kind() != kind || !s.isDue(g, now) {
 			continue
@@ -270,7 +270,7 @@ func (s *schedule) firstInput(g *gap, others []*gap) *gap {
 	for g.kind() == ruleGap {
 		others = slices.DeleteFunc(others, func(o *gap) bool { return o == g }) // This ends a cycle.
 		readers := s.rulesOf(g)
-		from := g.From - reach(readers, g.From)
+		from := g.MinTime - reach(readers, g.MinTime)
 		isRead := func(output rules.Selector) bool {
 			return slices.ContainsFunc(readers, func(r *rules.Rule) bool { return r.ReadsSeries(output) })
 		}
@@ -278,7 +278,7 @@ func (s *schedule) firstInput(g *gap, others []*gap) *gap {
 			if o.Lagging { // A lagging sender keeps making gaps, so the wait might never end.
 				return false
 			}
-			overlaps := o.From <= g.Missed && o.To >= from
+			overlaps := o.MinTime <= g.Missed && o.MaxTime >= from
 			return overlaps && slices.ContainsFunc(s.outputsOf(o), isRead)
 		})
 		if i < 0 {
@@ -292,7 +292,7 @@ func (s *schedule) firstInput(g *gap, others []*gap) *gap {
 // batch returns a gap of the model, and those of other clusters at about the same time. The model computes
 // the whole fleet for any of them.
 func (s *schedule) batch(g *gap) (list []*gap) {
-	within := func(a, b *gap) bool { return a.From >= b.From-maxDistance && a.To <= b.To+maxDistance }
+	within := func(a, b *gap) bool { return a.MinTime >= b.MinTime-maxDistance && a.MaxTime <= b.MaxTime+maxDistance }
 	for _, o := range s.gaps {
 		// A shorter gap joins only if g covers all clusters anyway. Its cluster would be replaced over all of g's range.
 		fits := within(o, g) && (g.Cluster == "" || within(g, o))
@@ -308,7 +308,7 @@ func (s *schedule) finish(j *job, now time.Time) {
 	s.running = slices.DeleteFunc(s.running, func(g *gap) bool { return slices.Contains(j.gaps, g) })
 	for _, g := range j.gaps {
 		// The steps before j.next are done. If that empties the gap, addGap drops it.
-		g.From = max(g.From, j.next)
+		g.MinTime = max(g.MinTime, j.next)
 		if j.err != nil {
 			firstBackoff := s.unit / 6 // 10 s by default.
 			g.retryAt = now.Add(firstBackoff << g.failures)
@@ -322,7 +322,7 @@ func (s *schedule) finish(j *job, now time.Time) {
 		caughtUp := j.next > j.horizon-j.group.Interval.Milliseconds()
 		if j.err == nil && caughtUp {
 			// Rather than follow live evaluation step by step, wait until it has passed the rest of the gap.
-			remaining := time.Duration(g.To-s.horizon(g, now)) * time.Millisecond
+			remaining := time.Duration(g.MaxTime-s.horizon(g, now)) * time.Millisecond
 			g.since = now
 			g.retryAt = now.Add(remaining)
 		}
@@ -344,8 +344,8 @@ func (g *gap) followState(j *job, now time.Time) {
 	// The range doubles each round, so a long divergence takes few jobs: after one hour, the next has two and a window.
 	done := j.next - j.From
 	ahead := 2*done + window
-	g.From = j.next
-	g.To = max(g.To, min(j.next+ahead, end))
+	g.MinTime = j.next
+	g.MaxTime = max(g.MaxTime, min(j.next+ahead, end))
 
 	if j.next >= nearLive {
 		if g.rewound { // Even after a rewind, live evaluation sees less than a correction, and may always.
@@ -386,7 +386,7 @@ func (s *schedule) trackSender(samples late.Samples, now time.Time) bool {
 	lagOf := func(t int64) time.Duration { return time.Duration(samples.Stored-t) * time.Millisecond }
 	for _, o := range s.senders {
 		// The oldest sample has the largest lag, and the newest the smallest. Both must be near the sender's.
-		deviation := max(lagOf(samples.From)-o.lag, o.lag-lagOf(samples.To))
+		deviation := max(lagOf(samples.MinTime)-o.lag, o.lag-lagOf(samples.MaxTime))
 		if o.Cluster == samples.Cluster && deviation <= lagTolerance*s.unit {
 			o.Samples = samples
 			o.seen = now
@@ -395,7 +395,7 @@ func (s *schedule) trackSender(samples late.Samples, now time.Time) bool {
 		}
 	}
 	if len(s.senders) < maxSenders {
-		o := &lateSender{Samples: samples, lag: lagOf(samples.To), since: now, seen: now, reports: 1}
+		o := &lateSender{Samples: samples, lag: lagOf(samples.MaxTime), since: now, seen: now, reports: 1}
 		s.senders = append(s.senders, o)
 	}
 	return false

@@ -59,8 +59,8 @@ func stream(w http.ResponseWriter) (send func(Event), finish func(error) error) 
 
 // replayRequest is a request for a backtest or a backfill. Its body is a rule file.
 type replayRequest struct {
-	groups   []*rules.Group
-	from, to int64 // Inclusive Unix milliseconds.
+	groups     []*rules.Group
+	mint, maxt int64 // Inclusive Unix milliseconds.
 	// model is the tenant's GPU model, with the file's groups that extend it. It is nil unless the file has such
 	// groups or the request has the parameter gpu=true.
 	model *gpu.Spec
@@ -81,14 +81,14 @@ func parseTimeParam(params url.Values, name string) (int64, error) {
 
 func (r *Ruler) parseReplay(req *http.Request, tenantID string, body []byte) (p replayRequest, err error) {
 	params := req.URL.Query()
-	if p.from, err = parseTimeParam(params, "start"); err != nil {
+	if p.mint, err = parseTimeParam(params, "start"); err != nil {
 		return p, err
 	}
-	if p.to, err = parseTimeParam(params, "end"); err != nil {
+	if p.maxt, err = parseTimeParam(params, "end"); err != nil {
 		return p, err
 	}
-	p.to = min(p.to, r.opts.Now().UnixMilli())
-	if p.from > p.to {
+	p.maxt = min(p.maxt, r.opts.Now().UnixMilli())
+	if p.mint > p.maxt {
 		return p, invalid("start must be before end, and in the past")
 	}
 
@@ -147,7 +147,9 @@ func (r *Ruler) serveBacktest(w http.ResponseWriter, req *http.Request, tenant s
 		return err
 	}
 
-	replay := rules.Replay{Groups: p.groups, From: p.from, To: p.to, Query: r.query, MaxBytes: r.maxResultBytes()}
+	replay := rules.Replay{
+		Groups: p.groups, MinTime: p.mint, MaxTime: p.maxt, Query: r.query, MaxBytes: r.maxResultBytes(),
+	}
 	if p.model != nil && len(alertNames(p.groups)) > 0 {
 		p.model.Recording().AddTo(&replay)
 	} else if p.model != nil {
@@ -163,7 +165,7 @@ func (r *Ruler) serveBacktest(w http.ResponseWriter, req *http.Request, tenant s
 	}
 	send, finish := stream(w)
 	send(Event{Alerts: names})
-	replay.Progress = func(t int64) { send(Event{Progress: float64(t-p.from+1) / float64(p.to-p.from+1)}) }
+	replay.Progress = func(t int64) { send(Event{Progress: float64(t-p.mint+1) / float64(p.maxt-p.mint+1)}) }
 	firings, err := rules.Backtest(ctx, replay)
 	for chunk := range slices.Chunk(firings, 1000) {
 		if ctx.Err() == nil { // A client that reads slowly must not keep the slot either.
@@ -181,11 +183,11 @@ const maxBacktestSteps = 2_000_000
 
 // checkBacktest bounds the cost of a backtest, which any reader can request.
 func (r *Ruler) checkBacktest(tenant string, p replayRequest) error {
-	if limit := r.opts.Limits.For(tenant).MaxQueryLength; limit > 0 && p.to-p.from > limit.Milliseconds() {
+	if limit := r.opts.Limits.For(tenant).MaxQueryLength; limit > 0 && p.maxt-p.mint > limit.Milliseconds() {
 		return invalid("time range is longer than max_query_length, which is %s", limit)
 	}
 	for _, g := range p.groups {
-		if n := rules.StepsIn(p.from, p.to, g.Interval).Len(); n > maxBacktestSteps {
+		if n := rules.StepsIn(p.mint, p.maxt, g.Interval).Len(); n > maxBacktestSteps {
 			return invalid("group %q has %d steps in the time range, but the limit is %d", g.Name, n, maxBacktestSteps)
 		}
 	}
@@ -231,7 +233,7 @@ func (r *Ruler) serveBackfill(w http.ResponseWriter, req *http.Request, tenant s
 	}
 
 	// Here the end is exclusive, so that a range that ends at midnight does not include the next day.
-	days := r.cfg.BlockRanges.Days(block.TimeRange{From: p.from, To: max(p.to, p.from+1)})
+	days := r.cfg.BlockRanges.Days(block.TimeRange{From: p.mint, To: max(p.maxt, p.mint+1)})
 	send, finish := stream(w)
 	for _, b := range backfills {
 		list, err := b.listSeries(req.Context(), days)
@@ -278,7 +280,7 @@ const maxListedSeries = 100
 // listSeries returns the time range and the selectors of the rules, each followed by the stored series that it would
 // replace. The stored series of the GPU model are not listed, because no client can have written them.
 func (b *backfill) listSeries(ctx context.Context, days []block.TimeRange) (lines []string, _ error) {
-	tr := block.TimeRange{From: days[0].From, To: min(days[len(days)-1].To, b.env.now().UnixMilli()+1)}
+	tr := block.Inclusive(days[0].From, min(days[len(days)-1].MaxTime(), b.env.now().UnixMilli()))
 	lines = []string{fmt.Sprintf("from %s to %s UTC:", cliutil.Time(tr.From), cliutil.Time(tr.To))}
 	for _, f := range b.flows {
 		if b.mode != replacing || b.isExclusive() {

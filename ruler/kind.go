@@ -91,7 +91,7 @@ func (r ruleDriver) beginVersion(version string, step rules.Steps) {
 	if hadVersion && missedSteps && r.records() {
 		// The old rules are gone, so the worker cannot fill this gap. It tells the tenant so, and drops it.
 		p.gaps = append(p.gaps, late.Gap{
-			Group: r.id, From: p.evaluated + 1, To: previous, Version: p.version, Missed: previous,
+			Group: r.id, MinTime: p.evaluated + 1, MaxTime: previous, Version: p.version, Missed: previous,
 		})
 	}
 	// p.advanced makes a checkpoint due. A new group that has only alerts has no progress to save, and none to replace.
@@ -108,14 +108,14 @@ func (r ruleDriver) beginVersion(version string, step rules.Steps) {
 func (r ruleDriver) addRuleGap(i int, before, after int64) {
 	p := &r.progress
 	for k, g := range p.gaps {
-		if g.From == before+1 && g.To == after {
+		if g.MinTime == before+1 && g.MaxTime == after {
 			p.gaps[k].Rules = append(g.Rules, i)
 			return
 		}
 	}
 	missed := after - r.evaluator.Group.Interval.Milliseconds()
 	p.gaps = append(p.gaps,
-		late.Gap{Group: r.id, From: before + 1, To: after, Version: p.version, Rules: []int{i}, Missed: missed})
+		late.Gap{Group: r.id, MinTime: before + 1, MaxTime: after, Version: p.version, Rules: []int{i}, Missed: missed})
 }
 
 // resume merges in what other runners have recorded with the same version of the group.

@@ -211,9 +211,9 @@ func (m *modelDriver) advance(_ *definition, step rules.Steps) {
 	switch {
 	// takenOver means that another runner evaluated p.evaluated. If no step was missed, the gap holds only this one.
 	case p.evaluated > 0 && (p.takenOver || missedSteps):
-		p.gaps = append(p.gaps, late.Gap{Group: m.id, From: p.evaluated + 1, To: step.Start})
+		p.gaps = append(p.gaps, late.Gap{Group: m.id, MinTime: p.evaluated + 1, MaxTime: step.Start})
 	case incomplete:
-		p.gaps = append(p.gaps, late.Gap{Group: m.id, From: step.Start, To: step.Start})
+		p.gaps = append(p.gaps, late.Gap{Group: m.id, MinTime: step.Start, MaxTime: step.Start})
 	}
 	p.advanced = true
 }
@@ -225,7 +225,7 @@ func (m *modelDriver) resume(c checkpoint, first bool) {
 	p := &m.progress
 	alreadyPassed := c.Evaluated > 0 && c.Evaluated <= p.evaluated
 	if first && alreadyPassed {
-		p.gaps = append(p.gaps, late.Gap{Group: m.id, From: c.Evaluated + 1, To: p.evaluated})
+		p.gaps = append(p.gaps, late.Gap{Group: m.id, MinTime: c.Evaluated + 1, MaxTime: p.evaluated})
 	}
 }
 

@@ -19,11 +19,11 @@ import (
 // note tells a tenant about steps that have not been computed, or about a lagging sender of samples (see
 // schedule.trackSender). Notes only inform the rules API and the doctor, so a rare lost update does no harm.
 type note struct {
-	Group  string `json:"group,omitempty"`  // Empty for a sender.
-	Sender string `json:"sender,omitempty"` // Its cluster and its lag.
-	From   int64  `json:"from,omitempty"`
-	To     int64  `json:"to,omitempty"` // Inclusive.
-	Reason string `json:"reason"`
+	Group   string `json:"group,omitempty"`  // Empty for a sender.
+	Sender  string `json:"sender,omitempty"` // Its cluster and its lag.
+	MinTime int64  `json:"from,omitempty"`
+	MaxTime int64  `json:"to,omitempty"`
+	Reason  string `json:"reason"`
 	// Expires is set by addNotes unless the note is about a sender.
 	Expires time.Time `json:"expires"`
 }
@@ -100,9 +100,9 @@ func withNote(notes []note, n note) []note {
 		// model's reasons that a backfill can remedy are kept apart.
 		reasonMatters := o.backfillHelps() || n.backfillHelps()
 		alike := o.Sender == n.Sender && (o.Reason == n.Reason || !reasonMatters)
-		adjoins := o.From <= n.To+maxDistance && n.From <= o.To+maxDistance
+		adjoins := o.MinTime <= n.MaxTime+maxDistance && n.MinTime <= o.MaxTime+maxDistance
 		if alike && adjoins {
-			n.From, n.To = min(n.From, o.From), max(n.To, o.To)
+			n.MinTime, n.MaxTime = min(n.MinTime, o.MinTime), max(n.MaxTime, o.MaxTime)
 			return true
 		}
 		count++
@@ -112,7 +112,7 @@ func withNote(notes []note, n note) []note {
 }
 
 // clearNotes trims the range tr, which a backfill has replaced, from the start or the end of each note about the GPU
-// model, and drops the notes that become empty. A note is never split. Unlike note.To, tr.To is exclusive.
+// model, and drops the notes that become empty. A note is never split.
 func (r *Ruler) clearNotes(ctx context.Context, tenant string, tr block.TimeRange) error {
 	return r.updateNotes(ctx, tenant, func(notes []note) []note {
 		for i, n := range notes {
@@ -120,13 +120,13 @@ func (r *Ruler) clearNotes(ctx context.Context, tenant string, tr block.TimeRang
 				continue
 			}
 			switch {
-			case tr.From <= n.From:
-				notes[i].From = max(n.From, tr.To)
-			case tr.To > n.To:
-				notes[i].To = min(n.To, tr.From-1)
+			case tr.From <= n.MinTime:
+				notes[i].MinTime = max(n.MinTime, tr.To)
+			case tr.To > n.MaxTime:
+				notes[i].MaxTime = min(n.MaxTime, tr.From-1)
 			}
 		}
-		return slices.DeleteFunc(notes, func(n note) bool { return n.From > n.To })
+		return slices.DeleteFunc(notes, func(n note) bool { return n.MinTime > n.MaxTime })
 	})
 }
 
@@ -160,7 +160,7 @@ func (n note) problem() gpu.Problem {
 	}
 	p := gpu.Problem{
 		Summary: fmt.Sprintf("The GPU model may lack late samples or missed steps from %s to %s, because %s.",
-			cliutil.Time(n.From), cliutil.Time(n.To), n.Reason),
+			cliutil.Time(n.MinTime), cliutil.Time(n.MaxTime), n.Reason),
 		Fix: "As long as that is so, a backfill cannot correct them either.",
 	}
 	if n.backfillHelps() {
@@ -172,12 +172,12 @@ func (n note) problem() gpu.Problem {
 func (n note) backfillAdvice() string {
 	return fmt.Sprintf("A backfill computes those days again, from the stored samples and with today's settings. "+
 		"It needs a server with --web.enable-admin-api:\n"+
-		"varve rules backfill --gpu --replace --start=%s --end=%s", cliutil.Day(n.From),
-		cliutil.Day(block.UTCDays.Day(n.To).To))
+		"varve rules backfill --gpu --replace --start=%s --end=%s", cliutil.Day(n.MinTime),
+		cliutil.Day(block.UTCDays.Day(n.MaxTime).To))
 }
 
 // warning converts a note about one of the tenant's own groups.
 func (n note) warning(g *groupStatus) string {
-	return fmt.Sprintf("%s: %q: some steps from %s to %s could not be filled: %s", g.File, g.Name, cliutil.Time(n.From),
-		cliutil.Time(n.To), n.Reason)
+	return fmt.Sprintf("%s: %q: some steps from %s to %s could not be filled: %s", g.File, g.Name, cliutil.Time(n.MinTime),
+		cliutil.Time(n.MaxTime), n.Reason)
 }

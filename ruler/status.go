@@ -291,7 +291,7 @@ func (r *Ruler) serveRules(w http.ResponseWriter, req *http.Request, tenant stri
 		id := groupID(tenant, g.File, g.Name)
 		for _, gap := range gaps {
 			if gap.Group == id {
-				g.Gaps = append(g.Gaps, cliutil.Time(gap.From)+" to "+cliutil.Time(gap.To))
+				g.Gaps = append(g.Gaps, cliutil.Time(gap.MinTime)+" to "+cliutil.Time(gap.MaxTime))
 			}
 		}
 		// A note reports steps that were not computed. Those about the GPU model are already in Problems.

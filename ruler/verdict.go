@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/gpu/failure"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/format"
@@ -50,6 +51,10 @@ type Decision struct {
 	Verdict Verdict   `json:"verdict"`
 	Reason  string    `json:"reason,omitempty"`
 	Decided time.Time `json:"decided"`
+}
+
+func (d Decision) timeRange() block.TimeRange {
+	return block.TimeRange{From: d.Start.UnixMilli(), To: d.End.UnixMilli()}
 }
 
 func (d Decision) spans(o Decision) bool { return !o.Start.Before(d.Start) && !o.End.After(d.End) }

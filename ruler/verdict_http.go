@@ -69,7 +69,7 @@ func (r *Ruler) serveCorrect(w http.ResponseWriter, req *http.Request, tenant st
 	if err != nil {
 		return err
 	}
-	gap := late.Gap{Group: modelID(tenant), Cluster: d.Cluster, From: d.Start.UnixMilli(), To: last}
+	gap := late.Gap{Group: modelID(tenant), Cluster: d.Cluster, MinTime: d.Start.UnixMilli(), MaxTime: last}
 	if err := r.storeAndQueue(ctx, tenant, log, d, gap); err != nil {
 		return err
 	}
@@ -181,7 +181,7 @@ func (r *Ruler) candidates(ctx context.Context, log decisionLog, d Decision) (fo
 	}
 	length := d.End.Sub(d.Start).Milliseconds()
 	expr := fmt.Sprintf("group by (cluster, %s) (count_over_time(%s[%dms]))", by, selector, length)
-	m, err := r.query(ctx, rules.Query{Expr: expr, Steps: rules.At(d.End.UnixMilli() - 1), Internal: true})
+	m, err := r.query(ctx, rules.Query{Expr: expr, Steps: rules.At(d.timeRange().MaxTime()), Internal: true})
 	for _, s := range m {
 		found = append(found, targetOf(s.Metric.Get))
 	}
@@ -195,22 +195,22 @@ func (r *Ruler) checkRecomputable(
 ) (warnings []string, _ error) {
 	b := r.newModelBackfill(tenant, correcting, spec, nil)
 	var notes []note
-	steps := rules.StepsIn(d.Start.UnixMilli(), d.End.UnixMilli()-1, spec.Group.Interval)
+	steps := rules.StepsIn(d.Start.UnixMilli(), d.timeRange().MaxTime(), spec.Group.Interval)
 	for steps.Len() > 0 {
-		end := min(steps.End+1, r.cfg.BlockRanges.Day(steps.Start).To)
-		p := part{TimeRange: block.TimeRange{From: steps.Start, To: end}}
+		day := r.cfg.BlockRanges.Day(steps.Start)
+		p := part{TimeRange: block.Inclusive(steps.Start, steps.End).Intersect(day)}
 		if _, _, err := b.prepare(ctx, &p); err != nil {
 			return nil, err
 		}
-		switch n := (note{From: p.From, To: p.To - 1, Reason: p.skipped}); {
+		switch n := (note{MinTime: p.From, MaxTime: p.MaxTime(), Reason: p.skipped}); {
 		case n.backfillHelps():
 			notes = withNote(notes, n)
 		case n.Reason == reasonDeletion:
 			return nil, invalid("%s cannot be recomputed while %s; undo it, or wait until it is final",
-				cliutil.Day(n.From), n.Reason)
+				cliutil.Day(n.MinTime), n.Reason)
 		case n.Reason != "":
 			return nil, invalid("%s cannot be recomputed, because %s; start later, and settle that time outside Varve",
-				cliutil.Day(n.From), n.Reason)
+				cliutil.Day(n.MinTime), n.Reason)
 		}
 		steps = rules.StepsIn(p.To, steps.End, spec.Group.Interval)
 	}
@@ -219,7 +219,7 @@ func (r *Ruler) checkRecomputable(
 			n.Reason += " (unless this querier merely lacks the rulers' flags or files: then do not backfill)"
 		}
 		warnings = append(warnings, fmt.Sprintf("The steps from %s to %s UTC are not recomputed, because %s. %s",
-			cliutil.Time(n.From), cliutil.Time(n.To), n.Reason, n.backfillAdvice()))
+			cliutil.Time(n.MinTime), cliutil.Time(n.MaxTime), n.Reason, n.backfillAdvice()))
 	}
 	return warnings, nil
 }

@@ -232,11 +232,11 @@ func (w *worker) nextJob(ctx context.Context, kind gapKind) (work func()) {
 		j.group = *group
 	}
 	j.group.Rules = s.rulesOf(first)
-	j.From = first.From
+	j.From = first.MinTime
 	for _, g := range gaps {
-		last := min(g.To, j.horizon)
-		j.From = min(j.From, g.From)
-		j.To = max(j.To, last+1) // Unlike that of a gap, a job's end is exclusive.
+		due := block.Inclusive(g.MinTime, min(g.MaxTime, j.horizon))
+		j.From = min(j.From, due.From)
+		j.To = max(j.To, due.To)
 	}
 
 	ctx, j.cancel = context.WithCancel(ctx)
@@ -262,7 +262,7 @@ func (w *worker) compute(ctx context.Context, j *job) error {
 		// The group was changed or deleted. A version that is merely new to this ruler is assumed to have arrived
 		// during the minimum wait of schedule.isDue.
 		// The steps up to g.Missed have no results at all, so leave a note about them.
-		if groupExists && g.From <= g.Missed {
+		if groupExists && g.MinTime <= g.Missed {
 			j.skip(g.Missed+1, "the group has changed since; see varve rules backfill")
 		}
 		j.next = math.MaxInt64 // This drops the whole gap.
@@ -281,7 +281,7 @@ func (w *worker) finish(ctx context.Context, kind gapKind) {
 		"tenant", w.tenant, "group", j.group.Name, "from", cliutil.Time(j.From))
 	for _, n := range j.notes {
 		w.ruler.opts.Logger.Warn("leaving past steps as they are", "tenant", w.tenant, "group", j.group.Name,
-			"from", cliutil.Time(n.From), "to", cliutil.Time(n.To), "reason", n.Reason)
+			"from", cliutil.Time(n.MinTime), "to", cliutil.Time(n.MaxTime), "reason", n.Reason)
 	}
 	w.schedule.finish(j, w.ruler.opts.Now())
 	w.notes = append(w.notes, j.notes...)
@@ -299,7 +299,7 @@ func (r *Ruler) gaps(ctx context.Context, tenant string) ([]*gap, error) {
 	if r.cfg.Evaluates { // A querier may lack the rulers' files and defaults.
 		gaps = slices.DeleteFunc(gaps, func(g *gap) bool { return w.schedule.rulesOf(g) == nil })
 	}
-	slices.SortFunc(gaps, func(a, b *gap) int { return cmp.Compare(a.From, b.From) })
+	slices.SortFunc(gaps, func(a, b *gap) int { return cmp.Compare(a.MinTime, b.MinTime) })
 	return gaps, err
 }
 
@@ -311,7 +311,7 @@ func (r *Ruler) ModelGaps(ctx context.Context, tenant string) (ranges []block.Ti
 	gaps, err := r.gaps(ctx, tenant)
 	for _, g := range gaps {
 		if g.kind() != ruleGap {
-			ranges = append(ranges, block.TimeRange{From: g.From, To: g.To + 1})
+			ranges = append(ranges, block.Inclusive(g.MinTime, g.MaxTime))
 		}
 	}
 	return ranges, err

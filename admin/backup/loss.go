@@ -71,8 +71,8 @@ func (u Unknown) HasMissingSamples(
 			return false, err
 		}
 		for _, name := range want.names {
-			wanted := replicas.Merge(want.chunks[name], m.From, m.To-1)
-			present := replicas.Merge(have.chunks[name], m.From, m.To-1)
+			wanted := replicas.Merge(want.chunks[name], m.From, m.MaxTime())
+			present := replicas.Merge(have.chunks[name], m.From, m.MaxTime())
 			if missing, err := lacksTimestamp(present.Iterator(nil), wanted.Iterator(nil)); missing || err != nil {
 				return missing, err
 			}
@@ -93,7 +93,7 @@ func readMetric(
 	found := metricSeries{chunks: map[string][]replicas.Chunk{}}
 	builder := labels.NewScratchBuilder(0)
 	for _, m := range from {
-		stored := reader.Metrics(tenant, m, tr.From, tr.To-1)
+		stored := reader.Metrics(tenant, m, tr.From, tr.MaxTime())
 		if err := stored.Select(ctx, metric); err != nil {
 			return metricSeries{}, err
 		}

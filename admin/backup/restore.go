@@ -54,7 +54,7 @@ func Restore(
 ) (changes []Change, err error) {
 	ctx = bucket.WithoutCache(ctx)
 	if d := sel.Days; d != nil {
-		sel.Days = &block.TimeRange{From: block.UTCDays.Day(d.From).From, To: block.UTCDays.Day(d.To - 1).To}
+		sel.Days = &block.TimeRange{From: block.UTCDays.Day(d.From).From, To: block.UTCDays.Day(d.MaxTime()).To}
 	}
 
 	tenants := slices.AppendSeq(slices.Clone(rec.Failed), maps.Keys(rec.Tenants))
@@ -233,7 +233,7 @@ func (r *restorer) finish(ctx context.Context, rec Record, sel Selection) error 
 		return nil
 	}
 	// Fail if a selected day is still awaited: an interrupted restore of another backup may have had more days.
-	return r.dst.LastSeen(r.tenant).CheckRestored(r.selected.From, r.selected.To-1)
+	return r.dst.LastSeen(r.tenant).CheckRestored(r.selected.From, r.selected.MaxTime())
 }
 
 // isDeleted reports whether the tenant of a backup was deleted for good then, or has been since.

@@ -66,12 +66,12 @@ func planDay(periods *catalog.Periods, tr block.TimeRange, replicaLabels []strin
 		return p
 	}
 
-	from, to := p.From, p.To-1
+	needed := p.TimeRange
 	if len(replicaLabels) > 0 {
-		// The choice of an HA replica depends on nearby samples, so the inputs can extend beyond p. to is inclusive.
-		from, to = dedup.ReadRange(from, to, now)
+		// The choice of an HA replica depends on nearby samples, so the inputs can extend beyond p.
+		needed = block.Inclusive(dedup.ReadRange(p.From, p.MaxTime(), now))
 	}
-	p.inputs = block.Overlapping(received, from, to+1)
+	p.inputs = block.Overlapping(received, needed.From, needed.To)
 	return p
 }
 

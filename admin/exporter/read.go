@@ -93,8 +93,7 @@ func (d *rawDay) eachSeries(ctx context.Context, metric string, f func(outputSer
 		}
 	}
 
-	// plan.To is exclusive, whereas Metrics and Merge take an inclusive end.
-	series := d.blockReader.Metrics(d.Tenant, d.block, d.plan.From, d.plan.To-1)
+	series := d.blockReader.Metrics(d.Tenant, d.block, d.plan.From, d.plan.MaxTime())
 	defer series.Close()
 	scratch := labels.NewScratchBuilder(32)
 	builder := labels.NewBuilder(labels.EmptyLabels())
@@ -113,7 +112,7 @@ func (d *rawDay) eachSeries(ctx context.Context, metric string, f func(outputSer
 			builder.Reset(ls)
 			// This creates no duplicates: if there are ReplicaLabels, either block that open selects is deduplicated.
 			builder.Del(d.ReplicaLabels...)
-			stored := replicas.Merge(series.Chunks(i), d.plan.From, d.plan.To-1)
+			stored := replicas.Merge(series.Chunks(i), d.plan.From, d.plan.MaxTime())
 			if err := f(outputSeries{stored: stored, labels: builder.Labels()}); err != nil {
 				return err
 			}

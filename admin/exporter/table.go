@@ -132,7 +132,7 @@ func (t *tableExporter) findLabels(
 	var table *scan.SeriesTable
 	var rows []bool
 	for _, match := range t.Match {
-		err := t.reader.EachFragment(ctx, t.Tenant, m, match, t.samples.From, t.samples.To-1, func(f *scan.Fragment) {
+		err := t.reader.EachFragment(ctx, t.Tenant, m, match, t.samples.From, t.samples.MaxTime(), func(f *scan.Fragment) {
 			if table == nil {
 				table = f.Table
 				rows = make([]bool, f.Table.Len())

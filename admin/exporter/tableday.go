@@ -74,7 +74,7 @@ func (d *tableDay) exportRaw(ctx context.Context, metric string) error {
 	return d.raw.eachSeries(ctx, metric, func(s outputSeries) error {
 		return d.exportSeries(s.labels, func(rows []row) (_ []row, err error) {
 			it = s.Iterator(it)
-			points, err = downsample.AppendPoints(points[:0], it, d.samples.From, d.samples.To-1)
+			points, err = downsample.AppendPoints(points[:0], it, d.samples.From, d.samples.MaxTime())
 			return d.appendPoints(rows, points), err
 		})
 	})
@@ -123,7 +123,8 @@ func (d *tableDay) exportDownsampled(
 		ranges := []scan.Range{{TimeRange: m.TimeRange(), Manifest: m, Columns: aggregateColumns, Histograms: true}}
 		for _, match := range d.Match {
 			matchers := append(block.MetricSelector(metric), match...)
-			if err := d.reader.EachSeries(ctx, d.Tenant, matchers, ranges, d.samples.From, d.samples.To-1, export); err != nil {
+			err := d.reader.EachSeries(ctx, d.Tenant, matchers, ranges, d.samples.From, d.samples.MaxTime(), export)
+			if err != nil {
 				return err
 			}
 		}
@@ -133,7 +134,7 @@ func (d *tableDay) exportDownsampled(
 
 func (d *tableDay) readAggregates(cursor *scan.Cursor, rr source.Ref, rows []row) ([]row, error) {
 	var aggs downsample.Aggregates
-	if err := cursor.Aggregates(rr, d.samples.From, d.samples.To-1, &aggs); err != nil {
+	if err := cursor.Aggregates(rr, d.samples.From, d.samples.MaxTime(), &aggs); err != nil {
 		return nil, err
 	}
 	for i, t := range aggs.Columns[encoding.Time] {

@@ -404,10 +404,11 @@ func lateSamples(d dayPlan, m *block.Manifest, now time.Time) late.Entries {
 		return late.Entries{}
 	}
 	// The range starts out inverted, and grows to the part of the day that the inputs cover.
-	s := late.Samples{Metrics: m.MetricNames(), From: d.to, To: d.from, Stored: now.UnixMilli()}
+	s := late.Samples{Metrics: m.MetricNames(), MinTime: d.to, MaxTime: d.from, Stored: now.UnixMilli()}
 	for _, b := range d.blocks {
-		s.From = min(s.From, max(b.MinTime, d.from))
-		s.To = max(s.To, min(b.MaxTime, d.to)-1)
+		covered := d.timeRange().Intersect(block.TimeRange{From: b.MinTime, To: b.MaxTime})
+		s.MinTime = min(s.MinTime, covered.From)
+		s.MaxTime = max(s.MaxTime, covered.MaxTime())
 	}
 	return late.Entries{Samples: []late.Samples{s}}
 }

@@ -124,6 +124,9 @@ func (m *Manifest) TimeRange() TimeRange { return TimeRange{m.From, m.To} }
 // IsRaw reports whether the block holds samples, as opposed to being downsampled.
 func (m *Manifest) IsRaw() bool { return m.Resolution == 0 }
 
+// MaxTime returns the last timestamp in the block's time range.
+func (m *Manifest) MaxTime() int64 { return m.TimeRange().MaxTime() }
+
 // Err is non-nil if the manifest is corrupt, in which case only its name, range and resolution are known.
 func (m *Manifest) Err() error { return m.err }
 

@@ -1,19 +1,40 @@
 package block
 
 import (
+	"math"
 	"time"
 
 	"github.com/prometheus/prometheus/tsdb"
 )
 
 // TimeRange is the half-open interval [From, To) in Unix milliseconds.
+//
+// Throughout Varve, the name of a range's end says whether it belongs to the range: "to" does not, whereas "max" (as in
+// MaxTime and maxt) and "last" do. From 0 To 1000 is thus MinTime 0 and MaxTime 999. [Inclusive] and
+// [TimeRange.MaxTime] convert between the two. "Start" and "end" follow the query or API that they come from.
 type TimeRange struct{ From, To int64 }
+
+// Inclusive returns the range [mint, maxt]. No TimeRange can contain math.MaxInt64, which as maxt means "no limit", so
+// that timestamp is left out.
+func Inclusive(mint, maxt int64) TimeRange { return TimeRange{mint, min(maxt, math.MaxInt64-1) + 1} }
+
+// MaxTime returns the last timestamp in r.
+func (r TimeRange) MaxTime() int64 { return r.To - 1 }
+
+// Intersect returns the part of r that is also in o. If there is none, From is not before To.
+func (r TimeRange) Intersect(o TimeRange) TimeRange {
+	return TimeRange{max(r.From, o.From), min(r.To, o.To)}
+}
 
 // Overlaps reports whether r and o intersect.
 func (r TimeRange) Overlaps(o TimeRange) bool { return r.From < o.To && o.From < r.To }
 
 // TSDBRange returns the time range of a TSDB block, extended to at least one millisecond.
 func TSDBRange(b tsdb.BlockMeta) TimeRange { return TimeRange{b.MinTime, max(b.MaxTime, b.MinTime+1)} }
+
+// TSDBMaxTime returns the last timestamp in the range of a TSDB block. Despite its name, the MaxTime that Prometheus
+// gives a block is exclusive.
+func TSDBMaxTime(b tsdb.BlockMeta) int64 { return b.MaxTime - 1 }
 
 // Ranges defines the time ranges that blocks may have. Its value is the base range, the duration of an ingester's
 // block, in milliseconds (normally 2h). A day is 12 base ranges. Both are aligned to the Unix epoch, so they nest.

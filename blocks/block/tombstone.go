@@ -87,8 +87,8 @@ func (s TombstoneState) Status() string {
 // NewTombstone returns a pending tombstone for [mint, maxt], in Unix milliseconds, truncated to end before now. It
 // returns a series.Invalid error if the range is empty or all matchers of a selector match the empty string.
 func NewTombstone(mint, maxt int64, now time.Time, selectors ...Selector) (*Tombstone, error) {
-	last := min(maxt, now.UnixMilli()-1)
-	t := &Tombstone{From: mint, To: last + 1, Series: selectors, State: TombstonePending}
+	to := min(Inclusive(mint, maxt).To, now.UnixMilli())
+	t := &Tombstone{From: mint, To: to, Series: selectors, State: TombstonePending}
 
 	requiresLabel := func(m *labels.Matcher) bool { return !m.Matches("") }
 	for _, s := range selectors {
@@ -109,6 +109,9 @@ func NewTombstone(mint, maxt int64, now time.Time, selectors ...Selector) (*Tomb
 
 // TimeRange returns the deleted time range.
 func (t *Tombstone) TimeRange() TimeRange { return TimeRange{t.From, t.To} }
+
+// MaxTime returns the last timestamp that t deletes.
+func (t *Tombstone) MaxTime() int64 { return t.TimeRange().MaxTime() }
 
 // Matches reports whether any selector matches a series; see Selector.Matches.
 func (t *Tombstone) Matches(value func(name string) string) bool {

@@ -150,7 +150,7 @@ func newRawBlockInput(whole Block, shard encoding.Shard, skip int) *rawBlockInpu
 	b := whole.shards(shard)[0]
 	return &rawBlockInput{
 		Block:      b,
-		series:     b.Reader.Metrics(b.Tenant, b.Manifest, b.From, b.To-1),
+		series:     b.Reader.Metrics(b.Tenant, b.Manifest, b.From, b.MaxTime()),
 		histograms: whole.HistogramMetrics(),
 		skip:       skip,
 	}
@@ -208,8 +208,8 @@ func (b *rawBlockInput) eachSeries(ctx context.Context, metric string, f samples
 func (b *rawBlockInput) eachHistogram(ctx context.Context, metric string, f pointsFunc) error {
 	var points []downsample.Point
 	return b.each(ctx, metric, func(i int, id encoding.ID, row uint32) (err error) {
-		it := replicas.Merge(b.series.Chunks(i), b.From, b.To-1).Iterator(nil)
-		if points, err = downsample.AppendPoints(points[:0], it, b.From, b.To-1); err != nil {
+		it := replicas.Merge(b.series.Chunks(i), b.From, b.MaxTime()).Iterator(nil)
+		if points, err = downsample.AppendPoints(points[:0], it, b.From, b.MaxTime()); err != nil {
 			return err
 		}
 		return f(id, row, points)

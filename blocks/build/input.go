@@ -31,8 +31,8 @@ type inputReader interface {
 	prepare(ctx context.Context, makeKey keyFunc) error
 	// selectMetric calls f for each series of a metric. The references are valid until the next call.
 	selectMetric(ctx context.Context, name string, makeKey keyFunc, f func(ref uint64, k seriesKey)) error
-	// appendChunks appends the chunks that overlap [from, to] for a reference from selectMetric.
-	appendChunks(dst []replicas.Chunk, ref uint64, from, to int64) ([]replicas.Chunk, error)
+	// appendChunks appends the chunks that overlap [mint, maxt] for a reference from selectMetric.
+	appendChunks(dst []replicas.Chunk, ref uint64, mint, maxt int64) ([]replicas.Chunk, error)
 	close() error
 }
 
@@ -159,13 +159,13 @@ func (b *tsdbReader) metrics(ctx context.Context) (metrics []string, err error) 
 	return metrics, err
 }
 
-func (b *tsdbReader) appendChunks(dst []replicas.Chunk, ref uint64, from, to int64) ([]replicas.Chunk, error) {
+func (b *tsdbReader) appendChunks(dst []replicas.Chunk, ref uint64, mint, maxt int64) ([]replicas.Chunk, error) {
 	if err := b.indexReader.Series(storage.SeriesRef(ref), &b.builder, &b.metas); err != nil {
 		return nil, err
 	}
 	// Only a head returns an iterable in place of a chunk, so that result of ChunkOrIterable is ignored.
 	for _, m := range b.metas {
-		if m.MinTime > to || m.MaxTime < from {
+		if m.MinTime > maxt || m.MaxTime < mint {
 			continue
 		}
 		c, _, err := b.chunkReader.ChunkOrIterable(m)
@@ -269,8 +269,8 @@ func (p *parquetReader) selectMetric(ctx context.Context, name string, _ keyFunc
 	return nil
 }
 
-func (p *parquetReader) appendChunks(dst []replicas.Chunk, ref uint64, from, to int64) ([]replicas.Chunk, error) {
-	if p.From > to || p.To <= from {
+func (p *parquetReader) appendChunks(dst []replicas.Chunk, ref uint64, mint, maxt int64) ([]replicas.Chunk, error) {
+	if p.From > maxt || p.To <= mint {
 		return dst, nil
 	}
 	return append(dst, p.series.Chunks(int(ref))...), nil

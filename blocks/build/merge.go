@@ -163,12 +163,12 @@ func (w *writer) merge(metric string, copies []inputSeries, scale, limit int) er
 	w.floats.clear()
 	w.histograms = w.histograms[:0]
 
-	// from and to are inclusive, and bound what is read. Choosing among HA replicas needs samples beyond the block's
+	// mint and maxt bound what is read. Choosing among HA replicas needs samples beyond the block's
 	// range, but dedup.Series returns only those within it.
-	from, to := w.in.From, w.in.To-1
+	mint, maxt := w.in.From, w.in.timeRange().MaxTime()
 	hasHAReplicas := copies[0].haReplica != copies[len(copies)-1].haReplica
 	if hasHAReplicas {
-		from, to = dedup.ReadRange(from, to, w.in.Now)
+		mint, maxt = dedup.ReadRange(mint, maxt, w.in.Now)
 	}
 
 	// First merge the copies of each HA replica, and then choose among the HA replicas.
@@ -177,24 +177,26 @@ func (w *writer) merge(metric string, copies []inputSeries, scale, limit int) er
 		var all []replicas.Chunk
 		for _, s := range run {
 			var err error
-			if all, err = w.inputs[s.input].appendChunks(all, s.ref, from, to); err != nil {
+			if all, err = w.inputs[s.input].appendChunks(all, s.ref, mint, maxt); err != nil {
 				return err
 			}
 		}
-		merged := replicas.Merge(all, from, to)
+		merged := replicas.Merge(all, mint, maxt)
 		haReplicas = append(haReplicas, dedup.Replica{ID: w.haReplicas[run[0].haReplica], Samples: merged})
 	}
 	merged := haReplicas[0].Samples
 	if hasHAReplicas {
 		// The metric up is special, because its value 0 means only that one HA replica's scrape has failed.
-		merged = dedup.Series{Replicas: haReplicas, From: w.in.From, To: w.in.To - 1, Now: w.in.Now, Up: metric == "up"}
+		merged = dedup.Series{
+			Replicas: haReplicas, MinTime: w.in.From, MaxTime: w.in.timeRange().MaxTime(), Now: w.in.Now, Up: metric == "up",
+		}
 	}
 
 	if samples.HasHistograms(merged) {
 		return w.addWithHistograms(merged, scale, limit)
 	}
 	w.merged.Truncate(0)
-	err := samples.Append(&w.merged, merged, from, to, limit)
+	err := samples.Append(&w.merged, merged, mint, maxt, limit)
 	// Append may have read more samples than the limit.
 	for i, t := range w.merged.Times[:min(limit, w.merged.Len())] {
 		w.add(t, w.merged.At(i), w.merged.StartAt(i), scale)

@@ -52,7 +52,7 @@ func countShards(in Input) int {
 		return 1 // The HA replicas of a series are in different shards of the inputs.
 	}
 
-	tr := block.TimeRange{From: in.From, To: in.To}
+	tr := in.timeRange()
 	n := float64(in.MinShards)
 	var samples, labelSets float64
 	for _, b := range in.TSDBBlocks {

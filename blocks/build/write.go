@@ -63,6 +63,8 @@ type Input struct {
 	targetFileSize int64 // See Shipper.
 }
 
+func (in *Input) timeRange() block.TimeRange { return block.TimeRange{From: in.From, To: in.To} }
+
 // Output says where to write a block's files. It does not affect their content.
 type Output struct {
 	// Dir is the existing directory that receives the files.
@@ -395,12 +397,12 @@ func (w *writer) open(ctx context.Context, partitions []tsdbPartition) error {
 			return err
 		}
 	}
-	from, to := w.in.From, w.in.To-1
+	mint, maxt := w.in.From, w.in.timeRange().MaxTime()
 	if len(w.in.ReplicaLabels) > 0 {
-		from, to = dedup.ReadRange(from, to, w.in.Now)
+		mint, maxt = dedup.ReadRange(mint, maxt, w.in.Now)
 	}
 	for _, b := range w.in.Blocks {
-		series := b.Reader.Metrics(b.Tenant, b.Manifest, max(from, b.From), min(to, b.To-1))
+		series := b.Reader.Metrics(b.Tenant, b.Manifest, max(mint, b.From), min(maxt, b.MaxTime()))
 		w.inputs = append(w.inputs, &parquetReader{Block: b, series: series, shard: w.out.shard})
 	}
 	return ctx.Err()

@@ -485,7 +485,7 @@ func TestWriteDeduplicates(t *testing.T) {
 			haReplicas = append(haReplicas, dedup.Replica{ID: fmt.Sprint(haReplica), Samples: samples})
 		}
 		var want []promql.FPoint
-		it := dedup.Iterate(nil, dedup.Series{Replicas: haReplicas, From: in.From, To: in.To - 1, Now: in.Now})
+		it := dedup.Iterate(nil, dedup.Series{Replicas: haReplicas, MinTime: in.From, MaxTime: in.To - 1, Now: in.Now})
 		for it.Next() != chunkenc.ValNone {
 			ts, v := it.At()
 			want = append(want, promql.FPoint{T: ts, F: v})

@@ -152,7 +152,7 @@ func (ps *Periods) At(tr block.TimeRange) *Period {
 		blocks = append(blocks, p.blocks...)
 	}
 	var following *Period
-	if found := ps.Overlapping(block.TimeRange{From: tr.To, To: tr.To + 1}); len(found) > 0 {
+	if found := ps.Overlapping(block.Inclusive(tr.To, tr.To)); len(found) > 0 {
 		following = found[0]
 	}
 	// A base range of a day has the day's raw blocks that reach into it, but none of its aggregates.

@@ -35,8 +35,8 @@ type Replica struct {
 // Series holds the HA replicas of a series. Read it through AppendFloats or Iterate.
 type Series struct {
 	Replicas []Replica // in any order; the slice is not retained
-	// From and To are the inclusive output range in Unix ms. Replicas must cover the corresponding ReadRange.
-	From, To int64
+	// MinTime and MaxTime are the output range in Unix ms. Replicas must cover the corresponding ReadRange.
+	MinTime, MaxTime int64
 	// Now is the current time in Unix ms. A sample that is not yet due does not count as a gap.
 	Now int64
 	// Up marks the `up` metric, where 0 means only that this HA replica's scrape failed.
@@ -69,17 +69,17 @@ func windowEnd(from, now int64) int64 {
 
 // ReadRange returns the inclusive range, in Unix ms, that must be read to deduplicate [mint, maxt] consistently across
 // queries.
-func ReadRange(mint, maxt, now int64) (from, to int64) {
-	from, to = plannedRange(mint, maxt, now)
-	if isOpen := to >= now; isOpen {
-		return from, to
+func ReadRange(mint, maxt, now int64) (first, last int64) {
+	first, last = plannedRange(mint, maxt, now)
+	if isOpen := last >= now; isOpen {
+		return first, last
 	}
 	// Whether a switch up to maxSkew after maxt drops samples depends on those up to lookahead after it.
-	return from, max(to, maxt+maxSkew+lookahead)
+	return first, max(last, maxt+maxSkew+lookahead)
 }
 
 // plannedRange returns the inclusive range of the windows whose runs can affect the output in [mint, maxt].
-func plannedRange(mint, maxt, now int64) (from, to int64) {
+func plannedRange(mint, maxt, now int64) (first, last int64) {
 	if maxt < math.MaxInt64-maxSkew {
 		maxt += maxSkew // a switch between HA replicas just after maxt may drop samples before it
 	}
@@ -94,7 +94,7 @@ var planners = sync.Pool{New: func() any { return &planner{} }}
 
 // AppendFloats implements samples.Reader for the deduplicated samples.
 func (s Series) AppendFloats(dst *samples.Floats, mint, maxt int64, _ int) error {
-	s.From, s.To = max(s.From, mint), min(s.To, maxt)
+	s.MinTime, s.MaxTime = max(s.MinTime, mint), min(s.MaxTime, maxt)
 	p := planners.Get().(*planner)
 	defer func() {
 		for i := range p.replicas {
@@ -109,17 +109,17 @@ func (s Series) AppendFloats(dst *samples.Floats, mint, maxt int64, _ int) error
 
 	for _, run := range runs {
 		r := &p.replicas[run.replica]
-		from := max(run.from, s.From)
-		to := min(run.to, s.To)
+		runMin := max(run.mint, s.MinTime)
+		runMax := min(run.maxt, s.MaxTime)
 		// r.buf has only the counts of native histograms, so read the source again.
 		if r.hasHistograms {
-			if err := samples.Append(dst, r.Samples, from, to, samples.All); err != nil {
+			if err := samples.Append(dst, r.Samples, runMin, runMax, samples.All); err != nil {
 				return err
 			}
 			continue
 		}
-		for from, to := range dst.Needed.Within(from, to) {
-			first, end := r.buf.Between(0, r.buf.Len(), from, to)
+		for spanMin, spanMax := range dst.Needed.Within(runMin, runMax) {
+			first, end := r.buf.Between(0, r.buf.Len(), spanMin, spanMax)
 			dst.AppendRange(&r.buf.Floats, first, end)
 		}
 	}
@@ -133,10 +133,10 @@ func (s Series) HasHistograms() bool {
 
 // planner selects the runs that make up the output, one window at a time.
 type planner struct {
-	replicas []replica // sorted by ID
-	now      int64
-	from, to int64 // the plannedRange
-	readTo   int64 // the end of the ReadRange
+	replicas   []replica // sorted by ID
+	now        int64
+	mint, maxt int64 // the plannedRange
+	readMaxt   int64 // the end of the ReadRange
 
 	win   windowPoints
 	runs  []run
@@ -158,21 +158,21 @@ func (p *planner) plan(in Series, needed samples.Spans) ([]run, error) {
 	p.now = in.Now
 	p.runs = p.runs[:0]
 	p.final = 0
-	p.from, p.to = plannedRange(in.From, in.To, in.Now)
-	_, p.readTo = ReadRange(in.From, in.To, in.Now)
+	p.mint, p.maxt = plannedRange(in.MinTime, in.MaxTime, in.Now)
+	_, p.readMaxt = ReadRange(in.MinTime, in.MaxTime, in.Now)
 
 	// These two shortcuts go by each replica's Pace, a summary of its timestamps that needs no decoding; see pace.go.
-	if in.From > in.To || p.knownEmpty(in.From, in.To) {
+	if in.MinTime > in.MaxTime || p.knownEmpty(in.MinTime, in.MaxTime) {
 		return nil, nil
 	}
 	if p.knownFirst() {
-		return p.planFirst(in.From, in.To, needed)
+		return p.planFirst(in.MinTime, in.MaxTime, needed)
 	}
 
-	if err := p.loadValues(0, p.from, needed); err != nil { // the first replica is selected unless it has gaps
+	if err := p.loadValues(0, p.mint, needed); err != nil { // the first replica is selected unless it has gaps
 		return nil, err
 	}
-	for t := p.from; t <= p.to; t = p.win.limit {
+	for t := p.mint; t <= p.maxt; t = p.win.limit {
 		found, err := p.planWindow(t)
 		if err != nil {
 			return nil, err
@@ -181,7 +181,7 @@ func (p *planner) plan(in Series, needed samples.Spans) ([]run, error) {
 			break
 		}
 		// Later runs start at p.win.limit or after, and a switch reaches back by at most switchMargin.
-		for p.final < len(p.runs) && p.runs[p.final].to <= p.win.limit-switchMargin(p.runs[p.final].interval) {
+		for p.final < len(p.runs) && p.runs[p.final].maxt <= p.win.limit-switchMargin(p.runs[p.final].interval) {
 			p.final++
 		}
 	}
@@ -214,7 +214,7 @@ func (p *planner) planWindow(t int64) (found bool, err error) {
 // load reads all samples of a replica at or after from, unless it has already done so.
 func (p *planner) load(replica int, from int64) error {
 	if r := &p.replicas[replica]; !r.complete || from < r.from {
-		return r.read(from, p.readTo, samples.All)
+		return r.read(from, p.readMaxt, samples.All)
 	}
 	return nil
 }
@@ -223,7 +223,7 @@ func (p *planner) load(replica int, from int64) error {
 // read has left values out, it reads that range again.
 func (p *planner) loadValues(replica int, from int64, needed samples.Spans) error {
 	r := &p.replicas[replica]
-	// The zero Spans contains every timestamp. Below, complete means that the buffer extends to p.readTo, whereas
+	// The zero Spans contains every timestamp. Below, complete means that the buffer extends to p.readMaxt, whereas
 	// Incomplete means that it has zeros in place of some values.
 	hasAllValues := r.buf.NeededValues == samples.Spans{}
 	if !hasAllValues && r.buf.NeededValues != needed {
@@ -242,14 +242,14 @@ func (p *planner) openWindow(t int64) (found bool, err error) {
 	w := &p.win
 	first := int64(math.MaxInt64)
 	for i := range p.replicas {
-		if w.points[i], err = p.replicas[i].probe(t, p.readTo); err != nil {
+		if w.points[i], err = p.replicas[i].probe(t, p.readMaxt); err != nil {
 			return false, err
 		}
 		if w.points[i].len() > 0 {
 			first = min(first, w.points[i].times[0])
 		}
 	}
-	if first > p.to {
+	if first > p.maxt {
 		return false, nil
 	}
 
@@ -283,7 +283,7 @@ func (p *planner) selectRuns() error {
 		if !r.reaches(w.end) {
 			continue
 		}
-		if _, ok := w.staleMarkers(noRun(), r.from); ok {
+		if _, ok := w.staleMarkers(noRun(), r.mint); ok {
 			break // a stale marker must be emitted before r, which only cover can do
 		}
 		return p.addRun(r)
@@ -324,27 +324,27 @@ func (p *planner) addRun(next run) error {
 // switchPoint and handover choose. It reports whether any of r remains.
 func (p *planner) splice(r, next *run) (bool, error) {
 	interval := min(r.interval, next.interval) // the longer one may be overestimated
-	if next.from-r.to > switchMargin(interval) {
+	if next.mint-r.maxt > switchMargin(interval) {
 		return true, nil
 	}
 	out, in := &p.replicas[r.replica], &p.replicas[next.replica]
-	crossesWindow := windowStart(r.to, p.now) != windowStart(next.from, p.now)
+	crossesWindow := windowStart(r.maxt, p.now) != windowStart(next.mint, p.now)
 	if crossesWindow && out.isDeduplicated() {
 		return true, nil // the compactor already chose this boundary
 	}
 
 	// Use only points in the two runs' windows, because otherwise the result would depend on the query range.
-	from := max(next.from-switchMargin(interval), windowStart(r.to, p.now))
-	to := min(next.from+switchMargin(interval), windowEnd(windowStart(next.from, p.now), p.now)-1)
+	mint := max(next.mint-switchMargin(interval), windowStart(r.maxt, p.now))
+	maxt := min(next.mint+switchMargin(interval), windowEnd(windowStart(next.mint, p.now), p.now)-1)
 	all := samples.Spans{} // The zero value contains every timestamp.
-	if err := p.loadValues(r.replica, from, all); err != nil {
+	if err := p.loadValues(r.replica, mint, all); err != nil {
 		return false, err
 	}
-	if err := p.loadValues(next.replica, from, all); err != nil {
+	if err := p.loadValues(next.replica, mint, all); err != nil {
 		return false, err
 	}
-	outgoing := out.points.since(from).before(min(to, r.to) + 1)
-	incoming := in.points.since(from).before(to + 1)
+	outgoing := out.points.since(mint).before(min(maxt, r.maxt) + 1)
+	incoming := in.points.since(mint).before(maxt + 1)
 	// A deduplicated window does not say which replica it came from, so this may be no switch at all. switchPoint could
 	// take a gauge's decrease at the boundary for clock skew, and drop samples to hide it. So keep both runs as they
 	// are if either side decreases. A counter without a reset does not, and is still spliced.
@@ -352,21 +352,21 @@ func (p *planner) splice(r, next *run) (bool, error) {
 		return true, nil
 	}
 
-	last, first := switchPoint(outgoing, incoming, incoming.search(next.from), interval)
-	next.from = incoming.times[first]
-	examinedUntil := next.from + lookahead + 1
+	last, first := switchPoint(outgoing, incoming, incoming.search(next.mint), interval)
+	next.mint = incoming.times[first]
+	examinedUntil := next.mint + lookahead + 1
 	last = handover{
 		outgoing: outgoing,
-		incoming: in.points.since(from).before(examinedUntil),
-		later:    out.points.since(r.to + 1).before(examinedUntil),
+		incoming: in.points.since(mint).before(examinedUntil),
+		later:    out.points.since(r.maxt + 1).before(examinedUntil),
 		last:     last,
 		first:    first,
 		interval: interval,
 		now:      p.now,
 	}.lastKept()
-	if last < 0 || outgoing.times[last] < r.from {
+	if last < 0 || outgoing.times[last] < r.mint {
 		return false, nil
 	}
-	r.to = outgoing.times[last]
+	r.maxt = outgoing.times[last]
 	return true, nil
 }

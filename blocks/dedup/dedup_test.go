@@ -362,7 +362,7 @@ func TestSeekBackward(t *testing.T) {
 	require.Equal(t, chunkenc.ValNone, it.Seek(0))
 
 	bounded := completeSeries(newReplicas(t, secs(0, 1, 15, 2, 30, 3), secs(7, 1))...)
-	bounded.From, bounded.To = 10_000, 20_000
+	bounded.MinTime, bounded.MaxTime = 10_000, 20_000
 	it = dedup.Iterate(it, bounded)
 	require.Equal(t, chunkenc.ValFloat, it.Seek(0))
 	require.Equal(t, int64(15_000), it.AtT())
@@ -375,9 +375,9 @@ func TestSeekBackward(t *testing.T) {
 func TestUnboundedRange(t *testing.T) {
 	a := generate(3, 3000, 15, linear)
 	all := completeSeries(newReplicas(t, a, generate(7, 3000, 15, linear))...)
-	all.From, all.To = math.MinInt64, math.MaxInt64
+	all.MinTime, all.MaxTime = math.MinInt64, math.MaxInt64
 	requireSamples(t, a, read(t, dedup.Iterate(nil, all)))
-	from, to := dedup.ReadRange(all.From, all.To, all.Now)
+	from, to := dedup.ReadRange(all.MinTime, all.MaxTime, all.Now)
 	require.Less(t, from, int64(0))
 	require.Greater(t, to, all.Now)
 }
@@ -402,7 +402,7 @@ func TestSamplesBeyondReadRangeIgnored(t *testing.T) {
 		b := append(generate(0, hour/2, interval, linear), secs(2*hour, 0, 2*hour+interval, 1)...) // counter reset
 		it := dedup.Iterate(nil, dedup.Series{
 			Replicas: []dedup.Replica{{ID: "a", Samples: cutChunks(t, a)}, {ID: "b", Samples: cutChunks(t, b)}},
-			From:     from * 1000, To: to * 1000, Now: 100 * hour * 1000,
+			MinTime:  from * 1000, MaxTime: to * 1000, Now: 100 * hour * 1000,
 		})
 		for _, want := range without(without(a, 0, from), to+1, 2*hour) {
 			require.Equal(t, chunkenc.ValFloat, it.Next(), "interval %v: sample at %d", interval, want.t)

@@ -165,7 +165,7 @@ func completeSeries(in ...dedup.Replica) dedup.Series { return seriesAt(math.Max
 
 // seriesAt returns a series queried at now (Unix ms).
 func seriesAt(now int64, in ...dedup.Replica) dedup.Series {
-	return dedup.Series{Replicas: in, From: math.MinInt64 / 2, To: math.MaxInt64 / 2, Now: now}
+	return dedup.Series{Replicas: in, MinTime: math.MinInt64 / 2, MaxTime: math.MaxInt64 / 2, Now: now}
 }
 
 // deduplicate returns the deduplicated samples and checks that replica order does not affect them.

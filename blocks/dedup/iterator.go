@@ -20,8 +20,8 @@ func Iterate(it chunkenc.Iterator, in Series) chunkenc.Iterator {
 	s.rest, s.err = s.planner.plan(in, samples.Spans{})
 	s.it = nil
 	s.typ = chunkenc.ValNone
-	s.from = in.From
-	s.to = in.To
+	s.mint = in.MinTime
+	s.maxt = in.MaxTime
 	// Floats are served from the buffers that planning has filled. Those hold only the counts of native histograms, so
 	// such a replica is read again. A replica is complete if planning has read it to the end; runs refer to no others.
 	for i := range s.planner.replicas {
@@ -40,10 +40,10 @@ func (s Series) Iterator(it chunkenc.Iterator) chunkenc.Iterator { return Iterat
 // iterator is a chunkenc.Iterator over the samples of planned runs.
 // A run is a sequence of consecutive samples that the planner has chosen from one HA replica; see plan.go.
 type iterator struct {
-	planner  planner
-	from, to int64             // inclusive range of the output
-	rest     []run             // the current run and those after it
-	it       chunkenc.Iterator // the current run's replica
+	planner    planner
+	mint, maxt int64             // inclusive range of the output
+	rest       []run             // the current run and those after it
+	it         chunkenc.Iterator // the current run's replica
 
 	typ chunkenc.ValueType
 	t   int64
@@ -55,7 +55,7 @@ func (s *iterator) Next() chunkenc.ValueType {
 	case s.typ == chunkenc.ValNone:
 		return s.Seek(math.MinInt64)
 	// A run ends at a sample, so before that sample its replica always has a next one.
-	case s.t >= s.rest[0].to:
+	case s.t >= s.rest[0].maxt:
 		return s.Seek(s.t + 1)
 	}
 	return s.load(s.it.Next())
@@ -65,8 +65,8 @@ func (s *iterator) Seek(t int64) chunkenc.ValueType {
 	if s.typ != chunkenc.ValNone && s.t >= t {
 		return s.typ
 	}
-	t = max(t, s.from)
-	for len(s.rest) > 0 && s.rest[0].to < t {
+	t = max(t, s.mint)
+	for len(s.rest) > 0 && s.rest[0].maxt < t {
 		s.rest = s.rest[1:]
 	}
 	if len(s.rest) == 0 {
@@ -78,7 +78,7 @@ func (s *iterator) Seek(t int64) chunkenc.ValueType {
 	if r.hasHistograms {
 		s.it = r.it
 	}
-	return s.load(s.it.Seek(max(t, s.rest[0].from)))
+	return s.load(s.it.Seek(max(t, s.rest[0].mint)))
 }
 
 // load makes the replica's sample current.
@@ -89,7 +89,7 @@ func (s *iterator) load(typ chunkenc.ValueType) chunkenc.ValueType {
 		s.err = s.earlyEndError()
 	}
 	s.typ = typ
-	if s.err != nil || s.t > s.to {
+	if s.err != nil || s.t > s.maxt {
 		s.typ = chunkenc.ValNone
 		s.rest = nil
 	}
@@ -102,7 +102,7 @@ func (s *iterator) earlyEndError() error {
 		return err
 	}
 	return series.Errorf(series.Internal, "deduplicate: HA replica %q ended early, before timestamp %d",
-		s.planner.replicas[s.rest[0].replica].ID, s.rest[0].to)
+		s.planner.replicas[s.rest[0].replica].ID, s.rest[0].maxt)
 }
 
 func (s *iterator) At() (int64, float64) { return s.it.At() }

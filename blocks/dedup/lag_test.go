@@ -96,7 +96,7 @@ func requireRangeIndependence(t *testing.T, want []sample, at int64, a, b []samp
 	for maxt := at - 6*60_000; maxt <= at; maxt += 30_000 {
 		from, to := dedup.ReadRange(0, maxt, now)
 		in := newReplicas(t, within(from, to, a), within(from, to, b))
-		got := read(t, dedup.Iterate(nil, dedup.Series{Replicas: in, From: 0, To: maxt, Now: now}))
+		got := read(t, dedup.Iterate(nil, dedup.Series{Replicas: in, MinTime: 0, MaxTime: maxt, Now: now}))
 		requireSamples(t, within(0, maxt, want), got, "up to %d", maxt)
 	}
 }
@@ -204,7 +204,7 @@ func TestResultIsFinalOnceReadRangeIsClosed(t *testing.T) {
 				for _, to := dedup.ReadRange(0, maxt, now); to >= now; _, to = dedup.ReadRange(0, maxt, now) {
 					now += 60_000
 				}
-				got := read(t, dedup.Iterate(nil, dedup.Series{Replicas: newReplicas(t, a, b), To: maxt, Now: now}))
+				got := read(t, dedup.Iterate(nil, dedup.Series{Replicas: newReplicas(t, a, b), MaxTime: maxt, Now: now}))
 				requireSamples(t, within(0, maxt, final), got, "up to %d at %d", maxt, now)
 			}
 		})

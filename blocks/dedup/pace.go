@@ -16,8 +16,8 @@ import (
 
 // Pacer is an optional interface for Replica.Samples.
 type Pacer interface {
-	// Pace returns the Pace of some samples that include all those in [from, to] (Unix ms), if it is known.
-	Pace(from, to int64) (_ Pace, known bool)
+	// Pace returns the Pace of some samples that include all those in [mint, maxt] (Unix ms), if it is known.
+	Pace(mint, maxt int64) (_ Pace, known bool)
 }
 
 // Pace describes the steady samples at the end of a series, those in (Last-Span, Last]. None is a stale marker, and the
@@ -114,17 +114,17 @@ func MeasurePace(src chunkenc.Iterable) (Pace, error) {
 var measurers = sync.Pool{New: func() any { return &replica{} }}
 
 // pace is Pacer.Pace for any replica. The `up` metric has gaps that no Pace knows of: its zeros.
-func (r *replica) pace(from, to int64) (_ Pace, known bool) {
+func (r *replica) pace(mint, maxt int64) (_ Pace, known bool) {
 	if r.pacer == nil || r.isUpMetric {
 		return Pace{}, false
 	}
-	return r.pacer.Pace(from, to)
+	return r.pacer.Pace(mint, maxt)
 }
 
-// knownEmpty reports whether the paces show that no replica has samples in [from, to].
-func (p *planner) knownEmpty(from, to int64) bool {
+// knownEmpty reports whether the paces show that no replica has samples in [mint, maxt].
+func (p *planner) knownEmpty(mint, maxt int64) bool {
 	for i := range p.replicas {
-		if pace, known := p.replicas[i].pace(from, to); !known || pace.Last >= from {
+		if pace, known := p.replicas[i].pace(mint, maxt); !known || pace.Last >= mint {
 			return false
 		}
 	}
@@ -134,10 +134,10 @@ func (p *planner) knownEmpty(from, to int64) bool {
 // knownFirst reports whether the paces show that the output is the first replica, throughout the planned range.
 // The first is the one with the lowest ID, which wins a tie; planner.plan has sorted them.
 func (p *planner) knownFirst() bool {
-	for start := p.from; start <= p.to; start = windowEnd(start, p.now) {
+	for start := p.mint; start <= p.maxt; start = windowEnd(start, p.now) {
 		if !p.knownFirstIn(start) {
 			// The series may have ended in the previous window.
-			return start > p.from && p.knownEmpty(start, p.to)
+			return start > p.mint && p.knownEmpty(start, p.maxt)
 		}
 	}
 	return true
@@ -177,15 +177,15 @@ func (p *planner) knownFirstIn(start int64) bool {
 	return true
 }
 
-// planFirst plans a single run with the samples that the first replica has in [from, to], and reads no others.
-func (p *planner) planFirst(from, to int64, needed samples.Spans) ([]run, error) {
+// planFirst plans a single run with the samples that the first replica has in [mint, maxt], and reads no others.
+func (p *planner) planFirst(mint, maxt int64, needed samples.Spans) ([]run, error) {
 	r := &p.replicas[0]
 	r.buf.NeededValues = needed
-	if err := r.read(from, to, samples.All); err != nil || r.points.len() == 0 {
+	if err := r.read(mint, maxt, samples.All); err != nil || r.points.len() == 0 {
 		return nil, err
 	}
 	times := r.points.times
-	p.runs = append(p.runs, run{from: times[0], to: times[len(times)-1], firstT: times[0]})
+	p.runs = append(p.runs, run{mint: times[0], maxt: times[len(times)-1], firstT: times[0]})
 	return p.runs, nil
 }
 
@@ -224,7 +224,7 @@ func (p *planner) mayBeFaster(r *replica, interval, start, limit int64) (bool, e
 	if known && pace.steadyFrom(start) && !isSlower(interval, int64(pace.Shortest)) {
 		return false, nil
 	}
-	points, err := r.probe(start, p.readTo)
+	points, err := r.probe(start, p.readMaxt)
 	switch {
 	case err != nil:
 		return false, err

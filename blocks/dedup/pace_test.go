@@ -44,7 +44,7 @@ func TestPaceChangesNoResult(t *testing.T) {
 			maxt := mint + rng.Int64N(now-mint+1)
 			from, to := dedup.ReadRange(mint, maxt, now)
 			in := newReplicas(t, s.between(from, min(to, now))...)
-			series := dedup.Series{Replicas: in, From: mint, To: maxt, Now: now}
+			series := dedup.Series{Replicas: in, MinTime: mint, MaxTime: maxt, Now: now}
 
 			// The reference takes no shortcut. The ID " " sorts first, and with an empty first replica,
 			// planner.selectFirst never decides a window.
@@ -89,7 +89,7 @@ func TestPaceOfNearlySteadyReplicas(t *testing.T) {
 		maxt := now - rng.Int64N(hour/2)
 		mint := maxt - rng.Int64N(hour/2)
 
-		plain := dedup.Series{From: mint, To: maxt, Now: now}
+		plain := dedup.Series{MinTime: mint, MaxTime: maxt, Now: now}
 		withPace := plain
 		for _, id := range []string{"a", "b", "c"}[:2+rng.IntN(2)] {
 			step := interval

@@ -7,18 +7,18 @@ import (
 
 // run is a sequence of consecutive samples from one HA replica: either values without a gap, or only stale markers.
 type run struct {
-	replica   int
-	from, to  int64 // first and last timestamp, Unix ms
-	interval  int64 // scrape interval, ms
-	endsStale bool  // followed by a stale marker
-	firstT    int64 // from, before splice moved it back; counter reset hints up to this timestamp are unreliable
+	replica    int
+	mint, maxt int64 // first and last timestamp, Unix ms
+	interval   int64 // scrape interval, ms
+	endsStale  bool  // followed by a stale marker
+	firstT     int64 // mint, before splice moved it back; counter reset hints up to this timestamp are unreliable
 }
 
 // noRun stands for the previous run at the start of a window, where there is none.
-func noRun() run { return run{replica: -1, to: math.MinInt64} }
+func noRun() run { return run{replica: -1, maxt: math.MinInt64} }
 
 // reaches reports whether r continues to end without a gap.
-func (r run) reaches(end int64) bool { return !r.endsStale && withinInterval(end-r.to, r.interval) }
+func (r run) reaches(end int64) bool { return !r.endsStale && withinInterval(end-r.maxt, r.interval) }
 
 // withinInterval reports whether elapsed is at most 1.1 intervals, the extrapolation threshold of PromQL's rate.
 func withinInterval(elapsed, interval int64) bool { return elapsed <= interval+interval/10 }
@@ -106,13 +106,13 @@ func (s *windowPoints) runAfter(replica int, t int64) (run, bool) {
 func (p points) runFrom(i int, interval int64) run {
 	times := p.times
 	values := p.values[:p.len()]
-	from := p.times[i]
-	to := from
+	mint := p.times[i]
+	maxt := mint
 	longest := longestStep(interval)
-	for i++; i < len(times) && values[i] != noValue && times[i]-to <= longest; i++ {
-		to = times[i]
+	for i++; i < len(times) && values[i] != noValue && times[i]-maxt <= longest; i++ {
+		maxt = times[i]
 	}
-	return run{from: from, to: to, firstT: from, interval: interval, endsStale: i < len(times) && p.missing(i)}
+	return run{mint: mint, maxt: maxt, firstT: mint, interval: interval, endsStale: i < len(times) && p.missing(i)}
 }
 
 // candidates returns each replica's next run after t, in replica order, except for runs that:
@@ -128,7 +128,7 @@ func (s *windowPoints) candidates(t int64) []run {
 	for replica := range s.points {
 		if r, ok := s.runAfter(replica, t); ok {
 			s.runs = append(s.runs, r)
-			first = min(first, r.from)
+			first = min(first, r.mint)
 		}
 	}
 	s.runs = slices.DeleteFunc(s.runs, func(r run) bool {
@@ -139,8 +139,8 @@ func (s *windowPoints) candidates(t int64) []run {
 			last = s.start
 			maxGap = r.interval - 1
 		}
-		startsLate := r.from-first >= r.interval
-		leavesAvoidableGap := first-last <= maxGap && r.from-last > maxGap
+		startsLate := r.mint-first >= r.interval
+		leavesAvoidableGap := first-last <= maxGap && r.mint-last > maxGap
 		return startsLate || leavesAvoidableGap
 	})
 	for _, r := range s.runs {
@@ -156,7 +156,7 @@ func (s *windowPoints) longestRun(t int64) (best run, ok bool) {
 		if r.reaches(s.end) {
 			return r, true
 		}
-		if !ok || r.to-best.to > r.interval {
+		if !ok || r.maxt-best.maxt > r.interval {
 			best, ok = r, true
 		}
 	}
@@ -168,15 +168,15 @@ func (s *windowPoints) longestRun(t int64) (best run, ok bool) {
 func (s *windowPoints) cover() (selected []run) {
 	last := noRun()
 	for {
-		next, ok := s.longestRun(last.to)
+		next, ok := s.longestRun(last.maxt)
 		if ok && s.repeatsLastScrape(last, next) {
-			last.to = next.to // skip next
+			last.maxt = next.maxt // skip next
 			continue
 		}
 		if !ok {
-			next.from = math.MaxInt64 // No run follows, so look for stale markers up to the end of the window.
+			next.mint = math.MaxInt64 // No run follows, so look for stale markers up to the end of the window.
 		}
-		if m, ok := s.staleMarkers(last, next.from); ok {
+		if m, ok := s.staleMarkers(last, next.mint); ok {
 			selected = append(selected, m)
 		}
 		if !ok {
@@ -192,21 +192,21 @@ func (s *windowPoints) cover() (selected []run) {
 // switching would add a sample that a single scraper would not have.
 func (s *windowPoints) repeatsLastScrape(last, next run) bool {
 	isSwitch := last.replica >= 0 && next.replica != last.replica
-	if !isSwitch || next.to-last.to >= min(last.interval, next.interval) {
+	if !isSwitch || next.maxt-last.maxt >= min(last.interval, next.interval) {
 		return false
 	}
-	return next.endsStale || len(s.candidates(last.to+last.interval)) == 0
+	return next.endsStale || len(s.candidates(last.maxt+last.interval)) == 0
 }
 
 // staleMarkers returns the stale markers to emit after the run last and before until. It prefers last's HA replica.
 func (s *windowPoints) staleMarkers(last run, until int64) (m run, ok bool) {
 	if last.replica >= 0 {
-		if m, ok = s.staleMarkersOf(last.replica, last.to, until); ok {
+		if m, ok = s.staleMarkersOf(last.replica, last.maxt, until); ok {
 			return m, true
 		}
 	}
 	for replica := range s.points {
-		if m, ok = s.staleMarkersOf(replica, last.to, until); ok {
+		if m, ok = s.staleMarkersOf(replica, last.maxt, until); ok {
 			return m, true
 		}
 	}
@@ -221,10 +221,10 @@ func (s *windowPoints) staleMarkersOf(replica int, after, until int64) (m run, o
 			continue
 		}
 		if !ok {
-			m = run{replica: replica, from: points.times[i], interval: s.interval(points)}
+			m = run{replica: replica, mint: points.times[i], interval: s.interval(points)}
 			ok = true
 		}
-		m.to = points.times[i]
+		m.maxt = points.times[i]
 	}
 	return m, ok
 }

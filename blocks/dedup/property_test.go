@@ -192,7 +192,7 @@ func TestQueryRangeIndependence(t *testing.T) {
 				maxt := mint + rng.Int64N(now-mint+1)
 				from, to := dedup.ReadRange(mint, maxt, now)
 				in := newReplicas(t, s.between(from, min(to, now))...)
-				series := dedup.Series{Replicas: in, From: mint, To: maxt, Now: now}
+				series := dedup.Series{Replicas: in, MinTime: mint, MaxTime: maxt, Now: now}
 				got := read(t, dedup.Iterate(nil, series))
 				requireSameInBulk(t, got, series)
 				requireSamples(t, within(mint, maxt, full), within(math.MinInt64, math.MaxInt64, got),

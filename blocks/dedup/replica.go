@@ -51,34 +51,34 @@ func (r *replica) reset(in Replica, up bool) {
 // deduplicated. The ID, which is those values joined by 0xff, then has nothing but separators.
 func (r *replica) isDeduplicated() bool { return strings.Count(r.ID, "\xff") == len(r.ID) }
 
-// probe returns the points in [from, to]. It may omit those after the first probeSamples, which suffice to
-// estimate the scrape interval. It reuses the buffer, so between calls from must not decrease, and to must not change.
-func (r *replica) probe(from, to int64) (_ points, err error) {
-	if p := r.points.since(from); p.len() >= probeSamples || r.exhausted {
+// probe returns the points in [mint, maxt]. It may omit those after the first probeSamples, which suffice to
+// estimate the scrape interval. It reuses the buffer, so between calls mint must not decrease, nor maxt change.
+func (r *replica) probe(mint, maxt int64) (_ points, err error) {
+	if p := r.points.since(mint); p.len() >= probeSamples || r.exhausted {
 		return p, nil
 	}
-	err = r.read(from, to, probeSamples)
+	err = r.read(mint, maxt, probeSamples)
 	return r.points, err
 }
 
-// read replaces the buffer with the samples in [from, to]. It may stop after limit samples.
-func (r *replica) read(from, to int64, limit int) (err error) {
+// read replaces the buffer with the samples in [mint, maxt]. It may stop after limit samples.
+func (r *replica) read(mint, maxt int64, limit int) (err error) {
 	dst := &r.buf.Floats
 	dst.Incomplete = false
 	if !r.hasHistograms {
 		dst.Truncate(0)
-		err = samples.Append(dst, r.Samples, from, to, limit)
+		err = samples.Append(dst, r.Samples, mint, maxt, limit)
 		r.hasHistograms = errors.Is(err, samples.ErrHistograms)
 	}
 	if r.hasHistograms { // possibly found out just now
 		dst.Truncate(0)
-		err = r.readCounts(from, to, limit)
+		err = r.readCounts(mint, maxt, limit)
 	}
 
 	r.points = points{times: dst.Times, values: dst.Values}
 	r.complete = limit == samples.All
 	r.exhausted = dst.Len() < limit
-	r.from = from
+	r.from = mint
 	if r.isUpMetric { // 0 means only that this replica's scrape failed
 		r.upValues = append(r.upValues[:0], dst.Values...)
 		for i := range r.upValues {
@@ -92,12 +92,12 @@ func (r *replica) read(from, to int64, limit int) (err error) {
 }
 
 // readCounts is like samples.Append, but appends the count of each native histogram in its place.
-func (r *replica) readCounts(from, to int64, limit int) error {
+func (r *replica) readCounts(mint, maxt int64, limit int) error {
 	if r.hist == nil {
 		r.hist = &histogram.FloatHistogram{}
 	}
 	r.it = r.Samples.Iterator(r.it)
-	for typ := r.it.Seek(from); typ != chunkenc.ValNone && r.it.AtT() <= to && r.buf.Len() < limit; typ = r.it.Next() {
+	for typ := r.it.Seek(mint); typ != chunkenc.ValNone && r.it.AtT() <= maxt && r.buf.Len() < limit; typ = r.it.Next() {
 		if typ == chunkenc.ValFloat {
 			t, v := r.it.At()
 			r.buf.Add(t, v, 0)

@@ -218,7 +218,7 @@ func TestSamplesRoundTrip(t *testing.T) {
 				if run.Row != want.row || int(run.N) != len(want.times) {
 					t.Fatalf("%s: got run %+v, want row %d with %d samples", name, run, want.row, len(want.times))
 				}
-				if run.From > want.times[0] || run.To < want.times[len(want.times)-1] {
+				if run.MinTime > want.times[0] || run.MaxTime < want.times[len(want.times)-1] {
 					t.Fatalf("%s: got run %+v, want it to cover %d to %d", name, run, want.times[0], want.times[len(want.times)-1])
 				}
 				if scale == 3 {

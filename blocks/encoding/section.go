@@ -24,7 +24,7 @@ type Part struct {
 	First, Rows       int64  // It holds rows [First, First+Rows) of the file.
 	Series            int    // Number of runs.
 	FirstRow, LastRow uint32 // Of its first and last series in the series table.
-	From, To          int64  // Inclusive bounds on the timestamps, in Unix milliseconds.
+	MinTime, MaxTime  int64  // Inclusive bounds on the timestamps, in Unix milliseconds.
 
 	runs blob
 }
@@ -33,9 +33,9 @@ type Part struct {
 type Run struct {
 	Row uint32 // Row in the series table.
 	N   uint32 // Number of rows.
-	// From and To are inclusive bounds on the timestamps, in Unix milliseconds. Each is stored in one byte, so it is
+	// MinTime and MaxTime are bounds on the timestamps, in Unix milliseconds. Each is stored in one byte, so it is
 	// rounded outward by up to 1/255 of the part's time range.
-	From, To int64
+	MinTime, MaxTime int64
 }
 
 // directoryKey is the Parquet metadata key of the encoded directory.
@@ -60,7 +60,8 @@ func (d *directory) encode() []byte {
 	for _, e := range d.entries {
 		b = appendUvarints(appendString(b, e.metric), e.bytes, int64(len(e.parts)))
 		for _, p := range e.parts {
-			b = appendUvarints(b, p.Rows, int64(p.Series), int64(p.FirstRow), int64(p.LastRow-p.FirstRow), p.From, p.To-p.From)
+			b = appendUvarints(b, p.Rows, int64(p.Series), int64(p.FirstRow), int64(p.LastRow-p.FirstRow))
+			b = appendUvarints(b, p.MinTime, p.MaxTime-p.MinTime)
 			b = p.runs.appendTo(b)
 		}
 	}
@@ -80,8 +81,8 @@ func decodeDirectory(f *parquet.File, rows int64) (d directory, err error) {
 		for n := in.number(); n > 0 && in.Err() == nil; n-- {
 			p := Part{First: next, Rows: in.number(), Series: int(in.number()), FirstRow: uint32(in.number())}
 			p.LastRow = p.FirstRow + uint32(in.number())
-			p.From = in.number()
-			p.To = p.From + in.number()
+			p.MinTime = in.number()
+			p.MaxTime = p.MinTime + in.number()
 			p.runs = in.blob()
 			validRows := p.Rows >= 0 && p.Rows <= rows-next
 			validSeries := uint(p.Series) <= partSeries && p.FirstRow <= p.LastRow
@@ -114,12 +115,13 @@ func (d *directory) eachOverlap(first, end int64, f func(e *directoryEntry, rows
 // newPart encodes the runs one field at a time, which compresses better than one run at a time.
 func newPart(runs []Run, blobs *blobWriter) Part {
 	p := Part{
-		Series: len(runs), FirstRow: runs[0].Row, LastRow: runs[len(runs)-1].Row, From: math.MaxInt64, To: math.MinInt64,
+		Series: len(runs), FirstRow: runs[0].Row, LastRow: runs[len(runs)-1].Row,
+		MinTime: math.MaxInt64, MaxTime: math.MinInt64,
 	}
 	var b []byte
 	last := p.FirstRow
 	for _, r := range runs {
-		p.From, p.To = min(p.From, r.From), max(p.To, r.To)
+		p.MinTime, p.MaxTime = min(p.MinTime, r.MinTime), max(p.MaxTime, r.MaxTime)
 		p.Rows += int64(r.N)
 		b = appendUvarints(b, int64(r.Row-last))
 		last = r.Row
@@ -127,12 +129,12 @@ func newPart(runs []Run, blobs *blobWriter) Part {
 	for _, r := range runs {
 		b = appendUvarints(b, int64(r.N))
 	}
-	width := max(1, p.To-p.From)
+	width := max(1, p.MaxTime-p.MinTime)
 	for _, r := range runs {
 		// In 255ths of the part's time range, rounded outward.
-		from := (r.From - p.From) * 255 / width
-		to := ((r.To-p.From)*255 + width - 1) / width
-		b = append(b, byte(from), byte(to))
+		first := (r.MinTime - p.MinTime) * 255 / width
+		last := ((r.MaxTime-p.MinTime)*255 + width - 1) / width
+		b = append(b, byte(first), byte(last))
 	}
 	p.runs = blobs.add(b)
 	return p
@@ -185,10 +187,10 @@ func (f *File) ReadRuns(r io.ReaderAt, p *Part, buf []Run) (runs []Run, err erro
 	if len(b) != 2*len(runs) || row != uint64(p.LastRow) || rows != uint64(p.Rows) {
 		return nil, errors.New("index does not match the section's rows")
 	}
-	width := uint64(p.To - p.From)
+	width := uint64(p.MaxTime - p.MinTime)
 	for i := range runs {
-		runs[i].From = p.From + int64(uint64(b[2*i])*width/255)
-		runs[i].To = p.From + int64((uint64(b[2*i+1])*width+254)/255)
+		runs[i].MinTime = p.MinTime + int64(uint64(b[2*i])*width/255)
+		runs[i].MaxTime = p.MinTime + int64((uint64(b[2*i+1])*width+254)/255)
 	}
 	return runs, nil
 }

@@ -142,23 +142,23 @@ func (w *Writer) Write(id ID, row uint32, data ...[]int64) error {
 	if len(times) == 0 {
 		return nil
 	}
-	w.runs = append(w.runs, Run{Row: row, N: uint32(len(times)), From: times[0], To: times[len(times)-1]})
+	w.runs = append(w.runs, Run{Row: row, N: uint32(len(times)), MinTime: times[0], MaxTime: times[len(times)-1]})
 	w.directory.checksum.addColumns(data[:len(w.numbers)])
 	return w.writeRows(id, data)
 }
 
-// WriteChunk appends a chunk that covers [from, to], in Unix milliseconds, to a file with ChunkScale. The chunks of a
+// WriteChunk appends a chunk that covers [mint, maxt], in Unix milliseconds, to a file with ChunkScale. The chunks of a
 // series must be written consecutively.
-func (w *Writer) WriteChunk(id ID, row uint32, from, to int64, chunk []byte) error {
+func (w *Writer) WriteChunk(id ID, row uint32, mint, maxt int64, chunk []byte) error {
 	if n := len(w.runs); n > 0 && w.runs[n-1].Row == row {
 		w.runs[n-1].N++
-		w.runs[n-1].To = to
+		w.runs[n-1].MaxTime = maxt
 	} else {
-		w.runs = append(w.runs, Run{Row: row, N: 1, From: from, To: to})
+		w.runs = append(w.runs, Run{Row: row, N: 1, MinTime: mint, MaxTime: maxt})
 	}
 	w.directory.checksum.addChunk(chunk)
 	w.chunks.write(chunk)
-	return w.writeRows(id, [][]int64{{from}})
+	return w.writeRows(id, [][]int64{{mint}})
 }
 
 // writeRows appends rows of one series to the key and numeric columns.

@@ -25,8 +25,8 @@ type Entries struct {
 type Samples struct {
 	Metrics []string `json:"metrics,omitempty"` // Empty means any metric.
 	Cluster string   `json:"cluster,omitempty"` // Empty means any cluster.
-	From    int64    `json:"from"`
-	To      int64    `json:"to"`
+	MinTime int64    `json:"from"`
+	MaxTime int64    `json:"to"`
 	Stored  int64    `json:"stored"` // When the last of the samples was stored.
 	// Example holds the labels of one of the series, by which an operator can find the sender. Imports have none.
 	Example string `json:"example,omitempty"`
@@ -35,13 +35,13 @@ type Samples struct {
 // Gap is an evaluation gap: a range of a rule group's steps that must be computed after live evaluation has passed
 // them, because they were missed or their inputs were incomplete.
 type Gap struct {
-	Group string `json:"group"`
-	From  int64  `json:"from"`
-	To    int64  `json:"to"`
+	Group   string `json:"group"`
+	MinTime int64  `json:"from"`
+	MaxTime int64  `json:"to"`
 
 	// For a tenant's own group, Version is its fingerprint, and Rules are the indexes of the rules that have not
-	// recorded the steps from From to the timestamp Missed. These rules have been evaluated at the steps from there to
-	// To, but possibly before their inputs were available again.
+	// recorded the steps from MinTime to the timestamp Missed. These rules have been evaluated at the steps from there
+	// to MaxTime, but possibly before their inputs were available again.
 	Version string `json:"version,omitempty"`
 	Rules   []int  `json:"rules,omitempty"`
 	Missed  int64  `json:"missed,omitempty"`

@@ -145,7 +145,7 @@ type Unevaluable struct {
 func (u Unevaluable) String() string {
 	day := func(t int64) string { return time.UnixMilli(t).UTC().Format(time.DateOnly) }
 	return fmt.Sprintf("rule %s matches on the label %s, which deduplication has removed from blocks from %s to %s",
-		u.Rule, u.Label, day(u.From), day(u.To-1))
+		u.Rule, u.Label, day(u.From), day(u.MaxTime()))
 }
 
 // Unevaluable returns the rules that cannot be evaluated on some of the blocks.

@@ -45,9 +45,9 @@ func AppendByIterator(dst *Floats, src chunkenc.Iterable, mint, maxt int64, limi
 	it := src.Iterator(dst.it)
 	dst.it = it
 	// Needed is the caller's optional hint of the time spans that it will look at. Seek past the rest.
-	for from, to := range dst.Needed.Within(mint, maxt) {
-		typ := it.Seek(from)
-		for ; typ != chunkenc.ValNone && it.AtT() <= to; typ = it.Next() {
+	for first, last := range dst.Needed.Within(mint, maxt) {
+		typ := it.Seek(first)
+		for ; typ != chunkenc.ValNone && it.AtT() <= last; typ = it.Next() {
 			if typ != chunkenc.ValFloat {
 				return ErrHistograms
 			}

@@ -15,7 +15,7 @@ type Spans struct{ Origin, Period, Length int64 }
 func NoSpans() Spans { return Spans{Origin: math.MaxInt64 - 1, Period: 1, Length: 1} }
 
 // Next returns the first timestamp at or after t in the set, and the last one in the same span.
-func (s Spans) Next(t int64) (from, to int64) {
+func (s Spans) Next(t int64) (first, last int64) {
 	if s.Period == 0 {
 		return t, math.MaxInt64
 	}
@@ -29,19 +29,19 @@ func (s Spans) Next(t int64) (from, to int64) {
 
 // Overlaps reports whether the set has a timestamp in [mint, maxt].
 func (s Spans) Overlaps(mint, maxt int64) bool {
-	from, _ := s.Next(mint)
-	return from <= maxt
+	first, _ := s.Next(mint)
+	return first <= maxt
 }
 
 // Within yields the closed intervals that the set has in common with [mint, maxt].
 func (s Spans) Within(mint, maxt int64) iter.Seq2[int64, int64] {
-	return func(yield func(from, to int64) bool) {
-		from, to := s.Next(mint)
-		for from <= maxt {
-			if !yield(from, min(to, maxt)) || to >= maxt {
+	return func(yield func(first, last int64) bool) {
+		first, last := s.Next(mint)
+		for first <= maxt {
+			if !yield(first, min(last, maxt)) || last >= maxt {
 				return
 			}
-			from, to = s.Next(to + 1)
+			first, last = s.Next(last + 1)
 		}
 	}
 }

@@ -121,7 +121,7 @@ func (c *Columns) HasAggregatedSample(ref source.Ref, mint, maxt int64) (bool, e
 	if err != nil {
 		return false, err
 	}
-	first, last, err := cursor.extent(ref, block.TimeRange{From: mint, To: maxt + 1})
+	first, last, err := cursor.extent(ref, block.Inclusive(mint, maxt))
 	return first <= last, err
 }
 

@@ -92,8 +92,8 @@ func (c *Cursor) keepNeeded(needed samples.Spans, times []int64, read func(first
 	all := samples.Floats{Times: times}
 	next := start
 	times = times[:start] // Filter in place: the timestamps that remain only move toward the front.
-	for from, to := range needed.Within(all.Times[start], all.Times[all.Len()-1]) {
-		i, j := all.Between(next, all.Len(), from, to)
+	for first, last := range needed.Within(all.Times[start], all.Times[all.Len()-1]) {
+		i, j := all.Between(next, all.Len(), first, last)
 		if err := read(c.firstRow+int64(i-start), j-i); err != nil {
 			return times, err
 		}
@@ -303,8 +303,8 @@ func (c *Cursor) readFloats(dst *samples.Floats, start int) (err error) {
 	}
 	dst.Incomplete = dst.Incomplete || needed != samples.Spans{}
 	padTo := func(n int) { dst.Values = append(dst.Values, make([]int64, n-len(dst.Values))...) }
-	for from, to := range needed.Within(dst.Times[start], dst.Times[dst.Len()-1]) {
-		i, j := dst.Between(len(dst.Values), dst.Len(), from, to)
+	for first, last := range needed.Within(dst.Times[start], dst.Times[dst.Len()-1]) {
+		i, j := dst.Between(len(dst.Values), dst.Len(), first, last)
 		padTo(i)
 		if dst.Values, err = c.read(encoding.Value, dst.Values, c.firstRow+int64(i-start), j-i); err != nil {
 			return err

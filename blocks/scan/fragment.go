@@ -367,7 +367,7 @@ func (f *Fragment) Resolution() int64 { return f.manifest.Resolution }
 func (f *Fragment) Bounds(mint, maxt int64) (int64, int64) {
 	from, to := f.scanRange.TimeRange.From, f.scanRange.TimeRange.To
 	if f.RowType == encoding.SampleRows {
-		return max(mint, from), min(maxt, to-1)
+		return max(mint, from), min(maxt, f.scanRange.TimeRange.MaxTime())
 	}
 	// With hourly rows, a maxt of 10:20 needs the row at 11:00. The offset matters if maxt is midnight, whose sample is
 	// in the row at 00:00:00.001. The rows of a range lie in (from, to], hence the clipping.
@@ -405,7 +405,7 @@ func (f *Fragment) newSearch(ctx context.Context, rows rowMask, mint, maxt int64
 			return s, f.readError(ctx, fmt.Errorf("series row %d out of range: table has %d rows", part.LastRow, f.Table.Len()))
 		}
 		from, to := max(s.from, part.FirstRow), min(s.to, part.LastRow+1)
-		if from >= to || part.From > s.maxt || part.To < s.mint {
+		if from >= to || part.MinTime > s.maxt || part.MaxTime < s.mint {
 			continue
 		}
 		if n := rows.count(int(from), int(to)); n > 0 {
@@ -442,7 +442,7 @@ func (f *Fragment) find(ctx context.Context, s search, yield func(source.Ref) bo
 			if !selected {
 				continue
 			}
-			overlap := block.TimeRange{From: max(run.From, s.mint), To: min(run.To, s.maxt) + 1}
+			overlap := block.Inclusive(max(run.MinTime, s.mint), min(run.MaxTime, s.maxt))
 			if run.N == 0 || overlap.From >= overlap.To {
 				continue
 			}
@@ -450,7 +450,7 @@ func (f *Fragment) find(ctx context.Context, s search, yield func(source.Ref) bo
 			if f.Masked() && f.fullyMasked(run.Row, overlap) {
 				continue
 			}
-			inside := run.From >= s.mint && run.To <= s.maxt
+			inside := run.MinTime >= s.mint && run.MaxTime <= s.maxt
 			if !yield(source.Ref{First: first, N: run.N, Row: run.Row, Inside: inside}) {
 				return nil
 			}
@@ -498,7 +498,7 @@ func (f *Fragment) histograms(ctx context.Context, rr source.Ref) (chks []replic
 			if n := len(chks); n > 0 { // Finding the true end would take decoding the whole chunk.
 				chks[n-1].MaxTime = it.AtT() - 1
 			}
-			chks = append(chks, replicas.Chunk{Samples: c, MinTime: it.AtT(), MaxTime: f.manifest.To - 1, Weight: 1})
+			chks = append(chks, replicas.Chunk{Samples: c, MinTime: it.AtT(), MaxTime: f.manifest.MaxTime(), Weight: 1})
 			return nil
 		})
 	})

@@ -111,7 +111,7 @@ func mayLackData(m *block.Manifest, matchers []*labels.Matcher) bool {
 // inPart reports whether a request with matchers covers only part of a block.
 // Without matchers, and for label names, the whole block may answer, as in Prometheus; see source.Source.Labels.
 func (l *labelLookup) inPart(m *block.Manifest, matchers []*labels.Matcher) bool {
-	return len(matchers) > 0 && (m.From < l.mint || m.To-1 > l.maxt)
+	return len(matchers) > 0 && (m.From < l.mint || m.MaxTime() > l.maxt)
 }
 
 func (l *labelLookup) addValues(ctx context.Context, t *SeriesTable, matchers []*labels.Matcher, name string) error {

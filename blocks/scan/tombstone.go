@@ -250,9 +250,9 @@ func (r *Reader) EachAggregated(
 // For aggregates, Range.Columns must include Count, FirstTime and LastTime.
 func (c *Cursor) extent(rr source.Ref, tr block.TimeRange) (first, last int64, err error) {
 	first, last = math.MaxInt64, math.MinInt64
-	add := func(from, to int64) {
-		if from < tr.To && to >= tr.From {
-			first, last = min(first, from), max(last, to)
+	add := func(mint, maxt int64) {
+		if mint < tr.To && maxt >= tr.From {
+			first, last = min(first, mint), max(last, maxt)
 		}
 	}
 	if c.frag.Scale == encoding.ChunkScale { // The file holds native histograms.

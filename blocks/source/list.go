@@ -213,7 +213,7 @@ func findOccupied(ranges []block.TimeRange, loader Loader, refs []Ref) (occupied
 		if err != nil {
 			return nil, err
 		}
-		it = replicas.Merge(chunks, ranges[0].From, ranges[len(ranges)-1].To-1).Iterator(it)
+		it = replicas.Merge(chunks, ranges[0].From, ranges[len(ranges)-1].MaxTime()).Iterator(it)
 		ranges = slices.DeleteFunc(ranges, func(r block.TimeRange) bool {
 			found := it.Seek(r.From) != chunkenc.ValNone && it.AtT() < r.To
 			if found {

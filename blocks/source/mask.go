@@ -38,7 +38,7 @@ func (m *masked) AppendFloats(dst *samples.Floats, mint, maxt int64, limit int) 
 		return err
 	}
 	for _, tr := range m.deleted {
-		dst.Delete(dst.Between(from, dst.Len(), tr.From, tr.To-1))
+		dst.Delete(dst.Between(from, dst.Len(), tr.From, tr.MaxTime()))
 	}
 	return nil
 }
@@ -46,7 +46,7 @@ func (m *masked) AppendFloats(dst *samples.Floats, mint, maxt int64, limit int) 
 func (m *masked) Iterator(chunkenc.Iterator) chunkenc.Iterator {
 	it := &tsdb.DeletedIterator{Iter: m.all.Iterator(nil)}
 	for _, tr := range m.deleted {
-		it.Intervals = it.Intervals.Add(tombstones.Interval{Mint: tr.From, Maxt: tr.To - 1})
+		it.Intervals = it.Intervals.Add(tombstones.Interval{Mint: tr.From, Maxt: tr.MaxTime()})
 	}
 	return it
 }

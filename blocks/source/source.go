@@ -239,7 +239,7 @@ type Loader interface {
 // Pacer is an optional interface for the Loader of a NameTable.
 type Pacer interface {
 	// Pace is dedup.Pacer.Pace for a series: it describes the evenly spaced samples at the end of the series.
-	Pace(ref Ref, from, to int64) (_ dedup.Pace, known bool)
+	Pace(ref Ref, mint, maxt int64) (_ dedup.Pace, known bool)
 }
 
 // IDRange is the range [From, To) of series IDs. A nil bound is unlimited.

@@ -133,14 +133,15 @@ func (v View) Periods(replicaLabels []string, selectors ...[]*labels.Matcher) *c
 
 // Raw returns the blocks that together hold all raw samples in [mint, maxt] (Unix ms), sorted by start time.
 func (v View) Raw(mint, maxt int64) []*block.Manifest {
-	tr := block.TimeRange{From: mint, To: min(maxt, scan.MaxTime) + 1}
+	tr := block.Inclusive(mint, maxt)
 	isEmpty := func(m *block.Manifest) bool { return !m.MayHaveSamples(tr) }
 	return slices.DeleteFunc(block.Overlapping(v.list.visible.Raw(), tr.From, tr.To), isEmpty)
 }
 
 // DownsampledOnly is like Raw for the downsampled blocks that have series whose raw samples have expired.
 func (v View) DownsampledOnly(mint, maxt int64) []*block.Manifest {
-	return block.JoinAll(block.Overlapping(v.list.downsampledOnly, mint, min(maxt, scan.MaxTime)+1))
+	tr := block.Inclusive(mint, maxt)
+	return block.JoinAll(block.Overlapping(v.list.downsampledOnly, tr.From, tr.To))
 }
 
 // Stored returns the tenant's raw blocks and then its downsampled blocks, each sorted by start time. visible[i] is

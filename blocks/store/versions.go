@@ -23,7 +23,7 @@ func (s *Store) AddVersions(ctx context.Context, tenant string, dst versions.Hou
 	}
 	list.versions.AddTo(dst)
 	for _, m := range list.downsampledOnly {
-		dst.Link(m.From, m.To-1)
+		dst.Link(m.From, m.MaxTime())
 	}
 	return nil
 }
@@ -54,7 +54,7 @@ func (s *blockList) items() map[versions.Item]bool {
 		for _, m := range manifests {
 			// The name includes a hash of the manifest, but not the filters that retention has added since.
 			id := fmt.Sprintln(state, m.Name(), m.Expired)
-			items[versions.Item{ID: id, MinTime: m.From, MaxTime: m.To - 1}] = true
+			items[versions.Item{ID: id, MinTime: m.From, MaxTime: m.MaxTime()}] = true
 		}
 	}
 	const (
@@ -65,10 +65,10 @@ func (s *blockList) items() map[versions.Item]bool {
 	addBlocks(s.visible.Corrupt(), corrupt)
 
 	for _, t := range s.Tombstones {
-		items[versions.Item{ID: t.ID.String(), MinTime: t.From, MaxTime: t.To - 1}] = true
+		items[versions.Item{ID: t.ID.String(), MinTime: t.From, MaxTime: t.MaxTime()}] = true
 	}
 	for _, day := range s.Version.Awaited { // The days that a restore has yet to copy.
-		items[versions.Item{ID: "awaited", MinTime: day.From, MaxTime: day.To - 1}] = true
+		items[versions.Item{ID: "awaited", MinTime: day.From, MaxTime: day.MaxTime()}] = true
 	}
 	return items
 }

@@ -68,8 +68,9 @@ func TestReadsFormat1(t *testing.T) {
 	require.Equal(t, []Entry{{
 		Name: "a", Zone: "z", Host: "h", Cluster: "c", Held: slots.Of(1, 1023), Written: time.Unix(2, 0).UTC(),
 		Lost: slots.Of(7), LostAt: time.Unix(1, 0).UTC(), Joining: true, Watermark: 5, LostWatermark: 4,
-		UnderReplicated: true, LostRange: &series.LostRange{From: 6, To: 7}, RecoveryUploads: map[string]int64{"b": 8},
-		HasCompactor: true,
+		UnderReplicated: true, LostRange: &series.LostRange{MinTime: 6, MaxTime: 7},
+		RecoveryUploads: map[string]int64{"b": 8},
+		HasCompactor:    true,
 	}}, got)
 }
 

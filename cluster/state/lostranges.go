@@ -32,14 +32,14 @@ func diskLosses(entries []registry.Entry, abandoned []string) map[string]diskLos
 			continue
 		}
 		// The samples before the watermark were already in the bucket.
-		l := diskLoss{slots: lost, LostRange: series.LostRange{From: e.KnownWatermark(), To: at.UnixMilli()}}
+		l := diskLoss{slots: lost, LostRange: series.LostRange{MinTime: e.KnownWatermark(), MaxTime: at.UnixMilli()}}
 		// A marker is a second entry, which a host crash or /cluster/forget adds for an ingester. Both describe the
 		// same replica, which must not count twice toward a quorum.
 		name := strings.TrimSuffix(e.Name, registry.MarkerSuffix)
 		if other, ok := losses[name]; ok {
 			l.slots = l.slots.Union(other.slots)
-			l.From = min(l.From, other.From)
-			l.To = max(l.To, other.To)
+			l.MinTime = min(l.MinTime, other.MinTime)
+			l.MaxTime = max(l.MaxTime, other.MaxTime)
 		}
 		losses[name] = l
 	}
@@ -55,30 +55,30 @@ func unrecoverable(losses map[string]diskLoss, quorum int) (r series.LostRange, 
 	if len(losses) < quorum {
 		return r, false
 	}
-	r = series.LostRange{From: math.MaxInt64, To: math.MinInt64}
-	var from, to []int64
+	r = series.LostRange{MinTime: math.MaxInt64, MaxTime: math.MinInt64}
+	var minTimes, maxTimes []int64
 	for slot := range slots.Slot(slots.Count) {
-		from = from[:0]
-		to = to[:0]
+		minTimes = minTimes[:0]
+		maxTimes = maxTimes[:0]
 		for _, l := range losses {
 			if l.slots.Has(slot) {
-				from = append(from, l.From)
-				to = append(to, l.To)
+				minTimes = append(minTimes, l.MinTime)
+				maxTimes = append(maxTimes, l.MaxTime)
 			}
 		}
-		if len(from) < quorum {
+		if len(minTimes) < quorum {
 			continue
 		}
-		slices.Sort(from)
-		slices.Sort(to)
-		start := from[quorum-1]
-		end := to[len(to)-quorum]
+		slices.Sort(minTimes)
+		slices.Sort(maxTimes)
+		start := minTimes[quorum-1]
+		end := maxTimes[len(maxTimes)-quorum]
 		if start <= end {
-			r.From = min(r.From, start)
-			r.To = max(r.To, end)
+			r.MinTime = min(r.MinTime, start)
+			r.MaxTime = max(r.MaxTime, end)
 		}
 	}
-	return r, r.From <= r.To
+	return r, r.MinTime <= r.MaxTime
 }
 
 // deriveLostRanges combines the ranges that the registry records with the one that unresolved losses imply.
@@ -94,7 +94,7 @@ func (s *State) deriveLostRanges(cfg Config, in Input, abandoned []string) {
 	quorum := cfg.ReplicationFactor/2 + 1
 	implied, ok := unrecoverable(losses, quorum)
 	coversImplied := func(r series.LostRange) bool {
-		return r.Tenant == "" && r.From <= implied.From && implied.To <= r.To
+		return r.Tenant == "" && r.MinTime <= implied.MinTime && implied.MaxTime <= r.MaxTime
 	}
 	if ok && !slices.ContainsFunc(ranges, coversImplied) {
 		// The range would vanish with the losses that imply it, so Cluster.resolveLoss records it before it removes one.
@@ -109,11 +109,11 @@ func (s *State) deriveLostRanges(cfg Config, in Input, abandoned []string) {
 func MergeLostRanges(ranges []series.LostRange, more ...series.LostRange) (merged []series.LostRange) {
 	ranges = slices.Concat(ranges, more)
 	slices.SortFunc(ranges, func(a, b series.LostRange) int {
-		return cmp.Or(cmp.Compare(a.Tenant, b.Tenant), cmp.Compare(a.From, b.From))
+		return cmp.Or(cmp.Compare(a.Tenant, b.Tenant), cmp.Compare(a.MinTime, b.MinTime))
 	})
 	for _, r := range ranges {
-		if n := len(merged); n > 0 && r.Tenant == merged[n-1].Tenant && r.From <= merged[n-1].To {
-			merged[n-1].To = max(merged[n-1].To, r.To)
+		if n := len(merged); n > 0 && r.Tenant == merged[n-1].Tenant && r.MinTime <= merged[n-1].MaxTime {
+			merged[n-1].MaxTime = max(merged[n-1].MaxTime, r.MaxTime)
 		} else {
 			merged = append(merged, r)
 		}

@@ -25,7 +25,7 @@ func TestLostRanges(t *testing.T) {
 		return e
 	}
 	record := func(from, to int64) registry.Entry {
-		return registry.Entry{LostRange: &series.LostRange{From: from, To: to}}
+		return registry.Entry{LostRange: &series.LostRange{MinTime: from, MaxTime: to}}
 	}
 	// With three replicas, a sample may be on only two, so a time is lost if two ingesters have lost it in one slot.
 	a := lost("a", 10, 50, 1)
@@ -84,7 +84,7 @@ func TestLostRanges(t *testing.T) {
 			s.deriveLostRanges(Config{ReplicationFactor: 3}, Input{Registry: tc.entries}, []string{"gone"})
 			var got [][2]int64
 			for _, r := range s.LostRanges {
-				got = append(got, [2]int64{r.From, r.To})
+				got = append(got, [2]int64{r.MinTime, r.MaxTime})
 			}
 			require.Equal(t, tc.want, got)
 			require.Equal(t, tc.unrecorded, s.UnrecordedRange != nil)
@@ -94,8 +94,10 @@ func TestLostRanges(t *testing.T) {
 
 func TestMergeLostRangesKeepsTenantsApart(t *testing.T) {
 	got := MergeLostRanges(nil,
-		series.LostRange{From: 1, To: 3, Tenant: "a"}, series.LostRange{From: 2, To: 9, Tenant: "b"},
-		series.LostRange{From: 3, To: 4, Tenant: "a"}, series.LostRange{From: 2, To: 3})
-	want := []series.LostRange{{From: 2, To: 3}, {From: 1, To: 4, Tenant: "a"}, {From: 2, To: 9, Tenant: "b"}}
+		series.LostRange{MinTime: 1, MaxTime: 3, Tenant: "a"}, series.LostRange{MinTime: 2, MaxTime: 9, Tenant: "b"},
+		series.LostRange{MinTime: 3, MaxTime: 4, Tenant: "a"}, series.LostRange{MinTime: 2, MaxTime: 3})
+	want := []series.LostRange{
+		{MinTime: 2, MaxTime: 3}, {MinTime: 1, MaxTime: 4, Tenant: "a"}, {MinTime: 2, MaxTime: 9, Tenant: "b"},
+	}
 	require.Equal(t, want, got)
 }

@@ -212,8 +212,8 @@ func (d *demoRun) sendLive(ctx context.Context) error {
 	l := &load{
 		cmd:   &loadCommand{URL: d.url + "/api/v1/write", Concurrency: 1, SamplesPerSend: 2000},
 		fleet: f,
-		from:  d.Start.UnixMilli(),
-		to:    math.MaxInt64,
+		mint:  d.Start.UnixMilli(),
+		maxt:  math.MaxInt64,
 		quiet: true,
 	}
 	if err := l.connect(); err != nil {

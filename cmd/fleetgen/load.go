@@ -61,12 +61,12 @@ func (c *loadCommand) Run(ctx context.Context, stdout io.Writer) error {
 
 // load is one run of the load command.
 type load struct {
-	cmd      *loadCommand
-	fleet    *fleet.Fleet
-	from, to int64 // inclusive Unix milliseconds
-	client   *http.Client
-	api      *remote.API
-	quiet    bool // Log no progress.
+	cmd        *loadCommand
+	fleet      *fleet.Fleet
+	mint, maxt int64 // inclusive Unix milliseconds
+	client     *http.Client
+	api        *remote.API
+	quiet      bool // Log no progress.
 
 	accepted, rejected atomic.Int64 // samples
 	retries            atomic.Int64
@@ -89,15 +89,15 @@ func (c *loadCommand) prepare(now time.Time) (*load, error) {
 	}
 
 	l := &load{cmd: c, fleet: f}
-	if l.from, err = cliutil.ParseTime(c.From, now, now.UnixMilli()); err != nil {
+	if l.mint, err = cliutil.ParseTime(c.From, now, now.UnixMilli()); err != nil {
 		return nil, fmt.Errorf("--from: %w", err)
 	}
 	// Fleet.NewScraper starts no earlier than this.
-	if l.from < fleet.Epoch().AddDate(0, 0, 1).UnixMilli() {
+	if l.mint < fleet.Epoch().AddDate(0, 0, 1).UnixMilli() {
 		return nil, fmt.Errorf("invalid --from %s: must be at least a day after the simulation epoch (%s)",
 			c.From, fleet.Epoch().Format(time.DateOnly))
 	}
-	if l.to, err = cliutil.ParseTime(c.To, now, math.MaxInt64); err != nil {
+	if l.maxt, err = cliutil.ParseTime(c.To, now, math.MaxInt64); err != nil {
 		return nil, fmt.Errorf("--to: %w", err)
 	}
 	return l, l.connect()
@@ -114,7 +114,7 @@ func (l *load) connect() (err error) {
 	return err
 }
 
-// run returns once all senders have reached l.to, or ctx is canceled.
+// run returns once all senders have reached l.maxt, or ctx is canceled.
 func (l *load) run(ctx context.Context) {
 	defer l.client.CloseIdleConnections()
 	l.progress.Interval = 10 * time.Second
@@ -126,17 +126,17 @@ func (l *load) run(ctx context.Context) {
 
 	// Sample time advances in windows of at most maxSkew, and no sender starts a window before all have delivered the
 	// previous one. Windows in the past follow each other at once. Those that reach the present are paced.
-	for to := l.from; ctx.Err() == nil; {
+	for maxt := l.mint; ctx.Err() == nil; {
 		now := time.Now().UnixMilli()
-		to = min(to+maxSkew.Milliseconds(), l.to, now)
+		maxt = min(maxt+maxSkew.Milliseconds(), l.maxt, now)
 		var wg sync.WaitGroup
 		for _, s := range senders {
-			wg.Go(func() { s.sendUntil(to) })
+			wg.Go(func() { s.sendUntil(maxt) })
 		}
 		wg.Wait()
-		l.logProgress(to)
-		switch to {
-		case l.to:
+		l.logProgress(maxt)
+		switch maxt {
+		case l.maxt:
 			return
 		case now:
 			_ = loop.Sleep(ctx, liveInterval)
@@ -178,19 +178,19 @@ func (l *load) newSender(ctx context.Context, id int) *sender {
 	targets := l.fleet.Targets()
 	for i := id; i < len(targets); i += l.cmd.Concurrency {
 		for r := range replicas {
-			s.scrapers = append(s.scrapers, l.fleet.NewScraper(&targets[i], r, l.from))
+			s.scrapers = append(s.scrapers, l.fleet.NewScraper(&targets[i], r, l.mint))
 		}
 	}
 	return s
 }
 
-// sendUntil delivers the scrapes up to and including the time to. The targets take turns, as they would in real time.
-func (s *sender) sendUntil(to int64) {
+// sendUntil delivers the scrapes up to and including maxt. The targets take turns, as they would in real time.
+func (s *sender) sendUntil(maxt int64) {
 	s.sendMetadata()
 	for more := true; more && s.ctx.Err() == nil; {
 		more = false
 		for _, scraper := range s.scrapers {
-			if scraper.At() <= to {
+			if scraper.At() <= maxt {
 				scraper.Scrape(s)
 				more = true
 			}

@@ -277,7 +277,7 @@ func TestCacheInvalidation(t *testing.T) {
 			change:   func() { s.mustSend(ago(10), ago(9), 1, "__name__", "m") },
 		},
 		"data loss": {query: `m`, change: func() {
-			lost := series.LostRange{From: ago(300).UnixMilli(), To: ago(300).UnixMilli()}
+			lost := series.LostRange{MinTime: ago(300).UnixMilli(), MaxTime: ago(300).UnixMilli()}
 			require.NoError(s.t, s.server.standalone.ReportLoss(lost))
 		}},
 		"renamed label": { // The cached steps have only the old name.

@@ -31,7 +31,7 @@ import (
 //	records                what only failures leave behind, with all fields set
 const remoteFixture = fixtureDir + "/remote/v0.1.0.zip"
 
-func fixtureLoss() series.LostRange { return series.LostRange{From: 1000, To: 2000} }
+func fixtureLoss() series.LostRange { return series.LostRange{MinTime: 1000, MaxTime: 2000} }
 
 func fixtureRegistry() []registry.Entry {
 	var some slots.Set
@@ -49,10 +49,12 @@ func fixtureRegistry() []registry.Entry {
 
 func fixtureQueue() late.Entries {
 	return late.Entries{
-		Samples: []late.Samples{{Metrics: []string{"up"}, Cluster: "c", From: 1, To: 2, Stored: 3, Example: `{a="b"}`}},
+		Samples: []late.Samples{{
+			Metrics: []string{"up"}, Cluster: "c", MinTime: 1, MaxTime: 2, Stored: 3, Example: `{a="b"}`,
+		}},
 		Gaps: []late.Gap{
-			{Group: "own", From: 4, To: 6, Version: "f00d", Rules: []int{0, 2}, Missed: 5},
-			{Group: "model", From: 7, To: 8, Cluster: "c", Lagging: true},
+			{Group: "own", MinTime: 4, MaxTime: 6, Version: "f00d", Rules: []int{0, 2}, Missed: 5},
+			{Group: "model", MinTime: 7, MaxTime: 8, Cluster: "c", Lagging: true},
 		},
 	}
 }

@@ -85,7 +85,7 @@ func recordIncidents(t *testing.T) rules.QueryFunc {
 	}
 	model, err := gpu.New(gpu.DefaultConfig())
 	require.NoError(t, err)
-	replay := rules.Replay{From: firstMinute * 60_000, To: lastMinute * 60_000, Query: query, Append: write}
+	replay := rules.Replay{MinTime: firstMinute * 60_000, MaxTime: lastMinute * 60_000, Query: query, Append: write}
 	model.Spec(nil, nil).AddTo(&replay)
 	_, err = rules.Backtest(t.Context(), replay)
 	require.NoError(t, err)

@@ -131,7 +131,7 @@ func (s *store) record(from, to time.Time, interval time.Duration) {
 	spec.Group.Rules = slices.DeleteFunc(spec.Group.Rules, func(r *rules.Rule) bool {
 		return !strings.HasPrefix(r.Name, "varve:ledger_")
 	})
-	replay := rules.Replay{From: from.UnixMilli() + 1, To: to.UnixMilli(), Query: s.query, Append: s.append}
+	replay := rules.Replay{MinTime: from.UnixMilli() + 1, MaxTime: to.UnixMilli(), Query: s.query, Append: s.append}
 	spec.AddTo(&replay)
 	_, err = replay.Run(s.t.Context())
 	require.NoError(s.t, err)

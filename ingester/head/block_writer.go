@@ -39,8 +39,8 @@ func (h *Head) writeBlock(ctx context.Context, files []*chunkFile, times Range) 
 		return err
 	}
 	return h.fs.do("write block", h.fs.root, func() error {
-		// times is inclusive, whereas the end of a TSDB block is exclusive.
-		_, err := writer.Write(h.fs.root, in, times.Min, times.Max+1, nil)
+		meta := in.Meta()
+		_, err := writer.Write(h.fs.root, in, meta.MinTime, meta.MaxTime, nil)
 		return err
 	})
 }
@@ -249,5 +249,6 @@ func (*blockInput) Close() error                         { return nil }
 func (*blockInput) Tombstones() (tombstones.Reader, error) { return tombstones.NewMemTombstones(), nil }
 
 func (in *blockInput) Meta() tsdb.BlockMeta {
+	// Despite its name, the MaxTime of a TSDB block is exclusive.
 	return tsdb.BlockMeta{MinTime: in.times.Min, MaxTime: in.times.Max + 1}
 }

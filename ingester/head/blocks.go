@@ -101,11 +101,12 @@ func (h *Head) LoadBlocks() error {
 		if err != nil {
 			return fmt.Errorf("open block %s: %w", e.Name(), err)
 		}
-		blocks := append(slices.Clone(h.blocks), &localBlock{Block: opened, refs: newRefCount(opened)})
+		added := &localBlock{Block: opened, refs: newRefCount(opened)}
+		blocks := append(slices.Clone(h.blocks), added)
 		slices.SortStableFunc(blocks, func(a, b *localBlock) int { return cmp.Compare(a.MinTime(), b.MinTime()) })
 		h.betweenAppends(func() {
 			h.blocks = blocks
-			h.newest = max(h.newest, opened.MaxTime()-1)
+			h.newest = max(h.newest, added.times().Max)
 		})
 	}
 	return nil

@@ -80,13 +80,13 @@ func (s *selection) appendBlockChunks(
 // Pace implements source.Pacer, which tells the deduplication of HA pairs how regularly the last samples of a series
 // are spaced. That is unknown if the time range exceeds the request, or is spread over several blocks, or over a block
 // and the head.
-func (s *selection) Pace(ref source.Ref, from, to int64) (_ dedup.Pace, known bool) {
-	if from < s.req.Start || to > s.req.End {
+func (s *selection) Pace(ref source.Ref, mint, maxt int64) (_ dedup.Pace, known bool) {
+	if mint < s.req.Start || maxt > s.req.End {
 		return dedup.Pace{}, false
 	}
 	var inBlock *piece
 	for p := range s.piecesOf(ref) {
-		if len(clip(p.series.chunks, from, to)) == 0 {
+		if len(clip(p.series.chunks, mint, maxt)) == 0 {
 			continue
 		}
 		if inBlock != nil {
@@ -96,8 +96,8 @@ func (s *selection) Pace(ref source.Ref, from, to int64) (_ dedup.Pace, known bo
 	}
 	inHead := s.headSeriesOf(ref)
 	// The head's oldest sample and the series' newest one bound the series' samples in the head. A pace may extend
-	// beyond [from, to]: dedup.Pacer only requires that it is measured on samples that include those in the range.
-	headOverlaps := inHead != nil && s.view.Times().Min <= to && inHead.pace.Last >= from
+	// beyond [mint, maxt]: dedup.Pacer only requires that it is measured on samples that include those in the range.
+	headOverlaps := inHead != nil && s.view.Times().Min <= maxt && inHead.pace.Last >= mint
 	switch {
 	case headOverlaps:
 		return inHead.pace, inBlock == nil

@@ -360,12 +360,12 @@ func (s *selection) decode(b *blockReader, ref storage.SeriesRef) (entry, error)
 	return s.db.Cache.add(b.owner, ref, s.encoded, metas), nil
 }
 
-// clip returns those of the time-ordered chunks that overlap [from, to].
-func clip(metas []chunkMeta, from, to int64) []chunkMeta {
-	for len(metas) > 0 && metas[0].maxt < from {
+// clip returns those of the time-ordered chunks that overlap [mint, maxt].
+func clip(metas []chunkMeta, mint, maxt int64) []chunkMeta {
+	for len(metas) > 0 && metas[0].maxt < mint {
 		metas = metas[1:]
 	}
-	for len(metas) > 0 && metas[len(metas)-1].mint > to {
+	for len(metas) > 0 && metas[len(metas)-1].mint > maxt {
 		metas = metas[:len(metas)-1]
 	}
 	return metas

@@ -160,7 +160,7 @@ func openBlock(b *tsdb.Block) (*blockReader, error) {
 	if err != nil {
 		return nil, errors.Join(err, index.Close())
 	}
-	times := head.Range{Min: meta.MinTime, Max: meta.MaxTime - 1}
+	times := head.Range{Min: meta.MinTime, Max: block.TSDBMaxTime(meta)}
 	return &blockReader{id: meta.ULID, owner: weak.Make(b), times: times, index: index, chunks: chunks}, nil
 }
 
@@ -217,7 +217,7 @@ func (b *blockReader) selectsMoreThan(ctx context.Context, selectors [][]*labels
 
 // overlaps reports whether the head or an open block may have samples in r.
 func (s *selection) overlaps(r block.TimeRange) bool {
-	times := head.Range{Min: r.From, Max: r.To - 1}
+	times := head.Range{Min: r.From, Max: r.MaxTime()}
 	inBlock := func(b *blockReader) bool { return b.times.Overlaps(times) }
 	return s.view.Times().Overlaps(times) || slices.ContainsFunc(s.blocks, inBlock)
 }

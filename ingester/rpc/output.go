@@ -49,7 +49,7 @@ func (b *outputBuilder) build(dst []replicas.Chunk, copies []source.Copy) ([]rep
 	}
 
 	b.floats.Truncate(0)
-	s := dedup.Series{Replicas: b.replicas, From: out.Start, To: out.End, Now: out.Now, Up: metric == "up"}
+	s := dedup.Series{Replicas: b.replicas, MinTime: out.Start, MaxTime: out.End, Now: out.Now, Up: metric == "up"}
 	err := s.AppendFloats(&b.floats, out.Start, out.End, samples.All)
 	if errors.Is(err, samples.ErrHistograms) || b.floats.Len() > maxOutputSamples {
 		return nil, errNoOutput
@@ -99,10 +99,10 @@ func (r *haReplica) Iterator(chunkenc.Iterator) chunkenc.Iterator {
 	return samples.ErrIterator(samples.ErrHistograms)
 }
 
-func (r *haReplica) Pace(from, to int64) (_ dedup.Pace, known bool) {
+func (r *haReplica) Pace(mint, maxt int64) (_ dedup.Pace, known bool) {
 	pacer, ok := r.copy.Table.(*source.NameTable).Loader.(source.Pacer)
 	if !ok {
 		return dedup.Pace{}, false
 	}
-	return pacer.Pace(r.copy.Ref, from, to)
+	return pacer.Pace(r.copy.Ref, mint, maxt)
 }

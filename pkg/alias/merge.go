@@ -17,7 +17,7 @@ const maxSampleGap = int64(5 * time.Minute / time.Millisecond)
 // ReadRange returns the range to read, in Unix milliseconds, so that the result of Merge within [mint, maxt] does not
 // depend on the query range.
 // Whether a source is active at a time depends only on its samples within maxSampleGap of that time.
-func ReadRange(mint, maxt int64) (from, to int64) {
+func ReadRange(mint, maxt int64) (first, last int64) {
 	mint, maxt = max(mint, math.MinInt64/2), min(maxt, math.MaxInt64/2) // Avoid overflow.
 	return mint - maxSampleGap, maxt + maxSampleGap
 }

@@ -48,7 +48,7 @@ func Backtest(ctx context.Context, r Replay) (firings []Firing, err error) {
 		for _, s := range e.States {
 			for _, a := range s.Alerts {
 				if a.State() == "firing" {
-					add(*a, r.To)
+					add(*a, r.MaxTime)
 				}
 			}
 		}

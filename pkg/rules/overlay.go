@@ -19,12 +19,12 @@ import (
 	"github.com/varvedb/varve/pkg/promparser"
 )
 
-// overlay holds the results of a replay that its own rules read. Starting at the timestamp from, they replace the
-// stored series that match outputs. With Replay.Preserve, from is math.MaxInt64, so the results only add to the stored
+// overlay holds the results of a replay that its own rules read. Starting at the timestamp mint, they replace the
+// stored series that match outputs. With Replay.Preserve, mint is math.MaxInt64, so the results only add to the stored
 // samples.
 type overlay struct {
-	from    int64
-	to      int64 // The end of the replay.
+	mint    int64
+	maxt    int64 // The end of the replay.
 	outputs []Selector
 	readers map[*Rule]bool         // The rules that read any of outputs.
 	metrics map[string]*keptMetric // By name.
@@ -41,8 +41,8 @@ type keptMetric struct {
 // maxLookback is the largest lookback delta that the overlay allows for.
 const maxLookback = time.Hour
 
-func newOverlay(rules []*Rule, feed *Feed, from, to int64) *overlay {
-	o := &overlay{from: from, to: to, readers: map[*Rule]bool{}, metrics: map[string]*keptMetric{}}
+func newOverlay(rules []*Rule, feed *Feed, mint, maxt int64) *overlay {
+	o := &overlay{mint: mint, maxt: maxt, readers: map[*Rule]bool{}, metrics: map[string]*keptMetric{}}
 	if feed != nil {
 		o.outputs = append(o.outputs, feed.Output)
 	}
@@ -109,7 +109,7 @@ func (o *overlay) metric(name string) *keptMetric {
 		k := &keptMetric{}
 		for r := range o.readers {
 			if slices.ContainsFunc(r.Inputs, Named(name).Overlaps) {
-				k.reach = max(k.reach, (r.Reach(o.to) + cmp.Or(r.Lookback, maxLookback)).Milliseconds())
+				k.reach = max(k.reach, (r.Reach(o.maxt) + cmp.Or(r.Lookback, maxLookback)).Milliseconds())
 				k.limited = k.limited || r.limited()
 			}
 		}
@@ -191,7 +191,7 @@ func (q *overlayQuerier) Select(
 	}
 	var m promql.Matrix
 	var warnings annotations.Annotations
-	needsStored := q.mint < q.o.from || !q.o.replacesAll(selector)
+	needsStored := q.mint < q.o.mint || !q.o.replacesAll(selector)
 	if needsStored {
 		set := q.Querier.Select(ctx, false, hints, slices.Clone(matchers)...)
 		for set.Next() {
@@ -243,7 +243,7 @@ func (o *overlay) readStored(stored storage.Series) (promql.Series, error) {
 	replaced := slices.ContainsFunc(o.outputs, func(out Selector) bool { return out.Matches(s.Metric) })
 	it := stored.Iterator(nil)
 	for kind := it.Next(); kind != chunkenc.ValNone; kind = it.Next() {
-		if replaced && it.AtT() >= o.from {
+		if replaced && it.AtT() >= o.mint {
 			break
 		}
 		if kind == chunkenc.ValFloat {

@@ -21,11 +21,11 @@ import (
 // Steps are the timestamps Start, Start+Interval and so on up to End, inclusive, in Unix milliseconds.
 type Steps struct{ Start, End, Interval int64 }
 
-// StepsIn returns the multiples of interval in [from, to], in Unix milliseconds. They must not be negative.
-func StepsIn(from, to int64, interval time.Duration) Steps {
+// StepsIn returns the multiples of interval in [mint, maxt], in Unix milliseconds. They must not be negative.
+func StepsIn(mint, maxt int64, interval time.Duration) Steps {
 	ms := interval.Milliseconds()
-	first := (from + ms - 1) / ms * ms
-	last := to / ms * ms
+	first := (mint + ms - 1) / ms * ms
+	last := maxt / ms * ms
 	return Steps{Start: first, End: last, Interval: ms}
 }
 

@@ -89,7 +89,7 @@ func TestReplaysLimitWhatTheyRetain(t *testing.T) {
 			g := parseRules(t, c.list)
 			g.Rules[0].BuiltIn = c.builtIn
 			replay := rules.Replay{
-				Groups: []*rules.Group{g}, From: 60_000, To: 700 * 60_000, Query: query, MaxBytes: 1 << 20,
+				Groups: []*rules.Group{g}, MinTime: 60_000, MaxTime: 700 * 60_000, Query: query, MaxBytes: 1 << 20,
 				OnError: func(*rules.Rule, rules.Steps, error) error { return nil },
 			}
 			if c.appends {

@@ -18,9 +18,9 @@ type Replay struct {
 	Groups []*Group
 	// Feed, if set, is computed before the groups in each window. It cannot be combined with Write.
 	Feed *Feed
-	// From and To are the inclusive time range in Unix milliseconds.
-	From, To int64
-	Query    QueryFunc
+	// MinTime and MaxTime are the time range in Unix milliseconds.
+	MinTime, MaxTime int64
+	Query            QueryFunc
 	// Preserve makes the replay add to the stored series, rather than take their place. It then records nothing that
 	// would change a stored sample, and nothing at a step at which a rule has results.
 	Preserve bool
@@ -81,9 +81,9 @@ func (r Replay) Run(ctx context.Context) (evaluators []*Evaluator, err error) {
 		all = append(all, g.Rules...)
 		interval = min(interval, g.Interval.Milliseconds())
 	}
-	overlay := newOverlay(all, r.Feed, r.From, r.To)
+	overlay := newOverlay(all, r.Feed, r.MinTime, r.MaxTime)
 	if r.Preserve {
-		overlay.from = math.MaxInt64 // No stored sample is replaced.
+		overlay.mint = math.MaxInt64 // No stored sample is replaced.
 	}
 	results := &replayResults{
 		overlay: overlay,
@@ -104,13 +104,13 @@ func (r Replay) Run(ctx context.Context) (evaluators []*Evaluator, err error) {
 	// For example, a rule that reads its own results needs those of the previous step.
 	stepByStep := sequential(all)
 	windowSteps := int64(firstWindowSteps)
-	for from := r.From; from <= r.To; {
+	for mint := r.MinTime; mint <= r.MaxTime; {
 		if stepByStep {
 			windowSteps = 1
 		}
-		endOfDay := from - from%day + day - 1 // Blocks hold one day each.
-		to := min(r.To, from+windowSteps*interval-1, endOfDay)
-		points, err := r.evalWindow(ctx, evaluators, from, to, results)
+		endOfDay := mint - mint%day + day - 1 // Blocks hold one day each.
+		maxt := min(r.MaxTime, mint+windowSteps*interval-1, endOfDay)
+		points, err := r.evalWindow(ctx, evaluators, mint, maxt, results)
 		if err != nil {
 			return nil, err
 		}
@@ -121,11 +121,11 @@ func (r Replay) Run(ctx context.Context) (evaluators []*Evaluator, err error) {
 			}
 		}
 		if r.Progress != nil {
-			r.Progress(to)
+			r.Progress(maxt)
 		}
-		results.endWindow(to)
-		windowSteps = nextWindow((to-from)/interval+1, points)
-		from = to + 1
+		results.endWindow(maxt)
+		windowSteps = nextWindow((maxt-mint)/interval+1, points)
+		mint = maxt + 1
 	}
 	return evaluators, nil
 }
@@ -179,18 +179,18 @@ func (r *replayResults) keep(m promql.Matrix, limited bool) error {
 	return r.quota.grow(&r.held, r.held.bytes+added)
 }
 
-// endWindow drops the window that ends at to, except for the samples that rules can still read.
-func (r *replayResults) endWindow(to int64) {
+// endWindow drops the window that ends at maxt, except for the samples that rules can still read.
+func (r *replayResults) endWindow(maxt int64) {
 	r.window = nil
-	overlayBytes := r.overlay.trim(to)
+	overlayBytes := r.overlay.trim(maxt)
 	r.quota.shrink(&r.held, overlayBytes+r.labels.bytes)
 }
 
-// evalWindow evaluates the feed and then the groups in [from, to], and returns the number of samples that they yield.
+// evalWindow evaluates the feed and then the groups in [mint, maxt], and returns the number of samples that they yield.
 func (r Replay) evalWindow(
-	ctx context.Context, evaluators []*Evaluator, from, to int64, results *replayResults,
+	ctx context.Context, evaluators []*Evaluator, mint, maxt int64, results *replayResults,
 ) (points int, _ error) {
-	fed, idle, err := r.nextOfFeed(ctx, from, to)
+	fed, idle, err := r.nextOfFeed(ctx, mint, maxt)
 	if err != nil {
 		return 0, err
 	}
@@ -200,7 +200,7 @@ func (r Replay) evalWindow(
 	}
 	for _, e := range evaluators {
 		e.points = 0
-		steps := StepsIn(from, to, e.Group.Interval)
+		steps := StepsIn(mint, maxt, e.Group.Interval)
 		if steps.Len() == 0 {
 			continue
 		}
@@ -217,13 +217,13 @@ func (r Replay) evalWindow(
 	return points, ctx.Err()
 }
 
-// nextOfFeed returns the series of the feed in [from, to], and its group if it is not active.
-func (r Replay) nextOfFeed(ctx context.Context, from, to int64) (_ promql.Matrix, idle *Group, _ error) {
+// nextOfFeed returns the series of the feed in [mint, maxt], and its group if it is not active.
+func (r Replay) nextOfFeed(ctx context.Context, mint, maxt int64) (_ promql.Matrix, idle *Group, _ error) {
 	if r.Feed == nil {
 		return nil, nil, nil
 	}
 	g := r.Feed.Group
-	steps := StepsIn(from, to, g.Interval)
+	steps := StepsIn(mint, maxt, g.Interval)
 	if steps.Len() == 0 {
 		return nil, nil, nil
 	}
@@ -267,7 +267,7 @@ func (l *labelSets) intern(m promql.Matrix) (added int64) {
 // need a stale marker at the first step.
 func (r Replay) warmUp(ctx context.Context, e *Evaluator) error {
 	g := e.Group
-	steps := StepsIn(r.From-g.Interval.Milliseconds(), r.From-1, g.Interval)
+	steps := StepsIn(r.MinTime-g.Interval.Milliseconds(), r.MinTime-1, g.Interval)
 	if r.Feed != nil && r.Feed.Group == g {
 		_, idle, err := r.nextOfFeed(ctx, steps.Start, steps.End)
 		if Retryable(err) {

@@ -60,8 +60,8 @@ func TestReplayMatchesLiveEvaluation(t *testing.T) {
 				replay, got := newReplayStore(t, input)
 				for i := range len(bounds) - 1 {
 					replay.Groups = groups
-					replay.From = bounds[i]
-					replay.To = bounds[i+1] - 1
+					replay.MinTime = bounds[i]
+					replay.MaxTime = bounds[i+1] - 1
 					_, err := replay.Run(t.Context())
 					require.NoError(t, err)
 				}

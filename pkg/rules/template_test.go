@@ -259,9 +259,9 @@ func TestTemplatesAreLimitedInTotal(t *testing.T) {
 	require.NoError(t, err)
 	// A window never spans two days, so this gives each step its own, in which the labels are expanded again.
 	g.Interval = 24 * time.Hour
-	replay := rules.Replay{Groups: []*rules.Group{g}, From: firstStep, Query: countedSeries}
+	replay := rules.Replay{Groups: []*rules.Group{g}, MinTime: firstStep, Query: countedSeries}
 	// Each step costs 200 * 3 million units, so the replay's 16 * 2^30 run out before step 30.
-	replay.To = firstStep + 100*g.Interval.Milliseconds()
+	replay.MaxTime = firstStep + 100*g.Interval.Milliseconds()
 	_, err = rules.Backtest(t.Context(), replay)
 	require.ErrorContains(t, err, want)
 }

@@ -74,7 +74,7 @@ type Facts struct {
 	Needs   []Need
 	Aliases *alias.Table
 	// Lookup returns the sorted names of the metrics that have matching series in a time range.
-	Lookup func(selector []*labels.Matcher, from, to time.Time) ([]string, error)
+	Lookup func(selector []*labels.Matcher, mint, maxt time.Time) ([]string, error)
 }
 
 // Describe fills in when the metrics were last read, and who needs them.

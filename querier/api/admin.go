@@ -246,8 +246,8 @@ func describeDeletion(op catalog.Operation) deletion {
 	if start := time.UnixMilli(t.From).UTC(); start.Year() > 0 {
 		d.Start = start
 	}
-	// To is exclusive, whereas the API's end is inclusive.
-	if end := time.UnixMilli(t.To - 1).UTC(); end.Year() > 0 {
+	// The API's end is inclusive.
+	if end := time.UnixMilli(t.TimeRange().MaxTime()).UTC(); end.Year() > 0 {
 		d.End = end
 	}
 	return d

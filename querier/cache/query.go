@@ -171,7 +171,7 @@ func (q *query) overlap() int64 {
 // reads returns the range of timestamps on which the step at t depends. Until the last hour of that range has settled,
 // HA deduplication also depends on the current time.
 func (q *query) reads(t int64) (mint, maxt int64, settled bool) {
-	mint, maxt = alias.ReadRange(t-q.overlap()+q.reach.From, t+q.reach.To)
+	mint, maxt = alias.ReadRange(t-q.overlap()+q.reach.MinOffset, t+q.reach.MaxOffset)
 	mint, maxt = dedup.ReadRange(mint, maxt, q.now)
 	isOpenEnded := maxt >= math.MaxInt64-1 // dedup.ReadRange has no end if the last hour has not settled.
 	return mint, maxt, !isOpenEnded

@@ -130,11 +130,11 @@ func (s *Set) hasSample(c source.Copy) (bool, error) {
 	if s.LabelsOnly {
 		return true, nil
 	}
-	from, to := s.Bounds(c)
+	mint, maxt := s.Bounds(c)
 	if IsDownsampled(c) {
-		return Columns(c).HasAggregatedSample(c.Ref, from, to)
+		return Columns(c).HasAggregatedSample(c.Ref, mint, maxt)
 	}
-	merged, err := s.mergeCopies(&mergedCopies{}, []source.Copy{c}, from, to)
+	merged, err := s.mergeCopies(&mergedCopies{}, []source.Copy{c}, mint, maxt)
 	if err != nil {
 		return false, err
 	}

@@ -77,15 +77,15 @@ func (r *Rules) Identity() source.Identity {
 
 // ReadRange returns the inclusive range that must be read, so that the merged samples in [mint, maxt] do not depend on
 // the range of the query.
-func (r *Rules) ReadRange(mint, maxt int64) (from, to int64) {
-	from, to = r.aliasRange(mint, maxt)
+func (r *Rules) ReadRange(mint, maxt int64) (first, last int64) {
+	first, last = r.aliasRange(mint, maxt)
 	if r.HAReplicas && !r.LabelsOnly {
-		return dedup.ReadRange(from, to, r.Now)
+		return dedup.ReadRange(first, last, r.Now)
 	}
-	return from, to
+	return first, last
 }
 
-func (r *Rules) aliasRange(mint, maxt int64) (from, to int64) {
+func (r *Rules) aliasRange(mint, maxt int64) (first, last int64) {
 	if r.MergesAliases() && !r.LabelsOnly {
 		return alias.ReadRange(mint, maxt)
 	}
@@ -103,8 +103,8 @@ type Inputs struct {
 
 // Range is a merged range: a period whose samples must be merged from several sources.
 type Range struct {
-	From, To int64            // Inclusive, in Unix ms.
-	Blocks   source.Selection // Covers Rules.ReadRange of the period. It may be nil.
+	MinTime, MaxTime int64            // Inclusive, in Unix ms.
+	Blocks           source.Selection // Covers Rules.ReadRange of the period. It may be nil.
 }
 
 func (in *Inputs) selections() (all []source.Selection) {
@@ -150,7 +150,7 @@ func New(rules Rules, in Inputs) *Set {
 // Rules for the tombstones.
 func AsStored(sel source.Selection, start, end int64, tombstones []*block.Tombstone) *Set {
 	rules := Rules{Start: start, End: end, Tombstones: tombstones}
-	return New(rules, Inputs{Recent: sel, Merged: []Range{{From: start, To: end}}})
+	return New(rules, Inputs{Recent: sel, Merged: []Range{{MinTime: start, MaxTime: end}}})
 }
 
 // Close invalidates all samples.
@@ -245,7 +245,7 @@ func (s *Set) Read(ctx context.Context, ids source.IDRange) *Iterator {
 	}
 	for _, merged := range s.in.Merged {
 		if merged.Blocks != nil {
-			streams = append(streams, startingAt(merged.From, merged.Blocks.Streams(ctx, ids))...)
+			streams = append(streams, startingAt(merged.MinTime, merged.Blocks.Streams(ctx, ids))...)
 		}
 	}
 	return &Iterator{set: s, join: source.NewJoin(streams)}
@@ -303,10 +303,10 @@ func (s *Set) assignToRanges(copies []source.Copy) []source.Copy {
 	for i := start; i < end; i++ {
 		for _, merged := range s.in.Merged[1:] {
 			c := copies[i]
-			c.From = merged.From
+			c.From = merged.MinTime
 			copies = append(copies, c)
 		}
-		copies[i].From = s.in.Merged[0].From
+		copies[i].From = s.in.Merged[0].MinTime
 	}
 	precedesOtherCopy := start > 0 && copies[start-1].From > copies[start].From
 	if len(s.in.Merged) > 1 || precedesOtherCopy {

@@ -24,18 +24,18 @@ import (
 //   - ReadRange extends that to whole hours if there are HA replicas. Deduplication takes it as its input.
 
 // Bounds returns the part of the query's time range that belongs to the period of a copy. It is inclusive, in Unix ms.
-func (s *Set) Bounds(c source.Copy) (from, to int64) {
+func (s *Set) Bounds(c source.Copy) (mint, maxt int64) {
 	if merged := s.mergedRangeOf(c); merged != nil {
-		return merged.From, merged.To
+		return merged.MinTime, merged.MaxTime
 	}
 	r := Columns(c).Range().TimeRange // A compacted range is always read from a Parquet block.
-	return max(r.From, s.Start), min(r.To-1, s.End)
+	return max(r.From, s.Start), min(r.MaxTime(), s.End)
 }
 
 // mergedRangeOf returns nil for a copy in a compacted range.
 func (s *Set) mergedRangeOf(c source.Copy) *Range {
 	i, ok := slices.BinarySearchFunc(s.in.Merged, c.From, func(r Range, from int64) int {
-		return cmp.Compare(r.From, from)
+		return cmp.Compare(r.MinTime, from)
 	})
 	if !ok {
 		return nil
@@ -92,27 +92,27 @@ func (s *Set) SamplesWith(scratch *Scratch, period []source.Copy) (chunkenc.Iter
 // ingester/rpc does the same.
 func (s *Set) deduplicate(scratch *Scratch, copies []source.Copy) (chunkenc.Iterable, error) {
 	mint, maxt := s.Bounds(copies[0])
-	from, to := s.ReadRange(mint, maxt)
+	readMint, readMaxt := s.ReadRange(mint, maxt)
 	if !s.HAReplicas || s.mergedRangeOf(copies[0]) == nil {
-		return s.mergeCopies(&scratch.merged, copies, from, to)
+		return s.mergeCopies(&scratch.merged, copies, readMint, readMaxt)
 	}
 	if hasOneReplica(copies) { // A sender without a partner should not pay for whole hours.
-		from, to = s.aliasRange(mint, maxt)
-		return s.mergeCopies(&scratch.merged, copies, from, to)
+		readMint, readMaxt = s.aliasRange(mint, maxt)
+		return s.mergeCopies(&scratch.merged, copies, readMint, readMaxt)
 	}
 
 	d := &scratch.deduplicated
 	d.Series = dedup.Series{Now: s.Now, Replicas: d.Replicas[:0]}
 	// Deduplication treats up specially, because a 0 there means only that one HA replica's scrape failed.
 	d.Up = copies[0].Table.Get(copies[0].Row, model.MetricNameLabel) == "up"
-	d.From, d.To = s.aliasRange(mint, maxt)
+	d.MinTime, d.MaxTime = s.aliasRange(mint, maxt)
 	for i := 0; len(copies) > 0; i++ {
 		if i == len(scratch.replicas) {
 			scratch.replicas = append(scratch.replicas, &lazyReplica{})
 		}
 		id, n := gatherReplica(copies)
 		lazy := scratch.replicas[i]
-		*lazy = lazyReplica{set: s, copies: copies[:n], from: from, to: to, first: lazy.first}
+		*lazy = lazyReplica{set: s, copies: copies[:n], mint: readMint, maxt: readMaxt, first: lazy.first}
 		lazy.pacer = s.pacerOf(lazy.copies)
 		d.Replicas = append(d.Replicas, dedup.Replica{ID: id, Samples: lazy})
 		copies = copies[n:]
@@ -209,8 +209,8 @@ const minSkippedTime = 3 * 60 * 60 * 1000
 
 func (d *deduplicated) AppendFloats(dst *samples.Floats, mint, maxt int64, limit int) error {
 	needed := dst.Needed.IfApartBy(minSkippedTime)
-	for from, to := range needed.Within(max(mint, d.From), min(maxt, d.To)) {
-		if err := d.Series.AppendFloats(dst, from, to, limit); err != nil {
+	for first, last := range needed.Within(max(mint, d.MinTime), min(maxt, d.MaxTime)) {
+		if err := d.Series.AppendFloats(dst, first, last, limit); err != nil {
 			return err
 		}
 	}
@@ -220,10 +220,10 @@ func (d *deduplicated) AppendFloats(dst *samples.Floats, mint, maxt int64, limit
 // lazyReplica loads an HA replica on demand, because deduplication usually needs little or nothing of all but the
 // first. It implements samples.Reader and dedup.Pacer.
 type lazyReplica struct {
-	set      *Set
-	copies   []source.Copy
-	from, to int64
-	pacer    source.Pacer // See pacerOf. It may be nil.
+	set        *Set
+	copies     []source.Copy
+	mint, maxt int64
+	pacer      source.Pacer // See pacerOf. It may be nil.
 
 	first  mergedCopies     // The memory for the first load, which is reused across series.
 	merged *replicas.Series // Nil until loaded.
@@ -232,7 +232,7 @@ type lazyReplica struct {
 
 // load makes r.merged hold the samples from since on. It loads them again if an earlier call started later.
 func (r *lazyReplica) load(since int64) (err error) {
-	since = max(since, r.from)
+	since = max(since, r.mint)
 	if r.merged != nil && since >= r.since {
 		return nil
 	}
@@ -241,12 +241,12 @@ func (r *lazyReplica) load(since int64) (err error) {
 		dst = &mergedCopies{}
 	}
 	r.since = since
-	r.merged, err = r.set.mergeCopies(dst, r.copies, since, r.to)
+	r.merged, err = r.set.mergeCopies(dst, r.copies, since, r.maxt)
 	return err
 }
 
 func (r *lazyReplica) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
-	if err := r.load(r.from); err != nil {
+	if err := r.load(r.mint); err != nil {
 		return samples.ErrIterator(err)
 	}
 	return r.merged.Iterator(it)
@@ -260,13 +260,13 @@ func (r *lazyReplica) AppendFloats(dst *samples.Floats, mint, maxt int64, limit 
 }
 
 // HasHistograms returns false if the chunks cannot be loaded. Reading the samples then returns the error.
-func (r *lazyReplica) HasHistograms() bool { return r.load(r.from) == nil && r.merged.HasHistograms() }
+func (r *lazyReplica) HasHistograms() bool { return r.load(r.mint) == nil && r.merged.HasHistograms() }
 
-func (r *lazyReplica) Pace(from, to int64) (_ dedup.Pace, known bool) {
-	if r.pacer == nil || from < r.from || to > r.to {
+func (r *lazyReplica) Pace(mint, maxt int64) (_ dedup.Pace, known bool) {
+	if r.pacer == nil || mint < r.mint || maxt > r.maxt {
 		return dedup.Pace{}, false
 	}
-	return r.pacer.Pace(r.copies[0].Ref, from, to)
+	return r.pacer.Pace(r.copies[0].Ref, mint, maxt)
 }
 
 // pacerOf returns the source that knows the pace of an HA replica, or nil. A dedup.Pace says how regularly a series was

@@ -22,7 +22,7 @@ import (
 // Periods returns the periods that overlap [mint, maxt] (Unix ms), and that the request might read from one block.
 func (req *Request) Periods(all *catalog.Periods, mint, maxt int64) (periods []*catalog.Period) {
 	isAllowed := func(m *block.Manifest) bool { return m.Resolution <= req.MaxResolution }
-	tr := block.TimeRange{From: mint, To: min(maxt, scan.MaxTime) + 1}
+	tr := block.Inclusive(mint, maxt)
 	for _, p := range all.Overlapping(tr) {
 		if len(p.Ranges) > 0 { // An uncompacted day, whose two-hour ranges with disposable blocks are read in its place.
 			periods = append(periods, p.Ranges...)
@@ -278,7 +278,8 @@ func (req *Request) worthDownsampling(scanRanges []scan.Range) bool {
 	blocksEnd := scanRanges[len(scanRanges)-1].TimeRange.To
 	raw := min(max(0, maxt-blocksEnd), DayMillis)
 	for _, r := range scanRanges {
-		length := min(r.TimeRange.To, maxt+1) - max(r.TimeRange.From, mint)
+		read := r.TimeRange.Intersect(block.Inclusive(mint, maxt))
+		length := read.To - read.From
 		if !r.IsRaw() {
 			downsampled += length
 		} else {

@@ -394,8 +394,8 @@ func (req *Request) whyNotCoarser(c candidates, r scan.Range, histograms bool) s
 // Describe returns a line for each period of the scan that is read in a different way, or for a different reason.
 func (req *Request) Describe() (lines []string) {
 	// The description can change only where a range or a note starts or ends.
-	mint, maxt := req.Bounds()
-	cuts := []int64{mint, maxt + 1}
+	whole := block.Inclusive(req.Bounds())
+	cuts := []int64{whole.From, whole.To}
 	for _, r := range req.Ranges {
 		cuts = append(cuts, r.TimeRange.From, r.TimeRange.To)
 	}
@@ -403,7 +403,7 @@ func (req *Request) Describe() (lines []string) {
 		cuts = append(cuts, note.From, note.To)
 	}
 	slices.Sort(cuts)
-	cuts = slices.DeleteFunc(slices.Compact(cuts), func(t int64) bool { return t < mint || t > maxt+1 })
+	cuts = slices.DeleteFunc(slices.Compact(cuts), func(t int64) bool { return t < whole.From || t > whole.To })
 
 	for i := 0; i+1 < len(cuts); {
 		from := cuts[i]
@@ -412,7 +412,8 @@ func (req *Request) Describe() (lines []string) {
 		for i+1 < len(cuts) && req.describeAt(cuts[i]) == how {
 			i++
 		}
-		lines = append(lines, DescribeRead(from, cuts[i]-1, how))
+		period := block.TimeRange{From: from, To: cuts[i]}
+		lines = append(lines, DescribeRead(period.From, period.MaxTime(), how))
 	}
 	return lines
 }

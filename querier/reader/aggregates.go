@@ -197,18 +197,18 @@ type call struct {
 
 // widen extends the range (start, end] to whole intervals where no finer data exists.
 // With hourly aggregates, (10:20, 11:20] becomes (10:00, 12:00].
-func (c *call) widen(start, end int64) (from, to int64) {
+func (c *call) widen(start, end int64) (wideStart, wideEnd int64) {
 	if c.widthAt == nil || c.IsInstant() {
 		return start, end
 	}
-	from, to = start, end
+	wideStart, wideEnd = start, end
 	if width := c.widthAt(start); width > 0 {
-		from = downsample.IntervalEnd(start+1, width) - width
+		wideStart = downsample.IntervalEnd(start+1, width) - width
 	}
 	if width := c.widthAt(end); width > 0 {
-		to = downsample.IntervalEnd(end, width)
+		wideEnd = downsample.IntervalEnd(end, width)
 	}
-	return from, to
+	return wideStart, wideEnd
 }
 
 // scaledFuncs lists the functions whose result is proportional to the range, and is therefore scaled from a widened
@@ -231,21 +231,21 @@ func (c *call) overAggregates(
 	first, _ := c.widen(a.starts[0], a.starts[0])
 	for step := w.Steps.Ceil(first + 1 + w.Offset); step < steps; step++ {
 		end := w.Steps.At(step) - w.Offset
-		from, to := end-length, end
+		wideStart, wideEnd := end-length, end
 		if c.widthAt != nil {
-			from, to = c.widen(from, to)
+			wideStart, wideEnd = c.widen(wideStart, wideEnd)
 		}
-		if c.aggEval.exhausted(from) {
+		if c.aggEval.exhausted(wideStart) {
 			break
 		}
-		widened := to-from > length
+		widened := wideEnd-wideStart > length
 		if widened && !hasSample(end-length, end) {
 			continue
 		}
-		c.aggEval.move(from, to)
+		c.aggEval.move(wideStart, wideEnd)
 		if v, ok := c.aggEval.value(w); ok {
 			if widened && c.scaled {
-				v *= float64(length) / float64(to-from)
+				v *= float64(length) / float64(wideEnd-wideStart)
 			}
 			dst = append(dst, stream.Point{Step: step, V: v})
 		}

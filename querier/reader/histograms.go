@@ -55,13 +55,13 @@ func (w *worker) appendMergedPoints(period []source.Copy) error {
 	if err != nil {
 		return err
 	}
-	from, to := w.reader.set.Bounds(period[0])
+	mint, maxt := w.reader.set.Bounds(period[0])
 	// A counter reset hint refers to the preceding sample, which downsampling may have dropped. AppendPoints clears the
 	// hints, so that the engine detects resets from the values.
 	if w.reader.downsampled {
-		w.points, err = downsample.AppendPoints(w.points, merged.Iterator(nil), from, to)
+		w.points, err = downsample.AppendPoints(w.points, merged.Iterator(nil), mint, maxt)
 	} else {
-		w.points, err = w.appendRawPoints(w.points, merged.Iterator(nil), from, to)
+		w.points, err = w.appendRawPoints(w.points, merged.Iterator(nil), mint, maxt)
 	}
 	return err
 }
@@ -71,10 +71,10 @@ const histogramsPerCheck = 1 << 10
 
 // appendRawPoints is like downsample.AppendPoints, but keeps counter reset hints.
 func (w *worker) appendRawPoints(
-	dst []downsample.Point, it chunkenc.Iterator, from, to int64,
+	dst []downsample.Point, it chunkenc.Iterator, mint, maxt int64,
 ) ([]downsample.Point, error) {
 	periodStart := len(dst)
-	for kind := it.Seek(from); kind != chunkenc.ValNone && it.AtT() <= to; kind = it.Next() {
+	for kind := it.Seek(mint); kind != chunkenc.ValNone && it.AtT() <= maxt; kind = it.Next() {
 		var p downsample.Point
 		if kind == chunkenc.ValFloat {
 			p.T, p.F = it.At()
@@ -192,10 +192,10 @@ func (w *worker) evalPointsAt(at int64) (promql.Sample, bool) {
 		return promql.Sample{}, false
 	}
 	// Where only downsampled data exists, the range grows to whole intervals: (10:20, 11:20] to (10:00, 12:00].
-	from, to := c.widen(start, end)
-	points := all[downsample.CountUpTo(all, from):downsample.CountUpTo(all, to)]
+	wideStart, wideEnd := c.widen(start, end)
+	points := all[downsample.CountUpTo(all, wideStart):downsample.CountUpTo(all, wideEnd)]
 	if slices.ContainsFunc(points, func(p downsample.Point) bool { return p.Skipped > 0 }) {
-		return w.evalDownsampled(points, from, to)
+		return w.evalDownsampled(points, wideStart, wideEnd)
 	}
 	w.fill(all[low:high], false)
 	return c.Call(c.Func.Func, c.Args, at, w.inRange)

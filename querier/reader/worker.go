@@ -292,8 +292,8 @@ func (w *worker) appendMerged(period []source.Copy) error {
 	w.floats.Values = s.Values
 	w.floats.Starts = w.floats.Starts[:0]
 	w.floats.Needed = w.needed
-	from, to := w.reader.set.Bounds(period[0])
-	if err := samples.Append(&w.floats, merged, from, to, samples.All); err != nil {
+	mint, maxt := w.reader.set.Bounds(period[0])
+	if err := samples.Append(&w.floats, merged, mint, maxt, samples.All); err != nil {
 		return err
 	}
 	s.Times, s.Values = w.floats.Times, w.floats.Values

@@ -81,8 +81,8 @@ func Estimate(req plan.Request, all *catalog.Periods, vectorized bool) Work {
 	share := w.share(all, aliases)
 	interval := scrapeInterval(all)
 	add := func(r block.TimeRange, samplesPerMilli float64) {
-		if from, to := max(r.From, mint), min(r.To, maxt+1); from < to {
-			w.Loads = append(w.Loads, Load{From: from, To: to, Samples: samplesPerMilli * float64(to-from)})
+		if r = r.Intersect(block.Inclusive(mint, maxt)); r.From < r.To {
+			w.Loads = append(w.Loads, Load{From: r.From, To: r.To, Samples: samplesPerMilli * float64(r.To-r.From)})
 		}
 	}
 	for _, p := range periods {
@@ -111,7 +111,7 @@ func Estimate(req plan.Request, all *catalog.Periods, vectorized bool) Work {
 // Unix ms.
 func (w *Work) RecentRange(all *catalog.Periods, now int64) block.TimeRange {
 	mint, maxt := w.Bounds()
-	r := block.TimeRange{To: min(maxt, now) + 1}
+	r := block.Inclusive(mint, min(maxt, now))
 	r.From = max(mint, r.To-headRange)
 	for _, m := range all.Raw() {
 		r.From = max(r.From, m.To)

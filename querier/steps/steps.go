@@ -18,10 +18,10 @@ func NewRange(start, end time.Time, step time.Duration) plan.Steps {
 	return r.Slice(0, r.Len())
 }
 
-// Reach locates the samples that a step reads: for a step at t, those in [t+From, t+To], in ms. It excludes the margins
-// that HA deduplication and aliases add.
+// Reach locates the samples that a step reads: for a step at t, those in [t+MinOffset, t+MaxOffset], in ms. It
+// excludes the margins that HA deduplication and aliases add.
 type Reach struct {
-	From, To int64
+	MinOffset, MaxOffset int64
 	// SkipsSamples is set if a selector or a subquery has samples between two steps that neither step uses.
 	// They can still cause annotations, such as the one for aliases. A piece that starts at its own first step misses
 	// those just before it, so its values are right, but it may lack an annotation that the whole query has.
@@ -56,15 +56,16 @@ func Analyze(s parser.EvalStmt) (_ Reach, ok bool) {
 
 	// For a single step at time 0, the bounds of the samples are relative to the step.
 	s.Start, s.End = time.UnixMilli(0), time.UnixMilli(0)
-	from, to := promql.FindMinMaxTime(&s)
-	if from > to || from < -maxTime || to > maxTime {
+	mint, maxt := promql.FindMinMaxTime(&s)
+	if mint > maxt || mint < -maxTime || maxt > maxTime {
 		return Reach{}, false
 	}
-	if span := end + to - (start + from); span > maxExactSpan.Milliseconds() && mayUseDistributions(s.Expr) {
+	if span := end + maxt - (start + mint); span > maxExactSpan.Milliseconds() && mayUseDistributions(s.Expr) {
 		return Reach{}, false
 	}
 	return Reach{
-		From: from, To: to, SkipsSamples: skipsSamples(s), Summaries: plan.Contains(s.Expr, isHistogramQuantile),
+		MinOffset: mint, MaxOffset: maxt,
+		SkipsSamples: skipsSamples(s), Summaries: plan.Contains(s.Expr, isHistogramQuantile),
 	}, true
 }
 

@@ -29,11 +29,13 @@ func TestAnalyze(t *testing.T) {
 	// SkipsSamples holds for any subquery, and for a range shorter than the 1m step. histogram_quantile sets Summaries.
 	for query, want := range map[string]Reach{
 		`time()`:                           {},
-		`topk(3, x)`:                       {From: -5*minute + 1},
-		`rate(x[2*step()]) / x offset -1h`: {From: -2*minute + 1, To: 60 * minute},
-		`max_over_time(rate(x[2m])[1h:] offset 10m)`:    {From: -72*minute + 1, To: -10 * minute, SkipsSamples: true},
-		`quantile_over_time(0.5, x[1d]) + sort_desc(x)`: {From: -1440*minute + 1},
-		`histogram_quantile(0.5, rate(x[30s]))`:         {From: -30_000 + 1, SkipsSamples: true, Summaries: true},
+		`topk(3, x)`:                       {MinOffset: -5*minute + 1},
+		`rate(x[2*step()]) / x offset -1h`: {MinOffset: -2*minute + 1, MaxOffset: 60 * minute},
+		`max_over_time(rate(x[2m])[1h:] offset 10m)`: {
+			MinOffset: -72*minute + 1, MaxOffset: -10 * minute, SkipsSamples: true,
+		},
+		`quantile_over_time(0.5, x[1d]) + sort_desc(x)`: {MinOffset: -1440*minute + 1},
+		`histogram_quantile(0.5, rate(x[30s]))`:         {MinOffset: -30_000 + 1, SkipsSamples: true, Summaries: true},
 	} {
 		got, ok := analyze(query, day)
 		require.True(t, ok, query)

@@ -63,7 +63,7 @@ func Write(ctx context.Context, bkt objstore.Bucket, tenant string, p Phase, rec
 		}
 	}
 
-	for _, tr := range block.UTCDays.Days(block.TimeRange{From: p.From.UnixMilli(), To: head.MaxTime() + 1}) {
+	for _, tr := range block.UTCDays.Days(block.Inclusive(p.From.UnixMilli(), head.MaxTime())) {
 		m, err := build.Write(ctx, build.Output{Dir: dir}, build.Input{
 			From: tr.From, To: tr.To, TSDBBlocks: []tsdb.BlockReader{head}, Sources: []ulid.ULID{ulid.Make()},
 			KeepReplicaLabels: []string{fleet.ReplicaLabel},

@@ -187,11 +187,11 @@ func (f *Fleet) drawFailure(n *gpuNode, period int64) *Failure {
 	return failure
 }
 
-// failures yields the random failures of n in the periods that overlap [from, to], followed by all injected ones. No
+// failures yields the random failures of n in the periods that overlap [mint, maxt], followed by all injected ones. No
 // failure lasts longer than a period unless it is injected.
-func (f *Fleet) failures(n *gpuNode, from, to int64) iter.Seq[*Failure] {
+func (f *Fleet) failures(n *gpuNode, mint, maxt int64) iter.Seq[*Failure] {
 	return func(yield func(*Failure) bool) {
-		for period := floorDiv(from-epoch, failurePeriod); period <= floorDiv(to-epoch, failurePeriod); period++ {
+		for period := floorDiv(mint-epoch, failurePeriod); period <= floorDiv(maxt-epoch, failurePeriod); period++ {
 			if x := f.failureIn(n, period); x != nil && !yield(x) {
 				return
 			}

@@ -57,7 +57,7 @@ const maxMessageBytes = 128 << 20
 // remoteRead uses the streamed responses of https://prometheus.io/docs/prometheus/latest/querying/remote_read_api/.
 // Prometheus' own client hides the status code, and reads only the first series of a frame.
 func (c *Client) remoteRead(ctx context.Context, selector block.Selector, tr block.TimeRange, sink Sink) error {
-	query, err := remote.ToQuery(tr.From, tr.To-1, selector, nil)
+	query, err := remote.ToQuery(tr.From, tr.MaxTime(), selector, nil)
 	if err != nil {
 		return err
 	}

@@ -51,11 +51,11 @@ func replay(ctx context.Context, p demo.Phase, stored storage.Queryable, store d
 	}
 
 	var firings promql.Matrix
-	// Replay's range is inclusive. A step reads the samples before it, so the phase has the steps in (From, To].
+	// A step reads the samples before it, so the phase has the steps in (From, To].
 	r := rules.Replay{
-		From:   p.From.UnixMilli() + 1,
-		To:     p.To.UnixMilli(),
-		Append: store,
+		MinTime: p.From.UnixMilli() + 1,
+		MaxTime: p.To.UnixMilli(),
+		Append:  store,
 		Query: func(ctx context.Context, query rules.Query) (promql.Matrix, error) {
 			return query.Exec(ctx, q.Engine(), stored)
 		},
