@@ -90,11 +90,11 @@ func (s *server) samples(selector string, until time.Time) map[string][]string {
 	return got
 }
 
-// minuteSeries returns a series with the value m at m minutes after start, for each m in [from, to].
-func minuteSeries(name string, start time.Time, from, to int) prompb.TimeSeries {
+// minuteSeries returns a series with the value m at m minutes after start, for each m in [first, last].
+func minuteSeries(name string, start time.Time, first, last int) prompb.TimeSeries {
 	s := newSeries(start, 0, "__name__", name)
 	s.Samples = s.Samples[:0]
-	for m := from; m <= to; m++ {
+	for m := first; m <= last; m++ {
 		at := start.Add(time.Duration(m) * time.Minute)
 		s.Samples = append(s.Samples, prompb.Sample{Timestamp: at.UnixMilli(), Value: float64(m)})
 	}

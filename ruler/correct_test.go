@@ -31,13 +31,13 @@ import (
 // (package late), and a correction then recomputes the affected steps. Times are virtual minutes, and the step at
 // minute n is evaluated just after minute n+1; see world. points prints "0-4:1" for the value 1 at minutes 0 to 4.
 
-// send gives a series of tenant a one sample per minute in [from, to]. Like a distributor, it reports late ones.
+// send gives a series of tenant a one sample per minute in [first, last]. Like a distributor, it reports late ones.
 // Samples may lie in the future, where queries find them once their time has come.
-func (w *world) send(name string, from, to int, v func(minute int) float64) {
+func (w *world) send(name string, first, last int, v func(minute int) float64) {
 	ls, err := parser.NewParser(parser.Options{}).ParseMetric(name)
 	require.NoError(w.t, err)
 	s := promql.Series{Metric: ls}
-	for n := from; n <= to; n++ {
+	for n := first; n <= last; n++ {
 		s.Floats = append(s.Floats, promql.FPoint{T: w.minute(float64(n)).UnixMilli(), F: v(n)})
 	}
 	_ = w.write("a", promql.Matrix{s})
@@ -45,7 +45,7 @@ func (w *world) send(name string, from, to int, v func(minute int) float64) {
 	if s.Floats[0].T <= now-time.Minute.Milliseconds() {
 		_, err := late.Add(w.t.Context(), w.bucket, "a", late.Entries{Samples: []late.Samples{{
 			Metrics: []string{ls.Get("__name__")}, Cluster: ls.Get("cluster"), Example: name,
-			MinTime: s.Floats[0].T, MaxTime: min(now, s.Floats[to-from].T), Stored: now,
+			MinTime: s.Floats[0].T, MaxTime: min(now, s.Floats[last-first].T), Stored: now,
 		}}})
 		require.NoError(w.t, err)
 	}

@@ -298,10 +298,10 @@ func (s *scenario) observable() (kept []sample) {
 	return kept
 }
 
-// hasValueIn reports whether there is a sample other than a stale marker in [from, to].
-func hasValueIn(all []sample, from, to int64) bool {
-	i, _ := slices.BinarySearchFunc(all, from, func(x sample, t int64) int { return int(x.t - t) })
-	for ; i < len(all) && all[i].t <= to; i++ {
+// hasValueIn reports whether there is a sample other than a stale marker in [mint, maxt].
+func hasValueIn(all []sample, mint, maxt int64) bool {
+	i, _ := slices.BinarySearchFunc(all, mint, func(x sample, t int64) int { return int(x.t - t) })
+	for ; i < len(all) && all[i].t <= maxt; i++ {
 		if !all[i].stale() {
 			return true
 		}
@@ -309,10 +309,10 @@ func hasValueIn(all []sample, from, to int64) bool {
 	return false
 }
 
-// between returns each replica's samples in [from, to].
-func (s *scenario) between(from, to int64) (in [][]sample) {
+// between returns each replica's samples in [mint, maxt].
+func (s *scenario) between(mint, maxt int64) (in [][]sample) {
 	for _, all := range s.replicas {
-		in = append(in, slices.DeleteFunc(slices.Clone(all), func(x sample) bool { return x.t < from || x.t > to }))
+		in = append(in, slices.DeleteFunc(slices.Clone(all), func(x sample) bool { return x.t < mint || x.t > maxt }))
 	}
 	return in
 }

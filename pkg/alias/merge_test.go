@@ -53,10 +53,10 @@ type fakeSamples []chunks.Sample
 func (s fakeSamples) Get(i int) chunks.Sample { return s[i] }
 func (s fakeSamples) Len() int                { return len(s) }
 
-// within returns the samples in [from, to].
-func (s samples) within(from, to int64) (in samples) {
+// within returns the samples in [mint, maxt].
+func (s samples) within(mint, maxt int64) (in samples) {
 	for _, p := range s {
-		if p.t >= from && p.t <= to {
+		if p.t >= mint && p.t <= maxt {
 			in = append(in, p)
 		}
 	}
