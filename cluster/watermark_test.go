@@ -259,3 +259,29 @@ func TestWatermarkAfter(t *testing.T) {
 	c.bucket.Bucket = failingBucket{c.bucket.Bucket}
 	require.False(t, c.watermarkAfter(ctx, "x", 10))
 }
+
+// A registry write that has timed out may have published its watermark. The ingester must go on enforcing that one,
+// even if its next attempt is for a lower one.
+func TestWatermarkOfFailedWriteStaysEnforced(t *testing.T) {
+	t.Parallel()
+	c := newMember(t)
+	ctx := t.Context()
+	require.NoError(t, c.ensureRegistered(ctx))
+	require.NoError(t, c.markActive())
+	require.NoError(t, c.registration.beforeAppend(ctx)) // The first write needs the bucket.
+
+	var pending []func() error
+	c.bucket.Bucket = delayedBucket{c.bucket.Bucket, &pending}
+	c.clockOffset = 10 * time.Hour
+	require.Error(t, c.registration.raiseWatermark(ctx))
+	require.NoError(t, pending[0]())
+	published := time.UnixMilli(c.entry(t).Watermark)
+
+	// A tenant that lags behind holds the next watermark back.
+	require.NoError(t, c.writeAt("lagging", published))
+	require.Less(t, c.ingester.NextWatermark(), published.UnixMilli())
+	require.Error(t, c.registration.raiseWatermark(ctx))
+
+	err := c.writeAt("lagging", published.Add(-time.Minute))
+	require.ErrorContains(t, err, "lower published watermark")
+}

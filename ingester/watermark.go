@@ -37,6 +37,17 @@ func (w *watermark) lowerTo(ctx context.Context, oldest int64) error {
 	return nil
 }
 
+// raiseTo enforces at least next, and returns the previous value. A higher value stays, because a registry write that
+// has timed out may still have published it.
+func (w *watermark) raiseTo(next int64) (before int64) {
+	for {
+		before = w.enforced.Load()
+		if w.enforced.CompareAndSwap(before, max(before, next)) {
+			return before
+		}
+	}
+}
+
 // Watermark returns the enforced watermark in Unix ms. Storing an older sample calls Options.LowerWatermark first.
 func (i *Ingester) Watermark() int64 { return i.watermark.enforced.Load() }
 
@@ -65,7 +76,7 @@ func (i *Ingester) NextWatermark() int64 {
 // because all older samples are visible in the bucket. Enforcing it first keeps an older sample from slipping in after
 // the check. If next is not safe, the previous value is restored.
 func (i *Ingester) TryRaiseWatermark(next int64) bool {
-	before := i.watermark.enforced.Swap(next)
+	before := i.watermark.raiseTo(next)
 	// In-flight requests may have checked the old watermark.
 	i.forEachOpen(func(h *tenantHead) { h.db.WaitForAppenders() })
 	if i.NextWatermark() >= next {
