@@ -1,13 +1,15 @@
 SHELL := /bin/bash
 GO ?= go
-# Every target, and every binary that a test builds, uses these settings, so that each package is compiled once.
+# Every target, and every binary that a test builds, uses these settings, so that each dependency is compiled once.
 # dedupelabels interns label strings, which halves the memory per series. disable_grpc_modules drops the GCS client's
 # xDS support, which Varve does not use, and stdlibjson a JSON library that is slow to compile. The code also works
 # without the tags.
 export GOFLAGS := $(GOFLAGS) -trimpath -tags=dedupelabels,disable_grpc_modules,stdlibjson
 export CGO_ENABLED := 0
+# Tests add a tag to that list; see pkg/invariants. It is in the environment, so that the servers they build get it too.
+WITH_INVARIANTS := env GOFLAGS='$(GOFLAGS),invariants'
 # make lint runs go vet, which would otherwise analyze every dependency again.
-GOTEST := $(GO) test -vet=off
+GOTEST := $(WITH_INVARIANTS) $(GO) test -vet=off
 SEED := $(or $(VARVE_SEED),$(shell date +%s))
 VERSION ?= $(patsubst v%,%,$(shell git describe --tags --always --dirty 2>/dev/null))
 LDFLAGS := -s -w -X main.version=$(VERSION)
@@ -81,7 +83,7 @@ test: ## Run the fast tests.
 .PHONY: test-long
 test-long: ## Run the exhaustive tests with a new seed, and fuzz. It takes hours. Set VARVE_SEED to reproduce a run.
 	VARVE_SEED=$(SEED) $(GOTEST) -count=1 -p 1 -timeout 2h ./...
-	GO='$(GO)' ./scripts/fuzz.sh
+	GO='$(GO)' $(WITH_INVARIANTS) ./scripts/fuzz.sh
 
 .PHONY: test-stores
 test-stores: ## Run the tests that need MinIO, Azurite and SeaweedFS (needs scripts/integration-tools.sh).
@@ -105,8 +107,9 @@ check-ui: web/dist/index.html ## Build the web UI and check its types (needs Nod
 	cd web && npx tsc
 
 .PHONY: test-ui
-test-ui: check-ui build ## Check the web UI's types and run its browser tests (needs Node.js, Chromium and make tools).
-	cd web && node --test --test-concurrency=1 test/*.test.js
+test-ui: check-ui ## Check the web UI's types and run its browser tests (needs Node.js, Chromium and make tools).
+	$(WITH_INVARIANTS) $(GO) build -ldflags '$(LDFLAGS)' -o bin/test/ ./cmd/...
+	cd web && VARVE_BIN=bin/test node --test --test-concurrency=1 test/*.test.js
 
 .PHONY: race
 race: ## Run the fast tests, and the servers they start, with the race detector (needs a C compiler).

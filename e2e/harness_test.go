@@ -26,6 +26,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/pkg/invariants"
 	"github.com/varvedb/varve/pkg/remotewrite"
 )
 
@@ -218,8 +219,11 @@ func startProcess(t *testing.T, name string, args ...string) *process {
 	t.Cleanup(func() {
 		p.signal(syscall.SIGKILL)
 		<-p.done
-		if race := strings.Index(p.log.String(), "WARNING: DATA RACE"); race >= 0 {
-			t.Errorf("%s: %.5000s", p.name, p.log.String()[race:])
+		// A test may not notice either of these, because a cluster tolerates the loss of a member.
+		for _, report := range []string{"WARNING: DATA RACE", invariants.Prefix} {
+			if start := strings.Index(p.log.String(), report); start >= 0 {
+				t.Errorf("%s: %.5000s", p.name, p.log.String()[start:])
+			}
 		}
 		if t.Failed() {
 			log := p.log.String()

@@ -30,7 +30,7 @@ var layerings = []string{
 	"ingester/rpc > ingester > ingester/local > ingester/head",
 	"cmd/varve > cmd/varve/client > cmd/varve/cli",
 	"cluster > cluster/state > cluster/gossip cluster/registry",
-	"pkg > pkg/series",
+	"pkg > pkg/series > pkg/invariants",
 }
 
 // restricted maps a dependency to the only packages that may import it, which keeps it easy to replace.

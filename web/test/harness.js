@@ -55,11 +55,15 @@ async function startServer(binary, argsIn, files = {}) {
     child.kill(signal);
     await exited;
     rmSync(cwd, { recursive: true, force: true });
+    if (log.includes("invariant violated: ")) throw new Error(`${binary} violated an invariant:\n${log}`);
   };
   return { url, stop };
 }
 
-export const VARVE = process.env.VARVE ?? inRepository("bin/varve");
+/** The directory of the binaries. "make test-ui" builds its own, which check invariants. */
+const BIN = inRepository(process.env.VARVE_BIN ?? "bin");
+
+export const VARVE = process.env.VARVE ?? join(BIN, "varve");
 
 /** Starts bin/varve, or $VARVE, on a free port. */
 export function startVarve(args, files) {
@@ -83,7 +87,7 @@ export async function startDemo(args) {
   await once(probe, "listening");
   const listen = `--listen=127.0.0.1:${probe.address().port}`;
   await once(probe.close(), "close");
-  const demo = await startServer(inRepository("bin/fleetgen"), () => ["demo", "--no-history", listen, "--", ...args]);
+  const demo = await startServer(join(BIN, "fleetgen"), () => ["demo", "--no-history", listen, "--", ...args]);
   return { url: demo.url, stop: () => demo.stop("SIGINT") }; // It must get to stop Varve.
 }
 
