@@ -22,6 +22,7 @@ import (
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/invariants"
 )
 
 // Each shard of a job has its own owner, who uploads the shard's files and then its "part": a manifest of that shard
@@ -248,7 +249,22 @@ func (t *task) edit(v *catalog.Version, m *block.Manifest) (*catalog.Commit, err
 	if !v.Unchanged(t.tenant.version, m.TimeRange(), m.Resolution, dependencies) {
 		return nil, catalog.ErrConflict
 	}
+	if invariants.Enabled {
+		checkNoPendingTombstones(t.inputs)
+	}
 	return &catalog.Commit{Kind: catalog.KindCompaction, Reason: t.job.describe(), Retire: catalog.Refs(replaced...)}, nil
+}
+
+// checkNoPendingTombstones checks that rewriting the inputs has removed nothing that an undo must bring back; see
+// catalog.Operation.
+func checkNoPendingTombstones(inputs []*block.Manifest) {
+	for _, m := range inputs {
+		for _, tomb := range m.Tombstones() {
+			if tomb.State == block.TombstonePending {
+				invariants.Failf("block %s was rewritten with the pending tombstone %s", m.Name(), tomb.ID)
+			}
+		}
+	}
 }
 
 // joinAndVerify returns the block's manifest, after checking that the blocks it relies on are intact.

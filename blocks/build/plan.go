@@ -8,9 +8,12 @@ import (
 	"slices"
 	"time"
 
+	"github.com/oklog/ulid/v2"
+
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/invariants"
 )
 
 // Plan describes a block that is written shard by shard, in any order and by any number of processes. Making one does
@@ -177,6 +180,9 @@ func (p *Plan) Join(parts []*block.Manifest) (*block.Manifest, error) {
 	if p.finish != nil {
 		p.finish(m)
 	}
+	if invariants.Enabled && !slices.IsSortedFunc(m.Sources, ulid.ULID.Compare) {
+		invariants.Failf("the sources of a new block are not sorted: %v", m.Sources)
+	}
 	if len(m.Days) > 0 { // A monthly block.
 		return m, nil
 	}
@@ -220,6 +226,9 @@ func joinParts(parts []*block.Manifest) *block.Manifest {
 			f.Shard = i
 			m.Data = append(m.Data, f)
 		}
+	}
+	if invariants.Enabled && slices.ContainsFunc(m.SingleReplicaLabels, encoding.IsShardLabel) {
+		invariants.Failf("the IDs of a sharded block omit a shard label among %q", m.SingleReplicaLabels)
 	}
 	m.SingleReplica = ""
 	if len(replicas) == 1 {

@@ -41,6 +41,14 @@ func TestDecimalRoundTrip(t *testing.T) {
 	}
 }
 
+func TestTypeNamesSortByPrecision(t *testing.T) {
+	names := []string{Kind{Scale: FloatScale}.TypeName()}
+	for scale := MaxScale; scale >= 0; scale-- {
+		names = append(names, Kind{Scale: scale}.TypeName())
+	}
+	require.IsIncreasing(t, names)
+}
+
 // The scale is the number of decimal places that represents nearly all decimal values, or FloatScale if they are few.
 func TestDetectScale(t *testing.T) {
 	mostly := func(v float64, other ...float64) []float64 {

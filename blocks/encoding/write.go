@@ -9,6 +9,8 @@ import (
 
 	"github.com/parquet-go/parquet-go/encoding/thrift"
 	"github.com/parquet-go/parquet-go/format"
+
+	"github.com/varvedb/varve/pkg/invariants"
 )
 
 // Writer writes a data file of one Kind, one metric at a time.
@@ -76,6 +78,9 @@ func NewWriter(out io.Writer, kind Kind) *Writer {
 	}
 	for _, c := range columns {
 		w.numbers = append(w.numbers, newNumericWriter(c, kind.Scale, &w.EffortBytes))
+		if invariants.Enabled && !slices.Contains(columnOrder, c) {
+			invariants.Failf("column %s is missing from columnOrder", columnTypes[c].name)
+		}
 	}
 	for _, c := range columnOrder {
 		if i := slices.Index(columns, c); i >= 0 {

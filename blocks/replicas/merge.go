@@ -14,6 +14,8 @@ import (
 	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/tsdb/chunks"
+
+	"github.com/varvedb/varve/pkg/invariants"
 )
 
 // Chunk holds samples of a series in [MinTime, MaxTime] (Unix ms).
@@ -43,7 +45,7 @@ type Series struct {
 	// Unconfirmed is set if the chunks come from only some of the replicas. Conflicts then fail with ErrUnconfirmed.
 	Unconfirmed bool
 
-	chunks     []Chunk // INVARIANT: sorted by MinTime, no duplicates
+	chunks     []Chunk // INVARIANT: sorted by MinTime, and no two encoded chunks are identical
 	mint, maxt int64   // inclusive sample range
 }
 
@@ -64,6 +66,22 @@ func (r *Series) Reset(all []Chunk, mint, maxt int64) {
 		slices.SortStableFunc(all, compareChunks)
 	}
 	*r = Series{chunks: collapseIdentical(all), mint: mint, maxt: maxt}
+	if invariants.Enabled {
+		r.checkChunks()
+	}
+}
+
+func (r *Series) checkChunks() {
+	for i := 1; i < len(r.chunks); i++ {
+		previous, c := r.chunks[i-1], r.chunks[i]
+		if c.MinTime < previous.MinTime {
+			invariants.Failf("chunk at %d follows one at %d", c.MinTime, previous.MinTime)
+		}
+		encoding, _ := c.encoded()
+		if encoding != chunkenc.EncNone && compareChunks(previous, c) == 0 {
+			invariants.Failf("chunk at %d is listed twice", c.MinTime)
+		}
+	}
 }
 
 // compareChunks orders by time, and then by content, so that the order of the replicas does not decide a tie.

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/pkg/invariants"
 )
 
 // Rule sets the retention periods of the series that match a selector.
@@ -29,6 +30,9 @@ const forever = time.Duration(math.MaxInt64)
 
 // period returns the retention period for a resolution. The resolution 0 stands for raw samples.
 func (r *Rule) period(resolution int64) time.Duration {
+	if invariants.Enabled && r.downsampled < r.raw {
+		invariants.Failf("rule %q keeps raw samples longer than downsampled data", r.Text)
+	}
 	if resolution == 0 {
 		return r.raw
 	}

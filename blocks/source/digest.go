@@ -7,6 +7,7 @@ import (
 	"github.com/cespare/xxhash/v2"
 
 	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/pkg/invariants"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
 )
@@ -93,6 +94,9 @@ func Digests(req Request, l *List) (digests []Digest) {
 					digests = append(digests, Digest{Group: group, Known: true})
 				}
 				d = &digests[index]
+			}
+			if invariants.Enabled && grouper.Of(b.Table, ref) != d.Group {
+				invariants.Failf("the HA replicas of series %v are in different groups", ref.ID)
 			}
 			d.add(b.Table.(*NameTable), ref)
 		}

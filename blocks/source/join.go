@@ -5,6 +5,7 @@ import (
 	"sort"
 
 	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/pkg/invariants"
 )
 
 // Copy is what one table has of a series.
@@ -108,6 +109,9 @@ func (j *Join) fetch(in *input) bool {
 	in.batch, j.err = in.next()
 	if in.batch == nil || j.err != nil {
 		return false
+	}
+	if invariants.Enabled && len(in.batch.Refs) == 0 {
+		invariants.Failf("empty batch of metric %q", in.batch.Metric)
 	}
 	// A batch is never empty, so in.refs[0] exists.
 	in.refs = in.batch.Refs
