@@ -5,6 +5,7 @@ import (
 
 	"github.com/varvedb/varve/cluster/registry"
 	"github.com/varvedb/varve/cluster/state"
+	"github.com/varvedb/varve/pkg/invariants"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -78,7 +79,13 @@ func (r *registration) endEmpty(ctx context.Context) error {
 	if r.deregistered.Load() {
 		return errLeaving
 	}
-	return r.writeLocked(ctx, r.publishedWatermark.Load())
+	if err := r.writeLocked(ctx, r.publishedWatermark.Load()); err != nil {
+		return err
+	}
+	if invariants.Enabled && r.mayBeEmpty.Load() {
+		invariants.Failf("accepting a write while the registry entry may be empty")
+	}
+	return nil
 }
 
 // forgetIfEmpty removes the named entry if it is empty, and reports whether it did. If the ingester is only cut off,

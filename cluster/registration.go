@@ -17,6 +17,7 @@ import (
 	"github.com/varvedb/varve/cluster/registry"
 	"github.com/varvedb/varve/cluster/state"
 	"github.com/varvedb/varve/ingester"
+	"github.com/varvedb/varve/pkg/invariants"
 	"github.com/varvedb/varve/pkg/slots"
 )
 
@@ -189,6 +190,9 @@ func (r *registration) writeLocked(ctx context.Context, watermark int64) error {
 		// Only an ingester that has been active can have lost data.
 		e.Joining = false
 		e.Empty = false
+	}
+	if invariants.Enabled && active && watermark > max(0, r.ingester.Watermark()) {
+		invariants.Failf("publishing the watermark %d while enforcing %d", watermark, r.ingester.Watermark())
 	}
 	if err := r.writer.Write(ctx, r.bucket, e, cfg.Now()); err != nil {
 		return err

@@ -53,7 +53,7 @@ type Standalone struct {
 	lastUpload []byte // The last record uploaded. Only Run uses it.
 
 	mu     sync.Mutex                       // Serializes change.
-	record atomic.Pointer[standaloneRecord] // INVARIANT: It has the content of file.
+	record atomic.Pointer[standaloneRecord] // INVARIANT: A change is saved to file before it is stored here.
 }
 
 // NewStandalone returns the Standalone of a process with the data directory dir that started at now. bkt is nil if the

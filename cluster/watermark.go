@@ -8,6 +8,7 @@ import (
 
 	"github.com/varvedb/varve/cluster/registry"
 	"github.com/varvedb/varve/ingester"
+	"github.com/varvedb/varve/pkg/invariants"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -73,7 +74,13 @@ func (r *registration) lowerWatermark(ctx context.Context, oldest int64) error {
 	target := oldest - ingester.WatermarkMargin.Milliseconds() // Leave slack for out-of-order samples.
 	// writeLocked publishes the watermark first, and only then lowers the enforced one. 0 is the lowest value, and
 	// claims no uploads.
-	return r.writeLocked(ctx, max(0, min(r.publishedWatermark.Load(), target)))
+	if err := r.writeLocked(ctx, max(0, min(r.publishedWatermark.Load(), target))); err != nil {
+		return err
+	}
+	if invariants.Enabled && r.publishedWatermark.Load() > max(0, oldest) {
+		invariants.Failf("accepting a sample at %d, before the watermark %d", oldest, r.publishedWatermark.Load())
+	}
+	return nil
 }
 
 const readWatermarkTimeout = 5 * time.Second

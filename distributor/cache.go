@@ -8,6 +8,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/invariants"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -319,6 +320,17 @@ func (s *cacheStripe) put(e *cacheEntry) {
 	}
 	s.entries = append(s.entries, e)
 	s.assignSlot(len(s.entries) - 1)
+	if invariants.Enabled {
+		s.checkSlots()
+	}
+}
+
+func (s *cacheStripe) checkSlots() {
+	n := len(s.slots)
+	isPowerOfTwo := n&(n-1) == 0
+	if !isPowerOfTwo || 4*len(s.entries) > 3*n {
+		invariants.Failf("cache stripe has %d slots for %d entries", n, len(s.entries))
+	}
 }
 
 // assignSlot makes s.entries[index] findable.

@@ -8,6 +8,7 @@ import (
 	"github.com/prometheus/common/model"
 
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/invariants"
 	"github.com/varvedb/varve/pkg/outofrange"
 	"github.com/varvedb/varve/pkg/remotewrite"
 )
@@ -143,6 +144,9 @@ func (t *fragmentTable) borrow(f *fragment, stored source.SetKey, budget cacheBu
 	defer t.mu.Unlock()
 	if f.refCount == 0 { // It has been evicted, and refunded in full.
 		return
+	}
+	if invariants.Enabled && stored != f.Key() {
+		invariants.Failf("fragment %d would borrow bytes that differ from its own", f.id)
 	}
 	oldSize := f.size()
 	f.pointTo(stored)

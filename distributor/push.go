@@ -10,6 +10,7 @@ import (
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/histogram"
 
+	"github.com/varvedb/varve/pkg/invariants"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -580,6 +581,9 @@ func (d *Distributor) commit(ctx context.Context, t *tenantState, req *request, 
 	t.limiter.charge(d.now(), req.received)
 	d.metrics.countRequest(req)
 
+	if invariants.Enabled && len(req.entries) != len(req.batch.Entries) {
+		invariants.Failf("%d cache entries for %d batch entries", len(req.entries), len(req.batch.Entries))
+	}
 	res.Reset()
 	sent := len(req.batch.Samples) + len(req.batch.Histograms)
 	if len(req.batch.Entries) > 0 || len(req.batch.Metadata) > 0 {

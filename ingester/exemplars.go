@@ -18,6 +18,7 @@ import (
 	"github.com/prometheus/prometheus/storage"
 
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/invariants"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -193,6 +194,9 @@ func (q *exemplarQueue) push(of unique.Handle[string], x series.Exemplar, maxByt
 		q.release(q.exemplars[0])
 		q.exemplars[0] = storedExemplar{} // The array would keep its labels alive.
 		q.exemplars = q.exemplars[1:]
+	}
+	if invariants.Enabled && len(q.stored) != len(q.exemplars) {
+		invariants.Failf("%d exemplars are indexed, but %d are queued", len(q.stored), len(q.exemplars))
 	}
 	return true
 }

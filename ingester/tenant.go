@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/ingester/head"
+	"github.com/varvedb/varve/pkg/invariants"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -160,6 +161,9 @@ func (t *tenantDB) retainIfOpen() (*tenantHead, tenantState) {
 func (t *tenantDB) release() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	if invariants.Enabled && t.head == nil {
+		invariants.Failf("the head of tenant %s was closed while it was in use", t.name)
+	}
 	t.refs--
 	if t.refs == 0 {
 		t.changed.Broadcast()
@@ -184,6 +188,9 @@ func (t *tenantDB) endTransition(state tenantState, operation string, err error)
 	if err != nil {
 		t.state = stateFailed
 		t.openErr = series.Errorf(series.Unavailable, "%s tenant %s: %w", operation, t.name, err)
+	}
+	if invariants.Enabled && t.state == stateOpen && t.head == nil {
+		invariants.Failf("tenant %s is open without a head", t.name)
 	}
 	t.changed.Broadcast()
 }

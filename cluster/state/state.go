@@ -13,6 +13,7 @@ import (
 
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/cluster/registry"
+	"github.com/varvedb/varve/pkg/invariants"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
 )
@@ -108,7 +109,20 @@ func Next(prev *State, cfg Config, in Input) *State {
 	s.deriveReplicas(prev, cfg, in) // Reads the ownership that deriveOwners has set.
 	s.deriveCompactors(prev, cfg, in)
 	s.deriveLostRanges(cfg, in, abandoned)
+	if invariants.Enabled {
+		s.checkInvariants()
+	}
 	return s
+}
+
+func (s *State) checkInvariants() {
+	byName := func(a, b Replica) int { return cmp.Compare(a.Name, b.Name) }
+	if !slices.IsSortedFunc(s.Replicas, byName) {
+		invariants.Failf("replicas are not sorted by name")
+	}
+	if !slices.Equal(s.LostRanges, MergeLostRanges(s.LostRanges)) {
+		invariants.Failf("lost ranges are not merged: %v", s.LostRanges)
+	}
 }
 
 // NeedsRegistryRead reports whether the change from prev to s calls for reading the registry immediately. That

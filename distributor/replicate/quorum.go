@@ -1,6 +1,9 @@
 package replicate
 
-import "github.com/varvedb/varve/pkg/series"
+import (
+	"github.com/varvedb/varve/pkg/invariants"
+	"github.com/varvedb/varve/pkg/series"
+)
 
 // decision is the outcome of replicating a sample. Each owner casts one vote. With replication factor rf, a quorum is
 // rf/2+1 owners, so with rf 3, two owners outvote the third.
@@ -72,6 +75,9 @@ func quorumOf(rf int) int { return rf/2 + 1 }
 //	accept, reject, unreachable       retryLater
 //	accept, unreachable, unreachable  unavailable
 func (t tally) decide(rf int) decision {
+	if invariants.Enabled && t.retry > t.inconclusive {
+		invariants.Failf("%d retry votes among %d inconclusive ones", t.retry, t.inconclusive)
+	}
 	quorum := uint8(quorumOf(rf))
 	conclusive := t.accepted + t.rejected
 	switch {

@@ -6,6 +6,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/varvedb/varve/pkg/invariants"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
 )
@@ -141,6 +142,9 @@ func (t *refTable) add(slot slots.Slot) series.Ref {
 		}
 		t.n++
 		pos = uint32(t.n)
+	}
+	if invariants.Enabled && t.n > t.max {
+		invariants.Failf("reference table has %d records, limit is %d", t.n, t.max)
 	}
 	r := t.record(pos)
 	t.free = uint32(r.ids[0]) // The next free record. A new record holds 0, so the list stays empty.

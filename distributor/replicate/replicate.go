@@ -19,6 +19,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -27,6 +28,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promauto"
 
 	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/invariants"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
 )
@@ -103,6 +105,13 @@ type View struct {
 	Ingesters []*Owner
 	// ClockErr is set while the local clock is skewed.
 	ClockErr error
+}
+
+func (v *View) checkIngesters() {
+	sameName := func(o *Owner, m slots.Member) bool { return o.name == m.Name }
+	if !slices.EqualFunc(v.Ingesters, v.Owners.Members(), sameName) {
+		invariants.Failf("the ingesters of a view are not parallel to its members %v", v.Owners.Members())
+	}
 }
 
 // Owner is an ingester and the state of its queue. Reuse it across views to preserve that state.

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/varvedb/varve/pkg/invariants"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
 )
@@ -74,6 +75,9 @@ func (req *request) replicate(ctx context.Context, v *View) error {
 
 // route splits the batch into one sub-batch per owner.
 func (req *request) route(v *View) error {
+	if invariants.Enabled {
+		v.checkIngesters()
+	}
 	rf := req.r.cfg.ReplicationFactor
 	byOwner := make([]*subBatch, len(v.Ingesters))
 	// Expect an owner to get an even share of the entries' copies, plus a quarter for imbalance.

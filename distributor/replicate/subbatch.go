@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/invariants"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -127,10 +128,17 @@ func (req *request) send(sb *subBatch, entries []int) {
 		if sb.complete(resend) {
 			sb.finish(table, id)
 		}
-		// The channel has room for two responses per sub-batch, which is resent at most once, so this does not block
-		// even if the request has returned.
-		responses <- response{subBatch: sb, call: call, err: err}
+		post(responses, response{subBatch: sb, call: call, err: err})
 	})
+}
+
+// post hands a response to its request. The channel has room for two responses per sub-batch, which is resent at most
+// once, so this does not block even if the request has returned.
+func post(responses chan<- response, resp response) {
+	if invariants.Enabled && len(responses) == cap(responses) {
+		invariants.Failf("no room for the response of %s", resp.subBatch.owner.name)
+	}
+	responses <- resp
 }
 
 // resendWithLabels resends the entries whose series references the owner did not recognize, for example because it has
@@ -164,7 +172,7 @@ func (req *request) skip(sb *subBatch, err error) {
 			sb.finish(table, id)
 		})
 	}
-	req.responses <- response{subBatch: sb, err: err}
+	post(req.responses, response{subBatch: sb, err: err})
 }
 
 // detach is called when the request returns. If sb is still in flight, it is added to its owner's backlog. Memory that

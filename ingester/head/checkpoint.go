@@ -10,6 +10,8 @@ import (
 
 	"github.com/golang/snappy"
 	"github.com/prometheus/prometheus/tsdb/encoding"
+
+	"github.com/varvedb/varve/pkg/invariants"
 )
 
 // Checkpoint moves the closed chunks and the late samples from memory to a chunk file, and replaces the WAL with a
@@ -218,6 +220,9 @@ func (c *checkpoint) addSeries(s *Series) chunkList {
 	defer s.mu.Unlock()
 	// Move the late samples to s.closed, and also the open chunk if it starts before closeBefore.
 	s.seal(c.closeBefore, c.head.opts.ChunkRange)
+	if invariants.Enabled {
+		s.checkLast()
+	}
 	// The pace tells HA deduplication how regularly the samples in the head are spaced, so it must forget those that a
 	// cut has moved to blocks.
 	if covered := c.head.covered; covered != nil {

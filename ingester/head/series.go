@@ -8,6 +8,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/dedup"
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/invariants"
 )
 
 // Series is a series in the head. There are tens of millions, so the struct is kept to 128 bytes.
@@ -87,6 +88,15 @@ func (s *Series) chunksInMemory(yield func(chunk) bool) {
 	}
 	if s.open != nil {
 		yield(s.open.chunk())
+	}
+}
+
+// checkLast checks that no chunk in memory has a sample after pace.Last.
+func (s *Series) checkLast() {
+	for c := range s.chunksInMemory {
+		if c.times.Max > s.pace.Last {
+			invariants.Failf("series %d has a sample at %d, after its last one at %d", s.id, c.times.Max, s.pace.Last)
+		}
 	}
 }
 
