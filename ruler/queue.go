@@ -4,6 +4,8 @@ import (
 	"time"
 
 	"github.com/prometheus/prometheus/model/labels"
+
+	"github.com/varvedb/varve/pkg/invariants"
 )
 
 // notification is an alert in the form of Alertmanager's API.
@@ -80,6 +82,9 @@ func (q *fairQueue) popBatch() (batch []*notification) {
 	for weight := 0; weight < batchWeight && len(q.turns) > 0; {
 		s := q.turns[0]
 		q.turns = q.turns[1:]
+		if invariants.Enabled && len(s.order) == 0 {
+			invariants.Failf("an empty subqueue has a turn")
+		}
 		n := s.pop()
 		if len(s.order) > 0 {
 			q.turns = append(q.turns, s)
@@ -90,6 +95,9 @@ func (q *fairQueue) popBatch() (batch []*notification) {
 		weight += n.weight
 	}
 	q.len -= len(batch)
+	if invariants.Enabled && len(q.turns) != len(q.subqueues) {
+		invariants.Failf("%d turns for %d subqueues", len(q.turns), len(q.subqueues))
+	}
 	return batch
 }
 

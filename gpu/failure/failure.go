@@ -20,6 +20,7 @@ import (
 	"github.com/varvedb/varve/gpu/inventory"
 	"github.com/varvedb/varve/gpu/output"
 	"github.com/varvedb/varve/gpu/source"
+	"github.com/varvedb/varve/pkg/invariants"
 )
 
 // The series of this stage.
@@ -176,8 +177,30 @@ func (t *Tracker) Run(in Input, out *output.Writer) {
 			delete(t.failures, id)
 		}
 	}
+	if invariants.Enabled {
+		t.checkReferences()
+	}
 	t.save()
 	t.previous = now
+}
+
+// checkReferences checks that nothing points to a forgotten failure, which a checkpoint could not restore.
+func (t *Tracker) checkReferences() {
+	check := func(holder string, f *Failure) {
+		if f != nil && t.failures[f.ID] != f {
+			invariants.Failf("%s points to the forgotten failure %s", holder, f.ID)
+		}
+	}
+	for _, n := range t.nodes {
+		check("an outage", n.outage.failure)
+		check("a withdrawal", n.withdrawal.failure)
+		for _, e := range n.faults {
+			check("a fault", e.failure)
+		}
+	}
+	for _, b := range t.blocks {
+		check("a blocked task", b.failure)
+	}
 }
 
 // keepOpen notes that a failure has not been repaired at the current step.

@@ -16,6 +16,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promauto"
 	"golang.org/x/time/rate"
 
+	"github.com/varvedb/varve/pkg/invariants"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
@@ -164,6 +165,9 @@ func (g *Guard) check(policy Policy, r *http.Request) (p *Principal, tenants []s
 	}
 	if p, err = g.authenticate(r); err != nil {
 		return g.anonymous, nil, err
+	}
+	if invariants.Enabled {
+		p.checkScopes()
 	}
 
 	hasScope := p.HasScope(policy.Scope)

@@ -8,6 +8,7 @@ import (
 
 	"github.com/prometheus/prometheus/model/labels"
 
+	"github.com/varvedb/varve/pkg/invariants"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
@@ -43,6 +44,14 @@ type Principal struct {
 	// Matchers restrict reads to the series that match all of them.
 	// INVARIANT: If there are any, Read is the only scope.
 	Matchers []*labels.Matcher
+}
+
+func (p *Principal) checkScopes() {
+	for _, scope := range p.Scopes {
+		if len(p.Matchers) > 0 && scope != Read {
+			invariants.Failf("principal %q has both matchers and the %s scope", p.Name, scope)
+		}
+	}
 }
 
 // HasTenant reports whether p may access the tenant. For AnyTenant, it reports whether p may access all tenants.

@@ -3,6 +3,8 @@ package fair
 import (
 	"cmp"
 	"slices"
+
+	"github.com/varvedb/varve/pkg/invariants"
 )
 
 // queue orders waiting requests: among tenants first, then among a tenant's principals (its clients, each with an
@@ -35,6 +37,9 @@ func (q *queue) push(s *Slot) {
 func (q *queue) next(eligible func(*Slot) bool) *Slot {
 	var first *Slot
 	for _, list := range q.waiting {
+		if invariants.Enabled && len(list) == 0 {
+			invariants.Failf("an account is in the queue without a request")
+		}
 		s := list[0]
 		if !eligible(s) {
 			continue

@@ -10,6 +10,7 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/blocks/versions"
+	"github.com/varvedb/varve/pkg/invariants"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/querier/plan"
 	"github.com/varvedb/varve/querier/steps"
@@ -150,6 +151,20 @@ func (e *Engine) replace(k key, r plan.Steps, added ...*entry) {
 		bytes += candidate.bytes
 		n++
 	}
+	if invariants.Enabled {
+		checkDisjoint(entries[:n])
+	}
 	evicted := e.entries.Put(k, slices.Clone(entries[:n]), bytes)
 	e.evictions.Add(float64(evicted))
+}
+
+// checkDisjoint checks that the entries of a key have no steps in common.
+func checkDisjoint(entries []*entry) {
+	for i, a := range entries {
+		for _, b := range entries[:i] {
+			if common, ok := intersect(a.steps, b.steps); ok {
+				invariants.Failf("two cache entries have the steps from %d to %d", common.Start, common.End)
+			}
+		}
+	}
 }

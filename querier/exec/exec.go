@@ -34,6 +34,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/invariants"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/querier/plan"
@@ -446,6 +447,11 @@ func (n *node) buildMeasured() (value, error) {
 	if v.Open != nil {
 		v.Stream = n.cancelable(v.Stream)
 	}
+	// States have several points per step, and the results of shards come from other processes.
+	returnsOwnSeries := v.Open != nil && !n.returnsStates && n.shards == nil
+	if invariants.Enabled && returnsOwnSeries {
+		v.Stream = each(v.Stream, n.checkSeries)
+	}
 	if !n.x.env.Analyze {
 		return v, nil
 	}
@@ -469,6 +475,31 @@ func (n *node) buildMeasured() (value, error) {
 		}
 	}
 	return v, nil
+}
+
+// checkSeries checks the invariant of stream.Series on a series that n has returned.
+func (n *node) checkSeries(s *stream.Series) {
+	floats, histograms := s.Points, s.Histograms
+	if len(floats)+len(histograms) == 0 {
+		invariants.Failf("%s returned a series without points", n.Node)
+	}
+	// Merging the two lists gives increasing steps only if each is sorted, and they have no step in common.
+	previous := -1
+	for len(floats)+len(histograms) > 0 {
+		var step int
+		floatIsNext := len(histograms) == 0 || (len(floats) > 0 && floats[0].Step < histograms[0].Step)
+		if floatIsNext {
+			step = floats[0].Step
+			floats = floats[1:]
+		} else {
+			step = histograms[0].Step
+			histograms = histograms[1:]
+		}
+		if step <= previous {
+			invariants.Failf("%s returned step %d after step %d", n.Node, step, previous)
+		}
+		previous = step
+	}
 }
 
 // cancelable checks for cancellation between the series of in. Every node needs it, because a single call in

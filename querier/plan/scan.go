@@ -14,6 +14,7 @@ import (
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/samples"
 	"github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/pkg/invariants"
 )
 
 // Steps describes evenly spaced evaluation timestamps in Unix ms. An instant query has one step.
@@ -48,6 +49,9 @@ func (s *sparseSteps) first(span int64) int64 {
 
 // before returns the number of steps before t, which must not precede the first span.
 func (s *sparseSteps) before(t int64) int64 {
+	if invariants.Enabled && s.Length != s.perSpan*s.step {
+		invariants.Failf("a span of %d ms has %d steps of %d ms", s.Length, s.perSpan, s.step)
+	}
 	span := (t - s.Origin) / s.Period
 	// Round up. t is less than one step before the first step of its span, so the dividend is never negative.
 	inSpan := min(s.perSpan, (t-s.first(span)+s.step-1)/s.step)

@@ -14,6 +14,7 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/invariants"
 )
 
 // Vector holds the samples at one step, in any order: Values[i] belongs to row Rows[i] of a Table.
@@ -220,12 +221,26 @@ type Groups struct {
 	Of  [][]uint32 // by table and row; must not be modified
 }
 
+func (g Groups) checkLen() {
+	rows := 0
+	for _, groups := range g.Of {
+		rows += len(groups)
+	}
+	if g.Len > 2*rows {
+		invariants.Failf("%d groups for %d rows", g.Len, rows)
+	}
+}
+
 // GroupBy gives two rows of any of the tables the same group if they agree on the labels that keep accepts. It ignores
 // the metric name. Like the operators on streams, it assumes that hashes of 64 bits do not collide within a query.
 func GroupBy(keep func(name string) bool, tables ...*Table) (g Groups) {
 	needsLabels := func(t *Table) bool { return t.Scheme != tables[0].Scheme || !t.keepsIDs(keep) }
 	if !slices.ContainsFunc(tables, needsLabels) {
-		return groupByID(tables)
+		g = groupByID(tables)
+		if invariants.Enabled {
+			g.checkLen()
+		}
+		return g
 	}
 
 	numbers := newNumbering()
