@@ -172,7 +172,7 @@ func (a *API) newUpstream(registry features.Collector) http.Handler {
 		false, // append metadata
 		overrideStatus,
 		registry,
-		v1.OpenAPIOptions{Version: prometheusVersion},
+		v1.OpenAPIOptions{IncludePaths: []string{"none"}}, // NewAPI renders these paths at once; see newOpenAPIHandler
 		a.querier.Parser(),
 		false, // query cost
 		a.cfg.Timeout,
@@ -182,6 +182,15 @@ func (a *API) newUpstream(registry features.Collector) http.Handler {
 	router := route.New()
 	upstream.Register(router)
 	return router
+}
+
+// newOpenAPIHandler serves Prometheus' OpenAPI specification, which it renders for the first request. That takes longer
+// than starting an empty server, and few servers are ever asked for it.
+func newOpenAPIHandler(log *slog.Logger) http.HandlerFunc {
+	render := sync.OnceValue(func() http.HandlerFunc {
+		return v1.NewOpenAPIBuilder(v1.OpenAPIOptions{Version: prometheusVersion}, log).ServeOpenAPI
+	})
+	return func(w http.ResponseWriter, r *http.Request) { render().ServeHTTP(w, r) }
 }
 
 // features adds the server's features to those of the engine.

@@ -66,8 +66,9 @@ func (a *API) routes(upstream http.Handler) map[string]*endpoint {
 	add(a.compress(a.withMetadata(upstream)), a.queryGate, getPost, "/search/metric_names")
 	add(api, a.queryGate, getPost, "/search/label_names", "/search/label_values")
 	add(api, nil, get, "/scrape_pools", "/scrape_pools/config", "/targets", "/targets/metadata", "/targets/relabel_steps",
-		"/features", "/notifications", "/notifications/live", "/openapi.yaml",
+		"/features", "/notifications", "/notifications/live",
 		"/status/runtimeinfo", "/status/self_metrics", "/status/walreplay")
+	add(a.compress(newOpenAPIHandler(a.log)), nil, get, "/openapi.yaml")
 
 	// The admin API.
 	add(a.admin(a.deleteSeries), a.queryGate, postPut, "/admin/tsdb/delete_series")

@@ -46,8 +46,8 @@ type Server struct {
 	Querier  *querier.Querier
 	Registry *prometheus.Registry
 
-	// API builds the API on its first call. That takes longer than most tests, because Prometheus renders its OpenAPI
-	// specification.
+	// API builds the API on its first call. That takes longer than many tests, because Prometheus renders the schemas of
+	// its OpenAPI specification.
 	API func() *api.API
 	// Handler passes requests to API with the tenants from their header, or else Tenant.
 	Handler http.Handler
