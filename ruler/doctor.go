@@ -26,7 +26,7 @@ func (r *Ruler) serveDoctor(w http.ResponseWriter, req *http.Request, tenant str
 	if err := slot.Wait(ctx); err != nil {
 		return err
 	}
-	model, err := gpu.New(r.cfg.Doctor)
+	model, err := r.doctorModel()
 	if err != nil {
 		return err
 	}

@@ -34,6 +34,8 @@ type Ruler struct {
 	sender  *sender
 	gate    *fair.Gate // Limits the queries of rules.
 	metrics metrics
+	// doctorModel returns the model of Config.Doctor, which it parses on the first call.
+	doctorModel func() (*gpu.Model, error)
 	// modelGate takes the place of gate for the GPU models, which must not wait for the slow queries of other groups.
 	modelGate *fair.Gate
 	needs     *lru.Cache[string, rules.Needs] // By expression; see pruner.
@@ -114,6 +116,7 @@ func New(cfg Config, opts Options) (_ *Ruler, err error) {
 		quotas:         map[fair.Client]*rules.Quota{},
 		metrics:        newMetrics(opts.Registerer),
 	}
+	r.doctorModel = sync.OnceValues(func() (*gpu.Model, error) { return gpu.New(cfg.Doctor) })
 	if cfg.GPU != nil {
 		if r.model, err = gpu.New(*cfg.GPU); err != nil {
 			return nil, err

@@ -23,7 +23,7 @@ import (
 // Needs returns what the GPU model, Varve's pages and a tenant's rules read or write. The model counts even where it is
 // not recorded, because it can be computed later. After an error, the result is valid but may be incomplete.
 func (r *Ruler) Needs(ctx context.Context, tenant string) (needs []usage.Need, incomplete error) {
-	gpuModel, err := gpu.New(r.cfg.Doctor)
+	gpuModel, err := r.doctorModel()
 	if err != nil {
 		return nil, err
 	}
