@@ -150,12 +150,15 @@ type file struct {
 	metrics []string
 }
 
+// fileBufferBytes is enough to batch small pages. Every file allocates it, and many are only a few kilobytes long.
+const fileBufferBytes = 64 << 10
+
 func (w *writer) create() (*file, error) {
 	f, err := os.CreateTemp(w.out.Dir, "writing-*")
 	if err != nil {
 		return nil, err
 	}
-	return &file{tmp: f, out: bufio.NewWriterSize(f, 1<<20), hash: sha256.New()}, nil
+	return &file{tmp: f, out: bufio.NewWriterSize(f, fileBufferBytes), hash: sha256.New()}, nil
 }
 
 func (f *file) Write(p []byte) (int, error) {
