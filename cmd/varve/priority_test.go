@@ -11,7 +11,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
@@ -26,7 +25,7 @@ func (s *server) writeSeries(t *testing.T, tenant, metric string, n int, more ..
 	e := remotewrite.NewEncoder(remotewrite.Protocol1)
 	for i := range n {
 		pairs := append([]string{"__name__", metric, "UUID", fmt.Sprint("GPU-", i), "Hostname", "n1"}, more...)
-		e.Series(series.AppendLabels(nil, labels.FromStrings(pairs...)))
+		e.Series(series.FromStrings(pairs...))
 		e.Sample(0, time.Now().UnixMilli(), 1)
 	}
 	status, _ := s.requestWith(t, http.MethodPost, "/api/v1/write", string(e.Snappy()),

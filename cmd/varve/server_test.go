@@ -45,6 +45,7 @@ func (s *server) request(t *testing.T, method, path, body string) (int, string) 
 	req, err := http.NewRequestWithContext(t.Context(), method, url, strings.NewReader(body))
 	require.NoError(t, err)
 	req.Header.Set("Content-Type", "application/json")
+	req.Header.Set("Accept-Encoding", "identity") // Tests poll /metrics, which takes longer to compress than to render.
 	resp, err := http.DefaultClient.Do(req)
 	require.NoError(t, err)
 	defer resp.Body.Close()
