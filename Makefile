@@ -19,6 +19,8 @@ DURATION ?= 2h
 GOVULNCHECK_VERSION := v1.11.0
 GOLANGCI_LINT_VERSION := v2.15.0
 GOLANGCI_LINT := .tools/golangci-lint-$(GOLANGCI_LINT_VERSION)
+GREMLINS_VERSION := v0.6.0
+GREMLINS := .tools/gremlins-$(GREMLINS_VERSION)
 INSTALL_TOOL := GOFLAGS=-trimpath GOBIN=$(CURDIR)/.tools/bin $(GO) install
 
 .PHONY: help
@@ -128,6 +130,16 @@ faults-head: ## Run 10,000 histories of the head with one fault each. TMPDIR=/de
 soak: ## Run a cluster on MinIO with Prometheus and Alertmanager for DURATION (2h). BINARY selects a release binary.
 	VARVE_SOAK='$(DURATION)' VARVE_SOAK_BINARY='$(abspath $(BINARY))' VARVE_TOOLS_REQUIRED=1 \
 	  ./scripts/with-stores.sh $(GOTEST) -count=1 -timeout 0 -v -run TestSoak ./e2e
+
+# By default, it tests the packages that decide what is kept, returned or allowed.
+.PHONY: mutants
+mutants: PACKAGES ?= blocks/catalog blocks/dedup blocks/replicas blocks/retention cluster/state querier/quorum pkg/auth
+mutants: $(GREMLINS) ## Test 30 random mutants of each of PACKAGES (needs Python). Set VARVE_SEED to reproduce a run.
+	env -u VARVE_SEED GO='$(GO)' ./scripts/mutants.py --gremlins $(GREMLINS) --seed $(SEED) $(MUTANTFLAGS) $(PACKAGES)
+
+$(GREMLINS):
+	$(INSTALL_TOOL) github.com/go-gremlins/gremlins/cmd/gremlins@$(GREMLINS_VERSION)
+	mv .tools/bin/gremlins $@
 
 .PHONY: lint
 lint: $(GOLANGCI_LINT) ## Run golangci-lint and check go.mod.
