@@ -1,0 +1,128 @@
+package replicas
+
+import (
+	"errors"
+	"slices"
+	"testing"
+
+	"github.com/prometheus/prometheus/model/histogram"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"github.com/prometheus/prometheus/tsdb/tsdbutil"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/blocks/samples"
+)
+
+func chunkOf(t *testing.T, points ...point) Chunk {
+	return FromMeta(encodeChunks(t, points, len(points))[0])
+}
+
+// The minority's chunk starts first, so it would win a tie. Only the samples at timestamp 5 may vote.
+func TestVoteIgnoresTheOrderOfChunks(t *testing.T) {
+	minority := []point{{0, 0}, {5, 9}}
+	for _, c := range []struct {
+		name     string
+		replicas [][]point
+		want     float64
+	}{
+		{"identical majority", [][]point{minority, {{5, 2}}, {{5, 2}}}, 2},
+		{"different chunks", [][]point{minority, {{4, 0}, {5, 2}}, {{5, 2}}}, 2},
+		{"minority's value at another time", [][]point{minority, {{1, 0}, {6, 9}}, {{5, 2}}, {{5, 2}}}, 2},
+		{"tie", [][]point{{{5, 2}}, minority}, 9},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			var all []Chunk
+			for _, points := range c.replicas {
+				all = append(all, chunkOf(t, points...))
+			}
+			merged := Merge(all, 0, 10)
+			got := readPoints(t, merged.Iterator(nil))
+			require.Contains(t, got, point{5, c.want})
+			require.Equal(t, got, readFloats(t, merged, samples.All))
+		})
+	}
+}
+
+func TestUnconfirmedSeriesFailsOnlyAtAConflict(t *testing.T) {
+	a := chunkOf(t, point{1, 1}, point{2, 2}, point{3, 3})
+	b := chunkOf(t, point{1, 1}, point{3, 9})
+	merged := Merge([]Chunk{a, b}, 0, 10)
+	merged.Unconfirmed = true
+	it := merged.Iterator(nil)
+	require.Equal(t, chunkenc.ValFloat, it.Next())
+	require.Equal(t, chunkenc.ValFloat, it.Next())
+	require.Equal(t, chunkenc.ValNone, it.Next())
+	require.ErrorIs(t, it.Err(), ErrUnconfirmed)
+	require.ErrorIs(t, merged.AppendFloats(&samples.Floats{}, 0, 10, samples.All), ErrUnconfirmed)
+}
+
+// At timestamp 2, the first chunk says that there is no reset. That is not trusted where another chunk overlaps it.
+func TestResetHintIsClearedWhereAnOverlapBegins(t *testing.T) {
+	encode := func(times ...int64) Chunk {
+		chunk := chunkenc.NewHistogramChunk()
+		app, err := chunk.Appender()
+		require.NoError(t, err)
+		for _, at := range times {
+			_, _, app, err = app.AppendHistogram(nil, 0, at, tsdbutil.GenerateTestHistogram(at), true)
+			require.NoError(t, err)
+		}
+		return Chunk{Samples: chunk, MinTime: times[0], MaxTime: slices.Max(times), Weight: 1}
+	}
+	it := Merge([]Chunk{encode(1, 2), encode(2, 3)}, 0, 10).Iterator(nil)
+	require.Equal(t, chunkenc.ValHistogram, it.Seek(2))
+	_, h := it.AtHistogram(nil)
+	require.Equal(t, histogram.UnknownCounterReset, h.CounterResetHint)
+}
+
+func TestCompactedReplicaVotesOnce(t *testing.T) {
+	first := chunkOf(t, point{1, 1}, point{2, 2})
+	for name, second := range map[string]Chunk{"identical chunks": first, "one shared sample": chunkOf(t, point{2, 2})} {
+		t.Run(name, func(t *testing.T) {
+			compacted, err := Compact([]Chunk{first, second})
+			require.NoError(t, err)
+			require.Len(t, compacted, 1)
+			require.Equal(t, 1, compacted[0].Weight)
+		})
+	}
+}
+
+func TestRangeIncludesBothEnds(t *testing.T) {
+	all := []point{{1, 1}, {2, 2}, {3, 3}, {4, 4}}
+	for name, chunks := range map[string][]Chunk{
+		"within a chunk":      {chunkOf(t, all...)},
+		"at the chunks' ends": {chunkOf(t, all[:2]...), chunkOf(t, all[2:]...)},
+	} {
+		t.Run(name, func(t *testing.T) {
+			merged := Merge(chunks, 2, 3)
+			require.Equal(t, all[1:3], readPoints(t, merged.Iterator(nil)))
+			require.Equal(t, all[1:3], readFloats(t, merged, samples.All))
+		})
+	}
+}
+
+func TestUnneededChunksAreSkipped(t *testing.T) {
+	merged := Merge([]Chunk{chunkOf(t, point{1, 1}), chunkOf(t, point{5, 5})}, 0, 10)
+	dst := samples.Floats{Needed: samples.Spans{Origin: 5, Period: 10, Length: 1}}
+	require.NoError(t, merged.AppendFloats(&dst, 0, 10, samples.All))
+	require.Equal(t, []int64{5}, dst.Times)
+}
+
+var errCorrupt = errors.New("corrupt chunk")
+
+type corruptChunk struct{}
+
+func (corruptChunk) Iterator(chunkenc.Iterator) chunkenc.Iterator {
+	return failingIterator{chunkenc.NewNopIterator()}
+}
+
+type failingIterator struct{ chunkenc.Iterator }
+
+func (failingIterator) Err() error { return errCorrupt }
+
+func TestCorruptChunkFailsTheRead(t *testing.T) {
+	merged := Merge([]Chunk{chunkOf(t, point{1, 1}), {Samples: corruptChunk{}, MinTime: 1, MaxTime: 2}}, 0, 10)
+	it := merged.Iterator(nil)
+	require.Equal(t, chunkenc.ValNone, it.Next())
+	require.ErrorIs(t, it.Err(), errCorrupt)
+	require.ErrorIs(t, merged.AppendFloats(&samples.Floats{}, 0, 10, samples.All), errCorrupt)
+}
