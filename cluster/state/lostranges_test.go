@@ -56,6 +56,24 @@ func TestLostRanges(t *testing.T) {
 		{name: "two disks", entries: []registry.Entry{a, b}, want: [][2]int64{{20, 50}}, unrecorded: true},
 		{name: "three disks", entries: []registry.Entry{a, b, c}, want: [][2]int64{{20, 60}}, unrecorded: true},
 		{
+			name:       "longer loss in another slot",
+			entries:    []registry.Entry{lost("c", 1, 99, 0), a, b},
+			want:       [][2]int64{{20, 50}},
+			unrecorded: true,
+		},
+		{
+			name:       "one shared millisecond",
+			entries:    []registry.Entry{a, lost("b", 50, 60, 1)},
+			want:       [][2]int64{{50, 50}},
+			unrecorded: true,
+		},
+		{
+			name:       "marker of a smaller loss",
+			entries:    []registry.Entry{a, forgotten(lost("a", 30, 40, 2)), b},
+			want:       [][2]int64{{20, 50}},
+			unrecorded: true,
+		},
+		{
 			name:       "forgotten",
 			entries:    []registry.Entry{forgotten(a), forgotten(b)},
 			want:       [][2]int64{{20, 50}},
