@@ -156,6 +156,7 @@ func TestLifeOfADeletedTenant(t *testing.T) {
 	}
 	mustCommit(t, c, *Begin(deletionOf(1, "x")))
 	require.False(t, c.Known("t").Gone())
+	require.Equal(t, "1 deletion undoable", formatHistory(AsTenant(ctx), t, c, 100, true))
 
 	// While the deletion can be undone, existing data may still move.
 	_, err := c.DeleteTenant(ctx, "t")
