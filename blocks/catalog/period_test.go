@@ -96,7 +96,7 @@ func (s scenario) answer(t *testing.T, question string) any {
 	case "needs-compaction":
 		return p.NeedsCompaction()
 	case "replaces-raw":
-		return s.format(p.StandIns()...)
+		return s.format(p.RawSubstitutes()...)
 	case "lasting":
 		return s.format(p.Lasting(hourly)...)
 	case "must-stay-complete":
@@ -116,7 +116,7 @@ func (s scenario) answer(t *testing.T, question string) any {
 	case "may-have-y":
 		return p.MayHaveMetric("y")
 	case "shows-deleted":
-		return s.format(p.Witness(p.Received[0], s.Tombstones[0], selectorOf("x")))
+		return s.format(p.CoveringBlock(p.Received[0], s.Tombstones[0], selectorOf("x")))
 	case "closed-to-samples":
 		isExpired := ExpiredSeries(p.TimeRange, s.Raw, s.Downsampled, nil)
 		if isExpired == nil {

@@ -448,7 +448,7 @@ func (n *node) buildMeasured() (value, error) {
 		v.Stream = n.cancelable(v.Stream)
 	}
 	// States have several points per step, and the results of shards come from other processes.
-	returnsOwnSeries := v.Open != nil && !n.returnsStates && n.shards == nil
+	returnsOwnSeries := v.Open != nil && !n.returnsStates && !n.evaluatedByShards
 	if invariants.Enabled && returnsOwnSeries {
 		v.Stream = each(v.Stream, n.checkSeries)
 	}
