@@ -32,10 +32,17 @@ import (
 )
 
 // newHAServer returns a server with one hour of the counter "energy", which increases by 2 per second. Two HA replicas
-// scrape it every 15 s, b 7 s after a, and a is down from minute 40 to 50. The bucket holds minutes 0 to 35 and the
-// ingester minutes 30 to 60.
+// scrape it every 15 s, b 7 s after a. Both have outages, so deduplication must switch from b to a at minute 20, and
+// back at minute 40. The bucket holds minutes 0 to 35 and the ingester minutes 30 to 60, so each has one switch.
 func newHAServer(t *testing.T, configure func(*querier.Config, *querier.Options)) *server {
 	s := newServer(t, configure)
+	isDown := func(replica string, at int64) bool {
+		during := func(from, to int64) bool { return at >= base+from*minute && at < base+to*minute }
+		if replica == "a" {
+			return during(5, 10) || during(40, 50)
+		}
+		return during(20, 25)
+	}
 	scrape := func(from, to int64) func(storage.AppenderV2) {
 		return func(app storage.AppenderV2) {
 			for gpu := range 3 {
@@ -43,7 +50,7 @@ func newHAServer(t *testing.T, configure func(*querier.Config, *querier.Options)
 					ls := labelSet("__name__", "energy", "gpu", fmt.Sprint(gpu),
 						"prometheus_replica", replica, "uuid", "u")
 					for at := base + from*minute; at < base+to*minute; at += 15_000 {
-						if replica == "a" && at >= base+40*minute && at < base+50*minute {
+						if isDown(replica, at) {
 							continue
 						}
 						trace := labelSet("trace_id", fmt.Sprint(at))
@@ -69,12 +76,16 @@ func TestDedup(t *testing.T) {
 	require.Equal(t, map[string]string{`{gpu="1"}`: "1"},
 		s.Vector(`count by (gpu, prometheus_replicas) (energy{gpu="1"})`, end))
 
-	// b has no gap, so it can serve the whole hour, with 59*4 samples. The bounds here and below also leave room for
-	// switches between HA replicas, each of which may add or drop a sample.
+	// A sample's offset in the scrape interval tells which replica it came from.
+	for at, offset := range map[int64]string{15: "7", 30: "0", 55: "7"} {
+		require.Equal(t, map[string]string{`{}`: offset}, s.Vector("max(timestamp(energy) % 15)", base+at*minute), at)
+	}
+
+	// One replica without gaps would have 59*4 samples. The switch at minute 40 adds one, at 39:52.
 	got := s.Vector("count_over_time(energy[59m])", end)
 	require.Len(t, got, 3)
 	for ls, n := range got {
-		require.Contains(t, []string{"236", "237", "238"}, n, ls)
+		require.Equal(t, "237", n, ls)
 		require.NotContains(t, ls, "prometheus_replica")
 	}
 	for _, n := range s.Vector("resets(energy[59m])", end) {
@@ -85,7 +96,7 @@ func TestDedup(t *testing.T) {
 		require.Equal(t, "6000", n)
 	}
 	for _, n := range s.Vector("count_over_time(energy[10m])", base+50*minute) {
-		require.Contains(t, []string{"39", "40", "41"}, n, "HA replica b must fill in while a is down")
+		require.Equal(t, "40", n, "HA replica b must fill in while a is down")
 	}
 }
 
@@ -296,8 +307,8 @@ func TestDedupRemoteRead(t *testing.T) {
 	require.Equal(t, samples, chunks, "both response types must have the same samples")
 	for ls, n := range samples {
 		require.NotContains(t, ls, "prometheus_replica")
-		// An hour has 240 scrapes, and each of two switches between replicas may add one.
-		require.InDelta(t, 241, n, 1)
+		// An hour has 240 scrapes, and the switch at minute 40 adds one.
+		require.Equal(t, 241, n)
 	}
 }
 
