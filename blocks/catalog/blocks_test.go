@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/stretchr/testify/require"
@@ -163,7 +164,9 @@ func TestReplicasAreDroppedOnlyIfTheyHaveACopy(t *testing.T) {
 	s := parseScenario(t, "day: a [0,24) ha-replicas\ncopy: a [0,24) deduplicated\nalone: b [24,48) ha-replicas")
 	targets := []Target{{Ref: RefOf(s.Raw[0])}, {Ref: RefOf(s.Raw[2])}}
 	s.Version = applyAll(s.Version, *Begin(Operation{Kind: KindDeduplication, Targets: targets}))
+	s.Retired = make([]*block.Manifest, 0, 1)
 	l := s.WithoutDroppedReplicas()
+	require.Nil(t, s.Retired[:1][0], "other listings share this array")
 	require.Equal(t, "copy,alone", s.format(l.Raw...))
 	require.Equal(t, "day", s.format(l.Retired...))
 }
@@ -211,4 +214,30 @@ func TestRestartedProcessRemembersALostTenant(t *testing.T) {
 func TestCommitNames(t *testing.T) {
 	require.Equal(t, "__varve__/blocks/t/catalog/000000000/000000000999.json.gz", CommitName("t", 999))
 	require.Equal(t, "__varve__/blocks/t/catalog/000000001/000000001000.json.gz", CommitName("t", 1000))
+}
+
+func TestEqualManifestsGetDifferentNames(t *testing.T) {
+	c := New(objstore.NewInMemBucket())
+	var first, second block.Manifest
+	require.NoError(t, c.UploadManifest(t.Context(), "t", &first))
+	require.NoError(t, c.UploadManifest(t.Context(), "t", &second))
+	require.NotEqual(t, first.Name(), second.Name())
+}
+
+func TestResetRaisesTheEpochDespiteASlowClock(t *testing.T) {
+	c := New(objstore.NewInMemBucket())
+	c.Now = func() time.Time { return time.UnixMilli(1) }
+	v, err := c.Reset(t.Context(), "t", 0, Version{Epoch: 7}, KindRestore, "")
+	require.NoError(t, err)
+	require.EqualValues(t, 8, v.Epoch, "above that of the base")
+	v, err = c.Reset(t.Context(), "t", v.Number, Version{}, KindRestore, "")
+	require.NoError(t, err)
+	require.EqualValues(t, 9, v.Epoch, "above the one last seen")
+	require.Equal(t, v.Number, v.Swept)
+}
+
+func TestLiveLeavesItsArgumentAlone(t *testing.T) {
+	s := parseScenario(t, "second: a [2,4)\nfirst: b [0,2)")
+	require.Equal(t, "first,second", s.format(Live(s.Raw)...))
+	require.Equal(t, "second,first", s.format(s.Raw...))
 }

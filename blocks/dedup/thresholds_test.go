@@ -5,6 +5,7 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/dedup"
@@ -77,6 +78,11 @@ func TestThresholdsOfASwitch(t *testing.T) {
 		{"b stays just below", b(607, steps(580, 620, 599)), true},
 		{"b resets to half", b(607, steps(580, 620, 290)), false},
 		{"b sinks by less", b(607, steps(580, 620, 291)), true},
+		{"b has reset from twice the value", b(547, steps(1200, 600, 580, 620, 600)), false},
+		{"b has reset from less", b(547, steps(1199, 600, 580, 620, 600)), true},
+		{"b has fallen twice, like a gauge", b(547, steps(3000, 560, 2000, 600, 580, 620, 600)), true},
+		{"b goes on to fall twice", b(607, steps(580, 620, 600, 650, 500, 680, 400)), true},
+		{"too close, and a dip only to b", b(544, steps(700, 580, 600, 600, 700)), false},
 		{"b catches up at the longest lag", b(615, steps(580, 930, 600)), false},
 		{"b catches up later", b(615, steps(580, 931, 600)), true},
 		// b's 580 is newer than a's 570, so it lags by at most 45s and two intervals, and is due at 675.
@@ -137,4 +143,33 @@ func TestPaceForgetsAnHourThatStartedLate(t *testing.T) {
 	}
 	require.True(t, coversFirstHour(59.999))
 	require.False(t, coversFirstHour(60))
+}
+
+func TestPaceKeepsALastSampleAtTheStartOfTheRange(t *testing.T) {
+	only := secs(0, 1)
+	requireSamples(t, only, readFirstHourWithPaces(t, newReplicas(t, only, nil)))
+}
+
+func TestLaggingReplicaIsAwaitedForFiveMinutes(t *testing.T) {
+	a := generate(0, 601, 15, func(at float64) float64 { return at })
+	in := newReplicas(t, a, generate(607, 900, 15, constant(580)))
+	require.NotContains(t, deduplicateAt(t, 906_999, in...), a[len(a)-1])
+	require.Contains(t, deduplicateAt(t, 907_000, in...), a[len(a)-1])
+}
+
+// b looks as if it lags, but a series that has risen only once may be a gauge.
+func TestPlateauSurvivesASwitch(t *testing.T) {
+	a := generate(0, 601, 15, steps(0, 500, 100))
+	b := generate(607, 1200, 15, steps(50, 620, 100))
+	requireSamples(t, slices.Concat(a, b), deduplicateVia(t, "ab", a, b))
+}
+
+func TestFloatHistogramsHaveTheSameResetHints(t *testing.T) {
+	it := dedup.Iterate(nil, completeSeries(newReplicas(t, latencies(0, 300, 15), latencies(7, 600, 15)[10:])...))
+	for range 41 {
+		require.Equal(t, chunkenc.ValHistogram, it.Next())
+		at, h := it.AtHistogram(nil)
+		_, fh := it.AtFloatHistogram(nil)
+		require.Equal(t, h.CounterResetHint, fh.CounterResetHint, at)
+	}
 }

@@ -31,6 +31,7 @@ func TestWithAliases(t *testing.T) {
 			kept:      `new{a="1"} old{a="1"}`,
 			destroyed: `old{a="2"} new`,
 		},
+		{name: "other aliases gain nothing", rules: `old raw forever; {} raw 5d`, destroyed: `dcgm_gpu_temp`},
 		{name: "exclusion covers both names", rules: `{__name__!="old"} raw 5d`, kept: `old new`, destroyed: `other`},
 		{name: "alias never shortens retention", rules: `old raw 5d`, kept: `new other`, destroyed: `old`},
 		{name: "a rule for each name", rules: `old raw 5d; new raw forever; {} raw 5d`, kept: `new`, destroyed: `old other`},

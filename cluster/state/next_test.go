@@ -238,3 +238,13 @@ func TestFormatNames(t *testing.T) {
 	require.Equal(t, "a, b, c, d, e", FormatNames(strings.Fields("a b c d e")))
 	require.Equal(t, "a, b, c, d, e and 1 more", FormatNames(strings.Fields("a b c d e f")))
 }
+
+func TestRestartWithFewerSlots(t *testing.T) {
+	o := newObserver(t)
+	before := o.see(0, "ingesters a1 held=(1,2)")
+	in := o.clusterAt(time.Hour, "ingesters a1 held=1")
+	in.Gossip.Members[0].Process++
+	after := Next(before, o.cfg, in)
+	require.Equal(t, in.Now, after.CompleteSince)
+	require.True(t, after.NeedsRegistryRead(before))
+}

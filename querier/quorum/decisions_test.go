@@ -1,6 +1,7 @@
 package quorum
 
 import (
+	"context"
 	"errors"
 	"testing"
 	"time"
@@ -73,6 +74,11 @@ func TestSlowIngesterIsNotAwaitedAgainUntilItRecovers(t *testing.T) {
 			require.True(t, isAwaited(time.Millisecond, 0))
 			require.True(t, isAwaited(time.Second, 0), "it has responded promptly since")
 			require.EqualValues(t, 2, testutil.ToFloat64(fx.store.metrics.failures))
+
+			// The mark expires just as the short timeout would end.
+			require.False(t, isAwaited(time.Minute, 0))
+			time.Sleep(slowTTL - shortTimeout)
+			require.True(t, isAwaited(time.Second, 0))
 		})
 	}
 }
@@ -135,4 +141,29 @@ func TestVersionsAreSummed(t *testing.T) {
 
 func TestHedgesAreExportedFromTheStart(t *testing.T) {
 	require.Equal(t, 2, testutil.CollectAndCount(newFixture(t, 3).store.metrics.hedged))
+}
+
+// If all are slow, the request is probably expensive, so the standby is spared for a whole timeout.
+func TestHedgeIfAllAreSlow(t *testing.T) {
+	for _, c := range []struct {
+		name      string
+		deadline  time.Duration
+		wantCalls int
+	}{
+		{"before the timeout", time.Second - time.Millisecond, 2},
+		{"after the timeout", time.Second + time.Millisecond, 3},
+	} {
+		runWithFakeClock(t, c.name, func(t *testing.T) {
+			fx := newFixture(t, 3).withCurrentView()
+			fx.setTimeout(time.Second)
+			for _, f := range fx.fakes {
+				f.hang = make(chan struct{})
+			}
+			ctx, cancel := context.WithTimeout(t.Context(), c.deadline)
+			defer cancel()
+			_, err := fx.labels(ctx, "")
+			require.EqualError(t, err, "query ingesters: context deadline exceeded")
+			require.Equal(t, c.wantCalls, fx.takeCalls())
+		})
+	}
 }
