@@ -59,7 +59,7 @@ func readFirstHourWithPaces(t *testing.T, in []dedup.Replica) []sample {
 		require.NoError(t, err)
 		in[i].Samples = &paced{samples: r.Samples, pace: pace}
 	}
-	return read(t, dedup.Iterate(nil, dedup.Series{Replicas: in, To: 3_599_999, Now: completeSeries().Now}))
+	return read(t, dedup.Iterate(nil, dedup.Series{Replicas: in, MaxTime: 3_599_999, Now: completeSeries().Now}))
 }
 
 // a is a counter whose value is the time. The question is whether its last sample, at 600, survives the switch to b.

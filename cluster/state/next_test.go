@@ -196,8 +196,8 @@ func TestRecoveryFromDataLoss(t *testing.T) {
 func TestLostRangeIsUnrecordedUntilAllTenantsHaveIt(t *testing.T) {
 	o := newObserver(t)
 	in := o.clusterAt(0, "entry record; ingesters a1 b1 lost=1")
-	lost := series.LostRange{To: noon.UnixMilli()}
-	in.Registry[0].LostRange = &series.LostRange{To: lost.To, Tenant: "a"}
+	lost := series.LostRange{MaxTime: noon.UnixMilli()}
+	in.Registry[0].LostRange = &series.LostRange{MaxTime: lost.MaxTime, Tenant: "a"}
 	require.Equal(t, &lost, Next(o.State, o.cfg, in).UnrecordedRange)
 	in.Registry[0].LostRange = &lost
 	require.Nil(t, Next(o.State, o.cfg, in).UnrecordedRange)
