@@ -3,8 +3,8 @@ GO ?= go
 # Every target, and every binary that a test builds, uses these settings, so that each dependency is compiled once.
 # dedupelabels interns label strings, which halves the memory per series. disable_grpc_modules drops the GCS client's
 # xDS support, which Varve does not use, and stdlibjson a JSON library that is slow to compile. The code also works
-# without the tags.
-export GOFLAGS := $(GOFLAGS) -trimpath -tags=dedupelabels,disable_grpc_modules,stdlibjson
+# without the tags. Debug information takes a fifth of the compiler's time, and the linker would only strip it.
+export GOFLAGS := $(GOFLAGS) -trimpath -gcflags=all=-dwarf=false -tags=dedupelabels,disable_grpc_modules,stdlibjson
 export CGO_ENABLED := 0
 # Tests add a tag to that list; see pkg/invariants. It is in the environment, so that the servers they build get it too.
 WITH_INVARIANTS := env GOFLAGS='$(GOFLAGS),invariants'
@@ -21,7 +21,7 @@ GOLANGCI_LINT_VERSION := v2.15.0
 GOLANGCI_LINT := .tools/golangci-lint-$(GOLANGCI_LINT_VERSION)
 GREMLINS_VERSION := v0.6.0
 GREMLINS := .tools/gremlins-$(GREMLINS_VERSION)
-INSTALL_TOOL := GOFLAGS=-trimpath GOBIN=$(CURDIR)/.tools/bin $(GO) install
+INSTALL_TOOL := GOFLAGS='-trimpath -gcflags=all=-dwarf=false' GOBIN=$(CURDIR)/.tools/bin $(GO) install
 
 .PHONY: help
 help: ## List the targets.

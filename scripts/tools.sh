@@ -48,7 +48,8 @@ fi
 tags=remove_all_sd,dedupelabels
 version=$(go list -m -f '{{.Version}}' github.com/prometheus/prometheus)
 if [ ! -x .tools/prometheus-3 ] || [ "$(cat .tools/prometheus-3.version 2>/dev/null)" != "$version $tags" ]; then
-  (cd / && GOBIN="$OLDPWD/.tools/bin" GOFLAGS='-buildvcs=false -trimpath' go install -tags "$tags" \
+  (cd / && GOBIN="$OLDPWD/.tools/bin" GOFLAGS='-buildvcs=false -trimpath -gcflags=all=-dwarf=false' \
+    go install -tags "$tags" \
     -ldflags "-s -w -X github.com/prometheus/common/version.Version=3.${version#v0.3}" \
     "github.com/prometheus/prometheus/cmd/prometheus@$version")
   mv .tools/bin/prometheus .tools/prometheus-3
