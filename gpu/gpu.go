@@ -24,7 +24,6 @@ import (
 	"io/fs"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/prometheus/common/model"
@@ -104,7 +103,7 @@ func New(cfg Config) (*Model, error) {
 			}
 		}
 	}
-	sources, err := builtinSources()
+	sources, err := loadSources()
 	if err != nil {
 		return nil, err
 	}
@@ -120,9 +119,6 @@ func isRaw(s rules.Selector) bool {
 	}
 	return !slices.ContainsFunc(s, isReserved)
 }
-
-// builtinSources parses the embedded sources once. All models share the result, so it must not be modified.
-var builtinSources = sync.OnceValues(func() ([]*source.Source, error) { return loadSources() })
 
 // loadSources returns the built-in sources, followed by the tenant's own. A custom file that has the name of an earlier
 // source changes that source instead of adding one.
