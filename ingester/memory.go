@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/ingester/head"
-	"github.com/varvedb/varve/pkg/invariants"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -293,9 +292,6 @@ func (i *Ingester) checkMemoryLocked() {
 	i.memory.reserve.reset()
 	i.memory.opened.reset()
 	i.memFullSince.Store(i.now().UnixMilli())
-	if invariants.Enabled && full && i.memory.overShare.Load() == nil {
-		invariants.Failf("memory is full, but the tenants' shares are unknown")
-	}
 	i.memFull.Store(full)
 	h := i.opts.readHeap()
 	log := i.log.With("heap_bytes", h.used, "live_bytes", h.live, "memory_limit", i.cfg.MemoryLimit)

@@ -17,7 +17,7 @@ func TestBacktestsAreBounded(t *testing.T) {
 		file := "groups: [{name: g, interval: 1s, rules: [{alert: A, expr: up}]}]"
 		groups, err := gpu.Parse("f", []byte(file), rules.Defaults{})
 		require.NoError(t, err)
-		return r.checkBacktest("a", replayRequest{groups: groups, maxt: days * 86_400_000})
+		return r.checkBacktest("a", replayRequest{groups: groups, end: days * 86_400_000})
 	}
 	require.NoError(t, check(1))
 	// At an interval of one second, 30 days have about 2.6 million steps, which exceeds maxBacktestSteps.

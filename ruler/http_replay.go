@@ -60,7 +60,7 @@ func stream(w http.ResponseWriter) (send func(Event), finish func(error) error) 
 // replayRequest is a request for a backtest or a backfill. Its body is a rule file.
 type replayRequest struct {
 	groups     []*rules.Group
-	mint, maxt int64 // Inclusive Unix milliseconds.
+	start, end int64 // The parameters of those names, in Unix milliseconds.
 	// model is the tenant's GPU model, with the file's groups that extend it. It is nil unless the file has such
 	// groups or the request has the parameter gpu=true.
 	model *gpu.Spec
@@ -81,14 +81,14 @@ func parseTimeParam(params url.Values, name string) (int64, error) {
 
 func (r *Ruler) parseReplay(req *http.Request, tenantID string, body []byte) (p replayRequest, err error) {
 	params := req.URL.Query()
-	if p.mint, err = parseTimeParam(params, "start"); err != nil {
+	if p.start, err = parseTimeParam(params, "start"); err != nil {
 		return p, err
 	}
-	if p.maxt, err = parseTimeParam(params, "end"); err != nil {
+	if p.end, err = parseTimeParam(params, "end"); err != nil {
 		return p, err
 	}
-	p.maxt = min(p.maxt, r.opts.Now().UnixMilli())
-	if p.mint > p.maxt {
+	p.end = min(p.end, r.opts.Now().UnixMilli())
+	if p.start > p.end {
 		return p, invalid("start must be before end, and in the past")
 	}
 
@@ -148,7 +148,7 @@ func (r *Ruler) serveBacktest(w http.ResponseWriter, req *http.Request, tenant s
 	}
 
 	replay := rules.Replay{
-		Groups: p.groups, MinTime: p.mint, MaxTime: p.maxt, Query: r.query, MaxBytes: r.maxResultBytes(),
+		Groups: p.groups, MinTime: p.start, MaxTime: p.end, Query: r.query, MaxBytes: r.maxResultBytes(),
 	}
 	if p.model != nil && len(alertNames(p.groups)) > 0 {
 		p.model.Recording().AddTo(&replay)
@@ -165,7 +165,7 @@ func (r *Ruler) serveBacktest(w http.ResponseWriter, req *http.Request, tenant s
 	}
 	send, finish := stream(w)
 	send(Event{Alerts: names})
-	replay.Progress = func(t int64) { send(Event{Progress: float64(t-p.mint+1) / float64(p.maxt-p.mint+1)}) }
+	replay.Progress = func(t int64) { send(Event{Progress: float64(t-p.start+1) / float64(p.end-p.start+1)}) }
 	firings, err := rules.Backtest(ctx, replay)
 	for chunk := range slices.Chunk(firings, 1000) {
 		if ctx.Err() == nil { // A client that reads slowly must not keep the slot either.
@@ -183,11 +183,11 @@ const maxBacktestSteps = 2_000_000
 
 // checkBacktest bounds the cost of a backtest, which any reader can request.
 func (r *Ruler) checkBacktest(tenant string, p replayRequest) error {
-	if limit := r.opts.Limits.For(tenant).MaxQueryLength; limit > 0 && p.maxt-p.mint > limit.Milliseconds() {
+	if limit := r.opts.Limits.For(tenant).MaxQueryLength; limit > 0 && p.end-p.start > limit.Milliseconds() {
 		return invalid("time range is longer than max_query_length, which is %s", limit)
 	}
 	for _, g := range p.groups {
-		if n := rules.StepsIn(p.mint, p.maxt, g.Interval).Len(); n > maxBacktestSteps {
+		if n := rules.StepsIn(p.start, p.end, g.Interval).Len(); n > maxBacktestSteps {
 			return invalid("group %q has %d steps in the time range, but the limit is %d", g.Name, n, maxBacktestSteps)
 		}
 	}
@@ -233,7 +233,7 @@ func (r *Ruler) serveBackfill(w http.ResponseWriter, req *http.Request, tenant s
 	}
 
 	// Here the end is exclusive, so that a range that ends at midnight does not include the next day.
-	days := r.cfg.BlockRanges.Days(block.TimeRange{From: p.mint, To: max(p.maxt, p.mint+1)})
+	days := r.cfg.BlockRanges.Days(block.TimeRange{From: p.start, To: max(p.end, p.start+1)})
 	send, finish := stream(w)
 	for _, b := range backfills {
 		list, err := b.listSeries(req.Context(), days)

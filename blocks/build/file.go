@@ -247,7 +247,7 @@ func (w *writer) finish(kind encoding.Kind) error {
 // samples are boundary samples; see downsample.Resolution.
 func (w *writer) rowType(kind encoding.Kind) string {
 	switch {
-	case w.manifest.Resolution == 0:
+	case w.manifest.IsRaw():
 		return ""
 	case kind.Scale == encoding.ChunkScale:
 		return block.HistogramRows

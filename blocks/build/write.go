@@ -152,7 +152,8 @@ func openingSources(m *block.Manifest, in Input) block.SourceSubset {
 	return block.OnlySources(opening)
 }
 
-// sourcesAt returns the sorted sources of the hour from t, with the tombstones that reading it applies.
+// sourcesAt returns the sorted sources of the hour from t, with the tombstones that reading it applies. The result is
+// never nil, so a manifest stores it even if it is empty.
 func sourcesAt(inputs []Block, t int64) []ulid.ULID {
 	ids := []ulid.ULID{}
 	for _, b := range inputs {

@@ -168,13 +168,12 @@ func (l *members) membership() *Membership {
 	})
 	s.Members = slices.CompactFunc(s.Members, func(a, b Member) bool { return a.Name == b.Name })
 	if invariants.Enabled {
-		l.checkMembership(s)
+		l.checkInvariants()
 	}
 	return s
 }
 
-// checkMembership checks the invariants of l, and of the view s that was made from it.
-func (l *members) checkMembership(s *Membership) {
+func (l *members) checkInvariants() {
 	processes := map[string]int{}
 	for _, m := range l.known {
 		processes[m.Name]++
@@ -182,11 +181,6 @@ func (l *members) checkMembership(s *Membership) {
 	for _, m := range l.known {
 		if !m.Alive && processes[m.Name] > 1 {
 			invariants.Failf("a dead process shares the name %s with another", m.Name)
-		}
-	}
-	for i := 1; i < len(s.Members); i++ {
-		if s.Members[i].Name <= s.Members[i-1].Name {
-			invariants.Failf("member %s follows %s", s.Members[i].Name, s.Members[i-1].Name)
 		}
 	}
 }

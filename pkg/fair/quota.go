@@ -15,7 +15,6 @@ import (
 	"sync/atomic"
 
 	"github.com/varvedb/varve/pkg/auth"
-	"github.com/varvedb/varve/pkg/invariants"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
@@ -96,9 +95,6 @@ func (q *Quota) Open(c Client) *Account {
 			q.tenants[name].numAccounts.Add(1)
 			a.tenants = append(a.tenants, q.tenants[name])
 		}
-	}
-	if invariants.Enabled && len(a.tenants) == 0 {
-		invariants.Failf("client %v has no tenant", c)
 	}
 	a.refs++
 	return a

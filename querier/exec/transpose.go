@@ -58,7 +58,7 @@ func pointsIn(points []stream.Point, from, to int) []stream.Point {
 }
 
 // transpose returns the segment's part of an operand.
-// Point.Step, p.From, p.To and the argument of At all index the steps of the whole aggregation. Only vectors counts
+// Point.Step, sb.From, sb.To and the argument of At all index the steps of the whole aggregation. Only vectors counts
 // from the start of the segment.
 func (sb *segmentBuilder) transpose(in heldOperand) (out vector.Operand, err error) {
 	var rows []*stream.Labels

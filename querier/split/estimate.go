@@ -112,7 +112,7 @@ func Estimate(req plan.Request, all *catalog.Periods, vectorized bool) Work {
 func (w *Work) RecentRange(all *catalog.Periods, now int64) block.TimeRange {
 	mint, maxt := w.Bounds()
 	r := block.Inclusive(mint, min(maxt, now))
-	r.From = max(mint, r.To-headRange)
+	r.From = max(r.From, r.To-headRange)
 	for _, m := range all.Raw() {
 		r.From = max(r.From, m.To)
 	}
