@@ -278,7 +278,7 @@ func (req *Request) worthDownsampling(scanRanges []scan.Range) bool {
 	blocksEnd := scanRanges[len(scanRanges)-1].TimeRange.To
 	raw := min(max(0, maxt-blocksEnd), DayMillis)
 	for _, r := range scanRanges {
-		read := r.TimeRange.Intersect(block.Inclusive(mint, maxt))
+		read := r.Intersect(block.Inclusive(mint, maxt))
 		length := read.To - read.From
 		if !r.IsRaw() {
 			downsampled += length
