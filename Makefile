@@ -3,7 +3,7 @@ GO ?= go
 # Every target, and every binary that a test builds, uses these settings, so that each dependency is compiled once.
 # dedupelabels interns label strings, which halves the memory per series. disable_grpc_modules drops the GCS client's
 # xDS support, which Varve does not use, and stdlibjson a JSON library that is slow to compile. The code also works
-# without the tags. Debug information takes a fifth of the compiler's time, and the linker would only strip it.
+# without the tags. Debug information slows the compiler down, and the linker would only strip it.
 export GOFLAGS := $(GOFLAGS) -trimpath -gcflags=all=-dwarf=false -tags=dedupelabels,disable_grpc_modules,stdlibjson
 export CGO_ENABLED := 0
 # Tests add a tag to that list; see pkg/invariants. It is in the environment, so that the servers they build get it too.
