@@ -22,7 +22,7 @@ import (
 var parserUsers = map[string]string{
 	"promql/parser.NewParser": "pkg/promparser/parser.go",
 	"promql.NewEngine":        "querier/querier.go",
-	"web/api/v1.NewAPI":       "querier/api/api.go",
+	"web/api/v1.NewAPI":       "querier/internal/upstream/upstream.go",
 	"rules.NewManager":        "",
 	"rules.FileLoader":        "",
 }

@@ -9,7 +9,6 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
-	"math"
 	"net/http"
 	"os"
 	"runtime"
@@ -17,29 +16,18 @@ import (
 	"sync"
 	"time"
 
-	"github.com/grafana/regexp"
 	"github.com/klauspost/compress/gzhttp"
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
-	"github.com/prometheus/common/route"
-	promconfig "github.com/prometheus/prometheus/config"
 	"github.com/prometheus/prometheus/util/features"
-	"github.com/prometheus/prometheus/util/notifications"
 	v1 "github.com/prometheus/prometheus/web/api/v1"
 
 	"github.com/varvedb/varve/querier"
+	"github.com/varvedb/varve/querier/internal/upstream"
 )
 
-// prometheusVersion is the Prometheus version whose HTTP API and PromQL are implemented. Clients use it for feature
-// detection.
-const prometheusVersion = "3.16.0"
-
-// The limits on remote reads are Prometheus' defaults.
-const (
-	remoteReadConcurrent = 10
-	remoteReadSamples    = 50_000_000 // In a response that is not streamed.
-	remoteReadFrameBytes = 1 << 20
-)
+// remoteReadConcurrent is Prometheus' default limit.
+const remoteReadConcurrent = 10
 
 // BuildInfo describes the Varve binary.
 type BuildInfo struct {
@@ -122,75 +110,31 @@ func New(q *querier.Querier, opts Options) (*API, error) {
 	if a.gzip, err = gzhttp.NewWrapper(gzhttp.EnableZstd(false), gzhttp.CompressionLevel(compressionLevel)); err != nil {
 		return nil, fmt.Errorf("set up compression: %w", err)
 	}
-	a.endpoints = a.routes(a.newUpstream(a.features()))
+	a.endpoints = a.routes(a.newUpstream())
 	return a, nil
 }
 
 // newUpstream returns Prometheus' own handlers of /query, /query_range, /series and most other endpoints, on the
 // querier's engine and queryable. Those of metadata and TSDB status do not pass on the context that carries the tenant,
 // so API.routes substitutes its own.
-//
-// The result is not a *v1.API, because each package that imports this one would then compile the generic types of the
-// OpenAPI library again, which takes ten seconds.
-func (a *API) newUpstream(registry features.Collector) http.Handler {
-	upstream := v1.NewAPI(
-		a.querier.Engine(),
-		a.querier.Budgeted(),
-		nil, // appendable: the distributor handles writes
-		a.querier.Queryable(),
-		func(context.Context) v1.ScrapePoolsRetriever { return noopRetriever{} },
-		func(context.Context) v1.TargetRetriever { return noopRetriever{} },
-		nil, // Alertmanagers: package ruler serves their endpoint
-		func() promconfig.Config { return promconfig.DefaultConfig },
-		nil, // flags: serveFlags serves their endpoint
-		v1.GlobalURLOptions{},
-		func(h http.HandlerFunc) http.HandlerFunc { return h }, // no readiness check; unready ingesters fail the read
-		noopTSDB{},
-		"",    // TSDB directory
-		false, // admin API
-		true,  // search API
-		0,     // search limit: Config.MaxLabels applies instead
-		a.log,
-		nil, // rules: package ruler serves their endpoints
-		remoteReadSamples,
-		math.MaxInt32, // concurrent remote reads: remoteReadGate limits them instead
-		remoteReadFrameBytes,
-		false,                    // agent
-		regexp.MustCompile(`^$`), // CORS origins: none, because the caller handles CORS
-		a.runtimeInfo,
-		&v1.PrometheusVersion{Version: prometheusVersion},
-		func() []notifications.Notification { return []notifications.Notification{} },
-		func() (<-chan notifications.Notification, func(), bool) { return nil, nil, false },
-		a.opts.Gatherer,
-		a.deps.Registerer,
-		renderStats,
-		false,               // remote write
-		nil,                 // accepted remote write messages
-		false, false, false, // OTLP
-		a.cfg.LookbackDelta,
-		false, // type and unit labels
-		false, // append metadata
-		overrideStatus,
-		registry,
-		v1.OpenAPIOptions{IncludePaths: []string{"none"}}, // NewAPI renders these paths at once; see newOpenAPIHandler
-		a.querier.Parser(),
-		false, // query cost
-		a.cfg.Timeout,
-	)
-	upstream.ClearCodecs()
-	upstream.InstallCodec(jsonCodec{})
-	router := route.New()
-	upstream.Register(router)
-	return router
-}
-
-// newOpenAPIHandler serves Prometheus' OpenAPI specification, which it renders for the first request. That takes longer
-// than starting an empty server, and few servers are ever asked for it.
-func newOpenAPIHandler(log *slog.Logger) http.HandlerFunc {
-	render := sync.OnceValue(func() http.HandlerFunc {
-		return v1.NewOpenAPIBuilder(v1.OpenAPIOptions{Version: prometheusVersion}, log).ServeOpenAPI
+func (a *API) newUpstream() http.Handler {
+	var override v1.OverrideErrorCode = overrideStatus // A struct literal cannot infer the type argument.
+	return upstream.NewHandler(upstream.Options{
+		Engine:         a.querier.Engine(),
+		Parser:         a.querier.Parser(),
+		Queryable:      a.querier.Budgeted(),
+		Exemplars:      a.querier.Queryable(),
+		LookbackDelta:  a.cfg.LookbackDelta,
+		Timeout:        a.cfg.Timeout,
+		Codec:          jsonCodec{},
+		RenderStats:    renderStats,
+		OverrideStatus: override,
+		Features:       a.features(),
+		RuntimeInfo:    a.runtimeInfo,
+		Gatherer:       a.opts.Gatherer,
+		Registerer:     a.deps.Registerer,
+		Logger:         a.log,
 	})
-	return func(w http.ResponseWriter, r *http.Request) { render().ServeHTTP(w, r) }
 }
 
 // features adds the server's features to those of the engine.

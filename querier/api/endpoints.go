@@ -19,6 +19,7 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/querier"
+	"github.com/varvedb/varve/querier/internal/upstream"
 )
 
 // intParam parses an integer parameter, returning defaultValue if it is absent.
@@ -161,7 +162,7 @@ func (b BuildInfo) Response() any { return b.response() }
 func (b BuildInfo) response() versionResponse {
 	return versionResponse{
 		PrometheusVersion: v1.PrometheusVersion{
-			Version:   prometheusVersion,
+			Version:   upstream.Version,
 			Revision:  b.Revision,
 			BuildDate: b.BuildDate,
 			GoVersion: runtime.Version(),

@@ -25,6 +25,7 @@ import (
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/querier"
+	"github.com/varvedb/varve/querier/internal/upstream"
 )
 
 const apiPath = "/api/v1"
@@ -46,8 +47,8 @@ const labelValuesPath = "/label/:name/values"
 
 // routes returns the endpoints by path, with the same methods as in Prometheus. Each also needs a policy in
 // cmd/varve/routes.go.
-func (a *API) routes(upstream http.Handler) map[string]*endpoint {
-	api := a.compress(upstream.ServeHTTP)
+func (a *API) routes(promAPI http.Handler) map[string]*endpoint {
+	api := a.compress(promAPI.ServeHTTP)
 	get := []string{http.MethodGet}
 	getPost := []string{http.MethodGet, http.MethodPost}
 	postPut := []string{http.MethodPost, http.MethodPut}
@@ -60,15 +61,15 @@ func (a *API) routes(upstream http.Handler) map[string]*endpoint {
 
 	// Endpoints that are served by Prometheus' handlers.
 	add(api, a.queryGate, getPost, "/query", "/query_range", "/query_exemplars", "/labels", "/series")
-	add(a.compress(a.serveExplain(upstream)), a.queryGate, getPost, "/explain")
+	add(a.compress(a.serveExplain(promAPI)), a.queryGate, getPost, "/explain")
 	add(api, a.queryGate, get, labelValuesPath)
 	add(api, a.queryGate, getPost, "/format_query", "/parse_query")
-	add(a.compress(a.withMetadata(upstream)), a.queryGate, getPost, "/search/metric_names")
+	add(a.compress(a.withMetadata(promAPI)), a.queryGate, getPost, "/search/metric_names")
 	add(api, a.queryGate, getPost, "/search/label_names", "/search/label_values")
 	add(api, nil, get, "/scrape_pools", "/scrape_pools/config", "/targets", "/targets/metadata", "/targets/relabel_steps",
 		"/features", "/notifications", "/notifications/live",
 		"/status/runtimeinfo", "/status/self_metrics", "/status/walreplay")
-	add(a.compress(newOpenAPIHandler(a.log)), nil, get, "/openapi.yaml")
+	add(a.compress(upstream.NewOpenAPIHandler(a.log)), nil, get, "/openapi.yaml")
 
 	// The admin API.
 	add(a.admin(a.deleteSeries), a.queryGate, postPut, "/admin/tsdb/delete_series")
@@ -93,7 +94,7 @@ func (a *API) routes(upstream http.Handler) map[string]*endpoint {
 	add(a.wrap(a.serveFlags), nil, get, "/status/flags")
 
 	// Endpoints that copy data to other servers.
-	add(upstream, a.remoteReadGate, []string{http.MethodPost}, "/read") // handles its own compression
+	add(promAPI, a.remoteReadGate, []string{http.MethodPost}, "/read") // handles its own compression
 	table[apiPath+"/read"].remoteRead = true
 	table["/federate"] = &endpoint{name: "federate", methods: get, handler: a.compress(a.serveFederate), gate: a.queryGate}
 

@@ -1,4 +1,4 @@
-package api
+package upstream
 
 import (
 	"github.com/prometheus/prometheus/config"
@@ -25,8 +25,8 @@ func (noopRetriever) ScrapePoolConfig(pool string) (*config.ScrapeConfig, error)
 	return nil, series.Errorf(series.Invalid, "scrape pool %q not found: Varve does not scrape targets", pool)
 }
 
-// noopTSDB reports that no WAL is being replayed. API.routes replaces all other handlers that use a TSDB. That matters,
-// because the embedded interface is nil and its methods would panic.
+// noopTSDB reports that no WAL is being replayed. Package api replaces all other handlers that use a TSDB, which
+// matters because the embedded interface is nil and its methods would panic.
 type noopTSDB struct{ v1.TSDBAdminStats }
 
 func (noopTSDB) WALReplayStatus() (tsdb.WALReplayStatus, error) { return tsdb.WALReplayStatus{}, nil }
