@@ -30,9 +30,10 @@ fields:
   # Any other kind of accelerator, or part of one, so that the ledger notices if it cannot see its owner.
   workload_needs_gpu:
     - metric: >-
-        kube_pod_container_resource_requests{resource=~"(?i).*(gpu|nvidia|amd.com|neuron|gaudi|ascend|[^a-z][nt]pu).*",
+        kube_pod_container_resource_requests{
+          resource=~"(?i).*(gpu|nvidia|amd.com|neuron|gaudi|ascend|[-./_0-9][nt]pu).*",
           resource!~"(nvidia|amd).com.gpu(.shared)?|gpu.intel.com.(i915|xe)",
-          resource!~"(?i).*(rdma|roce|sriov|hostdev|mlnx|nic|net|[^a-z]ib).*"}
+          resource!~"(?i).*(rdma|roce|sriov|hostdev|mlnx|nic|net|[-./_0-9]ib).*"}
   node_ready: [{metric: 'kube_node_status_condition{condition="Ready", status="true"}'}]
   node_closed:
     - {metric: kube_node_spec_unschedulable, reason: cordoned}

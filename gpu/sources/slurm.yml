@@ -49,11 +49,12 @@ fields:
       reason: $reason
     - metric: slurm_node_drain_reason_info{reason=~"(?i)maint.*"}
       reason: $reason
+    # (\b|[_0-9]) finds the start of a word. [^a-z] would take milliseconds to compile, in each evaluation.
     - metric: >-
         slurm_node_drain_reason_info{
           reason=~"(?i)reboot.*|.*(maint|upgrad|updat|patching|reimag|reinstall|planned|scheduled|reserv|decommis).*",
-          reason!~"(?i)(.*[^a-z])?(nhc|error|fail|fault|un(expected|planned|scheduled)|time.{0,2}out|xid|ecc).*",
-          reason!~"(?i)(.*[^a-z])?(bad|broken|dead|defect|fell|lost|missing|crash|hung|stuck|replac|repair|rma).*"}
+          reason!~"(?i).*(\\b|[_0-9])(nhc|error|fail|fault|un(expected|planned|scheduled)|time.{0,2}out|xid|ecc).*",
+          reason!~"(?i).*(\\b|[_0-9])(bad|broken|dead|defect|fell|lost|missing|crash|hung|stuck|replac|repair|rma).*"}
       reason: $reason
     - metric: slurm_node_status{status=~"(?i)(.*[+])?(maint|power|reboot).*|.*[$~%#^]"}
       reason: $status
