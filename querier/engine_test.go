@@ -103,13 +103,13 @@ func TestEngineRejectsOversizedQueries(t *testing.T) {
 		})
 	}
 
-	// These timestamps overflow in the engine, which sees a range of 456 years.
+	// The outer query has only three steps, but the subquery covers 570 years.
 	resp := s.Get("/api/v1/query_range", url.Values{
 		"query": {"count_over_time(x[1h:1h])"},
-		"start": {"-9300007000000000"}, "end": {"9300007000000000"}, "step": {"9000000000"},
+		"start": {"-9000000000"}, "end": {"9000000000"}, "step": {"9000000000"},
 	})
 	if resp.Code != 422 || !strings.Contains(resp.Error, overBudget) {
-		t.Errorf("overflowing timestamps: got %d %.300s, want 422", resp.Code, resp.Body)
+		t.Errorf("centuries: got %d %.300s, want 422", resp.Code, resp.Body)
 	}
 	resp = s.Query(`label_replace(x,"a","$1","a","(")`, base)
 	if resp.Code != 422 || !strings.Contains(resp.Error, "invalid regular expression") {

@@ -7,7 +7,6 @@ import (
 	"net/http"
 	"net/url"
 	"slices"
-	"strconv"
 	"time"
 
 	"github.com/prometheus/prometheus/util/annotations"
@@ -196,11 +195,8 @@ func timeParam(form url.Values, name string, unbounded time.Time) (int64, error)
 	if text == "" || text == unbounded.Format(time.RFC3339Nano) { // Prometheus' client sends these extreme times.
 		return unbounded.UnixMilli(), nil
 	}
-	if t, err := time.Parse(time.RFC3339Nano, text); err == nil {
-		return t.UnixMilli(), nil
-	}
-	seconds, err := strconv.ParseFloat(text, 64)
-	if err != nil || math.IsNaN(seconds) {
+	seconds, ok := parseSeconds(text)
+	if !ok || math.IsNaN(seconds) {
 		return 0, series.Errorf(series.Invalid, "invalid parameter %q: must be Unix seconds or RFC 3339, got %q", name, text)
 	}
 	seconds = max(seconds, float64(v1.MinTime.Unix()))

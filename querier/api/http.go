@@ -355,6 +355,13 @@ func (a *API) prepare(ctx context.Context, w *deadlineWriter, r *http.Request, e
 	if err := checkQueries(r.Form, e.name == "format_query", memory); err != nil {
 		return nil, err
 	}
+	timeLimit := float64(maxSelectionTime)
+	if e.name == "query" || e.name == "query_range" || e.name == "explain" {
+		timeLimit = maxEvaluationTime
+	}
+	if err := checkTimes(r.Form, timeLimit); err != nil {
+		return nil, err
+	}
 	if e.name == "query_range" || e.name == "explain" {
 		if err := checkStep(r.Form); err != nil {
 			return nil, err

@@ -338,3 +338,37 @@ func TestTimeoutInterruptsEvaluation(t *testing.T) {
 		require.Equal(t, "timeout", s.Query(query, base, "timeout", "500ms").ErrorType, name)
 	}
 }
+
+func TestTimesThatWouldOverflowAreRejected(t *testing.T) {
+	s := queriertest.NewServer(t, nil)
+	queriertest.Fill(t, s.Ingester.DB, queriertest.Gauge("x", base, base+step))
+	const unbounded = "292277025-08-18T07:12:54.999999999Z" // As Prometheus' client sends it.
+	for _, c := range []struct {
+		name, endpoint, parameter, value string
+		valid                            bool
+	}{
+		{"range until 2262", "query_range", "end", "2262-01-01T00:00:00Z", true},
+		{"range until 2263", "query_range", "end", "2263-01-01T00:00:00Z", false},
+		{"range from 1600", "query_range", "start", "1600-01-01T00:00:00Z", false},
+		{"unbounded range", "query_range", "end", unbounded, false},
+		{"query in milliseconds", "query", "time", "1760047200000", false},
+		{"plan in milliseconds", "explain", "end", "1760047200000", false},
+		{"series until 9999", "series", "end", "9999-01-01T00:00:00Z", true},
+		{"unbounded series", "series", "end", unbounded, true},
+		{"series until the limit", "series", "end", "9223372036854774", true},
+		{"series until MaxInt64", "series", "end", "9223372036854775807", false},
+		{"labels from NaN", "labels", "start", "NaN", false},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			form := queriertest.RangeParams(base, base+step, "query", "x", "match[]", "x", "step", "100d")
+			form.Set(c.parameter, c.value)
+			resp := s.Get("/api/v1/"+c.endpoint, form)
+			if c.valid {
+				require.Contains(t, resp.Body, `"__name__":"x"`)
+				return
+			}
+			require.Equal(t, http.StatusBadRequest, resp.Code, resp.Body)
+			require.Contains(t, resp.Error, fmt.Sprintf("%q: %s is out of range", c.parameter, c.value))
+		})
+	}
+}

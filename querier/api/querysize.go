@@ -2,11 +2,14 @@ package api
 
 import (
 	"fmt"
+	"math"
 	"net/url"
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 
+	v1 "github.com/prometheus/prometheus/web/api/v1"
 	"google.golang.org/protobuf/encoding/protowire"
 
 	"github.com/varvedb/varve/pkg/budget"
@@ -122,4 +125,48 @@ func checkStep(form url.Values) error {
 		return series.Errorf(series.Invalid, "invalid parameter %q: must be at least 1ms, got %gs", "step", step)
 	}
 	return nil
+}
+
+// The furthest that a time may be from 1970, in seconds. Prometheus' engine counts nanoseconds in an int64, which ends
+// in the year 2262, and its other handlers count milliseconds.
+const (
+	maxEvaluationTime = math.MaxInt64 / 1_000_000_000
+	maxSelectionTime  = math.MaxInt64/1000 - 1 // It is even, so a float64 holds it exactly.
+)
+
+// checkTimes rejects times beyond limit. Prometheus' handlers would let them overflow, and answer for another time.
+// Malformed times are left to the handlers.
+func checkTimes(form url.Values, limit float64) error {
+	for _, name := range []string{"time", "start", "end"} {
+		text := form.Get(name)
+		if text == "" {
+			continue
+		}
+		seconds, ok := parseSeconds(text)
+		if !ok {
+			continue
+		}
+		if math.IsNaN(seconds) || math.Abs(seconds) > limit {
+			return series.Errorf(series.Invalid, "invalid parameter %q: %.40s is out of range; "+
+				"times are in Unix seconds, and the limit is ±%.0f", name, text, limit)
+		}
+	}
+	return nil
+}
+
+// parseSeconds returns the Unix seconds of a time in any of the forms that Prometheus accepts.
+func parseSeconds(text string) (seconds float64, ok bool) {
+	if seconds, err := strconv.ParseFloat(text, 64); err == nil {
+		return seconds, true
+	}
+	if t, err := time.Parse(time.RFC3339Nano, text); err == nil {
+		return float64(t.UnixMilli()) / 1000, true
+	}
+	// Prometheus' client sends these for an unbounded range. Their years are too long for time.Parse.
+	for _, t := range []time.Time{v1.MinTime, v1.MaxTime} {
+		if text == t.Format(time.RFC3339Nano) {
+			return float64(t.Unix()), true
+		}
+	}
+	return 0, false
 }
