@@ -48,13 +48,13 @@ func (s Selector) Matches(ls labels.Labels) bool {
 // Overlaps reports whether a series may match both selectors.
 func (s Selector) Overlaps(o Selector) bool { return !series.Disjoint(s, o) }
 
-// ByMetric splits a selector that lists several metric names into one selector for each.
+// ByMetric splits a selector that lists several metric names into one selector for each, sorted by name.
 func (s Selector) ByMetric() (split []Selector) {
 	for i, m := range s {
 		if m.Name != model.MetricNameLabel {
 			continue
 		}
-		for _, name := range series.PossibleValues(m) {
+		for _, name := range slices.Sorted(slices.Values(series.PossibleValues(m))) {
 			split = append(split, slices.Concat(s[:i], Named(name), s[i+1:]))
 		}
 		if len(split) > 0 {
