@@ -447,7 +447,10 @@ func mustUnmarshal(t *testing.T, data []byte, v any) {
 // labels, as in m{a="1"}. It is matched as a text prefix, so they must be the first labels of the series.
 func metricValue(t *testing.T, s *server, name string) float64 {
 	t.Helper()
-	resp, err := http.Get(s.url + "/metrics")
+	req, err := http.NewRequest(http.MethodGet, s.url+"/metrics", nil)
+	require.NoError(t, err)
+	req.Header.Set("Accept-Encoding", "identity") // Tests poll the page, and compression adds half to its cost.
+	resp, err := http.DefaultClient.Do(req)
 	require.NoError(t, err)
 	defer resp.Body.Close()
 	sum := 0.0

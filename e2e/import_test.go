@@ -54,10 +54,10 @@ func testImport(t *testing.T, dir string, bkt *bucket.Client, args ...string) {
 	options := storage.AppendV2Options{}
 	for i := range blocks {
 		blockDir := blocktest.Write(t, func(app storage.AppenderV2) {
-			for k := range int(width / step) {
-				at := start.Add(time.Duration(i)*width + time.Duration(k)*step)
-				for gpu := range 4 {
-					ls := labels.FromStrings("__name__", "energy_total", "gpu", fmt.Sprint(gpu), "job", fmt.Sprint(i/3))
+			for gpu := range 4 {
+				ls := labels.FromStrings("__name__", "energy_total", "gpu", fmt.Sprint(gpu), "job", fmt.Sprint(i/3))
+				for k := range int(width / step) {
+					at := start.Add(time.Duration(i)*width + time.Duration(k)*step)
 					_, err := app.Append(0, ls, 0, at.UnixMilli(), float64(k*gpu)/8, nil, nil, options)
 					require.NoError(t, err)
 				}
