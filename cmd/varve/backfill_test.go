@@ -589,7 +589,7 @@ func TestBackfillOnlyAddsABlock(t *testing.T) {
 	}
 }
 
-var gpuModelFlags = []string{"--gpu.model", "--rules.poll-interval=20ms"}
+var gpuModelFlags = []string{"--gpu.model", "--rules.poll-interval=60ms"}
 
 func gpuSeries(uuid string, from, to time.Time) pastSeries {
 	return pastSeries{fmt.Sprintf(`DCGM_FI_DEV_POWER_USAGE{UUID=%q,gpu=%[1]q,Hostname="node"}`, uuid), from, to}
@@ -605,15 +605,16 @@ func (s *simulation) settle() {
 		queues, err := late.List(s.t.Context(), s.server.bucket, "")
 		_, metrics := s.server.request(s.t, http.MethodGet, "/metrics", "")
 		if len(queues) > 0 && strings.Contains(metrics, "\nvarve_ruler_gap_jobs 0\n") {
-			s.setTime(s.now.Add(10 * time.Second))
+			s.setTime(s.now.Add(30 * time.Second))
 		}
 		return err == nil && len(queues) == 0
-	}, 10*time.Minute, 20*time.Millisecond)
+	}, 10*time.Minute, 60*time.Millisecond)
 }
 
 func TestGPUModelIsComputedAfterImport(t *testing.T) {
 	t.Parallel()
-	s := newSimulation(t, 0, gpuModelFlags...)
+	interval := fmt.Sprintf("--rules.evaluation-interval=%dm", scaled(5, 1))
+	s := newSimulation(t, 0, append(gpuModelFlags, interval)...)
 	s.stop()
 	end := pastDay(2).Add(time.Hour)
 	s.importSeries(gpuSeries("0", pastDay(0), end), gpuSeries("1", pastDay(0), pastDay(0).Add(time.Hour)))
