@@ -13,7 +13,7 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Appender receives samples. Those of each series arrive in order.
+// Appender receives samples. Those of each series arrive in order. It must not modify ls.
 type Appender interface {
 	Sample(ls series.LabelBytes, t int64, v float64)
 }
@@ -67,39 +67,60 @@ func (c *jobCursor) advanceTo(t int64) []*job {
 	return c.running
 }
 
-// page is one scrape of a target.
+// page is the current scrape of a target.
 type page struct {
-	t       int64
-	app     Appender
-	exposed map[string]bool // By encoded labels.
+	t   int64
+	app Appender
+	// active has the series of this scrape and the previous one. Its keys are the arguments of add, so that the labels
+	// of a series are sorted and encoded only when it begins.
+	active map[string]*activeSeries
+	key    []byte // A buffer for add.
 }
 
-// add exposes a sample. pairs are the names and values of labels.
+type activeSeries struct {
+	labels    series.LabelBytes
+	exposedAt int64
+}
+
+// add exposes a sample. pairs are the names and values of labels. All samples of a series must have the same pairs.
 func (p *page) add(metric string, v float64, pairs ...string) {
-	ls := series.FromStrings(slices.Concat([]string{"__name__", metric}, pairs)...)
-	p.exposed[string(ls)] = true
-	p.app.Sample(ls, p.t, v)
+	p.key = append(p.key[:0], metric...)
+	for _, text := range pairs {
+		p.key = append(p.key, 0)
+		p.key = append(p.key, text...)
+	}
+	s := p.active[string(p.key)]
+	if s == nil {
+		s = &activeSeries{labels: series.FromStrings(slices.Concat([]string{"__name__", metric}, pairs)...)}
+		p.active[string(p.key)] = s
+	}
+	s.exposedAt = p.t
+	p.app.Sample(s.labels, p.t, v)
+}
+
+// markStale ends the series that this scrape has not exposed.
+func (p *page) markStale() {
+	var ended []string
+	for key, s := range p.active {
+		if s.exposedAt != p.t {
+			ended = append(ended, string(s.labels))
+			delete(p.active, key)
+		}
+	}
+	slices.Sort(ended)
+	for _, ls := range ended {
+		p.app.Sample(series.LabelBytes(ls), p.t, math.Float64frombits(value.StaleNaN))
+	}
 }
 
 // scrape calls expose for each scrape of a target in its life.
 func scrape(app Appender, life Span, rng random, expose func(*page)) {
-	var previous map[string]bool
-	for t := life.From + rng.between(0, minute); t < life.To+minute; t += minute {
-		p := &page{t: t, app: app, exposed: make(map[string]bool, len(previous))}
-		if life.contains(t) {
+	p := &page{app: app, active: map[string]*activeSeries{}}
+	for p.t = life.From + rng.between(0, minute); p.t < life.To+minute; p.t += minute {
+		if life.contains(p.t) {
 			expose(p)
 		}
-		var ended []string
-		for ls := range previous {
-			if !p.exposed[ls] {
-				ended = append(ended, ls)
-			}
-		}
-		slices.Sort(ended)
-		for _, ls := range ended {
-			app.Sample(series.LabelBytes(ls), t, math.Float64frombits(value.StaleNaN))
-		}
-		previous = p.exposed
+		p.markStale()
 	}
 }
 
