@@ -277,7 +277,7 @@ func requireSameAfterRestarts(t *testing.T, spec *Spec, db memDB, from, to, step
 		got := recordMinutes(t, NewRecorder(spec, Options{}), db.query, n, last)
 		sort.Sort(want)
 		sort.Sort(got)
-		require.Equal(t, want.String(), got.String(), "restart at minute %d", n)
+		requireSameMatrix(t, want, got, "restart at minute %d", n)
 		db.insert(got...)
 	}
 }

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"math"
+	"reflect"
 	"slices"
 	"sort"
 	"strings"
@@ -204,10 +205,20 @@ func scrapeFleet(t *testing.T, c fleet.Config, until int64) (*fleet.Fleet, memDB
 	return f, db
 }
 
+// defaultModel is shared by the tests, as a ruler's model is by its tenants.
+var defaultModel = sync.OnceValues(func() (*Model, error) { return New(DefaultConfig()) })
+
+func modelOf(cfg Config) (*Model, error) {
+	if reflect.DeepEqual(cfg, DefaultConfig()) {
+		return defaultModel()
+	}
+	return New(cfg)
+}
+
 // modelSpec returns the model with the given rule and source files.
 func modelSpec(t *testing.T, cfg Config, files ...string) *Spec {
 	t.Helper()
-	m, err := New(cfg)
+	m, err := modelOf(cfg)
 	require.NoError(t, err)
 	var overrides []*rules.Group
 	var sources [][]byte
@@ -228,6 +239,19 @@ func defaultSpec(t *testing.T, interval time.Duration) *Spec {
 	cfg := DefaultConfig()
 	cfg.Interval = interval
 	return modelSpec(t, cfg, "")
+}
+
+// requireSameMatrix compares two sorted matrices. Formatting them is slow, so it does that only if they may differ.
+func requireSameMatrix(t *testing.T, want, got promql.Matrix, msgAndArgs ...any) {
+	t.Helper()
+	samePoint := func(a, b promql.FPoint) bool { return a.T == b.T && math.Float64bits(a.F) == math.Float64bits(b.F) }
+	sameSeries := func(a, b promql.Series) bool {
+		return labels.Equal(a.Metric, b.Metric) && slices.EqualFunc(a.Floats, b.Floats, samePoint) &&
+			slices.Equal(a.Histograms, b.Histograms)
+	}
+	if !slices.EqualFunc(want, got, sameSeries) {
+		require.Equal(t, want.String(), got.String(), msgAndArgs...)
+	}
 }
 
 // outcome is what a group has recorded, and when its alerts fired.

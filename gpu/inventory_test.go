@@ -513,7 +513,7 @@ func TestRestore(t *testing.T) {
 				stored.insert(filter(want, func(p promql.FPoint) bool { return p.T < minute(from) })...)
 				wanted.insert(filter(want, func(p promql.FPoint) bool { return p.T >= minute(from) })...)
 				got.insert(record(stored, from)...)
-				require.Equal(t, wanted.matrix().String(), got.matrix().String(), "restart at minute %d", from)
+				requireSameMatrix(t, wanted.matrix(), got.matrix(), "restart at minute %d", from)
 			}
 		})
 	}
