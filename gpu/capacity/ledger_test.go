@@ -29,15 +29,15 @@ import (
 
 // store is a TSDB head with Prometheus' engine.
 type store struct {
-	t      *testing.T
-	head   *tsdb.Head
-	engine *promql.Engine
+	t       *testing.T
+	head    *tsdb.Head
+	engine  *promql.Engine
+	builder labels.ScratchBuilder
 
 	// The state of Sample.
 	app     storage.Appender // Nil if no sample is pending.
 	pending int
 	refs    map[string]storage.SeriesRef
-	builder labels.ScratchBuilder
 }
 
 func newStore(t *testing.T) *store {
@@ -65,16 +65,19 @@ func (s *store) query(ctx context.Context, q rules.Query) (promql.Matrix, error)
 }
 
 func (s *store) append(ctx context.Context, m promql.Matrix) (err error) {
-	app := s.head.Appender(ctx)
 	for _, series := range m {
+		app := s.head.Appender(ctx) // One for the whole matrix would spend its time growing a buffer.
 		ref := storage.SeriesRef(0)
 		for _, p := range series.Floats {
 			if ref, err = app.Append(ref, series.Metric, p.T, p.F); err != nil {
 				return err
 			}
 		}
+		if err := app.Commit(); err != nil {
+			return err
+		}
 	}
-	return app.Commit()
+	return nil
 }
 
 // Sample appends a simulator's sample. Call commit after the last one.

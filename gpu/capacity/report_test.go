@@ -20,6 +20,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/gpu/failure"
 	"github.com/varvedb/varve/gpu/ledger"
+	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
@@ -158,9 +159,9 @@ func TestForecastWithUnknownTime(t *testing.T) {
 }
 
 func (s *store) add(at time.Time, v float64, pairs ...string) {
-	ls := labels.FromStrings(append([]string{"__name__"}, pairs...)...)
-	series := promql.Series{Metric: ls, Floats: []promql.FPoint{{T: at.UnixMilli(), F: v}}}
-	require.NoError(s.t, s.append(s.t.Context(), promql.Matrix{series}))
+	ls := series.FromStrings(append([]string{"__name__"}, pairs...)...).Labels(&s.builder)
+	sample := promql.Series{Metric: ls, Floats: []promql.FPoint{{T: at.UnixMilli(), F: v}}}
+	require.NoError(s.t, s.append(s.t.Context(), promql.Matrix{sample}))
 }
 
 // A report on last week says which GPU to replace and when capacity runs out now, unless it is given an end.
