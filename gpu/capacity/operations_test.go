@@ -176,7 +176,11 @@ func TestRoutineOperations(t *testing.T) {
 	}
 	for _, scheduler := range []site.Scheduler{site.Kubernetes, site.Slurm} {
 		cfg := site.Config{Seed: 1, Scheduler: scheduler, Nodes: 6, From: from, To: from.AddDate(0, 0, 3)}
-		run("no operations", cfg)
+		quiet := cfg
+		if testing.Short() { // Without operations, all days are alike.
+			quiet.To = from.AddDate(0, 0, 1)
+		}
+		run("no operations", quiet)
 		cfg.Operations = site.Operations(scheduler)
 		run("all operations", cfg)
 		if testing.Short() {
