@@ -53,7 +53,7 @@ func scrape(cfg fleet.Config, replica int, from, to int64) ([]memSeries, error) 
 	if err != nil {
 		return nil, err
 	}
-	c := collector{index: map[string]int{}}
+	c := collector{index: map[string]int{}, builder: labels.NewScratchBuilder(20)}
 	for i := range fl.Targets() {
 		// Start early, so that series that end with the first scrape get their stale markers.
 		s := fl.NewScraper(&fl.Targets()[i], replica, from-2*cfg.ScrapeInterval.Milliseconds())
@@ -96,8 +96,9 @@ func cloneLabels(ls labels.Labels, i int) labels.Labels {
 
 // collector groups samples by series.
 type collector struct {
-	index  map[string]int
-	series []memSeries
+	index   map[string]int
+	series  []memSeries
+	builder labels.ScratchBuilder
 }
 
 // Sample implements fleet.Appender.
@@ -105,9 +106,8 @@ func (c *collector) Sample(ls series.LabelBytes, t int64, v float64) {
 	i, ok := c.index[string(ls)]
 	if !ok {
 		i = len(c.series)
-		builder := labels.NewScratchBuilder(20)
 		c.index[string(ls)] = i
-		c.series = append(c.series, memSeries{Labels: ls.Labels(&builder)})
+		c.series = append(c.series, memSeries{Labels: ls.Labels(&c.builder)})
 	}
 	s := &c.series[i]
 	s.Times = append(s.Times, t)
