@@ -23,6 +23,7 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/promql"
@@ -559,7 +560,7 @@ func (r *receiver) serve(req *http.Request) (*http.Response, error) {
 		return nil, req.Context().Err()
 	}
 	var alerts []struct {
-		Labels           labels.Labels
+		Labels           model.LabelSet // Each labels.Labels would allocate a symbol table.
 		StartsAt, EndsAt time.Time
 	}
 	if err := json.NewDecoder(req.Body).Decode(&alerts); err != nil {
