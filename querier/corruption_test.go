@@ -3,8 +3,7 @@ package querier_test
 import (
 	"context"
 	"fmt"
-	"os"
-	"path/filepath"
+	"path"
 	"slices"
 	"testing"
 	"time"
@@ -79,26 +78,19 @@ func TestScansDetectBitFlips(t *testing.T) {
 		t.Fatal("evaluation failed on the intact block")
 	}
 	for _, o := range append([]block.File{written[0].SeriesTable}, written[0].Data...) {
-		name := filepath.Join(s.Bucket.LocalDir, block.TenantPrefix(testTenant), o.Name)
-		intact, err := os.ReadFile(name)
-		if err != nil {
-			t.Fatal(err)
-		}
+		name := path.Join(block.TenantPrefix(testTenant), o.Name)
+		intact := s.readObject(name)
 		// Both strides are odd, so i%8 reaches every bit position.
 		for i := 0; i < len(intact); i += size(23, 5) {
 			corrupt := slices.Clone(intact)
 			corrupt[i] ^= 1 << (i % 8)
-			if err := os.WriteFile(name, corrupt, 0o666); err != nil {
-				t.Fatal(err)
-			}
+			s.writeObject(name, corrupt)
 			for k, got := range evaluate() {
 				if got != "" && got != want[k] {
 					t.Errorf("%s, byte %d of %d: got %.300s", o.Name, i, len(intact), got)
 				}
 			}
 		}
-		if err := os.WriteFile(name, intact, 0o666); err != nil {
-			t.Fatal(err)
-		}
+		s.writeObject(name, intact)
 	}
 }

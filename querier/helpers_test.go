@@ -21,6 +21,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog/catalogtest"
+	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/leaks"
 	"github.com/varvedb/varve/querier"
 	"github.com/varvedb/varve/querier/internal/queriertest"
@@ -120,6 +121,20 @@ func (s *server) compacted(replicaLabels []string, resolution time.Duration) []*
 	view, err := s.Store.View(s.T.Context(), testTenant)
 	require.NoError(s.T, err)
 	return catalogtest.Current(view.Periods(replicaLabels), resolution)
+}
+
+// readObject returns the content of a small object in the bucket.
+func (s *server) readObject(name string) []byte {
+	s.T.Helper()
+	content, err := bucket.ReadObject(s.T.Context(), s.Bucket, name, 1<<20)
+	require.NoError(s.T, err)
+	return content
+}
+
+// writeObject replaces an object in the bucket.
+func (s *server) writeObject(name string, content []byte) {
+	s.T.Helper()
+	require.NoError(s.T, bucket.WriteObject(s.T.Context(), s.Bucket, name, content))
 }
 
 // DeleteObject deletes one object of the block that was uploaded from dir, leaving its manifest in place. It returns

@@ -5,9 +5,7 @@ import (
 	"math/rand/v2"
 	"net/http"
 	"net/url"
-	"os"
 	"path"
-	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -351,15 +349,14 @@ func TestRetentionErasesProjections(t *testing.T) {
 func TestCorruptProjection(t *testing.T) {
 	s := newProjectedServer(t)
 	want := s.check("x + y")
-	name := filepath.Join(s.Bucket.LocalDir, path.Join(block.TenantPrefix(testTenant), s.days[1].Projections()[0].Name))
-	intact, err := os.ReadFile(name)
-	require.NoError(t, err)
+	name := path.Join(block.TenantPrefix(testTenant), s.days[1].Projections()[0].Name)
+	intact := s.readObject(name)
 	unreadable := func() float64 { return counterValue(t, s.Registry, "varve_query_unreadable_projections_total", "") }
 	noticed := 0
 	for i := len(intact) - 1; i >= 0; i -= len(intact) / size(12, 200) {
 		corrupt := append([]byte(nil), intact...)
 		corrupt[i] ^= 1 << (i % 8)
-		require.NoError(t, os.WriteFile(name, corrupt, 0o666))
+		s.writeObject(name, corrupt)
 		s.setRetention(400) // empties the caches
 		require.Equal(t, want, s.check("x + y"), "byte %d", i)
 		if unreadable() > 0 {
@@ -369,7 +366,7 @@ func TestCorruptProjection(t *testing.T) {
 	// A flip goes unnoticed if the query does not read that byte. The bound is loose: at least 12 bytes are flipped.
 	require.Greater(t, noticed, 5)
 
-	require.NoError(t, os.Remove(name))
+	require.NoError(t, s.Bucket.Delete(t.Context(), name))
 	s.setRetention(400)
 	require.Equal(t, want, s.check("x + y"))
 	analyzed := s.explainPanel("sum(x)", "analyze", "true")

@@ -8,8 +8,6 @@ import (
 	"maps"
 	"net/http"
 	"net/url"
-	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -304,13 +302,11 @@ func TestCorruptionErrorNamesObject(t *testing.T) {
 	all := s.compacted(nil, 0)
 	require.Len(t, all, 1)
 	object := all[0].Objects(testTenant)[1] // The first data file, after the series table.
-	name := filepath.Join(s.Bucket.LocalDir, object)
-	content, err := os.ReadFile(name)
-	require.NoError(t, err)
+	content := s.readObject(object)
 	for i := range len(content) / 2 {
 		content[i] ^= 0xff
 	}
-	require.NoError(t, os.WriteFile(name, content, 0o666))
+	s.writeObject(object, content)
 	for _, path := range []string{
 		"/query?query=sum_over_time(x[1h])&time=" + queriertest.Seconds(base+hour),
 		"/query_range?" + queriertest.RangeParams(base, base+hour, "query", "x", "step", "60").Encode(),

@@ -1,4 +1,4 @@
-// Package queriertest runs a querier and its HTTP API over a TSDB and a filesystem bucket, for use in tests.
+// Package queriertest runs a querier and its HTTP API over a TSDB and an in-memory bucket, for use in tests.
 package queriertest
 
 import (
@@ -23,10 +23,10 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/stretchr/testify/require"
+	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/blocks/build/buildtest"
 	"github.com/varvedb/varve/blocks/catalog"
-	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/pkg/auth/authtest"
 	"github.com/varvedb/varve/pkg/bucket"
@@ -59,14 +59,13 @@ type Server struct {
 func NewServer(t testing.TB, configure func(*querier.Config, *querier.Options)) *Server {
 	t.Helper()
 	s := &Server{T: t, Registry: prometheus.NewRegistry()}
-	var err error
-	s.Bucket, err = bucket.OpenDir(t.TempDir())
-	require.NoError(t, err)
-	s.Objects.Dir = scan.Dir(s.Bucket.LocalDir)
+	s.Bucket = &bucket.Client{Bucket: objstore.NewInMemBucket()}
+	s.Objects.bucket = s.Bucket
 	cfg := store.DefaultConfig()
 	cfg.SyncInterval = time.Hour // tests sync explicitly
 	cfg.MaxBlockListAge = 24 * time.Hour
 	opts := store.Options{Catalog: catalog.New(s.Bucket), Objects: &s.Objects, Registerer: s.Registry}
+	var err error
 	s.Store, err = store.Open(cfg, opts)
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, s.Store.Close()) })

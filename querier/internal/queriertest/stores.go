@@ -17,8 +17,8 @@ import (
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/util/annotations"
 	"github.com/stretchr/testify/require"
+	"github.com/thanos-io/objstore"
 
-	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/blocks/versions"
@@ -182,9 +182,9 @@ func (UnavailableBucket) View(context.Context, string) (store.View, error) {
 	return store.View{}, series.Errorf(series.Unavailable, "the bucket is down")
 }
 
-// Objects reads the objects of a filesystem bucket and counts how often they are opened.
+// Objects is a scan.ObjectReader without a cache. It counts how often objects are opened.
 type Objects struct {
-	scan.Dir
+	bucket objstore.BucketReader
 	Opens  atomic.Int64
 	opened sync.Map // by name
 }
@@ -196,9 +196,31 @@ func (o *Objects) WasOpened(name string) bool {
 }
 
 // At opens an object.
-func (o *Objects) At(ctx context.Context, name string, size int64) io.ReaderAt {
+func (o *Objects) At(ctx context.Context, name string, _ int64) io.ReaderAt {
 	o.Opens.Add(1)
 	o.opened.Store(name, true)
-	// A scan.Dir uses only the base name of an object, so it must point to the object's own directory.
-	return scan.Dir(filepath.Join(string(o.Dir), filepath.Dir(name))).At(ctx, name, size)
+	return object{ctx: ctx, bucket: o.bucket, name: name}
+}
+
+// Prefetch does nothing.
+func (*Objects) Prefetch(context.Context, string, int64, int64, int64) error { return nil }
+
+// Evict does nothing.
+func (*Objects) Evict(string, int64) {}
+
+// object asks the bucket on each read, so it notices when a test deletes or corrupts the object.
+type object struct {
+	ctx    context.Context
+	bucket objstore.BucketReader
+	name   string
+}
+
+func (o object) ReadAt(p []byte, offset int64) (int, error) {
+	const toEnd = -1 // The bucket rejects a length of 0, and p may be empty.
+	r, err := o.bucket.GetRange(o.ctx, o.name, offset, toEnd)
+	if err != nil {
+		return 0, fmt.Errorf("read %s: %w", o.name, err)
+	}
+	defer r.Close()
+	return io.ReadFull(r, p)
 }
