@@ -22,6 +22,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/tsdb/tsdbutil"
 	"github.com/stretchr/testify/require"
+	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build/buildtest"
@@ -65,6 +66,11 @@ type fixture struct {
 }
 
 func newFixture(t *testing.T) *fixture {
+	return newFixtureWithBucket(t, &bucket.Client{Bucket: objstore.NewInMemBucket()})
+}
+
+// newFixtureInDir uses a filesystem bucket, whose files an export reads in place.
+func newFixtureInDir(t *testing.T) *fixture {
 	bkt, err := bucket.OpenDir(t.TempDir())
 	require.NoError(t, err)
 	return newFixtureWithBucket(t, bkt)
@@ -241,7 +247,7 @@ func withDedup(c *Config) { c.ReplicaLabels = []string{"replica"} }
 
 // The export matches the ingested samples both before and after compaction.
 func TestExportTSDB(t *testing.T) {
-	f := newFixture(t)
+	f := newFixtureInDir(t)
 	require.Equal(t, f.ingested, f.export(nil))
 	deduplicated := f.export(withDedup)
 	for _, gpu := range []string{"n0", "n2"} {
@@ -368,7 +374,7 @@ func (w interruptingWriter) commit() error {
 
 // A corrupt day is reported and does not prevent the export of other days.
 func TestExportCorruptBlock(t *testing.T) {
-	f := newFixture(t)
+	f := newFixtureInDir(t)
 	f.compact()
 	all, err := catalogtest.Raw(t.Context(), f.bucket, testTenant)
 	require.NoError(t, err)

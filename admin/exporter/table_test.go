@@ -112,7 +112,7 @@ func selecting(selectors ...string) func(*Config) {
 }
 
 func TestTableOfSamples(t *testing.T) {
-	f := newFixture(t)
+	f := newFixtureInDir(t)
 	want := f.export(withDedup)
 	columns, rows := f.table(0, nil)
 	require.Equal(t, []string{"time", "metric", "value", "histogram", "Hostname", "k8s.node"}, columns)
@@ -281,7 +281,7 @@ func TestTableColumnsDifferInMoreThanCase(t *testing.T) {
 }
 
 func TestTableCorruptBlock(t *testing.T) {
-	f := newFixture(t)
+	f := newFixtureInDir(t)
 	all, err := catalogtest.Raw(t.Context(), f.bucket, testTenant)
 	require.NoError(t, err)
 	name := filepath.Join(f.bucket.LocalDir, block.TenantPrefix(testTenant), all[len(all)-1].Data[0].Name)
