@@ -7,6 +7,8 @@ import (
 
 	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
 
 // exporter describes what a node sends in [from, to), in ms after midnight.
@@ -46,6 +48,11 @@ func TestProjectionsOfMixedExporters(t *testing.T) {
 	butMidnight := []string{projectedRead(2*hour, day-2*hour), projectedRead(day+2*hour, last)}
 	// A step at midnight needs the projections of both adjacent days, so the second day takes both its midnights along.
 	butSecondDay := []string{projectedRead(2*hour, day-2*hour), projectedRead(2*day+2*hour, last)}
+	otherNodes := blocktest.Write(t, func(app storage.AppenderV2) {
+		for node := 1; node < 8; node++ {
+			exporter{0, threeDays, util, []string{"Hostname", fmt.Sprint("n", node)}}.appendTo(t, app, node)
+		}
+	})
 	for _, c := range []struct {
 		name           string
 		node           []exporter
@@ -80,11 +87,7 @@ func TestProjectionsOfMixedExporters(t *testing.T) {
 					e.appendTo(t, app, 0)
 				}
 			})
-			s.Upload(func(app storage.AppenderV2) {
-				for node := 1; node < 8; node++ {
-					exporter{0, threeDays, util, []string{"Hostname", fmt.Sprint("n", node)}}.appendTo(t, app, node)
-				}
-			})
+			s.UploadDir(otherNodes)
 			s.settle()
 			for _, template := range []string{
 				`sum(UTIL)`, `sum without (UUID) (UTIL)`, `sum(UTIL + TOTAL)`, `topk(3, UTIL)`, `max by (UUID) (RATIO)`,
@@ -93,10 +96,12 @@ func TestProjectionsOfMixedExporters(t *testing.T) {
 				`sum by (node) (label_replace(UTIL, "node", "$1", "HOST", "(.*)"))`,
 			} {
 				reads := c.unnamed
+				hosts := []string{"Hostname"}
 				if strings.Contains(template, "HOST") {
 					reads = c.named
+					hosts = append(hosts, "hostname")
 				}
-				for _, host := range []string{"Hostname", "hostname"} {
+				for _, host := range hosts {
 					expand := strings.NewReplacer("HOST", host, "UTIL", util, "RATIO", utilRatio, "TOTAL", fbTotal)
 					query := expand.Replace(template)
 					// The reference result comes from raw samples.
