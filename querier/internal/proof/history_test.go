@@ -281,7 +281,7 @@ func (h *history) addNode(inc incident, at int) {
 		var all [][]sample
 		for gpu := range 2 {
 			for _, replica := range []string{"a", "b"} {
-				ls := labels.FromStrings(
+				ls := queriertest.Labels(
 					"__name__", metric, "cluster", "c", h.nodeLabel, fmt.Sprint("n", h.nodes), "gpu", fmt.Sprint(gpu),
 					"incident", inc.name, "minute", fmt.Sprint(at), h.replicaLabel, replica,
 					"padding", strings.Repeat("x", 1+h.padding),
