@@ -27,6 +27,7 @@ import (
 	"github.com/varvedb/varve/pkg/promparser"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/series/seriestest"
 	"github.com/varvedb/varve/simulator/fleet"
 )
 
@@ -34,7 +35,7 @@ import (
 var origin = time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
 
 var (
-	testSymbols = labels.NewSymbolTable() // One per series would take gigabytes.
+	testSymbols = seriestest.NewSharedSymbolTable() // One per series would take gigabytes.
 	testEngine  = promql.NewEngine(promql.EngineOpts{MaxSamples: math.MaxInt32, Timeout: time.Hour})
 	testNeeds   sync.Map // Caches needsOf.
 )

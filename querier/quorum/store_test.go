@@ -22,6 +22,7 @@ import (
 	"github.com/varvedb/varve/blocks/versions"
 	"github.com/varvedb/varve/pkg/leaks"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/series/seriestest"
 	"github.com/varvedb/varve/pkg/slots"
 )
 
@@ -41,13 +42,13 @@ type fakeIngester struct {
 	versions    versions.Log
 }
 
+var testSymbols = seriestest.NewSharedSymbolTable()
+
 func (f *fakeIngester) parse(text string) labels.Labels {
 	var name, node, gpu string
 	_, _ = fmt.Sscanf(text, "%s %s %s", &name, &node, &gpu)
-	return source.BuildLabels([]labels.Label{
-		{Name: "__name__", Value: name}, {Name: "cluster", Value: "c"},
-		{Name: "gpu", Value: gpu}, {Name: "node", Value: node},
-	})
+	b := labels.NewBuilderWithSymbolTable(testSymbols)
+	return b.Set("__name__", name).Set("cluster", "c").Set("gpu", gpu).Set("node", node).Labels()
 }
 
 // startCall injects the faults that are not in the middle of a stream.

@@ -14,6 +14,8 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/tsdb/chunks"
 	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/pkg/series/seriestest"
 )
 
 // Tenant is the tenant that holds the test data.
@@ -61,7 +63,7 @@ func Fill(t testing.TB, db *tsdb.DB, f func(storage.AppenderV2)) {
 	require.NoError(t, app.Commit())
 }
 
-var symbols = labels.NewSymbolTable()
+var symbols = seriestest.NewSharedSymbolTable()
 
 // Labels is like labels.FromStrings, which allocates a large symbol table on each call and is too slow for loops.
 func Labels(pairs ...string) labels.Labels {
