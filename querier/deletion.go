@@ -356,6 +356,7 @@ func (s *survey) readBlock(
 // readRaw calls add for each series of set that has samples.
 func (s *survey) readRaw(ctx context.Context, set *merge.Set, add func(ls labels.Labels, first, last int64)) error {
 	var it chunkenc.Iterator
+	var builder source.LabelsBuilder
 	all := set.Read(ctx, source.IDRange{})
 	for {
 		next, err := all.Next()
@@ -380,7 +381,7 @@ func (s *survey) readRaw(ctx context.Context, set *merge.Set, add func(ls labels
 			for kind := it.Seek(max(first, s.last)); kind != chunkenc.ValNone; kind = it.Next() {
 				last = it.AtT()
 			}
-			add(source.BuildLabels(next.Labels.List(nil)), first, last)
+			add(builder.Build(next.Labels.List(nil)), first, last)
 		}
 		if err := it.Err(); err != nil {
 			return err

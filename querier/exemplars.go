@@ -68,12 +68,13 @@ func (q exemplarQuerier) selectTenant(start, end int64, selectors []tenantSelect
 	// Without their replica labels, the series of HA replicas are equal, so Select merges their exemplars.
 	// As in a query, a replica label is kept if a matcher requires it.
 	replicaLabels := plan.Select(slices.Concat(all...), plan.Usage{}, s.replicaLabels(ctx)).ReplicaLabels
+	var builder source.LabelsBuilder
 	for i, r := range results {
 		deduplicated := labels.NewBuilder(r.SeriesLabels).Del(replicaLabels...).Labels()
 		ls := stream.FromLabels(deduplicated)
 		// expose adds the tenant label if the request is for several tenants.
 		exposed := selectors[0].expose(ls.List(nil))
-		results[i].SeriesLabels = source.BuildLabels(exposed)
+		results[i].SeriesLabels = builder.Build(exposed)
 	}
 	return results, err
 }

@@ -45,8 +45,15 @@ type adapter struct {
 	mint, maxt int64
 	pins       pins // Makes all selects read the same version of a tenant's catalog.
 
-	mu     sync.Mutex // Guards opened.
-	opened []*selected
+	mu      sync.Mutex // Guards the fields below.
+	opened  []*selected
+	builder source.LabelsBuilder // Shared by all selects, of which a request can have thousands.
+}
+
+func (a *adapter) buildLabels(list []labels.Label) labels.Labels {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return a.builder.Build(list)
 }
 
 func (a *adapter) Close() error {
@@ -88,7 +95,7 @@ func (a *adapter) Select(
 		a.stores.recordRead(ctx, matchers)
 	}
 
-	list := &seriesList{ctx: ctx}
+	list := &seriesList{ctx: ctx, buildLabels: a.buildLabels}
 	for _, s := range selectTenants(ctx, matchers) {
 		if err := a.selectTenant(s, r, a.usageOf(ctx, matchers), limit, list); err != nil {
 			return storage.ErrSeriesSet(iterationError(ctx, err))
@@ -177,7 +184,9 @@ func (a *adapter) keepOpen(ctx context.Context, r read) (*selected, error) {
 
 // seriesList implements storage.SeriesSet.
 type seriesList struct {
-	ctx    context.Context
+	ctx         context.Context
+	buildLabels func([]labels.Label) labels.Labels
+
 	series []*storedSeries
 	next   int
 	annos  annotations.Annotations
@@ -231,11 +240,11 @@ func (l *seriesList) add(s tenantSelector, sel *selected, maxSeries int) error {
 		}
 
 		list = s.expose(merged.Labels.List(list))
-		stored := &storedSeries{labels: source.BuildLabels(list), list: l, set: sel.Set}
+		stored := &storedSeries{labels: l.buildLabels(list), list: l, set: sel.Set}
 		if !isLookup {
 			stored.copies = slices.Clone(merged.Copies)
 		}
-		// BuildLabels shares strings among series through a symbol table. A quarter is a rough guess at what is new.
+		// The series share strings through a symbol table. A quarter is a rough guess at what is new.
 		size := storedSeriesBytes + budget.LabelsSize(stored.labels)/4 + copyBytes*len(stored.copies)
 		reserveErr := memory.Reserve(int64(size))
 		preloadErr := l.preload(stored)

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"encoding/binary"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"unsafe"
 
@@ -177,30 +176,24 @@ func (n Name) AppendLabelBytes(dst []byte) []byte {
 	return append(dst, n.Set.key.after...)
 }
 
-// builder builds label sets that share a symbol table.
-// Such tables exist because Varve is built with Prometheus' dedupelabels tag.
-type builder struct {
-	labels.ScratchBuilder
-	bytes int // An upper bound on the size of the table.
+// LabelsBuilder builds label sets that share a symbol table, whereas labels.New allocates one for each, at the cost of
+// building 20 sets. The zero value is ready to use, and has no table yet. It is not safe for concurrent use.
+//
+// Requests must not share a table. With Prometheus' dedupelabels tag, a labels.Builder writes to the table of the set
+// that it modifies, and reads part of it without the lock. So the engine's label_replace would race with a request that
+// makes the table grow.
+type LabelsBuilder struct {
+	scratch *labels.ScratchBuilder
 }
 
-var builders = sync.Pool{New: func() any { return &builder{ScratchBuilder: labels.NewScratchBuilder(32)} }}
-
-// maxBuilderBytes bounds the symbol table of a pooled builder, which never shrinks.
-const maxBuilderBytes = 4 << 20
-
-// BuildLabels converts labels that are sorted by name. Unlike labels.New, it rarely allocates a symbol table, which
-// costs as much as building 20 label sets.
-func BuildLabels(list []labels.Label) labels.Labels {
-	b := builders.Get().(*builder)
-	b.Reset()
+// Build converts labels that are sorted by name.
+func (b *LabelsBuilder) Build(list []labels.Label) labels.Labels {
+	if b.scratch == nil {
+		b.scratch = new(labels.NewScratchBuilder(len(list)))
+	}
+	b.scratch.Reset()
 	for _, l := range list {
-		b.Add(l.Name, l.Value)
-		b.bytes += len(l.Name) + len(l.Value)
+		b.scratch.Add(l.Name, l.Value)
 	}
-	ls := b.Labels()
-	if b.bytes < maxBuilderBytes {
-		builders.Put(b)
-	}
-	return ls
+	return b.scratch.Labels()
 }

@@ -32,11 +32,12 @@ func TestNameMatchesLabels(t *testing.T) {
 		}
 		all = append(all, b.Labels())
 	}
+	var builder LabelsBuilder
 	parse := func(ls labels.Labels) Name { return ParseName(series.AppendLabels(nil, ls)) }
 	for _, ls := range all {
 		n := parse(ls)
 		require.Equal(t, series.AppendLabels(nil, ls), n.AppendLabelBytes(nil))
-		require.True(t, labels.Equal(labels.NewBuilder(ls).Del("__name__").Labels(), BuildLabels(n.Set.Append(nil))))
+		require.True(t, labels.Equal(labels.NewBuilder(ls).Del("__name__").Labels(), builder.Build(n.Set.Append(nil))))
 		for _, name := range append(names, "absent") {
 			require.Equal(t, ls.Get(name), n.Get(name))
 		}

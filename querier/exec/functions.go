@@ -323,16 +323,17 @@ func (n *node) absent(in stream.Stream) (value, error) {
 	if err != nil {
 		return value{}, err
 	}
-	ls := plan.AbsentLabels(n.Expr.(*parser.Call))
+	ls := stream.FromLabels(plan.AbsentLabels(n.Expr.(*parser.Call)))
+	has := func(name string) bool { return ls.Get(name) != "" }
 	fill := func(_ int, out *stream.Series) {
-		out.Labels = stream.FromLabels(ls)
+		out.Labels = ls
 		for step := range n.Steps.Len() {
 			if t := w.find(step); t == nil || t.n == 0 {
 				out.Points = append(out.Points, stream.Point{Step: step, V: 1})
 			}
 		}
 	}
-	return value{Stream: generated(stream.Schema{Has: ls.Has}, 1, fill, nil)}, nil
+	return value{Stream: generated(stream.Schema{Has: has}, 1, fill, nil)}, nil
 }
 
 // sort orders the series of a single step. At several steps it has no effect.

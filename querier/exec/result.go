@@ -165,6 +165,7 @@ func (n *node) collect(v value, steps plan.Steps, order seriesOrder) (promql.Mat
 	parts := make([][]rankedSeries, v.Parts)
 	err := n.drain(v.Stream, func(part int, m *meter) func(*stream.Series) error {
 		var list []labels.Label
+		var builder source.LabelsBuilder
 		return func(s *stream.Series) error {
 			out := rankedSeries{Series: promql.Series{Metric: labels.EmptyLabels()}}
 			if order == byRank {
@@ -172,7 +173,7 @@ func (n *node) collect(v value, steps plan.Steps, order seriesOrder) (promql.Mat
 			}
 			list = s.Labels.List(list)
 			if len(list) > 0 {
-				out.Metric = source.BuildLabels(list)
+				out.Metric = builder.Build(list)
 			}
 			if len(s.Points) > 0 {
 				out.Floats = make([]promql.FPoint, len(s.Points))

@@ -403,6 +403,5 @@ func AbsentLabels(call *parser.Call) labels.Labels {
 			list = append(list, labels.Label{Name: m.Name, Value: m.Value})
 		}
 	}
-	slices.SortFunc(list, func(a, b labels.Label) int { return strings.Compare(a.Name, b.Name) })
-	return source.BuildLabels(list)
+	return labels.New(list...)
 }

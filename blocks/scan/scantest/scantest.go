@@ -28,6 +28,7 @@ func Select(ctx context.Context, src source.Source, req source.Request) (all []s
 		return nil, err
 	}
 	defer sel.Close()
+	var builder source.LabelsBuilder
 	join := source.NewJoin(sel.Streams(ctx, source.IDRange{}))
 	for join.Next() {
 		var chunks []replicas.Chunk
@@ -47,7 +48,7 @@ func Select(ctx context.Context, src source.Source, req source.Request) (all []s
 		list := first.Table.Append([]labels.Label{{Name: model.MetricNameLabel, Value: join.Metric}}, first.Row)
 		slices.SortFunc(list, func(a, b labels.Label) int { return cmp.Compare(a.Name, b.Name) })
 		loaded := replicas.Merge(chunks, req.Start, req.End)
-		all = append(all, &storage.SeriesEntry{Lset: source.BuildLabels(list), SampleIteratorFn: loaded.Iterator})
+		all = append(all, &storage.SeriesEntry{Lset: builder.Build(list), SampleIteratorFn: loaded.Iterator})
 	}
 	if err := join.Err(); err != nil {
 		return all, err
