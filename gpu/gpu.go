@@ -92,7 +92,7 @@ func New(cfg Config) (*Model, error) {
 				r.BuiltIn = true
 				if r.Alerting {
 					url := runbook + strings.ToLower(r.Name)
-					r.Annotations = labels.NewBuilder(r.Annotations).Set("runbook_url", url).Labels()
+					r.Annotations = rules.WithLabel(r.Annotations, "runbook_url", url)
 				}
 				// The model's series have a sample at every step, so they need no lookback. With one, a series that
 				// has ended without a stale marker would still count.

@@ -282,7 +282,7 @@ func TestPorts(t *testing.T) {
 			assert.Equal(t, c.spans, o.spans(c.expr))
 			for _, f := range o.firings {
 				assert.Equal(t, `{cluster="c", device="a", node="n1", port="1", rack="r1"}`,
-					labels.NewBuilder(f.Labels).Del("alertname", "severity", "kind").Labels().String())
+					rules.WithoutLabels(f.Labels, "alertname", "severity", "kind").String())
 			}
 
 			// Another ruler continues with the same results.

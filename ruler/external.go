@@ -90,7 +90,7 @@ func externalAlerts(firing promql.Matrix, status tenantStatus, replicaLabels []s
 			unevaluated[rule.Name] = true
 		}
 		for _, a := range rule.Alerts {
-			own[deduplicate(a.Labels).String()] = true
+			own[rules.WithoutLabels(a.Labels, replicaLabels...).String()] = true
 		}
 	}
 

@@ -6,7 +6,6 @@ import (
 	"sync"
 	"time"
 
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/util/strutil"
 
 	"github.com/varvedb/varve/pkg/rules"
@@ -132,9 +131,8 @@ func (r *runner) notifications() (list []notification) {
 
 // notification converts an alert. Its EndsAt is zero while it fires.
 func (r *runner) notification(rule *rules.Rule, a *rules.Alert) notification {
-	b := labels.NewBuilder(a.Labels).Set(tenantLabel, r.ruler.cfg.tenantLabelValue(r.tenant))
 	n := notification{
-		Labels:       b.Labels(),
+		Labels:       rules.WithLabel(a.Labels, tenantLabel, r.ruler.cfg.tenantLabelValue(r.tenant)),
 		Annotations:  a.Annotations,
 		StartsAt:     time.UnixMilli(a.FiredAt),
 		GeneratorURL: r.link(rule, a),

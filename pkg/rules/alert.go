@@ -257,16 +257,18 @@ func (e *Evaluator) resolve(s *State, a *Alert, t int64) {
 
 // alertSeries returns the samples of ALERTS and ALERTS_FOR_STATE at step t.
 func alertSeries(alerts map[uint64]*Alert, t int64) (m promql.Matrix) {
-	var b labels.Builder // NewBuilder would allocate a symbol table.
 	for _, a := range alerts {
 		if a.ResolvedAt != 0 {
 			continue
 		}
-		b.Reset(a.Labels)
-		b.Set(model.MetricNameLabel, "ALERTS_FOR_STATE")
-		m = append(m, promql.Series{Metric: b.Labels(), Floats: []promql.FPoint{{T: t, F: float64(a.ActiveAt / 1000)}}})
-		b.Set(model.MetricNameLabel, "ALERTS").Set("alertstate", a.State())
-		m = append(m, promql.Series{Metric: b.Labels(), Floats: []promql.FPoint{{T: t, F: 1}}})
+		ls := a.Labels.Map()
+		ls[model.MetricNameLabel] = "ALERTS_FOR_STATE"
+		activeAt := float64(a.ActiveAt / 1000)
+		m = append(m, promql.Series{Metric: LabelsFromMap(ls), Floats: []promql.FPoint{{T: t, F: activeAt}}})
+
+		ls[model.MetricNameLabel] = "ALERTS"
+		ls["alertstate"] = a.State()
+		m = append(m, promql.Series{Metric: LabelsFromMap(ls), Floats: []promql.FPoint{{T: t, F: 1}}})
 	}
 	return m
 }

@@ -2,6 +2,7 @@ package rules
 
 import (
 	"encoding/json"
+	"maps"
 	"sync"
 
 	"github.com/prometheus/prometheus/model/labels"
@@ -13,7 +14,10 @@ const maxSharedSymbols = 1000
 
 var symbolTables = sync.Pool{New: func() any { return labels.NewSymbolTable() }}
 
-// LabelsFromMap is like labels.FromMap, for one of many label sets.
+// LabelsFromMap is like labels.FromMap, for one of many label sets, such as those of rules and alerts.
+//
+// Modify the result with WithLabel or WithoutLabels. A labels.Builder would use its symbol table while another
+// goroutine adds to that, which is a data race.
 func LabelsFromMap(m map[string]string) labels.Labels {
 	table := symbolTables.Get().(*labels.SymbolTable)
 	b := labels.NewScratchBuilderWithSymbolTable(table, len(m))
@@ -26,6 +30,23 @@ func LabelsFromMap(m map[string]string) labels.Labels {
 		symbolTables.Put(table)
 	}
 	return ls
+}
+
+// WithLabel returns a copy of ls in which a label is set. As a labels.Builder does, it omits labels with empty values.
+func WithLabel(ls labels.Labels, name, value string) labels.Labels {
+	m := ls.Map()
+	m[name] = value
+	maps.DeleteFunc(m, func(_, value string) bool { return value == "" })
+	return LabelsFromMap(m)
+}
+
+// WithoutLabels returns a copy of ls that lacks the named labels.
+func WithoutLabels(ls labels.Labels, names ...string) labels.Labels {
+	m := ls.Map()
+	for _, name := range names {
+		delete(m, name)
+	}
+	return LabelsFromMap(m)
 }
 
 // copyLabels returns ls in the symbol table of b. Keeping ls itself would retain its table, which may hold any amount

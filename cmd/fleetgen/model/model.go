@@ -7,7 +7,6 @@ import (
 	"math"
 	"time"
 
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/storage"
@@ -82,11 +81,12 @@ func replay(ctx context.Context, p demo.Phase, stored storage.Queryable, store d
 
 // firing returns the series that a ruler would have written while an alert fired, up to the given end.
 func firing(a rules.Alert, end time.Time) promql.Matrix {
-	state := labels.NewBuilder(a.Labels).Set("__name__", "ALERTS").Set("alertstate", "firing")
-	start := labels.NewBuilder(a.Labels).Set("__name__", "ALERTS_FOR_STATE")
+	state := rules.WithLabel(a.Labels, "__name__", "ALERTS")
+	state = rules.WithLabel(state, "alertstate", "firing")
+	start := rules.WithLabel(a.Labels, "__name__", "ALERTS_FOR_STATE")
 	return promql.Matrix{
-		{Metric: state.Labels(), Floats: whileFiring(a, end, 1)},
-		{Metric: start.Labels(), Floats: whileFiring(a, end, float64(a.ActiveAt/1000))},
+		{Metric: state, Floats: whileFiring(a, end, 1)},
+		{Metric: start, Floats: whileFiring(a, end, float64(a.ActiveAt/1000))},
 	}
 }
 

@@ -205,7 +205,7 @@ func (a *Alert) printFirings(w io.Writer, n int) {
 		if f.Ongoing {
 			length += ", ongoing"
 		}
-		ls := labels.NewBuilder(f.Labels).Del(model.AlertNameLabel).Labels()
+		ls := rules.WithoutLabels(f.Labels, model.AlertNameLabel)
 		fmt.Fprintf(w, "  %s\t%s\t%s\n", f.Start.Format(timeFormat), length, ls)
 	}
 	if more := len(a.Firings) - n; more > 0 {
