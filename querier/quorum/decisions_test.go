@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus/testutil"
@@ -61,6 +62,7 @@ func TestSlowIngesterIsNotAwaitedAgainUntilItRecovers(t *testing.T) {
 			fx.addSeries("m node-1 0", []point{{1, 7}}, 1, 2)
 			fx.addSeries("m node-2 0", []point{{1, 7}}, 1, 2)
 			isAwaited := func(delay time.Duration, hangAfter int) bool {
+				synctest.Wait() // The call that the last query abandoned also reads the view.
 				hang := make(chan struct{})
 				fx.view.Members[0].Ingester = &fakeIngester{series: fx.fakes[0].series, hang: hang, hangAfter: hangAfter}
 				timer := time.AfterFunc(delay, func() { close(hang) })
