@@ -239,6 +239,12 @@ func TestRemoteReadSlowClient(t *testing.T) {
 	})
 	queriertest.Fill(t, s.Ingester.DB, manySeries)
 	stalled := &slowClient{read: func(c *slowClient) error {
+		// On a busy machine, time can run out before the first frame. The error then gets the whole WriteTimeout, but it
+		// would fit into a socket's buffer.
+		if c.code == http.StatusServiceUnavailable {
+			return nil
+		}
+		require.Less(t, time.Until(c.deadline), time.Minute, "the deadline ignores the end of the request")
 		timer := time.NewTimer(time.Until(c.deadline))
 		defer timer.Stop()
 		<-timer.C
