@@ -329,9 +329,12 @@ func TestIntermediateResultsHaveABudget(t *testing.T) {
 // Each query would run for many minutes.
 func TestTimeoutInterruptsEvaluation(t *testing.T) {
 	s := queriertest.NewServer(t, nil)
+	const fallback = "info(" + endlessQuery + ")" // Prometheus' engine evaluates info together with its operand.
+	require.Contains(t, s.Get("/api/v1/explain", url.Values{"query": {fallback}}).Body, "fallback")
 	for name, query := range map[string]string{
 		"range function": endlessQuery,
-		"fallback":       "max_over_time(quantile_over_time(time() % 1, vector(time())[1d:1s])[1d:1s])",
+		"step parameter": "max_over_time(quantile_over_time(time() % 1, vector(time())[1d:1s])[1d:1s])",
+		"fallback":       fallback,
 		"many operators": "max_over_time(" + strings.Repeat("days_in_month(", 1000) + "vector(time())" +
 			strings.Repeat(")", 1000) + "[100d:1s])",
 	} {
