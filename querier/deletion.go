@@ -353,12 +353,19 @@ func (s *survey) readBlock(
 	return s.readRaw(ctx, merge.AsStored(selection, req.Start, req.End, nil), add)
 }
 
+// seriesPerSymbolTable bounds the label strings that a survey holds. A table keeps those of all series built with it,
+// and a survey has no memory budget.
+const seriesPerSymbolTable = 10_000
+
 // readRaw calls add for each series of set that has samples.
 func (s *survey) readRaw(ctx context.Context, set *merge.Set, add func(ls labels.Labels, first, last int64)) error {
 	var it chunkenc.Iterator
 	var builder source.LabelsBuilder
 	all := set.Read(ctx, source.IDRange{})
-	for {
+	for n := 1; ; n++ {
+		if n%seriesPerSymbolTable == 0 {
+			builder = source.LabelsBuilder{}
+		}
 		next, err := all.Next()
 		if err != nil {
 			return err
