@@ -212,16 +212,16 @@ func (f *File) pageLocations(r io.ReaderAt, group, column int) ([]format.PageLoc
 		return *cached, nil
 	}
 
-	chunk := &f.file.Metadata().RowGroups[group].Columns[column]
-	b := make([]byte, chunk.OffsetIndexLength)
-	if n, err := r.ReadAt(b, chunk.OffsetIndexOffset); n < len(b) {
-		return nil, fmt.Errorf("read %d bytes at offset %d: %w", len(b), chunk.OffsetIndexOffset, err)
+	chunk := f.footer.chunk(group, column)
+	b := make([]byte, chunk.offsetIndexSize)
+	if n, err := r.ReadAt(b, chunk.offsetIndexStart); n < len(b) {
+		return nil, fmt.Errorf("read %d bytes at offset %d: %w", len(b), chunk.offsetIndexStart, err)
 	}
 	var index format.OffsetIndex
 	if err := thrift.Unmarshal(new(thrift.CompactProtocol), b, &index); err != nil {
 		return nil, fmt.Errorf("decode offset index: %w", err)
 	}
-	if err := checkPages(index.PageLocations, &chunk.MetaData, f.file.Size()); err != nil {
+	if err := checkPages(index.PageLocations, chunk, f.footer.fileSize); err != nil {
 		return nil, err
 	}
 	pages := []format.PageLocation(index.PageLocations)
@@ -231,8 +231,8 @@ func (f *File) pageLocations(r io.ReaderAt, group, column int) ([]format.PageLoc
 
 // checkPages verifies that the pages exactly tile the column chunk. The offset index has no checksum, and a wrong
 // offset would return another series' samples. A wrong row index is detected later, from the page's value count.
-func checkPages(pages []format.PageLocation, chunk *format.ColumnMetaData, size int64) error {
-	pos, end := chunk.DataPageOffset, chunkEnd(chunk)
+func checkPages(pages []format.PageLocation, chunk *columnChunk, size int64) error {
+	pos, end := chunk.dataStart, chunk.end
 	for i, p := range pages {
 		if p.Offset != pos || p.CompressedPageSize < 0 {
 			return fmt.Errorf("page %d starts at offset %d, want %d", i, p.Offset, pos)
@@ -263,9 +263,9 @@ func (cr *columnReader) read(location format.PageLocation, rows int64) error {
 	}
 
 	chunk := cr.chunk()
-	start := chunkStart(chunk)
-	size := chunk.DataPageOffset - chunkStart(chunk)
-	if size <= 0 || size > cr.file.file.Size() {
+	start := chunk.start
+	size := chunk.dataStart - start
+	if size <= 0 || size > cr.file.footer.fileSize {
 		return errors.New("missing dictionary page")
 	}
 	p, err = cr.fetch(start, &cr.dictionaryBuf, func() ([]byte, error) {
@@ -317,8 +317,8 @@ func (cr *columnReader) fetch(offset int64, buf *[]byte, read func() ([]byte, er
 	return p, nil
 }
 
-func (cr *columnReader) chunk() *format.ColumnMetaData {
-	return &cr.file.file.Metadata().RowGroups[cr.group].Columns[cr.column].MetaData
+func (cr *columnReader) chunk() *columnChunk {
+	return cr.file.footer.chunk(cr.group, cr.column)
 }
 
 // decodePage verifies a page's checksum and decompresses it into dst. The page header has no checksum, but a wrong size
@@ -352,7 +352,7 @@ func (cr *columnReader) bytes(offset int64, size int) ([]byte, error) {
 	if !buffered {
 		want := size
 		if offset == cr.lastPageEnd {
-			want = max(size, int(min(readAheadBytes, chunkEnd(cr.chunk())-offset)))
+			want = max(size, int(min(readAheadBytes, cr.chunk().end-offset)))
 		}
 		cr.buf = slices.Grow(cr.buf[:0], want)[:want]
 		if n, err := cr.r.ReadAt(cr.buf, offset); n < want {

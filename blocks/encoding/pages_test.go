@@ -124,7 +124,9 @@ func testMixedEncodings(t *testing.T, scale int, other format.Encoding) {
 	f, err := Open(r, r.Size())
 	require.NoError(t, err)
 	require.NoError(t, f.Verify(r))
-	require.True(t, slices.ContainsFunc(f.file.Metadata().RowGroups, func(g format.RowGroup) bool {
+	file, err := parquet.OpenFile(r, r.Size())
+	require.NoError(t, err)
+	require.True(t, slices.ContainsFunc(file.Metadata().RowGroups, func(g format.RowGroup) bool {
 		encodings := g.Columns[f.indexes.numeric[Value]].MetaData.Encoding
 		return slices.Contains(encodings, format.RLEDictionary) && slices.Contains(encodings, other)
 	}))
@@ -164,7 +166,7 @@ func testMixedEncodings(t *testing.T, scale int, other format.Encoding) {
 // requireDictionaryPagesFirst checks that no column chunk switches from another encoding to its dictionary, which Spark
 // would misread; see numericWriter.onlyDictionaryPages.
 func requireDictionaryPagesFirst(t *testing.T, f *File, data []byte) {
-	for group := range f.file.RowGroups() {
+	for group := range f.footer.groups {
 		pages, err := f.pageLocations(bytes.NewReader(data), group, f.indexes.numeric[Value])
 		require.NoError(t, err)
 		allowed := true
@@ -207,11 +209,11 @@ func TestCorruptionIsDetected(t *testing.T) {
 	r := bytes.NewReader(data)
 	f, err := Open(r, r.Size())
 	require.NoError(t, err)
-	chunk := f.file.Metadata().RowGroups[0].Columns[f.indexes.numeric[Value]]
-	require.Positive(t, chunk.MetaData.DictionaryPageOffset)
+	chunk := f.footer.chunk(0, f.indexes.numeric[Value])
+	require.Less(t, chunk.start, chunk.dataStart, "the chunk has no dictionary page")
 	pages, err := f.pageLocations(r, 0, f.indexes.numeric[Value])
 	require.NoError(t, err)
-	starts := []int64{chunk.MetaData.DictionaryPageOffset, chunk.OffsetIndexOffset}
+	starts := []int64{chunk.start, chunk.offsetIndexStart}
 	for _, p := range pages[:3] {
 		starts = append(starts, p.Offset)
 	}
@@ -219,7 +221,7 @@ func TestCorruptionIsDetected(t *testing.T) {
 	detected := 0
 	cursor := f.Cursor(r)
 	for _, start := range starts {
-		for bit := range int64(8 * min(32, chunk.OffsetIndexLength)) {
+		for bit := range 8 * min(32, chunk.offsetIndexSize) {
 			data[start+bit/8] ^= 1 << (bit % 8)
 			// Drop the cached offset index, so that the damaged bytes are read.
 			f.offsetIndexes[0][f.indexes.numeric[Value]].Store(nil)
@@ -241,7 +243,7 @@ func TestSizeByMetric(t *testing.T) {
 	data, _ := writeMixed(t, 0, 100, 1<<20)
 	f, err := Open(bytes.NewReader(data), int64(len(data)))
 	require.NoError(t, err)
-	require.Len(t, f.file.RowGroups(), 1)
+	require.Len(t, f.footer.groups, 1)
 	// In writeMixed, pattern 1 is always 7, and pattern 6 has eight random bytes per row.
 	constant, random := f.directory.entries[1], f.directory.entries[6]
 	// Random bytes cannot be compressed, whereas the quarter byte per row and the 2% are empirical margins.

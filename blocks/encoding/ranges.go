@@ -45,8 +45,8 @@ func (t *SeriesTable) LabelRanges(names []string) (ranges []ByteRange) {
 
 // GroupRange returns what ReadIDs and ReadLabelSets read for a row group.
 func (t *SeriesTable) GroupRange(group int) ByteRange {
-	columns := t.file.Metadata().RowGroups[group].Columns
-	return ByteRange{From: chunkStart(&columns[0].MetaData), To: chunkEnd(&columns[len(columns)-1].MetaData)}
+	columns := t.footer.groups[group].columns
+	return ByteRange{From: columns[0].start, To: columns[len(columns)-1].end}
 }
 
 // IndexRanges returns what File.ReadRuns reads for the parts.
@@ -62,7 +62,7 @@ func IndexRanges(parts []Part) (ranges []ByteRange) {
 // that fails.
 func (f *File) PageRanges(r io.ReaderAt, rows iter.Seq2[int64, int64], cols []Column) (ranges []ByteRange) {
 	var columns []int
-	for column := range f.file.Schema().Columns() {
+	for column := range f.numColumns {
 		isWanted := len(cols) == 0 || slices.ContainsFunc(cols, func(c Column) bool { return f.indexes.numeric[c] == column })
 		if isWanted && column != f.indexes.metric && column != f.indexes.series {
 			columns = append(columns, column)
@@ -95,11 +95,11 @@ func (f *File) appendPageRanges(dst []ByteRange, r io.ReaderAt, column int, row 
 	if next < len(pages) {
 		end = first + pages[next].FirstRowIndex
 	}
-	chunk := &f.file.Metadata().RowGroups[group].Columns[column].MetaData
+	chunk := f.footer.chunk(group, column)
 	page := pages[next-1]
 	// A cursor that reads two pages in a row reads ahead.
-	pageEnd := min(page.Offset+max(int64(page.CompressedPageSize), readAheadBytes), chunkEnd(chunk))
-	dictionary := ByteRange{From: chunkStart(chunk), To: chunk.DataPageOffset}
+	pageEnd := min(page.Offset+max(int64(page.CompressedPageSize), readAheadBytes), chunk.end)
+	dictionary := ByteRange{From: chunk.start, To: chunk.dataStart}
 	return append(dst, dictionary, ByteRange{From: page.Offset, To: pageEnd}), end
 }
 

@@ -1,13 +1,11 @@
 package encoding
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"io"
 	"sync/atomic"
 
-	"github.com/parquet-go/parquet-go"
 	"github.com/parquet-go/parquet-go/format"
 )
 
@@ -19,7 +17,8 @@ import (
 type File struct {
 	Kind
 	indexes       columnIndexes
-	file          *parquet.File
+	numColumns    int
+	footer        footer
 	directory     directory
 	sections      map[string]*directoryEntry                // By metric name.
 	groupStarts   []int64                                   // First row of each row group, then the row count.
@@ -29,26 +28,27 @@ type File struct {
 	readOnce      bool // See ReadOnce.
 }
 
-// Open reads the metadata of the data file in r.
+// Open reads the metadata of the data file in r. It does not retain r.
 func Open(r io.ReaderAt, size int64) (f *File, err error) {
 	defer func() { err = wrapReadError("data file", recover(), err) }()
-	f = &File{Kind: Kind{Scale: FloatScale}, groupStarts: []int64{0}}
-	if f.file, err = open(r, size); err != nil {
+	file, err := open(r, size)
+	if err != nil {
 		return nil, err
 	}
+	f = &File{Kind: Kind{Scale: FloatScale}, footer: newFooter(file), groupStarts: []int64{0}}
 
 	// The Kind is not stored. It follows from which columns exist, and an absent one has the index -1.
-	f.indexes = indexColumns(f.file.Schema())
+	f.indexes = indexColumns(file.Schema())
 	f.HasStarts = f.indexes.numeric[Start] >= 0
 	f.RowType = detectRowType(&f.indexes)
 	f.Monotonic = f.RowType == AggregateRows && f.indexes.numeric[ResetCorrection] < 0
-	numColumns := len(f.file.Schema().Columns())
-	for _, g := range f.file.RowGroups() {
-		f.groupStarts = append(f.groupStarts, f.numRows()+g.NumRows())
-		f.offsetIndexes = append(f.offsetIndexes, make([]atomic.Pointer[[]format.PageLocation], numColumns))
+	f.numColumns = len(file.Schema().Columns())
+	for _, g := range f.footer.groups {
+		f.groupStarts = append(f.groupStarts, f.numRows()+g.rows)
+		f.offsetIndexes = append(f.offsetIndexes, make([]atomic.Pointer[[]format.PageLocation], f.numColumns))
 	}
 
-	if f.directory, err = decodeDirectory(f.file, f.numRows()); err != nil {
+	if f.directory, err = decodeDirectory(file, f.numRows()); err != nil {
 		return nil, fmt.Errorf("decode section directory: %w", err)
 	}
 	f.sections = make(map[string]*directoryEntry, len(f.directory.entries))
@@ -63,7 +63,7 @@ func Open(r io.ReaderAt, size int64) (f *File, err error) {
 	}
 	for _, c := range f.Columns() {
 		if f.indexes.numeric[c] < 0 {
-			return nil, fmt.Errorf("missing column %s in schema %v", columnTypes[c].name, f.file.Schema().Columns())
+			return nil, fmt.Errorf("missing column %s in schema %v", columnTypes[c].name, file.Schema().Columns())
 		}
 	}
 
@@ -72,7 +72,7 @@ func Open(r io.ReaderAt, size int64) (f *File, err error) {
 	if f.RowType == AggregateRows {
 		value = f.indexes.numeric[Sum]
 	}
-	if logical := f.file.Schema().Fields()[value].Type().LogicalType(); logical != nil {
+	if logical := file.Schema().Fields()[value].Type().LogicalType(); logical != nil {
 		decimal, ok := logical.Value.(*format.DecimalType)
 		if !ok || decimal.Scale < 0 || decimal.Scale > MaxScale {
 			return nil, fmt.Errorf("unsupported value type %v", logical)
@@ -84,9 +84,18 @@ func Open(r io.ReaderAt, size int64) (f *File, err error) {
 
 func (f *File) numRows() int64 { return f.groupStarts[len(f.groupStarts)-1] }
 
-// MemorySize estimates the memory held by f, in bytes.
+// openFileBytes approximates the size of a File or a SeriesTable that has no contents.
+const openFileBytes = 1 << 10
+
+// MemorySize estimates the memory held by f, in bytes, once reads have cached all of its offset indexes.
 func (f *File) MemorySize() int64 {
-	sum := int64(4<<10) * int64(len(f.groupStarts)) // About 4 KiB of parsed metadata per row group.
+	sum := openFileBytes + f.footer.memorySize()
+	for _, g := range f.footer.groups {
+		for _, c := range g.columns {
+			// A pointer and a slice take 32 bytes. A page's location takes 24, and about 12 when it is encoded.
+			sum += 32 + 2*c.offsetIndexSize
+		}
+	}
 	for _, e := range f.directory.entries {
 		sum += 128 + 3*int64(len(e.metric)) // The encoded directory is also retained.
 		for _, p := range e.parts {
@@ -105,21 +114,15 @@ func (f *File) Section(metric string) ([]Part, bool) {
 	return nil, false
 }
 
-// chunkStart and chunkEnd return the half-open byte range of a column chunk, including its dictionary page.
-func chunkStart(c *format.ColumnMetaData) int64 {
-	return cmp.Or(c.DictionaryPageOffset, c.DataPageOffset)
-}
-func chunkEnd(c *format.ColumnMetaData) int64 { return chunkStart(c) + c.TotalCompressedSize }
-
 // FooterSize returns the combined size in bytes of the offset indexes and metadata at the end of the file.
 func (f *File) FooterSize() int64 {
-	from := f.file.Size()
-	for _, group := range f.file.Metadata().RowGroups {
-		for _, c := range group.Columns {
-			from = min(from, c.OffsetIndexOffset)
+	from := f.footer.fileSize
+	for _, group := range f.footer.groups {
+		for _, c := range group.columns {
+			from = min(from, c.offsetIndexStart)
 		}
 	}
-	return f.file.Size() - from
+	return f.footer.fileSize - from
 }
 
 // Size estimates the compressed size in bytes of rows [first, first+n), assuming equal-sized rows within a section.

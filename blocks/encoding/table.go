@@ -21,32 +21,33 @@ import (
 // SeriesTable describes a block's label sets, which exclude metric names. Its rows are sorted by ID. It holds only
 // metadata: IDs and label sets are read by row group, and single labels from the index. It is safe for concurrent use.
 type SeriesTable struct {
-	file        *parquet.File
+	footer      footer
 	groupStarts []uint32 // First row of each row group, then the row count.
 	lastIDs     []ID     // Of each row group.
 	names       []string // Sorted label names.
 	index       map[string]labelBlobs
 }
 
-// OpenTable reads the metadata of the series table in r.
+// OpenTable reads the metadata of the series table in r. It does not retain r.
 func OpenTable(r io.ReaderAt, size int64) (t *SeriesTable, err error) {
 	defer func() { err = wrapReadError("series table", recover(), err) }()
-	t = &SeriesTable{groupStarts: []uint32{0}, index: map[string]labelBlobs{}}
-	if t.file, err = open(r, size); err != nil {
+	file, err := open(r, size)
+	if err != nil {
 		return nil, err
 	}
-	if columns := t.file.Schema().Columns(); len(columns) != valueColumn+1 || columns[idColumn][0] != "series" {
+	t = &SeriesTable{footer: newFooter(file), groupStarts: []uint32{0}, index: map[string]labelBlobs{}}
+	if columns := file.Schema().Columns(); len(columns) != valueColumn+1 || columns[idColumn][0] != "series" {
 		return nil, fmt.Errorf("unexpected columns %v", columns)
 	}
 
 	// The directory, which WriteTable stores in the Parquet metadata, has the last ID of each row group, and then the
 	// name of each label with the two blobs of its index; see labelindex.go.
-	in, err := readDirectory(t.file, labelsKey)
+	in, err := readDirectory(file, labelsKey)
 	if err != nil {
 		return nil, err
 	}
-	for _, group := range t.file.Metadata().RowGroups {
-		t.groupStarts = append(t.groupStarts, uint32(t.Len())+uint32(group.NumRows))
+	for _, group := range t.footer.groups {
+		t.groupStarts = append(t.groupStarts, uint32(t.Len())+uint32(group.rows))
 		t.lastIDs = append(t.lastIDs, ID{Locality: in.Be64(), Hash: in.Be64()})
 	}
 	for in.more() {
@@ -85,7 +86,7 @@ func (t *SeriesTable) ReadIDs(r io.ReaderAt, group int, buf IDs) (ids IDs, err e
 	defer func() { err = wrapReadError(fmt.Sprint("IDs of row group ", group), recover(), err) }()
 	c := tableChunks.Get().(*tableChunk)
 	defer tableChunks.Put(c)
-	if err := c.read(t.file, r, group, idColumn); err != nil {
+	if err := c.read(&t.footer, r, group, idColumn); err != nil {
 		return nil, err
 	}
 	if len(c.page) != 16*c.rows {
@@ -112,22 +113,21 @@ type tableChunk struct {
 	indexes       []byte
 }
 
-func (c *tableChunk) read(file *parquet.File, r io.ReaderAt, group, column int) (err error) {
-	g := &file.Metadata().RowGroups[group]
-	meta := &g.Columns[column].MetaData
-	start := chunkStart(meta)
-	size := meta.TotalCompressedSize
-	if size > file.Size() {
+func (c *tableChunk) read(f *footer, r io.ReaderAt, group, column int) (err error) {
+	chunk := f.chunk(group, column)
+	start := chunk.start
+	size := chunk.end - start
+	if size > f.fileSize {
 		return fmt.Errorf("column chunk of %d bytes exceeds the file size", size)
 	}
-	c.rows = int(g.NumRows)
-	c.values = int(meta.NumValues)
+	c.rows = int(f.groups[group].rows)
+	c.values = int(chunk.values)
 	c.raw = slices.Grow(c.raw[:0], int(size))[:size]
 	if n, err := r.ReadAt(c.raw, start); n < len(c.raw) {
 		return fmt.Errorf("read %d bytes at offset %d: %w", size, start, err)
 	}
-	dictionary := c.raw[:meta.DataPageOffset-start]
-	page := c.raw[meta.DataPageOffset-start:]
+	dictionary := c.raw[:chunk.dataStart-start]
+	page := c.raw[chunk.dataStart-start:]
 	if c.page, err = decodePage(c.page, page, &format.PageHeader{}); err != nil {
 		return err
 	}
@@ -192,7 +192,7 @@ func (c *tableChunk) appendEntries(dst []string) []string {
 
 // MemorySize estimates the memory held by t, in bytes.
 func (t *SeriesTable) MemorySize() int64 {
-	size := 4<<10 + int64(len(t.lastIDs))*2<<10 + stringsSize(t.names) // About 2 KiB of parsed metadata per row group.
+	size := openFileBytes + t.footer.memorySize() + IDs(t.lastIDs).MemorySize() + stringsSize(t.names)
 	for _, b := range t.index {
 		size += 128 + 2*int64(len(b.values.inline)+len(b.runs.inline))
 	}
@@ -233,22 +233,22 @@ func (t *SeriesTable) ReadLabelSets(r io.ReaderAt, from, to int) (s *LabelSets, 
 	c := tableChunks.Get().(*tableChunk)
 	defer tableChunks.Put(c)
 	for group := from; group < to; group++ {
-		if err := s.appendGroup(c, t.file, r, group); err != nil {
+		if err := s.appendGroup(c, &t.footer, r, group); err != nil {
 			return nil, fmt.Errorf("row group %d: %w", group, err)
 		}
 	}
 	return s, nil
 }
 
-func (s *LabelSets) appendGroup(c *tableChunk, file *parquet.File, r io.ReaderAt, group int) error {
-	if err := c.read(file, r, group, nameColumn); err != nil {
+func (s *LabelSets) appendGroup(c *tableChunk, f *footer, r io.ReaderAt, group int) error {
+	if err := c.read(f, r, group, nameColumn); err != nil {
 		return err
 	}
 	count, err := s.appendShapes(c)
 	if err != nil {
 		return err
 	}
-	if err := c.read(file, r, group, valueColumn); err != nil {
+	if err := c.read(f, r, group, valueColumn); err != nil {
 		return err
 	}
 

@@ -5,6 +5,7 @@ import (
 	"io"
 	"math"
 	"path"
+	"strings"
 	"sync"
 
 	"github.com/varvedb/varve/blocks/block"
@@ -112,7 +113,8 @@ func (r *Reader) readError(ctx context.Context, tenant string, m *block.Manifest
 }
 
 // getOrLoad returns the cached value for key, or calls load, which returns the value and its size in bytes. Concurrent
-// callers wait for a single load until their ctx is canceled.
+// callers wait for a single load until their ctx is canceled. The value outlives the request, so it must not refer to
+// ctx, or to a reader from [ObjectReader.At].
 func getOrLoad[T any](
 	ctx context.Context, r *Reader, key cacheKey, load func() (T, int64, error),
 ) (value T, err error) {
@@ -143,12 +145,14 @@ func getOrLoad[T any](
 	if err != nil {
 		return value, err
 	}
-	r.cache.Put(key, value, bytes+entryBytes)
+	key.name = strings.Clone(key.name) // It may be part of a large query.
+	keyBytes := int64(len(key.object) + len(key.name))
+	r.cache.Put(key, value, entryBytes+keyBytes+bytes)
 	return value, nil
 }
 
-// entryBytes approximates the size of a cache entry with its key.
-const entryBytes = 384
+// entryBytes approximates the size of a cache entry, without the strings of its key and what its value refers to.
+const entryBytes = 320
 
 // noPrefetch, as the from argument of Reader.read, disables prefetching.
 const noPrefetch int64 = math.MaxInt64

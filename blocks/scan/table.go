@@ -234,7 +234,7 @@ func (t *SeriesTable) haReplicas(ctx context.Context, replicaLabels []string) (h
 func (t *SeriesTable) cachedMask(ctx context.Context, key string, compute func() (rowMask, error)) (rowMask, error) {
 	return getOrLoad(ctx, t.reader, cacheKey{object: t.object, kind: "mask", name: key}, func() (rowMask, int64, error) {
 		rows, err := compute()
-		return rows, int64(len(rows) + len(key)), err
+		return rows, int64(len(rows)), err
 	})
 }
 
