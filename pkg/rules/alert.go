@@ -156,8 +156,10 @@ func (e *Evaluator) followTimeline(s *State, a *Alert, line *timeline, m promql.
 		present := hasNext && int(line.matches[next].step) == i
 		if present {
 			if a == nil || a.ResolvedAt != 0 {
-				a = &Alert{Labels: line.labels, ActiveAt: t}
+				a = &Alert{ActiveAt: t}
 			}
+			// The old labels are equal, but would keep the symbol table of an earlier step, with all its annotations.
+			a.Labels = line.labels
 			a.Value = Value(line.matches[next].sample(m).F)
 			if e.env.Live {
 				a.Annotations = line.annotations[next]

@@ -9,24 +9,34 @@ import (
 )
 
 // With the build tag dedupelabels, labels.FromMap and JSON decoding give each label set a symbol table of its own,
-// which takes 18 kB. Label sets from this file share tables of up to maxSharedSymbols strings instead.
-const maxSharedSymbols = 1000
+// which takes 18 kB. Label sets from this file share tables instead. Any one of them keeps its whole table in memory,
+// so a table gets no more sets once it has reached either limit.
+const (
+	maxSharedSymbols = 1000
+	maxSharedBytes   = 256 << 10
+)
 
-var symbolTables = sync.Pool{New: func() any { return labels.NewSymbolTable() }}
+type sharedTable struct {
+	symbols *labels.SymbolTable
+	bytes   int // An upper bound on the size of the strings.
+}
+
+var symbolTables = sync.Pool{New: func() any { return &sharedTable{symbols: labels.NewSymbolTable()} }}
 
 // LabelsFromMap is like labels.FromMap, for one of many label sets, such as those of rules and alerts.
 //
 // Modify the result with WithLabel or WithoutLabels. A labels.Builder would use its symbol table while another
 // goroutine adds to that, which is a data race.
 func LabelsFromMap(m map[string]string) labels.Labels {
-	table := symbolTables.Get().(*labels.SymbolTable)
-	b := labels.NewScratchBuilderWithSymbolTable(table, len(m))
+	table := symbolTables.Get().(*sharedTable)
+	b := labels.NewScratchBuilderWithSymbolTable(table.symbols, len(m))
 	for name, value := range m {
 		b.Add(name, value)
+		table.bytes += len(name) + len(value)
 	}
 	b.Sort()
 	ls := b.Labels()
-	if table.Len() < maxSharedSymbols {
+	if table.symbols.Len() < maxSharedSymbols && table.bytes < maxSharedBytes {
 		symbolTables.Put(table)
 	}
 	return ls
