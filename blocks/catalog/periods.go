@@ -5,6 +5,7 @@ import (
 	"sort"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/pkg/invariants"
 )
 
 // PeriodOptions is what the state of a period depends on, besides its blocks.
@@ -95,6 +96,10 @@ func groupNested(blocks []*block.Manifest) (groups [][]*block.Manifest) {
 	for len(blocks) > 0 {
 		n := 1
 		for n < len(blocks) && blocks[n].From < blocks[0].To {
+			if invariants.Enabled && blocks[n].To > blocks[0].To {
+				invariants.Failf("block ranges %v and %v overlap but are not nested",
+					blocks[0].TimeRange(), blocks[n].TimeRange())
+			}
 			n++
 		}
 		groups = append(groups, blocks[:n])
