@@ -1,11 +1,13 @@
 package rpc
 
 import (
+	"context"
 	"errors"
 	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc"
 
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/budget"
@@ -68,6 +70,48 @@ func TestBudgetLabelValues(t *testing.T) {
 	require.Equal(t, series.Limited, series.KindOf(err))
 	_, _, err = c.Labels(budget.NewContext(t.Context(), pool.NewBudget(1<<20)), everything(), "i")
 	require.NoError(t, err)
+}
+
+// An ingester tunes its garbage collector by the two totals of its pool. If the reads of the GPU model counted as other
+// queries do, its heap would grow by hundreds of megabytes for good.
+func TestRoutineReads(t *testing.T) {
+	for _, c := range []struct {
+		name    string
+		series  int
+		routine bool
+	}{
+		{name: "inline", series: 100},
+		{name: "inline, routine", series: 100, routine: true},
+		{name: "streamed", series: largeSeries},
+		{name: "streamed, routine", series: largeSeries, routine: true},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			pool := budget.NewPool(1 << 30)
+			ingester := reservingReader{newFakeReader(t, c.series, 100)}
+			conn := connect(t, func(s *grpc.Server) { RegisterReader(s, ingester, pool) })
+			ctx := t.Context()
+			if c.routine {
+				ctx = budget.Routine(ctx)
+			}
+			sel, err := NewReadClient("ingester", conn).Scan(ctx, everything())
+			require.NoError(t, err)
+			defer sel.Close()
+			_, err = readChunks(ctx, sel, source.IDRange{})
+			require.NoError(t, err)
+			require.Equal(t, c.routine, pool.RoutineTotal() > 0, "counted as routine")
+			require.Equal(t, !c.routine, pool.Total() > 0, "counted as another query")
+		})
+	}
+}
+
+// reservingReader reserves memory for each scan, as an ingester does.
+type reservingReader struct{ *fakeReader }
+
+func (r reservingReader) Scan(ctx context.Context, req source.Request) (source.Selection, error) {
+	if err := budget.FromContext(ctx).Reserve(1000); err != nil {
+		return nil, err
+	}
+	return r.fakeReader.Scan(ctx, req)
 }
 
 // Preemption releases the selection of a read whose client has stopped receiving.

@@ -26,6 +26,7 @@ import (
 	"github.com/varvedb/varve/ingester"
 	"github.com/varvedb/varve/pkg/leaks"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/transport"
 	"github.com/varvedb/varve/proto/ingesterpb"
 )
 
@@ -34,14 +35,17 @@ func TestMain(m *testing.M) { leaks.Main(m) }
 // connect starts a gRPC server on loopback, and returns a connection to it.
 func connect(t testing.TB, register func(*grpc.Server), options ...grpc.DialOption) *grpc.ClientConn {
 	t.Helper()
-	server := grpc.NewServer()
+	serverOptions, err := transport.ServerOptions(transport.TLS{})
+	require.NoError(t, err)
+	dialOptions, err := transport.DialOptions(transport.TLS{})
+	require.NoError(t, err)
+	server := grpc.NewServer(serverOptions...)
 	register(server)
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	served := make(chan error, 1)
 	go func() { served <- server.Serve(listener) }()
-	options = append(options, grpc.WithTransportCredentials(insecure.NewCredentials()))
-	conn, err := grpc.NewClient(listener.Addr().String(), options...)
+	conn, err := grpc.NewClient(listener.Addr().String(), append(dialOptions, options...)...)
 	require.NoError(t, err)
 	t.Cleanup(func() {
 		require.NoError(t, conn.Close())

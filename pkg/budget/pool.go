@@ -97,6 +97,9 @@ type routineKey struct{}
 // garbage collector by these two.
 func Routine(ctx context.Context) context.Context { return context.WithValue(ctx, routineKey{}, true) }
 
+// IsRoutine reports whether ctx comes from Routine.
+func IsRoutine(ctx context.Context) bool { return ctx.Value(routineKey{}) != nil }
+
 // AdmitRead is like Admit, for a read on behalf of a query that may be running in this process. Drain waits for such
 // queries, so their reads are held back only when none are left. A read has no limit of its own.
 func (p *Pool) AdmitRead(ctx context.Context) (context.Context, *Budget, error) {
@@ -118,7 +121,7 @@ func (p *Pool) admit(ctx context.Context, b *Budget) (context.Context, *Budget, 
 		}
 	}
 	b.account = p.quota.Open(client)
-	b.isRoutine = ctx.Value(routineKey{}) != nil
+	b.isRoutine = IsRoutine(ctx)
 	ctx, b.cancel = context.WithCancelCause(ctx)
 	if err := p.add(ctx, b); err != nil {
 		b.Close()

@@ -21,7 +21,7 @@ import (
 // Client is who a resource is charged to.
 type Client struct {
 	Tenant    string // For a query of several tenants, their sorted names, separated by "|".
-	Principal string // Empty if the request is anonymous or comes from another process.
+	Principal string // Empty if the request is anonymous, and for a write between members.
 }
 
 // Tenants returns the names in c.Tenant. Each of them is charged for all that the client holds, so combining tenants

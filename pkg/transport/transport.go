@@ -1,5 +1,6 @@
 // Package transport configures communication between processes: gRPC options, TLS for gRPC and HTTP, and the cluster
-// secret. It preserves error kinds across gRPC and never falls back to plaintext on an invalid configuration.
+// secret. It preserves error kinds and the accounting of requests across gRPC, and never falls back to plaintext on an
+// invalid configuration.
 package transport
 
 import (
@@ -45,6 +46,8 @@ func ServerOptions(t TLS) ([]grpc.ServerOption, error) {
 	}
 	return []grpc.ServerOption{
 		grpc.Creds(creds),
+		grpc.ChainUnaryInterceptor(serveUnaryAsCaller),
+		grpc.ChainStreamInterceptor(serveStreamAsCaller),
 		grpc.ConnectionTimeout(handshakeTimeout),
 		experimental.BufferPool(mem.DefaultBufferPool()), // the pool from buffers.go, rather than gRPC's original one
 		grpc.MaxRecvMsgSize(MaxMessage),
@@ -66,6 +69,7 @@ func DialOptions(t TLS) ([]grpc.DialOption, error) {
 	}
 	return []grpc.DialOption{
 		grpc.WithTransportCredentials(creds),
+		grpc.WithPerRPCCredentials(callerHeaders{}),
 		experimental.WithBufferPool(mem.DefaultBufferPool()),
 		// HTTPS_PROXY is meant for object storage and would route member traffic out of the cluster.
 		grpc.WithNoProxy(),
