@@ -150,26 +150,37 @@ func (r *Recorder) Sync(ctx context.Context, tenant string) (*Record, error) {
 		return nil, err
 	}
 	defer r.syncing.Release(1)
-	ctx, cancel := context.WithTimeout(bucket.FailFast(ctx), saveTimeout)
-	defer cancel()
 
 	own := r.takeUnsaved(tenant)
 	merged, err := r.save(ctx, tenant, own)
+	if errors.Is(err, errNoTenant) {
+		return own, nil
+	}
+	if err != nil {
+		r.keepUnsaved(ctx, tenant, own)
+		return nil, series.Errorf(series.Unavailable, "update the record of reads: %w", err)
+	}
 
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	switch {
-	case errors.Is(err, errNoTenant):
-		return own, nil
-	case err != nil:
-		if meanwhile := r.unsaved[tenant]; meanwhile != nil {
-			own.merge(meanwhile)
-		}
-		r.unsaved[tenant] = own
-		return nil, series.Errorf(series.Unavailable, "update the record of reads: %w", err)
-	}
 	r.saved[tenant] = savedRecord{Record: *merged, at: r.opts.Now()}
 	return merged, nil
+}
+
+// keepUnsaved keeps reads for the next attempt to save them. It drops those of a tenant without data, which have
+// returned nothing. Otherwise, made-up tenants would pile up for as long as the bucket is down.
+func (r *Recorder) keepUnsaved(ctx context.Context, tenant string, own *Record) {
+	ctx, cancel := context.WithTimeout(ctx, saveTimeout)
+	defer cancel()
+	if !r.opts.MayExist(ctx, tenant) {
+		return
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if meanwhile := r.unsaved[tenant]; meanwhile != nil {
+		own.merge(meanwhile)
+	}
+	r.unsaved[tenant] = own
 }
 
 func (r *Recorder) takeUnsaved(tenant string) *Record {
@@ -187,6 +198,8 @@ var errNoTenant = errors.New("tenant has no data")
 
 // save merges own into the tenant's record in the bucket, and returns the result.
 func (r *Recorder) save(ctx context.Context, tenant string, own *Record) (*Record, error) {
+	ctx, cancel := context.WithTimeout(bucket.FailFast(ctx), saveTimeout)
+	defer cancel()
 	dir := objectPrefix + tenant + "/"
 	merged, objects, err := r.load(ctx, dir)
 	// If a listed object is gone, another process has just merged it into a new one.

@@ -162,6 +162,30 @@ func TestUnknownTenantGetsNoRecord(t *testing.T) {
 	require.Empty(t, bkt.Objects())
 }
 
+// unlistableBucket counts the listings, all of which fail.
+type unlistableBucket struct {
+	objstore.Bucket
+	listings int
+}
+
+func (b *unlistableBucket) Iter(context.Context, string, func(string) error, ...objstore.IterOption) error {
+	b.listings++
+	return errors.New("connection refused")
+}
+
+func TestUnknownTenantsDoNotPileUpInAnOutage(t *testing.T) {
+	bkt := &unlistableBucket{Bucket: objstore.NewInMemBucket()}
+	r := newRecorder(bkt)
+	r.Add("a", equal("__name__", "x"))
+	for i := range 100 {
+		r.Add(fmt.Sprint("made-up-", i), equal("__name__", "x"))
+	}
+	require.NoError(t, r.Close())
+	require.Equal(t, 101, bkt.listings)
+	require.NoError(t, r.Close())
+	require.Equal(t, 102, bkt.listings, "only the real tenant is tried again")
+}
+
 func TestRecordFormat(t *testing.T) {
 	const object = "__varve__/reads/a/1.json"
 	bkt := objstore.NewInMemBucket()
