@@ -1,12 +1,16 @@
 package ruler
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"path"
 	"slices"
 	"time"
+
+	"github.com/thanos-io/objstore"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/gpu/failure"
@@ -71,35 +75,79 @@ func decisionObject(tenant string, number int) string {
 	return fmt.Sprintf("__varve__/corrections/%s/%06d.json", tenant, number)
 }
 
-func (r *Ruler) readDecisions(ctx context.Context, tenant string) (log decisionLog, _ error) {
-	listCtx, cancel := withBucketTimeout(ctx)
-	defer cancel()
-	names, err := bucket.List(listCtx, r.opts.Bucket, path.Dir(decisionObject(tenant, 0))+"/")
+// storedDecision identifies the content of an object. The name alone does not: a deleted tenant's names are used again,
+// and an operator may replace a corrupt object.
+type storedDecision struct {
+	name     string
+	modified int64 // Unix nanoseconds.
+}
+
+const (
+	// decisionCacheBytes holds about 20,000 decisions.
+	decisionCacheBytes         = 8 << 20
+	maxConcurrentDecisionReads = 32
+)
+
+// readDecisions lists a tenant's decisions. It downloads only those that it has not seen, because every correction of
+// the GPU model needs all of them.
+func (r *Ruler) readDecisions(ctx context.Context, tenant string) (decisionLog, error) {
+	objects, last, err := r.listDecisions(ctx, tenant)
 	if err != nil {
-		return log, fmt.Errorf("list the corrections: %w", err)
+		return decisionLog{}, fmt.Errorf("list the corrections: %w", err)
 	}
-	slices.Sort(names)
-	for _, name := range names {
-		var number int
-		if _, err := fmt.Sscanf(path.Base(name), "%d.", &number); err != nil || name != decisionObject(tenant, number) {
+	log := decisionLog{decisions: make([]Decision, len(objects)), last: last}
+	group, ctx := errgroup.WithContext(ctx)
+	group.SetLimit(maxConcurrentDecisionReads)
+	for i, object := range objects {
+		if d, ok := r.decisions.Get(object); ok {
+			log.decisions[i] = d
 			continue
 		}
-		data, err := readObject(ctx, r.opts.Bucket, name, maxDecisionBytes)
-		if err != nil {
-			return log, err
-		}
-		var d Decision
-		err = format.Unmarshal(data, &d)
-		if errors.Is(err, format.ErrNewer) {
-			return log, fmt.Errorf("%s: %w", name, err)
-		}
-		if err != nil {
-			return log, fmt.Errorf("decode %s (if it is corrupt, move it away and restore a backup): %w", name, err)
-		}
-		log.decisions = append(log.decisions, d)
-		log.last = number
+		group.Go(func() (err error) {
+			log.decisions[i], err = r.loadDecision(ctx, object)
+			return err
+		})
 	}
-	return log, nil
+	return log, group.Wait()
+}
+
+// listDecisions returns the objects of a tenant's decisions, oldest first, and their highest number.
+func (r *Ruler) listDecisions(ctx context.Context, tenant string) (objects []storedDecision, last int, _ error) {
+	ctx, cancel := withBucketTimeout(ctx)
+	defer cancel()
+	collect := func(o objstore.IterObjectAttributes) error {
+		var number int
+		if _, err := fmt.Sscanf(path.Base(o.Name), "%d.", &number); err == nil && o.Name == decisionObject(tenant, number) {
+			modified, _ := o.LastModified() // All supported stores report it.
+			objects = append(objects, storedDecision{name: o.Name, modified: modified.UnixNano()})
+			last = max(last, number)
+		}
+		return nil
+	}
+	dir := path.Dir(decisionObject(tenant, 0)) + "/"
+	if err := r.opts.Bucket.IterWithAttributes(ctx, dir, collect, objstore.WithUpdatedAt()); err != nil {
+		return nil, 0, err
+	}
+	slices.SortFunc(objects, func(a, b storedDecision) int { return cmp.Compare(a.name, b.name) })
+	return objects, last, nil
+}
+
+// loadDecision downloads a decision, and adds it to the cache.
+func (r *Ruler) loadDecision(ctx context.Context, object storedDecision) (d Decision, _ error) {
+	data, err := readObject(ctx, r.opts.Bucket, object.name, maxDecisionBytes)
+	if err != nil {
+		return d, err
+	}
+	err = format.Unmarshal(data, &d)
+	if errors.Is(err, format.ErrNewer) {
+		return d, fmt.Errorf("%s: %w", object.name, err)
+	}
+	if err != nil {
+		return d, fmt.Errorf("decode %s (if it is corrupt, move it away and restore a backup): %w", object.name, err)
+	}
+	approximateBytes := int64(len(data) + 256)
+	r.decisions.Put(object, d, approximateBytes)
+	return d, nil
 }
 
 // appendDecision stores d, unless another decision has been stored since log was read.
@@ -111,16 +159,19 @@ func (r *Ruler) appendDecision(ctx context.Context, tenant string, log decisionL
 	return bucket.CreateObject(ctx, r.opts.Bucket, decisionObject(tenant, log.last+1), data)
 }
 
-// inForce returns the corrections that have not been withdrawn.
+// inForce returns the corrections that have not been withdrawn, oldest first.
 func (l decisionLog) inForce() []Decision {
 	list := []Decision{}
-	for _, d := range l.decisions {
-		// A correction, like a withdrawal, leaves nothing of those within its range.
-		list = slices.DeleteFunc(list, func(o Decision) bool { return o.Target == d.Target && d.spans(o) })
-		if d.Verdict != Withdrawn {
+	later := map[Target][]Decision{}
+	for _, d := range slices.Backward(l.decisions) {
+		// A correction, like a withdrawal, leaves nothing of the earlier ones within its range.
+		isReplaced := slices.ContainsFunc(later[d.Target], func(o Decision) bool { return o.spans(d) })
+		if !isReplaced && d.Verdict != Withdrawn {
 			list = append(list, d)
 		}
+		later[d.Target] = append(later[d.Target], d)
 	}
+	slices.Reverse(list)
 	return list
 }
 

@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"strings"
+	"sync/atomic"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -142,4 +143,51 @@ func TestVerdictDoesNotReplaceAnother(t *testing.T) {
 			require.Equal(t, http.StatusOK, m.decide(tc.verdict, tc.start, tc.end).Code)
 		})
 	}
+}
+
+// decisionCounter is a bucket that counts the downloads of decisions.
+type decisionCounter struct {
+	objstore.Bucket
+	reads *atomic.Int64
+}
+
+func (b decisionCounter) Get(ctx context.Context, name string) (io.ReadCloser, error) {
+	if strings.HasPrefix(name, "__varve__/corrections/") {
+		b.reads.Add(1)
+	}
+	return b.Bucket.Get(ctx, name)
+}
+
+func TestVerdictsAreDownloadedOnce(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		store := func(number int, reason string) {
+			name := fmt.Sprintf("__varve__/corrections/a/%06d.json", number)
+			content := fmt.Sprintf(`{"format":1,"node":"old%d","verdict":"failure","reason":%q}`, number, reason)
+			require.NoError(t, w.bucket.Upload(t.Context(), name, strings.NewReader(content)))
+		}
+		const stored = 100
+		for i := range stored {
+			store(i+1, "original")
+		}
+		var reads atomic.Int64
+		w.drainNode()
+		configure := w.configure
+		w.configure = func(cfg *ruler.Config, opts *ruler.Options) {
+			configure(cfg, opts)
+			opts.Bucket = decisionCounter{Bucket: opts.Bucket, reads: &reads}
+		}
+		m := w.run("r1")
+		w.until(30.5)
+
+		// Both the request and the recomputation need all decisions.
+		require.Equal(t, http.StatusOK, m.decide("no-failure", 5, 15).Code)
+		w.until(50.5)
+		require.Zero(t, w.value(minutesDown, 49))
+		require.EqualValues(t, stored+1, reads.Swap(0))
+
+		store(7, "rewritten")
+		listed := m.request("a", http.MethodGet, "/api/v1/gpu/corrections", "").Body.String()
+		require.Regexp(t, `"old6".*"rewritten".*"old8".*"planned"`, listed)
+		require.EqualValues(t, 1, reads.Load())
+	})
 }
