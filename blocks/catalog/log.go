@@ -47,14 +47,14 @@ func damaged(tenant, format string, args ...any) error {
 
 // LastCommit returns the highest number in a tenant's log, or 0 if it is empty.
 func LastCommit(ctx context.Context, bkt objstore.BucketReader, tenant string) (last int64, _ error) {
-	segments, err := bucket.List(ctx, bkt, LogPrefix(tenant)+"/")
+	segments, err := bucket.List(bucket.WithEmptyDirs(ctx), bkt, LogPrefix(tenant)+"/")
 	if err != nil {
 		return 0, err
 	}
 	segments = slices.DeleteFunc(segments, func(name string) bool { return !strings.HasSuffix(name, "/") })
 	slices.Sort(segments)
 
-	// The newest directory may hold only an unfinished upload, so go back until one has a commit.
+	// The newest directory may be empty or hold only an unfinished upload, so go back until one has a commit.
 	for _, segment := range slices.Backward(segments) {
 		names, err := bucket.List(ctx, bkt, segment)
 		if err != nil {

@@ -245,6 +245,14 @@ func (b *dirBucket) IterWithAttributes(
 	return listDir(ctx, root, path.Clean(dir), objstore.ApplyIterOptions(o...), f)
 }
 
+type emptyDirsKey struct{}
+
+// WithEmptyDirs returns a context whose listings may include empty directories. A local bucket otherwise opens each
+// subdirectory to check it, which takes most of the time if there are hundreds.
+func WithEmptyDirs(ctx context.Context) context.Context {
+	return context.WithValue(ctx, emptyDirsKey{}, true)
+}
+
 // listDir calls f for the entries of dir in sorted order. As in an object store, a missing directory is empty, and an
 // empty one is not listed. Entries that are deleted during the listing may be skipped.
 func listDir(
@@ -270,7 +278,8 @@ func listDir(
 			continue
 		}
 		if e.IsDir() {
-			if isEmptyDir(root, object.Name) {
+			omitsEmpty := ctx.Value(emptyDirsKey{}) == nil
+			if omitsEmpty && isEmptyDir(root, object.Name) {
 				continue
 			}
 			object.Name += "/"
