@@ -9,6 +9,7 @@ import (
 	"math"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -981,4 +982,45 @@ func TestProjections(t *testing.T) {
 	require.Len(t, e.listing().Downsampled, 4)
 	e.settle()
 	require.Equal(t, 1, projections(e.live))
+}
+
+// countingBucket counts the downloads of manifests and the checks of files.
+type countingBucket struct {
+	objstore.Bucket
+	manifests, files *atomic.Int64
+}
+
+func (b countingBucket) Get(ctx context.Context, name string) (io.ReadCloser, error) {
+	if block.IsManifest(name) {
+		b.manifests.Add(1)
+	}
+	return b.Bucket.Get(ctx, name)
+}
+
+func (b countingBucket) Attributes(ctx context.Context, name string) (objstore.ObjectAttributes, error) {
+	b.files.Add(1)
+	return b.Bucket.Attributes(ctx, name)
+}
+
+// A backup checks all of history in both buckets, at the rate that docs/design/scale.md states.
+func TestRequestsOfARepeatedBackup(t *testing.T) {
+	e := newEnv(t)
+	const days = 5
+	for day := range int64(days) {
+		e.write(24*day, "a")
+	}
+	raw, err := catalogtest.Raw(t.Context(), e.live, tenant)
+	require.NoError(t, err)
+	var manifests, files atomic.Int64
+	counted := func(bkt objstore.Bucket) *catalog.Catalog {
+		return catalog.New(countingBucket{Bucket: bkt, manifests: &manifests, files: &files})
+	}
+	_, _, err = backup.Backup(t.Context(), catalog.New(e.live), catalog.New(e.saved), 0, e.opts)
+	require.NoError(t, err)
+
+	_, copied, err := backup.Backup(t.Context(), counted(e.live), counted(e.saved), 0, e.opts)
+	require.NoError(t, err)
+	require.Zero(t, copied)
+	require.EqualValues(t, 2*days, manifests.Load())
+	require.EqualValues(t, 2*days*len(raw[0].AllFiles()), files.Load())
 }
