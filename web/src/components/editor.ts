@@ -6,6 +6,7 @@ import { EditorView, keymap, placeholder } from "@codemirror/view";
 import { tags } from "@lezer/highlight";
 import { PromQLExtension } from "@prometheus-io/codemirror-promql";
 import { authorizedFetch } from "../lib/api";
+import { DAY } from "../lib/time";
 import { baseURL } from "../lib/url";
 
 const highlighting = HighlightStyle.define([
@@ -39,7 +40,8 @@ const theme = EditorView.theme({
 export function createEditor(host: HTMLElement, doc: string, run: () => void) {
   // In a shadow root, CodeMirror adds its styles through the CSSOM, which the content security policy allows.
   const root = host.attachShadow({ mode: "open" });
-  const remote = { url: baseURL(), fetchFn: authorizedFetch };
+  // Without a lookback, which is in milliseconds, each completion would search all of history.
+  const remote = { url: baseURL(), fetchFn: authorizedFetch, lookbackInterval: 2 * DAY * 1000 };
   const onEnter = (view: EditorView) => {
     closeCompletion(view);
     run();

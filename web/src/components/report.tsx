@@ -102,10 +102,15 @@ const wallClock = (text: string) => parseTime(text.slice(0, 16));
 export const midnight = (time: string) => time.replace(/T[\d:]+/, "T00:00:00");
 
 export function ReportControls({ report }: { report?: Report }) {
+  // Without a time range, the querier would load all of history.
   const clusters = useLoad(
-    (api) => api.get<string[]>("label/cluster/values", { "match[]": "varve:ledger_team_seconds" }),
-    [],
+    (api) => {
+      const range = report ? { start: report.start, end: report.end } : { start: clock() - DAY };
+      return api.get<string[]>("label/cluster/values", { "match[]": "varve:ledger_team_seconds", ...range });
+    },
+    [report?.start, report?.end],
   );
+  const choices = new Set(["", ...(clusters.data ?? []), param("cluster")]);
   const custom = !param("range") && (param("start") || param("end"));
   const field = (name: string, label: string, props = {}) => (
     <Field label={label} value={param(name)} onChange={(value) => setParams({ [name]: value })} {...props} />
@@ -126,7 +131,7 @@ export function ReportControls({ report }: { report?: Report }) {
       {(param("cluster") || clusters.data?.[1]) && (
         <Select
           label="Cluster"
-          options={Object.fromEntries([["", "All clusters"], ...(clusters.data ?? []).map((c) => [c, c])])}
+          options={Object.fromEntries([...choices].map((c) => [c, c || "All clusters"]))}
           value={param("cluster")}
           onChange={(cluster) => setParams({ cluster })}
         />

@@ -1,3 +1,4 @@
+import { useState } from "preact/hooks";
 import { Attention } from "../components/attention";
 import { Card, Empty, Loaded } from "../components/layout";
 import { type Client, getToken, useLoad, useSession } from "../lib/api";
@@ -6,15 +7,19 @@ import { REPORTING } from "../lib/model";
 import { DAY, HOUR, MINUTE, steps, withLastStep } from "../lib/time";
 import { baseURL, href, param } from "../lib/url";
 
-/** Returns the start of the first UTC day on which GPUs reported, and the last time at which they did. */
-async function findHistory(api: Client, now: number) {
+/** How far back to look for GPUs unasked, and on request. The querier has to load the blocks of that time. */
+const RECENT = 31 * DAY;
+const EVER = 10 * 365 * DAY;
+
+/** Returns the start of the first UTC day within the lookback on which GPUs reported, and the last time they did. */
+async function findHistory(api: Client, now: number, lookback: number) {
   const reportingSteps = async (end: number, range: number, step: number) => {
     const window = withLastStep({ end, range, step, live: false });
     const [series] = await api.queryRange(`max(max_over_time(${REPORTING}[${step}s]))`, window);
     return steps(window).filter((_, i) => series?.values[i]);
   };
   // The tenant's limits may forbid the longer range.
-  const days = await reportingSteps(now, 10 * 365 * DAY, DAY).catch(() => reportingSteps(now, 7 * DAY, DAY));
+  const days = await reportingSteps(now, lookback, DAY).catch(() => reportingSteps(now, 7 * DAY, DAY));
   if (!days.length) return null;
   // Narrow the last day down to its last hour, and that to its last minute.
   const hours = await reportingSteps(days.at(-1)!, DAY, HOUR);
@@ -47,7 +52,8 @@ function History({ first, last }: { first: number; last: number }) {
 /** Explains why the fleet is empty, and what to do about it. */
 export function NoGPUs({ time }: { time: number }) {
   const { matchers } = useSession();
-  const past = useLoad((api) => findHistory(api, time), []);
+  const [lookback, setLookback] = useState(RECENT);
+  const past = useLoad((api) => findHistory(api, time, lookback), [lookback]);
   const headline = (receiving: boolean) => {
     if (past.data) return "No GPUs are reporting";
     if (receiving) return "Metrics are arriving, but no GPUs yet";
@@ -80,7 +86,11 @@ export function NoGPUs({ time }: { time: number }) {
           <section class="card welcome">
             <h2>{headline(receiving)}</h2>
             <Loaded load={past} what="the history">
-              {(history) => history && <History {...history} />}
+              {(history) => {
+                if (history) return <History {...history} />;
+                if (lookback === RECENT) return <button onClick={() => setLookback(EVER)}>Look for older GPUs</button>;
+                return !past.loading && <p class="muted">No GPUs were found in the stored history.</p>;
+              }}
             </Loaded>
             <ol>
               <li>
