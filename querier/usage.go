@@ -25,6 +25,8 @@ type UsageRequest struct {
 	Wanted func(name string) bool
 	// UnusedFor, unless it is zero, asks for a proposal; see usage.Facts.Propose.
 	UnusedFor time.Duration
+	// Lookback is usage.Facts.Lookback.
+	Lookback time.Duration
 	// Limit is the most metrics to list, or 0 for all.
 	Limit int
 }
@@ -56,7 +58,7 @@ func (q *Querier) Usage(ctx context.Context, tenantID string, req UsageRequest) 
 		return nil, err
 	}
 	facts := usage.Facts{
-		Tenant: tenantID, Now: q.opts.Now(), Record: record, Needs: needs, Aliases: q.stores.aliases,
+		Tenant: tenantID, Now: q.opts.Now(), Record: record, Needs: needs, Aliases: q.stores.aliases, Lookback: req.Lookback,
 		Lookup: func(selector []*labels.Matcher, mint, maxt time.Time) ([]string, error) {
 			return q.stores.matchingMetrics(ctx, selector, mint, maxt)
 		},

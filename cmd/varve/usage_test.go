@@ -49,6 +49,36 @@ func writeUsageRules(t *testing.T, dir, rules string) {
 	require.NoError(t, os.WriteFile(filepath.Join(dir, tenant.Default, "rules.yml"), []byte(file), 0o666))
 }
 
+func TestUsageLookback(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0)
+	s.sendMetrics("a")
+	past := s.now.Add(-3 * day)
+	s.mustSend(past.Add(-time.Minute), past, 1, "__name__", "a", "job", "old")
+	code, body := s.server.send(t, http.MethodGet, "/api/v1/query?query="+url.QueryEscape(`{job="old"}`))
+	require.Equal(t, http.StatusOK, code, body)
+
+	for _, tc := range []struct {
+		name, params string
+		code         int
+		want         string
+		isRead       bool
+	}{
+		{"all of history", "", http.StatusOK, `"name":"a"`, true},
+		{"reaches the series", "lookback=4d", http.StatusOK, "in the last 4d", true},
+		{"ends before the series", "lookback=2d", http.StatusOK, "in the last 2d", false},
+		{"with a proposal", "lookback=2d&unused_for=1s", http.StatusBadRequest, "omit lookback", false},
+		{"invalid", "lookback=0", http.StatusBadRequest, "lookback must be a positive duration", false},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			code, body := s.server.send(t, http.MethodGet, "/api/v1/status/usage?"+tc.params)
+			require.Equal(t, tc.code, code, body)
+			require.Contains(t, body, tc.want)
+			require.Equal(t, tc.isRead, strings.Contains(body, "lastRead"), body)
+		})
+	}
+}
+
 func TestUsageCountsReadsByAnyRoute(t *testing.T) {
 	t.Parallel()
 	s := newSimulationWithTokens(t)

@@ -29,12 +29,19 @@ func (f Facts) Report(metrics []Metric, wanted func(name string) bool) *Report {
 	if f.Record.Forgotten != 0 {
 		r.Notes = append(r.Notes, "Earlier reads are forgotten, because the record was full or corrupt.")
 	}
+	if f.Lookback > 0 {
+		r.Notes = append(r.Notes, fmt.Sprintf(`A selector such as {job="node"} counts only for the metrics that it has `+
+			`matched in the last %s.`, model.Duration(f.Lookback)))
+	}
 	return r
 }
 
 // Propose reports the families that nothing needs or has read for the given time, and that have a wanted metric with
 // active series. metrics must be all of the tenant's, after Describe.
 func (f Facts) Propose(metrics []Metric, wanted func(name string) bool, unusedFor time.Duration) (*Report, error) {
+	if f.Lookback > 0 {
+		return nil, series.Errorf(series.Invalid, "finding unused metrics takes all of history, so omit lookback")
+	}
 	cutoff := f.Now.Add(-unusedFor)
 	if since := f.Record.Since(); cutoff.Before(since) {
 		length := max(0, f.Now.Sub(since).Truncate(time.Second))

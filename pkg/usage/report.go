@@ -73,6 +73,9 @@ type Facts struct {
 	Record  *Record
 	Needs   []Need
 	Aliases *alias.Table
+	// Lookback, unless it is zero, limits the series from which Describe learns what a selector such as {job="node"}
+	// reads. Describe then need not load all of history, but may miss a use, so Propose refuses such Facts.
+	Lookback time.Duration
 	// Lookup returns the sorted names of the metrics that have matching series in a time range.
 	Lookup func(selector []*labels.Matcher, mint, maxt time.Time) ([]string, error)
 }
@@ -168,7 +171,11 @@ func (f Facts) resolve(
 		}
 	default:
 		// Only the series can tell, and a query may have asked for any time: {job="old"} may have ended a year ago.
-		found, err := f.Lookup(selector, time.Unix(0, 0), f.Now)
+		since := time.Unix(0, 0)
+		if f.Lookback > 0 {
+			since = f.Now.Add(-f.Lookback)
+		}
+		found, err := f.Lookup(selector, since, f.Now)
 		if err != nil {
 			return nil, err
 		}

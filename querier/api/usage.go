@@ -33,12 +33,11 @@ func parseUsageRequest(r *http.Request) (req querier.UsageRequest, err error) {
 		return req, series.Errorf(series.Invalid, "limit must not be negative")
 	}
 
-	if text := r.FormValue("unused_for"); text != "" {
-		d, err := model.ParseDuration(text)
-		if err != nil || d <= 0 {
-			return req, series.Errorf(series.Invalid, "unused_for must be a positive duration such as 30d, not %.40q", text)
-		}
-		req.UnusedFor = time.Duration(d)
+	if req.UnusedFor, err = positiveDurationParam(r, "unused_for"); err != nil {
+		return req, err
+	}
+	if req.Lookback, err = positiveDurationParam(r, "lookback"); err != nil {
+		return req, err
 	}
 
 	pattern := cmp.Or(r.FormValue("metric"), ".*")
@@ -52,4 +51,17 @@ func parseUsageRequest(r *http.Request) (req querier.UsageRequest, err error) {
 	}
 	req.Wanted = matcher.Matches
 	return req, nil
+}
+
+// positiveDurationParam returns 0 if the parameter is absent.
+func positiveDurationParam(r *http.Request, name string) (time.Duration, error) {
+	text := r.FormValue(name)
+	if text == "" {
+		return 0, nil
+	}
+	d, err := model.ParseDuration(text)
+	if err != nil || d <= 0 {
+		return 0, series.Errorf(series.Invalid, "%s must be a positive duration such as 30d, not %.40q", name, text)
+	}
+	return time.Duration(d), nil
 }

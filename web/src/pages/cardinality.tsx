@@ -164,7 +164,8 @@ const usageColumns: Column<Growth>[] = [
 function Metrics({ head, period, restricted }: { head: HeadStatus; period: string; restricted: boolean }) {
   const metric = `(?i).*${escapeRegex(param("q").trim())}.*`;
   const usage = useLoad(
-    async (api) => (restricted ? undefined : api.get<UsageReport>("status/usage", { metric })),
+    // Without a lookback, opening the page could load all of history.
+    async (api) => (restricted ? undefined : api.get<UsageReport>("status/usage", { metric, lookback: "2d" })),
     [metric],
   );
   // Usage needs the bucket, and counting can exceed the query limits just when it matters most. The sizes depend on
