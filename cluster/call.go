@@ -8,7 +8,9 @@ import (
 	"sync"
 	"time"
 
+	"github.com/prometheus/common/model"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/connectivity"
 
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/cluster/state"
@@ -22,17 +24,23 @@ import (
 
 // This file has both sides of the requests in proto/cluster.proto.
 
-// ReloadTombstones makes all other distributors and queriers reload the tenant's tombstones, and waits for them. The
-// error names the members that have not confirmed.
+// ReloadTombstones makes all other distributors, queriers and rulers apply the tenant's current tombstones to later
+// requests. It waits for them, except for those that have lost their lease and so will read the catalog by themselves.
+// The error names the members that have not confirmed.
 func (c *Cluster) ReloadTombstones(ctx context.Context, tenant string) error {
 	if !c.isActive() {
 		return errJoining
 	}
-	members := c.members(func(m gossip.Member) bool {
-		return m.Process != c.processID && (m.Roles.Writes() || m.Roles.Queries())
-	})
+	holders, holdersErr := c.leaseHolders(ctx)
+	members := c.current.Load().Awaited(c.gossip.Membership(), holders)
+	members = slices.DeleteFunc(members, func(m gossip.Member) bool { return m.Process == c.processID })
 	_, err := callAll(ctx, c, members, memberClient.ReloadTombstones, &clusterpb.TenantRequest{Tenant: tenant})
-	return err
+	if err != nil {
+		loop.Notify(c.wakeRegistryReader) // An ingester may have been forgotten.
+		err = fmt.Errorf("%w (a member that is gone stops mattering after about %s, unless it is an ingester)",
+			err, model.Duration(c.cfg.leaseMemory()))
+	}
+	return errors.Join(holdersErr, err)
 }
 
 // CheckNoSamplesBefore returns nil only if every ingester in the registry confirms that it has none of the tenant's
@@ -142,7 +150,7 @@ func callAll[Req, Resp any](
 	return slices.DeleteFunc(responses, func(r *Resp) bool { return r == nil }), errors.Join(errs...)
 }
 
-// call uses a connection of its own, because these requests are rare and reach members that are not in c.peers.
+// call opens a connection of its own unless a working one is in c.peers. Only the renewals of leases are frequent.
 func call[Req, Resp any](
 	ctx context.Context, c *Cluster, m gossip.Member, f method[Req, Resp], req *Req,
 ) (*Resp, error) {
@@ -150,11 +158,15 @@ func call[Req, Resp any](
 	if !m.Alive && !state.IsSuspect(&m, c.cfg.Now()) {
 		return nil, fmt.Errorf("%s: unreachable", m.Name)
 	}
-	conn, err := c.dial(m.Name, endpoint{address: m.GRPC, processID: m.Process})
-	if err != nil {
-		return nil, fmt.Errorf("%s: %w", m.Name, err)
+	ep := endpoint{address: m.GRPC, processID: m.Process}
+	conn := c.current.Load().conns[ep]
+	if conn == nil || conn.GetState() == connectivity.TransientFailure {
+		var err error
+		if conn, err = c.dial(m.Name, ep); err != nil {
+			return nil, fmt.Errorf("%s: %w", m.Name, err)
+		}
+		defer conn.Close()
 	}
-	defer conn.Close()
 	resp, err := f(clusterpb.NewMemberClient(conn), ctx, req)
 	return resp, transport.FromStatus(m.Name, err)
 }
@@ -182,6 +194,14 @@ func (s memberServer) ReloadTombstones(ctx context.Context, req *clusterpb.Tenan
 		return nil, err
 	}
 	return &clusterpb.Empty{}, s.c.opts.ReloadTombstones(ctx, req.Tenant)
+}
+
+func (s memberServer) GrantLease(_ context.Context, h *clusterpb.LeaseHolder) (*clusterpb.GrantLeaseResponse, error) {
+	return &clusterpb.GrantLeaseResponse{Lapsed: s.c.grants.add(h)}, nil
+}
+
+func (s memberServer) LeaseHolders(context.Context, *clusterpb.Empty) (*clusterpb.LeaseHoldersResponse, error) {
+	return &clusterpb.LeaseHoldersResponse{Holders: s.c.grants.holders()}, nil
 }
 
 func (s memberServer) RuleStates(

@@ -54,6 +54,10 @@ type Cluster struct {
 	listener  net.Listener
 	dialOpts  []grpc.DialOption
 
+	grpcAddress string // As advertised.
+	holder      *leaseHolder
+	grants      *grants
+
 	peers            map[string]*peer // By node name. Accessed only by viewLoop.
 	current          atomic.Pointer[views]
 	lastRegistryRead atomic.Pointer[registryCopy]
@@ -103,6 +107,8 @@ func New(cfg Config, opts Options) (*Cluster, error) {
 		log:                opts.Logger,
 		opts:               opts,
 		processID:          rand.Uint64(),
+		holder:             newLeaseHolder(&cfg, opts),
+		grants:             newGrants(&cfg),
 		peers:              map[string]*peer{},
 		wakeViewLoop:       make(chan struct{}, 1),
 		wakeRegistryReader: make(chan struct{}, 1),
@@ -164,6 +170,7 @@ func (c *Cluster) Start(reg prometheus.Registerer) error {
 	}
 	gossipCfg.Secret = cfg.TLS.Secret
 	gossipCfg.Fast = cfg.FastGossip
+	gossipCfg.DropAfter = cfg.leaseMemory()
 	gossipCfg.Self = gossip.Meta{
 		Name: cfg.NodeName, Zone: cfg.Zone, Host: cfg.Host, Roles: cfg.Roles, State: gossip.Starting,
 		Process:      c.processID,
@@ -181,9 +188,10 @@ func (c *Cluster) Start(reg prometheus.Registerer) error {
 	if err != nil {
 		return errors.Join(err, c.gossip.Close())
 	}
+	c.grpcAddress = advertisedAddr(c.listener.Addr(), host)
 	err = c.gossip.Update(func(s *gossip.Meta) {
 		s.HTTP = advertisedAddr(c.opts.HTTPAddr, host)
-		s.GRPC = advertisedAddr(c.listener.Addr(), host)
+		s.GRPC = c.grpcAddress
 	})
 	if err != nil {
 		return errors.Join(err, c.gossip.Close())
@@ -202,6 +210,10 @@ func (c *Cluster) Start(reg prometheus.Registerer) error {
 	c.wg.Go(func() { c.viewLoop(c.ctx) })
 	c.wg.Go(func() { c.registryReadLoop(c.ctx) })
 	c.wg.Go(func() { c.nameConflictLoop(c.ctx) })
+	if cfg.Roles.Serves() {
+		c.wg.Go(func() { c.renewLoop(c.ctx) })
+		c.wg.Go(func() { c.holder.catchUpLoop(c.ctx) })
+	}
 	if c.ingester != nil {
 		c.wg.Go(func() { c.registryWriteLoop(c.ctx) })
 		c.wg.Go(func() { c.recoveryLoop(c.ctx) })

@@ -43,6 +43,7 @@ func newMember(t *testing.T) *testMember {
 	c := &testMember{bucket: &swappableBucket{objstore.NewInMemBucket()}}
 	memberCfg := &Config{NodeName: "i", Roles: gossip.Ingester, Dir: t.TempDir(), ReplicationFactor: 3, FastGossip: true}
 	memberCfg.Now = func() time.Time { return time.Now().Add(c.clockOffset) }
+	memberCfg.Uptime = func() time.Duration { return c.clockOffset }
 	i, err := ingester.New(cfg, ingester.Options{
 		Bucket: objstore.NewInMemBucket(), Logger: log, Now: memberCfg.Now, SlotKeys: &keys,
 		BeforeAppend:   func(ctx context.Context) error { return c.registration.beforeAppend(ctx) },
@@ -66,6 +67,7 @@ func newMember(t *testing.T) *testMember {
 		wakeViewLoop: make(chan struct{}, 1), wakeRegistryReader: make(chan struct{}, 1),
 	}
 	c.registration = newRegistration(c.Cluster)
+	c.holder = newLeaseHolder(memberCfg, c.opts)
 	c.ctx = t.Context()
 	t.Cleanup(c.wg.Wait)
 	c.lastRegistryRead.Store(&registryCopy{})
@@ -95,7 +97,7 @@ func TestCloseAfterFailedStart(t *testing.T) {
 	for length := 512; length > 0; length -= 10 {
 		cfg := Config{
 			NodeName: "q", Roles: gossip.Querier, Zone: strings.Repeat("z", length), ReplicationFactor: 3, Now: time.Now,
-			GossipListenAddress: "127.0.0.1:0", GRPCListenAddress: "127.0.0.1:0",
+			GossipListenAddress: "127.0.0.1:0", GRPCListenAddress: "127.0.0.1:0", Uptime: func() time.Duration { return 0 },
 		}
 		c, err := New(cfg, Options{
 			Bucket: objstore.NewInMemBucket(), Logger: slog.New(slog.DiscardHandler), HTTPAddr: &net.TCPAddr{Port: 9433},
@@ -288,7 +290,7 @@ func TestCheckDiscovery(t *testing.T) {
 		},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			c := &Cluster{cfg: &Config{NodeName: "self", Now: time.Now, Roles: tc.roles}}
+			c := &Cluster{cfg: &Config{NodeName: "self", Now: time.Now, Roles: tc.roles}, holder: &leaseHolder{}}
 			s := state.State{
 				Gossip: &gossip.Membership{Members: tc.seen}, OtherIngesters: tc.registered, Candidates: tc.candidates,
 			}

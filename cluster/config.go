@@ -53,6 +53,8 @@ type Config struct {
 
 	// Now returns the current time. It must not be nil.
 	Now func() time.Time
+	// Uptime is a monotonic clock. It must not be nil.
+	Uptime func() time.Duration
 }
 
 // Options holds the dependencies of a Cluster. All but Ingester are required.
@@ -66,6 +68,10 @@ type Options struct {
 	DiskID func() string
 	// ReloadTombstones is called when another member has created or canceled a deletion.
 	ReloadTombstones func(ctx context.Context, tenant string) error
+	// RereadCatalog is like ReloadTombstones for a member that may have missed that call. Requests wait for it.
+	RereadCatalog func(ctx context.Context, tenant string) error
+	// StoredTenants returns the tenants that have a catalog.
+	StoredTenants func(context.Context) ([]string, error)
 	// RuleStates is called on a ruler to get the state of a tenant's rule groups.
 	RuleStates func(tenant string) *clusterpb.RuleStatesResponse
 	// IngestionStatus is called on a distributor to learn what it has recently accepted and rejected for a tenant.
@@ -133,6 +139,17 @@ func (cfg *Config) registryPollInterval(partitioned bool) time.Duration {
 // maxWriteDelay is how long a sample can remain in flight to one ingester after another has acknowledged it. It matches
 // the replicator's timeout.
 func (cfg *Config) maxWriteDelay() time.Duration { return cfg.pace(15*time.Second, time.Second) }
+
+// leaseTerm is how long a member may serve without a read of the catalog after it was last in touch with the ingesters.
+func (cfg *Config) leaseTerm() time.Duration { return cfg.pace(time.Minute, 10*time.Second) }
+
+// leaseMemory is how long peers wait for a member that is out of touch. The second term allows for the time that it
+// takes to ask the ingesters, and for clocks that run at different rates.
+func (cfg *Config) leaseMemory() time.Duration { return 2 * cfg.leaseTerm() }
+
+func (cfg *Config) instant() state.Instant {
+	return state.Instant{Uptime: cfg.Uptime(), Wall: cfg.Now()}
+}
 
 func (cfg *Config) stateConfig() state.Config {
 	return state.Config{

@@ -158,9 +158,10 @@ func TestForgetNewIngesters(t *testing.T) {
 		name       string
 		empty      bool
 		lostRanges int
+		outcome    string
 	}{
-		{name: "empty", empty: true, lostRanges: 0},
-		{name: "not known to be empty", empty: false, lostRanges: 1},
+		{name: "empty", empty: true, lostRanges: 0, outcome: "had accepted no samples"},
+		{name: "not known to be empty", empty: false, lostRanges: 1, outcome: "are lost"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			t.Parallel()
@@ -173,7 +174,9 @@ func TestForgetNewIngesters(t *testing.T) {
 				e.Name = name
 				e.Empty = tc.empty
 				c.put(t, e)
-				require.NoError(t, c.forget(t.Context(), name))
+				outcome, err := c.forget(t.Context(), name)
+				require.NoError(t, err)
+				require.Contains(t, outcome, tc.outcome)
 				require.Nil(t, c.lookup(t, name))
 			}
 			require.NoError(t, c.readRegistry(t.Context(), reader))

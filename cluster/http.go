@@ -173,7 +173,7 @@ const forgetPattern = "POST /cluster/forget"
 // It forgets either an ingester that will not return, or the time ranges whose samples could not be recovered.
 type forgetHandler struct {
 	lostRanges func(context.Context) error
-	ingester   func(ctx context.Context, name string) error
+	ingester   func(ctx context.Context, name string) (outcome string, _ error)
 }
 
 func (h forgetHandler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
@@ -192,8 +192,7 @@ func (h forgetHandler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		err = h.lostRanges(ctx)
 		done = "forgot all lost ranges; queries over them no longer carry a warning"
 	default:
-		err = h.ingester(ctx, name)
-		done = "forgot ingester " + name + "; samples that were stored only on it are lost"
+		done, err = h.ingester(ctx, name)
 	}
 	if err != nil {
 		http.Error(w, err.Error(), series.KindOf(err).HTTPStatus())

@@ -158,7 +158,7 @@ func (c *Cluster) Ready() error {
 	if !c.peersSynced.Load() {
 		return series.Errorf(series.Unavailable, "waiting for peers to see this member")
 	}
-	return nil
+	return c.holder.ready()
 }
 
 // ReadyForNext returns an error if a rolling restart must not move on to the next member, because the local ingester

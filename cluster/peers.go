@@ -77,6 +77,14 @@ func (c *Cluster) connect(s *gossip.Membership, replicas []state.Replica) {
 	}
 }
 
+func (c *Cluster) connections() map[endpoint]*grpc.ClientConn {
+	conns := map[endpoint]*grpc.ClientConn{}
+	for _, p := range c.peers {
+		conns[p.endpoint] = p.conn
+	}
+	return conns
+}
+
 func (c *Cluster) dial(name string, ep endpoint) (*grpc.ClientConn, error) {
 	options := append(slices.Clip(c.dialOpts), transport.ForMember(name, ep.processID))
 	return grpc.NewClient("passthrough:///"+ep.address, options...)

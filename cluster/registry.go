@@ -7,6 +7,9 @@ import (
 	"slices"
 	"time"
 
+	"github.com/prometheus/common/model"
+
+	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/cluster/registry"
 	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
@@ -106,9 +109,10 @@ func (c *Cluster) registryWriteLoop(ctx context.Context) {
 // uploaded, or those that the local ingester has lost. It leaves an under-replication marker in the registry, which
 // makes queriers read every remaining replica of those samples.
 // At replication factor 1 there are none, so giveUp records a lost time range instead, which queries warn about.
-func (c *Cluster) forget(ctx context.Context, name string) error {
+// It returns a description of the outcome for the operator.
+func (c *Cluster) forget(ctx context.Context, name string) (string, error) {
 	if c.lastRegistryRead.Load().readAt.IsZero() {
-		return fmt.Errorf("member is starting: %w", errRegistryUnread)
+		return "", fmt.Errorf("member is starting: %w", errRegistryUnread)
 	}
 	m := c.gossip.Membership().Get(name)
 	var loss *localLoss // Loaded once, because recovery may clear it concurrently.
@@ -118,37 +122,59 @@ func (c *Cluster) forget(ctx context.Context, name string) error {
 	alive := m != nil && m.Alive
 	switch {
 	case alive && loss != nil:
-		return c.abandonRecovery(ctx, loss)
+		return samplesLost(name), c.abandonRecovery(ctx, loss)
 	case alive && m.DataLoss:
-		return series.Errorf(series.Invalid,
+		return "", series.Errorf(series.Invalid,
 			"member %s is alive and has data loss: send this request directly to it at %s", name, m.HTTP)
 	case alive:
-		return series.Errorf(series.Invalid, "member %s is alive: use /cluster/leave instead", name)
+		return "", series.Errorf(series.Invalid, "member %s is alive: use /cluster/leave instead", name)
 	}
 
 	defer loop.Notify(c.wakeRegistryReader)
-	known := m != nil || c.current.Load().HasReservation(name)
-	if err := c.removeDeadIngester(ctx, name, known); err != nil {
-		return err
+	entry, err := registry.Read(ctx, c.bucket, name)
+	if err != nil {
+		return "", err
+	}
+	isIngester := entry != nil || c.current.Load().HasReservation(name) || (m != nil && m.Roles.Has(gossip.Ingester))
+	if !isIngester && m == nil {
+		return "", series.Errorf(series.Invalid,
+			"unknown ingester %q; other members store no samples, and need not be forgotten", name)
+	}
+	if !isIngester { // It may only be paused, so not even an operator can end its lease early.
+		return fmt.Sprintf("member %s (%s) stores no samples, so none are lost; the cluster drops the member by itself "+
+			"once it has been unreachable for %s", name, m.Roles, model.Duration(c.cfg.leaseMemory())), nil
+	}
+
+	outcome, err := c.removeDeadIngester(ctx, name)
+	if err != nil {
+		return "", err
 	}
 	// The reservation goes last, because peers would write it again as long as they see the entry.
-	return registry.Remove(ctx, c.bucket, reservationName(name))
+	return outcome, registry.Remove(ctx, c.bucket, reservationName(name))
 }
 
-// removeDeadIngester removes the named entry. known is whether the ingester exists even if it has none.
-func (c *Cluster) removeDeadIngester(ctx context.Context, name string, known bool) error {
-	if wasEmpty, err := c.forgetIfEmpty(ctx, name); err != nil || wasEmpty {
-		return err
+func samplesLost(name string) string {
+	return "forgot ingester " + name + "; samples that were stored only on it are lost"
+}
+
+// removeDeadIngester removes the named entry, and describes the outcome.
+func (c *Cluster) removeDeadIngester(ctx context.Context, name string) (string, error) {
+	wasEmpty, err := c.forgetIfEmpty(ctx, name)
+	if err != nil {
+		return "", err
+	}
+	if wasEmpty {
+		return "forgot ingester " + name + ", which had accepted no samples", nil
 	}
 	// Give up the data before removing the entry. Otherwise queriers could see neither the entry nor the marker.
-	if err := c.giveUpDeadIngester(ctx, name, known); err != nil {
-		return err
+	if err := c.giveUpDeadIngester(ctx, name); err != nil {
+		return "", err
 	}
 	if err := registry.Remove(ctx, c.bucket, name); err != nil {
-		return err
+		return "", err
 	}
 	c.log.Warn("forgot ingester at operator request, samples stored only on it are lost", "member", name)
-	return nil
+	return samplesLost(name), nil
 }
 
 // abandonRecovery clears the local ingester's data loss without waiting for the recovery uploads of its peers.
@@ -168,16 +194,13 @@ func (c *Cluster) abandonRecovery(ctx context.Context, lost *localLoss) error {
 }
 
 // giveUpDeadIngester gives up the samples that the named ingester may not have uploaded.
-func (c *Cluster) giveUpDeadIngester(ctx context.Context, name string, known bool) error {
+func (c *Cluster) giveUpDeadIngester(ctx context.Context, name string) error {
 	e, err := registry.Read(ctx, c.bucket, name)
 	if err != nil {
 		return err
 	}
 	if e != nil {
 		return c.giveUp(ctx, name, localLoss{slots: e.HeldOrLost(), detectedAt: c.cfg.Now(), watermark: e.KnownWatermark()})
-	}
-	if !known {
-		return series.Errorf(series.Invalid, "unknown ingester %q", name)
 	}
 
 	// The ingester was never registered or has been forgotten before, in which case its marker must stay as it is.

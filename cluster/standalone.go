@@ -232,6 +232,8 @@ func (s *Standalone) LostRanges() []series.LostRange { return s.record.Load().Lo
 func (s *Standalone) Register(mux *http.ServeMux) {
 	mux.Handle(forgetPattern, forgetHandler{
 		lostRanges: func(context.Context) error { return s.change(func(r *standaloneRecord) { r.LostRanges = nil }) },
-		ingester:   func(context.Context, string) error { return series.Errorf(series.Invalid, "not in a cluster") },
+		ingester: func(context.Context, string) (string, error) {
+			return "", series.Errorf(series.Invalid, "not in a cluster")
+		},
 	})
 }

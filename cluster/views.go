@@ -5,6 +5,8 @@ import (
 	"slices"
 	"time"
 
+	"google.golang.org/grpc"
+
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/cluster/state"
 	"github.com/varvedb/varve/distributor/replicate"
@@ -21,6 +23,7 @@ type views struct {
 	read     *quorum.View
 	queriers []split.Querier
 	rulers   slots.Rendezvous
+	conns    map[endpoint]*grpc.ClientConn // Those of Cluster.peers.
 }
 
 // WriteView returns the ingesters that currently own each slot, for distributors.
@@ -112,7 +115,7 @@ func (c *Cluster) updateViews(s *gossip.Membership) {
 	c.connect(s, next.Replicas)
 	c.current.Store(&views{
 		State: *next, write: c.buildWriteView(next), read: c.buildReadView(next), queriers: c.buildQueriers(s),
-		rulers: state.Rulers(s),
+		rulers: state.Rulers(s), conns: c.connections(),
 	})
 
 	if c.ingester != nil {

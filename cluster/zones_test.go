@@ -49,6 +49,7 @@ func TestZoneOutageOutlastsRecovery(t *testing.T) {
 	c.resolveLosses(ctx)
 	require.Equal(t, slots.Count, observe().Slots.Degraded)
 
-	require.NoError(t, c.forget(ctx, "c1"))
+	_, err := c.forget(ctx, "c1")
+	require.NoError(t, err)
 	require.Equal(t, slots.Count, observe().Slots.Healthy)
 }

@@ -2,7 +2,8 @@
 // which it has data. It is the only package that imports hashicorp/memberlist.
 //
 // Gossip is eventually consistent, so a Membership may be stale and differ between members. A member that stops
-// responding stays listed as unreachable, whereas a process that left gracefully is removed and cannot rejoin.
+// responding stays listed as unreachable, an ingester for days and any other for Config.DropAfter. A process that left
+// gracefully is removed at once, and cannot rejoin.
 package gossip
 
 import (
@@ -43,6 +44,8 @@ type Config struct {
 	Join []string
 	// Secret authenticates and encrypts all messages. If it is nil, anyone who can reach the port can join.
 	Secret *transport.Secret
+	// DropAfter is how long an unreachable member stays listed, unless it is an ingester. It can still return later.
+	DropAfter time.Duration
 	// rejoinInterval is how often seeds and unreachable members are contacted to heal partitions.
 	rejoinInterval time.Duration
 	// Fast speeds up failure detection at the cost of more traffic. It is meant for tests.
@@ -51,7 +54,7 @@ type Config struct {
 
 // DefaultConfig returns the default configuration. The caller must set Self and Listen.
 func DefaultConfig() Config {
-	return Config{Cluster: "varve", rejoinInterval: 15 * time.Second}
+	return Config{Cluster: "varve", DropAfter: memberRetention, rejoinInterval: 15 * time.Second}
 }
 
 func (c *Config) validate() error {
@@ -139,6 +142,7 @@ func Start(cfg Config, log *slog.Logger, reg prometheus.Registerer, now func() t
 	g.wg.Go(func() { g.publishLoop(g.ctx) })
 	g.broadcastWG.Go(func() { g.broadcastLoop(g.ctx) })
 	g.wg.Go(func() { g.rejoinLoop(g.ctx) })
+	g.wg.Go(func() { g.expireLoop(g.ctx) })
 	return g, nil
 }
 
@@ -287,7 +291,6 @@ func (g *Gossip) rejoinLoop(ctx context.Context) {
 	for {
 		g.joinMissing(ctx, joined)
 		joined()
-		g.expire()
 		pause := g.cfg.rejoinInterval/2 + rand.N(g.cfg.rejoinInterval)
 		seesOnlyItself := len(g.list.Members()) == 1
 		if seesOnlyItself {
@@ -404,10 +407,16 @@ func resolve(ctx context.Context, hostPort string, log *slog.Logger) []string {
 	return ips
 }
 
+func (g *Gossip) expireLoop(ctx context.Context) {
+	for loop.Sleep(ctx, time.Second) == nil {
+		g.expire()
+	}
+}
+
 func (g *Gossip) expire() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if g.members.expire(g.now()) {
+	if g.members.expire(g.now(), g.cfg.DropAfter) {
 		g.schedulePublish()
 	}
 }

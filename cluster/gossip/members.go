@@ -25,6 +25,8 @@ type Membership struct {
 	Members []Member // INVARIANT: sorted by name, without duplicates.
 	// Left maps node names to the time of their most recent graceful departure.
 	Left map[string]time.Time
+	// LeftProcesses has the IDs of the processes that have left gracefully.
+	LeftProcesses map[uint64]bool
 	// Foreign lists the active ingesters that were recently rejected because they use another bucket, sorted by name.
 	Foreign []string
 
@@ -132,18 +134,25 @@ func (l *members) hasLeft(meta *Meta) bool {
 }
 
 const (
-	// memberRetention is how long an unreachable member stays listed. It is also how long a departure is remembered, so
-	// that stale gossip from a partitioned peer cannot resurrect the process.
+	// memberRetention is how long an unreachable ingester stays listed. It is also how long a departure is remembered,
+	// so that stale gossip from a partitioned peer cannot resurrect the process.
 	memberRetention = 7 * 24 * time.Hour
 	// foreignRetention exceeds the rejoin interval, so a foreign ingester stays listed while a seed knows it.
 	foreignRetention = time.Minute
 )
 
 // expire drops old unreachable members, leave records and foreign ingesters. It reports whether it dropped a member.
-func (l *members) expire(now time.Time) bool {
+// dropAfter is Config.DropAfter.
+func (l *members) expire(now time.Time, dropAfter time.Duration) bool {
 	n := len(l.known) + len(l.foreign)
 	cutoff := now.Add(-memberRetention)
-	maps.DeleteFunc(l.known, func(_ uint64, m Member) bool { return !m.Alive && m.Since.Before(cutoff) })
+	maps.DeleteFunc(l.known, func(_ uint64, m Member) bool {
+		retention := dropAfter
+		if m.Roles.Has(Ingester) {
+			retention = memberRetention
+		}
+		return !m.Alive && now.Sub(m.Since) > retention
+	})
 	maps.DeleteFunc(l.left, func(_ uint64, rec leaveRecord) bool { return rec.at.Before(cutoff) })
 	maps.DeleteFunc(l.foreign, func(_ string, seen time.Time) bool { return now.Sub(seen) > foreignRetention })
 	return len(l.known)+len(l.foreign) < n
@@ -152,9 +161,10 @@ func (l *members) expire(now time.Time) bool {
 // membership selects one process per name, preferring the highest incarnation.
 // The incarnation is 0 until a process claims its name, and then normally its start time; see Gossip.ClaimName.
 func (l *members) membership() *Membership {
-	s := &Membership{Left: map[string]time.Time{}, superseded: make(chan struct{})}
+	s := &Membership{Left: map[string]time.Time{}, LeftProcesses: map[uint64]bool{}, superseded: make(chan struct{})}
 	s.Foreign = slices.Sorted(maps.Keys(l.foreign))
-	for _, rec := range l.left {
+	for process, rec := range l.left {
+		s.LeftProcesses[process] = true
 		if rec.at.After(s.Left[rec.name]) {
 			s.Left[rec.name] = rec.at
 		}

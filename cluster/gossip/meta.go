@@ -36,6 +36,9 @@ func (r Role) Queries() bool { return r&(Querier|Ruler) != 0 }
 // Writes reports whether the roles include one that writes to ingesters.
 func (r Role) Writes() bool { return r&(Distributor|Ruler) != 0 }
 
+// Serves reports whether the roles include one that writes or queries, and so must know of all deletions.
+func (r Role) Serves() bool { return r.Writes() || r.Queries() }
+
 // String returns the comma-separated role names.
 func (r Role) String() string {
 	var names []string

@@ -123,7 +123,7 @@ func (f *serveCmd) webScheme() string {
 
 func (s *server) newHTTPServer() *http.Server {
 	return &http.Server{
-		Handler:           s.closeWhenStopping(newRouter(s.guard, s.closeToDeleted(s.routes()))),
+		Handler:           s.closeWhenStopping(newRouter(s.guard, s.requireFresh(s.closeToDeleted(s.routes())))),
 		MaxHeaderBytes:    128 << 10, // Headers are read before authentication. Longer queries can use POST.
 		ReadHeaderTimeout: 10 * time.Second,
 		ReadTimeout:       2 * time.Minute, // The distributor applies a stricter deadline to stalled writes.

@@ -157,7 +157,7 @@ func (s *server) initRuler() (err error) {
 		Bucket:        s.bucket,
 		Catalog:       s.catalog,
 		Blocks:        s.bucketStore,
-		Query:         s.querier.Evaluate,
+		Query:         s.evaluateRule,
 		Ready:         s.ready,
 		Reload:        s.reloadTombstonesEverywhere,
 		ReplicaLabels: s.flags.ReplicaLabelsOf,
@@ -172,7 +172,7 @@ func (s *server) initRuler() (err error) {
 		Ingestion:     s.ingestionStatuses,
 	}
 	if s.distributor != nil {
-		options.Write = s.distributor.WriteResults
+		options.Write = s.writeRuleResults
 	}
 	if c := s.cluster; c != nil {
 		options.Owns = c.OwnsRuleGroup

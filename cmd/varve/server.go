@@ -292,6 +292,7 @@ func (s *server) initCluster() (err error) {
 	log := s.log.With("component", "cluster")
 	cfg := s.flags.clusterConfig(log)
 	cfg.Installation = s.probe.guard.ID()
+	cfg.Uptime = s.uptime
 	if cfg.BucketIdentity, err = s.bucket.Identity(); err != nil {
 		return fmt.Errorf("identify bucket: %w", suggestReadOnly(err))
 	}
@@ -304,6 +305,8 @@ func (s *server) initCluster() (err error) {
 		Shutdown: func() { s.shutdown() },
 
 		ReloadTombstones: s.reloadTombstones,
+		RereadCatalog:    s.rereadCatalog,
+		StoredTenants:    s.catalog.Tenants,
 		RuleStates:       func(tenant string) *clusterpb.RuleStatesResponse { return s.ruler.Status(tenant) },
 		IngestionStatus: func(tenant string) *clusterpb.IngestionStatusResponse {
 			return s.distributor.IngestionStatus(tenant)

@@ -145,6 +145,154 @@ func (x *TenantRequest) GetTenant() string {
 	return ""
 }
 
+type LeaseHolder struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Process       uint64                 `protobuf:"varint,2,opt,name=process,proto3" json:"process,omitempty"`
+	Address       string                 `protobuf:"bytes,3,opt,name=address,proto3" json:"address,omitempty"` // Of its gRPC server.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LeaseHolder) Reset() {
+	*x = LeaseHolder{}
+	mi := &file_cluster_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LeaseHolder) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LeaseHolder) ProtoMessage() {}
+
+func (x *LeaseHolder) ProtoReflect() protoreflect.Message {
+	mi := &file_cluster_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LeaseHolder.ProtoReflect.Descriptor instead.
+func (*LeaseHolder) Descriptor() ([]byte, []int) {
+	return file_cluster_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *LeaseHolder) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *LeaseHolder) GetProcess() uint64 {
+	if x != nil {
+		return x.Process
+	}
+	return 0
+}
+
+func (x *LeaseHolder) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+type GrantLeaseResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Lapsed        bool                   `protobuf:"varint,1,opt,name=lapsed,proto3" json:"lapsed,omitempty"` // The caller was not a holder, and not because the ingester has just started.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GrantLeaseResponse) Reset() {
+	*x = GrantLeaseResponse{}
+	mi := &file_cluster_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GrantLeaseResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GrantLeaseResponse) ProtoMessage() {}
+
+func (x *GrantLeaseResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cluster_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GrantLeaseResponse.ProtoReflect.Descriptor instead.
+func (*GrantLeaseResponse) Descriptor() ([]byte, []int) {
+	return file_cluster_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *GrantLeaseResponse) GetLapsed() bool {
+	if x != nil {
+		return x.Lapsed
+	}
+	return false
+}
+
+type LeaseHoldersResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Holders       []*LeaseHolder         `protobuf:"bytes,1,rep,name=holders,proto3" json:"holders,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LeaseHoldersResponse) Reset() {
+	*x = LeaseHoldersResponse{}
+	mi := &file_cluster_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LeaseHoldersResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LeaseHoldersResponse) ProtoMessage() {}
+
+func (x *LeaseHoldersResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cluster_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LeaseHoldersResponse.ProtoReflect.Descriptor instead.
+func (*LeaseHoldersResponse) Descriptor() ([]byte, []int) {
+	return file_cluster_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *LeaseHoldersResponse) GetHolders() []*LeaseHolder {
+	if x != nil {
+		return x.Holders
+	}
+	return nil
+}
+
 type NoSamplesRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Tenant        string                 `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
@@ -155,7 +303,7 @@ type NoSamplesRequest struct {
 
 func (x *NoSamplesRequest) Reset() {
 	*x = NoSamplesRequest{}
-	mi := &file_cluster_proto_msgTypes[3]
+	mi := &file_cluster_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -167,7 +315,7 @@ func (x *NoSamplesRequest) String() string {
 func (*NoSamplesRequest) ProtoMessage() {}
 
 func (x *NoSamplesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cluster_proto_msgTypes[3]
+	mi := &file_cluster_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -180,7 +328,7 @@ func (x *NoSamplesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NoSamplesRequest.ProtoReflect.Descriptor instead.
 func (*NoSamplesRequest) Descriptor() ([]byte, []int) {
-	return file_cluster_proto_rawDescGZIP(), []int{3}
+	return file_cluster_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *NoSamplesRequest) GetTenant() string {
@@ -208,7 +356,7 @@ type RuleStatesResponse struct {
 
 func (x *RuleStatesResponse) Reset() {
 	*x = RuleStatesResponse{}
-	mi := &file_cluster_proto_msgTypes[4]
+	mi := &file_cluster_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -220,7 +368,7 @@ func (x *RuleStatesResponse) String() string {
 func (*RuleStatesResponse) ProtoMessage() {}
 
 func (x *RuleStatesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cluster_proto_msgTypes[4]
+	mi := &file_cluster_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -233,7 +381,7 @@ func (x *RuleStatesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RuleStatesResponse.ProtoReflect.Descriptor instead.
 func (*RuleStatesResponse) Descriptor() ([]byte, []int) {
-	return file_cluster_proto_rawDescGZIP(), []int{4}
+	return file_cluster_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *RuleStatesResponse) GetGroups() []*RuleGroup {
@@ -276,7 +424,7 @@ type RuleGroup struct {
 
 func (x *RuleGroup) Reset() {
 	*x = RuleGroup{}
-	mi := &file_cluster_proto_msgTypes[5]
+	mi := &file_cluster_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -288,7 +436,7 @@ func (x *RuleGroup) String() string {
 func (*RuleGroup) ProtoMessage() {}
 
 func (x *RuleGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_cluster_proto_msgTypes[5]
+	mi := &file_cluster_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -301,7 +449,7 @@ func (x *RuleGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RuleGroup.ProtoReflect.Descriptor instead.
 func (*RuleGroup) Descriptor() ([]byte, []int) {
-	return file_cluster_proto_rawDescGZIP(), []int{5}
+	return file_cluster_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *RuleGroup) GetName() string {
@@ -391,7 +539,7 @@ type Rule struct {
 
 func (x *Rule) Reset() {
 	*x = Rule{}
-	mi := &file_cluster_proto_msgTypes[6]
+	mi := &file_cluster_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -403,7 +551,7 @@ func (x *Rule) String() string {
 func (*Rule) ProtoMessage() {}
 
 func (x *Rule) ProtoReflect() protoreflect.Message {
-	mi := &file_cluster_proto_msgTypes[6]
+	mi := &file_cluster_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -416,7 +564,7 @@ func (x *Rule) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Rule.ProtoReflect.Descriptor instead.
 func (*Rule) Descriptor() ([]byte, []int) {
-	return file_cluster_proto_rawDescGZIP(), []int{6}
+	return file_cluster_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Rule) GetName() string {
@@ -489,7 +637,7 @@ type Alerting struct {
 
 func (x *Alerting) Reset() {
 	*x = Alerting{}
-	mi := &file_cluster_proto_msgTypes[7]
+	mi := &file_cluster_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -501,7 +649,7 @@ func (x *Alerting) String() string {
 func (*Alerting) ProtoMessage() {}
 
 func (x *Alerting) ProtoReflect() protoreflect.Message {
-	mi := &file_cluster_proto_msgTypes[7]
+	mi := &file_cluster_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -514,7 +662,7 @@ func (x *Alerting) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Alerting.ProtoReflect.Descriptor instead.
 func (*Alerting) Descriptor() ([]byte, []int) {
-	return file_cluster_proto_rawDescGZIP(), []int{7}
+	return file_cluster_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Alerting) GetState() string {
@@ -567,7 +715,7 @@ type Alert struct {
 
 func (x *Alert) Reset() {
 	*x = Alert{}
-	mi := &file_cluster_proto_msgTypes[8]
+	mi := &file_cluster_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -579,7 +727,7 @@ func (x *Alert) String() string {
 func (*Alert) ProtoMessage() {}
 
 func (x *Alert) ProtoReflect() protoreflect.Message {
-	mi := &file_cluster_proto_msgTypes[8]
+	mi := &file_cluster_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -592,7 +740,7 @@ func (x *Alert) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Alert.ProtoReflect.Descriptor instead.
 func (*Alert) Descriptor() ([]byte, []int) {
-	return file_cluster_proto_rawDescGZIP(), []int{8}
+	return file_cluster_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Alert) GetLabels() map[string]string {
@@ -646,7 +794,7 @@ type TenantsResponse struct {
 
 func (x *TenantsResponse) Reset() {
 	*x = TenantsResponse{}
-	mi := &file_cluster_proto_msgTypes[9]
+	mi := &file_cluster_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -658,7 +806,7 @@ func (x *TenantsResponse) String() string {
 func (*TenantsResponse) ProtoMessage() {}
 
 func (x *TenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cluster_proto_msgTypes[9]
+	mi := &file_cluster_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -671,7 +819,7 @@ func (x *TenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TenantsResponse.ProtoReflect.Descriptor instead.
 func (*TenantsResponse) Descriptor() ([]byte, []int) {
-	return file_cluster_proto_rawDescGZIP(), []int{9}
+	return file_cluster_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *TenantsResponse) GetNames() []string {
@@ -694,7 +842,7 @@ type TooOldResponse struct {
 
 func (x *TooOldResponse) Reset() {
 	*x = TooOldResponse{}
-	mi := &file_cluster_proto_msgTypes[10]
+	mi := &file_cluster_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -706,7 +854,7 @@ func (x *TooOldResponse) String() string {
 func (*TooOldResponse) ProtoMessage() {}
 
 func (x *TooOldResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cluster_proto_msgTypes[10]
+	mi := &file_cluster_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -719,7 +867,7 @@ func (x *TooOldResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TooOldResponse.ProtoReflect.Descriptor instead.
 func (*TooOldResponse) Descriptor() ([]byte, []int) {
-	return file_cluster_proto_rawDescGZIP(), []int{10}
+	return file_cluster_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *TooOldResponse) GetSamples() int64 {
@@ -762,7 +910,7 @@ type IngestionStatusResponse struct {
 
 func (x *IngestionStatusResponse) Reset() {
 	*x = IngestionStatusResponse{}
-	mi := &file_cluster_proto_msgTypes[11]
+	mi := &file_cluster_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -774,7 +922,7 @@ func (x *IngestionStatusResponse) String() string {
 func (*IngestionStatusResponse) ProtoMessage() {}
 
 func (x *IngestionStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cluster_proto_msgTypes[11]
+	mi := &file_cluster_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -787,7 +935,7 @@ func (x *IngestionStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IngestionStatusResponse.ProtoReflect.Descriptor instead.
 func (*IngestionStatusResponse) Descriptor() ([]byte, []int) {
-	return file_cluster_proto_rawDescGZIP(), []int{11}
+	return file_cluster_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *IngestionStatusResponse) GetOtlpRejections() []string {
@@ -829,7 +977,7 @@ type LostMetric struct {
 
 func (x *LostMetric) Reset() {
 	*x = LostMetric{}
-	mi := &file_cluster_proto_msgTypes[12]
+	mi := &file_cluster_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -841,7 +989,7 @@ func (x *LostMetric) String() string {
 func (*LostMetric) ProtoMessage() {}
 
 func (x *LostMetric) ProtoReflect() protoreflect.Message {
-	mi := &file_cluster_proto_msgTypes[12]
+	mi := &file_cluster_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -854,7 +1002,7 @@ func (x *LostMetric) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LostMetric.ProtoReflect.Descriptor instead.
 func (*LostMetric) Descriptor() ([]byte, []int) {
-	return file_cluster_proto_rawDescGZIP(), []int{12}
+	return file_cluster_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *LostMetric) GetName() string {
@@ -884,7 +1032,7 @@ type RejectedSamples struct {
 
 func (x *RejectedSamples) Reset() {
 	*x = RejectedSamples{}
-	mi := &file_cluster_proto_msgTypes[13]
+	mi := &file_cluster_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -896,7 +1044,7 @@ func (x *RejectedSamples) String() string {
 func (*RejectedSamples) ProtoMessage() {}
 
 func (x *RejectedSamples) ProtoReflect() protoreflect.Message {
-	mi := &file_cluster_proto_msgTypes[13]
+	mi := &file_cluster_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -909,7 +1057,7 @@ func (x *RejectedSamples) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RejectedSamples.ProtoReflect.Descriptor instead.
 func (*RejectedSamples) Descriptor() ([]byte, []int) {
-	return file_cluster_proto_rawDescGZIP(), []int{13}
+	return file_cluster_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *RejectedSamples) GetReason() string {
@@ -949,7 +1097,15 @@ const file_cluster_proto_rawDesc = "" +
 	"\x11DefendNameRequest\x12\x18\n" +
 	"\ayielded\x18\x01 \x01(\bR\ayielded\"'\n" +
 	"\rTenantRequest\x12\x16\n" +
-	"\x06tenant\x18\x01 \x01(\tR\x06tenant\"B\n" +
+	"\x06tenant\x18\x01 \x01(\tR\x06tenant\"U\n" +
+	"\vLeaseHolder\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
+	"\aprocess\x18\x02 \x01(\x04R\aprocess\x12\x18\n" +
+	"\aaddress\x18\x03 \x01(\tR\aaddress\",\n" +
+	"\x12GrantLeaseResponse\x12\x16\n" +
+	"\x06lapsed\x18\x01 \x01(\bR\x06lapsed\"O\n" +
+	"\x14LeaseHoldersResponse\x127\n" +
+	"\aholders\x18\x01 \x03(\v2\x1d.varve.cluster.v1.LeaseHolderR\aholders\"B\n" +
 	"\x10NoSamplesRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x16\n" +
 	"\x06before\x18\x02 \x01(\x03R\x06before\"\x91\x01\n" +
@@ -1031,11 +1187,14 @@ const file_cluster_proto_rawDesc = "" +
 	"\x06reason\x18\x01 \x01(\tR\x06reason\x12\x18\n" +
 	"\asamples\x18\x02 \x01(\x03R\asamples\x12\x18\n" +
 	"\aexample\x18\x03 \x01(\tR\aexample\x12#\n" +
-	"\rlast_rejected\x18\x04 \x01(\x03R\flastRejected2\xbf\x04\n" +
+	"\rlast_rejected\x18\x04 \x01(\x03R\flastRejected2\xe3\x05\n" +
 	"\x06Member\x12J\n" +
 	"\n" +
 	"DefendName\x12#.varve.cluster.v1.DefendNameRequest\x1a\x17.varve.cluster.v1.Empty\x12L\n" +
-	"\x10ReloadTombstones\x12\x1f.varve.cluster.v1.TenantRequest\x1a\x17.varve.cluster.v1.Empty\x12S\n" +
+	"\x10ReloadTombstones\x12\x1f.varve.cluster.v1.TenantRequest\x1a\x17.varve.cluster.v1.Empty\x12Q\n" +
+	"\n" +
+	"GrantLease\x12\x1d.varve.cluster.v1.LeaseHolder\x1a$.varve.cluster.v1.GrantLeaseResponse\x12O\n" +
+	"\fLeaseHolders\x12\x17.varve.cluster.v1.Empty\x1a&.varve.cluster.v1.LeaseHoldersResponse\x12S\n" +
 	"\n" +
 	"RuleStates\x12\x1f.varve.cluster.v1.TenantRequest\x1a$.varve.cluster.v1.RuleStatesResponse\x12E\n" +
 	"\aTenants\x12\x17.varve.cluster.v1.Empty\x1a!.varve.cluster.v1.TenantsResponse\x12K\n" +
@@ -1055,57 +1214,65 @@ func file_cluster_proto_rawDescGZIP() []byte {
 	return file_cluster_proto_rawDescData
 }
 
-var file_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
+var file_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
 var file_cluster_proto_goTypes = []any{
 	(*Empty)(nil),                   // 0: varve.cluster.v1.Empty
 	(*DefendNameRequest)(nil),       // 1: varve.cluster.v1.DefendNameRequest
 	(*TenantRequest)(nil),           // 2: varve.cluster.v1.TenantRequest
-	(*NoSamplesRequest)(nil),        // 3: varve.cluster.v1.NoSamplesRequest
-	(*RuleStatesResponse)(nil),      // 4: varve.cluster.v1.RuleStatesResponse
-	(*RuleGroup)(nil),               // 5: varve.cluster.v1.RuleGroup
-	(*Rule)(nil),                    // 6: varve.cluster.v1.Rule
-	(*Alerting)(nil),                // 7: varve.cluster.v1.Alerting
-	(*Alert)(nil),                   // 8: varve.cluster.v1.Alert
-	(*TenantsResponse)(nil),         // 9: varve.cluster.v1.TenantsResponse
-	(*TooOldResponse)(nil),          // 10: varve.cluster.v1.TooOldResponse
-	(*IngestionStatusResponse)(nil), // 11: varve.cluster.v1.IngestionStatusResponse
-	(*LostMetric)(nil),              // 12: varve.cluster.v1.LostMetric
-	(*RejectedSamples)(nil),         // 13: varve.cluster.v1.RejectedSamples
-	nil,                             // 14: varve.cluster.v1.Rule.LabelsEntry
-	nil,                             // 15: varve.cluster.v1.Alerting.AnnotationsEntry
-	nil,                             // 16: varve.cluster.v1.Alert.LabelsEntry
-	nil,                             // 17: varve.cluster.v1.Alert.AnnotationsEntry
+	(*LeaseHolder)(nil),             // 3: varve.cluster.v1.LeaseHolder
+	(*GrantLeaseResponse)(nil),      // 4: varve.cluster.v1.GrantLeaseResponse
+	(*LeaseHoldersResponse)(nil),    // 5: varve.cluster.v1.LeaseHoldersResponse
+	(*NoSamplesRequest)(nil),        // 6: varve.cluster.v1.NoSamplesRequest
+	(*RuleStatesResponse)(nil),      // 7: varve.cluster.v1.RuleStatesResponse
+	(*RuleGroup)(nil),               // 8: varve.cluster.v1.RuleGroup
+	(*Rule)(nil),                    // 9: varve.cluster.v1.Rule
+	(*Alerting)(nil),                // 10: varve.cluster.v1.Alerting
+	(*Alert)(nil),                   // 11: varve.cluster.v1.Alert
+	(*TenantsResponse)(nil),         // 12: varve.cluster.v1.TenantsResponse
+	(*TooOldResponse)(nil),          // 13: varve.cluster.v1.TooOldResponse
+	(*IngestionStatusResponse)(nil), // 14: varve.cluster.v1.IngestionStatusResponse
+	(*LostMetric)(nil),              // 15: varve.cluster.v1.LostMetric
+	(*RejectedSamples)(nil),         // 16: varve.cluster.v1.RejectedSamples
+	nil,                             // 17: varve.cluster.v1.Rule.LabelsEntry
+	nil,                             // 18: varve.cluster.v1.Alerting.AnnotationsEntry
+	nil,                             // 19: varve.cluster.v1.Alert.LabelsEntry
+	nil,                             // 20: varve.cluster.v1.Alert.AnnotationsEntry
 }
 var file_cluster_proto_depIdxs = []int32{
-	5,  // 0: varve.cluster.v1.RuleStatesResponse.groups:type_name -> varve.cluster.v1.RuleGroup
-	6,  // 1: varve.cluster.v1.RuleGroup.rules:type_name -> varve.cluster.v1.Rule
-	14, // 2: varve.cluster.v1.Rule.labels:type_name -> varve.cluster.v1.Rule.LabelsEntry
-	7,  // 3: varve.cluster.v1.Rule.alerting:type_name -> varve.cluster.v1.Alerting
-	15, // 4: varve.cluster.v1.Alerting.annotations:type_name -> varve.cluster.v1.Alerting.AnnotationsEntry
-	8,  // 5: varve.cluster.v1.Alerting.alerts:type_name -> varve.cluster.v1.Alert
-	16, // 6: varve.cluster.v1.Alert.labels:type_name -> varve.cluster.v1.Alert.LabelsEntry
-	17, // 7: varve.cluster.v1.Alert.annotations:type_name -> varve.cluster.v1.Alert.AnnotationsEntry
-	13, // 8: varve.cluster.v1.IngestionStatusResponse.rejected:type_name -> varve.cluster.v1.RejectedSamples
-	12, // 9: varve.cluster.v1.IngestionStatusResponse.lost:type_name -> varve.cluster.v1.LostMetric
-	1,  // 10: varve.cluster.v1.Member.DefendName:input_type -> varve.cluster.v1.DefendNameRequest
-	2,  // 11: varve.cluster.v1.Member.ReloadTombstones:input_type -> varve.cluster.v1.TenantRequest
-	2,  // 12: varve.cluster.v1.Member.RuleStates:input_type -> varve.cluster.v1.TenantRequest
-	0,  // 13: varve.cluster.v1.Member.Tenants:input_type -> varve.cluster.v1.Empty
-	2,  // 14: varve.cluster.v1.Member.TooOld:input_type -> varve.cluster.v1.TenantRequest
-	2,  // 15: varve.cluster.v1.Member.IngestionStatus:input_type -> varve.cluster.v1.TenantRequest
-	3,  // 16: varve.cluster.v1.Member.CheckNoSamplesBefore:input_type -> varve.cluster.v1.NoSamplesRequest
-	0,  // 17: varve.cluster.v1.Member.DefendName:output_type -> varve.cluster.v1.Empty
-	0,  // 18: varve.cluster.v1.Member.ReloadTombstones:output_type -> varve.cluster.v1.Empty
-	4,  // 19: varve.cluster.v1.Member.RuleStates:output_type -> varve.cluster.v1.RuleStatesResponse
-	9,  // 20: varve.cluster.v1.Member.Tenants:output_type -> varve.cluster.v1.TenantsResponse
-	10, // 21: varve.cluster.v1.Member.TooOld:output_type -> varve.cluster.v1.TooOldResponse
-	11, // 22: varve.cluster.v1.Member.IngestionStatus:output_type -> varve.cluster.v1.IngestionStatusResponse
-	0,  // 23: varve.cluster.v1.Member.CheckNoSamplesBefore:output_type -> varve.cluster.v1.Empty
-	17, // [17:24] is the sub-list for method output_type
-	10, // [10:17] is the sub-list for method input_type
-	10, // [10:10] is the sub-list for extension type_name
-	10, // [10:10] is the sub-list for extension extendee
-	0,  // [0:10] is the sub-list for field type_name
+	3,  // 0: varve.cluster.v1.LeaseHoldersResponse.holders:type_name -> varve.cluster.v1.LeaseHolder
+	8,  // 1: varve.cluster.v1.RuleStatesResponse.groups:type_name -> varve.cluster.v1.RuleGroup
+	9,  // 2: varve.cluster.v1.RuleGroup.rules:type_name -> varve.cluster.v1.Rule
+	17, // 3: varve.cluster.v1.Rule.labels:type_name -> varve.cluster.v1.Rule.LabelsEntry
+	10, // 4: varve.cluster.v1.Rule.alerting:type_name -> varve.cluster.v1.Alerting
+	18, // 5: varve.cluster.v1.Alerting.annotations:type_name -> varve.cluster.v1.Alerting.AnnotationsEntry
+	11, // 6: varve.cluster.v1.Alerting.alerts:type_name -> varve.cluster.v1.Alert
+	19, // 7: varve.cluster.v1.Alert.labels:type_name -> varve.cluster.v1.Alert.LabelsEntry
+	20, // 8: varve.cluster.v1.Alert.annotations:type_name -> varve.cluster.v1.Alert.AnnotationsEntry
+	16, // 9: varve.cluster.v1.IngestionStatusResponse.rejected:type_name -> varve.cluster.v1.RejectedSamples
+	15, // 10: varve.cluster.v1.IngestionStatusResponse.lost:type_name -> varve.cluster.v1.LostMetric
+	1,  // 11: varve.cluster.v1.Member.DefendName:input_type -> varve.cluster.v1.DefendNameRequest
+	2,  // 12: varve.cluster.v1.Member.ReloadTombstones:input_type -> varve.cluster.v1.TenantRequest
+	3,  // 13: varve.cluster.v1.Member.GrantLease:input_type -> varve.cluster.v1.LeaseHolder
+	0,  // 14: varve.cluster.v1.Member.LeaseHolders:input_type -> varve.cluster.v1.Empty
+	2,  // 15: varve.cluster.v1.Member.RuleStates:input_type -> varve.cluster.v1.TenantRequest
+	0,  // 16: varve.cluster.v1.Member.Tenants:input_type -> varve.cluster.v1.Empty
+	2,  // 17: varve.cluster.v1.Member.TooOld:input_type -> varve.cluster.v1.TenantRequest
+	2,  // 18: varve.cluster.v1.Member.IngestionStatus:input_type -> varve.cluster.v1.TenantRequest
+	6,  // 19: varve.cluster.v1.Member.CheckNoSamplesBefore:input_type -> varve.cluster.v1.NoSamplesRequest
+	0,  // 20: varve.cluster.v1.Member.DefendName:output_type -> varve.cluster.v1.Empty
+	0,  // 21: varve.cluster.v1.Member.ReloadTombstones:output_type -> varve.cluster.v1.Empty
+	4,  // 22: varve.cluster.v1.Member.GrantLease:output_type -> varve.cluster.v1.GrantLeaseResponse
+	5,  // 23: varve.cluster.v1.Member.LeaseHolders:output_type -> varve.cluster.v1.LeaseHoldersResponse
+	7,  // 24: varve.cluster.v1.Member.RuleStates:output_type -> varve.cluster.v1.RuleStatesResponse
+	12, // 25: varve.cluster.v1.Member.Tenants:output_type -> varve.cluster.v1.TenantsResponse
+	13, // 26: varve.cluster.v1.Member.TooOld:output_type -> varve.cluster.v1.TooOldResponse
+	14, // 27: varve.cluster.v1.Member.IngestionStatus:output_type -> varve.cluster.v1.IngestionStatusResponse
+	0,  // 28: varve.cluster.v1.Member.CheckNoSamplesBefore:output_type -> varve.cluster.v1.Empty
+	20, // [20:29] is the sub-list for method output_type
+	11, // [11:20] is the sub-list for method input_type
+	11, // [11:11] is the sub-list for extension type_name
+	11, // [11:11] is the sub-list for extension extendee
+	0,  // [0:11] is the sub-list for field type_name
 }
 
 func init() { file_cluster_proto_init() }
@@ -1113,16 +1280,16 @@ func file_cluster_proto_init() {
 	if File_cluster_proto != nil {
 		return
 	}
-	file_cluster_proto_msgTypes[5].OneofWrappers = []any{}
-	file_cluster_proto_msgTypes[6].OneofWrappers = []any{}
 	file_cluster_proto_msgTypes[8].OneofWrappers = []any{}
+	file_cluster_proto_msgTypes[9].OneofWrappers = []any{}
+	file_cluster_proto_msgTypes[11].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cluster_proto_rawDesc), len(file_cluster_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   18,
+			NumMessages:   21,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -8,7 +8,6 @@ package clusterpb
 
 import (
 	context "context"
-
 	grpc "google.golang.org/grpc"
 	codes "google.golang.org/grpc/codes"
 	status "google.golang.org/grpc/status"
@@ -22,6 +21,8 @@ const _ = grpc.SupportPackageIsVersion9
 const (
 	Member_DefendName_FullMethodName           = "/varve.cluster.v1.Member/DefendName"
 	Member_ReloadTombstones_FullMethodName     = "/varve.cluster.v1.Member/ReloadTombstones"
+	Member_GrantLease_FullMethodName           = "/varve.cluster.v1.Member/GrantLease"
+	Member_LeaseHolders_FullMethodName         = "/varve.cluster.v1.Member/LeaseHolders"
 	Member_RuleStates_FullMethodName           = "/varve.cluster.v1.Member/RuleStates"
 	Member_Tenants_FullMethodName              = "/varve.cluster.v1.Member/Tenants"
 	Member_TooOld_FullMethodName               = "/varve.cluster.v1.Member/TooOld"
@@ -40,6 +41,10 @@ type MemberClient interface {
 	DefendName(ctx context.Context, in *DefendNameRequest, opts ...grpc.CallOption) (*Empty, error)
 	// ReloadTombstones returns once the member applies the tenant's current tombstones to writes and queries.
 	ReloadTombstones(ctx context.Context, in *TenantRequest, opts ...grpc.CallOption) (*Empty, error)
+	// GrantLease makes an ingester list the caller in LeaseHolders for a while. See docs/design/deletion.md.
+	GrantLease(ctx context.Context, in *LeaseHolder, opts ...grpc.CallOption) (*GrantLeaseResponse, error)
+	// LeaseHolders asks an ingester which members may be serving writes or queries.
+	LeaseHolders(ctx context.Context, in *Empty, opts ...grpc.CallOption) (*LeaseHoldersResponse, error)
 	// RuleStates asks a ruler for the state of the tenant's rule groups.
 	RuleStates(ctx context.Context, in *TenantRequest, opts ...grpc.CallOption) (*RuleStatesResponse, error)
 	// Tenants asks an ingester for the names of its tenants.
@@ -74,6 +79,26 @@ func (c *memberClient) ReloadTombstones(ctx context.Context, in *TenantRequest, 
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(Empty)
 	err := c.cc.Invoke(ctx, Member_ReloadTombstones_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *memberClient) GrantLease(ctx context.Context, in *LeaseHolder, opts ...grpc.CallOption) (*GrantLeaseResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GrantLeaseResponse)
+	err := c.cc.Invoke(ctx, Member_GrantLease_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *memberClient) LeaseHolders(ctx context.Context, in *Empty, opts ...grpc.CallOption) (*LeaseHoldersResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(LeaseHoldersResponse)
+	err := c.cc.Invoke(ctx, Member_LeaseHolders_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -141,6 +166,10 @@ type MemberServer interface {
 	DefendName(context.Context, *DefendNameRequest) (*Empty, error)
 	// ReloadTombstones returns once the member applies the tenant's current tombstones to writes and queries.
 	ReloadTombstones(context.Context, *TenantRequest) (*Empty, error)
+	// GrantLease makes an ingester list the caller in LeaseHolders for a while. See docs/design/deletion.md.
+	GrantLease(context.Context, *LeaseHolder) (*GrantLeaseResponse, error)
+	// LeaseHolders asks an ingester which members may be serving writes or queries.
+	LeaseHolders(context.Context, *Empty) (*LeaseHoldersResponse, error)
 	// RuleStates asks a ruler for the state of the tenant's rule groups.
 	RuleStates(context.Context, *TenantRequest) (*RuleStatesResponse, error)
 	// Tenants asks an ingester for the names of its tenants.
@@ -166,6 +195,12 @@ func (UnimplementedMemberServer) DefendName(context.Context, *DefendNameRequest)
 }
 func (UnimplementedMemberServer) ReloadTombstones(context.Context, *TenantRequest) (*Empty, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReloadTombstones not implemented")
+}
+func (UnimplementedMemberServer) GrantLease(context.Context, *LeaseHolder) (*GrantLeaseResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GrantLease not implemented")
+}
+func (UnimplementedMemberServer) LeaseHolders(context.Context, *Empty) (*LeaseHoldersResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method LeaseHolders not implemented")
 }
 func (UnimplementedMemberServer) RuleStates(context.Context, *TenantRequest) (*RuleStatesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RuleStates not implemented")
@@ -235,6 +270,42 @@ func _Member_ReloadTombstones_Handler(srv interface{}, ctx context.Context, dec 
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(MemberServer).ReloadTombstones(ctx, req.(*TenantRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Member_GrantLease_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(LeaseHolder)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MemberServer).GrantLease(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Member_GrantLease_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MemberServer).GrantLease(ctx, req.(*LeaseHolder))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Member_LeaseHolders_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(Empty)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MemberServer).LeaseHolders(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Member_LeaseHolders_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MemberServer).LeaseHolders(ctx, req.(*Empty))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -343,6 +414,14 @@ var Member_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ReloadTombstones",
 			Handler:    _Member_ReloadTombstones_Handler,
+		},
+		{
+			MethodName: "GrantLease",
+			Handler:    _Member_GrantLease_Handler,
+		},
+		{
+			MethodName: "LeaseHolders",
+			Handler:    _Member_LeaseHolders_Handler,
 		},
 		{
 			MethodName: "RuleStates",
