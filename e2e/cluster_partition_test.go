@@ -51,7 +51,8 @@ func (c *cluster) blockableBucket() (flag string, block, unblock func()) {
 // must learn from the registry that they no longer have all the data. Otherwise it would return stale results.
 //
 // For the same reason, while the two ingesters cannot reach the bucket to register their new slots, they must accept
-// writes only for the slots that they registered earlier.
+// writes only for the slots that they registered earlier. A distributor on their side that cannot reach the bucket
+// either must stop accepting writes, because the other side no longer tells it of deletions.
 func TestClusterNetworkPartition(t *testing.T) {
 	skipIfShort(t)
 	t.Parallel()
@@ -66,9 +67,10 @@ func TestClusterNetworkPartition(t *testing.T) {
 			querierSide = append(querierSide, c.start(fmt.Sprintf("ingester-%d", i), "ingester"))
 		}
 	}
-	distributor := c.start("distributor", "distributor", bucketFlag)
+	distributor := c.start("distributor", "distributor")
+	withoutBucket := c.start("without-bucket", "distributor", bucketFlag)
 	querier := c.start("querier", "querier")
-	distributorSide = append(distributorSide, distributor)
+	distributorSide = append(distributorSide, distributor, withoutBucket)
 	querierSide = append(querierSide, querier)
 	c.waitSettled(5)
 	const nodes = 30 // Simulated GPU nodes, not cluster members.
@@ -140,6 +142,11 @@ func TestClusterNetworkPartition(t *testing.T) {
 		require.Less(t, accepted, nodes)
 		require.Positive(t, query())
 	}
+
+	waitFor(t, "the distributor without the bucket rejects even an empty write", func() bool {
+		code, text := withoutBucket.post(remotewrite.Protocol2, remotewrite.NewEncoder(remotewrite.Protocol2).Snappy())
+		return code == 503 && strings.Contains(text, "out of touch")
+	})
 
 	t.Log("restoring access to the bucket")
 	unblock()
