@@ -401,14 +401,14 @@ func (cheapFormat) write(
 	data, _ := json.Marshal(samples)
 	hash := sha256.Sum256(data)
 	file := block.File{Name: fmt.Sprintf("resolution=raw/%x.%s.parquet", hash[:16], block.NewUploadID())}
+	var metrics []string
 	for _, s := range samples {
-		file.Metrics = append(file.Metrics, s.Metric)
+		metrics = append(metrics, s.Metric)
 		if s.Replica != "" {
 			m.Labels = []string{"replica"}
 		}
 	}
-	slices.Sort(file.Metrics)
-	file.Metrics = slices.Compact(file.Metrics)
+	file.Metrics = block.NewMetricSet(metrics...)
 	file.Bytes = int64(len(data))
 	m.Version = block.Version
 	m.SeriesTable = file

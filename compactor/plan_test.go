@@ -143,7 +143,7 @@ func parseBlock(t *testing.T, line string) *block.Manifest {
 
 	m := &block.Manifest{From: from * hour, To: to * hour, Shard: block.Shard{Samples: 100}}
 	m.Sources = parseSources(sources, created)
-	m.Data = []block.File{{Metrics: []string{"x"}}}
+	m.Data = []block.File{{Metrics: block.NewMetricSet("x")}}
 	for _, option := range strings.Fields(line)[3:] {
 		switch key, value, _ := strings.Cut(option, "="); key {
 		case "samples":

@@ -346,7 +346,7 @@ func TestShardsAgree(t *testing.T) {
 			hourly := env.downsampledAt(hour)
 			require.Equal(t, block.KindHistogram, hourly.Kind("x"))
 			for _, f := range hourly.Data {
-				require.Equal(t, f.RowType == block.HistogramRows, slices.Contains(f.Metrics, "x"), f.Name)
+				require.Equal(t, f.RowType == block.HistogramRows, f.Metrics.Has("x"), f.Name)
 			}
 		})
 	}

@@ -50,6 +50,9 @@ func runAnalytics(t *testing.T, bucket, statement string) ([]byte, error) {
 	if strings.Contains(statement, "FROM chosen") { // Such tests have no Parquet files, which a view opens at once.
 		prelude, _, _ = bytes.Cut(prelude, []byte("-- The files and days to read"))
 	}
+	if strings.Contains(statement, "FROM contents") {
+		prelude, _, _ = bytes.Cut(prelude, []byte("-- Functions that read files"))
+	}
 	duckdb := exec.Command(toolPath(t, "duckdb"))
 	duckdb.Stdin = strings.NewReader(fmt.Sprintf("SET VARIABLE bucket = '%s'; %s %s", bucket, prelude, statement))
 	return duckdb.CombinedOutput()
@@ -271,6 +274,36 @@ func TestAnalyticsFollowsCatalog(t *testing.T) {
 	require.Equal(t, "a", b.chosen())
 }
 
+// A bucket keeps its old manifests, so the script must read all versions at once.
+func TestAnalyticsReadsAllManifestVersions(t *testing.T) {
+	t.Parallel()
+	b := newAnalyticsCatalog(t)
+	addDay := func(day int, fields, x, y string) {
+		const manifest = `{%s, "from": %d, "to": %d, "sources": ["s"], "series_table": {"name": "none"}, "data": [
+			{"name": "resolution=raw/samples/x%[4]d", "metrics": %[5]s},
+			{"name": "resolution=raw/samples/y%[4]d", "metrics": %[6]s}]}`
+		data := fmt.Appendf(nil, manifest, fields, day*86_400_000, (day+1)*86_400_000, day, x, y)
+		b.commit(&catalog.Commit{Add: b.writeJSON(fmt.Sprint("day", day), data)})
+	}
+	addDay(0, `"version": 1`, `["a", "c"]`, `["j"]`)
+	// The bitmaps are 05 00 and 82 02 on both days, and stand for other names on each.
+	addDay(1, `"version": 3, "metric_names": ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"]`, `"BQA="`, `"ggI="`)
+	addDay(2, `"version": 3, "metric_names": ["k", "l", "m", "n", "o", "p", "q", "r", "s", "t"]`, `"BQA="`, `"ggI="`)
+
+	const query = `SELECT parse_filename(filename) AS file, string_agg(metric, '' ORDER BY metric) AS metrics
+		FROM contents WHERE source = 'raw samples' GROUP BY file`
+	got := map[any]any{}
+	for _, row := range queryDuckDB(t, b.dir, query) {
+		got[row["file"]] = row["metrics"]
+	}
+	require.Equal(t, map[any]any{"x0": "ac", "y0": "j", "x1": "ac", "y1": "bhj", "x2": "km", "y2": "lrt"}, got)
+
+	addDay(3, `"version": 4`, `[]`, `[]`)
+	out, err := runAnalytics(t, b.dir, query)
+	require.Error(t, err)
+	require.Contains(t, string(out), "day3.json is newer than this script")
+}
+
 // analyticsCatalog is a bucket with a catalog and manifests, but without their files.
 type analyticsCatalog struct {
 	*catalog.Catalog
@@ -295,7 +328,10 @@ const manifestDate = "1970-01-01-"
 
 // write stores a manifest (see parseManifest), and returns the references to it or to its days.
 func (b analyticsCatalog) write(spec string) []catalog.Ref {
-	name, data := parseManifest(b.t, spec)
+	return b.writeJSON(parseManifest(b.t, spec))
+}
+
+func (b analyticsCatalog) writeJSON(name string, data []byte) []catalog.Ref {
 	object := block.TenantPrefix("anonymous") + "/manifests/" + manifestDate + name + ".json"
 	var m struct {
 		catalog.Ref

@@ -126,7 +126,7 @@ func (env *testEnv) sampleCounts() map[string]int {
 		for _, file := range m.Data {
 			f, err := encoding.Open(open(file), file.Bytes)
 			require.NoError(env, err)
-			for _, metric := range file.Metrics {
+			for metric := range file.Metrics.All() {
 				parts, _ := f.Section(metric)
 				require.Len(env, parts, 1)
 				runs, err := f.ReadRuns(open(file), &parts[0], nil)

@@ -44,6 +44,16 @@ func (s Selector) Matches(value func(name string) string) bool {
 	return true
 }
 
+// AcceptsMetric reports whether a metric name satisfies the matchers on __name__.
+func (s Selector) AcceptsMetric(name string) bool {
+	for _, m := range s {
+		if m.Name == model.MetricNameLabel && !m.Matches(name) {
+			return false
+		}
+	}
+	return true
+}
+
 // Uses returns the first of the label names that s matches on, or "" if there is none.
 func (s Selector) Uses(names []string) string {
 	for _, m := range s {
@@ -61,13 +71,19 @@ func (s Selector) MarshalText() ([]byte, error) {
 	return []byte(text), new(promparser.Limiter).Check(text)
 }
 
-// UnmarshalText implements encoding.TextUnmarshaler.
+// UnmarshalText implements encoding.TextUnmarshaler. Equal selectors share their matchers, so the caller must not
+// modify the result.
 func (s *Selector) UnmarshalText(text []byte) error {
-	matchers, err := promparser.Parser{}.ParseMetricSelector(string(text))
+	key := string(text)
+	if shared := sharedSelectors.get(key); shared != nil {
+		*s = shared
+		return nil
+	}
+	matchers, err := promparser.Parser{}.ParseMetricSelector(key)
 	if err != nil {
 		return fmt.Errorf("parse selector %s: %w", text, err)
 	}
-	*s = matchers
+	*s = sharedSelectors.put(key, matchers)
 	return nil
 }
 
@@ -162,12 +178,13 @@ func restrictAll(filters []Filter, matchers []*labels.Matcher) (restricted []Fil
 
 // Hidden returns the Expired filters that apply to the matching series. It is empty if no such series has expired.
 func (m *Manifest) Hidden(matchers []*labels.Matcher) []Filter {
-	// A filter on a label that deduplication removed afterward has already been applied, and would now misfire:
-	// {replica!="a"} would match every series.
-	obsolete := func(f Filter) bool {
-		return slices.ContainsFunc(f, func(c Clause) bool { return c.Series.Uses(m.RemovedReplicaLabels) != "" })
-	}
-	return restrictAll(slices.DeleteFunc(slices.Clone(m.Expired), obsolete), matchers)
+	return restrictAll(slices.DeleteFunc(slices.Clone(m.Expired), m.isObsolete), matchers)
+}
+
+// isObsolete reports whether f uses a label that deduplication has removed. Such a filter in Expired was applied before
+// that, and would now misfire: {replica!="a"} would match every series.
+func (m *Manifest) isObsolete(f Filter) bool {
+	return slices.ContainsFunc(f, func(c Clause) bool { return c.Series.Uses(m.RemovedReplicaLabels) != "" })
 }
 
 // Missing returns filters that describe every matching series that retention may have removed from the block.
@@ -184,13 +201,37 @@ func (m *Manifest) FullyRetained() bool { return len(m.Expired)+len(m.PartiallyE
 
 // AffectedBy reports whether f may hide series that are still visible in the block.
 func (m *Manifest) AffectedBy(f Filter) bool {
-	for _, file := range m.filesWithSamples() {
-		for _, metric := range file.Metrics {
-			restricted := f.Restrict(MetricSelector(metric))
-			// f hides series of this metric, and no equal filter has been applied to it yet.
-			if len(restricted) > 0 && !slices.ContainsFunc(m.Hidden(MetricSelector(metric)), restricted.Equal) {
-				return true
-			}
+	// A compactor asks this about every block in every pass, so first rule out the usual cases without allocating.
+	isApplied := slices.ContainsFunc(m.Expired, f.Equal) && !m.isObsolete(f)
+	if len(f) == 0 || isApplied {
+		return false
+	}
+	for metric := range metricsOf(m.filesWithSamples()).All() {
+		if !f.mayHideMetric(metric) {
+			continue
+		}
+		selector := MetricSelector(metric)
+		restricted := f.Restrict(selector)
+		// f hides series of this metric, and no equal filter has been applied to it yet.
+		if len(restricted) > 0 && !slices.ContainsFunc(m.Hidden(selector), restricted.Equal) {
+			return true
+		}
+	}
+	return false
+}
+
+// mayHideMetric returns false only if f hides no series of a metric.
+func (f Filter) mayHideMetric(metric string) bool {
+	isOnLabel := func(m *labels.Matcher) bool { return m.Name != model.MetricNameLabel }
+	for _, c := range f {
+		if !c.Series.AcceptsMetric(metric) {
+			continue
+		}
+		if c.Hidden {
+			return true
+		}
+		if keepsAll := !slices.ContainsFunc(c.Series, isOnLabel); keepsAll {
+			return false
 		}
 	}
 	return false

@@ -2,7 +2,6 @@ package block
 
 import (
 	"cmp"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -11,7 +10,6 @@ import (
 	"strings"
 
 	"github.com/oklog/ulid/v2"
-	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 
 	"github.com/varvedb/varve/blocks/downsample"
@@ -19,14 +17,6 @@ import (
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
 )
-
-// Version identifies the block format, including the rules for merging replicas and deduplicating HA replicas. A block
-// may be the only copy of its data, so future releases must continue to read this version.
-const Version = 1
-
-// disposableVersion is the version of disposable blocks. Their format is the same, but a release that does not know
-// them must refuse them, or it would take them for received samples.
-const disposableVersion = 2
 
 // Manifest describes a block. It is uploaded after the block's files and is immutable: backfill, retention and
 // compaction write new blocks that replace old ones in the catalog.
@@ -136,9 +126,9 @@ type File struct {
 	Bytes            int64  `json:"bytes"`
 	MetadataChecksum uint32 `json:"metadata_crc32c"`        // See encoding.MetadataChecksum.
 	FooterBytes      int64  `json:"footer_bytes,omitempty"` // Lets readers fetch the footer in one request.
-	// Metrics lists the metric names in a data file, sorted. A metric may be spread over several files, one per schema;
-	// see encoding.Kind.
-	Metrics []string `json:"metrics,omitempty"`
+	// Metrics has the metric names in a data file or projection. A metric may be spread over several data files, one
+	// per schema; see encoding.Kind.
+	Metrics *MetricSet `json:"metrics,omitempty"`
 	// RowType is one of the constants below in downsampled blocks, and empty in raw blocks.
 	RowType string `json:"row_type,omitempty"`
 	// Shard is the index in Manifest.Shards of a data file's shard.
@@ -167,25 +157,9 @@ func (f *File) VerifyMetadata(r io.ReaderAt) error {
 	return nil
 }
 
-// MatchingMetrics returns the file's metric names that satisfy the __name__ matchers. The caller must not modify the
-// result.
+// MatchingMetrics returns the file's sorted metric names that satisfy the __name__ matchers.
 func (f *File) MatchingMetrics(matchers []*labels.Matcher) []string {
-	names := f.Metrics
-	for _, m := range matchers {
-		if m.Name != model.MetricNameLabel {
-			continue
-		}
-		if m.Type == labels.MatchEqual {
-			i, ok := slices.BinarySearch(names, m.Value)
-			if !ok {
-				return nil
-			}
-			names = names[i : i+1]
-		} else {
-			names = slices.DeleteFunc(slices.Clone(names), func(name string) bool { return !m.Matches(name) })
-		}
-	}
-	return names
+	return f.Metrics.Matching(matchers)
 }
 
 // Files returns the series tables followed by the data files. The block needs all of them.
@@ -203,13 +177,7 @@ func (m *Manifest) Files() (files []File) {
 func (m *Manifest) AllFiles() []File { return append(m.Files(), m.Projections()...) }
 
 // MetricNames returns the sorted, distinct names of the block's metrics.
-func (m *Manifest) MetricNames() (names []string) {
-	for _, f := range m.Data {
-		names = append(names, f.Metrics...)
-	}
-	slices.Sort(names)
-	return slices.Compact(names)
-}
+func (m *Manifest) MetricNames() []string { return metricsOf(m.Data).Names() }
 
 // Bytes returns the total size of the block's files.
 func (m *Manifest) Bytes() (sum int64) {
@@ -221,10 +189,8 @@ func (m *Manifest) Bytes() (sum int64) {
 
 // Encode returns the manifest's JSON and sets its object name, which includes a hash of that JSON.
 func (m *Manifest) Encode(tenant string) ([]byte, error) {
-	if m.Disposable {
-		m.Version = disposableVersion
-	}
-	data, err := json.Marshal(m)
+	m.Version = m.versionToWrite()
+	data, err := m.JSON()
 	if err != nil {
 		return nil, err
 	}
@@ -261,30 +227,6 @@ func DecodeManifest(name string, data []byte) (*Manifest, error) {
 		return nil, series.Errorf(series.Corrupt, "parse %s: %w", name, err)
 	}
 	return m, nil
-}
-
-// decode parses data into m, whose name must be set, and validates the result.
-func (m *Manifest) decode(data []byte) error {
-	supported := Version
-	if IsDisposable(m.name) {
-		supported = disposableVersion
-	}
-
-	parseErr := json.Unmarshal(data, m)
-	if parseErr != nil {
-		// In another version, fields may have different types. Read the version alone, to tell that from corruption.
-		var header struct{ Version int }
-		_ = json.Unmarshal(data, &header)
-		m.Version = cmp.Or(header.Version, supported)
-	}
-	if m.Version != supported {
-		return fmt.Errorf("%w %d: this release reads version %d, upgrade Varve",
-			ErrUnsupportedVersion, m.Version, supported)
-	}
-	if parseErr != nil {
-		return parseErr
-	}
-	return m.validate()
 }
 
 // validate checks a decoded manifest. Its hash proves only that it is intact, so it may still name another tenant's

@@ -37,7 +37,7 @@ func (m *Manifest) OmittedAmong(metrics []string) []string {
 // The days of a monthly block share Data, so Omitted lists the metrics in Data that this day omits.
 func (m *Manifest) HasMetric(metric string) bool {
 	return !Contains(m.Omitted, metric) &&
-		slices.ContainsFunc(m.Data, func(f File) bool { return Contains(f.Metrics, metric) })
+		slices.ContainsFunc(m.Data, func(f File) bool { return f.Metrics.Has(metric) })
 }
 
 // Contains reports whether a sorted list of names has the given one.
@@ -78,9 +78,19 @@ func (m *Manifest) OnlyMetrics(metrics []string) *Manifest {
 func (m *Manifest) WithoutMetrics(hide func(metric string) bool) *Manifest {
 	view := *m
 	view.Data = nil
+	hidden := map[string]bool{} // hide may be slow, and a metric is in several files of each shard.
+	for metric := range metricsOf(m.Data).All() {
+		if hide(metric) {
+			hidden[metric] = true
+		}
+	}
+	remaining := map[*MetricSet]*MetricSet{} // Files that share a set continue to do so.
 	for _, f := range m.Data {
-		f.Metrics = slices.DeleteFunc(slices.Clone(f.Metrics), hide)
-		if len(f.Metrics) > 0 {
+		if _, ok := remaining[f.Metrics]; !ok {
+			remaining[f.Metrics] = f.Metrics.without(func(metric string) bool { return hidden[metric] })
+		}
+		f.Metrics = remaining[f.Metrics]
+		if f.Metrics.Len() > 0 {
 			view.Data = append(view.Data, f)
 		}
 	}

@@ -43,10 +43,10 @@ func (m *Manifest) Projections() (files []File) {
 // Projects reports whether the projections of all shards list a metric.
 func (m *Manifest) Projects(metric string) bool {
 	if len(m.Shards) == 0 {
-		return Contains(m.Projection.Metrics, metric)
+		return m.Projection.Metrics.Has(metric)
 	}
 	for _, s := range m.Shards {
-		if !Contains(s.Projection.Metrics, metric) {
+		if !s.Projection.Metrics.Has(metric) {
 			return false
 		}
 	}

@@ -194,13 +194,8 @@ func (m *Manifest) mayHaveMetricOfBoth(matchers []*labels.Matcher, s Selector) b
 	if m.err != nil {
 		return true
 	}
-	for _, f := range m.filesWithSamples() {
-		f.Metrics = f.MatchingMetrics(matchers) // Usually one name, which spares testing a regexp against all.
-		if len(f.Metrics) > 0 && len(f.MatchingMetrics(s)) > 0 {
-			return true
-		}
-	}
-	return false
+	both := slices.Concat(matchers, s)
+	return slices.ContainsFunc(m.filesWithSamples(), func(f File) bool { return f.Metrics.HasMatching(both) })
 }
 
 // WithoutTombstones returns a copy of m with no tombstones attached.

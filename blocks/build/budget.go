@@ -3,7 +3,6 @@ package build
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"os"
@@ -125,7 +124,7 @@ func StoredBytes(m *block.Manifest) (bytes int64) {
 	for _, f := range m.Files() {
 		bytes += f.Bytes
 	}
-	data, _ := json.Marshal(m) // An error would recur when the manifest is published.
+	data, _ := m.JSON() // An error would recur when the manifest is published.
 	return bytes + int64(len(data))*3/2
 }
 
@@ -349,8 +348,9 @@ func (in *trialInput) measure(name string, desc block.File) error {
 	if err != nil {
 		return err
 	}
-	for _, metric := range desc.Metrics {
-		in.metrics[metric].bytes += file.SectionSize(metric) + desc.FooterBytes/int64(len(desc.Metrics))
+	metrics := desc.Metrics.Names()
+	for _, metric := range metrics {
+		in.metrics[metric].bytes += file.SectionSize(metric) + desc.FooterBytes/int64(len(metrics))
 	}
 	return nil
 }

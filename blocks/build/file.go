@@ -236,7 +236,7 @@ func (w *writer) finish(kind encoding.Kind) error {
 	if err != nil {
 		return err
 	}
-	desc.Metrics = f.metrics
+	desc.Metrics = block.NewMetricSet(f.metrics...)
 	desc.RowType = w.rowType(kind)
 	desc.FooterBytes = footer
 	w.manifest.Data = append(w.manifest.Data, desc)

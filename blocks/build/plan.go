@@ -190,7 +190,7 @@ func (p *Plan) Join(parts []*block.Manifest) (*block.Manifest, error) {
 	// Within a day, a metric must be downsampled either as floats or as histograms.
 	histograms := m.HistogramMetrics()
 	for _, f := range m.Data {
-		for _, metric := range f.Metrics {
+		for metric := range f.Metrics.All() {
 			if f.RowType == block.AggregateRows && block.Contains(histograms, metric) {
 				return nil, fmt.Errorf("cannot downsample backfill for %s, a metric with both floats and native histograms; "+
 					"the backfilled samples stay in raw blocks", metric)

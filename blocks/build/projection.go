@@ -157,7 +157,7 @@ func (w *writer) finishProjection() error {
 	if err != nil {
 		return err
 	}
-	desc.Metrics = p.metrics
+	desc.Metrics = block.NewMetricSet(p.metrics...)
 	w.manifest.Projection = desc
 	return w.notify(desc)
 }

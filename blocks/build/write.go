@@ -298,8 +298,8 @@ func releasesByMetric(inputs []Block) map[string][]func() {
 	lastUse := map[string]string{} // The last metric of each input file. The days of a monthly block share files.
 	for _, b := range inputs {
 		for _, f := range b.Data {
-			// File.Metrics is sorted, as is the order in which writeAll writes, and never empty in a data file.
-			lastUse[f.Name] = max(lastUse[f.Name], f.Metrics[len(f.Metrics)-1])
+			// writeAll writes the metrics in sorted order. A data file has at least one.
+			lastUse[f.Name] = max(lastUse[f.Name], slices.Max(f.Metrics.Names()))
 		}
 	}
 	releases := map[string][]func(){}

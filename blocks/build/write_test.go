@@ -116,7 +116,7 @@ func readBack(t testing.TB, m *block.Manifest, dir, metric string) map[string][]
 	}
 	bySeries := map[string][]promql.FPoint{}
 	for _, desc := range m.Data {
-		if !slices.Contains(desc.Metrics, metric) {
+		if !desc.Metrics.Has(metric) {
 			continue
 		}
 		r := file(desc)

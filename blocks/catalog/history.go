@@ -276,9 +276,10 @@ func (l Listing) HiddenBytes(op Operation) int64 {
 // bytesOf estimates the size of some metrics in a block, or in one day of a monthly block.
 func bytesOf(m *block.Manifest, selects func(metric block.Selector) bool) (sum int64) {
 	for _, f := range m.Data {
-		for _, name := range f.Metrics {
+		names := f.Metrics.Names()
+		for _, name := range names {
 			if selects(block.MetricSelector(name)) {
-				sum += f.Bytes / int64(len(f.Metrics))
+				sum += f.Bytes / int64(len(names))
 			}
 		}
 	}

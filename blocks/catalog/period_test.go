@@ -221,7 +221,7 @@ func parseManifest(t *testing.T, fields []string) *block.Manifest {
 	_, err := fmt.Sscanf(fields[1], "[%d,%d)", &from, &to)
 	require.NoError(t, err, fields)
 	m := &block.Manifest{ID: ulid.Make(), From: from * hour, To: to * hour, Sources: sourcesOf(fields[0])}
-	m.Data = []block.File{{Metrics: []string{"x", "y"}, Bytes: 200}}
+	m.Data = []block.File{{Metrics: block.NewMetricSet("x", "y"), Bytes: 200}}
 	for _, option := range fields[2:] {
 		switch key, value, _ := strings.Cut(option, "="); key {
 		case "5m":
@@ -248,7 +248,7 @@ func parseManifest(t *testing.T, fields []string) *block.Manifest {
 			m = m.WithoutMetrics(func(metric string) bool { return metric == value })
 			m.OmittedBytes = 100
 		case "projects":
-			m.Projection = block.File{Name: validFile, Metrics: []string{value}}
+			m.Projection = block.File{Name: validFile, Metrics: block.NewMetricSet(value)}
 		case "rule-results":
 			m.OnlyReplacements = true
 			replaced := []block.Selector{selectorOf("x")}

@@ -28,7 +28,7 @@ type compactedDay struct{ raw, fine, hourly *block.Manifest }
 
 func newCompactedDay() compactedDay {
 	manifest := func(resolution time.Duration) *block.Manifest {
-		data := []block.File{{Metrics: []string{"x", "y"}}}
+		data := []block.File{{Metrics: block.NewMetricSet("x", "y")}}
 		return &block.Manifest{To: dayMillis, Resolution: resolution.Milliseconds(), Data: data}
 	}
 	return compactedDay{raw: manifest(0), fine: manifest(5 * time.Minute), hourly: manifest(time.Hour)}

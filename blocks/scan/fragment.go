@@ -245,7 +245,7 @@ func (r *Reader) findInBlock(
 	ctx context.Context, memory *budget.Budget, tenant string, matchers []*labels.Matcher, sr Range,
 	mint, maxt int64, prefetch bool,
 ) (fragments []*Fragment, err error) {
-	hasMetric := func(desc block.File) bool { return sr.needsFile(desc) && len(desc.MatchingMetrics(matchers)) > 0 }
+	hasMetric := func(desc block.File) bool { return sr.needsFile(desc) && desc.Metrics.HasMatching(matchers) }
 	// The files of an unreadable block are unknown, so it cannot be ruled out. Opening its table reports the error.
 	if sr.Err() == nil && !slices.ContainsFunc(sr.Data, hasMetric) {
 		return nil, nil

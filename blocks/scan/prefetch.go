@@ -122,7 +122,7 @@ func (t *SeriesTable) prefetchIndexes(
 	}
 	r.fetch(t.manifest.SeriesTable, tableRanges...)
 	for _, file := range sr.Data {
-		if sr.needsFile(file) && len(file.MatchingMetrics(matchers)) > 0 {
+		if sr.needsFile(file) && file.Metrics.HasMatching(matchers) {
 			r.fetch(file, encoding.ByteRange{From: footerStart(file), To: file.Bytes})
 		}
 	}

@@ -97,7 +97,7 @@ func (r *Reader) eachProjection(
 	for i, shard := range m.SplitShards(encoding.AllSeries()) {
 		firstRow := uint32(rows)
 		rows += shard.LabelSets
-		if !block.Contains(shard.Projection.Metrics, metric) {
+		if !shard.Projection.Metrics.Has(metric) {
 			continue
 		}
 		group.Go(func() error {
@@ -114,8 +114,7 @@ func (r *Reader) eachProjection(
 
 // selectorsOf returns the selectors that accept a metric name.
 func selectorsOf(metric string, selectors [][]*labels.Matcher) [][]*labels.Matcher {
-	only := block.File{Metrics: []string{metric}}
-	rejectsMetric := func(matchers []*labels.Matcher) bool { return len(only.MatchingMetrics(matchers)) == 0 }
+	rejectsMetric := func(matchers []*labels.Matcher) bool { return !block.Selector(matchers).AcceptsMetric(metric) }
 	return slices.DeleteFunc(slices.Clone(selectors), rejectsMetric)
 }
 

@@ -212,7 +212,7 @@ func (r *Reader) AddMetricBytes(ctx context.Context, tenant string, m *block.Man
 		if err != nil {
 			return r.readError(ctx, tenant, m, object, err)
 		}
-		for _, metric := range desc.Metrics {
+		for metric := range desc.Metrics.All() {
 			sizes[metric] += file.SectionSize(metric)
 		}
 	}

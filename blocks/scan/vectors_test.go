@@ -112,7 +112,7 @@ func TestRenamedSeriesOfSmallAlias(t *testing.T) {
 	src := briefUpgrade{newChurn(0, 25)}
 	m, err := build.DownsampleFloats(t.Context(), dir, block.UTCDays.Day(0), ulid.Make(), downsample.Resolutions[0], src)
 	require.NoError(t, err)
-	require.Equal(t, []string{oldTemp, newTemp}, m.Projection.Metrics)
+	require.Equal(t, []string{oldTemp, newTemp}, m.Projection.Metrics.Names())
 
 	req := scan.RenameRequest{Tenant: "t", Blocks: []*block.Manifest{m}, Metrics: []string{oldTemp, newTemp}}
 	found, err := scan.NewReader(scan.Dir(dir), 1<<30, nil).HasRenamedSeries(t.Context(), req)

@@ -71,7 +71,7 @@ func (s *Store) Blocks(ctx context.Context, tenant string) ([]tsdb.BlockMeta, er
 	}
 	metas := []tsdb.BlockMeta{}
 	for _, m := range list.visible.Raw() {
-		b := tsdb.BlockMeta{ULID: syntheticULID(m), MinTime: m.From, MaxTime: m.To, Version: m.Version}
+		b := tsdb.BlockMeta{ULID: syntheticULID(m), MinTime: m.From, MaxTime: m.To, Version: 1}
 		b.Stats.NumSamples = uint64(m.Samples)
 		b.Stats.NumSeries = uint64(m.Series)
 		b.Compaction = tsdb.BlockMetaCompaction{Level: len(m.Sources), Sources: m.Sources}

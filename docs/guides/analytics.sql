@@ -65,7 +65,7 @@ SELECT filename AS name, d."from" AS min_time, d."to" AS max_time, epoch_ms(d."f
     list_has_all(coalesce(single_replica_labels, []), list_intersect(coalesce(labels, []), ha_labels))
         AS deduplicated,
     labels, coalesce(shards, [{series_table: series_table}]) AS shards, data, coalesce(d.omitted, []) AS omitted,
-    map_concat(aggregate_kinds, d.aggregate_kinds) AS kinds
+    map_concat(aggregate_kinds, d.aggregate_kinds) AS kinds, metric_names
 FROM (SELECT coalesce(getvariable('replica_labels'),
         arg_max(coalesce((settings->'replica_labels')::VARCHAR[], []), number),
         ['prometheus_replica', '__replica__']) AS ha_labels FROM changes WHERE settings IS NOT NULL),
@@ -73,13 +73,15 @@ FROM (SELECT coalesce(getvariable('replica_labels'),
         partially_expired: partially_expired, omitted_bytes: omitted_bytes, omitted: NULL,
         aggregate_kinds: NULL}])) AS d
     FROM read_json(getvariable('manifest_files'), filename = true, hive_partitioning = false, columns = {
+        version: 'BIGINT', metric_names: 'VARCHAR[]',
         "from": 'BIGINT', "to": 'BIGINT', resolution: 'BIGINT', sources: 'VARCHAR[]', labels: 'VARCHAR[]',
         single_replica_labels: 'VARCHAR[]', expired: 'JSON[]', partially_expired: 'JSON[]', replica_labels: 'VARCHAR[]',
         omitted_bytes: 'BIGINT', aggregate_kinds: 'MAP(VARCHAR, VARCHAR)',
         series_table: 'STRUCT(name VARCHAR)', shards: 'STRUCT(series_table STRUCT(name VARCHAR))[]',
-        data: 'STRUCT(name VARCHAR, metrics VARCHAR[], shard BIGINT)[]',
+        data: 'STRUCT(name VARCHAR, metrics JSON, shard BIGINT)[]',
         days: 'STRUCT("from" BIGINT, "to" BIGINT, sources VARCHAR[], expired JSON[], partially_expired JSON[],
-            omitted_bytes BIGINT, omitted VARCHAR[], aggregate_kinds MAP(VARCHAR, VARCHAR))[]'}))
+            omitted_bytes BIGINT, omitted VARCHAR[], aggregate_kinds MAP(VARCHAR, VARCHAR))[]'})
+    WHERE if(version > 3, error(filename || ' is newer than this script'), true))
     JOIN live ON live.name = filename AND live.min_time = d."from";
 
 -- For each time range and resolution, choose one deduplicated block that contains all sources. Prefer the longest
@@ -99,12 +101,21 @@ ON m.resolution = o.resolution AND m.min_time < o.max_time AND m.max_time > o.mi
 -- The files and days to read for each table and metric. A downsampled table can lack a metric on some days. The raw
 -- samples of those days are listed under the table's name followed by 'from raw'.
 CREATE OR REPLACE TEMP TABLE contents AS
-WITH stored AS (
+WITH files AS (
+    SELECT name AS manifest, resolution, stored_day, shards, omitted, kinds, unnest(data) AS file FROM chosen),
+-- A file's metrics are a list of names, or since version 3 a bitmap over metric_names. get_bit starts each byte at
+-- its highest bit, and the bitmap at its lowest.
+metric_sets AS (
+    SELECT manifest, metrics, unnest(if(bitmap IS NULL, try_cast(metrics AS VARCHAR[]),
+        [n FOR n, i IN metric_names IF get_bit(bitmap, xor(i - 1, 7)::INT) = 1])) AS metric
+    FROM (SELECT *, CASE json_type(metrics) WHEN 'VARCHAR' THEN from_base64(metrics->>'$')::BIT END AS bitmap
+        FROM (SELECT DISTINCT manifest, file.metrics FROM files))
+    JOIN (SELECT name AS manifest, any_value(metric_names) AS metric_names FROM chosen GROUP BY name) USING (manifest)),
+stored AS (
     SELECT resolution || ' ' || regexp_extract(file.name, '/(?:uncompacted_|replica_)?(\w+)/', 1) AS source, metric,
         stored_day, getvariable('prefix') || file.name AS filename,
         getvariable('prefix') || shards[1 + coalesce(file.shard, 0)].series_table.name AS table_file
-    FROM (SELECT *, unnest(file.metrics) AS metric
-        FROM (SELECT resolution, stored_day, shards, omitted, kinds, unnest(data) AS file FROM chosen))
+    FROM files JOIN metric_sets s ON s.manifest = files.manifest AND s.metrics = file.metrics
     WHERE NOT list_contains(omitted, metric)
         AND NOT (source = '1h distributions' AND kinds[metric] IS NOT DISTINCT FROM 'counter'))
 FROM stored

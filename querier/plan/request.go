@@ -121,10 +121,7 @@ func (req *Request) RetentionAnnotations(aliases []alias.Alias) annotations.Anno
 // metricsIn returns the names that occur in a block.
 func metricsIn(m *block.Manifest, names []string) (found []string) {
 	for _, name := range names {
-		hasMetric := func(o block.File) bool {
-			_, ok := slices.BinarySearch(o.Metrics, name)
-			return ok
-		}
+		hasMetric := func(f block.File) bool { return f.Metrics.Has(name) }
 		if slices.ContainsFunc(m.Data, hasMetric) {
 			found = append(found, name)
 		}

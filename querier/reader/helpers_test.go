@@ -104,7 +104,8 @@ func buildBlocks(b testing.TB, gpus, n int) (objects memObjects, blocks []*block
 			sum, err := encoding.MetadataChecksum(bytes.NewReader(file), int64(len(file)))
 			check(b, err)
 			objects[name] = file
-			return block.File{Name: name, Bytes: int64(len(file)), MetadataChecksum: sum, Metrics: metrics}
+			set := block.NewMetricSet(metrics...)
+			return block.File{Name: name, Bytes: int64(len(file)), MetadataChecksum: sum, Metrics: set}
 		}
 		m := &block.Manifest{From: from, To: to}
 		m.SeriesTable = object(fmt.Sprint(d, "/table"), table.Bytes())

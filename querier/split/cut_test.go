@@ -21,7 +21,7 @@ func estimate(r plan.Steps, window int64, samples []int64, extra ...*labels.Matc
 		raw = append(raw, &block.Manifest{
 			From: int64(i) * day, To: int64(i+1) * day,
 			Shard: block.Shard{Samples: 10 * n, LargeMetrics: map[string]int64{"x": n}},
-			Data:  []block.File{{Metrics: []string{"x", "y"}}},
+			Data:  []block.File{{Metrics: block.NewMetricSet("x", "y")}},
 		})
 	}
 	blocks := catalogtest.Periods(raw)
@@ -98,7 +98,7 @@ func TestEstimateFollowsChurnAndProjections(t *testing.T) {
 	// step.
 	total := func(metric string, series int, function string, vectorized bool) float64 {
 		m := &block.Manifest{
-			To: day, Resolution: encoding.InstantInterval, Data: []block.File{{Metrics: []string{"x"}}},
+			To: day, Resolution: encoding.InstantInterval, Data: []block.File{{Metrics: block.NewMetricSet("x")}},
 			Shard: block.Shard{Samples: samples, Series: series, LabelSets: series},
 		}
 		m.Projection = m.Data[0]

@@ -1,0 +1,37 @@
+package block
+
+import (
+	"errors"
+	"fmt"
+
+	"github.com/oklog/ulid/v2"
+)
+
+// StoredReplacement is a Replacement as a StoredManifest holds it. A day can have hundreds of corrections of the GPU
+// model with the same 5 kB of selectors, so only the first has them.
+type StoredReplacement struct {
+	Replacement
+	// SeriesOf, if set, is the ID of an earlier replacement in the manifest, whose Series this one has too.
+	SeriesOf ulid.ULID `json:"series_of,omitzero"`
+}
+
+// decodeReplacements sets Manifest.Replacements.
+func (m StoredManifest) decodeReplacements() error {
+	earlier := map[ulid.ULID]*Replacement{}
+	for _, stored := range m.Replacements {
+		if stored == nil {
+			return errors.New("a replacement is null")
+		}
+		r := new(stored.Replacement)
+		if !stored.SeriesOf.IsZero() {
+			original := earlier[stored.SeriesOf]
+			if original == nil {
+				return fmt.Errorf("replacement %s has the series of %s, which does not precede it", r.ID, stored.SeriesOf)
+			}
+			r.Series = original.Series
+		}
+		earlier[r.ID] = r
+		m.Manifest.Replacements = append(m.Manifest.Replacements, r)
+	}
+	return nil
+}
