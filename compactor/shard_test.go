@@ -177,7 +177,7 @@ func TestNewerShardIsLeftAlone(t *testing.T) {
 	c.opts.Catalog.UndoWindow = 0 // Cleanup would otherwise keep orphaned files for days.
 	env.compactAt(c, afterWait)
 	// A newer release seems to have staged this shard. Neither it nor any file that it may refer to can be removed.
-	const manifest = `{"version":2}`
+	manifest := fmt.Sprintf(`{"version":%d}`, block.Version+1)
 	hash := sha256.Sum256([]byte(manifest))
 	name := env.objectsWith("/staged/")[0]
 	// A staged part is a name that includes the manifest's hash, followed by the manifest; see task.stage.

@@ -2,20 +2,24 @@ package block
 
 import (
 	"cmp"
+	"encoding/base64"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"maps"
 	"slices"
 	"strings"
+	"unicode/utf8"
 	"unique"
+
+	"github.com/varvedb/varve/pkg/series"
 )
 
 // The versions of a manifest. A block may be the only copy of its data, so future releases must continue to read them.
 const (
 	// Version identifies the block format that this release writes, including the rules for merging replicas and
 	// deduplicating HA replicas.
-	Version = listVersion
+	Version = dictionaryVersion
 
 	// listVersion lists the names of the metrics in each file's entry.
 	listVersion = 1
@@ -67,21 +71,42 @@ func (m *Manifest) fileEntries() []*File {
 
 // JSON returns the manifest as the bucket would hold it.
 func (m *Manifest) JSON() ([]byte, error) {
-	stored := *m
+	stored := StoredManifest{Manifest: m.withOwnFileEntries()}
 	stored.Version = m.versionToWrite()
+
+	// Files may come from other manifests, or may have lost metrics in a view, so the dictionary is always made anew.
+	entries := slices.DeleteFunc(stored.fileEntries(), func(f *File) bool { return f.Metrics == nil })
+	var files []File
+	for _, f := range entries {
+		files = append(files, *f)
+	}
+	stored.Dictionary = metricsOf(files).Names()
+	for _, name := range stored.Dictionary {
+		if !utf8.ValidString(name) { // JSON would hold another name, and the dictionary might no longer be sorted.
+			return nil, series.Errorf(series.Invalid, "metric name %.200q is not valid UTF-8", name)
+		}
+	}
+	for _, f := range entries {
+		bitmap := bitmapOf(f.Metrics.All(), stored.Dictionary)
+		f.Metrics = &MetricSet{json: `"` + base64.StdEncoding.EncodeToString(bitmap) + `"`}
+	}
 	return json.Marshal(stored)
 }
 
-// versionToWrite ignores the version of the manifest that m may be a copy of. Only tests ask for a newer one.
-func (m *Manifest) versionToWrite() int {
-	if m.Disposable {
-		return disposableListVersion
+// withOwnFileEntries returns a copy of m whose fileEntries can be modified.
+func (m *Manifest) withOwnFileEntries() *Manifest {
+	clone := *m
+	clone.Shards = slices.Clone(m.Shards)
+	clone.Data = slices.Clone(m.Data)
+	clone.Days = slices.Clone(m.Days)
+	for i, day := range m.Days {
+		clone.Days[i] = day.withOwnFileEntries()
 	}
-	if m.Version == dictionaryVersion {
-		return Version
-	}
-	return m.Version
+	return &clone
 }
+
+// versionToWrite ignores the older version of a manifest that m may be a copy of. Only tests ask for a newer one.
+func (m *Manifest) versionToWrite() int { return max(m.Version, Version) }
 
 // decode parses data into m, whose name must be set, and validates the result.
 func (m *Manifest) decode(data []byte) error {

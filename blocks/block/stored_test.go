@@ -128,6 +128,36 @@ func TestEncodeKeepsMetricsOfReusedFiles(t *testing.T) {
 	}
 }
 
+func TestEncodeWritesVersion3(t *testing.T) {
+	for _, c := range []struct{ name, tag, fields string }{
+		{"copy of version 1", "", `"version":1`},
+		{"copy of version 2", "-disposable", `"version":2,"disposable":true`},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			m, err := decode(c.tag, manifestJSON(c.fields, `["a","c"]`, `["b","c"]`))
+			require.NoError(t, err)
+			data, err := m.Encode("a")
+			require.NoError(t, err)
+			var stored struct {
+				Version     int
+				MetricNames []string `json:"metric_names"`
+				Data        []struct{ Metrics string }
+			}
+			require.NoError(t, json.Unmarshal(data, &stored))
+			require.Equal(t, 3, stored.Version)
+			require.Equal(t, []string{"a", "b", "c"}, stored.MetricNames)
+			require.Equal(t, []struct{ Metrics string }{{"BQ=="}, {"Bg=="}}, stored.Data)
+			require.Equal(t, c.tag != "", block.IsDisposable(m.Name()))
+		})
+	}
+}
+
+func TestEncodeRejectsNameThatJSONCannotHold(t *testing.T) {
+	m := &block.Manifest{To: 1, Data: []block.File{{Metrics: block.NewMetricSet("a\xfe", "a\xff")}}}
+	_, err := m.Encode("a")
+	require.ErrorContains(t, err, "not valid UTF-8")
+}
+
 // siteDay describes a day like those of a whole site, which has 784 metrics.
 type siteDay struct {
 	shards, replacements int
