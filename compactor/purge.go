@@ -23,9 +23,13 @@ func splitTombstones(l catalog.Listing) (constraining, final []*block.Tombstone)
 	// The results of a rule backfill hide earlier ones by a block.Replacement. A listing presents that as a final
 	// tombstone, even while the backfill can be undone.
 	undoable, _ := l.Version.SplitUndoable(l.Raw)
-	pending := block.Replacements(undoable...)
+	isPending := map[*block.Replacement]bool{}
+	for _, r := range block.Replacements(undoable...) {
+		isPending[r] = true
+	}
+	final = make([]*block.Tombstone, 0, len(l.Tombstones))
 	for _, tomb := range l.Tombstones {
-		if slices.Contains(pending, tomb.Replacement) {
+		if isPending[tomb.Replacement] {
 			tomb = new(*tomb) // Copy, to leave the listing's tombstone unchanged.
 			tomb.State = block.TombstonePending
 		}

@@ -302,6 +302,9 @@ func (m *Manifest) HasSource(source ulid.ULID) bool {
 
 // HasSourcesOf reports whether m has all sources of o.
 func (m *Manifest) HasSourcesOf(o *Manifest) bool {
+	if slices.Equal(m.Sources, o.Sources) { // As for a day and its aggregates, which may have hundreds.
+		return true
+	}
 	for _, id := range o.Sources {
 		if !m.HasSource(id) {
 			return false

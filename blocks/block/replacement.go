@@ -17,6 +17,8 @@ type Replacement struct {
 	From   int64      `json:"from"` // Unix milliseconds, inclusive.
 	To     int64      `json:"to"`   // Unix milliseconds, exclusive.
 	Series []Selector `json:"series"`
+
+	tombstone *Tombstone // Made on decoding, because each listing needs the tombstones of all replacements.
 }
 
 // Replacements returns the distinct replacements of the blocks, sorted by ID.
@@ -28,8 +30,11 @@ func Replacements(blocks ...*Manifest) (all []*Replacement) {
 	return slices.CompactFunc(all, func(a, b *Replacement) bool { return a.ID == b.ID })
 }
 
-// Tombstone returns the tombstone that masks the replaced samples.
+// Tombstone returns the tombstone that masks the replaced samples. The caller must not modify it.
 func (r *Replacement) Tombstone() *Tombstone {
+	if r.tombstone != nil && r.tombstone.Replacement == r { // A copy of a replacement may have been changed.
+		return r.tombstone
+	}
 	return &Tombstone{ID: r.ID, From: r.From, To: r.To, Series: r.Series, State: TombstoneFinal, Replacement: r}
 }
 

@@ -225,6 +225,7 @@ func (m *Manifest) compact() {
 	m.Replacements = slices.Clone(m.Replacements)
 	for _, r := range m.Replacements {
 		r.Series = slices.Clone(r.Series)
+		r.tombstone = r.Tombstone()
 	}
 
 	m.Labels = shareLabelNames(m.Labels)

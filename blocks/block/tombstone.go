@@ -1,7 +1,10 @@
 package block
 
 import (
+	"cmp"
+	"math"
 	"slices"
+	"sort"
 	"strings"
 	"time"
 
@@ -131,21 +134,54 @@ func (t *Tombstone) SelectorsFor(matchers []*labels.Matcher) []Selector {
 // AttachTombstones returns the blocks, each with the overlapping tombstones that have not yet been applied to it, in
 // place of any attached before. It does not modify the given manifests.
 func AttachTombstones(blocks []*Manifest, tombstones []*Tombstone) []*Manifest {
-	out := slices.Clone(blocks)
-	for i, m := range blocks {
-		var masking []*Tombstone // Replacements accumulate, so a copy of all tombstones for each block would be large.
-		for _, t := range tombstones {
-			if t.Masks(m) {
-				masking = append(masking, t)
+	// A tenant can have hundreds of replacements for each day, so a tombstone is tested only against nearby blocks.
+	masking := make([][]*Tombstone, len(blocks))
+	index := newTimeIndex(blocks)
+	for _, t := range tombstones {
+		for _, i := range index.candidates(t.TimeRange()) {
+			if t.Masks(blocks[i]) {
+				masking[i] = append(masking[i], t)
 			}
 		}
-		if len(masking) > 0 || len(m.tombstones) > 0 {
+	}
+
+	out := slices.Clone(blocks)
+	for i, m := range blocks {
+		if len(masking[i]) > 0 || len(m.tombstones) > 0 {
 			clone := *m
-			clone.tombstones = masking
+			clone.tombstones = masking[i]
 			out[i] = &clone
 		}
 	}
 	return out
+}
+
+// timeIndex finds the blocks around a time range.
+type timeIndex struct {
+	positions []int   // Of the blocks in the indexed list, ordered by start time.
+	starts    []int64 // For each of positions, the block's start.
+	reaches   []int64 // For each of positions, the latest end of the blocks up to and including that one.
+}
+
+func newTimeIndex(blocks []*Manifest) (x timeIndex) {
+	for i := range blocks {
+		x.positions = append(x.positions, i)
+	}
+	slices.SortFunc(x.positions, func(a, b int) int { return cmp.Compare(blocks[a].From, blocks[b].From) })
+	reach := int64(math.MinInt64)
+	for _, i := range x.positions {
+		reach = max(reach, blocks[i].To)
+		x.starts = append(x.starts, blocks[i].From)
+		x.reaches = append(x.reaches, reach)
+	}
+	return x
+}
+
+// candidates returns the positions of all blocks that overlap tr, and of some that are nested in those.
+func (x timeIndex) candidates(tr TimeRange) []int {
+	first := sort.Search(len(x.reaches), func(i int) bool { return x.reaches[i] > tr.From })
+	end, _ := slices.BinarySearch(x.starts, tr.To)
+	return x.positions[first:max(first, end)]
 }
 
 // Masks reports whether the tombstone overlaps the block and has not been applied to it.
