@@ -102,14 +102,23 @@ func openProvider(ctx context.Context, cfg *config, wrap func(http.RoundTripper)
 	return newClient(remoteBucket{Bucket: bkt, Redactor: cfg.redactor}, ""), nil
 }
 
-type listing = []objstore.IterObjectAttributes
+type listing []objstore.IterObjectAttributes
+
+// each calls f for each object, until it returns an error.
+func (l listing) each(f func(objstore.IterObjectAttributes) error) error {
+	for _, object := range l {
+		if err := f(object); err != nil {
+			return err
+		}
+	}
+	return nil
+}
 
 // listAll returns a whole listing.
 func listAll(
 	ctx context.Context, bkt objstore.BucketReader, dir string, options []objstore.IterOption,
 ) (objects listing, err error) {
 	collect := func(o objstore.IterObjectAttributes) error {
-		noteProgress(ctx) // Each object restarts the timeout of watchedBucket.
 		objects = append(objects, o)
 		return nil
 	}

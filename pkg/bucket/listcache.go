@@ -41,6 +41,8 @@ const (
 	maxListingAge = time.Hour
 	// maxMarkers bounds the memory that requests for nonexistent tenants can take.
 	maxMarkers = 100_000
+	// maxCachedObjects is the length of the longest listing that is cached. A tenant can have millions of objects.
+	maxCachedObjects = 1000
 )
 
 // markerOf returns the change marker that covers an object or directory, or "" if there is none.
@@ -79,7 +81,7 @@ type markerCache struct {
 	value    string
 	seenAt   time.Time // When value was first read.
 	pass     any       // The pass that need not read the marker again, if any; see WithPass.
-	listings map[listingKey][]objstore.IterObjectAttributes
+	listings map[listingKey]listing
 }
 
 type listingKey struct {
@@ -116,24 +118,9 @@ func (c *listCache) IterWithAttributes(
 	if markerOf(dir) == "" || ctx.Value(uncachedKey{}) != nil {
 		return c.Bucket.IterWithAttributes(ctx, dir, f, options...)
 	}
-	objects, err := c.list(ctx, dir, options)
-	if err != nil {
-		return err
-	}
-	for _, object := range objects {
-		if err := f(object); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-func (c *listCache) list(
-	ctx context.Context, dir string, options []objstore.IterOption,
-) ([]objstore.IterObjectAttributes, error) {
 	cache, err := c.validCache(ctx, markerOf(dir))
 	if err != nil {
-		return nil, err
+		return err
 	}
 	key := listingKey{dir: dir, params: objstore.ApplyIterOptions(options...)}
 	c.mu.Lock()
@@ -145,18 +132,31 @@ func (c *listCache) list(
 	settled := time.Since(cache.seenAt) >= settleTime
 	c.mu.Unlock()
 	if hit {
-		return objects, nil
+		return objects.each(f)
 	}
 
-	if objects, err = listAll(ctx, c.Bucket, dir, options); err != nil {
-		return nil, err
+	// Hold the objects back while the listing may be short enough, so that it is cached even if f stops early.
+	isTooLong := false
+	err = c.Bucket.IterWithAttributes(ctx, dir, func(o objstore.IterObjectAttributes) error {
+		if isTooLong {
+			return f(o)
+		}
+		objects = append(objects, o)
+		isTooLong = len(objects) > maxCachedObjects
+		if isTooLong {
+			return objects.each(f)
+		}
+		return nil
+	}, options...)
+	if err != nil || isTooLong {
+		return err
 	}
 	if settled {
 		c.mu.Lock()
-		defer c.mu.Unlock()
 		cache.listings[key] = objects
+		c.mu.Unlock()
 	}
-	return objects, nil
+	return objects.each(f)
 }
 
 // validCache returns the cache for the marker's current value.
@@ -179,7 +179,7 @@ func (c *listCache) validCache(ctx context.Context, marker string) (*markerCache
 	defer c.mu.Unlock()
 	cache = c.caches[marker]
 	if cache == nil || cache.value != value {
-		cache = &markerCache{value: value, seenAt: time.Now(), listings: map[listingKey][]objstore.IterObjectAttributes{}}
+		cache = &markerCache{value: value, seenAt: time.Now(), listings: map[listingKey]listing{}}
 		c.caches[marker] = cache
 	}
 	cache.pass = pass

@@ -204,3 +204,29 @@ func TestListCacheFaults(t *testing.T) {
 		})
 	}
 }
+
+func TestOnlyShortListingsAreCached(t *testing.T) {
+	for _, c := range []struct {
+		name           string
+		objects, lists int
+	}{
+		{"longest cached", maxCachedObjects, 0},
+		{"shortest uncached", maxCachedObjects + 1, 1},
+		{"long", 2 * maxCachedObjects, 1},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				raw := &hookedBucket{Bucket: objstore.NewInMemBucket()}
+				for i := range c.objects {
+					require.NoError(t, raw.Upload(t.Context(), fmt.Sprint(testDir, i), strings.NewReader("")))
+				}
+				want := listNames(t.Context(), t, raw)
+				cached := CacheListings(raw)
+				warmUp(t, cached)
+				raw.lists = 0
+				require.Equal(t, want, listNames(t.Context(), t, cached))
+				require.Equal(t, c.lists, raw.lists)
+			})
+		})
+	}
+}

@@ -224,23 +224,69 @@ func (b *watchedBucket) Iter(ctx context.Context, dir string, f func(string) err
 func (b *watchedBucket) IterWithAttributes(
 	ctx context.Context, dir string, f func(objstore.IterObjectAttributes) error, o ...objstore.IterOption,
 ) error {
-	// The listing is collected first, so that a slow f is no stall, and an abandoned listing cannot call f.
-	objects, err := finish(b.newCall(ctx, "list", dir), func(ctx context.Context) (listing, error) {
-		return listAll(ctx, b.current(), dir, o)
-	})
-	if err != nil {
-		return err
-	}
-	for _, object := range objects {
-		// S3 can hold a key such as "a/../b", which Varve cannot have written.
-		if !validDir(object.Name) || !strings.HasPrefix(object.Name, dir) {
-			continue
+	c := b.newCall(ctx, "list", dir)
+	defer c.cancel(nil)
+	// The objects are handed over in batches, so that a slow f is no stall, and an abandoned listing cannot call f.
+	batches := &batchedListing{bucket: b.current(), dir: dir, options: o}
+	for {
+		objects, err := begin(c, batches.next)
+		if err != nil {
+			return err
 		}
-		if err := f(object); err != nil {
+		isLast := len(objects) < listingBatchSize
+		// S3 can hold a key such as "a/../b", which Varve cannot have written.
+		objects = slices.DeleteFunc(objects, func(o objstore.IterObjectAttributes) bool {
+			return !validDir(o.Name) || !strings.HasPrefix(o.Name, dir)
+		})
+		if err := objects.each(f); err != nil || isLast {
 			return err
 		}
 	}
-	return nil
+}
+
+// listingBatchSize bounds the memory of a listing, which may have millions of objects.
+const listingBatchSize = 10_000
+
+// batchedListing lists a directory in the background, at most one batch ahead of its reader.
+type batchedListing struct {
+	bucket  objstore.BucketReader
+	dir     string
+	options []objstore.IterOption
+
+	full chan listing // Closed once the provider's call has returned, and last and err are set.
+	last listing
+	err  error
+}
+
+// next returns the next batch. Only the last one is shorter than listingBatchSize. The first call starts the listing,
+// which runs until it is complete or that call's ctx is canceled.
+func (l *batchedListing) next(ctx context.Context) (listing, error) {
+	if l.full == nil {
+		l.full = make(chan listing)
+		go l.run(ctx)
+	}
+	if objects, ok := <-l.full; ok {
+		return objects, nil
+	}
+	return l.last, l.err
+}
+
+func (l *batchedListing) run(ctx context.Context) {
+	defer close(l.full)
+	l.err = l.bucket.IterWithAttributes(ctx, l.dir, func(o objstore.IterObjectAttributes) error {
+		noteProgress(ctx) // Each object restarts the timeout.
+		l.last = append(l.last, o)
+		if len(l.last) < listingBatchSize {
+			return nil
+		}
+		select {
+		case l.full <- l.last:
+			l.last = nil
+			return nil
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}, l.options...)
 }
 
 func (b *watchedBucket) Exists(ctx context.Context, name string) (bool, error) {
