@@ -191,8 +191,10 @@ func (c *Compactor) deleteGarbage(ctx context.Context, t *tenantView) (*catalog.
 
 // usedBy returns a predicate for the objects that any of the blocks may have.
 func usedBy(tenant string, blocks []*block.Manifest) func(object string) bool {
-	names := objectNames(tenant, blocks)
-	return func(object string) bool { return names[object] || block.MayBelongToCorrupt(blocks, object) }
+	objects := newObjectCounts(tenant, blocks)
+	return func(object string) bool {
+		return objects.counter(object) != nil || block.MayBelongToCorrupt(blocks, object)
+	}
 }
 
 func objectNames(tenant string, blocks []*block.Manifest) map[string]bool {

@@ -32,23 +32,23 @@ func (c *Compactor) findOrphans(ctx context.Context, t *tenantView) (*catalog.Co
 	if c.opts.Uptime() < t.state.nextScan {
 		return nil, nil
 	}
-	objects, copies, err := c.listObjects(ctx, t.name)
+	found, err := c.scanObjects(ctx, t.name, t.state.All())
 	if err != nil {
 		return nil, err
 	}
 	live := slices.DeleteFunc(t.state.Live(), c.isCorrupt)
-	c.markBlocksWithMissingFiles(t, live, objects)
-	if err := c.repairManifests(ctx, live, copies); err != nil {
+	c.markBlocksWithMissingFiles(t, live, found.referenced)
+	if err := c.repairManifests(ctx, live, found.referenced); err != nil {
 		return nil, err
 	}
+	objects := found.unreferenced
 	if err := c.dropReferenced(ctx, t, objects); err != nil {
 		return nil, err
 	}
 	if err := c.checkUnknownManifests(ctx, t, objects); err != nil {
 		return nil, err
 	}
-	// Unlike objects, copies still has every listed name.
-	t.state.nextScan = c.opts.Uptime() + time.Duration(len(copies)/1000)*scanPause
+	t.state.nextScan = c.opts.Uptime() + time.Duration(found.total/1000)*scanPause
 
 	op := catalog.Operation{Kind: catalog.KindOrphans}
 	for _, name := range c.abandoned(t, objects) {
@@ -69,37 +69,85 @@ func (c *Compactor) findOrphans(ctx context.Context, t *tenantView) (*catalog.Co
 	return catalog.Begin(op), nil
 }
 
-// listObjects returns the modification times of a tenant's objects, by name. A manifest and its backup share an entry,
-// and copies counts how many of the two exist.
-func (c *Compactor) listObjects(
-	ctx context.Context, tenant string,
-) (objects map[string]time.Time, copies map[string]int, err error) {
-	objects = map[string]time.Time{}
-	copies = map[string]int{}
-	dir := block.TenantPrefix(tenant) + "/"
-	err = c.opts.Bucket.IterWithAttributes(ctx, dir, func(o objstore.IterObjectAttributes) error {
+// objectCounts has a counter for each object of some blocks. A tenant can have millions, so the keys are relative to
+// its prefix, which lets them share their text with the manifests.
+type objectCounts struct {
+	prefix string
+	// Assigning to an entry of a map replaces its key, here with a second copy of the text. The map thus holds indexes.
+	indexes map[string]int
+	counts  []int32
+}
+
+func newObjectCounts(tenant string, blocks []*block.Manifest) objectCounts {
+	o := objectCounts{prefix: block.TenantPrefix(tenant) + "/", indexes: map[string]int{}}
+	include := func(key string) {
+		if _, ok := o.indexes[key]; !ok {
+			o.indexes[key] = len(o.indexes)
+		}
+	}
+	for _, m := range blocks {
+		include(strings.TrimPrefix(m.Name(), o.prefix))
+		if m.Err() != nil { // Its files are unknown; see block.MayBelongToCorrupt.
+			continue
+		}
+		for _, f := range m.AllFiles() {
+			include(f.Name)
+		}
+	}
+	o.counts = make([]int32, len(o.indexes))
+	return o
+}
+
+// counter returns the counter of an object, or nil if the object belongs to none of the blocks.
+func (o objectCounts) counter(object string) *int32 {
+	i, ok := o.indexes[strings.TrimPrefix(object, o.prefix)]
+	if !ok {
+		return nil
+	}
+	return &o.counts[i]
+}
+
+// objectScan is the result of comparing a tenant's objects with its blocks. The backup of a manifest counts as a second
+// object with the manifest's name.
+type objectScan struct {
+	total        int
+	referenced   objectCounts         // How often each object of the blocks was listed. A missing one has 0.
+	unreferenced map[string]time.Time // The modification times of the other objects that an upload has written.
+}
+
+// scanObjects lists all objects of a tenant. It compares their names as they arrive, and keeps only unreferenced ones.
+func (c *Compactor) scanObjects(ctx context.Context, tenant string, blocks []*block.Manifest) (objectScan, error) {
+	referenced := newObjectCounts(tenant, blocks)
+	found := objectScan{referenced: referenced, unreferenced: map[string]time.Time{}}
+	compare := func(o objstore.IterObjectAttributes) error {
+		found.total++
 		name := o.Name
 		if manifest, ok := catalog.BackupOf(tenant, name); ok {
 			name = manifest
 		}
-		modified, _ := o.LastModified()
-		isDir := strings.HasSuffix(name, "/")
-		if !isDir && !modified.Before(objects[name]) {
-			objects[name] = modified
+		if n := referenced.counter(name); n != nil {
+			*n++
+			return nil
 		}
-		copies[name]++
+		modified, _ := o.LastModified()
+		isUploaded := !strings.HasSuffix(name, "/") && uploadOf(tenant, name) != ""
+		if isUploaded && !modified.Before(found.unreferenced[name]) {
+			found.unreferenced[name] = modified
+		}
 		return nil
-	}, objstore.WithRecursiveIter(), objstore.WithUpdatedAt())
-	if err != nil {
-		return nil, nil, fmt.Errorf("list objects of tenant %s: %w", tenant, err)
 	}
-	return objects, copies, nil
+	dir := block.TenantPrefix(tenant) + "/"
+	err := c.opts.Bucket.IterWithAttributes(ctx, dir, compare, objstore.WithRecursiveIter(), objstore.WithUpdatedAt())
+	if err != nil {
+		return objectScan{}, fmt.Errorf("list objects of tenant %s: %w", tenant, err)
+	}
+	return found, nil
 }
 
-// markBlocksWithMissingFiles marks blocks as corrupt if any of their files is absent from objects. A block is intact
-// without its projection, so a block that lacks nothing else is marked only if it can be rebuilt.
-func (c *Compactor) markBlocksWithMissingFiles(t *tenantView, kept []*block.Manifest, objects map[string]time.Time) {
-	exists := func(name string) bool { _, ok := objects[name]; return ok }
+// markBlocksWithMissingFiles marks blocks as corrupt if any of their files was not listed. A block is intact without
+// its projection, so a block that lacks nothing else is marked only if it can be rebuilt.
+func (c *Compactor) markBlocksWithMissingFiles(t *tenantView, kept []*block.Manifest, listed objectCounts) {
+	exists := func(name string) bool { return *listed.counter(name) > 0 }
 	isRequired := func(name string) bool { return path.Ext(name) != block.ProjectionExt }
 	for _, m := range kept {
 		missing := slices.DeleteFunc(m.Objects(t.name), exists)
@@ -114,10 +162,10 @@ func (c *Compactor) markBlocksWithMissingFiles(t *tenantView, kept []*block.Mani
 }
 
 // repairManifests rewrites the manifests that are corrupt or missing, or whose backup is missing.
-func (c *Compactor) repairManifests(ctx context.Context, live []*block.Manifest, copies map[string]int) error {
+func (c *Compactor) repairManifests(ctx context.Context, live []*block.Manifest, listed objectCounts) error {
 	damaged := map[string]bool{}
 	for _, m := range live {
-		hasLostOneCopy := copies[m.Name()] == 1 // With both gone, there is nothing to repair from.
+		hasLostOneCopy := *listed.counter(m.Name()) == 1 // With both gone, there is nothing to repair from.
 		if hasLostOneCopy || m.WholeBlock().Damage != nil {
 			damaged[m.Name()] = true
 		}
@@ -131,14 +179,15 @@ func (c *Compactor) repairManifests(ctx context.Context, live []*block.Manifest,
 	return nil
 }
 
-// dropReferenced leaves in objects only those that Varve has written, and that neither the catalog nor a job knows.
+// dropReferenced takes objects that no block lists. It leaves only those that no corrupt block may have, and that
+// neither the catalog nor a job knows.
 func (c *Compactor) dropReferenced(ctx context.Context, t *tenantView, objects map[string]time.Time) error {
 	known := slices.Clone(t.version.Garbage)
 	for _, op := range t.version.Active(catalog.KindOrphans) {
 		known = append(known, op.Objects...)
 	}
 	// A staged part keeps its files. The parts of a job that this compactor has planned stay however long it takes.
-	blocks := t.state.All()
+	blocks := slices.DeleteFunc(t.state.All(), func(m *block.Manifest) bool { return m.Err() == nil })
 	for name := range objects {
 		if !isStagedPart(t.name, name) {
 			continue
@@ -160,7 +209,7 @@ func (c *Compactor) dropReferenced(ctx context.Context, t *tenantView, objects m
 		delete(objects, name)
 	}
 	isUsed := usedBy(t.name, blocks)
-	maps.DeleteFunc(objects, func(name string, _ time.Time) bool { return isUsed(name) || uploadOf(t.name, name) == "" })
+	maps.DeleteFunc(objects, func(name string, _ time.Time) bool { return isUsed(name) })
 	return nil
 }
 

@@ -52,12 +52,11 @@ func (c *Compactor) eraseTenant(ctx context.Context, t *tenantView) (*catalog.Co
 		return nil, nil // Some process may not have learned of the deletion.
 	}
 
-	objects, _, err := c.listObjects(bucket.WithoutCache(ctx), t.name)
+	found, err := c.scanObjects(bucket.WithoutCache(ctx), t.name, nil)
 	if err != nil {
 		return nil, err
 	}
-	// Spare the objects that no upload has written.
-	maps.DeleteFunc(objects, func(name string, _ time.Time) bool { return uploadOf(t.name, name) == "" })
+	objects := found.unreferenced // This spares the objects that no upload has written.
 	if len(objects) > 0 || len(t.state.Retired) > 0 {
 		return &catalog.Commit{
 			Kind: catalog.KindCleanup, Reason: "the tenant is deleted",
