@@ -45,6 +45,12 @@ func (c *Cluster) OwnsCompaction(key string) bool {
 	return c.current.Load().Compactors.Owns(key, c.cfg.NodeName)
 }
 
+// LeavesCompactionToOthers reports whether this member is not among those that share the compaction jobs, as an
+// ingester is not while the cluster has a compactor.
+func (c *Cluster) LeavesCompactionToOthers() bool {
+	return !slices.Contains(c.current.Load().Compactors, c.cfg.NodeName)
+}
+
 // OwnsRuleGroup is like OwnsCompaction for the rule group with the given key.
 func (c *Cluster) OwnsRuleGroup(key string) bool {
 	return c.current.Load().rulers.Owns(key, c.cfg.NodeName)

@@ -32,6 +32,9 @@ type Options struct {
 	// Owns reports whether this compactor is responsible for a job key. If compactors disagree, work is duplicated but
 	// remains correct. If nil, the compactor owns all jobs.
 	Owns func(key string) bool
+	// OnStandby reports whether other members currently do all the work, so that Owns is false for every key. The
+	// compactor then reads nothing, and holds no manifests. If nil, it is never on standby.
+	OnStandby func() bool
 	// ReplicaLabels returns the labels used to deduplicate a tenant's HA replicas. Direct scans require queriers to use
 	// the same labels. If nil, nothing is deduplicated.
 	ReplicaLabels func(tenant string) []string
@@ -114,6 +117,9 @@ func New(cfg Config, opts Options) (*Compactor, error) {
 	if opts.Owns == nil {
 		opts.Owns = func(string) bool { return true }
 	}
+	if opts.OnStandby == nil {
+		opts.OnStandby = func() bool { return false }
+	}
 	if opts.ReplicaLabels == nil {
 		opts.ReplicaLabels = func(string) []string { return nil }
 	}
@@ -158,6 +164,14 @@ const maxJobsPerTenant = 10
 
 // RunOnce makes one pass over all tenants and reports whether more work may be ready.
 func (c *Compactor) RunOnce(ctx context.Context) (more bool) {
+	if c.opts.OnStandby() {
+		// Forgetting is as safe as a restart: it can only delay a deletion. The members that do the work report on it,
+		// so this one reports none, and is not stalled.
+		clear(c.backoffs)
+		c.finishPass(map[string]*tenantState{}, 0, true)
+		return false
+	}
+
 	tenants, err := c.opts.Catalog.Tenants(ctx)
 	if err != nil {
 		c.recordFailure(ctx, "", err)
@@ -194,14 +208,19 @@ func (c *Compactor) RunOnce(ctx context.Context) (more bool) {
 		jobs += pending
 	}
 
-	c.tenants = states // Drops deleted tenants.
+	c.finishPass(states, jobs, succeeded)
+	return more
+}
+
+// finishPass keeps the state of only the given tenants, and updates the metrics.
+func (c *Compactor) finishPass(states map[string]*tenantState, pendingJobs int, succeeded bool) {
+	c.tenants = states
 	c.pruneState()
-	c.metrics.pendingJobs.Set(float64(jobs))
+	c.metrics.pendingJobs.Set(float64(pendingJobs))
 	c.metrics.observeTenants(states)
 	if succeeded {
 		c.metrics.lastSuccess.Set(float64(c.opts.Now().Unix()))
 	}
-	return more
 }
 
 // pruneState drops the state of deleted blocks and long-expired backoffs.

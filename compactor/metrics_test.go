@@ -5,9 +5,11 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"runtime"
 	"strings"
 	"testing"
 	"time"
+	"weak"
 
 	"github.com/prometheus/client_golang/prometheus/testutil"
 	"github.com/stretchr/testify/require"
@@ -69,5 +71,33 @@ func TestStalledManifestFailsThePass(t *testing.T) {
 	s3.Intercept(func(http.ResponseWriter, *http.Request) bool { return false })
 	c.RunOnce(t.Context())
 	require.NotZero(t, testutil.ToFloat64(c.metrics.lastSuccess))
+	env.requireSamples()
+}
+
+// An ingester stands in for the cluster's compactor only while there is none.
+func TestStandby(t *testing.T) {
+	env := newReplicatedEnv(t, newMemBucket())
+	healthy := env.bucket.Bucket
+	env.bucket.Bucket = fullBucket{healthy}
+	c := env.newCompactor(afterWait.Add(2 * overdueAfter))
+	c.RunOnce(t.Context())
+	require.Positive(t, testutil.ToFloat64(c.metrics.overdueDays))
+	require.Positive(t, testutil.ToFloat64(c.metrics.pendingJobs))
+	require.Zero(t, testutil.ToFloat64(c.metrics.lastSuccess))
+	manifest := weak.Make(c.tenants[tenant].Raw[0])
+
+	c.opts.OnStandby = func() bool { return true }
+	env.bucket.Bucket = nil // Any request would panic.
+	require.False(t, c.RunOnce(t.Context()))
+	require.Zero(t, testutil.ToFloat64(c.metrics.overdueDays))
+	require.Zero(t, testutil.ToFloat64(c.metrics.pendingJobs))
+	require.NotZero(t, testutil.ToFloat64(c.metrics.lastSuccess))
+	runtime.GC()
+	require.Nil(t, manifest.Value())
+
+	c.opts.OnStandby = func() bool { return false }
+	env.bucket.Bucket = healthy
+	c.RunOnce(t.Context())
+	require.Len(t, env.liveBlocks(), 1)
 	env.requireSamples()
 }

@@ -480,6 +480,7 @@ func (s *server) initCompactor() (err error) {
 	}
 	if s.cluster != nil {
 		options.Owns = s.cluster.OwnsCompaction
+		options.OnStandby = s.cluster.LeavesCompactionToOthers
 		options.CheckIngesters = s.cluster.CheckNoSamplesBefore
 	} else if s.ingester != nil {
 		options.CheckIngesters = s.ingester.CheckNoSamplesBefore
