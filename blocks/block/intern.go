@@ -42,7 +42,7 @@ func (t *sliceTable[T]) get(key string) []T {
 	return unsafe.Slice(first, entry.len)
 }
 
-// put stores and returns a copy of s. Of two concurrent calls for a key, the later one replaces the earlier one's entry.
+// put stores and returns a copy of s. It replaces any entry that a concurrent call has made for the key.
 func (t *sliceTable[T]) put(key string, s []T) []T {
 	if len(s) == 0 {
 		return s
