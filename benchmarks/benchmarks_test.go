@@ -377,6 +377,10 @@ func TestInvalidFlags(t *testing.T) {
 		{[]string{"corpus", dir}, "--days", "-1"},
 		{[]string{"today", dir}, "--min-cpu", "-1s"},
 		{[]string{"capacity", dir}, "--nodes", "0"},
+		{[]string{"age", dir}, "--days", "0"},
+		{[]string{"age", dir}, "--shards", "3"},
+		{[]string{"age", dir}, "--corrections", "100"},
+		{[]string{"age", dir}, "--idle", "-1s"},
 		{[]string{"compact"}, "--metrics", "-1"},
 		{[]string{"compact"}, "--shards", "-1"},
 		{[]string{"rules"}, "--duration", "0"},
@@ -404,11 +408,16 @@ func TestFloodCountsLostSamples(t *testing.T) {
 	require.Regexp(t, `\n\| fake \| small queries \|.* \| 0 of 20 \| 0 of 2 \| 2 \|\n`, out)
 }
 
-// varveBinary returns the binary in $VARVE, or builds one.
+// varveBinary is like buildVarve, but skips a short test.
 func varveBinary(t *testing.T) string {
 	if testing.Short() {
 		t.Skip("builds and runs Varve")
 	}
+	return buildVarve(t)
+}
+
+// buildVarve returns the binary in $VARVE, or builds one.
+func buildVarve(t *testing.T) string {
 	binary := os.Getenv("VARVE")
 	if binary == "" {
 		binary = filepath.Join(t.TempDir(), "varve")

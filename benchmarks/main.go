@@ -22,6 +22,7 @@ type commands struct {
 	Site     siteCommand     `cmd:"" help:"Measure all that kube-prometheus sends: writes, memory and queries, or a whole day."`
 	Today    todayCommand    `cmd:"" help:"Measure queries of the uncompacted day beside those of compacted days."`
 	Cluster  clusterCommand  `cmd:"" help:"Measure the CPU time and traffic of a cluster beside a single process."`
+	Age      ageCommand      `cmd:"" help:"Measure the memory, CPU time and bucket requests of each role with years of history."`
 	Size     sizeCommand     `cmd:"" help:"Measure the stored bytes per sample on real data."`
 	Compact  compactCommand  `cmd:"" help:"Measure the compaction of a day."`
 	Capacity capacityCommand `cmd:"" help:"Measure the capacity report and the fleet page on a simulated ledger."`
