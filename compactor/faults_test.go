@@ -287,7 +287,7 @@ func (sim *simulation) verify() {
 	sim.t.Helper()
 	require.NoError(sim.t, sim.reader.Sync(sim.t.Context(), tenant))
 	for tries := 0; ; tries++ {
-		view, err := sim.reader.View(sim.t.Context(), tenant)
+		view, err := sim.reader.View(sim.t.Context(), tenant, minTime, maxTime)
 		require.NoError(sim.t, err)
 		err = sim.compare(view.Raw(minTime, maxTime), minTime, maxTime, "all")
 		if err == nil {
@@ -298,7 +298,7 @@ func (sim *simulation) verify() {
 		}
 	}
 	for _, replica := range [][]string{nil, {"replica"}} {
-		view, err := sim.reader.View(sim.t.Context(), tenant)
+		view, err := sim.reader.View(sim.t.Context(), tenant, minTime, maxTime)
 		require.NoError(sim.t, err)
 		for _, m := range catalogtest.Current(view.Periods(replica), 0) {
 			if err := sim.compare([]*block.Manifest{m}, m.From, m.To-1, m.Name()); err != nil && !sim.corrupted {

@@ -65,7 +65,8 @@ func TestColdQueriesTakeFewRounds(t *testing.T) {
 			objects, err := rangecache.New(rangecache.Config{Dir: t.TempDir(), Bytes: 1 << 30}, bkt, nil, nil)
 			require.NoError(t, err)
 			defer objects.Close()
-			blocks, err := store.Open(store.DefaultConfig(), store.Options{Catalog: catalog.New(s.Bucket), Objects: objects})
+			opts := store.Options{Catalog: catalog.New(s.Bucket), Objects: objects}
+			blocks, err := store.Open(queriertest.StoreConfig(), opts)
 			require.NoError(t, err)
 			defer blocks.Close()
 			cfg := querier.DefaultConfig()

@@ -67,7 +67,7 @@ func TestTodaySurvivesBucketOutage(t *testing.T) {
 	require.False(t, c.RunOnce(t.Context())) // No work is left.
 
 	query := func(t *testing.T, objects scan.ObjectReader, path string) string {
-		blocks, err := store.Open(store.DefaultConfig(), store.Options{Catalog: catalog.New(s.Bucket), Objects: objects})
+		blocks, err := store.Open(queriertest.StoreConfig(), store.Options{Catalog: catalog.New(s.Bucket), Objects: objects})
 		require.NoError(t, err)
 		defer blocks.Close()
 		require.NoError(t, blocks.Sync(t.Context(), testTenant))

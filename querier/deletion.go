@@ -15,6 +15,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/outofrange"
@@ -30,6 +31,7 @@ type Deletion struct {
 	tombstone     *block.Tombstone
 	requested     []block.Selector // the tombstone's selectors before they were translated to stored labels
 	replicaLabels []string
+	view          *store.View // of the tombstone's time range
 	raw           []*block.Manifest
 	aggregated    []*block.Manifest // downsampled blocks with series whose raw samples have expired
 }
@@ -48,12 +50,30 @@ func (q *Querier) CheckDeletion(ctx context.Context, tenant string, t *block.Tom
 	if err := bucket.Sync(ctx, tenant); err != nil {
 		return nil, series.Errorf(series.Unavailable, "delete series: list blocks: %w", err)
 	}
-	view, err := bucket.View(ctx, tenant)
+	snap, err := bucket.Snapshot(ctx, tenant)
 	if err != nil {
 		return nil, series.Errorf(series.Unavailable, "delete series: list blocks: %w", err)
 	}
-	periods := view.Periods(d.replicaLabels)
+	if err := d.load(ctx, snap, t.TimeRange()); err != nil {
+		return nil, fmt.Errorf("delete series: %w", err)
+	}
+
+	periods := d.view.Periods(d.replicaLabels)
+	if err := d.checkReplicaLabels(slices.Concat(periods.Intact(), periods.Corrupt())); err != nil {
+		return nil, err
+	}
+	return d, d.checkWholeDays(ctx)
+}
+
+// load sets the blocks of d to those of tr.
+func (d *Deletion) load(ctx context.Context, snap *store.Snapshot, tr block.TimeRange) (err error) {
+	d.view, err = snap.View(ctx, tr.From, tr.MaxTime())
+	if err != nil {
+		return err
+	}
+	periods := d.view.Periods(d.replicaLabels)
 	d.raw = periods.Raw()
+	d.aggregated = nil
 	for _, p := range periods.All() {
 		aggregated := p.DownsampledOnly()
 		if len(aggregated) == 0 {
@@ -61,11 +81,7 @@ func (q *Querier) CheckDeletion(ctx context.Context, tenant string, t *block.Tom
 		}
 		d.aggregated = append(d.aggregated, aggregated...)
 	}
-
-	if err := d.checkReplicaLabels(slices.Concat(periods.Intact(), periods.Corrupt())); err != nil {
-		return nil, err
-	}
-	return d, d.checkWholeDays(ctx)
+	return nil
 }
 
 // storedSelectors expands selectors so that they match a renamed label under either of its stored names.
@@ -189,8 +205,12 @@ func (d *Deletion) Preview(ctx context.Context) (DeletionPreview, annotations.An
 func (d *Deletion) Remaining(ctx context.Context, maxt int64) (warnings annotations.Annotations) {
 	// check warns if sel has samples in tr, apart from those of the series that skip accepts.
 	check := func(tr block.TimeRange, sel block.Selector, skip func(labels.Labels) bool, reason string) {
-		s := survey{Deletion: d, skip: skip}
-		if err := s.run(ctx, tr, d.storedSelectors(sel)...); err != nil {
+		s := survey{Deletion: new(*d), skip: skip}
+		err := s.load(ctx, d.view.Snapshot, tr) // It may lie outside the tombstone's range.
+		if err == nil {
+			err = s.run(ctx, tr, d.storedSelectors(sel)...)
+		}
+		if err != nil {
 			warnings.Add(fmt.Errorf("failed to check whether series of %s remain: %w", sel, err))
 		} else if len(s.seen) > 0 {
 			warnings.Add(fmt.Errorf("%d series of %s %s", len(s.seen), sel, reason))
@@ -283,10 +303,7 @@ func (s *survey) run(ctx context.Context, tr block.TimeRange, selectors ...block
 // addHidden adds the tombstone's samples that retention hides but has not deleted yet, and warns if there are any.
 // It must follow run, which initializes the survey.
 func (s *survey) addHidden(ctx context.Context) error {
-	stored, visible, err := s.stores.bucket.Stored(ctx, s.tenant)
-	if err != nil {
-		return series.Errorf(series.Unavailable, "delete series: list blocks: %w", err)
-	}
+	stored, visible := s.view.Stored()
 	isDownsampled := func(m *block.Manifest) bool { return !m.IsRaw() }
 	raw := slices.DeleteFunc(slices.Clone(stored), isDownsampled)
 	ctx = budget.NewContext(ctx, nil) // as in run
@@ -308,6 +325,7 @@ func (s *survey) addHidden(ctx context.Context) error {
 					s.add(ls, first, last)
 				}
 			}
+			var err error
 			if isDownsampled(m) {
 				err = s.stores.eachExpired(ctx, s.tenant, raw, m, sel, tr, add)
 			} else {

@@ -54,9 +54,10 @@ func (q exemplarQuerier) selectTenant(start, end int64, selectors []tenantSelect
 	if err != nil {
 		return nil, err
 	}
-	// If the listing fails, view is nil, which stands for the last known tombstones, so deletions still apply.
-	view, _ := s.view(ctx, tenantID) // Serve exemplars even if the bucket is down.
-	tombstones := s.tombstones(view, tenantID, start, end)
+	// Only deletions apply, because the results of rules have no exemplars. The snapshot brings them up to date. If the
+	// bucket is down, the last known ones still apply.
+	_, _ = s.snapshot(ctx, tenantID)
+	tombstones := s.bucket.Tombstones(tenantID, start, end)
 	var all [][]*labels.Matcher
 	for _, selector := range selectors {
 		all = append(all, selector.matchers)

@@ -239,7 +239,7 @@ func (s *stores) describeSelector(sc tenantScan, mint, maxt int64) (lines []stri
 	}
 
 	selectors := req.Selectors()
-	view, _ := s.view(sc.ctx, tenantID) // The read itself reports an outage.
+	view, _ := s.view(sc.ctx, tenantID, mint, maxt) // The read itself reports an outage.
 	tombstones := s.tombstones(view, tenantID, mint, maxt)
 	if !auth.FromContext(sc.ctx).HasScope(auth.Admin) {
 		tombstones = nil // Their selectors name the very data that was deleted.

@@ -81,7 +81,7 @@ func TestFlakyBucket(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		store, err := store.Open(store.DefaultConfig(), store.Options{Catalog: catalog.New(s.Bucket), Objects: objects})
+		store, err := store.Open(queriertest.StoreConfig(), store.Options{Catalog: catalog.New(s.Bucket), Objects: objects})
 		if err != nil {
 			t.Fatal(err)
 		}

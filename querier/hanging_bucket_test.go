@@ -63,7 +63,7 @@ func TestRecentQueriesAvoidHangingBucket(t *testing.T) {
 					return bucket.ErrHanging
 				}}
 				opts := store.Options{Catalog: catalog.New(s.Bucket), Objects: objects}
-				blocks, err := store.Open(store.DefaultConfig(), opts)
+				blocks, err := store.Open(queriertest.StoreConfig(), opts)
 				require.NoError(t, err)
 				defer blocks.Close()
 				s.Listen(func(cfg *querier.Config, o *querier.Options) {

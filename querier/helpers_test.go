@@ -3,6 +3,7 @@ package querier_test
 import (
 	"cmp"
 	"encoding/json"
+	"math"
 	"math/rand/v2"
 	"net/http"
 	"os"
@@ -118,7 +119,7 @@ func rangeHead(db *tsdb.DB, mint, maxt int64) *tsdb.RangeHead {
 
 // compacted lists the up-to-date blocks in the bucket at a resolution, which is 0 for raw samples.
 func (s *server) compacted(replicaLabels []string, resolution time.Duration) []*block.Manifest {
-	view, err := s.Store.View(s.T.Context(), testTenant)
+	view, err := s.Store.View(s.T.Context(), testTenant, math.MinInt64, math.MaxInt64)
 	require.NoError(s.T, err)
 	return catalogtest.Current(view.Periods(replicaLabels), resolution)
 }

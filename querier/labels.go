@@ -151,7 +151,7 @@ func (s *stores) labels(
 
 	// Ask the ingesters first, so that a block that is uploaded meanwhile is visible in at least one of the two places.
 	recent, annos, err := s.ingesters.Labels(ctx, req, name)
-	view, listErr := s.view(ctx, req.Tenant)
+	view, listErr := s.view(ctx, req.Tenant, req.Start, req.End)
 	if err != nil && listErr == nil && !errors.Is(err, budget.ErrExceeded) {
 		// The cause may be a corrupt local block that the bucket has too.
 		req.Uploaded = s.uploadedBlocks(view, req.Start, req.End)
@@ -195,7 +195,7 @@ func (s *stores) labels(
 		return nil, nil, err
 	}
 
-	if err := view.Listing().Version.CheckRestored(req.Start, req.End); err != nil {
+	if err := view.Version().CheckRestored(req.Start, req.End); err != nil {
 		annos.Add(err)
 	}
 	annos.Merge(warnings)

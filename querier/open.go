@@ -215,11 +215,11 @@ func (sel *selected) scanRecent() (probed []*catalog.Period, err error) {
 			return probed, nil
 		}
 
-		// The view is pinned, so listing again returns the same one for as long as it is usable.
+		// The snapshot is pinned, so listing again returns the same one for as long as it is usable.
 		if err := sel.listBlocks(); err != nil {
 			return nil, err
 		}
-		if sel.view != nil && *sel.view == *view {
+		if sel.view != nil && sel.view.Snapshot == view.Snapshot {
 			return probed, nil
 		}
 		sel.inputs.Close()
@@ -251,13 +251,15 @@ func (sel *selected) listBlocks() (err error) {
 	if sel.read.withoutBucket {
 		return sel.outage.ofListing(bucket.ErrHanging, from)
 	}
-	sel.view, err = sel.stores.view(sel.ctx, sel.read.tenant)
+	// Whether the read needs a margin depends on the blocks, so load the widest.
+	mint, maxt := sel.rules.WidestReadRange()
+	sel.view, err = sel.stores.view(sel.ctx, sel.read.tenant, mint, maxt)
 	if err != nil {
 		return sel.outage.ofListing(err, from)
 	}
 	// A range that has yet to be restored counts as an outage. A warning would not keep rules from recording wrong
 	// results.
-	err = sel.view.Listing().Version.CheckRestored(sel.read.start, sel.read.end)
+	err = sel.view.Version().CheckRestored(sel.read.start, sel.read.end)
 	return sel.outage.ofListing(err, from)
 }
 

@@ -111,11 +111,11 @@ func (s *splitter) catchUp(ctx context.Context, p *split.Piece) error {
 // masksHash identifies the tombstones that mask the tenant's samples: those of the catalog's active operations, such as
 // deletions and replacing backfills.
 func (s *splitter) masksHash(ctx context.Context, tenantID string) (hash uint64, _ error) {
-	view, err := s.stores.view(ctx, tenantID)
+	snap, err := s.stores.snapshot(ctx, tenantID)
 	if err != nil {
 		return 0, err
 	}
-	for _, op := range view.Listing().Version.Operations {
+	for _, op := range snap.Version().Operations {
 		if op.State.Active() && len(op.Tombstones) > 0 {
 			// The first tombstone identifies its operation, and a sum does not depend on their order.
 			hash += xxhash.Sum64(op.Tombstones[0].ID[:])

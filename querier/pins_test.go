@@ -3,6 +3,7 @@ package querier_test
 import (
 	"context"
 	"net/http"
+	"net/url"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -56,7 +57,7 @@ func (s *catalogServer) restart(dir string) {
 	s.catalog = catalog.New(s.Bucket)
 	s.ingester = &interruptedIngester{Recent: s.Ingester}
 	s.catalog.Dir = dir
-	opened, err := store.Open(store.DefaultConfig(), store.Options{
+	opened, err := store.Open(queriertest.StoreConfig(), store.Options{
 		Catalog: s.catalog, Objects: &s.Objects, Now: func() time.Time { return time.UnixMilli(s.elapsed.Load() * minute) },
 	})
 	require.NoError(s.T, err)
@@ -92,6 +93,40 @@ func TestQueryReadsOneVersion(t *testing.T) {
 		require.Equal(t, "480", s.Value(bothSelectors, base+2*hour))
 		require.Equal(t, "240", s.Value(bothSelectors, base+2*hour))
 	}
+}
+
+// A selector that needs other days than the first one loads them as they were when the query began.
+func TestLaterSelectorLoadsDaysOfSameVersion(t *testing.T) {
+	const present = `sum(count_over_time(x[3h]))`
+	const old = base - 10*day
+	for name, past := range map[string]string{
+		"offset":      `sum(count_over_time(x[3h] offset 10d))`,
+		"@ modifier":  `sum(count_over_time(x[3h] @ ` + queriertest.Seconds(old+2*hour) + `))`,
+		"subquery":    `sum(max_over_time(count_over_time(x[3h])[1h:1h] offset 10d))`,
+		"Prometheus'": `sum(info(count_over_time(x[3h] offset 10d)))`,
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := newCatalogServer(t)
+			s.Upload(func(app storage.AppenderV2) { appendTeams(t, app, old, old+hour, "a") })
+			s.ingester.f = func() {
+				s.Upload(func(app storage.AppenderV2) { appendTeams(t, app, old, old+hour, "b") })
+			}
+			s.ingester.remaining.Store(1)
+			require.Equal(t, "300", s.Value(present+" + "+past, base+2*hour))
+			require.Equal(t, "360", s.Value(present+" + "+past, base+2*hour))
+		})
+	}
+}
+
+// A request without times covers the days that no request has loaded.
+func TestLabelRequestsWithoutTimes(t *testing.T) {
+	s := newCatalogServer(t)
+	const old = base - 400*day
+	s.Upload(func(app storage.AppenderV2) { appendTeams(t, app, old, old+hour, "retired") })
+	recent := queriertest.RangeParams(base, base+2*hour)
+	require.Equal(t, []string{"a", "b"}, s.Get("/api/v1/label/team/values", recent).Strings(t))
+	require.Equal(t, []string{"a", "b", "retired"}, s.Get("/api/v1/label/team/values", nil).Strings(t))
+	require.Contains(t, s.Get("/api/v1/series", url.Values{"match[]": {"x"}}).Body, "retired")
 }
 
 func TestSeriesRequestReadsOneVersion(t *testing.T) {
@@ -192,7 +227,7 @@ type delayedBucket struct {
 	until chan struct{}
 }
 
-func (b delayedBucket) View(ctx context.Context, tenant string) (store.View, error) {
+func (b delayedBucket) Snapshot(ctx context.Context, tenant string) (*store.Snapshot, error) {
 	<-b.until
-	return b.Store.View(ctx, tenant)
+	return b.Store.Snapshot(ctx, tenant)
 }

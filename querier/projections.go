@@ -261,8 +261,8 @@ func (p *projectedScan) keepCleanPeriods() error {
 	if err != nil {
 		return err
 	}
-	// scanRecent may have listed the blocks again, and the periods are valid only for the view they were chosen from.
-	if len(sel.outage.warnings) > 0 || sel.view == nil || *sel.view != *view {
+	// scanRecent may have listed the blocks again, and the periods are valid only for the snapshot they come from.
+	if len(sel.outage.warnings) > 0 || sel.view == nil || sel.view.Snapshot != view.Snapshot {
 		return errors.New("the ingesters or the list of blocks are unavailable")
 	}
 	if err := sel.checkRestriction(); err != nil {

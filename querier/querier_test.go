@@ -363,9 +363,9 @@ func TestExperimentalFunctionsEnabled(t *testing.T) {
 // hangingListing simulates a bucket that never responds to a listing.
 type hangingListing struct{ querier.Bucket }
 
-func (hangingListing) View(ctx context.Context, _ string) (store.View, error) {
+func (hangingListing) Snapshot(ctx context.Context, _ string) (*store.Snapshot, error) {
 	<-ctx.Done()
-	return store.View{}, series.Errorf(series.Unavailable, "list blocks: %w", ctx.Err())
+	return nil, series.Errorf(series.Unavailable, "list blocks: %w", ctx.Err())
 }
 
 // hangingReads simulates a bucket that can be listed, but never responds to a read.

@@ -108,11 +108,11 @@ type failingSecondListing struct {
 	listed *atomic.Bool
 }
 
-func (b failingSecondListing) View(ctx context.Context, tenant string) (store.View, error) {
+func (b failingSecondListing) Snapshot(ctx context.Context, tenant string) (*store.Snapshot, error) {
 	if b.listed.Swap(true) {
-		return queriertest.UnavailableBucket{}.View(ctx, tenant)
+		return queriertest.UnavailableBucket{}.Snapshot(ctx, tenant)
 	}
-	return b.Bucket.View(ctx, tenant)
+	return b.Bucket.Snapshot(ctx, tenant)
 }
 
 // Ingesters leave their uploaded blocks to the bucket, so they must be asked again if that fails during the query.

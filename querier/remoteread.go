@@ -85,7 +85,7 @@ func requiresRemovedLabel(matcher *labels.Matcher, m *block.Manifest) bool {
 // deduplication has removed from some of its days. Rejecting the lookup would not help, because Prometheus'
 // /api/v1/series discards the errors of remote reads. Unlike a read of samples, a lookup may return extra series.
 func (s *stores) withoutRemovedLabels(ctx context.Context, r read, matchers []*labels.Matcher) []*labels.Matcher {
-	view, err := s.view(ctx, r.tenant)
+	view, err := s.view(ctx, r.tenant, r.start, r.end)
 	if err != nil { // Opening the read decides whether it can do without the bucket.
 		return matchers
 	}
@@ -107,7 +107,7 @@ func (s *stores) checkComplete(ctx context.Context, r read) error {
 	if lost := s.dataLossWarnings(r.tenant, r.start, r.end).AsErrors(); len(lost) > 0 {
 		return series.Errorf(series.Invalid, "%w; add allow_expired=true to the URL to get those that remain", lost[0])
 	}
-	view, err := s.view(ctx, r.tenant)
+	view, err := s.view(ctx, r.tenant, r.start, r.end)
 	if err != nil {
 		return fmt.Errorf("query bucket: %w", err)
 	}

@@ -27,7 +27,7 @@ func (s *server) setRetention(daysLater int64, ruleTexts ...string) {
 		s.T.Fatal(err)
 	}
 	now := func() time.Time { return time.UnixMilli(midnight + daysLater*24*hour) }
-	bucketStore, err := store.Open(store.DefaultConfig(), store.Options{
+	bucketStore, err := store.Open(queriertest.StoreConfig(), store.Options{
 		Catalog: catalog.New(s.Bucket), Objects: &s.Objects, Retention: retention.Fixed(rules), Now: now,
 	})
 	if err != nil {

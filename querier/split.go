@@ -150,10 +150,6 @@ func (s *splitter) split(ctx context.Context, q *query) (_ []split.Task, reason 
 func (s *splitter) estimate(
 	ctx context.Context, tenantID string, root *plan.Node, lookback time.Duration,
 ) (map[*plan.Scan]split.Work, error) {
-	view, err := s.stores.view(ctx, tenantID)
-	if err != nil {
-		return nil, err
-	}
 	scans := slices.Concat(root.Scans(), fallbackScans(root, lookback))
 	vectorizable := plan.VectorizableScans(root)
 	work := map[*plan.Scan]split.Work{}
@@ -162,6 +158,11 @@ func (s *splitter) estimate(
 		if requestOptions(ctx).NoDedup {
 			req.Scan = new(*sc)
 			req.KeepsReplicas = true
+		}
+		mint, maxt := sc.Bounds()
+		view, err := s.stores.view(ctx, tenantID, mint, maxt)
+		if err != nil {
+			return nil, err
 		}
 		periods := view.Periods(s.stores.tenantReplicaLabels(tenantID), req.Selectors()...)
 		w := split.Estimate(req, periods, slices.Contains(vectorizable, sc))

@@ -474,7 +474,7 @@ func TestSplitFailures(t *testing.T) {
 		require.Eventually(t, slotIsFree, time.Minute, time.Millisecond)
 	})
 	t.Run("has an older block list", func(t *testing.T) {
-		cfg := store.DefaultConfig()
+		cfg := queriertest.StoreConfig()
 		cfg.SyncInterval = time.Hour
 		cfg.MaxBlockListAge = 24 * time.Hour
 		stale, err := store.Open(cfg, store.Options{Catalog: catalog.New(s.Bucket), Objects: &s.Objects})

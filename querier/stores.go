@@ -31,12 +31,11 @@ import (
 
 // Bucket lists and reads the blocks in the bucket. See store.Store for the methods.
 type Bucket interface {
-	View(ctx context.Context, tenant string) (store.View, error)
+	Snapshot(ctx context.Context, tenant string) (*store.Snapshot, error)
 	Tombstones(tenant string, mint, maxt int64) []*block.Tombstone
 	Reader() *scan.Reader
 	Blocks(ctx context.Context, tenant string) ([]tsdb.BlockMeta, error)
 	Sync(ctx context.Context, tenant string) error
-	Stored(ctx context.Context, tenant string) (stored, visible []*block.Manifest, err error)
 	ListVersion(ctx context.Context, tenant string) (hash uint64, age time.Duration, err error)
 	AddVersions(ctx context.Context, tenant string, dst versions.Hours) error
 }
@@ -96,28 +95,38 @@ func (s *stores) metricAliases(ctx context.Context, matchers []*labels.Matcher) 
 
 func isName(m *labels.Matcher) bool { return m.Name == model.MetricNameLabel }
 
-// view returns the tenant's blocks as the request sees them (see pins), leaving time to respond without them.
-func (s *stores) view(ctx context.Context, tenant string) (*store.View, error) {
+// snapshot returns the tenant's catalog as the request sees it (see pins), leaving time to respond without it.
+func (s *stores) snapshot(ctx context.Context, tenant string) (*store.Snapshot, error) {
 	ctx, cancel := s.withBucketTimeout(ctx)
 	defer cancel()
-	current, err := s.bucket.View(ctx, tenant)
+	current, err := s.bucket.Snapshot(ctx, tenant)
 	if err != nil {
 		return nil, err
 	}
 	// rejectDeleted in cmd/varve stops the requests of a deleted tenant before they get here.
-	if current.Listing().Version.Deleted() { // Callers have checked a newer version, so the deletion has been undone.
+	if current.Version().Deleted() { // Callers have checked a newer version, so the deletion has been undone.
 		return nil, fmt.Errorf("tenant %s is deleted in the last version of the catalog that has been loaded", tenant)
 	}
-	return new(pinned(ctx, tenant, current)), nil
+	return pinsOf(ctx).pin(tenant, current), nil
+}
+
+// view returns the blocks of [mint, maxt] (Unix ms) in the request's snapshot, leaving time to respond without them.
+func (s *stores) view(ctx context.Context, tenant string, mint, maxt int64) (*store.View, error) {
+	snap, err := s.snapshot(ctx, tenant)
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := s.withBucketTimeout(ctx)
+	defer cancel()
+	return pinsOf(ctx).view(ctx, snap, mint, maxt)
 }
 
 // tombstones returns a view's tombstones that overlap [mint, maxt] (Unix ms), or the last known ones if view is nil.
 func (s *stores) tombstones(view *store.View, tenant string, mint, maxt int64) []*block.Tombstone {
 	if view == nil {
-		// A replacing backfill masks the old results of a rule. Its new results are in the bucket, which is unavailable,
+		// These are only the deletions. The new results of a replacing backfill are in the bucket, which is unavailable,
 		// and the old ones are better than none.
-		isReplacement := func(t *block.Tombstone) bool { return t.Replacement != nil }
-		return slices.DeleteFunc(s.bucket.Tombstones(tenant, mint, maxt), isReplacement)
+		return s.bucket.Tombstones(tenant, mint, maxt)
 	}
 	return view.Tombstones(mint, maxt)
 }
@@ -216,7 +225,7 @@ func (o *outagePolicy) ofListing(err error, mint int64) error {
 	if err == nil || o.tolerate("bucket", err) {
 		return nil
 	}
-	bucketIsDown := series.KindOf(err) == series.Unavailable && o.ctx.Err() == nil
+	bucketIsDown := series.KindOf(err) == series.Unavailable && o.ctx.Err() == nil && !errors.Is(err, budget.ErrExceeded)
 	if bucketIsDown && o.stores.canDoWithoutBucket(o.ctx, mint) {
 		o.warnings.Add(fmt.Errorf("bucket is unavailable, result contains ingester data only: %w", err))
 		return nil

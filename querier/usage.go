@@ -140,11 +140,11 @@ const dayMillis = int64(24 * time.Hour / time.Millisecond)
 // bytesPerDay returns the size of each metric's raw samples, and a note on what was measured. That is the last
 // compacted day. A new tenant has none, so its shorter blocks are scaled up to a day.
 func (s *stores) bytesPerDay(ctx context.Context, tenantID string) (bytes map[string]int64, note string, _ error) {
-	view, err := s.view(ctx, tenantID)
+	now := s.now().UnixMilli()
+	view, err := s.view(ctx, tenantID, now-2*dayMillis, now)
 	if err != nil {
 		return nil, "", err
 	}
-	now := s.now().UnixMilli()
 	blocks := slices.DeleteFunc(view.Raw(now-2*dayMillis, now), func(m *block.Manifest) bool { return m.OnlyReplacements })
 	if len(blocks) == 0 {
 		return nil, "Bytes per day are unknown, because the bucket has no block of the last two days.", nil

@@ -300,20 +300,22 @@ func (b *backfill) inspect(ctx context.Context, tr block.TimeRange) (masks []uli
 	if err := b.env.blocks.Sync(ctx, b.tenant); err != nil {
 		return nil, "", err
 	}
-	stored, visible, err := b.env.blocks.Stored(ctx, b.tenant)
+	reaches := make([]time.Duration, len(b.flows)) // How far before tr each flow reads.
+	var longest time.Duration
+	for i, f := range b.flows {
+		if f.rule != nil {
+			reaches[i] = f.rule.Reach(tr.From)
+			longest = max(longest, reaches[i])
+		}
+	}
+	view, err := b.env.blocks.View(ctx, b.tenant, tr.From-longest.Milliseconds(), tr.MaxTime())
 	if err != nil {
 		return nil, "", err
 	}
-	reason = cmp.Or(b.checkRetention(visible, tr), b.subject.reasonToSkip(stored, tr))
+	stored, visible := view.Stored()
+	reason = cmp.Or(b.checkRetention(visible, tr, reaches), b.subject.reasonToSkip(stored, tr))
 
-	tombstones := b.env.blocks.Tombstones(b.tenant, tr.From, tr.MaxTime())
-	for _, r := range block.Replacements(stored...) {
-		tombstones = append(tombstones, r.Tombstone())
-	}
-	for _, t := range tombstones {
-		if !t.TimeRange().Overlaps(tr) {
-			continue
-		}
+	for _, t := range view.Tombstones(tr.From, tr.MaxTime()) {
 		selects := func(s rules.Selector) bool { return len(t.SelectorsFor(s)) > 0 }
 		for _, f := range b.flows {
 			switch {
@@ -329,15 +331,8 @@ func (b *backfill) inspect(ctx context.Context, tr block.TimeRange) (masks []uli
 }
 
 // checkRetention returns the reason why retention rules out computing a range, or "". visible are the tenant's raw and
-// downsampled blocks as queries see them.
-func (b *backfill) checkRetention(visible []*block.Manifest, tr block.TimeRange) (reason string) {
-	reaches := make([]time.Duration, len(b.flows)) // Computed once, because Reach parses the rule.
-	for i, f := range b.flows {
-		if f.rule != nil {
-			reaches[i] = f.rule.Reach(tr.From)
-		}
-	}
-
+// downsampled blocks as queries see them. For reaches, see neededFrom.
+func (b *backfill) checkRetention(visible []*block.Manifest, tr block.TimeRange, reaches []time.Duration) string {
 	var raw, downsampled bool
 	for _, m := range visible {
 		within := m.TimeRange().Overlaps(tr)

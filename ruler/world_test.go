@@ -143,8 +143,9 @@ func (w *world) reload(ctx context.Context, tenant string) error {
 	if err := w.blocks.Sync(ctx, tenant); err != nil {
 		return err
 	}
-	stored, _, err := w.blocks.Stored(ctx, tenant)
+	view, err := w.blocks.View(ctx, tenant, math.MinInt64, math.MaxInt64)
 	require.NoError(w.t, err)
+	stored, _ := view.Stored()
 	for _, m := range stored {
 		if w.remove(tenant, m) {
 			continue

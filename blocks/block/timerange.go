@@ -18,6 +18,9 @@ type TimeRange struct{ From, To int64 }
 // that timestamp is left out.
 func Inclusive(mint, maxt int64) TimeRange { return TimeRange{mint, min(maxt, math.MaxInt64-1) + 1} }
 
+// AllTime returns the range that contains every other.
+func AllTime() TimeRange { return TimeRange{math.MinInt64, math.MaxInt64} }
+
 // MaxTime returns the last timestamp in r.
 func (r TimeRange) MaxTime() int64 { return r.To - 1 }
 
@@ -28,6 +31,9 @@ func (r TimeRange) Intersect(o TimeRange) TimeRange {
 
 // Overlaps reports whether r and o intersect.
 func (r TimeRange) Overlaps(o TimeRange) bool { return r.From < o.To && o.From < r.To }
+
+// Contains reports whether o lies within r.
+func (r TimeRange) Contains(o TimeRange) bool { return r.From <= o.From && o.To <= r.To }
 
 // TSDBRange returns the time range of a TSDB block, extended to at least one millisecond.
 func TSDBRange(b tsdb.BlockMeta) TimeRange { return TimeRange{b.MinTime, max(b.MaxTime, b.MinTime+1)} }

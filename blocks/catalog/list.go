@@ -3,7 +3,6 @@ package catalog
 import (
 	"context"
 	"errors"
-	"math"
 	"slices"
 	"sync"
 
@@ -15,8 +14,8 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// maxConcurrentReads limits parallel requests for manifests. A year of data has about 850, which thus take two rounds.
-const maxConcurrentReads = 512
+// maxConcurrentReads limits parallel requests for manifests, and so the memory for those that await decoding.
+const maxConcurrentReads = 32
 
 // Listing is a version with the manifests of its blocks. Lists are sorted by block.Sort, and otherwise newest first.
 // Monthly blocks are split into days, and the tombstones are attached.
@@ -33,27 +32,38 @@ type Listing struct {
 	// RawDamage and DownsampledDamage are series.Corrupt errors or nil. The lists are complete nevertheless: a missing or
 	// corrupt manifest is read from its backup, or else appears as a placeholder with a non-nil Err.
 	RawDamage, DownsampledDamage error
+
+	partial bool            // Some blocks of Version are left out.
+	covered block.TimeRange // If partial, the time in which none are.
 }
+
+// Covers reports whether the listing has all blocks that overlap tr. Elsewhere, a lack of blocks means nothing.
+func (l Listing) Covers(tr block.TimeRange) bool { return !l.partial || l.covered.Contains(tr) }
 
 // Load returns the listing of a tenant's newest version. It does not download the manifests in known again. After an
 // error, the result is incomplete, and good only as known for the next call.
 func (c *Catalog) Load(ctx context.Context, tenant string, known Listing) (Listing, error) {
-	return c.load(ctx, tenant, known, block.TimeRange{From: math.MinInt64, To: math.MaxInt64})
+	return c.load(ctx, tenant, known, func(v *Version) selection { return v.selectRange(block.AllTime()) })
 }
 
-// LoadRange is like Load for the blocks that overlap tr.
+// LoadRange is like Load for the blocks that overlap tr. They do not suffice for Listing.Periods; see LoadPeriods.
 func (c *Catalog) LoadRange(ctx context.Context, tenant string, tr block.TimeRange) (Listing, error) {
-	return c.load(ctx, tenant, Listing{}, tr)
+	return c.load(ctx, tenant, Listing{}, func(v *Version) selection { return v.selectRange(tr) })
 }
 
-func (c *Catalog) load(ctx context.Context, tenant string, l Listing, tr block.TimeRange) (Listing, error) {
+// LoadPeriods is like Load for the blocks that decide the state of the periods that overlap tr.
+func (c *Catalog) LoadPeriods(ctx context.Context, tenant string, tr block.TimeRange, known Listing) (Listing, error) {
+	return c.load(ctx, tenant, known, func(v *Version) selection { return v.selectPeriods(tr) })
+}
+
+func (c *Catalog) load(ctx context.Context, tenant string, l Listing, sel func(*Version) selection) (Listing, error) {
 	const maxRetries = 3
 	v, err := c.Read(ctx, tenant)
 	if err != nil {
 		return l, err
 	}
 	for retries := 0; ; retries++ {
-		l, err = loadRange(ctx, c.Bucket, v, l, tr)
+		l, err = v.load(ctx, readFrom(c.Bucket), sel(v), l)
 		if err != nil {
 			return l, err
 		}
@@ -75,26 +85,32 @@ func (c *Catalog) load(ctx context.Context, tenant string, l Listing, tr block.T
 
 // LoadVersion is like Catalog.Load for a given version.
 func LoadVersion(ctx context.Context, bkt objstore.BucketReader, v *Version, known Listing) (Listing, error) {
-	return loadRange(ctx, bkt, v, known, block.TimeRange{From: math.MinInt64, To: math.MaxInt64})
+	return v.load(ctx, readFrom(bkt), v.selectRange(block.AllTime()), known)
 }
 
-func loadRange(
-	ctx context.Context, bkt objstore.BucketReader, v *Version, known Listing, tr block.TimeRange,
-) (Listing, error) {
+// ReadFunc returns the manifest with the given object name, as ReadManifest does. It is called concurrently.
+type ReadFunc func(ctx context.Context, name string) (*block.Manifest, error)
+
+func readFrom(bkt objstore.BucketReader) ReadFunc {
+	return func(ctx context.Context, name string) (*block.Manifest, error) { return ReadManifest(ctx, bkt, name) }
+}
+
+// LoadPeriods is like Catalog.LoadPeriods for v. It calls read once for each manifest that known lacks.
+func (v *Version) LoadPeriods(ctx context.Context, read ReadFunc, tr block.TimeRange, known Listing) (Listing, error) {
+	return v.load(ctx, read, v.selectPeriods(tr), known)
+}
+
+func (v *Version) load(ctx context.Context, read ReadFunc, sel selection, known Listing) (Listing, error) {
 	tombstones, err := v.Tombstones()
 	if err != nil {
 		return known, err
 	}
-	live := setOf(v.Blocks)
-	refs := slices.Clone(v.Blocks)
-	for _, r := range v.Retired {
-		refs = append(refs, r.Ref)
-	}
-	refs = slices.DeleteFunc(refs, func(r Ref) bool { return !r.TimeRange().Overlaps(tr) })
+	live := setOf(sel.live)
+	refs := slices.Concat(sel.live, sel.retired)
 
 	// Even after an error, the listing gets the manifests that were read, so that a retry need not fetch them again.
-	blocks, readErr := readBlocks(ctx, bkt, refs, known.All())
-	l := Listing{Version: v, Tombstones: tombstones}
+	blocks, readErr := readBlocks(ctx, read, refs, known.All())
+	l := Listing{Version: v, Tombstones: tombstones, partial: sel.covered != block.AllTime(), covered: sel.covered}
 	// Newest first. block.Sort is stable, and of two equal blocks the first is used, so a rewritten one wins.
 	for _, ref := range slices.Backward(refs) {
 		switch m := blocks[ref]; {
@@ -125,7 +141,7 @@ func loadRange(
 
 // readBlocks returns the manifests of refs. After an error, it returns those that it could read.
 func readBlocks(
-	ctx context.Context, bkt objstore.BucketReader, refs []Ref, known []*block.Manifest,
+	ctx context.Context, read ReadFunc, refs []Ref, known []*block.Manifest,
 ) (map[Ref]*block.Manifest, error) {
 	blocks := map[Ref]*block.Manifest{}
 	for _, m := range known {
@@ -146,7 +162,7 @@ func readBlocks(
 	group.SetLimit(maxConcurrentReads)
 	for name, refs := range unknown {
 		group.Go(func() error {
-			m, _, err := readManifest(ctx, bkt, name)
+			m, err := read(ctx, name)
 			if err != nil && series.KindOf(err) != series.Corrupt {
 				return err
 			}
@@ -190,8 +206,12 @@ func (l Listing) Live() []*block.Manifest { return slices.Concat(l.Raw, l.Downsa
 // All returns the live blocks, followed by the retired ones.
 func (l Listing) All() []*block.Manifest { return append(l.Live(), l.Retired...) }
 
-// CheckVersion returns an error if a newer release has written any of the blocks. The tenant must then not be modified.
+// CheckVersion returns an error if a newer release has written any of the blocks, or if the listing lacks some and so
+// cannot tell. The tenant must then not be modified.
 func (l Listing) CheckVersion() error {
+	if l.partial {
+		return errors.New("the listing has only some of the tenant's blocks")
+	}
 	if err := errors.Join(l.RawDamage, l.DownsampledDamage); errors.Is(err, block.ErrUnsupportedVersion) {
 		return err
 	}

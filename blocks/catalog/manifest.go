@@ -50,11 +50,13 @@ func writeManifest(ctx context.Context, bkt objstore.Bucket, name string, data [
 
 // readManifest returns a manifest and its JSON. If the manifest is missing or corrupt, it reads the backup and records
 // the fault in Manifest.Damage. If neither is intact, it returns a series.Corrupt error.
-func readManifest(ctx context.Context, bkt objstore.BucketReader, name string) (*block.Manifest, []byte, error) {
+func readManifest(
+	ctx context.Context, bkt objstore.BucketReader, name string, decode DecodeFunc,
+) (*block.Manifest, []byte, error) {
 	var data []byte
 	m, err := bucket.DecodeObject(ctx, bkt, name, maxManifestBytes, func(content []byte) (*block.Manifest, error) {
 		data = content
-		return block.DecodeManifest(name, data)
+		return decode(name, data)
 	})
 	if err == nil {
 		return m, data, nil
@@ -71,7 +73,7 @@ func readManifest(ctx context.Context, bkt objstore.BucketReader, name string) (
 		return nil, nil, backupErr
 	}
 	data, _ = decompress(backup) // The hash in the manifest's name detects any fault.
-	m, backupErr = block.DecodeManifest(name, data)
+	m, backupErr = decode(name, data)
 	if errors.Is(backupErr, block.ErrUnsupportedVersion) { // A rebuild must not take the block for lost.
 		return nil, nil, backupErr
 	}
@@ -106,7 +108,7 @@ func RepairManifest(ctx context.Context, bkt objstore.Bucket, name string) error
 
 // CopyManifest is like RepairManifest, but writes to another bucket.
 func CopyManifest(ctx context.Context, src, dst objstore.Bucket, name string) error {
-	_, data, err := readManifest(ctx, src, name)
+	_, data, err := readManifest(ctx, src, name, block.DecodeManifest)
 	if err != nil {
 		return err
 	}
@@ -115,7 +117,17 @@ func CopyManifest(ctx context.Context, src, dst objstore.Bucket, name string) er
 
 // ReadManifest returns a manifest, whether or not a commit has added it. If it is lost, the error is series.Corrupt.
 func ReadManifest(ctx context.Context, bkt objstore.BucketReader, name string) (*block.Manifest, error) {
-	m, _, err := readManifest(ctx, bkt, name)
+	return ReadManifestWith(ctx, bkt, name, block.DecodeManifest)
+}
+
+// DecodeFunc is block.DecodeManifest, or a function that calls it.
+type DecodeFunc func(name string, data []byte) (*block.Manifest, error)
+
+// ReadManifestWith is like ReadManifest, for a caller that schedules the decoding apart from the I/O.
+func ReadManifestWith(
+	ctx context.Context, bkt objstore.BucketReader, name string, decode DecodeFunc,
+) (*block.Manifest, error) {
+	m, _, err := readManifest(ctx, bkt, name, decode)
 	return m, err
 }
 

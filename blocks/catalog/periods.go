@@ -28,7 +28,7 @@ type Periods struct {
 	raw    []*block.Manifest // See Raw.
 }
 
-// Periods decides the state of each period. It does no I/O, and reads no clock.
+// Periods decides the state of each period that l covers. It does no I/O, and reads no clock.
 func (l Listing) Periods(opts PeriodOptions) *Periods {
 	ps := &Periods{listing: l, replicaLabels: opts.ReplicaLabels, corrupt: map[Ref]bool{}}
 	for _, m := range l.All() {
@@ -71,8 +71,12 @@ func (ps *Periods) with(blocks []*block.Manifest, replicaLabels []string) *Perio
 
 	// copiedRanges looks up periods, so it needs next.all to be complete.
 	for _, p := range next.all {
-		next.raw = append(next.raw, p.Raw()...)
 		p.Ranges = next.copiedRanges(p)
+	}
+	// The blocks that a partial listing has beyond its end serve only as Period.Next.
+	next.all = slices.DeleteFunc(next.all, func(p *Period) bool { return !ps.listing.Covers(p.TimeRange) })
+	for _, p := range next.all {
+		next.raw = append(next.raw, p.Raw()...)
 	}
 	return next
 }

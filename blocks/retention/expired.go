@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/cespare/xxhash/v2"
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 
@@ -26,6 +27,29 @@ func (r *Rule) pastRetention(resolution, to int64, now time.Time) bool {
 
 func (r *Rule) pastAllRetention(to int64, now time.Time) bool {
 	return r.pastRetention(downsample.Coarsest().Width, to, now)
+}
+
+// Stage identifies what the rules make of data that ends at to (Unix ms). As long as the stage of a block and the blocks
+// of its period stay the same, so does the result of Expired. The stage is 0 until a retention period has passed, and
+// is the same in all processes that have the same rules.
+func (rules Rules) Stage(to int64, now time.Time) uint64 {
+	if !slices.ContainsFunc(rules, func(r Rule) bool { return r.pastRetention(0, to, now) }) {
+		return 0
+	}
+	var hash xxhash.Digest
+	hash.Reset()
+	for _, r := range rules {
+		state := "\xffretained"
+		switch {
+		case r.pastAllRetention(to, now):
+			state = "\xffgone"
+		case r.pastRetention(0, to, now):
+			state = "\xffdownsampled"
+		}
+		_, _ = hash.WriteString(r.Text) // It never fails.
+		_, _ = hash.WriteString(state)
+	}
+	return hash.Sum64() | 1
 }
 
 // RawExpired returns the rule of a series if its raw samples on the day that ends at to (Unix ms) are past retention,

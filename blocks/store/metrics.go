@@ -3,6 +3,9 @@ package store
 import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
 )
 
 func (s *Store) registerMetrics(reg prometheus.Registerer) {
@@ -15,29 +18,51 @@ func (s *Store) registerMetrics(reg prometheus.Registerer) {
 		Name: "varve_bucket_store_corruptions_total",
 		Help: "Total number of blocks marked as corrupt by a query.",
 	})
-	// gauge registers a gauge that is computed at scrape time from the tenants' cached block lists.
-	gauge := func(name, help string, fold func(acc float64, list *blockList) float64) {
-		factory.NewGaugeFunc(prometheus.GaugeOpts{Name: name, Help: help}, func() (acc float64) {
-			s.mu.Lock()
-			defer s.mu.Unlock()
-			for _, t := range s.tenants {
-				// Tenants without data are only synced on demand, so the age of their block lists is meaningless.
-				if list := t.current.Load(); list != nil && !list.empty() {
-					acc = fold(acc, list)
-				}
-			}
-			return acc
-		})
+	gauge := func(name, help string, value func() float64) {
+		factory.NewGaugeFunc(prometheus.GaugeOpts{Name: name, Help: help}, value)
 	}
-	gauge("varve_bucket_store_blocks_loaded", "Number of queryable raw blocks across all synced tenants.",
-		func(n float64, list *blockList) float64 { return n + float64(len(list.visible.Raw())) })
-	gauge("varve_bucket_store_blocks_unreadable", "Number of unreadable blocks that no other block covers.",
-		func(n float64, list *blockList) float64 {
-			for _, p := range list.visible.All() {
-				n += float64(len(p.Unreadable))
-			}
-			return n
+	gauge("varve_bucket_store_blocks_loaded",
+		"Number of raw blocks whose manifests are in memory: those of the last three days and of recent queries.",
+		func() float64 { return s.countLoaded((*catalog.Period).Raw) })
+	gauge("varve_bucket_store_blocks_unreadable", "Number of loaded blocks that are unreadable, and that no other covers.",
+		func() float64 {
+			return s.countLoaded(func(p *catalog.Period) []*block.Manifest { return p.Unreadable })
 		})
 	gauge("varve_bucket_store_sync_age_seconds", "Time since the last successful sync, for the stalest tenant.",
-		func(age float64, list *blockList) float64 { return max(age, s.opts.Now().Sub(list.syncedAt).Seconds()) })
+		func() (age float64) {
+			for _, snap := range s.snapshots() {
+				age = max(age, s.opts.Now().Sub(snap.syncedAt).Seconds())
+			}
+			return age
+		})
+}
+
+// snapshots returns the current snapshots of the tenants that have data. The others are only synced on demand, so the
+// age of their snapshots is meaningless.
+func (s *Store) snapshots() (snapshots []*Snapshot) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, t := range s.tenants {
+		if snap := t.current.Load(); snap != nil && !snap.empty() {
+			snapshots = append(snapshots, snap)
+		}
+	}
+	return snapshots
+}
+
+// countLoaded returns the number of distinct blocks that blocksOf returns for the periods in memory.
+func (s *Store) countLoaded(blocksOf func(*catalog.Period) []*block.Manifest) float64 {
+	lists := s.history.lists()
+	for _, snap := range s.snapshots() {
+		lists = append(lists, snap.recent)
+	}
+	distinct := map[catalog.Ref]bool{}
+	for _, list := range lists {
+		for _, p := range list.visible.All() {
+			for _, m := range blocksOf(p) {
+				distinct[catalog.RefOf(m)] = true
+			}
+		}
+	}
+	return float64(len(distinct))
 }

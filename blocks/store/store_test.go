@@ -100,7 +100,7 @@ func (env *testEnv) sync() {
 
 // countSamples queries a range, validates each value and returns the number of samples.
 func (env *testEnv) countSamples(ctx context.Context, mint, maxt int64) (n int, err error) {
-	view, err := env.store.View(ctx, testTenant)
+	view, err := env.store.View(ctx, testTenant, mint, maxt)
 	if err != nil {
 		return 0, err
 	}
@@ -134,10 +134,11 @@ func (env *testEnv) metric(name string) float64 {
 	require.NoError(env.t, err)
 	for _, f := range families {
 		if f.GetName() == name {
-			if c := f.Metric[0].Counter; c != nil {
+			last := f.Metric[len(f.Metric)-1]
+			if c := last.Counter; c != nil {
 				return c.GetValue()
 			}
-			return f.Metric[0].GetGauge().GetValue()
+			return last.GetGauge().GetValue()
 		}
 	}
 	env.t.Fatalf("no metric %s", name)
@@ -185,7 +186,7 @@ func TestCorruptBlockFallsBackToInputs(t *testing.T) {
 	env.sync()
 	env.requireSamples(0, 3*blockRange, 3*samplesPerBlock)
 
-	view, err := env.store.View(t.Context(), testTenant)
+	view, err := env.store.View(t.Context(), testTenant, 0, 3*blockRange)
 	require.NoError(t, err)
 	found := catalogtest.Current(view.Periods(nil), 0)
 	require.Len(t, found, 1)
@@ -286,7 +287,7 @@ func TestConcurrentSyncsShareListing(t *testing.T) {
 // An initial sync that fails midway makes progress across attempts.
 func TestSyncResumesAfterFailure(t *testing.T) {
 	bkt := &faultyBucket{Bucket: objstore.NewInMemBucket(), manifestReadsLeft: &atomic.Int64{}}
-	env := newTestEnv(t, bkt, nil)
+	env := newTestEnv(t, bkt, func(c *Config) { c.RecentDays = 100 })
 	for i := range int64(5) {
 		env.upload(testTenant, i*blockRange)
 	}
@@ -442,6 +443,6 @@ func TestCacheMetrics(t *testing.T) {
 	require.Zero(t, env.metric("varve_cache_bytes"))
 	env.requireSamples(0, blockRange, samplesPerBlock)
 	require.Positive(t, env.store.Reader().PageBytes())
-	require.Positive(t, env.metric("varve_cache_bytes")) // metric returns the first series, for the metadata cache.
-	require.EqualValues(t, env.cfg.MetadataCacheBytes, env.metric("varve_cache_limit_bytes"))
+	require.Positive(t, env.metric("varve_cache_bytes")) // metric returns the last series, for the page cache.
+	require.EqualValues(t, env.cfg.PageCacheBytes, env.metric("varve_cache_limit_bytes"))
 }

@@ -6,7 +6,6 @@ import (
 	"maps"
 	"math/rand/v2"
 	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -15,7 +14,6 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
-	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/versions"
 	"github.com/varvedb/varve/pkg/bucket"
@@ -23,78 +21,43 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// listing is what a sync found in the bucket for a tenant.
-type listing struct {
-	catalog.Listing
-	syncedAt time.Time
-}
-
-// blockList is an immutable view of a tenant's blocks. It is derived from a listing by hiding expired series and
-// setting aside the blocks in which a query has found corruption. Lists are sorted by start time.
-type blockList struct {
-	listing
-	rules           retention.Rules
-	stored          *catalog.Periods
-	visible         *catalog.Periods  // Without the expired series.
-	undoable        []*block.Manifest // The visible raw blocks of rule backfills that can be undone.
-	downsampledOnly []*block.Manifest // The visible blocks with series whose raw samples have expired.
-	periodsCache    sync.Map          // Maps the arguments of periods to its result.
-	versions        *versions.Log     // Shared by all block lists of the tenant.
-	hash            uint64            // See Store.ListVersion.
-}
-
-func (s *blockList) empty() bool {
-	return len(s.Raw)+len(s.Downsampled)+len(s.Tombstones) == 0
-}
-
-// periods returns the visible periods under the given replica labels, as if the ignored blocks did not exist.
-func (s *blockList) periods(replicaLabels []string, ignored []*block.Manifest) *catalog.Periods {
-	var names []string
-	for _, m := range ignored {
-		names = append(names, m.Name())
+// installSnapshot makes a listing of the recent days the tenant's current snapshot. The caller must hold t.mu.
+func (s *Store) installSnapshot(t *tenantState, l catalog.Listing, syncedAt time.Time) {
+	next := &Snapshot{
+		store: s, tenant: t.name, listing: l, syncedAt: syncedAt, rules: s.opts.Retention.For(t.name),
+		corrupt: map[string]bool{}, versions: &t.versions, linkedDays: daysThatMayHaveExpired(l.Version),
 	}
-	key := [2]string{strings.Join(replicaLabels, "\xff"), strings.Join(names, "\xff")}
-	periods, ok := s.periodsCache.Load(key)
-	if !ok {
-		periods, _ = s.periodsCache.LoadOrStore(key, s.visible.For(replicaLabels, ignored))
+	for name := range t.corruptSince {
+		next.corrupt[name] = true
 	}
-	return periods.(*catalog.Periods)
-}
-
-// installBlockList determines which listed blocks queries should read, hides expired series and makes the result the
-// tenant's current block list. Corrupt blocks do not supersede others, so queries fall back to their inputs if those
-// still exist. The caller must hold t.mu.
-func (s *Store) installBlockList(t *tenantState, l listing) {
-	isCorrupt := func(m *block.Manifest) bool {
-		_, ok := t.corruptSince[m.Name()]
-		return ok
-	}
-	next := &blockList{listing: l, rules: s.opts.Retention.For(t.name), versions: &t.versions}
-	opts := catalog.PeriodOptions{ReplicaLabels: l.Version.ReplicaLabels(), IsCorrupt: isCorrupt}
-	// Blocks with separate HA replicas are hidden as soon as their removal begins, while it can still be undone.
-	next.stored = l.WithoutDroppedReplicas().Periods(opts)
-	// This also hides what a compactor is about to delete, so that a wrong rule shows even if only the compactor has it.
-	next.visible = next.stored.Visible(func(p *catalog.Period, m *block.Manifest) block.Filter {
-		return next.rules.Expired(p, m, l.syncedAt)
-	})
-
-	next.undoable, _ = l.Version.SplitUndoable(next.visible.Raw())
-	for _, p := range next.visible.All() {
-		next.downsampledOnly = append(next.downsampledOnly, p.DownsampledOnly()...)
-	}
+	next.recent = next.newBlockList(l)
 	items := next.items()
 	next.hash = hashItems(items)
-	// Install the block list first, so that a query that sees the new versions cannot read the old blocks.
+
+	if last := t.current.Load(); last != nil && last.derivesLike(next) {
+		next.generation = last.generation
+	} else {
+		next.generation = s.generations.Add(1)
+	}
+	// Install the snapshot first, so that a query that sees the new versions cannot read the old blocks.
 	t.current.Store(next)
 	t.versions.Track(items)
 }
 
-// Store is a queryable view of the bucket, with a block list for each recently queried tenant. It is safe for
-// concurrent use.
+// derivesLike reports whether newBlockList gives the same result for both snapshots. Their times of sync may differ,
+// because the hash changes when a retention period ends.
+func (s *Snapshot) derivesLike(o *Snapshot) bool {
+	return s.Version().ID == o.Version().ID && s.hash == o.hash && maps.Equal(s.corrupt, o.corrupt)
+}
+
+// Store is a queryable view of the bucket, with a snapshot for each recently queried tenant. It is safe for concurrent
+// use.
 type Store struct {
 	cfg         Config
 	opts        Options
 	reader      *scan.Reader
+	history     *history
+	generations atomic.Uint64 // The last Snapshot.generation.
 	failures    prometheus.Counter
 	corruptions prometheus.Counter
 
@@ -112,6 +75,7 @@ const maxConcurrentSyncs = 16
 // syncLoop syncs all tenants periodically, with 10% jitter to spread the load from multiple queriers.
 func (s *Store) syncLoop() {
 	for loop.Sleep(s.ctx, s.cfg.SyncInterval+rand.N(s.cfg.SyncInterval/10+1)) == nil {
+		s.history.removeIdle()
 		s.syncAll()
 	}
 }
@@ -127,7 +91,7 @@ func (s *Store) Close() error {
 
 type tenantState struct {
 	name     string
-	current  atomic.Pointer[blockList]
+	current  atomic.Pointer[Snapshot]
 	damaged  atomic.Bool  // The catalog was found damaged after current was synced.
 	lastUse  atomic.Int64 // Unix ms.
 	versions versions.Log
@@ -151,10 +115,10 @@ func (t *tenantState) empty() bool {
 // retryAfter is how long a sync error is cached, so that successive queries do not each wait for a stalled bucket.
 const retryAfter = 5 * time.Second
 
-// get returns the tenant's block list, syncing first if it is missing or stale. If the sync fails or is slow, it
-// returns the previous block list, provided that canServe allows it. All errors are of kind series.Unavailable, so that
-// alerts and other recent queries are still served from the ingesters, with a warning.
-func (s *Store) get(ctx context.Context, tenant string) (*blockList, error) {
+// Snapshot returns the tenant's current snapshot, syncing first if it is missing or stale. If the sync fails or is
+// slow, it returns the previous snapshot, provided that canServe allows it. All errors are of kind series.Unavailable,
+// so that alerts and other recent queries are still served from the ingesters, with a warning.
+func (s *Store) Snapshot(ctx context.Context, tenant string) (*Snapshot, error) {
 	t := s.tenant(tenant)
 	s.applyRetention(t)
 	current := t.current.Load()
@@ -187,15 +151,15 @@ func (s *Store) get(ctx context.Context, tenant string) (*blockList, error) {
 	}
 }
 
-// canServe reports whether queries may use list, which may be nil, without a successful sync. It must not be too old,
+// canServe reports whether queries may use snap, which may be nil, without a successful sync. It must not be too old,
 // and must have all deletions that this process knows of.
-func (s *Store) canServe(t *tenantState, list *blockList) bool {
-	if list == nil || t.damaged.Load() || !s.isUsable(list) {
+func (s *Store) canServe(t *tenantState, snap *Snapshot) bool {
+	if snap == nil || t.damaged.Load() || !s.isUsable(snap) {
 		return false
 	}
 	same := func(a, b catalog.Operation) bool { return a.ID == b.ID && a.State.Active() == b.State.Active() }
 	known := s.opts.Catalog.Known(t.name)
-	return known == nil || slices.EqualFunc(known.Deletions(), list.Version.Deletions(), same)
+	return known == nil || slices.EqualFunc(known.Deletions(), snap.Version().Deletions(), same)
 }
 
 // maxRefreshWait is how long a sync may delay the queries that can do without it. It allows for a slow store,
@@ -224,11 +188,11 @@ func (s *Store) refresh(t *tenantState) <-chan struct{} {
 	return wait.Done()
 }
 
-func (s *Store) isUsable(list *blockList) bool {
-	return s.opts.Now().Sub(list.syncedAt) <= s.cfg.MaxBlockListAge
+func (s *Store) isUsable(snap *Snapshot) bool {
+	return s.opts.Now().Sub(snap.syncedAt) <= s.cfg.MaxBlockListAge
 }
 
-// applyRetention derives a new block list from the last listing if the tenant's retention rules have changed.
+// applyRetention derives a new snapshot from the last listing if the tenant's retention rules have changed.
 func (s *Store) applyRetention(t *tenantState) {
 	outdated := func() bool {
 		current := t.current.Load()
@@ -240,30 +204,31 @@ func (s *Store) applyRetention(t *tenantState) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if outdated() { // Another query may have come first.
-		s.installBlockList(t, t.current.Load().listing)
+		last := t.current.Load()
+		s.installSnapshot(t, last.listing, last.syncedAt)
 	}
 }
 
-// isFresh reports whether a query can use list without a sync. What this process has committed is visible at once.
-func (s *Store) isFresh(t *tenantState, list *blockList) bool {
-	if known := s.opts.Catalog.Known(t.name); known != nil && known.After(list.Version) {
+// isFresh reports whether a query can use snap without a sync. What this process has committed is visible at once.
+func (s *Store) isFresh(t *tenantState, snap *Snapshot) bool {
+	if known := s.opts.Catalog.Known(t.name); known != nil && known.After(snap.Version()) {
 		return false
 	}
-	age := s.opts.Now().Sub(list.syncedAt)
+	age := s.opts.Now().Sub(snap.syncedAt)
 	// A negative age means that the clock was ahead. Retention goes by syncedAt, so the list may hide unexpired series.
-	return age.Abs() <= s.staleAfter(list)
+	return age.Abs() <= s.staleAfter(snap)
 }
 
-// staleAfter returns the age at which a query must sync list. It is shorter for empty block lists, which are not synced
+// staleAfter returns the age at which a query must sync snap. It is shorter for empty snapshots, which are not synced
 // in the background.
-func (s *Store) staleAfter(list *blockList) time.Duration {
-	if list.empty() {
+func (s *Store) staleAfter(snap *Snapshot) time.Duration {
+	if snap.empty() {
 		return s.cfg.SyncInterval
 	}
 	return 2 * s.cfg.SyncInterval
 }
 
-// sync updates the tenant's block list. It reuses a listing that started after the call and, unless force is set, the
+// sync updates the tenant's snapshot. It reuses a listing that started after the call and, unless force is set, the
 // result of any concurrent sync or a recent failure. If ctx is canceled, the sync continues in the background for the
 // benefit of later callers.
 func (s *Store) sync(ctx context.Context, t *tenantState, force bool) error {
@@ -273,7 +238,7 @@ func (s *Store) sync(ctx context.Context, t *tenantState, force bool) error {
 		return err
 	}
 
-	// Another sync may have run while this one waited for the lock. A new block list alone does not prove that, because
+	// Another sync may have run while this one waited for the lock. A new snapshot alone does not prove that, because
 	// a corrupt block or a change of retention also installs one, from the old listing.
 	current := t.current.Load()
 	// syncedAt is when a sync began. One that began before this call may have missed a commit that the caller knows of,
@@ -335,7 +300,7 @@ func (s *Store) start(f func()) {
 
 // syncLocked runs one sync and records its outcome. The caller must hold t.syncLock.
 func (s *Store) syncLocked(t *tenantState) error {
-	err := s.loadBlockList(bucket.LimitWait(s.ctx), t)
+	err := s.loadSnapshot(bucket.LimitWait(s.ctx), t)
 	switch {
 	case s.ctx.Err() != nil:
 		return series.Errorf(series.Unavailable, "sync block list: store is closing")
@@ -353,14 +318,15 @@ func (s *Store) syncLocked(t *tenantState) error {
 	return nil
 }
 
-// loadBlockList reads the catalog and installs a new block list. It never installs an incomplete listing.
-func (s *Store) loadBlockList(ctx context.Context, t *tenantState) error {
+// loadSnapshot reads the catalog and installs a new snapshot. It never installs an incomplete listing.
+func (s *Store) loadSnapshot(ctx context.Context, t *tenantState) error {
 	syncedAt := s.opts.Now()
 	var err error
-	if t.listed, err = s.opts.Catalog.Load(ctx, t.name, t.listed); err != nil {
+	t.listed, err = s.opts.Catalog.LoadPeriods(ctx, t.name, s.cfg.recentRange(syncedAt), t.listed)
+	if err != nil {
 		return err
 	}
-	if err := errors.Join(t.listed.RawDamage, t.listed.DownsampledDamage); err != nil {
+	if err := damageOf(t.listed); err != nil {
 		s.opts.Logger.Error("damaged manifest", "tenant", t.name, "err", err)
 	}
 
@@ -368,7 +334,7 @@ func (s *Store) loadBlockList(ctx context.Context, t *tenantState) error {
 	defer t.mu.Unlock()
 	elapsed := func(_ string, since time.Time) bool { return syncedAt.Sub(since) >= corruptRetryDelay }
 	maps.DeleteFunc(t.corruptSince, elapsed)
-	s.installBlockList(t, listing{Listing: t.listed, syncedAt: syncedAt})
+	s.installSnapshot(t, t.listed, syncedAt)
 	return nil
 }
 
@@ -387,6 +353,6 @@ func (s *Store) markCorrupt(tenant string, m *block.Manifest, err error) {
 	s.corruptions.Inc()
 	s.opts.Logger.Error("marked block as corrupt", "tenant", tenant, "block", m.Name(), "err", err)
 	if last := t.current.Load(); last != nil {
-		s.installBlockList(t, last.listing)
+		s.installSnapshot(t, last.listing, last.syncedAt)
 	}
 }

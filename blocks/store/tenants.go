@@ -49,7 +49,7 @@ func (s *Store) tenantsToSync() []*tenantState {
 		empty := t.empty()
 		timeout := idleTimeout
 		if empty {
-			// Nothing refreshes an empty tenant's block list in the background, and an older list is unusable.
+			// Nothing refreshes an empty tenant's snapshot in the background, and an older one is unusable.
 			timeout = min(timeout, s.cfg.MaxBlockListAge)
 		}
 		idle := s.opts.Now().Sub(time.UnixMilli(t.lastUse.Load()))

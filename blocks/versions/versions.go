@@ -99,6 +99,7 @@ func (l *Log) record(mint, maxt int64) {
 // Item is something that affects reads of [MinTime, MaxTime] (Unix ms), such as a block.
 type Item struct {
 	ID               string // identifies the content
+	State            uint64 // changes with the way in which the content is read
 	MinTime, MaxTime int64
 }
 

@@ -22,6 +22,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/cmd/varve/cli"
@@ -172,12 +173,17 @@ func (s *simulation) requireValues(want, query string, at time.Time) {
 	}
 }
 
+func (s *simulation) storedBlocks() []*block.Manifest {
+	view, err := s.server.bucketStore.View(s.t.Context(), modelTenant, math.MinInt64, math.MaxInt64)
+	require.NoError(s.t, err)
+	stored, _ := view.Stored()
+	return stored
+}
+
 // storedMetrics returns the metrics in the day's blocks of a resolution, which is in milliseconds.
 func (s *simulation) storedMetrics(n int, resolution int64) (names []string) {
 	require.NoError(s.t, s.server.bucketStore.Sync(s.t.Context(), modelTenant))
-	stored, _, err := s.server.bucketStore.Stored(s.t.Context(), modelTenant)
-	require.NoError(s.t, err)
-	for _, m := range stored {
+	for _, m := range s.storedBlocks() {
 		if m.From == pastDay(n).UnixMilli() && m.Resolution == resolution {
 			names = append(names, m.MetricNames()...)
 		}
@@ -579,9 +585,7 @@ func TestBackfillOnlyAddsABlock(t *testing.T) {
 	s.importSeries(pastSeries{"in", pastDay(0), pastDay(1)})
 	s.requireBackfill(ruleFile("r", "in"), 0, "replaced")
 	require.ElementsMatch(t, []string{"in", "r"}, s.storedMetrics(0, 0))
-	stored, _, err := s.server.bucketStore.Stored(t.Context(), modelTenant)
-	require.NoError(t, err)
-	require.Len(t, stored, 2)
+	require.Len(t, s.storedBlocks(), 2)
 	s.importSeries(pastSeries{`r{from="elsewhere"}`, pastDay(0), pastDay(1)})
 	for range 2 {
 		s.requireValues("1440 1440", "count_over_time(r[3d])", pastDay(2))

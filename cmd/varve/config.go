@@ -302,6 +302,7 @@ func (f *serveCmd) querierConfig() querier.Config {
 func (f *serveCmd) bucketStoreConfig() store.Config {
 	c := store.DefaultConfig()
 	c.SyncInterval = f.BucketStore.SyncInterval
+	c.ManifestCacheBytes = f.memory.manifestCache
 	c.MetadataCacheBytes = f.memory.metadataCache
 	c.PageCacheBytes = f.memory.pageCache
 	// Ingesters assume that queriers see an uploaded block after VisibleAfter, so older block lists must not be used.

@@ -63,8 +63,8 @@ func (s *server) checkNotDeleted(ctx context.Context) error {
 	refreshCtx, cancel := context.WithTimeout(ctx, refreshTimeout)
 	defer cancel()
 	for _, name := range tenant.AllFromContext(ctx) {
-		// View is called only because it reads the catalog if that is due.
-		_, _ = s.bucketStore.View(refreshCtx, name)
+		// Snapshot is called only because it reads the catalog if that is due.
+		_, _ = s.bucketStore.Snapshot(refreshCtx, name)
 		// A deletion counts even if it cannot be confirmed: unlike a write, a wrongly rejected request loses nothing.
 		// Recheck returns the last version seen even with an error.
 		v, _ := s.catalog.Recheck(ctx, name)

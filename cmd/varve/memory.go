@@ -48,6 +48,7 @@ func memoryUsage() (used, limit int64) {
 // memoryShares divides --memory.limit. All sizes are in bytes.
 type memoryShares struct {
 	queries       int64 // all running queries and unsent responses
+	manifestCache int64 // manifests of the bucket blocks before the recent days
 	metadataCache int64 // series tables and Parquet metadata of bucket blocks
 	pageCache     int64 // decompressed pages of bucket blocks
 	resultsCache  int64
@@ -59,6 +60,7 @@ type memoryShares struct {
 func divideMemory(limit int64, roles gossip.Role) memoryShares {
 	shares := memoryShares{
 		queries:       limit / 2,
+		manifestCache: limit / 16,
 		metadataCache: limit / 16,
 		pageCache:     limit / 32,
 		resultsCache:  limit / 32,
@@ -66,6 +68,7 @@ func divideMemory(limit int64, roles gossip.Role) memoryShares {
 		labelCache:    limit / 8, // A series takes a fifth as much there as in the head, which has its labels.
 	}
 	if roles&gossip.Ingester == 0 {
+		shares.manifestCache = limit / 8
 		shares.metadataCache = limit / 8
 	}
 	if roles == gossip.Distributor { // Behind a load balancer, it sees every series of the cluster.

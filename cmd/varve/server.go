@@ -338,7 +338,7 @@ func (s *server) initBucketStore() (err error) {
 }
 
 func (s *server) initQuerier() error {
-	s.queries.AddCache(s.bucketStore.Reader().CachedBytes)
+	s.queries.AddCache(s.bucketStore.CachedBytes)
 	described, err := gpu.Metadata()
 	if err != nil {
 		return err

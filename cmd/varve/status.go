@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"math"
 	"net/http"
 	"slices"
 
@@ -84,13 +85,15 @@ func (s *server) serveTenantStatus(w http.ResponseWriter, r *http.Request) {
 
 // addBucketStatus adds the tenant's blocks and undoable operations to status.
 func (s *server) addBucketStatus(ctx context.Context, tenant string, status map[string]any) error {
-	stored, _, err := s.bucketStore.Stored(ctx, tenant)
-	status["resolutions"] = summarizeBlocks(stored) // The response has this key even after an error.
+	status["resolutions"] = summarizeBlocks(nil) // The response has this key even after an error.
+	view, err := s.bucketStore.View(ctx, tenant, math.MinInt64, math.MaxInt64)
 	if err != nil {
 		return err
 	}
-	status["undoable"], err = s.undoable(ctx, tenant)
-	return err
+	stored, _ := view.Stored()
+	status["resolutions"] = summarizeBlocks(stored)
+	status["undoable"] = undoable(ctx, view.Listing())
+	return nil
 }
 
 // otherTenants returns the active tenants, except the given one, that the credential of ctx may read.
@@ -110,12 +113,7 @@ type undoableStatus struct {
 }
 
 // undoable returns the operations that can be undone, newest first. Only admins learn what was deleted, and by whom.
-func (s *server) undoable(ctx context.Context, tenant string) ([]undoableStatus, error) {
-	view, err := s.bucketStore.View(ctx, tenant)
-	if err != nil {
-		return nil, err
-	}
-	listing := view.Listing()
+func undoable(ctx context.Context, listing catalog.Listing) []undoableStatus {
 	list := []undoableStatus{}
 	for _, op := range slices.Backward(listing.Version.Undoable()) {
 		if !slices.Contains(auth.FromContext(ctx).Scopes, auth.Admin) {
@@ -124,7 +122,7 @@ func (s *server) undoable(ctx context.Context, tenant string) ([]undoableStatus,
 		}
 		list = append(list, undoableStatus{Entry: op.Entry(), EstimatedBytes: listing.HiddenBytes(op)})
 	}
-	return list, nil
+	return list
 }
 
 // activeTenants returns the tenants of the ingesters, possibly with duplicates.

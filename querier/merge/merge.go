@@ -85,6 +85,13 @@ func (r *Rules) ReadRange(mint, maxt int64) (first, last int64) {
 	return first, last
 }
 
+// WidestReadRange returns the inclusive range that contains ReadRange(r.Start, r.End), whatever r.Needs turn out to be.
+func (r *Rules) WidestReadRange() (first, last int64) {
+	first, last = alias.ReadRange(r.Start, r.End)
+	first, last = dedup.ReadRange(first, last, r.Now)
+	return min(first, r.Start), max(last, r.End) // Both functions cut off extreme times.
+}
+
 func (r *Rules) aliasRange(mint, maxt int64) (first, last int64) {
 	if r.MergesAliases() && !r.LabelsOnly {
 		return alias.ReadRange(mint, maxt)

@@ -55,13 +55,20 @@ type Server struct {
 	APIOptions api.Options
 }
 
+// StoreConfig is store.DefaultConfig without recent days, so that each read must load the days that it needs.
+func StoreConfig() store.Config {
+	cfg := store.DefaultConfig()
+	cfg.RecentDays = 0
+	return cfg
+}
+
 // NewServer starts a Server that stops when the test ends. configure may be nil.
 func NewServer(t testing.TB, configure func(*querier.Config, *querier.Options)) *Server {
 	t.Helper()
 	s := &Server{T: t, Registry: prometheus.NewRegistry()}
 	s.Bucket = &bucket.Client{Bucket: objstore.NewInMemBucket()}
 	s.Objects.bucket = s.Bucket
-	cfg := store.DefaultConfig()
+	cfg := StoreConfig()
 	cfg.SyncInterval = time.Hour // tests sync explicitly
 	cfg.MaxBlockListAge = 24 * time.Hour
 	opts := store.Options{Catalog: catalog.New(s.Bucket), Objects: &s.Objects, Registerer: s.Registry}

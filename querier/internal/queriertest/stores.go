@@ -177,9 +177,9 @@ func (*Ingester) AddVersions(context.Context, string, versions.Hours) error {
 // UnavailableBucket is a querier.Bucket that cannot be listed.
 type UnavailableBucket struct{ querier.Bucket }
 
-// View implements querier.Bucket.
-func (UnavailableBucket) View(context.Context, string) (store.View, error) {
-	return store.View{}, series.Errorf(series.Unavailable, "the bucket is down")
+// Snapshot implements querier.Bucket.
+func (UnavailableBucket) Snapshot(context.Context, string) (*store.Snapshot, error) {
+	return nil, series.Errorf(series.Unavailable, "the bucket is down")
 }
 
 // Objects is a scan.ObjectReader without a cache. It counts how often objects are opened.
