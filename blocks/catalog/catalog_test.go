@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"math"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -79,13 +80,20 @@ func TestRoundsOfANewReader(t *testing.T) {
 			return nil
 		}}
 		start := time.Now()
-		l, err := New(bucket.CacheListings(slow)).Load(t.Context(), "t", Listing{})
+		lastDays := block.TimeRange{From: (blocks - 3) * 24 * time.Hour.Milliseconds(), To: math.MaxInt64}
+		l, err := New(bucket.CacheListings(slow)).LoadPeriods(t.Context(), "t", lastDays, Listing{})
 		require.NoError(t, err)
-		require.Len(t, l.Raw, blocks)
+		require.Len(t, l.Raw, 3)
 		require.Equal(t, writer.Known("t").Blocks, l.Version.Blocks)
 		// Two listings (of the log's directories, then of the last one), one round for the commits 1000 to 1049, and
-		// two rounds for the 850 manifests, as maxConcurrentReads is 512.
-		require.EqualValues(t, 5, time.Since(start)/time.Second)
+		// one for the manifests.
+		require.EqualValues(t, 4, time.Since(start)/time.Second)
+
+		start = time.Now()
+		l, err = LoadVersion(t.Context(), slow, l.Version, l)
+		require.NoError(t, err)
+		require.Len(t, l.Raw, blocks)
+		require.EqualValues(t, blocks/maxConcurrentReads+1, time.Since(start)/time.Second)
 	})
 }
 

@@ -34,7 +34,8 @@ func server() *board {
 	b.stat(4, "Members", "none", "Processes that are being scraped.", "count(varve_build_info{$filter})")
 	b.stat(4, "Active series", "short", "Series in the ingesters' memory, counting each replica.",
 		"sum(varve_ingester_memory_series{$filter})")
-	b.stat(4, "Blocks", "short", "Raw blocks that queries can read.", "max(varve_bucket_store_blocks_loaded{$filter})")
+	b.stat(4, "Loaded blocks", "short", "Raw blocks of the last three days, and of the days in recent queries.",
+		"max(varve_bucket_store_blocks_loaded{$filter})")
 	b.stat(4, "Rule groups", "none", "They include one GPU model per tenant.", "sum(varve_ruler_groups{$filter})")
 	b.alarm(4, "Full ingesters", "Ingesters that reject writes for lack of disk space or memory.",
 		"sum(varve_ingester_disk_full{$filter} + varve_ingester_memory_full{$filter} > bool 0)")
