@@ -80,7 +80,7 @@ func TestRoundsOfANewReader(t *testing.T) {
 			return nil
 		}}
 		start := time.Now()
-		lastDays := block.TimeRange{From: (blocks - 3) * 24 * time.Hour.Milliseconds(), To: math.MaxInt64}
+		lastDays := block.TimeRange{From: (blocks - 3) * 24 * hour, To: math.MaxInt64}
 		l, err := New(bucket.CacheListings(slow)).LoadPeriods(t.Context(), "t", lastDays, Listing{})
 		require.NoError(t, err)
 		require.Len(t, l.Raw, 3)
