@@ -155,7 +155,10 @@ func (m *Manifest) Without(filters ...Filter) *Manifest {
 	if len(view.Expired) == len(m.Expired) {
 		return m
 	}
-	return view.WithoutMetrics(func(metric string) bool { return !view.RetainsAny(MetricSelector(metric)) })
+	return view.WithoutMetrics(func(metric string) bool {
+		mayHide := func(f Filter) bool { return f.mayHideMetric(metric) } // Spares most metrics the slower test.
+		return slices.ContainsFunc(view.Expired, mayHide) && !view.RetainsAny(MetricSelector(metric))
+	})
 }
 
 // UnionFilters returns a copy of filters, extended by the non-empty filters in extra that it does not already contain.

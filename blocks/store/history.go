@@ -355,7 +355,7 @@ func (l *blockList) memorySize() int64 {
 	const (
 		perRef       = 48 // After the next commit, only the list may keep its version of the catalog.
 		perBlock     = 1500
-		perTombstone = 100
+		perTombstone = 24
 		perFile      = 200 // Hiding expired series copies a block's files.
 	)
 	bytes := perRef*len(l.Version.Blocks) + perBlock*len(l.All()) + perTombstone*len(l.Tombstones)
