@@ -92,8 +92,8 @@ func (s *server) addBucketStatus(ctx context.Context, tenant string, status map[
 	}
 	stored, _ := view.Stored()
 	status["resolutions"] = summarizeBlocks(stored)
-	status["undoable"] = undoable(ctx, view.Listing())
-	return nil
+	status["undoable"], err = s.undoable(ctx, tenant)
+	return err
 }
 
 // otherTenants returns the active tenants, except the given one, that the credential of ctx may read.
@@ -113,7 +113,12 @@ type undoableStatus struct {
 }
 
 // undoable returns the operations that can be undone, newest first. Only admins learn what was deleted, and by whom.
-func undoable(ctx context.Context, listing catalog.Listing) []undoableStatus {
+func (s *server) undoable(ctx context.Context, tenant string) ([]undoableStatus, error) {
+	view, err := s.bucketStore.View(ctx, tenant, math.MinInt64, math.MaxInt64)
+	if err != nil {
+		return nil, err
+	}
+	listing := view.Listing()
 	list := []undoableStatus{}
 	for _, op := range slices.Backward(listing.Version.Undoable()) {
 		if !slices.Contains(auth.FromContext(ctx).Scopes, auth.Admin) {
@@ -122,7 +127,7 @@ func undoable(ctx context.Context, listing catalog.Listing) []undoableStatus {
 		}
 		list = append(list, undoableStatus{Entry: op.Entry(), EstimatedBytes: listing.HiddenBytes(op)})
 	}
-	return list
+	return list, nil
 }
 
 // activeTenants returns the tenants of the ingesters, possibly with duplicates.
