@@ -592,6 +592,27 @@ func TestHelmSiteValues(t *testing.T) {
 	})
 }
 
+func TestHelmRoutesWritesBySender(t *testing.T) {
+	requireHelm(t)
+	const bySender = "--set=service.writeSessionAffinity=ClientIP"
+	for _, c := range []struct {
+		name string
+		args []string
+		want corev1.ServiceAffinity
+	}{
+		{name: "not by default", args: []string{clusterValues}, want: corev1.ServiceAffinityNone},
+		{name: "cluster", args: []string{clusterValues, bySender}, want: corev1.ServiceAffinityClientIP},
+		{name: "ha", args: []string{clusterValues, haMode, bySender}, want: corev1.ServiceAffinityClientIP},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			services := render(t, c.args...).services
+			require.Equal(t, c.want, services["varve-write"].Spec.SessionAffinity)
+			require.Contains(t, services, "varve-read")
+			require.Empty(t, services["varve-read"].Spec.SessionAffinity, "one Grafana must reach all queriers")
+		})
+	}
+}
+
 func TestHelmOmitsClusterRole(t *testing.T) {
 	requireHelm(t)
 	for name, args := range map[string][]string{
@@ -746,6 +767,7 @@ func TestHelmInvalidValues(t *testing.T) {
 		{"--set=image.repository=,auth.credentials=null", `image.repository is required.*\n- auth.credentials or`},
 		{"--set=auth.existingSecret=a", "only one of auth.credentials"},
 		{"--set=auth.anonymousScopes={everything}", "/auth/anonymousScopes/0"},
+		{"--set=service.writeSessionAffinity=true", "/service/writeSessionAffinity"},
 		{"--set=mode=distributed", "/mode"},
 		{"--set=mode=cluster", "needs a bucket"},
 		{"--set=querier.replica=3", "/querier.*'replica' not allowed"},

@@ -138,6 +138,22 @@ groups:
           runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varveingestermemoryfull
           description: >-
             {{ $labels.instance }} rejects new series until memory is freed.
+      # New series also miss, after a restart or when pods are replaced, but a cache with room admits them. Ended series
+      # leave the cache every 15 minutes, so a cache that is too small is not full all the time.
+      - alert: VarveDistributorCacheFull
+        expr: |
+          sum without (result) (rate(varve_distributor_label_cache_lookups_total{result="miss"}[10m]))
+            / sum without (result) (rate(varve_distributor_label_cache_lookups_total[10m])) > 0.1
+          and ignoring (cache)
+          max_over_time(varve_cache_bytes{cache="labels"}[15m]) > 0.95 * varve_cache_limit_bytes
+        for: 45m
+        labels: {severity: warning}
+        annotations:
+          summary: A distributor's label cache is too small for its series.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varvedistributorcachefull
+          description: >-
+            {{ $value | humanizePercentage }} of the series that {{ $labels.instance }} receives miss its label cache.
+            Their samples take four times the usual CPU.
       - alert: VarveIngesterTenantFailed
         expr: varve_ingester_tenants_failed > 0
         for: 5m

@@ -208,6 +208,56 @@ tests:
           - {labels: '{alertname="VarveConfigReloadFailed", instance="a"}', value: 1}
           - {labels: '{alertname="VarveClockSkew", instance="a"}', value: 1}
 
+  - name: only a label cache that stays too small is reported
+    interval: 1m
+    input_series:
+      - {series: 'varve_build_info', values: 1x90}
+      # A fifth of the series do not fit. Each sweep makes room for a while.
+      - {series: 'varve_distributor_label_cache_lookups_total{instance="small", result="miss"}',
+         values: 0+20x90}
+      - {series: 'varve_distributor_label_cache_lookups_total{instance="small", result="predicted"}',
+         values: 0+80x90}
+      - {series: 'varve_cache_bytes{instance="small", cache="labels"}', values: 100x13 90 100x13 90 100x13 90 100x45}
+      - {series: 'varve_cache_limit_bytes{instance="small", cache="labels"}', values: 100x90}
+      # All series just fit. After a restart, all of them miss once.
+      - {series: 'varve_distributor_label_cache_lookups_total{instance="restarted", result="miss"}',
+         values: 500x9 0 200 400 500x77}
+      - {series: 'varve_distributor_label_cache_lookups_total{instance="restarted", result="predicted"}',
+         values: 0+100x9 0 0 0 0+100x77}
+      - {series: 'varve_cache_bytes{instance="restarted", cache="labels"}', values: 99x9 0 40 80 99x77}
+      - {series: 'varve_cache_limit_bytes{instance="restarted", cache="labels"}', values: 100x90}
+      # Pods are replaced all the time, and the cache has room for their series. Another cache is full.
+      - {series: 'varve_distributor_label_cache_lookups_total{instance="churn", result="miss"}',
+         values: 0+30x90}
+      - {series: 'varve_distributor_label_cache_lookups_total{instance="churn", result="predicted"}',
+         values: 0+70x90}
+      - {series: 'varve_cache_bytes{instance="churn", cache="labels"}', values: 60x90}
+      - {series: 'varve_cache_limit_bytes{instance="churn", cache="labels"}', values: 100x90}
+      - {series: 'varve_cache_bytes{instance="churn", cache="pages"}', values: 100x90}
+      - {series: 'varve_cache_limit_bytes{instance="churn", cache="pages"}', values: 100x90}
+      # All pods are replaced at once. Their ended series fill the cache for half an hour.
+      - {series: 'varve_distributor_label_cache_lookups_total{instance="rollout", result="miss"}',
+         values: 0x9 0+50x30 1500x49}
+      - {series: 'varve_distributor_label_cache_lookups_total{instance="rollout", result="predicted"}',
+         values: 0+50x90}
+      - {series: 'varve_cache_bytes{instance="rollout", cache="labels"}', values: 70x9 100x30 70x49}
+      - {series: 'varve_cache_limit_bytes{instance="rollout", cache="labels"}', values: 100x90}
+      # The cache is full, but few series are left out.
+      - {series: 'varve_distributor_label_cache_lookups_total{instance="snug", result="miss"}',
+         values: 0+2x90}
+      - {series: 'varve_distributor_label_cache_lookups_total{instance="snug", result="predicted"}',
+         values: 0+98x90}
+      - {series: 'varve_cache_bytes{instance="snug", cache="labels"}', values: 100x90}
+      - {series: 'varve_cache_limit_bytes{instance="snug", cache="labels"}', values: 100x90}
+    promql_expr_test:
+      - eval_time: 40m
+        expr: *firing
+        exp_samples: []
+      - eval_time: 90m
+        expr: count by (alertname, instance) (last_over_time(ALERTS{alertstate="firing"}[90m]))
+        exp_samples:
+          - {labels: '{alertname="VarveDistributorCacheFull", instance="small"}', value: 1}
+
   - name: failures that repeat, and then end
     interval: 1m
     input_series:

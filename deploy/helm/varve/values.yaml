@@ -188,6 +188,9 @@ rbac:
 service:
   type: ClusterIP
   annotations: {}
+  # With ClientIP, NAME-write sends all writes of a sender to one distributor, which then caches only the series of its
+  # own senders. This needs several senders for each distributor. See docs/guides/cluster.md.
+  writeSessionAffinity: None
 
 # Only members can reach the gRPC and gossip ports, provided that the network plugin enforces policies.
 networkPolicy:

@@ -27,6 +27,9 @@ metadata:
   {{- end }}
 spec:
   type: {{ $.Values.service.type }}
+  {{- if eq $path "write" }}
+  sessionAffinity: {{ $.Values.service.writeSessionAffinity | default "None" }}
+  {{- end }}
   selector:
     {{- include "varve.selector" $ | nindent 4 }}
     {{- /* The other modes have only one workload. */}}
