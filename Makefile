@@ -91,7 +91,7 @@ test-long: ## Run the exhaustive tests with a new seed, and fuzz. It takes hours
 test-stores: ## Run the tests that need MinIO, Azurite and SeaweedFS (needs scripts/integration-tools.sh).
 	./scripts/with-stores.sh $(GOTEST) -count=1 -short -timeout 20m ./blocks/catalog ./pkg/bucket
 	./scripts/with-stores.sh $(GOTEST) -count=1 -timeout 20m -run TestRecovery ./e2e
-	./scripts/with-stores.sh $(GOTEST) -count=1 -run TestColdCorpusOnMinIO ./benchmarks
+	./scripts/with-stores.sh $(GOTEST) -count=1 -run OnMinIO ./benchmarks
 	./scripts/with-seaweedfs.sh 4.09 $(GOTEST) -count=1 -run TestProbeOfSeaweedFS ./pkg/bucket
 	./scripts/with-seaweedfs.sh 4.18 $(GOTEST) -count=1 -run TestProbeOfSeaweedFS ./pkg/bucket
 

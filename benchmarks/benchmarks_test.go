@@ -560,6 +560,63 @@ func TestCluster(t *testing.T) {
 	require.NotRegexp(t, "no data|differs|annotations", out)
 }
 
+// tableCells returns the cells of the rows of a report that start with the given ones, without those.
+func tableCells(report, start string) (rows [][]string) {
+	for line := range strings.Lines(report) {
+		if rest, ok := strings.CutPrefix(line, "| "+start+" | "); ok {
+			rows = append(rows, strings.Split(strings.TrimSuffix(rest, " |\n"), " | "))
+		}
+	}
+	return rows
+}
+
+func TestRoutingBySenderDividesTheCache(t *testing.T) {
+	store := "--store=varve-roles,distributor=2,binary=" + varveBinary(t)
+	for _, c := range []struct {
+		route  string
+		copies float64 // of each series, in all caches together
+	}{
+		{route: "random", copies: 2},
+		{route: "even", copies: 1},
+		{route: "nginx", copies: 1},
+	} {
+		t.Run(c.route, func(t *testing.T) {
+			if _, err := exec.LookPath("nginx"); err != nil && c.route == "nginx" {
+				t.Skip("needs nginx")
+			}
+			out, err := report(t, "routing", "--nodes=1", "--shards=2", "--routes="+c.route, store,
+				"--nginx-config=../deploy/examples/nginx/varve-write.conf")
+			require.NoError(t, err)
+			active, err := strconv.Atoi(regexp.MustCompile(`(\d+) active series`).FindStringSubmatch(out)[1])
+			require.NoError(t, err)
+			cached := 0
+			for _, row := range tableCells(out, "varve-roles | "+c.route) {
+				series, err := strconv.Atoi(row[1])
+				require.NoError(t, err)
+				cached += series
+			}
+			require.InDelta(t, c.copies, float64(cached)/float64(active), 0.25, out)
+		})
+	}
+}
+
+func TestTenantsOnMinIO(t *testing.T) {
+	if os.Getenv(minioEnv) == "" {
+		t.Skip("runs in make test-stores")
+	}
+	out, err := report(t, "tenants", "--tenants=1,5", "--interval=1s", "--warm-up=2s", "--duration=1s",
+		"--store=varve-roles,binary="+varveBinary(t))
+	require.NoError(t, err)
+	openFiles := func(tenants string) int {
+		rows := tableCells(out, "varve-roles | "+tenants+" | ingester-1")
+		require.Len(t, rows, 1, out)
+		n, err := strconv.Atoi(rows[0][3])
+		require.NoError(t, err)
+		return n
+	}
+	require.Greater(t, openFiles("5"), openFiles("1"))
+}
+
 func TestBuiltinTargets(t *testing.T) {
 	files, err := builtin.ReadDir("targets")
 	require.NoError(t, err)

@@ -474,13 +474,11 @@ func (r *comparison) measureFlush(ctx context.Context) error {
 	for _, s := range r.stores {
 		e, err := s.spend(ctx, func() error {
 			var group errgroup.Group
-			for _, p := range s.processes {
-				if p.spec.Name == "ingester" || len(s.processes) == 1 {
-					group.Go(func() error {
-						_, err := s.do(ctx, http.MethodPost, p.url+"/ingester/flush", nil, nil)
-						return err
-					})
-				}
+			for _, p := range s.ingesters() {
+				group.Go(func() error {
+					_, err := s.do(ctx, http.MethodPost, p.url+"/ingester/flush", nil, nil)
+					return err
+				})
 			}
 			return group.Wait()
 		})

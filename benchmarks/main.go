@@ -23,6 +23,8 @@ type commands struct {
 	Today    todayCommand    `cmd:"" help:"Measure queries of the uncompacted day beside those of compacted days."`
 	Cluster  clusterCommand  `cmd:"" help:"Measure the CPU time and traffic of a cluster beside a single process."`
 	Age      ageCommand      `cmd:"" help:"Measure the memory, CPU time and bucket requests of each role with years of history."`
+	Routing  routingCommand  `cmd:"" help:"Measure the memory of distributors, with and without routing by sender."`
+	Tenants  tenantsCommand  `cmd:"" help:"Measure what each role holds and requests for small tenants."`
 	Size     sizeCommand     `cmd:"" help:"Measure the stored bytes per sample on real data."`
 	Compact  compactCommand  `cmd:"" help:"Measure the compaction of a day."`
 	Capacity capacityCommand `cmd:"" help:"Measure the capacity report and the fleet page on a simulated ledger."`

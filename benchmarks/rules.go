@@ -38,7 +38,8 @@ func (c *rulesCommand) Run(ctx context.Context, targets []*target, stdout io.Wri
 		return err
 	}
 	results := newTable("Store", "Tenants", "GPUs", "Model", "Cores", "Busiest ruler", "Peak RSS, MB",
-		"Peak anonymous memory, MB", "Missed steps", "Mean step, s")
+		"Peak anonymous memory, MB", "Missed steps", "Mean step, s", "Ingesters' anonymous memory, MB",
+		"Ingesters' live heap, MB")
 	defer func() { results.write(stdout) }()
 	for _, t := range targets {
 		for _, model := range c.Model {
@@ -92,8 +93,17 @@ func (c *rulesCommand) measure(ctx context.Context, s *store, model bool, result
 	if steps > warmUpSteps {
 		meanStep = formatNumber((seconds - warmUpSeconds) / (steps - warmUpSteps))
 	}
+	var anonymous, liveHeap int64
+	for _, p := range s.ingesters() {
+		f, err := p.footprint(ctx)
+		if err != nil {
+			return err
+		}
+		anonymous += f.anonymous
+		liveHeap += f.liveHeap
+	}
 	results.add(s.name, c.Tenants, l.gpus(), model, u.cpu.Seconds()/elapsed, busiest.Seconds()/elapsed,
-		megabytes(u.peakRSS), megabytes(s.memory.peak()), int(missed), meanStep)
+		megabytes(u.peakRSS), megabytes(s.memory.peak()), int(missed), meanStep, megabytes(anonymous), megabytes(liveHeap))
 	if !model {
 		return nil
 	}

@@ -59,11 +59,17 @@ func (s *slowS3) requestsByOperation() map[string]int {
 	return maps.Clone(s.requests)
 }
 
+func (s *slowS3) resetCounts() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	clear(s.requests)
+}
+
 // startSlowS3 starts a proxy for the MinIO server in minioEnv. The caller must close it.
 func startSlowS3(latency time.Duration) (*slowS3, error) {
 	address := os.Getenv(minioEnv)
 	if address == "" {
-		return nil, errors.New("--s3 and --s3-latency need MinIO: run this command with scripts/with-stores.sh")
+		return nil, errors.New("this measurement needs MinIO: run the command with scripts/with-stores.sh")
 	}
 	direct, err := minio.New(address, &minio.Options{Creds: credentials.NewStaticV4(minioAccessKey, minioSecretKey, "")})
 	if err != nil {
@@ -84,10 +90,23 @@ func startSlowS3(latency time.Duration) (*slowS3, error) {
 	return s, nil
 }
 
+func newBucketName() string { return "varve-" + strings.ToLower(rand.Text()) }
+
+func (s *slowS3) makeBucket(ctx context.Context, name string) error {
+	return s.direct.MakeBucket(ctx, name, minio.MakeBucketOptions{})
+}
+
+// config returns the configuration with which Varve reaches a bucket through the proxy.
+func (s *slowS3) config(bucket string) []byte {
+	return fmt.Appendf(nil,
+		"{type: S3, config: {bucket: %s, endpoint: %q, insecure: true, access_key: %s, secret_key: %s}}",
+		bucket, s.Listener.Addr(), minioAccessKey, minioSecretKey)
+}
+
 // moveBucket moves the bucket of the Varve store in dir to MinIO. It writes s3Config(dir), which names the proxy.
 func (s *slowS3) moveBucket(ctx context.Context, dir string) error {
-	name := "varve-" + strings.ToLower(rand.Text())
-	if err := s.direct.MakeBucket(ctx, name, minio.MakeBucketOptions{}); err != nil {
+	name := newBucketName()
+	if err := s.makeBucket(ctx, name); err != nil {
 		return err
 	}
 	err := fs.WalkDir(os.DirFS(bucketDir(dir)), ".", func(object string, e fs.DirEntry, err error) error {
@@ -103,10 +122,7 @@ func (s *slowS3) moveBucket(ctx context.Context, dir string) error {
 	if err != nil {
 		return err
 	}
-	config := fmt.Appendf(nil,
-		"{type: S3, config: {bucket: %s, endpoint: %q, insecure: true, access_key: %s, secret_key: %s}}",
-		name, s.Listener.Addr(), minioAccessKey, minioSecretKey)
-	return errors.Join(os.WriteFile(s3Config(dir), config, 0o666), os.RemoveAll(bucketDir(dir)))
+	return errors.Join(os.WriteFile(s3Config(dir), s.config(name), 0o666), os.RemoveAll(bucketDir(dir)))
 }
 
 func s3Config(dir string) string { return filepath.Join(dir, "s3.yaml") }

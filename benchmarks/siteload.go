@@ -19,35 +19,58 @@ type recording struct {
 	series   int        // in the first round
 }
 
-// recordSite returns the requests in which l's HA replicas send all that kube-prometheus scrapes of l's nodes.
-func recordSite(ctx context.Context, l *load, rounds, queues int) (*recording, error) {
+// newSite returns l's nodes, with all that kube-prometheus scrapes.
+func newSite(l *load) (*fleet.Fleet, error) {
 	cfg := plainFleet(l.nodes, l.Interval)
 	cfg.Clusters = 1
 	cfg.Convention = fleet.Operator
 	cfg.KubePrometheus = true
 	cfg.Failures = 0 // stream.missing expects a sample of each GPU in each round.
 	cfg.Rollouts = 0
-	site, err := fleet.New(cfg)
+	return fleet.New(cfg)
+}
+
+// siteServer is a Prometheus server that scrapes some targets of a site.
+type siteServer struct {
+	site    *fleet.Fleet
+	targets []*fleet.Target
+	replica int
+	queues  int
+}
+
+// record returns the requests of the first rounds of l. It returns fewer if ctx is canceled.
+func (s siteServer) record(ctx context.Context, l *load, rounds int) (r recording) {
+	var scrapers []*fleet.Scraper
+	for _, target := range s.targets {
+		scrapers = append(scrapers, s.site.NewScraper(target, s.replica, l.start))
+	}
+	writer := newShardedWriter(s.queues, l.Batch)
+	for round := 0; round < rounds && ctx.Err() == nil; round++ {
+		for i, scraper := range scrapers {
+			scraper.ScrapeAt(l.scrapeTime(i, s.replica, round), writer)
+		}
+		if round == 0 {
+			r.series = writer.samples
+		}
+		r.requests = append(r.requests, writer.drain())
+	}
+	return r
+}
+
+// recordSite returns the requests in which l's HA replicas send all that kube-prometheus scrapes of l's nodes.
+func recordSite(ctx context.Context, l *load, rounds, queues int) (*recording, error) {
+	site, err := newSite(l)
 	if err != nil {
 		return nil, err
 	}
+	var targets []*fleet.Target
+	for i := range site.Targets() {
+		targets = append(targets, &site.Targets()[i])
+	}
 	servers := make([]recording, len(l.replicas))
 	err = inParallel(ctx, len(servers), func(replica int) error {
-		var scrapers []*fleet.Scraper
-		for i := range site.Targets() {
-			scrapers = append(scrapers, site.NewScraper(&site.Targets()[i], replica, l.start))
-		}
-		server := &servers[replica]
-		writer := newShardedWriter(queues, l.Batch)
-		for round := 0; round < rounds && ctx.Err() == nil; round++ {
-			for i, s := range scrapers {
-				s.ScrapeAt(l.scrapeTime(i, replica, round), writer)
-			}
-			if round == 0 {
-				server.series = writer.samples
-			}
-			server.requests = append(server.requests, writer.drain())
-		}
+		server := siteServer{site: site, targets: targets, replica: replica, queues: queues}
+		servers[replica] = server.record(ctx, l, rounds)
 		return ctx.Err()
 	})
 	if err != nil {

@@ -93,8 +93,8 @@ func (s *store) start(ctx context.Context) (err error) {
 	}()
 	// The members of a cluster may need each other to become ready, so launch all of them first.
 	for _, spec := range s.Processes {
-		for i := range max(1, spec.Replicas) {
-			p, err := s.launch(spec, fmt.Sprint(spec.Name, "-", i+1))
+		for _, name := range spec.names() {
+			p, err := s.launch(spec, name)
 			if err != nil {
 				return err
 			}

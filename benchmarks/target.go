@@ -57,6 +57,14 @@ type processSpec struct {
 	ReadyText string `yaml:"readyText"`
 }
 
+// names returns the name of each replica, such as ingester-2.
+func (p processSpec) names() (names []string) {
+	for i := range max(1, p.Replicas) {
+		names = append(names, fmt.Sprint(p.Name, "-", i+1))
+	}
+	return names
+}
+
 // readYAML decodes the built-in file dir/name.yaml or, if name has an extension, the file at that path.
 func readYAML(dir, name string, v any) error {
 	read := builtin.ReadFile
