@@ -13,8 +13,9 @@ import (
 // The manifests of a tenant repeat the same selectors and label names day after day, and a parsed selector takes
 // kilobytes. Like the table of package unique, these tables change nothing but the memory that is used.
 var (
-	sharedSelectors  sliceTable[*labels.Matcher] // By text.
-	sharedLabelNames sliceTable[string]          // By the joined names.
+	sharedSelectors     sliceTable[*labels.Matcher] // By text.
+	sharedSelectorLists sliceTable[Selector]        // By JSON.
+	sharedLabelNames    sliceTable[string]          // By the joined names.
 )
 
 // sliceTable interns immutable slices. An entry lasts for as long as its slice is in use, so unlike with package

@@ -46,7 +46,7 @@ func (m *Manifest) fieldsSize() int {
 	}
 	size += arraySize(m.Replacements)
 	for _, r := range m.Replacements {
-		size += int(unsafe.Sizeof(*r)+unsafe.Sizeof(*r.tombstone)) + arraySize(r.Series)
+		size += int(unsafe.Sizeof(*r) + unsafe.Sizeof(*r.tombstone))
 	}
 	return size
 }

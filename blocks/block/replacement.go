@@ -1,6 +1,7 @@
 package block
 
 import (
+	"encoding/json"
 	"slices"
 
 	"github.com/oklog/ulid/v2"
@@ -13,12 +14,31 @@ import (
 // The selectors match the results too. Those stay visible because ID is among the Sources of their block, and of every
 // block built from it, and a tombstone does not mask a block that lists its ID; see Tombstone.Masks.
 type Replacement struct {
-	ID     ulid.ULID  `json:"id"`
-	From   int64      `json:"from"` // Unix milliseconds, inclusive.
-	To     int64      `json:"to"`   // Unix milliseconds, exclusive.
-	Series []Selector `json:"series"`
+	ID     ulid.ULID    `json:"id"`
+	From   int64        `json:"from"` // Unix milliseconds, inclusive.
+	To     int64        `json:"to"`   // Unix milliseconds, exclusive.
+	Series SelectorList `json:"series"`
 
 	tombstone *Tombstone // Made on decoding, because each listing needs the tombstones of all replacements.
+}
+
+// SelectorList is a list of selectors that is shared by all replacements that have it. Each correction of the GPU model
+// has the same few dozen.
+type SelectorList []Selector
+
+// UnmarshalJSON implements json.Unmarshaler. The caller must not modify the result.
+func (l *SelectorList) UnmarshalJSON(data []byte) error {
+	key := string(data)
+	if shared := sharedSelectorLists.get(key); shared != nil {
+		*l = shared
+		return nil
+	}
+	var selectors []Selector
+	if err := json.Unmarshal(data, &selectors); err != nil {
+		return err
+	}
+	*l = sharedSelectorLists.put(key, selectors)
+	return nil
 }
 
 // Replacements returns the distinct replacements of the blocks, sorted by ID.

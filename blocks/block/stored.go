@@ -224,7 +224,6 @@ func (m *Manifest) compact() {
 	m.Data = slices.Clone(m.Data)
 	m.Replacements = slices.Clone(m.Replacements)
 	for _, r := range m.Replacements {
-		r.Series = slices.Clone(r.Series)
 		r.tombstone = r.Tombstone()
 	}
 

@@ -206,12 +206,14 @@ func (d siteDay) encode(t testing.TB, day int) (string, []byte) {
 			m.Kinds[name] = block.KindCounter
 		}
 	}
-	var replaced block.Selector
-	require.NoError(t, json.Unmarshal([]byte(`"{__name__=~\"varve:.+\",cluster=\"a\"}"`), &replaced))
+	var replaced []block.Selector
+	for i := range 28 { // As in a correction of the GPU model.
+		replaced = append(replaced, selector(t, fmt.Sprintf(`{__name__=~"varve:%d.+"}`, i)))
+	}
 	for i := range d.replacements {
 		from := m.From + int64(i)*300_000
 		r := &block.Replacement{ID: ulid.MustNew(uint64(from), nil), From: from, To: from + 300_000}
-		r.Series = []block.Selector{replaced}
+		r.Series = replaced
 		m.Replacements = append(m.Replacements, r)
 		m.Sources = append(m.Sources, r.ID)
 	}
@@ -282,11 +284,11 @@ func TestSharedValuesAreReleased(t *testing.T) {
 	before := liveHeap()
 	for i := range count {
 		long := fmt.Sprint(strings.Repeat("x", size), i)
-		fields := fmt.Sprintf(`"version":1,"labels":[%q],"expired":[[{"series":"{a='%s'}"}]]`, long, long)
+		fields := fmt.Sprintf(`"version":1,"labels":[%q],"replacements":[{"series":["{a='%s'}"]}]`, long, long)
 		_, err := decode("", manifestJSON(fields, `["`+long+`"]`))
 		require.NoError(t, err)
 	}
-	// Each of the three tables would keep at least count*size bytes. Entries are removed in the background.
+	// Each table would keep at least count*size bytes. Entries are removed in the background.
 	require.Eventually(t, func() bool { return liveHeap()-before < count*size/2 }, time.Minute, time.Millisecond)
 }
 
