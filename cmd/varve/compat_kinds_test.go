@@ -25,6 +25,9 @@ import (
 // completeFixture and remoteFixture together have every kind of object and file that release 0.1.0 reads back.
 const completeFixture = fixtureDir + "/v0.1.0.zip"
 
+// dictionaryFixture was written like completeFixture, but its manifests have version 3.
+const dictionaryFixture = fixtureDir + "/v0.1.0-manifest3.zip"
+
 // Directories in completeFixture.
 const (
 	fixtureBlocks    = "bucket/__varve__/blocks/" + modelTenant
@@ -35,8 +38,9 @@ const (
 func TestFixturesAreUnchanged(t *testing.T) {
 	t.Parallel()
 	want := map[string]string{
-		completeFixture: "fddb1d9fda0cd4ffd4491b798142d7bc76752b1288cbcd83a6d5a69da9df88c5",
-		remoteFixture:   "3632872d796d64dda07142d68f4131a2ee6f023188311b5956e9e46264b41dc8",
+		completeFixture:   "fddb1d9fda0cd4ffd4491b798142d7bc76752b1288cbcd83a6d5a69da9df88c5",
+		dictionaryFixture: "a424a9e5435f5e7ab9fa3be6b6a534f18bae8b20e8c38aecf3d76677385a02ca",
+		remoteFixture:     "3632872d796d64dda07142d68f4131a2ee6f023188311b5956e9e46264b41dc8",
 	}
 	got := map[string]string{}
 	for _, pattern := range []string{"/*.zip", "/*/*.zip"} {
@@ -189,6 +193,29 @@ func TestFixtureContent(t *testing.T) {
 		{"checkpoint of the GPU model", checkFixtureModel},
 	} {
 		t.Run(tc.name, func(t *testing.T) { tc.check(openFixture(t, completeFixture)) })
+	}
+}
+
+// TestFixtureManifests repeats the checks of TestFixtureContent that depend on the version of the manifests.
+func TestFixtureManifests(t *testing.T) {
+	t.Parallel()
+	for _, tc := range []struct {
+		name  string
+		check func(*simulation)
+	}{
+		{"copies of lost files", checkFixtureCopies},
+		{"blocks", checkFixtureBlocks},
+		{"disposable blocks", checkFixtureDisposable},
+		{"disposable projections", checkFixtureDisposableProjection},
+		{"staged shards", checkFixtureStaged},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			s := openFixture(t, dictionaryFixture)
+			for _, file := range s.files(fixtureBlocks + "/*/*.json") {
+				require.Contains(t, string(contentOf(t, file)), `{"version":3,`)
+			}
+			tc.check(s)
+		})
 	}
 }
 
