@@ -179,6 +179,11 @@ func (m *Manifest) AllFiles() []File { return append(m.Files(), m.Projections().
 // MetricNames returns the sorted, distinct names of the block's metrics.
 func (m *Manifest) MetricNames() []string { return metricsOf(m.Data).Names() }
 
+// MatchingMetrics returns those of MetricNames that satisfy the __name__ matchers.
+func (m *Manifest) MatchingMetrics(matchers []*labels.Matcher) []string {
+	return metricsOf(m.Data).Matching(matchers)
+}
+
 // Bytes returns the total size of the block's files.
 func (m *Manifest) Bytes() (sum int64) {
 	for _, f := range m.AllFiles() {

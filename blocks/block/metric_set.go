@@ -109,9 +109,15 @@ func (s *MetricSet) Len() (n int) {
 // All returns the names in sorted order.
 func (s *MetricSet) All() iter.Seq[string] {
 	return func(yield func(string) bool) {
-		for i, name := range s.candidates() {
-			if s.hasCandidate(i) && !yield(name.Value()) {
-				return
+		if s == nil {
+			return
+		}
+		candidates := s.candidates()
+		for j := range len(s.bitmap) {
+			for rest := s.bitmap[j]; rest != 0; rest &= rest - 1 { // Each round clears the lowest bit.
+				if !yield(candidates[8*j+bits.TrailingZeros8(rest)].Value()) {
+					return
+				}
 			}
 		}
 	}
@@ -127,6 +133,9 @@ func (s *MetricSet) Names() []string {
 
 // Matching returns the sorted names that satisfy the matchers on __name__, in a new slice.
 func (s *MetricSet) Matching(matchers []*labels.Matcher) (names []string) {
+	if Selector(matchers).Uses([]string{model.MetricNameLabel}) == "" {
+		return s.Names()
+	}
 	s.eachMatching(matchers, func(name string) bool {
 		names = append(names, name)
 		return true

@@ -183,12 +183,10 @@ func (l *labelLookup) addMetrics(ctx context.Context, m *block.Manifest, matcher
 	if l.inPart(m, matchers) || slices.ContainsFunc(matchers, isLabelMatcher) || m.Err() != nil {
 		return l.searchMetrics(ctx, m, matchers)
 	}
-	for _, file := range m.Data {
-		for _, name := range file.MatchingMetrics(matchers) {
-			// A deletion hides the name only if it covers all of the metric's series for the whole block.
-			if !metricMasked(m, name) {
-				l.insert(name)
-			}
+	for _, name := range m.MatchingMetrics(matchers) {
+		// A deletion hides the name only if it covers all of the metric's series for the whole block.
+		if !metricMasked(m, name) {
+			l.insert(name)
 		}
 	}
 	return nil
@@ -196,8 +194,7 @@ func (l *labelLookup) addMetrics(ctx context.Context, m *block.Manifest, matcher
 
 // searchMetrics looks for one matching series of each metric that is still missing.
 func (l *labelLookup) searchMetrics(ctx context.Context, m *block.Manifest, matchers []*labels.Matcher) error {
-	hasMissing := func(file block.File) bool { return slices.ContainsFunc(file.MatchingMetrics(matchers), l.isMissing) }
-	if m.Err() == nil && !slices.ContainsFunc(m.Data, hasMissing) {
+	if m.Err() == nil && !slices.ContainsFunc(m.MatchingMetrics(matchers), l.isMissing) {
 		return nil
 	}
 	t, rows, err := l.reader.openMatching(ctx, l.tenant, m, matchers)
