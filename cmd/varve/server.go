@@ -480,7 +480,11 @@ func (s *server) initCompactor() (err error) {
 	}
 	if s.cluster != nil {
 		options.Owns = s.cluster.OwnsCompaction
-		options.OnStandby = s.cluster.LeavesCompactionToOthers
+		// A pass on standby counts as a success. A compactor is not active at its first pass, so one that crashed in
+		// each later pass would never seem stalled.
+		if !s.flags.roles.Has(gossip.Compactor) {
+			options.OnStandby = s.cluster.LeavesCompactionToOthers
+		}
 		options.CheckIngesters = s.cluster.CheckNoSamplesBefore
 	} else if s.ingester != nil {
 		options.CheckIngesters = s.ingester.CheckNoSamplesBefore
