@@ -379,6 +379,25 @@ func TestSnapshotKeepsItsVersion(t *testing.T) {
 	}
 }
 
+func TestCatchUpAwaitsSlowSync(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a := newAgedTenant(t, 10)
+		s := a.open(nil)
+		require.NoError(t, s.CatchUp(t.Context(), "other"))
+		require.Equal(t, 1, numTenants(s), "a tenant that is not being queried must stay unloaded")
+
+		a.add(a.newBlock(10*day, 11*day))
+		a.bucket.onRead = func(context.Context) error {
+			time.Sleep(3 * maxRefreshWait)
+			return nil
+		}
+		_, err := s.opts.Catalog.Read(t.Context(), testTenant)
+		require.NoError(t, err)
+		require.NoError(t, s.CatchUp(t.Context(), testTenant))
+		a.requireDays(s, 10, 10, 0)
+	})
+}
+
 func TestRepairedOldManifestIsReadAgain(t *testing.T) {
 	a := newAgedTenant(t, 10)
 	s := a.open(nil)

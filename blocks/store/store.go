@@ -63,6 +63,21 @@ func (s *Store) Sync(ctx context.Context, tenant string) error {
 	return s.sync(ctx, s.tenant(tenant), true)
 }
 
+// CatchUp syncs the tenant if it has a snapshot, and this process knows of a later version of the catalog. Snapshot
+// would start that sync too, but waits for it only briefly.
+func (s *Store) CatchUp(ctx context.Context, tenant string) error {
+	s.mu.Lock()
+	t := s.tenants[tenant]
+	s.mu.Unlock()
+	if t == nil {
+		return nil
+	}
+	if snap := t.current.Load(); snap == nil || !s.isBehind(snap) {
+		return nil
+	}
+	return s.sync(ctx, t, true)
+}
+
 // Blocks describes the tenant's queryable raw blocks as TSDB block metadata, sorted by start time. It loads all days.
 func (s *Store) Blocks(ctx context.Context, tenant string) ([]tsdb.BlockMeta, error) {
 	view, err := s.View(ctx, tenant, math.MinInt64, math.MaxInt64)

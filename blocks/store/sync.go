@@ -122,7 +122,7 @@ func (s *Store) Snapshot(ctx context.Context, tenant string) (*Snapshot, error) 
 	t := s.tenant(tenant)
 	s.applyRetention(t)
 	current := t.current.Load()
-	if current != nil && !t.damaged.Load() && s.isFresh(t, current) {
+	if current != nil && !t.damaged.Load() && s.isFresh(current) {
 		return current, nil
 	}
 	if s.canServe(t, current) {
@@ -210,13 +210,19 @@ func (s *Store) applyRetention(t *tenantState) {
 }
 
 // isFresh reports whether a query can use snap without a sync. What this process has committed is visible at once.
-func (s *Store) isFresh(t *tenantState, snap *Snapshot) bool {
-	if known := s.opts.Catalog.Known(t.name); known != nil && known.After(snap.Version()) {
+func (s *Store) isFresh(snap *Snapshot) bool {
+	if s.isBehind(snap) {
 		return false
 	}
 	age := s.opts.Now().Sub(snap.syncedAt)
 	// A negative age means that the clock was ahead. Retention goes by syncedAt, so the list may hide unexpired series.
 	return age.Abs() <= s.staleAfter(snap)
+}
+
+// isBehind reports whether this process has read or written a later version of the catalog than that of snap.
+func (s *Store) isBehind(snap *Snapshot) bool {
+	known := s.opts.Catalog.Known(snap.tenant)
+	return known != nil && known.After(snap.Version())
 }
 
 // staleAfter returns the age at which a query must sync snap. It is shorter for empty snapshots, which are not synced

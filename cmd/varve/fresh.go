@@ -59,13 +59,15 @@ func (s *server) writeRuleResults(ctx context.Context, tenant string, m promql.M
 	return s.distributor.WriteResults(ctx, tenant, m)
 }
 
-// rereadCatalog is a cheaper reloadTombstones, which loads no block list. The bucket store syncs at the tenant's next
-// query if the process knows of a newer version of the catalog.
+// rereadCatalog is like reloadTombstones, but loads no manifests for a tenant that is not being queried.
 func (s *server) rereadCatalog(ctx context.Context, tenant string) (err error) {
 	if s.distributor != nil {
 		err = s.distributor.ReloadTombstones(ctx, tenant)
 	} else {
 		_, err = s.catalog.Read(ctx, tenant)
+	}
+	if err == nil && s.bucketStore != nil { // Replacements are in the manifests.
+		err = s.bucketStore.CatchUp(ctx, tenant)
 	}
 	if errors.Is(err, catalog.ErrDamaged) { // It accepts no commits, and must not stop writes.
 		return nil
