@@ -37,7 +37,7 @@ func (c *Cluster) ReloadTombstones(ctx context.Context, tenant string) error {
 	_, err := callAll(ctx, c, members, memberClient.ReloadTombstones, &clusterpb.TenantRequest{Tenant: tenant})
 	if err != nil {
 		loop.Notify(c.wakeRegistryReader) // An ingester may have been forgotten.
-		err = fmt.Errorf("%w (a member that is gone stops mattering after about %s, unless it is an ingester)",
+		err = fmt.Errorf("%w (a member that is gone is no longer waited for after about %s, unless it is an ingester)",
 			err, model.Duration(c.cfg.leaseMemory()))
 	}
 	return errors.Join(holdersErr, err)

@@ -6,12 +6,16 @@ import (
 	"fmt"
 	"log/slog"
 	"maps"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sync/singleflight"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/cluster/state"
@@ -60,7 +64,7 @@ func (c *Cluster) renewLease(ctx context.Context) {
 	self := &clusterpb.LeaseHolder{Name: c.cfg.NodeName, Process: c.processID, Address: c.grpcAddress}
 
 	renewal := state.Renewal{AskedAt: c.cfg.instant(), Asked: len(grantors)}
-	grants, _ := callAll(ctx, c, grantors, memberClient.GrantLease, self) // Only their number matters.
+	grants, _ := callAll(ctx, c, grantors, orEmpty(memberClient.GrantLease), self) // Only their number matters.
 	renewal.EndedAt = c.cfg.instant()
 	renewal.Granted = len(grants)
 	for _, grant := range grants {
@@ -80,7 +84,7 @@ func (c *Cluster) leaseHolders(ctx context.Context) (holders []gossip.Meta, _ er
 		return nil, errRegistryUnread
 	}
 	grantors := v.Grantors()
-	responses, err := callAll(ctx, c, grantors, memberClient.LeaseHolders, &clusterpb.Empty{})
+	responses, err := callAll(ctx, c, grantors, orEmpty(memberClient.LeaseHolders), &clusterpb.Empty{})
 	for _, r := range responses {
 		for _, h := range r.Holders {
 			holders = append(holders, gossip.Meta{Name: h.Name, Process: h.Process, GRPC: h.Address})
@@ -94,13 +98,25 @@ func (c *Cluster) leaseHolders(ctx context.Context) (holders []gossip.Meta, _ er
 	return holders, nil
 }
 
+// orEmpty takes the empty response for that of an ingester whose build has no leases. During an upgrade, such an
+// ingester thus counts like one that has just restarted: it grants every lease, and remembers none.
+func orEmpty[Req, Resp any](f method[Req, Resp]) method[Req, Resp] {
+	return func(client memberClient, ctx context.Context, req *Req, opts ...grpc.CallOption) (*Resp, error) {
+		resp, err := f(client, ctx, req, opts...)
+		if status.Code(err) == codes.Unimplemented {
+			return new(Resp), nil
+		}
+		return resp, err
+	}
+}
+
 // grants is an ingester's memory of the leases that it has granted. It is safe for concurrent use.
 type grants struct {
 	cfg   *Config
 	since time.Duration // The uptime at which the memory begins.
 
-	mu     sync.Mutex
-	byName map[string]grant
+	mu        sync.Mutex
+	byProcess map[uint64]grant
 }
 
 type grant struct {
@@ -109,7 +125,7 @@ type grant struct {
 }
 
 func newGrants(cfg *Config) *grants {
-	return &grants{cfg: cfg, since: cfg.Uptime(), byName: map[string]grant{}}
+	return &grants{cfg: cfg, since: cfg.Uptime(), byProcess: map[uint64]grant{}}
 }
 
 // add records a grant, and reports whether the ingester is sure that the holder had none.
@@ -118,8 +134,8 @@ func (g *grants) add(holder *clusterpb.LeaseHolder) (lapsed bool) {
 	defer g.mu.Unlock()
 	now := g.cfg.Uptime()
 	g.expire(now)
-	_, remembered := g.byName[holder.Name]
-	g.byName[holder.Name] = grant{holder: holder, at: now}
+	_, remembered := g.byProcess[holder.Process]
+	g.byProcess[holder.Process] = grant{holder: holder, at: now}
 	justStarted := now-g.since <= g.cfg.leaseMemory()
 	return !remembered && !justStarted
 }
@@ -128,7 +144,7 @@ func (g *grants) holders() (holders []*clusterpb.LeaseHolder) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.expire(g.cfg.Uptime())
-	for _, grant := range g.byName {
+	for _, grant := range g.byProcess {
 		holders = append(holders, grant.holder)
 	}
 	return holders
@@ -136,7 +152,7 @@ func (g *grants) holders() (holders []*clusterpb.LeaseHolder) {
 
 // expire drops old grants. The caller must hold mu.
 func (g *grants) expire(now time.Duration) {
-	maps.DeleteFunc(g.byName, func(_ string, grant grant) bool { return now-grant.at > g.cfg.leaseMemory() })
+	maps.DeleteFunc(g.byProcess, func(_ uint64, grant grant) bool { return now-grant.at > g.cfg.leaseMemory() })
 }
 
 // leaseHolder has the local member's lease, and makes up for its lapses. It is safe for concurrent use.
@@ -150,8 +166,11 @@ type leaseHolder struct {
 	lastReread  atomic.Int64       // The number of the read that began last.
 	wakeCatchUp chan struct{}
 
-	mu      sync.Mutex // Guards the fields below.
-	lease   state.Lease
+	mu    sync.Mutex // Guards the fields below.
+	lease state.Lease
+	// unread has the tenants that are still stale after the lease has caught up, each with the number of the last read
+	// that is too early to change that.
+	unread  map[string]int64
 	listErr error // Why the last attempt to catch up has found no tenants.
 }
 
@@ -159,6 +178,7 @@ func newLeaseHolder(cfg *Config, opts Options) *leaseHolder {
 	return &leaseHolder{
 		cfg: cfg, log: opts.Logger, tenants: opts.StoredTenants, reread: opts.RereadCatalog,
 		wakeCatchUp: make(chan struct{}, 1), lease: state.NewLease(cfg.leaseTerm(), cfg.instant()),
+		unread: map[string]int64{},
 	}
 }
 
@@ -172,17 +192,27 @@ func (h *leaseHolder) renew(r state.Renewal) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.lease = h.lease.Renewed(r)
-	if h.lease.NeedsCatchUp() {
+	if h.lease.NeedsCatchUp() || len(h.unread) > 0 {
 		loop.Notify(h.wakeCatchUp)
 	}
 }
 
+func (h *leaseHolder) stalenessOf(tenant string) state.Staleness {
+	now := h.cfg.instant()
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if _, isUnread := h.unread[tenant]; isUnread {
+		return state.Stale
+	}
+	return h.lease.Staleness(now)
+}
+
 func (h *leaseHolder) awaitFresh(ctx context.Context, tenant string) error {
-	freshness := h.current().Freshness(h.cfg.instant())
-	if freshness == state.Current {
+	staleness := h.stalenessOf(tenant)
+	if staleness == state.Current {
 		return nil
 	}
-	if err := h.rereadNow(ctx, tenant); err != nil && freshness == state.Stale {
+	if err := h.rereadNow(ctx, tenant); err != nil && staleness == state.Stale {
 		return staleError(err)
 	}
 	return nil
@@ -200,7 +230,15 @@ func (h *leaseHolder) rereadNow(ctx context.Context, tenant string) error {
 		// Other requests share the outcome, so this one must not cancel the read.
 		ctx, cancel := context.WithTimeout(bucket.FailFast(context.Background()), rereadTimeout)
 		defer cancel()
-		return number, h.reread(ctx, tenant)
+		if err := h.reread(ctx, tenant); err != nil {
+			return number, err
+		}
+		h.mu.Lock()
+		defer h.mu.Unlock()
+		if number > h.unread[tenant] {
+			delete(h.unread, tenant)
+		}
+		return number, nil
 	}
 	lastTooEarly := h.lastReread.Load()
 	for {
@@ -231,37 +269,60 @@ func (h *leaseHolder) catchUpLoop(ctx context.Context) {
 func (h *leaseHolder) catchUp(ctx context.Context) {
 	before := h.current()
 	if !before.NeedsCatchUp() {
+		h.rereadAll(ctx, h.unreadTenants())
 		return
 	}
 	listCtx, cancel := context.WithTimeout(bucket.FailFast(ctx), rereadTimeout)
 	defer cancel()
 	tenants, listErr := h.tenants(listCtx)
-	err := listErr
-	if err == nil {
-		err = h.rereadAll(ctx, tenants)
-	}
-	if err == nil {
-		h.log.Info("reread deletions after being out of touch with the ingesters", "tenants", len(tenants))
+	var failed []string
+	if listErr == nil {
+		failed = h.rereadAll(ctx, tenants)
+		h.log.Info("reread deletions after being out of touch with the ingesters",
+			"tenants", len(tenants), "failed", len(failed))
 	} else if ctx.Err() == nil {
-		h.log.Warn("failed to reread deletions after being out of touch with the ingesters", "err", err)
+		h.log.Warn("failed to reread deletions after being out of touch with the ingesters", "err", listErr)
 	}
 
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.lease = h.lease.CaughtUp(before, err == nil)
+	// A tenant whose catalog is unreadable stays stale by itself, so that it affects no other.
+	if before.Missed() == state.Stale {
+		for _, tenant := range failed {
+			h.unread[tenant] = h.lastReread.Load()
+		}
+	}
+	h.lease = h.lease.CaughtUp(before, listErr == nil)
 	h.listErr = nil
 	if h.lease.NeedsCatchUp() {
 		h.listErr = listErr
 	}
 }
 
-func (h *leaseHolder) rereadAll(ctx context.Context, tenants []string) error {
+func (h *leaseHolder) unreadTenants() []string {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return slices.Collect(maps.Keys(h.unread))
+}
+
+// rereadAll reads the catalogs of the tenants, and returns the tenants for which that has failed.
+func (h *leaseHolder) rereadAll(ctx context.Context, tenants []string) (failed []string) {
+	errs := make([]error, len(tenants))
 	var reads errgroup.Group
 	reads.SetLimit(maxConcurrentRereads)
-	for _, tenant := range tenants {
-		reads.Go(func() error { return h.rereadNow(ctx, tenant) })
+	for i, tenant := range tenants {
+		reads.Go(func() error {
+			errs[i] = h.rereadNow(ctx, tenant)
+			return nil
+		})
 	}
-	return reads.Wait()
+	_ = reads.Wait() // The errors are in errs. The tenant's requests report them.
+	for i, tenant := range tenants {
+		if errs[i] != nil {
+			failed = append(failed, tenant)
+		}
+	}
+	return failed
 }
 
 // ready returns an error while the member can serve no tenant, so that a load balancer prefers the other members.

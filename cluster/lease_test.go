@@ -4,7 +4,9 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"net"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -12,11 +14,13 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
+	"google.golang.org/grpc"
 
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/cluster/registry"
 	"github.com/varvedb/varve/cluster/state"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/proto/clusterpb"
 )
 
 // leaseCluster has three ingesters, a distributor and a querier that call each other over gRPC. They share a fake clock
@@ -29,6 +33,7 @@ type leaseCluster struct {
 	querier     *Cluster
 
 	bucketDown atomic.Bool
+	bIsBroken  atomic.Bool  // The catalog of the tenant "b" cannot be read.
 	reloads    atomic.Int64 // Calls of Options.ReloadTombstones.
 	rereads    atomic.Int64 // Calls of Options.RereadCatalog.
 }
@@ -71,8 +76,14 @@ func (l *leaseCluster) start(name string, roles gossip.Role) *Cluster {
 	}, Options{
 		Bucket: objstore.NewInMemBucket(), Logger: slog.New(slog.DiscardHandler),
 		ReloadTombstones: func(context.Context, string) error { l.reloads.Add(1); return nil },
-		RereadCatalog:    func(context.Context, string) error { l.rereads.Add(1); return useBucket() },
-		StoredTenants:    func(context.Context) ([]string, error) { return []string{"a", "b"}, useBucket() },
+		RereadCatalog: func(_ context.Context, tenant string) error {
+			l.rereads.Add(1)
+			if tenant == "b" && l.bIsBroken.Load() {
+				return errors.New("access denied")
+			}
+			return useBucket()
+		},
+		StoredTenants: func(context.Context) ([]string, error) { return []string{"a", "b"}, useBucket() },
 	})
 	require.NoError(l.t, err)
 	c.grpcAddress = c.listener.Addr().String()
@@ -122,7 +133,7 @@ func TestDeadMemberStopsMattering(t *testing.T) {
 	require.ErrorContains(t, l.announce(), "distributor")
 	l.wait(time.Second)
 	require.NoError(t, l.announce())
-	require.Empty(t, l.ingesters[0].grants.byName)
+	require.Empty(t, l.ingesters[0].grants.holders())
 }
 
 func TestLeasesInPartitions(t *testing.T) {
@@ -193,6 +204,51 @@ func TestLeasesInBucketOutage(t *testing.T) {
 	l.bucketDown.Store(true)
 	require.NoError(t, l.serve())
 	require.EqualValues(t, 2, l.rereads.Load(), "each tenant is read once, before the next outage")
+}
+
+func TestUnreadableTenantStaysStaleAlone(t *testing.T) {
+	t.Parallel()
+	l := newLeaseCluster(t)
+	resume := func() {
+		l.distributor.renewLease(t.Context())
+		l.distributor.holder.catchUp(t.Context())
+	}
+	l.bIsBroken.Store(true)
+	l.wait(time.Hour)
+	resume()
+	require.ErrorContains(t, l.distributor.AwaitFresh(t.Context(), "b"), "access denied")
+	l.bucketDown.Store(true)
+	require.NoError(t, l.serve())
+
+	l.bucketDown.Store(false)
+	l.bIsBroken.Store(false)
+	resume()
+	l.bucketDown.Store(true)
+	require.NoError(t, l.distributor.AwaitFresh(t.Context(), "b"))
+}
+
+// Ingesters are upgraded last. Until then, the other members must neither wait for the bucket nor fail deletions.
+func TestIngestersWithoutLeases(t *testing.T) {
+	t.Parallel()
+	l := newLeaseCluster(t)
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	old := grpc.NewServer()
+	clusterpb.RegisterMemberServer(old, clusterpb.UnimplementedMemberServer{})
+	var serving sync.WaitGroup
+	serving.Go(func() { _ = old.Serve(listener) })
+	defer serving.Wait()
+	defer old.Stop()
+	for _, i := range l.ingesters {
+		i.grpcAddress = listener.Addr().String()
+	}
+	l.link(l.distributor, 0, 1, 2)
+	l.link(l.querier, 0, 1, 2)
+
+	l.run()
+	require.NoError(t, l.serve())
+	require.Zero(t, l.rereads.Load())
+	require.NoError(t, l.announce())
 }
 
 func TestIngestersRevealAFreeze(t *testing.T) {

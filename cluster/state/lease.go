@@ -29,12 +29,12 @@ type Instant struct {
 	Wall   time.Time     // Covers a suspension, but may jump.
 }
 
-// Freshness says whether a member may have missed a deletion or a replacement. A greater value is worse.
-type Freshness int
+// Staleness says whether a member may have missed a deletion or a replacement.
+type Staleness int
 
 const (
-	// Current means that the member has been told of all.
-	Current Freshness = iota
+	// Current means that the member has missed none.
+	Current Staleness = iota
 	// Doubtful means that a call to the member may have failed, which its caller has reported. The member tries to read
 	// the catalog first, but serves without it, so that a short pause does not stop writes during a bucket outage.
 	Doubtful
@@ -50,18 +50,18 @@ type Lease struct {
 	term    time.Duration
 	askedAt Instant   // The start of the last successful renewal, or of the process.
 	granted bool      // Whether there has been a successful renewal.
-	missed  Freshness // The worst of the lapses that have ended and have not been caught up on.
+	missed  Staleness // The worst of the lapses that have ended and have not been caught up on.
 	lapses  int       // The number of lapses that have ended.
 }
 
 // NewLease returns the lease of a process that starts at now.
 func NewLease(term time.Duration, now Instant) Lease { return Lease{term: term, askedAt: now} }
 
-// Freshness returns the member's freshness at now.
-func (l Lease) Freshness(now Instant) Freshness { return max(l.missed, l.lapse(now)) }
+// Staleness returns the member's staleness at now.
+func (l Lease) Staleness(now Instant) Staleness { return max(l.missed, l.lapse(now)) }
 
 // lapse judges only the time since the last renewal.
-func (l Lease) lapse(now Instant) Freshness {
+func (l Lease) lapse(now Instant) Staleness {
 	elapsed := now.Uptime - l.askedAt.Uptime
 	// Round strips the monotonic readings, which Sub would prefer.
 	wallElapsed := now.Wall.Round(0).Sub(l.askedAt.Wall.Round(0))
@@ -104,6 +104,9 @@ func (l Lease) Renewed(r Renewal) Lease {
 // NeedsCatchUp reports whether the member should read the catalogs of all tenants. Until it has, each request reads its
 // own. It is too early for that during a lapse, because the member would miss the next commit again.
 func (l Lease) NeedsCatchUp() bool { return l.missed != Current }
+
+// Missed returns the worst of the lapses that the member has to catch up on.
+func (l Lease) Missed() Staleness { return l.missed }
 
 // CaughtUp returns the lease after an attempt to read all catalogs. before is the lease when the attempt began.
 func (l Lease) CaughtUp(before Lease, succeeded bool) Lease {

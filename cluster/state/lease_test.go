@@ -47,7 +47,7 @@ func TestLease(t *testing.T) {
 	for _, tc := range []struct {
 		name   string
 		events func(*leaseHistory) // They follow a successful renewal.
-		want   Freshness
+		want   Staleness
 	}{
 		{"two of three ingesters", func(h *leaseHistory) { h.keepAsking(Renewal{Asked: 3, Granted: 2}) }, Current},
 		{"half of the ingesters", func(h *leaseHistory) { h.keepAsking(Renewal{Asked: 4, Granted: 2}) }, Current},
@@ -105,7 +105,7 @@ func TestLease(t *testing.T) {
 			h.lease = NewLease(time.Minute, h.now)
 			h.renew(unanimous)
 			tc.events(h)
-			require.Equal(t, tc.want, h.lease.Freshness(h.now))
+			require.Equal(t, tc.want, h.lease.Staleness(h.now))
 		})
 	}
 }
@@ -116,7 +116,7 @@ func TestLeaseQuorumsOverlap(t *testing.T) {
 		for granted := range ingesters + 1 {
 			h := &leaseHistory{lease: NewLease(time.Minute, Instant{})}
 			h.keepAsking(Renewal{Asked: ingesters, Granted: granted})
-			keepsLease := h.lease.Freshness(h.now) == Current
+			keepsLease := h.lease.Staleness(h.now) == Current
 			require.False(t, keepsLease && KnowsAllHolders(ingesters-granted, ingesters), "%d of %d", granted, ingesters)
 		}
 	}
