@@ -64,7 +64,7 @@ func (p *pins) view(ctx context.Context, snap *store.Snapshot, mint, maxt int64)
 	loaded := p.views
 	p.mu.Unlock()
 	for _, view := range loaded {
-		if reused, ok := view.Reuse(mint, maxt); ok && view.Snapshot == snap {
+		if reused, ok := view.WithRange(mint, maxt); ok && view.Snapshot == snap {
 			return reused, nil
 		}
 	}

@@ -166,7 +166,8 @@ func (s *splitter) estimate(
 		}
 		periods := view.Periods(s.stores.tenantReplicaLabels(tenantID), req.Selectors()...)
 		w := split.Estimate(req, periods, slices.Contains(vectorizable, sc))
-		if r := w.RecentRange(periods, s.now().UnixMilli()); r.From < r.To {
+		r := w.RecentRange(periods, s.now().UnixMilli())
+		if readsIngesters := r.From < r.To && !view.HasLaterBlocks(); readsIngesters {
 			n, err := s.recentSeries(ctx, tenantID, sc)
 			if err != nil {
 				return nil, err

@@ -11,7 +11,7 @@ type selection struct {
 
 // selectRange selects the blocks that overlap tr.
 func (v *Version) selectRange(tr block.TimeRange) selection {
-	return v.selectRefs(v.complete(tr), func(r Ref) bool { return r.TimeRange().Overlaps(tr) })
+	return v.selectRefs(v.extendOverGaps(tr), func(r Ref) bool { return r.TimeRange().Overlaps(tr) })
 }
 
 // selectPeriods selects the blocks that decide the state of the periods that overlap tr.
@@ -27,14 +27,14 @@ func (v *Version) selectPeriods(tr block.TimeRange) selection {
 		}
 	}
 
-	return v.selectRefs(v.complete(periods), func(r Ref) bool {
+	return v.selectRefs(v.extendOverGaps(periods), func(r Ref) bool {
 		isInNextHour := r.From >= periods.To && r.From < block.HourFrom(periods.To).To
 		return r.TimeRange().Overlaps(periods) || (r.Resolution == 0 && isInNextHour)
 	})
 }
 
-// complete extends tr on each side for as long as that adds no block.
-func (v *Version) complete(tr block.TimeRange) block.TimeRange {
+// extendOverGaps extends tr on each side for as long as that adds no block.
+func (v *Version) extendOverGaps(tr block.TimeRange) block.TimeRange {
 	extended := block.AllTime()
 	for r := range v.allRefs {
 		switch {

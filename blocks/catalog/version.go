@@ -152,7 +152,7 @@ func (v *Version) Apply(c *Commit) *Version {
 	next.ID = c.ID
 
 	// A block that is added again moves to the end, instead of being listed twice.
-	next.Blocks = edited(next.Blocks, slices.Concat(c.Retire, c.Add), c.Add)
+	next.Blocks = removeAndAppend(next.Blocks, slices.Concat(c.Retire, c.Add), c.Add)
 
 	moved := setOf(slices.Concat(c.Add, c.Retire, c.Drop))
 	next.Retired = slices.DeleteFunc(slices.Clone(next.Retired), func(r RetiredRef) bool { return moved[r.Ref] })
@@ -160,7 +160,7 @@ func (v *Version) Apply(c *Commit) *Version {
 		next.Retired = append(next.Retired, RetiredRef{Ref: ref, Since: c.Number})
 	}
 
-	next.Garbage = edited(next.Garbage, c.Deleted, c.Condemn)
+	next.Garbage = removeAndAppend(next.Garbage, c.Deleted, c.Condemn)
 	if len(c.Deleted) > 0 {
 		next.Swept = c.Number
 	}
@@ -169,7 +169,7 @@ func (v *Version) Apply(c *Commit) *Version {
 	next.selectors = v.selectors.next(next.Operations)
 	next.Settings = cmp.Or(c.Settings, next.Settings)
 
-	next.Awaited = edited(next.Awaited, slices.Concat(c.Restored, c.Await), c.Await)
+	next.Awaited = removeAndAppend(next.Awaited, slices.Concat(c.Restored, c.Await), c.Await)
 	if next.Erasing() { // The tenant's deletion is final, so there is nothing left to restore.
 		next.Awaited = nil
 	}
@@ -288,9 +288,9 @@ func without[T comparable](list, remove []T) []T {
 	return slices.DeleteFunc(slices.Clone(list), func(e T) bool { return set[e] })
 }
 
-// edited returns the elements of list that are not in remove, followed by add. It does not modify list, and copies it
-// at most once: ten years have 11,000 blocks, and a new reader applies up to 50 commits to them.
-func edited[T comparable](list, remove, add []T) []T {
+// removeAndAppend returns the elements of list that are not in remove, followed by add. It does not modify list, and
+// copies it at most once: ten years have 11,000 blocks, and a new reader applies up to 50 commits to them.
+func removeAndAppend[T comparable](list, remove, add []T) []T {
 	if len(remove)+len(add) == 0 {
 		return list
 	}

@@ -16,7 +16,7 @@ type Config struct {
 	// which ingesters keep their local copies of uploaded blocks, or queries could miss samples.
 	MaxBlockListAge time.Duration
 	// RecentDays is the number of days before today whose manifests each sync loads, along with those of today and the
-	// future. Other days are loaded when a request needs them. With 0, even today is.
+	// future. Other days are loaded when a request needs them. If it is 0, all days are loaded on demand.
 	RecentDays int
 	// ManifestCacheBytes limits the memory used to cache the manifests of those other days.
 	ManifestCacheBytes int64

@@ -19,47 +19,49 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// historyIdleTimeout is how long a range of days stays in the history after its last use.
-const historyIdleTimeout = 10 * time.Minute
+// cacheIdleTimeout is how long a range of days stays in the cache after its last use.
+const cacheIdleTimeout = 10 * time.Minute
 
-// history loads the block lists that reach beyond the recent days, and caches them. It shares no lock with syncs, so a
-// query of the present never waits for it. It is safe for concurrent use.
+// manifestCache loads the block lists that reach beyond the recent days, and caches them. It shares no lock with
+// syncs, so a query of the present never waits for it. It is safe for concurrent use.
 //
 // Each requested range of days has an entry, with a block list and the manifests that it was derived from. Entries and
 // running loads share their manifests, so the last 30 days cost little beside the last year, and a commit only makes
 // the next query derive the list again.
-type history struct {
+type manifestCache struct {
 	bucket   objstore.BucketReader
 	maxBytes int64
+	memory   *budget.Pool
 	logger   *slog.Logger
 	now      func() time.Time
 	// decoding is a semaphore that leaves half of the cores to other work.
 	decoding chan struct{}
 
-	mu        sync.Mutex // Guards the fields below, historyEntry.lastUse, and the counts of sharedManifest.
-	entries   map[historyKey]*historyEntry
-	loads     map[historyKey]*historyLoad
+	mu        sync.Mutex // Guards the fields below, cacheEntry.lastUse, and the counts of sharedManifest.
+	entries   map[cacheKey]*cacheEntry
+	loads     map[cacheKey]*cacheLoad
 	manifests map[string]*sharedManifest // By object name.
 	bytes     int64                      // Of the entries, with each manifest counted once.
 }
 
-func newHistory(cfg Config, opts Options) *history {
-	return &history{
-		bucket: opts.Catalog.Bucket, maxBytes: cfg.ManifestCacheBytes, logger: opts.Logger, now: opts.Now,
+func newManifestCache(cfg Config, opts Options) *manifestCache {
+	return &manifestCache{
+		bucket: opts.Catalog.Bucket, maxBytes: cfg.ManifestCacheBytes, memory: opts.Memory,
+		logger: opts.Logger, now: opts.Now,
 		decoding:  make(chan struct{}, max(1, runtime.GOMAXPROCS(0)/2)),
-		entries:   map[historyKey]*historyEntry{},
-		loads:     map[historyKey]*historyLoad{},
+		entries:   map[cacheKey]*cacheEntry{},
+		loads:     map[cacheKey]*cacheLoad{},
 		manifests: map[string]*sharedManifest{},
 	}
 }
 
-type historyKey struct {
+type cacheKey struct {
 	tenant string
 	days   block.TimeRange
 }
 
-// historyEntry is the result of a load.
-type historyEntry struct {
+// cacheEntry is the result of a load.
+type cacheEntry struct {
 	// list is nil if the load has failed, or if the list does not fit in the cache. The manifests still save the next
 	// load some reads.
 	list      *blockList
@@ -73,7 +75,7 @@ type historyEntry struct {
 }
 
 // serves reports whether e has the block list that a load would derive from s.
-func (e *historyEntry) serves(s *Snapshot) bool {
+func (e *cacheEntry) serves(s *Snapshot) bool {
 	if e == nil || e.list == nil || e.generation != s.generation {
 		return false
 	}
@@ -81,10 +83,10 @@ func (e *historyEntry) serves(s *Snapshot) bool {
 	return damageOf(e.list.Listing) == nil || e.syncedAt.Equal(s.syncedAt)
 }
 
-// historyLoad lets the requests for the same days wait for one load.
-type historyLoad struct {
+// cacheLoad lets the requests for the same days wait for one load.
+type cacheLoad struct {
 	done   chan struct{}
-	result historyEntry // Set before done is closed.
+	result cacheEntry // Set before done is closed.
 }
 
 // sharedManifest is a manifest that an entry has, or that a running load needs.
@@ -98,23 +100,23 @@ type sharedManifest struct {
 }
 
 // get returns the block list of the UTC days that overlap tr.
-func (h *history) get(ctx context.Context, s *Snapshot, tr block.TimeRange) (*blockList, error) {
-	key := historyKey{tenant: s.tenant, days: wholeDays(tr)}
+func (c *manifestCache) get(ctx context.Context, s *Snapshot, tr block.TimeRange) (*blockList, error) {
+	key := cacheKey{tenant: s.tenant, days: wholeDays(tr)}
 	for {
-		h.mu.Lock()
-		if e := h.entries[key]; e.serves(s) {
-			e.lastUse = h.now()
-			h.mu.Unlock()
+		c.mu.Lock()
+		if e := c.entries[key]; e.serves(s) {
+			e.lastUse = c.now()
+			c.mu.Unlock()
 			return e.list, nil
 		}
-		running := h.loads[key]
+		running := c.loads[key]
 		if running == nil {
-			own := &historyLoad{done: make(chan struct{})}
-			h.loads[key] = own
-			h.mu.Unlock()
-			return h.run(ctx, s, key, own)
+			own := &cacheLoad{done: make(chan struct{})}
+			c.loads[key] = own
+			c.mu.Unlock()
+			return c.run(ctx, s, key, own)
 		}
-		h.mu.Unlock()
+		c.mu.Unlock()
 
 		select {
 		case <-running.done:
@@ -141,18 +143,27 @@ func wholeDays(tr block.TimeRange) block.TimeRange {
 }
 
 // run carries out a load that get has registered, and caches its result.
-func (h *history) run(ctx context.Context, s *Snapshot, key historyKey, load *historyLoad) (*blockList, error) {
+func (c *manifestCache) run(ctx context.Context, s *Snapshot, key cacheKey, load *cacheLoad) (*blockList, error) {
 	e := &load.result
 	e.generation = s.generation
 	e.syncedAt = s.syncedAt
-	defer h.finish(key, load)
+	defer c.finish(key, load)
+
+	if budget.FromContext(ctx) == nil { // The caller is no query, but a backfill or a status page.
+		readCtx, own, err := c.memory.AdmitRead(ctx)
+		if err != nil {
+			return nil, err
+		}
+		defer own.Close()
+		ctx = readCtx
+	}
 
 	// One failure ends the other reads, which would fail too if the budget is exhausted or the bucket is down. Each
 	// manifest still passes through use, so the new entry keeps what the previous one had.
 	readCtx, cancel := context.WithCancelCause(bucket.LimitWait(ctx))
 	defer cancel(nil)
 	read := func(ctx context.Context, name string) (*block.Manifest, error) {
-		m, err := h.read(ctx, h.use(e, name))
+		m, err := c.read(ctx, c.use(e, name))
 		if err != nil && series.KindOf(err) != series.Corrupt {
 			cancel(err)
 		}
@@ -163,7 +174,7 @@ func (h *history) run(ctx context.Context, s *Snapshot, key historyKey, load *hi
 		return nil, loadError(key.tenant, cmp.Or(context.Cause(readCtx), err))
 	}
 	if err := damageOf(l); err != nil {
-		h.logger.Error("damaged manifest", "tenant", key.tenant, "err", err)
+		c.logger.Error("damaged manifest", "tenant", key.tenant, "err", err)
 	}
 
 	list := s.newBlockList(l)
@@ -184,13 +195,13 @@ func loadError(tenant string, err error) error {
 }
 
 // use adds a manifest to those of a running load.
-func (h *history) use(e *historyEntry, name string) *sharedManifest {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	shared := h.manifests[name]
+func (c *manifestCache) use(e *cacheEntry, name string) *sharedManifest {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	shared := c.manifests[name]
 	if shared == nil {
 		shared = &sharedManifest{name: name, lock: make(chan struct{}, 1)}
-		h.manifests[name] = shared
+		c.manifests[name] = shared
 	}
 	shared.loads++
 	e.manifests = append(e.manifests, shared)
@@ -198,7 +209,7 @@ func (h *history) use(e *historyEntry, name string) *sharedManifest {
 }
 
 // read returns a manifest, from the bucket unless another load has read it. The reader's budget pays for the memory.
-func (h *history) read(ctx context.Context, shared *sharedManifest) (*block.Manifest, error) {
+func (c *manifestCache) read(ctx context.Context, shared *sharedManifest) (*block.Manifest, error) {
 	if err := acquire(ctx, shared.lock); err != nil {
 		return nil, err
 	}
@@ -210,7 +221,7 @@ func (h *history) read(ctx context.Context, shared *sharedManifest) (*block.Mani
 		return nil, err
 	}
 
-	m, err := catalog.ReadManifestWith(ctx, h.bucket, shared.name, h.decode)
+	m, err := catalog.ReadManifestWith(ctx, c.bucket, shared.name, c.decode)
 	if err != nil {
 		return nil, err
 	}
@@ -219,36 +230,36 @@ func (h *history) read(ctx context.Context, shared *sharedManifest) (*block.Mani
 		return nil, err
 	}
 	if m.Damage == nil { // Otherwise it is from its backup, and the next load looks whether it has been repaired.
-		h.mu.Lock()
+		c.mu.Lock()
 		shared.manifest = m
 		shared.bytes = bytes
-		h.mu.Unlock()
+		c.mu.Unlock()
 	}
 	return m, nil
 }
 
-func (h *history) decode(name string, data []byte) (*block.Manifest, error) {
-	h.decoding <- struct{}{}
-	defer release(h.decoding)
+func (c *manifestCache) decode(name string, data []byte) (*block.Manifest, error) {
+	c.decoding <- struct{}{}
+	defer release(c.decoding)
 	return block.DecodeManifest(name, data)
 }
 
 // finish ends a load, and caches as much of its result as fits.
-func (h *history) finish(key historyKey, load *historyLoad) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	h.putLocked(key, load.result.trimmed(h.maxBytes))
+func (c *manifestCache) finish(key cacheKey, load *cacheLoad) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.putLocked(key, load.result.trimmed(c.maxBytes))
 	for _, shared := range load.result.manifests {
 		shared.loads--
-		h.forgetIfUnusedLocked(shared)
+		c.forgetIfUnusedLocked(shared)
 	}
-	delete(h.loads, key)
+	delete(c.loads, key)
 	close(load.done)
 }
 
 // trimmed returns a copy of e that takes at most maxBytes. A range that is slightly too large for the cache thus has
 // to read only a few manifests each time.
-func (e *historyEntry) trimmed(maxBytes int64) *historyEntry {
+func (e *cacheEntry) trimmed(maxBytes int64) *cacheEntry {
 	kept := *e
 	kept.manifests = nil
 	var bytes int64
@@ -266,29 +277,29 @@ func (e *historyEntry) trimmed(maxBytes int64) *historyEntry {
 }
 
 // putLocked adds or replaces an entry, and then evicts the least recently used ones until the cache fits its limit.
-func (h *history) putLocked(key historyKey, e *historyEntry) {
-	h.removeLocked(key) // The load still has the manifests that both entries share.
+func (c *manifestCache) putLocked(key cacheKey, e *cacheEntry) {
+	c.removeLocked(key) // The load still has the manifests that both entries share.
 	if e.list == nil && len(e.manifests) == 0 {
 		return
 	}
-	h.bytes += e.listBytes
+	c.bytes += e.listBytes
 	for _, shared := range e.manifests {
 		if shared.entries == 0 {
-			h.bytes += shared.bytes
+			c.bytes += shared.bytes
 		}
 		shared.entries++
 	}
 
-	for h.bytes > h.maxBytes { // This ends, because e fits by itself.
-		h.removeLocked(h.leastRecentlyUsedLocked())
+	for c.bytes > c.maxBytes { // This ends, because e fits by itself.
+		c.removeLocked(c.leastRecentlyUsedLocked())
 	}
-	e.lastUse = h.now()
-	h.entries[key] = e
+	e.lastUse = c.now()
+	c.entries[key] = e
 }
 
-func (h *history) leastRecentlyUsedLocked() (oldest historyKey) {
-	var found *historyEntry
-	for key, e := range h.entries {
+func (c *manifestCache) leastRecentlyUsedLocked() (oldest cacheKey) {
+	var found *cacheEntry
+	for key, e := range c.entries {
 		if found == nil || e.lastUse.Before(found.lastUse) {
 			oldest = key
 			found = e
@@ -298,51 +309,51 @@ func (h *history) leastRecentlyUsedLocked() (oldest historyKey) {
 }
 
 // removeLocked removes an entry, if it exists. Running queries keep its block list.
-func (h *history) removeLocked(key historyKey) {
-	e := h.entries[key]
+func (c *manifestCache) removeLocked(key cacheKey) {
+	e := c.entries[key]
 	if e == nil {
 		return
 	}
-	delete(h.entries, key)
-	h.bytes -= e.listBytes
+	delete(c.entries, key)
+	c.bytes -= e.listBytes
 	for _, shared := range e.manifests {
 		shared.entries--
 		if shared.entries == 0 {
-			h.bytes -= shared.bytes
+			c.bytes -= shared.bytes
 		}
-		h.forgetIfUnusedLocked(shared)
+		c.forgetIfUnusedLocked(shared)
 	}
 }
 
-func (h *history) forgetIfUnusedLocked(shared *sharedManifest) {
+func (c *manifestCache) forgetIfUnusedLocked(shared *sharedManifest) {
 	if shared.entries == 0 && shared.loads == 0 {
-		delete(h.manifests, shared.name)
+		delete(c.manifests, shared.name)
 	}
 }
 
-// removeIdle removes the entries that have not been used for historyIdleTimeout.
-func (h *history) removeIdle() {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	for key, e := range h.entries {
-		if h.now().Sub(e.lastUse).Abs() >= historyIdleTimeout { // Abs, in case the clock was ahead.
-			h.removeLocked(key)
+// removeIdle removes the entries that have not been used for cacheIdleTimeout.
+func (c *manifestCache) removeIdle() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for key, e := range c.entries {
+		if c.now().Sub(e.lastUse).Abs() >= cacheIdleTimeout { // Abs, in case the clock was ahead.
+			c.removeLocked(key)
 		}
 	}
 }
 
 // size returns the memory of the cache in bytes.
-func (h *history) size() int64 {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	return h.bytes
+func (c *manifestCache) size() int64 {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.bytes
 }
 
 // lists returns the cached block lists.
-func (h *history) lists() (lists []*blockList) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	for _, e := range h.entries {
+func (c *manifestCache) lists() (lists []*blockList) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, e := range c.entries {
 		if e.list != nil {
 			lists = append(lists, e.list)
 		}
@@ -350,7 +361,7 @@ func (h *history) lists() (lists []*blockList) {
 	return lists
 }
 
-// memorySize estimates the bytes that l takes besides its manifests. TestHistoryMemory compares it with the heap.
+// memorySize estimates the bytes that l takes besides its manifests. TestManifestCacheSize compares it with the heap.
 func (l *blockList) memorySize() int64 {
 	const (
 		perRef       = 48 // After the next commit, only the list may keep its version of the catalog.

@@ -16,7 +16,6 @@ import (
 	"time"
 
 	"github.com/oklog/ulid/v2"
-	"github.com/prometheus/client_golang/prometheus"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
@@ -55,13 +54,13 @@ func (b *manifestBucket) Get(ctx context.Context, name string) (io.ReadCloser, e
 
 // agedTenant is a tenant whose blocks have manifests, but no files. Its first day starts at time 0.
 type agedTenant struct {
-	t       *testing.T
-	bucket  *manifestBucket
-	writer  *catalog.Catalog
-	now     atomic.Int64 // Unix ms.
-	rules   retention.Rules
-	lastID  uint64
-	metrics *prometheus.Registry // Of the store that was opened last.
+	t      *testing.T
+	bucket *manifestBucket
+	writer *catalog.Catalog
+	now    atomic.Int64 // Unix ms.
+	rules  retention.Rules
+	lastID uint64
+	memory *budget.Pool
 }
 
 // newAgedTenant returns a tenant with one raw block for each of the given days. The clock is at noon of the next day.
@@ -118,12 +117,11 @@ func (a *agedTenant) open(configure func(*Config)) *Store {
 	if configure != nil {
 		configure(&cfg)
 	}
-	a.metrics = prometheus.NewRegistry()
 	s, err := Open(cfg, Options{
-		Catalog:    catalog.New(a.bucket),
-		Retention:  func(string) retention.Rules { return a.rules },
-		Now:        func() time.Time { return time.UnixMilli(a.now.Load()) },
-		Registerer: a.metrics,
+		Catalog:   catalog.New(a.bucket),
+		Retention: func(string) retention.Rules { return a.rules },
+		Now:       func() time.Time { return time.UnixMilli(a.now.Load()) },
+		Memory:    a.memory,
 	})
 	require.NoError(a.t, err)
 	a.t.Cleanup(func() { require.NoError(a.t, s.Close()) })
@@ -183,14 +181,14 @@ func TestIdleDaysAreReleased(t *testing.T) {
 		all := s.CachedBytes()
 		for range 3 {
 			a.requireDays(s, 10, 10, 0)
-			pass(historyIdleTimeout / 2)
+			pass(cacheIdleTimeout / 2)
 		}
 		require.Positive(t, s.CachedBytes())
 		require.Less(t, s.CachedBytes(), all/10, "a day that is in use must not keep the others")
 
-		pass(historyIdleTimeout)
+		pass(cacheIdleTimeout)
 		require.Zero(t, s.CachedBytes())
-		require.Empty(t, s.history.manifests)
+		require.Empty(t, s.cache.manifests)
 		a.requireDays(s, 10, 10, 2)
 	})
 }
@@ -213,7 +211,7 @@ func TestManifestCacheLimit(t *testing.T) {
 		s := a.open(func(c *Config) { c.ManifestCacheBytes = limit / 10 })
 		a.requireDays(s, 0, 99, 97)
 		require.LessOrEqual(t, s.CachedBytes(), limit/10)
-		kept := int64(len(s.history.manifests))
+		kept := int64(len(s.cache.manifests))
 		require.Positive(t, kept)
 		require.Less(t, kept, int64(97))
 		a.requireDays(s, 0, 99, 97-kept)
@@ -222,7 +220,7 @@ func TestManifestCacheLimit(t *testing.T) {
 		s := a.open(func(c *Config) { c.ManifestCacheBytes = 0 })
 		a.requireDays(s, 0, 99, 97)
 		a.requireDays(s, 0, 99, 97)
-		require.Empty(t, s.history.manifests)
+		require.Empty(t, s.cache.manifests)
 	})
 }
 
@@ -248,6 +246,11 @@ func TestLoadingCountsAgainstBudget(t *testing.T) {
 	require.ErrorIs(t, err, budget.ErrExceeded)
 	require.Equal(t, series.Limited, series.KindOf(err))
 	require.Less(t, a.bucket.reads.Load(), int64(150), "the load must stop once the budget is exhausted")
+
+	a.memory = budget.NewPool(needed / 2)
+	_, err = a.open(nil).View(t.Context(), testTenant, math.MinInt64, math.MaxInt64)
+	require.ErrorIs(t, err, budget.ErrExceeded, "a caller without a budget must draw from the pool")
+	require.Zero(t, a.memory.Used())
 }
 
 func TestLoadingDelaysNothingElse(t *testing.T) {
@@ -351,7 +354,7 @@ func TestReadOutsideViewFails(t *testing.T) {
 			src := scan.Blocks{Reader: s.Reader(), Ranges: scan.FullRanges(view.Raw(tr.From, tr.MaxTime()))}
 			_, err := scantest.Select(t.Context(), src, scantest.Request(testTenant, tr.From, tr.MaxTime()))
 			require.ErrorContains(t, err, "is loaded")
-			_, ok := view.Reuse(tr.From, tr.MaxTime())
+			_, ok := view.WithRange(tr.From, tr.MaxTime())
 			require.False(t, ok)
 		})
 	}
@@ -626,7 +629,7 @@ func TestCachedDaysExpire(t *testing.T) {
 }
 
 // The size of the cache is within a factor of two of the heap that it keeps.
-func TestHistoryMemory(t *testing.T) {
+func TestManifestCacheSize(t *testing.T) {
 	for name, replacements := range map[string]int{"without replacements": 0, "with replacements": 50} {
 		t.Run(name, func(t *testing.T) {
 			const days = 500

@@ -52,7 +52,7 @@ func (s *Store) snapshots() (snapshots []*Snapshot) {
 
 // countLoaded returns the number of distinct blocks that blocksOf returns for the periods in memory.
 func (s *Store) countLoaded(blocksOf func(*catalog.Period) []*block.Manifest) float64 {
-	lists := s.history.lists()
+	lists := s.cache.lists()
 	for _, snap := range s.snapshots() {
 		lists = append(lists, snap.recent)
 	}

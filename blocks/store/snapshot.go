@@ -3,6 +3,7 @@ package store
 import (
 	"context"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 	"sync"
@@ -50,14 +51,14 @@ func (s *Snapshot) CanReplace(current *Snapshot) bool {
 
 // View returns the blocks of [mint, maxt] (Unix ms). For the recent days, it does no I/O and never waits.
 //
-// For older days, it reads the manifests that are not cached, and reserves their memory in the budget of ctx. The error
-// then wraps budget.ErrExceeded, or is of kind series.Unavailable.
+// For older days, it reads the manifests that are not cached, and reserves their memory in the budget of ctx, or else
+// in Options.Memory. The error then wraps budget.ErrExceeded, or is of kind series.Unavailable.
 func (s *Snapshot) View(ctx context.Context, mint, maxt int64) (*View, error) {
 	tr := block.Inclusive(mint, maxt)
 	if s.recent.Covers(tr) {
 		return &View{Snapshot: s, list: s.recent, tr: tr}, nil
 	}
-	list, err := s.store.history.get(ctx, s, tr)
+	list, err := s.store.cache.get(ctx, s, tr)
 	if err != nil {
 		return nil, err
 	}
@@ -111,21 +112,26 @@ func (l *blockList) periods(replicaLabels []string, ignored []*block.Manifest) *
 
 // View is the blocks and tombstones of a snapshot in one time range, as queries see them. It is immutable.
 //
-// Its methods may also return blocks outside that range, but a lack of blocks there means nothing. Raw therefore makes
-// a read outside the range fail.
+// Its methods may also return blocks outside that range, but a lack of blocks there means nothing. A query reads any
+// time that has no period from the blocks of Raw, which therefore makes a read outside the range fail.
 type View struct {
 	*Snapshot
 	list *blockList
 	tr   block.TimeRange
 }
 
-// Reuse returns the view of [mint, maxt] (Unix ms) in the same snapshot, if v has loaded all of its blocks.
-func (v *View) Reuse(mint, maxt int64) (_ *View, ok bool) {
+// WithRange returns the view of [mint, maxt] (Unix ms) in the same snapshot, if v has loaded all of its blocks.
+func (v *View) WithRange(mint, maxt int64) (_ *View, ok bool) {
 	tr := block.Inclusive(mint, maxt)
 	if !v.list.Covers(tr) {
 		return nil, false
 	}
 	return &View{Snapshot: v.Snapshot, list: v.list, tr: tr}, true
+}
+
+// HasLaterBlocks reports whether the tenant has blocks after those that v has loaded.
+func (v *View) HasLaterBlocks() bool {
+	return !v.list.Covers(block.TimeRange{From: v.tr.To, To: math.MaxInt64})
 }
 
 // Listing returns the view's blocks, including those that queries do not see.

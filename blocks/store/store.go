@@ -25,7 +25,9 @@ type Options struct {
 	// Objects reads byte ranges of block files, usually through a cache.
 	Objects scan.ObjectReader
 	// Retention determines which series have expired and are hidden from queries.
-	Retention  retention.Func
+	Retention retention.Func
+	// Memory, if set, pays for loading old days if the caller has no budget.
+	Memory     *budget.Pool
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
 	// Now defaults to time.Now.
@@ -48,8 +50,8 @@ func Open(cfg Config, opts Options) (*Store, error) {
 	if cfg.PageCacheBytes > 0 {
 		s.reader.CachePages(cfg.PageCacheBytes)
 	}
-	s.history = newHistory(cfg, opts)
-	budget.ExportCache(opts.Registerer, "manifests", s.history.size, cfg.ManifestCacheBytes)
+	s.cache = newManifestCache(cfg, opts)
+	budget.ExportCache(opts.Registerer, "manifests", s.cache.size, cfg.ManifestCacheBytes)
 	budget.ExportCache(opts.Registerer, "metadata", s.reader.MetadataBytes, cfg.MetadataCacheBytes)
 	budget.ExportCache(opts.Registerer, "pages", s.reader.PageBytes, cfg.PageCacheBytes)
 	s.registerMetrics(opts.Registerer)
@@ -121,7 +123,7 @@ func (s *Store) Tombstones(tenant string, mint, maxt int64) []*block.Tombstone {
 }
 
 // CachedBytes returns the memory of the caches that queries fill.
-func (s *Store) CachedBytes() int64 { return s.reader.CachedBytes() + s.history.size() }
+func (s *Store) CachedBytes() int64 { return s.reader.CachedBytes() + s.cache.size() }
 
 // Reader returns the store's shared block reader.
 func (s *Store) Reader() *scan.Reader { return s.reader }

@@ -56,7 +56,7 @@ type Store struct {
 	cfg         Config
 	opts        Options
 	reader      *scan.Reader
-	history     *history
+	cache       *manifestCache
 	generations atomic.Uint64 // The last Snapshot.generation.
 	failures    prometheus.Counter
 	corruptions prometheus.Counter
@@ -75,7 +75,7 @@ const maxConcurrentSyncs = 16
 // syncLoop syncs all tenants periodically, with 10% jitter to spread the load from multiple queriers.
 func (s *Store) syncLoop() {
 	for loop.Sleep(s.ctx, s.cfg.SyncInterval+rand.N(s.cfg.SyncInterval/10+1)) == nil {
-		s.history.removeIdle()
+		s.cache.removeIdle()
 		s.syncAll()
 	}
 }

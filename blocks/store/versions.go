@@ -87,10 +87,14 @@ func (s *Snapshot) items() map[versions.Item]bool {
 		}
 		affected := ref.TimeRange()
 		if s.rules.Stage(ref.From, s.syncedAt) != 0 {
-			// It also depends on the hour after their day, so a block can bring back the raw samples before it.
+			// A day's expiry also depends on the hour after it, so this block affects the previous day too.
 			affected.From--
 		}
-		add(ref.Manifest, s.rules.Stage(ref.To, s.syncedAt)*(replicaLabels|1), affected)
+		stage := s.rules.Stage(ref.To, s.syncedAt)
+		if stage != 0 {
+			stage ^= replicaLabels
+		}
+		add(ref.Manifest, stage, affected)
 		if s.corrupt[ref.Manifest] {
 			add(ref.Manifest, hashOf("corrupt"), affected)
 		}

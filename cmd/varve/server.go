@@ -330,6 +330,7 @@ func (s *server) initBucketStore() (err error) {
 		Catalog:    s.catalog,
 		Retention:  s.retention,
 		Objects:    s.rangeCache,
+		Memory:     s.queries,
 		Logger:     s.log.With("component", "bucket-store"),
 		Registerer: s.registry,
 		Now:        s.flags.now,
