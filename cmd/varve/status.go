@@ -7,6 +7,7 @@ import (
 	"math"
 	"net/http"
 	"slices"
+	"strconv"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
@@ -45,6 +46,11 @@ func (s *server) serveSession(w http.ResponseWriter, r *http.Request) {
 // were rejected as too old, along with what the distributors have recently accepted and rejected.
 func (s *server) serveTenantStatus(w http.ResponseWriter, r *http.Request) {
 	name, _ := tenant.FromContext(r.Context()) // The route's policy guarantees one.
+	withSizes, err := strconv.ParseBool(cmp.Or(r.FormValue("sizes"), "false"))
+	if err != nil {
+		auth.WriteError(w, http.StatusBadRequest, "bad_data", "sizes must be true or false")
+		return
+	}
 	l := s.limits(name)
 	status := map[string]any{
 		"limits":    l.Values(),
@@ -52,7 +58,7 @@ func (s *server) serveTenantStatus(w http.ResponseWriter, r *http.Request) {
 	}
 
 	// Each part reports its own error, because the others are of use without it.
-	if err := s.addBucketStatus(r.Context(), name, status); err != nil {
+	if err := s.addBucketStatus(r.Context(), name, withSizes, status); err != nil {
 		status["bucketError"] = err.Error()
 	}
 
@@ -83,17 +89,30 @@ func (s *server) serveTenantStatus(w http.ResponseWriter, r *http.Request) {
 	respond(w, status)
 }
 
-// addBucketStatus adds the tenant's blocks and undoable operations to status.
-func (s *server) addBucketStatus(ctx context.Context, tenant string, status map[string]any) error {
-	status["resolutions"] = summarizeBlocks(nil) // The response has this key even after an error.
-	view, err := s.bucketStore.View(ctx, tenant, math.MinInt64, math.MaxInt64)
+// addBucketStatus adds the tenant's blocks and undoable operations to status. The catalog has all but their sizes,
+// which take the manifests of all of history. The Status page, which refreshes itself, asks for sizes only on request.
+func (s *server) addBucketStatus(ctx context.Context, tenant string, withSizes bool, status map[string]any) error {
+	status["resolutions"] = summarizeBlocks(nil, nil) // The response has this key even after an error.
+	snapshot, err := s.bucketStore.Snapshot(ctx, tenant)
 	if err != nil {
 		return err
 	}
-	stored, _ := view.Stored()
-	status["resolutions"] = summarizeBlocks(stored)
-	status["undoable"], err = s.undoable(ctx, tenant)
-	return err
+	version := snapshot.Version()
+	sizes := map[string]int64{}
+	hiddenBytes := func(catalog.Operation) int64 { return 0 }
+	if withSizes {
+		view, err := snapshot.View(ctx, math.MinInt64, math.MaxInt64)
+		if err != nil {
+			return err
+		}
+		for _, m := range view.Listing().Live() {
+			sizes[m.Name()] = m.WholeBlock().Bytes()
+		}
+		hiddenBytes = view.Listing().HiddenBytes
+	}
+	status["resolutions"] = summarizeBlocks(version.Blocks, sizes)
+	status["undoable"] = undoable(ctx, version, hiddenBytes)
+	return nil
 }
 
 // otherTenants returns the active tenants, except the given one, that the credential of ctx may read.
@@ -109,25 +128,20 @@ func (s *server) otherTenants(ctx context.Context, tenant string) []string {
 
 type undoableStatus struct {
 	catalog.Entry
-	EstimatedBytes int64 `json:"estimatedBytes"`
+	EstimatedBytes int64 `json:"estimatedBytes,omitzero"`
 }
 
 // undoable returns the operations that can be undone, newest first. Only admins learn what was deleted, and by whom.
-func (s *server) undoable(ctx context.Context, tenant string) ([]undoableStatus, error) {
-	view, err := s.bucketStore.View(ctx, tenant, math.MinInt64, math.MaxInt64)
-	if err != nil {
-		return nil, err
-	}
-	listing := view.Listing()
+func undoable(ctx context.Context, v *catalog.Version, hiddenBytes func(catalog.Operation) int64) []undoableStatus {
 	list := []undoableStatus{}
-	for _, op := range slices.Backward(listing.Version.Undoable()) {
+	for _, op := range slices.Backward(v.Undoable()) {
 		if !slices.Contains(auth.FromContext(ctx).Scopes, auth.Admin) {
 			op.Reason = ""
 			op.Writer = ""
 		}
-		list = append(list, undoableStatus{Entry: op.Entry(), EstimatedBytes: listing.HiddenBytes(op)})
+		list = append(list, undoableStatus{Entry: op.Entry(), EstimatedBytes: hiddenBytes(op)})
 	}
-	return list, nil
+	return list
 }
 
 // activeTenants returns the tenants of the ingesters, possibly with duplicates.
@@ -205,31 +219,35 @@ func sumIngestion(responses []*clusterpb.IngestionStatusResponse) ingestionStatu
 type resolutionStatus struct {
 	Seconds int64 `json:"seconds"` // 0 for raw samples.
 	Blocks  int   `json:"blocks"`
-	Bytes   int64 `json:"bytes"`
+	Bytes   int64 `json:"bytes,omitzero"`
 	From    int64 `json:"from"`
 	To      int64 `json:"to"`
 }
 
-// summarizeBlocks takes blocks and days of monthly blocks, and returns their totals from the finest resolution on.
-func summarizeBlocks(manifests []*block.Manifest) []resolutionStatus {
+// summarizeBlocks returns the totals of the blocks that are not disposable, from the finest resolution on. sizes has
+// the bytes of each block by the name of its manifest, or is empty.
+func summarizeBlocks(refs []catalog.Ref, sizes map[string]int64) []resolutionStatus {
 	totals := []resolutionStatus{}
-	seen := map[*block.Manifest]bool{}
+	seen := map[string]bool{}
 	compareResolution := func(t resolutionStatus, seconds int64) int { return cmp.Compare(t.Seconds, seconds) }
-	for _, m := range manifests {
-		seconds := m.Resolution / 1000
+	for _, ref := range refs {
+		if block.IsDisposable(ref.Manifest) {
+			continue
+		}
+		seconds := ref.Resolution / 1000
 		i, found := slices.BinarySearchFunc(totals, seconds, compareResolution)
 		if !found {
-			totals = slices.Insert(totals, i, resolutionStatus{Seconds: seconds, From: m.From / 1000})
+			totals = slices.Insert(totals, i, resolutionStatus{Seconds: seconds, From: ref.From / 1000})
 		}
 		t := &totals[i]
-		t.From = min(t.From, m.From/1000)
-		t.To = max(t.To, m.To/1000)
+		t.From = min(t.From, ref.From/1000)
+		t.To = max(t.To, ref.To/1000)
 
 		// A monthly block appears once for each of its days, but counts only once.
-		if whole := m.WholeBlock(); !seen[whole] {
-			seen[whole] = true
+		if !seen[ref.Manifest] {
+			seen[ref.Manifest] = true
 			t.Blocks++
-			t.Bytes += whole.Bytes()
+			t.Bytes += sizes[ref.Manifest]
 		}
 	}
 	return totals

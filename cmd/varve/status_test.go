@@ -12,7 +12,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/remotewrite"
 )
 
@@ -92,18 +92,45 @@ func TestIngestionStatusSumsDistributors(t *testing.T) {
 	require.Contains(t, body, `"ingestion":{"samplesPerSecond":0,"rejected":[]}`)
 }
 
+func TestTenantStatusLoadsHistoryOnlyOnRequest(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0)
+	s.importSeries(pastSeries{"old", pastDay(0), pastDay(2)})
+	s.deleteMatching("old")
+	s.restart()
+	get := func(params string) (int, string) {
+		return s.server.request(t, http.MethodGet, "/api/v1/status/tenant"+params, "")
+	}
+	days := fmt.Sprintf(`"from":%d,"to":%d`, pastDay(0).Unix(), pastDay(2).Unix())
+
+	_, body := get("")
+	require.Contains(t, body, `"resolutions":[{"seconds":0,"blocks":2,`+days)
+	require.Contains(t, body, `"kind":"deletion"`)
+	require.NotContains(t, body, "estimatedBytes")
+	require.Zero(t, s.server.bucketStore.CachedBytes())
+
+	_, body = get("?sizes=true")
+	require.Regexp(t, `"blocks":2,"bytes":[1-9]\d+,`+days, body)
+	require.Regexp(t, `"kind":"deletion".*"estimatedBytes":[1-9]`, body)
+	require.Positive(t, s.server.bucketStore.CachedBytes())
+
+	code, _ := get("?sizes=yes")
+	require.Equal(t, http.StatusBadRequest, code)
+}
+
 func TestSummarizeBlocks(t *testing.T) {
-	files := block.File{Bytes: 10}
-	month := &block.Manifest{Resolution: 3_600_000, Shard: block.Shard{SeriesTable: files}, Days: []*block.Manifest{
-		{From: 1000, To: 2000}, {From: 2000, To: 3000},
-	}}
-	manifests := append(month.SplitDays(),
-		&block.Manifest{From: 5000, To: 6000, Shard: block.Shard{SeriesTable: files}},
-		&block.Manifest{From: 4000, To: 5000, Shard: block.Shard{SeriesTable: files}})
-	// The two days of the monthly block count as one block. Manifests are in milliseconds, and the status in seconds.
+	refs := []catalog.Ref{
+		{Manifest: "month", From: 1000, To: 2000, Resolution: 3_600_000},
+		{Manifest: "month", From: 2000, To: 3000, Resolution: 3_600_000},
+		{Manifest: "later", From: 5000, To: 6000},
+		{Manifest: "earlier", From: 4000, To: 5000},
+		{Manifest: "copy-disposable", From: 6000, To: 7000},
+	}
+	sizes := map[string]int64{"month": 10, "later": 10, "earlier": 10, "copy-disposable": 10}
+	// The two days of the monthly block count as one block. References are in milliseconds, and the status in seconds.
 	want := []resolutionStatus{
 		{Seconds: 0, Blocks: 2, Bytes: 20, From: 4, To: 6},
 		{Seconds: 3600, Blocks: 1, Bytes: 10, From: 1, To: 3},
 	}
-	require.Equal(t, want, summarizeBlocks(manifests))
+	require.Equal(t, want, summarizeBlocks(refs, sizes))
 }

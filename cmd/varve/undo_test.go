@@ -118,7 +118,7 @@ func TestUndoBackfill(t *testing.T) {
 	sendFenced := func() int { return s.send(recent, recent.Add(time.Minute), 1, "__name__", "r", "i", "3") }
 	require.Equal(t, http.StatusBadRequest, sendFenced())
 	s.requireValues("", `count_over_time(r{i!=""}[20d])`, pastDay(12))
-	_, status := s.server.request(t, http.MethodGet, "/api/v1/status/tenant", "")
+	_, status := s.server.request(t, http.MethodGet, "/api/v1/status/tenant?sizes=true", "")
 	require.Regexp(t, `"kind":"backfill".*"estimatedBytes":[1-9]`, status)
 
 	s.mustAdmin("erase", url.Values{"id": {s.deleteMatching(`r{i="2"}`)}, "confirm": {"true"}})
@@ -201,10 +201,8 @@ func TestEraseRemovesBytes(t *testing.T) {
 	}
 	// Only admins learn what was deleted, and by whom.
 	reader := auth.NewContext(t.Context(), &auth.Principal{Scopes: []auth.Scope{auth.Read}})
-	shown, err := s.server.undoable(reader, modelTenant)
-	require.NoError(t, err)
+	shown := undoable(reader, s.server.catalog.Known(modelTenant), func(catalog.Operation) int64 { return 0 })
 	require.Empty(t, shown[0].Reason+shown[0].Writer)
-	require.Positive(t, shown[0].EstimatedBytes)
 
 	out, err := s.catalogCommand("erase", "--tenant=anonymous", id, "--confirm")
 	require.NoError(t, err)
@@ -230,7 +228,7 @@ func TestUndoRetentionTooLate(t *testing.T) {
 	id := fmt.Sprint(s.logged(catalog.KindRetention)[0].ID)
 	_, err := s.catalogCommand("undo", id)
 	require.ErrorContains(t, err, "change --retention")
-	_, status := s.server.request(t, http.MethodGet, "/api/v1/status/tenant", "")
+	_, status := s.server.request(t, http.MethodGet, "/api/v1/status/tenant?sizes=true", "")
 	require.Regexp(t, `"kind":"retention".*"estimatedBytes":[1-9]`, status)
 	s.compactFully()
 	_, err = s.catalogCommand("undo", id)

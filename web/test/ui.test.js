@@ -167,6 +167,8 @@ uiTest("alerts that reach nobody", {}, async (page) => {
   }
   await Promise.all([page.waitForResponse(/rules\?/), page.goto("./?tenant=new")]);
   await shows(page.locator("main"), "Connect Prometheus");
+  await button(page, "Look for older GPUs").click();
+  await shows(page.locator("main"), "No GPUs were found in the stored history.");
   assert.equal(await unheard(page).count(), 0);
 });
 
@@ -675,6 +677,8 @@ uiTest("status", { path: "status" }, async (page) => {
   await shows(tile(page, "Rejected"), /^[1-9]/);
   await shows(card(page, "Rejected samples"), "nameless");
   await shows(card(page, "Limits"), "123,456");
+  await shows(card(page, "Bucket and retention"), "{} raw 30d, downsampled 5y");
+  await Promise.all([page.waitForResponse(/status\/tenant\?sizes=true/), button(page, "Measure sizes").click()]);
   await shows(card(page, "Bucket and retention"), "{} raw 30d, downsampled 5y");
   await shows(card(page, "Members").locator("tbody"), "ingester");
   await button(page, "1d").click();

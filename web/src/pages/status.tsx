@@ -20,13 +20,13 @@ interface TenantStatus {
   otlpRejections?: string[];
   ingestion: { samplesPerSecond: number; rejected: { reason: string; samples: number; example: string }[] };
   ingestionError?: string;
-  resolutions: { seconds: number; blocks: number; bytes: number; from: number; to: number }[];
+  resolutions: { seconds: number; blocks: number; bytes?: number; from: number; to: number }[];
   undoable?: {
     id: number;
     kind: string;
     time: string;
     undoableUntil: string;
-    estimatedBytes: number;
+    estimatedBytes?: number;
     /** Only admins get the reason and the writer. */
     reason?: string;
     writer?: string;
@@ -37,6 +37,13 @@ export function StatusPage() {
   const { version, credential, cluster } = useSession();
   const now = useNow();
   const tenant = useLoad((api) => api.get<TenantStatus>("status/tenant"), [now]);
+  // Sizes take the manifests of all of history, so they are loaded only on request, and never refreshed.
+  const [measurements, setMeasurements] = useState(0);
+  const sizes = useLoad(
+    async (api) => (measurements ? api.get<TenantStatus>("status/tenant", { sizes: "true" }) : null),
+    [measurements],
+  );
+  const measure = <button onClick={() => setMeasurements(measurements + 1)}>Measure sizes</button>;
   const facts = [
     `Varve ${version}`,
     !cluster && "One process with all roles",
@@ -55,13 +62,17 @@ export function StatusPage() {
             {({ limits }) => <Limits limits={limits} />}
           </Loaded>
         </Card>
-        <Card title="Bucket and retention" note="The first rule that matches a series applies.">
+        <Card title="Bucket and retention" note="The first rule that matches a series applies." actions={measure}>
           <Loaded load={tenant} what="the tenant's storage">
-            {(status) => <Storage {...status} />}
+            {(status) => (
+              <Loaded load={sizes} what="the sizes">
+                {(sized) => <Storage {...(sized ?? status)} />}
+              </Loaded>
+            )}
           </Loaded>
         </Card>
       </div>
-      {tenant.data?.undoable && <Undoable {...tenant.data} />}
+      {tenant.data?.undoable && <Undoable {...tenant.data} sized={sizes.data} />}
       <ActiveQueries />
       {cluster && (
         <Card title="Members">
@@ -236,7 +247,8 @@ function Storage({ bucket, bucketError, retention, resolutions }: TenantStatus) 
   );
 }
 
-function Undoable({ undoable = [] }: TenantStatus) {
+function Undoable({ undoable = [], sized }: TenantStatus & { sized?: TenantStatus | null }) {
+  const sizeOf = (id: number) => sized?.undoable?.find((op) => op.id === id)?.estimatedBytes;
   return (
     <Card title="Can still be undone" note="This data is hidden, but still stored. See varve bucket undo --help.">
       <Table
@@ -254,7 +266,7 @@ function Undoable({ undoable = [] }: TenantStatus) {
             value: (op) => op.undoableUntil,
             render: (op) => formatTime(parseTime(op.undoableUntil)),
           },
-          { title: "Estimated size", unit: "bytes", value: (op) => op.estimatedBytes },
+          { title: "Estimated size", unit: "bytes", value: (op) => sizeOf(op.id) },
         ]}
       />
     </Card>
