@@ -25,8 +25,9 @@ import (
 type ageCommand struct {
 	Dir         string `required:"" type:"path" help:"Directory for the histories, which are reused. They have the format of the first store that has used it."`
 	Days        int    `default:"1095" help:"Days of history before today."`
-	Shards      int    `default:"8" help:"Shards of each block."`
 	Corrections int    `default:"288" help:"Corrections of the GPU model in a day."`
+
+	Site siteSize `embed:""`
 
 	Steps []string      `enum:"status,labels,busy,present,day,year" default:"status,labels,busy,present,day,year" help:"Requests to measure after the start, always in this order: ${enum}."`
 	Idle  time.Duration `default:"6m" help:"How long to measure the stores without requests, after the steps. 0 skips that."`
@@ -34,12 +35,19 @@ type ageCommand struct {
 	GenerateOnly bool `help:"Only create the history."`
 }
 
+// minSiteMetrics is the number of metrics of a GPU, which the model and presentQuery need.
+const minSiteMetrics = 25
+
 // Validate is called by the flag parser.
 func (c *ageCommand) Validate() error {
 	if c.Days < 1 {
 		return errors.New("--days must be positive")
 	}
-	if isPowerOfTwo := c.Shards&(c.Shards-1) == 0; !isPowerOfTwo || c.Shards < 1 || c.Shards > encoding.MaxShards {
+	if c.Site.Metrics < minSiteMetrics {
+		return fmt.Errorf("--metrics must be at least %d", minSiteMetrics)
+	}
+	shards := c.Site.Shards
+	if isPowerOfTwo := shards > 0 && shards&(shards-1) == 0; !isPowerOfTwo || shards > encoding.MaxShards {
 		return fmt.Errorf("--shards must be a power of two from 1 to %d", encoding.MaxShards)
 	}
 	const rangesPerDay = int(dayLength / ingesterBlockDuration)
@@ -64,7 +72,7 @@ func (c *ageCommand) Run(ctx context.Context, targets []*target, stdout io.Write
 		return fmt.Errorf("generate history: %w", err)
 	}
 	fmt.Fprintf(stdout, "\n%d days of %d metrics in %d shards, with %d corrections a day: %d manifests of %.0f MiB, "+
-		"%d commits, %d objects.\n", c.Days, siteMetrics, c.Shards, c.Corrections, h.Manifests,
+		"%d commits, %d objects.\n", c.Days, c.Site.Metrics, c.Site.Shards, c.Corrections, h.Manifests,
 		mebibytes(h.ManifestBytes), h.Version.Number, len(h.Objects))
 	if c.GenerateOnly {
 		return nil
@@ -107,8 +115,8 @@ func (c *ageCommand) open(ctx context.Context, t *target) (*repeatedHistory, err
 	if err := os.MkdirAll(c.Dir, 0o777); err != nil {
 		return nil, err
 	}
-	name := filepath.Join(c.Dir, fmt.Sprintf("%d-shards", c.Shards))
-	s, err := openSeed(ctx, t, name+"-seed", c.Shards)
+	name := filepath.Join(c.Dir, fmt.Sprintf("%d-metrics-%d-shards", c.Site.Metrics, c.Site.Shards))
+	s, err := openSeed(ctx, t, name+"-seed", c.Site)
 	if err != nil {
 		return nil, err
 	}
@@ -320,8 +328,9 @@ func (r *ageRun) record(ctx context.Context, title string, before reading, proce
 		}
 		cpu := after.usage[p.name].cpu - before.usage[p.name].cpu
 		n := after.requests[p.name].minus(before.requests[p.name])
-		r.results.add(r.name, p.spec.Name, title, mebibytes(heap), mebibytes(after.usage[p.name].peakRSS), cpu.Seconds(),
-			after.time.Sub(before.time).Seconds(), n.manifestGets, n.otherGets, n.lists, mebibytes(n.bytes), n.blockWrites)
+		r.results.add(r.name, p.spec.Name, title, mebibytes(heap), mebibytes(after.usage[p.name].peakRSS),
+			cpu.Seconds(), after.time.Sub(before.time).Seconds(),
+			n.manifestGets, n.otherGets, n.lists, mebibytes(n.bytes), n.blockWrites)
 	}
 	return nil
 }

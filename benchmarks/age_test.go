@@ -14,8 +14,8 @@ func TestAge(t *testing.T) {
 	// April. The other 70 days have 2, and today has 6 uploads and 5 deduplicated copies with a projection.
 	const all = 30*4 - 11 + 3 + 70*2 + 6 + 5*2
 
-	out, err := report(t, "age", "--dir="+t.TempDir(), "--days=100", "--shards=2", "--corrections=12", "--idle=1s",
-		"--store=varve-roles,arg=--gossip.fast,binary="+buildVarve(t))
+	out, err := report(t, "age", "--dir="+t.TempDir(), "--days=100", "--metrics=25", "--shards=2", "--corrections=12",
+		"--idle=1s", "--store=varve-roles,arg=--gossip.fast,binary="+buildVarve(t))
 	require.NoError(t, err, out)
 	t.Log(out)
 	require.Contains(t, out, strconv.Itoa(all)+" manifests")
@@ -25,6 +25,7 @@ func TestAge(t *testing.T) {
 		least, most   int
 	}{
 		{"compactor", "Start", all, all},
+		{"ingester", "Start", 0, 0},
 		{"distributor", "Start", 0, 0},
 		{"querier", "Start", 0, 0},
 		{"querier", "Metric names, no times", all, all},

@@ -4,10 +4,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"net/http"
 	"net/url"
 	"strings"
 	"time"
+
+	"github.com/varvedb/varve/pkg/loop"
 )
 
 const (
@@ -17,9 +20,26 @@ const (
 	historyQuery = "count(no_such_metric)"
 )
 
+// getPatiently is like get, but retries after 503. A process that decodes hundreds of manifests at once on a busy
+// machine can take its own delay for an outage of the bucket.
+func getPatiently(ctx context.Context, url string) ([]byte, error) {
+	const maxRetries, backoff = 5, 5 * time.Second
+	for retries := 0; ; retries++ {
+		body, err := get(ctx, url)
+		rejected, ok := errors.AsType[*statusError](err)
+		if !ok || rejected.status != http.StatusServiceUnavailable || retries == maxRetries {
+			return body, err
+		}
+		slog.Warn("retrying a request", "err", err)
+		if err := loop.Sleep(ctx, backoff); err != nil {
+			return nil, err
+		}
+	}
+}
+
 // fetch sends a request to the query API of p, and fails if the result may be incomplete.
 func (r *ageRun) fetch(ctx context.Context, p *process, path string, params url.Values) (*result, error) {
-	body, err := get(ctx, p.url+"/api/v1/"+path+"?"+params.Encode())
+	body, err := getPatiently(ctx, p.url+"/api/v1/"+path+"?"+params.Encode())
 	if err != nil {
 		return nil, err
 	}
@@ -38,15 +58,16 @@ func (r *ageRun) queryPresent(ctx context.Context, p *process) error {
 	if err != nil {
 		return err
 	}
-	if _, count := res.summary(); int(count) != r.Shards {
-		return fmt.Errorf("%s is %g, want %d", presentQuery, count, r.Shards)
+	if _, count := res.summary(); int(count) != r.Site.Shards {
+		return fmt.Errorf("%s is %g, want %d", presentQuery, count, r.Site.Shards)
 	}
 	return nil
 }
 
 // evaluateRule lets a ruler evaluate presentQuery. A backtest does so at once, unlike a scheduled group.
 func (r *ageRun) evaluateRule(ctx context.Context, p *process) error {
-	rule := fmt.Sprintf("groups: [{name: age, rules: [{alert: Present, expr: '%s == %d'}]}]", presentQuery, r.Shards)
+	expr := fmt.Sprint(presentQuery, " == ", r.Site.Shards)
+	rule := fmt.Sprintf("groups: [{name: age, rules: [{alert: Present, expr: %q}]}]", expr)
 	params := url.Values{"start": {formatTime(present().Add(-3 * time.Minute))}, "end": {formatTime(present())}}
 	body, err := r.do(ctx, http.MethodPost, p.url+"/api/v1/rules/backtest?"+params.Encode(), nil, []byte(rule))
 	if err != nil {
@@ -109,14 +130,14 @@ func (r *ageRun) listMetrics(ctx context.Context, p *process) error {
 	if err != nil {
 		return err
 	}
-	if len(res.series) <= siteMetrics {
-		return fmt.Errorf("found %d metrics, want the site's %d and those of the GPU model", len(res.series), siteMetrics)
+	if len(res.series) <= r.Site.Metrics {
+		return fmt.Errorf("found %d metrics, want the site's %d and the model's", len(res.series), r.Site.Metrics)
 	}
 	return nil
 }
 
 func (r *ageRun) loadStatusPage(ctx context.Context, p *process) error {
-	_, err := get(ctx, p.url+"/api/v1/status/tenant")
+	_, err := getPatiently(ctx, p.url+"/api/v1/status/tenant")
 	return err
 }
 

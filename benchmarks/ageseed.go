@@ -23,8 +23,6 @@ import (
 // modeled and compacted. Its manifests therefore have the format of that binary, which the harness need not know.
 
 const (
-	// siteMetrics is the number of metric names in a capture of kube-prometheus.
-	siteMetrics = 784
 	// seedBurst is the length of the samples at the end of each of the seed's ranges. Manifests do not grow with it, so
 	// it only needs to fill a few 5m intervals.
 	seedBurst = 10 * time.Minute
@@ -59,6 +57,12 @@ func newSeedRanges() seedRanges {
 	}
 }
 
+// siteSize holds the flags that decide how large a manifest is.
+type siteSize struct {
+	Metrics int `default:"784" help:"Metric names that the site sends. The default is that of kube-prometheus."`
+	Shards  int `default:"8" help:"Shards of each block."`
+}
+
 // seed describes a directory that holds the blocks of the seed, laid out as a bucket.
 type seed struct {
 	// LargeMetrics is what a manifest of a real site would have in that field, for each shard.
@@ -68,28 +72,28 @@ type seed struct {
 }
 
 // openSeed returns the seed in dir, which the binary of t creates if necessary.
-func openSeed(ctx context.Context, t *target, dir string, shards int) (*seed, error) {
+func openSeed(ctx context.Context, t *target, dir string, size siteSize) (*seed, error) {
 	s := &seed{dir: dir}
 	err := loadOrCreate(filepath.Join(dir, "seed.json"), s, func() error {
-		slog.Info("generating the seed", "shards", shards, "store", t.name)
+		slog.Info("generating the seed", "shards", size.Shards, "store", t.name)
 		single, err := parseStore("varve,binary=" + t.Binary)
 		if err != nil {
 			return err
 		}
-		receive := func(st *store) error { return s.receive(ctx, st, shards) }
+		receive := func(st *store) error { return s.receive(ctx, st, size) }
 		if err := withStore(ctx, single, []string{"--gpu.model=true"}, receive); err != nil {
 			return err
 		}
 		// The sources of the blocks were created after this clock's time, so the compactor does not wait for more.
 		// A real day has enough samples for its aggregates to fit the size budget.
 		return compactAll(ctx, single, dir, fmt.Sprint("--clock-skew=", time.Until(present())), retentionFlag,
-			"--undo.window=1ms", "--compactor.downsample-all", fmt.Sprint("--compactor.min-shards=", shards))
+			"--undo.window=1ms", "--compactor.downsample-all", fmt.Sprint("--compactor.min-shards=", size.Shards))
 	})
 	return s, err
 }
 
 // receive sends the days to a new store, lets it compute their GPU model, and copies the uploaded blocks to s.dir.
-func (s *seed) receive(ctx context.Context, st *store, shards int) error {
+func (s *seed) receive(ctx context.Context, st *store, size siteSize) error {
 	site := plainFleet(1, scrapeInterval)
 	site.Convention = fleet.Operator
 	site.KubePrometheus = true
@@ -103,7 +107,7 @@ func (s *seed) receive(ctx context.Context, st *store, shards int) error {
 			return err
 		}
 		s.LargeMetrics = largeMetrics(node)
-		if err := st.writeSeries(ctx, sampleOfSite(node, shards)); err != nil {
+		if err := st.writeSeries(ctx, sampleOfSite(node, size)); err != nil {
 			return err
 		}
 		if _, err := st.do(ctx, http.MethodPost, st.queryURL+"/ingester/flush", nil, nil); err != nil {
@@ -142,7 +146,7 @@ func largeMetrics(node []memSeries) map[string]int64 {
 
 // sampleOfSite returns the least that gives a block the manifest of a whole site: one series of each metric, in each
 // shard and from each HA replica.
-func sampleOfSite(node []memSeries, shards int) (pair []memSeries) {
+func sampleOfSite(node []memSeries, size siteSize) (pair []memSeries) {
 	var metrics []memSeries
 	seen := map[string]bool{}
 	for _, s := range node {
@@ -151,15 +155,15 @@ func sampleOfSite(node []memSeries, shards int) (pair []memSeries) {
 			metrics = append(metrics, s)
 		}
 	}
-	// A node has about half of the names. Renamed copies stand in for those of the control plane.
-	for i := 0; len(metrics) < siteMetrics; i++ {
+	// A node has 416 names, with those of its GPUs first. Renamed copies stand in for those of the control plane.
+	for i := 0; len(metrics) < size.Metrics; i++ {
 		name := metrics[i].Labels.Get(model.MetricNameLabel) + "_2"
 		metrics = append(metrics, withLabel(metrics[i:i+1], model.MetricNameLabel, name)...)
 	}
 
 	var set []memSeries
-	for _, s := range metrics {
-		set = append(set, cloneIntoShards(s, shards)...)
+	for _, s := range metrics[:size.Metrics] {
+		set = append(set, cloneIntoShards(s, size.Shards)...)
 	}
 	for _, replica := range haPair {
 		pair = append(pair, withLabel(set, fleet.ReplicaLabel, replica)...)

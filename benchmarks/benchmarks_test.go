@@ -378,6 +378,7 @@ func TestInvalidFlags(t *testing.T) {
 		{[]string{"today", dir}, "--min-cpu", "-1s"},
 		{[]string{"capacity", dir}, "--nodes", "0"},
 		{[]string{"age", dir}, "--days", "0"},
+		{[]string{"age", dir}, "--metrics", "1"},
 		{[]string{"age", dir}, "--shards", "3"},
 		{[]string{"age", dir}, "--corrections", "100"},
 		{[]string{"age", dir}, "--idle", "-1s"},
