@@ -30,7 +30,7 @@ type ageCommand struct {
 	Site siteSize `embed:""`
 
 	Steps []string      `enum:"status,labels,busy,present,day,year" default:"status,labels,busy,present,day,year" help:"Requests to measure after the start, always in this order: ${enum}."`
-	Idle  time.Duration `default:"6m" help:"How long to measure the stores without requests, after the steps. 0 skips that."`
+	Idle  time.Duration `default:"12m" help:"How long to measure the stores without requests, after the steps. Queriers release old days after about 11m. 0 skips this."`
 
 	GenerateOnly bool `help:"Only create the history."`
 }

@@ -10,9 +10,14 @@ import (
 
 // TestAge counts the manifests that each role reads of a history of 100 days.
 func TestAge(t *testing.T) {
-	// The last 30 days have 4 manifests each, less the 11 hourly ones of May, which has a monthly block like March and
-	// April. The other 70 days have 2, and today has 6 uploads and 5 deduplicated copies with a projection.
-	const all = 30*4 - 11 + 3 + 70*2 + 6 + 5*2
+	const (
+		today = 6 + 5*2 // Six uploads, of which five have a deduplicated copy and a projection.
+		// A day has a deduplicated block and two downsampled ones, and for 30 days one with both HA replicas.
+		recentDay = 4
+		present   = today + 3*recentDay
+		// March to May, which has 11 of the recent days, have a monthly block instead of one for each day.
+		all = today + 30*recentDay - 11 + 70*2 + 3
+	)
 
 	out, err := report(t, "age", "--dir="+t.TempDir(), "--days=100", "--metrics=25", "--shards=2", "--corrections=12",
 		"--idle=1s", "--store=varve-roles,arg=--gossip.fast,binary="+buildVarve(t))
@@ -29,7 +34,13 @@ func TestAge(t *testing.T) {
 		{"distributor", "Start", 0, 0},
 		{"querier", "Start", 0, 0},
 		{"querier", "Metric names, no times", all, all},
-		{"querier", "An old day", 0, 12},
+		{"ruler", "Start", 0, today + 10*recentDay}, // The GPU model looks for its last step in the past week.
+		{"ruler", "Present, by a rule", 0, present},
+		{"querier", "Present, while a year loads", present, today + 7*recentDay}, // The year gets the last week.
+		{"querier", "Present", present, present},
+		{"querier", "An old day", 3, 12},
+		{"querier", "A year", all - present - 12, all - present},
+		{"compactor", "Idle for 1s", 0, 0},
 		{"querier", "Idle for 1s", 0, 0},
 	} {
 		t.Run(tc.process+"/"+tc.step, func(t *testing.T) {
