@@ -219,15 +219,17 @@ func (r *ageRun) measureStep(ctx context.Context, step ageStep, p *process) erro
 // measureStart measures all processes from their launch until the compactor has made its first pass.
 func (r *ageRun) measureStart(ctx context.Context) error {
 	compactor := r.withRole("compactor")
-	err := poll(ctx, 0, func() (bool, error) {
-		// Serving metrics takes CPU time, so do not ask for them while the store is busy.
-		if err := r.waitIdle(ctx, 500*time.Millisecond); err != nil {
-			return false, err
-		}
-		lastPass, err := sumMetrics(ctx, []*process{compactor}, "varve_compactor_last_success_timestamp_seconds")
-		return lastPass > 0, errors.Join(err, r.checkLogs())
+	// The compactor's metrics do not tell a pass from standby, on which it starts. Its requests do.
+	history := r.bucket.history
+	err := poll(ctx, 200*time.Millisecond, func() (bool, error) {
+		n := r.bucket.requestsOf(compactor.name)
+		hasReadAll := n.manifestGets >= history.Manifests && n.lists > len(history.Objects)/pageSize
+		return hasReadAll, errors.Join(compactor.checkAlive(), r.checkLogs())
 	})
 	if err != nil {
+		return err
+	}
+	if err := r.waitIdle(ctx, time.Second); err != nil {
 		return err
 	}
 	launch := reading{time: present().Add(-r.skew)}
