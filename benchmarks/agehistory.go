@@ -273,7 +273,13 @@ func (h *repeatedHistory) setRange(m fields, tr block.TimeRange) {
 	if seeded := m.objects("replacements"); len(seeded) > 0 {
 		var replacements []fields
 		for _, r := range h.correctionsIn(tr) {
-			replacements = append(replacements, fields{"id": r.ID, "from": r.From, "to": r.To, "series": seeded[0]["series"]})
+			entry := fields{"id": r.ID, "from": r.From, "to": r.To}
+			if _, isVersion3 := m["metric_names"]; isVersion3 && len(replacements) > 0 {
+				entry["series_of"] = replacements[0]["id"]
+			} else {
+				entry["series"] = seeded[0]["series"]
+			}
+			replacements = append(replacements, entry)
 		}
 		m["replacements"] = replacements
 	}

@@ -45,6 +45,7 @@ func TestFormatListsFields(t *testing.T) {
 		{"Settings field", []any{catalog.Settings{}}},
 		{"Operation field", []any{catalog.Operation{}}},
 		{"Tombstone field", []any{block.StoredTombstone{}, block.Replacement{}}},
+		{"Replacement field", []any{block.StoredReplacement{}}},
 		{"Manifest field", []any{block.Manifest{}, block.StoredManifest{}}},
 		{"Clause field", []any{block.Clause{}}},
 		{"File entry field", []any{block.File{}}},

@@ -17,7 +17,7 @@ type Replacement struct {
 	ID     ulid.ULID    `json:"id"`
 	From   int64        `json:"from"` // Unix milliseconds, inclusive.
 	To     int64        `json:"to"`   // Unix milliseconds, exclusive.
-	Series SelectorList `json:"series"`
+	Series SelectorList `json:"series,omitzero"`
 
 	tombstone *Tombstone // Made on decoding, because each listing needs the tombstones of all replacements.
 }

@@ -73,6 +73,7 @@ func (m *Manifest) fileEntries() []*File {
 func (m *Manifest) JSON() ([]byte, error) {
 	stored := StoredManifest{Manifest: m.withOwnFileEntries()}
 	stored.Version = m.versionToWrite()
+	stored.Replacements = encodeReplacements(m.Replacements)
 
 	// Files may come from other manifests, or may have lost metrics in a view, so the dictionary is always made anew.
 	entries := slices.DeleteFunc(stored.fileEntries(), func(f *File) bool { return f.Metrics == nil })
@@ -139,7 +140,7 @@ func (m *Manifest) decode(data []byte) error {
 	if err := stored.decodeMetricSets(); err != nil {
 		return err
 	}
-	m.compact()
+	m.shrink()
 	return nil
 }
 
@@ -214,9 +215,9 @@ func decodeLists(sets map[string]*MetricSet) error {
 	return nil
 }
 
-// compact reduces the memory of a decoded manifest, which a compactor keeps for as long as the block exists. It shares
+// shrink reduces the memory of a decoded manifest, which a compactor keeps for as long as the block exists. It shares
 // the strings that other manifests have too, and drops the spare capacity that package json leaves in slices.
-func (m *Manifest) compact() {
+func (m *Manifest) shrink() {
 	m.Sources = slices.Clone(m.Sources)
 	m.OpeningSources = slices.Clone(m.OpeningSources)
 	m.NextSources = slices.Clone(m.NextSources)
@@ -233,19 +234,19 @@ func (m *Manifest) compact() {
 	for metric, kind := range m.Kinds {
 		m.Kinds[metric] = shareConstant(kind, KindRounded, KindCounter, KindHistogram)
 	}
-	m.Shard.compact()
+	m.Shard.shrink()
 	for i := range m.Shards {
-		m.Shards[i].compact()
+		m.Shards[i].shrink()
 	}
 	for i, f := range m.Data {
 		m.Data[i].RowType = shareConstant(f.RowType, AggregateRows, BoundaryRows, DistributionRows, HistogramRows)
 	}
 	for _, day := range m.Days {
-		day.compact()
+		day.shrink()
 	}
 }
 
-func (s *Shard) compact() {
+func (s *Shard) shrink() {
 	s.LargeMetrics = shareMetricKeys(s.LargeMetrics)
 	s.MixedMetrics = shareMetricNames(s.MixedMetrics)
 }

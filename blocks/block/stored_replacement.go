@@ -15,6 +15,22 @@ type StoredReplacement struct {
 	SeriesOf ulid.ULID `json:"series_of,omitzero"`
 }
 
+func encodeReplacements(replacements []*Replacement) (list []*StoredReplacement) {
+	firstWith := map[string]ulid.ULID{} // By the text of the selectors.
+	for _, r := range replacements {
+		stored := &StoredReplacement{Replacement: *r}
+		text := fmt.Sprintf("%q", r.Series)
+		if first := firstWith[text]; !first.IsZero() {
+			stored.Series = nil
+			stored.SeriesOf = first
+		} else {
+			firstWith[text] = r.ID
+		}
+		list = append(list, stored)
+	}
+	return list
+}
+
 // decodeReplacements sets Manifest.Replacements.
 func (m StoredManifest) decodeReplacements() error {
 	earlier := map[ulid.ULID]*Replacement{}

@@ -77,6 +77,10 @@ func TestDecodeManifestRejectsInvalidMetrics(t *testing.T) {
 			"bitmap of a day's projection",
 			manifestJSON(current + `"days":[{"to":1,"projection":{"name":"resolution=5m/p","metrics":"AQ=="}}]`), "want 0",
 		},
+		{
+			"series of an unknown replacement",
+			manifestJSON(current + `"replacements":[{"series_of":"00000000010000000000000000"}]`), "does not precede",
+		},
 		{"disposable only by content", manifestJSON(current + `"disposable":true`), "disagree"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -149,6 +153,31 @@ func TestEncodeWritesVersion3(t *testing.T) {
 			require.Equal(t, []struct{ Metrics string }{{"BQ=="}, {"Bg=="}}, stored.Data)
 			require.Equal(t, c.tag != "", block.IsDisposable(m.Name()))
 		})
+	}
+}
+
+func TestEncodeStoresEqualSelectorsOnce(t *testing.T) {
+	lists := [][]string{{`{a="1"}`, `{b="2"}`}, {`{a="1"}`}, {`{a="1"}`, `{b="2"}`}, {`{a="1",b="2"}`}, {`{a="1"}`}}
+	m, err := decode("", manifestJSON(`"version":1`))
+	require.NoError(t, err)
+	for i, list := range lists {
+		r := &block.Replacement{ID: ulid.MustNew(uint64(1+i), nil), To: 1}
+		for _, text := range list {
+			r.Series = append(r.Series, selector(t, text))
+		}
+		m.Replacements = append(m.Replacements, r)
+	}
+	data, err := m.Encode("a")
+	require.NoError(t, err)
+	require.Equal(t, 2, strings.Count(string(data), `"series_of"`))
+	require.Equal(t, 3, strings.Count(string(data), `"series":[`))
+
+	decoded, err := block.DecodeManifest(m.Name(), data)
+	require.NoError(t, err)
+	require.Len(t, decoded.Replacements, len(lists))
+	for i, list := range lists {
+		require.Equal(t, list, m.Replacements[i].Tombstone().Stored().Series)
+		require.Equal(t, list, decoded.Replacements[i].Tombstone().Stored().Series)
 	}
 }
 
