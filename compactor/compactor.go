@@ -150,20 +150,14 @@ func (c *Compactor) Run(ctx context.Context) error {
 		return fmt.Errorf("clear compactor directory: %w", err)
 	}
 	for ctx.Err() == nil {
-		pause := c.cfg.Interval + rand.N(c.cfg.Interval/10+1)
-		// A pass on standby costs nothing. A dedicated compactor also starts on standby, until it has joined.
-		if c.opts.OnStandby() {
-			pause = min(pause, standbyInterval)
+		if more := c.RunOnce(ctx); more {
+			continue
 		}
-		if more := c.RunOnce(ctx); !more {
-			_ = loop.Sleep(ctx, pause)
-		}
+		jitter := rand.N(c.cfg.Interval/10 + 1)
+		_ = loop.Sleep(ctx, c.cfg.Interval+jitter)
 	}
 	return nil
 }
-
-// standbyInterval is how soon a compactor notices that its standby has ended.
-const standbyInterval = time.Second
 
 // maxJobsPerTenant limits each pass so that one tenant cannot starve the others.
 const maxJobsPerTenant = 10
