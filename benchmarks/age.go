@@ -219,7 +219,7 @@ func (r *ageRun) measureStep(ctx context.Context, step ageStep, p *process) erro
 // measureStart measures all processes from their launch until the compactor has made its first pass.
 func (r *ageRun) measureStart(ctx context.Context) error {
 	compactor := r.withRole("compactor")
-	// The compactor's metrics do not tell a pass from standby, on which it starts. Its requests do.
+	// The pass has ended once the compactor has read all manifests and listed all objects.
 	history := r.bucket.history
 	err := poll(ctx, 200*time.Millisecond, func() (bool, error) {
 		n := r.bucket.requestsOf(compactor.name)
