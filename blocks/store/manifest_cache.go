@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/thanos-io/objstore"
+	"golang.org/x/time/rate"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
@@ -34,6 +35,8 @@ type manifestCache struct {
 	memory   *budget.Pool
 	logger   *slog.Logger
 	now      func() time.Time
+	// damageLog keeps a reader from flooding the log with one request for each range of days.
+	damageLog rate.Sometimes
 	// decoding is a semaphore that leaves half of the cores to other work.
 	decoding chan struct{}
 
@@ -48,6 +51,7 @@ func newManifestCache(cfg Config, opts Options) *manifestCache {
 	return &manifestCache{
 		bucket: opts.Catalog.Bucket, maxBytes: cfg.ManifestCacheBytes, memory: opts.Memory,
 		logger: opts.Logger, now: opts.Now,
+		damageLog: rate.Sometimes{Interval: time.Minute},
 		decoding:  make(chan struct{}, max(1, runtime.GOMAXPROCS(0)/2)),
 		entries:   map[cacheKey]*cacheEntry{},
 		loads:     map[cacheKey]*cacheLoad{},
@@ -174,7 +178,7 @@ func (c *manifestCache) run(ctx context.Context, s *Snapshot, key cacheKey, load
 		return nil, loadError(key.tenant, cmp.Or(context.Cause(readCtx), err))
 	}
 	if err := damageOf(l); err != nil {
-		c.logger.Error("damaged manifest", "tenant", key.tenant, "err", err)
+		c.damageLog.Do(func() { c.logger.Error("damaged manifest", "tenant", key.tenant, "err", err) })
 	}
 
 	list := s.newBlockList(l)
@@ -248,7 +252,10 @@ func (c *manifestCache) decode(name string, data []byte) (*block.Manifest, error
 func (c *manifestCache) finish(key cacheKey, load *cacheLoad) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.putLocked(key, load.result.trimmed(c.maxBytes))
+	c.removeLocked(key) // The load still has the manifests that it shares with the previous entry.
+	if e := load.result.trimmed(c.maxBytes); e != nil {
+		c.addLocked(key, e)
+	}
 	for _, shared := range load.result.manifests {
 		shared.loads--
 		c.forgetIfUnusedLocked(shared)
@@ -257,14 +264,25 @@ func (c *manifestCache) finish(key cacheKey, load *cacheLoad) {
 	close(load.done)
 }
 
-// trimmed returns a copy of e that takes at most maxBytes. A range that is slightly too large for the cache thus has
-// to read only a few manifests each time.
+// An entry takes this much memory even if it has no list, and shares all of its manifests with others.
+const (
+	entryBytes            = 256
+	entryBytesPerManifest = 16
+)
+
+// ownBytes returns the memory of e without its manifests.
+func (e *cacheEntry) ownBytes() int64 {
+	return entryBytes + entryBytesPerManifest*int64(len(e.manifests)) + e.listBytes
+}
+
+// trimmed returns a copy of e that takes at most maxBytes, or nil if nothing of e fits. A range that is slightly too
+// large for the cache thus has to read only a few manifests each time.
 func (e *cacheEntry) trimmed(maxBytes int64) *cacheEntry {
 	kept := *e
 	kept.manifests = nil
-	var bytes int64
+	bytes := int64(entryBytes)
 	for _, shared := range e.manifests {
-		bytes += shared.bytes
+		bytes += entryBytesPerManifest + shared.bytes
 		if shared.manifest != nil && bytes <= maxBytes {
 			kept.manifests = append(kept.manifests, shared)
 		}
@@ -273,16 +291,15 @@ func (e *cacheEntry) trimmed(maxBytes int64) *cacheEntry {
 		kept.list = nil
 		kept.listBytes = 0
 	}
+	if kept.list == nil && len(kept.manifests) == 0 {
+		return nil
+	}
 	return &kept
 }
 
-// putLocked adds or replaces an entry, and then evicts the least recently used ones until the cache fits its limit.
-func (c *manifestCache) putLocked(key cacheKey, e *cacheEntry) {
-	c.removeLocked(key) // The load still has the manifests that both entries share.
-	if e.list == nil && len(e.manifests) == 0 {
-		return
-	}
-	c.bytes += e.listBytes
+// addLocked adds an entry, and evicts the least recently used ones until the cache fits its limit.
+func (c *manifestCache) addLocked(key cacheKey, e *cacheEntry) {
+	c.bytes += e.ownBytes()
 	for _, shared := range e.manifests {
 		if shared.entries == 0 {
 			c.bytes += shared.bytes
@@ -315,7 +332,7 @@ func (c *manifestCache) removeLocked(key cacheKey) {
 		return
 	}
 	delete(c.entries, key)
-	c.bytes -= e.listBytes
+	c.bytes -= e.ownBytes()
 	for _, shared := range e.manifests {
 		shared.entries--
 		if shared.entries == 0 {

@@ -216,6 +216,18 @@ func TestManifestCacheLimit(t *testing.T) {
 		require.Less(t, kept, int64(97))
 		a.requireDays(s, 0, 99, 97-kept)
 	})
+	t.Run("counts the entries of failed loads", func(t *testing.T) {
+		s := a.open(nil)
+		a.requireDays(s, 0, 99, 97)
+		before := s.CachedBytes()
+		const requests = 10
+		for i := range int64(requests) { // Each has other days, but the same manifests.
+			ctx := budget.NewContext(t.Context(), budget.NewPool(1).NewBudget(1))
+			_, err := s.View(ctx, testTenant, -(i+1)*day, 100*day)
+			require.ErrorIs(t, err, budget.ErrExceeded)
+		}
+		require.Greater(t, s.CachedBytes()-before, int64(requests*97*8), "an entry has a pointer to each manifest")
+	})
 	t.Run("can be disabled", func(*testing.T) {
 		s := a.open(func(c *Config) { c.ManifestCacheBytes = 0 })
 		a.requireDays(s, 0, 99, 97)
@@ -235,7 +247,7 @@ func TestLoadingCountsAgainstBudget(t *testing.T) {
 	s := a.open(nil)
 	needed, err := view(s, math.MaxInt32)
 	require.NoError(t, err)
-	require.Equal(t, s.CachedBytes(), needed)
+	require.InEpsilon(t, s.CachedBytes(), needed, 0.05)
 	used, err := view(s, math.MaxInt32)
 	require.NoError(t, err)
 	require.Zero(t, used, "the cache accounts for what it holds")
