@@ -574,7 +574,9 @@ func TestBackfillReplacesResultsInIngesters(t *testing.T) {
 		s.compactFully()
 	}
 	require.Greater(t, s.now.Sub(start), 7*day)
-	require.Len(t, s.server.bucketStore.Tombstones(modelTenant, 0, s.now.UnixMilli()), 1,
+	view, err := s.server.bucketStore.View(t.Context(), modelTenant, 0, s.now.UnixMilli())
+	require.NoError(t, err)
+	require.Len(t, view.Tombstones(0, s.now.UnixMilli()), 1,
 		"an ingester that has been down may still have the old results")
 }
 
