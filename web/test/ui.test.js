@@ -195,6 +195,7 @@ uiTest("from the fleet to a GPU, a node and a workload", { path: "?range=1h" }, 
 
   await link(page, "node-a").click();
   await shows(tile(page, "GPUs"), /^4$/);
+  await settled(page); // Columns move while their values arrive, so a click could hit another.
   await button(card(page, "GPUs"), "Power").click();
   await button(card(page, "GPUs"), "Power ↓").click();
   await shows(card(page, "GPUs").locator("tbody tr"), /GPU 3.*300 W/);
