@@ -40,7 +40,7 @@ func (m *Manifest) MemorySize() int64 {
 func (m *Manifest) fieldsSize() int {
 	size := int(unsafe.Sizeof(*m)) + len(m.name) + arraySize(m.Shards) + arraySize(m.Data)
 	size += arraySize(m.Sources) + arraySize(m.OpeningSources) + arraySize(m.NextSources)
-	size += arraySize(m.Labels) + arraySize(m.Omitted) + mapSize(m.Kinds) + m.Shard.namesSize()
+	size += arraySize(m.Labels) + arraySize(m.Omitted) + mapSize(m.Kinds) + m.namesSize()
 	for i := range m.Shards {
 		size += m.Shards[i].namesSize()
 	}

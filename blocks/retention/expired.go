@@ -29,9 +29,9 @@ func (r *Rule) pastAllRetention(to int64, now time.Time) bool {
 	return r.pastRetention(downsample.Coarsest().Width, to, now)
 }
 
-// Stage identifies what the rules make of data that ends at to (Unix ms). As long as the stage of a block and the blocks
-// of its period stay the same, so does the result of Expired. The stage is 0 until a retention period has passed, and
-// is the same in all processes that have the same rules.
+// Stage identifies what the rules make of data that ends at to (Unix ms). The result of Expired for a block changes
+// only with the block's stage or with its period. The stage is 0 until a retention period has passed, and is the same
+// in all processes that have the same rules.
 func (rules Rules) Stage(to int64, now time.Time) uint64 {
 	if !slices.ContainsFunc(rules, func(r Rule) bool { return r.pastRetention(0, to, now) }) {
 		return 0
