@@ -55,7 +55,7 @@ type testCase struct {
 	pos         string
 	db          memDB
 	sources     [][]byte
-	corrections []failure.Correction
+	corrections []failure.Verdict
 	doctor      string   // A part of the diagnosis at the end.
 	shown       []string // Further expressions to print.
 	showsRuns   bool
@@ -138,7 +138,7 @@ func (c *testCase) add(words []string) {
 		})
 	case "correct":
 		from, to := c.span(words[2])
-		verdict := failure.Correction{
+		verdict := failure.Verdict{
 			From: minute(from), To: minute(to + 1), IsFailure: words[3] == "failure", Reason: text(4),
 		}
 		if namespace, name, isWorkload := strings.Cut(words[1], "/"); isWorkload {
@@ -230,7 +230,7 @@ func (c *testCase) addToNode(verb, node string, args []string) {
 
 func (c *testCase) run(m *Model) string {
 	t := c.t
-	spec := m.Spec(nil, c.sources).WithCorrections(c.corrections)
+	spec := m.Spec(nil, c.sources).WithVerdicts(c.corrections)
 	o := replayModel(t, spec, c.db, minute(0), minute(lastMinute))
 	lines := slices.Concat(o.states(), o.failures(), o.outages())
 	if c.showsRuns {

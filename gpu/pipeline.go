@@ -63,8 +63,8 @@ func (p *pipeline) isEmpty() bool { return len(p.inventory.Devices) == 0 }
 
 // decisions holds what operators have told the model.
 type decisions struct {
-	actions     promql.Matrix
-	corrections []failure.Correction
+	actions  promql.Matrix
+	verdicts []failure.Verdict
 }
 
 // run adds the model's series at the steps of an input to out.
@@ -94,7 +94,7 @@ func (p *pipeline) runStep(at int64, in *source.Input, decided decisions, out *o
 	p.activity.Run(p.allocation.GPUs, out)
 	p.failures.Run(failure.Input{
 		Departed: p.inventory.Departed, Allocation: p.allocation, Activity: p.activity, Signals: p.signals.Faults,
-		Corrections: decided.corrections,
+		Verdicts: decided.verdicts,
 	}, out)
 	holdings := ledger.Run(p.allocation.GPUs, p.activity, p.failures, out)
 	p.runs.Run(run.Input{Holdings: holdings, Hosts: p.allocation.Hosts, Progress: p.progress, Failures: p.failures}, out)

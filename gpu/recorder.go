@@ -95,7 +95,7 @@ func (r *Recorder) advance(ctx context.Context, query rules.QueryFunc, steps rul
 		return false, in.FirstFailure() // Nothing is recorded, so MetricFailedReads cannot show a failed read.
 	}
 
-	decided := decisions{corrections: r.spec.corrections}
+	decided := decisions{verdicts: r.spec.verdicts}
 	if decided.actions, err = readActions(ctx, query, p.step.Time, steps); err != nil {
 		return false, fmt.Errorf("read operator actions: %w", err)
 	}

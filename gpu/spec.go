@@ -29,7 +29,7 @@ type Spec struct {
 	readers  []source.Reader
 	settings float64 // Identifies what determines the recorded series, apart from samples. Each step records it.
 
-	corrections []failure.Correction
+	verdicts []failure.Verdict
 }
 
 // sourceSeparator joins a tenant's source files into one YAML stream.
@@ -132,11 +132,11 @@ func (s *Spec) metricsOf(reads []*source.Read) (names []string) {
 	return s.cfg.Aliases.Expand(names...)
 }
 
-// WithCorrections returns a copy of s that applies an operator's corrections, which must be in the order in which they
+// WithVerdicts returns a copy of s that applies an operator's verdicts, which must be in the order in which they
 // were made. They are inputs, like samples, so steps that were recorded without them still have the same settings.
-func (s *Spec) WithCorrections(corrections []failure.Correction) *Spec {
+func (s *Spec) WithVerdicts(verdicts []failure.Verdict) *Spec {
 	clone := *s
-	clone.corrections = corrections
+	clone.verdicts = verdicts
 	return &clone
 }
 

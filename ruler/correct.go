@@ -323,7 +323,7 @@ func (b *modelSubject) replay(ctx context.Context, p *part, made *results) (_ *g
 	if err != nil {
 		return nil, 0, err
 	}
-	recorder := b.spec.WithCorrections(log.corrections()).AddTo(&replay)
+	recorder := b.spec.WithVerdicts(log.corrections()).AddTo(&replay)
 	_, err = replay.Run(ctx)
 	return recorder, observed, err
 }

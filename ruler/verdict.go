@@ -194,9 +194,9 @@ func (l decisionLog) checkReplacement(d Decision) error {
 }
 
 // corrections converts the decisions in force for the model.
-func (l decisionLog) corrections() (list []failure.Correction) {
+func (l decisionLog) corrections() (list []failure.Verdict) {
 	for _, d := range l.inForce() {
-		list = append(list, failure.Correction{
+		list = append(list, failure.Verdict{
 			Cluster: d.Cluster, Node: d.Node, Namespace: d.Namespace, Workload: d.Workload,
 			From: d.Start.UnixMilli(), To: d.End.UnixMilli(), IsFailure: d.Verdict == Failure, Reason: d.Reason,
 		})

@@ -137,8 +137,8 @@ func (t *Tracker) currentFaults(n *node, isUnmonitored bool) (faults []inventory
 	if !isUnmonitored && t.isSilent(h) && (!h.Ready || n.hasLostGPUUnseen()) {
 		faults = append(faults, t.silenceOf(h))
 	}
-	if c := t.correctionOf(n); c.declares() {
-		faults = append(faults, inventory.Fault{Statement: c.statement(), Kind: inventory.KindDeclared})
+	if v := t.verdictOf(n); v.declares() {
+		faults = append(faults, inventory.Fault{Statement: v.statement(), Kind: inventory.KindDeclared})
 	}
 	return faults
 }

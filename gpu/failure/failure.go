@@ -78,9 +78,9 @@ func idOf(f *Failure) string {
 	return f.ID
 }
 
-// Correction is an operator's verdict on a node or a workload. It overrules the model. An outage or a stall that it
+// Verdict is what an operator says about a node or a workload. It overrules the model. An outage or a stall that it
 // dismisses stays dismissed to its end.
-type Correction struct {
+type Verdict struct {
 	// Either Node or Workload is set. All four are matched exactly.
 	Cluster, Node       string
 	Namespace, Workload string
@@ -91,27 +91,27 @@ type Correction struct {
 
 const operatorSource = "operator"
 
-func (c *Correction) statement() source.Statement {
-	return source.Statement{Reason: cmp.Or(c.Reason, "declared"), Source: operatorSource}
+func (v *Verdict) statement() source.Statement {
+	return source.Statement{Reason: cmp.Or(v.Reason, "declared"), Source: operatorSource}
 }
 
 // These two allow nil.
-func (c *Correction) declares() bool  { return c != nil && c.IsFailure }
-func (c *Correction) dismisses() bool { return c != nil && !c.IsFailure }
+func (v *Verdict) declares() bool  { return v != nil && v.IsFailure }
+func (v *Verdict) dismisses() bool { return v != nil && !v.IsFailure }
 
-// correctionKey is the subject of a correction.
-type correctionKey struct {
+// verdictKey is the subject of a verdict.
+type verdictKey struct {
 	node     source.NodeKey
 	workload source.WorkloadKey
 }
 
 // Input holds the results of the earlier stages.
 type Input struct {
-	Departed    map[source.NodeKey]bool // See the inventory.
-	Allocation  *allocation.Tracker
-	Activity    *activity.Tracker
-	Signals     map[source.NodeKey][]inventory.Fault
-	Corrections []Correction // Later ones take precedence.
+	Departed   map[source.NodeKey]bool // See the inventory.
+	Allocation *allocation.Tracker
+	Activity   *activity.Tracker
+	Signals    map[source.NodeKey][]inventory.Fault
+	Verdicts   []Verdict // Later ones take precedence.
 }
 
 // Tracker holds the state of the stage.
@@ -124,7 +124,7 @@ type Tracker struct {
 
 	// These are valid for one step.
 	out         *output.Writer
-	corrections map[correctionKey]*Correction
+	verdicts    map[verdictKey]*Verdict
 	blockedJobs map[allocation.Job]bool
 }
 
@@ -139,12 +139,12 @@ func New(step *source.Step) *Tracker {
 func (t *Tracker) Run(in Input, out *output.Writer) {
 	now := t.step.Time
 	t.out = out
-	t.corrections = map[correctionKey]*Correction{}
-	for i, c := range in.Corrections {
-		if c.From <= now && now < c.To {
-			node := source.NodeKey{Cluster: c.Cluster, Node: c.Node}
-			workload := source.WorkloadKey{Namespace: c.Namespace, Name: c.Workload}
-			t.corrections[correctionKey{node, workload}] = &in.Corrections[i]
+	t.verdicts = map[verdictKey]*Verdict{}
+	for i, v := range in.Verdicts {
+		if v.From <= now && now < v.To {
+			node := source.NodeKey{Cluster: v.Cluster, Node: v.Node}
+			workload := source.WorkloadKey{Namespace: v.Namespace, Name: v.Workload}
+			t.verdicts[verdictKey{node, workload}] = &in.Verdicts[i]
 		}
 	}
 
@@ -241,8 +241,8 @@ func (t *Tracker) recordNode(n *node) {
 		}
 	}
 	for _, d := range h.GPUs {
-		v := t.VerdictOn(d)
-		for _, id := range []string{v.DownFor, v.ClosedFor} {
+		impact := t.ImpactOn(d)
+		for _, id := range []string{impact.DownFor, impact.ClosedFor} {
 			if id != "" {
 				t.out.MaxTotal(MetricDowntime, source.Seconds(t.step.Length()), "cluster", h.Cluster, "node", h.Node, "failure", id)
 			}
@@ -257,8 +257,8 @@ func (t *Tracker) recordOutage(n *node) {
 	h, o := n.host, n.outage
 	kind := OutageUnexplained
 	reasons := slices.Concat(h.Maintenance, h.ClosedFor)
-	if c := t.correctionOf(n); c.dismisses() {
-		reasons = append(reasons, c.statement())
+	if v := t.verdictOf(n); v.dismisses() {
+		reasons = append(reasons, v.statement())
 	}
 	switch {
 	case o.failure != nil:
@@ -293,45 +293,45 @@ func (t *Tracker) recordOutage(n *node) {
 
 func formatInt(n int64) string { return strconv.FormatInt(n, 10) }
 
-// Verdict says what the failures of its node mean for a GPU.
-type Verdict struct {
+// Impact says what the failures of its node mean for a GPU.
+type Impact struct {
 	Disabled  bool   // A fault of its own keeps it from being used.
 	Dismissed bool   // An operator says that it has not failed, whatever its faults.
 	DownFor   string // The ID of the failure for which it is disabled or missing, if any.
 	ClosedFor string // The ID of the failure for which the scheduler does not offer it, if any.
 }
 
-// VerdictOn returns the verdict on a GPU at the current step.
-func (t *Tracker) VerdictOn(d *allocation.GPU) (v Verdict) {
+// ImpactOn returns the impact on a GPU at the current step.
+func (t *Tracker) ImpactOn(d *allocation.GPU) (impact Impact) {
 	n := t.nodes[d.Host.NodeKey]
-	if t.correctionOf(n).dismisses() {
+	if t.verdictOf(n).dismisses() {
 		// A broken exporter can make a GPU seem frozen or missing, but a fatal XID is beyond doubt.
 		isFatal := func(e *evidence) bool { return e.Kind == inventory.KindFatal && e.GPUID == d.ID && t.isCurrent(e) }
-		return Verdict{Dismissed: true, Disabled: d.IsDisabled() && slices.ContainsFunc(n.faults, isFatal)}
+		return Impact{Dismissed: true, Disabled: d.IsDisabled() && slices.ContainsFunc(n.faults, isFatal)}
 	}
 	if d.Host.IsOutOfService() {
-		v.ClosedFor = idOf(n.outage.failure)
+		impact.ClosedFor = idOf(n.outage.failure)
 	} else if d.Withdrawn {
-		v.ClosedFor = idOf(n.withdrawal.failure)
+		impact.ClosedFor = idOf(n.withdrawal.failure)
 	}
 	isMissing := !d.Reporting(t.step.Time)
 	if isMissing {
-		v.DownFor = v.ClosedFor
+		impact.DownFor = impact.ClosedFor
 	}
 	for _, e := range n.faults {
 		if !t.isCurrent(e) {
 			continue
 		}
 		if e.disables() && e.GPUID == d.ID && (isMissing || d.IsDisabled()) {
-			v.Disabled = true
-			v.DownFor = idOf(e.failure)
-			return v
+			impact.Disabled = true
+			impact.DownFor = idOf(e.failure)
+			return impact
 		}
 		if isMissing {
-			v.DownFor = cmp.Or(v.DownFor, t.idOfSilence(n, e))
+			impact.DownFor = cmp.Or(impact.DownFor, t.idOfSilence(n, e))
 		}
 	}
-	return v
+	return impact
 }
 
 // idOfSilence returns the ID under which a fault books the time of a silent node, or "".

@@ -59,7 +59,7 @@ func (t *Tracker) threats() map[allocation.Job][]threat {
 	all := map[allocation.Job][]threat{}
 	for _, n := range t.nodes {
 		for _, e := range n.faults {
-			if e.standing || e.Kind == inventory.KindWarning || t.correctionOf(n).dismisses() {
+			if e.standing || e.Kind == inventory.KindWarning || t.verdictOf(n).dismisses() {
 				continue
 			}
 			jobs := slices.Clone(e.jobs)
@@ -122,10 +122,10 @@ func (t *Tracker) updateBlocks(in Input) {
 // updateBlock decides which failure a stopped task waits for, if any.
 func (t *Tracker) updateBlock(d *allocation.GPU, k activity.Task, blockerOf func(activity.Task) *Failure) {
 	key := blockKey{d.ID, k.Job}
-	c := t.corrections[correctionKey{source.NodeKey{Cluster: d.Cluster}, k.Job.WorkloadKey}]
+	v := t.verdicts[verdictKey{source.NodeKey{Cluster: d.Cluster}, k.Job.WorkloadKey}]
 	last, wasWaiting := t.blocks[key]
 	wasDismissed := wasWaiting && last.failure == nil
-	if c.dismisses() || (wasDismissed && c == nil) {
+	if v.dismisses() || (wasDismissed && v == nil) {
 		t.blocks[key] = block{seen: t.step.Time}
 		return
 	}
@@ -134,10 +134,10 @@ func (t *Tracker) updateBlock(d *allocation.GPU, k activity.Task, blockerOf func
 	if f == nil || !t.stillWaits(k, f) {
 		f = blockerOf(k)
 	}
-	if f == nil && c.declares() {
+	if f == nil && v.declares() {
 		f = t.add(&Failure{
-			ID: newID(c.From, c.Cluster, c.Namespace, c.Workload), NodeKey: source.NodeKey{Cluster: c.Cluster},
-			model: d.Model, cause: c.statement(), since: c.From,
+			ID: newID(v.From, v.Cluster, v.Namespace, v.Workload), NodeKey: source.NodeKey{Cluster: v.Cluster},
+			model: d.Model, cause: v.statement(), since: v.From,
 		})
 	}
 	if f == nil {

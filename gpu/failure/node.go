@@ -79,8 +79,8 @@ func (n *node) gpuOf(e *evidence) *allocation.GPU {
 	return nil
 }
 
-func (t *Tracker) correctionOf(n *node) *Correction {
-	return t.corrections[correctionKey{node: n.key}]
+func (t *Tracker) verdictOf(n *node) *Verdict {
+	return t.verdicts[verdictKey{node: n.key}]
 }
 
 // updateOutage begins and ends the outage and the withdrawal of a node.
@@ -114,8 +114,8 @@ func (t *Tracker) updateOutage(n *node, isFirstSight bool) {
 
 // judge opens the failures that the state of a node shows, and keeps open those that have not been repaired.
 func (t *Tracker) judge(n *node) {
-	t.applyCorrection(n)
-	if t.correctionOf(n).dismisses() {
+	t.applyVerdict(n)
+	if t.verdictOf(n).dismisses() {
 		return
 	}
 	for _, e := range n.faults {
@@ -330,7 +330,7 @@ func (t *Tracker) count(n *node, e *evidence, f *Failure) {
 func (t *Tracker) remove(n *node, byScheduler bool) {
 	h := n.host
 	hadWorkload := slices.ContainsFunc(h.GPUs, func(d *allocation.GPU) bool { return len(d.Leases) > 0 })
-	wasExpected := n.outage.wasExpected() || len(h.Maintenance) > 0 || t.correctionOf(n).dismisses()
+	wasExpected := n.outage.wasExpected() || len(h.Maintenance) > 0 || t.verdictOf(n).dismisses()
 	if byScheduler && hadWorkload && !wasExpected && n.outage.failure == nil {
 		e := t.note(n, t.silenceOf(h))
 		if e.failure == nil && !e.standing {
@@ -345,14 +345,14 @@ func (t *Tracker) remove(n *node, byScheduler bool) {
 }
 
 // isOverruled reports whether an operator says that a node has no failure now, or has declared one that is over.
-// That of a workload always counts as over, because updateBlock applies its correction again at each step.
+// That of a workload always counts as over, because updateBlock applies its verdict again at each step.
 func (t *Tracker) isOverruled(f *Failure) bool {
 	if f == nil {
 		return false
 	}
-	c := t.corrections[correctionKey{node: f.NodeKey}]
-	if c != nil || f.cause.Source != operatorSource {
-		return c.dismisses()
+	v := t.verdicts[verdictKey{node: f.NodeKey}]
+	if v != nil || f.cause.Source != operatorSource {
+		return v.dismisses()
 	}
 	// A declared failure outlasts its range only if something has joined it that would have opened one anyway.
 	n := t.nodes[f.NodeKey]
@@ -362,10 +362,10 @@ func (t *Tracker) isOverruled(f *Failure) bool {
 	return n == nil || n.host == nil || !slices.ContainsFunc(n.faults, standsAlone)
 }
 
-// applyCorrection detaches a node from the failures that are overruled. What an operator has dismissed does not become
-// a failure after the correction's range either, unless a GPU is still disabled.
-func (t *Tracker) applyCorrection(n *node) {
-	isDismissed := t.correctionOf(n).dismisses()
+// applyVerdict detaches a node from the failures that are overruled. What an operator has dismissed does not become
+// a failure after the verdict's range either, unless a GPU is still disabled.
+func (t *Tracker) applyVerdict(n *node) {
+	isDismissed := t.verdictOf(n).dismisses()
 	for _, o := range []*outage{&n.outage, &n.withdrawal} {
 		if t.isOverruled(o.failure) {
 			o.failure = nil

@@ -99,12 +99,12 @@ func Run(gpus []*allocation.GPU, tasks *activity.Tracker, failures *failure.Trac
 	usage := newUsageRecorder(gpus, out)
 	for _, d := range gpus {
 		out.Begin(d.Location())
-		v := failures.VerdictOn(d)
+		impact := failures.ImpactOn(d)
 		l.entries = l.entries[:0]
 		if d.Reporting(out.Time) {
-			l.addReporting(d, v)
+			l.addReporting(d, impact)
 		} else {
-			l.addMissing(d, v)
+			l.addMissing(d, impact)
 		}
 		l.bookAll(d)
 		l.recordBusyClock(d)
@@ -114,26 +114,26 @@ func Run(gpus []*allocation.GPU, tasks *activity.Tracker, failures *failure.Trac
 }
 
 // addReporting makes the entries of a GPU that reports.
-func (l *ledger) addReporting(d *allocation.GPU, v failure.Verdict) {
+func (l *ledger) addReporting(d *allocation.GPU, impact failure.Impact) {
 	isSized := len(d.Usages) > 0 || len(d.Holders) == 0 // Otherwise, the sizes of its partitions are unknown.
 	utilization := d.Utilization
 	if !isSized {
 		utilization = math.NaN()
 	}
-	l.entries = divide(l.entries, d, v.Disabled, utilization)
+	l.entries = divide(l.entries, d, impact.Disabled, utilization)
 	for i := range l.entries {
 		e := &l.entries[i]
 		switch {
 		case e.state == Unhealthy:
-			e.failure = v.DownFor
-		case e.state == Unknown && e.owner != nil && v.Dismissed && d.IsDisabled():
+			e.failure = impact.DownFor
+		case e.state == Unknown && e.owner != nil && impact.Dismissed && d.IsDisabled():
 			e.state = Busy // Its readings are frozen, but an operator says that only the exporter is at fault.
 		case e.share > 0 && (e.state == Busy || e.state == Idle):
 			l.markStopped(d, e)
 		}
 	}
 	if isSized && (d.Host.IsOutOfService() || d.Withdrawn) {
-		l.markUnavailable(d, v)
+		l.markUnavailable(d, impact)
 	}
 }
 
@@ -210,10 +210,10 @@ func divide(entries []entry, d *allocation.GPU, disabled bool, utilization float
 
 // addMissing makes the entries of a GPU that does not report. Its owners go on paying as before, unless it is down or
 // their job is blocked.
-func (l *ledger) addMissing(d *allocation.GPU, v failure.Verdict) {
+func (l *ledger) addMissing(d *allocation.GPU, impact failure.Impact) {
 	rest := 1.0
 	for _, held := range d.Leases {
-		if v.Disabled || d.Host.Down || !held.Pays() || l.failures.IsBlocked(d.JobOf(held.Owner)) {
+		if impact.Disabled || d.Host.Down || !held.Pays() || l.failures.IsBlocked(d.JobOf(held.Owner)) {
 			continue
 		}
 		e := entry{state: Busy, owner: held.Owner, share: held.Share}
@@ -223,21 +223,21 @@ func (l *ledger) addMissing(d *allocation.GPU, v failure.Verdict) {
 		l.entries = append(l.entries, e)
 		rest -= e.share
 	}
-	l.entries = append(l.entries, entry{state: Unknown, share: rest, failure: v.DownFor})
+	l.entries = append(l.entries, entry{state: Unknown, share: rest, failure: impact.DownFor})
 	if d.Host.Closed {
-		l.markUnavailable(d, v)
+		l.markUnavailable(d, impact)
 	}
 }
 
 // markUnavailable changes the unheld entries of a GPU that the scheduler does not offer.
-func (l *ledger) markUnavailable(d *allocation.GPU, v failure.Verdict) {
+func (l *ledger) markUnavailable(d *allocation.GPU, impact failure.Impact) {
 	for i := range l.entries {
 		e := &l.entries[i]
 		if e.owner != nil || (e.state != Free && e.state != Unknown) {
 			continue
 		}
 		e.state = Unavailable
-		e.failure = cmp.Or(v.ClosedFor, v.DownFor)
+		e.failure = cmp.Or(impact.ClosedFor, impact.DownFor)
 		if e.failure != "" {
 			e.failedNode = d.Node
 		}
