@@ -32,6 +32,9 @@ const (
 	MetricDowntime = "varve:ledger_failure_down_seconds"
 	// MetricFailedParts is 1 at the step at which a GPU is disabled, or a failure opens without that.
 	MetricFailedParts = "varve:ledger_gpu_failures"
+	// MetricWorkloads is 1 at the step at which a failure opens, for each workload that held a GPU of its node at its
+	// start. It has the labels "cluster" and "failure", and those of the workload in the ledger.
+	MetricWorkloads = "varve:ledger_failure_workloads"
 	// MetricOutages is like MetricRecords for the periods in which a node is out of service. The label "step" has the
 	// length of a step in milliseconds.
 	MetricOutages = "varve:ledger_outage_end_timestamp_seconds"
