@@ -131,9 +131,10 @@ soak: ## Run a cluster on MinIO with Prometheus and Alertmanager for DURATION (2
 	VARVE_SOAK='$(DURATION)' VARVE_SOAK_BINARY='$(abspath $(BINARY))' VARVE_TOOLS_REQUIRED=1 \
 	  ./scripts/with-stores.sh $(GOTEST) -count=1 -timeout 0 -v -run TestSoak ./e2e
 
-# By default, it tests the packages that decide what is kept, returned or allowed.
+# By default, it tests the packages that decide what is kept, returned, allowed or billed.
 .PHONY: mutants
-mutants: PACKAGES ?= blocks/catalog blocks/dedup blocks/replicas blocks/retention cluster/state querier/quorum pkg/auth
+mutants: PACKAGES ?= blocks/catalog blocks/dedup blocks/replicas blocks/retention cluster/state querier/quorum pkg/auth \
+	gpu/allocation gpu/failure gpu/run
 mutants: $(GREMLINS) ## Test 30 random mutants of each of PACKAGES (needs Python). Set VARVE_SEED to reproduce a run.
 	env -u VARVE_SEED GO='$(GO)' ./scripts/mutants.py --gremlins $(GREMLINS) --seed $(SEED) $(MUTANTFLAGS) $(PACKAGES)
 

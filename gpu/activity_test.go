@@ -1,4 +1,4 @@
-package gpu
+package gpu_test
 
 import (
 	"fmt"
@@ -15,6 +15,7 @@ import (
 
 	"github.com/varvedb/varve/benchmarks/realdata"
 	"github.com/varvedb/varve/gpu/allocation"
+	"github.com/varvedb/varve/gpu/gputest"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/rules"
 )
@@ -23,18 +24,18 @@ func TestPodsOfOneWorkload(t *testing.T) {
 	t.Parallel()
 	db := memDB{}
 	for i, pod := range []string{"set-workers-0-0-x2x4z", "set-workers-1-0-b5b7k", "big-master-0", "big-worker-1024"} {
-		db.busyGPU(1, i, fmt.Sprintf(`namespace="ml", pod=%q`, pod), 2)
+		addBusyGPU(db, 1, i, fmt.Sprintf(`namespace="ml", pod=%q`, pod), 2)
 		ls := fmt.Sprintf(`namespace="monitoring", pod="ksm", exported_namespace="ml", exported_pod=%q`, pod)
 		if i < 2 {
-			db.constant(fmt.Sprintf(`kube_pod_owner{%s, owner_kind="Job", owner_name="set-workers-%d"}`, ls, i), 0, 2, 1)
-			db.constant("kube_pod_labels{"+ls+`, label_jobset_sigs_k8s_io_jobset_name="set"}`, 0, 2, 1)
+			db.Constant(fmt.Sprintf(`kube_pod_owner{%s, owner_kind="Job", owner_name="set-workers-%d"}`, ls, i), 0, 2, 1)
+			db.Constant("kube_pod_labels{"+ls+`, label_jobset_sigs_k8s_io_jobset_name="set"}`, 0, 2, 1)
 		} else {
-			db.constant("kube_pod_labels{"+ls+`, label_varve_ignore_stalls="true"}`, 0, 2, 1)
+			db.Constant("kube_pod_labels{"+ls+`, label_varve_ignore_stalls="true"}`, 0, 2, 1)
 		}
 	}
-	o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(2))
-	assert.Equal(t, map[string]float64{"set": 2, "big": 2}, o.by(minute(2), allocation.MetricShare, "workload"))
-	assert.Equal(t, map[string]float64{"big": 1}, o.by(minute(2), "varve:workload_ignores_stalls", "workload"))
+	o := gputest.Replay(t, defaultSpec(t, time.Minute), db, minute(0), minute(2))
+	assert.Equal(t, map[string]float64{"set": 2, "big": 2}, o.By(minute(2), allocation.MetricShare, "workload"))
+	assert.Equal(t, map[string]float64{"big": 1}, o.By(minute(2), "varve:workload_ignores_stalls", "workload"))
 }
 
 // dcgm-exporter collects every 30 s, whenever it is scraped, so the energy counter seems to grow unevenly.
@@ -48,11 +49,11 @@ func TestSpinningWithHeldReadings(t *testing.T) {
 			"TOTAL_ENERGY_CONSUMPTION": 110e3 * collected,
 		} {
 			ls := labels.FromStrings("__name__", "DCGM_FI_DEV_"+name, "UUID", "GPU-a", "hpc_job", "a")
-			db.insert(promql.Series{Metric: ls, Floats: []promql.FPoint{{T: minute(0) + at*1000, F: v}}})
+			db.Insert(promql.Series{Metric: ls, Floats: []promql.FPoint{{T: minute(0) + at*1000, F: v}}})
 		}
 	}
-	o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(40))
-	assert.Equal(t, "10-40", o.spans(ledger.GPUSeconds+`{state="stalled"}`))
+	o := gputest.Replay(t, defaultSpec(t, time.Minute), db, minute(0), minute(40))
+	assert.Equal(t, "10-40", o.Spans(ledger.GPUSeconds+`{state="stalled"}`))
 }
 
 // Nodes 039a and 6a5e started work together. The GPUs of the first spun once the second had fallen off the bus.
@@ -66,9 +67,9 @@ func TestRealHang(t *testing.T) {
 	const step = 10 * time.Minute
 	episodes := func(data []realdata.Series) (list []string) {
 		from, to, _ := realdata.Bounds(data)
-		o := replayModel(t, defaultSpec(t, step), realDB(data), from, to)
+		o := gputest.Replay(t, defaultSpec(t, step), realDB(data), from, to)
 		expr := fmt.Sprintf(`count by (node, state, failed_node) (%s{state=~"stalled|blocked"})`, ledger.GPUSeconds)
-		m, err := o.recorded.query(t.Context(), rules.Query{Expr: expr, Steps: rules.StepsIn(from, to, step)})
+		m, err := o.Recorded.Query(t.Context(), rules.Query{Expr: expr, Steps: rules.StepsIn(from, to, step)})
 		require.NoError(t, err)
 		for _, s := range m {
 			for _, p := range s.Floats {

@@ -1,11 +1,10 @@
-package gpu
+package gpu_test
 
 import (
 	"cmp"
 	"encoding/csv"
 	"fmt"
 	"maps"
-	"os"
 	"slices"
 	"strings"
 	"testing"
@@ -16,58 +15,13 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/benchmarks/realdata"
+	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/gpu/allocation"
+	"github.com/varvedb/varve/gpu/gputest"
 	"github.com/varvedb/varve/gpu/inventory"
-	"github.com/varvedb/varve/gpu/source"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/simulator/fleet"
 )
-
-func TestAlertsAreDocumented(t *testing.T) {
-	runbook, err := os.ReadFile("../docs/guides/gpu-alerts.md")
-	require.NoError(t, err)
-	// names has all alerts. The value is true for one that is in none of the tables that tell the doctor which fields an
-	// alert cannot fire without.
-	names := map[string]bool{}
-	for _, r := range defaultSpec(t, time.Minute).Group.Rules {
-		if !r.Alerting {
-			continue
-		}
-		names[r.Name] = true
-		assert.Regexp(t, `^(critical|warning|info|{{[^}]*}})+$`, r.Labels.Get("severity"), r.Name)
-		assert.NotEmpty(t, r.Annotations.Get("summary"), r.Name)
-		assert.NotEmpty(t, r.Annotations.Get("action"), r.Name)
-		assert.Equal(t, "{{ $externalURL }}/runbook#"+strings.ToLower(r.Name), r.Annotations.Get("runbook_url"))
-		_, rest, _ := strings.Cut(string(runbook), "\n### "+r.Name+"\n\n")
-		entry, _, _ := strings.Cut(rest, "\n\n#")
-		assert.Contains(t, entry, "\n\n", "%s needs a runbook entry with a meaning and an action, for the UI", r.Name)
-		for _, input := range r.Inputs {
-			assert.Contains(t, input.String(), `__name__="varve:`, r.Name)
-		}
-	}
-	assert.Len(t, names, strings.Count(string(runbook), "\n### "))
-
-	// Each GPU alert must be in one of the tables, or among those below that need no particular field.
-	for _, need := range alertNeeds {
-		assert.Subset(t, slices.Collect(maps.Keys(names)), strings.Fields(need.alerts))
-		fields := slices.Collect(maps.Keys(source.Traits))
-		assert.Subset(t, append(fields, needRack, needWorkload, needWhole, inMIGMode), need.oneOf)
-		for name := range strings.FieldsSeq(need.alerts) {
-			names[name] = false
-		}
-	}
-	for _, need := range slices.Concat(fleetNeeds, optionalNeeds) {
-		assert.Contains(t, source.Traits, need.field)
-		for name := range strings.FieldsSeq(need.alerts) {
-			assert.Contains(t, names, name)
-			names[name] = false
-		}
-	}
-	maps.DeleteFunc(names, func(_ string, needsNothing bool) bool { return !needsNothing })
-	assert.Equal(t, []string{
-		"GPUClusterSilent", "GPUInputsLost", "GPUMissing", "GPUNodeIncomplete", "GPUNodeSilent", "GPUSourceFailing",
-	}, slices.Sorted(maps.Keys(names)))
-}
 
 // Each failure lasts from minute 30 to the end. The test logs the delay of the first alert.
 func TestInjectedFailures(t *testing.T) {
@@ -166,7 +120,7 @@ func TestInjectedFailures(t *testing.T) {
 		t.Run(strings.TrimSpace(fmt.Sprintln(c.kind, c.target, c.xid, c.convention, c.profile)), func(t *testing.T) {
 			t.Parallel()
 			cfg := quietFleet(cmp.Or(c.convention, fleet.Operator), 3, 4)
-			start := origin.Add(30 * time.Minute)
+			start := gputest.Origin.Add(30 * time.Minute)
 			cfg.Profile = cmp.Or(c.profile, fleet.Default25)
 			cfg.MIG = 0
 			cfg.TimeSlicing = 0
@@ -178,14 +132,15 @@ func TestInjectedFailures(t *testing.T) {
 				end = minute(120)
 			}
 			_, db := scrapeFleet(t, cfg, end)
-			o := replayModel(t, spec, db, minute(0), end)
-			assert.Equal(t, c.want, strings.NewReplacer("GPU", "", "=1", "").Replace(o.alerts()))
-			for _, f := range o.firings {
+			o := gputest.Replay(t, spec, db, minute(0), end)
+			assert.Equal(t, c.want, strings.NewReplacer("GPU", "", "=1", "").Replace(o.Alerts()))
+			for _, f := range o.Firings {
 				t.Logf("%s after %s", f.Labels.Get("alertname"), f.Start.Sub(start))
 				assert.False(t, f.Start.Before(start))
 				allowed := []string{"alertname", "severity", "cluster", "rack", "node", "gpu", "uuid", "xid"}
 				if f.Labels.Has("workload") {
-					allowed = slices.Concat(allowed, []string{"workload", "user", "model", "failed_node"}, DefaultConfig().TeamLabels)
+					allowed = slices.Concat(allowed, []string{"workload", "user", "model", "failed_node"},
+						gpu.DefaultConfig().TeamLabels)
 				}
 				assert.Subset(t, allowed, slices.Collect(maps.Keys(f.Labels.Map())))
 				if c.target == one && !f.Labels.Has("failed_node") {
@@ -202,7 +157,7 @@ func TestInjectedFailures(t *testing.T) {
 // names a workload (here, anything with "secret") must therefore carry all labels that identify its team.
 func TestWhatNamesAWorkloadKeepsTheLabelsOfItsTeam(t *testing.T) {
 	t.Parallel()
-	cfg := DefaultConfig()
+	cfg := gpu.DefaultConfig()
 	db := memDB{}
 	cfg.TeamLabels = []string{"cost_center", "account"}
 	for _, job := range []struct {
@@ -212,19 +167,19 @@ func TestWhatNamesAWorkloadKeepsTheLabelsOfItsTeam(t *testing.T) {
 		for i := range 4 {
 			ls := fmt.Sprintf(`UUID="%d-%s", gpu="%[1]d", Hostname="n%[3]v", pod="secret-%[2]s", namespace="secret", `+
 				`cost_center="secret", account="secret"`, i, job.name, job.utilization)
-			db.constant("DCGM_FI_DEV_GPU_TEMP{"+ls+"}", 0, 70, 40)
-			db.constant("DCGM_FI_DEV_GPU_UTIL{"+ls+"}", 0, 70, job.utilization)
+			db.Constant("DCGM_FI_DEV_GPU_TEMP{"+ls+"}", 0, 70, 40)
+			db.Constant("DCGM_FI_DEV_GPU_UTIL{"+ls+"}", 0, 70, job.utilization)
 			// GPU 0 has half the clock and a third of the power of its peers, which makes it the busy job's straggler.
-			db.constant("DCGM_FI_DEV_SM_CLOCK{"+ls+"}", 0, 70, float64(990+990*min(i, 1)))
-			db.scrape("DCGM_FI_DEV_POWER_USAGE{"+ls+"}", 0, 70, 1, func(m int) float64 {
+			db.Constant("DCGM_FI_DEV_SM_CLOCK{"+ls+"}", 0, 70, float64(990+990*min(i, 1)))
+			db.Scrape("DCGM_FI_DEV_POWER_USAGE{"+ls+"}", 0, 70, 1, func(m int) float64 {
 				return float64(200 + 400*min(i, 1) + m%2)
 			})
 		}
 	}
-	o := replayModel(t, modelSpec(t, cfg, ""), db, minute(0), minute(70))
-	require.Equal(t, "GPUAllocatedButIdle:info=1 GPUStraggler:warning=1", o.alerts())
-	all := o.recorded.matrix()
-	for _, f := range o.firings {
+	o := gputest.Replay(t, modelSpec(t, cfg, ""), db, minute(0), minute(70))
+	require.Equal(t, "GPUAllocatedButIdle:info=1 GPUStraggler:warning=1", o.Alerts())
+	all := o.Recorded.Matrix()
+	for _, f := range o.Firings {
 		all = append(all, promql.Series{Metric: f.Labels})
 	}
 	for _, s := range all {
@@ -241,17 +196,17 @@ func TestRackFailureIsOnePage(t *testing.T) {
 	t.Parallel()
 	for _, interval := range []time.Duration{15 * time.Second, time.Minute, 5 * time.Minute} {
 		c := quietFleet(fleet.Operator, 18, 8)
-		start := origin.Add(30 * time.Minute)
+		start := gputest.Origin.Add(30 * time.Minute)
 		c.NodesPerRack = 9
 		c.Metrics = thermalMetrics
 		c.ScrapeInterval = interval
 		c.Inject = []fleet.Injection{{Kind: "coolant_loss", Target: "r0002", Start: start, Duration: 30 * time.Minute}}
 		_, db := scrapeFleet(t, c, minute(90))
-		o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(90))
-		require.Equal(t, "GPURackCoolingFailure:critical=1", o.alerts(), interval)
-		assert.Equal(t, 72.0, o.by(minute(50), "varve:node_hot_gpus")[""]) // The rack has 9 nodes of 8 GPUs.
-		assert.False(t, o.firings[0].Ongoing)
-		t.Logf("scrapes every %s: paged after %s", interval, o.firings[0].Start.Sub(start))
+		o := gputest.Replay(t, defaultSpec(t, time.Minute), db, minute(0), minute(90))
+		require.Equal(t, "GPURackCoolingFailure:critical=1", o.Alerts(), interval)
+		assert.Equal(t, 72.0, o.By(minute(50), "varve:node_hot_gpus")[""]) // The rack has 9 nodes of 8 GPUs.
+		assert.False(t, o.Firings[0].Ongoing)
+		t.Logf("scrapes every %s: paged after %s", interval, o.Firings[0].Start.Sub(start))
 	}
 }
 
@@ -279,9 +234,9 @@ func TestHealthyFleetIsSilent(t *testing.T) {
 			cfg.TimeSlicing = 0.5
 			cfg.PowerCaps = true
 			_, db := scrapeFleet(t, cfg, end)
-			o := replayModel(t, defaultSpec(t, c.interval), db, minute(0), end)
-			assert.Empty(t, o.firings)
-			workloads := o.by(end, "last_over_time("+allocation.MetricShare+"[8d])", "workload")
+			o := gputest.Replay(t, defaultSpec(t, c.interval), db, minute(0), end)
+			assert.Empty(t, o.Firings)
+			workloads := o.By(end, "last_over_time("+allocation.MetricShare+"[8d])", "workload")
 			t.Logf("%d workloads in %d hours", len(workloads), c.hours)
 			assert.True(t, len(workloads) > 10 || c.convention == fleet.NvidiaSMI)
 		})
@@ -295,29 +250,29 @@ func TestMemoryOfAClusterOverheats(t *testing.T) {
 	}
 	t.Parallel()
 	c := quietFleet(fleet.Operator, 150, 8)
-	start := origin.Add(5 * time.Minute)
+	start := gputest.Origin.Add(5 * time.Minute)
 	c.NodesPerRack = 9
 	c.Metrics = thermalMetrics
 	c.MIG = 0
 	c.TimeSlicing = 0
 	c.Inject = []fleet.Injection{{Kind: "memory_hot", Target: "all", Start: start}}
 	_, db := scrapeFleet(t, c, minute(125))
-	o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(125))
-	require.Len(t, o.at(minute(125), "varve:gpu_memory_temperature_celsius > 95"), 1200)
+	o := gputest.Replay(t, defaultSpec(t, time.Minute), db, minute(0), minute(125))
+	require.Len(t, o.At(minute(125), "varve:gpu_memory_temperature_celsius > 95"), 1200)
 
 	reached := func(expr string) time.Time {
 		var first int
-		_, err := fmt.Sscanf(o.spans(expr), "%d", &first)
+		_, err := fmt.Sscanf(o.Spans(expr), "%d", &first)
 		require.NoError(t, err)
 		return time.UnixMilli(minute(first))
 	}
 	first := reached("varve:gpu_memory_temperature_celsius >= 95")
 	half := reached("count(varve:gpu_memory_temperature_celsius >= 95) >= 600")
-	pages := slices.DeleteFunc(slices.Clone(o.firings),
+	pages := slices.DeleteFunc(slices.Clone(o.Firings),
 		func(f rules.Firing) bool { return f.Labels.Get("severity") != "critical" })
 	require.NotEmpty(t, pages)
 	t.Logf("first page after %s, %s before the first GPU and %s before half of them reach 95 °C: %s",
-		pages[0].Start.Sub(start), first.Sub(pages[0].Start), half.Sub(pages[0].Start), o.alerts())
+		pages[0].Start.Sub(start), first.Sub(pages[0].Start), half.Sub(pages[0].Start), o.Alerts())
 	// These bounds are goals, not derived from the rules: ten minutes of notice, and pages that scale with the racks
 	// instead of the GPUs.
 	assert.GreaterOrEqual(t, first.Sub(pages[0].Start), 10*time.Minute)
@@ -335,30 +290,30 @@ func TestRealIncidents(t *testing.T) {
 	require.NoError(t, err)
 	from, to, _ := realdata.Bounds(data)
 	const step = 10 * time.Minute
-	o := replayModel(t, defaultSpec(t, step), realDB(data), from, to)
+	o := gputest.Replay(t, defaultSpec(t, step), realDB(data), from, to)
 
-	others := outcome{firings: slices.Clone(o.firings)}
+	others := gputest.Outcome{Firings: slices.Clone(o.Firings)}
 	for _, incident := range incidents[1:] {
 		start, _ := time.Parse(time.RFC3339, incident[0])
 		end, _ := time.Parse(time.RFC3339, incident[1])
 		during := func(f rules.Firing) bool {
 			return f.Labels.Get("node") == incident[2] && !f.Start.Before(start) && f.Start.Before(end)
 		}
-		assert.True(t, slices.ContainsFunc(o.firings, func(f rules.Firing) bool {
+		assert.True(t, slices.ContainsFunc(o.Firings, func(f rules.Firing) bool {
 			return during(f) && f.Start.Equal(start) && f.Labels.Get("alertname") == "GPULost"
 		}), incident)
-		others.firings = slices.DeleteFunc(others.firings, during)
+		others.Firings = slices.DeleteFunc(others.Firings, during)
 	}
-	t.Logf("all alerts: %s", o.alerts())
+	t.Logf("all alerts: %s", o.Alerts())
 	// These counts were recorded from a run, not derived. The temperatures are real, and nodes go silent wherever a
 	// window of the data ends.
 	assert.Equal(t, "GPUClusterSilent:warning=3 GPUMemoryTemperatureCritical:critical=2 "+
 		"GPUMemoryTemperatureHigh:warning=3 GPUNodeSilent:warning=9 GPUNodeTemperatureCritical:critical=2 "+
 		"GPUNodeTemperatureHigh:warning=7 GPUTemperatureCritical:critical=2 GPUTemperatureHigh:warning=7 "+
-		"GPUThermalThrottling:warning=6", others.alerts())
+		"GPUThermalThrottling:warning=6", others.Alerts())
 
 	hours := func(expr string) float64 {
-		m, err := o.recorded.query(t.Context(), rules.Query{Expr: expr, Steps: rules.StepsIn(from, to, step)})
+		m, err := o.Recorded.Query(t.Context(), rules.Query{Expr: expr, Steps: rules.StepsIn(from, to, step)})
 		require.NoError(t, err)
 		return float64(m.TotalSamples()) * step.Hours()
 	}

@@ -1,4 +1,4 @@
-package gpu
+package gpu_test
 
 import (
 	"context"
@@ -12,6 +12,8 @@ import (
 	"github.com/prometheus/prometheus/promql"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/gputest"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/simulator/fleet"
 )
@@ -21,7 +23,7 @@ import (
 func TestConcurrentReadsGiveTheSameResults(t *testing.T) {
 	t.Parallel()
 	_, db := scrapeFleet(t, quietFleet(fleet.Operator, 2, 4), minute(6))
-	db.constant(`node_infiniband_state_id{instance="n:9100", device="mlx5_0"}`, 0, 6, 4)
+	db.Constant(`node_infiniband_state_id{instance="n:9100", device="mlx5_0"}`, 0, 6, 4)
 	spec := defaultSpec(t, time.Minute)
 	values := func(m promql.Matrix) map[string][]promql.FPoint {
 		byLabels := map[string][]promql.FPoint{}
@@ -30,7 +32,7 @@ func TestConcurrentReadsGiveTheSameResults(t *testing.T) {
 		}
 		return byLabels
 	}
-	want := values(recordMinutes(t, NewRecorder(spec, Options{}), db.query, 0, 6))
+	want := values(gputest.Record(t, gpu.NewRecorder(spec, gpu.Options{}), db.Query, 0, 6))
 	require.NotEmpty(t, want)
 
 	synctest.Test(t, func(t *testing.T) {
@@ -46,7 +48,7 @@ func TestConcurrentReadsGiveTheSameResults(t *testing.T) {
 		query := func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
 			isAlone := count(1) == 1
 			defer count(-1)
-			m, err := db.query(ctx, q)
+			m, err := db.Query(ctx, q)
 			if q.Sink == nil || err != nil {
 				return m, err
 			}
@@ -68,7 +70,7 @@ func TestConcurrentReadsGiveTheSameResults(t *testing.T) {
 			}
 			return nil, nil
 		}
-		require.Equal(t, want, values(recordMinutes(t, NewRecorder(spec, Options{Concurrency: 4}), query, 0, 6)))
+		require.Equal(t, want, values(gputest.Record(t, gpu.NewRecorder(spec, gpu.Options{Concurrency: 4}), query, 0, 6)))
 		require.Equal(t, 4, peak)
 	})
 }

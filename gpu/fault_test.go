@@ -1,4 +1,4 @@
-package gpu
+package gpu_test
 
 import (
 	"fmt"
@@ -10,35 +10,37 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/gpu/failure"
+	"github.com/varvedb/varve/gpu/gputest"
 )
 
-func (db memDB) drain(node, reason string, from, to int) {
-	db.constant(fmt.Sprintf(`slurm_node_drain_reason_info{node=%q, reason=%q}`, node, reason), from, to, 1)
+func addDrain(db memDB, node, reason string, from, to int) {
+	db.Constant(fmt.Sprintf(`slurm_node_drain_reason_info{node=%q, reason=%q}`, node, reason), from, to, 1)
 }
 
 func TestGPUsDoNotExpireDuringRepair(t *testing.T) {
 	t.Parallel()
-	cfg := DefaultConfig()
+	cfg := gpu.DefaultConfig()
 	cfg.Expiry = 20 * time.Minute
 	db := memDB{}
-	db.run("n1", 0, 1, "", phases{0: resting, 12: absent})
-	db.run("n2", 0, 1, "", phases{0: resting, 12: absent})
-	db.drain("n1", "board is dead", 10, 90)
-	db.drain("n2", "decommissioned", 10, 90)
-	o := replayModel(t, modelSpec(t, cfg), db, minute(0), minute(lastMinute))
+	db.Add(t, "gpus n1 0 - 0:resting 12:absent")
+	db.Add(t, "gpus n2 0 - 0:resting 12:absent")
+	addDrain(db, "n1", "board is dead", 10, 90)
+	addDrain(db, "n2", "decommissioned", 10, 90)
+	o := gputest.Replay(t, modelSpec(t, cfg), db, minute(0), minute(gputest.LastMinute))
 	// Both GPUs are gone from minute 12. That of n2 expires 20 minutes later, but that of n1 is under repair.
 	assert.Equal(t, []string{"outage n1 10-90 failure: board is dead", "outage n2 10-31 maintenance: decommissioned"},
-		o.outages())
+		o.Outages())
 }
 
 func TestThresholdsFollowTheAlerts(t *testing.T) {
 	spec := defaultSpec(t, time.Minute)
-	alerts, err := fs.ReadFile(Files(), "rules/alerts.yml")
+	alerts, err := fs.ReadFile(gpu.Files(), "rules/alerts.yml")
 	require.NoError(t, err)
-	signals, err := fs.ReadFile(Files(), "rules/signals.yml")
+	signals, err := fs.ReadFile(gpu.Files(), "rules/signals.yml")
 	require.NoError(t, err)
-	thresholds := newPipeline(spec).step.Thresholds
+	thresholds := spec.Thresholds()
 	require.NotEmpty(t, thresholds)
 	for metric, reads := range thresholds {
 		for _, r := range reads {
@@ -76,19 +78,19 @@ func TestKindsOfReasons(t *testing.T) {
 	db := memDB{}
 	for i, c := range cases {
 		node := fmt.Sprint("n", i)
-		db.run(node, 0, 1, "", phases{0: resting})
-		db.constant(fmt.Sprintf("kube_node_info{node=%q}", node), 0, 3, 1)
-		db.constant(fmt.Sprintf("kube_node_spec_unschedulable{node=%q}", node), 2, 3, 1)
+		db.Add(t, "gpus "+node+" 0 - 0:resting")
+		db.Constant(fmt.Sprintf("kube_node_info{node=%q}", node), 0, 3, 1)
+		db.Constant(fmt.Sprintf("kube_node_spec_unschedulable{node=%q}", node), 2, 3, 1)
 		if c.status == "" {
-			db.drain(node, c.reason, 2, 3)
+			addDrain(db, node, c.reason, 2, 3)
 		} else {
 			const condition = "kube_node_status_condition{node=%q, condition=%q, status=%q}"
-			db.constant(fmt.Sprintf(condition, node, c.reason, c.status), 2, 3, 1)
+			db.Constant(fmt.Sprintf(condition, node, c.reason, c.status), 2, 3, 1)
 		}
 	}
-	o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(3))
+	o := gputest.Replay(t, defaultSpec(t, time.Minute), db, minute(0), minute(3))
 	for i, c := range cases {
-		kinds := o.by(minute(3), fmt.Sprintf(`group by (kind) (%s{node="n%d"})`, failure.MetricOutages, i), "kind")
+		kinds := o.By(minute(3), fmt.Sprintf(`group by (kind) (%s{node="n%d"})`, failure.MetricOutages, i), "kind")
 		assert.Equal(t, map[string]float64{c.want: 1}, kinds, c.reason)
 	}
 }

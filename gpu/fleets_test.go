@@ -1,4 +1,4 @@
-package gpu
+package gpu_test
 
 import (
 	"context"
@@ -13,7 +13,9 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/gpu/allocation"
+	"github.com/varvedb/varve/gpu/gputest"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
@@ -383,21 +385,21 @@ var fleetCases = []struct {
 	},
 }
 
-// page adds a page's series from one minute to another.
-func (db memDB) page(page string, from, to int) {
+// addPage adds a page's series from one minute to another.
+func addPage(db memDB, page string, from, to int) {
 	for line := range strings.Lines(expand.Replace(strings.TrimSpace(page))) {
 		series, text, _ := strings.Cut(line, "} ")
 		v, err := strconv.ParseFloat(strings.TrimSpace(text), 64)
 		if err != nil {
 			panic(err)
 		}
-		db.constant(series+"}", from, to, v)
+		db.Constant(series+"}", from, to, v)
 	}
 }
 
 // ledgerUntil returns the seconds of the ten minutes up to the given one, by state, team and workload.
-func (o outcome) ledgerUntil(last int) map[string]float64 {
-	return o.by(minute(last), "sum_over_time("+ledger.GPUSeconds+"[10m])", "state", "team", "workload")
+func ledgerUntil(o gputest.Outcome, last int) map[string]float64 {
+	return o.By(minute(last), "sum_over_time("+ledger.GPUSeconds+"[10m])", "state", "team", "workload")
 }
 
 func TestReportedFleets(t *testing.T) {
@@ -406,11 +408,11 @@ func TestReportedFleets(t *testing.T) {
 	for _, c := range fleetCases {
 		t.Run(c.name, func(t *testing.T) {
 			db := memDB{}
-			db.page(c.page, 0, 9)
-			o := replayModel(t, spec, db, minute(0), minute(9))
-			assert.Equal(t, c.ledger, o.ledgerUntil(9))
+			addPage(db, c.page, 0, 9)
+			o := gputest.Replay(t, spec, db, minute(0), minute(9))
+			assert.Equal(t, c.ledger, ledgerUntil(o, 9))
 			for _, expr := range c.holds {
-				assert.NotEmpty(t, o.at(minute(9), expr), expr)
+				assert.NotEmpty(t, o.At(minute(9), expr), expr)
 			}
 		})
 	}
@@ -429,8 +431,8 @@ var fleetStories = []struct {
 		name: "Slurm's pods between jobs",
 		setup: func(db memDB) {
 			const worker = `DCGM_FI_DEV_GPU_UTIL{OP,UUID="GPU-01",exported_namespace="slurm",exported_pod="worker-0"`
-			db.page(worker+`,hpc_job="4711"} 90`, 0, 9)
-			db.page(worker+"} 0", 10, 60)
+			addPage(db, worker+`,hpc_job="4711"} 90`, 0, 9)
+			addPage(db, worker+"} 0", 10, 60)
 		},
 		ledger: map[string]float64{"free//": 600},
 		spans:  map[string]string{"varve:gpu_allocated == 0": "10-60"},
@@ -440,11 +442,11 @@ var fleetStories = []struct {
 		setup: func(db memDB) {
 			const gpu = `{UUID="GPU-01",Hostname="n1",k8s_cluster_name="c1"}`
 			for _, boot := range []struct{ from, to int }{{0, 44}, {50, 60}} {
-				db.constant("DCGM_FI_DEV_GPU_UTIL"+gpu, boot.from, boot.to, 90)
-				db.scrape("DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION_total"+gpu, boot.from, boot.to, 1,
+				db.Constant("DCGM_FI_DEV_GPU_UTIL"+gpu, boot.from, boot.to, 90)
+				db.Scrape("DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION_total"+gpu, boot.from, boot.to, 1,
 					func(m int) float64 { return 6e6 * float64(m-boot.from) })
 			}
-			db.constant("DCGM_FI_DEV_XID_ERRORS"+gpu, 30, 44, 119)
+			db.Constant("DCGM_FI_DEV_XID_ERRORS"+gpu, 30, 44, 119)
 		},
 		ledger: map[string]float64{"busy//": 600},
 		alerts: "GPUNeedsReset:critical=1",
@@ -453,8 +455,8 @@ var fleetStories = []struct {
 	{
 		name: "nodes of two clusters have the same name",
 		setup: func(db memDB) {
-			db.page(`DCGM_FI_DEV_GPU_UTIL{UUID="GPU-01",Hostname="n1",pci_bus_id="18",k8s_cluster_name="c0"} 0`, 0, 60)
-			db.page(`DCGM_FI_DEV_GPU_UTIL{UUID="GPU-02",Hostname="n1",pci_bus_id="18",k8s_cluster_name="c1"} 0`, 0, 29)
+			addPage(db, `DCGM_FI_DEV_GPU_UTIL{UUID="GPU-01",Hostname="n1",pci_bus_id="18",k8s_cluster_name="c0"} 0`, 0, 60)
+			addPage(db, `DCGM_FI_DEV_GPU_UTIL{UUID="GPU-02",Hostname="n1",pci_bus_id="18",k8s_cluster_name="c1"} 0`, 0, 29)
 		},
 		ledger: map[string]float64{"free//": 600, "unknown//": 600},
 		alerts: "GPUNodeSilent:warning=1",
@@ -463,9 +465,9 @@ var fleetStories = []struct {
 	{
 		name: "a node is scaled down, and only the exporter names the cluster",
 		setup: func(db memDB) {
-			db.page(`amd_gpu_gfx_activity{serial_number="1",hostname="n1",cluster_name="amd"} 0`, 0, 19)
-			db.page(`kube_node_info{node="n1"} 1`, 0, 21)
-			db.page(`amd_gpu_gfx_activity{serial_number="2",hostname="n2",cluster_name="amd"} 0
+			addPage(db, `amd_gpu_gfx_activity{serial_number="1",hostname="n1",cluster_name="amd"} 0`, 0, 19)
+			addPage(db, `kube_node_info{node="n1"} 1`, 0, 21)
+			addPage(db, `amd_gpu_gfx_activity{serial_number="2",hostname="n2",cluster_name="amd"} 0
 			kube_node_info{node="n2"} 1`, 0, 60)
 		},
 		ledger: map[string]float64{"free//": 600},
@@ -478,10 +480,10 @@ var fleetStories = []struct {
 		setup: func(db memDB) {
 			for i := range 4 {
 				gpu := fmt.Sprintf(`DCGM_FI_DEV_GPU_UTIL{OP,Hostname="n1",gpu="%d",UUID="GPU-0%[1]d"`, i)
-				db.page(gpu+"} 0", 0, 9)
-				db.page(gpu+"} 0", 40, 60)
+				addPage(db, gpu+"} 0", 0, 9)
+				addPage(db, gpu+"} 0", 40, 60)
 			}
-			db.page(`DCGM_FI_DEV_GPU_UTIL{OP,Hostname="n1",gpu="0",UUID="GPU-00",exported_pod="train-0"} 90`, 10, 39)
+			addPage(db, `DCGM_FI_DEV_GPU_UTIL{OP,Hostname="n1",gpu="0",UUID="GPU-00",exported_pod="train-0"} 90`, 10, 39)
 		},
 		ledger: map[string]float64{"free//": 2400},
 		alerts: "GPUMissing:critical=1",
@@ -492,8 +494,8 @@ var fleetStories = []struct {
 	{
 		name: "GPUs of a node have one serial number, and one of them fails",
 		setup: func(db memDB) {
-			db.page(`amd_gpu_gfx_activity{serial_number="123",hostname="n1",gpu_id="0",pod="a"} 90`, 0, 60)
-			db.page(`amd_gpu_gfx_activity{serial_number="123",hostname="n1",gpu_id="1"} 0`, 0, 29)
+			addPage(db, `amd_gpu_gfx_activity{serial_number="123",hostname="n1",gpu_id="0",pod="a"} 90`, 0, 60)
+			addPage(db, `amd_gpu_gfx_activity{serial_number="123",hostname="n1",gpu_id="1"} 0`, 0, 29)
 		},
 		ledger: map[string]float64{"busy//a": 600, "unknown//": 600},
 		alerts: "GPUMissing:critical=1",
@@ -507,8 +509,8 @@ var fleetStories = []struct {
 		// (Device.hasTwin), and the next step separates them.
 		name: "GPUs of two nodes have one serial number, and are scraped in turn",
 		setup: func(db memDB) {
-			db.scrape(`gpu_gfx_activity{serial_number="123",hostname="n1",gpu_id="0"}`, 0, 60, 4, func(int) float64 { return 0 })
-			db.scrape(`gpu_gfx_activity{serial_number="123",hostname="n2",gpu_id="0"}`, 2, 60, 4, func(int) float64 { return 9 })
+			db.Scrape(`gpu_gfx_activity{serial_number="123",hostname="n1",gpu_id="0"}`, 0, 60, 4, func(int) float64 { return 0 })
+			db.Scrape(`gpu_gfx_activity{serial_number="123",hostname="n2",gpu_id="0"}`, 2, 60, 4, func(int) float64 { return 9 })
 		},
 		ledger: map[string]float64{"free//": 600, "busy//": 600},
 		spans:  map[string]string{"count(varve:gpu_info) == 2": "5-60"},
@@ -516,7 +518,7 @@ var fleetStories = []struct {
 	{
 		name: "GPUs have the same UUID, serial number or host name",
 		setup: func(db memDB) {
-			db.page(`DCGM_FI_DEV_GPU_UTIL{UUID="GPU-ab12",Hostname="n1",gpu="0"} 90
+			addPage(db, `DCGM_FI_DEV_GPU_UTIL{UUID="GPU-ab12",Hostname="n1",gpu="0"} 90
 			DCGM_FI_DEV_GPU_UTIL{UUID="GPU-ab12",Hostname="n2",gpu="0"} 0
 			DCGM_FI_DEV_GPU_UTIL{RTX,Hostname="ubuntu",instance="10.0.0.1:9400",gpu="0"} 90
 			DCGM_FI_DEV_GPU_UTIL{RTX,Hostname="ubuntu",instance="10.0.0.2:9400",gpu="0"} 0
@@ -530,7 +532,7 @@ var fleetStories = []struct {
 		name: "GPUs have zeros for UUIDs",
 		setup: func(db memDB) {
 			for i := range 2 {
-				db.page(fmt.Sprintf(`DCGM_FI_DEV_GPU_UTIL{UUID="0",Hostname="n1",gpu="%d"} 0
+				addPage(db, fmt.Sprintf(`DCGM_FI_DEV_GPU_UTIL{UUID="0",Hostname="n1",gpu="%d"} 0
 				nvidia_smi_gpu_info{uuid="00000000-0000-0000-0000-000000000000",instance="10.0.0.%[1]d:9835"} 1`, i), 0, 60)
 			}
 		},
@@ -543,16 +545,17 @@ var fleetStories = []struct {
 		name: "GPUs have two exporters, a new address, or another index for a while",
 		setup: func(db memDB) {
 			for i, name := range []string{"mon-x7k2p", "mon-bcdfg"} {
-				db.page(fmt.Sprintf(`DCGM_FI_DEV_GPU_UTIL{UUID="GPU-1",Hostname=%q,instance="10.0.0.%d:9400"} 0
+				addPage(db, fmt.Sprintf(`DCGM_FI_DEV_GPU_UTIL{UUID="GPU-1",Hostname=%q,instance="10.0.0.%d:9400"} 0
 				DCGM_FI_DEV_GPU_UTIL{RTX,node="n2",gpu="0",instance="10.0.1.%[2]d:9400"} 0
 				DCGM_FI_DEV_GPU_UTIL{UUID="GPU-3",Hostname="c%[2]d",instance="n3:940%[2]d"} 0`, name, i), 0, 60)
-				db.page(fmt.Sprintf(`DCGM_FI_DEV_GPU_UTIL{RTX,Hostname="n4",gpu="0",instance="10.0.2.%d:1"} 0`, i), 31*i, 30+30*i)
+				addPage(db, fmt.Sprintf(`DCGM_FI_DEV_GPU_UTIL{RTX,Hostname="n4",gpu="0",instance="10.0.2.%d:1"} 0`, i),
+					31*i, 30+30*i)
 			}
 			for _, boot := range []struct{ index, from, to int }{{1, 0, 9}, {0, 10, 14}, {1, 15, 60}} {
-				db.page(fmt.Sprintf(`DCGM_FI_DEV_GPU_UTIL{UUID="GPU-5",Hostname="n5",gpu="%d"} 0`, boot.index),
+				addPage(db, fmt.Sprintf(`DCGM_FI_DEV_GPU_UTIL{UUID="GPU-5",Hostname="n5",gpu="%d"} 0`, boot.index),
 					boot.from, boot.to)
 			}
-			db.dropStaleMarkers()
+			db.DropStaleMarkers()
 		},
 		ledger: map[string]float64{"free//": 3000},
 		spans:  map[string]string{"count(varve:gpu_info) == 5": "0-60"},
@@ -561,7 +564,7 @@ var fleetStories = []struct {
 		name: "partitioned GPUs have no serial number, or the same",
 		setup: func(db memDB) {
 			for i := range 4 {
-				db.page(fmt.Sprintf(`gpu_gfx_activity{DPX,hostname="n1",gpu_id="%d",gpu_partition_id="%d"} 0
+				addPage(db, fmt.Sprintf(`gpu_gfx_activity{DPX,hostname="n1",gpu_id="%d",gpu_partition_id="%d"} 0
 				gpu_gfx_activity{DPX,serial_number="9",hostname="m%d",gpu_id="%[2]d",gpu_partition_id="%[2]d"} 0`,
 					i, i%2, i/2), 0, 60)
 			}
@@ -572,12 +575,12 @@ var fleetStories = []struct {
 	{
 		name: "a GPU moves twice without staleness markers, and another is scraped twice",
 		setup: func(db memDB) {
-			db.page(`gpu_gfx_activity{serial_number="1",hostname="n1",gpu_id="0"} 0`, 0, 9)
-			db.page(`gpu_gfx_activity{serial_number="1",hostname="n1",gpu_id="1"} 0`, 10, 14)
-			db.page(`gpu_gfx_activity{serial_number="1",hostname="n2",gpu_id="1"} 0`, 15, 60)
-			db.page(`gpu_gfx_activity{serial_number="2",hostname="n3",gpu_id="0",job="a"} 0
+			addPage(db, `gpu_gfx_activity{serial_number="1",hostname="n1",gpu_id="0"} 0`, 0, 9)
+			addPage(db, `gpu_gfx_activity{serial_number="1",hostname="n1",gpu_id="1"} 0`, 10, 14)
+			addPage(db, `gpu_gfx_activity{serial_number="1",hostname="n2",gpu_id="1"} 0`, 15, 60)
+			addPage(db, `gpu_gfx_activity{serial_number="2",hostname="n3",gpu_id="0",job="a"} 0
 			gpu_gfx_activity{serial_number="2",node="n3.example",gpu_id="0",job="b"} 0`, 0, 60)
-			db.dropStaleMarkers()
+			db.DropStaleMarkers()
 		},
 		ledger: map[string]float64{"free//": 1200},
 		spans:  map[string]string{"count(varve:gpu_info) == 2": "0-60"},
@@ -591,19 +594,19 @@ func TestFleetStories(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			db := memDB{}
 			c.setup(db)
-			o := replayModel(t, spec, db, minute(0), minute(60))
-			assert.Equal(t, c.ledger, o.ledgerUntil(60))
-			assert.Equal(t, c.alerts, o.alerts())
+			o := gputest.Replay(t, spec, db, minute(0), minute(60))
+			assert.Equal(t, c.ledger, ledgerUntil(o, 60))
+			assert.Equal(t, c.alerts, o.Alerts())
 			for expr, want := range c.spans {
-				assert.Equal(t, want, o.spans(expr), expr)
+				assert.Equal(t, want, o.Spans(expr), expr)
 			}
 
 			// A ruler that takes over knows what the first has learned.
-			for _, s := range o.recorded.matrix() {
+			for _, s := range o.Recorded.Matrix() {
 				s.Floats = slices.DeleteFunc(s.Floats, func(p promql.FPoint) bool { return p.T > minute(50) })
-				db.insert(s)
+				db.Insert(s)
 			}
-			assert.Equal(t, c.ledger, replayModel(t, spec, db, minute(51), minute(60)).ledgerUntil(60))
+			assert.Equal(t, c.ledger, ledgerUntil(gputest.Replay(t, spec, db, minute(51), minute(60)), 60))
 		})
 	}
 }
@@ -622,10 +625,10 @@ func TestHealthCodes(t *testing.T) {
 	} {
 		db := memDB{}
 		for _, gpu := range []string{gpuA, gpuB} {
-			db.working(gpu, 0, 9)
-			db.constant(fmt.Sprintf(`DCGM_EXP_GPU_HEALTH_STATUS{%s, health_error_code="DCGM_FR_%s"}`, gpu, code), 0, 9, 20)
+			addWorking(db, gpu, 0, 9)
+			db.Constant(fmt.Sprintf(`DCGM_EXP_GPU_HEALTH_STATUS{%s, health_error_code="DCGM_FR_%s"}`, gpu, code), 0, 9, 20)
 		}
-		assert.Equal(t, want, replayModel(t, spec, db, minute(0), minute(9)).alerts(), code)
+		assert.Equal(t, want, gputest.Replay(t, spec, db, minute(0), minute(9)).Alerts(), code)
 	}
 }
 
@@ -633,41 +636,41 @@ func TestHealthCodes(t *testing.T) {
 func TestEngineActivityInPlaceOfUtilization(t *testing.T) {
 	t.Parallel()
 	db := memDB{}
-	db.page(`DCGM_FI_DEV_GPU_TEMP{UUID="GPU-01",namespace="ml",pod="notebook-0"} 40
+	addPage(db, `DCGM_FI_DEV_GPU_TEMP{UUID="GPU-01",namespace="ml",pod="notebook-0"} 40
 		DCGM_FI_PROF_GR_ENGINE_ACTIVE{UUID="GPU-01",namespace="ml",pod="notebook-0"} 0`, 0, 9)
 	const source = `{source: dcgm, fields: {utilization_ratio: [{metric: 'DCGM_FI_PROF_GR_ENGINE_ACTIVE{GPU_I_ID=""}'}]}}`
 	for file, state := range map[string]string{"": ledger.Unknown, source: ledger.Idle} {
-		o := replayModel(t, modelSpec(t, DefaultConfig(), file), db, minute(0), minute(9))
-		assert.Equal(t, map[string]float64{state + "/ml/notebook": 600}, o.ledgerUntil(9))
+		o := gputest.Replay(t, modelSpec(t, gpu.DefaultConfig(), file), db, minute(0), minute(9))
+		assert.Equal(t, map[string]float64{state + "/ml/notebook": 600}, ledgerUntil(o, 9))
 	}
 }
 
 func TestFailingSource(t *testing.T) {
 	t.Parallel()
-	spec := modelSpec(t, DefaultConfig(), "{source: acme, presence: [acme_up], labels: {id: [serial]}}")
+	spec := modelSpec(t, gpu.DefaultConfig(), "{source: acme, presence: [acme_up], labels: {id: [serial]}}")
 	db := memDB{}
-	backtest := func(kind series.Kind) (outcome, error) {
+	backtest := func(kind series.Kind) (gputest.Outcome, error) {
 		replay := rules.Replay{
 			MinTime: minute(0), MaxTime: minute(9),
 			Query: func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
 				if strings.Contains(q.Expr, "acme_up") {
 					return nil, series.Errorf(kind, "too many samples")
 				}
-				return db.query(ctx, q)
+				return db.Query(ctx, q)
 			},
 		}
 		spec.AddTo(&replay)
 		firings, err := rules.Backtest(t.Context(), replay)
-		return outcome{firings: firings}, err
+		return gputest.Outcome{Firings: firings}, err
 	}
 	_, err := backtest(series.Invalid)
 	require.ErrorContains(t, err, "too many samples", "without other GPUs")
 
-	db.working(gpuA, 0, 9)
-	db.constant(xidA, 5, 9, 48)
+	addWorking(db, gpuA, 0, 9)
+	db.Constant(xidA, 5, 9, 48)
 	o, err := backtest(series.Invalid)
 	require.NoError(t, err)
-	require.Equal(t, "GPUNeedsReset:critical=1 GPUSourceFailing:warning=1", o.alerts())
+	require.Equal(t, "GPUNeedsReset:critical=1 GPUSourceFailing:warning=1", o.Alerts())
 	_, err = backtest(series.Unavailable)
 	require.Error(t, err, "the step must be retried")
 }
@@ -698,7 +701,7 @@ func TestBadSourceFiles(t *testing.T) {
 		"source: x\nfields: {node_fault: [{metric: a, reason: '{{ $a }}'}]}": "invalid reason",
 		"source: dcgm\npresence: [null]":                                     "presence: an entry is empty",
 	} {
-		_, err := Parse("my.yml", []byte(file), DefaultConfig().Defaults)
+		_, err := gpu.Parse("my.yml", []byte(file), gpu.DefaultConfig().Defaults)
 		assert.ErrorContains(t, err, "my.yml: ", file)
 		assert.ErrorContains(t, err, want, file)
 		assert.NotRegexp(t, `struct|gpu\.`, err, file)
@@ -716,14 +719,14 @@ func TestMemoryWithoutStalenessMarkers(t *testing.T) {
 		{pod: "", usedMiB: 10, freeMiB: 9990},
 	} {
 		labels := fmt.Sprintf(`{UUID="a", modelName="A100", GPU_I_ID="3", GPU_I_PROFILE="1g.10gb", pod=%q}`, phase.pod)
-		db.constant("DCGM_FI_DEV_GPU_TEMP"+labels, 10*i, 10*i+9, 40)
-		db.constant("DCGM_FI_DEV_FB_USED"+labels, 10*i, 10*i+9, phase.usedMiB)
-		db.constant("DCGM_FI_DEV_FB_FREE"+labels, 10*i, 10*i+9, phase.freeMiB)
+		db.Constant("DCGM_FI_DEV_GPU_TEMP"+labels, 10*i, 10*i+9, 40)
+		db.Constant("DCGM_FI_DEV_FB_USED"+labels, 10*i, 10*i+9, phase.usedMiB)
+		db.Constant("DCGM_FI_DEV_FB_FREE"+labels, 10*i, 10*i+9, phase.freeMiB)
 	}
-	db.dropStaleMarkers()
-	o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(19))
-	assert.Equal(t, "0-9", o.spans(allocation.MetricAllocated+" == 1"))
-	assert.Equal(t, "0-19", o.spans("varve:gpu_memory_total_bytes == 10000 * 2^20"))
+	db.DropStaleMarkers()
+	o := gputest.Replay(t, defaultSpec(t, time.Minute), db, minute(0), minute(19))
+	assert.Equal(t, "0-9", o.Spans(allocation.MetricAllocated+" == 1"))
+	assert.Equal(t, "0-19", o.Spans("varve:gpu_memory_total_bytes == 10000 * 2^20"))
 }
 
 func TestFirstStepIgnoresEarlierOwners(t *testing.T) {
@@ -731,12 +734,12 @@ func TestFirstStepIgnoresEarlierOwners(t *testing.T) {
 	db := memDB{}
 	for i, team := range []string{"a", "b"} {
 		labels := fmt.Sprintf(`{UUID="a", modelName="A100", Hostname="n1", namespace=%q, pod=%[1]q}`, team)
-		db.constant("DCGM_FI_DEV_GPU_TEMP"+labels, 10*i, 10*i+9, 40)
-		db.constant("DCGM_FI_DEV_GPU_UTIL"+labels, 10*i, 10*i+9, 90)
+		db.Constant("DCGM_FI_DEV_GPU_TEMP"+labels, 10*i, 10*i+9, 40)
+		db.Constant("DCGM_FI_DEV_GPU_UTIL"+labels, 10*i, 10*i+9, 90)
 	}
-	db.dropStaleMarkers()
+	db.DropStaleMarkers()
 	teams := map[string]bool{}
-	for _, s := range recordMinutes(t, NewRecorder(defaultSpec(t, time.Minute), Options{}), db.query, 12, 19) {
+	for _, s := range gputest.Record(t, gpu.NewRecorder(defaultSpec(t, time.Minute), gpu.Options{}), db.Query, 12, 19) {
 		teams[s.Metric.Get("team")] = true
 	}
 	// Recording starts at minute 12, when the last sample of team a is still within the lookback. "" is from the series

@@ -1,4 +1,4 @@
-package gpu
+package gpu_test
 
 import (
 	"context"
@@ -9,14 +9,15 @@ import (
 	"testing"
 	"time"
 
-	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/gpu/allocation"
 	"github.com/varvedb/varve/gpu/failure"
+	"github.com/varvedb/varve/gpu/gputest"
 	"github.com/varvedb/varve/gpu/inventory"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/gpu/output"
@@ -25,35 +26,13 @@ import (
 	"github.com/varvedb/varve/simulator/fleet"
 )
 
-// scrape adds a sample every few minutes from one minute to another, and a stale marker in place of the next.
-func (db memDB) scrape(series string, from, to, every int, v func(minute int) float64) {
-	ls, err := parser.NewParser(parser.Options{}).ParseMetric(series)
-	if err != nil {
-		panic(err)
-	}
-	s := promql.Series{Metric: ls}
-	for ; from <= to; from += every {
-		s.Floats = append(s.Floats, promql.FPoint{T: minute(from), F: v(from)})
-	}
-	s.Floats = append(s.Floats, promql.FPoint{T: minute(from), F: math.Float64frombits(value.StaleNaN)})
-	db.insert(s)
-}
-
-func (db memDB) constant(series string, from, to int, v float64) {
-	db.scrape(series, from, to, 1, func(int) float64 { return v })
-}
-
-// working adds the readings of a GPU whose driver was loaded just before the first of them.
+// addWorking adds the readings of a GPU whose driver was loaded just before the first of them.
 // A second call for the same GPU thus restarts the energy counter, which the model takes for a reset.
-func (db memDB) working(labels string, from, to int) {
-	db.constant("DCGM_FI_DEV_GPU_TEMP{"+labels+"}", from, to, 40)
-	db.scrape("DCGM_FI_DEV_POWER_USAGE{"+labels+"}", from, to, 1, func(m int) float64 { return 100.5 + float64(m%2) })
-	db.scrape("DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION{"+labels+"}", from, to, 1,
+func addWorking(db memDB, labels string, from, to int) {
+	db.Constant("DCGM_FI_DEV_GPU_TEMP{"+labels+"}", from, to, 40)
+	db.Scrape("DCGM_FI_DEV_POWER_USAGE{"+labels+"}", from, to, 1, func(m int) float64 { return 100.5 + float64(m%2) })
+	db.Scrape("DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION{"+labels+"}", from, to, 1,
 		func(m int) float64 { return 6e6 * float64(m-from+1) })
-}
-
-func (db memDB) act(action, id string, at int) {
-	db.constant(fmt.Sprintf("%s{action=%q, uuid=%q}", ActionMetric, action, id), at, at, source.Seconds(minute(at)))
 }
 
 const (
@@ -83,9 +62,9 @@ var inventoryCases = []inventoryCase{
 	{
 		name: "missing until it returns",
 		setup: func(db memDB) {
-			db.working(gpuA, 0, 9)
-			db.working(gpuA, 40, 60)
-			db.working(gpuB, 0, 60)
+			addWorking(db, gpuA, 0, 9)
+			addWorking(db, gpuA, 40, 60)
+			addWorking(db, gpuB, 0, 60)
 		},
 		listed:    "0-60",
 		unhealthy: "10-39",
@@ -94,9 +73,9 @@ var inventoryCases = []inventoryCase{
 	{
 		name: "missing without staleness markers",
 		setup: func(db memDB) {
-			db.working(gpuA, 0, 19)
-			db.working(gpuB, 0, 60)
-			db.dropStaleMarkers()
+			addWorking(db, gpuA, 0, 19)
+			addWorking(db, gpuB, 0, 60)
+			db.DropStaleMarkers()
 		},
 		listed: "0-60",
 		// The sample of minute 19 counts for the five minutes of MinSilence.
@@ -106,10 +85,10 @@ var inventoryCases = []inventoryCase{
 	{
 		name: "missing after its node has rebooted",
 		setup: func(db memDB) {
-			db.working(gpuA, 0, 19)
-			db.working(gpuB, 0, 19)
-			db.working(gpuB, 22, 60)
-			db.working(gpuC, 0, 60)
+			addWorking(db, gpuA, 0, 19)
+			addWorking(db, gpuB, 0, 19)
+			addWorking(db, gpuB, 22, 60)
+			addWorking(db, gpuC, 0, 60)
 		},
 		listed:    "0-60",
 		unhealthy: "20-60",
@@ -118,9 +97,9 @@ var inventoryCases = []inventoryCase{
 	{
 		name: "XID after a failed scrape",
 		setup: func(db memDB) {
-			db.working(gpuA, 0, 19)
-			db.scrape("DCGM_FI_DEV_POWER_USAGE{"+gpuA+`, job="x"}`, 21, 60, 1, func(m int) float64 { return 90.5 + float64(m) })
-			db.constant(xidA, 21, 60, 48)
+			addWorking(db, gpuA, 0, 19)
+			db.Scrape("DCGM_FI_DEV_POWER_USAGE{"+gpuA+`, job="x"}`, 21, 60, 1, func(m int) float64 { return 90.5 + float64(m) })
+			db.Constant(xidA, 21, 60, 48)
 		},
 		listed:    "0-60",
 		unhealthy: "20-60",
@@ -129,8 +108,8 @@ var inventoryCases = []inventoryCase{
 	{
 		name: "expired",
 		setup: func(db memDB) {
-			db.working(gpuA, 0, 9)
-			db.working(gpuB, 0, 60)
+			addWorking(db, gpuA, 0, 9)
+			addWorking(db, gpuB, 0, 60)
 		},
 		// The last sample is at minute 9, and the expiry is 45 minutes.
 		listed:    "0-54",
@@ -140,9 +119,9 @@ var inventoryCases = []inventoryCase{
 	{
 		name: "replaced in its slot",
 		setup: func(db memDB) {
-			db.working(gpuA+`, pci_bus_id="1"`, 0, 9)
-			db.working(`UUID="other", Hostname="n1", gpu="0", pci_bus_id="2"`, 12, 60)
-			db.working(`UUID="new", Hostname="n1", gpu="1", pci_bus_id="1"`, 30, 60)
+			addWorking(db, gpuA+`, pci_bus_id="1"`, 0, 9)
+			addWorking(db, `UUID="other", Hostname="n1", gpu="0", pci_bus_id="2"`, 12, 60)
+			addWorking(db, `UUID="new", Hostname="n1", gpu="1", pci_bus_id="1"`, 30, 60)
 		},
 		listed:    "0-29",
 		unhealthy: "10-29",
@@ -151,9 +130,9 @@ var inventoryCases = []inventoryCase{
 	{
 		name: "replaced at its index",
 		setup: func(db memDB) {
-			db.working(gpuA, 0, 19)
-			db.working(`UUID="new", Hostname="n1", gpu="0"`, 22, 60)
-			db.dropStaleMarkers()
+			addWorking(db, gpuA, 0, 19)
+			addWorking(db, `UUID="new", Hostname="n1", gpu="0"`, 22, 60)
+			db.DropStaleMarkers()
 		},
 		// Without stale markers, it counts as reporting for MinSilence. Prune removes it as soon as it is missing.
 		listed: "0-24",
@@ -162,9 +141,9 @@ var inventoryCases = []inventoryCase{
 		// Only a GPU that arrives after the last sample of a missing one replaces it; see Device.replaces.
 		name: "not replaced by a neighbor that moves up",
 		setup: func(db memDB) {
-			db.working(gpuA, 0, 19)
-			db.working(gpuB, 0, 19)
-			db.working(`UUID="GPU-b", Hostname="n1", gpu="0"`, 20, 60)
+			addWorking(db, gpuA, 0, 19)
+			addWorking(db, gpuB, 0, 19)
+			addWorking(db, `UUID="GPU-b", Hostname="n1", gpu="0"`, 20, 60)
 		},
 		listed:    "0-60",
 		unhealthy: "20-60",
@@ -173,12 +152,12 @@ var inventoryCases = []inventoryCase{
 	{
 		name: "retired, and added back",
 		setup: func(db memDB) {
-			db.working(gpuA, 0, 9)
-			db.working(gpuA, 30, 34)
-			db.working(gpuC, 0, 60)
-			db.act(inventory.ActionRetire, "a", 5) // It is still reporting.
-			db.act(inventory.ActionRetire, "a", 20)
-			db.act(inventory.ActionRetire, "a", 45)
+			addWorking(db, gpuA, 0, 9)
+			addWorking(db, gpuA, 30, 34)
+			addWorking(db, gpuC, 0, 60)
+			db.Act(inventory.ActionRetire, "a", 5) // It is still reporting.
+			db.Act(inventory.ActionRetire, "a", 20)
+			db.Act(inventory.ActionRetire, "a", 45)
 		},
 		listed:    "0-19 30-44",
 		unhealthy: "10-19 35-44",
@@ -186,10 +165,10 @@ var inventoryCases = []inventoryCase{
 	{
 		name: "scaled down",
 		setup: func(db memDB) {
-			db.working(gpuA, 0, 9)
-			db.working(gpuC, 0, 60)
-			db.constant(`kube_node_info{node="n1"}`, 0, 14, 1)
-			db.constant(`kube_node_info{node="n2"}`, 0, 60, 1)
+			addWorking(db, gpuA, 0, 9)
+			addWorking(db, gpuC, 0, 60)
+			db.Constant(`kube_node_info{node="n1"}`, 0, 14, 1)
+			db.Constant(`kube_node_info{node="n2"}`, 0, 60, 1)
 		},
 		listed:    "0-14",
 		unhealthy: "10-14",
@@ -198,10 +177,10 @@ var inventoryCases = []inventoryCase{
 		// GPUClusterSilent needs at least two silent nodes, and cluster b has only one.
 		name: "silent cluster beside one without a cluster label",
 		setup: func(db memDB) {
-			db.working(gpuA+`, cluster="b"`, 0, 19)
-			db.constant(`kube_node_info{cluster="b", node="n1"}`, 0, 19, 1)
-			db.working(gpuC, 0, 60)
-			db.constant(`kube_node_info{node="n2"}`, 0, 60, 1)
+			addWorking(db, gpuA+`, cluster="b"`, 0, 19)
+			db.Constant(`kube_node_info{cluster="b", node="n1"}`, 0, 19, 1)
+			addWorking(db, gpuC, 0, 60)
+			db.Constant(`kube_node_info{node="n2"}`, 0, 60, 1)
 		},
 		listed:    "0-60",
 		unhealthy: "20-60",
@@ -210,10 +189,10 @@ var inventoryCases = []inventoryCase{
 	{
 		name: "two XIDs from two scrapes",
 		setup: func(db memDB) {
-			db.working(gpuA, 0, 29)
-			db.working(gpuA, 32, 60)
-			db.constant("DCGM_FI_DEV_XID_ERRORS{"+gpuA+`, instance="a"}`, 10, 60, 119)
-			db.constant("DCGM_FI_DEV_XID_ERRORS{"+gpuA+`, instance="b"}`, 20, 60, 43)
+			addWorking(db, gpuA, 0, 29)
+			addWorking(db, gpuA, 32, 60)
+			db.Constant("DCGM_FI_DEV_XID_ERRORS{"+gpuA+`, instance="a"}`, 10, 60, 119)
+			db.Constant("DCGM_FI_DEV_XID_ERRORS{"+gpuA+`, instance="b"}`, 20, 60, 43)
 		},
 		listed:    "0-60",
 		unhealthy: "10-31",
@@ -222,10 +201,10 @@ var inventoryCases = []inventoryCase{
 	{
 		name: "silent node that Kubernetes lists",
 		setup: func(db memDB) {
-			db.working(gpuA, 0, 19)
-			db.working(gpuB, 0, 19)
-			db.working(gpuC, 0, 60)
-			db.constant(`kube_node_info{node="n1"}`, 0, 60, 1)
+			addWorking(db, gpuA, 0, 19)
+			addWorking(db, gpuB, 0, 19)
+			addWorking(db, gpuC, 0, 60)
+			db.Constant(`kube_node_info{node="n1"}`, 0, 60, 1)
 		},
 		listed:    "0-60",
 		unhealthy: "20-60",
@@ -234,8 +213,8 @@ var inventoryCases = []inventoryCase{
 	{
 		name: "silent node without a scheduler",
 		setup: func(db memDB) {
-			db.working(gpuA, 0, 19)
-			db.working(gpuC, 0, 60)
+			addWorking(db, gpuA, 0, 19)
+			addWorking(db, gpuC, 0, 60)
 		},
 		listed:    "0-60",
 		unhealthy: "20-60",
@@ -244,10 +223,10 @@ var inventoryCases = []inventoryCase{
 	{
 		name: "silent cluster",
 		setup: func(db memDB) {
-			db.working(gpuA, 0, 19)
-			db.working(gpuC, 0, 20)
-			db.constant(`kube_node_info{node="n1"}`, 0, 19, 1)
-			db.constant(`kube_node_info{node="n2"}`, 0, 19, 1)
+			addWorking(db, gpuA, 0, 19)
+			addWorking(db, gpuC, 0, 20)
+			db.Constant(`kube_node_info{node="n1"}`, 0, 19, 1)
+			db.Constant(`kube_node_info{node="n2"}`, 0, 19, 1)
 		},
 		listed:    "0-60",
 		unhealthy: "20-60",
@@ -256,10 +235,10 @@ var inventoryCases = []inventoryCase{
 	{
 		name: "XID outlasts later codes and an exporter restart",
 		setup: func(db memDB) {
-			db.working(gpuA, 0, 39)
-			db.working(gpuA, 42, 60)
-			db.constant(xidA, 10, 14, 48)
-			db.constant(xidA, 16, 19, 45)
+			addWorking(db, gpuA, 0, 39)
+			addWorking(db, gpuA, 42, 60)
+			db.Constant(xidA, 10, 14, 48)
+			db.Constant(xidA, 16, 19, 45)
 		},
 		listed:    "0-60",
 		unhealthy: "10-41",
@@ -268,9 +247,9 @@ var inventoryCases = []inventoryCase{
 	{
 		name: "worse XID takes over",
 		setup: func(db memDB) {
-			db.working(gpuA, 0, 60)
-			db.constant(xidA, 10, 14, 136)
-			db.constant(xidA, 16, 60, 48)
+			addWorking(db, gpuA, 0, 60)
+			db.Constant(xidA, 10, 14, 136)
+			db.Constant(xidA, 16, 60, 48)
 		},
 		listed:    "0-60",
 		unhealthy: "10-60",
@@ -279,9 +258,9 @@ var inventoryCases = []inventoryCase{
 	{
 		name: "old XID after a reset",
 		setup: func(db memDB) {
-			db.working(gpuA, 0, 29)
-			db.working(gpuA, 32, 60)
-			db.constant(xidA, 10, 60, 119)
+			addWorking(db, gpuA, 0, 29)
+			addWorking(db, gpuA, 32, 60)
+			db.Constant(xidA, 10, 60, 119)
 		},
 		listed:    "0-60",
 		unhealthy: "10-31",
@@ -290,11 +269,11 @@ var inventoryCases = []inventoryCase{
 	{
 		name: "cleared twice",
 		setup: func(db memDB) {
-			db.working(gpuA, 0, 60)
-			db.constant(xidA, 20, 38, 119)
-			db.constant(xidA, 40, 60, 120)
-			db.act(inventory.ActionClear, "a", 25)
-			db.act(inventory.ActionClear, "a", 45)
+			addWorking(db, gpuA, 0, 60)
+			db.Constant(xidA, 20, 38, 119)
+			db.Constant(xidA, 40, 60, 120)
+			db.Act(inventory.ActionClear, "a", 25)
+			db.Act(inventory.ActionClear, "a", 45)
 		},
 		listed:    "0-60",
 		unhealthy: "20-24 40-44",
@@ -303,9 +282,9 @@ var inventoryCases = []inventoryCase{
 	{
 		name: "lost before the model started",
 		setup: func(db memDB) {
-			db.constant("DCGM_FI_DEV_POWER_USAGE{"+gpuA+"}", 0, 43, 312.5)
-			db.constant(xidA, 0, 43, 79)
-			db.working(gpuA, 45, 60)
+			db.Constant("DCGM_FI_DEV_POWER_USAGE{"+gpuA+"}", 0, 43, 312.5)
+			db.Constant(xidA, 0, 43, 79)
+			addWorking(db, gpuA, 45, 60)
 		},
 		listed: "0-60",
 		// The constant power counts as frozen after ten minutes. Recovery takes two changed samples; see
@@ -316,8 +295,8 @@ var inventoryCases = []inventoryCase{
 	{
 		name: "lost before the model started, without readings",
 		setup: func(db memDB) {
-			db.constant("DCGM_FI_DEV_GPU_UTIL{"+gpuA+"}", 0, 60, 0)
-			db.constant(xidA, 0, 60, 79)
+			db.Constant("DCGM_FI_DEV_GPU_UTIL{"+gpuA+"}", 0, 60, 0)
+			db.Constant(xidA, 0, 60, 79)
 		},
 		listed:    "0-60",
 		unhealthy: "0-60",
@@ -326,11 +305,11 @@ var inventoryCases = []inventoryCase{
 	{
 		name: "XID from before the first sample, and then a new one",
 		setup: func(db memDB) {
-			db.working(gpuA, 0, 60)
-			db.constant(xidA, 0, 38, 119)
-			db.constant(xidA, 40, 60, 48)
-			db.working(gpuB, 5, 60)
-			db.constant("DCGM_FI_DEV_XID_ERRORS{"+gpuB+"}", 5, 60, 31)
+			addWorking(db, gpuA, 0, 60)
+			db.Constant(xidA, 0, 38, 119)
+			db.Constant(xidA, 40, 60, 48)
+			addWorking(db, gpuB, 5, 60)
+			db.Constant("DCGM_FI_DEV_XID_ERRORS{"+gpuB+"}", 5, 60, 31)
 		},
 		listed:    "0-60",
 		unhealthy: "40-60",
@@ -339,11 +318,11 @@ var inventoryCases = []inventoryCase{
 	{
 		name: "XID from before the first sample that a scrape lacks, and then again",
 		setup: func(db memDB) {
-			db.working(gpuA, 0, 60)
-			db.constant(xidA, 0, 10, 48)
+			addWorking(db, gpuA, 0, 60)
+			db.Constant(xidA, 0, 10, 48)
 			// After a short gap, this is still the old XID. After the gap of more than MinSilence, it is a new one.
-			db.constant(xidA, 12, 29, 48)
-			db.constant(xidA, 40, 60, 48)
+			db.Constant(xidA, 12, 29, 48)
+			db.Constant(xidA, 40, 60, 48)
 		},
 		listed:    "0-60",
 		unhealthy: "40-60",
@@ -352,9 +331,9 @@ var inventoryCases = []inventoryCase{
 	{
 		name: "missing after its last workload",
 		setup: func(db memDB) {
-			db.working(gpuA+`, pod="train"`, 0, 9)
-			db.working(gpuA, 40, 60)
-			db.working(gpuB, 0, 60)
+			addWorking(db, gpuA+`, pod="train"`, 0, 9)
+			addWorking(db, gpuA, 40, 60)
+			addWorking(db, gpuB, 0, 60)
 		},
 		listed:    "0-60",
 		unhealthy: "10-39",
@@ -363,10 +342,10 @@ var inventoryCases = []inventoryCase{
 	{
 		name: "dated XID from before the first sample, and then again",
 		setup: func(db memDB) {
-			db.constant(`nvidia_smi_gpu_info{uuid="a"}`, 0, 60, 1)
-			db.constant(`nvidia_smi_temperature_gpu{uuid="a"}`, 0, 60, 40)
-			db.scrape(`nvidia_smi_xid_last_timestamp_seconds{uuid="a", xid="48"}`, 0, 60, 1,
-				switchAt(40, source.Seconds(minute(-60)), source.Seconds(minute(40))))
+			db.Constant(`nvidia_smi_gpu_info{uuid="a"}`, 0, 60, 1)
+			db.Constant(`nvidia_smi_temperature_gpu{uuid="a"}`, 0, 60, 40)
+			db.Scrape(`nvidia_smi_xid_last_timestamp_seconds{uuid="a", xid="48"}`, 0, 60, 1,
+				gputest.SwitchAt(40, source.Seconds(minute(-60)), source.Seconds(minute(40))))
 		},
 		listed:    "0-60",
 		unhealthy: "40-60",
@@ -375,8 +354,8 @@ var inventoryCases = []inventoryCase{
 	{
 		name: "not replaced by a GPU that has reported beside it",
 		setup: func(db memDB) {
-			db.working(gpuA+`, pci_bus_id="1"`, 0, 19)
-			db.working(`UUID="other", Hostname="n1", gpu="0", pci_bus_id="1"`, 0, 60)
+			addWorking(db, gpuA+`, pci_bus_id="1"`, 0, 19)
+			addWorking(db, `UUID="other", Hostname="n1", gpu="0", pci_bus_id="1"`, 0, 60)
 		},
 		listed:    "0-60",
 		unhealthy: "20-60",
@@ -385,9 +364,9 @@ var inventoryCases = []inventoryCase{
 	{
 		name: "replaced by a GPU from another node",
 		setup: func(db memDB) {
-			db.working(gpuA+`, pci_bus_id="1"`, 0, 19)
-			db.working(gpuC+`, pci_bus_id="1"`, 0, 19)
-			db.working(`UUID="GPU-c", Hostname="n1", gpu="0", pci_bus_id="1"`, 25, 60)
+			addWorking(db, gpuA+`, pci_bus_id="1"`, 0, 19)
+			addWorking(db, gpuC+`, pci_bus_id="1"`, 0, 19)
+			addWorking(db, `UUID="GPU-c", Hostname="n1", gpu="0", pci_bus_id="1"`, 25, 60)
 		},
 		listed:    "0-24",
 		unhealthy: "20-24",
@@ -395,7 +374,7 @@ var inventoryCases = []inventoryCase{
 	{
 		name: "frozen",
 		setup: func(db memDB) {
-			db.scrape("DCGM_FI_DEV_POWER_USAGE{"+gpuA+"}", 0, 60, 1,
+			db.Scrape("DCGM_FI_DEV_POWER_USAGE{"+gpuA+"}", 0, 60, 1,
 				// The power is constant from minute 5 to 49, and FrozenAfter is ten minutes.
 				func(m int) float64 { return 300.5 + float64(min(m, 5)+max(m, 49)) })
 		},
@@ -406,7 +385,7 @@ var inventoryCases = []inventoryCase{
 	{
 		name: "frozen at ten-minute scrapes",
 		setup: func(db memDB) {
-			db.scrape("DCGM_FI_DEV_POWER_USAGE{"+gpuA+"}", 0, 60, 10, func(m int) float64 { return 300.5 + float64(min(m, 10)) })
+			db.Scrape("DCGM_FI_DEV_POWER_USAGE{"+gpuA+"}", 0, 60, 10, func(m int) float64 { return 300.5 + float64(min(m, 10)) })
 		},
 		listed: "0-60",
 		// The value of minute 10 must repeat twice; see minFrozenRepeats.
@@ -417,14 +396,14 @@ var inventoryCases = []inventoryCase{
 		// Without an energy counter, a constant integer is no sign of frozen readings; see Device.frozen.
 		name: "idle at whole watts",
 		setup: func(db memDB) {
-			db.constant("DCGM_FI_DEV_POWER_USAGE{"+gpuA+"}", 0, 60, 60)
+			db.Constant("DCGM_FI_DEV_POWER_USAGE{"+gpuA+"}", 0, 60, 60)
 		},
 		listed: "0-60",
 	},
 }
 
-func inventorySpec(t *testing.T) *Spec {
-	cfg := DefaultConfig()
+func inventorySpec(t *testing.T) *gpu.Spec {
+	cfg := gpu.DefaultConfig()
 	cfg.Expiry = 45 * time.Minute
 	return modelSpec(t, cfg, "")
 }
@@ -436,10 +415,10 @@ func TestInventory(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			db := memDB{}
 			c.setup(db)
-			o := replayModel(t, spec, db, minute(0), minute(60))
-			assert.Equal(t, c.listed, o.spans(`varve:gpu_info{uuid="a"}`))
-			assert.Equal(t, c.unhealthy, o.spans(`varve:gpu_healthy{uuid="a"} == 0`))
-			assert.Equal(t, c.alerts, o.alerts())
+			o := gputest.Replay(t, spec, db, minute(0), minute(60))
+			assert.Equal(t, c.listed, o.Spans(`varve:gpu_info{uuid="a"}`))
+			assert.Equal(t, c.unhealthy, o.Spans(`varve:gpu_healthy{uuid="a"} == 0`))
+			assert.Equal(t, c.alerts, o.Alerts())
 		})
 	}
 }
@@ -459,21 +438,10 @@ func TestFailuresAreCountedOnce(t *testing.T) {
 			require.NotEqual(t, -1, i, "no such case")
 			db := memDB{}
 			inventoryCases[i].setup(db)
-			o := replayModel(t, inventorySpec(t), db, minute(0), minute(60))
-			assert.Equal(t, c.countedAt, o.spans(failure.MetricFailedParts+`{uuid="a"}`))
+			o := gputest.Replay(t, inventorySpec(t), db, minute(0), minute(60))
+			assert.Equal(t, c.countedAt, o.Spans(failure.MetricFailedParts+`{uuid="a"}`))
 		})
 	}
-}
-
-// filter returns the samples of m that satisfy keep.
-func filter(m promql.Matrix, keep func(promql.FPoint) bool) (kept promql.Matrix) {
-	for _, s := range m {
-		s.Floats = slices.DeleteFunc(slices.Clone(s.Floats), func(p promql.FPoint) bool { return !keep(p) })
-		if len(s.Floats) > 0 {
-			kept = append(kept, s)
-		}
-	}
-	return kept
 }
 
 // A ruler that takes over at any step records the same series as one that never stopped.
@@ -493,27 +461,27 @@ func TestRestore(t *testing.T) {
 			record := func(db memDB, from int) promql.Matrix {
 				query := func(ctx context.Context, q rules.Query) (_ promql.Matrix, err error) {
 					if q.Internal {
-						return db.query(ctx, q)
+						return db.Query(ctx, q)
 					}
 					if _, ok := sources[q.Expr]; !ok {
 						all := q
 						all.Steps = rules.StepsIn(minute(0), minute(60), time.Minute)
-						sources[q.Expr], err = db.query(ctx, all)
+						sources[q.Expr], err = db.Query(ctx, all)
 					}
 					wanted := func(p promql.FPoint) bool { return q.Steps.Start <= p.T && p.T <= q.Steps.End }
-					return filter(sources[q.Expr], wanted), err
+					return gputest.Filter(sources[q.Expr], wanted), err
 				}
-				return recordMinutes(t, NewRecorder(spec, Options{}), query, from, 60)
+				return gputest.Record(t, gpu.NewRecorder(spec, gpu.Options{}), query, from, 60)
 			}
 			want := record(db, 0)
 			for from := 1; from <= 60; from += stride {
 				stored := maps.Clone(db)
 				wanted := memDB{}
 				got := memDB{}
-				stored.insert(filter(want, func(p promql.FPoint) bool { return p.T < minute(from) })...)
-				wanted.insert(filter(want, func(p promql.FPoint) bool { return p.T >= minute(from) })...)
-				got.insert(record(stored, from)...)
-				requireSameMatrix(t, wanted.matrix(), got.matrix(), "restart at minute %d", from)
+				stored.Insert(gputest.Filter(want, func(p promql.FPoint) bool { return p.T < minute(from) })...)
+				wanted.Insert(gputest.Filter(want, func(p promql.FPoint) bool { return p.T >= minute(from) })...)
+				got.Insert(record(stored, from)...)
+				gputest.RequireSameMatrix(t, wanted.Matrix(), got.Matrix(), "restart at minute %d", from)
 			}
 		})
 	}
@@ -524,22 +492,22 @@ func TestRestoreIgnoresImpossibleHeartbeats(t *testing.T) {
 	t.Parallel()
 	spec := defaultSpec(t, time.Minute)
 	db := memDB{}
-	db.working(gpuA, 0, 40)
-	db.working(gpuB, 0, 5) // Only the restored inventory knows it.
-	before := replayModel(t, spec, db, minute(0), minute(29)).recorded
+	addWorking(db, gpuA, 0, 40)
+	addWorking(db, gpuB, 0, 5) // Only the restored inventory knows it.
+	before := gputest.Replay(t, spec, db, minute(0), minute(29)).Recorded
 	for _, v := range []float64{4e9, 1, -1, math.Inf(1), math.NaN()} {
 		for _, more := range []string{"", `{job="other"}`} {
 			stored := maps.Clone(db)
-			stored.insert(before.matrix()...)
+			stored.Insert(before.Matrix()...)
 			ls, err := parser.NewParser(parser.Options{}).ParseMetric(output.MetricCompletion + more)
 			require.NoError(t, err)
-			stored.insert(promql.Series{Metric: ls, Floats: []promql.FPoint{{T: minute(29) + 1, F: v}}})
-			m := recordMinutes(t, NewRecorder(spec, Options{}), stored.query, 30, 40)
-			after := outcome{t: t, recorded: memDB{}}
-			after.recorded.insert(m...)
+			stored.Insert(promql.Series{Metric: ls, Floats: []promql.FPoint{{T: minute(29) + 1, F: v}}})
+			m := gputest.Record(t, gpu.NewRecorder(spec, gpu.Options{}), stored.Query, 30, 40)
+			after := gputest.Outcome{T: t, Recorded: memDB{}}
+			after.Recorded.Insert(m...)
 			// The steps 30 to 40 have 60 seconds each.
 			assert.Equal(t, map[string]float64{"a": 660, "b": 660},
-				after.by(minute(40), "sum_over_time("+ledger.GPUSeconds+"[1h])", "uuid"),
+				after.By(minute(40), "sum_over_time("+ledger.GPUSeconds+"[1h])", "uuid"),
 				"%s%s %v", output.MetricCompletion, more, v)
 		}
 	}
@@ -549,15 +517,15 @@ func TestRestoreIgnoresImpossibleHeartbeats(t *testing.T) {
 func TestCheckpointAfterRollback(t *testing.T) {
 	t.Parallel()
 	db := memDB{}
-	db.working(gpuA, 0, 20)
-	db.working(gpuB, 0, 5)
-	o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(20))
+	addWorking(db, gpuA, 0, 20)
+	addWorking(db, gpuB, 0, 5)
+	o := gputest.Replay(t, defaultSpec(t, time.Minute), db, minute(0), minute(20))
 	for _, tc := range []struct{ name, expr string }{
 		{"step is complete", `count(varve:gpu_model_timestamp_seconds{lane=~"[0-9a-f]"} == time()) == 16`},
 		{"missing GPU is remembered", `varve:gpu_model_checkpoint{version="3", record="missing", uuid="b"}`},
 		{"warning is logged", `absent(varve:gpu_model_checkpoint_hash{version="3"})`},
 	} {
-		assert.Len(t, o.at(minute(20), tc.expr), 1, tc.name)
+		assert.Len(t, o.At(minute(20), tc.expr), 1, tc.name)
 	}
 }
 
@@ -572,17 +540,17 @@ func TestScrapeIntervals(t *testing.T) {
 			for target, kind := range map[string]string{
 				"node-00001/0": "off_the_bus", "node-00002/1": "vanished", "node-00003": "hang",
 			} {
-				c.Inject = append(c.Inject, fleet.Injection{Kind: kind, Target: target, Start: origin.Add(time.Hour)})
+				c.Inject = append(c.Inject, fleet.Injection{Kind: kind, Target: target, Start: gputest.Origin.Add(time.Hour)})
 			}
 			_, db := scrapeFleet(t, c, minute(110))
 			if !markers {
-				db.dropStaleMarkers()
+				db.DropStaleMarkers()
 			}
-			o := replayModel(t, spec, db, minute(0), minute(110))
+			o := gputest.Replay(t, spec, db, minute(0), minute(110))
 			name := fmt.Sprint(interval, " markers=", markers)
-			assert.Equal(t, "GPULost:critical=1 GPUMissing:critical=1 GPUNodeTelemetryFrozen:warning=1", o.alerts(), name)
+			assert.Equal(t, "GPULost:critical=1 GPUMissing:critical=1 GPUNodeTelemetryFrozen:warning=1", o.Alerts(), name)
 			// The faults start at minute 60. How soon the first is noticed depends on the scrape interval.
-			assert.Regexp(t, `^[67]\d-110$`, o.spans("varve:gpu_healthy == 0"), name)
+			assert.Regexp(t, `^[67]\d-110$`, o.Spans("varve:gpu_healthy == 0"), name)
 		}
 	}
 }
@@ -590,14 +558,14 @@ func TestScrapeIntervals(t *testing.T) {
 func TestOwnershipWithoutStalenessMarkers(t *testing.T) {
 	t.Parallel()
 	db := memDB{}
-	db.working(gpuA+`, pod="first"`, 0, 9)
-	db.working(gpuA+`, pod="second"`, 10, 19)
-	db.working(gpuA, 20, 40)
-	db.dropStaleMarkers()
-	o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(40))
-	assert.Equal(t, "0-9", o.spans(allocation.MetricShare+`{workload="first"} == 1`))
-	assert.Equal(t, "10-19", o.spans(allocation.MetricShare+`{workload="second"} == 1`))
-	assert.Equal(t, "20-40", o.spans(allocation.MetricAllocated+" == 0"))
+	addWorking(db, gpuA+`, pod="first"`, 0, 9)
+	addWorking(db, gpuA+`, pod="second"`, 10, 19)
+	addWorking(db, gpuA, 20, 40)
+	db.DropStaleMarkers()
+	o := gputest.Replay(t, defaultSpec(t, time.Minute), db, minute(0), minute(40))
+	assert.Equal(t, "0-9", o.Spans(allocation.MetricShare+`{workload="first"} == 1`))
+	assert.Equal(t, "10-19", o.Spans(allocation.MetricShare+`{workload="second"} == 1`))
+	assert.Equal(t, "20-40", o.Spans(allocation.MetricAllocated+" == 0"))
 }
 
 // The first job's last readings are higher than those of the second, and stay within the lookback.
@@ -610,14 +578,14 @@ func TestReadingsWithoutStalenessMarkers(t *testing.T) {
 		db := memDB{}
 		for i, job := range []string{`, pod="train"`, `, pod="notebook"`, ""} {
 			labels := "{" + e.id + job + "}"
-			db.constant(e.util+labels, 20*i, 20*i+19, []float64{90, 2, 0}[i])
-			db.scrape(e.power+labels, 20*i, 20*i+19, 1, func(m int) float64 { return 500.5 - float64(200*i+m%2) })
+			db.Constant(e.util+labels, 20*i, 20*i+19, []float64{90, 2, 0}[i])
+			db.Scrape(e.power+labels, 20*i, 20*i+19, 1, func(m int) float64 { return 500.5 - float64(200*i+m%2) })
 		}
-		db.dropStaleMarkers()
-		o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(59))
-		assert.Equal(t, "0-19", o.spans(ledger.GPUSeconds+`{state="busy"}`), e.util)
-		assert.Equal(t, "40-59", o.spans("varve:gpu_power_watts < 200"), e.util)
-		assert.Empty(t, o.spans(inventory.MetricFault), e.util)
+		db.DropStaleMarkers()
+		o := gputest.Replay(t, defaultSpec(t, time.Minute), db, minute(0), minute(59))
+		assert.Equal(t, "0-19", o.Spans(ledger.GPUSeconds+`{state="busy"}`), e.util)
+		assert.Equal(t, "40-59", o.Spans("varve:gpu_power_watts < 200"), e.util)
+		assert.Empty(t, o.Spans(inventory.MetricFault), e.util)
 	}
 }
 
@@ -625,12 +593,12 @@ func TestReadingsWithoutStalenessMarkers(t *testing.T) {
 func TestTwoExporters(t *testing.T) {
 	t.Parallel()
 	db := memDB{}
-	db.scrape(`DCGM_FI_DEV_GPU_TEMP{pod="train", `+gpuA+"}", 0, 30, 4, func(int) float64 { return 40 })
-	db.constant(`nvidia_smi_gpu_info{uuid="a", index="0", instance="10.0.0.1:9835"}`, 0, 30, 1)
-	db.constant(`nvidia_smi_temperature_gpu{uuid="a"}`, 0, 30, 41)
-	db.constant(`nvidia_smi_power_draw_watts{uuid="a"}`, 0, 30, 300)
-	o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(30))
-	assert.Len(t, o.recorded[inventory.MetricInfo], 1)
-	assert.Equal(t, "0-30", o.spans(`varve:gpu_temperature_celsius{node="n1"} == 40`))
-	assert.Equal(t, "0-30", o.spans(allocation.MetricWorkloadPower+`{workload="train"} == 300`))
+	db.Scrape(`DCGM_FI_DEV_GPU_TEMP{pod="train", `+gpuA+"}", 0, 30, 4, func(int) float64 { return 40 })
+	db.Constant(`nvidia_smi_gpu_info{uuid="a", index="0", instance="10.0.0.1:9835"}`, 0, 30, 1)
+	db.Constant(`nvidia_smi_temperature_gpu{uuid="a"}`, 0, 30, 41)
+	db.Constant(`nvidia_smi_power_draw_watts{uuid="a"}`, 0, 30, 300)
+	o := gputest.Replay(t, defaultSpec(t, time.Minute), db, minute(0), minute(30))
+	assert.Len(t, o.Recorded[inventory.MetricInfo], 1)
+	assert.Equal(t, "0-30", o.Spans(`varve:gpu_temperature_celsius{node="n1"} == 40`))
+	assert.Equal(t, "0-30", o.Spans(allocation.MetricWorkloadPower+`{workload="train"} == 300`))
 }

@@ -1,11 +1,9 @@
-package gpu
+package gpu_test
 
 import (
-	"runtime/debug"
 	"testing"
+
+	"github.com/varvedb/varve/gpu/gputest"
 )
 
-func TestMain(m *testing.M) {
-	debug.SetGCPercent(400) // These tests allocate much and keep little.
-	m.Run()
-}
+func TestMain(m *testing.M) { gputest.Main(m) }

@@ -1,4 +1,4 @@
-package gpu
+package gpu_test
 
 import (
 	"maps"
@@ -7,11 +7,13 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/gpu"
 )
 
 func TestMetadataIsComplete(t *testing.T) {
-	recorded := recordedNames(defaultSpec(t, time.Minute))
-	all, err := Metadata()
+	recorded := gpu.RecordedNames(defaultSpec(t, time.Minute))
+	all, err := gpu.Metadata()
 	require.NoError(t, err)
 	require.ElementsMatch(t, recorded, slices.Collect(maps.Keys(all)), "update metadata.yml")
 }

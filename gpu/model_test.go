@@ -1,4 +1,4 @@
-package gpu
+package gpu_test
 
 import (
 	"fmt"
@@ -12,12 +12,13 @@ import (
 	"time"
 	"weak"
 
-	"github.com/prometheus/prometheus/promql"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/benchmarks/realdata"
+	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/gpu/allocation"
+	"github.com/varvedb/varve/gpu/gputest"
 	"github.com/varvedb/varve/gpu/inventory"
 	"github.com/varvedb/varve/gpu/source"
 	"github.com/varvedb/varve/pkg/rules"
@@ -49,12 +50,12 @@ func TestModelOfExporterPages(t *testing.T) {
 	require.Len(t, pages, len(want))
 	spec := defaultSpec(t, time.Minute)
 	for name, page := range pages {
-		o := replayModel(t, spec, realDB(page), minute(0), minute(0))
-		get := func(expr string) float64 { return o.by(minute(0), expr)[""] }
+		o := gputest.Replay(t, spec, realDB(page), minute(0), minute(0))
+		get := func(expr string) float64 { return o.By(minute(0), expr)[""] }
 		got := counts{gpus: get(inventory.MetricInfo), allocated: get("sum(varve:gpu_allocated) or vector(-1)")}
 		assert.Equal(t, want[name], got, name)
 		assert.Equal(t, want[name].gpus, get(inventory.MetricHealthy), name)
-		assert.Empty(t, o.alerts(), name)
+		assert.Empty(t, o.Alerts(), name)
 		if name == "mig" {
 			// These are the page's own readings. It has four instances, and a workload holds one slice of seven.
 			assert.Equal(t, 112.252, get("varve:gpu_power_watts"))
@@ -78,11 +79,11 @@ func TestModelMatchesSimulator(t *testing.T) {
 			c.Churn = 20
 			c.ScrapeInterval = 2 * time.Minute
 			c.Inject = []fleet.Injection{
-				{Kind: "off_the_bus", Target: "node-00001/1", Start: origin.Add(30 * time.Minute), Duration: time.Hour},
-				{Kind: "vanished", Target: "node-00002/0", Start: origin.Add(45 * time.Minute), Duration: time.Hour},
+				{Kind: "off_the_bus", Target: "node-00001/1", Start: gputest.Origin.Add(30 * time.Minute), Duration: time.Hour},
+				{Kind: "vanished", Target: "node-00002/0", Start: gputest.Origin.Add(45 * time.Minute), Duration: time.Hour},
 			}
 			f, db := scrapeFleet(t, c, minute(180))
-			o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(180))
+			o := gputest.Replay(t, defaultSpec(t, time.Minute), db, minute(0), minute(180))
 			seen := map[string]bool{}
 			for at := minute(5); at <= minute(180); at += minute(7) - minute(0) {
 				compareWithSimulator(t, f, o, at, seen)
@@ -93,24 +94,24 @@ func TestModelMatchesSimulator(t *testing.T) {
 }
 
 // compareWithSimulator checks the model at one step, and notes in seen which situations it has checked.
-func compareWithSimulator(t *testing.T, f *fleet.Fleet, o outcome, at int64, seen map[string]bool) {
+func compareWithSimulator(t *testing.T, f *fleet.Fleet, o gputest.Outcome, at int64, seen map[string]bool) {
 	c := f.Config()
-	byGPU := func(expr string) map[string]float64 { return o.by(at, expr, "uuid") }
+	byGPU := func(expr string) map[string]float64 { return o.By(at, expr, "uuid") }
 	healthy := byGPU(inventory.MetricHealthy)
 	allocated := byGPU(allocation.MetricAllocated)
 	power := byGPU("varve:gpu_power_watts")
 	utilization := byGPU(inventory.MetricUtilization)
 	memory := byGPU("varve:gpu_memory_temperature_celsius")
 	shares := byGPU(allocation.MetricShare)
-	teams := o.by(at, allocation.MetricShare, "uuid", "team")
+	teams := o.By(at, allocation.MetricShare, "uuid", "team")
 	if c.Convention == fleet.Mixed { // Its targets have a team label, which takes precedence.
-		teams = o.by(at, allocation.MetricShare, "uuid", "namespace")
+		teams = o.By(at, allocation.MetricShare, "uuid", "namespace")
 	}
 	named := byGPU(allocation.MetricShare + `{workload!=""}`)
-	nodes := o.by(at, inventory.MetricInfo, "uuid", "cluster", "node")
+	nodes := o.By(at, inventory.MetricInfo, "uuid", "cluster", "node")
 	count := map[string]int{}
 	const perGPU = `{uuid!="", __name__=~"varve:gpu_.*", __name__!~"varve:gpu_(workload|busy|activity|model)_.*"}`
-	for _, s := range o.at(at, perGPU) {
+	for _, s := range o.At(at, perGPU) {
 		count[s.Metric.Get("uuid")]++
 	}
 	require.Len(t, healthy, c.Nodes*c.GPUsPerNode)
@@ -182,12 +183,12 @@ func TestMIGShares(t *testing.T) {
 			name = "NVIDIA A30"
 		}
 		instance := fmt.Sprintf(`{UUID=%q, GPU_I_ID="1", GPU_I_PROFILE=%[1]q, modelName=%q, pod="p"}`, profile, name)
-		db.constant("DCGM_FI_DEV_GPU_TEMP"+instance, 0, 0, 40)
-		db.constant("DCGM_FI_PROF_GR_ENGINE_ACTIVE"+instance, 0, 0, 1)
+		db.Constant("DCGM_FI_DEV_GPU_TEMP"+instance, 0, 0, 40)
+		db.Constant("DCGM_FI_PROF_GR_ENGINE_ACTIVE"+instance, 0, 0, 1)
 	}
-	o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(0))
+	o := gputest.Replay(t, defaultSpec(t, time.Minute), db, minute(0), minute(0))
 	for _, metric := range []string{allocation.MetricShare, inventory.MetricUtilization, allocation.MetricWorkloadBusy} {
-		assert.InDeltaMapValues(t, want, o.by(minute(0), metric, "uuid"), 1e-9, metric)
+		assert.InDeltaMapValues(t, want, o.By(minute(0), metric, "uuid"), 1e-9, metric)
 	}
 }
 
@@ -215,19 +216,19 @@ func TestSchedulerLabels(t *testing.T) {
 
 		`slurm_job_info{job_id="17", account="physics", user="al"}`: 1,
 	} {
-		db.constant(series, 0, 0, v)
+		db.Constant(series, 0, 0, v)
 	}
 	// GPU a gets its node from the exporter's pod, and its team and workload from kube-state-metrics. b and e fall back
 	// to the namespace and the pod's name without generated suffixes. c and d run Slurm jobs. Only job 17 has an
 	// account, which becomes its team.
-	o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(0))
+	o := gputest.Replay(t, defaultSpec(t, time.Minute), db, minute(0), minute(0))
 	assert.Equal(t,
 		map[string]float64{
 			"r1/n1/vision/train/": 1, "/n2/web/llm/": 1, "/n3/physics/17/al": 1, "/n4//18/bo": 1, "/n5/old/job/": 1,
 		},
-		o.by(minute(0), allocation.MetricShare, "rack", "node", "team", "workload", "user"))
+		o.By(minute(0), allocation.MetricShare, "rack", "node", "team", "workload", "user"))
 	assert.Equal(t, map[string]float64{"capacity": 8, "allocated": 1, "queued": 4},
-		o.by(minute(0), "varve:scheduler_gpus", "state"))
+		o.By(minute(0), "varve:scheduler_gpus", "state"))
 }
 
 // The examples in the reference change a limit, turn an alert off and add a vendor.
@@ -240,19 +241,19 @@ func TestOverrideExample(t *testing.T) {
 		examples = append(examples, string(m[1]))
 	}
 	db := memDB{}
-	db.constant(`DCGM_FI_DEV_GPU_TEMP{UUID="a", Hostname="n1", pod="idle"}`, 0, 70, 78)
-	db.constant(`DCGM_FI_DEV_GPU_UTIL{UUID="a", Hostname="n1", pod="idle"}`, 0, 70, 0)
-	db.constant(`acme_power_milliwatts{serial="b", card="3", instance="n2:9000"}`, 0, 70, 250_000)
-	db.constant(`acme_memory_celsius{serial="b", card="3", instance="n2:9000"}`, 0, 70, 86)
+	db.Constant(`DCGM_FI_DEV_GPU_TEMP{UUID="a", Hostname="n1", pod="idle"}`, 0, 70, 78)
+	db.Constant(`DCGM_FI_DEV_GPU_UTIL{UUID="a", Hostname="n1", pod="idle"}`, 0, 70, 0)
+	db.Constant(`acme_power_milliwatts{serial="b", card="3", instance="n2:9000"}`, 0, 70, 250_000)
+	db.Constant(`acme_memory_celsius{serial="b", card="3", instance="n2:9000"}`, 0, 70, 86)
 
-	o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(70))
-	assert.Equal(t, "GPUAllocatedButIdle:info=1", o.alerts())
+	o := gputest.Replay(t, defaultSpec(t, time.Minute), db, minute(0), minute(70))
+	assert.Equal(t, "GPUAllocatedButIdle:info=1", o.Alerts())
 	// The examples turn off that alert, which takes an hour to fire. They set limits of 80 °C for GPU a and 90 °C for
 	// the memory of b. That leaves 2 and 4 °C of headroom, and the alerts fire at 3 and 5 °C or less.
-	o = replayModel(t, modelSpec(t, DefaultConfig(), examples...), db, minute(0), minute(70))
-	assert.Equal(t, "GPUMemoryTemperatureHigh:warning=1 GPUTemperatureHigh:warning=1", o.alerts())
+	o = gputest.Replay(t, modelSpec(t, gpu.DefaultConfig(), examples...), db, minute(0), minute(70))
+	assert.Equal(t, "GPUMemoryTemperatureHigh:warning=1 GPUTemperatureHigh:warning=1", o.Alerts())
 	assert.Equal(t, map[string]float64{"n2/3/b/acme": 250},
-		o.by(minute(70), "varve:gpu_power_watts * on (uuid) group_right varve:gpu_info", "node", "gpu", "uuid", "vendor"))
+		o.By(minute(70), "varve:gpu_power_watts * on (uuid) group_right varve:gpu_info", "node", "gpu", "uuid", "vendor"))
 }
 
 func TestOverridesMatchByName(t *testing.T) {
@@ -270,7 +271,7 @@ func TestOverridesMatchByName(t *testing.T) {
 	} {
 		const file = "groups: [{name: %s, rules: [{%s: %q, expr: a}, {%[2]s: %[3]q, expr: b}]}]"
 		var builtIn, custom int
-		for _, r := range modelSpec(t, DefaultConfig(), fmt.Sprintf(file, c.group, c.kind, c.name)).Group.Rules {
+		for _, r := range modelSpec(t, gpu.DefaultConfig(), fmt.Sprintf(file, c.group, c.kind, c.name)).Group.Rules {
 			if r.Name != c.name {
 				continue
 			}
@@ -289,13 +290,13 @@ func TestAlertsDoNotReplaceRecordingRules(t *testing.T) {
 	const overrides = `groups:
 - {name: varve.gpu.alerts, rules: [{alert: "varve:node_hot_gpus", expr: up}]}`
 	assert.Equal(t, defaultSpec(t, time.Minute).Recording().Group.Fingerprint(),
-		modelSpec(t, DefaultConfig(), overrides).Recording().Group.Fingerprint())
+		modelSpec(t, gpu.DefaultConfig(), overrides).Recording().Group.Fingerprint())
 }
 
 func TestReferenceListsAllSeries(t *testing.T) {
 	doc, err := os.ReadFile("../docs/reference/gpu-model.md")
 	require.NoError(t, err)
-	for _, name := range recordedNames(defaultSpec(t, time.Minute)) {
+	for _, name := range gpu.RecordedNames(defaultSpec(t, time.Minute)) {
 		assert.True(t, strings.HasPrefix(name, "varve:ledger_") || strings.Contains(string(doc), "`"+name+"`"), name)
 	}
 }
@@ -315,18 +316,18 @@ func TestModelReleasesItsInputs(t *testing.T) {
 	t.Parallel()
 	db := memDB{}
 	for n := range 30 {
-		db.working(fmt.Sprintf(`%s, pod="p%d"`, gpuA, n), n, n)
-		db.constant(fmt.Sprintf(`kube_pod_labels{pod="p%d"}`, n), n, n, 1)
+		addWorking(db, fmt.Sprintf(`%s, pod="p%d"`, gpuA, n), n, n)
+		db.Constant(fmt.Sprintf(`kube_pod_labels{pod="p%d"}`, n), n, n, 1)
 	}
-	r := NewRecorder(defaultSpec(t, time.Minute), Options{})
+	r := gpu.NewRecorder(defaultSpec(t, time.Minute), gpu.Options{})
 	var early []weak.Pointer[source.LabelSet]
 	for n := range 30 {
-		recordMinutes(t, r, db.query, n, n)
+		gputest.Record(t, r, db.Query, n, n)
 		if n >= 10 {
 			continue
 		}
-		early = append(early, weak.Make(r.pipeline.inventory.Devices[0].Info[0].LabelSet))
-		for _, rows := range r.pipeline.step.Workloads {
+		early = append(early, weak.Make(r.Devices()[0].Info[0].LabelSet))
+		for _, rows := range r.Step().Workloads {
 			early = append(early, weak.Make(rows[0].LabelSet))
 		}
 	}
@@ -336,10 +337,10 @@ func TestModelReleasesItsInputs(t *testing.T) {
 		require.Nil(t, set.Value())
 	}
 	// Keeping even one series for each of the 30 pods would exceed this. Their runs are remembered for an hour.
-	db.working(gpuA, 30, 100)
-	recordMinutes(t, r, db.query, 30, 99)
-	var written promql.Matrix
-	_, err := r.Record(t.Context(), db.query, rules.StepsIn(minute(100), minute(100), time.Minute), appendTo(&written))
+	addWorking(db, gpuA, 30, 100)
+	gputest.Record(t, r, db.Query, 30, 99)
+	written := memDB{}
+	_, err := r.Record(t.Context(), db.Query, rules.StepsIn(minute(100), minute(100), time.Minute), written.Write)
 	require.NoError(t, err)
-	require.Less(t, len(written), 55)
+	require.Less(t, len(written.Matrix()), 55)
 }

@@ -1,4 +1,4 @@
-package gpu
+package gpu_test
 
 import (
 	"fmt"
@@ -11,6 +11,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/gpu/gputest"
 	"github.com/varvedb/varve/gpu/run"
 )
 
@@ -65,22 +66,22 @@ func TestTrainingExample(t *testing.T) {
 
 			db := memDB{}
 			for m, page := range strings.Split(string(out), "\f") {
-				db.addTrainingPage(t, page, c.targetLabels, m)
+				addTrainingPage(t, db, page, c.targetLabels, m)
 			}
-			db.run("n1", 0, 1, c.owner, phases{0: training})
-			db.run("n1", 1, 1, "ml/neighbor", phases{0: training}) // So the node alone does not identify the job.
+			db.Add(t, "gpus n1 0 "+c.owner+" 0:training")
+			db.Add(t, "gpus n1 1 ml/neighbor 0:training") // So the node alone does not identify the job.
 
-			o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(lastMinute))
+			o := gputest.Replay(t, defaultSpec(t, time.Minute), db, minute(0), minute(gputest.LastMinute))
 			minutes := fmt.Sprintf("sum_over_time(%s{workload=%q}[3h]) / 60", run.MetricSeconds, c.workload)
 			want := map[string]float64{run.Starting: 10, run.Productive: 50, run.Checkpointing: 1, run.Stalled: 50}
-			require.Equal(t, want, o.by(minute(lastMinute), minutes, "phase"))
-			require.Equal(t, "GPUWorkloadStalled:warning=1", o.alerts())
+			require.Equal(t, want, o.By(minute(gputest.LastMinute), minutes, "phase"))
+			require.Equal(t, "GPUWorkloadStalled:warning=1", o.Alerts())
 		})
 	}
 }
 
 // addTrainingPage adds the training metrics of one scrape. Like Prometheus, it drops labels without a value.
-func (db memDB) addTrainingPage(t *testing.T, page, targetLabels string, at int) {
+func addTrainingPage(t *testing.T, db memDB, page, targetLabels string, at int) {
 	relabel := strings.NewReplacer("{", "{"+targetLabels+",", `slurm_job_id=""`, "")
 	for line := range strings.SplitSeq(page, "\n") {
 		if !strings.HasPrefix(line, "train_") {
@@ -89,7 +90,7 @@ func (db memDB) addTrainingPage(t *testing.T, page, targetLabels string, at int)
 		series, text, _ := strings.Cut(line, " ")
 		v, err := strconv.ParseFloat(text, 64)
 		require.NoError(t, err)
-		db.constant(relabel.Replace(series), at, at, v)
+		db.Constant(relabel.Replace(series), at, at, v)
 	}
-	db.dropOverwritten()
+	db.DropOverwritten()
 }

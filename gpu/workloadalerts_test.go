@@ -1,4 +1,4 @@
-package gpu
+package gpu_test
 
 import (
 	"testing"
@@ -7,6 +7,8 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/gputest"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
@@ -14,7 +16,7 @@ import (
 
 // A firing hardware alert is recorded once for each workload that holds the hardware, however many GPUs it has there.
 func TestWorkloadAlerts(t *testing.T) {
-	m, err := New(DefaultConfig())
+	m, err := gpu.New(gpu.DefaultConfig())
 	require.NoError(t, err)
 	for _, c := range []struct {
 		name    string
@@ -84,15 +86,15 @@ func TestWorkloadAlerts(t *testing.T) {
 			states := []*rules.State{{Rule: &rules.Rule{Name: c.alert}, Alerts: map[uint64]*rules.Alert{0: alert}}}
 			w := m.NewWorkloadAlerts()
 			for _, at := range []int64{minute(1), minute(2)} {
-				require.NoError(t, w.Record(t.Context(), db.query, rules.StepsIn(at, at, time.Minute), states, db.write))
+				require.NoError(t, w.Record(t.Context(), db.Query, rules.StepsIn(at, at, time.Minute), states, db.Write))
 			}
-			o := outcome{t: t, recorded: db}
+			o := gputest.Outcome{T: t, Recorded: db}
 			if c.want == nil {
-				require.Empty(t, o.at(minute(1), metricWorkloadAlerts))
+				require.Empty(t, o.At(minute(1), gpu.MetricWorkloadAlerts))
 			} else {
-				require.Equal(t, c.want, o.by(minute(1), metricWorkloadAlerts+`{private=""}`, "team"))
+				require.Equal(t, c.want, o.By(minute(1), gpu.MetricWorkloadAlerts+`{private=""}`, "team"))
 			}
-			require.Empty(t, o.at(minute(2), metricWorkloadAlerts), "nobody holds the GPUs any more")
+			require.Empty(t, o.At(minute(2), gpu.MetricWorkloadAlerts), "nobody holds the GPUs any more")
 		})
 	}
 }

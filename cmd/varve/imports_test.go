@@ -27,6 +27,7 @@ var layerings = []string{
 	"gpu/capacity > gpu > gpu/run > gpu/ledger > gpu/failure > gpu/activity > gpu/progress > gpu/signal > " +
 		"gpu/allocation > gpu/inventory > gpu/output > gpu/source",
 	"admin/exporter > admin/backup admin/importer admin/inventory",
+	"gpu/gputest > gpu",
 	"ingester/rpc > ingester > ingester/local > ingester/head",
 	"cmd/varve > cmd/varve/client > cmd/varve/cli",
 	"cluster > cluster/state > cluster/gossip cluster/registry",

@@ -1,4 +1,4 @@
-package gpu
+package gputest
 
 import (
 	"fmt"
@@ -11,7 +11,35 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/promql/parser"
+
+	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/source"
 )
+
+// Scrape adds a sample every few minutes from one minute to another, and a stale marker in place of the next.
+func (db DB) Scrape(series string, from, to, every int, v func(minute int) float64) {
+	ls, err := parser.NewParser(parser.Options{}).ParseMetric(series)
+	if err != nil {
+		panic(err)
+	}
+	s := promql.Series{Metric: ls}
+	for ; from <= to; from += every {
+		s.Floats = append(s.Floats, promql.FPoint{T: Minute(from), F: v(from)})
+	}
+	s.Floats = append(s.Floats, promql.FPoint{T: Minute(from), F: math.Float64frombits(value.StaleNaN)})
+	db.Insert(s)
+}
+
+// Constant adds the same value at each minute from one to another.
+func (db DB) Constant(series string, from, to int, v float64) {
+	db.Scrape(series, from, to, 1, func(int) float64 { return v })
+}
+
+// Act adds an operator's action on a GPU.
+func (db DB) Act(action, id string, at int) {
+	db.Constant(fmt.Sprintf("%s{action=%q, uuid=%q}", gpu.ActionMetric, action, id), at, at, source.Seconds(Minute(at)))
+}
 
 // load is what a GPU does, in the units of dcgm-exporter. The gauge shows power, while the energy counter grows at
 // meanPower if that is set. Negative values are not reported.
@@ -27,18 +55,16 @@ var (
 // phases maps minutes to the load that begins at them.
 type phases map[int]load
 
-const lastMinute = 110
-
 // gpuUUID returns the UUID of a node's GPU, such as GPU-n1-1 for the first of n1.
 func gpuUUID(node string, index int) string {
 	return fmt.Sprintf("GPU-%s-%x", node, (index+int(node[1]))%16)
 }
 
-// run adds GPUs to a node, which a job or a pod holds unless its name is empty. See ownerLabelsOf.
-func (db memDB) run(node string, first, count int, job string, p phases) {
+// run adds GPUs to a node, which a job or a pod holds unless its name is empty. See OwnerLabels.
+func (db DB) run(node string, first, count int, job string, p phases, lastMinute int) {
 	for i := first; i < first+count; i++ {
 		ls := fmt.Sprintf(`{UUID=%q, Hostname=%q, gpu="%d", modelName="H100", %s}`,
-			gpuUUID(node, i), node, i, ownerLabelsOf(job))
+			gpuUUID(node, i), node, i, OwnerLabels(job))
 		starts := slices.Sorted(maps.Keys(p))
 		energy := 1e9
 		for k, from := range starts {
@@ -49,7 +75,7 @@ func (db memDB) run(node string, first, count int, job string, p phases) {
 			}
 			add := func(name string, present float64, v func(minute int) float64) {
 				if present >= 0 {
-					db.scrape("DCGM_FI_"+name+ls, from, to, 1, v)
+					db.Scrape("DCGM_FI_"+name+ls, from, to, 1, v)
 				}
 			}
 			for name, v := range map[string]float64{
@@ -66,11 +92,11 @@ func (db memDB) run(node string, first, count int, job string, p phases) {
 			})
 		}
 	}
-	db.dropOverwritten()
+	db.DropOverwritten()
 }
 
-// dropOverwritten keeps the last of several samples at one time, so that a value replaces an earlier stale marker.
-func (db memDB) dropOverwritten() {
+// DropOverwritten keeps the last of several samples at one time, so that a value replaces an earlier stale marker.
+func (db DB) DropOverwritten() {
 	for _, byLabels := range db {
 		for _, s := range byLabels {
 			slices.Reverse(s.Floats)
@@ -80,7 +106,8 @@ func (db memDB) dropOverwritten() {
 	}
 }
 
-func switchAt(at int, before, after float64) func(int) float64 {
+// SwitchAt returns the values of a series that changes at a minute.
+func SwitchAt(at int, before, after float64) func(int) float64 {
 	return func(m int) float64 {
 		if m < at {
 			return before
@@ -90,17 +117,17 @@ func switchAt(at int, before, after float64) func(int) float64 {
 }
 
 // kubePod adds a pod, given as "namespace/name", that runs from one minute to another and then stays listed.
-func (db memDB) kubePod(node, pod string, gpus float64, from, to int) {
-	ls := ownerLabelsOf(pod)
-	db.scrape(`kube_pod_status_phase{phase="Running", `+ls+"}", from, lastMinute, 1, switchAt(to+1, 1, 0))
+func (db DB) kubePod(node, pod string, gpus float64, from, to, lastMinute int) {
+	ls := OwnerLabels(pod)
+	db.Scrape(`kube_pod_status_phase{phase="Running", `+ls+"}", from, lastMinute, 1, SwitchAt(to+1, 1, 0))
 	for _, replica := range []string{"a", "b"} { // kube-state-metrics has two replicas.
-		db.constant(fmt.Sprintf(`kube_pod_container_resource_requests{%s, node=%q, resource="nvidia_com_gpu", instance=%q}`,
+		db.Constant(fmt.Sprintf(`kube_pod_container_resource_requests{%s, node=%q, resource="nvidia_com_gpu", instance=%q}`,
 			ls, node, replica), from, lastMinute, gpus)
 	}
 }
 
-// ownerLabelsOf returns the labels of a pod, given as "namespace/name", or of a Slurm job.
-func ownerLabelsOf(owner string) string {
+// OwnerLabels returns the labels of a pod, given as "namespace/name", or of a Slurm job.
+func OwnerLabels(owner string) string {
 	if namespace, pod, ok := strings.Cut(owner, "/"); ok {
 		return fmt.Sprintf("namespace=%q, pod=%q", namespace, pod)
 	}
@@ -108,14 +135,15 @@ func ownerLabelsOf(owner string) string {
 }
 
 // interrupt makes the scrapes of the matching series fail from one minute to another.
-func (db memDB) interrupt(pattern string, from, to int) {
+func (db DB) interrupt(pattern string, from, to int) {
+	re := regexp.MustCompile(pattern)
 	for _, byLabels := range db {
 		for _, s := range byLabels {
-			if !regexp.MustCompile(pattern).MatchString(s.Metric.String()) {
+			if !re.MatchString(s.Metric.String()) {
 				continue
 			}
 			for i, p := range s.Floats {
-				if p.T >= minute(from) && p.T <= minute(to) {
+				if p.T >= Minute(from) && p.T <= Minute(to) {
 					s.Floats[i].F = math.Float64frombits(value.StaleNaN)
 				}
 			}
@@ -124,7 +152,7 @@ func (db memDB) interrupt(pattern string, from, to int) {
 }
 
 // setModel changes the model name of all GPUs so far.
-func (db memDB) setModel(model string) {
+func (db DB) setModel(model string) {
 	for _, byLabels := range db {
 		for _, s := range byLabels {
 			s.Metric = labels.NewBuilder(s.Metric).Set("modelName", model).Labels()
