@@ -42,6 +42,7 @@ func (s Scenario) Config() fleet.Config {
 	cfg.Inference = 0.45
 	cfg.Convention = fleet.Operator
 	cfg.Kubelet = true
+	cfg.RunMetrics = true
 	cfg.InfiniBand = true
 	cfg.ScrapeInterval = 30 * time.Second
 	cfg.NoJitter = true

@@ -96,6 +96,8 @@ type Config struct {
 	// KubePrometheus adds all that kube-prometheus scrapes of a node: about 11,600 series of node-exporter, cAdvisor and
 	// kube-state-metrics. They include those of InfiniBand and Kubelet. HostSeries must be 0.
 	KubePrometheus bool
+	// RunMetrics adds the global step to Training, and the pods of Jobs that have ended to Kubelet.
+	RunMetrics bool
 
 	// TargetSeries adds up, which Prometheus generates for each scrape.
 	TargetSeries bool

@@ -191,7 +191,7 @@ func (in *injectedJob) on(f *Fleet, n *gpuNode) *job {
 	}
 	j := f.newJob(n, x.key, kind, in.span, first, units)
 	if in.slurm != nil {
-		in.slurm.configure(j, n)
+		in.slurm.configure(f, j, n)
 		return j
 	}
 	switch x.Kind {

@@ -50,6 +50,15 @@ type job struct {
 	stalledAt int64 // from then on, the job waits for a collective that never completes
 	spins     bool  // its GPUs on this node run a kernel while it waits
 	slow      span  // in which a slow node holds the job to slowPace
+
+	preempted   bool    // an injected job ends it early
+	resumedStep float64 // the global step of the checkpoint from which it starts
+}
+
+// fails reports whether the job ends without success. One in eight does so for reasons of its own.
+func (j *job) fails() bool {
+	isStalled := j.kind == jobTraining && j.stalledAt != never
+	return isStalled || j.preempted || j.key.child(72).pick(8) == 0
 }
 
 func (j *job) holdsGPUs(t int64) bool { return j.kind != jobNone && t >= j.allocatedAt }
@@ -102,6 +111,7 @@ func (f *Fleet) jobAt(n *gpuNode, gpu int, t int64) *job {
 		// Cut the scheduled job where the injected one starts or ends, so that callers look it up again there.
 		valid := in.steadyAround(t)
 		j.start = max(j.start, valid.from)
+		j.preempted = j.preempted || (takesGPU && valid.to < j.end)
 		j.end = min(j.end, valid.to)
 	}
 	return j

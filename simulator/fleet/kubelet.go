@@ -69,8 +69,13 @@ func (s *kubeletSource) build(t int64) {
 	daemon := &job{key: n.key.child(311), name: "node-agent", namespace: "kube-system", container: "agent"}
 	daemon.allocatedAt = epoch
 	s.addPod(kubePod{of: daemon, workload: daemon.workload(n, noTimeSlice), owner: "DaemonSet"}, &state, &usage)
-	for _, p := range s.gpuPods(t) {
+	pods, podsValid := s.gpuPods(t)
+	s.valid = s.valid.intersect(podsValid)
+	for _, p := range pods {
 		s.addPod(p, &state, &usage)
+	}
+	if s.fleet.cfg.RunMetrics {
+		s.addEndedPods(t, &state)
 	}
 	if down { // cAdvisor goes down with the node, whereas kube-state-metrics runs elsewhere.
 		usage = seriesList{}
@@ -111,9 +116,10 @@ type kubePod struct {
 	gpus     float64 // requested amount of that resource
 }
 
-// gpuPods returns the pods that the node's GPU exporter names at t, and narrows s.valid.
-func (s *kubeletSource) gpuPods(t int64) (pods []kubePod) {
+// gpuPods returns the pods that the node's GPU exporter names at t, and the times during which that holds.
+func (s *kubeletSource) gpuPods(t int64) (pods []kubePod, steady span) {
 	n := s.node
+	steady = span{0, never}
 	// add counts one more GPU for a pod. A Slurm job is not a pod, and is left out.
 	add := func(j *job, w *workload, owner, resource string) {
 		if i := slices.IndexFunc(pods, func(p kubePod) bool { return p.pod == w.pod }); i >= 0 {
@@ -140,14 +146,49 @@ func (s *kubeletSource) gpuPods(t int64) (pods []kubePod) {
 			for slice := range j.timeSlices() {
 				add(j, j.workload(n, slice), "ReplicaSet", gpuResource)
 			}
-		case n.role == roleTraining:
+		case n.role == roleTraining, n.role == roleVideo && s.fleet.cfg.RunMetrics:
 			add(j, j.workload(n, noTimeSlice), "Job", gpuResource)
 		default:
 			add(j, j.workload(n, noTimeSlice), "ReplicaSet", gpuResource)
 		}
-		s.valid = s.valid.intersect(valid)
+		steady = steady.intersect(valid)
 	}
-	return pods
+	return pods, steady
+}
+
+// ttlAfterFinished is how long Kubernetes keeps the pods of a Job that has ended. Those of a ReplicaSet just vanish.
+const ttlAfterFinished = hour
+
+// addEndedPods adds the final phase of the pods that Kubernetes still keeps at t, and narrows s.valid.
+func (s *kubeletSource) addEndedPods(t int64, state *seriesList) {
+	listed, steady := s.gpuPods(t)
+	// Walk back through the changes of the node's pods. A pod that is new to the list has ended with that change.
+	for end := steady.from; end > t-ttlAfterFinished; end = steady.from {
+		var earlier []kubePod
+		earlier, steady = s.gpuPods(end - 1)
+		for _, p := range earlier {
+			isListed := slices.ContainsFunc(listed, func(o kubePod) bool { return o.pod == p.pod })
+			if isListed || p.owner != "Job" {
+				continue
+			}
+			listed = append(listed, p)
+			s.valid.to = min(s.valid.to, end+ttlAfterFinished)
+			phase := label{"phase", "Succeeded"}
+			if p.of.fails() {
+				phase = label{"phase", "Failed"}
+			}
+			state.add("kube_pod_status_phase", gauge, constantly(1), s.podLabels(p, phase)...)
+		}
+	}
+}
+
+func (s *kubeletSource) podKey(p kubePod) randKey {
+	return p.of.key.child(312).child(uint64(s.node.index))
+}
+
+// podLabels appends the labels that identify a pod to ls.
+func (s *kubeletSource) podLabels(p kubePod, ls ...label) []label {
+	return append(ls, label{"namespace", p.namespace}, label{"pod", p.pod}, label{"uid", podSuffix(s.podKey(p), 32)})
 }
 
 var users = [...]string{"amara", "bo", "carlos", "dana", "emil", "farah"}
@@ -156,12 +197,10 @@ var users = [...]string{"amara", "bo", "carlos", "dana", "emil", "farah"}
 func (s *kubeletSource) addPod(p kubePod, state, usage *seriesList) {
 	j := p.of
 	gpus := p.gpus
-	k := j.key.child(312).child(uint64(s.node.index))
+	k := s.podKey(p)
 	node := label{"node", s.node.name}
 	container := label{"container", p.container}
-	pod := func(ls ...label) []label {
-		return append(ls, label{"namespace", p.namespace}, label{"pod", p.pod}, label{"uid", podSuffix(k, 32)})
-	}
+	pod := func(ls ...label) []label { return s.podLabels(p, ls...) }
 	cores := 0.5 + 12*gpus
 	memory := (1 + 128*gpus) * (1 << 30)
 	state.add("kube_pod_info", gauge, constantly(1), pod(node, label{"host_ip", s.node.address()})...)

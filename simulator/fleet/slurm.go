@@ -42,7 +42,7 @@ func (f *Fleet) addSlurmJob(j *SlurmJob) error {
 }
 
 // configure turns j into an attempt of the job on n.
-func (s *SlurmJob) configure(j *job, n *gpuNode) {
+func (s *SlurmJob) configure(f *Fleet, j *job, n *gpuNode) {
 	j.slurmID = s.ID
 	j.name = s.Name
 	j.namespace = s.Account
@@ -54,6 +54,10 @@ func (s *SlurmJob) configure(j *job, n *gpuNode) {
 		if x.At >= j.start {
 			j.stalledAt = min(j.stalledAt, x.At)
 		}
+	}
+	attempt := slices.IndexFunc(s.Attempts, func(a Attempt) bool { return a.span().contains(j.start) })
+	if attempt > 0 {
+		j.resumedStep = f.jobAt(n, 0, s.Attempts[attempt-1].span().from).savedStep()
 	}
 }
 

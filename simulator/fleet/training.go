@@ -22,6 +22,7 @@ type trainingSource struct {
 var (
 	trainCheckpoint = family{name: "train_checkpoint_duration_seconds", kind: "histogram", help: "Checkpoint duration."}
 	trainStep       = family{name: "train_step_seconds", kind: "histogram", help: "Duration of steps."}
+	trainGlobalStep = family{name: "train_step_total", kind: counter, help: "Global step."}
 
 	megatronFamilies = [...]family{
 		{name: "megatron_training_loss", kind: gauge, help: "Training loss."},
@@ -66,6 +67,9 @@ func (s *trainingSource) build(t int64) {
 	extra := s.checkpoints.appendSeries(nil)
 	empty := nativeHistogram(j.stepDurations(1), 0, 0)
 	extra = append(extra, extraSeries{family: &trainStep, name: trainStep.name, native: empty})
+	if s.fleet.cfg.RunMetrics {
+		extra = append(extra, extraSeries{family: &trainGlobalStep, name: trainGlobalStep.name})
+	}
 	rank := 0
 	if j.spansNodes {
 		rank = (s.node.indexInCluster - j.firstUnit) * s.fleet.cfg.GPUsPerNode
@@ -104,6 +108,21 @@ func (j *job) steps(t int64) float64 {
 	return math.Floor((j.busySeconds(t) - (1-slowPace)*slowed) / j.stepSeconds())
 }
 
+// globalStep returns the step that the training loop has reached by t. It is 0 until the loop has completed one.
+func (j *job) globalStep(t int64) float64 {
+	steps := j.steps(t)
+	if steps == 0 {
+		return 0
+	}
+	return j.resumedStep + steps
+}
+
+// savedStep returns the global step of the last checkpoint that the job leaves behind.
+func (j *job) savedStep() float64 {
+	saved := j.checkpoints(min(j.end, j.stalledAt))
+	return j.resumedStep + j.steps(j.readyAt()+saved*j.checkpointInterval)
+}
+
 func (s *trainingSource) fill(t int64) {
 	j := s.job
 	t = min(t, j.stalledAt) // The processes still answer scrapes, with their last values.
@@ -112,6 +131,9 @@ func (s *trainingSource) fill(t int64) {
 	s.fillCheckpoints(t)
 	// build has put the native histogram right after the series of the checkpoint histogram.
 	s.rank.extra[s.checkpoints.end()].native = nativeHistogram(j.stepDurations(1), steps, slowSteps)
+	if s.fleet.cfg.RunMetrics {
+		s.rank.vals[s.checkpoints.end()+1] = j.globalStep(t)
+	}
 	if s.leader != nil {
 		s.fillLeader(t, steps, slowSteps)
 	}

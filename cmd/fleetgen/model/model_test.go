@@ -130,6 +130,11 @@ func checkRuns(t *testing.T, by func(expr string, names ...string) map[string]fl
 	redoneMinutes := by(`sum_over_time(varve:run_seconds{user="ada", phase="redone"}[4d]) / 8 / 60`, "workload")
 	assert.InDeltaMapValues(t, map[string]float64{interrupted: 15}, redoneMinutes, 2)
 
+	// Every training job that has ended has an outcome.
+	const ended = `count_over_time(varve:run_info_timestamp_seconds{workload=~".*-pretrain-.*", state!="running"}[4d])`
+	assert.ElementsMatch(t, []string{"completed", "failed"}, slices.Collect(maps.Keys(by(ended, "state"))))
+	assert.Contains(t, by(ended, "workload", "state"), blockedEarlier+" failed")
+
 	// The hung job began before the Recent period.
 	for _, pods := range []string{hung, blockedEarlier} {
 		waits := fmt.Sprintf(`max_over_time(varve:run_attempt_wait_seconds{workload=%q, user!=""}[4d]) > 0`, pods)
