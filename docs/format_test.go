@@ -9,6 +9,7 @@ import (
 	"go/token"
 	"go/types"
 	"io/fs"
+	"path"
 	"reflect"
 	"slices"
 	"strconv"
@@ -89,10 +90,10 @@ func TestFormatListsFieldsOfPrivateRecords(t *testing.T) {
 		{"Checkpoint field", "ruler", "checkpoint"},
 		{"Quarantine field", "ruler", "crashRecord"},
 		{"Note field", "ruler", "note"},
-		{"Statement field", "gpu/capacity", "statement"},
-		{"Billed day field", "gpu/capacity", "billedDay"},
-		{"Line field", "gpu/capacity", "lineItem"},
-		{"Price field", "gpu/capacity", "Price"},
+		{"Statement field", "gpu/capacity/billing", "statement"},
+		{"Billed day field", "gpu/capacity/billing", "billedDay"},
+		{"Line field", "gpu/capacity/billing", "lineItem"},
+		{"Price field", "gpu/capacity/billing", "Price"},
 		{"Origin field", "admin/backup", "origin"},
 		{"Heartbeat field", "pkg/installation", "heartbeat"},
 		{"Inventory field", "ingester", "inventoryRecord"},
@@ -178,6 +179,9 @@ func nestedStruct(typ reflect.Type) reflect.Type {
 
 // declaredKeys returns the JSON keys of a struct that is declared in dir, including those of embedded structs.
 func declaredKeys(t *testing.T, dir, typeName string) (keys []string) {
+	if sibling, name, isImported := strings.Cut(typeName, "."); isImported {
+		return declaredKeys(t, path.Join(dir, "..", sibling), name)
+	}
 	specs := declarations(t, dir, token.TYPE)
 	i := slices.IndexFunc(specs, func(s ast.Spec) bool { return s.(*ast.TypeSpec).Name.Name == typeName })
 	require.NotEqual(t, -1, i, "%s has no type %s", dir, typeName)

@@ -14,6 +14,7 @@ import (
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/gpu/capacity"
+	"github.com/varvedb/varve/gpu/capacity/billing"
 	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/secret"
@@ -190,7 +191,7 @@ type capacityFlags struct {
 
 func (f *serveCmd) capacitySettings() (capacity.Settings, error) {
 	c := f.Capacity
-	prices, err := capacity.ParsePrices(c.Price)
+	prices, err := billing.ParsePrices(c.Price)
 	if err != nil {
 		return capacity.Settings{}, err
 	}

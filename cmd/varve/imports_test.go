@@ -26,6 +26,7 @@ var layerings = []string{
 		"querier/internal",
 	"gpu/capacity > gpu > gpu/run > gpu/ledger > gpu/failure > gpu/activity > gpu/progress > gpu/signal > " +
 		"gpu/allocation > gpu/inventory > gpu/output > gpu/source",
+	"gpu/capacity > gpu/capacity/runs > gpu/capacity/billing > gpu/capacity/tally",
 	"admin/exporter > admin/backup admin/importer admin/inventory",
 	"gpu/gputest > gpu",
 	"ingester/rpc > ingester > ingester/local > ingester/head",
@@ -129,6 +130,7 @@ func TestImportRulesRejectViolations(t *testing.T) {
 		{"querier/plan", module + "querier/reader"},
 		{"cluster/state", module + "cluster"},
 		{"admin/importer", module + "gpu/capacity"},
+		{"gpu/capacity/billing", module + "gpu/capacity/runs"},
 		{"pkg/series", module + "pkg/tenant"},
 		{"ingester", "google.golang.org/grpc/codes"},
 	} {

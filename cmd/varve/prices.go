@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/varvedb/varve/gpu/capacity"
+	"github.com/varvedb/varve/gpu/capacity/billing"
 )
 
 // initPrices keeps the settings of reports up to date with --capacity.prices-file.
@@ -24,12 +24,12 @@ func (s *server) initPrices() error {
 }
 
 // parsePrices parses a prices file, whose dates are in --capacity.timezone.
-func (f *serveCmd) parsePrices(content []byte) (capacity.Prices, error) {
+func (f *serveCmd) parsePrices(content []byte) (billing.Prices, error) {
 	location, err := time.LoadLocation(f.capacity.Timezone)
 	if err != nil {
 		return nil, err
 	}
-	return capacity.ParsePriceFile(content, location)
+	return billing.ParsePriceFile(content, location)
 }
 
 func (f *serveCmd) validatePricesFile(path string) error {

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/gpu/failure"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/rules"
@@ -22,34 +23,34 @@ var lostStates = []string{ledger.Unhealthy, ledger.Unknown, ledger.Blocked, ledg
 
 // failureData holds the results of the queries about the failures in a range.
 type failureData struct {
-	records amounts  // One for each reason, with the Unix time of its end.
-	losses  timeline // GPU-seconds by hour. They include all unhealthy time, for the table of GPUs.
-	open    amounts  // The failures that have not ended at Request.AsOf.
+	records tally.Amounts  // One for each reason, with the Unix time of its end.
+	losses  tally.Timeline // GPU-seconds by hour. They include all unhealthy time, for the table of GPUs.
+	open    tally.Amounts  // The failures that have not ended at Request.AsOf.
 	// withoutID is not empty if the range has failures from a build that wrote no records.
-	withoutID amounts
+	withoutID tally.Amounts
 }
 
 // readFailures starts to fill d.
-func (r *Request) readFailures(rd *reader, d *failureData) {
+func (r *Request) readFailures(rd *tally.Reader, d *failureData) {
 	const hasID = `failure!=""`
 	by := strings.Fields("failure cluster node model since cause reason source gpu")
-	rd.startInstant(&d.records, r.peak(failure.MetricRecords, by), r.End)
-	rd.startInstant(&d.open, fmt.Sprintf("group by (failure) (%s or %s)",
-		r.selector(failure.MetricRecords), r.selector(ledger.TeamSeconds, hasID)), r.AsOf)
+	rd.StartInstant(&d.records, r.Peak(failure.MetricRecords, by), r.End)
+	rd.StartInstant(&d.open, fmt.Sprintf("group by (failure) (%s or %s)",
+		r.Selector(failure.MetricRecords), r.Selector(ledger.TeamSeconds, hasID)), r.AsOf)
 
 	// Each state comes from the smallest metric that has the labels for it.
-	d.losses = timeline{}
+	d.losses = tally.Timeline{}
 	readLosses := func(metric, by string, matchers ...string) {
-		expr := r.sumOver(metric, time.Hour, strings.Fields("failure cluster model state team "+by), matchers...)
-		rd.startTimeline(d.losses, expr, r.span().everyHour())
+		expr := r.SumOver(metric, time.Hour, strings.Fields("failure cluster model state team "+by), matchers...)
+		rd.StartTimeline(d.losses, expr, r.Span().EveryHour())
 	}
-	readLosses(ledger.GPUSeconds, "node gpu uuid workload", inState(ledger.Unhealthy))
-	readLosses(ledger.GPUSeconds, "node workload", inState(ledger.Unknown), hasID)
-	readLosses(ledger.WorkloadSeconds, "failed_node workload", inState(ledger.Blocked), hasID)
-	readLosses(ledger.TeamSeconds, "failed_node", inState(ledger.Unavailable), hasID)
+	readLosses(ledger.GPUSeconds, "node gpu uuid workload", tally.InState(ledger.Unhealthy))
+	readLosses(ledger.GPUSeconds, "node workload", tally.InState(ledger.Unknown), hasID)
+	readLosses(ledger.WorkloadSeconds, "failed_node workload", tally.InState(ledger.Blocked), hasID)
+	readLosses(ledger.TeamSeconds, "failed_node", tally.InState(ledger.Unavailable), hasID)
 
-	rd.startInstant(&d.withoutID, r.total(failure.MetricFailedParts, nil, `failure=""`), r.End)
-	rd.startInstant(&d.withoutID, r.total(ledger.TeamSeconds, nil, `failed_uuid!=""`), r.End)
+	rd.StartInstant(&d.withoutID, r.Total(failure.MetricFailedParts, nil, `failure=""`), r.End)
+	rd.StartInstant(&d.withoutID, r.Total(ledger.TeamSeconds, nil, `failed_uuid!=""`), r.End)
 }
 
 // describeUnlisted returns a note if the range has failures without records.
@@ -66,7 +67,7 @@ func (r *Request) describeUnlisted(d failureData) []string {
 
 // timing says when a failure or an outage began and ended.
 type timing struct {
-	span
+	tally.Span
 	ongoing bool
 }
 
@@ -80,10 +81,10 @@ func (t timing) cells() []string {
 
 // timingOf reads the series of one failure or outage. They have its start in the label "since", and its end as their
 // peak value, both in Unix seconds. It returns false if they do not, because an import can hold anything.
-func (r *Request) timingOf(series amounts) (timing, bool) {
+func (r *Request) timingOf(series tally.Amounts) (timing, bool) {
 	since, err := strconv.ParseInt(series[0].Get("since"), 10, 64)
-	s := span{r.localTime(since), r.localTime(int64(series.peak()))}
-	return timing{span: s, ongoing: s.End.After(r.End)}, err == nil && s.length() > 0
+	s := tally.Span{Start: r.localTime(since), End: r.localTime(int64(series.Peak()))}
+	return timing{Span: s, ongoing: s.End.After(r.End)}, err == nil && s.Length() > 0
 }
 
 func (r *Request) localTime(unix int64) time.Time { return time.Unix(unix, 0).In(r.Start.Location()) }
@@ -92,15 +93,15 @@ func (r *Request) localTime(unix int64) time.Time { return time.Unix(unix, 0).In
 type listedFailure struct {
 	timing
 	id, cluster, node string
-	records           amounts // Empty in a team's view.
-	losses            amounts
+	records           tally.Amounts // Empty in a team's view.
+	losses            tally.Amounts
 }
 
 // listFailures returns the failures in the order of their starts.
 func (r *Request) listFailures(d failureData) (failures []listedFailure) {
-	records := d.records.groups("failure")
-	losses := d.losses.all().groups("failure")
-	open := d.open.groups("failure")
+	records := d.records.Groups("failure")
+	losses := d.losses.All().Groups("failure")
+	open := d.open.Groups("failure")
 	ids := slices.Concat(keys(records), keys(losses))
 	slices.Sort(ids) // An ID begins with the start.
 	for _, id := range slices.Compact(ids) {
@@ -125,46 +126,45 @@ func (r *Request) listFailures(d failureData) (failures []listedFailure) {
 
 // timingOfLosses serves a team, which sees no records. For it, a failure ends with the last hour in which it lost time.
 // It returns false if the losses prove no failure: a silent node's time has an ID before the silence counts as one.
-func (r *Request) timingOfLosses(id string, losses amounts) (timing, bool) {
+func (r *Request) timingOfLosses(id string, losses tally.Amounts) (timing, bool) {
 	const layout = "20060102-150405"
 	start, err := time.Parse(layout, id[:min(len(id), len(layout))])
-	isOnlySilence := len(losses.where("state", ledger.Unknown).where("team", "")) == len(losses)
-	last := slices.MaxFunc(losses, func(x, y amount) int { return cmp.Compare(x.start, y.start) })
-	s := span{r.localTime(start.Unix()), r.localTime(last.start).Add(time.Hour)}
-	return timing{span: s}, err == nil && !isOnlySilence
+	isOnlySilence := len(losses.Where("state", ledger.Unknown).Where("team", "")) == len(losses)
+	last := slices.MaxFunc(losses, func(x, y tally.Amount) int { return cmp.Compare(x.Start, y.Start) })
+	s := tally.Span{Start: r.localTime(start.Unix()), End: r.localTime(last.Start).Add(time.Hour)}
+	return timing{Span: s}, err == nil && !isOnlySilence
 }
 
 // model returns the model of the node's own GPUs or, for a workload's failure, that of the blocked ones.
 func (f listedFailure) model() string {
-	first, _, _ := strings.Cut(cmp.Or(f.records.list("model"), f.losses.list("model")), ", ")
+	first, _, _ := strings.Cut(cmp.Or(f.records.List("model"), f.losses.List("model")), ", ")
 	return first
 }
 
 // readDowntime sets the downtime of d.nodeFailures.
 func (r *Request) readDowntime(ctx context.Context, query rules.QueryFunc, d *data) error {
-	whole := r.span()
+	whole := r.Span()
 	for _, f := range d.nodeFailures {
 		// A failure's first step books the interval before it.
-		if start := hourStart(f.Start.Add(-time.Second)); !f.ongoing && start.Before(whole.Start) {
+		if start := tally.HourStart(f.Start.Add(-time.Second)); !f.ongoing && start.Before(whole.Start) {
 			whole.Start = start
 		}
 	}
-	var inRange, total amounts
+	var inRange, total tally.Amounts
 	by := []string{"failure"}
-	rd := newReader(ctx, query)
-	rd.warnings = d.warnings
-	rd.startInstant(&inRange, r.total(failure.MetricDowntime, by), r.End)
-	rd.startInstant(&total, r.sumOver(failure.MetricDowntime, whole.length(), by), r.End)
-	warnings, err := rd.wait()
+	rd := tally.NewReader(ctx, query, d.warnings...)
+	rd.StartInstant(&inRange, r.Total(failure.MetricDowntime, by), r.End)
+	rd.StartInstant(&total, r.SumOver(failure.MetricDowntime, whole.Length(), by), r.End)
+	warnings, err := rd.Wait()
 	d.warnings = warnings
-	d.downtime = inRange.groups(by...)
-	d.wholeDowntime = total.groups(by...)
+	d.downtime = inRange.Groups(by...)
+	d.wholeDowntime = total.Groups(by...)
 	return err
 }
 
 // lossMeasures returns the measures of all that was lost, given its groups. They have no query, because not every ID
 // in the ledger is that of a failure; see timingOfLosses.
-func (b builder) lossMeasures(groups map[string]amounts, hoursTitle, costTitle string) []measure {
+func (b builder) lossMeasures(groups map[string]tally.Amounts, hoursTitle, costTitle string) []measure {
 	hours := b.hours("lost", hoursTitle, "", nil, groups, lostStates...)
 	cost := b.cost("failureCost", costTitle, "", nil, groups, lostStates...)
 	hours.Query = ""
@@ -173,27 +173,27 @@ func (b builder) lossMeasures(groups map[string]amounts, hoursTitle, costTitle s
 }
 
 func (b builder) failureTotals() []measure {
-	var all amounts
+	var all tally.Amounts
 	for _, f := range b.nodeFailures {
 		all = append(all, f.losses...)
 	}
-	return b.lossMeasures(all.groups(), "Lost to failures", "Cost of failures")
+	return b.lossMeasures(all.Groups(), "Lost to failures", "Cost of failures")
 }
 
 func (b builder) failureCosts() *Table {
-	groups := map[string]amounts{}
+	groups := map[string]tally.Amounts{}
 	downtime := map[string]float64{}
 	for _, f := range b.nodeFailures {
-		gpus := slices.Concat(f.records, f.losses).list("gpu")
-		row := append(f.cells(), f.cluster, f.node, gpus, f.records.list("reason"), f.records.list("source"),
-			f.losses.list("team"), f.losses.list("workload"), f.id)
-		key := strings.Join(row, keySeparator)
+		gpus := slices.Concat(f.records, f.losses).List("gpu")
+		row := append(f.cells(), f.cluster, f.node, gpus, f.records.List("reason"), f.records.List("source"),
+			f.losses.List("team"), f.losses.List("workload"), f.id)
+		key := strings.Join(row, tally.KeySeparator)
 		groups[key] = f.losses
-		downtime[key] = b.downtime[f.id].sum() / 3600
+		downtime[key] = b.downtime[f.id].Sum() / 3600
 	}
 
 	measures := b.lossMeasures(groups, "Lost", "Cost")
-	if !b.seesSubset() {
+	if !b.SeesSubset() {
 		measures = append(measures, measure{downtimeColumn(), func(key string) float64 { return downtime[key] }})
 	}
 	for _, state := range lostStates {
@@ -209,7 +209,7 @@ func (b builder) failureCosts() *Table {
 	t := table("failures", "Cost of each failure", by, keys(groups), measures, measures[0])
 	t.Note = "GPUs of a node that fail together count once. Blocked GPUs are those of the workload that waited for " +
 		"them, and unavailable ones were drained for the repair."
-	if b.seesSubset() {
+	if b.SeesSubset() {
 		t.Note += " For a team, a failure ends with the last hour in which the team lost time to it."
 	}
 	return t

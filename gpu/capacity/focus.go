@@ -10,6 +10,9 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/varvedb/varve/gpu/capacity/billing"
+	"github.com/varvedb/varve/gpu/capacity/tally"
 )
 
 // focusTable is the ID of the table in version 1.2 of the FinOps Open Cost and Usage Specification.
@@ -29,22 +32,22 @@ var currencyCode = regexp.MustCompile(`^[A-Z]{3}$`)
 // focus returns a row for each day, cluster, team, model and state. The rows cover all of the ledger, and those that
 // the operator carries have no subaccount. The format allows no blank cost, so a missing price is an error.
 func (b builder) focus() (*Table, error) {
-	if !currencyCode.MatchString(b.currency) {
-		return nil, fmt.Errorf("FOCUS needs a currency code such as USD, got %q", b.currency)
+	if !currencyCode.MatchString(b.Currency) {
+		return nil, fmt.Errorf("FOCUS needs a currency code such as USD, got %q", b.Currency)
 	}
 	t := table(focusTable, "FOCUS 1.2", strings.Fields(focusColumns), nil, nil, measure{})
-	for _, c := range b.charges {
-		groups := c.seconds.groups("cluster", "team", "model", "state")
+	for _, c := range b.charges.All {
+		groups := c.Seconds.Groups("cluster", "team", "model", "state")
 		for _, key := range slices.Sorted(maps.Keys(groups)) {
 			// The first price stands for the group, because no price changes within a charge.
 			x := groups[key][0]
-			if math.IsNaN(x.price) {
+			if math.IsNaN(x.Price) {
 				return nil, fmt.Errorf("FOCUS needs a price for the %s on %s: give one, or add it to --capacity.prices-file",
-					x.product(), c.Start.Format(time.DateOnly))
+					billing.ProductOf(x), c.Start.Format(time.DateOnly))
 			}
-			x.value = groups[key].sum()
+			x.Value = groups[key].Sum()
 			// A correction is a difference from what was billed. Omit those that are only rounding errors.
-			if !c.isCorrection || math.Abs(x.value) > tolerance {
+			if !c.IsCorrection || math.Abs(x.Value) > billing.Tolerance {
 				t.Rows = append(t.Rows, b.focusRow(c, x))
 			}
 		}
@@ -53,29 +56,29 @@ func (b builder) focus() (*Table, error) {
 }
 
 // focusRow returns the cells in the order of focusColumns, line by line. x.value is in GPU-seconds.
-func (b builder) focusRow(c *charge, x amount) []any {
+func (b builder) focusRow(c *billing.Charge, x tally.Amount) []any {
 	var payer, invoice, class string
 	// A team pays for busy, idle and stalled time. An empty payer means that the operator carries the cost.
-	if slices.Contains(chargedStates, x.Get("state")) {
+	if slices.Contains(tally.ChargedStates, x.Get("state")) {
 		payer = x.Get("team")
 	}
 	// number is that of the month's statement, or 0 if the charge is not in any statement.
-	if c.number > 0 {
-		invoice = fmt.Sprintf("%s-%s-%d", b.Tenant, c.month, c.number)
+	if c.Number > 0 {
+		invoice = fmt.Sprintf("%s-%s-%d", b.Tenant, c.Month, c.Number)
 	}
-	if c.isCorrection {
+	if c.IsCorrection {
 		class = "Correction"
 	}
-	hours := x.value / 3600
+	hours := x.Value / 3600
 	sku := cmp.Or(x.Get("model"), "GPU")
-	cost := hours * x.price
+	cost := hours * x.Price
 	details, _ := json.Marshal(map[string]any{"GpuCount": 1, "x_Model": sku}) // It cannot fail for these types.
 	utc := func(t time.Time) string { return t.UTC().Format(time.RFC3339) }
 	row := []any{
-		utc(c.period.Start), utc(c.period.End), utc(c.Start), utc(c.End), invoice,
-		cost, cost, cost, cost, x.price, x.price, b.currency,
+		utc(c.Period.Start), utc(c.Period.End), utc(c.Start), utc(c.End), invoice,
+		cost, cost, cost, cost, x.Price, x.Price, b.Currency,
 		hours, "GPU-Hours", hours, "GPU-Hours", "Standard",
-		sku, fmt.Sprintf("%s@%g", sku, x.price), "GPU Time", string(details),
+		sku, fmt.Sprintf("%s@%g", sku, x.Price), "GPU Time", string(details),
 		b.Tenant, b.Tenant, payer, payer, b.operator, b.operator, b.operator,
 		"Usage", class, "Usage-Based", strings.TrimSpace(x.Get("model") + " GPU time, " + x.Get("state")), "Compute", "GPU",
 		x.Get("cluster"), x.Get("team"), x.Get("model"), x.Get("state"),

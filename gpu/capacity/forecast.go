@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/gpu/ledger"
 )
 
@@ -60,7 +61,6 @@ type Trend struct {
 }
 
 const (
-	historyDays = 182
 	// A line is fitted to at most fitDays. A past forecast needs minFitDays, and at least a week to be checked against.
 	fitDays        = 91
 	minFitDays     = 14
@@ -72,32 +72,24 @@ const (
 	minObserved = 0.9
 )
 
-// historyEnd is the end of the last whole day.
-func (r *Request) historyEnd() time.Time { return periodStart(r.AsOf, "day") }
-
-func (r *Request) historyStart() time.Time {
-	// Aim for noon, so that daylight saving time cannot change the day.
-	return periodStart(r.historyEnd().Add(-historyDays*24*time.Hour+12*time.Hour), "day")
-}
-
 func (b builder) forecasts() []Forecast {
 	forecasts := []Forecast{}
-	if b.seesSubset() { // A team or a restricted credential does not see the whole demand and capacity.
+	if b.SeesSubset() { // A team or a restricted credential does not see the whole demand and capacity.
 		return forecasts
 	}
-	days := func(t timeline) timeline { return t.between(b.historyStart(), b.historyEnd(), "day") }
+	days := func(t tally.Timeline) tally.Timeline { return t.Between(b.HistoryStart(), b.HistoryEnd(), "day") }
 	seconds := days(b.seconds)
 	recorded := days(b.recorded)
 	queued := days(b.queued)
-	queues := b.queued.all().groups("cluster")
-	clusters := b.seconds.all().groups("cluster")
+	queues := b.queued.All().Groups("cluster")
+	clusters := b.seconds.All().Groups("cluster")
 	for _, name := range slices.Sorted(maps.Keys(clusters)) {
 		forecasts = append(forecasts, Forecast{Cluster: name, Subject: name, IncludesQueue: queues[name] != nil})
-		products := clusters[name].products()
-		for _, of := range products {
-			if len(products) > 1 && of.model != "" {
-				subject := strings.TrimSuffix(of.model+" in "+name, " in ")
-				forecasts = append(forecasts, Forecast{Cluster: name, Model: of.model, Subject: subject})
+		models := slices.Sorted(maps.Keys(clusters[name].Groups("model")))
+		for _, model := range models {
+			if len(models) > 1 && model != "" {
+				subject := strings.TrimSuffix(model+" in "+name, " in ")
+				forecasts = append(forecasts, Forecast{Cluster: name, Model: model, Subject: subject})
 			}
 		}
 	}
@@ -106,30 +98,30 @@ func (b builder) forecasts() []Forecast {
 		f := &forecasts[i]
 		f.History = b.history(f, seconds, recorded, queued)
 		f.Queries = b.forecastQueries(f)
-		f.predict(b.historyEnd())
+		f.predict(b.HistoryEnd())
 	}
 	return forecasts
 }
 
 // own returns the amounts of the forecast's GPUs. Queues have no model.
-func (f *Forecast) own(a amounts) amounts {
+func (f *Forecast) own(a tally.Amounts) tally.Amounts {
 	if f.Model != "" {
-		a = a.where("model", f.Model)
+		a = a.Where("model", f.Model)
 	}
-	return a.where("cluster", f.Cluster)
+	return a.Where("cluster", f.Cluster)
 }
 
 // history converts a forecast's daily sums to GPUs. GPUs in an unknown state are neither demand nor capacity. Days with
 // unusually many of them are left out, because a gap in the telemetry would look like a drop in both.
-func (b builder) history(f *Forecast, seconds, recorded, queued timeline) []Day {
+func (b builder) history(f *Forecast, seconds, recorded, queued tally.Timeline) []Day {
 	days := []Day{}
 	var observed []float64
 	for _, start := range slices.Sorted(maps.Keys(recorded)) {
 		date := time.Unix(start, 0).In(b.Start.Location())
 		// length is how many seconds of the day the ledger has recorded. GPU-seconds divided by it give average GPUs.
-		length := recorded[start].sum()
+		length := recorded[start].Sum()
 		own := f.own(seconds[start])
-		gpus := func(states ...string) float64 { return own.where("state", states...).sum() / length }
+		gpus := func(states ...string) float64 { return own.Where("state", states...).Sum() / length }
 		known := gpus(observedStates...)
 		if length < minRecorded*24*3600 || known == 0 {
 			continue
@@ -141,9 +133,9 @@ func (b builder) history(f *Forecast, seconds, recorded, queued timeline) []Day 
 			continue
 		}
 		days = append(days, Day{
-			Date: date.Format(time.DateOnly), Allocated: gpus(allocatedStates...),
-			Capacity: gpus(healthyStates...), Queued: f.own(queued[start]).sum() / length,
-			index: math.Round(date.Sub(b.historyStart()).Hours() / 24),
+			Date: date.Format(time.DateOnly), Allocated: gpus(tally.AllocatedStates...),
+			Capacity: gpus(healthyStates...), Queued: f.own(queued[start]).Sum() / length,
+			index: math.Round(date.Sub(b.HistoryStart()).Hours() / 24),
 		})
 	}
 	return days
@@ -157,7 +149,7 @@ func median(values []float64) float64 {
 
 func (r *Request) forecastQueries(f *Forecast) map[string]string {
 	const day = 24 * time.Hour
-	perSecond := fmt.Sprintf(" / scalar(%s)", r.sumOver(ledger.RecordedSeconds, day, nil))
+	perSecond := fmt.Sprintf(" / scalar(%s)", r.SumOver(ledger.RecordedSeconds, day, nil))
 	queries := map[string]string{}
 	by := []string{"cluster"}
 	if f.Model == "" {
@@ -165,8 +157,8 @@ func (r *Request) forecastQueries(f *Forecast) map[string]string {
 	} else {
 		by = append(by, "model")
 	}
-	queries["allocated"] = r.sumOver(ledger.TeamSeconds, day, by, inState(allocatedStates...)) + perSecond
-	queries["capacity"] = r.sumOver(ledger.TeamSeconds, day, by, inState(healthyStates...)) + perSecond
+	queries["allocated"] = r.SumOver(ledger.TeamSeconds, day, by, tally.InState(tally.AllocatedStates...)) + perSecond
+	queries["capacity"] = r.SumOver(ledger.TeamSeconds, day, by, tally.InState(healthyStates...)) + perSecond
 	return queries
 }
 

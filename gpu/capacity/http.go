@@ -16,6 +16,8 @@ import (
 	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/gpu/capacity/billing"
+	"github.com/varvedb/varve/gpu/capacity/runs"
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/rules"
@@ -107,7 +109,7 @@ func (h *Handler) admit(r *http.Request, serve func(*http.Request) (string, []by
 func (h *Handler) newRequest(ctx context.Context, params url.Values) (Request, error) {
 	name, _ := tenant.FromContext(ctx) // The caller guarantees one.
 	settings := *h.opts.Settings()
-	settings.Prices = settings.Prices.ofTenant(name)
+	settings.Prices = settings.Prices.OfTenant(name)
 	req, err := ParseRequest(params, settings, h.opts.Now())
 	if err != nil {
 		return req, err
@@ -125,7 +127,7 @@ func (h *Handler) newRequest(ctx context.Context, params url.Values) (Request, e
 func (h *Handler) changeMonth(r *http.Request) (contentType string, body []byte, err error) {
 	ctx := r.Context()
 	month := r.Form.Get("month")
-	if start, err := time.Parse(monthFormat, month); err != nil || start.After(h.opts.Now()) {
+	if start, err := time.Parse(billing.MonthFormat, month); err != nil || start.After(h.opts.Now()) {
 		return "", nil, series.Errorf(series.Invalid, "month must be a past one such as 2026-11, got %.80q", month)
 	}
 	// Closing fixes the prices in the statement, so they must be current. Reopening stores none, and ignores the error.
@@ -138,41 +140,15 @@ func (h *Handler) changeMonth(r *http.Request) (contentType string, body []byte,
 	if err != nil {
 		return "", nil, err
 	}
-	j := journal{bucket: h.opts.Bucket, tenant: req.Tenant}
-	// A span without a start loads all statements that are in force.
-	if req.statements, err = j.load(ctx, span{End: req.End}); err != nil {
-		return "", nil, err
-	}
-
-	change := req.close
+	change := req.Close
 	if r.URL.Path == ReopenPath {
-		change = req.reopen
+		change = req.Reopen
 	}
-	s, err := change(ctx, h.opts.Query, r.Form.Get("force") == "true")
+	receipt, err := change(ctx, h.opts.Bucket, h.opts.Query, r.Form.Get("force") == "true")
 	if err != nil {
 		return "", nil, err
 	}
-	s.Time = req.Now
-	// append creates the statement after the last one that load saw, so of two concurrent changes, one fails.
-	if err := j.append(ctx, s); err != nil {
-		return "", nil, err
-	}
-	// Without notes, encode [] rather than null.
-	notes := append([]string{}, slices.Concat(s.Notes, req.review(s))...)
-	return encodeJSON(map[string]any{"month": s.Month, "number": s.Number, "notes": notes})
-}
-
-// loadStatements sets the statements of req. A month is reported with the bounds with which it was billed, whatever the
-// request's time zone. If alignMonth moves the range for that, the statements are loaded again.
-func (h *Handler) loadStatements(ctx context.Context, req *Request) (err error) {
-	j := journal{bucket: h.opts.Bucket, tenant: req.Tenant}
-	if req.statements, err = j.load(ctx, req.span()); err != nil {
-		return err
-	}
-	if req.alignMonth() {
-		req.statements, err = j.load(ctx, req.span())
-	}
-	return err
+	return encodeJSON(receipt)
 }
 
 // render serves the endpoints that change nothing: suspects, runs, prices and reports.
@@ -188,36 +164,30 @@ func (h *Handler) render(r *http.Request) (contentType string, body []byte, err 
 		return "", nil, err
 	}
 	if r.URL.Path == SuspectsPath {
-		suspects, err := FindSuspects(ctx, h.opts.Query, req)
+		suspects, err := FindSuspects(ctx, h.opts.Query, req.Scope)
 		if err != nil {
 			return "", nil, err
 		}
 		return encodeJSON(suspects)
 	}
 
-	// An estimate is a request with its own prices, to which statements do not apply.
-	if !req.isEstimate {
-		if err := h.loadStatements(ctx, &req); err != nil {
-			return "", nil, err
-		}
+	if err := req.Load(ctx, h.opts.Bucket); err != nil {
+		return "", nil, err
 	}
 
 	if r.URL.Path == RunsPath {
-		page, err := h.listRuns(ctx, req)
+		page, err := runs.List(ctx, h.opts.Bucket, h.opts.Query, req.Book, req.runs, req.limit)
 		if err != nil {
 			return "", nil, err
 		}
 		return encodeJSON(page)
 	}
 	if r.URL.Path == PricesPath {
-		if len(params["model"]) > maxPrices {
-			return "", nil, series.Errorf(series.Invalid, "at most %d models are allowed", maxPrices)
-		}
-		products, err := req.visibleProducts(ctx, h.opts.Query, params["model"])
+		periods, err := req.Schedule(ctx, h.opts.Query, params["model"])
 		if err != nil {
 			return "", nil, err
 		}
-		return encodeJSON(req.schedule(products))
+		return encodeJSON(periods)
 	}
 
 	width, err := parseWidth(params.Get("width"))
@@ -255,7 +225,7 @@ func (h *Handler) report(ctx context.Context, req Request) (*Report, error) {
 	if req.Table != runsTable {
 		return Build(ctx, h.opts.Query, req)
 	}
-	page, err := h.listRuns(ctx, req)
+	page, err := runs.List(ctx, h.opts.Bucket, h.opts.Query, req.Book, req.runs, req.limit)
 	if err != nil {
 		return nil, err
 	}

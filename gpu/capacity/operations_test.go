@@ -13,6 +13,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/gpu/capacity/billing"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/simulator/site"
 )
@@ -141,7 +142,7 @@ func scoreSite(t *testing.T, cfg site.Config) score {
 		result.billError = max(result.billError, math.Abs(billed[team]-owed)/owed)
 	}
 
-	prices, err := ParsePrices([]string{"1"})
+	prices, err := billing.ParsePrices([]string{"1"})
 	require.NoError(t, err)
 	h := s.handler(Settings{Currency: "EUR", Prices: prices}, now)
 	h.opts.Reload = func() error { return nil }

@@ -8,14 +8,15 @@ import (
 	"strings"
 	"time"
 
+	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/gpu/failure"
 )
 
 // readOutages starts to read the periods in which nodes were out of service.
-func (r *Request) readOutages(rd *reader, d *data) {
+func (r *Request) readOutages(rd *tally.Reader, d *data) {
 	by := strings.Fields("cluster node since step kind reason standing")
-	rd.startInstant(&d.outages, r.peak(failure.MetricOutages, by), r.End)
-	rd.startInstant(&d.currentOutages, r.selector(failure.MetricOutages), r.AsOf)
+	rd.StartInstant(&d.outages, r.Peak(failure.MetricOutages, by), r.End)
+	rd.StartInstant(&d.currentOutages, r.Selector(failure.MetricOutages), r.AsOf)
 }
 
 // outageTable lists the outages of a kind.
@@ -26,25 +27,25 @@ func (b builder) outageTable(kind, title, note string) *Table {
 		by = append(by, "hints")
 	}
 	hours := map[string]float64{}
-	current := b.currentOutages.groups("since", "cluster", "node")
-	for key, series := range b.outages.groups("since", "cluster", "node") {
+	current := b.currentOutages.Groups("since", "cluster", "node")
+	for key, series := range b.outages.Groups("since", "cluster", "node") {
 		// The latest kind counts, because a reason can become known late.
-		latest := slices.MaxFunc(series, func(x, y amount) int { return cmp.Compare(x.value, y.value) })
+		latest := slices.MaxFunc(series, func(x, y tally.Amount) int { return cmp.Compare(x.Value, y.Value) })
 		t, ok := b.timingOf(series)
 		if !ok || latest.Get("kind") != kind {
 			continue
 		}
 		t.ongoing = t.ongoing || len(current[key]) > 0
-		reasons := series.where("kind", kind).groups("standing")
-		row := append(t.cells(), latest.Get("cluster"), latest.Get("node"), reasons[""].list("reason"))
+		reasons := series.Where("kind", kind).Groups("standing")
+		row := append(t.cells(), latest.Get("cluster"), latest.Get("node"), reasons[""].List("reason"))
 		if hasHints {
-			row = append(row, reasons["true"].list("reason"))
+			row = append(row, reasons["true"].List("reason"))
 		}
 		// The ledger books the interval that ends at each step.
 		millis, _ := strconv.Atoi(latest.Get("step"))
 		step := time.Duration(millis) * time.Millisecond
-		booked := span{t.Start.Add(-step), t.End.Add(-step)}
-		hours[strings.Join(row, keySeparator)] = max(0, booked.overlap(b.span()).Hours())
+		booked := tally.Span{Start: t.Start.Add(-step), End: t.End.Add(-step)}
+		hours[strings.Join(row, tally.KeySeparator)] = max(0, booked.Overlap(b.Span()).Hours())
 	}
 	downtime := measure{downtimeColumn(), func(row string) float64 { return hours[row] }}
 	t := table(kind, title, by, slices.Collect(maps.Keys(hours)), []measure{downtime}, downtime)

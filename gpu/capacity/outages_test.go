@@ -17,6 +17,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/gpu/allocation"
+	"github.com/varvedb/varve/gpu/capacity/billing"
+	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/tenant"
 )
@@ -28,7 +30,7 @@ import (
 const testStep = 5 * time.Minute
 
 // expose scrapes a constant series at the steps within a span, and then marks it stale.
-func (s *store) expose(during span, v float64, format string, args ...any) {
+func (s *store) expose(during tally.Span, v float64, format string, args ...any) {
 	ls, err := parser.NewParser(parser.Options{}).ParseMetric(fmt.Sprintf(format, args...))
 	require.NoError(s.t, err)
 	series := promql.Series{Metric: ls}
@@ -43,8 +45,8 @@ func (s *store) expose(during span, v float64, format string, args ...any) {
 }
 
 // minutes returns a span, counted from monday.
-func minutes(from, to time.Duration) span {
-	return span{monday.Add(from * time.Minute), monday.Add(to * time.Minute)}
+func minutes(from, to time.Duration) tally.Span {
+	return tally.Span{Start: monday.Add(from * time.Minute), End: monday.Add(to * time.Minute)}
 }
 
 const (
@@ -143,7 +145,7 @@ func TestErrorsOfNodesDoNotCancel(t *testing.T) {
 
 // billingHandler returns a handler that can close March, at a price of 1.
 func (s *store) billingHandler() *Handler {
-	h := s.handler(Settings{Currency: "EUR", Prices: Prices{{PerHour: 1}}}, monday.AddDate(0, 0, 7))
+	h := s.handler(Settings{Currency: "EUR", Prices: billing.Prices{{PerHour: 1}}}, monday.AddDate(0, 0, 7))
 	h.opts.Reload = func() error { return nil }
 	return h
 }

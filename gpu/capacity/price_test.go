@@ -5,12 +5,13 @@ import (
 	"testing"
 	"time"
 
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/gpu/capacity/billing"
 )
 
 func TestPriceFile(t *testing.T) {
-	prices, err := ParsePriceFile([]byte(`
+	prices, err := billing.ParsePriceFile([]byte(`
 - {from: 2026-01-01, price: 1}
 - {from: 2026-04-01, model: H100, price: 3}
 - {from: 2026-01-01, model: H100, price: 2}
@@ -29,7 +30,7 @@ func TestPriceFile(t *testing.T) {
 		"acme": {"a": 24 * (2 + 2 + 3), "b": 24 * (2 + 10 + 10), "c": 72},
 		"lab":  {"a": 36, "b": 36, "c": 36},
 	} {
-		settings := Settings{Prices: prices.ofTenant(name)}
+		settings := Settings{Prices: prices.OfTenant(name)}
 		// The report has another time zone than the prices, which must still change at midnight UTC.
 		req, err := ParseRequest(url.Values{"timezone": {"Asia/Tokyo"}}, settings, monday.AddDate(0, 0, 7))
 		require.NoError(t, err)
@@ -44,40 +45,5 @@ func TestPriceFile(t *testing.T) {
 		}
 		// This is the query of the column "cost" in the table of teams.
 		require.Equal(t, want, s.vector(report.Tables[0].Columns[1].Query, report.End, "team"))
-	}
-}
-
-func TestInvalidPriceFiles(t *testing.T) {
-	const valid = "- {from: 2026-01-01, price: 1}\n"
-	for _, tc := range []struct{ name, file, wantErr string }{
-		{"empty", "", "at least one price"},
-		{"not a list", "price: 1", "want a list"},
-		{"two documents", valid + "---\n" + valid, "one YAML document"},
-		{"duplicate", valid + valid, "entries 1 and 2"},
-		{"no date", valid + "- {price: 1}", "entry 2: from must be"},
-		{"no price", "- {from: 2026-01-01}", "entry 1: a price must be"},
-		{"unknown field", valid + "- {team: a}", "line 2: field team"},
-	} {
-		t.Run(tc.name, func(t *testing.T) {
-			_, err := ParsePriceFile([]byte(tc.file), time.UTC)
-			require.ErrorContains(t, err, tc.wantErr)
-		})
-	}
-}
-
-func TestStatementsKeepRestrictions(t *testing.T) {
-	lines := []lineItem{
-		{Labels: map[string]string{"team": "a", "namespace": "secret"}, Seconds: 1},
-		{Labels: map[string]string{"team": "a", "namespace": "open"}, Seconds: 2},
-		{Labels: map[string]string{"team": "b"}, Seconds: 4},
-	}
-	// Each matcher is the restriction of a credential. A line counts as a series of gpu.LedgerTeamSeconds, whose name
-	// starts with "varve:".
-	for m, want := range map[*labels.Matcher]float64{
-		labels.MustNewMatcher(labels.MatchEqual, "team", "a"):                3,
-		labels.MustNewMatcher(labels.MatchNotEqual, "namespace", "secret"):   6,
-		labels.MustNewMatcher(labels.MatchNotRegexp, "__name__", "varve:.*"): 0,
-	} {
-		require.Equal(t, want, new(Request).visible(lines, []*labels.Matcher{m}).sum(), m)
 	}
 }

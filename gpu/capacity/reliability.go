@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/gpu/ledger"
 )
 
@@ -23,30 +24,30 @@ func (b builder) reliabilityMeasures(by ...string) (rows []string, measures []me
 	inventory := map[string]float64{} // In GPU-hours.
 	byModel := map[string]float64{}
 	// Unknown time is neither available nor lost, unless it belongs to a failure.
-	known := b.data.teams.where("state", observedStates...)
+	known := b.data.teams.Where("state", observedStates...)
 	for _, f := range b.nodeFailures {
-		known = append(known, f.losses.where("state", ledger.Unknown)...)
+		known = append(known, f.losses.Where("state", ledger.Unknown)...)
 	}
 	for _, x := range known {
-		byModel[x.Get("model")] += x.value / 3600
+		byModel[x.Get("model")] += x.Value / 3600
 	}
 
 	for _, f := range b.nodeFailures {
-		values := map[string]string{"cause": f.records.list("cause"), "model": f.model()}
+		values := map[string]string{"cause": f.records.List("cause"), "model": f.model()}
 		var cells []string
 		for _, name := range by {
 			cells = append(cells, values[name])
 		}
-		key := strings.Join(cells, keySeparator)
+		key := strings.Join(cells, tally.KeySeparator)
 		g := groups[key]
-		isOfWorkload := f.node == "" && f.records.list("source") == "operator"
+		isOfWorkload := f.node == "" && f.records.List("source") == "operator"
 		if !isOfWorkload {
 			g.failures++
 		}
-		g.downtime += b.downtime[f.id].sum() / 3600
-		g.lostGPUHours += f.losses.sum() / 3600
+		g.downtime += b.downtime[f.id].Sum() / 3600
+		g.lostGPUHours += f.losses.Sum() / 3600
 		// A failure that has only blocked a job has no downtime, and needed no repair.
-		if hours := b.wholeDowntime[f.id].sum() / 3600; !f.ongoing && hours > 0 {
+		if hours := b.wholeDowntime[f.id].Sum() / 3600; !f.ongoing && hours > 0 {
 			g.repairs++
 			g.repairHours += hours
 		}
@@ -57,16 +58,16 @@ func (b builder) reliabilityMeasures(by ...string) (rows []string, measures []me
 	isFleetTotal := len(by) == 0
 	isByModelOnly := len(by) == 1
 	if isFleetTotal {
-		inventory[""] = known.sum() / 3600
+		inventory[""] = known.Sum() / 3600
 	} else if isByModelOnly { // Models without a failure have a row too.
 		inventory = byModel
 	}
 
-	recordedHours := b.recorded.within(b.Start, b.End).sum() / 3600
+	recordedHours := b.recorded.Within(b.Start, b.End).Sum() / 3600
 	column := func(id, title, unit string, value func(reliability, string) float64) measure {
 		return measure{Column{ID: id, Title: title, Unit: unit}, func(key string) float64 {
 			// Most of a failure belongs to no team, and those of an earlier build would seem not to have happened.
-			if b.seesSubset() || len(b.withoutID) > 0 {
+			if b.SeesSubset() || len(b.withoutID) > 0 {
 				return math.NaN()
 			}
 			return value(groups[key], key)
@@ -85,7 +86,7 @@ func (b builder) reliabilityMeasures(by ...string) (rows []string, measures []me
 			return g.repairHours / g.repairs
 		}),
 	}
-	if b.seesSubset() {
+	if b.SeesSubset() {
 		return nil, measures
 	}
 	return slices.Collect(maps.Keys(inventory)), measures

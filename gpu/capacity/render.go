@@ -10,7 +10,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
-	"unicode"
+
+	"github.com/varvedb/varve/gpu/capacity/tally"
 )
 
 // format returns a cell as people read it.
@@ -21,9 +22,9 @@ func (r *Report) format(c Column, value any) string {
 	case c.ID == "status" && text == "": // The failure or outage has ended. A "-" would suggest a missing value.
 		return ""
 	case !isNumber:
-		return cmp.Or(printable(text), "-")
+		return cmp.Or(tally.Printable(text), "-")
 	case c.Unit == unitCurrency:
-		return formatMoney(v)
+		return tally.FormatMoney(v)
 	case v < 0:
 		return "-" + r.format(c, -v)
 	case c.ID == availabilityID:
@@ -31,41 +32,11 @@ func (r *Report) format(c Column, value any) string {
 	case c.Unit == unitRatio:
 		return fmt.Sprintf("%.1f%%", 100*v)
 	case v == math.Trunc(v) || (v >= 100 && c.Unit != unitRate):
-		return withCommas(fmt.Sprintf("%.0f", math.Round(v)))
+		return tally.WithCommas(fmt.Sprintf("%.0f", math.Round(v)))
 	case v < 1:
 		return fmt.Sprintf("%.2f", v)
 	}
 	return fmt.Sprintf("%.1f", v)
-}
-
-// formatMoney rounds an amount to two decimals, as in 1,234.50. web/src/lib/format.ts does the same.
-func formatMoney(v float64) string { return formatPrice(math.Round(100*v) / 100) }
-
-// formatPrice is like formatMoney, but keeps further decimals, as in 0.085 per kWh.
-func formatPrice(v float64) string {
-	whole, fraction, _ := strings.Cut(strconv.FormatFloat(math.Abs(v), 'f', -1, 64), ".")
-	text := withCommas(whole) + "." + fraction + strings.Repeat("0", max(0, 2-len(fraction)))
-	if v < 0 {
-		return "-" + text
-	}
-	return text
-}
-
-func withCommas(digits string) string {
-	for i := len(digits) - 3; i > 0; i -= 3 {
-		digits = digits[:i] + "," + digits[i:]
-	}
-	return digits
-}
-
-// printable keeps a label's value from controlling the terminal.
-func printable(text string) string {
-	return strings.Map(func(r rune) rune {
-		if unicode.IsControl(r) {
-			return unicode.ReplacementChar
-		}
-		return r
-	}, text)
 }
 
 // unit returns the unit to show beside a column's title.
@@ -79,12 +50,10 @@ func (r *Report) unit(c Column) string {
 	return c.Unit
 }
 
-const timeFormat = "2006-01-02 15:04"
-
 func (r *Report) heading() string {
-	span := fmt.Sprintf("%s to %s, %s", r.Start.Format(timeFormat), r.End.Format(timeFormat), r.Timezone)
+	span := fmt.Sprintf("%s to %s, %s", r.Start.Format(tally.TimeFormat), r.End.Format(tally.TimeFormat), r.Timezone)
 	if r.Team != "" {
-		return "team " + printable(r.Team) + ", " + span
+		return "team " + tally.Printable(r.Team) + ", " + span
 	}
 	return span
 }
@@ -104,23 +73,13 @@ func (t *Table) Omission() string {
 
 // Caveats returns the notes, and says which hours are provisional.
 func (r *Report) Caveats() []string {
-	return append(slices.Clip(r.Notes), describeProvisional(r.ProvisionalFrom)...)
-}
-
-// describeProvisional returns a note, unless from is zero.
-func describeProvisional(from time.Time) []string {
-	if from.IsZero() {
-		return nil
-	}
-	return []string{fmt.Sprintf(
-		"Hours from %s on are provisional: some have yet to be recomputed after an import, late samples or an outage.",
-		from.Format(timeFormat))}
+	return append(slices.Clip(r.Notes), tally.DescribeProvisional(r.ProvisionalFrom)...)
 }
 
 func (r *Report) forecastTitle(f Forecast) string {
 	title := "Forecast"
 	if f.Subject != "" {
-		title += " for " + printable(f.Subject)
+		title += " for " + tally.Printable(f.Subject)
 	}
 	return title + ", as of " + r.AsOf.Format(time.DateOnly)
 }

@@ -14,18 +14,19 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/benchmarks/realdata"
+	"github.com/varvedb/varve/gpu/capacity/tally"
 )
 
 // loggedFault is an entry of a real fault log.
 type loggedFault struct {
-	span
+	tally.Span
 	cause string
 }
 
 // faultLog holds the faults of each node, in order.
 type faultLog map[string][]loggedFault
 
-func readFaultLog(t *testing.T) (faultLog, span) {
+func readFaultLog(t *testing.T) (faultLog, tally.Span) {
 	all, err := realdata.Faults()
 	require.NoError(t, err)
 	log := faultLog{}
@@ -33,19 +34,19 @@ func readFaultLog(t *testing.T) (faultLog, span) {
 		node := raw.Labels.Get("node")
 		// The samples alternate between the start and the end of a fault.
 		for times := range slices.Chunk(raw.Times, 2) {
-			during := span{time.UnixMilli(times[0]).UTC(), time.UnixMilli(times[1]).UTC()}
+			during := tally.Span{Start: time.UnixMilli(times[0]).UTC(), End: time.UnixMilli(times[1]).UTC()}
 			log[node] = append(log[node], loggedFault{during, raw.Labels.Get("class") + ": " + raw.Labels.Get("description")})
 		}
 		slices.SortFunc(log[node], func(a, b loggedFault) int { return a.Start.Compare(b.Start) })
 	}
 	first, last, _ := realdata.Bounds(all)
-	return log, span{time.UnixMilli(first).UTC(), time.UnixMilli(last).UTC()}
+	return log, tally.Span{Start: time.UnixMilli(first).UTC(), End: time.UnixMilli(last).UTC()}
 }
 
 // union returns the disjoint spans that sorted faults cover, after widening each by a margin.
-func union(faults []loggedFault, margin time.Duration) (spans []span) {
+func union(faults []loggedFault, margin time.Duration) (spans []tally.Span) {
 	for _, f := range faults {
-		s := span{f.Start.Add(-margin), f.End.Add(margin)}
+		s := tally.Span{Start: f.Start.Add(-margin), End: f.End.Add(margin)}
 		last := len(spans) - 1
 		if last < 0 || spans[last].End.Before(s.Start) {
 			spans = append(spans, s)
@@ -69,13 +70,13 @@ func (s *store) exposeFaults(log faultLog) {
 		}
 		if n%2 == 0 {
 			for _, f := range faults {
-				s.expose(f.span, 1, drainReason, node, f.cause)
+				s.expose(f.Span, 1, drainReason, node, f.cause)
 			}
 			continue
 		}
 		for i, f := range faults {
 			faults[i].cause = notInCondition.ReplaceAllString(f.cause, "")
-			s.expose(f.span, 1, condition, node, faults[i].cause)
+			s.expose(f.Span, 1, condition, node, faults[i].cause)
 		}
 		for _, down := range union(faults, 0) {
 			s.expose(down, 1, cordon, node)
@@ -90,7 +91,7 @@ func TestReplayOfRealFaults(t *testing.T) {
 	}
 	t.Parallel()
 	log, bounds := readFaultLog(t)
-	all := span{hourStart(bounds.Start).Add(-3 * time.Hour), hourEnd(bounds.End).Add(3 * time.Hour)}
+	all := tally.Span{Start: bounds.Start.Add(-3 * time.Hour), End: bounds.End.Add(3 * time.Hour)}.WholeHours()
 	s := newStore(t)
 	s.expose(all, 1, `kube_node_info{node="control-plane"}`)
 	s.exposeFaults(log)
@@ -109,29 +110,30 @@ func checkListedFaults(t *testing.T, report *Report, log faultLog) {
 		require.NoError(t, err)
 		to, err := time.Parse(time.RFC3339, row.text("to"))
 		require.NoError(t, err)
-		listed[row.text("node")] = append(listed[row.text("node")], loggedFault{span{from, to}, row.text("reasons")})
+		node := row.text("node")
+		listed[node] = append(listed[node], loggedFault{tally.Span{Start: from, End: to}, row.text("reasons")})
 	}
 	var long int
 	var downtime time.Duration
 	for node, faults := range log {
 		for _, down := range union(faults, 0) {
-			downtime += down.length()
+			downtime += down.Length()
 		}
 		for _, f := range faults {
-			if f.length() < 2*testStep {
+			if f.Length() < 2*testStep {
 				continue
 			}
 			long++
-			isOther := func(l loggedFault) bool { return l.overlap(f.span) <= testStep }
+			isOther := func(l loggedFault) bool { return l.Overlap(f.Span) <= testStep }
 			if rows := slices.DeleteFunc(slices.Clone(listed[node]), isOther); assert.Len(t, rows, 1, "%s: %v", node, f) {
 				assert.Contains(t, rows[0].cause, f.cause, node)
 			}
 		}
 		for _, l := range listed[node] {
-			covers := func(s span) bool { return s.contains(l.span) }
+			covers := func(s tally.Span) bool { return s.Contains(l.Span) }
 			assert.True(t, slices.ContainsFunc(union(faults, testStep), covers), "%s: %v has merged too much", node, l)
 			for reason := range strings.SplitSeq(l.cause, ", ") {
-				explains := func(f loggedFault) bool { return f.cause == reason && f.overlaps(l.span) }
+				explains := func(f loggedFault) bool { return f.cause == reason && f.Overlaps(l.Span) }
 				assert.True(t, slices.ContainsFunc(faults, explains), "%s: %v has another fault's reason", node, l)
 			}
 		}
@@ -165,14 +167,14 @@ func (log faultLog) byRecentFaults(at time.Time) []string {
 
 // backtestSuspects ranks the nodes each day, and counts how many of the first five and twenty fail in the
 // next 30 days.
-func backtestSuspects(t *testing.T, s *store, log faultLog, bounds span) {
+func backtestSuspects(t *testing.T, s *store, log faultLog, bounds tally.Span) {
 	// The size of the fleet that the log is from. The log itself names only the nodes that have failed.
 	const fleetSize = 400
 	named := map[string]int{}
 	failed := map[string]int{}
-	first := hourStart(bounds.Start).Add(predictionHorizon)
+	first := tally.HourStart(bounds.Start).Add(predictionHorizon)
 	for at := first; at.Add(predictionHorizon).Before(bounds.End); at = at.AddDate(0, 0, 1) {
-		isAhead := func(f loggedFault) bool { return span{at, at.Add(predictionHorizon)}.has(f.Start) }
+		isAhead := func(f loggedFault) bool { return tally.Span{Start: at, End: at.Add(predictionHorizon)}.Has(f.Start) }
 		count := func(ranking string, nodes []string, limit int) {
 			for _, node := range nodes[:min(limit, len(nodes))] {
 				named[ranking]++
@@ -181,7 +183,7 @@ func backtestSuspects(t *testing.T, s *store, log faultLog, bounds span) {
 				}
 			}
 		}
-		suspects, err := FindSuspects(t.Context(), s.query, Request{AsOf: at})
+		suspects, err := FindSuspects(t.Context(), s.query, tally.Scope{AsOf: at})
 		require.NoError(t, err)
 		ranked := func(order func(a, b Suspect) int) (nodes []string) {
 			for _, n := range slices.SortedFunc(slices.Values(suspects.Nodes), order) {

@@ -5,13 +5,14 @@ import (
 	"context"
 	"fmt"
 	"maps"
-	"math"
 	"slices"
 	"strings"
 	"time"
 
 	"github.com/prometheus/common/model"
 
+	"github.com/varvedb/varve/gpu/capacity/billing"
+	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/gpu/failure"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/rules"
@@ -24,7 +25,7 @@ import (
 
 // A report is built in two steps. Request.read runs the queries, and a builder then computes the tables without I/O.
 //
-// A row is identified by its key: the values of its labels, joined as by amounts.groups. The key of the whole fleet is
+// A row is identified by its key: the values of its labels, joined as by Amounts.Groups. The key of the whole fleet is
 // "". A numeric column is a measure, which computes its cell from a key, and carries the PromQL with which a reader
 // can check the figure.
 
@@ -92,13 +93,11 @@ type Table struct {
 // Sets of the ledger's states.
 var (
 	wastedStates = []string{ledger.Idle, ledger.Stalled}
-	// Teams pay for chargedStates, and the operator carries operatorStates.
-	chargedStates   = []string{ledger.Busy, ledger.Idle, ledger.Stalled}
-	operatorStates  = []string{ledger.Blocked, ledger.Free, ledger.Unavailable, ledger.Unhealthy, ledger.Unknown}
-	allocatedStates = append(slices.Clip(chargedStates), ledger.Blocked)
-	healthyStates   = append(slices.Clip(allocatedStates), ledger.Free)
-	observedStates  = append(slices.Clip(healthyStates), ledger.Unavailable, ledger.Unhealthy)
-	allStates       = slices.Concat(chargedStates, operatorStates)
+	// The operator carries the states that teams do not pay for.
+	operatorStates = []string{ledger.Blocked, ledger.Free, ledger.Unavailable, ledger.Unhealthy, ledger.Unknown}
+	healthyStates  = append(slices.Clip(tally.AllocatedStates), ledger.Free)
+	observedStates = append(slices.Clip(healthyStates), ledger.Unavailable, ledger.Unhealthy)
+	allStates      = slices.Concat(tally.ChargedStates, operatorStates)
 )
 
 var byWorkload = []string{"cluster", "team", "workload"}
@@ -127,28 +126,28 @@ const (
 // Build runs the queries of a report and computes it.
 func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, error) {
 	// A credential that cannot see the recorded sums gets its report from the series of the individual GPUs.
-	r.perGPU = hidesSums(tenant.RestrictionFromContext(ctx))
+	r.PerGPU = tally.HidesSums(tenant.RestrictionFromContext(ctx))
 	d, err := r.read(ctx, query)
 	if err != nil {
 		return nil, err
 	}
 	if len(d.teams) == 0 {
-		if err := r.checkNames(ctx, query); err != nil {
+		if err := r.CheckNames(ctx, query); err != nil {
 			return nil, err
 		}
 	}
 
 	b := builder{Request: &r, data: d}
 	report := &Report{
-		Start: r.Start, End: r.End, Timezone: r.Start.Location().String(), Period: r.Period, Currency: r.currency,
-		AsOf: r.AsOf.Truncate(time.Second), ProvisionalFrom: r.firstProvisional(r.Start, r.End),
-		Team: r.Team, Prices: r.describePrices(), Notes: b.notes(), Forecasts: b.forecasts(),
+		Start: r.Start, End: r.End, Timezone: r.Start.Location().String(), Period: r.Period, Currency: r.Currency,
+		AsOf: r.AsOf.Truncate(time.Second), ProvisionalFrom: r.FirstProvisional(r.Start, r.End),
+		Team: r.Team, Prices: r.DescribePrices(r.energyPrice), Notes: b.notes(), Forecasts: b.forecasts(),
 	}
 	efficiency := b.efficiency(b.teamUsage, teamUsage)
 	_, reliability := b.reliabilityMeasures()
 	summary := slices.Concat(b.payers(), b.fleetMeasures(), b.failureTotals(), reliability, efficiency, b.runMeasures())
 	for _, m := range summary {
-		report.Summary = append(report.Summary, Figure{Column: m.Column, Value: cell(m.value(""))})
+		report.Summary = append(report.Summary, Figure{Column: m.Column, Value: tally.Cell(m.value(""))})
 	}
 	report.Tables = []*Table{
 		b.teams(), b.months(), b.corrections(), b.users(), b.workloads(), b.oversized(), b.tokenCosts(), b.goodput(),
@@ -176,23 +175,6 @@ func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, erro
 	return report, nil
 }
 
-// hidesSums reports whether a restriction requires a label that the sums by team lack, such as user.
-func hidesSums(r tenant.Restriction) bool {
-	for _, m := range r.Matchers {
-		switch m.Name {
-		case model.MetricNameLabel:
-			if !m.Matches(ledger.TeamSeconds) {
-				return true
-			}
-		case "rack", "node", "gpu", "uuid", "workload", "user":
-			if !m.Matches("") {
-				return true
-			}
-		}
-	}
-	return false
-}
-
 // builder computes the parts of a report from the results of its queries.
 type builder struct {
 	*Request
@@ -215,14 +197,6 @@ func (b builder) only(tables []*Table) (*Table, error) {
 	return nil, fmt.Errorf("table must be one of %s or %s, got %q", strings.Join(ids, ", "), focusTable, b.Table)
 }
 
-// cell returns nil for an undefined figure, such as a ratio of nothing, which JSON cannot encode as a number.
-func cell(v float64) any {
-	if math.IsNaN(v) || math.IsInf(v, 0) {
-		return nil
-	}
-	return v
-}
-
 // table returns a table with a row for each key, sorted by a measure, largest first.
 func table(id, title string, by, keys []string, measures []measure, sortBy measure) *Table {
 	t := &Table{ID: id, Title: title, Rows: [][]any{}}
@@ -240,11 +214,11 @@ func table(id, title string, by, keys []string, measures []measure, sortBy measu
 	slices.SortFunc(keys, func(a, b string) int { return cmp.Or(cmp.Compare(order[b], order[a]), cmp.Compare(a, b)) })
 	for _, key := range keys {
 		var row []any
-		for value := range strings.SplitSeq(key, keySeparator) {
+		for value := range strings.SplitSeq(key, tally.KeySeparator) {
 			row = append(row, value)
 		}
 		for _, m := range measures {
-			row = append(row, cell(m.value(key)))
+			row = append(row, tally.Cell(m.value(key)))
 		}
 		t.Rows = append(t.Rows, row)
 	}
@@ -252,32 +226,37 @@ func table(id, title string, by, keys []string, measures []measure, sortBy measu
 }
 
 // sumOf returns the measure that adds up the amounts of each row. divisor converts them to the column's unit.
-func sumOf(c Column, groups map[string]amounts, divisor float64) measure {
-	return measure{Column: c, value: func(key string) float64 { return groups[key].sum() / divisor }}
+func sumOf(c Column, groups map[string]tally.Amounts, divisor float64) measure {
+	return measure{Column: c, value: func(key string) float64 { return groups[key].Sum() / divisor }}
 }
 
 // hours returns the measure of the time in some states, or in all, given the groups of a metric.
-func (r *Request) hours(id, title, metric string, by []string, groups map[string]amounts, states ...string) measure {
+func (r *Request) hours(
+	id, title, metric string, by []string, groups map[string]tally.Amounts, states ...string,
+) measure {
 	if len(states) == 0 {
-		return sumOf(Column{ID: id, Title: title, Unit: unitHours, Query: r.total(metric, by) + " / 3600"}, groups, 3600)
+		return sumOf(Column{ID: id, Title: title, Unit: unitHours, Query: r.Total(metric, by) + " / 3600"}, groups, 3600)
 	}
-	column := Column{ID: id, Title: title, Unit: unitHours, Query: r.total(metric, by, inState(states...)) + " / 3600"}
+	query := r.Total(metric, by, tally.InState(states...)) + " / 3600"
+	column := Column{ID: id, Title: title, Unit: unitHours, Query: query}
 	return measure{Column: column, value: func(key string) float64 {
-		return groups[key].where("state", states...).sum() / 3600
+		return groups[key].Where("state", states...).Sum() / 3600
 	}}
 }
 
 // cost is like hours, for the cost of that time.
-func (r *Request) cost(id, title, metric string, by []string, groups map[string]amounts, states ...string) measure {
-	column := Column{ID: id, Title: title, Unit: unitCurrency, Query: r.costQuery(metric, by, inState(states...))}
+func (r *Request) cost(
+	id, title, metric string, by []string, groups map[string]tally.Amounts, states ...string,
+) measure {
+	column := Column{ID: id, Title: title, Unit: unitCurrency, Query: r.CostQuery(metric, by, tally.InState(states...))}
 	return measure{Column: column, value: func(key string) float64 {
-		return groups[key].where("state", states...).cost()
+		return groups[key].Where("state", states...).Cost()
 	}}
 }
 
 // ifPriced returns the measures if there is a price, and otherwise none.
 func (r *Request) ifPriced(measures ...measure) []measure {
-	if !r.isPriced() {
+	if !r.IsPriced() {
 		return nil
 	}
 	return measures
@@ -293,31 +272,31 @@ func ratio(id, title string, numerator, denominator measure) measure {
 }
 
 // allocation returns the measures of allocated time. The wasted share leaves out blocked time.
-func (b builder) allocation(metric string, by []string, groups map[string]amounts) (measures []measure) {
-	for _, state := range allocatedStates {
+func (b builder) allocation(metric string, by []string, groups map[string]tally.Amounts) (measures []measure) {
+	for _, state := range tally.AllocatedStates {
 		measures = append(measures, b.hours(state, titleOf(state), metric, by, groups, state))
 	}
 	wasted := b.hours("", "", metric, by, groups, wastedStates...)
-	charged := b.hours("", "", metric, by, groups, chargedStates...)
+	charged := b.hours("", "", metric, by, groups, tally.ChargedStates...)
 	measures = append(measures, ratio("wasteRatio", "Wasted share", wasted, charged))
 	return append(measures, b.ifPriced(b.cost("wasteCost", "Cost of waste", metric, by, groups, wastedStates...))...)
 }
 
 // order returns the measure by which teams, users and workloads are sorted.
-func (r *Request) order(metric string, by []string, groups map[string]amounts) measure {
+func (r *Request) order(metric string, by []string, groups map[string]tally.Amounts) measure {
 	if !r.byCost {
 		return r.hours("", "", metric, by, groups, wastedStates...)
 	}
 	// The query is empty if there are no prices. The charged hours then stand in for the cost.
-	if cost := r.cost("", "", metric, by, groups, chargedStates...); cost.Query != "" {
+	if cost := r.cost("", "", metric, by, groups, tally.ChargedStates...); cost.Query != "" {
 		return cost
 	}
-	return r.hours("", "", metric, by, groups, chargedStates...)
+	return r.hours("", "", metric, by, groups, tally.ChargedStates...)
 }
 
 func (b builder) energyMeasures(by []string) []measure {
-	column := Column{ID: "energy", Title: "Energy", Unit: unitEnergy, Query: b.total(ledger.TeamJoules, by) + " / 3.6e6"}
-	energy := sumOf(column, b.energy.groups(by...), 3.6e6)
+	column := Column{ID: "energy", Title: "Energy", Unit: unitEnergy, Query: b.Total(ledger.TeamJoules, by) + " / 3.6e6"}
+	energy := sumOf(column, b.energy.Groups(by...), 3.6e6)
 	if b.energyPrice == 0 {
 		return []measure{energy}
 	}
@@ -331,8 +310,8 @@ func (b builder) energyMeasures(by []string) []measure {
 
 // fleetMeasures describe the whole fleet, or its parts with the given labels.
 func (b builder) fleetMeasures(by ...string) []measure {
-	groups := b.data.teams.groups(by...)
-	stranded := b.stranded.groups(by...)
+	groups := b.data.teams.Groups(by...)
+	stranded := b.stranded.Groups(by...)
 	hours := func(id, title string, states ...string) measure {
 		return b.hours(id, title, ledger.TeamSeconds, by, groups, states...)
 	}
@@ -354,25 +333,25 @@ func (b builder) fleetMeasures(by ...string) []measure {
 // payers divide the total cost by who pays.
 func (b builder) payers() []measure {
 	const metric = ledger.TeamSeconds
-	owned := slices.DeleteFunc(slices.Clone(b.data.teams), func(x amount) bool { return !x.Has("team") })
-	charge := func(id, title, matcher string, seconds amounts) measure {
-		m := b.cost(id, title, metric, nil, seconds.groups(), chargedStates...)
-		m.Query = b.costQuery(metric, nil, inState(chargedStates...), matcher)
+	owned := slices.DeleteFunc(slices.Clone(b.data.teams), func(x tally.Amount) bool { return !x.Has("team") })
+	charge := func(id, title, matcher string, seconds tally.Amounts) measure {
+		m := b.cost(id, title, metric, nil, seconds.Groups(), tally.ChargedStates...)
+		m.Query = b.CostQuery(metric, nil, tally.InState(tally.ChargedStates...), matcher)
 		return m
 	}
 	return b.ifPriced(
 		charge("teamCost", "Charged to teams", `team!=""`, owned),
-		charge("unattributedCost", "Used without a team", `team=""`, b.data.teams.where("team", "")),
-		b.cost("operatorCost", "Carried by the operator", metric, nil, b.data.teams.groups(), operatorStates...),
+		charge("unattributedCost", "Used without a team", `team=""`, b.data.teams.Where("team", "")),
+		b.cost("operatorCost", "Carried by the operator", metric, nil, b.data.teams.Groups(), operatorStates...),
 	)
 }
 
-func keys(groups map[string]amounts) []string { return slices.Collect(maps.Keys(groups)) }
+func keys(groups map[string]tally.Amounts) []string { return slices.Collect(maps.Keys(groups)) }
 
 // owners returns a table of what teams, users or workloads cost and waste.
-func (b builder) owners(id, metric string, by []string, seconds amounts, more ...measure) *Table {
-	groups := seconds.where("state", allocatedStates...).groups(by...)
-	cost := b.ifPriced(b.cost("cost", "Cost", metric, by, groups, chargedStates...))
+func (b builder) owners(id, metric string, by []string, seconds tally.Amounts, more ...measure) *Table {
+	groups := seconds.Where("state", tally.AllocatedStates...).Groups(by...)
+	cost := b.ifPriced(b.cost("cost", "Cost", metric, by, groups, tally.ChargedStates...))
 	measures := slices.Concat(cost, b.allocation(metric, by, groups), more)
 	return table(id, titleOf(id), by, keys(groups), measures, b.order(metric, by, groups))
 }
@@ -396,25 +375,25 @@ func (b builder) workloads() *Table {
 	efficiency := b.efficiency(b.workloadUsage, workloadUsage, byWorkload...)
 	t := b.owners("workloads", ledger.WorkloadSeconds, byWorkload, b.data.workloads, efficiency...)
 	// Only the top workloads may have been read, so their number comes from a separate query.
-	t.TotalRows = int(b.workloadCount.sum())
+	t.TotalRows = int(b.workloadCount.Sum())
 	return t
 }
 
 func (b builder) clusters() *Table {
 	by := []string{"cluster"}
 	measures := b.fleetMeasures(by...)
-	t := table("clusters", "Clusters", by, keys(b.data.teams.groups(by...)), measures, measures[0])
+	t := table("clusters", "Clusters", by, keys(b.data.teams.Groups(by...)), measures, measures[0])
 	t.Note = "Fragmentation is the share of free time in nodes whose other GPUs are in use."
 	return t
 }
 
 func (b builder) failureCount(by []string) measure {
-	column := Column{ID: "failures", Title: "Failures", Unit: unitCount, Query: b.total(failure.MetricFailedParts, by)}
-	return sumOf(column, b.failures.within(b.Start, b.End).groups(by...), 1)
+	column := Column{ID: "failures", Title: "Failures", Unit: unitCount, Query: b.Total(failure.MetricFailedParts, by)}
+	return sumOf(column, b.failures.Within(b.Start, b.End).Groups(by...), 1)
 }
 
 func (b builder) failureRates(id, title string, by ...string) *Table {
-	groups := b.racks.groups(by...)
+	groups := b.racks.Groups(by...)
 	total := b.hours("total", "Inventory", ledger.RackSeconds, by, groups)
 	failures := b.failureCount(by)
 	const hoursPer1000Days = 24000
@@ -429,32 +408,26 @@ func (b builder) failureRates(id, title string, by ...string) *Table {
 
 // recentFailures returns the failures since the start of the forecast's history by GPU, and their number. With them, a
 // short report also shows which GPUs keep failing.
-func (b builder) recentFailures() (map[string]amounts, measure) {
-	from, to := b.historyStart(), hourEnd(b.AsOf)
-	groups := b.failures.within(from, to).groups("uuid")
+func (b builder) recentFailures() (map[string]tally.Amounts, measure) {
+	from, to := b.HistoryStart(), tally.HourEnd(b.AsOf)
+	groups := b.failures.Within(from, to).Groups("uuid")
 	query := fmt.Sprintf("sum by (uuid) (sum_over_time(%s[%s] @ %d))",
-		b.selector(failure.MetricFailedParts), model.Duration(to.Sub(from)), to.Unix())
+		b.Selector(failure.MetricFailedParts), model.Duration(to.Sub(from)), to.Unix())
 	column := Column{ID: "recentFailures", Title: "Failures in 6 months", Unit: unitCount, Query: query}
 	return groups, sumOf(column, groups, 1)
-}
-
-// list returns the distinct values of a label, separated by commas.
-func (a amounts) list(label string) string {
-	values := slices.DeleteFunc(keys(a.groups(label)), func(v string) bool { return v == "" })
-	return strings.Join(slices.Sorted(slices.Values(values)), ", ")
 }
 
 // offenders lists the GPUs that failed or were unhealthy in the range, and those in service that keep failing.
 func (b builder) offenders() *Table {
 	by := []string{"uuid"}
-	failures := b.failures.within(b.Start, b.End).groups(by...)
-	downtime := b.losses.all().where("state", ledger.Unhealthy).groups(by...)
-	faults := b.faults.groups(by...)
-	inventory := b.inventory.groups(by...)
+	failures := b.failures.Within(b.Start, b.End).Groups(by...)
+	downtime := b.losses.All().Where("state", ledger.Unhealthy).Groups(by...)
+	faults := b.faults.Groups(by...)
+	inventory := b.inventory.Groups(by...)
 	status := func(id string) string {
 		switch {
 		case len(faults[id]) > 0:
-			return "down (" + faults[id].list("reason") + ")"
+			return "down (" + faults[id].List("reason") + ")"
 		case len(inventory[id]) > 0:
 			return "working"
 		// Absence from the inventory means removal only if there is an inventory at all.
@@ -482,12 +455,12 @@ func (b builder) offenders() *Table {
 	t := table("offenders", "Failed GPUs", []string{"cluster", "node", "gpu", "uuid", "model", "reasons", "status"},
 		nil, []measure{recent, count, hours}, count)
 	t.Note = "A failure is a fatal XID, frozen telemetry, a fault that the exporter reports, or a vanished GPU. " +
-		"The status is as of " + b.AsOf.Format(timeFormat) + "."
+		"The status is as of " + b.AsOf.Format(tally.TimeFormat) + "."
 	for _, id := range ids {
 		known := slices.Concat(failures[id], past[id], downtime[id], faults[id])
 		t.Rows = append(t.Rows, []any{
-			known.list("cluster"), known.list("node"), known.list("gpu"), id, known.list("model"),
-			slices.Concat(failures[id], past[id]).list("reason"), status(id),
+			known.List("cluster"), known.List("node"), known.List("gpu"), id, known.List("model"),
+			slices.Concat(failures[id], past[id]).List("reason"), status(id),
 			recent.value(id), count.value(id), hours.value(id),
 		})
 	}
@@ -504,31 +477,31 @@ func (b builder) periods() *Table {
 	daysIn := map[string]int{"day": 1, "week": 7, "month": 30}
 	length := time.Duration(daysIn[b.Period]) * 24 * time.Hour
 	for _, state := range allStates {
-		query := b.sumOver(ledger.TeamSeconds, length, nil, inState(state)) + " / 3600"
+		query := b.SumOver(ledger.TeamSeconds, length, nil, tally.InState(state)) + " / 3600"
 		t.Columns = append(t.Columns, Column{ID: state, Title: titleOf(state), Unit: unitHours, Query: query})
 	}
-	query := b.sumOver(ledger.TeamJoules, length, nil) + " / 3.6e6"
+	query := b.SumOver(ledger.TeamJoules, length, nil) + " / 3.6e6"
 	t.Columns = append(t.Columns, Column{ID: "energy", Title: "Energy", Unit: unitEnergy, Query: query})
 
-	seconds := b.seconds.between(b.Start, b.End, b.Period)
-	joules := b.joules.between(b.Start, b.End, b.Period)
+	seconds := b.seconds.Between(b.Start, b.End, b.Period)
+	joules := b.joules.Between(b.Start, b.End, b.Period)
 	for end := b.Start; end.Before(b.End); {
-		start := periodStart(end, b.Period)
+		start := tally.PeriodStart(end, b.Period)
 		status := ""
-		for periodStart(end, b.Period).Equal(start) {
-			end = nextDay(end)
+		for tally.PeriodStart(end, b.Period).Equal(start) {
+			end = tally.NextDay(end)
 		}
-		if !b.firstProvisional(start, end).IsZero() {
+		if !b.FirstProvisional(start, end).IsZero() {
 			status = "provisional"
 		} else if start.Before(b.Start) || end.After(b.End) {
 			status = "partial"
 		}
 		row := []any{start.Format(time.DateOnly), status}
 		for _, state := range allStates {
-			row = append(row, seconds[start.Unix()].where("state", state).sum()/3600)
+			row = append(row, seconds[start.Unix()].Where("state", state).Sum()/3600)
 		}
 		if len(seconds[start.Unix()]) > 0 || len(t.Rows) > 0 {
-			t.Rows = append(t.Rows, append(row, joules[start.Unix()].sum()/3.6e6))
+			t.Rows = append(t.Rows, append(row, joules[start.Unix()].Sum()/3.6e6))
 		}
 	}
 	return t
@@ -541,7 +514,7 @@ func (b builder) coverageNotes() (notes []string) {
 			"there is no forecast.", b.Restriction)}
 	}
 	length := min(b.End.Sub(b.Start), b.Now.Sub(b.Start)).Hours()
-	if missing := length - b.recorded.within(b.Start, b.End).sum()/3600; missing > maxLag.Hours() {
+	if missing := length - b.recorded.Within(b.Start, b.End).Sum()/3600; missing > maxLag.Hours() {
 		reason := "Varve has no GPU samples of that time, or the GPU model was off."
 		if pending := min(missing, b.provisionalHours()); pending > maxLag.Hours() {
 			reason = fmt.Sprintf("Varve has yet to compute up to %.1f of them, so the figures may be far too low. "+
@@ -550,8 +523,8 @@ func (b builder) coverageNotes() (notes []string) {
 		notes = append(notes, fmt.Sprintf("The ledger has no entries for %.1f of the %.1f hours in this time range. %s",
 			missing, length, reason))
 	}
-	clusters := b.seconds.all().groups("cluster")
-	for _, name := range slices.Sorted(maps.Keys(b.queued.all().groups("cluster"))) {
+	clusters := b.seconds.All().Groups("cluster")
+	for _, name := range slices.Sorted(maps.Keys(b.queued.All().Groups("cluster"))) {
 		if clusters[name] == nil {
 			notes = append(notes, fmt.Sprintf("The queue of cluster %q is left out of the forecasts, because no GPU "+
 				"belongs to that cluster.", name))
@@ -561,31 +534,33 @@ func (b builder) coverageNotes() (notes []string) {
 }
 
 func (b builder) notes() []string {
-	if len(b.data.teams) == 0 && !b.firstProvisional(b.Start, b.End).IsZero() {
+	if len(b.data.teams) == 0 && !b.FirstProvisional(b.Start, b.End).IsZero() {
 		return []string{"The ledger has no entries in this time range yet. They are being computed, so try again later."}
 	}
 	if len(b.data.teams) == 0 {
-		return append(b.statementNotes(),
+		return append(b.StatementNotes(b.charges),
 			"The ledger has no entries in this time range. If your samples begin later, choose another range, such as 14d. "+
 				"If GPUs were reporting, check the tenant, and run varve gpu doctor.")
 	}
 	notes := append([]string{}, b.coverageNotes()...)
-	if hours := b.data.teams.where("ownership", "unknown").where("state", ledger.Free).sum() / 3600; hours >= 0.5 {
+	if hours := b.data.teams.Where("ownership", "unknown").Where("state", ledger.Free).Sum() / 3600; hours >= 0.5 {
 		notes = append(notes, fmt.Sprintf("%.0f GPU-hours count as free but may have been allocated, because their "+
 			"exporter reports no workloads.", hours))
 	}
-	if share := b.data.teams.where("state", ledger.Unknown).sum() / b.data.teams.sum(); share >= minNotedUnknown {
+	if share := b.data.teams.Where("state", ledger.Unknown).Sum() / b.data.teams.Sum(); share >= minNotedUnknown {
 		notes = append(notes, fmt.Sprintf("%.0f%% of the GPU-hours are unknown, because those GPUs reported no "+
 			"utilization. The operator carries them. After an import, all GPUs are unknown until live samples arrive.",
 			100*share))
 	}
-	unobserved := b.data.teams.where("ownership", ledger.Unobserved).where("state", chargedStates...)
-	if hours := unobserved.sum() / 3600; hours >= 0.5 {
+	unobserved := b.data.teams.Where("ownership", ledger.Unobserved).Where("state", tally.ChargedStates...)
+	if hours := unobserved.Sum() / 3600; hours >= 0.5 {
 		notes = append(notes, fmt.Sprintf("%.1f GPU-hours are charged although their exporter was silent. They count as "+
 			"busy, or as idle if the workload was idle before.", hours))
 	}
 	notes = append(notes, b.describeUnlisted(b.failureData)...)
-	notes = append(notes, slices.Concat(describeDifferences(b.checks()), b.priceNotes(), b.statementNotes())...)
+	notes = append(notes, billing.DescribeDifferences(b.checks())...)
+	notes = append(notes, b.PriceNotes(b.data.teams)...)
+	notes = append(notes, b.StatementNotes(b.charges)...)
 	notes = append(notes, b.runTotals.notes...)
 	return append(notes, b.warnings...)
 }
@@ -598,18 +573,4 @@ func (r *Request) provisionalHours() float64 {
 		sum += time.Duration(max(0, millis)) * time.Millisecond
 	}
 	return sum.Hours()
-}
-
-// firstProvisional returns the first time from start to end that is in the report and in one of its evaluation gaps, or
-// zero.
-func (r *Request) firstProvisional(start, end time.Time) (first time.Time) {
-	for _, gap := range r.EvaluationGaps {
-		from := max(gap.From, start.UnixMilli(), r.Start.UnixMilli())
-		to := min(gap.To, end.UnixMilli(), r.End.UnixMilli())
-		isEarliest := first.IsZero() || from < first.UnixMilli()
-		if from < to && isEarliest {
-			first = time.UnixMilli(from).In(r.Start.Location())
-		}
-	}
-	return first
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/gpu/capacity/billing"
 	"github.com/varvedb/varve/gpu/failure"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/series"
@@ -241,7 +242,7 @@ func TestCredentialRestrictedToAUser(t *testing.T) {
 
 func TestFormats(t *testing.T) {
 	s, end := newLedger(t, 35, func(day int) float64 { return 50 + float64(day) })
-	h := s.handler(Settings{Prices: Prices{{PerHour: 2}}, Currency: "EUR"}, end)
+	h := s.handler(Settings{Prices: billing.Prices{{PerHour: 2}}, Currency: "EUR"}, end)
 	get := func(params string, code int) string {
 		w := httptest.NewRecorder()
 		h.ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/?range=last-week&"+params, nil))

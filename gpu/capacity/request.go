@@ -1,6 +1,6 @@
-// Package capacity builds capacity and cost reports, and the lists of runs and suspect nodes, from the GPU ledger. Each
-// is a function of the results of a few PromQL queries, and of the statements of closed months. See
-// docs/guides/capacity.md and docs/guides/billing.md.
+// Package capacity builds reports on the GPU ledger: capacity, costs, failures and suspect nodes. Each is a function
+// of the results of a few PromQL queries, and of the statements of closed months. The package owns all tables and their
+// formats, and the HTTP API, which also serves the packages billing and runs. See docs/guides/capacity.md.
 package capacity
 
 import (
@@ -16,7 +16,9 @@ import (
 
 	"github.com/prometheus/common/model"
 
-	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/gpu/capacity/billing"
+	"github.com/varvedb/varve/gpu/capacity/runs"
+	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -24,7 +26,7 @@ import (
 // Settings are the choices that a server configures and a request may override.
 type Settings struct {
 	Timezone string
-	Prices   Prices
+	Prices   billing.Prices
 	// EnergyPrice is the price of a kWh, or 0.
 	EnergyPrice float64
 	Currency    string
@@ -34,43 +36,18 @@ type Settings struct {
 
 // Request describes a report.
 type Request struct {
-	// Start and End are whole hours in their location, which is the report's time zone.
-	Start, End time.Time
-	Now        time.Time
-	// EvaluationGaps are the ranges in which the ledger has yet to be recomputed.
-	EvaluationGaps []block.TimeRange
-	// AsOf is the time of the forecasts and of the GPUs' status: the end if the request names one, and otherwise Now.
-	AsOf    time.Time
-	Period  string // day, week or month.
-	Cluster string // Empty for all.
-	Team    string // Empty for all.
-	Table   string // The ID of the only table to build, or empty for the usual ones.
-	Tenant  string
-	// Restriction is the selector to which the credential is restricted, if any.
-	Restriction string
+	billing.Book
+	Period string // day, week or month.
+	Table  string // The ID of the only table to build, or empty for the usual ones.
 
-	prices      Prices
-	isEstimate  bool         // The request has its own prices, so statements do not apply.
-	statements  []*statement // Oldest first; see journal.load.
-	month       string       // If the range names one.
 	energyPrice float64
-	currency    string
 	operator    string
 	byCost      bool // Sort teams, users and workloads by their cost instead of their waste.
 	limit       int  // The most rows in a table, or 0 for all.
-	perGPU      bool // Read the series of GPUs in place of their sums by team or workload.
-	runs        runOptions
-
-	// These are known once the charges have been read.
-	products []product
-	spans    []span // See priceSpans.
+	runs        runs.Options
 }
 
-// seesSubset reports whether the request sees only some of the fleet.
-func (r *Request) seesSubset() bool { return r.Restriction != "" || r.Team != "" }
-
 const (
-	maxLength = 10 * 366 * 24 * time.Hour
 	// textRows is the default limit in text. Other formats are complete by default.
 	textRows = 20
 	// maxParameterBytes keeps the queries small, which repeat the cluster and the models many times.
@@ -95,11 +72,13 @@ func ParseRequest(params url.Values, defaults Settings, now time.Time) (r Reques
 	if err != nil {
 		return r, fmt.Errorf("timezone must be a name such as Europe/Berlin, got %q", zone)
 	}
-	r = Request{
-		Now: now.In(location), Cluster: params.Get("cluster"), Team: params.Get("team"), Table: params.Get("table"),
-		currency: cmp.Or(params.Get("currency"), defaults.Currency), energyPrice: defaults.EnergyPrice,
-		operator: defaults.Operator, prices: defaults.Prices, isEstimate: params.Has("price"),
+	book := billing.Book{
+		Scope:      tally.Scope{Now: now.In(location), Cluster: params.Get("cluster"), Team: params.Get("team")},
+		Prices:     defaults.Prices,
+		Currency:   cmp.Or(params.Get("currency"), defaults.Currency),
+		IsEstimate: params.Has("price"),
 	}
+	r = Request{Book: book, Table: params.Get("table"), energyPrice: defaults.EnergyPrice, operator: defaults.Operator}
 	if err := r.parseRange(params); err != nil {
 		return r, err
 	}
@@ -117,16 +96,16 @@ func ParseRequest(params url.Values, defaults Settings, now time.Time) (r Reques
 		return r, fmt.Errorf("period must be day, week or month, got %q", r.Period)
 	}
 	if text := params.Get("energy_price"); text != "" {
-		if r.energyPrice, err = parsePrice(text); err != nil {
+		if r.energyPrice, err = billing.ParsePrice(text); err != nil {
 			return r, err
 		}
 	}
 	// The configured prices are in the default currency. In another one, only the months that were closed in that
 	// currency have prices, which are in their statements (monthly bills).
-	if r.isEstimate {
-		r.prices, err = ParsePrices(params["price"])
-	} else if r.currency != defaults.Currency {
-		r.prices = nil
+	if r.IsEstimate {
+		r.Prices, err = billing.ParsePrices(params["price"])
+	} else if r.Currency != defaults.Currency {
+		r.Prices = nil
 	}
 	return r, err
 }
@@ -135,7 +114,7 @@ func (r *Request) parseRows(params url.Values) (err error) {
 	order := params.Get("sort")
 	format := params.Get("format")
 	if r.Table == runsTable {
-		if r.runs, err = parseRunOptions(params); err != nil {
+		if r.runs, err = runs.ParseOptions(params); err != nil {
 			return err
 		}
 	} else if !slices.Contains([]string{"", "waste", "cost"}, order) {
@@ -169,11 +148,11 @@ func (r *Request) parseRange(params url.Values) error {
 	}
 
 	// A month such as 2026-11 becomes a date with this suffix.
-	firstDay, monthErr := parseDate(name+"-01", r.Now.Location())
+	firstDay, monthErr := tally.ParseDate(name+"-01", r.Now.Location())
 	switch {
 	case monthErr == nil:
-		r.Start, r.End = firstDay, monthOf(firstDay).End
-		r.month = name
+		r.Start, r.End = firstDay, tally.MonthOf(firstDay).End
+		r.Month = name
 	case name != "" && !isDuration:
 		if err := r.parseRelativeRange(name); err != nil {
 			return err
@@ -187,11 +166,11 @@ func (r *Request) parseRange(params url.Values) error {
 	if r.End.After(r.Now) {
 		r.End = r.Now
 	}
-	if !r.Start.Before(r.End) || r.End.Sub(r.Start) > maxLength {
-		return fmt.Errorf("start must be in the past and before end, by at most %s", model.Duration(maxLength))
+	if !r.Start.Before(r.End) || r.End.Sub(r.Start) > tally.MaxLength {
+		return fmt.Errorf("start must be in the past and before end, by at most %s", model.Duration(tally.MaxLength))
 	}
-	r.Start = hourStart(r.Start)
-	r.End = hourEnd(r.End)
+	r.Start = tally.HourStart(r.Start)
+	r.End = tally.HourEnd(r.End)
 	r.AsOf = r.Now
 	if params.Get("end") != "" && r.End.Before(r.Now) {
 		r.AsOf = r.End
@@ -206,14 +185,14 @@ func (r *Request) parseRelativeRange(name string) error {
 		return fmt.Errorf("range must be a duration such as 7d, a month such as 2026-11, or this- or last- "+
 			"followed by day, week, month or year, got %q", name)
 	}
-	current := periodStart(r.Now, period)
+	current := tally.PeriodStart(r.Now, period)
 	r.Start, r.End = current, r.Now
 	if which == "last" {
-		r.Start = periodStart(current.Add(-time.Hour), period)
+		r.Start = tally.PeriodStart(current.Add(-time.Hour), period)
 		r.End = current
 	}
 	if period == "month" {
-		r.month = r.Start.Format(monthFormat)
+		r.Month = r.Start.Format(billing.MonthFormat)
 	}
 	return nil
 }
@@ -223,7 +202,7 @@ func (r *Request) parseBounds(params url.Values, length time.Duration) (err erro
 	if r.End, err = r.parseTime("end", params.Get("end"), r.Now); err != nil {
 		return err
 	}
-	defaultStart := periodStart(r.End, "day").AddDate(0, 0, -30)
+	defaultStart := tally.PeriodStart(r.End, "day").AddDate(0, 0, -30)
 	if params.Get("range") != "" {
 		defaultStart = r.End.Add(-length)
 	}
@@ -234,7 +213,7 @@ func (r *Request) parseBounds(params url.Values, length time.Duration) (err erro
 // parseTime is like cliutil.ParseTime, but a date is one in the report's time zone.
 func (r *Request) parseTime(name, text string, defaultTime time.Time) (time.Time, error) {
 	location := r.Now.Location()
-	if date, err := parseDate(text, location); err == nil {
+	if date, err := tally.ParseDate(text, location); err == nil {
 		return date, nil
 	}
 	ms, err := cliutil.ParseTime(text, r.Now, defaultTime.UnixMilli())
@@ -242,42 +221,4 @@ func (r *Request) parseTime(name, text string, defaultTime time.Time) (time.Time
 		return defaultTime, fmt.Errorf("%s: %w", name, err)
 	}
 	return time.UnixMilli(ms).In(location), nil
-}
-
-// parseDate returns the start of a day, which may have no midnight.
-func parseDate(text string, location *time.Location) (time.Time, error) {
-	noon, err := time.ParseInLocation(time.DateTime, text+" 12:00:00", location)
-	return periodStart(noon, "day"), err
-}
-
-// hourStart differs from Truncate, which rounds in UTC, in the time zones whose offset is not a whole number of hours.
-func hourStart(t time.Time) time.Time {
-	return t.Add(-time.Duration(t.Minute())*time.Minute - time.Duration(t.Second())*time.Second -
-		time.Duration(t.Nanosecond()))
-}
-
-func hourEnd(t time.Time) time.Time { return hourStart(t.Add(time.Hour - 1)) }
-
-// nextDay returns the first local midnight after t.
-func nextDay(t time.Time) time.Time {
-	// Aim for the next noon, because a day can have 23 or 25 hours.
-	return periodStart(periodStart(t, "day").Add(36*time.Hour), "day")
-}
-
-// periodStart returns the start of the day, week, month or year of t in its location. Weeks start on Monday.
-func periodStart(t time.Time, period string) time.Time {
-	year, month, day := t.Date()
-	switch period {
-	case "week":
-		day -= (int(t.Weekday()) + 6) % 7
-	case "month":
-		day = 1
-	case "year":
-		month, day = time.January, 1
-	}
-	start := time.Date(year, month, day, 0, 0, 0, 0, t.Location())
-	if start.Hour() == 23 { // Daylight saving time has skipped midnight.
-		return start.Add(time.Hour)
-	}
-	return start
 }

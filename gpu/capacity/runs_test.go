@@ -14,6 +14,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/gpu/capacity/billing"
+	"github.com/varvedb/varve/gpu/capacity/runs"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/gpu/run"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -49,7 +51,7 @@ func (s *store) hold(from, to int, gpus float64, owner, info string) {
 	}
 }
 
-func workloadsOf(page *Runs) string {
+func workloadsOf(page *runs.Page) string {
 	var names []string
 	for _, r := range page.Runs {
 		names = append(names, r.Workload)
@@ -91,9 +93,9 @@ func TestGoodputFromRawSamples(t *testing.T) {
 		s.add(at, float64(monday.Unix()), "slurm_job_start_timestamp_seconds", "job_id", "7")
 	}
 	s.record(monday, afterHours(10), time.Minute)
-	h := s.handler(Settings{Currency: "EUR", Prices: Prices{{PerHour: 2}}}, afterHours(10))
+	h := s.handler(Settings{Currency: "EUR", Prices: billing.Prices{{PerHour: 2}}}, afterHours(10))
 
-	page := fetchData[Runs](t, h, RunsPath+"?range=1h&end=2026-03-30T03:00:00Z")
+	page := fetchData[runs.Page](t, h, RunsPath+"?range=1h&end=2026-03-30T03:00:00Z")
 	require.Empty(t, page.Notes)
 	require.Len(t, page.Runs, 1)
 	job := page.Runs[0]
@@ -122,7 +124,7 @@ func TestRunThatBeganBeforeItsRecordsAsAService(t *testing.T) {
 	s.hold(5, 8, 1, owner, "state=completed")
 	s.during(4, 5, 3600, run.MetricSeconds, owner+" phase=serving")
 	s.during(4, 5, float64(afterHours(1).Unix()), run.MetricStart, owner+" user=ann")
-	page := fetchData[Runs](t, s.handler(Settings{}, afterHours(30)), runsOnMonday)
+	page := fetchData[runs.Page](t, s.handler(Settings{}, afterHours(30)), runsOnMonday)
 
 	got := page.Runs[0]
 	require.Equal(t, afterHours(6), got.RecordedFrom.UTC())
@@ -155,7 +157,7 @@ func TestRunWhoseFirstRecordIsLate(t *testing.T) {
 			s.add(step, float64(step.Unix()), run.MetricEnd, "workload", "w")
 			s.add(step, float64(step.Unix()), run.MetricInfo, "workload", "w")
 			s.add(step, 1, run.MetricGPUs, "workload", "w")
-			page := fetchData[Runs](t, s.handler(Settings{}, at(now)), RunsPath+"?start=2026-03-30T02:00:00Z")
+			page := fetchData[runs.Page](t, s.handler(Settings{}, at(now)), RunsPath+"?start=2026-03-30T02:00:00Z")
 			require.Equal(t, c.wantFlag, page.Runs[0].RecordedFrom.Equal(step))
 		})
 	}
@@ -182,7 +184,8 @@ func TestRuns(t *testing.T) {
 	s.hold(-5, 0, 8, "workload=chat namespace=ml run=0 team=a", "state=completed")
 	// Its end is recorded in the range.
 	s.during(0, 1, float64(afterHours(-5).Unix()), run.MetricStart, "workload=chat namespace=ml run=0 team=a")
-	h := s.handler(Settings{Currency: "EUR", Prices: Prices{{From: monday, PerHour: 3}, {PerHour: 1}}}, afterHours(500))
+	raised := billing.Prices{{From: monday, PerHour: 3}, {PerHour: 1}}
+	h := s.handler(Settings{Currency: "EUR", Prices: raised}, afterHours(500))
 
 	for _, c := range []struct{ name, params, want string }{
 		{"latest start first", "", "queued chat resumed long"},
@@ -206,16 +209,16 @@ func TestRuns(t *testing.T) {
 		{"part of a workload", "search=eue", "queued"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			require.Equal(t, c.want, workloadsOf(fetchData[Runs](t, h, runsOnMonday+c.params)))
+			require.Equal(t, c.want, workloadsOf(fetchData[runs.Page](t, h, runsOnMonday+c.params)))
 		})
 	}
 	t.Run("figures are for the whole run", func(t *testing.T) {
-		long := fetchData[Runs](t, h, runsOnMonday+"team=a&workload=long").Runs[0]
+		long := fetchData[runs.Page](t, h, runsOnMonday+"team=a&workload=long").Runs[0]
 		require.Equal(t, "b", long.Team)
 		require.Equal(t, 600+3*(30+270*16.0), long.Cost)
 	})
 	t.Run("a wait that is known in part", func(t *testing.T) {
-		queued := fetchData[Runs](t, h, runsOnMonday+"workload=queued").Runs[0]
+		queued := fetchData[runs.Page](t, h, runsOnMonday+"workload=queued").Runs[0]
 		require.Equal(t, 120.0, queued.WaitSeconds)
 		require.True(t, queued.WaitIsLowerBound)
 	})
@@ -246,14 +249,15 @@ func TestRuns(t *testing.T) {
 }
 
 func TestTooManyRunsToName(t *testing.T) {
+	const maxNamed = 5000 // As in package runs.
 	s := newStore(t)
-	for i := range maxUnranked + 1 {
+	for i := range maxNamed + 1 {
 		s.hold(5, 6, float64(1+i), fmt.Sprint("workload=", i), "state=completed")
 	}
 	s.hold(-20, 1, 1000, "workload=early", "state=completed")
 	s.hold(23, 33, 1000, "workload=late", "state=completed")
-	page := fetchData[Runs](t, s.handler(Settings{}, afterHours(48)), runsOnMonday+"sort=cost&price=1")
-	require.Equal(t, maxUnranked+3, page.Total)
+	page := fetchData[runs.Page](t, s.handler(Settings{}, afterHours(48)), runsOnMonday+"sort=cost&price=1")
+	require.Equal(t, maxNamed+3, page.Total)
 	require.Len(t, page.Runs, 50)
 	require.Regexp(t, "^early late 5000 4999 ", workloadsOf(page))
 }
@@ -264,12 +268,12 @@ func TestRunsExplainWhatTheyLack(t *testing.T) {
 	s.during(3, 5, 3600, run.TeamSeconds, "cluster=upgraded phase=productive")
 	s.book(0, 5, 1, "state=busy cluster=anonymous")
 	h := s.handler(Settings{}, afterHours(24))
-	require.Empty(t, fetchData[Runs](t, h, runsOnMonday+"cluster=anonymous").Notes)
+	require.Empty(t, fetchData[runs.Page](t, h, runsOnMonday+"cluster=anonymous").Notes)
 
 	h.opts.EvaluationGaps = func(context.Context, string) ([]block.TimeRange, error) {
 		return []block.TimeRange{{From: afterHours(8).UnixMilli(), To: afterHours(9).UnixMilli()}}, nil
 	}
-	notes := fetchData[Runs](t, h, runsOnMonday+"cluster=upgraded").Notes
+	notes := fetchData[runs.Page](t, h, runsOnMonday+"cluster=upgraded").Notes
 	require.Len(t, notes, 2)
 	require.Contains(t, notes[0], "backfill --gpu --replace --start=2026-03-30T00:00:00Z --end=2026-03-30T03:00:00Z")
 	require.Contains(t, notes[1], "from 2026-03-30 08:00 on are provisional")

@@ -11,6 +11,8 @@ import (
 	"text/tabwriter"
 	"time"
 
+	"github.com/varvedb/varve/gpu/capacity/billing"
+	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/gpu/failure"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/rules"
@@ -51,63 +53,64 @@ type Episode struct {
 	Reasons string    `json:"reasons"`
 }
 
-// FindSuspects ranks nodes by the four weeks up to the request's AsOf.
-func FindSuspects(ctx context.Context, query rules.QueryFunc, r Request) (*Suspects, error) {
-	r.End = hourEnd(r.AsOf)
+// FindSuspects ranks nodes by the four weeks up to the scope's AsOf.
+func FindSuspects(ctx context.Context, query rules.QueryFunc, scope tally.Scope) (*Suspects, error) {
+	r := Request{Book: billing.Book{Scope: scope}}
+	r.End = tally.HourEnd(r.AsOf)
 	r.Start = r.End.Add(-suspectWindow)
 	r.Team = ""
 	firing := func(names string) string {
-		return r.selector("ALERTS", `alertstate="firing"`, `severity!="info"`, fmt.Sprintf("alertname=~%q", names))
+		return r.Selector("ALERTS", `alertstate="firing"`, `severity!="info"`, fmt.Sprintf("alertname=~%q", names))
 	}
-	var recorded, flaps, faults, alerts amounts
+	var recorded, flaps, faults, alerts tally.Amounts
 	var failures failureData
-	rd := newReader(ctx, query)
-	slow := timeline{}
+	rd := tally.NewReader(ctx, query)
+	slow := tally.Timeline{}
 	r.readFailures(rd, &failures)
-	// The queries run concurrently until rd.wait, and append to their results. faults gets those of nodes here, and those
+	// The queries run concurrently until rd.Wait, and append to their results. faults gets those of nodes here, and those
 	// of GPUs below.
-	rd.startInstant(&faults, r.selector(failure.MetricNodeFaults, `source!="varve"`), r.AsOf)
-	rd.startInstant(&recorded, r.total(ledger.RecordedSeconds, nil), r.End)
-	rd.startInstant(&flaps, r.total("varve:port_link_downs", []string{"cluster", "node"}), r.End)
-	rd.startTimeline(slow, "group by (cluster, node) (count_over_time("+firing("GPUNodeSlow|GPUStraggler")+"[1h]))",
-		r.span().everyHour())
+	rd.StartInstant(&faults, r.Selector(failure.MetricNodeFaults, `source!="varve"`), r.AsOf)
+	rd.StartInstant(&recorded, r.Total(ledger.RecordedSeconds, nil), r.End)
+	rd.StartInstant(&flaps, r.Total("varve:port_link_downs", []string{"cluster", "node"}), r.End)
+	rd.StartTimeline(slow, "group by (cluster, node) (count_over_time("+firing("GPUNodeSlow|GPUStraggler")+"[1h]))",
+		r.Span().EveryHour())
 	// If a whole cluster is silent, its monitoring has more likely failed, and automation must not drain every node.
 	const unmonitored = faultMetric + `{reason="missing"} and on (cluster) varve:cluster_silent_nodes`
-	rd.startInstant(&faults, r.selector(faultMetric)+" unless ("+unmonitored+")", r.AsOf)
-	rd.startInstant(&alerts, firing("(GPU|Port).*"), r.AsOf)
-	warnings, err := rd.wait()
+	rd.StartInstant(&faults, r.Selector(faultMetric)+" unless ("+unmonitored+")", r.AsOf)
+	rd.StartInstant(&alerts, firing("(GPU|Port).*"), r.AsOf)
+	warnings, err := rd.Wait()
 	if err != nil {
 		return nil, err
 	}
 
 	s := &Suspects{Start: r.Start, End: r.End, Nodes: []Suspect{}, Notes: append([]string{}, warnings...)}
-	if !r.firstProvisional(r.Start, r.End).IsZero() {
+	if !r.FirstProvisional(r.Start, r.End).IsZero() {
 		s.Notes = append(s.Notes, "The ranking is provisional: some hours have yet to be recomputed.")
 	}
-	if days := recorded.sum() / 86400; days < suspectWindow.Hours()/24-1 {
+	if days := recorded.Sum() / 86400; days < suspectWindow.Hours()/24-1 {
 		s.Notes = append(s.Notes, fmt.Sprintf("The ledger covers only %.1f of the 28 days.", days))
 	}
 	s.Notes = append(s.Notes, r.describeUnlisted(failures)...)
 
 	nodes := map[string]*Suspect{}
 	at := func(cluster, node string) *Suspect {
-		key := cluster + keySeparator + node
+		key := cluster + tally.KeySeparator + node
 		if nodes[key] == nil {
 			nodes[key] = &Suspect{Cluster: cluster, Node: node, Episodes: []Episode{}, Faults: []string{}, Alerts: []string{}}
 		}
 		return nodes[key]
 	}
-	of := func(x amount) *Suspect { return at(x.Get("cluster"), x.Get("node")) }
+	of := func(x tally.Amount) *Suspect { return at(x.Get("cluster"), x.Get("node")) }
 	for _, f := range r.listFailures(failures) {
 		n := at(f.cluster, f.node)
-		n.Episodes = append(n.Episodes, Episode{ID: f.id, Start: f.Start, End: f.End, Reasons: f.records.list("reason")})
-		n.BlockedGPUHours += f.losses.where("state", ledger.Blocked).sum() / 3600
+		n.Episodes = append(n.Episodes, Episode{ID: f.id, Start: f.Start, End: f.End, Reasons: f.records.List("reason")})
+		n.BlockedGPUHours += f.losses.Where("state", ledger.Blocked).Sum() / 3600
 	}
 	for _, x := range flaps {
-		of(x).LinkFlaps += x.value
+		of(x).LinkFlaps += x.Value
 	}
 	// slow has one entry per node and hour with an alert.
-	for _, x := range slow.all() {
+	for _, x := range slow.All() {
 		of(x).SlowHours++
 	}
 	add := func(set *[]string, name string) {
@@ -152,17 +155,18 @@ func compareSuspects(a, b *Suspect) int {
 // WriteText writes all suspects as a table.
 func (s *Suspects) WriteText(out io.Writer) error {
 	w := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
-	fmt.Fprintf(w, "Suspect nodes, %s to %s\n\n", s.Start.Format(timeFormat), s.End.Format(timeFormat+" MST"))
+	fmt.Fprintf(w, "Suspect nodes, %s to %s\n\n", s.Start.Format(tally.TimeFormat), s.End.Format(tally.TimeFormat+" MST"))
 	fmt.Fprintln(w, "RANK\tCLUSTER\tNODE\tEPISODES\tBLOCKED GPU-HOURS\tLINK FLAPS\tSLOW HOURS\tLAST EPISODE\tNOW")
 	for _, n := range s.Nodes {
 		last := "-"
 		if len(n.Episodes) > 0 {
 			e := n.Episodes[len(n.Episodes)-1]
-			last = e.Start.Format(timeFormat) + ", " + e.Reasons
+			last = e.Start.Format(tally.TimeFormat) + ", " + e.Reasons
 		}
-		fmt.Fprintf(w, "%d\t%s\t%s\t%d\t%.1f\t%.0f\t%.0f\t%s\t%s\n", n.Rank, printable(n.Cluster), printable(n.Node),
-			len(n.Episodes), n.BlockedGPUHours, n.LinkFlaps, n.SlowHours, printable(last),
-			printable(cmp.Or(strings.Join(slices.Concat(n.Faults, n.Alerts), ", "), "-")))
+		fmt.Fprintf(w, "%d\t%s\t%s\t%d\t%.1f\t%.0f\t%.0f\t%s\t%s\n", n.Rank,
+			tally.Printable(n.Cluster), tally.Printable(n.Node),
+			len(n.Episodes), n.BlockedGPUHours, n.LinkFlaps, n.SlowHours, tally.Printable(last),
+			tally.Printable(cmp.Or(strings.Join(slices.Concat(n.Faults, n.Alerts), ", "), "-")))
 	}
 	for _, note := range s.Notes {
 		fmt.Fprintln(w, note)

@@ -7,6 +7,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/gpu/capacity/tally"
 )
 
 func TestSuspects(t *testing.T) {
@@ -34,7 +36,7 @@ func TestSuspects(t *testing.T) {
 	s.add(now, 1, "ALERTS", "node", "misused", "alertname", "GPUApplicationError", "alertstate", "firing",
 		"severity", "info")
 
-	suspects, err := FindSuspects(t.Context(), s.query, Request{AsOf: now})
+	suspects, err := FindSuspects(t.Context(), s.query, tally.Scope{AsOf: now})
 	require.NoError(t, err)
 	var got []string
 	for _, n := range suspects.Nodes {

@@ -8,6 +8,8 @@ import (
 	"strconv"
 	"strings"
 	"unicode/utf8"
+
+	"github.com/varvedb/varve/gpu/capacity/tally"
 )
 
 // Widths of a text report, in characters.
@@ -211,7 +213,7 @@ func (w *textWriter) row(columns []textColumn, cell func(textColumn) string) {
 
 // wrap breaks text into printable lines. It breaks a word only if that is longer than a line.
 func wrap(text string, width int) (lines []string) {
-	for word := range strings.FieldsSeq(printable(text)) {
+	for word := range strings.FieldsSeq(tally.Printable(text)) {
 		for piece := range slices.Chunk([]rune(word), max(1, width)) {
 			last := len(lines) - 1
 			if last >= 0 && utf8.RuneCountInString(lines[last])+1+len(piece) <= width {

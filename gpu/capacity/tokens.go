@@ -1,6 +1,10 @@
 package capacity
 
-import "slices"
+import (
+	"slices"
+
+	"github.com/varvedb/varve/gpu/capacity/tally"
+)
 
 // The tokens of workloads, and their time and energy while they counted tokens; see rules/ledger.yml in package gpu.
 const (
@@ -12,34 +16,34 @@ const (
 )
 
 // tokenTotals holds the sums of those metrics over the report's range.
-type tokenTotals struct{ tokens, seconds, joules amounts }
+type tokenTotals struct{ tokens, seconds, joules tally.Amounts }
 
-func (r *Request) readTokens(rd *reader, dst *tokenTotals) error {
-	if err := rd.instant(&dst.tokens, r.total(tokensMetric, byWorkload), r.End); err != nil {
+func (r *Request) readTokens(rd *tally.Reader, dst *tokenTotals) error {
+	if err := rd.Instant(&dst.tokens, r.Total(tokensMetric, byWorkload), r.End); err != nil {
 		return err
 	}
-	if err := rd.instant(&dst.joules, r.total(tokenJoulesMetric, byWorkload), r.End); err != nil {
+	if err := rd.Instant(&dst.joules, r.Total(tokenJoulesMetric, byWorkload), r.End); err != nil {
 		return err
 	}
 	// Prices depend on the GPU model and the time, so the seconds are read by model, for each span of constant prices.
-	return r.readPriced(rd, &dst.seconds, r.spans, tokenSecondsMetric, append(slices.Clip(byWorkload), "model"))
+	return r.ReadPriced(rd, &dst.seconds, tokenSecondsMetric, append(slices.Clip(byWorkload), "model"))
 }
 
 // tokenCosts lists what a million tokens take in each workload that counts them.
 // Each measure is a column, with a function that computes its value from the key of a row, here a workload.
 func (b builder) tokenCosts() *Table {
-	tokens := b.tokens.tokens.groups(byWorkload...)
-	column := Column{ID: "tokens", Title: "Tokens", Unit: "million", Query: b.total(tokensMetric, byWorkload) + " / 1e6"}
+	tokens := b.tokens.tokens.Groups(byWorkload...)
+	column := Column{ID: "tokens", Title: "Tokens", Unit: "million", Query: b.Total(tokensMetric, byWorkload) + " / 1e6"}
 	millions := sumOf(column, tokens, 1e6)
 	perMillion := func(m measure) measure {
 		return measure{m.Column, func(key string) float64 { return m.value(key) / millions.value(key) }}
 	}
-	seconds := b.tokens.seconds.groups(byWorkload...)
-	joules := b.tokens.joules.groups(byWorkload...)
+	seconds := b.tokens.seconds.Groups(byWorkload...)
+	joules := b.tokens.joules.Groups(byWorkload...)
 	energy := measure{
 		Column{ID: "energyPerMillion", Title: "Energy", Unit: "Wh"},
 		// The query gives one sum for each workload, and peak returns it.
-		func(key string) float64 { return joules[key].peak() / 3600 }, // That is NaN if the GPUs report no power.
+		func(key string) float64 { return joules[key].Peak() / 3600 }, // That is NaN if the GPUs report no power.
 	}
 	measures := slices.Concat(
 		[]measure{millions},

@@ -1,17 +1,15 @@
 package capacity
 
 import (
-	"cmp"
 	"fmt"
 	"maps"
-	"math"
 	"slices"
 	"strings"
 
 	"github.com/prometheus/common/model"
 
+	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/gpu/ledger"
-	"github.com/varvedb/varve/pkg/rules"
 )
 
 // usageMetrics names the series that say how much teams or workloads use of their GPUs.
@@ -25,59 +23,37 @@ var (
 )
 
 // usage holds the totals of usageMetrics over the report's range, and the peak of the memory.
-type usage struct{ active, measured, memory amounts }
+type usage struct{ active, measured, memory tally.Amounts }
 
-func (r *Request) readUsage(rd *reader, dst *usage, m usageMetrics, by []string, matchers ...string) error {
+func (r *Request) readUsage(rd *tally.Reader, dst *usage, m usageMetrics, by []string, matchers ...string) error {
 	byReading := append(slices.Clip(by), "reading")
-	if err := rd.instant(&dst.active, r.total(m.active, byReading, matchers...), r.End); err != nil {
+	if err := rd.Instant(&dst.active, r.Total(m.active, byReading, matchers...), r.End); err != nil {
 		return err
 	}
-	if err := rd.instant(&dst.measured, r.total(m.measured, byReading, matchers...), r.End); err != nil {
+	if err := rd.Instant(&dst.measured, r.Total(m.measured, byReading, matchers...), r.End); err != nil {
 		return err
 	}
-	return rd.instant(&dst.memory, r.peak(m.memory, by, matchers...), r.End)
-}
-
-// peak returns PromQL for the largest sample in the report's range.
-func (r *Request) peak(metric string, by []string, matchers ...string) string {
-	return fmt.Sprintf("max%s(max_over_time(%s[%s]))",
-		grouping(by), r.selector(metric, matchers...), model.Duration(r.span().length()))
-}
-
-// peak returns the largest value, or NaN.
-func (a amounts) peak() float64 {
-	if len(a) == 0 {
-		return math.NaN()
-	}
-	return slices.MaxFunc(a, func(x, y amount) int { return cmp.Compare(x.value, y.value) }).value
-}
-
-// least returns the smallest value, or NaN.
-func (a amounts) least() float64 {
-	if len(a) == 0 {
-		return math.NaN()
-	}
-	return slices.MinFunc(a, func(x, y amount) int { return cmp.Compare(x.value, y.value) }).value
+	return rd.Instant(&dst.memory, r.Peak(m.memory, by, matchers...), r.End)
 }
 
 // efficiency returns the mean of each reading, and the peak memory.
 func (r *Request) efficiency(u usage, m usageMetrics, by ...string) []measure {
 	mean := func(id, title, reading string) measure {
-		total := func(metric string, seconds amounts) measure {
-			groups := seconds.where("reading", reading).groups(by...)
-			query := r.total(metric, by, `reading="`+reading+`"`)
+		total := func(metric string, seconds tally.Amounts) measure {
+			groups := seconds.Where("reading", reading).Groups(by...)
+			query := r.Total(metric, by, `reading="`+reading+`"`)
 			return sumOf(Column{Query: query}, groups, 1)
 		}
 		return ratio(id, title, total(m.active, u.active), total(m.measured, u.measured))
 	}
-	memory := u.memory.groups(by...)
+	memory := u.memory.Groups(by...)
 	return []measure{
 		mean("utilization", "Utilization", ledger.ReadingUtilization),
 		mean("smActivity", "SM activity", ledger.ReadingSM),
 		mean("tensorActivity", "Tensor activity", ledger.ReadingTensor),
 		{
-			Column{ID: "peakMemory", Title: "Peak memory", Unit: unitMemory, Query: r.peak(m.memory, by) + " / 2^30"},
-			func(key string) float64 { return memory[key].peak() / (1 << 30) },
+			Column{ID: "peakMemory", Title: "Peak memory", Unit: unitMemory, Query: r.Peak(m.memory, by) + " / 2^30"},
+			func(key string) float64 { return memory[key].Peak() / (1 << 30) },
 		},
 	}
 }
@@ -87,8 +63,9 @@ func (r *Request) efficiency(u usage, m usageMetrics, by ...string) []measure {
 // smaller one in "fits". A whole GPU counts as the largest profile.
 type candidates struct {
 	usage
-	steps           amounts // One for each candidate. The other fields may include workloads of the same name elsewhere.
-	oversized, busy amounts
+	// steps has an amount for each candidate. The other fields may include workloads of the same name elsewhere.
+	steps           tally.Amounts
+	oversized, busy tally.Amounts
 	isTruncated     bool // There were too many to read all.
 }
 
@@ -105,51 +82,47 @@ const (
 )
 
 // readCandidates finds the candidates' names before it reads their details, because few workloads qualify.
-func (r *Request) readCandidates(rd *reader, c *candidates) error {
+func (r *Request) readCandidates(rd *tally.Reader, c *candidates) error {
 	samples := fmt.Sprintf("count_over_time(%s[%s])",
-		r.selector(ledger.WorkloadOversizedSeconds), model.Duration(r.span().length()))
+		r.Selector(ledger.WorkloadOversizedSeconds), model.Duration(r.Span().Length()))
 	// Each sample is one step. "fits" changes with the load, so the steps are added up over that label. The other
 	// labels take the maximum, so that series which exist side by side do not count a step twice.
-	expr := fmt.Sprintf("max%s(sum without (fits) (%s)) >= %d", grouping(byCandidate), samples, minOversized)
+	expr := fmt.Sprintf("max%s(sum without (fits) (%s)) >= %d", tally.Grouping(byCandidate), samples, minOversized)
 	// limit is the most rows in a table, or 0 for all.
 	if r.limit > 0 {
 		expr = fmt.Sprintf("topk(%d, %s)", maxUnranked, expr)
 	}
-	if err := rd.instant(&c.steps, expr, r.End); err != nil {
+	if err := rd.Instant(&c.steps, expr, r.End); err != nil {
 		return err
 	}
 	c.isTruncated = r.limit > 0 && len(c.steps) == maxUnranked
 
 	byProfile := append(slices.Clip(byCandidate), "held", "fits")
-	for names := range slices.Chunk(keys(c.steps.groups("workload")), namesPerQuery) {
-		named := isOneOf("workload", names)
-		if err := r.readPriced(rd, &c.oversized, r.spans, ledger.WorkloadOversizedSeconds, byProfile, named); err != nil {
+	for names := range slices.Chunk(keys(c.steps.Groups("workload")), namesPerQuery) {
+		named := tally.IsOneOf("workload", names)
+		if err := r.ReadPriced(rd, &c.oversized, ledger.WorkloadOversizedSeconds, byProfile, named); err != nil {
 			return err
 		}
 		if err := r.readUsage(rd, &c.usage, workloadUsage, byCandidate, named); err != nil {
 			return err
 		}
-		busy := r.total(ledger.WorkloadSeconds, byCandidate, named, inState(ledger.Busy))
-		if err := rd.instant(&c.busy, busy, r.End); err != nil {
+		busy := r.Total(ledger.WorkloadSeconds, byCandidate, named, tally.InState(ledger.Busy))
+		if err := rd.Instant(&c.busy, busy, r.End); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func isOneOf(label string, values []string) string {
-	return fmt.Sprintf("%s=~%q", label, rules.AnyOf(values))
-}
-
 // downsizing is a smaller profile for a workload.
 type downsizing struct {
 	profile        ledger.Profile
-	fitting, saved amounts // The seconds in which it would have sufficed, and the part of them that it frees.
+	fitting, saved tally.Amounts // The seconds in which it would have sufficed, and the part of them that it frees.
 }
 
 // smallestFit returns the smallest profile that holds a workload's peak memory, and suffices for the needed seconds.
-func smallestFit(oversized amounts, peakMemory, needed float64) (_ downsizing, ok bool) {
-	for _, name := range slices.Sorted(maps.Keys(oversized.groups("fits"))) { // Names sort by their number of slices.
+func smallestFit(oversized tally.Amounts, peakMemory, needed float64) (_ downsizing, ok bool) {
+	for _, name := range slices.Sorted(maps.Keys(oversized.Groups("fits"))) { // Names sort by their number of slices.
 		p, isValid := ledger.ParseProfile(name)
 		if !isValid || !p.Holds(peakMemory) {
 			continue
@@ -163,11 +136,11 @@ func smallestFit(oversized amounts, peakMemory, needed float64) (_ downsizing, o
 			if suffices && p.Slices < held.Slices {
 				f.fitting = append(f.fitting, x)
 				// Moving from 7 slices to 2 frees 5/7 of the time.
-				x.value *= 1 - float64(p.Slices)/float64(held.Slices)
+				x.Value *= 1 - float64(p.Slices)/float64(held.Slices)
 				f.saved = append(f.saved, x)
 			}
 		}
-		if f.fitting.sum() >= needed {
+		if f.fitting.Sum() >= needed {
 			return f, true
 		}
 	}
@@ -177,21 +150,21 @@ func smallestFit(oversized amounts, peakMemory, needed float64) (_ downsizing, o
 // oversized lists the workloads that would fit a smaller MIG profile.
 func (b builder) oversized() *Table {
 	c := b.candidates
-	active := c.active.where("reading", ledger.ReadingUtilization).groups(byCandidate...)
-	measured := c.measured.where("reading", ledger.ReadingUtilization).groups(byCandidate...)
-	memory := c.memory.groups(byCandidate...)
-	busy := c.busy.groups(byCandidate...)
-	fitting := map[string]amounts{}
-	saved := map[string]amounts{}
+	active := c.active.Where("reading", ledger.ReadingUtilization).Groups(byCandidate...)
+	measured := c.measured.Where("reading", ledger.ReadingUtilization).Groups(byCandidate...)
+	memory := c.memory.Groups(byCandidate...)
+	busy := c.busy.Groups(byCandidate...)
+	fitting := map[string]tally.Amounts{}
+	saved := map[string]tally.Amounts{}
 	workloadOf := map[string]string{}
-	oversized := c.oversized.groups(byCandidate...)
-	for workload := range c.steps.groups(byCandidate...) {
+	oversized := c.oversized.Groups(byCandidate...)
+	for workload := range c.steps.Groups(byCandidate...) {
 		// The allowance is a part of the busy time. As a part of all time, it could cover all the work of a workload that
 		// is mostly idle.
-		needed := measured[workload].sum() - maxCramped*busy[workload].sum()
-		f, ok := smallestFit(oversized[workload], memory[workload].peak(), needed)
-		if ok && active[workload].sum() > 0 { // One that has never computed has not shown what it needs.
-			row := strings.Join([]string{workload, f.fitting.list("held"), f.profile.String()}, keySeparator)
+		needed := measured[workload].Sum() - maxCramped*busy[workload].Sum()
+		f, ok := smallestFit(oversized[workload], memory[workload].Peak(), needed)
+		if ok && active[workload].Sum() > 0 { // One that has never computed has not shown what it needs.
+			row := strings.Join([]string{workload, f.fitting.List("held"), f.profile.String()}, tally.KeySeparator)
 			fitting[row] = f.fitting
 			saved[row] = f.saved
 			workloadOf[row] = workload
@@ -200,7 +173,7 @@ func (b builder) oversized() *Table {
 
 	measures := append(b.ifPriced(costOf("saving", "Saving", saved)), hoursOf("freed", "Freed", saved), measure{
 		Column{ID: "fitRatio", Title: "Time that fits", Unit: unitRatio},
-		func(row string) float64 { return fitting[row].sum() / measured[workloadOf[row]].sum() },
+		func(row string) float64 { return fitting[row].Sum() / measured[workloadOf[row]].Sum() },
 	})
 	for _, m := range b.efficiency(c.usage, workloadUsage, byCandidate...) {
 		measures = append(measures, measure{m.Column, func(row string) float64 { return m.value(workloadOf[row]) }})

@@ -1,4 +1,4 @@
-package capacity
+package billing
 
 import (
 	"bytes"
@@ -14,6 +14,7 @@ import (
 
 	"github.com/thanos-io/objstore"
 
+	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/format"
 	"github.com/varvedb/varve/pkg/series"
@@ -39,7 +40,7 @@ func (j *journal) copyName(number int) string {
 // load returns the statements in force that a range needs, oldest first: the last one, and all that end after the
 // range starts. Corrections are billed in the first open month, so a range that includes the start of that month also
 // needs the last correctedMonths statements.
-func (j *journal) load(ctx context.Context, of span) (statements []*statement, _ error) {
+func (j *journal) load(ctx context.Context, of tally.Span) (statements []*statement, _ error) {
 	names, err := bucket.List(bucket.WithoutCache(ctx), j.bucket, path.Dir(j.name(0))+"/")
 	if err != nil {
 		return nil, series.Errorf(series.Unavailable, "list the statements: %w", err)
@@ -70,11 +71,11 @@ func (j *journal) load(ctx context.Context, of span) (statements []*statement, _
 }
 
 // isEnough reports whether the newest statements reach back as far as load promises for a range.
-func isEnough(statements []*statement, of span) bool {
+func isEnough(statements []*statement, of tally.Span) bool {
 	if len(statements) == 0 || statements[0].Start.After(of.Start) {
 		return false
 	}
-	needsCorrections := of.has(statements[len(statements)-1].End)
+	needsCorrections := of.Has(statements[len(statements)-1].End)
 	return !needsCorrections || len(statements) >= correctedMonths
 }
 

@@ -1,4 +1,4 @@
-package capacity
+package billing
 
 import (
 	"bytes"
@@ -13,13 +13,14 @@ import (
 	"strconv"
 	"strings"
 	"time"
-	"unicode"
 
 	"github.com/prometheus/common/model"
 	"go.yaml.in/yaml/v3"
 
+	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
@@ -52,11 +53,11 @@ func ParsePriceFile(content []byte, location *time.Location) (prices Prices, _ e
 
 	seen := map[entry]int{}
 	for i, e := range entries {
-		from, err := parseDate(e.From, location)
+		from, err := tally.ParseDate(e.From, location)
 		if err != nil {
 			return nil, fmt.Errorf("entry %d: from must be a date such as 2026-01-01, got %q", i+1, e.From)
 		}
-		perHour, err := parsePrice(e.Price)
+		perHour, err := ParsePrice(e.Price)
 		if err != nil {
 			return nil, fmt.Errorf("entry %d: %w", i+1, err)
 		}
@@ -98,7 +99,7 @@ func ParsePrices(texts []string) (prices Prices, _ error) {
 	}
 	for _, text := range texts {
 		i := strings.LastIndex(text, "=")
-		perHour, err := parsePrice(text[i+1:])
+		perHour, err := ParsePrice(text[i+1:])
 		if err != nil {
 			return nil, err
 		}
@@ -109,14 +110,15 @@ func ParsePrices(texts []string) (prices Prices, _ error) {
 	text := func(p Price) string { return strings.TrimPrefix(fmt.Sprintf("%s=%g", p.Model, p.PerHour), "=") }
 	for i, p := range prices {
 		// A price covers its own model, so k is at most i. For example, H100=2 hides a later "H100 PCIe=3".
-		if k := slices.IndexFunc(prices, func(o Price) bool { return o.covers(product{model: p.Model}) }); k < i {
+		if k := slices.IndexFunc(prices, func(o Price) bool { return o.covers(Product{model: p.Model}) }); k < i {
 			return nil, fmt.Errorf("the price %s would never apply, because %s precedes it", text(p), text(prices[k]))
 		}
 	}
 	return prices, nil
 }
 
-func parsePrice(text string) (float64, error) {
+// ParsePrice reads a finite number that is not negative.
+func ParsePrice(text string) (float64, error) {
 	v, err := strconv.ParseFloat(text, 64)
 	if err != nil || v < 0 || math.IsNaN(v) || math.IsInf(v, 0) {
 		return 0, fmt.Errorf("a price must be a number such as 2.50, got %q", text)
@@ -124,33 +126,33 @@ func parsePrice(text string) (float64, error) {
 	return v, nil
 }
 
-// product is a GPU model in a cluster.
-type product struct{ cluster, model string }
+// Product is a GPU model in a cluster.
+type Product struct{ cluster, model string }
 
-func (x amount) product() product { return product{cluster: x.Get("cluster"), model: x.Get("model")} }
+// ProductOf returns the product in the labels of x.
+func ProductOf(x tally.Amount) Product {
+	return Product{cluster: x.Get("cluster"), model: x.Get("model")}
+}
 
-func (p product) String() string {
+func (p Product) String() string {
 	if p.cluster == "" {
 		return fmt.Sprintf("model %q", p.model)
 	}
 	return fmt.Sprintf("model %q in cluster %q", p.model, p.cluster)
 }
 
-func (p Price) covers(of product) bool {
+func (p Price) covers(of Product) bool {
 	if p.Cluster != "" && p.Cluster != of.cluster {
 		return false
 	}
-	return p.Model == "" || p.Model == of.model || (p.Abbreviated && strings.Contains(words(of.model), words(p.Model)))
-}
-
-// words returns the words of a name in lower case, with a space before and after each.
-func words(name string) string {
-	isSeparator := func(r rune) bool { return !unicode.IsLetter(r) && !unicode.IsDigit(r) }
-	return " " + strings.Join(strings.FieldsFunc(strings.ToLower(name), isSeparator), " ") + " "
+	if p.Model == "" || p.Model == of.model {
+		return true
+	}
+	return p.Abbreviated && strings.Contains(tally.Words(of.model), tally.Words(p.Model))
 }
 
 func (p Price) describe(currency string) string {
-	text := fmt.Sprintf("%s %s per GPU-hour", formatPrice(p.PerHour), currency)
+	text := fmt.Sprintf("%s %s per GPU-hour", tally.FormatPrice(p.PerHour), currency)
 	if p.Model != "" {
 		text += " of " + p.Model
 	}
@@ -163,20 +165,21 @@ func (p Price) describe(currency string) string {
 	return text
 }
 
-func (ps Prices) ofTenant(name string) Prices {
+// OfTenant returns the prices that apply to a tenant.
+func (ps Prices) OfTenant(name string) Prices {
 	return slices.DeleteFunc(slices.Clone(ps), func(p Price) bool { return p.Tenant != "" && p.Tenant != name })
 }
 
 // priceOf returns the price of a product at a time. It prefers the prices in a statement, the stored bill of a closed
 // month. Without a price, PerHour is NaN, which makes every sum with it undefined too.
-func (r *Request) priceOf(of product, at time.Time) Price {
+func (bk *Book) priceOf(of Product, at time.Time) Price {
 	var closed Prices
-	for _, s := range r.statements {
-		if s.has(at) && s.Currency == r.currency {
+	for _, s := range bk.statements {
+		if s.Has(at) && s.Currency == bk.Currency {
 			closed = s.Prices
 		}
 	}
-	for _, p := range slices.Concat(closed, r.prices) {
+	for _, p := range slices.Concat(closed, bk.Prices) {
 		if !p.From.After(at) && p.covers(of) {
 			return p
 		}
@@ -184,31 +187,25 @@ func (r *Request) priceOf(of product, at time.Time) Price {
 	return Price{PerHour: math.NaN()}
 }
 
-// setPrices gives amounts of seconds the prices of a time.
-func (r *Request) setPrices(seconds amounts, at time.Time) {
-	cache := map[product]float64{}
+// SetPrices gives amounts of seconds the prices of a time.
+func (bk *Book) SetPrices(seconds tally.Amounts, at time.Time) {
+	cache := map[Product]float64{}
 	for i, x := range seconds {
-		of := x.product()
+		of := ProductOf(x)
 		if _, ok := cache[of]; !ok {
-			cache[of] = r.priceOf(of, at).PerHour
+			cache[of] = bk.priceOf(of, at).PerHour
 		}
-		seconds[i].price = cache[of]
+		seconds[i].Price = cache[of]
 	}
 }
 
-func (a amounts) cost() (sum float64) {
-	for _, x := range a {
-		sum += x.value / 3600 * x.price
-	}
-	return sum
-}
+// IsPriced reports whether anything has a price.
+func (bk *Book) IsPriced() bool { return len(bk.Prices) > 0 || len(bk.statements) > 0 }
 
-func (r *Request) isPriced() bool { return len(r.prices) > 0 || len(r.statements) > 0 }
-
-// priceChanges returns the times at which any price may change.
-func (r *Request) priceChanges() (times []time.Time) {
-	prices := slices.Clone(r.prices)
-	for _, s := range r.statements {
+// PriceChanges returns the times at which any price may change.
+func (bk *Book) PriceChanges() (times []time.Time) {
+	prices := slices.Clone(bk.Prices)
+	for _, s := range bk.statements {
 		times = append(times, s.Start, s.End)
 		prices = append(prices, s.Prices...)
 	}
@@ -219,34 +216,34 @@ func (r *Request) priceChanges() (times []time.Time) {
 }
 
 // priceSpans divides the range wherever the price of one of its products changes.
-// r.products must have been set.
-func (r *Request) priceSpans() []span {
+// bk.products must have been set.
+func (bk *Book) priceSpans() []tally.Span {
 	changesNothing := func(t time.Time) bool {
-		for _, of := range r.products {
-			before := r.priceOf(of, t.Add(-time.Nanosecond)).PerHour
-			after := r.priceOf(of, t).PerHour
+		for _, of := range bk.products {
+			before := bk.priceOf(of, t.Add(-time.Nanosecond)).PerHour
+			after := bk.priceOf(of, t).PerHour
 			if cmp.Compare(before, after) != 0 { // Unlike !=, this treats two missing prices (NaN) as equal.
 				return false
 			}
 		}
 		return true
 	}
-	return r.span().split(slices.DeleteFunc(r.priceChanges(), changesNothing))
+	return bk.Span().Split(slices.DeleteFunc(bk.PriceChanges(), changesNothing))
 }
 
-// costQuery returns PromQL for the cost of the time in a metric, or "" if none of it has a price.
-// The query is evaluated at r.End. It has a term for each rate in each of r.spans, within which no price changes.
-func (r *Request) costQuery(metric string, by []string, common ...string) string {
+// CostQuery returns PromQL for the cost of the time in a metric, or "" if none of it has a price.
+// The query is evaluated at bk.End. It has a term for each rate in each of bk.spans, within which no price changes.
+func (bk *Book) CostQuery(metric string, by []string, common ...string) string {
 	var terms []string
-	for _, s := range r.spans {
+	for _, s := range bk.spans {
 		offset := ""
-		if s.End.Before(r.End) {
-			offset = " offset " + model.Duration(r.End.Sub(s.End)).String()
+		if s.End.Before(bk.End) {
+			offset = " offset " + model.Duration(bk.End.Sub(s.End)).String()
 		}
-		for _, rate := range r.rates(s.Start) {
-			selector := r.selector(metric, slices.Concat(common, rate.matchers)...)
+		for _, rate := range bk.rates(s.Start) {
+			selector := bk.Selector(metric, slices.Concat(common, rate.matchers)...)
 			terms = append(terms, fmt.Sprintf("%g * sum%s(sum_over_time(%s[%s]%s))",
-				rate.perHour, grouping(by), selector, model.Duration(s.length()), offset))
+				rate.perHour, tally.Grouping(by), selector, model.Duration(s.Length()), offset))
 		}
 	}
 
@@ -261,7 +258,7 @@ func (r *Request) costQuery(metric string, by []string, common ...string) string
 	for i, term := range terms {
 		terms[i] = fmt.Sprintf(`label_replace(%s, "term", "%d", "", "")`, term, i)
 	}
-	return fmt.Sprintf("sum%s(%s) / 3600", grouping(by), strings.Join(terms, " or "))
+	return fmt.Sprintf("sum%s(%s) / 3600", tally.Grouping(by), strings.Join(terms, " or "))
 }
 
 // rate is a price, and the matchers of the series that have it.
@@ -271,15 +268,15 @@ type rate struct {
 }
 
 // rates returns the prices of the request's products at a time. It names a cluster only where that matters.
-func (r *Request) rates(at time.Time) (rates []rate) {
-	perHour := map[product]float64{}
-	for _, of := range r.products {
-		perHour[of] = r.priceOf(of, at).PerHour
+func (bk *Book) rates(at time.Time) (rates []rate) {
+	perHour := map[Product]float64{}
+	for _, of := range bk.products {
+		perHour[of] = bk.priceOf(of, at).PerHour
 	}
-	for _, of := range r.products {
+	for _, of := range bk.products {
 		next := rate{perHour: perHour[of], matchers: []string{fmt.Sprintf("model=%q", of.model)}}
-		differs := func(o product) bool { return o.model == of.model && perHour[o] != next.perHour }
-		if slices.ContainsFunc(r.products, differs) {
+		differs := func(o Product) bool { return o.model == of.model && perHour[o] != next.perHour }
+		if slices.ContainsFunc(bk.products, differs) {
 			next.matchers = append(next.matchers, fmt.Sprintf("cluster=%q", of.cluster))
 		}
 		isListed := slices.ContainsFunc(rates, func(o rate) bool { return slices.Equal(o.matchers, next.matchers) })
@@ -290,19 +287,19 @@ func (r *Request) rates(at time.Time) (rates []rate) {
 	return rates
 }
 
-// describePrices returns a line that states the prices that apply in the range, or "" if there are none.
-func (r *Request) describePrices() string {
+// DescribePrices returns a line that states the prices that apply in the range, or "" if there are none.
+func (bk *Book) DescribePrices(perKWh float64) string {
 	var parts []string
-	for _, s := range r.spans {
-		for _, of := range r.products {
-			p := r.priceOf(of, s.Start)
-			if text := p.describe(r.currency); !math.IsNaN(p.PerHour) && !slices.Contains(parts, text) {
+	for _, s := range bk.spans {
+		for _, of := range bk.products {
+			p := bk.priceOf(of, s.Start)
+			if text := p.describe(bk.Currency); !math.IsNaN(p.PerHour) && !slices.Contains(parts, text) {
 				parts = append(parts, text)
 			}
 		}
 	}
-	if r.energyPrice > 0 {
-		parts = append(parts, fmt.Sprintf("%s %s per kWh", formatPrice(r.energyPrice), r.currency))
+	if perKWh > 0 {
+		parts = append(parts, fmt.Sprintf("%s %s per kWh", tally.FormatPrice(perKWh), bk.Currency))
 	}
 	if len(parts) == 0 {
 		return ""
@@ -310,83 +307,90 @@ func (r *Request) describePrices() string {
 	return "Prices: " + strings.Join(parts, ", ")
 }
 
-// priceNotes name the GPUs without a price, and the prices without a GPU, which are often misspelled.
-func (b builder) priceNotes() (notes []string) {
-	if !b.isPriced() {
+// PriceNotes names the GPUs without a price, and the prices without a GPU, which are often misspelled.
+func (bk *Book) PriceNotes(seconds tally.Amounts) (notes []string) {
+	if !bk.IsPriced() {
 		return []string{"There are no costs, because no price is set. Give one, or start Varve with --capacity.price."}
 	}
-	unpriced := slices.DeleteFunc(slices.Clone(b.data.teams), func(x amount) bool { return !math.IsNaN(x.price) })
-	for _, of := range unpriced.products() {
+	unpriced := slices.DeleteFunc(slices.Clone(seconds), func(x tally.Amount) bool { return !math.IsNaN(x.Price) })
+	for _, of := range productsOf(unpriced) {
 		notes = append(notes, fmt.Sprintf("The %s has no price for some or all of this time, so costs that include it "+
 			"are blank.", of))
 	}
 	// The server's prices also cover GPUs that this report does not see, so an unused one is no sign of a mistake.
 	// An estimate is a request that brings its own prices.
-	if !b.isEstimate && (b.seesSubset() || b.Cluster != "") {
+	if !bk.IsEstimate && (bk.SeesSubset() || bk.Cluster != "") {
 		return notes
 	}
-	for _, p := range b.prices {
-		if p.From.Before(b.End) && !slices.ContainsFunc(b.products, p.covers) {
+	for _, p := range bk.Prices {
+		if p.From.Before(bk.End) && !slices.ContainsFunc(bk.products, p.covers) {
 			notes = append(notes, fmt.Sprintf("The price of %s matches no GPU in this time range. The models are %s; "+
 				"the clusters are %s.",
-				printable(p.describe(b.currency)), printable(b.data.teams.list("model")),
-				printable(cmp.Or(b.data.teams.list("cluster"), "unnamed"))))
+				tally.Printable(p.describe(bk.Currency)), tally.Printable(seconds.List("model")),
+				tally.Printable(cmp.Or(seconds.List("cluster"), "unnamed"))))
 		}
 	}
 	return notes
 }
 
-// products returns the distinct products, sorted.
-func (a amounts) products() (products []product) {
-	groups := a.groups("cluster", "model")
+// productsOf returns the distinct products, sorted.
+func productsOf(a tally.Amounts) (products []Product) {
+	groups := a.Groups("cluster", "model")
 	for _, key := range slices.Sorted(maps.Keys(groups)) {
-		products = append(products, groups[key][0].product())
+		products = append(products, ProductOf(groups[key][0]))
 	}
 	return products
 }
 
-// pricePeriod has the prices of some models, which are nil if they have none, during a span.
-type pricePeriod struct {
-	span
+// PricePeriod has the prices of some models, which are nil if they have none, during a span.
+type PricePeriod struct {
+	tally.Span
 	Models map[string]any `json:"models"`
 }
 
 // visibleProducts returns those of the models in the request's cluster whose prices the credential may see. A
 // restricted one sees only what its own report would show: the prices of GPUs that it has in the ledger of the range.
-func (r Request) visibleProducts(ctx context.Context, query rules.QueryFunc, models []string) ([]product, error) {
-	var products []product
+func (bk Book) visibleProducts(ctx context.Context, query rules.QueryFunc, models []string) ([]Product, error) {
+	var products []Product
 	for _, name := range models {
-		products = append(products, product{cluster: r.Cluster, model: name})
+		products = append(products, Product{cluster: bk.Cluster, model: name})
 	}
 	restriction := tenant.RestrictionFromContext(ctx)
 	if !restriction.Applies() {
 		return products, nil
 	}
 	// If the restriction needs a label that the sums by team lack, such as user, read the series of each GPU instead.
-	r.perGPU = hidesSums(restriction)
-	var seconds amounts
-	rd := newReader(ctx, query)
-	rd.startInstant(&seconds, r.total(ledger.TeamSeconds, []string{"cluster", "model"}), r.End)
-	if _, err := rd.wait(); err != nil {
+	bk.PerGPU = tally.HidesSums(restriction)
+	var seconds tally.Amounts
+	rd := tally.NewReader(ctx, query)
+	rd.StartInstant(&seconds, bk.Total(ledger.TeamSeconds, []string{"cluster", "model"}), bk.End)
+	if _, err := rd.Wait(); err != nil {
 		return nil, err
 	}
-	own := seconds.products()
-	return slices.DeleteFunc(products, func(p product) bool { return !slices.Contains(own, p) }), nil
+	own := productsOf(seconds)
+	return slices.DeleteFunc(products, func(p Product) bool { return !slices.Contains(own, p) }), nil
 }
 
-// schedule returns the prices of some products in the request's range. It is empty if nothing has a price.
-func (r Request) schedule(products []product) []pricePeriod {
-	periods := []pricePeriod{}
-	if !r.isPriced() {
-		return periods
+// Schedule returns the prices of some models in the request's range. It is empty if nothing has a price.
+func (bk Book) Schedule(ctx context.Context, query rules.QueryFunc, models []string) ([]PricePeriod, error) {
+	if len(models) > maxPrices {
+		return nil, series.Errorf(series.Invalid, "at most %d models are allowed", maxPrices)
 	}
-	r.products = products
-	for _, s := range r.priceSpans() {
-		period := pricePeriod{span: s, Models: map[string]any{}}
-		for _, of := range r.products {
-			period.Models[of.model] = cell(r.priceOf(of, s.Start).PerHour)
+	products, err := bk.visibleProducts(ctx, query, models)
+	if err != nil {
+		return nil, err
+	}
+	periods := []PricePeriod{}
+	if !bk.IsPriced() {
+		return periods, nil
+	}
+	bk.products = products
+	for _, s := range bk.priceSpans() {
+		period := PricePeriod{Span: s, Models: map[string]any{}}
+		for _, of := range bk.products {
+			period.Models[of.model] = tally.Cell(bk.priceOf(of, s.Start).PerHour)
 		}
 		periods = append(periods, period)
 	}
-	return periods
+	return periods, nil
 }

@@ -1,4 +1,4 @@
-package capacity
+package billing
 
 import (
 	"context"
@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/rules"
@@ -30,28 +31,29 @@ type statement struct {
 	// Reopened withdraws the last statement that is in force. The remaining fields are then empty.
 	Reopened bool `json:"reopened,omitempty"`
 
-	span
+	tally.Span
 	Currency string      `json:"currency,omitempty"`
 	Prices   Prices      `json:"prices,omitempty"`
 	Days     []billedDay `json:"days,omitempty"`
 	// Corrections has the differences to what has been billed for days of earlier months.
 	Corrections []billedDay `json:"corrections,omitempty"`
 	// Checks compare the month with the schedulers. They are kept out of Notes, which teams may read.
-	Checks []check `json:"checks,omitempty"`
+	Checks []Check `json:"checks,omitempty"`
 	// Notes say what the statement is known to lack.
 	Notes []string `json:"notes,omitempty"`
 }
 
 const (
-	monthFormat = "2006-01"
+	// MonthFormat is the layout of a month's name.
+	MonthFormat = "2006-01"
 	// correctedMonths is the number of closed months, from the last one back, that are compared with the ledger.
 	correctedMonths = 12
-	// tolerance is in GPU-seconds. It is far above the rounding errors of a day's sum, and below any step.
-	tolerance = 0.5
+	// Tolerance is in GPU-seconds. It is far above the rounding errors of a day's sum, and below any step.
+	Tolerance = 0.5
 )
 
 type billedDay struct {
-	span
+	tally.Span
 	// Steps counts the samples of the control total in each hour.
 	Steps []int      `json:"steps"`
 	Lines []lineItem `json:"lines"`
@@ -68,35 +70,35 @@ type lineItem struct {
 
 // readDays returns what the ledger has for consecutive days, and the warnings of the queries. It reads all of the
 // tenant's series, whatever the restriction of ctx.
-func (r *Request) readDays(ctx context.Context, query rules.QueryFunc, days []span) ([]billedDay, []string, error) {
-	rd := newReader(tenant.Unrestrict(ctx), query)
-	parts, totals := timeline{}, timeline{}
+func (bk *Book) readDays(ctx context.Context, query rules.QueryFunc, days []tally.Span) ([]billedDay, []string, error) {
+	rd := tally.NewReader(tenant.Unrestrict(ctx), query)
+	parts, totals := tally.Timeline{}, tally.Timeline{}
 	// One query, so that the count and the sum are of the same samples.
 	control := fmt.Sprintf(`sum(sum_over_time(%s[1h])) or label_replace(sum(count_over_time(%[1]s[1h])), `+
 		`"of", "steps", "", "")`, ledger.TotalSeconds)
-	for _, steps := range stepsOf(days) {
-		rd.startTimeline(parts, fmt.Sprintf("sum_over_time(%s[%dms])", ledger.TeamSeconds, steps.Interval), steps)
+	for _, steps := range tally.StepsOf(days) {
+		rd.StartTimeline(parts, fmt.Sprintf("sum_over_time(%s[%dms])", ledger.TeamSeconds, steps.Interval), steps)
 		// The steps are the ends of days of equal length. A timeline is keyed by the start of each day or hour.
-		covered := span{Start: time.UnixMilli(steps.Start - steps.Interval), End: time.UnixMilli(steps.End)}
-		if covered.length() >= time.Hour {
-			rd.startTimeline(totals, control, covered.everyHour())
+		covered := tally.Span{Start: time.UnixMilli(steps.Start - steps.Interval), End: time.UnixMilli(steps.End)}
+		if covered.Length() >= time.Hour {
+			rd.StartTimeline(totals, control, covered.EveryHour())
 		}
 	}
-	warnings, err := rd.wait()
+	warnings, err := rd.Wait()
 	if err != nil {
 		return nil, nil, err
 	}
 
 	var result []billedDay
 	for _, s := range days {
-		day := billedDay{span: s}
+		day := billedDay{Span: s}
 		for hour := s.Start; hour.Before(s.End); hour = hour.Add(time.Hour) {
-			day.Steps = append(day.Steps, int(totals[hour.Unix()].where("of", "steps").sum()))
-			day.total += totals[hour.Unix()].where("of", "").sum()
+			day.Steps = append(day.Steps, int(totals[hour.Unix()].Where("of", "steps").Sum()))
+			day.total += totals[hour.Unix()].Where("of", "").Sum()
 		}
-		r.setPrices(parts[s.Start.Unix()], s.Start)
+		bk.SetPrices(parts[s.Start.Unix()], s.Start)
 		for _, x := range parts[s.Start.Unix()] {
-			day.Lines = append(day.Lines, lineItem{Labels: x.Map(), Seconds: x.value, PerHour: x.price})
+			day.Lines = append(day.Lines, lineItem{Labels: x.Map(), Seconds: x.Value, PerHour: x.Price})
 		}
 		result = append(result, day)
 	}
@@ -109,7 +111,7 @@ func (d billedDay) isBalanced() bool {
 	for _, l := range d.Lines {
 		sum += l.Seconds
 	}
-	return math.Abs(sum-d.total) <= tolerance
+	return math.Abs(sum-d.total) <= Tolerance
 }
 
 // hasLostData reports whether a day that has just been read may lack anything that was billed.
@@ -133,7 +135,7 @@ func (d billedDay) minus(billed billedDay) (differences []lineItem) {
 	add(d.Lines, 1)
 	add(billed.Lines, -1) // Last, so that a series is corrected at the price at which it was billed.
 	for _, key := range slices.Sorted(maps.Keys(bySeries)) {
-		if math.Abs(bySeries[key].Seconds) > tolerance {
+		if math.Abs(bySeries[key].Seconds) > Tolerance {
 			differences = append(differences, bySeries[key])
 		}
 	}
@@ -155,18 +157,18 @@ func billedSoFar(statements []*statement) map[int64]billedDay {
 }
 
 // readCorrections returns the corrections that no statement has yet, and the days that differ but have lost data.
-func (r *Request) readCorrections(ctx context.Context, query rules.QueryFunc) (pending, lost []billedDay, _ error) {
-	recent := r.statements[max(0, len(r.statements)-correctedMonths):]
+func (bk *Book) readCorrections(ctx context.Context, query rules.QueryFunc) (pending, lost []billedDay, _ error) {
+	recent := bk.statements[max(0, len(bk.statements)-correctedMonths):]
 	billed := billedSoFar(recent)
 	for _, s := range recent {
-		if s.Currency != r.currency {
+		if s.Currency != bk.Currency {
 			continue
 		}
-		var spans []span
+		var spans []tally.Span
 		for _, day := range s.Days {
-			spans = append(spans, day.span)
+			spans = append(spans, day.Span)
 		}
-		days, _, err := r.readDays(ctx, query, spans) // The control total reveals what warnings would.
+		days, _, err := bk.readDays(ctx, query, spans) // The control total reveals what warnings would.
 		if err != nil {
 			return nil, nil, fmt.Errorf("compare %s with its statement: %w", s.Month, err)
 		}
@@ -187,25 +189,25 @@ func (r *Request) readCorrections(ctx context.Context, query rules.QueryFunc) (p
 
 // openMonth returns the name and the span of the month after a statement. It begins where the statement ends, even if
 // the time zone has changed.
-func (s *statement) openMonth(location *time.Location) (string, span) {
+func (s *statement) openMonth(location *time.Location) (string, tally.Span) {
 	// The middle of the month is in the same month in every time zone.
-	month := monthOf(s.End.In(location).AddDate(0, 0, 15))
-	return month.Start.Format(monthFormat), span{s.End.In(location), month.End}
+	month := tally.MonthOf(s.End.In(location).AddDate(0, 0, 15))
+	return month.Start.Format(MonthFormat), tally.Span{Start: s.End.In(location), End: month.End}
 }
 
 // closeDelay is how long after its end a month can be closed. It lets the model record the last steps.
 const closeDelay = time.Hour
 
 // close returns the statement of the month that is the request's range. With force, its ledger may be incomplete.
-func (r Request) close(ctx context.Context, query rules.QueryFunc, force bool) (*statement, error) {
-	s := &statement{Month: r.month, span: monthOf(r.Start), Currency: r.currency, Prices: r.prices}
+func (bk Book) close(ctx context.Context, query rules.QueryFunc, force bool) (*statement, error) {
+	s := &statement{Month: bk.Month, Span: tally.MonthOf(bk.Start), Currency: bk.Currency, Prices: bk.Prices}
 	refuse := func(format string, args ...any) error {
 		return series.Errorf(series.Invalid, "cannot close %s: %s", s.Month, fmt.Sprintf(format, args...))
 	}
 
-	if last := r.lastStatement(); last != nil {
-		next, period := last.openMonth(r.Start.Location())
-		s.span = period
+	if last := bk.lastStatement(); last != nil {
+		next, period := last.openMonth(bk.Start.Location())
+		s.Span = period
 		if s.Month == last.Month {
 			return nil, refuse("it is already closed, so the next to close is %s", next)
 		}
@@ -213,18 +215,18 @@ func (r Request) close(ctx context.Context, query rules.QueryFunc, force bool) (
 			return nil, refuse("the last closed month is %s, so the next to close is %s", last.Month, next)
 		}
 	}
-	if ready := s.End.Add(closeDelay); r.Now.Before(ready) {
+	if ready := s.End.Add(closeDelay); bk.Now.Before(ready) {
 		return nil, refuse("wait until %s, an hour after it ends", ready.Format(time.RFC3339))
 	}
 	// Hours are provisional while the ruler has yet to compute them. The zero time means that there are none.
-	provisionalFrom := r.firstProvisional(s.Start, s.End)
+	provisionalFrom := bk.FirstProvisional(s.Start, s.End)
 	if !provisionalFrom.IsZero() && !force {
 		return nil, series.Errorf(series.Unavailable, "cannot close %s yet: its ledger is being computed from %s on, "+
 			"which usually takes minutes, but waits while a deletion can be undone; with --force, the rest becomes a correction",
-			s.Month, provisionalFrom.Format(timeFormat))
+			s.Month, provisionalFrom.Format(tally.TimeFormat))
 	}
 
-	days, warnings, err := r.readDays(ctx, query, s.split(s.starts("day")))
+	days, warnings, err := bk.readDays(ctx, query, s.Split(s.Starts("day")))
 	if err != nil {
 		return nil, err
 	}
@@ -234,34 +236,34 @@ func (r Request) close(ctx context.Context, query rules.QueryFunc, force bool) (
 		return nil, series.Errorf(series.Invalid, "cannot close %s without --force: %s", s.Month, s.Notes[0])
 	}
 
-	if s.Checks, err = r.checkMonth(ctx, query, s.span, days); err != nil {
+	if s.Checks, err = bk.checkMonth(ctx, query, s.Span, days); err != nil {
 		return nil, err
 	}
-	if i := slices.IndexFunc(s.Checks, check.lacksOwners); i >= 0 {
+	if i := slices.IndexFunc(s.Checks, Check.lacksOwners); i >= 0 {
 		if !force {
 			return nil, series.Errorf(series.Invalid, "cannot close %s without --force: %s", s.Month, s.Checks[i].describe())
 		}
 		s.Notes = append(s.Notes, "Over 1% of the allocated time had no owner, so some bills may be too low.")
 	}
 	if !provisionalFrom.IsZero() {
-		s.Notes = append(s.Notes, "Hours from "+provisionalFrom.Format(timeFormat)+" on were provisional.")
+		s.Notes = append(s.Notes, "Hours from "+provisionalFrom.Format(tally.TimeFormat)+" on were provisional.")
 	}
 	hasLines := slices.ContainsFunc(days, func(d billedDay) bool { return len(d.Lines) > 0 })
-	if !hasLines && len(r.statements) == 0 {
-		return nil, refuse("the ledger of tenant %s has no entries in it", r.Tenant)
+	if !hasLines && len(bk.statements) == 0 {
+		return nil, refuse("the ledger of tenant %s has no entries in it", bk.Tenant)
 	}
 
-	pending, lost, err := r.readCorrections(ctx, query)
+	pending, lost, err := bk.readCorrections(ctx, query)
 	if err != nil {
 		return nil, err
 	}
 	s.Days = days
 	s.Corrections = pending
 	s.Notes = append(s.Notes, describeLoss("there are no corrections for", lost)...)
-	s.Notes = append(s.Notes, r.describeOmissions(days)...)
+	s.Notes = append(s.Notes, bk.describeOmissions(days)...)
 	for _, day := range slices.Concat(s.Days, s.Corrections) {
 		if i := slices.IndexFunc(day.Lines, func(l lineItem) bool { return math.IsNaN(l.PerHour) }); i >= 0 {
-			of := product{cluster: day.Lines[i].Labels["cluster"], model: day.Lines[i].Labels["model"]}
+			of := Product{cluster: day.Lines[i].Labels["cluster"], model: day.Lines[i].Labels["model"]}
 			return nil, refuse("the %s has no price on %s; add one to --capacity.prices-file",
 				of, day.Start.Format(time.DateOnly))
 		}
@@ -284,47 +286,47 @@ func countHours(days []billedDay) (recorded, empty int) {
 }
 
 // describeOmissions says what a new statement lacks for reasons that may be harmless, such as a fleet's first day.
-func (r *Request) describeOmissions(days []billedDay) (notes []string) {
+func (bk *Book) describeOmissions(days []billedDay) (notes []string) {
 	if _, empty := countHours(days); empty > 0 {
 		notes = append(notes, fmt.Sprintf("The ledger had no entries for %s of the month. Either no GPU was reporting, or "+
 			"the entries had been deleted or had expired.", cliutil.Plural(empty, "hour")))
 	}
-	if last := r.lastStatement(); last != nil && last.Currency != r.currency {
+	if last := bk.lastStatement(); last != nil && last.Currency != bk.Currency {
 		notes = append(notes, fmt.Sprintf("The months that were closed in %s are no longer corrected.", last.Currency))
 	}
 	return notes
 }
 
 // review returns what an operator should check in a new statement: its checks, its unused prices and its total.
-func (r Request) review(s *statement) []string {
+func (bk Book) review(s *statement) []string {
 	if s.Reopened {
 		return nil
 	}
-	var seconds amounts
+	var seconds tally.Amounts
 	for _, day := range slices.Concat(s.Days, s.Corrections) {
-		seconds = append(seconds, r.visible(day.Lines, nil)...)
+		seconds = append(seconds, bk.visible(day.Lines, nil)...)
 	}
-	r.products = seconds.products()
-	charged := slices.DeleteFunc(seconds.where("state", chargedStates...), func(x amount) bool { return !x.Has("team") })
+	bk.products = productsOf(seconds)
+	lacksTeam := func(x tally.Amount) bool { return !x.Has("team") }
+	charged := slices.DeleteFunc(seconds.Where("state", tally.ChargedStates...), lacksTeam)
 	total := fmt.Sprintf("Teams are charged %s %s for %.2f GPU-hours.",
-		formatMoney(charged.cost()), s.Currency, charged.sum()/3600)
-	priceNotes := builder{Request: &r, data: &data{teams: seconds}}.priceNotes()
-	return slices.Concat(describeDifferences(s.Checks), s.describeUnchecked(), priceNotes, []string{total})
+		tally.FormatMoney(charged.Cost()), s.Currency, charged.Sum()/3600)
+	return slices.Concat(DescribeDifferences(s.Checks), s.describeUnchecked(), bk.PriceNotes(seconds), []string{total})
 }
 
 // reopen returns the statement that withdraws the request's month. Without force, the ledger must still have all that
 // was billed in it.
-func (r Request) reopen(ctx context.Context, query rules.QueryFunc, force bool) (*statement, error) {
-	last := r.lastStatement()
+func (bk Book) reopen(ctx context.Context, query rules.QueryFunc, force bool) (*statement, error) {
+	last := bk.lastStatement()
 	if last == nil {
-		return nil, series.Errorf(series.Invalid, "cannot reopen %s: tenant %s has no closed month", r.month, r.Tenant)
+		return nil, series.Errorf(series.Invalid, "cannot reopen %s: tenant %s has no closed month", bk.Month, bk.Tenant)
 	}
-	if last.Month != r.month {
-		return nil, series.Errorf(series.Invalid, "cannot reopen %s: the last closed month is %s", r.month, last.Month)
+	if last.Month != bk.Month {
+		return nil, series.Errorf(series.Invalid, "cannot reopen %s: the last closed month is %s", bk.Month, last.Month)
 	}
 	// readCorrections skips the statements in other currencies than the request's.
-	r.currency = last.Currency
-	_, lost, err := r.readCorrections(ctx, query)
+	bk.Currency = last.Currency
+	_, lost, err := bk.readCorrections(ctx, query)
 	if err != nil {
 		return nil, err
 	}
@@ -332,35 +334,35 @@ func (r Request) reopen(ctx context.Context, query rules.QueryFunc, force bool) 
 	own := billedSoFar([]*statement{last})
 	lost = slices.DeleteFunc(lost, func(d billedDay) bool { return len(own[d.Start.Unix()].Lines) == 0 })
 	if notes := describeLoss("a new statement would lack time on", lost); notes != nil && !force {
-		return nil, series.Errorf(series.Invalid, "cannot reopen %s without --force: %s", r.month, notes[0])
+		return nil, series.Errorf(series.Invalid, "cannot reopen %s without --force: %s", bk.Month, notes[0])
 	}
-	return &statement{Month: r.month, Reopened: true}, nil
+	return &statement{Month: bk.Month, Reopened: true}, nil
 }
 
 // alignMonth gives a range that names a month the bounds with which that is billed, so that no time zone changes a
 // bill. A range that can have corrections starts with a whole billed day, because the ledger would give a part of that
 // day with its corrections already in it. alignMonth reports whether the range has changed.
-func (r *Request) alignMonth() bool {
-	before := r.span()
-	location := r.Start.Location()
-	for _, s := range r.statements {
-		if next, _ := s.openMonth(location); next == r.month {
-			r.Start = s.End.In(location)
-		} else if s.Month == r.month {
-			r.Start, r.End = s.Start.In(location), s.End.In(location)
+func (bk *Book) alignMonth() bool {
+	before := bk.Span()
+	location := bk.Start.Location()
+	for _, s := range bk.statements {
+		if next, _ := s.openMonth(location); next == bk.Month {
+			bk.Start = s.End.In(location)
+		} else if s.Month == bk.Month {
+			bk.Start, bk.End = s.Start.In(location), s.End.In(location)
 		}
-		i := slices.IndexFunc(s.Days, func(day billedDay) bool { return day.has(r.Start) })
+		i := slices.IndexFunc(s.Days, func(day billedDay) bool { return day.Has(bk.Start) })
 		// Corrections of s belong to later months, so only a range that extends past s could count one twice.
-		if i >= 0 && r.End.After(s.End) {
-			r.Start = s.Days[i].Start.In(location)
+		if i >= 0 && bk.End.After(s.End) {
+			bk.Start = s.Days[i].Start.In(location)
 		}
 	}
-	return !r.Start.Equal(before.Start) || !r.End.Equal(before.End)
+	return !bk.Start.Equal(before.Start) || !bk.End.Equal(before.End)
 }
 
-func (r *Request) lastStatement() *statement {
-	if len(r.statements) == 0 {
+func (bk *Book) lastStatement() *statement {
+	if len(bk.statements) == 0 {
 		return nil
 	}
-	return r.statements[len(r.statements)-1]
+	return bk.statements[len(bk.statements)-1]
 }

@@ -1,13 +1,13 @@
-package capacity
+package runs
 
 import (
-	"fmt"
 	"math"
 	"time"
 
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 
+	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/pkg/rules"
 )
 
@@ -18,21 +18,15 @@ type factSink struct {
 	shared  map[string]labels.Labels // By their joined values. Many runs have the same, such as phase="idle".
 	builder labels.ScratchBuilder
 
-	found amounts
+	found tally.Amounts
 	ids   []RunID // The run of each amount.
 }
 
-// startFact starts a query from factQuery. The result is complete only after wait.
-func (rd *reader) startFact(f fact, expr string, at time.Time) *factSink {
+// startFact starts a query from factQuery. The result is complete only after rd.Wait.
+func startFact(rd *tally.Reader, f fact, expr string, at time.Time) *factSink {
 	names := append([]string{"cluster"}, factQueries[f].by...) // Prices depend on the cluster.
 	sink := &factSink{names: names, shared: map[string]labels.Labels{}, builder: labels.NewScratchBuilder(len(names))}
-	rd.group.Go(func() error {
-		q := rules.Query{Expr: expr, Steps: rules.At(at.UnixMilli()), OnAnnotations: rd.addWarnings}
-		if err := q.Into(rd.ctx, rd.query, sink); err != nil {
-			return fmt.Errorf("query %s: %w", expr, err)
-		}
-		return nil
-	})
+	rd.StartInto(sink, expr, at)
 	return sink
 }
 
@@ -50,14 +44,14 @@ func (s *factSink) Add(_ uint64, ls rules.LabelReader, points []promql.FPoint) {
 		Cluster: ls.Get("cluster"), Namespace: ls.Get("namespace"), Workload: ls.Get("workload"), Run: ls.Get("run"),
 	}
 	s.ids = append(s.ids, id)
-	s.found = append(s.found, amount{Labels: s.keptOf(ls), value: points[0].F})
+	s.found = append(s.found, tally.Amount{Labels: s.keptOf(ls), Value: points[0].F})
 }
 
 func (s *factSink) keptOf(ls rules.LabelReader) labels.Labels {
 	var key []byte
 	for _, name := range s.names {
 		key = append(key, ls.Get(name)...)
-		key = append(key, keySeparator...)
+		key = append(key, tally.KeySeparator...)
 	}
 	if kept, ok := s.shared[string(key)]; ok {
 		return kept

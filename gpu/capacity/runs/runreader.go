@@ -1,6 +1,7 @@
-package capacity
+package runs
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -10,8 +11,11 @@ import (
 
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/promql"
+	"github.com/thanos-io/objstore"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/varvedb/varve/gpu/capacity/billing"
+	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/gpu/progress"
 	"github.com/varvedb/varve/gpu/run"
@@ -24,7 +28,7 @@ import (
 // extend beyond it are followed by name. Only what filters and sorts them is read of all, and the rest for one page.
 
 // maxNamed is the most runs that one query selects by name.
-const maxNamed = maxUnranked
+const maxNamed = 5000
 
 // fact is what one query says about a run.
 type fact int
@@ -64,21 +68,32 @@ var factQueries = [factCount]struct {
 }
 
 // factQuery returns PromQL for a fact, which is to be evaluated at the end of s.
-func (r *Request) factQuery(f fact, s span, matchers ...string) string {
+func (r *request) factQuery(f fact, s tally.Span, matchers ...string) string {
 	q := factQueries[f]
 	by := append([]string{"cluster", "namespace", "workload", "run"}, q.by...)
 	return fmt.Sprintf("%s%s(%s(%s[%s]))",
-		q.operator, grouping(by), q.function, r.selector(q.metric, matchers...), model.Duration(s.length()))
+		q.operator, tally.Grouping(by), q.function, r.Selector(q.metric, matchers...), model.Duration(s.Length()))
 }
 
-// listRuns returns the requested page of runs. The statements of the request's range must have been loaded.
-func (h *Handler) listRuns(ctx context.Context, req Request) (*Runs, error) {
-	req.perGPU = hidesSums(tenant.RestrictionFromContext(ctx))
-	runs, warnings, err := req.findRuns(ctx, h.opts.Query)
+// request describes a list of runs.
+type request struct {
+	billing.Book
+	runs  Options
+	limit int
+}
+
+// List returns a page of at most limit runs, or all runs if limit is 0. The book must have been loaded. bkt has the
+// statements with the prices of runs that began before the book's range.
+func List(
+	ctx context.Context, bkt objstore.Bucket, query rules.QueryFunc, book billing.Book, opts Options, limit int,
+) (*Page, error) {
+	req := request{Book: book, runs: opts, limit: limit}
+	req.PerGPU = tally.HidesSums(tenant.RestrictionFromContext(ctx))
+	runs, warnings, err := req.findRuns(ctx, query)
 	if err != nil {
 		return nil, err
 	}
-	rr := newRunReader(req, h.opts.Query, warnings)
+	rr := newRunReader(req, query, warnings)
 	if runs, err = rr.withGPUsInRange(ctx, runs); err != nil {
 		return nil, err
 	}
@@ -89,10 +104,9 @@ func (h *Handler) listRuns(ctx context.Context, req Request) (*Runs, error) {
 		return nil, err
 	}
 	window := rr.windowOf(runs)
-	needsEarlierPrices := !req.isEstimate && window.Start.Before(req.Start)
+	needsEarlierPrices := window.Start.Before(req.Start)
 	if needsEarlierPrices {
-		j := journal{bucket: h.opts.Bucket, tenant: req.Tenant}
-		if rr.req.statements, err = j.load(ctx, window); err != nil {
+		if err := rr.req.LoadSpan(ctx, bkt, window); err != nil {
 			return nil, err
 		}
 	}
@@ -106,20 +120,20 @@ func (h *Handler) listRuns(ctx context.Context, req Request) (*Runs, error) {
 }
 
 // findRuns returns the runs that have samples with the requested labels in the range, and their factFirstStart there.
-func (r *Request) findRuns(
+func (r *request) findRuns(
 	ctx context.Context, query rules.QueryFunc,
 ) (runs []*runRecord, warnings []string, err error) {
-	rd := newReader(ctx, query)
-	starts := rd.startFact(factFirstStart, r.factQuery(factFirstStart, r.span(), r.runs.matchers...), r.End)
-	if warnings, err = rd.wait(); err != nil {
+	rd := tally.NewReader(ctx, query)
+	starts := startFact(rd, factFirstStart, r.factQuery(factFirstStart, r.Span(), r.runs.matchers...), r.End)
+	if warnings, err = rd.Wait(); err != nil {
 		return nil, nil, err
 	}
 	if len(starts.found) == 0 {
-		return nil, warnings, r.checkNames(ctx, query)
+		return nil, warnings, r.CheckNames(ctx, query)
 	}
 	for i, id := range starts.ids {
-		rec := &runRecord{RunID: id, window: r.span()}
-		rec.facts[factFirstStart] = amounts{starts.found[i]}
+		rec := &runRecord{RunID: id, window: r.Span()}
+		rec.facts[factFirstStart] = tally.Amounts{starts.found[i]}
 		runs = append(runs, rec)
 	}
 	return runs, warnings, nil
@@ -127,14 +141,14 @@ func (r *Request) findRuns(
 
 // runReader reads the facts of runs that have been found.
 type runReader struct {
-	req   Request
+	req   request
 	query rules.QueryFunc
 
 	mu       sync.Mutex
 	warnings []string
 }
 
-func newRunReader(req Request, query rules.QueryFunc, warnings []string) *runReader {
+func newRunReader(req request, query rules.QueryFunc, warnings []string) *runReader {
 	req.Team = "" // A run may have had another team for some time.
 	// The tenant's maximum query length applies to the range. One old service must not make every list fail. All
 	// other limits, and the credential's restriction, apply to these queries too.
@@ -147,28 +161,28 @@ func newRunReader(req Request, query rules.QueryFunc, warnings []string) *runRea
 
 // scan returns a fact of each of the runs during s. It also returns those of others, if that makes the query cheaper.
 func (rr *runReader) scan(
-	ctx context.Context, runs []*runRecord, f fact, s span, matchers ...string,
-) (map[RunID]amounts, error) {
+	ctx context.Context, runs []*runRecord, f fact, s tally.Span, matchers ...string,
+) (map[RunID]tally.Amounts, error) {
 	if len(runs) == 0 {
-		return map[RunID]amounts{}, nil
+		return map[RunID]tally.Amounts{}, nil
 	}
 	if len(runs) <= maxNamed {
 		names := map[string]bool{}
 		for _, r := range runs {
 			names[r.Workload] = true
 		}
-		matchers = append(slices.Clip(matchers), isOneOf("workload", slices.Sorted(maps.Keys(names))))
+		matchers = append(slices.Clip(matchers), tally.IsOneOf("workload", slices.Sorted(maps.Keys(names))))
 	}
-	parts := []span{s}
+	parts := []tally.Span{s}
 	if f == factBilled {
-		parts = s.split(rr.req.priceChanges())
+		parts = s.Split(rr.req.PriceChanges())
 	}
 	results := make([]*factSink, len(parts))
-	rd := newReader(ctx, rr.query)
+	rd := tally.NewReader(ctx, rr.query)
 	for i, part := range parts {
-		results[i] = rd.startFact(f, rr.req.factQuery(f, part, matchers...), part.End)
+		results[i] = startFact(rd, f, rr.req.factQuery(f, part, matchers...), part.End)
 	}
-	warnings, err := rd.wait()
+	warnings, err := rd.Wait()
 	if err != nil {
 		return nil, err
 	}
@@ -176,10 +190,10 @@ func (rr *runReader) scan(
 	rr.warnings = append(rr.warnings, warnings...)
 	rr.mu.Unlock()
 
-	byRun := make(map[RunID]amounts, min(len(runs), len(results[0].found)))
+	byRun := make(map[RunID]tally.Amounts, min(len(runs), len(results[0].found)))
 	for i, result := range results {
 		if f == factBilled {
-			rr.req.setPrices(result.found, parts[i].Start)
+			rr.req.SetPrices(result.found, parts[i].Start)
 		}
 		for k, id := range result.ids {
 			byRun[id] = append(byRun[id], result.found[k])
@@ -198,7 +212,7 @@ func startedBy(runs []*runRecord, t time.Time) []*runRecord {
 // it waited to restart. One that has started in the range needs no check.
 func (rr *runReader) withGPUsInRange(ctx context.Context, runs []*runRecord) ([]*runRecord, error) {
 	earlier := startedBy(runs, rr.req.Start)
-	gpus, err := rr.scan(ctx, earlier, factGPUs, rr.req.span())
+	gpus, err := rr.scan(ctx, earlier, factGPUs, rr.req.Span())
 	if err != nil {
 		return nil, err
 	}
@@ -219,8 +233,8 @@ func (rr *runReader) followBack(ctx context.Context, runs []*runRecord) error {
 	// as far back, but only for the runs that have started before the end of the last one.
 	searchedFrom := rr.req.Start
 	earlier := runs
-	for margin := maxPause; len(earlier) > 0 && margin < maxLength; margin *= 2 {
-		before := span{searchedFrom.Add(-margin), searchedFrom}
+	for margin := maxPause; len(earlier) > 0 && margin < tally.MaxLength; margin *= 2 {
+		before := tally.Span{Start: searchedFrom.Add(-margin), End: searchedFrom}
 		starts, err := rr.scan(ctx, earlier, factFirstStart, before)
 		if err != nil {
 			return err
@@ -239,15 +253,15 @@ func (rr *runReader) followBack(ctx context.Context, runs []*runRecord) error {
 
 // followForward extends the windows of the runs that may go on after the range, up to the present.
 func (rr *runReader) followForward(ctx context.Context, runs []*runRecord) error {
-	present := hourEnd(rr.req.Now)
+	present := tally.HourEnd(rr.req.Now)
 	if !rr.req.End.Before(present) {
 		return nil
 	}
-	later, err := rr.scan(ctx, runs, factEnd, span{rr.req.End, rr.req.End.Add(maxPause)})
+	later, err := rr.scan(ctx, runs, factEnd, tally.Span{Start: rr.req.End, End: rr.req.End.Add(maxPause)})
 	if err != nil {
 		return err
 	}
-	requeued, err := rr.scan(ctx, runs, factInfo, rr.req.span(), inState(run.Requeued))
+	requeued, err := rr.scan(ctx, runs, factInfo, rr.req.Span(), tally.InState(run.Requeued))
 	if err != nil {
 		return err
 	}
@@ -260,10 +274,10 @@ func (rr *runReader) followForward(ctx context.Context, runs []*runRecord) error
 }
 
 // windowOf returns the span of the windows of some runs.
-func (rr *runReader) windowOf(runs []*runRecord) span {
-	window := rr.req.span()
+func (rr *runReader) windowOf(runs []*runRecord) tally.Span {
+	window := rr.req.Span()
 	for _, r := range runs {
-		window = window.union(r.window)
+		window = window.Union(r.window)
 	}
 	return window
 }
@@ -273,7 +287,7 @@ func (rr *runReader) read(ctx context.Context, runs []*runRecord, facts ...fact)
 	// If there are too many to name, most need only the range. The others must not make that scan cover the history.
 	var bulk, rest []*runRecord
 	for _, r := range runs {
-		if len(runs) > maxNamed && rr.req.span().contains(r.window) {
+		if len(runs) > maxNamed && rr.req.Span().Contains(r.window) {
 			bulk = append(bulk, r)
 		} else {
 			rest = append(rest, r)
@@ -283,7 +297,7 @@ func (rr *runReader) read(ctx context.Context, runs []*runRecord, facts ...fact)
 	batches = append(batches, bulk)
 
 	group, ctx := errgroup.WithContext(ctx)
-	group.SetLimit(queriesAtOnce)
+	group.SetLimit(tally.QueriesAtOnce)
 	for _, batch := range batches {
 		for _, f := range facts {
 			group.Go(func() error {
@@ -300,17 +314,17 @@ func (rr *runReader) read(ctx context.Context, runs []*runRecord, facts ...fact)
 
 // readRecorded returns the seconds that the model has recorded in each UTC hour in which a run of the window may have
 // been starting.
-func (rr *runReader) readRecorded(ctx context.Context, window span) (timeline, error) {
-	hours := span{window.Start.Add(-progress.MaxStartup).UTC(), window.End.UTC()}.wholeHours()
-	recorded := timeline{}
-	rd := newReader(ctx, rr.query)
-	rd.startTimeline(recorded, rr.req.sumOver(ledger.RecordedSeconds, time.Hour, nil), hours.everyHour())
-	_, err := rd.wait()
+func (rr *runReader) readRecorded(ctx context.Context, window tally.Span) (tally.Timeline, error) {
+	hours := tally.Span{Start: window.Start.Add(-progress.MaxStartup).UTC(), End: window.End.UTC()}.WholeHours()
+	recorded := tally.Timeline{}
+	rd := tally.NewReader(ctx, rr.query)
+	rd.StartTimeline(recorded, rr.req.SumOver(ledger.RecordedSeconds, time.Hour, nil), hours.EveryHour())
+	_, err := rd.Wait()
 	return recorded, err
 }
 
 // readPage filters and sorts the runs, and describes those of the requested page.
-func (rr *runReader) readPage(ctx context.Context, runs []*runRecord) (*Runs, error) {
+func (rr *runReader) readPage(ctx context.Context, runs []*runRecord) (*Page, error) {
 	opts := rr.req.runs
 	if opts.state != "" || opts.search != "" {
 		if err := rr.read(ctx, runs, factInfo); err != nil {
@@ -327,7 +341,7 @@ func (rr *runReader) readPage(ctx context.Context, runs []*runRecord) (*Runs, er
 		return nil, err
 	}
 	opts.sort(runs)
-	shown := runs[min(opts.offset, len(runs)):]
+	shown := runs[min(opts.Offset, len(runs)):]
 	if rr.req.limit > 0 {
 		shown = shown[:min(rr.req.limit, len(shown))]
 	}
@@ -344,7 +358,7 @@ func (rr *runReader) readPage(ctx context.Context, runs []*runRecord) (*Runs, er
 	opts.sort(shown) // Their starts are now exact.
 	slices.Sort(rr.warnings)
 	notes := append([]string{}, slices.Compact(rr.warnings)...) // JSON would show nil as null.
-	page := &Runs{Total: len(runs), Currency: rr.req.currency, Notes: notes, Runs: []*Run{}}
+	page := &Page{Total: len(runs), Currency: rr.req.Currency, Notes: notes, Runs: []*Run{}}
 	for _, r := range shown {
 		if r.facts[factFirstStart] == nil || r.facts[factEnd] == nil || r.facts[factGPUs] == nil {
 			return nil, series.Errorf(series.Unavailable, "some varve:run_* series of workload %q are missing; try again, "+
@@ -356,15 +370,15 @@ func (rr *runReader) readPage(ctx context.Context, runs []*runRecord) (*Runs, er
 }
 
 // runNotes says what the list of the range, or the figures of the given runs, may lack.
-func (r Request) runNotes(ctx context.Context, query rules.QueryFunc, shown []*Run) ([]string, error) {
+func (r request) runNotes(ctx context.Context, query rules.QueryFunc, shown []*Run) ([]string, error) {
 	for _, d := range shown {
-		wider := r.span().union(span{d.Start, d.End}.wholeHours())
+		wider := r.Span().Union(tally.Span{Start: d.Start, End: d.End}.WholeHours())
 		r.Start, r.End = wider.Start, wider.End // r is a copy.
 	}
-	if limit := r.End.Add(-maxLength); r.Start.Before(limit) { // A scheduler may state any start.
+	if limit := r.End.Add(-tally.MaxLength); r.Start.Before(limit) { // A scheduler may state any start.
 		r.Start = limit
 	}
-	notes, err := r.describeMissingRuns(ctx, query)
+	notes, err := DescribeMissing(ctx, query, r.Scope)
 	if err != nil {
 		return nil, err
 	}
@@ -381,5 +395,37 @@ func (r Request) runNotes(ctx context.Context, query rules.QueryFunc, shown []*R
 	if slices.ContainsFunc(shown, func(d *Run) bool { return d.Cost == nil }) {
 		notes = append(notes, "A run has no cost if its GPUs lack a price. Give one, or start Varve with --capacity.price.")
 	}
-	return append(notes, describeProvisional(r.firstProvisional(r.Start, r.End))...), nil
+	return append(notes, tally.DescribeProvisional(r.FirstProvisional(r.Start, r.End))...), nil
+}
+
+// DescribeMissing returns a note if the ledger has workloads in hours that have no runs.
+func DescribeMissing(ctx context.Context, query rules.QueryFunc, s tally.Scope) ([]string, error) {
+	allocated := s.SumOver(ledger.TeamSeconds, time.Hour, nil, tally.InState(tally.AllocatedStates...))
+	missing := tally.Timeline{}
+	rd := tally.NewReader(ctx, query)
+	rd.StartTimeline(missing, allocated+" unless "+s.SumOver(run.TeamSeconds, time.Hour, nil), s.Span().EveryHour())
+	if _, err := rd.Wait(); err != nil || len(missing) == 0 {
+		return nil, err
+	}
+
+	// GPUs whose workloads are unknown have no runs either, and a backfill would add none. The series of workloads tell
+	// the cases apart. There are many, so only the busiest hour is read.
+	hours := slices.Sorted(maps.Keys(missing))
+	busiest := slices.MaxFunc(hours, func(a, b int64) int { return cmp.Compare(missing[a].Sum(), missing[b].Sum()) })
+	var named tally.Amounts
+	rd = tally.NewReader(ctx, query)
+	rd.StartInstant(&named, s.SumOver(ledger.WorkloadSeconds, time.Hour, nil), time.Unix(busiest+3600, 0))
+	if _, err := rd.Wait(); err != nil || len(named) == 0 {
+		return nil, err
+	}
+
+	reason := "an earlier build of Varve recorded them"
+	if s.Restriction != "" {
+		reason += ", or this credential cannot see their runs"
+	}
+	utc := func(seconds int64) string { return time.Unix(seconds, 0).UTC().Format(time.RFC3339) }
+	return []string{fmt.Sprintf("Runs and goodput leave out %d of the hours, because %s. A backfill adds them, but also "+
+		"bills those whole days by today's rules. It needs their raw samples, and a server with --web.enable-admin-api. "+
+		"Run on one line: varve rules backfill --gpu --replace --start=%s --end=%s --tenant=%s",
+		len(hours), reason, utc(hours[0]), utc(hours[len(hours)-1]+3600), s.Tenant)}, nil
 }

@@ -1,4 +1,6 @@
-package capacity
+// Package runs lists the runs that the GPU model has recorded, each with its phases, goodput and cost over its whole
+// life. Package gpu/run writes the series that this package reads. See docs/guides/jobs.md.
+package runs
 
 import (
 	"cmp"
@@ -11,17 +13,13 @@ import (
 	"strings"
 	"time"
 
+	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/gpu/progress"
 	"github.com/varvedb/varve/gpu/run"
 )
 
-const (
-	runsTable   = "runs"
-	runsPerPage = "50" // The default limit at RunsPath.
-)
-
-// Runs is a page of the runs that had GPUs in a time range.
-type Runs struct {
+// Page is a page of the runs that had GPUs in a time range.
+type Page struct {
 	Total    int      `json:"total"` // Of all pages.
 	Currency string   `json:"currency"`
 	Notes    []string `json:"notes"`
@@ -69,8 +67,8 @@ type Run struct {
 // runRecord holds what has been read of a run.
 type runRecord struct {
 	RunID
-	window span // Whole hours that contain the request's range, and all samples of the run.
-	facts  [factCount]amounts
+	window tally.Span // Whole hours that contain the request's range, and all samples of the run.
+	facts  [factCount]tally.Amounts
 }
 
 const (
@@ -85,33 +83,33 @@ const (
 
 // start returns Unix seconds. Until factLastStart has been read, they may be a step or two early.
 func (r *runRecord) start() float64 {
-	first := r.facts[factFirstStart].least()
+	first := r.facts[factFirstStart].Least()
 	if r.facts[factLastStart] == nil {
 		return first
 	}
-	last := r.facts[factLastStart].peak()
+	last := r.facts[factLastStart].Peak()
 	if isCorrection := last-first <= maxStartCorrection.Seconds(); isCorrection {
 		return last
 	}
 	return first
 }
 
-func (r *runRecord) duration() float64      { return r.facts[factEnd].peak() - r.start() }
-func (r *runRecord) gpus() float64          { return r.facts[factGPUs].peak() }
-func (r *runRecord) interruptions() float64 { return r.facts[factInterruptions].sum() }
-func (r *runRecord) cost() float64          { return r.facts[factBilled].cost() }
+func (r *runRecord) duration() float64      { return r.facts[factEnd].Peak() - r.start() }
+func (r *runRecord) gpus() float64          { return r.facts[factGPUs].Peak() }
+func (r *runRecord) interruptions() float64 { return r.facts[factInterruptions].Sum() }
+func (r *runRecord) cost() float64          { return r.facts[factBilled].Cost() }
 
 func (r *runRecord) wait() float64 {
 	if len(r.facts[factWait]) == 0 {
 		return math.NaN()
 	}
-	return r.facts[factWait].sum()
+	return r.facts[factWait].Sum()
 }
 
 // info returns the latest description of the run.
-func (r *runRecord) info() (latest amount) {
+func (r *runRecord) info() (latest tally.Amount) {
 	for _, x := range r.facts[factInfo] {
-		if x.value > latest.value {
+		if x.Value > latest.Value {
 			latest = x
 		}
 	}
@@ -119,16 +117,16 @@ func (r *runRecord) info() (latest amount) {
 }
 
 func (r *runRecord) everHad(flag string) bool {
-	return slices.ContainsFunc(r.facts[factInfo], func(x amount) bool { return x.Has(flag) })
+	return slices.ContainsFunc(r.facts[factInfo], func(x tally.Amount) bool { return x.Has(flag) })
 }
 
 func (r *runRecord) hasServed() bool {
-	return slices.ContainsFunc(r.facts[factPhases], func(x amount) bool { return x.Get("phase") == run.Serving })
+	return slices.ContainsFunc(r.facts[factPhases], func(x tally.Amount) bool { return x.Get("phase") == run.Serving })
 }
 
 func (r *runRecord) state(now time.Time) string {
 	info := r.info()
-	isSilent := float64(now.Unix())-info.value > maxSilence.Seconds()
+	isSilent := float64(now.Unix())-info.Value > maxSilence.Seconds()
 	if info.Get("state") == run.Running && isSilent { // For example, an import has ended in the middle of it.
 		return run.Ended
 	}
@@ -140,55 +138,55 @@ func (r *runRecord) goodput() float64 {
 		return math.NaN()
 	}
 	seconds := r.facts[factPhases]
-	return seconds.where("phase", run.Productive).sum() / seconds.sum()
+	return seconds.Where("phase", run.Productive).Sum() / seconds.Sum()
 }
 
 // beforeRecords returns the time from a run's start to its first record.
-func (r *runRecord) beforeRecords() span {
+func (r *runRecord) beforeRecords() tally.Span {
 	start := time.Unix(int64(r.start()), 0).UTC()
 	if r.facts[factFirstStep] == nil {
-		return span{start, start}
+		return tally.Span{Start: start, End: start}
 	}
-	return span{start, time.Unix(int64(r.facts[factFirstStep].least()), 0).UTC()}
+	return tally.Span{Start: start, End: time.Unix(int64(r.facts[factFirstStep].Least()), 0).UTC()}
 }
 
 // lacksBeginning reports whether a run may have used GPUs before its first record. A pod that starts at 9:25 and is
 // first recorded at 10:02 was pulling its image, unless the model has missed a part of those two hours. recorded has
 // the model's seconds in each hour.
-func (r *runRecord) lacksBeginning(recorded timeline, now time.Time) bool {
+func (r *runRecord) lacksBeginning(recorded tally.Timeline, now time.Time) bool {
 	delay := r.beforeRecords()
-	if delay.length() <= usualLag {
+	if delay.Length() <= usualLag {
 		return false
 	}
-	if delay.length() > progress.MaxStartup {
+	if delay.Length() > progress.MaxStartup {
 		return true
 	}
-	hours := delay.wholeHours()
+	hours := delay.WholeHours()
 	var seconds float64
 	for hour := hours.Start; hour.Before(hours.End); hour = hour.Add(time.Hour) {
-		seconds += recorded[hour.Unix()].sum()
+		seconds += recorded[hour.Unix()].Sum()
 	}
 	if isHiddenByRestriction := seconds == 0; isHiddenByRestriction {
 		return false
 	}
-	elapsed := min(hours.length(), now.Sub(hours.Start))
+	elapsed := min(hours.Length(), now.Sub(hours.Start))
 	return elapsed.Seconds()-seconds > usualLag.Seconds()
 }
 
 // describeRun needs all facts of a run, and the result of readRecorded.
-func (r *Request) describeRun(rec *runRecord, recorded timeline) *Run {
+func (r *request) describeRun(rec *runRecord, recorded tally.Timeline) *Run {
 	info := rec.info()
 	local := func(seconds float64) time.Time { return time.Unix(int64(seconds), 0).In(r.Start.Location()) }
 	d := &Run{
 		RunID: rec.RunID, Name: info.Get("job_name"), Queue: info.Get("job_queue"),
 		Team: info.Get("team"), User: info.Get("user"), State: rec.state(r.Now), Service: info.Has("service"),
-		Start: local(rec.start()), End: local(rec.facts[factEnd].peak()), DurationSeconds: rec.duration(),
-		WaitSeconds: cell(rec.wait()), GPUs: rec.gpus(), Interruptions: rec.interruptions(), Failures: []string{},
-		GPUHours: rec.facts[factPhases].sum() / 3600, Goodput: cell(rec.goodput()),
+		Start: local(rec.start()), End: local(rec.facts[factEnd].Peak()), DurationSeconds: rec.duration(),
+		WaitSeconds: tally.Cell(rec.wait()), GPUs: rec.gpus(), Interruptions: rec.interruptions(), Failures: []string{},
+		GPUHours: rec.facts[factPhases].Sum() / 3600, Goodput: tally.Cell(rec.goodput()),
 		CountsSteps: rec.everHad("counts_steps"), CountsCheckpoints: rec.everHad("counts_checkpoints"),
 	}
 	if rec.lacksBeginning(recorded, r.Now) {
-		d.RecordedFrom = local(rec.facts[factFirstStep].least())
+		d.RecordedFrom = local(rec.facts[factFirstStep].Least())
 	}
 	for _, x := range rec.facts[factInterruptions] {
 		if x.Has("failure") {
@@ -196,9 +194,10 @@ func (r *Request) describeRun(rec *runRecord, recorded timeline) *Run {
 		}
 	}
 	slices.Sort(d.Failures)
-	d.WaitIsLowerBound = slices.ContainsFunc(rec.facts[factWait], func(x amount) bool { return x.Has("lower_bound") })
-	if r.isPriced() {
-		d.Cost = cell(rec.cost())
+	isLowerBound := func(x tally.Amount) bool { return x.Has("lower_bound") }
+	d.WaitIsLowerBound = slices.ContainsFunc(rec.facts[factWait], isLowerBound)
+	if r.IsPriced() {
+		d.Cost = tally.Cell(rec.cost())
 	}
 	if d.Service {
 		return d
@@ -206,10 +205,10 @@ func (r *Request) describeRun(rec *runRecord, recorded timeline) *Run {
 
 	d.Phases = map[string]any{}
 	for _, phase := range run.Phases() {
-		d.Phases[phase] = rec.facts[factPhases].where("phase", phase).sum() / 3600
+		d.Phases[phase] = rec.facts[factPhases].Where("phase", phase).Sum() / 3600
 	}
 	// A job with an inference engine, as in reinforcement learning, looks like a service until its first step.
-	d.Phases[run.Starting] = rec.facts[factPhases].where("phase", run.Starting, run.Serving).sum() / 3600
+	d.Phases[run.Starting] = rec.facts[factPhases].Where("phase", run.Starting, run.Serving).Sum() / 3600
 	if !d.CountsCheckpoints {
 		d.Phases[run.Checkpointing] = nil
 		d.Phases[run.Redone] = nil
@@ -234,16 +233,17 @@ var runOrders = map[string]runOrder{
 	"cost":          {(*runRecord).cost, []fact{factBilled}},
 }
 
-// runOptions are the parameters that only a list of runs has.
-type runOptions struct {
+// Options are the parameters that only a list of runs has.
+type Options struct {
 	matchers      []string
 	state, search string // In lower case.
 	order         runOrder
 	isAscending   bool
-	offset        int
+	Offset        int
 }
 
-func parseRunOptions(params url.Values) (o runOptions, err error) {
+// ParseOptions reads the parameters of the HTTP API.
+func ParseOptions(params url.Values) (o Options, err error) {
 	for _, label := range []string{"user", "namespace", "workload", "run"} {
 		if value := params.Get(label); value != "" {
 			o.matchers = append(o.matchers, fmt.Sprintf("%s=%q", label, value))
@@ -262,14 +262,14 @@ func parseRunOptions(params url.Values) (o runOptions, err error) {
 		return o, fmt.Errorf("order must be asc or desc, got %q", direction)
 	}
 	o.isAscending = direction == "asc"
-	if o.offset, err = strconv.Atoi(cmp.Or(params.Get("offset"), "0")); err != nil || o.offset < 0 {
+	if o.Offset, err = strconv.Atoi(cmp.Or(params.Get("offset"), "0")); err != nil || o.Offset < 0 {
 		return o, fmt.Errorf("offset must be a number of rows, got %q", params.Get("offset"))
 	}
 	return o, nil
 }
 
 // accepts applies the filters that need factInfo.
-func (o runOptions) accepts(r *runRecord, now time.Time) bool {
+func (o Options) accepts(r *runRecord, now time.Time) bool {
 	if o.state != "" && r.state(now) != o.state {
 		return false
 	}
@@ -278,7 +278,7 @@ func (o runOptions) accepts(r *runRecord, now time.Time) bool {
 }
 
 // sort puts unknown figures last in either direction. No two runs are equal, so pages do not overlap.
-func (o runOptions) sort(runs []*runRecord) {
+func (o Options) sort(runs []*runRecord) {
 	type ranked struct {
 		*runRecord
 		score    float64
@@ -303,46 +303,5 @@ func (o runOptions) sort(runs []*runRecord) {
 	})
 	for i, r := range ranking {
 		runs[i] = r.runRecord
-	}
-}
-
-// reportOfRuns returns a report that has only the table of some runs.
-func (r *Request) reportOfRuns(page *Runs) *Report {
-	labels := strings.Fields("cluster namespace workload run name queue team user state start end failures")
-	t := table(runsTable, "Runs", labels, nil, nil, measure{})
-	t.Note = "Figures are for the whole run. Where the redone work is unknown, the goodput is an upper bound."
-	t.TotalRows = page.Total
-	t.offset = r.runs.offset
-	t.Columns = append(t.Columns,
-		Column{ID: "gpus", Title: "GPUs", Unit: unitCount},
-		Column{ID: "waitSeconds", Title: "Wait", Unit: "seconds"},
-		Column{ID: "durationSeconds", Title: "Duration", Unit: "seconds"},
-		Column{ID: "interruptions", Title: "Interruptions", Unit: unitCount},
-		Column{ID: "goodput", Title: "Goodput", Unit: unitRatio},
-		Column{ID: "cost", Title: "Cost", Unit: unitCurrency},
-		Column{ID: "gpuHours", Title: "Held", Unit: unitHours},
-	)
-	for _, phase := range run.Phases() {
-		t.Columns = append(t.Columns, Column{ID: phase, Title: titleOf(phase), Unit: unitHours})
-	}
-	for _, d := range page.Runs {
-		row := []any{
-			d.Cluster, d.Namespace, d.Workload, d.Run, d.Name, d.Queue, d.Team, d.User, d.State,
-			d.Start.Format(time.RFC3339), d.End.Format(time.RFC3339), strings.Join(d.Failures, ", "),
-			d.GPUs, d.WaitSeconds, d.DurationSeconds, d.Interruptions, d.Goodput, d.Cost, d.GPUHours,
-		}
-		for _, phase := range run.Phases() {
-			row = append(row, d.Phases[phase])
-		}
-		t.Rows = append(t.Rows, row)
-	}
-	notes := page.Notes
-	if page.Total == 0 {
-		notes = append(notes, "No such run had GPUs in this time range.")
-	}
-	return &Report{
-		Start: r.Start, End: r.End, Timezone: r.Start.Location().String(), Team: r.Team, Period: r.Period,
-		Currency: r.currency, AsOf: r.Now.Truncate(time.Second), Tables: []*Table{t}, Notes: notes,
-		Findings: []Finding{}, Summary: []Figure{}, Forecasts: []Forecast{},
 	}
 }

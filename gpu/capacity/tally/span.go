@@ -1,4 +1,4 @@
-package capacity
+package tally
 
 import (
 	"slices"
@@ -7,60 +7,66 @@ import (
 	"github.com/varvedb/varve/pkg/rules"
 )
 
-// span is a half-open range of time.
-type span struct {
+// Span is a half-open range of time.
+type Span struct {
 	Start time.Time `json:"start,omitzero"`
 	End   time.Time `json:"end,omitzero"`
 }
 
-func (r *Request) span() span { return span{r.Start, r.End} }
-
-func monthOf(t time.Time) span {
-	start := periodStart(t, "month")
+// MonthOf returns the month of t in its location.
+func MonthOf(t time.Time) Span {
+	start := PeriodStart(t, "month")
 	// Aim for the second day, because daylight saving time may skip the midnight of the first.
-	return span{start, periodStart(start.AddDate(0, 1, 1), "month")}
+	return Span{start, PeriodStart(start.AddDate(0, 1, 1), "month")}
 }
 
-func (s span) length() time.Duration { return s.End.Sub(s.Start) }
-func (s span) has(t time.Time) bool  { return !t.Before(s.Start) && t.Before(s.End) }
-func (s span) contains(o span) bool  { return s.has(o.Start) && !o.End.After(s.End) }
-func (s span) overlaps(o span) bool  { return s.has(o.Start) || o.has(s.Start) }
+// Length is negative if s ends before it starts.
+func (s Span) Length() time.Duration { return s.End.Sub(s.Start) }
 
-// wholeHours widens s to the hours that it touches.
-func (s span) wholeHours() span { return span{hourStart(s.Start), hourEnd(s.End)} }
+// Has reports whether t is in s.
+func (s Span) Has(t time.Time) bool { return !t.Before(s.Start) && t.Before(s.End) }
 
-// starts returns the starts of the days or months that overlap s.
-func (s span) starts(period string) (times []time.Time) {
-	for t := s.Start; t.Before(s.End); t = nextDay(t) {
-		times = append(times, periodStart(t, period))
+// Contains reports whether all of o is in s.
+func (s Span) Contains(o Span) bool { return s.Has(o.Start) && !o.End.After(s.End) }
+
+// Overlaps reports whether the spans have any time in common.
+func (s Span) Overlaps(o Span) bool { return s.Has(o.Start) || o.Has(s.Start) }
+
+// WholeHours widens s to the hours that it touches.
+func (s Span) WholeHours() Span { return Span{HourStart(s.Start), HourEnd(s.End)} }
+
+// Starts returns the starts of the days or months that overlap s.
+func (s Span) Starts(period string) (times []time.Time) {
+	for t := s.Start; t.Before(s.End); t = NextDay(t) {
+		times = append(times, PeriodStart(t, period))
 	}
 	return slices.CompactFunc(times, time.Time.Equal)
 }
 
-// split divides s at those of the times that are within it.
-func (s span) split(times []time.Time) (parts []span) {
+// Split divides s at those of the times that are within it.
+func (s Span) Split(times []time.Time) (parts []Span) {
 	for _, t := range slices.SortedFunc(slices.Values(times), time.Time.Compare) {
 		if t.After(s.Start) && t.Before(s.End) {
 			t = t.In(s.Start.Location())
-			parts = append(parts, span{s.Start, t})
+			parts = append(parts, Span{s.Start, t})
 			s.Start = t
 		}
 	}
 	return append(parts, s)
 }
 
-// everyHour returns the end of each hour.
-func (s span) everyHour() rules.Steps {
+// EveryHour returns the end of each hour.
+func (s Span) EveryHour() rules.Steps {
 	hour := time.Hour.Milliseconds()
-	last := s.Start.Add(s.length().Truncate(time.Hour))
+	last := s.Start.Add(s.Length().Truncate(time.Hour))
 	return rules.Steps{Start: s.Start.UnixMilli() + hour, End: last.UnixMilli(), Interval: hour}
 }
 
-// stepsOf returns the ends of consecutive spans as the steps of range queries. Neighbors of equal length share a Steps,
+// StepsOf returns the ends of consecutive spans as the steps of range queries. Neighbors of equal length share a Steps,
 // so a year of days takes only a few queries: a run ends only where daylight saving time makes a day 23 or 25 hours.
-func stepsOf(spans []span) (runs []rules.Steps) {
+func StepsOf(spans []Span) (runs []rules.Steps) {
 	for _, s := range spans {
-		end, length := s.End.UnixMilli(), s.length().Milliseconds()
+		end, length := s.End.UnixMilli(), s.Length().Milliseconds()
 		if n := len(runs); n > 0 && runs[n-1].Interval == length {
 			runs[n-1].End = end
 		} else {
@@ -70,13 +76,13 @@ func stepsOf(spans []span) (runs []rules.Steps) {
 	return runs
 }
 
-// overlap returns the time that two spans have in common. If they are apart, it is minus their distance.
-func (s span) overlap(o span) time.Duration {
-	return min(s.length(), o.length(), s.End.Sub(o.Start), o.End.Sub(s.Start))
+// Overlap returns the time that two spans have in common. If they are apart, it is minus their distance.
+func (s Span) Overlap(o Span) time.Duration {
+	return min(s.Length(), o.Length(), s.End.Sub(o.Start), o.End.Sub(s.Start))
 }
 
-// union returns the shortest span that contains both.
-func (s span) union(o span) span {
+// Union returns the shortest span that contains both.
+func (s Span) Union(o Span) Span {
 	if o.Start.Before(s.Start) {
 		s.Start = o.Start
 	}
@@ -84,4 +90,43 @@ func (s span) union(o span) span {
 		s.End = o.End
 	}
 	return s
+}
+
+// ParseDate returns the start of a day, which may have no midnight.
+func ParseDate(text string, location *time.Location) (time.Time, error) {
+	noon, err := time.ParseInLocation(time.DateTime, text+" 12:00:00", location)
+	return PeriodStart(noon, "day"), err
+}
+
+// HourStart differs from Truncate, which rounds in UTC, in the time zones whose offset is not a whole number of hours.
+func HourStart(t time.Time) time.Time {
+	return t.Add(-time.Duration(t.Minute())*time.Minute - time.Duration(t.Second())*time.Second -
+		time.Duration(t.Nanosecond()))
+}
+
+// HourEnd rounds t up to a whole local hour.
+func HourEnd(t time.Time) time.Time { return HourStart(t.Add(time.Hour - 1)) }
+
+// NextDay returns the first local midnight after t.
+func NextDay(t time.Time) time.Time {
+	// Aim for the next noon, because a day can have 23 or 25 hours.
+	return PeriodStart(PeriodStart(t, "day").Add(36*time.Hour), "day")
+}
+
+// PeriodStart returns the start of the day, week, month or year of t in its location. Weeks start on Monday.
+func PeriodStart(t time.Time, period string) time.Time {
+	year, month, day := t.Date()
+	switch period {
+	case "week":
+		day -= (int(t.Weekday()) + 6) % 7
+	case "month":
+		day = 1
+	case "year":
+		month, day = time.January, 1
+	}
+	start := time.Date(year, month, day, 0, 0, 0, 0, t.Location())
+	if start.Hour() == 23 { // Daylight saving time has skipped midnight.
+		return start.Add(time.Hour)
+	}
+	return start
 }

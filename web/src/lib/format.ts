@@ -42,7 +42,7 @@ const formats = {
   },
   compact: (v: number) => scaled(v, 1000, si),
   signed: (v: number) => (v > 0 ? "+" : "") + plain(v),
-  /** Two decimals, rounded as in gpu/capacity/render.go. */
+  /** Two decimals, rounded as in gpu/capacity/tally/format.go. */
   money: (v: number) => {
     const cents = Math.sign(v) * Math.round(100 * Math.abs(v));
     return price(cents / 100 || 0); // Avoids "-0.00".

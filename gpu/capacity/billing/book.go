@@ -1,0 +1,90 @@
+// Package billing puts prices on the GPU ledger, and keeps the bills. It owns the price lists, the statements of closed
+// months, their corrections, and the checks that a month must pass to be closed. See docs/guides/billing.md.
+package billing
+
+import (
+	"context"
+	"slices"
+
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/gpu/capacity/tally"
+	"github.com/varvedb/varve/pkg/rules"
+)
+
+// Book holds the prices and the statements that apply to a part of the ledger. It serves one request: call Load and
+// then ReadCharges for a report, or else Close or Reopen.
+type Book struct {
+	tally.Scope
+	Month      string // Set if the range names a month.
+	Prices     Prices
+	Currency   string
+	IsEstimate bool // The request has its own prices, so statements do not apply.
+
+	statements []*statement // Oldest first; see journal.load.
+
+	// These are known once the charges have been read.
+	products []Product
+	spans    []tally.Span // See priceSpans.
+}
+
+// Load reads the statements of the range. A month is reported with the bounds with which it was billed, whatever the
+// request's time zone, so Load may move the range.
+func (bk *Book) Load(ctx context.Context, bkt objstore.Bucket) error {
+	if err := bk.LoadSpan(ctx, bkt, bk.Span()); err != nil {
+		return err
+	}
+	if hasMoved := bk.alignMonth(); hasMoved {
+		return bk.LoadSpan(ctx, bkt, bk.Span())
+	}
+	return nil
+}
+
+// LoadSpan reads the statements that have the prices of a span, which may be wider than the range.
+func (bk *Book) LoadSpan(ctx context.Context, bkt objstore.Bucket, of tally.Span) (err error) {
+	if bk.IsEstimate {
+		return nil
+	}
+	j := journal{bucket: bkt, tenant: bk.Tenant}
+	bk.statements, err = j.load(ctx, of)
+	return err
+}
+
+// Receipt confirms that a month has been closed or reopened.
+type Receipt struct {
+	Month  string   `json:"month"`
+	Notes  []string `json:"notes"`
+	Number int      `json:"number"` // Of the new statement.
+}
+
+// Close stores the statement of the book's month. With force, the month's ledger may be incomplete.
+func (bk *Book) Close(ctx context.Context, bkt objstore.Bucket, query rules.QueryFunc, force bool) (*Receipt, error) {
+	return bk.change(ctx, bkt, func() (*statement, error) { return bk.close(ctx, query, force) })
+}
+
+// Reopen withdraws the statement of the book's month. With force, the ledger may have lost time that was billed.
+func (bk *Book) Reopen(ctx context.Context, bkt objstore.Bucket, query rules.QueryFunc, force bool) (*Receipt, error) {
+	return bk.change(ctx, bkt, func() (*statement, error) { return bk.reopen(ctx, query, force) })
+}
+
+// change loads all statements that are in force, and appends the one that draft returns.
+func (bk *Book) change(ctx context.Context, bkt objstore.Bucket, draft func() (*statement, error)) (*Receipt, error) {
+	j := journal{bucket: bkt, tenant: bk.Tenant}
+	inForce, err := j.load(ctx, tally.Span{End: bk.End})
+	if err != nil {
+		return nil, err
+	}
+	bk.statements = inForce
+	s, err := draft()
+	if err != nil {
+		return nil, err
+	}
+	s.Time = bk.Now
+	// append creates the statement after the last one that load saw, so of two concurrent changes, one fails.
+	if err := j.append(ctx, s); err != nil {
+		return nil, err
+	}
+	// Without notes, encode [] rather than null.
+	notes := append([]string{}, slices.Concat(s.Notes, bk.review(s))...)
+	return &Receipt{Month: s.Month, Notes: notes, Number: s.Number}, nil
+}

@@ -1,0 +1,44 @@
+package billing
+
+import (
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/stretchr/testify/require"
+)
+
+func TestInvalidPriceFiles(t *testing.T) {
+	const valid = "- {from: 2026-01-01, price: 1}\n"
+	for _, tc := range []struct{ name, file, wantErr string }{
+		{"empty", "", "at least one price"},
+		{"not a list", "price: 1", "want a list"},
+		{"two documents", valid + "---\n" + valid, "one YAML document"},
+		{"duplicate", valid + valid, "entries 1 and 2"},
+		{"no date", valid + "- {price: 1}", "entry 2: from must be"},
+		{"no price", "- {from: 2026-01-01}", "entry 1: a price must be"},
+		{"unknown field", valid + "- {team: a}", "line 2: field team"},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			_, err := ParsePriceFile([]byte(tc.file), time.UTC)
+			require.ErrorContains(t, err, tc.wantErr)
+		})
+	}
+}
+
+func TestStatementsKeepRestrictions(t *testing.T) {
+	lines := []lineItem{
+		{Labels: map[string]string{"team": "a", "namespace": "secret"}, Seconds: 1},
+		{Labels: map[string]string{"team": "a", "namespace": "open"}, Seconds: 2},
+		{Labels: map[string]string{"team": "b"}, Seconds: 4},
+	}
+	// Each matcher is the restriction of a credential. A line counts as a series of gpu.LedgerTeamSeconds, whose name
+	// starts with "varve:".
+	for m, want := range map[*labels.Matcher]float64{
+		labels.MustNewMatcher(labels.MatchEqual, "team", "a"):                3,
+		labels.MustNewMatcher(labels.MatchNotEqual, "namespace", "secret"):   6,
+		labels.MustNewMatcher(labels.MatchNotRegexp, "__name__", "varve:.*"): 0,
+	} {
+		require.Equal(t, want, new(Book).visible(lines, []*labels.Matcher{m}).Sum(), m)
+	}
+}

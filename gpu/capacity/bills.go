@@ -1,0 +1,104 @@
+package capacity
+
+import (
+	"maps"
+	"math"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/varvedb/varve/gpu/capacity/billing"
+	"github.com/varvedb/varve/gpu/capacity/tally"
+)
+
+// months returns what each team is charged in each month, the latest month first.
+func (b builder) months() *Table {
+	all := map[string]tally.Amounts{}
+	corrections := map[string]tally.Amounts{}
+	status := b.MonthStatus(b.charges)
+	for _, c := range b.charges.All {
+		for team, seconds := range c.Seconds.Where("state", tally.ChargedStates...).Groups("team") {
+			key := strings.Join([]string{c.Month, status[c.Month], team}, tally.KeySeparator)
+			all[key] = append(all[key], seconds...)
+			if c.IsCorrection {
+				corrections[key] = append(corrections[key], seconds...)
+			}
+		}
+	}
+
+	measures := append(b.ifPriced(costOf("cost", "Cost", all), costOf("corrected", "Of which corrections", corrections)),
+		hoursOf("charged", "Charged", all))
+	t := table("months", "Teams by month", []string{"month", "status", "team"}, keys(all), measures, measures[0])
+	slices.SortStableFunc(t.Rows, func(x, y []any) int { return strings.Compare(y[0].(string), x[0].(string)) })
+	t.Note = "A closed month never changes, and an open one still can. A partial one extends beyond this time range."
+	return t
+}
+
+func (b builder) corrections() *Table {
+	by := []string{"month", "day", "cluster", "team", "model", "state"}
+	groups := map[string]tally.Amounts{}
+	for _, c := range b.charges.All {
+		if !c.IsCorrection {
+			continue
+		}
+		for key, seconds := range c.Seconds.Groups(by[2:]...) {
+			if math.Abs(seconds.Sum()) > billing.Tolerance {
+				groups[strings.Join([]string{c.Month, c.Start.Format(time.DateOnly), key}, tally.KeySeparator)] = seconds
+			}
+		}
+	}
+	measures := []measure{costOf("cost", "Cost", groups), hoursOf("change", "Change", groups)}
+	t := table("corrections", "Corrections", by, keys(groups), measures, measures[0])
+	t.Note = "The ledger of these days has changed since they were closed. They keep their prices, and are billed in " +
+		"the given month."
+	return t
+}
+
+// hoursOf and costOf return measures (table columns) without a PromQL query, because statements cannot be queried.
+func hoursOf(id, title string, groups map[string]tally.Amounts) measure {
+	return sumOf(Column{ID: id, Title: title, Unit: unitHours}, groups, 3600)
+}
+
+func costOf(id, title string, groups map[string]tally.Amounts) measure {
+	return measure{
+		Column: Column{ID: id, Title: title, Unit: unitCurrency},
+		value:  func(key string) float64 { return groups[key].Cost() },
+	}
+}
+
+// checks returns none for a part of the fleet, because they cover whole clusters.
+func (b builder) checks() []billing.Check {
+	if b.SeesSubset() {
+		return nil
+	}
+	return billing.ChecksOf(b.sides, keys(b.data.teams.Groups("cluster")))
+}
+
+func (b builder) reconciliation() *Table {
+	rows := map[string]billing.Check{}
+	for _, c := range b.checks() {
+		rows[strings.Join([]string{c.Cluster, c.Check, c.Status()}, tally.KeySeparator)] = c
+	}
+	column := func(id, title, unit string, value func(billing.Check) float64) measure {
+		return measure{Column{ID: id, Title: title, Unit: unit}, func(row string) float64 {
+			if rows[row].Hours == 0 {
+				return math.NaN()
+			}
+			return value(rows[row])
+		}}
+	}
+	measures := []measure{
+		column("difference", "Difference", unitHours, func(c billing.Check) float64 { return c.Difference / 3600 }),
+		column("differenceRatio", "Share", unitRatio, func(c billing.Check) float64 { return c.Difference / c.Scheduler }),
+		column("unowned", "Without an owner", unitHours, func(c billing.Check) float64 { return c.Unowned / 3600 }),
+		column("scheduler", "Scheduler", unitHours, func(c billing.Check) float64 { return c.Scheduler / 3600 }),
+		column("ledger", "Ledger", unitHours, func(c billing.Check) float64 { return c.Ledger / 3600 }),
+		column("checked", "Checked", unitDuration, func(c billing.Check) float64 { return float64(c.Hours) }),
+	}
+	by := []string{"cluster", "check", "status"}
+	t := table("reconciliation", "Checks against the scheduler", by,
+		slices.Collect(maps.Keys(rows)), measures, measures[0])
+	t.Note = "Allocation compares the allocated GPUs with those that have an owner, and capacity all GPUs with those " +
+		"that report. The difference adds up those of each hour. Only time without an owner can stop a month from closing."
+	return t
+}

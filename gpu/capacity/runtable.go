@@ -1,0 +1,55 @@
+package capacity
+
+import (
+	"strings"
+	"time"
+
+	"github.com/varvedb/varve/gpu/capacity/runs"
+	"github.com/varvedb/varve/gpu/run"
+)
+
+const (
+	runsTable   = "runs"
+	runsPerPage = "50" // The default limit at RunsPath.
+)
+
+// reportOfRuns returns a report that has only the table of some runs.
+func (r *Request) reportOfRuns(page *runs.Page) *Report {
+	labels := strings.Fields("cluster namespace workload run name queue team user state start end failures")
+	t := table(runsTable, "Runs", labels, nil, nil, measure{})
+	t.Note = "Figures are for the whole run. Where the redone work is unknown, the goodput is an upper bound."
+	t.TotalRows = page.Total
+	t.offset = r.runs.Offset
+	t.Columns = append(t.Columns,
+		Column{ID: "gpus", Title: "GPUs", Unit: unitCount},
+		Column{ID: "waitSeconds", Title: "Wait", Unit: "seconds"},
+		Column{ID: "durationSeconds", Title: "Duration", Unit: "seconds"},
+		Column{ID: "interruptions", Title: "Interruptions", Unit: unitCount},
+		Column{ID: "goodput", Title: "Goodput", Unit: unitRatio},
+		Column{ID: "cost", Title: "Cost", Unit: unitCurrency},
+		Column{ID: "gpuHours", Title: "Held", Unit: unitHours},
+	)
+	for _, phase := range run.Phases() {
+		t.Columns = append(t.Columns, Column{ID: phase, Title: titleOf(phase), Unit: unitHours})
+	}
+	for _, d := range page.Runs {
+		row := []any{
+			d.Cluster, d.Namespace, d.Workload, d.Run, d.Name, d.Queue, d.Team, d.User, d.State,
+			d.Start.Format(time.RFC3339), d.End.Format(time.RFC3339), strings.Join(d.Failures, ", "),
+			d.GPUs, d.WaitSeconds, d.DurationSeconds, d.Interruptions, d.Goodput, d.Cost, d.GPUHours,
+		}
+		for _, phase := range run.Phases() {
+			row = append(row, d.Phases[phase])
+		}
+		t.Rows = append(t.Rows, row)
+	}
+	notes := page.Notes
+	if page.Total == 0 {
+		notes = append(notes, "No such run had GPUs in this time range.")
+	}
+	return &Report{
+		Start: r.Start, End: r.End, Timezone: r.Start.Location().String(), Team: r.Team, Period: r.Period,
+		Currency: r.Currency, AsOf: r.Now.Truncate(time.Second), Tables: []*Table{t}, Notes: notes,
+		Findings: []Finding{}, Summary: []Figure{}, Forecasts: []Forecast{},
+	}
+}

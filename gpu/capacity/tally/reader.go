@@ -1,0 +1,101 @@
+package tally
+
+import (
+	"context"
+	"fmt"
+	"math"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/prometheus/prometheus/util/annotations"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/varvedb/varve/pkg/rules"
+)
+
+// Reader runs queries concurrently.
+type Reader struct {
+	ctx   context.Context
+	query rules.QueryFunc
+	group *errgroup.Group
+
+	mu       sync.Mutex
+	warnings []string
+}
+
+// QueriesAtOnce limits the concurrency of a Reader.
+const QueriesAtOnce = 4
+
+// NewReader returns a reader. Wait adds the warnings of its queries to the given ones.
+func NewReader(ctx context.Context, query rules.QueryFunc, warnings ...string) *Reader {
+	rd := &Reader{query: query, warnings: warnings}
+	rd.group, rd.ctx = errgroup.WithContext(ctx)
+	rd.group.SetLimit(QueriesAtOnce)
+	return rd
+}
+
+func (rd *Reader) addWarnings(a annotations.Annotations) {
+	rd.mu.Lock()
+	defer rd.mu.Unlock()
+	warnings, infos := a.AsStrings("", 0, 0)
+	rd.warnings = slices.Concat(rd.warnings, warnings, infos)
+}
+
+// run evaluates expr, and calls store with each sample and its time in Unix milliseconds. Calls do not overlap.
+func (rd *Reader) run(expr string, steps rules.Steps, store func(t int64, a Amount)) error {
+	m, err := rd.query(rd.ctx, rules.Query{Expr: expr, Steps: steps, OnAnnotations: rd.addWarnings})
+	if err != nil {
+		return fmt.Errorf("query %s: %w", expr, err)
+	}
+	rd.mu.Lock()
+	defer rd.mu.Unlock()
+	for _, s := range m {
+		for _, p := range s.Floats {
+			if !math.IsNaN(p.F) {
+				store(p.T, Amount{Labels: s.Metric, Value: p.F})
+			}
+		}
+	}
+	return nil
+}
+
+// Instant runs an instant query, and appends the result to dst.
+func (rd *Reader) Instant(dst *Amounts, expr string, at time.Time) error {
+	return rd.run(expr, rules.At(at.UnixMilli()), func(_ int64, a Amount) { *dst = append(*dst, a) })
+}
+
+// StartInstant is like Instant, but dst is complete only after Wait.
+func (rd *Reader) StartInstant(dst *Amounts, expr string, at time.Time) {
+	rd.group.Go(func() error { return rd.Instant(dst, expr, at) })
+}
+
+// StartTimeline adds the values of expr for the intervals that end at the steps. dst is complete only after Wait.
+func (rd *Reader) StartTimeline(dst Timeline, expr string, steps rules.Steps) {
+	rd.group.Go(func() error {
+		return rd.run(expr, steps, func(end int64, a Amount) {
+			a.Start = (end - steps.Interval) / 1000
+			dst[a.Start] = append(dst[a.Start], a)
+		})
+	})
+}
+
+// StartInto is like StartInstant, but passes the result to a sink.
+func (rd *Reader) StartInto(sink rules.Sink, expr string, at time.Time) {
+	rd.group.Go(func() error {
+		q := rules.Query{Expr: expr, Steps: rules.At(at.UnixMilli()), OnAnnotations: rd.addWarnings}
+		if err := q.Into(rd.ctx, rd.query, sink); err != nil {
+			return fmt.Errorf("query %s: %w", expr, err)
+		}
+		return nil
+	})
+}
+
+// Go starts a function whose queries depend on each other. Wait returns its error.
+func (rd *Reader) Go(read func() error) { rd.group.Go(read) }
+
+// Wait returns the warnings of all queries.
+func (rd *Reader) Wait() ([]string, error) {
+	err := rd.group.Wait()
+	return slices.Compact(slices.Sorted(slices.Values(rd.warnings))), err
+}
