@@ -151,7 +151,7 @@ func (d *doctor) checkRuns(t *pipeline) {
 func undatedJobKind(step *source.Step, pod source.WorkloadKey) string {
 	for _, info := range step.Workloads[pod] {
 		kind := info.First(info.Labels.Kind)
-		controller := source.WorkloadKey{Namespace: pod.Namespace, Name: info.WorkloadName()}
+		controller := source.WorkloadKey{Namespace: pod.Namespace, Name: step.WorkloadName(info)}
 		if strings.HasSuffix(kind, "Job") && len(step.Times[controller]) == 0 {
 			return kind
 		}

@@ -91,7 +91,12 @@ func (m *Model) readers(custom [][]byte) []source.Reader {
 	// Mark the tenant's own reads, which the scanner limits in memory and lets fail permanently without failing the
 	// step. A file may change only part of a built-in source, so a read counts as the tenant's own only if no built-in
 	// read has the same query and keeps the same labels.
-	describe := func(r *source.Read) string { return fmt.Sprint(r.Scan.Expr(0 /* interval */), r.Schema.Names) }
+	describe := func(r *source.Read) string {
+		if r.Field == source.FieldTargetInfo { // It keeps the labels of all sources, including the tenant's.
+			return r.Scan.Expr(0 /* interval */)
+		}
+		return fmt.Sprint(r.Scan.Expr(0 /* interval */), r.Schema.Names)
+	}
 	builtin := map[string]bool{}
 	for _, r := range source.AllReads(m.builtinReaders) {
 		builtin[describe(r)] = true

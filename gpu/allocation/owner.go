@@ -214,21 +214,16 @@ type cachedOwner struct {
 func (t *Tracker) ownerOf(d *GPU, r *source.Row) *Owner {
 	c := r.Claims()
 	key := c.Key()
-	// info has the scheduler's descriptions of the workload, and targets the up series of the row's scrape target.
-	info := t.step.InCluster(t.step.Workloads[key], d.Cluster)
-	targets := t.step.InCluster(t.step.Targets[c.TargetPod.Instance], d.Cluster)
-	listing := info // The rows that show that a scheduler knows the workload.
+	info := t.step.InCluster(t.step.Workloads[key], d.Cluster) // The scheduler's descriptions of the workload.
+	listing := info                                            // The rows that show that a scheduler knows the workload.
 	if len(info) == 0 {
 		listing = t.step.InCluster(t.step.Running[key], d.Cluster)
 	}
 
 	// The row's label set caches the owner for as long as it is joined with the same rows.
-	joined := make([]*source.LabelSet, 0, 8)
+	joined := t.appendWithTargets(make([]*source.LabelSet, 0, 16), r)
 	for _, listed := range listing {
-		joined = append(joined, listed.LabelSet)
-	}
-	for _, target := range targets {
-		joined = append(joined, target.LabelSet)
+		joined = t.appendWithTargets(joined, listed)
 	}
 	cached, ok := r.Cache.Owner.(cachedOwner)
 	if ok && slices.Equal(joined, cached.joined) && cached.descriptions == len(info) {
@@ -238,8 +233,8 @@ func (t *Tracker) ownerOf(d *GPU, r *source.Row) *Owner {
 	// A pod in a namespace such as runai-reservation only reserves the GPU for other pods, so it stays unnamed.
 	o := &Owner{}
 	if !r.ReservationNamespaces.Matches(key.Namespace) {
-		replica, isService := source.ReplicaOf(c, listing)
-		o = newOwner(key, t.ownerLabels(r, info, targets), replica)
+		replica, isService := t.step.ReplicaOf(c, listing)
+		o = newOwner(key, t.ownerLabels(r, info), replica)
 		o.IsService = isService
 		o.described = len(info) > 0
 	}
@@ -247,44 +242,39 @@ func (t *Tracker) ownerOf(d *GPU, r *source.Row) *Owner {
 	return o
 }
 
-// ownerLabels combines the labels of a GPU's row with those of the scheduler's rows for its workload.
-func (t *Tracker) ownerLabels(r *source.Row, info, targets []*source.Row) map[string]string {
-	c := r.Claims()
-	workload := c.Job
-	user := cmp.Or(r.First(r.Labels.User), r.First(t.step.Config.UserLabels))
-	var namespace, pod string
-	if c.Job == "" {
-		namespace = c.Pod.Namespace
-		pod = c.Pod.Name
+func (t *Tracker) appendWithTargets(sets []*source.LabelSet, r *source.Row) []*source.LabelSet {
+	for _, up := range t.step.Targets(r) {
+		sets = append(sets, up.LabelSet)
 	}
-	for _, i := range info {
-		workload = cmp.Or(workload, i.WorkloadName())
-		user = cmp.Or(user, i.First(i.Labels.User), i.First(t.step.Config.UserLabels))
-	}
-	workload = cmp.Or(workload, c.Stem().Name)
-	values := map[string]string{"workload": workload, "namespace": namespace, "pod": pod, "user": user}
+	return append(sets, r.LabelSet)
+}
 
-	// The first team label with a value names the team. A value that the scrape target has too, such as team="infra"
-	// on all series of an exporter, says little about the workload, and is only the last resort.
-	var team, targetTeam string
-	for _, name := range t.step.Config.TeamLabels { // Keep them all: a credential may be restricted by any of them.
-		value := ""
-		for _, from := range slices.Concat([]*source.Row{r}, info) {
-			v := from.Get(name)
-			isTargetLabel := slices.ContainsFunc(targets, func(up *source.Row) bool { return up.Get(name) == v })
-			if !isTargetLabel {
-				value = cmp.Or(value, v)
-			} else if name != "namespace" {
-				targetTeam = cmp.Or(targetTeam, v)
-			}
+// ownerLabels combines the labels of the row that names a workload with those of the workload's descriptions.
+func (t *Tracker) ownerLabels(r *source.Row, info []*source.Row) map[string]string {
+	c := r.Claims()
+	cfg := &t.step.Config
+	values := map[string]string{}
+	for _, from := range slices.Concat([]*source.Row{r}, info) {
+		values["user"] = cmp.Or(values["user"], t.step.Stated(from, slices.Concat(from.Labels.User, cfg.UserLabels)...))
+		for _, name := range cfg.TeamLabels { // Keep them all: a credential may be restricted by any of them.
+			values[name] = cmp.Or(values[name], t.step.Stated(from, name))
 		}
-		// The literal label may be the exporter's namespace, so use that of the claim, which is empty for a batch job.
-		if name == "namespace" {
-			value = namespace
-		}
-		team = cmp.Or(team, value)
-		values[name] = value
 	}
-	values["team"] = cmp.Or(team, targetTeam)
+	values["workload"] = cmp.Or(t.step.WorkloadName(r), t.step.WorkloadName(info...), c.Job, c.Stem().Name)
+	values["namespace"] = c.Key().Namespace // A batch job has none, even inside a pod.
+	if c.Job == "" {
+		values["pod"] = c.Pod.Name
+	}
+
+	// The first team label with a value names the team. The last resort is the team of the GPU's own scrape target, as
+	// on a node that one team has bought. The team that runs the scheduler's exporter never pays.
+	var team, nodeTeam string
+	for _, name := range cfg.TeamLabels {
+		team = cmp.Or(team, values[name])
+		if r.Field != source.FieldRequest && name != "namespace" {
+			nodeTeam = cmp.Or(nodeTeam, r.Get(name))
+		}
+	}
+	values["team"] = cmp.Or(team, nodeTeam)
 	return values
 }

@@ -39,6 +39,7 @@ func RunCases(t *testing.T, dir string) {
 			for line := range strings.Lines(strings.ReplaceAll(d.Input, "\n  ", " ")) {
 				c.add(strings.Fields(line))
 			}
+			c.db.scrapeFrom(c.targets)
 			return c.run(m)
 		})
 	})

@@ -15,15 +15,12 @@ import (
 
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/gpu/source"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 // Scrape adds a sample every few minutes from one minute to another, and a stale marker in place of the next.
 func (db DB) Scrape(series string, from, to, every int, v func(minute int) float64) {
-	ls, err := parser.NewParser(parser.Options{}).ParseMetric(series)
-	if err != nil {
-		panic(err)
-	}
-	s := promql.Series{Metric: ls}
+	s := promql.Series{Metric: parseLabels(series)}
 	for ; from <= to; from += every {
 		s.Floats = append(s.Floats, promql.FPoint{T: Minute(from), F: v(from)})
 	}
@@ -149,6 +146,45 @@ func (db DB) interrupt(pattern string, from, to int) {
 			}
 		}
 	}
+}
+
+func parseLabels(series string) labels.Labels {
+	ls, err := parser.NewParser(parser.Options{}).ParseMetric(series)
+	if err != nil {
+		panic(err)
+	}
+	return ls
+}
+
+// target is a scrape target that serves some series from one minute to another.
+type target struct {
+	from, to int
+	serves   *regexp.Regexp
+	labels   labels.Labels
+}
+
+// scrapeFrom replaces the series that any target serves with what Prometheus would store, without honor_labels.
+func (db DB) scrapeFrom(targets []target) {
+	for _, s := range db.Matrix() {
+		for _, t := range targets {
+			if t.serves.MatchString(s.Metric.String()) {
+				delete(db[s.Metric.Get("__name__")], string(series.AppendLabels(nil, s.Metric)))
+				db.Insert(t.scrape(s))
+			}
+		}
+	}
+	for _, t := range targets {
+		db.Constant("up"+t.labels.String(), t.from, t.to, 1)
+	}
+}
+
+func (t target) scrape(s promql.Series) promql.Series {
+	b := labels.NewBuilder(s.Metric)
+	t.labels.Range(func(l labels.Label) { b.Set("exported_"+l.Name, s.Metric.Get(l.Name)).Set(l.Name, l.Value) })
+	isOutside := func(p promql.FPoint) bool { return p.T < Minute(t.from) || p.T > Minute(t.to) }
+	points := slices.DeleteFunc(slices.Clone(s.Floats), isOutside)
+	points = append(points, promql.FPoint{T: Minute(t.to + 1), F: math.Float64frombits(value.StaleNaN)})
+	return promql.Series{Metric: b.Labels(), Floats: points}
 }
 
 // setModel changes the model name of all GPUs so far.

@@ -3,6 +3,7 @@ package gputest
 import (
 	"cmp"
 	"fmt"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -21,6 +22,7 @@ type testCase struct {
 	pos       string
 	last      int // The last minute.
 	db        DB
+	targets   []target
 	sources   [][]byte
 	verdicts  []failure.Verdict
 	doctor    string   // A part of the diagnosis at the end.
@@ -99,6 +101,9 @@ func (c *testCase) add(words []string) {
 	case "interrupt":
 		from, to := c.span(words[1])
 		c.db.interrupt(text(2), from, to)
+	case "target":
+		from, to := c.span(words[1])
+		c.targets = append(c.targets, target{from, to, regexp.MustCompile(words[2]), parseLabels(text(3))})
 	case "no-stale-markers":
 		c.db.DropStaleMarkers()
 	case "model":

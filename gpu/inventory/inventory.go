@@ -217,7 +217,7 @@ func (t *Tracker) identify(d *Device) {
 		id.Node = pod.First(source.FactNodeLabels)
 	}
 	for _, n := range t.step.About(t.step.Nodes, source.NodeKey{Cluster: id.Cluster, Node: id.Node}) {
-		id.Rack = cmp.Or(id.Rack, n.First(t.step.Config.RackLabels))
+		id.Rack = cmp.Or(id.Rack, t.step.Stated(n, t.step.Config.RackLabels...))
 		if id.Scheduler == "" {
 			id.Scheduler = n.Scheduler
 			d.listedIn = n.First(t.step.Config.ClusterLabels)

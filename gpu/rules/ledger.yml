@@ -51,11 +51,10 @@ groups:
       - record: varve:workload_ignores_stalls
         expr: |
           group by (cluster, namespace, workload) (
-            varve:gpu_workload_share_ratio and on (namespace, pod) (
-              kube_pod_labels{label_varve_ignore_stalls="true"}
-              or label_join(label_join(
-                group by (exported_namespace, exported_pod) (
-                  kube_pod_labels{label_varve_ignore_stalls="true", exported_pod!=""}),
-                "namespace", "", "exported_namespace"), "pod", "", "exported_pod"))
+            varve:gpu_workload_share_ratio and on (namespace, pod) label_replace(label_replace(label_join(
+              kube_pod_labels{label_varve_ignore_stalls="true"}, "target", "/", "namespace", "pod"),
+              "namespace", "$1", "exported_namespace", "(.+)"), "pod", "$1", "exported_pod", "(.+)")
             or varve:ledger_workload_seconds and on (workload) varve_ignore_stalls != 0
-            or varve:ledger_workload_seconds and on (team) varve_ignore_stalls{workload="", team!=""} != 0)
+            or varve:ledger_workload_seconds and on (team) label_replace(label_join(
+              varve_ignore_stalls{workload="", team!=""} != 0, "target", "", "team"),
+              "team", "$1", "exported_team", "(.+)"))

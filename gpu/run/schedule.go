@@ -20,8 +20,8 @@ type schedule struct {
 func (t *Tracker) scheduleOf(w allocation.Workload, holders map[source.WorkloadKey]bool) (s schedule) {
 	s.created = t.createdAt(w)
 	for _, r := range t.step.InCluster(t.step.Workloads[w.WorkloadKey], w.Cluster) {
-		s.title = cmp.Or(s.title, r.First(r.Labels.Title))
-		s.queue = cmp.Or(s.queue, r.First(r.Labels.Queue))
+		s.title = cmp.Or(s.title, t.step.Stated(r, r.Labels.Title...))
+		s.queue = cmp.Or(s.queue, t.step.Stated(r, r.Labels.Queue...))
 	}
 	for key := range holders {
 		start, _ := t.latest(w.Cluster, key, source.FieldStartTime)
@@ -52,7 +52,7 @@ func (t *Tracker) createdAt(w allocation.Workload) float64 {
 func (t *Tracker) controllerCreated(r *run) (created float64) {
 	pod := source.WorkloadKey{Namespace: r.Namespace, Name: r.holder}
 	for _, info := range t.step.InCluster(t.step.Workloads[pod], r.Cluster) {
-		controller := source.WorkloadKey{Namespace: r.Namespace, Name: info.WorkloadName()}
+		controller := source.WorkloadKey{Namespace: r.Namespace, Name: t.step.WorkloadName(info)}
 		at, _ := t.latest(r.Cluster, controller, source.FieldCreateTime)
 		created = max(created, at)
 	}
@@ -111,10 +111,7 @@ func (t *Tracker) waitingPods() map[source.WorkloadKey][]*source.Row {
 		if slices.ContainsFunc(times, isBeyondSubmission) || len(t.step.Ended[pod]) > 0 {
 			continue
 		}
-		var name string
-		for _, info := range t.step.Workloads[pod] {
-			name = cmp.Or(name, info.WorkloadName())
-		}
+		name := t.step.WorkloadName(t.step.Workloads[pod]...)
 		key := source.WorkloadKey{Namespace: pod.Namespace, Name: cmp.Or(name, times[0].Claims().Stem().Name)}
 		t.waiting[key] = append(t.waiting[key], times...)
 	}

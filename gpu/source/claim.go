@@ -88,9 +88,9 @@ const barePod = "Pod"
 // ReplicaOf names the part of its workload with which a pod works in step, or returns "" if that is all of it.
 // isService says that those parts are known to be the replicas of a service. listing has the scheduler's rows for the
 // pod. Names decide only if the scheduler states no controller.
-func ReplicaOf(c *Claim, listing []*Row) (replica string, isService bool) {
-	for _, i := range listing {
-		if replica := i.First(i.Labels.Replica); replica != "" {
+func (s *Step) ReplicaOf(c *Claim, listing []*Row) (replica string, isService bool) {
+	for _, i := range slices.Backward(listing) {
+		if replica := s.Stated(i, i.Labels.Replica...); replica != "" {
 			return replica, true
 		}
 	}
@@ -99,7 +99,7 @@ func ReplicaOf(c *Claim, listing []*Row) (replica string, isService bool) {
 		if kind != "" && i.IndependentKinds.Matches(kind) {
 			return c.Pod.Name, true
 		}
-		if kind != "" || i.First(i.Labels.Workload) != "" {
+		if kind != "" || s.Stated(i, i.Labels.Workload...) != "" {
 			return "", false
 		}
 	}
@@ -117,13 +117,25 @@ func ReplicaOf(c *Claim, listing []*Row) (replica string, isService bool) {
 	return "", false
 }
 
-// WorkloadName returns the name that a row of FieldWorkloadInfo has for a workload, or "".
-func (r *Row) WorkloadName() string {
+// WorkloadName returns the name that the descriptions of a pod or job have for its workload, or "". Within a source,
+// the first name counts. A later source outranks an earlier one, and so a tenant's source a built-in one.
+func (s *Step) WorkloadName(descriptions ...*Row) (name string) {
+	var namedBy *Source
+	for _, r := range descriptions {
+		if stated := s.workloadIn(r); stated != "" && r.Source != namedBy {
+			name, namedBy = stated, r.Source
+		}
+	}
+	return name
+}
+
+func (s *Step) workloadIn(r *Row) string {
 	if r.Kind == barePod { // It is a workload of its own, unless its name gives it a role in one.
 		return roleSuffix.ReplaceAllString(r.Claims().Pod.Name, "")
 	}
+	name := s.Stated(r, r.Labels.Workload...)
 	if r.First(r.Labels.Kind) == "ReplicaSet" { // Its Deployment outlasts it.
-		return replicaSetSuffix.ReplaceAllString(r.First(r.Labels.Workload), "")
+		return replicaSetSuffix.ReplaceAllString(name, "")
 	}
-	return r.First(r.Labels.Workload)
+	return name
 }

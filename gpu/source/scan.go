@@ -22,7 +22,7 @@ const Lookback = 15 * time.Minute
 type Scan struct {
 	Inputs    []rules.Selector // Each names one metric. Only scrapeTime and the functions of histograms have several.
 	function  Function
-	window    time.Duration // Of the functions of histograms.
+	window    time.Duration // Of the functions of histograms. For lastValue, it extends the lookback.
 	ahead     time.Duration // How long after each step the scan is evaluated; see descriptionDelay.
 	bits      bitMask
 	condition condition // It may be empty.
@@ -119,7 +119,7 @@ func (s Scan) Expr(interval int64) string {
 		}
 	case lastValue:
 		// The query runs s.ahead after the step, so the longer range still starts one lookback before the step.
-		expr = fmt.Sprintf("last_over_time(%s[%s])", input, model.Duration(Lookback+s.ahead))
+		expr = fmt.Sprintf("last_over_time(%s[%s])", input, model.Duration(s.window+Lookback+s.ahead))
 	case stepIncrease:
 		expr = fmt.Sprintf("last_over_time(%s[%s]) - last_over_time(%[1]s[%[2]s] offset %[3]dms)",
 			input, model.Duration(Lookback), interval)

@@ -60,7 +60,7 @@ func (m metric) checkSignal(f Field) error {
 // signalSchema omits the labels of scrape jobs, so that a series that is scraped twice counts once.
 func (s *Source) signalSchema(cfg Config) *Schema {
 	l := &s.Labels
-	names := slices.Concat(s.fieldSchema(cfg).Names, l.Host, l.Device, l.Port, l.Rack, l.CDU, l.Loop, l.Engine)
+	names := slices.Concat(s.labelNames(cfg), l.Host, l.Device, l.Port, l.Rack, l.CDU, l.Loop, l.Engine)
 	return newSchema(slices.DeleteFunc(names, func(name string) bool {
 		namesTeam := slices.Contains(cfg.TeamLabels, name) && !slices.Contains(l.Namespace, name)
 		return name == model.JobLabel || namesTeam

@@ -339,7 +339,7 @@ func Readers(sources []*Source, cfg Config) (readers []Reader) {
 		if len(prefixes) == 0 {
 			prefixes = []string{""}
 		}
-		fieldSchema := s.fieldSchema(cfg)
+		fieldSchema := s.fieldSchema(cfg, sources)
 		signalSchema := s.signalSchema(cfg)
 		for _, prefix := range prefixes {
 			readers = append(readers, s.newReader(prefix, fieldSchema, signalSchema))
@@ -405,6 +405,11 @@ func (s *Source) fieldRead(schema *Schema, name Field, m metric, input rules.Sel
 		r.Scan.function = lastValue
 		r.Scan.ahead = descriptionDelay
 		r.Then = s.newRead(name, m, schema, sc)
+	case name == FieldTargetInfo:
+		// A target must be known for as long as its descriptions and its last known facts are in use.
+		r.Scan.function = lastValue
+		r.Scan.ahead = descriptionDelay
+		r.Scan.window = MinSilence
 	}
 	return r
 }
@@ -427,14 +432,32 @@ func (r *Read) needsMore(rows []Row) bool {
 }
 
 // fieldSchema lists the labels that the model reads from the fields of GPUs and schedulers.
-func (s *Source) fieldSchema(cfg Config) *Schema {
+func (s *Source) fieldSchema(cfg Config, all []*Source) *Schema {
+	names := s.labelNames(cfg)
+	for _, name := range s.statedLabels(cfg) {
+		names = append(names, model.ExportedLabelPrefix+name)
+	}
+	if len(s.Fields[FieldTargetInfo]) > 0 { // Targets are compared with the rows of every source.
+		for _, other := range all {
+			names = slices.Concat(names, other.statedLabels(cfg), other.Labels.Job, other.Labels.Pod)
+		}
+	}
+	return newSchema(names)
+}
+
+// statedLabels lists the labels that are read with Step.Stated.
+func (s *Source) statedLabels(cfg Config) []string {
 	l := &s.Labels
-	return newSchema(slices.Concat(
-		cfg.ClusterLabels, cfg.RackLabels, cfg.NodeLabels, cfg.TeamLabels, []string{model.InstanceLabel, model.JobLabel},
-		l.ID, l.Index, l.Slot, l.Model, l.Partition, l.Profile, l.XID, l.Check, l.Job, l.User, l.Pod, l.Namespace, l.Workload,
-		l.Kind, l.Resource, l.Replica, l.Driver, l.Serial, l.Title, l.Queue, l.State, cfg.UserLabels, s.reasonLabels(),
-		FactNodeLabels,
-	))
+	return slices.Concat(cfg.RackLabels, cfg.TeamLabels, cfg.UserLabels, l.User, l.Workload, l.Replica, l.Title, l.Queue)
+}
+
+func (s *Source) labelNames(cfg Config) []string {
+	l := &s.Labels
+	return slices.Concat(
+		cfg.ClusterLabels, cfg.NodeLabels, FactNodeLabels, []string{model.InstanceLabel, model.JobLabel},
+		l.ID, l.Index, l.Slot, l.Model, l.Partition, l.Profile, l.XID, l.Check, l.Job, l.Pod, l.Namespace,
+		l.Kind, l.Resource, l.Driver, l.Serial, l.State, s.statedLabels(cfg), s.reasonLabels(),
+	)
 }
 
 // Supply returns the metrics that would supply some fields, and the lines that enable them.

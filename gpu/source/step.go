@@ -23,7 +23,6 @@ type Step struct {
 
 	Nodes              map[string][]*Row // By node.
 	Aliases            map[string][]*Row // By the exporter's pod.
-	Targets            map[string][]*Row // By instance.
 	NodeFacts          map[string][]*Row // By node.
 	Workloads, Running map[WorkloadKey][]*Row
 	Requested, Ended   map[WorkloadKey][]*Row
@@ -32,6 +31,7 @@ type Step struct {
 	ExporterPods       map[TargetKey]bool
 	FailedReads        []*Row // The rows of FieldFailedRead.
 
+	targets  map[instanceKey][]*Row
 	factSets map[feed]*factSet
 	listing  map[schedulerKey]bool // The schedulers that currently list nodes.
 }
@@ -59,7 +59,7 @@ func (s *Step) Advance(at int64, in *Input, observeGPU func(*Row)) {
 	s.Time = at
 	s.Nodes = make(map[string][]*Row, len(s.Nodes))
 	s.Aliases = map[string][]*Row{}
-	s.Targets = make(map[string][]*Row, len(s.Targets))
+	s.targets = make(map[instanceKey][]*Row, len(s.targets))
 	s.Workloads = make(map[WorkloadKey][]*Row, len(s.Workloads))
 	s.NodeFacts = make(map[string][]*Row, len(s.NodeFacts))
 	s.Running = make(map[WorkloadKey][]*Row, len(s.Running))
@@ -82,9 +82,9 @@ func (s *Step) Advance(at int64, in *Input, observeGPU func(*Row)) {
 		case r.Traits&isFact != 0:
 			s.hear(r, heard)
 		case r.Field == FieldTargetInfo:
-			target := r.Claims().TargetPod
-			s.Targets[target.Instance] = InsertRow(s.Targets[target.Instance], r)
-			s.ExporterPods[target] = true
+			key := s.instanceOf(r)
+			s.targets[key] = InsertRow(s.targets[key], r)
+			s.ExporterPods[r.Claims().TargetPod] = true
 		case r.Traits&isTime != 0:
 			key := r.Claims().Key()
 			s.Times[key] = InsertRow(s.Times[key], r)
@@ -180,6 +180,9 @@ var FactNodeLabels = []string{"exported_node", "node"}
 // NodeOfFact returns the node that a fact names, if any.
 func (s *Step) NodeOfFact(r *Row) NodeKey {
 	key := NodeKey{r.First(s.Config.ClusterLabels), r.First(FactNodeLabels)}
+	if r.Field == fieldNeedsGPU && r.Claims().Job != "" { // Such a fact may have no node of its own.
+		key.Node = s.Stated(r, "node")
+	}
 	if key.Node == "" && r.Traits&HasReason != 0 { // A health checker may run on the node itself.
 		key.Node = r.Node(&s.Config)
 	}

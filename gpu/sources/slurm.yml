@@ -8,7 +8,7 @@ labels:
   index: [indexes]
   title: [name]
   queue: [partition]
-  state: [state]
+  state: [exported_state, state]
 fields:
   list_timestamp_seconds: [{metric: slurm_job_list_timestamp_seconds}]
   workload_info: [{metric: slurm_job_info}]
