@@ -143,7 +143,9 @@ func TestInjectedFailures(t *testing.T) {
 						gpu.DefaultConfig().TeamLabels)
 				}
 				assert.Subset(t, allowed, slices.Collect(maps.Keys(f.Labels.Map())))
-				if c.target == one && !f.Labels.Has("failed_node") {
+				if c.kind == "link_error" { // A node has one alert for all of its GPUs.
+					assert.Regexp(t, "node-00001$", f.Labels.Get("node"))
+				} else if c.target == one && !f.Labels.Has("failed_node") {
 					assert.Regexp(t, one+"$", f.Labels.Get("node")+"/"+f.Labels.Get("gpu"))
 				}
 			}

@@ -460,7 +460,7 @@ var fleetStories = []struct {
 		},
 		ledger: map[string]float64{"free//": 600, "unknown//": 600},
 		alerts: "GPUNodeSilent:warning=1",
-		spans:  map[string]string{`varve:gpu_fault_timestamp_seconds{uuid="02",reason="missing"}`: "30-60"},
+		spans:  map[string]string{`varve:gpu_fault_timestamp_seconds{uuid="02",reason="missing"}`: "31-60"},
 	},
 	{
 		name: "a node is scaled down, and only the exporter names the cluster",

@@ -67,7 +67,7 @@ var inventoryCases = []inventoryCase{
 			addWorking(db, gpuB, 0, 60)
 		},
 		listed:    "0-60",
-		unhealthy: "10-39",
+		unhealthy: "11-39",
 		alerts:    "GPUMissing:critical=1",
 	},
 	{
@@ -91,7 +91,7 @@ var inventoryCases = []inventoryCase{
 			addWorking(db, gpuC, 0, 60)
 		},
 		listed:    "0-60",
-		unhealthy: "20-60",
+		unhealthy: "21-60",
 		alerts:    "GPUMissing:critical=1",
 	},
 	{
@@ -102,7 +102,7 @@ var inventoryCases = []inventoryCase{
 			db.Constant(xidA, 21, 60, 48)
 		},
 		listed:    "0-60",
-		unhealthy: "20-60",
+		unhealthy: "21-60",
 		alerts:    "GPUNeedsReset:critical=1",
 	},
 	{
@@ -113,7 +113,7 @@ var inventoryCases = []inventoryCase{
 		},
 		// The last sample is at minute 9, and the expiry is 45 minutes.
 		listed:    "0-54",
-		unhealthy: "10-54",
+		unhealthy: "11-54",
 		alerts:    "GPUMissing:critical=1",
 	},
 	{
@@ -124,7 +124,7 @@ var inventoryCases = []inventoryCase{
 			addWorking(db, `UUID="new", Hostname="n1", gpu="1", pci_bus_id="1"`, 30, 60)
 		},
 		listed:    "0-29",
-		unhealthy: "10-29",
+		unhealthy: "11-29",
 		alerts:    "GPUMissing:critical=1",
 	},
 	{
@@ -146,7 +146,7 @@ var inventoryCases = []inventoryCase{
 			addWorking(db, `UUID="GPU-b", Hostname="n1", gpu="0"`, 20, 60)
 		},
 		listed:    "0-60",
-		unhealthy: "20-60",
+		unhealthy: "21-60",
 		alerts:    "GPUMissing:critical=1",
 	},
 	{
@@ -160,7 +160,7 @@ var inventoryCases = []inventoryCase{
 			db.Act(inventory.ActionRetire, "a", 45)
 		},
 		listed:    "0-19 30-44",
-		unhealthy: "10-19 35-44",
+		unhealthy: "11-19 36-44",
 	},
 	{
 		name: "scaled down",
@@ -171,7 +171,7 @@ var inventoryCases = []inventoryCase{
 			db.Constant(`kube_node_info{node="n2"}`, 0, 60, 1)
 		},
 		listed:    "0-14",
-		unhealthy: "10-14",
+		unhealthy: "11-14",
 	},
 	{
 		// GPUClusterSilent needs at least two silent nodes, and cluster b has only one.
@@ -183,7 +183,7 @@ var inventoryCases = []inventoryCase{
 			db.Constant(`kube_node_info{node="n2"}`, 0, 60, 1)
 		},
 		listed:    "0-60",
-		unhealthy: "20-60",
+		unhealthy: "21-60",
 		alerts:    "GPUNodeSilent:critical=1",
 	},
 	{
@@ -207,7 +207,7 @@ var inventoryCases = []inventoryCase{
 			db.Constant(`kube_node_info{node="n1"}`, 0, 60, 1)
 		},
 		listed:    "0-60",
-		unhealthy: "20-60",
+		unhealthy: "21-60",
 		alerts:    "GPUNodeSilent:critical=1",
 	},
 	{
@@ -217,7 +217,7 @@ var inventoryCases = []inventoryCase{
 			addWorking(db, gpuC, 0, 60)
 		},
 		listed:    "0-60",
-		unhealthy: "20-60",
+		unhealthy: "21-60",
 		alerts:    "GPUNodeSilent:warning=1",
 	},
 	{
@@ -229,7 +229,7 @@ var inventoryCases = []inventoryCase{
 			db.Constant(`kube_node_info{node="n2"}`, 0, 19, 1)
 		},
 		listed:    "0-60",
-		unhealthy: "20-60",
+		unhealthy: "21-60",
 		alerts:    "GPUClusterSilent:critical=1",
 	},
 	{
@@ -336,7 +336,7 @@ var inventoryCases = []inventoryCase{
 			addWorking(db, gpuB, 0, 60)
 		},
 		listed:    "0-60",
-		unhealthy: "10-39",
+		unhealthy: "11-39",
 		alerts:    "GPUMissing:critical=1",
 	},
 	{
@@ -358,7 +358,7 @@ var inventoryCases = []inventoryCase{
 			addWorking(db, `UUID="other", Hostname="n1", gpu="0", pci_bus_id="1"`, 0, 60)
 		},
 		listed:    "0-60",
-		unhealthy: "20-60",
+		unhealthy: "21-60",
 		alerts:    "GPUMissing:critical=1",
 	},
 	{
@@ -369,7 +369,7 @@ var inventoryCases = []inventoryCase{
 			addWorking(db, `UUID="GPU-c", Hostname="n1", gpu="0", pci_bus_id="1"`, 25, 60)
 		},
 		listed:    "0-24",
-		unhealthy: "20-24",
+		unhealthy: "21-24",
 	},
 	{
 		name: "frozen",
@@ -427,8 +427,8 @@ func TestInventory(t *testing.T) {
 func TestFailuresAreCountedOnce(t *testing.T) {
 	t.Parallel()
 	for _, c := range []struct{ inventoryCase, countedAt string }{
-		{"missing until it returns", "10-10"},
-		{"missing after its node has rebooted", "22-22"},
+		{"missing until it returns", "11-11"},
+		{"missing after its node has rebooted", "23-23"},
 		{"XID after a failed scrape", "21-21"},
 		{"XID outlasts later codes and an exporter restart", "10-10"},
 		{"silent node without a scheduler", ""},

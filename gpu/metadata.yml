@@ -114,6 +114,7 @@ ledger_gpu_joules: Energy of a GPU in each state during one step. Add it up with
 ledger_unaccounted_seconds: GPU-seconds of one step that the scheduler counts and the ledger has lacked for 15 minutes.
 ledger_gpu_failures: 1 at the step at which a GPU or another part fails. Add it up with sum_over_time.
 ledger_failure_end_timestamp_seconds: Time of the next step, for each reason of an open failure.
+ledger_failure_workloads: 1 at the step at which a failure opens, for each workload that held its node at its start.
 ledger_failure_down_seconds: Downtime of a failure during one step. Add it up with sum_over_time.
 ledger_workload_seconds: GPU time of a workload in each state during one step. Add it up with sum_over_time.
 ledger_team_seconds: GPU time of a team in each state during one step. Add it up with sum_over_time.

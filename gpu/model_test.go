@@ -131,7 +131,9 @@ func compareWithSimulator(t *testing.T, f *fleet.Fleet, o gputest.Outcome, at in
 			seen["free"] = seen["free"] || (g.Health == fleet.Healthy && len(g.Owners) == 0)
 			seen["shared"] = seen["shared"] || len(g.Owners) > 1
 			require.Contains(t, nodes, id+"/"+g.Cluster+"/"+g.Node, where...)
-			require.Equal(t, g.Health == fleet.Healthy, healthy[id] == 1, where...)
+			before := f.GPUAt(node, index, scraped-c.ScrapeInterval.Milliseconds())
+			awaitsSecondLook := g.Health == fleet.Missing && before.Health == fleet.Healthy
+			require.Equal(t, g.Health == fleet.Healthy || awaitsSecondLook, healthy[id] == 1, where...)
 			const maxSeriesPerGPU = 13 // As docs/reference/gpu-model.md promises.
 			require.LessOrEqual(t, count[id], maxSeriesPerGPU, where...)
 			if g.Health != fleet.Healthy {

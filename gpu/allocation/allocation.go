@@ -48,10 +48,10 @@ type GPU struct {
 	Overruled []source.WorkloadKey // The exporter names them, but their scheduler contradicts it.
 
 	Leases         []Lease
-	LastJobs       []Job // Those of its leases at the previous step.
-	OwnershipKnown bool  // Workloads have been named for it or its scrape job, so without a holder it is free.
-	attributed     bool  // Some GPU of its cluster and scrape job names a workload.
-	Withdrawn      bool  // The scheduler has stopped offering it; see withdraw.
+	LastLeases     []Lease // Those of the previous step.
+	OwnershipKnown bool    // Workloads have been named for it or its scrape job, so without a holder it is free.
+	attributed     bool    // Some GPU of its cluster and scrape job names a workload.
+	Withdrawn      bool    // The scheduler has stopped offering it; see withdraw.
 }
 
 // IsDisabled reports whether a fault keeps a reporting GPU from being used. A workload may compute in spite of one.

@@ -81,6 +81,9 @@ type PeerGroup struct {
 	replica string
 }
 
+// Replica returns the name of the replica, or "" for a job.
+func (g PeerGroup) Replica() string { return g.replica }
+
 // Job identifies GPUs that work in step. It has no name if their workload is unknown.
 type Job struct {
 	Cluster string

@@ -40,7 +40,7 @@ func (q Request) lists(d *GPU) bool {
 func (t *Tracker) allocate(h *Host) {
 	// Start from the exporter's labels, and take away what the scheduler contradicts.
 	for _, d := range h.GPUs {
-		d.LastJobs = d.AppendJobs(d.LastJobs[:0])
+		d.LastLeases = append(d.LastLeases[:0], d.Leases...)
 		t.findHolders(d)
 	}
 	t.compareLabels(h)
@@ -253,8 +253,8 @@ func (t *Tracker) canTake(q Request, d *GPU) bool {
 		return l != nil && l.basis == byRequest && len(d.Holders) == 0
 	}
 	if !d.Reporting(t.step.Time) {
-		lacksOnlyExporter := h.Ready && h.Reporting == 0
-		return lacksOnlyExporter && len(d.Leases) == 0
+		lacksOnlySamples := h.Ready && (h.Reporting == 0 || !d.IsMissing())
+		return lacksOnlySamples && len(d.Leases) == 0
 	}
 	// A batch job does not give way to a pod, because it may run inside of it.
 	stays := func(o Holder) bool { return o.Key.IsJob() || !t.isOldStray(h, o.Key) }

@@ -16,7 +16,8 @@ const (
 	recordFailure    = "failure"       // The value is lastOpen.
 	recordRepair     = "repair"        // The lastBroken of a failure, if that differs.
 	recordEvidence   = "evidence"      // The value is seen.
-	recordVictim     = "victim"        // One of the jobs of some evidence.
+	recordHold       = "hold"          // The value is last.
+	recordVictim     = "struck"        // An entry of Tracker.victims.
 	recordOutage     = "outage"        // The value is since.
 	recordWithdrawal = "withdrawal"    // Likewise.
 	recordUnlisted   = "unlisted"      // The value is lastListed.
@@ -37,11 +38,17 @@ func (t *Tracker) save() {
 		for _, e := range n.faults {
 			e.save(t.out, key)
 		}
+		for _, h := range n.holds {
+			h.save(t.out, key)
+		}
 		n.outage.save(t.out, key, recordOutage)
 		n.withdrawal.save(t.out, key, recordWithdrawal)
 		if n.isUnlisted() {
 			t.out.SaveOfNode(key, recordUnlisted, source.Seconds(n.lastListed))
 		}
+	}
+	for w, f := range t.victims {
+		t.out.SaveOfNode(f.NodeKey, recordVictim, 1, "namespace", w.Namespace, "workload", w.Name, "failure", f.ID)
 	}
 	for key, b := range t.blocks {
 		pairs := key.job.Labels("of_gpu", key.gpuID, "failure", idOf(b.failure))
@@ -50,13 +57,15 @@ func (t *Tracker) save() {
 }
 
 func (e *evidence) save(out *output.Writer, key source.NodeKey) {
-	identity := []string{"reason", e.Reason, "source", e.Source, "kind", string(e.Kind), "of_gpu", e.GPUID}
-	for _, j := range e.jobs {
-		out.SaveOfNode(key, recordVictim, 1, j.Labels(identity...)...)
-	}
-	out.SaveOfNode(key, recordEvidence, source.Seconds(e.seen), append(identity,
+	out.SaveOfNode(key, recordEvidence, source.Seconds(e.seen),
+		"reason", e.Reason, "source", e.Source, "kind", string(e.Kind), "of_gpu", e.GPUID,
 		"since", formatInt(e.Since), "noticed", formatInt(e.noticed), "tolerated_since", formatInt(e.toleratedSince),
-		"standing", output.Flag(e.standing), "failure", idOf(e.failure))...)
+		"standing", output.Flag(e.standing), "failure", idOf(e.failure), "shared", e.sharedID)
+}
+
+func (h hold) save(out *output.Writer, key source.NodeKey) {
+	pairs := []string{"of_gpu", h.gpuID, "first", formatInt(h.first), "peers", h.Peers.Replica()}
+	out.SaveOfNode(key, recordHold, source.Seconds(h.last), h.AppendWorkloadLabels(pairs)...)
 }
 
 func (t *Tracker) evidenceIn(r output.Record) *evidence {
@@ -65,7 +74,7 @@ func (t *Tracker) evidenceIn(r output.Record) *evidence {
 			Statement: statementIn(r), Kind: inventory.FaultKind(r.Get("kind")), GPUID: r.Get("of_gpu"), Since: r.Int("since"),
 		},
 		seen: r.Time(), noticed: r.Int("noticed"), toleratedSince: r.Int("tolerated_since"),
-		standing: r.Has("standing"), failure: t.failures[r.Get("failure")],
+		standing: r.Has("standing"), failure: t.failures[r.Get("failure")], sharedID: r.Get("shared"),
 	}
 }
 
@@ -109,7 +118,15 @@ func (t *Tracker) Restore(hosts map[source.NodeKey]*allocation.Host, records out
 			t.blocks[blockKey{r.Get("of_gpu"), allocation.JobIn(r)}] = block{failure: f, seen: r.Time()}
 		}
 	}
+	for _, r := range records[recordVictim] {
+		if f := t.failures[r.Get("failure")]; f != nil {
+			t.victims[allocation.JobIn(r).Workload()] = f
+		}
+	}
+	t.restoreNodes(hosts, records)
+}
 
+func (t *Tracker) restoreNodes(hosts map[source.NodeKey]*allocation.Host, records output.Records) {
 	for key, h := range hosts {
 		t.nodes[key] = &node{key: key}
 		t.setHost(t.nodes[key], h)
@@ -121,10 +138,10 @@ func (t *Tracker) Restore(hosts map[source.NodeKey]*allocation.Host, records out
 			t.nodes[n.key] = n
 		}
 	}
-	for _, r := range records[recordVictim] {
-		n := cmp.Or(t.nodes[r.Node()], &node{})
-		if e := n.find(t.evidenceIn(r)); e != nil {
-			e.jobs = append(e.jobs, allocation.JobIn(r))
+	for _, r := range records[recordHold] {
+		if n := t.nodes[r.Node()]; n != nil {
+			owner := allocation.OwnerIn(r, t.step.Config.TeamLabels)
+			n.holds = append(n.holds, hold{Owner: owner, gpuID: r.Get("of_gpu"), first: r.Int("first"), last: r.Time()})
 		}
 	}
 	for _, r := range slices.Concat(records[recordOutage], records[recordWithdrawal], records[recordUnlisted]) {

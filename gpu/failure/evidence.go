@@ -33,9 +33,9 @@ type evidence struct {
 	// A standing fault was there when its node was first seen, or the node has long been in service with it. It is shown,
 	// but explains nothing.
 	standing       bool
-	toleratedSince int64            // Since when the node has been in service with it, or 0.
-	jobs           []allocation.Job // Those that had its GPU or node when it began. The exporter may no longer name them.
+	toleratedSince int64 // Since when the node has been in service with it, or 0.
 	failure        *Failure
+	sharedID       string // The failure without a node that this fault is one of the signs of, if any; see openShared.
 }
 
 // disables reports whether the fault disables a GPU. A GPU has one such fault at a time, whose reason can change.
@@ -100,6 +100,7 @@ func (t *Tracker) observe(h *allocation.Host, signals []inventory.Fault, isUnmon
 	}
 	t.updateOutage(n, isNewToScheduler)
 	t.ageFaults(n)
+	t.updateHolds(n)
 	slices.SortFunc(n.faults, compareEvidence)
 	return n
 }
@@ -122,7 +123,7 @@ func (t *Tracker) currentFaults(n *node, isUnmonitored bool) (faults []inventory
 	for _, d := range h.GPUs {
 		if d.Reporting(t.step.Time) {
 			faults = d.AppendFaults(faults, t.step.Time, d.Withdrawn)
-		} else if h.Reporting > 0 { // The exporter works, so this GPU has vanished.
+		} else if hasVanished(d) {
 			missing := inventory.OwnFault(inventory.KindDisabling, inventory.ReasonMissing, t.onset(d.SampleTime))
 			missing.GPUID = d.ID
 			faults = append(faults, missing)
@@ -143,6 +144,12 @@ func (t *Tracker) currentFaults(n *node, isUnmonitored bool) (faults []inventory
 	return faults
 }
 
+// hasVanished reports whether a GPU is missing, although the exporter of its node works.
+func hasVanished(d *allocation.GPU) bool {
+	outlasts := func(other *allocation.GPU) bool { return other.Outlasts(d.Device) }
+	return d.IsMissing() && slices.ContainsFunc(d.Host.GPUs, outlasts)
+}
+
 // isSilent reports whether all GPUs of a node have missed a scrape, with stale markers or without.
 func (t *Tracker) isSilent(h *allocation.Host) bool {
 	isHeard := func(d *allocation.GPU) bool { return d.Reporting(t.step.Time) && !d.Late(t.step.Time) }
@@ -159,7 +166,7 @@ func lastSample(h *allocation.Host) (last int64) {
 // onset dates a fault that consists of missing samples. If they have long been missing for a harmless reason, such as a
 // broken exporter, that time does not count.
 func (t *Tracker) onset(lastSample int64) int64 {
-	if t.step.Since(lastSample) > source.Lookback+t.step.Config.Interval {
+	if t.step.Since(lastSample) > source.Lookback+2*t.step.Config.Interval {
 		return t.step.Time
 	}
 	return lastSample
@@ -200,7 +207,8 @@ func (t *Tracker) cannotHaveEnded(n *node, e *evidence) bool {
 	case e.standing && e.isTolerable() && n.host.IsOutOfService(): // A reboot clears it until it is found again.
 		return true
 	case e.GPUID != "":
-		isOutOfSight := n.host.Reporting == 0 && n.gpuOf(e) != nil
+		d := n.gpuOf(e)
+		isOutOfSight := d != nil && !d.Reporting(t.step.Time)
 		needsRepair := e.disables() && e.failure != nil
 		return isOutOfSight && (e.standing || needsRepair)
 	case e.Kind == inventory.KindSilence:
@@ -231,11 +239,6 @@ func (t *Tracker) note(n *node, f inventory.Fault) *evidence {
 		t.dropEndedFailure(e)
 	}
 	e.Since = cmp.Or(e.Since, t.step.Time)
-	if e.disables() || e.Kind == inventory.KindSilence {
-		for _, d := range n.gpusOf(e) {
-			e.jobs = distinctJobs(d.AppendJobs(slices.Concat(e.jobs, d.LastJobs)))
-		}
-	}
 	return e
 }
 

@@ -8,6 +8,7 @@ package failure
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"slices"
 	"strconv"
 	"strings"
@@ -44,7 +45,7 @@ const (
 
 // Metrics returns the names of the series that this stage computes.
 func Metrics() []string {
-	return []string{MetricRecords, MetricDowntime, MetricFailedParts, MetricOutages, MetricNodeFaults}
+	return []string{MetricRecords, MetricDowntime, MetricFailedParts, MetricWorkloads, MetricOutages, MetricNodeFaults}
 }
 
 // Values of the label "kind" of MetricOutages. An outage can move up this list as its reasons become known.
@@ -54,7 +55,8 @@ const (
 	OutageUnexplained = "unexplained"
 )
 
-// Failure is one incident, however many parts, sources and jobs it involves.
+// Failure is the record of one node, however many parts, sources and jobs it involves. It names no node if only a job
+// shows it, and nothing says which node is at fault.
 type Failure struct {
 	ID string
 	source.NodeKey
@@ -124,6 +126,7 @@ type Tracker struct {
 	failures map[string]*Failure
 	nodes    map[source.NodeKey]*node
 	blocks   map[blockKey]block
+	victims  map[allocation.Workload]*Failure // See FailureOf.
 
 	// These are valid for one step.
 	out         *output.Writer
@@ -135,6 +138,7 @@ type Tracker struct {
 func New(step *source.Step) *Tracker {
 	return &Tracker{
 		step: step, failures: map[string]*Failure{}, nodes: map[source.NodeKey]*node{}, blocks: map[blockKey]block{},
+		victims: map[allocation.Workload]*Failure{},
 	}
 }
 
@@ -162,6 +166,9 @@ func (t *Tracker) Run(in Input, out *output.Writer) {
 		t.judge(n)
 	}
 	t.updateBlocks(in)
+	maps.DeleteFunc(t.victims, func(_ allocation.Workload, f *Failure) bool {
+		return t.step.Since(f.since) > faultMemory
+	})
 
 	for key, n := range t.nodes {
 		t.forgetFaults(n)

@@ -12,8 +12,14 @@ import (
 	"github.com/varvedb/varve/gpu/source"
 )
 
-// restartGrace is how long after a repair a GPU stays blocked. By then, its job could have been restarted.
-const restartGrace = time.Hour
+const (
+	// stopWindow is how close to the start of a fault a task must have last worked to be blocked by it.
+	stopWindow = 5 * time.Minute
+	// maxIdleLead is how long before a fault an idle task may have last worked. The fault may be scraped later.
+	maxIdleLead = 2 * time.Minute
+	// restartGrace is the time that a team has to restart a job; see waives.
+	restartGrace = time.Hour
+)
 
 // blockKey identifies a task.
 type blockKey struct {
@@ -45,13 +51,19 @@ type threat struct {
 	evidence *evidence
 }
 
-func distinctJobs(jobs []allocation.Job) (distinct []allocation.Job) {
-	for _, j := range jobs {
-		if !slices.Contains(distinct, j) {
-			distinct = append(distinct, j)
+// exposedJobs returns the jobs that have the GPU of a fault, or its node. If the fault takes GPUs away, the exporter may
+// no longer name their jobs, so those that had them at its start count too.
+func (t *Tracker) exposedJobs(n *node, e *evidence) map[allocation.Job]bool {
+	takesGPUs := e.disables() || e.Kind == inventory.KindSilence
+	jobs := map[allocation.Job]bool{}
+	for _, h := range n.holds {
+		isAffected := e.GPUID == "" || e.GPUID == h.gpuID
+		isHeld := h.last == t.step.Time || (takesGPUs && t.covers(h, e.Since))
+		if isAffected && isHeld {
+			jobs[n.jobOf(h)] = true
 		}
 	}
-	return distinct
+	return jobs
 }
 
 // threats returns the faults that could stop each job, with the best explanation first.
@@ -62,11 +74,7 @@ func (t *Tracker) threats() map[allocation.Job][]threat {
 			if e.standing || e.Kind == inventory.KindWarning || t.verdictOf(n).dismisses() {
 				continue
 			}
-			jobs := slices.Clone(e.jobs)
-			for _, d := range n.gpusOf(e) {
-				jobs = d.AppendJobs(jobs)
-			}
-			for _, j := range distinctJobs(jobs) {
+			for j := range t.exposedJobs(n, e) {
 				all[j] = append(all[j], threat{n, e})
 			}
 		}
@@ -106,11 +114,26 @@ func (t *Tracker) updateBlocks(in Input) {
 	slices.SortFunc(stopped, func(a, b stoppedTask) int {
 		return cmp.Or(cmp.Compare(a.gpu.ID, b.gpu.ID), cmp.Compare(a.task.Job.Name, b.task.Job.Name))
 	})
+	hosts := map[allocation.Job]*allocation.Host{}
+	spansNodes := map[allocation.Job]bool{}
+	for _, s := range stopped {
+		j := s.task.Job
+		hosts[j] = cmp.Or(hosts[j], s.gpu.Host)
+		if hosts[j] != s.gpu.Host {
+			spansNodes[j] = true
+		}
+	}
 	blockers := map[activity.Task]*Failure{} // A job may have a threat on each of its nodes, but few distinct tasks.
 	blockerOf := func(k activity.Task) *Failure {
-		if _, isKnown := blockers[k]; !isKnown && len(threats[k.Job]) > 0 {
-			blockers[k] = t.findBlocker(k, threats[k.Job], in.Activity.Works(k.Job))
+		if f, isKnown := blockers[k]; isKnown || len(threats[k.Job]) == 0 {
+			return f
 		}
+		isUnrelated := func(c threat) bool { return !t.hasStoppedWith(k, c.evidence) }
+		causes := slices.DeleteFunc(slices.Clone(threats[k.Job]), isUnrelated)
+		if !in.Activity.Works(k.Job) {
+			t.openForJob(k, causes, spansNodes[k.Job])
+		}
+		blockers[k] = t.findBlocker(k, causes)
 		return blockers[k]
 	}
 	for _, s := range stopped {
@@ -131,7 +154,7 @@ func (t *Tracker) updateBlock(d *allocation.GPU, k activity.Task, blockerOf func
 	}
 
 	f := last.failure
-	if f == nil || !t.stillWaits(k, f) {
+	if f == nil || !t.waives(f, k) {
 		f = blockerOf(k)
 	}
 	if f == nil && v.declares() {
@@ -149,48 +172,104 @@ func (t *Tracker) updateBlock(d *allocation.GPU, k activity.Task, blockerOf func
 	f.lastOpen = t.step.Time
 }
 
-// stillWaits reports whether a blocked task stays so. A hang outlasts the repair if Varve has seen the fault itself.
-func (t *Tracker) stillWaits(k activity.Task, f *Failure) bool {
-	return t.step.Since(f.lastBroken) <= restartGrace || (k.LooksHung() && f.cause.Source == inventory.OwnSource)
+// waives reports whether a failure still excuses a task that has stopped with it.
+func (t *Tracker) waives(f *Failure, k activity.Task) bool {
+	isRecent := t.step.Since(f.since) <= restartGrace
+	hangsOnSeenFault := k.LooksHung() && f.cause.Source == inventory.OwnSource
+	if isRecent || hangsOnSeenFault || f.cause.Source == operatorSource {
+		return true
+	}
+	// A job that has left the failed node is not waiting for its repair.
+	n := t.nodes[f.NodeKey]
+	return n != nil && n.isHeldBy(k.Job) && t.step.Since(f.lastBroken) <= restartGrace
 }
 
-// findBlocker returns the failure with which a task has stopped, or nil. It opens one if the whole job has stopped.
-func (t *Tracker) findBlocker(k activity.Task, threats []threat, jobWorks bool) *Failure {
-	for _, threat := range threats {
-		n, e := threat.node, threat.evidence
-		if !t.hasStoppedWith(k, e) {
-			continue
-		}
-		if e.failure == nil && !jobWorks && t.canStop(n, e, k) {
-			t.open(n, e, e.Since)
-			t.explain(n, &n.outage)
-		}
-		if e.failure != nil {
-			return e.failure
+// failureBehind returns the failure that a fault is a sign of, or nil.
+func (t *Tracker) failureBehind(e *evidence) *Failure {
+	return cmp.Or(e.failure, t.failures[e.sharedID])
+}
+
+// findBlocker returns the failure that a task waits for, or nil. causes has the faults with which the task has stopped.
+func (t *Tracker) findBlocker(k activity.Task, causes []threat) *Failure {
+	for _, c := range causes {
+		if f := t.failureBehind(c.evidence); f != nil && t.waives(f, k) {
+			return f
 		}
 	}
 	return nil
 }
 
-// hasStoppedWith reports whether a task last worked at about the time at which a fault began. The surer it is that
-// the fault stops jobs, the more leeway there is: a job can take a while to notice, or may have been pausing.
+// openForJob opens the failure that a stopped job shows, unless one of the faults with which it has stopped has one.
+func (t *Tracker) openForJob(k activity.Task, causes []threat, spansNodes bool) {
+	if slices.ContainsFunc(causes, func(c threat) bool { return t.failureBehind(c.evidence) != nil }) {
+		return
+	}
+	causes = slices.DeleteFunc(slices.Clone(causes), func(c threat) bool { return !t.canStop(c.node, c.evidence, k) })
+	// Nodes are scraped at different moments, so the job's others get a step to show their faults.
+	isDue := func(c threat) bool { return !spansNodes || c.evidence.noticed < t.step.Time }
+	if !slices.ContainsFunc(causes, isDue) {
+		return
+	}
+
+	best := causes[0]
+	isElsewhere := func(c threat) bool { return c.node != best.node }
+	if !best.evidence.isSymptom() && slices.ContainsFunc(causes, isElsewhere) {
+		t.openShared(k.Job, causes)
+		return
+	}
+	for _, c := range causes {
+		if c == best || c.evidence.isSymptom() { // A node that has stopped answering is no bystander.
+			t.open(c.node, c.evidence, c.evidence.Since)
+			t.explain(c.node, &c.node.outage)
+		}
+	}
+}
+
+// openShared opens a failure without a node for faults on several nodes of a job. One bad NVLink makes all GPUs of a rack
+// report errors, so most of those nodes are sound. A node that is closed afterward gets a record of its own.
+func (t *Tracker) openShared(j allocation.Job, causes []threat) {
+	d := causes[0].node.host.First()
+	f := &Failure{NodeKey: source.NodeKey{Cluster: j.Cluster}, rack: d.Rack, model: d.Model, since: t.step.Time}
+	reports := map[source.Statement]int{}
+	for _, c := range causes {
+		reports[c.evidence.Statement]++
+		f.since = min(f.since, c.evidence.Since)
+		if c.node.host.First().Rack != f.rack {
+			f.rack = ""
+		}
+	}
+	// The rarest reason says the most, as does one XID 149 among 31 of the XID 145 that it causes downstream.
+	rarest := slices.MinFunc(causes, func(a, b threat) int {
+		return cmp.Compare(reports[a.evidence.Statement], reports[b.evidence.Statement])
+	})
+	f.cause = rarest.evidence.Statement
+	f.ID = newID(f.since, j.Cluster, j.Namespace, j.Name, f.cause.Reason)
+
+	f = t.add(f)
+	t.keepOpen(f)
+	for _, c := range causes {
+		c.evidence.sharedID = f.ID
+		t.recordReason(f, c.evidence.Statement)
+		t.listVictims(c.node, f)
+	}
+}
+
+// hasStoppedWith reports whether a task last worked at about the time at which a fault began.
 func (t *Tracker) hasStoppedWith(k activity.Task, e *evidence) bool {
-	before, after := 5*time.Minute, 5*time.Minute
+	before := stopWindow
 	switch {
 	case e.Kind == inventory.KindDeclared:
 		return true
 	case k.Worked == 0: // A job that starts on a dead link never gets to work.
 		return e.Kind == inventory.KindLink && t.isCurrent(e) && k.State == activity.Spinning
-	case e.Kind == inventory.KindStated && !k.LooksHung(): // Jobs go idle for many reasons, and its effect is unknown.
+	case k.LooksHung():
+	case e.Kind == inventory.KindStated: // Jobs go idle for many reasons, and the effect of this fault is unknown.
 		return false
-	case e.Kind == inventory.KindLink && !k.LooksHung():
-		before = 2 * time.Minute // The port may be scraped later than the GPU.
-	case e.disables():
-		before, after = 30*time.Minute, 15*time.Minute
-	case e.Kind == inventory.KindSilence:
-		before, after = time.Minute, 15*time.Minute
+	default:
+		before = maxIdleLead
 	}
 	before = max(before, t.step.Config.Interval)
+	after := max(stopWindow, t.step.Config.Interval)
 	return k.Worked >= e.Since-before.Milliseconds() && k.Worked <= e.Since+after.Milliseconds()
 }
 

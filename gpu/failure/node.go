@@ -26,8 +26,9 @@ type node struct {
 	key        source.NodeKey
 	host       *allocation.Host // Nil once it has left the inventory. Its faults may still stop jobs.
 	lastListed int64            // The last step at which a scheduler described it.
-	lastHeld   int64            // The last step at which that ran a workload on it.
+	lastHeld   int64            // The last step at which the scheduler had a workload on this node.
 	faults     []*evidence
+	holds      []hold
 
 	outage     outage // The node is closed, or does not respond to its scheduler.
 	withdrawal outage // The node is in service, but its scheduler does not offer some of its GPUs.
@@ -59,15 +60,6 @@ func (t *Tracker) struckWhileDraining(n *node, e *evidence) bool {
 
 // isUnlisted reports whether the node's scheduler has stopped describing it.
 func (n *node) isUnlisted() bool { return n.lastListed != 0 && !n.host.Listed }
-
-// gpusOf returns the GPU of a fault, or all GPUs for a fault of the node.
-func (n *node) gpusOf(e *evidence) []*allocation.GPU {
-	if n.host == nil {
-		return nil
-	}
-	isSpared := func(d *allocation.GPU) bool { return e.GPUID != "" && d.ID != e.GPUID }
-	return slices.DeleteFunc(slices.Clone(n.host.GPUs), isSpared)
-}
 
 // gpuOf returns the GPU of a fault, or nil.
 func (n *node) gpuOf(e *evidence) *allocation.GPU {
@@ -162,7 +154,8 @@ func (t *Tracker) explain(n *node, o *outage) {
 		if o.closedAt != 0 && t.step.Time > o.closedAt+t.step.Length() {
 			o.since = t.step.Time // For example, a node fails its test after an upgrade. The time so far stays planned.
 		}
-		best := slices.MinFunc(causes, compareEvidence)
+		slices.SortFunc(causes, compareEvidence)
+		best := causes[0]
 		if best.failure == nil {
 			t.open(n, best, t.startOfFailure(n, o, causes))
 		}
@@ -184,8 +177,15 @@ func (t *Tracker) explain(n *node, o *outage) {
 }
 
 // startOfFailure dates the failure behind an outage. A scheduler takes minutes to notice a death, so that is dated from
-// the node's last sample.
+// the node's last sample. The best of the causes comes first.
 func (t *Tracker) startOfFailure(n *node, o *outage, causes []*evidence) int64 {
+	best := causes[0]
+	if best.disables() && best.Since != 0 { // A remediation can close the node before the second look at a missing GPU.
+		return min(o.since, best.Since)
+	}
+	if shared := t.failures[best.sharedID]; shared != nil {
+		return shared.since // The outage shows which node had stopped the job, so both records are one incident.
+	}
 	isSilence := func(e *evidence) bool { return e.Kind == inventory.KindSilence }
 	if slices.ContainsFunc(causes, isSilence) && t.wasHeardUntil(n, o.since) {
 		return min(o.since, lastSample(n.host))
@@ -232,7 +232,8 @@ func (t *Tracker) precedes(e *evidence, o *outage) bool {
 // hasDied reports whether a silent node has gone down, and nobody meant it to.
 func (t *Tracker) hasDied(n *node, silence *evidence) bool {
 	o := &n.outage
-	if !n.host.Down {
+	mayBeFailedScrape := t.step.Since(lastSample(n.host)) < 2*t.step.Config.Interval
+	if !n.host.Down || mayBeFailedScrape {
 		return false
 	}
 	// An exporter that was broken anyway says nothing, so the node must be down too long for a kubelet's restart. The
@@ -289,6 +290,7 @@ func (t *Tracker) open(n *node, e *evidence, since int64) {
 	if f == nil {
 		d := cmp.Or(n.gpuOf(e), n.host.First())
 		f = t.add(&Failure{ID: id, NodeKey: n.key, rack: d.Rack, model: d.Model, cause: e.Statement, since: since})
+		t.listVictims(n, f)
 		if !e.disables() {
 			t.count(n, e, f)
 		}
@@ -332,6 +334,9 @@ func (t *Tracker) remove(n *node, byScheduler bool) {
 	hadWorkload := slices.ContainsFunc(h.GPUs, func(d *allocation.GPU) bool { return len(d.Leases) > 0 })
 	wasExpected := n.outage.wasExpected() || len(h.Maintenance) > 0 || t.verdictOf(n).dismisses()
 	if byScheduler && hadWorkload && !wasExpected && n.outage.failure == nil {
+		for _, d := range h.GPUs {
+			n.extendHolds(d.Leases, hold{gpuID: d.ID, last: t.previous})
+		}
 		e := t.note(n, t.silenceOf(h))
 		if e.failure == nil && !e.standing {
 			t.open(n, e, cmp.Or(e.Since, t.step.Time))
@@ -341,7 +346,7 @@ func (t *Tracker) remove(n *node, byScheduler bool) {
 	for _, e := range faults {
 		e.seen = min(e.seen, e.failure.lastOpen) // It must be forgotten no later than its failure.
 	}
-	*n = node{key: n.key, faults: faults}
+	*n = node{key: n.key, faults: faults, holds: n.holds}
 }
 
 // isOverruled reports whether an operator says that a node has no failure now, or has declared one that is over.

@@ -1,6 +1,7 @@
 package inventory
 
 import (
+	"cmp"
 	"math"
 	"strconv"
 
@@ -11,6 +12,7 @@ import (
 // Kinds of checkpoint records, all of a GPU. Unless noted, their value is the time since which they hold.
 const (
 	recordMissing  = "missing"
+	recordAbsent   = "absent"     // It has a recordMissing, but counts as missing only from this time.
 	recordFrozen   = "frozen"     // Its readings have stopped changing.
 	recordReported = "reported"   // Its exporter says that it is unhealthy.
 	recordFault    = "fault"      // The XID that makes it unhealthy.
@@ -22,8 +24,10 @@ const (
 func (d *Device) save(out *output.Writer) {
 	// The inventory is stored as MetricInfo, and only hashed here. Each cluster with a GPU thus has a digest.
 	out.Digest(d.Cluster, d.ID, "rack", d.Rack, "node", d.Node, "gpu", d.Index, "model", d.Model, "scheduler", d.Scheduler)
-	reporting := d.Reporting(out.Time)
-	if !reporting {
+	if d.presence == absent {
+		out.Save(recordAbsent, source.Seconds(d.secondLook))
+	}
+	if d.presence != present {
 		out.Save(recordMissing, source.Seconds(d.SampleTime), "scrape_job", d.ScrapeJob, "listed_in", d.listedIn)
 	}
 	if d.frozen() {
@@ -56,7 +60,7 @@ func (t *Tracker) Load(info []output.Record, records output.Records) {
 	for _, ofKind := range records {
 		for _, r := range ofKind {
 			if d := t.devices[r.Get("uuid")]; d != nil {
-				d.loadHealth(r)
+				d.loadHealth(r, t.step.Time)
 			}
 		}
 	}
@@ -73,12 +77,17 @@ func (d *Device) loadIdentity(r output.Record, step int64) {
 	d.listedIn = d.Cluster
 }
 
-func (d *Device) loadHealth(r output.Record) {
+func (d *Device) loadHealth(r output.Record, step int64) {
 	code := int(r.Int("xid"))
 	since := r.Time()
 	switch r.Get("record") {
+	case recordAbsent:
+		d.presence = absent
+		d.secondLook = since
 	case recordMissing:
+		d.presence = cmp.Or(d.presence, missing) // The records come in any order.
 		d.SampleTime = since
+		d.lastAbsent = step
 		d.ScrapeJob = r.Get("scrape_job")
 		d.listedIn = r.Get("listed_in")
 	case recordFrozen:

@@ -21,6 +21,9 @@ type Device struct {
 	// listedIn is the cluster label of the scheduler's series for its node, which may differ from its own.
 	listedIn string
 
+	presence   presence
+	secondLook int64 // While it is absent: the time from which it is missing.
+
 	history
 	// arrivals holds the first sample from each position, while its ID is reported from several. See hasTwin.
 	arrivals map[string]float64
@@ -40,6 +43,8 @@ type history struct {
 	SampleTime, PreviousTime int64
 	// interval estimates the time between samples. It errs on the long side.
 	interval int64
+	// lastAbsent is the last step at which it had no current sample.
+	lastAbsent int64
 
 	last           vitals // The last value of each, even if it is no longer reported.
 	unchangedSince int64
@@ -185,7 +190,7 @@ const (
 )
 
 // update applies the current observation.
-func (d *Device) update() {
+func (d *Device) update(step *source.Step) {
 	newest := int64(0)
 	for _, r := range d.Info {
 		newest = max(newest, source.Millis(r.Value))
@@ -200,6 +205,10 @@ func (d *Device) update() {
 		d.SampleTime = newest
 		d.updateVitals()
 		d.updateXID()
+	}
+	d.updatePresence(step)
+	if d.presence == absent { // A gap does not end what the exporter has reported.
+		return
 	}
 	if !d.unhealthy {
 		d.reportedSince = 0
@@ -315,17 +324,6 @@ func (d *Device) latch(e event) {
 		d.changes = 0
 	}
 }
-
-// Reporting reports whether the GPU has a current sample at time t.
-func (d *Device) Reporting(t int64) bool { return len(d.Info) > 0 && !d.Overdue(t) }
-
-// Overdue reports whether the GPU has had no sample for too long at time t.
-func (d *Device) Overdue(t int64) bool {
-	return d.Late(t) && t-d.SampleTime > source.MinSilence.Milliseconds()
-}
-
-// Late reports whether the GPU has missed a scrape at time t.
-func (d *Device) Late(t int64) bool { return t-d.SampleTime > d.interval*3/2 }
 
 // Current reports whether a row whose value is a timestamp belongs to its exporter's latest scrape of the GPU. Without
 // stale markers, a series whose labels have changed would otherwise count for the whole lookback.

@@ -91,7 +91,7 @@ func (t *Tracker) Observe(at int64, in *source.Input) {
 // Update applies those rows to the state of the GPUs.
 func (t *Tracker) Update() {
 	for _, d := range t.Devices {
-		d.update()
+		d.update(t.step)
 	}
 	t.identifyAll()
 }
@@ -263,13 +263,13 @@ func (t *Tracker) apply(actions promql.Matrix) {
 func (t *Tracker) Prune(actions promql.Matrix, awaitsRepair func(source.NodeKey) bool) {
 	t.apply(actions)
 	t.Departed = map[source.NodeKey]bool{}
-	missing := map[source.NodeKey][]*Device{}
+	silent := map[source.NodeKey][]*Device{}
 	for _, d := range t.Devices {
 		if d.Reporting(t.step.Time) {
 			continue
 		}
 		key := source.NodeKey{Cluster: d.Cluster, Node: d.Node}
-		missing[key] = append(missing[key], d)
+		silent[key] = append(silent[key], d)
 		scaledDown := d.Scheduler != "" && t.step.HasRemoved(d.Scheduler, source.NodeKey{Cluster: d.listedIn, Node: d.Node})
 		if scaledDown {
 			t.Departed[key] = true
@@ -281,7 +281,7 @@ func (t *Tracker) Prune(actions promql.Matrix, awaitsRepair func(source.NodeKey)
 	}
 
 	for _, d := range t.Devices {
-		for _, m := range missing[source.NodeKey{Cluster: d.Cluster, Node: d.Node}] {
+		for _, m := range silent[source.NodeKey{Cluster: d.Cluster, Node: d.Node}] {
 			if d.Reporting(t.step.Time) && d.replaces(m) {
 				m.Removed = true
 			}

@@ -14,10 +14,9 @@ func (t *Tracker) Record(out *output.Writer) {
 	t.updateWidths()
 	for _, d := range t.Devices {
 		out.Begin(d.Location())
-		reporting := d.Reporting(t.step.Time)
-		d.recordHealth(out, reporting)
+		d.recordHealth(out)
 		out.Add(MetricEnergy, d.last.energy) // It stays constant while the GPU is down, so that a reset can be detected.
-		if reporting && !d.frozen() && !d.lost() {
+		if d.Reporting(t.step.Time) && !d.frozen() && !d.lost() {
 			d.Utilization = t.recordReadings(out, d)
 			d.Power = d.Reading(source.FieldPower)
 		}
@@ -55,7 +54,7 @@ func UpperMedian(values []float64) float64 {
 	return values[len(values)/2]
 }
 
-func (d *Device) recordHealth(out *output.Writer, reporting bool) {
+func (d *Device) recordHealth(out *output.Writer) {
 	out.Add(MetricInfo, 1, "model", d.Model, "vendor", d.vendor, "pci_bus_id", d.slot, "scheduler", d.Scheduler,
 		"driver", d.driver, "serial", d.serial)
 	healthy := 1.0
@@ -64,7 +63,7 @@ func (d *Device) recordHealth(out *output.Writer, reporting bool) {
 		out.Add(MetricFault, source.Seconds(since), append(more, "reason", reason)...)
 	}
 	switch {
-	case !reporting:
+	case d.IsMissing():
 		fault(ReasonMissing, d.SampleTime)
 	case d.frozen():
 		fault(reasonFrozen, d.unchangedSince)

@@ -249,15 +249,16 @@ groups:
               $labels.node | query | sortByLabel "check" }} {{ .Labels.check }}{{ end }}.
           action: Run dcgmi health -c on the node. For IMEX and NVLink, check whether the node is meant to use them.
 
-      # Links.
+      # Links. One bad link makes all GPUs that use it report errors, so a node has one alert.
       - alert: GPULinkErrors
         expr: |
-          varve:gpu_recent_link_errors > 100
-          or max by (cluster, rack, node, gpu, uuid) (time() - varve:gpu_xid_timestamp_seconds{class="link"}) < 1800
+          count by (cluster, rack, node) (
+            varve:gpu_recent_link_errors > 100
+            or max by (cluster, rack, node, gpu, uuid) (time() - varve:gpu_xid_timestamp_seconds{class="link"}) < 1800)
         keep_firing_for: 10m
         labels: {severity: warning}
         annotations:
-          summary: GPU {{ $labels.gpu }} of {{ $labels.node }} has NVLink errors.
+          summary: "{{ $labels.node }} has NVLink errors on {{ $value }} of its GPUs."
           action: Check both ends of the link in the kernel log. Drain the node if the errors continue.
       - alert: GPUPCIeReplays
         expr: varve:gpu_recent_pcie_replays > 100
@@ -555,7 +556,7 @@ groups:
         annotations:
           summary: >-
             {{ $labels.workload }} has held {{ $value | humanize }} GPU{{ if ne $value 1.0 }}s{{ end }} without working
-            since a hardware fault on {{ $labels.failed_node }}.
+            since a hardware fault{{ with $labels.failed_node }} on {{ . }}{{ end }}.
           action: Restart the job on other nodes, or end it to free its GPUs.
       - alert: GPUAllocatedButIdle
         expr: |

@@ -3,7 +3,7 @@ templates: [varve.tmpl]
 
 route:
   receiver: tickets
-  group_by: [alertname, cluster, rack, node] # A fault often hits several GPUs of a node.
+  group_by: [alertname, cluster, rack] # A fault of power, cooling or NVLink hits several nodes of a rack.
   repeat_interval: 24h
   routes:
     # Hardware is down or at risk.

@@ -1,0 +1,78 @@
+package failure
+
+import (
+	"slices"
+	"time"
+
+	"github.com/varvedb/varve/gpu/allocation"
+)
+
+// holdMemory is how long after its start a failure can open. A fault that is older has become standing.
+const holdMemory = time.Hour
+
+// hold is the period in which a job has had a GPU. A failure is often found only after its victims have exited, so a
+// node remembers its holds from the first sign of trouble.
+type hold struct {
+	*allocation.Owner
+	gpuID       string
+	first, last int64 // Steps. A hold that is older than the trouble has no first one.
+}
+
+func (n *node) jobOf(h hold) allocation.Job {
+	return allocation.Job{Cluster: n.key.Cluster, PeerGroup: h.Peers}
+}
+
+// updateHolds notes who has the GPUs of a node, unless the node is sound.
+func (t *Tracker) updateHolds(n *node) {
+	hasNewFault := slices.ContainsFunc(n.faults, func(e *evidence) bool { return !e.standing })
+	if !hasNewFault && n.host.Reporting == len(n.host.GPUs) {
+		n.holds = nil
+		return
+	}
+	n.holds = slices.DeleteFunc(n.holds, func(h hold) bool { return t.step.Since(h.last) > holdMemory })
+	for _, d := range n.host.GPUs {
+		n.extendHolds(d.LastLeases, hold{gpuID: d.ID, last: t.previous})
+		n.extendHolds(d.Leases, hold{gpuID: d.ID, first: t.step.Time, last: t.step.Time})
+	}
+}
+
+// extendHolds adds a period to the holds of the jobs that have some leases.
+func (n *node) extendHolds(leases []allocation.Lease, period hold) {
+	for _, l := range leases {
+		i := slices.IndexFunc(n.holds, func(h hold) bool { return h.gpuID == period.gpuID && h.Peers == l.Peers })
+		if i < 0 {
+			i = len(n.holds)
+			n.holds = append(n.holds, period)
+		}
+		n.holds[i].Owner = l.Owner
+		n.holds[i].last = period.last
+	}
+}
+
+// covers reports whether a hold includes one of the steps on either side of a time.
+func (t *Tracker) covers(h hold, at int64) bool {
+	return h.first < at+t.step.Length() && h.last >= at-t.step.Length()
+}
+
+// isHeldBy reports whether a job has any GPU of the node now.
+func (n *node) isHeldBy(j allocation.Job) bool {
+	hasJob := func(d *allocation.GPU) bool { return slices.Contains(d.AppendJobs(nil), j) }
+	return n.host != nil && slices.ContainsFunc(n.host.GPUs, hasJob)
+}
+
+// listVictims records the workloads that held a node at the start of a new failure.
+func (t *Tracker) listVictims(n *node, f *Failure) {
+	for _, h := range n.holds {
+		if !t.covers(h, f.since) {
+			continue
+		}
+		t.out.MaxTotal(MetricWorkloads, 1, h.AppendWorkloadLabels([]string{"cluster", f.Cluster, "failure", f.ID})...)
+		if w := n.jobOf(h).Workload(); f.ID > t.FailureOf(w) { // IDs sort by time.
+			t.victims[w] = f
+		}
+	}
+}
+
+// FailureOf returns the ID of the latest failure that began in the last 15 minutes on a node that the workload held
+// then, or "". The failure may open some steps after the workload has ended.
+func (t *Tracker) FailureOf(w allocation.Workload) string { return idOf(t.victims[w]) }

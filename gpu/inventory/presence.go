@@ -1,0 +1,55 @@
+package inventory
+
+import "github.com/varvedb/varve/gpu/source"
+
+// presence says whether a GPU has a current sample, and what the lack of one means.
+//
+// One look does not show that a GPU is gone. When its pod changes, so do its series, and behind an HA pair the old ones
+// can end with one server's scrape while the new ones begin with the other's, up to a scrape interval later.
+type presence int
+
+const (
+	present presence = iota
+	absent           // Its series have ended, but others may be about to begin.
+	missing          // A further scrape has not brought it back.
+)
+
+func (d *Device) updatePresence(step *source.Step) {
+	if d.Reporting(step.Time) {
+		d.presence = present
+		return
+	}
+	d.lastAbsent = step.Time
+	switch {
+	case len(d.Info) > 0: // Without stale markers, the GPU has been overdue for minutes.
+		d.presence = missing
+	case d.presence == present:
+		// The stale marker has come one scrape interval after the last sample, so the next scrape takes as long again.
+		// With a sample at 10:00 and a marker at 10:05, the GPU is missing at 10:10.
+		d.presence = absent
+		interval := step.Since(d.SampleTime).Truncate(step.Config.Interval)
+		d.secondLook = min(step.Time+interval.Milliseconds(), d.SampleTime+source.Lookback.Milliseconds())
+	case step.Time >= d.secondLook:
+		d.presence = missing
+	}
+}
+
+// IsMissing reports whether a second look has confirmed that the GPU does not report.
+func (d *Device) IsMissing() bool { return d.presence == missing }
+
+// Outlasts reports whether the GPU has had two samples in a row since another's last. One would not show that only the
+// other has vanished: behind an HA pair, the GPUs of a node can fall silent, or return, a scrape apart.
+func (d *Device) Outlasts(other *Device) bool {
+	return d.PreviousTime > max(d.lastAbsent, other.SampleTime)
+}
+
+// Reporting reports whether the GPU has a current sample at time t.
+func (d *Device) Reporting(t int64) bool { return len(d.Info) > 0 && !d.Overdue(t) }
+
+// Overdue reports whether the GPU has had no sample for too long at time t.
+func (d *Device) Overdue(t int64) bool {
+	return d.Late(t) && t-d.SampleTime > source.MinSilence.Milliseconds()
+}
+
+// Late reports whether the GPU has missed a scrape at time t.
+func (d *Device) Late(t int64) bool { return t-d.SampleTime > d.interval*3/2 }
