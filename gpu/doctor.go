@@ -16,6 +16,7 @@ import (
 
 	"github.com/varvedb/varve/gpu/allocation"
 	"github.com/varvedb/varve/gpu/inventory"
+	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/gpu/output"
 	"github.com/varvedb/varve/gpu/signal"
 	"github.com/varvedb/varve/gpu/source"
@@ -139,9 +140,12 @@ func (m *Model) Diagnose(ctx context.Context, query rules.QueryFunc, at time.Tim
 	d.checkFaultSources(t, rows)
 	recorded := d.modelSeries(computed)
 	d.count(recorded)
+	d.checkUnowned(recorded)
 	if !t.isEmpty() {
 		d.checkLedger(t, recorded)
-		d.checkUnowned(t)
+		d.checkOffers(t)
+		d.checkTargets(t)
+		d.listDrainReasons(t)
 		d.checkRuns(t)
 	}
 	for _, from := range spec.readers {
@@ -259,7 +263,8 @@ func (d *doctor) modelSeries(computed promql.Matrix) promql.Matrix {
 	d.ModelRunning = d.Time.Sub(d.LastRecorded) <= source.Lookback
 	if d.ModelRunning {
 		wanted := rules.Named(inventory.MetricInfo, inventory.MetricFault, allocation.MetricAllocated,
-			signal.MetricFailedReads, signal.MetricUnmatched, allocation.MetricUnaccounted, allocation.MetricNodeAbsent)
+			signal.MetricFailedReads, signal.MetricUnmatched, allocation.MetricUnaccounted, allocation.MetricNodeAbsent,
+			ledger.NodeUnownedSeconds)
 		// A lookback of 1 ms selects only the samples of that step.
 		return d.query(wanted.String(), d.LastRecorded, time.Millisecond)
 	}

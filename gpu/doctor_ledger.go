@@ -3,15 +3,16 @@ package gpu
 import (
 	"cmp"
 	"fmt"
-	"maps"
 	"slices"
+	"strconv"
 	"strings"
 
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/promql"
 
 	"github.com/varvedb/varve/gpu/allocation"
-	"github.com/varvedb/varve/gpu/inventory"
+	"github.com/varvedb/varve/gpu/failure"
+	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/gpu/source"
 )
 
@@ -19,7 +20,7 @@ import (
 const maxExamples = 10
 
 func listExamples(all []string) string {
-	slices.Sort(all)
+	all = sortedSet(all)
 	if len(all) <= maxExamples {
 		return strings.Join(all, "; ")
 	}
@@ -88,22 +89,85 @@ func (d *doctor) checkLedger(t *pipeline, recorded promql.Matrix) {
 	}
 }
 
-// checkUnowned names the nodes whose GPUs work for nobody, although the tenant has workloads. Unlike checkLedger, it
-// needs no figures of a scheduler.
-func (d *doctor) checkUnowned(t *pipeline) {
-	nodes := map[string]bool{}
+// checkUnowned names the nodes that have time without an owner. Unlike checkLedger, it needs no figures of a scheduler.
+func (d *doctor) checkUnowned(recorded promql.Matrix) {
+	var busy, silent []string
+	for _, s := range recorded {
+		if s.Metric.Get(model.MetricNameLabel) != ledger.NodeUnownedSeconds {
+			continue
+		}
+		node := describeNode(source.NodeKey{Cluster: s.Metric.Get("cluster"), Node: s.Metric.Get("node")})
+		if s.Metric.Get("state") == ledger.Unknown {
+			silent = append(silent, node)
+		} else {
+			busy = append(busy, node)
+		}
+	}
+	const effect = "No team pays for that time, and it can stop varve billing close. "
+	if len(busy) > 0 {
+		d.report(effect+"Check that the exporter names pods or jobs, and look for processes that bypass the scheduler. "+
+			"Under Dynamic Resource Allocation (DRA), set KUBERNETES_ENABLE_DRA=true for dcgm-exporter.",
+			"Busy GPUs have no owner on %s.", listExamples(busy))
+	}
+	if len(silent) > 0 {
+		d.report(effect+"Restore the exporter. Under Dynamic Resource Allocation (DRA), nothing else says who holds a GPU.",
+			"GPUs are silent, and no scheduler counts them, on %s.", listExamples(silent))
+	}
+}
+
+// checkOffers names the nodes whose scheduler offers none of their GPUs. No metric tells a device plugin that has died
+// from one that DRA has replaced.
+func (d *doctor) checkOffers(t *pipeline) {
+	var nodes []string
 	for _, g := range t.allocation.GPUs {
-		// An owner is expected if the model records whether the GPU is allocated, or if any workload is running.
-		expectsOwner := d.has[gpuField{g.ID, needWorkload}] || len(t.step.Running) > 0
-		isBusy := g.Reporting(t.step.Time) && !g.IsFaulty() && g.Reading(source.FieldUtilization) >= inventory.BusyThreshold
-		// Closed nodes run stress tests without an owner.
-		if expectsOwner && isBusy && len(g.Leases) == 0 && !g.Host.Closed {
-			nodes[describeNode(g.Host.NodeKey)] = true
+		isUsable := g.IsWhole() && !g.IsFaulty() && !g.Host.IsOutOfService()
+		if isUsable && g.Host.Offered == 0 {
+			nodes = append(nodes, describeNode(g.Host.NodeKey))
 		}
 	}
 	if len(nodes) > 0 {
-		d.report("No team pays for that time. Check that the exporter still names pods or jobs, and look for processes "+
-			"that bypass the scheduler.", "Busy GPUs have no owner on %s.", listExamples(slices.Collect(maps.Keys(nodes))))
+		d.report("Check the device plugin. If the node has moved to Dynamic Resource Allocation (DRA), remove the old "+
+			"resource, such as nvidia.com/gpu, from status.capacity and status.allocatable with "+
+			"kubectl edit node NAME --subresource=status.",
+			"The scheduler offers no GPU of these nodes, so their free GPUs may count as unavailable: %s.", listExamples(nodes))
+	}
+}
+
+// checkTargets reports a team that may be that of a scrape target, because the target's up is missing.
+func (d *doctor) checkTargets(t *pipeline) {
+	var instances []string
+	for _, descriptions := range t.step.Workloads {
+		for _, r := range descriptions {
+			if r.Get("team") != "" && r.Host() != "" && len(t.step.Targets(r)) == 0 {
+				instances = append(instances, r.Get(model.InstanceLabel))
+			}
+		}
+	}
+	if len(instances) > 0 {
+		d.report("Send the metric up. Without it, a team that a scrape adds pays for all workloads of that target.",
+			"These targets describe workloads with the label team, but have no up: %s.", listExamples(instances))
+	}
+}
+
+// listDrainReasons shows which of the operators' free texts the model has recently taken for faults.
+func (d *doctor) listDrainReasons(t *pipeline) {
+	var reasons []string
+	for _, h := range t.allocation.Hosts {
+		for _, f := range h.Faults {
+			if h.IsClosedFor(f) {
+				reasons = append(reasons, strconv.Quote(f.Reason))
+			}
+		}
+	}
+	window := model.Duration(d.cfg.Expiry)
+	recent := d.instant(`group by (reason) (last_over_time(%s{source="slurm"}[%s]))`, failure.MetricRecords, window)
+	for _, s := range recent {
+		reasons = append(reasons, strconv.Quote(s.Metric.Get("reason")))
+	}
+	if len(reasons) > 0 {
+		d.report(`If they are faults, nothing is wrong. For planned work, begin the reason with "maint", or add it to `+
+			"node_maintenance of the source slurm. To overrule a recorded failure, run varve gpu correct.",
+			"These drain reasons have counted as faults within %s: %s.", window, listExamples(reasons))
 	}
 }
 

@@ -111,6 +111,8 @@ workload_kv_cache_ratio: Fraction of the KV cache in use, in the fullest replica
 
 ledger_gpu_seconds: Time of a GPU in each state during one step. Add it up with sum_over_time.
 ledger_gpu_joules: Energy of a GPU in each state during one step. Add it up with sum_over_time.
+ledger_node_unowned_seconds: GPU-seconds of one step without an owner that are busy, or silent and not counted.
+ledger_unowned_seconds: The sum of varve:ledger_node_unowned_seconds for each cluster.
 ledger_unaccounted_seconds: GPU-seconds of one step that the scheduler counts and the ledger has lacked for 15 minutes.
 ledger_gpu_failures: 1 at the step at which a GPU or another part fails. Add it up with sum_over_time.
 ledger_failure_end_timestamp_seconds: Time of the next step, for each reason of an open failure.

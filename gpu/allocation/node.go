@@ -25,6 +25,7 @@ type Host struct {
 
 	IsSliced  bool    // The scheduler counts slices of its GPUs.
 	capacity  float64 // In GPUs or slices. NaN if it is unknown.
+	Offered   float64 // The part of the capacity that workloads can request.
 	Withdrawn int     // The GPUs that the scheduler has stopped offering.
 	requests  []Request
 	Unnamed   []Request // The requests whose workload the exporter names on too few GPUs.
@@ -41,6 +42,9 @@ type Host struct {
 
 // IsOutOfService reports whether the scheduler has closed the node, or says that it does not respond.
 func (h *Host) IsOutOfService() bool { return h.Closed || h.Down }
+
+// IsCounted reports whether a scheduler says how many of the node's GPUs its workloads have.
+func (h *Host) IsCounted() bool { return h.Offered > 0 || h.ListTime != 0 || h.empty }
 
 // IsClosedFor reports whether a source gives a fault as the very reason for which a node is closed, as Slurm does.
 func (h *Host) IsClosedFor(f source.Statement) bool {
@@ -126,11 +130,11 @@ func (t *Tracker) applyFacts(h *Host, facts []*source.Row, previous *Host) {
 	// A scheduler that counts at least twice the node's GPUs counts slices. If it offers 28 of the 32 slices of eight
 	// GPUs, it has withdrawn an eighth of them, which is one GPU.
 	h.capacity = capacity.value()
-	offered := allocatable.value()
+	h.Offered = source.Known(allocatable.value(), h.capacity)
 	gpus := float64(len(h.GPUs))
-	h.IsSliced = gpus > 0 && source.Known(h.capacity, offered) >= 2*gpus
-	if offered >= 0 && offered < h.capacity {
-		withdrawnFraction := 1 - offered/h.capacity
+	h.IsSliced = gpus > 0 && source.Known(h.capacity, h.Offered) >= 2*gpus
+	if h.Offered >= 0 && h.Offered < h.capacity {
+		withdrawnFraction := 1 - h.Offered/h.capacity
 		h.Withdrawn = int(math.Round(min(gpus, h.capacity) * withdrawnFraction))
 	}
 

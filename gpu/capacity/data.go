@@ -33,6 +33,7 @@ type data struct {
 	// The series of failure.MetricOutages in the range, and at AsOf.
 	outages, currentOutages tally.Amounts
 	sides                   tally.Timeline // See ReadChecks.
+	unowned                 tally.Amounts  // Empty for a part of the fleet.
 	tokens                  tokenTotals
 	runTotals               runTotals
 	// Sums over each local day, or part of one, of the range and of the forecast's history.
@@ -68,6 +69,9 @@ func (r *Request) read(ctx context.Context, query rules.QueryFunc) (*data, error
 	r.readOutages(rd, d)
 	r.readRunTotals(ctx, query, rd, &d.runTotals)
 	d.sides = r.ReadChecks(rd, r.Span())
+	if !r.SeesSubset() {
+		r.ReadUnowned(rd, &d.unowned, r.Span())
+	}
 	if r.Table == "" || r.Table == tokensTable {
 		rd.Go(func() error { return r.readTokens(rd, &d.tokens) })
 	}

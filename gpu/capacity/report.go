@@ -559,6 +559,7 @@ func (b builder) notes() []string {
 	}
 	notes = append(notes, b.describeUnlisted(b.failureData)...)
 	notes = append(notes, billing.DescribeDifferences(b.checks())...)
+	notes = append(notes, billing.DescribeUnowned(b.unowned, b.data.teams.Where("state", ledger.Busy))...)
 	notes = append(notes, b.PriceNotes(b.data.teams)...)
 	notes = append(notes, b.StatementNotes(b.charges)...)
 	notes = append(notes, b.runTotals.notes...)

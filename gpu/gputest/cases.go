@@ -67,11 +67,11 @@ func (c *testCase) run(m *gpu.Model) string {
 	assert.Empty(t, o.Spans(ledger.GPUSeconds+`{state="blocked"} unless on (failure) `+failure.MetricRecords),
 		"%s: only an open failure may block", c.pos)
 	o.checkRuns(c.pos)
+	RequireSameAfterRestarts(t, spec, c.db, c.last, c.pos)
 	if c.doctor != "" {
 		d, err := m.Diagnose(t.Context(), c.db.Query, time.UnixMilli(end), gpu.Patient{Sources: spec.Sources})
 		require.NoError(t, err)
 		assert.Contains(t, fmt.Sprint(d.Problems, d.Alerts, d.Runs), c.doctor, c.pos)
 	}
-	RequireSameAfterRestarts(t, spec, c.db, c.last, c.pos)
 	return strings.Join(lines, "\n")
 }

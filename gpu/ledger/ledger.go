@@ -29,6 +29,9 @@ const (
 	TotalSeconds = "varve:ledger_total_seconds"
 	// StrandedSeconds is the free time of GPUs in nodes whose other GPUs are in use.
 	StrandedSeconds = "varve:ledger_stranded_seconds"
+	// NodeUnownedSeconds is time that a team may have used without paying. UnownedSeconds is its sum by cluster.
+	NodeUnownedSeconds = "varve:ledger_node_unowned_seconds"
+	UnownedSeconds     = "varve:ledger_unowned_seconds"
 	// RecordedSeconds is the length of each step that has been recorded.
 	RecordedSeconds = "varve:ledger_recorded_seconds"
 )
@@ -41,7 +44,7 @@ const (
 // Metrics returns the names of the series that this stage computes.
 func Metrics() []string {
 	return []string{
-		GPUSeconds, GPUJoules, RecordedSeconds, metricBusyClock, metricHeldMemory,
+		GPUSeconds, GPUJoules, RecordedSeconds, NodeUnownedSeconds, metricBusyClock, metricHeldMemory,
 		WorkloadActiveSeconds, WorkloadMeasuredSeconds, WorkloadMemoryBytes, WorkloadOversizedSeconds,
 		TeamActiveSeconds, TeamMeasuredSeconds, TeamMemoryBytes,
 	}
@@ -282,9 +285,21 @@ func (l *ledger) book(d *allocation.GPU, e entry, seconds, joules float64) {
 	if e.owner != nil && e.owner.IsNamed() {
 		l.labels = e.owner.AppendWorkloadLabels(l.labels)
 		l.holdings.add(d, e, seconds)
+	} else if l.needsOwner(d, e) {
+		l.out.AddTotal(NodeUnownedSeconds, seconds, "cluster", d.Cluster, "node", d.Node, "state", e.state,
+			"ownership", ownership)
 	}
 	l.out.Add(GPUSeconds, seconds, l.labels...)
 	l.out.Add(GPUJoules, joules, l.labels...)
+}
+
+// needsOwner reports whether a team may have used the time of an entry. Nodes that are out of service run stress tests.
+// If a scheduler counts a node's GPUs, it also says who holds the silent ones. Under DRA, only the exporter does.
+func (l *ledger) needsOwner(d *allocation.GPU, e entry) bool {
+	if d.Reporting(l.out.Time) {
+		return (e.state == Busy || e.state == Stalled) && !d.Host.IsOutOfService()
+	}
+	return e.state == Unknown && e.failure == "" && d.Host.Ready && !d.Host.IsCounted()
 }
 
 // recordBusyClock records the clock once for each workload that is busy on a GPU, which spares the rules three joins.

@@ -440,12 +440,10 @@ groups:
             The ledger{{ with $labels.cluster }} of {{ . }}{{ end }} differs from the scheduler's {{ $labels.check }} by
             {{ $value | humanize }} GPU{{ if ne $value 1.0 }}s{{ end }}.
           action: Run varve gpu doctor, which names the nodes and workloads. Until they agree, bills may be wrong.
-      # Nodes that are out of service run stress tests.
       - alert: GPUBusyWithoutOwner
         expr: |
           sum by (cluster) (
-            sum by (cluster, node) (varve:ledger_gpu_seconds{state="busy", workload="", ownership=""})
-            unless on (cluster, node) varve:ledger_outage_end_timestamp_seconds
+            varve:ledger_node_unowned_seconds{state="busy", ownership=""}
             unless on (cluster, node) varve:node_unaccounted_gpus
           ) / scalar(varve:ledger_recorded_seconds)
           > 0.01 * sum by (cluster) (varve:ledger_team_seconds{state="busy"}) / scalar(varve:ledger_recorded_seconds)

@@ -20,6 +20,8 @@ groups:
           sum by (cluster, model) (
             varve:ledger_gpu_seconds{state="free"} == scalar(varve:ledger_recorded_seconds)
             and on (cluster, node) varve:ledger_gpu_seconds{state=~"busy|idle|stalled|blocked"})
+      - record: varve:ledger_unowned_seconds
+        expr: sum by (cluster) (varve:ledger_node_unowned_seconds)
       # In the totals of a check, too much on one node cancels too little on another. That is right for a job that one
       # side sees a minute late, but not for a difference that lasts.
       - record: varve:ledger_unaccounted_seconds

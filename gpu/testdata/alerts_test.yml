@@ -260,7 +260,7 @@ tests:
       - {series: 'varve:node_unaccounted_gpus{cluster="lasts", node="n", check="capacity"}', values: 8x70}
       - {series: 'varve:ledger_check_seconds{cluster="near", check="allocation", side="scheduler"}', values: 12000x70}
       - {series: 'varve:ledger_check_seconds{cluster="near", check="allocation", side="ledger"}', values: 11940x70}
-      - {series: 'varve:ledger_gpu_seconds{node="n", state="busy"}', values: 60x70}
+      - {series: 'varve:ledger_node_unowned_seconds{node="n", state="busy"}', values: 60x70}
       - {series: 'varve:ledger_team_seconds{state="busy"}', values: 60x70}
       - {series: 'varve:workload_stuck_requests{workload="w"}', values: 9x70}
       - {series: 'varve:run_steps_per_second{workload="slow"}', values: 4x30 1x40}

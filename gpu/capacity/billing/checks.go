@@ -11,6 +11,7 @@ import (
 
 	"github.com/varvedb/varve/gpu/allocation"
 	"github.com/varvedb/varve/gpu/capacity/tally"
+	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/tenant"
 )
@@ -112,15 +113,17 @@ func ChecksOf(sides tally.Timeline, clusters []string) (checks []Check) {
 	return checks
 }
 
-// checkMonth returns the checks of the days of a new statement.
-func (bk *Book) checkMonth(
-	ctx context.Context, query rules.QueryFunc, of tally.Span, days []billedDay,
-) ([]Check, error) {
+// checkMonth sets the checks of a new statement, and its findings of too much time without an owner.
+func (bk *Book) checkMonth(ctx context.Context, query rules.QueryFunc, s *statement, days []billedDay) error {
 	// The checks cover whole clusters, whichever series the caller's credential is restricted to.
 	rd := tally.NewReader(tenant.Unrestrict(ctx), query)
-	sides := bk.ReadChecks(rd, of)
+	sides := bk.ReadChecks(rd, s.Span)
+	var unowned, busy tally.Amounts
+	bk.ReadUnowned(rd, &unowned, s.Span)
+	busyTime := bk.SumOver(ledger.TeamSeconds, s.Span.Length(), []string{"cluster"}, tally.InState(ledger.Busy))
+	rd.StartInstant(&busy, busyTime, s.Span.End)
 	if _, err := rd.Wait(); err != nil { // The queries of the days have had the same warnings.
-		return nil, err
+		return err
 	}
 	clusters := map[string]bool{}
 	for _, day := range days {
@@ -128,14 +131,26 @@ func (bk *Book) checkMonth(
 			clusters[line.Labels["cluster"]] = true
 		}
 	}
-	return ChecksOf(sides, slices.Collect(maps.Keys(clusters))), nil
+	s.Checks = ChecksOf(sides, slices.Collect(maps.Keys(clusters)))
+	s.unowned = DescribeUnowned(unowned, busy)
+	return nil
 }
 
-func (c Check) subject() string {
-	if c.Cluster == "" {
+// missingOwners returns the findings of checkMonth that stop a month from closing.
+func (s *statement) missingOwners() (findings []string) {
+	for _, c := range s.Checks {
+		if c.lacksOwners() {
+			findings = append(findings, c.describe())
+		}
+	}
+	return append(findings, s.unowned...)
+}
+
+func ledgerOf(cluster string) string {
+	if cluster == "" {
 		return "The ledger"
 	}
-	return fmt.Sprintf("The ledger of cluster %q", c.Cluster)
+	return fmt.Sprintf("The ledger of cluster %q", cluster)
 }
 
 // describe says how a check has failed.
@@ -148,7 +163,7 @@ func (c Check) describe() string {
 	}
 	example := time.Unix(worst.Start, 0).Add(time.Hour / 2).UTC().Format(time.RFC3339)
 	return fmt.Sprintf("%s %s of %.1f GPU-hours. Run varve gpu doctor --time=%s for the nodes and workloads of the "+
-		"worst hour.", c.subject(), finding, c.Scheduler/3600, example)
+		"worst hour.", ledgerOf(c.Cluster), finding, c.Scheduler/3600, example)
 }
 
 // DescribeDifferences returns a note for each check that has failed.
@@ -168,10 +183,11 @@ func (s *statement) describeUnchecked() (notes []string) {
 		switch {
 		case c.Check != allocation.CheckAllocation:
 		case c.Hours == 0:
-			notes = append(notes, c.subject()+" was not checked, because no scheduler reported its allocated GPUs.")
+			notes = append(notes, ledgerOf(c.Cluster)+" was not checked, because no scheduler reported its "+
+				"allocated GPUs.")
 		case c.Hours < recorded:
 			notes = append(notes, fmt.Sprintf("%s was not checked in %d of %d hours, in which no scheduler reported "+
-				"allocated GPUs.", c.subject(), recorded-c.Hours, recorded))
+				"allocated GPUs.", ledgerOf(c.Cluster), recorded-c.Hours, recorded))
 		}
 	}
 	return notes

@@ -6,6 +6,7 @@ import (
 	"maps"
 	"math"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/varvedb/varve/gpu/capacity/tally"
@@ -41,6 +42,8 @@ type statement struct {
 	Checks []Check `json:"checks,omitempty"`
 	// Notes say what the statement is known to lack.
 	Notes []string `json:"notes,omitempty"`
+
+	unowned []string // See DescribeUnowned. Unlike Notes, which teams see, it is only for whoever closes the month.
 }
 
 const (
@@ -236,14 +239,15 @@ func (bk Book) close(ctx context.Context, query rules.QueryFunc, force bool) (*s
 		return nil, series.Errorf(series.Invalid, "cannot close %s without --force: %s", s.Month, s.Notes[0])
 	}
 
-	if s.Checks, err = bk.checkMonth(ctx, query, s.Span, days); err != nil {
+	if err := bk.checkMonth(ctx, query, s, days); err != nil {
 		return nil, err
 	}
-	if i := slices.IndexFunc(s.Checks, Check.lacksOwners); i >= 0 {
+	if findings := s.missingOwners(); len(findings) > 0 {
 		if !force {
-			return nil, series.Errorf(series.Invalid, "cannot close %s without --force: %s", s.Month, s.Checks[i].describe())
+			return nil, series.Errorf(series.Invalid, "cannot close %s without --force: %s", s.Month,
+				strings.Join(findings, " "))
 		}
-		s.Notes = append(s.Notes, "Over 1% of the allocated time had no owner, so some bills may be too low.")
+		s.Notes = append(s.Notes, "Over 1% of a cluster's allocated or busy time had no owner, so bills may be too low.")
 	}
 	if !provisionalFrom.IsZero() {
 		s.Notes = append(s.Notes, "Hours from "+provisionalFrom.Format(tally.TimeFormat)+" on were provisional.")
@@ -311,7 +315,8 @@ func (bk Book) review(s *statement) []string {
 	charged := slices.DeleteFunc(seconds.Where("state", tally.ChargedStates...), lacksTeam)
 	total := fmt.Sprintf("Teams are charged %s %s for %.2f GPU-hours.",
 		tally.FormatMoney(charged.Cost()), s.Currency, charged.Sum()/3600)
-	return slices.Concat(DescribeDifferences(s.Checks), s.describeUnchecked(), bk.PriceNotes(seconds), []string{total})
+	return slices.Concat(
+		DescribeDifferences(s.Checks), s.unowned, s.describeUnchecked(), bk.PriceNotes(seconds), []string{total})
 }
 
 // reopen returns the statement that withdraws the request's month. Without force, the ledger must still have all that
