@@ -16,7 +16,7 @@ const (
 	recordFrozen   = "frozen"     // Its readings have stopped changing.
 	recordReported = "reported"   // Its exporter says that it is unhealthy.
 	recordFault    = "fault"      // The XID that makes it unhealthy.
-	recordXID      = "xid"        // Its last XID.
+	recordXID      = "xid"        // Its last XID. As in metricXID, an inherited one is stored without a time.
 	recordEnergy   = "energy"     // The last known reading, while the exporter reports none.
 	recordWidest   = "pcie_width" // The most PCIe lanes that it has used, while it uses fewer.
 )
@@ -36,10 +36,10 @@ func (d *Device) save(out *output.Writer) {
 	if d.reportedSince != 0 {
 		out.Save(recordReported, source.Seconds(d.reportedSince))
 	}
-	if d.fault.code != 0 {
+	if d.fault.state != noXID {
 		out.Save(recordFault, source.Seconds(d.fault.time), "xid", strconv.Itoa(d.fault.code))
 	}
-	if d.xid.code != 0 {
+	if d.xid.state != noXID {
 		out.Save(recordXID, source.Seconds(d.xid.time), "xid", strconv.Itoa(d.xid.code))
 	}
 	if math.IsNaN(d.Reading(source.FieldEnergy)) && !math.IsNaN(d.last.energy) {
@@ -96,9 +96,12 @@ func (d *Device) loadHealth(r output.Record, step int64) {
 	case recordReported:
 		d.reportedSince = since
 	case recordFault:
-		d.fault = event{code: code, time: since}
+		d.fault = event{state: dated, code: code, time: since}
 	case recordXID:
-		d.xid = event{code: code, time: since}
+		d.xid = event{state: dated, code: code, time: since}
+		if since == 0 {
+			d.xid.state = inherited
+		}
 	case recordEnergy:
 		d.last.energy = r.Value
 	case recordWidest:

@@ -41,9 +41,9 @@ func (d *Device) AppendFaults(faults []Fault, now int64, isWithdrawn bool) []Fau
 		f.GPUID = d.ID
 		faults = append(faults, f)
 	}
-	isNewXID := d.xid.time != 0 && now-d.xid.time <= source.Lookback.Milliseconds()
+	isNewXID := d.xid.state == dated && now-d.xid.time <= source.Lookback.Milliseconds()
 	switch {
-	case d.fault.code != 0:
+	case d.fault.state != noXID:
 		add(KindFatal, d.fault.reason(), d.fault.time)
 	case d.reportedSince != 0:
 		add(KindDisabling, reasonReported, d.reportedSince)
@@ -61,4 +61,4 @@ func (d *Device) AppendFaults(faults []Fault, now int64, isWithdrawn bool) []Fau
 }
 
 // HasXID reports whether the exporter shows any XID for the GPU.
-func (d *Device) HasXID() bool { return d.xid.code != 0 }
+func (d *Device) HasXID() bool { return d.xid.state != noXID }

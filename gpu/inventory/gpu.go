@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"math"
 	"slices"
-	"strconv"
 	"time"
 
 	"github.com/varvedb/varve/gpu/output"
@@ -30,7 +29,7 @@ type Device struct {
 	isTwin   bool // The last step has shown that several GPUs have its ID.
 
 	xid           event   // The last XID, while the exporter reports it.
-	fault         event   // The most severe XID that has made the GPU unhealthy. It stays latched until a reset.
+	fault         event   // The most severe XID that has made the GPU unhealthy. See latch.go.
 	reportedSince int64   // Since when the exporter has declared it unhealthy.
 	widest        float64 // The most PCIe lanes that it has used in its slot.
 
@@ -152,19 +151,6 @@ func (o *observation) scrapeTime(r *source.Row) float64 {
 // vitals are the readings that keep changing on a working GPU. NaN means unknown.
 type vitals struct{ power, temperature, energy float64 }
 
-// event is an XID and the time of its first sample. The time is 0 ("undated") if the XID was already there when the GPU
-// was first seen. The zero value means no XID.
-type event struct {
-	code int
-	time int64
-}
-
-func (e event) labels() []string {
-	return []string{"xid", strconv.Itoa(e.code), "class", xidClass(e.code)}
-}
-
-func (e event) reason() string { return reasonXID + " " + strconv.Itoa(e.code) }
-
 // Reasons for which a GPU is unhealthy.
 const (
 	ReasonMissing  = "missing"
@@ -221,7 +207,7 @@ func (d *Device) update(step *source.Step) {
 func (d *Device) updateVitals() {
 	energy := d.Reading(source.FieldEnergy)
 	if energy < d.last.energy*resetRatio { // The driver has been reloaded, so the GPU has been reset.
-		d.fault = event{}
+		d.stepLatch(driverReload, event{})
 		d.xidSeen = 0
 	}
 
@@ -254,77 +240,6 @@ func updateVital(last *float64, value float64) (changed bool) {
 	return changed
 }
 
-// updateXID detects new XIDs. An exporter keeps reporting the last code, so only a change is an event.
-func (d *Device) updateXID() {
-	current := event{}
-	for _, r := range d.xids {
-		e := d.eventOf(r)
-		if e.code <= 0 {
-			continue
-		}
-		// Neither a repeated nor an undated event is newer, so neither makes the GPU unhealthy.
-		if e.time > d.xid.time {
-			d.latch(e)
-		}
-		if current.code == 0 || e.time > current.time {
-			current = e
-		}
-	}
-
-	if current.code != 0 {
-		d.xid = current
-		d.xidSeen = d.SampleTime
-	} else if d.xid.code == d.fault.code || d.PreviousTime-d.xidSeen >= source.MinSilence.Milliseconds() {
-		// A code is forgotten only after MinSilence, or one that a few scrapes lack would return as a new event. The
-		// code of the latched fault need not wait, because latch ignores a repeat, and the check below needs it gone.
-		d.xid = event{}
-	}
-
-	// A GPU that had left the bus and works again has been rebooted, even if its energy counter is absent or has already
-	// passed its old value.
-	if d.fault.code == xidOffTheBus && !d.lost() && d.xid.code != d.fault.code {
-		d.fault = event{}
-	}
-}
-
-// eventOf dates the XID of a row. One that a GPU had from the start may be months old, so it stays undated unless the
-// readings show that the GPU has not recovered from it.
-func (d *Device) eventOf(r *source.Row) event {
-	e := event{code: int(r.Value), time: d.SampleTime}
-	undated := d.PreviousTime == 0 // This is the GPU's first sample.
-	if code, err := strconv.Atoi(r.First(r.Labels.XID)); err == nil {
-		// This exporter has the code in a label, and the time of the event in the value.
-		e = event{code: code, time: source.Millis(r.Value)}
-		// While the last XID is undated, so is any event from before the previous sample: it is not a new one.
-		lastIsUndated := d.xid.code != 0 && d.xid.time == 0
-		if lastIsUndated && e.time <= d.PreviousTime {
-			undated = true
-		}
-	} else if e.code == d.xid.code { // The exporter repeats the last event.
-		e = d.xid
-		undated = d.xid.time == 0
-	}
-	if !undated {
-		return e
-	}
-
-	unreadable := math.IsNaN(d.Reading(source.FieldPower)) && math.IsNaN(d.Reading(source.FieldTemperature))
-	if xidRank(e.code) > 0 && (d.frozen() || unreadable) {
-		e.time = d.SampleTime
-	} else {
-		e.time = 0
-	}
-	return e
-}
-
-// latch makes an XID the GPU's fault, if it is more severe than the current one.
-func (d *Device) latch(e event) {
-	if xidRank(e.code) > xidRank(d.fault.code) {
-		d.fault = e
-		d.changes = 0
-	}
-}
-
 // Current reports whether a row whose value is a timestamp belongs to its exporter's latest scrape of the GPU. Without
 // stale markers, a series whose labels have changed would otherwise count for the whole lookback.
 func (d *Device) Current(r *source.Row) bool {
@@ -354,7 +269,7 @@ func (d *Device) frozen() bool {
 }
 
 // IsFaulty reports whether the GPU has a latched XID or frozen readings, or its exporter calls it unhealthy.
-func (d *Device) IsFaulty() bool { return d.fault.code != 0 || d.reportedSince != 0 || d.frozen() }
+func (d *Device) IsFaulty() bool { return d.fault.state != noXID || d.reportedSince != 0 || d.frozen() }
 
 // Works reports whether the GPU evidently computes, whatever faults it has had.
 func (d *Device) Works() bool {
@@ -362,11 +277,6 @@ func (d *Device) Works() bool {
 	// A hung GPU can spin at full utilization, but then hardly accesses its memory.
 	return isLive && d.Reading(source.FieldUtilization) >= BusyThreshold &&
 		d.Reading(source.FieldMemoryActivity) > MaxSpinActivity
-}
-
-// lost reports whether the GPU has fallen off the bus, after which an exporter keeps reporting its last readings.
-func (d *Device) lost() bool {
-	return xidClass(d.fault.code) == classNode && d.changes < minLiveChanges
 }
 
 // Location returns the labels of the GPU's series.

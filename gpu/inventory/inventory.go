@@ -252,7 +252,7 @@ func (t *Tracker) apply(actions promql.Matrix) {
 			}
 		case ActionClear:
 			if d.fault.time <= at {
-				d.fault = event{}
+				d.stepLatch(cleared, event{})
 			}
 		}
 	}

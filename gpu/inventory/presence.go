@@ -24,11 +24,11 @@ func (d *Device) updatePresence(step *source.Step) {
 	case len(d.Info) > 0: // Without stale markers, the GPU has been overdue for minutes.
 		d.presence = missing
 	case d.presence == present:
-		// The stale marker has come one scrape interval after the last sample, so the next scrape takes as long again.
-		// With a sample at 10:00 and a marker at 10:05, the GPU is missing at 10:10.
+		// The second look is two intervals after the last sample. The estimate is far too long for a GPU that is new or has
+		// just rebooted, but the stale marker shows that one interval has passed by now.
 		d.presence = absent
-		interval := step.Since(d.SampleTime).Truncate(step.Config.Interval)
-		d.secondLook = min(step.Time+interval.Milliseconds(), d.SampleTime+source.Lookback.Milliseconds())
+		interval := min(d.interval, step.Time-d.SampleTime)
+		d.secondLook = d.SampleTime + min(2*interval, source.Lookback.Milliseconds())
 	case step.Time >= d.secondLook:
 		d.presence = missing
 	}

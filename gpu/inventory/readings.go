@@ -16,7 +16,7 @@ func (t *Tracker) Record(out *output.Writer) {
 		out.Begin(d.Location())
 		d.recordHealth(out)
 		out.Add(MetricEnergy, d.last.energy) // It stays constant while the GPU is down, so that a reset can be detected.
-		if d.Reporting(t.step.Time) && !d.frozen() && !d.lost() {
+		if d.Reporting(t.step.Time) && !d.frozen() && d.latchState() != lost {
 			d.Utilization = t.recordReadings(out, d)
 			d.Power = d.Reading(source.FieldPower)
 		}
@@ -68,13 +68,13 @@ func (d *Device) recordHealth(out *output.Writer) {
 	case d.frozen():
 		fault(reasonFrozen, d.unchangedSince)
 	}
-	if d.fault.code != 0 {
+	if d.fault.state != noXID {
 		fault(reasonXID, d.fault.time, d.fault.labels()...)
 	}
 	if d.reportedSince != 0 {
 		fault(reasonReported, d.reportedSince)
 	}
-	if d.xid.code != 0 {
+	if d.xid.state != noXID {
 		out.Add(metricXID, source.Seconds(d.xid.time), d.xid.labels()...)
 	}
 	out.Add(MetricHealthy, healthy)
