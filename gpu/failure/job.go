@@ -51,8 +51,8 @@ type threat struct {
 	evidence *evidence
 }
 
-// exposedJobs returns the jobs that have the GPU of a fault, or its node. If the fault takes GPUs away, the exporter may
-// no longer name their jobs, so those that had them at its start count too.
+// exposedJobs returns the jobs that have the GPU of a fault, or its node. If the fault takes GPUs away, the exporter
+// may no longer name their jobs, so those that had them at its start count too.
 func (t *Tracker) exposedJobs(n *node, e *evidence) map[allocation.Job]bool {
 	takesGPUs := e.disables() || e.Kind == inventory.KindSilence
 	jobs := map[allocation.Job]bool{}
@@ -101,11 +101,17 @@ func (t *Tracker) updateBlocks(in Input) {
 		task activity.Task
 	}
 	var stopped []stoppedTask
+	nodesOf := map[allocation.Job][]*node{} // Of the threatened jobs, once for each task that does not work.
 	for _, d := range in.Allocation.GPUs {
 		for _, k := range in.Activity.TasksOf(d) {
 			if k.State == activity.Working {
 				delete(t.blocks, blockKey{d.ID, k.Job})
-			} else if k.State != activity.Unseen && k.Job.Name != "" {
+				continue
+			}
+			if len(threats[k.Job]) > 0 {
+				nodesOf[k.Job] = append(nodesOf[k.Job], t.nodes[d.Host.NodeKey])
+			}
+			if k.State != activity.Unseen && k.Job.Name != "" {
 				stopped = append(stopped, stoppedTask{d, k})
 			}
 		}
@@ -114,15 +120,6 @@ func (t *Tracker) updateBlocks(in Input) {
 	slices.SortFunc(stopped, func(a, b stoppedTask) int {
 		return cmp.Or(cmp.Compare(a.gpu.ID, b.gpu.ID), cmp.Compare(a.task.Job.Name, b.task.Job.Name))
 	})
-	hosts := map[allocation.Job]*allocation.Host{}
-	spansNodes := map[allocation.Job]bool{}
-	for _, s := range stopped {
-		j := s.task.Job
-		hosts[j] = cmp.Or(hosts[j], s.gpu.Host)
-		if hosts[j] != s.gpu.Host {
-			spansNodes[j] = true
-		}
-	}
 	blockers := map[activity.Task]*Failure{} // A job may have a threat on each of its nodes, but few distinct tasks.
 	blockerOf := func(k activity.Task) *Failure {
 		if f, isKnown := blockers[k]; isKnown || len(threats[k.Job]) == 0 {
@@ -131,7 +128,7 @@ func (t *Tracker) updateBlocks(in Input) {
 		isUnrelated := func(c threat) bool { return !t.hasStoppedWith(k, c.evidence) }
 		causes := slices.DeleteFunc(slices.Clone(threats[k.Job]), isUnrelated)
 		if !in.Activity.Works(k.Job) {
-			t.openForJob(k, causes, spansNodes[k.Job])
+			t.openForJob(k, causes, nodesOf[k.Job])
 		}
 		blockers[k] = t.findBlocker(k, causes)
 		return blockers[k]
@@ -200,12 +197,19 @@ func (t *Tracker) findBlocker(k activity.Task, causes []threat) *Failure {
 }
 
 // openForJob opens the failure that a stopped job shows, unless one of the faults with which it has stopped has one.
-func (t *Tracker) openForJob(k activity.Task, causes []threat, spansNodes bool) {
+func (t *Tracker) openForJob(k activity.Task, causes []threat, nodes []*node) {
 	if slices.ContainsFunc(causes, func(c threat) bool { return t.failureBehind(c.evidence) != nil }) {
 		return
 	}
-	causes = slices.DeleteFunc(slices.Clone(causes), func(c threat) bool { return !t.canStop(c.node, c.evidence, k) })
-	// Nodes are scraped at different moments, so the job's others get a step to show their faults.
+	// A crash causes link errors on the job's other nodes, minutes before the scheduler notices it.
+	mayHaveCrashed := slices.ContainsFunc(nodes, func(n *node) bool {
+		return t.isSilent(n.host) && t.wasHeardUntil(n, t.step.Time)
+	})
+	causes = slices.DeleteFunc(slices.Clone(causes), func(c threat) bool {
+		return !t.canStop(c.node, c.evidence, k) || (mayHaveCrashed && !c.evidence.isSymptom())
+	})
+	// Nodes are scraped at different moments, so the job's other nodes get a step to show their faults.
+	spansNodes := slices.ContainsFunc(nodes, func(n *node) bool { return n != nodes[0] })
 	isDue := func(c threat) bool { return !spansNodes || c.evidence.noticed < t.step.Time }
 	if !slices.ContainsFunc(causes, isDue) {
 		return
@@ -225,8 +229,8 @@ func (t *Tracker) openForJob(k activity.Task, causes []threat, spansNodes bool) 
 	}
 }
 
-// openShared opens a failure without a node for faults on several nodes of a job. One bad NVLink makes all GPUs of a rack
-// report errors, so most of those nodes are sound. A node that is closed afterward gets a record of its own.
+// openShared opens a failure without a node for faults on several nodes of a job. One bad NVLink makes all GPUs of a
+// rack report errors, so most of those nodes are sound. A node that is closed afterward gets a record of its own.
 func (t *Tracker) openShared(j allocation.Job, causes []threat) {
 	d := causes[0].node.host.First()
 	f := &Failure{NodeKey: source.NodeKey{Cluster: j.Cluster}, rack: d.Rack, model: d.Model, since: t.step.Time}

@@ -154,10 +154,12 @@ func (t *Tracker) explain(n *node, o *outage) {
 		if o.closedAt != 0 && t.step.Time > o.closedAt+t.step.Length() {
 			o.since = t.step.Time // For example, a node fails its test after an upgrade. The time so far stays planned.
 		}
-		slices.SortFunc(causes, compareEvidence)
-		best := causes[0]
+		best := slices.MinFunc(causes, compareEvidence)
 		if best.failure == nil {
-			t.open(n, best, t.startOfFailure(n, o, causes))
+			if i := slices.IndexFunc(causes, t.isSharedCause); i >= 0 {
+				best = causes[i] // With the same cause and start, both records are one incident.
+			}
+			t.open(n, best, t.startOfFailure(n, o, best, causes))
 		}
 		o.failure = best.failure
 		for _, e := range causes {
@@ -176,15 +178,19 @@ func (t *Tracker) explain(n *node, o *outage) {
 	}
 }
 
+// isSharedCause reports whether a fault is the cause of a failure that names no node.
+func (t *Tracker) isSharedCause(e *evidence) bool {
+	f := t.failures[e.sharedID]
+	return e.failure == nil && f != nil && f.cause == e.Statement
+}
+
 // startOfFailure dates the failure behind an outage. A scheduler takes minutes to notice a death, so that is dated from
-// the node's last sample. The best of the causes comes first.
-func (t *Tracker) startOfFailure(n *node, o *outage, causes []*evidence) int64 {
-	best := causes[0]
-	if best.disables() && best.Since != 0 { // A remediation can close the node before the second look at a missing GPU.
+// the node's last sample.
+func (t *Tracker) startOfFailure(n *node, o *outage, best *evidence, causes []*evidence) int64 {
+	// A remediation can close a node before the second look at a missing GPU, or long after a link has stopped a job.
+	hadEffect := best.disables() || best.sharedID != ""
+	if hadEffect && best.Since != 0 {
 		return min(o.since, best.Since)
-	}
-	if shared := t.failures[best.sharedID]; shared != nil {
-		return shared.since // The outage shows which node had stopped the job, so both records are one incident.
 	}
 	isSilence := func(e *evidence) bool { return e.Kind == inventory.KindSilence }
 	if slices.ContainsFunc(causes, isSilence) && t.wasHeardUntil(n, o.since) {
@@ -196,65 +202,6 @@ func (t *Tracker) startOfFailure(n *node, o *outage, causes []*evidence) int64 {
 // wasHeardUntil reports whether a node's exporter worked until shortly before a time.
 func (t *Tracker) wasHeardUntil(n *node, at int64) bool {
 	return at-lastSample(n.host) <= (source.MinSilence + maxListLag + t.step.Config.Interval).Milliseconds()
-}
-
-// explains reports whether a fault can be the cause of an outage.
-func (t *Tracker) explains(n *node, e *evidence, o *outage) bool {
-	isCurrent := t.isCurrent(e)
-	switch {
-	case e.standing:
-		return false
-	case isCurrent && (e.Kind == inventory.KindDeclared || n.host.IsClosedFor(e.Statement)):
-		return true
-	case isCurrent && e.failure != nil: // Only the first maintenance after a failure is its repair.
-		return !o.planned || !e.failure.hadOutage
-	case o.excused:
-		return false
-	case o == &n.withdrawal:
-		return t.explainsWithdrawal(n, e)
-	case e.Kind == inventory.KindSilence:
-		return isCurrent && t.hasDied(n, e)
-	case o.closedAt == 0:
-		// Only its kubelet may have stopped, unless the scheduler states a reason, as Slurm does when it ends the jobs.
-		return e.Kind == inventory.KindStated && isCurrent && e.noticed >= o.since
-	case o.planned: // Only strong evidence overrules a plan.
-		return isCurrent && !e.isSymptom() && e.Kind != inventory.KindWarning && e.noticed <= o.closedAt
-	}
-	return !e.isSymptom() && t.precedes(e, o)
-}
-
-// precedes reports whether a fault was there when an outage was closed, allowing for different scrapes. Whatever is
-// done to a node afterward, such as a reboot, looks like a fault too.
-func (t *Tracker) precedes(e *evidence, o *outage) bool {
-	return e.noticed <= o.closedAt+t.step.Length()
-}
-
-// hasDied reports whether a silent node has gone down, and nobody meant it to.
-func (t *Tracker) hasDied(n *node, silence *evidence) bool {
-	o := &n.outage
-	mayBeFailedScrape := t.step.Since(lastSample(n.host)) < 2*t.step.Config.Interval
-	if !n.host.Down || mayBeFailedScrape {
-		return false
-	}
-	// An exporter that was broken anyway says nothing, so the node must be down too long for a kubelet's restart. The
-	// outage of a draining node is older than that, but a silence is only noticed once the node is not ready.
-	downSince := max(o.since, silence.noticed)
-	if !t.wasHeardUntil(n, downSince) && t.step.Since(downSince) < source.MinSilence {
-		return false
-	}
-	// A remediation may cordon a node within the step at which it is found down. It was silent a step earlier, then.
-	wasSilentFirst := !o.planned && silence.noticed <= o.closedAt && silence.Since <= o.closedAt-2*t.step.Length()
-	return !o.wasExpected() || wasSilentFirst || t.struckWhileDraining(n, silence)
-}
-
-// explainsWithdrawal is explains for GPUs that the scheduler has stopped offering. A device plugin that starts or
-// restarts offers none at all, so only an XID explains that.
-func (t *Tracker) explainsWithdrawal(n *node, e *evidence) bool {
-	if e.isSymptom() {
-		return t.isCurrent(e) && n.hasLostGPUUnseen()
-	}
-	isXID := e.Kind == inventory.KindLink && e.GPUID != ""
-	return (isXID || n.hasSingledOutGPUs()) && t.precedes(e, &n.withdrawal)
 }
 
 func (n *node) hasSingledOutGPUs() bool {
