@@ -92,7 +92,7 @@ func TestClosedMonths(t *testing.T) {
 	use("a")
 	require.ErrorContains(t, billing("close", 0), "is being computed")
 	s.settle()
-	require.ErrorContains(t, billing("close", 0), "has no price")
+	require.ErrorContains(t, billing("close", 0, "--force"), "has no price")
 	require.ErrorContains(t, billing("close", 1), "no entries")
 	require.ErrorContains(t, billing("close", 3), "wait until")
 
@@ -108,7 +108,8 @@ func TestClosedMonths(t *testing.T) {
 	// 60 minutes at a price of 2.
 	s.requireBill(month(1), bill{"a*": 120})
 	require.NoError(t, billing("reopen", 0))
-	require.NoError(t, billing("close", 0))
+	require.ErrorContains(t, billing("close", 0), "by node: a (1.0)", "the GPU stays busy without an owner")
+	require.NoError(t, billing("close", 0, "--force"))
 	require.ErrorContains(t, billing("close", 0), "the next to close is "+month(1))
 	setPrice(3)
 	s.requireBill(month(0), bill{"a": 120})

@@ -89,7 +89,7 @@ func TestCorrectionsChangeBills(t *testing.T) {
 	s.requireBill(month(0), bill{"a": 40})
 
 	// A closed month keeps its bill, and the next one has the difference.
-	_, err = s.client("billing", "close", month(0))
+	_, err = s.client("billing", "close", month(0), "--force") // The GPU was busy without an owner.
 	require.NoError(t, err)
 	correct(0, 100, "--workload=train --withdraw")
 	require.Empty(t, s.corrections())
