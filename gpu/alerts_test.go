@@ -321,6 +321,8 @@ func TestRealIncidents(t *testing.T) {
 	}
 	const lost = inventory.MetricFault + `{xid="79"}`
 	// The incidents add up to 1878.7 GPU-hours; see benchmarks/realdata/README.md.
-	assert.InEpsilon(t, 1878.7, hours(lost+` unless on (uuid) `+inventory.MetricFault+`{reason="missing"}`), 0.002)
+	reporting := hours(lost + ` unless on (uuid) varve:ledger_gpu_seconds{state="unknown"}`)
+	t.Logf("dead GPUs that still report: %.1f hours", reporting)
+	assert.InEpsilon(t, 1878.7, reporting, 0.002)
 	assert.Zero(t, hours(inventory.MetricUtilization+" and on (uuid) "+lost))
 }

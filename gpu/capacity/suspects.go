@@ -77,7 +77,9 @@ func FindSuspects(ctx context.Context, query rules.QueryFunc, scope tally.Scope)
 	// If a whole cluster is silent, its monitoring has more likely failed, and automation must not drain every node.
 	const unmonitored = faultMetric + `{reason="missing"} and on (cluster) varve:cluster_silent_nodes`
 	rd.StartInstant(&faults, r.Selector(faultMetric)+" unless ("+unmonitored+")", r.AsOf)
-	rd.StartInstant(&alerts, firing("(GPU|Port).*"), r.AsOf)
+	// One bad NVLink causes errors on the sound nodes of its rack too.
+	rackWide := fmt.Sprintf("%s and on (cluster, rack) count by (cluster, rack) (%[1]s) > 1", firing("GPULinkErrors"))
+	rd.StartInstant(&alerts, firing("(GPU|Port).*")+" unless ("+rackWide+")", r.AsOf)
 	warnings, err := rd.Wait()
 	if err != nil {
 		return nil, err

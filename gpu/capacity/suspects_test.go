@@ -68,3 +68,14 @@ hot 0 0 0 0 [] [GPUTemperatureHigh]
 				"start": "2026-03-05T00:00:00Z", "end": "2026-03-05T10:00:00Z", "reasons": "xid"}],
 			"faults": [], "alerts": []}]}}`, s.get(SuspectsPath+"?end=2026-03-15", http.StatusOK))
 }
+
+func TestLinkErrorsOfAWholeRackMakeNoSuspects(t *testing.T) {
+	s := newStore(t)
+	for node, rack := range map[string]string{"n1": "r1", "n2": "r1", "alone": "r2"} {
+		s.add(monday, 1, "ALERTS", "rack", rack, "node", node, "alertname", "GPULinkErrors", "alertstate", "firing")
+	}
+	suspects, err := FindSuspects(t.Context(), s.query, tally.Scope{AsOf: monday})
+	require.NoError(t, err)
+	require.Len(t, suspects.Nodes, 1)
+	require.Equal(t, "alone", suspects.Nodes[0].Node)
+}
