@@ -123,6 +123,7 @@ ledger_team_seconds: GPU time of a team in each state during one step. Add it up
 ledger_total_seconds: Time of all GPUs during one step. Add it up with sum_over_time.
 ledger_team_joules: GPU energy of a team in each state during one step. Add it up with sum_over_time.
 ledger_rack_seconds: GPU time of a rack in each state during one step. Add it up with sum_over_time.
+ledger_exporter_only_seconds: GPU time of one step on nodes whose state no scheduler reports.
 ledger_stranded_seconds: Free GPU time in nodes that are in use, during one step. Add it up with sum_over_time.
 ledger_outage_end_timestamp_seconds: Time of the next step, for each reason for which a node is out of service.
 ledger_check_seconds: GPU time during one step according to the scheduler, and according to the ledger.

@@ -32,6 +32,8 @@ const (
 	// NodeUnownedSeconds is time that a team may have used without paying. UnownedSeconds is its sum by cluster.
 	NodeUnownedSeconds = "varve:ledger_node_unowned_seconds"
 	UnownedSeconds     = "varve:ledger_unowned_seconds"
+	// ExporterOnlySeconds is the time of reporting GPUs, by cluster, on nodes whose state no scheduler reports.
+	ExporterOnlySeconds = "varve:ledger_exporter_only_seconds"
 	// RecordedSeconds is the length of each step that has been recorded.
 	RecordedSeconds = "varve:ledger_recorded_seconds"
 )
@@ -44,7 +46,7 @@ const (
 // Metrics returns the names of the series that this stage computes.
 func Metrics() []string {
 	return []string{
-		GPUSeconds, GPUJoules, RecordedSeconds, NodeUnownedSeconds, metricBusyClock, metricHeldMemory,
+		GPUSeconds, GPUJoules, RecordedSeconds, NodeUnownedSeconds, ExporterOnlySeconds, metricBusyClock, metricHeldMemory,
 		WorkloadActiveSeconds, WorkloadMeasuredSeconds, WorkloadMemoryBytes, WorkloadOversizedSeconds,
 		TeamActiveSeconds, TeamMeasuredSeconds, TeamMemoryBytes,
 	}
@@ -112,8 +114,18 @@ func Run(gpus []*allocation.GPU, tasks *activity.Tracker, failures *failure.Trac
 		l.bookAll(d)
 		l.recordBusyClock(d)
 		usage.add(d, l.entries)
+		if isFirstOfNode := d == d.Host.GPUs[0]; isFirstOfNode {
+			l.recordExporterOnly(d.Host)
+		}
 	}
 	return l.holdings
+}
+
+func (l *ledger) recordExporterOnly(h *allocation.Host) {
+	hasState := h.Listed && (h.Ready || h.IsOutOfService())
+	if !hasState && h.Reporting > 0 {
+		l.out.AddTotal(ExporterOnlySeconds, float64(h.Reporting)*l.seconds, "cluster", h.Cluster)
+	}
 }
 
 // addReporting makes the entries of a GPU that reports.
