@@ -2,13 +2,9 @@ package capacity
 
 import (
 	"cmp"
-	"encoding/csv"
 	"fmt"
-	"io"
 	"math"
 	"slices"
-	"strconv"
-	"strings"
 	"time"
 
 	"github.com/varvedb/varve/gpu/capacity/tally"
@@ -82,22 +78,4 @@ func (r *Report) forecastTitle(f Forecast) string {
 		title += " for " + tally.Printable(f.Subject)
 	}
 	return title + ", as of " + r.AsOf.Format(time.DateOnly)
-}
-
-// WriteCSV writes the table with the IDs of its columns. An undefined figure is an empty field.
-func (t *Table) WriteCSV(out io.Writer) error {
-	records := make([][]string, 1+len(t.Rows))
-	for i, c := range t.Columns {
-		records[0] = append(records[0], c.ID)
-		for k, row := range t.Rows {
-			text, _ := row[i].(string)
-			if v, ok := row[i].(float64); ok {
-				text = strconv.FormatFloat(v, 'f', -1, 64)
-			} else if text != "" && strings.ContainsRune("=+-@\t\r", rune(text[0])) { // Prevents CSV formula injection.
-				text = "'" + text
-			}
-			records[k+1] = append(records[k+1], text)
-		}
-	}
-	return csv.NewWriter(out).WriteAll(records)
 }
