@@ -28,14 +28,15 @@ type data struct {
 	candidates               candidates
 	failureData
 	nodeFailures []listedFailure
-	// Seconds by the ID of the failure: those in the range and, if it has ended, those since its start.
+	unreliable   []string // See describeUnreliable.
+	// Seconds by the ID of the failure: those in the range and those from its start to its end.
 	downtime, wholeDowntime map[string]tally.Amounts
-	// The series of failure.MetricOutages in the range, and at AsOf.
-	outages, currentOutages tally.Amounts
-	sides                   tally.Timeline // See ReadChecks.
-	unowned                 tally.Amounts  // Empty for a part of the fleet.
-	tokens                  tokenTotals
-	runTotals               runTotals
+	// The series of failure.MetricOutages in the range, the same with their final ends, and those of the present.
+	outages, outageEnds, currentOutages tally.Amounts
+	sides                               tally.Timeline // See ReadChecks.
+	unowned                             tally.Amounts  // Empty for a part of the fleet.
+	tokens                              tokenTotals
+	runTotals                           runTotals
 	// Sums over each local day, or part of one, of the range and of the forecast's history.
 	seconds, joules, recorded, queued, failures tally.Timeline
 	// The faults and the inventory at AsOf.
@@ -67,6 +68,14 @@ func (r *Request) read(ctx context.Context, query rules.QueryFunc) (*data, error
 	rd.Go(func() error { return r.readUsage(rd, &d.teamUsage, teamUsage, []string{"team"}) })
 	r.readFailures(rd, &d.failureData)
 	r.readOutages(rd, d)
+	if slices.Contains([]string{"", "failures", "causes", "availability"}, r.Table) {
+		clusters := d.teams.Groups("cluster")
+		isVisible := func(cluster string) bool { return clusters[cluster] != nil }
+		rd.Go(func() (err error) {
+			d.unreliable, err = describeUnreliable(ctx, query, r.Scope, isVisible)
+			return err
+		})
+	}
 	r.readRunTotals(ctx, query, rd, &d.runTotals)
 	d.sides = r.ReadChecks(rd, r.Span())
 	if !r.SeesSubset() {
@@ -110,8 +119,8 @@ func (r *Request) read(ctx context.Context, query rules.QueryFunc) (*data, error
 	for hour, seconds := range d.losses {
 		r.SetPrices(seconds, time.Unix(hour, 0))
 	}
-	d.nodeFailures = r.listFailures(d.failureData)
-	return d, r.readDowntime(ctx, query, d)
+	d.outageEnds = slices.Clone(d.outages)
+	return d, r.completeFailures(ctx, query, d)
 }
 
 // maxUnranked is the most workloads that are read for a table that shows fewer.

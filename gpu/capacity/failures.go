@@ -9,34 +9,39 @@ import (
 	"strings"
 	"time"
 
+	"github.com/prometheus/prometheus/promql"
+
 	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/gpu/failure"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
 // The GPU model decides what a failure is. It writes a record of each, and puts its ID on the time that was lost to
 // it. This file only lists the records, and adds up that time.
 
+const hasID = `failure!=""`
+
 // lostStates are those in which time can be lost to a failure.
 var lostStates = []string{ledger.Unhealthy, ledger.Unknown, ledger.Blocked, ledger.Unavailable}
+
+var byHolder = []string{"failure", "cluster", "team", "workload"}
 
 // failureData holds the results of the queries about the failures in a range.
 type failureData struct {
 	records tally.Amounts  // One for each reason, with the Unix time of its end.
 	losses  tally.Timeline // GPU-seconds by hour. They include all unhealthy time, for the table of GPUs.
-	open    tally.Amounts  // The failures that have not ended at Request.AsOf.
+	holders tally.Amounts  // The workloads that held the nodes of the failures that opened in the range.
 	// withoutID is not empty if the range has failures from a build that wrote no records.
 	withoutID tally.Amounts
 }
 
 // readFailures starts to fill d.
 func (r *Request) readFailures(rd *tally.Reader, d *failureData) {
-	const hasID = `failure!=""`
 	by := strings.Fields("failure cluster node model since cause reason source gpu")
 	rd.StartInstant(&d.records, r.Peak(failure.MetricRecords, by), r.End)
-	rd.StartInstant(&d.open, fmt.Sprintf("group by (failure) (%s or %s)",
-		r.Selector(failure.MetricRecords), r.Selector(ledger.TeamSeconds, hasID)), r.AsOf)
+	rd.StartInstant(&d.holders, r.Total(failure.MetricWorkloads, byHolder), r.End)
 
 	// Each state comes from the smallest metric that has the labels for it.
 	d.losses = tally.Timeline{}
@@ -65,10 +70,44 @@ func (r *Request) describeUnlisted(d failureData) []string {
 		r.Start.Format(time.RFC3339), r.End.Format(time.RFC3339), r.Tenant)}
 }
 
-// timing says when a failure or an outage began and ended.
+// minNotedExporterOnly is the share of a cluster's GPU time without a scheduler from which its failures are unreliable.
+const minNotedExporterOnly = 0.01
+
+// describeUnreliable returns a note for each visible cluster in which no scheduler has reported the state of the nodes.
+func describeUnreliable(
+	ctx context.Context, query rules.QueryFunc, s tally.Scope, isVisible func(cluster string) bool,
+) (notes []string, _ error) {
+	// The shares belong to no team, but a team's failures are as unreliable as those of its cluster.
+	s.Team = ""
+	s.PerGPU = false
+	rd := tally.NewReader(tenant.Unrestrict(ctx), query)
+	var shares tally.Amounts
+	by := []string{"cluster"}
+	rd.StartInstant(&shares, s.Total(ledger.ExporterOnlySeconds, by)+" / "+s.Total(ledger.TeamSeconds, by), s.End)
+	if _, err := rd.Wait(); err != nil { // The queries of the failures have had the same warnings.
+		return nil, err
+	}
+	for _, share := range shares {
+		cluster := share.Get("cluster")
+		if share.Value < minNotedExporterOnly || !isVisible(cluster) {
+			continue
+		}
+		subject := "The list of failures"
+		if cluster != "" {
+			subject += fmt.Sprintf(" in cluster %q", cluster)
+		}
+		notes = append(notes, fmt.Sprintf("%s is unreliable, because no scheduler reported the state of the nodes for "+
+			"%.0f%% of the GPU time. Crashes may be missing, and planned reboots may count as failures. "+
+			"Send the metrics of Kubernetes or Slurm that varve gpu metrics lists.", subject, 100*share.Value))
+	}
+	slices.Sort(notes)
+	return notes, nil
+}
+
+// timing says when a failure or an outage began and ended. Both may be outside the range.
 type timing struct {
 	tally.Span
-	ongoing bool
+	ongoing bool // At present.
 }
 
 // cells returns the values of the columns from, to and status.
@@ -84,7 +123,7 @@ func (t timing) cells() []string {
 func (r *Request) timingOf(series tally.Amounts) (timing, bool) {
 	since, err := strconv.ParseInt(series[0].Get("since"), 10, 64)
 	s := tally.Span{Start: r.localTime(since), End: r.localTime(int64(series.Peak()))}
-	return timing{Span: s, ongoing: s.End.After(r.End)}, err == nil && s.Length() > 0
+	return timing{Span: s, ongoing: s.End.After(r.Now)}, err == nil && s.Length() > 0
 }
 
 func (r *Request) localTime(unix int64) time.Time { return time.Unix(unix, 0).In(r.Start.Location()) }
@@ -94,45 +133,57 @@ type listedFailure struct {
 	timing
 	id, cluster, node string
 	records           tally.Amounts // Empty in a team's view.
-	losses            tally.Amounts
+	losses, holders   tally.Amounts
+	incident          string // See setIncidents.
 }
 
 // listFailures returns the failures in the order of their starts.
 func (r *Request) listFailures(d failureData) (failures []listedFailure) {
 	records := d.records.Groups("failure")
 	losses := d.losses.All().Groups("failure")
-	open := d.open.Groups("failure")
-	ids := slices.Concat(keys(records), keys(losses))
+	holders := d.holders.Groups("failure")
+	ids := slices.Concat(keys(records), keys(losses), keys(holders))
 	slices.Sort(ids) // An ID begins with the start.
 	for _, id := range slices.Compact(ids) {
-		f := listedFailure{id: id, records: records[id], losses: losses[id]}
+		f := listedFailure{id: id, records: records[id], losses: losses[id], holders: holders[id]}
 		var ok bool
 		if len(f.records) > 0 {
 			f.timing, ok = r.timingOf(f.records)
 		} else {
-			f.timing, ok = r.timingOfLosses(id, f.losses)
+			f.timing, ok = r.timingOfLosses(f)
 		}
 		if !ok {
 			continue
 		}
-		f.ongoing = f.ongoing || len(open[id]) > 0
-		first := slices.Concat(f.records, f.losses)[0]
+		first := slices.Concat(f.records, f.losses, f.holders)[0]
 		f.cluster = first.Get("cluster")
 		f.node = cmp.Or(first.Get("failed_node"), first.Get("node"))
 		failures = append(failures, f)
 	}
+	setIncidents(failures)
 	return failures
 }
 
-// timingOfLosses serves a team, which sees no records. For it, a failure ends with the last hour in which it lost time.
-// It returns false if the losses prove no failure: a silent node's time has an ID before the silence counts as one.
-func (r *Request) timingOfLosses(id string, losses tally.Amounts) (timing, bool) {
+// timingOfLosses serves a team, which sees no records. For a team, a failure ends with the last hour in which the team
+// lost time. The result is false if nothing proves a failure: a silent node's time has an ID before the silence counts.
+func (r *Request) timingOfLosses(f listedFailure) (timing, bool) {
 	const layout = "20060102-150405"
-	start, err := time.Parse(layout, id[:min(len(id), len(layout))])
-	isOnlySilence := len(losses.Where("state", ledger.Unknown).Where("team", "")) == len(losses)
-	last := slices.MaxFunc(losses, func(x, y tally.Amount) int { return cmp.Compare(x.Start, y.Start) })
-	s := tally.Span{Start: r.localTime(start.Unix()), End: r.localTime(last.Start).Add(time.Hour)}
-	return timing{Span: s}, err == nil && !isOnlySilence
+	start, err := time.Parse(layout, f.id[:min(len(f.id), len(layout))])
+	if err != nil {
+		return timing{}, false
+	}
+	end := start.Unix()
+	for _, hour := range f.losses {
+		end = max(end, hour.Start+3600)
+	}
+	s := tally.Span{Start: r.localTime(start.Unix()), End: r.localTime(end)}
+	isOnlySilence := len(f.losses.Where("state", ledger.Unknown).Where("team", "")) == len(f.losses)
+	return timing{Span: s}, len(f.holders) > 0 || !isOnlySilence
+}
+
+// isOfWorkload reports whether an operator has declared the failure for a workload, so that no node has failed.
+func (f listedFailure) isOfWorkload() bool {
+	return f.node == "" && f.records.List("source") == "operator"
 }
 
 // model returns the model of the node's own GPUs or, for a workload's failure, that of the blocked ones.
@@ -141,25 +192,74 @@ func (f listedFailure) model() string {
 	return first
 }
 
-// readDowntime sets the downtime of d.nodeFailures.
-func (r *Request) readDowntime(ctx context.Context, query rules.QueryFunc, d *data) error {
+// completeFailures sets d.nodeFailures and their downtime. Failures and outages can begin before the range and end
+// after it, so these queries depend on the results of readFailures and readOutages.
+func (r *Request) completeFailures(ctx context.Context, query rules.QueryFunc, d *data) (err error) {
+	// The tenant's maximum query length applies to the range. One long repair must not make every report fail.
+	unlimited := func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
+		q.Internal = true
+		return query(ctx, q)
+	}
+	var open tally.Amounts
+	rd := tally.NewReader(ctx, unlimited, d.warnings...)
+	rd.Go(func() error { return r.followToEnd(rd, d.records, failure.MetricRecords, "failure") })
+	rd.Go(func() error { return r.followToEnd(rd, d.outageEnds, failure.MetricOutages, byOutage...) })
+	rd.StartInstant(&open, fmt.Sprintf("group by (failure) (%s or %s)",
+		r.Selector(failure.MetricRecords), r.Selector(ledger.TeamSeconds, hasID)), r.Now)
+	if d.warnings, err = rd.Wait(); err != nil {
+		return err
+	}
+
+	d.nodeFailures = r.listFailures(d.failureData)
 	whole := r.Span()
 	for _, f := range d.nodeFailures {
 		// A failure's first step books the interval before it.
-		if start := tally.HourStart(f.Start.Add(-time.Second)); !f.ongoing && start.Before(whole.Start) {
-			whole.Start = start
-		}
+		whole = whole.Union(tally.Span{Start: f.Start.Add(-time.Second), End: f.End}.WholeHours())
 	}
-	var inRange, total tally.Amounts
+	var inRange, total, holders tally.Amounts
 	by := []string{"failure"}
-	rd := tally.NewReader(ctx, query, d.warnings...)
+	rd = tally.NewReader(ctx, unlimited, d.warnings...)
 	rd.StartInstant(&inRange, r.Total(failure.MetricDowntime, by), r.End)
-	rd.StartInstant(&total, r.SumOver(failure.MetricDowntime, whole.Length(), by), r.End)
-	warnings, err := rd.Wait()
-	d.warnings = warnings
+	rd.StartInstant(&total, r.SumOver(failure.MetricDowntime, whole.Length(), by), whole.End)
+	rd.StartInstant(&holders, r.SumOver(failure.MetricWorkloads, r.End.Sub(whole.Start), byHolder), r.End)
+	if d.warnings, err = rd.Wait(); err != nil {
+		return err
+	}
+
 	d.downtime = inRange.Groups(by...)
 	d.wholeDowntime = total.Groups(by...)
-	return err
+	openByID := open.Groups(by...)
+	holdersByID := holders.Groups(by...)
+	for i, f := range d.nodeFailures {
+		d.nodeFailures[i].ongoing = f.ongoing || len(openByID[f.id]) > 0
+		d.nodeFailures[i].holders = holdersByID[f.id]
+	}
+	return nil
+}
+
+// followToEnd updates the ends of the failures or outages that outlast the range. ends holds the peaks of their metric
+// in the range, and the labels in by identify each. Every pass reads twice as far as the last, so that the report on a
+// month five years ago does not read five years.
+func (r *Request) followToEnd(rd *tally.Reader, ends tally.Amounts, metric string, by ...string) error {
+	next := r.Scope
+	for length := 24 * time.Hour; next.End.Before(r.Now); length *= 2 {
+		if isAnyOpen := ends.Peak() >= float64(next.End.Unix()); !isAnyOpen {
+			return nil
+		}
+		next.Start = next.End
+		next.End = next.Start.Add(min(length, tally.HourEnd(r.Now).Sub(next.Start)))
+		var later tally.Amounts
+		if err := rd.Instant(&later, next.Peak(metric, by), next.End); err != nil {
+			return err
+		}
+		laterByKey := later.Groups(by...)
+		for i, x := range ends {
+			if found := laterByKey[x.Key(by...)]; found != nil {
+				ends[i].Value = found.Peak()
+			}
+		}
+	}
+	return nil
 }
 
 // lossMeasures returns the measures of all that was lost, given its groups. They have no query, because not every ID
@@ -183,13 +283,22 @@ func (b builder) failureTotals() []measure {
 func (b builder) failureCosts() *Table {
 	groups := map[string]tally.Amounts{}
 	downtime := map[string]float64{}
-	for _, f := range b.nodeFailures {
-		gpus := slices.Concat(f.records, f.losses).List("gpu")
-		row := append(f.cells(), f.cluster, f.node, gpus, f.records.List("reason"), f.records.List("source"),
-			f.losses.List("team"), f.losses.List("workload"), f.id)
-		key := strings.Join(row, tally.KeySeparator)
-		groups[key] = f.losses
-		downtime[key] = b.downtime[f.id].Sum() / 3600
+	var rows []string
+	for _, incident := range b.rankedIncidents() {
+		for i, f := range incident {
+			part := ""
+			if len(incident) > 1 {
+				part = fmt.Sprintf("%d of %d", i+1, len(incident))
+			}
+			gpus := slices.Concat(f.records, f.losses).List("gpu")
+			jobs := slices.Concat(f.losses, f.holders)
+			row := append(f.cells(), part, f.cluster, f.node, gpus, f.records.List("reason"), f.records.List("source"),
+				jobs.List("team"), jobs.List("workload"), f.id, f.incident)
+			key := strings.Join(row, tally.KeySeparator)
+			rows = append(rows, key)
+			groups[key] = f.losses
+			downtime[key] = b.downtime[f.id].Sum() / 3600
+		}
 	}
 
 	measures := b.lossMeasures(groups, "Lost", "Cost")
@@ -205,12 +314,18 @@ func (b builder) failureCosts() *Table {
 		m.Query = ""
 		measures = append(measures, m)
 	}
-	by := strings.Fields("from to status cluster node gpu reasons sources team workload id")
-	t := table("failures", "Cost of each failure", by, keys(groups), measures, measures[0])
-	t.Note = "GPUs of a node that fail together count once. Blocked GPUs are those of the workload that waited for " +
-		"them, and unavailable ones were drained for the repair."
+	by := strings.Fields("from to status part cluster node gpu reasons sources team workload id incident")
+	t := tableInOrder("failures", "Cost of each failure", by, rows, measures)
+	t.Warnings = b.unreliable
+	t.Note = "GPUs of a node that fail together count once. Failures with one cause that begin within two minutes are " +
+		"parts of one incident. Blocked GPUs are those of the workload that waited, and unavailable ones were drained " +
+		"for the repair."
+	lacksNode := func(f listedFailure) bool { return f.node == "" && len(f.records) > 0 }
+	if slices.ContainsFunc(b.nodeFailures, lacksNode) {
+		t.Note += " A failure without a node has stopped a job, but no single node is known to be at fault."
+	}
 	if b.SeesSubset() {
-		t.Note += " For a team, a failure ends with the last hour in which the team lost time to it."
+		t.Note += " For a team, a failure ends with the last hour of this time range in which the team lost time to it."
 	}
 	return t
 }

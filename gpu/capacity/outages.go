@@ -12,11 +12,14 @@ import (
 	"github.com/varvedb/varve/gpu/failure"
 )
 
+// byOutage has the labels that identify an outage.
+var byOutage = []string{"since", "cluster", "node"}
+
 // readOutages starts to read the periods in which nodes were out of service.
 func (r *Request) readOutages(rd *tally.Reader, d *data) {
 	by := strings.Fields("cluster node since step kind reason standing")
 	rd.StartInstant(&d.outages, r.Peak(failure.MetricOutages, by), r.End)
-	rd.StartInstant(&d.currentOutages, r.Selector(failure.MetricOutages), r.AsOf)
+	rd.StartInstant(&d.currentOutages, r.Selector(failure.MetricOutages), r.Now)
 }
 
 // outageTable lists the outages of a kind.
@@ -27,11 +30,12 @@ func (b builder) outageTable(kind, title, note string) *Table {
 		by = append(by, "hints")
 	}
 	hours := map[string]float64{}
-	current := b.currentOutages.Groups("since", "cluster", "node")
-	for key, series := range b.outages.Groups("since", "cluster", "node") {
+	ends := b.outageEnds.Groups(byOutage...)
+	current := b.currentOutages.Groups(byOutage...)
+	for key, series := range b.outages.Groups(byOutage...) {
 		// The latest kind counts, because a reason can become known late.
 		latest := slices.MaxFunc(series, func(x, y tally.Amount) int { return cmp.Compare(x.Value, y.Value) })
-		t, ok := b.timingOf(series)
+		t, ok := b.timingOf(ends[key])
 		if !ok || latest.Get("kind") != kind {
 			continue
 		}

@@ -106,9 +106,9 @@ func TestOutagesInTheReport(t *testing.T) {
 	assert.InDelta(t, 1-6.75/50, report.figure("availability"), 1e-9)
 	assert.Equal(t, []string{"not checked", "not checked"}, report.lines("reconciliation", "status"))
 
-	// A failure has the same start in every range.
+	// A failure has the same start and end in every range.
 	later := s.report("start=2026-03-30T03:00:00Z&end=2026-03-30T04:00:00Z", all.End)
-	assert.Equal(t, []string{"xid | 01:50 | ongoing | 1"}, later.lines("failures", "node from status downtime"))
+	assert.Equal(t, []string{"xid | 01:50 | 04:50 | 1"}, later.lines("failures", "node from to downtime"))
 }
 
 func TestUnrelatedFaultsStayApart(t *testing.T) {

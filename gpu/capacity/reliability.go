@@ -12,7 +12,8 @@ import (
 
 // reliability holds the totals of the failures in one row of a table. downtime is in hours.
 type reliability struct {
-	failures, downtime   float64
+	failures, incidents  float64
+	downtime             float64
 	repairs, repairHours float64 // Of the failures that have ended.
 	lostGPUHours         float64
 }
@@ -32,6 +33,7 @@ func (b builder) reliabilityMeasures(by ...string) (rows []string, measures []me
 		byModel[x.Get("model")] += x.Value / 3600
 	}
 
+	isCounted := map[string]bool{}
 	for _, f := range b.nodeFailures {
 		values := map[string]string{"cause": f.records.List("cause"), "model": f.model()}
 		var cells []string
@@ -40,9 +42,13 @@ func (b builder) reliabilityMeasures(by ...string) (rows []string, measures []me
 		}
 		key := strings.Join(cells, tally.KeySeparator)
 		g := groups[key]
-		isOfWorkload := f.node == "" && f.records.List("source") == "operator"
-		if !isOfWorkload {
+		if !f.isOfWorkload() {
 			g.failures++
+			// An incident can span several models, and then counts in the row of each.
+			if inRow := key + tally.KeySeparator + f.incident; !isCounted[inRow] {
+				isCounted[inRow] = true
+				g.incidents++
+			}
 		}
 		g.downtime += b.downtime[f.id].Sum() / 3600
 		g.lostGPUHours += f.losses.Sum() / 3600
@@ -75,12 +81,13 @@ func (b builder) reliabilityMeasures(by ...string) (rows []string, measures []me
 	}
 	measures = []measure{
 		column("nodeFailures", "Node failures", unitCount, func(g reliability, _ string) float64 { return g.failures }),
+		column("incidents", "Incidents", unitCount, func(g reliability, _ string) float64 { return g.incidents }),
 		column("downtime", "Downtime", unitDuration, func(g reliability, _ string) float64 { return g.downtime }),
 		column(availabilityID, "Availability", unitRatio, func(g reliability, key string) float64 {
 			return 1 - g.lostGPUHours/inventory[key]
 		}),
 		column("timeBetweenFailures", "Time between failures", unitDuration, func(g reliability, _ string) float64 {
-			return recordedHours / g.failures
+			return recordedHours / g.incidents
 		}),
 		column("timeToRepair", "Time to repair", unitDuration, func(g reliability, _ string) float64 {
 			return g.repairHours / g.repairs
@@ -96,9 +103,9 @@ const availabilityID = "availability"
 
 func (b builder) reliabilityTable(id, title string, by ...string) *Table {
 	rows, measures := b.reliabilityMeasures(by...)
-	downtime := measures[1]
+	downtime := measures[2]
 	t := table(id, title, by, rows, measures, downtime)
 	t.Note = "Availability is the share of the model's known GPU-hours not lost to these failures. Times are means. " +
-		"The time between failures is that of all nodes together, and the time to repair leaves out ongoing failures."
+		"The time between failures counts the incidents of all nodes, and the time to repair leaves out ongoing failures."
 	return t
 }

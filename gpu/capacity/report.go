@@ -85,6 +85,8 @@ type Table struct {
 	Note    string   `json:"note,omitempty"`
 	Columns []Column `json:"columns"`
 	Rows    [][]any  `json:"rows"`
+	// Warnings say why the rows cannot be trusted, even if there are none.
+	Warnings []string `json:"warnings,omitempty"`
 	// TotalRows is more than the number of Rows if the table has been shortened.
 	TotalRows int `json:"totalRows"`
 	offset    int // The number of rows before the first of Rows.
@@ -103,7 +105,9 @@ var (
 var byWorkload = []string{"cluster", "team", "workload"}
 
 // titles are those of labels and states that are not just their capitalized names.
-var titles = map[string]string{"gpu": "GPU", "id": "ID", "uuid": "UUID", ledger.Idle: "Allocated but idle"}
+var titles = map[string]string{
+	"gpu": "GPU", "id": "ID", "uuid": "UUID", "part": "Part of incident", ledger.Idle: "Allocated but idle",
+}
 
 func titleOf(name string) string { return cmp.Or(titles[name], strings.ToUpper(name[:1])+name[1:]) }
 
@@ -199,6 +203,21 @@ func (b builder) only(tables []*Table) (*Table, error) {
 
 // table returns a table with a row for each key, sorted by a measure, largest first.
 func table(id, title string, by, keys []string, measures []measure, sortBy measure) *Table {
+	sortKeys(keys, sortBy)
+	return tableInOrder(id, title, by, keys, measures)
+}
+
+// sortKeys sorts the keys of rows by a measure, largest first.
+func sortKeys(keys []string, sortBy measure) {
+	order := map[string]float64{}
+	for _, key := range keys {
+		order[key] = sortBy.value(key)
+	}
+	slices.SortFunc(keys, func(a, b string) int { return cmp.Or(cmp.Compare(order[b], order[a]), cmp.Compare(a, b)) })
+}
+
+// tableInOrder returns a table with a row for each key, in their order.
+func tableInOrder(id, title string, by, keys []string, measures []measure) *Table {
 	t := &Table{ID: id, Title: title, Rows: [][]any{}}
 	for _, name := range by {
 		t.Columns = append(t.Columns, Column{ID: name, Title: titleOf(name)})
@@ -207,11 +226,6 @@ func table(id, title string, by, keys []string, measures []measure, sortBy measu
 		t.Columns = append(t.Columns, m.Column)
 	}
 
-	order := map[string]float64{}
-	for _, key := range keys {
-		order[key] = sortBy.value(key)
-	}
-	slices.SortFunc(keys, func(a, b string) int { return cmp.Or(cmp.Compare(order[b], order[a]), cmp.Compare(a, b)) })
 	for _, key := range keys {
 		var row []any
 		for value := range strings.SplitSeq(key, tally.KeySeparator) {
@@ -557,6 +571,7 @@ func (b builder) notes() []string {
 		notes = append(notes, fmt.Sprintf("%.1f GPU-hours are charged although their exporter was silent. They count as "+
 			"busy, or as idle if the workload was idle before.", hours))
 	}
+	notes = append(notes, b.unreliable...)
 	notes = append(notes, b.describeUnlisted(b.failureData)...)
 	notes = append(notes, billing.DescribeDifferences(b.checks())...)
 	notes = append(notes, billing.DescribeUnowned(b.unowned, b.data.teams.Where("state", ledger.Busy))...)

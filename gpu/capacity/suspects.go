@@ -38,7 +38,7 @@ type Suspect struct {
 	Episodes        []Episode `json:"episodes"`
 	BlockedGPUHours float64   `json:"blockedGpuHours"`
 	LinkFlaps       float64   `json:"linkFlaps"`
-	// SlowHours is the number of hours in which an alert called the node or one of its GPUs slow.
+	// SlowHours is how long the node or one of its GPUs had a slow clock for which an alert fired.
 	SlowHours float64 `json:"slowHours"`
 	// Faults are the reasons for which GPUs are down now, and Alerts the names of those that fire for the hardware.
 	Faults []string `json:"faults"`
@@ -65,15 +65,15 @@ func FindSuspects(ctx context.Context, query rules.QueryFunc, scope tally.Scope)
 	var recorded, flaps, faults, alerts tally.Amounts
 	var failures failureData
 	rd := tally.NewReader(ctx, query)
-	slow := tally.Timeline{}
+	slowAlerts := tally.Timeline{}
 	r.readFailures(rd, &failures)
 	// The queries run concurrently until rd.Wait, and append to their results. faults gets those of nodes here, and those
 	// of GPUs below.
 	rd.StartInstant(&faults, r.Selector(failure.MetricNodeFaults, `source!="varve"`), r.AsOf)
 	rd.StartInstant(&recorded, r.Total(ledger.RecordedSeconds, nil), r.End)
 	rd.StartInstant(&flaps, r.Total("varve:port_link_downs", []string{"cluster", "node"}), r.End)
-	rd.StartTimeline(slow, "group by (cluster, node) (count_over_time("+firing("GPUNodeSlow|GPUStraggler")+"[1h]))",
-		r.Span().EveryHour())
+	rd.StartTimeline(slowAlerts,
+		"group by (cluster, node) (count_over_time("+firing("GPUNodeSlow|GPUStraggler")+"[1h]))", r.Span().EveryHour())
 	// If a whole cluster is silent, its monitoring has more likely failed, and automation must not drain every node.
 	const unmonitored = faultMetric + `{reason="missing"} and on (cluster) varve:cluster_silent_nodes`
 	rd.StartInstant(&faults, r.Selector(faultMetric)+" unless ("+unmonitored+")", r.AsOf)
@@ -81,6 +81,14 @@ func FindSuspects(ctx context.Context, query rules.QueryFunc, scope tally.Scope)
 	rackWide := fmt.Sprintf("%s and on (cluster, rack) count by (cluster, rack) (%[1]s) > 1", firing("GPULinkErrors"))
 	rd.StartInstant(&alerts, firing("(GPU|Port).*")+" unless ("+rackWide+")", r.AsOf)
 	warnings, err := rd.Wait()
+	if err != nil {
+		return nil, err
+	}
+	slowHours, err := r.readSlowHours(ctx, query, slowAlerts)
+	if err != nil {
+		return nil, err
+	}
+	unreliable, err := describeUnreliable(ctx, query, r.Scope, func(string) bool { return true })
 	if err != nil {
 		return nil, err
 	}
@@ -92,6 +100,7 @@ func FindSuspects(ctx context.Context, query rules.QueryFunc, scope tally.Scope)
 	if days := recorded.Sum() / 86400; days < suspectWindow.Hours()/24-1 {
 		s.Notes = append(s.Notes, fmt.Sprintf("The ledger covers only %.1f of the 28 days.", days))
 	}
+	s.Notes = append(s.Notes, unreliable...)
 	s.Notes = append(s.Notes, r.describeUnlisted(failures)...)
 
 	nodes := map[string]*Suspect{}
@@ -111,9 +120,8 @@ func FindSuspects(ctx context.Context, query rules.QueryFunc, scope tally.Scope)
 	for _, x := range flaps {
 		of(x).LinkFlaps += x.Value
 	}
-	// slow has one entry per node and hour with an alert.
-	for _, x := range slow.All() {
-		of(x).SlowHours++
+	for _, x := range slowHours {
+		of(x).SlowHours += x.Value
 	}
 	add := func(set *[]string, name string) {
 		*set = slices.Compact(slices.Sorted(slices.Values(append(*set, name))))
@@ -132,6 +140,41 @@ func FindSuspects(ctx context.Context, query rules.QueryFunc, scope tally.Scope)
 		}
 	}
 	return s, nil
+}
+
+// readSlowHours returns the slow time of each node in each hour. alerts has the nodes with an alert in each hour.
+//
+// An alert says that a slow clock is the node's fault, not that of a power limit or the rack's cooling. But an alert
+// fires 15 minutes late and lingers, so the time comes from the model's own series.
+func (r *Request) readSlowHours(
+	ctx context.Context, query rules.QueryFunc, alerts tally.Timeline,
+) (hours tally.Amounts, _ error) {
+	if len(alerts) == 0 {
+		return nil, nil
+	}
+	named := tally.IsOneOf("node", keys(alerts.All().Groups("node")))
+	steps := func(metric string) string {
+		return fmt.Sprintf("sum by (cluster, node, uuid) (count_over_time(%s[1h]))", r.Selector(metric, named))
+	}
+	// GPUs that are slow together count once, so the one that was slow for longest stands for its node.
+	expr := fmt.Sprintf("clamp_max(max by (cluster, node) (%s or %s) * scalar(avg(avg_over_time(%s[1h]))) / 3600, 1)",
+		steps("varve:gpu_slow_clock_ratio"), steps("varve:node_slow_clock_ratio"), ledger.RecordedSeconds)
+	slow := tally.Timeline{}
+	rd := tally.NewReader(ctx, query)
+	rd.StartTimeline(slow, expr, r.Span().EveryHour())
+	if _, err := rd.Wait(); err != nil { // The query of the alerts has had the same warnings.
+		return nil, err
+	}
+	for _, hour := range slices.Sorted(maps.Keys(slow)) {
+		// A node that is slow from 9:50 on gets its alert in the next hour.
+		alerted := slices.Concat(alerts[hour], alerts[hour+3600]).Groups("cluster", "node")
+		for _, x := range slow[hour] {
+			if alerted[x.Key("cluster", "node")] != nil {
+				hours = append(hours, x)
+			}
+		}
+	}
+	return hours, nil
 }
 
 // lastFailure returns the start of the latest episode, or zero.
@@ -165,7 +208,7 @@ func (s *Suspects) WriteText(out io.Writer) error {
 			e := n.Episodes[len(n.Episodes)-1]
 			last = e.Start.Format(tally.TimeFormat) + ", " + e.Reasons
 		}
-		fmt.Fprintf(w, "%d\t%s\t%s\t%d\t%.1f\t%.0f\t%.0f\t%s\t%s\n", n.Rank,
+		fmt.Fprintf(w, "%d\t%s\t%s\t%d\t%.1f\t%.0f\t%.1f\t%s\t%s\n", n.Rank,
 			tally.Printable(n.Cluster), tally.Printable(n.Node),
 			len(n.Episodes), n.BlockedGPUHours, n.LinkFlaps, n.SlowHours, tally.Printable(last),
 			tally.Printable(cmp.Or(strings.Join(slices.Concat(n.Faults, n.Alerts), ", "), "-")))

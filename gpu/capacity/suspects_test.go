@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/gpu/capacity/tally"
+	"github.com/varvedb/varve/gpu/ledger"
 )
 
 func TestSuspects(t *testing.T) {
@@ -23,6 +24,8 @@ func TestSuspects(t *testing.T) {
 	s.fail(20, 23, "node=down reason=fan")
 	s.during(3, 5, 2, "varve:port_link_downs", "node=flapping")
 	s.during(3, 6, 1, "ALERTS", "node=slow alertname=GPUNodeSlow alertstate=firing")
+	s.during(3, 6, 0.6, "varve:node_slow_clock_ratio", "node=slow")
+	s.during(3, 6, 3600, ledger.RecordedSeconds, "")
 	s.add(now, 1, "ALERTS", "node", "hot", "alertname", "GPUTemperatureHigh", "alertstate", "firing")
 	s.add(now, 1, faultMetric, "node", "together", "reason", "xid", "xid", "79")
 
@@ -59,7 +62,7 @@ hot 0 0 0 0 [] [GPUTemperatureHigh]
 	require.Regexp(t, `2 +down +1 .* 2026-03-30 20:00, fan`, text.String())
 
 	// Automation depends on these names. Hour -600 is on March 5. The coverage is 0.0 because the test writes no
-	// gpu.LedgerRecordedSeconds.
+	// ledger.RecordedSeconds before March 30.
 	require.JSONEq(t, `{"status": "success", "data": {
 		"start": "2026-02-15T00:00:00Z", "end": "2026-03-15T00:00:00Z",
 		"notes": ["The ledger covers only 0.0 of the 28 days."], "nodes": [{
@@ -78,4 +81,31 @@ func TestLinkErrorsOfAWholeRackMakeNoSuspects(t *testing.T) {
 	require.NoError(t, err)
 	require.Len(t, suspects.Nodes, 1)
 	require.Equal(t, "alone", suspects.Nodes[0].Node)
+}
+
+func TestSuspectsCountSlowTime(t *testing.T) {
+	const ofNode = `varve:node_slow_clock_ratio{node="n1", workload=%q}`
+	const ofGPU = `varve:gpu_slow_clock_ratio{node="n1", uuid=%q}`
+	for _, c := range []struct {
+		name, series string
+		slow         map[string]tally.Span
+	}{
+		{"three clock hours", ofNode, map[string]tally.Span{"a": minutes(55, 125)}},
+		{"one job after another", ofNode, map[string]tally.Span{"a": minutes(55, 90), "b": minutes(90, 125)}},
+		{"two GPUs at once", ofGPU, map[string]tally.Span{"a": minutes(55, 125), "b": minutes(55, 125)}},
+		{"slow again without an alert", ofGPU, map[string]tally.Span{"a": minutes(55, 125), "b": minutes(250, 290)}},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			s := newStore(t)
+			all := minutes(0, 300)
+			s.expose(all, testStep.Seconds(), ledger.RecordedSeconds)
+			s.expose(minutes(70, 135), 1, `ALERTS{node="n1", alertname="GPUNodeSlow", alertstate="firing"}`)
+			for name, during := range c.slow {
+				s.expose(during, 0.6, c.series, name)
+			}
+			suspects, err := FindSuspects(t.Context(), s.query, tally.Scope{AsOf: all.End})
+			require.NoError(t, err)
+			require.InDelta(t, 70, 60*suspects.Nodes[0].SlowHours, 1e-9)
+		})
+	}
 }

@@ -59,6 +59,9 @@ func (r *Report) WriteText(out io.Writer, width int, queries bool) error {
 			continue
 		}
 		w.section(t.Title)
+		for _, warning := range t.Warnings {
+			w.paragraph("", warning)
+		}
 		w.table(r.textColumns(t))
 		w.paragraph("", t.Omission())
 		if queries || t.ID != "periods" { // Its note is about the queries.

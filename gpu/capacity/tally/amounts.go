@@ -68,15 +68,20 @@ func (a Amounts) List(label string) string {
 // Groups splits the amounts by the values of labels. Its keys are those values, joined by KeySeparator.
 func (a Amounts) Groups(by ...string) map[string]Amounts {
 	groups := map[string]Amounts{}
-	values := make([]string, len(by))
 	for _, x := range a {
-		for i, name := range by {
-			values[i] = x.Get(name)
-		}
-		key := strings.Join(values, KeySeparator)
+		key := x.Key(by...)
 		groups[key] = append(groups[key], x)
 	}
 	return groups
+}
+
+// Key returns the key of the amount's group; see Amounts.Groups.
+func (x Amount) Key(by ...string) string {
+	values := make([]string, 0, 8) // A constant capacity keeps the slice on the stack.
+	for _, name := range by {
+		values = append(values, x.Get(name))
+	}
+	return strings.Join(values, KeySeparator)
 }
 
 // KeySeparator joins the label values in a key. Valid UTF-8 cannot contain it.
