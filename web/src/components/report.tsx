@@ -25,6 +25,7 @@ interface ReportTable {
   note?: string;
   columns: Measure[];
   rows: Row[];
+  warnings?: string[];
   totalRows: number;
 }
 
@@ -324,12 +325,17 @@ export function TableCard({ id, report, period, only = () => true }: TableCardPr
   const labelsOf = (row: Row) => Object.fromEntries(table.columns.map((c, i) => [c.id, row[i]])) as Labels;
   const targets = targetsOf(report);
   const oneCluster = id !== "clusters" && tableOf(report, "clusters").rows.length === 1;
-  const hidden = ["to", "id", oneCluster && "cluster", report.team && "team"];
+  const hidden = ["to", "id", "incident", oneCluster && "cluster", report.team && "team"];
   const columns = table.columns.map((c, i): Column<Row> => {
     const column = { title: c.title, value: (row: Row) => row[i] };
     if (c.id === "status") {
       const isBad = (row: Row) => /^(down|ongoing|differs)/.test(String(row[i]));
       return { ...column, render: (row) => <Badge tone={isBad(row) ? "bad" : undefined}>{row[i]}</Badge> };
+    }
+    if (c.id === "part") {
+      // Sorting by this column keeps the failures of an incident together.
+      const value = (row: Row) => row[i] && `${labelsOf(row).incident} ${row[i]}`;
+      return { ...column, value, render: (row) => row[i] };
     }
     if (c.id === "from") {
       const render = (row: Row) => formatTimeWithoutZone(wallClock(row[i] as string));
@@ -346,6 +352,9 @@ export function TableCard({ id, report, period, only = () => true }: TableCardPr
       note={id === "periods" && !param("promql") ? undefined : table.note} // That note is about the queries.
       actions={<Download file={`${id}.csv`} params={{ ...period, format: "csv", table: id }} text="CSV" quiet />}
     >
+      {table.warnings?.map((warning) => (
+        <Notice tone="warning">{warning}</Notice>
+      ))}
       {table.rows.length < table.totalRows && (
         <Notice>
           These are the first {format(table.rows.length)} of {format(table.totalRows)} rows. The CSV has all of them.

@@ -3,7 +3,7 @@ import { type Client, type Labels, type Matchers, type Sample, selector } from "
 import { isoTime } from "./format";
 import { groupBy, max } from "./math";
 import { ledger } from "./model";
-import { HOUR, MINUTE, type Window, formatDuration, makeWindow, parseTime } from "./time";
+import { HOUR, type Window, formatDuration, makeWindow, parseTime } from "./time";
 
 // These have a series for each reason. Its value is the time of the next step, and its label "since" is the start.
 const RECORDS = "varve:ledger_failure_end_timestamp_seconds";
@@ -57,9 +57,15 @@ async function loadReasons(api: Client, match: string, window: Window) {
     .sort((a, b) => a.first - b.first);
 }
 
-/** Returns a loss of zero for each workload on a node just before a time. A job that a crash ends loses no GPU time. */
-const loadHolders = (api: Client, node: Labels, time: number) =>
-  api.query(`0 * ${ledger("gpu_seconds", selector(node), "cluster, team, workload", 5 * MINUTE)}`, time);
+/** Returns the failures that were open on a workload's nodes in a window, the latest first. */
+export async function loadFailuresUnder(api: Client, workload: Labels, window: Window) {
+  const [failures, held] = await Promise.all([
+    loadFailures(api, { cluster: workload.cluster }, window),
+    api.query(ledger("gpu_seconds", selector(workload), "node", window.range), window.end),
+  ]);
+  const nodes = new Set(held.map((s) => s.labels.node));
+  return failures.filter(({ labels }) => labels.node && nodes.has(labels.node));
+}
 
 /** Returns the time with which an ID such as 20260330-015000-1a2b3c4d begins, or NaN. */
 export function startOf(id: string) {
@@ -70,7 +76,7 @@ export function startOf(id: string) {
 /** A silent node's time has an ID before the silence counts as a failure. */
 const isMereSilence = ({ labels }: Sample) => labels.state === "unknown" && !labels.team;
 
-/** Returns all that the credential sees of a failure, or null. A team sees its own losses, but no record. */
+/** Returns all that the credential sees of a failure, or null. A team sees its own jobs, but no record. */
 export async function loadFailure(api: Client, id: string, now: number) {
   const start = startOf(id);
   if (Number.isNaN(start) || start > now) return null;
@@ -82,15 +88,16 @@ export async function loadFailure(api: Client, id: string, now: number) {
 
   const match = selector({ failure: id });
   const total = (metric: string, by: string) => api.query(ledger(metric, match, by, window.range), window.end);
-  const [reasons, outages, downtime, losses] = await Promise.all([
+  const [reasons, outages, downtime, losses, holders] = await Promise.all([
     loadReasons(api, match, window),
     loadPeriods(api, OUTAGES + match, "since", window),
     total("failure_down_seconds", ""),
     total("gpu_seconds", "cluster, team, namespace, workload, state"),
+    // A job that a crash has ended loses no GPU time, so each job that held the node gets a loss of zero.
+    api.query(`0 * ${ledger("failure_workloads", match, "cluster, team, workload", window.range)}`, window.end),
   ]);
-  if (!record && losses.every(isMereSilence)) return null;
-  const cluster = (record ?? losses[0]).labels.cluster ?? "";
-  const holders = record?.labels.node ? await loadHolders(api, { cluster, node: record.labels.node }, start) : [];
+  if (!record && !holders.length && losses.every(isMereSilence)) return null;
+  const cluster = (record ?? losses.at(0) ?? holders[0]).labels.cluster ?? "";
   return {
     id,
     holders,

@@ -1,4 +1,5 @@
 // The page of one failure: its evidence, its jobs and its cost.
+import { Incident } from "../components/failures";
 import { Badge, Card, Facts, Loaded, Notice, PageHeader, Tile } from "../components/layout";
 import { Crumbs, columns } from "../components/panels";
 import { type Column, Table } from "../components/table";
@@ -60,8 +61,15 @@ function Details({ failure }: { failure: Failure }) {
           the evidence.
         </Notice>
       )}
+      {record && !record.labels.node && !isDeclared(failure, record) && (
+        <Notice>
+          <b>No single node is known to be at fault.</b> A job stopped while several of its nodes had new faults, so
+          this failure counts against none of them.
+        </Notice>
+      )}
       <Costs failure={failure} />
       {record && <Evidence {...{ failure, record }} />}
+      {record && <Incident record={record} />}
       <Jobs failure={failure} />
       {record && <Correction {...{ failure, record }} />}
     </>
@@ -138,7 +146,7 @@ function Jobs({ failure: { losses, holders, start, record } }: { failure: Failur
     value: (job) => hoursIn(state, job.losses) || undefined,
   }));
   return (
-    <Card title="Jobs" note="Those that lost time to it, or were on the node in the five minutes before">
+    <Card title="Jobs" note="Those that lost time to the failure, or held the node at its start">
       <Table
         id="jobs"
         rows={jobs}

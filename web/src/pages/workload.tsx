@@ -4,6 +4,7 @@ import { MarksContext } from "../components/chart";
 import { TimePicker } from "../components/controls";
 import { Diagnostics } from "../components/diagnostics";
 import { ExternalLinks } from "../components/external";
+import { FailuresDuringStall } from "../components/failures";
 import { Fold } from "../components/fold";
 import { Badge, Card, Empty, Facts, Loaded, Notice, PageHeader, StateLabel, Tile } from "../components/layout";
 import { Crumbs, columns } from "../components/panels";
@@ -72,6 +73,11 @@ function WorkloadView() {
                   cluster={labels.cluster}
                 />
               ))}
+              {workload.waits
+                .filter((wait) => wait.labels.state === "stalled")
+                .map(({ start, end }) => (
+                  <FailuresDuringStall {...{ labels, start, end }} />
+                ))}
               <AlertBanner load={episodes} window={window} />
               <Stragglers count={workload.members.filter(isStraggler).length} />
               {labels.workload && <Verdict {...{ labels, window }} />}
