@@ -140,7 +140,9 @@ func checkListedFaults(t *testing.T, report *Report, log faultLog) {
 	}
 	t.Logf("%d faults last two steps, and %v failures are listed; downtime %.1f h and %.1f GPU-hours, in the log %.1f h",
 		long, report.figure("nodeFailures"), report.figure("downtime"), report.figure("lost"), downtime.Hours())
-	t.Logf("%v incidents", report.figure("incidents"))
+	// The log itself has 507; see TestIncidentsOfRealFaults. Here, starts are rounded to steps, some short faults go
+	// unseen, and exposeFaults spells each cause in two ways.
+	assert.Equal(t, 519.0, report.figure("incidents"))
 	// The model rounds both ends of a fault to steps. These errors mostly cancel out; the bound of 0.1% is empirical.
 	assert.InEpsilon(t, downtime.Hours(), report.figure("downtime"), 0.001)
 	// Each node has one GPU, so the lost GPU-hours equal the hours of downtime.
