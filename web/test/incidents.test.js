@@ -21,9 +21,11 @@ const free = (device, span = [0, END]) => series("DCGM_FI_DEV_GPU_UTIL", device,
 const drain = (node, reason, from) => series("slurm_node_drain_reason_info", { node, reason }, [from, 50], () => 1);
 const xid = (device, code, from) => series("DCGM_FI_DEV_XID_ERRORS", device, [0, END], (m) => (m < from ? 0 : code));
 
-/** Returns a job that makes no more steps after the minute lastStep. */
-const job = (job_id, account, devices, span, lastStep = END) => [
-  ...devices.map((device) => series("DCGM_FI_DEV_GPU_UTIL", { ...device, hpc_job: job_id }, span, () => 100)),
+/** Returns a job that makes no more steps after the minute lastStep, and then has the given utilization. */
+const job = (job_id, account, devices, span, lastStep = END, utilization = 100) => [
+  ...devices.map((device) =>
+    series("DCGM_FI_DEV_GPU_UTIL", { ...device, hpc_job: job_id }, span, (m) => (m <= lastStep ? 100 : utilization)),
+  ),
   series("slurm_job_info", { job_id, account }, span, () => 1),
   series("train_step_total", { job_id }, span, (minute) => 60 * (Math.min(minute, lastStep) - span[0])),
 ];
@@ -36,9 +38,9 @@ const fleet = [
   [free(gpu("psu-late")), drain("psu-late", "PSU", 23)],
   [free(gpu("fan")), drain("fan", "fan", 21)],
   // Job 2 starts beside a GPU that has failed, and hangs.
-  [free(gpu("broken")), xid(gpu("broken"), 79, 5), ...job(2, "physics", [gpu("broken", 1)], [15, END], 25)],
-  // Job 3 hangs as both of its nodes report a link error.
-  job(3, "physics", [gpu("link-1"), gpu("link-2")], [0, END], 25),
+  [free(gpu("broken")), xid(gpu("broken"), 79, 5), ...job(2, "physics", [gpu("broken", 1)], [12, END], 20)],
+  // Job 3 stops as both of its nodes report a link error.
+  job(3, "physics", [gpu("link-1"), gpu("link-2")], [0, END], 25, 0),
   [xid(gpu("link-1"), 145, 26), xid(gpu("link-2"), 145, 26)],
   [free({ ...gpu("elsewhere"), cluster: "west" })],
 ].flat();
@@ -105,7 +107,9 @@ uiTest("failures are unreliable without the states of nodes", { path: "alerts?ta
 
 uiTest("a stalled job links the failures on its nodes", {}, async (page) => {
   await page.goto("./workload?cluster=east&team=physics&workload=2");
-  await settlesAt(page, linksIn(page, "Failures on its nodes"), ["broken"]);
+  // Until the backfill has met the live steps, the failure has an ID from each.
+  const nodes = async () => new Set(await linksIn(page, "Failures on its nodes")());
+  await settlesAt(page, nodes, new Set(["broken"]));
   await link(card(page, "Failures on its nodes"), "broken").click();
   await shows(page.locator("h1"), "Failure of broken");
 });

@@ -51,7 +51,7 @@ const STALL_NOTE =
 
 /** Lists the failures that were open on a workload's nodes while it was stalled. A team's credential sees none. */
 export function FailuresDuringStall({ labels, start, end }: { labels: Labels; start: number; end: number }) {
-  const window = makeWindow(Math.max(MINUTE, end - start), end, useNow());
+  const window = makeWindow(Math.max(MINUTE, Math.ceil(end - start)), end, useNow());
   const load = useLoad((api) => loadFailuresUnder(api, labels, window), [labels, start, end]);
   if (!load.error && !load.data?.length) return null;
   return (

@@ -309,6 +309,10 @@ export function PeriodChart({ table, wide }: { table: ReportTable; wide: boolean
 
 export const tableOf = (report: Report, id: string) => report.tables.find((t) => t.id === id)!;
 
+/** Returns the notes of a report, apart from those that a table shows itself. */
+export const notesOf = (report: Report) =>
+  report.notes.filter((note) => !report.tables.some((t) => t.warnings?.includes(note)));
+
 interface TableCardProps {
   id: string;
   report: Report;

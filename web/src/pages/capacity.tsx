@@ -14,6 +14,7 @@ import {
   describePeriod,
   efficiencyOf,
   midnight,
+  notesOf,
   tableOf,
   targetsOf,
   useReport,
@@ -90,7 +91,7 @@ function ReportView({ report }: { report: Report }) {
   };
   return (
     <>
-      {report.notes.map((note) => (
+      {notesOf(report).map((note) => (
         <Notice>{note}</Notice>
       ))}
       {views[choice("tab", tabs)]}

@@ -8,6 +8,7 @@ import {
   describePeriod,
   efficiencyOf,
   sameReport,
+  notesOf,
   tableOf,
   useReport,
 } from "../components/report";
@@ -46,7 +47,7 @@ function Team({ team }: { team: string }) {
       <Loaded load={load} what="the team's report">
         {(report) => (
           <>
-            {report.notes.map((note) => (
+            {notesOf(report).map((note) => (
               <Notice>{note}</Notice>
             ))}
             <Figures report={report} ids={["teamCost", "wasteCost", "operatorCost"]} renamed={renamed} />

@@ -76,7 +76,7 @@ function WorkloadView() {
               {workload.waits
                 .filter((wait) => wait.labels.state === "stalled")
                 .map(({ start, end }) => (
-                  <FailuresDuringStall {...{ labels, start, end }} />
+                  <FailuresDuringStall labels={labels} start={workload.lastProgress ?? start} end={end} />
                 ))}
               <AlertBanner load={episodes} window={window} />
               <Stragglers count={workload.members.filter(isStraggler).length} />
