@@ -172,6 +172,7 @@ var optionalNeeds = []fleetNeed{
 	{"GPULedgerMismatch", source.FieldRequest},
 	{"GPULedgerMismatch GPUWithdrawn", source.FieldNodeCapacity},
 	{"HAServerSilent", source.FieldTargetInfo},
+	{"WorkloadSlowedDown", source.FieldGlobalStep},
 	{"WorkloadSlowedDown", source.FieldSteps},
 	{"WorkloadLossNotFinite", source.FieldLoss},
 	{"WorkloadServingStopped", source.FieldTokens},

@@ -143,7 +143,9 @@ run_info_timestamp_seconds: Time of the evaluation, with the state and the name 
 run_start_timestamp_seconds: Time at which the run first started.
 run_end_timestamp_seconds: Last time at which the run had GPUs.
 run_gpus: GPUs that the run holds.
-run_seconds: GPU-seconds of a run in one evaluation interval, by phase. A negative amount has moved to another phase.
+run_seconds: GPU-seconds of a run that one evaluation has booked, by phase.
+run_open_seconds: GPU-seconds of a job that have no phase yet.
+run_unsaved_seconds: Busy GPU-seconds since the last checkpoint of a job that has lost its GPUs without success.
 run_billed_seconds: GPU-seconds of a run in one evaluation interval that its team pays for.
 run_node_seconds: Node-seconds of a job in one evaluation interval.
 run_interruptions: Interruptions of a job in one evaluation interval.

@@ -24,10 +24,11 @@ func TestSkippedStepLosesNoCheckpoint(t *testing.T) {
 	t.Parallel()
 	o := recordAroundGap(t, 50,
 		`gpus n1 0 7 0:training`,
-		`series 0-60=+60 61=0 62-=+60 train_step_total{job_id="7"}`,
-		`series 0-49=0 50-60=1 61-=0 train_checkpoint_duration_seconds_count{job_id="7"}`)
+		`series 0-47=+60 48-52=+0 53-=+60 train_step_total{job_id="7"}`,
+		`series 0-49=0 50-=1 train_checkpoint_duration_seconds_count{job_id="7"}`,
+		`series 0-49=0 50-=120 train_checkpoint_duration_seconds_sum{job_id="7"}`)
 	minutes := o.By(minute(gputest.LastMinute), "sum_over_time(varve:run_seconds[3h]) / 60", "phase")
-	require.InDelta(t, 10, minutes["redone"], 1)
+	require.Equal(t, 2.0, minutes["checkpointing"])
 
 	// The steps after the gap have booked the checkpoint, so they must be computed again along with it.
 	r := gpu.NewRecorder(defaultSpec(t, time.Minute), gpu.Options{})

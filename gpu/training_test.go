@@ -32,12 +32,14 @@ with socket.create_server(("127.0.0.1", 0)) as free:
     port = free.getsockname()[1]
 metrics.serve([other_job.getsockname()[1], port], "127.0.0.1")
 
+step = 9000
 for minute in range(111):
     if minute in (30, 40):
         work(metrics.CHECKPOINT, fails=minute == 40)
     elif 10 <= minute <= 60:
         work(metrics.STEP)
-        metrics.GLOBAL_STEP.set(9000 + minute)
+        step += 1
+        metrics.GLOBAL_STEP.set(step)
     scrape = http.client.HTTPConnection("127.0.0.1", port)
     scrape.request("GET", "/metrics")
     print(scrape.getresponse().read().decode(), end="\f")

@@ -134,10 +134,11 @@ func TestPanelsOnIncidents(t *testing.T) {
 		{"it has no throughput", workloads(), "Training throughput", "workload", nil, rows{}},
 
 		// The columns are GPU-hours, goodput and the phases.
-		{"only jobs have goodput", workloads(), "Goodput", "workload", nil, rows{"hung": "1.67 0.4 0.02 0.67 - - - 0.98 -"}},
-		{"a range takes back more than it has", workloads(), "Goodput", "workload", choices{"__range": "30m"},
-			rows{"hung": "0.5 0 - 0 - - - 0.98 -"}},
-		{"goodput of teams", capacity(), "Goodput by team", "team", nil, rows{"ml": "1.67 0.4 0.02 0.67 - - - 0.98 -"}},
+		{"only jobs have goodput", workloads(), "Goodput", "workload", nil,
+			rows{"hung": "1.67 0.4 0.02 0.67 - - - - - 0.98 -"}},
+		{"a range has the earlier time that it books", workloads(), "Goodput", "workload", choices{"__range": "30m"},
+			rows{"hung": "0.98 0 - - - - - - - 0.98 -"}},
+		{"goodput of teams", capacity(), "Goodput by team", "team", nil, rows{"ml": "1.67 0.4 0.02 0.67 - - - - - 0.98 -"}},
 
 		{"SGLang's tokens", workloads(), "Generated tokens", "workload", nil, rows{"chat": "100"}},
 		{"a team's own server", workloads(), "Running requests", "workload", choices{"team": "web"}, rows{"chat": "12"}},

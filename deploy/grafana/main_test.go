@@ -66,7 +66,7 @@ func TestPanels(t *testing.T) {
 					assert.Contains(t, *p.Panel.Description, "estimate")
 				}
 				if p.Panel.Type == "timeseries" {
-					assert.NotRegexp(t, "varve:run_(team_)?seconds", query, "single steps can be negative")
+					assert.NotRegexp(t, "varve:run_(team_)?seconds", query, "a single step can book an hour")
 				}
 			}
 		}

@@ -88,24 +88,21 @@ func (b *board) currentWorkloads() {
 }
 
 // goodputTable adds the phases of jobs, summed over the dashboard's range. They cannot be drawn as a graph, because a
-// step moves earlier time out of a phase with a negative sample. If the range has only that sample, and not the time
-// that it takes back, even the sum is negative, so it is clamped.
+// single sample can book an hour of earlier time.
 func (b *board) goodputTable(title, labels, metric string) {
 	by := strings.ReplaceAll(labels, " ", ", ")
 	held := total(metric, by, fmt.Sprintf(", phase!=%q", run.Serving))
-	listed := "topk(100, " + held + " >= 1)" // Moves alone add up to zero, but for rounding errors.
-	inPhase := func(phase string) string {
-		return "clamp_min(" + total(metric, by, fmt.Sprintf(", phase=%q", phase)) + ", 0)"
-	}
+	listed := "topk(100, " + held + ")"
+	inPhase := func(phase string) string { return total(metric, by, fmt.Sprintf(", phase=%q", phase)) }
 	columns := []query{
 		{name: "GPU-hours", unit: gpuHours, expr: listed + " / 3600"},
 		{name: "Goodput", unit: "percentunit",
-			expr: fmt.Sprintf("clamp_max((%s or 0 * %s) / %s, 1)", inPhase(run.Productive), held, listed)},
+			expr: fmt.Sprintf("(%s or 0 * %s) / %s", inPhase(run.Productive), held, listed)},
 	}
 	for _, phase := range run.Phases() {
 		columns = append(columns, query{name: phase, unit: gpuHours, expr: inPhase(phase) + " / 3600 and " + listed})
 	}
-	b.table(24, title, "The productive share of jobs' time in the range, for the top 100. Without checkpoint metrics, "+
-		"redone work is unknown, and goodput is an upper bound. Lost work counts when it is found, even if it was done "+
-		"before the range. Varve's Jobs page has the figures of whole runs.", labels, columns...)
+	b.table(24, title, "The productive share of jobs' time in the range, for the top 100. Without a global step, "+
+		"redone work is unknown, and goodput is an upper bound. Time counts when a job's steps show what it was for, "+
+		"which can be an hour later. Varve's Jobs page has the figures of whole runs.", labels, columns...)
 }

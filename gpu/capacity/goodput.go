@@ -74,7 +74,7 @@ func (b builder) goodput() *Table {
 	}
 	t := table(goodputTable, "Goodput by team", by, keys(b.runTotals.seconds.Groups(by...)), measures, held)
 	t.Note = "Goodput is the productive share of the time of jobs; services have none. It is an upper bound for jobs " +
-		"without checkpoint metrics, whose redone work is unknown. Work is deducted when it is lost, so the productive " +
-		"time of a short range can be negative. Unlike the ledger's, stalled and blocked time counts from the last step."
+		"without a global step, whose redone work is unknown. Time counts when a job's steps show what it was for, which " +
+		"can be an hour later. Unlike the ledger's, stalled and blocked time counts from the last step."
 	return t
 }

@@ -24,7 +24,7 @@ var (
 type modeledRun struct {
 	identities          int // The number of runs that it takes the workload for.
 	team, state         string
-	countsCheckpoints   bool
+	upperBound          string
 	phases              map[string]float64
 	held                float64
 	interruptions, wait float64
@@ -50,7 +50,7 @@ func (s *store) modeledRuns(from, to time.Time) map[string]*modeledRun {
 		r.identities++
 		r.team = label("team")
 		r.state = label("state")
-		r.countsCheckpoints = label("counts_checkpoints") != ""
+		r.upperBound = label("upper_bound")
 	})
 	each(total, run.MetricSeconds, func(r *modeledRun, label func(string) string, v float64) {
 		r.phases[label("phase")] += v
@@ -82,7 +82,7 @@ func judgeRun(want site.Run, got *modeledRun, scheduler site.Scheduler) (goodput
 	}
 	goodputError = got.phases[run.Productive]/got.held - float64(want.Productive)/float64(want.Held)
 	bound := max(0.02, float64(2*step*(want.Starts+want.Interruptions))/float64(want.Held))
-	isUpperBound := !want.ShowsCheckpoints && !got.countsCheckpoints
+	isUpperBound := got.upperBound != ""
 	check("goodput", goodputError >= -bound && (goodputError <= bound || isUpperBound))
 	check("identity", got.identities == 1 && got.team == want.Team)
 	check("state", got.state == stateAsScheduled(want.State, scheduler))

@@ -69,7 +69,7 @@ const (
 func TestGoodputFromRawSamples(t *testing.T) {
 	const saved, failed, restarted, resumed, ended = 255, 300, 315, 335, 600
 	s := newStore(t)
-	var steps, checkpoints float64
+	var steps, savedSteps, checkpoints float64
 	for m := 1; m <= ended; m++ {
 		utilization, port := 0.0, 4.0
 		switch {
@@ -83,6 +83,10 @@ func TestGoodputFromRawSamples(t *testing.T) {
 		}
 		if m == saved {
 			checkpoints++
+			savedSteps = steps
+		}
+		if m == resumed+1 {
+			steps += savedSteps
 		}
 		at := monday.Add(time.Duration(m) * time.Minute)
 		s.add(at, utilization, "DCGM_FI_DEV_GPU_UTIL", "UUID", "u", "Hostname", "n1", "modelName", "H100", "hpc_job", "7")
@@ -100,8 +104,9 @@ func TestGoodputFromRawSamples(t *testing.T) {
 	require.Len(t, page.Runs, 1)
 	job := page.Runs[0]
 	require.Equal(t, map[string]any{
-		"starting": 40.0 / 60, "productive": 500.0 / 60, "checkpointing": 0.0, "redone": 0.75, "idle": 0.0,
-		"stalled": 0.0, "blocked": 0.25,
+		// The GPU is idle while the job starts again, so the ledger still calls it blocked.
+		"starting": 20.0 / 60, "productive": 500.0 / 60, "checkpointing": 0.0, "redone": 0.75, "slowed": 0.0,
+		"unfinished": 0.0, "idle": 0.0, "stalled": 0.0, "blocked": 35.0 / 60, "open": 0.0,
 	}, job.Phases)
 	require.InDelta(t, 0.833, job.Goodput, 0.0005)
 	require.False(t, job.GoodputIsUpperBound)
@@ -116,6 +121,42 @@ func TestGoodputFromRawSamples(t *testing.T) {
 	// One interruption in ten node-hours makes 2,400 in 1,000 node-days.
 	require.Equal(t, []string{"0.83 | 2 | 2,400 | 0.75"},
 		report.lines("goodput", "goodput meanWait interruptionRate redone"))
+}
+
+func TestWhatIsUnknownOfARun(t *testing.T) {
+	s := newStore(t)
+	for _, workload := range []string{"steady", "pausing", "renamed"} {
+		s.hold(0, 3, 1, "team=a workload="+workload, "state=running global_step=true")
+	}
+	s.during(2, 3, 60, run.MetricOpenSeconds, "team=a workload=steady state=busy")
+	s.during(2, 3, 1800, run.MetricOpenSeconds, "team=a workload=pausing state=busy")
+	s.during(2, 3, 1800, run.MetricOpenSeconds, "team=a workload=pausing state=idle")
+	s.during(0, 1, 3600, run.MetricOpenSeconds, "team=old workload=renamed state=idle")
+	s.hold(0, 3, 1, "workload=hung", "state=running global_step=true condition=stalled")
+	s.during(0, 1, 1800, run.MetricUnsavedSeconds, "workload=hung") // It has been requeued before.
+	s.hold(0, 1, 1, "workload=silent", "state=running global_step=true condition=stalled")
+	s.hold(0, 3, 1, "workload=killed", "state=timeout global_step=true upper_bound=no_success")
+	s.during(2, 3, 1800, run.MetricUnsavedSeconds, "workload=killed")
+	h := s.handler(Settings{}, afterHours(3))
+
+	for _, c := range []struct {
+		name, params, want string
+	}{
+		{"little open time", "workload=steady", "steady: 3.02 held, goodput 1.00 (), 0 unsaved"},
+		{"much open time", "sort=goodput&order=asc&limit=1", "pausing: 4.00 held, goodput 0.88 (open), 0 unsaved"},
+		{"open time of an earlier team", "workload=renamed", "renamed: 3.00 held, goodput 1.00 (), 0 unsaved"},
+		{"hung", "state=stalled", "hung: 3.00 held, goodput 1.00 (), 0 unsaved"},
+		{"no longer recorded", "workload=silent", "silent: 1.00 held, goodput 1.00 (no_success), 0 unsaved"},
+		{"ended without success", "workload=killed", "killed: 3.00 held, goodput 1.00 (no_success), 0.5 unsaved"},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			page := fetchData[runs.Page](t, h, runsOnMonday+c.params)
+			require.Len(t, page.Runs, 1)
+			r := page.Runs[0]
+			require.Equal(t, c.want, fmt.Sprintf("%s: %.2f held, goodput %.2f (%s), %v unsaved",
+				r.Workload, r.GPUHours, r.Goodput, r.UpperBoundReason, r.UnsavedGPUHours))
+		})
+	}
 }
 
 func TestRunThatBeganBeforeItsRecordsAsAService(t *testing.T) {
@@ -228,7 +269,8 @@ func TestRuns(t *testing.T) {
 			"user": "", "state": "completed", "service": false, "start": "2026-03-27T22:00:00Z",
 			"end": "2026-03-30T12:00:00Z", "durationSeconds": 223200, "waitSeconds": 60, "gpus": 2, "interruptions": 1,
 			"failures": ["f1"], "gpuHours": 9, "phases": {"starting": 0, "productive": 8, "checkpointing": null,
-			"redone": null, "idle": 1, "stalled": 0, "blocked": 0}, "goodput": 0.8888888888888888,
+			"redone": null, "slowed": 0, "unfinished": 0, "idle": 1, "stalled": 0, "blocked": 0, "open": 0},
+			"goodput": 0.8888888888888888, "upperBoundReason": "no_global_step",
 			"goodputIsUpperBound": true, "countsSteps": false, "countsCheckpoints": false, "cost": 16}]}`,
 			string(*fetchData[json.RawMessage](t, h, runsOnMonday+"offset=2&limit=1")))
 	})

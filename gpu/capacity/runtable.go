@@ -15,9 +15,9 @@ const (
 
 // reportOfRuns returns a report that has only the table of some runs.
 func (r *Request) reportOfRuns(page *runs.Page) *Report {
-	labels := strings.Fields("cluster namespace workload run name queue team user state start end failures")
+	labels := strings.Fields("cluster namespace workload run name queue team user state condition start end failures bound")
 	t := table(runsTable, "Runs", labels, nil, nil, measure{})
-	t.Note = "Figures are for the whole run. Where the redone work is unknown, the goodput is an upper bound."
+	t.Note = "Figures are for the whole run. If goodput is only an upper bound, the column \"bound\" says why."
 	t.TotalRows = page.Total
 	t.offset = r.runs.Offset
 	t.Columns = append(t.Columns,
@@ -29,16 +29,17 @@ func (r *Request) reportOfRuns(page *runs.Page) *Report {
 		Column{ID: "cost", Title: "Cost", Unit: unitCurrency},
 		Column{ID: "gpuHours", Title: "Held", Unit: unitHours},
 	)
-	for _, phase := range run.Phases() {
+	phases := append(run.Phases(), runs.Open)
+	for _, phase := range phases {
 		t.Columns = append(t.Columns, Column{ID: phase, Title: titleOf(phase), Unit: unitHours})
 	}
 	for _, d := range page.Runs {
 		row := []any{
-			d.Cluster, d.Namespace, d.Workload, d.Run, d.Name, d.Queue, d.Team, d.User, d.State,
-			d.Start.Format(time.RFC3339), d.End.Format(time.RFC3339), strings.Join(d.Failures, ", "),
+			d.Cluster, d.Namespace, d.Workload, d.Run, d.Name, d.Queue, d.Team, d.User, d.State, d.Condition,
+			d.Start.Format(time.RFC3339), d.End.Format(time.RFC3339), strings.Join(d.Failures, ", "), d.UpperBoundReason,
 			d.GPUs, d.WaitSeconds, d.DurationSeconds, d.Interruptions, d.Goodput, d.Cost, d.GPUHours,
 		}
-		for _, phase := range run.Phases() {
+		for _, phase := range phases {
 			row = append(row, d.Phases[phase])
 		}
 		t.Rows = append(t.Rows, row)

@@ -356,20 +356,6 @@ func (t *Tracker) idOfSilence(n *node, e *evidence) string {
 	return ""
 }
 
-// DeathOf returns the ID of the failure for which a node has stopped answering, or "".
-func (t *Tracker) DeathOf(key source.NodeKey) string {
-	n := t.nodes[key]
-	if n == nil {
-		return ""
-	}
-	for _, e := range n.faults {
-		if e.isSymptom() && e.failure != nil && t.isCurrent(e) {
-			return e.failure.ID
-		}
-	}
-	return ""
-}
-
 // AwaitsRepair reports whether a node was out of service at the last step, for more than just having fallen silent.
 func (t *Tracker) AwaitsRepair(key source.NodeKey) bool {
 	n := t.nodes[key]

@@ -3,6 +3,7 @@ package gputest
 import (
 	"fmt"
 	"maps"
+	"math"
 	"path"
 	"slices"
 	"strings"
@@ -25,6 +26,12 @@ func (o Outcome) runs() (lines []string) {
 		to := MinuteOf(read("last_over_time", run.MetricEnd, "cluster")[""])
 		name := path.Join(get("user"), get("workload"))
 		line := fmt.Sprintf("run %s %s %s", name, o.formatSpan(max(0, from), to), get("state"))
+		if condition := get("condition"); condition != "" {
+			line += " and " + condition
+		}
+		for _, seconds := range read("last_over_time", run.MetricUnsavedSeconds, "cluster") {
+			line += fmt.Sprintf(", %v unsaved", seconds/60)
+		}
 		for _, seconds := range read("max_over_time", run.MetricAttemptWait, "cluster") {
 			line += fmt.Sprintf(", waited %vm", seconds/60)
 		}
@@ -40,20 +47,36 @@ func (o Outcome) runs() (lines []string) {
 		}
 		var parts []string
 		seconds := read("sum_over_time", run.MetricSeconds, "phase")
-		for _, phase := range append(run.Phases(), run.Serving) {
-			if seconds[phase] != 0 {
-				parts = append(parts, fmt.Sprint(seconds[phase]/60, " ", phase))
+		for state, open := range read("last_over_time", run.MetricOpenSeconds, "state") {
+			if get("service") == "" {
+				seconds["open and "+state] = open
 			}
 		}
-		lines = append(lines, line+":\n  "+strings.Join(parts, ", "))
+		for _, phase := range append(run.Phases(), run.Serving, "open and busy", "open and idle") {
+			if seconds[phase] != 0 {
+				parts = append(parts, fmt.Sprint(math.Round(seconds[phase]/6)/10, " ", phase))
+			}
+		}
+		line += ":\n  " + strings.Join(parts, ", ")
+		if reason := get("upper_bound"); reason != "" {
+			line += " (bound: " + reason + ")"
+		}
+		lines = append(lines, line)
 	}
 	return slices.Sorted(slices.Values(lines))
 }
 
 // checkRuns asserts what holds for the runs of every case.
 func (o Outcome) checkRuns(pos string) {
-	assert.Empty(o.T, o.Spans("sum by (workload) ("+run.MetricSeconds+") != sum by (workload) ("+ledger.GPUSeconds+")"),
-		"%s: a run's phases must add up", pos)
-	assert.Empty(o.T, o.At(Minute(o.last), "sum by (workload, phase) (sum_over_time("+run.MetricSeconds+"[1y])) < 0"),
-		"%s: only booked time may move", pos)
+	total := func(function, metric string) map[string]float64 {
+		return o.By(Minute(o.last), fmt.Sprintf(`%s(%s{workload!=""}[1y])`, function, metric), "workload")
+	}
+	booked := total("sum_over_time", run.MetricSeconds)
+	latestInfo := "topk by (workload, run) (1, max_over_time(" + run.MetricInfo + "[1y]))"
+	open := o.By(Minute(o.last), fmt.Sprintf("last_over_time(%s[1y]) and on (workload, run, team, user, service) %s",
+		run.MetricOpenSeconds, latestInfo), "workload")
+	for workload, held := range total("sum_over_time", ledger.GPUSeconds) {
+		assert.Equal(o.T, held, booked[workload]+open[workload], "%s: the time of %s must add up", pos, workload)
+	}
+	assert.Empty(o.T, o.Spans(run.MetricSeconds+" <= 0"), "%s: booked time must not move", pos)
 }

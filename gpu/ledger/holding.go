@@ -16,10 +16,33 @@ type Holding struct {
 	Holders map[source.WorkloadKey]bool // Its pods, or the batch job itself.
 	Nodes   map[string]bool
 	Owner   *allocation.Owner // That of the first holder by name.
-	Node    string            // The first of the nodes that have the fewest reporting GPUs.
 	Failure string            // The ID of a failure to which it loses time, if any.
+	Clocks  Clocks
+}
 
-	reporting int // The number of reporting GPUs in Node.
+// Clocks sums up the clocks of the GPUs that are under a workload's load, in hertz. They are 0 if they are unknown.
+type Clocks struct {
+	Lowest, Highest float64
+	// A GPU that draws all the power that its model may have has a low clock because it works hard.
+	lowestWithSparePower float64
+}
+
+func (c *Clocks) add(d *allocation.GPU) {
+	clock := source.Known(d.Reading(source.FieldClock), 0)
+	if isUnderLoad := d.Utilization > 0.5; !isUnderLoad || clock == 0 {
+		return
+	}
+	c.Lowest = min(cmp.Or(c.Lowest, clock), clock)
+	c.Highest = max(c.Highest, clock)
+	limit := cmp.Or(d.RatedPower, d.Reading(source.FieldPowerLimit))
+	if isAtLimit := d.Power >= 0.97*limit; !isAtLimit {
+		c.lowestWithSparePower = min(cmp.Or(c.lowestWithSparePower, clock), clock)
+	}
+}
+
+// IsBelow reports whether a GPU that has power to spare runs below a clock.
+func (c Clocks) IsBelow(hertz float64) bool {
+	return c.lowestWithSparePower > 0 && c.lowestWithSparePower < hertz
 }
 
 // Total returns the GPU-seconds that the workload has held.
@@ -27,6 +50,9 @@ func (h *Holding) Total() float64 { return h.Busy + h.Idle + h.Stalled + h.Block
 
 // IsBlocked reports whether a failure keeps the whole workload from working.
 func (h *Holding) IsBlocked() bool { return h.Failure != "" && h.Busy == 0 }
+
+// IsStalled reports whether the whole workload hangs.
+func (h *Holding) IsStalled() bool { return h.Stalled > 0 && h.Busy == 0 }
 
 // Holdings has all named workloads with a GPU.
 type Holdings map[allocation.Workload]*Holding
@@ -37,22 +63,16 @@ func (all Holdings) add(d *allocation.GPU, e entry, seconds float64) {
 	if h == nil {
 		h = &Holding{
 			Billed: map[string]float64{}, Holders: map[source.WorkloadKey]bool{}, Nodes: map[string]bool{},
-			Owner: e.owner, Node: d.Node, reporting: d.Host.Reporting,
+			Owner: e.owner,
 		}
 		all[key] = h
 	}
 	h.Holders[e.owner.Key] = true
 	h.Nodes[d.Node] = true
-	// The choice of one failure, owner and node must not depend on the order of the GPUs.
+	// The choice of one failure and owner must not depend on the order of the GPUs.
 	h.Failure = max(h.Failure, e.failure)
 	if e.owner.Key.Name < h.Owner.Key.Name {
 		h.Owner = e.owner
-	}
-	// If a dead node ends the workload, it is the one that has stopped reporting.
-	isQuieter := cmp.Or(cmp.Compare(d.Host.Reporting, h.reporting), cmp.Compare(d.Node, h.Node)) < 0
-	if isQuieter {
-		h.Node = d.Node
-		h.reporting = d.Host.Reporting
 	}
 
 	if e.isBilled() {
@@ -69,5 +89,6 @@ func (all Holdings) add(d *allocation.GPU, e entry, seconds float64) {
 		h.Unhealthy += seconds
 	default:
 		h.Busy += seconds
+		h.Clocks.add(d)
 	}
 }

@@ -30,7 +30,10 @@ type Status struct {
 	CountsIterations  bool
 	CountsCheckpoints bool
 
-	Iterations, NewIterations float64 // Its count of them, and by how much that has risen since the last step.
+	Count    float64 // Of its iterations.
+	IsGlobal bool    // The count resumes from a checkpoint.
+	Move     Move
+	Stride   float64 // By how much the count rises at once, at most.
 
 	Rate      float64       // Iterations per second, if there are new ones and the previous ones were seen. Or else 0.
 	Pause     time.Duration // The time since its last iteration.
@@ -38,19 +41,24 @@ type Status struct {
 	isUnusual bool          // It is over twice as long as any earlier one.
 	IsStopped bool          // It is unusual, and has lasted for minStop.
 
-	IsFirstCount bool // Its count has just left zero.
-	Restarted    bool // Its counts show a new process, or one that has gone back to a checkpoint.
-	// EarlyWork is for how many seconds it had iterated before the step at which its count first rose. That is stated
-	// once after each start, when its pace is known.
-	EarlyWork float64
-
-	Saved    bool    // It has finished a checkpoint.
-	Saving   float64 // The seconds that this took.
-	HasSaved bool    // It has finished one since it started.
+	Saved  bool    // It has finished a checkpoint.
+	Saving float64 // The seconds that this took.
 }
 
+// Move says what a count of iterations has done since the last step.
+type Move int
+
+// The moves of a count.
+const (
+	Still    Move = iota
+	Began         // It has left zero. Its iterations may only have been loaded from a checkpoint.
+	Rose          // It has risen from above zero.
+	Fell          // A new process has started, or the old one has gone back to a checkpoint.
+	Switched      // It has dropped to the count of another task, such as the next model of a sweep.
+)
+
 // Advanced reports whether the workload has finished an iteration since the last step.
-func (s Status) Advanced() bool { return s.NewIterations > 0 }
+func (s Status) Advanced() bool { return s.Move == Rose }
 
 // Kinds of checkpoint records.
 const (
@@ -129,7 +137,7 @@ func (t *Tracker) Run(reports signal.Reports, gpus []*allocation.GPU, out *outpu
 	t.statuses = make(map[allocation.Workload]Status, len(reports))
 	for key, report := range reports {
 		var s Status
-		if report.Steps.Exists || report.Checkpoints.Exists {
+		if report.GlobalStep.Exists || report.Steps.Exists || report.Checkpoints.Exists {
 			s = t.trainerOf(key).count(report, at)
 		}
 		s.Serves = len(report.Servers) > 0

@@ -1,6 +1,7 @@
 package progress
 
 import (
+	"cmp"
 	"time"
 
 	"github.com/varvedb/varve/gpu/allocation"
@@ -24,17 +25,8 @@ type trainer struct {
 	held, heard  float64 // The last steps at which it had a GPU, and at which it counted iterations.
 	pausedSince  float64
 	longestPause float64
-	process
-}
-
-// process is the state of a trainer that a start discards. Each value is 0 until it is known.
-type process struct {
-	lastPause float64
-	rate      float64 // The highest Status.Rate.
-	savedAt   float64
-
-	// Its first count above zero, and how long that took to rise. They are kept until Status.EarlyWork is known.
-	firstCount, firstPause float64
+	lastPause    float64 // It is 0 until the count of the current process has risen.
+	stride       float64 // The largest rise from one reading to the next.
 }
 
 // fields names the values of the checkpoint.
@@ -42,8 +34,7 @@ func (w *trainer) fields() map[string]*float64 {
 	return map[string]*float64{
 		"iterations": &w.iterations, "checkpoints": &w.checkpoints, "checkpoint_seconds": &w.checkpointSeconds,
 		"held": &w.held, "heard": &w.heard, "paused_since": &w.pausedSince, "last_pause": &w.lastPause,
-		"longest_pause": &w.longestPause, "rate": &w.rate, "saved_at": &w.savedAt, "first_count": &w.firstCount,
-		"first_pause": &w.firstPause,
+		"longest_pause": &w.longestPause, "stride": &w.stride,
 	}
 }
 
@@ -57,60 +48,81 @@ func (w *trainer) noteHolder(holder *allocation.Owner, now float64) {
 
 // count takes in the counters of a step, of which at least one exists.
 func (w *trainer) count(report *signal.Report, at clock) (s Status) {
-	saved, _ := report.Checkpoints.Change(w.checkpoints)
+	checkpoints := report.Checkpoints.Value(w.checkpoints)
+	checkpointSeconds := report.CheckpointSeconds.Value(w.checkpointSeconds)
 	s.CountsCheckpoints = report.Checkpoints.Exists
-	s.Saved = saved > 0
-	s.Saving, _ = report.CheckpointSeconds.Change(w.checkpointSeconds)
-	if s.Saved {
-		w.savedAt = at.now
+	s.Saved = checkpoints > w.checkpoints
+	s.Saving = max(0, checkpointSeconds-w.checkpointSeconds)
+	w.checkpoints = checkpoints
+	w.checkpointSeconds = checkpointSeconds
+
+	counter := report.Steps
+	isGlobalStepUnused := report.GlobalStep.Max == 0 && report.Steps.Max > 0
+	if report.GlobalStep.Exists && !isGlobalStepUnused {
+		counter = report.GlobalStep
+		s.IsGlobal = true
 	}
-	if report.Steps.Exists {
-		w.countIterations(report, at, &s)
+	if !counter.Exists {
+		return s
 	}
-	if s.CountsCheckpoints || s.Restarted { // A new process may lack the metric until its first checkpoint.
-		w.checkpoints = report.Checkpoints.Max
-		w.checkpointSeconds = report.CheckpointSeconds.Max
+	s.CountsIterations = true
+	s.Count, s.Move = w.moveOf(counter, s.CountsCheckpoints && checkpoints > 0, at)
+	w.timePause(&s, at)
+	s.Stride = w.stride
+	w.iterations = s.Count
+	w.heard = at.now
+	if s.Move == Fell && !s.CountsCheckpoints { // A new process may lack the metric until its first checkpoint.
+		w.checkpoints = 0
+		w.checkpointSeconds = 0
 	}
-	s.HasSaved = w.savedAt > 0
 	return s
 }
 
-func (w *trainer) countIterations(report *signal.Report, at clock, s *Status) {
-	count := report.Steps.Max
-	// Nothing says when the iterations of the first count were done. They may only have been loaded from a checkpoint.
-	s.IsFirstCount = w.iterations == 0 && count > 0 && w.lastPause == 0
-	if s.IsFirstCount {
-		w.iterations = count
+// moveOf returns the count of iterations, and how it has moved. hasSaved is true of the current process.
+func (w *trainer) moveOf(c signal.Counter, hasSaved bool, at clock) (float64, Move) {
+	count := c.Value(w.iterations)
+	wasUnheard := w.heard < at.previous
+	if wasUnheard {
+		count = min(cmp.Or(count, c.Max), c.Max)
 	}
-	increase, hasFallen := report.Steps.Change(w.iterations)
-	s.Restarted = w.hasRestarted(report, at)
-	if s.Restarted || s.IsFirstCount {
-		increase = 0
+	few := 2 * w.stride
+	switch {
+	case count == w.iterations:
+		return count, Still
+	case w.iterations == 0:
+		return count, Began
+	case count > w.iterations:
+		return count, Rose
+	case c.HasFallen && hasSaved && count <= few:
+		return count, Switched
+	case c.HasFallen || c.HasNew || count == 0 || wasUnheard:
+		return count, Fell
+	case w.iterations-count <= few: // No series has fallen. This rank is only scraped earlier than another.
+		return w.iterations, Still
 	}
+	return count, Switched // The pods train a model each, and the one that was ahead has paused or finished.
+}
 
+// timePause completes a status with the time since the count last moved.
+func (w *trainer) timePause(s *Status, at clock) {
 	// Time without GPUs is no pause, and neither is time in which iterations went on unseen.
-	wentOnUnseen := increase > 0 && w.heard < at.previous
-	isFirstReading := w.heard == 0 || s.Restarted || (w.held < at.lastStep && !wentOnUnseen)
+	wentOnUnseen := s.Advanced() && w.heard < at.previous
+	isFirstReading := w.heard == 0 || s.Move == Fell || (w.held < at.lastStep && !wentOnUnseen)
 	if isFirstReading {
-		w.process = process{}
+		w.lastPause = 0
 	}
-	if isFirstReading || s.IsFirstCount || hasFallen {
+	if isFirstReading || s.Move == Began || s.Move == Switched {
 		w.pausedSince = at.previous
 	}
-	if increase > 0 {
-		w.endPause(increase, at, s)
+	if s.Advanced() {
+		w.endPause(s, at)
 	}
-	w.iterations = count
-	w.heard = at.now
 
 	limit := minStop
-	if count == 0 {
+	if s.Count == 0 {
 		limit = MaxStartup
 	}
 	pause := at.now - w.pausedSince
-	s.CountsIterations = true
-	s.Iterations = count
-	s.NewIterations = increase
 	s.Pause = time.Duration(pause * float64(time.Second))
 	s.IsLate = pause > 2*max(w.lastPause, at.stepLength())
 	// It takes two readings to see a pause. Otherwise, at steps of 30 minutes, every new job would begin as stopped.
@@ -118,52 +130,16 @@ func (w *trainer) countIterations(report *signal.Report, at clock, s *Status) {
 	s.IsStopped = s.isUnusual && s.Pause >= limit
 }
 
-// hasRestarted reports whether the counters show a restart. That of iterations does not always tell, so the count of
-// checkpoints, which lives as long as the process, has a say too.
-func (w *trainer) hasRestarted(report *signal.Report, at clock) bool {
-	increase, hasFallen := report.Steps.Change(w.iterations)
-	hasLostCheckpoints := report.Checkpoints.Max < w.checkpoints
-	few := 2 * w.rate * at.stepLength() // No more iterations fit between two readings.
-	if hasFallen {
-		// A sweep saves one model, and the same process counts the next from zero.
-		hasSavedAll := w.savedAt >= w.pausedSince && !hasLostCheckpoints
-		isNextModel := hasSavedAll && report.Steps.Max <= few
-		return !isNextModel
-	}
-	// A job that had just saved at 900 is gone for its startup, and returns at 930.
-	hasReturned := w.heard > 0 && w.heard < at.previous
-	return hasReturned && increase <= few && hasLostCheckpoints
-}
-
 // endPause notes that the count has risen.
-func (w *trainer) endPause(increase float64, at clock, s *Status) {
+func (w *trainer) endPause(s *Status, at clock) {
 	pause := at.now - w.pausedSince
-	switch {
-	case w.lastPause == 0: // It has been starting, so this says nothing about its pace.
-		w.firstCount = w.iterations
-		w.firstPause = pause - at.stepLength()
-	case w.heard >= at.previous:
+	wasStarting := w.lastPause == 0
+	if !wasStarting && w.heard >= at.previous {
+		increase := s.Count - w.iterations
 		s.Rate = increase / pause
-		w.rate = max(w.rate, s.Rate)
-		if w.firstCount > 0 {
-			// One of the two pauses may have been for something else, such as compiling after the first iteration.
-			s.EarlyWork = w.earlyWork(min(pause, w.firstPause), at)
-			w.firstCount = 0
-			w.firstPause = 0
-		}
+		w.stride = max(w.stride, increase)
 		w.longestPause = max(w.longestPause, pause)
 	}
 	w.lastPause = pause
 	w.pausedSince = at.now
-}
-
-// earlyWork returns Status.EarlyWork for a count that usually rises every period seconds. For example, a job that
-// reports every 20 minutes has worked for 20 when it first does, or less if its count is low.
-func (w *trainer) earlyWork(period float64, at clock) float64 {
-	seconds := min(period, w.firstCount/w.rate)
-	// A count that appears at 500 may only have been loaded from a checkpoint. If it rises on time, it was under way.
-	if roseOnTime := w.firstPause <= 1.25*period; roseOnTime {
-		seconds += w.firstPause
-	}
-	return max(0, seconds-at.stepLength())
 }

@@ -2,6 +2,7 @@ package run
 
 import (
 	"fmt"
+	"strconv"
 
 	"github.com/varvedb/varve/gpu/allocation"
 	"github.com/varvedb/varve/gpu/output"
@@ -15,26 +16,44 @@ const (
 )
 
 func (r *run) fields() map[string]*float64 {
+	a := &r.account
 	return map[string]*float64{
-		"start": &r.start, "end": &r.end, "created": &r.created, "since": &r.since, "scheduled_at": &r.scheduledAt,
-		"deferred_loss": &r.deferredLoss, "revocable_loss": &r.revocableLoss, "iterations": &r.iterations,
-		"unsaved": &r.unsaved, "paused_productive": &r.pausedProductive, "paused_idle": &r.pausedIdle,
-		"starting": &r.starting, "final_pause": &r.finalPause, "unobserved": &r.unobserved,
-		"peak_busy": &r.peakBusy, "peak_at": &r.peakAt, "released": &r.released,
+		"start": &r.start, "end": &r.end, "created": &r.created, "released": &r.released, "interrupted": &r.interrupted,
+		"since": &r.since, "scheduled_at": &r.scheduledAt, "moved_at": &r.movedAt, "unsaved": &r.unsaved,
+		"startup_busy": &a.startup.busy, "startup_idle": &a.startup.idle, "busy": &a.open.busy, "idle": &a.open.idle,
+		"step": &a.step, "first": &a.first, "count": &a.count, "mark": &a.mark, "pace": &a.pace, "clock": &a.clock,
+		"saving": &a.saving, "slack": &a.slack, "doubtful": &a.doubtful,
+	}
+}
+
+type flag struct {
+	name  string
+	value *bool
+}
+
+func (r *run) flags() []flag {
+	a := &r.account
+	return []flag{
+		{"serves", &r.serves}, {"counts_steps", &r.countsIterations}, {"counts_checkpoints", &r.countsCheckpoints},
+		{"saved", &r.hasSaved}, {"worked", &r.hasWorked}, {"interrupted", &r.isInterrupted}, {"late", &r.isLate},
+		{"slow", &a.open.wasSlow}, {"unseen", &a.open.wasUnseen}, {"reset_mark", &a.hasResetMark},
+		{"global_step", &a.hasGlobalStep}, {"keeps_mark", &a.keepsMark},
 	}
 }
 
 func (r *run) save(out *output.Writer) {
-	out.SaveOfNode(source.NodeKey{Cluster: r.Cluster}, recordRun, r.lastPresent, r.labels(
-		"state", r.state, "title", r.title, "of_queue", r.queue, "holder", r.holder, "of_node", r.node,
-		"failure", r.failure, "serves", output.Flag(r.serves), "counts_steps", output.Flag(r.countsIterations),
-		"counts_checkpoints", output.Flag(r.countsCheckpoints), "worked", output.Flag(r.hasWorked),
-		"iterated", output.Flag(r.hasIterated), "interrupted", output.Flag(r.isInterrupted),
-		"late", output.Flag(r.isLate), "own_count", output.Flag(r.hasOwnCount))...)
-	out.SaveFields(recordField, r.fields(), r.labels()...)
-	if r.countsCheckpoints { // If a recomputation changes this, it changes what a later interruption costs.
-		out.Digest(r.Cluster, r.Name, "unsaved", fmt.Sprint(r.unsaved))
+	pairs := r.labels("state", r.state, "title", r.title, "of_queue", r.queue, "holder", r.holder, "of_node", r.node,
+		"failure", r.failure, "stage", strconv.Itoa(int(r.account.stage)))
+	for _, f := range r.flags() {
+		if *f.value {
+			pairs = append(pairs, f.name, output.Flag(true))
+		}
 	}
+	out.SaveOfNode(source.NodeKey{Cluster: r.Cluster}, recordRun, r.lastPresent, pairs...)
+	out.SaveFields(recordField, r.fields(), r.labels()...)
+	// If a recomputation changes these, the later steps would book something twice, or not at all.
+	a := &r.account
+	out.Digest(r.Cluster, r.Name, "open", fmt.Sprint(a.unbooked(), a.open.idle, a.mark, r.interrupted, r.upperBound()))
 }
 
 // Restore gives a new tracker the state of a checkpoint.
@@ -44,12 +63,11 @@ func (t *Tracker) Restore(records output.Records) {
 		t.runs[key] = &run{
 			Workload: key, id: r.Get("run"), owner: allocation.OwnerIn(r, t.step.Config.TeamLabels).Labels,
 			state: r.Get("state"), title: r.Get("title"), queue: r.Get("of_queue"), holder: r.Get("holder"),
-			node: r.Get("of_node"), failure: r.Get("failure"), lastPresent: r.Value, serves: r.Has("serves"),
-			countsIterations: r.Has("counts_steps"), countsCheckpoints: r.Has("counts_checkpoints"),
-			attempt: attempt{
-				hasWorked: r.Has("worked"), hasIterated: r.Has("iterated"), isInterrupted: r.Has("interrupted"),
-				isLate: r.Has("late"), hasOwnCount: r.Has("own_count"),
-			},
+			node: r.Get("of_node"), failure: r.Get("failure"), lastPresent: r.Value,
+			account: account{stage: stage(r.Int("stage"))},
+		}
+		for _, f := range t.runs[key].flags() {
+			*f.value = r.Has(f.name)
 		}
 	}
 	for _, r := range records[recordField] {

@@ -1,11 +1,12 @@
 // Package run is the last stage of the GPU model. It follows each run from its start to its end, and says how much of
-// its time became progress (phase.go). It changes no bill.
+// its time became progress (account.go). It changes no bill.
 //
 // A run is one Slurm job or Kubernetes workload, with its restarts. An attempt is its part from one start to the next.
 package run
 
 import (
 	"cmp"
+	"math"
 	"strconv"
 	"time"
 
@@ -24,7 +25,6 @@ const (
 	Ended     = "unknown" // It has released its GPUs, and no scheduler says why.
 	Completed = "completed"
 
-	canceled   = "cancelled" //nolint:misspell // As in Slurm.
 	nodeFailed = "node_fail"
 	preempted  = "preempted"
 )
@@ -35,6 +35,9 @@ const (
 	resumeWithin  = 24 * time.Hour // If its Job still exists. Kueue preempts a Job by deleting its pods.
 )
 
+// outcomeWithin is how long a scheduler may take to say how a run has ended.
+const outcomeWithin = 5 * time.Minute
+
 // run is what is remembered of a run.
 type run struct {
 	allocation.Workload
@@ -44,7 +47,7 @@ type run struct {
 
 	title, queue string
 	// What it has ever reported. Either of the first two makes it a job, whatever else it does.
-	countsIterations, countsCheckpoints, serves bool
+	countsIterations, countsCheckpoints, serves, hasSaved bool
 
 	// One of its last pods and nodes, by which its end is recognized.
 	holder, node string
@@ -55,31 +58,22 @@ type run struct {
 	created     float64 // When its Kubernetes Job or its only pod was.
 	released    float64 // The step at which it was last found to have given up its GPUs.
 	lastPresent float64 // The last step at which it held a GPU, or may have, or waited for one.
+	interrupted float64 // The step of an interruption that has yet to be recorded; see recordInterruption.
 
 	attempt
-	deferredLoss  float64 // The GPU-seconds that become redone if it turns out to count its checkpoints.
-	revocableLoss float64 // Those that it gets back if it resumes from its last iteration.
-	iterations    float64 // Its count at that iteration.
+	account account
 }
 
 // attempt is the state of a run that a restart discards.
 type attempt struct {
 	since       float64 // Its first step.
 	scheduledAt float64 // The latest start that its scheduler has stated for any of its holders.
+	movedAt     float64 // The last step at which its count rose, or else its first step.
+	unsaved     float64 // Its busy GPU-seconds since its last checkpoint, or else since its first iteration.
 
-	hasWorked, hasIterated bool
-	hasOwnCount            bool // Until then, a count that falls is that of the previous attempt.
-	isInterrupted          bool // That has been counted.
-	isLate                 bool // Its next iteration was overdue when it last counted them.
-
-	// These are GPU-seconds that may yet move to another phase; see phase.go.
-	unsaved                      float64 // The productive ones since the last checkpoint.
-	pausedProductive, pausedIdle float64 // Those since the last iteration.
-	starting                     float64 // Those of its startup.
-	finalPause                   float64 // Those after its last iteration, which are stalled unless it has succeeded.
-
-	unobserved       float64 // The seconds for which it has been busy since it last counted iterations or checkpoints.
-	peakBusy, peakAt float64 // The most busy GPU-seconds of a recent step with iterations, and its time.
+	hasWorked     bool // A GPU has been busy.
+	isInterrupted bool // That has been counted.
+	isLate        bool // Its next iteration was overdue when it last counted them.
 }
 
 func (r *run) isService() bool { return r.serves && !r.countsIterations && !r.countsCheckpoints }
@@ -101,6 +95,7 @@ type Tracker struct {
 	runs map[allocation.Workload]*run
 
 	// These are valid for one step.
+	in           Input
 	out          *output.Writer
 	now, seconds float64                              // Its time and its length.
 	waiting      map[source.WorkloadKey][]*source.Row // See waitingPods.
@@ -113,6 +108,7 @@ func New(step *source.Step) *Tracker {
 
 // Run brings the runs up to the current step, and adds the stage's series and checkpoint to out.
 func (t *Tracker) Run(in Input, out *output.Writer) {
+	t.in = in
 	t.out = out
 	t.waiting = nil
 	t.now = source.Seconds(t.step.Time)
@@ -122,14 +118,28 @@ func (t *Tracker) Run(in Input, out *output.Writer) {
 	}
 	for key, r := range t.runs {
 		if in.Holdings[key] == nil && r.state != Completed {
-			t.release(r, in)
+			t.release(r)
 		}
 		if !t.mayGoOn(r) {
-			delete(t.runs, key)
+			t.forget(r)
 			continue
 		}
+		if t.failureOf(r) != "" || t.now-r.interrupted >= t.lag() {
+			t.recordInterruption(r)
+		}
+		t.recordBookings(r)
 		r.save(out)
 	}
+}
+
+// lag returns the seconds by which a run's trainer, its GPUs and its scheduler may show the same event apart.
+func (t *Tracker) lag() float64 { return 2 * t.seconds }
+
+// forget records what is left of a run. It has no open time.
+func (t *Tracker) forget(r *run) {
+	t.recordInterruption(r)
+	t.recordBookings(r)
+	delete(t.runs, r.Workload)
 }
 
 // mayGoOn reports whether a run is worth remembering.
@@ -145,7 +155,8 @@ func (t *Tracker) mayGoOn(r *run) bool {
 // newRun starts a run. Slurm's IDs are unique, but Kubernetes' names are used again, so those runs also get a time. A
 // replicated service is one run for as long as it keeps its name.
 func (t *Tracker) newRun(key allocation.Workload, h *ledger.Holding, s schedule) *run {
-	r := &run{Workload: key, state: Running, start: t.now - t.seconds, attempt: attempt{since: t.now}}
+	r := &run{Workload: key, state: Running, start: t.now - t.seconds}
+	t.beginAttempt(r)
 	if !key.IsJob() && !h.Owner.IsService {
 		r.id = strconv.FormatInt(int64(cmp.Or(s.created, s.firstStart, t.now)), 10)
 	}
@@ -153,15 +164,22 @@ func (t *Tracker) newRun(key allocation.Workload, h *ledger.Holding, s schedule)
 	return r
 }
 
-// hold books a step in which a workload has GPUs.
+func (t *Tracker) beginAttempt(r *run) {
+	r.attempt = attempt{since: t.now, movedAt: t.now}
+	r.account.restart()
+}
+
+// hold follows a run through a step in which its workload has GPUs.
 func (t *Tracker) hold(key allocation.Workload, h *ledger.Holding, p progress.Status) {
 	s := t.scheduleOf(key, h.Holders)
 	r := t.runs[key]
 	if r != nil && r.hasLostNameTo(s) {
 		if r.state == Running {
 			r.state = Ended
-			t.recordState(r)
 		}
+		r.endUnexplained()
+		t.recordState(r, "")
+		t.forget(r)
 		r = nil
 	}
 	if r == nil {
@@ -169,40 +187,33 @@ func (t *Tracker) hold(key allocation.Workload, h *ledger.Holding, p progress.St
 	}
 	isRescheduled := t.wasRescheduled(r, s)
 	isNextTask := isRescheduled && t.hasSucceeded(r) // This asks about the previous holder.
-	wasService := r.isService()
-	r.owner = h.Owner.AppendWorkloadLabels(r.owner[:0])
-	r.holder = h.Owner.Key.Name
-	r.node = h.Node
-	r.title = cmp.Or(s.title, r.title)
-	r.queue = cmp.Or(s.queue, r.queue)
-	r.created = cmp.Or(r.created, s.created)
-	r.failure = cmp.Or(r.failure, h.Failure)
-	r.countsIterations = r.countsIterations || p.CountsIterations
-	r.countsCheckpoints = r.countsCheckpoints || p.CountsCheckpoints
-	r.serves = r.serves || h.Owner.IsService || (p.Serves && !r.hasJobController())
-	if r.isService() != wasService {
-		t.rebookStartup(r, h)
-	}
+	r.describe(h, s, p)
+	r.account.saving += p.Saving * h.Total() / t.seconds
 
 	switch {
 	case isNextTask: // For example, an indexed Job goes on to its next index. Nothing is lost.
-		r.attempt = attempt{since: t.now}
+		r.finish()
+		r.account.mark = 0
+		t.beginAttempt(r)
 	case isRescheduled:
-		// After a quick requeue, the news of this step is from the last scrape of the old attempt.
-		if p.Saved {
-			t.bookCheckpoint(r, h, p)
+		r.cutOff(Unfinished)
+		t.interrupt(r)
+		t.beginAttempt(r)
+	case p.Move == progress.Fell:
+		t.restartInPlace(r, p)
+	case p.Move == progress.Switched:
+		r.finish()
+		r.account.resetMark()
+		r.account.restart()
+	case h.IsBlocked():
+		if r.hasWorked && !r.countsIterations { // A count would show whether it has to start again.
+			t.interrupt(r)
 		}
-		p.Saved = false
-		p.NewIterations = 0
-		p.IsFirstCount = false
-		t.interrupt(r)
-		r.attempt = attempt{since: t.now}
-	case p.Restarted && r.hasOwnCount:
-		t.bookUnseenStartup(r, h)
-		t.interrupt(r)
-		r.attempt = attempt{since: t.now, scheduledAt: r.scheduledAt, isInterrupted: true}
-	case h.IsBlocked() && r.hasWorked && !r.countsIterations: // A count would show whether it has to start again.
-		t.interrupt(r)
+	// The ledger goes on booking a node that has just died, and a job is busy while it starts again. So only iterations
+	// show that a job which counts them has recovered.
+	case p.Advanced() || (h.Busy > 0 && !r.countsIterations):
+		r.isInterrupted = false
+		r.failure = ""
 	}
 	t.noteStart(r, s)
 	r.state = Running
@@ -211,7 +222,49 @@ func (t *Tracker) hold(key allocation.Workload, h *ledger.Holding, p progress.St
 
 	t.book(r, h, p)
 	t.recordHolding(r, h, p)
-	t.recordState(r)
+}
+
+// describe notes what a step says about a run.
+func (r *run) describe(h *ledger.Holding, s schedule, p progress.Status) {
+	r.owner = h.Owner.AppendWorkloadLabels(r.owner[:0])
+	r.holder = h.Owner.Key.Name
+	r.node = ""
+	for node := range h.Nodes {
+		r.node = max(r.node, node)
+	}
+	r.title = cmp.Or(s.title, r.title)
+	r.queue = cmp.Or(s.queue, r.queue)
+	r.created = cmp.Or(r.created, s.created)
+	r.failure = cmp.Or(r.failure, h.Failure)
+	r.countsCheckpoints = r.countsCheckpoints || p.CountsCheckpoints
+	r.hasSaved = r.hasSaved || p.Saved
+	r.serves = r.serves || h.Owner.IsService || (p.Serves && !r.hasJobController())
+	if p.CountsIterations {
+		r.countsIterations = true
+		r.isLate = p.IsLate
+		r.account.hasGlobalStep = p.IsGlobal
+	}
+	// A sweep would have saved its last model, so a job that could have and did not is in a crash loop.
+	r.account.keepsMark = r.account.hasGlobalStep && r.countsCheckpoints && !r.hasSaved
+	r.account.step = h.Total()
+}
+
+// restartInPlace follows a count that has fallen, although the scheduler states no new start.
+func (t *Tracker) restartInPlace(r *run, p progress.Status) {
+	a := &r.account
+	// After a quick requeue, the count of the previous attempt lingers, and may even rise once more.
+	if hasOwnCount := a.stage >= risen || r.movedAt > r.since+t.lag(); !hasOwnCount {
+		a.restart()
+		return
+	}
+	// A job that reports every 20 minutes has already worked for 20 again when its count is seen to fall.
+	firstWork := min(a.open.busy, max(0, math.Round(min(p.Count, p.Stride)*a.pace)-a.step))
+	a.open.busy -= firstWork
+	a.cutOff(Unfinished)
+	a.open.busy = firstWork
+	a.restart()
+	t.interrupt(r)
+	r.attempt = attempt{since: t.now, movedAt: t.now, scheduledAt: r.scheduledAt, isInterrupted: true}
 }
 
 // hasLostNameTo reports whether s is of another workload than the run's Kubernetes Job.
@@ -233,7 +286,7 @@ func (t *Tracker) wasRescheduled(r *run, s schedule) bool {
 	if s.firstStart != 0 && r.scheduledAt != 0 {
 		return s.firstStart > r.scheduledAt
 	}
-	mayBeMissedScrape := r.state == Ended && t.now-r.lastPresent <= 2*t.seconds
+	mayBeMissedScrape := r.state == Ended && t.now-r.lastPresent <= t.lag()
 	return r.state != Running && !mayBeMissedScrape
 }
 
@@ -274,14 +327,35 @@ func (t *Tracker) noteStart(r *run, s schedule) {
 }
 
 // release follows a run that has no GPUs. Its scheduler may take some steps to say why.
-func (t *Tracker) release(r *run, in Input) {
+func (t *Tracker) release(r *run) {
+	before, openBefore := r.state, r.account.unbooked()
+	t.updateOutcome(r)
+	isNews := r.state != before
+	hasJustFailed := t.now-r.released <= t.lag() && t.failureOf(r) != ""
+	isEvicted := r.state == Requeued || r.state == nodeFailed || r.state == preempted
+	switch {
+	case r.state == Completed:
+		r.finish()
+	case isEvicted || hasJustFailed:
+		r.cutOff(Unfinished)
+		t.interrupt(r)
+	case r.state != Running && r.state != Ended: // For example, it has crashed or timed out.
+		r.cutOff(Unfinished)
+	case t.now-r.end >= outcomeWithin.Seconds():
+		r.endUnexplained()
+	}
+	if isNews || r.account.unbooked() != openBefore {
+		t.recordState(r, "")
+	}
+}
+
+// updateOutcome brings the state of a run without GPUs up to date.
+func (t *Tracker) updateOutcome(r *run) {
 	state, end := t.outcomeOf(r)
-	node := source.NodeKey{Cluster: r.Cluster, Node: r.node}
 	if r.state == Running {
-		r.failure = cmp.Or(r.failure, in.Failures.DeathOf(node))
-		host := in.Hosts[node]
+		host := t.in.Hosts[source.NodeKey{Cluster: r.Cluster, Node: r.node}]
 		isOutOfSight := host != nil && host.Reporting == 0 && !host.Down
-		if isOutOfSight && state == Ended && r.failure == "" {
+		if isOutOfSight && state == Ended && t.failureOf(r) == "" {
 			r.lastPresent = t.now
 			return
 		}
@@ -291,29 +365,23 @@ func (t *Tracker) release(r *run, in Input) {
 		r.lastPresent = t.now
 	}
 	isForgottenByScheduler := state == Ended && r.state != Running && r.state != Requeued
-	if state == r.state || isForgottenByScheduler {
-		return
+	if state != r.state && !isForgottenByScheduler {
+		r.state = state
+		r.end = cmp.Or(end, r.end)
 	}
+}
 
-	r.state = state
-	r.end = cmp.Or(end, r.end)
-	t.recordState(r)
-	t.bookFinalPause(r)
-	switch {
-	case state == Completed:
-	case state == Requeued, state == nodeFailed, state == preempted, r.failure != "":
-		t.interrupt(r)
-	case state != Ended && state != canceled: // For example, it has crashed or timed out.
-		t.loseWork(r)
-	}
+// failureOf returns the ID of the failure that would explain an interruption of a run, or "".
+func (t *Tracker) failureOf(r *run) string {
+	return cmp.Or(r.failure, t.in.Failures.FailureOf(r.Workload))
 }
 
 // interrupt counts an interruption, however many signs there are of it.
 func (t *Tracker) interrupt(r *run) {
-	t.loseWork(r)
-	if !r.isInterrupted && !r.isService() {
-		t.add(r, interruptions, 1, "failure", r.failure)
+	if r.isInterrupted || r.isService() {
+		return
 	}
+	t.recordInterruption(r)
+	r.interrupted = t.now
 	r.isInterrupted = true
-	r.failure = ""
 }

@@ -11,21 +11,26 @@ import (
 // The series of a run have the labels of its workload in the ledger, and "run". Together with "cluster", "namespace"
 // and "workload", that identifies it. It is empty if those suffice.
 //
-// These three are recorded while it has GPUs, and whenever its state changes afterward. They hold Unix seconds.
+// These are recorded while it has GPUs, and whenever they change afterward. Times are in Unix seconds.
 const (
 	// MetricInfo is the time of the step, so the series with the largest value describes the run. Its further labels
-	// are "state", "job_name", "job_queue", and the flags "service", "counts_steps" and "counts_checkpoints".
+	// are "state", "job_name", "job_queue", "upper_bound", "condition" (Stalled or Blocked, while the whole run is), and
+	// the flags "service", "counts_steps", "global_step" and "counts_checkpoints".
 	MetricInfo = "varve:run_info_timestamp_seconds"
 	// MetricStart is its first start, and MetricEnd the last time at which it had GPUs. The scheduler may correct either
 	// by a step or two, so the last sample counts.
 	MetricStart = "varve:run_start_timestamp_seconds"
 	MetricEnd   = "varve:run_end_timestamp_seconds"
+	// MetricOpenSeconds is the GPU-seconds of a job that have no phase yet, by their "state": busy or idle.
+	MetricOpenSeconds = "varve:run_open_seconds"
+	// MetricUnsavedSeconds is the busy GPU-seconds since the last checkpoint of a job that has lost its GPUs.
+	MetricUnsavedSeconds = "varve:run_unsaved_seconds"
 )
 
 // Like those of the ledger, these samples hold the amount for one step. Those of teams lack "workload", "user" and
 // "run".
 const (
-	MetricSeconds       = "varve:run_seconds"        // GPU-seconds by "phase". See phase.go for why some are negative.
+	MetricSeconds       = "varve:run_seconds"        // GPU-seconds by "phase". An open interval is booked at its end.
 	MetricBilledSeconds = "varve:run_billed_seconds" // The GPU-seconds that its team pays for, by "model".
 	MetricNodeSeconds   = "varve:run_node_seconds"   // Services have none.
 	MetricInterruptions = "varve:run_interruptions"  // By the ID of the "failure", if there was one.
@@ -54,7 +59,7 @@ func Metrics() []string {
 	return []string{
 		MetricInfo, MetricStart, MetricEnd, MetricSeconds, MetricBilledSeconds, MetricNodeSeconds, MetricInterruptions,
 		TeamSeconds, TeamNodeSeconds, TeamInterruptions, TeamWaitSeconds, TeamWaits,
-		MetricAttemptWait, MetricGPUs, metricPause, metricStop, metricRate,
+		MetricOpenSeconds, MetricUnsavedSeconds, MetricAttemptWait, MetricGPUs, metricPause, metricStop, metricRate,
 	}
 }
 
@@ -87,16 +92,50 @@ func ofTeam(pairs []string) []string {
 	return pairs
 }
 
-func (t *Tracker) recordState(r *run) {
+func (t *Tracker) recordBookings(r *run) {
+	for _, b := range r.account.bookings {
+		t.add(r, phaseSeconds, b.seconds, "phase", b.phase)
+	}
+	r.account.bookings = r.account.bookings[:0]
+}
+
+// recordInterruption records a run's pending interruption, if any. Run leaves one pending for a moment, because a job
+// can exit before the next scrape of its GPUs shows the failure.
+func (t *Tracker) recordInterruption(r *run) {
+	if r.interrupted != 0 {
+		t.add(r, interruptions, 1, "failure", t.failureOf(r))
+		r.interrupted = 0
+		r.failure = ""
+	}
+}
+
+func (t *Tracker) recordState(r *run, condition string) {
+	a := &r.account
 	t.out.AddTotal(MetricInfo, t.now, r.labels(
-		"state", r.state, "job_name", r.title, "job_queue", r.queue, "service", output.Flag(r.isService()),
+		"state", r.state, "condition", condition, "job_name", r.title, "job_queue", r.queue,
+		"upper_bound", r.upperBound(), "service", output.Flag(r.isService()), "global_step", output.Flag(a.hasGlobalStep),
 		"counts_steps", output.Flag(r.countsIterations), "counts_checkpoints", output.Flag(r.countsCheckpoints))...)
 	pairs := r.labels()
 	t.out.MaxTotal(MetricStart, r.start, pairs...)
 	t.out.MaxTotal(MetricEnd, r.end, pairs...)
+	if r.isService() {
+		return
+	}
+	t.out.AddTotal(MetricOpenSeconds, a.startup.busy+a.open.busy, r.labels("state", ledger.Busy)...)
+	t.out.AddTotal(MetricOpenSeconds, a.startup.idle+a.open.idle, r.labels("state", ledger.Idle)...)
+	if r.countsCheckpoints && r.state != Running && r.state != Completed {
+		t.out.AddTotal(MetricUnsavedSeconds, r.unsaved, pairs...)
+	}
 }
 
 func (t *Tracker) recordHolding(r *run, h *ledger.Holding, p progress.Status) {
+	condition := ""
+	if h.IsBlocked() {
+		condition = Blocked
+	} else if h.IsStalled() || p.IsStopped {
+		condition = Stalled
+	}
+	t.recordState(r, condition)
 	t.out.AddTotal(MetricGPUs, h.Total()/t.seconds, r.labels()...)
 	for model, seconds := range h.Billed {
 		t.out.AddTotal(MetricBilledSeconds, seconds, r.labels("model", model)...)

@@ -9,7 +9,9 @@ import (
 
 // Report is what a workload says about its own progress at one step.
 type Report struct {
-	Steps, Checkpoints, CheckpointSeconds Counter
+	// GlobalStep resumes from a checkpoint. Steps may begin at zero in each process.
+	GlobalStep, Steps              Counter
+	Checkpoints, CheckpointSeconds Counter
 	// Servers has an entry for each pod that serves requests, or for "" if its metrics name none.
 	Servers map[string]ServerState
 }
@@ -26,68 +28,48 @@ const (
 
 // Counter combines the series that the ranks of a job have for one counter.
 type Counter struct {
-	Exists bool
-	Max    float64
+	Exists   bool
+	Max, min float64
 
-	// These cover the series that had a value at the previous step too.
-	continued int // Those that are still zero are left out, because often only one rank counts.
-	risen     int
-	increase  float64
-	risenTo   float64 // The highest value of those that have risen.
-	hasFallen bool
-
-	// These cover the others.
-	hasNew   bool
-	maxOfNew float64
+	HasFallen  bool // A series is lower than at the previous step.
+	HasNew     bool // A series above zero had no value at the previous step.
+	hasChanged bool
+	maxChanged float64
 }
 
+// add adds a series. previous is its value at the previous step, or NaN.
 func (c *Counter) add(value, previous float64) {
+	if !c.Exists || value < c.min {
+		c.min = value
+	}
 	c.Exists = true
 	c.Max = max(c.Max, value)
-	if math.IsNaN(previous) {
-		c.hasNew = true
-		c.maxOfNew = max(c.maxOfNew, value)
+	if value == source.Known(previous, 0) { // Often only one rank counts, so a new series of zero says nothing.
 		return
 	}
-	if max(value, previous) == 0 {
-		return
-	}
-	c.continued++
-	c.increase += max(0, value-previous)
-	c.hasFallen = c.hasFallen || value < previous
-	if value > previous {
-		c.risen++
-		c.risenTo = max(c.risenTo, value)
-	}
+	c.HasFallen = c.HasFallen || value < previous
+	c.HasNew = c.HasNew || math.IsNaN(previous)
+	c.hasChanged = true
+	c.maxChanged = max(c.maxChanged, value)
 }
 
-// Change returns by how much the counter has risen, or else whether it was reset. last is its last known Max, which
-// bridges missed scrapes and new pods. While any rank goes on counting, the job has not started again.
-func (c Counter) Change(last float64) (increase float64, wasReset bool) {
+// Value returns the highest of the series that have just changed, given its last result. Series that stand still may
+// belong to an earlier process, as in a Pushgateway, or with OTLP, which has no stale markers.
+func (c Counter) Value(last float64) float64 {
 	switch {
-	case !c.Exists:
-		return 0, false
-	case c.continued == 0:
-		return max(0, c.Max-last), c.Max < last
-	case c.increase > 0 && c.risenTo == last:
-		// Each rank is scraped at its own time, so this one only repeats what another has shown a step ago.
-		return 0, false
-	case c.increase > 0 && c.risenTo < last:
-		// A Pushgateway keeps the series of an earlier attempt, which must not dilute the speed of this one.
-		return c.increase / float64(c.risen), false
-	case c.increase > 0:
-		return max(c.risenTo-last, c.increase/float64(c.continued)), false
-	case c.Max > last && !c.hasFallen: // It rose in a step that was skipped, or whose sample arrived late.
-		return c.Max - last, false
+	case c.hasChanged:
+		return c.maxChanged
+	case c.Exists && (last < c.min || c.Max == 0): // The change was in a skipped step, or its sample arrived late.
+		return c.Max
 	}
-	// Without stale markers, as with OTLP, the series of the old process stands still beside that of the new one.
-	isReplaced := c.hasNew && c.maxOfNew > 0 && c.maxOfNew < last
-	return 0, c.hasFallen || isReplaced
+	return last
 }
 
 // counter returns the counter of a field with the trait source.CountsProgress.
 func (r *Report) counter(f source.Field) *Counter {
 	switch f {
+	case source.FieldGlobalStep:
+		return &r.GlobalStep
 	case source.FieldSteps:
 		return &r.Steps
 	case source.FieldCheckpoints:

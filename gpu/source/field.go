@@ -211,6 +211,7 @@ var Traits = map[Field]Trait{
 	FieldWaitingRequests:               OfWorkload | IsRecorded,
 	"workload_kv_cache_ratio":          OfWorkload | IsRecorded,
 
+	FieldGlobalStep:                     OfWorkload | CountsProgress,
 	FieldSteps:                          OfWorkload | CountsProgress,
 	FieldCheckpoints:                    OfWorkload | CountsProgress,
 	"workload_checkpoint_seconds_total": OfWorkload | CountsProgress,

@@ -27,6 +27,7 @@ const (
 	FieldRunningRequests Field = "workload_running_requests"
 	FieldWaitingRequests Field = "workload_waiting_requests"
 
+	FieldGlobalStep  Field = "workload_global_step"
 	FieldSteps       Field = "workload_steps_total"
 	FieldCheckpoints Field = "workload_checkpoints_total"
 )

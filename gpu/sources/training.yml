@@ -22,8 +22,9 @@ fields:
     - {metric: train_loss, combine: mean}
   workload_gradient_norm: [{metric: megatron_training_grad_norm}, {metric: train_grad_norm}]
   workload_checkpoint_seconds: [{metric: train_checkpoint_duration_seconds, function: histogram_mean}]
+  # The global step resumes from a checkpoint. The other counts begin at zero in each process.
+  workload_global_step: [{metric: train_step_total}]
   workload_steps_total:
-    - {metric: train_step_total}
     - {metric: train_step_seconds, function: histogram_count}
     - {metric: megatron_training_step_duration_ms_milliseconds, function: histogram_count}
   workload_checkpoints_total: [{metric: train_checkpoint_duration_seconds, function: histogram_count}]

@@ -43,6 +43,8 @@ const (
 	factWait
 	factInterruptions
 	factPhases
+	factOpen
+	factUnsaved
 	factBilled
 	factCount
 )
@@ -58,12 +60,15 @@ var factQueries = [factCount]struct {
 	factFirstStep:  {"min", "min_over_time", run.MetricInfo, nil},
 	factEnd:        {"max", "last_over_time", run.MetricEnd, nil},
 	factInfo: {"max", "max_over_time", run.MetricInfo, []string{
-		"team", "user", "state", "job_name", "job_queue", "service", "counts_steps", "counts_checkpoints",
+		"team", "user", "state", "condition", "job_name", "job_queue", "upper_bound",
+		"service", "counts_steps", "global_step", "counts_checkpoints",
 	}},
 	factGPUs:          {"max", "max_over_time", run.MetricGPUs, nil},
 	factWait:          {"sum", "max_over_time", run.MetricAttemptWait, []string{"lower_bound"}},
 	factInterruptions: {"sum", "sum_over_time", run.MetricInterruptions, []string{"failure"}},
 	factPhases:        {"sum", "sum_over_time", run.MetricSeconds, []string{"phase"}},
+	factOpen:          {"min", "last_over_time", run.MetricOpenSeconds, []string{"team", "user", "state"}},
+	factUnsaved:       {"max", "last_over_time", run.MetricUnsavedSeconds, nil},
 	factBilled:        {"sum", "sum_over_time", run.MetricBilledSeconds, []string{"model"}},
 }
 
@@ -335,9 +340,9 @@ func (rr *runReader) readPage(ctx context.Context, runs []*runRecord) (*Page, er
 	if err := rr.read(ctx, runs, opts.order.needs...); err != nil {
 		return nil, err
 	}
-	// Services have no goodput. Only factInfo tells them from jobs, but the phases, if they were read, rule out most runs.
-	mayBeServices := slices.DeleteFunc(slices.Clone(runs), func(r *runRecord) bool { return !r.hasServed() })
-	if err := rr.read(ctx, mayBeServices, factInfo); err != nil {
+	// Goodput also needs factInfo, but only of the few runs that may be services or have open time.
+	isPlain := func(r *runRecord) bool { return !r.hasServed() && r.facts[factOpen].Sum() == 0 }
+	if err := rr.read(ctx, slices.DeleteFunc(slices.Clone(runs), isPlain), factInfo); err != nil {
 		return nil, err
 	}
 	opts.sort(runs)
@@ -347,7 +352,7 @@ func (rr *runReader) readPage(ctx context.Context, runs []*runRecord) (*Page, er
 	}
 
 	err := rr.read(ctx, shown, factFirstStart, factLastStart, factFirstStep, factEnd,
-		factInfo, factGPUs, factWait, factInterruptions, factPhases, factBilled)
+		factInfo, factGPUs, factWait, factInterruptions, factPhases, factOpen, factUnsaved, factBilled)
 	if err != nil {
 		return nil, err
 	}
@@ -403,7 +408,9 @@ func DescribeMissing(ctx context.Context, query rules.QueryFunc, s tally.Scope) 
 	allocated := s.SumOver(ledger.TeamSeconds, time.Hour, nil, tally.InState(tally.AllocatedStates...))
 	missing := tally.Timeline{}
 	rd := tally.NewReader(ctx, query)
-	rd.StartTimeline(missing, allocated+" unless "+s.SumOver(run.TeamSeconds, time.Hour, nil), s.Span().EveryHour())
+	// A service books its time at each step, and a job its nodes.
+	recorded := s.SumOver(run.TeamSeconds, time.Hour, nil) + " or " + s.SumOver(run.TeamNodeSeconds, time.Hour, nil)
+	rd.StartTimeline(missing, allocated+" unless ("+recorded+")", s.Span().EveryHour())
 	if _, err := rd.Wait(); err != nil || len(missing) == 0 {
 		return nil, err
 	}

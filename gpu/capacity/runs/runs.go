@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/gpu/capacity/tally"
+	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/gpu/progress"
 	"github.com/varvedb/varve/gpu/run"
 )
@@ -44,6 +45,8 @@ type Run struct {
 	User    string `json:"user"`
 	State   string `json:"state"`
 	Service bool   `json:"service"`
+	// Condition is "stalled" or "blocked" while a running run is so as a whole.
+	Condition string `json:"condition,omitempty"`
 
 	Start            time.Time `json:"start"`
 	RecordedFrom     time.Time `json:"recordedFrom,omitzero"` // Set if its beginning is not on record.
@@ -59,6 +62,8 @@ type Run struct {
 	Phases              map[string]any `json:"phases"`
 	Goodput             any            `json:"goodput"`
 	GoodputIsUpperBound bool           `json:"goodputIsUpperBound"`
+	UpperBoundReason    string         `json:"upperBoundReason,omitempty"`
+	UnsavedGPUHours     float64        `json:"unsavedGpuHours,omitempty"`
 	CountsSteps         bool           `json:"countsSteps"`
 	CountsCheckpoints   bool           `json:"countsCheckpoints"`
 	Cost                any            `json:"cost"`
@@ -133,12 +138,53 @@ func (r *runRecord) state(now time.Time) string {
 	return info.Get("state")
 }
 
+func (r *runRecord) condition(now time.Time) string {
+	if r.state(now) != run.Running {
+		return ""
+	}
+	return r.info().Get("condition")
+}
+
+// Open is the key in Run.Phases of the time that the model has yet to book, and the reason for an upper bound if that
+// time is more than maxOpenShare.
+const Open = "open"
+
+const maxOpenShare = 0.02
+
+// open returns the GPU-seconds that have no phase yet. The series of an earlier owner keep their last value.
+func (r *runRecord) open() tally.Amounts {
+	info := r.info()
+	if info.Has("service") {
+		return nil
+	}
+	return r.facts[factOpen].Where("team", info.Get("team")).Where("user", info.Get("user"))
+}
+
+func (r *runRecord) held() float64 { return r.facts[factPhases].Sum() + r.open().Sum() }
+
+// goodput takes open time for productive if the GPUs were busy.
 func (r *runRecord) goodput() float64 {
 	if r.info().Has("service") {
 		return math.NaN()
 	}
-	seconds := r.facts[factPhases]
-	return seconds.Where("phase", run.Productive).Sum() / seconds.Sum()
+	productive := r.facts[factPhases].Where("phase", run.Productive).Sum()
+	return (productive + r.open().Where("state", ledger.Busy).Sum()) / r.held()
+}
+
+// upperBound returns why a job's goodput is only an upper bound, or "".
+func (r *runRecord) upperBound(now time.Time) string {
+	info := r.info()
+	switch {
+	case !info.Has("global_step"):
+		return run.BoundNoGlobalStep
+	case info.Has("upper_bound"):
+		return info.Get("upper_bound")
+	case r.state(now) == run.Ended:
+		return run.BoundNoSuccess
+	case r.open().Where("state", ledger.Busy).Sum() > maxOpenShare*r.held():
+		return Open
+	}
+	return ""
 }
 
 // beforeRecords returns the time from a run's start to its first record.
@@ -182,7 +228,7 @@ func (r *request) describeRun(rec *runRecord, recorded tally.Timeline) *Run {
 		Team: info.Get("team"), User: info.Get("user"), State: rec.state(r.Now), Service: info.Has("service"),
 		Start: local(rec.start()), End: local(rec.facts[factEnd].Peak()), DurationSeconds: rec.duration(),
 		WaitSeconds: tally.Cell(rec.wait()), GPUs: rec.gpus(), Interruptions: rec.interruptions(), Failures: []string{},
-		GPUHours: rec.facts[factPhases].Sum() / 3600, Goodput: tally.Cell(rec.goodput()),
+		Condition: rec.condition(r.Now), GPUHours: rec.held() / 3600, Goodput: tally.Cell(rec.goodput()),
 		CountsSteps: rec.everHad("counts_steps"), CountsCheckpoints: rec.everHad("counts_checkpoints"),
 	}
 	if rec.lacksBeginning(recorded, r.Now) {
@@ -209,10 +255,18 @@ func (r *request) describeRun(rec *runRecord, recorded tally.Timeline) *Run {
 	}
 	// A job with an inference engine, as in reinforcement learning, looks like a service until its first step.
 	d.Phases[run.Starting] = rec.facts[factPhases].Where("phase", run.Starting, run.Serving).Sum() / 3600
+	d.Phases[Open] = rec.open().Sum() / 3600
 	if !d.CountsCheckpoints {
 		d.Phases[run.Checkpointing] = nil
+	}
+	d.UpperBoundReason = rec.upperBound(r.Now)
+	d.GoodputIsUpperBound = d.UpperBoundReason != ""
+	mayHaveRedone := d.UpperBoundReason == run.BoundNoGlobalStep || d.UpperBoundReason == run.BoundReset
+	if mayHaveRedone && d.Phases[run.Redone] == 0.0 {
 		d.Phases[run.Redone] = nil
-		d.GoodputIsUpperBound = true
+	}
+	if state := info.Get("state"); state != run.Running && state != run.Completed {
+		d.UnsavedGPUHours = rec.facts[factUnsaved].Sum() / 3600
 	}
 	return d
 }
@@ -229,7 +283,7 @@ var runOrders = map[string]runOrder{
 	"gpus":          {(*runRecord).gpus, []fact{factGPUs}},
 	"wait":          {(*runRecord).wait, []fact{factWait}},
 	"interruptions": {(*runRecord).interruptions, []fact{factInterruptions}},
-	"goodput":       {(*runRecord).goodput, []fact{factPhases}},
+	"goodput":       {(*runRecord).goodput, []fact{factPhases, factOpen}},
 	"cost":          {(*runRecord).cost, []fact{factBilled}},
 }
 
@@ -270,7 +324,7 @@ func ParseOptions(params url.Values) (o Options, err error) {
 
 // accepts applies the filters that need factInfo.
 func (o Options) accepts(r *runRecord, now time.Time) bool {
-	if o.state != "" && r.state(now) != o.state {
+	if o.state != "" && r.state(now) != o.state && r.condition(now) != o.state {
 		return false
 	}
 	return strings.Contains(strings.ToLower(r.Workload), o.search) ||

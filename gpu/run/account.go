@@ -1,0 +1,291 @@
+package run
+
+import (
+	"cmp"
+	"math"
+
+	"github.com/varvedb/varve/gpu/ledger"
+)
+
+// Values of the label "phase". Goodput is the productive share of all but Serving.
+const (
+	Starting      = "starting"
+	Productive    = "productive"
+	Checkpointing = "checkpointing"
+	Redone        = "redone"     // Iterations that the run had done before.
+	Slowed        = "slowed"     // What iterations took beyond the pace while a GPU's clock was low.
+	Unfinished    = "unfinished" // From the last iteration to an interruption, or to an end without success.
+	Idle          = "idle"
+	Stalled       = "stalled"
+	Blocked       = "blocked"
+	Serving       = "serving" // All time of a service.
+)
+
+// Phases returns the phases of a job, in their usual order.
+func Phases() []string {
+	return []string{Starting, Productive, Checkpointing, Redone, Slowed, Unfinished, Idle, Stalled, Blocked}
+}
+
+// account divides a run's time into phases. What some time was good for shows only afterward: a pause can be an
+// evaluation, a checkpoint or a hang. So time collects in an open interval, and is booked once, when the run's count of
+// iterations moves or its attempt ends. All amounts are GPU-seconds.
+//
+// An attempt goes through the stages below. Its first count may only have been loaded from a checkpoint, and its first
+// rise may include compiling, so it takes a second rise to tell the startup from the first iterations.
+//
+//	Stage      advance                          cutOff                    presume
+//	uncounted  stays open; to counted           starting                  productive if busy
+//	counted    stays open; to risen             starting                  productive if busy
+//	risen      endStartup, bookRise; to steady  endStartup, given phase   endStartup, productive if busy
+//	steady     bookRise                         given phase               productive if busy
+type account struct {
+	stage   stage
+	startup interval // The open time of the attempt up to the last move of its count, until it is steady.
+	open    interval // The time since then.
+	step    float64  // What the run has held at its latest step.
+
+	first, count float64 // The attempt's first count above zero, and its latest.
+	mark         float64 // The highest count whose work has been booked. Work below the mark is redone.
+	pace         float64 // The recent GPU-seconds for each iteration.
+	clock        float64 // The recent clock of the slowest GPU at that pace, in hertz.
+
+	saving float64 // What the checkpoints of the open interval have taken, by the trainer's own account.
+	slack  float64 // The work beyond the pace in the previous interval, in which a checkpoint may have begun.
+
+	// These make the run's goodput an upper bound.
+	doubtful     float64 // Productive time that may have been something else.
+	hasResetMark bool
+
+	// The tracker sets these two at each step, and takes the bookings.
+	hasGlobalStep bool
+	keepsMark     bool // A count that begins again near zero repeats the same work.
+	bookings      []booking
+}
+
+type stage int
+
+const (
+	uncounted stage = iota // The attempt has had no count above zero.
+	counted
+	risen
+	steady
+)
+
+type booking struct {
+	phase   string
+	seconds float64
+}
+
+// interval is time that has yet to be booked.
+type interval struct {
+	busy, idle float64
+	wasSlow    bool // A GPU had a low clock.
+	wasUnseen  bool // The run's count was absent.
+}
+
+func (i interval) total() float64 { return i.busy + i.idle }
+
+// take removes up to some seconds, the idle ones first, and returns how many those were. It rounds, like every
+// division of an interval, so that the phases add up exactly.
+func (i *interval) take(seconds float64) float64 {
+	seconds = min(max(0, math.Round(seconds)), i.total())
+	fromIdle := min(seconds, i.idle)
+	i.idle -= fromIdle
+	i.busy -= seconds - fromIdle
+	return seconds
+}
+
+func (a *account) unbooked() float64 { return a.startup.total() + a.open.total() }
+
+func (a *account) book(phase string, seconds float64) {
+	if seconds > 0 {
+		a.bookings = append(a.bookings, booking{phase, seconds})
+	}
+}
+
+// slowClock is the fraction of the usual clock below which a clock is low, as for the alert GPUNodeSlow.
+const slowClock = 0.8
+
+// collect adds a step. What the ledger has already found to be lost is booked at once.
+func (a *account) collect(h *ledger.Holding) {
+	a.open.busy += h.Busy
+	a.open.idle += h.Idle
+	a.book(Stalled, h.Stalled)
+	a.book(Blocked, h.Blocked+h.Unhealthy)
+	switch {
+	case a.stage != steady:
+	case h.Clocks.IsBelow(slowClock * a.clock):
+		a.open.wasSlow = true
+	case h.Clocks.IsBelow(slowClock * h.Clocks.Highest): // It has always been slow, so no pace shows what that costs.
+		a.doubtful += h.Busy
+	}
+}
+
+// extendStartup moves the open interval to the startup.
+func (a *account) extendStartup() {
+	a.startup.busy += a.open.busy
+	a.startup.idle += a.open.idle
+	a.open = interval{}
+}
+
+// advance takes in a count that is higher than the attempt's previous one. clock is that of the slowest GPU, or 0.
+func (a *account) advance(count, clock float64) {
+	iterations := count - a.count
+	if a.stage != steady {
+		a.bookStatedSaving()
+	}
+	// A job may leave some of its GPUs unused. If all look idle, nothing says which of them do the work.
+	pace := cmp.Or(a.open.busy, a.open.idle, a.step) / iterations
+	switch a.stage {
+	case uncounted:
+		a.first = count
+		a.extendStartup()
+		a.stage = counted
+	case counted:
+		a.pace = pace
+		a.clock = clock
+		a.extendStartup()
+		a.stage = risen
+	case risen:
+		a.pace = min(a.pace, pace)
+		a.endStartup(max(iterations, a.count-a.first))
+		a.bookRise(count, clock)
+	case steady:
+		a.bookRise(count, clock)
+	}
+	a.count = count
+}
+
+// bookStatedSaving books checkpoints where no pace can show whether they have held the job up. Those that took much
+// longer than the open interval were written in the background.
+func (a *account) bookStatedSaving() {
+	if a.saving <= a.open.total()+a.step {
+		a.book(Checkpointing, a.open.take(a.saving))
+	}
+	a.saving = 0
+}
+
+// endStartup books the attempt's iterations so far at the pace, and the rest of its time as starting. stride is by how
+// much the count usually rises at once.
+func (a *account) endStartup(stride float64) {
+	// With a stride of 100, a first count of 80 has begun at zero, and one of 5,080 at about 4,980. A run's very first
+	// count may also be high because Prometheus was slow to find the trainer.
+	hadTimeForAll := (a.count-stride/2)*a.pace <= a.startup.total()
+	beganAtZero := !a.hasGlobalStep || (hadTimeForAll && (a.first <= 3*stride || a.mark == 0))
+	from := max(0, a.first-stride)
+	if beganAtZero {
+		from = 0
+	}
+	if from == 0 && a.mark > 0 && !a.keepsMark { // A sweep and a crash loop look alike.
+		a.resetMark()
+	}
+
+	work := a.startup.take((a.count - from) * a.pace)
+	if mayOnlyHaveLoaded := from > 0 && a.first > a.mark; mayOnlyHaveLoaded {
+		a.doubt(work - (a.count-a.first)*a.pace)
+	}
+	a.bookWork(a.count-work/a.pace, a.count, work)
+	a.book(Starting, a.startup.total())
+	a.startup = interval{}
+	a.stage = steady
+}
+
+func (a *account) resetMark() {
+	a.mark = 0
+	a.hasResetMark = true
+}
+
+// doubt notes that some productive time may have been something else. Scrapes blur any boundary by a step.
+func (a *account) doubt(seconds float64) {
+	if seconds > a.step {
+		a.doubtful += seconds
+	}
+}
+
+// bookRise books the open interval, in which the count has risen. Only the time that the new iterations do not need
+// can be anything but work. So a scrape that hits a quiet moment costs nothing, nor does a save in the background.
+func (a *account) bookRise(count, clock float64) {
+	iterations := count - a.count
+	excess := func() float64 { return max(0, a.open.total()-iterations*a.pace) }
+
+	heldUp := min(a.saving, excess()+a.slack)
+	checkpointing := a.open.take(heldUp)
+	a.book(Checkpointing, checkpointing)
+	a.book(Idle, a.open.take(min(a.open.idle, excess())))
+	if a.open.wasSlow {
+		a.book(Slowed, a.open.take(excess()))
+	}
+	if a.open.wasUnseen { // It may have crashed right after a checkpoint, and started again.
+		a.doubt(excess())
+	}
+	a.bookWork(a.count, count, a.open.total())
+
+	// The part of a checkpoint that was booked as work may be more than this interval could make up for.
+	a.saving = math.Round(heldUp) - checkpointing
+	a.slack = a.saving + excess()
+	if !a.open.wasSlow {
+		a.pace = follow(a.pace, a.open.busy/iterations)
+		a.clock = follow(a.clock, clock)
+	}
+	a.open = interval{}
+}
+
+// follow returns a moving average of about eight values, which an outlier such as a pause moves by at most 3%.
+// Zero means unknown.
+func follow(average, value float64) float64 {
+	if average == 0 || value == 0 {
+		return cmp.Or(average, value)
+	}
+	value = min(max(value, 0.75*average), 1.25*average)
+	return average + (value-average)/8
+}
+
+// bookWork books the time of the iterations between two counts.
+func (a *account) bookWork(from, to, seconds float64) {
+	work := interval{busy: seconds}
+	if from < min(a.mark, to) {
+		a.book(Redone, work.take(seconds*(a.mark-from)/(to-from)))
+	}
+	a.book(Productive, work.total())
+	a.mark = max(a.mark, to)
+}
+
+// bookCounted books what the counts have shown so far, when no further rise is to be waited for.
+func (a *account) bookCounted() {
+	if a.stage == risen {
+		a.doubt((a.count - a.first) * a.pace)
+		a.endStartup(a.count - a.first)
+	}
+	a.bookStatedSaving()
+}
+
+// cutOff books open time that has led to no iteration.
+func (a *account) cutOff(phase string) {
+	a.bookCounted()
+	if a.stage != steady {
+		phase = Starting
+	}
+	a.bookAll(phase)
+}
+
+func (a *account) bookAll(phase string) {
+	a.book(phase, a.unbooked())
+	a.startup = interval{}
+	a.open = interval{}
+}
+
+// presume books open time that no count will explain, by what the GPUs have shown. It returns the productive part.
+func (a *account) presume() float64 {
+	a.bookCounted()
+	a.book(Starting, a.startup.take(a.startup.idle))
+	a.book(Idle, a.open.take(a.open.idle))
+	busy := a.startup.busy + a.open.busy
+	a.bookAll(Productive)
+	return busy
+}
+
+// restart begins a new attempt, to which any open time belongs.
+func (a *account) restart() {
+	a.stage = uncounted
+	a.count = 0
+}
