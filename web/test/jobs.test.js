@@ -43,7 +43,17 @@ function kubernetesJob(namespace, name, span) {
   return [...holdGPU(name, pod, span), series("kube_pod_owner", { ...pod, ...owner }, span, () => 1)];
 }
 
+/** Returns a job that is still running, and whose steps stop after minute 20. */
+function hungJob(name) {
+  const span = [12, 69];
+  const pod = { namespace: "speech", pod: `${name}-bbbbb` };
+  const steps = series("train_step_total", pod, span, (minute) => 60 * (Math.min(minute, 20) - 12));
+  return [...kubernetesJob("speech", name, span), steps];
+}
+
 const fleet = [
+  kubernetesJob("speech", "asr-2026-03-29", [5, 10]),
+  hungJob("asr-2026-03-30"),
   nightly(101, "ada", [4, 14], (minute) => 60 * (minute - 4)),
   nightly(102, "bob", [15, 19], (minute) => 60 * (minute - 15)),
   nightly(103, "ada", [22, 52], (minute) => 30 * (minute <= 37 ? minute - 22 : minute - 38)), // It starts over.
@@ -89,8 +99,10 @@ uiTest("a researcher finds why a run took longer than her previous one", { token
   await settlesAt(page, jobs, ["nightly (103)", "nightly (102)", "nightly (101)"]);
   await link(page, "nightly (103)").click();
   await shows(comparison(page), "This run took 20m longer than nightly (101)");
-  await shows(comparison(page).getByRole("listitem"), /1[345]m more on work that was lost/);
+  await shows(comparison(page).getByRole("listitem"), /1[345]m more repeating steps/);
   await shows(comparison(page), /interrupted once.*A step took 2 s instead of 1 s/);
+  await shows(card(page, "What cost it the most"), /GPU-hours repeating steps/);
+  await card(page, "What cost it the most").locator("canvas").waitFor();
   await shows(tile(page, "State"), "Completed");
   await shows(tile(page, "Wait"), /^5m$/);
   await shows(tile(page, "Goodput"), /^4\d%$/);
@@ -111,7 +123,7 @@ const partOfRun = `workload?cluster=east&team=biology&workload=103&range=10m&end
 uiTest("the cost is the whole run's, and the range's is folded", { path: partOfRun }, async (page) => {
   await shows(tile(page, "Cost"), /^(2\.9|3\.0)\d$/); // Half an hour, to within a step.
   await settled(page);
-  assert.equal(await page.locator("canvas").count(), 0);
+  assert.equal(await tile(page, "Cost in this range").count(), 0);
   await unfold(page, "Usage and timeline");
   await shows(tile(page, "Cost in this range"), /^1\.00$/);
 });
@@ -125,13 +137,20 @@ uiTest("a Kubernetes job without metrics of its own", { path: "jobs?search=x7k2p
   await shows(comparison(page), /1[456]m longer than tune-2026-03-29/);
 });
 
+uiTest("a hung job says so in the list, and its page has one figure", { path: "jobs?state=stalled" }, async (page) => {
+  await shows(page.locator("td[data-title=State]"), "Stalled (hung)");
+  await link(page, "asr-2026-03-30").click();
+  await shows(page.locator("main"), /stalled for (0\.\d+) GPU-hours.*The run spent \1 GPU-hours stalled/s);
+  await shows(comparison(page), "Durations are compared once this run has ended");
+});
+
 uiTest("pages, order and filters are in the address", { path: "jobs" }, async (page) => {
   const rows = card(page, "Runs").locator("tbody tr");
   await button(page, "Next").click();
   await page.reload();
-  await settlesAt(page, () => rows.count(), 6);
+  await settlesAt(page, () => rows.count(), 8);
   await button(page, "Duration").click();
-  await shows(rows, "nightly (103)"); // The longest of all pages.
+  await shows(rows, "asr-2026-03-30"); // The longest of all pages.
   await page.getByLabel("State").selectOption("completed");
   await settlesAt(page, () => rows.count(), 3);
   await button(page, "Duration ↓").click();

@@ -6,6 +6,7 @@ import type { Unit } from "../lib/format";
 import { graphLink } from "../lib/links";
 import { sum } from "../lib/math";
 import { PAID, WAITING, links, overStep } from "../lib/model";
+import { type Phase, phases } from "../lib/runs";
 import { HOUR, type Window, setWindow, steps, withLastStep } from "../lib/time";
 import { param, setParams } from "../lib/url";
 import { type Charges, type Workload, loadBand, meanUsage, memberReading, peakMemory } from "../lib/workload";
@@ -35,10 +36,15 @@ const signals: (Omit<Row, "times" | "lines" | "query"> & { name: string; fn?: st
   { title: "KV cache", name: "kv_cache_ratio", unit: "ratio", note: "In use", serving: true },
 ];
 
-/** Each reading's title, name in the model and unit, and the fraction of the usual value that makes an outlier. */
-const readings: [string, string, Unit, number?][] = [
-  ["Power", "power_watts", "watts", 0.75],
-  ["Clock", "clock_hertz", "hertz", 0.85],
+/** A reading's title, name in the model and unit, and the fraction of the usual value that makes an outlier. */
+type Reading = [string, string, Unit, number?];
+
+const POWER: Reading = ["Power", "power_watts", "watts", 0.75];
+const CLOCK: Reading = ["Clock", "clock_hertz", "hertz", 0.85];
+
+const readings: Reading[] = [
+  POWER,
+  CLOCK,
   ["Utilization", "utilization_ratio", "ratio"],
   ["Temperature", "temperature_celsius", "celsius"],
 ];
@@ -93,35 +99,43 @@ async function loadCost(api: Client, request: Request, tokens: Row): Promise<Row
   return { title: "Cost per million tokens", note, unit: "price", query: "", times, lines: [{ label: "", values }] };
 }
 
-async function loadHardware(api: Client, { labels, nodes, restricted, ...request }: Request): Promise<Row[]> {
+type Hardware = Omit<Request, "prices" | "currency">;
+
+async function loadReading(api: Client, request: Hardware, [title, name, unit, fraction]: Reading): Promise<Row> {
+  const { labels, nodes, restricted } = request;
   const window = withLastStep(request.window);
   const times = steps(window);
   const by = nodes.length > 1 ? "node" : "gpu";
-  const band = async ([title, name, unit, fraction]: (typeof readings)[number]) => {
-    const read = memberReading(name, labels, nodes, window, restricted);
-    const { low, middle, high, outliers } = await loadBand(
-      api,
-      read,
-      window,
-      by,
-      request.isService ? undefined : fraction,
-    );
-    const nameOf = (s: Series) => s.labels.node ?? `GPU ${s.labels.gpu}`;
-    const lines: Line[] = [
-      { label: outliers.length ? "Median" : "", values: middle, low, high },
-      ...outliers.map((s, i) => ({ label: nameOf(s), values: s.values, color: OUTLIER_COLORS[i] })),
-    ];
-    const behind = outliers.map((s, i) => [
-      i ? ", " : ". Below the others: ",
-      s.labels.node ? <a href={links.node({ ...labels, ...s.labels })}>{nameOf(s)}</a> : <b>{nameOf(s)}</b>,
-    ]);
-    return { title, unit, query: read({}), times, lines, note: ["Median and range of its GPUs", behind] };
-  };
-  const states = async (): Promise<Row> => {
-    const { query, window } = heldGPUs("workload_seconds", labels, "state", request.window, restricted);
-    const lines = stateLines(await api.queryRange(query, window));
-    return { title: "GPUs by state", kind: "areas", query, times: steps(window), lines };
-  };
+  const read = memberReading(name, labels, nodes, window, restricted);
+  const { low, middle, high, outliers } = await loadBand(
+    api,
+    read,
+    window,
+    by,
+    request.isService ? undefined : fraction,
+  );
+  const nameOf = (s: Series) => s.labels.node ?? `GPU ${s.labels.gpu}`;
+  const lines: Line[] = [
+    { label: outliers.length ? "Median" : "", values: middle, low, high },
+    ...outliers.map((s, i) => ({ label: nameOf(s), values: s.values, color: OUTLIER_COLORS[i] })),
+  ];
+  const behind = outliers.map((s, i) => [
+    i ? ", " : ". Below the others: ",
+    s.labels.node ? <a href={links.node({ ...labels, ...s.labels })}>{nameOf(s)}</a> : <b>{nameOf(s)}</b>,
+  ]);
+  return { title, unit, query: read({}), times, lines, note: ["Median and range of its GPUs", behind] };
+}
+
+async function loadStates(api: Client, { labels, restricted, ...request }: Hardware): Promise<Row> {
+  const { query, window } = heldGPUs("workload_seconds", labels, "state", request.window, restricted);
+  const lines = stateLines(await api.queryRange(query, window));
+  return { title: "GPUs by state", kind: "areas", query, times: steps(window), lines };
+}
+
+async function loadHardware(api: Client, request: Hardware): Promise<Row[]> {
+  const { labels } = request;
+  const window = withLastStep(request.window);
+  const times = steps(window);
   const single = async (title: string, note: string, unit: Unit, query: string): Promise<Row> => {
     const lines = (await api.queryRange(query, window)).map(({ values }) => ({ label: "", values }));
     return { title, note, unit, query, times, lines };
@@ -129,12 +143,51 @@ async function loadHardware(api: Client, { labels, nodes, restricted, ...request
   const mean = (title: string, reading: string) =>
     single(title, "Mean of its GPUs", "ratio", meanUsage({ ...labels, reading }, overStep(window)));
   return Promise.all([
-    ...readings.map(band),
+    ...readings.map((reading) => loadReading(api, request, reading)),
     mean("SM activity", "sm"),
     mean("Tensor activity", "tensor"),
     single("Memory", "In use on its fullest GPU", "bytes", peakMemory(labels, overStep(window))),
-    states(),
+    loadStates(api, request),
   ]);
+}
+
+/** Returns the chart that best shows when and why a run has lost time in a phase. */
+async function loadLoss(api: Client, request: Hardware, phase: Phase): Promise<Row> {
+  if (phase === "slowed") return loadReading(api, request, CLOCK);
+  if (phase === "stalled") return loadReading(api, request, POWER);
+  if (phase === "idle" || phase === "blocked") return loadStates(api, request);
+  const window = withLastStep(request.window);
+  const booked = `varve:run_seconds${selector({ ...request.labels, phase })}`;
+  const query = `sum(${overStep(request.window)(booked, "sum")}) / ${HOUR}`;
+  const { title, color } = phases[phase];
+  const lines = (await api.queryRange(query, window)).map(({ values }) => ({ label: "", values, color }));
+  const note = "GPU-hours, at the time at which they became known";
+  return { title, note, kind: "bars", query, times: steps(window), lines };
+}
+
+export function LossChart({ phase, labels, workload }: { phase: Phase; labels: Labels; workload: Workload }) {
+  const { window, nodes, isService } = workload;
+  const request = { labels, window, nodes, isService, restricted: useSession().matchers.length > 0 };
+  const load = useLoad((api) => loadLoss(api, request, phase), [request, phase]);
+  return (
+    <Loaded load={load} what="the chart">
+      {(row) => (hasData(row) ? <Lane {...{ row, window }} /> : <p class="muted">No data in this time range.</p>)}
+    </Loaded>
+  );
+}
+
+function Lane({ row: { title, note, query, ...chart }, window }: { row: Row; window: Window }) {
+  const times = steps(withLastStep(window));
+  return (
+    <section class="lane" aria-label={title}>
+      <header>
+        <h3>{title}</h3>
+        <span class="muted">{note}</span>
+        {query && <QueryLink to={graphLink(query, window)} />}
+      </header>
+      <Chart {...chart} height={chart.kind === "bars" ? 96 : 132} axis={[times[0], times.at(-1)!]} onZoom={setWindow} />
+    </section>
+  );
 }
 
 export function Timeline({
@@ -166,22 +219,7 @@ export function Timeline({
     },
     [labels, nodes, window],
   );
-  const draw = (rows: Row[]) =>
-    rows.filter(hasData).map(({ title, note, query, ...chart }) => (
-      <section key={title} class="lane" aria-label={title}>
-        <header>
-          <h3>{title}</h3>
-          <span class="muted">{note}</span>
-          {query && <QueryLink to={graphLink(query, window)} />}
-        </header>
-        <Chart
-          {...chart}
-          height={chart.kind === "bars" ? 96 : 132}
-          axis={[times[0], times.at(-1)!]}
-          onZoom={setWindow}
-        />
-      </section>
-    ));
+  const draw = (rows: Row[]) => rows.filter(hasData).map((row) => <Lane key={row.title} {...{ row, window }} />);
   return (
     <Card
       title="Timeline"

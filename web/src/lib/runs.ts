@@ -10,11 +10,37 @@ export const phases = {
   starting: { title: "Starting", color: "series-4", activity: "starting up" },
   productive: { title: "Productive", color: "busy", activity: "on productive work" },
   checkpointing: { title: "Checkpointing", color: "series-2", activity: "writing checkpoints" },
-  redone: { title: "Redone", color: "series-5", activity: "on work that was lost before a checkpoint saved it" },
+  redone: { title: "Redone", color: "series-5", activity: "repeating steps that no checkpoint had saved" },
+  slowed: { title: "Slowed", color: "series-7", activity: "held up by a GPU with a low clock" },
+  unfinished: { title: "Unfinished", color: "unavailable", activity: "between a last step and an interruption or end" },
   idle: { title: "Idle", color: "idle", activity: "with idle GPUs" },
   stalled: { title: "Stalled", color: "stalled", activity: "stalled, without progress" },
   blocked: { title: "Blocked", color: "blocked", activity: "blocked by failed hardware" },
+  open: { title: "Open", color: "unknown", activity: "waiting for steps that will show what the time was for" },
 };
+
+export type Phase = keyof typeof phases;
+
+/** Each completes "Goodput is an upper bound, because". */
+export const boundReasons: Labels = {
+  no_global_step: "the job does not export its global step, so repeated work counts as productive",
+  count_reset: "its count of steps began again, which can be either a new task or the same work",
+  no_success: "the run has not succeeded, so the work since its last checkpoint may be lost",
+  below_mark: "the run has not caught up with the step that it had reached before an interruption",
+  unexplained: "some busy time counts as productive, although the job's steps do not account for it",
+  open: "the busy time since its last step counts as productive for now",
+};
+
+/** A smaller loss is not worth the top of a page. */
+const MIN_LOSS = 0.02;
+
+/** Returns the phase in which a run has lost the most time, if that is worth telling. */
+export function largestLoss(run: Run) {
+  const losses = (Object.keys(phases) as Phase[])
+    .filter((phase) => phase !== "productive" && phase !== "open")
+    .map((phase) => ({ phase, hours: run.phases?.[phase] ?? 0 }));
+  return losses.sort((a, b) => b.hours - a.hours).find(({ hours }) => hours > MIN_LOSS * run.gpuHours);
+}
 
 /** Its figures are for the whole run. Null is unknown. */
 export interface Run {
@@ -26,6 +52,7 @@ export interface Run {
   team: string;
   user: string;
   state: string;
+  condition?: "stalled" | "blocked";
   service: boolean;
   start: string;
   /** Set if its first record is much later than its start. */
@@ -42,6 +69,9 @@ export interface Run {
   phases: Record<string, Value> | null;
   goodput: Value;
   goodputIsUpperBound: boolean;
+  upperBoundReason?: string;
+  /** The busy time since the last checkpoint of a run that has lost its GPUs without success. */
+  unsavedGpuHours?: number;
   countsSteps: boolean;
   countsCheckpoints: boolean;
   cost: Value;
@@ -54,9 +84,11 @@ export function loadRuns(api: Client, filter: Params, prices = "") {
   return api.get<{ total: number; currency: string; notes: string[]; runs: Run[] }>(`gpu/runs?${params}`);
 }
 
-/** A scheduler may have further words for an end. */
+/** The names of states and conditions. A scheduler may have further words for an end. */
 export const runStates: Labels = {
   running: "Running",
+  stalled: "Stalled (hung)",
+  blocked: "Blocked by a failure",
   requeued: "Requeued",
   completed: "Completed",
   failed: "Failed",
@@ -69,7 +101,7 @@ export const runStates: Labels = {
 };
 
 export const hasEnded = (run: Run) => run.state !== "running" && run.state !== "requeued";
-export const stateName = (run: Run) => runStates[run.state] ?? run.state;
+export const stateName = (run: Run) => runStates[run.condition ?? run.state] ?? run.state;
 export const runName = (run: Run) => (run.name ? `${run.name} (${run.workload})` : run.workload || "Unnamed workload");
 export function formatWait(run: Run) {
   if (run.waitSeconds === null) return "unknown";

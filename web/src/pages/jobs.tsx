@@ -1,5 +1,5 @@
 import { Field, FilterChips, Select, TimePicker } from "../components/controls";
-import { Card, Loaded, PageHeader } from "../components/layout";
+import { Badge, Card, Loaded, PageHeader } from "../components/layout";
 import { type Column, Table } from "../components/table";
 import { useLoad } from "../lib/api";
 import { format, formatSpan, plural } from "../lib/format";
@@ -26,7 +26,11 @@ const columns = (currency: string): Column<Run>[] => [
   { title: "Job", value: runName, link: runLink },
   { title: "Team", value: (run) => run.team || "unknown" },
   { title: "User", value: (run) => run.user || "unknown" },
-  { title: "State", value: stateName },
+  {
+    title: "State",
+    value: stateName,
+    render: (run) => (run.condition ? <Badge tone="bad">{stateName(run)}</Badge> : stateName(run)),
+  },
   { title: "Start", sortKey: "start", value: (run) => formatSpan(parseTime(run.start), parseTime(run.start)) },
   figure("Duration", "duration", (run) => formatAge(run.durationSeconds)),
   figure("GPUs", "gpus", (run) => format(run.gpus)),

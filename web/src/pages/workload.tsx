@@ -8,10 +8,10 @@ import { FailuresDuringStall } from "../components/failures";
 import { Fold } from "../components/fold";
 import { Badge, Card, Empty, Facts, Loaded, Notice, PageHeader, StateLabel, Tile } from "../components/layout";
 import { Crumbs, columns } from "../components/panels";
+import { RunSummary, useRuns } from "../components/run";
 import { Strip } from "../components/strip";
 import { Table } from "../components/table";
 import { Timeline } from "../components/timeline";
-import { Verdict } from "../components/verdict";
 import { type Episode, formatEpisode } from "../lib/alerts";
 import { type Labels, useLoad, useSession } from "../lib/api";
 import { loadSurroundings } from "../lib/diagnostics";
@@ -19,6 +19,7 @@ import { format, formatSpan, plural } from "../lib/format";
 import { sum } from "../lib/math";
 import { type State, around, during, links, states } from "../lib/model";
 import { type Owner, findWorkloads, loadOwner } from "../lib/owners";
+import type { Run } from "../lib/runs";
 import { HOUR, type Window, formatDuration, setWindow, useWindow } from "../lib/time";
 import { param, setParams } from "../lib/url";
 import {
@@ -39,6 +40,7 @@ function WorkloadView() {
   const window = useWindow();
   const load = useLoad((api) => loadWorkload(api, labels, window), [labels, window]);
   const owner = useLoad((api) => loadOwner(api, labels, window), [labels, window]);
+  const runs = useRuns(labels, window);
   const episodes = useEpisodes({ labels, window });
   const { first = 0, last = 0 } = load.data ?? {};
   // An alert can be older than the workload.
@@ -68,6 +70,7 @@ function WorkloadView() {
                 <Wait
                   {...wait}
                   when={describeWait(wait, episodes.data)}
+                  loss={runs.data && describeLoss(wait, runs.data.runs)}
                   lastProgress={workload.lastProgress}
                   live={window.live}
                   cluster={labels.cluster}
@@ -80,7 +83,7 @@ function WorkloadView() {
                 ))}
               <AlertBanner load={episodes} window={window} />
               <Stragglers count={workload.members.filter(isStraggler).length} />
-              {labels.workload && <Verdict {...{ labels, window }} />}
+              {labels.workload && <RunSummary load={runs} {...{ labels, workload }} />}
               <Loaded load={owner} what="the owner">
                 {(owner) => <OwnerFacts team={labels.team} {...owner} />}
               </Loaded>
@@ -122,6 +125,13 @@ function describeWait(wait: Workload["waits"][number], episodes?: Episode[]) {
   if (alert) return `alert active ${formatEpisode(alert)}`;
   const span = formatSpan(wait.start, wait.ongoing ? undefined : wait.end);
   return wait.earlier ? `${span}, and earlier` : span;
+}
+
+/** A job's figure is that of its run, which counts from the last step. The ledger notices a hang only later. */
+function describeLoss({ labels, hours }: Workload["waits"][number], runs: Run[]) {
+  const ofRun = runs.length === 1 && runs[0].phases?.[labels.state];
+  if (ofRun) return `In all, the run has been ${labels.state} for ${format(ofRun)} GPU-hours.`;
+  return `${format(hours)} GPU-hours are lost in this time range.`;
 }
 
 const MAX_PODS = 3;
@@ -206,9 +216,15 @@ function Hosts({ cluster, workload: { nodes, window } }: { cluster: string; work
   );
 }
 
-type WaitProps = Workload["waits"][number] & { when: string; lastProgress?: number; cluster: string; live: boolean };
+type WaitProps = Workload["waits"][number] & {
+  when: string;
+  loss?: string;
+  lastProgress?: number;
+  cluster: string;
+  live: boolean;
+};
 
-function Wait({ labels, start, end, ongoing, hours, when, lastProgress, cluster, live }: WaitProps) {
+function Wait({ labels, start, end, ongoing, loss, when, lastProgress, cluster, live }: WaitProps) {
   const stillIs = live ? "is" : "was still";
   const failed: Labels = { cluster, node: labels.failed_node };
   return (
@@ -235,7 +251,7 @@ function Wait({ labels, start, end, ongoing, hours, when, lastProgress, cluster,
           {labels.failure ? <a href={links.failure(labels.failure)}>this failure</a> : "this"}.
         </>
       )}{" "}
-      {format(hours)} GPU-hours are lost in this time range.
+      {loss}
     </Notice>
   );
 }

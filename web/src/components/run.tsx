@@ -6,12 +6,14 @@ import {
   LOOKBACK_DAYS,
   type Run,
   baseName,
+  boundReasons,
   explainDuration,
   findPrevious,
   formatCost,
   formatGoodput,
   formatWait,
   hasEnded,
+  largestLoss,
   loadRuns,
   loadStepTime,
   phases,
@@ -21,25 +23,36 @@ import {
 } from "../lib/runs";
 import { MINUTE, type Window, formatAge, parseTime } from "../lib/time";
 import { href, param } from "../lib/url";
+import type { Workload } from "../lib/workload";
 import { Card, Loaded, Notice, Swatch, Tile } from "./layout";
+import { LossChart } from "./timeline";
 
 const spanOf = (run: Run) => formatSpan(parseTime(run.start), hasEnded(run) ? parseTime(run.end) : undefined);
 
-/** Shows the run that the address names, or else the workload's latest in the window. */
-export function Verdict({ labels, window }: { labels: Labels; window: Window }) {
-  const time = { start: window.end - window.range, end: window.end };
+const timeOf = (window: Window) => ({ start: window.end - window.range, end: window.end });
+
+/** Loads the run that the address names, or else the workload's runs in the window, the latest first. */
+export function useRuns(labels: Labels, window: Window) {
+  const time = timeOf(window);
   const filter = { ...labels, ...time, namespace: param("namespace"), run: param("run"), limit: 500 };
   // The API widens the range to whole hours, and takes an empty cluster or team to mean any.
   const isInWindow = (run: Run) => parseTime(run.start) < time.end && parseTime(run.end) >= time.start;
   const isOfTeam = (run: Run) => labels.team !== "" || run.team === ""; // run.team is only the latest of its teams.
   const isOfWorkload = (run: Run) => run.cluster === labels.cluster && isOfTeam(run);
-  const load = useLoad(
+  return useLoad(
     async (api) => {
+      if (!labels.workload) return { runs: [], currency: "", notes: [] };
       const { runs, currency, notes } = await loadRuns(api, filter, param("price"));
       return { runs: runs.filter(isInWindow).filter(isOfWorkload), currency, notes };
     },
     [filter, param("price")],
   );
+}
+
+export function RunSummary(props: { load: ReturnType<typeof useRuns>; labels: Labels; workload: Workload }) {
+  const { load, labels, workload } = props;
+  const { window } = workload;
+  const time = timeOf(window);
   const all = <a href={href("jobs", { ...labels, ...time })}>List its runs</a>;
   return (
     <Loaded load={load} what="the run">
@@ -53,6 +66,7 @@ export function Verdict({ labels, window }: { labels: Labels; window: Window }) 
             {run.recordedFrom && (
               <Notice>Its goodput and cost cover only its time {formatSpan(parseTime(run.recordedFrom))}.</Notice>
             )}
+            <LargestLoss {...{ run, labels, workload }} />
             <Totals {...{ run, currency }} />
             {!run.service && (
               <div class="grid">
@@ -69,6 +83,22 @@ export function Verdict({ labels, window }: { labels: Labels; window: Window }) 
         )
       }
     </Loaded>
+  );
+}
+
+function LargestLoss({ run, labels, workload }: { run: Run; labels: Labels; workload: Workload }) {
+  const loss = largestLoss(run);
+  if (!loss) return null;
+  return (
+    <Card title="What cost it the most">
+      <p>
+        <b>
+          The run spent {format(loss.hours)} GPU-hours {phases[loss.phase].activity}.
+        </b>{" "}
+        That is {format(loss.hours / run.gpuHours, "ratio")} of its time.
+      </p>
+      <LossChart phase={loss.phase} {...{ labels, workload }} />
+    </Card>
   );
 }
 
@@ -93,7 +123,9 @@ function Totals({ run, currency }: { run: Run; currency: string }) {
 }
 
 function Phases({ run }: { run: Run }) {
-  const parts = Object.entries(phases).map(([phase, style]) => ({ ...style, hours: run.phases?.[phase] ?? null }));
+  const parts = Object.entries(phases)
+    .map(([phase, style]) => ({ ...style, hours: run.phases?.[phase] ?? null }))
+    .filter(({ hours }) => hours !== 0);
   const share = (hours: Value) => (hours === null ? "unknown" : format(hours / run.gpuHours, "ratio"));
   return (
     <Card title="Where its GPU time went" note="Goodput is the productive share.">
@@ -113,10 +145,11 @@ function Phases({ run }: { run: Run }) {
           </span>
         ))}
       </div>
-      {run.goodputIsUpperBound && (
-        <p class="footnote">
-          Without checkpoint metrics, lost work counts as productive, so goodput is an upper bound.
-        </p>
+      {run.upperBoundReason && (
+        <p class="footnote">Goodput is an upper bound, because {boundReasons[run.upperBoundReason]}.</p>
+      )}
+      {run.unsavedGpuHours && (
+        <p class="footnote">The run was busy for {format(run.unsavedGpuHours)} GPU-hours after its last checkpoint.</p>
       )}
     </Card>
   );
@@ -153,6 +186,7 @@ function Differences(props: { run: Run; previous: Run; stepTime?: number; previo
   const amount = (seconds: number) => formatAge(Math.round(Math.abs(seconds) / MINUTE) * MINUTE);
   const extra = run.durationSeconds - previous.durationSeconds;
   const difference = `${amount(extra)} ${extra > 0 ? "longer" : "less"} than`;
+  const reasons = hasEnded(run) ? explainDuration(run, previous) : [];
   const contrast = (lead: string, now: string, then: string) => now !== then && `${lead} ${now} instead of ${then}. `;
   const times = (count: number) => (count === 1 ? "once" : `${count} times`);
   const knowsStepTimes = stepTime !== undefined && previousStepTime !== undefined;
@@ -162,20 +196,22 @@ function Differences(props: { run: Run; previous: Run; stepTime?: number; previo
   return (
     <>
       <p>
-        <b>
-          This run {hasEnded(run) ? "took" : "has so far taken"} {Math.abs(extra) < MINUTE ? "as long as" : difference}
-        </b>{" "}
+        {hasEnded(run) ? (
+          <b>This run took {Math.abs(extra) < MINUTE ? "as long as" : difference}</b>
+        ) : (
+          "Durations are compared once this run has ended. The previous run was"
+        )}{" "}
         <a href={runLink(previous)}>{runName(previous)}</a> ({stateName(previous).toLowerCase()}, {spanOf(previous)}).
       </p>
       <ul class="reasons">
-        {explainDuration(run, previous).map(({ seconds, activity }) => (
+        {reasons.map(({ seconds, activity }) => (
           <li>
             It spent {amount(seconds)} {seconds > 0 ? "more" : "less"} {activity}.
           </li>
         ))}
       </ul>
       <p>
-        {contrast("It was interrupted", times(run.interruptions), times(previous.interruptions))}
+        {hasEnded(run) && contrast("It was interrupted", times(run.interruptions), times(previous.interruptions))}
         {contrast("It ran on", plural(run.gpus, "GPU"), plural(previous.gpus, "GPU"))}
         {knowsStepTimes && contrast("A step took", format(stepTime, "seconds"), format(previousStepTime, "seconds"))}
         {knowsWaits && contrast("It waited in the queue for", formatWait(run), formatWait(previous))}
