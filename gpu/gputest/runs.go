@@ -72,7 +72,7 @@ func (o Outcome) checkRuns(pos string) {
 		return o.By(Minute(o.last), fmt.Sprintf(`%s(%s{workload!=""}[1y])`, function, metric), "workload")
 	}
 	booked := total("sum_over_time", run.MetricSeconds)
-	latestInfo := "topk by (workload, run) (1, max_over_time(" + run.MetricInfo + "[1y]))"
+	latestInfo := "topk by (cluster, namespace, workload, run) (1, max_over_time(" + run.MetricInfo + "[1y]))"
 	open := o.By(Minute(o.last), fmt.Sprintf("last_over_time(%s[1y]) and on (workload, run, team, user, service) %s",
 		run.MetricOpenSeconds, latestInfo), "workload")
 	for workload, held := range total("sum_over_time", ledger.GPUSeconds) {

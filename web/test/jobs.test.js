@@ -56,7 +56,7 @@ const fleet = [
   hungJob("asr-2026-03-30"),
   nightly(101, "ada", [4, 14], (minute) => 60 * (minute - 4)),
   nightly(102, "bob", [15, 19], (minute) => 60 * (minute - 15)),
-  nightly(103, "ada", [22, 52], (minute) => 30 * (minute <= 37 ? minute - 22 : minute - 38)), // It starts over.
+  nightly(103, "ada", [22, 52], (minute) => 30 * (minute <= 36 ? minute - 22 : minute - 37)), // It starts over.
   kubernetesJob("vision", "tune-2026-03-29", [5, 10]),
   kubernetesJob("vision", "tune-large", [12, 15]),
   kubernetesJob("vision", "tune-x7k2p", [20, 40]),
@@ -105,7 +105,7 @@ uiTest("a researcher finds why a run took longer than her previous one", { token
   await card(page, "What cost it the most").locator("canvas").waitFor();
   await shows(tile(page, "State"), "Completed");
   await shows(tile(page, "Wait"), /^5m$/);
-  await shows(tile(page, "Goodput"), /^4\d%$/);
+  await shows(tile(page, "Goodput"), /^(4[89]|5[0-3])%$/);
 
   await link(page, "nightly (101)").click();
   await shows(comparison(page), "no ended run named nightly");
