@@ -4,23 +4,33 @@ import (
 	"context"
 	"fmt"
 	"io/fs"
-	"slices"
 	"time"
 
 	"github.com/cespare/xxhash/v2"
+	"github.com/prometheus/common/model"
 	"go.yaml.in/yaml/v3"
 
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/gpu/output"
 	"github.com/varvedb/varve/gpu/source"
+	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/rules"
 )
 
+// QuerySettings returns the value of Config.QuerySettings for a server's flags. The text is hashed into the model's
+// settings, so if its form changes, earlier results are no longer recomputed.
+func QuerySettings(
+	aliases []alias.Pair, replicaLabels []string, tenantReplicaLabels map[string]string, lookback time.Duration,
+) string {
+	return fmt.Sprint(aliases, replicaLabels, tenantReplicaLabels, lookback)
+}
+
 // hashSettings identifies what determines the recorded series, apart from samples. Alerts and the offset do not.
-func (m *Model) hashSettings(custom [][]byte, recording []*rules.Rule) float64 {
+func (s *Spec) hashSettings() float64 {
 	h := xxhash.New()
-	c := m.cfg
-	group := rules.Group{Interval: c.Interval, Rules: recording}
+	c := s.cfg
+	custom := SplitSources(s.Sources)
+	group := rules.Group{Interval: c.Interval, Rules: s.Group.Recording().Rules}
 	fmt.Fprintf(h, "%q", []any{
 		c.ClusterLabels, c.NodeLabels, c.RackLabels, c.TeamLabels, c.Expiry, c.QuerySettings, group.Fingerprint(),
 		c.UserLabels, output.CheckpointVersion,
@@ -28,7 +38,7 @@ func (m *Model) hashSettings(custom [][]byte, recording []*rules.Rule) float64 {
 	names, _ := fs.Glob(files, "sources/*") // It fails only for an invalid pattern.
 	for _, name := range names {
 		content, _ := files.ReadFile(name) // It is embedded.
-		custom = append(slices.Clip(custom), content)
+		custom = append(custom, content)
 	}
 	for _, content := range custom {
 		var source any                       // Comments and layout do not count.
@@ -50,6 +60,46 @@ const (
 
 // maxInterval is the longest interval of earlier settings that Origins allows for.
 const maxInterval = time.Hour
+
+// AsRecorded returns s with the interval of the recorded step that covers the time t, if its other settings are those
+// of s. Otherwise it returns s. Steps of another length would round the start and end of every job differently, and so
+// change every bill.
+func (s *Spec) AsRecorded(ctx context.Context, query rules.QueryFunc, t int64) (*Spec, error) {
+	// A marker's value is its own time, so this gives the first step from t on.
+	expr := fmt.Sprintf("min(min_over_time(%s[%dms]))", output.MetricCompletion, maxInterval.Milliseconds())
+	step, err := readStep(ctx, query, expr, t-1+maxInterval.Milliseconds())
+	if err != nil || step < t {
+		return s, err
+	}
+	records, err := readRecords(ctx, query, step, rules.Named(ledger.RecordedSeconds, metricSettings))
+	if err != nil {
+		return nil, fmt.Errorf("read the settings of a recorded step: %w", err)
+	}
+	values := map[string]float64{}
+	for _, r := range records {
+		values[r.Get(model.MetricNameLabel)] = r.Value
+	}
+	length := source.Millis(values[ledger.RecordedSeconds])
+	covers := step-length < t
+	if !covers || values[metricSettings] == s.settings {
+		return s, nil
+	}
+	recorded := s.withInterval(time.Duration(length) * time.Millisecond)
+	if recorded.settings != values[metricSettings] {
+		return s, nil
+	}
+	return recorded, nil
+}
+
+func (s *Spec) withInterval(interval time.Duration) *Spec {
+	group := *s.Group
+	group.Interval = interval
+	clone := *s
+	clone.Group = &group
+	clone.cfg.Interval = interval
+	clone.settings = clone.hashSettings()
+	return &clone
+}
 
 // Origins returns the origin of each of the given steps.
 func (s *Spec) Origins(ctx context.Context, query rules.QueryFunc, steps rules.Steps) ([]Origin, error) {

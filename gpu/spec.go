@@ -64,7 +64,7 @@ func (m *Model) newSpec(overrides []*rules.Group, sources [][]byte) *Spec {
 		cfg:     m.cfg,
 		readers: m.readers(sources),
 	}
-	s.settings = m.hashSettings(sources, s.Group.Recording().Rules)
+	s.settings = s.hashSettings()
 	for _, r := range source.AllReads(s.readers) {
 		if isContext(r) {
 			s.Context = append(s.Context, r.Scan.Inputs...)

@@ -20,6 +20,7 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/cmd/fleetgen/model"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/cliutil"
@@ -66,6 +67,7 @@ func (c *demoCommand) Run(ctx context.Context, stdout io.Writer) (err error) {
 	}
 
 	debug.SetGCPercent(400) // The simulation allocates much and keeps little.
+	debug.SetMemoryLimit(1 << 30)
 	err = d.run(ctx)
 	if ctx.Err() != nil {
 		return nil // Ctrl-C is the normal way to end the demo.
@@ -174,7 +176,8 @@ func (d *demoRun) serve(ctx context.Context) error {
 	args := []string{
 		"--storage.path=" + d.dir, "--web.listen-address=" + d.Listen,
 		"--capacity.price=2.50", "--capacity.energy-price=0.12",
-		"--query.lookback-delta=30m", // It spans the interval of the GPU model in the history.
+		"--query.lookback-delta=" + demo.Lookback.String(),
+		"--rules.poll-interval=2s",
 		"--bucket-store.sync-interval=2s",
 	}
 	namesAlertmanager := func(arg string) bool { return strings.HasPrefix(arg, "--alertmanager.url") }
@@ -233,16 +236,22 @@ func (d *demoRun) monitor(ctx context.Context) error {
 	return nil
 }
 
-// writeHistory writes the newest period first.
+// writeHistory adds the time before the recent hours.
 func (d *demoRun) writeHistory(ctx context.Context) error {
 	if !d.History {
 		return nil
 	}
-	for _, p := range slices.Backward(d.Past()) {
-		fmt.Fprintf(d.out, "Filling in the history back to %s...\n", cliutil.Day(p.From.UnixMilli()))
-		if err := demo.Write(ctx, d.bucket, demoTenant, p, d.recordWithProgress); err != nil {
-			return err
-		}
+	if err := demo.WriteAll(ctx, d.bucket, demoTenant, d.Past(), d.recordWithProgress); err != nil {
+		return err
+	}
+	// The recent hours were recorded as if nothing had come before. As after an import, Varve must compute them again,
+	// or the first verdict would do so, and change bills that it has nothing to do with.
+	seam := d.Recent().From
+	samples := late.Samples{
+		MinTime: seam.Add(-demo.Lookback).UnixMilli(), MaxTime: seam.UnixMilli(), Stored: time.Now().UnixMilli(),
+	}
+	if _, err := late.Add(ctx, d.bucket, demoTenant, late.Entries{Samples: []late.Samples{samples}}); err != nil {
+		return err
 	}
 	fmt.Fprintf(d.out, demoComplete, time.Since(d.Start).Seconds(), d.varve, d.url)
 	return nil
@@ -250,6 +259,7 @@ func (d *demoRun) writeHistory(ctx context.Context) error {
 
 // recordWithProgress is model.Record, and shows how far into the period the stored results have advanced.
 func (d *demoRun) recordWithProgress(ctx context.Context, p demo.Phase, in storage.Queryable, store demo.Store) error {
+	fmt.Fprintf(d.out, "Filling in the history from %s...\n", cliutil.Day(p.From.UnixMilli()))
 	progress := cliutil.NewProgress(d.out, time.Now)
 	defer progress.End()
 	done := int64(0)

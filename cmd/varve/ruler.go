@@ -134,8 +134,7 @@ func (f *serveCmd) rulerConfig(address string) ruler.Config {
 	model.RackLabels = cli.SplitList(f.GPU.RackLabels...)
 	model.ClusterLabels = withCustom(f.Slots.ClusterLabels, model.ClusterLabels)
 	model.NodeLabels = withCustom(f.Slots.NodeLabels, model.NodeLabels)
-	// This text is hashed into the model's settings. If it changes, late samples no longer correct earlier results.
-	model.QuerySettings = fmt.Sprint(f.aliases, f.ReplicaLabels, f.TenantReplicaLabels, f.Query.LookbackDelta)
+	model.QuerySettings = gpu.QuerySettings(f.aliases, f.ReplicaLabels, f.TenantReplicaLabels, f.Query.LookbackDelta)
 	// The doctor, which diagnoses a tenant's GPU metrics, needs the configuration even with --no-gpu.model. c.GPU then
 	// stays nil, which turns recording off.
 	c.Doctor = model

@@ -16,6 +16,9 @@ const (
 	detailed = 3 * time.Hour
 )
 
+// Lookback is the lookback delta of the demo's server. It spans the interval of the GPU model in the history.
+const Lookback = 30 * time.Minute
+
 // Scenario is the demo that starts at a given time.
 type Scenario struct{ Start time.Time }
 
@@ -119,7 +122,7 @@ func (s Scenario) Recent() Phase {
 	return Phase{From: s.Start.Add(-detailed), To: s.Start, Config: s.Config(), Step: time.Minute}
 }
 
-// Past returns the phases before Recent, oldest first. No failure spans two, so they can be recorded in any order.
+// Past returns the phases before Recent, oldest first.
 func (s Scenario) Past() []Phase {
 	midnight := s.midnight()
 	from := s.Start.Add(-detailed)

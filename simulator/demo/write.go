@@ -35,6 +35,12 @@ type Store func(context.Context, promql.Matrix) error
 // Write uploads a phase, with the series that record adds, as one block for each UTC day. This takes a fraction of the
 // time of remote write. record may be nil.
 func Write(ctx context.Context, bkt objstore.Bucket, tenant string, p Phase, record Recorder) error {
+	return WriteAll(ctx, bkt, tenant, []Phase{p}, record)
+}
+
+// WriteAll is like Write for consecutive phases. As in a server, each is recorded from the samples of all, and from the
+// state that the previous one has left.
+func WriteAll(ctx context.Context, bkt objstore.Bucket, tenant string, phases []Phase, record Recorder) error {
 	dir, err := os.MkdirTemp("", "fleetgen")
 	if err != nil {
 		return err
@@ -46,8 +52,10 @@ func Write(ctx context.Context, bkt objstore.Bucket, tenant string, p Phase, rec
 	}
 	defer head.Close()
 
-	if err := scrape(ctx, head, p); err != nil {
-		return err
+	for _, p := range phases {
+		if err := scrape(ctx, head, p); err != nil {
+			return err
+		}
 	}
 	if head.NumSeries() == 0 {
 		return nil
@@ -58,12 +66,14 @@ func Write(ctx context.Context, bkt objstore.Bucket, tenant string, p Phase, rec
 	})
 	store := func(ctx context.Context, m promql.Matrix) error { return build.Append(ctx, head, m) }
 	if record != nil {
-		if err := record(ctx, p, stored, store); err != nil {
-			return err
+		for _, p := range phases {
+			if err := record(ctx, p, stored, store); err != nil {
+				return err
+			}
 		}
 	}
 
-	for _, tr := range block.UTCDays.Days(block.Inclusive(p.From.UnixMilli(), head.MaxTime())) {
+	for _, tr := range block.UTCDays.Days(block.Inclusive(phases[0].From.UnixMilli(), head.MaxTime())) {
 		m, err := build.Write(ctx, build.Output{Dir: dir}, build.Input{
 			From: tr.From, To: tr.To, TSDBBlocks: []tsdb.BlockReader{head}, Sources: []ulid.ULID{ulid.Make()},
 			KeepReplicaLabels: []string{fleet.ReplicaLabel},

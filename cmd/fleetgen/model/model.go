@@ -38,13 +38,17 @@ func Record(ctx context.Context, p demo.Phase, stored storage.Queryable, store d
 
 // replay stores the results of the built-in rules, and returns their final state.
 func replay(ctx context.Context, p demo.Phase, stored storage.Queryable, store demo.Store) (*rules.Evaluator, error) {
+	// The server recomputes only what has been recorded with its own settings.
+	queries := querier.DefaultConfig()
+	queries.LookbackDelta = demo.Lookback
 	cfg := gpu.DefaultConfig()
+	cfg.QuerySettings = gpu.QuerySettings(queries.MetricAliases, queries.ReplicaLabels, nil, queries.LookbackDelta)
 	cfg.Interval = p.Step
 	m, err := gpu.New(cfg)
 	if err != nil {
 		return nil, err
 	}
-	q, err := querier.New(querier.DefaultConfig(), querier.Options{})
+	q, err := querier.New(queries, querier.Options{})
 	if err != nil {
 		return nil, err
 	}

@@ -51,9 +51,7 @@ func TestDemo(t *testing.T) {
 			return errors.Join(collect(ctx, m), store(ctx, m))
 		})
 	}
-	for _, p := range periods {
-		require.NoError(t, demo.Write(t.Context(), objstore.NewInMemBucket(), "demo", p, record))
-	}
+	require.NoError(t, demo.WriteAll(t.Context(), objstore.NewInMemBucket(), "demo", periods, record))
 	checkStory(t, storage.QueryableFunc(func(mint, maxt int64) (storage.Querier, error) {
 		return tsdb.NewBlockQuerier(tsdb.NewRangeHead(results, mint, maxt), mint, maxt)
 	}), start)
