@@ -166,7 +166,7 @@ func (d *doctor) listDrainReasons(t *pipeline) {
 	}
 	if len(reasons) > 0 {
 		d.report(`If they are faults, nothing is wrong. For planned work, begin the reason with "maint", or add it to `+
-			"node_maintenance of the source slurm. To overrule a recorded failure, run varve gpu correct.",
+			"node_maintenance of the source slurm. To overrule a recorded failure, run varve gpu verdict.",
 			"These drain reasons have counted as faults within %s: %s.", window, listExamples(reasons))
 	}
 }

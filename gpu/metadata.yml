@@ -120,6 +120,7 @@ ledger_failure_workloads: 1 at the step at which a failure opens, for each workl
 ledger_failure_down_seconds: Downtime of a failure during one step. Add it up with sum_over_time.
 ledger_workload_seconds: GPU time of a workload in each state during one step. Add it up with sum_over_time.
 ledger_team_seconds: GPU time of a team in each state during one step. Add it up with sum_over_time.
+ledger_team_changed_seconds: GPU time that a recomputation has added to a team in a closed month, by cause.
 ledger_total_seconds: Time of all GPUs during one step. Add it up with sum_over_time.
 ledger_team_joules: GPU energy of a team in each state during one step. Add it up with sum_over_time.
 ledger_rack_seconds: GPU time of a rack in each state during one step. Add it up with sum_over_time.

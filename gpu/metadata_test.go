@@ -9,10 +9,11 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/capacity/billing"
 )
 
 func TestMetadataIsComplete(t *testing.T) {
-	recorded := gpu.RecordedNames(defaultSpec(t, time.Minute))
+	recorded := append(gpu.RecordedNames(defaultSpec(t, time.Minute)), billing.MetricChanges)
 	all, err := gpu.Metadata()
 	require.NoError(t, err)
 	require.ElementsMatch(t, recorded, slices.Collect(maps.Keys(all)), "update metadata.yml")

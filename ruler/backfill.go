@@ -23,6 +23,7 @@ import (
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/store"
+	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/cliutil"
@@ -123,6 +124,7 @@ const (
 type part struct {
 	block.TimeRange
 	scope rules.Selector // Limits the series, unless it is nil.
+	model *gpu.Spec      // The GPU model with the interval of this part, once modelSubject.plan has chosen that.
 
 	skipped   string // The reason, if the range cannot be computed.
 	published bool

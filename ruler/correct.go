@@ -3,6 +3,7 @@ package ruler
 import (
 	"context"
 	"errors"
+	"fmt"
 	"regexp"
 	"slices"
 	"strings"
@@ -14,6 +15,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/gpu/allocation"
 	"github.com/varvedb/varve/gpu/output"
@@ -36,11 +38,11 @@ const (
 
 // correct computes up to a day of the GPU model again. No other results are ever replaced without a request.
 func (w *worker) correct(ctx context.Context, j *job) (err error) {
-	var clusters []string
+	var gaps []late.Gap
 	for _, g := range j.gaps {
-		clusters = append(clusters, g.Cluster)
+		gaps = append(gaps, g.Gap)
 	}
-	b := w.ruler.newModelBackfill(w.tenant, correcting, j.model, clusters)
+	b := w.ruler.newModelBackfill(w.tenant, correcting, j.model, gaps)
 	tr := block.TimeRange{From: j.From, To: min(j.To, w.ruler.cfg.BlockRanges.Day(j.From).To)}
 	var p part
 	panicked := w.ruler.guard(asModel(ctx), modelID(w.tenant), noVersion, func(ctx context.Context) {
@@ -56,6 +58,7 @@ func (w *worker) correct(ctx context.Context, j *job) (err error) {
 	case p.skipped != "":
 		j.skip(p.To, p.skipped)
 	case p.published:
+		j.interval = p.model.Group.Interval
 		w.ruler.opts.Logger.Info("recomputed the GPU model", "tenant", w.tenant, "series", p.scope,
 			"from", cliutil.Time(p.From), "to", cliutil.Time(p.To), "samples", p.samples)
 	}
@@ -84,22 +87,23 @@ func (w *worker) correctThrottled(ctx context.Context, j *job) error {
 
 // modelSubject is the subject of a backfill that computes a tenant's GPU model and the recording rules of its group.
 type modelSubject struct {
-	tenant   string
-	mode     mode
-	spec     *gpu.Spec // Without alerts.
-	clusters []string  // The clusters to correct; see clusterSelector.
-	flows    []flow
+	tenant string
+	mode   mode
+	spec   *gpu.Spec  // Without alerts.
+	gaps   []late.Gap // They say which clusters to compute, and why.
+	flows  []flow
 
 	catalog          *catalog.Catalog
 	query            rules.QueryFunc
 	queryBehindModel rules.QueryFunc
 	maxResultBytes   func() int64
-	readDecisions    func(ctx context.Context, tenant string) (decisionLog, error)
+	readVerdicts     func(ctx context.Context, tenant string) (verdictLog, error)
 	clearNotes       func(ctx context.Context, tenant string, tr block.TimeRange) error
+	recordChanges    func(ctx context.Context, tenant string, gaps []late.Gap, p *part, made *results) error
 }
 
 // newModelBackfill returns a backfill of a GPU model.
-func (r *Ruler) newModelBackfill(tenant string, m mode, spec *gpu.Spec, clusters []string) *backfill {
+func (r *Ruler) newModelBackfill(tenant string, m mode, spec *gpu.Spec, gaps []late.Gap) *backfill {
 	b := &backfill{env: r.backfillEnv(), tenant: tenant, mode: m, partGate: r.modelBackfills}
 	b.addFlow(flow{inputs: slices.Concat(spec.Inputs, spec.Context), output: spec.Output})
 	b.addGroup(spec.Group)
@@ -107,14 +111,15 @@ func (r *Ruler) newModelBackfill(tenant string, m mode, spec *gpu.Spec, clusters
 		tenant:           tenant,
 		mode:             m,
 		spec:             spec,
-		clusters:         clusters,
+		gaps:             gaps,
 		flows:            b.flows,
 		catalog:          r.opts.Catalog,
 		query:            r.query,
 		queryBehindModel: r.queryBehindModel,
 		maxResultBytes:   r.maxResultBytes,
-		readDecisions:    r.readDecisions,
+		readVerdicts:     r.readVerdicts,
 		clearNotes:       r.clearNotes,
+		recordChanges:    r.recordChanges,
 	}
 	return b
 }
@@ -137,52 +142,59 @@ func (b *modelSubject) afterPublish(ctx context.Context, p *part) error {
 	return b.clearNotes(ctx, b.tenant, p.TimeRange)
 }
 
-func (b *modelSubject) stepsOf(p *part) rules.Steps {
-	return rules.StepsIn(p.From, p.MaxTime(), b.spec.Group.Interval)
+func (p *part) modelSteps() rules.Steps {
+	return rules.StepsIn(p.From, p.MaxTime(), p.model.Group.Interval)
 }
 
-// plan shortens p to its leading steps that get the same verdict, and decides what to do with them. Steps that have not
-// been recorded are computed for all clusters. Recorded ones are replaced only by a correction, and only if the same
-// computation would give them again, but for the late samples.
+// plan shortens p to its leading steps that get the same treatment, and decides what to do with them. Steps that have
+// not been recorded are computed for all clusters. Recorded ones are replaced only by a correction, and only if the
+// same computation would give them again, but for late samples and verdicts. So they keep their interval.
 //
 // For example, if the steps from 10:00 to 10:04 are recorded and those from 10:05 on are not, p ends with 10:04. The
 // caller continues with the rest as another part.
-func (b *modelSubject) plan(ctx context.Context, p *part) (compute bool, _ error) {
+func (b *modelSubject) plan(ctx context.Context, p *part) (compute bool, err error) {
+	p.model = b.spec
 	if b.mode == replacing {
 		return true, nil
 	}
-	// There is at least one step, because backfill.run skips a range without any.
-	steps := b.stepsOf(p)
-	origins, err := b.spec.Origins(ctx, b.query, steps)
+	if p.model, err = b.spec.AsRecorded(ctx, b.query, p.From); err != nil {
+		return false, err
+	}
+	steps := p.modelSteps()
+	if steps.Len() == 0 { // The part lies between two recorded steps.
+		return false, nil
+	}
+	origins, err := p.model.Origins(ctx, b.query, steps)
 	if err != nil {
 		return false, err
 	}
-	scope := clusterSelector(b.clusters)
+	scope := clusterSelector(b.gaps)
 	deleted, erased, err := b.deletedRanges(ctx, p.TimeRange)
 	if err != nil {
 		return false, err
 	}
 
-	type verdict struct {
+	type treatment struct {
 		compute, scoped bool
+		oldInterval     bool // Missing steps get a part of their own, because they have today's interval.
 		reason          string
 	}
-	judge := func(t int64) verdict {
+	judge := func(t int64) treatment {
 		step := block.Inclusive(t, t)
 		origin := origins[steps.Index(t)]
 		switch {
 		case b.mode == correcting && slices.ContainsFunc(erased, step.Overlaps):
-			return verdict{reason: reasonDeleted}
+			return treatment{reason: reasonDeleted}
 		case origin == gpu.Unrecorded:
-			return verdict{compute: true}
+			return treatment{compute: true}
 		case b.mode == adding:
-			return verdict{}
+			return treatment{}
 		case origin == gpu.OtherSettings:
-			return verdict{reason: reasonSettings}
+			return treatment{reason: reasonSettings}
 		case slices.ContainsFunc(deleted, step.Overlaps):
-			return verdict{reason: reasonDeleted}
+			return treatment{reason: reasonDeleted}
 		}
-		return verdict{compute: true, scoped: scope != nil}
+		return treatment{compute: true, scoped: scope != nil, oldInterval: p.model != b.spec}
 	}
 
 	first := judge(steps.Start)
@@ -196,9 +208,13 @@ func (b *modelSubject) plan(ctx context.Context, p *part) (compute bool, _ error
 	return first.compute, nil
 }
 
-// clusterSelector selects the model's series of the given clusters, and those of no cluster, such as fleet totals.
+// clusterSelector selects the model's series of the gaps' clusters, and those of no cluster, such as fleet totals.
 // It is nil if any name is empty, because samples without a cluster can concern every one.
-func clusterSelector(clusters []string) rules.Selector {
+func clusterSelector(gaps []late.Gap) rules.Selector {
+	var clusters []string
+	for _, g := range gaps {
+		clusters = append(clusters, g.Cluster)
+	}
 	if len(clusters) == 0 || slices.Contains(clusters, "") {
 		return nil
 	}
@@ -251,9 +267,9 @@ const maxLoss = 45 * time.Minute
 // lacksInputs reports whether new results would destroy what cannot be computed again. observed is the number of steps
 // at which they have reporting GPUs.
 func (b *modelSubject) lacksInputs(ctx context.Context, p *part, observed int) (bool, error) {
-	interval := b.spec.Group.Interval
+	interval := p.model.Group.Interval
 	m, err := b.query(ctx, rules.Query{
-		Expr: "count(" + allocation.MetricReporting + ")", Steps: b.stepsOf(p), Lookback: interval, Internal: true,
+		Expr: "count(" + allocation.MetricReporting + ")", Steps: p.modelSteps(), Lookback: interval, Internal: true,
 	})
 	if err != nil {
 		return false, err
@@ -281,9 +297,12 @@ func (b *modelSubject) compute(ctx context.Context, p *part, made *results) (rep
 	if made.samples == 0 {
 		return replaced, nil
 	}
+	if err := b.recordChanges(ctx, b.tenant, b.gaps, p, made); err != nil {
+		return nil, fmt.Errorf("record the changes to a closed month: %w", err)
+	}
 
 	// The model carries state from step to step. If it now ends p in another state, the later results are stale too.
-	last := b.stepsOf(p).End
+	last := p.modelSteps().End
 	diverges, err := recorder.Diverges(ctx, b.query, last, p.scope)
 	if err != nil || !diverges {
 		return replaced, err
@@ -319,11 +338,11 @@ func (b *modelSubject) replay(ctx context.Context, p *part, made *results) (_ *g
 		}
 		return p.failures.add(r, steps, err)
 	}
-	log, err := b.readDecisions(ctx, b.tenant)
+	log, err := b.readVerdicts(ctx, b.tenant)
 	if err != nil {
 		return nil, 0, err
 	}
-	recorder := b.spec.WithVerdicts(log.corrections()).AddTo(&replay)
+	recorder := p.model.WithVerdicts(log.forModel()).AddTo(&replay)
 	_, err = replay.Run(ctx)
 	return recorder, observed, err
 }

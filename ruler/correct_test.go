@@ -145,7 +145,10 @@ func TestCorrectionKeepsResultsOfOtherSettings(t *testing.T) {
 	}{
 		{"labels", func(c *ruler.Config) { c.GPU.TeamLabels = []string{"pod"} }},
 		{"aliases", func(c *ruler.Config) { c.GPU.QuerySettings = "other" }},
-		{"interval", func(c *ruler.Config) { c.GPU.Interval = 20 * time.Second }},
+		{"interval and aliases", func(c *ruler.Config) {
+			c.GPU.Interval = 20 * time.Second
+			c.GPU.QuerySettings = "other"
+		}},
 	} {
 		simulateCase(t, tc.name, func(t *testing.T, w *world) {
 			w.withModel()
@@ -164,6 +167,26 @@ func TestCorrectionKeepsResultsOfOtherSettings(t *testing.T) {
 			require.Equal(t, 600.0, w.value(`sum(sum_over_time(varve:ledger_gpu_seconds{team="ns"}[10m]))`, 9))
 			require.Equal(t, 2400.0, w.value("sum(sum_over_time(varve:ledger_gpu_seconds[20m]))", 29))
 			require.Regexp(t, "(?s)other sources or settings.*--replace --start=2000-01-02 --end=2000-01-03", m.problems())
+		})
+	}
+}
+
+func TestCorrectionKeepsTheRecordedInterval(t *testing.T) {
+	for _, interval := range []time.Duration{20 * time.Second, 3 * time.Minute} {
+		simulateCase(t, interval.String(), func(t *testing.T, w *world) {
+			w.withModel()
+			w.sendUtilization("x", "old", 0, 50)
+			w.outage(20.5) // This records the steps 0 to 9, a minute apart.
+			w.also(func(c *ruler.Config, _ *ruler.Options) { c.GPU.Interval = interval })
+			m := w.run("r1")
+			w.until(28.5)
+			w.sendUtilization("x", "new", 0, 50)
+			w.until(45)
+			w.requireEmptyQueue()
+			require.Equal(t, "[]", m.problems())
+			require.Equal(t, 10.0, w.value("sum(count_over_time(varve:ledger_recorded_seconds[10m]))", 9))
+			require.Equal(t, 2*10*60.0, w.value("sum(sum_over_time(varve:ledger_gpu_seconds[10m]))", 9))
+			require.Equal(t, 2*21*60.0, w.value("sum(sum_over_time(varve:ledger_gpu_seconds[21m]))", 30))
 		})
 	}
 }

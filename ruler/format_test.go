@@ -85,17 +85,22 @@ func TestVerdictFormat(t *testing.T) {
 		m := w.run("r1")
 		w.until(20.5)
 		require.Equal(t, http.StatusOK, m.decide("no-failure", 5, 15).Code)
-		require.JSONEq(t, inFormat1(ofNode), string(w.bucket.Objects()[dir+"000001.json"]))
+		// Releases that lack these fields ignore them.
+		const trail = `,"number":1,"author":"anonymous","failures":["20000102-001000-6c8eaaac"]`
+		require.JSONEq(t, inFormat1(ofNode+trail), string(w.bucket.Objects()[dir+"000001.json"]))
 	})
 	simulateCase(t, "read", func(t *testing.T, w *world) {
 		m := w.run("r1")
 		listAfter := func(name, object string) string {
 			require.NoError(t, w.bucket.Upload(t.Context(), dir+name, strings.NewReader(object)))
-			return m.request("a", http.MethodGet, "/api/v1/gpu/corrections", "").Body.String()
+			return m.request("a", http.MethodGet, "/api/v1/gpu/verdicts", "").Body.String()
 		}
-		require.Contains(t, listAfter("000001.json", inFormat1(ofNode)), "[{"+ofNode+"}]")
-		require.Contains(t, listAfter("000002.json", inFormat1(ofWorkload)), "[{"+ofNode+"},{"+ofWorkload+"}]")
-		require.Contains(t, listAfter("000003.json", inFormat1(withdrawalOfNode)), "[{"+ofWorkload+"}]")
+		first := `{"number":1,` + ofNode
+		second := `{"number":2,` + ofWorkload + "}"
+		withdrawal := `,"endedBy":{"number":3,` + withdrawalOfNode + "}"
+		require.Contains(t, listAfter("000001.json", inFormat1(ofNode)), "["+first+"}]")
+		require.Contains(t, listAfter("000002.json", inFormat1(ofWorkload)), "["+first+"},"+second+"]")
+		require.Contains(t, listAfter("000003.json", inFormat1(withdrawalOfNode)), "["+first+withdrawal+"},"+second+"]")
 
 		refusal := listAfter("000004.json", newerObject)
 		require.Contains(t, refusal, newerError)

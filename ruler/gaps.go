@@ -131,6 +131,8 @@ func (g *gap) continues(o *gap) bool {
 func (g *gap) absorb(o *gap) {
 	g.MinTime = min(g.MinTime, o.MinTime)
 	g.MaxTime = max(g.MaxTime, o.MaxTime)
+	g.Verdicts = union(g.Verdicts, o.Verdicts)
+	g.Causes = union(g.Causes, o.Causes)
 	if o.since.Before(g.since) {
 		g.since = o.since
 	}
@@ -157,6 +159,7 @@ func (s *schedule) addSamples(samples late.Samples, now time.Time) {
 		lastEvaluated := samples.Stored - m.Group.Offset.Milliseconds() // Later steps have seen the samples live.
 		maxt := min(lastAffected, lastEvaluated)
 		g := late.Gap{Group: s.modelID, MinTime: samples.MinTime, MaxTime: maxt, Cluster: samples.Cluster, Lagging: lagging}
+		g.Causes = []string{causeLateSamples}
 		s.addGap(&gap{Gap: g, since: now, lastSample: now})
 	}
 
@@ -343,7 +346,7 @@ func (g *gap) followState(j *job, now time.Time) {
 
 	// The range doubles each round, so a long divergence takes few jobs: after one hour, the next has two and a window.
 	done := j.next - j.From
-	ahead := 2*done + window
+	ahead := max(2*done+window, j.interval.Milliseconds())
 	g.MinTime = j.next
 	g.MaxTime = max(g.MaxTime, min(j.next+ahead, end))
 

@@ -41,8 +41,8 @@ func (r *Ruler) Handler() http.Handler {
 		"POST /api/v1/silences/create":   r.createSilence,
 		"POST /api/v1/silences/expire":   r.expireSilence,
 		"GET /api/v1/gpu/doctor":         r.serveDoctor,
-		"GET /api/v1/gpu/corrections":    r.serveCorrections,
-		"POST /api/v1/admin/gpu/correct": r.serveCorrect,
+		"GET /api/v1/gpu/verdicts":       r.serveVerdicts,
+		"POST /api/v1/admin/gpu/verdict": r.serveGiveVerdict,
 		// Mimir's ruler configuration API.
 		"GET /config/v1/rules":                        r.getGroups,
 		"GET /config/v1/rules/{namespace}":            r.getGroups,

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/fair"
@@ -262,7 +263,8 @@ func (r *Ruler) serveBackfill(w http.ResponseWriter, req *http.Request, tenant s
 // newBackfills returns one for the GPU model, and then one for the other groups, which may read it.
 func (r *Ruler) newBackfills(tenant string, p replayRequest, m mode) (list []*backfill) {
 	if p.model != nil {
-		list = append(list, r.newModelBackfill(tenant, m, p.model.Recording(), nil))
+		request := []late.Gap{{Causes: []string{causeBackfill}}}
+		list = append(list, r.newModelBackfill(tenant, m, p.model.Recording(), request))
 	}
 	if b := r.newRuleBackfill(tenant, m, p.groups); len(b.groups) > 0 {
 		list = append(list, b)

@@ -211,11 +211,16 @@ func (m *modelDriver) advance(_ *definition, step rules.Steps) {
 	switch {
 	// takenOver means that another runner evaluated p.evaluated. If no step was missed, the gap holds only this one.
 	case p.evaluated > 0 && (p.takenOver || missedSteps):
-		p.gaps = append(p.gaps, late.Gap{Group: m.id, MinTime: p.evaluated + 1, MaxTime: step.Start})
+		p.gaps = append(p.gaps, m.missed(p.evaluated+1, step.Start))
 	case incomplete:
-		p.gaps = append(p.gaps, late.Gap{Group: m.id, MinTime: step.Start, MaxTime: step.Start})
+		p.gaps = append(p.gaps, m.missed(step.Start, step.Start))
 	}
 	p.advanced = true
+}
+
+// missed returns the gap of steps that live evaluation has not recorded completely.
+func (m *modelDriver) missed(mint, maxt int64) late.Gap {
+	return late.Gap{Group: m.id, MinTime: mint, MaxTime: maxt, Causes: []string{causeMissedSteps}}
 }
 
 // resume makes a gap if the runner has had to start without the rule group checkpoint. The gap extends from the
@@ -225,7 +230,7 @@ func (m *modelDriver) resume(c checkpoint, first bool) {
 	p := &m.progress
 	alreadyPassed := c.Evaluated > 0 && c.Evaluated <= p.evaluated
 	if first && alreadyPassed {
-		p.gaps = append(p.gaps, late.Gap{Group: m.id, MinTime: c.Evaluated + 1, MaxTime: p.evaluated})
+		p.gaps = append(p.gaps, m.missed(c.Evaluated+1, p.evaluated))
 	}
 }
 

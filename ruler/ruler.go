@@ -39,7 +39,7 @@ type Ruler struct {
 	// modelGate takes the place of gate for the GPU models, which must not wait for the slow queries of other groups.
 	modelGate *fair.Gate
 	needs     *lru.Cache[string, rules.Needs] // By expression; see pruner.
-	decisions *lru.Cache[storedDecision, Decision]
+	verdicts  *lru.Cache[storedVerdict, Verdict]
 	// backtests and backfills take memory outside the budget of queries. They have separate gates, so that one tenant
 	// cannot stop the others' backtests.
 	backtests, backfills, modelBackfills, fills *fair.Gate
@@ -102,7 +102,7 @@ func New(cfg Config, opts Options) (_ *Ruler, err error) {
 		},
 		gate:           fair.NewGate(cfg.MaxConcurrent, tenantLimit),
 		needs:          lru.New[string, rules.Needs](needsCacheBytes),
-		decisions:      lru.New[storedDecision, Decision](decisionCacheBytes),
+		verdicts:       lru.New[storedVerdict, Verdict](verdictCacheBytes),
 		modelGate:      fair.NewGate(cfg.MaxConcurrent, nil),
 		backtests:      fair.NewGate(2, onePerTenant),
 		backfills:      fair.NewGate(1, onePerTenant),

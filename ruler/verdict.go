@@ -9,6 +9,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/prometheus/prometheus/model/labels"
 	"github.com/thanos-io/objstore"
 	"golang.org/x/sync/errgroup"
 
@@ -16,16 +17,17 @@ import (
 	"github.com/varvedb/varve/gpu/failure"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/format"
+	"github.com/varvedb/varve/pkg/rules"
 )
 
-// Verdict is what an operator says about a time range.
-type Verdict string
+// VerdictKind is what an operator says about a time range.
+type VerdictKind string
 
-// Verdicts.
+// Kinds of verdicts.
 const (
-	Failure   Verdict = "failure"
-	NoFailure Verdict = "no-failure"
-	Withdrawn Verdict = "withdrawn" // Cancels the target's earlier decisions that lie within the range.
+	Failure   VerdictKind = "failure"
+	NoFailure VerdictKind = "no-failure"
+	Withdrawn VerdictKind = "withdrawn" // Cancels the target's earlier verdicts that lie within the range.
 )
 
 // Target is a node or a workload, as in the labels of the ledger.
@@ -36,7 +38,7 @@ type Target struct {
 	Workload  string `json:"workload,omitempty"`
 }
 
-// String returns the flags of "varve gpu correct" that name exactly t.
+// String returns the flags of "varve gpu verdict" that name exactly t.
 func (t Target) String() string {
 	if t.Node != "" {
 		return fmt.Sprintf("--cluster=%q --node=%q", t.Cluster, t.Node)
@@ -44,161 +46,224 @@ func (t Target) String() string {
 	return fmt.Sprintf("--cluster=%q --namespace=%q --workload=%q", t.Cluster, t.Namespace, t.Workload)
 }
 
-// Decision is an operator's correction of a verdict of the GPU model, or its withdrawal.
+// Verdict is an operator's statement that overrules the GPU model, or the withdrawal of such statements.
 //
-// Decisions are objects in the bucket. As samples, they would be subject to retention, and could not be written at the
+// Verdicts are objects in the bucket. As samples, they would be subject to retention, and could not be written at the
 // time that they concern. They concern only the past, so live evaluation never reads them.
-type Decision struct {
+type Verdict struct {
+	Number int `json:"number"` // Its position in the tenant's log, from 1.
 	Target
-	Start   time.Time `json:"start"`
-	End     time.Time `json:"end"` // Exclusive.
-	Verdict Verdict   `json:"verdict"`
-	Reason  string    `json:"reason,omitempty"`
-	Decided time.Time `json:"decided"`
+	Start   time.Time   `json:"start"`
+	End     time.Time   `json:"end"` // Exclusive.
+	Kind    VerdictKind `json:"verdict"`
+	Reason  string      `json:"reason,omitempty"`
+	Decided time.Time   `json:"decided"`
+	// Author is the name of the request's credential, or "anonymous". It is empty if it was not recorded.
+	Author string `json:"author,omitempty"`
+
+	// Failures has the IDs of the target's failures in the range, before the verdict took effect. The recomputation
+	// can erase every other trace of them.
+	Failures []string `json:"failures,omitempty"`
+	// Parties are those whose bills the verdict can change.
+	Parties []Party `json:"parties,omitempty"`
 }
 
-func (d Decision) timeRange() block.TimeRange {
-	return block.TimeRange{From: d.Start.UnixMilli(), To: d.End.UnixMilli()}
+// Party is a holder of GPUs, as in the labels of the ledger.
+type Party struct {
+	Team      string `json:"team,omitempty"`
+	Namespace string `json:"namespace,omitempty"`
 }
 
-func (d Decision) spans(o Decision) bool { return !o.Start.Before(d.Start) && !o.End.After(d.End) }
-
-// decisionLog holds a tenant's decisions, oldest first. None is ever deleted, or a restore would bring it back.
-type decisionLog struct {
-	decisions []Decision
-	last      int // The highest number of an object.
+func partyOf(ls labels.Labels) Party {
+	return Party{Team: ls.Get("team"), Namespace: ls.Get("namespace")}
 }
 
-const maxDecisionBytes = 1 << 20
+// ListedVerdict is a verdict, and what has become of it.
+type ListedVerdict struct {
+	Verdict
+	// EndedBy is the withdrawal or the repetition that has taken its place. It is nil while the verdict is in force.
+	EndedBy *Verdict `json:"endedBy,omitempty"`
+}
 
-func decisionObject(tenant string, number int) string {
+// Signature returns the number and the author, as in "verdict 3 by ada" or "withdrawal 4 by bo".
+func (v Verdict) Signature() string {
+	noun := "verdict"
+	if v.Kind == Withdrawn {
+		noun = "withdrawal"
+	}
+	return fmt.Sprintf("%s %d by %s", noun, v.Number, cmp.Or(v.Author, "an unknown author"))
+}
+
+// isVisibleTo reports whether a restricted credential stands for one of the verdict's parties.
+func (v Verdict) isVisibleTo(restriction rules.Selector) bool {
+	return slices.ContainsFunc(v.Parties, func(p Party) bool {
+		known := map[string]string{"cluster": v.Cluster, "team": p.Team, "namespace": p.Namespace}
+		// A matcher on another label, such as node!="n1", must not pass merely because a party lacks that label.
+		return !slices.ContainsFunc(restriction, func(m *labels.Matcher) bool {
+			value, isKnown := known[m.Name]
+			return !isKnown || !m.Matches(value)
+		})
+	})
+}
+
+func (v Verdict) timeRange() block.TimeRange {
+	return block.TimeRange{From: v.Start.UnixMilli(), To: v.End.UnixMilli()}
+}
+
+func (v Verdict) spans(o Verdict) bool { return !o.Start.Before(v.Start) && !o.End.After(v.End) }
+
+// replaces reports whether v leaves nothing of an earlier verdict.
+func (v Verdict) replaces(o Verdict) bool { return o.Target == v.Target && v.spans(o) }
+
+// verdictLog holds a tenant's verdicts, oldest first. None is ever deleted, or a restore would bring it back.
+type verdictLog struct {
+	verdicts []Verdict
+	last     int // The highest number of an object.
+}
+
+const maxVerdictBytes = 1 << 20
+
+func verdictObject(tenant string, number int) string {
 	return fmt.Sprintf("__varve__/corrections/%s/%06d.json", tenant, number)
 }
 
-// storedDecision identifies the content of an object. The name alone does not: a deleted tenant's names are used again,
+// storedVerdict identifies the content of an object. The name alone does not: a deleted tenant's names are used again,
 // and an operator may replace a corrupt object.
-type storedDecision struct {
+type storedVerdict struct {
 	name     string
+	number   int
 	modified int64 // Unix nanoseconds.
 }
 
 const (
-	// decisionCacheBytes holds about 20,000 decisions.
-	decisionCacheBytes         = 8 << 20
-	maxConcurrentDecisionReads = 32
+	// verdictCacheBytes holds about 15,000 verdicts.
+	verdictCacheBytes         = 8 << 20
+	maxConcurrentVerdictReads = 32
 )
 
-// readDecisions lists a tenant's decisions. It downloads only those that it has not seen, because every correction of
+// readVerdicts lists a tenant's verdicts. It downloads only those that it has not seen, because every recomputation of
 // the GPU model needs all of them.
-func (r *Ruler) readDecisions(ctx context.Context, tenant string) (decisionLog, error) {
-	objects, last, err := r.listDecisions(ctx, tenant)
+func (r *Ruler) readVerdicts(ctx context.Context, tenant string) (verdictLog, error) {
+	objects, last, err := r.listVerdicts(ctx, tenant)
 	if err != nil {
-		return decisionLog{}, fmt.Errorf("list the corrections: %w", err)
+		return verdictLog{}, fmt.Errorf("list the verdicts: %w", err)
 	}
-	log := decisionLog{decisions: make([]Decision, len(objects)), last: last}
+	log := verdictLog{verdicts: make([]Verdict, len(objects)), last: last}
 	group, ctx := errgroup.WithContext(ctx)
-	group.SetLimit(maxConcurrentDecisionReads)
+	group.SetLimit(maxConcurrentVerdictReads)
 	for i, object := range objects {
-		if d, ok := r.decisions.Get(object); ok {
-			log.decisions[i] = d
+		if v, ok := r.verdicts.Get(object); ok {
+			log.verdicts[i] = v
 			continue
 		}
 		group.Go(func() (err error) {
-			log.decisions[i], err = r.loadDecision(ctx, object)
+			log.verdicts[i], err = r.loadVerdict(ctx, object)
 			return err
 		})
 	}
 	return log, group.Wait()
 }
 
-// listDecisions returns the objects of a tenant's decisions, oldest first, and their highest number.
-func (r *Ruler) listDecisions(ctx context.Context, tenant string) (objects []storedDecision, last int, _ error) {
+// listVerdicts returns the objects of a tenant's verdicts, oldest first, and their highest number.
+func (r *Ruler) listVerdicts(ctx context.Context, tenant string) (objects []storedVerdict, last int, _ error) {
 	ctx, cancel := withBucketTimeout(ctx)
 	defer cancel()
 	collect := func(o objstore.IterObjectAttributes) error {
 		var number int
-		if _, err := fmt.Sscanf(path.Base(o.Name), "%d.", &number); err == nil && o.Name == decisionObject(tenant, number) {
+		if _, err := fmt.Sscanf(path.Base(o.Name), "%d.", &number); err == nil && o.Name == verdictObject(tenant, number) {
 			modified, _ := o.LastModified() // All supported stores report it.
-			objects = append(objects, storedDecision{name: o.Name, modified: modified.UnixNano()})
+			objects = append(objects, storedVerdict{name: o.Name, number: number, modified: modified.UnixNano()})
 			last = max(last, number)
 		}
 		return nil
 	}
-	dir := path.Dir(decisionObject(tenant, 0)) + "/"
+	dir := path.Dir(verdictObject(tenant, 0)) + "/"
 	if err := r.opts.Bucket.IterWithAttributes(ctx, dir, collect, objstore.WithUpdatedAt()); err != nil {
 		return nil, 0, err
 	}
-	slices.SortFunc(objects, func(a, b storedDecision) int { return cmp.Compare(a.name, b.name) })
+	slices.SortFunc(objects, func(a, b storedVerdict) int { return cmp.Compare(a.name, b.name) })
 	return objects, last, nil
 }
 
-// loadDecision downloads a decision, and adds it to the cache.
-func (r *Ruler) loadDecision(ctx context.Context, object storedDecision) (d Decision, _ error) {
-	data, err := readObject(ctx, r.opts.Bucket, object.name, maxDecisionBytes)
+// loadVerdict downloads a verdict, and adds it to the cache.
+func (r *Ruler) loadVerdict(ctx context.Context, object storedVerdict) (v Verdict, _ error) {
+	data, err := readObject(ctx, r.opts.Bucket, object.name, maxVerdictBytes)
 	if err != nil {
-		return d, err
+		return v, err
 	}
-	err = format.Unmarshal(data, &d)
+	err = format.Unmarshal(data, &v)
 	if errors.Is(err, format.ErrNewer) {
-		return d, fmt.Errorf("%s: %w", object.name, err)
+		return v, fmt.Errorf("%s: %w", object.name, err)
 	}
 	if err != nil {
-		return d, fmt.Errorf("decode %s (if it is corrupt, move it away and restore a backup): %w", object.name, err)
+		return v, fmt.Errorf("decode %s (if it is corrupt, move it away and restore a backup): %w", object.name, err)
 	}
+	v.Number = object.number // The field is optional.
 	approximateBytes := int64(len(data) + 256)
-	r.decisions.Put(object, d, approximateBytes)
-	return d, nil
+	r.verdicts.Put(object, v, approximateBytes)
+	return v, nil
 }
 
-// appendDecision stores d, unless another decision has been stored since log was read.
-func (r *Ruler) appendDecision(ctx context.Context, tenant string, log decisionLog, d Decision) error {
-	data, err := format.Marshal(d)
+// appendVerdict stores v, unless another verdict has been stored under its number.
+func (r *Ruler) appendVerdict(ctx context.Context, tenant string, v Verdict) error {
+	data, err := format.Marshal(v)
 	if err != nil {
 		return err
 	}
-	return bucket.CreateObject(ctx, r.opts.Bucket, decisionObject(tenant, log.last+1), data)
+	return bucket.CreateObject(ctx, r.opts.Bucket, verdictObject(tenant, v.Number), data)
 }
 
-// inForce returns the corrections that have not been withdrawn, oldest first.
-func (l decisionLog) inForce() []Decision {
-	list := []Decision{}
-	later := map[Target][]Decision{}
-	for _, d := range slices.Backward(l.decisions) {
-		// A correction, like a withdrawal, leaves nothing of the earlier ones within its range.
-		isReplaced := slices.ContainsFunc(later[d.Target], func(o Decision) bool { return o.spans(d) })
-		if !isReplaced && d.Verdict != Withdrawn {
-			list = append(list, d)
+// list returns all verdicts, oldest first. A withdrawal appears only as the end of the verdicts that it has canceled.
+func (l verdictLog) list() []ListedVerdict {
+	list := []ListedVerdict{}
+	byTarget := map[Target][]int{} // Indexes into list.
+	for _, v := range l.verdicts {
+		for _, i := range byTarget[v.Target] {
+			if list[i].EndedBy == nil && v.replaces(list[i].Verdict) {
+				list[i].EndedBy = &v
+			}
 		}
-		later[d.Target] = append(later[d.Target], d)
+		if v.Kind != Withdrawn {
+			byTarget[v.Target] = append(byTarget[v.Target], len(list))
+			list = append(list, ListedVerdict{Verdict: v})
+		}
 	}
-	slices.Reverse(list)
 	return list
 }
 
-// checkReplacement rejects a correction that would replace another, because withdrawing it would not bring that one
+// inForce returns the verdicts that have been neither withdrawn nor repeated, oldest first.
+func (l verdictLog) inForce() (verdicts []Verdict) {
+	for _, v := range l.list() {
+		if v.EndedBy == nil {
+			verdicts = append(verdicts, v.Verdict)
+		}
+	}
+	return verdicts
+}
+
+// checkReplacement rejects a verdict that would replace another, because withdrawing it would not bring that one
 // back. The same verdict on the same range is allowed, so that a request can be repeated, or its reason reworded.
-func (l decisionLog) checkReplacement(d Decision) error {
-	if d.Verdict == Withdrawn {
+func (l verdictLog) checkReplacement(v Verdict) error {
+	if v.Kind == Withdrawn {
 		return nil
 	}
 	for _, o := range l.inForce() {
-		replaces := o.Target == d.Target && d.spans(o)
-		repeats := o.Verdict == d.Verdict && o.spans(d)
-		if replaces && !repeats {
-			return invalid("the range contains an earlier correction (%s: %s); "+
+		repeats := o.Kind == v.Kind && o.spans(v)
+		if v.replaces(o) && !repeats {
+			return invalid("the range contains an earlier verdict (%s: %s); "+
 				"remove that first, with --withdraw %s --start=%s --end=%s",
-				o.Verdict, o.Reason, o.Target, o.Start.Format(time.RFC3339), o.End.Format(time.RFC3339))
+				o.Kind, o.Reason, o.Target, o.Start.Format(time.RFC3339), o.End.Format(time.RFC3339))
 		}
 	}
 	return nil
 }
 
-// corrections converts the decisions in force for the model.
-func (l decisionLog) corrections() (list []failure.Verdict) {
-	for _, d := range l.inForce() {
+// forModel converts the verdicts in force for the model.
+func (l verdictLog) forModel() (list []failure.Verdict) {
+	for _, v := range l.inForce() {
 		list = append(list, failure.Verdict{
-			Cluster: d.Cluster, Node: d.Node, Namespace: d.Namespace, Workload: d.Workload,
-			From: d.Start.UnixMilli(), To: d.End.UnixMilli(), IsFailure: d.Verdict == Failure, Reason: d.Reason,
+			Cluster: v.Cluster, Node: v.Node, Namespace: v.Namespace, Workload: v.Workload,
+			From: v.Start.UnixMilli(), To: v.End.UnixMilli(), IsFailure: v.Kind == Failure, Reason: v.Reason,
 		})
 	}
 	return list

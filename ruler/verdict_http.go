@@ -1,6 +1,7 @@
 package ruler
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"math"
@@ -15,30 +16,62 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/failure"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/gpu/output"
+	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/rules"
 )
 
 const (
-	maxDecisionDays = 92  // Keeps a mistyped year from recomputing the whole ledger.
-	maxReasonBytes  = 200 // The reason becomes a label.
+	maxVerdictDays = 92   // Keeps a mistyped year from recomputing the whole ledger.
+	maxReasonBytes = 200  // The reason becomes a label.
+	maxTraced      = 1000 // Limits the failures and the parties of a verdict, which must fit maxVerdictBytes.
 )
 
-func (r *Ruler) serveCorrections(w http.ResponseWriter, req *http.Request, tenant string) error {
-	log, err := r.readDecisions(req.Context(), tenant)
+// serveVerdicts lists the verdicts that the credential may see.
+func (r *Ruler) serveVerdicts(w http.ResponseWriter, req *http.Request, tenant string) error {
+	log, err := r.readVerdicts(req.Context(), tenant)
 	if err != nil {
 		return err
 	}
-	return respond(w, log.inForce(), nil)
+	list := log.list()
+	if id := req.URL.Query().Get("failure"); id != "" {
+		list = slices.DeleteFunc(list, func(v ListedVerdict) bool { return !v.concerns(id) })
+	}
+	if restriction := auth.FromContext(req.Context()).Matchers; len(restriction) > 0 {
+		list = restrictVerdicts(list, restriction)
+	}
+	return respond(w, list, nil)
 }
 
-// serveCorrect stores a Decision, and queues its range for recomputation. A request can be repeated.
-func (r *Ruler) serveCorrect(w http.ResponseWriter, req *http.Request, tenant string) error {
+// concerns reports whether the verdict has overruled a failure, or had declared it until a withdrawal.
+func (v ListedVerdict) concerns(failureID string) bool {
+	if v.Kind == NoFailure {
+		return slices.Contains(v.Failures, failureID)
+	}
+	isWithdrawn := v.EndedBy != nil && v.EndedBy.Kind == Withdrawn
+	return isWithdrawn && slices.Contains(v.EndedBy.Failures, failureID)
+}
+
+// restrictVerdicts keeps the verdicts to which a credential is a party, and hides who else is. It modifies list.
+func restrictVerdicts(list []ListedVerdict, restriction rules.Selector) []ListedVerdict {
+	list = slices.DeleteFunc(list, func(v ListedVerdict) bool { return !v.isVisibleTo(restriction) })
+	for i := range list {
+		list[i].Parties = nil
+		if end := list[i].EndedBy; end != nil {
+			end.Parties = nil
+		}
+	}
+	return list
+}
+
+// serveGiveVerdict stores a Verdict, and queues its range for recomputation. A request can be repeated.
+func (r *Ruler) serveGiveVerdict(w http.ResponseWriter, req *http.Request, tenant string) error {
 	ctx := req.Context()
 	params := req.URL.Query()
-	d, err := parseDecision(params, r.opts.Now())
+	v, err := parseVerdict(params, r.opts.Now())
 	if err != nil {
 		return err
 	}
@@ -51,35 +84,41 @@ func (r *Ruler) serveCorrect(w http.ResponseWriter, req *http.Request, tenant st
 	groups, _ := r.source.groups(tenant) // The model, too, runs without the groups that fail to load.
 	_, overrides := splitOverrides(groups)
 	spec := r.model.Spec(overrides, r.source.exporters(tenant)).Recording()
-	warnings, err := r.checkRecomputable(ctx, tenant, spec, d)
+	warnings, err := r.checkRecomputable(ctx, tenant, spec, v)
 	if err != nil {
 		return err
 	}
-	log, err := r.readDecisions(ctx, tenant)
+	log, err := r.readVerdicts(ctx, tenant)
 	if err != nil {
 		return err
 	}
-	if d.Target, err = r.resolveTarget(ctx, log, d, params); err != nil {
+	if v.Target, err = r.resolveTarget(ctx, log, v, params); err != nil {
 		return err
 	}
-	if err := log.checkReplacement(d); err != nil {
+	if err := log.checkReplacement(v); err != nil {
 		return err
 	}
-	last, err := r.lastAffected(ctx, spec, d)
+	v.Number = log.last + 1
+	v.Author = cmp.Or(auth.FromContext(ctx).Name, "anonymous")
+	if v.Failures, v.Parties, err = r.trace(ctx, log, v); err != nil {
+		return err
+	}
+	last, err := r.lastAffected(ctx, spec, v)
 	if err != nil {
 		return err
 	}
-	gap := late.Gap{Group: modelID(tenant), Cluster: d.Cluster, MinTime: d.Start.UnixMilli(), MaxTime: last}
-	if err := r.storeAndQueue(ctx, tenant, log, d, gap); err != nil {
+	gap := late.Gap{Group: modelID(tenant), Cluster: v.Cluster, MinTime: v.Start.UnixMilli(), MaxTime: last}
+	gap.Verdicts = []int{v.Number}
+	if err := r.storeAndQueue(ctx, tenant, v, gap); err != nil {
 		return err
 	}
-	return respond(w, d, warnings)
+	return respond(w, v, warnings)
 }
 
-// storeAndQueue stores a decision, and queues its gap both before and after that. The first entry applies the decision
+// storeAndQueue stores a verdict, and queues its gap both before and after that. The first entry applies the verdict
 // if this process crashes, and is harmless without it. The second does so if a worker has started on the first too
 // early. That is rare, because a new gap waits for a minute by default, in which the two are merged.
-func (r *Ruler) storeAndQueue(ctx context.Context, tenant string, log decisionLog, d Decision, gap late.Gap) error {
+func (r *Ruler) storeAndQueue(ctx context.Context, tenant string, v Verdict, gap late.Gap) error {
 	// A client that disconnects must not interrupt these writes.
 	ctx, cancel := withBucketTimeout(context.WithoutCancel(ctx))
 	defer cancel()
@@ -87,8 +126,8 @@ func (r *Ruler) storeAndQueue(ctx context.Context, tenant string, log decisionLo
 	if _, err := late.Add(ctx, r.opts.Bucket, tenant, entries); err != nil {
 		return fmt.Errorf("queue the recomputation; nothing has changed, so try again: %w", err)
 	}
-	if err := r.appendDecision(ctx, tenant, log, d); err != nil {
-		return fmt.Errorf("store the correction; try again: %w", err)
+	if err := r.appendVerdict(ctx, tenant, v); err != nil {
+		return fmt.Errorf("store the verdict; try again: %w", err)
 	}
 	if _, err := late.Add(ctx, r.opts.Bucket, tenant, entries); err != nil {
 		return fmt.Errorf("the change is stored, but may not take effect; try again: %w", err)
@@ -96,43 +135,43 @@ func (r *Ruler) storeAndQueue(ctx context.Context, tenant string, log decisionLo
 	return nil
 }
 
-func parseDecision(params url.Values, now time.Time) (d Decision, _ error) {
+func parseVerdict(params url.Values, now time.Time) (v Verdict, _ error) {
 	start, err := cliutil.ParseTime(params.Get("start"), now, 0)
 	if err != nil {
-		return d, invalid("start: %w", err)
+		return v, invalid("start: %w", err)
 	}
 	end, err := cliutil.ParseTime(params.Get("end"), now, 0)
 	if err != nil {
-		return d, invalid("end: %w", err)
+		return v, invalid("end: %w", err)
 	}
-	d = Decision{
+	v = Verdict{
 		Target:  targetOf(params.Get),
 		Start:   time.Unix(start/1000, 0).UTC(), // Whole seconds, as they are listed.
 		End:     time.Unix(end/1000, 0).UTC(),
-		Verdict: Verdict(params.Get("verdict")),
+		Kind:    VerdictKind(params.Get("verdict")),
 		Reason:  strings.TrimSpace(params.Get("reason")),
 		Decided: now.UTC(),
 	}
-	isPlainText := utf8.ValidString(d.Reason) && !strings.ContainsFunc(d.Reason, unicode.IsControl)
+	isPlainText := utf8.ValidString(v.Reason) && !strings.ContainsFunc(v.Reason, unicode.IsControl)
 	switch {
-	case (d.Node == "") == (d.Workload == ""):
-		return d, invalid("expected either a node or a workload")
-	case d.Node != "" && d.Namespace != "":
-		return d, invalid("a node has no namespace")
-	case start < minTime || !d.Start.Before(d.End):
-		return d, invalid("start must be after the year 2000, and before end")
-	case d.End.After(now):
-		return d, invalid("end is in the future, but only the past can be corrected; try --end=now")
-	case d.End.After(d.Start.AddDate(0, 0, maxDecisionDays)):
-		return d, invalid("the range is longer than %d days; correct it in parts", maxDecisionDays)
-	case !slices.Contains([]Verdict{Failure, NoFailure, Withdrawn}, d.Verdict):
-		return d, invalid("verdict must be %s, %s or %s, got %q", Failure, NoFailure, Withdrawn, d.Verdict)
-	case d.Reason == "" && d.Verdict != Withdrawn:
-		return d, invalid("a correction needs a reason")
-	case len(d.Reason) > maxReasonBytes || !isPlainText:
-		return d, invalid("reason must be one line of at most %d bytes", maxReasonBytes)
+	case (v.Node == "") == (v.Workload == ""):
+		return v, invalid("expected either a node or a workload")
+	case v.Node != "" && v.Namespace != "":
+		return v, invalid("a node has no namespace")
+	case start < minTime || !v.Start.Before(v.End):
+		return v, invalid("start must be after the year 2000, and before end")
+	case v.End.After(now):
+		return v, invalid("end is in the future, but a verdict can concern only the past; try --end=now")
+	case v.End.After(v.Start.AddDate(0, 0, maxVerdictDays)):
+		return v, invalid("the range is longer than %d days; give a verdict on each part", maxVerdictDays)
+	case !slices.Contains([]VerdictKind{Failure, NoFailure, Withdrawn}, v.Kind):
+		return v, invalid("verdict must be %s, %s or %s, got %q", Failure, NoFailure, Withdrawn, v.Kind)
+	case v.Reason == "" && v.Kind != Withdrawn:
+		return v, invalid("a verdict needs a reason")
+	case len(v.Reason) > maxReasonBytes || !isPlainText:
+		return v, invalid("reason must be one line of at most %d bytes", maxReasonBytes)
 	}
-	return d, nil
+	return v, nil
 }
 
 func targetOf(get func(name string) string) Target {
@@ -140,62 +179,103 @@ func targetOf(get func(name string) string) Target {
 }
 
 // resolveTarget returns the only target that fits a request, which may omit the cluster and the namespace.
-func (r *Ruler) resolveTarget(ctx context.Context, log decisionLog, d Decision, params url.Values) (Target, error) {
-	found, err := r.candidates(ctx, log, d)
+func (r *Ruler) resolveTarget(ctx context.Context, log verdictLog, v Verdict, params url.Values) (Target, error) {
+	found, err := r.candidates(ctx, log, v)
 	if err != nil {
 		return Target{}, err
 	}
 	found = slices.DeleteFunc(found, func(t Target) bool {
-		otherCluster := params.Has("cluster") && t.Cluster != d.Cluster
-		otherNamespace := params.Has("namespace") && t.Namespace != d.Namespace
+		otherCluster := params.Has("cluster") && t.Cluster != v.Cluster
+		otherNamespace := params.Has("namespace") && t.Namespace != v.Namespace
 		return otherCluster || otherNamespace
 	})
-	name := d.Node + d.Workload
+	name := v.Node + v.Workload
 	switch {
-	case len(found) == 0 && d.Verdict == Withdrawn:
-		return Target{}, invalid("no correction of %q lies within that range; see varve gpu corrections", name)
+	case len(found) == 0 && v.Kind == Withdrawn:
+		return Target{}, invalid("no verdict of %q lies within that range; see varve gpu verdicts", name)
 	case len(found) == 0:
 		return Target{}, invalid("the ledger has no %q from %s to %s; check its name, cluster and namespace",
-			name, d.Start.Format(time.RFC3339), d.End.Format(time.RFC3339))
+			name, v.Start.Format(time.RFC3339), v.End.Format(time.RFC3339))
 	case len(found) > 1:
 		return Target{}, invalid("%q has %d matches; choose one, such as %s or %s", name, len(found), found[0], found[1])
 	}
 	return found[0], nil
 }
 
-// candidates returns the targets with d's name in d's range: those of decisions for a withdrawal, or else the ledger's.
-func (r *Ruler) candidates(ctx context.Context, log decisionLog, d Decision) (found []Target, _ error) {
-	if d.Verdict == Withdrawn {
-		for _, o := range log.decisions { // Even withdrawn ones, so that a request that has failed can be repeated.
-			if o.Node == d.Node && o.Workload == d.Workload && d.spans(o) && !slices.Contains(found, o.Target) {
+// candidates returns the targets with v's name in v's range: those of verdicts for a withdrawal, or else the ledger's.
+func (r *Ruler) candidates(ctx context.Context, log verdictLog, v Verdict) (found []Target, _ error) {
+	if v.Kind == Withdrawn {
+		for _, o := range log.verdicts { // Even withdrawn ones, so that a request that has failed can be repeated.
+			if o.Node == v.Node && o.Workload == v.Workload && v.spans(o) && !slices.Contains(found, o.Target) {
 				found = append(found, o.Target)
 			}
 		}
 		return found, nil
 	}
 	by := "node"
-	selector := fmt.Sprintf("%s{node=%q}", ledger.GPUSeconds, d.Node)
-	if d.Workload != "" {
+	selector := fmt.Sprintf("%s{node=%q}", ledger.GPUSeconds, v.Node)
+	if v.Workload != "" {
 		by = "namespace, workload"
-		selector = fmt.Sprintf("%s{workload=%q}", ledger.WorkloadSeconds, d.Workload)
+		selector = fmt.Sprintf("%s{workload=%q}", ledger.WorkloadSeconds, v.Workload)
 	}
-	length := d.End.Sub(d.Start).Milliseconds()
+	length := v.End.Sub(v.Start).Milliseconds()
 	expr := fmt.Sprintf("group by (cluster, %s) (count_over_time(%s[%dms]))", by, selector, length)
-	m, err := r.query(ctx, rules.Query{Expr: expr, Steps: rules.At(d.timeRange().MaxTime()), Internal: true})
+	m, err := r.query(ctx, rules.Query{Expr: expr, Steps: rules.At(v.timeRange().MaxTime()), Internal: true})
 	for _, s := range m {
 		found = append(found, targetOf(s.Metric.Get))
 	}
 	return found, err
 }
 
-// checkRecomputable plans the recomputation of d's range as the worker will. It returns a warning for each part that
+// trace returns the Failures and the Parties of a new verdict.
+func (r *Ruler) trace(ctx context.Context, log verdictLog, v Verdict) (failures []string, parties []Party, _ error) {
+	// The ledger no longer has the failures that an earlier version of this verdict has removed.
+	for _, o := range log.verdicts {
+		if v.replaces(o) && o.Kind == v.Kind {
+			failures = append(failures, o.Failures...)
+		}
+	}
+
+	group := func(by, metric, matchers string) string {
+		return fmt.Sprintf("group by (%s) (count_over_time(%s{cluster=%q, %s}[%dms]))",
+			by, metric, v.Cluster, matchers, v.End.Sub(v.Start).Milliseconds())
+	}
+	workload := fmt.Sprintf("namespace=%q, workload=%q", v.Namespace, v.Workload)
+	expr := group("team, namespace, failure", ledger.GPUSeconds, workload)
+	if v.Node != "" {
+		// The IDs come from the records, because the node's GPUs may be blocked by the failure of another node.
+		node := fmt.Sprintf("node=%q", v.Node)
+		expr = strings.Join([]string{
+			group("failure", failure.MetricRecords, node),
+			group("team, namespace", ledger.GPUSeconds, node),
+			group("team, namespace", ledger.GPUSeconds, fmt.Sprintf("failed_node=%q", v.Node)),
+		}, " or ")
+	}
+	m, err := r.query(ctx, rules.Query{Expr: expr, Steps: rules.At(v.timeRange().MaxTime()), Internal: true})
+	if err != nil {
+		return nil, nil, fmt.Errorf("find the failures and teams that the verdict concerns: %w", err)
+	}
+	for _, s := range m {
+		if id := s.Metric.Get("failure"); id != "" {
+			failures = append(failures, id)
+		}
+		if p := partyOf(s.Metric); p != (Party{}) && !slices.Contains(parties, p) {
+			parties = append(parties, p)
+		}
+	}
+	slices.Sort(failures)
+	failures = slices.Compact(failures)
+	return failures[:min(len(failures), maxTraced)], parties[:min(len(parties), maxTraced)], nil
+}
+
+// checkRecomputable plans the recomputation of v's range as the worker will. It returns a warning for each part that
 // needs a backfill, and an error if not even that would help.
 func (r *Ruler) checkRecomputable(
-	ctx context.Context, tenant string, spec *gpu.Spec, d Decision,
+	ctx context.Context, tenant string, spec *gpu.Spec, v Verdict,
 ) (warnings []string, _ error) {
 	b := r.newModelBackfill(tenant, correcting, spec, nil)
 	var notes []note
-	steps := rules.StepsIn(d.Start.UnixMilli(), d.timeRange().MaxTime(), spec.Group.Interval)
+	steps := rules.StepsIn(v.Start.UnixMilli(), v.timeRange().MaxTime(), spec.Group.Interval)
 	for steps.Len() > 0 {
 		day := r.cfg.BlockRanges.Day(steps.Start)
 		p := part{TimeRange: block.Inclusive(steps.Start, steps.End).Intersect(day)}
@@ -224,15 +304,15 @@ func (r *Ruler) checkRecomputable(
 	return warnings, nil
 }
 
-// lastAffected returns the end of d's gap. The worker extends that for as long as the model's state differs.
-func (r *Ruler) lastAffected(ctx context.Context, spec *gpu.Spec, d Decision) (int64, error) {
-	now := d.Decided.UnixMilli()
-	last := min(d.End.UnixMilli()+reach(spec.Group.Rules, now), now)
+// lastAffected returns the end of v's gap. The worker extends that for as long as the model's state differs.
+func (r *Ruler) lastAffected(ctx context.Context, spec *gpu.Spec, v Verdict) (int64, error) {
+	now := v.Decided.UnixMilli()
+	last := min(v.End.UnixMilli()+reach(spec.Group.Rules, now), now)
 	if last > now-(spec.Group.Offset+gpu.FollowWindow).Milliseconds() {
-		return last, nil // Live evaluation may be about to record these steps, without the decision.
+		return last, nil // Live evaluation may be about to record these steps, without the verdict.
 	}
 	// History that ends in the past, as an import does, must not grow. A marker's value is its time.
-	expr := fmt.Sprintf("max(max_over_time(%s[%dms]))", output.MetricCompletion, last-d.Start.UnixMilli()+1)
+	expr := fmt.Sprintf("max(max_over_time(%s[%dms]))", output.MetricCompletion, last-v.Start.UnixMilli()+1)
 	m, err := r.query(ctx, rules.Query{Expr: expr, Steps: rules.At(last), Internal: true})
 	if err != nil || len(m) == 0 {
 		return last, err

@@ -2,6 +2,7 @@ package ruler_test
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
 	"io"
 	"net/http"
@@ -29,7 +30,7 @@ func (w *world) drainNode() {
 
 // decide gives a verdict on the node n0 between two minutes.
 func (m *member) decide(verdict string, start, end float64) *httptest.ResponseRecorder {
-	path := fmt.Sprintf("/api/v1/admin/gpu/correct?node=n0&start=%d&end=%d&reason=planned&verdict=%s",
+	path := fmt.Sprintf("/api/v1/admin/gpu/verdict?node=n0&start=%d&end=%d&reason=planned&verdict=%s",
 		m.w.minute(start).Unix(), m.w.minute(end).Unix(), verdict)
 	return m.request("a", http.MethodPost, path, "")
 }
@@ -67,13 +68,13 @@ func TestVerdictReachesLaterSteps(t *testing.T) {
 	}
 }
 
-// decisionHook is a bucket that calls a function before and after it stores a decision.
-type decisionHook struct {
+// verdictHook is a bucket that calls a function before and after it stores a verdict.
+type verdictHook struct {
 	objstore.Bucket
 	before, after func()
 }
 
-func (b decisionHook) Upload(ctx context.Context, name string, r io.Reader, o ...objstore.ObjectUploadOption) error {
+func (b verdictHook) Upload(ctx context.Context, name string, r io.Reader, o ...objstore.ObjectUploadOption) error {
 	if strings.HasPrefix(name, "__varve__/corrections/") {
 		b.before()
 		defer b.after()
@@ -81,11 +82,11 @@ func (b decisionHook) Upload(ctx context.Context, name string, r io.Reader, o ..
 	return b.Bucket.Upload(ctx, name, r, o...)
 }
 
-func (w *world) hookDecisions(before, after func()) {
+func (w *world) hookVerdicts(before, after func()) {
 	configure := w.configure
 	w.configure = func(cfg *ruler.Config, opts *ruler.Options) {
 		configure(cfg, opts)
-		opts.Bucket = decisionHook{Bucket: opts.Bucket, before: before, after: after}
+		opts.Bucket = verdictHook{Bucket: opts.Bucket, before: before, after: after}
 	}
 }
 
@@ -93,7 +94,7 @@ func TestStoredVerdictTakesEffect(t *testing.T) {
 	simulateCase(t, "ruler crashes after storing it", func(t *testing.T, w *world) {
 		var m *member
 		w.drainNode()
-		w.hookDecisions(func() {}, func() { m.kill() })
+		w.hookVerdicts(func() {}, func() { m.kill() })
 		m = w.run("r1")
 		w.until(30.5)
 		require.Contains(t, m.decide("no-failure", 5, 15).Body.String(), "the change is stored")
@@ -108,7 +109,7 @@ func TestStoredVerdictTakesEffect(t *testing.T) {
 	})
 	simulateCase(t, "range is recomputed before it is stored", func(t *testing.T, w *world) {
 		w.drainNode()
-		w.hookDecisions(func() { w.until(35.5) }, func() {})
+		w.hookVerdicts(func() { w.until(35.5) }, func() {})
 		m := w.run("r1")
 		w.until(30.5)
 		require.Equal(t, http.StatusOK, m.decide("no-failure", 5, 15).Code)
@@ -145,13 +146,40 @@ func TestVerdictDoesNotReplaceAnother(t *testing.T) {
 	}
 }
 
-// decisionCounter is a bucket that counts the downloads of decisions.
-type decisionCounter struct {
+func TestVerdictRemembersTheFailureThatItRemoves(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.drainNode()
+		m := w.run("r1")
+		verdictsOn := func(id string) []ruler.ListedVerdict {
+			var response struct{ Data []ruler.ListedVerdict }
+			body := m.request("a", http.MethodGet, "/api/v1/gpu/verdicts?failure="+id, "").Body
+			require.NoError(t, json.NewDecoder(body).Decode(&response))
+			return response.Data
+		}
+		w.until(20.5)
+		require.Equal(t, http.StatusOK, m.decide("no-failure", 5, 15).Code)
+		id := verdictsOn("")[0].Failures[0]
+		require.Equal(t, 60.0, w.value(fmt.Sprintf("sum(varve:ledger_failure_down_seconds{failure=%q})", id), 19))
+		w.until(35.5)
+		require.Zero(t, w.value(minutesDown, 34))
+
+		// A repetition finds no failure in the ledger, but takes the place of the first verdict.
+		require.Equal(t, http.StatusOK, m.decide("no-failure", 5, 15).Code)
+		listed := verdictsOn(id)
+		require.Len(t, listed, 2)
+		require.Equal(t, 2, listed[0].EndedBy.Number)
+		require.Nil(t, listed[1].EndedBy)
+		require.Empty(t, verdictsOn("20000102-001000-00000000"), "another failure of the same second")
+	})
+}
+
+// verdictCounter is a bucket that counts the downloads of verdicts.
+type verdictCounter struct {
 	objstore.Bucket
 	reads *atomic.Int64
 }
 
-func (b decisionCounter) Get(ctx context.Context, name string) (io.ReadCloser, error) {
+func (b verdictCounter) Get(ctx context.Context, name string) (io.ReadCloser, error) {
 	if strings.HasPrefix(name, "__varve__/corrections/") {
 		b.reads.Add(1)
 	}
@@ -174,19 +202,19 @@ func TestVerdictsAreDownloadedOnce(t *testing.T) {
 		configure := w.configure
 		w.configure = func(cfg *ruler.Config, opts *ruler.Options) {
 			configure(cfg, opts)
-			opts.Bucket = decisionCounter{Bucket: opts.Bucket, reads: &reads}
+			opts.Bucket = verdictCounter{Bucket: opts.Bucket, reads: &reads}
 		}
 		m := w.run("r1")
 		w.until(30.5)
 
-		// Both the request and the recomputation need all decisions.
+		// Both the request and the recomputation need all verdicts.
 		require.Equal(t, http.StatusOK, m.decide("no-failure", 5, 15).Code)
 		w.until(50.5)
 		require.Zero(t, w.value(minutesDown, 49))
 		require.EqualValues(t, stored+1, reads.Swap(0))
 
 		store(7, "rewritten")
-		listed := m.request("a", http.MethodGet, "/api/v1/gpu/corrections", "").Body.String()
+		listed := m.request("a", http.MethodGet, "/api/v1/gpu/verdicts", "").Body.String()
 		require.Regexp(t, `"old6".*"rewritten".*"old8".*"planned"`, listed)
 		require.EqualValues(t, 1, reads.Load())
 	})

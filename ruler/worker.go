@@ -48,8 +48,9 @@ type job struct {
 	loadErr error // See worker.
 
 	// The outcome.
-	next       int64 // The steps before it are done.
-	staleUntil int64 // Unless 0, the job has made the later results up to this step outdated; see part.
+	next       int64         // The steps before it are done.
+	staleUntil int64         // Unless 0, the job has made the later results up to this step outdated; see part.
+	interval   time.Duration // That of the steps of the GPU model that the job has replaced.
 	notes      []note
 	err        error
 }

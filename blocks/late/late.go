@@ -50,6 +50,9 @@ type Gap struct {
 	// that does not catch up.
 	Cluster string `json:"cluster,omitempty"`
 	Lagging bool   `json:"lagging,omitempty"`
+	// Verdicts has the numbers of the verdicts that have made a gap of the GPU model, and Causes names what else has.
+	Verdicts []int    `json:"verdicts,omitempty"`
+	Causes   []string `json:"causes,omitempty"`
 }
 
 const (

@@ -105,6 +105,7 @@ type simulation struct {
 	// Without downsampleAll, the compactor usually keeps these few series raw, because aggregates would be larger.
 	downsampleAll bool
 	serveFlags    []string
+	aliases       string
 
 	server    *server
 	stop      func()
@@ -139,6 +140,7 @@ func newStoppedSimulation(t *testing.T, seed uint64, serveFlags ...string) *simu
 	s := &simulation{t: t, rng: rand.New(rand.NewPCG(seed, 23)), dir: t.TempDir(), downsampleAll: seed%3 != 2}
 	s.samples = map[sampleID]*sampleState{}
 	s.serveFlags = serveFlags
+	s.aliases = "dcgm,y=x*1"
 	s.stop = func() {}
 	s.setTime(simulationStart)
 	var err error
@@ -197,7 +199,7 @@ func (s *simulation) flags() []string {
 
 func (s *simulation) parseServe() (*serveCmd, error) {
 	c, _, err := parse(slices.Concat(s.flags(), []string{
-		"--web.listen-address=127.0.0.1:0", "--web.enable-admin-api", "--query.metric-aliases=dcgm,y=x*1",
+		"--web.listen-address=127.0.0.1:0", "--web.enable-admin-api", "--query.metric-aliases=" + s.aliases,
 		"--compactor.ha-replica-retention=3d", "--ingester.min-free-disk=1MiB", "--no-gpu.model",
 		"--ingester.maintenance-interval=50ms", fmt.Sprint("--compactor.downsample-all=", s.downsampleAll),
 	}, s.serveFlags), io.Discard, io.Discard)

@@ -169,8 +169,8 @@ func (s *server) addRulerRoutes(t *routeTable) {
 	alerts := auth.Policy{Scope: auth.Read, Instead: "query ALERTS and ALERTS_FOR_WORKLOAD"}
 	t.add(alerts, rules, "/api/v1/rules", "/api/v1/alerts")
 	t.add(t.readTenant, unrecorded(rules), "/api/v1/gpu/doctor") // Without GPUs, it counts all series.
-	t.add(t.readTenant, rules, "/api/v1/gpu/corrections")
-	t.add(t.adminTenant, rules, "/api/v1/admin/gpu/correct")
+	t.add(t.queryOneTenant, rules, "/api/v1/gpu/verdicts")
+	t.add(t.adminTenant, rules, "/api/v1/admin/gpu/verdict")
 	t.add(t.info, rules, "/api/v1/alertmanagers")
 	t.add(t.readTenant, rules, "/api/v1/silences")
 	t.add(auth.Policy{Scope: auth.Silence}, rules, "/api/v1/silences/create", "/api/v1/silences/expire")

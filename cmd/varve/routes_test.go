@@ -52,14 +52,13 @@ var access = map[string]string{
 	"reader restricted multi": `query query_range query_exemplars explain series labels label/{name}/values
 		search/metric_names search/label_names search/label_values read /federate metadata format_query parse_query
 		status/active_queries`,
-	"reader restricted": "status/tsdb alerts/external rules/backtest capacity capacity/prices gpu/runs",
+	"reader restricted": "status/tsdb alerts/external rules/backtest capacity capacity/prices gpu/runs gpu/verdicts",
 	"ruler":             "/config/v1/rules /config/v1/rules/{namespace} /config/v1/rules/{namespace}/{group}",
-	"reader": `status/tsdb/blocks status/tenant status/usage rules alerts silences gpu/suspects gpu/doctor
-		gpu/corrections`,
-	"writer": "write push /otlp/v1/metrics otlp/v1/metrics",
+	"reader":            `status/tsdb/blocks status/tenant status/usage rules alerts silences gpu/suspects gpu/doctor`,
+	"writer":            "write push /otlp/v1/metrics otlp/v1/metrics",
 	"admin operator": `admin/tsdb/delete_series admin/tsdb/deletions admin/tsdb/cancel_deletion
 		admin/tsdb/clean_tombstones admin/tsdb/snapshot rules/backfill admin/log admin/undo admin/erase
-		admin/billing/close admin/billing/reopen admin/gpu/correct`,
+		admin/billing/close admin/billing/reopen admin/gpu/verdict`,
 	"operator": `/-/reload /debug/pprof/ /debug/pprof/profile /debug/pprof/symbol /debug/pprof/trace /cluster
 		/cluster/leave /cluster/forget /ingester/flush admin/delete_tenant
 		admin/active_queries status/runtimeinfo`,

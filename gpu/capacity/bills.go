@@ -35,7 +35,7 @@ func (b builder) months() *Table {
 }
 
 func (b builder) corrections() *Table {
-	by := []string{"month", "day", "cluster", "team", "model", "state"}
+	by := []string{"month", "day", "cluster", "team", "model", "state", billing.CauseLabel}
 	groups := map[string]tally.Amounts{}
 	for _, c := range b.charges.All {
 		if !c.IsCorrection {

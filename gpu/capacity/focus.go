@@ -25,7 +25,7 @@ const focusColumns = `BillingPeriodStart BillingPeriodEnd ChargePeriodStart Char
 	SkuId SkuPriceId SkuMeter SkuPriceDetails
 	BillingAccountId BillingAccountName SubAccountId SubAccountName ProviderName PublisherName InvoiceIssuerName
 	ChargeCategory ChargeClass ChargeFrequency ChargeDescription ServiceCategory ServiceName
-	x_Cluster x_Team x_Model x_State`
+	x_Cluster x_Team x_Model x_State x_CorrectionCause`
 
 var currencyCode = regexp.MustCompile(`^[A-Z]{3}$`)
 
@@ -37,7 +37,7 @@ func (b builder) focus() (*Table, error) {
 	}
 	t := table(focusTable, "FOCUS 1.2", strings.Fields(focusColumns), nil, nil, measure{})
 	for _, c := range b.charges.All {
-		groups := c.Seconds.Groups("cluster", "team", "model", "state")
+		groups := c.Seconds.Groups("cluster", "team", "model", "state", billing.CauseLabel)
 		for _, key := range slices.Sorted(maps.Keys(groups)) {
 			// The first price stands for the group, because no price changes within a charge.
 			x := groups[key][0]
@@ -81,7 +81,7 @@ func (b builder) focusRow(c *billing.Charge, x tally.Amount) []any {
 		sku, fmt.Sprintf("%s@%g", sku, x.Price), "GPU Time", string(details),
 		b.Tenant, b.Tenant, payer, payer, b.operator, b.operator, b.operator,
 		"Usage", class, "Usage-Based", strings.TrimSpace(x.Get("model") + " GPU time, " + x.Get("state")), "Compute", "GPU",
-		x.Get("cluster"), x.Get("team"), x.Get("model"), x.Get("state"),
+		x.Get("cluster"), x.Get("team"), x.Get("model"), x.Get("state"), x.Get(billing.CauseLabel),
 	}
 	for i := range row {
 		if row[i] == "" { // The format forbids empty strings.

@@ -62,7 +62,7 @@ func downtimeColumn() Column { return Column{ID: "downtime", Title: "Downtime", 
 func (b builder) unexplained() *Table {
 	return b.outageTable(failure.OutageUnexplained, "Out of service for an unknown reason",
 		"No new fault or maintenance explains these. Hints are faults that the node had while it was in service, or from "+
-			"the start. If one of these outages was a failure, say so with varve gpu correct.")
+			"the start. If one of these outages was a failure, say so with varve gpu verdict.")
 }
 
 func (b builder) maintenance() *Table {

@@ -417,7 +417,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node }} has failed: {{ $labels.cause }}."
-          action: Open the failure's page for its evidence and its jobs. If it was planned work, run varve gpu correct.
+          action: Open the failure's page for its evidence and its jobs. If it was planned work, run varve gpu verdict.
 
       # The ledger's checks. Missing GPUs have alerts of their own.
       - alert: GPULedgerMismatch

@@ -32,8 +32,8 @@ type gpuCmd struct {
 	Suspects gpuSuspectsCmd `cmd:"" help:"Rank nodes by their faults in the last 28 days, with the evidence for each."`
 	Retire   gpuRetireCmd   `cmd:"" help:"Remove missing GPUs from the inventory."`
 
-	Correct     gpuCorrectCmd     `cmd:"" help:"State that an outage or a stall was a failure, or that a failure was none."`
-	Corrections gpuCorrectionsCmd `cmd:"" help:"List the corrections in force, oldest first."`
+	Verdict  gpuVerdictCmd  `cmd:"" help:"State that an outage or a stall was a failure, or that a failure was none."`
+	Verdicts gpuVerdictsCmd `cmd:"" help:"List all verdicts, oldest first, and who gave or withdrew them."`
 
 	Clear gpuClearCmd `cmd:"" help:"Mark GPUs as healthy again after an XID error, if no reset has been detected."`
 	Rules gpuRulesCmd `cmd:"" help:"List or print the built-in rule and source files."`

@@ -13,9 +13,9 @@ import (
 	"github.com/varvedb/varve/ruler"
 )
 
-type gpuCorrectCmd struct {
-	Node      string  `placeholder:"NAME" help:"The node to correct."`
-	Workload  string  `placeholder:"NAME" help:"The workload to correct, as in its workload label."`
+type gpuVerdictCmd struct {
+	Node      string  `placeholder:"NAME" help:"The node that the verdict is about."`
+	Workload  string  `placeholder:"NAME" help:"The workload that the verdict is about, as in its workload label."`
 	Namespace *string `placeholder:"NAME" help:"Namespace of the workload, if its name is ambiguous."`
 	Cluster   *string `placeholder:"NAME" help:"Cluster of the node or workload, if its name is ambiguous."`
 
@@ -23,23 +23,23 @@ type gpuCorrectCmd struct {
 	End   cliutil.TimeFlag `required:"" placeholder:"TIME" help:"End of the range, exclusive. It must not be later than now."`
 
 	Verdict  string `required:"" xor:"verdict" placeholder:"VERDICT" help:"What really happened: failure or no-failure."`
-	Withdraw bool   `required:"" xor:"verdict" help:"Instead of giving a verdict, withdraw the corrections of the node or workload that lie within the range."`
-	Reason   string `placeholder:"TEXT" help:"The reason for the verdict, which needs one."`
+	Withdraw bool   `required:"" xor:"verdict" help:"Instead of giving a verdict, withdraw the verdicts of the node or workload that lie within the range."`
+	Reason   string `placeholder:"TEXT" help:"Why you give or withdraw the verdict. A verdict needs a reason. The teams that it concerns can read it."`
 
 	serverFlags
 }
 
-func (*gpuCorrectCmd) Help() string {
-	return `The ledger and the failures of the range are computed again. Where corrections overlap, the latest counts.
+func (*gpuVerdictCmd) Help() string {
+	return `The ledger and the failures of the range are computed again. Where verdicts overlap, the latest counts.
 Time in which a GPU worked is billed even during a failure. This needs the admin scope.
 
 Examples:
 
-	varve gpu correct --node=gpu-node-17 --start=2026-11-03 --end=2026-11-04 --verdict=no-failure --reason="BIOS update"
-	varve gpu correct --node=gpu-node-17 --start=2026-11-03 --end=2026-11-04 --withdraw`
+	varve gpu verdict --node=gpu-node-17 --start=2026-11-03 --end=2026-11-04 --verdict=no-failure --reason="BIOS update"
+	varve gpu verdict --node=gpu-node-17 --start=2026-11-03 --end=2026-11-04 --withdraw`
 }
 
-func (c *gpuCorrectCmd) Run(e cli.Env) error {
+func (c *gpuVerdictCmd) Run(e cli.Env) error {
 	params := url.Values{
 		"node": {c.Node}, "workload": {c.Workload}, "start": {string(c.Start)}, "end": {string(c.End)},
 		"verdict": {c.Verdict}, "reason": {c.Reason},
@@ -53,19 +53,19 @@ func (c *gpuCorrectCmd) Run(e cli.Env) error {
 	if c.Namespace != nil {
 		params.Set("namespace", *c.Namespace)
 	}
-	body, err := c.call(e.Ctx, "admin/gpu/correct", params, nil, nil)
+	body, err := c.call(e.Ctx, "admin/gpu/verdict", params, nil, nil)
 	if err != nil {
 		return err
 	}
 	defer body.Close()
 	var response struct {
-		Data     ruler.Decision
+		Data     ruler.Verdict
 		Warnings []string
 	}
 	if err := json.NewDecoder(body).Decode(&response); err != nil {
 		return fmt.Errorf("read the response: %w", err)
 	}
-	fmt.Fprintln(e.Stdout, describeDecision(response.Data))
+	fmt.Fprintln(e.Stdout, describeVerdict(response.Data))
 	if len(response.Warnings) > 0 {
 		fmt.Fprintln(e.Stdout, strings.Join(response.Warnings, "\n"))
 		return errors.New("the change is stored, but needs a backfill to take effect")
@@ -74,30 +74,36 @@ func (c *gpuCorrectCmd) Run(e cli.Env) error {
 	return nil
 }
 
-// describeDecision returns a line with the flags that an operator needs to withdraw d.
-func describeDecision(d ruler.Decision) string {
-	return strings.TrimSpace(fmt.Sprintf("%s  %-10s  %s --start=%s --end=%s  %s", d.Decided.Format(time.DateOnly),
-		d.Verdict, d.Target, d.Start.Format(time.RFC3339), d.End.Format(time.RFC3339), d.Reason))
+// describeVerdict returns a line with the flags that an operator needs to withdraw v.
+func describeVerdict(v ruler.Verdict) string {
+	return strings.TrimSpace(fmt.Sprintf("%s  %s  %-10s  %s --start=%s --end=%s  %s",
+		v.Decided.Format(time.RFC3339), v.Signature(), v.Kind, v.Target,
+		v.Start.Format(time.RFC3339), v.End.Format(time.RFC3339), v.Reason))
 }
 
-type gpuCorrectionsCmd struct {
+type gpuVerdictsCmd struct {
 	formatFlag
 	serverFlags
 }
 
-func (c *gpuCorrectionsCmd) Run(e cli.Env) error {
-	var list []ruler.Decision
-	if err := c.fetch(e.Ctx, "gpu/corrections", nil, &list); err != nil {
+func (c *gpuVerdictsCmd) Run(e cli.Env) error {
+	var list []ruler.ListedVerdict
+	if err := c.fetch(e.Ctx, "gpu/verdicts", nil, &list); err != nil {
 		return err
 	}
 	if c.wantsJSON() {
 		return json.NewEncoder(e.Stdout).Encode(list)
 	}
 	if len(list) == 0 {
-		fmt.Fprintln(e.Stderr, "No correction is in force.")
+		fmt.Fprintln(e.Stderr, "No verdict has been given.")
 	}
-	for _, d := range list {
-		fmt.Fprintln(e.Stdout, describeDecision(d))
+	for _, v := range list {
+		fmt.Fprintln(e.Stdout, describeVerdict(v.Verdict))
+		if end := v.EndedBy; end != nil {
+			text := fmt.Sprintf("no longer in force since %s: %s  %s",
+				end.Decided.Format(time.RFC3339), end.Signature(), end.Reason)
+			fmt.Fprintln(e.Stdout, "    "+strings.TrimSpace(text))
+		}
 	}
 	return nil
 }

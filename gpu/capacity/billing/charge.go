@@ -194,6 +194,9 @@ func (bk *Book) visible(lines []lineItem, restriction []*labels.Matcher) (second
 		for name, v := range l.Labels {
 			b.Add(name, v)
 		}
+		if l.Cause != "" {
+			b.Add(CauseLabel, l.Cause)
+		}
 		b.Sort()
 		if ls := b.Labels(); rules.Selector(restriction).Matches(ls) {
 			seconds = append(seconds, tally.Amount{Labels: ls, Value: l.Seconds, Price: l.PerHour})

@@ -69,6 +69,7 @@ type lineItem struct {
 	Labels  map[string]string `json:"labels"`
 	Seconds float64           `json:"seconds"`
 	PerHour float64           `json:"per_hour"`
+	Cause   string            `json:"cause,omitempty"` // Only in a correction.
 }
 
 // readDays returns what the ledger has for consecutive days, and the warnings of the queries. It reads all of the
@@ -187,7 +188,7 @@ func (bk *Book) readCorrections(ctx context.Context, query rules.QueryFunc) (pen
 			}
 		}
 	}
-	return pending, lost, nil
+	return pending, lost, bk.addCauses(ctx, query, pending)
 }
 
 // openMonth returns the name and the span of the month after a statement. It begins where the statement ends, even if
