@@ -10,7 +10,7 @@ globalThis.localStorage = { getItem: () => null };
 
 const entryPoints = [`${import.meta.dirname}/../src/lib/failures.ts`];
 const [bundle] = buildSync({ entryPoints, bundle: true, format: "esm", write: false }).outputFiles;
-const { correctionCommand } = await import(`data:text/javascript,${encodeURIComponent(bundle.text)}`);
+const { verdictCommand } = await import(`data:text/javascript,${encodeURIComponent(bundle.text)}`);
 
 const failure = {
   cluster: "east",
@@ -18,12 +18,13 @@ const failure = {
   losses: [{ labels: { namespace: "ml", workload: "train" } }],
   reasons: [{ labels: { source: "operator", reason: "storage" } }],
 };
-const commandFor = (labels) => correctionCommand(failure, { labels, start: 60, end: 120 }, "acme");
+const commandFor = (labels) => verdictCommand(failure, { labels, start: 60, end: 120 }, "acme");
 
 test("a declared failure is withdrawn", () => {
   assert.deepEqual(commandFor({ cause: "storage" }).split("\n"), [
-    "varve gpu corrections --tenant=acme",
-    "varve gpu correct --withdraw --tenant=acme --cluster=east --namespace=ml --workload=train --start=START --end=END",
+    "varve gpu verdicts --url=http://localhost --tenant=acme",
+    "varve gpu verdict --withdraw --url=http://localhost --tenant=acme --cluster=east " +
+      "--namespace=ml --workload=train --start=START --end=END",
   ]);
 });
 

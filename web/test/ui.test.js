@@ -582,7 +582,7 @@ uiTest("a failure costs what the report says", {}, (page) =>
   }),
 );
 
-uiTest("a failure's correction is safe to paste", { path: "suspects?tenant=hostile" }, async (page) => {
+uiTest("a failure's command is safe to paste", { path: "suspects?tenant=hostile" }, async (page) => {
   await page.locator(".evidence a").click();
   await shows(page.locator(".page-header"), "ended");
   const command = await card(page, "If this was no failure").locator("pre").innerText();
@@ -597,7 +597,7 @@ uiTest("a team sees only its own part of a failure", { path: workload("broken"),
   await link(page.getByRole("group", { name: "Interruptions" }), "Failure 1").click();
   await shows(card(page, "Jobs"), "broken");
   await shows(tile(page, "Cost"), /^[1-9]/);
-  assert.doesNotMatch(await page.locator("main").innerText(), /xid|varve gpu correct/i);
+  assert.doesNotMatch(await page.locator("main").innerText(), /xid|varve gpu verdict/i);
   await page.goto("./team?team=research&tenant=jobs");
   await shows(card(page, "Cost of each failure"), /ongoing.*broken/);
 });

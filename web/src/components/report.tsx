@@ -346,6 +346,7 @@ export function TableCard({ id, report, period, only = () => true }: TableCardPr
       const link = (row: Row) => (id === "failures" ? links.failure(labelsOf(row).id) : undefined);
       return { ...column, caption: report.timezone, render, link };
     }
+    if (id === "corrections" && c.id === "cause") return { ...column, wrap: true };
     if (!c.unit) return { ...column, link: (row) => targets[c.id]?.(labelsOf(row)) };
     const bar = ["teams", "users", "workloads"].includes(id) && ["busy", "idle"].includes(c.id) ? c.id : undefined;
     return { ...column, unit: unitOf(c), caption: unitText(c, report), bar };

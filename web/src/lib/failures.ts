@@ -4,6 +4,7 @@ import { isoTime } from "./format";
 import { groupBy, max } from "./math";
 import { ledger } from "./model";
 import { HOUR, type Window, formatDuration, makeWindow, parseTime } from "./time";
+import { baseURL } from "./url";
 
 // These have a series for each reason. Its value is the time of the next step, and its label "since" is the start.
 const RECORDS = "varve:ledger_failure_end_timestamp_seconds";
@@ -120,7 +121,7 @@ function shellWord(text: string) {
   return `'${text.replace(/\p{Cc}/gu, "?").replaceAll("'", `'\\''`)}'`;
 }
 
-/** Reports whether a failure began with an operator's correction. */
+/** Reports whether a failure began with an operator's verdict. */
 export const isDeclared = ({ reasons }: Failure, record: Period) =>
   reasons.some(({ labels }) => labels.source === "operator" && labels.reason === record.labels.cause);
 
@@ -130,18 +131,19 @@ function command(name: string, flags: Record<string, string | undefined>) {
 }
 
 /** Returns the command which states that a failure was none, or those which withdraw a declared one. */
-export function correctionCommand(failure: Failure, record: Period, tenant: string) {
+export function verdictCommand(failure: Failure, record: Period, tenant: string) {
   const { cluster, losses, window } = failure;
   const { node } = record.labels;
   const { namespace, workload } = losses.at(0)?.labels ?? {};
-  const target = { tenant, cluster, ...(node ? { node } : { namespace, workload: workload ?? "NAME" }) };
+  const server = { url: baseURL(), tenant };
+  const target = { ...server, cluster, ...(node ? { node } : { namespace, workload: workload ?? "NAME" }) };
   if (isDeclared(failure, record)) {
-    // A withdrawal needs the whole range of the correction, and the failure may cover only a part of that.
-    const list = command("varve gpu corrections", { tenant });
-    const withdraw = command("varve gpu correct --withdraw", { ...target, start: "START", end: "END" });
+    // A withdrawal needs the whole range of the verdict, and the failure may cover only a part of that.
+    const list = command("varve gpu verdicts", server);
+    const withdraw = command("varve gpu verdict --withdraw", { ...target, start: "START", end: "END" });
     return `${list}\n${withdraw}`;
   }
-  return command("varve gpu correct", {
+  return command("varve gpu verdict", {
     ...target,
     start: isoTime(record.start),
     end: isoTime(Math.min(record.end, window.end)), // The command refuses a time in the future.

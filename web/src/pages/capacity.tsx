@@ -19,6 +19,7 @@ import {
   targetsOf,
   useReport,
 } from "../components/report";
+import { VerdictList } from "../components/verdicts";
 import { formatDate } from "../lib/format";
 import { DAY } from "../lib/time";
 import { choice, param, setParams } from "../lib/url";
@@ -86,6 +87,7 @@ function ReportView({ report }: { report: Report }) {
           ids={["totalCost", "teamCost", ...unattributed, "operatorCost", "wasteCost", "energyCost"]}
         />
         {cards("teams", "months", "corrections", "reconciliation")}
+        <VerdictList />
       </>
     ),
   };

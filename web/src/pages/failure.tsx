@@ -3,8 +3,9 @@ import { Incident } from "../components/failures";
 import { Badge, Card, Facts, Loaded, Notice, PageHeader, Tile } from "../components/layout";
 import { Crumbs, columns } from "../components/panels";
 import { type Column, Table } from "../components/table";
+import { VerdictsOnFailure } from "../components/verdicts";
 import { type Sample, useLoad, useSession } from "../lib/api";
-import { type Failure, type Period, correctionCommand, isDeclared, loadFailure, startOf } from "../lib/failures";
+import { type Failure, type Period, verdictCommand, isDeclared, loadFailure, startOf } from "../lib/failures";
 import { format, formatSpan, formatTime } from "../lib/format";
 import { groupBy, sum } from "../lib/math";
 import { around, links } from "../lib/model";
@@ -34,7 +35,14 @@ export function FailurePage() {
         {record && <Badge tone={record.ongoing ? "bad" : undefined}>{record.ongoing ? "ongoing" : "ended"}</Badge>}
       </PageHeader>
       <Loaded load={load} what="the failure">
-        {(failure) => (failure ? <Details failure={failure} /> : <Unknown id={id} now={now} />)}
+        {(failure) => (
+          <>
+            <VerdictsOnFailure id={id} isOnRecord={!!failure}>
+              {!failure && <Unknown id={id} now={now} />}
+            </VerdictsOnFailure>
+            {failure && <Details failure={failure} />}
+          </>
+        )}
       </Loaded>
     </>
   );
@@ -45,7 +53,7 @@ function Unknown({ id, now }: { id: string; now: number }) {
   return (
     <Notice tone="warning">
       <b>No failure has this ID</b>, or your credential may not see it. An ID can change or disappear when the past is
-      recomputed, as after late samples or a correction. See the{" "}
+      recomputed, as after late samples or a verdict. See the{" "}
       <a href={href("alerts", { tab: "history", ...time })}>{time ? "failures of that time" : "latest failures"}</a>.
     </Notice>
   );
@@ -71,7 +79,7 @@ function Details({ failure }: { failure: Failure }) {
       {record && <Evidence {...{ failure, record }} />}
       {record && <Incident record={record} />}
       <Jobs failure={failure} />
-      {record && <Correction {...{ failure, record }} />}
+      {record && <VerdictCommand {...{ failure, record }} />}
     </>
   );
 }
@@ -160,13 +168,13 @@ function Jobs({ failure: { losses, holders, start, record } }: { failure: Failur
   );
 }
 
-function Correction({ failure, record }: { failure: Failure; record: Period }) {
+function VerdictCommand({ failure, record }: { failure: Failure; record: Period }) {
   const note = "With the admin scope, this command removes the failure. Teams then pay for the time that it blocked.";
   const toDismiss = record.ongoing ? `${note} It covers only the time so far.` : note;
-  const toWithdraw = "An operator has declared it. Look up that correction's range, and withdraw it (admin scope).";
+  const toWithdraw = "An operator has declared it. Look up that verdict's range, and withdraw it (admin scope).";
   return (
     <Card title="If this was no failure" note={isDeclared(failure, record) ? toWithdraw : toDismiss}>
-      <pre class="command">{correctionCommand(failure, record, param("tenant"))}</pre>
+      <pre class="command">{verdictCommand(failure, record, param("tenant"))}</pre>
     </Card>
   );
 }

@@ -5,6 +5,7 @@ import { clusterColumn } from "../components/panels";
 import { type Report, TableCard } from "../components/report";
 import { SilenceOf } from "../components/silences";
 import { Table } from "../components/table";
+import { VerdictList } from "../components/verdicts";
 import { type Episode, formatLength, loadFleetEpisodes } from "../lib/alerts";
 import { useLoad } from "../lib/api";
 import { formatTime } from "../lib/format";
@@ -18,6 +19,7 @@ export function History() {
       <TimePicker window={window} onChange={setWindow} />
       <PastAlerts window={window} />
       <PastFailures window={window} />
+      <VerdictList />
     </>
   );
 }

@@ -1,0 +1,102 @@
+// The verdicts with which operators have overruled the GPU model; see ruler/verdict.go.
+import type { ComponentChildren } from "preact";
+import { useLoad } from "../lib/api";
+import { formatSpan, formatTime } from "../lib/format";
+import { around, links } from "../lib/model";
+import { MINUTE, parseTime, useNow } from "../lib/time";
+import { href } from "../lib/url";
+import { searchFilter } from "./controls";
+import { Card, Loaded, Notice } from "./layout";
+import { Table } from "./table";
+
+interface Verdict {
+  number: number;
+  cluster?: string;
+  node?: string;
+  workload?: string;
+  start: string;
+  end: string;
+  verdict: "failure" | "no-failure" | "withdrawn";
+  reason?: string;
+  decided: string;
+  author?: string;
+  endedBy?: Verdict;
+}
+
+const rangeOf = (v: Verdict) => formatSpan(parseTime(v.start), parseTime(v.end));
+const subjectOf = (v: Verdict) => v.node ?? v.workload;
+const authorOf = (v: Verdict) => v.author ?? "an unknown author";
+const kindOf = (v: Verdict) => (v.verdict === "failure" ? "a failure" : "no failure");
+const byline = (v: Verdict) =>
+  `by ${authorOf(v)} on ${formatTime(parseTime(v.decided))}${v.reason ? `: “${v.reason}”` : ""}`;
+const isWithdrawn = (v: Verdict) => v.endedBy?.verdict === "withdrawn";
+
+function statusOf(v: Verdict) {
+  if (!v.endedBy) return "In force";
+  if (isWithdrawn(v)) return `Ended with withdrawal ${v.endedBy.number} ${byline(v.endedBy)}`;
+  return `Replaced by verdict ${v.endedBy.number}`;
+}
+
+function useVerdicts(failure?: string) {
+  return useLoad((api) => api.get<Verdict[]>("gpu/verdicts", { failure }), [failure, useNow(5 * MINUTE)]);
+}
+
+/** Lists all verdicts that the credential may see. A bill can name one of any age, so no time range applies. */
+export function VerdictList() {
+  const load = useVerdicts();
+  const matches = searchFilter();
+  const isWanted = (v: Verdict) => matches(() => [`${subjectOf(v)} ${byline(v)} ${statusOf(v)}`]);
+  const nodeLink = ({ cluster = "", node, start, end }: Verdict) =>
+    node && links.node({ cluster, node }, around(parseTime(start), parseTime(end)));
+  return (
+    <Card title="Verdicts" note="Where an operator has overruled Varve, in any time range, the latest first">
+      <Loaded load={load} what="the verdicts">
+        {(verdicts) => (
+          <Table
+            id="verdicts"
+            rows={verdicts.filter(isWanted).toReversed()}
+            empty="None."
+            columns={[
+              { title: "Verdict", value: (v) => v.number, render: (v) => `${v.number}: ${kindOf(v)}` },
+              { title: "Node or workload", value: subjectOf, link: nodeLink },
+              { title: "Cluster", value: (v) => v.cluster },
+              { title: "Time range", value: (v) => v.start, render: rangeOf },
+              { title: "Reason", wrap: true, value: (v) => v.reason },
+              { title: "By", value: authorOf },
+              { title: "Given", value: (v) => v.decided, render: (v) => formatTime(parseTime(v.decided)) },
+              { title: "Status", wrap: true, value: statusOf },
+            ]}
+          />
+        )}
+      </Loaded>
+    </Card>
+  );
+}
+
+function headline(v: Verdict, isOnRecord: boolean) {
+  if (v.verdict === "failure") return "An operator had declared this failure, and that verdict was withdrawn.";
+  if (isWithdrawn(v)) return "A verdict against this failure was withdrawn.";
+  if (isOnRecord) return "A verdict overrules a part of this failure, or has yet to take effect.";
+  return "This failure was overruled.";
+}
+
+/** Says who has overruled a failure, when and why. If nobody has, it shows its children. */
+export function VerdictsOnFailure(props: { id: string; isOnRecord: boolean; children?: ComponentChildren }) {
+  const { id, isOnRecord, children } = props;
+  const load = useVerdicts(id);
+  // A failure that outlasts the withdrawal of a declaration has a cause of its own.
+  const applies = (v: Verdict) => (v.verdict === "failure" ? !isOnRecord : !v.endedBy || isWithdrawn(v));
+  const notice = (v: Verdict) => (
+    <Notice>
+      <b>{headline(v, isOnRecord)}</b> Verdict {v.number} was given {byline(v)}. It says that {subjectOf(v)} had{" "}
+      {kindOf(v)} ({rangeOf(v)}). {v.endedBy && `${statusOf(v)}. `}
+      <a href={href("alerts", { tab: "history" })}>All verdicts</a>
+    </Notice>
+  );
+  if (!id) return <>{children}</>;
+  return (
+    <Loaded load={load} what="the verdicts">
+      {(verdicts) => (verdicts.some(applies) ? verdicts.filter(applies).toReversed().map(notice) : children)}
+    </Loaded>
+  );
+}

@@ -1,0 +1,52 @@
+// Disputes a failure of the demo with the command that its page prints.
+import assert from "node:assert/strict";
+import { execSync } from "node:child_process";
+import { dirname } from "node:path";
+import { test } from "node:test";
+import { VARVE, eventually, launchBrowser, settled, startDemo } from "./harness.js";
+
+const shell = (command) => execSync(command, { env: { PATH: dirname(VARVE) }, encoding: "utf8" });
+
+test("the command on a failure's page overrules it, and changes only the bill of its job", async (t) => {
+  // A recomputation waits for one interval.
+  const demo = await startDemo(["--rules.evaluation-interval=15s"]);
+  t.after(demo.stop);
+  const browser = await launchBrowser();
+  t.after(() => browser.close());
+  const page = await browser.newPage();
+  const textOf = async (path) => {
+    await page.goto(`${demo.url}/${path}`);
+    await settled(page);
+    return page.locator("main").innerText();
+  };
+  const time = Math.floor(Date.now() / 1000) - 600;
+  const query = async (query) => {
+    const response = await fetch(`${demo.url}/api/v1/query?${new URLSearchParams({ query, time })}`);
+    return (await response.json()).data.result;
+  };
+  const bills = async () => {
+    const sums = await query(
+      'sum by (team) (sum_over_time(varve:ledger_team_seconds{state=~"busy|idle|stalled"}[4h]))',
+    );
+    return Object.fromEntries(sums.map((s) => [s.metric.team, Number(s.value[1])]));
+  };
+
+  // A memory error has blocked the Slurm job of the team bio.
+  const [blocked] = await query(
+    'sum by (failure) (sum_over_time(varve:ledger_gpu_seconds{workload="48230", state="blocked"}[4h]))',
+  );
+  const link = `failure?id=${blocked.metric.failure}`;
+  const before = await bills();
+  await textOf(link);
+  const command = await page.locator("pre.command").innerText();
+  assert.match(shell(command), /verdict 1 by anonymous/);
+  const overruled = /This failure was overruled\. Verdict 1 was given by anonymous on .+: “what really happened”/;
+  await eventually(async () => assert.match(await textOf(link), overruled));
+  assert.doesNotMatch(await textOf(link), /No failure has this ID/);
+  assert.deepEqual(await bills(), { ...before, bio: before.bio + Number(blocked.value[1]) });
+
+  shell(command.replace(/--verdict.*/, "--withdraw --reason=mistaken"));
+  await eventually(async () => assert.deepEqual(await bills(), before));
+  const listed = /1: no failure\s+gpu-eu-01-node-00008.*Ended with withdrawal 2 by anonymous on .+: “mistaken”/s;
+  await eventually(async () => assert.match(await textOf("alerts?tab=history"), listed));
+});
