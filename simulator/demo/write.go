@@ -127,6 +127,7 @@ func scrapeSparsely(s *fleet.Scraper, p Phase, app *appender) {
 		// A run is identified by its owner and its start, so without these, it would be another run in each phase.
 		"kube_pod_owner", "kube_pod_created", "kube_pod_start_time", "kube_pod_labels",
 		"kube_pod_status_phase", "train_step_total",
+		"kube_node_status_condition", // Without the state of nodes, reports call the list of failures unreliable.
 	}
 	for _, name := range []string{
 		"megatron_training_step_duration_ms_milliseconds", "train_checkpoint_duration_seconds",

@@ -111,6 +111,8 @@ func checkStory(t *testing.T, stored storage.Queryable, start time.Time) {
 	assert.Contains(t, by(`count_over_time(varve:workload_step_seconds[4d])`, "workload"), blockedEarlier)
 	assert.NotEmpty(t, by(`varve:workload_first_token_seconds offset 2d`))
 
+	assert.Empty(t, by(`sum_over_time(varve:ledger_exporter_only_seconds[4d])`), "the list of failures is reliable")
+
 	checkRuns(t, by)
 }
 
