@@ -84,7 +84,8 @@ func (s Scan) acrossRenames(kept *Schema) Scan {
 	}
 	for _, pair := range alias.RenamedLabels {
 		if slices.Contains(kept.Names, pair[0]) == slices.Contains(kept.Names, pair[1]) {
-			s = s.narrow(labels.MustNewMatcher(labels.MatchRegexp, pair[0], ".*"))
+			// The matcher is only printed. NewMatcher would compile its pattern for every read and step.
+			s = s.narrow(&labels.Matcher{Type: labels.MatchRegexp, Name: pair[0], Value: ".*"})
 		}
 	}
 	return s
