@@ -15,7 +15,6 @@ VERSION ?= $(patsubst v%,%,$(shell git describe --tags --always --dirty 2>/dev/n
 LDFLAGS := -s -w -X main.version=$(VERSION)
 PLATFORMS ?= linux/amd64 linux/arm64 darwin/amd64 darwin/arm64
 IMAGE ?= varve
-DURATION ?= 2h
 GOVULNCHECK_VERSION := v1.11.0
 GOLANGCI_LINT_VERSION := v2.15.0
 GOLANGCI_LINT := .tools/golangci-lint-$(GOLANGCI_LINT_VERSION)
@@ -126,7 +125,14 @@ faults-head: ## Run 10,000 histories of the head with one fault each. TMPDIR=/de
 	VARVE_SEED=$(SEED) $(GOTEST) -count=1 -timeout 2h -run 'TestOneFault|TestEveryOperation' ./ingester/head \
 	  -histories 10000
 
+.PHONY: test-pair
+test-pair: DURATION ?= 30m
+test-pair: ## Check for DURATION (30m) that a lagging Prometheus pair causes no GPU failure. BINARY is as for soak.
+	VARVE_PAIR='$(DURATION)' VARVE_PAIR_BINARY='$(abspath $(BINARY))' VARVE_TOOLS_REQUIRED=1 \
+	  $(GOTEST) -count=1 -timeout 0 -v -run TestLaggingPair ./e2e
+
 .PHONY: soak
+soak: DURATION ?= 2h
 soak: ## Run a cluster on MinIO with Prometheus and Alertmanager for DURATION (2h). BINARY selects a release binary.
 	VARVE_SOAK='$(DURATION)' VARVE_SOAK_BINARY='$(abspath $(BINARY))' VARVE_TOOLS_REQUIRED=1 \
 	  ./scripts/with-stores.sh $(GOTEST) -count=1 -timeout 0 -v -run TestSoak ./e2e
