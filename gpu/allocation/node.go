@@ -16,7 +16,7 @@ type Host struct {
 	Reporting int // The number of its GPUs that have a current sample.
 
 	// A node that no scheduler describes has none of these.
-	Listed          bool // Its scheduler describes it.
+	Listed          bool // Its scheduler lists it or says whether it is ready. A count of its GPUs is not enough.
 	Ready           bool // It responds to its scheduler.
 	Down            bool // Its scheduler says that it does not respond.
 	Closed          bool // It has been cordoned, tainted, drained or powered down.
@@ -107,10 +107,10 @@ func (t *Tracker) applyFacts(h *Host, facts []*source.Row, previous *Host) {
 		if slices.ContainsFunc(facts[:i], r.Repeats) {
 			continue
 		}
-		h.Listed = h.Listed || r.Traits&source.ListsNodes != 0
 		h.schedulerSilent = h.schedulerSilent || r.IsLastKnown
 		switch r.Field {
 		case source.FieldNodeReady:
+			h.Listed = true
 			h.Ready = h.Ready || r.Value > 0
 			h.Down = h.Down || r.Value == 0
 		case source.FieldNodeEmpty:

@@ -249,7 +249,12 @@ func (s *Step) About(index map[string][]*Row, key NodeKey) []*Row {
 // HasRemoved reports whether a scheduler lists nodes, but not this one. key has the scheduler's name for the cluster.
 func (s *Step) HasRemoved(scheduler string, key NodeKey) bool {
 	isListed := func(r *Row) bool { return r.First(s.Config.ClusterLabels) == key.Cluster }
-	return s.listing[schedulerKey{scheduler, key.Cluster}] && !slices.ContainsFunc(s.About(s.Nodes, key), isListed)
+	if !s.listing[schedulerKey{scheduler, key.Cluster}] || slices.ContainsFunc(s.About(s.Nodes, key), isListed) {
+		return false
+	}
+	// Slurm lists a node with its state as a label. When that changes, an HA pair may leave a step without either series.
+	isCounted := func(r *Row) bool { return r.Field == FieldNodeCapacity && r.Scheduler == scheduler && isListed(r) }
+	return !slices.ContainsFunc(s.About(s.NodeFacts, key), isCounted)
 }
 
 // ShortName returns a host's name without its domain.
