@@ -29,6 +29,9 @@ func (t *Tracker) book(r *run, h *ledger.Holding, p progress.Status) {
 		r.unsaved = 0
 	}
 
+	if a.stage == steady && (h.IsBlocked() || h.IsStalled()) { // However long it hangs, a restart then gets its hour.
+		r.movedAt = t.now
+	}
 	switch {
 	case h.IsBlocked():
 		r.cutOff(Blocked)

@@ -68,7 +68,7 @@ type run struct {
 type attempt struct {
 	since       float64 // Its first step.
 	scheduledAt float64 // The latest start that its scheduler has stated for any of its holders.
-	movedAt     float64 // The last step at which its count rose, or else its first step.
+	movedAt     float64 // The last step at which its count rose or it hung, or else its first step.
 	unsaved     float64 // Its busy GPU-seconds since its last checkpoint, or else since its first iteration.
 
 	hasWorked     bool // A GPU has been busy.
