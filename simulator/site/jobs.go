@@ -12,13 +12,16 @@ type job struct {
 	id        int
 	team      string
 	parts     []part
-	stoppedAt int64 // When it stops working. That is before To if a failure has stopped it.
+	stoppedAt int64    // When it stops working. That is before To if a failure has stopped it.
+	stoppedBy *Failure // Nil if no failure has.
 	suspended Span
+	segments  []segment // What it does. Outside of them, it iterates until stoppedAt.
+	isCluster bool      // It is a RayCluster, or an allocation that hosts one.
 
 	// These need Config.Training.
-	run       *run
-	attempt   int // Its index in run.attempts.
-	processes []*process
+	run     *run
+	attempt int // Its index in run.attempts.
+	passes  []*pass
 }
 
 // part is what a job holds on one node.
@@ -40,11 +43,39 @@ func (j *job) numGPUs() (n int) {
 	return n
 }
 
-func (j *job) worksAt(t int64) bool {
-	if j.run != nil {
-		return j.run.looksBusy(j.activityAt(t))
+// gpus yields the node and the index of each of the job's GPUs.
+func (j *job) gpus(yield func(*node, int) bool) {
+	for _, p := range j.parts {
+		for _, gpu := range p.gpus {
+			if !yield(p.node, gpu) {
+				return
+			}
+		}
 	}
-	return j.From <= t && t < j.stoppedAt && !j.suspended.contains(t)
+}
+
+// activityAt returns what a job does at a time at which it holds its GPUs.
+func (j *job) activityAt(t int64) activity {
+	for _, s := range j.segments {
+		if s.contains(t) {
+			return s.activity
+		}
+	}
+	if t >= j.stoppedAt || j.suspended.contains(t) {
+		return idling
+	}
+	return iterating
+}
+
+func (j *job) worksAt(t int64) bool {
+	switch a := j.activityAt(t); a {
+	case starting:
+		return j.run.startsBusy
+	case saving:
+		return j.run.savesBusy
+	default:
+		return a == iterating || a == slowed
+	}
 }
 
 // jobAt returns the job that holds a GPU, or nil.
@@ -61,7 +92,7 @@ func (n *node) jobAt(gpu int, t int64) *job {
 func (n *node) freeGPUs(t int64) (gpus []int) {
 	isStopping := func(e eviction) bool { return Span{e.stopsAt, e.endsAt}.contains(t) }
 	isInService := n.life.contains(t) && !n.closed.contain(t) && !n.down.contain(t)
-	if !isInService || slices.ContainsFunc(n.evictions, isStopping) {
+	if !isInService || n.reservedFor != nil || slices.ContainsFunc(n.evictions, isStopping) {
 		return nil
 	}
 	for gpu := range gpusPerNode {
@@ -75,10 +106,11 @@ func (n *node) freeGPUs(t int64) (gpus []int) {
 // placeJobs submits a job every few minutes, and drops those that do not fit.
 func (s *Site) placeJobs(rng random) {
 	for t := s.span.From; t < s.span.To-hour; t += rng.between(minute, 10*minute) {
-		j := &job{id: firstJobID + len(s.jobs), team: drawTeam(rng), parts: s.findGPUs(rng, drawSize(rng), t)}
+		j := &job{team: drawTeam(rng), parts: s.findGPUs(rng, drawSize(rng), t)}
 		if j.parts == nil {
 			continue
 		}
+		j.id = s.nextJobID()
 		j.Span = Span{t, min(t+rng.between(20*minute, 8*hour), s.span.To-10*minute)}
 		j.applyEvictions()
 		length := j.stoppedAt - j.From
@@ -90,10 +122,8 @@ func (s *Site) placeJobs(rng random) {
 }
 
 func (s *Site) addJob(j *job) {
-	for _, p := range j.parts {
-		for _, gpu := range p.gpus {
-			p.node.jobs[gpu] = append(p.node.jobs[gpu], j)
-		}
+	for n, gpu := range j.gpus {
+		n.jobs[gpu] = append(n.jobs[gpu], j)
 	}
 	s.jobs = append(s.jobs, j)
 }
@@ -134,7 +164,16 @@ func (j *job) applyEvictions() {
 		}
 	}
 	j.stoppedAt = first.stopsAt
+	j.stoppedBy = first.cause
 	j.To = first.endsAt
+	// In a power cut, the scheduler may miss another of the job's nodes sooner.
+	for _, p := range j.parts {
+		for _, e := range p.node.evictions {
+			if e.stopsAt == first.stopsAt {
+				j.To = min(j.To, e.endsAt)
+			}
+		}
+	}
 	if first.labelsStayUntil == 0 {
 		return
 	}

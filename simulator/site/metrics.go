@@ -2,53 +2,91 @@ package site
 
 import (
 	"fmt"
-	"math"
 	"math/rand/v2"
 	"slices"
 	"strconv"
 	"strings"
-
-	"github.com/prometheus/prometheus/model/value"
-
-	"github.com/varvedb/varve/pkg/series"
 )
 
-// Appender receives samples. Those of each series arrive in order. It must not modify ls.
-type Appender interface {
-	Sample(ls series.LabelBytes, t int64, v float64)
+// ExporterTeam is the target label "team" of the exporters; see Config.TargetLabels.
+const ExporterTeam = "platform"
+
+// Scrape yields each series of the whole history once.
+func (s *Site) Scrape(yield func(*Series) bool) {
+	rng := random{rand.New(rand.NewPCG(s.cfg.Seed, 1))}
+	for _, tg := range s.targets(rng) {
+		for _, series := range tg.scrape(rng) {
+			if !yield(series) {
+				return
+			}
+		}
+	}
 }
 
-// Scrape scrapes each node's exporter and the scheduler once a minute, for the whole history. As in Prometheus, each
-// target has its own offset, and a series that disappears gets a stale marker.
-func (s *Site) Scrape(app Appender) {
-	rng := random{rand.New(rand.NewPCG(s.cfg.Seed, 1))}
+func (s *Site) targets(rng random) (targets []target) {
 	for _, n := range s.nodes {
-		scrape(app, n.life, rng, func(p *page) { s.exposeGPUs(p, n, rng) })
+		var c changes
+		c.addNode(n)
+		targets = append(targets, target{
+			life: n.life, version: c.version(),
+			labels: append(s.targetLabels("dcgm-exporter", n.name+":9400", ExporterTeam), "rack", n.rack),
+			expose: func(p *page, t int64) bool {
+				for gpu := range gpusPerNode {
+					s.exposeGPU(p, n, gpu, t, rng)
+				}
+				return !n.silent.contain(t)
+			},
+		})
 	}
-	if s.cfg.Training {
-		s.scrapeTrainers(app, rng)
+	if !s.cfg.WithoutSchedulerMetrics {
+		targets = append(targets, s.schedulerTarget(rng))
 	}
+	return append(targets, s.trainerTargets()...)
+}
 
-	if s.cfg.WithoutSchedulerMetrics {
-		return
+func (s *Site) targetLabels(job, instance, team string) []string {
+	pairs := []string{"job", job, "instance", instance}
+	if s.cfg.TargetLabels {
+		pairs = append(pairs, "team", team)
 	}
+	return pairs
+}
+
+func (s *Site) schedulerTarget(rng random) target {
+	var c changes
+	for _, n := range s.nodes {
+		c.addNode(n)
+	}
+	for _, r := range s.runs {
+		c = append(c, r.submitted)
+	}
+	version := c.version()
 	jobs := jobCursor{waiting: s.jobs}
 	if s.cfg.Scheduler == Kubernetes {
-		scrape(app, s.span, rng, func(p *page) {
-			s.exposeKubernetes(p, jobs.advanceTo(p.t))
-			exposeKubernetesRuns(p, s.listRuns(p.t))
-		})
-		return
+		return target{
+			life: s.span, labels: s.targetLabels("kube-state-metrics", "10.0.0.1:8080", "sre"), version: version,
+			expose: func(p *page, t int64) bool {
+				s.exposeKubernetes(p, t, jobs.advanceTo(t))
+				exposeKubernetesRuns(p, s.listRuns(t))
+				return true
+			},
+		}
 	}
-	// cron also runs once a minute, so each scrape finds a list of the same age.
-	listAge := rng.between(0, minute)
-	scrape(app, s.span, rng, func(p *page) {
-		listedAt := max(p.t-listAge, s.span.From)
-		p.add("slurm_job_list_timestamp_seconds", float64(listedAt/second))
-		s.exposeSlurmNodes(p, listedAt)
-		exposeSlurmJobs(p, jobs.advanceTo(listedAt))
-		exposeSlurmRuns(p, s.listRuns(listedAt))
-	})
+
+	// cron writes the list once a minute.
+	cronOffset := rng.between(0, minute)
+	listedAt := func(t int64) int64 { return max(t-(t-cronOffset)%minute, s.span.From) }
+	return target{
+		life: s.span, labels: s.targetLabels("node-exporter", "controller:9100", "sre"),
+		version: func(t int64) int64 { return version(listedAt(t)) },
+		expose: func(p *page, t int64) bool {
+			p.addFunc("slurm_job_list_timestamp_seconds", func(t int64) float64 { return float64(listedAt(t) / second) })
+			s.exposeSlurmNodes(p, listedAt(t))
+			exposeSlurmJobs(p, jobs.advanceTo(listedAt(t)))
+			exposeSlurmRuns(p, s.listRuns(listedAt(t)))
+			return true
+		},
+	}
 }
 
 // jobCursor follows the jobs through time.
@@ -67,63 +105,6 @@ func (c *jobCursor) advanceTo(t int64) []*job {
 	return c.running
 }
 
-// page is the current scrape of a target.
-type page struct {
-	t   int64
-	app Appender
-	// active has the series of this scrape and the previous one. Its keys are the arguments of add, so that the labels
-	// of a series are sorted and encoded only when it begins.
-	active map[string]*activeSeries
-	key    []byte // A buffer for add.
-}
-
-type activeSeries struct {
-	labels    series.LabelBytes
-	exposedAt int64
-}
-
-// add exposes a sample. pairs are the names and values of labels. All samples of a series must have the same pairs.
-func (p *page) add(metric string, v float64, pairs ...string) {
-	p.key = append(p.key[:0], metric...)
-	for _, text := range pairs {
-		p.key = append(p.key, 0)
-		p.key = append(p.key, text...)
-	}
-	s := p.active[string(p.key)]
-	if s == nil {
-		s = &activeSeries{labels: series.FromStrings(slices.Concat([]string{"__name__", metric}, pairs)...)}
-		p.active[string(p.key)] = s
-	}
-	s.exposedAt = p.t
-	p.app.Sample(s.labels, p.t, v)
-}
-
-// markStale ends the series that this scrape has not exposed.
-func (p *page) markStale() {
-	var ended []string
-	for key, s := range p.active {
-		if s.exposedAt != p.t {
-			ended = append(ended, string(s.labels))
-			delete(p.active, key)
-		}
-	}
-	slices.Sort(ended)
-	for _, ls := range ended {
-		p.app.Sample(series.LabelBytes(ls), p.t, math.Float64frombits(value.StaleNaN))
-	}
-}
-
-// scrape calls expose for each scrape of a target in its life.
-func scrape(app Appender, life Span, rng random, expose func(*page)) {
-	p := &page{app: app, active: map[string]*activeSeries{}}
-	for p.t = life.From + rng.between(0, minute); p.t < life.To+minute; p.t += minute {
-		if life.contains(p.t) {
-			expose(p)
-		}
-		p.markStale()
-	}
-}
-
 func boolToFloat(b bool) float64 {
 	if b {
 		return 1
@@ -131,35 +112,69 @@ func boolToFloat(b bool) float64 {
 	return 0
 }
 
-// exposeGPUs is dcgm-exporter.
-func (s *Site) exposeGPUs(p *page, n *node, rng random) {
-	if n.silent.contain(p.t) {
-		return
-	}
-	for gpu := range gpusPerNode {
-		holder := n.jobAt(gpu, p.t)
-		var utilization, xid float64
-		watts := 70 + rng.Float64()
-		if holder != nil && holder.worksAt(p.t) {
-			utilization = float64(rng.between(85, 99))
-			watts = float64(rng.between(550, 650))
-		}
-		if holder != nil && holder.activityAt(p.t) == hanging { // It spins in a collective.
-			utilization = 100
-			watts += 60
-		}
-		if gpu == 0 && n.offTheBus.contain(p.t) {
-			xid = 79
-		}
+// load is what a GPU reads while it does one thing. Utilization and power exceed their values by up to noise.
+type load struct{ utilization, memoryActivity, watts, noise float64 }
 
-		id := []string{
-			"UUID", fmt.Sprintf("GPU-%s-%d", n.name, gpu), "gpu", strconv.Itoa(gpu), "Hostname", n.name, "modelName", "H100",
+const (
+	idleWatts     = 70
+	spinningWatts = 130
+	busyWatts     = 600
+	fullClockMHz  = 1980
+)
+
+func (n *node) loadAt(gpu int, t int64) load {
+	switch holder := n.jobAt(gpu, t); {
+	case holder == nil || n.xidAt(gpu, t) == xidOffTheBus:
+	case holder.worksAt(t):
+		return load{utilization: 85, memoryActivity: 40, watts: busyWatts, noise: 14}
+	case holder.activityAt(t) == hanging: // It spins in a collective.
+		return load{utilization: 100, watts: spinningWatts, noise: 1}
+	}
+	return load{watts: idleWatts, noise: 1}
+}
+
+// millijoulesAt returns the energy counter of a GPU whose only job works until it hangs.
+func (n *node) millijoulesAt(t int64) float64 {
+	uptime := Span{n.life.From, t}
+	for _, reboot := range n.down {
+		if reboot.From <= t {
+			uptime.From = reboot.From
 		}
-		for _, workload := range s.workloadLabels(n, gpu, p.t) {
-			labels := slices.Concat(id, workload)
-			p.add("DCGM_FI_DEV_GPU_UTIL", utilization, labels...)
-			p.add("DCGM_FI_DEV_POWER_USAGE", watts, labels...)
-			p.add("DCGM_FI_DEV_XID_ERRORS", xid, labels...)
+	}
+	j := n.reservedFor
+	busy := uptime.intersect(Span{j.From, j.stoppedAt}).hours()
+	spinning := uptime.intersect(Span{j.stoppedAt, j.To}).hours()
+	idle := uptime.hours() - busy - spinning
+	return (busy*busyWatts + spinning*spinningWatts + idle*idleWatts) * float64(hour)
+}
+
+func (n *node) clockAt(gpu int, t int64) float64 {
+	if j := n.jobAt(gpu, t); j != nil && j.parts[0].node == n && j.activityAt(t) == slowed {
+		return fullClockMHz * slowPercent / 100
+	}
+	return fullClockMHz
+}
+
+// exposeGPU is dcgm-exporter.
+func (s *Site) exposeGPU(p *page, n *node, gpu int, t int64, rng random) {
+	l := n.loadAt(gpu, t)
+	utilization := func(int64) float64 { return l.utilization + float64(rng.IntN(int(l.noise))) }
+	watts := func(int64) float64 { return l.watts + l.noise*rng.Float64() }
+	id := []string{
+		"UUID", fmt.Sprintf("GPU-%s-%d", n.name, gpu), "gpu", strconv.Itoa(gpu), "Hostname", n.name, "modelName", "H100",
+	}
+	for _, workload := range s.workloadLabels(n, gpu, t) {
+		labels := slices.Concat(id, workload)
+		p.addFunc("DCGM_FI_DEV_GPU_UTIL", utilization, labels...)
+		p.addFunc("DCGM_FI_DEV_POWER_USAGE", watts, labels...)
+		p.add("DCGM_FI_DEV_XID_ERRORS", float64(n.xidAt(gpu, t)), labels...)
+		// Each metric makes a month slower, so the following exist only where they matter.
+		if s.cfg.Training {
+			p.add("DCGM_FI_DEV_SM_CLOCK", n.clockAt(gpu, t), labels...)
+		}
+		if n.showsSpinning {
+			p.add("DCGM_FI_DEV_MEM_COPY_UTIL", l.memoryActivity, labels...)
+			p.addFunc("DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION", n.millijoulesAt, labels...)
 		}
 	}
 }
@@ -197,37 +212,47 @@ func (j *job) podLabels(n *node) []string {
 }
 
 // exposeKubernetes is kube-state-metrics.
-func (s *Site) exposeKubernetes(p *page, running []*job) {
+func (s *Site) exposeKubernetes(p *page, t int64, running []*job) {
 	const resource = "nvidia_com_gpu"
 	for _, n := range s.nodes {
-		if !n.life.contains(p.t) {
+		if !n.life.contains(t) {
 			continue
 		}
 		condition := func(name string, isTrue bool) {
 			p.add("kube_node_status_condition", boolToFloat(isTrue), "node", n.name, "condition", name, "status", "true")
 		}
 		p.add("kube_node_info", 1, "node", n.name)
-		p.add("kube_node_spec_unschedulable", boolToFloat(n.closed.contain(p.t)), "node", n.name)
-		p.add("kube_node_status_capacity", gpusPerNode, "node", n.name, "resource", resource)
-		p.add("kube_node_status_allocatable", gpusPerNode, "node", n.name, "resource", resource)
-		condition("Ready", !n.down.contain(p.t))
+		p.add("kube_node_spec_unschedulable", boolToFloat(n.closed.contain(t)), "node", n.name)
+		if !n.usesDRA {
+			p.add("kube_node_status_capacity", gpusPerNode, "node", n.name, "resource", resource)
+			p.add("kube_node_status_allocatable", gpusPerNode, "node", n.name, "resource", resource)
+		}
+		condition("Ready", !n.down.contain(t))
 		for _, c := range n.conditions {
-			if c.contains(p.t) {
+			if c.contains(t) {
 				condition(c.text, true)
 			}
 		}
-		if taint, ok := n.taints.at(p.t); ok {
+		if taint, ok := n.taints.at(t); ok {
 			p.add("kube_node_spec_taint", 1, "node", n.name, "key", taint.text, "effect", "NoSchedule")
 		}
 	}
 
 	for _, j := range running {
+		kind := "Job"
+		if j.isCluster {
+			kind = "RayCluster"
+		}
 		for _, part := range j.parts {
 			add := func(metric string, v float64, pairs ...string) {
 				p.add(metric, v, slices.Concat(j.podLabels(part.node), pairs)...)
 			}
-			add("kube_pod_owner", 1, "owner_kind", "Job", "owner_name", fmt.Sprint("job-", j.id))
+			add("kube_pod_owner", 1, "owner_kind", kind, "owner_name", fmt.Sprint("job-", j.id))
 			add("kube_pod_status_phase", 1, "phase", "Running")
+			if part.node.usesDRA {
+				add("kube_pod_resourceclaim_info", 1, "claim_name", "gpus")
+				continue
+			}
 			add("kube_pod_container_resource_requests", float64(len(part.gpus)), "node", part.node.name, "resource", resource)
 		}
 	}

@@ -2,7 +2,6 @@ package site
 
 import (
 	"cmp"
-	"fmt"
 	"slices"
 )
 
@@ -33,13 +32,24 @@ const (
 	Crash Operation = "crash"
 	// GPUFailure is XID 79. A health check then closes the node for its repair.
 	GPUFailure Operation = "GPU failure"
+	// PowerCut crashes all nodes of a rack at once. Each comes back in its own time.
+	PowerCut Operation = "power cut"
+	// LinkFault hangs a job that spans a rack. One GPU reports the broken NVLink, and all others a downstream error.
+	// Only the first GPU's node is then repaired.
+	LinkFault Operation = "link fault"
+	// IdleCluster is a Ray cluster that lives for up to a day, and rarely works. In most, an idle GPU gets XID 79, which
+	// nobody notices for hours.
+	IdleCluster Operation = "idle cluster"
 	// LostEpilog is the loss of slurmd without a reboot. The GPUs keep the labels of the killed jobs. It needs Slurm.
 	LostEpilog Operation = "lost epilog"
 )
 
 // Operations returns all operations that can happen under a scheduler.
 func Operations(scheduler Scheduler) []Operation {
-	common := []Operation{UpgradeByCordon, UpgradeByDrain, Autoscaling, ExporterRestart, SpotNode, Crash, GPUFailure}
+	common := []Operation{
+		UpgradeByCordon, UpgradeByDrain, Autoscaling, ExporterRestart,
+		SpotNode, Crash, GPUFailure, PowerCut, LinkFault, IdleCluster,
+	}
 	if scheduler == Slurm {
 		return append(common, Suspension, LostEpilog)
 	}
@@ -48,10 +58,11 @@ func Operations(scheduler Scheduler) []Operation {
 
 // eviction ends the jobs on a node.
 type eviction struct {
-	// stopsAt is when the jobs stop working, and endsAt when the scheduler ends them. Nobody pays for the time between.
+	// stopsAt is when the jobs stop working, and endsAt when the scheduler ends them.
 	stopsAt, endsAt int64
-	onlyFirstGPU    bool  // Jobs without GPU 0 are spared.
-	labelsStayUntil int64 // Set if no epilog runs.
+	cause           *Failure // Nil if the eviction is orderly.
+	onlyFirstGPU    bool     // Jobs without GPU 0 are spared.
+	labelsStayUntil int64    // Set if no epilog runs.
 }
 
 func (n *node) evictAt(t int64) { n.evictions = append(n.evictions, eviction{stopsAt: t, endsAt: t}) }
@@ -59,7 +70,8 @@ func (n *node) evictAt(t int64) { n.evictions = append(n.evictions, eviction{sto
 // planner adds operations to a site.
 type planner struct {
 	*Site
-	rng random
+	rng       random
+	operation int // The number of the current one.
 }
 
 // planOperations starts each operation a while after the previous one is over. Only temporary nodes outlast that.
@@ -75,8 +87,9 @@ func (s *Site) planOperations(rng random) {
 		return
 	}
 
-	longest := max(6*hour, int64(len(permanent))*40*minute) // A temporary node's life, or a rolling upgrade.
+	longest := max(9*hour, int64(len(permanent))*40*minute) // A temporary node's life, or a rolling upgrade.
 	for t := s.span.From + 2*hour; t+longest < s.span.To; t += rng.between(30*minute, 4*hour) {
+		p.operation++
 		n := pick(rng, permanent)
 		switch pick(rng, s.cfg.Operations) {
 		case UpgradeByCordon:
@@ -94,7 +107,13 @@ func (s *Site) planOperations(rng random) {
 		case ExporterRestart:
 			n.silent.add(t, t+rng.between(minute, 20*minute), "")
 		case Crash:
-			t = p.crash(n, t)
+			t = p.crash(n, Crash, t, t+rng.between(8*minute, 90*minute))
+		case PowerCut:
+			t = p.cutPower(n.rack, t)
+		case LinkFault:
+			p.failLink(t)
+		case IdleCluster:
+			p.runIdleCluster(t)
 		case GPUFailure:
 			t = p.failGPU(n, t)
 		case LostEpilog:
@@ -102,7 +121,7 @@ func (s *Site) planOperations(rng random) {
 		case LastingConditions, Suspension: // They belong to nodes and jobs, not to a moment.
 		}
 	}
-	slices.SortFunc(s.failures, func(a, b Failure) int { return cmp.Compare(a.From, b.From) })
+	slices.SortStableFunc(s.failures, func(a, b *Failure) int { return cmp.Compare(a.From, b.From) })
 }
 
 // Each of the following methods starts an operation at t. Those for a permanent node return when it is over.
@@ -124,57 +143,95 @@ func (p planner) drain(n *node, t int64) (end int64) {
 	return end
 }
 
-// reboot takes a node away between two times, and returns when the scheduler notices. The exporter and the scheduler
-// each take up to three minutes to see it again.
-func (p planner) reboot(n *node, from, to int64) (noticedAt int64) {
-	noticedAt = from + p.rng.between(40*second, 3*minute)
+// reboot takes a node away between two times, and returns when the scheduler reports it down. The exporter and the
+// scheduler each take up to three minutes to see it again.
+func (p planner) reboot(n *node, from, to int64) (down Span) {
+	down = Span{from + p.rng.between(40*second, 3*minute), to + p.rng.between(0, 3*minute)}
 	n.silent.add(from, to+p.rng.between(0, 3*minute), "")
-	n.down.add(noticedAt, to+p.rng.between(0, 3*minute), "")
-	return noticedAt
+	n.down.add(down.From, down.To, "")
+	return down
 }
 
-func (p planner) fail(n *node, from, to int64, cause Operation) {
-	p.failures = append(p.failures, Failure{Span: Span{from, to}, Node: n.name, Cause: cause})
+// fail notes a failure. The node's GPU 0 cannot be used from firstLostAt on, and the others from restLostAt on.
+func (p planner) fail(n *node, during Span, cause Operation, firstLostAt, restLostAt int64) *Failure {
+	during = during.intersect(n.life)
+	f := &Failure{
+		Span: during, Node: n.name, Cause: cause, Incident: p.operation, ReportsAt: during.To, DownGPUs: gpusPerNode,
+	}
+	if silence, isSilent := n.silent.at(during.To); isSilent {
+		f.ReportsAt = min(silence.To, n.life.To)
+	}
+	for gpu := range gpusPerNode {
+		lost := Span{restLostAt, during.To}
+		if gpu == 0 {
+			lost.From = firstLostAt
+		}
+		n.lost[gpu] = append(n.lost[gpu], lost)
+		f.DownHours += lost.hours()
+	}
+	p.failures = append(p.failures, f)
+	return f
 }
 
-func (p planner) crash(n *node, t int64) (end int64) {
-	backAt := t + p.rng.between(8*minute, 90*minute)
-	noticedAt := p.reboot(n, t, backAt)
-	n.evictions = append(n.evictions, eviction{stopsAt: t, endsAt: noticedAt})
-	p.fail(n, t, backAt, Crash)
-	return backAt + 3*minute
+func (p planner) crash(n *node, cause Operation, t, backAt int64) (end int64) {
+	down := p.reboot(n, t, backAt)
+	f := p.fail(n, Span{t, down.To}, cause, t, t)
+	f.Unnoticed = down.From - t
+	n.evictions = append(n.evictions, eviction{stopsAt: t, endsAt: down.From, cause: f})
+	return f.ReportsAt
+}
+
+func (p planner) cutPower(rack string, t int64) (end int64) {
+	restoredAt := t + p.rng.between(10*minute, hour)
+	for _, n := range p.nodes {
+		if n.rack == rack {
+			end = max(end, p.crash(n, PowerCut, t, restoredAt+p.rng.between(0, 10*minute)))
+		}
+	}
+	return end
+}
+
+// repair has a health check close a node at t. The node is later rebooted, tested and put back into service.
+func (p planner) repair(n *node, t int64, reason, condition string) (rebootAt, end int64) {
+	rebootAt = t + p.rng.between(20*minute, 3*hour)
+	backAt := rebootAt + 8*minute
+	end = backAt + 5*minute
+	n.closed.add(t, end, reason)
+	n.conditions.add(t, backAt, condition)
+	n.evictAt(t)
+	p.reboot(n, rebootAt, backAt)
+	return rebootAt, end
+}
+
+// loseGPU drops GPU 0 off the bus at t, and starts the node's repair at closedAt.
+func (p planner) loseGPU(n *node, cause Operation, t, closedAt int64) *Failure {
+	rebootAt, end := p.repair(n, closedAt, "NHC: GPU 0 is missing", "GpuXidError")
+	n.xids[0] = append(n.xids[0], xid{Span{t, rebootAt}, xidOffTheBus})
+	return p.fail(n, Span{t, end}, cause, t, closedAt)
 }
 
 func (p planner) failGPU(n *node, t int64) (end int64) {
 	closedAt := t + p.rng.between(minute, 5*minute)
-	rebootAt := closedAt + p.rng.between(20*minute, 3*hour)
-	backAt := rebootAt + 8*minute
-	end = backAt + 5*minute
-	n.offTheBus.add(t, rebootAt, "")
-	n.evictions = append(n.evictions, eviction{stopsAt: t, endsAt: closedAt, onlyFirstGPU: true})
-	n.closed.add(closedAt, end, "NHC: GPU 0 is missing")
-	n.conditions.add(closedAt, backAt, "GpuXidError")
-	n.evictAt(closedAt)
-	p.reboot(n, rebootAt, backAt)
-	p.fail(n, t, end, GPUFailure)
-	return end
+	f := p.loseGPU(n, GPUFailure, t, closedAt)
+	n.evictions = append(n.evictions, eviction{stopsAt: t, endsAt: closedAt, cause: f, onlyFirstGPU: true})
+	return f.To
 }
 
 func (p planner) loseSlurmd(n *node, t int64) (end int64) {
 	end = t + p.rng.between(10*minute, 40*minute)
 	n.down.add(t, end, "")
-	n.evictions = append(n.evictions, eviction{stopsAt: t, endsAt: t, labelsStayUntil: end + 12*hour})
-	p.fail(n, t, end, LostEpilog)
+	f := p.fail(n, Span{t, end}, LostEpilog, t, t)
+	n.evictions = append(n.evictions, eviction{stopsAt: t, endsAt: t, cause: f, labelsStayUntil: end + 12*hour})
 	return end
 }
 
 // addNode adds a temporary node. It is closed until its exporter is up, and Kubernetes has a bad condition till then.
 func (p planner) addNode(t int64) *node {
-	n := &node{name: fmt.Sprint("node-", len(p.nodes)+1), life: Span{t, t + p.rng.between(50*minute, 5*hour)}}
+	n := p.newNode(Span{t, t + p.rng.between(50*minute, 5*hour)})
+	n.rack = "cloud"
 	n.silent.add(t, t+2*minute, "")
 	n.conditions.add(t, t+3*minute, "GpuDcgmConnectivityFailure")
 	n.closed.add(t, t+3*minute, "")
-	p.nodes = append(p.nodes, n)
 	return n
 }
 
@@ -197,8 +254,5 @@ func (p planner) rentSpotNode(t int64) {
 		return
 	}
 	// The scheduler goes on listing the node for some minutes.
-	goneAt := n.life.To - 5*minute
-	noticedAt := p.reboot(n, goneAt, n.life.To)
-	n.evictions = append(n.evictions, eviction{stopsAt: goneAt, endsAt: noticedAt})
-	p.fail(n, goneAt, n.life.To, SpotNode)
+	p.crash(n, SpotNode, n.life.To-5*minute, n.life.To)
 }

@@ -9,11 +9,11 @@ import (
 // listedAfterEnd is how long a scheduler goes on listing what has ended. It is Slurm's default MinJobAge.
 const listedAfterEnd = 5 * minute
 
-// scrapeTrainers scrapes the programs of the runs. Each rank of each attempt is a target.
-func (s *Site) scrapeTrainers(app Appender, rng random) {
+// trainerTargets returns the programs of the runs. Each rank of each attempt is a target.
+func (s *Site) trainerTargets() (targets []target) {
 	for _, j := range s.jobs {
 		for rank, part := range j.parts {
-			if rank > 0 && !j.run.reportsFromAllNodes {
+			if j.run == nil || rank > 0 && !j.run.reportsFromAllNodes {
 				continue
 			}
 			labels := j.podLabels(part.node)
@@ -21,36 +21,54 @@ func (s *Site) scrapeTrainers(app Appender, rng random) {
 				labels = []string{"slurm_job_id", j.run.Workload}
 			}
 			address := fmt.Sprintf("%s:%d", part.node.name, 8000+j.attempt)
-			labels = append(labels, "rank", strconv.Itoa(rank), "instance", address)
-			scrape(app, j.Span, rng, func(p *page) { j.exposeTrainer(p, part.node, labels) })
+			targets = append(targets, target{
+				life: j.Span, version: everChanging,
+				labels: append(labels, "rank", strconv.Itoa(rank), "job", "trainers", "instance", address),
+				expose: func(p *page, t int64) bool { return j.exposeTrainer(p, part.node, t) },
+			})
 		}
 	}
+	return targets
 }
 
 // exposeTrainer is the rank of an attempt on one node. It goes on answering while it hangs or waits for a dead peer.
-func (j *job) exposeTrainer(p *page, n *node, labels []string) {
-	isDead := p.t >= j.stoppedAt && n.silent.contain(p.t)
-	if isDead || j.suspended.contains(p.t) {
-		return
+func (j *job) exposeTrainer(p *page, n *node, t int64) (isUp bool) {
+	isDead := t >= j.stoppedAt && n.silent.contain(t)
+	if isDead || j.suspended.contains(t) {
+		return false
 	}
 	r := j.run
-	current := j.processes[slices.IndexFunc(j.processes, func(c *process) bool { return c.contains(p.t) })]
-	sum := current.tallyAt(min(p.t, j.stoppedAt))
-	iterations := sum.iterated / r.iteration
-	switch {
-	case iterations == 0 && r.hasLazyMetrics:
-	case !r.hasGlobalStep:
-		p.add("train_step_seconds_count", float64(iterations), labels...)
-		p.add("train_step_seconds_sum", float64(iterations*r.iteration)/float64(second), labels...)
-	case iterations == 0: // The training loop has not set it yet.
-		p.add("train_step_total", 0, labels...)
-	default:
-		p.add("train_step_total", float64(current.resumedAt/r.iteration+iterations), labels...)
+	var steps, globalStep, checkpoints, checkpointTime, stepTime int64
+	for _, ps := range j.passes {
+		if ps.From > t {
+			break
+		}
+		if ps.begin != RolledBack { // A new process knows nothing until its training loop runs.
+			steps, globalStep, checkpoints, checkpointTime, stepTime = 0, 0, 0, 0, 0
+		}
+		sum := ps.tallyAt(min(t, j.stoppedAt))
+		if made := sum.iterated / r.Iteration; made > 0 {
+			steps += made
+			stepTime += made*r.Iteration + sum.slowed
+			globalStep = ps.resumedAt/r.Iteration + made
+		}
+		checkpoints += sum.checkpoints
+		checkpointTime += sum.checkpointTime
 	}
-	if sum.checkpoints > 0 || !r.hasLazyMetrics {
-		p.add("train_checkpoint_duration_seconds_count", float64(sum.checkpoints), labels...)
-		p.add("train_checkpoint_duration_seconds_sum", float64(sum.checkpointTime)/float64(second), labels...)
+
+	showsSteps := steps > 0 || !r.HasLazyMetrics
+	if showsSteps && r.HasGlobalStep {
+		p.add("train_step_total", float64(globalStep))
 	}
+	if showsSteps && r.hasHistogram {
+		p.add("train_step_seconds_count", float64(steps))
+		p.add("train_step_seconds_sum", float64(stepTime)/float64(second))
+	}
+	if checkpoints > 0 || !r.HasLazyMetrics {
+		p.add("train_checkpoint_duration_seconds_count", float64(checkpoints))
+		p.add("train_checkpoint_duration_seconds_sum", float64(checkpointTime)/float64(second))
+	}
+	return true
 }
 
 // listing is a run as its scheduler sees it at some time.

@@ -4,13 +4,15 @@
 //
 // Package fleet computes detailed hardware readings for any moment without state, so its jobs cannot react to what
 // happens on a node. A Site has few readings, but a scheduler. New first plans what happens to each node
-// (operations.go), and then places jobs around that (jobs.go). Scrape turns the result into samples (metrics.go).
-// With Config.Training, runs.go places the jobs instead, and runmetrics.go adds their samples.
+// (operations.go, reservations.go), and then places jobs around that (jobs.go). truth.go draws the balance. An HA pair
+// (pair.go) scrapes the resulting metrics (metrics.go). With Config.Training, runs.go places the jobs instead, and
+// runmetrics.go adds their metrics.
 //
 // Times and durations are in milliseconds, and times count from the Unix epoch.
 package site
 
 import (
+	"cmp"
 	"fmt"
 	"math/rand/v2"
 	"slices"
@@ -38,6 +40,12 @@ type Config struct {
 	// interruption. See Site.Runs. The operations stay the same.
 	Training bool
 
+	// TargetLabels adds team="sre" to the scheduler's series, and team="platform" to those of the exporters. The
+	// history stays the same.
+	TargetLabels bool
+	// DRA makes every third node use Dynamic Resource Allocation, so that kube-state-metrics counts neither its GPUs nor
+	// its pods' requests. It needs Kubernetes. The history stays the same.
+	DRA bool
 	// WithoutProlog omits the exporter's hpc_job labels. It needs Slurm. The history stays the same.
 	WithoutProlog bool
 	// WithoutSchedulerMetrics omits kube-state-metrics or job-info.sh. The history stays the same.
@@ -49,8 +57,9 @@ const (
 	minute = 60 * second
 	hour   = 60 * minute
 
-	gpusPerNode = 4
-	firstJobID  = 1000
+	gpusPerNode  = 4
+	nodesPerRack = 3
+	firstJobID   = 1000
 )
 
 // Span is a period that includes From and excludes To.
@@ -60,6 +69,10 @@ func (s Span) contains(t int64) bool { return s.From <= t && t < s.To }
 
 // Overlaps reports whether two spans have a moment in common.
 func (s Span) Overlaps(o Span) bool { return s.From < o.To && o.From < s.To }
+
+func (s Span) intersect(o Span) Span { return Span{max(s.From, o.From), min(s.To, o.To)} }
+
+func (s Span) hours() float64 { return float64(max(0, s.To-s.From)) / float64(hour) }
 
 // timelineEntry is a span in which something is true of a node.
 type timelineEntry struct {
@@ -89,26 +102,40 @@ func (tl *timeline) add(from, to int64, text string) {
 
 // node is a server, and all that ever happens to it.
 type node struct {
-	name string
-	life Span // In which the scheduler lists it.
+	name, rack    string
+	life          Span // In which the scheduler lists it.
+	usesDRA       bool
+	reservedFor   *job // If set, it runs no other job.
+	showsSpinning bool // Its exporter also reports memory activity and energy. It needs reservedFor.
 
 	silent     timeline // Its exporter cannot be scraped.
 	down       timeline // The scheduler reports it as not ready.
 	closed     timeline // It is cordoned or drained. Only Slurm shows the reason.
 	conditions timeline // Kubernetes shows a bad condition.
 	taints     timeline
-	offTheBus  timeline // GPU 0 has XID 79.
+
+	xids [gpusPerNode][]xid
+	lost [gpusPerNode][]Span // A failure has broken the GPU, or keeps it out of service.
 
 	evictions []eviction
 	jobs      [gpusPerNode][]*job // Sorted by time.
 	leftovers [gpusPerNode][]leftover
 }
 
-// Failure is a node's failure that a report must list.
-type Failure struct {
+// xid is an error of a GPU, for as long as the exporter shows it.
+type xid struct {
 	Span
-	Node  string
-	Cause Operation
+	code int
+}
+
+// xidAt returns a GPU's XID, or 0.
+func (n *node) xidAt(gpu int, t int64) int {
+	for _, x := range n.xids[gpu] {
+		if x.contains(t) {
+			return x.code
+		}
+	}
+	return 0
 }
 
 // Site is the complete history of a cluster. It is immutable.
@@ -118,7 +145,8 @@ type Site struct {
 	nodes    []*node
 	jobs     []*job // Sorted by their start.
 	runs     []*run // Sorted by their submission.
-	failures []Failure
+	failures []*Failure
+	jobIDs   int // How many have been given out.
 }
 
 // New simulates a site. It fails if cfg is invalid.
@@ -132,6 +160,9 @@ func New(cfg Config) (*Site, error) {
 	if cfg.WithoutProlog && cfg.Scheduler != Slurm {
 		return nil, fmt.Errorf("%s has no prolog to omit", cfg.Scheduler)
 	}
+	if cfg.DRA && cfg.Scheduler != Kubernetes {
+		return nil, fmt.Errorf("%s has no DRA", cfg.Scheduler)
+	}
 	for _, op := range cfg.Operations {
 		if !slices.Contains(Operations(cfg.Scheduler), op) {
 			return nil, fmt.Errorf("%s has no operation %q", cfg.Scheduler, op)
@@ -140,7 +171,7 @@ func New(cfg Config) (*Site, error) {
 
 	s := &Site{cfg: cfg, span: Span{cfg.From.UnixMilli(), cfg.To.UnixMilli()}}
 	for i := range cfg.Nodes {
-		s.nodes = append(s.nodes, &node{name: fmt.Sprint("node-", i+1), life: s.span})
+		s.newNode(s.span).rack = fmt.Sprint("rack-", i/nodesPerRack+1)
 	}
 	rng := random{rand.New(rand.NewPCG(cfg.Seed, 0))}
 	s.planOperations(rng)
@@ -149,19 +180,21 @@ func New(cfg Config) (*Site, error) {
 	} else {
 		s.placeJobs(rng)
 	}
+	slices.SortStableFunc(s.jobs, func(a, b *job) int { return cmp.Compare(a.From, b.From) })
+	s.addBlockedTime()
 	return s, nil
 }
 
-// Failures returns the true failures, in order. Each has ended by Config.To.
-func (s *Site) Failures() []Failure { return slices.Clone(s.failures) }
+func (s *Site) newNode(life Span) *node {
+	number := len(s.nodes) + 1
+	n := &node{name: fmt.Sprint("node-", number), life: life, usesDRA: s.cfg.DRA && number%3 == 0}
+	s.nodes = append(s.nodes, n)
+	return n
+}
 
-// GPUHours returns what each team owes. A team pays for what it holds, unless a failure has stopped its job.
-func (s *Site) GPUHours() map[string]float64 {
-	hours := map[string]float64{}
-	for _, j := range s.jobs {
-		hours[j.team] += float64(j.numGPUs()) * float64(j.stoppedAt-j.From) / float64(hour)
-	}
-	return hours
+func (s *Site) nextJobID() int {
+	s.jobIDs++
+	return firstJobID + s.jobIDs - 1
 }
 
 type random struct{ *rand.Rand }

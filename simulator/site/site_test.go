@@ -1,16 +1,15 @@
 package site
 
 import (
-	"hash/fnv"
-	"math"
+	"math/rand/v2"
+	"reflect"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/prometheus/prometheus/model/value"
 	"github.com/stretchr/testify/require"
-
-	"github.com/varvedb/varve/pkg/series"
 )
 
 func testConfig(scheduler Scheduler) Config {
@@ -20,75 +19,108 @@ func testConfig(scheduler Scheduler) Config {
 	}
 }
 
-type appenderFunc func(ls series.LabelBytes, t int64, v float64)
-
-func (f appenderFunc) Sample(ls series.LabelBytes, t int64, v float64) { f(ls, t, v) }
+func newSite(t *testing.T, cfg Config) *Site {
+	s, err := New(cfg)
+	require.NoError(t, err)
+	return s
+}
 
 func TestSeedDeterminesSamples(t *testing.T) {
-	digest := func(seed uint64) (sum uint64) {
+	scrape := func(seed uint64) []*Series {
 		cfg := testConfig(Slurm)
 		cfg.Seed = seed
-		s, err := New(cfg)
-		require.NoError(t, err)
-		s.Scrape(appenderFunc(func(ls series.LabelBytes, at int64, v float64) {
-			h := fnv.New64a()
-			h.Write(ls)
-			sum = 31*sum + h.Sum64() + uint64(at) + math.Float64bits(v)
-		}))
-		return sum
+		return slices.Collect(newSite(t, cfg).Scrape)
 	}
-	first := digest(1)
-	require.Equal(t, first, digest(1))
-	require.NotEqual(t, first, digest(2))
+	first := scrape(1)
+	require.True(t, slices.EqualFunc(first, scrape(1), isSameSeries))
+	require.False(t, slices.EqualFunc(first, scrape(2), isSameSeries))
 }
 
-// The truth is fair only if the metrics suffice to find it. Here, a team owes for each request of a running pod.
+func isSameSeries(a, b *Series) bool {
+	return a.Labels.String() == b.Labels.String() && reflect.DeepEqual(a.Replicas, b.Replicas)
+}
+
+func TestReusedPagesAreCurrent(t *testing.T) {
+	for _, scheduler := range []Scheduler{Kubernetes, Slurm} {
+		t.Run(string(scheduler), func(t *testing.T) {
+			cfg := testConfig(scheduler)
+			cfg.Training = true
+			scrape := func(reuses bool) (all []*Series) {
+				rng := random{rand.New(rand.NewPCG(1, 1))}
+				for _, tg := range newSite(t, cfg).targets(rng) {
+					if !reuses {
+						tg.version = everChanging
+					}
+					all = append(all, tg.scrape(rng)...)
+				}
+				return all
+			}
+			require.True(t, slices.EqualFunc(scrape(true), scrape(false), isSameSeries))
+		})
+	}
+}
+
+func TestReplicasScrapeIndependently(t *testing.T) {
+	tg := target{life: Span{0, 24 * hour}, version: everChanging, expose: func(p *page, _ int64) bool {
+		p.add("metric", 1)
+		return true
+	}}
+	scraped := tg.scrape(random{rand.New(rand.NewPCG(1, 1))})
+	metric, up := scraped[0], scraped[1]
+	require.NotEqual(t, up.Replicas[0].Times[0], up.Replicas[1].Times[0])
+
+	var failed [Replicas][]int
+	for replica, ups := range up.Replicas {
+		for i, at := range ups.Times {
+			if ups.At(i) != 0 {
+				continue
+			}
+			failed[replica] = append(failed[replica], i)
+			next, _ := slices.BinarySearch(metric.Replicas[replica].Times, at+1)
+			require.True(t, value.IsStaleNaN(metric.Replicas[replica].At(next-1)))
+		}
+		require.NotEmpty(t, failed[replica])
+	}
+	require.NotEqual(t, failed[0], failed[1])
+}
+
+// The truth is fair only if the metrics suffice to find it. Without failures, a team owes all that the scheduler lists.
 func TestSchedulerShowsWhatTeamsOwe(t *testing.T) {
-	s, err := New(testConfig(Kubernetes))
-	require.NoError(t, err)
-	requested := map[string]float64{}
-	s.Scrape(appenderFunc(func(ls series.LabelBytes, _ int64, v float64) {
-		if string(ls.Get("__name__")) == "kube_pod_container_resource_requests" && !value.IsStaleNaN(v) {
-			requested[string(ls.Get("namespace"))] += v / 60
+	// hours integrates a series from its first sample to its last stale marker.
+	hours := func(series *Series) float64 {
+		a := series.Replicas[0]
+		if a.Len() == 0 {
+			return 0
 		}
-	}))
-	owed := s.GPUHours()
-	require.Len(t, owed, 3)
-	for team, hours := range owed {
-		require.InEpsilon(t, hours, requested[team], 0.005, team)
+		return a.At(0) * Span{a.Times[0], a.Times[a.Len()-1]}.hours()
+	}
+	for _, scheduler := range []Scheduler{Kubernetes, Slurm} {
+		t.Run(string(scheduler), func(t *testing.T) {
+			cfg := testConfig(scheduler)
+			cfg.Operations = []Operation{UpgradeByDrain, Autoscaling, ExporterRestart}
+			s := newSite(t, cfg)
+			held := map[string]float64{}
+			ofJobs := map[string]float64{}
+			for series := range s.Scrape { // Metrics come in alphabetical order.
+				switch label := series.Labels.Get; label("__name__") {
+				case "kube_pod_container_resource_requests":
+					held[label("namespace")] += hours(series)
+				case "slurm_job_gpus":
+					ofJobs[label("job_id")] += hours(series)
+				case "slurm_job_info":
+					held[label("account")] += ofJobs[label("job_id")]
+				}
+			}
+			require.Len(t, s.Bills(), 3)
+			for team, bill := range s.Bills() {
+				require.InEpsilon(t, bill.Hours, held[team], 0.005, team)
+			}
+		})
 	}
 }
 
-// Under Slurm, the list of jobs suffices, although it is older than its scrape.
-func TestJobListShowsWhatTeamsOwe(t *testing.T) {
-	s, err := New(testConfig(Slurm))
-	require.NoError(t, err)
-	accounts := map[string]string{}
-	held := map[string]float64{}
-	var listAge int64
-	s.Scrape(appenderFunc(func(ls series.LabelBytes, at int64, v float64) {
-		if value.IsStaleNaN(v) {
-			return
-		}
-		id := string(ls.Get("job_id"))
-		switch string(ls.Get("__name__")) {
-		case "slurm_job_list_timestamp_seconds":
-			listAge = at - int64(v)*second
-		case "slurm_job_info":
-			accounts[id] = string(ls.Get("account"))
-		case "slurm_job_gpus":
-			held[accounts[id]] += v / 60
-		}
-	}))
-	require.Greater(t, listAge, second)
-	require.Len(t, held, 3)
-	for team, hours := range s.GPUHours() {
-		require.InEpsilon(t, hours, held[team], 0.005, team)
-	}
-}
-
-func TestOmittedMetrics(t *testing.T) {
-	type seen struct{ jobLabels, scheduler bool }
+func TestOptionalMetrics(t *testing.T) {
+	type seen struct{ jobLabels, scheduler, targetLabels, claims bool }
 	for _, c := range []struct {
 		name   string
 		change func(*Config)
@@ -97,16 +129,25 @@ func TestOmittedMetrics(t *testing.T) {
 		{"nothing", func(*Config) {}, seen{jobLabels: true, scheduler: true}},
 		{"prolog", func(c *Config) { c.WithoutProlog = true }, seen{scheduler: true}},
 		{"scheduler", func(c *Config) { c.WithoutSchedulerMetrics = true }, seen{jobLabels: true}},
+		{"target labels", func(c *Config) { c.TargetLabels = true },
+			seen{jobLabels: true, scheduler: true, targetLabels: true}},
+		{"DRA", func(c *Config) {
+			*c = testConfig(Kubernetes)
+			c.DRA = true
+		}, seen{claims: true}},
 	} {
 		cfg := testConfig(Slurm)
 		c.change(&cfg)
 		s, err := New(cfg)
 		require.NoError(t, err)
 		var got seen
-		s.Scrape(appenderFunc(func(ls series.LabelBytes, _ int64, _ float64) {
-			got.jobLabels = got.jobLabels || len(ls.Get("hpc_job")) > 0
-			got.scheduler = got.scheduler || strings.HasPrefix(string(ls.Get("__name__")), "slurm_")
-		}))
+		for series := range s.Scrape {
+			metric := series.Labels.Get("__name__")
+			got.jobLabels = got.jobLabels || series.Labels.Has("hpc_job")
+			got.scheduler = got.scheduler || strings.HasPrefix(metric, "slurm_")
+			got.targetLabels = got.targetLabels || series.Labels.Has("team")
+			got.claims = got.claims || metric == "kube_pod_resourceclaim_info"
+		}
 		require.Equal(t, c.want, got, c.name)
 	}
 }
