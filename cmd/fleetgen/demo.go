@@ -67,7 +67,6 @@ func (c *demoCommand) Run(ctx context.Context, stdout io.Writer) (err error) {
 	}
 
 	debug.SetGCPercent(400) // The simulation allocates much and keeps little.
-	debug.SetMemoryLimit(1 << 30)
 	err = d.run(ctx)
 	if ctx.Err() != nil {
 		return nil // Ctrl-C is the normal way to end the demo.
@@ -241,6 +240,7 @@ func (d *demoRun) writeHistory(ctx context.Context) error {
 	if !d.History {
 		return nil
 	}
+	debug.SetGCPercent(200) // All series of the history are in memory at once.
 	if err := demo.WriteAll(ctx, d.bucket, demoTenant, d.Past(), d.recordWithProgress); err != nil {
 		return err
 	}
