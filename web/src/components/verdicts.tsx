@@ -46,6 +46,7 @@ export function VerdictList() {
   const load = useVerdicts();
   const matches = searchFilter();
   const isWanted = (v: Verdict) => matches(() => [`${subjectOf(v)} ${byline(v)} ${statusOf(v)}`]);
+  const hasSeveralClusters = new Set(load.data?.map((v) => v.cluster)).size > 1;
   const nodeLink = ({ cluster = "", node, start, end }: Verdict) =>
     node && links.node({ cluster, node }, around(parseTime(start), parseTime(end)));
   return (
@@ -59,12 +60,12 @@ export function VerdictList() {
             columns={[
               { title: "Verdict", value: (v) => v.number, render: (v) => `${v.number}: ${kindOf(v)}` },
               { title: "Node or workload", value: subjectOf, link: nodeLink },
-              { title: "Cluster", value: (v) => v.cluster },
+              { title: "Cluster", value: (v) => (hasSeveralClusters ? v.cluster : undefined) },
               { title: "Time range", value: (v) => v.start, render: rangeOf },
               { title: "Reason", wrap: true, value: (v) => v.reason },
               { title: "By", value: authorOf },
               { title: "Given", value: (v) => v.decided, render: (v) => formatTime(parseTime(v.decided)) },
-              { title: "Status", wrap: true, value: statusOf },
+              { title: "Status", wrap: verdicts.some(isWithdrawn), value: statusOf },
             ]}
           />
         )}
