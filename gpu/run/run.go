@@ -293,7 +293,15 @@ func (t *Tracker) wasRescheduled(r *run, s schedule) bool {
 // noteStart records the wait of an attempt, as soon as its scheduler says when it started.
 func (t *Tracker) noteStart(r *run, s schedule) {
 	isNews := r.scheduledAt == 0 && s.firstStart != 0
-	r.scheduledAt = max(r.scheduledAt, s.lastStart)
+	// One step may mix the series of two scrapes. A fresh start may lack its submission, and a pod that seems to join
+	// the attempt may be about to replace it.
+	isFresh := t.now-s.lastStart < t.lag()
+	if hasWaited := r.end < t.now-t.seconds; isNews && isFresh && hasWaited && s.submitted == 0 {
+		return
+	}
+	if isNews || !isFresh {
+		r.scheduledAt = max(r.scheduledAt, s.lastStart)
+	}
 	if !isNews {
 		if r.scheduledAt != 0 { // It has only missed some scrapes, if anything.
 			r.released = 0
