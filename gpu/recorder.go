@@ -102,6 +102,11 @@ func (r *Recorder) advance(ctx context.Context, query rules.QueryFunc, steps rul
 	if in.Signals, err = r.scanner.ReadSignals(ctx, query, steps); err != nil {
 		return false, err
 	}
+	if mayLookAgain := steps.Len() > 1 || p.inventory.AwaitsSecondLook(); mayLookAgain {
+		if err := r.scanner.ReadSightings(ctx, query, in); err != nil {
+			return false, err
+		}
+	}
 	p.run(in, decided, r.out)
 	active = r.out.Time >= steps.Start // The pipeline advances the output's time only at the steps that it records.
 	return active, nil

@@ -138,3 +138,36 @@ func TestPodChangesBehindAnHAPair(t *testing.T) {
 		})
 	}
 }
+
+// A GPU is free for a minute between two pods. Each of the two changes leaves a gap, and each gap falls on a step.
+func TestGapsAtBothLooks(t *testing.T) {
+	m, err := gpu.New(gpu.DefaultConfig())
+	require.NoError(t, err)
+	scraped := gputest.DB{}
+	scrape := func(gpu, pod string, fromMinute, toMinute int) {
+		s := promql.Series{Metric: labels.FromStrings("__name__", "DCGM_FI_DEV_POWER_USAGE", "Hostname", "n1",
+			"UUID", "GPU-"+gpu, "gpu", gpu, "namespace", "ml", "pod", pod)}
+		for at := gputest.Minute(fromMinute) + 10_000; at < gputest.Minute(toMinute); at += 30_000 {
+			s.Floats = append(s.Floats, promql.FPoint{T: at, F: 100})
+		}
+		stale := promql.FPoint{T: gputest.Minute(toMinute) - 4000, F: math.Float64frombits(value.StaleNaN)}
+		s.Floats = append(s.Floats, stale)
+		scraped.Insert(s)
+	}
+	scrape("0", "steady", 0, 30)
+	scrape("1", "first", 0, 15)
+	scrape("1", "", 15, 16)
+	scrape("1", "second", 16, 30)
+
+	for name, stepsAtOnce := range map[string]int{"live": 1, "backfill": 10} {
+		t.Run(name, func(t *testing.T) {
+			recorder := gpu.NewRecorder(m.Spec(nil, nil), gpu.Options{})
+			recorded := gputest.DB{}
+			for minute := 1; minute <= 20; minute += stepsAtOnce {
+				recorded.Insert(gputest.Record(t, recorder, scraped.Query, minute, minute+stepsAtOnce-1)...)
+			}
+			require.Len(t, recorded.Matrix(rules.Named(inventory.MetricInfo)...), 2)
+			require.Empty(t, recorded.Matrix(rules.Named(inventory.MetricFault)...))
+		})
+	}
+}

@@ -21,6 +21,7 @@ type Device struct {
 	listedIn string
 
 	presence   presence
+	sighted    int64 // The last step with a row of source.FieldSighting.
 	secondLook int64 // While it is absent: the time from which it is missing.
 
 	history

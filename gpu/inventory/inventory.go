@@ -130,6 +130,8 @@ func (t *Tracker) observeDevice(r *source.Row) {
 	case d == nil: // The GPU is not in the inventory.
 	case r.Field == source.FieldPresence:
 		d.Info = source.InsertRow(d.Info, r)
+	case r.Field == source.FieldSighting:
+		d.sighted = t.step.Time
 	case r.Field == source.FieldHolder:
 		d.Holds = source.InsertRow(d.Holds, r)
 	case r.Field == source.FieldHolderCores, r.Field == source.FieldHolderMemory:

@@ -1,6 +1,10 @@
 package inventory
 
-import "github.com/varvedb/varve/gpu/source"
+import (
+	"slices"
+
+	"github.com/varvedb/varve/gpu/source"
+)
 
 // presence says whether a GPU has a current sample, and what the lack of one means.
 //
@@ -29,9 +33,15 @@ func (d *Device) updatePresence(step *source.Step) {
 		d.presence = absent
 		interval := min(d.interval, step.Time-d.SampleTime)
 		d.secondLook = d.SampleTime + min(2*interval, source.Lookback.Milliseconds())
+	case d.sighted == step.Time: // It was back in between, as when it is free for a minute. So this is another gap.
 	case step.Time >= d.secondLook:
 		d.presence = missing
 	}
+}
+
+// AwaitsSecondLook reports whether the next step may find a GPU missing, and so needs the rows of source.FieldSighting.
+func (t *Tracker) AwaitsSecondLook() bool {
+	return slices.ContainsFunc(t.Devices, func(d *Device) bool { return d.presence == absent })
 }
 
 // IsMissing reports whether a second look has confirmed that the GPU does not report.

@@ -14,6 +14,7 @@ type Field string
 // The fields that have a meaning to the model.
 const (
 	FieldPresence      Field = "presence" // It has a key of its own in a source file.
+	FieldSighting      Field = "sighting" // See Scanner.ReadSightings.
 	FieldFailedRead    Field = "failure"  // Marks the row that stands in for the results of a failed read.
 	FieldXID           Field = "xid"
 	FieldFailedCheck   Field = "failed_check"

@@ -140,8 +140,10 @@ func (r *Row) identify(cfg *Config) {
 
 // ShowsGPU reports whether the row proves that a GPU exists. The names of AMD's metrics are also those of many
 // applications, so a place counts only together with a model or a partition profile.
-func (r *Row) ShowsGPU() bool {
-	if r.Field != FieldPresence || r.ID == "" {
+func (r *Row) ShowsGPU() bool { return r.Field == FieldPresence && r.namesGPU() }
+
+func (r *Row) namesGPU() bool {
+	if r.ID == "" {
 		return false
 	}
 	return !r.idIsPlace || r.First(r.Labels.Model) != "" || r.First(r.Labels.Profile) != ""

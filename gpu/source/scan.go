@@ -50,8 +50,9 @@ const (
 
 // The functions that only the model uses.
 const (
-	scrapeTime    Function = "scrape_time" // The timestamp of the first input that has a sample, in seconds.
-	lastValue     Function = "last_value"  // Unlike the current sample, it bridges a failed scrape.
+	scrapeTime    Function = "scrape_time"     // The timestamp of the first input that has a sample, in seconds.
+	lastValue     Function = "last_value"      // Unlike the current sample, it bridges a failed scrape.
+	sinceLastStep Function = "since_last_step" // The last value since the previous step, even of an ended series.
 	recentMinimum Function = "recent_minimum"
 	stepIncrease  Function = "step_increase" // It is negative at a counter reset.
 	// The rates of a histogram. The inputs are its native series, and the sum and count of its classic ones.
@@ -121,6 +122,8 @@ func (s Scan) Expr(interval int64) string {
 	case lastValue:
 		// The query runs s.ahead after the step, so the longer range still starts one lookback before the step.
 		expr = fmt.Sprintf("last_over_time(%s[%s])", input, model.Duration(s.window+Lookback+s.ahead))
+	case sinceLastStep:
+		expr = fmt.Sprintf("last_over_time(%s[%dms])", input, interval)
 	case stepIncrease:
 		expr = fmt.Sprintf("last_over_time(%s[%s]) - last_over_time(%[1]s[%[2]s] offset %[3]dms)",
 			input, model.Duration(Lookback), interval)

@@ -130,6 +130,26 @@ func (s *Scanner) ReadFields(
 	return in, nil
 }
 
+// ReadSightings adds rows for the GPUs that have had a sample since the previous step, even if its series has ended.
+// To be cheap, it reads only the last presence metric of each source.
+func (s *Scanner) ReadSightings(ctx context.Context, query rules.QueryFunc, in *Input) error {
+	for _, reader := range s.readers {
+		if reader.Presence == nil {
+			continue
+		}
+		r := *reader.Presence
+		r.Field = FieldSighting
+		r.Scan = Scan{Inputs: r.Scan.Inputs[len(r.Scan.Inputs)-1:], function: sinceLastStep}
+		rows, err := s.read(ctx, query, &r, in.Steps, nil)
+		if err != nil {
+			return err
+		}
+		// This also drops the row of a failed read, which must not be recorded: not every step reads sightings.
+		in.tables = append(in.tables, slices.DeleteFunc(rows, func(r Row) bool { return !r.namesGPU() }))
+	}
+	return nil
+}
+
 // readEach calls read for each of the reads, and returns the results in the same order.
 func (s *Scanner) readEach(
 	ctx context.Context, reads []*Read, read func(context.Context, *Read) ([]Row, error),
