@@ -208,7 +208,7 @@ func (d *Device) update(step *source.Step) {
 func (d *Device) updateVitals() {
 	energy := d.Reading(source.FieldEnergy)
 	if energy < d.last.energy*resetRatio { // The driver has been reloaded, so the GPU has been reset.
-		d.stepLatch(driverReload, event{})
+		d.maybeReleaseLatch(driverReload)
 		d.xidSeen = 0
 	}
 

@@ -254,7 +254,7 @@ func (t *Tracker) apply(actions promql.Matrix) {
 			}
 		case ActionClear:
 			if d.fault.time <= at {
-				d.stepLatch(cleared, event{})
+				d.maybeReleaseLatch(cleared)
 			}
 		}
 	}

@@ -33,7 +33,7 @@ type xidState int
 const (
 	noXID     xidState = iota
 	inherited          // The GPU had the XID when it was first seen, so the XID may be months old.
-	dated
+	dated              // The time of the XID is known.
 )
 
 // xidTransitions gives the state of a reported XID, by that of the GPU's last one and by what the sample shows.
@@ -52,30 +52,23 @@ const (
 	backOnBus            // It had fallen off the bus, but its readings change again.
 )
 
-type latchInput int
+// repairSign is something that may show that a GPU has been repaired.
+type repairSign int
 
 const (
-	worseXID     latchInput = iota // A new XID outranks the latched one.
-	driverReload                   // The energy counter has been reset.
+	driverReload repairSign = iota // The energy counter has been reset.
 	cleared                        // An operator says that the GPU is healthy.
 	codeGone                       // The exporter no longer reports the latched code.
 )
 
-type latchAction int
-
-const (
-	keep latchAction = iota
-	take
-	release
-)
-
-// latchTransitions says what each input does to the latch. A GPU that is back on the bus without its code has been
-// rebooted, even if its energy counter is absent or has already passed its old value.
-var latchTransitions = [...][4]latchAction{
-	unlatched: {worseXID: take, driverReload: keep, cleared: keep, codeGone: keep},
-	latched:   {worseXID: take, driverReload: release, cleared: release, codeGone: keep},
-	lost:      {worseXID: take, driverReload: release, cleared: release, codeGone: keep},
-	backOnBus: {worseXID: take, driverReload: release, cleared: release, codeGone: release},
+// releasesLatch says which signs release the latch in each state. In any state, a worse XID sets the latch. A GPU that
+// is back on the bus without its code has been rebooted, even if its energy counter is absent or has already passed
+// its old value.
+var releasesLatch = [...][3]bool{
+	unlatched: {},
+	latched:   {driverReload: true, cleared: true, codeGone: false},
+	lost:      {driverReload: true, cleared: true, codeGone: false},
+	backOnBus: {driverReload: true, cleared: true, codeGone: true},
 }
 
 func (d *Device) latchState() latchState {
@@ -90,14 +83,8 @@ func (d *Device) latchState() latchState {
 	return latched
 }
 
-// stepLatch applies an input to the latch. Only worseXID comes with an event.
-func (d *Device) stepLatch(in latchInput, e event) {
-	switch latchTransitions[d.latchState()][in] {
-	case keep:
-	case take:
-		d.fault = e
-		d.changes = 0
-	case release:
+func (d *Device) maybeReleaseLatch(sign repairSign) {
+	if releasesLatch[d.latchState()][sign] {
 		d.fault = event{}
 	}
 }
@@ -111,7 +98,8 @@ func (d *Device) updateXID() {
 			continue
 		}
 		if e.follows(d.xid) && xidRank(e.code) > xidRank(d.fault.code) {
-			d.stepLatch(worseXID, e)
+			d.fault = e
+			d.changes = 0
 		}
 		if newest.state == noXID || e.follows(newest) {
 			newest = e
@@ -128,7 +116,7 @@ func (d *Device) updateXID() {
 		d.xid = event{}
 	}
 	if d.xid.code != d.fault.code {
-		d.stepLatch(codeGone, event{})
+		d.maybeReleaseLatch(codeGone)
 	}
 }
 
