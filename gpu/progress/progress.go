@@ -72,8 +72,8 @@ type server struct {
 	source.WorkloadKey
 }
 
-// verdict is what the servers of one replica say about it.
-type verdict struct {
+// replicaStatus is what the servers of one replica say about it.
+type replicaStatus struct {
 	state      signal.ServerState
 	hasStopped bool // One has been stuck for minStuck.
 }
@@ -88,7 +88,7 @@ type Tracker struct {
 
 	// These are valid for one step.
 	statuses map[allocation.Workload]Status
-	replicas map[allocation.Job]verdict // Those that report requests.
+	replicas map[allocation.Job]replicaStatus // Those that report requests.
 }
 
 // New returns the state before the first step.
@@ -125,8 +125,8 @@ func (t *Tracker) Hangs(j allocation.Job, looksHung bool) bool {
 	if s := t.statuses[j.Workload()]; s.CountsIterations {
 		return s.IsStopped || (s.isUnusual && looksHung)
 	}
-	v := t.replicas[j]
-	return v.hasStopped || (looksHung && v.state != signal.Responsive)
+	replica := t.replicas[j]
+	return replica.hasStopped || (looksHung && replica.state != signal.Responsive)
 }
 
 // Run finds the statuses of the current step, and adds the stage's checkpoint to out.
@@ -161,12 +161,12 @@ func (t *Tracker) Run(reports signal.Reports, gpus []*allocation.GPU, out *outpu
 	t.lastStep = at.now
 }
 
-// judgeServers finds the verdict on each replica. One pod's requests speak for its whole replica.
+// judgeServers finds the status of each replica. One pod's requests speak for its whole replica.
 func (t *Tracker) judgeServers(reports signal.Reports, gpus []*allocation.GPU, out *output.Writer) {
 	now := source.Seconds(t.step.Time)
 	earlier := t.stuckSince
 	t.stuckSince = map[server]float64{}
-	t.replicas = make(map[allocation.Job]verdict, len(t.replicas))
+	t.replicas = make(map[allocation.Job]replicaStatus, len(t.replicas))
 	for _, d := range gpus {
 		for _, l := range d.Leases {
 			j := d.JobOf(l.Owner)
@@ -175,17 +175,17 @@ func (t *Tracker) judgeServers(reports signal.Reports, gpus []*allocation.GPU, o
 				continue
 			}
 			state := max(report.Servers[l.Key.Name], report.Servers[""])
-			v := t.replicas[j]
-			v.state = max(v.state, state)
+			replica := t.replicas[j]
+			replica.state = max(replica.state, state)
 			key := server{j.Cluster, l.Key}
 			if isRecorded := t.stuckSince[key] != 0; state == signal.Stuck && !isRecorded {
 				since := cmp.Or(earlier[key], now)
 				t.stuckSince[key] = since
-				v.hasStopped = v.hasStopped || now-since >= minStuck.Seconds()
+				replica.hasStopped = replica.hasStopped || now-since >= minStuck.Seconds()
 				pairs := l.AppendWorkloadLabels([]string{"holder", l.Key.Name})
 				out.SaveOfNode(source.NodeKey{Cluster: j.Cluster}, recordStuck, since, pairs...)
 			}
-			t.replicas[j] = v
+			t.replicas[j] = replica
 		}
 	}
 }
