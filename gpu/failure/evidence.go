@@ -11,12 +11,12 @@ import (
 )
 
 const (
-	// standingAfter is how long a node must be in service with a fault for that to become standing.
+	// standingAfter is how long a node must be in service with a fault for the fault to become standing.
 	standingAfter = time.Hour
 	// faultMemory is how long a fault can have consequences after it has ended. A GPU cools down once its job has been
 	// moved, and its node is cordoned only then.
 	faultMemory = 15 * time.Minute
-	// maxUnlisted is how long nothing is known to have changed on a node that its scheduler has stopped describing.
+	// maxUnlisted is how long a node keeps its outage and its stated faults once its scheduler stops describing it.
 	maxUnlisted = 24 * time.Hour
 )
 
@@ -217,7 +217,7 @@ func (t *Tracker) cannotHaveEnded(n *node, e *evidence) bool {
 	return e.Kind == inventory.KindStated && n.isUnlisted()
 }
 
-// note notes that a fault holds at the current step.
+// note adds a current fault to the evidence of a node, or renews the entry that the fault already has.
 func (t *Tracker) note(n *node, f inventory.Fault) *evidence {
 	fresh := &evidence{Fault: f, noticed: t.step.Time, seen: t.step.Time}
 	e := n.find(fresh)

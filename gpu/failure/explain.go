@@ -51,7 +51,7 @@ var conditions = map[inventory.FaultKind][4]condition{
 	inventory.KindUnready:   {unresponsive: never, closed: never, planned: never, withdrawn: never},
 }
 
-// explains reports whether a fault can be the cause of an outage. The table decides, unless that is already known.
+// explains reports whether a fault can be the cause of an outage. The table decides the unclear cases.
 func (t *Tracker) explains(n *node, e *evidence, o *outage) bool {
 	isCurrent := t.isCurrent(e)
 	switch {

@@ -93,15 +93,41 @@ func (t *Tracker) threats() map[allocation.Job][]threat {
 
 // updateBlocks finds the tasks that wait because of a failure, and opens those that only a stopped job shows.
 func (t *Tracker) updateBlocks(in Input) {
-	threats := t.threats()
 	t.blockedJobs = map[allocation.Job]bool{}
 	maps.DeleteFunc(t.blocks, func(_ blockKey, b block) bool { return t.isOverruled(b.failure) })
-	type stoppedTask struct {
-		gpu  *allocation.GPU
-		task activity.Task
+	threats := t.threats()
+	stopped, nodesOf := t.surveyTasks(in, threats)
+
+	blockers := map[activity.Task]*Failure{} // A job may have a threat on each of its nodes, but few distinct tasks.
+	blockerOf := func(k activity.Task) *Failure {
+		if f, isKnown := blockers[k]; isKnown || len(threats[k.Job]) == 0 {
+			return f
+		}
+		isUnrelated := func(c threat) bool { return !t.hasStoppedWith(k, c.evidence) }
+		causes := slices.DeleteFunc(slices.Clone(threats[k.Job]), isUnrelated)
+		if !in.Activity.Works(k.Job) {
+			t.openForJob(k, causes, nodesOf[k.Job])
+		}
+		blockers[k] = t.findBlocker(k, causes)
+		return blockers[k]
 	}
-	var stopped []stoppedTask
-	nodesOf := map[allocation.Job][]*node{} // Of the threatened jobs, once for each task that does not work.
+	for _, s := range stopped {
+		t.updateBlock(s.gpu, s.task, blockerOf)
+	}
+	maps.DeleteFunc(t.blocks, func(_ blockKey, b block) bool { return t.step.Since(b.seen) > faultMemory })
+}
+
+type stoppedTask struct {
+	gpu  *allocation.GPU
+	task activity.Task
+}
+
+// surveyTasks ends the blocks of the tasks that work, and returns the tasks that have stopped. nodesOf has the nodes
+// of each threatened job, once for each task that has stopped or is unseen.
+func (t *Tracker) surveyTasks(
+	in Input, threats map[allocation.Job][]threat,
+) (stopped []stoppedTask, nodesOf map[allocation.Job][]*node) {
+	nodesOf = map[allocation.Job][]*node{}
 	for _, d := range in.Allocation.GPUs {
 		for _, k := range in.Activity.TasksOf(d) {
 			if k.State == activity.Working {
@@ -120,23 +146,7 @@ func (t *Tracker) updateBlocks(in Input) {
 	slices.SortFunc(stopped, func(a, b stoppedTask) int {
 		return cmp.Or(cmp.Compare(a.gpu.ID, b.gpu.ID), cmp.Compare(a.task.Job.Name, b.task.Job.Name))
 	})
-	blockers := map[activity.Task]*Failure{} // A job may have a threat on each of its nodes, but few distinct tasks.
-	blockerOf := func(k activity.Task) *Failure {
-		if f, isKnown := blockers[k]; isKnown || len(threats[k.Job]) == 0 {
-			return f
-		}
-		isUnrelated := func(c threat) bool { return !t.hasStoppedWith(k, c.evidence) }
-		causes := slices.DeleteFunc(slices.Clone(threats[k.Job]), isUnrelated)
-		if !in.Activity.Works(k.Job) {
-			t.openForJob(k, causes, nodesOf[k.Job])
-		}
-		blockers[k] = t.findBlocker(k, causes)
-		return blockers[k]
-	}
-	for _, s := range stopped {
-		t.updateBlock(s.gpu, s.task, blockerOf)
-	}
-	maps.DeleteFunc(t.blocks, func(_ blockKey, b block) bool { return t.step.Since(b.seen) > faultMemory })
+	return stopped, nodesOf
 }
 
 // updateBlock decides which failure a stopped task waits for, if any.
@@ -196,7 +206,7 @@ func (t *Tracker) findBlocker(k activity.Task, causes []threat) *Failure {
 	return nil
 }
 
-// openForJob opens the failure that a stopped job shows, unless one of the faults with which it has stopped has one.
+// openForJob opens the failure that a stopped job shows, unless one of the causes already belongs to a failure.
 func (t *Tracker) openForJob(k activity.Task, causes []threat, nodes []*node) {
 	if slices.ContainsFunc(causes, func(c threat) bool { return t.failureBehind(c.evidence) != nil }) {
 		return

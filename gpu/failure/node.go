@@ -48,8 +48,8 @@ func (o *outage) wasExpected() bool {
 	return o.planned || o.excused || (o.closedAt != 0 && o.closedAt <= o.since)
 }
 
-// struckWhileDraining reports whether a fault of a closed node cannot be part of the work on it, because that is still
-// waiting for a job to end. Under Slurm, a node may drain for days.
+// struckWhileDraining reports whether a fault began while a closed node was still waiting for a job to end. No repair
+// has begun then, so the fault counts as on a node in service. Under Slurm, a node may drain for days.
 func (t *Tracker) struckWhileDraining(n *node, e *evidence) bool {
 	o := &n.outage
 	wasLeftRunning := o.closedAt != 0 && !o.excused && e.Since > o.closedAt+maxEvictionDelay.Milliseconds()
@@ -239,7 +239,7 @@ func (t *Tracker) open(n *node, e *evidence, since int64) {
 		f = t.add(&Failure{ID: id, NodeKey: n.key, rack: d.Rack, model: d.Model, cause: e.Statement, since: since})
 		t.listVictims(n, f)
 		if !e.disables() {
-			t.count(n, e, f)
+			t.countFailedPart(n, e, f)
 		}
 	}
 	t.join(n, e, f)
@@ -259,12 +259,12 @@ func (t *Tracker) join(n *node, e *evidence, f *Failure) {
 	}
 	e.failure = f
 	if e.disables() {
-		t.count(n, e, f)
+		t.countFailedPart(n, e, f)
 	}
 }
 
-// count records that a part has failed.
-func (t *Tracker) count(n *node, e *evidence, f *Failure) {
+// countFailedPart records that a part has failed.
+func (t *Tracker) countFailedPart(n *node, e *evidence, f *Failure) {
 	pairs := []string{"reason", e.Reason, "source", e.Source, "failure", f.ID}
 	if d := n.gpuOf(e); d != nil {
 		t.out.Begin(d.Location())
@@ -297,7 +297,7 @@ func (t *Tracker) remove(n *node, byScheduler bool) {
 }
 
 // isOverruled reports whether an operator says that a node has no failure now, or has declared one that is over.
-// That of a workload always counts as over, because updateBlock applies its verdict again at each step.
+// A failure that was declared for a workload always counts as over: updateBlock declares it again at each step.
 func (t *Tracker) isOverruled(f *Failure) bool {
 	if f == nil {
 		return false
