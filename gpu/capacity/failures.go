@@ -167,8 +167,7 @@ func (r *Request) listFailures(d failureData) (failures []listedFailure) {
 // timingOfLosses serves a team, which sees no records. For a team, a failure ends with the last hour in which the team
 // lost time. The result is false if nothing proves a failure: a silent node's time has an ID before the silence counts.
 func (r *Request) timingOfLosses(f listedFailure) (timing, bool) {
-	const layout = "20060102-150405"
-	start, err := time.Parse(layout, f.id[:min(len(f.id), len(layout))])
+	start, err := failure.StartOf(f.id)
 	if err != nil {
 		return timing{}, false
 	}
@@ -183,7 +182,7 @@ func (r *Request) timingOfLosses(f listedFailure) (timing, bool) {
 
 // isOfWorkload reports whether an operator has declared the failure for a workload, so that no node has failed.
 func (f listedFailure) isOfWorkload() bool {
-	return f.node == "" && f.records.List("source") == "operator"
+	return f.node == "" && f.records.List("source") == failure.OperatorSource
 }
 
 // model returns the model of the node's own GPUs or, for a workload's failure, that of the blocked ones.

@@ -69,10 +69,17 @@ type Failure struct {
 	lastOpen   int64
 }
 
+const idTimeLayout = "20060102-150405"
+
 // newID returns an ID such as 20260330-015000-1a2b3c4d. It is the same whenever the same samples are computed.
 func newID(since int64, subject ...string) string {
 	hash := xxhash.Sum64String(strings.Join(subject, "\xff"))
-	return fmt.Sprintf("%s-%08x", time.UnixMilli(since).UTC().Format("20060102-150405"), uint32(hash))
+	return fmt.Sprintf("%s-%08x", time.UnixMilli(since).UTC().Format(idTimeLayout), uint32(hash))
+}
+
+// StartOf returns the start of the failure that has an ID.
+func StartOf(id string) (time.Time, error) {
+	return time.Parse(idTimeLayout, id[:min(len(id), len(idTimeLayout))])
 }
 
 // idOf returns the ID of a failure, or "" for nil.
@@ -94,10 +101,11 @@ type Verdict struct {
 	Reason              string
 }
 
-const operatorSource = "operator"
+// OperatorSource is the source of the statements that verdicts make.
+const OperatorSource = "operator"
 
 func (v *Verdict) statement() source.Statement {
-	return source.Statement{Reason: cmp.Or(v.Reason, "declared"), Source: operatorSource}
+	return source.Statement{Reason: cmp.Or(v.Reason, "declared"), Source: OperatorSource}
 }
 
 // These two allow nil.

@@ -183,7 +183,7 @@ func (t *Tracker) updateBlock(d *allocation.GPU, k activity.Task, blockerOf func
 func (t *Tracker) waives(f *Failure, k activity.Task) bool {
 	isRecent := t.step.Since(f.since) <= restartGrace
 	hangsOnSeenFault := k.LooksHung() && f.cause.Source == inventory.OwnSource
-	if isRecent || hangsOnSeenFault || f.cause.Source == operatorSource {
+	if isRecent || hangsOnSeenFault || f.cause.Source == OperatorSource {
 		return true
 	}
 	// A job that has left the failed node is not waiting for its repair.

@@ -303,7 +303,7 @@ func (t *Tracker) isOverruled(f *Failure) bool {
 		return false
 	}
 	v := t.verdicts[verdictKey{node: f.NodeKey}]
-	if v != nil || f.cause.Source != operatorSource {
+	if v != nil || f.cause.Source != OperatorSource {
 		return v.dismisses()
 	}
 	// A declared failure outlasts its range only if something has joined it that would have opened one anyway.
