@@ -63,23 +63,15 @@ func Metrics() []string {
 	}
 }
 
-// amount names a series of runs, and its sum by team.
-type amount struct{ ofRun, ofTeam string }
-
-var (
-	phaseSeconds  = amount{MetricSeconds, TeamSeconds}
-	nodeSeconds   = amount{MetricNodeSeconds, TeamNodeSeconds}
-	interruptions = amount{MetricInterruptions, TeamInterruptions}
-)
-
 func (r *run) labels(more ...string) []string {
 	return slices.Concat([]string{"cluster", r.Cluster, "run", r.id}, r.owner, more)
 }
 
-func (t *Tracker) add(r *run, a amount, v float64, more ...string) {
+// add adds an amount to a series of a run, and to the sum of the run's team.
+func (t *Tracker) add(r *run, runMetric, teamMetric string, v float64, more ...string) {
 	pairs := r.labels(more...)
-	t.out.AddTotal(a.ofRun, v, pairs...)
-	t.out.AddTotal(a.ofTeam, v, ofTeam(pairs)...)
+	t.out.AddTotal(runMetric, v, pairs...)
+	t.out.AddTotal(teamMetric, v, ofTeam(pairs)...)
 }
 
 // ofTeam turns the labels of a run into those of its team, in place.
@@ -94,7 +86,7 @@ func ofTeam(pairs []string) []string {
 
 func (t *Tracker) recordBookings(r *run) {
 	for _, b := range r.account.bookings {
-		t.add(r, phaseSeconds, b.seconds, "phase", b.phase)
+		t.add(r, MetricSeconds, TeamSeconds, b.seconds, "phase", b.phase)
 	}
 	r.account.bookings = r.account.bookings[:0]
 }
@@ -103,7 +95,7 @@ func (t *Tracker) recordBookings(r *run) {
 // can exit before the next scrape of its GPUs shows the failure.
 func (t *Tracker) recordInterruption(r *run) {
 	if r.interrupted != 0 {
-		t.add(r, interruptions, 1, "failure", t.failureOf(r))
+		t.add(r, MetricInterruptions, TeamInterruptions, 1, "failure", t.failureOf(r))
 		r.interrupted = 0
 		r.failure = ""
 	}
@@ -141,7 +133,7 @@ func (t *Tracker) recordHolding(r *run, h *ledger.Holding, p progress.Status) {
 		t.out.AddTotal(MetricBilledSeconds, seconds, r.labels("model", model)...)
 	}
 	if !r.isService() {
-		t.add(r, nodeSeconds, float64(len(h.Nodes))*t.seconds)
+		t.add(r, MetricNodeSeconds, TeamNodeSeconds, float64(len(h.Nodes))*t.seconds)
 	}
 	if p.CountsIterations {
 		t.out.AddTotal(metricPause, p.Pause.Seconds(), r.labels("late", output.Flag(p.IsLate))...)
