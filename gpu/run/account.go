@@ -5,6 +5,7 @@ import (
 	"math"
 
 	"github.com/varvedb/varve/gpu/ledger"
+	"github.com/varvedb/varve/gpu/progress"
 )
 
 // Values of the label "phase". Goodput is the productive share of all but Serving.
@@ -56,10 +57,10 @@ type account struct {
 	doubtful     float64 // Productive time that may have been something else.
 	hasResetMark bool
 
-	// The tracker sets these two at each step, and takes the bookings.
-	hasGlobalStep bool
-	keepsMark     bool // A count that begins again near zero repeats the same work.
-	bookings      []booking
+	countsIterations, countsCheckpoints, hasSaved bool // The run has ever reported so.
+	hasGlobalStep                                 bool // Its latest count resumes from a checkpoint.
+
+	bookings []booking // The tracker takes them at each step.
 }
 
 type stage int
@@ -100,6 +101,18 @@ func (a *account) unbooked() float64 { return a.startup.total() + a.open.total()
 func (a *account) book(phase string, seconds float64) {
 	if seconds > 0 {
 		a.bookings = append(a.bookings, booking{phase, seconds})
+	}
+}
+
+// observe notes what a trainer reports, apart from its count, at a step in which the run holds some GPU-seconds.
+func (a *account) observe(p progress.Status, held, stepSeconds float64) {
+	a.step = held
+	a.saving += p.Saving * held / stepSeconds
+	a.countsCheckpoints = a.countsCheckpoints || p.CountsCheckpoints
+	a.hasSaved = a.hasSaved || p.Saved
+	if p.CountsIterations {
+		a.countsIterations = true
+		a.hasGlobalStep = p.IsGlobal
 	}
 }
 
@@ -176,7 +189,9 @@ func (a *account) endStartup(stride float64) {
 	if beganAtZero {
 		from = 0
 	}
-	if from == 0 && a.mark > 0 && !a.keepsMark { // A sweep and a crash loop look alike.
+	// Both a sweep and a crash loop begin again at zero, but a sweep would have saved its last model.
+	isCrashLoop := a.hasGlobalStep && a.countsCheckpoints && !a.hasSaved
+	if from == 0 && a.mark > 0 && !isCrashLoop {
 		a.resetMark()
 	}
 
@@ -259,8 +274,12 @@ func (a *account) bookCounted() {
 	a.bookStatedSaving()
 }
 
-// cutOff books open time that has led to no iteration.
+// cutOff books open time that has led to no iteration. Without a count, nothing says that any was lost.
 func (a *account) cutOff(phase string) {
+	if !a.countsIterations {
+		a.doubt(a.presume())
+		return
+	}
 	a.bookCounted()
 	if a.stage != steady {
 		phase = Starting

@@ -34,10 +34,10 @@ type flag struct {
 func (r *run) flags() []flag {
 	a := &r.account
 	return []flag{
-		{"serves", &r.serves}, {"counts_steps", &r.countsIterations}, {"counts_checkpoints", &r.countsCheckpoints},
-		{"saved", &r.hasSaved}, {"worked", &r.hasWorked}, {"interrupted", &r.isInterrupted}, {"late", &r.isLate},
+		{"serves", &r.serves}, {"counts_steps", &a.countsIterations}, {"counts_checkpoints", &a.countsCheckpoints},
+		{"saved", &a.hasSaved}, {"worked", &r.hasWorked}, {"interrupted", &r.isInterrupted}, {"late", &r.isLate},
 		{"slow", &a.open.wasSlow}, {"unseen", &a.open.wasUnseen}, {"reset_mark", &a.hasResetMark},
-		{"global_step", &a.hasGlobalStep}, {"keeps_mark", &a.keepsMark},
+		{"global_step", &a.hasGlobalStep},
 	}
 }
 

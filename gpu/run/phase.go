@@ -22,7 +22,7 @@ func (t *Tracker) book(r *run, h *ledger.Holding, p progress.Status) {
 		a.advance(p.Count, h.Clocks.Lowest)
 		r.movedAt = t.now
 	}
-	if a.stage != uncounted || !r.countsIterations {
+	if a.stage != uncounted || !a.countsIterations {
 		r.unsaved += h.Busy
 	}
 	if p.Saved {
@@ -34,24 +34,16 @@ func (t *Tracker) book(r *run, h *ledger.Holding, p progress.Status) {
 	}
 	switch {
 	case h.IsBlocked():
-		r.cutOff(Blocked)
+		a.cutOff(Blocked)
 	case h.IsStalled():
-		r.cutOff(Stalled)
+		a.cutOff(Stalled)
 	case p.IsStopped:
-		r.cutOff(Idle)
+		a.cutOff(Idle)
 	case t.now-r.movedAt >= progress.MaxStartup.Seconds():
-		a.doubtful += a.presume()
+		productive := a.presume() // This can add to doubtful too.
+		a.doubtful += productive
 	case !r.hasWorked && a.stage == uncounted:
 		a.extendStartup()
-	}
-}
-
-// cutOff books the open time of a run that has stopped working. Without a count, nothing says that any was lost.
-func (r *run) cutOff(phase string) {
-	if r.countsIterations {
-		r.account.cutOff(phase)
-	} else {
-		r.account.doubt(r.account.presume())
 	}
 }
 
@@ -61,7 +53,7 @@ func (r *run) finish() {
 	productive := a.presume()
 	if a.stage != steady {
 		a.doubtful += productive
-	} else if r.countsCheckpoints { // A job exits before a scrape can show its last checkpoint.
+	} else if a.countsCheckpoints { // A job exits before a scrape can show its last checkpoint.
 		a.doubt(min(productive, r.unsaved))
 	}
 }
@@ -69,7 +61,7 @@ func (r *run) finish() {
 // endUnexplained books the open time of a run that is gone, and may have succeeded for all that its scheduler says.
 func (r *run) endUnexplained() {
 	if r.isLate {
-		r.cutOff(Unfinished)
+		r.account.cutOff(Unfinished)
 	} else {
 		r.account.doubt(r.account.presume())
 	}

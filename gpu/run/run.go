@@ -46,8 +46,7 @@ type run struct {
 	state string
 
 	title, queue string
-	// What it has ever reported. Either of the first two makes it a job, whatever else it does.
-	countsIterations, countsCheckpoints, serves, hasSaved bool
+	serves       bool // It has been seen to be a server; see isService.
 
 	// One of its last pods and nodes, by which its end is recognized.
 	holder, node string
@@ -76,7 +75,10 @@ type attempt struct {
 	isLate        bool // Its next iteration was overdue when it last counted them.
 }
 
-func (r *run) isService() bool { return r.serves && !r.countsIterations && !r.countsCheckpoints }
+// isService reports whether the run only serves. A count of iterations or checkpoints makes it a job.
+func (r *run) isService() bool {
+	return r.serves && !r.account.countsIterations && !r.account.countsCheckpoints
+}
 
 // hasJobController reports whether the run is known to be a Kubernetes Job or the like, which outlives its pods.
 func (r *run) hasJobController() bool { return r.created != 0 && r.holder != r.Name }
@@ -188,7 +190,7 @@ func (t *Tracker) hold(key allocation.Workload, h *ledger.Holding, p progress.St
 	isRescheduled := t.wasRescheduled(r, s)
 	isNextTask := isRescheduled && t.hasSucceeded(r) // This asks about the previous holder.
 	r.describe(h, s, p)
-	r.account.saving += p.Saving * h.Total() / t.seconds
+	r.account.observe(p, h.Total(), t.seconds)
 
 	switch {
 	case isNextTask: // For example, an indexed Job goes on to its next index. Nothing is lost.
@@ -196,7 +198,7 @@ func (t *Tracker) hold(key allocation.Workload, h *ledger.Holding, p progress.St
 		r.account.mark = 0
 		t.beginAttempt(r)
 	case isRescheduled:
-		r.cutOff(Unfinished)
+		r.account.cutOff(Unfinished)
 		t.interrupt(r)
 		t.beginAttempt(r)
 	case p.Move == progress.Fell:
@@ -206,12 +208,12 @@ func (t *Tracker) hold(key allocation.Workload, h *ledger.Holding, p progress.St
 		r.account.resetMark()
 		r.account.restart()
 	case h.IsBlocked():
-		if r.hasWorked && !r.countsIterations { // A count would show whether it has to start again.
+		if r.hasWorked && !r.account.countsIterations { // A count would show whether it has to start again.
 			t.interrupt(r)
 		}
 	// The ledger goes on booking a node that has just died, and a job is busy while it starts again. So only iterations
 	// show that a job which counts them has recovered.
-	case p.Advanced() || (h.Busy > 0 && !r.countsIterations):
+	case p.Advanced() || (h.Busy > 0 && !r.account.countsIterations):
 		r.isInterrupted = false
 		r.failure = ""
 	}
@@ -236,17 +238,10 @@ func (r *run) describe(h *ledger.Holding, s schedule, p progress.Status) {
 	r.queue = cmp.Or(s.queue, r.queue)
 	r.created = cmp.Or(r.created, s.created)
 	r.failure = cmp.Or(r.failure, h.Failure)
-	r.countsCheckpoints = r.countsCheckpoints || p.CountsCheckpoints
-	r.hasSaved = r.hasSaved || p.Saved
 	r.serves = r.serves || h.Owner.IsService || (p.Serves && !r.hasJobController())
 	if p.CountsIterations {
-		r.countsIterations = true
 		r.isLate = p.IsLate
-		r.account.hasGlobalStep = p.IsGlobal
 	}
-	// A sweep would have saved its last model, so a job that could have and did not is in a crash loop.
-	r.account.keepsMark = r.account.hasGlobalStep && r.countsCheckpoints && !r.hasSaved
-	r.account.step = h.Total()
 }
 
 // restartInPlace follows a count that has fallen, although the scheduler states no new start.
@@ -345,10 +340,10 @@ func (t *Tracker) release(r *run) {
 	case r.state == Completed:
 		r.finish()
 	case isEvicted || hasJustFailed:
-		r.cutOff(Unfinished)
+		r.account.cutOff(Unfinished)
 		t.interrupt(r)
 	case r.state != Running && r.state != Ended: // For example, it has crashed or timed out.
-		r.cutOff(Unfinished)
+		r.account.cutOff(Unfinished)
 	case t.now-r.end >= outcomeWithin.Seconds():
 		r.endUnexplained()
 	}

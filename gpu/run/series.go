@@ -106,7 +106,7 @@ func (t *Tracker) recordState(r *run, condition string) {
 	t.out.AddTotal(MetricInfo, t.now, r.labels(
 		"state", r.state, "condition", condition, "job_name", r.title, "job_queue", r.queue,
 		"upper_bound", r.upperBound(), "service", output.Flag(r.isService()), "global_step", output.Flag(a.hasGlobalStep),
-		"counts_steps", output.Flag(r.countsIterations), "counts_checkpoints", output.Flag(r.countsCheckpoints))...)
+		"counts_steps", output.Flag(a.countsIterations), "counts_checkpoints", output.Flag(a.countsCheckpoints))...)
 	pairs := r.labels()
 	t.out.MaxTotal(MetricStart, r.start, pairs...)
 	t.out.MaxTotal(MetricEnd, r.end, pairs...)
@@ -115,7 +115,7 @@ func (t *Tracker) recordState(r *run, condition string) {
 	}
 	t.out.AddTotal(MetricOpenSeconds, a.startup.busy+a.open.busy, r.labels("state", ledger.Busy)...)
 	t.out.AddTotal(MetricOpenSeconds, a.startup.idle+a.open.idle, r.labels("state", ledger.Idle)...)
-	if r.countsCheckpoints && r.state != Running && r.state != Completed {
+	if a.countsCheckpoints && r.state != Running && r.state != Completed {
 		t.out.AddTotal(MetricUnsavedSeconds, r.unsaved, pairs...)
 	}
 }
