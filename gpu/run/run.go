@@ -41,7 +41,7 @@ const outcomeWithin = 5 * time.Minute
 // run is what is remembered of a run.
 type run struct {
 	allocation.Workload
-	id    string   // Tells it from others of its name; see newRun.
+	id    string   // Tells it from others of its name; see runOf.
 	owner []string // The labels of its workload in the ledger.
 	state string
 
@@ -154,11 +154,24 @@ func (t *Tracker) mayGoOn(r *run) bool {
 	return stillExists && r.state != Completed && absence <= resumeWithin.Seconds()
 }
 
-// newRun starts a run. Slurm's IDs are unique, but Kubernetes' names are used again, so those runs also get a time. A
-// replicated service is one run for as long as it keeps its name.
-func (t *Tracker) newRun(key allocation.Workload, h *ledger.Holding, s schedule) *run {
+// runOf returns the run of a workload that holds GPUs, which may be a new one.
+func (t *Tracker) runOf(key allocation.Workload, h *ledger.Holding, s schedule) *run {
+	if known := t.runs[key]; known != nil {
+		if !known.hasLostNameTo(s) {
+			return known
+		}
+		if known.state == Running {
+			known.state = Ended
+		}
+		known.endUnexplained()
+		t.recordState(known, "")
+		t.forget(known)
+	}
+
 	r := &run{Workload: key, state: Running, start: t.now - t.seconds}
 	t.beginAttempt(r)
+	// Slurm's IDs are unique, but Kubernetes' names are used again, so those runs also get a time. A replicated service
+	// is one run for as long as it keeps its name.
 	if !key.IsJob() && !h.Owner.IsService {
 		r.id = strconv.FormatInt(int64(cmp.Or(s.created, s.firstStart, t.now)), 10)
 	}
@@ -174,19 +187,7 @@ func (t *Tracker) beginAttempt(r *run) {
 // hold follows a run through a step in which its workload has GPUs.
 func (t *Tracker) hold(key allocation.Workload, h *ledger.Holding, p progress.Status) {
 	s := t.scheduleOf(key, h.Holders)
-	r := t.runs[key]
-	if r != nil && r.hasLostNameTo(s) {
-		if r.state == Running {
-			r.state = Ended
-		}
-		r.endUnexplained()
-		t.recordState(r, "")
-		t.forget(r)
-		r = nil
-	}
-	if r == nil {
-		r = t.newRun(key, h, s)
-	}
+	r := t.runOf(key, h, s)
 	isRescheduled := t.wasRescheduled(r, s)
 	isNextTask := isRescheduled && t.hasSucceeded(r) // This asks about the previous holder.
 	r.describe(h, s, p)
@@ -285,25 +286,30 @@ func (t *Tracker) wasRescheduled(r *run, s schedule) bool {
 	return r.state != Running && !mayBeMissedScrape
 }
 
-// noteStart records the wait of an attempt, as soon as its scheduler says when it started.
+// noteStart follows what the scheduler says about the start of an attempt.
 func (t *Tracker) noteStart(r *run, s schedule) {
-	isNews := r.scheduledAt == 0 && s.firstStart != 0
 	// One step may mix the series of two scrapes. A fresh start may lack its submission, and a pod that seems to join
 	// the attempt may be about to replace it.
 	isFresh := t.now-s.lastStart < t.lag()
-	if hasWaited := r.end < t.now-t.seconds; isNews && isFresh && hasWaited && s.submitted == 0 {
-		return
-	}
-	if isNews || !isFresh {
-		r.scheduledAt = max(r.scheduledAt, s.lastStart)
-	}
-	if !isNews {
-		if r.scheduledAt != 0 { // It has only missed some scrapes, if anything.
-			r.released = 0
+	if r.scheduledAt != 0 {
+		if !isFresh {
+			r.scheduledAt = max(r.scheduledAt, s.lastStart)
 		}
+		r.released = 0 // The run has only missed some scrapes, if anything.
 		return
 	}
-	// Under Kueue or Volcano, a workload has no pods while it waits. It does so from when its controller is created, or
+	hasWaited := r.end < t.now-t.seconds
+	awaitsSubmission := isFresh && hasWaited && s.submitted == 0
+	if s.firstStart == 0 || awaitsSubmission {
+		return
+	}
+	r.scheduledAt = s.lastStart
+	t.endWait(r, s)
+}
+
+// endWait records how long a run has waited for its current attempt.
+func (t *Tracker) endWait(r *run, s schedule) {
+	// Under Kueue or Volcano, a workload has no pods while it waits. The wait begins when its controller is created, or
 	// has lost its previous pods.
 	submitted := s.submitted
 	created := cmp.Or(s.created, t.controllerCreated(r))
