@@ -9,8 +9,8 @@ import (
 
 // Holding sums up the entries of one workload at one step.
 type Holding struct {
-	// These are GPU-seconds by state. Busy includes those whose activity is unknown.
-	Busy, Idle, Stalled, Blocked, Unhealthy float64
+	// These are GPU-seconds by state. Busy includes those whose activity is unknown, and Blocked the unhealthy ones.
+	Busy, Idle, Stalled, Blocked float64
 
 	Billed  map[string]float64          // The GPU-seconds that its team pays for, by model.
 	Holders map[source.WorkloadKey]bool // Its pods, or the batch job itself.
@@ -46,7 +46,7 @@ func (c Clocks) IsBelow(hertz float64) bool {
 }
 
 // Total returns the GPU-seconds that the workload has held.
-func (h *Holding) Total() float64 { return h.Busy + h.Idle + h.Stalled + h.Blocked + h.Unhealthy }
+func (h *Holding) Total() float64 { return h.Busy + h.Idle + h.Stalled + h.Blocked }
 
 // IsBlocked reports whether a failure keeps the whole workload from working.
 func (h *Holding) IsBlocked() bool { return h.Failure != "" && h.Busy == 0 }
@@ -83,10 +83,8 @@ func (all Holdings) add(d *allocation.GPU, e entry, seconds float64) {
 		h.Idle += seconds
 	case Stalled:
 		h.Stalled += seconds
-	case Blocked:
+	case Blocked, Unhealthy:
 		h.Blocked += seconds
-	case Unhealthy:
-		h.Unhealthy += seconds
 	default:
 		h.Busy += seconds
 		h.Clocks.add(d)

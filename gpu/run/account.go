@@ -124,7 +124,7 @@ func (a *account) collect(h *ledger.Holding) {
 	a.open.busy += h.Busy
 	a.open.idle += h.Idle
 	a.book(Stalled, h.Stalled)
-	a.book(Blocked, h.Blocked+h.Unhealthy)
+	a.book(Blocked, h.Blocked)
 	switch {
 	case a.stage != steady:
 	case h.Clocks.IsBelow(slowClock * a.clock):
