@@ -98,7 +98,7 @@ func (r *Ruler) readCauses(ctx context.Context, tenant string, tr block.TimeRang
 			c.gaps = append(c.gaps, g.Gap)
 		}
 	}
-	for _, v := range log.verdicts {
+	for _, v := range log {
 		isQueued := slices.ContainsFunc(c.gaps, func(g late.Gap) bool { return slices.Contains(g.Verdicts, v.Number) })
 		// Of a gap that needs a backfill, only a note is left.
 		wasSkipped := slices.ContainsFunc(notes, func(n note) bool {
@@ -130,14 +130,14 @@ func (r *Ruler) recordChanges(ctx context.Context, tenant string, gaps []late.Ga
 	if err := diff.subtractStored(ctx, r.query, selector); err != nil {
 		return err
 	}
-	causes, err := r.readCauses(ctx, tenant, p.TimeRange, gaps)
+	why, err := r.readCauses(ctx, tenant, p.TimeRange, gaps)
 	if err != nil {
 		return err
 	}
 	id := ulid.Make()
 	changes := diff.matrix()
 	for i, s := range changes {
-		changes[i].Metric = closing.ChangeOf(s.Metric, id, causes.of(s.Metric))
+		changes[i].Metric = closing.ChangeOf(s.Metric, id, why.of(s.Metric))
 	}
 	return made.append(ctx, changes)
 }

@@ -116,9 +116,13 @@ func (v Verdict) spans(o Verdict) bool { return !o.Start.Before(v.Start) && !o.E
 func (v Verdict) replaces(o Verdict) bool { return o.Target == v.Target && v.spans(o) }
 
 // verdictLog holds a tenant's verdicts, oldest first. None is ever deleted, or a restore would bring it back.
-type verdictLog struct {
-	verdicts []Verdict
-	last     int // The highest number of an object.
+type verdictLog []Verdict
+
+func (l verdictLog) nextNumber() int {
+	if len(l) == 0 {
+		return 1
+	}
+	return l[len(l)-1].Number + 1
 }
 
 const maxVerdictBytes = 1 << 20
@@ -144,28 +148,28 @@ const (
 // readVerdicts lists a tenant's verdicts. It downloads only those that it has not seen, because every recomputation of
 // the GPU model needs all of them.
 func (r *Ruler) readVerdicts(ctx context.Context, tenant string) (verdictLog, error) {
-	objects, last, err := r.listVerdicts(ctx, tenant)
+	objects, err := r.listVerdicts(ctx, tenant)
 	if err != nil {
-		return verdictLog{}, fmt.Errorf("list the verdicts: %w", err)
+		return nil, fmt.Errorf("list the verdicts: %w", err)
 	}
-	log := verdictLog{verdicts: make([]Verdict, len(objects)), last: last}
+	log := make(verdictLog, len(objects))
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(maxConcurrentVerdictReads)
 	for i, object := range objects {
 		if v, ok := r.verdicts.Get(object); ok {
-			log.verdicts[i] = v
+			log[i] = v
 			continue
 		}
 		group.Go(func() (err error) {
-			log.verdicts[i], err = r.loadVerdict(ctx, object)
+			log[i], err = r.loadVerdict(ctx, object)
 			return err
 		})
 	}
 	return log, group.Wait()
 }
 
-// listVerdicts returns the objects of a tenant's verdicts, oldest first, and their highest number.
-func (r *Ruler) listVerdicts(ctx context.Context, tenant string) (objects []storedVerdict, last int, _ error) {
+// listVerdicts returns the objects of a tenant's verdicts, oldest first.
+func (r *Ruler) listVerdicts(ctx context.Context, tenant string) (objects []storedVerdict, _ error) {
 	ctx, cancel := withBucketTimeout(ctx)
 	defer cancel()
 	collect := func(o objstore.IterObjectAttributes) error {
@@ -173,16 +177,15 @@ func (r *Ruler) listVerdicts(ctx context.Context, tenant string) (objects []stor
 		if _, err := fmt.Sscanf(path.Base(o.Name), "%d.", &number); err == nil && o.Name == verdictObject(tenant, number) {
 			modified, _ := o.LastModified() // All supported stores report it.
 			objects = append(objects, storedVerdict{name: o.Name, number: number, modified: modified.UnixNano()})
-			last = max(last, number)
 		}
 		return nil
 	}
 	dir := path.Dir(verdictObject(tenant, 0)) + "/"
 	if err := r.opts.Bucket.IterWithAttributes(ctx, dir, collect, objstore.WithUpdatedAt()); err != nil {
-		return nil, 0, err
+		return nil, err
 	}
-	slices.SortFunc(objects, func(a, b storedVerdict) int { return cmp.Compare(a.name, b.name) })
-	return objects, last, nil
+	slices.SortFunc(objects, func(a, b storedVerdict) int { return cmp.Compare(a.number, b.number) })
+	return objects, nil
 }
 
 // loadVerdict downloads a verdict, and adds it to the cache.
@@ -217,7 +220,7 @@ func (r *Ruler) appendVerdict(ctx context.Context, tenant string, v Verdict) err
 func (l verdictLog) list() []ListedVerdict {
 	list := []ListedVerdict{}
 	byTarget := map[Target][]int{} // Indexes into list.
-	for _, v := range l.verdicts {
+	for _, v := range l {
 		for _, i := range byTarget[v.Target] {
 			if list[i].EndedBy == nil && v.replaces(list[i].Verdict) {
 				list[i].EndedBy = &v

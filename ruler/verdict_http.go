@@ -98,7 +98,7 @@ func (r *Ruler) serveGiveVerdict(w http.ResponseWriter, req *http.Request, tenan
 	if err := log.checkReplacement(v); err != nil {
 		return err
 	}
-	v.Number = log.last + 1
+	v.Number = log.nextNumber()
 	v.Author = cmp.Or(auth.FromContext(ctx).Name, "anonymous")
 	if v.Failures, v.Parties, err = r.trace(ctx, log, v); err != nil {
 		return err
@@ -205,7 +205,7 @@ func (r *Ruler) resolveTarget(ctx context.Context, log verdictLog, v Verdict, pa
 // candidates returns the targets with v's name in v's range: those of verdicts for a withdrawal, or else the ledger's.
 func (r *Ruler) candidates(ctx context.Context, log verdictLog, v Verdict) (found []Target, _ error) {
 	if v.Kind == Withdrawn {
-		for _, o := range log.verdicts { // Even withdrawn ones, so that a request that has failed can be repeated.
+		for _, o := range log { // Even withdrawn ones, so that a request that has failed can be repeated.
 			if o.Node == v.Node && o.Workload == v.Workload && v.spans(o) && !slices.Contains(found, o.Target) {
 				found = append(found, o.Target)
 			}
@@ -230,7 +230,7 @@ func (r *Ruler) candidates(ctx context.Context, log verdictLog, v Verdict) (foun
 // trace returns the Failures and the Parties of a new verdict.
 func (r *Ruler) trace(ctx context.Context, log verdictLog, v Verdict) (failures []string, parties []Party, _ error) {
 	// The ledger no longer has the failures that an earlier version of this verdict has removed.
-	for _, o := range log.verdicts {
+	for _, o := range log {
 		if v.replaces(o) && o.Kind == v.Kind {
 			failures = append(failures, o.Failures...)
 		}
