@@ -35,8 +35,8 @@ const (
 // Pays reports whether the owner still counts as holding the GPU.
 func (l Lease) Pays() bool { return l.basis != dormant }
 
-// renewLeases gives a GPU to the holders that its exporter names. One that its scheduler no longer describes keeps its
-// team and name.
+// renewLeases gives a GPU to the holders that its exporter names. A holder that its scheduler no longer describes
+// keeps its team and name.
 func (t *Tracker) renewLeases(d *GPU) {
 	renewed := make([]Lease, 0, 8)
 	for i, h := range d.Holders {

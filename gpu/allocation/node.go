@@ -131,7 +131,7 @@ func (t *Tracker) applyFacts(h *Host, facts []*source.Row, previous *Host) {
 	// GPUs, it has withdrawn an eighth of them, which is one GPU.
 	h.capacity = capacity.value()
 	h.Offered = source.Known(allocatable.value(), h.capacity)
-	gpus := float64(len(h.GPUs))
+	gpus := float64(len(h.GPUs)) // It is 0 if the checks describe a node that only its scheduler knows.
 	h.IsSliced = gpus > 0 && source.Known(h.capacity, h.Offered) >= 2*gpus
 	if h.Offered >= 0 && h.Offered < h.capacity {
 		withdrawnFraction := 1 - h.Offered/h.capacity
@@ -213,7 +213,7 @@ func (t *Tracker) mark(h *Host, reason string, previous *Host) (isNew bool) {
 	if !continues && previous.Listed {
 		since = t.step.Time
 	}
-	// A taint that does not keep pods away only reserves its node. One may have been starting when the taint came.
+	// A taint that does not keep pods away only reserves its node. The wait allows for pods that were starting.
 	isUnexplained := len(previous.Faults)+len(previous.Maintenance) == 0
 	if since != 0 && isUnexplained && t.step.Since(since) > source.Lookback && h.hasNewWorkload(previous) {
 		since = 0

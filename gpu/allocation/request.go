@@ -130,7 +130,7 @@ func (t *Tracker) isStray(h *Host, o Holder) bool {
 	if !o.IsNamed() || h.hasRequest(o.Key) {
 		return false
 	}
-	// One that runs without any request has its GPUs by other means, such as shards or a DRA claim.
+	// A workload that runs without any request has its GPUs by other means, such as shards or a DRA claim.
 	isElsewhere := len(t.step.InCluster(t.step.Requested[o.Key], h.Cluster)) > 0
 	return isElsewhere || !t.step.IsRunning(h.Cluster, o.Key)
 }

@@ -33,7 +33,7 @@ func (d *Device) updatePresence(step *source.Step) {
 		d.presence = absent
 		interval := min(d.interval, step.Time-d.SampleTime)
 		d.secondLook = d.SampleTime + min(2*interval, source.Lookback.Milliseconds())
-	case d.sighted == step.Time: // It was back in between, as when it is free for a minute. So this is another gap.
+	case d.sighted == step.Time: // The GPU has reported between the two looks, so this is another gap.
 	case step.Time >= d.secondLook:
 		d.presence = missing
 	}

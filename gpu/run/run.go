@@ -71,8 +71,8 @@ type attempt struct {
 	unsaved     float64 // Its busy GPU-seconds since its last checkpoint, or else since its first iteration.
 
 	hasWorked     bool // A GPU has been busy.
-	isInterrupted bool // That has been counted.
-	isLate        bool // Its next iteration was overdue when it last counted them.
+	isInterrupted bool // An interruption has been counted, and the run has not recovered.
+	isLate        bool // At the last step with a count, the next iteration was overdue.
 }
 
 // isService reports whether the run only serves. A count of iterations or checkpoints makes it a job.

@@ -9,9 +9,9 @@ import (
 )
 
 // The series of a run have the labels of its workload in the ledger, and "run". Together with "cluster", "namespace"
-// and "workload", that identifies it. It is empty if those suffice.
+// and "workload", that label identifies the run. It is empty if the others suffice.
 //
-// These are recorded while it has GPUs, and whenever they change afterward. Times are in Unix seconds.
+// These are recorded while the run has GPUs, and whenever they change afterward. Times are in Unix seconds.
 const (
 	// MetricInfo is the time of the step, so the series with the largest value describes the run. Its further labels
 	// are "state", "job_name", "job_queue", "upper_bound", "condition" (Stalled or Blocked, while the whole run is), and
