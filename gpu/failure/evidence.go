@@ -210,7 +210,7 @@ func (t *Tracker) cannotHaveEnded(n *node, e *evidence) bool {
 		d := n.gpuOf(e)
 		isOutOfSight := d != nil && !d.Reporting(t.step.Time)
 		needsRepair := e.disables() && e.failure != nil
-		return isOutOfSight && (e.standing || needsRepair)
+		return isOutOfSight && (e.standing || needsRepair || !d.IsMissing())
 	case e.Kind == inventory.KindSilence:
 		return e.failure != nil && !n.host.Ready && t.isSilent(n.host)
 	}
