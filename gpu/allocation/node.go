@@ -117,6 +117,7 @@ func (t *Tracker) applyFacts(h *Host, facts []*source.Row, previous *Host) {
 			h.empty = true
 		case source.FieldNodeCapacity:
 			capacity.add(r)
+			h.ListTime = max(h.ListTime, t.step.ListTime(r)) // The node may lack a state; see source.Step.HasRemoved.
 		case source.FieldNodeAllocatable:
 			allocatable.add(r)
 		case source.FieldRequest:
