@@ -81,9 +81,11 @@ func (o *Writer) SaveOfFleet(kind string, v float64, pairs ...string) {
 
 // SaveFields adds a record that no digest covers for each of some named numbers, unless that is zero.
 func (o *Writer) SaveFields(kind string, fields map[string]*float64, pairs ...string) {
+	pairs = append([]string{"field", "", "version", CheckpointVersion, "record", kind}, pairs...)
 	for name, v := range fields {
 		if *v != 0 {
-			o.SaveOfFleet(kind, *v, append([]string{"field", name}, pairs...)...)
+			pairs[1] = name
+			o.AddTotal(MetricCheckpoint, *v, pairs...)
 		}
 	}
 }

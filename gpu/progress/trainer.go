@@ -23,6 +23,7 @@ type trainer struct {
 	iterations, checkpoints, checkpointSeconds float64 // The last known values of its counters.
 
 	held, heard  float64 // The last steps at which it had a GPU, and at which it counted iterations.
+	globalSince  float64 // The first step at which it had a global step above zero.
 	pausedSince  float64
 	longestPause float64
 	lastPause    float64 // It is 0 until the count of the current process has risen.
@@ -34,7 +35,7 @@ func (w *trainer) fields() map[string]*float64 {
 	return map[string]*float64{
 		"iterations": &w.iterations, "checkpoints": &w.checkpoints, "checkpoint_seconds": &w.checkpointSeconds,
 		"held": &w.held, "heard": &w.heard, "paused_since": &w.pausedSince, "last_pause": &w.lastPause,
-		"longest_pause": &w.longestPause, "stride": &w.stride,
+		"longest_pause": &w.longestPause, "stride": &w.stride, "global_since": &w.globalSince,
 	}
 }
 
@@ -56,9 +57,13 @@ func (w *trainer) count(report *signal.Report, at clock) (s Status) {
 	w.checkpoints = checkpoints
 	w.checkpointSeconds = checkpointSeconds
 
+	// The two counts are not comparable, so the other one serves only until the global step is first set.
+	if w.globalSince == 0 && report.GlobalStep.Max > 0 {
+		w.globalSince = at.now
+		w.iterations = 0
+	}
 	counter := report.Steps
-	isGlobalStepUnused := report.GlobalStep.Max == 0 && report.Steps.Max > 0
-	if report.GlobalStep.Exists && !isGlobalStepUnused {
+	if w.globalSince != 0 || (report.GlobalStep.Exists && report.Steps.Max == 0) {
 		counter = report.GlobalStep
 		s.IsGlobal = true
 	}

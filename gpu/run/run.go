@@ -204,6 +204,8 @@ func (t *Tracker) hold(key allocation.Workload, h *ledger.Holding, p progress.St
 		t.beginAttempt(r)
 	case p.Move == progress.Fell:
 		t.restartInPlace(r, p)
+	case p.Move == progress.Began: // Any earlier count of this attempt was of another kind.
+		r.account.restart()
 	case p.Move == progress.Switched:
 		r.finish()
 		r.account.resetMark()
