@@ -38,6 +38,11 @@ func checkAccount(t *testing.T, cfg site.Config, see view) {
 	s := newScore()
 	s.isBlind = cfg.WithoutSchedulerMetrics
 	s.absences = truth.Absences()
+	if len(cfg.Operations) == 1 { // Such a site may lose 20 nodes a day. A month gets no such allowance.
+		for _, f := range truth.Failures() {
+			s.unnoticedHours += gpuHours(f.DownGPUs+f.BlockedGPUs, f.Unnoticed)
+		}
+	}
 	s.compareFailures(truth.Failures(), got.failures)
 	if namesTeams := !s.isBlind || cfg.Scheduler == site.Kubernetes; namesTeams {
 		s.compareBills(truth.Bills(), got)

@@ -59,6 +59,8 @@ func (f findings) fail(t *testing.T) {
 type score struct {
 	isBlind  bool // Varve has no metrics of the scheduler.
 	absences []site.Absence
+	// unnoticedHours is what teams may be overcharged in all for dead nodes that the scheduler still reports as ready.
+	unnoticedHours float64
 
 	wrong, tolerated findings
 	// The largest errors: in milliseconds, and as a share of a team's bill.
@@ -263,9 +265,15 @@ func (s *score) compareBills(truth map[string]site.Bill, a account) {
 		unowned -= admitted
 		billError := math.Abs(shortfall-admitted) / want.Hours
 		s.billError = max(s.billError, billError)
-		if billError > maxBillError {
-			s.wrong.add("bill", "%s owes %+v, but is billed %.2f", team, want, a.billedHours[team])
+		if billError <= maxBillError {
+			continue
 		}
+		excuse := ""
+		if excess := -shortfall - maxBillError*want.Hours; excess > 0 && excess <= s.unnoticedHours {
+			s.unnoticedHours -= excess
+			excuse = "booked before the scheduler noticed"
+		}
+		s.note("bill", excuse, fmt.Sprintf("%s owes %+v, but is billed %.2f", team, want, a.billedHours[team]))
 	}
 	for team, hours := range a.billedHours {
 		if _, exists := truth[team]; exists || team == "" || hours == 0 {
