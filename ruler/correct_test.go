@@ -117,24 +117,24 @@ func TestCorrectionKeepsOtherClustersAndTimes(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
 		w.withModel()
 		for _, cluster := range []string{"x", "y"} {
-			w.sendUtilization(cluster, cluster, 0, 9)
-			w.sendUtilization(cluster, cluster, 30, 69)
-			w.sendUtilization(cluster, cluster, 90, 120)
+			w.sendUtilization(cluster, cluster, 0, 69) // A job's first hour is open, so a correction would go on to its end.
+			w.sendUtilization(cluster, cluster, 90, 129)
+			w.sendUtilization(cluster, cluster, 150, 180)
 		}
 		w.run("r1")
-		w.until(110.5)
-		w.sendUtilization("x", "x", 70, 89)
-		w.sendUtilization("y", "y", 10, 29)
+		w.until(170.5)
+		w.sendUtilization("x", "x", 130, 149)
+		w.sendUtilization("y", "y", 70, 89)
 		queues, err := late.List(t.Context(), w.bucket, "a")
 		require.NoError(t, err)
 		for _, name := range queues["a"] { // Only a correction beyond its scope would pick these samples up.
 			require.NoError(t, w.bucket.Delete(t.Context(), name))
 		}
-		w.sendUtilization("x", "x", 10, 29)
-		w.until(115.5)
-		// x is corrected from minute 10 to 29, but not from 70 to 89, and y not at all. Each GPU goes missing some minutes
-		// into its hole, because send writes no stale markers.
-		require.Regexp(t, `^0-7\d:1 7\d-89:0 90-114:1\|0-1\d:1 1\d-29:0 `, w.points("varve:gpu_healthy"))
+		w.sendUtilization("x", "x", 70, 89)
+		w.until(175.5)
+		// x is corrected from minute 70 to 89, but not from 130 to 149, and y not at all. Each GPU goes missing some
+		// minutes into its hole, because send writes no stale markers.
+		require.Regexp(t, `^0-13\d:1 13\d-149:0 150-174:1\|0-7\d:1 7\d-89:0 `, w.points("varve:gpu_healthy"))
 	})
 }
 
