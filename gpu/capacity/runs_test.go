@@ -212,7 +212,7 @@ func TestRuns(t *testing.T) {
 	s.hold(30, 300, 16, "workload=long team=b user=ann", "state=timeout")
 	// The model has forgotten this one in between.
 	s.hold(-50, -48, 2, "workload=resumed team=b", "state=unknown")
-	s.hold(10, 12, 2, "workload=resumed team=b", "state=completed job_name=Llama-7B")
+	s.hold(10, 12, 2, "workload=resumed team=b", "state=completed job_name=Llama-7B failure=f2")
 	s.during(-49, -48, 1, run.MetricInterruptions, "workload=resumed team=b failure=f1")
 	s.during(-50, -49, 60, run.MetricAttemptWait, "workload=resumed team=b")
 	s.during(-49, -48, 60, run.MetricAttemptWait, "workload=resumed team=b") // Another backfill has found the same start.
@@ -268,7 +268,7 @@ func TestRuns(t *testing.T) {
 			"cluster": "", "namespace": "", "workload": "resumed", "run": "", "name": "Llama-7B", "queue": "", "team": "b",
 			"user": "", "state": "completed", "service": false, "start": "2026-03-27T22:00:00Z",
 			"end": "2026-03-30T12:00:00Z", "durationSeconds": 223200, "waitSeconds": 60, "gpus": 2, "interruptions": 1,
-			"failures": ["f1"], "gpuHours": 9, "phases": {"starting": 0, "productive": 8, "checkpointing": null,
+			"failures": ["f1", "f2"], "gpuHours": 9, "phases": {"starting": 0, "productive": 8, "checkpointing": null,
 			"redone": null, "slowed": 0, "unfinished": 0, "idle": 1, "stalled": 0, "blocked": 0, "open": 0},
 			"goodput": 0.8888888888888888, "upperBoundReason": "no_global_step",
 			"goodputIsUpperBound": true, "countsSteps": false, "countsCheckpoints": false, "cost": 16}]}`,

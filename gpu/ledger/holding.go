@@ -48,8 +48,10 @@ func (c Clocks) IsBelow(hertz float64) bool {
 // Total returns the GPU-seconds that the workload has held.
 func (h *Holding) Total() float64 { return h.Busy + h.Idle + h.Stalled + h.Blocked }
 
-// IsBlocked reports whether a failure keeps the whole workload from working.
-func (h *Holding) IsBlocked() bool { return h.Failure != "" && h.Busy == 0 }
+// IsBlocked reports whether a failure keeps the whole workload from working. One dead GPU among idle ones does not.
+func (h *Holding) IsBlocked() bool {
+	return h.Failure != "" && h.Busy == 0 && h.Blocked >= h.Idle+h.Stalled
+}
 
 // IsStalled reports whether the whole workload hangs.
 func (h *Holding) IsStalled() bool { return h.Stalled > 0 && h.Busy == 0 }

@@ -20,7 +20,8 @@ func (c clock) stepLength() float64 { return c.now - c.previous }
 type trainer struct {
 	owner *allocation.Owner // Its first holder by name. Credentials are restricted by its labels.
 
-	iterations, checkpoints, checkpointSeconds float64 // The last known values of its counters.
+	// The last known values of its counters. ownIterations are those of its current process.
+	iterations, ownIterations, checkpoints, checkpointSeconds float64
 
 	held, heard  float64 // The last steps at which it had a GPU, and at which it counted iterations.
 	globalSince  float64 // The first step at which it had a global step above zero.
@@ -36,6 +37,7 @@ func (w *trainer) fields() map[string]*float64 {
 		"iterations": &w.iterations, "checkpoints": &w.checkpoints, "checkpoint_seconds": &w.checkpointSeconds,
 		"held": &w.held, "heard": &w.heard, "paused_since": &w.pausedSince, "last_pause": &w.lastPause,
 		"longest_pause": &w.longestPause, "stride": &w.stride, "global_since": &w.globalSince,
+		"own_iterations": &w.ownIterations,
 	}
 }
 
@@ -72,6 +74,9 @@ func (w *trainer) count(report *signal.Report, at clock) (s Status) {
 	}
 	s.CountsIterations = true
 	s.Count, s.Move = w.moveOf(counter, s.CountsCheckpoints && checkpoints > 0, at)
+	if s.IsGlobal && w.hasNewProcess(report.Steps) { // After a crash right after a checkpoint, nothing else falls.
+		s.Move = Fell
+	}
 	w.timePause(&s, at)
 	s.Stride = w.stride
 	w.iterations = s.Count
@@ -81,6 +86,13 @@ func (w *trainer) count(report *signal.Report, at clock) (s Status) {
 		w.checkpointSeconds = 0
 	}
 	return s
+}
+
+// hasNewProcess takes in the count that begins at zero in each process, and reports whether it has begun again.
+func (w *trainer) hasNewProcess(c signal.Counter) bool {
+	last := w.ownIterations
+	w.ownIterations = c.Value(last)
+	return (c.HasFallen || c.HasNew) && w.ownIterations < last/2 // A rank that only lags is not that far behind.
 }
 
 // moveOf returns the count of iterations, and how it has moved. hasSaved is true of the current process.

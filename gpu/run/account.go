@@ -47,6 +47,7 @@ type account struct {
 
 	first, count float64 // The attempt's first count above zero, and its latest.
 	mark         float64 // The highest count whose work has been booked. Work below the mark is redone.
+	stride       float64 // By how much the count rises at once, at most.
 	pace         float64 // The recent GPU-seconds for each iteration.
 	clock        float64 // The recent clock of the slowest GPU at that pace, in hertz.
 
@@ -113,6 +114,7 @@ func (a *account) observe(p progress.Status, held, stepSeconds float64) {
 	if p.CountsIterations {
 		a.countsIterations = true
 		a.hasGlobalStep = p.IsGlobal
+		a.stride = p.Stride
 	}
 }
 
@@ -125,12 +127,10 @@ func (a *account) collect(h *ledger.Holding) {
 	a.open.idle += h.Idle
 	a.book(Stalled, h.Stalled)
 	a.book(Blocked, h.Blocked)
-	switch {
-	case a.stage != steady:
-	case h.Clocks.IsBelow(slowClock * a.clock):
+	if h.Clocks.IsBelow(slowClock * a.clock) {
 		a.open.wasSlow = true
-	case h.Clocks.IsBelow(slowClock * h.Clocks.Highest): // It has always been slow, so no pace shows what that costs.
-		a.doubtful += h.Busy
+	} else if a.stage == steady && h.Clocks.IsBelow(slowClock*h.Clocks.Highest) {
+		a.doubtful += h.Busy // A GPU has always been slower than its peers, so no pace shows what that costs.
 	}
 }
 
@@ -155,8 +155,10 @@ func (a *account) advance(count, clock float64) {
 		a.extendStartup()
 		a.stage = counted
 	case counted:
-		a.pace = pace
-		a.clock = clock
+		if !a.open.wasSlow { // An attempt on a slow node is compared with the previous one.
+			a.pace = pace
+			a.clock = clock
+		}
 		a.extendStartup()
 		a.stage = risen
 	case risen:
@@ -285,6 +287,18 @@ func (a *account) cutOff(phase string) {
 		phase = Starting
 	}
 	a.bookAll(phase)
+}
+
+// suspend is like cutOff, but leaves open the work that the next count may yet report, up to some iterations. For
+// example, a job that reports every 20 minutes has already worked for 20 again when its count is seen to fall.
+func (a *account) suspend(phase string, iterations float64) {
+	unreported := min(a.open.busy, math.Round(iterations*a.pace)-a.step)
+	if unreported <= a.step {
+		unreported = 0
+	}
+	a.open.busy -= unreported
+	a.cutOff(phase)
+	a.open.busy = unreported
 }
 
 func (a *account) bookAll(phase string) {

@@ -34,11 +34,11 @@ func (t *Tracker) book(r *run, h *ledger.Holding, p progress.Status) {
 	}
 	switch {
 	case h.IsBlocked():
-		a.cutOff(Blocked)
+		a.suspend(Blocked, a.stride)
 	case h.IsStalled():
-		a.cutOff(Stalled)
+		a.suspend(Stalled, a.stride)
 	case p.IsStopped:
-		a.cutOff(Idle)
+		a.suspend(Idle, a.stride)
 	case t.now-r.movedAt >= progress.MaxStartup.Seconds():
 		productive := a.presume() // This can add to doubtful too.
 		a.doubtful += productive

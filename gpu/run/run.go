@@ -6,7 +6,6 @@ package run
 
 import (
 	"cmp"
-	"math"
 	"strconv"
 	"time"
 
@@ -255,11 +254,7 @@ func (t *Tracker) restartInPlace(r *run, p progress.Status) {
 		a.restart()
 		return
 	}
-	// A job that reports every 20 minutes has already worked for 20 again when its count is seen to fall.
-	firstWork := min(a.open.busy, max(0, math.Round(min(p.Count, p.Stride)*a.pace)-a.step))
-	a.open.busy -= firstWork
-	a.cutOff(Unfinished)
-	a.open.busy = firstWork
+	a.suspend(Unfinished, min(p.Count, a.stride))
 	a.restart()
 	t.interrupt(r)
 	r.attempt = attempt{since: t.now, movedAt: t.now, scheduledAt: r.scheduledAt, isInterrupted: true}

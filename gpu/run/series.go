@@ -14,8 +14,8 @@ import (
 // These are recorded while the run has GPUs, and whenever they change afterward. Times are in Unix seconds.
 const (
 	// MetricInfo is the time of the step, so the series with the largest value describes the run. Its further labels
-	// are "state", "job_name", "job_queue", "upper_bound", "condition" (Stalled or Blocked, while the whole run is), and
-	// the flags "service", "counts_steps", "global_step" and "counts_checkpoints".
+	// are "state", "job_name", "job_queue", "upper_bound", "condition" (Stalled or Blocked, while the whole run is), the
+	// "failure" that has just hit it, and the flags "service", "counts_steps", "global_step" and "counts_checkpoints".
 	MetricInfo = "varve:run_info_timestamp_seconds"
 	// MetricStart is its first start, and MetricEnd the last time at which it had GPUs. The scheduler may correct either
 	// by a step or two, so the last sample counts.
@@ -104,7 +104,7 @@ func (t *Tracker) recordInterruption(r *run) {
 func (t *Tracker) recordState(r *run, condition string) {
 	a := &r.account
 	t.out.AddTotal(MetricInfo, t.now, r.labels(
-		"state", r.state, "condition", condition, "job_name", r.title, "job_queue", r.queue,
+		"state", r.state, "condition", condition, "job_name", r.title, "job_queue", r.queue, "failure", t.failureOf(r),
 		"upper_bound", r.upperBound(), "service", output.Flag(r.isService()), "global_step", output.Flag(a.hasGlobalStep),
 		"counts_steps", output.Flag(a.countsIterations), "counts_checkpoints", output.Flag(a.countsCheckpoints))...)
 	pairs := r.labels()

@@ -37,8 +37,12 @@ type Counter struct {
 	maxChanged float64
 }
 
+// plausible limits the range and the precision of a count, so that dividing by a difference gives a finite result.
+func plausible(count float64) float64 { return math.Round(min(max(0, count), 1<<53)*1e6) / 1e6 }
+
 // add adds a series. previous is its value at the previous step, or NaN.
 func (c *Counter) add(value, previous float64) {
+	value, previous = plausible(value), plausible(previous)
 	if !c.Exists || value < c.min {
 		c.min = value
 	}

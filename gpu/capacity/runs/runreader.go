@@ -60,7 +60,7 @@ var factQueries = [factCount]struct {
 	factFirstStep:  {"min", "min_over_time", run.MetricInfo, nil},
 	factEnd:        {"max", "last_over_time", run.MetricEnd, nil},
 	factInfo: {"max", "max_over_time", run.MetricInfo, []string{
-		"team", "user", "state", "condition", "job_name", "job_queue", "upper_bound",
+		"team", "user", "state", "condition", "job_name", "job_queue", "upper_bound", "failure",
 		"service", "counts_steps", "global_step", "counts_checkpoints",
 	}},
 	factGPUs:          {"max", "max_over_time", run.MetricGPUs, nil},

@@ -234,12 +234,13 @@ func (r *request) describeRun(rec *runRecord, recorded tally.Timeline) *Run {
 	if rec.lacksBeginning(recorded, r.Now) {
 		d.RecordedFrom = local(rec.facts[factFirstStep].Least())
 	}
-	for _, x := range rec.facts[factInterruptions] {
+	for _, x := range slices.Concat(rec.facts[factInfo], rec.facts[factInterruptions]) {
 		if x.Has("failure") {
 			d.Failures = append(d.Failures, x.Get("failure"))
 		}
 	}
 	slices.Sort(d.Failures)
+	d.Failures = slices.Compact(d.Failures)
 	isLowerBound := func(x tally.Amount) bool { return x.Has("lower_bound") }
 	d.WaitIsLowerBound = slices.ContainsFunc(rec.facts[factWait], isLowerBound)
 	if r.IsPriced() {
