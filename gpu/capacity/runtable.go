@@ -15,7 +15,8 @@ const (
 
 // reportOfRuns returns a report that has only the table of some runs.
 func (r *Request) reportOfRuns(page *runs.Page) *Report {
-	labels := strings.Fields("cluster namespace workload run name queue team user state condition start end failures bound")
+	labels := strings.Fields("cluster namespace workload run name queue team user " +
+		"state condition start end failures bound")
 	t := table(runsTable, "Runs", labels, nil, nil, measure{})
 	t.Note = "Figures are for the whole run. If goodput is only an upper bound, the column \"bound\" says why."
 	t.TotalRows = page.Total

@@ -120,8 +120,8 @@ func (bk *Book) checkMonth(ctx context.Context, query rules.QueryFunc, s *statem
 	sides := bk.ReadChecks(rd, s.Span)
 	var unowned, busy tally.Amounts
 	bk.ReadUnowned(rd, &unowned, s.Span)
-	busyTime := bk.SumOver(ledger.TeamSeconds, s.Span.Length(), []string{"cluster"}, tally.InState(ledger.Busy))
-	rd.StartInstant(&busy, busyTime, s.Span.End)
+	busyTime := bk.SumOver(ledger.TeamSeconds, s.Length(), []string{"cluster"}, tally.InState(ledger.Busy))
+	rd.StartInstant(&busy, busyTime, s.End)
 	if _, err := rd.Wait(); err != nil { // The queries of the days have had the same warnings.
 		return err
 	}
