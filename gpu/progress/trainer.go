@@ -6,6 +6,7 @@ import (
 
 	"github.com/varvedb/varve/gpu/allocation"
 	"github.com/varvedb/varve/gpu/signal"
+	"github.com/varvedb/varve/gpu/source"
 )
 
 // clock has the times of steps, in Unix seconds.
@@ -122,9 +123,9 @@ func (w *trainer) moveOf(c signal.Counter, hasSaved bool, at clock) (float64, Mo
 
 // timePause completes a status with the time since the count last moved.
 func (w *trainer) timePause(s *Status, at clock) {
-	// Time without GPUs is no pause, and neither is time in which iterations went on unseen.
-	wentOnUnseen := s.Advanced() && w.heard < at.previous
-	isFirstReading := w.heard == 0 || s.Move == Fell || (w.held < at.lastStep && !wentOnUnseen)
+	// Time without GPUs is no pause. Neither is a long time without a count, in which the job may have been suspended.
+	wasAway := w.held < at.lastStep || at.previous-w.heard > source.MinSilence.Seconds()
+	isFirstReading := wasAway || s.Move == Fell
 	if isFirstReading {
 		w.lastPause = 0
 	}

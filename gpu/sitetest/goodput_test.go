@@ -136,8 +136,6 @@ func excuseBound(r site.Run) string {
 		return "ended before a step saw it catch up"
 	case last.Saved > 0 && last.Iterated-last.Saved < timeError:
 		return "ended before a step saw its last checkpoint"
-	case r.Hang > 40*minute && r.Suspension > 20*minute: // With the restart, it has paused for an hour.
-		return "a suspension made its hang look usual"
 	case hidden > 0:
 		return "an interruption may not show"
 	}

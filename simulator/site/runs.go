@@ -27,9 +27,6 @@ type Run struct {
 	Wait       int64 // The time in the queue before all of its starts.
 	Iteration  int64 // The time for one, at full speed.
 
-	// Suspension and Hang are the longest of each.
-	Suspension, Hang int64
-
 	Passes        []Pass
 	Interruptions int
 	Checkpoints   int64
@@ -275,14 +272,6 @@ func (r *run) addAttempt(j *job) {
 	r.attempts = append(r.attempts, j)
 	r.Wait += j.From - r.queuedAt(j.attempt)
 	r.Held += j.To - j.From
-	for _, s := range j.segments {
-		switch s.activity {
-		case idling:
-			r.Suspension = max(r.Suspension, s.To-s.From)
-		case hanging:
-			r.Hang = max(r.Hang, s.To-s.From)
-		}
-	}
 	for i, p := range j.passes {
 		sum := p.tallyAt(j.stoppedAt)
 		r.Checkpoints += sum.checkpoints
