@@ -140,6 +140,7 @@ func (s Scenario) Past() []Phase {
 func (s Scenario) coarse(from, to time.Time, interval, step time.Duration) Phase {
 	cfg := s.Config()
 	cfg.ScrapeInterval = interval
+	cfg.CollectInterval = time.Second // A step would book an outdated reading for up to half an hour.
 	cfg.Cooling = false
 	cfg.InfiniBand = false
 	cfg.TargetSeries = false

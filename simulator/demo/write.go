@@ -105,17 +105,29 @@ func scrape(ctx context.Context, head *tsdb.Head, p Phase) error {
 			// One earlier scrape tells which series need a stale marker in the first.
 			// Only HA replica 0 is simulated.
 			s := f.NewScraper(&f.Targets()[i], 0, p.From.Add(-p.Config.ScrapeInterval).UnixMilli())
-			if p.Sparse && f.Targets()[i].Kind != fleet.NodeTarget {
-				scrapeSparsely(s, p, app)
-			} else {
+			switch {
+			case !p.Sparse:
 				for s.At() < p.To.UnixMilli() {
 					s.Scrape(app)
 				}
+			case f.Targets()[i].Kind == fleet.NodeTarget:
+				scrapeBeforeSteps(s, p, app)
+			default:
+				scrapeSparsely(s, p, app)
 			}
 			return errors.Join(app.err, app.Commit(), ctx.Err())
 		})
 	}
 	return group.Wait()
+}
+
+// scrapeBeforeSteps scrapes an exporter at the same moments as the scheduler. At an offset of its own, a step would see
+// GPUs as they were up to 15 minutes ago, busy for pods that have since ended, and book time without an owner.
+func scrapeBeforeSteps(s *fleet.Scraper, p Phase, app *appender) {
+	interval := p.Config.ScrapeInterval
+	for t := p.From.Truncate(interval); !t.After(p.To); t = t.Add(interval) {
+		s.ScrapeAt(t.Add(-time.Second).UnixMilli(), app)
+	}
 }
 
 // scrapeSparsely scrapes a workload just often enough for the rates over two and five minutes that the GPU model

@@ -112,6 +112,7 @@ func checkStory(t *testing.T, stored storage.Queryable, start time.Time) {
 	assert.NotEmpty(t, by(`varve:workload_first_token_seconds offset 2d`))
 
 	assert.Empty(t, by(`sum_over_time(varve:ledger_exporter_only_seconds[4d])`), "the list of failures is reliable")
+	assert.Empty(t, by(`sum_over_time(varve:ledger_unowned_seconds[3d] offset 4h)`), "a month closes without --force")
 
 	checkRuns(t, by)
 }
