@@ -105,10 +105,13 @@ function LargestLoss({ run, labels, workload }: { run: Run; labels: Labels; work
 function Totals({ run, currency }: { run: Run; currency: string }) {
   const failures = run.failures.map((id, i) => [i > 0 && ", ", <a href={links.failure(id)}>Failure {i + 1}</a>]);
   const waitDetail = run.waitSeconds === null ? "The scheduler does not export it" : "in the queue, over all starts";
-  const costDetail = run.cost === null ? "Its GPUs have no price" : `${currency} for the whole run`;
+  const pricedTime = run.recordedFrom ? "its recorded time" : "the whole run";
+  const costDetail = run.cost === null ? "Its GPUs have no price" : `${currency} for ${pricedTime}`;
+  // Below "Stalled", a bare "since 15:16" would read as the start of the hang.
+  const stateDetail = run.condition ? `running ${spanOf(run)}` : spanOf(run);
   return (
     <div class="tiles narrow">
-      <Tile label="State" value={stateName(run)} detail={spanOf(run)} />
+      <Tile label="State" value={stateName(run)} detail={stateDetail} />
       <Tile label="Duration" value={formatAge(run.durationSeconds)} detail={`on ${plural(run.gpus, "GPU")}`} />
       {!run.service && (
         <>

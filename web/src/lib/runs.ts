@@ -101,7 +101,10 @@ export const runStates: Labels = {
 };
 
 export const hasEnded = (run: Run) => run.state !== "running" && run.state !== "requeued";
-export const stateName = (run: Run) => runStates[run.condition ?? run.state] ?? run.state;
+export function stateName(run: Run) {
+  if (run.service && run.state === "unknown") return "Ended"; // A service has no work to complete.
+  return runStates[run.condition ?? run.state] ?? run.state;
+}
 export const runName = (run: Run) => (run.name ? `${run.name} (${run.workload})` : run.workload || "Unnamed workload");
 export function formatWait(run: Run) {
   if (run.waitSeconds === null) return "unknown";
