@@ -37,9 +37,9 @@ function nightly(job_id, user, span, stepsAt) {
   ];
 }
 
-function kubernetesJob(namespace, name, span) {
+function kubernetesJob(namespace, name, span, kind = "Job") {
   const pod = { namespace, pod: `${name}-bbbbb` };
-  const owner = { owner_kind: "Job", owner_name: name, owner_is_controller: "true" };
+  const owner = { owner_kind: kind, owner_name: name, owner_is_controller: "true" };
   return [...holdGPU(name, pod, span), series("kube_pod_owner", { ...pod, ...owner }, span, () => 1)];
 }
 
@@ -48,7 +48,9 @@ function hungJob(name) {
   const span = [12, 69];
   const pod = { namespace: "speech", pod: `${name}-bbbbb` };
   const steps = series("train_step_total", pod, span, (minute) => 60 * (Math.min(minute, 20) - 12));
-  return [...kubernetesJob("speech", name, span), steps];
+  // Without this time, the run would split where the history meets the live steps.
+  const created = series("kube_job_created", { namespace: "speech", job_name: name }, span, () => at(12));
+  return [...kubernetesJob("speech", name, span), steps, created];
 }
 
 const fleet = [
@@ -60,6 +62,7 @@ const fleet = [
   kubernetesJob("vision", "tune-2026-03-29", [5, 10]),
   kubernetesJob("vision", "tune-large", [12, 15]),
   kubernetesJob("vision", "tune-x7k2p", [20, 40]),
+  kubernetesJob("vision", "captions", [20, 30], "DaemonSet"),
   ...Array.from({ length: 50 }, (_, i) => kubernetesJob("sweeps", `trial${i}`, [6, 9])),
 ].flat();
 
@@ -142,13 +145,20 @@ uiTest("a hung job says so in the list, and its page has one figure", { path: "j
   await link(page, "asr-2026-03-30").click();
   await shows(page.locator("main"), /stalled for (0\.\d+) GPU-hours.*The run spent \1 GPU-hours stalled/s);
   await shows(comparison(page), "Durations are compared once this run has ended");
+  await shows(page.locator("main"), /Stalled \(hung\)running since/);
+});
+
+uiTest("only a job can lack an outcome", { path: "jobs?team=vision" }, async (page) => {
+  const state = (name) => page.getByRole("row", { name }).locator("td[data-title=State]");
+  await shows(state("captions"), /^Ended$/);
+  await shows(state("tune-large"), "Ended, outcome unknown");
 });
 
 uiTest("pages, order and filters are in the address", { path: "jobs" }, async (page) => {
   const rows = card(page, "Runs").locator("tbody tr");
   await button(page, "Next").click();
   await page.reload();
-  await settlesAt(page, () => rows.count(), 8);
+  await settlesAt(page, () => rows.count(), 9);
   await button(page, "Duration").click();
   await shows(rows, "asr-2026-03-30"); // The longest of all pages.
   await page.getByLabel("State").selectOption("completed");
