@@ -2,7 +2,7 @@
 # Measures one process that receives a fleet with Kubernetes' and vLLM's metrics, and computes its GPU model. The fleet
 # is scraped once for each evaluation. It needs Linux, and bin/fleetgen from make build.
 #
-# Usage: scripts/model-cost.sh BINARY NODES INTERVAL_SECONDS WARM_UP_STEPS MEASURED_STEPS
+# Usage: scripts/model-cost.sh BINARY NODES INTERVAL_SECONDS WARM_UP_STEPS MEASURED_STEPS [FLAGS_OF_FLEETGEN_LOAD]
 set -euo pipefail
 binary=$(realpath "$1") nodes=$2 interval=$3 warm_up=$4 steps=$5
 fleetgen=$(realpath "$(dirname "$0")/../bin/fleetgen")
@@ -16,7 +16,8 @@ cd "$dir"
   --rules.poll-interval=2s >server.log 2>&1 &
 server=$!
 curl -sf --retry 30 --retry-delay 1 --retry-all-errors -o /dev/null "$url/-/ready"
-"$fleetgen" load --nodes="$nodes" --convention=operator --kubernetes --interval="${interval}s" >sender.log 2>&1 &
+"$fleetgen" load --nodes="$nodes" --convention=operator --kubernetes --interval="${interval}s" "${@:6}" \
+  >sender.log 2>&1 &
 
 metric() { curl -sf "$url/metrics" | awk -v name="^$1" '$1 ~ name { sum += $NF } END { printf "%f", sum }'; }
 sleep $((warm_up * interval))

@@ -23,6 +23,7 @@ type Holding struct {
 // Clocks sums up the clocks of the GPUs that are under a workload's load, in hertz. They are 0 if they are unknown.
 type Clocks struct {
 	Lowest, Highest float64
+	GPUs            float64 // The number of clocks.
 	// A GPU that draws all the power that its model may have has a low clock because it works hard.
 	lowestWithSparePower float64
 }
@@ -32,6 +33,7 @@ func (c *Clocks) add(d *allocation.GPU) {
 	if isUnderLoad := d.Utilization > 0.5; !isUnderLoad || clock == 0 {
 		return
 	}
+	c.GPUs++
 	c.Lowest = min(cmp.Or(c.Lowest, clock), clock)
 	c.Highest = max(c.Highest, clock)
 	limit := cmp.Or(d.RatedPower, d.Reading(source.FieldPowerLimit))

@@ -50,6 +50,7 @@ type account struct {
 	stride       float64 // By how much the count rises at once, at most.
 	pace         float64 // The recent GPU-seconds for each iteration.
 	clock        float64 // The recent clock of the slowest GPU at that pace, in hertz.
+	slowAmong    float64 // While a GPU is well below that clock, the number of GPUs that take part. Otherwise 0.
 
 	saving float64 // What the checkpoints of the open interval have taken, by the trainer's own account.
 	slack  float64 // The work beyond the pace in the previous interval, in which a checkpoint may have begun.
@@ -127,7 +128,14 @@ func (a *account) collect(h *ledger.Holding) {
 	a.open.idle += h.Idle
 	a.book(Stalled, h.Stalled)
 	a.book(Blocked, h.Blocked)
+
+	// A slow GPU that is scraped at a quiet moment, or not at all, has not recovered.
 	if h.Clocks.IsBelow(slowClock * a.clock) {
+		a.slowAmong = max(a.slowAmong, h.Clocks.GPUs)
+	} else if h.Clocks.GPUs >= a.slowAmong {
+		a.slowAmong = 0
+	}
+	if a.slowAmong > 0 {
 		a.open.wasSlow = true
 	} else if a.stage == steady && h.Clocks.IsBelow(slowClock*h.Clocks.Highest) {
 		a.doubtful += h.Busy // A GPU has always been slower than its peers, so no pace shows what that costs.
@@ -321,4 +329,5 @@ func (a *account) presume() float64 {
 func (a *account) restart() {
 	a.stage = uncounted
 	a.count = 0
+	a.slowAmong = 0
 }

@@ -107,6 +107,9 @@ func checkStory(t *testing.T, stored storage.Queryable, start time.Time) {
 		ratio := by(fmt.Sprintf(`varve:workload_%s offset 1h / varve:workload_%[1]s offset 2h`, metric), "workload")
 		assert.InEpsilon(t, want, ratio[slow], 0.1, metric)
 	}
+	// That costs 40% of 70 minutes on 16 GPUs, apart from the 6% in which the job saves.
+	slowedHours := by(`sum_over_time(varve:run_seconds{phase="slowed"}[3h]) / 3600`, "workload")
+	assert.InDelta(t, 7.0, slowedHours[slow], 0.5)
 	assert.Contains(t, by(`count_over_time(varve:workload_checkpoint_seconds[1h])`, "workload"), slow)
 	assert.Contains(t, by(`count_over_time(varve:workload_step_seconds[4d])`, "workload"), blockedEarlier)
 	assert.NotEmpty(t, by(`varve:workload_first_token_seconds offset 2d`))
