@@ -102,7 +102,7 @@ func (r *Recorder) advance(ctx context.Context, query rules.QueryFunc, steps rul
 	if in.Signals, err = r.scanner.ReadSignals(ctx, query, steps); err != nil {
 		return false, err
 	}
-	if mayLookAgain := steps.Len() > 1 || p.inventory.AwaitsSecondLook(); mayLookAgain {
+	if mayLookAgain := steps.Len() > 1 || p.inventory.LacksGPUs(); mayLookAgain {
 		if err := r.scanner.ReadSightings(ctx, query, in); err != nil {
 			return false, err
 		}

@@ -159,7 +159,7 @@ func (t *Tracker) explain(n *node, o *outage) {
 			if i := slices.IndexFunc(causes, t.isSharedCause); i >= 0 {
 				best = causes[i] // With the same cause and start, both records are one incident.
 			}
-			t.open(n, best, t.startOfFailure(n, o, best, causes))
+			t.open(n, best, t.startOfFailure(n, o, best))
 		}
 		o.failure = best.failure
 		for _, e := range causes {
@@ -186,14 +186,14 @@ func (t *Tracker) isSharedCause(e *evidence) bool {
 
 // startOfFailure dates the failure behind an outage. A scheduler takes minutes to notice a death, so that is dated from
 // the node's last sample.
-func (t *Tracker) startOfFailure(n *node, o *outage, best *evidence, causes []*evidence) int64 {
+func (t *Tracker) startOfFailure(n *node, o *outage, best *evidence) int64 {
 	// A remediation can close a node before the second look at a missing GPU, or long after a link has stopped a job.
 	hadEffect := best.disables() || best.sharedID != ""
 	if hadEffect && best.Since != 0 {
 		return min(o.since, best.Since)
 	}
-	isSilence := func(e *evidence) bool { return e.Kind == inventory.KindSilence }
-	if slices.ContainsFunc(causes, isSilence) && t.wasHeardUntil(n, o.since) {
+	isSilence := func(e *evidence) bool { return e.Kind == inventory.KindSilence && t.isCurrent(e) }
+	if slices.ContainsFunc(n.faults, isSilence) && t.wasHeardUntil(n, o.since) {
 		return min(o.since, lastSample(n.host))
 	}
 	return o.since

@@ -140,6 +140,7 @@ func TestPodChangesBehindAnHAPair(t *testing.T) {
 }
 
 // A GPU is free for a minute between two pods. Each of the two changes leaves a gap, and each gap falls on a step.
+// Later, the node returns from a silence, and the same happens to that GPU before a step has seen it again.
 func TestGapsAtBothLooks(t *testing.T) {
 	m, err := gpu.New(gpu.DefaultConfig())
 	require.NoError(t, err)
@@ -158,16 +159,22 @@ func TestGapsAtBothLooks(t *testing.T) {
 	scrape("1", "first", 0, 15)
 	scrape("1", "", 15, 16)
 	scrape("1", "second", 16, 30)
+	scrape("0", "steady", 40, 60)
+	scrape("1", "", 41, 42)
+	scrape("1", "third", 42, 60)
 
 	for name, stepsAtOnce := range map[string]int{"live": 1, "backfill": 10} {
 		t.Run(name, func(t *testing.T) {
 			recorder := gpu.NewRecorder(m.Spec(nil, nil), gpu.Options{})
 			recorded := gputest.DB{}
-			for minute := 1; minute <= 20; minute += stepsAtOnce {
+			for minute := 1; minute <= 50; minute += stepsAtOnce {
 				recorded.Insert(gputest.Record(t, recorder, scraped.Query, minute, minute+stepsAtOnce-1)...)
 			}
 			require.Len(t, recorded.Matrix(rules.Named(inventory.MetricInfo)...), 2)
-			require.Empty(t, recorded.Matrix(rules.Named(inventory.MetricFault)...))
+			require.Empty(t, recorded.Matrix(rules.Named(failure.MetricRecords)...))
+			for _, fault := range recorded.Matrix(rules.Named(inventory.MetricFault)...) {
+				require.Greater(t, fault.Floats[0].T, gputest.Minute(30), "only the silence is a fault")
+			}
 		})
 	}
 }

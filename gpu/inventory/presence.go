@@ -33,15 +33,19 @@ func (d *Device) updatePresence(step *source.Step) {
 		d.presence = absent
 		interval := min(d.interval, step.Time-d.SampleTime)
 		d.secondLook = d.SampleTime + min(2*interval, source.Lookback.Milliseconds())
-	case d.sighted == step.Time: // The GPU has reported between the two looks, so this is another gap.
+	case d.sighted == step.Time: // The GPU has reported since the last look, so this is another gap.
+		if d.presence == missing {
+			d.presence = absent
+			d.secondLook = step.Time
+		}
 	case step.Time >= d.secondLook:
 		d.presence = missing
 	}
 }
 
-// AwaitsSecondLook reports whether the next step may find a GPU missing, and so needs the rows of source.FieldSighting.
-func (t *Tracker) AwaitsSecondLook() bool {
-	return slices.ContainsFunc(t.Devices, func(d *Device) bool { return d.presence == absent })
+// LacksGPUs reports whether any GPU is absent or missing, so that the next step needs the rows of source.FieldSighting.
+func (t *Tracker) LacksGPUs() bool {
+	return slices.ContainsFunc(t.Devices, func(d *Device) bool { return d.presence != present })
 }
 
 // IsMissing reports whether a second look has confirmed that the GPU does not report.

@@ -109,10 +109,11 @@ func (s *Step) feedOf(r *Row) feed {
 
 // factSet holds the facts that a feed had at its last step with any.
 type factSet struct {
-	time       int64
-	listTime   int64 // When the scheduler was asked for them, if the feed says so.
-	rows       []Row
-	listsNodes bool // The feed has facts even when nothing is running, so having none means that it is down.
+	time         int64
+	listTime     int64 // When the scheduler was asked for them, if the feed says so.
+	lastListTime int64 // That of the feed's previous facts.
+	rows         []Row
+	listsNodes   bool // The feed has facts even when nothing is running, so having none means that it is down.
 }
 
 // hear adds a fact of the current step to the fact set of its feed.
@@ -122,7 +123,7 @@ func (s *Step) hear(r *Row, heard map[feed]*factSet) {
 	if set == nil { // The feed's first fact at this step replaces its earlier ones.
 		set = cmp.Or(s.factSets[key], &factSet{})
 		clear(set.rows)
-		*set = factSet{time: s.Time, rows: set.rows[:0]}
+		*set = factSet{time: s.Time, lastListTime: set.listTime, rows: set.rows[:0]}
 		heard[key] = set
 		s.factSets[key] = set
 	}
@@ -136,6 +137,10 @@ func (s *Step) hear(r *Row, heard map[feed]*factSet) {
 // date accounts for a textfile being served for ever after its script has stopped. An old list counts as a silent
 // scheduler, and of the lists of several hosts, only the newest counts.
 func (f *factSet) date() {
+	// Behind an HA pair, the time of a list can lack a sample that the rest of the list has.
+	if f.listTime == 0 && f.time-f.lastListTime < MinSilence.Milliseconds() {
+		f.listTime = f.lastListTime
+	}
 	if f.listTime == 0 {
 		return
 	}
