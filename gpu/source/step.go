@@ -94,8 +94,8 @@ func (s *Step) Advance(at int64, in *Input, observeGPU func(*Row)) {
 			observeGPU(r)
 		}
 	}
-	for _, set := range heard {
-		set.date()
+	for key, set := range heard {
+		s.replaceFacts(key, set)
 	}
 	s.indexFacts()
 }
@@ -109,23 +109,20 @@ func (s *Step) feedOf(r *Row) feed {
 
 // factSet holds the facts that a feed had at its last step with any.
 type factSet struct {
-	time         int64
-	listTime     int64 // When the scheduler was asked for them, if the feed says so.
-	lastListTime int64 // That of the feed's previous facts.
-	rows         []Row
-	listsNodes   bool // The feed has facts even when nothing is running, so having none means that it is down.
+	time       int64
+	listTime   int64 // When the scheduler was asked for them, if the feed says so.
+	rows       []Row
+	listsNodes bool // The feed has facts even when nothing is running, so having none means that it is down.
 }
 
 // hear adds a fact of the current step to the fact set of its feed.
 func (s *Step) hear(r *Row, heard map[feed]*factSet) {
 	key := s.feedOf(r)
 	set := heard[key]
-	if set == nil { // The feed's first fact at this step replaces its earlier ones.
-		set = cmp.Or(s.factSets[key], &factSet{})
-		clear(set.rows)
-		*set = factSet{time: s.Time, lastListTime: set.listTime, rows: set.rows[:0]}
+	if set == nil {
+		last := cmp.Or(s.factSets[key], &factSet{})
+		set = &factSet{time: s.Time, rows: make([]Row, 0, len(last.rows))}
 		heard[key] = set
-		s.factSets[key] = set
 	}
 	set.rows = append(set.rows, Row{LabelSet: r.LabelSet, Read: r.Read, Value: r.Value})
 	set.listsNodes = set.listsNodes || r.Traits&ListsNodes != 0
@@ -134,13 +131,20 @@ func (s *Step) hear(r *Row, heard map[feed]*factSet) {
 	}
 }
 
+// replaceFacts puts the current facts of a feed in place of its earlier ones, unless they are only part of a list. If
+// both servers of an HA pair miss a scrape, deduplication can end some of its series a step before the others.
+func (s *Step) replaceFacts(key feed, set *factSet) {
+	last := s.factSets[key]
+	hasLostItsTime := set.listTime == 0 && last != nil && s.Since(last.listTime) < MinSilence
+	if !hasLostItsTime {
+		set.date()
+		s.factSets[key] = set
+	}
+}
+
 // date accounts for a textfile being served for ever after its script has stopped. An old list counts as a silent
 // scheduler, and of the lists of several hosts, only the newest counts.
 func (f *factSet) date() {
-	// Behind an HA pair, the time of a list can lack a sample that the rest of the list has.
-	if f.listTime == 0 && f.time-f.lastListTime < MinSilence.Milliseconds() {
-		f.listTime = f.lastListTime
-	}
 	if f.listTime == 0 {
 		return
 	}
