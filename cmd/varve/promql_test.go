@@ -35,7 +35,8 @@ func TestOnlyPromparserParsesPromQL(t *testing.T) {
 			return err
 		}
 		isHiddenDir := d.IsDir() && name != root && d.Name()[0] == '.'
-		if isHiddenDir || d.Name() == "node_modules" {
+		isOnlyForTests := d.Name() == "gputest"
+		if isHiddenDir || isOnlyForTests || d.Name() == "node_modules" {
 			return fs.SkipDir
 		}
 		if !strings.HasSuffix(name, ".go") || strings.HasSuffix(name, "_test.go") {
