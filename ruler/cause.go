@@ -34,7 +34,7 @@ const (
 	causeBackfill    = "a backfill"
 )
 
-// causes holds all that a recomputation has read and the recorded steps had not.
+// causes lists the inputs that may be new to a recomputation.
 type causes struct {
 	gaps     []late.Gap
 	verdicts []Verdict
@@ -52,7 +52,7 @@ func (c causes) of(ls labels.Labels) string {
 	}
 	for _, v := range c.verdicts {
 		// If a bystander's time changes, the cause is something else, such as a new release of the model.
-		isBystander := party != (Party{}) && !slices.Contains(v.Parties, party)
+		isBystander := !slices.Contains(v.allParties(), party)
 		if v.Cluster != cluster || isBystander {
 			continue
 		}
@@ -76,18 +76,18 @@ func union[T cmp.Ordered](a, b []T) []T {
 	return slices.Compact(all)
 }
 
-// readCauses returns the causes of a recomputation of tr for the given gaps. Those of the gaps that are still waiting
-// count too, because their samples and verdicts have been read as well.
-func (r *Ruler) readCauses(ctx context.Context, tenant string, tr block.TimeRange, gaps []late.Gap) (causes, error) {
-	waiting, err := r.gaps(ctx, tenant)
+// readCauses returns the causes of a recomputation of tr for the given gaps, which has applied the verdicts in log.
+// The gaps that are still waiting count too, because the recomputation may already have read their samples.
+func (r *Ruler) readCauses(
+	ctx context.Context, tenant string, tr block.TimeRange, gaps []late.Gap, log verdictLog,
+) (causes, error) {
+	ctx, cancel := withBucketTimeout(ctx)
+	defer cancel()
+	waiting, err := r.readGaps(ctx, tenant)
 	if err != nil {
 		return causes{}, err
 	}
 	notes, err := r.readNotes(ctx, tenant)
-	if err != nil {
-		return causes{}, err
-	}
-	log, err := r.readVerdicts(ctx, tenant)
 	if err != nil {
 		return causes{}, err
 	}
@@ -114,7 +114,9 @@ func (r *Ruler) readCauses(ctx context.Context, tenant string, tr block.TimeRang
 }
 
 // recordChanges adds to the new results of p how they differ from the stored ledger, if p begins in a closed month.
-func (r *Ruler) recordChanges(ctx context.Context, tenant string, gaps []late.Gap, p *part, made *results) error {
+func (r *Ruler) recordChanges(
+	ctx context.Context, tenant string, gaps []late.Gap, log verdictLog, p *part, made *results,
+) error {
 	closing, err := billing.FindClosing(ctx, r.opts.Bucket, tenant, time.UnixMilli(p.From), r.opts.Now())
 	if err != nil && series.KindOf(err) == series.Corrupt {
 		return nil // Every report shows that error. The ledger must not wait for the repair.
@@ -130,7 +132,7 @@ func (r *Ruler) recordChanges(ctx context.Context, tenant string, gaps []late.Ga
 	if err := diff.subtractStored(ctx, r.query, selector); err != nil {
 		return err
 	}
-	why, err := r.readCauses(ctx, tenant, p.TimeRange, gaps)
+	why, err := r.readCauses(ctx, tenant, p.TimeRange, gaps, log)
 	if err != nil {
 		return err
 	}

@@ -99,7 +99,7 @@ type modelSubject struct {
 	maxResultBytes   func() int64
 	readVerdicts     func(ctx context.Context, tenant string) (verdictLog, error)
 	clearNotes       func(ctx context.Context, tenant string, tr block.TimeRange) error
-	recordChanges    func(ctx context.Context, tenant string, gaps []late.Gap, p *part, made *results) error
+	recordChanges    func(_ context.Context, tenant string, _ []late.Gap, _ verdictLog, p *part, made *results) error
 }
 
 // newModelBackfill returns a backfill of a GPU model.
@@ -279,7 +279,11 @@ func (b *modelSubject) lacksInputs(ctx context.Context, p *part, observed int) (
 }
 
 func (b *modelSubject) compute(ctx context.Context, p *part, made *results) (replaced []block.Selector, _ error) {
-	recorder, observed, err := b.replay(ctx, p, made)
+	log, err := b.readVerdicts(ctx, b.tenant)
+	if err != nil {
+		return nil, causeOr(ctx, err)
+	}
+	recorder, observed, err := b.replay(ctx, log, p, made)
 	if errors.Is(err, errIrreproducible) {
 		p.skipped = err.Error()
 		return nil, nil
@@ -297,7 +301,7 @@ func (b *modelSubject) compute(ctx context.Context, p *part, made *results) (rep
 	if made.samples == 0 {
 		return replaced, nil
 	}
-	if err := b.recordChanges(ctx, b.tenant, b.gaps, p, made); err != nil {
+	if err := b.recordChanges(ctx, b.tenant, b.gaps, log, p, made); err != nil {
 		return nil, fmt.Errorf("record the changes to a closed month: %w", err)
 	}
 
@@ -312,7 +316,9 @@ func (b *modelSubject) compute(ctx context.Context, p *part, made *results) (rep
 }
 
 // replay adds the results that are in the scope of p to made. See lacksInputs for observed.
-func (b *modelSubject) replay(ctx context.Context, p *part, made *results) (_ *gpu.Recorder, observed int, _ error) {
+func (b *modelSubject) replay(
+	ctx context.Context, log verdictLog, p *part, made *results,
+) (_ *gpu.Recorder, observed int, _ error) {
 	replay := rules.Replay{MinTime: p.From, MaxTime: p.MaxTime(), Query: b.query, MaxBytes: b.maxResultBytes()}
 	if b.mode == correcting {
 		replay.Query = b.queryBehindModel
@@ -338,12 +344,8 @@ func (b *modelSubject) replay(ctx context.Context, p *part, made *results) (_ *g
 		}
 		return p.failures.add(r, steps, err)
 	}
-	log, err := b.readVerdicts(ctx, b.tenant)
-	if err != nil {
-		return nil, 0, err
-	}
 	recorder := p.model.WithVerdicts(log.forModel()).AddTo(&replay)
-	_, err = replay.Run(ctx)
+	_, err := replay.Run(ctx)
 	return recorder, observed, err
 }
 

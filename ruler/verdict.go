@@ -68,7 +68,8 @@ type Verdict struct {
 	Parties []Party `json:"parties,omitempty"`
 }
 
-// Party is a holder of GPUs, as in the labels of the ledger.
+// Party is a holder of GPUs, as in the labels of the ledger. The zero value is the operator, who pays for the time
+// that has no owner.
 type Party struct {
 	Team      string `json:"team,omitempty"`
 	Namespace string `json:"namespace,omitempty"`
@@ -94,9 +95,17 @@ func (v Verdict) Signature() string {
 	return fmt.Sprintf("%s %d by %s", noun, v.Number, cmp.Or(v.Author, "an unknown author"))
 }
 
+// allParties returns the stored parties, and for a verdict on a node also the operator.
+func (v Verdict) allParties() []Party {
+	if v.Node == "" {
+		return v.Parties
+	}
+	return append([]Party{{}}, v.Parties...)
+}
+
 // isVisibleTo reports whether a restricted credential stands for one of the verdict's parties.
 func (v Verdict) isVisibleTo(restriction rules.Selector) bool {
-	return slices.ContainsFunc(v.Parties, func(p Party) bool {
+	return slices.ContainsFunc(v.allParties(), func(p Party) bool {
 		known := map[string]string{"cluster": v.Cluster, "team": p.Team, "namespace": p.Namespace}
 		// A matcher on another label, such as node!="n1", must not pass merely because a party lacks that label.
 		return !slices.ContainsFunc(restriction, func(m *labels.Matcher) bool {

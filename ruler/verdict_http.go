@@ -229,9 +229,20 @@ func (r *Ruler) candidates(ctx context.Context, log verdictLog, v Verdict) (foun
 
 // trace returns the Failures and the Parties of a new verdict.
 func (r *Ruler) trace(ctx context.Context, log verdictLog, v Verdict) (failures []string, parties []Party, _ error) {
-	// The ledger no longer has the failures that an earlier version of this verdict has removed.
+	addParty := func(p Party) {
+		if p != (Party{}) && !slices.Contains(parties, p) {
+			parties = append(parties, p)
+		}
+	}
+	// The ledger no longer shows what the verdicts that v replaces have removed.
 	for _, o := range log {
-		if v.replaces(o) && o.Kind == v.Kind {
+		if !v.replaces(o) {
+			continue
+		}
+		for _, p := range o.Parties {
+			addParty(p)
+		}
+		if o.Kind == v.Kind {
 			failures = append(failures, o.Failures...)
 		}
 	}
@@ -259,9 +270,7 @@ func (r *Ruler) trace(ctx context.Context, log verdictLog, v Verdict) (failures 
 		if id := s.Metric.Get("failure"); id != "" {
 			failures = append(failures, id)
 		}
-		if p := partyOf(s.Metric); p != (Party{}) && !slices.Contains(parties, p) {
-			parties = append(parties, p)
-		}
+		addParty(partyOf(s.Metric))
 	}
 	slices.Sort(failures)
 	failures = slices.Compact(failures)

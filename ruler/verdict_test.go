@@ -1,6 +1,7 @@
 package ruler_test
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -14,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
 
+	"github.com/varvedb/varve/pkg/format"
 	"github.com/varvedb/varve/ruler"
 )
 
@@ -170,6 +172,27 @@ func TestVerdictRemembersTheFailureThatItRemoves(t *testing.T) {
 		require.Equal(t, 2, listed[0].EndedBy.Number)
 		require.Nil(t, listed[1].EndedBy)
 		require.Empty(t, verdictsOn("20000102-001000-00000000"), "another failure of the same second")
+	})
+}
+
+// A verdict can erase the only trace of a team, as when its job has waited on another node. The withdrawal changes
+// that team's bill again.
+func TestWithdrawalInheritsParties(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.drainNode()
+		m := w.run("r1")
+		w.until(20.5)
+		earlier := ruler.Verdict{
+			Target: ruler.Target{Node: "n0"}, Start: w.minute(5), End: w.minute(15), Kind: ruler.NoFailure,
+			Parties: []ruler.Party{{Team: "waited"}},
+		}
+		data, err := format.Marshal(earlier)
+		require.NoError(t, err)
+		require.NoError(t, w.bucket.Upload(t.Context(), "__varve__/corrections/a/000001.json", bytes.NewReader(data)))
+
+		response := m.decide("withdrawn", 5, 15)
+		require.Equal(t, http.StatusOK, response.Code)
+		require.Contains(t, response.Body.String(), `"parties":[{"team":"waited"}]`)
 	})
 }
 

@@ -290,10 +290,15 @@ func (w *worker) finish(ctx context.Context, kind gapKind) {
 	w.changed = true
 }
 
-// gaps returns the gaps of a tenant's groups, from the queue in the bucket.
+// gaps is like readGaps, but gives up after statusTimeout.
 func (r *Ruler) gaps(ctx context.Context, tenant string) ([]*gap, error) {
 	ctx, cancel := context.WithTimeout(bucket.FailFast(ctx), statusTimeout)
 	defer cancel()
+	return r.readGaps(ctx, tenant)
+}
+
+// readGaps returns the gaps of a tenant's groups, from the queue in the bucket.
+func (r *Ruler) readGaps(ctx context.Context, tenant string) ([]*gap, error) {
 	w := r.newWorker(tenant)
 	err := w.read(ctx)
 	gaps := w.schedule.gaps

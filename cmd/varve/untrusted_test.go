@@ -24,6 +24,7 @@ func newSimulationWithTokens(t *testing.T, flags ...string) *simulation {
 	for _, c := range []struct{ token, permissions string }{
 		{"reader", "scopes: [read]"},
 		{"team", `scopes: [read], matchers: '{team="a"}'`},
+		{"east", `scopes: [read], matchers: '{cluster="east"}'`},
 		{"admin", "scopes: [read, rules, admin]"},
 	} {
 		fmt.Fprintf(&file, "- {name: %s, tenants: [%s], %s, token_sha256: %x}\n",

@@ -270,13 +270,16 @@ func TestTeamSeesOnlyItsVerdicts(t *testing.T) {
 	t.Parallel()
 	s := newSimulationWithTokens(t, slices.Clip(gpuModelFlags)...)
 	from, to := pastDay(7).Add(time.Hour), pastDay(7).Add(2*time.Hour)
-	s.importSeries(trainingGPU("east", "a", from, to), trainingGPU("east", "secret", from, to))
+	const freeGPU = `DCGM_FI_DEV_GPU_UTIL{UUID="free",gpu="0",Hostname="spare",cluster="east",zero="1"}`
+	s.importSeries(
+		trainingGPU("east", "a", from, to), trainingGPU("east", "secret", from, to), pastSeries{freeGPU, from, to})
 	s.settle()
 	for _, params := range []string{
 		"workload=train&namespace=a&verdict=failure&reason=own",
 		"workload=train&namespace=secret&verdict=failure&reason=secret",
 		"node=n&verdict=failure&reason=shared",
 		"node=n&verdict=withdrawn&reason=mistaken",
+		"node=spare&verdict=failure&reason=unused",
 	} {
 		path := fmt.Sprintf("/api/v1/admin/gpu/verdict?author=forged&start=%d&end=%d&%s", from.Unix(), to.Unix(), params)
 		status, body := s.requestAs("admin", http.MethodPost, path)
@@ -285,7 +288,9 @@ func TestTeamSeesOnlyItsVerdicts(t *testing.T) {
 	}
 	_, ofTeam := s.requestAs("team", http.MethodGet, "/api/v1/gpu/verdicts")
 	require.Regexp(t, `"own".*"shared".*"mistaken"`, ofTeam)
-	require.NotContains(t, ofTeam, "secret")
+	require.NotRegexp(t, "secret|unused", ofTeam)
+	_, ofCluster := s.requestAs("east", http.MethodGet, "/api/v1/gpu/verdicts")
+	require.Contains(t, ofCluster, "unused")
 	_, all := s.requestAs("reader", http.MethodGet, "/api/v1/gpu/verdicts")
 	require.Regexp(t, `"own".*"secret".*"shared".*"secret".*"mistaken".*"secret"`, all)
 }
