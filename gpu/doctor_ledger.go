@@ -138,14 +138,16 @@ func (d *doctor) checkTargets(t *pipeline) {
 	var instances []string
 	for _, descriptions := range t.step.Workloads {
 		for _, r := range descriptions {
-			if r.Get("team") != "" && r.Host() != "" && len(t.step.Targets(r)) == 0 {
+			team := r.First(d.cfg.TeamLabels)
+			namesTeam := team != "" && team != r.First(r.Labels.Namespace)
+			if namesTeam && r.Host() != "" && len(t.step.Targets(r)) == 0 {
 				instances = append(instances, r.Get(model.InstanceLabel))
 			}
 		}
 	}
 	if len(instances) > 0 {
 		d.report("Send the metric up. Without it, a team that a scrape adds pays for all workloads of that target.",
-			"These targets describe workloads with the label team, but have no up: %s.", listExamples(instances))
+			"These targets name the teams of workloads, but have no up: %s.", listExamples(instances))
 	}
 }
 
