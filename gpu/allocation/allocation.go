@@ -63,12 +63,9 @@ func (d *GPU) IsDisabled() bool {
 // JobOf returns the job that an owner has on the GPU.
 func (d *GPU) JobOf(o *Owner) Job { return Job{d.Cluster, o.Peers} }
 
-// AppendJobs appends the jobs that have a lease on the GPU.
-func (d *GPU) AppendJobs(jobs []Job) []Job {
-	for _, l := range d.Leases {
-		jobs = append(jobs, d.JobOf(l.Owner))
-	}
-	return jobs
+// IsHeldBy reports whether a job has a lease on the GPU.
+func (d *GPU) IsHeldBy(j Job) bool {
+	return slices.ContainsFunc(d.Leases, func(l Lease) bool { return d.JobOf(l.Owner) == j })
 }
 
 // Tracker holds the state of the stage.

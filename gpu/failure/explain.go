@@ -93,8 +93,8 @@ func (t *Tracker) hasDied(n *node, silence *evidence) bool {
 	if !n.host.Down || mayBeFailedScrape {
 		return false
 	}
-	// An exporter that was broken anyway says nothing, so the node must be down too long for a kubelet's restart. The
-	// outage of a draining node is older than that, but a silence is only noticed once the node is not ready.
+	// If the exporter was silent long before, its silence proves nothing. The node must then be down for MinSilence,
+	// which rules out a restart of the kubelet. For a draining node, that time counts from when it became not ready.
 	downSince := max(o.since, silence.noticed)
 	if !t.wasHeardUntil(n, downSince) && t.step.Since(downSince) < source.MinSilence {
 		return false

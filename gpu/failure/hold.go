@@ -15,7 +15,7 @@ const holdMemory = time.Hour
 type hold struct {
 	*allocation.Owner
 	gpuID       string
-	first, last int64 // Steps. A hold that is older than the trouble has no first one.
+	first, last int64 // Steps. first is 0 if the job had the GPU before the trouble began.
 }
 
 func (n *node) jobOf(h hold) allocation.Job {
@@ -56,7 +56,7 @@ func (t *Tracker) covers(h hold, at int64) bool {
 
 // isHeldBy reports whether a job has any GPU of the node now.
 func (n *node) isHeldBy(j allocation.Job) bool {
-	hasJob := func(d *allocation.GPU) bool { return slices.Contains(d.AppendJobs(nil), j) }
+	hasJob := func(d *allocation.GPU) bool { return d.IsHeldBy(j) }
 	return n.host != nil && slices.ContainsFunc(n.host.GPUs, hasJob)
 }
 

@@ -30,7 +30,7 @@ type blockKey struct {
 // block says that a failure keeps a task from working. It outlasts a short absence of the job from the GPU, because a
 // workload may restart its pods after a failure, and then go on waiting.
 type block struct {
-	failure *Failure // Nil if an operator says that none does. That holds until the task works again.
+	failure *Failure // Nil if a verdict has dismissed the block. The dismissal lasts until the task works again.
 	seen    int64    // The last step at which the task was waiting.
 }
 

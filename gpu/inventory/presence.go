@@ -28,8 +28,8 @@ func (d *Device) updatePresence(step *source.Step) {
 	case len(d.Info) > 0: // Without stale markers, the GPU has been overdue for minutes.
 		d.presence = missing
 	case d.presence == present:
-		// The second look is two intervals after the last sample. The estimate is far too long for a GPU that is new or has
-		// just rebooted, but the stale marker shows that one interval has passed by now.
+		// The second look is two intervals after the last sample. The estimated interval is far too long for a GPU
+		// that is new or has just rebooted, so it is capped at the time since that sample.
 		d.presence = absent
 		interval := min(d.interval, step.Time-d.SampleTime)
 		d.secondLook = d.SampleTime + min(2*interval, source.Lookback.Milliseconds())

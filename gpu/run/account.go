@@ -27,12 +27,13 @@ func Phases() []string {
 	return []string{Starting, Productive, Checkpointing, Redone, Slowed, Unfinished, Idle, Stalled, Blocked}
 }
 
-// account divides a run's time into phases. What some time was good for shows only afterward: a pause can be an
+// account divides a run's time into phases. Whether time was useful is known only later: a pause can be an
 // evaluation, a checkpoint or a hang. So time collects in an open interval, and is booked once, when the run's count of
 // iterations moves or its attempt ends. All amounts are GPU-seconds.
 //
 // An attempt goes through the stages below. Its first count may only have been loaded from a checkpoint, and its first
-// rise may include compiling, so it takes a second rise to tell the startup from the first iterations.
+// rise may include compiling, so it takes a second rise to tell the startup from the first iterations. In the table,
+// rows are stages, columns are methods, and a cell says how the method books the open time.
 //
 //	Stage      advance                          cutOff                    presume
 //	uncounted  stays open; to counted           starting                  productive if busy
@@ -40,17 +41,19 @@ func Phases() []string {
 //	risen      endStartup, bookRise; to steady  endStartup, given phase   endStartup, productive if busy
 //	steady     bookRise                         given phase               productive if busy
 type account struct {
-	stage   stage
-	startup interval // The open time of the attempt up to the last move of its count, until it is steady.
-	open    interval // The time since then.
-	step    float64  // What the run has held at its latest step.
+	stage       stage
+	startup     interval // The open time of the attempt up to the last move of its count, until it is steady.
+	open        interval // The time since then.
+	heldPerStep float64  // The GPU-seconds that the run held in the model's latest step.
 
 	first, count float64 // The attempt's first count above zero, and its latest.
 	mark         float64 // The highest count whose work has been booked. Work below the mark is redone.
 	stride       float64 // By how much the count rises at once, at most.
 	pace         float64 // The recent GPU-seconds for each iteration.
 	clock        float64 // The recent clock of the slowest GPU at that pace, in hertz.
-	slowAmong    float64 // While a GPU is well below that clock, the number of GPUs that take part. Otherwise 0.
+	// slowAmong is the number of loaded GPUs when a slow clock was seen, or 0. The slowdown ends only when that many
+	// GPUs report a usual clock.
+	slowAmong float64
 
 	saving float64 // What the checkpoints of the open interval have taken, by the trainer's own account.
 	slack  float64 // The work beyond the pace in the previous interval, in which a checkpoint may have begun.
@@ -108,7 +111,7 @@ func (a *account) book(phase string, seconds float64) {
 
 // observe notes what a trainer reports, apart from its count, at a step in which the run holds some GPU-seconds.
 func (a *account) observe(p progress.Status, held, stepSeconds float64) {
-	a.step = held
+	a.heldPerStep = held
 	a.saving += p.Saving * held / stepSeconds
 	a.countsCheckpoints = a.countsCheckpoints || p.CountsCheckpoints
 	a.hasSaved = a.hasSaved || p.Saved
@@ -156,7 +159,7 @@ func (a *account) advance(count, clock float64) {
 		a.bookStatedSaving()
 	}
 	// A job may leave some of its GPUs unused. If all look idle, nothing says which of them do the work.
-	pace := cmp.Or(a.open.busy, a.open.idle, a.step) / iterations
+	pace := cmp.Or(a.open.busy, a.open.idle, a.heldPerStep) / iterations
 	switch a.stage {
 	case uncounted:
 		a.first = count
@@ -182,7 +185,7 @@ func (a *account) advance(count, clock float64) {
 // bookStatedSaving books checkpoints where no pace can show whether they have held the job up. Those that took much
 // longer than the open interval were written in the background.
 func (a *account) bookStatedSaving() {
-	if a.saving <= a.open.total()+a.step {
+	if a.saving <= a.open.total()+a.heldPerStep {
 		a.book(Checkpointing, a.open.take(a.saving))
 	}
 	a.saving = 0
@@ -222,7 +225,7 @@ func (a *account) resetMark() {
 
 // doubt notes that some productive time may have been something else. Scrapes blur any boundary by a step.
 func (a *account) doubt(seconds float64) {
-	if seconds > a.step {
+	if seconds > a.heldPerStep {
 		a.doubtful += seconds
 	}
 }
@@ -245,7 +248,8 @@ func (a *account) bookRise(count, clock float64) {
 	}
 	a.bookWork(a.count, count, a.open.total())
 
-	// The part of a checkpoint that was booked as work may be more than this interval could make up for.
+	// A checkpoint is reported when it ends, so its start may already be booked as work. What this interval cannot make
+	// up for is carried into the next.
 	a.saving = math.Round(heldUp) - checkpointing
 	a.slack = a.saving + excess()
 	if !a.open.wasSlow {
@@ -300,8 +304,8 @@ func (a *account) cutOff(phase string) {
 // suspend is like cutOff, but leaves open the work that the next count may yet report, up to some iterations. For
 // example, a job that reports every 20 minutes has already worked for 20 again when its count is seen to fall.
 func (a *account) suspend(phase string, iterations float64) {
-	unreported := min(a.open.busy, math.Round(iterations*a.pace)-a.step)
-	if unreported <= a.step {
+	unreported := min(a.open.busy, math.Round(iterations*a.pace)-a.heldPerStep)
+	if unreported <= a.heldPerStep {
 		unreported = 0
 	}
 	a.open.busy -= unreported

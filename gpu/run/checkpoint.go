@@ -21,8 +21,9 @@ func (r *run) fields() map[string]*float64 {
 		"start": &r.start, "end": &r.end, "created": &r.created, "released": &r.released, "interrupted": &r.interrupted,
 		"since": &r.since, "scheduled_at": &r.scheduledAt, "moved_at": &r.movedAt, "unsaved": &r.unsaved,
 		"startup_busy": &a.startup.busy, "startup_idle": &a.startup.idle, "busy": &a.open.busy, "idle": &a.open.idle,
-		"step": &a.step, "first": &a.first, "count": &a.count, "mark": &a.mark, "pace": &a.pace, "clock": &a.clock,
-		"slow_among": &a.slowAmong, "stride": &a.stride, "saving": &a.saving, "slack": &a.slack, "doubtful": &a.doubtful,
+		"step": &a.heldPerStep, "first": &a.first, "count": &a.count, "mark": &a.mark, "pace": &a.pace,
+		"clock": &a.clock, "slow_among": &a.slowAmong, "stride": &a.stride, "saving": &a.saving, "slack": &a.slack,
+		"doubtful": &a.doubtful,
 	}
 }
 

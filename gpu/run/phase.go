@@ -29,7 +29,8 @@ func (t *Tracker) book(r *run, h *ledger.Holding, p progress.Status) {
 		r.unsaved = 0
 	}
 
-	if a.stage == steady && (h.IsBlocked() || h.IsStalled()) { // However long it hangs, a restart then gets its hour.
+	// A hang does not count toward the hour after which open time is presumed productive.
+	if a.stage == steady && (h.IsBlocked() || h.IsStalled()) {
 		r.movedAt = t.now
 	}
 	switch {
@@ -90,7 +91,7 @@ func (r *run) upperBound() string {
 		return BoundNoSuccess
 	case a.count < a.mark:
 		return BoundBelowMark
-	case a.doubtful > 2*a.step:
+	case a.doubtful > 2*a.heldPerStep:
 		return BoundUnexplained
 	}
 	return ""

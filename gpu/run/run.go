@@ -28,7 +28,7 @@ const (
 	preempted  = "preempted"
 )
 
-// A run that may go on, but is not known to be in the queue again, is remembered for a while.
+// How long a run without GPUs is remembered, unless its scheduler has requeued it.
 const (
 	restartWithin = time.Hour
 	resumeWithin  = 24 * time.Hour // If its Job still exists. Kueue preempts a Job by deleting its pods.
@@ -136,7 +136,7 @@ func (t *Tracker) Run(in Input, out *output.Writer) {
 // lag returns the seconds by which a run's trainer, its GPUs and its scheduler may show the same event apart.
 func (t *Tracker) lag() float64 { return 2 * t.seconds }
 
-// forget records what is left of a run. It has no open time.
+// forget records what is left of a run. The caller must have booked the run's open time.
 func (t *Tracker) forget(r *run) {
 	t.recordInterruption(r)
 	t.recordBookings(r)
@@ -260,7 +260,7 @@ func (t *Tracker) restartInPlace(r *run, p progress.Status) {
 	r.attempt = attempt{since: t.now, movedAt: t.now, scheduledAt: r.scheduledAt, isInterrupted: true}
 }
 
-// hasLostNameTo reports whether s is of another workload than the run's Kubernetes Job.
+// hasLostNameTo reports whether a newer Kubernetes Job or pod, which s describes, has taken the run's name.
 func (r *run) hasLostNameTo(s schedule) bool {
 	if r.state == Completed {
 		return s.created != r.created

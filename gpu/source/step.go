@@ -135,8 +135,8 @@ func (s *Step) hear(r *Row, heard map[feed]*factSet) {
 // both servers of an HA pair miss a scrape, deduplication can end some of its series a step before the others.
 func (s *Step) replaceFacts(key feed, set *factSet) {
 	last := s.factSets[key]
-	hasLostItsTime := set.listTime == 0 && last != nil && s.Since(last.listTime) < MinSilence
-	if !hasLostItsTime {
+	isPartialList := set.listTime == 0 && last != nil && s.Since(last.listTime) < MinSilence
+	if !isPartialList {
 		set.date()
 		s.factSets[key] = set
 	}

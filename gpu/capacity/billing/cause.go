@@ -29,7 +29,7 @@ const MetricChanges = "varve:ledger_team_changed_seconds"
 // The labels that MetricChanges has besides those of its series.
 const (
 	CauseLabel         = "cause"
-	statementLabel     = "statement" // The number of the last statement in force, which thus lacks the change.
+	statementLabel     = "statement" // The number of the last statement in force when the change was made.
 	recomputationLabel = "recomputation"
 )
 
@@ -89,8 +89,8 @@ func (bk *Book) addCauses(ctx context.Context, query rules.QueryFunc, pending []
 	return nil
 }
 
-// unbilledChanges adds up the changes that a statement lacks, by series and by cause. Those after a later statement
-// count too, because that one has been reopened.
+// unbilledChanges adds up the changes made since a statement, by series and by cause. A higher number belongs to a
+// statement that has been reopened, so its changes are unbilled too.
 func unbilledChanges(changes tally.Amounts, statement int) map[string]map[string]float64 {
 	bySeries := map[string]map[string]float64{}
 	for _, x := range changes {
