@@ -170,7 +170,8 @@ func (t *Tracker) Run(in Input, out *output.Writer) {
 	}
 	unmonitored := t.silentClusters(in.Allocation.Hosts)
 	for key, h := range in.Allocation.Hosts {
-		n := t.observe(h, in.Signals[key], unmonitored[key.Cluster])
+		isUnmonitored := unmonitored[key.Cluster] && !h.Down // The scheduler is a second witness of a power cut.
+		n := t.observe(h, in.Signals[key], isUnmonitored)
 		t.judge(n)
 	}
 	t.updateBlocks(in)
