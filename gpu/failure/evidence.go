@@ -283,6 +283,10 @@ func (t *Tracker) forgetFaults(n *node) {
 		}
 		isInService := n.host != nil && n.outage.since == 0
 		isRepaired := isInService && e.failure != nil && e.failure.hadOutage
-		return isRepaired || t.step.Since(e.seen) > faultMemory
+		lastSign := e.seen
+		if f := t.failureBehind(e); f != nil { // A node may be closed only after its job has hung for hours.
+			lastSign = max(lastSign, f.lastOpen)
+		}
+		return isRepaired || t.step.Since(lastSign) > faultMemory
 	})
 }
