@@ -60,10 +60,12 @@ func (n *node) isHeldBy(j allocation.Job) bool {
 	return n.host != nil && slices.ContainsFunc(n.host.GPUs, hasJob)
 }
 
-// listVictims records the workloads that held a node at the start of a new failure.
-func (t *Tracker) listVictims(n *node, f *Failure) {
+// listVictims records the workloads that held a node at the start of a new failure, or had left it with the cause. A
+// link error crashes a job at once, but becomes a failure only when the node is closed.
+func (t *Tracker) listVictims(n *node, f *Failure, cause *evidence) {
 	for _, h := range n.holds {
-		if !t.covers(h, f.since) {
+		endedWithCause := t.covers(h, cause.Since) && h.last <= cause.Since+maxListLag.Milliseconds()
+		if !t.covers(h, f.since) && !endedWithCause {
 			continue
 		}
 		t.out.MaxTotal(MetricWorkloads, 1, h.AppendWorkloadLabels([]string{"cluster", f.Cluster, "failure", f.ID})...)

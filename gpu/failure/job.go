@@ -264,7 +264,7 @@ func (t *Tracker) openShared(j allocation.Job, causes []threat) {
 	for _, c := range causes {
 		c.evidence.sharedID = f.ID
 		t.recordReason(f, c.evidence.Statement)
-		t.listVictims(c.node, f)
+		t.listVictims(c.node, f, c.evidence)
 	}
 }
 

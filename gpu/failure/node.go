@@ -237,7 +237,7 @@ func (t *Tracker) open(n *node, e *evidence, since int64) {
 	if f == nil {
 		d := cmp.Or(n.gpuOf(e), n.host.First())
 		f = t.add(&Failure{ID: id, NodeKey: n.key, rack: d.Rack, model: d.Model, cause: e.Statement, since: since})
-		t.listVictims(n, f)
+		t.listVictims(n, f, e)
 		if !e.disables() {
 			t.countFailedPart(n, e, f)
 		}
