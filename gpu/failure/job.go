@@ -51,6 +51,46 @@ type threat struct {
 	evidence *evidence
 }
 
+// nvlinkRack returns the rack in which an NVLink error may have its origin, or "" for other faults.
+func (c threat) nvlinkRack() string {
+	isNVLinkError := c.evidence.Kind == inventory.KindLink && c.evidence.GPUID != ""
+	if !isNVLinkError || c.node.host == nil {
+		return ""
+	}
+	return c.node.host.First().Rack
+}
+
+// elsewhereInRack returns the further NVLink errors that have begun together with one of a job's, in the same rack. One
+// bad link stops every job of the rack, and most of those jobs do not hold the node that is at fault.
+func (t *Tracker) elsewhereInRack(causes []threat) (further []threat) {
+	i := slices.IndexFunc(causes, func(c threat) bool { return c.nvlinkRack() != "" })
+	if i < 0 {
+		return nil
+	}
+	own := causes[i]
+	for _, n := range t.nodes {
+		for _, e := range n.faults {
+			c := threat{n, e}
+			isSameRack := n.key.Cluster == own.node.key.Cluster && c.nvlinkRack() == own.nvlinkRack()
+			apart := time.Duration(e.Since-own.evidence.Since) * time.Millisecond
+			if isSameRack && apart.Abs() <= maxIdleLead && !slices.Contains(causes, c) {
+				further = append(further, c)
+			}
+		}
+	}
+	slices.SortFunc(further, compareThreats)
+	return further
+}
+
+// compareThreats puts the best explanation first.
+func compareThreats(a, b threat) int {
+	return cmp.Or(
+		allocation.TrueFirst(a.evidence.failure != nil, b.evidence.failure != nil),
+		compareEvidence(a.evidence, b.evidence),
+		cmp.Compare(a.node.key.Node, b.node.key.Node),
+	)
+}
+
 // exposedJobs returns the jobs that have the GPU of a fault, or its node. If the fault takes GPUs away, the exporter
 // may no longer name their jobs, so those that had them at its start count too.
 func (t *Tracker) exposedJobs(n *node, e *evidence) map[allocation.Job]bool {
@@ -80,13 +120,7 @@ func (t *Tracker) threats() map[allocation.Job][]threat {
 		}
 	}
 	for _, threats := range all {
-		slices.SortFunc(threats, func(a, b threat) int {
-			return cmp.Or(
-				allocation.TrueFirst(a.evidence.failure != nil, b.evidence.failure != nil),
-				compareEvidence(a.evidence, b.evidence),
-				cmp.Compare(a.node.key.Node, b.node.key.Node),
-			)
-		})
+		slices.SortFunc(threats, compareThreats)
 	}
 	return all
 }
@@ -105,6 +139,7 @@ func (t *Tracker) updateBlocks(in Input) {
 		}
 		isUnrelated := func(c threat) bool { return !t.hasStoppedWith(k, c.evidence) }
 		causes := slices.DeleteFunc(slices.Clone(threats[k.Job]), isUnrelated)
+		causes = append(causes, t.elsewhereInRack(causes)...)
 		if !in.Activity.Works(k.Job) {
 			t.openForJob(k, causes, nodesOf[k.Job])
 		}
@@ -211,16 +246,22 @@ func (t *Tracker) openForJob(k activity.Task, causes []threat, nodes []*node) {
 	if slices.ContainsFunc(causes, func(c threat) bool { return t.failureBehind(c.evidence) != nil }) {
 		return
 	}
-	// A crash causes link errors on the job's other nodes, minutes before the scheduler notices it.
+	// A crash causes link errors on the job's other nodes, minutes before the scheduler notices it. So does a GPU that
+	// vanishes, before the second look.
+	awaitsSecondLook := func(d *allocation.GPU) bool { return !d.Reporting(t.step.Time) && !d.IsMissing() }
 	mayHaveCrashed := slices.ContainsFunc(nodes, func(n *node) bool {
-		return t.isSilent(n.host) && t.wasHeardUntil(n, t.step.Time)
+		hasFallenSilent := t.isSilent(n.host) && t.wasHeardUntil(n, t.step.Time)
+		return hasFallenSilent || slices.ContainsFunc(n.host.GPUs, awaitsSecondLook)
 	})
 	causes = slices.DeleteFunc(slices.Clone(causes), func(c threat) bool {
 		return !t.canStop(c.node, c.evidence, k) || (mayHaveCrashed && !c.evidence.isSymptom())
 	})
-	// Nodes are scraped at different moments, so the job's other nodes get a step to show their faults.
+	// Nodes are scraped at different moments, so the other nodes of the job or rack get a step to show their faults.
 	spansNodes := slices.ContainsFunc(nodes, func(n *node) bool { return n != nodes[0] })
-	isDue := func(c threat) bool { return !spansNodes || c.evidence.noticed < t.step.Time }
+	isDue := func(c threat) bool {
+		mayBeElsewhere := spansNodes || c.nvlinkRack() != ""
+		return !mayBeElsewhere || c.evidence.noticed < t.step.Time
+	}
 	if !slices.ContainsFunc(causes, isDue) {
 		return
 	}
