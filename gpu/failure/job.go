@@ -91,14 +91,13 @@ func compareThreats(a, b threat) int {
 	)
 }
 
-// exposedJobs returns the jobs that have the GPU of a fault, or its node. If the fault takes GPUs away, the exporter
-// may no longer name their jobs, so those that had them at its start count too.
+// exposedJobs returns the jobs that have the GPU of a fault, or its node. The fault may have ended a job's process
+// there, so the jobs at its start count too.
 func (t *Tracker) exposedJobs(n *node, e *evidence) map[allocation.Job]bool {
-	takesGPUs := e.disables() || e.Kind == inventory.KindSilence
 	jobs := map[allocation.Job]bool{}
 	for _, h := range n.holds {
 		isAffected := e.GPUID == "" || e.GPUID == h.gpuID
-		isHeld := h.last == t.step.Time || (takesGPUs && t.covers(h, e.Since))
+		isHeld := h.last == t.step.Time || t.covers(h, e.Since)
 		if isAffected && isHeld {
 			jobs[n.jobOf(h)] = true
 		}
