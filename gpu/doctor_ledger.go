@@ -3,6 +3,7 @@ package gpu
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"slices"
 	"strconv"
 	"strings"
@@ -135,18 +136,24 @@ func (d *doctor) checkOffers(t *pipeline) {
 
 // checkTargets reports a team that may be that of a scrape target, because the target's up is missing.
 func (d *doctor) checkTargets(t *pipeline) {
+	rows := slices.Concat(slices.Collect(maps.Values(t.step.Workloads))...)
+	for _, g := range t.allocation.GPUs {
+		for _, h := range g.Holders {
+			rows = append(rows, h.Row)
+		}
+	}
 	var instances []string
-	for _, descriptions := range t.step.Workloads {
-		for _, r := range descriptions {
-			team := r.First(d.cfg.TeamLabels)
-			namesTeam := team != "" && team != r.First(r.Labels.Namespace)
-			if namesTeam && r.Host() != "" && len(t.step.Targets(r)) == 0 {
-				instances = append(instances, r.Get(model.InstanceLabel))
-			}
+	for _, r := range rows {
+		team := r.First(d.cfg.TeamLabels)
+		namesTeam := team != "" && team != r.First(r.Labels.Namespace)
+		target := cmp.Or(r.Get(model.InstanceLabel), r.Get(model.JobLabel)) // Relabeling may have dropped the instance.
+		if namesTeam && target != "" && len(t.step.Targets(r)) == 0 {
+			instances = append(instances, target)
 		}
 	}
 	if len(instances) > 0 {
-		d.report("Send the metric up. Without it, a team that a scrape adds pays for all workloads of that target.",
+		d.report("Send the metric up, and keep the label instance on all series. Otherwise, a team that a scrape adds pays "+
+			"for all workloads of that target.",
 			"These targets name the teams of workloads, but have no up: %s.", listExamples(instances))
 	}
 }
