@@ -254,6 +254,9 @@ func (t *Tracker) restartInPlace(r *run, p progress.Status) {
 		a.restart()
 		return
 	}
+	if a.stage == counted { // It has come up again since its last interruption, although its count has not risen.
+		r.isInterrupted = false
+	}
 	a.suspend(Unfinished, min(p.Count, a.stride))
 	a.restart()
 	t.interrupt(r)
