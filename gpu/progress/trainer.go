@@ -144,7 +144,8 @@ func (w *trainer) timePause(s *Status, at clock) {
 	s.Pause = time.Duration(pause * float64(time.Second))
 	s.IsLate = pause > 2*max(w.lastPause, at.stepLength())
 	// It takes two readings to see a pause. Otherwise, at steps of 30 minutes, every new job would begin as stopped.
-	s.isUnusual = !isFirstReading && pause > 2*w.longestPause
+	// The pause before a first rise may include compiling, so that pause excuses only the next one.
+	s.isUnusual = !isFirstReading && pause > 2*max(w.longestPause, w.lastPause)
 	s.IsStopped = s.isUnusual && s.Pause >= limit
 }
 
