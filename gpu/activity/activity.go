@@ -83,6 +83,12 @@ func (t *Tracker) IsStalled(d *allocation.GPU, j allocation.Job) bool {
 	return t.progress.Hangs(j, looksHung)
 }
 
+// LooksHung reports whether a GPU looks hung, however briefly, while no other GPU of its job works.
+func (t *Tracker) LooksHung(d *allocation.GPU, j allocation.Job) bool {
+	looksHung := func(k Task) bool { return k.LooksHung() && k.Job == j }
+	return slices.ContainsFunc(t.tasks[d], looksHung) && !t.working[j]
+}
+
 // Run decides what each GPU does at the current step, and adds the stage's series and checkpoint to out. Observe must
 // have been called for the step.
 func (t *Tracker) Run(gpus []*allocation.GPU, out *output.Writer) {

@@ -11,6 +11,8 @@ import (
 type Holding struct {
 	// These are GPU-seconds by state. Busy includes those whose activity is unknown, and Blocked the unhealthy ones.
 	Busy, Idle, Stalled, Blocked float64
+	// LooksHung is true if a busy GPU spins while none works, but that has not lasted long enough to count as stalled.
+	LooksHung bool
 
 	Billed  map[string]float64          // The GPU-seconds that its team pays for, by model.
 	Holders map[source.WorkloadKey]bool // Its pods, or the batch job itself.
@@ -91,6 +93,7 @@ func (all Holdings) add(d *allocation.GPU, e entry, seconds float64) {
 		h.Blocked += seconds
 	default:
 		h.Busy += seconds
+		h.LooksHung = h.LooksHung || e.looksHung
 		h.Clocks.add(d)
 	}
 }

@@ -80,6 +80,7 @@ type entry struct {
 
 	failure    string // The ID of the failure to which the time is lost, if any.
 	failedNode string // Its node, if the time is blocked or unavailable.
+	looksHung  bool   // It is busy for all that the ledger can say, but shows no work.
 }
 
 func (e entry) isBilled() bool { return e.state == Busy || e.state == Idle || e.state == Stalled }
@@ -162,6 +163,7 @@ func (l *ledger) markStopped(d *allocation.GPU, e *entry) {
 	} else if e.state == Busy && l.activity.IsStalled(d, j) {
 		e.state = Stalled
 	}
+	e.looksHung = e.state == Busy && l.activity.LooksHung(d, j)
 }
 
 func (e entry) peers() allocation.PeerGroup {

@@ -86,7 +86,7 @@ type booking struct {
 type interval struct {
 	busy, idle float64
 	wasSlow    bool // A GPU had a low clock.
-	wasUnseen  bool // The run's count was absent.
+	isSuspect  bool // A pause in it may be worse than an evaluation; see Tracker.book.
 }
 
 func (i interval) total() float64 { return i.busy + i.idle }
@@ -243,7 +243,7 @@ func (a *account) bookRise(count, clock float64) {
 	if a.open.wasSlow {
 		a.book(Slowed, a.open.take(excess()))
 	}
-	if a.open.wasUnseen { // It may have crashed right after a checkpoint, and started again.
+	if a.open.isSuspect {
 		a.doubt(excess())
 	}
 	a.bookWork(a.count, count, a.open.total())
@@ -310,7 +310,7 @@ func (a *account) suspend(phase string, iterations float64) {
 	}
 	a.open.busy -= unreported
 	a.cutOff(phase)
-	a.open.busy = unreported
+	a.open = interval{busy: unreported, isSuspect: unreported > 0}
 }
 
 func (a *account) bookAll(phase string) {

@@ -37,7 +37,7 @@ func (r *run) flags() []flag {
 	return []flag{
 		{"serves", &r.serves}, {"counts_steps", &a.countsIterations}, {"counts_checkpoints", &a.countsCheckpoints},
 		{"saved", &a.hasSaved}, {"worked", &r.hasWorked}, {"interrupted", &r.isInterrupted}, {"late", &r.isLate},
-		{"slow", &a.open.wasSlow}, {"unseen", &a.open.wasUnseen}, {"reset_mark", &a.hasResetMark},
+		{"slow", &a.open.wasSlow}, {"suspect", &a.open.isSuspect}, {"reset_mark", &a.hasResetMark},
 		{"global_step", &a.hasGlobalStep},
 	}
 }

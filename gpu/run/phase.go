@@ -16,7 +16,9 @@ func (t *Tracker) book(r *run, h *ledger.Holding, p progress.Status) {
 	}
 
 	a.collect(h)
-	a.open.wasUnseen = a.open.wasUnseen || !p.CountsIterations
+	// A job without a count may have crashed right after a checkpoint, and be starting again.
+	mayLoseTime := !p.CountsIterations || h.LooksHung
+	a.open.isSuspect = a.open.isSuspect || mayLoseTime
 	r.hasWorked = r.hasWorked || h.Busy > 0
 	if p.Move != progress.Still && p.Count > a.count {
 		a.advance(p.Count, h.Clocks.Lowest)
@@ -51,9 +53,12 @@ func (t *Tracker) book(r *run, h *ledger.Holding, p progress.Status) {
 // finish books the open time of a run that has completed its task, or one of several.
 func (r *run) finish() {
 	a := &r.account
+	isSuspect := a.open.isSuspect
 	productive := a.presume()
 	if a.stage != steady {
 		a.doubtful += productive
+	} else if isSuspect {
+		a.doubt(productive)
 	} else if a.countsCheckpoints { // A job exits before a scrape can show its last checkpoint.
 		a.doubt(min(productive, r.unsaved))
 	}
