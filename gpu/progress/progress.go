@@ -34,6 +34,9 @@ type Status struct {
 	IsGlobal bool    // The count resumes from a checkpoint.
 	Move     Move
 	Stride   float64 // By how much the count rises at once, at most.
+	// MayRepeat is true if its process has counted more new iterations than its global step. So the process may have
+	// returned to a checkpoint, and caught up before its next report.
+	MayRepeat bool
 
 	Rate      float64       // Iterations per second, if there are new ones and the previous ones were seen. Or else 0.
 	Pause     time.Duration // The time since its last iteration.

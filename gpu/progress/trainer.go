@@ -75,9 +75,11 @@ func (w *trainer) count(report *signal.Report, at clock) (s Status) {
 	}
 	s.CountsIterations = true
 	s.Count, s.Move = w.moveOf(counter, s.CountsCheckpoints && checkpoints > 0, at)
+	ownBefore := w.ownIterations
 	if s.IsGlobal && w.hasNewProcess(report.Steps) { // After a crash right after a checkpoint, nothing else falls.
 		s.Move = Fell
 	}
+	s.MayRepeat = w.ownIterations-ownBefore > s.Count-w.iterations
 	w.timePause(&s, at)
 	s.Stride = w.stride
 	w.iterations = s.Count

@@ -17,7 +17,7 @@ func (t *Tracker) book(r *run, h *ledger.Holding, p progress.Status) {
 
 	a.collect(h)
 	// A job without a count may have crashed right after a checkpoint, and be starting again.
-	mayLoseTime := !p.CountsIterations || h.LooksHung
+	mayLoseTime := !p.CountsIterations || p.MayRepeat || h.LooksHung
 	a.open.isSuspect = a.open.isSuspect || mayLoseTime
 	r.hasWorked = r.hasWorked || h.Busy > 0
 	if p.Move != progress.Still && p.Count > a.count {
