@@ -15,7 +15,7 @@ const (
 	Checkpointing = "checkpointing"
 	Redone        = "redone"     // Iterations that the run had done before.
 	Slowed        = "slowed"     // What iterations took beyond the pace while a GPU's clock was low.
-	Unfinished    = "unfinished" // From the last iteration to an interruption, or to an end without success.
+	Unfinished    = "unfinished" // From the last iteration or save to an interruption, or to an end without success.
 	Idle          = "idle"
 	Stalled       = "stalled"
 	Blocked       = "blocked"
@@ -85,8 +85,9 @@ type booking struct {
 // interval is time that has yet to be booked.
 type interval struct {
 	busy, idle float64
-	wasSlow    bool // A GPU had a low clock.
-	isSuspect  bool // A pause in it may be worse than an evaluation; see Tracker.book.
+	saved      float64 // The busy time that came before its latest checkpoint.
+	wasSlow    bool    // A GPU had a low clock.
+	isSuspect  bool    // A pause in it may be worse than an evaluation; see Tracker.book.
 }
 
 func (i interval) total() float64 { return i.busy + i.idle }
@@ -296,7 +297,14 @@ func (a *account) cutOff(phase string) {
 	}
 	a.bookCounted()
 	if a.stage != steady {
-		phase = Starting
+		a.bookAll(Starting)
+		return
+	}
+	// A checkpoint keeps the work that no count has reported yet.
+	if saved := min(a.open.saved, a.open.busy); saved > a.heldPerStep {
+		a.open.busy -= saved
+		a.book(Productive, saved)
+		a.doubt(saved)
 	}
 	a.bookAll(phase)
 }

@@ -1,6 +1,8 @@
 package run
 
 import (
+	"math"
+
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/gpu/progress"
 )
@@ -29,6 +31,7 @@ func (t *Tracker) book(r *run, h *ledger.Holding, p progress.Status) {
 	}
 	if p.Saved {
 		r.unsaved = 0
+		a.open.saved = min(a.open.busy, a.open.total()-math.Round(a.saving))
 	}
 
 	// A hang does not count toward the hour after which open time is presumed productive.
