@@ -161,6 +161,9 @@ func (a *account) advance(count, clock float64) {
 	}
 	// A job may leave some of its GPUs unused. If all look idle, nothing says which of them do the work.
 	pace := cmp.Or(a.open.busy, a.open.idle, a.heldPerStep) / iterations
+	if hasSpedUp := a.clock < slowClock*clock && pace < slowClock*a.pace; hasSpedUp { // It was slow from the start.
+		a.doubt(a.mark * (a.pace - pace))
+	}
 	switch a.stage {
 	case uncounted:
 		a.first = count
