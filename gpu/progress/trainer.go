@@ -82,9 +82,10 @@ func (w *trainer) count(report *signal.Report, at clock) (s Status) {
 	s.MayRepeat = w.ownIterations-ownBefore > s.Count-w.iterations
 	w.timePause(&s, at)
 	s.Stride = w.stride
+	mayBeNewProcess := s.Move == Fell || w.heard < at.previous
 	w.iterations = s.Count
 	w.heard = at.now
-	if s.Move == Fell && !s.CountsCheckpoints { // A new process may lack the metric until its first checkpoint.
+	if mayBeNewProcess && !s.CountsCheckpoints { // A new process may lack the metric until its first checkpoint.
 		w.checkpoints = 0
 		w.checkpointSeconds = 0
 	}
