@@ -47,9 +47,11 @@ type account struct {
 	heldPerStep float64  // The GPU-seconds that the run held in the model's latest step.
 
 	first, count float64 // The attempt's first count above zero, and its latest.
+	origin       float64 // The count from which the run's work began.
 	mark         float64 // The highest count whose work has been booked. Work below the mark is redone.
 	stride       float64 // By how much the count rises at once, at most.
 	pace         float64 // The recent GPU-seconds for each iteration.
+	paced        float64 // The recent iterations over which the pace is the average.
 	clock        float64 // The recent clock of the slowest GPU at that pace, in hertz.
 	// slowAmong is the number of loaded GPUs when a slow clock was seen, or 0. The slowdown ends only when that many
 	// GPUs report a usual clock.
@@ -156,8 +158,8 @@ func (a *account) extendStartup() {
 // advance takes in a count that is higher than the attempt's previous one. clock is that of the slowest GPU, or 0.
 func (a *account) advance(count, clock float64) {
 	iterations := count - a.count
-	if a.stage != steady {
-		a.bookStatedSaving()
+	if a.stage < risen {
+		a.bookEarlySaving()
 	}
 	// A job may leave some of its GPUs unused. If all look idle, nothing says which of them do the work.
 	pace := cmp.Or(a.open.busy, a.open.idle, a.heldPerStep) / iterations
@@ -178,6 +180,7 @@ func (a *account) advance(count, clock float64) {
 		a.stage = risen
 	case risen:
 		a.pace = min(a.pace, pace)
+		a.paced = iterations
 		a.endStartup(max(iterations, a.count-a.first))
 		a.bookRise(count, clock)
 	case steady:
@@ -185,6 +188,20 @@ func (a *account) advance(count, clock float64) {
 	}
 	a.count = count
 }
+
+// bookEarlySaving books the checkpoints of an attempt that has no pace yet, as far as idle GPUs show a wait. Busy GPUs
+// may have gone on with their work. If they have not, the pace includes the save, and will hide the later ones too.
+func (a *account) bookEarlySaving() {
+	waited := a.open.take(min(a.saving, a.open.idle))
+	a.book(Checkpointing, waited)
+	if a.stage == counted && a.saving-waited > negligible*a.open.busy {
+		a.doubt(a.open.busy)
+	}
+	a.saving = 0
+}
+
+// negligible is the share of some time that does not change a goodput noticeably.
+const negligible = 0.02
 
 // bookStatedSaving books checkpoints where no pace can show whether they have held the job up. Those that took much
 // longer than the open interval were written in the background.
@@ -206,14 +223,18 @@ func (a *account) endStartup(stride float64) {
 	if beganAtZero {
 		from = 0
 	}
-	// Both a sweep and a crash loop begin again at zero, but a sweep would have saved its last model.
+	// Both a sweep and a crash loop begin again, at zero or at the count of a base model. But a sweep would have saved.
 	isCrashLoop := a.hasGlobalStep && a.countsCheckpoints && !a.hasSaved
-	if from == 0 && a.mark > 0 && !isCrashLoop {
+	if a.mark == 0 {
+		a.origin = from
+	}
+	beginsAgain := from == 0 || math.Abs(from-a.origin) <= stride
+	if beginsAgain && a.mark > 0 && !isCrashLoop {
 		a.resetMark()
 	}
 
 	work := a.startup.take((a.count - from) * a.pace)
-	if mayOnlyHaveLoaded := from > 0 && a.first > a.mark; mayOnlyHaveLoaded {
+	if mayOnlyHaveLoaded := a.hasGlobalStep && a.first > max(a.mark, 3*stride); mayOnlyHaveLoaded {
 		a.doubt(work - (a.count-a.first)*a.pace)
 	}
 	a.bookWork(a.count-work/a.pace, a.count, work)
@@ -257,10 +278,23 @@ func (a *account) bookRise(count, clock float64) {
 	a.saving = math.Round(heldUp) - checkpointing
 	a.slack = a.saving + excess()
 	if !a.open.wasSlow {
-		a.pace = follow(a.pace, a.open.busy/iterations)
+		a.followPace(a.open.busy, iterations)
 		a.clock = follow(a.clock, clock)
 	}
 	a.open = interval{}
+}
+
+// followPace adds the busy time of some iterations to the pace. The pace divides sums, because scrapes see only whole
+// iterations: if each takes 45 seconds, three minutes have one, one and two. A pause counts only in part.
+func (a *account) followPace(seconds, iterations float64) {
+	if seconds == 0 {
+		return
+	}
+	expected := iterations * a.pace
+	tolerance := expected/4 + min(a.pace, a.heldPerStep)
+	deviation := min(max(seconds-expected, -tolerance), tolerance)
+	a.paced = a.paced*7/8 + iterations
+	a.pace += deviation / a.paced
 }
 
 // follow returns a moving average of about eight values, which an outlier such as a pause moves by at most 3%.

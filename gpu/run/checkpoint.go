@@ -23,7 +23,7 @@ func (r *run) fields() map[string]*float64 {
 		"startup_busy": &a.startup.busy, "startup_idle": &a.startup.idle, "busy": &a.open.busy, "idle": &a.open.idle,
 		"step": &a.heldPerStep, "first": &a.first, "count": &a.count, "mark": &a.mark, "pace": &a.pace,
 		"clock": &a.clock, "slow_among": &a.slowAmong, "stride": &a.stride, "saving": &a.saving, "slack": &a.slack,
-		"doubtful": &a.doubtful, "saved_busy": &a.open.saved,
+		"doubtful": &a.doubtful, "saved_busy": &a.open.saved, "paced": &a.paced, "origin": &a.origin,
 	}
 }
 

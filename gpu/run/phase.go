@@ -18,8 +18,9 @@ func (t *Tracker) book(r *run, h *ledger.Holding, p progress.Status) {
 	}
 
 	a.collect(h)
-	// A job without a count may have crashed right after a checkpoint, and be starting again.
-	mayLoseTime := !p.CountsIterations || p.MayRepeat || h.LooksHung
+	// A job without a count may have crashed right after a checkpoint, and be starting again. In a job without metrics
+	// of checkpoints, any pause may be a save.
+	mayLoseTime := !p.CountsIterations || !a.countsCheckpoints || p.MayRepeat || h.LooksHung
 	a.open.isSuspect = a.open.isSuspect || mayLoseTime
 	r.hasWorked = r.hasWorked || h.Busy > 0
 	if p.Move != progress.Still && p.Count > a.count {
@@ -58,11 +59,12 @@ func (r *run) finish() {
 	a := &r.account
 	isSuspect := a.open.isSuspect
 	productive := a.presume()
-	if a.stage != steady {
+	switch {
+	case a.stage != steady:
 		a.doubtful += productive
-	} else if isSuspect {
+	case isSuspect:
 		a.doubt(productive)
-	} else if a.countsCheckpoints { // A job exits before a scrape can show its last checkpoint.
+	default: // A job exits before a scrape can show its last checkpoint.
 		a.doubt(min(productive, r.unsaved))
 	}
 }
