@@ -39,6 +39,8 @@ func (t *Tracker) book(r *run, h *ledger.Holding, p progress.Status) {
 	if a.stage == steady && (h.IsBlocked() || h.IsStalled()) {
 		r.movedAt = t.now
 	}
+	isOverdue := t.now-r.movedAt >= progress.MaxStartup.Seconds()
+	hasNotBegun := !r.hasWorked && a.stage == uncounted
 	switch {
 	case h.IsBlocked():
 		a.suspend(Blocked, a.stride)
@@ -46,10 +48,12 @@ func (t *Tracker) book(r *run, h *ledger.Holding, p progress.Status) {
 		a.suspend(Stalled, a.stride)
 	case p.IsStopped:
 		a.suspend(Idle, a.stride)
-	case t.now-r.movedAt >= progress.MaxStartup.Seconds():
+	case isOverdue && hasNotBegun:
+		a.bookAll(Idle)
+	case isOverdue:
 		productive := a.presume() // This can add to doubtful too.
 		a.doubtful += productive
-	case !r.hasWorked && a.stage == uncounted:
+	case hasNotBegun:
 		a.extendStartup()
 	}
 }
