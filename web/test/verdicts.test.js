@@ -49,4 +49,14 @@ test("the command on a failure's page overrules it, and changes only the bill of
   await eventually(async () => assert.deepEqual(await bills(), before));
   const listed = /1: no failure\s+gpu-eu-01-node-00008.*Ended with withdrawal 2 by anonymous on .+: “mistaken”/s;
   await eventually(async () => assert.match(await textOf("alerts?tab=history"), listed));
+
+  // The page of a declared failure names its verdict, and prints the withdrawal.
+  const [hung] = await query('varve:ledger_workload_seconds{state="stalled"}');
+  const range = `--workload=${hung.metric.workload} --start=-40m --end=-20m`;
+  shell(`varve gpu verdict --url=${demo.url} ${range} --verdict=failure --reason=NFS`);
+  const declared = 'last_over_time(varve:ledger_failure_end_timestamp_seconds{cause="NFS"}[1h])';
+  await eventually(async () => assert.equal((await query(declared)).length, 1));
+  const [{ metric }] = await query(declared);
+  assert.match(await textOf(`failure?id=${metric.failure}`), /Verdict 3 was given by anonymous on .+: “NFS”/);
+  assert.match(shell(await page.locator("pre.command").innerText()), /withdrawal 4 by anonymous/);
 });

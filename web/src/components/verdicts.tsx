@@ -1,27 +1,14 @@
 // The verdicts with which operators have overruled the GPU model; see ruler/verdict.go.
 import type { ComponentChildren } from "preact";
 import { useLoad } from "../lib/api";
+import { type Failure, type Period, type Verdict, findDeclaration, withdrawCommand } from "../lib/failures";
 import { formatSpan, formatTime } from "../lib/format";
 import { around, links } from "../lib/model";
 import { MINUTE, parseTime, useNow } from "../lib/time";
-import { href } from "../lib/url";
+import { href, param } from "../lib/url";
 import { searchFilter } from "./controls";
 import { Card, Loaded, Notice } from "./layout";
 import { Table } from "./table";
-
-interface Verdict {
-  number: number;
-  cluster?: string;
-  node?: string;
-  workload?: string;
-  start: string;
-  end: string;
-  verdict: "failure" | "no-failure" | "withdrawn";
-  reason?: string;
-  decided: string;
-  author?: string;
-  endedBy?: Verdict;
-}
 
 const rangeOf = (v: Verdict) => formatSpan(parseTime(v.start), parseTime(v.end));
 const subjectOf = (v: Verdict) => v.node ?? v.workload;
@@ -99,5 +86,28 @@ export function VerdictsOnFailure(props: { id: string; isOnRecord: boolean; chil
     <Loaded load={load} what="the verdicts">
       {(verdicts) => (verdicts.some(applies) ? verdicts.filter(applies).toReversed().map(notice) : children)}
     </Loaded>
+  );
+}
+
+/** Says who has declared a failure, and how to withdraw that verdict. */
+export function Declaration({ failure, record }: { failure: Failure; record: Period }) {
+  const load = useVerdicts();
+  return (
+    <Card title="If this was no failure" note="An operator has declared this failure.">
+      <Loaded load={load} what="the verdict">
+        {(verdicts) => {
+          const v = findDeclaration(verdicts, failure, record);
+          if (!v) return <p class="muted">That verdict is no longer in force. Varve has yet to recompute its range.</p>;
+          return (
+            <>
+              <p>
+                Verdict {v.number} was given {byline(v)}. With the admin scope, this command withdraws it.
+              </p>
+              <pre class="command">{withdrawCommand(v, param("tenant"))}</pre>
+            </>
+          );
+        }}
+      </Loaded>
+    </Card>
   );
 }

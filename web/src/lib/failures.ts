@@ -130,23 +130,52 @@ function command(name: string, flags: Record<string, string | undefined>) {
   return [name, ...words].join(" ");
 }
 
-/** Returns the command which states that a failure was none, or those which withdraw a declared one. */
-export function verdictCommand(failure: Failure, record: Period, tenant: string) {
-  const { cluster, losses, window } = failure;
+/** An operator's statement that overrules the GPU model; see ruler/verdict.go. */
+export interface Verdict {
+  number: number;
+  cluster?: string;
+  node?: string;
+  namespace?: string;
+  workload?: string;
+  start: string;
+  end: string;
+  verdict: "failure" | "no-failure" | "withdrawn";
+  reason?: string;
+  decided: string;
+  author?: string;
+  endedBy?: Verdict;
+}
+
+/** Returns what a verdict on a failure must name: its node, or else the workload that it has stopped. */
+function targetOf({ cluster, losses }: Failure, record: Period): Labels {
   const { node } = record.labels;
   const { namespace, workload } = losses.at(0)?.labels ?? {};
-  const server = { url: baseURL(), tenant };
-  const target = { ...server, cluster, ...(node ? { node } : { namespace, workload: workload ?? "NAME" }) };
-  if (isDeclared(failure, record)) {
-    // A withdrawal needs the whole range of the verdict, and the failure may cover only a part of that.
-    const list = command("varve gpu verdicts", server);
-    const withdraw = command("varve gpu verdict --withdraw", { ...target, start: "START", end: "END" });
-    return `${list}\n${withdraw}`;
-  }
+  return node ? { cluster, node } : { cluster, namespace, workload: workload ?? "NAME" };
+}
+
+/** Returns the verdict in force that has declared a failure. */
+export function findDeclaration(verdicts: Verdict[], failure: Failure, record: Period) {
+  const target = targetOf(failure, record);
+  const names = ["cluster", "node", "namespace", "workload"] as const;
+  const hasTarget = (v: Verdict) => names.every((name) => (v[name] ?? "") === (target[name] ?? ""));
+  const hasStart = (v: Verdict) => parseTime(v.start) <= record.start && record.start < parseTime(v.end);
+  return verdicts.findLast((v) => v.verdict === "failure" && !v.endedBy && hasTarget(v) && hasStart(v));
+}
+
+/** Returns the command that withdraws a verdict. */
+export function withdrawCommand({ cluster, node, namespace, workload, start, end }: Verdict, tenant: string) {
+  const flags = { url: baseURL(), tenant, cluster, node, namespace, workload, start, end };
+  return command("varve gpu verdict --withdraw", flags);
+}
+
+/** Returns the command which states that a failure was none. */
+export function dismissCommand(failure: Failure, record: Period, tenant: string) {
   return command("varve gpu verdict", {
-    ...target,
+    url: baseURL(),
+    tenant,
+    ...targetOf(failure, record),
     start: isoTime(record.start),
-    end: isoTime(Math.min(record.end, window.end)), // The command refuses a time in the future.
+    end: isoTime(Math.min(record.end, failure.window.end)), // The command refuses a time in the future.
     verdict: "no-failure",
     reason: "what really happened",
   });

@@ -15,7 +15,7 @@ export const phases = {
   unfinished: { title: "Unfinished", color: "unavailable", activity: "between a last step and an interruption or end" },
   idle: { title: "Idle", color: "idle", activity: "with idle GPUs" },
   stalled: { title: "Stalled", color: "stalled", activity: "stalled, without progress" },
-  blocked: { title: "Blocked", color: "blocked", activity: "blocked by failed hardware" },
+  blocked: { title: "Blocked", color: "blocked", activity: "blocked by a failure" },
   open: { title: "Open", color: "unknown", activity: "waiting for steps that will show what the time was for" },
 };
 

@@ -3,9 +3,9 @@ import { Incident } from "../components/failures";
 import { Badge, Card, Facts, Loaded, Notice, PageHeader, Tile } from "../components/layout";
 import { Crumbs, columns } from "../components/panels";
 import { type Column, Table } from "../components/table";
-import { VerdictsOnFailure } from "../components/verdicts";
+import { Declaration, VerdictsOnFailure } from "../components/verdicts";
 import { type Sample, useLoad, useSession } from "../lib/api";
-import { type Failure, type Period, verdictCommand, isDeclared, loadFailure, startOf } from "../lib/failures";
+import { type Failure, type Period, dismissCommand, isDeclared, loadFailure, startOf } from "../lib/failures";
 import { format, formatSpan, formatTime } from "../lib/format";
 import { groupBy, sum } from "../lib/math";
 import { around, links } from "../lib/model";
@@ -120,7 +120,8 @@ function Evidence({ failure: { reasons, outages }, record }: { failure: Failure;
           Cause: cause,
           Time: describe(record),
           Node: node && <a href={links.node(record.labels, time)}>{node}</a>,
-          "Out of service": node && (outages.toReversed().map(describe).join("; ") || "Not reported by a scheduler"),
+          "Out of service":
+            node && (outages.toReversed().map(describe).join("; ") || "Never, as far as a scheduler reports"),
         }}
       />
       <Table
@@ -169,12 +170,12 @@ function Jobs({ failure: { losses, holders, start, record } }: { failure: Failur
 }
 
 function VerdictCommand({ failure, record }: { failure: Failure; record: Period }) {
+  if (isDeclared(failure, record)) return <Declaration {...{ failure, record }} />;
   const note = "With the admin scope, this command removes the failure. Teams then pay for the time that it blocked.";
-  const toDismiss = record.ongoing ? `${note} It covers only the time so far.` : note;
-  const toWithdraw = "An operator has declared it. Look up that verdict's range, and withdraw it (admin scope).";
+  const ifOngoing = "They also pay for the rest of a current stall. A GPU that is still disabled gets a new failure.";
   return (
-    <Card title="If this was no failure" note={isDeclared(failure, record) ? toWithdraw : toDismiss}>
-      <pre class="command">{verdictCommand(failure, record, param("tenant"))}</pre>
+    <Card title="If this was no failure" note={record.ongoing ? `${note} ${ifOngoing}` : note}>
+      <pre class="command">{dismissCommand(failure, record, param("tenant"))}</pre>
     </Card>
   );
 }
