@@ -103,6 +103,12 @@ func TestVerdictsChangeBills(t *testing.T) {
 	require.Regexp(t, `storage\n +no longer in force since \S+: withdrawal 4 by anonymous\n`, s.verdicts())
 	s.requireBill(month(0), bill{"a": 40})
 	s.requireBill(month(1), bill{"a*": 20})
+	corrections := s.monthReport(month(1), "&format=csv&table=corrections")
+	require.Regexp(t, `,a,[^,]*,idle,withdrawal 4 by anonymous,team,20,`, corrections)
+	require.Regexp(t, `,a,[^,]*,blocked,withdrawal 4 by anonymous,operator,-20,`, corrections)
+	teams, err := csv.NewReader(strings.NewReader(s.monthReport(month(1), "&format=csv&table=teams"))).ReadAll()
+	require.NoError(t, err)
+	require.Empty(t, teams[1][slices.Index(teams[0], "wasteRatio")], "the team has had no GPU in this month")
 	decide(70, 100, declareFailure)
 	s.requireBill(month(1), bill{"a*": -10})
 

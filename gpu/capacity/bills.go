@@ -35,16 +35,22 @@ func (b builder) months() *Table {
 }
 
 func (b builder) corrections() *Table {
-	by := []string{"month", "day", "cluster", "team", "model", "state", billing.CauseLabel}
+	ofLedger := []string{"cluster", "team", "model", "state", billing.CauseLabel}
+	by := slices.Concat([]string{"month", "day"}, ofLedger, []string{"payer"})
 	groups := map[string]tally.Amounts{}
 	for _, c := range b.charges.All {
 		if !c.IsCorrection {
 			continue
 		}
-		for key, seconds := range c.Seconds.Groups(by[2:]...) {
-			if math.Abs(seconds.Sum()) > billing.Tolerance {
-				groups[strings.Join([]string{c.Month, c.Start.Format(time.DateOnly), key}, tally.KeySeparator)] = seconds
+		for key, seconds := range c.Seconds.Groups(ofLedger...) {
+			if math.Abs(seconds.Sum()) <= billing.Tolerance {
+				continue
 			}
+			payer := "operator"
+			if slices.Contains(tally.ChargedStates, seconds[0].Get("state")) {
+				payer = "team"
+			}
+			groups[strings.Join([]string{c.Month, c.Start.Format(time.DateOnly), key, payer}, tally.KeySeparator)] = seconds
 		}
 	}
 	measures := []measure{costOf("cost", "Cost", groups), hoursOf("change", "Change", groups)}
@@ -52,6 +58,12 @@ func (b builder) corrections() *Table {
 	t.Note = "The ledger of these days has changed since they were closed. They keep their prices, and are billed in " +
 		"the given month."
 	return t
+}
+
+// withoutCorrections returns the time that lies in the report's range. A share must not include the hours of an earlier
+// month, which can even be negative.
+func withoutCorrections(seconds tally.Amounts) tally.Amounts {
+	return seconds.Where(billing.CauseLabel, "")
 }
 
 // hoursOf and costOf return measures (table columns) without a PromQL query, because statements cannot be queried.

@@ -60,7 +60,7 @@ func (t *Table) roundedColumn(i int) []any {
 var billColumns = map[string][]string{
 	"users":       {"team"},
 	"workloads":   {"team"},
-	"corrections": {"month", "team"},
+	"corrections": {"month", "team", "payer"},
 	focusTable:    {"BillingPeriodStart", "SubAccountId"},
 }
 

@@ -276,6 +276,18 @@ func (r *Request) ifPriced(measures ...measure) []measure {
 	return measures
 }
 
+// share returns the measure of the time in some states as a share of the time in others.
+func (r *Request) share(
+	id, title, metric string, by []string, groups map[string]tally.Amounts, states, ofStates []string,
+) measure {
+	inRange := map[string]tally.Amounts{}
+	for key, seconds := range groups {
+		inRange[key] = withoutCorrections(seconds)
+	}
+	part := r.hours("", "", metric, by, inRange, states...)
+	return ratio(id, title, part, r.hours("", "", metric, by, inRange, ofStates...))
+}
+
 // ratio divides two measures of hours. Their conversions from seconds cancel out, so the query omits them.
 func ratio(id, title string, numerator, denominator measure) measure {
 	query := strings.TrimSuffix(numerator.Query, " / 3600") + " / " + strings.TrimSuffix(denominator.Query, " / 3600")
@@ -290,9 +302,8 @@ func (b builder) allocation(metric string, by []string, groups map[string]tally.
 	for _, state := range tally.AllocatedStates {
 		measures = append(measures, b.hours(state, titleOf(state), metric, by, groups, state))
 	}
-	wasted := b.hours("", "", metric, by, groups, wastedStates...)
-	charged := b.hours("", "", metric, by, groups, tally.ChargedStates...)
-	measures = append(measures, ratio("wasteRatio", "Wasted share", wasted, charged))
+	wasteRatio := b.share("wasteRatio", "Wasted share", metric, by, groups, wastedStates, tally.ChargedStates)
+	measures = append(measures, wasteRatio)
 	return append(measures, b.ifPriced(b.cost("wasteCost", "Cost of waste", metric, by, groups, wastedStates...))...)
 }
 
@@ -330,9 +341,9 @@ func (b builder) fleetMeasures(by ...string) []measure {
 		return b.hours(id, title, ledger.TeamSeconds, by, groups, states...)
 	}
 	free := hours("free", "Free", ledger.Free)
-	observed := hours("", "", observedStates...)
+	busyShare := b.share("busyShare", "Busy share", ledger.TeamSeconds, by, groups, []string{ledger.Busy}, observedStates)
 	return slices.Concat(
-		[]measure{hours("total", "Inventory"), ratio("busyShare", "Busy share", hours("", "", ledger.Busy), observed)},
+		[]measure{hours("total", "Inventory"), busyShare},
 		b.allocation(ledger.TeamSeconds, by, groups),
 		[]measure{
 			free, ratio("fragmentation", "Fragmentation", b.hours("", "", ledger.StrandedSeconds, by, stranded), free),

@@ -170,6 +170,7 @@ func DescribeProvisional(from time.Time) []string {
 		return nil
 	}
 	return []string{fmt.Sprintf(
-		"Hours from %s on are provisional: some have yet to be recomputed after an import, late samples or an outage.",
+		"Hours from %s on are provisional: some have yet to be recomputed after an import, late samples, a verdict "+
+			"or an outage.",
 		from.Format(TimeFormat))}
 }
