@@ -116,7 +116,7 @@ func (c *testCase) add(words []string) {
 		c.db.Scrape("slurm_job_list_timestamp_seconds", from, c.last, 1, func(m int) float64 {
 			return source.Seconds(Minute(min(m, to))) - age
 		})
-	case "correct":
+	case "verdict":
 		from, to := c.span(words[2])
 		verdict := failure.Verdict{
 			From: Minute(from), To: Minute(to + 1), IsFailure: words[3] == "failure", Reason: text(4),
