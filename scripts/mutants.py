@@ -145,14 +145,15 @@ def build(package, candidates, count, binary):
         candidates = [mutant for number, mutant in enumerate(candidates, start=1) if number not in invalid]
 
 
-def limit_resources():
+def limit_resources(cpu_seconds):
     resource.setrlimit(resource.RLIMIT_DATA, (2 << 30, 2 << 30))
-    resource.setrlimit(resource.RLIMIT_CPU, (20, 20))  # Seconds. Unlike a timeout, it ignores the machine's load.
+    resource.setrlimit(resource.RLIMIT_CPU, (cpu_seconds, cpu_seconds))  # Unlike a timeout, it ignores the load.
 
 
-def run_test(package, binary, number, name, timeout):
+def run_test(package, binary, number, name, timeout, cpu_seconds):
     command = [binary, "-test.short", "-test.failfast", f"-test.run=^{name}$", f"-test.timeout={timeout}s"]
-    return subprocess.run(command, cwd=package, env=dict(os.environ, MUTANT=str(number)), preexec_fn=limit_resources,
+    return subprocess.run(command, cwd=package, env=dict(os.environ, MUTANT=str(number)),
+                          preexec_fn=lambda: limit_resources(cpu_seconds),
                           stdout=subprocess.PIPE, stderr=subprocess.STDOUT, errors="replace")
 
 
@@ -161,7 +162,7 @@ def survey(package, binary):
     tests = []
     for name in subprocess.check_output([binary, "-test.list=^(Test|Fuzz)"], text=True).split():
         start = time.monotonic()
-        result = run_test(package, binary, 0, name, timeout=600)
+        result = run_test(package, binary, 0, name, timeout=600, cpu_seconds=600)
         if result.returncode != 0:
             raise SystemExit(f"{name} fails without a mutant:\n{result.stdout}")
         reached = set(map(int, re.findall(r"reached mutant (\d+)", result.stdout)))
@@ -175,7 +176,8 @@ def find_killer(package, binary, number, tests):
             continue
         # The timeout ends deadlocks. A test must fail twice, so that a stalled machine kills no mutant.
         timeout = round(10 + 10 * seconds)
-        if all(run_test(package, binary, number, name, timeout).returncode != 0 for _ in range(2)):
+        cpu_seconds = round(20 + 3 * seconds)
+        if all(run_test(package, binary, number, name, timeout, cpu_seconds).returncode != 0 for _ in range(2)):
             return name
     return None
 
