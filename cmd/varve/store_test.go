@@ -120,7 +120,6 @@ func TestInstallationOutlivesUnsafeStore(t *testing.T) {
 			_, err := execute(t, append([]string{"bucket", "delete-tenant", "--tenant=anonymous"}, storage...)...)
 			require.ErrorContains(t, err, unsafeStoreMessage)
 
-			s.reject.Store(nil) // That is not enough without a restart.
 			srv.waitReady(t, 200, "ready")
 			srv.writeSample(t)
 			srv.requireResponse(t, http.MethodPost, "/ingester/flush", 503, unsafeStoreMessage)
@@ -129,6 +128,7 @@ func TestInstallationOutlivesUnsafeStore(t *testing.T) {
 			stop()
 			require.Equal(t, commits, s.keys(t, "/catalog/"))
 
+			s.reject.Store(nil)
 			srv, _ = startServer(t, args...)
 			srv.waitReady(t, 200, "ready")
 			srv.requireResponse(t, http.MethodPost, "/ingester/flush", 200, "flushed")

@@ -195,8 +195,8 @@ groups:
           summary: The object store lacks atomic conditional writes.
           runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varvecommitsstopped
           description: >-
-            {{ $labels.instance }} commits no uploads, compactions or deletions until it is restarted. Ingesters accept
-            writes until their disks are full.
+            {{ $labels.instance }} commits no uploads, compactions or deletions. Ingesters accept writes until their
+            disks are full.
       - alert: VarveCatalogDamaged
         expr: increase(varve_catalog_damaged_reads_total[15m]) > 0 # Compactors read each catalog every five minutes.
         labels: {severity: critical}

@@ -24,6 +24,10 @@ import (
 // Commits rely on conditional writes: of several writers that create the same object, exactly one must succeed. Some
 // stores ignore the condition, perhaps only once a bucket is versioned. Others test it before they write, without a
 // lock, which shows only if requests overlap. The probe therefore lets writers race for a new name, in several rounds.
+//
+// A store fails in one of two ways. If it lets several writers win, it can lose commits, and may pass the next probe by
+// chance, so that failure is final. If it only refuses a valid write, nothing is lost, and the cause may be a proxy's
+// passing fault. A refusal thus counts only if a second probe confirms it, and only until a probe passes.
 const (
 	// ProbePrefix is the directory of the probe's objects. Any process may delete them once they are an hour old.
 	ProbePrefix = "__varve__/probes/"
@@ -37,6 +41,10 @@ const (
 	maxBatches = 5
 	// probeValidity is how long a passed probe allows conditional writes.
 	probeValidity = time.Hour
+	// confirmationDelay is the pause before the probe that confirms a refusal.
+	confirmationDelay = 3 * time.Second
+	// refusalValidity is how long a confirmed refusal stops conditional writes without another probe.
+	refusalValidity = time.Minute
 	// probeRetryInterval is how soon RunProbes continues an interrupted probe.
 	probeRetryInterval  = 10 * time.Second
 	probeCleanupTimeout = 5 * time.Second
@@ -45,10 +53,19 @@ const (
 // ErrUnsafeStore means that the store has failed the probe. Such errors are of kind series.Unavailable.
 var ErrUnsafeStore = errors.New("the object store does not support conditional writes (If-None-Match)")
 
-func unsafeStore(evidence string) error {
-	return series.Errorf(series.Unavailable, "%w: %s. Nothing is committed, because writers could overwrite each "+
-		"other's commits. Upgrade or reconfigure the store, or use another; running servers then need a restart",
-		ErrUnsafeStore, evidence)
+// These are the two ways to fail the probe.
+var (
+	errSeveralWinners = errors.New("writers could overwrite each other's commits")
+	errRefused        = errors.New("a valid write has failed")
+)
+
+// unsafeStore adds advice to the error of a failed probe.
+func unsafeStore(failure error) error {
+	advice := "Upgrade or reconfigure the store, or use another"
+	if errors.Is(failure, errSeveralWinners) {
+		advice += "; running servers then need a restart"
+	}
+	return series.Errorf(series.Unavailable, "%w: %w. Nothing is committed. %s", ErrUnsafeStore, failure, advice)
 }
 
 // probedBucket makes conditional writes only while the store has recently passed the probe.
@@ -62,9 +79,8 @@ type probedBucket struct {
 	rounds int
 
 	mu       sync.Mutex // Guards the fields below.
-	passedAt time.Time  // Zero until the first probe has passed.
-	// INVARIANT: failure is never cleared. A store that loses only some races may pass the next probe by chance.
-	failure error
+	probedAt time.Time  // When the last probe passed or failed. It is zero if another probe is due.
+	failure  error      // Of the last probe. INVARIANT: errSeveralWinners is never replaced.
 }
 
 func newProbedBucket(bkt objstore.Bucket) *probedBucket {
@@ -74,7 +90,8 @@ func newProbedBucket(bkt objstore.Bucket) *probedBucket {
 // CheckCommits returns nil if conditional writes are safe, and probes the store unless it has passed within the last
 // hour. Every conditional write makes this check, so call it only to fail before the work that leads to a commit.
 //
-// Once it has returned ErrUnsafeStore, it always does. Any other error may be temporary.
+// It returns ErrUnsafeStore while the store fails the probe, and for good once the store has let several writers win.
+// Any other error may be temporary.
 func (c *Client) CheckCommits(ctx context.Context) error {
 	if c.probed == nil { // The client wraps a test's bucket.
 		return nil
@@ -83,18 +100,19 @@ func (c *Client) CheckCommits(ctx context.Context) error {
 }
 
 // RunProbes probes the store now and then every hour, so that a failure is noticed even while nothing is committed. It
-// returns once the store has failed or ctx is canceled.
+// returns once the store has failed for good, or ctx is canceled.
 func (c *Client) RunProbes(ctx context.Context) {
 	wasInterrupted := false
 	for {
 		err := c.CheckCommits(ctx)
-		if errors.Is(err, ErrUnsafeStore) || ctx.Err() != nil {
+		if errors.Is(err, errSeveralWinners) || ctx.Err() != nil {
 			return
 		}
-		if err != nil && !wasInterrupted {
+		isInterrupted := err != nil && !errors.Is(err, ErrUnsafeStore)
+		if isInterrupted && !wasInterrupted {
 			c.probed.log.Warn("bucket probe interrupted, retrying", "err", err)
 		}
-		wasInterrupted = err != nil
+		wasInterrupted = isInterrupted
 		if loop.Sleep(ctx, probeRetryInterval) != nil {
 			return
 		}
@@ -110,23 +128,45 @@ func (b *probedBucket) Upload(ctx context.Context, name string, r io.Reader, o .
 	}
 	err := b.Bucket.Upload(ctx, name, r, o...)
 	if isNotImplemented(err) {
-		return b.fail(refusedCondition(err))
+		b.requireProbe()
+		return series.Errorf(series.Unavailable, "the object store has refused a conditional write: %w", err)
 	}
 	return err
 }
 
-// verdict reports whether the last probe still decides about conditional writes, and if so, whether it has failed.
+// verdict reports whether the last probe still decides about conditional writes, and whether it has failed.
 func (b *probedBucket) verdict() (valid bool, failure error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	return b.failure != nil || time.Since(b.passedAt) < probeValidity, b.failure
+	switch age := time.Since(b.probedAt); {
+	case b.failure == nil:
+		return age < probeValidity, nil
+	case errors.Is(b.failure, errRefused):
+		return age < refusalValidity, b.failure
+	}
+	return true, b.failure
 }
 
-// fail stops conditional writes for good, and returns failure.
-func (b *probedBucket) fail(failure error) error {
-	b.log.Error("bucket probe failed, committing nothing until a restart", "err", failure)
+// requireProbe makes the next conditional write wait for a probe.
+func (b *probedBucket) requireProbe() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
+	b.probedAt = time.Time{}
+}
+
+// conclude stores and returns the result of a finished probe, which is nil if the store has passed.
+func (b *probedBucket) conclude(failure error) error {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	switch {
+	case errors.Is(failure, errSeveralWinners):
+		b.log.Error("bucket probe failed, committing nothing until a restart", "err", failure)
+	case failure != nil && b.failure == nil:
+		b.log.Error("bucket probe failed, committing nothing until one passes", "err", failure)
+	case failure == nil && b.failure != nil:
+		b.log.Info("bucket probe passed, committing again")
+	}
+	b.probedAt = time.Now()
 	b.failure = failure
 	return failure
 }
@@ -146,18 +186,22 @@ func (b *probedBucket) check(ctx context.Context) error {
 	prefix := ProbePrefix + rand.Text() + "-"
 	defer b.cleanUp(ctx, prefix)
 	err := b.runRounds(ctx, prefix)
-	if errors.Is(err, ErrUnsafeStore) {
-		return b.fail(err)
+	if errors.Is(err, errRefused) {
+		b.rounds = 0
+		if err = loop.Sleep(ctx, confirmationDelay); err == nil {
+			err = b.runRounds(ctx, prefix+"again-")
+		}
 	}
-	if err != nil {
+	hasFailed := errors.Is(err, errRefused) || errors.Is(err, errSeveralWinners)
+	if err != nil && !hasFailed {
 		return series.Errorf(series.Unavailable, "test conditional writes: %w", err)
 	}
 
 	b.rounds = 0
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.passedAt = time.Now()
-	return nil
+	if hasFailed {
+		return b.conclude(unsafeStore(err))
+	}
+	return b.conclude(nil)
 }
 
 // runRounds runs the remaining rounds of the probe, on new names that begin with prefix.
@@ -166,16 +210,21 @@ func (b *probedBucket) runRounds(ctx context.Context, prefix string) error {
 		results := concurrently(min(roundsPerBatch, probeRounds-b.rounds), func(i int) error {
 			return race(ctx, b.Bucket, fmt.Sprintf("%s%d-%d", prefix, batch, i))
 		})
-		var undecided error
+		var refusal, undecided error
 		for _, err := range results {
 			switch {
 			case err == nil:
 				b.rounds++
-			case errors.Is(err, ErrUnsafeStore):
+			case errors.Is(err, errSeveralWinners):
 				return err
+			case errors.Is(err, errRefused):
+				refusal = err
 			default:
 				undecided = err
 			}
+		}
+		if refusal != nil {
+			return refusal
 		}
 		if b.rounds == probeRounds {
 			return nil
@@ -204,7 +253,8 @@ func concurrently(n int, f func(i int) error) []error {
 }
 
 // race lets several writers create the same new object at once. It returns nil if the store has let one of them win
-// against another, and ErrUnsafeStore if it has broken the rules. After any other error, the round is undecided.
+// against another, and errSeveralWinners or errRefused if it has broken the rules. After any other error, the round is
+// undecided.
 func race(ctx context.Context, bkt objstore.Bucket, name string) error {
 	results := concurrently(probeWriters, func(i int) error {
 		// The contents differ, so that the store cannot take one request for the repetition of another.
@@ -212,7 +262,7 @@ func race(ctx context.Context, bkt objstore.Bucket, name string) error {
 	})
 
 	winners, losers := 0, 0
-	var otherErr error
+	var refusal, otherErr error
 	for _, err := range results {
 		switch {
 		case err == nil:
@@ -220,14 +270,17 @@ func race(ctx context.Context, bkt objstore.Bucket, name string) error {
 		case bkt.IsConditionNotMetErr(err):
 			losers++
 		case isNotImplemented(err):
-			return refusedCondition(err)
+			refusal = fmt.Errorf("%w, with 501 Not Implemented (%s)", errRefused, err.Error())
 		default:
 			otherErr = err
 		}
 	}
 	switch {
 	case winners > 1:
-		return unsafeStore(fmt.Sprintf("it let %d of %d writers create the same object", winners, probeWriters))
+		return fmt.Errorf("it let %d of %d writers create the same object, so %w",
+			winners, probeWriters, errSeveralWinners)
+	case refusal != nil:
+		return refusal
 	case winners == 1 && losers > 0:
 		return nil
 	case otherErr != nil:
@@ -239,11 +292,7 @@ func race(ctx context.Context, bkt objstore.Bucket, name string) error {
 	if err != nil || exists {
 		return err
 	}
-	return unsafeStore("it refused to create an object that does not exist")
-}
-
-func refusedCondition(response error) error {
-	return unsafeStore(fmt.Sprintf("it answered 501 Not Implemented (%v)", response))
+	return fmt.Errorf("%w: it refused to create an object that does not exist", errRefused)
 }
 
 // cleanUp deletes the objects whose names begin with prefix, and those that crashed probes have left behind.

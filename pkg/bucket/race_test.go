@@ -59,6 +59,7 @@ func TestProbeVerdicts(t *testing.T) {
 		serve  createFunc
 		want   string // A part of the error, if any.
 		unsafe bool
+		final  bool // The failure outlasts its cause.
 	}{
 		{name: "atomic", serve: func(_ int64, create, _ func() error) error { return create() }},
 		{
@@ -90,7 +91,7 @@ func TestProbeVerdicts(t *testing.T) {
 		{
 			name:  "condition ignored",
 			serve: func(_ int64, _, overwrite func() error) error { return overwrite() },
-			want:  "let 4 of 4 writers", unsafe: true,
+			want:  "let 4 of 4 writers", unsafe: true, final: true,
 		},
 		{
 			name: "second winner in the last round",
@@ -101,7 +102,7 @@ func TestProbeVerdicts(t *testing.T) {
 				}
 				return create()
 			},
-			want: "let 2 of 4 writers", unsafe: true,
+			want: "let 2 of 4 writers", unsafe: true, final: true,
 		},
 		{
 			name:  "condition never met",
@@ -130,11 +131,45 @@ func TestProbeVerdicts(t *testing.T) {
 				require.Equal(t, c.unsafe, errors.Is(err, ErrUnsafeStore))
 				require.Equal(t, series.Unavailable, series.KindOf(err))
 
-				// Only a failed probe still counts once the store behaves.
 				store.serve = func(_ int64, create, _ func() error) error { return create() }
-				time.Sleep(2 * probeValidity)
-				require.Equal(t, c.unsafe, CreateObject(t.Context(), client, "commit", nil) != nil)
+				time.Sleep(refusalValidity)
+				require.Equal(t, c.final, CreateObject(t.Context(), client, "commit", nil) != nil)
 				require.NoError(t, WriteObject(t.Context(), client, "heartbeat", nil))
+			})
+		})
+	}
+}
+
+func TestPassingRefusalsDoNotStopCommits(t *testing.T) {
+	mem := objstore.NewInMemBucket()
+	require.NoError(t, CreateObject(t.Context(), mem, "a", nil))
+	errExists := errors.Unwrap(CreateObject(t.Context(), mem, "a", nil))
+	errNotImplemented := minio.ErrorResponse{StatusCode: http.StatusNotImplemented}
+	const firstCommit = requestsPerProbe + 1
+
+	for _, c := range []struct {
+		name          string
+		refuses       func(request int64, elapsed time.Duration) bool
+		refusal       error
+		failedCommits int
+	}{
+		{"one 501 in the probe", func(n int64, _ time.Duration) bool { return n == 7 }, errNotImplemented, 0},
+		{"one 501 for a commit", func(n int64, _ time.Duration) bool { return n == firstCommit }, errNotImplemented, 1},
+		{"two seconds of 412", func(_ int64, d time.Duration) bool { return d < 2*time.Second }, errExists, 0},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				start := time.Now()
+				client := newClient(newFaultyStore(func(n int64, create, _ func() error) error {
+					if c.refuses(n, time.Since(start)) {
+						return c.refusal
+					}
+					return create()
+				}), "")
+				for range c.failedCommits {
+					require.Equal(t, series.Unavailable, series.KindOf(CreateObject(t.Context(), client, "commit", nil)))
+				}
+				require.NoError(t, CreateObject(t.Context(), client, "commit", nil))
 			})
 		})
 	}

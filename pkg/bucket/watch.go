@@ -86,8 +86,8 @@ func (c *Client) Instrument(log *slog.Logger, reg prometheus.Registerer) {
 	reg.MustRegister(c.watched.failures)
 	reg.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "varve_bucket_commits_stopped",
-		Help: "Whether the object store has failed the probe of conditional writes. If so, the process commits nothing " +
-			"until it is restarted.",
+		Help: "Whether the object store has failed the probe of conditional writes. If so, the process commits " +
+			"nothing.",
 	}, func() float64 {
 		if _, failure := c.probed.verdict(); failure != nil {
 			return 1
