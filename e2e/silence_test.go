@@ -233,6 +233,38 @@ func TestSilencesOfWholeNodesAndRacks(t *testing.T) {
 	s.call(t, "team", create+"node=n2", 403)
 }
 
+func TestSilencesOfAlertsWithoutACluster(t *testing.T) {
+	t.Parallel()
+	s := startSilenceSiteWith(t, `groups: [{name: g, rules: [
+  {alert: Hot, expr: vector(1), labels: {cluster: eu.1, node: unique}},
+  {alert: Own, expr: vector(1), labels: {node: unique}},
+  {alert: Hot, expr: vector(1), labels: {cluster: eu.1, node: twin}},
+  {alert: Hot, expr: vector(1), labels: {cluster: us, node: twin}},
+  {alert: Own, expr: vector(1), labels: {node: twin}}]}]`)
+	waitFor(t, "Alertmanager has all alerts", func() bool { return len(s.alertsInAlertmanager(t, "")) == 3*5 })
+
+	for _, c := range []struct {
+		name, params string
+		silenced     []string
+		warns        bool
+	}{
+		{"cluster is given", "cluster=eu.1&node=unique", []string{"a/Hot/eu.1/unique", "a/Own//unique"}, false},
+		{"cluster is filled in", "node=unique", []string{"a/Hot/eu.1/unique", "a/Own//unique"}, false},
+		{"two clusters have the name", "cluster=eu.1&node=twin", []string{"a/Hot/eu.1/twin"}, true},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			response := s.call(t, "a", "POST silences/create?duration=1h&comment=x&"+c.params, 200)
+			assert.Equal(t, c.warns, strings.Contains(response, "not muted"), response)
+			assert.ElementsMatch(t, c.silenced, s.alertsInAlertmanager(t, "active=false"))
+			assert.Contains(t, s.call(t, "a", "GET silences", 200), `"target":{"cluster":"eu.1"`)
+
+			var created struct{ Data struct{ ID string } }
+			mustUnmarshal(t, []byte(response), &created)
+			s.call(t, "a", "POST silences/expire?id="+created.Data.ID, 200)
+		})
+	}
+}
+
 func TestSilencesOfPrometheusAlerts(t *testing.T) {
 	t.Parallel()
 	s := startSilenceSite(t)

@@ -281,10 +281,11 @@ func (t *silencer) target(s silence) map[string]string {
 		if m == equality(tenantLabel, t.tenantValue) || m.isAllRules() {
 			continue
 		}
-		if m.Name == tenantLabel || m.matchType() != labels.MatchEqual {
+		value, ok := m.namedValue()
+		if m.Name == tenantLabel || !ok {
 			return nil
 		}
-		target[m.Name] = m.Value
+		target[m.Name] = value
 	}
 	isWhole := slices.ContainsFunc(s.Matchers, silenceMatcher.isAllRules)
 	namesOwnRules := isWhole || t.alertNames[target[model.AlertNameLabel]]

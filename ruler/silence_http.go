@@ -10,6 +10,7 @@ import (
 	"net/http"
 	"net/url"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/prometheus/common/model"
@@ -104,21 +105,31 @@ func (r *Ruler) createSilence(w http.ResponseWriter, req *http.Request, tenant s
 func (r *Ruler) matchWhole(
 	ctx context.Context, t *silencer, params url.Values,
 ) (_ []silenceMatcher, warnings []string, _ error) {
-	place, err := placeOf(params)
+	requested, err := placeOf(params)
 	if err != nil {
 		return nil, nil, err
 	}
+	place, cluster := inAnyCluster(requested)
 	// The hour covers any interval of the model, and a restart of its ruler.
 	gpus, err := r.lookUp(ctx, fmt.Sprintf("group by (cluster) (last_over_time(%s%s[1h]))", inventory.MetricInfo, place))
 	if err != nil {
 		return nil, nil, fmt.Errorf("look up %s: %w", place, err)
 	}
 	clusters := t.clustersOf(place, gpus)
-	if len(clusters) == 0 { // It may be about to be installed, or have no GPUs.
-		warnings = append(warnings, fmt.Sprintf("no GPU or alert has %s: check the name, and give its cluster", place))
+	matchers, err := t.matchPlace(place, cluster, clusters)
+	if err != nil {
+		return nil, nil, err
 	}
-	matchers, err := t.matchPlace(place, clusters)
-	return matchers, warnings, err
+	isKnown := slices.ContainsFunc(clusters, func(has string) bool { return cluster == "" || has == cluster })
+	if !isKnown { // It may be about to be installed, or have no GPUs.
+		warnings = append(warnings,
+			fmt.Sprintf("no GPU or alert has %s: check the name, and give its cluster", requested))
+	}
+	if names := t.unmuted(place, matchers); len(names) > 0 {
+		warnings = append(warnings, fmt.Sprintf("these alerts are not muted, because they lack a label of %s: %s; "+
+			"silence them by name", requested, strings.Join(names, ", ")))
+	}
+	return matchers, warnings, nil
 }
 
 func (r *Ruler) expireSilence(w http.ResponseWriter, req *http.Request, tenant string) error {

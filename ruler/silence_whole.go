@@ -3,6 +3,7 @@ package ruler
 import (
 	"maps"
 	"net/url"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -26,6 +27,20 @@ func (m silenceMatcher) isAllRules() bool {
 	return isPattern && strings.HasPrefix(m.Value, allRulesPrefix)
 }
 
+// orAbsent returns a matcher for the alerts that have a label's value, or lack the label.
+func orAbsent(name, value string) silenceMatcher {
+	return silenceMatcher{Name: name, Value: regexp.QuoteMeta(value) + "|", IsRegex: true, IsEqual: true}
+}
+
+// namedValue returns the value for which equality or orAbsent has made the matcher.
+func (m silenceMatcher) namedValue() (value string, ok bool) {
+	if m.matchType() == labels.MatchEqual {
+		return m.Value, true
+	}
+	value = strings.NewReplacer(`\\`, `\`, `\`, "").Replace(strings.TrimSuffix(m.Value, "|")) // Undoes QuoteMeta.
+	return value, m == orAbsent("cluster", value)
+}
+
 // placeOf returns the selector of the node or rack that a request names.
 func placeOf(params url.Values) (place rules.Selector, _ error) {
 	for _, label := range subjectOf(params) {
@@ -41,7 +56,17 @@ func placeOf(params url.Values) (place rules.Selector, _ error) {
 	return place, nil
 }
 
-// clustersOf returns the clusters that have a place, given its GPUs. One without GPUs is known only by its alerts.
+// inAnyCluster returns a place without its cluster, and that cluster.
+func inAnyCluster(place rules.Selector) (_ rules.Selector, cluster string) {
+	i := slices.IndexFunc(place, func(m *labels.Matcher) bool { return m.Name == "cluster" })
+	if i < 0 {
+		return place, ""
+	}
+	return slices.Delete(slices.Clone(place), i, i+1), place[i].Value
+}
+
+// clustersOf returns the clusters that have a place, given its GPUs. One without GPUs is known only by its alerts, of
+// which some may lack the cluster.
 func (t *silencer) clustersOf(place rules.Selector, gpus promql.Matrix) []string {
 	clusters := map[string]bool{}
 	for _, s := range gpus {
@@ -51,36 +76,59 @@ func (t *silencer) clustersOf(place rules.Selector, gpus promql.Matrix) []string
 		for _, i := range t.matching(place) {
 			clusters[t.alerts[i].Get("cluster")] = true
 		}
+		if len(clusters) > 1 {
+			delete(clusters, "")
+		}
 	}
 	return slices.Collect(maps.Keys(clusters))
 }
 
-// matchPlace returns the matchers for all of the tenant's alerts on a place. They always fix the cluster, if only as
-// absent, because another cluster may have a node of the same name, or get one before the silence ends.
-func (t *silencer) matchPlace(place rules.Selector, clusters []string) ([]silenceMatcher, error) {
+// matchPlace returns the matchers for all of the tenant's alerts on a place in a cluster, which may be unnamed.
+// clusters has all that have such a place.
+//
+// The matchers always fix the cluster, if only as absent, because another cluster may get a node of the same name
+// before the silence ends. If none has one now, an alert without a cluster can only be about this place.
+func (t *silencer) matchPlace(place rules.Selector, cluster string, clusters []string) ([]silenceMatcher, error) {
 	switch {
 	case t.incomplete:
 		return nil, errRulesIncomplete
 	case len(t.alertNames) == 0:
 		return nil, invalid("the tenant has no alerting rules")
-	case len(clusters) > 1:
+	case cluster == "" && len(clusters) > 1:
 		return nil, invalid("%d clusters have %s: name the cluster", len(clusters), place)
+	case cluster == "" && len(clusters) == 1:
+		cluster = clusters[0]
 	}
-	values := map[string]string{"cluster": ""}
-	if len(clusters) == 1 {
-		values["cluster"] = clusters[0]
-	}
-	for _, m := range place {
-		values[m.Name] = m.Value
+	inCluster := equality("cluster", cluster)
+	hasNamesake := slices.ContainsFunc(clusters, func(other string) bool { return other != cluster })
+	if cluster != "" && !hasNamesake {
+		inCluster = orAbsent("cluster", cluster)
 	}
 
 	names := allRulesPrefix + rules.AnyOf(slices.Sorted(maps.Keys(t.alertNames)))
 	matchers := []silenceMatcher{
 		equality(tenantLabel, t.tenantValue),
 		{Name: model.AlertNameLabel, Value: names, IsRegex: true, IsEqual: true},
+		inCluster,
 	}
-	for _, label := range slices.Sorted(maps.Keys(values)) {
-		matchers = append(matchers, equality(label, values[label]))
+	for _, m := range place {
+		matchers = append(matchers, equality(m.Name, m.Value))
 	}
 	return matchers, nil
+}
+
+// unmuted returns the names of the active alerts that may be about a silenced place, but lack a label of the silence.
+func (t *silencer) unmuted(place rules.Selector, matchers []silenceMatcher) []string {
+	selector, _ := t.selector(silence{Matchers: matchers})
+	names := map[string]bool{}
+	for _, alert := range t.alerts {
+		namesPlace := slices.ContainsFunc(place, func(m *labels.Matcher) bool { return alert.Has(m.Name) })
+		isElsewhere := slices.ContainsFunc(selector, func(m *labels.Matcher) bool {
+			return alert.Has(m.Name) && !m.Matches(alert.Get(m.Name))
+		})
+		if namesPlace && !isElsewhere && !selector.Matches(alert) {
+			names[alert.Get(model.AlertNameLabel)] = true
+		}
+	}
+	return slices.Sorted(maps.Keys(names))
 }
