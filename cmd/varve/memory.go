@@ -48,6 +48,7 @@ func memoryUsage() (used, limit int64) {
 // memoryShares divides --memory.limit. All sizes are in bytes.
 type memoryShares struct {
 	queries       int64 // all running queries and unsent responses
+	bodies        int64 // bodies of requests other than writes and queries
 	manifestCache int64 // manifests of the bucket blocks before the recent days
 	metadataCache int64 // series tables and Parquet metadata of bucket blocks
 	pageCache     int64 // decompressed pages of bucket blocks
@@ -60,6 +61,7 @@ type memoryShares struct {
 func divideMemory(limit int64, roles gossip.Role) memoryShares {
 	shares := memoryShares{
 		queries:       limit / 2,
+		bodies:        max(limit/32, maxBodyMemory),
 		manifestCache: limit / 16,
 		metadataCache: limit / 16,
 		pageCache:     limit / 32,

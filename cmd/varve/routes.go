@@ -10,6 +10,7 @@ import (
 	"github.com/varvedb/varve/docs"
 	"github.com/varvedb/varve/gpu/capacity"
 	"github.com/varvedb/varve/pkg/auth"
+	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/web"
 )
 
@@ -24,6 +25,7 @@ type route struct {
 type routeTable struct {
 	routes   []route
 	readOnly bool
+	bodies   *budget.Pool
 
 	public         auth.Policy
 	info           auth.Policy // Static information that any reader may see.
@@ -38,9 +40,10 @@ type routeTable struct {
 
 // newRouteTable returns a table without routes. Tenancy defaults to auth.OneTenant. A policy without Matchers denies
 // the credentials that are restricted to some series, so info sets it even though it has nothing to enforce.
-func newRouteTable(readOnly bool) *routeTable {
+func newRouteTable(readOnly bool, bodies *budget.Pool) *routeTable {
 	return &routeTable{
 		readOnly:       readOnly,
+		bodies:         bodies,
 		public:         auth.Policy{Public: true},
 		info:           auth.Policy{Scope: auth.Read, Tenancy: auth.NoTenant, Matchers: true},
 		query:          auth.Policy{Scope: auth.Read, Tenancy: auth.ManyTenants, Matchers: true},
@@ -53,7 +56,14 @@ func newRouteTable(readOnly bool) *routeTable {
 	}
 }
 
+// add adds routes whose request bodies are limited and reserved by bufferBody.
 func (t *routeTable) add(policy auth.Policy, h http.HandlerFunc, patterns ...string) {
+	t.addUnbuffered(policy, bufferBody(t.bodies, h), patterns...)
+}
+
+// addUnbuffered is for handlers that limit and reserve a body themselves, as those of writes and queries do, or that
+// read none. A client without a credential must not be able to occupy any memory.
+func (t *routeTable) addUnbuffered(policy auth.Policy, h http.HandlerFunc, patterns ...string) {
 	if t.readOnly {
 		h = refuseChanges(policy, h)
 	}
@@ -70,7 +80,7 @@ func (t *routeTable) add(policy auth.Policy, h http.HandlerFunc, patterns ...str
 
 // routes lists every endpoint of this process. A request for any other path never reaches a component.
 func (s *server) routes() []route {
-	t := newRouteTable(s.flags.ReadOnly)
+	t := newRouteTable(s.flags.ReadOnly, budget.NewPool(s.flags.memory.bodies))
 	s.addServerRoutes(t)
 	s.addWriteRoutes(t)
 	if s.queryAPI != nil {
@@ -83,9 +93,9 @@ func (s *server) routes() []route {
 }
 
 func (s *server) addServerRoutes(t *routeTable) {
-	t.add(t.public, s.serveReady, "/-/ready")
-	t.add(t.public, serveHealthy, "/-/healthy")
-	t.add(t.public, web.Handler(docs.Files()).ServeHTTP, web.Patterns()...)
+	t.addUnbuffered(t.public, s.serveReady, "/-/ready")
+	t.addUnbuffered(t.public, serveHealthy, "/-/healthy")
+	t.addUnbuffered(t.public, web.Handler(docs.Files()).ServeHTTP, web.Patterns()...)
 	t.add(t.info, serveVersion, "/version")
 	t.add(t.info, s.serveSession, "/api/v1/status/session")
 	t.add(t.metrics, s.metricsHandler().ServeHTTP, "/metrics")
@@ -113,23 +123,23 @@ func (s *server) addWriteRoutes(t *routeTable) {
 
 	writePaths := []string{"/api/v1/write", "/api/v1/push", "/otlp/v1/metrics", "/api/v1/otlp/v1/metrics"}
 	if s.flags.ReadOnly {
-		t.add(t.write, serveReadOnly, writePaths...)
+		t.addUnbuffered(t.write, serveReadOnly, writePaths...)
 		t.add(t.adminServer, serveReadOnly, "/ingester/flush")
 	}
 	if s.flags.roles.Has(gossip.Distributor) {
 		mux := http.NewServeMux()
 		s.distributor.Register(mux)
-		t.add(t.write, mux.ServeHTTP, writePaths...)
+		t.addUnbuffered(t.write, mux.ServeHTTP, writePaths...)
 	}
 }
 
 func (s *server) addQueryRoutes(t *routeTable) {
 	api := func(policy auth.Policy, paths ...string) {
 		for _, path := range paths {
-			t.add(policy, s.queryAPI.ServeHTTP, "/api/v1/"+path)
+			t.addUnbuffered(policy, s.queryAPI.ServeHTTP, "/api/v1/"+path)
 		}
 	}
-	t.add(t.query, s.queryAPI.ServeHTTP, "/federate")
+	t.addUnbuffered(t.query, s.queryAPI.ServeHTTP, "/federate")
 	api(t.query, "query", "query_range", "query_exemplars", "explain", "series", "labels", "label/{name}/values",
 		"search/metric_names", "search/label_names", "search/label_values", "read", "metadata", "format_query",
 		"parse_query", "status/active_queries")

@@ -1,0 +1,64 @@
+package main
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+
+	"github.com/varvedb/varve/pkg/auth"
+	"github.com/varvedb/varve/pkg/budget"
+)
+
+const (
+	// maxBodyBytes limits the bodies of requests other than writes and queries. The largest are rule files.
+	maxBodyBytes = 4 << 20
+	// bodyMemoryFactor is the memory of a body for each byte: the buffer, its growth, and the handler's decoded copy.
+	bodyMemoryFactor = 4
+	maxBodyMemory    = bodyMemoryFactor * maxBodyBytes
+)
+
+// bufferBody reads the whole body of a request before it calls h. The body's memory is reserved as it arrives, and
+// until h returns, so neither slow clients nor requests that wait for their turn can fill the heap.
+func bufferBody(pool *budget.Pool, h http.HandlerFunc) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		if r.ContentLength == 0 {
+			h(w, r)
+			return
+		}
+		_, memory, err := pool.Admit(r.Context(), maxBodyMemory)
+		if err != nil {
+			auth.WriteError(w, http.StatusServiceUnavailable, "unavailable", err.Error())
+			return
+		}
+		defer memory.Close()
+
+		body, err := io.ReadAll(reservingReader{http.MaxBytesReader(w, r.Body, maxBodyBytes), memory})
+		if errors.Is(err, budget.ErrExceeded) {
+			auth.WriteError(w, http.StatusServiceUnavailable, "unavailable",
+				"the bodies of other requests have taken all the memory that is set aside for them; retry later")
+			return
+		}
+		if err != nil {
+			message := fmt.Sprintf("read body of at most %d bytes: %v", maxBodyBytes, err)
+			auth.WriteError(w, http.StatusBadRequest, "bad_data", message)
+			return
+		}
+		r.Body = io.NopCloser(bytes.NewReader(body))
+		h(w, r)
+	}
+}
+
+type reservingReader struct {
+	body   io.Reader
+	memory *budget.Budget
+}
+
+func (r reservingReader) Read(p []byte) (int, error) {
+	n, readErr := r.body.Read(p)
+	if err := r.memory.Reserve(bodyMemoryFactor * int64(n)); err != nil {
+		return n, err
+	}
+	return n, readErr
+}
