@@ -188,7 +188,8 @@ func TestUsageProposesOnlyUnusedMetrics(t *testing.T) {
 	s.result("read_long_ago", s.now)
 	started := s.now
 
-	s.restartAt(started.Add(2 * time.Hour))
+	s.setTime(started.Add(2 * time.Hour))
+	s.restart()
 	kept = append(kept, "newcomer", "grown_bucket")
 	s.sendMetrics(slices.Concat(unused, kept)...)
 	s.result("aXb or latency_bucket or native or y", s.now)
@@ -233,6 +234,23 @@ func TestUsageProposesOnlyUnusedMetrics(t *testing.T) {
 		_, err := s.client("usage", flag)
 		require.ErrorContains(t, err, want, flag)
 	}
+}
+
+func TestUsageDoesNotCountTimeWithoutVarve(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0)
+	s.sendMetrics("read", "unread")
+	s.result("other", s.now)
+	s.setTime(s.now.Add(3 * time.Hour))
+	s.result("read", s.now)
+
+	s.restartAt(s.now.Add(40 * day))
+	s.sendMetrics("read", "unread")
+	proposed := s.usageReport("--unused-for=2h").Metrics
+	require.Len(t, proposed, 1)
+	require.Equal(t, "unread", proposed[0].Name)
+	_, err := s.client("usage", "--unused-for=30d")
+	require.ErrorContains(t, err, "ask for at most 3h")
 }
 
 func TestUsageSavesNothingOnEndedMetrics(t *testing.T) {

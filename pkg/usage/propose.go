@@ -42,11 +42,11 @@ func (f Facts) Propose(metrics []Metric, wanted func(name string) bool, unusedFo
 	if f.Lookback > 0 {
 		return nil, series.Errorf(series.Invalid, "finding unused metrics takes all of history, so omit lookback")
 	}
-	cutoff := f.Now.Add(-unusedFor)
+	cutoff := f.Record.recordedBefore(f.Now, unusedFor)
 	if since := f.Record.Since(); cutoff.Before(since) {
-		length := max(0, f.Now.Sub(since).Truncate(time.Second))
-		return nil, series.Errorf(series.Invalid, "%s is longer than the record of reads, which begins at %s; "+
-			"ask for at most %s", model.Duration(unusedFor), since.Format(time.RFC3339), model.Duration(length))
+		return nil, series.Errorf(series.Invalid, "%s is longer than the record of reads, which begins at %s and "+
+			"omits any time in which Varve was stopped; ask for at most %s",
+			model.Duration(unusedFor), since.Format(time.RFC3339), model.Duration(f.Record.length(f.Now)))
 	}
 	existed, err := f.Lookup(nil, time.Unix(0, 0), cutoff)
 	if err != nil {

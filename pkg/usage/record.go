@@ -24,6 +24,7 @@ const (
 	maxNameBytes    = 200 // A longer name is kept as a pattern.
 	maxPatterns     = 1_000
 	maxPatternBytes = 4 << 10
+	maxPauses       = 100
 )
 
 // Record holds the time of the last read of a tenant's metrics, in Unix seconds. Records can be merged in any order,
@@ -38,6 +39,10 @@ type Record struct {
 	Names     map[string]int64 `json:"names"`
 	// Patterns holds the selectors that do not list their metrics, such as {__name__=~"node_.+"} and {job="node"}.
 	Patterns map[string]int64 `json:"patterns"`
+	// Saved is when a process last saved the record, and so was known to be recording.
+	Saved int64 `json:"saved,omitzero"`
+	// Pauses has the end of each period in which no process may have been recording, by its start.
+	Pauses map[int64]int64 `json:"pauses,omitempty"`
 }
 
 func newRecord(now int64) *Record {
@@ -46,6 +51,53 @@ func newRecord(now int64) *Record {
 
 // Since returns the time from which the record is complete.
 func (r *Record) Since() time.Time { return time.Unix(max(r.Started, r.Forgotten), 0).UTC() }
+
+// minPause exceeds the time for which a busy cluster may not save, so that a new member finds no pause.
+const minPause = time.Hour
+
+// noteRecorder notes that a process has been recording from its start until now. Nobody can have read a metric while
+// Varve was stopped, so that time says nothing about the metric's use.
+func (r *Record) noteRecorder(start, now int64) {
+	lastSign := max(r.Started, r.Saved)
+	if start-lastSign > int64(minPause.Seconds()) {
+		r.addPause(lastSign, start)
+	}
+	r.Saved = max(r.Saved, now)
+}
+
+func (r *Record) addPause(start, end int64) {
+	if r.Pauses == nil {
+		r.Pauses = map[int64]int64{}
+	}
+	r.Pauses[start] = max(r.Pauses[start], end)
+	if len(r.Pauses) > maxPauses {
+		oldest := slices.Min(slices.Collect(maps.Keys(r.Pauses)))
+		r.Forgotten = max(r.Forgotten, r.Pauses[oldest])
+		delete(r.Pauses, oldest)
+	}
+}
+
+// recordedBefore returns the start of the period up to now that has the given length without its pauses. For example,
+// 30 days that include a pause of 40 begin 70 days ago.
+func (r *Record) recordedBefore(now time.Time, length time.Duration) time.Time {
+	from := now.Add(-length)
+	for _, start := range slices.Backward(slices.Sorted(maps.Keys(r.Pauses))) {
+		if end := r.Pauses[start]; end > from.Unix() {
+			from = from.Add(-time.Duration(end-start) * time.Second)
+		}
+	}
+	return from
+}
+
+// length returns the time from Since to now, without the pauses.
+func (r *Record) length(now time.Time) time.Duration {
+	since := r.Since().Unix()
+	seconds := now.Unix() - since
+	for start, end := range r.Pauses {
+		seconds -= max(0, end-max(start, since))
+	}
+	return time.Duration(max(0, seconds)) * time.Second
+}
 
 func (r *Record) add(selector []*labels.Matcher, now int64) {
 	names := listedNames(selector)
@@ -61,6 +113,10 @@ func (r *Record) add(selector []*labels.Matcher, now int64) {
 func (r *Record) merge(o *Record) {
 	r.Started = min(r.Started, o.Started)
 	r.Forgotten = max(r.Forgotten, o.Forgotten)
+	r.Saved = max(r.Saved, o.Saved)
+	for start, end := range o.Pauses {
+		r.addPause(start, end)
+	}
 	for name, t := range o.Names {
 		advance(r.Names, name, t)
 	}

@@ -47,11 +47,14 @@ type Options struct {
 // objects, and lose nothing. No object belongs to a process, so none is left behind by one.
 type Recorder struct {
 	opts    Options
+	started int64               // Unix seconds.
 	syncing *semaphore.Weighted // Held by Sync, which would otherwise miss the reads that another call is saving.
 
 	mu      sync.Mutex
 	unsaved map[string]*Record // By tenant.
 	saved   map[string]savedRecord
+	// lastSaves outlasts the entries of saved.
+	lastSaves map[string]time.Time
 }
 
 // savedRecord is a tenant's record as the bucket had it at some time. It is immutable.
@@ -63,7 +66,8 @@ type savedRecord struct {
 // NewRecorder returns a Recorder, which saves nothing by itself until Run is called.
 func NewRecorder(opts Options) *Recorder {
 	return &Recorder{
-		opts: opts, syncing: semaphore.NewWeighted(1), unsaved: map[string]*Record{}, saved: map[string]savedRecord{},
+		opts: opts, started: opts.Now().Unix(), syncing: semaphore.NewWeighted(1),
+		unsaved: map[string]*Record{}, saved: map[string]savedRecord{}, lastSaves: map[string]time.Time{},
 	}
 }
 
@@ -102,7 +106,22 @@ func (r *Recorder) Close() error {
 	if err := r.syncAll(ctx, r.dueTenants(allDue)); err != nil {
 		r.opts.Logger.Warn("failed to save the last reads, their metrics may be reported as unused", "err", err)
 	}
+	// Without this, the next process would take the time since a tenant's last read for a pause. That errs on the safe
+	// side, so a failure does not matter.
+	_ = r.syncAll(ctx, r.quietTenants())
 	return nil
+}
+
+// quietTenants returns the tenants whose record this process has saved, but not lately.
+func (r *Recorder) quietTenants() (tenants []string) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for tenant, at := range r.lastSaves {
+		if r.opts.Now().Sub(at) > resolution {
+			tenants = append(tenants, tenant)
+		}
+	}
+	return tenants
 }
 
 // dueTenants returns the tenants with reads that must be saved by the given time.
@@ -164,6 +183,7 @@ func (r *Recorder) Sync(ctx context.Context, tenant string) (*Record, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.saved[tenant] = savedRecord{Record: *merged, at: r.opts.Now()}
+	r.lastSaves[tenant] = r.opts.Now()
 	return merged, nil
 }
 
@@ -214,6 +234,7 @@ func (r *Recorder) save(ctx context.Context, tenant string, own *Record) (*Recor
 	}
 
 	merged.merge(own)
+	merged.noteRecorder(r.started, r.opts.Now().Unix())
 	data, err := format.Marshal(merged)
 	if err != nil {
 		return nil, err

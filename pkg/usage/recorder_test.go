@@ -195,7 +195,11 @@ func TestRecordFormat(t *testing.T) {
 	want := usage.Record{
 		Started: 10, Forgotten: 20, Names: map[string]int64{"x": 30}, Patterns: map[string]int64{"{}": 40},
 	}
-	require.Equal(t, &want, stored(t, bkt))
+	got := stored(t, bkt)
+	require.Contains(t, got.Pauses, int64(10), "nothing says that a process has recorded since")
+	got.Saved = 0
+	got.Pauses = nil
+	require.Equal(t, &want, got)
 
 	put(`{"format":1,"sta`)
 	require.Greater(t, stored(t, bkt).Since().Unix(), int64(40), "the corrupt object may have had any read")
