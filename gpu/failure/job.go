@@ -130,13 +130,17 @@ func (t *Tracker) updateBlocks(in Input) {
 	maps.DeleteFunc(t.blocks, func(_ blockKey, b block) bool { return t.isOverruled(b.failure) })
 	threats := t.threats()
 	stopped, nodesOf := t.surveyTasks(in, threats)
+	jobWorked := map[allocation.Job]int64{}
+	for _, s := range stopped {
+		jobWorked[s.task.Job] = max(jobWorked[s.task.Job], s.task.Worked)
+	}
 
 	blockers := map[activity.Task]*Failure{} // A job may have a threat on each of its nodes, but few distinct tasks.
 	blockerOf := func(k activity.Task) *Failure {
 		if f, isKnown := blockers[k]; isKnown || len(threats[k.Job]) == 0 {
 			return f
 		}
-		isUnrelated := func(c threat) bool { return !t.hasStoppedWith(k, c.evidence) }
+		isUnrelated := func(c threat) bool { return !t.hasStoppedWith(k, jobWorked[k.Job], c.evidence) }
 		causes := slices.DeleteFunc(slices.Clone(threats[k.Job]), isUnrelated)
 		causes = append(causes, t.elsewhereInRack(causes)...)
 		if !in.Activity.Works(k.Job) {
@@ -308,15 +312,18 @@ func (t *Tracker) openShared(j allocation.Job, causes []threat) {
 	}
 }
 
-// hasStoppedWith reports whether a task last worked at about the time at which a fault began.
-func (t *Tracker) hasStoppedWith(k activity.Task, e *evidence) bool {
+// hasStoppedWith reports whether a task last worked at about the time at which a fault began. jobWorked is the
+// last step at which any of its job's stopped tasks worked.
+func (t *Tracker) hasStoppedWith(k activity.Task, jobWorked int64, e *evidence) bool {
 	before := stopWindow
+	worked := k.Worked
 	switch {
 	case e.Kind == inventory.KindDeclared:
 		return true
 	case k.Worked == 0: // A job that starts on a dead link never gets to work.
 		return e.Kind == inventory.KindLink && t.isCurrent(e) && k.State == activity.Spinning
-	case k.LooksHung():
+	case k.LooksHung(): // A job hangs as a whole. The last samples of one GPU may merely have caught it waiting.
+		worked = jobWorked
 	case e.Kind == inventory.KindStated: // Jobs go idle for many reasons, and the effect of this fault is unknown.
 		return false
 	default:
@@ -324,7 +331,7 @@ func (t *Tracker) hasStoppedWith(k activity.Task, e *evidence) bool {
 	}
 	before = max(before, t.step.Config.Interval)
 	after := max(stopWindow, t.step.Config.Interval)
-	return k.Worked >= e.Since-before.Milliseconds() && k.Worked <= e.Since+after.Milliseconds()
+	return worked >= e.Since-before.Milliseconds() && k.Worked <= e.Since+after.Milliseconds()
 }
 
 // canStop reports whether a job that has stopped with a fault makes that a failure.
