@@ -37,7 +37,8 @@ func TestEndToEndPrometheus(t *testing.T) {
 	}
 
 	fleetAddr := freeAddress(t)
-	startProcess(t, filepath.Join(binDir, "fleetgen"), "serve", "--listen="+fleetAddr, "--nodes=3", "--gpus-per-node=4",
+	fleet := startProcess(t, filepath.Join(binDir, "fleetgen"), "serve", "--listen="+fleetAddr,
+		"--nodes=3", "--gpus-per-node=4",
 		"--garbage=0", // Varve would divert out-of-range readings to another metric, unlike Prometheus.
 		"--collect=2s", "--interval=1s", "--mig=0.3", "--inference=0.5", "--churn=200")
 	varveAddr := freeAddress(t)
@@ -110,6 +111,15 @@ func TestEndToEndPrometheus(t *testing.T) {
 			return want > 0 && got >= want
 		})
 		compareResponses(t, reference, actual, "/api/v1/query_exemplars", exemplars)
+	}
+
+	// Some queries read samples after their evaluation time: a smoothed range looks for the next sample of a series, and
+	// the series of an idle GPU can return at any time. Both servers have the same ones only once the fleet is silent.
+	fleet.kill()
+	for _, s := range []*server{prom3, varve.withTenant("current")} {
+		waitFor(t, "the last scrapes of the fleet arrive", func() bool {
+			return len(s.instant(`max(up{job="dcgm-exporter"}) == 0`, time.Now())) > 0
+		})
 	}
 
 	queries := corpus(t)
@@ -329,9 +339,6 @@ func corpus(t *testing.T) []corpusQuery {
 		line := strings.TrimSpace(lines.Text())
 		if line == "" || strings.HasPrefix(line, "#") {
 			continue
-		}
-		if strings.Contains(line, "offset -") {
-			continue // Negative offsets read data that may still be arriving between the two requests.
 		}
 		query, instant := strings.CutPrefix(line, "instant ")
 		queries = append(queries, corpusQuery{text: query, instant: instant})
