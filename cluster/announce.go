@@ -34,7 +34,7 @@ func (r *registration) prepareSlots(active bool) (slots.Set, error) {
 	if !active {
 		return slots.All(), nil
 	}
-	announced := r.ingester.AnnouncedSlots()
+	announced := r.ingester.Slots().Announced()
 	listed := r.requiredSlots()
 	if since := r.activeSince.Load(); since != nil && r.cfg.Now().Sub(*since) < state.HandoverPeriod {
 		listed = listed.Union(announced) // Drop nothing yet, since peers may still disagree about slot ownership.
@@ -64,13 +64,13 @@ func (r *registration) announce(s slots.Set) error {
 			return fmt.Errorf("save the list of registered slots to disk: %w", err)
 		}
 	}
-	r.ingester.AnnounceSlots(s, r.cfg.Now().Add(r.cfg.propagationDelay()))
+	r.ingester.Slots().Announce(s, r.cfg.Now().Add(r.cfg.propagationDelay()))
 	return nil
 }
 
 // awaitPropagation blocks until queriers have had time to read the announced slots.
 func (r *registration) awaitPropagation(ctx context.Context) error {
-	return loop.Sleep(ctx, r.ingester.AnnouncementDelay())
+	return loop.Sleep(ctx, r.ingester.Slots().AnnouncementDelay())
 }
 
 // restoreAnnounced loads the announced slots from disk at startup.
@@ -85,7 +85,7 @@ func (r *registration) restoreAnnounced() {
 		elapsed := max(0, time.Since(info.ModTime())-mtimeLag)
 		from = from.Add(r.cfg.propagationDelay() - elapsed)
 	}
-	r.ingester.AnnounceSlots(stored, from)
+	r.ingester.Slots().Announce(stored, from)
 }
 
 // readAnnounced returns the empty set if file does not exist.

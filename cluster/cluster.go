@@ -298,7 +298,7 @@ func (c *Cluster) updateMeta(change func(*gossip.Meta)) error {
 	if c.ingester == nil {
 		return c.gossip.Update(change)
 	}
-	held := c.ingester.HeldSlots()
+	held := c.ingester.Slots().Held()
 	lost := c.registration.loss.Load() != nil
 	pending := uint16(min(c.ingester.PendingUploads(), math.MaxUint16))
 	readOnly := c.readOnly.Update(c.ingester.DiskErr() != nil, c.cfg.Now())

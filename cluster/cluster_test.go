@@ -133,7 +133,7 @@ func TestActiveStateIncludesHeldSlots(t *testing.T) {
 	t.Parallel()
 	c := newMember(t)
 	require.NoError(t, c.write())
-	held := c.ingester.HeldSlots()
+	held := c.ingester.Slots().Held()
 	require.Equal(t, 1, held.Len())
 	initial := c.awaitState(t, gossip.Starting).Held
 	require.True(t, initial.Empty())

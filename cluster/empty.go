@@ -23,7 +23,7 @@ import (
 
 // looksEmpty reports whether the disk is that of an ingester whose entry may be empty. Call it after restoreAnnounced.
 func (r *registration) looksEmpty() bool {
-	used := r.ingester.AnnouncedSlots().Union(r.ingester.HeldSlots())
+	used := r.ingester.Slots().Announced().Union(r.ingester.Slots().Held())
 	return used.Empty()
 }
 
@@ -35,7 +35,7 @@ func (r *registration) mustEndEmpty() bool {
 	}
 	since := r.activeSince.Load()
 	isNew := since == nil || r.cfg.Now().Sub(*since) < state.HandoverPeriod
-	held := r.ingester.HeldSlots()
+	held := r.ingester.Slots().Held()
 	return !isNew || r.writeArrived.Load() || !held.Empty()
 }
 

@@ -96,7 +96,7 @@ func (r *registration) needsWrite() bool {
 	if r.entrySlots.Load() == nil || r.hasCompactor() != r.entryHasCompactor.Load() || r.mustEndEmpty() {
 		return true
 	}
-	unannounced := r.requiredSlots().Without(r.ingester.AnnouncedSlots())
+	unannounced := r.requiredSlots().Without(r.ingester.Slots().Announced())
 	return !unannounced.Empty()
 }
 
@@ -125,7 +125,7 @@ func (r *registration) hasStaleSlots() bool {
 
 // requiredSlots returns the slots for which the ingester has samples or may soon receive some.
 func (r *registration) requiredSlots() slots.Set {
-	return r.ingester.HeldSlots().Union(r.current.Load().IncomingSlots(r.cfg.NodeName))
+	return r.ingester.Slots().Held().Union(r.current.Load().IncomingSlots(r.cfg.NodeName))
 }
 
 // writeEntry stores the entry with the current watermark.

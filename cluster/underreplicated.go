@@ -48,7 +48,7 @@ func (r *registration) tryReportHostCrash(ctx context.Context) error {
 	if crashed {
 		r.log.Warn("host crash detected, unsynced WAL records may be missing")
 		writeCtx, cancel := context.WithTimeout(ctx, 10*time.Second)
-		err := r.cfg.markUnderReplicated(writeCtx, r.bucket, r.cfg.NodeName, r.ingester.AnnouncedSlots(), nil)
+		err := r.cfg.markUnderReplicated(writeCtx, r.bucket, r.cfg.NodeName, r.ingester.Slots().Announced(), nil)
 		cancel()
 		if err != nil {
 			return err

@@ -17,7 +17,7 @@ func TestUnderReplicatedAfterHostCrash(t *testing.T) {
 	t.Parallel()
 	c := newMember(t)
 	ctx := t.Context()
-	c.ingester.AnnounceSlots(slots.Of(1, 2), time.Time{})
+	c.ingester.Slots().Announce(slots.Of(1, 2), time.Time{})
 	markers := func() []registry.Entry {
 		entries, err := registry.NewReader(c.bucket).List(ctx)
 		require.NoError(t, err)

@@ -125,7 +125,7 @@ func (c *Cluster) updateViews(s *gossip.Membership) {
 	})
 
 	if c.ingester != nil {
-		c.ingester.OwnershipChanged()
+		c.ingester.Slots().OwnershipChanged()
 		if c.registration.needsWrite() {
 			loop.Notify(c.wakeRegistryWriter)
 		}

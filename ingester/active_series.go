@@ -84,7 +84,7 @@ func (l *limiter) updateIdleCount(newest int64) {
 	for s := range l.head.AllSeries() {
 		last, stale := s.Last()
 		switch {
-		case l.seriesBySlot != nil && !owned.Has(l.slotOfSeries(s)):
+		case l.seriesBySlot != nil && !owned.Has(l.ing.slots.OfSeries(l.name, s)):
 			// The slot's new owner receives the samples now, so this head cannot tell whether the series is idle.
 			moved++
 		case last < count.cutoff && !stale:

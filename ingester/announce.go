@@ -25,59 +25,53 @@ func (a *announcement) at(now time.Time) slots.Set {
 	return a.next
 }
 
-// AnnounceSlots sets the slots in which series may be created. Additions take effect at from, and removals immediately.
+// Announce sets the slots in which series may be created. Additions take effect at from, and removals immediately.
 // New series in other slots are rejected with a retryable error. Before the first call, all slots are allowed.
 //
-// Before publishing a smaller set to queriers, call AnnounceSlots and then add HeldSlots, the slots that have local
-// samples. In that order, a concurrently created series is either rejected or has its slot in HeldSlots.
-func (i *Ingester) AnnounceSlots(s slots.Set, from time.Time) {
+// Before publishing a smaller set to queriers, call Announce and then add Held, the slots that have local samples. In
+// that order, a concurrently created series is either rejected or has its slot in Held.
+func (s *slotTracker) Announce(next slots.Set, from time.Time) {
 	current := slots.All()
-	if a := i.announced.Load(); a != nil {
-		current = a.at(i.now())
-		if added := s.Without(a.next); added.Empty() && a.nextFrom.Before(from) {
+	if a := s.announced.Load(); a != nil {
+		current = a.at(s.opts.Now())
+		if added := next.Without(a.next); added.Empty() && a.nextFrom.Before(from) {
 			from = a.nextFrom // Nothing was added, so the earlier time still applies.
 		}
 	}
 	// Only one set can be pending, so slots that were still waiting now wait until from too.
-	i.announced.Store(&announcement{current: current.Intersection(s), next: s, nextFrom: from})
+	s.announced.Store(&announcement{current: current.Intersection(next), next: next, nextFrom: from})
 }
 
 // AnnouncementDelay returns the time until all announced slots are in effect. It is zero or negative if they are.
-func (i *Ingester) AnnouncementDelay() time.Duration {
-	if a := i.announced.Load(); a != nil && !a.nextFrom.IsZero() {
-		return a.nextFrom.Sub(i.now())
+func (s *slotTracker) AnnouncementDelay() time.Duration {
+	if a := s.announced.Load(); a != nil && !a.nextFrom.IsZero() {
+		return a.nextFrom.Sub(s.opts.Now())
 	}
 	return 0
 }
 
-// AnnouncedSlots returns the announced slots, including those that are not in effect yet.
-func (i *Ingester) AnnouncedSlots() slots.Set {
-	if a := i.announced.Load(); a != nil {
+// Announced returns the announced slots, including those that are not in effect yet.
+func (s *slotTracker) Announced() slots.Set {
+	if a := s.announced.Load(); a != nil {
 		return a.next
 	}
 	return slots.All()
 }
 
-type unannouncedError struct{ slot slots.Slot }
-
-func (e *unannouncedError) Error() string {
-	return fmt.Sprintf("slot %d is new to this ingester and not yet announced in the cluster registry", e.slot)
-}
-
-// claimSlot is called before a series is created. It adds the series' slot to HeldSlots, and returns an error if the
-// slot has not been announced.
-func (l *limiter) claimSlot(ls series.LabelBytes) error {
-	if l.ing.held.keys == nil { // There are no slots outside a cluster.
+// Claim is called before a series is created. It holds the series' slot, and returns an error if the slot has not been
+// announced.
+func (s *slotTracker) Claim(tenant string, ls series.LabelBytes) error {
+	if !s.Tracked() {
 		return nil
 	}
-	slot := l.slotOf(ls)
-	l.ing.held.add(slot) // Must come before reading the announcement; see AnnounceSlots.
-	a := l.ing.announced.Load()
+	slot := s.Of(tenant, ls)
+	s.Hold(slot) // Must come before reading the announcement; see Announce.
+	a := s.announced.Load()
 	if a == nil {
 		return nil
 	}
-	if allowed := a.at(l.ing.now()); allowed.Has(slot) {
+	if allowed := a.at(s.opts.Now()); allowed.Has(slot) {
 		return nil
 	}
-	return &unannouncedError{slot: slot}
+	return fmt.Errorf("slot %d is new to this ingester and not yet announced in the cluster registry", slot)
 }

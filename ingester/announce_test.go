@@ -35,24 +35,24 @@ func TestSeriesInUnannouncedSlotsAreRejected(t *testing.T) {
 	}
 
 	// Announcing a slot tells queriers about it. The second argument is when that takes effect; zero means at once.
-	ti.AnnounceSlots(slots.Of(slotOf(0)), time.Time{})
+	ti.Slots().Announce(slots.Of(slotOf(0)), time.Time{})
 	require.Equal(t, outcome{stored: 1, shed: 2}, write(0))
-	require.Equal(t, slots.Of(slotOf(0), slotOf(1), slotOf(2)), ti.HeldSlots(), "includes the slots of rejected series")
-	ti.AnnounceSlots(slots.Of(slotOf(0), slotOf(1)), f.clock.now().Add(time.Minute))
-	require.Equal(t, slots.Of(slotOf(0), slotOf(1)), ti.AnnouncedSlots())
+	require.Equal(t, slots.Of(slotOf(0), slotOf(1), slotOf(2)), ti.Slots().Held(), "includes the slots of rejected series")
+	ti.Slots().Announce(slots.Of(slotOf(0), slotOf(1)), f.clock.now().Add(time.Minute))
+	require.Equal(t, slots.Of(slotOf(0), slotOf(1)), ti.Slots().Announced())
 	require.Equal(t, outcome{stored: 1, shed: 2}, write(1), "announcement is not in effect yet")
 	f.clock.advance(time.Minute - time.Second)
-	ti.AnnounceSlots(slots.Of(slotOf(0), slotOf(1)), f.clock.now().Add(time.Minute))
+	ti.Slots().Announce(slots.Of(slotOf(0), slotOf(1)), f.clock.now().Add(time.Minute))
 	f.clock.advance(time.Second)
 	require.Equal(t, outcome{stored: 2, shed: 1}, write(2), "repeating an announcement does not delay it")
-	ti.AnnounceSlots(slots.Set{}, time.Time{})
+	ti.Slots().Announce(slots.Set{}, time.Time{})
 	require.Equal(t, outcome{stored: 2, shed: 1}, write(3), "existing series are accepted")
 
 	require.NoError(t, ti.Close())
 	f.start("ingester-0", ti.cfg.Dir)
 	ti = f.ingesters["ingester-0"]
-	ti.AnnounceSlots(slots.Set{}, time.Time{})
+	ti.Slots().Announce(slots.Set{}, time.Time{})
 	require.Equal(t, outcome{stored: 2, shed: 1}, write(4), "after a restart")
-	ti.AnnounceSlots(slots.All(), time.Time{})
+	ti.Slots().Announce(slots.All(), time.Time{})
 	require.Equal(t, outcome{stored: 3, shed: 0}, write(5))
 }

@@ -234,5 +234,5 @@ func TestStartWithDamagedSeriesHoldsAllSlots(t *testing.T) {
 	ti.startWith(Options{Bucket: ti.bkt, SlotKeys: new(slots.DefaultKeys())})
 	_, err := ti.readXY(id)
 	require.NoError(t, err)
-	require.Equal(t, slots.All(), ti.HeldSlots())
+	require.Equal(t, slots.All(), ti.Slots().Held())
 }

@@ -62,14 +62,13 @@ func (l *limiter) limitApplies(ls series.LabelBytes, limitErr *seriesLimitError)
 	}
 	i := l.ing
 	owned := i.opts.OwnedSlots()
-	slot := l.slotOf(ls)
+	slot := i.slots.Of(l.name, ls)
 	if !owned.Has(slot) {
 		// Either this ingester's or the distributor's cluster view is stale. The slot's owner enforces the limit.
 		return false
 	}
 
-	i.ownership.update(owned, i.opts.PeerSlots, i.now())
-	gainedAt := i.ownership.gainedAt(slot)
+	gainedAt := i.slots.GainedAt(slot)
 	loweredSince := l.limitLoweredAt.Load() > gainedAt
 	graceOver := i.now().UnixMilli()-gainedAt >= i.cfg.SeriesLimitGracePeriod.Milliseconds()
 	if loweredSince || graceOver {
@@ -135,17 +134,26 @@ func (o *ownershipTracker) update(owned slots.Set, peerSlots func() slots.Set, n
 	o.owned = owned
 }
 
-// gainedAt returns when the slot was last taken over from a peer, in Unix ms, or 0.
-func (o *ownershipTracker) gainedAt(slot slots.Slot) int64 {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	return o.gained[slot]
+// Owned returns the slots that this ingester owns. It reports false outside a cluster.
+func (s *slotTracker) Owned() (_ slots.Set, ok bool) {
+	if s.opts.Owned == nil {
+		return slots.Set{}, false
+	}
+	return s.opts.Owned(), true
 }
 
-// OwnershipChanged must be called promptly when the result of Options.OwnedSlots changes. If peers receive a slot's
-// first samples before the call, the slot looks as if it had moved here, and its series limit is temporarily doubled.
-func (i *Ingester) OwnershipChanged() {
-	if i.opts.OwnedSlots != nil && i.ready.Load() {
-		i.ownership.update(i.opts.OwnedSlots(), i.opts.PeerSlots, i.now())
+// GainedAt returns when the slot was last taken over from a peer, in Unix ms, or 0.
+func (s *slotTracker) GainedAt(slot slots.Slot) int64 {
+	s.ownership.update(s.opts.Owned(), s.opts.Peers, s.opts.Now())
+	s.ownership.mu.Lock()
+	defer s.ownership.mu.Unlock()
+	return s.ownership.gained[slot]
+}
+
+// OwnershipChanged must be called promptly when the owned slots change. If peers receive a slot's first samples before
+// the call, the slot looks as if it had moved here, and its series limit is temporarily doubled.
+func (s *slotTracker) OwnershipChanged() {
+	if owned, ok := s.Owned(); ok && s.started.Load() {
+		s.ownership.update(owned, s.opts.Peers, s.opts.Now())
 	}
 }

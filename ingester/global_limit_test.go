@@ -64,7 +64,7 @@ func newTestCluster(t *testing.T, rf, limit, n int) *testCluster {
 func (f *testCluster) expireGracePeriod() {
 	f.clock.advance(DefaultConfig().SeriesLimitGracePeriod)
 	for _, ti := range f.ingesters {
-		ti.OwnershipChanged()
+		ti.Slots().OwnershipChanged()
 	}
 }
 
@@ -80,7 +80,7 @@ func (f *testCluster) resize(n int) {
 	}
 	f.owners.Store(assign(members, f.rf))
 	for _, ti := range f.ingesters {
-		ti.OwnershipChanged()
+		ti.Slots().OwnershipChanged()
 	}
 }
 
@@ -108,7 +108,7 @@ func (f *testCluster) heldByPeers(name string) (held slots.Set) {
 	defer f.mu.Unlock()
 	for other, ti := range f.ingesters {
 		if other != name {
-			held = held.Union(ti.HeldSlots())
+			held = held.Union(ti.Slots().Held())
 		}
 	}
 	return held
@@ -244,7 +244,7 @@ func TestOwnershipTracker(t *testing.T) {
 		tracker.update(slots.Of(owned...), func() slots.Set { return peerSlots }, base.Add(at))
 		var recent slots.Set
 		for _, slot := range owned {
-			if tracker.gainedAt(slot) > base.Add(at-time.Hour).UnixMilli() {
+			if tracker.gained[slot] > base.Add(at-time.Hour).UnixMilli() {
 				recent.Add(slot)
 			}
 		}

@@ -92,7 +92,7 @@ func (h *tenantHead) restore() error {
 	h.exemplars = openExemplarStore(dir, h.ing.cfg.MaxExemplars, h.oldestLocal(), h.ing.now(), h.log)
 	h.limiter.head = h.db
 	// Queriers must keep asking this ingester for the slots of the blocks that are not yet visible in the bucket.
-	return h.shipper.addBlockSlots(h.db.Blocks(), h.ing.held.add)
+	return h.shipper.addBlockSlots(h.db.Blocks(), h.ing.slots.Hold)
 }
 
 // onSeries implements head.Options.OnSeries. delta is negative if s has left the head.

@@ -1,6 +1,7 @@
 package ingester
 
 import (
+	"context"
 	"fmt"
 	"sync"
 	"sync/atomic"
@@ -16,23 +17,53 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// heldSlots tracks the slots for which this ingester has samples that queriers may not be able to
-// read from the bucket yet. It can include slots that the ingester no longer owns.
+// slotOptions connects a slotTracker to a cluster. Without one, only Now is set.
+type slotOptions struct {
+	Keys    *slots.Keys      // Selects the labels that determine a series' slot.
+	Owned   func() slots.Set // The slots that this ingester receives writes for.
+	Peers   func() slots.Set // The slots that other ingesters hold.
+	OnAdded func()           // Called when Held grows.
+	Now     func() time.Time
+}
+
+// slotTracker tracks the slots that an ingester holds, has announced, and owns. It is safe for concurrent use.
 //
-// When in doubt, a slot is included. An extra slot costs an unnecessary request, and can fail a query if this ingester
-// and another are both down. A missing slot makes results silently incomplete.
-type heldSlots struct {
-	keys    *slots.Keys // Nil without a cluster.
-	onAdd   func()      // See Options.OnSlotAdded. May be nil.
-	current atomic.Pointer[atomicSlotSet]
+// A slot is held if it has samples that queriers may not be able to read from the bucket yet, even if the ingester no
+// longer owns it. When in doubt, a slot is held. An extra slot costs an unnecessary request, and can fail a query if
+// this ingester and another are both down. A missing slot makes results silently incomplete.
+type slotTracker struct {
+	opts      slotOptions
+	started   atomic.Bool
+	announced atomic.Pointer[announcement] // Nil means that all slots are announced.
+	ownership ownershipTracker
+
+	current atomic.Pointer[atomicSlotSet] // The held slots.
 	next    atomic.Pointer[atomicSlotSet] // Replaces current when the running refresh completes. Otherwise nil.
 
 	// unknown counts unreadable tenants and blocks, which may contain any slot.
 	unknown atomic.Int64
 
-	refreshMu   sync.Mutex // Serializes refreshHeldSlots and guards lastRefresh.
+	refreshMu   sync.Mutex // Serializes Refresh and guards lastRefresh.
 	lastRefresh time.Time
 }
+
+// newSlotTracker returns a tracker that holds no slots.
+func newSlotTracker(opts slotOptions) *slotTracker {
+	s := &slotTracker{opts: opts}
+	s.current.Store(new(atomicSlotSet))
+	return s
+}
+
+// Start must be called once the slots of all data on disk are held. Those slots were held before the restart, so they
+// do not count as gained.
+func (s *slotTracker) Start() {
+	s.ownership.init(s.known())
+	s.lastRefresh = s.opts.Now()
+	s.started.Store(true)
+}
+
+// Tracked reports whether series have slots, which they do only in a cluster. The Of methods require that.
+func (s *slotTracker) Tracked() bool { return s.opts.Keys != nil }
 
 // atomicSlotSet is a slots.Set that supports concurrent additions.
 type atomicSlotSet [slots.Count / 64]atomic.Uint64
@@ -48,92 +79,99 @@ func (b *atomicSlotSet) add(slot slots.Slot) bool {
 	return before&bit == 0
 }
 
-// add records the slot of a series that is about to be created or is in a block.
+// Hold records the slot of a series that is about to be created or is in a block.
 //
-// It must load next before current, or a concurrent refreshHeldSlots could lose the slot. If next is nil, either the
-// refresh has yet to start, and its scan will find the series, or it is over, and current is already the new set.
-func (h *heldSlots) add(slot slots.Slot) {
-	if next := h.next.Load(); next != nil {
+// It must load next before current, or a concurrent Refresh could lose the slot. If next is nil, either the refresh has
+// yet to start, and its scan will find the series, or it is over, and current is already the new set.
+func (s *slotTracker) Hold(slot slots.Slot) {
+	if next := s.next.Load(); next != nil {
 		next.add(slot)
 	}
-	added := h.current.Load().add(slot)
-	if added && h.onAdd != nil {
-		h.onAdd()
+	added := s.current.Load().add(slot)
+	if added && s.opts.OnAdded != nil {
+		s.opts.OnAdded()
 	}
 }
 
-// addUnknown records an unreadable tenant or block, which makes HeldSlots return all slots.
-func (h *heldSlots) addUnknown() {
-	first := h.unknown.Add(1) == 1
-	if first && h.onAdd != nil {
-		h.onAdd()
+// HoldUnknown records an unreadable tenant or block, which makes Held return all slots.
+func (s *slotTracker) HoldUnknown() {
+	first := s.unknown.Add(1) == 1
+	if first && s.opts.OnAdded != nil {
+		s.opts.OnAdded()
 	}
 }
 
-// removeUnknown undoes one addUnknown, after the data's slots have been added.
-func (h *heldSlots) removeUnknown() { h.unknown.Add(-1) }
+// ReleaseUnknown undoes one HoldUnknown, once the data's slots are held.
+func (s *slotTracker) ReleaseUnknown() { s.unknown.Add(-1) }
 
-// known returns the slots that were added, ignoring unreadable data.
-func (h *heldSlots) known() slots.Set {
-	var s slots.Set
-	bits := h.current.Load()
-	for k := range s {
-		s[k] = bits[k].Load()
+// known returns the held slots, ignoring unreadable data.
+func (s *slotTracker) known() (held slots.Set) {
+	bits := s.current.Load()
+	for k := range held {
+		held[k] = bits[k].Load()
 	}
-	return s
+	return held
 }
 
-// HeldSlots returns a superset of the slots with samples that are not yet visible in the bucket. It returns all slots
+// Held returns a superset of the slots with samples that are not yet visible in the bucket. It returns all slots
 // while a tenant has failed to open since startup, or if a block that is not visible in the bucket was quarantined.
-func (i *Ingester) HeldSlots() slots.Set {
-	if i.held.keys != nil && i.held.unknown.Load() > 0 {
+func (s *slotTracker) Held() slots.Set {
+	if s.Tracked() && s.unknown.Load() > 0 {
 		return slots.All()
 	}
-	return i.held.known()
+	return s.known()
 }
 
+// heldSlotsRefreshInterval is the minimum time between two scans of Refresh.
 const heldSlotsRefreshInterval = time.Hour
 
-// refreshHeldSlots recomputes the held slots, at most once per heldSlotsRefreshInterval. Without it, slots that moved
-// to other ingesters would stay held until the process exits. Slots that this ingester still owns (receives writes for)
-// are never dropped, because queriers contact it for them anyway, so the scan is skipped unless a slot has moved. The
-// scan does not block writes.
-func (i *Ingester) refreshHeldSlots() error {
-	h := &i.held
-	h.refreshMu.Lock()
-	defer h.refreshMu.Unlock()
-	if h.keys == nil || !i.ready.Load() || i.now().Sub(h.lastRefresh) < heldSlotsRefreshInterval {
+// Refresh releases the slots that have moved to other ingesters, unless scan, which must not block writes, passes them
+// to hold. Owned slots are never released, because queriers contact the ingester for them anyway, so the scan is
+// skipped unless a slot has moved.
+func (s *slotTracker) Refresh(scan func(hold func(slots.Slot)) error) error {
+	s.refreshMu.Lock()
+	defer s.refreshMu.Unlock()
+	if !s.Tracked() || !s.started.Load() || s.opts.Now().Sub(s.lastRefresh) < heldSlotsRefreshInterval {
 		return nil
 	}
-	owned := slots.Set{}
-	if i.opts.OwnedSlots != nil {
-		owned = i.opts.OwnedSlots()
-	}
-	if moved := h.known().Without(owned); moved.Empty() {
+	owned, _ := s.Owned()
+	if moved := s.known().Without(owned); moved.Empty() {
 		return nil
 	}
-	h.lastRefresh = i.now()
+	s.lastRefresh = s.opts.Now()
 
 	// Publish next before the scan, so that it also receives the slots of series that are created meanwhile.
 	next := new(atomicSlotSet)
-	h.next.Store(next)
-	defer h.next.Store(nil) // Only after next has become current.
-	for slot := range h.known().Intersection(owned).Slots() {
+	s.next.Store(next)
+	defer s.next.Store(nil) // Only after next has become current.
+	for slot := range s.known().Intersection(owned).Slots() {
 		next.add(slot)
 	}
-	for _, t := range i.sortedTenants() {
-		if err := t.collectHeldSlots(next); err != nil {
-			return fmt.Errorf("refresh held slots: %w", err)
-		}
+	if err := scan(func(slot slots.Slot) { next.add(slot) }); err != nil {
+		return fmt.Errorf("refresh held slots: %w", err)
 	}
-	h.current.Store(next)
+	s.current.Store(next)
 	return nil
 }
 
-// collectHeldSlots adds the slots of the tenant's samples that are not yet visible in the bucket to next. It fails if
+// Slots returns the ingester's slots.
+func (i *Ingester) Slots() *slotTracker { return i.slots }
+
+// refreshHeldSlots releases the slots whose samples are all visible in the bucket, if that is due.
+func (i *Ingester) refreshHeldSlots() error {
+	return i.slots.Refresh(func(hold func(slots.Slot)) error {
+		for _, t := range i.sortedTenants() {
+			if err := t.collectHeldSlots(hold); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+}
+
+// collectHeldSlots calls hold for the slots of the tenant's samples that are not yet visible in the bucket. It fails if
 // they cannot be determined.
-func (t *tenantDB) collectHeldSlots(next *atomicSlotSet) error {
-	add := func(slot slots.Slot) { next.add(slot) }
+func (t *tenantDB) collectHeldSlots(hold func(slots.Slot)) error {
 	h, state := t.retainIfOpen()
 	switch {
 	case state == stateClosed || state == stateClosing: // All of its samples are in the bucket.
@@ -145,22 +183,21 @@ func (t *tenantDB) collectHeldSlots(next *atomicSlotSet) error {
 	h.db.WaitForAppenders() // In-flight appends may have added their slots only to the old set.
 	// Scan the head first. Samples are in a block before they leave the head, so none are missed.
 	for s := range h.db.AllSeries() {
-		add(t.slotOfSeries(s))
+		hold(t.ing.slots.OfSeries(t.name, s))
 	}
-	return t.shipper.addBlockSlots(h.db.Blocks(), add)
+	return t.shipper.addBlockSlots(h.db.Blocks(), hold)
 }
 
-// recordOpenResult updates heldSlots.unknown after an attempt to open the tenant. After the first successful attempt,
+// recordOpenResult updates the held slots after an attempt to open the tenant. After the first successful attempt,
 // the tenant's slots are known, even if reopening it fails later.
 // Dropping a tenant counts as a success, because none of its samples are left to query.
 func (t *tenantDB) recordOpenResult(opened bool) {
-	h := &t.ing.held
 	switch {
 	case opened && t.slotsUnknown:
-		h.removeUnknown()
+		t.ing.slots.ReleaseUnknown()
 		t.slotsUnknown = false
 	case !opened && !t.everOpened && !t.slotsUnknown:
-		h.addUnknown()
+		t.ing.slots.HoldUnknown()
 		t.slotsUnknown = true
 	}
 	t.everOpened = t.everOpened || opened
@@ -168,7 +205,7 @@ func (t *tenantDB) recordOpenResult(opened bool) {
 
 // addBlockSlots calls add for the slots in those blocks that are not yet visible in the bucket.
 func (s *shipper) addBlockSlots(blocks []*tsdb.Block, add func(slots.Slot)) error {
-	if s.ing.held.keys == nil {
+	if !s.ing.slots.Tracked() {
 		return nil
 	}
 	unknown := len(s.withdrawn()) > 0 // A block that cannot be read may have any slot.
@@ -177,7 +214,7 @@ func (s *shipper) addBlockSlots(blocks []*tsdb.Block, add func(slots.Slot)) erro
 		if s.visibleInBucket(id) {
 			continue
 		}
-		err := s.addSlots(b, add)
+		err := s.ing.slots.OfBlock(s.ing.ctx, s.name, b, add)
 		if bucket.Classify(err) == bucket.Corrupt {
 			s.onBlockError(id, err)
 			unknown = true
@@ -193,22 +230,25 @@ func (s *shipper) addBlockSlots(blocks []*tsdb.Block, add func(slots.Slot)) erro
 	return nil
 }
 
-func (t *tenantEnv) addSlots(src bucket.IndexSource, add func(slots.Slot)) error {
-	return bucket.EachSeries(t.ing.ctx, src, nil, func(_ storage.SeriesRef, ls labels.Labels) error {
-		add(t.ing.held.keys.SlotForLabels(t.name, ls))
-		return nil
-	})
+// Of returns the slot of a tenant's series.
+func (s *slotTracker) Of(tenant string, ls series.LabelBytes) slots.Slot {
+	return s.opts.Keys.Slot(tenant, ls)
 }
-
-// slotOf returns the slot of a series. It requires Options.SlotKeys.
-func (t *tenantEnv) slotOf(ls series.LabelBytes) slots.Slot { return t.ing.held.keys.Slot(t.name, ls) }
 
 var labelBuffers = sync.Pool{New: func() any { return new([]byte) }}
 
-// slotOfSeries is slotOf for a series in the head.
-func (t *tenantEnv) slotOfSeries(s *head.Series) slots.Slot {
+// OfSeries is Of for a series in the head.
+func (s *slotTracker) OfSeries(tenant string, inHead *head.Series) slots.Slot {
 	buf := labelBuffers.Get().(*[]byte)
 	defer labelBuffers.Put(buf)
-	*buf = s.Name().AppendLabelBytes((*buf)[:0])
-	return t.slotOf(*buf)
+	*buf = inHead.Name().AppendLabelBytes((*buf)[:0])
+	return s.Of(tenant, *buf)
+}
+
+// OfBlock calls f with the slot of each series in a block.
+func (s *slotTracker) OfBlock(ctx context.Context, tenant string, b bucket.IndexSource, f func(slots.Slot)) error {
+	return bucket.EachSeries(ctx, b, nil, func(_ storage.SeriesRef, ls labels.Labels) error {
+		f(s.opts.Keys.SlotForLabels(tenant, ls))
+		return nil
+	})
 }

@@ -19,7 +19,7 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// After a slot moves to another ingester, it stays in HeldSlots only until queriers can read its
+// After a slot moves to another ingester, it stays held only until queriers can read its
 // samples from the bucket. Otherwise, long after a scale-up, queries would fail whenever two ingesters that once shared
 // a slot were both down.
 // An ingester owns the slots whose writes it should get, and holds those for which queries need it.
@@ -42,7 +42,7 @@ func TestMovedSlotsAreReleased(t *testing.T) {
 	heldAfter := func(d time.Duration) slots.Set {
 		ti.clock.advance(d)
 		ti.runMaintenance(t.Context())
-		return ti.HeldSlots()
+		return ti.Slots().Held()
 	}
 
 	ti.append("t", new(batch).floats(moved, sampleAt(0, 1)).floats(stays, sampleAt(0, 1)))
@@ -59,10 +59,10 @@ func TestMovedSlotsAreReleased(t *testing.T) {
 	require.Equal(t, []string{"0:1"}, ti.read("t", byName("x"))[`{__name__="x", node="n1"}`], "block is still on disk")
 
 	ti.append("t", new(batch).floats(moved, sampleAt(time.Hour, 1)))
-	require.Equal(t, both, ti.HeldSlots(), "write from a distributor with a stale view")
+	require.Equal(t, both, ti.Slots().Held(), "write from a distributor with a stale view")
 }
 
-// HeldSlots never omits the slot of a sample that is appended during a refresh.
+// Held never omits the slot of a sample that is appended during a refresh.
 func TestHeldSlotsRefreshDuringAppends(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, nil)
@@ -95,7 +95,7 @@ func TestHeldSlotsRefreshDuringAppends(t *testing.T) {
 				if err != nil || res.Samples != 1 {
 					t.Error(err, res)
 				}
-				if missing := written.Without(ti.HeldSlots()); !missing.Empty() {
+				if missing := written.Without(ti.Slots().Held()); !missing.Empty() {
 					t.Errorf("%d slots are missing", missing.Len())
 				}
 			}
@@ -110,7 +110,7 @@ func TestHeldSlotsRefreshDuringAppends(t *testing.T) {
 func TestHeldSlots(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, nil)
-	require.Empty(t, ti.HeldSlots(), "slots are not tracked without a cluster")
+	require.Empty(t, ti.Slots().Held(), "slots are not tracked without a cluster")
 	keys := slots.DefaultKeys()
 	var added atomic.Int64
 	restart := func() {
@@ -119,26 +119,26 @@ func TestHeldSlots(t *testing.T) {
 		ti.startInCluster(func() { added.Add(1) })
 	}
 	restart()
-	require.True(t, new(ti.HeldSlots()).Empty())
+	require.True(t, new(ti.Slots().Held()).Empty())
 	a := metric("x", "cluster", "c", "node", "n1")
 	b := metric("x", "cluster", "c", "node", "n2")
 	ti.append("t", new(batch).floats(a, sampleAt(0, 1)))
-	require.Equal(t, slots.Of(keys.Slot("t", a)), ti.HeldSlots())
+	require.Equal(t, slots.Of(keys.Slot("t", a)), ti.Slots().Held())
 	ti.append("t", new(batch).floats(a, sampleAt(time.Second, 1)).floats(b, sampleAt(time.Second, 1)))
 	both := slots.Of(keys.Slot("t", a), keys.Slot("t", b))
-	require.Equal(t, both, ti.HeldSlots())
+	require.Equal(t, both, ti.Slots().Held())
 	// The callback has run once for each newly held slot.
 	require.EqualValues(t, 2, added.Load())
 	restart()
-	require.Equal(t, both, ti.HeldSlots(), "from the WAL")
+	require.Equal(t, both, ti.Slots().Held(), "from the WAL")
 
 	require.NoError(t, ti.head("t").cutAll(t.Context()))
 	require.NoError(t, ti.Flush(t.Context()))
 	restart()
-	require.Equal(t, both, ti.HeldSlots(), "from a block that is not visible yet")
+	require.Equal(t, both, ti.Slots().Held(), "from a block that is not visible yet")
 	ti.clock.advance(ti.cfg.VisibleAfter)
 	restart()
-	require.True(t, new(ti.HeldSlots()).Empty(), "everything is visible in the bucket")
+	require.True(t, new(ti.Slots().Held()).Empty(), "everything is visible in the bucket")
 }
 
 // A tenant that fails to open may have samples in any slot, so all queries must reach this ingester and get an error.
@@ -152,25 +152,25 @@ func TestAllSlotsHeldWhileTenantIsUnreadable(t *testing.T) {
 	repair := ti.breakTenant("bad")
 	added := 0
 	ti.startInCluster(func() { added++ })
-	require.Equal(t, slots.All(), ti.HeldSlots())
+	require.Equal(t, slots.All(), ti.Slots().Held())
 	require.Equal(t, 1, added)
 	_, err := ti.Scan(t.Context(), scantest.Request("bad", 0, math.MaxInt64))
 	require.Error(t, err)
 	ti.runMaintenance(t.Context())
-	require.Equal(t, slots.All(), ti.HeldSlots(), "still unreadable")
+	require.Equal(t, slots.All(), ti.Slots().Held(), "still unreadable")
 
 	repair()
 	ti.runMaintenance(t.Context())
-	require.Equal(t, slots.Of(keys.Slot("bad", x)), ti.HeldSlots())
+	require.Equal(t, slots.Of(keys.Slot("bad", x)), ti.Slots().Held())
 
 	// Once the tenant has been opened, its slots stay known even if reopening fails.
 	ti.closeHead("bad")
 	repair = ti.breakTenant("bad")
 	require.Error(t, ti.tenants["bad"].reopen())
-	require.Equal(t, slots.Of(keys.Slot("bad", x)), ti.HeldSlots())
+	require.Equal(t, slots.Of(keys.Slot("bad", x)), ti.Slots().Held())
 	repair()
 	ti.runMaintenance(t.Context())
-	require.Equal(t, slots.Of(keys.Slot("bad", x)), ti.HeldSlots())
+	require.Equal(t, slots.Of(keys.Slot("bad", x)), ti.Slots().Held())
 }
 
 // A quarantined block may contain any slot, which matters unless its upload is visible to all queriers.
@@ -198,7 +198,7 @@ func TestHeldSlotsWithQuarantinedBlock(t *testing.T) {
 			require.NoError(t, os.Truncate(filepath.Join(dir, blockDirs(dir)[0], "index"), 10))
 			ti.clock.advance(c.uploaded)
 			ti.startInCluster(nil)
-			require.Equal(t, c.want, ti.HeldSlots())
+			require.Equal(t, c.want, ti.Slots().Held())
 			quarantined, err = ti.Quarantined()
 			require.NoError(t, err)
 			require.Equal(t, []string{filepath.Join(dir, quarantineDir)}, quarantined)

@@ -88,7 +88,7 @@ type Options struct {
 
 	// SlotKeys selects the labels that determine a series' slot. If it is nil, slots are not tracked.
 	SlotKeys *slots.Keys
-	// OnSlotAdded is called when HeldSlots grows. It must not block.
+	// OnSlotAdded is called when the ingester holds more slots. It must not block.
 	OnSlotAdded func()
 	// BeforeAppend is called before anything of a request is stored. An error fails the request.
 	BeforeAppend func(context.Context) error
@@ -131,10 +131,8 @@ type Ingester struct {
 	metrics   *metrics
 	appenders sync.Pool // Of *batchAppender.
 
-	held      heldSlots
-	announced atomic.Pointer[announcement] // Nil means that all slots are announced.
+	slots     *slotTracker
 	watermark watermark
-	ownership ownershipTracker
 	inventory inventory
 
 	listed        atomic.Bool  // Start has added all tenants on disk, so any other one has no local samples.
@@ -229,7 +227,6 @@ func New(cfg Config, opts Options) (*Ingester, error) {
 		now:        opts.Now,
 		indexCache: local.NewCache(cfg.IndexCacheBytes),
 		tenants:    map[string]*tenantDB{},
-		held:       heldSlots{keys: opts.SlotKeys, onAdd: opts.OnSlotAdded},
 		watermark:  watermark{lower: opts.LowerWatermark},
 		inventory:  inventory{tenants: map[string]tenantInventory{}},
 
@@ -239,7 +236,9 @@ func New(cfg Config, opts Options) (*Ingester, error) {
 	opts.Queries.AddCache(i.indexCache.Size)
 	budget.ExportCache(opts.Registerer, "index", i.indexCache.Size, cfg.IndexCacheBytes)
 	i.steady.Store(&steadyClock{Time: opts.Now().UnixMilli(), uptime: opts.Uptime()})
-	i.held.current.Store(new(atomicSlotSet))
+	i.slots = newSlotTracker(slotOptions{
+		Keys: opts.SlotKeys, Owned: opts.OwnedSlots, Peers: opts.PeerSlots, OnAdded: opts.OnSlotAdded, Now: opts.Now,
+	})
 	i.watermark.enforced.Store(math.MinInt64)
 	if opts.LowerWatermark != nil {
 		i.watermark.enforced.Store(math.MaxInt64) // Until SetWatermark, assume that any value may have been published.
@@ -305,9 +304,7 @@ func (i *Ingester) Start(ctx context.Context) error {
 	i.refreshInventory() // The losses found so far have been reported.
 	i.checkMemory()      // Only now can it tell which tenants have filled the memory.
 
-	// Slots with data on disk were held before the restart, so the series limit must not treat them as newly gained.
-	i.ownership.init(i.held.known())
-	i.held.lastRefresh = i.now()
+	i.slots.Start()
 	i.repeat(i.ctx, i.cfg.MaintenanceInterval, nil, func(ctx context.Context) {
 		if err := i.refreshHeldSlots(); err != nil && ctx.Err() == nil {
 			i.log.Warn("failed to refresh held slots, will retry in an hour", "err", err)

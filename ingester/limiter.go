@@ -40,7 +40,7 @@ type limiter struct {
 
 func newLimiter(env *tenantEnv) *limiter {
 	l := &limiter{tenantEnv: env}
-	if env.ing.opts.OwnedSlots != nil && env.ing.held.keys != nil {
+	if env.ing.opts.OwnedSlots != nil && env.ing.slots.Tracked() {
 		l.seriesBySlot = new(slotCounts) // Also without a limit, because a reload may set one.
 	}
 	return l
@@ -55,12 +55,12 @@ func (l *limiter) count(s *head.Series, delta, labelBytes int) {
 	} else {
 		l.seriesReserve.add(l.accountOf(s.Name().Metric), -1)
 	}
-	if l.ing.held.keys == nil { // Only a cluster hashes series to slots.
+	if !l.ing.slots.Tracked() { // Only a cluster hashes series to slots.
 		return
 	}
-	slot := l.slotOfSeries(s)
+	slot := l.ing.slots.OfSeries(l.name, s)
 	if delta > 0 {
-		l.ing.held.add(slot) // A series that is loaded from disk has not passed claimSlot.
+		l.ing.slots.Hold(slot) // A series that is loaded from disk has not passed claimSlot.
 	}
 	if l.seriesBySlot != nil {
 		l.seriesBySlot[slot].Add(int32(delta))
@@ -119,7 +119,7 @@ func (l *limiter) admitSeries(ls series.LabelBytes) error {
 	if err := l.checkLimits(ls); err != nil {
 		return l.admitFromReserves(ls, err)
 	}
-	return l.claimSlot(ls)
+	return l.ing.slots.Claim(l.name, ls)
 }
 
 // checkLimits returns an error if a series without priority must be rejected.

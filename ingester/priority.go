@@ -147,7 +147,7 @@ func (l *limiter) admitFromReserves(ls series.LabelBytes, refusal error) error {
 	if !fitsNames || !fitsSeries || !fitsMemory {
 		return refusal
 	}
-	if err := l.claimSlot(ls); err != nil {
+	if err := l.ing.slots.Claim(l.name, ls); err != nil {
 		return err
 	}
 	// chargeSeries charges the memory, once it is known.

@@ -114,7 +114,7 @@ func (t *tenantDB) recoverBlocks() error {
 func (t *tenantDB) reportLostBlock(meta tsdb.BlockMeta) error {
 	lost := series.LostRange{MinTime: meta.MinTime, MaxTime: block.TSDBMaxTime(meta)}
 	t.log.Error("local block is missing or corrupt, acknowledged samples may be lost", "block", meta.ULID, "range", lost)
-	t.ing.held.addUnknown() // The block could hold any series, so HeldSlots returns all slots from now on.
+	t.ing.slots.HoldUnknown() // The block could hold any series, so all slots are held from now on.
 	if err := t.reportLoss(lost); err != nil {
 		return fmt.Errorf("report loss of block %s: %w", meta.ULID, err)
 	}

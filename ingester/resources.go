@@ -14,7 +14,7 @@ func (i *Ingester) monitor(context.Context) {
 	}
 	i.checkFiles()
 	i.checkDisk()
-	i.OwnershipChanged()
+	i.slots.OwnershipChanged()
 	i.forEachOpen((*tenantHead).triggerWork) // Writes may have stopped, and maintenance may be busy with an upload.
 }
 

@@ -278,7 +278,7 @@ func (s *shipper) verifyUploads(ctx context.Context, db *head.Head, force bool) 
 }
 
 // markMissing marks a block as not uploaded. To make queriers read it from this ingester again, it also lowers the
-// watermark and adds the block's slots to HeldSlots.
+// watermark and holds the slots of the block.
 func (s *shipper) markMissing(ctx context.Context, b *tsdb.Block) error {
 	id := b.Meta().ULID
 	uploaded := s.state(id).Uploaded
@@ -294,7 +294,7 @@ func (s *shipper) markMissing(ctx context.Context, b *tsdb.Block) error {
 	}
 	s.ing.metrics.missingBlocks.Inc()
 	s.log.Error("uploaded block is missing or incomplete in the bucket, uploading it again", "block", id)
-	return s.addBlockSlots([]*tsdb.Block{b}, s.ing.held.add)
+	return s.addBlockSlots([]*tsdb.Block{b}, s.ing.slots.Hold)
 }
 
 // deleteExpendable deletes the expendable blocks that were recently verified to be in the bucket.

@@ -42,8 +42,8 @@ type tenantDB struct {
 	refs int
 
 	// These belong to the goroutine that opens the tenant.
-	everOpened   bool // This process has opened the head, so heldSlots includes its slots.
-	slotsUnknown bool // The tenant has only ever failed to open, so it is counted in heldSlots.unknown.
+	everOpened   bool // This process has opened the head, so its slots are held.
+	slotsUnknown bool // The tenant has only ever failed to open, so all slots are held for it.
 	hostCrashed  bool // The host crashed, and the possible data loss has not been reported yet.
 }
 
