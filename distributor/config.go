@@ -42,9 +42,8 @@ type Config struct {
 	// Distributor.SetInstanceCount. A request is admitted in full as long as the tenant has any tokens left, so requests
 	// larger than the burst size can succeed.
 	Limits tenant.LimitsFunc
-	// Priority returns a group, or else "", for the metrics whose losses IngestionStatus lists by name. It may be nil,
-	// and must not block.
-	Priority func(tenant, metric string) (group string)
+	// Priority selects the metrics whose losses IngestionStatus lists by name. It may be nil, and must not block.
+	Priority func(tenant, metric string) bool
 
 	// RetrySeriesLimit responds with 429 instead of 400 when the tenant's series limit is reached, so that senders can
 	// retry until an operator raises the limit.

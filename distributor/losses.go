@@ -87,7 +87,7 @@ func (d *Distributor) recordLosses(t *tenantState, req *request) {
 	}
 	hasPriority := func(metric string) bool {
 		// A sender can make up any number of reserved names, and none of them is its to write.
-		return d.cfg.Priority(t.name, metric) != "" && !series.IsModelMetric(metric)
+		return d.cfg.Priority(t.name, metric) && !series.IsModelMetric(metric)
 	}
 	now := d.now()
 	var values valuePool

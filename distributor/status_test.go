@@ -99,7 +99,7 @@ func TestRetriesAreLossesIfTheyLast(t *testing.T) {
 			s := newTestServer(t, func(cfg *Config) {
 				cfg.Limits = c.limits
 				cfg.RetrySeriesLimit = true
-				cfg.Priority = func(_, _ string) string { return "all" }
+				cfg.Priority = func(_, _ string) bool { return true }
 			})
 			s.store.shedEntries = c.shed
 			s.store.rejectEntries = c.rejected
@@ -123,7 +123,7 @@ func TestRetriesAreLossesIfTheyLast(t *testing.T) {
 }
 
 func TestSlowedBackfillIsNoLoss(t *testing.T) {
-	s := newTestServer(t, func(c *Config) { c.Priority = func(_, _ string) string { return "all" } })
+	s := newTestServer(t, func(c *Config) { c.Priority = func(_, _ string) bool { return true } })
 	s.store.shedEntries = 1
 	for range 10 {
 		s.advance(30 * time.Second)

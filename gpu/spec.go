@@ -118,25 +118,6 @@ func (s *Spec) InputMetrics() []string {
 	return sortedSet(s.cfg.Aliases.Expand(names...))
 }
 
-// GPUMetrics returns those of [Spec.InputMetrics] that come from the exporters of GPUs.
-func (s *Spec) GPUMetrics() []string {
-	ofGPUs := slices.DeleteFunc(slices.Clone(s.readers), func(r source.Reader) bool { return r.Presence == nil })
-	return s.metricsOf(slices.DeleteFunc(source.AllReads(ofGPUs), isContext))
-}
-
-// WorkloadMetrics returns those of [Spec.InputMetrics] that come from workloads.
-func (s *Spec) WorkloadMetrics() []string {
-	isOther := func(r *source.Read) bool { return r.Traits&source.OfWorkload == 0 }
-	return s.metricsOf(slices.DeleteFunc(source.AllReads(s.readers), isOther))
-}
-
-func (s *Spec) metricsOf(reads []*source.Read) (names []string) {
-	for _, r := range reads {
-		names = append(names, sentMetrics(r.Scan.Inputs)...)
-	}
-	return s.cfg.Aliases.Expand(names...)
-}
-
 // WithVerdicts returns a copy of s that applies an operator's verdicts, which must be in the order in which they
 // were made. They are inputs, like samples, so steps that were recorded without them still have the same settings.
 func (s *Spec) WithVerdicts(verdicts []failure.Verdict) *Spec {

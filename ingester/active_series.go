@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/ingester/head"
-	"github.com/varvedb/varve/pkg/slots"
 )
 
 // The series limit applies to active series. Inactive series stay in the head until they are cut or evicted, but
@@ -32,19 +31,19 @@ type idleCount struct {
 	// The conditions of the scan.
 	cutoff     int64 // See idleCutoff.
 	headSeries uint64
-	created    uint64 // See limiter.seriesCreated.
+	created    uint64 // See limiter.created.
 }
 
 // idleCountOutdated reports whether idle series must be counted again, given the tenant's newest timestamp. A
 // backlog replays hours of churn per minute, so a count also expires by sample time, and when 1% of the series are
 // new. The size of the head does not show that, because a cut may have removed as many.
 func (l *limiter) idleCountOutdated(newest int64) bool {
-	c := l.idleCache.count.Load()
-	if c == nil || !l.ing.now().Before(c.expires) {
+	c := l.idle.count.Load()
+	if c == nil || !l.now().Before(c.expires) {
 		return true
 	}
 	cutoffAdvanced := l.idleCutoff(newest)-c.cutoff >= idleCountTTL.Milliseconds()
-	manyCreated := l.seriesCreated.Load() > c.created+c.headSeries/100
+	manyCreated := l.created.Load() > c.created+c.headSeries/100
 	return cutoffAdvanced || manyCreated
 }
 
@@ -53,7 +52,7 @@ func (l *limiter) idleCountOutdated(newest int64) bool {
 func (l *limiter) activeSeries() (active uint64, idleCounted bool) {
 	total := l.head.NumSeries()
 	inactive := l.head.NumStaleSeries()
-	if idle := l.idleCache.count.Load(); idle != nil && l.ing.now().Before(idle.expires) {
+	if idle := l.idle.count.Load(); idle != nil && l.now().Before(idle.expires) {
 		inactive += idle.series
 		idleCounted = true
 	}
@@ -63,28 +62,24 @@ func (l *limiter) activeSeries() (active uint64, idleCounted bool) {
 // updateIdleCount counts the series that are idle as of the tenant's newest timestamp, unless the cached count is still
 // valid.
 func (l *limiter) updateIdleCount(newest int64) {
-	l.idleCache.scanMu.Lock()
-	defer l.idleCache.scanMu.Unlock()
+	l.idle.scanMu.Lock()
+	defer l.idle.scanMu.Unlock()
 	if !l.idleCountOutdated(newest) {
 		return
 	}
 
 	count := &idleCount{
-		expires:    l.ing.now().Add(idleCountTTL),
+		expires:    l.now().Add(idleCountTTL),
 		cutoff:     l.idleCutoff(newest),
 		headSeries: l.head.NumSeries(),
-		created:    l.seriesCreated.Load(),
+		created:    l.created.Load(),
 	}
-	// Series are sharded among ingesters by slot. seriesBySlot is nil outside a cluster, where no series can move.
-	var owned slots.Set
-	if l.seriesBySlot != nil {
-		owned = l.ing.opts.OwnedSlots()
-	}
+	owned, inCluster := l.slots.Owned()
 	var idle, moved uint64
 	for s := range l.head.AllSeries() {
 		last, stale := s.Last()
 		switch {
-		case l.seriesBySlot != nil && !owned.Has(l.ing.slots.OfSeries(l.name, s)):
+		case inCluster && !owned.Has(l.slots.OfSeries(l.tenant, s)):
 			// The slot's new owner receives the samples now, so this head cannot tell whether the series is idle.
 			moved++
 		case last < count.cutoff && !stale:
@@ -97,7 +92,7 @@ func (l *limiter) updateIdleCount(newest int64) {
 		// series have moved, and 80 of the other 800 are idle, the result is 100.
 		count.series = idle * count.headSeries / (count.headSeries - moved)
 	}
-	l.idleCache.count.Store(count)
+	l.idle.count.Store(count)
 }
 
 // invalidate discards the cached count, including the result of a scan in progress.
@@ -110,5 +105,5 @@ func (s *idleCountCache) invalidate() {
 // idleCutoff returns the time before which a series' last sample makes it idle. It is relative to the tenant's newest
 // timestamp, capped at now, because the tenant may be backfilling. Times are in Unix ms.
 func (l *limiter) idleCutoff(newest int64) int64 {
-	return head.Before(min(newest, l.ing.now().UnixMilli()), seriesIdleTimeout.Milliseconds())
+	return head.Before(min(newest, l.now().UnixMilli()), seriesIdleTimeout.Milliseconds())
 }

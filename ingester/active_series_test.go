@@ -8,6 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/ingester/admit"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -103,10 +104,7 @@ func TestInactiveSeriesDoNotCountTowardLimit(t *testing.T) {
 func TestStaleSeriesEvictedUnderChurn(t *testing.T) {
 	t.Parallel()
 	const limit = 20
-	ti := newTestIngester(t, func(c *Config) {
-		c.Limits = maxSeries(limit)
-		c.memoryFullTimeout = time.Minute
-	})
+	ti := newTestIngester(t, func(c *Config) { c.Limits = maxSeries(limit) })
 	scrape := func(minute int) *batch {
 		at := time.Duration(minute) * time.Minute
 		return new(batch).gpus(fmt.Sprint(minute), 0, limit, at).staleGPUs(fmt.Sprint(minute-1), 0, limit, at)
@@ -129,7 +127,7 @@ func TestStaleSeriesEvictedUnderChurn(t *testing.T) {
 	require.Equal(t, limit, res.Samples)
 	require.Equal(t, limit, res.Shed)
 	require.ErrorContains(t, res.ShedErr, "twice as many series in memory as its limit")
-	ti.clock.advance(ti.cfg.memoryFullTimeout)
+	ti.clock.advance(admit.RetryPeriod)
 	res = ti.append("a", b)
 	require.Equal(t, map[series.Reason]int{series.ReasonMemoryFull: limit}, countByReason(&res.Rejected))
 	resumeEviction()
@@ -214,7 +212,7 @@ func BenchmarkUpdateIdleCount(b *testing.B) {
 	ti := newBenchIngester(b, n)
 	tenant := ti.head("a")
 	for b.Loop() {
-		tenant.limiter.idleCache.count.Store(nil)
+		tenant.limiter.idle.count.Store(nil)
 		tenant.limiter.updateIdleCount(math.MaxInt64)
 	}
 	b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/n, "ns/series")

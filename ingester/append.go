@@ -12,6 +12,7 @@ import (
 	"github.com/prometheus/common/model"
 
 	"github.com/varvedb/varve/blocks/retention"
+	"github.com/varvedb/varve/ingester/admit"
 	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -48,6 +49,23 @@ func (i *Ingester) Append(ctx context.Context, tenant string, b *series.Batch, r
 	}
 	defer h.release()
 	return h.append(ctx, b, res)
+}
+
+// admitHead returns a retryable error if a write would open the tenant's head, and there is no memory for another one.
+func (i *Ingester) admitHead(tenant string) error {
+	if admit.DecideHead(i.memory.State()).Verdict == admit.Accept {
+		return nil
+	}
+	h, err := i.acquire(tenant, forRead)
+	if err != nil {
+		return err
+	}
+	if h == nil {
+		return series.Errorf(series.Unavailable, "open tenant %s: memory is full (limit %d bytes); "+
+			"new and idle tenants are rejected until memory is freed", tenant, i.cfg.MemoryLimit)
+	}
+	h.release()
+	return nil
 }
 
 // errLeaving is returned to distributors that do not know yet that this ingester is leaving. The write still succeeds
@@ -108,7 +126,7 @@ func (h *tenantHead) append(ctx context.Context, b *series.Batch, res *series.Ap
 	stats := h.db.Stats()
 	// While memory is full, bufferSize is divided by memoryFullDivisor, which the product undoes. So all writes stop at
 	// four times the normal threshold of a checkpoint. Late samples are held back earlier; see backlogFull.
-	if h.ing.memFull.Load() && stats.BufferedBytes >= 4*memoryFullDivisor*h.bufferSize() {
+	if h.ing.memory.Full() && stats.BufferedBytes >= 4*memoryFullDivisor*h.bufferSize() {
 		return series.Errorf(series.Unavailable, "tenant %s: memory is full, and samples are outpacing head checkpoints; "+
 			"retry later, and check the ingester's log for errors if this persists", h.name)
 	}
@@ -149,7 +167,7 @@ func (h *tenantHead) append(ctx context.Context, b *series.Batch, res *series.Ap
 	}
 
 	h.progress.observe(h.newest(), h.ing.now().UnixMilli())
-	h.tenant.metadata.add(b.Metadata, h.ing.memFull.Load(), res)
+	h.tenant.metadata.add(b.Metadata, h.ing.memory.Full(), res)
 	return nil
 }
 
@@ -236,7 +254,7 @@ func (a *batchAppender) appendDeferred() error {
 	newest := max(a.head.newest(), batchMaxTime(a.batch))
 	for _, i := range a.deferred {
 		// A rejection for the series limit is permanent, so it must not rest on an outdated count of idle series.
-		if limiter.idleCountOutdated(newest) && limiter.checkSeriesLimit() != nil {
+		if limiter.idleCountOutdated(newest) && limiter.describe().AtLimit() {
 			if err := a.pause(func() { limiter.updateIdleCount(newest) }); err != nil {
 				return err
 			}
@@ -276,12 +294,12 @@ func (a *batchAppender) appendEntry(i int) error {
 		}
 		a.series = a.app.ByLabels(ls)
 	}
-	if a.series == nil && !a.finalPass && a.head.limiter.checkSeriesLimit() != nil {
+	if a.series == nil && !a.finalPass && a.head.limiter.describe().AtLimit() {
 		a.deferred = append(a.deferred, i)
 		return nil
 	}
-	if a.series == nil && a.head.ing.hasGrown() {
-		if err := a.pause(a.head.ing.checkMemoryIfGrown); err != nil {
+	if a.series == nil && a.head.ing.memory.HasGrown() {
+		if err := a.pause(a.head.ing.memory.CheckIfGrown); err != nil {
 			return err
 		}
 	}
@@ -362,8 +380,8 @@ func (a *batchAppender) appendHistograms(e *series.Entry) error {
 			continue
 		}
 		sample := &head.Sample{ST: s.ST, T: s.T, H: s.H, FH: s.FH}
-		if err := a.head.limiter.checkHistogramMemory(sample); err != nil {
-			a.rejectOverLimit(s.T, err)
+		if refused := a.head.limiter.admitHistogram(sample); refused != nil {
+			a.refuse(refused)
 			continue
 		}
 		stored, err := a.appendSample(sample)
@@ -418,8 +436,10 @@ func (a *batchAppender) storeSample(s *head.Sample) (stored bool, _ error) {
 			a.reject(series.ReasonMissingName, func() string { return "missing metric name" })
 			return false, nil
 		}
-		if refusal := a.createSeries(ls); refusal != nil {
-			return a.rejectUnlessResent(ls, s, refusal)
+		var refused *refusal
+		a.series, refused = a.head.limiter.create(&a.app, ls, s.T)
+		if refused != nil {
+			return a.refuseUnlessResent(ls, s, refused)
 		}
 	}
 
@@ -443,66 +463,50 @@ func (a *batchAppender) rejectOrFail(s *head.Sample, err error) error {
 	return series.Errorf(series.KindOf(err), "append %s at %s: %w", a.labels(), formatTime(s.T), err)
 }
 
-// createSeries sets a.series, or returns the limiter's error.
-func (a *batchAppender) createSeries(ls series.LabelBytes) error {
-	a.head.createMu.Lock()
-	defer a.head.createMu.Unlock()
-	err := a.head.limiter.admitSeries(ls)
-	if err != nil && a.app.ByLabels(ls) == nil { // Another request may have just created it.
-		return err
-	}
-	a.series = a.app.GetOrCreate(ls)
-	return nil
-}
-
-// rejectUnlessResent handles a sample whose series the limiter has refused. The series may have been evicted since an
+// refuseUnlessResent handles a sample whose series the limiter has refused. The series may have been evicted since an
 // earlier attempt stored the sample, and a resend needs no room in the head.
-func (a *batchAppender) rejectUnlessResent(ls series.LabelBytes, s *head.Sample, refusal error) (stored bool, _ error) {
+func (a *batchAppender) refuseUnlessResent(ls series.LabelBytes, s *head.Sample, r *refusal) (stored bool, _ error) {
 	stored, err := a.app.InBlocks(ls, s)
 	if err != nil {
 		return false, a.rejectOrFail(s, err)
 	}
 	if !stored {
-		a.rejectOverLimit(s.T, refusal)
+		a.refuse(r)
 	}
 	return stored, nil
 }
 
-// rejectOverLimit rejects the current sample for an error of the limiter. The client is asked to retry, unless
-// memory has been full for too long, the tenant is at its series limit even without its idle series, or it has too many
-// label names.
-func (a *batchAppender) rejectOverLimit(at int64, err error) {
-	if memory, ok := errors.AsType[*memoryFullError](err); ok {
+// refuse passes the limiter's verdict on the current sample to the sender.
+func (a *batchAppender) refuse(r *refusal) {
+	var reason series.Reason
+	switch r.Limit {
+	case admit.LabelNames:
+		reason = series.ReasonTooManyLabels
+	case admit.ActiveSeries:
+		reason = series.ReasonSeriesLimit
+	case admit.FullMemory, admit.HeadSize:
+		reason = series.ReasonMemoryFull
 		a.head.ing.metrics.memoryRejections.Inc()
 		// If refusals keep the head's newest timestamp from advancing, no series becomes idle, so request an eviction.
 		stalled := a.head.progress.refuse(a.now)
-		if stalled || memory.overHardLimit {
+		if stalled || r.Limit == admit.HeadSize {
 			a.head.tenant.requestEviction()
 		}
-		// Once memory has been full for a while, more retries would hold up existing series. A sample backfill can wait.
-		if memory.permanent && !isHistorical(at, a.now) {
-			a.reject(series.ReasonMemoryFull, memory.Error)
-			return
-		}
 	}
-	if limit, ok := errors.AsType[*seriesLimitError](err); ok && limit.idleCounted {
-		a.reject(series.ReasonSeriesLimit, limit.Error)
+	if r.Verdict == admit.Retry {
+		a.shed("create series", r.explain)
 		return
 	}
-	if names, ok := errors.AsType[*labelNamesError](err); ok {
-		a.reject(series.ReasonTooManyLabels, names.Error)
-		return
-	}
-	a.rejectRetryable("create series", err)
+	a.reject(reason, func() string { return r.explain().Error() })
 }
 
-// rejectRetryable rejects the current sample, because the named operation on its series is not possible yet, and asks
-// the client to retry.
-func (a *batchAppender) rejectRetryable(operation string, err error) {
+// shed refuses the current sample, because the named operation on its series is not possible yet, and asks the sender
+// to retry. cause is only called if its result is needed.
+func (a *batchAppender) shed(operation string, cause func() error) {
 	a.res.Shed++
 	a.res.NotStored(a.entryIdx, a.sampleIdx, series.NotRejected)
 	if a.res.ShedErr == nil {
-		a.res.ShedErr = series.Errorf(series.Unavailable, "%s %s: %w", operation, a.labels(), err)
+		a.res.ShedErr = series.Errorf(series.Unavailable, "%s %s: %w", operation, a.labels(), cause())
 	}
 }
 

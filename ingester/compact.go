@@ -98,7 +98,7 @@ const (
 // bufferSize returns the head.Stats.BufferedBytes from which a checkpoint is due.
 func (h *tenantHead) bufferSize() int64 {
 	bytes := max(h.ing.cfg.minBufferSize, bufferedBytesPerSeries*int64(h.db.NumSeries()))
-	if h.ing.memFull.Load() {
+	if h.ing.memory.Full() {
 		return bytes / memoryFullDivisor
 	}
 	return bytes
@@ -223,7 +223,7 @@ func (h *tenantHead) cut(ctx context.Context, before, keepSince int64) error {
 	if err := h.checkFiles(); err != nil {
 		return err
 	}
-	defer h.limiter.idleCache.invalidate() // It may count series that are gone now.
+	defer h.limiter.idle.invalidate() // It may count series that are gone now.
 	err := h.db.Cut(ctx, head.CutOptions{Before: before, KeepSince: keepSince, BlockWidth: h.blockWidth})
 	if err != nil {
 		return fmt.Errorf("cut blocks of tenant %s: %w", h.name, err)

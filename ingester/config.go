@@ -38,10 +38,9 @@ type Config struct {
 	// this ingester or, if Options.OwnedSlots is set, to the whole cluster, counting replicated series once. Only new
 	// series are rejected. Active and inactive series together are limited to twice this number.
 	Limits tenant.LimitsFunc
-	// Priority returns a group for each metric that may exceed MaxSeries and use full memory, and "" for any other. No
-	// group can use up the reserves; see priority.go. Priority may be nil. It must select a bounded number of names, and
-	// must not block.
-	Priority func(tenant, metric string) (group string)
+	// Priority reports whether a metric may exceed MaxSeries and use full memory; see package admit. It may be nil. It
+	// must select a bounded number of names, and must not block.
+	Priority func(tenant, metric string) bool
 	// SeriesLimitGracePeriod is how long MaxSeries is doubled for a slot after it moves to this
 	// ingester. Its series look new here, but may already exist in the cluster.
 	SeriesLimitGracePeriod time.Duration
@@ -56,14 +55,11 @@ type Config struct {
 	// uploaded. Below it, writes fail with a retryable error.
 	MinFreeDisk int64
 	// MemoryLimit is the number of bytes that the process may use, or 0 for no limit. When the heap approaches it, new
-	// series and large native histograms are rejected, at first with a retryable error; see memoryFullTimeout. Other
+	// series and large native histograms are rejected, at first with a retryable error; see admit.RetryPeriod. Other
 	// writes must be retried only if they outpace head checkpoints.
 	MemoryLimit int64
 	// IndexCacheBytes limits the cache of the series that queries have selected from local blocks.
 	IndexCacheBytes int64
-	// memoryFullTimeout is how long new series are rejected with a retryable error when memory is full. After that the
-	// error is permanent, because retries block all other series in a Prometheus remote write shard.
-	memoryFullTimeout time.Duration
 	// CreationGracePeriod is how far a timestamp may be ahead of the local clock. Newer exemplars are dropped, and
 	// newer samples in the head are treated as clock skew.
 	CreationGracePeriod time.Duration
@@ -85,7 +81,6 @@ func DefaultConfig() Config {
 		MaxExemplars:           20_000,
 		maxMetadataFamilies:    20_000,
 		MinFreeDisk:            256 << 20,
-		memoryFullTimeout:      2 * time.Minute,
 		CreationGracePeriod:    10 * time.Minute,
 	}
 }

@@ -163,7 +163,6 @@ func (i *Ingester) drop(t *tenantDB, v *catalog.Version) error {
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	delete(i.tenants, t.name)
-	i.memory.multiTenant.Store(len(i.tenants) > 1)
 	t.log.Info("dropped deleted tenant")
 	return nil
 }

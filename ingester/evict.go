@@ -30,7 +30,7 @@ func (i *Ingester) requestEvictions() {
 	}
 }
 
-// evictIfNeeded evicts inactive series if the head is above evictionThreshold, or memory or a reserve is short.
+// evictIfNeeded evicts inactive series if memory is full or the head has too many.
 func (t *tenantDB) evictIfNeeded(ctx context.Context) {
 	t.evictMu.Lock()
 	defer t.evictMu.Unlock()
@@ -48,7 +48,7 @@ func (t *tenantDB) evictIfNeeded(ctx context.Context) {
 }
 
 func (h *tenantHead) needsEviction() bool {
-	return h.ing.memFull.Load() || h.limiter.headExceeds(evictionThreshold) || h.limiter.seriesReserveIsShort()
+	return h.ing.memory.Full() || h.limiter.describe().NeedsEviction()
 }
 
 // progress detects that a head's newest timestamp has stopped advancing, so that no more of its series become idle.
@@ -64,7 +64,7 @@ const (
 	// blockedAfter is how long a head must have made no progress before a rejection marks it as stalled.
 	blockedAfter = 5 * time.Second
 	// silentAfter is the same for a head without rejections. It is short enough to free the memory of a finished
-	// sample backfill before other tenants reach Config.memoryFullTimeout.
+	// sample backfill before other tenants reach admit.RetryPeriod.
 	silentAfter = time.Minute
 )
 
@@ -122,7 +122,7 @@ func (h *tenantHead) evictInactive(ctx context.Context) error {
 
 	now := h.ing.now().UnixMilli()
 	cutoff := h.limiter.idleCutoff(now)
-	stalled := h.ing.memFull.Load() && h.progress.shouldEmpty(now)
+	stalled := h.ing.memory.Full() && h.progress.shouldEmpty(now)
 	if !stalled || !h.worthEvicting(cutoff) {
 		return nil
 	}
@@ -144,8 +144,8 @@ func (h *tenantHead) worthEvicting(cutoff int64) bool {
 }
 
 func (h *tenantHead) evict(ctx context.Context, cutoff int64) error {
-	h.ing.memory.evictions.Add(1)
-	defer h.ing.endEviction()
+	end := h.ing.memory.BeginEviction()
+	defer end()
 	if err := h.ing.evictionSlots.Acquire(ctx, 1); err != nil {
 		return err
 	}
@@ -159,18 +159,4 @@ func (h *tenantHead) evict(ctx context.Context, cutoff int64) error {
 	h.ing.opts.OnEviction(h.name)
 	h.log.Info("evicted inactive series", "series_before", before, "series_after", h.db.NumSeries())
 	return nil
-}
-
-// endEviction counts an eviction as finished. The last one first measures the effect of all, because rejections for
-// lack of memory may become permanent afterward.
-func (i *Ingester) endEviction() {
-	m := &i.memory
-	m.endEvictionMu.Lock()
-	defer m.endEvictionMu.Unlock()
-	if m.evictions.Load() == 1 && i.memFull.Load() {
-		i.opts.collectGarbage() // Twice, because buffers in a sync.Pool survive one cycle.
-		i.opts.collectGarbage()
-		i.checkMemory()
-	}
-	m.evictions.Add(-1)
 }

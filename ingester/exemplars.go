@@ -238,7 +238,7 @@ func (a *batchAppender) appendExemplars(e *series.Entry) {
 		a.res.NotStored(a.entryIdx, position, reason)
 		a.res.Dropped.Add(reason, 1, func() string { return fmt.Sprintf("exemplar of %s: %v", ls, err) })
 	}
-	a.head.exemplars.add(ls, valid, a.head.ing.memFull.Load())
+	a.head.exemplars.add(ls, valid, a.head.ing.memory.Full())
 	a.res.Exemplars += len(valid)
 }
 

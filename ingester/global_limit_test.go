@@ -271,7 +271,7 @@ func TestSlotCounts(t *testing.T) {
 	f := newTestCluster(t, 1, 1_000_000, 1)
 	counted := func(ti *testIngester) (n int) {
 		for slot := range slots.Slot(slots.Count) {
-			n += int(ti.head("a").limiter.seriesBySlot[slot].Load())
+			n += int(ti.head("a").limiter.bySlot[slot])
 		}
 		return n
 	}

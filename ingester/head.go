@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 
 	"github.com/varvedb/varve/blocks/versions"
+	"github.com/varvedb/varve/ingester/admit"
 	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -32,7 +33,6 @@ type tenantHead struct {
 	exemplars  *exemplarStore
 	histograms histogramMemory
 
-	createMu     sync.Mutex   // Makes checking the limits and creating a series one step.
 	lastWrite    atomic.Int64 // Unix ms.
 	filesDeleted atomic.Bool  // See checkFiles.
 
@@ -47,11 +47,20 @@ func openHead(t *tenantDB, expected head.Inventory) (_ *tenantHead, err error) {
 		tenantEnv: t.tenantEnv,
 		tenant:    t,
 		shipper:   t.shipper,
-		limiter:   newLimiter(t.tenantEnv),
 		epoch:     rand.Uint64() | 1,
 	}
+	h.limiter = &limiter{
+		tenant:     t.name,
+		cfg:        &t.ing.cfg,
+		slots:      t.ing.slots,
+		memory:     t.ing.memory,
+		now:        t.ing.now,
+		otherBytes: func() int64 { return h.histograms.total.Load() + h.exemplars.size() + t.metadata.bytes.Load() },
+		priority:   map[string]admit.Holding{},
+	}
+	t.ing.memory.Charge(headBytes)
 	// While the head loads, the tenant's status shows this counter as its progress.
-	t.seriesLoaded.Store(&h.limiter.seriesCreated)
+	t.seriesLoaded.Store(&h.limiter.created)
 	defer t.seriesLoaded.Store(nil)
 	cfg := &t.ing.cfg
 	// Once maxLocalBlocks blocks are on disk, late samples are held off (see late.go). MaxBlocks is higher, so that the
@@ -71,6 +80,7 @@ func openHead(t *tenantDB, expected head.Inventory) (_ *tenantHead, err error) {
 		Intercept:    t.ing.opts.intercept,
 	})
 	if err != nil {
+		h.refund()
 		return nil, err
 	}
 	if err := h.restore(); err != nil {
@@ -96,8 +106,8 @@ func (h *tenantHead) restore() error {
 }
 
 // onSeries implements head.Options.OnSeries. delta is negative if s has left the head.
-func (h *tenantHead) onSeries(s *head.Series, delta, labelBytes int) {
-	h.limiter.count(s, delta, labelBytes)
+func (h *tenantHead) onSeries(s *head.Series, delta, labelBytes int, total head.MetricSize) {
+	h.limiter.count(s, delta, labelBytes, total)
 	if delta < 0 {
 		h.origins.remove(s.ID())
 		h.histograms.remove(s.ID())
@@ -113,8 +123,12 @@ func (h *tenantHead) isEmpty() bool { return h.db.NumSeries() == 0 && h.db.Stats
 // release gives up a reference.
 func (h *tenantHead) release() { h.tenant.release() }
 
+// refund tells the memory monitor that the head is gone.
+func (h *tenantHead) refund() { h.ing.memory.Charge(-headBytes - h.limiter.bytes.Load()) }
+
 // close closes the head. There must be no references left.
 func (h *tenantHead) close() error {
+	h.refund()
 	if err := errors.Join(h.checkFiles(), h.db.Close()); err != nil {
 		return fmt.Errorf("close tenant %s: %w", h.name, err)
 	}

@@ -243,11 +243,10 @@ func sampleAt(offset time.Duration, v float64) series.Sample {
 	return series.Sample{T: at(offset), V: v}
 }
 
-// setHeap sets the fake heap's size in bytes. Memory becomes full if used exceeds 80% of Config.MemoryLimit and
-// live exceeds 70%.
+// setHeap sets the fake heap's size in bytes. Memory becomes full if live exceeds 70% of Config.MemoryLimit.
 func (ti *testIngester) setHeap(live, used int64) {
-	ti.heap.Store(&heapStats{live: live, used: used})
-	ti.checkMemory()
+	ti.heap.Store(&heapStats{Live: live, Used: used})
+	ti.memory.Check()
 }
 
 // read returns the matching samples by series, formatted as "t:value" with t in seconds since base.
@@ -454,7 +453,7 @@ func (ti *testIngester) headFiles(pattern string) []string {
 func liveHeap() int64 {
 	runtime.GC()
 	runtime.GC() // Pools survive one cycle.
-	return readHeapStats().live
+	return readHeapStats().Live
 }
 
 // closeHead leaves a tenant as a failure to close it would, so that it can be reopened.

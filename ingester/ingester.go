@@ -144,12 +144,10 @@ type Ingester struct {
 	tenantsFound  atomic.Int64 // Tenant directories found at startup.
 	tenantsOpened atomic.Int64 // How many of those Start has tried to open.
 
-	diskErr      atomic.Pointer[error] // Why the disk is not writable, or nil. Set by checkDisk.
-	failure      atomic.Pointer[error] // Set by fail.
-	freeBytes    atomic.Int64          // Set by checkDisk.
-	memory       memoryMonitor
-	memFull      atomic.Bool
-	memFullSince atomic.Int64 // When memFull last changed, in Unix ms.
+	diskErr   atomic.Pointer[error] // Why the disk is not writable, or nil. Set by checkDisk.
+	failure   atomic.Pointer[error] // Set by fail.
+	freeBytes atomic.Int64          // Set by checkDisk.
+	memory    *memoryMonitor
 
 	uploadSlots   *semaphore.Weighted
 	evictionSlots *semaphore.Weighted
@@ -239,6 +237,10 @@ func New(cfg Config, opts Options) (*Ingester, error) {
 	i.slots = newSlotTracker(slotOptions{
 		Keys: opts.SlotKeys, Owned: opts.OwnedSlots, Peers: opts.PeerSlots, OnAdded: opts.OnSlotAdded, Now: opts.Now,
 	})
+	i.memory = newMemoryMonitor(memoryOptions{
+		Limit: cfg.MemoryLimit, Queries: opts.Queries, TenantSizes: i.tenantSizes, OnFull: i.requestEvictions,
+		Now: opts.Now, Logger: opts.Logger, ReadHeap: opts.readHeap, CollectGarbage: opts.collectGarbage,
+	})
 	i.watermark.enforced.Store(math.MinInt64)
 	if opts.LowerWatermark != nil {
 		i.watermark.enforced.Store(math.MaxInt64) // Until SetWatermark, assume that any value may have been published.
@@ -292,7 +294,7 @@ func (i *Ingester) Start(ctx context.Context) error {
 	}
 	i.repeat(i.ctx, time.Minute, nil, i.tickClock)
 	i.repeat(i.ctx, cmp.Or(i.opts.diskInterval, time.Second), nil, i.monitor)
-	i.repeat(i.ctx, 100*time.Millisecond, nil, func(context.Context) { i.checkMemory() })
+	i.repeat(i.ctx, 100*time.Millisecond, nil, func(context.Context) { i.memory.Check() })
 	i.repeat(i.ctx, cmp.Or(i.opts.diskInterval, inventoryInterval), nil, func(context.Context) { i.refreshInventory() })
 	i.listed.Store(true)
 
@@ -302,8 +304,7 @@ func (i *Ingester) Start(ctx context.Context) error {
 	}
 
 	i.refreshInventory() // The losses found so far have been reported.
-	i.checkMemory()      // Only now can it tell which tenants have filled the memory.
-
+	i.memory.Started()
 	i.slots.Start()
 	i.repeat(i.ctx, i.cfg.MaintenanceInterval, nil, func(ctx context.Context) {
 		if err := i.refreshHeldSlots(); err != nil && ctx.Err() == nil {
@@ -491,7 +492,6 @@ func (i *Ingester) addTenant(name string) (*tenantDB, error) {
 		return nil, err
 	}
 	i.tenants[name] = t
-	i.memory.multiTenant.Store(len(i.tenants) > 1)
 	return t, nil
 }
 
@@ -510,6 +510,12 @@ func (i *Ingester) forEachOpen(f func(*tenantHead)) {
 			h.release()
 		}
 	}
+}
+
+// tenantSizes returns the approximate memory of each open tenant, in bytes.
+func (i *Ingester) tenantSizes() (sizes []int64) {
+	i.forEachOpen(func(h *tenantHead) { sizes = append(sizes, h.limiter.tenantBytes()) })
+	return sizes
 }
 
 // repeat calls f in the background until ctx is done. It pauses before each call, until the interval has passed or

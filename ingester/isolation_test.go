@@ -17,6 +17,7 @@ import (
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/blocks/scan/scantest"
+	"github.com/varvedb/varve/ingester/admit"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -170,7 +171,7 @@ func TestStartKeepsMemoryForLoadingTenants(t *testing.T) {
 		const numSeries = 1000
 		res := ti.append("small", new(batch).gpus("1", 0, numSeries, 0))
 		require.Positive(t, res.Samples)
-		require.Less(t, res.Samples*seriesBytes, limit*reservePercent/100)
+		require.Less(t, res.Samples*seriesBytes, limit*5/100)
 		require.Equal(t, numSeries, res.Samples+res.Shed)
 
 		finishStart()
@@ -184,7 +185,7 @@ func TestStartKeepsMemoryForLoadingTenants(t *testing.T) {
 		resume := ti.pauseEviction() // Rejections are retryable during an eviction anyway.
 		defer resume()
 		ti.setHeap(limit, limit)
-		ti.clock.advance(ti.cfg.memoryFullTimeout)
+		ti.clock.advance(admit.RetryPeriod)
 		require.Equal(t, 1, ti.append("small", new(batch).floats(metric("y"), sampleAt(3*time.Hour, 1))).Shed)
 	})
 }

@@ -82,7 +82,7 @@ func (a *batchAppender) admitIfLate(at int64) bool {
 		return false
 	}
 	if a.backlogFull {
-		a.rejectRetryable("append late sample of", errBacklogFull)
+		a.shed("append late sample of", func() error { return errBacklogFull })
 		return false
 	}
 	return true

@@ -201,7 +201,7 @@ func TestBacklogIsRetriedWithoutIdleCount(t *testing.T) {
 	t.Parallel()
 	var discard atomic.Pointer[idleCountCache]
 	ti := newTestIngester(t, func(c *Config) {
-		// Limits serves as a hook: checkSeriesLimit calls it just before it reads the count.
+		// Limits serves as a hook: the limiter calls it before each decision.
 		c.Limits = func(string) *tenant.Limits {
 			if cache := discard.Load(); cache != nil {
 				cache.count.Store(nil)
@@ -213,7 +213,7 @@ func TestBacklogIsRetriedWithoutIdleCount(t *testing.T) {
 	ti.pauseWork("a")
 	ti.append("a", new(batch).floats(metric("x", "pod", "1"), sampleAt(present-time.Hour, 1)))
 
-	discard.Store(&ti.head("a").limiter.idleCache)
+	discard.Store(&ti.head("a").limiter.idle)
 	next := new(batch).floats(metric("x", "pod", "2"), sampleAt(present-time.Hour, 1))
 	require.Equal(t, series.Unavailable, series.KindOf(ti.append("a", next).ShedErr))
 	discard.Store(nil)

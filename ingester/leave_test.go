@@ -26,7 +26,7 @@ func TestStopWritesThenFlush(t *testing.T) {
 	}
 	require.NoError(t, write("known"))
 
-	createMu := &ti.head("a").createMu
+	createMu := &ti.head("a").limiter.createMu
 	createMu.Lock() // Block series creation.
 	slow := make(chan error, 1)
 	go func() { slow <- write("slow") }()

@@ -1,199 +1,272 @@
 package ingester
 
 import (
+	"cmp"
+	"errors"
 	"fmt"
+	"math"
+	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/prometheus/common/model"
 
+	"github.com/varvedb/varve/ingester/admit"
 	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/slots"
 )
 
-// Thresholds on the number of series in the head, including inactive ones, as multiples of the series limit.
+// The approximate memory of the parts of a head, in bytes.
 const (
-	evictionThreshold = 1.5 // The next eviction run removes inactive series.
-	hardLimitFactor   = 2.0 // New series are rejected until inactive ones have been evicted.
+	seriesBytes = 600       // A series, without its labels.
+	headBytes   = 512 << 10 // An open tenant without series.
 )
 
-// limiter decides whether a head may create a series. It enforces the series limit (global_limit.go, active_series.go)
-// and the tenant's share of memory (memory.go). It is safe for concurrent use.
+// limiter counts what a head holds, and asks package admit whether it may grow. It is safe for concurrent use.
+//
+// In a cluster, the series limit applies to a tenant's series on all ingesters. Each ingester enforces the share that
+// corresponds to the slots that it owns. When a slot moves, its series stay in the old owner's head until they are cut,
+// but only the new owner counts them. For example, with a limit of 1,000,000, an ingester that owns half of the slots
+// admits 500,000 active series in those slots.
 type limiter struct {
-	*tenantEnv
-	head *head.Head // Nil while it is being loaded.
+	tenant     string
+	cfg        *Config
+	slots      *slotTracker
+	memory     *memoryMonitor
+	now        func() time.Time
+	otherBytes func() int64 // The tenant's memory apart from its series.
+	head       *head.Head   // Nil while it is being loaded.
 
-	seriesBySlot *slotCounts  // Nil outside a cluster.
-	seriesMemory atomic.Int64 // Approximate bytes of the series in the head, including their labels.
-	idleCache    idleCountCache
-	// seriesCreated counts the series that have entered the head, including those that have since left.
-	seriesCreated atomic.Uint64
+	bytes   atomic.Int64  // Of the series in the head, including their labels.
+	created atomic.Uint64 // The series that have entered the head, including those that have since left.
+	idle    idleCountCache
 
 	lastLimit      atomic.Int64 // The series limit at the last write, or 0 before the first.
 	limitLoweredAt atomic.Int64 // When a write first saw a lower series limit, in Unix ms.
-	// overLimitSince is when the head reached hardLimitFactor times the series limit, in Unix ms, or 0 if it is below.
-	overLimitSince atomic.Int64
 
-	seriesReserve   reserve // Beyond the series limit and hardLimitFactor times that.
-	lastReserveSize int64   // Of seriesReserve. Guarded by tenantHead.createMu.
-	namesReserve    reserve // Beyond maxLabelNames.
+	createMu       sync.Mutex // Makes admitting and creating a series one step, and guards oversizedSince.
+	oversizedSince time.Time  // When admit.HeadSize first refused a series, or zero.
+
+	mu       sync.Mutex // Guards the fields below. count locks it within the head's index, so do not use that meanwhile.
+	priority map[string]admit.Holding
+	bySlot   [slots.Count]int32 // The series in the head.
+	owned    slots.Set          // As last seen.
+	inOwned  int32              // The sum of bySlot over owned.
 }
 
-func newLimiter(env *tenantEnv) *limiter {
-	l := &limiter{tenantEnv: env}
-	if env.ing.opts.OwnedSlots != nil && env.ing.slots.Tracked() {
-		l.seriesBySlot = new(slotCounts) // Also without a limit, because a reload may set one.
-	}
-	return l
+// refusal is why a sample is not stored.
+type refusal struct {
+	admit.Decision
+	explain func() error // It is lazy, because a flood has millions of refusals.
 }
 
-// count accounts for a series that has entered the head (delta 1) or left it (delta -1). labelBytes is the memory
-// for labels that was allocated or freed with it.
-func (l *limiter) count(s *head.Series, delta, labelBytes int) {
-	l.chargeSeries(s.Name().Metric, int64(delta*(seriesBytes+labelBytes)))
-	if delta > 0 {
-		l.seriesCreated.Add(1)
-	} else {
-		l.seriesReserve.add(l.accountOf(s.Name().Metric), -1)
+// create returns the series with the given labels, which it creates unless that is refused. at is the timestamp of its
+// sample, in Unix ms.
+func (l *limiter) create(app *head.Appender, ls series.LabelBytes, at int64) (*head.Series, *refusal) {
+	l.createMu.Lock()
+	defer l.createMu.Unlock()
+	refused := l.admit(ls, at)
+	if refused == nil {
+		return app.GetOrCreate(ls), nil
 	}
-	if !l.ing.slots.Tracked() { // Only a cluster hashes series to slots.
-		return
+	if s := app.ByLabels(ls); s != nil { // Another request has just created it.
+		return s, nil
 	}
-	slot := l.ing.slots.OfSeries(l.name, s)
-	if delta > 0 {
-		l.ing.slots.Hold(slot) // A series that is loaded from disk has not passed claimSlot.
-	}
-	if l.seriesBySlot != nil {
-		l.seriesBySlot[slot].Add(int32(delta))
-	}
+	return nil, refused
 }
 
-// maxSeries returns the tenant's current series limit, or 0 if it has none.
-func (l *limiter) maxSeries() int { return l.ing.cfg.Limits.For(l.name).MaxSeries }
-
-// headExceeds reports whether the tenant's active and inactive series together reach factor times its limit.
-// In a cluster, it compares this ingester's series with its share of that limit.
-func (l *limiter) headExceeds(factor float64) bool {
-	limit := factor * float64(l.maxSeries())
-	return limit > 0 && l.reachesShare(l.head.NumSeries(), limit)
-}
-
-// memoryFullError rejects a new series because of memory pressure.
-type memoryFullError struct {
-	limit          int64
-	permanent      bool // The condition has outlasted memoryFullTimeout, so the client should not retry.
-	overHardLimit  bool // The head has reached hardLimitFactor times the series limit.
-	largeHistogram bool // What is rejected is a sample; see checkHistogramMemory.
-}
-
-func (e *memoryFullError) Error() string {
-	switch {
-	case e.largeHistogram:
-		return fmt.Sprintf("memory is full (limit %d bytes); native histograms of more than about %d buckets are "+
-			"rejected until memory is freed", e.limit, maxHistogramBytesWhenFull/8)
-	case e.overHardLimit:
-		return "tenant has twice as many series in memory as its limit, most of them inactive; " +
-			"new series are rejected until those are evicted"
+// admit returns nil if a new series may be created. The caller must hold createMu.
+func (l *limiter) admit(ls series.LabelBytes, at int64) *refusal {
+	now := l.now()
+	metric := string(ls.Get(model.MetricNameLabel))
+	newName := l.newLabelName(ls)
+	s := admit.Series{
+		Metric:       metric,
+		Priority:     l.hasPriority(metric),
+		HasNewName:   newName != "",
+		IsHistorical: isHistorical(at, now.UnixMilli()),
 	}
-	return fmt.Sprintf("memory is full (limit %d bytes); new series are rejected until memory is freed", e.limit)
-}
-
-// seriesLimitError rejects a new series because the tenant has too many active ones.
-type seriesLimitError struct {
-	limit       int
-	clusterWide bool
-	idleCounted bool // If false, idle series were taken for active ones, so there may be room after all.
-}
-
-func (e *seriesLimitError) Error() string {
-	if !e.clusterWide {
-		return fmt.Sprintf("per-tenant series limit of %d exceeded", e.limit)
+	t := l.describe()
+	if t.AtLimit() {
+		s.Slot = l.slotState(ls, now)
 	}
-	return fmt.Sprintf("per-tenant series limit of %d exceeded (cluster-wide; an ingester has reached its share)",
-		e.limit)
-}
-
-// admitSeries rejects a new series if the tenant is at a limit, memory is full, or queriers do not know yet to ask
-// this ingester for it (see claimSlot). The caller holds tenantHead.createMu.
-func (l *limiter) admitSeries(ls series.LabelBytes) error {
-	l.renewReserves()
-	if err := l.checkLimits(ls); err != nil {
-		return l.admitFromReserves(ls, err)
+	if !t.Oversized() {
+		l.oversizedSince = time.Time{}
 	}
-	return l.ing.slots.Claim(l.name, ls)
-}
+	t.OversizedFor = now.Sub(cmp.Or(l.oversizedSince, now))
 
-// checkLimits returns an error if a series without priority must be rejected.
-func (l *limiter) checkLimits(ls series.LabelBytes) error {
-	if names := l.excessLabelNames(ls); len(names) > 0 {
-		return &labelNamesError{name: names[0]}
+	l.mu.Lock()
+	t.Priority = l.priority
+	d := admit.Decide(s, t, l.memory.State())
+	l.mu.Unlock()
+
+	if d.Limit == admit.HeadSize {
+		l.oversizedSince = cmp.Or(l.oversizedSince, now)
 	}
-	// A series whose slot has just moved here may already exist in the cluster, so limitApplies allows it a higher limit.
-	if err := l.checkSeriesLimit(); err != nil && l.limitApplies(ls, err) {
-		return err
+	if d.Verdict != admit.Accept {
+		return &refusal{Decision: d, explain: func() error { return l.explain(d.Limit, newName) }}
 	}
-	return l.checkMemory()
-}
-
-// maxLabelNames is the number of distinct label names at which a head stops accepting new ones. Each name takes about
-// as much memory as a series, and is listed in the manifest of its block.
-const maxLabelNames = 20_000
-
-// labelNamesError rejects a series whose label would exceed maxLabelNames.
-type labelNamesError struct{ name string }
-
-func (e *labelNamesError) Error() string {
-	return fmt.Sprintf("label name %.80q is new, and the tenant has reached the limit of %d label names; "+
-		"put IDs into the values of labels instead of their names", e.name, maxLabelNames)
-}
-
-// excessLabelNames returns the new label names of a series if the head has reached maxLabelNames.
-func (l *limiter) excessLabelNames(ls series.LabelBytes) (names []string) {
-	if l.head.NumLabelNames() < maxLabelNames {
-		return nil
-	}
-	for name, _, rest, ok := ls.Next(); ok; name, _, rest, ok = rest.Next() {
-		if string(name) != model.MetricNameLabel && !l.head.HasLabelName(string(name)) {
-			names = append(names, string(name))
-		}
-	}
-	return names
-}
-
-// checkSeriesLimit returns an error if the tenant has reached its limit of active series.
-// Active series are neither stale nor idle. Without a recent count of the idle ones, the client is told to retry.
-func (l *limiter) checkSeriesLimit() *seriesLimitError {
-	limit := l.maxSeries()
-	if limit == 0 {
-		return nil
-	}
-	active, idleCounted := l.activeSeries()
-	if !l.reachesShare(active, float64(limit)) {
-		return nil
-	}
-	return &seriesLimitError{limit: limit, clusterWide: l.seriesBySlot != nil, idleCounted: idleCounted}
-}
-
-// checkMemory returns an error if the process is short of memory, or the tenant's head is too large.
-func (l *limiter) checkMemory() error {
-	i := l.ing
-	switch {
-	case !l.startAdmits():
-		return errOthersLoading
-	case !l.memoryAdmits():
-		// The error stays retryable, even after the timeout, if other tenants have filled the memory; see staysFull.
-		return &memoryFullError{limit: i.cfg.MemoryLimit, permanent: l.staysFull()}
-	case l.headExceeds(hardLimitFactor):
-		l.overLimitSince.CompareAndSwap(0, i.now().UnixMilli())
-		// freeing means that an eviction is under way. A slow one must not make clients drop their samples.
-		permanent := !i.memory.freeing() && i.memoryTimeoutExpired(l.overLimitSince.Load())
-		return &memoryFullError{limit: i.cfg.MemoryLimit, permanent: permanent, overHardLimit: true}
-	case l.overLimitSince.Load() != 0:
-		l.overLimitSince.Store(0)
+	if err := l.slots.Claim(l.tenant, ls); err != nil { // Queriers would not ask this ingester for the series yet.
+		return &refusal{Decision: admit.Decision{Verdict: admit.Retry}, explain: func() error { return err }}
 	}
 	return nil
 }
 
-// memoryTimeoutExpired reports whether memoryFullTimeout has passed since the given Unix ms.
-func (i *Ingester) memoryTimeoutExpired(since int64) bool {
-	return i.now().UnixMilli()-since >= i.cfg.memoryFullTimeout.Milliseconds()
+// explain returns the error for a sender whose series a limit has refused.
+func (l *limiter) explain(limit admit.Limit, newName string) error {
+	_, inCluster := l.slots.Owned()
+	switch {
+	case limit == admit.LabelNames:
+		return fmt.Errorf("label name %.80q is new, and the tenant has reached the limit of %d label names; "+
+			"put IDs into the values of labels instead of their names", newName, admit.MaxLabelNames)
+	case limit == admit.ActiveSeries && inCluster:
+		return fmt.Errorf("per-tenant series limit of %d exceeded (cluster-wide; an ingester has reached its share)",
+			l.maxSeries())
+	case limit == admit.ActiveSeries:
+		return fmt.Errorf("per-tenant series limit of %d exceeded", l.maxSeries())
+	case limit == admit.Start:
+		return errors.New("ingester is starting, and needs its memory for the series on disk; retry later")
+	case limit == admit.HeadSize:
+		return errors.New("tenant has twice as many series in memory as its limit, most of them inactive; " +
+			"new series are rejected until those are evicted")
+	}
+	return fmt.Errorf("memory is full (limit %d bytes); new series are rejected until memory is freed", l.cfg.MemoryLimit)
+}
+
+// admitHistogram returns nil if a native histogram may be stored.
+func (l *limiter) admitHistogram(sample *head.Sample) *refusal {
+	if !l.memory.Full() { // This runs for each sample.
+		return nil
+	}
+	s := admit.Series{IsHistorical: isHistorical(sample.T, l.now().UnixMilli())}
+	d := admit.DecideHistogram(sample.Size(), s, admit.Tenant{Bytes: l.tenantBytes()}, l.memory.State())
+	if d.Verdict == admit.Accept {
+		return nil
+	}
+	return &refusal{Decision: d, explain: func() error {
+		return fmt.Errorf("memory is full (limit %d bytes); native histograms of more than about %d buckets are "+
+			"rejected until memory is freed", l.cfg.MemoryLimit, admit.MaxHistogramBytes/8)
+	}}
+}
+
+// describe returns what the head holds, without the fields that only a decision on a series needs.
+func (l *limiter) describe() admit.Tenant {
+	limit := l.maxSeries()
+	active, idleCounted := l.activeSeries()
+	t := admit.Tenant{
+		MaxSeries:   float64(limit),
+		Series:      float64(l.head.NumSeries()),
+		Active:      float64(active),
+		IdleCounted: idleCounted,
+		LabelNames:  l.head.NumLabelNames(),
+		Bytes:       l.tenantBytes(),
+	}
+	if owned, inCluster := l.slots.Owned(); inCluster {
+		// Active series are not counted by slot. Their share is similar in all slots, because a series usually falls
+		// into the same slot as the one that it replaces.
+		inOwned := float64(l.seriesIn(owned))
+		t.MaxSeries = t.MaxSeries * float64(owned.Len()) / slots.Count
+		t.Active = t.Active * inOwned / max(1, t.Series)
+		t.Series = inOwned
+	}
+	return t
+}
+
+// maxSeries returns the tenant's current series limit, or 0 if it has none.
+func (l *limiter) maxSeries() int { return l.cfg.Limits.For(l.tenant).MaxSeries }
+
+// tenantBytes returns the approximate memory of the tenant's writes, apart from samples that a checkpoint would free.
+func (l *limiter) tenantBytes() int64 { return l.bytes.Load() + l.otherBytes() }
+
+func (l *limiter) hasPriority(metric string) bool {
+	return l.cfg.Priority != nil && l.cfg.Priority(l.tenant, metric)
+}
+
+// newLabelName returns a label name of a series that the head lacks, or "". It looks only if the head has too many.
+func (l *limiter) newLabelName(ls series.LabelBytes) string {
+	if l.head.NumLabelNames() < admit.MaxLabelNames {
+		return ""
+	}
+	for name, _, rest, ok := ls.Next(); ok; name, _, rest, ok = rest.Next() {
+		if string(name) != model.MetricNameLabel && !l.head.HasLabelName(string(name)) {
+			return string(name)
+		}
+	}
+	return ""
+}
+
+// slotState returns the state of a series' slot. Lowering the limit settles all slots, since the operator then wants
+// new series to stop.
+func (l *limiter) slotState(ls series.LabelBytes, now time.Time) admit.Slot {
+	owned, inCluster := l.slots.Owned()
+	if !inCluster {
+		return admit.Settled
+	}
+	slot := l.slots.Of(l.tenant, ls)
+	if !owned.Has(slot) {
+		return admit.Foreign
+	}
+	gainedAt := l.slots.GainedAt(slot)
+	loweredSince := l.limitLoweredAt.Load() > gainedAt
+	graceOver := now.UnixMilli()-gainedAt >= l.cfg.SeriesLimitGracePeriod.Milliseconds()
+	if loweredSince || graceOver {
+		return admit.Settled
+	}
+	return admit.Gained
+}
+
+// observeLimit records when the tenant's series limit is lowered.
+func (l *limiter) observeLimit(now time.Time) {
+	limit := cmp.Or(int64(l.maxSeries()), math.MaxInt64) // 0 means no limit.
+	if l.lastLimit.Load() == limit {
+		return
+	}
+	if previous := l.lastLimit.Swap(limit); limit < previous {
+		l.limitLoweredAt.Store(now.UnixMilli())
+	}
+}
+
+// count accounts for a series that has entered or left the head; see head.Options.OnSeries.
+func (l *limiter) count(s *head.Series, delta, labelBytes int, total head.MetricSize) {
+	bytes := int64(delta * (seriesBytes + labelBytes))
+	l.bytes.Add(bytes)
+	l.memory.Charge(bytes)
+	if delta > 0 {
+		l.created.Add(1)
+	}
+
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if metric := s.Name().Metric; total.Series > 0 && l.hasPriority(metric) {
+		bytes := int64(total.Series*seriesBytes + total.LabelBytes)
+		l.priority[metric] = admit.Holding{Series: total.Series, Bytes: bytes, LabelNames: total.LabelNames}
+	} else {
+		delete(l.priority, metric)
+	}
+	if !l.slots.Tracked() {
+		return
+	}
+	slot := l.slots.OfSeries(l.tenant, s)
+	l.bySlot[slot] += int32(delta)
+	if l.owned.Has(slot) {
+		l.inOwned += int32(delta)
+	}
+	if delta > 0 {
+		l.slots.Hold(slot) // A series that is loaded from disk has not claimed its slot.
+	}
+}
+
+// seriesIn returns the number of series in the owned slots.
+func (l *limiter) seriesIn(owned slots.Set) int32 {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if owned != l.owned {
+		l.owned = owned
+		l.inOwned = 0
+		for slot := range owned.Slots() {
+			l.inOwned += l.bySlot[slot]
+		}
+	}
+	return l.inOwned
 }

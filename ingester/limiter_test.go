@@ -8,6 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/ingester/admit"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
@@ -48,10 +49,7 @@ func TestFullDiskRejectsWritesButServesReads(t *testing.T) {
 // While memory is full, new series get a retryable error, and existing series in the same request are stored.
 func TestFullMemoryRejectsOnlyNewSeries(t *testing.T) {
 	t.Parallel()
-	ti := newTestIngester(t, func(c *Config) {
-		c.MemoryLimit = 1000
-		c.memoryFullTimeout = time.Minute
-	})
+	ti := newTestIngester(t, func(c *Config) { c.MemoryLimit = 1000 })
 	ti.clock.advance(base.Sub(ti.clock.now())) // The samples are current.
 	known, fresh := metric("known"), metric("new")
 	ti.append("a", new(batch).floats(known, sampleAt(0, 1)))
@@ -68,11 +66,11 @@ func TestFullMemoryRejectsOnlyNewSeries(t *testing.T) {
 	require.Empty(t, ti.read("a", byName("new")))
 	require.Equal(t, 1, ti.append("a", new(batch).floats(known, sampleAt(2*time.Second, 3))).Samples)
 	ti.restart() // WAL replay ignores the limit.
-	ti.checkMemory()
+	ti.memory.Check()
 	require.Equal(t, 2, send().Shed)
 
 	// After the timeout the error becomes permanent, so that retries do not delay existing series.
-	ti.clock.advance(59 * time.Second)
+	ti.clock.advance(admit.RetryPeriod - time.Second)
 	require.Equal(t, 2, send().Shed)
 	ti.clock.advance(time.Second)
 	res = send()

@@ -12,11 +12,12 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/ingester/admit"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// With a limit of 1000, memory becomes full when used exceeds 800 and live 700. It recovers when live falls to 650.
+// With a limit of 1000, memory becomes full when live exceeds 700. It recovers when live falls to 650.
 func TestMemoryFull(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, func(c *Config) { c.MemoryLimit = 1000 })
@@ -26,50 +27,46 @@ func TestMemoryFull(t *testing.T) {
 	}{
 		{live: 600, used: 720, want: false},
 		{live: 700, used: 990, want: false}, // Garbage does not count.
-		{live: 701, used: 801, want: true},
+		{live: 701, used: 701, want: true},
 		{live: 660, used: 700, want: true}, // Still above the lower threshold.
 		{live: 650, used: 801, want: false},
 		{live: 660, used: 700, want: false},
 	} {
 		ti.setHeap(step.live, step.used)
-		require.Equal(t, step.want, ti.memFull.Load(), "%+v", step)
+		require.Equal(t, step.want, ti.memory.Full(), "%+v", step)
 	}
-	require.Positive(t, readHeapStats().used)
+	require.Positive(t, readHeapStats().Used)
 }
 
 // The tenant that has filled the memory cannot keep others from creating series.
 func TestFullMemoryHasAReserveForOtherTenants(t *testing.T) {
 	t.Parallel()
-	const limit = 10 << 20
+	const limit = 100 << 20
+	const percent = limit / 100
 	ti := newTestIngester(t, func(c *Config) { c.MemoryLimit = limit })
-	flood := func(tenant, suffix string, n int) int {
+	flood := func(tenant, suffix string, n int) series.AppendResult {
 		b := new(batch)
 		for i := range n {
 			b.floats(metric(fmt.Sprint("m", i, suffix)), sampleAt(0, 1))
 		}
-		return ti.append(tenant, b).Samples
+		return ti.append(tenant, b)
 	}
-	for tenant, n := range map[string]int{"a": 2000, "b": 400, "c": 1, "d": 1, "e": 1} {
-		require.Equal(t, n, flood(tenant, "", n))
+	long := strings.Repeat("x", 10_000)
+	for tenant, n := range map[string]int{"a": 4000, "b": 400, "c": 1} {
+		require.Equal(t, n, flood(tenant, long, n).Samples)
 	}
 	defer ti.pauseEviction()() // During an eviction, no rejection would be permanent.
-	ti.setHeap(limit, limit)
-	// The share is the size-weighted mean, about 1,700 series (tenantsOverShare), so only a is over it.
-	require.Zero(t, flood("a", "more", 1000))
+	ti.setHeap(72*percent, limit)
+	ti.clock.advance(admit.RetryPeriod)
+	res := flood("a", "more", 10)
+	require.Equal(t, 10, res.Rejected.Count(series.ReasonMemoryFull))
 
-	// Tenant b gets 3/8 of the reserve, for series whose labels make them four times as large. The next tenant gets
-	// half of the rest.
-	const reserve = limit * reservePercent / 100
-	require.InEpsilon(t, reserve*3/8/(4*seriesBytes), flood("b", strings.Repeat("x", 3*seriesBytes), 1000), .05)
-	require.InEpsilon(t, reserve*5/16/seriesBytes, flood("new", "", 1000), .05)
-
-	// Pretend that memory has been full for longer than memoryFullTimeout.
-	ti.memFullSince.Store(0)
-	var full *memoryFullError
-	require.ErrorAs(t, ti.head("a").limiter.checkMemory(), &full)
-	require.True(t, full.permanent, "tenant a has filled the memory")
-	require.ErrorAs(t, ti.head("b").limiter.checkMemory(), &full)
-	require.False(t, full.permanent, "tenant b is below its share")
+	// Tenant b has 4% of the limit. It stops at 11%, an eighth of which is then left below 80%.
+	res = flood("b", long, 2000)
+	require.InEpsilon(t, 11*percent/(len(long)+seriesBytes), res.Samples, .05)
+	require.Equal(t, 2000-res.Samples, res.Shed, "tenant b is below its share")
+	require.Equal(t, 100, flood("c", "more", 100).Samples)
+	require.Equal(t, 100, flood("new", "", 100).Samples)
 }
 
 // A few series with huge labels must not make a tenant with many ordinary series look like the largest.
@@ -87,7 +84,7 @@ func TestShareCountsLabels(t *testing.T) {
 	create("many", 100, 10)
 	create("large", 10, 100_000)
 
-	ti.setHeap(limit, limit)
+	ti.setHeap(limit*72/100, limit)
 	require.Equal(t, 1, ti.append("many", new(batch).floats(metric("new"), sampleAt(0, 1))).Samples)
 	require.Zero(t, ti.append("large", new(batch).floats(metric("new"), sampleAt(0, 1))).Samples)
 }
@@ -97,7 +94,7 @@ func TestLabelNamesAreLimited(t *testing.T) {
 	const namesPerSeries = 250
 	ti := newTestIngester(t, func(c *Config) { c.Priority = gpusFirst })
 	b := new(batch)
-	for i := range maxLabelNames/namesPerSeries + 3 {
+	for i := range admit.MaxLabelNames/namesPerSeries + 3 {
 		var pairs []string
 		for k := range namesPerSeries {
 			pairs = append(pairs, fmt.Sprintf("l%06d", i*namesPerSeries+k), "v")
@@ -105,7 +102,7 @@ func TestLabelNamesAreLimited(t *testing.T) {
 		b.floats(metric("m", pairs...), sampleAt(0, 1))
 	}
 	res := ti.append("a", b)
-	require.Equal(t, maxLabelNames/namesPerSeries, res.Samples)
+	require.Equal(t, admit.MaxLabelNames/namesPerSeries, res.Samples)
 	require.Equal(t, map[series.Reason]int{series.ReasonTooManyLabels: 3}, countByReason(&res.Rejected))
 	require.Contains(t, res.Rejected.First, `label name "l020000" is new`)
 
@@ -139,7 +136,7 @@ func TestExistingSeriesCannotGrowWhileMemoryIsFull(t *testing.T) {
 		buckets      int
 		stored, shed int
 	}{
-		// Large means more than maxHistogramBytesWhenFull, or about 500 buckets.
+		// Large means more than admit.MaxHistogramBytes, or about 500 buckets.
 		{name: "large histogram, free memory", heap: 100, buckets: 1000, stored: 1},
 		{name: "large histogram, full memory", heap: 1000, buckets: 2000, shed: 1},
 		{name: "ordinary histogram, full memory", heap: 1000, buckets: 160, stored: 1},
@@ -173,7 +170,7 @@ func TestQueriesDoNotFillMemory(t *testing.T) {
 			require.NoError(t, err)
 			require.NoError(t, b.Reserve(c.reserved))
 			context.AfterFunc(ctx, func() {
-				ti.heap.Store(&heapStats{live: 500, used: 500})
+				ti.heap.Store(&heapStats{Live: 500, Used: 500})
 				b.Close()
 			})
 			ti.setHeap(c.live, 990)
@@ -231,7 +228,7 @@ func newWithRoomFor(t *testing.T, n int64) *testIngester {
 	}
 	ti.startWith(Options{
 		Catalog:  catalog.New(ti.bkt),
-		readHeap: func() heapStats { return heapStats{live: live.Load(), used: max(live.Load(), current())} },
+		readHeap: func() heapStats { return heapStats{Live: live.Load(), Used: max(live.Load(), current())} },
 		collectGarbage: func() {
 			collecting.Lock()
 			defer collecting.Unlock()
@@ -247,13 +244,23 @@ func TestOneRequestCannotOverfillMemory(t *testing.T) {
 	t.Parallel()
 	const limit = 10 << 20
 	ti := newTestIngester(t, func(c *Config) { c.MemoryLimit = limit })
-	ti.stopBackground()
-	ti.stopping.Store(false)
+	require.NoError(t, ti.Close())
 	used := func() (bytes int64) {
-		ti.forEachOpen(func(h *tenantHead) { bytes += h.memory() })
+		for _, size := range ti.tenantSizes() {
+			bytes += size
+		}
 		return bytes
 	}
-	ti.opts.readHeap = func() heapStats { return heapStats{live: used(), used: used()} }
+	var running atomic.Bool
+	ti.startWith(Options{Catalog: catalog.New(ti.bkt), collectGarbage: func() {}, readHeap: func() heapStats {
+		if !running.Load() {
+			return heapStats{}
+		}
+		return heapStats{Live: used(), Used: used()}
+	}})
+	ti.stopBackground()
+	ti.stopping.Store(false)
+	running.Store(true)
 
 	b := new(batch)
 	for i := range 2 * limit / seriesBytes {
@@ -261,8 +268,8 @@ func TestOneRequestCannotOverfillMemory(t *testing.T) {
 	}
 	res := ti.append("a", b)
 	require.Positive(t, res.Shed)
-	require.Greater(t, used(), ti.percentOfLimit(fullPercent))
-	require.LessOrEqual(t, used(), ti.percentOfLimit(measurePercent+growthPercent+1))
+	require.Greater(t, used(), int64(limit*70/100))
+	require.LessOrEqual(t, used(), int64(limit*74/100))
 }
 
 // Series are replaced without stale markers by a sender that retries, until they have filled memory several times.
@@ -309,12 +316,12 @@ func TestFullMemoryRecovers(t *testing.T) {
 				for i := range c.series {
 					b.floats(metric(fmt.Sprint("m", g), "i", fmt.Sprint(i)), sampleAt(c.from+time.Duration(g)*c.lifetime, 1))
 				}
-				for ti.checkMemory(); ti.memFull.Load(); ti.checkMemory() {
-					require.False(t, ti.memoryTimeoutExpired(ti.memFullSince.Load()), "memory stays full")
+				for ti.memory.Check(); ti.memory.Full(); ti.memory.Check() {
+					require.Less(t, ti.memory.State().FullFor, admit.RetryPeriod, "memory stays full")
 					// A rejection after blockedAfter without progress marks the head as stalled. The eviction may then
 					// empty it, although its series are not idle; see progress.shouldEmpty.
 					ti.clock.advance(blockedAfter)
-					ti.append(tenantOf(g), b)
+					_, _ = ti.tryAppend(tenantOf(g), b) // A new tenant is refused as a whole.
 					ti.runEviction(t.Context())
 				}
 				ti.runEviction(t.Context()) // Waits for the one in the background.
@@ -345,10 +352,10 @@ func TestMemoryRecoversWithoutEviction(t *testing.T) {
 	require.NoError(t, err)
 	defer ti.pauseEviction()()
 	ti.append("a", new(batch).floats(metric("m"), sampleAt(3*time.Hour, 1)))
-	ti.checkMemory()
-	require.True(t, ti.memFull.Load())
+	ti.memory.Check()
+	require.True(t, ti.memory.Full())
 	ti.emptyHead()
-	require.Eventually(t, func() bool { return !ti.memFull.Load() }, time.Minute, time.Millisecond)
+	require.Eventually(t, func() bool { return !ti.memory.Full() }, time.Minute, time.Millisecond)
 }
 
 // A sender that lags but makes progress keeps its series, and a slow eviction does not make a rejection final.
@@ -357,8 +364,8 @@ func TestFullMemorySparesSenders(t *testing.T) {
 	ti := newWithStaleSeries(t, nil)
 	cut := ti.stallCut()
 	ti.fillMemory()
-	require.Eventually(t, ti.memory.freeing, time.Minute, time.Millisecond)
-	ti.clock.advance(ti.cfg.memoryFullTimeout)
+	require.Eventually(t, func() bool { return ti.memory.State().Evicting }, time.Minute, time.Millisecond)
+	ti.clock.advance(admit.RetryPeriod)
 	sample := sampleAt(time.Minute, 1)
 	res := ti.append("a", new(batch).floats(metric("new"), sample).floats(metric("active"), sample))
 	cut.resume()
@@ -391,7 +398,7 @@ func TestSenderThatFallsBehind(t *testing.T) {
 		wantShed    bool   // The excess series gets a retryable error.
 		wantEmptied []bool // Whether the eviction of each round empties the head.
 	}{
-		// The second round is memoryFullTimeout later, but its sample only a second. Emptying the head again would not
+		// The second round is admit.RetryPeriod later, but its sample only a second. Emptying the head again would not
 		// let a live sender catch up (progress.shouldEmpty). More than a day behind, it is a backfill (isHistorical),
 		// whose rejections also stay retryable after the timeout.
 		{name: "live sender", wantEmptied: []bool{true, false}},
@@ -406,7 +413,7 @@ func TestSenderThatFallsBehind(t *testing.T) {
 
 				resumeEviction := ti.pauseEviction()
 				ti.fillMemory()
-				ti.clock.advance(ti.cfg.memoryFullTimeout)
+				ti.clock.advance(admit.RetryPeriod)
 				res := ti.append("a", new(batch).floats(metric("excess"), sample))
 				resumeEviction()
 				require.Equal(t, c.wantShed, res.Shed == 1)

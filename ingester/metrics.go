@@ -139,7 +139,8 @@ func (s *stateCollector) Collect(ch chan<- prometheus.Metric) {
 			failed++
 		}
 		stats := h.db.Stats()
-		gauge(descTenantSeries, h.limiter.ownedSeries(), h.name)
+		// Idle series count unless they were counted recently, which happens only at the limit.
+		gauge(descTenantSeries, h.limiter.describe().Active/float64(max(1, s.ing.opts.ReplicationFactor)), h.name)
 		gauge(descBlocks, float64(stats.Blocks), h.name)
 		if !stats.Times.Empty() {
 			gauge(descOldest, float64(stats.Times.Min)/1000, h.name)
@@ -159,7 +160,7 @@ func (s *stateCollector) Collect(ch chan<- prometheus.Metric) {
 	gauge(descPending, float64(s.ing.PendingUploads()))
 	gauge(descFailed, float64(failed))
 	gauge(descDiskFull, boolToFloat(s.ing.diskErr.Load() != nil))
-	gauge(descMemoryFull, boolToFloat(s.ing.memFull.Load()))
+	gauge(descMemoryFull, boolToFloat(s.ing.memory.Full()))
 }
 
 func boolToFloat(b bool) float64 {

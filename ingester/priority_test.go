@@ -9,17 +9,13 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/ingester/admit"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// gpusFirst gives priority to two groups of metrics, gpu_* and job_*.
-func gpusFirst(_, metric string) string {
-	if prefix, _, _ := strings.Cut(metric, "_"); prefix == "gpu" || prefix == "job" {
-		return prefix
-	}
-	return ""
-}
+// gpusFirst gives priority to the metrics gpu_*.
+func gpusFirst(_, metric string) bool { return strings.HasPrefix(metric, "gpu_") }
 
 // flood sends n series of a metric, and returns the result.
 func (ti *testIngester) flood(tenant, name string, n int) series.AppendResult {
@@ -39,9 +35,8 @@ func TestPriorityAtSeriesLimit(t *testing.T) {
 	}
 	for name, writes := range map[string][]write{
 		"an application fills the limit":    {{"app", 500, 100}, {"gpu_xid", 8, 8}, {"other", 1, 0}},
-		"a priority metric fills the limit": {{"gpu_temp", 500, 137}, {"gpu_xid", 8, 8}, {"other", 1, 0}},
-		"floods in two groups":              {{"app", 500, 100}, {"gpu_a", 500, 37}, {"job_a", 500, 37}, {"gpu_xid", 8, 8}},
-		"each flood leaves half":            {{"app", 500, 100}, {"gpu_a", 500, 37}, {"gpu_b", 500, 19}, {"gpu_xid", 8, 8}},
+		"a priority metric fills the limit": {{"gpu_temp", 500, 100}, {"gpu_xid", 8, 8}, {"other", 1, 0}},
+		"a flood beyond the limit":          {{"app", 500, 100}, {"gpu_temp", 500, 50}, {"gpu_xid", 8, 8}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			ti := newTestIngester(t, func(c *Config) {
@@ -59,7 +54,7 @@ func TestPriorityAtSeriesLimit(t *testing.T) {
 	}
 }
 
-func TestReserveOutlastsFloods(t *testing.T) {
+func TestPriorityOutlastsFloods(t *testing.T) {
 	t.Parallel()
 	const limit = 100
 	for name, prepare := range map[string]func(ti *testIngester, setLimit func(int64)){
@@ -67,11 +62,6 @@ func TestReserveOutlastsFloods(t *testing.T) {
 			setLimit(0)
 			ti.flood("a", "gpu_temp", 10*limit)
 			setLimit(limit)
-		},
-		"all metrics of another group flood in turn": func(ti *testIngester, _ func(int64)) {
-			for i := range 20 {
-				ti.flood("a", fmt.Sprint("job_", i), 2*limit)
-			}
 		},
 		"the limit is lowered during a flood": func(ti *testIngester, setLimit func(int64)) {
 			ti.flood("a", "gpu_temp", 10*limit)
@@ -81,15 +71,12 @@ func TestReserveOutlastsFloods(t *testing.T) {
 			ti.flood("a", "gpu_temp", 10*limit)
 			ti.restart()
 		},
-		"the limit has had room for all in between": func(ti *testIngester, setLimit func(int64)) {
+		"earlier floods have left the head": func(ti *testIngester, _ func(int64)) {
 			for i := range 20 {
 				ti.flood("a", fmt.Sprint("gpu_", i), 2*limit)
 			}
-			// The new limit has a reserve of 132 for the group, of which these floods leave 16 if it is renewed.
-			setLimit(176)
-			for _, name := range []string{"app", "gpu_a", "gpu_b", "gpu_c"} {
-				ti.flood("a", name, limit)
-			}
+			ti.emptyHead()
+			ti.flood("a", "app", limit)
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -106,19 +93,62 @@ func TestReserveOutlastsFloods(t *testing.T) {
 	}
 }
 
+func TestNothingIsGrantedTwice(t *testing.T) {
+	t.Parallel()
+	const limit = 100
+	for name, disturb := range map[string]func(ti *testIngester, setLimit func(int64)){
+		"a restart": func(ti *testIngester, _ func(int64)) { ti.restart() },
+		"a lower limit in between": func(ti *testIngester, setLimit func(int64)) {
+			setLimit(limit / 2)
+			ti.flood("a", "other", 1)
+			setLimit(limit)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			var current atomic.Int64
+			current.Store(limit)
+			ti := newTestIngester(t, func(c *Config) {
+				c.Limits = func(name string) *tenant.Limits { return maxSeries(int(current.Load()))(name) }
+				c.Priority = gpusFirst
+			})
+			for range 4 {
+				ti.flood("a", "app", 10*limit)
+				for i := range 20 {
+					ti.flood("a", fmt.Sprint("gpu_", i), 10*limit)
+				}
+				require.EqualValues(t, limit+limit*250/100, ti.headSeries())
+				disturb(ti, current.Store)
+			}
+		})
+	}
+}
+
+// A reload of the rules can give priority to a metric that the head already has.
+func TestLatePriorityCountsEarlierSeries(t *testing.T) {
+	t.Parallel()
+	var reloaded atomic.Bool
+	ti := newTestIngester(t, func(c *Config) {
+		c.Limits = maxSeries(100)
+		c.Priority = func(_, _ string) bool { return reloaded.Load() }
+	})
+	require.Equal(t, 100, ti.flood("a", "m", 500).Samples)
+	reloaded.Store(true)
+	require.LessOrEqual(t, ti.flood("a", "m", 500).Samples, 101)
+}
+
 func TestPriorityMetricFloodsLabelNames(t *testing.T) {
 	t.Parallel()
 	const namesPerSeries = 250
 	ti := newTestIngester(t, func(c *Config) { c.Priority = gpusFirst })
 	b := new(batch)
-	for i := range (maxLabelNames + labelNamesReserve) / namesPerSeries {
+	for i := range 2 * admit.MaxLabelNames / namesPerSeries {
 		var pairs []string
 		for k := range namesPerSeries {
 			pairs = append(pairs, fmt.Sprintf("l%d_%d", i, k), "v")
 		}
 		b.floats(metric("gpu_temp", pairs...), sampleAt(0, 1))
 	}
-	require.Equal(t, (maxLabelNames+labelNamesReserve/8)/namesPerSeries, ti.append("a", b).Samples)
+	require.Equal(t, admit.MaxLabelNames/namesPerSeries, ti.append("a", b).Samples)
 	require.Equal(t, 8, ti.flood("a", "gpu_xid", 8).Samples)
 }
 
@@ -128,7 +158,7 @@ func TestPriorityOutlastsChurn(t *testing.T) {
 	const limit, gpus = 200, 8
 	ti := newTestIngester(t, func(c *Config) {
 		c.Limits = maxSeries(limit)
-		c.Priority = func(_, metric string) string { return map[string]string{"m": "gpu"}[metric] }
+		c.Priority = func(_, metric string) bool { return metric == "m" }
 	})
 	for pod := range 10 * limit / gpus {
 		now := time.Duration(pod) * time.Second
@@ -141,35 +171,58 @@ func TestPriorityOutlastsChurn(t *testing.T) {
 
 func TestPriorityInFullMemory(t *testing.T) {
 	t.Parallel()
-	const limit = 10 << 20
-	const reserve = limit * reservePercent / 100 / seriesBytes // In series, without their labels.
-	ti := newTestIngester(t, func(c *Config) {
-		c.MemoryLimit = limit
-		c.Priority = gpusFirst
-	})
-	ti.flood("a", "app", 2000)
-	ti.flood("b", "app", 10)
-	defer ti.pauseEviction()()
-	ti.setHeap(limit, limit)
-	require.Equal(t, 1, ti.flood("a", "other", 1).Shed)
-
-	res := ti.flood("a", "gpu_temp", 2000)
-	require.InEpsilon(t, reserve/8, res.Samples, .05)
-	require.Equal(t, 2000-res.Samples, res.Shed, "the rest can be retried")
-	require.Equal(t, 8, ti.flood("a", "gpu_xid", 8).Samples)
-
-	taken := res.Samples
-	for i := range 20 {
-		taken += ti.flood("a", fmt.Sprint("gpu_", i), 200).Samples
+	const limit = 100 << 20
+	const percent = limit / 100
+	start := func(t *testing.T) *testIngester {
+		ti := newTestIngester(t, func(c *Config) {
+			c.MemoryLimit = limit
+			c.Priority = gpusFirst
+		})
+		ti.flood("a", "app", 30_000)
+		ti.flood("b", "app", 10)
+		ti.setHeap(72*percent, limit)
+		require.Equal(t, 1, ti.flood("a", "other", 1).Shed)
+		return ti
 	}
-	require.LessOrEqual(t, taken, reserve/4, "many metrics stay within the group's share")
-	require.Equal(t, 8, ti.flood("a", "job_loss", 8).Samples)
-	require.Positive(t, ti.flood("b", "other", 2000).Shed)
-	require.Equal(t, 8, ti.flood("b", "gpu_xid", 8).Samples, "even after the tenant's other metrics have had their part")
+
+	for name, flood := range map[string]func(t *testing.T, ti *testIngester){
+		"a priority metric floods": func(t *testing.T, ti *testIngester) {
+			res := ti.flood("a", "gpu_temp", 10_000)
+			require.InEpsilon(t, 5*percent/(seriesBytes+150), res.Samples, .1)
+			require.Equal(t, 10_000-res.Samples, res.Shed, "the rest can be retried")
+		},
+		"a small tenant floods": func(t *testing.T, ti *testIngester) {
+			require.Positive(t, ti.flood("c", "app", 20_000).Shed)
+		},
+		"the chunks of the flood keep growing": func(_ *testing.T, ti *testIngester) { ti.setHeap(90*percent, limit) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			ti := start(t)
+			flood(t, ti)
+			require.Equal(t, 8, ti.flood("a", "gpu_xid", 8).Samples)
+			require.Equal(t, 8, ti.flood("b", "other", 8).Samples)
+		})
+	}
+
+	t.Run("many floods are bounded, also across a restart", func(t *testing.T) {
+		ti := start(t)
+		floodAll := func() {
+			for i := range 10 {
+				ti.flood("a", fmt.Sprint("gpu_", i), 8000)
+			}
+		}
+		floodAll()
+		require.InDelta(t, 85*percent, ti.memory.State().Level, percent/10)
+		before := ti.headSeries()
+		ti.setHeap(85*percent, limit)
+		ti.restart()
+		floodAll()
+		require.Equal(t, before, ti.headSeries())
+	})
 }
 
 // A distributor may answer the series limit with 429, but full memory ends in 400.
-func TestExhaustedReserveKeepsTheReason(t *testing.T) {
+func TestRefusedPriorityKeepsTheReason(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, func(c *Config) {
 		c.MemoryLimit = 1000

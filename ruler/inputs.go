@@ -27,8 +27,8 @@ type ModelMetrics struct {
 }
 
 type tenantMetrics struct {
-	spec   *gpu.Spec
-	groups map[string]string // By name, apart from those that start with series.ModelPrefix; see ModelMetrics.Group.
+	spec  *gpu.Spec
+	names map[string]bool // Apart from those that start with series.ModelPrefix.
 }
 
 // NewModelMetrics returns the metrics of the built-in model.
@@ -44,19 +44,12 @@ func NewModelMetrics(cfg gpu.Config) (*ModelMetrics, error) {
 }
 
 func newTenantMetrics(spec *gpu.Spec) tenantMetrics {
-	groups := map[string]string{}
-	add := func(group string, names ...string) {
-		for _, name := range names {
-			groups[name] = group
-		}
-	}
-	add("others", spec.InputMetrics()...)
-	add("results", gpu.AlertMetrics()...)
-	add("workloads", spec.WorkloadMetrics()...)
-	add("GPUs", spec.GPUMetrics()...)
 	// The sentinels of a failing GPU are stored under another name. Refusing them would block the queue of the inputs.
-	add("GPUs", outofrange.MetricName)
-	return tenantMetrics{spec: spec, groups: groups}
+	names := map[string]bool{outofrange.MetricName: true}
+	for _, name := range slices.Concat(spec.InputMetrics(), gpu.AlertMetrics()) {
+		names[name] = true
+	}
+	return tenantMetrics{spec: spec, names: names}
 }
 
 // LoadDir is like Ruler.LoadDir. Its calls must not overlap.
@@ -84,21 +77,17 @@ func (m *ModelMetrics) of(tenant string) tenantMetrics {
 // Tenants returns the tenants that have files.
 func (m *ModelMetrics) Tenants() []string { return slices.Collect(maps.Keys(*m.custom.Load())) }
 
-// Group returns the group of a metric that the tenant's model or its alerts read or write, and "" for any other.
-// A runaway label hits many metrics at once, but usually of one group.
-func (m *ModelMetrics) Group(tenant, metric string) string {
-	if series.IsModelMetric(metric) {
-		return "results"
-	}
-	return m.of(tenant).groups[metric]
+// Has reports whether the tenant's model or its alerts read or write a metric.
+func (m *ModelMetrics) Has(tenant, metric string) bool {
+	return series.IsModelMetric(metric) || m.of(tenant).names[metric]
 }
 
 // CheckRelabeling warns of the metrics that a tenant's relabeling rules would take from its model.
 func (m *ModelMetrics) CheckRelabeling(tenant string, rules []*relabel.Config) (warnings []string) {
 	t := m.of(tenant)
 	var lost []string
-	for name := range t.groups {
-		if stored := relabelName(rules, name); t.groups[stored] == "" {
+	for name := range t.names {
+		if stored := relabelName(rules, name); !t.names[stored] {
 			lost = append(lost, name)
 		}
 	}

@@ -90,7 +90,7 @@ type server struct {
 
 	currentLimits  atomic.Pointer[cli.TenantLimits]
 	reportSettings atomic.Pointer[capacity.Settings]
-	priority       func(tenant, metric string) (group string) // Nil without the GPU model.
+	priority       func(tenant, metric string) bool // Nil without the GPU model.
 
 	bucket      *bucket.Client
 	catalog     *catalog.Catalog

@@ -49,8 +49,9 @@ type Options struct {
 	Logger    *slog.Logger
 
 	// OnSeries is called when a series enters the head (delta 1), also during Open, or leaves it (delta -1). bytes is
-	// the memory of the labels that enter or leave with it. Calls do not overlap, and must not use the head.
-	OnSeries func(s *Series, delta, bytes int)
+	// the memory of the labels that enter or leave with it, and total is the new size of its metric. Calls do not
+	// overlap, and must not use the head.
+	OnSeries func(s *Series, delta, bytes int, total MetricSize)
 	// OnDamage is called for each damaged file. If it fails, so does the operation that has found the damage.
 	OnDamage func(Damage) error
 	// OnCut is called before the head drops samples that a cut has written to blocks. If it fails, they stay.

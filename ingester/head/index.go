@@ -26,7 +26,7 @@ import (
 // but never return them; see chunkFile.offers.
 type seriesIndex struct {
 	// onSeries is called with mu held when a series is added (delta 1) or removed (-1). For bytes, see unsharedBytes.
-	onSeries func(s *Series, delta, bytes int)
+	onSeries func(s *Series, delta, bytes int, total MetricSize)
 
 	// These can be read without mu.
 	series    idTable[Series]
@@ -54,6 +54,7 @@ type labelSet struct {
 	series        []*Series // Sorted by the ID of the metric, unless byMetric is set.
 	byMetric      map[*metric]*Series
 	postingsBytes uint32 // The memory of the labels that the set has added to the postings.
+	newNames      uint16 // The label names among those.
 	shardKey      uint8
 }
 
@@ -67,9 +68,25 @@ type metric struct {
 	name string
 	// series is sorted by ID. It is only appended to or replaced, so a copy of the slice can be read without a lock. It
 	// may still list series that have been removed.
-	series    []*Series
-	numSeries int // Excludes the removed series.
+	series []*Series
+	size   MetricSize // Excludes the removed series.
 }
+
+// MetricSize describes the series of one metric. Labels that a series shares with other metrics count for each of them.
+type MetricSize struct {
+	Series     int
+	LabelBytes int
+	LabelNames int // Those that were new to the head when the series' labels entered it.
+}
+
+// add counts a series with the given labels that has entered the head (delta 1) or left it (delta -1).
+func (m *MetricSize) add(set *labelSet, delta int) {
+	m.Series += delta
+	m.LabelBytes += delta * set.bytes()
+	m.LabelNames += delta * int(set.newNames)
+}
+
+func (set *labelSet) bytes() int { return set.Key().Len() + int(set.postingsBytes) }
 
 // makeColumn returns an empty list with room for more than n series.
 //
@@ -80,7 +97,7 @@ func (m *metric) makeColumn(n int) []*Series {
 	return make([]*Series, 0, n+1+n/8+stagger)
 }
 
-func newSeriesIndex(onSeries func(*Series, int, int)) *seriesIndex {
+func newSeriesIndex(onSeries func(*Series, int, int, MetricSize)) *seriesIndex {
 	return &seriesIndex{
 		onSeries: onSeries,
 		postings: index.NewMemPostings(),
@@ -222,6 +239,7 @@ func (x *seriesIndex) addSet(id uint64, key source.SetKey) *labelSet {
 			set.postingsBytes += labelValueBytes
 		default:
 			set.postingsBytes += labelValueBytes + labelNameBytes
+			set.newNames++
 			x.numNames.Add(1)
 		}
 	}
@@ -253,20 +271,20 @@ func (x *seriesIndex) addSeries(id uint64, set *labelSet, m *metric) *Series {
 		m.series = append(m.makeColumn(n), m.series...)
 	}
 	m.series = append(m.series, s)
-	m.numSeries++
+	m.size.add(set, 1)
 
 	x.series.add(id, s)
 	x.numSeries.Add(1)
-	x.onSeries(s, 1, unsharedBytes(s, len(set.series)))
+	x.onSeries(s, 1, unsharedBytes(s, len(set.series)), m.size)
 	return s
 }
 
 // unsharedBytes returns the memory of those labels of s that no other series has, given how many series its set has.
 func unsharedBytes(s *Series, inSet int) (bytes int) {
 	if inSet == 1 {
-		bytes += s.set.Key().Len() + int(s.set.postingsBytes)
+		bytes += s.set.bytes()
 	}
-	if s.metric.numSeries == 1 {
+	if s.metric.size.Series == 1 {
 		bytes += len(s.metric.name)
 	}
 	return bytes
@@ -285,12 +303,13 @@ func (x *seriesIndex) remove(set *labelSet, members []*Series, r *removal) {
 	defer x.mu.Unlock()
 	for i, s := range members {
 		inSet := len(set.series) - i // set.series still lists the members that this loop has removed.
-		x.onSeries(s, -1, unsharedBytes(s, inSet))
+		bytes := unsharedBytes(s, inSet)
+		s.metric.size.add(set, -1)
+		x.onSeries(s, -1, bytes, s.metric.size)
 		x.series.remove(s.id)
 		delete(set.byMetric, s.metric)
 		x.numSeries.Add(-1)
-		s.metric.numSeries--
-		if s.metric.numSeries == 0 {
+		if s.metric.size.Series == 0 {
 			delete(x.metrics, s.metric.name)
 		}
 		r.metrics[s.metric] = struct{}{}
@@ -337,7 +356,7 @@ func (x *seriesIndex) finishRemoval(r *removal) {
 func (x *seriesIndex) compactColumn(m *metric) {
 	x.mu.RLock()
 	old := m.series
-	numKept := m.numSeries
+	numKept := m.size.Series
 	x.mu.RUnlock()
 
 	kept := m.makeColumn(numKept)

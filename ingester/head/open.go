@@ -48,7 +48,7 @@ func (o *Options) setDefaults() {
 		o.MaxBlocks = math.MaxInt
 	}
 	if o.OnSeries == nil {
-		o.OnSeries = func(*Series, int, int) {}
+		o.OnSeries = func(*Series, int, int, MetricSize) {}
 	}
 	if o.OnDamage == nil {
 		o.OnDamage = func(Damage) error { return nil }

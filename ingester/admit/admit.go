@@ -1,0 +1,118 @@
+// Package admit decides whether a tenant's head may grow. Its functions are pure: they go by what the head holds now,
+// and remember no grants, so neither a restart nor a changed limit makes room.
+//
+// An ordinary series is accepted until the tenant reaches a limit. Beyond a limit, a priority metric may grow while it
+// holds less than its cap, and less than the room that is left for all priority metrics. A flood therefore stops while
+// there is still room for every metric that is smaller. For example, five metrics that flood together stop at a sixth
+// of the room each, and leave the last sixth. This is the dynamic threshold of Choudhury and Hahne (IEEE/ACM
+// Transactions on Networking, 1998).
+package admit
+
+import "time"
+
+// Verdict is the answer to a sender.
+type Verdict int
+
+// The verdicts.
+const (
+	Accept Verdict = iota
+	Retry          // The sender should keep the sample. It gets 503.
+	Reject         // The sender should drop the sample. It gets 400.
+)
+
+// Limit names the cause of a refusal.
+type Limit int
+
+// The limits, in the order in which they are checked.
+const (
+	None         Limit = iota
+	LabelNames         // The head has MaxLabelNames.
+	ActiveSeries       // The tenant is at its series limit.
+	Start              // Tenants that are still loading need the memory.
+	FullMemory         // The process is short of memory.
+	HeadSize           // Inactive series have made the head twice as large as the series limit.
+)
+
+// Decision is a verdict and its cause. The zero value accepts.
+type Decision struct {
+	Verdict Verdict
+	Limit   Limit
+}
+
+// RetryPeriod is how long a sender is asked to retry for lack of memory. After that it is told to drop the samples,
+// because a queue of Prometheus that retries one request also holds back the samples of existing series.
+const RetryPeriod = 2 * time.Minute
+
+// Series describes a series that is not in the head.
+type Series struct {
+	Metric       string
+	Priority     bool
+	HasNewName   bool // It has a label name that the head lacks. This matters only from MaxLabelNames on.
+	IsHistorical bool // Its sample is over a day old, so retries hold back nothing urgent.
+	Slot         Slot // This matters only at the series limit.
+}
+
+// Slot says who enforces the series limit for a series' slot.
+type Slot int
+
+// The states of a slot. Outside a cluster, all are Settled.
+const (
+	Settled Slot = iota // This ingester owns the slot.
+	Gained              // The slot has just moved here, so series that exist in the cluster look new.
+	Foreign             // This ingester or the distributor has a stale view of the cluster, and the owner decides.
+)
+
+// Decide decides whether a tenant may create a series.
+func Decide(s Series, t Tenant, m Memory) Decision {
+	d := decideOrdinary(s, t, m)
+	if d.Verdict != Accept && s.Priority && fitsBeyondLimits(s, t, m) {
+		return Decision{}
+	}
+	return d // Priority never changes how a series is refused.
+}
+
+func decideOrdinary(s Series, t Tenant, m Memory) Decision {
+	atLimit := t.limitStops(s.Slot)
+	switch {
+	case t.lacksNamesFor(s):
+		return Decision{Reject, LabelNames}
+	case atLimit && t.IdleCounted:
+		return Decision{Reject, ActiveSeries}
+	case atLimit: // Some of the series may turn out to be idle.
+		return Decision{Retry, ActiveSeries}
+	case m.waitsForStart(t):
+		return Decision{Retry, Start}
+	case m.Full && !m.hasReserveFor(t):
+		return Decision{m.verdictWhileFull(s, t), FullMemory}
+	case t.Oversized():
+		return Decision{verdictAfter(t.OversizedFor, s, m), HeadSize}
+	}
+	return Decision{}
+}
+
+// verdictAfter refuses a series for a shortage that has lasted for the given time. A slow eviction costs no samples.
+func verdictAfter(shortage time.Duration, s Series, m Memory) Verdict {
+	if shortage < RetryPeriod || m.Evicting || s.IsHistorical {
+		return Retry
+	}
+	return Reject
+}
+
+// fitsBeyondLimits reports whether a priority metric has room beyond each limit that has been reached.
+func fitsBeyondLimits(s Series, t Tenant, m Memory) bool {
+	own := t.Priority[s.Metric]
+	if t.lacksNamesFor(s) && own.LabelNames >= min(metricLabelNames, priorityLabelNames-t.LabelNames) {
+		return false
+	}
+	if m.waitsForStart(t) {
+		return false
+	}
+	if m.Full && own.Bytes >= min(m.percent(metricPercent), m.roomBelow(priorityPercent)) {
+		return false
+	}
+	if t.limitStops(s.Slot) || t.Oversized() {
+		// The cap comes first, because it refuses a flood without a sum over all metrics.
+		return float64(own.Series) < t.metricCap() && float64(own.Series) < t.priorityRoom()
+	}
+	return true
+}

@@ -1,0 +1,82 @@
+package admit
+
+import "time"
+
+// Thresholds in percent of Memory.Limit. Memory becomes full at 70%.
+const (
+	reservePercent  = 80 // The level up to which tenants below their share create series.
+	priorityPercent = 85 // The level up to which priority metrics do.
+	metricPercent   = 5  // The cap of one priority metric.
+	startPercent    = 5  // The size up to which a tenant creates series while others are loading.
+)
+
+// reserveFactor makes a tenant leave an eighth of its own size below reservePercent, as room for smaller tenants.
+const reserveFactor = 8
+
+// MaxHistogramBytes is the size of about 500 buckets. Client libraries usually stop at 160.
+const MaxHistogramBytes = 4 << 10
+
+// Memory describes the memory of the process. The zero value is unlimited.
+type Memory struct {
+	Limit    int64 // In bytes, like Level and Share.
+	Starting bool  // Tenants are still loading.
+	Evicting bool  // An eviction is under way.
+	Full     bool
+
+	// These matter only while memory is full.
+	FullFor time.Duration
+	Level   int64 // What was in use when memory became full, plus the growth of the heads since.
+	Share   int64 // See Share.
+}
+
+// Share returns the size from which a tenant is to blame for full memory, given the sizes of all tenants. It is their
+// mean, weighted by size, so that a crowd of tiny tenants does not shrink it. For sizes of 60, 30 and ten times 1, it
+// is (60*60 + 30*30 + 10) / 100 = 45, whereas the plain mean is 8.
+func Share(sizes []int64) int64 {
+	var sum, squares float64
+	for _, size := range sizes {
+		sum += float64(size)
+		squares += float64(size) * float64(size)
+	}
+	return int64(squares / max(sum, 1))
+}
+
+// DecideHead decides whether a tenant without a head may open one.
+func DecideHead(m Memory) Decision {
+	if m.Full && m.roomBelow(reservePercent) <= 0 {
+		return Decision{Retry, FullMemory}
+	}
+	return Decision{}
+}
+
+// DecideHistogram decides whether s, which may exist, can have a native histogram of the given size in bytes. The head
+// keeps several copies of the latest buckets of each series, so it could otherwise grow without new series.
+func DecideHistogram(bytes int, s Series, t Tenant, m Memory) Decision {
+	if m.Full && bytes > MaxHistogramBytes {
+		return Decision{m.verdictWhileFull(s, t), FullMemory}
+	}
+	return Decision{}
+}
+
+// verdictWhileFull refuses a sample. A tenant must not lose samples because another has filled the memory, which may be
+// one that is still loading.
+func (m Memory) verdictWhileFull(s Series, t Tenant) Verdict {
+	if t.Bytes < m.Share || m.Starting {
+		return Retry
+	}
+	return verdictAfter(m.FullFor, s, m)
+}
+
+// hasReserveFor reports whether the tenant may create ordinary series although memory is full.
+func (m Memory) hasReserveFor(t Tenant) bool {
+	return t.Bytes < min(m.Share, reserveFactor*m.roomBelow(reservePercent))
+}
+
+// waitsForStart reports whether the tenant could take the memory that only looks free, because others have yet to load.
+func (m Memory) waitsForStart(t Tenant) bool {
+	return m.Starting && m.Limit > 0 && t.Bytes >= m.percent(startPercent)
+}
+
+func (m Memory) roomBelow(percent int64) int64 { return m.percent(percent) - m.Level }
+
+func (m Memory) percent(percent int64) int64 { return m.Limit / 100 * percent }

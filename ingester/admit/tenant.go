@@ -1,0 +1,87 @@
+package admit
+
+import "time"
+
+// Thresholds on the number of series, as multiples of the series limit.
+const (
+	metricFactor   = 0.5 // The cap of one priority metric.
+	priorityFactor = 2.5 // What all priority metrics share. A head of nothing else still has room beside a flood.
+	gainedFactor   = 2.0 // The limit for a Gained slot.
+	evictFactor    = 1.5 // Inactive series are evicted from a head of this size.
+	oversizeFactor = 2.0 // New series wait for that eviction.
+)
+
+// Thresholds on the number of distinct label names. Each takes about as much memory as a series, and is listed in the
+// manifest of its block.
+const (
+	MaxLabelNames      = 20_000 // For an ordinary series.
+	priorityLabelNames = 24_000 // For a priority metric.
+	metricLabelNames   = 500    // The cap of one priority metric.
+)
+
+// Tenant describes what a tenant's head holds.
+type Tenant struct {
+	// MaxSeries is the series limit, or 0. In a cluster, it is the share of the slots that the ingester owns, and the
+	// next two fields count only the series in those slots.
+	MaxSeries float64
+	Series    float64 // Active and inactive.
+	Active    float64 // Without the stale series, and without the idle ones if IdleCounted is set.
+
+	IdleCounted  bool
+	OversizedFor time.Duration // For how long Oversized has refused series.
+	LabelNames   int
+	Bytes        int64              // The tenant's memory.
+	Priority     map[string]Holding // By name, for each priority metric in the head.
+}
+
+// Holding is what the active and inactive series of one metric take.
+type Holding struct {
+	Series     int
+	Bytes      int64
+	LabelNames int // Those that the series were the first to have.
+}
+
+// AtLimit reports whether the active series have reached the series limit.
+func (t Tenant) AtLimit() bool { return t.reaches(t.Active, 1) }
+
+// Oversized reports whether the head has so many series that inactive ones must be evicted before it grows.
+func (t Tenant) Oversized() bool { return t.reaches(t.Series, oversizeFactor) }
+
+// NeedsEviction reports whether inactive series should leave the head early. At the limit they leave sooner, before the
+// churn of a priority metric has taken half of its cap.
+func (t Tenant) NeedsEviction() bool {
+	if t.AtLimit() {
+		return t.reaches(t.Series, 1+metricFactor/2)
+	}
+	return t.reaches(t.Series, evictFactor)
+}
+
+func (t Tenant) reaches(series, factor float64) bool {
+	return t.MaxSeries > 0 && series >= factor*t.MaxSeries
+}
+
+// limitStops reports whether the series limit refuses an ordinary series in the given slot.
+func (t Tenant) limitStops(slot Slot) bool {
+	switch slot {
+	case Foreign:
+		return false
+	case Gained:
+		return t.reaches(t.Active, gainedFactor)
+	default:
+		return t.AtLimit()
+	}
+}
+
+func (t Tenant) lacksNamesFor(s Series) bool { return s.HasNewName && t.LabelNames >= MaxLabelNames }
+
+func (t Tenant) metricCap() float64 { return metricFactor * t.MaxSeries }
+
+// priorityRoom returns the series that are left for priority metrics. No metric counts for more than its cap, so a
+// flood that came before the limit takes no more room than one that the cap has stopped.
+func (t Tenant) priorityRoom() float64 {
+	room := priorityFactor * t.MaxSeries
+	for _, holding := range t.Priority {
+		room -= min(float64(holding.Series), t.metricCap())
+	}
+	return room
+}

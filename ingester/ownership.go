@@ -1,0 +1,66 @@
+package ingester
+
+import (
+	"sync"
+	"time"
+
+	"github.com/varvedb/varve/pkg/slots"
+)
+
+// ownershipTracker tracks the slots that recently moved to this ingester. Their series look new here, but may already
+// count toward the limit elsewhere.
+type ownershipTracker struct {
+	mu          sync.Mutex // Guards the fields below.
+	owned       slots.Set
+	initialized bool               // update has seen a non-empty set. Until then, owned keeps the value from init.
+	gained      [slots.Count]int64 // When each slot was last taken over from a peer, in Unix ms, or 0.
+}
+
+// init sets the slots that had local data at startup. Their series are not new here, so they do not count as gained.
+func (o *ownershipTracker) init(held slots.Set) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	o.owned = held
+}
+
+// update records the currently owned slots. A slot only counts as gained if another ingester has data for it.
+// Otherwise, as in a new cluster, all of its series really are new.
+func (o *ownershipTracker) update(owned slots.Set, peerSlots func() slots.Set, now time.Time) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if !o.initialized && owned.Empty() {
+		return
+	}
+	o.initialized = true
+
+	if added := owned.Without(o.owned); !added.Empty() {
+		for slot := range added.Intersection(peerSlots()).Slots() {
+			o.gained[slot] = now.UnixMilli()
+		}
+	}
+	o.owned = owned
+}
+
+// Owned returns the slots that this ingester owns. It reports false outside a cluster.
+func (s *slotTracker) Owned() (_ slots.Set, ok bool) {
+	if s.opts.Owned == nil {
+		return slots.Set{}, false
+	}
+	return s.opts.Owned(), true
+}
+
+// GainedAt returns when the slot was last taken over from a peer, in Unix ms, or 0.
+func (s *slotTracker) GainedAt(slot slots.Slot) int64 {
+	s.ownership.update(s.opts.Owned(), s.opts.Peers, s.opts.Now())
+	s.ownership.mu.Lock()
+	defer s.ownership.mu.Unlock()
+	return s.ownership.gained[slot]
+}
+
+// OwnershipChanged must be called promptly when the owned slots change. If peers receive a slot's first samples before
+// the call, the slot looks as if it had moved here, and its series limit is temporarily doubled.
+func (s *slotTracker) OwnershipChanged() {
+	if owned, ok := s.Owned(); ok && s.started.Load() {
+		s.ownership.update(owned, s.opts.Peers, s.opts.Now())
+	}
+}
