@@ -301,7 +301,7 @@ func (c *Cluster) updateMeta(change func(*gossip.Meta)) error {
 	held := c.ingester.Slots().Held()
 	lost := c.registration.loss.Load() != nil
 	pending := uint16(min(c.ingester.PendingUploads(), math.MaxUint16))
-	readOnly := c.readOnly.Update(c.ingester.DiskErr() != nil, c.cfg.Now())
+	readOnly := c.readOnly.Update(c.ingester.Dir().Err() != nil, c.cfg.Now())
 	return c.gossip.Update(func(s *gossip.Meta) {
 		s.Held = held
 		s.PendingUploads = pending

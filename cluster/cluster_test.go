@@ -51,7 +51,7 @@ func newMember(t *testing.T) *testMember {
 	})
 	require.NoError(t, err)
 	require.NoError(t, i.Start(context.Background()))
-	i.SetWatermark(0) // A new ingester has no watermark.
+	i.Watermark().Set(0) // A new ingester has no watermark.
 	t.Cleanup(func() { require.NoError(t, i.Close()) })
 
 	gossipCfg := gossip.DefaultConfig()

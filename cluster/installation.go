@@ -92,9 +92,9 @@ func (c *Cluster) uploadUnreplicated(ctx context.Context) error {
 	c.log.Info("uploading the samples of the single process before joining")
 	// A block that is missing from the bucket would lower the watermark (see ingester/watermark.go), which only an active
 	// member can do. Nothing is older than MinInt64, so the flush never has to.
-	original := c.ingester.Watermark()
-	defer c.ingester.SetWatermark(original)
-	c.ingester.SetWatermark(math.MinInt64)
+	original := c.ingester.Watermark().Get()
+	defer c.ingester.Watermark().Set(original)
+	c.ingester.Watermark().Set(math.MinInt64)
 	return retry(ctx, c.log, "flush ingester", c.ingester.Flush)
 }
 

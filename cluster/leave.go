@@ -106,7 +106,7 @@ func (c *Cluster) flushToBucket(ctx context.Context) error {
 			break
 		}
 	}
-	if quarantined, err := c.ingester.Quarantined(); len(quarantined) > 0 || err != nil {
+	if quarantined, err := c.ingester.Dir().Quarantined(); len(quarantined) > 0 || err != nil {
 		c.log.Warn("quarantined data was not uploaded, keep this disk in case no other ingester has the samples",
 			"dirs", quarantined, "err", err)
 	}

@@ -191,8 +191,8 @@ func (r *registration) writeLocked(ctx context.Context, watermark int64) error {
 		e.Joining = false
 		e.Empty = false
 	}
-	if invariants.Enabled && active && watermark > max(0, r.ingester.Watermark()) {
-		invariants.Failf("publishing the watermark %d while enforcing %d", watermark, r.ingester.Watermark())
+	if invariants.Enabled && active && watermark > max(0, r.ingester.Watermark().Get()) {
+		invariants.Failf("publishing the watermark %d while enforcing %d", watermark, r.ingester.Watermark().Get())
 	}
 	if err := r.writer.Write(ctx, r.bucket, e, cfg.Now()); err != nil {
 		return err
@@ -215,7 +215,7 @@ func (r *registration) writeLocked(ctx context.Context, watermark int64) error {
 	}
 	r.entryHasCompactor.Store(e.HasCompactor)
 	r.publishedWatermark.Store(watermark)
-	r.ingester.SetWatermark(watermark)
+	r.ingester.Watermark().Set(watermark)
 	if active {
 		r.entrySlots.Store(&listed)
 		r.entryWrittenAt = cfg.Now()

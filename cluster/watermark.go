@@ -28,7 +28,7 @@ func (r *registration) restoreWatermark(e *registry.Entry) {
 	r.publishedWatermark.Store(max(0, min(published, r.ingester.NextWatermark())))
 	// A registry write by the previous process may still land. Its watermark is at most now - WatermarkMargin, the
 	// bound of NextWatermark for any LocalRetention. Enforce that bound until the next registry write supersedes it.
-	r.ingester.SetWatermark(max(published, r.cfg.Now().Add(-ingester.WatermarkMargin).UnixMilli()))
+	r.ingester.Watermark().Set(max(published, r.cfg.Now().Add(-ingester.WatermarkMargin).UnixMilli()))
 }
 
 // raiseWatermark publishes a higher watermark if one is available, typically once an hour.
@@ -45,7 +45,7 @@ func (r *registration) raiseWatermark(ctx context.Context) error {
 		return err
 	}
 	defer r.writeLock.Release(1)
-	return r.writeLocked(ctx, min(next, r.ingester.Watermark())) // lowerWatermark may have run meanwhile.
+	return r.writeLocked(ctx, min(next, r.ingester.Watermark().Get())) // lowerWatermark may have run meanwhile.
 }
 
 // blockingWriteTimeout limits a write to the registry for which a request is waiting.
@@ -65,7 +65,7 @@ func (r *registration) lowerWatermark(ctx context.Context, oldest int64) error {
 		return fmt.Errorf("wait for registry write: %w", err)
 	}
 	defer r.writeLock.Release(1)
-	if watermark := r.ingester.Watermark(); watermark <= 0 || oldest >= watermark {
+	if watermark := r.ingester.Watermark().Get(); watermark <= 0 || oldest >= watermark {
 		return nil // Already lowered by another request.
 	}
 	if r.deregistered.Load() {

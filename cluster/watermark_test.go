@@ -51,7 +51,7 @@ func TestWatermarkLoweredBeforeOldSample(t *testing.T) {
 	t.Parallel()
 	c := newMember(t)
 	ctx := t.Context()
-	c.ingester.SetWatermark(1 << 62) // Unknown after a start, so every sample counts as older.
+	c.ingester.Watermark().Set(1 << 62) // Unknown after a start, so every sample counts as older.
 	require.ErrorContains(t, c.writeAt("a", time.Now()), "joining", "the previous watermark is not loaded yet")
 	require.NoError(t, c.ensureRegistered(ctx))
 	require.NoError(t, c.markActive())
@@ -64,12 +64,12 @@ func TestWatermarkLoweredBeforeOldSample(t *testing.T) {
 
 	// The watermark survives a restart. Until its first registry write, the ingester enforces now - WatermarkMargin,
 	// the most that a write of the previous process could still publish; see restoreWatermark.
-	c.ingester.SetWatermark(1 << 62)
+	c.ingester.Watermark().Set(1 << 62)
 	c.registration.publishedWatermark.Store(0)
 	require.NoError(t, c.ensureRegistered(ctx))
-	require.Greater(t, c.ingester.Watermark(), watermark, "the previous process may have written a higher one")
+	require.Greater(t, c.ingester.Watermark().Get(), watermark, "the previous process may have written a higher one")
 	require.NoError(t, c.registration.writeEntry(ctx))
-	require.Equal(t, watermark, c.ingester.Watermark())
+	require.Equal(t, watermark, c.ingester.Watermark().Get())
 	require.Equal(t, watermark, c.entry(t).Watermark)
 
 	healthy := c.bucket.Bucket
@@ -159,7 +159,7 @@ func TestWatermarkDelayedWrite(t *testing.T) {
 		c.registration.sawPreviousEntry = false
 		require.NoError(t, c.ensureRegistered(ctx))
 		require.NoError(t, c.registration.writeEntry(ctx))
-		c.ingester.SetWatermark(time.Now().UnixMilli())
+		c.ingester.Watermark().Set(time.Now().UnixMilli())
 	}
 }
 

@@ -93,20 +93,15 @@ func (i *Ingester) Admit() error {
 	case i.leaving.Load():
 		return errLeaving
 	}
-	return i.DiskErr()
+	return i.dataDir.Err()
 }
 
-// DiskErr returns the reason why the disk is not writable, or nil.
-func (i *Ingester) DiskErr() error {
-	if err := i.diskErr.Load(); err != nil {
-		return *err
-	}
-	return i.fatalErr()
-}
+// Dir returns the ingester's directory.
+func (i *Ingester) Dir() *dataDir { return i.dataDir }
 
 // append writes a batch to the tenant's head.
 func (h *tenantHead) append(ctx context.Context, b *series.Batch, res *series.AppendResult) error {
-	defer h.triggerWork()
+	defer h.scheduler.triggerWork()
 	if err := h.writeErr(); err != nil {
 		return err
 	}
@@ -117,8 +112,8 @@ func (h *tenantHead) append(ctx context.Context, b *series.Batch, res *series.Ap
 		}
 	}
 
-	h.limiter.observeLimit(h.ing.now())
-	now := h.ing.now().UnixMilli()
+	h.limiter.observeLimit(h.now())
+	now := h.now().UnixMilli()
 	h.lastWrite.Store(now)
 	if err := h.throttleSampleBackfill(ctx, b, now); err != nil {
 		return err
@@ -126,7 +121,7 @@ func (h *tenantHead) append(ctx context.Context, b *series.Batch, res *series.Ap
 	stats := h.db.Stats()
 	// While memory is full, bufferSize is divided by memoryFullDivisor, which the product undoes. So all writes stop at
 	// four times the normal threshold of a checkpoint. Late samples are held back earlier; see backlogFull.
-	if h.ing.memory.Full() && stats.BufferedBytes >= 4*memoryFullDivisor*h.bufferSize() {
+	if h.memory.Full() && stats.BufferedBytes >= 4*memoryFullDivisor*h.scheduler.bufferSize() {
 		return series.Errorf(series.Unavailable, "tenant %s: memory is full, and samples are outpacing head checkpoints; "+
 			"retry later, and check the ingester's log for errors if this persists", h.name)
 	}
@@ -135,11 +130,11 @@ func (h *tenantHead) append(ctx context.Context, b *series.Batch, res *series.Ap
 	oldest := oldestSince(b, window.oldest())
 	// Queriers skip this ingester for times before its watermark, so the watermark must be lowered before older samples
 	// are stored. That writes to the bucket, so do it before a checkpoint could have to wait for it.
-	if err := h.ing.watermark.lowerTo(ctx, oldest); err != nil {
+	if err := h.watermark.LowerTo(ctx, oldest); err != nil {
 		return err
 	}
 
-	a := h.ing.appenders.Get().(*batchAppender)
+	a := h.appenders.Get().(*batchAppender)
 	a.appendRequest = appendRequest{
 		ctx:         ctx,
 		head:        h,
@@ -148,7 +143,7 @@ func (h *tenantHead) append(ctx context.Context, b *series.Batch, res *series.Ap
 		now:         now,
 		window:      window,
 		oldest:      oldest,
-		backlogFull: h.backlogFull(stats),
+		backlogFull: h.scheduler.backlogFull(stats),
 	}
 	defer a.recycle()
 	if err := a.begin(); err != nil {
@@ -166,8 +161,8 @@ func (h *tenantHead) append(ctx context.Context, b *series.Batch, res *series.Ap
 		return err
 	}
 
-	h.progress.observe(h.newest(), h.ing.now().UnixMilli())
-	h.tenant.metadata.add(b.Metadata, h.ing.memory.Full(), res)
+	h.scheduler.progress.observe(h.newest(), h.now().UnixMilli())
+	h.metadata.add(b.Metadata, h.memory.Full(), res)
 	return nil
 }
 
@@ -207,18 +202,18 @@ type batchAppender struct {
 // recycle invalidates the cached query results of the hours written (see versions.go), and returns a to the pool. It
 // must run even after a panic, because an open appender would stall the head.
 func (a *batchAppender) recycle() {
-	ing := a.head.ing
+	pool := &a.head.appenders
 	_ = a.app.Commit() // A no-op unless the request has failed already.
 	a.written.flush(&a.head.versions)
 	a.appendRequest = appendRequest{}
-	ing.appenders.Put(a)
+	pool.Put(a)
 }
 
 // begin starts appending to the head.
 func (a *batchAppender) begin() error {
 	a.app.Begin(a.ctx, a.head.db)
 	// The watermark may have been raised since it was last checked. From here on, raising it waits for the commit.
-	return a.head.ing.watermark.lowerTo(a.ctx, a.oldest)
+	return a.head.watermark.LowerTo(a.ctx, a.oldest)
 }
 
 // pause commits the entries so far and calls f, so that a checkpoint, and all requests behind it, need not wait.
@@ -234,7 +229,7 @@ func (a *batchAppender) pause(f func()) error {
 func (a *batchAppender) commit() error {
 	err := a.app.Commit()
 	if len(a.batch.Exemplars) > 0 {
-		a.head.exemplars.commit(a.head.ing.now())
+		a.head.exemplars.Commit(a.head.now())
 	}
 	if err != nil {
 		a.head.log.Error("failed to log a write request", "err", err)
@@ -298,8 +293,8 @@ func (a *batchAppender) appendEntry(i int) error {
 		a.deferred = append(a.deferred, i)
 		return nil
 	}
-	if a.series == nil && a.head.ing.memory.HasGrown() {
-		if err := a.pause(a.head.ing.memory.CheckIfGrown); err != nil {
+	if a.series == nil && a.head.memory.HasGrown() {
+		if err := a.pause(a.head.memory.CheckIfGrown); err != nil {
 			return err
 		}
 	}
@@ -448,7 +443,7 @@ func (a *batchAppender) storeSample(s *head.Sample) (stored bool, _ error) {
 		return false, a.rejectOrFail(s, err)
 	}
 	if outcome == head.Late || (outcome == head.InOrder && s.T < a.window.current) {
-		a.head.ing.metrics.oooSamples.Inc()
+		a.head.metrics.oooSamples.Inc()
 	}
 	a.written.add(s.T)
 	return true, nil
@@ -486,11 +481,11 @@ func (a *batchAppender) refuse(r *refusal) {
 		reason = series.ReasonSeriesLimit
 	case admit.FullMemory, admit.HeadSize:
 		reason = series.ReasonMemoryFull
-		a.head.ing.metrics.memoryRejections.Inc()
+		a.head.metrics.memoryRejections.Inc()
 		// If refusals keep the head's newest timestamp from advancing, no series becomes idle, so request an eviction.
-		stalled := a.head.progress.refuse(a.now)
+		stalled := a.head.scheduler.progress.refuse(a.now)
 		if stalled || r.Limit == admit.HeadSize {
-			a.head.tenant.requestEviction()
+			a.head.requestEviction()
 		}
 	}
 	if r.Verdict == admit.Retry {
@@ -511,7 +506,7 @@ func (a *batchAppender) shed(operation string, cause func() error) {
 }
 
 func (a *batchAppender) rejectOutsideWindow(at int64) {
-	a.head.tenant.tooOld.add(at, a.now)
+	a.head.tooOld.add(at, a.now)
 	a.reject(series.ReasonTooOld, func() string {
 		newest := a.window.reference
 		from := "the tenant's newest sample"
@@ -520,12 +515,12 @@ func (a *batchAppender) rejectOutsideWindow(at int64) {
 		}
 		behind := model.Duration(time.Duration(newest-at) * time.Millisecond)
 		return fmt.Sprintf("timestamp %s is %s behind %s, outside the out-of-order time window of %s",
-			formatTime(at), behind, from, model.Duration(a.head.ing.cfg.OutOfOrderTimeWindow))
+			formatTime(at), behind, from, model.Duration(a.head.cfg.OutOfOrderTimeWindow))
 	})
 }
 
 func (a *batchAppender) rejectExpired(at int64, rule *retention.Rule) {
-	a.head.tenant.tooOld.add(at, a.now)
+	a.head.tooOld.add(at, a.now)
 	a.reject(series.ReasonTooOld, func() string {
 		return fmt.Sprintf("timestamp %s is past the raw retention of rule %s", formatTime(at), rule.Text)
 	})

@@ -32,7 +32,7 @@ func BenchmarkBackfill(b *testing.B) {
 	}
 	b.ReportMetric(b.Elapsed().Seconds(), "s-to-write")
 	// Wait until the head has been cut into blocks in the background, so that the CPU time includes that.
-	for t := ti.head("a"); t.schedule.cutting.Load(); {
+	for t := ti.head("a"); t.scheduler.cutting.Load(); {
 		time.Sleep(10 * time.Millisecond)
 	}
 	observe()

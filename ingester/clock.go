@@ -1,8 +1,8 @@
 package ingester
 
 import (
-	"context"
 	"encoding/json"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"sync/atomic"
@@ -28,25 +28,40 @@ const (
 	clockFile = "clock~"
 )
 
-// steadyClock is a reading of a clock that advances with the uptime, and follows only plausible changes of the wall
-// clock.
+// steadyClock advances with the uptime, and follows only plausible changes of the wall clock. It is safe for concurrent
+// use.
 type steadyClock struct {
+	file   string
+	now    func() time.Time
+	uptime func() time.Duration
+	log    *slog.Logger
+	last   atomic.Pointer[reading]
+}
+
+// newSteadyClock returns a clock that is saved in dir. uptime is monotonic.
+func newSteadyClock(dir string, now func() time.Time, uptime func() time.Duration, log *slog.Logger) *steadyClock {
+	c := &steadyClock{file: filepath.Join(dir, clockFile), now: now, uptime: uptime, log: log}
+	c.last.Store(&reading{Time: now().UnixMilli(), uptime: uptime()})
+	return c
+}
+
+type reading struct {
 	Time    int64         `json:"time"`    // Unix ms.
 	Offset  int64         `json:"offset"`  // The wall clock minus Time at the last jump, in ms.
 	Doubted time.Duration `json:"doubted"` // The uptime since that jump.
-	uptime  time.Duration // Options.Uptime at the time of this reading.
+	uptime  time.Duration // At the time of this reading.
 }
 
 // savedClock is the content of clockFile.
 type savedClock struct {
-	steadyClock
+	reading
 	// HasInventory is always saved as true. Every start rewrites the file, so a build that does not know the field
 	// gives itself away by dropping it.
 	HasInventory bool `json:"has_inventory"`
 }
 
 // at returns the reading for a later uptime, at which the wall clock shows now (Unix ms).
-func (c steadyClock) at(uptime time.Duration, now int64) steadyClock {
+func (c reading) at(uptime time.Duration, now int64) reading {
 	near := func(a, b int64) bool { return max(a-b, b-a) <= maxClockStep.Milliseconds() }
 	elapsed := uptime - c.uptime
 	c.Time += elapsed.Milliseconds()
@@ -59,63 +74,66 @@ func (c steadyClock) at(uptime time.Duration, now int64) steadyClock {
 		c.Doubted = 0
 	}
 	if near(now, c.Time) || c.Doubted >= clockProbation {
-		return steadyClock{Time: now, uptime: uptime}
+		return reading{Time: now, uptime: uptime}
 	}
 	return c
 }
 
-// trustedTime returns the wall time now (Unix ms), less any jump ahead that is still in doubt.
-func (i *Ingester) trustedTime(now int64) int64 {
-	last := i.steady.Load()
-	if now-last.Time <= maxClockStep.Milliseconds() { // Spares each late sample a call to Uptime.
+// Trusted returns the wall time now (Unix ms), less any jump ahead that is still in doubt.
+func (c *steadyClock) Trusted(now int64) int64 {
+	last := c.last.Load()
+	if now-last.Time <= maxClockStep.Milliseconds() { // Spares each late sample a call to uptime.
 		return now
 	}
-	return min(now, last.at(i.opts.Uptime(), now).Time)
+	return min(now, last.at(c.uptime(), now).Time)
 }
 
-// loadClock continues from the last reading of the previous process. Without one, the wall clock is believed.
+// Load continues from the last reading of the previous process. Without one, the wall clock is believed.
 // The downtime is not added to the reading, so one of more than maxClockStep looks like a jump ahead.
 // It returns what was saved, or the zero value.
-func (i *Ingester) loadClock() savedClock {
-	saved := savedClock{steadyClock: steadyClock{uptime: i.opts.Uptime()}}
-	data, err := os.ReadFile(filepath.Join(i.cfg.Dir, clockFile))
+func (c *steadyClock) Load() savedClock {
+	saved := savedClock{reading: reading{uptime: c.uptime()}}
+	data, err := os.ReadFile(c.file)
 	if err != nil {
 		return savedClock{}
 	}
 	if err := json.Unmarshal(data, &saved); err != nil {
 		return savedClock{}
 	}
-	i.steady.Store(&saved.steadyClock)
+	c.last.Store(&saved.reading)
 	return saved
 }
 
-// tickClock takes and saves a reading. Calls must not overlap.
-func (i *Ingester) tickClock(context.Context) {
-	now := i.now().UnixMilli()
-	last := i.steady.Load()
-	next := last.at(i.opts.Uptime(), now)
-	i.steady.Store(&next)
+// Last returns the last reading, in Unix ms.
+func (c *steadyClock) Last() int64 { return c.last.Load().Time }
+
+// Tick takes and saves a reading. Calls must not overlap.
+func (c *steadyClock) Tick() {
+	now := c.now().UnixMilli()
+	last := c.last.Load()
+	next := last.at(c.uptime(), now)
+	c.last.Store(&next)
 	jumpedAhead := next.Offset != last.Offset && next.Offset > 0
 	if jumpedAhead {
-		i.log.Info("extending the out-of-order window for a week, after downtime or a jump of the clock",
+		c.log.Info("extending the out-of-order window for a week, after downtime or a jump of the clock",
 			"by", time.Duration(now-next.Time)*time.Millisecond)
 	}
 
-	data, _ := json.Marshal(savedClock{steadyClock: next, HasInventory: true}) // It cannot fail.
+	data, _ := json.Marshal(savedClock{reading: next, HasInventory: true}) // It cannot fail.
 	// An outdated reading only extends the window, and a failing disk is reported elsewhere.
-	_ = disk.WriteFile(filepath.Join(i.cfg.Dir, clockFile), data)
+	_ = disk.WriteFile(c.file, data)
 }
 
 // rewindTimers moves the times that the head has noted back to now (Unix ms), if the clock has been set back since.
 // Whatever waits for one of them to age then starts its wait again, instead of waiting for the clock to catch up.
 func (h *tenantHead) rewindTimers(now int64) {
-	timers := []*atomic.Int64{&h.lastWrite, &h.schedule.checkpointedAt, &h.schedule.cutAt, &h.progress.advancedAt}
+	timers := []*atomic.Int64{&h.lastWrite, &h.scheduler.checkpointedAt, &h.scheduler.cutAt, &h.scheduler.progress.advancedAt}
 	for _, noted := range timers {
 		if t := noted.Load(); isFuture(t, now) {
 			noted.CompareAndSwap(t, now)
 		}
 	}
-	h.shipper.rewindTimers(now)
+	h.shipper.RewindTimers(now)
 }
 
 // isFuture reports whether t can only have come from a clock that was ahead. Times are in Unix ms.
@@ -125,10 +143,10 @@ func isFuture(t, now int64) bool { return t > now+maxClockStep.Milliseconds() }
 // push them into a block, so they could be neither uploaded nor erased.
 func (h *tenantHead) hasStrandedSamples(now int64) bool {
 	newest := h.db.Stats().Times.Max
-	if newest <= now+dayMillis+h.ing.cfg.CreationGracePeriod.Milliseconds() {
+	if newest <= now+dayMillis+h.cfg.CreationGracePeriod.Milliseconds() {
 		return false
 	}
 	// advancedAt is the wall time at which the newest timestamp last grew.
 	// As long as such samples keep arriving, it is this ingester's clock that is behind.
-	return now-h.progress.advancedAt.Load() >= h.ing.cfg.BlockDuration.Milliseconds()
+	return now-h.scheduler.progress.advancedAt.Load() >= h.cfg.BlockDuration.Milliseconds()
 }

@@ -144,7 +144,7 @@ func TestClockJumpRejectsNoCurrentSample(t *testing.T) {
 		ti.clock.advance(jump - time.Hour)
 		restart()
 		accepts := func(ahead time.Duration) bool {
-			defer func() { require.NoError(t, ti.head("a").cutDueBlocks(t.Context())) }() // Or writes are throttled.
+			defer func() { require.NoError(t, ti.head("a").scheduler.cutDueBlocks(t.Context())) }() // Or writes are throttled.
 			at := 3*time.Hour + time.Duration(uptime.Load()) + ahead
 			return ti.append("a", new(batch).floats(metric("x"), sampleAt(at, 1))).Samples == 1
 		}

@@ -3,9 +3,13 @@ package ingester
 import (
 	"context"
 	"fmt"
+	"log/slog"
 	"math"
 	"sync/atomic"
 	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"golang.org/x/sync/semaphore"
 
 	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/loop"
@@ -20,8 +24,25 @@ import (
 //   - A cut moves the samples before a time, the horizon, from the head to TSDB blocks. One is due after each block
 //     range, normally 2 hours.
 
-// schedule holds the state of those decisions for one head. Times are in Unix ms.
-type schedule struct {
+// scheduler makes those decisions for one head, and evicts its inactive series (evict.go). It is safe for concurrent
+// use. Times are in Unix ms.
+type scheduler struct {
+	ctx      context.Context // For work in the background.
+	cfg      *Config
+	db       *head.Head
+	limiter  *limiter
+	memory   *memoryMonitor
+	now      func() time.Time
+	log      *slog.Logger
+	failures *prometheus.CounterVec // By operation.
+
+	retain     func() (release func(), ok bool) // Keeps the head open. It fails if no work may start.
+	checkFiles func() error                     // Fails if the head's files are gone.
+
+	evictionTurns *semaphore.Weighted // Shared by all tenants.
+	onEviction    func()
+	progress      progress
+
 	// A cut of a large head takes minutes, during which checkpoints must go on.
 	checkpointing, cutting atomic.Bool
 
@@ -31,13 +52,16 @@ type schedule struct {
 	cutTo          atomic.Int64 // The cutHorizon at that time.
 }
 
-func (s *schedule) init(now int64) {
+// start begins the waits for a checkpoint, a cut and progress.
+func (s *scheduler) start(now int64) {
 	s.checkpointedAt.Store(now)
 	s.cutAt.Store(now)
+	s.progress.newest.Store(s.db.Stats().Newest)
+	s.progress.advancedAt.Store(now)
 }
 
 // noteCut records that the head has no samples before the horizon.
-func (s *schedule) noteCut(horizon, now int64) {
+func (s *scheduler) noteCut(horizon, now int64) {
 	s.cutTo.Store(horizon)
 	s.cutAt.Store(now)
 }
@@ -46,38 +70,38 @@ func (s *schedule) noteCut(horizon, now int64) {
 const retryBackoff = 10 * time.Second
 
 // triggerWork starts a checkpoint and a cut in the background, if they are due and not running yet.
-func (h *tenantHead) triggerWork() {
-	stats := h.db.Stats()
-	now := h.ing.now().UnixMilli()
-	if h.checkpointDue(stats, now) {
-		h.startWork("checkpoint", &h.schedule.checkpointing, h.checkpoint)
+func (s *scheduler) triggerWork() {
+	stats := s.db.Stats()
+	now := s.now().UnixMilli()
+	if s.checkpointDue(stats, now) {
+		s.startWork("checkpoint", &s.checkpointing, s.checkpoint)
 	}
-	if horizon := h.cutHorizon(stats); stats.Times.Min >= horizon {
-		h.schedule.noteCut(horizon, now)
+	if horizon := s.cutHorizon(stats); stats.Times.Min >= horizon {
+		s.noteCut(horizon, now)
 	}
-	if h.cutDue(stats, now) {
-		h.startWork("cut", &h.schedule.cutting, h.cutDueBlocks)
+	if s.cutDue(stats, now) {
+		s.startWork("cut", &s.cutting, s.cutDueBlocks)
 	}
 }
 
 // startWork runs work in the background, unless running is set already. After a failure, running stays set during the
 // backoff, which keeps every write from triggering another attempt.
-func (h *tenantHead) startWork(operation string, running *atomic.Bool, work func(context.Context) error) {
-	if h.ing.fatalErr() != nil || !running.CompareAndSwap(false, true) {
+func (s *scheduler) startWork(operation string, running *atomic.Bool, work func(context.Context) error) {
+	if !running.CompareAndSwap(false, true) {
 		return
 	}
-	if open, _ := h.tenant.retainIfOpen(); open == nil { // The reference makes close wait for the work.
+	release, ok := s.retain() // The reference makes close wait for the work.
+	if !ok {
 		running.Store(false)
 		return
 	}
 	go func() {
 		defer running.Store(false) // After the release, so that finished work never keeps an idle tenant open.
-		defer h.release()
-		ctx := h.ing.ctx
-		if err := work(ctx); err != nil && ctx.Err() == nil {
-			h.ing.metrics.headFailures.WithLabelValues(operation).Inc()
-			h.log.Error("head maintenance failed, will retry", "operation", operation, "err", err)
-			_ = loop.Sleep(ctx, min(retryBackoff, h.ing.cfg.MaintenanceInterval))
+		defer release()
+		if err := work(s.ctx); err != nil && s.ctx.Err() == nil {
+			s.failures.WithLabelValues(operation).Inc()
+			s.log.Error("head maintenance failed, will retry", "operation", operation, "err", err)
+			_ = loop.Sleep(s.ctx, min(retryBackoff, s.cfg.MaintenanceInterval))
 		}
 	}()
 }
@@ -96,38 +120,38 @@ const (
 )
 
 // bufferSize returns the head.Stats.BufferedBytes from which a checkpoint is due.
-func (h *tenantHead) bufferSize() int64 {
-	bytes := max(h.ing.cfg.minBufferSize, bufferedBytesPerSeries*int64(h.db.NumSeries()))
-	if h.ing.memory.Full() {
+func (s *scheduler) bufferSize() int64 {
+	bytes := max(s.cfg.minBufferSize, bufferedBytesPerSeries*int64(s.db.NumSeries()))
+	if s.memory.Full() {
 		return bytes / memoryFullDivisor
 	}
 	return bytes
 }
 
-func (h *tenantHead) checkpointDue(stats head.Stats, now int64) bool {
-	cfg := &h.ing.cfg
-	rangeEnded := closedBefore(stats.Times.Max, cfg.chunkRange()) > h.schedule.checkpointedTo.Load()
+func (s *scheduler) checkpointDue(stats head.Stats, now int64) bool {
+	cfg := s.cfg
+	rangeEnded := closedBefore(stats.Times.Max, cfg.chunkRange()) > s.checkpointedTo.Load()
 	worthAFile := stats.BufferedBytes >= cfg.minBufferSize/32 // A small sample backfill ends a range with each request.
-	overdue := stats.Changed && now-h.schedule.checkpointedAt.Load() >= 2*cfg.chunkRange()
+	overdue := stats.Changed && now-s.checkpointedAt.Load() >= 2*cfg.chunkRange()
 	scheduled := rangeEnded && worthAFile
-	bufferFull := stats.BufferedBytes >= h.bufferSize()
+	bufferFull := stats.BufferedBytes >= s.bufferSize()
 	return stats.NeedsRepair || overdue || scheduled || bufferFull
 }
 
-func (h *tenantHead) checkpoint(ctx context.Context) error {
-	if err := h.checkFiles(); err != nil {
+func (s *scheduler) checkpoint(ctx context.Context) error {
+	if err := s.checkFiles(); err != nil {
 		return err
 	}
-	chunkRange := h.ing.cfg.chunkRange()
-	now := h.ing.now().UnixMilli()
-	closed := closedBefore(h.db.Stats().Times.Max, chunkRange)
+	chunkRange := s.cfg.chunkRange()
+	now := s.now().UnixMilli()
+	closed := closedBefore(s.db.Stats().Times.Max, chunkRange)
 	// A chunk that is still open a whole range later belongs to a series that has ended. Closing it any sooner would
 	// split the chunks of a lagging sender in different places on each ingester.
-	if err := h.db.Checkpoint(ctx, min(closed, now)-chunkRange); err != nil {
+	if err := s.db.Checkpoint(ctx, min(closed, now)-chunkRange); err != nil {
 		return err
 	}
-	h.schedule.checkpointedAt.Store(now)
-	h.schedule.checkpointedTo.Store(closed)
+	s.checkpointedAt.Store(now)
+	s.checkpointedTo.Store(closed)
 	return nil
 }
 
@@ -152,8 +176,8 @@ func blockWidth(from, now, defaultWidth int64, numSeries uint64) int64 {
 	return defaultWidth
 }
 
-func (h *tenantHead) blockWidth(from int64) int64 {
-	return blockWidth(from, h.ing.now().UnixMilli(), h.ing.cfg.BlockDuration.Milliseconds(), h.db.NumSeries())
+func (s *scheduler) blockWidth(from int64) int64 {
+	return blockWidth(from, s.now().UnixMilli(), s.cfg.BlockDuration.Milliseconds(), s.db.NumSeries())
 }
 
 // maxHeadFiles is the number of chunk files from which the whole head is cut. It normally has a dozen, but a sender
@@ -162,13 +186,13 @@ const maxHeadFiles = 256
 
 // cutHorizon returns the end of the last block range that is due. A range is due half a range after its end, when all
 // senders have usually moved on. For example, 10:00-12:00 is due once there is a sample at 13:00 plus CutDelay.
-func (h *tenantHead) cutHorizon(stats head.Stats) int64 {
+func (s *scheduler) cutHorizon(stats head.Stats) int64 {
 	if stats.Files >= maxHeadFiles {
 		return allSamples
 	}
-	cfg := &h.ing.cfg
+	cfg := s.cfg
 	due := max(stats.Times.Max, 0) - (cfg.BlockDuration/2 + cfg.CutDelay).Milliseconds()
-	blockStart := head.AlignDown(due, h.blockWidth(due))
+	blockStart := head.AlignDown(due, s.blockWidth(due))
 	return head.AlignDown(blockStart, cfg.chunkRange()) // The head can only be cut between chunk ranges.
 }
 
@@ -177,56 +201,56 @@ const lateFilesPerCut = 32
 
 // cutDue reports whether to cut the samples before the horizon. Those that arrive after their range was cut are
 // collected for a while, because each cut would otherwise write a tiny block.
-func (h *tenantHead) cutDue(stats head.Stats, now int64) bool {
-	horizon := h.cutHorizon(stats)
+func (s *scheduler) cutDue(stats head.Stats, now int64) bool {
+	horizon := s.cutHorizon(stats)
 	if stats.Times.Min >= horizon {
 		return false
 	}
-	rangeEnded := horizon > h.schedule.cutTo.Load()
-	overdue := now-h.schedule.cutAt.Load() >= h.ing.cfg.BlockDuration.Milliseconds()
-	return rangeEnded || overdue || h.db.FilesBefore(horizon) >= lateFilesPerCut
+	rangeEnded := horizon > s.cutTo.Load()
+	overdue := now-s.cutAt.Load() >= s.cfg.BlockDuration.Milliseconds()
+	return rangeEnded || overdue || s.db.FilesBefore(horizon) >= lateFilesPerCut
 }
 
 // cutDueBlocks cuts the samples before the horizon until none are due.
-func (h *tenantHead) cutDueBlocks(ctx context.Context) error {
+func (s *scheduler) cutDueBlocks(ctx context.Context) error {
 	for {
-		stats := h.db.Stats()
-		now := h.ing.now().UnixMilli()
-		if !h.cutDue(stats, now) {
+		stats := s.db.Stats()
+		now := s.now().UnixMilli()
+		if !s.cutDue(stats, now) {
 			return nil
 		}
-		horizon := h.cutHorizon(stats)
+		horizon := s.cutHorizon(stats)
 		// A series that the cut leaves empty stays in the head if it has had a sample since keepSince. A sample from a
 		// wrong clock can put the horizon in the future, so cap it to keep the active series.
-		keepSince := min(horizon, h.limiter.idleCutoff(now))
-		if err := h.cut(ctx, horizon, keepSince); err != nil {
+		keepSince := min(horizon, s.limiter.idleCutoff(now))
+		if err := s.cut(ctx, horizon, keepSince); err != nil {
 			return err
 		}
 		// The horizon may be allSamples, which no later one could exceed.
-		h.schedule.noteCut(min(horizon, stats.Times.Max), now)
+		s.noteCut(min(horizon, stats.Times.Max), now)
 	}
 }
 
-// Values for the before and keepSince arguments of tenantHead.cut.
+// Values for the before and keepSince arguments of cut.
 const (
 	allSamples   = math.MaxInt64 // Cut samples of any age.
 	keepNoSeries = math.MaxInt64 // Remove every series that the cut leaves empty.
 )
 
 // cutAll moves all samples to blocks, and removes all series, except for what is written meanwhile.
-func (h *tenantHead) cutAll(ctx context.Context) error {
-	return h.cut(ctx, allSamples, keepNoSeries)
+func (s *scheduler) cutAll(ctx context.Context) error {
+	return s.cut(ctx, allSamples, keepNoSeries)
 }
 
 // cut moves samples to blocks; see head.CutOptions. The caller must hold a reference to the tenant.
-func (h *tenantHead) cut(ctx context.Context, before, keepSince int64) error {
-	if err := h.checkFiles(); err != nil {
+func (s *scheduler) cut(ctx context.Context, before, keepSince int64) error {
+	if err := s.checkFiles(); err != nil {
 		return err
 	}
-	defer h.limiter.idle.invalidate() // It may count series that are gone now.
-	err := h.db.Cut(ctx, head.CutOptions{Before: before, KeepSince: keepSince, BlockWidth: h.blockWidth})
+	defer s.limiter.idle.invalidate() // It may count series that are gone now.
+	err := s.db.Cut(ctx, head.CutOptions{Before: before, KeepSince: keepSince, BlockWidth: s.blockWidth})
 	if err != nil {
-		return fmt.Errorf("cut blocks of tenant %s: %w", h.name, err)
+		return fmt.Errorf("cut blocks of tenant %s: %w", s.limiter.tenant, err)
 	}
 	return nil
 }

@@ -183,7 +183,7 @@ func TestExemplarsAreReadableDuringCut(t *testing.T) {
 		}
 	})
 	ti.append("a", new(batch).floats(x, sampleAt(2*time.Hour, 1)))
-	require.NoError(t, tenant.cutAll(t.Context()))
+	require.NoError(t, tenant.scheduler.cutAll(t.Context()))
 	stop.Store(true)
 	readers.Wait()
 }
@@ -196,7 +196,7 @@ func TestCutDelay(t *testing.T) {
 	})
 	blocksAfter := func(newest time.Duration) int {
 		ti.append("a", new(batch).floats(metric("x"), sampleAt(newest, 1)))
-		require.NoError(t, ti.head("a").cutDueBlocks(t.Context()))
+		require.NoError(t, ti.head("a").scheduler.cutDueBlocks(t.Context()))
 		return len(ti.head("a").db.Blocks())
 	}
 	require.Zero(t, blocksAfter(0))
@@ -286,14 +286,14 @@ func TestWorkRunsUntilItHasReleasedTenant(t *testing.T) {
 	ti.waitForWork("a")
 	h := ti.head("a")
 	stalled := newBreakpoint(t)
-	h.startWork("cut", &h.schedule.cutting, func(context.Context) error {
+	h.scheduler.startWork("cut", &h.scheduler.cutting, func(context.Context) error {
 		stalled.reach()
 		return nil
 	})
 	<-stalled.reached
 
-	h.tenant.mu.Lock() // Blocks the release.
-	defer h.tenant.mu.Unlock()
+	ti.tenants["a"].mu.Lock() // Blocks the release.
+	defer ti.tenants["a"].mu.Unlock()
 	stalled.resume()
-	require.Never(t, func() bool { return !h.schedule.cutting.Load() }, 50*time.Millisecond, time.Millisecond)
+	require.Never(t, func() bool { return !h.scheduler.cutting.Load() }, 50*time.Millisecond, time.Millisecond)
 }

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"math"
 	"os"
 	"path/filepath"
 	"slices"
@@ -28,12 +29,12 @@ import (
 // as suspect. Queries that can read a suspect block from the bucket do so at once, and maintenance then verifies it. A
 // corrupt block that was uploaded is deleted. Of any other, the readable part is copied to a new block.
 //
-// A querier may take Config.VisibleAfter to see an upload. A block that is removed earlier is withdrawn: until then,
+// A querier may take Options.VisibleAfter to see an upload. A block that is removed earlier is withdrawn: until then,
 // requests for its time range fail unless they say that they read it from the bucket. A start does the same with the
-// blocks that it cannot open or find; see recoverBlocks.
+// blocks that it cannot open or find; see RecoverBlocks.
 
-// onBlockError marks a block as suspect if reading it has failed with a sign of corruption.
-func (s *shipper) onBlockError(id ulid.ULID, err error) {
+// OnBlockError marks a block as suspect if reading it has failed with a sign of corruption.
+func (s *shipper) OnBlockError(id ulid.ULID, err error) {
 	if bucket.Classify(err) == bucket.Corrupt {
 		s.update(id, func(b *blockState) { b.suspect = true })
 	}
@@ -44,17 +45,22 @@ func (s *shipper) isSeenBy(req source.Request, id ulid.ULID) bool {
 	state := s.state(id)
 	// Of a block that was uploaded in several pieces, the querier may have seen only some.
 	inOnePiece := state.Uploaded != 0 && len(state.Refs) <= 1
-	return (inOnePiece && req.Uploaded.Has(id)) || s.visibleInBucket(id)
+	return (inOnePiece && req.Uploaded.Has(id)) || s.VisibleInBucket(id)
+}
+
+// LeavesToBucket reports whether a request should not read a block here, because it is suspect and in the bucket.
+func (s *shipper) LeavesToBucket(req source.Request, id ulid.ULID) bool {
+	return s.state(id).suspect && s.isSeenBy(req, id)
 }
 
 // withdrawUnlessVisible must succeed before the local copy of an uploaded block is removed.
 func (s *shipper) withdrawUnlessVisible(meta tsdb.BlockMeta) error {
-	if s.visibleInBucket(meta.ULID) {
+	if s.VisibleInBucket(meta.ULID) {
 		return nil
 	}
 	s.update(meta.ULID, func(b *blockState) {
 		b.Withdrawn = true
-		b.Uploaded = cmp.Or(b.Uploaded, s.ing.now().UnixMilli()) // The record of the upload may have been lost.
+		b.Uploaded = cmp.Or(b.Uploaded, s.opts.Now().UnixMilli()) // The record of the upload may have been lost.
 		b.From, b.To = meta.MinTime, meta.MaxTime
 	})
 	if err := s.save(); err != nil {
@@ -73,12 +79,21 @@ func (s *shipper) withdrawn() map[ulid.ULID]blockState {
 		}
 	}
 	s.mu.Unlock()
-	maps.DeleteFunc(found, func(id ulid.ULID, _ blockState) bool { return s.visibleInBucket(id) })
+	maps.DeleteFunc(found, func(id ulid.ULID, _ blockState) bool { return s.VisibleInBucket(id) })
 	return found
 }
 
-// checkWithdrawn returns a series.Unavailable error if the sender of a request would miss a withdrawn block.
-func (s *shipper) checkWithdrawn(req source.Request) error {
+// OldestWithdrawn returns the start of the oldest block that withdrawn returns, in Unix ms, or math.MaxInt64.
+func (s *shipper) OldestWithdrawn() (oldest int64, ok bool) {
+	oldest = math.MaxInt64
+	for _, state := range s.withdrawn() {
+		oldest = min(oldest, state.From)
+	}
+	return oldest, oldest != math.MaxInt64
+}
+
+// CheckWithdrawn returns a series.Unavailable error if the sender of a request would miss a withdrawn block.
+func (s *shipper) CheckWithdrawn(req source.Request) error {
 	for id, state := range s.withdrawn() {
 		overlaps := state.From <= req.End && req.Start < state.To
 		if overlaps && !s.isSeenBy(req, id) {
@@ -96,7 +111,7 @@ func (s *shipper) findCorruptBlocks(ctx context.Context, db *head.Head) {
 		if s.state(id).corruption != nil {
 			continue
 		}
-		s.onBlockError(id, verifyIndexTables(b))
+		s.OnBlockError(id, verifyIndexTables(b))
 		if s.state(id).suspect {
 			s.verify(ctx, b)
 		}
@@ -129,7 +144,7 @@ func (s *shipper) verify(ctx context.Context, b *tsdb.Block) {
 			b.corruption = err
 			b.verified = 0 // Look for it in the bucket again before it is deleted.
 		})
-		s.ing.metrics.corruptBlocks.Inc()
+		s.opts.Pool.corruptBlocks.Inc()
 		s.log.Error("local block is corrupt", "block", id, "uploaded", s.state(id).Uploaded != 0, "err", err)
 	}
 }
@@ -190,7 +205,7 @@ func (s *shipper) replaceCorrupt(
 	}
 	// quarantine moves the directory aside, so it is missing if an earlier call got this far.
 	if _, err := os.Stat(corrupt.Dir()); !errors.Is(err, os.ErrNotExist) {
-		if err := s.quarantine(id.String(), cause); err != nil {
+		if err := s.dir.Quarantine(id.String(), cause); err != nil {
 			return nil, err
 		}
 	}
@@ -207,7 +222,7 @@ func (s *shipper) rescue(ctx context.Context, b *tsdb.Block, corruption error) (
 	meta := b.Meta()
 	s.log.Error("block was corrupted before upload, rescuing readable data", "block", meta.ULID, "err", corruption)
 	// Report first. After the repair, nothing would show a restarted process that samples are missing.
-	if err := s.reportLoss(series.LostRange{MinTime: meta.MinTime, MaxTime: block.TSDBMaxTime(meta)}); err != nil {
+	if err := s.dir.ReportLoss(series.LostRange{MinTime: meta.MinTime, MaxTime: block.TSDBMaxTime(meta)}); err != nil {
 		return err
 	}
 
@@ -216,9 +231,9 @@ func (s *shipper) rescue(ctx context.Context, b *tsdb.Block, corruption error) (
 		return nil
 	}
 
-	widths := []int64{s.ing.cfg.BlockDuration.Milliseconds()}
+	widths := []int64{s.opts.BlockDuration.Milliseconds()}
 	writer, err := tsdb.NewLeveledCompactorWithOptions(ctx, nil, s.log, widths, nil,
-		tsdb.LeveledCompactorOptions{MaxBlockChunkSegmentSize: s.ing.cfg.chunkSegmentSize()})
+		tsdb.LeveledCompactorOptions{MaxBlockChunkSegmentSize: s.opts.SegmentSize})
 	if err != nil {
 		return err
 	}
@@ -231,7 +246,7 @@ func (s *shipper) rescue(ctx context.Context, b *tsdb.Block, corruption error) (
 			err = nil
 		}
 	}()
-	_, err = writer.Write(s.dir, readableBlock{b}, meta.MinTime, meta.MaxTime, &meta)
+	_, err = writer.Write(s.dir.Path, readableBlock{b}, meta.MinTime, meta.MaxTime, &meta)
 	return err
 }
 

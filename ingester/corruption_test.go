@@ -48,7 +48,7 @@ func TestBlockCorruptedBeforeUploadIsRescued(t *testing.T) {
 			require.Error(t, ti.Flush(t.Context()))
 			ti.append("a", new(batch).floats(metric("z"), sampleAt(time.Hour, 1)))
 			tenant := ti.head("a")
-			corrupt := blockDirs(tenant.dir)[0]
+			corrupt := tenant.dir.Blocks()[0]
 			ti.corruptInPlace(filepath.Join(corrupt, c.file), c.corrupt)
 
 			require.Error(t, ti.Flush(t.Context()), "the bucket is down")
@@ -63,9 +63,9 @@ func TestBlockCorruptedBeforeUploadIsRescued(t *testing.T) {
 			require.Equal(t, want, ti.readBucket())
 			anyName := labels.MustNewMatcher(labels.MatchRegexp, model.MetricNameLabel, ".+")
 			require.Equal(t, want, ti.read("a", anyName))
-			require.DirExists(t, filepath.Join(tenant.dir, quarantineDir, corrupt))
+			require.DirExists(t, filepath.Join(tenant.dir.Path, quarantineDir, corrupt))
 			ti.runMaintenance(t.Context())
-			require.Empty(t, tenant.shipper.pendingUploads(tenant.db))
+			require.Empty(t, tenant.shipper.PendingUploads(tenant.db))
 			// Both cases lose y, so the damaged block's time is reported as lost, but not that of z.
 			require.NotEmpty(t, ti.lostRanges(0, time.Minute))
 			require.Empty(t, ti.lostRanges(time.Hour, 2*time.Hour))
@@ -135,7 +135,7 @@ func (b byteSlice) Range(start, end int) []byte { return b[start:end] }
 
 // damageBlock applies d to the only block of tenant a, which it returns. With atStart, the ingester is down meanwhile.
 func (ti *testIngester) damageBlock(d blockDamage, atStart bool) ulid.ULID {
-	name := blockDirs(ti.head("a").dir)[0]
+	name := ti.head("a").dir.Blocks()[0]
 	if atStart {
 		require.NoError(ti.t, ti.Close())
 		defer ti.start()
@@ -156,7 +156,7 @@ func forEachBlockDamage(t *testing.T, test func(t *testing.T, ti *testIngester, 
 				ti := newTestIngester(t, nil)
 				samples := []series.Sample{sampleAt(0, 1), sampleAt(time.Second, 1)}
 				ti.append("a", new(batch).floats(metric("x"), samples...).floats(metric("y"), samples...))
-				require.NoError(t, ti.head("a").cutAll(t.Context()))
+				require.NoError(t, ti.head("a").scheduler.cutAll(t.Context()))
 				test(t, ti, d, atStart)
 			})
 		}

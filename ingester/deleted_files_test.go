@@ -38,7 +38,7 @@ func TestDirectoryDeletedWhileRunning(t *testing.T) {
 		{
 			name:    "WAL, noticed by a checkpoint",
 			deleted: "a/head/00000001.wal",
-			notice:  func(ti *testIngester) { require.Error(ti.t, ti.head("a").checkpoint(t.Context())) },
+			notice:  func(ti *testIngester) { require.Error(ti.t, ti.head("a").scheduler.checkpoint(t.Context())) },
 		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -73,7 +73,7 @@ func TestLockFileDeletedWhileRunning(t *testing.T) {
 	lock := filepath.Join(ti.cfg.Dir, lockFile)
 	require.NoError(t, os.Remove(lock))
 	require.NoError(t, os.WriteFile(lock, nil, 0o666)) // As another process would.
-	require.ErrorContains(t, ti.tenants["a"].discard(t.Context(), []string{head.Dir}), "lock file")
+	require.ErrorContains(t, ti.tenants["a"].dir.Discard(t.Context(), []string{head.Dir}), "lock file")
 	require.ErrorContains(t, ti.Admit(), "lock file")
 	require.EqualValues(t, 1, ti.shutdowns.Load())
 	require.ErrorContains(t, ti.Close(), "lock file")

@@ -34,9 +34,9 @@ const (
 	startupCheckTimeout = 3 * time.Second
 )
 
-// generation returns the catalog.Version.TenantGeneration of the tenant's directory, if one has been recorded.
-func (t *tenantEnv) generation() (g ulid.ULID, ok bool) {
-	data, err := os.ReadFile(filepath.Join(t.dir, tenantGenerationFile))
+// Generation returns the catalog.Version.TenantGeneration of the tenant's directory, if one has been recorded.
+func (t *tenantDir) Generation() (g ulid.ULID, ok bool) {
+	data, err := os.ReadFile(filepath.Join(t.Path, tenantGenerationFile))
 	if err != nil {
 		return g, false
 	}
@@ -44,20 +44,24 @@ func (t *tenantEnv) generation() (g ulid.ULID, ok bool) {
 	return g, err == nil
 }
 
-// checkNotErased fails if the tenant that the directory belongs to has been deleted for good.
+// SetGeneration records the generation of the tenant's directory.
+func (t *tenantDir) SetGeneration(g ulid.ULID) error {
+	data, _ := json.Marshal(g) // It cannot fail.
+	return disk.WriteFile(filepath.Join(t.Path, tenantGenerationFile), data)
+}
+
+// CheckNotErased fails if the tenant that the directory belongs to has been deleted for good.
 // A directory without a recorded generation is taken to belong to the current tenant of that name.
-func (t *tenantEnv) checkNotErased(v *catalog.Version) error {
-	g, recorded := t.generation()
-	if v.Erasing() {
-		return errErased(t.name)
-	}
+func (t *tenantDir) CheckNotErased(v *catalog.Version) error {
+	g, recorded := t.Generation()
 	deletedSince := recorded && !v.TenantGeneration().IsZero() && g != v.TenantGeneration()
-	if deletedSince {
-		return errErased(t.name)
+	if v.Erasing() || deletedSince {
+		return errErased(t.Name)
 	}
 	return nil
 }
 
+// errErased is the retryable error for a tenant that is being erased.
 func errErased(tenant string) error {
 	return series.Errorf(series.Unavailable, "tenant %s has been deleted, and is being erased", tenant)
 }
@@ -81,8 +85,8 @@ func (t *tenantDB) requestDeletionCheck() {
 }
 
 // checkDeletion drops the tenant if it has been deleted for good. Calls must not overlap.
-func (t *tenantDB) checkDeletion(ctx context.Context) {
-	if err := t.ing.applyDeletion(ctx, t); err != nil && ctx.Err() == nil {
+func (i *Ingester) checkDeletion(ctx context.Context, t *tenantDB) {
+	if err := i.applyDeletion(ctx, t); err != nil && ctx.Err() == nil {
 		t.log.Warn("failed to check or apply the deletion of a tenant, will retry", "err", err)
 	}
 }
@@ -91,7 +95,7 @@ func (t *tenantDB) checkDeletion(ctx context.Context) {
 func (i *Ingester) applyDeletion(ctx context.Context, t *tenantDB) error {
 	// For a tenant that stays, the bucket is read only once. Uploads and checkDropped keep the known version current.
 	if v := i.catalog.Known(t.name); v != nil {
-		if _, ok := t.generation(); ok && t.checkNotErased(v) == nil {
+		if _, ok := t.dir.Generation(); ok && t.dir.CheckNotErased(v) == nil {
 			return nil
 		}
 	}
@@ -100,14 +104,13 @@ func (i *Ingester) applyDeletion(ctx context.Context, t *tenantDB) error {
 	if err != nil {
 		return err
 	}
-	if t.checkNotErased(v) != nil {
+	if t.dir.CheckNotErased(v) != nil {
 		return i.drop(t, v)
 	}
-	if _, ok := t.generation(); ok {
+	if _, ok := t.dir.Generation(); ok {
 		return nil
 	}
-	data, _ := json.Marshal(v.TenantGeneration()) // It cannot fail.
-	return disk.WriteFile(filepath.Join(t.dir, tenantGenerationFile), data)
+	return t.dir.SetGeneration(v.TenantGeneration())
 }
 
 // reportNextGeneration reports as lost what the directory has received since a completed deletion. That happens if an
@@ -125,35 +128,39 @@ func (t *tenantDB) reportNextGeneration(v *catalog.Version) error {
 	if v.Erasing() || newest < deletedAt {
 		return nil
 	}
-	return t.reportLoss(series.LostRange{MinTime: deletedAt, MaxTime: newest})
+	return t.dir.ReportLoss(series.LostRange{MinTime: deletedAt, MaxTime: newest})
 }
 
-// drop closes a deleted tenant and removes its directory. A deletion completes without this ingester only if an
-// operator has removed the ingester with /cluster/forget. The directory is then only set aside, because it may also
+// Erase removes the directory of a closed tenant that v has deleted. A deletion completes without this ingester only if
+// an operator has removed the ingester with /cluster/forget. The directory is then only set aside, because it may also
 // have samples of the next tenant.
+func (t *tenantDir) Erase(v *catalog.Version) error {
+	t.DropFromInventory()
+	t.root.eraseMu.Lock()
+	defer t.root.eraseMu.Unlock()
+	// Rename first, so that a crash cannot leave half a tenant behind. Tenants removes what is left in erasedDir.
+	erased := filepath.Join(t.root.opts.Path, erasedDir)
+	dest := erased
+	if !v.Erasing() {
+		dest = fmt.Sprintf("%s~deleted-%s", t.Path, v.TenantGeneration())
+		t.Log.Warn("tenant was deleted while this ingester was away, remove its old directory", "dir", dest)
+	}
+	if err := fileutil.Rename(t.Path, dest); err != nil && !os.IsNotExist(err) {
+		return err
+	}
+	return os.RemoveAll(erased)
+}
+
+// drop closes a deleted tenant and removes its directory.
 func (i *Ingester) drop(t *tenantDB, v *catalog.Version) error {
-	if err := i.checkLock(); err != nil {
+	if err := i.dataDir.CheckLock(); err != nil {
 		return err
 	}
 	if err := t.reportNextGeneration(v); err != nil {
 		return err
 	}
 	_ = t.close() // Its files no longer matter.
-	t.dropFromInventory()
-
-	i.eraseMu.Lock()
-	defer i.eraseMu.Unlock()
-	// Rename first, so that a crash cannot leave half a tenant behind. Start removes what is left in erasedDir.
-	erased := filepath.Join(i.cfg.Dir, erasedDir)
-	dest := erased
-	if !v.Erasing() {
-		dest = fmt.Sprintf("%s~deleted-%s", t.dir, v.TenantGeneration())
-		t.log.Warn("tenant was deleted while this ingester was away, remove its old directory", "dir", dest)
-	}
-	if err := fileutil.Rename(t.dir, dest); err != nil && !os.IsNotExist(err) {
-		return err
-	}
-	if err := os.RemoveAll(erased); err != nil {
+	if err := t.dir.Erase(v); err != nil {
 		return err
 	}
 

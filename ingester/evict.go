@@ -39,16 +39,16 @@ func (t *tenantDB) evictIfNeeded(ctx context.Context) {
 		return
 	}
 	defer h.release()
-	if ctx.Err() != nil || !h.needsEviction() {
+	if ctx.Err() != nil || !h.scheduler.needsEviction() {
 		return
 	}
-	if err := h.evictInactive(ctx); err != nil {
+	if err := h.scheduler.evictInactive(ctx); err != nil {
 		t.log.Error("failed to evict inactive series", "err", err)
 	}
 }
 
-func (h *tenantHead) needsEviction() bool {
-	return h.ing.memory.Full() || h.limiter.describe().NeedsEviction()
+func (s *scheduler) needsEviction() bool {
+	return s.memory.Full() || s.limiter.describe().NeedsEviction()
 }
 
 // progress detects that a head's newest timestamp has stopped advancing, so that no more of its series become idle.
@@ -114,49 +114,49 @@ const minEvictionDivisor = 20
 // evictInactive evicts the series that are inactive as of the newest sample. If those are too few to relieve a stalled
 // head, it goes by the clock instead. That selects all series of a sample backfill, but never one with current samples,
 // which could lose its place to a flood of new series.
-func (h *tenantHead) evictInactive(ctx context.Context) error {
-	newest := h.newest()
-	if cutoff := h.limiter.idleCutoff(newest); h.worthEvicting(cutoff) {
-		return h.evict(ctx, cutoff)
+func (s *scheduler) evictInactive(ctx context.Context) error {
+	newest := s.db.Stats().Newest
+	if cutoff := s.limiter.idleCutoff(newest); s.worthEvicting(cutoff) {
+		return s.evict(ctx, cutoff)
 	}
 
-	now := h.ing.now().UnixMilli()
-	cutoff := h.limiter.idleCutoff(now)
-	stalled := h.ing.memory.Full() && h.progress.shouldEmpty(now)
-	if !stalled || !h.worthEvicting(cutoff) {
+	now := s.now().UnixMilli()
+	cutoff := s.limiter.idleCutoff(now)
+	stalled := s.memory.Full() && s.progress.shouldEmpty(now)
+	if !stalled || !s.worthEvicting(cutoff) {
 		return nil
 	}
 	if newest < cutoff { // Every series is idle, so the eviction empties the head.
-		h.progress.emptiedAtLag.Store(h.progress.lag())
+		s.progress.emptiedAtLag.Store(s.progress.lag())
 	}
-	return h.evict(ctx, cutoff)
+	return s.evict(ctx, cutoff)
 }
 
 // worthEvicting reports whether enough series are stale, or have had no sample since cutoff, to justify a block.
-func (h *tenantHead) worthEvicting(cutoff int64) bool {
+func (s *scheduler) worthEvicting(cutoff int64) bool {
 	var inactive uint64
-	for s := range h.db.AllSeries() {
-		if last, stale := s.Last(); stale || last < cutoff {
+	for inHead := range s.db.AllSeries() {
+		if last, stale := inHead.Last(); stale || last < cutoff {
 			inactive++
 		}
 	}
-	return inactive > 0 && inactive >= h.db.NumSeries()/minEvictionDivisor
+	return inactive > 0 && inactive >= s.db.NumSeries()/minEvictionDivisor
 }
 
-func (h *tenantHead) evict(ctx context.Context, cutoff int64) error {
-	end := h.ing.memory.BeginEviction()
+func (s *scheduler) evict(ctx context.Context, cutoff int64) error {
+	end := s.memory.BeginEviction()
 	defer end()
-	if err := h.ing.evictionSlots.Acquire(ctx, 1); err != nil {
+	if err := s.evictionTurns.Acquire(ctx, 1); err != nil {
 		return err
 	}
-	defer h.ing.evictionSlots.Release(1)
+	defer s.evictionTurns.Release(1)
 
-	before := h.db.NumSeries()
+	before := s.db.NumSeries()
 	// Move all samples to blocks, and drop the series that are inactive as of cutoff.
-	if err := h.cut(ctx, allSamples, cutoff); err != nil {
+	if err := s.cut(ctx, allSamples, cutoff); err != nil {
 		return err
 	}
-	h.ing.opts.OnEviction(h.name)
-	h.log.Info("evicted inactive series", "series_before", before, "series_after", h.db.NumSeries())
+	s.onEviction()
+	s.log.Info("evicted inactive series", "series_before", before, "series_after", s.db.NumSeries())
 	return nil
 }

@@ -85,7 +85,7 @@ func TestEvictionReportsDroppedLabels(t *testing.T) {
 		return pods
 	}
 	var atEviction []string
-	ti.opts.OnEviction = func(tenant string) { atEviction = storedPods(tenant) }
+	ti.onEviction = func(tenant string) { atEviction = storedPods(tenant) }
 	ti.append("a", new(batch).
 		floats(metric("m", "pod", "ended"), sampleAt(0, 1), sampleAt(time.Second, staleNaN)).
 		floats(metric("m", "pod", "running"), sampleAt(time.Second, 1)))
@@ -280,14 +280,14 @@ func TestQueryOutlivesItsData(t *testing.T) {
 	defer held.Close()
 
 	// Take the data away from under the query: evict it, upload the blocks, and delete them once they are visible.
-	require.NoError(t, ti.head("a").evictInactive(t.Context()))
+	require.NoError(t, ti.head("a").scheduler.evictInactive(t.Context()))
 	// Of the five series of writeEveryKind, "stale" and "only_late" have been idle for over seriesIdleTimeout (5m).
 	require.EqualValues(t, 3, ti.headSeries())
 	ti.runMaintenance(t.Context())
 	ti.clock.advance(ti.cfg.VisibleAfter)
 	ti.runMaintenance(t.Context())
 	require.Empty(t, ti.read("a"))
-	require.Empty(t, blockDirs(ti.head("a").dir))
+	require.Empty(t, ti.head("a").dir.Blocks())
 	ti.restart()
 	require.Equal(t, want, ti.selectAll(heldSource{selection: held}, "a"))
 }

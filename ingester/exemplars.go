@@ -67,9 +67,9 @@ func openExemplarStore(dir string, capacity int, mint int64, now time.Time, logg
 	return s
 }
 
-// add stores valid exemplars of one series, and ignores duplicates. Call commit before acknowledging them. While memory
+// Add stores valid exemplars of one series, and ignores duplicates. Call Commit before acknowledging them. While memory
 // is full, they only replace older ones.
-func (s *exemplarStore) add(ls series.LabelBytes, exemplars []series.Exemplar, memoryFull bool) {
+func (s *exemplarStore) Add(ls series.LabelBytes, exemplars []series.Exemplar, memoryFull bool) {
 	of := unique.Make(string(ls))
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -85,8 +85,8 @@ func (s *exemplarStore) add(ls series.LabelBytes, exemplars []series.Exemplar, m
 	s.bytes.Store(s.queue.bytes)
 }
 
-// commit logs the exemplars added so far, if it can.
-func (s *exemplarStore) commit(now time.Time) {
+// Commit logs the exemplars added so far, if it can.
+func (s *exemplarStore) Commit(now time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.unlogged > 0 && !now.Before(s.retryAt) {
@@ -104,8 +104,8 @@ func (s *exemplarStore) writeLog(now time.Time) {
 	s.unlogged = 0
 }
 
-// size returns the approximate memory of the exemplars in bytes.
-func (s *exemplarStore) size() int64 { return s.bytes.Load() }
+// Size returns the approximate memory of the exemplars in bytes.
+func (s *exemplarStore) Size() int64 { return s.bytes.Load() }
 
 // Select implements storage.ExemplarQuerier.
 func (s *exemplarStore) Select(start, end int64, selectors ...[]*labels.Matcher) ([]exemplar.QueryResult, error) {
@@ -238,13 +238,13 @@ func (a *batchAppender) appendExemplars(e *series.Entry) {
 		a.res.NotStored(a.entryIdx, position, reason)
 		a.res.Dropped.Add(reason, 1, func() string { return fmt.Sprintf("exemplar of %s: %v", ls, err) })
 	}
-	a.head.exemplars.add(ls, valid, a.head.ing.memory.Full())
+	a.head.exemplars.Add(ls, valid, a.head.memory.Full())
 	a.res.Exemplars += len(valid)
 }
 
 // checkExemplar returns why an exemplar of the current series must be dropped, or no error.
 func (a *batchAppender) checkExemplar(ls series.LabelBytes, x series.Exemplar) (series.Reason, error) {
-	cfg := &a.head.ing.cfg
+	cfg := a.head.cfg
 	switch {
 	case cfg.MaxExemplars == 0:
 		return series.ReasonExemplarsDisabled, errors.New("exemplar storage is disabled")

@@ -28,7 +28,7 @@ func TestFlushDuringWrites(t *testing.T) {
 		ti.append("a", new(batch).floats(x, sampleAt(time.Duration(m)*time.Minute-3*time.Hour, float64(m))))
 	}
 	ti.append("a", new(batch).floats(metric("x", "ooo", "yes"), sampleAt(time.Minute, 7)))
-	require.NoError(t, ti.head("a").cutDueBlocks(t.Context()))
+	require.NoError(t, ti.head("a").scheduler.cutDueBlocks(t.Context()))
 	require.NotEmpty(t, ti.head("a").db.Blocks())
 	// Time 0 is minute 180 of the loop above. The resend only serves to obtain a reference to x.
 	resend := new(batch).floats(x, sampleAt(0, 180))
@@ -103,10 +103,10 @@ func TestConcurrentUploads(t *testing.T) {
 	ti.catalog.Bucket = bkt
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
 	a := ti.head("a")
-	require.NoError(t, a.cutAll(t.Context()))
+	require.NoError(t, a.scheduler.cutAll(t.Context()))
 	var all sync.WaitGroup
 	for range 4 {
-		all.Go(func() { assert.NoError(t, a.shipper.uploadPending(t.Context(), a.db, false)) })
+		all.Go(func() { assert.NoError(t, a.upload(t.Context(), false)) })
 	}
 	all.Wait()
 	require.Len(t, ti.manifests(), 1)

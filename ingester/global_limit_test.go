@@ -297,7 +297,7 @@ func TestSlotCounts(t *testing.T) {
 		b.floats(metric("m", "pod", pod), sampleAt(2*time.Second, staleNaN))
 	}
 	ti.append("a", b)
-	require.NoError(t, ti.head("a").evictInactive(t.Context()))
+	require.NoError(t, ti.head("a").scheduler.evictInactive(t.Context()))
 	check(ti, 400)
 
 	t.Log("head compaction")

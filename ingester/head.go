@@ -3,6 +3,7 @@ package ingester
 import (
 	"errors"
 	"fmt"
+	"log/slog"
 	"math/rand/v2"
 	"path/filepath"
 	"sync"
@@ -18,16 +19,23 @@ import (
 // whole. Using it requires a reference; see tenantDB.retain. Its fields do not change once it is open.
 type tenantHead struct {
 	*tenantEnv
-	tenant *tenantDB
+	name string
+	dir  *tenantDir
+	log  *slog.Logger
+
+	// These belong to the tenant, and outlive the head.
+	shipper         *shipper
+	metadata        *metadataLog
+	tooOld          *tooOldLog
+	release         func() // Gives up a reference.
+	requestEviction func()
 
 	db    *head.Head
 	epoch uint64 // Random nonzero ID of this head, to detect outdated series references.
 
 	// Each of these parts is safe for concurrent use.
-	schedule   schedule // When to checkpoint, and when to cut blocks from the head.
 	limiter    *limiter
-	shipper    *shipper
-	progress   progress     // Detects that the newest timestamp has stopped advancing.
+	scheduler  *scheduler
 	origins    origins      // Detects series that relabeling has given the same labels.
 	versions   versions.Log // Counts changes by hour, for the results cache.
 	exemplars  *exemplarStore
@@ -41,68 +49,58 @@ type tenantHead struct {
 	closed      atomic.Bool
 }
 
-// openHead opens the head in t's directory, and reports what it lacks of expected.
-func openHead(t *tenantDB, expected head.Inventory) (_ *tenantHead, err error) {
+// openHead opens the head in the tenant's directory, and reports what it lacks of expected.
+func (t *tenantDB) openHead(expected head.Inventory) (_ *tenantHead, err error) {
 	h := &tenantHead{
-		tenantEnv: t.tenantEnv,
-		tenant:    t,
-		shipper:   t.shipper,
-		epoch:     rand.Uint64() | 1,
+		tenantEnv: t.tenantEnv, name: t.name, dir: t.dir, log: t.log, epoch: rand.Uint64() | 1,
+		shipper: t.shipper, metadata: t.metadata, tooOld: &t.tooOld, release: t.release, requestEviction: t.requestEviction,
 	}
 	h.limiter = &limiter{
-		tenant:     t.name,
-		cfg:        &t.ing.cfg,
-		slots:      t.ing.slots,
-		memory:     t.ing.memory,
-		now:        t.ing.now,
-		otherBytes: func() int64 { return h.histograms.total.Load() + h.exemplars.size() + t.metadata.bytes.Load() },
-		priority:   map[string]admit.Holding{},
+		tenant: t.name, cfg: t.cfg, slots: t.slots, memory: t.memory, now: t.now, priority: map[string]admit.Holding{},
+		otherBytes: func() int64 { return h.histograms.total.Load() + h.exemplars.Size() + h.metadata.bytes.Load() },
 	}
-	t.ing.memory.Charge(headBytes)
+	t.memory.Charge(headBytes)
 	// While the head loads, the tenant's status shows this counter as its progress.
 	t.seriesLoaded.Store(&h.limiter.created)
 	defer t.seriesLoaded.Store(nil)
-	cfg := &t.ing.cfg
-	// Once maxLocalBlocks blocks are on disk, late samples are held off (see late.go). MaxBlocks is higher, so that the
+	// Once maxLocalBlocks blocks are on disk, late samples are held off (see backlog.go). MaxBlocks is higher, so that the
 	// head can still write blocks of current samples.
-	h.db, err = head.Open(t.ing.ctx, t.dir, head.Options{
-		ChunkRange:   cfg.chunkRange(),
-		UsualLag:     cfg.usualLag(),
+	h.db, err = head.Open(t.ctx, t.dir.Path, head.Options{
+		ChunkRange:   t.cfg.chunkRange(),
+		UsualLag:     t.cfg.usualLag(),
 		HostCrashed:  t.hostCrashed,
 		Expected:     expected,
-		SegmentSize:  cfg.chunkSegmentSize(),
+		SegmentSize:  t.cfg.chunkSegmentSize(),
 		MaxBlocks:    2 * maxLocalBlocks,
 		Logger:       t.log,
 		OnSeries:     h.onSeries,
-		OnDamage:     t.reportDamage,
+		OnDamage:     t.dir.ReportDamage,
 		OnCut:        h.saveInventory,
-		OnBlockError: t.shipper.onBlockError,
-		Intercept:    t.ing.opts.intercept,
+		OnBlockError: t.shipper.OnBlockError,
+		Intercept:    t.intercept,
 	})
 	if err != nil {
 		h.refund()
 		return nil, err
 	}
-	if err := h.restore(); err != nil {
+
+	now := t.now()
+	h.lastWrite.Store(now.UnixMilli())
+	h.limiter.head = h.db
+	h.scheduler = &scheduler{
+		ctx: t.ctx, cfg: t.cfg, db: h.db, limiter: h.limiter, memory: t.memory, now: t.now, log: t.log,
+		failures: t.metrics.headFailures, retain: t.retainForWork, checkFiles: h.checkFiles,
+		evictionTurns: t.evictionTurns, onEviction: func() { t.onEviction(t.name) },
+	}
+	h.scheduler.start(now.UnixMilli())
+	// Exemplars must not outlive their samples, which may have been deleted since.
+	dir := filepath.Join(t.dir.Path, exemplarsDir)
+	h.exemplars = openExemplarStore(dir, t.cfg.MaxExemplars, h.oldestLocal(), now, t.log)
+	// Queriers must keep asking this ingester for the slots of the blocks that are not yet visible in the bucket.
+	if err := h.shipper.AddBlockSlots(t.ctx, h.db.Blocks(), t.slots.Hold); err != nil {
 		return nil, errors.Join(err, h.close())
 	}
 	return h, nil
-}
-
-// restore derives the rest of the state from the loaded head.
-func (h *tenantHead) restore() error {
-	now := h.ing.now().UnixMilli()
-	h.lastWrite.Store(now)
-	h.progress.newest.Store(h.newest())
-	h.progress.advancedAt.Store(now)
-	h.schedule.init(now)
-
-	// Exemplars must not outlive their samples, which may have been deleted since.
-	dir := filepath.Join(h.dir, exemplarsDir)
-	h.exemplars = openExemplarStore(dir, h.ing.cfg.MaxExemplars, h.oldestLocal(), h.ing.now(), h.log)
-	h.limiter.head = h.db
-	// Queriers must keep asking this ingester for the slots of the blocks that are not yet visible in the bucket.
-	return h.shipper.addBlockSlots(h.db.Blocks(), h.ing.slots.Hold)
 }
 
 // onSeries implements head.Options.OnSeries. delta is negative if s has left the head.
@@ -120,11 +118,8 @@ func (h *tenantHead) newest() int64 { return h.db.Stats().Newest }
 // isEmpty reports whether everything has left the head.
 func (h *tenantHead) isEmpty() bool { return h.db.NumSeries() == 0 && h.db.Stats().Times.Empty() }
 
-// release gives up a reference.
-func (h *tenantHead) release() { h.tenant.release() }
-
 // refund tells the memory monitor that the head is gone.
-func (h *tenantHead) refund() { h.ing.memory.Charge(-headBytes - h.limiter.bytes.Load()) }
+func (h *tenantHead) refund() { h.memory.Charge(-headBytes - h.limiter.bytes.Load()) }
 
 // close closes the head. There must be no references left.
 func (h *tenantHead) close() error {

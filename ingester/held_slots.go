@@ -183,9 +183,9 @@ func (t *tenantDB) collectHeldSlots(hold func(slots.Slot)) error {
 	h.db.WaitForAppenders() // In-flight appends may have added their slots only to the old set.
 	// Scan the head first. Samples are in a block before they leave the head, so none are missed.
 	for s := range h.db.AllSeries() {
-		hold(t.ing.slots.OfSeries(t.name, s))
+		hold(t.slots.OfSeries(t.name, s))
 	}
-	return t.shipper.addBlockSlots(h.db.Blocks(), hold)
+	return t.shipper.AddBlockSlots(t.ctx, h.db.Blocks(), hold)
 }
 
 // recordOpenResult updates the held slots after an attempt to open the tenant. After the first successful attempt,
@@ -194,29 +194,29 @@ func (t *tenantDB) collectHeldSlots(hold func(slots.Slot)) error {
 func (t *tenantDB) recordOpenResult(opened bool) {
 	switch {
 	case opened && t.slotsUnknown:
-		t.ing.slots.ReleaseUnknown()
+		t.slots.ReleaseUnknown()
 		t.slotsUnknown = false
 	case !opened && !t.everOpened && !t.slotsUnknown:
-		t.ing.slots.HoldUnknown()
+		t.slots.HoldUnknown()
 		t.slotsUnknown = true
 	}
 	t.everOpened = t.everOpened || opened
 }
 
-// addBlockSlots calls add for the slots in those blocks that are not yet visible in the bucket.
-func (s *shipper) addBlockSlots(blocks []*tsdb.Block, add func(slots.Slot)) error {
-	if !s.ing.slots.Tracked() {
+// AddBlockSlots calls add for the slots in those blocks that are not yet visible in the bucket.
+func (s *shipper) AddBlockSlots(ctx context.Context, blocks []*tsdb.Block, add func(slots.Slot)) error {
+	if !s.opts.Slots.Tracked() {
 		return nil
 	}
 	unknown := len(s.withdrawn()) > 0 // A block that cannot be read may have any slot.
 	for _, b := range blocks {
 		id := b.Meta().ULID
-		if s.visibleInBucket(id) {
+		if s.VisibleInBucket(id) {
 			continue
 		}
-		err := s.ing.slots.OfBlock(s.ing.ctx, s.name, b, add)
+		err := s.opts.Slots.OfBlock(ctx, s.dir.Name, b, add)
 		if bucket.Classify(err) == bucket.Corrupt {
-			s.onBlockError(id, err)
+			s.OnBlockError(id, err)
 			unknown = true
 		} else if err != nil {
 			return fmt.Errorf("read slots of block %s: %w", id, err)

@@ -308,6 +308,21 @@ func countByReason(r *series.Rejections) map[series.Reason]int {
 	return m
 }
 
+// counter returns the value of a counter. label is the value of its only label, if it has one.
+func (ti *testIngester) counter(name, label string) float64 {
+	families, err := ti.opts.Registerer.(prometheus.Gatherer).Gather()
+	require.NoError(ti.t, err)
+	for _, f := range families {
+		for _, m := range f.Metric {
+			if f.GetName() == name && (len(m.Label) == 0 || m.Label[0].GetValue() == label) {
+				return m.GetCounter().GetValue()
+			}
+		}
+	}
+	ti.t.Fatalf("no counter %s", name)
+	return 0
+}
+
 func (ti *testIngester) samplesInBucket() (n int64) {
 	for _, m := range ti.manifests() {
 		n += m.Samples
@@ -413,12 +428,12 @@ func (ti *testIngester) pauseWork(tenant string) (resume func()) {
 	if h == nil {
 		return func() {}
 	}
-	for _, running := range []*atomic.Bool{&h.schedule.checkpointing, &h.schedule.cutting} {
+	for _, running := range []*atomic.Bool{&h.scheduler.checkpointing, &h.scheduler.cutting} {
 		require.Eventually(ti.t, func() bool { return running.CompareAndSwap(false, true) }, time.Minute, time.Millisecond)
 	}
 	return func() {
-		h.schedule.checkpointing.Store(false)
-		h.schedule.cutting.Store(false)
+		h.scheduler.checkpointing.Store(false)
+		h.scheduler.cutting.Store(false)
 	}
 }
 
@@ -431,13 +446,13 @@ func (ti *testIngester) waitForWork(tenant string) {
 // checkpoint moves tenant a's closed chunks and late samples to a chunk file.
 func (ti *testIngester) checkpoint() {
 	ti.t.Helper()
-	require.NoError(ti.t, ti.head("a").checkpoint(ti.t.Context()))
+	require.NoError(ti.t, ti.head("a").scheduler.checkpoint(ti.t.Context()))
 }
 
 // emptyHead moves tenant a's samples to blocks, and removes its series.
 func (ti *testIngester) emptyHead() {
 	ti.t.Helper()
-	require.NoError(ti.t, ti.head("a").cutAll(ti.t.Context()))
+	require.NoError(ti.t, ti.head("a").scheduler.cutAll(ti.t.Context()))
 }
 
 // headFiles returns the files of tenant a's head that match a pattern, relative to the tenant's directory.

@@ -27,13 +27,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io/fs"
 	"log/slog"
 	"maps"
 	"math"
 	"math/rand/v2"
-	"os"
-	"path/filepath"
 	"runtime"
 	"slices"
 	"strings"
@@ -42,7 +39,6 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/prometheus/tsdb/fileutil"
 	"github.com/thanos-io/objstore"
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sync/semaphore"
@@ -92,9 +88,9 @@ type Options struct {
 	OnSlotAdded func()
 	// BeforeAppend is called before anything of a request is stored. An error fails the request.
 	BeforeAppend func(context.Context) error
-	// LowerWatermark is called before storing a sample older than Ingester.Watermark, with its timestamp in Unix ms. It
-	// must return nil only once no querier assumes that samples of that age are all in the bucket. Until the first call
-	// to SetWatermark, it is called for every request, because the previous process's watermark is not known yet.
+	// LowerWatermark is called before storing a sample older than the watermark, with its timestamp in Unix ms. It
+	// must return nil only once no querier assumes that samples of that age are all in the bucket. Until the watermark
+	// is first set, it is called for every request, because the previous process's watermark is not known yet.
 	LowerWatermark func(ctx context.Context, oldest int64) error
 	// OwnedSlots returns the slots that this ingester currently owns. Setting it makes the series limit
 	// cluster-wide. It requires SlotKeys.
@@ -120,38 +116,18 @@ type Options struct {
 
 // Ingester stores the recent samples of all tenants. It is safe for concurrent use.
 type Ingester struct {
-	indexCache *local.Cache // Shared by all tenants.
-
-	cfg       Config
-	opts      Options
-	catalog   *catalog.Catalog
-	log       *slog.Logger
-	now       func() time.Time
-	steady    atomic.Pointer[steadyClock]
-	metrics   *metrics
-	appenders sync.Pool // Of *batchAppender.
-
-	slots     *slotTracker
-	watermark watermark
-	inventory inventory
+	*tenantEnv
+	opts    Options
+	catalog *catalog.Catalog
+	log     *slog.Logger
 
 	listed        atomic.Bool  // Start has added all tenants on disk, so any other one has no local samples.
 	ready         atomic.Bool  // Start has returned.
 	stopping      atomic.Bool  // Set with mu held, so that no tenant starts its loops afterward.
 	leaving       atomic.Bool  // Set by StopWrites.
 	appendMu      sync.RWMutex // Read-locked by each Append, so that StopWrites can wait for them.
-	numUploads    atomic.Int64 // Blocks uploaded by this process.
 	tenantsFound  atomic.Int64 // Tenant directories found at startup.
 	tenantsOpened atomic.Int64 // How many of those Start has tried to open.
-
-	diskErr   atomic.Pointer[error] // Why the disk is not writable, or nil. Set by checkDisk.
-	failure   atomic.Pointer[error] // Set by fail.
-	freeBytes atomic.Int64          // Set by checkDisk.
-	memory    *memoryMonitor
-
-	uploadSlots   *semaphore.Weighted
-	evictionSlots *semaphore.Weighted
-	eraseMu       sync.Mutex // Guards erasedDir.
 
 	mu      sync.RWMutex // Guards tenants.
 	tenants map[string]*tenantDB
@@ -159,15 +135,7 @@ type Ingester struct {
 	ctx    context.Context // Canceled by Close, or if Start is canceled.
 	cancel context.CancelFunc
 	wg     sync.WaitGroup
-
-	// Set by Lock, before any background work starts.
-	dirLock  fileutil.Releaser // Nil unless this process holds the directory lock.
-	lockInfo os.FileInfo       // Identifies the locked file, to detect its deletion.
 }
-
-// lockFile keeps a second process out of the directory, where it would delete the WALs that the first is
-// appending to. The name is not a valid tenant ID.
-const lockFile = "lock~"
 
 // setDefaults fills in the optional functions and the pool of queries.
 func (opts *Options) setDefaults(memoryLimit int64) {
@@ -218,22 +186,29 @@ func New(cfg Config, opts Options) (*Ingester, error) {
 	opts.setDefaults(cfg.MemoryLimit)
 
 	i := &Ingester{
-		cfg:        cfg,
-		opts:       opts,
-		catalog:    cmp.Or(opts.Catalog, catalog.New(opts.Bucket)),
-		log:        opts.Logger,
-		now:        opts.Now,
-		indexCache: local.NewCache(cfg.IndexCacheBytes),
-		tenants:    map[string]*tenantDB{},
-		watermark:  watermark{lower: opts.LowerWatermark},
-		inventory:  inventory{tenants: map[string]tenantInventory{}},
-
-		uploadSlots:   semaphore.NewWeighted(uploadConcurrency),
-		evictionSlots: semaphore.NewWeighted(evictionConcurrency),
+		opts:    opts,
+		catalog: cmp.Or(opts.Catalog, catalog.New(opts.Bucket)),
+		log:     opts.Logger,
+		tenants: map[string]*tenantDB{},
 	}
-	opts.Queries.AddCache(i.indexCache.Size)
-	budget.ExportCache(opts.Registerer, "index", i.indexCache.Size, cfg.IndexCacheBytes)
-	i.steady.Store(&steadyClock{Time: opts.Now().UnixMilli(), uptime: opts.Uptime()})
+	i.ctx, i.cancel = context.WithCancel(context.Background())
+	i.tenantEnv = &tenantEnv{
+		cfg:           &cfg,
+		now:           opts.Now,
+		retention:     opts.Retention,
+		onEviction:    opts.OnEviction,
+		intercept:     opts.intercept,
+		metrics:       newMetrics(opts.Registerer),
+		steady:        newSteadyClock(cfg.Dir, opts.Now, opts.Uptime, opts.Logger),
+		watermark:     newWatermark(opts.LowerWatermark),
+		indexCache:    local.NewCache(cfg.IndexCacheBytes),
+		evictionTurns: semaphore.NewWeighted(evictionConcurrency),
+		appenders:     sync.Pool{New: func() any { return new(batchAppender) }},
+	}
+	i.dataDir = newDataDir(dirOptions{
+		Path: cfg.Dir, MinFree: cfg.MinFreeDisk, FreeDisk: opts.freeDisk, Clock: i.steady, Now: opts.Now,
+		OnDataLoss: opts.OnDataLoss, Shutdown: opts.Shutdown, Logger: opts.Logger, Registerer: opts.Registerer,
+	})
 	i.slots = newSlotTracker(slotOptions{
 		Keys: opts.SlotKeys, Owned: opts.OwnedSlots, Peers: opts.PeerSlots, OnAdded: opts.OnSlotAdded, Now: opts.Now,
 	})
@@ -241,49 +216,35 @@ func New(cfg Config, opts Options) (*Ingester, error) {
 		Limit: cfg.MemoryLimit, Queries: opts.Queries, TenantSizes: i.tenantSizes, OnFull: i.requestEvictions,
 		Now: opts.Now, Logger: opts.Logger, ReadHeap: opts.readHeap, CollectGarbage: opts.collectGarbage,
 	})
-	i.watermark.enforced.Store(math.MinInt64)
-	if opts.LowerWatermark != nil {
-		i.watermark.enforced.Store(math.MaxInt64) // Until SetWatermark, assume that any value may have been published.
+	i.shipping = &shipperOptions{
+		BlockDuration: cfg.BlockDuration, LocalRetention: cfg.LocalRetention, VisibleAfter: cfg.VisibleAfter,
+		SegmentSize: cfg.chunkSegmentSize(), Catalog: i.catalog, ReplicaLabels: opts.ReplicaLabels, Now: opts.Now,
+		FreeBytes: i.dataDir.FreeBytes, Slots: i.slots, Watermark: i.watermark, Pool: newUploadPool(opts.Registerer),
 	}
-	i.ctx, i.cancel = context.WithCancel(context.Background())
-	i.appenders.New = func() any { return &batchAppender{} }
-	i.metrics = newMetrics(opts.Registerer, i)
+
+	opts.Queries.AddCache(i.indexCache.Size)
+	budget.ExportCache(opts.Registerer, "index", i.indexCache.Size, cfg.IndexCacheBytes)
+	if opts.Registerer != nil {
+		opts.Registerer.MustRegister(stateCollector{i})
+	}
 	return i, nil
 }
 
 // Queries returns the pool that must admit reads of this ingester.
 func (i *Ingester) Queries() *budget.Pool { return i.opts.Queries }
 
-// Lock creates the storage directory and locks it until Close. It fails if another process holds the lock.
-func (i *Ingester) Lock() error {
-	if err := os.MkdirAll(i.cfg.Dir, 0o777); err != nil {
-		return fmt.Errorf("create ingester directory: %w", err)
-	}
-	if i.dirLock != nil {
-		return nil
-	}
-	path := filepath.Join(i.cfg.Dir, lockFile)
-	lock, _, err := fileutil.Flock(path)
-	if err != nil {
-		return fmt.Errorf("lock %s: %w; another process may be using the same --storage.path", i.cfg.Dir, err)
-	}
-	i.dirLock = lock
-	i.lockInfo, err = os.Stat(path)
-	return err
-}
-
 // Start opens the tenants found on disk and replays their WALs. Each tenant is served as soon as it is open, and Start
 // returns once all are. A tenant whose head fails to open does not fail Start; maintenance retries it.
 func (i *Ingester) Start(ctx context.Context) error {
-	if err := i.Lock(); err != nil {
+	if err := i.dataDir.Lock(); err != nil {
 		return err
 	}
-	i.checkDisk()
-	last := i.loadClock() // The saved reading reveals downtime, which extends the out-of-order window; see steadyClock.
-	if err := i.loadInventory(last); err != nil {
+	i.dataDir.CheckSpace()
+	last := i.steady.Load() // The saved reading reveals downtime, which extends the out-of-order window.
+	if err := i.dataDir.LoadInventory(last); err != nil {
 		return errors.Join(err, i.closeAll())
 	}
-	i.tickClock(ctx)
+	i.steady.Tick()
 
 	// Canceling ctx aborts the startup, but has no effect once Start has returned.
 	stop := context.AfterFunc(ctx, i.cancel)
@@ -292,7 +253,7 @@ func (i *Ingester) Start(ctx context.Context) error {
 	if err != nil {
 		return errors.Join(err, i.closeAll())
 	}
-	i.repeat(i.ctx, time.Minute, nil, i.tickClock)
+	i.repeat(i.ctx, time.Minute, nil, func(context.Context) { i.steady.Tick() })
 	i.repeat(i.ctx, cmp.Or(i.opts.diskInterval, time.Second), nil, i.monitor)
 	i.repeat(i.ctx, 100*time.Millisecond, nil, func(context.Context) { i.memory.Check() })
 	i.repeat(i.ctx, cmp.Or(i.opts.diskInterval, inventoryInterval), nil, func(context.Context) { i.refreshInventory() })
@@ -317,26 +278,10 @@ func (i *Ingester) Start(ctx context.Context) error {
 
 // addTenantsOnDisk adds the tenants that have a directory or should have one, without opening or serving them.
 func (i *Ingester) addTenantsOnDisk() ([]*tenantDB, error) {
-	if err := os.RemoveAll(filepath.Join(i.cfg.Dir, erasedDir)); err != nil {
-		return nil, fmt.Errorf("remove deleted tenant: %w", err)
-	}
-	entries, err := os.ReadDir(i.cfg.Dir)
+	names, err := i.dataDir.Tenants()
 	if err != nil {
-		return nil, fmt.Errorf("list tenants: %w", err)
+		return nil, err
 	}
-	names := i.inventory.names()
-	for _, e := range entries {
-		switch {
-		case e.Name() == lockFile || e.Name() == clockFile:
-		case !e.IsDir() || tenant.Validate(e.Name()) != nil || isForeignDir(i.cfg.Dir, e.Name()):
-			i.log.Warn("ignoring unexpected file or directory in storage directory", "path", e.Name())
-		default:
-			names = append(names, e.Name())
-		}
-	}
-
-	slices.Sort(names)
-	names = slices.Compact(names)
 	i.tenantsFound.Store(int64(len(names)))
 	for _, name := range names {
 		i.mu.Lock()
@@ -354,7 +299,7 @@ func (i *Ingester) addTenantsOnDisk() ([]*tenantDB, error) {
 func (i *Ingester) openAll(found []*tenantDB) error {
 	sizes := map[*tenantDB]int64{}
 	for _, t := range found {
-		sizes[t] = t.headFileBytes()
+		sizes[t] = t.dir.HeadFileBytes()
 	}
 	slices.SortStableFunc(found, func(a, b *tenantDB) int { return cmp.Compare(sizes[a], sizes[b]) })
 
@@ -372,7 +317,7 @@ func (i *Ingester) openAll(found []*tenantDB) error {
 			// A tenant that was deleted during the downtime must be dropped before it serves any request.
 			ctx, cancel := context.WithTimeout(i.ctx, startupCheckTimeout)
 			defer cancel()
-			t.checkDeletion(ctx)
+			i.checkDeletion(ctx, t)
 
 			i.mu.Lock()
 			defer i.mu.Unlock()
@@ -386,8 +331,8 @@ func (i *Ingester) openAll(found []*tenantDB) error {
 // openTenant opens the head of a tenant found on disk, if it has data or should have. A head that fails to open does
 // not affect other tenants: its reads and writes fail until maintenance reopens it.
 func (i *Ingester) openTenant(t *tenantDB) {
-	_, listed := i.inventory.get(t.name)
-	if !listed && !t.hasData() {
+	_, listed := t.dir.Inventory()
+	if !listed && !t.dir.HasData() {
 		return
 	}
 	t.hostCrashed = i.opts.HostCrashed
@@ -407,7 +352,7 @@ func (i *Ingester) serve(t *tenantDB) {
 		return
 	}
 	t.requestDeletionCheck() // The check also records the tenant generation of a new directory.
-	i.repeat(t.ctx, i.cfg.MaintenanceInterval, t.deletionCh, t.checkDeletion)
+	i.repeat(t.ctx, i.cfg.MaintenanceInterval, t.deletionCh, func(ctx context.Context) { i.checkDeletion(ctx, t) })
 	i.repeat(t.ctx, i.cfg.MaintenanceInterval, t.evictCh, t.evictIfNeeded)
 	i.repeat(t.ctx, i.cfg.MaintenanceInterval, nil, t.runMaintenance)
 }
@@ -487,9 +432,9 @@ func (i *Ingester) tenant(name string, create bool) (*tenantDB, error) {
 
 // addTenant adds a closed tenant. The caller must hold mu.
 func (i *Ingester) addTenant(name string) (*tenantDB, error) {
-	t, err := newTenant(i, name)
+	t, err := newTenant(i.ctx, i.tenantEnv, name)
 	if err != nil {
-		return nil, err
+		return nil, series.Errorf(series.Unavailable, "open tenant %s: %w", name, err)
 	}
 	i.tenants[name] = t
 	return t, nil
@@ -531,14 +476,14 @@ func (i *Ingester) repeat(ctx context.Context, interval time.Duration, wake <-ch
 // runMaintenance reopens the tenant if it has failed, uploads its blocks, and closes it if it is idle. Errors are
 // logged, and the work is retried on the next run.
 func (t *tenantDB) runMaintenance(ctx context.Context) {
-	if err := t.ing.maintainTenant(ctx, t); err != nil && ctx.Err() == nil {
+	if err := t.maintain(ctx); err != nil && ctx.Err() == nil {
 		t.log.Error("tenant maintenance failed, will retry", "err", err)
 	}
 }
 
-func (i *Ingester) maintainTenant(ctx context.Context, t *tenantDB) error {
-	t.saveTooOld()
-	if t.failedToOpen() && i.DiskErr() == nil {
+func (t *tenantDB) maintain(ctx context.Context) error {
+	t.tooOld.save(t.dir, t.now().UnixMilli())
+	if t.failedToOpen() && t.dataDir.Err() == nil {
 		if err := t.reopen(); err != nil {
 			return err
 		}
@@ -548,8 +493,8 @@ func (i *Ingester) maintainTenant(ctx context.Context, t *tenantDB) error {
 	if h == nil {
 		return nil
 	}
-	h.rewindTimers(i.now().UnixMilli())
-	idle := i.cfg.IdleTimeout > 0 && i.now().UnixMilli()-h.lastWrite.Load() >= i.cfg.IdleTimeout.Milliseconds()
+	h.rewindTimers(t.now().UnixMilli())
+	idle := t.cfg.IdleTimeout > 0 && t.now().UnixMilli()-h.lastWrite.Load() >= t.cfg.IdleTimeout.Milliseconds()
 	err := h.maintain(ctx, idle)
 	h.release() // closeIdle does nothing while there is a reference.
 	if err != nil || !idle {
@@ -561,13 +506,24 @@ func (i *Ingester) maintainTenant(ctx context.Context, t *tenantDB) error {
 // maintain does a head's periodic work. An idle head is emptied, so that its tenant can be closed.
 func (h *tenantHead) maintain(ctx context.Context, idle bool) error {
 	// Stranded samples are so far in the future that no regular cut would reach them.
-	mustEmpty := idle || h.hasStrandedSamples(h.ing.now().UnixMilli())
+	mustEmpty := idle || h.hasStrandedSamples(h.now().UnixMilli())
 	var cutErr error
 	if mustEmpty && !h.isEmpty() {
-		cutErr = h.cutAll(ctx) // If the disk is full, the uploads below may free it.
+		cutErr = h.scheduler.cutAll(ctx) // If the disk is full, the uploads below may free it.
 	}
-	h.triggerWork()
-	return errors.Join(cutErr, h.shipper.uploadPending(ctx, h.db, verifyDueUploads))
+	h.scheduler.triggerWork()
+	return errors.Join(cutErr, h.upload(ctx, verifyDueUploads))
+}
+
+// Values for the verifyAll argument of upload.
+const (
+	verifyDueUploads = false
+	verifyAllUploads = true
+)
+
+// upload uploads the pending blocks, and deletes those that are no longer needed.
+func (h *tenantHead) upload(ctx context.Context, verifyAll bool) error {
+	return h.shipper.UploadPending(ctx, h.db, verifyAll, h.dropBlockFromInventory)
 }
 
 // Flush cuts all samples into blocks and uploads those, without interrupting reads or writes. If it returns nil, every
@@ -603,44 +559,34 @@ func (t *tenantDB) flush(ctx context.Context) error {
 
 	// Upload before cutting, to fail early if the bucket is down. The cluster repeats a flush until the bucket is back,
 	// and each attempt would otherwise leave another block on disk.
-	if err := h.shipper.uploadPending(ctx, h.db, verifyDueUploads); err != nil {
+	if err := h.upload(ctx, verifyDueUploads); err != nil {
 		return err
 	}
 	// The last argument only decides which series are idle, and may leave the head.
-	if err := h.cut(ctx, allSamples, h.limiter.idleCutoff(h.newest())); err != nil {
+	if err := h.scheduler.cut(ctx, allSamples, h.limiter.idleCutoff(h.newest())); err != nil {
 		return err
 	}
-	return h.shipper.uploadPending(ctx, h.db, verifyAllUploads)
+	return h.upload(ctx, verifyAllUploads)
 }
 
 // Uploads returns the number of TSDB blocks that this process has uploaded.
-func (i *Ingester) Uploads() int64 { return i.numUploads.Load() }
-
-// Quarantined returns the tenants' quarantine directories, including those created by earlier processes. Their contents
-// are never uploaded.
-func (i *Ingester) Quarantined() ([]string, error) {
-	dirs, err := fs.Glob(os.DirFS(i.cfg.Dir), "*/"+quarantineDir)
-	for n, name := range dirs {
-		dirs[n] = filepath.Join(i.cfg.Dir, name)
-	}
-	return dirs, err
-}
+func (i *Ingester) Uploads() int64 { return i.shipping.Pool.Uploads() }
 
 // Close stops accepting writes, waits for those in flight, and closes every tenant. Data that has not
 // been uploaded stays on disk, and is uploaded after the next start.
 func (i *Ingester) Close() error {
 	i.stopBackground()
-	// Without the lock, the directory may belong to another process. Without Start, its clockFile has not been read.
-	if i.dirLock != nil && i.listed.Load() {
-		i.tickClock(i.ctx)
+	// Without the lock, the directory may belong to another process. Without Start, its clock has not been read.
+	if i.dataDir.Locked() && i.listed.Load() {
+		i.steady.Tick()
 	}
 	for _, t := range i.sortedTenants() {
-		t.saveTooOld()
+		t.tooOld.save(t.dir, i.now().UnixMilli())
 	}
 	if err := i.closeAll(); err != nil {
 		return err
 	}
-	return i.fatalErr()
+	return i.dataDir.FatalErr()
 }
 
 // stopBackground rejects further writes, and waits for all loops to end.
@@ -657,10 +603,6 @@ func (i *Ingester) closeAll() error {
 	for _, t := range i.sortedTenants() {
 		errs = append(errs, t.close())
 	}
-	if i.dirLock != nil {
-		i.trySaveInventory()
-		errs = append(errs, i.dirLock.Release())
-		i.dirLock = nil
-	}
+	errs = append(errs, i.dataDir.Unlock())
 	return errors.Join(errs...)
 }

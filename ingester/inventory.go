@@ -43,7 +43,7 @@ const (
 
 // inventoryRecord is the content of the file.
 type inventoryRecord struct {
-	// Clock is the steadyClock's last reading when the file was saved; see Ingester.loadInventory.
+	// Clock is the steady clock's last reading when the file was saved; see LoadInventory.
 	Clock int64 `json:"clock"`
 	// Tenants has the tenants that have a head. Its values are immutable.
 	Tenants map[string]tenantInventory `json:"tenants"`
@@ -88,37 +88,45 @@ func (v *inventory) names() []string {
 	return slices.Collect(maps.Keys(v.tenants))
 }
 
-func (v *inventory) get(name string) (_ tenantInventory, listed bool) {
+// Inventory returns the tenant's entry, and whether there is one.
+func (t *tenantDir) Inventory() (_ tenantInventory, listed bool) {
+	v := &t.root.inventory
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	entry, listed := v.tenants[name]
+	entry, listed := v.tenants[t.Name]
 	return entry, listed
 }
 
-func (v *inventory) put(name string, entry tenantInventory) {
+// SetInventory replaces the tenant's entry in memory.
+func (t *tenantDir) SetInventory(entry tenantInventory) {
+	v := &t.root.inventory
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	if !reflect.DeepEqual(v.tenants[name], entry) {
-		v.tenants[name] = entry
+	if !reflect.DeepEqual(v.tenants[t.Name], entry) {
+		v.tenants[t.Name] = entry
 		v.unsaved = true
 	}
 }
 
-func (v *inventory) remove(name string) {
+// DropFromInventory precedes the deletion of the tenant's head, which must be closed.
+func (t *tenantDir) DropFromInventory() {
+	v := &t.root.inventory
 	v.mu.Lock()
-	defer v.mu.Unlock()
-	delete(v.tenants, name)
+	delete(v.tenants, t.Name)
 	v.unsaved = true
+	v.mu.Unlock()
+	t.root.TrySaveInventory()
 }
 
-func (c Config) inventoryFile() string {
-	parent, name := filepath.Split(filepath.Clean(c.Dir))
+// inventoryFile returns the path of the file that belongs to a directory.
+func inventoryFile(dir string) string {
+	parent, name := filepath.Split(filepath.Clean(dir))
 	return filepath.Join(parent, inventoryPrefix+name+".json")
 }
 
-// loadInventory reads the file, given what the last process has saved in clockFile. Call it before tickClock.
-func (i *Ingester) loadInventory(last savedClock) error {
-	path := i.cfg.inventoryFile()
+// LoadInventory reads the file, given the clock that the last process has saved.
+func (d *dataDir) LoadInventory(last savedClock) error {
+	path := inventoryFile(d.opts.Path)
 	data, err := os.ReadFile(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
@@ -132,7 +140,7 @@ func (i *Ingester) loadInventory(last savedClock) error {
 		err = errors.Join(err, tenant.Validate(name))
 	}
 	if err != nil {
-		i.log.Warn("inventory is corrupt, files that were deleted may go unnoticed", "path", path, "err", err)
+		d.opts.Logger.Warn("inventory is corrupt, files that were deleted may go unnoticed", "path", path, "err", err)
 		return nil
 	}
 	// After a rollback, a build that knows no inventory may have had good reason to delete what it lists.
@@ -140,64 +148,59 @@ func (i *Ingester) loadInventory(last savedClock) error {
 	if olderBuildRanSince {
 		return os.Remove(path)
 	}
-	i.inventory.mu.Lock()
-	defer i.inventory.mu.Unlock()
-	maps.Copy(i.inventory.tenants, record.Tenants)
+	d.inventory.mu.Lock()
+	defer d.inventory.mu.Unlock()
+	maps.Copy(d.inventory.tenants, record.Tenants)
 	return nil
 }
 
-// saveInventory writes the file if it is out of date.
-func (i *Ingester) saveInventory() error {
-	v := &i.inventory
+// SaveInventory writes the file if it is out of date.
+func (d *dataDir) SaveInventory() error {
+	v := &d.inventory
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	if !v.unsaved {
 		return nil
 	}
-	if err := i.checkLock(); err != nil {
+	if err := d.CheckLock(); err != nil {
 		return err // The file may now belong to another process.
 	}
-	data, _ := json.Marshal(inventoryRecord{Clock: i.steady.Load().Time, Tenants: v.tenants}) // It cannot fail.
-	if err := disk.WriteFile(i.cfg.inventoryFile(), data); err != nil {
+	data, _ := json.Marshal(inventoryRecord{Clock: d.opts.Clock.Last(), Tenants: v.tenants}) // It cannot fail.
+	if err := disk.WriteFile(inventoryFile(d.opts.Path), data); err != nil {
 		return series.Errorf(series.Unavailable, "save inventory: %w", err)
 	}
 	v.unsaved = false
 	return nil
 }
 
-// trySaveInventory is saveInventory for callers that must go on regardless. A deletion, in particular, may be what
+// TrySaveInventory is SaveInventory for callers that must go on regardless. A deletion, in particular, may be what
 // frees the space for the next attempt. A crash before that can only cause a needless report.
-func (i *Ingester) trySaveInventory() {
-	if err := i.saveInventory(); err != nil {
-		i.log.Warn("failed to save inventory, will retry", "err", err)
+func (d *dataDir) TrySaveInventory() {
+	if err := d.SaveInventory(); err != nil {
+		d.opts.Logger.Warn("failed to save inventory, will retry", "err", err)
 	}
 }
 
 // refreshInventory brings the file up to date with all open heads.
 func (i *Ingester) refreshInventory() {
 	i.forEachOpen(func(h *tenantHead) { h.updateInventory() })
-	i.trySaveInventory()
-}
-
-// dropFromInventory precedes the deletion of a tenant's head, which must be closed.
-func (t *tenantEnv) dropFromInventory() {
-	t.ing.inventory.remove(t.name)
-	t.ing.trySaveInventory()
+	i.dataDir.TrySaveInventory()
 }
 
 // dropBlockFromInventory precedes the deletion of a local block. The inventory has normally stopped listing it hours
 // ago.
-func (t *tenantEnv) dropBlockFromInventory(id ulid.ULID) {
-	entry, _ := t.ing.inventory.get(t.name)
+func (h *tenantHead) dropBlockFromInventory(id ulid.ULID) {
+	entry, _ := h.dir.Inventory()
 	if _, listed := entry.Blocks[id]; listed {
-		t.ing.refreshInventory()
+		h.updateInventory()
+		h.dataDir.TrySaveInventory()
 	}
 }
 
 // saveInventory durably records the head and its blocks.
 func (h *tenantHead) saveInventory() error {
 	h.updateInventory()
-	if err := h.ing.saveInventory(); err != nil {
+	if err := h.dataDir.SaveInventory(); err != nil {
 		return err
 	}
 	h.inInventory.Store(true)
@@ -225,7 +228,7 @@ func (h *tenantHead) updateInventory() {
 			entry.Blocks[id] = series.LostRange{MinTime: b.MinTime(), MaxTime: block.TSDBMaxTime(b.Meta())}
 		}
 	}
-	h.ing.inventory.put(h.name, entry)
+	h.dir.SetInventory(entry)
 }
 
 // oldestAcceptable returns a time before which the head will accept no sample, given head.Stats.Newest. It is Unix ms.
@@ -233,14 +236,14 @@ func (h *tenantHead) oldestAcceptable(newest int64) int64 {
 	if newest == math.MinInt64 { // A tenant's first sample can be of any age.
 		return 0
 	}
-	return max(0, h.windowFor(nil, newest, h.ing.now().UnixMilli()).oldest())
+	return max(0, h.windowFor(nil, newest, h.now().UnixMilli()).oldest())
 }
 
 // needsLocalCopy reports whether queries would need a local block after a restart. A single process is its own querier,
 // so it sees an upload at once.
 func (h *tenantHead) needsLocalCopy(id ulid.ULID) bool {
-	if singleProcess := h.ing.opts.SlotKeys == nil; singleProcess {
-		return h.shipper.state(id).Uploaded == 0
+	if singleProcess := !h.slots.Tracked(); singleProcess {
+		return !h.shipper.Uploaded(id)
 	}
-	return !h.shipper.visibleInBucket(id)
+	return !h.shipper.VisibleInBucket(id)
 }

@@ -15,6 +15,7 @@ import (
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/scan/scantest"
 	"github.com/varvedb/varve/ingester/head"
+	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -100,8 +101,8 @@ func TestMissingFilesAreReported(t *testing.T) {
 
 	var blocks []string // By time.
 	for _, times := range []time.Duration{uploaded, firstBlock, secondBlock} {
-		for _, name := range blockDirs(filepath.Join(ti.cfg.Dir, "a")) {
-			if meta, err := ti.tenants["a"].blockMeta(name); err == nil && meta.MinTime == at(times) {
+		for _, name := range ti.tenants["a"].dir.Blocks() {
+			if meta, err := bucket.ReadMetaFile(filepath.Join(ti.cfg.Dir, "a", name)); err == nil && meta.MinTime == at(times) {
 				blocks = append(blocks, "a/"+name)
 			}
 		}
@@ -377,7 +378,7 @@ func TestUnwritableInventory(t *testing.T) {
 	ti := newTestIngester(t, nil)
 	ti.writeAt(0)
 	require.NoError(t, ti.Close())
-	obstacle := ti.cfg.inventoryFile() + ".tmp"
+	obstacle := inventoryFile(ti.cfg.Dir) + ".tmp"
 	require.NoError(t, os.Mkdir(obstacle, 0o777))
 
 	ti.start()
@@ -409,7 +410,7 @@ func TestInventoryAfterRollback(t *testing.T) {
 			ti.writeAt(0)
 			require.NoError(t, ti.Close())
 			ti.remove(t, "a/"+head.Dir)
-			clock, err := json.Marshal(steadyClock{Time: ti.clock.now().Add(c.ranAfter).UnixMilli()})
+			clock, err := json.Marshal(map[string]int64{"time": ti.clock.now().Add(c.ranAfter).UnixMilli()})
 			require.NoError(t, err)
 			require.NoError(t, os.WriteFile(filepath.Join(ti.cfg.Dir, clockFile), clock, 0o666))
 

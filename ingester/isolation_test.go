@@ -79,7 +79,7 @@ func TestLongSeriesYields(t *testing.T) {
 
 	var waited atomic.Bool
 	samplesUntilYield := 0
-	ti.opts.Retention = func(string) retention.Rules { // Called for each late sample.
+	ti.retention = func(string) retention.Rules { // Called for each late sample.
 		if samplesUntilYield == 0 {
 			go func() {
 				ti.head("a").db.WaitForAppenders()

@@ -41,9 +41,9 @@ func (h *tenantHead) windowFor(b *series.Batch, newest, now int64) sampleWindow 
 	if newest == math.MinInt64 { // The tenant has no local samples yet.
 		newest = firstTime(b)
 	}
-	cfg := &h.ing.cfg
+	cfg := h.cfg
 	// Discount a recent forward jump of the wall clock.
-	now = h.ing.trustedTime(now)
+	now = h.steady.Trusted(now)
 	window := cfg.OutOfOrderTimeWindow
 	if newest > now+cfg.CreationGracePeriod.Milliseconds() { // A clock was ahead, so current samples may look late.
 		window = max(window, cfg.BlockDuration/2)
@@ -99,10 +99,9 @@ func (a *batchAppender) seriesHasNewer(at int64) bool {
 // expiredBy returns the retention rule under which a late sample of the current series has already expired, or nil. The
 // day's other raw samples may be gone, so its aggregates could not be updated.
 func (a *batchAppender) expiredBy(at int64) *retention.Rule {
-	ing := a.head.ing
-	day := block.Ranges(ing.cfg.BlockDuration.Milliseconds()).Day(at)
+	day := block.Ranges(a.head.cfg.BlockDuration.Milliseconds()).Day(at)
 	label := func(name string) string { return string(a.labels().Get(name)) }
-	return ing.opts.Retention.For(a.head.name).RawExpired(label, day.To, time.UnixMilli(a.window.reference))
+	return a.head.retention.For(a.head.name).RawExpired(label, day.To, time.UnixMilli(a.window.reference))
 }
 
 var errBacklogFull = errors.New("backlog is outpacing compaction and upload; retry later, " +
@@ -120,25 +119,25 @@ const (
 )
 
 // backlogFull reports whether late samples must wait for checkpoints, cuts or uploads to catch up.
-func (h *tenantHead) backlogFull(stats head.Stats) bool {
+func (s *scheduler) backlogFull(stats head.Stats) bool {
 	// A checkpoint, which moves samples from memory to a chunk file, is due at bufferSize, so twice that means it is
 	// behind.
-	return stats.BufferedBytes >= 2*h.bufferSize() ||
+	return stats.BufferedBytes >= 2*s.bufferSize() ||
 		stats.Blocks >= maxLocalBlocks ||
-		h.db.FilesBefore(h.cutHorizon(stats)) >= maxUncutFiles
+		s.db.FilesBefore(s.cutHorizon(stats)) >= maxUncutFiles
 }
 
 // backfillMustWait is like backlogFull for a sample backfill, whose samples are old but not late.
-func (h *tenantHead) backfillMustWait() bool {
-	stats := h.db.Stats()
+func (s *scheduler) backfillMustWait() bool {
+	stats := s.db.Stats()
 	if stats.Times.Empty() {
-		return h.backlogFull(stats)
+		return s.backlogFull(stats)
 	}
 	// cutTo is where the last cut ended. Older samples are late ones that accumulate for a later cut, so they do not
 	// mean that cuts are behind.
-	oldest := max(stats.Times.Min, h.schedule.cutTo.Load())
-	headTooWide := stats.Times.Max-oldest > maxHeadBlockRanges*h.blockWidth(oldest)
-	return headTooWide || h.backlogFull(stats)
+	oldest := max(stats.Times.Min, s.cutTo.Load())
+	headTooWide := stats.Times.Max-oldest > maxHeadBlockRanges*s.blockWidth(oldest)
+	return headTooWide || s.backlogFull(stats)
 }
 
 // Most cuts finish within backfillTimeout, so a sample backfill request waits that long before it fails with a
@@ -151,7 +150,7 @@ const (
 // throttleSampleBackfill delays a request whose samples are all more than a day old while backfillMustWait holds. It
 // never delays other requests.
 func (h *tenantHead) throttleSampleBackfill(ctx context.Context, b *series.Batch, now int64) error {
-	if !h.backfillMustWait() {
+	if !h.scheduler.backfillMustWait() {
 		return nil
 	}
 	newest := batchMaxTime(b)
@@ -163,14 +162,14 @@ func (h *tenantHead) throttleSampleBackfill(ctx context.Context, b *series.Batch
 	}
 
 	deadline := time.Now().Add(backfillTimeout)
-	for h.backfillMustWait() {
+	for h.scheduler.backfillMustWait() {
 		if ctx.Err() != nil || time.Now().After(deadline) {
 			return series.Errorf(series.Unavailable,
 				"tenant %s: backfill is outpacing compaction and upload (head starts at %s, %d local blocks); "+
 					"send more slowly, and check the ingester's log for errors if this persists",
 				h.name, formatTime(h.db.Stats().Times.Min), len(h.db.Blocks()))
 		}
-		h.triggerWork()
+		h.scheduler.triggerWork()
 		time.Sleep(backfillPollInterval)
 	}
 	return nil

@@ -47,7 +47,7 @@ func TestLateSeriesDuringBlockCut(t *testing.T) {
 	ti.append("a", old)
 	ti.append("a", new(batch).floats(metric("live"), sampleAt(present+time.Minute, 1))) // Makes a block due.
 	sent := 0
-	for ; sent == 0 || ti.head("a").schedule.cutting.Load(); sent++ {
+	for ; sent == 0 || ti.head("a").scheduler.cutting.Load(); sent++ {
 		// Every other series is also outside the time range that the cut has seen.
 		from := present - 80*time.Minute - time.Duration(sent%2)*day
 		samples := samplesFrom(from, time.Second, 40)
@@ -69,7 +69,7 @@ func TestCrashDuringCut(t *testing.T) {
 	ti.append("a", new(batch).floats(x, samplesFrom(0, time.Second, 5)...))
 	cut := ti.stallCut()
 	ti.clock.advance(ti.cfg.BlockDuration)
-	ti.head("a").schedule.checkpointing.Store(true) // The directory must not change while it is copied.
+	ti.head("a").scheduler.checkpointing.Store(true) // The directory must not change while it is copied.
 	ti.runMaintenance(t.Context())
 	<-cut.reached
 	ti.append("a", new(batch).floats(x, sampleAt(time.Minute, 1)))
@@ -228,7 +228,7 @@ func TestRestartAfterBacklog(t *testing.T) {
 	for pod := range 100 {
 		ti.append("a", new(batch).floats(metric("x", "pod", fmt.Sprint(pod)), samplesFrom(-3*day, time.Second, 40)...))
 	}
-	require.NoError(t, ti.head("a").cut(t.Context(), at(0), at(0)))
+	require.NoError(t, ti.head("a").scheduler.cut(t.Context(), at(0), at(0)))
 	ti.append("a", new(batch).floats(metric("late"), sampleAt(-day, 1)))
 	ti.append("a", new(batch).floats(metric("lagging"), sampleAt(present-time.Hour, 1)))
 	all := labels.MustNewMatcher(labels.MatchRegexp, "__name__", ".+")
@@ -267,7 +267,7 @@ func TestTooOldSamplesAreReported(t *testing.T) {
 	ti := newTestIngester(t, nil)
 	rules, err := retention.Parse([]string{`kept raw 30d`, `{job="brief"} raw 2d, downsampled 1y`})
 	require.NoError(t, err)
-	ti.opts.Retention = retention.Fixed(rules)
+	ti.retention = retention.Fixed(rules)
 	ti.append("a", new(batch).floats(metric("live"), sampleAt(present, 1)))
 	require.Zero(t, ti.TooOld("a"))
 

@@ -35,14 +35,14 @@ func TestFullDiskRejectsWritesButServesReads(t *testing.T) {
 	x := metric("x")
 	ti.append("a", new(batch).floats(x, sampleAt(0, 1)))
 	ti.freeDisk = func(string) (int64, error) { return 1000, nil }
-	ti.checkDisk()
+	ti.dataDir.CheckSpace()
 	_, err := ti.tryAppend("a", new(batch).floats(x, sampleAt(time.Second, 2)))
 	require.Equal(t, series.Unavailable, series.KindOf(err))
 	require.ErrorContains(t, err, "disk is full")
 	require.ErrorContains(t, ti.Admit(), "disk is full")
 	require.Equal(t, []string{"0:1"}, ti.readSeries("a", "x"))
 	ti.freeDisk = func(string) (int64, error) { return 1 << 40, nil }
-	ti.checkDisk()
+	ti.dataDir.CheckSpace()
 	require.Equal(t, 1, ti.append("a", new(batch).floats(x, sampleAt(time.Second, 2))).Samples)
 }
 

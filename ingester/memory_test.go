@@ -385,7 +385,7 @@ func TestBacklogReleasesLabels(t *testing.T) {
 		late := metric("late", "pod", fmt.Sprint(i, strings.Repeat("x", labelBytes)))
 		ti.append("a", new(batch).floats(late, sampleAt(-5*time.Hour, 1)))
 	}
-	require.NoError(t, ti.head("a").cut(t.Context(), at(0), at(0)))
+	require.NoError(t, ti.head("a").scheduler.cut(t.Context(), at(0), at(0)))
 	require.Less(t, liveHeap()-before, int64(numSeries*labelBytes/2))
 }
 
@@ -436,7 +436,7 @@ func TestReadingBlocksRetainsNoLabels(t *testing.T) {
 			b.floats(metric("m", "pod", fmt.Sprint(i, strings.Repeat("x", labelBytes))), sampleAt(0, 1))
 		}
 		require.Equal(t, numSeries, ti.append("a", b).Samples)
-		require.NoError(t, ti.head("a").cutAll(t.Context()))
+		require.NoError(t, ti.head("a").scheduler.cutAll(t.Context()))
 	}
 	send()
 	before := liveHeap()

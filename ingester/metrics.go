@@ -3,25 +3,16 @@ package ingester
 import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
-
-	"github.com/varvedb/varve/ingester/head"
 )
 
 // metrics holds the ingester's counters.
 type metrics struct {
 	oooSamples       prometheus.Counter
 	memoryRejections prometheus.Counter
-	uploads          prometheus.Counter
-	uploadFailures   prometheus.Counter
-	missingBlocks    prometheus.Counter
-	corruptBlocks    prometheus.Counter
-	quarantined      prometheus.Counter
 	headFailures     *prometheus.CounterVec
-	walCorruptions   *prometheus.CounterVec
-	walLostBytes     *prometheus.CounterVec
 }
 
-func newMetrics(reg prometheus.Registerer, i *Ingester) *metrics {
+func newMetrics(reg prometheus.Registerer) *metrics {
 	factory := promauto.With(reg)
 	counter := func(name, help string) prometheus.Counter {
 		return factory.NewCounter(prometheus.CounterOpts{Name: name, Help: help})
@@ -31,67 +22,26 @@ func newMetrics(reg prometheus.Registerer, i *Ingester) *metrics {
 			"Total number of out-of-order samples accepted."),
 		memoryRejections: counter("varve_ingester_shed_series_total",
 			"Total number of samples of new series rejected because memory was full."),
-		uploads: counter("varve_ingester_shipper_uploads_total",
-			"Total number of TSDB blocks uploaded to the bucket."),
-		uploadFailures: counter("varve_ingester_shipper_upload_failures_total",
-			"Total number of failed block uploads. Failed uploads are retried."),
-		missingBlocks: counter("varve_ingester_shipper_missing_blocks_total",
-			"Total number of uploaded blocks later found missing or incomplete in the bucket, and uploaded again."),
-		corruptBlocks: counter("varve_ingester_block_corruptions_total",
-			"Total number of local TSDB blocks found to be corrupt during a query or upload."),
-		quarantined: counter("varve_ingester_quarantined_total",
-			"Total number of unreadable blocks and other files moved to a tenant's quarantine directory."),
 		headFailures: factory.NewCounterVec(prometheus.CounterOpts{
 			Name: "varve_ingester_head_failures_total",
 			Help: "Total number of failed checkpoints and block cuts, by operation. Both are retried.",
 		}, []string{"operation"}),
-		walCorruptions: factory.NewCounterVec(prometheus.CounterOpts{
-			Name: "varve_ingester_wal_corruptions_total",
-			Help: "Total number of damaged WALs, checkpoints and head chunk files, by kind. " +
-				"A torn tail is expected after a crash; corruption indicates a disk fault.",
-		}, []string{"kind"}),
-		walLostBytes: factory.NewCounterVec(prometheus.CounterOpts{
-			Name: "varve_ingester_wal_lost_bytes_total",
-			Help: "Total number of bytes in corrupt WAL records that could not be read, by kind of corruption.",
-		}, []string{"kind"}),
 	}
 
 	// Export the labeled counters from the start, so that their first increase is visible.
-	for _, kind := range []string{damageTorn, damageCorrupt} {
-		m.walCorruptions.WithLabelValues(kind)
-		m.walLostBytes.WithLabelValues(kind)
-	}
 	m.headFailures.WithLabelValues("checkpoint")
 	m.headFailures.WithLabelValues("cut")
-	if reg != nil {
-		reg.MustRegister(&stateCollector{ing: i})
-	}
 	return m
-}
-
-// The values of the label "kind".
-const (
-	damageTorn    = "torn tail"
-	damageCorrupt = "corruption"
-)
-
-func (m *metrics) observeDamage(d head.Damage) {
-	kind := damageCorrupt
-	if d.Torn {
-		kind = damageTorn
-	}
-	m.walCorruptions.WithLabelValues(kind).Inc()
-	m.walLostBytes.WithLabelValues(kind).Add(float64(d.Bytes))
 }
 
 // PendingUploads returns the number of local blocks of open tenants that have not been uploaded yet.
 func (i *Ingester) PendingUploads() (blocks int) {
-	i.forEachOpen(func(h *tenantHead) { blocks += len(h.shipper.pendingUploads(h.db)) })
+	i.forEachOpen(func(h *tenantHead) { blocks += len(h.shipper.PendingUploads(h.db)) })
 	return blocks
 }
 
 // stateCollector computes the ingester's gauges at scrape time.
-type stateCollector struct{ ing *Ingester }
+type stateCollector struct{ *Ingester }
 
 var (
 	descTenants = prometheus.NewDesc("varve_ingester_tenants",
@@ -117,7 +67,7 @@ var (
 		"Whether new series are being rejected because memory is full.", nil, nil)
 )
 
-func (s *stateCollector) Describe(ch chan<- *prometheus.Desc) {
+func (s stateCollector) Describe(ch chan<- *prometheus.Desc) {
 	prometheus.DescribeByCollect(s, ch)
 	// Collect omits these while there are no tenants.
 	ch <- descTenantSeries
@@ -126,13 +76,13 @@ func (s *stateCollector) Describe(ch chan<- *prometheus.Desc) {
 	ch <- descBlocks
 }
 
-func (s *stateCollector) Collect(ch chan<- prometheus.Metric) {
+func (s stateCollector) Collect(ch chan<- prometheus.Metric) {
 	gauge := func(d *prometheus.Desc, v float64, labels ...string) {
 		ch <- prometheus.MustNewConstMetric(d, prometheus.GaugeValue, v, labels...)
 	}
 	var open, failed int
 	var numSeries uint64
-	s.ing.forEachOpen(func(h *tenantHead) {
+	s.forEachOpen(func(h *tenantHead) {
 		open++
 		numSeries += h.db.NumSeries()
 		if h.writeErr() != nil {
@@ -140,14 +90,14 @@ func (s *stateCollector) Collect(ch chan<- prometheus.Metric) {
 		}
 		stats := h.db.Stats()
 		// Idle series count unless they were counted recently, which happens only at the limit.
-		gauge(descTenantSeries, h.limiter.describe().Active/float64(max(1, s.ing.opts.ReplicationFactor)), h.name)
+		gauge(descTenantSeries, h.limiter.describe().Active/float64(max(1, s.opts.ReplicationFactor)), h.name)
 		gauge(descBlocks, float64(stats.Blocks), h.name)
 		if !stats.Times.Empty() {
 			gauge(descOldest, float64(stats.Times.Min)/1000, h.name)
 			gauge(descNewest, float64(stats.Times.Max)/1000, h.name)
 		}
 	})
-	tenants := s.ing.sortedTenants()
+	tenants := s.sortedTenants()
 	for _, t := range tenants {
 		if t.failedToOpen() {
 			failed++
@@ -157,10 +107,10 @@ func (s *stateCollector) Collect(ch chan<- prometheus.Metric) {
 	gauge(descTenants, float64(open), "open")
 	gauge(descTenants, float64(len(tenants)-open), "closed")
 	gauge(descSeries, float64(numSeries))
-	gauge(descPending, float64(s.ing.PendingUploads()))
+	gauge(descPending, float64(s.PendingUploads()))
 	gauge(descFailed, float64(failed))
-	gauge(descDiskFull, boolToFloat(s.ing.diskErr.Load() != nil))
-	gauge(descMemoryFull, boolToFloat(s.ing.memory.Full()))
+	gauge(descDiskFull, boolToFloat(s.dataDir.Full()))
+	gauge(descMemoryFull, boolToFloat(s.memory.Full()))
 }
 
 func boolToFloat(b bool) float64 {

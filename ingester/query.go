@@ -59,8 +59,8 @@ func (i *Ingester) Labels(
 // read calls f to serve a request. It leaves damaged blocks to the bucket if the querier reads them there, and
 // otherwise fails. It calls f again if f fails on such a block.
 func (h *tenantHead) read(req source.Request, f func(local.DB, source.Request) error) error {
-	skip := func(id ulid.ULID) bool { return h.shipper.state(id).suspect && h.shipper.isSeenBy(req, id) }
-	db := local.DB{Head: h.db, Cache: h.ing.indexCache, Epoch: h.epoch, OnBlockError: h.shipper.onBlockError, Skip: skip}
+	skip := func(id ulid.ULID) bool { return h.shipper.LeavesToBucket(req, id) }
+	db := local.DB{Head: h.db, Cache: h.indexCache, Epoch: h.epoch, OnBlockError: h.shipper.OnBlockError, Skip: skip}
 	localReq := req
 	if req.SkipUploaded {
 		localReq.Uploaded = h.skippable(req.Uploaded)
@@ -68,7 +68,7 @@ func (h *tenantHead) read(req source.Request, f func(local.DB, source.Request) e
 	for {
 		err := f(db, localReq)
 		if err == nil {
-			return h.shipper.checkWithdrawn(req) // Afterward, because a block may be withdrawn at any time.
+			return h.shipper.CheckWithdrawn(req) // Afterward, because a block may be withdrawn at any time.
 		}
 		if failed, ok := errors.AsType[*local.BlockError](err); !ok || !skip(failed.ID) {
 			return err
@@ -84,7 +84,7 @@ func (h *tenantHead) skippable(blocks series.BlockSet) series.BlockSet {
 		return nil
 	}
 	skip := series.BlockSet{}
-	ranges := block.Ranges(h.ing.cfg.BlockDuration.Milliseconds())
+	ranges := block.Ranges(h.cfg.BlockDuration.Milliseconds())
 	for _, b := range h.db.Blocks() {
 		meta := b.Meta()
 		// As in build.split, a block within one base range is uploaded whole. Any other is cut into days.

@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"github.com/oklog/ulid/v2"
-	"github.com/prometheus/client_golang/prometheus/testutil"
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/scan/scantest"
@@ -24,11 +23,11 @@ func TestCorruptBlockIsQuarantined(t *testing.T) {
 	require.NoError(t, ti.Flush(t.Context()))
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(time.Hour, 2)))
 	require.NoError(t, ti.Close())
-	dir := ti.tenants["a"].dir
-	name := blockDirs(dir)[0]
+	dir := ti.tenants["a"].dir.Path
+	name := ti.tenants["a"].dir.Blocks()[0]
 	require.NoError(t, os.Truncate(filepath.Join(dir, name, "index"), 10))
 	ti.start()
-	require.Empty(t, blockDirs(dir))
+	require.Empty(t, ti.tenants["a"].dir.Blocks())
 	require.DirExists(t, filepath.Join(dir, quarantineDir, name))
 	ti.clock.advance(ti.cfg.VisibleAfter)
 	// Only the head's sample is left. It is formatted as seconds:value.
@@ -111,7 +110,7 @@ func TestDataLossIsReported(t *testing.T) {
 				ti.append("a", new(batch).floats(metric(fmt.Sprint("x", i)), sampleAt(0, 1)))
 			}
 			require.NoError(t, ti.Close())
-			c.corrupt(t, ti.tenants["a"].dir)
+			c.corrupt(t, ti.tenants["a"].dir.Path)
 			ti.start()
 			require.Equal(t, c.reported, ti.lossReports.Load() > 0)
 			ti.lossReports.Store(0)
@@ -127,9 +126,9 @@ func TestLossOfBlockWithUnknownRange(t *testing.T) {
 	ti := newTestIngester(t, nil)
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
 	require.NoError(t, ti.Close())
-	require.NoError(t, os.Remove(ti.cfg.inventoryFile()))
+	require.NoError(t, os.Remove(inventoryFile(ti.cfg.Dir)))
 	id := ulid.MustNew(uint64(at(0)), nil)
-	require.NoError(t, os.Mkdir(filepath.Join(ti.tenants["a"].dir, id.String()), 0o777))
+	require.NoError(t, os.Mkdir(filepath.Join(ti.tenants["a"].dir.Path, id.String()), 0o777))
 	ti.start()
 	const yearAgo = -365 * 24 * time.Hour
 	require.Len(t, ti.lostRanges(yearAgo, yearAgo), 1)
@@ -188,7 +187,7 @@ func TestDataLossIsReportedBeforeRepair(t *testing.T) {
 				ti.append("a", new(batch).floats(metric(fmt.Sprint("x", i)), sampleAt(0, 1)))
 			}
 			require.NoError(t, ti.Close())
-			dir := ti.tenants["a"].dir
+			dir := ti.tenants["a"].dir.Path
 			segment := filepath.Join(dir, firstSegment)
 			content, err := os.ReadFile(segment)
 			require.NoError(t, err)
@@ -210,7 +209,7 @@ func TestDataLossIsReportedBeforeRepair(t *testing.T) {
 			// The damaged record held the sample of x0. Unlike Prometheus, replay keeps the records that follow it.
 			require.Len(t, ti.read("a", byName("x1")), 1)
 			if ti.head("a").writeErr() != nil {
-				require.NoError(t, ti.head("a").checkpoint(t.Context())) // Instead of waiting for retryBackoff.
+				require.NoError(t, ti.head("a").scheduler.checkpoint(t.Context())) // Instead of waiting for retryBackoff.
 			}
 			ti.lossReports.Store(0)
 			ti.restart()
@@ -237,7 +236,7 @@ func TestStartWithInvalidFilesAndMissingWAL(t *testing.T) {
 	require.Len(t, ti.read("a", byName("x")), 1)
 	require.DirExists(t, filepath.Join(dir, quarantineDir, metadataFile))
 	missingSegments := func() float64 {
-		return testutil.ToFloat64(ti.metrics.walCorruptions.WithLabelValues(damageCorrupt))
+		return ti.counter("varve_ingester_wal_corruptions_total", "corruption")
 	}
 	require.EqualValues(t, 1, missingSegments())
 	require.Empty(t, ti.read("a*", byName("x")))

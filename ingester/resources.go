@@ -2,28 +2,184 @@ package ingester
 
 import (
 	"context"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
+	"github.com/prometheus/prometheus/tsdb/fileutil"
 
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
 // monitor checks the files, the free disk space and the owned slots, which change without notice, and starts the head
 // checkpoints and cuts that are due.
 func (i *Ingester) monitor(context.Context) {
-	if i.fatalErr() != nil {
+	if i.dataDir.FatalErr() != nil {
 		return // The loss has been reported.
 	}
 	i.checkFiles()
-	i.checkDisk()
+	i.dataDir.CheckSpace()
 	i.slots.OwnershipChanged()
-	i.forEachOpen((*tenantHead).triggerWork) // Writes may have stopped, and maintenance may be busy with an upload.
+	// Writes may have stopped, and maintenance may be busy with an upload.
+	i.forEachOpen(func(h *tenantHead) { h.scheduler.triggerWork() })
 }
 
-// checkDisk updates freeBytes and diskErr.
-func (i *Ingester) checkDisk() {
-	dir := i.cfg.Dir
-	minFree := i.cfg.MinFreeDisk
-	free, err := i.opts.freeDisk(dir)
-	i.freeBytes.Store(free)
+// dirOptions configures a dataDir. All fields are required.
+type dirOptions struct {
+	Path       string
+	MinFree    int64 // In bytes. Below that, the directory counts as not writable.
+	FreeDisk   func(dir string) (int64, error)
+	Clock      *steadyClock
+	Now        func() time.Time
+	OnDataLoss func(series.LostRange) error // Called before the evidence of a loss is repaired.
+	Shutdown   func()                       // Called once, by Fail.
+	Logger     *slog.Logger
+	Registerer prometheus.Registerer
+}
+
+// dataDir is the ingester's directory. It is safe for concurrent use, once it is locked.
+type dataDir struct {
+	opts      dirOptions
+	inventory inventory
+	eraseMu   sync.Mutex // Guards erasedDir.
+
+	lock     fileutil.Releaser // Nil unless this process holds the lock.
+	lockInfo os.FileInfo       // Identifies the locked file, to detect its deletion.
+
+	freeBytes atomic.Int64
+	spaceErr  atomic.Pointer[error] // Why the disk is not writable, or nil.
+	failure   atomic.Pointer[error] // Set by Fail.
+
+	quarantined    prometheus.Counter
+	walCorruptions *prometheus.CounterVec
+	walLostBytes   *prometheus.CounterVec
+}
+
+// newDataDir returns a directory without touching it.
+func newDataDir(opts dirOptions) *dataDir {
+	factory := promauto.With(opts.Registerer)
+	d := &dataDir{
+		opts:      opts,
+		inventory: inventory{tenants: map[string]tenantInventory{}},
+		quarantined: factory.NewCounter(prometheus.CounterOpts{
+			Name: "varve_ingester_quarantined_total",
+			Help: "Total number of unreadable blocks and other files moved to a tenant's quarantine directory.",
+		}),
+		walCorruptions: factory.NewCounterVec(prometheus.CounterOpts{
+			Name: "varve_ingester_wal_corruptions_total",
+			Help: "Total number of damaged WALs, checkpoints and head chunk files, by kind. " +
+				"A torn tail is expected after a crash; corruption indicates a disk fault.",
+		}, []string{"kind"}),
+		walLostBytes: factory.NewCounterVec(prometheus.CounterOpts{
+			Name: "varve_ingester_wal_lost_bytes_total",
+			Help: "Total number of bytes in corrupt WAL records that could not be read, by kind of corruption.",
+		}, []string{"kind"}),
+	}
+	for _, kind := range []string{damageTorn, damageCorrupt} { // The first increase of a counter must be visible.
+		d.walCorruptions.WithLabelValues(kind)
+		d.walLostBytes.WithLabelValues(kind)
+	}
+	return d
+}
+
+// lockFile keeps a second process out of the directory, where it would delete the WALs that the first is
+// appending to. The name is not a valid tenant ID.
+const lockFile = "lock~"
+
+// Lock creates the directory and locks it until Unlock. It fails if another process holds the lock.
+func (d *dataDir) Lock() error {
+	if err := os.MkdirAll(d.opts.Path, 0o777); err != nil {
+		return fmt.Errorf("create ingester directory: %w", err)
+	}
+	if d.Locked() {
+		return nil
+	}
+	path := filepath.Join(d.opts.Path, lockFile)
+	lock, _, err := fileutil.Flock(path)
+	if err != nil {
+		return fmt.Errorf("lock %s: %w; another process may be using the same --storage.path", d.opts.Path, err)
+	}
+	d.lock = lock
+	d.lockInfo, err = os.Stat(path)
+	return err
+}
+
+// Locked reports whether this process holds the lock.
+func (d *dataDir) Locked() bool { return d.lock != nil }
+
+// Unlock saves the inventory and releases the lock, if this process holds it.
+func (d *dataDir) Unlock() error {
+	if !d.Locked() {
+		return nil
+	}
+	d.TrySaveInventory()
+	err := d.lock.Release()
+	d.lock = nil
+	return err
+}
+
+// Tenants returns the sorted names of the tenants that have a directory, or should have one.
+func (d *dataDir) Tenants() ([]string, error) {
+	if err := os.RemoveAll(filepath.Join(d.opts.Path, erasedDir)); err != nil {
+		return nil, fmt.Errorf("remove deleted tenant: %w", err)
+	}
+	entries, err := os.ReadDir(d.opts.Path)
+	if err != nil {
+		return nil, fmt.Errorf("list tenants: %w", err)
+	}
+	names := d.inventory.names()
+	for _, e := range entries {
+		switch {
+		case e.Name() == lockFile || e.Name() == clockFile:
+		case !e.IsDir() || tenant.Validate(e.Name()) != nil || d.Tenant(e.Name()).isForeign():
+			d.opts.Logger.Warn("ignoring unexpected file or directory in storage directory", "path", e.Name())
+		default:
+			names = append(names, e.Name())
+		}
+	}
+	slices.Sort(names)
+	return slices.Compact(names), nil
+}
+
+// Quarantined returns the tenants' quarantine directories, including those created by earlier processes. Their contents
+// are never uploaded.
+func (d *dataDir) Quarantined() ([]string, error) {
+	dirs, err := fs.Glob(os.DirFS(d.opts.Path), "*/"+quarantineDir)
+	for n, name := range dirs {
+		dirs[n] = filepath.Join(d.opts.Path, name)
+	}
+	return dirs, err
+}
+
+// Err returns the reason why the directory is not writable, or nil.
+func (d *dataDir) Err() error {
+	if err := d.spaceErr.Load(); err != nil {
+		return *err
+	}
+	return d.FatalErr()
+}
+
+// Full reports whether the last CheckSpace has found too little space, or has failed.
+func (d *dataDir) Full() bool { return d.spaceErr.Load() != nil }
+
+// FreeBytes returns the space that the last CheckSpace has found.
+func (d *dataDir) FreeBytes() int64 { return d.freeBytes.Load() }
+
+// CheckSpace measures the free space.
+func (d *dataDir) CheckSpace() {
+	dir := d.opts.Path
+	minFree := d.opts.MinFree
+	free, err := d.opts.FreeDisk(dir)
+	d.freeBytes.Store(free)
 	if err != nil {
 		// The directory may have been deleted, in which case writes to files that are still open would be lost.
 		err = series.Errorf(series.Unavailable, "measure free disk space in %s: %w", dir, err)
@@ -32,15 +188,15 @@ func (i *Ingester) checkDisk() {
 	}
 
 	// This runs every second, so only changes are logged.
-	prev := i.diskErr.Load()
+	prev := d.spaceErr.Load()
 	switch {
 	case err == nil:
-		i.diskErr.Store(nil)
+		d.spaceErr.Store(nil)
 		if prev != nil {
-			i.log.Info("disk is writable again", "dir", dir, "free_bytes", free)
+			d.opts.Logger.Info("disk is writable again", "dir", dir, "free_bytes", free)
 		}
 	case prev == nil || (*prev).Error() != err.Error():
-		i.diskErr.Store(&err)
-		i.log.Error("disk is not writable, rejecting writes", "err", err, "free_bytes", free)
+		d.spaceErr.Store(&err)
+		d.opts.Logger.Error("disk is not writable, rejecting writes", "err", err, "free_bytes", free)
 	}
 }

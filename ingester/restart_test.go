@@ -107,7 +107,7 @@ func TestRestartOmitsCompactedSamples(t *testing.T) {
 	ti := newTestIngester(t, nil)
 	ti.writeEveryKind(0)
 	// Only the series only_late has samples before 0. They share a chunk file with later ones.
-	require.NoError(t, ti.head("a").cut(t.Context(), at(0), at(0)))
+	require.NoError(t, ti.head("a").scheduler.cut(t.Context(), at(0), at(0)))
 	ti.restartAndCompare()
 	require.NoError(t, ti.Flush(t.Context()))
 	require.EqualValues(t, everyKindSamples, ti.samplesInBucket(), "each sample is uploaded once")

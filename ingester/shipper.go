@@ -5,13 +5,18 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/oklog/ulid/v2"
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
 	"github.com/prometheus/prometheus/tsdb"
+	"golang.org/x/sync/semaphore"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
@@ -20,20 +25,63 @@ import (
 	"github.com/varvedb/varve/pkg/disk"
 )
 
-// uploadStateFile records which local blocks have been uploaded, and when. If it is lost, they are uploaded again.
-const uploadStateFile = "shipped.json"
+// shipperOptions holds what the shippers of all tenants share. The durations are those of the ingester's Config.
+type shipperOptions struct {
+	BlockDuration, LocalRetention, VisibleAfter time.Duration
+
+	SegmentSize   int64 // Of a block's chunk files, in bytes.
+	Catalog       *catalog.Catalog
+	ReplicaLabels func(tenant string) []string
+	FreeBytes     func() int64 // On the disk.
+	Slots         *slotTracker
+	Watermark     *watermark
+	Pool          *uploadPool
+	Now           func() time.Time
+}
+
+// uploadPool limits and counts the uploads of all tenants.
+type uploadPool struct {
+	turns      *semaphore.Weighted
+	numUploads atomic.Int64
+
+	uploads, uploadFailures, missingBlocks, corruptBlocks prometheus.Counter
+}
+
+// newUploadPool returns a pool whose metrics are registered with reg, unless that is nil.
+func newUploadPool(reg prometheus.Registerer) *uploadPool {
+	counter := func(name, help string) prometheus.Counter {
+		return promauto.With(reg).NewCounter(prometheus.CounterOpts{Name: name, Help: help})
+	}
+	return &uploadPool{
+		turns: semaphore.NewWeighted(uploadConcurrency),
+		uploads: counter("varve_ingester_shipper_uploads_total",
+			"Total number of TSDB blocks uploaded to the bucket."),
+		uploadFailures: counter("varve_ingester_shipper_upload_failures_total",
+			"Total number of failed block uploads. Failed uploads are retried."),
+		missingBlocks: counter("varve_ingester_shipper_missing_blocks_total",
+			"Total number of uploaded blocks later found missing or incomplete in the bucket, and uploaded again."),
+		corruptBlocks: counter("varve_ingester_block_corruptions_total",
+			"Total number of local TSDB blocks found to be corrupt during a query or upload."),
+	}
+}
+
+// Uploads returns the number of blocks that have been uploaded.
+func (p *uploadPool) Uploads() int64 { return p.numUploads.Load() }
 
 // shipper uploads a tenant's local blocks, checks that they stay in the bucket, and decides when they can be deleted.
 // It also deals with corrupt blocks (corruption.go). It is safe for concurrent use.
 //
-// A local block is pending until it has been uploaded. Config.VisibleAfter later it is visible, which means that every
-// querier has discovered it. A visible block becomes expendable when Config.LocalRetention has passed. If verification
+// A local block is pending until it has been uploaded. Options.VisibleAfter later it is visible, which means that every
+// querier has discovered it. A visible block becomes expendable when Options.LocalRetention has passed. If verification
 // finds that a block is missing from the bucket, it is pending again.
 //
 // INVARIANT: An intact block is deleted only if its upload was verified recently, and is visible to all queriers.
 // deleteExpendable checks both. Verifications are not saved, so after a restart each block needs a new one.
 type shipper struct {
-	*tenantEnv
+	opts *shipperOptions
+	dir  *tenantDir
+	log  *slog.Logger
+
 	uploadMu sync.Mutex // Serializes uploads, and guards uploadDir and uploadStateFile.
 
 	mu     sync.Mutex // Guards blocks.
@@ -57,9 +105,10 @@ type blockState struct {
 	rescued    bool           // Its readable part has been copied to a new block.
 }
 
-func newShipper(env *tenantEnv) (*shipper, error) {
-	s := &shipper{tenantEnv: env}
-	data, err := os.ReadFile(filepath.Join(s.dir, uploadStateFile))
+// openShipper loads the upload state of a tenant's blocks.
+func openShipper(dir *tenantDir, opts *shipperOptions) (*shipper, error) {
+	s := &shipper{opts: opts, dir: dir, log: dir.Log}
+	data, err := os.ReadFile(filepath.Join(s.dir.Path, uploadStateFile))
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		return nil, fmt.Errorf("read list of uploaded blocks: %w", err)
 	}
@@ -83,8 +132,8 @@ func (s *shipper) update(id ulid.ULID, change func(*blockState)) {
 	s.blocks[id] = state
 }
 
-// rewindTimers resets the times that are in the future because the clock was set back; see tenantHead.rewindTimers.
-func (s *shipper) rewindTimers(now int64) {
+// RewindTimers resets the times that are after now (Unix ms), because the clock was set back.
+func (s *shipper) RewindTimers(now int64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for id, state := range s.blocks {
@@ -100,7 +149,7 @@ func (s *shipper) rewindTimers(now int64) {
 
 // recordUpload records an upload, forgets the blocks that are no longer in db, and writes uploadStateFile.
 func (s *shipper) recordUpload(db *head.Head, meta tsdb.BlockMeta) error {
-	now := s.ing.now().UnixMilli()
+	now := s.opts.Now().UnixMilli()
 	s.update(meta.ULID, func(b *blockState) {
 		b.Uploaded = now
 		b.verified = now
@@ -126,29 +175,24 @@ func (s *shipper) save() error {
 	if err != nil {
 		return err
 	}
-	return disk.WriteFile(filepath.Join(s.dir, uploadStateFile), data)
+	return disk.WriteFile(filepath.Join(s.dir.Path, uploadStateFile), data)
 }
 
-// Values for the verifyAll argument of uploadPending.
-const (
-	verifyDueUploads = false
-	verifyAllUploads = true
-)
-
-// uploadPending deletes the local blocks that are no longer needed, and uploads those that are not in the bucket,
+// UploadPending deletes the local blocks that are no longer needed, and uploads those that are not in the bucket,
 // oldest first. A failed block does not stop the others, and is retried on the next call. Of a corrupt block, only the
 // readable part is uploaded. If verifyAll is set, all earlier uploads are verified first, not just those that are due.
-func (s *shipper) uploadPending(ctx context.Context, db *head.Head, verifyAll bool) error {
+// beforeDelete is called for each block that is about to be deleted.
+func (s *shipper) UploadPending(ctx context.Context, db *head.Head, verifyAll bool, beforeDelete func(ulid.ULID)) error {
 	s.uploadMu.Lock() // Maintenance and Flush can run concurrently.
 	defer s.uploadMu.Unlock()
 
 	s.findCorruptBlocks(ctx, db)
 	// Deleting a block requires a recent verification, and frees disk space for the uploads.
 	verifyErr := s.verifyUploads(ctx, db, verifyAll)
-	deleteErr := s.deleteExpendable(db)
+	deleteErr := s.deleteExpendable(db, beforeDelete)
 	errs := []error{verifyErr, deleteErr}
 
-	pending := s.pendingUploads(db) // A queue, which the replacements of corrupt blocks join.
+	pending := s.PendingUploads(db) // A queue, which the replacements of corrupt blocks join.
 	for len(pending) > 0 {
 		if err := ctx.Err(); err != nil {
 			return errors.Join(append(errs, err)...)
@@ -167,8 +211,8 @@ func (s *shipper) uploadPending(ctx context.Context, db *head.Head, verifyAll bo
 			pending = append(pending, replacements...)
 		}
 		if err != nil {
-			s.ing.metrics.uploadFailures.Inc()
-			errs = append(errs, fmt.Errorf("upload block %s of tenant %s: %w", b.Meta().ULID, s.name, err))
+			s.opts.Pool.uploadFailures.Inc()
+			errs = append(errs, fmt.Errorf("upload block %s of tenant %s: %w", b.Meta().ULID, s.dir.Name, err))
 		}
 	}
 	return errors.Join(errs...)
@@ -183,8 +227,8 @@ func (s *shipper) uploadAndRecord(ctx context.Context, db *head.Head, b *tsdb.Bl
 	if err := s.recordUpload(db, meta); err != nil {
 		return fmt.Errorf("record upload: %w", err)
 	}
-	s.ing.metrics.uploads.Inc()
-	s.ing.numUploads.Add(1)
+	s.opts.Pool.uploads.Inc()
+	s.opts.Pool.numUploads.Add(1)
 	s.log.Info("uploaded block", "block", meta.ULID, "mint", formatTime(meta.MinTime), "maxt", formatTime(meta.MaxTime),
 		"series", meta.Stats.NumSeries, "samples", meta.Stats.NumSamples,
 		"duration", time.Since(started).Round(time.Millisecond))
@@ -196,12 +240,12 @@ const uploadConcurrency = 4
 
 // upload converts b to Parquet and uploads it. The caller must hold uploadMu.
 func (s *shipper) upload(ctx context.Context, b *tsdb.Block) (err error) {
-	if err := s.ing.uploadSlots.Acquire(ctx, 1); err != nil {
+	if err := s.opts.Pool.turns.Acquire(ctx, 1); err != nil {
 		return err
 	}
-	defer s.ing.uploadSlots.Release(1)
+	defer s.opts.Pool.turns.Release(1)
 
-	dir := filepath.Join(s.dir, uploadDir)
+	dir := filepath.Join(s.dir.Path, uploadDir)
 	if err := os.MkdirAll(dir, 0o777); err != nil {
 		return err
 	}
@@ -213,16 +257,16 @@ func (s *shipper) upload(ctx context.Context, b *tsdb.Block) (err error) {
 		state.progress = build.Progress{}
 	}
 	// Each file is written to disk before it is uploaded, so files get smaller as the disk fills up.
-	fileSize := min(max(s.ing.freeBytes.Load()/16, 8<<20), 128<<20)
+	fileSize := min(max(s.opts.FreeBytes()/16, 8<<20), 128<<20)
 	converter := build.Shipper{
 		Progress:          state.progress,
 		Replaces:          state.Refs, // Set if an earlier upload has been damaged in the bucket.
-		Ranges:            block.Ranges(s.ing.cfg.BlockDuration.Milliseconds()),
-		KeepReplicaLabels: s.ing.opts.ReplicaLabels(s.name),
+		Ranges:            block.Ranges(s.opts.BlockDuration.Milliseconds()),
+		KeepReplicaLabels: s.opts.ReplicaLabels(s.dir.Name),
 		TargetFileSize:    fileSize,
-		Admit:             s.checkNotErased,
+		Admit:             s.dir.CheckNotErased,
 	}
-	written, err := converter.Upload(ctx, s.ing.catalog, s.name, dir, b)
+	written, err := converter.Upload(ctx, s.opts.Catalog, s.dir.Name, dir, b)
 	s.update(id, func(b *blockState) {
 		b.progress = state.progress // Also after a failure, so that the next attempt resumes.
 		if err == nil {
@@ -244,7 +288,7 @@ const (
 // verifyUploads checks that the uploaded blocks are still in the bucket: all of them if force is set, and otherwise
 // those that are due. A missing block is marked as not uploaded, so that it is uploaded again.
 func (s *shipper) verifyUploads(ctx context.Context, db *head.Head, force bool) error {
-	now := s.ing.now().UnixMilli()
+	now := s.opts.Now().UnixMilli()
 	var due []*tsdb.Block
 	var metas []tsdb.BlockMeta
 	for _, b := range db.Blocks() {
@@ -261,9 +305,9 @@ func (s *shipper) verifyUploads(ctx context.Context, db *head.Head, force bool) 
 		}
 	}
 
-	missing, err := s.ing.catalog.MissingTSDBBlocks(ctx, s.name, metas)
+	missing, err := s.opts.Catalog.MissingTSDBBlocks(ctx, s.dir.Name, metas)
 	if err != nil {
-		return fmt.Errorf("verify %d uploaded blocks of tenant %s: %w", len(due), s.name, err)
+		return fmt.Errorf("verify %d uploaded blocks of tenant %s: %w", len(due), s.dir.Name, err)
 	}
 	var errs []error
 	for _, b := range due {
@@ -287,19 +331,19 @@ func (s *shipper) markMissing(ctx context.Context, b *tsdb.Block) error {
 		b.Uploaded = 0
 		b.verified = 0
 	})
-	if err := s.ing.watermark.lowerTo(ctx, b.MinTime()); err != nil {
+	if err := s.opts.Watermark.LowerTo(ctx, b.MinTime()); err != nil {
 		// Let the next verification try again. The block stays unverified, which prevents its deletion.
 		s.update(id, func(b *blockState) { b.Uploaded = uploaded })
 		return fmt.Errorf("block %s is missing from the bucket: %w", id, err)
 	}
-	s.ing.metrics.missingBlocks.Inc()
+	s.opts.Pool.missingBlocks.Inc()
 	s.log.Error("uploaded block is missing or incomplete in the bucket, uploading it again", "block", id)
-	return s.addBlockSlots([]*tsdb.Block{b}, s.ing.slots.Hold)
+	return s.AddBlockSlots(ctx, []*tsdb.Block{b}, s.opts.Slots.Hold)
 }
 
 // deleteExpendable deletes the expendable blocks that were recently verified to be in the bucket.
-func (s *shipper) deleteExpendable(db *head.Head) error {
-	now := s.ing.now().UnixMilli()
+func (s *shipper) deleteExpendable(db *head.Head, beforeDelete func(ulid.ULID)) error {
+	now := s.opts.Now().UnixMilli()
 	for _, b := range db.Blocks() {
 		id := b.Meta().ULID
 		verified := now-s.state(id).verified < maxVerifyAgeForDelete.Milliseconds()
@@ -309,9 +353,9 @@ func (s *shipper) deleteExpendable(db *head.Head) error {
 		if err := s.withdrawUnlessVisible(b.Meta()); err != nil {
 			return err
 		}
-		s.dropBlockFromInventory(id)
+		beforeDelete(id)
 		if err := db.DeleteBlock(b); err != nil {
-			return fmt.Errorf("delete block %s of tenant %s: %w", id, s.name, err)
+			return fmt.Errorf("delete block %s of tenant %s: %w", id, s.dir.Name, err)
 		}
 		s.log.Info("deleted local block", "block", id)
 	}
@@ -327,21 +371,24 @@ func (s *shipper) expendable(b *tsdb.Block, now int64) bool {
 	if isFuture(b.MinTime(), now) { // Its samples are from a clock that was ahead.
 		retainedSince = state.Uploaded
 	}
-	expired := now-retainedSince >= s.ing.cfg.LocalRetention.Milliseconds()
+	expired := now-retainedSince >= s.opts.LocalRetention.Milliseconds()
 	corrupt := state.corruption != nil
-	return (corrupt && state.Uploaded != 0) || (expired && s.visibleInBucket(id))
+	return (corrupt && state.Uploaded != 0) || (expired && s.VisibleInBucket(id))
 }
 
-// visibleInBucket reports whether a block was uploaded long enough ago for every querier to have discovered it.
-func (s *shipper) visibleInBucket(id ulid.ULID) bool {
+// Uploaded reports whether a block is known to be in the bucket.
+func (s *shipper) Uploaded(id ulid.ULID) bool { return s.state(id).Uploaded != 0 }
+
+// VisibleInBucket reports whether a block was uploaded long enough ago for every querier to have discovered it.
+func (s *shipper) VisibleInBucket(id ulid.ULID) bool {
 	uploaded := s.state(id).Uploaded
-	return uploaded != 0 && uploaded <= s.ing.now().Add(-s.ing.cfg.VisibleAfter).UnixMilli()
+	return uploaded != 0 && uploaded <= s.opts.Now().Add(-s.opts.VisibleAfter).UnixMilli()
 }
 
-// pendingUploads returns the local blocks that have not been uploaded, oldest first.
-func (s *shipper) pendingUploads(db *head.Head) (pending []*tsdb.Block) {
+// PendingUploads returns the local blocks that have not been uploaded, oldest first.
+func (s *shipper) PendingUploads(db *head.Head) (pending []*tsdb.Block) {
 	for _, b := range db.Blocks() {
-		if s.state(b.Meta().ULID).Uploaded == 0 {
+		if !s.Uploaded(b.Meta().ULID) {
 			pending = append(pending, b)
 		}
 	}

@@ -16,7 +16,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus/testutil"
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
 
@@ -81,7 +80,7 @@ func TestFlushUploadsAlignedBlocks(t *testing.T) {
 		require.NoError(t, catalog.Fetch(t.Context(), ti.bkt, "a", "", m))
 	}
 	require.EqualValues(t, 5*60+1, ti.samplesInBucket())
-	require.NoDirExists(t, filepath.Join(ti.tenants["a"].dir, uploadDir))
+	require.NoDirExists(t, filepath.Join(ti.tenants["a"].dir.Path, uploadDir))
 	for object := range ti.objects() {
 		require.NotContains(t, object, bucket.MetaFile)
 	}
@@ -91,12 +90,6 @@ func TestFlushUploadsAlignedBlocks(t *testing.T) {
 // time that queriers are given to discover it.
 func TestExpendable(t *testing.T) {
 	t.Parallel()
-	ti := newTestIngester(t, nil)
-	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
-	h := ti.head("a")
-	require.NoError(t, h.cutAll(t.Context()))
-	b := h.db.Blocks()[0]
-	expiry := time.UnixMilli(b.MaxTime()).Add(ti.cfg.LocalRetention)
 	for _, c := range []struct {
 		name          string
 		now, uploaded time.Duration // Relative to expiry.
@@ -105,13 +98,19 @@ func TestExpendable(t *testing.T) {
 		{name: "old, uploaded long ago", now: time.Hour, uploaded: 0, want: true},
 		{name: "old, uploaded just now", now: time.Hour, uploaded: time.Hour - time.Millisecond, want: false},
 		{name: "recent", now: -time.Millisecond, uploaded: -time.Hour, want: false},
-		{name: "exactly at both limits", now: 0, uploaded: -ti.cfg.VisibleAfter, want: true},
+		{name: "exactly at both limits", now: 0, uploaded: -DefaultConfig().VisibleAfter, want: true},
 		{name: "upload time in the future", now: time.Hour, uploaded: 2 * time.Hour, want: false},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			ti.clock.advance(expiry.Add(c.now).Sub(ti.clock.now()))
-			h.shipper.update(b.Meta().ULID, func(s *blockState) { s.Uploaded = expiry.Add(c.uploaded).UnixMilli() })
-			require.Equal(t, c.want, h.shipper.expendable(b, ti.clock.now().UnixMilli()))
+			ti := newTestIngester(t, nil)
+			ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
+			ti.emptyHead()
+			expiry := time.UnixMilli(ti.head("a").db.Blocks()[0].MaxTime()).Add(ti.cfg.LocalRetention)
+			for _, offset := range []time.Duration{c.uploaded, c.now} {
+				ti.clock.advance(expiry.Add(offset).Sub(ti.clock.now()))
+				ti.runMaintenance(t.Context())
+			}
+			require.Equal(t, c.want, len(ti.tenants["a"].dir.Blocks()) == 0)
 		})
 	}
 }
@@ -130,6 +129,12 @@ func (f *failingBucket) Upload(ctx context.Context, name string, r io.Reader, o 
 	return f.Bucket.Upload(ctx, name, r, o...)
 }
 
+type unreadableBucket struct{ objstore.Bucket }
+
+func (unreadableBucket) Get(context.Context, string) (io.ReadCloser, error) {
+	return nil, errors.New("bucket is down")
+}
+
 func TestBlocksKeptDuringBucketOutage(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, func(c *Config) { c.LocalRetention = 0 })
@@ -139,21 +144,23 @@ func TestBlocksKeptDuringBucketOutage(t *testing.T) {
 	require.Error(t, ti.Flush(t.Context()))
 	ti.clock.advance(time.Hour)
 	ti.runMaintenance(t.Context())
-	require.Len(t, blockDirs(ti.tenants["a"].dir), 1, "block is kept until it is uploaded")
+	require.Len(t, ti.tenants["a"].dir.Blocks(), 1, "block is kept until it is uploaded")
 	require.NotEmpty(t, ti.read("a", byName("x")))
 
 	bkt.down = false
 	ti.runMaintenance(t.Context())
 	require.Len(t, ti.manifests(), 1)
-	require.Empty(t, ti.head("a").shipper.pendingUploads(ti.head("a").db))
-	require.Len(t, blockDirs(ti.tenants["a"].dir), 1, "upload is not visible yet")
+	require.Empty(t, ti.head("a").shipper.PendingUploads(ti.head("a").db))
+	require.Len(t, ti.tenants["a"].dir.Blocks(), 1, "upload is not visible yet")
 
 	ti.clock.advance(time.Hour)
 	ti.restart() // The upload state is persistent.
-	require.NoError(t, ti.head("a").shipper.deleteExpendable(ti.head("a").db))
-	require.Len(t, blockDirs(ti.tenants["a"].dir), 1, "upload has not been verified since the restart")
+	ti.catalog.Bucket = unreadableBucket{ti.bkt}
 	ti.runMaintenance(t.Context())
-	require.Empty(t, blockDirs(ti.tenants["a"].dir), "block is served from the bucket")
+	require.Len(t, ti.tenants["a"].dir.Blocks(), 1, "upload has not been verified since the restart")
+	ti.catalog.Bucket = ti.bkt
+	ti.runMaintenance(t.Context())
+	require.Empty(t, ti.tenants["a"].dir.Blocks(), "block is served from the bucket")
 }
 
 // Each value of failing is part of an object's name, and so stops the upload at another stage: the data file, the
@@ -230,13 +237,13 @@ func TestMissingBlockIsUploadedAgain(t *testing.T) {
 			require.NoError(t, catalog.Fetch(ctx, ti.bkt, "a", "", ti.manifests()[0]))
 			require.EqualValues(t, 1, ti.samplesInBucket())
 			repaired := ti.objects()
-			require.EqualValues(t, 1, testutil.ToFloat64(ti.metrics.missingBlocks))
+			require.EqualValues(t, 1, ti.counter("varve_ingester_shipper_missing_blocks_total", ""))
 			require.Len(t, ti.read("a", byName("x")), 1, "upload is not visible yet")
 			require.Equal(t, at(0), ti.minLocalOnlyTime())
 
 			ti.clock.advance(ti.cfg.VisibleAfter)
 			ti.runMaintenance(ctx)
-			require.Empty(t, blockDirs(ti.tenants["a"].dir))
+			require.Empty(t, ti.tenants["a"].dir.Blocks())
 			require.Equal(t, repaired, ti.objects())
 		})
 	}
@@ -251,7 +258,7 @@ func TestBlockDeletedDuringUploadIsNotUploadedAgain(t *testing.T) {
 	require.NoError(t, ti.Flush(ctx))
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
 	a := ti.head("a")
-	require.NoError(t, a.cutAll(ctx))
+	require.NoError(t, a.scheduler.cutAll(ctx))
 	require.Len(t, a.db.Blocks(), 2)
 
 	ti.clock.advance(ti.cfg.VisibleAfter)
@@ -295,7 +302,7 @@ func TestCompactedBlockIsNotUploadedAgain(t *testing.T) {
 	ti.clock.advance(ti.cfg.VisibleAfter)
 	ti.runMaintenance(ctx)
 	require.Equal(t, uploads, ti.Uploads())
-	require.Empty(t, blockDirs(ti.tenants["a"].dir))
+	require.Empty(t, ti.tenants["a"].dir.Blocks())
 }
 
 func TestIdleTenantClosesAndReopens(t *testing.T) {
@@ -317,7 +324,7 @@ func TestIdleTenantClosesAndReopens(t *testing.T) {
 	ti.runMaintenance(t.Context())
 	require.Equal(t, stateClosed, tenant.state)
 	require.Nil(t, tenant.head, "head is released")
-	entries, err := os.ReadDir(tenant.dir)
+	entries, err := os.ReadDir(tenant.dir.Path)
 	require.NoError(t, err)
 	for _, e := range entries {
 		require.Contains(t, []string{metadataFile, uploadStateFile, tenantGenerationFile}, e.Name())
@@ -393,7 +400,7 @@ func TestMinLocalOnlyTimeAdvances(t *testing.T) {
 		ti.append("a", new(batch).
 			floats(metric("ooo"), sampleAt(now, float64(k)), sampleAt(now-time.Hour, float64(k))))
 		ti.clock.advance(15 * time.Minute)
-		require.NoError(t, ti.head("a").cutDueBlocks(t.Context()))
+		require.NoError(t, ti.head("a").scheduler.cutDueBlocks(t.Context()))
 		ti.runMaintenance(t.Context())
 	}
 	// The block of 8h to 10h was due at 11h. The bound leaves room for late samples, which are cut up to a range later.
@@ -406,11 +413,11 @@ func TestCorruptUploadStateCausesReupload(t *testing.T) {
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
 	require.NoError(t, ti.Flush(t.Context()))
 	require.NoError(t, ti.Close())
-	require.NoError(t, os.WriteFile(filepath.Join(ti.tenants["a"].dir, uploadStateFile), []byte("{"), 0o666))
+	require.NoError(t, os.WriteFile(filepath.Join(ti.tenants["a"].dir.Path, uploadStateFile), []byte("{"), 0o666))
 	ti.start()
 	ti.runMaintenance(t.Context())
 	require.Len(t, ti.manifests(), 1)
-	data, err := os.ReadFile(filepath.Join(ti.tenants["a"].dir, uploadStateFile))
+	data, err := os.ReadFile(filepath.Join(ti.tenants["a"].dir.Path, uploadStateFile))
 	require.NoError(t, err)
 	require.True(t, json.Valid(data))
 }
@@ -444,12 +451,12 @@ func TestCrashWhileClosingIdleTenant(t *testing.T) {
 		ti.clock.advance(ti.cfg.VisibleAfter)
 		tenant := ti.tenants["a"]
 		// Nothing is left to upload. This deletes the local blocks, but unlike runMaintenance leaves the tenant open.
-		require.NoError(t, tenant.shipper.uploadPending(t.Context(), tenant.head.db, false))
+		require.NoError(t, tenant.head.upload(t.Context(), false))
 		// closeIdle checks the context before each step, so canceling it stands in for a crash at that step.
 		closed = tenant.closeIdle(&countdownContext{Context: t.Context(), remaining: calls}) == nil
 		// Leave a partially deleted log in the trash, as a crash would.
 		if !closed {
-			left := filepath.Join(tenant.dir, trashDir, exemplarsDir)
+			left := filepath.Join(tenant.dir.Path, trashDir, exemplarsDir)
 			require.NoError(t, os.RemoveAll(filepath.Join(left, "00000000")))
 		}
 		ti.restart()
@@ -460,8 +467,8 @@ func TestCrashWhileClosingIdleTenant(t *testing.T) {
 		ti.clock.advance(ti.cfg.VisibleAfter)
 		ti.runMaintenance(t.Context())
 		require.Equal(t, stateClosed, ti.tenants["a"].state, "killed after %d steps", calls)
-		require.NoDirExists(t, filepath.Join(tenant.dir, head.Dir))
-		require.NoDirExists(t, filepath.Join(tenant.dir, trashDir))
+		require.NoDirExists(t, filepath.Join(tenant.dir.Path, head.Dir))
+		require.NoDirExists(t, filepath.Join(tenant.dir.Path, trashDir))
 	}
 }
 
@@ -486,7 +493,7 @@ func TestClosingIdleTenantDoesNotBlockReaders(t *testing.T) {
 	ti.runMaintenance(t.Context())
 	ti.clock.advance(ti.cfg.VisibleAfter)
 	tenant := ti.tenants["a"]
-	require.NoError(t, tenant.shipper.uploadPending(t.Context(), tenant.head.db, false))
+	require.NoError(t, tenant.head.upload(t.Context(), false))
 	written := make(chan error, 1)
 	write := sync.OnceFunc(func() {
 		go func() {

@@ -197,9 +197,9 @@ func (s *stress) operations() []func() {
 	maintain := func() { s.runMaintenance(ctx) }
 	return []func(){
 		maintain,
-		func() { s.forEachOpen(func(a *tenantHead) { require.NoError(t, a.evictInactive(ctx)) }) },
+		func() { s.forEachOpen(func(a *tenantHead) { require.NoError(t, a.scheduler.evictInactive(ctx)) }) },
 		func() { // Evict series that are being written, as full memory does to a backfill.
-			s.forEachOpen(func(h *tenantHead) { require.NoError(t, h.evict(ctx, math.MaxInt64)) })
+			s.forEachOpen(func(h *tenantHead) { require.NoError(t, h.scheduler.evict(ctx, math.MaxInt64)) })
 		},
 		func() { require.NoError(t, s.Flush(ctx)) },
 		func() { s.clock.advance(5 * time.Hour) }, // All senders resume after an outage.

@@ -4,28 +4,56 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
-	"path/filepath"
+	"log/slog"
 	"sync"
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/sync/semaphore"
+
+	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/ingester/head"
+	"github.com/varvedb/varve/ingester/local"
 	"github.com/varvedb/varve/pkg/invariants"
 	"github.com/varvedb/varve/pkg/series"
 )
+
+// tenantEnv is what all tenants share. It is immutable, and has nothing that leads to another tenant.
+type tenantEnv struct {
+	cfg        *Config
+	now        func() time.Time
+	retention  retention.Func
+	onEviction func(tenant string)
+	intercept  func(op, path string, do func() error) error
+	metrics    *metrics
+
+	dataDir    *dataDir
+	steady     *steadyClock
+	memory     *memoryMonitor
+	slots      *slotTracker
+	watermark  *watermark
+	shipping   *shipperOptions
+	indexCache *local.Cache
+
+	evictionTurns *semaphore.Weighted
+	appenders     sync.Pool // Of *batchAppender.
+}
 
 // tenantDB is a tenant's lifecycle: it opens and closes the tenantHead, and counts the references that keep it open.
 // Its other parts outlive the head, and are safe for concurrent use.
 type tenantDB struct {
 	*tenantEnv
+	name string
+	dir  *tenantDir
+	log  *slog.Logger
+
 	shipper      *shipper
 	metadata     *metadataLog
 	tooOld       tooOldLog
 	seriesLoaded atomic.Pointer[atomic.Uint64] // Set while the head is being loaded.
 
 	served     atomic.Bool        // Set by Ingester.serve.
-	ctx        context.Context    // For the tenant's loops.
+	ctx        context.Context    // For the tenant's loops and background work.
 	cancel     context.CancelFunc // Called when the tenant is dropped.
 	evictMu    sync.Mutex         // Serializes evictIfNeeded.
 	evictCh    chan struct{}      // Requests a call to evictIfNeeded.
@@ -69,43 +97,25 @@ const (
 
 // newTenant prepares a tenant's directory and returns the tenant in stateClosed. At startup, the directory may have
 // samples despite that state. No read misses them, because the tenant is not served until it is open.
-func newTenant(ing *Ingester, name string) (*tenantDB, error) {
-	env := &tenantEnv{ing: ing, name: name, dir: filepath.Join(ing.cfg.Dir, name), log: ing.log.With("tenant", name)}
-	t := &tenantDB{tenantEnv: env, evictCh: make(chan struct{}, 1), deletionCh: make(chan struct{}, 1)}
+func newTenant(ctx context.Context, env *tenantEnv, name string) (_ *tenantDB, err error) {
+	dir := env.dataDir.Tenant(name)
+	t := &tenantDB{
+		tenantEnv: env, name: name, dir: dir, log: dir.Log,
+		evictCh: make(chan struct{}, 1), deletionCh: make(chan struct{}, 1),
+	}
 	t.changed = sync.NewCond(&t.mu)
-	if err := t.initDir(); err != nil {
-		return nil, series.Errorf(series.Unavailable, "open tenant %s: %w", name, err)
+	if err := dir.Prepare(metadataFile, uploadStateFile); err != nil {
+		return nil, err
 	}
-	t.ctx, t.cancel = context.WithCancel(ing.ctx)
+	if t.shipper, err = openShipper(dir, env.shipping); err != nil {
+		return nil, err
+	}
+	if t.metadata, err = openMetadata(dir.Path, env.cfg.maxMetadataFamilies, t.log); err != nil {
+		return nil, err
+	}
+	t.tooOld.load(dir.Path)
+	t.ctx, t.cancel = context.WithCancel(ctx)
 	return t, nil
-}
-
-// initDir creates the tenant's directory, removes temporary files, and loads the metadata and the upload state.
-func (t *tenantDB) initDir() (err error) {
-	if err := t.moveStrayFile(); err != nil {
-		return err
-	}
-	if err := os.MkdirAll(t.dir, 0o777); err != nil {
-		return err
-	}
-	for _, name := range []string{trashDir, uploadDir} {
-		if err := os.RemoveAll(filepath.Join(t.dir, name)); err != nil {
-			return fmt.Errorf("remove temporary directory: %w", err)
-		}
-	}
-	for _, name := range []string{metadataFile, uploadStateFile} {
-		if info, err := os.Stat(filepath.Join(t.dir, name)); err == nil && !info.Mode().IsRegular() {
-			if err := t.quarantine(name, fmt.Errorf("not a regular file: mode %s", info.Mode())); err != nil {
-				return err
-			}
-		}
-	}
-	if t.shipper, err = newShipper(t.tenantEnv); err != nil {
-		return err
-	}
-	t.tooOld.load(t.dir)
-	t.metadata, err = openMetadata(t.dir, t.ing.cfg.maxMetadataFamilies, t.log)
-	return err
 }
 
 // Values for the write argument of retain and Ingester.acquire.
@@ -158,6 +168,15 @@ func (t *tenantDB) retainIfOpen() (*tenantHead, tenantState) {
 	return t.head, t.state
 }
 
+// retainForWork keeps the head open for a checkpoint or cut, unless it is not open or its files may be gone.
+func (t *tenantDB) retainForWork() (release func(), ok bool) {
+	if t.dataDir.FatalErr() != nil {
+		return nil, false
+	}
+	h, _ := t.retainIfOpen()
+	return t.release, h != nil
+}
+
 func (t *tenantDB) release() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -198,26 +217,30 @@ func (t *tenantDB) endTransition(state tenantState, operation string, err error)
 // open repairs the tenant's directory and opens the head in it.
 func (t *tenantDB) open() (*tenantHead, error) {
 	started := time.Now()
-	if err := t.ing.fatalErr(); err != nil {
+	if err := t.dataDir.FatalErr(); err != nil {
 		return nil, err
 	}
-	if err := t.recoverBlocks(); err != nil {
+	if err := t.shipper.RecoverBlocks(t.ctx); err != nil {
 		return nil, err
 	}
-	entry, listed := t.ing.inventory.get(t.name)
-	headDeleted := !listed && t.lacks(head.Dir) && !t.lacks(oldHeadMarker)
+	entry, listed := t.dir.Inventory()
+	headDeleted := !listed && t.dir.Lacks(head.Dir) && !t.dir.Lacks(oldHeadMarker)
 	if headDeleted {
-		if err := t.reportLostHead(); err != nil {
+		if err := t.dir.ReportLostHead(); err != nil {
 			return nil, err
 		}
 	}
 
-	h, err := openHead(t, entry.Head)
+	h, err := t.openHead(entry.Head)
 	if errors.Is(err, head.ErrUnrecoverable) {
-		if err := t.quarantineHead(err); err != nil {
+		// Report first: after a crash in between, the next start must still find the evidence.
+		if err := t.dir.ReportLostHead(); err != nil {
 			return nil, err
 		}
-		h, err = openHead(t, head.Inventory{})
+		if err := t.dir.Quarantine(head.Dir, err); err != nil {
+			return nil, err
+		}
+		h, err = t.openHead(head.Inventory{})
 	}
 	if err != nil {
 		return nil, err
@@ -291,7 +314,8 @@ func (t *tenantDB) closeIdle(ctx context.Context) error {
 	if t.state != stateOpen || t.refs > 0 {
 		return nil
 	}
-	if !t.head.isEmpty() || len(t.head.db.Blocks()) > 0 || len(t.shipper.withdrawn()) > 0 {
+	_, hasWithdrawn := t.shipper.OldestWithdrawn()
+	if !t.head.isEmpty() || len(t.head.db.Blocks()) > 0 || hasWithdrawn {
 		return nil
 	}
 
@@ -312,6 +336,6 @@ func (t *tenantDB) closeAndDiscardLocked(ctx context.Context) error {
 	t.mu.Unlock() // Deleting files may be slow, and holding mu would block readers.
 	defer t.mu.Lock()
 	// The head goes last. After a crash, anything that still lists it would cause a report of data loss.
-	t.dropFromInventory()
-	return t.discard(ctx, []string{oldHeadMarker, exemplarsDir, head.Dir})
+	t.dir.DropFromInventory()
+	return t.dir.Discard(ctx, []string{oldHeadMarker, exemplarsDir, head.Dir})
 }

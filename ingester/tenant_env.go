@@ -26,30 +26,61 @@ const (
 	// trashDir holds entries that are being deleted. They are moved there first because a partially deleted WAL would
 	// look corrupt.
 	trashDir = "trash"
+	// uploadStateFile records which local blocks have been uploaded, and when. If it is lost, they are uploaded again.
+	uploadStateFile = "shipped.json"
 	// uploadDir holds Parquet files while they are written and uploaded.
 	uploadDir = "upload"
 )
 
-// tenantEnv is what all parts of a tenant share: its name and directory, and the ingester's configuration. It is
-// immutable.
-type tenantEnv struct {
-	ing  *Ingester
-	name string
-	dir  string
-	log  *slog.Logger
+// tenantDir is a tenant's directory. It is immutable.
+type tenantDir struct {
+	Name string
+	Path string
+	Log  *slog.Logger
+	root *dataDir
 }
 
-// hasData reports whether the tenant's directory may contain a head or blocks.
-func (t *tenantEnv) hasData() bool {
-	mayHaveHead := !t.lacks(head.Dir) || !t.lacks(oldHeadMarker)
-	entries, err := os.ReadDir(t.dir)
+// Tenant returns the directory of a tenant, which need not exist.
+func (d *dataDir) Tenant(name string) *tenantDir {
+	log := d.opts.Logger.With("tenant", name)
+	return &tenantDir{Name: name, Path: filepath.Join(d.opts.Path, name), Log: log, root: d}
+}
+
+// Prepare creates the directory, removes temporary files, and quarantines whatever has taken the place of the named
+// regular files.
+func (t *tenantDir) Prepare(files ...string) error {
+	if err := t.moveStrayFile(); err != nil {
+		return err
+	}
+	if err := os.MkdirAll(t.Path, 0o777); err != nil {
+		return err
+	}
+	for _, name := range []string{trashDir, uploadDir} {
+		if err := os.RemoveAll(filepath.Join(t.Path, name)); err != nil {
+			return fmt.Errorf("remove temporary directory: %w", err)
+		}
+	}
+	for _, name := range files {
+		if info, err := os.Stat(filepath.Join(t.Path, name)); err == nil && !info.Mode().IsRegular() {
+			if err := t.Quarantine(name, fmt.Errorf("not a regular file: mode %s", info.Mode())); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// HasData reports whether the tenant's directory may contain a head or blocks.
+func (t *tenantDir) HasData() bool {
+	mayHaveHead := !t.Lacks(head.Dir) || !t.Lacks(oldHeadMarker)
+	entries, err := os.ReadDir(t.Path)
 	isUnreadable := err != nil && !errors.Is(err, fs.ErrNotExist)
 	return mayHaveHead || isUnreadable || slices.ContainsFunc(entries, isBlockDir)
 }
 
-// headFileBytes estimates the work of opening the tenant by the size of its head's files. It skips unreadable ones.
-func (t *tenantEnv) headFileBytes() (bytes int64) {
-	_ = filepath.Walk(filepath.Join(t.dir, head.Dir), func(_ string, info fs.FileInfo, err error) error {
+// HeadFileBytes estimates the work of opening the tenant by the size of its head's files. It skips unreadable ones.
+func (t *tenantDir) HeadFileBytes() (bytes int64) {
+	_ = filepath.Walk(filepath.Join(t.Path, head.Dir), func(_ string, info fs.FileInfo, err error) error {
 		if err == nil {
 			bytes += info.Size()
 		}
@@ -58,31 +89,30 @@ func (t *tenantEnv) headFileBytes() (bytes int64) {
 	return bytes
 }
 
-// isForeignDir reports whether a directory is hidden and has no data, like the ".Trashes" that other programs leave.
-func isForeignDir(parent, name string) bool {
-	env := tenantEnv{dir: filepath.Join(parent, name)}
-	return strings.HasPrefix(name, ".") && !env.hasData() && env.lacks(quarantineDir) && env.lacks(uploadStateFile)
+// isForeign reports whether the directory is hidden and has no data, like the ".Trashes" that other programs leave.
+func (t *tenantDir) isForeign() bool {
+	return strings.HasPrefix(t.Name, ".") && !t.HasData() && t.Lacks(quarantineDir) && t.Lacks(uploadStateFile)
 }
 
-// lacks reports whether an entry of the tenant's directory is known not to exist.
-func (t *tenantEnv) lacks(name string) bool {
-	_, err := os.Stat(filepath.Join(t.dir, name))
+// Lacks reports whether an entry of the tenant's directory is known not to exist.
+func (t *tenantDir) Lacks(name string) bool {
+	_, err := os.Stat(filepath.Join(t.Path, name))
 	return errors.Is(err, fs.ErrNotExist)
 }
 
-// quarantine moves an unreadable entry of the tenant's directory into quarantineDir.
+// Quarantine moves an unreadable entry of the tenant's directory into quarantineDir.
 // It replaces an earlier entry of the same name, so only the last unreadable head is kept.
-func (t *tenantEnv) quarantine(name string, cause error) error {
-	dest := filepath.Join(t.dir, quarantineDir, name)
-	t.log.Error("moving unreadable data to the quarantine directory", "name", name, "dest", dest, "err", cause)
-	t.ing.metrics.quarantined.Inc()
+func (t *tenantDir) Quarantine(name string, cause error) error {
+	dest := filepath.Join(t.Path, quarantineDir, name)
+	t.Log.Error("moving unreadable data to the quarantine directory", "name", name, "dest", dest, "err", cause)
+	t.root.quarantined.Inc()
 	if err := os.MkdirAll(filepath.Dir(dest), 0o777); err != nil {
 		return fmt.Errorf("create quarantine directory: %w", err)
 	}
 	if err := os.RemoveAll(dest); err != nil {
 		return fmt.Errorf("remove previously quarantined %s: %w", name, err)
 	}
-	if err := fileutil.Rename(filepath.Join(t.dir, name), dest); err != nil {
+	if err := fileutil.Rename(filepath.Join(t.Path, name), dest); err != nil {
 		return fmt.Errorf("quarantine %s: %w", name, err)
 	}
 	return nil
@@ -90,24 +120,24 @@ func (t *tenantEnv) quarantine(name string, cause error) error {
 
 // moveStrayFile renames a file or a dangling link that has taken the place of the tenant's directory, and would keep
 // the ingester from starting. If the directory had samples, the inventory then reveals their loss.
-func (t *tenantEnv) moveStrayFile() error {
-	if _, err := os.Lstat(t.dir); err != nil {
+func (t *tenantDir) moveStrayFile() error {
+	if _, err := os.Lstat(t.Path); err != nil {
 		return nil // Nothing is in the way, or creating the directory will fail with a better error.
 	}
-	info, err := os.Stat(t.dir)
+	info, err := os.Stat(t.Path)
 	isDangling := errors.Is(err, fs.ErrNotExist)
 	isFile := err == nil && !info.IsDir()
 	if !isDangling && !isFile {
 		return nil
 	}
-	dest := t.dir + "~stray"
-	t.log.Error("renaming a file that is in the place of the tenant's directory", "dest", dest)
-	return os.Rename(t.dir, dest)
+	dest := t.Path + "~stray"
+	t.Log.Error("renaming a file that is in the place of the tenant's directory", "dest", dest)
+	return os.Rename(t.Path, dest)
 }
 
-// blockDirs returns the names of the block directories in dir, or nil if dir cannot be read.
-func blockDirs(dir string) []string {
-	entries, err := os.ReadDir(dir)
+// Blocks returns the names of the block directories, or nil if they cannot be listed.
+func (t *tenantDir) Blocks() []string {
+	entries, err := os.ReadDir(t.Path)
 	if err != nil {
 		return nil
 	}
@@ -125,23 +155,23 @@ func isBlockDir(e fs.DirEntry) bool {
 	return err == nil && e.IsDir()
 }
 
-// discard deletes entries of the tenant's directory in order, by way of trashDir. If cancellation or a crash interrupts
+// Discard deletes entries of the tenant's directory in order, by way of trashDir. If cancellation or a crash interrupts
 // it, each entry is either intact or gone. It must only be called while the tenant is being opened or closed.
-func (t *tenantEnv) discard(ctx context.Context, names []string) error {
-	if err := t.ing.checkLock(); err != nil {
+func (t *tenantDir) Discard(ctx context.Context, names []string) error {
+	if err := t.root.CheckLock(); err != nil {
 		return err // The directory may now belong to another process.
 	}
-	trash := filepath.Join(t.dir, trashDir)
+	trash := filepath.Join(t.Path, trashDir)
 	if err := errors.Join(os.RemoveAll(trash), os.MkdirAll(trash, 0o777)); err != nil {
-		return fmt.Errorf("create trash directory of tenant %s: %w", t.name, err)
+		return fmt.Errorf("create trash directory of tenant %s: %w", t.Name, err)
 	}
 	for _, name := range names {
 		if err := ctx.Err(); err != nil {
 			return err
 		}
-		err := fileutil.Rename(filepath.Join(t.dir, name), filepath.Join(trash, name))
+		err := fileutil.Rename(filepath.Join(t.Path, name), filepath.Join(trash, name))
 		if err != nil && !errors.Is(err, fs.ErrNotExist) {
-			return fmt.Errorf("delete %s of tenant %s: %w", name, t.name, err)
+			return fmt.Errorf("delete %s of tenant %s: %w", name, t.Name, err)
 		}
 	}
 	return os.RemoveAll(trash)

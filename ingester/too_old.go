@@ -55,9 +55,7 @@ func (i *Ingester) TooOld(tenant string) TooOld {
 	if t == nil {
 		return TooOld{}
 	}
-	t.tooOld.mu.Lock()
-	defer t.tooOld.mu.Unlock()
-	return t.tooOld.current.asOf(i.now().UnixMilli())
+	return t.tooOld.get(i.now().UnixMilli())
 }
 
 // tooOldFile keeps a tenant's TooOld across restarts.
@@ -66,7 +64,13 @@ const tooOldFile = "too-old.json"
 type tooOldLog struct {
 	mu      sync.Mutex
 	current TooOld
-	saved   TooOld // The contents of tooOldFile. Only load and saveTooOld use it.
+	saved   TooOld // The contents of tooOldFile. Only load and save use it.
+}
+
+func (l *tooOldLog) get(now int64) TooOld {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.current.asOf(now)
 }
 
 func (l *tooOldLog) add(at, now int64) {
@@ -89,18 +93,18 @@ func (l *tooOldLog) load(dir string) {
 	l.current = l.saved
 }
 
-// saveTooOld logs and saves the rejections, if there are new ones. Calls must not overlap.
-func (t *tenantDB) saveTooOld() {
-	r := t.ing.TooOld(t.name)
-	if r.Samples == 0 || r == t.tooOld.saved {
+// save logs and saves the rejections, if there are new ones. Calls must not overlap.
+func (l *tooOldLog) save(dir *tenantDir, now int64) {
+	r := l.get(now)
+	if r.Samples == 0 || r == l.saved {
 		return
 	}
-	t.log.Warn("rejected samples as too old",
+	dir.Log.Warn("rejected samples as too old",
 		"samples", r.Samples, "mint", formatTime(r.MinTime), "maxt", formatTime(r.MaxTime))
 	data, _ := json.Marshal(r) // It cannot fail.
-	if err := disk.WriteFile(filepath.Join(t.dir, tooOldFile), data); err != nil {
-		t.log.Warn("failed to save the range of rejected samples, will retry", "err", err)
+	if err := disk.WriteFile(filepath.Join(dir.Path, tooOldFile), data); err != nil {
+		dir.Log.Warn("failed to save the range of rejected samples, will retry", "err", err)
 		return
 	}
-	t.tooOld.saved = r
+	l.saved = r
 }

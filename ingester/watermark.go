@@ -20,14 +20,23 @@ type watermark struct {
 	// enforced is in Unix ms.
 	//
 	// INVARIANT: enforced is never below a published value that queriers may still use. Otherwise an older sample could
-	// be acknowledged while queries skip this ingester. tenantHead.append calls lowerTo before it stores any.
+	// be acknowledged while queries skip this ingester. The write path calls LowerTo before it stores any.
 	enforced atomic.Int64
-	lower    func(ctx context.Context, oldest int64) error // See Options.LowerWatermark.
+	lower    func(ctx context.Context, oldest int64) error
 }
 
-// lowerTo returns nil once no querier relies on a watermark above oldest.
-// Without a cluster, lower is nil. It is never called then, because New leaves enforced at math.MinInt64.
-func (w *watermark) lowerTo(ctx context.Context, oldest int64) error {
+// newWatermark returns a watermark whose published value lower lowers. Without a cluster, lower is nil.
+func newWatermark(lower func(ctx context.Context, oldest int64) error) *watermark {
+	w := &watermark{lower: lower}
+	w.Set(math.MinInt64)
+	if lower != nil {
+		w.Set(math.MaxInt64) // The previous process may have published any value.
+	}
+	return w
+}
+
+// LowerTo returns nil once no querier relies on a watermark above oldest.
+func (w *watermark) LowerTo(ctx context.Context, oldest int64) error {
 	if oldest >= w.enforced.Load() {
 		return nil
 	}
@@ -48,11 +57,25 @@ func (w *watermark) raiseTo(next int64) (before int64) {
 	}
 }
 
-// Watermark returns the enforced watermark in Unix ms. Storing an older sample calls Options.LowerWatermark first.
-func (i *Ingester) Watermark() int64 { return i.watermark.enforced.Load() }
+// TryRaise enforces next (Unix ms), and then reports whether it is safe to publish. Enforcing it first keeps an older
+// sample from slipping in after the check. If next is not safe, the previous value is restored.
+func (w *watermark) TryRaise(next int64, isSafe func() bool) bool {
+	before := w.raiseTo(next)
+	if isSafe() {
+		return true
+	}
+	w.enforced.CompareAndSwap(next, before) // Keep a value that was lowered concurrently.
+	return false
+}
 
-// SetWatermark sets the enforced watermark in Unix ms. It must not be below a published one that queriers may use.
-func (i *Ingester) SetWatermark(ms int64) { i.watermark.enforced.Store(ms) }
+// Get returns the enforced watermark in Unix ms.
+func (w *watermark) Get() int64 { return w.enforced.Load() }
+
+// Set sets the enforced watermark in Unix ms. It must not be below a published one that queriers may use.
+func (w *watermark) Set(ms int64) { w.enforced.Store(ms) }
+
+// Watermark returns the ingester's watermark. Storing an older sample calls Options.LowerWatermark first.
+func (i *Ingester) Watermark() *watermark { return i.watermark }
 
 // WatermarkMargin is how far the watermark trails now minus Config.LocalRetention. It lets clients deliver a few hours
 // of backlog without lowering the watermark, which requires a write to the bucket. It also matters while the bucket is
@@ -72,18 +95,14 @@ func (i *Ingester) NextWatermark() int64 {
 	return oldest - oldest%time.Hour.Milliseconds()
 }
 
-// TryRaiseWatermark raises the enforced watermark to next (Unix ms), and then reports whether next is safe to publish
-// because all older samples are visible in the bucket. Enforcing it first keeps an older sample from slipping in after
-// the check. If next is not safe, the previous value is restored.
+// TryRaiseWatermark raises the enforced watermark to next (Unix ms) if all older samples are visible in the bucket, and
+// reports whether next is thus safe to publish.
 func (i *Ingester) TryRaiseWatermark(next int64) bool {
-	before := i.watermark.raiseTo(next)
-	// In-flight requests may have checked the old watermark.
-	i.forEachOpen(func(h *tenantHead) { h.db.WaitForAppenders() })
-	if i.NextWatermark() >= next {
-		return true
-	}
-	i.watermark.enforced.CompareAndSwap(next, before) // Keep a value that was lowered concurrently.
-	return false
+	return i.watermark.TryRaise(next, func() bool {
+		// In-flight requests may have checked the old watermark.
+		i.forEachOpen(func(h *tenantHead) { h.db.WaitForAppenders() })
+		return i.NextWatermark() >= next
+	})
 }
 
 // maxWatermark returns the highest watermark that the tenant allows, in Unix ms: its oldest timestamp that is not yet
@@ -103,8 +122,8 @@ func (t *tenantDB) maxWatermark() int64 {
 	oldest := h.oldestLocalOnly()
 	if stats := h.db.Stats(); h.db.NumSeries() > 0 && stats.Newest > math.MinInt64 {
 		// Nothing older arrives, unless a sender has had a long outage.
-		newest := min(stats.Newest, t.ing.now().UnixMilli())
-		oldest = min(oldest, newest-t.ing.cfg.usualLag())
+		newest := min(stats.Newest, t.now().UnixMilli())
+		oldest = min(oldest, newest-t.cfg.usualLag())
 	}
 	return oldest
 }
@@ -117,11 +136,9 @@ func (h *tenantHead) oldestLocal() int64 {
 // oldestLocalOnly is like oldestLocal, but ignores the blocks that are visible in the bucket.
 // It includes the withdrawn blocks, so that queriers that would miss one keep asking.
 func (h *tenantHead) oldestLocalOnly() int64 {
-	oldest := h.oldestExcept(h.shipper.visibleInBucket)
-	for _, state := range h.shipper.withdrawn() {
-		oldest = min(oldest, state.From)
-	}
-	return oldest
+	oldest := h.oldestExcept(h.shipper.VisibleInBucket)
+	withdrawn, _ := h.shipper.OldestWithdrawn()
+	return min(oldest, withdrawn)
 }
 
 func (h *tenantHead) oldestExcept(skip func(block ulid.ULID) bool) int64 {

@@ -21,7 +21,7 @@ func newWithWatermark(t *testing.T) (ti *testIngester, calls *[]int64, lowerErr 
 	ti.lowerWatermark = func(_ context.Context, oldest int64) error {
 		*calls = append(*calls, oldest)
 		if *lowerErr == nil {
-			ti.SetWatermark(oldest)
+			ti.Watermark().Set(oldest)
 		}
 		return *lowerErr
 	}
@@ -54,7 +54,7 @@ func TestNextWatermark(t *testing.T) {
 	require.Equal(t, hour(-33), ti.NextWatermark(), "also for a backfilling tenant")
 	require.NoError(t, ti.Flush(ctx))
 	require.Equal(t, hour(-33), ti.NextWatermark(), "its series is still active")
-	ti.forEachOpen(func(h *tenantHead) { require.NoError(t, h.cutAll(ctx)) })
+	ti.forEachOpen(func(h *tenantHead) { require.NoError(t, h.scheduler.cutAll(ctx)) })
 	// With the heads empty, only the oldest block holds the watermark, which is truncated to the hour.
 	require.Equal(t, hour(-30), ti.NextWatermark(), "upload is not visible yet")
 	ti.clock.advance(ti.cfg.VisibleAfter)
@@ -76,10 +76,10 @@ func TestWatermarkLoweredBeforeOlderSamplesAreStored(t *testing.T) {
 	*lowerErr = errors.New("not registered yet")
 	_, err := ti.tryAppend("a", new(batch).floats(x, sampleAt(3*time.Hour, 1)))
 	require.ErrorIs(t, err, *lowerErr, "the previous process may have published any watermark")
-	ti.SetWatermark(hour(-24))
+	ti.Watermark().Set(hour(-24))
 	*calls = nil
 	require.True(t, ti.TryRaiseWatermark(ti.NextWatermark()))
-	require.Equal(t, hour(-3), ti.Watermark())
+	require.Equal(t, hour(-3), ti.Watermark().Get())
 	ti.append("a", new(batch).floats(x, sampleAt(3*time.Hour, 1)))
 	// Ten days is outside the default out-of-order window of a week. One day, below, is inside it.
 	rejected := ti.append("a", new(batch).floats(old, sampleAt(-10*day, 1)))
@@ -102,14 +102,14 @@ func TestWatermarkLoweredBeforeOlderSamplesAreStored(t *testing.T) {
 	ti.restart()
 	require.Empty(t, ti.read("b", byName("old")), "the samples are not in the WAL either")
 
-	ti.SetWatermark(hour(-3))
+	ti.Watermark().Set(hour(-3))
 	*lowerErr = nil
 	*calls = nil
 	require.Equal(t, 3, ti.append("b", backfill()).Samples)
 	require.Equal(t, []int64{hour(-10)}, *calls)
 	require.Len(t, ti.readSeries("b", "old"), 2)
 	require.False(t, ti.TryRaiseWatermark(hour(-3)), "the samples have not been uploaded")
-	require.Equal(t, hour(-10), ti.Watermark())
+	require.Equal(t, hour(-10), ti.Watermark().Get())
 }
 
 // TryRaiseWatermark must wait for a request that has passed the watermark check but not committed yet. Otherwise it
@@ -117,7 +117,7 @@ func TestWatermarkLoweredBeforeOlderSamplesAreStored(t *testing.T) {
 func TestRaiseWatermarkWaitsForInFlightAppends(t *testing.T) {
 	t.Parallel()
 	ti, _, _ := newWithWatermark(t)
-	ti.SetWatermark(hour(-11))
+	ti.Watermark().Set(hour(-11))
 	recent := new(batch).floats(metric("x"), sampleAt(-10*time.Hour, 1))
 	ti.append("a", recent)
 	raised := make(chan bool, 1)
@@ -144,7 +144,7 @@ func TestRaiseWatermarkWaitsForInFlightAppends(t *testing.T) {
 	}
 	ti.append("a", new(batch).floats(metric("ooo"), sampleAt(-11*time.Hour-time.Minute, 1)))
 	require.False(t, <-raised)
-	require.Equal(t, at(-11*time.Hour-time.Minute), ti.Watermark())
+	require.Equal(t, at(-11*time.Hour-time.Minute), ti.Watermark().Get())
 	// This is the old sample's time, truncated to the hour.
 	require.Equal(t, hour(-12), ti.NextWatermark())
 }
@@ -153,7 +153,7 @@ func TestRaiseWatermarkWaitsForInFlightAppends(t *testing.T) {
 func TestLoweringWatermarkDoesNotBlockOtherRequests(t *testing.T) {
 	t.Parallel()
 	ti, _, _ := newWithWatermark(t)
-	ti.SetWatermark(hour(-3))
+	ti.Watermark().Set(hour(-3))
 	lowering, unblock := make(chan struct{}), make(chan struct{})
 	ti.watermark.lower = func(context.Context, int64) error {
 		close(lowering)
@@ -205,10 +205,10 @@ func TestMissingBlockHoldsWatermarkDown(t *testing.T) {
 
 	// The next attempt succeeds, and the cluster tries to raise the watermark at once.
 	ti.watermark.lower = func(_ context.Context, oldest int64) error {
-		ti.SetWatermark(oldest)
+		ti.Watermark().Set(oldest)
 		ti.TryRaiseWatermark(hour(-3))
 		return nil
 	}
 	require.NoError(t, ti.Flush(ctx))
-	require.Equal(t, hour(-10), ti.Watermark())
+	require.Equal(t, hour(-10), ti.Watermark().Get())
 }

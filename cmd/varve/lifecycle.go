@@ -100,7 +100,7 @@ func (s *server) start(ctx context.Context) error {
 	// Lock the data directory before joining the cluster. If another process uses the directory, the resulting conflict
 	// of node names would make this one write there.
 	if s.ingester != nil {
-		if err := s.ingester.Lock(); err != nil {
+		if err := s.ingester.Dir().Lock(); err != nil {
 			return err
 		}
 	}
