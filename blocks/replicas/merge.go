@@ -12,6 +12,7 @@ import (
 	"slices"
 
 	"github.com/prometheus/prometheus/model/histogram"
+	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/tsdb/chunks"
 
@@ -307,7 +308,7 @@ func (m *mergeIterator) vote(first int) (winner int, conflict bool) {
 			if j == i || b.t != a.t {
 				continue
 			}
-			if b.typ == a.typ && sameValue(a, b) {
+			if sameValue(a, b) {
 				n += b.weight
 			} else {
 				differs = true
@@ -324,7 +325,13 @@ func (m *mergeIterator) vote(first int) (winner int, conflict bool) {
 	return winner, true
 }
 
+// sameValue reports whether two samples were sent as the same value. What a replica stores also depends on the other
+// samples that it has: a stale marker takes the type of the sample before it, and a histogram gains the empty buckets
+// of its neighbors.
 func sameValue(a, b *cursor) bool {
+	if a.typ != b.typ {
+		return a.isStale() && b.isStale()
+	}
 	switch a.typ {
 	case chunkenc.ValFloat:
 		_, x := a.it.At()
@@ -333,13 +340,23 @@ func sameValue(a, b *cursor) bool {
 	case chunkenc.ValHistogram:
 		_, x := a.it.AtHistogram(nil)
 		_, y := b.it.AtHistogram(nil)
-		return x.Equals(y)
+		return x.Equals(y) || x.Copy().Compact(0).Equals(y.Copy().Compact(0))
 	case chunkenc.ValFloatHistogram:
 		_, x := a.it.AtFloatHistogram(nil)
 		_, y := b.it.AtFloatHistogram(nil)
-		return x.Equals(y)
+		return x.Equals(y) || x.Copy().Compact(0).Equals(y.Copy().Compact(0))
 	}
 	return false
+}
+
+// isStale reports whether the current sample is a stale marker.
+func (c *cursor) isStale() bool {
+	if c.typ == chunkenc.ValFloat {
+		_, v := c.it.At()
+		return value.IsStaleNaN(v)
+	}
+	_, h := c.it.AtFloatHistogram(nil)
+	return value.IsStaleNaN(h.Sum)
 }
 
 func (m *mergeIterator) At() (int64, float64) { return m.open[m.winner].it.At() }
