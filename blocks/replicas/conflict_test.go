@@ -43,6 +43,40 @@ func TestVoteIgnoresTheOrderOfChunks(t *testing.T) {
 	}
 }
 
+type tieTimes []int64
+
+func (times *tieTimes) ObserveTie(t int64) { *times = append(*times, t) }
+
+// Each replica has the samples at 1 and 9, and its own value at 5.
+func TestTieIsObserved(t *testing.T) {
+	for name, c := range map[string]struct {
+		values []float64
+		want   tieTimes
+	}{
+		"all agree":                  {values: []float64{1, 1, 1}},
+		"one against one":            {values: []float64{1, 2}, want: tieTimes{5}},
+		"two against two":            {values: []float64{1, 2, 1, 2}, want: tieTimes{5}},
+		"three values":               {values: []float64{1, 2, 3}, want: tieTimes{5}},
+		"a majority opened first":    {values: []float64{1, 1, 2}},
+		"a majority opened last":     {values: []float64{1, 2, 2}},
+		"only the losers are tied":   {values: []float64{1, 2, 3, 3}},
+		"a loser before two leaders": {values: []float64{1, 2, 2, 3, 3}, want: tieTimes{5}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			var all []Chunk
+			for i, v := range c.values {
+				// The first sample differs in its time, which keeps the chunks apart and in this order.
+				all = append(all, chunkOf(t, point{int64(i) - 10, 0}, point{1, 0}, point{5, v}, point{9, 0}))
+			}
+			merged := Merge(all, 0, 10)
+			var got tieTimes
+			merged.Ties = &got
+			readFloats(t, merged, samples.All)
+			require.Equal(t, c.want, got)
+		})
+	}
+}
+
 func TestUnconfirmedSeriesFailsOnlyAtAConflict(t *testing.T) {
 	a := chunkOf(t, point{1, 1}, point{2, 2}, point{3, 3})
 	b := chunkOf(t, point{1, 1}, point{3, 9})

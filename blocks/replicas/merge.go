@@ -1,6 +1,7 @@
 // Package replicas merges the replicas of a series: its copies on different ingesters. The result is the union of their
 // samples, with one sample per timestamp. Identical chunks are collapsed without decoding, and conflicting values are
-// resolved by majority. Package dedup handles HA replicas, which come from different Prometheus servers.
+// resolved by majority, or else reported as a tie. Package dedup handles HA replicas, which come from different
+// Prometheus servers.
 package replicas
 
 import (
@@ -45,9 +46,18 @@ func (c *Chunk) encoded() (chunkenc.Encoding, []byte) {
 type Series struct {
 	// Unconfirmed is set if the chunks come from only some of the replicas. Conflicts then fail with ErrUnconfirmed.
 	Unconfirmed bool
+	// Ties, if set, learns of each tie that reading the series comes across.
+	Ties TieObserver
 
 	chunks     []Chunk // INVARIANT: sorted by MinTime, and no two encoded chunks are identical
 	mint, maxt int64   // inclusive sample range
+}
+
+// TieObserver learns of ties. In a tie, different values share the most weight at a timestamp. The series then has one
+// of them, which may be a value that a quorum of ingesters has rejected.
+type TieObserver interface {
+	// ObserveTie is called with the timestamp of a tie, in Unix ms, whenever that sample is read.
+	ObserveTie(t int64)
 }
 
 // ErrUnconfirmed means that the replicas that were read are not enough, because they disagree on a sample or because
@@ -211,15 +221,18 @@ func (m *mergeIterator) advance(t int64) chunkenc.ValueType {
 	}
 
 	m.mixed = m.mixed || len(m.open) > 1
-	var conflict bool
-	m.winner, conflict = m.vote(first)
-	if conflict && m.series.Unconfirmed {
+	var result outcome
+	m.winner, result = m.vote(first)
+	if result != unanimous && m.series.Unconfirmed {
 		m.err = fmt.Errorf("%w: they have different values at %d", ErrUnconfirmed, m.open[first].t)
 		m.typ = chunkenc.ValNone
 		m.done = true
 		return m.typ
 	}
 	m.typ, m.t = m.open[m.winner].typ, m.open[m.winner].t
+	if result == tied && m.series.Ties != nil {
+		m.series.Ties.ObserveTie(m.t)
+	}
 	return m.typ
 }
 
@@ -288,11 +301,20 @@ func (m *mergeIterator) earliest() int {
 	return first
 }
 
-// vote picks among the samples at the timestamp of open[first] and reports whether their values conflict.
+// outcome says how the replicas have voted on a sample.
+type outcome int
+
+const (
+	unanimous outcome = iota
+	decided           // One of the conflicting values has more weight than any other.
+	tied              // Several values share the most weight.
+)
+
+// vote picks among the samples at the timestamp of open[first].
 // Each value gets the total weight of the chunks that have it. In a tie, the chunk that was opened first wins.
-func (m *mergeIterator) vote(first int) (winner int, conflict bool) {
+func (m *mergeIterator) vote(first int) (winner int, result outcome) {
 	if len(m.open) == 1 {
-		return first, false
+		return first, unanimous
 	}
 	winner = first
 	maxWeight := 0
@@ -315,14 +337,18 @@ func (m *mergeIterator) vote(first int) (winner int, conflict bool) {
 			}
 		}
 		if !differs {
-			return i, false
+			return i, unanimous
 		}
-		if n > maxWeight {
+		switch {
+		case n > maxWeight:
 			winner = i
 			maxWeight = n
+			result = decided
+		case n == maxWeight && !sameValue(a, &m.open[winner]):
+			result = tied
 		}
 	}
-	return winner, true
+	return winner, result
 }
 
 // sameValue reports whether two samples were sent as the same value. What a replica stores also depends on the other
