@@ -202,6 +202,7 @@ func (q *query) attempt(
 	var retained int64
 	defer func() { endScope(retained) }()
 	defer scans.close()
+	ctx, tie := withTieWarning(ctx)
 
 	root := q.plan(ctx, parsed)
 	// vectorize rewrites the plan to read projections where it can; see projections.go.
@@ -216,6 +217,7 @@ func (q *query) attempt(
 		result.Value, result.Warnings, result.Err = x.Run(ctx, q.isInstant())
 	}
 	scans.finishVectors(root, result)
+	tie.addTo(&result.Warnings)
 
 	// Discard a result that mixes versions of the catalog, but only once, or a slow query might never finish.
 	// pins holds one version for the attempt, and moves on only if that version becomes too old to use.

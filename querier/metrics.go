@@ -9,6 +9,7 @@ import (
 
 type metrics struct {
 	partialResponses prometheus.Counter
+	ties             prometheus.Counter
 	scans            *prometheus.CounterVec
 	fallbacks        *prometheus.CounterVec
 
@@ -21,6 +22,10 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 		partialResponses: factory.NewCounter(prometheus.CounterOpts{
 			Name: "varve_queries_partial_total",
 			Help: "Total number of reads that warned that data from the ingesters or the bucket may be missing.",
+		}),
+		ties: factory.NewCounter(prometheus.CounterOpts{
+			Name: "varve_query_replica_ties_total",
+			Help: "Total number of times that a read used a sample whose replicas disagree without a majority.",
 		}),
 		scans: factory.NewCounterVec(prometheus.CounterOpts{
 			Name: "varve_query_scans_total",

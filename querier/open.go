@@ -22,6 +22,7 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/querier/merge"
 	"github.com/varvedb/varve/querier/plan"
+	"github.com/varvedb/varve/querier/stream"
 )
 
 // This file finds the series of one selector in the ingesters and the bucket. It divides the time of a read into two
@@ -143,6 +144,7 @@ func (s *stores) newSelected(ctx context.Context, r read, needs merge.Needs) *se
 	sel.rules = merge.Rules{
 		Start: r.start, End: r.end, Now: s.now().UnixMilli(), ReplicaLabels: r.ReplicaLabels,
 		Metric: r.Metric, Aliases: r.aliases, Spellings: r.Spellings, Needs: needs,
+		OnTie: func(stored stream.Labels, t int64) { s.recordTie(ctx, stored, t) },
 	}
 	return sel
 }

@@ -47,6 +47,9 @@ type Rules struct {
 	Spellings alias.Spellings
 	// LabelsOnly is set if the sources have no samples to offer.
 	LabelsOnly bool
+	// OnTie, if set, is called when a sample in [Start, End] is read on which the copies of a series are tied; see
+	// replicas.TieObserver. It gets the stored labels, and must be safe for concurrent use.
+	OnTie func(stored stream.Labels, t int64)
 	Needs
 }
 

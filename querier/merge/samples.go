@@ -13,6 +13,7 @@ import (
 	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/blocks/samples"
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/querier/stream"
 )
 
 // The copies of a period have the same From, which identifies the period and is not the time of a sample. Three ranges
@@ -148,6 +149,18 @@ func gatherReplica(copies []source.Copy) (id string, n int) {
 type mergedCopies struct {
 	series replicas.Series
 	chunks []replicas.Chunk
+	rules  *Rules
+	named  source.Copy // Any of the copies, for its labels.
+}
+
+// ObserveTie implements replicas.TieObserver.
+func (m *mergedCopies) ObserveTie(t int64) {
+	isInMargin := t < m.rules.Start || t > m.rules.End // See Rules.ReadRange.
+	if isInMargin || m.rules.OnTie == nil {
+		return
+	}
+	table, row := m.named.Table, m.named.Row
+	m.rules.OnTie(stream.Labels{Name: table.Get(row, model.MetricNameLabel), Table: table, Row: row}, t)
 }
 
 // mergeCopies merges the unmasked samples in [mint, maxt] that the sources have of one HA replica.
@@ -161,8 +174,11 @@ func (s *Set) mergeCopies(dst *mergedCopies, copies []source.Copy, mint, maxt in
 		source.Mask(chunks[start:], s.deleted(c))
 	}
 	dst.chunks = chunks
+	dst.rules = &s.Rules
+	dst.named = copies[0]
 	dst.series.Reset(chunks, mint, maxt)
 	dst.series.Unconfirmed = s.Summary.Unconfirmed
+	dst.series.Ties = dst
 	return &dst.series, nil
 }
 
