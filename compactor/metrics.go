@@ -8,6 +8,7 @@ import (
 type metrics struct {
 	blocksWritten, samplesWritten prometheus.Counter
 	jobSeconds, failures          prometheus.Counter
+	ties                          prometheus.Counter
 	lastSuccess, pendingJobs      prometheus.Gauge
 	heldDays, unevaluable         prometheus.Gauge
 	mixedDays                     prometheus.Gauge
@@ -26,6 +27,8 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 		samplesWritten: counter("varve_compactor_samples_total", "Total number of samples in written blocks."),
 		jobSeconds:     counter("varve_compactor_seconds_total", "Total time spent running jobs, including bucket I/O."),
 		failures:       counter("varve_compactor_failures_total", "Total number of failed compaction attempts."),
+		ties: counter("varve_compactor_replica_ties_total",
+			"Total number of merged series whose replicas disagreed on a sample without a majority."),
 		lastSuccess: gauge("varve_compactor_last_success_timestamp_seconds",
 			"Unix timestamp of the last pass over all tenants that had no failures."),
 		pendingJobs: gauge("varve_compactor_todo_compactions", "Number of pending jobs across all compactors."),

@@ -11,6 +11,9 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
@@ -164,13 +167,26 @@ func (w *workspace) write(
 			uploaded = append(uploaded, f)
 			return w.upload(ctx, f)
 		}
-		part, err = plan.WriteShard(ctx, build.Output{Dir: w.dir, OnFile: upload}, i, parts)
+		part, err = plan.WriteShard(ctx, build.Output{Dir: w.dir, OnFile: upload, OnTie: w.newTieReporter()}, i, parts)
 		return err
 	})
 	if err != nil {
 		w.c.discard(ctx, w.tenant, uploaded)
 	}
 	return part, err
+}
+
+// newTieReporter returns a build.Output.OnTie that counts all series, and logs the first. Queries cannot warn about a
+// tie once it is merged, so this is its only trace.
+func (w *workspace) newTieReporter() func(labels.Labels, int64) {
+	var logOnce sync.Once
+	return func(tied labels.Labels, t int64) {
+		w.c.metrics.ties.Inc()
+		logOnce.Do(func() {
+			w.c.opts.Logger.Warn("replicas disagree on a sample and no value has a majority, keeping one of the values",
+				"tenant", w.tenant, "example", tied.String(), "at", time.UnixMilli(t).UTC())
+		})
+	}
 }
 
 // discard deletes new files that no manifest has listed. Otherwise each retry of a job would leave orphans, which stay

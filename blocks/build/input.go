@@ -31,6 +31,8 @@ type inputReader interface {
 	prepare(ctx context.Context, makeKey keyFunc) error
 	// selectMetric calls f for each series of a metric. The references are valid until the next call.
 	selectMetric(ctx context.Context, name string, makeKey keyFunc, f func(ref uint64, k seriesKey)) error
+	// selectedLabels is like labels for a reference from selectMetric. It is slow, and meant for messages.
+	selectedLabels(ref uint64) (labels.Labels, error)
 	// appendChunks appends the chunks that overlap [mint, maxt] for a reference from selectMetric.
 	appendChunks(dst []replicas.Chunk, ref uint64, mint, maxt int64) ([]replicas.Chunk, error)
 	close() error
@@ -146,6 +148,8 @@ func (b *tsdbReader) labels(ref uint64) (labels.Labels, error) {
 	}
 	return b.builder.Labels(), nil
 }
+
+func (b *tsdbReader) selectedLabels(ref uint64) (labels.Labels, error) { return b.labels(ref) }
 
 func (b *tsdbReader) metrics(ctx context.Context) (metrics []string, err error) {
 	names, err := b.indexReader.LabelValues(ctx, model.MetricNameLabel, nil)
@@ -267,6 +271,10 @@ func (p *parquetReader) selectMetric(ctx context.Context, name string, _ keyFunc
 		f(uint64(i), p.keys[row])
 	}
 	return nil
+}
+
+func (p *parquetReader) selectedLabels(ref uint64) (labels.Labels, error) {
+	return p.series.Labels(int(ref), &p.builder)
 }
 
 func (p *parquetReader) appendChunks(dst []replicas.Chunk, ref uint64, mint, maxt int64) ([]replicas.Chunk, error) {

@@ -48,6 +48,9 @@ func (w *writer) writeMetric(ctx context.Context, metric string) error {
 		if err != nil {
 			return err
 		}
+		if err := w.reportTie(); err != nil {
+			return err
+		}
 		if err := errors.Join(sections.writeSamples(copies[0].id, seriesScale), ctx.Err()); err != nil {
 			return err
 		}
@@ -56,6 +59,38 @@ func (w *writer) writeMetric(ctx context.Context, metric string) error {
 		w.manifest.MixedMetrics = source.Union(w.manifest.MixedMetrics, []string{metric})
 	}
 	return sections.end()
+}
+
+// tie is a sample on which the copies of a series disagree without a majority.
+type tie struct {
+	series inputSeries // Any of the copies.
+	t      int64       // Unix ms.
+}
+
+// tieObserver implements replicas.TieObserver for the copies of one HA replica.
+type tieObserver struct {
+	w      *writer
+	series inputSeries
+}
+
+func (o tieObserver) ObserveTie(t int64) {
+	isInMargin := t < o.w.in.From || t >= o.w.in.To // Such a sample belongs to an adjacent block.
+	if !isInMargin && o.w.tie == nil {
+		o.w.tie = &tie{series: o.series, t: t}
+	}
+}
+
+// reportTie passes the tie of the buffered series, if it has one, to Output.OnTie.
+func (w *writer) reportTie() error {
+	if w.tie == nil || w.out.OnTie == nil {
+		return nil
+	}
+	ls, err := w.inputs[w.tie.series.input].selectedLabels(w.tie.series.ref)
+	if err != nil {
+		return err
+	}
+	w.out.OnTie(ls, w.tie.t)
+	return nil
 }
 
 // isMixed reports whether a series was received both with and without a replica label in the block's time range.
@@ -162,6 +197,7 @@ func (w *writer) merge(metric string, copies []inputSeries, scale, limit int) er
 	w.decimals.clear()
 	w.floats.clear()
 	w.histograms = w.histograms[:0]
+	w.tie = nil
 
 	// mint and maxt bound what is read. Choosing among HA replicas needs samples beyond the block's
 	// range, but dedup.Series returns only those within it.
@@ -182,6 +218,7 @@ func (w *writer) merge(metric string, copies []inputSeries, scale, limit int) er
 			}
 		}
 		merged := replicas.Merge(all, mint, maxt)
+		merged.Ties = tieObserver{w: w, series: run[0]}
 		haReplicas = append(haReplicas, dedup.Replica{ID: w.haReplicas[run[0].haReplica], Samples: merged})
 	}
 	merged := haReplicas[0].Samples

@@ -71,6 +71,9 @@ type Output struct {
 	Dir string
 	// OnFile, if set, is called for each completed file. It may delete the file.
 	OnFile func(block.File) error
+	// OnTie, if set, is called once for each series whose inputs are tied on a sample, with the time of one such sample
+	// in Unix ms. The block keeps only one of the values; see replicas.TieObserver.
+	OnTie func(series labels.Labels, t int64)
 
 	names      map[string]string // If not nil, it remembers base names, so that a rewritten file keeps its own.
 	uploadID   string            // See block.NewUploadID.
@@ -360,6 +363,7 @@ type writer struct {
 	tableRows      map[encoding.ID]uint32  // Row in the series table, by ID.
 	files          map[encoding.Kind]*file // Open files.
 	projector      *projector              // Nil unless the block gets a projection.
+	tie            *tie                    // Nil unless the buffered series has one.
 
 	// Buffers reused across series.
 	replicaValues []string
