@@ -162,6 +162,7 @@ type exporter struct {
 	exportedSamples int64
 	dedupOnly       []string // Days exported deduplicated because the individual HA replicas are gone.
 	expiredDays     []string // Days on which selected series may have expired at the requested resolution.
+	exampleTie      string   // A series and time on which replicas disagree without a majority, if there is any.
 }
 
 // days returns the days in tr that have blocks of any resolution, clipped to tr.

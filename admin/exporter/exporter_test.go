@@ -270,6 +270,29 @@ func TestExportTSDB(t *testing.T) {
 	require.Equal(t, deduplicated, readBlocks(t, dir), "a small sort buffer must not change the result")
 }
 
+func TestExportWarnsOfReplicaTie(t *testing.T) {
+	for name, c := range map[string]struct {
+		values []float64 // One for each ingester.
+		warns  bool
+	}{
+		"one against one":    {values: []float64{1, 2}, warns: true},
+		"a majority decides": {values: []float64{1, 2, 2}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			f := newFixture(t)
+			ls := labels.FromStrings("__name__", "disputed")
+			for _, v := range c.values {
+				buildtest.Upload(t, f.bucket, testTenant, blocktest.Write(t, func(app storage.AppenderV2) {
+					_, err := app.Append(0, ls, 0, testDay.UnixMilli(), v, nil, nil, storage.AppendV2Options{})
+					require.NoError(t, err)
+				}))
+			}
+			f.export(withDedup)
+			require.Equal(t, c.warns, strings.Contains(f.out.String(), ls.String()), f.out.String())
+		})
+	}
+}
+
 func TestExportFromS3(t *testing.T) {
 	f := newFixtureWithBucket(t, blocktest.NewS3(t).Client)
 	require.Equal(t, f.ingested, f.export(nil))

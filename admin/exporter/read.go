@@ -77,7 +77,7 @@ func (d *rawDay) open(ctx context.Context) (err error) {
 	}
 	d.blockReader = scan.NewReader(scan.Dir(d.tempDir), tableCacheBytes, nil)
 	return disk.Guard(ctx, d.tempDir, disk.DefaultReserve, func(ctx context.Context) (err error) {
-		d.block, err = build.Write(ctx, build.Output{Dir: d.tempDir}, in)
+		d.block, err = build.Write(ctx, build.Output{Dir: d.tempDir, OnTie: d.noteTie}, in)
 		return err
 	})
 }

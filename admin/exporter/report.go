@@ -7,6 +7,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/prometheus/prometheus/model/labels"
+
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/series"
@@ -50,6 +52,13 @@ func (e *exporter) describeExpired() string {
 		"a Parquet or CSV export with a coarser --resolution may have them", cliutil.Plural(len(e.expiredDays), "day"), first)
 }
 
+// noteTie implements build.Output.OnTie.
+func (e *exporter) noteTie(tied labels.Labels, t int64) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	e.exampleTie = fmt.Sprintf("%s at %s", tied, cliutil.Time(t))
+}
+
 // reportOmissions prints which of the requested data the bucket could not supply.
 func (e *exporter) reportOmissions() {
 	if len(e.dedupOnly) > 0 {
@@ -58,6 +67,10 @@ func (e *exporter) reportOmissions() {
 	}
 	if len(e.expiredDays) > 0 {
 		e.printf("skipped: %s", e.describeExpired())
+	}
+	if e.exampleTie != "" {
+		e.printf("replicas disagree on some samples and no value has a majority, for example on %s; the export may "+
+			"have a value that was rejected as conflicting", e.exampleTie)
 	}
 	if end := maxTime(e.inventory.Days()); end < min(e.To, e.Now().UnixMilli()) {
 		e.printf("the bucket has no samples after %s; any that ingesters have not uploaded yet were not exported",
