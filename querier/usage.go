@@ -58,7 +58,8 @@ func (q *Querier) Usage(ctx context.Context, tenantID string, req UsageRequest) 
 		return nil, err
 	}
 	facts := usage.Facts{
-		Tenant: tenantID, Now: q.opts.Now(), Record: record, Needs: needs, Aliases: q.stores.aliases, Lookback: req.Lookback,
+		Tenant: tenantID, Now: q.opts.Now(), Record: record, Needs: needs, Aliases: q.stores.aliases,
+		UnusedFor: req.UnusedFor, Lookback: req.Lookback,
 		Lookup: func(selector []*labels.Matcher, mint, maxt time.Time) ([]string, error) {
 			return q.stores.matchingMetrics(ctx, selector, mint, maxt)
 		},
@@ -69,7 +70,7 @@ func (q *Querier) Usage(ctx context.Context, tenantID string, req UsageRequest) 
 
 	report := facts.Report(metrics, req.Wanted)
 	if req.UnusedFor > 0 {
-		if report, err = facts.Propose(metrics, req.Wanted, req.UnusedFor); err != nil {
+		if report, err = facts.Propose(metrics, req.Wanted); err != nil {
 			return nil, err
 		}
 	}

@@ -36,17 +36,17 @@ func (f Facts) Report(metrics []Metric, wanted func(name string) bool) *Report {
 	return r
 }
 
-// Propose reports the families that nothing needs or has read for the given time, and that have a wanted metric with
+// Propose reports the families that nothing needs or has read for f.UnusedFor, and that have a wanted metric with
 // active series. metrics must be all of the tenant's, after Describe.
-func (f Facts) Propose(metrics []Metric, wanted func(name string) bool, unusedFor time.Duration) (*Report, error) {
+func (f Facts) Propose(metrics []Metric, wanted func(name string) bool) (*Report, error) {
 	if f.Lookback > 0 {
 		return nil, series.Errorf(series.Invalid, "finding unused metrics takes all of history, so omit lookback")
 	}
-	cutoff := f.Record.recordedBefore(f.Now, unusedFor)
+	cutoff := f.cutoff()
 	if since := f.Record.Since(); cutoff.Before(since) {
 		return nil, series.Errorf(series.Invalid, "%s is longer than the record of reads, which begins at %s and "+
 			"omits any time in which Varve was stopped; ask for at most %s",
-			model.Duration(unusedFor), since.Format(time.RFC3339), model.Duration(f.Record.length(f.Now)))
+			model.Duration(f.UnusedFor), since.Format(time.RFC3339), model.Duration(f.Record.length(f.Now)))
 	}
 	existed, err := f.Lookup(nil, time.Unix(0, 0), cutoff)
 	if err != nil {
@@ -55,8 +55,7 @@ func (f Facts) Propose(metrics []Metric, wanted func(name string) bool, unusedFo
 
 	metrics = withFutureCosts(metrics)
 	families := newFamilies(f.Aliases)
-	// The bucket may lack a read that has followed the recorded one within the resolution.
-	used := f.usedFamilies(families, metrics, cutoff.Add(-resolution))
+	used := f.usedFamilies(families, metrics, f.usedSince())
 	proposed := map[string]bool{}
 	for _, m := range metrics {
 		if family := families.of(m.Name); wanted(m.Name) && m.arrives() && !used[family] {
@@ -76,11 +75,21 @@ func (f Facts) Propose(metrics []Metric, wanted func(name string) bool, unusedFo
 	r := f.Report(metrics, func(name string) bool { return proposed[families.of(name)] })
 	if tooNew > 0 {
 		r.Notes = append(r.Notes, fmt.Sprintf("Left out: %s with less than %s of history.",
-			cliutil.Plural(tooNew, "unread metric"), model.Duration(unusedFor)))
+			cliutil.Plural(tooNew, "unread metric"), model.Duration(f.UnusedFor)))
 	}
-	r.Rules = formatRules(f.Tenant, r.Metrics, sum(metrics), unusedFor)
+	if len(f.Record.Patterns) > 0 {
+		r.Notes = append(r.Notes, `Last reads omit the earlier ones by selectors such as {job="node"}.`)
+	}
+	r.Rules = formatRules(f.Tenant, r.Metrics, sum(metrics), f.UnusedFor)
 	return r, nil
 }
+
+// cutoff returns the time since which reads have been recorded for f.UnusedFor.
+func (f Facts) cutoff() time.Time { return f.Record.recordedBefore(f.Now, f.UnusedFor) }
+
+// usedSince returns the time of the oldest read that keeps a metric from being proposed. That is before the cutoff,
+// because the bucket may lack a read that has followed the recorded one within the resolution.
+func (f Facts) usedSince() time.Time { return f.cutoff().Add(-resolution) }
 
 func (m *Metric) arrives() bool { return m.ActiveSeries > 0 }
 

@@ -101,11 +101,11 @@ func TestFloodShortensTheRecord(t *testing.T) {
 				}
 				require.NoError(t, r.Close())
 
-				facts := usage.Facts{Record: stored(t, bkt), Now: time.Now()}
+				facts := usage.Facts{Record: stored(t, bkt), Now: time.Now(), UnusedFor: time.Hour}
 				require.LessOrEqual(t, len(facts.Record.Names), 20_000)
 				require.LessOrEqual(t, len(facts.Record.Patterns), 1_000)
 				require.Contains(t, fmt.Sprint(facts.Report(nil, nil).Notes), "the record was full")
-				_, err := facts.Propose(nil, nil, time.Hour)
+				_, err := facts.Propose(nil, nil)
 				require.ErrorContains(t, err, "longer than the record")
 			})
 		})

@@ -1,7 +1,6 @@
 package usage
 
 import (
-	"cmp"
 	"context"
 	"maps"
 	"slices"
@@ -11,7 +10,6 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 
 	"github.com/varvedb/varve/pkg/alias"
-	"github.com/varvedb/varve/pkg/promparser"
 )
 
 // Report is the response of /api/v1/status/usage.
@@ -49,7 +47,8 @@ type Metric struct {
 	BytesPerDay    int64     `json:"bytesPerDay"`
 	Labels         []Label   `json:"labels,omitempty"` // Those with the most values.
 	LastRead       time.Time `json:"lastRead,omitzero"`
-	// ReadAs is the alias or the pattern of the last read, unless that named the metric itself.
+	// ReadAs is the alias or the pattern of the last read, unless that named the metric itself. If it stands for
+	// several patterns, LastRead is the time of the newest.
 	ReadAs   string   `json:"readAs,omitempty"`
 	NeededBy []string `json:"neededBy,omitempty"` // See Need.By.
 }
@@ -73,6 +72,8 @@ type Facts struct {
 	Record  *Record
 	Needs   []Need
 	Aliases *alias.Table
+	// UnusedFor is the time for which Propose wants a metric to be unread. It is zero if nothing is to be proposed.
+	UnusedFor time.Duration
 	// Lookback, unless it is zero, limits the series from which Describe learns what a selector such as {job="node"}
 	// reads. Describe then need not load all of history, but may miss a use, so Propose refuses such Facts.
 	Lookback time.Duration
@@ -109,26 +110,19 @@ func (f Facts) Describe(ctx context.Context, metrics []Metric) error {
 }
 
 func (f Facts) addPatternReads(ctx context.Context, readBy map[string][]*Metric) error {
-	times := f.Record.Patterns
-	newestFirst := slices.SortedFunc(maps.Keys(times), func(a, b string) int {
-		return cmp.Or(cmp.Compare(times[b], times[a]), cmp.Compare(a, b))
-	})
-	// Any reader can add patterns, so all of them together get the limits of one query.
-	parser := promparser.Parser{Limiter: &promparser.Limiter{}}
-	for _, pattern := range newestFirst {
-		selector, err := parser.ParseMetricSelector(pattern)
-		if err != nil {
-			selector = nil // Take it for a read of everything.
-		}
-		read, err := f.resolve(ctx, readBy, selector)
+	patterns := maps.Clone(f.Record.Patterns)
+	if f.UnusedFor > 0 {
+		// In a union with a recent pattern, an old one would keep its metrics from being proposed.
+		since := f.usedSince().Unix()
+		maps.DeleteFunc(patterns, func(_ string, t int64) bool { return t < since })
+	}
+	for _, read := range summarize(patterns) {
+		metrics, err := f.resolve(ctx, readBy, read.selector)
 		if err != nil {
 			return err
 		}
-		for _, m := range read {
-			m.noteRead(pattern, times[pattern])
-		}
-		if len(selector) == 0 {
-			break // Older reads cannot be the last one of any metric.
+		for _, m := range metrics {
+			m.noteRead(read.as, read.at)
 		}
 	}
 	return nil
