@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"log/slog"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -53,8 +54,6 @@ type Recorder struct {
 	mu      sync.Mutex
 	unsaved map[string]*Record // By tenant.
 	saved   map[string]savedRecord
-	// lastSaves outlasts the entries of saved.
-	lastSaves map[string]time.Time
 }
 
 // savedRecord is a tenant's record as the bucket had it at some time. It is immutable.
@@ -67,7 +66,7 @@ type savedRecord struct {
 func NewRecorder(opts Options) *Recorder {
 	return &Recorder{
 		opts: opts, started: opts.Now().Unix(), syncing: semaphore.NewWeighted(1),
-		unsaved: map[string]*Record{}, saved: map[string]savedRecord{}, lastSaves: map[string]time.Time{},
+		unsaved: map[string]*Record{}, saved: map[string]savedRecord{},
 	}
 }
 
@@ -105,23 +104,30 @@ func (r *Recorder) Close() error {
 	allDue := r.opts.Now().Add(resolution)
 	if err := r.syncAll(ctx, r.dueTenants(allDue)); err != nil {
 		r.opts.Logger.Warn("failed to save the last reads, their metrics may be reported as unused", "err", err)
+		return nil
 	}
 	// Without this, the next process would take the time since a tenant's last read for a pause. That errs on the safe
 	// side, so a failure does not matter.
-	_ = r.syncAll(ctx, r.quietTenants())
+	quiet, _ := r.quietTenants(ctx)
+	_ = r.syncAll(ctx, quiet)
 	return nil
 }
 
-// quietTenants returns the tenants whose record this process has saved, but not lately.
-func (r *Recorder) quietTenants() (tenants []string) {
+// quietTenants returns the tenants that have a record, which this process has not just saved.
+func (r *Recorder) quietTenants(ctx context.Context) (tenants []string, _ error) {
+	dirs, err := bucket.List(bucket.FailFast(ctx), r.opts.Bucket, objectPrefix)
+	if err != nil {
+		return nil, err
+	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	for tenant, at := range r.lastSaves {
-		if r.opts.Now().Sub(at) > resolution {
+	for _, dir := range dirs {
+		tenant, isDir := strings.CutSuffix(strings.TrimPrefix(dir, objectPrefix), "/")
+		if _, isSaved := r.saved[tenant]; isDir && !isSaved {
 			tenants = append(tenants, tenant)
 		}
 	}
-	return tenants
+	return tenants, nil
 }
 
 // dueTenants returns the tenants with reads that must be saved by the given time.
@@ -183,7 +189,6 @@ func (r *Recorder) Sync(ctx context.Context, tenant string) (*Record, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.saved[tenant] = savedRecord{Record: *merged, at: r.opts.Now()}
-	r.lastSaves[tenant] = r.opts.Now()
 	return merged, nil
 }
 

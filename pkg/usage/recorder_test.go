@@ -136,6 +136,46 @@ func TestDashboardVariablesDoNotShortenTheRecord(t *testing.T) {
 	}
 }
 
+func TestOnlyRecordedTimeCounts(t *testing.T) {
+	// process runs after a stop. Only the first process serves a read, at its start.
+	type process struct {
+		stop, runs time.Duration
+		crashes    bool
+	}
+	for _, tc := range []struct {
+		name      string
+		processes []process
+		want      string
+	}{
+		{"long stop", []process{{runs: 2 * day}, {stop: 40 * day, runs: day}}, "3d"},
+		{"two stops", []process{{runs: day}, {stop: 9 * day, runs: day}, {stop: 9 * day, runs: day}}, "3d"},
+		{"restarts without reads", []process{{runs: day}, {runs: 2 * day}, {runs: 3 * day}}, "6d"},
+		{"crash", []process{{runs: 2 * day, crashes: true}, {stop: 40 * day, runs: day}}, "1d"},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				bkt := objstore.NewInMemBucket()
+				for i, p := range tc.processes {
+					time.Sleep(p.stop)
+					r := newRecorder(bkt)
+					if i == 0 {
+						r.Add("a", equal("__name__", "x"))
+						_, err := r.Sync(t.Context(), "a")
+						require.NoError(t, err)
+					}
+					time.Sleep(p.runs)
+					if !p.crashes {
+						require.NoError(t, r.Close())
+					}
+				}
+				facts := usage.Facts{Record: stored(t, bkt), Now: time.Now(), UnusedFor: 30 * day}
+				_, err := facts.Propose(nil, nil)
+				require.ErrorContains(t, err, "ask for at most "+tc.want)
+			})
+		})
+	}
+}
+
 type deniedBucket struct{ objstore.Bucket }
 
 func (deniedBucket) Upload(context.Context, string, io.Reader, ...objstore.ObjectUploadOption) error {
