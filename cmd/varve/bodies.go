@@ -13,10 +13,8 @@ import (
 
 const (
 	// maxBodyBytes limits the bodies of requests other than writes and queries. The largest are rule files.
-	maxBodyBytes = 4 << 20
-	// bodyMemoryFactor is the memory of a body for each byte: the buffer, its growth, and the handler's decoded copy.
-	bodyMemoryFactor = 4
-	maxBodyMemory    = bodyMemoryFactor * maxBodyBytes
+	maxBodyBytes  = 4 << 20
+	maxBodyMemory = budget.BodyFactor * maxBodyBytes
 )
 
 // bufferBody reads the whole body of a request before it calls h. The body's memory is reserved as it arrives, and
@@ -34,7 +32,8 @@ func bufferBody(pool *budget.Pool, h http.HandlerFunc) http.HandlerFunc {
 		}
 		defer memory.Close()
 
-		body, err := io.ReadAll(reservingReader{http.MaxBytesReader(w, r.Body, maxBodyBytes), memory})
+		memory.LimitBody(w, r, maxBodyBytes)
+		body, err := io.ReadAll(r.Body)
 		if errors.Is(err, budget.ErrExceeded) {
 			auth.WriteError(w, http.StatusServiceUnavailable, "unavailable",
 				"the bodies of other requests have taken all the memory that is set aside for them; retry later")
@@ -48,17 +47,4 @@ func bufferBody(pool *budget.Pool, h http.HandlerFunc) http.HandlerFunc {
 		r.Body = io.NopCloser(bytes.NewReader(body))
 		h(w, r)
 	}
-}
-
-type reservingReader struct {
-	body   io.Reader
-	memory *budget.Budget
-}
-
-func (r reservingReader) Read(p []byte) (int, error) {
-	n, readErr := r.body.Read(p)
-	if err := r.memory.Reserve(bodyMemoryFactor * int64(n)); err != nil {
-		return n, err
-	}
-	return n, readErr
 }

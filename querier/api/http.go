@@ -218,23 +218,6 @@ func (e *endpoint) call(ctx context.Context, w http.ResponseWriter, r *http.Requ
 	e.handler.ServeHTTP(w, inner)
 }
 
-// bodyMemoryFactor is the memory of a request body per byte: for the buffer, its growth and the decoded copy.
-const bodyMemoryFactor = 3
-
-// budgetedBody reserves memory for a request body as it arrives.
-type budgetedBody struct {
-	io.ReadCloser
-	budget *budget.Budget
-}
-
-func (b budgetedBody) Read(p []byte) (int, error) {
-	n, readErr := b.ReadCloser.Read(p)
-	if err := b.budget.Reserve(bodyMemoryFactor * int64(n)); err != nil {
-		return n, err
-	}
-	return n, readErr
-}
-
 func bodyError(op string, err error) error {
 	if errors.Is(err, budget.ErrExceeded) {
 		return err
@@ -325,8 +308,7 @@ func readMillis(q *prompb.Query) float64 {
 // prepare reads, validates and normalizes the request, and adds its options to ctx.
 func (a *API) prepare(ctx context.Context, w *deadlineWriter, r *http.Request, e *endpoint) (context.Context, error) {
 	memory := budget.FromContext(ctx)
-	limited := http.MaxBytesReader(w.ResponseWriter, r.Body, a.cfg.MaxBodyBytes)
-	r.Body = budgetedBody{ReadCloser: limited, budget: memory}
+	memory.LimitBody(w.ResponseWriter, r, a.cfg.MaxBodyBytes)
 	if e.remoteRead {
 		body, err := io.ReadAll(r.Body)
 		if err != nil {
