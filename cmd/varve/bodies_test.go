@@ -17,10 +17,19 @@ func TestBodiesAreLimited(t *testing.T) {
 	t.Parallel()
 	s, _ := startServer(t, "--storage.path="+t.TempDir())
 	s.waitReady(t, 200, "ready")
-	for _, path := range []string{"/api/v1/gpu/runs", "/prometheus/api/v1/rules/backtest", "/api/v1/status/tenant"} {
-		status, response := s.request(t, http.MethodPost, path, strings.Repeat("x", maxBodyBytes+1))
-		require.Equal(t, http.StatusBadRequest, status, path)
-		require.Contains(t, response, "at most 4194304 bytes", path)
+	for name, path := range map[string]string{
+		"report":     "/api/v1/gpu/runs",
+		"backtest":   "/prometheus/api/v1/rules/backtest",
+		"rule group": "/config/v1/rules/namespace",
+		"status":     "/api/v1/status/tenant",
+		"undo":       "/api/v1/admin/undo",
+		"deletion":   "/api/v1/admin/tsdb/cancel_deletion",
+	} {
+		t.Run(name, func(t *testing.T) {
+			status, response := s.request(t, http.MethodPost, path, strings.Repeat("x", maxBodyBytes+1))
+			require.Equal(t, http.StatusBadRequest, status)
+			require.Contains(t, response, "at most 4194304 bytes")
+		})
 	}
 }
 

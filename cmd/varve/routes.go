@@ -136,13 +136,18 @@ func (s *server) addWriteRoutes(t *routeTable) {
 func (s *server) addQueryRoutes(t *routeTable) {
 	api := func(policy auth.Policy, paths ...string) {
 		for _, path := range paths {
-			t.addUnbuffered(policy, s.queryAPI.ServeHTTP, "/api/v1/"+path)
+			t.add(policy, s.queryAPI.ServeHTTP, "/api/v1/"+path)
 		}
 	}
-	t.addUnbuffered(t.query, s.queryAPI.ServeHTTP, "/federate")
-	api(t.query, "query", "query_range", "query_exemplars", "explain", "series", "labels", "label/{name}/values",
-		"search/metric_names", "search/label_names", "search/label_values", "read", "metadata", "format_query",
-		"parse_query", "status/active_queries")
+	// The body of a query counts against the query's own memory.
+	for _, path := range []string{
+		"query", "query_range", "query_exemplars", "explain", "series", "labels", "search/metric_names",
+		"search/label_names", "search/label_values", "read", "format_query", "parse_query",
+	} {
+		t.addUnbuffered(t.query, s.queryAPI.ServeHTTP, "/api/v1/"+path)
+	}
+	t.add(t.query, s.queryAPI.ServeHTTP, "/federate")
+	api(t.query, "label/{name}/values", "metadata", "status/active_queries")
 	api(t.queryOneTenant, "status/tsdb")
 
 	// s.ruler is set in every process that runs queries, even without the ruler role.
