@@ -100,7 +100,6 @@ func TestInvalidGroupsAreRejected(t *testing.T) {
 			"name: g\npassword_file: /etc/passwd\n" + rules:      "field password_file not found",
 			"name: g\nhttp_headers: {X: {files: [f]}}\n" + rules: "field http_headers not found",
 			"name: g\nrules: [{alert: A, expr: up, url: x}]":     "field url not found",
-			"name: " + strings.Repeat("g", 5<<20):                "too large",
 		} {
 			m.expect("a", http.MethodPost, "/ns", body, http.StatusBadRequest, want)
 		}

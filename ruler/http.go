@@ -26,8 +26,8 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// Handler returns the handler of the rule endpoints. The caller must authorize requests and put their tenant into the
-// context.
+// Handler returns the handler of the rule endpoints. The caller must authorize requests, limit their bodies, and put
+// their tenant into the context.
 func (r *Ruler) Handler() http.Handler {
 	mux := http.NewServeMux()
 	routes := map[string]func(w http.ResponseWriter, req *http.Request, tenant string) error{
@@ -54,7 +54,6 @@ func (r *Ruler) Handler() http.Handler {
 	for pattern, serve := range routes {
 		mux.HandleFunc(pattern, func(w http.ResponseWriter, req *http.Request) {
 			name, _ := tenant.FromContext(req.Context()) // The list of Alertmanagers has none.
-			req.Body = http.MaxBytesReader(w, req.Body, maxGroupBytes)
 			if err := serve(w, req, name); err != nil {
 				writeError(w, err)
 			}
