@@ -45,7 +45,7 @@ type Ruler struct {
 	backtests, backfills, modelBackfills, fills *fair.Gate
 	// diagnoses limits the runs of the doctor, each of which holds a whole fleet outside the budget of queries.
 	diagnoses *fair.Gate
-	// lookups limits the queries of a tenant in lookUp. Tenants do not wait for each other.
+	// lookups limits the requests of a tenant in lookUp and lookUpVerdicts. Tenants do not wait for each other.
 	lookups *fair.Gate
 	// lagging paces the corrections for lagging senders; see correctThrottled.
 	lagging *fair.Gate

@@ -21,6 +21,7 @@ import (
 	"github.com/varvedb/varve/gpu/output"
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/rules"
 )
 
@@ -32,11 +33,10 @@ const (
 
 // serveVerdicts lists the verdicts that the credential may see.
 func (r *Ruler) serveVerdicts(w http.ResponseWriter, req *http.Request, tenant string) error {
-	log, err := r.readVerdicts(req.Context(), tenant)
+	list, err := r.lookUpVerdicts(req.Context(), tenant)
 	if err != nil {
 		return err
 	}
-	list := log.list()
 	if id := req.URL.Query().Get("failure"); id != "" {
 		list = slices.DeleteFunc(list, func(v ListedVerdict) bool { return !v.concerns(id) })
 	}
@@ -44,6 +44,20 @@ func (r *Ruler) serveVerdicts(w http.ResponseWriter, req *http.Request, tenant s
 		list = restrictVerdicts(list, restriction)
 	}
 	return respond(w, list, nil)
+}
+
+// lookUpVerdicts lists a tenant's verdicts in its turn. The turn ends before the response, which a client can delay.
+func (r *Ruler) lookUpVerdicts(ctx context.Context, tenant string) ([]ListedVerdict, error) {
+	slot := r.lookups.Request(fair.Reader(ctx))
+	defer slot.Release()
+	if err := slot.Wait(ctx); err != nil {
+		return nil, err
+	}
+	log, err := r.readVerdicts(ctx, tenant)
+	if err != nil {
+		return nil, err
+	}
+	return log.list(), nil
 }
 
 // concerns reports whether the verdict has overruled a failure, or had declared it until a withdrawal.
