@@ -10,7 +10,6 @@ import (
 	"net/http"
 	"net/url"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/prometheus/common/model"
@@ -109,27 +108,14 @@ func (r *Ruler) matchWhole(
 	if err != nil {
 		return nil, nil, err
 	}
-	place, cluster := inAnyCluster(requested)
+	place, _ := inAnyCluster(requested)
 	// The hour covers any interval of the model, and a restart of its ruler.
-	gpus, err := r.lookUp(ctx, fmt.Sprintf("group by (cluster) (last_over_time(%s%s[1h]))", inventory.MetricInfo, place))
+	expr := fmt.Sprintf("group by (cluster, node) (last_over_time(%s%s[1h]))", inventory.MetricInfo, place)
+	gpus, err := r.lookUp(ctx, expr)
 	if err != nil {
 		return nil, nil, fmt.Errorf("look up %s: %w", place, err)
 	}
-	clusters := t.clustersOf(place, gpus)
-	matchers, err := t.matchPlace(place, cluster, clusters)
-	if err != nil {
-		return nil, nil, err
-	}
-	isKnown := slices.ContainsFunc(clusters, func(has string) bool { return cluster == "" || has == cluster })
-	if !isKnown { // It may be about to be installed, or have no GPUs.
-		warnings = append(warnings,
-			fmt.Sprintf("no GPU or alert has %s: check the name, and give its cluster", requested))
-	}
-	if names := t.unmuted(place, matchers); len(names) > 0 {
-		warnings = append(warnings, fmt.Sprintf("these alerts are not muted, because they lack a label of %s: %s; "+
-			"silence them by name", requested, strings.Join(names, ", ")))
-	}
-	return matchers, warnings, nil
+	return t.matchPlace(requested, gpus)
 }
 
 func (r *Ruler) expireSilence(w http.ResponseWriter, req *http.Request, tenant string) error {

@@ -1,6 +1,7 @@
 package ruler
 
 import (
+	"fmt"
 	"maps"
 	"net/url"
 	"regexp"
@@ -83,28 +84,37 @@ func (t *silencer) clustersOf(place rules.Selector, gpus promql.Matrix) []string
 	return slices.Collect(maps.Keys(clusters))
 }
 
-// matchPlace returns the matchers for all of the tenant's alerts on a place in a cluster, which may be unnamed.
-// clusters has all that have such a place.
+// matchPlace returns the matchers for all of the tenant's alerts on a place, and warnings about what they leave out.
+// gpus has the cluster and the node of the GPUs in all places of that name.
 //
 // The matchers always fix the cluster, if only as absent, because another cluster may get a node of the same name
 // before the silence ends. If none has one now, an alert without a cluster can only be about this place.
-func (t *silencer) matchPlace(place rules.Selector, cluster string, clusters []string) ([]silenceMatcher, error) {
+func (t *silencer) matchPlace(
+	requested rules.Selector, gpus promql.Matrix,
+) (_ []silenceMatcher, warnings []string, _ error) {
+	place, cluster := inAnyCluster(requested)
+	clusters := t.clustersOf(place, gpus)
 	switch {
 	case t.incomplete:
-		return nil, errRulesIncomplete
+		return nil, nil, errRulesIncomplete
 	case len(t.alertNames) == 0:
-		return nil, invalid("the tenant has no alerting rules")
+		return nil, nil, invalid("the tenant has no alerting rules")
 	case cluster == "" && len(clusters) > 1:
-		return nil, invalid("%d clusters have %s: name the cluster", len(clusters), place)
+		return nil, nil, invalid("%d clusters have %s: name the cluster", len(clusters), place)
 	case cluster == "" && len(clusters) == 1:
 		cluster = clusters[0]
 	}
-	inCluster := equality("cluster", cluster)
-	hasNamesake := slices.ContainsFunc(clusters, func(other string) bool { return other != cluster })
-	if cluster != "" && !hasNamesake {
-		inCluster = orAbsent("cluster", cluster)
+	if !slices.Contains(clusters, cluster) { // It may be about to be installed, or have no GPUs.
+		warnings = append(warnings, fmt.Sprintf("no GPU or alert has %s: check the name, and give its cluster", requested))
 	}
 
+	inCluster := equality("cluster", cluster)
+	hasNamesake := slices.ContainsFunc(clusters, func(other string) bool { return other != cluster })
+	if hasNamesake { // The alerts of a maintenance begin after its silence, so the warning cannot wait for one.
+		warnings = append(warnings, fmt.Sprintf("alerts without a cluster are not muted, because %s is ambiguous", place))
+	} else if cluster != "" {
+		inCluster = orAbsent("cluster", cluster)
+	}
 	names := allRulesPrefix + rules.AnyOf(slices.Sorted(maps.Keys(t.alertNames)))
 	matchers := []silenceMatcher{
 		equality(tenantLabel, t.tenantValue),
@@ -114,15 +124,32 @@ func (t *silencer) matchPlace(place rules.Selector, cluster string, clusters []s
 	for _, m := range place {
 		matchers = append(matchers, equality(m.Name, m.Value))
 	}
-	return matchers, nil
+
+	if unmuted := t.unmuted(matchers, place, nodesIn(cluster, gpus)); len(unmuted) > 0 {
+		warnings = append(warnings, fmt.Sprintf("these alerts are not muted, because they lack a label of %s: %s; "+
+			"silence them by name", requested, strings.Join(unmuted, ", ")))
+	}
+	return matchers, warnings, nil
 }
 
-// unmuted returns the names of the active alerts that may be about a silenced place, but lack a label of the silence.
-func (t *silencer) unmuted(place rules.Selector, matchers []silenceMatcher) []string {
+func nodesIn(cluster string, gpus promql.Matrix) map[string]bool {
+	nodes := map[string]bool{}
+	for _, s := range gpus {
+		if s.Metric.Get("cluster") == cluster && s.Metric.Has("node") {
+			nodes[s.Metric.Get("node")] = true
+		}
+	}
+	return nodes
+}
+
+// unmuted returns the names of the active alerts that may be about a silenced place or one of its nodes, but lack a
+// label of the silence.
+func (t *silencer) unmuted(matchers []silenceMatcher, place rules.Selector, nodes map[string]bool) []string {
 	selector, _ := t.selector(silence{Matchers: matchers})
 	names := map[string]bool{}
 	for _, alert := range t.alerts {
-		namesPlace := slices.ContainsFunc(place, func(m *labels.Matcher) bool { return alert.Has(m.Name) })
+		hasPlaceLabel := slices.ContainsFunc(place, func(m *labels.Matcher) bool { return alert.Has(m.Name) })
+		namesPlace := hasPlaceLabel || nodes[alert.Get("node")]
 		isElsewhere := slices.ContainsFunc(selector, func(m *labels.Matcher) bool {
 			return alert.Has(m.Name) && !m.Matches(alert.Get(m.Name))
 		})
