@@ -175,6 +175,43 @@ func TestPassingRefusalsDoNotStopCommits(t *testing.T) {
 	}
 }
 
+func TestProbesAfterARefusal(t *testing.T) {
+	errNotImplemented := minio.ErrorResponse{StatusCode: http.StatusNotImplemented}
+	for _, c := range []struct {
+		name string
+		// The store refuses until the first time, then ignores the condition until the second, and then works.
+		refusesUntil, ignoresUntil time.Duration
+		resumes                    bool
+	}{
+		{"ten seconds of refusals", 10 * time.Second, 0, true},
+		{"a day of refusals", 24 * time.Hour, 0, true},
+		{"several winners in the confirmation", time.Second, time.Minute, false},
+		{"several winners after a confirmed refusal", time.Minute, 5 * time.Minute, false},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				start := time.Now()
+				client := newClient(newFaultyStore(func(_ int64, create, overwrite func() error) error {
+					switch elapsed := time.Since(start); {
+					case elapsed < c.refusesUntil:
+						return errNotImplemented
+					case elapsed < c.ignoresUntil:
+						return overwrite()
+					}
+					return create()
+				}), "")
+				go client.RunProbes(t.Context())
+				require.ErrorIs(t, CreateObject(t.Context(), client, "early", nil), ErrUnsafeStore)
+
+				time.Sleep(max(c.refusesUntil, c.ignoresUntil) + 2*time.Minute)
+				_, failure := client.probed.verdict()
+				require.Equal(t, c.resumes, failure == nil, "the alert must end without a commit")
+				require.Equal(t, c.resumes, CreateObject(t.Context(), client, "late", nil) == nil)
+			})
+		})
+	}
+}
+
 func TestProbesRepeatEveryHour(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var versioned atomic.Bool // As in Ceph 16.2, versioning disables the condition.
