@@ -244,8 +244,9 @@ func (l *seriesList) add(s tenantSelector, sel *selected, maxSeries int) error {
 		if !isLookup {
 			stored.copies = slices.Clone(merged.Copies)
 		}
-		// The series share strings through a symbol table. A quarter is a rough guess at what is new.
-		size := storedSeriesBytes + budget.LabelsSize(stored.labels)/4 + copyBytes*len(stored.copies)
+		// The series share strings through a symbol table. A quarter is a rough guess at what is new in a usual one.
+		labelBytes := max(budget.LabelsSize(stored.labels)/4, budget.UnsharedLabelsSize(stored.labels))
+		size := storedSeriesBytes + labelBytes + copyBytes*len(stored.copies)
 		reserveErr := memory.Reserve(int64(size))
 		preloadErr := l.preload(stored)
 		if err := cmp.Or(reserveErr, preloadErr, l.ctx.Err()); err != nil {

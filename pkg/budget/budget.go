@@ -233,6 +233,13 @@ func LabelsSize(ls labels.Labels) (bytes int) {
 	return bytes
 }
 
+// usualLabelsBytes is the size up to which the strings of a label set are assumed to be shared with other series.
+const usualLabelsBytes = 1 << 10
+
+// UnsharedLabelsSize returns the part of LabelsSize that ls must be assumed to hold by itself. Building a large label
+// set may copy its strings, and a query can add a long label to any number of series.
+func UnsharedLabelsSize(ls labels.Labels) int { return max(0, LabelsSize(ls)-usualLabelsBytes) }
+
 // format returns a size in the syntax of the flags, rounded down to two units, such as 1GiB512MiB.
 func format(bytes int64) string {
 	unit := int64(1)
