@@ -5,6 +5,7 @@ import (
 	"math"
 	"slices"
 	"strconv"
+	"strings"
 	"unsafe"
 
 	"github.com/prometheus/common/model"
@@ -349,12 +350,33 @@ func (n *node) sort(in stream.Stream) (value, error) {
 	if err != nil {
 		return value{}, err
 	}
-	c := newCaller(n.Node)
-	c.values[0] = toVector(matrix)
-	t, err := n.fromEngine(c.call(nil, 0))
-	t.Schema = stream.Schema{Has: in.Has, MixedMetadata: in.MixedMetadata}
+	t, err := n.fromEngine(n.sorted(toVector(matrix)))
+	t.Schema = stream.Schema{Has: in.Has, MixedMetadata: in.MixedMetadata, Histograms: in.Histograms}
 	t.rankByPosition()
 	return value{Stream: t.stream()}, err
+}
+
+func (n *node) sortsByLabel() bool { return strings.HasPrefix(n.FuncName(), "sort_by_label") }
+
+// sorted applies Prometheus' sort function. It panics with the context's error once the query is canceled; see protect.
+func (n *node) sorted(vector promql.Vector) promql.Vector {
+	c := newCaller(n.Node)
+	if !n.sortsByLabel() {
+		c.values[0] = vector
+		return c.call(nil, 0)
+	}
+	// The function cannot be interrupted, and takes milliseconds to compare long labels, so it gets one pair at a time.
+	pair := make(promql.Vector, 2)
+	slices.SortFunc(vector, func(a, b promql.Sample) int {
+		if err := n.x.ctx.Err(); err != nil {
+			panic(err)
+		}
+		pair[0] = promql.Sample{Metric: b.Metric, F: +1}
+		pair[1] = promql.Sample{Metric: a.Metric, F: -1}
+		c.values[0] = pair
+		return int(c.call(nil, 0)[0].F)
+	})
+	return vector
 }
 
 // bucket is the series of one bucket of a classic histogram.

@@ -24,6 +24,9 @@ func (n *node) histogramOperator(in []value) (value, error) {
 	if n.Op == plan.OpHistogramQuantile {
 		return n.nativeQuantile(in[0].scalar, in[1].Stream)
 	}
+	if n.sortsByLabel() {
+		return n.sort(in[0].Stream)
+	}
 	return value{}, needsEngineError{reason: plan.ReasonHistograms}
 }
 
