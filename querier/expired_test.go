@@ -317,7 +317,9 @@ func TestRawFunctionsOmitExpiredSamples(t *testing.T) {
 	})
 	h.setRetention(2, `{team="a"} raw 1d, downsampled 1y`, "{} raw 1y") // Team a's first day has expired.
 	const warning = "omits those that have expired"
-	for _, form := range []string{"deriv(%s[10m])", "irate(%s[5m])", "quantile_over_time(0.5, %s[30m])", "info(%s)"} {
+	for _, form := range []string{
+		"deriv(%s[10m])", "irate(%s[5m])", "quantile_over_time(0.5, %s[30m])", "delta(%s[5m] anchored)",
+	} {
 		want, got := h.both(fmt.Sprintf(form, `x{team="b"}`), hour, 23*hour, 7*minute)
 		require.Empty(t, diffFlat(want, got), form)
 

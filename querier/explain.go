@@ -140,7 +140,7 @@ func (o *scanOpener) describe(n *plan.Node, e *plan.Explanation) {
 		for _, s := range o.byTenant(n.Scan) {
 			o.describeScan(s, e)
 		}
-	case n.IsWholeFallback():
+	case n.Op == plan.OpFallback:
 		e.Details = append(e.Details, o.describeFallback(n)...)
 	}
 }
@@ -205,8 +205,11 @@ func (sel *selected) uncompactedDays() (notes []plan.Note) {
 
 // describeFallback describes the selectors that Prometheus' engine reads by itself.
 func (o *scanOpener) describeFallback(n *plan.Node) (lines []string) {
+	selectors := n.FallbackSelectors()
+	if len(selectors) == 0 {
+		return nil
+	}
 	mint, maxt := n.FallbackBounds(o.q.Statement().(*parser.EvalStmt).LookbackDelta)
-	selectors := parser.ExtractSelectors(n.Expr)
 	for _, matchers := range selectors {
 		sc := plan.Select(matchers, o.usages.Of(matchers), o.q.stores.replicaLabels(o.ctx))
 		sc.UsedLabels.All = true
@@ -219,10 +222,7 @@ func (o *scanOpener) describeFallback(n *plan.Node) (lines []string) {
 			lines = append(lines, "  "+line)
 		}
 	}
-	if len(selectors) > 0 {
-		lines = append(lines, plan.DescribeRead(mint, maxt, plan.MergedSamples))
-	}
-	return lines
+	return append(lines, plan.DescribeRead(mint, maxt, plan.MergedSamples))
 }
 
 // slotDescriber is an optional interface for Ingesters that read only the slots that selectors can match.

@@ -15,38 +15,34 @@ import (
 	"github.com/varvedb/varve/blocks/samples"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/querystats"
-	"github.com/varvedb/varve/querier/plan"
+	"github.com/varvedb/varve/querier/exec"
 )
 
-// fallback implements exec.Env.Fallback: it evaluates expr with Prometheus' engine, within the query's memory budget.
-// If precomputed is set, the executor has put the input series into expr, and nothing is read from storage.
-// reason is one of plan.Reasons, or empty if the engine only helps an operator, which does not count as a fallback.
-func (o *scanOpener) fallback(
-	ctx context.Context, expr parser.Expr, steps plan.Steps, precomputed bool, reason string,
-) *promql.Result {
+// fallback implements exec.Env.Fallback: it evaluates a node with Prometheus' engine, within the query's memory budget.
+func (o *scanOpener) fallback(ctx context.Context, call exec.EngineCall) *promql.Result {
 	q := o.q
-	if reason != "" {
-		q.e.metrics.fallbacks.WithLabelValues(reason).Inc()
+	if call.Reason != "" {
+		q.e.metrics.fallbacks.WithLabelValues(call.Reason).Inc()
 	}
 
 	var selectors storage.Queryable = &storage.MockQueryable{MockQuerier: storage.NoopQuerier()}
-	lookback := time.Millisecond // Precomputed samples are exactly at the steps.
-	if !precomputed {
-		lookback = q.Statement().(*parser.EvalStmt).LookbackDelta
+	if call.ReadsStorage {
 		// foreign returns the storage that the caller has supplied or wrapped, or nil for the querier's own.
 		selectors = q.foreign(o.usages.Of)
 		if selectors == nil {
 			selectors = queryable{stores: q.stores, usage: o.usages.Of}
 		}
 	}
+	lookback := q.Statement().(*parser.EvalStmt).LookbackDelta
 	opts := promql.NewPrometheusQueryOpts(false, lookback, &q.startTimestamps)
+	steps := call.Steps
 	start, end := time.UnixMilli(steps.Start), time.UnixMilli(steps.End)
 	step := time.Duration(steps.Step) * time.Millisecond
 	// The engine takes a statement with a single time and no step for an instant query.
 	if steps.Start == steps.End {
 		step = 0
 	}
-	meter := &engineMeter{Queryable: selectors, budget: budget.FromContext(ctx)}
+	meter := &engineMeter{Queryable: selectors, call: call, lookback: lookback, budget: budget.FromContext(ctx)}
 	defer meter.release()
 
 	// The engine only accepts text, so replace the expression of a placeholder.
@@ -55,7 +51,7 @@ func (o *scanOpener) fallback(
 		return &promql.Result{Err: err}
 	}
 	statement := placeholder.Statement().(*parser.EvalStmt)
-	statement.Expr = expr
+	statement.Expr = call.Expr
 	meter.samples = placeholder.Stats().Samples
 
 	// Reserve for the steps of subqueries up front, so that one such as [1y:1ms] fails before the engine allocates
@@ -66,8 +62,8 @@ func (o *scanOpener) fallback(
 	}
 	defer meter.budget.Release(stepBytes)
 	result := placeholder.Exec(ctx) // The query is not closed, because that would recycle the result.
-	if !precomputed {
-		querystats.FromContext(ctx).Samples.Add(meter.samples.SamplesRead)
+	if call.ReadsStorage {
+		querystats.FromContext(ctx).Samples.Add(max(0, meter.samples.SamplesRead-call.InputSamples))
 	}
 	// The engine's sample limit stands in for the memory limit, so report the limit that the operator can change.
 	_, tooManySamples := errors.AsType[promql.ErrTooManySamples](result.Err)
@@ -85,8 +81,10 @@ const engineSampleBytes = 3 * sampleBytes / 2
 // sample limit bounds what a single series can add. Only the engine's goroutine may use the meter.
 type engineMeter struct {
 	storage.Queryable
-	budget  *budget.Budget
-	samples *stats.QuerySamples // of the evaluation
+	call     exec.EngineCall
+	lookback time.Duration
+	budget   *budget.Budget
+	samples  *stats.QuerySamples // of the evaluation
 
 	// selected is the number of steps of the series that instant selectors have read. The engine counts those samples
 	// only after the last series.
@@ -94,9 +92,15 @@ type engineMeter struct {
 	reserved int64 // bytes
 }
 
-// update reserves memory for what the engine holds now.
-func (m *engineMeter) update() error {
-	held := max(m.selected, int64(m.samples.PeakSamples))
+// update reserves memory for what the engine holds now, and for what it will make of the series that it starts on.
+func (m *engineMeter) update(next labels.Labels) error {
+	if m.call.ReserveSeries != nil {
+		if err := m.call.ReserveSeries(next); err != nil {
+			return err
+		}
+	}
+	// The executor has reserved memory for the inputs.
+	held := max(m.selected, int64(m.samples.PeakSamples)-m.call.InputSamples)
 	missing := held*engineSampleBytes - m.reserved
 	if missing <= 0 {
 		return nil
@@ -123,10 +127,14 @@ type meteredQuerier struct {
 func (q meteredQuerier) Select(
 	ctx context.Context, sorted bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
 ) storage.SeriesSet {
+	if len(matchers) == 0 { // The selector stands for an input, and already has its series.
+		return storage.EmptySeriesSet()
+	}
 	set := &meteredSet{ctx: ctx, SeriesSet: q.Querier.Select(ctx, sorted, hints, matchers...), meter: q.meter}
 	set.stats = querystats.FromContext(ctx)
 	if hints != nil && hints.Range == 0 && hints.Step > 0 {
-		set.steps = (hints.End-hints.Start)/hints.Step + 1
+		firstStep := hints.Start + q.meter.lookback.Milliseconds() - 1
+		set.steps = max(0, hints.End-firstStep)/hints.Step + 1
 	}
 	return set
 }
@@ -152,7 +160,7 @@ type meteredSeries struct {
 func (s meteredSeries) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
 	s.set.meter.selected += s.set.steps
 	ctxErr := s.set.ctx.Err()
-	budgetErr := s.set.meter.update()
+	budgetErr := s.set.meter.update(s.Labels())
 	if ctxErr != nil {
 		return samples.ErrIterator(ctxErr)
 	}

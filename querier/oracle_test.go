@@ -67,6 +67,13 @@ func TestOracle(t *testing.T) {
 			t.Errorf("%s: no result", text)
 		}
 	}
+	for _, text := range fallbackOperandQueries() { // target_info changes after 30 hours.
+		instant := m.check(oracleQuery{text: text, start: base + 31*hour})
+		graph := m.check(oracleQuery{text, base + 27*hour, base + 34*hour, 2 * time.Minute})
+		if !instant.hasResult() && !graph.hasResult() {
+			t.Errorf("%s: no result", text)
+		}
+	}
 	for _, text := range []string{
 		`shift`, `timestamp(shift)`, `sum by (pod) (shift)`, `count_over_time(shift[5m])`, `increase(energy_total[3h])`,
 	} {
@@ -78,6 +85,24 @@ func TestOracle(t *testing.T) {
 	}
 	m.requireCoverage()
 	today.requireCopiesRead(0) // Queries must have read the raw (resolution 0) copies of today's 2h ranges.
+}
+
+// fallbackOperandQueries returns queries in which Prometheus' engine would look into an operand that Varve evaluates.
+func fallbackOperandQueries() []string {
+	early := fmt.Sprint(" @ ", (base+29*hour)/second)
+	return []string{
+		`info(served_total)`, `info(served_total % 3 > 0)`, `info(info(served_total offset 2h), {version=~".+"})`,
+		`info(served_total offset 2h)`, `info(rate(served_total[10m] offset -2h) * time())`,
+		`info(served_total` + early + `)`, `info(served_total` + early + ` offset -2h * time())`,
+		`info(served_total offset 2h + served_total)`, `info(served_total offset 2h or vector(1))`,
+		`info(served_total offset 2h * scalar(served_total))`,
+		`info(max_over_time((served_total offset 1h)[10m:1m] offset 1h))`,
+		`info(max_over_time(served_total[10m:1m]` + early + `) + served_total` + early + `)`,
+		`info(label_replace(label_replace(native_turned, "job", "y", "", ""), "instance", "x", "", ""))`,
+		`predict_linear((served_total % 7 > 2)[1h:1m]` + early + ` offset 5m, time() % 100)`,
+		`predict_linear(served_total[1h]` + early + `, scalar(served_total))`,
+		`quantile_over_time(scalar(served_total) % 2, native_turned[5m]) or served_total`,
+	}
 }
 
 // oracleMatrix runs queries on each layout of the data, and with each way of executing them.

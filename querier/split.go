@@ -186,11 +186,12 @@ func (s *splitter) estimate(
 // step whose window covers the selector's whole time range.
 func fallbackScans(root *plan.Node, lookback time.Duration) (scans []*plan.Scan) {
 	for _, n := range root.Nodes() {
-		if !n.IsWholeFallback() {
+		selectors := n.FallbackSelectors()
+		if len(selectors) == 0 {
 			continue
 		}
 		mint, maxt := n.FallbackBounds(lookback)
-		for _, matchers := range parser.ExtractSelectors(n.Expr) {
+		for _, matchers := range selectors {
 			sc := plan.Select(matchers, plan.Usage{}, nil)
 			// Aggregates cannot answer an unknown function, so the work is estimated from raw samples.
 			sc.Window = plan.Window{Func: "unknown", Steps: plan.Steps{Start: maxt, End: maxt, Step: 1}, Range: maxt - mint}

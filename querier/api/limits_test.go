@@ -329,7 +329,7 @@ func TestIntermediateResultsHaveABudget(t *testing.T) {
 // Each query would run for many minutes.
 func TestTimeoutInterruptsEvaluation(t *testing.T) {
 	s := queriertest.NewServer(t, nil)
-	const fallback = "info(" + endlessQuery + ")" // Prometheus' engine evaluates info together with its operand.
+	const fallback = "info(" + endlessQuery + ")"
 	require.Contains(t, s.Get("/api/v1/explain", url.Values{"query": {fallback}}).Body, "fallback")
 	for name, query := range map[string]string{
 		"range function": endlessQuery,

@@ -58,9 +58,8 @@ type Env struct {
 	Open func(ctx context.Context, sc *plan.Scan) (Leaf, error)
 	// Projection returns the projection of a scan under a plan.Vectorized node.
 	Projection func(sc *plan.Scan) Projection
-	// Fallback evaluates expr with Prometheus' engine, as an instant query if steps ends at its start. If precomputed
-	// is set, every selector in expr already has its series, with samples exactly at the steps.
-	Fallback func(ctx context.Context, expr parser.Expr, steps plan.Steps, precomputed bool, reason string) *promql.Result
+	// Fallback evaluates one node with Prometheus' engine.
+	Fallback func(ctx context.Context, call EngineCall) *promql.Result
 	// Workers is the maximum number of parts per stream, and RowsPerWorker the scan size that justifies each of them.
 	Workers       int
 	RowsPerWorker int64
@@ -585,7 +584,7 @@ func (n *node) buildOperator() (v value, err error) {
 	}
 
 	// The engine can neither return the states of an aggregation nor read only a shard of a selector.
-	if n.x.isShard && (n.returnsStates || len(inputs) == 0) {
+	if n.x.isShard && (n.returnsStates || n.EngineReadsStorage()) {
 		return v, ErrNeedsAllSeries
 	}
 	if needs.consumed {
@@ -598,15 +597,12 @@ func (n *node) buildOperator() (v value, err error) {
 }
 
 func (n *node) buildInputs() (inputs []value, err error) {
-	if n.Op == plan.OpScan { // If it falls back, the engine evaluates its parameters too.
-		return nil, nil
-	}
 	if e, ok := n.Expr.(*parser.BinaryExpr); ok && n.Op == plan.OpBinary && e.VectorMatching != nil {
 		return n.buildJoinInputs(e)
 	}
 	inputs = make([]value, len(n.Inputs))
 	for i, input := range n.Inputs {
-		if n.Op == plan.OpSubquery && i == n.SubqueryInput() {
+		if n.isSubqueryBody(i) {
 			if err := n.reserveSteps(input.Steps); err != nil {
 				return nil, err
 			}
@@ -616,6 +612,14 @@ func (n *node) buildInputs() (inputs []value, err error) {
 		}
 	}
 	return inputs, nil
+}
+
+// isSubqueryBody reports whether input i is the body of a subquery.
+func (n *node) isSubqueryBody(i int) bool {
+	if n.Op == plan.OpFallback {
+		return n.Inputs[i].Steps != n.Steps
+	}
+	return n.Op == plan.OpSubquery && i == n.SubqueryInput()
 }
 
 // bytesPerStep is what the buffers of one series in a subquery may take.
@@ -634,7 +638,7 @@ func (n *node) operator(in []value) (value, error) {
 	case plan.OpNumber:
 		return value{scalar: scalar{n.Value}}, nil
 	case plan.OpScan:
-		return n.scan()
+		return n.scan(in)
 	case plan.OpRepeat:
 		return n.repeat(in[0]), nil
 	case plan.OpMap:
@@ -680,7 +684,7 @@ func (n *node) operator(in []value) (value, error) {
 	return value{}, fmt.Errorf("BUG: no operator for %q", n.Op)
 }
 
-func (n *node) scan() (value, error) {
+func (n *node) scan(params []value) (value, error) {
 	if n.leaf == nil {
 		return value{}, needsEngineError{reason: plan.ReasonHistograms}
 	}
@@ -690,13 +694,6 @@ func (n *node) scan() (value, error) {
 		return value{}, needsEngineError{reason: plan.ReasonModifier}
 	}
 
-	params := make([]value, len(n.Inputs))
-	for i, input := range n.Inputs {
-		var err error
-		if params[i], err = n.x.nodes[input].build(); err != nil {
-			return value{}, err
-		}
-	}
 	if err := n.setParams(&n.Scan.Window, params); err != nil {
 		return value{}, err
 	}

@@ -177,11 +177,11 @@ func (j *join) duplicateError(step int) error {
 		return err
 	}
 
-	operands := []parser.Expr{precomputed(many), precomputed(one)}
+	operands := []parser.Expr{precomputed(many, at, plan.Reference{}), precomputed(one, at, plan.Reference{})}
 	if j.swapped {
 		slices.Reverse(operands)
 	}
-	result := j.x.env.Fallback(j.x.ctx, j.WithInputs(operands), at, true, notAFallback)
+	result := j.x.env.Fallback(j.x.ctx, EngineCall{Expr: j.WithInputs(operands), Steps: at, Reason: notAFallback})
 	if result.Err == nil {
 		return errors.New("BUG: no error for duplicate series in a match group")
 	}

@@ -11,7 +11,6 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/promql/parser"
-	"github.com/prometheus/prometheus/storage"
 
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/source"
@@ -45,7 +44,7 @@ func (n *node) evaluate() (parser.Value, error) {
 	case n.IsWholeFallback() && instant:
 		// The engine evaluates the whole query, so its result needs no conversion.
 		defer n.measure()()
-		result := n.x.env.Fallback(n.x.ctx, n.Expr, n.Steps, false, n.Reason)
+		result := n.x.env.Fallback(n.x.ctx, n.engineCall(nil, n.Reason))
 		n.annotate(result.Warnings)
 		n.count(result.Value)
 		return result.Value, result.Err
@@ -139,10 +138,6 @@ func toVector(matrix promql.Matrix) promql.Vector {
 	return vector
 }
 
-// usualLabelsBytes is the size up to which the strings of a label set are assumed to be shared with other series.
-// Building a larger one may copy them, and a query can add a long label to any number of series.
-const usualLabelsBytes = 1 << 10
-
 // seriesOrder is the order in which collect returns series. A series' rank is its place in an order that the query
 // defines, as sort and topk do; see stream.Schema.MaxRank. For fragments, see joinFragments.
 type seriesOrder int
@@ -188,8 +183,7 @@ func (n *node) collect(v value, steps plan.Steps, order seriesOrder) (promql.Mat
 				parts[part] = slices.Grow(parts[part], len(parts[part]))
 			}
 			parts[part] = append(parts[part], out)
-			unsharedBytes := max(0, budget.LabelsSize(out.Metric)-usualLabelsBytes)
-			m.bytes += sizeOf(s) + labelBytes*len(list) + unsharedBytes
+			m.bytes += sizeOf(s) + labelBytes*len(list) + budget.UnsharedLabelsSize(out.Metric)
 			return nil
 		}
 	})
@@ -364,30 +358,22 @@ func (n *node) fallback(inputs []value, reason string) (value, error) {
 	if reason != notAFallback {
 		n.algorithm = plan.DescribeFallback(reason)
 	}
-	expr := n.Expr
 	ordered := n.isInstant() && (definesOrder(n.Node) || slices.ContainsFunc(inputs, isRanked))
-	if len(inputs) > 0 {
-		operands := make([]parser.Expr, len(inputs))
-		for i, input := range inputs {
-			matrix, err := n.collectForEngine(input, n.Inputs[i].Steps)
-			if err != nil {
-				return value{}, err
-			}
-			if err := n.reserve(n.engineBytes(matrix)); err != nil {
-				return value{}, err
-			}
-			if input.scalar == nil && shuffles(n.Node, matrix) {
-				ordered = false
-			}
-			operands[i] = precomputed(matrix)
-			if input.scalar != nil {
-				operands[i] = &parser.Call{Func: parser.Functions["scalar"], Args: parser.Expressions{operands[i]}}
-			}
+	matrices := make([]promql.Matrix, len(inputs))
+	for i, input := range inputs {
+		var err error
+		if matrices[i], err = n.collectForEngine(input, n.Inputs[i].Steps); err != nil {
+			return value{}, err
 		}
-		expr = n.WithInputs(operands)
+		if input.scalar == nil && shuffles(n.Node, matrices[i]) {
+			ordered = false
+		}
+	}
+	if err := n.reserveForEngine(matrices); err != nil {
+		return value{}, err
 	}
 
-	result := n.x.env.Fallback(n.x.ctx, expr, n.Steps, len(inputs) > 0, reason)
+	result := n.x.env.Fallback(n.x.ctx, n.engineCall(matrices, reason))
 	n.annotate(result.Warnings)
 	if result.Err != nil {
 		return value{}, result.Err
@@ -417,14 +403,17 @@ func definesOrder(n *plan.Node) bool {
 		m := e.VectorMatching
 		return e.Op == parser.LOR || (m != nil && (m.FillValues.LHS != nil || m.FillValues.RHS != nil))
 	}
-	return n.Op == plan.OpSort || n.FuncName() == "info" // The engine evaluates the operand of info too.
+	return n.Op == plan.OpSort
 }
 
 // shuffles reports whether Prometheus' engine returns the result of n for an input in the random order of a map. It
-// does for count_values and classic histograms.
+// does for count_values, info and classic histograms.
 func shuffles(n *plan.Node, input promql.Matrix) bool {
 	if e, ok := n.Expr.(*parser.AggregateExpr); ok {
 		return e.Op == parser.COUNT_VALUES
+	}
+	if n.IsInfo() {
+		return true
 	}
 	hasFloats := func(s promql.Series) bool { return len(s.Floats) > 0 }
 	return strings.HasPrefix(n.FuncName(), "histogram_") && slices.ContainsFunc(input, hasFloats)
@@ -462,41 +451,6 @@ func dropOmittedSteps(matrix promql.Matrix, steps plan.Steps) promql.Matrix {
 	return slices.DeleteFunc(matrix, func(s promql.Series) bool { return len(s.Floats)+len(s.Histograms) == 0 })
 }
 
-// maxPreallocatedPoints is the most points that Prometheus' engine allocates for a series in advance.
-const maxPreallocatedPoints = 5000
-
-// engineBytes estimates the memory that Prometheus' engine takes to evaluate the node on one input: a copy of the
-// input, and unless the node aggregates, an output series with as many points as the node has steps.
-func (n *node) engineBytes(input promql.Matrix) (bytes int64) {
-	steps := n.Steps.Dense().Len()
-	for _, s := range input {
-		points := len(s.Floats) + len(s.Histograms)
-		size := pointBytes
-		if len(s.Histograms) > 0 {
-			size += s.Histograms[len(s.Histograms)/2].H.Size()
-		}
-		bytes += int64(seriesBytes + points*size)
-		switch n.Op {
-		case plan.OpAggregate:
-		case plan.OpSubquery: // One input point can yield a result at every step.
-			bytes += int64(steps) * int64(size)
-		default:
-			unusedPoints := max(0, min(steps, maxPreallocatedPoints)-points)
-			bytes += int64(points*size + unusedPoints*pointBytes)
-		}
-	}
-	return bytes
-}
-
-// precomputed returns a selector that yields the given series.
-func precomputed(matrix promql.Matrix) parser.Expr {
-	selector := &parser.VectorSelector{Series: make([]storage.Series, len(matrix))}
-	for i, s := range matrix {
-		selector.Series[i] = promql.NewStorageSeries(s)
-	}
-	return selector
-}
-
 // fromEngine converts a result of Prometheus' engine.
 func (n *node) fromEngine(result parser.Value) (*table, error) {
 	var matrix promql.Matrix
@@ -526,7 +480,7 @@ func (n *node) fromEngine(result parser.Value) (*table, error) {
 			schema.Histograms = true
 		}
 		all = append(all, out)
-		bytes += sizeOf(&out) + labelBytes*s.Metric.Len()
+		bytes += sizeOf(&out) + labelBytes*s.Metric.Len() + budget.UnsharedLabelsSize(s.Metric)
 	}
 	t := &table{Schema: schema, parts: [][][]stream.Series{{all}}} // one part with one chunk
 	return t, n.reserve(int64(bytes))

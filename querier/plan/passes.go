@@ -60,15 +60,6 @@ func (p planner) pushDownRangeFunctions(n *Node) *Node {
 	}
 	operand := n.Inputs[at]
 	params := slices.Concat(n.Inputs[:at], n.Inputs[at+1:])
-	instant, _ := call.Args[at].(*parser.VectorSelector)
-	switch {
-	case operand.Op == OpFallback:
-		return wholeFallback(n, operand.Reason)
-	case instant != nil && instant.Timestamp != nil && instant.OriginalOffset != 0:
-		return wholeFallback(n, ReasonModifier) // The engine applies this offset when it selects, but not when it reads.
-	case name == "start_timestamp", p.StartTimestamps && IsCounterFunc(name) && operand.Op == opRange:
-		return wholeFallback(n, ReasonStartTimestamps)
-	}
 
 	// If all other arguments are numbers, a scan gets them as constants. Otherwise they remain its inputs.
 	var constants []float64
@@ -79,12 +70,28 @@ func (p planner) pushDownRangeFunctions(n *Node) *Node {
 		params = nil
 	}
 
+	instant, _ := call.Args[at].(*parser.VectorSelector)
+	switch {
+	case operand.IsWholeFallback():
+		return &Node{
+			Op: OpFallback, Expr: call, Steps: n.Steps, Reason: operand.Reason, Inputs: params, Selector: call.Args[at],
+		}
+	case operand.Op == OpFallback: // a subquery, whose input is its body
+		n.Inputs[at] = operand.Inputs[0]
+		return &Node{Op: OpFallback, Expr: call, Steps: n.Steps, Reason: operand.Reason, Inputs: n.Inputs}
+	case instant != nil && instant.Timestamp != nil && instant.OriginalOffset != 0:
+		return wholeFallback(n, ReasonModifier) // The engine applies this offset when it selects, but not when it reads.
+	case name == "start_timestamp", p.StartTimestamps && IsCounterFunc(name) && operand.Op == opRange:
+		return wholeFallback(n, ReasonStartTimestamps)
+	}
+
 	w := operand.Window
 	var pos posrange.PositionRange // In Prometheus' annotations, a subquery has no position.
 	if operand.Scan != nil {
 		n.Scan = operand.Scan
 		n.Op = OpScan
 		n.Inputs = params
+		n.Selector = call.Args[at]
 		w = &n.Scan.Window
 		pos = call.Args[at].PositionRange()
 	} else {
@@ -155,8 +162,8 @@ func classifyCalls(n *Node) *Node {
 	}
 	isVector := func(input *Node) bool { return input.Expr.Type() == parser.ValueTypeVector }
 	switch name := n.FuncName(); {
-	case name == "info": // it inspects the selectors in its arguments
-		return wholeFallback(n, ReasonFunction)
+	case name == "info":
+		return infoFallback(n)
 	case !slices.ContainsFunc(n.Inputs, isVector):
 		n.Op = OpGenerate
 	case slices.Contains(sampleFuncs, name):

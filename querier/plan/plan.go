@@ -7,10 +7,12 @@
 package plan
 
 import (
+	"cmp"
 	"reflect"
 	"slices"
 	"time"
 
+	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/promql/parser"
 )
@@ -39,8 +41,8 @@ const (
 	OpVectorized Op = "vectorized"
 	OpInput      Op = "input" // within Node.Vectorized, the input of the OpVectorized node with the index Node.Input
 	OpSlice      Op = "slice" // a run of the steps of its input
-	// OpFallback is evaluated by Prometheus' engine, for Node.Reason. If it has no inputs, the engine evaluates the
-	// whole expression and reads the selectors in it.
+	// OpFallback is evaluated by Prometheus' engine, for Node.Reason. The engine gets only this node and the results
+	// of its inputs, because nothing could limit its memory between the operations of a tree.
 	OpFallback Op = "fallback"
 
 	opRange Op = "range" // a range selector, until a pass has merged it with its function
@@ -68,11 +70,14 @@ type Node struct {
 	Expr   parser.Expr // what the node evaluates
 	Steps  Steps
 	Inputs []*Node
+	// Selector is the operand that is not among the inputs, because the node reads it from storage. It may be nil.
+	Selector parser.Expr
 
 	Value      float64     // OpNumber
 	Scan       *Scan       // OpScan
 	Window     *Window     // OpSubquery
 	Reason     string      // OpFallback
+	InfoTime   Reference   // OpFallback of info: when the info series are read
 	Vectorized *Vectorized // OpVectorized
 	Input      int         // OpInput
 	Note       string      // for the explanation
@@ -124,6 +129,17 @@ func rewrite(n *Node, pass func(*Node) *Node) *Node {
 
 // IsWholeFallback reports whether Prometheus' engine evaluates all of n.Expr, and reads the selectors in it by itself.
 func (n *Node) IsWholeFallback() bool { return n.Op == OpFallback && len(n.Inputs) == 0 }
+
+// EngineReadsStorage reports whether Prometheus' engine needs more than the results of the inputs to evaluate n.
+func (n *Node) EngineReadsStorage() bool { return len(n.Inputs) == 0 || n.Selector != nil }
+
+// FallbackSelectors returns the selectors that the plan leaves to Prometheus' engine at n.
+func (n *Node) FallbackSelectors() [][]*labels.Matcher {
+	if n.Op != OpFallback || !n.EngineReadsStorage() {
+		return nil
+	}
+	return parser.ExtractSelectors(cmp.Or(n.Selector, n.Expr))
+}
 
 // Nodes returns the nodes of a plan, each once and before its inputs. Of two siblings, the later comes first.
 func (n *Node) Nodes() []*Node {
@@ -233,7 +249,8 @@ func (n *Node) FallbackBounds(lookback time.Duration) (mint, maxt int64) {
 // evaluate this one node.
 func (n *Node) WithInputs(inputs []parser.Expr) parser.Expr {
 	expr := shallowCopy(n.Expr)
-	for i, operand := range operands(expr) {
+	isSelector := func(operand *parser.Expr) bool { return *operand == n.Selector }
+	for i, operand := range slices.DeleteFunc(operands(expr), isSelector) {
 		if _, ok := (*operand).(*parser.SubqueryExpr); ok {
 			// The input is only the body of the subquery, so the range and the step around it must stay.
 			*operand = shallowCopy(*operand)
@@ -256,6 +273,7 @@ func shallowCopy(expr parser.Expr) parser.Expr {
 }
 
 // wholeFallback returns a node that leaves all of n.Expr to the engine.
+// Its operands must be literals or selectors.
 func wholeFallback(n *Node, reason string) *Node {
 	return &Node{Op: OpFallback, Expr: n.Expr, Steps: n.Steps, Reason: reason}
 }
@@ -275,6 +293,9 @@ func (p planner) lowerSelector(n *Node, s *parser.VectorSelector, rangeMillis in
 func (p planner) lowerSubquery(n *Node, s *parser.SubqueryExpr) *Node {
 	offset, isFixed := fixedOffset(n.Steps, s.OriginalOffset, s.Timestamp)
 	inner := Steps{Step: s.Step.Milliseconds(), End: n.Steps.At(n.Steps.Len()-1) - offset}
+	if !isFixed { // Every outer step has the range of the first.
+		inner.End = n.Steps.Start - offset
+	}
 	if inner.Step == 0 {
 		inner.Step = p.SubqueryStep
 	}
@@ -284,13 +305,19 @@ func (p planner) lowerSubquery(n *Node, s *parser.SubqueryExpr) *Node {
 		inner.Start += inner.Step
 	}
 
+	if inner.End < inner.Start { // Without a step, the engine skips the body.
+		return wholeFallback(n, ReasonParameter)
+	}
 	// If a subquery starts at the same time as its parent, the engine shifts each @ inside it by the subquery's offset.
-	shiftsAt := inner.Start == n.Steps.Start && offset != 0 && Contains(s.Expr, hasAt)
-	if !isFixed || shiftsAt {
+	// Only the engine reproduces that, and it may be given no more than a selector.
+	if inner.Start == n.Steps.Start && offset != 0 && isSelectorWithAt(s.Expr) {
 		return wholeFallback(n, ReasonModifier)
 	}
-	if inner.End < inner.Start {
-		return wholeFallback(n, ReasonParameter)
+	if !isFixed {
+		n.Op = OpFallback
+		n.Reason = ReasonModifier
+		n.Inputs = []*Node{p.lower(s.Expr, inner)}
+		return n
 	}
 
 	n.Window = &Window{Steps: n.Steps, Offset: offset, Range: s.Range.Milliseconds()}
@@ -309,12 +336,14 @@ func fixedOffset(steps Steps, offset time.Duration, at *int64) (int64, bool) {
 	return offset.Milliseconds() + steps.Start - *at, steps.Len() == 1
 }
 
-func hasAt(node parser.Node) bool {
-	switch n := node.(type) {
+func isSelectorWithAt(expr parser.Expr) bool {
+	switch e := expr.(type) {
+	case *parser.ParenExpr:
+		return isSelectorWithAt(e.Expr)
+	case *parser.StepInvariantExpr:
+		return isSelectorWithAt(e.Expr)
 	case *parser.VectorSelector:
-		return n.Timestamp != nil
-	case *parser.SubqueryExpr:
-		return n.Timestamp != nil
+		return e.Timestamp != nil
 	}
 	return false
 }

@@ -1,0 +1,207 @@
+package exec
+
+import (
+	"math"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/promql/parser"
+
+	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/querier/plan"
+	"github.com/varvedb/varve/querier/stream"
+)
+
+// Prometheus' engine counts only samples, and is interrupted only between series or steps. The memory for the node that
+// it evaluates is therefore reserved in advance, from the actual inputs. That also limits the work of one step.
+//
+// Each input series costs a copy of its labels and one output series. There are two ways for a node to make more of it:
+// pairing the series with others, and writing a value into a label.
+
+const (
+	// engineSeriesBytes is the memory of a series in the engine's vectors and maps, apart from its labels and points.
+	engineSeriesBytes = 256
+	// maxPreallocatedPoints is the most points that the engine allocates for a series in advance.
+	maxPreallocatedPoints = 5000
+	// patternBytes is the memory of a compiled regular expression, for each byte of its text.
+	patternBytes = 64
+)
+
+// reserveForEngine reserves the memory that Prometheus' engine takes to evaluate the node on the given inputs.
+func (n *node) reserveForEngine(inputs []promql.Matrix) error {
+	var bytes int64
+	for i, input := range inputs {
+		for _, s := range input {
+			bytes += engineSeriesBytes + labelsSize(s.Metric) + n.outputPointsBytes(s, n.isSubqueryBody(i))
+		}
+	}
+	switch e := n.Expr.(type) {
+	case *parser.BinaryExpr:
+		if m := e.VectorMatching; m != nil && m.Card != parser.CardManyToMany {
+			bytes += n.joinBytes(inputs[0], inputs[1], m)
+		}
+	case *parser.AggregateExpr:
+		if e.Op == parser.COUNT_VALUES {
+			bytes += n.countValuesBytes(inputs[0], plan.StringArg(e.Param))
+		}
+	case *parser.Call:
+		if n.IsInfo() {
+			bytes += infoPatternBytes(inputs[0])
+		}
+		if e.Func.Name == "histogram_quantiles" {
+			bytes += n.quantilesBytes(inputs[0], plan.StringArg(e.Args[1]), inputs[1:])
+		}
+	}
+	return n.reserve(bytes)
+}
+
+func labelsSize(ls labels.Labels) int64 { return int64(budget.LabelsSize(ls)) }
+
+// outputPointsBytes returns the memory of the points of the output series that an input series yields.
+func (n *node) outputPointsBytes(s promql.Series, isSubqueryBody bool) int64 {
+	steps := n.Steps.Dense().Len()
+	points := len(s.Floats) + len(s.Histograms)
+	size := pointBytes
+	if len(s.Histograms) > 0 {
+		size += s.Histograms[len(s.Histograms)/2].H.Size()
+	}
+	switch {
+	case n.Op == plan.OpAggregate:
+		return int64(points * size)
+	case isSubqueryBody: // One input point can yield a result at every step.
+		return int64(steps) * int64(size)
+	}
+	unusedPoints := max(0, min(steps, maxPreallocatedPoints)-points)
+	return int64(points*size + unusedPoints*pointBytes)
+}
+
+// extraSeriesBytes returns the memory of each further output series of an input series, apart from its labels.
+func (n *node) extraSeriesBytes() int64 {
+	return int64(engineSeriesBytes + min(n.Steps.Dense().Len(), maxPreallocatedPoints)*pointBytes)
+}
+
+// partners describes the series of one operand that have the same matching labels.
+type partners struct{ count, maxLabelsSize int64 }
+
+func (k *keyer) keyOf(ls labels.Labels) uint64 { return k.key(new(stream.FromLabels(ls))) }
+
+func findPartners(operand promql.Matrix, k *keyer) map[uint64]partners {
+	groups := map[uint64]partners{}
+	for _, s := range operand {
+		key := k.keyOf(s.Metric)
+		g := groups[key]
+		groups[key] = partners{count: g.count + 1, maxLabelsSize: max(g.maxLabelsSize, labelsSize(s.Metric))}
+	}
+	return groups
+}
+
+// joinBytes returns the memory of the pairs of a binary operator. The engine copies both label sets for each pair.
+func (n *node) joinBytes(many, one promql.Matrix, m *parser.VectorMatching) (bytes int64) {
+	if m.Card == parser.CardOneToMany {
+		many, one = one, many
+	}
+	k := matchedBy(m).newKeyer()
+	groups := findPartners(one, k)
+	for _, s := range many {
+		g := groups[k.keyOf(s.Metric)]
+		pairs := min(g.count, int64(len(s.Floats)+len(s.Histograms))) // A series has one partner at a time.
+		bytes += pairs * (labelsSize(s.Metric) + g.maxLabelsSize)
+		if len(m.Include) > 0 { // Each partner may give the result other labels.
+			bytes += max(0, pairs-1) * n.extraSeriesBytes()
+		}
+	}
+	return bytes
+}
+
+// maxValues returns an upper bound on the number of distinct values in s.
+func maxValues(s promql.Series) int64 {
+	values := int64(len(s.Histograms))
+	for i, p := range s.Floats {
+		if i == 0 || math.Float64bits(p.F) != math.Float64bits(s.Floats[i-1].F) {
+			values++
+		}
+	}
+	return values
+}
+
+// countValuesBytes returns the memory of a series for each value of the input, which goes into the named label.
+func (n *node) countValuesBytes(input promql.Matrix, label string) (bytes int64) {
+	const textFactor = 8 // The text of a histogram has the bounds of each bucket, where the histogram has just a count.
+	for _, s := range input {
+		bytes += maxValues(s) * (n.extraSeriesBytes() + labelsSize(s.Metric) + int64(len(label)))
+		for _, p := range s.Histograms {
+			bytes += int64(textFactor * p.H.Size())
+		}
+	}
+	return bytes
+}
+
+// quantilesBytes returns the memory of a series for each histogram and quantile, which goes into the named label.
+func (n *node) quantilesBytes(input promql.Matrix, label string, quantiles []promql.Matrix) (bytes int64) {
+	var values int64
+	for _, q := range quantiles {
+		values += maxValues(q[0])
+	}
+	byHistogram := grouping{names: []string{model.BucketLabel}, without: true}
+	for _, g := range findPartners(input, byHistogram.newKeyer()) {
+		bytes += values * (n.extraSeriesBytes() + g.maxLabelsSize + int64(len(label)))
+	}
+	return bytes
+}
+
+// byTarget returns the labels by which info matches series.
+func byTarget() grouping { return newGrouping([]string{model.InstanceLabel, model.JobLabel}, false) }
+
+// infoPatternBytes returns the memory of the regular expressions with which info selects the targets of its input.
+func infoPatternBytes(input promql.Matrix) (bytes int64) {
+	for _, name := range byTarget().names {
+		seen := map[string]bool{}
+		for _, s := range input {
+			if value := s.Metric.Get(name); !seen[value] {
+				seen[value] = true
+				bytes += int64(patternBytes * len(value))
+			}
+		}
+	}
+	return bytes
+}
+
+// infoMeter reserves the memory of the pairs of info, whose second operand is known only as the engine reads it.
+type infoMeter struct {
+	n           *node
+	keyer       *keyer
+	targets     map[uint64]partners // in the input
+	numSeries   int64               // in the input
+	targetBytes int64               // of the matching labels of all input series
+	// seen holds the targets for which each info metric has had a series.
+	seen map[string]map[uint64]bool
+}
+
+func (n *node) newInfoMeter(input promql.Matrix) *infoMeter {
+	m := &infoMeter{n: n, keyer: byTarget().newKeyer(), numSeries: int64(len(input)), seen: map[string]map[uint64]bool{}}
+	m.targets = findPartners(input, m.keyer)
+	for _, s := range input {
+		for _, name := range m.keyer.names {
+			m.targetBytes += int64(len(s.Metric.Get(name)))
+		}
+	}
+	return m
+}
+
+func (m *infoMeter) reserve(info labels.Labels) error {
+	const signatureBytes = 128
+	target := m.keyer.keyOf(info)
+	pairs := m.targets[target].count
+	bytes := engineSeriesBytes + pairs*labelsSize(info)
+	name := info.Get(model.MetricNameLabel)
+	if m.seen[name] == nil { // The engine keeps a signature for each input series and info metric.
+		m.seen[name] = map[uint64]bool{}
+		bytes += m.numSeries*int64(signatureBytes+len(name)) + m.targetBytes
+	}
+	if m.seen[name][target] { // The target's labels have changed, so its series continue as others.
+		bytes += pairs * m.n.extraSeriesBytes()
+	}
+	m.seen[name][target] = true
+	return m.n.reserve(bytes)
+}
