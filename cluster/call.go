@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/connectivity"
 
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/cluster/state"
 	"github.com/varvedb/varve/ingester"
@@ -43,10 +44,20 @@ func (c *Cluster) ReloadTombstones(ctx context.Context, tenant string) error {
 	return errors.Join(holdersErr, err)
 }
 
-// CheckNoSamplesBefore returns nil only if every ingester in the registry confirms that it has none of the tenant's
-// samples before the given time in Unix milliseconds. The compactor asks before it completes a deletion. An ingester
-// that is down stays registered and fails the check, because it could return and upload deleted samples.
-func (c *Cluster) CheckNoSamplesBefore(ctx context.Context, tenant string, before int64) error {
+// CheckDeleted returns nil only if every ingester confirms that it has none of the samples that a deletion masks.
+func (c *Cluster) CheckDeleted(ctx context.Context, tenant string, deletion block.StoredTombstone) error {
+	req := &clusterpb.DeletionRequest{Tenant: tenant, From: deletion.From, To: deletion.To, Series: deletion.Series}
+	return confirmByIngesters(ctx, c, memberClient.CheckDeleted, req)
+}
+
+// DropTenant has every ingester drop a tenant that is being erased. It returns nil only once all have.
+func (c *Cluster) DropTenant(ctx context.Context, tenant string) error {
+	return confirmByIngesters(ctx, c, memberClient.DropTenant, &clusterpb.TenantRequest{Tenant: tenant})
+}
+
+// confirmByIngesters returns nil only if a call succeeds on every ingester in the registry. An ingester that is down
+// stays registered and fails the call, because it could return and upload deleted samples.
+func confirmByIngesters[Req any](ctx context.Context, c *Cluster, f method[Req, clusterpb.Empty], req *Req) error {
 	v := c.current.Load()
 	if v.RegistryReadAt.IsZero() {
 		return errRegistryUnread
@@ -57,8 +68,7 @@ func (c *Cluster) CheckNoSamplesBefore(ctx context.Context, tenant string, befor
 			members = append(members, gossip.Member{Meta: gossip.Meta{Name: e.Name}}) // The call will fail.
 		}
 	}
-	req := &clusterpb.NoSamplesRequest{Tenant: tenant, Before: before}
-	_, err := callAll(ctx, c, members, memberClient.CheckNoSamplesBefore, req)
+	_, err := callAll(ctx, c, members, f, req)
 	if err != nil {
 		loop.Notify(c.wakeRegistryReader) // The ingester may have been forgotten, and compactors rarely read the registry.
 	}
@@ -239,11 +249,17 @@ func (s memberServer) IngestionStatus(
 	return s.c.opts.IngestionStatus(req.Tenant), nil
 }
 
-func (s memberServer) CheckNoSamplesBefore(
-	ctx context.Context, req *clusterpb.NoSamplesRequest,
-) (*clusterpb.Empty, error) {
+func (s memberServer) CheckDeleted(ctx context.Context, req *clusterpb.DeletionRequest) (*clusterpb.Empty, error) {
 	if err := s.check(gossip.Ingester, req.Tenant); err != nil {
 		return nil, err
 	}
-	return &clusterpb.Empty{}, s.c.ingester.CheckNoSamplesBefore(ctx, req.Tenant, req.Before)
+	deletion := block.StoredTombstone{From: req.From, To: req.To, Series: req.Series}
+	return &clusterpb.Empty{}, s.c.ingester.CheckDeleted(ctx, req.Tenant, deletion)
+}
+
+func (s memberServer) DropTenant(ctx context.Context, req *clusterpb.TenantRequest) (*clusterpb.Empty, error) {
+	if err := s.check(gossip.Ingester, req.Tenant); err != nil {
+		return nil, err
+	}
+	return &clusterpb.Empty{}, s.c.ingester.DropTenant(ctx, req.Tenant)
 }

@@ -6,6 +6,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/cluster/registry"
 	"github.com/varvedb/varve/cluster/state"
@@ -13,14 +14,14 @@ import (
 )
 
 // Every registered ingester must confirm, including those that gossip does not know.
-func TestCheckNoSamplesBefore(t *testing.T) {
+func TestCheckDeleted(t *testing.T) {
 	t.Parallel()
 	c := newMember(t)
 	now := time.Now()
 	c.serve(t)
 	require.NoError(t, c.writeAt("a", now))
 	check := func(tenant string, before time.Time) error {
-		return c.CheckNoSamplesBefore(t.Context(), tenant, before.UnixMilli())
+		return c.CheckDeleted(t.Context(), tenant, block.StoredTombstone{To: before.UnixMilli()})
 	}
 	require.ErrorContains(t, check("b", now), "still loading")
 
@@ -31,6 +32,7 @@ func TestCheckNoSamplesBefore(t *testing.T) {
 
 	c.current.Store(newViews(state.State{RegistryReadAt: now, Entries: []registry.Entry{{Name: "i"}, {Name: "down"}}}))
 	require.EqualError(t, check("b", now), "down: unreachable")
+	require.ErrorContains(t, c.DropTenant(t.Context(), "b"), "down: unreachable")
 }
 
 // serve starts a gRPC server for the member's ingester, and announces it in gossip.
@@ -117,7 +119,9 @@ func TestInvalidCalls(t *testing.T) {
 			require.Error(t, err)
 			_, err = s.IngestionStatus(t.Context(), &clusterpb.TenantRequest{Tenant: tc.tenant})
 			require.Error(t, err)
-			_, err = s.CheckNoSamplesBefore(t.Context(), &clusterpb.NoSamplesRequest{Tenant: tc.tenant})
+			_, err = s.CheckDeleted(t.Context(), &clusterpb.DeletionRequest{Tenant: tc.tenant})
+			require.Error(t, err)
+			_, err = s.DropTenant(t.Context(), &clusterpb.TenantRequest{Tenant: tc.tenant})
 			require.Error(t, err)
 			// Tenants takes no tenant. It fails in both cases because the Cluster has no ingester.
 			_, err = s.Tenants(t.Context(), &clusterpb.Empty{})

@@ -2,7 +2,6 @@ package compactor
 
 import (
 	"bytes"
-	"context"
 	"log/slog"
 	"slices"
 	"strings"
@@ -209,7 +208,7 @@ func TestBackfillAfterTombstone(t *testing.T) {
 	env.uploadSeries(0, 24, "util/a", "util/b")
 	env.c = env.newCompactor(env.now)
 	env.c.opts.ReplicaLabels = func(string) []string { return []string{"team"} }
-	env.c.opts.CheckIngesters = func(context.Context, string, int64) error { return errInjected } // The tombstone stays.
+	env.c.opts.Ingesters = fakeIngesters(func() error { return errInjected }) // The tombstone stays.
 	env.advance()
 	tomb, err := block.NewTombstone(0, maxTime, time.Now(), block.MetricSelector("temp"))
 	require.NoError(t, err)

@@ -24,6 +24,14 @@ import (
 	"github.com/varvedb/varve/pkg/loop"
 )
 
+// Ingesters may still have the samples of a deletion, and would upload them after its end.
+type Ingesters interface {
+	// CheckDeleted returns nil only if no ingester has any of the samples that a deletion masks.
+	CheckDeleted(ctx context.Context, tenant string, deletion block.StoredTombstone) error
+	// DropTenant has all ingesters drop a tenant that is being erased. It returns nil only once they have.
+	DropTenant(ctx context.Context, tenant string) error
+}
+
 // Options holds the dependencies of a Compactor.
 type Options struct {
 	Bucket *bucket.Client
@@ -38,9 +46,8 @@ type Options struct {
 	// ReplicaLabels returns the labels used to deduplicate a tenant's HA replicas. Direct scans require queriers to use
 	// the same labels. If nil, nothing is deduplicated.
 	ReplicaLabels func(tenant string) []string
-	// CheckIngesters returns nil only if no ingester has samples of the tenant before the given time in Unix
-	// milliseconds. If nil, there are no ingesters.
-	CheckIngesters func(ctx context.Context, tenant string, before int64) error
+	// Ingesters is nil if there are none.
+	Ingesters Ingesters
 	// Reload, if set, makes all queriers read the catalog of a tenant that is being erased, and clear their caches.
 	Reload func(ctx context.Context, tenant string) error
 	// Retention may return other rules at any time. A change restarts the undo window.

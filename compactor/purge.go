@@ -209,10 +209,10 @@ func (c *Compactor) completeDeletions(ctx context.Context, t *tenantView) (*cata
 // hasLeftIngesters reports whether no ingester has samples that tomb masks. If one has uploaded some since the view was
 // made, a commit on top of that view fails with catalog.ErrConflict, and runStep repeats the step with the new block.
 func (c *Compactor) hasLeftIngesters(ctx context.Context, t *tenantView, tomb block.StoredTombstone) bool {
-	if c.opts.CheckIngesters == nil {
+	if c.opts.Ingesters == nil {
 		return true
 	}
-	err := c.opts.CheckIngesters(ctx, t.name, tomb.To)
+	err := c.opts.Ingesters.CheckDeleted(ctx, t.name, tomb)
 	if err != nil {
 		c.opts.Logger.Info("deletion is waiting for ingesters", "tenant", t.name, "id", tomb.ID, "reason", err)
 	}

@@ -291,24 +291,30 @@ func TestDeletionBeforeReplicaLabelChange(t *testing.T) {
 	require.EqualValues(t, 720, env.dailyBlock("team").Samples) // Only the 12 hours of util/a remain.
 }
 
+// fakeIngesters gives the same answer to every request.
+type fakeIngesters func() error
+
+func (f fakeIngesters) CheckDeleted(context.Context, string, block.StoredTombstone) error { return f() }
+func (f fakeIngesters) DropTenant(context.Context, string) error                          { return f() }
+
 // A tombstone stays active for as long as an ingester may have samples that it masks.
 func TestTombstoneWaitsForIngesters(t *testing.T) {
 	env := &monthEnv{testEnv: &testEnv{t: t, bucket: newMemBucket()}, now: time.Now()}
 	env.uploadSeries(0, 24, "util/home")
 	env.c = env.newCompactor(env.now)
-	env.c.opts.CheckIngesters = func(context.Context, string, int64) error { return errors.New("unreachable") }
+	env.c.opts.Ingesters = fakeIngesters(func() error { return errors.New("unreachable") })
 	env.deleteTeam("guests", 0, 24, env.now)
 	env.advance()
 	require.Equal(t, 1, env.countTombstones())
 
 	uploaded := false
-	env.c.opts.CheckIngesters = func(context.Context, string, int64) error {
+	env.c.opts.Ingesters = fakeIngesters(func() error {
 		if !uploaded { // The ingester's last upload comes after the compactor's listing.
 			env.uploadSeries(0, 24, "util/guests")
 		}
 		uploaded = true
 		return nil
-	}
+	})
 	env.advance()
 	env.advance()
 	require.Zero(t, env.countTombstones())

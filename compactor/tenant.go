@@ -41,12 +41,23 @@ func retireTenant(_ context.Context, t *tenantView) (*catalog.Commit, error) {
 	return &catalog.Commit{Kind: catalog.KindCleanup, Reason: "the tenant is deleted", Retire: t.version.Blocks}, nil
 }
 
+// dropFromIngesters has the ingesters drop a tenant, and reports whether all have.
+func (c *Compactor) dropFromIngesters(ctx context.Context, tenant string) bool {
+	if c.opts.Ingesters == nil {
+		return true
+	}
+	err := c.opts.Ingesters.DropTenant(ctx, tenant)
+	if err != nil {
+		c.opts.Logger.Info("deletion is waiting for ingesters", "tenant", tenant, "reason", err)
+	}
+	return err == nil
+}
+
 // eraseTenant condemns all objects of blocks and uploads. Once those and the tenant's other data are gone, it completes
 // the deletion.
 func (c *Compactor) eraseTenant(ctx context.Context, t *tenantView) (*catalog.Commit, error) {
 	op := t.version.TenantDeletion()
-	// Ask before any early return, because the request also makes the ingesters drop the tenant.
-	hasLeft := c.hasLeftIngesters(ctx, t, op.Tombstones[0])
+	hasLeft := c.dropFromIngesters(ctx, t.name)
 	// op.Since is a commit number, and t.ages says for how long that commit has been known; see stopwatch.
 	if t.ages[op.Since] <= c.cfg.DeletionDelay || len(t.version.Garbage) > 0 {
 		return nil, nil // Some process may not have learned of the deletion.

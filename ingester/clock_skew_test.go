@@ -195,7 +195,7 @@ func TestCorrectedClockPostponesNoUpload(t *testing.T) {
 	require.EqualValues(t, 25, ti.samplesInBucket())
 	for range 2 {
 		require.Empty(t, ti.readSeries("a", "future"))
-		require.NoError(t, ti.CheckNoSamplesBefore(t.Context(), "a", at(12*time.Hour)))
+		require.NoError(t, ti.checkGoneBefore("a", at(12*time.Hour)))
 		ti.restart() // The WAL must not bring back what an erasure may have removed from the bucket.
 	}
 }

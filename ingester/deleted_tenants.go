@@ -9,9 +9,12 @@ import (
 	"time"
 
 	"github.com/oklog/ulid/v2"
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/tsdb/fileutil"
 
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/loop"
@@ -66,8 +69,46 @@ func errErased(tenant string) error {
 	return series.Errorf(series.Unavailable, "tenant %s has been deleted, and is being erased", tenant)
 }
 
-// checkDropped returns nil if the ingester has nothing of a tenant that is being erased, and will accept nothing.
-func (i *Ingester) checkDropped(ctx context.Context, name string) error {
+// CheckDeleted returns nil only if the ingester has none of the samples that a deletion masks. It normally waits until
+// everything from before the end of the deletion has left the disk.
+func (i *Ingester) CheckDeleted(ctx context.Context, tenant string, deletion block.StoredTombstone) error {
+	h, err := i.acquireForRead(tenant)
+	if h == nil || err != nil {
+		return err
+	}
+	defer h.release()
+	oldest := h.oldestLocal()
+	if oldest >= deletion.To {
+		return nil
+	}
+	errRemaining := series.Errorf(series.Unavailable, "ingester still has samples from %s", formatTime(oldest))
+	if !isFuture(deletion.To, i.now().UnixMilli()) {
+		return errRemaining
+	}
+
+	// A deletion that was made while a clock was two years ahead ends in two years. Until then, there are always samples
+	// from before its end. But none of its own series arrive, because distributors reject them.
+	selectors, err := deletion.ParseSeries()
+	if err != nil {
+		return err
+	}
+	req := source.Request{Tenant: tenant, Start: deletion.From, End: deletion.TimeRange().MaxTime()}
+	for _, selector := range selectors {
+		req.Selectors = append(req.Selectors, selector)
+	}
+	metrics, _, err := i.Labels(ctx, req, model.MetricNameLabel)
+	if len(metrics) > 0 {
+		return errRemaining
+	}
+	return err
+}
+
+// DropTenant has a tenant dropped if the catalog says that it is being erased. It returns nil once the ingester has
+// nothing of the tenant, and will accept nothing.
+func (i *Ingester) DropTenant(ctx context.Context, name string) error {
+	if err := i.checkReadable(); err != nil {
+		return err
+	}
 	// Once the catalog has seen the deletion, Ingester.tenant refuses to add the tenant again.
 	if _, err := i.catalog.Read(bucket.WithoutCache(ctx), name); err != nil {
 		return err
@@ -93,7 +134,7 @@ func (i *Ingester) checkDeletion(ctx context.Context, t *tenantDB) {
 
 // applyDeletion drops the tenant if it has been deleted for good, and otherwise records its generation.
 func (i *Ingester) applyDeletion(ctx context.Context, t *tenantDB) error {
-	// For a tenant that stays, the bucket is read only once. Uploads and checkDropped keep the known version current.
+	// For a tenant that stays, the bucket is read only once. Uploads and DropTenant keep the known version current.
 	if v := i.catalog.Known(t.name); v != nil {
 		if _, ok := t.dir.Generation(); ok && t.dir.CheckNotErased(v) == nil {
 			return nil

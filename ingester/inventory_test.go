@@ -367,7 +367,7 @@ func TestDeletedTenantIsNoLoss(t *testing.T) {
 	require.NoError(t, err)
 	_, err = c.Erase(t.Context(), "a", fmt.Sprint(deletion.ID))
 	require.NoError(t, err)
-	require.Eventually(t, func() bool { return ti.checkDropped(t.Context(), "a") == nil }, time.Minute, time.Millisecond)
+	require.Eventually(t, func() bool { return ti.DropTenant(t.Context(), "a") == nil }, time.Minute, time.Millisecond)
 	ti.kill()
 	ti.start()
 	require.Zero(t, ti.lossReports.Load())

@@ -121,7 +121,7 @@ func TestBacklogOfSevenDays(t *testing.T) {
 	want := ti.readSeries("a", "x")
 	require.Len(t, want, 7*24*60)
 	require.LessOrEqual(t, ti.NextWatermark(), at(present-7*day))
-	require.Error(t, ti.CheckNoSamplesBefore(t.Context(), "a", at(-6*day)))
+	require.Error(t, ti.checkGoneBefore("a", at(-6*day)))
 
 	// Resends are recognized, wherever the original is by now.
 	for _, from := range []time.Duration{present - 7*day, present - 3*day, 0, present - time.Hour} {
@@ -144,7 +144,7 @@ func TestBacklogOfSevenDays(t *testing.T) {
 	ti.restart()
 	ti.runMaintenance(t.Context())
 	require.NoError(t, ti.Flush(t.Context()))
-	require.NoError(t, ti.CheckNoSamplesBefore(t.Context(), "a", at(-2*day)))
+	require.NoError(t, ti.checkGoneBefore("a", at(-2*day)))
 	require.Greater(t, ti.NextWatermark(), at(-day))
 }
 

@@ -3,20 +3,16 @@ package ingester
 import (
 	"context"
 	"errors"
-	"slices"
 
 	"github.com/oklog/ulid/v2"
-	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/exemplar"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/metadata"
 	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/ingester/local"
-	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -119,63 +115,6 @@ func (i *Ingester) Metadata(_ context.Context, tenant, family string) (map[strin
 		return nil, err
 	}
 	return t.metadata.get(family), nil
-}
-
-// CheckNoSamplesBefore returns nil only if neither the tenant's head nor its local blocks start before the given time
-// in Unix ms. With catalog.EndOfTime, it asks about a tenant that is being erased, and has it dropped. For any
-// other time in the future, only the samples of the deletions that end at that time count.
-// The compactor calls it to learn whether this ingester may still have deleted samples.
-func (i *Ingester) CheckNoSamplesBefore(ctx context.Context, tenant string, before int64) error {
-	if before == catalog.EndOfTime && i.checkReadable() == nil {
-		return i.checkDropped(ctx, tenant)
-	}
-	h, err := i.acquireForRead(tenant)
-	if h == nil || err != nil {
-		return err
-	}
-	defer h.release()
-	oldest := h.oldestLocal()
-	if oldest >= before {
-		return nil
-	}
-	errRemaining := series.Errorf(series.Unavailable, "ingester still has samples from %s", formatTime(oldest))
-	if !isFuture(before, i.now().UnixMilli()) {
-		return errRemaining
-	}
-
-	// A deletion that was made while a clock was two years ahead ends in two years. Until then, there are always samples
-	// from before its end. But none of its own series arrive, because distributors reject them.
-	gone, err := i.deletedSeriesAreGone(ctx, tenant, before)
-	if err != nil {
-		return err
-	}
-	if gone {
-		return nil
-	}
-	return errRemaining
-}
-
-// deletedSeriesAreGone reports whether some deletions end at the given Unix ms, and none masks a local series.
-func (i *Ingester) deletedSeriesAreGone(ctx context.Context, tenant string, end int64) (bool, error) {
-	v, err := i.catalog.Read(bucket.WithoutCache(ctx), tenant)
-	if err != nil {
-		return false, err
-	}
-	tombstones, err := v.Tombstones()
-	if err != nil {
-		return false, err
-	}
-	tombstones = slices.DeleteFunc(tombstones, func(t *block.Tombstone) bool { return t.To != end })
-	for _, t := range tombstones {
-		for _, selector := range t.Series {
-			req := source.Request{Tenant: tenant, Selectors: [][]*labels.Matcher{selector}, Start: t.From, End: t.MaxTime()}
-			metrics, _, err := i.Labels(ctx, req, model.MetricNameLabel)
-			if err != nil || len(metrics) > 0 {
-				return false, err
-			}
-		}
-	}
-	return len(tombstones) > 0, nil
 }
 
 // checkReadable rejects reads until the tenants on disk are known, because missing samples would go unnoticed. During

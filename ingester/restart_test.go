@@ -229,7 +229,7 @@ func TestRestartAfterBlocksWereDeleted(t *testing.T) {
 
 	ti.killAndCompare()
 	ti.restartAndCompare()
-	require.NoError(t, ti.CheckNoSamplesBefore(t.Context(), "a", at(2*time.Hour)))
+	require.NoError(t, ti.checkGoneBefore("a", at(2*time.Hour)))
 	require.NoError(t, ti.Flush(t.Context()))
 	require.EqualValues(t, everyKindSamples+2, ti.samplesInBucket(), "each sample is uploaded once")
 }

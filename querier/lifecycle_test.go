@@ -176,8 +176,8 @@ func (l *lifecycle) compact(maxUploads int64, waitPeriod time.Duration) {
 		ReplicaLabels: func(string) []string { return append([]string{"prometheus_replica"}, l.replicaLabels...) },
 		Bucket:        &bucket.Client{Bucket: failing}, Retention: retention.Fixed(rules),
 		Now: func() time.Time { return l.now }, Uptime: uptime(&l.now),
-		CheckIngesters: func(context.Context, string, int64) error { return ingestersErr },
-		Logger:         slog.New(slog.NewTextHandler(l.T.Output(), &slog.HandlerOptions{Level: slog.LevelError})),
+		Ingesters: deletionAnswer{&ingestersErr},
+		Logger:    slog.New(slog.NewTextHandler(l.T.Output(), &slog.HandlerOptions{Level: slog.LevelError})),
 	})
 	require.NoError(l.T, err)
 	for d, used := range l.used {
@@ -240,3 +240,11 @@ func (f *failingUploads) Upload(ctx context.Context, name string, r io.Reader, o
 	}
 	return f.Bucket.Upload(ctx, name, r, o...)
 }
+
+// deletionAnswer implements compactor.Ingesters.
+type deletionAnswer struct{ err *error }
+
+func (a deletionAnswer) CheckDeleted(context.Context, string, block.StoredTombstone) error {
+	return *a.err
+}
+func (a deletionAnswer) DropTenant(context.Context, string) error { return *a.err }

@@ -16,6 +16,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -325,7 +326,8 @@ func TestCacheInvalidation(t *testing.T) {
 
 func (s *simulation) waitUntilUploadsAreDeleted() {
 	require.Eventually(s.t, func() bool {
-		return s.server.ingester.CheckNoSamplesBefore(s.t.Context(), modelTenant, s.now.UnixMilli()) == nil
+		deletion := block.StoredTombstone{To: s.now.UnixMilli()}
+		return s.server.ingester.CheckDeleted(s.t.Context(), modelTenant, deletion) == nil
 	}, time.Minute, 10*time.Millisecond)
 }
 

@@ -486,9 +486,9 @@ func (s *server) initCompactor() (err error) {
 		if !s.flags.roles.Has(gossip.Compactor) {
 			options.OnStandby = s.cluster.LeavesCompactionToOthers
 		}
-		options.CheckIngesters = s.cluster.CheckNoSamplesBefore
+		options.Ingesters = s.cluster
 	} else if s.ingester != nil {
-		options.CheckIngesters = s.ingester.CheckNoSamplesBefore
+		options.Ingesters = s.ingester
 	}
 	s.compactor, err = compactor.New(s.flags.compactorConfig(), options)
 	return err

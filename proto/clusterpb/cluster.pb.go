@@ -293,28 +293,30 @@ func (x *LeaseHoldersResponse) GetHolders() []*LeaseHolder {
 	return nil
 }
 
-type NoSamplesRequest struct {
+type DeletionRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Tenant        string                 `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
-	Before        int64                  `protobuf:"varint,2,opt,name=before,proto3" json:"before,omitempty"`
+	From          int64                  `protobuf:"varint,2,opt,name=from,proto3" json:"from,omitempty"`    // Unix milliseconds, inclusive.
+	To            int64                  `protobuf:"varint,3,opt,name=to,proto3" json:"to,omitempty"`        // Unix milliseconds, exclusive.
+	Series        []string               `protobuf:"bytes,4,rep,name=series,proto3" json:"series,omitempty"` // PromQL selectors.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *NoSamplesRequest) Reset() {
-	*x = NoSamplesRequest{}
+func (x *DeletionRequest) Reset() {
+	*x = DeletionRequest{}
 	mi := &file_cluster_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *NoSamplesRequest) String() string {
+func (x *DeletionRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*NoSamplesRequest) ProtoMessage() {}
+func (*DeletionRequest) ProtoMessage() {}
 
-func (x *NoSamplesRequest) ProtoReflect() protoreflect.Message {
+func (x *DeletionRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_cluster_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -326,23 +328,37 @@ func (x *NoSamplesRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use NoSamplesRequest.ProtoReflect.Descriptor instead.
-func (*NoSamplesRequest) Descriptor() ([]byte, []int) {
+// Deprecated: Use DeletionRequest.ProtoReflect.Descriptor instead.
+func (*DeletionRequest) Descriptor() ([]byte, []int) {
 	return file_cluster_proto_rawDescGZIP(), []int{6}
 }
 
-func (x *NoSamplesRequest) GetTenant() string {
+func (x *DeletionRequest) GetTenant() string {
 	if x != nil {
 		return x.Tenant
 	}
 	return ""
 }
 
-func (x *NoSamplesRequest) GetBefore() int64 {
+func (x *DeletionRequest) GetFrom() int64 {
 	if x != nil {
-		return x.Before
+		return x.From
 	}
 	return 0
+}
+
+func (x *DeletionRequest) GetTo() int64 {
+	if x != nil {
+		return x.To
+	}
+	return 0
+}
+
+func (x *DeletionRequest) GetSeries() []string {
+	if x != nil {
+		return x.Series
+	}
+	return nil
 }
 
 type RuleStatesResponse struct {
@@ -1105,10 +1121,12 @@ const file_cluster_proto_rawDesc = "" +
 	"\x12GrantLeaseResponse\x12\x16\n" +
 	"\x06lapsed\x18\x01 \x01(\bR\x06lapsed\"O\n" +
 	"\x14LeaseHoldersResponse\x127\n" +
-	"\aholders\x18\x01 \x03(\v2\x1d.varve.cluster.v1.LeaseHolderR\aholders\"B\n" +
-	"\x10NoSamplesRequest\x12\x16\n" +
-	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x16\n" +
-	"\x06before\x18\x02 \x01(\x03R\x06before\"\x91\x01\n" +
+	"\aholders\x18\x01 \x03(\v2\x1d.varve.cluster.v1.LeaseHolderR\aholders\"e\n" +
+	"\x0fDeletionRequest\x12\x16\n" +
+	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x12\n" +
+	"\x04from\x18\x02 \x01(\x03R\x04from\x12\x0e\n" +
+	"\x02to\x18\x03 \x01(\x03R\x02to\x12\x16\n" +
+	"\x06series\x18\x04 \x03(\tR\x06series\"\x91\x01\n" +
 	"\x12RuleStatesResponse\x123\n" +
 	"\x06groups\x18\x02 \x03(\v2\x1b.varve.cluster.v1.RuleGroupR\x06groups\x12\x1a\n" +
 	"\bwarnings\x18\x03 \x03(\tR\bwarnings\x12$\n" +
@@ -1187,7 +1205,7 @@ const file_cluster_proto_rawDesc = "" +
 	"\x06reason\x18\x01 \x01(\tR\x06reason\x12\x18\n" +
 	"\asamples\x18\x02 \x01(\x03R\asamples\x12\x18\n" +
 	"\aexample\x18\x03 \x01(\tR\aexample\x12#\n" +
-	"\rlast_rejected\x18\x04 \x01(\x03R\flastRejected2\xe3\x05\n" +
+	"\rlast_rejected\x18\x04 \x01(\x03R\flastRejected2\xa2\x06\n" +
 	"\x06Member\x12J\n" +
 	"\n" +
 	"DefendName\x12#.varve.cluster.v1.DefendNameRequest\x1a\x17.varve.cluster.v1.Empty\x12L\n" +
@@ -1199,8 +1217,10 @@ const file_cluster_proto_rawDesc = "" +
 	"RuleStates\x12\x1f.varve.cluster.v1.TenantRequest\x1a$.varve.cluster.v1.RuleStatesResponse\x12E\n" +
 	"\aTenants\x12\x17.varve.cluster.v1.Empty\x1a!.varve.cluster.v1.TenantsResponse\x12K\n" +
 	"\x06TooOld\x12\x1f.varve.cluster.v1.TenantRequest\x1a .varve.cluster.v1.TooOldResponse\x12]\n" +
-	"\x0fIngestionStatus\x12\x1f.varve.cluster.v1.TenantRequest\x1a).varve.cluster.v1.IngestionStatusResponse\x12S\n" +
-	"\x14CheckNoSamplesBefore\x12\".varve.cluster.v1.NoSamplesRequest\x1a\x17.varve.cluster.v1.EmptyB*Z(github.com/varvedb/varve/proto/clusterpbb\x06proto3"
+	"\x0fIngestionStatus\x12\x1f.varve.cluster.v1.TenantRequest\x1a).varve.cluster.v1.IngestionStatusResponse\x12J\n" +
+	"\fCheckDeleted\x12!.varve.cluster.v1.DeletionRequest\x1a\x17.varve.cluster.v1.Empty\x12F\n" +
+	"\n" +
+	"DropTenant\x12\x1f.varve.cluster.v1.TenantRequest\x1a\x17.varve.cluster.v1.EmptyB*Z(github.com/varvedb/varve/proto/clusterpbb\x06proto3"
 
 var (
 	file_cluster_proto_rawDescOnce sync.Once
@@ -1222,7 +1242,7 @@ var file_cluster_proto_goTypes = []any{
 	(*LeaseHolder)(nil),             // 3: varve.cluster.v1.LeaseHolder
 	(*GrantLeaseResponse)(nil),      // 4: varve.cluster.v1.GrantLeaseResponse
 	(*LeaseHoldersResponse)(nil),    // 5: varve.cluster.v1.LeaseHoldersResponse
-	(*NoSamplesRequest)(nil),        // 6: varve.cluster.v1.NoSamplesRequest
+	(*DeletionRequest)(nil),         // 6: varve.cluster.v1.DeletionRequest
 	(*RuleStatesResponse)(nil),      // 7: varve.cluster.v1.RuleStatesResponse
 	(*RuleGroup)(nil),               // 8: varve.cluster.v1.RuleGroup
 	(*Rule)(nil),                    // 9: varve.cluster.v1.Rule
@@ -1258,18 +1278,20 @@ var file_cluster_proto_depIdxs = []int32{
 	0,  // 16: varve.cluster.v1.Member.Tenants:input_type -> varve.cluster.v1.Empty
 	2,  // 17: varve.cluster.v1.Member.TooOld:input_type -> varve.cluster.v1.TenantRequest
 	2,  // 18: varve.cluster.v1.Member.IngestionStatus:input_type -> varve.cluster.v1.TenantRequest
-	6,  // 19: varve.cluster.v1.Member.CheckNoSamplesBefore:input_type -> varve.cluster.v1.NoSamplesRequest
-	0,  // 20: varve.cluster.v1.Member.DefendName:output_type -> varve.cluster.v1.Empty
-	0,  // 21: varve.cluster.v1.Member.ReloadTombstones:output_type -> varve.cluster.v1.Empty
-	4,  // 22: varve.cluster.v1.Member.GrantLease:output_type -> varve.cluster.v1.GrantLeaseResponse
-	5,  // 23: varve.cluster.v1.Member.LeaseHolders:output_type -> varve.cluster.v1.LeaseHoldersResponse
-	7,  // 24: varve.cluster.v1.Member.RuleStates:output_type -> varve.cluster.v1.RuleStatesResponse
-	12, // 25: varve.cluster.v1.Member.Tenants:output_type -> varve.cluster.v1.TenantsResponse
-	13, // 26: varve.cluster.v1.Member.TooOld:output_type -> varve.cluster.v1.TooOldResponse
-	14, // 27: varve.cluster.v1.Member.IngestionStatus:output_type -> varve.cluster.v1.IngestionStatusResponse
-	0,  // 28: varve.cluster.v1.Member.CheckNoSamplesBefore:output_type -> varve.cluster.v1.Empty
-	20, // [20:29] is the sub-list for method output_type
-	11, // [11:20] is the sub-list for method input_type
+	6,  // 19: varve.cluster.v1.Member.CheckDeleted:input_type -> varve.cluster.v1.DeletionRequest
+	2,  // 20: varve.cluster.v1.Member.DropTenant:input_type -> varve.cluster.v1.TenantRequest
+	0,  // 21: varve.cluster.v1.Member.DefendName:output_type -> varve.cluster.v1.Empty
+	0,  // 22: varve.cluster.v1.Member.ReloadTombstones:output_type -> varve.cluster.v1.Empty
+	4,  // 23: varve.cluster.v1.Member.GrantLease:output_type -> varve.cluster.v1.GrantLeaseResponse
+	5,  // 24: varve.cluster.v1.Member.LeaseHolders:output_type -> varve.cluster.v1.LeaseHoldersResponse
+	7,  // 25: varve.cluster.v1.Member.RuleStates:output_type -> varve.cluster.v1.RuleStatesResponse
+	12, // 26: varve.cluster.v1.Member.Tenants:output_type -> varve.cluster.v1.TenantsResponse
+	13, // 27: varve.cluster.v1.Member.TooOld:output_type -> varve.cluster.v1.TooOldResponse
+	14, // 28: varve.cluster.v1.Member.IngestionStatus:output_type -> varve.cluster.v1.IngestionStatusResponse
+	0,  // 29: varve.cluster.v1.Member.CheckDeleted:output_type -> varve.cluster.v1.Empty
+	0,  // 30: varve.cluster.v1.Member.DropTenant:output_type -> varve.cluster.v1.Empty
+	21, // [21:31] is the sub-list for method output_type
+	11, // [11:21] is the sub-list for method input_type
 	11, // [11:11] is the sub-list for extension type_name
 	11, // [11:11] is the sub-list for extension extendee
 	0,  // [0:11] is the sub-list for field type_name

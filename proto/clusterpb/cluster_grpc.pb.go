@@ -19,15 +19,16 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Member_DefendName_FullMethodName           = "/varve.cluster.v1.Member/DefendName"
-	Member_ReloadTombstones_FullMethodName     = "/varve.cluster.v1.Member/ReloadTombstones"
-	Member_GrantLease_FullMethodName           = "/varve.cluster.v1.Member/GrantLease"
-	Member_LeaseHolders_FullMethodName         = "/varve.cluster.v1.Member/LeaseHolders"
-	Member_RuleStates_FullMethodName           = "/varve.cluster.v1.Member/RuleStates"
-	Member_Tenants_FullMethodName              = "/varve.cluster.v1.Member/Tenants"
-	Member_TooOld_FullMethodName               = "/varve.cluster.v1.Member/TooOld"
-	Member_IngestionStatus_FullMethodName      = "/varve.cluster.v1.Member/IngestionStatus"
-	Member_CheckNoSamplesBefore_FullMethodName = "/varve.cluster.v1.Member/CheckNoSamplesBefore"
+	Member_DefendName_FullMethodName       = "/varve.cluster.v1.Member/DefendName"
+	Member_ReloadTombstones_FullMethodName = "/varve.cluster.v1.Member/ReloadTombstones"
+	Member_GrantLease_FullMethodName       = "/varve.cluster.v1.Member/GrantLease"
+	Member_LeaseHolders_FullMethodName     = "/varve.cluster.v1.Member/LeaseHolders"
+	Member_RuleStates_FullMethodName       = "/varve.cluster.v1.Member/RuleStates"
+	Member_Tenants_FullMethodName          = "/varve.cluster.v1.Member/Tenants"
+	Member_TooOld_FullMethodName           = "/varve.cluster.v1.Member/TooOld"
+	Member_IngestionStatus_FullMethodName  = "/varve.cluster.v1.Member/IngestionStatus"
+	Member_CheckDeleted_FullMethodName     = "/varve.cluster.v1.Member/CheckDeleted"
+	Member_DropTenant_FullMethodName       = "/varve.cluster.v1.Member/DropTenant"
 )
 
 // MemberClient is the client API for Member service.
@@ -53,8 +54,10 @@ type MemberClient interface {
 	TooOld(ctx context.Context, in *TenantRequest, opts ...grpc.CallOption) (*TooOldResponse, error)
 	// IngestionStatus asks a distributor what it has recently accepted and rejected from the tenant's senders.
 	IngestionStatus(ctx context.Context, in *TenantRequest, opts ...grpc.CallOption) (*IngestionStatusResponse, error)
-	// CheckNoSamplesBefore succeeds if an ingester has none of the tenant's samples before the given time.
-	CheckNoSamplesBefore(ctx context.Context, in *NoSamplesRequest, opts ...grpc.CallOption) (*Empty, error)
+	// CheckDeleted succeeds if an ingester has none of the samples that a deletion masks.
+	CheckDeleted(ctx context.Context, in *DeletionRequest, opts ...grpc.CallOption) (*Empty, error)
+	// DropTenant has an ingester drop a tenant that is being erased, and succeeds once the tenant is gone.
+	DropTenant(ctx context.Context, in *TenantRequest, opts ...grpc.CallOption) (*Empty, error)
 }
 
 type memberClient struct {
@@ -145,10 +148,20 @@ func (c *memberClient) IngestionStatus(ctx context.Context, in *TenantRequest, o
 	return out, nil
 }
 
-func (c *memberClient) CheckNoSamplesBefore(ctx context.Context, in *NoSamplesRequest, opts ...grpc.CallOption) (*Empty, error) {
+func (c *memberClient) CheckDeleted(ctx context.Context, in *DeletionRequest, opts ...grpc.CallOption) (*Empty, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(Empty)
-	err := c.cc.Invoke(ctx, Member_CheckNoSamplesBefore_FullMethodName, in, out, cOpts...)
+	err := c.cc.Invoke(ctx, Member_CheckDeleted_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *memberClient) DropTenant(ctx context.Context, in *TenantRequest, opts ...grpc.CallOption) (*Empty, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Empty)
+	err := c.cc.Invoke(ctx, Member_DropTenant_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -178,8 +191,10 @@ type MemberServer interface {
 	TooOld(context.Context, *TenantRequest) (*TooOldResponse, error)
 	// IngestionStatus asks a distributor what it has recently accepted and rejected from the tenant's senders.
 	IngestionStatus(context.Context, *TenantRequest) (*IngestionStatusResponse, error)
-	// CheckNoSamplesBefore succeeds if an ingester has none of the tenant's samples before the given time.
-	CheckNoSamplesBefore(context.Context, *NoSamplesRequest) (*Empty, error)
+	// CheckDeleted succeeds if an ingester has none of the samples that a deletion masks.
+	CheckDeleted(context.Context, *DeletionRequest) (*Empty, error)
+	// DropTenant has an ingester drop a tenant that is being erased, and succeeds once the tenant is gone.
+	DropTenant(context.Context, *TenantRequest) (*Empty, error)
 	mustEmbedUnimplementedMemberServer()
 }
 
@@ -214,8 +229,11 @@ func (UnimplementedMemberServer) TooOld(context.Context, *TenantRequest) (*TooOl
 func (UnimplementedMemberServer) IngestionStatus(context.Context, *TenantRequest) (*IngestionStatusResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method IngestionStatus not implemented")
 }
-func (UnimplementedMemberServer) CheckNoSamplesBefore(context.Context, *NoSamplesRequest) (*Empty, error) {
-	return nil, status.Error(codes.Unimplemented, "method CheckNoSamplesBefore not implemented")
+func (UnimplementedMemberServer) CheckDeleted(context.Context, *DeletionRequest) (*Empty, error) {
+	return nil, status.Error(codes.Unimplemented, "method CheckDeleted not implemented")
+}
+func (UnimplementedMemberServer) DropTenant(context.Context, *TenantRequest) (*Empty, error) {
+	return nil, status.Error(codes.Unimplemented, "method DropTenant not implemented")
 }
 func (UnimplementedMemberServer) mustEmbedUnimplementedMemberServer() {}
 func (UnimplementedMemberServer) testEmbeddedByValue()                {}
@@ -382,20 +400,38 @@ func _Member_IngestionStatus_Handler(srv interface{}, ctx context.Context, dec f
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Member_CheckNoSamplesBefore_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(NoSamplesRequest)
+func _Member_CheckDeleted_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DeletionRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
 	if interceptor == nil {
-		return srv.(MemberServer).CheckNoSamplesBefore(ctx, in)
+		return srv.(MemberServer).CheckDeleted(ctx, in)
 	}
 	info := &grpc.UnaryServerInfo{
 		Server:     srv,
-		FullMethod: Member_CheckNoSamplesBefore_FullMethodName,
+		FullMethod: Member_CheckDeleted_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(MemberServer).CheckNoSamplesBefore(ctx, req.(*NoSamplesRequest))
+		return srv.(MemberServer).CheckDeleted(ctx, req.(*DeletionRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Member_DropTenant_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(TenantRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MemberServer).DropTenant(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Member_DropTenant_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MemberServer).DropTenant(ctx, req.(*TenantRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -440,8 +476,12 @@ var Member_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Member_IngestionStatus_Handler,
 		},
 		{
-			MethodName: "CheckNoSamplesBefore",
-			Handler:    _Member_CheckNoSamplesBefore_Handler,
+			MethodName: "CheckDeleted",
+			Handler:    _Member_CheckDeleted_Handler,
+		},
+		{
+			MethodName: "DropTenant",
+			Handler:    _Member_DropTenant_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},
