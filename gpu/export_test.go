@@ -9,7 +9,7 @@ const MetricWorkloadAlerts = metricWorkloadAlerts
 
 // RecordedNames returns the names of all series of a model.
 func RecordedNames(spec *Spec) []string {
-	names := append(trackedMetrics(), metricLostInputs, metricHAPartners)
+	names := append(trackedMetrics(), metricHAPartners)
 	for _, r := range spec.Recording().Group.Rules {
 		names = append(names, r.Name)
 	}

@@ -1,20 +1,24 @@
 package gpu
 
 import (
-	"context"
 	"fmt"
 	"maps"
 	"slices"
 	"strings"
 
-	"github.com/varvedb/varve/gpu/output"
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/promql"
+
 	"github.com/varvedb/varve/gpu/source"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// metricLostInputs is 1 for each Loss. Stored samples do not show what was rejected, so it is recorded only live.
-const metricLostInputs = source.ModelPrefix + "model_lost_inputs"
+// The metrics of Unstored.
+const (
+	metricLostInputs     = source.ModelPrefix + "model_lost_inputs"     // 1 for each Loss.
+	metricRefusedResults = source.ModelPrefix + "model_refused_results" // Samples, by reason.
+)
 
 // Loss describes inputs of the model that reach Varve, but are not stored.
 type Loss struct {
@@ -22,8 +26,9 @@ type Loss struct {
 	Reason  series.Reason
 	Metrics []string // Sorted.
 	Alerts  []string // The built-in alerts that need them, sorted.
-	// HidesGPUs is set if Metrics has all those by which the source's GPUs are discovered.
-	HidesGPUs bool
+	// ImpliesGPUs is set if Metrics has any of those by which the source's GPUs are discovered, and HidesGPUs if it has
+	// all of them.
+	ImpliesGPUs, HidesGPUs bool
 }
 
 // Losses explains what the model lacks, given the names of the lost metrics by reason. It ignores those that no source
@@ -63,8 +68,9 @@ func lossOf(reader source.Reader, reason series.Reason, lost []string) Loss {
 		l.Source = r.Name
 		l.Metrics = append(l.Metrics, names...)
 		l.Alerts = append(l.Alerts, alertsThatNeed(r.Field)...)
-		if r == reader.Presence && len(names) == len(r.Scan.Inputs) {
-			l.HidesGPUs = true
+		if r == reader.Presence {
+			l.ImpliesGPUs = true
+			l.HidesGPUs = len(names) == len(r.Scan.Inputs)
 		}
 	}
 	l.Metrics = sortedSet(l.Metrics)
@@ -108,21 +114,40 @@ func (l Loss) problem() Problem {
 	return Problem{Summary: summary, Fix: fix}
 }
 
-// LostInputs records the series that the alert GPUInputsLost reads. It is not safe for concurrent use.
-type LostInputs struct {
-	out *output.Writer
+// Unstored holds the metrics that say what the store has refused, by name. A full store would refuse them too, so they
+// exist only in memory, for the model's rules at one live step.
+type Unstored map[string]promql.Matrix
+
+// NewUnstored returns the metrics for the step t, given the lost inputs and the model's own refused results.
+func NewUnstored(t int64, losses []Loss, refused *series.Rejections) Unstored {
+	u := Unstored{metricLostInputs: nil, metricRefusedResults: nil}
+	add := func(name string, v int, ls map[string]string) {
+		ls[model.MetricNameLabel] = name
+		points := []promql.FPoint{{T: t, F: float64(v)}}
+		u[name] = append(u[name], promql.Series{Metric: rules.LabelsFromMap(ls), Floats: points})
+	}
+	for _, l := range losses {
+		add(metricLostInputs, 1,
+			map[string]string{"source": l.Source, "reason": string(l.Reason), "metrics": l.Examples(), "effect": l.Effect()})
+	}
+	refused.Each(func(reason series.Reason, n int) {
+		add(metricRefusedResults, n, map[string]string{"reason": string(reason)})
+	})
+	return u
 }
 
-// NewLostInputs returns a recorder for one tenant.
-func NewLostInputs() *LostInputs { return &LostInputs{out: output.New()} }
-
-// Record writes one step, and ends the series of the losses that are over.
-func (r *LostInputs) Record(ctx context.Context, losses []Loss, step rules.Steps, write output.WriteFunc) error {
-	r.out.Steps = step
-	r.out.Time = step.Start
-	for _, l := range losses {
-		r.out.MaxTotal(metricLostInputs, 1,
-			"source", l.Source, "reason", string(l.Reason), "metrics", l.Examples(), "effect", l.Effect())
+// NamedIn reports whether some PromQL names any of the metrics.
+func (u Unstored) NamedIn(expr string) bool {
+	for name := range u {
+		if strings.Contains(expr, name) {
+			return true
+		}
 	}
-	return r.out.Flush(ctx, write)
+	return false
+}
+
+// Suffices reports whether r is an alert that reads these metrics and no others.
+func (u Unstored) Suffices(r *rules.Rule) bool {
+	isStored := func(input rules.Selector) bool { return !u.NamedIn(input.String()) }
+	return r.Alerting && u.NamedIn(r.Text()) && !slices.ContainsFunc(r.Inputs, isStored)
 }

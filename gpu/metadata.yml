@@ -13,7 +13,6 @@ gpu_model_reporting_gpus: GPUs that report.
 gpu_model_skipped_series: Series of GPU exporters that identify no GPU.
 gpu_model_unmatched_series: Series of training jobs and inference servers that match no workload.
 gpu_model_failed_reads: Queries of the tenant's own sources that failed.
-gpu_model_lost_inputs: 1 while samples that a source reads are rejected, or dropped by relabeling.
 ha_partners: Is 1 if another server scrapes a server's targets, as in an HA pair, and otherwise 0.
 gpu_model_job_host_timestamp_seconds: When a set of pods last ran a Slurm job.
 gpu_model_power_limit_watts: Highest power limit among the GPUs of a model.

@@ -57,6 +57,7 @@ func TestAlertsAreDocumented(t *testing.T) {
 	}
 	maps.DeleteFunc(names, func(_ string, needsNothing bool) bool { return !needsNothing })
 	assert.Equal(t, []string{
-		"GPUClusterSilent", "GPUInputsLost", "GPUMissing", "GPUNodeIncomplete", "GPUNodeSilent", "GPUSourceFailing",
+		"GPUClusterSilent", "GPUInputsLost", "GPUMissing", "GPUNodeIncomplete", "GPUNodeSilent", "GPUResultsRefused",
+		"GPUSourceFailing",
 	}, slices.Sorted(maps.Keys(names)))
 }

@@ -103,16 +103,17 @@ func (k modelKind) start(ctx context.Context, r *runner, env *rules.Env) (contex
 	}
 	d := &modelDriver{runner: r, recorder: gpu.NewRecorder(k.Spec, opts), pruner: pruner{ruler: r.ruler}}
 	d.workloadAlerts = r.ruler.model.NewWorkloadAlerts()
-	d.lostInputs = gpu.NewLostInputs()
 	d.partners = r.ruler.model.NewHAPartners(r.ruler.opts.ReplicaLabels(r.tenant))
-	// The pruner skips queries for metrics that have no samples around the step.
-	env.Query = d.pruner.query
+	env.Query = d.query
 	// Later rules of the same step may read these results, so the pruner must learn of their metrics.
-	env.Append = func(ctx context.Context, _ *rules.Rule, m promql.Matrix) error {
+	env.Append = func(ctx context.Context, rule *rules.Rule, m promql.Matrix) error {
 		for _, s := range m {
 			if name := s.Metric.Get(model.MetricNameLabel); !d.pruner.present[name] {
 				d.pruner.add(name)
 			}
+		}
+		if rule.Alerting && !rule.BuiltIn { // Neither bills nor built-in alerts depend on a tenant's alert.
+			return d.storeOrShed(ctx, m)
 		}
 		return d.storeResults(ctx, m)
 	}
@@ -125,22 +126,54 @@ type modelDriver struct {
 	recorder       *gpu.Recorder
 	pruner         pruner
 	workloadAlerts *gpu.WorkloadAlerts
-	lostInputs     *gpu.LostInputs
 	partners       *gpu.HAPartners
+	unstored       gpu.Unstored // Of the current step.
 
 	// The outcome of the last step.
 	inactive bool // The tenant has no GPUs.
 	err      error
+	refused  series.Rejections // Of the model's own results.
 	// partnersErr does not fail the step, because the ledger must not depend on a query of all targets.
 	partnersErr error
 
 	shedNow, shedBefore bool // Whether the current and the previous step have had a shedError.
 }
 
-// storeResults stores results of the current step. The first step with a shedError fails, so that no alert ends over a
+// query runs the queries of the rules and of their templates.
+func (m *modelDriver) query(ctx context.Context, q rules.Query) (promql.Matrix, error) {
+	if !m.unstored.NamedIn(q.Expr) {
+		return m.pruner.query(ctx, q)
+	}
+	q.Wrap = rules.InMemory(m.unstored)
+	return m.ruler.query(ctx, q)
+}
+
+// storeResults stores the model's own results of the current step, and notes what is refused.
+func (m *modelDriver) storeResults(ctx context.Context, results promql.Matrix) error {
+	err := m.storeOrShed(ctx, results)
+	if err == nil {
+		return nil
+	}
+	rejected, isRejected := errors.AsType[*series.Rejections](err)
+	if shed, isShed := errors.AsType[shedError](err); isShed {
+		rejected = shed.refused
+	} else if !isRejected { // The whole write has failed.
+		m.refused.Add(series.ReasonRetryLater, results.TotalSamples(), err.Error)
+		return err
+	}
+	rejected.Each(func(reason series.Reason, n int) {
+		// A conflict means that the step has a result already, and relabeling drops ALERTS on the tenant's own orders.
+		if reason != series.ReasonConflict && reason != series.ReasonRelabeled {
+			m.refused.Add(reason, n, func() string { return rejected.First })
+		}
+	})
+	return err
+}
+
+// storeOrShed stores results of the current step. The first step with a shedError fails, so that no alert ends over a
 // brief refusal. If the refusals go on, as when memory is full, they count as rejections: the other GPUs' alerts must
 // not wait for them, and the steps are computed again later.
-func (m *modelDriver) storeResults(ctx context.Context, results promql.Matrix) error {
+func (m *modelDriver) storeOrShed(ctx context.Context, results promql.Matrix) error {
 	err := m.store(ctx, results)
 	shed, ok := errors.AsType[shedError](err)
 	if !ok {
@@ -157,24 +190,27 @@ func (m *modelDriver) eval(ctx context.Context, d *definition, step rules.Steps)
 	spec := d.kind.(modelKind).Spec
 	m.shedBefore = m.shedNow
 	m.shedNow = false
-	active, err := m.record(ctx, spec, step)
 	losses := spec.Losses(m.ruler.lostMetrics(ctx, m.tenant))
+	// The rules see the refusals of the previous step, because those of this step are complete only after the last rule.
+	m.unstored = gpu.NewUnstored(step.Start, losses, &m.refused)
+	m.refused = series.Rejections{}
+	active, err := m.record(ctx, spec, step)
 	// A tenant that seems to have no GPUs, because none of their series is stored, needs the alert most.
-	active = active || slices.ContainsFunc(losses, func(l gpu.Loss) bool { return l.HidesGPUs })
+	active = active || slices.ContainsFunc(losses, func(l gpu.Loss) bool { return l.ImpliesGPUs })
 	m.inactive = !active && err == nil
 	m.err = err
 	if err != nil {
 		errs = append(errs, fmt.Errorf("record the GPU model: %w", err))
 	}
-	switch {
 	// After a rejection, the other series are stored, so the alerts can still run. advance then makes a gap.
-	case err != nil && !isRejection(err):
+	failed := err != nil && !isRejection(err)
+	switch {
+	case failed && active:
+		return m.evaluator.FailExcept(ctx, step, errs[0], m.unstored.Suffices)
+	case failed:
 		return m.evaluator.Fail(errs[0])
 	case !active:
 		return append(errs, m.evaluator.EvalEmpty(ctx, step)...)
-	}
-	if err := m.lostInputs.Record(ctx, losses, step, m.storeResults); err != nil {
-		errs = append(errs, fmt.Errorf("record the lost inputs: %w", err))
 	}
 	m.partnersErr = m.partners.Record(ctx, m.pruner.query, step, m.storeResults)
 	m.pruner.list(ctx, step.Start) // The step may have recorded a new metric.
@@ -239,7 +275,7 @@ func (m *modelDriver) describe(s *groupStatus) {
 	if m.partnersErr != nil {
 		s.warning = "HAServerSilent cannot fire: " + m.partnersErr.Error()
 	}
-	if isRejection(m.err) { // Any other error shows in the rules.
-		s.warning = "the GPU model is incomplete: " + m.err.Error()
+	if m.refused.Total() > 0 { // Any other error shows in the rules.
+		s.warning = "the GPU model is incomplete: results were rejected: " + m.refused.Error()
 	}
 }

@@ -137,6 +137,27 @@ func TestLostInputsAreReported(t *testing.T) {
 	s.waitModel(t, `absent(ALERTS{alertname="GPUInputsLost"})`, "X-Scope-OrgID", "dropped")
 }
 
+// The GPUs exceed the limit a thousandfold, which leaves room neither for all of them nor for the model's results.
+func TestFullStoreIsReported(t *testing.T) {
+	t.Parallel()
+	s := startGPUServer(t, "--limits.max-global-series-per-tenant=2")
+	require.Equal(t, http.StatusBadRequest, s.writeSeries(t, "a", "DCGM_FI_DEV_GPU_TEMP", 2000))
+	for name, want := range map[string]string{
+		"lost inputs":     `"GPUInputsLost"[^}]*"series_limit"[^}]*}[^}]*They belong to DCGM_FI_DEV_GPU_TEMP`,
+		"refused results": `"GPUResultsRefused"[^}]*"series_limit"`, // It is pending.
+	} {
+		t.Run(name, func(t *testing.T) {
+			require.EventuallyWithT(t, func(collect *assert.CollectT) {
+				_, body := s.send(t, http.MethodGet, "/api/v1/alerts", "X-Scope-OrgID", "a")
+				assert.Regexp(collect, want, body)
+			}, time.Minute, 100*time.Millisecond)
+		})
+	}
+
+	out, _ := execute(t, "gpu", "doctor", "--url=http://"+s.listener.Addr().String(), "--tenant=a")
+	require.Contains(t, strings.Join(strings.Fields(out), " "), "the GPU model is incomplete")
+}
+
 func TestRelabelingSparesTheModel(t *testing.T) {
 	t.Parallel()
 	s := startGPUServer(t, "--limits.file="+writeConfig(t, `tenants:

@@ -372,6 +372,7 @@ groups:
         annotations:
           summary: The model cannot read all of the source {{ $labels.source }}.
           action: Correct the source file. Until then, its GPUs lack readings or seem missing.
+      # The series of these two alerts are in the ruler's memory, because a full store would refuse them.
       - alert: GPUInputsLost
         expr: group by (source, reason) (varve:gpu_model_lost_inputs)
         labels: {severity: warning}
@@ -381,6 +382,17 @@ groups:
             {{- range printf "varve:gpu_model_lost_inputs{source=%q,reason=%q}" $labels.source $labels.reason | query }}
             They belong to {{ .Labels.metrics }}. {{ .Labels.effect }}{{ end }}
           action: Run varve gpu doctor. Correct the tenant's relabeling, or remove the cause of the rejections.
+      # A ruler that has just taken over knows of no refusal yet, which keep_firing_for bridges.
+      - alert: GPUResultsRefused
+        expr: varve:gpu_model_refused_results
+        for: 2m
+        keep_firing_for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            Varve does not store some results of the GPU model ({{ $labels.reason }}). Alerts for new faults can fail
+            to fire or be missing from pages, and bills are incomplete until these steps have been computed again.
+          action: Run varve gpu doctor. If a limit has been reached, raise it, or drop the series that have used it up.
 
       # A failure that no other alert covers, as an event of 30 minutes. XIDs and leaks always have an alert. So do a
       # blocked job, a silent node and Varve's other faults, but only if they last: this alert waits while one of those

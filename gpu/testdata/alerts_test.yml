@@ -160,6 +160,7 @@ tests:
       - {series: 'varve:gpu_fault_timestamp_seconds{node="n4", uuid="d", reason="frozen"}', values: 1x15}
       - {series: 'varve:gpu_model_failed_reads{source="acme"}', values: 1x15}
       - {series: 'varve:gpu_model_lost_inputs{source="dcgm", reason="series_limit"}', values: 1x15}
+      - {series: 'varve:gpu_model_refused_results{reason="series_limit"}', values: 1x15}
     promql_expr_test:
       - eval_time: 15m
         expr: *firing
@@ -171,6 +172,7 @@ tests:
           - {labels: '{alertname="GPUTelemetryFrozen"}', value: 1}
           - {labels: '{alertname="GPUSourceFailing"}', value: 1}
           - {labels: '{alertname="GPUInputsLost"}', value: 1}
+          - {labels: '{alertname="GPUResultsRefused"}', value: 1}
 
   - name: the scheduler and the exporter disagree
     interval: 1m

@@ -222,6 +222,21 @@ func (e *Evaluator) Fail(err error) (errs []error) {
 	return errs
 }
 
+// FailExcept is like Fail, but evaluates the rules that are unaffected by err.
+func (e *Evaluator) FailExcept(ctx context.Context, steps Steps, err error, unaffected func(*Rule) bool) []error {
+	e.Fail(err)
+	var errs []error
+	for i, s := range e.States {
+		if unaffected(s.Rule) {
+			e.evalState(ctx, i, steps, e.result)
+		}
+		if s.Err != nil {
+			errs = append(errs, fmt.Errorf("rule %s: %w", s.Rule.Name, s.Err))
+		}
+	}
+	return errs
+}
+
 // checkInputs fails if r depends on an earlier rule that has stored no result. It would otherwise take the missing
 // series for ended ones, and resolve alerts.
 func (e *Evaluator) checkInputs(r *Rule, earlier []*State) error {

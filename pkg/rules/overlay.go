@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"math"
 	"slices"
 	"sort"
 	"time"
@@ -164,15 +165,28 @@ func (o *overlay) wrap(r *Rule, q *Query) {
 	if !o.readers[r] || q.Internal {
 		return
 	}
-	q.Wrap = func(stored storage.Queryable) storage.Queryable {
-		return storage.QueryableFunc(func(mint, maxt int64) (storage.Querier, error) {
-			querier, err := stored.Querier(mint, maxt)
-			if err != nil {
-				return nil, err
-			}
-			return &overlayQuerier{Querier: querier, o: o, mint: mint}, nil
-		})
+	q.Wrap = o.cover
+}
+
+// cover implements Query.Wrap.
+func (o *overlay) cover(stored storage.Queryable) storage.Queryable {
+	return storage.QueryableFunc(func(mint, maxt int64) (storage.Querier, error) {
+		querier, err := stored.Querier(mint, maxt)
+		if err != nil {
+			return nil, err
+		}
+		return &overlayQuerier{Querier: querier, o: o, mint: mint}, nil
+	})
+}
+
+// InMemory returns a Query.Wrap that reads some metrics, given by name, from memory instead of storage.
+func InMemory(metrics map[string]promql.Matrix) func(storage.Queryable) storage.Queryable {
+	o := &overlay{mint: math.MinInt64, metrics: map[string]*keptMetric{}}
+	for name, m := range metrics {
+		o.outputs = append(o.outputs, Named(name))
+		o.metrics[name] = &keptMetric{series: m}
 	}
+	return o.cover
 }
 
 // overlayQuerier merges the results in an overlay with the stored samples that they do not replace.
