@@ -31,31 +31,29 @@ func (a *announcement) at(now time.Time) slots.Set {
 // Before publishing a smaller set to queriers, call Announce and then add Held, the slots that have local samples. In
 // that order, a concurrently created series is either rejected or has its slot in Held.
 func (s *slotTracker) Announce(next slots.Set, from time.Time) {
-	current := slots.All()
-	if a := s.announced.Load(); a != nil {
-		current = a.at(s.opts.Now())
-		if added := next.Without(a.next); added.Empty() && a.nextFrom.Before(from) {
-			from = a.nextFrom // Nothing was added, so the earlier time still applies.
-		}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	a := s.announced
+	isFirst := a.nextFrom.IsZero()
+	if added := next.Without(a.next); added.Empty() && !isFirst && a.nextFrom.Before(from) {
+		from = a.nextFrom // Nothing was added, so the earlier time still applies.
 	}
 	// Only one set can be pending, so slots that were still waiting now wait until from too.
-	s.announced.Store(&announcement{current: current.Intersection(next), next: next, nextFrom: from})
+	s.announced = announcement{current: a.at(s.opts.Now()).Intersection(next), next: next, nextFrom: from}
 }
 
 // AnnouncementDelay returns the time until all announced slots are in effect. It is zero or negative if they are.
 func (s *slotTracker) AnnouncementDelay() time.Duration {
-	if a := s.announced.Load(); a != nil && !a.nextFrom.IsZero() {
-		return a.nextFrom.Sub(s.opts.Now())
-	}
-	return 0
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.announced.nextFrom.Sub(s.opts.Now())
 }
 
 // Announced returns the announced slots, including those that are not in effect yet.
 func (s *slotTracker) Announced() slots.Set {
-	if a := s.announced.Load(); a != nil {
-		return a.next
-	}
-	return slots.All()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.announced.next
 }
 
 // Claim is called before a series is created. It holds the series' slot, and returns an error if the slot has not been
@@ -66,11 +64,9 @@ func (s *slotTracker) Claim(tenant string, ls series.LabelBytes) error {
 	}
 	slot := s.Of(tenant, ls)
 	s.Hold(slot) // Must come before reading the announcement; see Announce.
-	a := s.announced.Load()
-	if a == nil {
-		return nil
-	}
-	if allowed := a.at(s.opts.Now()); allowed.Has(slot) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if allowed := s.announced.at(s.opts.Now()); allowed.Has(slot) {
 		return nil
 	}
 	return fmt.Errorf("slot %d is new to this ingester and not yet announced in the cluster registry", slot)

@@ -370,7 +370,7 @@ func (a *batchAppender) appendHistograms(e *series.Entry) error {
 		}
 		if err := validateHistogram(s); err != nil {
 			a.reject(series.ReasonInvalidHistogram, func() string {
-				return fmt.Sprintf("native histogram at %s: %v", formatTime(s.T), err)
+				return fmt.Sprintf("native histogram at %s: %v", series.FormatTime(s.T), err)
 			})
 			continue
 		}
@@ -455,7 +455,7 @@ func (a *batchAppender) rejectOrFail(s *head.Sample, err error) error {
 		a.rejectConflict(conflict.Stored, *s)
 		return nil
 	}
-	return series.Errorf(series.KindOf(err), "append %s at %s: %w", a.labels(), formatTime(s.T), err)
+	return series.Errorf(series.KindOf(err), "append %s at %s: %w", a.labels(), series.FormatTime(s.T), err)
 }
 
 // refuseUnlessResent handles a sample whose series the limiter has refused. The series may have been evicted since an
@@ -515,21 +515,21 @@ func (a *batchAppender) rejectOutsideWindow(at int64) {
 		}
 		behind := model.Duration(time.Duration(newest-at) * time.Millisecond)
 		return fmt.Sprintf("timestamp %s is %s behind %s, outside the out-of-order time window of %s",
-			formatTime(at), behind, from, model.Duration(a.head.cfg.OutOfOrderTimeWindow))
+			series.FormatTime(at), behind, from, model.Duration(a.head.cfg.OutOfOrderTimeWindow))
 	})
 }
 
 func (a *batchAppender) rejectExpired(at int64, rule *retention.Rule) {
 	a.head.tooOld.add(at, a.now)
 	a.reject(series.ReasonTooOld, func() string {
-		return fmt.Sprintf("timestamp %s is past the raw retention of rule %s", formatTime(at), rule.Text)
+		return fmt.Sprintf("timestamp %s is past the raw retention of rule %s", series.FormatTime(at), rule.Text)
 	})
 }
 
 func (a *batchAppender) rejectConflict(stored, sent head.Sample) {
 	a.reject(series.ReasonConflict, func() string {
 		return fmt.Sprintf("duplicate sample for timestamp %s: stored value %s, new value %s",
-			formatTime(sent.T), stored.String(), sent.String())
+			series.FormatTime(sent.T), stored.String(), sent.String())
 	})
 }
 
@@ -538,5 +538,3 @@ func (a *batchAppender) reject(reason series.Reason, message func() string) {
 	a.res.NotStored(a.entryIdx, a.sampleIdx, reason)
 	a.res.Rejected.Add(reason, 1, func() string { return a.labels().String() + ": " + message() })
 }
-
-func formatTime(ms int64) string { return time.UnixMilli(ms).UTC().Format("2006-01-02T15:04:05.000Z") }

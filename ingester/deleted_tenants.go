@@ -81,7 +81,7 @@ func (i *Ingester) CheckDeleted(ctx context.Context, tenant string, deletion blo
 	if oldest >= deletion.To {
 		return nil
 	}
-	errRemaining := series.Errorf(series.Unavailable, "ingester still has samples from %s", formatTime(oldest))
+	errRemaining := series.Errorf(series.Unavailable, "ingester still has samples from %s", series.FormatTime(oldest))
 	if !isFuture(deletion.To, i.now().UnixMilli()) {
 		return errRemaining
 	}

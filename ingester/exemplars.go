@@ -33,6 +33,9 @@ const (
 	exemplarOverhead = 140
 )
 
+// logRetryInterval is the time between attempts to write a log that has failed.
+const logRetryInterval = 10 * time.Second
+
 // exemplarStore holds a tenant's latest exemplars in memory, and in a log that restores them after a restart. It is
 // safe for concurrent use.
 //
@@ -98,7 +101,7 @@ func (s *exemplarStore) Commit(now time.Time) {
 func (s *exemplarStore) writeLog(now time.Time) {
 	if err := s.log.update(&s.queue, s.unlogged); err != nil {
 		s.logger.Warn("failed to write exemplar log, keeping exemplars only in memory", "err", err)
-		s.retryAt = now.Add(retryBackoff)
+		s.retryAt = now.Add(logRetryInterval)
 		return
 	}
 	s.unlogged = 0
@@ -253,7 +256,7 @@ func (a *batchAppender) checkExemplar(ls series.LabelBytes, x series.Exemplar) (
 	case x.T == 0:
 		return series.ReasonExemplarInvalid, errors.New("missing timestamp")
 	case x.T > a.now+cfg.CreationGracePeriod.Milliseconds():
-		return series.ReasonTooFarInFuture, fmt.Errorf("timestamp %s is in the future", formatTime(x.T))
+		return series.ReasonTooFarInFuture, fmt.Errorf("timestamp %s is in the future", series.FormatTime(x.T))
 	case len(ls) > maxExemplarSeriesLen:
 		return series.ReasonExemplarTooLong,
 			fmt.Errorf("series has %d bytes of labels, limit for exemplars is %d", len(ls), maxExemplarSeriesLen)

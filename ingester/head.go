@@ -97,7 +97,7 @@ func (t *tenantDB) openHead(expected head.Inventory) (_ *tenantHead, err error) 
 	dir := filepath.Join(t.dir.Path, exemplarsDir)
 	h.exemplars = openExemplarStore(dir, t.cfg.MaxExemplars, h.oldestLocal(), now, t.log)
 	// Queriers must keep asking this ingester for the slots of the blocks that are not yet visible in the bucket.
-	if err := h.shipper.AddBlockSlots(t.ctx, h.db.Blocks(), t.slots.Hold); err != nil {
+	if err := h.shipper.HoldSlots(t.ctx, h.db.Blocks()); err != nil {
 		return nil, errors.Join(err, h.close())
 	}
 	return h, nil

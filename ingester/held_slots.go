@@ -34,24 +34,21 @@ type slotOptions struct {
 type slotTracker struct {
 	opts      slotOptions
 	started   atomic.Bool
-	announced atomic.Pointer[announcement] // Nil means that all slots are announced.
 	ownership ownershipTracker
-
-	current atomic.Pointer[atomicSlotSet] // The held slots.
-	next    atomic.Pointer[atomicSlotSet] // Replaces current when the running refresh completes. Otherwise nil.
-
-	// unknown counts unreadable tenants and blocks, which may contain any slot.
-	unknown atomic.Int64
 
 	refreshMu   sync.Mutex // Serializes Refresh and guards lastRefresh.
 	lastRefresh time.Time
+
+	mu        sync.Mutex // Guards the fields below.
+	held      slots.Set
+	confirmed slots.Set // The slots that have been passed to Hold since the last refresh began.
+	unknown   int       // The unreadable tenants and blocks, which may contain any slot.
+	announced announcement
 }
 
 // newSlotTracker returns a tracker that holds no slots.
 func newSlotTracker(opts slotOptions) *slotTracker {
-	s := &slotTracker{opts: opts}
-	s.current.Store(new(atomicSlotSet))
-	return s
+	return &slotTracker{opts: opts, announced: announcement{current: slots.All(), next: slots.All()}}
 }
 
 // Start must be called once the slots of all data on disk are held. Those slots were held before the restart, so they
@@ -62,32 +59,17 @@ func (s *slotTracker) Start() {
 	s.started.Store(true)
 }
 
-// Tracked reports whether series have slots, which they do only in a cluster. The Of methods require that.
+// Tracked reports whether series have slots, which they do only in a cluster. The methods that take a series or block
+// require that.
 func (s *slotTracker) Tracked() bool { return s.opts.Keys != nil }
 
-// atomicSlotSet is a slots.Set that supports concurrent additions.
-type atomicSlotSet [slots.Count / 64]atomic.Uint64
-
-// add adds slot and reports whether it was absent.
-func (b *atomicSlotSet) add(slot slots.Slot) bool {
-	word := &b[slot/64]
-	bit := uint64(1) << (slot % 64)
-	if word.Load()&bit != 0 {
-		return false // The usual case needs no atomic write.
-	}
-	before := word.Or(bit)
-	return before&bit == 0
-}
-
 // Hold records the slot of a series that is about to be created or is in a block.
-//
-// It must load next before current, or a concurrent Refresh could lose the slot. If next is nil, either the refresh has
-// yet to start, and its scan will find the series, or it is over, and current is already the new set.
 func (s *slotTracker) Hold(slot slots.Slot) {
-	if next := s.next.Load(); next != nil {
-		next.add(slot)
-	}
-	added := s.current.Load().add(slot)
+	s.mu.Lock()
+	added := !s.held.Has(slot)
+	s.held.Add(slot)
+	s.confirmed.Add(slot)
+	s.mu.Unlock()
 	if added && s.opts.OnAdded != nil {
 		s.opts.OnAdded()
 	}
@@ -95,40 +77,46 @@ func (s *slotTracker) Hold(slot slots.Slot) {
 
 // HoldUnknown records an unreadable tenant or block, which makes Held return all slots.
 func (s *slotTracker) HoldUnknown() {
-	first := s.unknown.Add(1) == 1
-	if first && s.opts.OnAdded != nil {
+	s.mu.Lock()
+	s.unknown++
+	s.mu.Unlock()
+	if s.opts.OnAdded != nil {
 		s.opts.OnAdded()
 	}
 }
 
 // ReleaseUnknown undoes one HoldUnknown, once the data's slots are held.
-func (s *slotTracker) ReleaseUnknown() { s.unknown.Add(-1) }
+func (s *slotTracker) ReleaseUnknown() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.unknown--
+}
 
 // known returns the held slots, ignoring unreadable data.
-func (s *slotTracker) known() (held slots.Set) {
-	bits := s.current.Load()
-	for k := range held {
-		held[k] = bits[k].Load()
-	}
-	return held
+func (s *slotTracker) known() slots.Set {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.held
 }
 
 // Held returns a superset of the slots with samples that are not yet visible in the bucket. It returns all slots
 // while a tenant has failed to open since startup, or if a block that is not visible in the bucket was quarantined.
 func (s *slotTracker) Held() slots.Set {
-	if s.Tracked() && s.unknown.Load() > 0 {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.Tracked() && s.unknown > 0 {
 		return slots.All()
 	}
-	return s.known()
+	return s.held
 }
 
 // heldSlotsRefreshInterval is the minimum time between two scans of Refresh.
 const heldSlotsRefreshInterval = time.Hour
 
 // Refresh releases the slots that have moved to other ingesters, unless scan, which must not block writes, passes them
-// to hold. Owned slots are never released, because queriers contact the ingester for them anyway, so the scan is
+// to Hold. Owned slots are never released, because queriers contact the ingester for them anyway, so the scan is
 // skipped unless a slot has moved.
-func (s *slotTracker) Refresh(scan func(hold func(slots.Slot)) error) error {
+func (s *slotTracker) Refresh(scan func() error) error {
 	s.refreshMu.Lock()
 	defer s.refreshMu.Unlock()
 	if !s.Tracked() || !s.started.Load() || s.opts.Now().Sub(s.lastRefresh) < heldSlotsRefreshInterval {
@@ -140,17 +128,15 @@ func (s *slotTracker) Refresh(scan func(hold func(slots.Slot)) error) error {
 	}
 	s.lastRefresh = s.opts.Now()
 
-	// Publish next before the scan, so that it also receives the slots of series that are created meanwhile.
-	next := new(atomicSlotSet)
-	s.next.Store(next)
-	defer s.next.Store(nil) // Only after next has become current.
-	for slot := range s.known().Intersection(owned).Slots() {
-		next.add(slot)
-	}
-	if err := scan(func(slot slots.Slot) { next.add(slot) }); err != nil {
+	s.mu.Lock()
+	s.confirmed = s.held.Intersection(owned) // Series that are created during the scan confirm their slots too.
+	s.mu.Unlock()
+	if err := scan(); err != nil {
 		return fmt.Errorf("refresh held slots: %w", err)
 	}
-	s.current.Store(next)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.held = s.confirmed
 	return nil
 }
 
@@ -159,9 +145,9 @@ func (i *Ingester) Slots() *slotTracker { return i.slots }
 
 // refreshHeldSlots releases the slots whose samples are all visible in the bucket, if that is due.
 func (i *Ingester) refreshHeldSlots() error {
-	return i.slots.Refresh(func(hold func(slots.Slot)) error {
+	return i.slots.Refresh(func() error {
 		for _, t := range i.sortedTenants() {
-			if err := t.collectHeldSlots(hold); err != nil {
+			if err := t.holdSlots(); err != nil {
 				return err
 			}
 		}
@@ -169,9 +155,9 @@ func (i *Ingester) refreshHeldSlots() error {
 	})
 }
 
-// collectHeldSlots calls hold for the slots of the tenant's samples that are not yet visible in the bucket. It fails if
-// they cannot be determined.
-func (t *tenantDB) collectHeldSlots(hold func(slots.Slot)) error {
+// holdSlots holds the slots of the tenant's samples that are not yet visible in the bucket. It fails if they cannot be
+// determined.
+func (t *tenantDB) holdSlots() error {
 	h, state := t.retainIfOpen()
 	switch {
 	case state == stateClosed || state == stateClosing: // All of its samples are in the bucket.
@@ -180,12 +166,12 @@ func (t *tenantDB) collectHeldSlots(hold func(slots.Slot)) error {
 		return series.Errorf(series.Unavailable, "tenant %s is not open", t.name)
 	}
 	defer h.release()
-	h.db.WaitForAppenders() // In-flight appends may have added their slots only to the old set.
+	h.db.WaitForAppenders() // In-flight appends may have claimed their slots before the refresh began.
 	// Scan the head first. Samples are in a block before they leave the head, so none are missed.
 	for s := range h.db.AllSeries() {
-		hold(t.slots.OfSeries(t.name, s))
+		t.slots.Hold(t.slots.OfSeries(t.name, s))
 	}
-	return t.shipper.AddBlockSlots(t.ctx, h.db.Blocks(), hold)
+	return t.shipper.HoldSlots(t.ctx, h.db.Blocks())
 }
 
 // recordOpenResult updates the held slots after an attempt to open the tenant. After the first successful attempt,
@@ -203,8 +189,8 @@ func (t *tenantDB) recordOpenResult(opened bool) {
 	t.everOpened = t.everOpened || opened
 }
 
-// AddBlockSlots calls add for the slots in those blocks that are not yet visible in the bucket.
-func (s *shipper) AddBlockSlots(ctx context.Context, blocks []*tsdb.Block, add func(slots.Slot)) error {
+// HoldSlots holds the slots in those blocks that are not yet visible in the bucket.
+func (s *shipper) HoldSlots(ctx context.Context, blocks []*tsdb.Block) error {
 	if !s.opts.Slots.Tracked() {
 		return nil
 	}
@@ -214,7 +200,7 @@ func (s *shipper) AddBlockSlots(ctx context.Context, blocks []*tsdb.Block, add f
 		if s.VisibleInBucket(id) {
 			continue
 		}
-		err := s.opts.Slots.OfBlock(ctx, s.dir.Name, b, add)
+		err := s.opts.Slots.HoldBlock(ctx, s.dir.Name, b)
 		if bucket.Classify(err) == bucket.Corrupt {
 			s.OnBlockError(id, err)
 			unknown = true
@@ -224,7 +210,7 @@ func (s *shipper) AddBlockSlots(ctx context.Context, blocks []*tsdb.Block, add f
 	}
 	if unknown {
 		for slot := range slots.All().Slots() {
-			add(slot)
+			s.opts.Slots.Hold(slot)
 		}
 	}
 	return nil
@@ -245,10 +231,10 @@ func (s *slotTracker) OfSeries(tenant string, inHead *head.Series) slots.Slot {
 	return s.Of(tenant, *buf)
 }
 
-// OfBlock calls f with the slot of each series in a block.
-func (s *slotTracker) OfBlock(ctx context.Context, tenant string, b bucket.IndexSource, f func(slots.Slot)) error {
+// HoldBlock holds the slot of each series in a block.
+func (s *slotTracker) HoldBlock(ctx context.Context, tenant string, b bucket.IndexSource) error {
 	return bucket.EachSeries(ctx, b, nil, func(_ storage.SeriesRef, ls labels.Labels) error {
-		f(s.opts.Keys.SlotForLabels(tenant, ls))
+		s.Hold(s.opts.Keys.SlotForLabels(tenant, ls))
 		return nil
 	})
 }

@@ -59,6 +59,7 @@ type testIngester struct {
 	bkt            objstore.Bucket
 	freeDisk       func(string) (int64, error)
 	heap           atomic.Pointer[heapStats]
+	heapMu         sync.Mutex                         // Holds up the memory monitor of newWithRoomFor.
 	lossReports    atomic.Int64                       // Number of calls to OnDataLoss.
 	shutdowns      atomic.Int64                       // Number of calls to Shutdown.
 	lossErr        error                              // Returned by OnDataLoss.
@@ -110,11 +111,13 @@ func (ti *testIngester) start() {
 		Catalog:        catalog.New(ti.bkt),
 		Registerer:     prometheus.NewRegistry(),
 		Shutdown:       func() { ti.shutdowns.Add(1) },
-		LowerWatermark: ti.lowerWatermark,
 		freeDisk:       func(dir string) (int64, error) { return ti.freeDisk(dir) },
 		readHeap:       func() heapStats { return *ti.heap.Load() },
 		collectGarbage: func() {},
 		diskInterval:   time.Hour, // Tests call checkDisk and checkFiles directly.
+	}
+	if ti.lowerWatermark != nil { // Tests may replace it later.
+		opts.LowerWatermark = func(ctx context.Context, oldest int64) error { return ti.lowerWatermark(ctx, oldest) }
 	}
 	ti.startWith(opts)
 }

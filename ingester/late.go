@@ -167,7 +167,7 @@ func (h *tenantHead) throttleSampleBackfill(ctx context.Context, b *series.Batch
 			return series.Errorf(series.Unavailable,
 				"tenant %s: backfill is outpacing compaction and upload (head starts at %s, %d local blocks); "+
 					"send more slowly, and check the ingester's log for errors if this persists",
-				h.name, formatTime(h.db.Stats().Times.Min), len(h.db.Blocks()))
+				h.name, series.FormatTime(h.db.Stats().Times.Min), len(h.db.Blocks()))
 		}
 		h.scheduler.triggerWork()
 		time.Sleep(backfillPollInterval)

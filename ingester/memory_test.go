@@ -227,8 +227,12 @@ func newWithRoomFor(t *testing.T, n int64) *testIngester {
 		return bytes
 	}
 	ti.startWith(Options{
-		Catalog:  catalog.New(ti.bkt),
-		readHeap: func() heapStats { return heapStats{Live: live.Load(), Used: max(live.Load(), current())} },
+		Catalog: catalog.New(ti.bkt),
+		readHeap: func() heapStats {
+			ti.heapMu.Lock()
+			defer ti.heapMu.Unlock()
+			return heapStats{Live: live.Load(), Used: max(live.Load(), current())}
+		},
 		collectGarbage: func() {
 			collecting.Lock()
 			defer collecting.Unlock()
@@ -327,12 +331,12 @@ func TestFullMemoryRecovers(t *testing.T) {
 				ti.runEviction(t.Context()) // Waits for the one in the background.
 
 				// Memory must not become full halfway through the request, nor seem to stay so while the clock jumps.
-				ti.memory.mu.Lock()
+				ti.heapMu.Lock()
 				res, err := ti.tryAppend(tenantOf(g), b)
 				if c.live {
 					ti.clock.advance(c.lifetime)
 				}
-				ti.memory.mu.Unlock()
+				ti.heapMu.Unlock()
 				require.NoError(t, err)
 				require.Equal(t, c.series, res.Samples)
 			}

@@ -23,6 +23,7 @@ import (
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/disk"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 // shipperOptions holds what the shippers of all tenants share. The durations are those of the ingester's Config.
@@ -229,7 +230,7 @@ func (s *shipper) uploadAndRecord(ctx context.Context, db *head.Head, b *tsdb.Bl
 	}
 	s.opts.Pool.uploads.Inc()
 	s.opts.Pool.numUploads.Add(1)
-	s.log.Info("uploaded block", "block", meta.ULID, "mint", formatTime(meta.MinTime), "maxt", formatTime(meta.MaxTime),
+	s.log.Info("uploaded block", "block", meta.ULID, "mint", series.FormatTime(meta.MinTime), "maxt", series.FormatTime(meta.MaxTime),
 		"series", meta.Stats.NumSeries, "samples", meta.Stats.NumSamples,
 		"duration", time.Since(started).Round(time.Millisecond))
 	return nil
@@ -338,7 +339,7 @@ func (s *shipper) markMissing(ctx context.Context, b *tsdb.Block) error {
 	}
 	s.opts.Pool.missingBlocks.Inc()
 	s.log.Error("uploaded block is missing or incomplete in the bucket, uploading it again", "block", id)
-	return s.AddBlockSlots(ctx, []*tsdb.Block{b}, s.opts.Slots.Hold)
+	return s.HoldSlots(ctx, []*tsdb.Block{b})
 }
 
 // deleteExpendable deletes the expendable blocks that were recently verified to be in the bucket.

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/pkg/disk"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 // Tally counts samples and their time range, in Unix ms. The range is meaningless without samples.
@@ -100,7 +101,7 @@ func (l *tooOldLog) save(dir *tenantDir, now int64) {
 		return
 	}
 	dir.Log.Warn("rejected samples as too old",
-		"samples", r.Samples, "mint", formatTime(r.MinTime), "maxt", formatTime(r.MaxTime))
+		"samples", r.Samples, "mint", series.FormatTime(r.MinTime), "maxt", series.FormatTime(r.MaxTime))
 	data, _ := json.Marshal(r) // It cannot fail.
 	if err := disk.WriteFile(filepath.Join(dir.Path, tooOldFile), data); err != nil {
 		dir.Log.Warn("failed to save the range of rejected samples, will retry", "err", err)

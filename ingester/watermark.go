@@ -41,7 +41,7 @@ func (w *watermark) LowerTo(ctx context.Context, oldest int64) error {
 		return nil
 	}
 	if err := w.lower(ctx, oldest); err != nil {
-		return series.Errorf(series.Unavailable, "lower published watermark to %s: %w", formatTime(oldest), err)
+		return series.Errorf(series.Unavailable, "lower published watermark to %s: %w", series.FormatTime(oldest), err)
 	}
 	return nil
 }

@@ -121,9 +121,9 @@ func TestRaiseWatermarkWaitsForInFlightAppends(t *testing.T) {
 	recent := new(batch).floats(metric("x"), sampleAt(-10*time.Hour, 1))
 	ti.append("a", recent)
 	raised := make(chan bool, 1)
-	lower := ti.watermark.lower
+	lower := ti.lowerWatermark
 	calls := 0
-	ti.watermark.lower = func(ctx context.Context, oldest int64) error {
+	ti.lowerWatermark = func(ctx context.Context, oldest int64) error {
 		calls++
 		if calls == 1 {
 			return nil // The early check, before the request takes any locks.
@@ -155,7 +155,7 @@ func TestLoweringWatermarkDoesNotBlockOtherRequests(t *testing.T) {
 	ti, _, _ := newWithWatermark(t)
 	ti.Watermark().Set(hour(-3))
 	lowering, unblock := make(chan struct{}), make(chan struct{})
-	ti.watermark.lower = func(context.Context, int64) error {
+	ti.lowerWatermark = func(context.Context, int64) error {
 		close(lowering)
 		<-unblock
 		return errors.New("bucket timed out")
@@ -204,7 +204,7 @@ func TestMissingBlockHoldsWatermarkDown(t *testing.T) {
 	require.ErrorIs(t, ti.Flush(ctx), *lowerErr)
 
 	// The next attempt succeeds, and the cluster tries to raise the watermark at once.
-	ti.watermark.lower = func(_ context.Context, oldest int64) error {
+	ti.lowerWatermark = func(_ context.Context, oldest int64) error {
 		ti.Watermark().Set(oldest)
 		ti.TryRaiseWatermark(hour(-3))
 		return nil

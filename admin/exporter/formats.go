@@ -8,7 +8,6 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"time"
 
 	"github.com/parquet-go/parquet-go"
 
@@ -45,7 +44,7 @@ func newCSVWriter(w io.Writer, s *schema) (tableWriter, error) {
 func (w *csvWriter) write(metric string, labelValues []string, rows []row) error {
 	for i := range rows {
 		r := &rows[i]
-		w.record = append(w.record[:0], formatTime(r.time), metric)
+		w.record = append(w.record[:0], series.FormatTime(r.time), metric)
 		if w.hasCount {
 			w.record = append(w.record, strconv.FormatInt(r.count, 10))
 		}
@@ -71,8 +70,6 @@ func (w *csvWriter) write(metric string, labelValues []string, rows []row) error
 	}
 	return nil
 }
-
-func formatTime(t int64) string { return time.UnixMilli(t).UTC().Format("2006-01-02T15:04:05.000Z") }
 
 // formatFloat formats v losslessly and never as an integer, because readers infer a column's type from its first rows.
 func formatFloat(v float64) string {

@@ -84,7 +84,7 @@ func readParquet(t *testing.T, file []byte) [][]string {
 			require.ErrorIs(t, err, io.EOF)
 			return lines
 		}
-		line := []string{formatTime(rows[0][0].Int64())}
+		line := []string{series.FormatTime(rows[0][0].Int64())}
 		for _, v := range rows[0][1:] {
 			switch {
 			case v.IsNull():
@@ -157,7 +157,7 @@ func (f *fixture) requireAggregates(samples []record, width int64, configure fun
 		at, err := time.Parse(time.RFC3339, s["time"])
 		require.NoError(f, err)
 		// An interval is left-open, and its row has the time of its end.
-		end := formatTime((at.UnixMilli() + width - 1) / width * width)
+		end := series.FormatTime((at.UnixMilli() + width - 1) / width * width)
 		key := record{"metric": s["metric"], "Hostname": s["Hostname"], "time": end}.key()
 		intervals[key] = append(intervals[key], s)
 	}
@@ -205,7 +205,7 @@ func TestTableOfIntervals(t *testing.T) {
 	_, samples := f.table(0, nil)
 	between := func(from, to int64) []record { // Left-open.
 		return slices.DeleteFunc(slices.Clone(samples), func(r record) bool {
-			return r["time"] <= formatTime(from) || r["time"] > formatTime(to)
+			return r["time"] <= series.FormatTime(from) || r["time"] > series.FormatTime(to)
 		})
 	}
 	check := func(widths ...int64) {
@@ -229,7 +229,7 @@ func TestTableOfIntervals(t *testing.T) {
 	from, to := testDay.UnixMilli()+hour, testDay.UnixMilli()+2*hour+12*minute
 	f.delete(`util{Hostname="n2"}`, from, to)
 	samples = slices.DeleteFunc(samples, func(r record) bool {
-		return strings.HasPrefix(r.key(), "util/n2/") && r["time"] >= formatTime(from) && r["time"] <= formatTime(to)
+		return strings.HasPrefix(r.key(), "util/n2/") && r["time"] >= series.FormatTime(from) && r["time"] <= series.FormatTime(to)
 	})
 	check(5*minute, hour)
 

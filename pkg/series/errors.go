@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"time"
 )
 
 // Kind classifies an error by its cause, which determines whether the caller should retry. It is assigned where the
@@ -79,3 +80,6 @@ func KindOf(err error) Kind {
 		return Internal
 	}
 }
+
+// FormatTime formats the timestamp of a sample, which is in Unix ms, as in 2026-01-02T15:04:05.000Z.
+func FormatTime(ms int64) string { return time.UnixMilli(ms).UTC().Format("2006-01-02T15:04:05.000Z") }
