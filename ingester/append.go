@@ -11,160 +11,12 @@ import (
 
 	"github.com/prometheus/common/model"
 
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/retention"
-	"github.com/varvedb/varve/ingester/admit"
+	"github.com/varvedb/varve/ingester/exemplars"
 	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/series"
 )
-
-// This file is the write path. A batch consists of entries, each with the samples and exemplars of one series. Unless
-// the whole request fails, each sample of an identifiable series is stored, rejected or shed; see
-// [series.AppendResult]. A sample also counts as stored if an identical one was stored before.
-//
-// Checkpoints and cuts wait for every open head.Appender, and hold up new ones meanwhile. Slow steps therefore run
-// before batchAppender.begin, or inside batchAppender.pause.
-
-// Append stores b for tenant and records the outcome of each sample in res. If it returns nil, every sample that res
-// counts as stored is in the WAL, even if other samples were shed.
-//
-// An error fails the whole request, although some of it may have been stored. Retrying is safe because samples that are
-// already stored are recognized as duplicates.
-func (i *Ingester) Append(ctx context.Context, tenant string, b *series.Batch, res *series.AppendResult) error {
-	if !i.appendMu.TryRLock() { // Only StopWrites takes the write lock.
-		return errLeaving
-	}
-	defer i.appendMu.RUnlock()
-	if err := i.Admit(); err != nil {
-		return err
-	}
-	if err := i.admitHead(tenant); err != nil {
-		return err
-	}
-	if err := i.opts.BeforeAppend(ctx); err != nil {
-		return err
-	}
-	h, err := i.acquire(tenant, forWrite)
-	if err != nil {
-		return err
-	}
-	defer h.release()
-	return h.append(ctx, b, res)
-}
-
-// admitHead returns a retryable error if a write would open the tenant's head, and there is no memory for another one.
-func (i *Ingester) admitHead(tenant string) error {
-	if admit.DecideHead(i.memory.State()).Verdict == admit.Accept {
-		return nil
-	}
-	h, err := i.acquire(tenant, forRead)
-	if err != nil {
-		return err
-	}
-	if h == nil {
-		return series.Errorf(series.Unavailable, "open tenant %s: memory is full (limit %d bytes); "+
-			"new and idle tenants are rejected until memory is freed", tenant, i.cfg.MemoryLimit)
-	}
-	h.release()
-	return nil
-}
-
-// errLeaving is returned to distributors that do not know yet that this ingester is leaving. The write still succeeds
-// if the other ingesters form a quorum. Otherwise the client retries.
-var errLeaving = series.Errorf(series.Unavailable, "ingester is leaving the cluster")
-
-// StopWrites rejects new writes and waits for those in flight. After it returns, no samples are added until
-// ResumeWrites is called. Reads are unaffected.
-func (i *Ingester) StopWrites() {
-	i.leaving.Store(true)
-	i.appendMu.Lock() // Any Append that gets the lock after this sees leaving.
-	defer i.appendMu.Unlock()
-}
-
-// ResumeWrites undoes StopWrites.
-func (i *Ingester) ResumeWrites() { i.leaving.Store(false) }
-
-// Admit returns an Unavailable error if the ingester currently rejects all writes, regardless of their content.
-func (i *Ingester) Admit() error {
-	switch {
-	case !i.listed.Load():
-		return series.Errorf(series.Unavailable, "ingester is starting")
-	case i.stopping.Load():
-		return series.Errorf(series.Unavailable, "ingester is stopping")
-	case i.leaving.Load():
-		return errLeaving
-	}
-	return i.dataDir.Err()
-}
-
-// Dir returns the ingester's directory.
-func (i *Ingester) Dir() *dataDir { return i.dataDir }
-
-// append writes a batch to the tenant's head.
-func (h *tenantHead) append(ctx context.Context, b *series.Batch, res *series.AppendResult) error {
-	defer h.scheduler.triggerWork()
-	if err := h.writeErr(); err != nil {
-		return err
-	}
-
-	if !h.inInventory.Load() { // This is the first write since the head was opened.
-		if err := h.saveInventory(); err != nil {
-			return err
-		}
-	}
-
-	h.limiter.observeLimit(h.now())
-	now := h.now().UnixMilli()
-	h.lastWrite.Store(now)
-	if err := h.throttleSampleBackfill(ctx, b, now); err != nil {
-		return err
-	}
-	stats := h.db.Stats()
-	// While memory is full, bufferSize is divided by memoryFullDivisor, which the product undoes. So all writes stop at
-	// four times the normal threshold of a checkpoint. Late samples are held back earlier; see backlogFull.
-	if h.memory.Full() && stats.BufferedBytes >= 4*memoryFullDivisor*h.scheduler.bufferSize() {
-		return series.Errorf(series.Unavailable, "tenant %s: memory is full, and samples are outpacing head checkpoints; "+
-			"retry later, and check the ingester's log for errors if this persists", h.name)
-	}
-
-	window := h.windowFor(b, stats.Newest, now)
-	oldest := oldestSince(b, window.oldest())
-	// Queriers skip this ingester for times before its watermark, so the watermark must be lowered before older samples
-	// are stored. That writes to the bucket, so do it before a checkpoint could have to wait for it.
-	if err := h.watermark.LowerTo(ctx, oldest); err != nil {
-		return err
-	}
-
-	a := h.appenders.Get().(*batchAppender)
-	a.appendRequest = appendRequest{
-		ctx:         ctx,
-		head:        h,
-		batch:       b,
-		res:         res,
-		now:         now,
-		window:      window,
-		oldest:      oldest,
-		backlogFull: h.scheduler.backlogFull(stats),
-	}
-	defer a.recycle()
-	if err := a.begin(); err != nil {
-		return err
-	}
-	for i := range b.Entries {
-		if err := a.appendEntry(i); err != nil {
-			return err
-		}
-	}
-	if err := a.appendDeferred(); err != nil {
-		return err
-	}
-	if err := a.commit(); err != nil {
-		return err
-	}
-
-	h.scheduler.progress.observe(h.newest(), h.now().UnixMilli())
-	h.metadata.add(b.Metadata, h.memory.Full(), res)
-	return nil
-}
 
 // appendRequest is the state of one Append call.
 type appendRequest struct {
@@ -238,29 +90,6 @@ func (a *batchAppender) commit() error {
 	return a.head.writeErr()
 }
 
-// appendDeferred retries the new series that exceeded the series limit, which may have room by now. When labels change,
-// as after a driver upgrade, a scrape has the new series first and the stale markers of the old ones last.
-func (a *batchAppender) appendDeferred() error {
-	if len(a.deferred) == 0 {
-		return nil
-	}
-	a.finalPass = true
-	limiter := a.head.limiter
-	newest := max(a.head.newest(), batchMaxTime(a.batch))
-	for _, i := range a.deferred {
-		// A rejection for the series limit is permanent, so it must not rest on an outdated count of idle series.
-		if limiter.idleCountOutdated(newest) && limiter.describe().AtLimit() {
-			if err := a.pause(func() { limiter.updateIdleCount(newest) }); err != nil {
-				return err
-			}
-		}
-		if err := a.appendEntry(i); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
 // appendEntry appends the i-th entry of the batch. An error fails the request; rejected samples are counted in res.
 func (a *batchAppender) appendEntry(i int) error {
 	// Yield to a waiting checkpoint or cut, which holds up all new requests.
@@ -308,6 +137,29 @@ func (a *batchAppender) appendEntry(i int) error {
 	a.appendExemplars(e)
 	if a.series != nil {
 		e.Ref = series.Ref{Epoch: a.head.epoch, ID: a.series.ID()}
+	}
+	return nil
+}
+
+// appendDeferred retries the new series that exceeded the series limit, which may have room by now. When labels change,
+// as after a driver upgrade, a scrape has the new series first and the stale markers of the old ones last.
+func (a *batchAppender) appendDeferred() error {
+	if len(a.deferred) == 0 {
+		return nil
+	}
+	a.finalPass = true
+	limiter := a.head.limiter
+	newest := max(a.head.newest(), batchMaxTime(a.batch))
+	for _, i := range a.deferred {
+		// A rejection for the series limit is permanent, so it must not rest on an outdated count of idle series.
+		if limiter.idleCountOutdated(newest) && limiter.describe().AtLimit() {
+			if err := a.pause(func() { limiter.updateIdleCount(newest) }); err != nil {
+				return err
+			}
+		}
+		if err := a.appendEntry(i); err != nil {
+			return err
+		}
 	}
 	return nil
 }
@@ -415,6 +267,40 @@ func validateZeroThreshold(threshold float64) error {
 	return fmt.Errorf("invalid zero threshold %v", threshold)
 }
 
+// appendSample appends one float or histogram sample unless it collides with another origin, and reports whether it
+// counts as stored.
+func (a *batchAppender) appendSample(s *head.Sample) (stored bool, err error) {
+	origins := &a.head.origins
+	if a.origin == notRelabeled && origins.n.Load() == 0 {
+		return a.storeSample(s)
+	}
+
+	var state *originState
+	if a.series != nil {
+		state = origins.get(a.series.ID())
+	}
+	if state == nil {
+		stored, err := a.storeSample(s)
+		// A resent sample that was found in a block counts as stored, although the head has no series for it.
+		if stored && a.origin != notRelabeled && a.series != nil {
+			origins.add(a.series.ID(), a.origin, s.T, s.IsStale())
+		}
+		return stored, err
+	}
+
+	switch state.admit(a.origin, s.T, s.IsStale()) {
+	case originIgnored:
+		return true, nil
+	case originCollides:
+		a.reject(series.ReasonRelabelCollision, func() string {
+			return "metric_relabel_configs give several concurrent series these labels, and only one can be stored; " +
+				"keep the label that distinguishes them, or drop the metric"
+		})
+		return false, nil
+	}
+	return a.storeSample(s)
+}
+
 // storeSample appends one sample to the current series, which it creates if necessary. It reports whether the sample is
 // now stored, and has rejected it otherwise.
 // Samples reach it through appendSample (origins.go), which rejects collisions that relabeling has caused.
@@ -449,92 +335,96 @@ func (a *batchAppender) storeSample(s *head.Sample) (stored bool, _ error) {
 	return true, nil
 }
 
-// rejectOrFail rejects the current sample if the head's error is a conflict. Any other error fails the request.
-func (a *batchAppender) rejectOrFail(s *head.Sample, err error) error {
-	if conflict, ok := errors.AsType[*head.ConflictError](err); ok {
-		a.rejectConflict(conflict.Stored, *s)
-		return nil
+// admitIfLate reports whether the current sample may be stored despite its age, and rejects it if not.
+func (a *batchAppender) admitIfLate(at int64) bool {
+	late := at < a.window.current || a.seriesHasNewer(at)
+	if !late {
+		return true
 	}
-	return series.Errorf(series.KindOf(err), "append %s at %s: %w", a.labels(), series.FormatTime(s.T), err)
+	if at < a.window.oldestLate {
+		a.rejectOutsideWindow(at)
+		return false
+	}
+	if rule := a.expiredBy(at); rule != nil {
+		a.rejectExpired(at, rule)
+		return false
+	}
+	if a.backlogFull {
+		a.shed("append late sample of", func() error { return errBacklogFull })
+		return false
+	}
+	return true
 }
 
-// refuseUnlessResent handles a sample whose series the limiter has refused. The series may have been evicted since an
-// earlier attempt stored the sample, and a resend needs no room in the head.
-func (a *batchAppender) refuseUnlessResent(ls series.LabelBytes, s *head.Sample, r *refusal) (stored bool, _ error) {
-	stored, err := a.app.InBlocks(ls, s)
-	if err != nil {
-		return false, a.rejectOrFail(s, err)
+func (a *batchAppender) seriesHasNewer(at int64) bool {
+	if a.series == nil {
+		return false
 	}
-	if !stored {
-		a.refuse(r)
-	}
-	return stored, nil
+	last, _ := a.series.Last()
+	return last > at
 }
 
-// refuse passes the limiter's verdict on the current sample to the sender.
-func (a *batchAppender) refuse(r *refusal) {
-	var reason series.Reason
-	switch r.Limit {
-	case admit.LabelNames:
-		reason = series.ReasonTooManyLabels
-	case admit.ActiveSeries:
-		reason = series.ReasonSeriesLimit
-	case admit.FullMemory, admit.HeadSize:
-		reason = series.ReasonMemoryFull
-		a.head.metrics.memoryRejections.Inc()
-		// If refusals keep the head's newest timestamp from advancing, no series becomes idle, so request an eviction.
-		stalled := a.head.scheduler.progress.refuse(a.now)
-		if stalled || r.Limit == admit.HeadSize {
-			a.head.requestEviction()
-		}
-	}
-	if r.Verdict == admit.Retry {
-		a.shed("create series", r.explain)
+// expiredBy returns the retention rule under which a late sample of the current series has already expired, or nil. The
+// day's other raw samples may be gone, so its aggregates could not be updated.
+func (a *batchAppender) expiredBy(at int64) *retention.Rule {
+	day := block.Ranges(a.head.cfg.BlockDuration.Milliseconds()).Day(at)
+	label := func(name string) string { return string(a.labels().Get(name)) }
+	return a.head.retention.For(a.head.name).RawExpired(label, day.To, time.UnixMilli(a.window.reference))
+}
+
+var errBacklogFull = errors.New("backlog is outpacing compaction and upload; retry later, " +
+	"and check the ingester's log for errors if this persists")
+
+// Limits on how far a backlog or sample backfill may run ahead of cuts and uploads.
+const (
+	// maxHeadBlockRanges allows for one block being cut, one being filled, and one in between.
+	maxHeadBlockRanges = 3
+	// maxUncutFiles bounds the chunk files with samples that are due to be cut into a block. A daily block is cut from
+	// up to 96, one for each chunk range of 15 minutes.
+	maxUncutFiles = 128
+	// maxLocalBlocks bounds the blocks that wait on disk until queriers have discovered their uploads.
+	maxLocalBlocks = 1000
+)
+
+// appendExemplars stores the valid exemplars of e. Invalid ones are counted as dropped and never affect the samples.
+func (a *batchAppender) appendExemplars(e *series.Entry) {
+	sent := a.batch.ExemplarsOf(e)
+	if len(sent) == 0 {
 		return
 	}
-	a.reject(reason, func() string { return r.explain().Error() })
-}
-
-// shed refuses the current sample, because the named operation on its series is not possible yet, and asks the sender
-// to retry. cause is only called if its result is needed.
-func (a *batchAppender) shed(operation string, cause func() error) {
-	a.res.Shed++
-	a.res.NotStored(a.entryIdx, a.sampleIdx, series.NotRejected)
-	if a.res.ShedErr == nil {
-		a.res.ShedErr = series.Errorf(series.Unavailable, "%s %s: %w", operation, a.labels(), cause())
-	}
-}
-
-func (a *batchAppender) rejectOutsideWindow(at int64) {
-	a.head.tooOld.add(at, a.now)
-	a.reject(series.ReasonTooOld, func() string {
-		newest := a.window.reference
-		from := "the tenant's newest sample"
-		if newest == a.now {
-			from = "the current time"
+	slices.SortStableFunc(sent, func(a, b series.Exemplar) int { return cmp.Compare(a.T, b.T) })
+	ls := a.labels()
+	valid := make([]series.Exemplar, 0, len(sent))
+	for k, x := range sent {
+		reason, err := a.checkExemplar(ls, x)
+		if err == nil {
+			valid = append(valid, x)
+			continue
 		}
-		behind := model.Duration(time.Duration(newest-at) * time.Millisecond)
-		return fmt.Sprintf("timestamp %s is %s behind %s, outside the out-of-order time window of %s",
-			series.FormatTime(at), behind, from, model.Duration(a.head.cfg.OutOfOrderTimeWindow))
-	})
+		// Positions in an entry count its floats, then its histograms, and then its exemplars.
+		position := e.Samples.Len() + e.Histograms.Len() + k
+		a.res.NotStored(a.entryIdx, position, reason)
+		a.res.Dropped.Add(reason, 1, func() string { return fmt.Sprintf("exemplar of %s: %v", ls, err) })
+	}
+	a.head.exemplars.Add(ls, valid, a.head.memory.Full())
+	a.res.Exemplars += len(valid)
 }
 
-func (a *batchAppender) rejectExpired(at int64, rule *retention.Rule) {
-	a.head.tooOld.add(at, a.now)
-	a.reject(series.ReasonTooOld, func() string {
-		return fmt.Sprintf("timestamp %s is past the raw retention of rule %s", series.FormatTime(at), rule.Text)
-	})
-}
-
-func (a *batchAppender) rejectConflict(stored, sent head.Sample) {
-	a.reject(series.ReasonConflict, func() string {
-		return fmt.Sprintf("duplicate sample for timestamp %s: stored value %s, new value %s",
-			series.FormatTime(sent.T), stored.String(), sent.String())
-	})
-}
-
-// reject permanently rejects the current sample. message is only called if its text is needed.
-func (a *batchAppender) reject(reason series.Reason, message func() string) {
-	a.res.NotStored(a.entryIdx, a.sampleIdx, reason)
-	a.res.Rejected.Add(reason, 1, func() string { return a.labels().String() + ": " + message() })
+// checkExemplar returns why an exemplar of the current series must be dropped, or no error.
+func (a *batchAppender) checkExemplar(ls series.LabelBytes, x series.Exemplar) (series.Reason, error) {
+	cfg := a.head.cfg
+	switch {
+	case cfg.MaxExemplars == 0:
+		return series.ReasonExemplarsDisabled, errors.New("exemplar storage is disabled")
+	case a.series == nil:
+		return series.ReasonExemplarNoSeries, errors.New("series has no samples")
+	case x.T == 0:
+		return series.ReasonExemplarInvalid, errors.New("missing timestamp")
+	case x.T > a.now+cfg.CreationGracePeriod.Milliseconds():
+		return series.ReasonTooFarInFuture, fmt.Errorf("timestamp %s is in the future", series.FormatTime(x.T))
+	case len(ls) > exemplars.MaxSeriesLen:
+		return series.ReasonExemplarTooLong,
+			fmt.Errorf("series has %d bytes of labels, limit for exemplars is %d", len(ls), exemplars.MaxSeriesLen)
+	}
+	return exemplars.CheckLabels(x.Labels)
 }

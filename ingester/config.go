@@ -126,3 +126,7 @@ func (c Config) Validate() error {
 	}
 	return nil
 }
+
+// chunkSegmentSize limits the size of a block's chunk files. TSDB preallocates each file. If that exceeded MinFreeDisk,
+// a nearly full disk could accept writes but never cut or upload them.
+func (c Config) chunkSegmentSize() int64 { return min(max(c.MinFreeDisk/2, 8<<20), 128<<20) }

@@ -4,8 +4,6 @@ import (
 	"context"
 	"sync/atomic"
 	"time"
-
-	"github.com/varvedb/varve/pkg/loop"
 )
 
 // When memory is full or a tenant has too many series, inactive series are evicted: the whole head is cut early, after
@@ -19,33 +17,6 @@ import (
 // evictionConcurrency is the number of tenants that evict at a time. It keeps a large tenant from blocking the others,
 // while limiting the blocks being written when memory is short.
 const evictionConcurrency = 4
-
-// requestEviction has the tenant's inactive series evicted soon, if that is needed.
-func (t *tenantDB) requestEviction() { loop.Notify(t.evictCh) }
-
-// requestEvictions calls requestEviction for all tenants.
-func (i *Ingester) requestEvictions() {
-	for _, t := range i.sortedTenants() {
-		t.requestEviction()
-	}
-}
-
-// evictIfNeeded evicts inactive series if memory is full or the head has too many.
-func (t *tenantDB) evictIfNeeded(ctx context.Context) {
-	t.evictMu.Lock()
-	defer t.evictMu.Unlock()
-	h, _ := t.retainIfOpen()
-	if h == nil {
-		return
-	}
-	defer h.release()
-	if ctx.Err() != nil || !h.scheduler.needsEviction() {
-		return
-	}
-	if err := h.scheduler.evictInactive(ctx); err != nil {
-		t.log.Error("failed to evict inactive series", "err", err)
-	}
-}
 
 func (s *scheduler) needsEviction() bool {
 	return s.memory.Full() || s.limiter.describe().NeedsEviction()

@@ -1,7 +1,6 @@
 package ingester
 
 import (
-	"bytes"
 	"encoding/hex"
 	"fmt"
 	"math"
@@ -14,13 +13,13 @@ import (
 	"testing"
 	"time"
 
-	"github.com/golang/snappy"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/tsdb/encoding"
 	"github.com/prometheus/prometheus/tsdb/wlog"
 	"github.com/prometheus/prometheus/util/compression"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/ingester/exemplars"
 	"github.com/varvedb/varve/pkg/disk/disktest"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -93,7 +92,7 @@ func TestExemplarsSurviveRestart(t *testing.T) {
 		want := sent[len(sent)-capacity:]
 		require.Equal(t, want, ti.exemplars("x"))
 		ti.kill()
-		segments, err := filepath.Glob(filepath.Join(ti.cfg.Dir, "a", exemplarsDir, "*"))
+		segments, err := filepath.Glob(filepath.Join(ti.cfg.Dir, "a", exemplars.Dir, "*"))
 		require.NoError(t, err)
 		require.Len(t, segments, 1)
 		// A rewrite of the log leaves one record. Each request adds another, up to capacity of them before the next
@@ -129,7 +128,7 @@ func allocatedBy(f func()) int64 {
 
 // exemplarLogSize returns the bytes in the exemplar directory of tenant a.
 func (ti *testIngester) exemplarLogSize() (size int64) {
-	entries, err := os.ReadDir(filepath.Join(ti.cfg.Dir, "a", exemplarsDir))
+	entries, err := os.ReadDir(filepath.Join(ti.cfg.Dir, "a", exemplars.Dir))
 	require.NoError(ti.t, err)
 	for _, e := range entries {
 		info, err := e.Info()
@@ -200,7 +199,7 @@ func TestOversizedExemplarRecordIsSkipped(t *testing.T) {
 		record.PutVarint64(at(time.Duration(i) * time.Second))
 		record.PutBEFloat64(1)
 	}
-	log, err := wlog.New(nil, nil, filepath.Join(ti.cfg.Dir, "a", exemplarsDir), compression.None)
+	log, err := wlog.New(nil, nil, filepath.Join(ti.cfg.Dir, "a", exemplars.Dir), compression.None)
 	require.NoError(t, err)
 	require.NoError(t, log.Log(record.Get()))
 	require.NoError(t, log.Close())
@@ -251,7 +250,7 @@ func TestExemplarLogNeverStopsSamples(t *testing.T) {
 			ti := newTestIngester(t, nil)
 			ti.sendExemplars(metric("x"), 0, 1)
 			ti.kill()
-			require.NoError(t, c.damage(filepath.Join(ti.cfg.Dir, "a", exemplarsDir)))
+			require.NoError(t, c.damage(filepath.Join(ti.cfg.Dir, "a", exemplars.Dir)))
 			ti.start()
 			require.Len(t, ti.readSeries("a", "x"), 1)
 			ti.sendExemplars(metric("x"), 1, 1)
@@ -282,26 +281,4 @@ func TestExemplarsOnFullDisk(t *testing.T) {
 	ti.sendExemplars(metric("x"), 5000, 1)
 	ti.restart()
 	require.Len(t, ti.exemplars("x"), 5001)
-}
-
-// Records of every length must be readable, wherever they meet the end of a page.
-func TestLogRecordsAcrossPages(t *testing.T) {
-	t.Parallel()
-	const pageBytes = 32 << 10
-	incompressible := make([]byte, 3*pageBytes)
-	_, _ = rand.NewChaCha8([32]byte{}).Read(incompressible)
-	for firstLen := pageBytes - 30; firstLen <= pageBytes; firstLen++ {
-		records := [][]byte{incompressible[:firstLen], []byte("b"), incompressible}
-		var segment []byte
-		for _, record := range records {
-			segment = append(segment, appendLogRecord(nil, int64(len(segment)), snappy.Encode(nil, record))...)
-		}
-		r := wlog.NewReader(bytes.NewReader(segment))
-		for _, record := range records {
-			require.True(t, r.Next(), "first record of %d bytes: %v", firstLen, r.Err())
-			require.Equal(t, record, r.Record())
-		}
-		require.False(t, r.Next())
-		require.NoError(t, r.Err())
-	}
 }

@@ -9,9 +9,14 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"github.com/oklog/ulid/v2"
+
 	"github.com/varvedb/varve/blocks/versions"
 	"github.com/varvedb/varve/ingester/admit"
+	"github.com/varvedb/varve/ingester/datadir"
+	"github.com/varvedb/varve/ingester/exemplars"
 	"github.com/varvedb/varve/ingester/head"
+	"github.com/varvedb/varve/ingester/shipper"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -20,11 +25,11 @@ import (
 type tenantHead struct {
 	*tenantEnv
 	name string
-	dir  *tenantDir
+	dir  *datadir.Tenant
 	log  *slog.Logger
 
 	// These belong to the tenant, and outlive the head.
-	shipper         *shipper
+	shipper         *shipper.Shipper
 	metadata        *metadataLog
 	tooOld          *tooOldLog
 	release         func() // Gives up a reference.
@@ -38,7 +43,7 @@ type tenantHead struct {
 	scheduler  *scheduler
 	origins    origins      // Detects series that relabeling has given the same labels.
 	versions   versions.Log // Counts changes by hour, for the results cache.
-	exemplars  *exemplarStore
+	exemplars  *exemplars.Store
 	histograms histogramMemory
 
 	lastWrite    atomic.Int64 // Unix ms.
@@ -94,8 +99,8 @@ func (t *tenantDB) openHead(expected head.Inventory) (_ *tenantHead, err error) 
 	}
 	h.scheduler.start(now.UnixMilli())
 	// Exemplars must not outlive their samples, which may have been deleted since.
-	dir := filepath.Join(t.dir.Path, exemplarsDir)
-	h.exemplars = openExemplarStore(dir, t.cfg.MaxExemplars, h.oldestLocal(), now, t.log)
+	dir := filepath.Join(t.dir.Path, exemplars.Dir)
+	h.exemplars = exemplars.Open(dir, t.cfg.MaxExemplars, h.oldestLocal(), now, t.log)
 	// Queriers must keep asking this ingester for the slots of the blocks that are not yet visible in the bucket.
 	if err := h.shipper.HoldSlots(t.ctx, h.db.Blocks()); err != nil {
 		return nil, errors.Join(err, h.close())
@@ -141,4 +146,44 @@ func (h *tenantHead) writeErr() error {
 		return series.Errorf(series.Unavailable, "tenant %s rejects writes until its WAL has been replaced: %w", h.name, err)
 	}
 	return nil
+}
+
+// checkFiles reports data loss and fails the ingester if the head's WAL is gone.
+func (h *tenantHead) checkFiles() error {
+	if !h.db.FilesDeleted() {
+		return nil
+	}
+	h.filesDeleted.Store(true) // First, so that no later sample is acknowledged.
+	err := h.writeErr()
+	// Local blocks may have been deleted along with the WAL, so report all samples that are not visible in the bucket.
+	lost := series.LostRange{MinTime: h.oldestLocalOnly(), MaxTime: max(h.now().UnixMilli(), h.newest())}
+	// The range is empty if all samples are visible in the bucket: oldestLocalOnly is math.MaxInt64 then.
+	if lost.MinTime <= lost.MaxTime {
+		err = errors.Join(err, h.dir.ReportLoss(lost))
+	}
+	return h.dataDir.Fail(err)
+}
+
+// oldestLocal returns the oldest timestamp in the head and the local blocks, in Unix ms, or math.MaxInt64.
+func (h *tenantHead) oldestLocal() int64 {
+	return h.oldestExcept(func(ulid.ULID) bool { return false })
+}
+
+// oldestLocalOnly is like oldestLocal, but ignores the blocks that are visible in the bucket.
+// It includes the withdrawn blocks, so that queriers that would miss one keep asking.
+func (h *tenantHead) oldestLocalOnly() int64 {
+	oldest := h.oldestExcept(h.shipper.VisibleInBucket)
+	withdrawn, _ := h.shipper.OldestWithdrawn()
+	return min(oldest, withdrawn)
+}
+
+func (h *tenantHead) oldestExcept(skip func(block ulid.ULID) bool) int64 {
+	// Check the head first. Samples are in a block before they leave the head, so none are missed.
+	oldest := h.db.Stats().Times.Min
+	for _, b := range h.db.Blocks() {
+		if !skip(b.Meta().ULID) {
+			oldest = min(oldest, b.MinTime())
+		}
+	}
+	return oldest
 }

@@ -15,6 +15,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/scan/scantest"
+	"github.com/varvedb/varve/ingester/placement"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
 )
@@ -47,15 +48,15 @@ func TestMovedSlotsAreReleased(t *testing.T) {
 
 	ti.append("t", new(batch).floats(moved, sampleAt(0, 1)).floats(stays, sampleAt(0, 1)))
 	own(one)
-	require.Equal(t, both, heldAfter(heldSlotsRefreshInterval), "samples are in the head")
+	require.Equal(t, both, heldAfter(placement.RefreshInterval), "samples are in the head")
 	// This makes the moved series idle, so the flush removes it from the head, and only the block holds its slot.
 	ti.append("t", new(batch).floats(stays, sampleAt(time.Hour, 1)))
 	require.Error(t, ti.Flush(t.Context()))
-	require.Equal(t, both, heldAfter(heldSlotsRefreshInterval), "block is not uploaded")
+	require.Equal(t, both, heldAfter(placement.RefreshInterval), "block is not uploaded")
 	// The next maintenance uploads the block. By the one after it, an hour later, Config.VisibleAfter has passed.
 	bkt.down = false
-	require.Equal(t, both, heldAfter(heldSlotsRefreshInterval), "upload is not visible yet")
-	require.Equal(t, one, heldAfter(heldSlotsRefreshInterval))
+	require.Equal(t, both, heldAfter(placement.RefreshInterval), "upload is not visible yet")
+	require.Equal(t, one, heldAfter(placement.RefreshInterval))
 	require.Equal(t, []string{"0:1"}, ti.read("t", byName("x"))[`{__name__="x", node="n1"}`], "block is still on disk")
 
 	ti.append("t", new(batch).floats(moved, sampleAt(time.Hour, 1)))
@@ -79,7 +80,7 @@ func TestHeldSlotsRefreshDuringAppends(t *testing.T) {
 				return
 			default:
 			}
-			ti.clock.advance(heldSlotsRefreshInterval)
+			ti.clock.advance(placement.RefreshInterval)
 			if err := ti.refreshHeldSlots(); err != nil {
 				t.Error(err)
 			}

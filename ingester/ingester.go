@@ -28,7 +28,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"maps"
 	"math"
 	"math/rand/v2"
 	"runtime"
@@ -45,13 +44,17 @@ import (
 
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/retention"
+	"github.com/varvedb/varve/ingester/clock"
+	"github.com/varvedb/varve/ingester/datadir"
 	"github.com/varvedb/varve/ingester/local"
+	"github.com/varvedb/varve/ingester/memory"
+	"github.com/varvedb/varve/ingester/placement"
+	"github.com/varvedb/varve/ingester/shipper"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
-	"github.com/varvedb/varve/pkg/tenant"
 )
 
 // Options holds the dependencies of an Ingester. The fields from SlotKeys on connect it to a cluster and are optional.
@@ -108,7 +111,7 @@ type Options struct {
 	// Test hooks.
 	collectGarbage func()                          // Defaults to runtime.GC.
 	freeDisk       func(dir string) (int64, error) // Defaults to disk.Free.
-	readHeap       func() heapStats                // Defaults to readHeapStats.
+	readHeap       func() memory.HeapStats         // Defaults to memory.ReadHeapStats.
 	diskInterval   time.Duration                   // Between checks of the disk, and saves of the inventory.
 
 	intercept func(op, path string, do func() error) error // See head.Options.Intercept.
@@ -168,7 +171,7 @@ func (opts *Options) setDefaults(memoryLimit int64) {
 		opts.freeDisk = disk.Free
 	}
 	if opts.readHeap == nil {
-		opts.readHeap = readHeapStats
+		opts.readHeap = memory.ReadHeapStats
 	}
 	if opts.collectGarbage == nil {
 		opts.collectGarbage = runtime.GC
@@ -199,27 +202,27 @@ func New(cfg Config, opts Options) (*Ingester, error) {
 		onEviction:    opts.OnEviction,
 		intercept:     opts.intercept,
 		metrics:       newMetrics(opts.Registerer),
-		steady:        newSteadyClock(cfg.Dir, opts.Now, opts.Uptime, opts.Logger),
-		watermark:     newWatermark(opts.LowerWatermark),
+		steady:        clock.New(cfg.Dir, opts.Now, opts.Uptime, opts.Logger),
+		watermark:     placement.NewWatermark(opts.LowerWatermark),
 		indexCache:    local.NewCache(cfg.IndexCacheBytes),
 		evictionTurns: semaphore.NewWeighted(evictionConcurrency),
 		appenders:     sync.Pool{New: func() any { return new(batchAppender) }},
 	}
-	i.dataDir = newDataDir(dirOptions{
+	i.dataDir = datadir.New(datadir.Options{
 		Path: cfg.Dir, MinFree: cfg.MinFreeDisk, FreeDisk: opts.freeDisk, Clock: i.steady, Now: opts.Now,
 		OnDataLoss: opts.OnDataLoss, Shutdown: opts.Shutdown, Logger: opts.Logger, Registerer: opts.Registerer,
 	})
-	i.slots = newSlotTracker(slotOptions{
+	i.slots = placement.New(placement.Options{
 		Keys: opts.SlotKeys, Owned: opts.OwnedSlots, Peers: opts.PeerSlots, OnAdded: opts.OnSlotAdded, Now: opts.Now,
 	})
-	i.memory = newMemoryMonitor(memoryOptions{
+	i.memory = memory.New(memory.Options{
 		Limit: cfg.MemoryLimit, Queries: opts.Queries, TenantSizes: i.tenantSizes, OnFull: i.requestEvictions,
 		Now: opts.Now, Logger: opts.Logger, ReadHeap: opts.readHeap, CollectGarbage: opts.collectGarbage,
 	})
-	i.shipping = &shipperOptions{
+	i.shipping = &shipper.Options{
 		BlockDuration: cfg.BlockDuration, LocalRetention: cfg.LocalRetention, VisibleAfter: cfg.VisibleAfter,
 		SegmentSize: cfg.chunkSegmentSize(), Catalog: i.catalog, ReplicaLabels: opts.ReplicaLabels, Now: opts.Now,
-		FreeBytes: i.dataDir.FreeBytes, Slots: i.slots, Watermark: i.watermark, Pool: newUploadPool(opts.Registerer),
+		FreeBytes: i.dataDir.FreeBytes, Slots: i.slots, Watermark: i.watermark, Pool: shipper.NewPool(opts.Registerer),
 	}
 
 	opts.Queries.AddCache(i.indexCache.Size)
@@ -232,6 +235,9 @@ func New(cfg Config, opts Options) (*Ingester, error) {
 
 // Queries returns the pool that must admit reads of this ingester.
 func (i *Ingester) Queries() *budget.Pool { return i.opts.Queries }
+
+// Dir returns the ingester's directory.
+func (i *Ingester) Dir() *datadir.Dir { return i.dataDir }
 
 // Start opens the tenants found on disk and replays their WALs. Each tenant is served as soon as it is open, and Start
 // returns once all are. A tenant whose head fails to open does not fail Start; maintenance retries it.
@@ -256,7 +262,7 @@ func (i *Ingester) Start(ctx context.Context) error {
 	i.repeat(i.ctx, time.Minute, nil, func(context.Context) { i.steady.Tick() })
 	i.repeat(i.ctx, cmp.Or(i.opts.diskInterval, time.Second), nil, i.monitor)
 	i.repeat(i.ctx, 100*time.Millisecond, nil, func(context.Context) { i.memory.Check() })
-	i.repeat(i.ctx, cmp.Or(i.opts.diskInterval, inventoryInterval), nil, func(context.Context) { i.refreshInventory() })
+	i.repeat(i.ctx, cmp.Or(i.opts.diskInterval, datadir.InventoryInterval), nil, func(context.Context) { i.refreshInventory() })
 	i.listed.Store(true)
 
 	if err := i.openAll(found); err != nil {
@@ -293,6 +299,9 @@ func (i *Ingester) addTenantsOnDisk() ([]*tenantDB, error) {
 	}
 	return i.sortedTenants(), nil
 }
+
+// startupCheckTimeout is short, because an ingester must start while the bucket is down. Uploads check again.
+const startupCheckTimeout = 3 * time.Second
 
 // openAll opens and serves the tenants found on disk. A few open at a time, and the smallest go first, so that none
 // waits for larger ones. It fails only if the startup is canceled.
@@ -344,19 +353,6 @@ func (i *Ingester) openTenant(t *tenantDB) {
 	h.release()
 }
 
-// serve admits a tenant's requests, and starts its loops. They are separate, because each can be held up for long: by
-// the bucket, by a cut, or by a request. The caller must hold mu.
-func (i *Ingester) serve(t *tenantDB) {
-	t.served.Store(true)
-	if i.stopping.Load() {
-		return
-	}
-	t.requestDeletionCheck() // The check also records the tenant generation of a new directory.
-	i.repeat(t.ctx, i.cfg.MaintenanceInterval, t.deletionCh, func(ctx context.Context) { i.checkDeletion(ctx, t) })
-	i.repeat(t.ctx, i.cfg.MaintenanceInterval, t.evictCh, t.evictIfNeeded)
-	i.repeat(t.ctx, i.cfg.MaintenanceInterval, nil, t.runMaintenance)
-}
-
 // Ready returns nil if the ingester is running, or an Unavailable error while it is starting or stopping. Some tenants
 // may be served before that.
 func (i *Ingester) Ready() error {
@@ -383,86 +379,6 @@ func (i *Ingester) errStarting() error {
 	return series.Errorf(series.Unavailable, "ingester is starting: %s", strings.Join(steps, "; "))
 }
 
-// acquire returns the tenant's head, with a reference that keeps it open until the caller calls release. Unless write
-// is set, it returns nil for a tenant without local samples.
-func (i *Ingester) acquire(name string, write bool) (*tenantHead, error) {
-	t, err := i.tenant(name, write)
-	if t == nil || err != nil {
-		return nil, err
-	}
-	return t.retain(write)
-}
-
-// tenant returns the tenant in whatever state it is, unless Start has yet to serve it. An unknown tenant is added if
-// create is set, and nil otherwise.
-func (i *Ingester) tenant(name string, create bool) (*tenantDB, error) {
-	i.mu.RLock()
-	t := i.tenants[name]
-	i.mu.RUnlock()
-	if t != nil && !t.served.Load() {
-		return nil, i.errStarting()
-	}
-	if t != nil || !create {
-		return t, nil
-	}
-
-	if err := tenant.Validate(name); err != nil {
-		return nil, err
-	}
-	// Recheck fails if it cannot confirm a deletion. That makes no difference here, because errErased is retryable too.
-	if v, _ := i.catalog.Recheck(i.ctx, name); v.Erasing() {
-		return nil, errErased(name)
-	}
-
-	i.mu.Lock()
-	defer i.mu.Unlock()
-	if t := i.tenants[name]; t != nil {
-		return t, nil
-	}
-	if len(i.tenants) >= i.cfg.MaxTenants {
-		return nil, series.Errorf(series.Invalid, "create tenant %s: limit of %d tenants reached", name, len(i.tenants))
-	}
-	t, err := i.addTenant(name)
-	if err != nil {
-		return nil, err
-	}
-	i.serve(t)
-	return t, nil
-}
-
-// addTenant adds a closed tenant. The caller must hold mu.
-func (i *Ingester) addTenant(name string) (*tenantDB, error) {
-	t, err := newTenant(i.ctx, i.tenantEnv, name)
-	if err != nil {
-		return nil, series.Errorf(series.Unavailable, "open tenant %s: %w", name, err)
-	}
-	i.tenants[name] = t
-	return t, nil
-}
-
-func (i *Ingester) sortedTenants() []*tenantDB {
-	i.mu.RLock()
-	defer i.mu.RUnlock()
-	byName := func(a, b *tenantDB) int { return strings.Compare(a.name, b.name) }
-	return slices.SortedFunc(maps.Values(i.tenants), byName)
-}
-
-// forEachOpen calls f for each open tenant, holding a reference during the call.
-func (i *Ingester) forEachOpen(f func(*tenantHead)) {
-	for _, t := range i.sortedTenants() {
-		if h, _ := t.retainIfOpen(); h != nil {
-			f(h)
-			h.release()
-		}
-	}
-}
-
-// tenantSizes returns the approximate memory of each open tenant, in bytes.
-func (i *Ingester) tenantSizes() (sizes []int64) {
-	i.forEachOpen(func(h *tenantHead) { sizes = append(sizes, h.limiter.tenantBytes()) })
-	return sizes
-}
-
 // repeat calls f in the background until ctx is done. It pauses before each call, until the interval has passed or
 // wake, which may be nil, receives. The interval varies by up to 10%, so that ingesters do not run in lockstep.
 func (i *Ingester) repeat(ctx context.Context, interval time.Duration, wake <-chan struct{}, f func(context.Context)) {
@@ -473,57 +389,29 @@ func (i *Ingester) repeat(ctx context.Context, interval time.Duration, wake <-ch
 	})
 }
 
-// runMaintenance reopens the tenant if it has failed, uploads its blocks, and closes it if it is idle. Errors are
-// logged, and the work is retried on the next run.
-func (t *tenantDB) runMaintenance(ctx context.Context) {
-	if err := t.maintain(ctx); err != nil && ctx.Err() == nil {
-		t.log.Error("tenant maintenance failed, will retry", "err", err)
+// monitor checks the files, the free disk space and the owned slots, which change without notice, and starts the head
+// checkpoints and cuts that are due.
+func (i *Ingester) monitor(context.Context) {
+	if i.dataDir.FatalErr() != nil {
+		return // The loss has been reported.
 	}
+	i.checkFiles()
+	i.dataDir.CheckSpace()
+	i.slots.OwnershipChanged()
+	// Writes may have stopped, and maintenance may be busy with an upload.
+	i.forEachOpen(func(h *tenantHead) { h.scheduler.triggerWork() })
 }
 
-func (t *tenantDB) maintain(ctx context.Context) error {
-	t.tooOld.save(t.dir, t.now().UnixMilli())
-	if t.failedToOpen() && t.dataDir.Err() == nil {
-		if err := t.reopen(); err != nil {
-			return err
-		}
-	}
-
-	h, _ := t.retainIfOpen()
-	if h == nil {
-		return nil
-	}
-	h.rewindTimers(t.now().UnixMilli())
-	idle := t.cfg.IdleTimeout > 0 && t.now().UnixMilli()-h.lastWrite.Load() >= t.cfg.IdleTimeout.Milliseconds()
-	err := h.maintain(ctx, idle)
-	h.release() // closeIdle does nothing while there is a reference.
-	if err != nil || !idle {
-		return err
-	}
-	return t.closeIdle(ctx)
+// checkFiles fails the ingester if a file that it uses was deleted.
+func (i *Ingester) checkFiles() {
+	i.forEachOpen(func(h *tenantHead) { _ = h.checkFiles() })
+	_ = i.dataDir.CheckLock() // Last, so that losses are reported before the shutdown begins.
 }
 
-// maintain does a head's periodic work. An idle head is emptied, so that its tenant can be closed.
-func (h *tenantHead) maintain(ctx context.Context, idle bool) error {
-	// Stranded samples are so far in the future that no regular cut would reach them.
-	mustEmpty := idle || h.hasStrandedSamples(h.now().UnixMilli())
-	var cutErr error
-	if mustEmpty && !h.isEmpty() {
-		cutErr = h.scheduler.cutAll(ctx) // If the disk is full, the uploads below may free it.
-	}
-	h.scheduler.triggerWork()
-	return errors.Join(cutErr, h.upload(ctx, verifyDueUploads))
-}
-
-// Values for the verifyAll argument of upload.
-const (
-	verifyDueUploads = false
-	verifyAllUploads = true
-)
-
-// upload uploads the pending blocks, and deletes those that are no longer needed.
-func (h *tenantHead) upload(ctx context.Context, verifyAll bool) error {
-	return h.shipper.UploadPending(ctx, h.db, verifyAll, h.dropBlockFromInventory)
+// refreshInventory brings the file up to date with all open heads.
+func (i *Ingester) refreshInventory() {
+	i.forEachOpen(func(h *tenantHead) { h.updateInventory() })
+	i.dataDir.TrySaveInventory()
 }
 
 // Flush cuts all samples into blocks and uploads those, without interrupting reads or writes. If it returns nil, every
@@ -536,7 +424,7 @@ func (i *Ingester) Flush(ctx context.Context) error {
 	tenants := i.sortedTenants()
 	errs := make([]error, len(tenants))
 	var group errgroup.Group
-	group.SetLimit(uploadConcurrency) // It bounds the cuts too.
+	group.SetLimit(shipper.Concurrency) // It bounds the cuts too.
 	for n, t := range tenants {
 		group.Go(func() error {
 			if err := t.flush(ctx); err != nil {
@@ -549,28 +437,14 @@ func (i *Ingester) Flush(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
-// flush implements Flush. A closed tenant has nothing to upload. One that failed to open might, so it causes an error.
-func (t *tenantDB) flush(ctx context.Context) error {
-	h, err := t.retain(forRead)
-	if h == nil {
-		return err
-	}
-	defer h.release()
-
-	// Upload before cutting, to fail early if the bucket is down. The cluster repeats a flush until the bucket is back,
-	// and each attempt would otherwise leave another block on disk.
-	if err := h.upload(ctx, verifyDueUploads); err != nil {
-		return err
-	}
-	// The last argument only decides which series are idle, and may leave the head.
-	if err := h.scheduler.cut(ctx, allSamples, h.limiter.idleCutoff(h.newest())); err != nil {
-		return err
-	}
-	return h.upload(ctx, verifyAllUploads)
-}
-
 // Uploads returns the number of TSDB blocks that this process has uploaded.
 func (i *Ingester) Uploads() int64 { return i.shipping.Pool.Uploads() }
+
+// PendingUploads returns the number of local blocks of open tenants that have not been uploaded yet.
+func (i *Ingester) PendingUploads() (blocks int) {
+	i.forEachOpen(func(h *tenantHead) { blocks += len(h.shipper.PendingUploads(h.db)) })
+	return blocks
+}
 
 // Close stops accepting writes, waits for those in flight, and closes every tenant. Data that has not
 // been uploaded stays on disk, and is uploaded after the next start.

@@ -14,6 +14,8 @@ import (
 
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/scan/scantest"
+	"github.com/varvedb/varve/ingester/clock"
+	"github.com/varvedb/varve/ingester/datadir"
 	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
@@ -138,8 +140,8 @@ func TestMissingFilesAreReported(t *testing.T) {
 	}{
 		{name: "nothing", damage: remove()},
 		{name: "uploaded block removed", damage: remove(blocks[0])},
-		{name: "upload state removed", damage: remove("a/" + uploadStateFile)},
-		{name: "uploaded block and upload state removed", damage: remove(blocks[0], "a/"+uploadStateFile)},
+		{name: "upload state removed", damage: remove("a/" + datadir.UploadStateFile)},
+		{name: "uploaded block and upload state removed", damage: remove(blocks[0], "a/"+datadir.UploadStateFile)},
 		{name: "tombstones of a pending block truncated", damage: truncateTombstones},
 		{name: "summary removed", damage: remove(last + ".committed")},
 		{name: "inventory removed", damage: remove("../" + inventoryPrefix + "*")},
@@ -337,7 +339,7 @@ func TestCrashIsNoLoss(t *testing.T) {
 	ti.emptyHead()
 	ti.runMaintenance(t.Context())
 	ti.writeAt(time.Hour)
-	// The next pass deletes the first block. It then uploads the second, which drops the first from uploadStateFile.
+	// The next pass deletes the first block. It then uploads the second, which drops the first from datadir.UploadStateFile.
 	ti.emptyHead()
 	ti.clock.advance(ti.cfg.IdleTimeout)
 	ti.runMaintenance(t.Context())
@@ -393,7 +395,7 @@ func TestUnwritableInventory(t *testing.T) {
 	require.Zero(t, ti.lossReports.Load())
 }
 
-// A build without inventories closes the idle tenant. It leaves the inventory as it is, and rewrites clockFile.
+// A build without inventories closes the idle tenant. It leaves the inventory as it is, and rewrites clock.File.
 func TestInventoryAfterRollback(t *testing.T) {
 	t.Parallel()
 	for _, c := range []struct {
@@ -410,9 +412,9 @@ func TestInventoryAfterRollback(t *testing.T) {
 			ti.writeAt(0)
 			require.NoError(t, ti.Close())
 			ti.remove(t, "a/"+head.Dir)
-			clock, err := json.Marshal(map[string]int64{"time": ti.clock.now().Add(c.ranAfter).UnixMilli()})
+			saved, err := json.Marshal(map[string]int64{"time": ti.clock.now().Add(c.ranAfter).UnixMilli()})
 			require.NoError(t, err)
-			require.NoError(t, os.WriteFile(filepath.Join(ti.cfg.Dir, clockFile), clock, 0o666))
+			require.NoError(t, os.WriteFile(filepath.Join(ti.cfg.Dir, clock.File), saved, 0o666))
 
 			ti.start()
 			require.Equal(t, c.reported, len(ti.lostRanges(0, 0)) > 0)

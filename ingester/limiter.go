@@ -13,6 +13,8 @@ import (
 
 	"github.com/varvedb/varve/ingester/admit"
 	"github.com/varvedb/varve/ingester/head"
+	"github.com/varvedb/varve/ingester/memory"
+	"github.com/varvedb/varve/ingester/placement"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
 )
@@ -32,8 +34,8 @@ const (
 type limiter struct {
 	tenant     string
 	cfg        *Config
-	slots      *slotTracker
-	memory     *memoryMonitor
+	slots      *placement.Slots
+	memory     *memory.Monitor
 	now        func() time.Time
 	otherBytes func() int64 // The tenant's memory apart from its series.
 	head       *head.Head   // Nil while it is being loaded.

@@ -13,6 +13,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/ingester/admit"
+	"github.com/varvedb/varve/ingester/memory"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -35,7 +36,7 @@ func TestMemoryFull(t *testing.T) {
 		ti.setHeap(step.live, step.used)
 		require.Equal(t, step.want, ti.memory.Full(), "%+v", step)
 	}
-	require.Positive(t, readHeapStats().Used)
+	require.Positive(t, memory.ReadHeapStats().Used)
 }
 
 // The tenant that has filled the memory cannot keep others from creating series.
@@ -170,7 +171,7 @@ func TestQueriesDoNotFillMemory(t *testing.T) {
 			require.NoError(t, err)
 			require.NoError(t, b.Reserve(c.reserved))
 			context.AfterFunc(ctx, func() {
-				ti.heap.Store(&heapStats{Live: 500, Used: 500})
+				ti.heap.Store(&memory.HeapStats{Live: 500, Used: 500})
 				b.Close()
 			})
 			ti.setHeap(c.live, 990)
@@ -228,10 +229,10 @@ func newWithRoomFor(t *testing.T, n int64) *testIngester {
 	}
 	ti.startWith(Options{
 		Catalog: catalog.New(ti.bkt),
-		readHeap: func() heapStats {
+		readHeap: func() memory.HeapStats {
 			ti.heapMu.Lock()
 			defer ti.heapMu.Unlock()
-			return heapStats{Live: live.Load(), Used: max(live.Load(), current())}
+			return memory.HeapStats{Live: live.Load(), Used: max(live.Load(), current())}
 		},
 		collectGarbage: func() {
 			collecting.Lock()
@@ -256,11 +257,11 @@ func TestOneRequestCannotOverfillMemory(t *testing.T) {
 		return bytes
 	}
 	var running atomic.Bool
-	ti.startWith(Options{Catalog: catalog.New(ti.bkt), collectGarbage: func() {}, readHeap: func() heapStats {
+	ti.startWith(Options{Catalog: catalog.New(ti.bkt), collectGarbage: func() {}, readHeap: func() memory.HeapStats {
 		if !running.Load() {
-			return heapStats{}
+			return memory.HeapStats{}
 		}
-		return heapStats{Live: used(), Used: used()}
+		return memory.HeapStats{Live: used(), Used: used()}
 	}})
 	ti.stopBackground()
 	ti.stopping.Store(false)

@@ -34,12 +34,6 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 	return m
 }
 
-// PendingUploads returns the number of local blocks of open tenants that have not been uploaded yet.
-func (i *Ingester) PendingUploads() (blocks int) {
-	i.forEachOpen(func(h *tenantHead) { blocks += len(h.shipper.PendingUploads(h.db)) })
-	return blocks
-}
-
 // stateCollector computes the ingester's gauges at scrape time.
 type stateCollector struct{ *Ingester }
 

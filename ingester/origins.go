@@ -3,9 +3,6 @@ package ingester
 import (
 	"sync"
 	"sync/atomic"
-
-	"github.com/varvedb/varve/ingester/head"
-	"github.com/varvedb/varve/pkg/series"
 )
 
 // Relabeling can give several of the series that clients send, the origins, the same labels. That is harmless if one
@@ -126,38 +123,4 @@ func (s *originState) admit(origin uint64, t int64, stale bool) originVerdict {
 		s.ended = stale
 	}
 	return originAccepted
-}
-
-// appendSample appends one float or histogram sample unless it collides with another origin, and reports whether it
-// counts as stored.
-func (a *batchAppender) appendSample(s *head.Sample) (stored bool, err error) {
-	origins := &a.head.origins
-	if a.origin == notRelabeled && origins.n.Load() == 0 {
-		return a.storeSample(s)
-	}
-
-	var state *originState
-	if a.series != nil {
-		state = origins.get(a.series.ID())
-	}
-	if state == nil {
-		stored, err := a.storeSample(s)
-		// A resent sample that was found in a block counts as stored, although the head has no series for it.
-		if stored && a.origin != notRelabeled && a.series != nil {
-			origins.add(a.series.ID(), a.origin, s.T, s.IsStale())
-		}
-		return stored, err
-	}
-
-	switch state.admit(a.origin, s.T, s.IsStale()) {
-	case originIgnored:
-		return true, nil
-	case originCollides:
-		a.reject(series.ReasonRelabelCollision, func() string {
-			return "metric_relabel_configs give several concurrent series these labels, and only one can be stored; " +
-				"keep the label that distinguishes them, or drop the metric"
-		})
-		return false, nil
-	}
-	return a.storeSample(s)
 }

@@ -12,6 +12,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/blocks/versions"
 	"github.com/varvedb/varve/ingester/local"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -147,14 +148,6 @@ func (i *Ingester) HeadStats(
 	return local.HeadStats(ctx, h.db, selectors, activeSince.UnixMilli())
 }
 
-// Tenants returns the names of the tenants that have a directory on this ingester, including closed ones.
-func (i *Ingester) Tenants() (names []string) {
-	for _, t := range i.sortedTenants() {
-		names = append(names, t.name)
-	}
-	return names
-}
-
 // StoredLabels returns the copy of key in the tenant's head, if that is open and has the label set. A caller that keeps
 // the result needs no copy of its own, but should heed Options.OnEviction.
 func (i *Ingester) StoredLabels(tenant string, key source.SetKey) (_ source.SetKey, ok bool) {
@@ -164,4 +157,32 @@ func (i *Ingester) StoredLabels(tenant string, key source.SetKey) (_ source.SetK
 	}
 	defer h.release()
 	return h.db.StoredLabels(key)
+}
+
+// AddVersions adds the versions of the tenant's local samples to dst. They reflect every acknowledged write.
+func (i *Ingester) AddVersions(_ context.Context, tenant string, dst versions.Hours) error {
+	// h is nil if the ingester has no samples of the tenant.
+	h, err := i.acquireForRead(tenant)
+	if h == nil || err != nil {
+		return err
+	}
+	defer h.release()
+	// Deleting a local block can change results: retention applies only to its copy in the bucket.
+	blocks := map[versions.Item]bool{}
+	for _, b := range h.db.Blocks() {
+		blocks[versions.Item{ID: b.Meta().ULID.String(), MinTime: b.MinTime(), MaxTime: block.TSDBMaxTime(b.Meta())}] = true
+	}
+	// Track changes the versions of the hours of each block that has appeared or gone since the last call.
+	h.versions.Track(blocks)
+	h.versions.AddTo(dst)
+	return nil
+}
+
+// TooOld returns the tenant's samples that this ingester has rejected as too old since it last went a week without any.
+func (i *Ingester) TooOld(tenant string) TooOld {
+	t, _ := i.tenant(tenant, false)
+	if t == nil {
+		return TooOld{}
+	}
+	return t.tooOld.get(i.now().UnixMilli())
 }

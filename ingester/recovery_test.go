@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/scan/scantest"
+	"github.com/varvedb/varve/ingester/datadir"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -227,7 +228,7 @@ func TestStartWithInvalidFilesAndMissingWAL(t *testing.T) {
 	ti.append("a*", new(batch).floats(metric("x"), sampleAt(0, 1)))
 	require.NoError(t, ti.Close())
 	dir := filepath.Join(ti.cfg.Dir, "a")
-	for _, name := range []string{metadataFile, uploadStateFile} {
+	for _, name := range []string{metadataFile, datadir.UploadStateFile} {
 		require.NoError(t, os.RemoveAll(filepath.Join(dir, name)))
 		require.NoError(t, os.MkdirAll(filepath.Join(dir, name), 0o777))
 	}

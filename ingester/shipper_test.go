@@ -24,6 +24,8 @@ import (
 	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/blocks/scan/scantest"
 	"github.com/varvedb/varve/compactor"
+	"github.com/varvedb/varve/ingester/datadir"
+	"github.com/varvedb/varve/ingester/exemplars"
 	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
@@ -80,7 +82,7 @@ func TestFlushUploadsAlignedBlocks(t *testing.T) {
 		require.NoError(t, catalog.Fetch(t.Context(), ti.bkt, "a", "", m))
 	}
 	require.EqualValues(t, 5*60+1, ti.samplesInBucket())
-	require.NoDirExists(t, filepath.Join(ti.tenants["a"].dir.Path, uploadDir))
+	require.NoDirExists(t, filepath.Join(ti.tenants["a"].dir.Path, datadir.UploadDir))
 	for object := range ti.objects() {
 		require.NotContains(t, object, bucket.MetaFile)
 	}
@@ -327,7 +329,7 @@ func TestIdleTenantClosesAndReopens(t *testing.T) {
 	entries, err := os.ReadDir(tenant.dir.Path)
 	require.NoError(t, err)
 	for _, e := range entries {
-		require.Contains(t, []string{metadataFile, uploadStateFile, tenantGenerationFile}, e.Name())
+		require.Contains(t, []string{metadataFile, datadir.UploadStateFile, tenantGenerationFile}, e.Name())
 	}
 	require.Empty(t, ti.read("a", byName("x")))
 	families, err := ti.Metadata(t.Context(), "a", "x")
@@ -413,11 +415,11 @@ func TestCorruptUploadStateCausesReupload(t *testing.T) {
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
 	require.NoError(t, ti.Flush(t.Context()))
 	require.NoError(t, ti.Close())
-	require.NoError(t, os.WriteFile(filepath.Join(ti.tenants["a"].dir.Path, uploadStateFile), []byte("{"), 0o666))
+	require.NoError(t, os.WriteFile(filepath.Join(ti.tenants["a"].dir.Path, datadir.UploadStateFile), []byte("{"), 0o666))
 	ti.start()
 	ti.runMaintenance(t.Context())
 	require.Len(t, ti.manifests(), 1)
-	data, err := os.ReadFile(filepath.Join(ti.tenants["a"].dir.Path, uploadStateFile))
+	data, err := os.ReadFile(filepath.Join(ti.tenants["a"].dir.Path, datadir.UploadStateFile))
 	require.NoError(t, err)
 	require.True(t, json.Valid(data))
 }
@@ -456,7 +458,7 @@ func TestCrashWhileClosingIdleTenant(t *testing.T) {
 		closed = tenant.closeIdle(&countdownContext{Context: t.Context(), remaining: calls}) == nil
 		// Leave a partially deleted log in the trash, as a crash would.
 		if !closed {
-			left := filepath.Join(tenant.dir.Path, trashDir, exemplarsDir)
+			left := filepath.Join(tenant.dir.Path, trashDir, exemplars.Dir)
 			require.NoError(t, os.RemoveAll(filepath.Join(left, "00000000")))
 		}
 		ti.restart()

@@ -12,8 +12,14 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"github.com/varvedb/varve/blocks/retention"
+	"github.com/varvedb/varve/ingester/clock"
+	"github.com/varvedb/varve/ingester/datadir"
+	"github.com/varvedb/varve/ingester/exemplars"
 	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/ingester/local"
+	"github.com/varvedb/varve/ingester/memory"
+	"github.com/varvedb/varve/ingester/placement"
+	"github.com/varvedb/varve/ingester/shipper"
 	"github.com/varvedb/varve/pkg/invariants"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -27,12 +33,12 @@ type tenantEnv struct {
 	intercept  func(op, path string, do func() error) error
 	metrics    *metrics
 
-	dataDir    *dataDir
-	steady     *steadyClock
-	memory     *memoryMonitor
-	slots      *slotTracker
-	watermark  *watermark
-	shipping   *shipperOptions
+	dataDir    *datadir.Dir
+	steady     *clock.Steady
+	memory     *memory.Monitor
+	slots      *placement.Slots
+	watermark  *placement.Watermark
+	shipping   *shipper.Options
 	indexCache *local.Cache
 
 	evictionTurns *semaphore.Weighted
@@ -44,10 +50,10 @@ type tenantEnv struct {
 type tenantDB struct {
 	*tenantEnv
 	name string
-	dir  *tenantDir
+	dir  *datadir.Tenant
 	log  *slog.Logger
 
-	shipper      *shipper
+	shipper      *shipper.Shipper
 	metadata     *metadataLog
 	tooOld       tooOldLog
 	seriesLoaded atomic.Pointer[atomic.Uint64] // Set while the head is being loaded.
@@ -104,10 +110,10 @@ func newTenant(ctx context.Context, env *tenantEnv, name string) (_ *tenantDB, e
 		evictCh: make(chan struct{}, 1), deletionCh: make(chan struct{}, 1),
 	}
 	t.changed = sync.NewCond(&t.mu)
-	if err := dir.Prepare(metadataFile, uploadStateFile); err != nil {
+	if err := dir.Prepare(metadataFile, datadir.UploadStateFile); err != nil {
 		return nil, err
 	}
-	if t.shipper, err = openShipper(dir, env.shipping); err != nil {
+	if t.shipper, err = shipper.Open(dir, env.shipping); err != nil {
 		return nil, err
 	}
 	if t.metadata, err = openMetadata(dir.Path, env.cfg.maxMetadataFamilies, t.log); err != nil {
@@ -224,7 +230,7 @@ func (t *tenantDB) open() (*tenantHead, error) {
 		return nil, err
 	}
 	entry, listed := t.dir.Inventory()
-	headDeleted := !listed && t.dir.Lacks(head.Dir) && !t.dir.Lacks(oldHeadMarker)
+	headDeleted := !listed && t.dir.Lacks(head.Dir) && !t.dir.Lacks(datadir.OldHeadMarker)
 	if headDeleted {
 		if err := t.dir.ReportLostHead(); err != nil {
 			return nil, err
@@ -337,5 +343,20 @@ func (t *tenantDB) closeAndDiscardLocked(ctx context.Context) error {
 	defer t.mu.Lock()
 	// The head goes last. After a crash, anything that still lists it would cause a report of data loss.
 	t.dir.DropFromInventory()
-	return t.dir.Discard(ctx, []string{oldHeadMarker, exemplarsDir, head.Dir})
+	return t.dir.Discard(ctx, []string{datadir.OldHeadMarker, exemplars.Dir, head.Dir})
+}
+
+// recordOpenResult updates the held slots after an attempt to open the tenant. After the first successful attempt,
+// the tenant's slots are known, even if reopening it fails later.
+// Dropping a tenant counts as a success, because none of its samples are left to query.
+func (t *tenantDB) recordOpenResult(opened bool) {
+	switch {
+	case opened && t.slotsUnknown:
+		t.slots.ReleaseUnknown()
+		t.slotsUnknown = false
+	case !opened && !t.everOpened && !t.slotsUnknown:
+		t.slots.HoldUnknown()
+		t.slotsUnknown = true
+	}
+	t.everOpened = t.everOpened || opened
 }

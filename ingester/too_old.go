@@ -7,6 +7,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/varvedb/varve/ingester/datadir"
 	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -50,15 +51,6 @@ func (r *TooOld) asOf(now int64) TooOld {
 	return *r
 }
 
-// TooOld returns the tenant's samples that this ingester has rejected as too old since it last went a week without any.
-func (i *Ingester) TooOld(tenant string) TooOld {
-	t, _ := i.tenant(tenant, false)
-	if t == nil {
-		return TooOld{}
-	}
-	return t.tooOld.get(i.now().UnixMilli())
-}
-
 // tooOldFile keeps a tenant's TooOld across restarts.
 const tooOldFile = "too-old.json"
 
@@ -95,7 +87,7 @@ func (l *tooOldLog) load(dir string) {
 }
 
 // save logs and saves the rejections, if there are new ones. Calls must not overlap.
-func (l *tooOldLog) save(dir *tenantDir, now int64) {
+func (l *tooOldLog) save(dir *datadir.Tenant, now int64) {
 	r := l.get(now)
 	if r.Samples == 0 || r == l.saved {
 		return

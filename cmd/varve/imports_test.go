@@ -29,7 +29,8 @@ var layerings = []string{
 	"gpu/capacity > gpu/capacity/runs > gpu/capacity/billing > gpu/capacity/tally",
 	"admin/exporter > admin/backup admin/importer admin/inventory",
 	"gpu/gputest > gpu",
-	"ingester/rpc > ingester > ingester/local > ingester/head",
+	"ingester/rpc > ingester > ingester/shipper ingester/memory > " +
+		"ingester/datadir ingester/exemplars ingester/local ingester/placement > ingester/admit ingester/clock ingester/head",
 	"cmd/varve > cmd/varve/client > cmd/varve/cli",
 	"cluster > cluster/state > cluster/gossip cluster/registry",
 	"pkg > pkg/series > pkg/invariants",

@@ -1,4 +1,4 @@
-package ingester
+package placement
 
 import (
 	"fmt"
@@ -30,7 +30,7 @@ func (a *announcement) at(now time.Time) slots.Set {
 //
 // Before publishing a smaller set to queriers, call Announce and then add Held, the slots that have local samples. In
 // that order, a concurrently created series is either rejected or has its slot in Held.
-func (s *slotTracker) Announce(next slots.Set, from time.Time) {
+func (s *Slots) Announce(next slots.Set, from time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	a := s.announced
@@ -43,14 +43,14 @@ func (s *slotTracker) Announce(next slots.Set, from time.Time) {
 }
 
 // AnnouncementDelay returns the time until all announced slots are in effect. It is zero or negative if they are.
-func (s *slotTracker) AnnouncementDelay() time.Duration {
+func (s *Slots) AnnouncementDelay() time.Duration {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.announced.nextFrom.Sub(s.opts.Now())
 }
 
 // Announced returns the announced slots, including those that are not in effect yet.
-func (s *slotTracker) Announced() slots.Set {
+func (s *Slots) Announced() slots.Set {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.announced.next
@@ -58,7 +58,7 @@ func (s *slotTracker) Announced() slots.Set {
 
 // Claim is called before a series is created. It holds the series' slot, and returns an error if the slot has not been
 // announced.
-func (s *slotTracker) Claim(tenant string, ls series.LabelBytes) error {
+func (s *Slots) Claim(tenant string, ls series.LabelBytes) error {
 	if !s.Tracked() {
 		return nil
 	}

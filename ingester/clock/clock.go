@@ -1,4 +1,12 @@
-package ingester
+// Package clock provides a clock that does not jump.
+//
+// Senders do not retry samples that are rejected as too old. If the clock is far ahead, a single sample that a
+// recording rule writes would make all current samples look that old. Their age is therefore measured with a clock that
+// does not jump, the Steady.
+//
+// For example, if the wall clock jumps from 12:00 to 15:00, the steady clock runs on from 12:00, with an Offset of 3h.
+// It follows the wall clock again once that is set back, or has kept this offset for clockProbation.
+package clock
 
 import (
 	"encoding/json"
@@ -11,26 +19,19 @@ import (
 	"github.com/varvedb/varve/pkg/disk"
 )
 
-// Senders do not retry samples that are rejected as too old. If the clock is far ahead, a single sample that a
-// recording rule writes would make all current samples look that old. Their age is therefore measured with a clock that
-// does not jump, the steadyClock.
-//
-// For example, if the wall clock jumps from 12:00 to 15:00, the steady clock runs on from 12:00, with an Offset of 3h.
-// It follows the wall clock again once that is set back, or has kept this offset for clockProbation.
-
 const (
 	// maxClockStep is the largest change of the wall clock that is believed at once.
 	maxClockStep = 10 * time.Minute
 	// clockProbation is the uptime after which a larger one is believed. Downtime cannot be told from such a change, so
 	// it extends the out-of-order window for this long.
 	clockProbation = 7 * 24 * time.Hour
-	// clockFile keeps the steadyClock across restarts. The name is not a valid tenant ID.
-	clockFile = "clock~"
+	// File keeps the Steady across restarts. The name is not a valid tenant ID.
+	File = "clock~"
 )
 
-// steadyClock advances with the uptime, and follows only plausible changes of the wall clock. It is safe for concurrent
+// Steady advances with the uptime, and follows only plausible changes of the wall clock. It is safe for concurrent
 // use.
-type steadyClock struct {
+type Steady struct {
 	file   string
 	now    func() time.Time
 	uptime func() time.Duration
@@ -38,9 +39,9 @@ type steadyClock struct {
 	last   atomic.Pointer[reading]
 }
 
-// newSteadyClock returns a clock that is saved in dir. uptime is monotonic.
-func newSteadyClock(dir string, now func() time.Time, uptime func() time.Duration, log *slog.Logger) *steadyClock {
-	c := &steadyClock{file: filepath.Join(dir, clockFile), now: now, uptime: uptime, log: log}
+// New returns a clock that is saved in dir. uptime is monotonic.
+func New(dir string, now func() time.Time, uptime func() time.Duration, log *slog.Logger) *Steady {
+	c := &Steady{file: filepath.Join(dir, File), now: now, uptime: uptime, log: log}
 	c.last.Store(&reading{Time: now().UnixMilli(), uptime: uptime()})
 	return c
 }
@@ -52,8 +53,8 @@ type reading struct {
 	uptime  time.Duration // At the time of this reading.
 }
 
-// savedClock is the content of clockFile.
-type savedClock struct {
+// Saved is the content of File.
+type Saved struct {
 	reading
 	// HasInventory is always saved as true. Every start rewrites the file, so a build that does not know the field
 	// gives itself away by dropping it.
@@ -80,7 +81,7 @@ func (c reading) at(uptime time.Duration, now int64) reading {
 }
 
 // Trusted returns the wall time now (Unix ms), less any jump ahead that is still in doubt.
-func (c *steadyClock) Trusted(now int64) int64 {
+func (c *Steady) Trusted(now int64) int64 {
 	last := c.last.Load()
 	if now-last.Time <= maxClockStep.Milliseconds() { // Spares each late sample a call to uptime.
 		return now
@@ -91,24 +92,24 @@ func (c *steadyClock) Trusted(now int64) int64 {
 // Load continues from the last reading of the previous process. Without one, the wall clock is believed.
 // The downtime is not added to the reading, so one of more than maxClockStep looks like a jump ahead.
 // It returns what was saved, or the zero value.
-func (c *steadyClock) Load() savedClock {
-	saved := savedClock{reading: reading{uptime: c.uptime()}}
+func (c *Steady) Load() Saved {
+	saved := Saved{reading: reading{uptime: c.uptime()}}
 	data, err := os.ReadFile(c.file)
 	if err != nil {
-		return savedClock{}
+		return Saved{}
 	}
 	if err := json.Unmarshal(data, &saved); err != nil {
-		return savedClock{}
+		return Saved{}
 	}
 	c.last.Store(&saved.reading)
 	return saved
 }
 
 // Last returns the last reading, in Unix ms.
-func (c *steadyClock) Last() int64 { return c.last.Load().Time }
+func (c *Steady) Last() int64 { return c.last.Load().Time }
 
 // Tick takes and saves a reading. Calls must not overlap.
-func (c *steadyClock) Tick() {
+func (c *Steady) Tick() {
 	now := c.now().UnixMilli()
 	last := c.last.Load()
 	next := last.at(c.uptime(), now)
@@ -119,34 +120,10 @@ func (c *steadyClock) Tick() {
 			"by", time.Duration(now-next.Time)*time.Millisecond)
 	}
 
-	data, _ := json.Marshal(savedClock{reading: next, HasInventory: true}) // It cannot fail.
+	data, _ := json.Marshal(Saved{reading: next, HasInventory: true}) // It cannot fail.
 	// An outdated reading only extends the window, and a failing disk is reported elsewhere.
 	_ = disk.WriteFile(c.file, data)
 }
 
-// rewindTimers moves the times that the head has noted back to now (Unix ms), if the clock has been set back since.
-// Whatever waits for one of them to age then starts its wait again, instead of waiting for the clock to catch up.
-func (h *tenantHead) rewindTimers(now int64) {
-	timers := []*atomic.Int64{&h.lastWrite, &h.scheduler.checkpointedAt, &h.scheduler.cutAt, &h.scheduler.progress.advancedAt}
-	for _, noted := range timers {
-		if t := noted.Load(); isFuture(t, now) {
-			noted.CompareAndSwap(t, now)
-		}
-	}
-	h.shipper.RewindTimers(now)
-}
-
-// isFuture reports whether t can only have come from a clock that was ahead. Times are in Unix ms.
-func isFuture(t, now int64) bool { return t > now+maxClockStep.Milliseconds() }
-
-// hasStrandedSamples reports whether the head has samples from a clock that was far ahead. No newer sample would ever
-// push them into a block, so they could be neither uploaded nor erased.
-func (h *tenantHead) hasStrandedSamples(now int64) bool {
-	newest := h.db.Stats().Times.Max
-	if newest <= now+dayMillis+h.cfg.CreationGracePeriod.Milliseconds() {
-		return false
-	}
-	// advancedAt is the wall time at which the newest timestamp last grew.
-	// As long as such samples keep arriving, it is this ingester's clock that is behind.
-	return now-h.scheduler.progress.advancedAt.Load() >= h.cfg.BlockDuration.Milliseconds()
-}
+// IsFuture reports whether t can only have come from a clock that was ahead. Times are in Unix ms.
+func IsFuture(t, now int64) bool { return t > now+maxClockStep.Milliseconds() }

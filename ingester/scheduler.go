@@ -12,6 +12,7 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"github.com/varvedb/varve/ingester/head"
+	"github.com/varvedb/varve/ingester/memory"
 	"github.com/varvedb/varve/pkg/loop"
 )
 
@@ -31,7 +32,7 @@ type scheduler struct {
 	cfg      *Config
 	db       *head.Head
 	limiter  *limiter
-	memory   *memoryMonitor
+	memory   *memory.Monitor
 	now      func() time.Time
 	log      *slog.Logger
 	failures *prometheus.CounterVec // By operation.
@@ -255,6 +256,24 @@ func (s *scheduler) cut(ctx context.Context, before, keepSince int64) error {
 	return nil
 }
 
-// chunkSegmentSize limits the size of a block's chunk files. TSDB preallocates each file. If that exceeded MinFreeDisk,
-// a nearly full disk could accept writes but never cut or upload them.
-func (c Config) chunkSegmentSize() int64 { return min(max(c.MinFreeDisk/2, 8<<20), 128<<20) }
+// backlogFull reports whether late samples must wait for checkpoints, cuts or uploads to catch up.
+func (s *scheduler) backlogFull(stats head.Stats) bool {
+	// A checkpoint, which moves samples from memory to a chunk file, is due at bufferSize, so twice that means it is
+	// behind.
+	return stats.BufferedBytes >= 2*s.bufferSize() ||
+		stats.Blocks >= maxLocalBlocks ||
+		s.db.FilesBefore(s.cutHorizon(stats)) >= maxUncutFiles
+}
+
+// backfillMustWait is like backlogFull for a sample backfill, whose samples are old but not late.
+func (s *scheduler) backfillMustWait() bool {
+	stats := s.db.Stats()
+	if stats.Times.Empty() {
+		return s.backlogFull(stats)
+	}
+	// cutTo is where the last cut ended. Older samples are late ones that accumulate for a later cut, so they do not
+	// mean that cuts are behind.
+	oldest := max(stats.Times.Min, s.cutTo.Load())
+	headTooWide := stats.Times.Max-oldest > maxHeadBlockRanges*s.blockWidth(oldest)
+	return headTooWide || s.backlogFull(stats)
+}

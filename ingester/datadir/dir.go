@@ -1,7 +1,9 @@
-package ingester
+// Package datadir manages the directory of an ingester and those of its tenants. It knows what they must hold, and
+// reports what is lost.
+package datadir
 
 import (
-	"context"
+	"errors"
 	"fmt"
 	"io/fs"
 	"log/slog"
@@ -16,29 +18,17 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promauto"
 	"github.com/prometheus/prometheus/tsdb/fileutil"
 
+	"github.com/varvedb/varve/ingester/clock"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// monitor checks the files, the free disk space and the owned slots, which change without notice, and starts the head
-// checkpoints and cuts that are due.
-func (i *Ingester) monitor(context.Context) {
-	if i.dataDir.FatalErr() != nil {
-		return // The loss has been reported.
-	}
-	i.checkFiles()
-	i.dataDir.CheckSpace()
-	i.slots.OwnershipChanged()
-	// Writes may have stopped, and maintenance may be busy with an upload.
-	i.forEachOpen(func(h *tenantHead) { h.scheduler.triggerWork() })
-}
-
-// dirOptions configures a dataDir. All fields are required.
-type dirOptions struct {
+// Options configures a dataDir. All fields are required.
+type Options struct {
 	Path       string
 	MinFree    int64 // In bytes. Below that, the directory counts as not writable.
 	FreeDisk   func(dir string) (int64, error)
-	Clock      *steadyClock
+	Clock      *clock.Steady
 	Now        func() time.Time
 	OnDataLoss func(series.LostRange) error // Called before the evidence of a loss is repaired.
 	Shutdown   func()                       // Called once, by Fail.
@@ -46,9 +36,9 @@ type dirOptions struct {
 	Registerer prometheus.Registerer
 }
 
-// dataDir is the ingester's directory. It is safe for concurrent use, once it is locked.
-type dataDir struct {
-	opts      dirOptions
+// Dir is the ingester's directory. It is safe for concurrent use, once it is locked.
+type Dir struct {
+	opts      Options
 	inventory inventory
 	eraseMu   sync.Mutex // Guards erasedDir.
 
@@ -64,12 +54,12 @@ type dataDir struct {
 	walLostBytes   *prometheus.CounterVec
 }
 
-// newDataDir returns a directory without touching it.
-func newDataDir(opts dirOptions) *dataDir {
+// New returns a directory without touching it.
+func New(opts Options) *Dir {
 	factory := promauto.With(opts.Registerer)
-	d := &dataDir{
+	d := &Dir{
 		opts:      opts,
-		inventory: inventory{tenants: map[string]tenantInventory{}},
+		inventory: inventory{tenants: map[string]TenantInventory{}},
 		quarantined: factory.NewCounter(prometheus.CounterOpts{
 			Name: "varve_ingester_quarantined_total",
 			Help: "Total number of unreadable blocks and other files moved to a tenant's quarantine directory.",
@@ -96,7 +86,7 @@ func newDataDir(opts dirOptions) *dataDir {
 const lockFile = "lock~"
 
 // Lock creates the directory and locks it until Unlock. It fails if another process holds the lock.
-func (d *dataDir) Lock() error {
+func (d *Dir) Lock() error {
 	if err := os.MkdirAll(d.opts.Path, 0o777); err != nil {
 		return fmt.Errorf("create ingester directory: %w", err)
 	}
@@ -114,10 +104,10 @@ func (d *dataDir) Lock() error {
 }
 
 // Locked reports whether this process holds the lock.
-func (d *dataDir) Locked() bool { return d.lock != nil }
+func (d *Dir) Locked() bool { return d.lock != nil }
 
 // Unlock saves the inventory and releases the lock, if this process holds it.
-func (d *dataDir) Unlock() error {
+func (d *Dir) Unlock() error {
 	if !d.Locked() {
 		return nil
 	}
@@ -128,7 +118,7 @@ func (d *dataDir) Unlock() error {
 }
 
 // Tenants returns the sorted names of the tenants that have a directory, or should have one.
-func (d *dataDir) Tenants() ([]string, error) {
+func (d *Dir) Tenants() ([]string, error) {
 	if err := os.RemoveAll(filepath.Join(d.opts.Path, erasedDir)); err != nil {
 		return nil, fmt.Errorf("remove deleted tenant: %w", err)
 	}
@@ -139,7 +129,7 @@ func (d *dataDir) Tenants() ([]string, error) {
 	names := d.inventory.names()
 	for _, e := range entries {
 		switch {
-		case e.Name() == lockFile || e.Name() == clockFile:
+		case e.Name() == lockFile || e.Name() == clock.File:
 		case !e.IsDir() || tenant.Validate(e.Name()) != nil || d.Tenant(e.Name()).isForeign():
 			d.opts.Logger.Warn("ignoring unexpected file or directory in storage directory", "path", e.Name())
 		default:
@@ -152,7 +142,7 @@ func (d *dataDir) Tenants() ([]string, error) {
 
 // Quarantined returns the tenants' quarantine directories, including those created by earlier processes. Their contents
 // are never uploaded.
-func (d *dataDir) Quarantined() ([]string, error) {
+func (d *Dir) Quarantined() ([]string, error) {
 	dirs, err := fs.Glob(os.DirFS(d.opts.Path), "*/"+quarantineDir)
 	for n, name := range dirs {
 		dirs[n] = filepath.Join(d.opts.Path, name)
@@ -161,7 +151,7 @@ func (d *dataDir) Quarantined() ([]string, error) {
 }
 
 // Err returns the reason why the directory is not writable, or nil.
-func (d *dataDir) Err() error {
+func (d *Dir) Err() error {
 	if err := d.spaceErr.Load(); err != nil {
 		return *err
 	}
@@ -169,13 +159,13 @@ func (d *dataDir) Err() error {
 }
 
 // Full reports whether the last CheckSpace has found too little space, or has failed.
-func (d *dataDir) Full() bool { return d.spaceErr.Load() != nil }
+func (d *Dir) Full() bool { return d.spaceErr.Load() != nil }
 
 // FreeBytes returns the space that the last CheckSpace has found.
-func (d *dataDir) FreeBytes() int64 { return d.freeBytes.Load() }
+func (d *Dir) FreeBytes() int64 { return d.freeBytes.Load() }
 
 // CheckSpace measures the free space.
-func (d *dataDir) CheckSpace() {
+func (d *Dir) CheckSpace() {
 	dir := d.opts.Path
 	minFree := d.opts.MinFree
 	free, err := d.opts.FreeDisk(dir)
@@ -199,4 +189,34 @@ func (d *dataDir) CheckSpace() {
 		d.spaceErr.Store(&err)
 		d.opts.Logger.Error("disk is not writable, rejecting writes", "err", err, "free_bytes", free)
 	}
+}
+
+// Writes to files that someone has deleted keep succeeding, but disappear on exit. The ingester does not try to rescue
+// them: it reports the loss and stops, and the next process starts from what is left.
+
+// Fail rejects all further writes, and asks the process to shut down. It returns err.
+func (d *Dir) Fail(err error) error {
+	if d.failure.CompareAndSwap(nil, &err) {
+		d.opts.Logger.Error("files were deleted while in use, stopping", "err", err)
+		d.opts.Shutdown()
+	}
+	return err
+}
+
+// FatalErr returns the error of the first call to Fail, or nil.
+func (d *Dir) FatalErr() error {
+	if err := d.failure.Load(); err != nil {
+		return *err
+	}
+	return nil
+}
+
+// CheckLock calls Fail if the lock file was deleted, because another process could then use the directory.
+func (d *Dir) CheckLock() error {
+	info, err := os.Stat(filepath.Join(d.opts.Path, lockFile))
+	replaced := err == nil && !os.SameFile(info, d.lockInfo)
+	if errors.Is(err, fs.ErrNotExist) || replaced {
+		return d.Fail(series.Errorf(series.Unavailable, "lock file in %s was deleted", d.opts.Path))
+	}
+	return nil
 }

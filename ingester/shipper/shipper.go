@@ -1,4 +1,6 @@
-package ingester
+// Package shipper uploads the local blocks of a tenant, deletes them once they are no longer needed, and deals with
+// those that are corrupt.
+package shipper
 
 import (
 	"context"
@@ -21,40 +23,45 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/ingester/clock"
+	"github.com/varvedb/varve/ingester/datadir"
 	"github.com/varvedb/varve/ingester/head"
+	"github.com/varvedb/varve/ingester/placement"
+	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/slots"
 )
 
-// shipperOptions holds what the shippers of all tenants share. The durations are those of the ingester's Config.
-type shipperOptions struct {
+// Options holds what the shippers of all tenants share. The durations are those of the ingester's Config.
+type Options struct {
 	BlockDuration, LocalRetention, VisibleAfter time.Duration
 
 	SegmentSize   int64 // Of a block's chunk files, in bytes.
 	Catalog       *catalog.Catalog
 	ReplicaLabels func(tenant string) []string
 	FreeBytes     func() int64 // On the disk.
-	Slots         *slotTracker
-	Watermark     *watermark
-	Pool          *uploadPool
+	Slots         *placement.Slots
+	Watermark     *placement.Watermark
+	Pool          *Pool
 	Now           func() time.Time
 }
 
-// uploadPool limits and counts the uploads of all tenants.
-type uploadPool struct {
+// Pool limits and counts the uploads of all tenants.
+type Pool struct {
 	turns      *semaphore.Weighted
 	numUploads atomic.Int64
 
 	uploads, uploadFailures, missingBlocks, corruptBlocks prometheus.Counter
 }
 
-// newUploadPool returns a pool whose metrics are registered with reg, unless that is nil.
-func newUploadPool(reg prometheus.Registerer) *uploadPool {
+// NewPool returns a pool whose metrics are registered with reg, unless that is nil.
+func NewPool(reg prometheus.Registerer) *Pool {
 	counter := func(name, help string) prometheus.Counter {
 		return promauto.With(reg).NewCounter(prometheus.CounterOpts{Name: name, Help: help})
 	}
-	return &uploadPool{
-		turns: semaphore.NewWeighted(uploadConcurrency),
+	return &Pool{
+		turns: semaphore.NewWeighted(Concurrency),
 		uploads: counter("varve_ingester_shipper_uploads_total",
 			"Total number of TSDB blocks uploaded to the bucket."),
 		uploadFailures: counter("varve_ingester_shipper_upload_failures_total",
@@ -67,9 +74,9 @@ func newUploadPool(reg prometheus.Registerer) *uploadPool {
 }
 
 // Uploads returns the number of blocks that have been uploaded.
-func (p *uploadPool) Uploads() int64 { return p.numUploads.Load() }
+func (p *Pool) Uploads() int64 { return p.numUploads.Load() }
 
-// shipper uploads a tenant's local blocks, checks that they stay in the bucket, and decides when they can be deleted.
+// Shipper uploads a tenant's local blocks, checks that they stay in the bucket, and decides when they can be deleted.
 // It also deals with corrupt blocks (corruption.go). It is safe for concurrent use.
 //
 // A local block is pending until it has been uploaded. Options.VisibleAfter later it is visible, which means that every
@@ -78,12 +85,12 @@ func (p *uploadPool) Uploads() int64 { return p.numUploads.Load() }
 //
 // INVARIANT: An intact block is deleted only if its upload was verified recently, and is visible to all queriers.
 // deleteExpendable checks both. Verifications are not saved, so after a restart each block needs a new one.
-type shipper struct {
-	opts *shipperOptions
-	dir  *tenantDir
+type Shipper struct {
+	opts *Options
+	dir  *datadir.Tenant
 	log  *slog.Logger
 
-	uploadMu sync.Mutex // Serializes uploads, and guards uploadDir and uploadStateFile.
+	uploadMu sync.Mutex // Serializes uploads, and guards datadir.UploadDir and datadir.UploadStateFile.
 
 	mu     sync.Mutex // Guards blocks.
 	blocks map[ulid.ULID]blockState
@@ -106,10 +113,10 @@ type blockState struct {
 	rescued    bool           // Its readable part has been copied to a new block.
 }
 
-// openShipper loads the upload state of a tenant's blocks.
-func openShipper(dir *tenantDir, opts *shipperOptions) (*shipper, error) {
-	s := &shipper{opts: opts, dir: dir, log: dir.Log}
-	data, err := os.ReadFile(filepath.Join(s.dir.Path, uploadStateFile))
+// Open loads the upload state of a tenant's blocks.
+func Open(dir *datadir.Tenant, opts *Options) (*Shipper, error) {
+	s := &Shipper{opts: opts, dir: dir, log: dir.Log}
+	data, err := os.ReadFile(filepath.Join(s.dir.Path, datadir.UploadStateFile))
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		return nil, fmt.Errorf("read list of uploaded blocks: %w", err)
 	}
@@ -119,13 +126,13 @@ func openShipper(dir *tenantDir, opts *shipperOptions) (*shipper, error) {
 	return s, nil
 }
 
-func (s *shipper) state(id ulid.ULID) blockState {
+func (s *Shipper) state(id ulid.ULID) blockState {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.blocks[id]
 }
 
-func (s *shipper) update(id ulid.ULID, change func(*blockState)) {
+func (s *Shipper) update(id ulid.ULID, change func(*blockState)) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	state := s.blocks[id]
@@ -134,22 +141,22 @@ func (s *shipper) update(id ulid.ULID, change func(*blockState)) {
 }
 
 // RewindTimers resets the times that are after now (Unix ms), because the clock was set back.
-func (s *shipper) RewindTimers(now int64) {
+func (s *Shipper) RewindTimers(now int64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for id, state := range s.blocks {
-		if isFuture(state.Uploaded, now) {
+		if clock.IsFuture(state.Uploaded, now) {
 			state.Uploaded = now
 		}
-		if isFuture(state.verified, now) {
+		if clock.IsFuture(state.verified, now) {
 			state.verified = 0
 		}
 		s.blocks[id] = state
 	}
 }
 
-// recordUpload records an upload, forgets the blocks that are no longer in db, and writes uploadStateFile.
-func (s *shipper) recordUpload(db *head.Head, meta tsdb.BlockMeta) error {
+// recordUpload records an upload, forgets the blocks that are no longer in db, and writes datadir.UploadStateFile.
+func (s *Shipper) recordUpload(db *head.Head, meta tsdb.BlockMeta) error {
 	now := s.opts.Now().UnixMilli()
 	s.update(meta.ULID, func(b *blockState) {
 		b.Uploaded = now
@@ -168,22 +175,22 @@ func (s *shipper) recordUpload(db *head.Head, meta tsdb.BlockMeta) error {
 	return s.save()
 }
 
-// save writes uploadStateFile. The caller must hold uploadMu, or be opening the tenant.
-func (s *shipper) save() error {
+// save writes datadir.UploadStateFile. The caller must hold uploadMu, or be opening the tenant.
+func (s *Shipper) save() error {
 	s.mu.Lock()
 	data, err := json.Marshal(s.blocks)
 	s.mu.Unlock()
 	if err != nil {
 		return err
 	}
-	return disk.WriteFile(filepath.Join(s.dir.Path, uploadStateFile), data)
+	return disk.WriteFile(filepath.Join(s.dir.Path, datadir.UploadStateFile), data)
 }
 
 // UploadPending deletes the local blocks that are no longer needed, and uploads those that are not in the bucket,
 // oldest first. A failed block does not stop the others, and is retried on the next call. Of a corrupt block, only the
 // readable part is uploaded. If verifyAll is set, all earlier uploads are verified first, not just those that are due.
 // beforeDelete is called for each block that is about to be deleted.
-func (s *shipper) UploadPending(ctx context.Context, db *head.Head, verifyAll bool, beforeDelete func(ulid.ULID)) error {
+func (s *Shipper) UploadPending(ctx context.Context, db *head.Head, verifyAll bool, beforeDelete func(ulid.ULID)) error {
 	s.uploadMu.Lock() // Maintenance and Flush can run concurrently.
 	defer s.uploadMu.Unlock()
 
@@ -219,7 +226,7 @@ func (s *shipper) UploadPending(ctx context.Context, db *head.Head, verifyAll bo
 	return errors.Join(errs...)
 }
 
-func (s *shipper) uploadAndRecord(ctx context.Context, db *head.Head, b *tsdb.Block) error {
+func (s *Shipper) uploadAndRecord(ctx context.Context, db *head.Head, b *tsdb.Block) error {
 	meta := b.Meta()
 	started := time.Now()
 	if err := s.upload(ctx, b); err != nil {
@@ -236,17 +243,17 @@ func (s *shipper) uploadAndRecord(ctx context.Context, db *head.Head, b *tsdb.Bl
 	return nil
 }
 
-// uploadConcurrency is the number of blocks that are converted and uploaded at a time, each of a different tenant.
-const uploadConcurrency = 4
+// Concurrency is the number of blocks that are converted and uploaded at a time, each of a different tenant.
+const Concurrency = 4
 
 // upload converts b to Parquet and uploads it. The caller must hold uploadMu.
-func (s *shipper) upload(ctx context.Context, b *tsdb.Block) (err error) {
+func (s *Shipper) upload(ctx context.Context, b *tsdb.Block) (err error) {
 	if err := s.opts.Pool.turns.Acquire(ctx, 1); err != nil {
 		return err
 	}
 	defer s.opts.Pool.turns.Release(1)
 
-	dir := filepath.Join(s.dir.Path, uploadDir)
+	dir := filepath.Join(s.dir.Path, datadir.UploadDir)
 	if err := os.MkdirAll(dir, 0o777); err != nil {
 		return err
 	}
@@ -288,7 +295,7 @@ const (
 
 // verifyUploads checks that the uploaded blocks are still in the bucket: all of them if force is set, and otherwise
 // those that are due. A missing block is marked as not uploaded, so that it is uploaded again.
-func (s *shipper) verifyUploads(ctx context.Context, db *head.Head, force bool) error {
+func (s *Shipper) verifyUploads(ctx context.Context, db *head.Head, force bool) error {
 	now := s.opts.Now().UnixMilli()
 	var due []*tsdb.Block
 	var metas []tsdb.BlockMeta
@@ -324,7 +331,7 @@ func (s *shipper) verifyUploads(ctx context.Context, db *head.Head, force bool) 
 
 // markMissing marks a block as not uploaded. To make queriers read it from this ingester again, it also lowers the
 // watermark and holds the slots of the block.
-func (s *shipper) markMissing(ctx context.Context, b *tsdb.Block) error {
+func (s *Shipper) markMissing(ctx context.Context, b *tsdb.Block) error {
 	id := b.Meta().ULID
 	uploaded := s.state(id).Uploaded
 	// Clear Uploaded first. As long as it is set, TryRaiseWatermark can raise the watermark past the block again.
@@ -343,7 +350,7 @@ func (s *shipper) markMissing(ctx context.Context, b *tsdb.Block) error {
 }
 
 // deleteExpendable deletes the expendable blocks that were recently verified to be in the bucket.
-func (s *shipper) deleteExpendable(db *head.Head, beforeDelete func(ulid.ULID)) error {
+func (s *Shipper) deleteExpendable(db *head.Head, beforeDelete func(ulid.ULID)) error {
 	now := s.opts.Now().UnixMilli()
 	for _, b := range db.Blocks() {
 		id := b.Meta().ULID
@@ -365,11 +372,11 @@ func (s *shipper) deleteExpendable(db *head.Head, beforeDelete func(ulid.ULID)) 
 
 // expendable reports whether a block is uploaded, and its local copy is either corrupt, or expired and no longer needed
 // by any querier.
-func (s *shipper) expendable(b *tsdb.Block, now int64) bool {
+func (s *Shipper) expendable(b *tsdb.Block, now int64) bool {
 	id := b.Meta().ULID
 	state := s.state(id)
 	retainedSince := b.MaxTime()
-	if isFuture(b.MinTime(), now) { // Its samples are from a clock that was ahead.
+	if clock.IsFuture(b.MinTime(), now) { // Its samples are from a clock that was ahead.
 		retainedSince = state.Uploaded
 	}
 	expired := now-retainedSince >= s.opts.LocalRetention.Milliseconds()
@@ -378,20 +385,47 @@ func (s *shipper) expendable(b *tsdb.Block, now int64) bool {
 }
 
 // Uploaded reports whether a block is known to be in the bucket.
-func (s *shipper) Uploaded(id ulid.ULID) bool { return s.state(id).Uploaded != 0 }
+func (s *Shipper) Uploaded(id ulid.ULID) bool { return s.state(id).Uploaded != 0 }
 
 // VisibleInBucket reports whether a block was uploaded long enough ago for every querier to have discovered it.
-func (s *shipper) VisibleInBucket(id ulid.ULID) bool {
+func (s *Shipper) VisibleInBucket(id ulid.ULID) bool {
 	uploaded := s.state(id).Uploaded
 	return uploaded != 0 && uploaded <= s.opts.Now().Add(-s.opts.VisibleAfter).UnixMilli()
 }
 
 // PendingUploads returns the local blocks that have not been uploaded, oldest first.
-func (s *shipper) PendingUploads(db *head.Head) (pending []*tsdb.Block) {
+func (s *Shipper) PendingUploads(db *head.Head) (pending []*tsdb.Block) {
 	for _, b := range db.Blocks() {
 		if !s.Uploaded(b.Meta().ULID) {
 			pending = append(pending, b)
 		}
 	}
 	return pending
+}
+
+// HoldSlots holds the slots in those blocks that are not yet visible in the bucket.
+func (s *Shipper) HoldSlots(ctx context.Context, blocks []*tsdb.Block) error {
+	if !s.opts.Slots.Tracked() {
+		return nil
+	}
+	unknown := len(s.withdrawn()) > 0 // A block that cannot be read may have any slot.
+	for _, b := range blocks {
+		id := b.Meta().ULID
+		if s.VisibleInBucket(id) {
+			continue
+		}
+		err := s.opts.Slots.HoldBlock(ctx, s.dir.Name, b)
+		if bucket.Classify(err) == bucket.Corrupt {
+			s.OnBlockError(id, err)
+			unknown = true
+		} else if err != nil {
+			return fmt.Errorf("read slots of block %s: %w", id, err)
+		}
+	}
+	if unknown {
+		for slot := range slots.All().Slots() {
+			s.opts.Slots.Hold(slot)
+		}
+	}
+	return nil
 }

@@ -1,4 +1,4 @@
-package ingester
+package placement
 
 import (
 	"sync"
@@ -42,7 +42,7 @@ func (o *ownershipTracker) update(owned slots.Set, peerSlots func() slots.Set, n
 }
 
 // Owned returns the slots that this ingester owns. It reports false outside a cluster.
-func (s *slotTracker) Owned() (_ slots.Set, ok bool) {
+func (s *Slots) Owned() (_ slots.Set, ok bool) {
 	if s.opts.Owned == nil {
 		return slots.Set{}, false
 	}
@@ -50,7 +50,7 @@ func (s *slotTracker) Owned() (_ slots.Set, ok bool) {
 }
 
 // GainedAt returns when the slot was last taken over from a peer, in Unix ms, or 0.
-func (s *slotTracker) GainedAt(slot slots.Slot) int64 {
+func (s *Slots) GainedAt(slot slots.Slot) int64 {
 	s.ownership.update(s.opts.Owned(), s.opts.Peers, s.opts.Now())
 	s.ownership.mu.Lock()
 	defer s.ownership.mu.Unlock()
@@ -59,7 +59,7 @@ func (s *slotTracker) GainedAt(slot slots.Slot) int64 {
 
 // OwnershipChanged must be called promptly when the owned slots change. If peers receive a slot's first samples before
 // the call, the slot looks as if it had moved here, and its series limit is temporarily doubled.
-func (s *slotTracker) OwnershipChanged() {
+func (s *Slots) OwnershipChanged() {
 	if owned, ok := s.Owned(); ok && s.started.Load() {
 		s.ownership.update(owned, s.opts.Peers, s.opts.Now())
 	}

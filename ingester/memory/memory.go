@@ -1,4 +1,14 @@
-package ingester
+// Package memory finds out whether the memory of an ingester's process is full, and limits the memory of its queries.
+//
+// Writes and queries share one heap, and writes have priority.
+//
+// Memory becomes full only on a measurement that was taken after draining the queries and collecting garbage, and that
+// excludes their caches and reservations. Neither the garbage of queries nor inaccurate budgets therefore cause a write
+// to be rejected. The exception is unreserved memory of a query that is still running a second after its preemption.
+//
+// A measurement is expensive, so Check polls the runtime's cheap statistics, and measures only when those leave the
+// answer open. Package admit decides what full memory refuses.
+package memory
 
 import (
 	"log/slog"
@@ -10,15 +20,6 @@ import (
 	"github.com/varvedb/varve/ingester/admit"
 	"github.com/varvedb/varve/pkg/budget"
 )
-
-// Writes and queries share one heap, and writes have priority.
-//
-// Memory becomes full only on a measurement that was taken after draining the queries and collecting garbage, and that
-// excludes their caches and reservations. Neither the garbage of queries nor inaccurate budgets therefore cause a write
-// to be rejected. The exception is unreserved memory of a query that is still running a second after its preemption.
-//
-// A measurement is expensive, so Check polls the runtime's cheap statistics, and measures only when those leave the
-// answer open. Package admit decides what full memory refuses.
 
 // Thresholds in percent of the limit. The rest of the limit is for garbage, stacks and fragmentation.
 const (
@@ -38,37 +39,37 @@ const (
 	collectionPause = 30
 )
 
-// heapStats describes the process's heap, in bytes.
-type heapStats struct {
+// HeapStats describes the process's heap, in bytes.
+type HeapStats struct {
 	Live int64 // Objects marked live by the last GC cycle.
 	Used int64 // Live objects plus everything allocated since, including garbage.
 }
 
-// readHeapStats asks the runtime.
-func readHeapStats() heapStats {
+// ReadHeapStats asks the runtime.
+func ReadHeapStats() HeapStats {
 	s := []runtimemetrics.Sample{{Name: "/gc/heap/live:bytes"}, {Name: "/memory/classes/heap/objects:bytes"}}
 	runtimemetrics.Read(s)
-	return heapStats{Live: int64(s[0].Value.Uint64()), Used: int64(s[1].Value.Uint64())}
+	return HeapStats{Live: int64(s[0].Value.Uint64()), Used: int64(s[1].Value.Uint64())}
 }
 
-// memoryOptions holds the dependencies of a memoryMonitor. All are required.
-type memoryOptions struct {
+// Options holds the dependencies of a Monitor. All are required.
+type Options struct {
 	Limit          int64        // In bytes, or 0 for no limit.
 	Queries        *budget.Pool // It is shrunk and drained in favor of writes.
 	TenantSizes    func() []int64
 	OnFull         func() // Called when memory becomes full.
 	Now            func() time.Time
 	Logger         *slog.Logger
-	ReadHeap       func() heapStats
+	ReadHeap       func() HeapStats
 	CollectGarbage func()
 }
 
-// memoryMonitor finds out whether the memory of the process is full. It is safe for concurrent use.
-type memoryMonitor struct {
-	opts memoryOptions
+// Monitor finds out whether the memory of the process is full. It is safe for concurrent use.
+type Monitor struct {
+	opts Options
 
 	mu         sync.Mutex // Serializes Check, and guards the next three fields.
-	lastLive   int64      // The heapStats.Live that Check has last seen.
+	lastLive   int64      // The HeapStats.Live that Check has last seen.
 	measuredAt time.Time  // When measureHeap last ran.
 	collectAt  time.Time  // When collectIfDue runs next.
 
@@ -85,20 +86,20 @@ type memoryMonitor struct {
 	endEvictionMu sync.Mutex   // Serializes endEviction.
 }
 
-// newMemoryMonitor returns a monitor for an ingester that is starting.
-func newMemoryMonitor(opts memoryOptions) *memoryMonitor { return &memoryMonitor{opts: opts} }
+// New returns a monitor for an ingester that is starting.
+func New(opts Options) *Monitor { return &Monitor{opts: opts} }
 
 // Started must be called once all tenants on disk have been loaded.
-func (m *memoryMonitor) Started() {
+func (m *Monitor) Started() {
 	m.Check() // Only now can it tell which tenants have filled the memory.
 	m.started.Store(true)
 }
 
 // Full reports whether memory is full.
-func (m *memoryMonitor) Full() bool { return m.full.Load() }
+func (m *Monitor) Full() bool { return m.full.Load() }
 
 // State returns the input of an admission.
-func (m *memoryMonitor) State() admit.Memory {
+func (m *Monitor) State() admit.Memory {
 	s := admit.Memory{Limit: m.opts.Limit, Starting: !m.started.Load(), Evicting: m.evictions.Load() > 0, Full: m.Full()}
 	if s.Full {
 		s.FullFor = m.opts.Now().Sub(time.UnixMilli(m.fullSince.Load()))
@@ -109,17 +110,17 @@ func (m *memoryMonitor) State() admit.Memory {
 }
 
 // Charge accounts for the approximate bytes by which a head has grown, or has shrunk if they are negative.
-func (m *memoryMonitor) Charge(bytes int64) {
+func (m *Monitor) Charge(bytes int64) {
 	m.heads.Add(bytes)
 	m.grown.Add(max(0, bytes))
 }
 
 // level estimates the live bytes without the queries' caches. Unlike the runtime's figure, it follows each new series.
-func (m *memoryMonitor) level() int64 { return m.heads.Load() + m.overhead.Load() }
+func (m *Monitor) level() int64 { return m.heads.Load() + m.overhead.Load() }
 
 // noteCollection corrects the level by the result of a GC cycle. While memory is full, it only lowers the level. The
 // chunks of existing series keep growing, and those of a flood must not take the room of priority metrics.
-func (m *memoryMonitor) noteCollection(live int64) {
+func (m *Monitor) noteCollection(live int64) {
 	overhead := live - m.opts.Queries.Cached() - m.heads.Load()
 	if m.Full() {
 		overhead = min(overhead, m.overhead.Load())
@@ -127,12 +128,12 @@ func (m *memoryMonitor) noteCollection(live int64) {
 	m.overhead.Store(overhead)
 }
 
-func (m *memoryMonitor) percent(percent int64) int64 {
+func (m *Monitor) percent(percent int64) int64 {
 	return int64(float64(m.opts.Limit) * float64(percent) / 100)
 }
 
 // Check updates Full and the memory limit of queries. It must be called several times a second.
-func (m *memoryMonitor) Check() {
+func (m *Monitor) Check() {
 	if m.opts.Limit == 0 {
 		return
 	}
@@ -142,13 +143,13 @@ func (m *memoryMonitor) Check() {
 }
 
 // HasGrown reports whether the heads have grown by growthPercent since the last check began.
-func (m *memoryMonitor) HasGrown() bool {
+func (m *Monitor) HasGrown() bool {
 	return m.opts.Limit > 0 && m.grown.Load() > m.percent(growthPercent)
 }
 
 // CheckIfGrown is what a request calls before it creates a series while HasGrown holds. However fast requests create
 // series, they thus cannot outrun the periodic check, or a measurement that is in progress.
-func (m *memoryMonitor) CheckIfGrown() {
+func (m *Monitor) CheckIfGrown() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.HasGrown() { // Another request may have checked meanwhile.
@@ -156,7 +157,7 @@ func (m *memoryMonitor) CheckIfGrown() {
 	}
 }
 
-func (m *memoryMonitor) checkLocked() {
+func (m *Monitor) checkLocked() {
 	m.grown.Store(0)
 	m.collectIfDue()
 	if live := m.opts.ReadHeap().Live; live != m.lastLive { // Only a GC cycle changes it.
@@ -186,7 +187,7 @@ func (m *memoryMonitor) checkLocked() {
 
 // collectIfDue keeps the size of the live heap current while memory is full. A process that rejects its writes
 // allocates so little that the runtime would take minutes to notice that memory has been freed.
-func (m *memoryMonitor) collectIfDue() {
+func (m *Monitor) collectIfDue() {
 	start := time.Now()
 	if !m.Full() || !start.After(m.collectAt) {
 		return
@@ -196,7 +197,7 @@ func (m *memoryMonitor) collectIfDue() {
 }
 
 // limitQueries adjusts the queries' pool to what the rest of the process has left after a GC cycle.
-func (m *memoryMonitor) limitQueries(live int64) {
+func (m *Monitor) limitQueries(live int64) {
 	// The GC may have counted queries that have ended since, so subtract their peak rather than their current usage.
 	withoutQueries := max(0, live-m.opts.Queries.ResetPeak())
 	available := m.percent(ceilingPercent) - withoutQueries
@@ -204,7 +205,7 @@ func (m *memoryMonitor) limitQueries(live int64) {
 }
 
 // isFull reports whether new series must be rejected. It measures the heap if cheap readings leave that open.
-func (m *memoryMonitor) isFull() bool {
+func (m *Monitor) isFull() bool {
 	h := m.opts.ReadHeap()
 	cached := m.opts.Queries.Cached()
 	reserved := m.opts.Queries.Used()
@@ -232,7 +233,7 @@ func (m *memoryMonitor) isFull() bool {
 
 // heapExceeds reports whether the live heap exceeds bytes without queries and their caches. It drains the queries
 // unless the answer is no even with them running.
-func (m *memoryMonitor) heapExceeds(bytes int64) bool {
+func (m *Monitor) heapExceeds(bytes int64) bool {
 	live, withoutQueries := m.measureHeap()
 	urgent := live > m.percent(urgentPercent)
 	if withoutQueries > bytes || urgent {
@@ -245,7 +246,7 @@ func (m *memoryMonitor) heapExceeds(bytes int64) bool {
 }
 
 // measureHeap collects garbage, and returns the live bytes with and without the caches and reservations of queries.
-func (m *memoryMonitor) measureHeap() (live, withoutQueries int64) {
+func (m *Monitor) measureHeap() (live, withoutQueries int64) {
 	m.opts.CollectGarbage()
 	live = m.opts.ReadHeap().Live
 	m.measuredAt = time.Now()
@@ -254,14 +255,14 @@ func (m *memoryMonitor) measureHeap() (live, withoutQueries int64) {
 }
 
 // BeginEviction keeps refusals for lack of memory retryable until end is called.
-func (m *memoryMonitor) BeginEviction() (end func()) {
+func (m *Monitor) BeginEviction() (end func()) {
 	m.evictions.Add(1)
 	return m.endEviction
 }
 
 // endEviction counts an eviction as finished. The last one first measures the effect of all, because refusals for lack
 // of memory may become permanent afterward.
-func (m *memoryMonitor) endEviction() {
+func (m *Monitor) endEviction() {
 	m.endEvictionMu.Lock()
 	defer m.endEvictionMu.Unlock()
 	if m.evictions.Load() == 1 && m.Full() {

@@ -1,4 +1,4 @@
-package ingester
+package datadir
 
 import (
 	"context"
@@ -19,43 +19,43 @@ import (
 
 // Entries in a tenant's directory.
 const (
-	// oldHeadMarker is an empty file that says that the tenant has a head, in a directory without an inventory.
-	oldHeadMarker = "has-head"
+	// OldHeadMarker is an empty file that says that the tenant has a head, in a directory without an inventory.
+	OldHeadMarker = "has-head"
 	// quarantineDir holds blocks and other files that could not be read.
 	quarantineDir = "quarantine"
 	// trashDir holds entries that are being deleted. They are moved there first because a partially deleted WAL would
 	// look corrupt.
 	trashDir = "trash"
-	// uploadStateFile records which local blocks have been uploaded, and when. If it is lost, they are uploaded again.
-	uploadStateFile = "shipped.json"
-	// uploadDir holds Parquet files while they are written and uploaded.
-	uploadDir = "upload"
+	// UploadStateFile records which local blocks have been uploaded, and when. If it is lost, they are uploaded again.
+	UploadStateFile = "shipped.json"
+	// UploadDir holds Parquet files while they are written and uploaded.
+	UploadDir = "upload"
 )
 
-// tenantDir is a tenant's directory. It is immutable.
-type tenantDir struct {
+// Tenant is a tenant's directory. It is immutable.
+type Tenant struct {
 	Name string
 	Path string
 	Log  *slog.Logger
-	root *dataDir
+	root *Dir
 }
 
 // Tenant returns the directory of a tenant, which need not exist.
-func (d *dataDir) Tenant(name string) *tenantDir {
+func (d *Dir) Tenant(name string) *Tenant {
 	log := d.opts.Logger.With("tenant", name)
-	return &tenantDir{Name: name, Path: filepath.Join(d.opts.Path, name), Log: log, root: d}
+	return &Tenant{Name: name, Path: filepath.Join(d.opts.Path, name), Log: log, root: d}
 }
 
 // Prepare creates the directory, removes temporary files, and quarantines whatever has taken the place of the named
 // regular files.
-func (t *tenantDir) Prepare(files ...string) error {
+func (t *Tenant) Prepare(files ...string) error {
 	if err := t.moveStrayFile(); err != nil {
 		return err
 	}
 	if err := os.MkdirAll(t.Path, 0o777); err != nil {
 		return err
 	}
-	for _, name := range []string{trashDir, uploadDir} {
+	for _, name := range []string{trashDir, UploadDir} {
 		if err := os.RemoveAll(filepath.Join(t.Path, name)); err != nil {
 			return fmt.Errorf("remove temporary directory: %w", err)
 		}
@@ -71,15 +71,15 @@ func (t *tenantDir) Prepare(files ...string) error {
 }
 
 // HasData reports whether the tenant's directory may contain a head or blocks.
-func (t *tenantDir) HasData() bool {
-	mayHaveHead := !t.Lacks(head.Dir) || !t.Lacks(oldHeadMarker)
+func (t *Tenant) HasData() bool {
+	mayHaveHead := !t.Lacks(head.Dir) || !t.Lacks(OldHeadMarker)
 	entries, err := os.ReadDir(t.Path)
 	isUnreadable := err != nil && !errors.Is(err, fs.ErrNotExist)
 	return mayHaveHead || isUnreadable || slices.ContainsFunc(entries, isBlockDir)
 }
 
 // HeadFileBytes estimates the work of opening the tenant by the size of its head's files. It skips unreadable ones.
-func (t *tenantDir) HeadFileBytes() (bytes int64) {
+func (t *Tenant) HeadFileBytes() (bytes int64) {
 	_ = filepath.Walk(filepath.Join(t.Path, head.Dir), func(_ string, info fs.FileInfo, err error) error {
 		if err == nil {
 			bytes += info.Size()
@@ -90,19 +90,19 @@ func (t *tenantDir) HeadFileBytes() (bytes int64) {
 }
 
 // isForeign reports whether the directory is hidden and has no data, like the ".Trashes" that other programs leave.
-func (t *tenantDir) isForeign() bool {
-	return strings.HasPrefix(t.Name, ".") && !t.HasData() && t.Lacks(quarantineDir) && t.Lacks(uploadStateFile)
+func (t *Tenant) isForeign() bool {
+	return strings.HasPrefix(t.Name, ".") && !t.HasData() && t.Lacks(quarantineDir) && t.Lacks(UploadStateFile)
 }
 
 // Lacks reports whether an entry of the tenant's directory is known not to exist.
-func (t *tenantDir) Lacks(name string) bool {
+func (t *Tenant) Lacks(name string) bool {
 	_, err := os.Stat(filepath.Join(t.Path, name))
 	return errors.Is(err, fs.ErrNotExist)
 }
 
 // Quarantine moves an unreadable entry of the tenant's directory into quarantineDir.
 // It replaces an earlier entry of the same name, so only the last unreadable head is kept.
-func (t *tenantDir) Quarantine(name string, cause error) error {
+func (t *Tenant) Quarantine(name string, cause error) error {
 	dest := filepath.Join(t.Path, quarantineDir, name)
 	t.Log.Error("moving unreadable data to the quarantine directory", "name", name, "dest", dest, "err", cause)
 	t.root.quarantined.Inc()
@@ -120,7 +120,7 @@ func (t *tenantDir) Quarantine(name string, cause error) error {
 
 // moveStrayFile renames a file or a dangling link that has taken the place of the tenant's directory, and would keep
 // the ingester from starting. If the directory had samples, the inventory then reveals their loss.
-func (t *tenantDir) moveStrayFile() error {
+func (t *Tenant) moveStrayFile() error {
 	if _, err := os.Lstat(t.Path); err != nil {
 		return nil // Nothing is in the way, or creating the directory will fail with a better error.
 	}
@@ -136,7 +136,7 @@ func (t *tenantDir) moveStrayFile() error {
 }
 
 // Blocks returns the names of the block directories, or nil if they cannot be listed.
-func (t *tenantDir) Blocks() []string {
+func (t *Tenant) Blocks() []string {
 	entries, err := os.ReadDir(t.Path)
 	if err != nil {
 		return nil
@@ -157,7 +157,7 @@ func isBlockDir(e fs.DirEntry) bool {
 
 // Discard deletes entries of the tenant's directory in order, by way of trashDir. If cancellation or a crash interrupts
 // it, each entry is either intact or gone. It must only be called while the tenant is being opened or closed.
-func (t *tenantDir) Discard(ctx context.Context, names []string) error {
+func (t *Tenant) Discard(ctx context.Context, names []string) error {
 	if err := t.root.CheckLock(); err != nil {
 		return err // The directory may now belong to another process.
 	}

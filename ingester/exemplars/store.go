@@ -1,9 +1,7 @@
-package ingester
+// Package exemplars stores the latest exemplars of a tenant.
+package exemplars
 
 import (
-	"cmp"
-	"errors"
-	"fmt"
 	"log/slog"
 	"math"
 	"slices"
@@ -27,8 +25,8 @@ const (
 	bytesPerExemplar   = 1 << 10  // For each of Config.MaxExemplars, including the labels of its series.
 	minExemplarBytes   = 4 << 20  // For all of them, however low Config.MaxExemplars is.
 	smallExemplarBytes = 64 << 10 // What they may use even while memory is full.
-	// maxExemplarSeriesLen limits the labels of a series that has exemplars, because the log repeats them for each.
-	maxExemplarSeriesLen = 4 << 10
+	// MaxSeriesLen limits the labels of a series that has exemplars, because the log repeats them for each.
+	MaxSeriesLen = 4 << 10
 	// exemplarOverhead approximates a storedExemplar and its map entry, without labels.
 	exemplarOverhead = 140
 )
@@ -36,7 +34,7 @@ const (
 // logRetryInterval is the time between attempts to write a log that has failed.
 const logRetryInterval = 10 * time.Second
 
-// exemplarStore holds a tenant's latest exemplars in memory, and in a log that restores them after a restart. It is
+// Store holds a tenant's latest exemplars in memory, and in a log that restores them after a restart. It is
 // safe for concurrent use.
 //
 // Exemplars never stand in the way of samples, so a failure of the log is only logged. The exemplars then stay in
@@ -44,7 +42,7 @@ const logRetryInterval = 10 * time.Second
 //
 // Prometheus' circular buffer is not used, because it is bounded only by the number of exemplars, and processes the
 // labels of the series for each of them.
-type exemplarStore struct {
+type Store struct {
 	logger *slog.Logger
 	bytes  atomic.Int64 // A copy of queue.bytes, which can be read while the log is being written.
 
@@ -55,9 +53,9 @@ type exemplarStore struct {
 	retryAt  time.Time // The log is left alone until then, because it has failed.
 }
 
-// openExemplarStore restores the exemplars in dir, except those before mint (Unix ms) and those that cannot be read.
-func openExemplarStore(dir string, capacity int, mint int64, now time.Time, logger *slog.Logger) *exemplarStore {
-	s := &exemplarStore{logger: logger, queue: newExemplarQueue(capacity), log: exemplarLog{dir: dir}}
+// Open restores the exemplars in dir, except those before mint (Unix ms) and those that cannot be read.
+func Open(dir string, capacity int, mint int64, now time.Time, logger *slog.Logger) *Store {
+	s := &Store{logger: logger, queue: newExemplarQueue(capacity), log: exemplarLog{dir: dir}}
 	found, err := s.log.replay(&s.queue)
 	if err != nil {
 		logger.Warn("failed to read exemplar log, dropping some exemplars", "err", err)
@@ -72,7 +70,7 @@ func openExemplarStore(dir string, capacity int, mint int64, now time.Time, logg
 
 // Add stores valid exemplars of one series, and ignores duplicates. Call Commit before acknowledging them. While memory
 // is full, they only replace older ones.
-func (s *exemplarStore) Add(ls series.LabelBytes, exemplars []series.Exemplar, memoryFull bool) {
+func (s *Store) Add(ls series.LabelBytes, exemplars []series.Exemplar, memoryFull bool) {
 	of := unique.Make(string(ls))
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -89,7 +87,7 @@ func (s *exemplarStore) Add(ls series.LabelBytes, exemplars []series.Exemplar, m
 }
 
 // Commit logs the exemplars added so far, if it can.
-func (s *exemplarStore) Commit(now time.Time) {
+func (s *Store) Commit(now time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.unlogged > 0 && !now.Before(s.retryAt) {
@@ -98,7 +96,7 @@ func (s *exemplarStore) Commit(now time.Time) {
 }
 
 // writeLog brings the log up to date. The caller must hold mu.
-func (s *exemplarStore) writeLog(now time.Time) {
+func (s *Store) writeLog(now time.Time) {
 	if err := s.log.update(&s.queue, s.unlogged); err != nil {
 		s.logger.Warn("failed to write exemplar log, keeping exemplars only in memory", "err", err)
 		s.retryAt = now.Add(logRetryInterval)
@@ -108,10 +106,10 @@ func (s *exemplarStore) writeLog(now time.Time) {
 }
 
 // Size returns the approximate memory of the exemplars in bytes.
-func (s *exemplarStore) Size() int64 { return s.bytes.Load() }
+func (s *Store) Size() int64 { return s.bytes.Load() }
 
 // Select implements storage.ExemplarQuerier.
-func (s *exemplarStore) Select(start, end int64, selectors ...[]*labels.Matcher) ([]exemplar.QueryResult, error) {
+func (s *Store) Select(start, end int64, selectors ...[]*labels.Matcher) ([]exemplar.QueryResult, error) {
 	s.mu.Lock()
 	all := slices.Clone(s.queue.exemplars) // Matchers may be slow, and must not hold up writes.
 	s.mu.Unlock()
@@ -221,51 +219,8 @@ func (q *exemplarQueue) release(x storedExemplar) {
 	q.bytes -= x.size()
 }
 
-// appendExemplars stores the valid exemplars of e. Invalid ones are counted as dropped and never affect the samples.
-func (a *batchAppender) appendExemplars(e *series.Entry) {
-	sent := a.batch.ExemplarsOf(e)
-	if len(sent) == 0 {
-		return
-	}
-	slices.SortStableFunc(sent, func(a, b series.Exemplar) int { return cmp.Compare(a.T, b.T) })
-	ls := a.labels()
-	valid := make([]series.Exemplar, 0, len(sent))
-	for k, x := range sent {
-		reason, err := a.checkExemplar(ls, x)
-		if err == nil {
-			valid = append(valid, x)
-			continue
-		}
-		// Positions in an entry count its floats, then its histograms, and then its exemplars.
-		position := e.Samples.Len() + e.Histograms.Len() + k
-		a.res.NotStored(a.entryIdx, position, reason)
-		a.res.Dropped.Add(reason, 1, func() string { return fmt.Sprintf("exemplar of %s: %v", ls, err) })
-	}
-	a.head.exemplars.Add(ls, valid, a.head.memory.Full())
-	a.res.Exemplars += len(valid)
-}
-
-// checkExemplar returns why an exemplar of the current series must be dropped, or no error.
-func (a *batchAppender) checkExemplar(ls series.LabelBytes, x series.Exemplar) (series.Reason, error) {
-	cfg := a.head.cfg
-	switch {
-	case cfg.MaxExemplars == 0:
-		return series.ReasonExemplarsDisabled, errors.New("exemplar storage is disabled")
-	case a.series == nil:
-		return series.ReasonExemplarNoSeries, errors.New("series has no samples")
-	case x.T == 0:
-		return series.ReasonExemplarInvalid, errors.New("missing timestamp")
-	case x.T > a.now+cfg.CreationGracePeriod.Milliseconds():
-		return series.ReasonTooFarInFuture, fmt.Errorf("timestamp %s is in the future", series.FormatTime(x.T))
-	case len(ls) > maxExemplarSeriesLen:
-		return series.ReasonExemplarTooLong,
-			fmt.Errorf("series has %d bytes of labels, limit for exemplars is %d", len(ls), maxExemplarSeriesLen)
-	}
-	return checkExemplarLabels(x.Labels)
-}
-
-// checkExemplarLabels returns why the labels of an exemplar, which may be empty, are invalid, or no error.
-func checkExemplarLabels(ls series.LabelBytes) (series.Reason, error) {
+// CheckLabels returns why the labels of an exemplar, which may be empty, are invalid, or no error.
+func CheckLabels(ls series.LabelBytes) (series.Reason, error) {
 	if len(ls) == 0 {
 		return "", nil
 	}

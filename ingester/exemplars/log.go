@@ -1,4 +1,4 @@
-package ingester
+package exemplars
 
 import (
 	"bufio"
@@ -26,7 +26,7 @@ import (
 //	exemplar = series:bytes labels:bytes timestamp:varint value:float64
 
 const (
-	exemplarsDir    = "exemplars"
+	Dir             = "exemplars"
 	exemplarSegment = "00000000"
 
 	// exemplarRecordBytes is the size from which a record is ended.
@@ -219,7 +219,7 @@ func replayExemplars(record []byte, q *exemplarQueue) error {
 			return errors.New("malformed exemplar")
 		}
 		record = rest
-		if _, err := checkExemplarLabels(x.Labels); err != nil {
+		if _, err := CheckLabels(x.Labels); err != nil {
 			return err
 		}
 		if err := series.LabelBytes(of).Validate(); err != nil {

@@ -1,4 +1,4 @@
-package ingester
+package shipper
 
 import (
 	"cmp"
@@ -34,14 +34,14 @@ import (
 // blocks that it cannot open or find; see RecoverBlocks.
 
 // OnBlockError marks a block as suspect if reading it has failed with a sign of corruption.
-func (s *shipper) OnBlockError(id ulid.ULID, err error) {
+func (s *Shipper) OnBlockError(id ulid.ULID, err error) {
 	if bucket.Classify(err) == bucket.Corrupt {
 		s.update(id, func(b *blockState) { b.suspect = true })
 	}
 }
 
 // isSeenBy reports whether the sender of a request reads a block from the bucket if this ingester does not serve it.
-func (s *shipper) isSeenBy(req source.Request, id ulid.ULID) bool {
+func (s *Shipper) isSeenBy(req source.Request, id ulid.ULID) bool {
 	state := s.state(id)
 	// Of a block that was uploaded in several pieces, the querier may have seen only some.
 	inOnePiece := state.Uploaded != 0 && len(state.Refs) <= 1
@@ -49,12 +49,12 @@ func (s *shipper) isSeenBy(req source.Request, id ulid.ULID) bool {
 }
 
 // LeavesToBucket reports whether a request should not read a block here, because it is suspect and in the bucket.
-func (s *shipper) LeavesToBucket(req source.Request, id ulid.ULID) bool {
+func (s *Shipper) LeavesToBucket(req source.Request, id ulid.ULID) bool {
 	return s.state(id).suspect && s.isSeenBy(req, id)
 }
 
 // withdrawUnlessVisible must succeed before the local copy of an uploaded block is removed.
-func (s *shipper) withdrawUnlessVisible(meta tsdb.BlockMeta) error {
+func (s *Shipper) withdrawUnlessVisible(meta tsdb.BlockMeta) error {
 	if s.VisibleInBucket(meta.ULID) {
 		return nil
 	}
@@ -70,7 +70,7 @@ func (s *shipper) withdrawUnlessVisible(meta tsdb.BlockMeta) error {
 }
 
 // withdrawn returns the withdrawn blocks that some querier may have yet to see in the bucket.
-func (s *shipper) withdrawn() map[ulid.ULID]blockState {
+func (s *Shipper) withdrawn() map[ulid.ULID]blockState {
 	found := map[ulid.ULID]blockState{}
 	s.mu.Lock()
 	for id, state := range s.blocks {
@@ -84,7 +84,7 @@ func (s *shipper) withdrawn() map[ulid.ULID]blockState {
 }
 
 // OldestWithdrawn returns the start of the oldest block that withdrawn returns, in Unix ms, or math.MaxInt64.
-func (s *shipper) OldestWithdrawn() (oldest int64, ok bool) {
+func (s *Shipper) OldestWithdrawn() (oldest int64, ok bool) {
 	oldest = math.MaxInt64
 	for _, state := range s.withdrawn() {
 		oldest = min(oldest, state.From)
@@ -93,7 +93,7 @@ func (s *shipper) OldestWithdrawn() (oldest int64, ok bool) {
 }
 
 // CheckWithdrawn returns a series.Unavailable error if the sender of a request would miss a withdrawn block.
-func (s *shipper) CheckWithdrawn(req source.Request) error {
+func (s *Shipper) CheckWithdrawn(req source.Request) error {
 	for id, state := range s.withdrawn() {
 		overlaps := state.From <= req.End && req.Start < state.To
 		if overlaps && !s.isSeenBy(req, id) {
@@ -105,7 +105,7 @@ func (s *shipper) CheckWithdrawn(req source.Request) error {
 }
 
 // findCorruptBlocks verifies the suspect blocks, and those parts of all others that no reader verifies.
-func (s *shipper) findCorruptBlocks(ctx context.Context, db *head.Head) {
+func (s *Shipper) findCorruptBlocks(ctx context.Context, db *head.Head) {
 	for _, b := range db.Blocks() {
 		id := b.Meta().ULID
 		if s.state(id).corruption != nil {
@@ -119,7 +119,7 @@ func (s *shipper) findCorruptBlocks(ctx context.Context, db *head.Head) {
 }
 
 // confirmCorruption returns the corruption that made the upload of b fail with uploadErr, or nil if b is intact.
-func (s *shipper) confirmCorruption(ctx context.Context, b *tsdb.Block, uploadErr error) error {
+func (s *Shipper) confirmCorruption(ctx context.Context, b *tsdb.Block, uploadErr error) error {
 	if bucket.Classify(uploadErr) != bucket.Transient {
 		s.verify(ctx, b)
 	}
@@ -127,7 +127,7 @@ func (s *shipper) confirmCorruption(ctx context.Context, b *tsdb.Block, uploadEr
 }
 
 // verify reads a whole block, and records whether it is corrupt.
-func (s *shipper) verify(ctx context.Context, b *tsdb.Block) {
+func (s *Shipper) verify(ctx context.Context, b *tsdb.Block) {
 	id := b.Meta().ULID
 	err := verifyBlock(ctx, b)
 	if bucket.Classify(err) == bucket.Corrupt { // Classify treats unknown errors as corruption, so confirm it.
@@ -187,7 +187,7 @@ func verifyIndexTables(b *tsdb.Block) error {
 
 // replaceCorrupt replaces a corrupt block that was never uploaded by its readable part, and quarantines it. This
 // ingester loses the rest. It returns the blocks that it has added.
-func (s *shipper) replaceCorrupt(
+func (s *Shipper) replaceCorrupt(
 	ctx context.Context, db *head.Head, corrupt *tsdb.Block, cause error,
 ) ([]*tsdb.Block, error) {
 	id := corrupt.Meta().ULID
@@ -218,7 +218,7 @@ func (s *shipper) replaceCorrupt(
 }
 
 // rescue reports data loss and writes the readable part of a corrupt block to a new block.
-func (s *shipper) rescue(ctx context.Context, b *tsdb.Block, corruption error) (err error) {
+func (s *Shipper) rescue(ctx context.Context, b *tsdb.Block, corruption error) (err error) {
 	meta := b.Meta()
 	s.log.Error("block was corrupted before upload, rescuing readable data", "block", meta.ULID, "err", corruption)
 	// Report first. After the repair, nothing would show a restarted process that samples are missing.

@@ -1,4 +1,4 @@
-package ingester
+package shipper
 
 import (
 	"context"
@@ -14,64 +14,18 @@ import (
 	"github.com/prometheus/prometheus/tsdb/tombstones"
 
 	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// ReportDamage implements head.Options.OnDamage.
-func (t *tenantDir) ReportDamage(d head.Damage) error {
-	log := t.Log.With("path", d.Path)
-	if d.Bytes > 0 {
-		log = log.With("unreadable_bytes", d.Bytes)
-	}
-	if !d.Lost.Empty() {
-		entry, _ := t.Inventory()
-		d.Lost = entry.bound(d.Lost, t.root.opts.Now().UnixMilli())
-	}
-	if d.Lost.Empty() {
-		log.Warn("file of the head is missing, incomplete or corrupt, but no acknowledged samples are lost")
-		t.root.countDamage(d)
-		return nil
-	}
-
-	lost := series.LostRange{MinTime: d.Lost.Min, MaxTime: d.Lost.Max}
-	log.Error("file of the head is missing, incomplete or corrupt, acknowledged samples may be lost", "range", lost)
-	if err := t.ReportLoss(lost); err != nil {
-		return fmt.Errorf("report damage to %s: %w", d.Path, err)
-	}
-	t.root.countDamage(d)
-	return nil
-}
-
-// The values of the label "kind".
-const (
-	damageTorn    = "torn tail"
-	damageCorrupt = "corruption"
-)
-
-func (d *dataDir) countDamage(damage head.Damage) {
-	kind := damageCorrupt
-	if damage.Torn {
-		kind = damageTorn
-	}
-	d.walCorruptions.WithLabelValues(kind).Inc()
-	d.walLostBytes.WithLabelValues(kind).Add(float64(damage.Bytes))
-}
-
-// ReportLostHead reports the loss of the whole head.
-func (t *tenantDir) ReportLostHead() error {
-	return t.ReportDamage(head.Damage{Path: filepath.Join(t.Path, head.Dir), Lost: head.AllTime()})
-}
-
 // blockMeta reads a local block's meta.json.
-func (s *shipper) blockMeta(block string) (*bucket.Meta, error) {
+func (s *Shipper) blockMeta(block string) (*bucket.Meta, error) {
 	return bucket.ReadMetaFile(filepath.Join(s.dir.Path, block))
 }
 
 // RecoverBlocks deals with the local blocks that are missing, or too corrupt to open. It leaves each to the bucket or
 // reports it as lost, and only then quarantines the corrupt ones.
-func (s *shipper) RecoverBlocks(ctx context.Context) error {
+func (s *Shipper) RecoverBlocks(ctx context.Context) error {
 	var unreadable []tsdb.BlockMeta
 	present := s.dir.Blocks()
 	entry, _ := s.dir.Inventory()
@@ -118,7 +72,7 @@ func (s *shipper) RecoverBlocks(ctx context.Context) error {
 	return nil
 }
 
-func (s *shipper) reportLostBlock(meta tsdb.BlockMeta) error {
+func (s *Shipper) reportLostBlock(meta tsdb.BlockMeta) error {
 	lost := series.LostRange{MinTime: meta.MinTime, MaxTime: block.TSDBMaxTime(meta)}
 	s.log.Error("local block is missing or corrupt, acknowledged samples may be lost", "block", meta.ULID, "range", lost)
 	s.opts.Slots.HoldUnknown() // The block could hold any series, so all slots are held from now on.
@@ -129,7 +83,7 @@ func (s *shipper) reportLostBlock(meta tsdb.BlockMeta) error {
 }
 
 // recordedTimes returns the time range that the ingester has noted for a block. It reports false if there is none.
-func (s *shipper) recordedTimes(id ulid.ULID) (block.TimeRange, bool) {
+func (s *Shipper) recordedTimes(id ulid.ULID) (block.TimeRange, bool) {
 	if state := s.state(id); state.From < state.To {
 		return block.TimeRange{From: state.From, To: state.To}, true
 	}
@@ -140,7 +94,7 @@ func (s *shipper) recordedTimes(id ulid.ULID) (block.TimeRange, bool) {
 
 // isStray reports whether a directory is only named like a block. The inventory lists each block from before its
 // samples leave the head until they are in the bucket. It may be an old copy, however, so a meta.json counts too.
-func (s *shipper) isStray(id ulid.ULID) bool {
+func (s *Shipper) isStray(id ulid.ULID) bool {
 	_, hasInventory := s.dir.Inventory()
 	_, recorded := s.recordedTimes(id)
 	return hasInventory && !recorded && s.dir.Lacks(filepath.Join(id.String(), bucket.MetaFile))
@@ -148,7 +102,7 @@ func (s *shipper) isStray(id ulid.ULID) bool {
 
 // checkBlock returns an error if a block cannot be opened, or if its meta.json, which has no checksum, is wrong.
 // Queries would overlook the samples outside the time range in that file.
-func (s *shipper) checkBlock(name string, id ulid.ULID) error {
+func (s *Shipper) checkBlock(name string, id ulid.ULID) error {
 	if err := s.removeCorruptTombstones(name); err != nil {
 		return err
 	}
@@ -167,7 +121,7 @@ func (s *shipper) checkBlock(name string, id ulid.ULID) error {
 
 // removeCorruptTombstones removes a block's file of TSDB tombstones if it is corrupt and had none, as in every block
 // that Varve writes. TSDB can open a block without that file, but not with a corrupt one.
-func (s *shipper) removeCorruptTombstones(name string) error {
+func (s *Shipper) removeCorruptTombstones(name string) error {
 	dir := filepath.Join(s.dir.Path, name)
 	if _, _, err := tombstones.ReadTombstones(dir); bucket.Classify(err) != bucket.Corrupt {
 		return nil
@@ -181,7 +135,7 @@ func (s *shipper) removeCorruptTombstones(name string) error {
 
 // describeUnreadable returns the ID and the time range of a missing or corrupt block. If nothing tells the range, it is
 // all the time up to the block's creation, because a sample backfill can be of any age.
-func (s *shipper) describeUnreadable(id ulid.ULID) tsdb.BlockMeta {
+func (s *Shipper) describeUnreadable(id ulid.ULID) tsdb.BlockMeta {
 	meta := tsdb.BlockMeta{ULID: id, Compaction: tsdb.BlockMetaCompaction{Sources: []ulid.ULID{id}}}
 	times, recorded := s.recordedTimes(id)
 	stored, err := s.blockMeta(id.String())
@@ -198,7 +152,7 @@ func (s *shipper) describeUnreadable(id ulid.ULID) tsdb.BlockMeta {
 
 // notInBucket returns those of the given local blocks that the bucket lacks. If the bucket does not answer, it goes by
 // the local records of the uploads.
-func (s *shipper) notInBucket(ctx context.Context, metas []tsdb.BlockMeta) series.BlockSet {
+func (s *Shipper) notInBucket(ctx context.Context, metas []tsdb.BlockMeta) series.BlockSet {
 	ctx, cancel := context.WithTimeout(bucket.FailFast(ctx), 10*time.Second)
 	defer cancel()
 	if missing, err := s.opts.Catalog.MissingTSDBBlocks(ctx, s.dir.Name, metas); err == nil {

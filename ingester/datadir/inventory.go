@@ -1,0 +1,182 @@
+package datadir
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"maps"
+	"math"
+	"os"
+	"path/filepath"
+	"reflect"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/oklog/ulid/v2"
+
+	"github.com/varvedb/varve/ingester/clock"
+	"github.com/varvedb/varve/ingester/head"
+	"github.com/varvedb/varve/pkg/disk"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
+)
+
+// The inventory is the record of what the ingester's directory must hold. Opening a tenant reports as lost whatever the
+// inventory lists and the directory lacks. The file is beside the directory, so that it outlasts any part of it. If the
+// file is missing, the directory is trusted.
+//
+// An inventory that is a little out of date can miss a loss, but must never invent one. It is therefore saved:
+//
+//   - before a head accepts its first sample, and before samples leave a head for a block, because they would otherwise
+//     be in a place that it does not list;
+//   - before the ingester deletes a block or a head that it may list;
+//   - at startup and shutdown, and every InventoryInterval, which keeps it close to the end of each WAL.
+
+const (
+	// inventoryPrefix precedes the directory's name in that of the file, which thus survives "rm -r ingester*".
+	inventoryPrefix = "inventory-"
+	// InventoryInterval bounds the writes before a crash whose removal from both a WAL and its summary goes unnoticed.
+	InventoryInterval = 5 * time.Second
+)
+
+// inventoryRecord is the content of the file.
+type inventoryRecord struct {
+	// Clock is the steady clock's last reading when the file was saved; see LoadInventory.
+	Clock int64 `json:"clock"`
+	// Tenants has the tenants that have a head. Its values are immutable.
+	Tenants map[string]TenantInventory `json:"tenants"`
+}
+
+// TenantInventory is what a tenant's directory must hold. The zero value demands nothing, and rules out nothing.
+type TenantInventory struct {
+	Head head.Inventory `json:"head"`
+	// Closed is set if the head has been closed, and has accepted no sample since.
+	Closed bool `json:"closed,omitzero"`
+	// Times covers the head's samples. Unless Closed is set, it may have received newer ones.
+	Times series.LostRange `json:"times"`
+	// Blocks has the time ranges of the local blocks that queriers cannot read from the bucket yet.
+	Blocks map[ulid.ULID]series.LostRange `json:"blocks,omitempty"`
+}
+
+// bound replaces the unknown bounds of a loss in the head by those of the samples that it may have had at the time now.
+// The result is empty if it had none.
+func (v TenantInventory) bound(lost head.Range, now int64) head.Range {
+	if lost.Min == math.MinInt64 {
+		lost.Min = v.Times.MinTime
+	}
+	if lost.Max != math.MaxInt64 {
+		return lost
+	}
+	if v.Closed {
+		return head.Range{Min: lost.Min, Max: v.Times.MaxTime}
+	}
+	return head.Range{Min: lost.Min, Max: max(lost.Min, v.Times.MaxTime, now)}
+}
+
+// inventory is the inventoryRecord in memory. It is safe for concurrent use.
+type inventory struct {
+	mu      sync.Mutex // Held while the file is written, so tenants that wait for it share the next write.
+	tenants map[string]TenantInventory
+	unsaved bool
+}
+
+func (v *inventory) names() []string {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	return slices.Collect(maps.Keys(v.tenants))
+}
+
+// Inventory returns the tenant's entry, and whether there is one.
+func (t *Tenant) Inventory() (_ TenantInventory, listed bool) {
+	v := &t.root.inventory
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	entry, listed := v.tenants[t.Name]
+	return entry, listed
+}
+
+// SetInventory replaces the tenant's entry in memory.
+func (t *Tenant) SetInventory(entry TenantInventory) {
+	v := &t.root.inventory
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	if !reflect.DeepEqual(v.tenants[t.Name], entry) {
+		v.tenants[t.Name] = entry
+		v.unsaved = true
+	}
+}
+
+// DropFromInventory precedes the deletion of the tenant's head, which must be closed.
+func (t *Tenant) DropFromInventory() {
+	v := &t.root.inventory
+	v.mu.Lock()
+	delete(v.tenants, t.Name)
+	v.unsaved = true
+	v.mu.Unlock()
+	t.root.TrySaveInventory()
+}
+
+// inventoryFile returns the path of the file that belongs to a directory.
+func inventoryFile(dir string) string {
+	parent, name := filepath.Split(filepath.Clean(dir))
+	return filepath.Join(parent, inventoryPrefix+name+".json")
+}
+
+// LoadInventory reads the file, given the clock that the last process has saved.
+func (d *Dir) LoadInventory(last clock.Saved) error {
+	path := inventoryFile(d.opts.Path)
+	data, err := os.ReadFile(path)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	if err != nil {
+		return fmt.Errorf("read inventory: %w", err)
+	}
+	var record inventoryRecord
+	err = json.Unmarshal(data, &record)
+	for name := range record.Tenants {
+		err = errors.Join(err, tenant.Validate(name))
+	}
+	if err != nil {
+		d.opts.Logger.Warn("inventory is corrupt, files that were deleted may go unnoticed", "path", path, "err", err)
+		return nil
+	}
+	// After a rollback, a build that knows no inventory may have had good reason to delete what it lists.
+	olderBuildRanSince := !last.HasInventory && last.Time > record.Clock
+	if olderBuildRanSince {
+		return os.Remove(path)
+	}
+	d.inventory.mu.Lock()
+	defer d.inventory.mu.Unlock()
+	maps.Copy(d.inventory.tenants, record.Tenants)
+	return nil
+}
+
+// SaveInventory writes the file if it is out of date.
+func (d *Dir) SaveInventory() error {
+	v := &d.inventory
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	if !v.unsaved {
+		return nil
+	}
+	if err := d.CheckLock(); err != nil {
+		return err // The file may now belong to another process.
+	}
+	data, _ := json.Marshal(inventoryRecord{Clock: d.opts.Clock.Last(), Tenants: v.tenants}) // It cannot fail.
+	if err := disk.WriteFile(inventoryFile(d.opts.Path), data); err != nil {
+		return series.Errorf(series.Unavailable, "save inventory: %w", err)
+	}
+	v.unsaved = false
+	return nil
+}
+
+// TrySaveInventory is SaveInventory for callers that must go on regardless. A deletion, in particular, may be what
+// frees the space for the next attempt. A crash before that can only cause a needless report.
+func (d *Dir) TrySaveInventory() {
+	if err := d.SaveInventory(); err != nil {
+		d.opts.Logger.Warn("failed to save inventory, will retry", "err", err)
+	}
+}
