@@ -68,8 +68,8 @@ func (t *tenantDB) openHead(expected head.Inventory) (_ *tenantHead, err error) 
 	// While the head loads, the tenant's status shows this counter as its progress.
 	t.seriesLoaded.Store(&h.limiter.created)
 	defer t.seriesLoaded.Store(nil)
-	// Once maxLocalBlocks blocks are on disk, late samples are held off (see backlog.go). MaxBlocks is higher, so that the
-	// head can still write blocks of current samples.
+	// Once maxLocalBlocks blocks are on disk, late samples are held off. MaxBlocks is higher, so that the head
+	// can still write blocks of current samples.
 	h.db, err = head.Open(t.ctx, t.dir.Path, head.Options{
 		ChunkRange:   t.cfg.chunkRange(),
 		UsualLag:     t.cfg.usualLag(),

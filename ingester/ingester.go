@@ -1,10 +1,10 @@
 // Package ingester stores recent samples in one head per tenant, serves queries from them, and uploads the resulting
-// TSDB blocks to the bucket as Parquet blocks. Package head stores the samples, package local reads them, and this one
-// decides what to accept and when to cut, upload and delete. Package rpc provides the gRPC API, and the cluster is
-// reached only through the callbacks in Options.
+// TSDB blocks to the bucket as Parquet blocks. The cluster is reached only through the callbacks in Options.
 //
-// An Ingester has a tenantDB for each tenant (tenant.go), which has a tenantHead while it is open (head.go). A sample
-// is appended to the head (append.go), cut into a local block (compact.go), and uploaded (shipper.go).
+// An Ingester has a tenantDB for each tenant (tenant.go), which has a tenantHead while it is open (head.go). A request
+// from package rpc is checked as a whole in write.go, and sample by sample in append.go. A new series goes on to
+// limiter.go, which asks package admit and then creates it in package head. Later, scheduler.go cuts the samples into
+// local blocks, and package shipper uploads those. Package local reads the head and the blocks.
 //
 // The package maintains these invariants:
 //
@@ -13,7 +13,7 @@
 //     the first is within the local retention.
 //   - An intact local block is deleted only after its upload has been verified and is visible to all queriers.
 //   - Data loss is reported before the corrupt files are repaired or quarantined, so that a crash cannot hide it.
-//   - Files that have disappeared or gone back in time are data loss too; see inventory.go.
+//   - Files that have disappeared or gone back in time are data loss too; see package datadir.
 //   - Reading a tenant whose data is unavailable returns an error, never an empty result.
 //   - Each tenant has its own background loops. It waits for other tenants only to get one of a few slots for work that
 //     takes much memory: opening a head, evicting series or uploading a block.
@@ -262,7 +262,8 @@ func (i *Ingester) Start(ctx context.Context) error {
 	i.repeat(i.ctx, time.Minute, nil, func(context.Context) { i.steady.Tick() })
 	i.repeat(i.ctx, cmp.Or(i.opts.diskInterval, time.Second), nil, i.monitor)
 	i.repeat(i.ctx, 100*time.Millisecond, nil, func(context.Context) { i.memory.Check() })
-	i.repeat(i.ctx, cmp.Or(i.opts.diskInterval, datadir.InventoryInterval), nil, func(context.Context) { i.refreshInventory() })
+	inventoryInterval := cmp.Or(i.opts.diskInterval, datadir.InventoryInterval)
+	i.repeat(i.ctx, inventoryInterval, nil, func(context.Context) { i.refreshInventory() })
 	i.listed.Store(true)
 
 	if err := i.openAll(found); err != nil {

@@ -339,7 +339,7 @@ func TestCrashIsNoLoss(t *testing.T) {
 	ti.emptyHead()
 	ti.runMaintenance(t.Context())
 	ti.writeAt(time.Hour)
-	// The next pass deletes the first block. It then uploads the second, which drops the first from datadir.UploadStateFile.
+	// The next pass deletes the first block. It then uploads the second, which drops the first from the upload state.
 	ti.emptyHead()
 	ti.clock.advance(ti.cfg.IdleTimeout)
 	ti.runMaintenance(t.Context())

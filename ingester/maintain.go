@@ -54,8 +54,8 @@ func (h *tenantHead) maintain(ctx context.Context, idle bool) error {
 // rewindTimers moves the times that the head has noted back to now (Unix ms), if the clock has been set back since.
 // Whatever waits for one of them to age then starts its wait again, instead of waiting for the clock to catch up.
 func (h *tenantHead) rewindTimers(now int64) {
-	timers := []*atomic.Int64{&h.lastWrite, &h.scheduler.checkpointedAt, &h.scheduler.cutAt, &h.scheduler.progress.advancedAt}
-	for _, noted := range timers {
+	s := h.scheduler
+	for _, noted := range []*atomic.Int64{&h.lastWrite, &s.checkpointedAt, &s.cutAt, &s.progress.advancedAt} {
 		if t := noted.Load(); clock.IsFuture(t, now) {
 			noted.CompareAndSwap(t, now)
 		}

@@ -37,7 +37,7 @@ func (i *Ingester) tenant(name string, create bool) (*tenantDB, error) {
 	if err := tenant.Validate(name); err != nil {
 		return nil, err
 	}
-	// Recheck fails if it cannot confirm a deletion. That makes no difference here, because datadir.ErasedError is retryable too.
+	// Recheck fails if it cannot confirm a deletion. That makes no difference, because the sender retries either way.
 	if v, _ := i.catalog.Recheck(i.ctx, name); v.Erasing() {
 		return nil, datadir.ErasedError(name)
 	}

@@ -8,7 +8,7 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// This file is the write path. A batch consists of entries, each with the samples and exemplars of one series. Unless
+// The write path begins here. A batch consists of entries, each with the samples and exemplars of one series. Unless
 // the whole request fails, each sample of an identifiable series is stored, rejected or shed; see
 // [series.AppendResult]. A sample also counts as stored if an identical one was stored before.
 //

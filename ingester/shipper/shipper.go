@@ -190,7 +190,9 @@ func (s *Shipper) save() error {
 // oldest first. A failed block does not stop the others, and is retried on the next call. Of a corrupt block, only the
 // readable part is uploaded. If verifyAll is set, all earlier uploads are verified first, not just those that are due.
 // beforeDelete is called for each block that is about to be deleted.
-func (s *Shipper) UploadPending(ctx context.Context, db *head.Head, verifyAll bool, beforeDelete func(ulid.ULID)) error {
+func (s *Shipper) UploadPending(
+	ctx context.Context, db *head.Head, verifyAll bool, beforeDelete func(ulid.ULID),
+) error {
 	s.uploadMu.Lock() // Maintenance and Flush can run concurrently.
 	defer s.uploadMu.Unlock()
 
@@ -237,7 +239,8 @@ func (s *Shipper) uploadAndRecord(ctx context.Context, db *head.Head, b *tsdb.Bl
 	}
 	s.opts.Pool.uploads.Inc()
 	s.opts.Pool.numUploads.Add(1)
-	s.log.Info("uploaded block", "block", meta.ULID, "mint", series.FormatTime(meta.MinTime), "maxt", series.FormatTime(meta.MaxTime),
+	s.log.Info("uploaded block", "block", meta.ULID,
+		"mint", series.FormatTime(meta.MinTime), "maxt", series.FormatTime(meta.MaxTime),
 		"series", meta.Stats.NumSeries, "samples", meta.Stats.NumSamples,
 		"duration", time.Since(started).Round(time.Millisecond))
 	return nil
