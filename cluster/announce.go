@@ -85,7 +85,7 @@ func (r *registration) restoreAnnounced() {
 		elapsed := max(0, time.Since(info.ModTime())-mtimeLag)
 		from = from.Add(r.cfg.propagationDelay() - elapsed)
 	}
-	r.ingester.Slots().Announce(stored, from)
+	r.ingester.Slots().Restore(stored, from)
 }
 
 // readAnnounced returns the empty set if file does not exist.

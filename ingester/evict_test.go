@@ -29,8 +29,7 @@ func newWithStaleSeries(t *testing.T, change func(*Config)) *testIngester {
 
 // fillMemory makes memory full, given a Config.MemoryLimit of 1000 bytes.
 func (ti *testIngester) fillMemory() {
-	const live, used = 790, 801 // Above fullPercent and measurePercent.
-	ti.setHeap(live, used)
+	ti.setHeap(790, 801)
 }
 
 // appendStaleSeries writes 20 series that readSeries shows as "0:1", "1:stale" (seconds:value), and the active one.

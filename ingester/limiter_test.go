@@ -77,7 +77,7 @@ func TestFullMemoryRejectsOnlyNewSeries(t *testing.T) {
 	require.NoError(t, res.ShedErr)
 	require.Equal(t, map[series.Reason]int{series.ReasonMemoryFull: 2}, countByReason(&res.Rejected))
 
-	// Memory recovers at recoveredPercent of the limit, which is 650 live bytes.
+	// Memory recovers at 65% of the limit, which is 650 live bytes.
 	ti.setHeap(650, 700)
 	require.Equal(t, 3, ti.append("a", b).Samples, "the resend includes the stored sample")
 	ti.fillMemory()

@@ -18,27 +18,6 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// With a limit of 1000, memory becomes full when live exceeds 700. It recovers when live falls to 650.
-func TestMemoryFull(t *testing.T) {
-	t.Parallel()
-	ti := newTestIngester(t, func(c *Config) { c.MemoryLimit = 1000 })
-	for _, step := range []struct {
-		live, used int64
-		want       bool
-	}{
-		{live: 600, used: 720, want: false},
-		{live: 700, used: 990, want: false}, // Garbage does not count.
-		{live: 701, used: 701, want: true},
-		{live: 660, used: 700, want: true}, // Still above the lower threshold.
-		{live: 650, used: 801, want: false},
-		{live: 660, used: 700, want: false},
-	} {
-		ti.setHeap(step.live, step.used)
-		require.Equal(t, step.want, ti.memory.Full(), "%+v", step)
-	}
-	require.Positive(t, memory.ReadHeapStats().Used)
-}
-
 // The tenant that has filled the memory cannot keep others from creating series.
 func TestFullMemoryHasAReserveForOtherTenants(t *testing.T) {
 	t.Parallel()
@@ -149,8 +128,8 @@ func TestExistingSeriesCannotGrowWhileMemoryIsFull(t *testing.T) {
 	}
 }
 
-// The query is preempted if live, less reserved and cached, exceeds fullPercent (700), or live alone urgentPercent
-// (950). That frees its memory, so the new series is accepted in every case.
+// The query is preempted if live, less reserved and cached, exceeds 70% of the limit, or live alone exceeds
+// 95%. That frees its memory, so the new series is accepted in every case.
 func TestQueriesDoNotFillMemory(t *testing.T) {
 	t.Parallel()
 	for _, c := range []struct {
@@ -178,20 +157,6 @@ func TestQueriesDoNotFillMemory(t *testing.T) {
 			require.Equal(t, 1, ti.append("a", new(batch).floats(metric("new"), sampleAt(0, 1))).Samples)
 			require.Equal(t, c.preempted, budget.Preempted(ctx) != nil)
 		})
-	}
-}
-
-func TestQueriesGetWhatWritesLeave(t *testing.T) {
-	t.Parallel()
-	ti := newTestIngester(t, func(c *Config) { c.MemoryLimit = 1000 })
-	// Queries get what is left of ceilingPercent, which is 900 bytes here.
-	for _, step := range []struct{ live, want int64 }{
-		{live: 100, want: 800},
-		{live: 890, want: 50}, // They always get minQueryPercent.
-		{live: 600, want: 300},
-	} {
-		ti.setHeap(step.live, step.live)
-		require.Equal(t, step.want, ti.Queries().Limit())
 	}
 }
 

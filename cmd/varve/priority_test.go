@@ -72,17 +72,20 @@ func TestWhichMetricsHavePriority(t *testing.T) {
 	})
 }
 
+// A runaway label on an exporter floods all of its metrics together.
 func TestFloodsOfOtherInputsSpareGPUAlerts(t *testing.T) {
 	t.Parallel()
 	s := startGPUServer(t, "--limits.max-global-series-per-tenant=2000")
 	inputs, err := execute(t, "gpu", "metrics", "--inputs")
 	require.NoError(t, err)
-	for _, metric := range strings.Fields(inputs) {
-		if strings.HasPrefix(metric, "vllm:") || strings.HasPrefix(metric, "kube_") {
-			s.writeSeries(t, "anonymous", metric, 2000)
+	for _, n := range []int{40, 80, 120, 160, 200} {
+		for _, metric := range strings.Fields(inputs) {
+			if strings.HasPrefix(metric, "vllm:") || strings.HasPrefix(metric, "kube_") {
+				s.writeSeries(t, "anonymous", metric, n)
+			}
 		}
 	}
-	require.Equal(t, http.StatusBadRequest, s.writeSeries(t, "anonymous", "train_loss", 1))
+	require.Equal(t, http.StatusBadRequest, s.writeSeries(t, "anonymous", "kube_pod_info", 200))
 	for _, metric := range []string{"DCGM_FI_DEV_GPU_TEMP", "DCGM_FI_DEV_ROW_REMAP_FAILURE"} {
 		require.Equal(t, http.StatusNoContent, s.writeSeries(t, "anonymous", metric, 1))
 	}

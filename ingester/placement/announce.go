@@ -42,6 +42,12 @@ func (s *Slots) Announce(next slots.Set, from time.Time) {
 	s.announced = announcement{current: a.at(s.opts.Now()).Intersection(next), next: next, nextFrom: from}
 }
 
+// Restore is Announce for the slots that the previous process has announced.
+func (s *Slots) Restore(announced slots.Set, from time.Time) {
+	s.ownership.keep(announced)
+	s.Announce(announced, from)
+}
+
 // AnnouncementDelay returns the time until all announced slots are in effect. It is zero or negative if they are.
 func (s *Slots) AnnouncementDelay() time.Duration {
 	s.mu.Lock()

@@ -12,15 +12,19 @@ import (
 type ownershipTracker struct {
 	mu          sync.Mutex // Guards the fields below.
 	owned       slots.Set
-	initialized bool               // update has seen a non-empty set. Until then, owned keeps the value from init.
+	initialized bool               // update has seen a non-empty set. Until then, owned has the slots from keep.
 	gained      [slots.Count]int64 // When each slot was last taken over from a peer, in Unix ms, or 0.
 }
 
-// init sets the slots that had local data at startup. Their series are not new here, so they do not count as gained.
-func (o *ownershipTracker) init(held slots.Set) {
+// keep adds slots that the ingester had before its restart, so that they do not count as gained. Each restart would
+// otherwise raise their series limit.
+func (o *ownershipTracker) keep(previous slots.Set) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	o.owned = held
+	o.owned = o.owned.Union(previous)
+	for slot := range previous.Slots() { // update may have run already.
+		o.gained[slot] = 0
+	}
 }
 
 // update records the currently owned slots. A slot only counts as gained if another ingester has data for it.

@@ -13,7 +13,7 @@ func TestOwnershipTracker(t *testing.T) {
 	t.Parallel()
 	base := time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
 	var tracker ownershipTracker
-	tracker.init(slots.Of(1, 2))
+	tracker.keep(slots.Of(1, 2))
 	peerSlots := slots.All()
 	// update sets the slots owned at the given time, and returns those taken over from a peer within the last hour.
 	update := func(at time.Duration, owned ...slots.Slot) slots.Set {
@@ -37,4 +37,6 @@ func TestOwnershipTracker(t *testing.T) {
 	require.Equal(t, slots.Of(5), update(71*time.Minute, 4, 5), "no peer held slot 4")
 	peerSlots = slots.All()
 	require.Equal(t, slots.Of(5), update(71*time.Minute, 4, 5), "peers received slot 4 after it was gained")
+	tracker.keep(slots.Of(5))
+	require.Equal(t, slots.Set{}, update(71*time.Minute, 4, 5), "slot 5 was announced before the restart")
 }

@@ -52,10 +52,9 @@ func New(opts Options) *Slots {
 	return &Slots{opts: opts, announced: announcement{current: slots.All(), next: slots.All()}}
 }
 
-// Start must be called once the slots of all data on disk are held. Those slots were held before the restart, so they
-// do not count as gained.
+// Start must be called once the slots of all data on disk are held.
 func (s *Slots) Start() {
-	s.ownership.init(s.known())
+	s.ownership.keep(s.known())
 	s.lastRefresh = s.opts.Now()
 	s.started.Store(true)
 }
