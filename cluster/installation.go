@@ -90,7 +90,7 @@ func (c *Cluster) SucceedStandalone(ctx context.Context, release func(context.Co
 
 func (c *Cluster) uploadUnreplicated(ctx context.Context) error {
 	c.log.Info("uploading the samples of the single process before joining")
-	// A block that is missing from the bucket would lower the watermark (see ingester/watermark.go), which only an active
+	// A block that is missing from the bucket would lower the watermark (see ingester/placement), which only an active
 	// member can do. Nothing is older than MinInt64, so the flush never has to.
 	original := c.ingester.Watermark().Get()
 	defer c.ingester.Watermark().Set(original)

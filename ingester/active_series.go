@@ -49,14 +49,14 @@ func (l *limiter) idleCountOutdated(newest int64) bool {
 
 // activeSeries returns an estimate of the number of active series in the head. Unless idleCounted is set, it includes
 // the idle ones.
-func (l *limiter) activeSeries() (active uint64, idleCounted bool) {
+func (l *limiter) activeSeries() (active int, idleCounted bool) {
 	total := l.head.NumSeries()
 	inactive := l.head.NumStaleSeries()
 	if idle := l.idle.count.Load(); idle != nil && l.now().Before(idle.expires) {
 		inactive += idle.series
 		idleCounted = true
 	}
-	return total - min(total, inactive), idleCounted
+	return int(total - min(total, inactive)), idleCounted
 }
 
 // updateIdleCount counts the series that are idle as of the tenant's newest timestamp, unless the cached count is still

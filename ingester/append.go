@@ -239,7 +239,7 @@ func (a *batchAppender) appendHistograms(e *series.Entry) error {
 			a.res.Histograms++
 		}
 		if stored && a.series != nil { // A resent sample that was found in a block has no series in the head.
-			a.head.histograms.observe(a.series.ID(), sample)
+			a.head.limiter.countHistogram(a.series, sample)
 		}
 	}
 	return nil
@@ -303,12 +303,12 @@ func (a *batchAppender) appendSample(s *head.Sample) (stored bool, err error) {
 
 // storeSample appends one sample to the current series, which it creates if necessary. It reports whether the sample is
 // now stored, and has rejected it otherwise.
-// Samples reach it through appendSample (origins.go), which rejects collisions that relabeling has caused.
+// Samples reach it through appendSample, which rejects collisions that relabeling has caused.
 func (a *batchAppender) storeSample(s *head.Sample) (stored bool, _ error) {
 	// current and oldestLate are timestamps, and either may be the later one; see sampleWindow. A sample before the
 	// first is late, and one before the second is outside the out-of-order window.
 	ageMayMatter := s.T < a.window.current || s.T < a.window.oldestLate || a.backlogFull
-	if ageMayMatter && !a.admitIfLate(s.T) {
+	if ageMayMatter && !a.checkAge(s.T) {
 		return false, nil
 	}
 	if a.series == nil {
@@ -335,8 +335,8 @@ func (a *batchAppender) storeSample(s *head.Sample) (stored bool, _ error) {
 	return true, nil
 }
 
-// admitIfLate reports whether the current sample may be stored despite its age, and rejects it if not.
-func (a *batchAppender) admitIfLate(at int64) bool {
+// checkAge reports whether the current sample may be stored despite its age, and rejects it if not.
+func (a *batchAppender) checkAge(at int64) bool {
 	late := at < a.window.current || a.seriesHasNewer(at)
 	if !late {
 		return true
@@ -374,17 +374,6 @@ func (a *batchAppender) expiredBy(at int64) *retention.Rule {
 
 var errBacklogFull = errors.New("backlog is outpacing compaction and upload; retry later, " +
 	"and check the ingester's log for errors if this persists")
-
-// Limits on how far a backlog or sample backfill may run ahead of cuts and uploads.
-const (
-	// maxHeadBlockRanges allows for one block being cut, one being filled, and one in between.
-	maxHeadBlockRanges = 3
-	// maxUncutFiles bounds the chunk files with samples that are due to be cut into a block. A daily block is cut from
-	// up to 96, one for each chunk range of 15 minutes.
-	maxUncutFiles = 128
-	// maxLocalBlocks bounds the blocks that wait on disk until queriers have discovered their uploads.
-	maxLocalBlocks = 1000
-)
 
 // appendExemplars stores the valid exemplars of e. Invalid ones are counted as dropped and never affect the samples.
 func (a *batchAppender) appendExemplars(e *series.Entry) {

@@ -278,6 +278,31 @@ func TestSlotCounts(t *testing.T) {
 	check(ti, 5)
 }
 
+// The series of slots that have moved away stay in the head for hours, and must not take the room of priority metrics.
+func TestPriorityAfterScalingOut(t *testing.T) {
+	t.Parallel()
+	const limit = 5000
+	f := newTestCluster(t, 1, limit, 1)
+	ti := f.ingesters["ingester-0"]
+	ti.Ingester.cfg.Priority = gpusFirst
+	for i := range 10 {
+		require.Equal(t, 400, ti.flood("a", fmt.Sprint("gpu_", i), 400).Samples)
+	}
+	f.resize(4)
+	sendOwned := func(name string, n int) int {
+		b := new(batch)
+		for i := 0; len(b.Entries) < n; i++ {
+			ls := metric(name, "id", fmt.Sprint(i))
+			if owned := f.owned("ingester-0"); owned.Has(f.keys.Slot("a", ls)) {
+				b.floats(ls, sampleAt(0, 1))
+			}
+		}
+		return ti.append("a", b).Samples
+	}
+	require.Less(t, sendOwned("app", limit/4), limit/8)
+	require.Equal(t, 8, sendOwned("gpu_xid", 8))
+}
+
 // An ingester with a stale cluster view does not apply the limit to slots that it does not own yet.
 func TestGlobalLimitIgnoresUnownedSlots(t *testing.T) {
 	t.Parallel()

@@ -39,12 +39,11 @@ type tenantHead struct {
 	epoch uint64 // Random nonzero ID of this head, to detect outdated series references.
 
 	// Each of these parts is safe for concurrent use.
-	limiter    *limiter
-	scheduler  *scheduler
-	origins    origins      // Detects series that relabeling has given the same labels.
-	versions   versions.Log // Counts changes by hour, for the results cache.
-	exemplars  *exemplars.Store
-	histograms histogramMemory
+	limiter   *limiter
+	scheduler *scheduler
+	origins   origins      // Detects series that relabeling has given the same labels.
+	versions  versions.Log // Counts changes by hour, for the results cache.
+	exemplars *exemplars.Store
 
 	lastWrite    atomic.Int64 // Unix ms.
 	filesDeleted atomic.Bool  // See checkFiles.
@@ -62,7 +61,7 @@ func (t *tenantDB) openHead(expected head.Inventory) (_ *tenantHead, err error) 
 	}
 	h.limiter = &limiter{
 		tenant: t.name, cfg: t.cfg, slots: t.slots, memory: t.memory, now: t.now, priority: map[string]admit.Holding{},
-		otherBytes: func() int64 { return h.histograms.total.Load() + h.exemplars.Size() + h.metadata.bytes.Load() },
+		otherBytes: func() int64 { return h.exemplars.Size() + h.metadata.bytes.Load() },
 	}
 	t.memory.Charge(headBytes)
 	// While the head loads, the tenant's status shows this counter as its progress.
@@ -113,7 +112,6 @@ func (h *tenantHead) onSeries(s *head.Series, delta, labelBytes int, total head.
 	h.limiter.count(s, delta, labelBytes, total)
 	if delta < 0 {
 		h.origins.remove(s.ID())
-		h.histograms.remove(s.ID())
 	}
 }
 

@@ -1,5 +1,5 @@
 // Package ingester stores recent samples in one head per tenant, serves queries from them, and uploads the resulting
-// TSDB blocks to the bucket as Parquet blocks. The cluster is reached only through the callbacks in Options.
+// TSDB blocks to the bucket as Parquet blocks. It reaches the cluster through the callbacks in Options.
 //
 // An Ingester has a tenantDB for each tenant (tenant.go), which has a tenantHead while it is open (head.go). A request
 // from package rpc is checked as a whole in write.go, and sample by sample in append.go. A new series goes on to
@@ -57,7 +57,7 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// Options holds the dependencies of an Ingester. The fields from SlotKeys on connect it to a cluster and are optional.
+// Options holds the dependencies of an Ingester. The fields from SlotKeys to PeerSlots connect it to a cluster.
 type Options struct {
 	Bucket     objstore.Bucket
 	Catalog    *catalog.Catalog // Defaults to one of its own for Bucket.
@@ -272,7 +272,7 @@ func (i *Ingester) Start(ctx context.Context) error {
 	}
 
 	i.refreshInventory() // The losses found so far have been reported.
-	i.memory.Started()
+	i.memory.FinishStart()
 	i.slots.Start()
 	i.repeat(i.ctx, i.cfg.MaintenanceInterval, nil, func(ctx context.Context) {
 		if err := i.refreshHeldSlots(); err != nil && ctx.Err() == nil {

@@ -40,9 +40,10 @@ type limiter struct {
 	otherBytes func() int64 // The tenant's memory apart from its series.
 	head       *head.Head   // Nil while it is being loaded.
 
-	bytes   atomic.Int64  // Of the series in the head, including their labels.
-	created atomic.Uint64 // The series that have entered the head, including those that have since left.
-	idle    idleCountCache
+	bytes      atomic.Int64  // Of the series in the head, including their labels and histograms.
+	histograms sync.Map      // From the series ID to the int64 size of its largest histogram.
+	created    atomic.Uint64 // The series that have entered the head, including those that have since left.
+	idle       idleCountCache
 
 	lastLimit      atomic.Int64 // The series limit at the last write, or 0 before the first.
 	limitLoweredAt atomic.Int64 // When a write first saw a lower series limit, in Unix ms.
@@ -50,10 +51,11 @@ type limiter struct {
 	createMu       sync.Mutex // Makes admitting and creating a series one step, and guards oversizedSince.
 	oversizedSince time.Time  // When admit.HeadSize first refused a series, or zero.
 
-	mu       sync.Mutex // Guards the fields below. count locks it within the head's index, so do not use that meanwhile.
+	mu       sync.Mutex // Guards the fields below. The head calls count under a lock, so never call the head with mu.
 	priority map[string]admit.Holding
 	bySlot   [slots.Count]int32 // The series in the head.
 	owned    slots.Set          // As last seen.
+	inAll    int32              // The sum of bySlot.
 	inOwned  int32              // The sum of bySlot over owned.
 }
 
@@ -63,8 +65,7 @@ type refusal struct {
 	explain func() error // It is lazy, because a flood has millions of refusals.
 }
 
-// create returns the series with the given labels, which it creates unless that is refused. at is the timestamp of its
-// sample, in Unix ms.
+// create creates the series with the given labels, or returns a refusal. at is the time of its sample, in Unix ms.
 func (l *limiter) create(app *head.Appender, ls series.LabelBytes, at int64) (*head.Series, *refusal) {
 	l.createMu.Lock()
 	defer l.createMu.Unlock()
@@ -91,7 +92,7 @@ func (l *limiter) admit(ls series.LabelBytes, at int64) *refusal {
 	}
 	t := l.describe()
 	if t.AtLimit() {
-		s.Slot = l.slotState(ls, now)
+		s.Ownership = l.ownership(ls, now)
 	}
 	if !t.Oversized() {
 		l.oversizedSince = time.Time{}
@@ -103,11 +104,11 @@ func (l *limiter) admit(ls series.LabelBytes, at int64) *refusal {
 	d := admit.Decide(s, t, l.memory.State())
 	l.mu.Unlock()
 
-	if d.Limit == admit.HeadSize {
+	if d.Cause == admit.HeadSize {
 		l.oversizedSince = cmp.Or(l.oversizedSince, now)
 	}
 	if d.Verdict != admit.Accept {
-		return &refusal{Decision: d, explain: func() error { return l.explain(d.Limit, newName) }}
+		return &refusal{Decision: d, explain: func() error { return l.explain(d.Cause, newName) }}
 	}
 	if err := l.slots.Claim(l.tenant, ls); err != nil { // Queriers would not ask this ingester for the series yet.
 		return &refusal{Decision: admit.Decision{Verdict: admit.Retry}, explain: func() error { return err }}
@@ -116,20 +117,20 @@ func (l *limiter) admit(ls series.LabelBytes, at int64) *refusal {
 }
 
 // explain returns the error for a sender whose series a limit has refused.
-func (l *limiter) explain(limit admit.Limit, newName string) error {
+func (l *limiter) explain(cause admit.Cause, newName string) error {
 	_, inCluster := l.slots.Owned()
 	switch {
-	case limit == admit.LabelNames:
+	case cause == admit.LabelNames:
 		return fmt.Errorf("label name %.80q is new, and the tenant has reached the limit of %d label names; "+
 			"put IDs into the values of labels instead of their names", newName, admit.MaxLabelNames)
-	case limit == admit.ActiveSeries && inCluster:
+	case cause == admit.ActiveSeries && inCluster:
 		return fmt.Errorf("per-tenant series limit of %d exceeded (cluster-wide; an ingester has reached its share)",
 			l.maxSeries())
-	case limit == admit.ActiveSeries:
+	case cause == admit.ActiveSeries:
 		return fmt.Errorf("per-tenant series limit of %d exceeded", l.maxSeries())
-	case limit == admit.Start:
+	case cause == admit.Start:
 		return errors.New("ingester is starting, and needs its memory for the series on disk; retry later")
-	case limit == admit.HeadSize:
+	case cause == admit.HeadSize:
 		return errors.New("tenant has twice as many series in memory as its limit, most of them inactive; " +
 			"new series are rejected until those are evicted")
 	}
@@ -154,25 +155,42 @@ func (l *limiter) admitHistogram(sample *head.Sample) *refusal {
 
 // describe returns what the head holds, without the fields that only a decision on a series needs.
 func (l *limiter) describe() admit.Tenant {
-	limit := l.maxSeries()
-	active, idleCounted := l.activeSeries()
 	t := admit.Tenant{
-		MaxSeries:   float64(limit),
-		Series:      float64(l.head.NumSeries()),
-		Active:      float64(active),
-		IdleCounted: idleCounted,
-		LabelNames:  l.head.NumLabelNames(),
-		Bytes:       l.tenantBytes(),
+		MaxSeries:  float64(l.maxSeries()),
+		Series:     int(l.head.NumSeries()),
+		LabelNames: l.head.NumLabelNames(),
+		Bytes:      l.tenantBytes(),
 	}
-	if owned, inCluster := l.slots.Owned(); inCluster {
-		// Active series are not counted by slot. Their share is similar in all slots, because a series usually falls
-		// into the same slot as the one that it replaces.
-		inOwned := float64(l.seriesIn(owned))
-		t.MaxSeries = t.MaxSeries * float64(owned.Len()) / slots.Count
-		t.Active = t.Active * inOwned / max(1, t.Series)
-		t.Series = inOwned
+	t.Active, t.IdleCounted = l.activeSeries()
+	if t.MaxSeries > 0 {
+		t.MaxSeries *= l.limitFactor()
 	}
 	return t
+}
+
+// limitFactor returns the multiple of the series limit that applies to the whole head, or 0 if none applies. Series in
+// slots that have moved away must not count, and raising the limit by their number treats all kinds of series alike. If
+// an ingester owns half of the slots, and those have a quarter of its series, the factor is 2.
+func (l *limiter) limitFactor() float64 {
+	owned, inCluster := l.slots.Owned()
+	if !inCluster {
+		return 1
+	}
+	fraction := l.fractionIn(owned)
+	if fraction == 0 {
+		return 0
+	}
+	return float64(owned.Len()) / slots.Count / fraction
+}
+
+// ownedSeries returns the active series that this ingester counts toward the limit. It includes the idle series unless
+// they were counted recently, which happens only at the limit.
+func (l *limiter) ownedSeries() float64 {
+	active, _ := l.activeSeries()
+	if owned, inCluster := l.slots.Owned(); inCluster {
+		return float64(active) * l.fractionIn(owned)
+	}
+	return float64(active)
 }
 
 // maxSeries returns the tenant's current series limit, or 0 if it has none.
@@ -198,9 +216,9 @@ func (l *limiter) newLabelName(ls series.LabelBytes) string {
 	return ""
 }
 
-// slotState returns the state of a series' slot. Lowering the limit settles all slots, since the operator then wants
+// ownership returns who decides on a series' slot. Lowering the limit settles all slots, since the operator then wants
 // new series to stop.
-func (l *limiter) slotState(ls series.LabelBytes, now time.Time) admit.Slot {
+func (l *limiter) ownership(ls series.LabelBytes, now time.Time) admit.Ownership {
 	owned, inCluster := l.slots.Owned()
 	if !inCluster {
 		return admit.Settled
@@ -231,11 +249,11 @@ func (l *limiter) observeLimit(now time.Time) {
 
 // count accounts for a series that has entered or left the head; see head.Options.OnSeries.
 func (l *limiter) count(s *head.Series, delta, labelBytes int, total head.MetricSize) {
-	bytes := int64(delta * (seriesBytes + labelBytes))
-	l.bytes.Add(bytes)
-	l.memory.Charge(bytes)
+	l.charge(int64(delta * (seriesBytes + labelBytes)))
 	if delta > 0 {
 		l.created.Add(1)
+	} else if size, ok := l.histograms.LoadAndDelete(s.ID()); ok {
+		l.charge(-size.(int64))
 	}
 
 	l.mu.Lock()
@@ -251,6 +269,7 @@ func (l *limiter) count(s *head.Series, delta, labelBytes int, total head.Metric
 	}
 	slot := l.slots.OfSeries(l.tenant, s)
 	l.bySlot[slot] += int32(delta)
+	l.inAll += int32(delta)
 	if l.owned.Has(slot) {
 		l.inOwned += int32(delta)
 	}
@@ -259,8 +278,29 @@ func (l *limiter) count(s *head.Series, delta, labelBytes int, total head.Metric
 	}
 }
 
-// seriesIn returns the number of series in the owned slots.
-func (l *limiter) seriesIn(owned slots.Set) int32 {
+// countHistogram accounts for a native histogram that has been appended to a series. An open chunk keeps the buckets of
+// its latest sample decoded, so one series can take as much as a thousand series of floats. After a start, a series
+// counts from its next sample.
+func (l *limiter) countHistogram(s *head.Series, sample *head.Sample) {
+	size := int64(sample.Size())
+	if size <= seriesBytes { // It is not worth a lookup and an entry in the map.
+		return
+	}
+	if largest, ok := l.histograms.Load(s.ID()); ok && largest.(int64) >= size {
+		return
+	}
+	previous, _ := l.histograms.Swap(s.ID(), size)
+	previousSize, _ := previous.(int64)
+	l.charge(size - previousSize)
+}
+
+func (l *limiter) charge(bytes int64) {
+	l.bytes.Add(bytes)
+	l.memory.Charge(bytes)
+}
+
+// fractionIn returns the fraction of the head's series that are in the owned slots.
+func (l *limiter) fractionIn(owned slots.Set) float64 {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if owned != l.owned {
@@ -270,5 +310,5 @@ func (l *limiter) seriesIn(owned slots.Set) int32 {
 			l.inOwned += l.bySlot[slot]
 		}
 	}
-	return l.inOwned
+	return float64(l.inOwned) / float64(max(1, l.inAll))
 }

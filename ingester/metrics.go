@@ -83,8 +83,7 @@ func (s stateCollector) Collect(ch chan<- prometheus.Metric) {
 			failed++
 		}
 		stats := h.db.Stats()
-		// Idle series count unless they were counted recently, which happens only at the limit.
-		gauge(descTenantSeries, h.limiter.describe().Active/float64(max(1, s.opts.ReplicationFactor)), h.name)
+		gauge(descTenantSeries, h.limiter.ownedSeries()/float64(max(1, s.opts.ReplicationFactor)), h.name)
 		gauge(descBlocks, float64(stats.Blocks), h.name)
 		if !stats.Times.Empty() {
 			gauge(descOldest, float64(stats.Times.Min)/1000, h.name)

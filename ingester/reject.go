@@ -38,7 +38,7 @@ func (a *batchAppender) refuseUnlessResent(ls series.LabelBytes, s *head.Sample,
 // refuse passes the limiter's verdict on the current sample to the sender.
 func (a *batchAppender) refuse(r *refusal) {
 	var reason series.Reason
-	switch r.Limit {
+	switch r.Cause {
 	case admit.LabelNames:
 		reason = series.ReasonTooManyLabels
 	case admit.ActiveSeries:
@@ -48,7 +48,7 @@ func (a *batchAppender) refuse(r *refusal) {
 		a.head.metrics.memoryRejections.Inc()
 		// If refusals keep the head's newest timestamp from advancing, no series becomes idle, so request an eviction.
 		stalled := a.head.scheduler.progress.refuse(a.now)
-		if stalled || r.Limit == admit.HeadSize {
+		if stalled || r.Cause == admit.HeadSize {
 			a.head.requestEviction()
 		}
 	}

@@ -25,8 +25,8 @@ import (
 //   - A cut moves the samples before a time, the horizon, from the head to TSDB blocks. One is due after each block
 //     range, normally 2 hours.
 
-// scheduler makes those decisions for one head, and evicts its inactive series (evict.go). It is safe for concurrent
-// use. Times are in Unix ms.
+// scheduler checkpoints and cuts one head, and evicts its inactive series (evict.go). It is safe for concurrent use.
+// Times are in Unix ms.
 type scheduler struct {
 	ctx      context.Context // For work in the background.
 	cfg      *Config
@@ -255,6 +255,17 @@ func (s *scheduler) cut(ctx context.Context, before, keepSince int64) error {
 	}
 	return nil
 }
+
+// Limits on how far a backlog or sample backfill may run ahead of cuts and uploads.
+const (
+	// maxHeadBlockRanges allows for one block being cut, one being filled, and one in between.
+	maxHeadBlockRanges = 3
+	// maxUncutFiles bounds the chunk files with samples that are due to be cut into a block. A daily block is cut from
+	// up to 96, one for each chunk range of 15 minutes.
+	maxUncutFiles = 128
+	// maxLocalBlocks bounds the blocks that wait on disk until queriers have discovered their uploads.
+	maxLocalBlocks = 1000
+)
 
 // backlogFull reports whether late samples must wait for checkpoints, cuts or uploads to catch up.
 func (s *scheduler) backlogFull(stats head.Stats) bool {

@@ -115,7 +115,7 @@ func TestFullMemoryStopsAllGrowth(t *testing.T) {
 	const limit = 100 << 20
 	ti := newTestIngester(t, func(c *Config) { c.MemoryLimit = limit })
 	ti.sendExemplars(metric("x"), 0, 1000)
-	ti.setHeap(limit*78/100+1, limit)
+	ti.setHeap(limit*77/100+1, limit)
 
 	t.Run("exemplars replace older ones", func(t *testing.T) {
 		ti.sendExemplars(metric("x"), 1000, 1000)
@@ -141,7 +141,7 @@ func TestFullMemoryStopsAllGrowth(t *testing.T) {
 			require.Equal(t, series.Unavailable, series.KindOf(err))
 			require.ErrorContains(t, err, "memory is full")
 		}
-		require.Equal(t, 4, opened) // The 2% that are left below 80%, at 512 KiB each.
+		require.Equal(t, 4, opened) // The 2% that are left below 79%, at 512 KiB each.
 		require.Len(t, ti.Tenants(), 1+opened)
 	})
 }

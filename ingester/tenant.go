@@ -24,7 +24,7 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// tenantEnv is what all tenants share. It is immutable, and has nothing that leads to another tenant.
+// tenantEnv is what all tenants share. It is immutable. A tenant passes on to its parts only what they need.
 type tenantEnv struct {
 	cfg        *Config
 	now        func() time.Time

@@ -20,12 +20,12 @@ const (
 	Reject         // The sender should drop the sample. It gets 400.
 )
 
-// Limit names the cause of a refusal.
-type Limit int
+// Cause says which limit has refused a sample.
+type Cause int
 
-// The limits, in the order in which they are checked.
+// The causes, in the order in which they are checked.
 const (
-	None         Limit = iota
+	None         Cause = iota
 	LabelNames         // The head has MaxLabelNames.
 	ActiveSeries       // The tenant is at its series limit.
 	Start              // Tenants that are still loading need the memory.
@@ -36,10 +36,10 @@ const (
 // Decision is a verdict and its cause. The zero value accepts.
 type Decision struct {
 	Verdict Verdict
-	Limit   Limit
+	Cause   Cause
 }
 
-// RetryPeriod is how long a sender is asked to retry for lack of memory. After that it is told to drop the samples,
+// RetryPeriod is how long a sender is asked to retry for lack of memory. The sender must then drop the samples,
 // because a queue of Prometheus that retries one request also holds back the samples of existing series.
 const RetryPeriod = 2 * time.Minute
 
@@ -47,19 +47,19 @@ const RetryPeriod = 2 * time.Minute
 type Series struct {
 	Metric       string
 	Priority     bool
-	HasNewName   bool // It has a label name that the head lacks. This matters only from MaxLabelNames on.
-	IsHistorical bool // Its sample is over a day old, so retries hold back nothing urgent.
-	Slot         Slot // This matters only at the series limit.
+	HasNewName   bool      // It has a label name that the head lacks. This matters only from MaxLabelNames on.
+	IsHistorical bool      // Its sample is over a day old, so retries hold back nothing urgent.
+	Ownership    Ownership // This matters only at the series limit.
 }
 
-// Slot says who enforces the series limit for a series' slot.
-type Slot int
+// Ownership says who enforces the series limit for a series' slot.
+type Ownership int
 
 // The states of a slot. Outside a cluster, all are Settled.
 const (
-	Settled Slot = iota // This ingester owns the slot.
-	Gained              // The slot has just moved here, so series that exist in the cluster look new.
-	Foreign             // This ingester or the distributor has a stale view of the cluster, and the owner decides.
+	Settled Ownership = iota // This ingester owns the slot.
+	Gained                   // The slot has just moved here, so series that exist in the cluster look new.
+	Foreign                  // This ingester or the distributor has a stale view of the cluster, and the owner decides.
 )
 
 // Decide decides whether a tenant may create a series.
@@ -72,7 +72,7 @@ func Decide(s Series, t Tenant, m Memory) Decision {
 }
 
 func decideOrdinary(s Series, t Tenant, m Memory) Decision {
-	atLimit := t.limitStops(s.Slot)
+	atLimit := t.limitStops(s.Ownership)
 	switch {
 	case t.lacksNamesFor(s):
 		return Decision{Reject, LabelNames}
@@ -104,13 +104,13 @@ func fitsBeyondLimits(s Series, t Tenant, m Memory) bool {
 	if t.lacksNamesFor(s) && own.LabelNames >= min(metricLabelNames, priorityLabelNames-t.LabelNames) {
 		return false
 	}
-	if m.waitsForStart(t) {
+	if m.waitsForStart(t) && own.Bytes >= m.percent(metricPercent) {
 		return false
 	}
 	if m.Full && own.Bytes >= min(m.percent(metricPercent), m.roomBelow(priorityPercent)) {
 		return false
 	}
-	if t.limitStops(s.Slot) || t.Oversized() {
+	if t.limitStops(s.Ownership) || t.Oversized() {
 		// The cap comes first, because it refuses a flood without a sum over all metrics.
 		return float64(own.Series) < t.metricCap() && float64(own.Series) < t.priorityRoom()
 	}

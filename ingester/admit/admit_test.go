@@ -76,12 +76,12 @@ func (st *state) set(t *testing.T, name, value string) {
 		"metric":         func() { st.s.Metric, st.s.Priority = value, hasPriority(value) },
 		"new-name":       func() { st.s.HasNewName = true },
 		"historical":     func() { st.s.IsHistorical = true },
-		"gained":         func() { st.s.Slot = Gained },
-		"foreign":        func() { st.s.Slot = Foreign },
+		"gained":         func() { st.s.Ownership = Gained },
+		"foreign":        func() { st.s.Ownership = Foreign },
 		"size":           func() { st.histogram = int(number()) },
 		"max":            func() { st.t.MaxSeries = float64(number()) },
-		"series":         func() { st.t.Series = float64(number()) },
-		"active":         func() { st.t.Active = float64(number()) },
+		"series":         func() { st.t.Series = int(number()) },
+		"active":         func() { st.t.Active = int(number()) },
 		"idle-uncounted": func() { st.t.IdleCounted = false },
 		"oversized-for":  func() { st.t.OversizedFor = duration() },
 		"names":          func() { st.t.LabelNames = int(number()) },
@@ -147,11 +147,11 @@ func (st *state) flood(metrics []string) string {
 
 func format(d Decision) string {
 	verdicts := map[Verdict]string{Accept: "accept", Retry: "retry", Reject: "reject"}
-	limits := map[Limit]string{
+	limits := map[Cause]string{
 		LabelNames: " (label names)", ActiveSeries: " (series limit)", Start: " (start)", FullMemory: " (memory)",
 		HeadSize: " (head size)",
 	}
-	return verdicts[d.Verdict] + limits[d.Limit]
+	return verdicts[d.Verdict] + limits[d.Cause]
 }
 
 func TestShare(t *testing.T) {

@@ -5,7 +5,8 @@ import "time"
 // Thresholds in percent of Memory.Limit. Memory becomes full at 70%.
 const (
 	reservePercent  = 80 // The level up to which tenants below their share create series.
-	priorityPercent = 85 // The level up to which priority metrics do.
+	headPercent     = 79 // The level up to which tenants are opened.
+	priorityPercent = 85 // The level up to which priority metrics create series.
 	metricPercent   = 5  // The cap of one priority metric.
 	startPercent    = 5  // The size up to which a tenant creates series while others are loading.
 )
@@ -43,7 +44,7 @@ func Share(sizes []int64) int64 {
 
 // DecideHead decides whether a tenant without a head may open one.
 func DecideHead(m Memory) Decision {
-	if m.Full && m.roomBelow(reservePercent) <= 0 {
+	if m.Full && m.roomBelow(headPercent) <= 0 {
 		return Decision{Retry, FullMemory}
 	}
 	return Decision{}
@@ -58,18 +59,20 @@ func DecideHistogram(bytes int, s Series, t Tenant, m Memory) Decision {
 	return Decision{}
 }
 
-// verdictWhileFull refuses a sample. A tenant must not lose samples because another has filled the memory, which may be
-// one that is still loading.
+// verdictWhileFull refuses a sample. Only a tenant that has filled the memory may lose samples. During a start, the
+// share leaves out the tenants that are still loading.
 func (m Memory) verdictWhileFull(s Series, t Tenant) Verdict {
-	if t.Bytes < m.Share || m.Starting {
+	isToBlame := t.Bytes > 0 && t.Bytes >= m.Share && !m.Starting
+	if !isToBlame {
 		return Retry
 	}
 	return verdictAfter(m.FullFor, s, m)
 }
 
-// hasReserveFor reports whether the tenant may create ordinary series although memory is full.
+// hasReserveFor reports whether the tenant may create ordinary series although memory is full. The reserve ends a tenth
+// below the share, so that using it never makes a tenant the one to blame.
 func (m Memory) hasReserveFor(t Tenant) bool {
-	return t.Bytes < min(m.Share, reserveFactor*m.roomBelow(reservePercent))
+	return t.Bytes < min(m.Share-m.Share/10, reserveFactor*m.roomBelow(reservePercent))
 }
 
 // waitsForStart reports whether the tenant could take the memory that only looks free, because others have yet to load.

@@ -21,11 +21,9 @@ const (
 
 // Tenant describes what a tenant's head holds.
 type Tenant struct {
-	// MaxSeries is the series limit, or 0. In a cluster, it is the share of the slots that the ingester owns, and the
-	// next two fields count only the series in those slots.
-	MaxSeries float64
-	Series    float64 // Active and inactive.
-	Active    float64 // Without the stale series, and without the idle ones if IdleCounted is set.
+	MaxSeries float64 // The series limit as it applies to this head, or 0.
+	Series    int     // Active and inactive.
+	Active    int     // Without the stale series, and without the idle ones if IdleCounted is set.
 
 	IdleCounted  bool
 	OversizedFor time.Duration // For how long Oversized has refused series.
@@ -38,7 +36,7 @@ type Tenant struct {
 type Holding struct {
 	Series     int
 	Bytes      int64
-	LabelNames int // Those that the series were the first to have.
+	LabelNames int // The names that were new to the head when these series entered it.
 }
 
 // AtLimit reports whether the active series have reached the series limit.
@@ -56,13 +54,13 @@ func (t Tenant) NeedsEviction() bool {
 	return t.reaches(t.Series, evictFactor)
 }
 
-func (t Tenant) reaches(series, factor float64) bool {
-	return t.MaxSeries > 0 && series >= factor*t.MaxSeries
+func (t Tenant) reaches(series int, factor float64) bool {
+	return t.MaxSeries > 0 && float64(series) >= factor*t.MaxSeries
 }
 
-// limitStops reports whether the series limit refuses an ordinary series in the given slot.
-func (t Tenant) limitStops(slot Slot) bool {
-	switch slot {
+// limitStops reports whether the series limit refuses an ordinary series in a slot with the given ownership.
+func (t Tenant) limitStops(o Ownership) bool {
+	switch o {
 	case Foreign:
 		return false
 	case Gained:

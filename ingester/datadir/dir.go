@@ -23,7 +23,7 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// Options configures a dataDir. All fields are required.
+// Options configures a Dir. All fields are required.
 type Options struct {
 	Path       string
 	MinFree    int64 // In bytes. Below that, the directory counts as not writable.
@@ -117,7 +117,8 @@ func (d *Dir) Unlock() error {
 	return err
 }
 
-// Tenants returns the sorted names of the tenants that have a directory, or should have one.
+// Tenants returns the sorted names of the tenants that have a directory, or should have one. It first finishes
+// an Erase that a crash has interrupted.
 func (d *Dir) Tenants() ([]string, error) {
 	if err := os.RemoveAll(filepath.Join(d.opts.Path, erasedDir)); err != nil {
 		return nil, fmt.Errorf("remove deleted tenant: %w", err)

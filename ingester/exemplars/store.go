@@ -22,8 +22,8 @@ import (
 
 // Limits on the memory of a tenant's exemplars, in bytes.
 const (
-	bytesPerExemplar   = 1 << 10  // For each of Config.MaxExemplars, including the labels of its series.
-	minExemplarBytes   = 4 << 20  // For all of them, however low Config.MaxExemplars is.
+	bytesPerExemplar   = 1 << 10  // For each exemplar of the capacity, including the labels of its series.
+	minExemplarBytes   = 4 << 20  // For all of them, however low the capacity is.
 	smallExemplarBytes = 64 << 10 // What they may use even while memory is full.
 	// MaxSeriesLen limits the labels of a series that has exemplars, because the log repeats them for each.
 	MaxSeriesLen = 4 << 10

@@ -54,7 +54,7 @@ type labelSet struct {
 	series        []*Series // Sorted by the ID of the metric, unless byMetric is set.
 	byMetric      map[*metric]*Series
 	postingsBytes uint32 // The memory of the labels that the set has added to the postings.
-	newNames      uint16 // The label names among those.
+	newNames      uint16 // The label names that the set has added to the postings.
 	shardKey      uint8
 }
 

@@ -89,9 +89,14 @@ type Monitor struct {
 // New returns a monitor for an ingester that is starting.
 func New(opts Options) *Monitor { return &Monitor{opts: opts} }
 
-// Started must be called once all tenants on disk have been loaded.
-func (m *Monitor) Started() {
-	m.Check() // Only now can it tell which tenants have filled the memory.
+// FinishStart must be called once all tenants on disk have been loaded.
+func (m *Monitor) FinishStart() {
+	m.Check() // The share is only now that of all tenants.
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.Full() { // The level must include all that was loaded, or each restart would make room.
+		m.measureHeap()
+	}
 	m.started.Store(true)
 }
 
@@ -122,7 +127,7 @@ func (m *Monitor) level() int64 { return m.heads.Load() + m.overhead.Load() }
 // chunks of existing series keep growing, and those of a flood must not take the room of priority metrics.
 func (m *Monitor) noteCollection(live int64) {
 	overhead := live - m.opts.Queries.Cached() - m.heads.Load()
-	if m.Full() {
+	if m.Full() && m.started.Load() {
 		overhead = min(overhead, m.overhead.Load())
 	}
 	m.overhead.Store(overhead)

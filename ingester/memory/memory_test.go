@@ -95,6 +95,7 @@ func TestWhenTheHeapIsMeasured(t *testing.T) {
 func TestLevelFollowsTheHeads(t *testing.T) {
 	p := newFakeProcess()
 	p.queries.AddCache(func() int64 { return 10 })
+	p.FinishStart()
 	p.grow(500)
 	p.collect(740)
 	for _, step := range []struct {
@@ -114,10 +115,19 @@ func TestLevelFollowsTheHeads(t *testing.T) {
 	}
 }
 
+func TestLevelIncludesAllThatAStartLoads(t *testing.T) {
+	p := newFakeProcess()
+	p.collect(720)
+	p.collect(730)
+	p.live = 840
+	p.FinishStart()
+	require.EqualValues(t, 840, p.State().Level)
+}
+
 func TestState(t *testing.T) {
 	p := newFakeProcess()
 	require.Equal(t, admit.Memory{Limit: 1000, Starting: true}, p.State())
-	p.Started()
+	p.FinishStart()
 	p.now = p.now.Add(time.Hour)
 	p.collect(720)
 	p.now = p.now.Add(time.Minute)

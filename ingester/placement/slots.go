@@ -18,7 +18,7 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// Options connects a Slots to a cluster. Without one, only Now is set.
+// Options connects a Slots to a cluster. Without one, Keys, Owned and OnAdded are nil.
 type Options struct {
 	Keys    *slots.Keys      // Selects the labels that determine a series' slot.
 	Owned   func() slots.Set // The slots that this ingester receives writes for.

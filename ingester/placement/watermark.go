@@ -22,7 +22,7 @@ type Watermark struct {
 	lower    func(ctx context.Context, oldest int64) error
 }
 
-// NewWatermark returns a watermark whose published value lower lowers. Without a cluster, lower is nil.
+// NewWatermark returns a watermark that calls lower to change the published value. Without a cluster, lower is nil.
 func NewWatermark(lower func(ctx context.Context, oldest int64) error) *Watermark {
 	w := &Watermark{lower: lower}
 	w.Set(math.MinInt64)

@@ -203,7 +203,7 @@ func (s *Shipper) replaceCorrupt(
 	if err := db.LoadBlocks(); err != nil {
 		return nil, err
 	}
-	// quarantine moves the directory aside, so it is missing if an earlier call got this far.
+	// Quarantine moves the directory aside, so it is missing if an earlier call got this far.
 	if _, err := os.Stat(corrupt.Dir()); !errors.Is(err, os.ErrNotExist) {
 		if err := s.dir.Quarantine(id.String(), cause); err != nil {
 			return nil, err

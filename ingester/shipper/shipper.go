@@ -349,7 +349,8 @@ func (s *Shipper) markMissing(ctx context.Context, b *tsdb.Block) error {
 	}
 	s.opts.Pool.missingBlocks.Inc()
 	s.log.Error("uploaded block is missing or incomplete in the bucket, uploading it again", "block", id)
-	return s.HoldSlots(ctx, []*tsdb.Block{b})
+	// No later verification would make up for a cancellation here.
+	return s.HoldSlots(context.WithoutCancel(ctx), []*tsdb.Block{b})
 }
 
 // deleteExpendable deletes the expendable blocks that were recently verified to be in the bucket.
