@@ -314,6 +314,7 @@ func TestRawFunctionsOmitExpiredSamples(t *testing.T) {
 	h := newHistory(t, 2, []irregularSeries{
 		scraped(metric("x", "team", "a"), 0, 2*day, minute, random),
 		scraped(metric("x", "team", "b"), 0, 2*day, minute, random),
+		scraped(metric("target_info", "team", "a", "job", "j"), 0, 2*day, minute, random),
 	})
 	h.setRetention(2, `{team="a"} raw 1d, downsampled 1y`, "{} raw 1y") // Team a's first day has expired.
 	const warning = "omits those that have expired"
@@ -333,4 +334,6 @@ func TestRawFunctionsOmitExpiredSamples(t *testing.T) {
 		require.Empty(t, h.queryAt(day+hour, fmt.Sprintf(form, "x")).Warnings, form)
 	}
 	require.Contains(t, fmt.Sprint(h.queryAt(hour, "x[5m]").Warnings), warning)
+	// The operand comes from aggregates, but the labels to add to it come only from raw samples.
+	require.Contains(t, fmt.Sprint(h.queryAt(hour, `info(label_replace(x, "job", "j", "", ""))`).Warnings), warning)
 }

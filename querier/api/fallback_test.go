@@ -2,10 +2,12 @@ package api_test
 
 import (
 	"fmt"
+	"math"
 	"net/http"
 	"strings"
 	"testing"
 
+	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb/tsdbutil"
 	"github.com/stretchr/testify/require"
@@ -32,6 +34,11 @@ func newFallbackServer(t *testing.T, maxMemory int64) *queriertest.Server {
 		}
 		for i := range int64(25) {
 			queriertest.Sample(base+i*10_000, 1, nil, "changing_info", "job", "one", "version", fmt.Sprint(i))(app)
+		}
+		for i := range int64(10) { // An exporter that keeps restarting.
+			pairs := []string{"job", "one", "node", "n1", "pid", fmt.Sprint(i)}
+			queriertest.Sample(base+i*5000, 1, nil, "restarted_info", pairs...)(app)
+			queriertest.Sample(base+(i+1)*5000, math.Float64frombits(value.StaleNaN), nil, "restarted_info", pairs...)(app)
 		}
 		queriertest.Sample(base, 1, nil, "large_info", "job", "one", "text", strings.Repeat("-", 30_000))(app)
 	})
@@ -93,6 +100,8 @@ func TestOrdinaryFallbacksFitTheirBudget(t *testing.T) {
 		"info of a join":      `info(label_join(served, "a", "-", "job", "instance"), {version="1"})`,
 		"fill":                "x + fill (0) x",
 		"fill with one side":  `x * on (job) group_left fill (0) count by (job) (x)`,
+		"restarting partner":  "x * on (job) group_left (node) fill (0) restarted_info",
+		"restarting target":   `info(x, {__name__="restarted_info", node=~".*"})`,
 		"limit_ratio":         "limit_ratio(1, x)",
 		"histogram_quantiles": `histogram_quantiles(x, "q", 0.5)`,
 	} {

@@ -103,15 +103,41 @@ func (n *node) joinBytes(many, one promql.Matrix, m *parser.VectorMatching) (byt
 	}
 	k := matchedBy(m).newKeyer()
 	groups := findPartners(one, k)
+	included := newCopiedValues(newGrouping(m.Include, false))
+	for _, s := range one {
+		included.add(k.keyOf(s.Metric), s.Metric)
+	}
 	for _, s := range many {
-		g := groups[k.keyOf(s.Metric)]
-		pairs := min(g.count, int64(len(s.Floats)+len(s.Histograms))) // A series has one partner at a time.
-		bytes += pairs * (labelsSize(s.Metric) + g.maxLabelsSize)
-		if len(m.Include) > 0 { // Each partner may give the result other labels.
-			bytes += max(0, pairs-1) * n.extraSeriesBytes()
-		}
+		key := k.keyOf(s.Metric)
+		points := int64(len(s.Floats) + len(s.Histograms)) // A series has one partner at a time.
+		bytes += min(groups[key].count, points) * (labelsSize(s.Metric) + groups[key].maxLabelsSize)
+		outputs := min(included.counts[key], points)
+		bytes += max(0, outputs-1) * n.extraSeriesBytes()
 	}
 	return bytes
+}
+
+// copiedValues counts, for each group of partners, the different values of the labels that a join copies from them.
+// Partners that differ only in other labels, such as the instance of a restarted exporter, yield one output series.
+type copiedValues struct {
+	copied *keyer
+	seen   map[[2]uint64]bool // by the keys of the group and of the copied labels
+	counts map[uint64]int64   // by the key of the group
+}
+
+func newCopiedValues(copied grouping) *copiedValues {
+	return &copiedValues{copied: copied.newKeyer(), seen: map[[2]uint64]bool{}, counts: map[uint64]int64{}}
+}
+
+// add reports whether a partner brings values that are new to its group.
+func (v *copiedValues) add(group uint64, partner labels.Labels) bool {
+	key := [2]uint64{group, v.copied.keyOf(partner)}
+	if v.seen[key] {
+		return false
+	}
+	v.seen[key] = true
+	v.counts[group]++
+	return true
 }
 
 // maxValues returns an upper bound on the number of distinct values in s.
@@ -174,12 +200,13 @@ type infoMeter struct {
 	targets     map[uint64]partners // in the input
 	numSeries   int64               // in the input
 	targetBytes int64               // of the matching labels of all input series
-	// seen holds the targets for which each info metric has had a series.
-	seen map[string]map[uint64]bool
+	copied      grouping            // the labels that info adds to a series
+	byMetric    map[string]*copiedValues
 }
 
 func (n *node) newInfoMeter(input promql.Matrix) *infoMeter {
-	m := &infoMeter{n: n, keyer: byTarget().newKeyer(), numSeries: int64(len(input)), seen: map[string]map[uint64]bool{}}
+	m := &infoMeter{n: n, keyer: byTarget().newKeyer(), numSeries: int64(len(input)), byMetric: map[string]*copiedValues{}}
+	m.copied = dataLabels(n.Selector.(*parser.VectorSelector))
 	m.targets = findPartners(input, m.keyer)
 	for _, s := range input {
 		for _, name := range m.keyer.names {
@@ -189,19 +216,31 @@ func (n *node) newInfoMeter(input promql.Matrix) *infoMeter {
 	return m
 }
 
+// dataLabels returns the labels that info copies: those that its selector names, or else all.
+func dataLabels(selector *parser.VectorSelector) grouping {
+	var names []string
+	for _, m := range selector.LabelMatchers {
+		if m.Name != model.MetricNameLabel {
+			names = append(names, m.Name)
+		}
+	}
+	return newGrouping(names, len(names) == 0)
+}
+
 func (m *infoMeter) reserve(info labels.Labels) error {
 	const signatureBytes = 128
 	target := m.keyer.keyOf(info)
 	pairs := m.targets[target].count
 	bytes := engineSeriesBytes + pairs*labelsSize(info)
 	name := info.Get(model.MetricNameLabel)
-	if m.seen[name] == nil { // The engine keeps a signature for each input series and info metric.
-		m.seen[name] = map[uint64]bool{}
+	v := m.byMetric[name]
+	if v == nil { // The engine keeps a signature for each input series and info metric.
+		v = newCopiedValues(m.copied)
+		m.byMetric[name] = v
 		bytes += m.numSeries*int64(signatureBytes+len(name)) + m.targetBytes
 	}
-	if m.seen[name][target] { // The target's labels have changed, so its series continue as others.
+	if v.add(target, info) && v.counts[target] > 1 { // The target's labels have changed, so its series continue as others.
 		bytes += pairs * m.n.extraSeriesBytes()
 	}
-	m.seen[name][target] = true
 	return m.n.reserve(bytes)
 }

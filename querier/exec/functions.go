@@ -366,6 +366,7 @@ func (n *node) sorted(vector promql.Vector) promql.Vector {
 		return c.call(nil, 0)
 	}
 	// The function cannot be interrupted, and takes milliseconds to compare long labels, so it gets one pair at a time.
+	// It leaves b first unless a sorts before b, and the value of the first sample then says which.
 	pair := make(promql.Vector, 2)
 	slices.SortFunc(vector, func(a, b promql.Sample) int {
 		if err := n.x.ctx.Err(); err != nil {
