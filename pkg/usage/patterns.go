@@ -79,15 +79,18 @@ func summarize(patterns map[string]int64) (reads []patternRead) {
 
 // keyMatcher returns the matcher that says most about which metrics a selector reads, or nil if none asks for a value.
 func keyMatcher(selector []*labels.Matcher) *labels.Matcher {
-	required := slices.DeleteFunc(slices.Clone(selector), func(m *labels.Matcher) bool {
-		isPositive := m.Type == labels.MatchEqual || m.Type == labels.MatchRegexp
-		return !isPositive || m.Matches("")
-	})
-	ranked := slices.Concat(matchersOn(required, model.MetricNameLabel), matchersOn(required, model.JobLabel), required)
+	required := slices.DeleteFunc(slices.Clone(selector), func(m *labels.Matcher) bool { return m.Matches("") })
+	positive := slices.DeleteFunc(slices.Clone(required), isNegation)
+	byName, byJob := matchersOn(positive, model.MetricNameLabel), matchersOn(positive, model.JobLabel)
+	ranked := slices.Concat(byName, byJob, positive, required)
 	if len(ranked) == 0 {
 		return nil
 	}
 	return ranked[0]
+}
+
+func isNegation(m *labels.Matcher) bool {
+	return m.Type == labels.MatchNotEqual || m.Type == labels.MatchNotRegexp
 }
 
 // union collects the patterns whose key matchers are on the same label. For example, {job="a", pod="x"} and
@@ -103,6 +106,10 @@ type union struct {
 
 func (u *union) add(key *labels.Matcher) {
 	u.patterns++
+	if isNegation(key) { // Such as pod!="".
+		u.expressions = append(u.expressions, ".+")
+		return
+	}
 	values := series.PossibleValues(key)
 	for _, value := range values {
 		u.values = append(u.values, regexp.QuoteMeta(value))

@@ -91,7 +91,7 @@ func TestReportsMakeFewLookups(t *testing.T) {
 		{"optional job", []string{`{job=~"api|",rack="r"}`}, 2, "jobless node"},
 		{"quoted label", []string{`{"host.name"="h"}`, `{"host.name"="i"}`}, 2, "node"},
 		{"negations in a job", numbered(999, `{job="api",pod!="p#"}`), 2, "api node"},
-		{"only negations", numbered(999, `{job!="j#",pod!=""}`), 1, all},
+		{"only negations", numbered(999, `{job!="j#",pod!=""}`), 2, "api db node"},
 		{"patterns of names", append(numbered(50, `{__name__=~"#.+"}`), `{__name__=~"d.+"}`), 1, "db node"},
 		{"three labels", []string{`{team="a"}`, `{zone="z"}`, `{rack="r"}`, `{team="b"}`}, 4, "api db jobless node"},
 		{"many labels", numbered(999, `{label#="x"}`), 4, all},
