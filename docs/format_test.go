@@ -96,8 +96,8 @@ func TestFormatListsFieldsOfPrivateRecords(t *testing.T) {
 		{"Price field", "gpu/capacity/billing", "Price"},
 		{"Origin field", "admin/backup", "origin"},
 		{"Heartbeat field", "pkg/installation", "heartbeat"},
-		{"Inventory field", "ingester", "inventoryRecord"},
-		{"Tenant inventory field", "ingester", "tenantInventory"},
+		{"Inventory field", "ingester/datadir", "inventoryRecord"},
+		{"Tenant inventory field", "ingester/datadir", "TenantInventory"},
 		{"Head inventory field", "ingester/head", "Inventory"},
 		{"Standalone field", "cluster", "standaloneRecord"},
 	} {
