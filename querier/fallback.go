@@ -1,10 +1,12 @@
 package querier
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"time"
 
+	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/promql/parser"
@@ -92,13 +94,8 @@ type engineMeter struct {
 	reserved int64 // bytes
 }
 
-// update reserves memory for what the engine holds now, and for what it will make of the series that it starts on.
-func (m *engineMeter) update(next labels.Labels) error {
-	if m.call.ReserveSeries != nil {
-		if err := m.call.ReserveSeries(next); err != nil {
-			return err
-		}
-	}
+// update reserves memory for what the engine holds now.
+func (m *engineMeter) update() error {
 	// The executor has reserved memory for the inputs.
 	held := max(m.selected, int64(m.samples.PeakSamples)-m.call.InputSamples)
 	missing := held*engineSampleBytes - m.reserved
@@ -158,14 +155,79 @@ type meteredSeries struct {
 }
 
 func (s meteredSeries) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
-	s.set.meter.selected += s.set.steps
-	ctxErr := s.set.ctx.Err()
-	budgetErr := s.set.meter.update(s.Labels())
-	if ctxErr != nil {
-		return samples.ErrIterator(ctxErr)
+	if err := s.start(); err != nil {
+		return samples.ErrIterator(err)
 	}
-	if budgetErr != nil {
-		return samples.ErrIterator(budgetErr)
+	if previous, ok := it.(*meteredIterator); ok {
+		it = previous.Iterator
 	}
-	return s.Series.Iterator(it)
+	return &meteredIterator{Iterator: s.Series.Iterator(it), set: s.set, largest: 1}
 }
+
+// start reserves memory for what the engine will make of the series.
+func (s meteredSeries) start() error {
+	m := s.set.meter
+	if err := s.set.ctx.Err(); err != nil {
+		return err
+	}
+	if m.call.ReserveSeries != nil {
+		if err := m.call.ReserveSeries(s.Labels()); err != nil {
+			return err
+		}
+	}
+	m.selected += s.set.steps
+	return m.update()
+}
+
+// meteredIterator counts the samples of one series as the engine does, which takes a histogram for its size in floats.
+// It ends with an error once they exceed a limit.
+type meteredIterator struct {
+	chunkenc.Iterator
+	set     *meteredSet
+	read    int64
+	largest int64 // The size of the largest sample so far.
+	err     error
+}
+
+func (it *meteredIterator) Next() chunkenc.ValueType {
+	it.read++
+	if it.read > it.set.meter.call.MaxSeriesSamples {
+		it.err = exec.ErrTooMuchWork
+	}
+	if it.err != nil {
+		return chunkenc.ValNone
+	}
+	return it.Iterator.Next()
+}
+
+func (it *meteredIterator) Seek(t int64) chunkenc.ValueType {
+	if it.err != nil {
+		return chunkenc.ValNone
+	}
+	return it.Iterator.Seek(t)
+}
+
+func (it *meteredIterator) AtFloatHistogram(dst *histogram.FloatHistogram) (int64, *histogram.FloatHistogram) {
+	t, h := it.Iterator.AtFloatHistogram(dst)
+	it.countHistogram(h.Size())
+	return t, h
+}
+
+func (it *meteredIterator) AtHistogram(dst *histogram.Histogram) (int64, *histogram.Histogram) {
+	t, h := it.Iterator.AtHistogram(dst)
+	it.countHistogram(8 * (len(h.PositiveBuckets) + len(h.NegativeBuckets)))
+	return t, h
+}
+
+// countHistogram accounts for a histogram, of which an instant selector may make a copy at each step.
+func (it *meteredIterator) countHistogram(bytes int) {
+	size := int64(bytes / sampleBytes)
+	it.read += size
+	if size > it.largest && it.err == nil {
+		it.set.meter.selected += it.set.steps * (size - it.largest)
+		it.largest = size
+		it.err = it.set.meter.update()
+	}
+}
+
+func (it *meteredIterator) Err() error { return cmp.Or(it.err, it.Iterator.Err()) }

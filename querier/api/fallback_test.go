@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb/tsdbutil"
@@ -39,6 +40,16 @@ func newFallbackServer(t *testing.T, maxMemory int64) *queriertest.Server {
 			pairs := []string{"job", "one", "node", "n1", "pid", fmt.Sprint(i)}
 			queriertest.Sample(base+i*5000, 1, nil, "restarted_info", pairs...)(app)
 			queriertest.Sample(base+(i+1)*5000, math.Float64frombits(value.StaleNaN), nil, "restarted_info", pairs...)(app)
+		}
+		for i := range int64(3000) {
+			queriertest.Sample(base-3000+i, 1, nil, "dense")(app)
+		}
+		large := &histogram.Histogram{
+			Schema: 8, Count: 2000, PositiveSpans: []histogram.Span{{Length: 2000}}, PositiveBuckets: make([]int64, 2000),
+		}
+		large.PositiveBuckets[0] = 1
+		for _, at := range []int64{base, base + 290_000} {
+			queriertest.Sample(at, 0, large.Copy(), "large_native")(app)
 		}
 		queriertest.Sample(base, 1, nil, "large_info", "job", "one", "text", strings.Repeat("-", 30_000))(app)
 	})
@@ -81,6 +92,7 @@ func TestFallbackHasABudget(t *testing.T) {
 		{"new info series at each step", `info(x, {__name__="changing_info"})`, 16},
 		{"many info metrics", `info(x, {__name__=~"numbered_.+"})`, 2},
 		{"long targets", "info(" + withLabel("x", "instance", 400) + ")", 1},
+		{"large histogram on the one side", "x * on () group_left large_native", 1},
 		{"long stored labels", "rate(wide[1m] anchored)", 1},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -88,6 +100,32 @@ func TestFallbackHasABudget(t *testing.T) {
 			resp := s.QueryRange("count("+c.query+")", start, start+(c.steps-1)*10_000, "10s")
 			require.Equal(t, http.StatusUnprocessableEntity, resp.Code, resp.Body)
 			require.Contains(t, resp.Error, "--query.max-memory")
+		})
+	}
+}
+
+func TestSmoothedHistogramsHaveABudget(t *testing.T) {
+	resp := newFallbackServer(t, 4<<20).QueryRange("count(large_native smoothed)", base, base+280_000, "100ms")
+	require.Contains(t, resp.Error, "--query.max-memory")
+}
+
+// Each query fits into memory, but would keep Prometheus' engine on one series or step for long.
+func TestFallbackRefusesWhatItCannotInterrupt(t *testing.T) {
+	s := newFallbackServer(t, 1<<30)
+	names := "l" + strings.Repeat(",l", 220_000)
+	for _, c := range []struct {
+		name, query string
+		steps       int64
+	}{
+		{"fixed subquery", "quantile_over_time(time() / 1e10, vector(time())[1d:1s] @ end())", 10_000},
+		{"fixed range", "quantile_over_time(time() / 1e10, dense[1d] @ end())", 10_000},
+		{"matching labels", "x + ignoring (" + names + ") fill (0) x", 1},
+		{"grouping labels", "limit_ratio without (" + names + ") (1, x)", 1},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			resp := s.QueryRange(c.query, base, base+(c.steps-1)*1000, "1s")
+			require.Equal(t, http.StatusUnprocessableEntity, resp.Code, resp.Error)
+			require.Contains(t, resp.Error, "too expensive")
 		})
 	}
 }

@@ -26,6 +26,9 @@ type EngineCall struct {
 	// InputSamples is the size of the inputs, as the engine counts it. Memory is already reserved for them.
 	InputSamples int64
 	ReadsStorage bool
+	// MaxSeriesSamples is how many samples of one series the engine may read from storage, before it must fail with
+	// ErrTooMuchWork. A histogram counts as its size in floats.
+	MaxSeriesSamples int64
 	// ReserveSeries, if set, must be called before the engine reads a series from storage.
 	ReserveSeries func(labels.Labels) error
 }
@@ -33,6 +36,7 @@ type EngineCall struct {
 // engineCall returns the call that evaluates n on the results of its inputs, which it takes over.
 func (n *node) engineCall(inputs []promql.Matrix, reason string) EngineCall {
 	call := EngineCall{Expr: n.Expr, Steps: n.Steps, Reason: reason, ReadsStorage: n.EngineReadsStorage()}
+	call.MaxSeriesSamples = n.maxSeriesSamples()
 	if len(inputs) == 0 {
 		return call
 	}

@@ -13,8 +13,8 @@ import (
 	"github.com/varvedb/varve/querier/stream"
 )
 
-// Prometheus' engine counts only samples, and is interrupted only between series or steps. The memory for the node that
-// it evaluates is therefore reserved in advance, from the actual inputs. That also limits the work of one step.
+// Prometheus' engine counts only samples. The memory for the node that it evaluates is therefore reserved in advance,
+// from the actual inputs.
 //
 // Each input series costs a copy of its labels and one output series. There are two ways for a node to make more of it:
 // pairing the series with others, and writing a value into a label.
@@ -58,22 +58,34 @@ func (n *node) reserveForEngine(inputs []promql.Matrix) error {
 
 func labelsSize(ls labels.Labels) int64 { return int64(budget.LabelsSize(ls)) }
 
+// pointsBytes returns the memory of the points of s.
+func pointsBytes(s promql.Series) int64 {
+	bytes := pointBytes * (len(s.Floats) + len(s.Histograms))
+	for _, p := range s.Histograms {
+		bytes += p.H.Size()
+	}
+	return int64(bytes)
+}
+
+// maxHistogramSize returns the memory of the largest histogram in s, or 0.
+func maxHistogramSize(s promql.Series) (bytes int64) {
+	for _, p := range s.Histograms {
+		bytes = max(bytes, int64(p.H.Size()))
+	}
+	return bytes
+}
+
 // outputPointsBytes returns the memory of the points of the output series that an input series yields.
 func (n *node) outputPointsBytes(s promql.Series, isSubqueryBody bool) int64 {
 	steps := n.Steps.Dense().Len()
-	points := len(s.Floats) + len(s.Histograms)
-	size := pointBytes
-	if len(s.Histograms) > 0 {
-		size += s.Histograms[len(s.Histograms)/2].H.Size()
-	}
 	switch {
 	case n.Op == plan.OpAggregate:
-		return int64(points * size)
+		return pointsBytes(s)
 	case isSubqueryBody: // One input point can yield a result at every step.
-		return int64(steps) * int64(size)
+		return int64(steps) * (int64(pointBytes) + maxHistogramSize(s))
 	}
-	unusedPoints := max(0, min(steps, maxPreallocatedPoints)-points)
-	return int64(points*size + unusedPoints*pointBytes)
+	unusedPoints := max(0, min(steps, maxPreallocatedPoints)-len(s.Floats)-len(s.Histograms))
+	return pointsBytes(s) + int64(unusedPoints*pointBytes)
 }
 
 // extraSeriesBytes returns the memory of each further output series of an input series, apart from its labels.
@@ -82,7 +94,7 @@ func (n *node) extraSeriesBytes() int64 {
 }
 
 // partners describes the series of one operand that have the same matching labels.
-type partners struct{ count, maxLabelsSize int64 }
+type partners struct{ count, maxLabelsSize, maxHistogramSize int64 }
 
 func (k *keyer) keyOf(ls labels.Labels) uint64 { return k.key(new(stream.FromLabels(ls))) }
 
@@ -91,7 +103,10 @@ func findPartners(operand promql.Matrix, k *keyer) map[uint64]partners {
 	for _, s := range operand {
 		key := k.keyOf(s.Metric)
 		g := groups[key]
-		groups[key] = partners{count: g.count + 1, maxLabelsSize: max(g.maxLabelsSize, labelsSize(s.Metric))}
+		g.count++
+		g.maxLabelsSize = max(g.maxLabelsSize, labelsSize(s.Metric))
+		g.maxHistogramSize = max(g.maxHistogramSize, maxHistogramSize(s))
+		groups[key] = g
 	}
 	return groups
 }
@@ -111,6 +126,9 @@ func (n *node) joinBytes(many, one promql.Matrix, m *parser.VectorMatching) (byt
 		key := k.keyOf(s.Metric)
 		points := int64(len(s.Floats) + len(s.Histograms)) // A series has one partner at a time.
 		bytes += min(groups[key].count, points) * (labelsSize(s.Metric) + groups[key].maxLabelsSize)
+		if m.Card != parser.CardOneToOne { // Each result can be as large as the partner's histogram, which they share.
+			bytes += points * groups[key].maxHistogramSize
+		}
 		outputs := min(included.counts[key], points)
 		bytes += max(0, outputs-1) * n.extraSeriesBytes()
 	}

@@ -369,6 +369,9 @@ func (n *node) fallback(inputs []value, reason string) (value, error) {
 			ordered = false
 		}
 	}
+	if err := n.checkEngineWork(matrices); err != nil {
+		return value{}, err
+	}
 	if err := n.reserveForEngine(matrices); err != nil {
 		return value{}, err
 	}
