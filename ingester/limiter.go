@@ -118,19 +118,20 @@ func (l *limiter) admit(ls series.LabelBytes, at int64) *refusal {
 
 // explain returns the error for a sender whose series a limit has refused.
 func (l *limiter) explain(cause admit.Cause, newName string) error {
-	_, inCluster := l.slots.Owned()
-	switch {
-	case cause == admit.LabelNames:
+	switch cause {
+	case admit.LabelNames:
 		return fmt.Errorf("label name %.80q is new, and the tenant has reached the limit of %d label names; "+
 			"put IDs into the values of labels instead of their names", newName, admit.MaxLabelNames)
-	case cause == admit.ActiveSeries && inCluster:
-		return fmt.Errorf("per-tenant series limit of %d exceeded (cluster-wide; an ingester has reached its share)",
-			l.maxSeries())
-	case cause == admit.ActiveSeries:
-		return fmt.Errorf("per-tenant series limit of %d exceeded", l.maxSeries())
-	case cause == admit.Start:
+	case admit.ActiveSeries:
+		scope := ""
+		if _, inCluster := l.slots.Owned(); inCluster {
+			scope = " (cluster-wide; an ingester has reached its share)"
+		}
+		return fmt.Errorf("per-tenant series limit of %d exceeded%s; find runaway labels with varve usage, or raise "+
+			"max_series above varve_tenant_series", l.maxSeries(), scope)
+	case admit.Start:
 		return errors.New("ingester is starting, and needs its memory for the series on disk; retry later")
-	case cause == admit.HeadSize:
+	case admit.HeadSize:
 		return errors.New("tenant has twice as many series in memory as its limit, most of them inactive; " +
 			"new series are rejected until those are evicted")
 	}
