@@ -86,7 +86,7 @@ func (l *limiter) admit(ls series.LabelBytes, at int64) *refusal {
 	newName := l.newLabelName(ls)
 	s := admit.Series{
 		Metric:       metric,
-		Priority:     l.hasPriority(metric),
+		Class:        l.classOf(metric),
 		HasNewName:   newName != "",
 		IsHistorical: isHistorical(at, now.UnixMilli()),
 	}
@@ -200,8 +200,14 @@ func (l *limiter) maxSeries() int { return l.cfg.Limits.For(l.tenant).MaxSeries 
 // tenantBytes returns the approximate memory of the tenant's writes, apart from samples that a checkpoint would free.
 func (l *limiter) tenantBytes() int64 { return l.bytes.Load() + l.otherBytes() }
 
-func (l *limiter) hasPriority(metric string) bool {
-	return l.cfg.Priority != nil && l.cfg.Priority(l.tenant, metric)
+func (l *limiter) classOf(metric string) admit.Class {
+	switch {
+	case l.cfg.Priority == nil || !l.cfg.Priority(l.tenant, metric):
+		return admit.Ordinary
+	case series.IsModelMetric(metric):
+		return admit.Result
+	}
+	return admit.Input
 }
 
 // newLabelName returns a label name of a series that the head lacks, or "". It looks only if the head has too many.
@@ -259,9 +265,10 @@ func (l *limiter) count(s *head.Series, delta, labelBytes int, total head.Metric
 
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if metric := s.Name().Metric; total.Series > 0 && l.hasPriority(metric) {
+	metric := s.Name().Metric
+	if class := l.classOf(metric); class != admit.Ordinary && total.Series > 0 {
 		bytes := int64(total.Series*seriesBytes + total.LabelBytes)
-		l.priority[metric] = admit.Holding{Series: total.Series, Bytes: bytes, LabelNames: total.LabelNames}
+		l.priority[metric] = admit.Holding{Class: class, Series: total.Series, Bytes: bytes, LabelNames: total.LabelNames}
 	} else {
 		delete(l.priority, metric)
 	}

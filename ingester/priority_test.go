@@ -14,8 +14,10 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// gpusFirst gives priority to the metrics gpu_*.
-func gpusFirst(_, metric string) bool { return strings.HasPrefix(metric, "gpu_") }
+// gpusFirst gives priority to the metrics gpu_*, and to the model's results.
+func gpusFirst(_, metric string) bool {
+	return strings.HasPrefix(metric, "gpu_") || series.IsModelMetric(metric)
+}
 
 // flood sends n series of a metric, and returns the result.
 func (ti *testIngester) flood(tenant, name string, n int) series.AppendResult {
@@ -62,6 +64,12 @@ func TestPriorityOutlastsFloods(t *testing.T) {
 			setLimit(0)
 			ti.flood("a", "gpu_temp", 10*limit)
 			setLimit(limit)
+		},
+		"the model's results flood in turn": func(ti *testIngester, _ func(int64)) {
+			for i := range 20 {
+				ti.flood("a", fmt.Sprint("varve:run_", i), 2*limit)
+			}
+			require.Equal(ti.t, 1, ti.flood("a", "varve:fault", 1).Samples)
 		},
 		"the limit is lowered during a flood": func(ti *testIngester, setLimit func(int64)) {
 			ti.flood("a", "gpu_temp", 10*limit)
@@ -116,7 +124,7 @@ func TestNothingIsGrantedTwice(t *testing.T) {
 				for i := range 20 {
 					ti.flood("a", fmt.Sprint("gpu_", i), 10*limit)
 				}
-				require.EqualValues(t, limit+limit*250/100, ti.headSeries())
+				require.EqualValues(t, limit+limit*150/100, ti.headSeries())
 				disturb(ti, current.Store)
 			}
 		})
@@ -188,7 +196,7 @@ func TestPriorityInFullMemory(t *testing.T) {
 	for name, flood := range map[string]func(t *testing.T, ti *testIngester){
 		"a priority metric floods": func(t *testing.T, ti *testIngester) {
 			res := ti.flood("a", "gpu_temp", 10_000)
-			require.InEpsilon(t, 5*percent/(seriesBytes+150), res.Samples, .1)
+			require.InEpsilon(t, 3*percent/(seriesBytes+150), res.Samples, .1)
 			require.Equal(t, 10_000-res.Samples, res.Shed, "the rest can be retried")
 		},
 		"a small tenant floods": func(t *testing.T, ti *testIngester) {
@@ -207,8 +215,8 @@ func TestPriorityInFullMemory(t *testing.T) {
 	t.Run("many floods are bounded, also across a restart", func(t *testing.T) {
 		ti := start(t)
 		floodAll := func() {
-			for i := range 10 {
-				ti.flood("a", fmt.Sprint("gpu_", i), 8000)
+			for i := range 12 {
+				ti.flood("a", fmt.Sprint("gpu_", i), 5000)
 			}
 		}
 		floodAll()

@@ -2,10 +2,10 @@
 // and remember no grants, so neither a restart nor a changed limit makes room.
 //
 // An ordinary series is accepted until the tenant reaches a limit. Beyond a limit, a priority metric may grow while it
-// holds less than its cap, and less than the room that is left for all priority metrics. A flood therefore stops while
-// there is still room for every metric that is smaller. For example, five metrics that flood together stop at a sixth
-// of the room each, and leave the last sixth. This is the dynamic threshold of Choudhury and Hahne (IEEE/ACM
-// Transactions on Networking, 1998).
+// holds less than its cap, and less than the room that is left for its class. A flood therefore stops while there is
+// still room for every metric that is smaller. For example, five metrics that flood together stop at a sixth of the
+// room each, and leave the last sixth. This is the dynamic threshold of Choudhury and Hahne (IEEE/ACM Transactions on
+// Networking, 1998).
 package admit
 
 import "time"
@@ -46,11 +46,25 @@ const RetryPeriod = 2 * time.Minute
 // Series describes a series that is not in the head.
 type Series struct {
 	Metric       string
-	Priority     bool
+	Class        Class
 	HasNewName   bool      // It has a label name that the head lacks. This matters only from MaxLabelNames on.
 	IsHistorical bool      // Its sample is over a day old, so retries hold back nothing urgent.
 	Ownership    Ownership // This matters only at the series limit.
 }
+
+// Class says whether a metric has priority.
+//
+// Inputs and results have separate room, because one flooding input can make a flood of a dozen results: a runaway pod
+// label looks like many workloads. Those floods come one after the other, and take all room of their class. A result
+// with few series, such as a GPU's fault, therefore needs none. No sender can make up the names of results.
+type Class int
+
+// The classes.
+const (
+	Ordinary Class = iota
+	Input          // A priority metric that senders write.
+	Result         // A priority metric that only the GPU model writes.
+)
 
 // Ownership says who enforces the series limit for a series' slot.
 type Ownership int
@@ -65,7 +79,7 @@ const (
 // Decide decides whether a tenant may create a series.
 func Decide(s Series, t Tenant, m Memory) Decision {
 	d := decideOrdinary(s, t, m)
-	if d.Verdict != Accept && s.Priority && fitsBeyondLimits(s, t, m) {
+	if d.Verdict != Accept && s.Class != Ordinary && fitsBeyondLimits(s, t, m) {
 		return Decision{}
 	}
 	return d // Priority never changes how a series is refused.
@@ -107,12 +121,11 @@ func fitsBeyondLimits(s Series, t Tenant, m Memory) bool {
 	if m.waitsForStart(t) && own.Bytes >= m.percent(metricPercent) {
 		return false
 	}
-	if m.Full && own.Bytes >= min(m.percent(metricPercent), m.roomBelow(priorityPercent)) {
+	if m.Full && !m.hasRoomFor(s.Class, own) {
 		return false
 	}
 	if t.limitStops(s.Ownership) || t.Oversized() {
-		// The cap comes first, because it refuses a flood without a sum over all metrics.
-		return float64(own.Series) < t.metricCap() && float64(own.Series) < t.priorityRoom()
+		return t.hasRoomFor(s.Class, own)
 	}
 	return true
 }

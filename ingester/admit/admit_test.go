@@ -20,7 +20,7 @@ import (
 //	                           other commands, the lines build on each other.
 //
 // The arguments are named after fields; see state.set. series defaults to active, and the memory limit to 1,000 bytes.
-// Priority metrics start with "gpu", and NAME=SERIES/BYTES/NAMES sets what one holds.
+// Inputs start with "gpu" and results with "model". NAME=SERIES/BYTES/NAMES sets what one holds.
 func TestDataDriven(t *testing.T) {
 	datadriven.Walk(t, "testdata", func(t *testing.T, path string) {
 		datadriven.RunTest(t, path, func(t *testing.T, d *datadriven.TestData) string {
@@ -73,7 +73,7 @@ func (st *state) set(t *testing.T, name, value string) {
 		return d
 	}
 	setters := map[string]func(){
-		"metric":         func() { st.s.Metric, st.s.Priority = value, hasPriority(value) },
+		"metric":         func() { st.s.Metric, st.s.Class = value, classOf(value) },
 		"new-name":       func() { st.s.HasNewName = true },
 		"historical":     func() { st.s.IsHistorical = true },
 		"gained":         func() { st.s.Ownership = Gained },
@@ -94,8 +94,8 @@ func (st *state) set(t *testing.T, name, value string) {
 		"level":          func() { st.m.Level = number() },
 		"share":          func() { st.m.Share = number() },
 	}
-	if hasPriority(name) {
-		var h Holding
+	if classOf(name) != Ordinary {
+		h := Holding{Class: classOf(name)}
 		_, err := fmt.Sscanf(value+"/0/0", "%d/%d/%d", &h.Series, &h.Bytes, &h.LabelNames)
 		require.NoError(t, err, name)
 		st.t.Priority[name] = h
@@ -105,7 +105,10 @@ func (st *state) set(t *testing.T, name, value string) {
 	setters[name]()
 }
 
-func hasPriority(metric string) bool { return strings.HasPrefix(metric, "gpu") }
+func classOf(metric string) Class {
+	prefix, _, _ := strings.Cut(metric, "_")
+	return map[string]Class{"gpu": Input, "model": Result}[prefix]
+}
 
 func (st *state) run(t *testing.T, command string) string {
 	switch command {
@@ -128,7 +131,7 @@ func (st *state) flood(metrics []string) string {
 	for grown := true; grown; {
 		grown = false
 		for i, metric := range metrics {
-			if Decide(Series{Metric: metric, Priority: hasPriority(metric)}, st.t, st.m).Verdict != Accept {
+			if Decide(Series{Metric: metric, Class: classOf(metric)}, st.t, st.m).Verdict != Accept {
 				continue
 			}
 			grown = true
@@ -137,8 +140,8 @@ func (st *state) flood(metrics []string) string {
 			st.t.Active++
 			st.t.Bytes++
 			st.m.Level++
-			if own := st.t.Priority[metric]; hasPriority(metric) {
-				st.t.Priority[metric] = Holding{Series: own.Series + 1, Bytes: own.Bytes + 1}
+			if own := st.t.Priority[metric]; classOf(metric) != Ordinary {
+				st.t.Priority[metric] = Holding{Class: classOf(metric), Series: own.Series + 1, Bytes: own.Bytes + 1}
 			}
 		}
 	}

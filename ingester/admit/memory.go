@@ -4,12 +4,16 @@ import "time"
 
 // Thresholds in percent of Memory.Limit. Memory becomes full at 70%.
 const (
-	reservePercent  = 80 // The level up to which tenants below their share create series.
-	headPercent     = 79 // The level up to which tenants are opened.
-	priorityPercent = 85 // The level up to which priority metrics create series.
-	metricPercent   = 5  // The cap of one priority metric.
-	startPercent    = 5  // The size up to which a tenant creates series while others are loading.
+	reservePercent = 80 // The level up to which tenants below their share create series.
+	headPercent    = 79 // The level up to which tenants are opened.
+	resultPercent  = 82 // The level up to which a Result creates series.
+	inputPercent   = 85 // The level up to which an Input does, and a small Result.
+	metricPercent  = 3  // The cap of one priority metric.
+	startPercent   = 5  // The size up to which a tenant creates series while others are loading.
 )
+
+// smallResultDivisor limits a small Result to a thousandth of Memory.Limit.
+const smallResultDivisor = 1000
 
 // reserveFactor makes a tenant leave an eighth of its own size below reservePercent, as room for smaller tenants.
 const reserveFactor = 8
@@ -73,6 +77,15 @@ func (m Memory) verdictWhileFull(s Series, t Tenant) Verdict {
 // below the share, so that using it never makes a tenant the one to blame.
 func (m Memory) hasReserveFor(t Tenant) bool {
 	return t.Bytes < min(m.Share-m.Share/10, reserveFactor*m.roomBelow(reservePercent))
+}
+
+// hasRoomFor reports whether a priority metric may have another series although memory is full.
+func (m Memory) hasRoomFor(class Class, own Holding) bool {
+	room := m.roomBelow(inputPercent)
+	if class == Result && own.Bytes >= m.Limit/smallResultDivisor {
+		room = m.roomBelow(resultPercent)
+	}
+	return own.Bytes < min(m.percent(metricPercent), room)
 }
 
 // waitsForStart reports whether the tenant could take the memory that only looks free, because others have yet to load.

@@ -4,11 +4,12 @@ import "time"
 
 // Thresholds on the number of series, as multiples of the series limit.
 const (
-	metricFactor   = 0.5 // The cap of one priority metric.
-	priorityFactor = 2.5 // What all priority metrics share. A head of nothing else still has room beside a flood.
-	gainedFactor   = 2.0 // The limit for a Gained slot.
-	evictFactor    = 1.5 // Inactive series are evicted from a head of this size.
-	oversizeFactor = 2.0 // New series wait for that eviction.
+	metricFactor   = 0.5  // The cap of one priority metric.
+	classFactor    = 1.5  // What the priority metrics of one class share.
+	smallFactor    = 0.01 // The size up to which a Result needs no room.
+	gainedFactor   = 2.0  // The limit for a Gained slot.
+	evictFactor    = 1.5  // Inactive series are evicted from a head of this size.
+	oversizeFactor = 2.0  // New series wait for that eviction.
 )
 
 // Thresholds on the number of distinct label names. Each takes about as much memory as a series, and is listed in the
@@ -34,6 +35,7 @@ type Tenant struct {
 
 // Holding is what the active and inactive series of one metric take.
 type Holding struct {
+	Class      Class
 	Series     int
 	Bytes      int64
 	LabelNames int // The names that were new to the head when these series entered it.
@@ -72,14 +74,23 @@ func (t Tenant) limitStops(o Ownership) bool {
 
 func (t Tenant) lacksNamesFor(s Series) bool { return s.HasNewName && t.LabelNames >= MaxLabelNames }
 
-func (t Tenant) metricCap() float64 { return metricFactor * t.MaxSeries }
-
-// priorityRoom returns the series that are left for priority metrics. No metric counts for more than its cap, so a
-// flood that came before the limit takes no more room than one that the cap has stopped.
-func (t Tenant) priorityRoom() float64 {
-	room := priorityFactor * t.MaxSeries
-	for _, holding := range t.Priority {
-		room -= min(float64(holding.Series), t.metricCap())
+// hasRoomFor reports whether a priority metric may have another series beyond the series limit.
+func (t Tenant) hasRoomFor(class Class, own Holding) bool {
+	series := float64(own.Series)
+	metricCap := metricFactor * t.MaxSeries
+	if series >= metricCap {
+		return false
 	}
-	return room
+	if class == Result && series < smallFactor*t.MaxSeries {
+		return true
+	}
+	// No metric counts for more than its cap, so a flood that came before the limit takes no more room than one that the
+	// cap has stopped.
+	room := classFactor * t.MaxSeries
+	for _, other := range t.Priority {
+		if other.Class == class {
+			room -= min(float64(other.Series), metricCap)
+		}
+	}
+	return series < room
 }
