@@ -152,6 +152,7 @@ func (m *Model) Diagnose(ctx context.Context, query rules.QueryFunc, at time.Tim
 		d.checkExporter(from, rows)
 	}
 	d.checkIgnored(rows, t.inventory.Skipped)
+	d.checkCrowded(t.inventory.Devices)
 	if d.Silent() {
 		d.explainSilence(p.OtherTenants)
 	} else {
@@ -520,6 +521,17 @@ func (d *doctor) checkIgnored(rows []*source.Row, skipped int) {
 			"%.0f series of %s keep having impossible values, which are stored as %s. Its unit may be wrong.",
 			s.Floats[0].F, s.Metric.Get(outofrange.SourceLabel), outofrange.MetricName)
 	}
+}
+
+// checkCrowded reports the GPUs whose workload labels the model ignores.
+func (d *doctor) checkCrowded(devices []*inventory.Device) {
+	crowded := slices.DeleteFunc(slices.Clone(devices), func(g *inventory.Device) bool { return !g.IsCrowded() })
+	if len(crowded) == 0 {
+		return
+	}
+	d.report("Find the label that keeps taking new values, and correct the exporter or its relabeling.",
+		"The model ignores the workload labels of GPUs with more than %d series. It has found %d, such as %s on %s.",
+		inventory.MaxClaims, len(crowded), crowded[0].ID, crowded[0].Node)
 }
 
 // explainSilence says why no GPU is reporting.

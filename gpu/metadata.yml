@@ -10,7 +10,7 @@ gpu_model_checkpoint: Internal state from which the GPU model continues after a 
 gpu_model_checkpoint_hash: Hash of the internal state of the GPU model before and after a step.
 gpu_model_timestamp_seconds: Time of the last evaluation of the GPU model.
 gpu_model_reporting_gpus: GPUs that report.
-gpu_model_skipped_series: Series of GPU exporters that identify no GPU.
+gpu_model_skipped_series: Series of GPU exporters that identify no GPU, or of which one GPU has too many.
 gpu_model_unmatched_series: Series of training jobs and inference servers that match no workload.
 gpu_model_failed_reads: Queries of the tenant's own sources that failed.
 ha_partners: Is 1 if another server scrapes a server's targets, as in an HA pair, and otherwise 0.

@@ -138,6 +138,9 @@ func (t *Tracker) findHolders(d *GPU) {
 		return
 	}
 	add := func(r *source.Row) {
+		if d.IsCrowded() { // The one row that the inventory has kept is no better than the others.
+			return
+		}
 		if key := r.Claims().Key(); t.hasLeft(d, key) {
 			d.Overruled = append(d.Overruled, key)
 		} else {

@@ -12,7 +12,11 @@ import (
 // Record adds the health and the readings of all GPUs to out, and the stage's checkpoint.
 func (t *Tracker) Record(out *output.Writer) {
 	t.updateWidths()
+	skipped := t.Skipped
 	for _, d := range t.Devices {
+		if d.IsCrowded() {
+			skipped += d.claims
+		}
 		out.Begin(d.Location())
 		d.recordHealth(out)
 		out.Add(MetricEnergy, d.last.energy) // It stays constant while the GPU is down, so that a reset can be detected.
@@ -25,8 +29,8 @@ func (t *Tracker) Record(out *output.Writer) {
 		}
 		d.save(out)
 	}
-	if t.Skipped > 0 {
-		out.AddTotal(metricSkipped, float64(t.Skipped))
+	if skipped > 0 {
+		out.AddTotal(metricSkipped, float64(skipped))
 	}
 }
 
