@@ -47,6 +47,12 @@ func TestCrowdedGPU(t *testing.T) {
 			skipped: "2-10", payers: "0-6, ",
 		},
 		{
+			name:   "a runaway label that names no workload",
+			series: `DCGM_FI_DEV_GPU_UTIL{UUID="GPU-01",Hostname="n1",namespace="ml",pod="train-0",request="%d"}`,
+			pods:   2 * inventory.MaxClaims, until: last,
+			payers: "0-10, ",
+		},
+		{
 			name:   "holders count too",
 			series: holder, pods: inventory.MaxClaims, until: last,
 			skipped: "2-10", payers: "0-6, ",

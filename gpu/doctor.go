@@ -530,7 +530,7 @@ func (d *doctor) checkCrowded(devices []*inventory.Device) {
 		return
 	}
 	d.report("Find the label that keeps taking new values, and correct the exporter or its relabeling.",
-		"The model ignores the workload labels of GPUs with more than %d series. It has found %d, such as %s on %s.",
+		"The model ignores the workload labels of GPUs with more than %d workloads. It has found %d, such as %s on %s.",
 		inventory.MaxClaims, len(crowded), crowded[0].ID, crowded[0].Node)
 }
 

@@ -12,18 +12,48 @@ import (
 // The bound leaves room for 110 pods, a kubelet's default limit, on one GPU that is scraped twice.
 const MaxClaims = 256
 
-// IsCrowded reports whether the GPU has more than MaxClaims such series. Their labels then name no workload.
-func (o *observation) IsCrowded() bool { return o.claims > MaxClaims }
+// IsCrowded reports whether the GPU names too many workloads. Its labels then name none.
+func (o *observation) IsCrowded() bool { return o.ignoredClaims > 0 }
 
-// addClaim adds r to the presence rows or to the rows of holders. A crowded GPU keeps only the row with the largest
-// value, which for presence is the newest scrape, so that its health and its readings are still known. InsertRow
-// decides a tie, so the order of the scan does not matter.
-func (o *observation) addClaim(rows []*source.Row, r *source.Row) []*source.Row {
-	o.claims++
-	rows = source.InsertRow(rows, r)
-	if !o.IsCrowded() {
-		return rows
+// limitClaims reduces the presence rows and the rows of holders to MaxClaims. If the runaway label does not name a
+// workload, it is enough to drop the rows that repeat another's claim.
+func (o *observation) limitClaims() {
+	total := len(o.Info) + len(o.Holds)
+	if total <= MaxClaims {
+		return
 	}
-	rows[0] = slices.MaxFunc(rows, func(a, b *source.Row) int { return cmp.Compare(a.Value, b.Value) })
-	return slices.Delete(rows, 1, len(rows))
+	o.Info = withoutRepeatedClaims(o.Info)
+	o.Holds = withoutRepeatedClaims(o.Holds)
+	if len(o.Info)+len(o.Holds) <= MaxClaims {
+		return
+	}
+	o.ignoredClaims = total
+	o.Holds = nil
+	if len(o.Info) > 0 { // The newest scrape keeps the GPU's health and readings known.
+		o.Info = []*source.Row{slices.MaxFunc(o.Info, byValue)}
+	}
 }
+
+// withoutRepeatedClaims keeps, for each workload and partition, the row with the largest value. For presence, that is
+// the newest scrape.
+func withoutRepeatedClaims(rows []*source.Row) (kept []*source.Row) {
+	type claim struct {
+		read      *source.Read
+		workload  source.WorkloadKey
+		partition string
+	}
+	positions := map[claim]int{}
+	for _, r := range rows {
+		c := claim{read: r.Read, workload: r.Claims().Key(), partition: r.Partition}
+		i, isRepeated := positions[c]
+		if !isRepeated {
+			positions[c] = len(kept)
+			kept = append(kept, r)
+		} else if byValue(r, kept[i]) > 0 {
+			kept[i] = r
+		}
+	}
+	return kept
+}
+
+func byValue(a, b *source.Row) int { return cmp.Compare(a.Value, b.Value) }

@@ -79,7 +79,7 @@ type observation struct {
 	readings                 []*source.Row // One per field.
 	Partitions, PartReadings []*source.Row // One per field and partition.
 	unhealthy                bool
-	claims                   int // The rows offered to Info and Holds; see addClaim.
+	ignoredClaims            int // See limitClaims.
 
 	// Record derives these. The exporter of a frozen or lost GPU only repeats old readings, so they are NaN then.
 	Utilization, Power float64
@@ -95,7 +95,7 @@ func (o *observation) reset() {
 		*rows = slices.Delete(*rows, 0, len(*rows))
 	}
 	o.unhealthy = false
-	o.claims = 0
+	o.ignoredClaims = 0
 	o.Utilization = math.NaN()
 	o.Power = math.NaN()
 	o.warnings = nil

@@ -86,6 +86,9 @@ func (t *Tracker) Observe(at int64, in *source.Input) {
 		d.reset()
 	}
 	t.step.Advance(at, in, t.observeDevice)
+	for _, d := range t.Devices {
+		d.limitClaims()
+	}
 }
 
 // Update applies those rows to the state of the GPUs.
@@ -129,11 +132,11 @@ func (t *Tracker) observeDevice(r *source.Row) {
 		t.Skipped++
 	case d == nil: // The GPU is not in the inventory.
 	case r.Field == source.FieldPresence:
-		d.Info = d.addClaim(d.Info, r)
+		d.Info = source.InsertRow(d.Info, r)
 	case r.Field == source.FieldSighting:
 		d.sighted = t.step.Time
 	case r.Field == source.FieldHolder:
-		d.Holds = d.addClaim(d.Holds, r)
+		d.Holds = source.InsertRow(d.Holds, r)
 	case r.Field == source.FieldHolderCores, r.Field == source.FieldHolderMemory:
 		d.Grants = source.InsertRow(d.Grants, r)
 	case r.Traits&source.IsRecent != 0 && r.Function == "": // A raw counter or its recent minimum; see addRecentErrors.

@@ -14,9 +14,7 @@ func (t *Tracker) Record(out *output.Writer) {
 	t.updateWidths()
 	skipped := t.Skipped
 	for _, d := range t.Devices {
-		if d.IsCrowded() {
-			skipped += d.claims
-		}
+		skipped += d.ignoredClaims
 		out.Begin(d.Location())
 		d.recordHealth(out)
 		out.Add(MetricEnergy, d.last.energy) // It stays constant while the GPU is down, so that a reset can be detected.
