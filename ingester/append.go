@@ -118,7 +118,7 @@ func (a *batchAppender) appendEntry(i int) error {
 		}
 		a.series = a.app.ByLabels(ls)
 	}
-	if a.series == nil && !a.finalPass && a.head.limiter.describe().AtLimit() {
+	if a.series == nil && !a.finalPass && a.head.limiter.atLimit() {
 		a.deferred = append(a.deferred, i)
 		return nil
 	}
@@ -152,7 +152,7 @@ func (a *batchAppender) appendDeferred() error {
 	newest := max(a.head.newest(), batchMaxTime(a.batch))
 	for _, i := range a.deferred {
 		// A rejection for the series limit is permanent, so it must not rest on an outdated count of idle series.
-		if limiter.idleCountOutdated(newest) && limiter.describe().AtLimit() {
+		if limiter.idleCountOutdated(newest) && limiter.atLimit() {
 			if err := a.pause(func() { limiter.updateIdleCount(newest) }); err != nil {
 				return err
 			}

@@ -81,39 +81,44 @@ func (l *limiter) create(app *head.Appender, ls series.LabelBytes, at int64) (*h
 
 // admit returns nil if a new series may be created. The caller must hold createMu.
 func (l *limiter) admit(ls series.LabelBytes, at int64) *refusal {
-	now := l.now()
-	metric := string(ls.Get(model.MetricNameLabel))
-	newName := l.newLabelName(ls)
-	s := admit.Series{
-		Metric:       metric,
-		Class:        l.classOf(metric),
-		HasNewName:   newName != "",
-		IsHistorical: isHistorical(at, now.UnixMilli()),
-	}
 	t := l.describe()
-	if t.AtLimit() {
-		s.Ownership = l.ownership(ls, now)
-	}
+	m := l.memory.State()
+	newName := l.newLabelName(ls)
+	s := admit.Series{HasNewName: newName != ""}
 	if !t.Oversized() {
 		l.oversizedSince = time.Time{}
 	}
-	t.OversizedFor = now.Sub(cmp.Or(l.oversizedSince, now))
-
-	l.mu.Lock()
-	t.Priority = l.priority
-	d := admit.Decide(s, t, l.memory.State())
-	l.mu.Unlock()
-
-	if d.Cause == admit.HeadSize {
-		l.oversizedSince = cmp.Or(l.oversizedSince, now)
-	}
-	if d.Verdict != admit.Accept {
-		return &refusal{Decision: d, explain: func() error { return l.explain(d.Cause, newName) }}
+	// The other facts about a series can only help it, so they are gathered only if it needs help.
+	if admit.Decide(s, t, m).Verdict != admit.Accept {
+		if d := l.reconsider(ls, at, s, t, m); d.Verdict != admit.Accept {
+			return &refusal{Decision: d, explain: func() error { return l.explain(d.Cause, newName) }}
+		}
 	}
 	if err := l.slots.Claim(l.tenant, ls); err != nil { // Queriers would not ask this ingester for the series yet.
 		return &refusal{Decision: admit.Decision{Verdict: admit.Retry}, explain: func() error { return err }}
 	}
 	return nil
+}
+
+// reconsider completes s and t, and decides again. The caller must hold createMu.
+func (l *limiter) reconsider(
+	ls series.LabelBytes, at int64, s admit.Series, t admit.Tenant, m admit.Memory,
+) admit.Decision {
+	now := l.now()
+	s.Metric = string(ls.Get(model.MetricNameLabel))
+	s.Class = l.classOf(s.Metric)
+	s.IsHistorical = isHistorical(at, now.UnixMilli())
+	s.Ownership = l.ownership(ls, now)
+	t.OversizedFor = now.Sub(cmp.Or(l.oversizedSince, now))
+
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	t.Priority = l.priority
+	d := admit.Decide(s, t, m)
+	if d.Cause == admit.HeadSize {
+		l.oversizedSince = cmp.Or(l.oversizedSince, now)
+	}
+	return d
 }
 
 // explain returns the error for a sender whose series a limit has refused.
@@ -168,6 +173,9 @@ func (l *limiter) describe() admit.Tenant {
 	}
 	return t
 }
+
+// atLimit reports whether the tenant has reached its series limit.
+func (l *limiter) atLimit() bool { return l.maxSeries() > 0 && l.describe().AtLimit() }
 
 // limitFactor returns the multiple of the series limit that applies to the whole head, or 0 if none applies. Series in
 // slots that have moved away must not count, and raising the limit by their number treats all kinds of series alike. If

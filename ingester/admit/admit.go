@@ -47,9 +47,9 @@ const RetryPeriod = 2 * time.Minute
 type Series struct {
 	Metric       string
 	Class        Class
-	HasNewName   bool      // It has a label name that the head lacks. This matters only from MaxLabelNames on.
-	IsHistorical bool      // Its sample is over a day old, so retries hold back nothing urgent.
-	Ownership    Ownership // This matters only at the series limit.
+	HasNewName   bool // It has a label name that the head lacks. This matters only from MaxLabelNames on.
+	IsHistorical bool // Its sample is over a day old, so retries hold back nothing urgent.
+	Ownership    Ownership
 }
 
 // Class says whether a metric has priority.
