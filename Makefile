@@ -140,7 +140,7 @@ soak: ## Run a cluster on MinIO with Prometheus and Alertmanager for DURATION (2
 # By default, it tests the packages that decide what is kept, returned, allowed or billed.
 .PHONY: mutants
 mutants: PACKAGES ?= blocks/catalog blocks/dedup blocks/replicas blocks/retention cluster/state querier/quorum pkg/auth \
-	gpu/allocation gpu/failure gpu/run
+	gpu/allocation gpu/failure gpu/run ingester/admit
 mutants: $(GREMLINS) ## Test 30 random mutants of each of PACKAGES (needs Python). Set VARVE_SEED to reproduce a run.
 	env -u VARVE_SEED GO='$(GO)' ./scripts/mutants.py --gremlins $(GREMLINS) --seed $(SEED) $(MUTANTFLAGS) $(PACKAGES)
 
