@@ -20,6 +20,7 @@ func TestClusterFlood(t *testing.T) {
 	const limit = 2000
 	const ingesters = 4 // Each has only a share of the limit.
 	c := newCluster(t, "--gpu.model", fmt.Sprint("--limits.max-global-series-per-tenant=", limit),
+		"--limits.series-grace=0s", // Whether slots move during a restart depends on timing, and would double their limit.
 		"--rules.evaluation-interval=1s", "--rules.query-offset=1s", "--rules.poll-interval=1s")
 	for i := range ingesters {
 		c.start(fmt.Sprint("ingester-", i), "ingester")

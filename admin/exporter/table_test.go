@@ -229,7 +229,8 @@ func TestTableOfIntervals(t *testing.T) {
 	from, to := testDay.UnixMilli()+hour, testDay.UnixMilli()+2*hour+12*minute
 	f.delete(`util{Hostname="n2"}`, from, to)
 	samples = slices.DeleteFunc(samples, func(r record) bool {
-		return strings.HasPrefix(r.key(), "util/n2/") && r["time"] >= series.FormatTime(from) && r["time"] <= series.FormatTime(to)
+		inRange := r["time"] >= series.FormatTime(from) && r["time"] <= series.FormatTime(to)
+		return strings.HasPrefix(r.key(), "util/n2/") && inRange
 	})
 	check(5*minute, hour)
 

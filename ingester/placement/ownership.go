@@ -14,7 +14,12 @@ type ownershipTracker struct {
 	owned       slots.Set
 	initialized bool               // update has seen a non-empty set. Until then, owned has the slots from keep.
 	gained      [slots.Count]int64 // When each slot was last taken over from a peer, in Unix ms, or 0.
+	lost        [slots.Count]int64 // When each slot was last given up, in Unix ms, or 0.
 }
+
+// briefLoss is how long a slot can be away without counting as gained on its return. The view of a starting ingester
+// can lack its own slots for a moment, and their series are still in its heads.
+const briefLoss = time.Minute
 
 // keep adds slots that the ingester had before its restart, so that they do not count as gained. Each restart would
 // otherwise raise their series limit.
@@ -39,8 +44,14 @@ func (o *ownershipTracker) update(owned slots.Set, peerSlots func() slots.Set, n
 
 	if added := owned.Without(o.owned); !added.Empty() {
 		for slot := range added.Intersection(peerSlots()).Slots() {
-			o.gained[slot] = now.UnixMilli()
+			if now.UnixMilli()-o.lost[slot] >= briefLoss.Milliseconds() {
+				o.gained[slot] = now.UnixMilli()
+			}
 		}
+	}
+	removed := o.owned.Without(owned)
+	for slot := range removed.Slots() {
+		o.lost[slot] = now.UnixMilli()
 	}
 	o.owned = owned
 }

@@ -39,4 +39,6 @@ func TestOwnershipTracker(t *testing.T) {
 	require.Equal(t, slots.Of(5), update(71*time.Minute, 4, 5), "peers received slot 4 after it was gained")
 	tracker.keep(slots.Of(5))
 	require.Equal(t, slots.Set{}, update(71*time.Minute, 4, 5), "slot 5 was announced before the restart")
+	update(72 * time.Minute)
+	require.Equal(t, slots.Set{}, update(72*time.Minute+time.Second, 4, 5), "the slots were away only for a moment")
 }
