@@ -135,12 +135,12 @@ func (o *scanOpener) describe(n *plan.Node, e *plan.Explanation) {
 	if o.q.stores == nil {
 		return
 	}
-	switch {
-	case n.Op == plan.OpScan:
+	switch n.Op {
+	case plan.OpScan:
 		for _, s := range o.byTenant(n.Scan) {
 			o.describeScan(s, e)
 		}
-	case n.Op == plan.OpFallback:
+	case plan.OpFallback:
 		e.Details = append(e.Details, o.describeFallback(n)...)
 	}
 }

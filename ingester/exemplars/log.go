@@ -26,6 +26,7 @@ import (
 //	exemplar = series:bytes labels:bytes timestamp:varint value:float64
 
 const (
+	// Dir is the log's directory within that of the tenant.
 	Dir             = "exemplars"
 	exemplarSegment = "00000000"
 

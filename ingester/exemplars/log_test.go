@@ -6,8 +6,8 @@ import (
 	"testing"
 
 	"github.com/golang/snappy"
-	"github.com/stretchr/testify/require"
 	"github.com/prometheus/prometheus/tsdb/wlog"
+	"github.com/stretchr/testify/require"
 )
 
 // Records of every length must be readable, wherever they meet the end of a page.
