@@ -3,6 +3,8 @@ package main
 import (
 	"fmt"
 	"io"
+	"maps"
+	"math"
 	"net/http"
 	"os"
 	"os/exec"
@@ -375,6 +377,8 @@ func TestInvalidFlags(t *testing.T) {
 		{[]string{"run"}, "--timeout", "0"},
 		{[]string{"corpus", dir}, "--min-cpu", "-1s"},
 		{[]string{"corpus", dir}, "--days", "-1"},
+		{[]string{"corpus", dir}, "--repeat", "0"},
+		{[]string{"corpus", dir}, "--ranges", "nodes-*"},
 		{[]string{"today", dir}, "--min-cpu", "-1s"},
 		{[]string{"capacity", dir}, "--nodes", "0"},
 		{[]string{"age", dir}, "--days", "0"},
@@ -491,6 +495,13 @@ func TestCommands(t *testing.T) {
 				// The numbers are the queries and their failures. Of the 18 in queries/history.yaml, the 13 panels are
 				// refreshed.
 				"history | 90d | varve | 18 | 0", "history | 90d-india | varve | 18 | 0", "history | 90d, refresh | varve | 13 | 0",
+			},
+		},
+		"pods": {
+			corpus("--ranges=pods-*", "--sets=pods", "--repeat=2", "--all", "--run=by team|node|current", store("varve")),
+			[]string{
+				"pods | pods-2h-past | varve | 7 | 0", "pods | pods-1d-past | varve | 1 | 0",
+				"pods | pods-30m | varve | 6 | 0", "pods | pods-boundary | varve | 1 | 0",
 			},
 		},
 		"site": {
@@ -758,6 +769,51 @@ func TestQueriesSelectGeneratedSeries(t *testing.T) {
 			require.Equal(t, !strings.HasPrefix(req.Query, "absent"), found, "%s: %v", req.Name, selector)
 		}
 	}
+}
+
+func TestPods(t *testing.T) {
+	d := dataset{Nodes: 2, Interval: scrapeInterval, Pods: true}
+	midnight := time.Date(2026, 12, 25, 0, 0, 0, 0, time.UTC)
+	day := block.TimeRange{From: midnight.UnixMilli(), To: midnight.Add(dayLength).UnixMilli()}
+	type sample struct {
+		t    int64
+		bits uint64 // A stale marker is a NaN, which would equal nothing.
+	}
+	collect := func(parts ...block.TimeRange) map[string][]sample {
+		bySeries := map[string][]sample{}
+		for _, part := range parts {
+			set, err := d.generate(0, part)
+			require.NoError(t, err)
+			for _, s := range set {
+				name := s.Labels.String()
+				for i, t := range s.Times {
+					bySeries[name] = append(bySeries[name], sample{t, math.Float64bits(s.Values[i])})
+				}
+			}
+		}
+		return bySeries
+	}
+	whole := collect(day)
+
+	t.Run("parts have the samples of the whole", func(t *testing.T) {
+		require.True(t, maps.EqualFunc(whole, collect(d.parts(day)...), slices.Equal))
+	})
+	t.Run("energy grows until the stale marker of its pod", func(t *testing.T) {
+		staleMarkers := 0
+		for name, samples := range whole {
+			if !strings.Contains(name, energyMetric) {
+				continue
+			}
+			if last := len(samples) - 1; samples[last].bits == value.StaleNaN {
+				staleMarkers++
+				samples = samples[:last]
+			}
+			for i := 1; i < len(samples); i++ {
+				require.Greater(t, math.Float64frombits(samples[i].bits), math.Float64frombits(samples[i-1].bits), name)
+			}
+		}
+		require.Equal(t, d.Nodes*gpusPerNode*int(dayLength/podLifetime), staleMarkers)
+	})
 }
 
 func TestChecker(t *testing.T) {

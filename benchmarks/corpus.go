@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -8,6 +9,7 @@ import (
 	"log/slog"
 	"maps"
 	"os"
+	"path"
 	"path/filepath"
 	"slices"
 	"time"
@@ -29,9 +31,10 @@ type corpusCommand struct {
 
 	Sets   []string `default:"tuned" help:"Query sets: files, or the names of those in benchmarks/queries."`
 	Match  string   `name:"run" placeholder:"REGEX" help:"Run only the queries whose names match."`
-	Ranges []string `default:"rules,1h,6h,24h,7d,30d,1y" help:"Ranges to query; see benchmarks/README.md."`
+	Ranges []string `default:"rules,1h,6h,24h,7d,30d,1y" help:"Ranges to query, or patterns such as pods-*; see benchmarks/README.md."`
+	Repeat int      `default:"1" help:"Measure each query this often on each store, in alternating order, and report the median."`
 	Meter  meter    `embed:""`
-	All    bool     `help:"List every query, not only those with notes or with CPU times that are 1.5 times apart."`
+	All    bool     `help:"List every query, not only those with notes or with CPU times that are 1.5 times apart, and note vectorized plans."`
 
 	Cold      bool          `help:"Restart before each query with empty caches, run it once, and measure its memory."`
 	S3Latency time.Duration `name:"s3-latency" help:"Serve Varve's bucket from MinIO, and delay each request by this."`
@@ -44,6 +47,9 @@ const (
 
 	india         = 5*time.Hour + 30*time.Minute // offset from UTC, which is not a whole number of hours
 	beforeLastDay = endOfData + time.Minute      // age of a range that ends before the last, incomplete day
+	atMidnight    = endOfData - clockMargin      // age of a range of Pods that ends where that day starts
+
+	clockMargin = 15 * time.Minute // between the end of the data and a store's clock; see queryTimes
 )
 
 // dashboardRanges have the steps that Grafana chooses for a panel 900 pixels wide.
@@ -64,14 +70,43 @@ var dashboardRanges = map[string]dashboard{
 	"90d-past":       {length: 90 * dayLength, step: 2 * time.Hour, age: beforeLastDay},
 	"90d-past-india": {length: 90 * dayLength, step: 2 * time.Hour, age: beforeLastDay, zone: india},
 	"90d-past-30d":   {length: 30 * dayLength, step: 30 * time.Minute, age: beforeLastDay},
+
+	"pods-present":  {step: time.Second},
+	"pods-boundary": {step: ingesterBlockDuration},
+	"pods-30m":      {length: 30 * dayLength, step: 30 * time.Minute},
+	"pods-2h":       {length: 90 * dayLength, step: 2 * time.Hour},
+	"pods-1d":       {length: 90 * dayLength, step: dayLength},
+	"pods-30m-past": {length: 30 * dayLength, step: 30 * time.Minute, age: atMidnight},
+	"pods-2h-past":  {length: 90 * dayLength, step: 2 * time.Hour, age: atMidnight},
+	"pods-1d-past":  {length: 90 * dayLength, step: dayLength, age: atMidnight},
+}
+
+// matchesRange reports whether the name of a range matches one of the patterns, as in path.Match.
+func matchesRange(patterns []string, name string) bool {
+	return slices.ContainsFunc(patterns, func(pattern string) bool {
+		matches, _ := path.Match(pattern, name) // An invalid pattern matches nothing.
+		return matches
+	})
+}
+
+// checkRangePatterns rejects a pattern that matches no range.
+func checkRangePatterns(patterns []string) error {
+	names := slices.Sorted(maps.Keys(dashboardRanges))
+	for _, pattern := range patterns {
+		if !slices.ContainsFunc(names, func(name string) bool { return matchesRange([]string{pattern}, name) }) {
+			return fmt.Errorf("%q must match one of %q", pattern, names)
+		}
+	}
+	return nil
 }
 
 // Validate is called by the flag parser.
 func (c *corpusCommand) Validate() error {
-	for _, name := range c.Ranges {
-		if _, ok := dashboardRanges[name]; !ok {
-			return fmt.Errorf("--ranges: %q is not one of %q", name, slices.Sorted(maps.Keys(dashboardRanges)))
-		}
+	if err := checkRangePatterns(c.Ranges); err != nil {
+		return fmt.Errorf("--ranges: %w", err)
+	}
+	if c.Repeat < 1 {
+		return errors.New("--repeat must be positive")
 	}
 	if c.Nodes < 0 || c.Days < 0 || c.S3Latency < 0 {
 		return errors.New("--nodes, --days and --s3-latency must not be negative")
@@ -95,6 +130,13 @@ func (c *corpusCommand) datasets() []dataset {
 			Name: "history", Nodes: 625, Days: 90, Interval: 5 * time.Minute, History: true,
 			Ranges: []string{
 				historyRange, "90d-india", "90d-last-30d", "90d-last-6h", "90d-past", "90d-past-india", "90d-past-30d",
+			},
+		},
+		{
+			Name: "pods", Nodes: 256, Days: 21, Interval: scrapeInterval, Pods: true,
+			Ranges: []string{
+				"pods-present", "pods-boundary", "pods-2h", "pods-1d", "pods-30m",
+				"pods-2h-past", "pods-1d-past", "pods-30m-past",
 			},
 		},
 	}
@@ -134,44 +176,55 @@ func (c *corpusCommand) Run(ctx context.Context, targets []*target, stdout io.Wr
 		return err
 	}
 	for _, d := range c.datasets() {
-		ranges := slices.DeleteFunc(slices.Clone(d.Ranges), func(r string) bool { return !slices.Contains(c.Ranges, r) })
-		if len(ranges) == 0 {
-			continue
-		}
-		s := session{corpusCommand: c, data: &d, queries: queries, s3: s3, report: corpusReport{targets: targets}}
-		if err := s.run(ctx, targets, ranges); err != nil {
-			return fmt.Errorf("data set %s: %w", d.Name, err)
-		}
-		fmt.Fprintf(stdout, "\n## Data set %s\n\n%s.\n", d.Name, &d)
-		s.report.write(stdout, c.All, c.Cold)
-		if s3 != nil {
-			s.report.waits().write(stdout)
+		for _, withToday := range []bool{false, true} {
+			ranges := c.rangesOf(d, withToday)
+			if len(ranges) == 0 {
+				continue
+			}
+			s := session{corpusCommand: c, data: d, withToday: withToday, queries: queries, s3: s3}
+			s.report.targets = targets
+			if err := s.run(ctx, targets, ranges); err != nil {
+				return fmt.Errorf("data set %s: %w", d.Name, err)
+			}
+			s.writeReport(stdout)
 		}
 	}
 	return nil
 }
 
+// rangesOf returns the requested ranges of a data set that read its last day, or those that do not. The latter run on
+// stores without that day, which saves sending it, and lets a range end at midnight without touching the ingester.
+func (c *corpusCommand) rangesOf(d dataset, withToday bool) (ranges []string) {
+	for _, name := range d.Ranges {
+		readsToday := dashboardRanges[name].age == 0
+		if readsToday == withToday && matchesRange(c.Ranges, name) {
+			ranges = append(ranges, name)
+		}
+	}
+	return ranges
+}
+
 // session runs the stores side by side, each on a temporary copy of one data set.
 type session struct {
 	*corpusCommand
-	data    *dataset
-	queries []query
-	s3      *slowS3 // nil for buckets in directories
-	stores  []*store
-	report  corpusReport
+	data      dataset
+	withToday bool // whether the stores have the last, incomplete day
+	queries   []query
+	s3        *slowS3 // nil for buckets in directories
+	stores    []*store
+	report    corpusReport
 }
 
 func (s *session) run(ctx context.Context, targets []*target, ranges []string) (err error) {
 	if err := s.data.open(ctx, s.Dir); err != nil {
 		return err
 	}
-	var loads []loaded
 	for _, t := range targets {
-		l, err := s.data.load(ctx, t)
+		l, err := s.data.load(ctx, t, s.withToday)
 		if err != nil {
 			return fmt.Errorf("load %s: %w", t.name, err)
 		}
-		loads = append(loads, l)
+		s.report.loads = append(s.report.loads, l)
 	}
 	dir, err := os.MkdirTemp(s.Dir, "run-") // copyData makes hard links, which need the same file system.
 	if err != nil {
@@ -184,11 +237,25 @@ func (s *session) run(ctx context.Context, targets []*target, ranges []string) (
 		err = errors.Join(err, os.RemoveAll(dir))
 	}()
 	for i, t := range targets {
-		if err := s.addStore(ctx, t, loads[i], filepath.Join(dir, fmt.Sprint(i))); err != nil {
+		if err := s.addStore(ctx, t, s.report.loads[i], filepath.Join(dir, fmt.Sprint(i))); err != nil {
 			return fmt.Errorf("%s: %w", t.name, err)
 		}
 	}
 	return s.measureRanges(ctx, ranges)
+}
+
+func (s *session) writeReport(w io.Writer) {
+	fmt.Fprintf(w, "\n## Data set %s\n\n%s.\n", s.data.Name, &s.data)
+	if !s.withToday {
+		fmt.Fprintln(w, "The stores have only the whole days.")
+	}
+	if !s.data.History { // The harness has written those days itself.
+		s.report.loadCosts().write(w)
+	}
+	s.report.write(w, s.All, s.Cold)
+	if s.s3 != nil {
+		s.report.waits().write(w)
+	}
 }
 
 func (s *session) measureRanges(ctx context.Context, ranges []string) error {
@@ -247,14 +314,13 @@ func (s *session) start(ctx context.Context, t *target, dir string) (*store, err
 
 // queryTimes returns the time at which queries end, and the time on a store's clock when it starts.
 func (d *dataset) queryTimes() (end, now time.Time) {
-	const margin = 15 * time.Minute
-	if d.History {
+	if d.hasRunFleet() {
 		// Samples continue while the clock advances, as in production. After the end of the data, both HA replicas would
 		// appear to have failed, and deduplication would read both.
-		return d.End.Add(-margin), d.End.Add(-margin)
+		return d.End.Add(-clockMargin), d.End.Add(-clockMargin)
 	}
 	// These HA replicas have gaps, so the deduplication of the newest samples would change as the clock passes them.
-	return d.End, d.End.Add(margin)
+	return d.End, d.End.Add(clockMargin)
 }
 
 // awaitCatalog makes a store on MinIO load its catalog, which a querier does only once, and waits until it sends no
@@ -298,7 +364,7 @@ func (d *dataset) requests(queries []query, rangeName string, end time.Time) ([]
 	if d.Copies > 1 {
 		board.node += "-0" // cloneLabels appends the number of the copy.
 	}
-	if d.History {
+	if d.hasRunFleet() {
 		board.node = nodeName(0)
 	}
 
@@ -306,7 +372,8 @@ func (d *dataset) requests(queries []query, rangeName string, end time.Time) ([]
 	var requests []request
 	for _, q := range queries {
 		isRule := q.Kind == "rule"
-		if isRule != wantRules {
+		appliesToRange := len(q.Ranges) == 0 || matchesRange(q.Ranges, rangeName)
+		if isRule != wantRules || !appliesToRange {
 			continue
 		}
 		req := q.bind(board)
@@ -353,27 +420,64 @@ func (s *session) compare(ctx context.Context, queries []query, rangeName string
 	slog.Info("measuring", "range", rangeName, "queries", len(requests))
 	for _, req := range requests {
 		req.useCache = pass != uncached
-		o := outcome{query: req.query, rangeName: rangeName}
-		var results checker
-		for i := range s.stores {
-			if err := s.measure(ctx, i, req, &results, &o); err != nil {
-				return fmt.Errorf("%s, query %q over %s: %w", s.stores[i].name, req.Name, rangeName, err)
-			}
+		o, err := s.compareOne(ctx, req)
+		if err != nil {
+			return fmt.Errorf("query %q over %s: %w", req.Name, rangeName, err)
 		}
+		o.rangeName = rangeName
 		s.report.outcomes = append(s.report.outcomes, o)
 	}
 	return nil
 }
 
-// measure adds the cost of req on the ith store to o. A query that fails becomes a note.
-func (s *session) measure(ctx context.Context, i int, req request, results *checker, o *outcome) error {
-	run := s.Meter.measure
+// compareOne measures req on all stores.
+func (s *session) compareOne(ctx context.Context, req request) (outcome, error) {
+	repetitions := s.Repeat
+	if req.useCache { // A repetition would find its result in the cache.
+		repetitions = 1
+	}
+	o := outcome{query: req.query}
+	var results checker
+	runs := make([][]queryRun, len(s.stores))
+	for repetition := range repetitions {
+		for turn := range s.stores {
+			i := (turn + repetition) % len(s.stores) // Alternate the order: AB, BA, AB.
+			run, notes, err := s.measure(ctx, i, req, &results)
+			if err != nil {
+				return o, fmt.Errorf("%s: %w", s.stores[i].name, err)
+			}
+			runs[i] = append(runs[i], run)
+			o.notes = append(o.notes, notes...)
+		}
+	}
+	for _, own := range runs {
+		o.runs = append(o.runs, medianRun(own))
+	}
+	slices.Sort(o.notes)
+	o.notes = slices.Compact(o.notes)
+	return o, nil
+}
+
+// medianRun returns the run with the median CPU time, or the slower of two. It has failed if any run has.
+func medianRun(runs []queryRun) queryRun {
+	slices.SortFunc(runs, func(a, b queryRun) int { return cmp.Compare(a.cpu, b.cpu) })
+	median := runs[len(runs)/2]
+	median.leastCPU = runs[0].cpu
+	median.mostCPU = runs[len(runs)-1].cpu
+	median.failed = slices.ContainsFunc(runs, func(r queryRun) bool { return r.failed })
+	return median
+}
+
+// measure returns the cost of req on the ith store. A query that fails becomes a note.
+func (s *session) measure(ctx context.Context, i int, req request, results *checker,
+) (run queryRun, notes []string, err error) {
+	execute := s.Meter.measure
 	if s.Cold || req.useCache {
-		run = s.Meter.once
+		execute = s.Meter.once
 	}
 	if s.Cold { // A used process would also hide the query's memory in the heap that it has retained.
 		if err := errors.Join(s.restart(ctx, i), s.stores[i].resetPeakRSS()); err != nil {
-			return err
+			return run, nil, err
 		}
 	}
 
@@ -381,25 +485,35 @@ func (s *session) measure(ctx context.Context, i int, req request, results *chec
 	fallbacks := st.fallbacks(ctx)
 	before, err := st.usage()
 	if err != nil {
-		return err
+		return run, nil, err
 	}
 	requests := s.bucketRequests()
-	c, body, failure := run(ctx, st, req)
+	c, body, failure := execute(ctx, st, req)
 	after, _ := st.usage() // If the store has crashed, the query has failed too.
-	o.runs = append(o.runs, queryRun{
+	run = queryRun{
 		cost: c, memory: max(0, after.peakRSS-before.peakRSS), requests: s.bucketRequests() - requests,
 		failed: failure != nil,
-	})
+	}
 	if failure != nil {
-		o.notes = append(o.notes, fmt.Sprintf("%s failed: %.200v", st.name, failure))
-		return s.restart(ctx, i) // It may have crashed, or still be working on the query.
+		notes = []string{fmt.Sprintf("%s failed: %.200v", st.name, failure)}
+		return run, notes, s.restart(ctx, i) // It may have crashed, or still be working on the query.
+	}
+
+	if notes, err = results.check(st.target, body); err != nil {
+		return run, nil, err
 	}
 	if st.fallbacks(ctx) > fallbacks {
-		o.notes = append(o.notes, st.name+" fell back")
+		notes = append(notes, st.name+" fell back")
 	}
-	notes, err := results.check(st.target, body)
-	o.notes = append(o.notes, notes...)
-	return err
+	hasPlan := st.Kind == varveKind && req.params.Has("query")
+	if !s.All || !hasPlan {
+		return run, notes, nil
+	}
+	vectorized, err := st.isVectorized(ctx, req)
+	if vectorized {
+		notes = append(notes, st.name+" vectorized")
+	}
+	return run, notes, err
 }
 
 // bucketRequests returns the number of requests that all stores have sent to MinIO, including background work.

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"fmt"
 	"io"
 	"slices"
 	"strings"
@@ -13,6 +14,7 @@ const notableRatio = 1.5
 // corpusReport collects the results on one data set. Slices that have an element per store follow targets.
 type corpusReport struct {
 	targets  []*target
+	loads    []loaded
 	outcomes []outcome
 }
 
@@ -29,6 +31,8 @@ type queryRun struct {
 	memory   int64 // growth of the peak RSS in bytes, which is meaningful only with --cold
 	requests int   // to MinIO, which is also meaningful only with --cold
 	failed   bool
+
+	leastCPU, mostCPU time.Duration // of all repetitions
 }
 
 // ratio returns the CPU time of the ith store relative to the first.
@@ -62,10 +66,34 @@ func (r *corpusReport) write(w io.Writer, all, withMemory bool) {
 				rest = append(rest, megabytes(run.memory))
 			}
 		}
+		cells := withRatios(cpu)
+		for i, run := range o.runs {
+			if run.leastCPU < run.mostCPU {
+				cells[i] = fmt.Sprintf("%s [%s to %s]",
+					cells[i], formatNumber(milliseconds(run.leastCPU)), formatNumber(milliseconds(run.mostCPU)))
+			}
+		}
 		rest = append(rest, strings.Join(o.notes, "; "))
-		details.add(slices.Concat([]any{o.Name, o.rangeName}, withRatios(cpu), rest)...)
+		details.add(slices.Concat([]any{o.Name, o.rangeName}, cells, rest)...)
 	}
 	details.write(w)
+}
+
+// loadCosts returns what the whole days have cost each store, when it loaded them.
+func (r *corpusReport) loadCosts() table {
+	costs := newTable("Whole days", "Import or writes, CPU s", "Compaction, CPU s", "Raw, MB", "5m, MB", "1h, MB",
+		"Total, MB")
+	for i, l := range r.loads {
+		t := r.targets[i]
+		if t.Kind != varveKind {
+			costs.add(t.name, l.WriteCPU.Seconds(), "", "", "", "", megabytes(l.Bytes))
+			continue
+		}
+		size := func(width time.Duration) float64 { return megabytes(l.BytesByResolution[width]) }
+		costs.add(t.name, l.WriteCPU.Seconds(), l.CompactCPU.Seconds(), size(rawResolution), size(5*time.Minute),
+			size(time.Hour), megabytes(l.Bytes))
+	}
+	return costs
 }
 
 // waits returns the wall time and the bucket requests of each query.

@@ -33,9 +33,10 @@ type dataset struct {
 	Interval time.Duration // scrape interval of Days; the last day has scrapeInterval
 	GPUOnly  bool          // only dcgm-exporter is scraped, and only for yearMetrics
 	History  bool          // the fleet is that of the run command, and has only historyMetric
+	Pods     bool          // the fleet is that of the run command, and has the samples of scrapePods
 
 	End     time.Time
-	Samples int // of checkedMetric in the TSDB blocks
+	Samples int // of the checked metric in the TSDB blocks
 
 	dir      string
 	hostname hostnameSpelling // of the samples that a data set with History sends by remote write
@@ -43,7 +44,12 @@ type dataset struct {
 
 // loaded describes a store that holds a data set. It is saved in the store's directory once that is complete.
 type loaded struct {
-	Samples int // of checkedMetric, after deduplication
+	Samples int // of the checked metric, after deduplication
+
+	// These describe the whole days. Only Varve has a separate compaction, and resolutions.
+	WriteCPU, CompactCPU time.Duration
+	Bytes                int64
+	BytesByResolution    map[time.Duration]int64
 
 	dir string
 }
@@ -66,14 +72,40 @@ func (d *dataset) String() string {
 		gpusPerNode*d.Nodes*max(1, d.Copies), d.Interval, d.Days, d.End.Format(time.RFC3339))
 }
 
+// hasRunFleet reports whether the data set has the fleet of the run command, instead of the simulator's.
+func (d *dataset) hasRunFleet() bool { return d.History || d.Pods }
+
+// checkedMetric returns the metric whose samples are counted to check a store.
+func (d *dataset) checkedMetric() string {
+	if d.hasRunFleet() {
+		return utilizationMetric
+	}
+	return checkedMetric
+}
+
 // day returns the time range of the ith day. The last, incomplete one has the index d.Days.
 func (d *dataset) day(i int) block.TimeRange {
 	from := d.End.Truncate(dayLength).AddDate(0, 0, i-d.Days)
 	return block.TimeRange{From: from.UnixMilli(), To: min(from.Add(dayLength).UnixMilli(), d.End.UnixMilli())}
 }
 
+// parts divides tr into the ranges whose samples are generated at once. A day of Pods would take too much memory.
+func (d *dataset) parts(tr block.TimeRange) (parts []block.TimeRange) {
+	length := dayLength.Milliseconds()
+	if d.Pods {
+		length = ingesterBlockDuration.Milliseconds()
+	}
+	for from := tr.From; from < tr.To; from += length {
+		parts = append(parts, block.TimeRange{From: from, To: min(from+length, tr.To)})
+	}
+	return parts
+}
+
 // generate returns the samples that an HA replica scrapes in tr, without the replica label.
 func (d *dataset) generate(replica int, tr block.TimeRange) ([]memSeries, error) {
+	if d.Pods {
+		return d.scrapePods(replica, tr), nil
+	}
 	cfg := plainFleet(d.Nodes, d.Interval)
 	if tr.From >= d.day(d.Days).From {
 		cfg.ScrapeInterval = scrapeInterval
@@ -101,18 +133,20 @@ func (d *dataset) generate(replica int, tr block.TimeRange) ([]memSeries, error)
 	return clones, nil
 }
 
-// writeDays calls write with the samples of each whole day, and returns their number for checkedMetric.
+// writeDays calls write with the samples of each part of the whole days, and returns their number for the checked
+// metric.
 func (d *dataset) writeDays(ctx context.Context, write func([]memSeries) error) (int, error) {
 	var samples atomic.Int64
-	err := inParallel(ctx, d.Days, func(i int) error {
-		if i%max(1, d.Days/8) == 0 {
-			slog.Info("generating samples", "dataset", d.Name, "day", i+1, "days", d.Days)
+	parts := d.parts(block.TimeRange{From: d.day(0).From, To: d.day(d.Days).From})
+	err := inParallel(ctx, len(parts), func(i int) error {
+		if i%max(1, len(parts)/8) == 0 {
+			slog.Info("generating samples", "dataset", d.Name, "part", i+1, "parts", len(parts))
 		}
-		set, err := d.generate(0, d.day(i))
+		set, err := d.generate(0, parts[i])
 		if err != nil {
 			return err
 		}
-		samples.Add(int64(countChecked(set)))
+		samples.Add(int64(samplesOf(d.checkedMetric(), set)))
 		return write(set)
 	})
 	return int(samples.Load()), err
@@ -159,9 +193,38 @@ func (d *dataset) open(ctx context.Context, root string) error {
 	})
 }
 
-// load returns a store in the state of one that has been running until d.End. Each binary writes its own, so builds
-// with different formats can be compared. The exception is a data set with History; see loadHistory.
-func (d *dataset) load(ctx context.Context, t *target) (l loaded, err error) {
+// load returns a store with the whole days and, if withToday is set, in the state of one that has been running until
+// d.End. Each binary writes its own, so builds with different formats can be compared. The exception is a data set with
+// History; see loadHistory.
+func (d *dataset) load(ctx context.Context, t *target, withToday bool) (l loaded, err error) {
+	if t.Kind == varveKind {
+		// Load with a single process and default flags, because all targets with this binary share the directory.
+		single, err := parseStore("varve,binary=" + t.Binary)
+		if err != nil {
+			return l, err
+		}
+		single.name = t.name
+		single.loadArgs = t.loadArgs
+		t = single
+	}
+	days, err := d.loadDays(ctx, t)
+	if err != nil || !withToday {
+		return days, err
+	}
+	l = days
+	l.dir += "-today"
+	err = loadOrCreate(filepath.Join(l.dir, "loaded.json"), &l, func() error {
+		slog.Info("sending the last day", "dataset", d.Name, "store", t.name)
+		if err := copyData(l.dir, days.dir); err != nil {
+			return err
+		}
+		return d.writeLastDay(ctx, t, &l)
+	})
+	return l, err
+}
+
+// loadDays returns a store with only the whole days.
+func (d *dataset) loadDays(ctx context.Context, t *target) (l loaded, err error) {
 	switch {
 	case d.History && t.Kind != varveKind:
 		return l, errors.New("only Varve can load aggregates")
@@ -169,22 +232,14 @@ func (d *dataset) load(ctx context.Context, t *target) (l loaded, err error) {
 		return d.loadHistory(ctx, t)
 	}
 	// The binary's path is absolute: /usr/bin/varve gets the directory usr-bin-varve.
-	l.dir = filepath.Join(d.dir, strings.ReplaceAll(t.Binary[1:], "/", "-"))
-	err = loadOrCreate(filepath.Join(l.dir, "loaded.json"), &l, func() (err error) {
+	name := t.Binary[1:] + strings.Join(t.loadArgs, "")
+	l.dir = filepath.Join(d.dir, strings.ReplaceAll(name, "/", "-"))
+	err = loadOrCreate(filepath.Join(l.dir, "loaded.json"), &l, func() error {
 		slog.Info("loading", "dataset", d.Name, "store", t.name)
 		if t.Kind != varveKind {
 			return d.loadVictoriaMetrics(ctx, t, &l)
 		}
-		// Load with a single process and default flags, because all targets with this binary share the directory.
-		single, err := parseStore("varve,binary=" + t.Binary)
-		if err != nil {
-			return err
-		}
-		if err := d.importDays(ctx, single, l.dir); err != nil {
-			return err
-		}
-		l.Samples = d.Samples
-		return d.writeLastDay(ctx, single, &l)
+		return d.importDays(ctx, t, &l)
 	})
 	return l, err
 }
@@ -210,21 +265,47 @@ func (d *dataset) retention() []string {
 }
 
 // importDays puts the whole days into Varve's bucket as the compactor leaves them: deduplicated and downsampled.
-func (d *dataset) importDays(ctx context.Context, t *target, dir string) error {
+func (d *dataset) importDays(ctx context.Context, t *target, l *loaded) error {
 	cmd := exec.CommandContext(ctx, t.Binary, "import", "--tenant="+tenant.Default,
-		"--storage.path="+filepath.Join(dir, "data"), filepath.Join(d.dir, "tsdb"))
+		"--storage.path="+filepath.Join(l.dir, "data"), filepath.Join(d.dir, "tsdb"))
 	if out, err := cmd.CombinedOutput(); err != nil {
 		return fmt.Errorf("varve import: %w\n%s", err, out)
 	}
-	// Days that are sparse only to save time must be downsampled as dense ones would be.
-	downsampleAll := fmt.Sprint("--compactor.downsample-all=", d.Interval > scrapeInterval)
-	return compactAll(ctx, t, dir, append(d.retention(), downsampleAll)...)
+	l.Samples = d.Samples
+	l.WriteCPU = cmd.ProcessState.UserTime() + cmd.ProcessState.SystemTime()
+
+	slog.Info("compacting", "dataset", d.Name, "store", t.name)
+	u, err := measureCompactAll(ctx, t, l.dir, append(d.retention(), t.loadArgs...)...)
+	if err != nil {
+		return err
+	}
+	l.CompactCPU = u.cpu
+
+	root := filepath.Join(bucketDir(l.dir), block.RootPrefix)
+	l.BytesByResolution = map[time.Duration]int64{}
+	for width, parts := range resolutionPaths {
+		if l.BytesByResolution[width], err = diskUsage(root, parts...); err != nil {
+			return err
+		}
+	}
+	l.Bytes, err = diskUsage(root)
+	return err
 }
 
-// writeLastDay sends the last day to Varve. It waits until Varve has uploaded its blocks, and deleted those that are
+// writeLastDay sends the last day to a store. It waits until Varve has uploaded its blocks, and deleted those that are
 // past their local retention.
 func (d *dataset) writeLastDay(ctx context.Context, t *target, l *loaded) error {
-	s, err := d.startAt(ctx, t, l.dir, d.End, fastUploadArgs()...)
+	now := d.End
+	var args []string
+	if t.Kind == varveKind {
+		args = fastUploadArgs()
+	}
+	if t.Kind == varveKind && d.Pods {
+		// The clock of the queries starts before d.End. By then, the ingester must consider its uploads visible.
+		now = d.End.Truncate(time.Hour)
+		args = append(args, "--limits.creation-grace-period=1h")
+	}
+	s, err := d.startAt(ctx, t, l.dir, now, args...)
 	if err != nil {
 		return err
 	}
@@ -234,6 +315,9 @@ func (d *dataset) writeLastDay(ctx context.Context, t *target, l *loaded) error 
 		return err
 	}
 	l.Samples += samples
+	if t.Kind != varveKind {
+		return errors.Join(s.waitIdle(ctx, 6*time.Second), s.stop())
+	}
 	const wantUploaded = 8 // The 2h blocks from midnight to 16:00, the last boundary before endOfData.
 	if err := s.waitShipped(ctx, wantUploaded); err != nil {
 		return err
@@ -268,18 +352,31 @@ func (s *store) waitShipped(ctx context.Context, wantUploaded int) error {
 	return nil
 }
 
-// writeLive sends the samples in tr as Prometheus would, and returns their number for checkedMetric. Varve receives an
-// HA pair, and VictoriaMetrics only the first replica, which is as much as its deduplication keeps.
-func (d *dataset) writeLive(ctx context.Context, s *store, tr block.TimeRange) (int, error) {
+// writeLive sends the samples in tr as Prometheus would, and returns their number for the checked metric.
+func (d *dataset) writeLive(ctx context.Context, s *store, tr block.TimeRange) (total int, _ error) {
 	if d.History {
 		return d.writeLiveHistory(ctx, s, tr)
 	}
+	for _, part := range d.parts(tr) {
+		samples, err := d.writeLivePart(ctx, s, part)
+		if err != nil {
+			return 0, err
+		}
+		total += samples
+	}
+	return total, nil
+}
+
+// writeLivePart is writeLive for one of dataset.parts. Varve receives an HA pair, and VictoriaMetrics only the first
+// replica, which is as much as its deduplication keeps.
+func (d *dataset) writeLivePart(ctx context.Context, s *store, tr block.TimeRange) (int, error) {
 	first, err := d.generate(0, tr)
 	if err != nil {
 		return 0, err
 	}
+	samples := samplesOf(d.checkedMetric(), first)
 	if s.Kind != varveKind {
-		return countChecked(first), s.replay(ctx, first, s.flush)
+		return samples, s.replay(ctx, first, s.flush)
 	}
 	second, err := d.generate(1, tr)
 	if err != nil {
@@ -287,10 +384,11 @@ func (d *dataset) writeLive(ctx context.Context, s *store, tr block.TimeRange) (
 	}
 	pair := slices.Concat(
 		withLabel(first, fleet.ReplicaLabel, haPair[0]), withLabel(second, fleet.ReplicaLabel, haPair[1]))
-	return countChecked(first), s.replay(ctx, pair, nil)
+	return samples, s.replay(ctx, pair, nil)
 }
 
-// loadVictoriaMetrics sends the whole data set to VictoriaMetrics by remote write.
+// loadVictoriaMetrics sends the whole days to VictoriaMetrics by remote write, and merges them. The last day is never
+// merged, because short queries would then decode long blocks.
 func (d *dataset) loadVictoriaMetrics(ctx context.Context, t *target, l *loaded) error {
 	s, err := d.startAt(ctx, t, l.dir, d.End)
 	if err != nil {
@@ -301,24 +399,24 @@ func (d *dataset) loadVictoriaMetrics(ctx context.Context, t *target, l *loaded)
 	if err != nil {
 		return err
 	}
-	// Only whole days are merged. Merging the last would make short queries decode long blocks.
 	if err := s.merge(ctx); err != nil {
 		return err
 	}
-	samples, err := d.writeLive(ctx, s, d.day(d.Days))
+	u, err := s.usage()
 	if err != nil {
 		return err
 	}
-	l.Samples += samples
-	return errors.Join(s.waitIdle(ctx, 6*time.Second), s.stop())
+	l.WriteCPU = u.cpu
+	if err := s.stop(); err != nil {
+		return err
+	}
+	l.Bytes, err = diskUsage(s.dataDir(), "/small/", "/big/", "/indexdb/")
+	return err
 }
 
 // check verifies that s serves the samples that were loaded.
 func (d *dataset) check(ctx context.Context, s *store, l loaded) error {
-	metric := checkedMetric
-	if d.History {
-		metric = historyMetric
-	}
+	metric := d.checkedMetric()
 	got, err := s.countSamples(ctx, metric, d.day(0).From, d.End.UnixMilli())
 	if err != nil {
 		return fmt.Errorf("check the data in %s: %w", l.dir, err)

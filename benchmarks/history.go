@@ -26,32 +26,24 @@ import (
 )
 
 // historyMetric is the only metric of a data set with History.
-const historyMetric = "DCGM_FI_DEV_GPU_UTIL"
+const historyMetric = utilizationMetric
 
-// loadHistory is dataset.load for a data set with History. All binaries share the data: the harness writes whole days,
-// and the first binary compacts them and receives the samples of the last, incomplete day.
+// loadHistory is dataset.loadDays for a data set with History. All binaries share the data: the harness writes whole
+// days, and the first binary compacts them.
 func (d *dataset) loadHistory(ctx context.Context, t *target) (l loaded, err error) {
 	days := filepath.Join(d.dir, "blocks")
 	samples, err := d.writeHistory(ctx, bucketDir(days))
 	if err != nil {
 		return l, err
 	}
-	l.dir = filepath.Join(d.dir, "recent")
+	l.dir = filepath.Join(d.dir, "compacted")
 	err = loadOrCreate(filepath.Join(l.dir, "loaded.json"), &l, func() error {
-		slog.Info("sending the last day", "dataset", d.Name, "store", t.name)
-		single, err := parseStore("varve,binary=" + t.Binary)
-		if err != nil {
-			return err
-		}
-		// The compactor combines each past month's 1h blocks into one, as it would have done in production.
-		if err := compactAll(ctx, single, days); err != nil {
-			return err
-		}
-		if err := copyData(l.dir, days); err != nil {
-			return err
-		}
 		l.Samples = samples
-		return d.writeLastDay(ctx, single, &l)
+		// The compactor combines each past month's 1h blocks into one, as it would have done in production.
+		if err := compactAll(ctx, t, days); err != nil {
+			return err
+		}
+		return copyData(l.dir, days)
 	})
 	return l, err
 }

@@ -201,11 +201,21 @@ func (h hostnameSpelling) values(node int) (oldLabel, newLabel string) {
 	return name, ""
 }
 
+// namespaces are those of the teams that run pods.
+var namespaces = [...]string{
+	"research-llm", "speech", "recsys", "search", "vision", "ads", "alignment", "biology", "codegen", "evaluation",
+	"forecasting", "fraud", "inference", "maps", "moderation", "platform", "robotics", "simulation", "translation",
+	"video",
+}
+
 // gpuLabels holds the labels of a GPU that sort before and after __name__.
 type gpuLabels struct {
 	before, after series.LabelBytes
 	hostname      hostnameSpelling
+	teams         int // how many namespaces have pods; 0 means defaultTeams
 }
+
+const defaultTeams = 5
 
 // set gives g the labels of dcgm-exporter on Kubernetes. If replica is empty, the label is omitted.
 func (g *gpuLabels) set(gpu, pod int, replica string) {
@@ -221,14 +231,14 @@ func (g *gpuLabels) set(gpu, pod int, replica string) {
 	}
 	id := mix(gpu)
 	workload := mix(node, pod)
-	namespaces := [...]string{"research-llm", "speech", "recsys", "search", "vision"}
+	team := workload % int64(cmp.Or(g.teams, defaultTeams))
 	oldLabel, newLabel := g.hostname.values(node)
 	g.before = encode(g.before[:0], "DCGM_FI_DRIVER_VERSION", "570.86.15", "Hostname", oldLabel,
 		"UUID", fmt.Sprintf("GPU-%08x-%04x-4c1d-9a3e-%012x", id>>32, id&0xffff, gpu))
 	g.after = encode(g.after[:0], "cluster", clusterName(node), "container", "trainer",
 		"device", fmt.Sprint("nvidia", index), "gpu", fmt.Sprint(index), "hostname", newLabel,
 		"instance", fmt.Sprintf("10.%d.%d.%d:9400", 120+node>>16, node>>8&0xff, node&0xff), "job", "dcgm-exporter",
-		"modelName", "NVIDIA H100 80GB HBM3", "namespace", namespaces[workload%int64(len(namespaces))],
+		"modelName", "NVIDIA H100 80GB HBM3", "namespace", namespaces[team],
 		"node", nodeName(node), "pci_bus_id", fmt.Sprintf("00000000:%02X:00.0", 0x18+0x20*index),
 		"pod", fmt.Sprintf("train-%010x-worker-0", workload>>23), fleet.ReplicaLabel, replica,
 		"rack", fmt.Sprintf("r%04d", node/nodesPerRack))

@@ -14,7 +14,7 @@ import (
 )
 
 type commands struct {
-	Stores []string `name:"store" sep:"none" default:"varve" placeholder:"TARGET[,KEY=VALUE...]" help:"Store to measure: a file, or the name of one in benchmarks/targets. Repeat the flag to compare stores with the first. The keys are name, binary, arg (a further argument), cpus (as in taskset -c), and the name of a process, to set its replicas."`
+	Stores []string `name:"store" sep:"none" default:"varve" placeholder:"TARGET[,KEY=VALUE...]" help:"Store to measure: a file, or the name of one in benchmarks/targets. Repeat the flag to compare stores with the first. The keys are name, binary, arg (a further argument), load-arg (one for the compaction of a data set of the corpus), cpus (as in taskset -c), and the name of a process, to set its replicas."`
 
 	Run    runCommand    `cmd:"" help:"Measure a fleet's steady state: writes, queries, a block cut and restarts."`
 	Corpus corpusCommand `cmd:"" help:"Measure the queries of typical dashboards and rules, from an hour to a year."`

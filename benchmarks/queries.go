@@ -20,6 +20,8 @@ type query struct {
 	Query string `yaml:"query"`
 	Label string `yaml:"label"`
 
+	Ranges []string `yaml:"ranges"` // patterns for the ranges of the corpus that it runs on; empty for all
+
 	set string
 }
 
@@ -51,6 +53,9 @@ func readQueries(sets []string, pattern string) (queries []query, err error) {
 			if !q.isValid() {
 				return nil, fmt.Errorf("%s, query %d: want a name, a query, a kind in %q, and a label for the kind labels only",
 					set, i+1, queryKinds)
+			}
+			if err := checkRangePatterns(q.Ranges); err != nil {
+				return nil, fmt.Errorf("%s, ranges of query %d: %w", set, i+1, err)
 			}
 			q.set = set
 			if re.MatchString(q.Name) {
@@ -109,6 +114,16 @@ func (q query) bind(d dashboard) request {
 		req.params = url.Values{"query": {req.expr}, "time": {end}}
 	}
 	return req
+}
+
+// isVectorized reports whether Varve's plan for a PromQL request has a vectorized node, which can read projections.
+func (s *store) isVectorized(ctx context.Context, req request) (bool, error) {
+	req.path = "/api/v1/explain"
+	plan, err := s.query(ctx, req)
+	if err != nil {
+		return false, fmt.Errorf("explain: %w", err)
+	}
+	return strings.Contains(string(plan), `"operator":"vectorized"`), nil
 }
 
 // meter holds the flags that control how a query is measured.

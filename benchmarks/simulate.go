@@ -117,10 +117,10 @@ func (c *collector) Sample(ls series.LabelBytes, t int64, v float64) {
 // Histogram implements fleet.Appender. It drops the sample, because a memSeries holds only floats.
 func (*collector) Histogram(series.LabelBytes, int64, *histogram.Histogram) {}
 
-// countChecked returns the number of samples of checkedMetric, without stale markers.
-func countChecked(set []memSeries) (n int) {
+// samplesOf returns the number of samples of a metric, without stale markers.
+func samplesOf(metric string, set []memSeries) (n int) {
 	for _, s := range set {
-		if s.Labels.Get(model.MetricNameLabel) != checkedMetric {
+		if s.Labels.Get(model.MetricNameLabel) != metric {
 			continue
 		}
 		for _, v := range s.Values {

@@ -18,7 +18,8 @@ func writeHeader(w io.Writer, targets []*target) {
 	memory, _ := readKilobytes("/proc/meminfo", "MemTotal")
 	fmt.Fprintf(w, "%s, %d × %s, %d GiB.\n\n", time.Now().UTC().Format(time.DateOnly), runtime.NumCPU(), cpu, memory>>30)
 	for _, t := range targets {
-		fmt.Fprintf(w, "- %s: `%s`\n", t.name, strings.Join(append([]string{t.version()}, t.extraArgs...), " "))
+		command := slices.Concat([]string{t.version()}, t.extraArgs, t.loadArgs)
+		fmt.Fprintf(w, "- %s: `%s`\n", t.name, strings.Join(command, " "))
 	}
 }
 

@@ -43,6 +43,7 @@ type target struct {
 	name      string
 	cpus      string // as in taskset -c; empty for all
 	extraArgs []string
+	loadArgs  []string // for the compactor that loads a data set of the corpus
 }
 
 // processSpec describes identical processes of a store.
@@ -136,6 +137,8 @@ func (t *target) set(key, value string) error {
 		t.cpus = value
 	case "arg":
 		t.extraArgs = append(t.extraArgs, value)
+	case "load-arg":
+		t.loadArgs = append(t.loadArgs, value)
 	default:
 		i := slices.IndexFunc(t.Processes, func(p processSpec) bool { return p.Name == key })
 		if i < 0 {

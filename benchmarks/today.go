@@ -9,7 +9,6 @@ import (
 	"maps"
 	"os"
 	"path/filepath"
-	"strings"
 	"time"
 
 	"github.com/varvedb/varve/blocks/block"
@@ -294,12 +293,11 @@ func (r *todayRunner) measureWarm(ctx context.Context, s *store, req request) er
 	}
 	r.report.add(r.target, req.Name+", CPU ms", milliseconds(c.cpu))
 
-	req.path = "/api/v1/explain"
-	plan, err := s.query(ctx, req)
+	vectorized, err := s.isVectorized(ctx, req)
 	if err != nil {
-		return fmt.Errorf("explain: %w", err)
+		return err
 	}
-	if strings.Contains(string(plan), `"operator":"vectorized"`) {
+	if vectorized {
 		r.report.notes = append(r.report.notes, req.Name+": vectorized by "+r.target.name)
 	}
 	return r.report.check(r.target, req.query, body)

@@ -1,7 +1,8 @@
 # Queries for the corpus benchmark, in the shapes that DCGM, vLLM, node-exporter and Kubernetes dashboards and rules
 # use. A panel is a range query, a stat is an instant query over $__range, and a rule is an instant query. The kinds
 # labels (with the key label) and series ask for the label values or the series of a selector. The variables are
-# Grafana's. Alert thresholds are set so that every query returns data.
+# Grafana's. The key ranges limits a query to some of the corpus' ranges. Alert thresholds are set so that every query
+# returns data.
 - name: gpu-temperature-average
   kind: panel
   query: avg(DCGM_FI_DEV_GPU_TEMP)
