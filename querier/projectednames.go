@@ -9,6 +9,7 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/querier/vector"
@@ -36,6 +37,14 @@ func (n *projectedName) convert(values []float64) {
 	for i := range values {
 		values[i] = alias.Multiply(values[i], n.Factor)
 	}
+}
+
+// convertSummary is like convert for the fields of a summary that hold values.
+func (n *projectedName) convertSummary(s *downsample.Summary) {
+	s.First = alias.Multiply(s.First, n.Factor)
+	s.Last = alias.Multiply(s.Last, n.Factor)
+	s.Sum = alias.Multiply(s.Sum, n.Factor)
+	s.Correction = alias.Multiply(s.Correction, n.Factor)
 }
 
 // request returns the request for the series that a period stores under one name.

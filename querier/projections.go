@@ -1,6 +1,7 @@
 package querier
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -8,6 +9,7 @@ import (
 	"sort"
 	"strings"
 	"sync"
+	"sync/atomic"
 
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/promql"
@@ -43,6 +45,8 @@ type projectedScan struct {
 	planOnly bool               // See scanOpener.
 	periods  []*projectedPeriod // Sorted by time. Never empty after choosePeriods: keepPeriods fails instead.
 	omitted  []string           // Why other compacted periods are not among them.
+
+	hasResults atomic.Bool // A range function has had a result.
 }
 
 // projectedPeriod is a period that a scan can read from a projection.
@@ -53,6 +57,11 @@ type projectedPeriod struct {
 	names  []*projectedName
 	steps  plan.Segment // The steps of the query that the period answers.
 	labels []string     // The sorted stored labels that the series may have. Nil if inspect fails.
+
+	// For a range function: the other periods that the windows of the steps overlap, and whether the projection lacks
+	// the running states that the function needs.
+	neighbors   []*projectedPeriod
+	lacksStates bool
 
 	hasRename      bool // A series is stored under several names, which the scan must merge.
 	hasRenameAtEnd bool // The same, for this period and the next together.
@@ -134,6 +143,9 @@ func (o *scanOpener) findProjections(ctx context.Context, sc *plan.Scan) (*proje
 	}
 	if err := p.inspectPeriods(); err != nil {
 		return nil, err
+	}
+	if !sc.IsInstant() {
+		return p, p.assignWindows()
 	}
 	return p, p.assignSteps()
 }
@@ -227,10 +239,6 @@ func (p *projectedScan) newPeriod(period *catalog.Period) *projectedPeriod {
 	return d
 }
 
-// minSelectivity is the fraction of a metric's series below which reading them one by one is cheaper than decoding all,
-// as a projection requires.
-const minSelectivity = 1.0 / 64
-
 // requireManySeries fails if the scan selects too few of the metric's series in its last period.
 func (p *projectedScan) requireManySeries() error {
 	last := p.periods[0]
@@ -243,7 +251,7 @@ func (p *projectedScan) requireManySeries() error {
 	// name below the threshold is therefore enough.
 	for _, name := range last.names { // The name with the most series gives the lowest estimate, and the best.
 		selectivity, err := p.sel.stores.bucket.Reader().Selectivity(p.sel.blockContext(), last.request(name))
-		if err == nil && selectivity < minSelectivity {
+		if err == nil && selectivity < p.sel.read.MinSelectivity() {
 			return errors.New("a selector matches too few series to gain from projections")
 		}
 	}
@@ -325,14 +333,8 @@ func (p *projectedScan) inspect(ctx context.Context, d, next *projectedPeriod) (
 	reader := p.sel.stores.bucket.Reader()
 	labels := slices.DeleteFunc(slices.Clone(d.Block.Labels), isTypeOrUnit)
 	for _, name := range d.names {
-		if !p.planOnly {
-			req := d.request(name)
-			if next != nil {
-				req.Next = next.Block
-			}
-			if err := reader.PrefetchVectors(ctx, req, p.instants(d), p.usedLabels(d)); err != nil {
-				return nil, err
-			}
+		if err := p.prefetch(ctx, d, next, name); err != nil {
+			return nil, err
 		}
 		metadata, err := typeAndUnitLabels(ctx, reader, d.request(name))
 		if err != nil {
@@ -344,6 +346,28 @@ func (p *projectedScan) inspect(ctx context.Context, d, next *projectedPeriod) (
 		return nil, err
 	}
 	return source.Union(labels, []string{model.MetricNameLabel}), nil
+}
+
+// prefetch fetches what the scan reads of a period under one name. For a range function, it sets d.lacksStates.
+func (p *projectedScan) prefetch(ctx context.Context, d, next *projectedPeriod, name *projectedName) error {
+	reader := p.sel.stores.bucket.Reader()
+	req := d.request(name)
+	if needs, isRangeFunc := p.sel.read.StateNeeds(); isRangeFunc {
+		var instants []int
+		if !p.planOnly {
+			instants = p.windowInstants(d, needs)
+		}
+		hasStates, err := reader.PrefetchWindows(ctx, req, needs, instants, p.usedLabels(d))
+		d.lacksStates = d.lacksStates || !hasStates
+		return err
+	}
+	if p.planOnly {
+		return nil
+	}
+	if next != nil {
+		req.Next = next.Block
+	}
+	return reader.PrefetchVectors(ctx, req, p.instants(d), p.usedLabels(d))
 }
 
 func isTypeOrUnit(label string) bool {
@@ -421,6 +445,10 @@ func (p *projectedScan) assignSteps() error {
 			d.steps.To++
 		}
 	}
+	return p.keepPeriodsWithSteps()
+}
+
+func (p *projectedScan) keepPeriodsWithSteps() error {
 	p.periods = slices.DeleteFunc(p.periods, func(d *projectedPeriod) bool { return d.steps.From >= d.steps.To })
 	if len(p.periods) == 0 {
 		return errors.New("no step falls within a projected period")
@@ -433,9 +461,16 @@ func (p *projectedScan) annotations() annotations.Annotations {
 	r := &p.sel.read
 	req := p.sel.plan
 	for _, d := range p.periods {
-		req.Ranges = append(req.Ranges, scan.Range{TimeRange: d.Block.TimeRange(), Manifest: d.Block})
+		for _, read := range d.withNeighbors() {
+			req.Ranges = append(req.Ranges, scan.Range{TimeRange: read.Block.TimeRange(), Manifest: read.Block})
+		}
 	}
+	slices.SortFunc(req.Ranges, func(a, b scan.Range) int { return cmp.Compare(a.TimeRange.From, b.TimeRange.From) })
+	req.Ranges = slices.CompactFunc(req.Ranges, func(a, b scan.Range) bool { return a.Manifest == b.Manifest })
 	annos := req.RetentionAnnotations(r.aliases)
+	if p.hasResults.Load() && r.DoubtsCounter(r.Metric) {
+		annos.Add(annotations.NewPossibleNonCounterInfo(r.Metric, r.Args[0].PositionRange()))
+	}
 	for _, d := range p.periods {
 		for _, name := range d.names {
 			if name.Name != r.Metric && name.hasValues.Load() {
@@ -469,6 +504,9 @@ func (p *projectedScan) MaxRows() (rows int) {
 	for _, d := range p.periods {
 		rows = max(rows, d.Block.LabelSets)
 	}
+	if !p.sel.read.IsInstant() {
+		rows *= rowsPerWindowSeries
+	}
 	return rows
 }
 
@@ -489,10 +527,10 @@ func (p *projectedScan) Open(
 
 	// If the metric is stored under several names, the table has the series of one name after those of the other. With
 	// 100 series under the first name, row 0 of the second is row 100 of the table.
-	var byName []*scan.Vectors
+	var byName []vectorSource
 	var table *vector.Table
 	for _, name := range d.names {
-		v, err := p.sel.stores.bucket.Reader().Vectors(blockCtx, d.request(name))
+		v, err := p.openName(blockCtx, d, name, steps)
 		if err != nil {
 			return vector.Operand{}, nil, fail(err)
 		}
@@ -504,6 +542,9 @@ func (p *projectedScan) Open(
 		} else {
 			table = vector.Concat(table, own)
 		}
+	}
+	if !p.sel.read.KeepsName() {
+		table = table.WithoutName()
 	}
 	stats := querystats.FromContext(ctx)
 	stats.Series.Add(int64(table.Len))
@@ -518,13 +559,11 @@ func (p *projectedScan) Open(
 	at := func(step int) (_ vector.Vector, err error) {
 		*out = out.Truncate(0)
 		var firstRow uint32
-		for i, v := range byName {
+		for _, v := range byName {
 			start := len(out.Rows)
-			out.Rows, out.Values, err = v.Append(p.instant(d, step), out.Rows, out.Values)
-			if err != nil {
+			if err := v.appendStep(step, out); err != nil {
 				return *out, fail(err)
 			}
-			d.names[i].convert(out.Values[start:])
 			if firstRow > 0 {
 				for k := start; k < len(out.Rows); k++ {
 					out.Rows[k] += firstRow
@@ -538,14 +577,58 @@ func (p *projectedScan) Open(
 	return vector.Operand{Table: respell(table, p.sel.read.Spellings), At: at}, done, nil
 }
 
+// vectorSource reads the series that are stored under one name, for the steps of a segment.
+type vectorSource interface {
+	// These methods are those of scan.Vectors.
+	Len() int
+	Column(name string) (values []string, index []uint32, err error)
+	Identities() ([]uint32, error)
+	SelectionSize() int
+	Close()
+
+	// appendStep appends the results at a step to out, in the unit of the scan's metric.
+	appendStep(step int, out *vector.Vector) error
+}
+
+func (p *projectedScan) openName(
+	ctx context.Context, d *projectedPeriod, name *projectedName, steps plan.Segment,
+) (vectorSource, error) {
+	if !p.sel.read.IsInstant() {
+		return p.openWindows(ctx, d, name, steps)
+	}
+	v, err := p.sel.stores.bucket.Reader().Vectors(ctx, d.request(name))
+	return &instantSource{Vectors: v, scan: p, period: d, name: name}, err
+}
+
+// instantSource is the vectorSource of an instant selector.
+type instantSource struct {
+	*scan.Vectors
+	scan   *projectedScan
+	period *projectedPeriod
+	name   *projectedName
+}
+
+func (s *instantSource) appendStep(step int, out *vector.Vector) (err error) {
+	start := len(out.Rows)
+	out.Rows, out.Values, err = s.Append(s.scan.instant(s.period, step), out.Rows, out.Values)
+	if err != nil {
+		return err
+	}
+	s.name.convert(out.Values[start:])
+	return nil
+}
+
 // table returns the labels of the series of v, under the scan's metric name. fail wraps the errors of reading them.
 // The table loads its columns lazily and cannot return errors, so it panics with them, and the executor recovers.
 func (p *projectedScan) table(
-	d *projectedPeriod, v *scan.Vectors, reserve func(int), fail func(error) error,
+	d *projectedPeriod, v vectorSource, reserve func(int), fail func(error) error,
 ) *vector.Table {
 	names := plan.Subtract(d.labels, p.sel.read.ReplicaLabels)
-	// Tables with the same Scheme agree on their IDs, so metrics of one block can be joined without loading labels.
-	t := &vector.Table{Len: v.Len(), Names: names, Reserve: reserve, Scheme: d.Block.Name()}
+	// Tables with the same Scheme agree on their IDs, so metrics of the same blocks are joined without their labels.
+	t := &vector.Table{Len: v.Len(), Names: names, Reserve: reserve}
+	for _, read := range d.withNeighbors() {
+		t.Scheme += read.Block.Name()
+	}
 	t.Load = func(name string) vector.Column {
 		if name == model.MetricNameLabel {
 			return vector.Constant(p.sel.read.Metric)

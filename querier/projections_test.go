@@ -113,7 +113,11 @@ func TestExplainProjections(t *testing.T) {
 	s.requireProjected("avg(x / y)", threeDays-2*hour)
 	require.Contains(t, s.explainPanel("avg(x / y)", "analyze", "true"), `"samplesRead":7000`) // 200 series, 35 steps
 	for query, reason := range map[string]string{
-		`sum(rate(x[1h]))`:                 "rate cannot be computed from projections",
+		`sum(irate(x[1h]))`:                "irate cannot be computed from projections",
+		`sum(max_over_time(x[1h]))`:        "max_over_time cannot be computed from projections",
+		`sum(rate(x[1h]))`:                 "the projections lack the states that rate needs", // x is sparse.
+		`sum(rate(x[62m]))`:                "a range exceeds a multiple of 5m by more than 1m",
+		`sum(rate(x[2d]))`:                 "a range is longer than a day",
 		`sum(x offset 1m)`:                 "the start, the step or an offset is not a multiple of 5m",
 		`sum({team="1"})`:                  "a selector has no single metric name",
 		`sum(x{node="n1"})`:                "a selector matches too few series",
@@ -134,16 +138,16 @@ func TestExplainProjections(t *testing.T) {
 	require.NotContains(t, s.explainPanel("sum(x)", "max_source_resolution", "0s"), ": projections")
 }
 
-// An operand without a projection, such as a rate, must be transposed from series order to time order. If it is as
-// large as the projected operand, that takes three times the CPU of joining their streams, and memory for the whole
-// range. In the second list, it is aggregated, a single series, or the "one" side of the join.
+// An operand without a projection, such as the rate of a sparse metric, must be transposed from series order to time
+// order. If it is as large as the projected operand, that takes three times the CPU of joining their streams, and
+// memory for the whole range. In the second list, it is aggregated, a single series, or the "one" side of the join.
 func TestLargeOperandsAreNotTransposed(t *testing.T) {
 	s := newProjectedServer(t)
 	for _, operand := range []string{
 		`x * rate(y[4h])`, `x > 1 and rate(y[4h]) > 0`, `x or on (node) rate(y[4h])`,
 		`rate(y[4h]) * on (node) group_left x`, `x * on (node) group_right rate(y[4h])`, `x + (x + -rate(y[4h]))`,
 	} {
-		require.Contains(t, s.explainPanel("sum("+operand+")"), "not vectorized: rate cannot be computed", operand)
+		require.Contains(t, s.explainPanel("sum("+operand+")"), "not vectorized: the projections lack the", operand)
 	}
 	for _, operand := range []string{
 		`x * on (node) group_left rate(y[4h])`, `rate(y[4h]) * on (node) group_right x`, `x and topk(3, rate(y[4h]))`,

@@ -12,6 +12,7 @@ import (
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/states"
 )
 
 // PlanDownsample plans a downsampled version of a raw block, with the same sources, shards and deduplication state.
@@ -266,10 +267,12 @@ func (w *downsampleWriter) writeMetric(ctx context.Context, metric string) error
 
 // project adds a metric to the projection without storing its aggregates.
 func (w *downsampleWriter) project(ctx context.Context, metric string) error {
+	// The boundary samples are not stored as rows, so they are not limited to the resolution's width.
+	w.builder.BoundaryWidth = states.MaxBoundaryWidth
+	defer func() { w.builder.BoundaryWidth = w.res.BoundaryWidth }()
 	_, err := w.src.eachSeries(ctx, metric, func(_ encoding.ID, row uint32, s *downsample.Samples) error {
 		w.aggregate(s)
-		kind := encoding.Kind{Scale: s.Scale, RowType: encoding.AggregateRows}
-		w.projector.add(row, kind, w.builder.Aggregates.Project(kind.Columns()))
+		w.projector.addBuilt(row, &w.builder)
 		return nil
 	})
 	return err
@@ -303,6 +306,7 @@ func (w *downsampleWriter) writeSeries(
 	w.aggregate(s)
 	w.manifest.Samples += int64(len(s.Values))
 	b := &w.builder
+	w.projector.addBuilt(row, b)
 	if b.Distribution.Rounded {
 		w.manifest.Kinds[sections.metric] = block.KindRounded
 	}

@@ -89,9 +89,6 @@ func (s *sectionWriter) writeRows(kind encoding.Kind, id encoding.ID, row uint32
 	if len(columns[0]) == 0 {
 		return nil
 	}
-	if kind.RowType == encoding.AggregateRows {
-		s.w.projector.add(row, kind, columns)
-	}
 	f, err := s.file(kind, id)
 	if err != nil {
 		return err

@@ -11,14 +11,16 @@ import (
 	"github.com/prometheus/prometheus/model/value"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/blocks/states"
 	"github.com/varvedb/varve/pkg/alias"
 )
 
 // The [encoding.Projection] of a period is derived from its 5m aggregates as they are written, whether those are new or
-// copied. The last sample of an interval is what an instant selector returns at its end. See
-// docs/design/projections.md.
+// copied. The last sample of an interval is what an instant selector returns at its end, and the running states add up
+// the aggregates so far. See docs/design/projections.md.
 
 // minProjectedSeries returns the number of series in a period from which a metric is projected. A sharded block
 // projects all of its metrics, because its shards are written independently and must agree.
@@ -53,6 +55,7 @@ func floatMetrics(blocks ...Block) (names []string) {
 type projector struct {
 	*file
 	encoder   *encoding.ProjectionWriter
+	states    *states.Builder
 	from      int64 // Start of the block, in Unix ms.
 	minSeries int
 	aliased   []string // The metrics to which minSeries does not apply; sorted.
@@ -70,7 +73,12 @@ func (w *writer) beginProjection(metrics []string) error {
 		return err
 	}
 	f.metrics = slices.Clone(metrics)
-	w.projector = &projector{file: f, encoder: encoding.NewProjectionWriter(f), from: w.manifest.From}
+	w.projector = &projector{
+		file:    f,
+		encoder: encoding.NewProjectionWriter(f),
+		states:  states.NewBuilder(w.manifest.From, w.manifest.To),
+		from:    w.manifest.From,
+	}
 	if w.out.shard.Count == 1 {
 		w.projector.minSeries = minProjectedSeries(w.manifest.TimeRange())
 		w.projector.aliased = aliasedMetrics(metrics)
@@ -91,27 +99,64 @@ func aliasedMetrics(metrics []string) (aliased []string) {
 	return aliased
 }
 
-// add adds the aggregates of a series, in the order of kind.Columns.
-func (p *projector) add(row uint32, kind encoding.Kind, columns [][]int64) {
-	if p == nil {
+// add adds the series in a row of the series table.
+func (p *projector) add(row uint32, s states.Series) {
+	if p == nil || s.Len() == 0 {
 		return
 	}
+	if p.states.IsFull() {
+		p.endPart()
+	}
 	p.series++
-	column := func(c encoding.Column) []int64 { return columns[slices.Index(kind.Columns(), c)] }
-	last := column(encoding.Last)
-	stale := column(encoding.Stale)
-	for i, end := range column(encoding.Time) {
+	p.encoder.AddSeries(row)
+	p.states.Add(s)
+	for i, end := range s.Columns[encoding.Time] {
 		// The row of a sample at exactly p.from is stamped downsample.MidnightOffset later, and so becomes instant 0.
 		instant := int((end - p.from) / encoding.InstantInterval)
 		// After instant 0, a series that is stale simply has no value.
 		switch {
-		case stale[i] == 0:
-			p.encoder.Add(row, instant, encoding.Float(last[i], kind.Scale))
+		case s.Columns[encoding.Stale][i] == 0:
+			p.encoder.AddValue(instant, encoding.Float(s.Columns[encoding.Last][i], s.Scale))
 		case instant == 0:
 			// The previous period also has a value for this instant, which the stale marker must override.
-			p.encoder.Add(row, instant, math.Float64frombits(value.StaleNaN))
+			p.encoder.AddValue(instant, math.Float64frombits(value.StaleNaN))
 		}
 	}
+}
+
+// addBuilt adds the series that a builder has just downsampled.
+func (p *projector) addBuilt(row uint32, b *downsample.Builder) {
+	p.add(row, states.Series{Aggregates: &b.Aggregates, Boundary: &b.Boundary, BoundaryWidth: b.BoundaryWidth})
+}
+
+// addCopied adds a series whose rows are copied from another 5m block.
+func (p *projector) addCopied(row uint32, buffers []*rowBuffer) {
+	if p == nil {
+		return
+	}
+	res, _ := downsample.ByWidth(encoding.InstantInterval)
+	s := states.Series{
+		Aggregates: &downsample.Aggregates{}, Boundary: &downsample.Samples{}, BoundaryWidth: res.BoundaryWidth,
+	}
+	// In one day, a series has aggregates of a single kind, and its boundary samples have the same scale.
+	for _, buf := range buffers {
+		switch {
+		case len(buf.columns[0]) == 0:
+		case buf.kind.RowType == encoding.AggregateRows:
+			s.Scale = buf.kind.Scale
+			for i, c := range buf.kind.Columns() {
+				s.Columns[c] = buf.columns[i]
+			}
+		case buf.kind.RowType == encoding.SampleRows:
+			*s.Boundary = downsample.Samples{Times: buf.columns[0], Values: buf.columns[1], Scale: buf.kind.Scale}
+		}
+	}
+	p.add(row, s)
+}
+
+func (p *projector) endPart() {
+	p.encoder.EndPart(p.states)
+	p.states.Reset()
 }
 
 // exclude keeps the projection from listing a metric.
@@ -133,8 +178,10 @@ func (p *projector) endMetric(metric string) {
 		p.exclude(metric)
 	}
 	if block.Contains(p.metrics, metric) {
+		p.endPart()
 		p.encoder.End(metric)
 	} else {
+		p.states.Reset()
 		p.encoder.Discard()
 	}
 	p.series = 0

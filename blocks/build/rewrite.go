@@ -237,6 +237,7 @@ func (w *rewriter) writeSeries(sections *sectionWriter, ranges []inputRange) err
 		}
 	}
 
+	w.projector.addCopied(w.tableRows[id], w.buffers)
 	for _, buf := range w.buffers {
 		if err := sections.writeRows(buf.kind, id, w.tableRows[id], buf.columns...); err != nil {
 			return err

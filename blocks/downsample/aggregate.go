@@ -3,6 +3,7 @@ package downsample
 import (
 	"cmp"
 	"math"
+	"slices"
 
 	"github.com/prometheus/prometheus/util/kahansum"
 
@@ -98,6 +99,21 @@ func (a *Aggregates) Monotonic() bool {
 		}
 	}
 	return true
+}
+
+// HasHugeValues reports whether any column has a value that IsHuge. A sum of such values depends on their order, and
+// an average cannot be derived from it, so it takes raw samples to match Prometheus.
+func (a *Aggregates) HasHugeValues() bool {
+	if a.Scale != encoding.FloatScale {
+		return false
+	}
+	isHuge := func(bits int64) bool { return IsHuge(fromBits(bits)) }
+	for c, values := range a.Columns {
+		if encoding.Column(c).IsScaled() && slices.ContainsFunc(values, isHuge) {
+			return true
+		}
+	}
+	return false
 }
 
 // UnifyScale converts the non-empty columns to a common scale. The aggregates from index start on are in the given

@@ -33,15 +33,43 @@ func (p *Profile) Add(series *Samples) {
 		}
 		p.samples++
 		f := encoding.Float(v, series.Scale)
-		switch {
-		case !hasLast:
-		case f > last:
-			p.increases++
-		case f < last:
-			p.decreases++
+		if hasLast {
+			p.addTransition(last, f)
 		}
 		last = f
 		hasLast = true
+	}
+}
+
+// AddAggregates is like Add for the aggregates of a series, which may lack the column encoding.Resets.
+func (p *Profile) AddAggregates(a *Aggregates) {
+	last := 0.
+	hasLast := false
+	for i, count := range a.Columns[encoding.Count] {
+		if count == 0 {
+			continue
+		}
+		resets := 0
+		if len(a.Columns[encoding.Resets]) > 0 {
+			resets = int(a.Columns[encoding.Resets][i])
+		}
+		p.samples += int(count)
+		p.decreases += resets
+		p.increases += int(a.Columns[encoding.Changes][i]) - resets
+		if hasLast {
+			p.addTransition(last, encoding.Float(a.Columns[encoding.First][i], a.Scale))
+		}
+		last = encoding.Float(a.Columns[encoding.Last][i], a.Scale)
+		hasLast = true
+	}
+}
+
+func (p *Profile) addTransition(from, to float64) {
+	switch {
+	case to > from:
+		p.increases++
+	case to < from:
+		p.decreases++
 	}
 }
 

@@ -94,6 +94,29 @@ func (d *pageDecoder) next() error {
 	return err
 }
 
+// readAfter discards the next values, and fills dst with those that follow. All must remain in the page.
+func (d *pageDecoder) readAfter(discard int64, dst []int64) (err error) {
+	for err == nil && (discard > 0 || len(dst) > 0) {
+		switch {
+		case len(d.values) > 0:
+			discarded := min(discard, int64(len(d.values)))
+			discard -= discarded
+			copied := copy(dst, d.values[discarded:])
+			d.values = d.values[int(discarded)+copied:]
+			dst = dst[copied:]
+		case discard >= deltaBlockSize:
+			err = d.skip(discard / deltaBlockSize)
+			discard %= deltaBlockSize
+		case discard == 0 && len(dst) >= deltaBlockSize:
+			err = d.decode((*[deltaBlockSize]int64)(dst))
+			dst = dst[deltaBlockSize:]
+		default:
+			err = d.next()
+		}
+	}
+	return err
+}
+
 // decode decodes the next batch into dst.
 func (d *pageDecoder) decode(dst *[deltaBlockSize]int64) error {
 	n := min(d.remaining, deltaBlockSize)

@@ -37,6 +37,9 @@ func InstantPage(instant int) int {
 	return instant % pageStride
 }
 
+// positionInPage returns the index of an instant among those of its page.
+func positionInPage(instant int) int { return max(0, instant-1) / pageStride }
+
 // pageInstants returns the instants of a page: 1, 25, ..., 265 for page 1, and 24, 48, ..., 288 for page 0.
 func pageInstants(page int) (instants []int) {
 	if page == pageStride {
@@ -221,7 +224,7 @@ func (p *ProjectionPage) Append(instant int, base uint32, series []uint32, value
 	_ []uint32, _ []float64, err error,
 ) {
 	defer func() { err = wrapReadError("projection page", recover(), err) }()
-	i := max(0, instant-1) / pageStride // The instant's position in its page.
+	i := positionInPage(instant)
 	n := len(series)
 	count := p.starts[i+1] - p.starts[i]
 	if count == 0 {

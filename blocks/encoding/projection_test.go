@@ -16,6 +16,14 @@ import (
 // An instant is one of a day's five-minute marks, numbered 0 to 288. A row stands for a series.
 type instants [encoding.LastInstant + 1]map[uint32]uint64
 
+// noStates is an empty encoding.StateSource. Package states tests the storage of states.
+type noStates struct{}
+
+func (noStates) Info() []int64                              { return nil }
+func (noStates) Header() [][]int64                          { return nil }
+func (noStates) NumColumns() int                            { return 0 }
+func (noStates) AppendColumn(dst []int64, _, _ int) []int64 { return dst }
+
 func TestProjectionRoundTrip(t *testing.T) {
 	rng := rand.New(rand.NewPCG(1, 2))
 	special := []float64{math.NaN(), math.Inf(-1), math.Copysign(0, -1), 5e-324, 1 << 63, 0.1 + 0.2}
@@ -35,11 +43,13 @@ func TestProjectionRoundTrip(t *testing.T) {
 	var file bytes.Buffer
 	w := encoding.NewProjectionWriter(&file)
 	want := map[string]*instants{}
-	// A metric has about 10,000 values, so this gives each several parts.
-	w.MaxPartValues = 5000
 	for metric, next := range metrics {
 		want[metric] = &instants{}
 		for row := uint32(0); row < 300; row += 1 + rng.Uint32N(3) {
+			if rng.IntN(30) == 0 || row/3 == 50 {
+				w.EndPart(noStates{})
+			}
+			w.AddSeries(row)
 			// A series lasts about 100 instants, clipped to the day, and skips the next instant one time in five.
 			from := rng.IntN(encoding.LastInstant+50) - 50
 			for i := max(0, from); i <= min(from+100, encoding.LastInstant); i += 1 + rng.IntN(5)/4 {
@@ -48,11 +58,13 @@ func TestProjectionRoundTrip(t *testing.T) {
 				}
 				v := next()
 				want[metric][i][row] = math.Float64bits(v)
-				w.Add(row, i, v)
+				w.AddValue(i, v)
 			}
 		}
+		w.EndPart(noStates{})
 		w.End(metric)
-		w.Add(0, 1, 1) // A discarded value must not leak into the next metric.
+		w.AddSeries(0)
+		w.AddValue(1, 1) // A discarded value must not leak into the next metric.
 		w.Discard()
 	}
 	require.NoError(t, w.Close())

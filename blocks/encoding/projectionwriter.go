@@ -9,20 +9,19 @@ import (
 )
 
 // ProjectionWriter writes a [Projection], one metric at a time. A metric's series are divided into parts, and a part's
-// instants into pages. Each page is two blobs: a bitmap per instant of the series that have a value, and those values.
+// instants into pages. Each page has a bitmap per instant of the series that have a value, those values, and columns
+// of running states.
 type ProjectionWriter struct {
-	// MaxPartValues is the number of values after which the next series starts a new part. It bounds the writer's memory.
-	MaxPartValues int
-
 	out       countingWriter
 	blobs     blobWriter
 	directory []byte
-	index     []byte // Of the metric's finished parts.
+
+	// The indexes of the metric's finished parts.
+	index, stateIndex []byte
 
 	// The current part.
-	rows      []uint32
-	instants  [LastInstant + 1]instantBuffer
-	numValues int
+	rows     []uint32
+	instants [LastInstant + 1]instantBuffer
 
 	// Encoders for pages of decimals and of floats.
 	decimals, floats *numericWriter
@@ -36,35 +35,31 @@ type instantBuffer struct {
 // NewProjectionWriter returns a ProjectionWriter.
 func NewProjectionWriter(out io.Writer) *ProjectionWriter {
 	return &ProjectionWriter{
-		MaxPartValues: 4 << 20, out: countingWriter{w: out},
+		out: countingWriter{w: out},
 		// They only encode pages and never flush one, so they need no effort counter, and any decimal scale will do.
 		decimals: newNumericWriter(Value, 0, nil), floats: newNumericWriter(Value, FloatScale, nil),
 	}
 }
 
-// Add adds the value that the series in a row of the series table has at an instant. Rows must not decrease within a
-// metric, and a series has at most one value per instant.
-func (w *ProjectionWriter) Add(row uint32, instant int, v float64) {
-	if len(w.rows) == 0 || w.rows[len(w.rows)-1] != row {
-		if w.numValues >= w.MaxPartValues {
-			w.writePart()
-		}
-		w.rows = append(w.rows, row)
-	}
+// AddSeries adds the series in a row of the series table to the current part. Rows must increase within a metric.
+func (w *ProjectionWriter) AddSeries(row uint32) { w.rows = append(w.rows, row) }
+
+// AddValue sets the value that the last series has at an instant, at most once.
+func (w *ProjectionWriter) AddValue(instant int, v float64) {
 	b := &w.instants[instant]
 	b.series = append(b.series, uint32(len(w.rows)-1))
 	b.values = append(b.values, v)
-	w.numValues++
 }
 
-// End stores the values that were added since the last End or Discard under a metric name.
+// End stores the parts that have ended since the last End or Discard under a metric name.
 func (w *ProjectionWriter) End(metric string) {
-	w.writePart()
 	if len(w.index) > 0 {
+		w.directory = appendString(w.directory, metric+statesSuffix)
+		w.directory = w.blobs.add(w.stateIndex).appendTo(w.directory)
 		w.directory = appendString(w.directory, metric)
 		w.directory = w.blobs.add(w.index).appendTo(w.directory)
 	}
-	w.index = nil
+	w.Discard()
 }
 
 // Discard is like End, but leaves the metric out.
@@ -73,11 +68,11 @@ func (w *ProjectionWriter) End(metric string) {
 func (w *ProjectionWriter) Discard() {
 	w.resetPart()
 	w.index = nil
+	w.stateIndex = nil
 }
 
 func (w *ProjectionWriter) resetPart() {
 	w.rows = w.rows[:0]
-	w.numValues = 0
 	for i := range w.instants {
 		b := &w.instants[i]
 		b.series = b.series[:0]
@@ -106,11 +101,13 @@ func pageOrder() []int {
 	return pages
 }
 
-// writePart writes the blobs of the current part, and adds the part to the metric's index.
-func (w *ProjectionWriter) writePart() {
+// EndPart writes the current part, with the running states of its series.
+func (w *ProjectionWriter) EndPart(states StateSource) {
 	if len(w.rows) == 0 {
 		return
 	}
+	w.writeStates(states) // The values come last, next to the index, because most queries need only those.
+
 	var pages [projectionPages][]byte // The references to each page's blobs.
 	var values []float64
 	width := bitmapBytes(len(w.rows))

@@ -49,6 +49,15 @@ func (t *SeriesTable) GroupRange(group int) ByteRange {
 	return ByteRange{From: columns[0].start, To: columns[len(columns)-1].end}
 }
 
+// IDRanges returns what ReadIDs reads for all row groups.
+func (t *SeriesTable) IDRanges() (ranges []ByteRange) {
+	for group := range t.footer.groups {
+		chunk := t.footer.chunk(group, idColumn)
+		ranges = append(ranges, ByteRange{From: chunk.start, To: chunk.end})
+	}
+	return ranges
+}
+
 // IndexRanges returns what File.ReadRuns reads for the parts.
 func IndexRanges(parts []Part) (ranges []ByteRange) {
 	for _, p := range parts {

@@ -5,6 +5,7 @@ import (
 	"iter"
 	"path"
 	"slices"
+	"sync/atomic"
 
 	"github.com/prometheus/prometheus/model/labels"
 	"golang.org/x/sync/errgroup"
@@ -12,6 +13,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/blocks/states"
 )
 
 // Readers decode on demand, which in an object store would take one request after the other. A lookup therefore fetches
@@ -194,13 +196,7 @@ func (f *Fragment) prefetchColumns() []encoding.Column {
 //
 // At the last instant, midnight, the samples in instant 0 of req.Next take precedence.
 func (r *Reader) PrefetchVectors(ctx context.Context, req VectorRequest, instants []int, names []string) error {
-	var pages []int
-	for _, instant := range instants {
-		pages = append(pages, encoding.InstantPage(instant))
-	}
-	slices.Sort(pages)
-	pages = slices.Compact(pages)
-
+	pages := pagesOf(instants)
 	all := r.newRound(ctx, req.Tenant)
 	if r.prefetches() && req.Next != nil && slices.Contains(instants, req.lastInstant()) {
 		all.group.Go(func() error { return r.prefetchMidnight(ctx, req, all) })
@@ -224,6 +220,55 @@ func (r *Reader) PrefetchVectors(ctx context.Context, req VectorRequest, instant
 	})
 	_ = all.wait() // The reads report these errors, for the day that they concern.
 	return err
+}
+
+// pagesOf returns the distinct pages of a projection that hold the instants.
+func pagesOf(instants []int) (pages []int) {
+	for _, instant := range instants {
+		pages = append(pages, encoding.InstantPage(instant))
+	}
+	slices.Sort(pages)
+	return slices.Compact(pages)
+}
+
+// PrefetchWindows is like PrefetchVectors for windows that start or end at the given instants of req.Block. It reports
+// whether the block has the states that the windows need, and fetches them only then.
+func (r *Reader) PrefetchWindows(
+	ctx context.Context, req VectorRequest, needs states.Needs, instants []int, names []string,
+) (hasStates bool, err error) {
+	var lacksStates atomic.Bool
+	pages := pagesOf(instants)
+	all := r.newRound(ctx, req.Tenant)
+	err = r.eachProjection(ctx, req.Tenant, req.Block, req.Metric, func(_ int, s *projectedShard) error {
+		index, err := s.stateIndex(ctx, req.Metric)
+		if err != nil {
+			return err
+		}
+		if len(index) != len(s.index) || !needs.AreMetBy(index) {
+			lacksStates.Store(true)
+			return nil
+		}
+		if !r.prefetches() || len(instants) == 0 {
+			return nil
+		}
+		var valuePages []int
+		if needs.ReadsValues() {
+			valuePages = pages
+		}
+		var ranges []encoding.ByteRange
+		for i := range index {
+			ranges = slices.Concat(ranges, s.index[i].ByteRanges(valuePages), needs.ByteRanges(&index[i], pages))
+		}
+		all.fetch(s.manifest.Projection, ranges...)
+		t, err := r.SeriesTable(ctx, req.Tenant, s.manifest)
+		if err != nil {
+			return err
+		}
+		all.fetch(s.manifest.SeriesTable, slices.Concat(t.LabelRanges(names), t.IDRanges())...)
+		return nil
+	})
+	_ = all.wait() // The reads report these errors, for the day that they concern.
+	return !lacksStates.Load(), err
 }
 
 // prefetchMidnight fetches the series tables that it takes to match the samples at the start of req.Next to req.Block.

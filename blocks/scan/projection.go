@@ -25,6 +25,7 @@ type projectedShard struct {
 	manifest *block.Manifest // A view of the shard.
 	object   string
 	firstRow uint32 // The number of rows in the series tables of the earlier shards.
+	file     *encoding.Projection
 	index    encoding.ProjectionIndex
 }
 
@@ -52,6 +53,7 @@ func (r *Reader) openProjection(
 		return nil, err
 	}
 
+	s.file = p
 	key := cacheKey{object: s.object, kind: "index", name: metric}
 	s.index, err = getOrLoad(ctx, r, key, func() (index encoding.ProjectionIndex, _ int64, err error) {
 		err = s.read(ctx, func(ra io.ReaderAt) (err error) {
@@ -61,6 +63,18 @@ func (r *Reader) openProjection(
 		return index, index.MemorySize(), err
 	})
 	return s, err
+}
+
+// stateIndex reads the index of a metric's running states.
+func (s *projectedShard) stateIndex(ctx context.Context, metric string) (encoding.StateIndex, error) {
+	key := cacheKey{object: s.object, kind: "states", name: metric}
+	return getOrLoad(ctx, s.reader, key, func() (index encoding.StateIndex, _ int64, err error) {
+		err = s.read(ctx, func(ra io.ReaderAt) (err error) {
+			index, err = s.file.ReadStateIndex(ra, metric)
+			return err
+		})
+		return index, index.MemorySize(), err
+	})
 }
 
 // read is like Reader.read. A corrupt projection does not make its block corrupt.

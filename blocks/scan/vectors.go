@@ -13,6 +13,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/budget"
 )
 
@@ -46,17 +47,22 @@ func (req *VectorRequest) lastInstant() int {
 //
 // It is not safe for concurrent use. The memory for pages is reserved from the budget in its context, and not released.
 type Vectors struct {
-	ctx      context.Context
+	ProjectedSeries // Its parts are those of req.Block, and then those of req.Next.
+
 	req      VectorRequest
-	parts    []*vectorPart // The parts of req.Block, and then those of req.Next.
-	ownParts int           // How many of parts belong to req.Block.
-	len      int
+	ownParts int // How many of parts belong to req.Block.
 
 	// The samples at the closing midnight.
 	midnightSeries []uint32
 	midnightValues []float64
 	superseded     []bool // By identity, the series that have such a sample or a stale marker; nil if none does.
+}
 
+// ProjectedSeries lists the series that have been selected from projections, and reads their labels.
+type ProjectedSeries struct {
+	ctx        context.Context
+	parts      []*vectorPart
+	len        int
 	identities []uint32 // The cached result of Identities.
 }
 
@@ -71,7 +77,7 @@ type vectorPart struct {
 	// positions has the index in tableRows of each stored series, or -1. It is nil if all are selected.
 	positions []int32
 
-	identities []uint32 // Set only for the parts of VectorRequest.Next.
+	identities []uint32 // Set only for the parts of a neighboring block.
 
 	file     io.ReaderAt
 	page     *encoding.ProjectionPage // From projectionPages; nil until one is loaded.
@@ -83,7 +89,7 @@ const noPage = -1
 
 // Vectors selects series from a projection. ctx must remain valid while the result is in use.
 func (r *Reader) Vectors(ctx context.Context, req VectorRequest) (*Vectors, error) {
-	v := &Vectors{ctx: ctx, req: req}
+	v := &Vectors{ProjectedSeries: ProjectedSeries{ctx: ctx}, req: req}
 	byShard := make([][]*vectorPart, req.Block.NumShards())
 	err := r.eachProjection(ctx, req.Tenant, req.Block, req.Metric, func(i int, s *projectedShard) (err error) {
 		byShard[i], err = v.selectParts(s)
@@ -102,7 +108,7 @@ func (r *Reader) Vectors(ctx context.Context, req VectorRequest) (*Vectors, erro
 	return v, err
 }
 
-func (v *Vectors) add(part *vectorPart) {
+func (v *ProjectedSeries) add(part *vectorPart) {
 	if part.len > 0 {
 		part.first = uint32(v.len)
 		v.parts = append(v.parts, part)
@@ -153,7 +159,7 @@ func (p *vectorPart) narrow(selected rowMask) {
 }
 
 // Len returns the number of series.
-func (v *Vectors) Len() int { return v.len }
+func (v *ProjectedSeries) Len() int { return v.len }
 
 // SelectionSize returns the bytes that v uses to track which series are selected. That depends on the number of stored
 // series, even if few are selected.
@@ -251,7 +257,7 @@ func (v *Vectors) Close() {
 
 // Column returns a label of all series, as an index into values for each. values may have duplicates, and has "" for
 // series without the label.
-func (v *Vectors) Column(name string) (values []string, index []uint32, err error) {
+func (v *ProjectedSeries) Column(name string) (values []string, index []uint32, err error) {
 	index = make([]uint32, v.len)
 	var column *encoding.LabelColumn
 	var first uint32 // Index in values of column.Values[0].
@@ -271,7 +277,7 @@ func (v *Vectors) Column(name string) (values []string, index []uint32, err erro
 				values = append(values, "")
 			} else {
 				if i == 0 { // Shards are about equally large.
-					values = make([]string, 0, len(column.Values)*v.req.Block.NumShards()*9/8)
+					values = make([]string, 0, len(column.Values)*v.numShards()*9/8)
 				}
 				values = append(values, column.Values...)
 			}
@@ -291,9 +297,16 @@ func (v *Vectors) Column(name string) (values []string, index []uint32, err erro
 	return values, index, nil
 }
 
+func (v *ProjectedSeries) numShards() (n int) {
+	for range source.Runs(v.parts, func(p *vectorPart) *projectedShard { return p.projectedShard }) {
+		n++
+	}
+	return n
+}
+
 // Identities returns a number for each series that stands for its labels other than the metric name. They can be
 // compared among all Vectors of the same day. The caller must not modify the result.
-func (v *Vectors) Identities() ([]uint32, error) {
+func (v *ProjectedSeries) Identities() ([]uint32, error) {
 	if v.identities != nil {
 		return v.identities, nil
 	}
@@ -325,8 +338,7 @@ func (v *Vectors) addMidnight(r *Reader) error {
 		return err
 	}
 
-	shards := v.req.Block.SplitShards(encoding.AllSeries())
-	finder := &rowFinder{ctx: v.ctx, reader: r, tenant: v.req.Tenant, shards: shards}
+	finder := r.newRowFinder(v.ctx, v.req.Tenant, v.req.Block)
 	for _, s := range byShard {
 		if s == nil { // The shard has no values of the metric.
 			continue
@@ -374,10 +386,11 @@ func (v *Vectors) addMidnightPart(p *vectorPart, finder *rowFinder) error {
 		if !selected.has(row) {
 			continue
 		}
-		if err := ids.load(v.ctx, table.Group(row)); err != nil {
+		id, err := ids.at(v.ctx, row)
+		if err != nil {
 			return err
 		}
-		identity, found, err := finder.find(ids.ids[row-ids.first])
+		identity, found, err := finder.find(id)
 		if err != nil {
 			return err
 		}
@@ -414,6 +427,16 @@ func (c *idCursor) load(ctx context.Context, group int) (err error) {
 	return err
 }
 
+// at returns the ID of a row.
+func (c *idCursor) at(ctx context.Context, row uint32) (encoding.ID, error) {
+	if isLoaded := row >= c.first && int(row-c.first) < len(c.ids); !isLoaded {
+		if err := c.load(ctx, c.table.Group(row)); err != nil {
+			return encoding.ID{}, err
+		}
+	}
+	return c.ids[row-c.first], nil
+}
+
 // rowFinder finds series in the tables of a block. It is fastest if their IDs are sorted.
 type rowFinder struct {
 	ctx    context.Context
@@ -424,6 +447,10 @@ type rowFinder struct {
 	shard    uint32 // The shard whose table cursor reads.
 	firstRow uint32 // See projectedShard.
 	cursor   *idCursor
+}
+
+func (r *Reader) newRowFinder(ctx context.Context, tenant string, m *block.Manifest) *rowFinder {
+	return &rowFinder{ctx: ctx, reader: r, tenant: tenant, shards: m.SplitShards(encoding.AllSeries())}
 }
 
 // find returns the row of a series, counted across all shards.

@@ -9,7 +9,9 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/states"
 )
 
 // An [encoding.Projection] spans a compacted day or, until the day is compacted, a two-hour range that has settled (see
@@ -71,8 +73,8 @@ type vectorizer struct {
 type coverage struct {
 	segments []Segment
 	reason   string
-	// mayBeLarge is set if a node without segments may return all series of a large metric. A selector that merely lacks
-	// projections is assumed to be small.
+	// mayBeLarge is set if a node without segments may return all series of a large metric. An instant selector that merely
+	// lacks projections is assumed to be small.
 	mayBeLarge bool
 }
 
@@ -118,6 +120,8 @@ func (v *vectorizer) cover(n *Node) coverage {
 		c.mayBeLarge = true
 	case n.Op == OpScan:
 		c.segments, c.reason = v.projected(n.Scan)
+		// Even a large metric may lack the states that a range function needs.
+		c.mayBeLarge = len(c.segments) == 0 && n.Scan.Func != ""
 	default:
 		c = v.coverInputs(n)
 	}
@@ -232,14 +236,45 @@ func isOrdered(n *Node) bool {
 	return isOr(n) || slices.ContainsFunc(n.Inputs, isOrdered)
 }
 
+// StateNeeds returns what the scan's range function needs of the running states of projections. It returns false if
+// states cannot answer the scan, or if it is an instant selector.
+func (s *Scan) StateNeeds() (_ states.Needs, ok bool) {
+	columns, ok := AggregateColumns[s.Func]
+	if !ok || s.IsInstant() || s.Threshold != nil {
+		return states.Needs{}, false
+	}
+	return states.NeedsOf(columns, s.Range)
+}
+
+// maxProjectedRange is the longest window that reads projections, in ms. A longer window overlaps so many days that
+// 1h aggregates are faster.
+const maxProjectedRange = DayMillis + states.MaxBoundaryWidth
+
+// MinSelectivity returns the fraction of a metric's series below which reading them one by one is cheaper than decoding
+// all, as a projection requires.
+func (s *Scan) MinSelectivity() float64 {
+	res := downsample.Coarsest()
+	fitsCoarsest, _ := s.isAligned(res.Width, res.BoundaryWidth, block.Inclusive(s.Bounds()))
+	if fitsCoarsest && !s.IsInstant() {
+		return 1.0 / 8
+	}
+	return 1.0 / 64
+}
+
 func (s *Scan) obstacle() string {
 	const interval = encoding.InstantInterval
+	isRangeFunc := s.Func != ""
+	needs, hasStates := s.StateNeeds()
 	switch {
-	case s.Func != "":
+	case isRangeFunc && !hasStates:
 		return s.Func + " cannot be computed from projections"
+	case isRangeFunc && s.Range > maxProjectedRange:
+		return "a range is longer than a day"
+	case isRangeFunc && (s.Range <= 0 || needs.BoundaryWidth > states.MaxBoundaryWidth):
+		return "a range exceeds a multiple of 5m by more than 1m"
 	case s.Metric == "":
 		return "a selector has no single metric name"
-	case s.Range != interval:
+	case !isRangeFunc && s.Range != interval:
 		return "the lookback delta is not 5m"
 	// Steps differ from their Dense form if some of them are omitted.
 	case s.Steps != s.Steps.Dense() || s.Steps.Step%interval != 0 || (s.Steps.Start-s.Offset)%interval != 0:

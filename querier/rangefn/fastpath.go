@@ -6,6 +6,7 @@ import (
 	"time"
 	"unsafe"
 
+	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/querier/plan"
 )
@@ -101,12 +102,6 @@ func (f *fastPath) contains(low, high int, match func(float64) bool) bool {
 func isZero(v float64) bool      { return v == 0 }
 func isNotFinite(v float64) bool { return !(math.Abs(v) <= math.MaxFloat64) }
 
-// Huge is the magnitude from which the order of summation can decide an overflow.
-const Huge = 1e290
-
-// IsHuge reports whether v is finite, but at least Huge.
-func IsHuge(v float64) bool { return math.Abs(v) >= Huge && !math.IsInf(v, 0) }
-
 func (f *fastPath) loadQuantile(w *plan.Window, reference rangeFunc) rangeFunc {
 	f.buildKeys(1)
 	f.sorted.to = 0
@@ -165,7 +160,7 @@ func (f *fastPath) loadSum(mean bool, reference rangeFunc) rangeFunc {
 		}
 	}
 	return func(low, high int, at int64) (float64, bool) {
-		if f.contains(low, high, IsHuge) {
+		if f.contains(low, high, downsample.IsHuge) {
 			return reference(low, high, at)
 		}
 		total := f.floatSum.eval(f.Samples, low, high)

@@ -142,19 +142,10 @@ func (a *aggregates) sort(from int) {
 	}
 }
 
-// hasHugeTerms reports whether a sum or counter increase over the aggregates may overflow. Such a sum depends on the
-// order of its terms, and an average cannot be derived from it, so it takes raw samples to match Prometheus.
+// hasHugeTerms reports whether a sum or counter increase over the aggregates may overflow.
 func (a *aggregates) hasHugeTerms() bool {
-	if a.Scale != encoding.FloatScale || len(a.Columns[encoding.Sum])+len(a.Columns[encoding.ResetCorrection]) == 0 {
-		return false
-	}
-	isHuge := func(v int64) bool { return rangefn.IsHuge(encoding.Float(v, a.Scale)) }
-	for _, c := range a.active {
-		if c.IsScaled() && slices.ContainsFunc(a.Columns[c], isHuge) {
-			return true
-		}
-	}
-	return false
+	addsValues := len(a.Columns[encoding.Sum]) > 0 || len(a.Columns[encoding.ResetCorrection]) > 0
+	return addsValues && a.HasHugeValues()
 }
 
 // dropEmpty removes aggregates without samples, which range functions must not see.

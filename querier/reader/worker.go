@@ -187,7 +187,7 @@ func (w *worker) evalAggregates(copies []source.Copy, dst []stream.Point) ([]str
 
 	// Search the aggregates for huge terms only if a result is NaN or very large. Averages and rates are smaller than
 	// their terms, hence the wide margin.
-	mayHaveOverflowed := func(p stream.Point) bool { return !(math.Abs(p.V) < rangefn.Huge/1e30) }
+	mayHaveOverflowed := func(p stream.Point) bool { return !(math.Abs(p.V) < downsample.Huge/1e30) }
 	if slices.ContainsFunc(dst, mayHaveOverflowed) && w.aggregates.hasHugeTerms() {
 		// A sum of aggregates may overflow where that of the samples does not, so use raw samples if they still exist.
 		if !w.reader.DownsampledOnly {

@@ -1,0 +1,298 @@
+package scan
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+
+	"github.com/prometheus/prometheus/model/labels"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/states"
+	"github.com/varvedb/varve/pkg/budget"
+)
+
+// WindowRequest selects the series of one metric in the projections of adjacent periods.
+type WindowRequest struct {
+	Tenant, Metric string
+	Selectors      [][]*labels.Matcher // A series must satisfy one of them.
+	Needs          states.Needs
+	// Blocks must meet Needs (see Reader.PrefetchWindows), and no tombstone may mask the selected series. A series must
+	// have the same ID in all of them. The block with most of the windows should come first.
+	Blocks []*block.Manifest
+	// All windows are within (Start, End], in Unix milliseconds.
+	Start, End int64
+}
+
+// Windows summarizes the selected series, one window at a time. It numbers the series from 0 to Len()-1. A series has
+// one number, however many blocks have it. Its identity is its row in the first block whose series table has its
+// labels, counted across the tables of all blocks. See vectors.go for these terms.
+//
+// It is not safe for concurrent use. The memory for pages is reserved from the budget in its context, and not released.
+type Windows struct {
+	ProjectedSeries // Each series is listed under the first part that has it.
+
+	req     WindowRequest
+	sources []*windowPart // In time order.
+
+	// numbers has 1 plus the number of each identity, or 0. It is nil until a second block has series.
+	numbers []uint32
+	finders []*rowFinder // For req.Blocks.
+
+	// A window that overlaps several blocks collects its summaries here. slots has 1 plus their index, by number.
+	pending []pendingSummary
+	slots   []uint32
+}
+
+type pendingSummary struct {
+	number uint32
+	downsample.Summary
+}
+
+// windowPart reads the selected series of a part.
+type windowPart struct {
+	*projectedShard
+	states   *states.Reader // From stateReaders.
+	reserved int64          // For states, in bytes.
+	minTime  int64          // Of the part's samples, in Unix milliseconds.
+	series   []int32        // The index of each selected series among the stored ones.
+	numbers  []uint32       // The number of each selected series.
+}
+
+var stateReaders = sync.Pool{New: func() any { return new(states.Reader) }}
+
+// Windows selects series from projections. ctx must remain valid while the result is in use.
+func (r *Reader) Windows(ctx context.Context, req WindowRequest) (*Windows, error) {
+	w := &Windows{ProjectedSeries: ProjectedSeries{ctx: ctx}, req: req}
+	for i, m := range req.Blocks {
+		w.finders = append(w.finders, r.newRowFinder(ctx, req.Tenant, m))
+		if m.From > req.End || m.MaxTime() <= req.Start {
+			continue
+		}
+		byShard := make([]*projectedShard, m.NumShards())
+		err := r.eachProjection(ctx, req.Tenant, m, req.Metric, func(shard int, s *projectedShard) error {
+			byShard[shard] = s
+			return nil
+		})
+		if err != nil {
+			return nil, err
+		}
+		for _, s := range byShard {
+			if s == nil { // The shard has no series of the metric.
+				continue
+			}
+			if err := w.addShard(s, i); err != nil {
+				return nil, err
+			}
+		}
+	}
+	slices.SortStableFunc(w.sources, func(a, b *windowPart) int { return cmp.Compare(a.manifest.From, b.manifest.From) })
+	return w, nil
+}
+
+// addShard adds the parts of a shard of req.Blocks[blockIndex].
+func (w *Windows) addShard(s *projectedShard, blockIndex int) error {
+	index, err := s.stateIndex(w.ctx, w.req.Metric)
+	if err != nil {
+		return err
+	}
+	// Of the day after the last window, only samples at exactly midnight count. Most shards have none.
+	startsInTime := func(part encoding.StatePart) bool { return s.manifest.From+states.MinTime(&part) <= w.req.End }
+	if !slices.ContainsFunc(index, startsInTime) {
+		return nil
+	}
+	selected, err := s.selectRows(w.ctx, w.req.Metric, w.req.Selectors)
+	if err != nil {
+		return err
+	}
+
+	for i := range index {
+		p := &windowPart{projectedShard: s, minTime: s.manifest.From + states.MinTime(&index[i])}
+		p.states = stateReaders.Get().(*states.Reader)
+		w.sources = append(w.sources, p)
+		file := s.reader.objects.At(w.ctx, s.object, s.manifest.Projection.Bytes)
+		part := states.Part{
+			File: file, Values: &s.index[i], States: &index[i], From: s.manifest.From, To: s.manifest.To,
+		}
+		if err := w.read(p, func() error { return p.states.Open(part, w.req.Needs) }); err != nil {
+			return err
+		}
+
+		rows, err := s.rows(w.ctx, &s.index[i])
+		if err != nil {
+			return err
+		}
+		p.series = make([]int32, 0, len(rows))
+		kept := rows[:0]
+		for series, row := range rows {
+			if selected.has(row) && p.states.Overlaps(series, w.req.Start, w.req.End) {
+				p.series = append(p.series, int32(series))
+				kept = append(kept, row)
+			}
+		}
+		if err := w.number(p, kept, blockIndex); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// read calls a method of p.states, and reserves the memory that it has taken.
+func (w *Windows) read(p *windowPart, f func() error) error {
+	if err := p.reader.retryCorrupt(p.object, p.manifest.Projection.Bytes, f); err != nil {
+		return fmt.Errorf("read %s: %w", p.object, err)
+	}
+	growth := max(0, p.states.MemorySize()-p.reserved)
+	p.reserved += growth
+	return budget.FromContext(w.ctx).Reserve(growth)
+}
+
+// number sets p.numbers, given the row of each selected series in the series table. It lists the series that no earlier
+// part has had.
+func (w *Windows) number(p *windowPart, rows []uint32, blockIndex int) error {
+	p.numbers = make([]uint32, len(rows))
+	if blockIndex == 0 || len(rows) == 0 {
+		for i := range rows {
+			p.numbers[i] = uint32(w.len + i)
+		}
+		w.add(&vectorPart{projectedShard: p.projectedShard, tableRows: rows, len: len(rows)})
+		return nil
+	}
+
+	if err := w.indexIdentities(); err != nil {
+		return err
+	}
+	table, err := p.reader.SeriesTable(w.ctx, p.tenant, p.manifest)
+	if err != nil {
+		return err
+	}
+	ids := &idCursor{table: table}
+	added := &vectorPart{projectedShard: p.projectedShard}
+	for i, row := range rows {
+		id, err := ids.at(w.ctx, row)
+		if err != nil {
+			return err
+		}
+		identity, err := w.identify(id, blockIndex, p.firstRow+row)
+		if err != nil {
+			return err
+		}
+		if w.numbers[identity] == 0 {
+			added.tableRows = append(added.tableRows, row)
+			added.identities = append(added.identities, identity)
+			added.len++
+			w.numbers[identity] = uint32(w.len + added.len)
+		}
+		p.numbers[i] = w.numbers[identity] - 1
+	}
+	w.add(added)
+	return nil
+}
+
+// indexIdentities creates w.numbers from the series of the first block, unless it exists.
+func (w *Windows) indexIdentities() error {
+	if w.numbers != nil {
+		return nil
+	}
+	identities := 0
+	for _, m := range w.req.Blocks {
+		identities += m.LabelSets
+	}
+	if err := budget.FromContext(w.ctx).Reserve(4 * int64(identities)); err != nil {
+		return err
+	}
+	w.numbers = make([]uint32, identities)
+	for _, part := range w.parts {
+		for i, row := range part.tableRows {
+			w.numbers[part.firstRow+row] = 1 + part.first + uint32(i)
+		}
+	}
+	return nil
+}
+
+// identify returns the identity of the series that has an ID, and a row in req.Blocks[blockIndex].
+func (w *Windows) identify(id encoding.ID, blockIndex int, row uint32) (uint32, error) {
+	var first uint32 // The identity of row 0 of a block.
+	for i, finder := range w.finders[:blockIndex] {
+		earlierRow, found, err := finder.find(id)
+		if found || err != nil {
+			return first + earlierRow, err
+		}
+		first += uint32(w.req.Blocks[i].LabelSets)
+	}
+	return first + row, nil
+}
+
+// SelectionSize returns the bytes that w uses to track which series are selected.
+func (w *Windows) SelectionSize() (size int) {
+	for _, p := range w.sources {
+		size += 8*cap(p.series) + 4*len(p.numbers) // There are as many table rows as series.
+	}
+	return size
+}
+
+// Summarize calls visit with the number and the summary of each series that has samples in (start, end]. See
+// states.Reader.Summarize. It is fastest if the windows whose ends share an encoding.InstantPage follow each other.
+func (w *Windows) Summarize(start, end int64, visit func(number uint32, s *downsample.Summary)) error {
+	var parts []*windowPart
+	for _, p := range w.sources {
+		if len(p.series) > 0 && p.minTime <= end && p.manifest.MaxTime() > start {
+			parts = append(parts, p)
+		}
+	}
+	isInOneBlock := len(parts) == 0 || parts[0].manifest.From == parts[len(parts)-1].manifest.From
+	if isInOneBlock {
+		return w.summarizeParts(parts, start, end, visit)
+	}
+
+	if w.slots == nil {
+		const pendingBytes = 96
+		if err := budget.FromContext(w.ctx).Reserve(int64(w.len) * (4 + pendingBytes)); err != nil {
+			return err
+		}
+		w.slots = make([]uint32, w.len)
+	}
+	w.pending = w.pending[:0]
+	if err := w.summarizeParts(parts, start, end, w.merge); err != nil {
+		return err
+	}
+	for i := range w.pending {
+		p := &w.pending[i]
+		w.slots[p.number] = 0
+		visit(p.number, &p.Summary)
+	}
+	return nil
+}
+
+func (w *Windows) summarizeParts(parts []*windowPart, start, end int64, visit func(uint32, *downsample.Summary)) error {
+	for _, p := range parts {
+		if err := w.read(p, func() error { return p.states.Load(start, end) }); err != nil {
+			return err
+		}
+		p.states.Summarize(p.series, func(i int, s *downsample.Summary) { visit(p.numbers[i], s) })
+	}
+	return nil
+}
+
+// merge adds a summary to the pending summary of a series, which describes earlier samples.
+func (w *Windows) merge(number uint32, s *downsample.Summary) {
+	if slot := w.slots[number]; slot > 0 {
+		w.pending[slot-1].Merge(*s)
+		return
+	}
+	w.pending = append(w.pending, pendingSummary{number: number, Summary: *s})
+	w.slots[number] = uint32(len(w.pending))
+}
+
+// Close releases the buffers of w for the next day. Calling it is optional.
+func (w *Windows) Close() {
+	for _, p := range w.sources {
+		p.states.Close()
+		stateReaders.Put(p.states)
+	}
+	w.sources = nil
+}
