@@ -736,7 +736,7 @@ func (h *history) scan(src source.Source, r *read) error {
 		}
 		var chunks []replicas.Chunk
 		for _, c := range join.Copies {
-			if chunks, err = c.Table.AppendChunks(chunks, c.Ref, r.req.Start); err != nil {
+			if chunks, err = c.Table.AppendChunks(chunks, c.Ref, r.req.Start, r.req.End); err != nil {
 				return err
 			}
 		}

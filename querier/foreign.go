@@ -57,6 +57,6 @@ type foreignSeries struct {
 
 // AppendChunks presents a series as one chunk from one replica. Its bounds are those of the scan, because a
 // storage.Series does not tell its own. ref.Row indexes the names given to source.NewList, which parallel f.series.
-func (f *foreignSeries) AppendChunks(dst []replicas.Chunk, ref source.Ref, _ int64) ([]replicas.Chunk, error) {
+func (f *foreignSeries) AppendChunks(dst []replicas.Chunk, ref source.Ref, _, _ int64) ([]replicas.Chunk, error) {
 	return append(dst, replicas.Chunk{Samples: f.series[ref.Row], MinTime: f.mint, MaxTime: f.maxt, Weight: 1}), nil
 }

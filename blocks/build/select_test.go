@@ -2,6 +2,7 @@ package build
 
 import (
 	"fmt"
+	"math"
 	"math/rand/v2"
 	"slices"
 	"strconv"
@@ -69,7 +70,7 @@ func TestSelectInAnyOrder(t *testing.T) {
 				k, _ := strconv.Atoi(copies[0].Table.Get(copies[0].Row, "k"))
 				var chunks []replicas.Chunk
 				for _, c := range copies {
-					more, err := c.Table.AppendChunks(chunks, c.Ref, from)
+					more, err := c.Table.AppendChunks(chunks, c.Ref, from, math.MaxInt64)
 					assert.NoError(t, err)
 					chunks = more
 				}

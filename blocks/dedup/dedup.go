@@ -165,7 +165,7 @@ func (p *planner) plan(in Series, needed samples.Spans) ([]run, error) {
 	if in.MinTime > in.MaxTime || p.knownEmpty(in.MinTime, in.MaxTime) {
 		return nil, nil
 	}
-	if p.knownFirst() {
+	if p.knownFirst(in.MaxTime) {
 		return p.planFirst(in.MinTime, in.MaxTime, needed)
 	}
 

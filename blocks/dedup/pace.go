@@ -16,19 +16,36 @@ import (
 
 // Pacer is an optional interface for Replica.Samples.
 type Pacer interface {
-	// Pace returns the Pace of some samples that include all those in [mint, maxt] (Unix ms), if it is known.
-	Pace(mint, maxt int64) (_ Pace, known bool)
+	// Pace describes some samples that include all those in [mint, maxt] (Unix ms), if their pace is known.
+	Pace(mint, maxt int64) (_ Tail, known bool)
 }
 
-// Pace describes the steady samples at the end of a series, those in (Last-Span, Last]. None is a stale marker, and the
-// steps between them differ by at most a tenth. Each hour that starts in that range has one within its first step,
-// except perhaps the last hour, in which the series may have begun. Times and durations are in ms. Start from
-// EmptyPace.
+// Pace describes the steady samples at the end of a series, those in (Last-Span, Last]. Only the last can be a stale
+// marker, and the steps between them differ by at most a tenth. Each hour that starts in that range has one within its
+// first step, except perhaps the last hour, in which the series may have begun. Times and durations are in ms. Start
+// from EmptyPace.
 type Pace struct {
 	Last              int64 // the newest timestamp, even if no samples are steady
 	Span              int32
 	Shortest, Longest int32 // bounds on the steps
 	Offset            int32 // the time from the start of the last hour to its first sample
+}
+
+// Tail is the Pace of a series, and how the series ends. They are separate because a store knows the latter anyway.
+type Tail struct {
+	Pace
+	Stale bool // the sample at Last is a stale marker
+}
+
+// endsStaleBefore reports whether the series has ended with a stale marker before t.
+func (s Tail) endsStaleBefore(t int64) bool { return s.Stale && s.Last < t }
+
+// lastValue returns bounds on the timestamp of the newest steady sample that is not a stale marker.
+func (s Tail) lastValue() (earliest, latest int64) {
+	if s.Stale {
+		return s.Last - int64(s.Longest), s.Last - int64(s.Shortest)
+	}
+	return s.Last, s.Last
 }
 
 // maxSpan keeps Pace.Span from overflowing. A store has a Pace for each series, so its fields are small.
@@ -45,8 +62,11 @@ func EmptyPace() (p Pace) {
 // Until there is a step, Longest is 0 and Shortest is the largest value, so that the first step sets both.
 func (p *Pace) Restart(last int64) { *p = Pace{Last: last, Shortest: math.MaxInt32} }
 
-// Add adds a sample after p.Last.
-func (p *Pace) Add(t int64, stale bool) {
+// Add adds a sample after p.Last. afterStale says whether the sample at p.Last is a stale marker.
+func (p *Pace) Add(t int64, afterStale bool) {
+	if afterStale { // the marker was not the end of the series, but a gap
+		p.Restart(p.Last)
+	}
 	if hour := hourStart(t); hour > p.Last {
 		if p.Offset >= p.Shortest || p.Longest == 0 { // the previous hour has no sample within its first step
 			p.Forget(p.Last)
@@ -62,7 +82,7 @@ func (p *Pace) Add(t int64, stale bool) {
 		p.Longest = max(p.Longest, step)
 	}
 	p.Last = t
-	if stale || !withinInterval(int64(p.Longest), int64(p.Shortest)) {
+	if !withinInterval(int64(p.Longest), int64(p.Shortest)) {
 		p.Restart(t)
 	}
 }
@@ -72,6 +92,13 @@ func (p *Pace) Forget(t int64) {
 	if t > p.Last-int64(p.Span) {
 		p.Span = int32(p.Last - min(t, p.Last))
 	}
+}
+
+// HasSampleIn reports whether p proves that there is a sample in [mint, maxt]. It goes by the first sample of an hour.
+func (p Pace) HasSampleIn(mint, maxt int64) bool {
+	from := max(mint, p.Last-int64(p.Span)+1)
+	hour := hourStart(from + window - 1) // the first that starts at or after from
+	return p.steadyFrom(hour) && hour+p.offsetIn(hour)+int64(p.Longest) <= maxt
 }
 
 // steadyFrom reports whether all samples from the start of a window on are steady, and enough that any estimate of
@@ -94,29 +121,30 @@ func (p Pace) offsetIn(start int64) int64 {
 	return int64(p.Offset)
 }
 
-// MeasurePace returns the Pace of src.
-func MeasurePace(src chunkenc.Iterable) (Pace, error) {
+// MeasurePace returns the Tail of src.
+func MeasurePace(src chunkenc.Iterable) (Tail, error) {
 	r := measurers.Get().(*replica)
 	defer measurers.Put(r)
 	r.reset(Replica{Samples: src}, false)
 	defer r.reset(Replica{}, false) // do not keep src alive
 	if err := r.read(earliest, math.MaxInt64-1, samples.All); err != nil {
-		return Pace{}, err
+		return Tail{}, err
 	}
-	pace := EmptyPace()
+	tail := Tail{Pace: EmptyPace()}
 	for i, t := range r.points.times {
-		pace.Add(t, r.points.missing(i))
+		tail.Add(t, tail.Stale)
+		tail.Stale = r.points.missing(i)
 	}
-	return pace, nil
+	return tail, nil
 }
 
 // measurers holds the buffers of MeasurePace.
 var measurers = sync.Pool{New: func() any { return &replica{} }}
 
 // pace is Pacer.Pace for any replica. The `up` metric has gaps that no Pace knows of: its zeros.
-func (r *replica) pace(mint, maxt int64) (_ Pace, known bool) {
+func (r *replica) pace(mint, maxt int64) (_ Tail, known bool) {
 	if r.pacer == nil || r.isUpMetric {
-		return Pace{}, false
+		return Tail{}, false
 	}
 	return r.pacer.Pace(mint, maxt)
 }
@@ -131,11 +159,11 @@ func (p *planner) knownEmpty(mint, maxt int64) bool {
 	return true
 }
 
-// knownFirst reports whether the paces show that the output is the first replica, throughout the planned range.
+// knownFirst reports whether the paces show that the output up to maxt is the first replica.
 // The first is the one with the lowest ID, which wins a tie; planner.plan has sorted them.
-func (p *planner) knownFirst() bool {
+func (p *planner) knownFirst(maxt int64) bool {
 	for start := p.mint; start <= p.maxt; start = windowEnd(start, p.now) {
-		if !p.knownFirstIn(start) {
+		if !p.knownFirstIn(start, maxt) {
 			// The series may have ended in the previous window.
 			return start > p.mint && p.knownEmpty(start, p.maxt)
 		}
@@ -145,7 +173,7 @@ func (p *planner) knownFirst() bool {
 
 // knownFirstIn is like knownFirst for one window. If all replicas are steady, another one can displace the first only
 // by scraping faster, by beginning earlier, or by outlasting it.
-func (p *planner) knownFirstIn(start int64) bool {
+func (p *planner) knownFirstIn(start, maxt int64) bool {
 	limit := windowEnd(start, p.now)
 	end := min(limit, p.now) // limit is math.MaxInt64 while the window is still open.
 	first, known := p.replicas[0].pace(start, limit-1)
@@ -157,7 +185,15 @@ func (p *planner) knownFirstIn(start int64) bool {
 	// The intervals are known only to lie between Shortest and Longest, so each condition takes the bound that is less
 	// favorable to the first replica.
 	firstIsPunctual := first.offsetIn(start) < int64(first.Shortest)
-	firstReachesEnd := withinInterval(end-first.Last, int64(first.Shortest))
+	firstReachesEnd := !first.endsStaleBefore(limit) && withinInterval(end-first.Last, int64(first.Shortest))
+	firstEnds, _ := first.lastValue()
+	// Only the samples tell whose stale marker follows the first replica's last value. Another replica's marker is a
+	// switch, which can drop the values of the preceding maxSkew. If a pod ends at 16:40, for example, the output is
+	// known up to about 16:35.
+	mayNeedMarker := !firstReachesEnd && maxt > firstEnds-maxSkew
+	if mayNeedMarker && first.endsStaleBefore(limit) {
+		return false
+	}
 	for i := 1; i < len(p.replicas); i++ {
 		other, known := p.replicas[i].pace(start, limit-1)
 		if !known || !other.steadyFrom(start) || isSlower(int64(first.Longest), int64(other.Shortest)) {
@@ -168,8 +204,12 @@ func (p *planner) knownFirstIn(start int64) bool {
 		if !firstIsPunctual && (mayBePunctual || mayHaveEarlierScrape) {
 			return false
 		}
-		mayReachEnd := withinInterval(end-other.Last, int64(other.Longest))
-		mayHaveLaterScrape := other.Last-first.Last >= int64(min(first.Shortest, other.Shortest))
+		if mayNeedMarker && other.endsStaleBefore(limit) {
+			return false
+		}
+		_, otherEnds := other.lastValue()
+		mayReachEnd := !other.endsStaleBefore(limit) && withinInterval(end-other.Last, int64(other.Longest))
+		mayHaveLaterScrape := otherEnds-firstEnds >= int64(min(first.Shortest, other.Shortest))
 		if !firstReachesEnd && (mayReachEnd || mayHaveLaterScrape) {
 			return false
 		}

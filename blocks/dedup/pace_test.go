@@ -2,6 +2,7 @@ package dedup_test
 
 import (
 	"math/rand/v2"
+	"slices"
 	"testing"
 
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
@@ -13,11 +14,11 @@ import (
 // paced is a dedup.Pacer that notes whether it has been read.
 type paced struct {
 	samples chunkenc.Iterable
-	pace    dedup.Pace
+	pace    dedup.Tail
 	read    bool
 }
 
-func (p *paced) Pace(_, _ int64) (dedup.Pace, bool) { return p.pace, true }
+func (p *paced) Pace(_, _ int64) (dedup.Tail, bool) { return p.pace, true }
 
 func (p *paced) Iterator(chunkenc.Iterator) chunkenc.Iterator {
 	p.read = true
@@ -99,7 +100,6 @@ func TestPaceOfNearlySteadyReplicas(t *testing.T) {
 			// The steps of a steady replica differ by at most a tenth, so up to a ninth falls on both sides of that.
 			jitter := 1 + rng.Int64N(step/9)
 			var scraped []sample
-			pace := dedup.EmptyPace()
 			last := near(end + interval/2)
 			for at := near(begin + interval/2); at <= min(last, now); at += step + rng.Int64N(jitter) {
 				s := sample{t: at, v: float64(at)}
@@ -107,9 +107,10 @@ func TestPaceOfNearlySteadyReplicas(t *testing.T) {
 					s.v = stale
 				}
 				scraped = append(scraped, s)
-				pace.Add(at, s.stale())
 			}
 			chunks := cutChunks(t, scraped)
+			pace, err := dedup.MeasurePace(chunks)
+			require.NoError(t, err)
 			plain.Replicas = append(plain.Replicas, dedup.Replica{ID: id, Samples: chunks})
 			withPace.Replicas = append(withPace.Replicas, dedup.Replica{ID: id, Samples: &paced{samples: chunks, pace: pace}})
 		}
@@ -121,4 +122,100 @@ func TestPaceOfNearlySteadyReplicas(t *testing.T) {
 	}
 	// The comparison proves nothing unless a fair number of the cases take the shortcut.
 	require.Greater(t, shortcuts, 500)
+}
+
+// A pod's series usually ends with a stale marker. These replicas end within a few steps of each other, of a full hour
+// and of the present, with or without a marker. They are counters whose clocks are skewed, so that a switch to another
+// replica's marker drops samples. The query ends up to 20 minutes before the replicas do.
+func TestPaceOfReplicasThatEnd(t *testing.T) {
+	const (
+		minute = 60_000
+		hour   = 60 * minute
+	)
+	shortcuts := 0
+	for seed := range max(5000, seeds()) {
+		rng := rand.New(rand.NewPCG(seed, 11))
+		interval := 30_000 + rng.Int64N(100_000)
+		end := 2*hour + rng.Int64N(4)*hour/4
+		now := end + []int64{interval, 2 * interval, rng.Int64N(2 * hour)}[rng.IntN(3)]
+		maxt := end - rng.Int64N(20*minute)
+
+		plain := dedup.Series{MinTime: maxt - rng.Int64N(hour/2), MaxTime: maxt, Now: now}
+		withPace := plain
+		for _, id := range []string{"a", "b", "c"}[:2+rng.IntN(2)] {
+			step := interval * []int64{100, 100, 100, 90 + rng.Int64N(200)}[rng.IntN(4)] / 100
+			jitter := 1 + rng.Int64N(step/10)
+			skew := rng.Int64N(6 * minute)
+			var scraped []sample
+			last := end - interval + rng.Int64N(2*interval)
+			for at := rng.Int64N(step); at <= last; at += step + rng.Int64N(jitter) {
+				scraped = append(scraped, sample{t: at, v: float64(hour + at - skew)})
+			}
+			if rng.IntN(4) > 0 {
+				scraped[len(scraped)-1].v = stale
+			}
+			chunks := cutChunks(t, scraped)
+			pace, err := dedup.MeasurePace(chunks)
+			require.NoError(t, err)
+			plain.Replicas = append(plain.Replicas, dedup.Replica{ID: id, Samples: chunks})
+			withPace.Replicas = append(withPace.Replicas, dedup.Replica{ID: id, Samples: &paced{samples: chunks, pace: pace}})
+		}
+		want := read(t, dedup.Iterate(nil, plain))
+		requireSamples(t, want, read(t, dedup.Iterate(nil, withPace)), "seed %d", seed)
+		first := withPace.Replicas[0].Samples.(*paced).pace
+		endsMidHour := first.Stale && first.Last%hour > hour/8
+		if endsMidHour && !withPace.Replicas[1].Samples.(*paced).read {
+			shortcuts++
+		}
+	}
+	// Without a pace, a first replica that ends in the middle of an hour makes the planner read all others.
+	require.Greater(t, shortcuts, 500)
+}
+
+// a stops without a stale marker, so the output switches to b for that. b lags, which drops a's last values.
+func TestPaceAwaitsAnotherReplicasStaleMarker(t *testing.T) {
+	a := generate(0, 601, 15, func(at float64) float64 { return at })
+	b := generate(7, 623, 15, func(at float64) float64 { return at - 60 })
+	b[len(b)-1].v = stale
+	series := dedup.Series{Replicas: newReplicas(t, a, b), MaxTime: 600_000, Now: 660_000}
+	want := read(t, dedup.Iterate(nil, series))
+	require.Less(t, len(want), len(a))
+
+	for i, r := range series.Replicas {
+		pace, err := dedup.MeasurePace(r.Samples)
+		require.NoError(t, err)
+		series.Replicas[i].Samples = &paced{samples: r.Samples, pace: pace}
+	}
+	requireSamples(t, want, read(t, dedup.Iterate(nil, series)))
+}
+
+// HasSampleIn may miss a sample, but must not invent one.
+func TestPaceHasSampleIn(t *testing.T) {
+	const hour = 3_600_000
+	proofs := 0
+	for seed := range uint64(1000) {
+		rng := rand.New(rand.NewPCG(seed, 12))
+		step := 60_000 << rng.IntN(9) // up to four hours
+		pace := dedup.EmptyPace()
+		var times []int64
+		for at := rng.Int64N(hour); len(times) < 400 && rng.IntN(100) > 0; at += int64(step + rng.IntN(step/10)) {
+			pace.Add(at, false)
+			times = append(times, at)
+		}
+		if len(times) > 0 && rng.IntN(4) == 0 { // as after a cut
+			removed := rng.IntN(len(times))
+			pace.Forget(times[removed])
+			times = times[removed+1:]
+		}
+		for range 20 {
+			mint := (max(0, pace.Last)/hour-rng.Int64N(4)+1)*hour - rng.Int64N(2)*rng.Int64N(hour)
+			maxt := mint + rng.Int64N(2*int64(step))
+			if pace.HasSampleIn(mint, maxt) {
+				proofs++
+				inRange := func(at int64) bool { return mint <= at && at <= maxt }
+				require.True(t, slices.ContainsFunc(times, inRange), "seed %d, [%d, %d]", seed, mint, maxt)
+			}
+		}
+	}
+	require.Greater(t, proofs, 500)
 }

@@ -82,8 +82,8 @@ func (c *Columns) Append(dst []labels.Label, row uint32) []labels.Label {
 func (c *Columns) HAReplica(row uint32) string { return c.labels.HAReplica(row) }
 
 // AppendChunks implements source.Loader for a raw block. It does not apply tombstones.
-func (c *Columns) AppendChunks(dst []replicas.Chunk, ref source.Ref, since int64) ([]replicas.Chunk, error) {
-	if c.scanRange.TimeRange.To <= since {
+func (c *Columns) AppendChunks(dst []replicas.Chunk, ref source.Ref, mint, maxt int64) ([]replicas.Chunk, error) {
+	if tr := c.scanRange.TimeRange; tr.To <= mint || tr.From > maxt {
 		return dst, nil
 	}
 	return append(dst, c.chunk(ref, c.req.Start, c.req.End)), nil

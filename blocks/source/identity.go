@@ -111,6 +111,20 @@ type identified struct {
 	hasNode   bool
 }
 
+// NameKey is a map key that tells stored series apart by their ID. It is much shorter than their labels.
+type NameKey struct {
+	id        encoding.ID
+	names     unique.Handle[string] // The ID is the same before and after a label is renamed.
+	haReplica string
+	metric    string
+}
+
+// NameKey returns the key of a series. Only the keys of one Identity can be compared.
+func (i *Identifier) NameKey(n Name) NameKey {
+	known := i.identify(n)
+	return NameKey{id: known.id, names: known.names, haReplica: known.haReplica, metric: n.Metric}
+}
+
 // identify caches its result in the label set, which the series of many metrics and blocks may share.
 func (i *Identifier) identify(n Name) *identified {
 	i.setMetric(n.Metric)

@@ -192,7 +192,7 @@ func estimateSamples(mint, maxt int64) int64 {
 // floats returns samples.ErrHistograms; see Summary.Histograms.
 func findHistograms(req Request, batches []Batch) (bool, error) {
 	for _, b := range batches {
-		chunks, err := b.Table.AppendChunks(nil, b.Refs[0], req.Start)
+		chunks, err := b.Table.AppendChunks(nil, b.Refs[0], req.Start, req.End)
 		if err != nil || replicas.Merge(chunks, req.Start, req.End).HasHistograms() {
 			return true, err
 		}
@@ -209,11 +209,12 @@ func findOccupied(ranges []block.TimeRange, loader Loader, refs []Ref) (occupied
 		if len(ranges) == 0 {
 			break
 		}
-		chunks, err = loader.AppendChunks(chunks[:0], ref, ranges[0].From)
+		mint, maxt := ranges[0].From, ranges[len(ranges)-1].MaxTime()
+		chunks, err = loader.AppendChunks(chunks[:0], ref, mint, maxt)
 		if err != nil {
 			return nil, err
 		}
-		it = replicas.Merge(chunks, ranges[0].From, ranges[len(ranges)-1].MaxTime()).Iterator(it)
+		it = replicas.Merge(chunks, mint, maxt).Iterator(it)
 		ranges = slices.DeleteFunc(ranges, func(r block.TimeRange) bool {
 			found := it.Seek(r.From) != chunkenc.ValNone && it.AtT() < r.To
 			if found {

@@ -230,16 +230,16 @@ type Table interface {
 
 // Loader provides raw samples.
 type Loader interface {
-	// AppendChunks appends the chunks that overlap the request's time range. It may omit those that end before since
-	// (Unix ms). replicas.Merge resolves conflicting values by vote, with each Chunk.Weight counting ingesters, so the
-	// chunks must not count one ingester twice for a sample.
-	AppendChunks(dst []replicas.Chunk, ref Ref, since int64) ([]replicas.Chunk, error)
+	// AppendChunks appends the chunks that overlap the request's time range. It may omit those that lie outside
+	// [mint, maxt] (Unix ms). replicas.Merge resolves conflicting values by vote, with each Chunk.Weight counting
+	// ingesters, so the chunks must not count one ingester twice for a sample.
+	AppendChunks(dst []replicas.Chunk, ref Ref, mint, maxt int64) ([]replicas.Chunk, error)
 }
 
 // Pacer is an optional interface for the Loader of a NameTable.
 type Pacer interface {
 	// Pace is dedup.Pacer.Pace for a series: it describes the evenly spaced samples at the end of the series.
-	Pace(ref Ref, mint, maxt int64) (_ dedup.Pace, known bool)
+	Pace(ref Ref, mint, maxt int64) (_ dedup.Tail, known bool)
 }
 
 // IDRange is the range [From, To) of series IDs. A nil bound is unlimited.

@@ -198,7 +198,7 @@ func readAndClose(v *head.View) (samples, error) {
 	}
 	all := samples{}
 	for _, s := range found {
-		chunks, err := v.AppendChunks(nil, s, math.MinInt64)
+		chunks, err := v.AppendChunks(nil, s, math.MinInt64, math.MaxInt64)
 		if err != nil {
 			return nil, err
 		}

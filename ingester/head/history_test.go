@@ -421,7 +421,7 @@ func (h *history) checkChecksums() {
 			if !known {
 				continue
 			}
-			chunks, err := v.AppendChunks(nil, s, start)
+			chunks, err := v.AppendChunks(nil, s, start, math.MaxInt64)
 			if err != nil { // A damaged file fails the read too, so its checksum vouches for nothing.
 				continue
 			}

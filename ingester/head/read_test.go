@@ -234,7 +234,7 @@ func TestChunksDoNotDependOnCheckpoints(t *testing.T) {
 		defer v.Close()
 		encoded := map[point]string{}
 		for s := range h.AllSeries() {
-			chunks, err := v.AppendChunks(nil, s, math.MinInt64)
+			chunks, err := v.AppendChunks(nil, s, math.MinInt64, math.MaxInt64)
 			require.NoError(t, err)
 			for _, c := range chunks {
 				encoded[point{nameOfSeries(s), c.MinTime}] = string(c.Samples.(chunkenc.Chunk).Bytes())

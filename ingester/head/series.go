@@ -58,10 +58,10 @@ func (s *Series) Last() (t int64, stale bool) {
 }
 
 // Pace describes the newest samples that the series has in the head.
-func (s *Series) Pace() dedup.Pace {
+func (s *Series) Pace() dedup.Tail {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.pace
+	return dedup.Tail{Pace: s.pace, Stale: s.stale}
 }
 
 // NumChunks returns the number of chunks in memory.
@@ -109,13 +109,14 @@ func (s *Series) lastEncoding() chunkenc.Encoding {
 }
 
 // appendInOrder adds a sample after pace.Last, and returns the size of the chunk that this has closed, if any.
+// The caller must update s.stale afterward.
 func (s *Series) appendInOrder(sample *Sample, chunkRange int64) (bytes int) {
 	if s.open == nil {
 		s.open = new(chunkBuilder)
 	}
 	before := len(s.closed)
 	s.closed = s.open.add(s.closed, sample, chunkRange)
-	s.pace.Add(sample.T, sample.IsStale())
+	s.pace.Add(sample.T, s.stale)
 	return len(s.closed) - before
 }
 

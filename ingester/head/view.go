@@ -92,10 +92,10 @@ func (v *View) filesUpTo(filed uint32) []*chunkFile {
 	return files
 }
 
-// AppendChunks appends the chunks of a series that overlap the time range and do not end before since (Unix ms). They
+// AppendChunks appends the chunks of a series that overlap [mint, maxt] (Unix ms) within the view's time range. They
 // are in order and do not overlap, unless the series has had late samples.
-func (v *View) AppendChunks(dst []replicas.Chunk, s *Series, since int64) ([]replicas.Chunk, error) {
-	times := Range{max(since, v.times.Min), v.times.Max}
+func (v *View) AppendChunks(dst []replicas.Chunk, s *Series, mint, maxt int64) ([]replicas.Chunk, error) {
+	times := Range{max(mint, v.times.Min), min(maxt, v.times.Max)}
 
 	// Read memory first. A chunk leaves memory only after its file has been pinned, so none is missed.
 	mem := s.readMemory(times)
@@ -164,7 +164,8 @@ func (h *Head) appendFromFiles(dst []replicas.Chunk, files []*chunkFile, s *Seri
 func (v *View) inRange(s *Series) (bool, error) {
 	s.mu.Lock()
 	times := Range{v.times.Min, min(v.times.Max, s.pace.Last)} // pace.Last is the series' newest timestamp.
-	found := s.inMemoryWithin(times)
+	// The pace usually spares reading a chunk file for a time range that has left memory.
+	found := s.pace.HasSampleIn(times.Min, times.Max) || s.inMemoryWithin(times)
 	filed := s.filed
 	removed := s.removed
 	s.mu.Unlock()

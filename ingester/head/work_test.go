@@ -75,7 +75,8 @@ func (h *workHead) mustSend(want Outcome, name string, samples ...Sample) {
 func (h *workHead) withChunks(name string, f func([]replicas.Chunk)) {
 	view := h.View(AllTime())
 	defer view.Close()
-	chunks, err := view.AppendChunks(nil, h.index.lookup(series.FromStrings("__name__", name)), math.MinInt64)
+	stored := h.index.lookup(series.FromStrings("__name__", name))
+	chunks, err := view.AppendChunks(nil, stored, math.MinInt64, math.MaxInt64)
 	require.NoError(h.t, err)
 	f(chunks)
 }

@@ -54,7 +54,7 @@ type entry struct {
 type cachedSeries struct {
 	name   source.Name
 	chunks []chunkMeta
-	pace   atomic.Pointer[dedup.Pace] // Nil until a query has measured it.
+	pace   atomic.Pointer[dedup.Tail] // Nil until a query has measured it.
 }
 
 func (s *cachedSeries) size() int64 { return entryBytes + chunkMetaBytes*int64(len(s.chunks)) }

@@ -37,16 +37,19 @@ func (s *selection) headSeriesOf(ref source.Ref) *headSeries {
 }
 
 // AppendChunks implements source.Loader.
-func (s *selection) AppendChunks(dst []replicas.Chunk, ref source.Ref, since int64) (_ []replicas.Chunk, err error) {
+func (s *selection) AppendChunks(
+	dst []replicas.Chunk, ref source.Ref, mint, maxt int64,
+) (_ []replicas.Chunk, err error) {
+	mint, maxt = max(mint, s.req.Start), min(maxt, s.req.End)
 	start := len(dst)
 	for p := range s.piecesOf(ref) {
-		metas := clip(p.series.chunks, max(since, s.req.Start), s.req.End)
+		metas := clip(p.series.chunks, mint, maxt)
 		if dst, err = s.appendBlockChunks(dst, p.block, metas); err != nil {
 			return nil, err
 		}
 	}
 	if inHead := s.headSeriesOf(ref); inHead != nil {
-		if dst, err = s.view.AppendChunks(dst, inHead.Series, since); err != nil {
+		if dst, err = s.view.AppendChunks(dst, inHead.Series, mint, maxt); err != nil {
 			return nil, err
 		}
 	}
@@ -80,9 +83,9 @@ func (s *selection) appendBlockChunks(
 // Pace implements source.Pacer, which tells the deduplication of HA pairs how regularly the last samples of a series
 // are spaced. That is unknown if the time range exceeds the request, or is spread over several blocks, or over a block
 // and the head.
-func (s *selection) Pace(ref source.Ref, mint, maxt int64) (_ dedup.Pace, known bool) {
+func (s *selection) Pace(ref source.Ref, mint, maxt int64) (_ dedup.Tail, known bool) {
 	if mint < s.req.Start || maxt > s.req.End {
-		return dedup.Pace{}, false
+		return dedup.Tail{}, false
 	}
 	var inBlock *piece
 	for p := range s.piecesOf(ref) {
@@ -90,7 +93,7 @@ func (s *selection) Pace(ref source.Ref, mint, maxt int64) (_ dedup.Pace, known 
 			continue
 		}
 		if inBlock != nil {
-			return dedup.Pace{}, false
+			return dedup.Tail{}, false
 		}
 		inBlock = p
 	}
@@ -104,7 +107,7 @@ func (s *selection) Pace(ref source.Ref, mint, maxt int64) (_ dedup.Pace, known 
 	case inBlock != nil:
 		return s.blockPace(inBlock)
 	default:
-		return dedup.EmptyPace(), true
+		return dedup.Tail{Pace: dedup.EmptyPace()}, true
 	}
 }
 
@@ -117,17 +120,17 @@ func (s *selection) Checksum(ref source.Ref) (checksum uint64, known bool) {
 }
 
 // blockPace reads the chunks of a piece, unless an earlier query has measured them. AppendChunks reports any error.
-func (s *selection) blockPace(p *piece) (_ dedup.Pace, known bool) {
+func (s *selection) blockPace(p *piece) (_ dedup.Tail, known bool) {
 	if pace := p.series.pace.Load(); pace != nil {
 		return *pace, true
 	}
 	chunks, err := s.appendBlockChunks(nil, p.block, p.series.chunks)
 	if err != nil {
-		return dedup.Pace{}, false
+		return dedup.Tail{}, false
 	}
 	pace, err := dedup.MeasurePace(replicas.Merge(chunks, math.MinInt64, math.MaxInt64))
 	if err != nil {
-		return dedup.Pace{}, false
+		return dedup.Tail{}, false
 	}
 	p.series.pace.Store(&pace)
 	return pace, true

@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
@@ -18,6 +19,9 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/dedup"
+	"github.com/varvedb/varve/blocks/replicas"
+	"github.com/varvedb/varve/blocks/samples"
 	"github.com/varvedb/varve/blocks/scan/scantest"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/ingester/head"
@@ -197,7 +201,7 @@ func requireOneVote(t *testing.T, src testSource, req source.Request) {
 	require.Len(t, sel.Summary().Blocks, len(src.Head.Blocks()))
 	for join := source.NewJoin(sel.Streams(t.Context(), source.IDRange{})); join.Next(); {
 		require.Len(t, join.Copies, 1)
-		loaded, err := join.Copies[0].Table.AppendChunks(nil, join.Copies[0].Ref, req.Start)
+		loaded, err := join.Copies[0].Table.AppendChunks(nil, join.Copies[0].Ref, req.Start, req.End)
 		require.NoError(t, err)
 		require.NotEmpty(t, loaded)
 		for i := 1; i < len(loaded); i++ {
@@ -369,4 +373,121 @@ func TestPace(t *testing.T) {
 	db.cut(4 * hour)
 	require.Equal(t, unknown, step(open(), hour, 2*hour), "overlapping blocks")
 	require.Equal(t, minute, step(open(), 2*hour, 3*hour), "the other block")
+}
+
+// storedReplica reads a row of a selection as a querier does, and counts the chunks that it loads.
+type storedReplica struct {
+	sel    *selection
+	ref    source.Ref
+	chunks *int
+}
+
+func (r storedReplica) AppendFloats(dst *samples.Floats, mint, maxt int64, limit int) error {
+	loaded, err := r.sel.AppendChunks(nil, r.ref, mint, maxt)
+	if err != nil {
+		return err
+	}
+	*r.chunks += len(loaded)
+	return replicas.Merge(loaded, mint, maxt).AppendFloats(dst, mint, maxt, limit)
+}
+
+func (storedReplica) HasHistograms() bool { return false }
+
+func (storedReplica) Iterator(chunkenc.Iterator) chunkenc.Iterator {
+	return samples.ErrIterator(errors.ErrUnsupported)
+}
+
+// pacedReplica is a storedReplica that implements dedup.Pacer.
+type pacedReplica struct{ storedReplica }
+
+func (r pacedReplica) Pace(mint, maxt int64) (dedup.Tail, bool) { return r.sel.Pace(r.ref, mint, maxt) }
+
+// An instant query at the end of a block depends on the next hour too, which is in the head. Unless something happens
+// in that hour to select the second replica, the query must load only the chunk that has its samples.
+func TestInstantAtBlockBoundary(t *testing.T) {
+	const (
+		boundary = 2 * hour
+		now      = 4 * hour
+		never    = int64(-1)
+	)
+	// scraper describes an HA replica. Its times are rounded down to the minute.
+	type scraper struct{ staleAt, until int64 }
+	endsAt := func(at int64) scraper { return scraper{staleAt: at, until: at} }
+	steady := scraper{staleAt: never, until: now}
+	for _, c := range []struct {
+		name     string
+		a, b     scraper
+		oneChunk bool
+	}{
+		{"steady", steady, steady, true},
+		{"pod ends in the next hour", endsAt(boundary + 40*minute), endsAt(boundary + 40*minute), true},
+		{"pod ends in the hour after that", endsAt(boundary + 70*minute), endsAt(boundary + 70*minute), true},
+		{"second replica loses the target", steady, endsAt(boundary + 40*minute), true},
+		{"second replica lags", steady, scraper{staleAt: never, until: boundary + 40*minute}, true},
+		{"pod ends right after the boundary", endsAt(boundary + 5*minute), endsAt(boundary + 5*minute), false},
+		{"first replica loses the target", endsAt(boundary + 40*minute), steady, false},
+		{"first replica fails once", scraper{staleAt: boundary + 40*minute, until: now}, steady, false},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			db := openEmptyDB(t)
+			var app head.Appender
+			app.Begin(t.Context(), db.Head)
+			for i, s := range []scraper{c.a, c.b} {
+				stored := app.GetOrCreate(series.FromStrings("__name__", "x", "replica", fmt.Sprint(i)))
+				for at := int64(0); at <= s.until; at += minute {
+					// The second replica's counter lags, so a switch to it drops samples before the boundary.
+					sample := head.Sample{T: at + int64(1+i)*7000, V: float64(at - int64(i)*3*minute)}
+					if at == s.staleAt {
+						sample.V = math.Float64frombits(value.StaleNaN)
+					}
+					_, err := app.Append(stored, &sample)
+					require.NoError(t, err)
+				}
+			}
+			require.NoError(t, app.Commit())
+
+			check := func(place string) {
+				first, last := dedup.ReadRange(boundary-5*minute, boundary, now)
+				sel := db.source(NewCache(1<<20)).newSelection(t.Context(), scantest.Request("", first, last))
+				defer sel.close()
+				require.NoError(t, sel.find(t.Context()))
+				require.Len(t, sel.names, 2)
+
+				var plainChunks, pacedChunks int
+				plain := dedup.Series{MinTime: boundary - 5*minute, MaxTime: boundary, Now: now}
+				paced := plain
+				for row, name := range sel.names {
+					r := storedReplica{sel: sel, ref: source.Ref{Row: uint32(row)}, chunks: &plainChunks}
+					plain.Replicas = append(plain.Replicas, dedup.Replica{ID: name.Get("replica"), Samples: r})
+					r.chunks = &pacedChunks
+					paced.Replicas = append(paced.Replicas, dedup.Replica{ID: name.Get("replica"), Samples: pacedReplica{r}})
+				}
+				var want, got samples.Floats
+				require.NoError(t, plain.AppendFloats(&want, first, last, samples.All))
+				require.NoError(t, paced.AppendFloats(&got, first, last, samples.All))
+				require.NotEmpty(t, want.Times, place)
+				require.Equal(t, want.Times, got.Times, place)
+				require.Equal(t, c.oneChunk, pacedChunks == 1, "%s: %d chunks", place, pacedChunks)
+			}
+			check("the head")
+			db.cut(boundary)
+			check("a block and the head")
+			db.cut(2 * now)
+			check("two blocks")
+		})
+	}
+}
+
+// The spellings of a renamed label give two series the same ID. They must not be taken for pieces of one series.
+func TestRenamedSeriesStayApart(t *testing.T) {
+	db := openEmptyDB(t)
+	db.scrape(0, series.FromStrings("Hostname", "n", "__name__", "DCGM_FI_DEV_GPU_TEMP"))
+	db.scrape(2*hour, series.FromStrings("__name__", "DCGM_FI_DEV_GPU_TEMP", "hostname", "n"))
+	db.cut(2 * hour)
+	req := scantest.Request("", 0, 3*hour)
+	req.Renames = [][2]string{{"Hostname", "hostname"}}
+	sel, err := db.source(NewCache(1<<20)).Scan(t.Context(), req)
+	require.NoError(t, err)
+	defer sel.Close()
+	require.Equal(t, 2, sel.Summary().Series)
 }

@@ -42,9 +42,12 @@ type selection struct {
 	inHead []headSeries
 	chains []chain // Nil if no block is open.
 
-	byName    map[seriesKey]int32 // The row of each series. Nil if all series come from one place.
-	pieces    []piece             // The first is unused, so that index 0 can end a chain.
-	limit     int                 // The maximum number of series, or 0 for no limit.
+	// byName holds the row of each series, and identifier makes its keys. Both are nil if all series come from one place.
+	byName     map[source.NameKey]int32
+	identifier *source.Identifier
+
+	pieces    []piece // The first is unused, so that index 0 can end a chain.
+	limit     int     // The maximum number of series, or 0 for no limit.
 	truncated bool
 
 	// Buffers for reading the index of a block.
@@ -54,16 +57,11 @@ type selection struct {
 	encoded []byte
 }
 
-type seriesKey struct {
-	metric string
-	labels source.SetKey
-}
-
 type headSeries struct {
 	*head.Series
 	// pace describes the evenly spaced samples at the end of the series, for HA deduplication. It is saved before the
 	// blocks are listed, because a later cut changes Series.Pace, but not the view.
-	pace dedup.Pace
+	pace dedup.Tail
 }
 
 // chain holds the indexes of the first and the last piece of a series, or zeros.
@@ -152,11 +150,12 @@ func (s *selection) findInBlocks(ctx context.Context) error {
 	s.pieces = make([]piece, 1)
 	s.chains = make([]chain, len(s.names))
 	if len(s.names) > 0 || len(s.blocks) > 1 {
-		s.byName = make(map[seriesKey]int32, len(s.names))
-		defer func() { s.byName = nil }()
+		s.byName = make(map[source.NameKey]int32, len(s.names))
+		s.identifier = source.NewIdentifier(s.req.Identity, "")
+		defer func() { s.byName, s.identifier = nil, nil }()
 	}
 	for row, name := range s.names {
-		s.byName[seriesKey{metric: name.Metric, labels: name.Set.Key()}] = int32(row)
+		s.byName[s.identifier.NameKey(name)] = int32(row)
 	}
 	for _, b := range s.blocks {
 		for _, matchers := range s.req.Selectors {
@@ -373,7 +372,10 @@ func clip(metas []chunkMeta, mint, maxt int64) []chunkMeta {
 
 // add appends a piece to the chain of its series.
 func (s *selection) add(name source.Name, added piece) {
-	key := seriesKey{metric: name.Metric, labels: name.Set.Key()}
+	var key source.NameKey
+	if s.byName != nil {
+		key = s.identifier.NameKey(name)
+	}
 	row, selected := s.byName[key]
 	if !selected {
 		if s.limit > 0 && len(s.names) == s.limit {

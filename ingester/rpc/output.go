@@ -84,7 +84,7 @@ type haReplica struct {
 }
 
 func (r *haReplica) AppendFloats(dst *samples.Floats, mint, maxt int64, limit int) (err error) {
-	if r.chunks, err = r.copy.Table.AppendChunks(r.chunks[:0], r.copy.Ref, mint); err != nil {
+	if r.chunks, err = r.copy.Table.AppendChunks(r.chunks[:0], r.copy.Ref, mint, maxt); err != nil {
 		return err
 	}
 	r.merged.Reset(r.chunks, r.req.Start, r.req.End)
@@ -99,10 +99,10 @@ func (r *haReplica) Iterator(chunkenc.Iterator) chunkenc.Iterator {
 	return samples.ErrIterator(samples.ErrHistograms)
 }
 
-func (r *haReplica) Pace(mint, maxt int64) (_ dedup.Pace, known bool) {
+func (r *haReplica) Pace(mint, maxt int64) (_ dedup.Tail, known bool) {
 	pacer, ok := r.copy.Table.(*source.NameTable).Loader.(source.Pacer)
 	if !ok {
-		return dedup.Pace{}, false
+		return dedup.Tail{}, false
 	}
 	return pacer.Pace(r.copy.Ref, mint, maxt)
 }

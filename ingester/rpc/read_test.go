@@ -63,7 +63,7 @@ func readChunks(ctx context.Context, sel source.Selection, ids source.IDRange) (
 	for join.Next() {
 		for _, c := range join.Copies {
 			name := fmt.Sprint(c.Table.Get(c.Row, "__name__"), c.Table.Append(nil, c.Row))
-			if all[name], err = c.Table.AppendChunks(all[name], c.Ref, math.MinInt64); err != nil {
+			if all[name], err = c.Table.AppendChunks(all[name], c.Ref, math.MinInt64, math.MaxInt64); err != nil {
 				return all, err
 			}
 		}
@@ -343,7 +343,7 @@ func (f *fakeReader) Scan(_ context.Context, req source.Request) (source.Selecti
 	return list, nil
 }
 
-func (f *fakeReader) AppendChunks(dst []replicas.Chunk, ref source.Ref, _ int64) ([]replicas.Chunk, error) {
+func (f *fakeReader) AppendChunks(dst []replicas.Chunk, ref source.Ref, _, _ int64) ([]replicas.Chunk, error) {
 	if f.loaded.Add(1) > f.failAfter && f.err != nil {
 		return nil, f.err
 	}

@@ -406,7 +406,7 @@ func headerBytes(e chunkenc.Encoding) uint32 {
 	return 3
 }
 
-func (c frameChunks) AppendChunks(dst []replicas.Chunk, ref source.Ref, _ int64) ([]replicas.Chunk, error) {
+func (c frameChunks) AppendChunks(dst []replicas.Chunk, ref source.Ref, _, _ int64) ([]replicas.Chunk, error) {
 	return append(dst, c[ref.First:][:ref.N]...), nil
 }
 

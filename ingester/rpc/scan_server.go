@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 
 	"github.com/prometheus/common/model"
@@ -249,7 +250,7 @@ func (w *frameWriter) write(c source.Copy) error {
 
 // loadChunks returns the chunks of a series that do not end before since, in the memory of dst, which must be empty.
 func loadChunks(dst []replicas.Chunk, c source.Copy, since int64) ([]replicas.Chunk, error) {
-	chunks, err := c.Table.AppendChunks(dst, c.Ref, since)
+	chunks, err := c.Table.AppendChunks(dst, c.Ref, since, math.MaxInt64)
 	if err != nil {
 		return nil, err
 	}

@@ -257,7 +257,7 @@ func seriesOf(req source.Request, n int, it chunkenc.Iterator) (source.Selection
 // iteratorLoader implements source.Loader.
 type iteratorLoader struct{ it chunkenc.Iterator }
 
-func (l iteratorLoader) AppendChunks(dst []replicas.Chunk, _ source.Ref, _ int64) ([]replicas.Chunk, error) {
+func (l iteratorLoader) AppendChunks(dst []replicas.Chunk, _ source.Ref, _, _ int64) ([]replicas.Chunk, error) {
 	return append(dst, replicas.Chunk{Samples: l, MaxTime: 1000, Weight: 1}), nil
 }
 

@@ -168,7 +168,7 @@ func (s *Set) mergeCopies(dst *mergedCopies, copies []source.Copy, mint, maxt in
 	chunks := slices.Grow(dst.chunks[:0], 2*len(copies))
 	for _, c := range copies {
 		start := len(chunks)
-		if chunks, err = c.Table.AppendChunks(chunks, c.Ref, mint); err != nil {
+		if chunks, err = c.Table.AppendChunks(chunks, c.Ref, mint, maxt); err != nil {
 			return nil, err
 		}
 		source.Mask(chunks[start:], s.deleted(c))
@@ -241,46 +241,48 @@ type lazyReplica struct {
 	mint, maxt int64
 	pacer      source.Pacer // See pacerOf. It may be nil.
 
-	first  mergedCopies     // The memory for the first load, which is reused across series.
-	merged *replicas.Series // Nil until loaded.
-	since  int64            // merged lacks earlier samples.
+	first        mergedCopies     // The memory for the first load, which is reused across series.
+	merged       *replicas.Series // Nil until loaded.
+	since, until int64            // merged has only the samples in this inclusive range.
 }
 
-// load makes r.merged hold the samples from since on. It loads them again if an earlier call started later.
-func (r *lazyReplica) load(since int64) (err error) {
-	since = max(since, r.mint)
-	if r.merged != nil && since >= r.since {
+// load makes r.merged hold the samples in [since, until]. It loads them again if an earlier call has left any out.
+func (r *lazyReplica) load(since, until int64) (err error) {
+	since, until = max(since, r.mint), min(until, r.maxt)
+	if r.merged != nil && since >= r.since && until <= r.until {
 		return nil
 	}
 	dst := &r.first
 	if r.merged != nil { // An iterator may still be reading r.first.
 		dst = &mergedCopies{}
 	}
-	r.since = since
-	r.merged, err = r.set.mergeCopies(dst, r.copies, since, r.maxt)
+	r.since, r.until = since, until
+	r.merged, err = r.set.mergeCopies(dst, r.copies, since, until)
 	return err
 }
 
 func (r *lazyReplica) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
-	if err := r.load(r.mint); err != nil {
+	if err := r.load(r.mint, r.maxt); err != nil {
 		return samples.ErrIterator(err)
 	}
 	return r.merged.Iterator(it)
 }
 
 func (r *lazyReplica) AppendFloats(dst *samples.Floats, mint, maxt int64, limit int) error {
-	if err := r.load(mint); err != nil {
+	if err := r.load(mint, maxt); err != nil {
 		return err
 	}
 	return r.merged.AppendFloats(dst, mint, maxt, limit)
 }
 
 // HasHistograms returns false if the chunks cannot be loaded. Reading the samples then returns the error.
-func (r *lazyReplica) HasHistograms() bool { return r.load(r.mint) == nil && r.merged.HasHistograms() }
+func (r *lazyReplica) HasHistograms() bool {
+	return r.load(r.mint, r.maxt) == nil && r.merged.HasHistograms()
+}
 
-func (r *lazyReplica) Pace(mint, maxt int64) (_ dedup.Pace, known bool) {
+func (r *lazyReplica) Pace(mint, maxt int64) (_ dedup.Tail, known bool) {
 	if r.pacer == nil || mint < r.mint || maxt > r.maxt {
-		return dedup.Pace{}, false
+		return dedup.Tail{}, false
 	}
 	return r.pacer.Pace(r.copies[0].Ref, mint, maxt)
 }

@@ -19,7 +19,7 @@ type point struct {
 // pointLoader holds the sorted points of each row. It implements source.Loader, with two samples per chunk.
 type pointLoader [][]point
 
-func (l pointLoader) AppendChunks(dst []replicas.Chunk, ref source.Ref, _ int64) ([]replicas.Chunk, error) {
+func (l pointLoader) AppendChunks(dst []replicas.Chunk, ref source.Ref, _, _ int64) ([]replicas.Chunk, error) {
 	for part := range slices.Chunk(l[ref.Row], 2) {
 		c := chunkenc.NewXORChunk()
 		app, err := c.Appender()
@@ -41,7 +41,7 @@ func readPoints(ctx context.Context, sel source.Selection) (_ map[string][]point
 	for join.Next() {
 		var chunks []replicas.Chunk
 		for _, c := range join.Copies {
-			if chunks, err = c.Table.AppendChunks(chunks, c.Ref, math.MinInt64); err != nil {
+			if chunks, err = c.Table.AppendChunks(chunks, c.Ref, math.MinInt64, math.MaxInt64); err != nil {
 				return nil, err
 			}
 		}

@@ -34,7 +34,7 @@ func Select(ctx context.Context, src source.Source, req source.Request) (all []s
 		var chunks []replicas.Chunk
 		for _, c := range join.Copies {
 			start := len(chunks)
-			if chunks, err = c.Table.AppendChunks(chunks, c.Ref, req.Start); err != nil {
+			if chunks, err = c.Table.AppendChunks(chunks, c.Ref, req.Start, req.End); err != nil {
 				return nil, err
 			}
 			if columns, ok := c.Table.(*scan.Columns); ok {
