@@ -155,7 +155,7 @@ func (p *projector) addCopied(row uint32, buffers []*rowBuffer) {
 }
 
 func (p *projector) endPart() {
-	p.encoder.EndPart(p.states)
+	p.encoder.EndPart(p.states.Finish())
 	p.states.Reset()
 }
 

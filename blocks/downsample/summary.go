@@ -13,14 +13,14 @@ type Summary struct {
 }
 
 // SampleSummary describes a single sample.
-func SampleSummary(t int64, v float64) Summary {
-	return Summary{Count: 1, Sum: v, Min: v, Max: v, First: v, Last: v, FirstTime: t, LastTime: t}
+func SampleSummary(t int64, v float64) *Summary {
+	return &Summary{Count: 1, Sum: v, Min: v, Max: v, First: v, Last: v, FirstTime: t, LastTime: t}
 }
 
 // Merge appends the later samples that o describes.
-func (s *Summary) Merge(o Summary) {
+func (s *Summary) Merge(o *Summary) {
 	if s.Count == 0 {
-		*s = o
+		*s = *o
 		return
 	}
 	if o.Count == 0 {

@@ -20,6 +20,9 @@ const (
 	// LastInstant is the number of the instant that ends a day.
 	LastInstant = 288
 
+	// PageInterval is the time between two instants of a page, in milliseconds.
+	PageInterval = pageStride * InstantInterval
+
 	// A page holds the instants that are a multiple of pageStride apart, which is two hours. A query with a long step
 	// thus reads few pages, in any time zone. Instant 0 has the last page to itself.
 	pageStride      = 24

@@ -163,8 +163,7 @@ func (v *ProjectedSeries) Len() int { return v.len }
 
 // SelectionSize returns the bytes that v uses to track which series are selected. That depends on the number of stored
 // series, even if few are selected.
-func (v *Vectors) SelectionSize() int {
-	size := len(v.superseded)
+func (v *ProjectedSeries) SelectionSize() (size int) {
 	for _, p := range v.parts {
 		size += 4 * (cap(p.positions) + cap(p.tableRows))
 	}
@@ -378,6 +377,9 @@ func (v *Vectors) addMidnightPart(p *vectorPart, finder *rowFinder) error {
 	}
 
 	if v.superseded == nil {
+		if err := budget.FromContext(v.ctx).Reserve(int64(v.req.Block.LabelSets)); err != nil {
+			return err
+		}
 		v.superseded = make([]bool, v.req.Block.LabelSets)
 	}
 	ids := &idCursor{table: table}

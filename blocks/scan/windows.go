@@ -59,8 +59,6 @@ type windowPart struct {
 	states   *states.Reader // From stateReaders.
 	reserved int64          // For states, in bytes.
 	minTime  int64          // Of the part's samples, in Unix milliseconds.
-	series   []int32        // The index of each selected series among the stored ones.
-	numbers  []uint32       // The number of each selected series.
 }
 
 var stateReaders = sync.Pool{New: func() any { return new(states.Reader) }}
@@ -114,27 +112,22 @@ func (w *Windows) addShard(s *projectedShard, blockIndex int) error {
 		p := &windowPart{projectedShard: s, minTime: s.manifest.From + states.MinTime(&index[i])}
 		p.states = stateReaders.Get().(*states.Reader)
 		w.sources = append(w.sources, p)
-		file := s.reader.objects.At(w.ctx, s.object, s.manifest.Projection.Bytes)
 		part := states.Part{
-			File: file, Values: &s.index[i], States: &index[i], From: s.manifest.From, To: s.manifest.To,
+			File:   s.reader.objects.At(w.ctx, s.object, s.manifest.Projection.Bytes),
+			Values: &s.index[i],
+			States: &index[i],
+			From:   s.manifest.From,
+			To:     s.manifest.To,
 		}
-		if err := w.read(p, func() error { return p.states.Open(part, w.req.Needs) }); err != nil {
+		open := func() error { return p.states.Open(part, w.req.Needs, w.req.Start, w.req.End) }
+		if err := w.read(p, open); err != nil {
 			return err
 		}
-
 		rows, err := s.rows(w.ctx, &s.index[i])
 		if err != nil {
 			return err
 		}
-		p.series = make([]int32, 0, len(rows))
-		kept := rows[:0]
-		for series, row := range rows {
-			if selected.has(row) && p.states.Overlaps(series, w.req.Start, w.req.End) {
-				p.series = append(p.series, int32(series))
-				kept = append(kept, row)
-			}
-		}
-		if err := w.number(p, kept, blockIndex); err != nil {
+		if err := w.number(p, rows, selected, blockIndex); err != nil {
 			return err
 		}
 	}
@@ -151,43 +144,43 @@ func (w *Windows) read(p *windowPart, f func() error) error {
 	return budget.FromContext(w.ctx).Reserve(growth)
 }
 
-// number sets p.numbers, given the row of each selected series in the series table. It lists the series that no earlier
-// part has had.
-func (w *Windows) number(p *windowPart, rows []uint32, blockIndex int) error {
-	p.numbers = make([]uint32, len(rows))
-	if blockIndex == 0 || len(rows) == 0 {
-		for i := range rows {
-			p.numbers[i] = uint32(w.len + i)
+// number numbers the selected series of a part, and lists those that no earlier part has had. It overwrites rows, which
+// has the row of each stored series in the series table.
+func (w *Windows) number(p *windowPart, rows []uint32, selected rowMask, blockIndex int) error {
+	numbers := p.states.Numbers
+	added := &vectorPart{projectedShard: p.projectedShard, tableRows: rows[:0]}
+	var ids *idCursor
+	if blockIndex > 0 {
+		table, err := p.reader.SeriesTable(w.ctx, p.tenant, p.manifest)
+		if err != nil {
+			return err
 		}
-		w.add(&vectorPart{projectedShard: p.projectedShard, tableRows: rows, len: len(rows)})
-		return nil
+		ids = &idCursor{table: table}
+		if err := w.indexIdentities(); err != nil {
+			return err
+		}
 	}
 
-	if err := w.indexIdentities(); err != nil {
-		return err
-	}
-	table, err := p.reader.SeriesTable(w.ctx, p.tenant, p.manifest)
-	if err != nil {
-		return err
-	}
-	ids := &idCursor{table: table}
-	added := &vectorPart{projectedShard: p.projectedShard}
-	for i, row := range rows {
-		id, err := ids.at(w.ctx, row)
-		if err != nil {
-			return err
+	for series, row := range rows {
+		if numbers[series] == states.Excluded || !selected.has(row) {
+			numbers[series] = states.Excluded
+			continue
 		}
-		identity, err := w.identify(id, blockIndex, p.firstRow+row)
-		if err != nil {
-			return err
-		}
-		if w.numbers[identity] == 0 {
-			added.tableRows = append(added.tableRows, row)
+		numbers[series] = uint32(w.len + added.len)
+		if blockIndex > 0 {
+			identity, err := w.identify(ids, row, p.firstRow, blockIndex)
+			if err != nil {
+				return err
+			}
+			if isKnown := w.numbers[identity] > 0; isKnown {
+				numbers[series] = w.numbers[identity] - 1
+				continue
+			}
+			w.numbers[identity] = numbers[series] + 1
 			added.identities = append(added.identities, identity)
-			added.len++
-			w.numbers[identity] = uint32(w.len + added.len)
 		}
-		p.numbers[i] = w.numbers[identity] - 1
+		added.tableRows = append(added.tableRows, row)
+		added.len++
 	}
 	w.add(added)
 	return nil
@@ -214,8 +207,12 @@ func (w *Windows) indexIdentities() error {
 	return nil
 }
 
-// identify returns the identity of the series that has an ID, and a row in req.Blocks[blockIndex].
-func (w *Windows) identify(id encoding.ID, blockIndex int, row uint32) (uint32, error) {
+// identify returns the identity of a row of a shard of req.Blocks[blockIndex]. The shard's table starts at firstRow.
+func (w *Windows) identify(ids *idCursor, row, firstRow uint32, blockIndex int) (uint32, error) {
+	id, err := ids.at(w.ctx, row)
+	if err != nil {
+		return 0, err
+	}
 	var first uint32 // The identity of row 0 of a block.
 	for i, finder := range w.finders[:blockIndex] {
 		earlierRow, found, err := finder.find(id)
@@ -224,15 +221,7 @@ func (w *Windows) identify(id encoding.ID, blockIndex int, row uint32) (uint32, 
 		}
 		first += uint32(w.req.Blocks[i].LabelSets)
 	}
-	return first + row, nil
-}
-
-// SelectionSize returns the bytes that w uses to track which series are selected.
-func (w *Windows) SelectionSize() (size int) {
-	for _, p := range w.sources {
-		size += 8*cap(p.series) + 4*len(p.numbers) // There are as many table rows as series.
-	}
-	return size
+	return first + firstRow + row, nil
 }
 
 // Summarize calls visit with the number and the summary of each series that has samples in (start, end]. See
@@ -240,7 +229,7 @@ func (w *Windows) SelectionSize() (size int) {
 func (w *Windows) Summarize(start, end int64, visit func(number uint32, s *downsample.Summary)) error {
 	var parts []*windowPart
 	for _, p := range w.sources {
-		if len(p.series) > 0 && p.minTime <= end && p.manifest.MaxTime() > start {
+		if p.minTime <= end && p.manifest.MaxTime() > start {
 			parts = append(parts, p)
 		}
 	}
@@ -273,7 +262,7 @@ func (w *Windows) summarizeParts(parts []*windowPart, start, end int64, visit fu
 		if err := w.read(p, func() error { return p.states.Load(start, end) }); err != nil {
 			return err
 		}
-		p.states.Summarize(p.series, func(i int, s *downsample.Summary) { visit(p.numbers[i], s) })
+		p.states.Summarize(visit)
 	}
 	return nil
 }
@@ -281,7 +270,7 @@ func (w *Windows) summarizeParts(parts []*windowPart, start, end int64, visit fu
 // merge adds a summary to the pending summary of a series, which describes earlier samples.
 func (w *Windows) merge(number uint32, s *downsample.Summary) {
 	if slot := w.slots[number]; slot > 0 {
-		w.pending[slot-1].Merge(*s)
+		w.pending[slot-1].Merge(s)
 		return
 	}
 	w.pending = append(w.pending, pendingSummary{number: number, Summary: *s})

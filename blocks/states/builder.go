@@ -1,6 +1,7 @@
 package states
 
 import (
+	"cmp"
 	"encoding/binary"
 	"math"
 	"slices"
@@ -19,14 +20,14 @@ type Series struct {
 	BoundaryWidth int64
 }
 
-// Builder computes the states of a part, one series at a time. It implements encoding.StateSource.
+// Builder computes the states of a part, one series at a time.
 type Builder struct {
 	from, length int64 // Of the block.
 
-	header        [headerSumTerms][]int64
+	entries       []entry
+	buffer        []byte // The states of one series after another, as varints. Most take one byte.
 	sums, resets  termList
-	instants      [encoding.LastInstant + 1][stateColumns][]byte // Varints, most of which take one byte.
-	boundaryWidth int64                                          // The least of all series.
+	boundaryWidth int64 // The least of all series.
 	minTime       int64
 	hasHugeValues bool
 	profile       downsample.Profile
@@ -34,6 +35,15 @@ type Builder struct {
 	samples       int64
 
 	rows []int // The aggregates of the current series that have samples.
+
+	// instants holds the same varints as buffer, by instant and column. Finish fills it.
+	instants [encoding.LastInstant + 1][stateColumns][]byte
+}
+
+// entry is a series that has been added.
+type entry struct {
+	header     [headerSumTerms]int64
+	start, end int // Of its states in Builder.buffer.
 }
 
 // NewBuilder returns a Builder for the block [from, to), in Unix milliseconds.
@@ -45,9 +55,8 @@ func NewBuilder(from, to int64) *Builder {
 
 // Reset starts another part.
 func (b *Builder) Reset() {
-	for c := range b.header {
-		b.header[c] = b.header[c][:0]
-	}
+	b.entries = b.entries[:0]
+	b.buffer = b.buffer[:0]
 	for i := range b.instants {
 		for c := range b.instants[i] {
 			b.instants[i][c] = b.instants[i][c][:0]
@@ -78,6 +87,7 @@ func (b *Builder) Add(s Series) {
 		}
 	}
 	h := b.describe(s)
+	start := len(b.buffer)
 	if len(b.rows) > 0 {
 		hasRunningSum := b.addTerms(s)
 		if !hasRunningSum {
@@ -88,15 +98,12 @@ func (b *Builder) Add(s Series) {
 		b.minTime = min(b.minTime, h[headerFirstTime])
 		b.samples += h[headerCount]
 	}
-	for c, v := range h {
-		b.header[c] = append(b.header[c], v)
-	}
+	b.entries = append(b.entries, entry{header: h, start: start, end: len(b.buffer)})
 }
 
-// seriesHeader is the entry of a series in the header.
-type seriesHeader [headerSumTerms]int64
-
-func (b *Builder) describe(s Series) (h seriesHeader) {
+// describe returns the entry of a series in the header.
+func (b *Builder) describe(s Series) (h [headerSumTerms]int64) {
+	h[headerSeries] = int64(len(b.entries))
 	h[headerScale] = int64(s.Scale)
 	h[headerPace] = b.pace(s)
 	if len(b.rows) == 0 {
@@ -134,7 +141,7 @@ func (b *Builder) pace(s Series) int64 {
 // addTerms lists the counter resets of a series. It also lists its sums, unless they are exact as a running sum.
 func (b *Builder) addTerms(s Series) (hasRunningSum bool) {
 	value := func(c encoding.Column, row int) float64 { return encoding.Float(s.Columns[c][row], s.Scale) }
-	series := len(b.header[headerCount])
+	series := len(b.entries)
 
 	var magnitude float64
 	for _, row := range b.rows {
@@ -168,8 +175,9 @@ const (
 	denseSamples        = 7
 )
 
-// addStates adds the states of a series that has samples.
-func (b *Builder) addStates(s Series, h *seriesHeader, hasRunningSum bool) {
+// addStates appends the states of a series that has samples to b.buffer. Each has the columns up to
+// stateBoundaryCount, and then the time and the value of each boundary sample.
+func (b *Builder) addStates(s Series, h *[headerSumTerms]int64, hasRunningSum bool) {
 	width := s.BoundaryWidth
 	if h[headerCount] > denseSamples*int64(len(b.rows)) {
 		width = min(width, narrowBoundaryWidth)
@@ -211,24 +219,56 @@ func (b *Builder) addStates(s Series, h *seriesHeader, hasRunningSum bool) {
 			state[stateNext] = columns[encoding.First][b.rows[past]] - last
 		}
 
-		dst := &b.instants[at/interval]
 		for boundary < len(s.Boundary.Times) && s.Boundary.Times[boundary] <= b.from+at {
 			boundary++
 		}
-		followingTime, following := lastTime, last
-		for i := boundary - 1; i >= 0 && s.Boundary.Times[i] > b.from+at-width; i-- {
-			t, v := s.Boundary.Times[i]-b.from, s.Boundary.Values[i]
-			dst[stateBoundaryTime] = binary.AppendVarint(dst[stateBoundaryTime], t-(followingTime-pace))
-			dst[stateBoundary] = binary.AppendVarint(dst[stateBoundary], v-following)
-			followingTime, following = t, v
-			state[stateBoundaryCount]++
+		oldest := boundary
+		for oldest > 0 && s.Boundary.Times[oldest-1] > b.from+at-width {
+			oldest--
 		}
-		for c, v := range state {
-			dst[c] = binary.AppendVarint(dst[c], v)
+		state[stateBoundaryCount] = int64(boundary - oldest)
+		for _, v := range state {
+			b.buffer = binary.AppendVarint(b.buffer, v)
+		}
+		followingTime, following := lastTime, last
+		for i := boundary - 1; i >= oldest; i-- {
+			t, v := s.Boundary.Times[i]-b.from, s.Boundary.Values[i]
+			b.buffer = binary.AppendVarint(b.buffer, t-(followingTime-pace))
+			b.buffer = binary.AppendVarint(b.buffer, v-following)
+			followingTime, following = t, v
 		}
 		b.states++
 	}
 }
+
+// Finish orders the states by time, and returns them for encoding.ProjectionWriter.EndPart. They are valid until Reset.
+func (b *Builder) Finish() encoding.StateSource {
+	slices.SortStableFunc(b.entries, func(x, y entry) int {
+		return cmp.Compare(x.header[headerFirstTime], y.header[headerFirstTime])
+	})
+	for _, e := range b.entries {
+		rest := b.buffer[e.start:e.end]
+		for i := downsample.IntervalEnd(e.header[headerFirstTime], interval) / interval; len(rest) > 0; i++ {
+			move := func(column int) int64 {
+				v, size := binary.Varint(rest)
+				b.instants[i][column] = append(b.instants[i][column], rest[:size]...)
+				rest = rest[size:]
+				return v
+			}
+			for column := range stateBoundaryCount {
+				move(column)
+			}
+			for range move(stateBoundaryCount) {
+				move(stateBoundaryTime)
+				move(stateBoundary)
+			}
+		}
+	}
+	return finished{b}
+}
+
+// finished implements encoding.StateSource.
+type finished struct{ *Builder }
 
 // A part leaves out what would take much space and is rarely asked for. Whether a column is worth storing is decided
 // from the part's own series, so that shards need not agree. A query uses a block only if no part lacks its columns.
@@ -253,7 +293,7 @@ func (b *Builder) hasSums() bool {
 func (b *Builder) hasFirsts() bool { return !b.hasHugeValues && b.resets.isWithin(maxTerms(b.states)) }
 
 // Info implements encoding.StateSource.
-func (b *Builder) Info() []int64 {
+func (b finished) Info() []int64 {
 	if !b.hasStates() {
 		return nil
 	}
@@ -270,12 +310,16 @@ func (b *Builder) Info() []int64 {
 }
 
 // Header implements encoding.StateSource.
-func (b *Builder) Header() [][]int64 {
+func (b finished) Header() [][]int64 {
 	if !b.hasStates() {
 		return nil
 	}
 	header := make([][]int64, headerColumns)
-	copy(header, b.header[:])
+	for _, e := range b.entries {
+		for column, v := range e.header {
+			header[column] = append(header[column], v)
+		}
+	}
 	if b.hasSums() {
 		copy(header[headerSumTerms:], b.sums.columns[:])
 	} else {
@@ -288,7 +332,7 @@ func (b *Builder) Header() [][]int64 {
 }
 
 // NumColumns implements encoding.StateSource.
-func (b *Builder) NumColumns() int {
+func (b finished) NumColumns() int {
 	if !b.hasStates() {
 		return 0
 	}
@@ -296,7 +340,7 @@ func (b *Builder) NumColumns() int {
 }
 
 // AppendColumn implements encoding.StateSource.
-func (b *Builder) AppendColumn(dst []int64, column, instant int) []int64 {
+func (b finished) AppendColumn(dst []int64, column, instant int) []int64 {
 	isNext := column == stateNextTime || column == stateNext
 	if (column == stateSum && !b.hasSums()) || (isNext && !b.hasFirsts()) {
 		return dst

@@ -25,54 +25,91 @@ type Part struct {
 // Reader summarizes the series of a part in one window after another. The zero value is ready for Open, which reuses
 // its memory. It is not safe for concurrent use.
 type Reader struct {
+	// Numbers has the number under which Summarize reports each series of the encoding.ProjectionPart. After Open, and
+	// before Load, the caller must replace each that is not Excluded with a number of its choice, or with Excluded.
+	Numbers []uint32
+
 	part    Part
 	needs   Needs
 	columns []int // The needed columns of an instant.
 	header  [headerColumns][]int64
 
-	// A window needs two instants, which may be in two pages. The next window often needs some of the same.
-	pages    [2]*page
-	instants [2]*instant
+	pages    [cachedPages]page
+	clock    int        // Counts the uses of pages.
+	instants [2]instant // The ends of a window. The next window often shares one.
+	window   window     // The loaded one.
 
-	window  window // The loaded one.
-	summary downsample.Summary
-	scratch encoding.IntegerPage
-	series  []uint32
-	floats  []float64
+	// Scratch space.
+	headerPage encoding.IntegerPage
+	stored     [stateColumns][]int64
+	series     []uint32
+	floats     []float64
+	predicted  []float64 // By series. All are 0 between uses.
+	summary    downsample.Summary
+}
+
+// Excluded is the number of a series that a Reader skips.
+const Excluded = math.MaxUint32
+
+// cachedPages is the number of pages that steps of 30m visit.
+const cachedPages = 4
+
+// PrefersTimeOrder reports whether a Reader is fastest if windows of a length, which end a step apart (both in ms),
+// come in time order. Otherwise, the windows whose ends share an encoding.InstantPage should follow each other.
+func (n Needs) PrefersTimeOrder(length, step int64) bool {
+	startsAtPreviousEnd := length-n.BoundaryWidth == step
+	return startsAtPreviousEnd && step%(encoding.PageInterval/cachedPages) == 0
 }
 
 // page holds the needed columns of a page, decompressed.
 type page struct {
-	number  int
-	columns [stateColumns]encoding.IntegerPage
-	values  encoding.ProjectionPage
+	number   int
+	lastUsed int // See Reader.clock.
+	columns  [stateColumns]encoding.IntegerPage
+	values   encoding.ProjectionPage
 }
 
-// instant holds the needed columns of an instant, decoded.
+// instant holds the states of an instant.
 type instant struct {
-	number  int
-	columns [stateColumns][]int64
-	// positions has the index of each series' state in the columns. It is meaningless for a series without a state.
-	positions []int32
-	// boundaryStarts has the index of each state's first boundary sample.
-	boundaryStarts []int32
+	number int
+	states []state // By entry of the header. Meaningless for an entry that has no state or is excluded.
 }
 
 // none is the number of a page or an instant that holds nothing.
 const none = -1
 
-// Open reads the header of a part.
-func (r *Reader) Open(part Part, needs Needs) (err error) {
+// state is what the ends of windows need to know of a series at an instant. Times fit into 32 bits.
+type state struct {
+	// For a window that ends at the instant.
+	count, lastTime int32
+	sum             int64
+	last            float64
+
+	// For a window that starts Needs.BoundaryWidth before the instant: its first sample, and its boundary samples.
+	firstTime, boundaryCount        int32
+	first                           float64
+	boundarySum, boundaryCorrection float64
+}
+
+// window is the time (start, end]. Its boundary samples are in (start, wholeStart], and the rest is whole intervals.
+type window struct {
+	start, wholeStart, end int64
+	startStates, endStates []state // At wholeStart and at end. Each is nil outside the block.
+}
+
+var errMismatch = errors.New("the states do not match their header")
+
+// Open reads the header of a part. It excludes the series whose lives do not overlap (start, end], in Unix
+// milliseconds, which must contain all windows.
+func (r *Reader) Open(part Part, needs Needs, start, end int64) (err error) {
 	r.part = part
 	r.needs = needs
 	for i := range r.pages {
-		if r.pages[i] == nil {
-			r.pages[i] = new(page)
-			r.instants[i] = new(instant)
-		}
 		r.pages[i].number = none
-		r.instants[i].number = none
+		r.pages[i].lastUsed = 0
 	}
+	r.instants[0].number = none
+	r.instants[1].number = none
 	for c := range r.header {
 		r.header[c] = r.header[c][:0]
 	}
@@ -80,25 +117,46 @@ func (r *Reader) Open(part Part, needs Needs) (err error) {
 	var wanted []int
 	wanted, r.columns = needs.columns()
 	for _, c := range wanted {
-		if r.header[c], err = r.scratch.ReadHeader(part.File, part.States, c, r.header[c]); err != nil {
+		if r.header[c], err = r.headerPage.ReadHeader(part.File, part.States, c, r.header[c]); err != nil {
 			return err
 		}
 		if c < headerSumTerms && len(r.header[c]) != part.Values.Series {
-			return fmt.Errorf("header column %d has %d values for %d series", c, len(r.header[c]), part.Values.Series)
+			return errMismatch
+		}
+	}
+
+	r.Numbers = resize(r.Numbers, part.Values.Series)
+	r.predicted = resize(r.predicted, part.Values.Series)
+	for i, series := range r.header[headerSeries] {
+		first := part.From + r.header[headerFirstTime][i]
+		r.Numbers[series] = 0
+		if first > end || first+r.header[headerDuration][i] <= start || r.header[headerCount][i] == 0 {
+			r.Numbers[series] = Excluded
 		}
 	}
 	return nil
+}
+
+// resize returns a slice of length n. It keeps the memory of s if it can, but not necessarily its contents.
+func resize[T any](s []T, n int) []T {
+	if n <= cap(s) {
+		return s[:n]
+	}
+	return make([]T, n, n+n/8) // The next day is about as large.
 }
 
 // Close drops the references to the part.
 func (r *Reader) Close() { r.part = Part{} }
 
 // MemorySize estimates the memory that r needs at present, in bytes.
-func (r *Reader) MemorySize() (size int64) {
+func (r *Reader) MemorySize() int64 {
+	const seriesBytes, stateBytes = 12, 56
+	size := seriesBytes * int64(len(r.Numbers))
 	for _, column := range r.header {
 		size += 8 * int64(len(column))
 	}
-	for _, p := range r.pages {
+	for i := range r.pages {
+		p := &r.pages[i]
 		if p.number == none {
 			continue
 		}
@@ -109,23 +167,12 @@ func (r *Reader) MemorySize() (size int64) {
 			size += p.values.MemorySize()
 		}
 	}
-	for _, in := range r.instants {
-		if in.number == none {
-			continue
-		}
-		size += 4 * int64(len(in.positions))
-		for _, c := range r.columns {
-			size += 8 * int64(len(in.columns[c]))
+	for i := range r.instants {
+		if r.instants[i].number != none {
+			size += stateBytes * int64(len(r.instants[i].states))
 		}
 	}
 	return size
-}
-
-// Overlaps reports whether the time from the first to the last sample of a series overlaps (start, end], in Unix
-// milliseconds.
-func (r *Reader) Overlaps(series int, start, end int64) bool {
-	first := r.part.From + r.header[headerFirstTime][series]
-	return first <= end && first+r.header[headerDuration][series] > start
 }
 
 // Load reads what it takes to summarize the window (start, end], in Unix milliseconds. The window must end at an
@@ -134,193 +181,179 @@ func (r *Reader) Load(start, end int64) (err error) {
 	w := &r.window
 	*w = window{start: start - r.part.From, end: end - r.part.From}
 	w.wholeStart = w.start + r.needs.BoundaryWidth
-	// Outside the block, no series has a state, and the header describes that end of the window.
-	if w.start >= 0 && w.start < r.length() {
-		if w.startStates, err = r.instant(w.wholeStart, w.end); err != nil {
+	// Outside the block, the header describes that end of the window for all series.
+	isInBlock := func(t int64) bool { return 0 <= t && t < r.part.To-r.part.From }
+	if isInBlock(w.start) {
+		if w.startStates, err = r.statesAt(w.wholeStart, w.end); err != nil {
 			return err
 		}
 	}
-	if w.end >= 0 && w.end < r.length() {
-		w.endStates, err = r.instant(w.end, w.wholeStart)
+	if isInBlock(w.end) {
+		w.endStates, err = r.statesAt(w.end, w.wholeStart)
 	}
 	return err
 }
 
-func (r *Reader) length() int64 { return r.part.To - r.part.From }
-
-// Summarize calls visit for each of the given series that has samples in the loaded window. visit gets the index in
-// series. It may modify the summary, but must not retain it.
-func (r *Reader) Summarize(series []int32, visit func(i int, s *downsample.Summary)) {
-	w := &r.window
-	firstTimes := r.header[headerFirstTime]
-	durations := r.header[headerDuration]
-	for i, n := range series {
-		if first := firstTimes[n]; first > w.end || first+durations[n] <= w.start {
+// Summarize calls visit with the number of each series that has samples in the loaded window. visit may modify the
+// summary, but must not retain it.
+func (r *Reader) Summarize(visit func(number uint32, s *downsample.Summary)) {
+	w := r.window
+	h := &r.header
+	from := r.part.From
+	s := &r.summary
+	firstTimes := r.startedBy(w.end)
+	durations := h[headerDuration][:len(firstTimes)]
+	hasTerms := len(h[headerSumTerms])+len(h[headerCorrectionTerms]) > 0
+	var initial, final state
+	for i, first := range firstTimes {
+		last := first + durations[i]
+		if last <= w.start {
 			continue
 		}
-		r.summarize(&r.summary, int(n), w)
-		if r.summary.Count > 0 {
-			visit(i, &r.summary)
+		series := h[headerSeries][i]
+		number := r.Numbers[series]
+		if number == Excluded {
+			continue
 		}
+
+		before, after := &initial, &final
+		if first <= w.start {
+			before = &w.startStates[i]
+		} else if r.needs.First {
+			initial.firstTime = int32(first)
+			initial.first = encoding.Float(h[headerFirst][i], int(h[headerScale][i]))
+		}
+		if last > w.end {
+			after = &w.endStates[i]
+		} else {
+			r.finalState(&final, i)
+		}
+
+		count := after.count - before.count + before.boundaryCount
+		if count == 0 {
+			continue
+		}
+		s.Count = float64(count)
+		s.FirstTime, s.First = from+int64(before.firstTime), before.first
+		s.LastTime, s.Last = from+int64(after.lastTime), after.last
+		s.Correction = before.boundaryCorrection
+		if r.needs.Sum { // The running sums are 0 if the series has terms, and 0 is 0 at any scale.
+			s.Sum = before.boundarySum + encoding.Float(after.sum-before.sum, int(h[headerScale][i]))
+		}
+		if hasTerms {
+			// The terms of the interval before wholeStart also cover samples that precede the window.
+			termsStart := w.start
+			if first <= w.start {
+				termsStart = w.wholeStart
+			}
+			s.Sum += r.sumTerms(headerSumTerms, series, termsStart, w.end)
+			s.Correction += r.sumTerms(headerCorrectionTerms, series, max(termsStart, int64(before.firstTime)), w.end)
+		}
+		visit(number, s)
 	}
 }
 
-// window is the time (start, end]. Its boundary samples are in (start, wholeStart], and the rest is whole intervals.
-type window struct {
-	start, wholeStart, end int64
-	startStates, endStates *instant // At wholeStart and at end. Each is nil outside the block.
+// startedBy returns the times of the first samples of the entries that have started by a time, which come first.
+func (r *Reader) startedBy(t int64) []int64 {
+	firstTimes := r.header[headerFirstTime]
+	n, _ := slices.BinarySearch(firstTimes, min(t+1, noSamples))
+	return firstTimes[:n]
 }
 
-// state is the state of a series, with its values in the series' scale.
-type state struct {
-	count, sum     int64
-	lastTime, last int64
-	nextTime, next int64
-}
-
-// summarize describes the samples of a series in a window that overlaps its life.
-func (r *Reader) summarize(s *downsample.Summary, series int, w *window) {
-	first := r.header[headerFirstTime][series]
-	last := first + r.header[headerDuration][series]
-	wholeStart := w.wholeStart
-	var before, after state
-	if first > w.start {
-		r.initialState(&before, series)
-		wholeStart = w.start // Any boundary samples count as later than the initial state.
-	} else {
-		r.stateAt(&before, series, w.startStates)
-	}
-	if last <= w.end {
-		r.finalState(&after, series)
-	} else {
-		r.stateAt(&after, series, w.endStates)
-	}
-
-	scale := int(r.header[headerScale][series])
-	*s = downsample.Summary{Count: float64(after.count - before.count)}
+// finalState sets the fields for the end of a window to those of an entry after its last sample.
+func (r *Reader) finalState(st *state, i int) {
+	h := &r.header
+	st.count = int32(h[headerCount][i])
 	if r.needs.Sum {
-		s.Sum = encoding.Float(after.sum-before.sum, scale) // 0 at any scale if the series has terms.
-		s.Sum += r.sumTerms(headerSumTerms, series, wholeStart, w.end)
+		st.sum = h[headerSum][i]
 	}
 	if r.needs.Last || r.needs.First {
-		s.LastTime = r.part.From + after.lastTime
-		s.Last = encoding.Float(after.last, scale)
-	}
-	if r.needs.First {
-		s.FirstTime = r.part.From + before.nextTime
-		s.First = encoding.Float(before.next, scale)
-		s.Correction = r.sumTerms(headerCorrectionTerms, series, before.nextTime, after.lastTime)
-	}
-	if wholeStart > w.start && before.lastTime > w.start {
-		r.prependBoundary(s, series, w, &before)
-	}
-}
-
-// initialState returns the state of a series before its first sample.
-func (r *Reader) initialState(st *state, series int) {
-	if r.needs.First {
-		st.nextTime = r.header[headerFirstTime][series]
-		st.next = r.header[headerFirst][series]
-	}
-}
-
-// finalState returns the state of a series after its last sample.
-func (r *Reader) finalState(st *state, series int) {
-	h := &r.header
-	st.count = h[headerCount][series]
-	if r.needs.Sum {
-		st.sum = h[headerSum][series]
-	}
-	if r.needs.Last || r.needs.First {
-		st.lastTime = h[headerFirstTime][series] + h[headerDuration][series]
-		st.last = h[headerFirst][series] + h[headerLast][series]
-	}
-}
-
-// stateAt adds the header's predictions to the stored state of a series. It reverses Builder.addStates.
-func (r *Reader) stateAt(st *state, series int, in *instant) {
-	h := &r.header
-	i := in.positions[series]
-	pace := h[headerPace][series]
-	expectedCount, expectedTime := onPace(h[headerFirstTime][series], pace, int64(in.number)*interval)
-	st.count = in.columns[stateCount][i] + expectedCount
-	if r.needs.Sum {
-		st.sum = in.columns[stateSum][i] + st.count*mean(h[headerSum][series], h[headerCount][series])
-	}
-	if r.needs.ReadsValues() {
-		st.lastTime = in.columns[stateLastTime][i] + expectedTime
-		st.last = in.columns[stateLast][i] // decode has added the prediction.
-	}
-	if r.needs.First {
-		st.nextTime = in.columns[stateNextTime][i] + st.lastTime + pace
-		st.next = in.columns[stateNext][i] + st.last
-	}
-}
-
-// prependBoundary adds the boundary samples in a window to the summary of its whole intervals. st is the state at
-// w.wholeStart, whose last sample is the newest of them.
-func (r *Reader) prependBoundary(s *downsample.Summary, series int, w *window, st *state) {
-	in := w.startStates
-	position := in.positions[series]
-	i := in.boundaryStarts[position]
-	end := i + int32(in.columns[stateBoundaryCount][position])
-	scale := int(r.header[headerScale][series])
-	for t, v := st.lastTime, st.last; t > w.start; i++ {
-		later := *s
-		*s = downsample.SampleSummary(r.part.From+t, encoding.Float(v, scale))
-		s.Merge(later)
-		if i == end {
-			return
-		}
-		t += in.columns[stateBoundaryTime][i] - r.header[headerPace][series]
-		v += in.columns[stateBoundary][i]
+		st.lastTime = int32(h[headerFirstTime][i] + h[headerDuration][i])
+		st.last = encoding.Float(h[headerFirst][i]+h[headerLast][i], int(h[headerScale][i]))
 	}
 }
 
 // sumTerms returns the sum of a series' terms in (start, end]. list is the first header column of the terms.
-func (r *Reader) sumTerms(list, series int, start, end int64) float64 {
+func (r *Reader) sumTerms(list int, series, start, end int64) float64 {
 	owners := r.header[list+termSeries]
-	if len(owners) == 0 {
-		return 0
-	}
 	times := r.header[list+termTime]
 	i := sort.Search(len(owners), func(i int) bool {
-		return owners[i] > int64(series) || (owners[i] == int64(series) && times[i] > start)
+		return owners[i] > series || (owners[i] == series && times[i] > start)
 	})
 	var sum, compensation float64
-	for ; i < len(owners) && owners[i] == int64(series) && times[i] <= end; i++ {
+	for ; i < len(owners) && owners[i] == series && times[i] <= end; i++ {
 		sum, compensation = kahansum.Inc(math.Float64frombits(uint64(r.header[list+termValue][i])), sum, compensation)
 	}
 	return sum + compensation
 }
 
-// instant returns the instant at a time. It does not evict the instant at the time keep, the other end of the window.
-func (r *Reader) instant(at, keep int64) (*instant, error) {
+// statesAt returns the states at a time. It does not evict those at the time keep, the other end of the window.
+func (r *Reader) statesAt(at, keep int64) ([]state, error) {
 	number := int(at / interval)
-	if i := slices.IndexFunc(r.instants[:], func(in *instant) bool { return in.number == number }); i >= 0 {
-		return r.instants[i], nil
+	for i := range r.instants {
+		if r.instants[i].number == number {
+			return r.instants[i].states, nil
+		}
 	}
-	in := r.instants[0]
+	in := &r.instants[0]
 	if in.number != none && int64(in.number)*interval == keep {
-		in = r.instants[1]
+		in = &r.instants[1]
 	}
 	in.number = none
-	if err := r.decode(in, number); err != nil {
+	in.states = resize(in.states, len(r.Numbers))
+	if err := r.decode(number); err != nil {
+		return nil, fmt.Errorf("instant %d: %w", number, err)
+	}
+
+	for i, series := range r.series {
+		r.predicted[series] = r.floats[i]
+	}
+	err := r.restore(in.states, at)
+	for _, series := range r.series {
+		r.predicted[series] = 0
+	}
+	if err != nil {
 		return nil, fmt.Errorf("instant %d: %w", number, err)
 	}
 	in.number = number
-	return in, nil
+	return in.states, nil
 }
 
-// page returns a page, and keeps the one that was used before it.
+// decode sets r.stored to the columns of an instant, and r.series and r.floats to what an instant selector returns.
+func (r *Reader) decode(number int) error {
+	p, err := r.page(encoding.InstantPage(number))
+	if err != nil {
+		return err
+	}
+	for _, c := range r.columns {
+		if r.stored[c], err = p.columns[c].Decode(number, r.stored[c]); err != nil {
+			return err
+		}
+		if c <= stateBoundaryCount && len(r.stored[c]) != len(r.stored[stateCount]) {
+			return errMismatch
+		}
+	}
+	r.series = r.series[:0]
+	if r.needs.ReadsValues() {
+		r.series, r.floats, err = p.values.Append(number, 0, r.series, r.floats[:0])
+	}
+	return err
+}
+
+// page returns a page. It evicts the one that was used least recently.
 func (r *Reader) page(number int) (*page, error) {
-	if r.pages[0].number != number {
-		r.pages[0], r.pages[1] = r.pages[1], r.pages[0]
+	r.clock++
+	p := &r.pages[0]
+	for i := range r.pages {
+		if r.pages[i].number == number {
+			r.pages[i].lastUsed = r.clock
+			return &r.pages[i], nil
+		}
+		if r.pages[i].lastUsed < p.lastUsed {
+			p = &r.pages[i]
+		}
 	}
-	p := r.pages[0]
-	if p.number == number {
-		return p, nil
-	}
+
 	p.number = none
 	for _, c := range r.columns {
 		if err := p.columns[c].Read(r.part.File, r.part.States, number, c); err != nil {
@@ -333,72 +366,83 @@ func (r *Reader) page(number int) (*page, error) {
 		}
 	}
 	p.number = number
+	p.lastUsed = r.clock
 	return p, nil
 }
 
-var errMismatch = errors.New("the states do not match their header")
-
-// decode fills in the columns and the indexes of an instant.
-func (r *Reader) decode(in *instant, number int) error {
-	p, err := r.page(encoding.InstantPage(number))
-	if err != nil {
-		return err
-	}
-	states := r.locate(in, int64(number)*interval)
-	for _, c := range r.columns {
-		if in.columns[c], err = p.columns[c].Decode(number, in.columns[c]); err != nil {
-			return err
-		}
-		if c <= stateBoundaryCount && len(in.columns[c]) != states {
-			return errMismatch
-		}
-	}
-
-	if r.needs.BoundaryWidth > 0 {
-		in.boundaryStarts = in.boundaryStarts[:0]
-		samples := 0
-		for _, n := range in.columns[stateBoundaryCount] {
-			in.boundaryStarts = append(in.boundaryStarts, int32(samples))
-			samples += int(n)
-		}
-		if len(in.columns[stateBoundaryTime]) != samples || len(in.columns[stateBoundary]) != samples {
-			return errMismatch
-		}
-	}
-	if r.needs.ReadsValues() {
-		return r.addValues(in, p, number)
-	}
-	return nil
-}
-
-// locate sets in.positions for the instant at a time, and returns the number of states.
-func (r *Reader) locate(in *instant, at int64) (states int) {
-	firstTimes := r.header[headerFirstTime]
-	durations := r.header[headerDuration][:len(firstTimes)]
-	in.positions = slices.Grow(in.positions[:0], len(firstTimes))[:len(firstTimes)]
-	for series, first := range firstTimes {
-		in.positions[series] = int32(states)
-		if hasState(first, first+durations[series], at) {
-			states++
-		}
-	}
-	return states
-}
-
-// addValues adds what an instant selector returns to the column stateLast, which it predicts.
-func (r *Reader) addValues(in *instant, p *page, number int) (err error) {
-	if r.series, r.floats, err = p.values.Append(number, 0, r.series[:0], r.floats[:0]); err != nil {
-		return err
-	}
+// restore adds the header's predictions to the decoded columns of the instant at a time. It reverses
+// Builder.addStates.
+func (r *Reader) restore(states []state, at int64) error {
 	h := &r.header
-	at := int64(number) * interval
-	lasts := in.columns[stateLast]
-	for i, series := range r.series {
-		// A series has a value but no state if it has ended within the lookback, or with a stale marker at instant 0.
-		first := h[headerFirstTime][series]
-		if hasState(first, first+h[headerDuration][series], at) {
-			lasts[in.positions[series]] += fromFloat(r.floats[i], int(h[headerScale][series]))
+	stored := &r.stored
+	needs := r.needs
+	firstTimes := r.startedBy(at)
+	durations := h[headerDuration][:len(firstTimes)]
+	k := -1          // The index of the entry's state in the stored columns.
+	boundaryEnd := 0 // The number of boundary samples up to those of the entry.
+	for i, first := range firstTimes {
+		if !hasState(first, first+durations[i], at) {
+			continue
 		}
+		if k++; k == len(stored[stateCount]) {
+			return errMismatch
+		}
+		boundary := boundaryEnd
+		if needs.BoundaryWidth > 0 {
+			boundaryEnd += int(stored[stateBoundaryCount][k])
+		}
+		series := h[headerSeries][i]
+		if r.Numbers[series] == Excluded {
+			continue
+		}
+
+		st := &states[i]
+		pace := h[headerPace][i]
+		count, t := onPace(first, pace, at)
+		count += stored[stateCount][k]
+		st.count = int32(count)
+		st.boundaryCount, st.boundarySum, st.boundaryCorrection = 0, 0, 0
+		if needs.Sum {
+			st.sum = stored[stateSum][k] + count*mean(h[headerSum][i], h[headerCount][i])
+		}
+		if !needs.ReadsValues() {
+			continue
+		}
+
+		scale := int(h[headerScale][i])
+		t += stored[stateLastTime][k]
+		v := stored[stateLast][k] + fromFloat(r.predicted[series], scale)
+		f := encoding.Float(v, scale)
+		st.lastTime, st.last = int32(t), f
+		if isBoundarySample := t > at-needs.BoundaryWidth; !isBoundarySample {
+			if needs.First {
+				st.firstTime = int32(t + pace + stored[stateNextTime][k])
+				st.first = encoding.Float(v+stored[stateNext][k], scale)
+			}
+			continue
+		}
+
+		// Go back from the last sample to the first that is in the window.
+		for {
+			st.boundaryCount++
+			st.boundarySum += f
+			st.firstTime, st.first = int32(t), f
+			if boundary == boundaryEnd {
+				break
+			}
+			t += stored[stateBoundaryTime][boundary] - pace
+			v += stored[stateBoundary][boundary]
+			boundary++
+			if t <= at-needs.BoundaryWidth {
+				break
+			}
+			if f = encoding.Float(v, scale); st.first < f {
+				st.boundaryCorrection += f
+			}
+		}
+	}
+	if k+1 != len(stored[stateCount]) {
+		return errMismatch
 	}
 	return nil
 }

@@ -27,9 +27,11 @@ const interval = encoding.InstantInterval
 // time are the boundary samples of the instant. See downsample.Resolution.
 const MaxBoundaryWidth = 60_000
 
-// The columns of a part's header. Up to headerSum, they have a value for each series.
+// The columns of a part's header. Up to headerSum, they have an entry for each series. The entries are sorted by the
+// time of the first sample, so that the GPUs of a pod are adjacent, and a reader treats many series in a row alike.
 const (
-	headerScale     = iota // Of the series' values; see encoding.Float.
+	headerSeries    = iota // The index of the series in its encoding.ProjectionPart.
+	headerScale            // Of the series' values; see encoding.Float.
 	headerFirstTime        // noSamples if the series has only stale markers.
 	headerDuration         // From the first to the last sample.
 	headerCount
@@ -51,7 +53,7 @@ const noSamples = math.MaxInt32
 // would spoil all later totals, and after a term of 1e18, a difference of two totals would lose the term 5. So counter
 // resets, and the sums of series that are not decimals, are listed one by one. Lists are sorted by series and time.
 const (
-	termSeries = iota
+	termSeries = iota // As in headerSeries.
 	termTime
 	termValue // float64 bits.
 	termColumns
@@ -132,7 +134,7 @@ func (n Needs) ReadsValues() bool { return n.Last || n.First || n.BoundaryWidth 
 
 // columns returns the columns of the header and of the instants that a Reader needs.
 func (n Needs) columns() (header, state []int) {
-	header = []int{headerScale, headerFirstTime, headerDuration, headerCount, headerPace}
+	header = []int{headerSeries, headerScale, headerFirstTime, headerDuration, headerCount, headerPace}
 	state = []int{stateCount}
 	if n.Sum {
 		header = append(header, headerSum, headerSumTerms+termSeries, headerSumTerms+termTime, headerSumTerms+termValue)

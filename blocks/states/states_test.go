@@ -65,7 +65,7 @@ func write(t *testing.T, length int64, all []series) (states.Part, encoding.Stat
 		}
 		b.Add(states.Series{Aggregates: a, Boundary: &aggregator.Boundary, BoundaryWidth: res.BoundaryWidth})
 	}
-	w.EndPart(b)
+	w.EndPart(b.Finish())
 	w.End("m")
 	require.NoError(t, w.Close())
 
@@ -158,16 +158,22 @@ func requireClose(t *testing.T, want, got, magnitude float64, what ...any) {
 	}
 }
 
+// open selects all series of a part, and numbers them in the order in which they were added.
+func open(t *testing.T, r *states.Reader, part states.Part, needs states.Needs) {
+	require.NoError(t, r.Open(part, needs, part.From-1, part.To))
+	for series, number := range r.Numbers {
+		if number != states.Excluded {
+			r.Numbers[series] = uint32(series)
+		}
+	}
+}
+
 // checkWindow compares the summaries of all series with the reference, and returns their number.
 func checkWindow(t *testing.T, r *states.Reader, needs states.Needs, all []series, start, end int64) (n int) {
-	indexes := make([]int32, len(all))
-	for i := range indexes {
-		indexes[i] = int32(i)
-	}
 	require.NoError(t, r.Load(start, end))
 	got := make([]downsample.Summary, len(all))
-	r.Summarize(indexes, func(i int, s *downsample.Summary) {
-		got[i] = *s
+	r.Summarize(func(series uint32, s *downsample.Summary) {
+		got[series] = *s
 		n++
 	})
 	for i, s := range all {
@@ -215,7 +221,7 @@ func TestSummariesEqualThoseOfSamples(t *testing.T) {
 							require.True(t, isDense, "%+v at %d ms", needs, interval)
 							continue
 						}
-						require.NoError(t, r.Open(part, needs))
+						open(t, &r, part, needs)
 						for range 60 {
 							end := from + (rng.Int64N(length/instant+8)-3)*instant
 							intervals := []int64{0, 1, 1, 6, 24, 288}[rng.IntN(6)]
@@ -245,7 +251,7 @@ func TestLargePart(t *testing.T) {
 	needs := states.Needs{First: true, BoundaryWidth: 30 * second}
 	require.True(t, needs.AreMetBy(index))
 	var r states.Reader
-	require.NoError(t, r.Open(part, needs))
+	open(t, &r, part, needs)
 	for _, i := range rng.Perm(length/instant + 2) {
 		end := from + int64(i)*instant
 		checkWindow(t, &r, needs, all, end-24*instant-needs.BoundaryWidth, end)

@@ -182,7 +182,7 @@ func (n *node) evaluateSegment(steps plan.Segment, operands []heldOperand) (resu
 	}
 
 	positions := make([]int32, out.Len) // 1 plus the index in results, by row.
-	for _, step := range sb.stepsByPage(n.Steps) {
+	for _, step := range sb.orderSteps(n.Steps, n.Vectorized.Scans()) {
 		v, err := out.At(step)
 		if err != nil {
 			return nil, err
@@ -211,11 +211,18 @@ func (n *node) evaluateSegment(steps plan.Segment, operands []heldOperand) (resu
 	return results, nil
 }
 
-// stepsByPage orders the segment's steps so that each page of a projection is decoded once. The order also suits a scan
+// orderSteps orders the segment's steps so that each page of a projection is decoded once. The order also suits a scan
 // with a PromQL offset, because steps that share a page still do so after the shift.
-func (sb *segmentBuilder) stepsByPage(steps plan.Steps) (order []int) {
+func (sb *segmentBuilder) orderSteps(steps plan.Steps, scans []*plan.Scan) (order []int) {
 	for step := sb.From; step < sb.To; step++ {
 		order = append(order, step)
+	}
+	prefersPages := func(sc *plan.Scan) bool {
+		needs, isRangeFunc := sc.StateNeeds()
+		return !isRangeFunc || !needs.PrefersTimeOrder(sc.Range, steps.Step)
+	}
+	if !slices.ContainsFunc(scans, prefersPages) {
+		return order
 	}
 	// A page holds the instants that are equal modulo a stride, so distances from any step group the steps correctly.
 	// Adding 1 avoids instant 0, which has a page of its own.

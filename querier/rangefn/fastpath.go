@@ -527,7 +527,9 @@ func ExtrapolationFactor(
 		toStart = interval / 2
 	}
 	if counter && delta > 0 && firstValue >= 0 {
-		toStart = min(toStart, sampled*(firstValue/delta))
+		if toZero := sampled * (firstValue / delta); toZero < toStart {
+			toStart = toZero
+		}
 	}
 	if toEnd >= threshold {
 		toEnd = interval / 2

@@ -134,7 +134,7 @@ func (s *aggEvaluator) value(w *plan.Window) (float64, bool) {
 	if startsWithinInterval {
 		whole := s.acc
 		s.acc = s.summarizeBoundary()
-		s.acc.Merge(whole)
+		s.acc.Merge(&whole)
 	}
 	if s.acc.Count == 0 {
 		return 0, false
