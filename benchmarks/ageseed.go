@@ -85,9 +85,11 @@ func openSeed(ctx context.Context, t *target, dir string, size siteSize) (*seed,
 			return err
 		}
 		// The sources of the blocks were created after this clock's time, so the compactor does not wait for more.
-		// A real day has enough samples for its aggregates to fit the size budget.
-		return compactAll(ctx, single, dir, fmt.Sprint("--clock-skew=", time.Until(present())), retentionFlag,
-			"--undo.window=1ms", "--compactor.downsample-all", fmt.Sprint("--compactor.min-shards=", size.Shards))
+		args := []string{
+			fmt.Sprint("--clock-skew=", time.Until(present())), retentionFlag,
+			"--undo.window=1ms", fmt.Sprint("--compactor.min-shards=", size.Shards),
+		}
+		return compactAll(ctx, single, dir, append(args, t.loadArgs...)...)
 	})
 	return s, err
 }

@@ -43,7 +43,7 @@ type target struct {
 	name      string
 	cpus      string // as in taskset -c; empty for all
 	extraArgs []string
-	loadArgs  []string // for the compactor that loads a data set of the corpus
+	loadArgs  []string // for the compactor that loads a data set of the corpus, or the seed of the age command
 }
 
 // processSpec describes identical processes of a store.

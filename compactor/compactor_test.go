@@ -49,8 +49,6 @@ type testEnv struct {
 	t      *testing.T
 	bucket *bucket.Client
 	want   map[string]string // Value or histogram count, by labels and timestamp.
-	// budgeted applies the size budget for downsampling, which most tests have too little data for.
-	budgeted bool
 }
 
 // numRanges is the number of 2h ranges that newReplicatedEnv fills.
@@ -138,7 +136,6 @@ func (env *testEnv) newCompactor(now time.Time) *Compactor {
 	cfg := DefaultConfig(2 * time.Hour)
 	cfg.Dir = filepath.Join(env.t.TempDir(), "compactor")
 	cfg.MinFreeDisk = 1
-	cfg.DownsampleAll = !env.budgeted
 	c, err := New(cfg, Options{Bucket: env.bucket, Now: func() time.Time { return now }})
 	require.NoError(env.t, err)
 	// Uptime follows Now, so moving the clock also ends undo windows and deletion delays.

@@ -13,8 +13,6 @@ type Config struct {
 	Dir string
 	// blockRanges must match the ingesters' block duration.
 	blockRanges block.Ranges
-	// DownsampleAll writes every metric at every resolution, however much space that takes.
-	DownsampleAll bool
 	// HAReplicaRetention is how long after the end of a day its non-deduplicated block is kept alongside the
 	// deduplicated one.
 	HAReplicaRetention time.Duration

@@ -430,9 +430,8 @@ func TestDownsampling(t *testing.T) {
 		}
 		return all
 	}
-	both := []time.Duration{time.Hour, 5 * time.Minute}
 	_, second := env.compactWithBackfill(c, now)
-	require.ElementsMatch(t, both, resolutions(second.Samples))
+	require.Equal(t, []time.Duration{time.Hour}, resolutions(second.Samples))
 	env.compactAt(c, now.Add(52*time.Hour))
 	require.Len(t, env.downsampledBlocks(), 2, "first versions must be deleted")
 
@@ -440,7 +439,7 @@ func TestDownsampling(t *testing.T) {
 		require.NoError(t, catalogtest.Remove(t.Context(), env.bucket, tenant, m))
 	}
 	env.compactAt(c, now.Add(53*time.Hour))
-	require.ElementsMatch(t, both, resolutions(second.Samples))
+	require.Equal(t, []time.Duration{time.Hour}, resolutions(second.Samples))
 	require.Equal(t, second.Name(), env.dailyBlock().Name())
 }
 

@@ -33,10 +33,9 @@ func (c *Compactor) planJobs(ctx context.Context, t *tenantView) (jobs []job, er
 	// Write the disposable copies that speed up queries of days that are still open.
 	jobs = append(jobs, planCopies(t, merges, c.cfg)...)
 
-	// Downsample within the size budget, and beyond it where that lets raw samples expire.
-	jobs = append(jobs, planDownsampling(t.days)...)
-	full, fullErr := c.planFullDownsampling(ctx, t)
-	jobs = append(jobs, full...)
+	// Write the 1h aggregates and the projection, and the other aggregates where that lets raw samples expire.
+	downsamplings, downsampleErr := c.planDownsampling(ctx, t)
+	jobs = append(jobs, downsamplings...)
 
 	// Remove what has been deleted or has expired.
 	purges, purgeErr := c.planPurges(ctx, t)
@@ -49,7 +48,7 @@ func (c *Compactor) planJobs(ctx context.Context, t *tenantView) (jobs []job, er
 
 	// Combine the coarsest aggregates into months.
 	jobs = append(jobs, planMonths(t, rewrites)...)
-	return jobs, errors.Join(mergeErr, fullErr, purgeErr)
+	return jobs, errors.Join(mergeErr, downsampleErr, purgeErr)
 }
 
 // mergeJob merges the raw blocks in a time range.

@@ -101,7 +101,7 @@ func TestPurge(t *testing.T) {
 	compactAfter(1)
 	raw, downsampled := env.sampleCounts()
 	require.EqualValues(t, 3*1440-2*180, raw, "3 hours of both guests series must be purged")
-	require.Equal(t, []int64{raw, raw}, downsampled)
+	require.ElementsMatch(t, []int64{0, raw}, downsampled, "only the 1h block has aggregates")
 	require.Equal(t, 1, env.countTombstones(), "only the deletion without data is complete")
 
 	env.uploadSeries(2, 1, "util/guests") // An ingester that was down uploads deleted samples.
@@ -109,7 +109,7 @@ func TestPurge(t *testing.T) {
 	compactAfter(4)
 	raw, downsampled = env.sampleCounts()
 	require.EqualValues(t, 3*1440-2*180+60, raw, "only the imported samples must survive")
-	require.Equal(t, []int64{raw, raw}, downsampled)
+	require.ElementsMatch(t, []int64{0, raw}, downsampled, "only the 1h block has aggregates")
 	require.Equal(t, 1, env.countTombstones(), "a superseded block still has deleted samples")
 	compactAfter(9)
 	require.Zero(t, env.countTombstones())
@@ -169,9 +169,7 @@ func TestPurgeHAReplicas(t *testing.T) {
 		require.Equal(t, wantDeduplicated, deduplicated.Samples)
 		require.Equal(t, []string{"team"}, deduplicated.RemovedReplicaLabels)
 		require.Len(t, retainedDownsampled(env.downsampledBlocks()), 2)
-		for _, m := range retainedDownsampled(env.downsampledBlocks()) {
-			require.Equal(t, wantDeduplicated, m.Samples)
-		}
+		require.Equal(t, wantDeduplicated, env.downsampledAt(hour).Samples)
 	}
 	compactAfter(1)
 	check(3*1440, 2*1440)

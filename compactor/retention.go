@@ -7,6 +7,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/retention"
 )
 
@@ -25,7 +26,8 @@ func (j rewriteJob) plan(c *Compactor, t *tenantView, w *workspace) (out output)
 	// A partial block still has projections of the metrics that it omits, so it is rebuilt from the raw samples.
 	if raw := period.ProjectedFrom(j.original); raw != nil && j.forRetention {
 		retained := raw.WithoutTombstones().Without(j.Expired...)
-		return output{Plan: build.PlanLike(w.open(retained)[0], j.Manifest)}
+		res, _ := downsample.ByWidth(j.Resolution)
+		return output{Plan: build.PlanWithoutAggregates(w.open(retained)[0], res)}
 	}
 
 	inputs := w.open(j.Manifest)

@@ -94,7 +94,7 @@ func TestRetention(t *testing.T) {
 	// samples.
 	compactAfter(3)
 	require.Equal(t, all, env.seriesIn(env.liveBlocks()))
-	require.Equal(t, map[time.Duration][]string{res5m: all, res1h: all}, env.seriesByResolution())
+	require.Equal(t, map[time.Duration][]string{res5m: nil, res1h: all}, env.seriesByResolution())
 	compactAfter(8)
 	require.Equal(t, all, env.seriesIn(env.liveBlocks()), "within the grace period of the new rules")
 	compactAfter(11)

@@ -341,7 +341,6 @@ func (w *world) compact(p *process) {
 		started := w.now
 		cfg.Dir = w.dir
 		cfg.MinFreeDisk = 1
-		cfg.DownsampleAll = true
 		cfg.MinShards = w.minShards
 		p.compactor, _ = New(cfg, Options{
 			Bucket: &bucket.Client{Bucket: p}, Catalog: p.catalog,

@@ -70,7 +70,7 @@ func TestAnalytics(t *testing.T) {
 	dir := t.TempDir()
 	runImport(t, "--tenant=anonymous", "--storage.path="+dir, filepath.Dir(block))
 	varve := startVarve(t, dir,
-		"--compactor.downsample-all", "--compactor.min-shards=2",
+		"--compactor.min-shards=2",
 		"--compactor.interval=500ms", "--compactor.wait-period=1s", "--bucket-store.sync-interval=500ms")
 	bucket := filepath.Join(dir, "bucket")
 	waitFor(t, "all days are downsampled and June is compacted into a monthly block", func() bool {

@@ -27,8 +27,7 @@ func TestClusterQueriesMonthlyBlock(t *testing.T) {
 	skipIfShort(t)
 	t.Parallel()
 	s3 := blocktest.NewS3(t)
-	c := newCluster(t, "--replication-factor=1", "--compactor.interval=200ms", "--compactor.wait-period=1s",
-		"--compactor.downsample-all")
+	c := newCluster(t, "--replication-factor=1", "--compactor.interval=200ms", "--compactor.wait-period=1s")
 	require.NoError(t, os.WriteFile(c.bucketConfig, s3.Config, 0o666))
 	start := time.Date(2025, 6, 3, 0, 0, 0, 0, time.UTC)
 	blk := blocktest.Write(t, func(app storage.AppenderV2) {
@@ -52,13 +51,12 @@ func TestClusterQueriesMonthlyBlock(t *testing.T) {
 	runImport(t, "--tenant=anonymous", "--storage.path="+t.TempDir(), "--objstore.config-file="+c.bucketConfig,
 		filepath.Dir(blk))
 	c.start("ingester", "ingester")
-	c.start("compactor", "compactor")
+	compactor := c.start("compactor", "compactor")
 	waitFor(t, "a monthly block exists", func() bool {
 		listing, _ := catalogtest.Load(t.Context(), s3, "anonymous")
 		return slices.ContainsFunc(listing.Downsampled, (*block.Manifest).IsPartOfMonth)
 	})
 	full := c.start("full", "querier")
-	hourly := c.start("hourly", "querier", "--retention={} raw 30d, downsampled forever")
 	c.waitSettled(1)
 	// The resolution "0s" forces raw samples. Rounding hides differences in floating-point error.
 	queryRange := func(n *node, query, resolution string) apiResponse {
@@ -69,22 +67,26 @@ func TestClusterQueriesMonthlyBlock(t *testing.T) {
 		require.Equal(t, "success", resp.Status, resp.Error)
 		return resp
 	}
+	want := map[string]string{}
 	for _, query := range []string{
 		// 1h15s is the step plus the scrape interval, like Grafana's $__rate_interval.
 		"sum by (cluster) (rate(energy_total[1h15s]))", "energy_total", "resets(energy_total[1d])",
 		"histogram_quantile(0.9, sum(rate(latency[1h15s])))", "histogram_count(increase(latency[6h]))",
 	} {
-		want := queryRange(full, query, "0s")
-		require.Greater(t, strings.Count(string(want.Data), "["), 70, query) // There are 71 steps.
-		for _, n := range []*node{full, hourly} {
+		want[query] = string(queryRange(full, query, "0s").Data)
+		require.Greater(t, strings.Count(want[query], "["), 70, query) // There are 71 steps.
+	}
+	requireSameFromAggregates := func(n *node) {
+		for query, data := range want {
 			const scans = `varve_query_scans_total{source="downsampled"}`
 			before := metricValue(t, n.server, scans)
 			got := queryRange(n, query, "auto")
-			require.JSONEq(t, string(want.Data), string(got.Data), query)
+			require.JSONEq(t, data, string(got.Data), query)
 			require.Empty(t, append(got.Infos, got.Warnings...), query)
 			require.Greater(t, metricValue(t, n.server, scans), before, query)
 		}
 	}
+	requireSameFromAggregates(full)
 	explained := full.get("/api/v1/explain", url.Values{
 		"query": {`avg_over_time(coolant_celsius{cluster="eu"}[2d])`}, "time": {"2025-06-05T12:00:00Z"}, "analyze": {"true"},
 	})
@@ -93,6 +95,19 @@ func TestClusterQueriesMonthlyBlock(t *testing.T) {
 	require.Regexp(t, `ingesters: \d+ of 1024 slots, on 1 of 1 ingesters\n.*: 1h aggregates\n`, data.Text)
 	require.Regexp(t, ` bytes_read=[1-9]`, data.Text)
 	require.Contains(t, string(queryRange(full, "max_over_time(coolant_celsius[1h])", "0s").Data), `"6553"`)
+
+	// Raw samples expire only once the compactor has written the 5m aggregates too.
+	const rule = "--retention={} raw 30d, downsampled forever"
+	compactor.interrupt()
+	c.start("expiring", "compactor", rule)
+	waitFor(t, "all downsampled blocks are complete", func() bool {
+		listing, err := catalogtest.Load(t.Context(), s3, "anonymous")
+		return err == nil && len(listing.Downsampled) == 6 &&
+			!slices.ContainsFunc(listing.Downsampled, (*block.Manifest).Partial)
+	})
+	hourly := c.start("hourly", "querier", rule)
+	c.waitSettled(1)
+	requireSameFromAggregates(hourly)
 	hottest := queryRange(hourly, "max_over_time(coolant_celsius[1h])", "auto")
 	require.Contains(t, string(hottest.Data), `"6553"`)
 	// irate needs raw samples, so the result must say that they have expired.

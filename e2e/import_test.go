@@ -192,7 +192,7 @@ func TestImportIntoExpiredDay(t *testing.T) {
 	// serve runs a server whose clock is some days ahead until done holds, and checks the total number of samples.
 	serve := func(days int, want string, done func(live []*block.Manifest) bool) {
 		varve := startVarve(t, dir, `--retention={cluster="a"} raw 1d, downsampled forever`,
-			fmt.Sprintf("--clock-skew=%dh", 24*days), "--compactor.interval=200ms", "--compactor.downsample-all",
+			fmt.Sprintf("--clock-skew=%dh", 24*days), "--compactor.interval=200ms",
 			"--bucket-store.sync-interval=200ms", "--undo.window=1s").withTenant("acme")
 		bkt, err := bucket.OpenDir(filepath.Join(dir, "bucket"))
 		require.NoError(t, err)

@@ -123,7 +123,7 @@ func (l *lifeCycle) importDay() {
 
 // writeAndDelete runs a cluster until its only ingester has uploaded everything and left.
 func (l *lifeCycle) writeAndDelete() {
-	c := newCluster(l.t, "--replication-factor=1", "--compactor.downsample-all")
+	c := newCluster(l.t, "--replication-factor=1")
 	// Ingesters cut 2h blocks only from recent samples, so go back to the end of the day.
 	skew := time.Until(l.writtenDay.Add(oneDay))
 	c.beforeStart = func(n *node) { n.skew = skew }
@@ -177,7 +177,7 @@ func (l *lifeCycle) writeRequest(hour int) []byte {
 }
 
 func (l *lifeCycle) startCompactor() *node {
-	c := newCluster(l.t, "--replication-factor=1", lifeCycleRule, "--compactor.downsample-all",
+	c := newCluster(l.t, "--replication-factor=1", lifeCycleRule,
 		"--compactor.interval=500ms", "--compactor.wait-period=1s", "--compactor.deletion-delay=1s", "--query.timeout=1s")
 	c.bucketConfig = l.writer
 	compactor := c.start("compactor", "compactor", shortUndoWindow, "--storage.path="+l.dataDir)
@@ -209,11 +209,12 @@ func (l *lifeCycle) objects(text string) (names []string) {
 // compact runs a compactor until it has downsampled both days, and removed all that is deleted, expired or replaced.
 func (l *lifeCycle) compact() {
 	// Each resolution has a block for the imported day (old and kept) and one for the written day (two series each of
-	// util and watts). The raw samples of old have expired, which leaves 1. The written day also has a raw block with
-	// both HA replicas, which makes 8. Each block has one series table. /samples/ has a file for kept, and one each for
-	// util and watts, whose decimal scales differ. The HA replicas are under /replica_samples/.
+	// util and watts, but no 5m aggregates yet). The raw samples of old have expired, which leaves 1. The written day
+	// also has a raw block with both HA replicas, which makes 8. Each block has one series table. /samples/ has a file
+	// for kept, and one each for util and watts, whose decimal scales differ. The HA replicas are under
+	// /replica_samples/.
 	want := []string{
-		"1h: 2 series", "1h: 4 series", "5m: 2 series", "5m: 4 series", "raw: 1 series", "raw: 4 series", "raw: 8 series",
+		"1h: 2 series", "1h: 4 series", "5m: 0 series", "5m: 2 series", "raw: 1 series", "raw: 4 series", "raw: 8 series",
 		"7 series tables, 3 files of samples, 0 uncompacted files",
 	}
 	var got []string

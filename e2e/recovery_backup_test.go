@@ -327,8 +327,7 @@ func TestRecoveryScheduledBackupAfterPartialRestore(t *testing.T) {
 func TestRecoveryLateSampleForLostDay(t *testing.T) {
 	a := newArchive(t)
 	a.upload(0)
-	// By default, a metric this sparse gets no aggregates, because they would be too large beside its raw samples.
-	a.restart("--compactor.downsample-all")
+	a.restart()
 	a.awaitCompaction(1, true)
 	a.interrupt()
 	a.lose("resolution=raw")

@@ -26,7 +26,7 @@ import (
 var hastyFlags = []string{
 	"--web.enable-admin-api", "--compactor.interval=200ms", "--compactor.wait-period=1ms",
 	"--compactor.deletion-delay=1ms", "--query.timeout=5s", "--bucket-store.sync-interval=500ms",
-	"--ingester.visible-after=2s", "--ingester.maintenance-interval=200ms", "--compactor.downsample-all",
+	"--ingester.visible-after=2s", "--ingester.maintenance-interval=200ms",
 }
 
 // incident is a single process on S3, with a 40-day-old day of four series that differ in the label replica.

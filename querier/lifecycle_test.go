@@ -167,7 +167,6 @@ func (l *lifecycle) compact(maxUploads int64, waitPeriod time.Duration) {
 	cfg.Dir = l.T.TempDir()
 	cfg.WaitPeriod = max(cfg.WaitPeriod, waitPeriod)
 	ingestersErr := pick(l.rng, nil, errors.New("an ingester has old samples"))
-	cfg.DownsampleAll = l.rng.IntN(2) == 0
 	cfg.MinShards = 1 << l.rng.IntN(3)
 	failing.remaining.Store(maxUploads)
 	rules, err := retention.Parse(l.rules)

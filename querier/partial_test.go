@@ -98,17 +98,17 @@ func TestPartialBlocks(t *testing.T) {
 	want := results()
 
 	blocks := s.compacted(querier.DefaultConfig().ReplicaLabels, 0)
-	// Write partial blocks by hand: one with no metric at 5m, and one with the day's dense metrics at 1h.
+	// Write partial blocks as older builds did: one with no metric at 5m, and one with the day's dense metrics at 1h.
 	for d, raw := range blocks {
 		isSparse := func(name string) bool { return intervals[name][d] == sparse }
 		for res, metrics := range map[downsample.Resolution][]string{
 			downsample.Resolutions[0]: nil, downsample.Coarsest(): slices.DeleteFunc(raw.MetricNames(), isSparse),
 		} {
 			b := build.Block{Manifest: raw.OnlyMetrics(metrics), Reader: s.Store.Reader(), Tenant: testTenant}
-			partial := &block.Manifest{Resolution: res.Width, Data: b.Data, OmittedBytes: 1}
 			out := build.Output{Dir: t.TempDir()}
-			m, err := build.PlanLike(b, partial).Write(t.Context(), out)
+			m, err := build.PlanDownsample(b, res).Write(t.Context(), out)
 			require.NoError(t, err)
+			m.OmittedBytes = 1
 			require.NoError(t, catalogtest.Upload(t.Context(), s.Bucket, testTenant, out.Dir, m))
 		}
 	}
@@ -130,17 +130,6 @@ func TestPartialBlocks(t *testing.T) {
 		require.NoError(t, errors.Join(err, listing.RawDamage, listing.DownsampledDamage))
 		return slices.DeleteFunc(listing.Downsampled, func(m *block.Manifest) bool { return m.Resolution != hour })
 	}
-	hourly := compact()
-	require.Len(t, hourly, 4)
-	for d, m := range hourly {
-		require.True(t, m.IsPartOfMonth())
-		for name := range intervals {
-			require.Equal(t, intervals[name][d] == dense, m.HasMetric(name), "%s on day %d", name, d)
-		}
-	}
-	require.Equal(t, want, results())
-	requireDownsampled(map[string]bool{"m_dense": true, "m_varying": true, "m_sparse": false})
-
 	// A partial block does not replace raw samples, nor does it prove that a tombstone matches nothing.
 	s.setRetention(400, "{} raw 1d, downsampled forever")
 	require.Equal(t, want, results())
@@ -149,14 +138,59 @@ func TestPartialBlocks(t *testing.T) {
 	s.setRetention(400)
 	// Two days of 48 samples remain.
 	require.Contains(t, s.queryAt(4*day, `count_over_time(m_sparse{gpu="m_sparse1"}[4d])`).Body, `"96"`)
-	compact()
 	want = results()
 
-	// Once raw samples are due, the omitted metrics are written first.
-	for _, m := range compact("{} raw 1d, downsampled forever") {
+	// The compactor completes all 1h blocks, including those that the deletion has not outdated.
+	hourly := compact()
+	require.Len(t, hourly, 4)
+	for _, m := range hourly {
+		require.True(t, m.IsPartOfMonth())
 		require.False(t, m.Partial())
 	}
+	require.Equal(t, want[:4], results()[:4])
+	want = results()
+
+	// Once raw samples are due, the 5m aggregates are written first.
+	compact("{} raw 1d, downsampled forever")
+	require.Contains(t, s.queryAt(4*day, `m_dense[1h]`).Body, "expired")
 	require.Contains(t, s.queryAt(4*day, `count_over_time(m_sparse{gpu="m_sparse1"}[4d])`).Body, `"96"`)
 	// Compare only the first four queries, which apply range functions to the m_ metrics.
 	require.Equal(t, want[:4], results()[:4])
+}
+
+// A monthly block has the metrics of all its days, but none of those of a day that was too sparse for aggregates.
+func TestMonthWithSkippedDay(t *testing.T) {
+	s := newServer(t, nil)
+	intervals := []int64{5 * minute, 30 * minute, 5 * minute} // by day
+	dir := s.Upload(func(app storage.AppenderV2) {
+		for gpu := range 50 {
+			ls := labels.FromStrings("__name__", "m", "gpu", fmt.Sprint(gpu))
+			for d, interval := range intervals {
+				for at := int64(d)*day + second; at < int64(d+1)*day; at += interval {
+					mustAppend(t, app, ls, midnight+at, float64(at%1009))
+				}
+			}
+		}
+	})
+	for d := range int64(len(intervals)) {
+		s.writeBlock(midnight+d*day, midnight+(d+1)*day, dir)
+	}
+	query := func() string { return s.QueryRange("sum(sum_over_time(m[1h]))", midnight, midnight+3*day, "3600").Body }
+	want := query()
+
+	now := time.Now()
+	s.compactFully(&now)
+	listing, err := catalogtest.Load(t.Context(), s.Bucket, testTenant)
+	require.NoError(t, err)
+	var hasMetric []bool
+	for _, m := range listing.Downsampled {
+		if m.IsPartOfMonth() {
+			hasMetric = append(hasMetric, m.HasMetric("m"))
+		}
+	}
+	require.Equal(t, []bool{true, false, true}, hasMetric)
+	require.Equal(t, want, query())
+
+	s.setRetention(400, "{} raw 1d, downsampled forever")
+	require.Equal(t, want, query(), "skipped resolutions must not let raw samples expire")
 }

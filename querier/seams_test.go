@@ -191,9 +191,8 @@ func newSeamHistory(t *testing.T, seed uint64) *seamHistory {
 	cfg := compactor.DefaultConfig(2 * time.Hour)
 	cfg.Dir = t.TempDir()
 	cfg.MinFreeDisk = 1
-	// Sharding gives even this little data copies and projections, and DownsampleAll gives it all aggregates.
+	// Sharding gives even this little data copies and projections.
 	cfg.MinShards = 2
-	cfg.DownsampleAll = true
 	var err error
 	h.compactor, err = compactor.New(cfg, compactor.Options{
 		Bucket:        h.Bucket,

@@ -93,7 +93,6 @@ func (e *env) compact(passes int, pause time.Duration) {
 	cfg := compactor.DefaultConfig(2 * time.Hour)
 	uptime := time.Duration(0)
 	cfg.Dir = e.TempDir()
-	cfg.DownsampleAll = true
 	c, err := compactor.New(cfg, compactor.Options{
 		Bucket: &bucket.Client{Bucket: e.live}, Retention: retention.Fixed(rules),
 		ReplicaLabels: func(string) []string { return e.replicaLabels },

@@ -1,7 +1,6 @@
 package backup_test
 
 import (
-	"fmt"
 	"strings"
 	"testing"
 
@@ -12,8 +11,6 @@ import (
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/bucket"
 )
-
-const fiveMinutes = hour / 12
 
 // firstBlock returns the earliest live block of a resolution.
 func (e *env) firstBlock(resolution int64) *block.Manifest {
@@ -46,25 +43,23 @@ var damages = []struct {
 }
 
 func TestRestoreWithoutDerivedBlock(t *testing.T) {
-	for _, resolution := range []int64{fiveMinutes, hour} {
-		for _, damage := range damages {
-			t.Run(fmt.Sprint(damage.name, ", resolution ", resolution), func(t *testing.T) {
-				e := newEnv(t)
-				e.write(1, "ab")
-				e.write(25, "ab")
-				e.settle()
-				e.backup()
-				require.NoError(t, damage.apply(e, e.firstBlock(resolution)))
-				e.lose("")
+	for _, damage := range damages {
+		t.Run(damage.name, func(t *testing.T) {
+			e := newEnv(t)
+			e.write(1, "ab")
+			e.write(25, "ab")
+			e.settle()
+			e.backup()
+			require.NoError(t, damage.apply(e, e.firstBlock(hour)))
+			e.lose("")
 
-				require.Regexp(t, "2025-06-15 warn .* aggregates", e.restore(1))
-				e.expect("a1 a25 b1 b25")
-				e.settle()
-				e.expectHourly("a1 a25 b1 b25")
-				// Hours 1 and 25 are on two days, and each day has a 5m and a 1h block again.
-				require.Len(t, e.listing().Downsampled, 4)
-			})
-		}
+			require.Regexp(t, "2025-06-15 warn .* aggregates", e.restore(1))
+			e.expect("a1 a25 b1 b25")
+			e.settle()
+			e.expectHourly("a1 a25 b1 b25")
+			// Hours 1 and 25 are on two days, and each day has a 5m and a 1h block again.
+			require.Len(t, e.listing().Downsampled, 4)
+		})
 	}
 }
 
@@ -141,7 +136,7 @@ func TestRebuildNamesLosses(t *testing.T) {
 		keepInputs, loseCatalog bool
 		wantLoss                bool
 	}{
-		{name: "aggregates", resolution: fiveMinutes},
+		{name: "aggregates", resolution: hour},
 		{name: "raw block whose inputs remain", keepInputs: true},
 		{name: "raw block", wantLoss: true},
 		{name: "raw block and catalog", loseCatalog: true, wantLoss: true},

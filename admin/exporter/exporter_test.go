@@ -205,7 +205,6 @@ func (f *fixture) compactAt(rules retention.Rules, times ...time.Time) {
 	f.Helper()
 	cfg := compactor.DefaultConfig(2 * time.Hour)
 	cfg.Dir = f.TempDir()
-	cfg.DownsampleAll = true
 	cfg.MinShards = 4
 	if rules == nil {
 		cfg.HAReplicaRetention = 2 * time.Since(testDay)

@@ -66,19 +66,19 @@ func (inv *Inventory) Expired(
 	cache := map[string]int64{}
 	kept := map[string]bool{}
 	for _, m := range inv.LiveBlocks() {
-		expected, unbudgeted, err := inv.futureSubstitutes(ctx, r, rules, periods.Of(m), now, cache)
+		expected, possible, err := inv.futureSubstitutes(ctx, r, rules, periods.Of(m), now, cache)
 		if err != nil {
 			return nil, 0, err
 		}
 		resolution := slices.Index(resolutions, resolutionName(m))
 		// ExpiredByRule returns one filter per rule, so i indexes both rules and due.
-		due := rules.ExpiredByRule(m, unbudgeted, now)
+		due := rules.ExpiredByRule(m, possible, now)
 		for i, filter := range rules.ExpiredByRule(m, expected, now) {
 			bytes, err := inv.reclaimableBytes(ctx, r, m, filter, cache)
 			if err != nil {
 				return nil, 0, err
 			}
-			// If more would expire without the size budget, these raw samples stay in place of their aggregates.
+			// If more would expire with all aggregates, these raw samples stay in place of their aggregates.
 			if m.IsRaw() && !due[i].Equal(filter) {
 				dueBytes, err := inv.reclaimableBytes(ctx, r, m, due[i], cache)
 				if err != nil {
@@ -98,10 +98,10 @@ func (inv *Inventory) Expired(
 }
 
 // futureSubstitutes returns the substitutes that a period will have once the compactor has caught up with the rules,
-// and those that it would have without the size budget of downsampling. See [catalog.Period.RawSubstitutes].
+// and those that it would have if the size of aggregates did not matter. See [catalog.Period.RawSubstitutes].
 func (inv *Inventory) futureSubstitutes(
 	ctx context.Context, r *scan.Reader, rules retention.Rules, p *catalog.Period, now time.Time, cache map[string]int64,
-) (expected, unbudgeted []*block.Manifest, err error) {
+) (expected, possible []*block.Manifest, err error) {
 	completed, err := rules.FullDownsampling(p, now, func(f block.Filter) (int64, error) {
 		return inv.reclaimableBytes(ctx, r, p.Compacted(), f, cache)
 	})
@@ -109,16 +109,16 @@ func (inv *Inventory) futureSubstitutes(
 		return nil, nil, err
 	}
 	expected = slices.Concat(p.RawSubstitutes(), completed)
-	// Each a is one resolution. To stay within the size budget, its block may omit metrics, and is then no substitute.
-	// completed has those that the compactor will write in full after all, because that frees more space.
+	possible = p.RawSubstitutes()
 	for _, a := range p.Aggregates {
-		if !p.IsDownsampled(a) {
-			expected = append(expected, p.Planned(a))
-		} else if p.OmittedBytes(a) > 0 {
-			unbudgeted = append(unbudgeted, p.Planned(a))
+		if !p.HasAggregates(a) {
+			possible = append(possible, p.Planned(a))
 		}
 	}
-	return expected, slices.Concat(expected, unbudgeted), nil
+	if p.Compacted() == nil { // The size of the aggregates is unknown yet, so assume that they will be written.
+		return possible, possible, nil
+	}
+	return expected, possible, nil
 }
 
 // deletionTime returns the earliest end of the undo window for the series of m that expire under r, one of rules.

@@ -30,6 +30,11 @@ func (inv *Inventory) Files(resolution, table string, replicaLabels []string) (f
 		current = append(current, day.Current()...)
 	}
 	current = slices.DeleteFunc(current, func(m *block.Manifest) bool { return resolutionName(m) != resolution })
+	partial := map[string]bool{}
+	for _, m := range current {
+		partial[cliutil.Day(m.From)] = m.Partial()
+	}
+	current = slices.DeleteFunc(current, (*block.Manifest).OmitsAll)
 	blocks, upToDate := disjointBlocks(current)
 	for _, m := range blocks {
 		for _, f := range m.Files() {
@@ -44,6 +49,8 @@ func (inv *Inventory) Files(resolution, table string, replicaLabels []string) (f
 	for _, m := range inv.allBlocks {
 		day := cliutil.Day(m.From)
 		switch current, listed := upToDate[day]; {
+		case partial[day]:
+			warnings = append(warnings, day+" lacks some or all aggregates at this resolution: read its raw samples")
 		case listed && !current:
 			warnings = append(warnings, day+" is outdated until its month is compacted again")
 		case !listed && (m.IsRaw() || resolutionName(m) == resolution):

@@ -22,7 +22,6 @@ func TestFilesHoldEachSampleOnce(t *testing.T) {
 	require.NoError(t, err)
 	cfg := compactor.DefaultConfig(2 * time.Hour)
 	cfg.Dir = t.TempDir()
-	cfg.DownsampleAll = true // Even if the aggregates save no space.
 	// The clock is an hour ahead, so that new uploads are already older than Config.WaitPeriod.
 	c, err := compactor.New(cfg, compactor.Options{
 		Bucket: bkt, ReplicaLabels: replicaLabels, Now: func() time.Time { return time.Now().Add(time.Hour) },
@@ -53,6 +52,7 @@ func TestFilesHoldEachSampleOnce(t *testing.T) {
 	}
 	check("raw", "samples", 240, "^$")
 	check("1h", "aggregates", 6, "^$")
+	check("5m", "aggregates", 0, "^2026-03-01 lacks some or all aggregates")
 
 	upload(t, bkt, start.Add(6*time.Hour))
 	// The upload outdates March 1. Its raw files are left out, but its aggregates share a monthly block with March 2.

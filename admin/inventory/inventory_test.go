@@ -48,8 +48,6 @@ func TestBlockStates(t *testing.T) {
 	upload(t, bkt, day.Add(2*time.Hour))
 	cfg := compactor.DefaultConfig(2 * time.Hour)
 	cfg.Dir = t.TempDir()
-	// Write the 5m and 1h blocks even if they save no space.
-	cfg.DownsampleAll = true
 	// The clock is an hour ahead, so the uploads are older than cfg.WaitPeriod and get merged.
 	c, err := compactor.New(cfg, compactor.Options{
 		Bucket: bkt, ReplicaLabels: replicaLabels, Now: func() time.Time { return time.Now().Add(time.Hour) },

@@ -44,7 +44,7 @@ type Block struct {
 	To         time.Time `json:"to" column:"TO"`
 	Resolution string    `json:"resolution"`
 	Detail     string    `json:"-" column:"RESOLUTION"` // Resolution and Partial.
-	// Partial is set if some metrics are omitted on some days to save space.
+	// Partial is set if the aggregates of some or all metrics are omitted on some days.
 	Partial bool `json:"partial,omitempty"`
 	Series  int  `json:"series" column:"SERIES"`
 	// LabelSets counts distinct label sets, ignoring the metric name.
@@ -71,9 +71,12 @@ func (inv *Inventory) Blocks(replicaLabels []string) []Block {
 			HAReplicas:     haStatus(m, replicaLabels), State: states[m.Name()],
 		}
 		b.Detail = b.Resolution
-		if m.IsProjectionOnly() {
+		switch {
+		case m.OmitsAll() && len(m.Projections()) > 0:
 			b.Detail = "projection"
-		} else if b.Partial {
+		case m.OmitsAll():
+			b.Detail += " (skipped)"
+		case b.Partial:
 			b.Detail += " (partial)"
 		}
 		rows = append(rows, b)

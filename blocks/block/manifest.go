@@ -77,7 +77,7 @@ type Manifest struct {
 	Resolution int64 `json:"resolution,omitempty"`
 	// Kinds holds the aggregate kind by metric name. An entry in Days lists only those that differ from its month's.
 	Kinds map[string]AggregateKind `json:"aggregate_kinds,omitempty"`
-	// OmittedBytes is the estimated size of the metrics that a partial block omits, and 0 for a complete block. In an
+	// OmittedBytes is the estimated size of the aggregates that a partial block omits, and 0 for a complete block. In an
 	// entry in Days, Omitted lists the metrics that this day omits but other days of the month have, sorted.
 	OmittedBytes int64    `json:"omitted_bytes,omitempty"`
 	Omitted      []string `json:"omitted,omitempty"`

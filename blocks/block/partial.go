@@ -6,14 +6,17 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 )
 
-// Partial reports whether a downsampled block omits some of its raw block's metrics to save space. Such a block only
-// speeds up queries. It never replaces raw samples, so retention does not count it, and it can be dropped at any time.
+// Partial reports whether a downsampled block lacks the aggregates of some or all of its raw block's metrics. Such a
+// block only speeds up queries. It never replaces raw samples, so retention does not count it, and it can be dropped at
+// any time.
 func (m *Manifest) Partial() bool {
-	return m.OmittedBytes > 0 || m.IsProjectionOnly()
+	isProjectedCopy := m.Disposable && !m.IsRaw() // Older builds recorded no OmittedBytes for those.
+	return m.OmittedBytes > 0 || isProjectedCopy
 }
 
-// IsProjectionOnly reports whether the block has a projection, but neither samples nor aggregates.
-func (m *Manifest) IsProjectionOnly() bool { return m.Disposable && !m.IsRaw() }
+// OmitsAll reports whether a partial block has no aggregates, but at most a projection. Only older builds wrote blocks
+// with the aggregates of some metrics.
+func (m *Manifest) OmitsAll() bool { return m.Partial() && len(m.Data) == 0 }
 
 // filesWithSamples returns the files that a deletion or retention must consider. Those include the projections of a
 // partial block, which have values that none of its data files has.

@@ -17,6 +17,9 @@ type Shard struct {
 	Series    int   `json:"series,omitzero"`     // Distinct combinations of metric name and label set.
 	LabelSets int   `json:"label_sets,omitzero"` // Rows of the series table.
 	Samples   int64 `json:"samples,omitzero"`    // Raw samples stored or represented.
+	// SeriesMillis is the time from the first to the last sample of a series, summed over the series of a raw block. It
+	// tells short-lived series from sparse ones; see Manifest.IsTooSparse.
+	SeriesMillis int64 `json:"series_millis,omitzero"`
 	// LargeMetrics holds the sample counts of a raw block's largest metrics, by which queries estimate their cost.
 	LargeMetrics map[string]int64 `json:"large_metrics,omitempty"`
 	// MixedMetrics lists the metrics, sorted, of which deduplication merged a series that had no replica label with

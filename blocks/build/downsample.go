@@ -19,39 +19,45 @@ import (
 // previous lists earlier versions at this resolution; if some of a metric's series have expired, they tell whether it
 // is a counter or histogram.
 func PlanDownsample(b Block, res downsample.Resolution, previous ...*block.Manifest) *Plan {
-	return planDownsample(b, res, omission{}, previous)
+	p := &Plan{Shards: b.NumShards(), header: downsampledHeader(b, res)}
+	// This runs once per shard. A part is the manifest of that one shard.
+	p.write = func(ctx context.Context, out Output) (*block.Manifest, error) {
+		opts := downsampleOptions{projected: floatMetrics(b), previous: previous}
+		return writeDownsampled(ctx, out, newRawBlockInput(b, out.shard), p.newPart(), opts)
+	}
+	return p
 }
 
-// PlanLike is like PlanDownsample, but has the resolution of an earlier version, and omits the metrics that it omits.
-func PlanLike(b Block, earlier *block.Manifest) *Plan {
-	res, _ := downsample.ByWidth(earlier.Resolution)
-	metrics := slices.DeleteFunc(b.MetricNames(), earlier.HasMetric)
-	return planDownsample(b, res, omission{metrics: metrics, bytes: earlier.OmittedBytes}, nil)
+// PlanWithoutAggregates is like PlanDownsample, but the block has only its projection. If no metric is projected, as at
+// 1h, the block is empty, and records only that its resolution has been skipped. See [block.Manifest.Partial].
+func PlanWithoutAggregates(b Block, res downsample.Resolution) *Plan {
+	p := &Plan{Shards: b.NumShards(), header: downsampledHeader(b, res)}
+	p.header.OmittedBytes = max(1, b.AggregateBytes(res.Width)) // Only a positive size marks the block as partial.
+	p.write = func(ctx context.Context, out Output) (*block.Manifest, error) {
+		projected, err := metricsToProject(ctx, b, p.header)
+		if err != nil {
+			return nil, err
+		}
+		read := b
+		read.Manifest = b.OnlyMetrics(projected)
+		opts := downsampleOptions{projectionOnly: true, projected: projected}
+		return writeDownsampled(ctx, out, newRawBlockInput(read, out.shard), p.newPart(), opts)
+	}
+	return p
 }
 
 // PlanProjection plans a disposable 5m block that has a projection of a base range, but no aggregates.
 // See [encoding.Projection] and [block.Ranges].
 func PlanProjection(b Block) *Plan {
 	res, _ := downsample.ByWidth(encoding.InstantInterval)
-	p := planDownsample(b, res, omission{projectionOnly: true}, nil)
+	p := PlanWithoutAggregates(b, res)
 	p.header.Disposable = true
 	return p
 }
 
-// omission says which metrics get no aggregates. They are projected all the same.
-type omission struct {
-	projectionOnly bool     // No metric gets aggregates.
-	metrics        []string // The metrics that do not fit into the size budget, sorted.
-	bytes          int64    // Their estimated size.
-}
-
-func (o omission) has(metric string) bool {
-	return o.projectionOnly || block.Contains(o.metrics, metric)
-}
-
-// planDownsample is like PlanDownsample, but can omit aggregates.
-func planDownsample(b Block, res downsample.Resolution, omitted omission, previous []*block.Manifest) *Plan {
-	p := &Plan{Shards: b.NumShards(), header: &block.Manifest{
+// downsampledHeader returns what a downsampled block takes over from its raw block.
+func downsampledHeader(b Block, res downsample.Resolution) *block.Manifest {
+	return &block.Manifest{
 		Version:              block.Version,
 		From:                 b.From,
 		To:                   b.To,
@@ -63,20 +69,34 @@ func planDownsample(b Block, res downsample.Resolution, omitted omission, previo
 		SingleReplicaLabels:  b.SingleReplicaLabels,
 		Expired:              b.Expired,
 		PartiallyExpired:     b.PartiallyExpired,
-		OmittedBytes:         omitted.bytes,
 		Shard:                block.Shard{MixedMetrics: b.MixedMetrics},
-	}}
-	p.write = func(ctx context.Context, out Output) (*block.Manifest, error) {
-		// This runs once per shard. A part is the manifest of that one shard.
-		part := p.newPart()
-		read := b
-		if !isProjected(part, p.Shards, b.LabelSets) { // Only a projection needs the samples of omitted metrics.
-			read.Manifest = b.WithoutMetrics(omitted.has)
-		}
-		opts := downsampleOptions{omitted: omitted, projected: floatMetrics(b), previous: previous}
-		return writeDownsampled(ctx, out, newRawBlockInput(read, out.shard, skipNoSeries), part, opts)
 	}
-	return p
+}
+
+// metricsToProject returns the sorted metrics of a raw block that the block with the given header may project. It reads
+// no samples, so that the many small metrics of a block cost next to nothing.
+func metricsToProject(ctx context.Context, b Block, header *block.Manifest) (projected []string, _ error) {
+	if !isProjected(header, b.NumShards(), b.LabelSets) {
+		return nil, nil
+	}
+	metrics := floatMetrics(b)
+	if b.NumShards() > 1 { // See minProjectedSeries.
+		return metrics, nil
+	}
+
+	// A series that is in several files counts more than once. The projector has the last word.
+	numSeries := map[string]int{}
+	count := func(frag *scan.Fragment) { numSeries[frag.Metric] += len(frag.Series) }
+	if err := b.Reader.EachFragment(ctx, b.Tenant, b.Manifest, nil, b.From, b.MaxTime(), count); err != nil {
+		return nil, err
+	}
+	aliased := aliasedMetrics(metrics)
+	for _, metric := range metrics {
+		if numSeries[metric] >= minProjectedSeries(b.TimeRange()) || block.Contains(aliased, metric) {
+			projected = append(projected, metric)
+		}
+	}
+	return projected, nil
 }
 
 // downsampleInput supplies the raw samples to downsample.
@@ -99,9 +119,9 @@ type (
 )
 
 type downsampleOptions struct {
-	omitted   omission
-	projected []string          // See writer.beginProjection.
-	previous  []*block.Manifest // See PlanDownsample.
+	projectionOnly bool              // No metric gets aggregates.
+	projected      []string          // See writer.beginProjection.
+	previous       []*block.Manifest // See PlanDownsample.
 }
 
 // writeDownsampled writes the part described by m and fills in the rest of m.
@@ -138,22 +158,15 @@ type rawBlockInput struct {
 	samples downsample.Samples // Reused for each series.
 	// histograms lists the metrics with native histograms in any shard, because all must store them in the same way.
 	histograms []string
-
-	skip      int // Number of series to skip after each one that is read.
-	numSeries int // Number of series of the current metric, including the skipped ones.
 }
 
-// skipNoSeries is the rawBlockInput.skip that reads every series.
-const skipNoSeries = 0
-
 // newRawBlockInput reads a shard, which must be one of those in which whole is stored.
-func newRawBlockInput(whole Block, shard encoding.Shard, skip int) *rawBlockInput {
+func newRawBlockInput(whole Block, shard encoding.Shard) *rawBlockInput {
 	b := whole.shards(shard)[0]
 	return &rawBlockInput{
 		Block:      b,
 		series:     b.Reader.Metrics(b.Tenant, b.Manifest, b.From, b.MaxTime()),
 		histograms: whole.HistogramMetrics(),
-		skip:       skip,
 	}
 }
 
@@ -175,14 +188,12 @@ func (b *rawBlockInput) writeTable(ctx context.Context, w *writer) error {
 	return w.writeTableFile(write, verify)
 }
 
-// each selects a metric, and calls f with the index, ID and series table row of each series that is not skipped.
+// each selects a metric, and calls f with the index, ID and series table row of each series.
 func (b *rawBlockInput) each(ctx context.Context, metric string, f func(int, encoding.ID, uint32) error) error {
-	err := b.series.Select(ctx, metric)
-	b.numSeries = b.series.Len()
-	if err != nil {
+	if err := b.series.Select(ctx, metric); err != nil {
 		return err
 	}
-	for i := 0; i < b.numSeries; i += 1 + b.skip {
+	for i := range b.series.Len() {
 		id, row := b.series.At(i)
 		if err := f(i, id, row); err != nil {
 			return err
@@ -229,7 +240,7 @@ type downsampleWriter struct {
 
 // writeMetric reads a metric twice: first to find out how it behaves, then to downsample it.
 func (w *downsampleWriter) writeMetric(ctx context.Context, metric string) error {
-	if w.omitted.has(metric) {
+	if w.projectionOnly {
 		return w.project(ctx, metric)
 	}
 	var profile downsample.Profile

@@ -39,6 +39,7 @@ func (s *sectionWriter) writeSamples(id encoding.ID, scale int) error {
 	if err := s.writeColumns(id, row, &s.w.floats, encoding.FloatScale); err != nil {
 		return err
 	}
+	var histogramSamples int64
 	for _, c := range s.w.histograms {
 		f, err := s.file(encoding.Kind{Scale: encoding.ChunkScale}, id)
 		if err != nil {
@@ -49,9 +50,18 @@ func (s *sectionWriter) writeSamples(id encoding.ID, scale int) error {
 		if err := f.encoder.WriteChunk(id, row, c.MinTime, c.MaxTime, data); err != nil {
 			return err
 		}
-		s.w.manifest.Samples += int64(c.Chunk.NumSamples())
+		histogramSamples += int64(c.Chunk.NumSamples())
+	}
+	if chunks := s.w.histograms; len(chunks) > 0 {
+		s.countSamples(chunks[0].MinTime, chunks[len(chunks)-1].MaxTime, histogramSamples)
 	}
 	return nil
+}
+
+// countSamples adds n raw samples of a series, from the time first to the time last, to the totals of the block.
+func (s *sectionWriter) countSamples(first, last, n int64) {
+	s.w.manifest.Samples += n
+	s.w.manifest.SeriesMillis += last - first
 }
 
 func (s *sectionWriter) writeColumns(id encoding.ID, row uint32, buf *columns, scale int) error {
@@ -59,7 +69,9 @@ func (s *sectionWriter) writeColumns(id encoding.ID, row uint32, buf *columns, s
 	if err := s.writeRows(kind, id, row, buf.times, buf.values, buf.starts); err != nil {
 		return err
 	}
-	s.w.manifest.Samples += int64(len(buf.times))
+	if n := len(buf.times); n > 0 {
+		s.countSamples(buf.times[0], buf.times[n-1], int64(n))
+	}
 	return nil
 }
 

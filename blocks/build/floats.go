@@ -34,7 +34,7 @@ func DownsampleFloats(
 	// Plan.Write calls this for each shard. newPart returns the manifest that the shard fills in.
 	p.write = func(ctx context.Context, out Output) (*block.Manifest, error) {
 		src := shards[out.shard.Index]
-		// No metric is omitted, and all are candidates for a projection; see writer.beginProjection.
+		// All metrics are candidates for a projection; see writer.beginProjection.
 		return writeDownsampled(ctx, out, floatInput{src}, p.newPart(), downsampleOptions{projected: src.Metrics()})
 	}
 	return p.Write(ctx, Output{Dir: dir})

@@ -139,7 +139,7 @@ func (p *Plan) ReuseShard(shard *block.Manifest) *block.Manifest {
 //
 // For example, shard 0 finds no HA pair and leaves the replica label out of its IDs. If shard 1 then finds a pair, the
 // IDs of the whole block must include that label. A part that is written again agrees, because its writer follows
-// Output.otherParts, both in this and in the metrics that it omits to save space (PlanWithinBudget).
+// Output.otherParts.
 func (p *Plan) DropOutdated(parts []*block.Manifest) {
 	finished := written(parts)
 	for i, part := range parts {
@@ -149,8 +149,7 @@ func (p *Plan) DropOutdated(parts []*block.Manifest) {
 		missedHAReplicas := func(names []string) bool {
 			return !part.HasHAReplicas(names) && haReplicaLabels(finished, names) != nil
 		}
-		omitsOtherMetrics := !slices.Equal(part.Omitted, finished[0].Omitted)
-		if missedHAReplicas(p.keepReplicaLabels) || missedHAReplicas(p.replicaLabels) || omitsOtherMetrics {
+		if missedHAReplicas(p.keepReplicaLabels) || missedHAReplicas(p.replicaLabels) {
 			parts[i] = nil
 		}
 	}
@@ -172,7 +171,6 @@ func (p *Plan) Join(parts []*block.Manifest) (*block.Manifest, error) {
 	if len(parts) > 1 {
 		m = joinParts(parts)
 	}
-	m.Omitted = nil // Parts list the metrics that they omit only so that all omit the same; see PlanWithinBudget.
 	// NextSources records which data of the following hour went into the decision about the replica labels.
 	if len(p.keepReplicaLabels) > 0 && len(m.SingleReplicaLabels) == 0 {
 		m.NextSources = nil // The series are stored as received, whatever the next hour has.
@@ -218,6 +216,9 @@ func joinParts(parts []*block.Manifest) *block.Manifest {
 		m.Series += part.Series
 		m.LabelSets += part.LabelSets
 		m.Samples += part.Samples
+		if part.IsRaw() {
+			m.SeriesMillis += part.EstimatedSeriesMillis() // A reused shard may be from an older build.
+		}
 		for metric, n := range part.LargeMetrics {
 			m.LargeMetrics[metric] += n
 		}

@@ -6,6 +6,7 @@ import (
 	"github.com/oklog/ulid/v2"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/downsample"
 )
 
 // This file tells compaction and retention which parts of a period are due, and which blocks may go. See [Period].
@@ -65,22 +66,41 @@ func isComplete(m *block.Manifest) bool { return !m.Partial() }
 // samples await downsampling there are none, so all raw samples stay visible, and queries can merge them.
 func (p *Period) RawSubstitutes() (blocks []*block.Manifest) {
 	for _, a := range p.Aggregates {
-		if p.IsDownsampled(a) && isComplete(a.Block) && a.Block.SupersedesAll(p.Unreadable) {
+		if p.HasAggregates(a) && a.Block.SupersedesAll(p.Unreadable) {
 			blocks = append(blocks, a.Block)
 		}
 	}
 	return blocks
 }
 
-// OmittedBytes estimates the size of the metrics that up-to-date aggregates omit because of the size budget.
-func (p *Period) OmittedBytes(a Aggregates) int64 {
-	if !p.IsDownsampled(a) {
-		return 0
+// NeedsAggregates reports whether a resolution must be complete even if no raw samples are due to expire. Compacted
+// must exist.
+func (p *Period) NeedsAggregates(a Aggregates) bool {
+	raw := p.Compacted()
+	mayBeOnlyCopy := len(a.Complete()) > 0 && !raw.FullyRetained()
+	if mayBeOnlyCopy || p.MustStayComplete(a) {
+		return true
 	}
-	return a.Block.OmittedBytes
+	// Long queries need the coarsest resolution. The others only take the place of raw samples.
+	return a.Resolution == downsample.Coarsest() && !raw.IsTooSparse(a.Width)
 }
 
-// Planned returns a manifest without files for the substitute that downsampling all metrics would write.
+// OmittedBytes estimates the size of the aggregates that a resolution lacks, and that will be written only to let raw
+// samples expire. Compacted must exist.
+func (p *Period) OmittedBytes(a Aggregates) int64 {
+	switch {
+	case p.NeedsAggregates(a):
+		return 0
+	case p.IsDownsampled(a):
+		return a.Block.OmittedBytes
+	}
+	return p.Compacted().AggregateBytes(a.Width)
+}
+
+// HasAggregates reports whether a resolution has a complete block that needs no rebuild.
+func (p *Period) HasAggregates(a Aggregates) bool { return p.IsDownsampled(a) && isComplete(a.Block) }
+
+// Planned returns a manifest without files for the substitute that complete aggregates would be.
 func (p *Period) Planned(a Aggregates) *block.Manifest {
 	m := &block.Manifest{From: p.From, To: p.To, Resolution: a.Width}
 	if raw := p.Compacted(); raw != nil {

@@ -131,23 +131,27 @@ func TestRuleOnARemovedLabelKeepsWhatItMightMatch(t *testing.T) {
 	require.Contains(t, found[0].String(), "from 1970-01-01 to 1970-01-01")
 }
 
-// Completing both resolutions adds 100 bytes. x, with 1,000 bytes, expires either way.
-func TestFullDownsamplingMustSaveSpace(t *testing.T) {
+// x, with 1,000 bytes, expires either way.
+func TestFullDownsamplingMustNotWasteSpace(t *testing.T) {
 	rules := mustParse(t, "x raw 1d; raw 7d, downsampled 30d")
+	const large = negligibleBytes + maxGrowth*100
 	for _, c := range []struct {
 		name                                      string
 		age, bytesOfY, fineOmitted, hourlyOmitted int64
 		err                                       error
 		wantBlocks                                int
 	}{
-		{name: "saves a byte", age: 7, bytesOfY: 101, fineOmitted: 90, hourlyOmitted: 10, wantBlocks: 2},
-		{name: "saves nothing", age: 7, bytesOfY: 100, fineOmitted: 90, hourlyOmitted: 10},
-		{name: "1h block is complete", age: 7, bytesOfY: 101, fineOmitted: 100, wantBlocks: 1},
+		{name: "adds little", age: 7, bytesOfY: 100, fineOmitted: large - 10, hourlyOmitted: 10, wantBlocks: 2},
+		{name: "adds too much", age: 7, bytesOfY: 99, fineOmitted: large - 10, hourlyOmitted: 10},
+		{name: "frees nothing", age: 7, fineOmitted: 1},
+		{name: "1h block is complete", age: 7, bytesOfY: 100, fineOmitted: large, wantBlocks: 1},
 		{name: "within retention", age: 6, bytesOfY: 101, fineOmitted: 100},
 		{name: "unknown size", age: 7, bytesOfY: 101, fineOmitted: 100, err: errors.New("network error")},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			d := newCompactedDay()
+			d.raw.Samples = 1e6 // Too sparse to get 1h aggregates in any case.
+			d.raw.Series = 1e6
 			d.fine.OmittedBytes = c.fineOmitted
 			d.hourly.OmittedBytes = c.hourlyOmitted
 			sizes := map[string]int64{"x": 1000, "x y": 1000 + c.bytesOfY}

@@ -162,8 +162,6 @@ func TestBucketResolutions(t *testing.T) {
 	cfg := compactor.DefaultConfig(2 * time.Hour)
 	now := time.Now()
 	cfg.Dir = t.TempDir()
-	// Otherwise, metrics with so few samples may get no aggregates.
-	cfg.DownsampleAll = true
 	started := now
 	c, err := compactor.New(cfg, compactor.Options{
 		Bucket: bkt, Now: func() time.Time { return now }, Uptime: func() time.Duration { return now.Sub(started) },
@@ -179,7 +177,8 @@ func TestBucketResolutions(t *testing.T) {
 	compact()
 	// By default, inspect shows the latest day, which has only junk: one series with one sample.
 	require.Regexp(t, `^2026-10-21 junk 1 1 `, runBucket("inspect")[1])
-	require.Regexp(t, `^2026-10-21 junk 1 1 `, runBucket("inspect", "--resolution=5m", "--metric=junk")[1])
+	require.Len(t, runBucket("inspect", "--resolution=5m"), 1, "no raw samples have expired, so there is only a header")
+	require.Contains(t, strings.Join(runBucket("ls"), "\n"), "5m (skipped)")
 	// Each of the two replicas has three rows, because its sample at 14:00 belongs to the hour that ends then.
 	require.Regexp(t, `^2026-10 up 2 6 `, runBucket("inspect", "--resolution=1h", "--time=2026-10-20", "--metric=up")[1])
 

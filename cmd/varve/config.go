@@ -222,7 +222,6 @@ func (f *serveCmd) compactorConfig() compactor.Config {
 	c.Interval = f.Compactor.Interval
 	c.MinShards = f.Compactor.MinShards
 	c.WaitPeriod = f.Compactor.WaitPeriod
-	c.DownsampleAll = f.Compactor.DownsampleAll
 	c.HAReplicaRetention = f.Compactor.HAReplicaRetention
 	// Superseded blocks must be kept until even the longest query on the oldest usable block list has finished.
 	c.DeletionDelay = max(f.Compactor.DeletionDelay, f.bucketStoreConfig().MaxBlockListAge+f.Query.Timeout)

@@ -74,7 +74,6 @@ type serveCmd struct {
 	Compactor struct {
 		Concurrency        int           `placeholder:"N" help:"Number of shards of a large block to compact or downsample at a time. Memory and disk usage grow with it. Defaults to one per CPU and GiB of --memory.limit, half of that if the process has other roles, and at most 16."`
 		DeletionDelay      time.Duration `default:"2h" help:"How long to keep blocks in the bucket after compaction has replaced them."`
-		DownsampleAll      bool          `help:"Write every metric at every resolution. By default, metrics are omitted where downsampled data would add more than 50% to the raw samples at a 15s scrape interval, or 100% at longer intervals."`
 		HAReplicaRetention time.Duration `name:"ha-replica-retention" default:"720h" help:"How long to keep the samples of every HA replica, counted from the end of their day. After that, only deduplicated series remain."`
 		Interval           time.Duration `default:"5m" hidden:"" help:"Interval between compaction runs. For tests."`
 		MinShards          int           `hidden:"" help:"Divide even small blocks into this many shards. For tests."`

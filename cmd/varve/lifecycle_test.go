@@ -101,11 +101,9 @@ type simulation struct {
 	clock atomic.Int64 // now in Unix ms, for the server's goroutines
 	log   []string
 	// serverLog is a file, because the server writes to it concurrently.
-	serverLog *os.File
-	// Without downsampleAll, the compactor usually keeps these few series raw, because aggregates would be larger.
-	downsampleAll bool
-	serveFlags    []string
-	aliases       string
+	serverLog  *os.File
+	serveFlags []string
+	aliases    string
 
 	server    *server
 	stop      func()
@@ -137,7 +135,7 @@ func newSimulation(t *testing.T, seed uint64, serveFlags ...string) *simulation 
 }
 
 func newStoppedSimulation(t *testing.T, seed uint64, serveFlags ...string) *simulation {
-	s := &simulation{t: t, rng: rand.New(rand.NewPCG(seed, 23)), dir: t.TempDir(), downsampleAll: seed%3 != 2}
+	s := &simulation{t: t, rng: rand.New(rand.NewPCG(seed, 23)), dir: t.TempDir()}
 	s.samples = map[sampleID]*sampleState{}
 	s.serveFlags = serveFlags
 	s.aliases = "dcgm,y=x*1"
@@ -201,7 +199,7 @@ func (s *simulation) parseServe() (*serveCmd, error) {
 	c, _, err := parse(slices.Concat(s.flags(), []string{
 		"--web.listen-address=127.0.0.1:0", "--web.enable-admin-api", "--query.metric-aliases=" + s.aliases,
 		"--compactor.ha-replica-retention=3d", "--ingester.min-free-disk=1MiB", "--no-gpu.model",
-		"--ingester.maintenance-interval=50ms", fmt.Sprint("--compactor.downsample-all=", s.downsampleAll),
+		"--ingester.maintenance-interval=50ms",
 	}, s.serveFlags), io.Discard, io.Discard)
 	if err != nil {
 		return nil, err

@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
@@ -32,19 +33,17 @@ func newRealEnv(t *testing.T, dataset string, interval time.Duration) *testEnv {
 		}
 	}
 	series = realdata.Between(series, testDay.UnixMilli(), testDay.UnixMilli()+24*hour)
-	return newBudgetedEnv(t, series)
+	return newEnvOf(t, series)
 }
 
-// newBudgetedEnv uploads series as daily blocks.
-// Unlike in most tests, the compactor may omit metrics from aggregates to stay within a size budget. Such a block is
-// Partial.
-func newBudgetedEnv(t *testing.T, series []realdata.Series) *testEnv {
+// newEnvOf uploads series as daily blocks.
+func newEnvOf(t *testing.T, series []realdata.Series) *testEnv {
 	dir, err := realdata.WriteBlock(t.Context(), t.TempDir(), series)
 	require.NoError(t, err)
 	b, err := tsdb.OpenBlock(nil, dir, nil, nil)
 	require.NoError(t, err)
 	defer b.Close()
-	env := &testEnv{t: t, bucket: newMemBucket(), budgeted: true}
+	env := &testEnv{t: t, bucket: newMemBucket()}
 	shipper := build.Shipper{Ranges: block.Ranges(2 * hour)}
 	_, err = shipper.Upload(t.Context(), catalog.New(env.bucket), tenant, t.TempDir(), b)
 	require.NoError(t, err)
@@ -78,14 +77,15 @@ func (env *testEnv) requireNoOrphans() {
 	}, objstore.WithRecursiveIter()))
 }
 
-func TestDownsamplingBudget(t *testing.T) {
+// While raw samples exist, a day has no 5m aggregates, and has 1h aggregates unless those would be larger.
+func TestDownsamplingOfRecordedData(t *testing.T) {
 	for _, dataset := range []string{"dcgm-10m", "hpc", "node-10m"} {
 		for _, seconds := range []time.Duration{15, 30, 60, 300, 600} {
 			interval := seconds * time.Second
 			t.Run(fmt.Sprint(dataset, "/", interval), func(t *testing.T) {
-				inFastSuite := dataset == "dcgm-10m" && (seconds == 15 || seconds == 300)
+				inFastSuite := dataset == "dcgm-10m" && (seconds == 15 || seconds == 600)
 				if testing.Short() && !inFastSuite {
-					t.Skip("the fast suite has one dataset, with and without 5m aggregates")
+					t.Skip("the fast suite has one dataset, with and without 1h aggregates")
 				}
 				env := newRealEnv(t, dataset, interval)
 				env.compactAt(env.newCompactor(afterWait), afterWait)
@@ -93,28 +93,102 @@ func TestDownsamplingBudget(t *testing.T) {
 				fine := env.downsampledAt(hour / 12)
 				coarse := env.downsampledAt(hour)
 				raw := float64(env.storedBytes(day))
-				ratio := 1 + float64(env.storedBytes(fine, coarse))/raw
-				t.Logf("raw %.2f B/sample, all resolutions %.2f times that; of %d metrics, 5m has %d and 1h has %d (%.2f)",
-					raw/float64(day.Samples), ratio, len(day.MetricNames()), len(fine.MetricNames()),
-					len(coarse.MetricNames()), float64(env.storedBytes(coarse))/raw)
+				t.Logf("raw %.2f B/sample, all resolutions %.2f times that",
+					raw/float64(day.Samples), 1+float64(env.storedBytes(fine, coarse))/raw)
 				env.requireNoOrphans()
-				// Aggregates may add half the raw size if samples are less than 25 seconds apart, and otherwise all of
-				// it.
-				if interval == 15*time.Second {
-					require.LessOrEqual(t, ratio, 1.5)
+
+				require.True(t, fine.OmitsAll())
+				require.Positive(t, fine.OmittedBytes, "older builds must take the block for a partial one")
+				require.Zero(t, fine.LabelSets, "no metric has enough series for a projection")
+				if interval > 5*time.Minute {
+					require.True(t, coarse.OmitsAll())
+					return
 				}
-				require.LessOrEqual(t, ratio, 2.)
-				// At 1h, build.PlanWithinBudget keeps a metric whatever it costs if it has 40 samples per row and
-				// 250,000 a day. That any smaller metrics of these datasets fit too is an empirical result.
-				if interval <= time.Minute && dataset != "node-10m" { // A single node is fast to scan anyway.
-					require.False(t, coarse.Partial(), "long queries need the 1h resolution")
-				}
-				if interval >= 5*time.Minute {
-					require.Empty(t, fine.Data, "5m aggregates would save no rows")
-				}
+				require.False(t, coarse.Partial(), "long queries need the 1h resolution")
+				require.Equal(t, day.Samples, coarse.Samples)
 			})
 		}
 	}
+}
+
+// seriesShape describes a number of series of a metric, which start evenly spread over the day.
+type seriesShape struct {
+	metric             string
+	series             int
+	interval, lifetime time.Duration
+}
+
+func newEnvOfShapes(t *testing.T, shapes ...seriesShape) *testEnv {
+	var all []realdata.Series
+	for _, shape := range shapes {
+		for i := range shape.series {
+			s := realdata.Series{Labels: labels.FromStrings("__name__", shape.metric, "pod", fmt.Sprint(i))}
+			start := (24*time.Hour - shape.lifetime) / time.Duration(shape.series) * time.Duration(i)
+			for age := time.Second; age < shape.lifetime; age += shape.interval {
+				s.Times = append(s.Times, testDay.Add(start+age).UnixMilli())
+				s.Values = append(s.Values, float64(len(s.Times)))
+			}
+			all = append(all, s)
+		}
+	}
+	return newEnvOf(t, all)
+}
+
+func TestOnlySparseDaysLackHourlyAggregates(t *testing.T) {
+	dense := seriesShape{metric: "dense", series: 8, interval: 30 * time.Second, lifetime: 24 * time.Hour}
+	sparse := seriesShape{metric: "sparse", series: 50, interval: 10 * time.Minute, lifetime: 24 * time.Hour}
+	few := seriesShape{metric: "few", series: 5, interval: 10 * time.Minute, lifetime: 24 * time.Hour}
+	// These have fewer samples each than the sparse ones.
+	shortLived := seriesShape{metric: "pods", series: 1100, interval: 30 * time.Second, lifetime: 20 * time.Minute}
+	for _, c := range []struct {
+		name        string
+		shapes      []seriesShape
+		wantSkipped bool
+	}{
+		{name: "sparse series", shapes: []seriesShape{sparse}, wantSkipped: true},
+		{name: "a few sparse series", shapes: []seriesShape{few}},
+		{name: "short-lived series", shapes: []seriesShape{shortLived}},
+		{name: "dense series among sparse ones", shapes: []seriesShape{dense, sparse}},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			env := newEnvOfShapes(t, c.shapes...)
+			env.compactAt(env.newCompactor(afterWait), afterWait)
+			require.Equal(t, c.wantSkipped, env.downsampledAt(hour).Partial())
+		})
+	}
+}
+
+// A day's projection has only the large metrics, and loses the series that expire.
+func TestDayWithOnlyAProjection(t *testing.T) {
+	large := seriesShape{metric: "large", series: 1001, interval: time.Minute, lifetime: 20 * time.Minute}
+	small := seriesShape{metric: "small", series: 999, interval: time.Minute, lifetime: 20 * time.Minute}
+	env := newEnvOfShapes(t, large, small)
+	compactor := env.newCompactor(afterWait)
+	env.compactAt(compactor, afterWait)
+	fine := env.downsampledAt(hour / 12)
+	require.True(t, fine.OmitsAll())
+	require.Equal(t, []string{"large"}, fine.Projection.Metrics.Names())
+
+	rules, err := retention.Parse([]string{`{pod="1000"} raw 1d, downsampled 1d`})
+	require.NoError(t, err)
+	compactor.opts.Retention = retention.Fixed(rules)
+	env.compactAt(compactor, afterWait)
+	env.compactAt(compactor, afterWait.AddDate(0, 0, 8)) // Pass the undo window.
+	require.Equal(t, 1999, env.liveBlocks()[0].Series)
+	fine = env.downsampledAt(hour / 12)
+	require.True(t, fine.OmitsAll())
+
+	objects, err := rangecache.New(rangecache.Config{}, env.bucket, nil, nil)
+	require.NoError(t, err)
+	defer objects.Close()
+	stored := *fine
+	stored.Expired = nil // The filter would hide a series that is still in the file.
+	vectors, err := scan.NewReader(objects, 1<<20, nil).Vectors(t.Context(), scan.VectorRequest{
+		Tenant: tenant, Metric: "large", Selectors: [][]*labels.Matcher{block.MetricSelector("large")}, Block: &stored,
+	})
+	require.NoError(t, err)
+	defer vectors.Close()
+	require.Equal(t, 1000, vectors.Len())
 }
 
 // Raw samples expire only if the resolutions that replace them take less space, and the preview says the same.
@@ -125,6 +199,8 @@ func TestRetentionOfOmittedMetrics(t *testing.T) {
 		expires  bool
 	}{
 		{15 * time.Second, `{} raw 1d, downsampled 1y`, true},
+		{30 * time.Second, `{} raw 1d, downsampled 1y`, true},
+		{2 * time.Minute, `{} raw 1d, downsampled 1y`, false},
 		// Expiry needs complete aggregates of all metrics, which would add more than the samples of one metric free.
 		{15 * time.Second, `{__name__="cpu_load"} raw 1d, downsampled 1y`, false},
 		// With at most one sample per 5m interval, aggregates are larger than the samples.
