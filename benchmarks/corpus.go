@@ -76,9 +76,9 @@ var dashboardRanges = map[string]dashboard{
 	"pods-30m":      {length: 30 * dayLength, step: 30 * time.Minute},
 	"pods-2h":       {length: 90 * dayLength, step: 2 * time.Hour},
 	"pods-1d":       {length: 90 * dayLength, step: dayLength},
-	"pods-30m-past": {length: 30 * dayLength, step: 30 * time.Minute, age: atMidnight},
-	"pods-2h-past":  {length: 90 * dayLength, step: 2 * time.Hour, age: atMidnight},
-	"pods-1d-past":  {length: 90 * dayLength, step: dayLength, age: atMidnight},
+	"pods-30m-past": {length: 30 * dayLength, step: 30 * time.Minute, age: atMidnight, withinData: true},
+	"pods-2h-past":  {length: 90 * dayLength, step: 2 * time.Hour, age: atMidnight, withinData: true},
+	"pods-1d-past":  {length: 90 * dayLength, step: dayLength, age: atMidnight, withinData: true},
 }
 
 // matchesRange reports whether the name of a range matches one of the patterns, as in path.Match.
@@ -360,6 +360,11 @@ func (s *session) restart(ctx context.Context, i int) error {
 func (d *dataset) requests(queries []query, rangeName string, end time.Time) ([]request, error) {
 	board := dashboardRanges[rangeName]
 	board.end = end.Add(board.zone - board.age).Truncate(board.step).Add(-board.zone)
+	if board.withinData {
+		// A window at either edge of the whole days would be read in another way, and outweigh a small data set.
+		board.end = board.end.Add(-board.step)
+		board.length = min(board.length, time.Duration(d.Days-1)*dayLength-board.step)
+	}
 	board.node = firstNode
 	if d.Copies > 1 {
 		board.node += "-0" // cloneLabels appends the number of the copy.

@@ -77,6 +77,8 @@ type dashboard struct {
 
 	age  time.Duration // of end, which is usually now
 	zone time.Duration // the user's offset from UTC
+	// withinData starts the range no earlier than the second day of the data set, and ends it one step before age.
+	withinData bool
 }
 
 // request is a query that is bound to a dashboard.

@@ -18,6 +18,29 @@ import (
 // contains the byte, because it is not valid in UTF-8.
 const statesSuffix = "\xff"
 
+// The states have the pages of the values, and one more for LastInstant. A window that starts just before midnight needs
+// nothing else of its first day.
+const (
+	lastStatePage = projectionPages
+	statePages    = projectionPages + 1
+)
+
+// StatePage returns the page that holds the states of an instant.
+func StatePage(instant int) int {
+	if instant == LastInstant {
+		return lastStatePage
+	}
+	return InstantPage(instant)
+}
+
+// statePageInstants returns the instants of a page of states.
+func statePageInstants(page int) []int {
+	if page == lastStatePage {
+		return []int{LastInstant}
+	}
+	return slices.DeleteFunc(pageInstants(page), func(instant int) bool { return instant == LastInstant })
+}
+
 // StateSource supplies the running states of a part to a ProjectionWriter.
 type StateSource interface {
 	// Info returns a few numbers to store in the index.
@@ -32,17 +55,17 @@ type StateSource interface {
 
 // writeStates adds the blobs of a part's states, and appends the part to the metric's state index.
 func (w *ProjectionWriter) writeStates(src StateSource) {
-	var pages [projectionPages][]byte // The references to each page's blobs.
+	var pages [statePages][]byte // The references to each page's blobs.
 	encoders := make([]*numericWriter, src.NumColumns())
 	for column := range encoders {
 		encoders[column] = newNumericWriter(Value, 0, nil) // Each remembers the layout that suits its column.
 	}
 	var values []int64
-	for _, page := range pageOrder() {
+	for _, page := range append(pageOrder(), lastStatePage) {
 		for column, encoder := range encoders {
 			var lengths []int64
 			values = values[:0]
-			for _, instant := range pageInstants(page) {
+			for _, instant := range statePageInstants(page) {
 				before := len(values)
 				values = src.AppendColumn(values, column, instant)
 				lengths = append(lengths, int64(len(values)-before))
@@ -90,7 +113,7 @@ type StateIndex []StatePart
 type StatePart struct {
 	Info   []int64 // See StateSource.
 	header []blob
-	pages  [projectionPages][]blob // By column.
+	pages  [statePages][]blob // By column.
 }
 
 // ReadStateIndex reads the state index of a metric from r.
@@ -132,8 +155,8 @@ func (x StateIndex) MemorySize() (size int64) {
 	return size
 }
 
-// ByteRanges returns what it takes to read some columns of the header, and some columns of the given pages.
-func (p *StatePart) ByteRanges(headerColumns, pages, columns []int) (ranges []ByteRange) {
+// ByteRanges returns what it takes to read some columns of the header, and of the given instants.
+func (p *StatePart) ByteRanges(headerColumns, instants, columns []int) (ranges []ByteRange) {
 	add := func(blobs []blob, wanted []int) {
 		for column, b := range blobs {
 			if slices.Contains(wanted, column) {
@@ -142,8 +165,12 @@ func (p *StatePart) ByteRanges(headerColumns, pages, columns []int) (ranges []By
 		}
 	}
 	add(p.header, headerColumns)
-	for _, page := range pages {
-		add(p.pages[page], columns)
+	var isAdded [statePages]bool
+	for _, instant := range instants {
+		if page := StatePage(instant); !isAdded[page] {
+			isAdded[page] = true
+			add(p.pages[page], columns)
+		}
 	}
 	return ranges
 }
@@ -216,6 +243,9 @@ func (p *IntegerPage) MemorySize() int64 { return 2 * int64(len(p.data)) }
 // increase.
 func (p *IntegerPage) Decode(instant int, dst []int64) (_ []int64, err error) {
 	defer func() { err = wrapReadError("state page", recover(), err) }()
+	if instant == LastInstant {
+		return p.decodeRun(0, dst)
+	}
 	return p.decodeRun(positionInPage(instant), dst)
 }
 

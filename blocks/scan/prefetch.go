@@ -257,7 +257,7 @@ func (r *Reader) PrefetchWindows(
 		}
 		var ranges []encoding.ByteRange
 		for i := range index {
-			ranges = slices.Concat(ranges, s.index[i].ByteRanges(valuePages), needs.ByteRanges(&index[i], pages))
+			ranges = slices.Concat(ranges, s.index[i].ByteRanges(valuePages), needs.ByteRanges(&index[i], instants))
 		}
 		all.fetch(s.manifest.Projection, ranges...)
 		t, err := r.SeriesTable(ctx, req.Tenant, s.manifest)

@@ -449,6 +449,7 @@ type rowFinder struct {
 	shard    uint32 // The shard whose table cursor reads.
 	firstRow uint32 // See projectedShard.
 	cursor   *idCursor
+	next     int // The index in cursor.ids at which the previous search ended.
 }
 
 func (r *Reader) newRowFinder(ctx context.Context, tenant string, m *block.Manifest) *rowFinder {
@@ -478,6 +479,16 @@ func (f *rowFinder) find(id encoding.ID) (row uint32, found bool, err error) {
 	if err := f.cursor.load(f.ctx, group); err != nil {
 		return 0, false, err
 	}
-	i, found := slices.BinarySearchFunc(f.cursor.ids, id, encoding.ID.Compare)
-	return f.firstRow + f.cursor.first + uint32(i), found, nil
+
+	// Sorted IDs are merged with those of the row group, which has one that is at least id.
+	ids := f.cursor.ids
+	i := f.next
+	if isBehind := i >= len(ids) || ids[i].Compare(id) > 0; isBehind {
+		i, _ = slices.BinarySearchFunc(ids, id, encoding.ID.Compare)
+	}
+	for ids[i].Compare(id) < 0 {
+		i++
+	}
+	f.next = i
+	return f.firstRow + f.cursor.first + uint32(i), ids[i] == id, nil
 }

@@ -44,7 +44,7 @@ type Windows struct {
 	finders []*rowFinder // For req.Blocks.
 
 	// A window that overlaps several blocks collects its summaries here. slots has 1 plus their index, by number.
-	pending []pendingSummary
+	pending *[]pendingSummary // From pendingBuffers.
 	slots   []uint32
 }
 
@@ -61,7 +61,10 @@ type windowPart struct {
 	minTime  int64          // Of the part's samples, in Unix milliseconds.
 }
 
-var stateReaders = sync.Pool{New: func() any { return new(states.Reader) }}
+var (
+	stateReaders   = sync.Pool{New: func() any { return new(states.Reader) }}
+	pendingBuffers = sync.Pool{New: func() any { return new([]pendingSummary) }}
+)
 
 // Windows selects series from projections. ctx must remain valid while the result is in use.
 func (r *Reader) Windows(ctx context.Context, req WindowRequest) (*Windows, error) {
@@ -244,13 +247,14 @@ func (w *Windows) Summarize(start, end int64, visit func(number uint32, s *downs
 			return err
 		}
 		w.slots = make([]uint32, w.len)
+		w.pending = pendingBuffers.Get().(*[]pendingSummary)
 	}
-	w.pending = w.pending[:0]
+	*w.pending = (*w.pending)[:0]
 	if err := w.summarizeParts(parts, start, end, w.merge); err != nil {
 		return err
 	}
-	for i := range w.pending {
-		p := &w.pending[i]
+	for i := range *w.pending {
+		p := &(*w.pending)[i]
 		w.slots[p.number] = 0
 		visit(p.number, &p.Summary)
 	}
@@ -270,11 +274,11 @@ func (w *Windows) summarizeParts(parts []*windowPart, start, end int64, visit fu
 // merge adds a summary to the pending summary of a series, which describes earlier samples.
 func (w *Windows) merge(number uint32, s *downsample.Summary) {
 	if slot := w.slots[number]; slot > 0 {
-		w.pending[slot-1].Merge(s)
+		(*w.pending)[slot-1].Merge(s)
 		return
 	}
-	w.pending = append(w.pending, pendingSummary{number: number, Summary: *s})
-	w.slots[number] = uint32(len(w.pending))
+	*w.pending = append(*w.pending, pendingSummary{number: number, Summary: *s})
+	w.slots[number] = uint32(len(*w.pending))
 }
 
 // Close releases the buffers of w for the next day. Calling it is optional.
@@ -284,4 +288,8 @@ func (w *Windows) Close() {
 		stateReaders.Put(p.states)
 	}
 	w.sources = nil
+	if w.pending != nil {
+		pendingBuffers.Put(w.pending)
+		w.pending = nil
+	}
 }

@@ -211,7 +211,10 @@ func (b *Builder) addStates(s Series, h *[headerSumTerms]int64, hasRunningSum bo
 		state[stateSum] = sum - count*average
 		state[stateLastTime] = lastTime - expectedTime
 		state[stateLast] = last
-		if hasValue := lastTime > at-interval && columns[encoding.Stale][row] == 0; hasValue {
+		hasValue := lastTime > at-interval && columns[encoding.Stale][row] == 0
+		if isDayEnd(at) {
+			state[stateLast] -= h[headerFirst] + h[headerLast]
+		} else if hasValue {
 			state[stateLast] -= fromFloat(encoding.Float(last, s.Scale), s.Scale)
 		}
 		if past < len(b.rows) {

@@ -63,10 +63,11 @@ func (n Needs) PrefersTimeOrder(length, step int64) bool {
 
 // page holds the needed columns of a page, decompressed.
 type page struct {
-	number   int
-	lastUsed int // See Reader.clock.
-	columns  [stateColumns]encoding.IntegerPage
-	values   encoding.ProjectionPage
+	number    int
+	lastUsed  int // See Reader.clock.
+	columns   [stateColumns]encoding.IntegerPage
+	values    encoding.ProjectionPage
+	hasValues bool
 }
 
 // instant holds the states of an instant.
@@ -163,7 +164,7 @@ func (r *Reader) MemorySize() int64 {
 		for _, c := range r.columns {
 			size += p.columns[c].MemorySize()
 		}
-		if r.needs.ReadsValues() {
+		if p.hasValues {
 			size += p.values.MemorySize()
 		}
 	}
@@ -321,7 +322,7 @@ func (r *Reader) statesAt(at, keep int64) ([]state, error) {
 
 // decode sets r.stored to the columns of an instant, and r.series and r.floats to what an instant selector returns.
 func (r *Reader) decode(number int) error {
-	p, err := r.page(encoding.InstantPage(number))
+	p, err := r.page(number)
 	if err != nil {
 		return err
 	}
@@ -334,14 +335,15 @@ func (r *Reader) decode(number int) error {
 		}
 	}
 	r.series = r.series[:0]
-	if r.needs.ReadsValues() {
+	if p.hasValues {
 		r.series, r.floats, err = p.values.Append(number, 0, r.series, r.floats[:0])
 	}
 	return err
 }
 
-// page returns a page. It evicts the one that was used least recently.
-func (r *Reader) page(number int) (*page, error) {
+// page returns the page of an instant. It evicts the one that was used least recently.
+func (r *Reader) page(instant int) (*page, error) {
+	number := encoding.StatePage(instant)
 	r.clock++
 	p := &r.pages[0]
 	for i := range r.pages {
@@ -360,7 +362,8 @@ func (r *Reader) page(number int) (*page, error) {
 			return nil, err
 		}
 	}
-	if r.needs.ReadsValues() {
+	p.hasValues = r.needs.ReadsValues() && !isDayEnd(int64(instant)*interval)
+	if p.hasValues {
 		if err := p.values.Read(r.part.File, r.part.Values, number); err != nil {
 			return nil, err
 		}
@@ -412,6 +415,9 @@ func (r *Reader) restore(states []state, at int64) error {
 		scale := int(h[headerScale][i])
 		t += stored[stateLastTime][k]
 		v := stored[stateLast][k] + fromFloat(r.predicted[series], scale)
+		if isDayEnd(at) {
+			v += h[headerFirst][i] + h[headerLast][i]
+		}
 		f := encoding.Float(v, scale)
 		st.lastTime, st.last = int32(t), f
 		if isBoundarySample := t > at-needs.BoundaryWidth; !isBoundarySample {

@@ -65,7 +65,7 @@ const (
 	stateCount    = iota // The count if the series had kept its pace.
 	stateSum             // The count times the series' mean.
 	stateLastTime        // The time of the last sample if the series had kept its pace.
-	stateLast            // The value that the projection has for an instant selector, if any.
+	stateLast            // The value that the projection has for an instant selector, if any; see isDayEnd.
 	stateNextTime        // The time of the last sample, plus the pace.
 	stateNext            // The last value.
 
@@ -79,6 +79,10 @@ const (
 // hasState reports whether a series with samples from first to last has a state at the instant at. States continue
 // through gaps, and for as long as the last sample can be a boundary sample.
 func hasState(first, last, at int64) bool { return first <= at && at < last+MaxBoundaryWidth }
+
+// isDayEnd reports whether an instant is encoding.LastInstant. There, the header predicts the last value, so that the
+// projection's values need not be read.
+func isDayEnd(at int64) bool { return at == encoding.LastInstant*interval }
 
 // onPace returns the count and the time of the last sample at an instant, for a series that keeps its pace.
 func onPace(first, pace, at int64) (count, lastTime int64) {
@@ -141,10 +145,8 @@ func (n Needs) columns() (header, state []int) {
 		state = append(state, stateSum)
 	}
 	if n.ReadsValues() {
-		state = append(state, stateLastTime, stateLast)
-	}
-	if n.Last || n.First {
 		header = append(header, headerFirst, headerLast)
+		state = append(state, stateLastTime, stateLast)
 	}
 	if n.First {
 		const terms = headerCorrectionTerms
@@ -157,10 +159,10 @@ func (n Needs) columns() (header, state []int) {
 	return header, state
 }
 
-// ByteRanges returns what a Reader reads of a part's states for instants in the given pages.
-func (n Needs) ByteRanges(part *encoding.StatePart, pages []int) []encoding.ByteRange {
+// ByteRanges returns what a Reader reads of a part's states for the given instants.
+func (n Needs) ByteRanges(part *encoding.StatePart, instants []int) []encoding.ByteRange {
 	header, state := n.columns()
-	return part.ByteRanges(header, pages, state)
+	return part.ByteRanges(header, instants, state)
 }
 
 // The numbers in encoding.StatePart.Info. A part without states has none.

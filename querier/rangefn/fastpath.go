@@ -228,6 +228,7 @@ func (f *fastPath) loadRegression(w *plan.Window, reference rangeFunc) rangeFunc
 // rangeShape is what extrapolation depends on. It rarely changes between steps, because scrapes are regular.
 type rangeShape struct {
 	toStart, toEnd int64 // ms between the bounds and the nearest samples
+	sampled        int64 // ms between the first and the last sample
 	samples        int
 }
 
@@ -262,15 +263,11 @@ func (f *fastPath) loadIncrease(w *plan.Window) rangeFunc {
 
 		first, last := s.Times[low], s.Times[high-1]
 		start, end := at-w.Offset-w.Range, at-w.Offset
-		// A counter is not extrapolated below zero. If it starts close to zero, the factor depends on its values.
-		// Zero lies firstValue/delta times the sampled time before the first sample. With firstValue > delta and n > 2,
-		// that is over two intervals, whereas extrapolation covers less than 1.1, so the cached factor is exact.
-		mayReachZero := counter && (n == 2 || firstValue <= delta) && delta > 0
-		if mayReachZero {
+		if counter && mayReachZero(delta, firstValue, float64(n)) {
 			factor := ExtrapolationFactor(delta, firstValue, first, last, float64(n), start, end, true)
 			return delta * (factor / seconds), true
 		}
-		shape := rangeShape{toStart: first - start, toEnd: end - last, samples: n}
+		shape := rangeShape{toStart: first - start, toEnd: end - last, sampled: last - first, samples: n}
 		// The cached factor stays valid across series, because a fastPath is always loaded with the same window.
 		if shape != f.shape {
 			f.shape = shape
@@ -513,6 +510,13 @@ func (f *fastPath) findResets() {
 	}
 }
 
+// mayReachZero reports whether the ExtrapolationFactor of a counter may depend on its values, because a counter is not
+// extrapolated below zero. Otherwise the factor depends only on the rangeShape.
+func mayReachZero(delta, firstValue, n float64) bool {
+	// Zero lies firstValue / (delta / (n-1)) intervals before the first sample, and extrapolation covers less than 1.1.
+	return delta > 0 && firstValue*(n-1) <= 2*delta
+}
+
 // ExtrapolationFactor scales a delta over n samples in [first, last] to the range (start, end]. It matches Prometheus'
 // extrapolatedRate bit for bit: extrapolate to a range bound if a sample is close to it, otherwise by half an interval,
 // and never below zero for a counter.
@@ -527,9 +531,7 @@ func ExtrapolationFactor(
 		toStart = interval / 2
 	}
 	if counter && delta > 0 && firstValue >= 0 {
-		if toZero := sampled * (firstValue / delta); toZero < toStart {
-			toStart = toZero
-		}
+		toStart = min(toStart, sampled*(firstValue/delta))
 	}
 	if toEnd >= threshold {
 		toEnd = interval / 2

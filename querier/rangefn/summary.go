@@ -12,8 +12,19 @@ type Range struct {
 // result.
 type SummaryFunc func(s *downsample.Summary, r Range) (float64, bool)
 
-// OfSummary returns the implementation of a range function of plan.AggregateColumns, or nil for any other name.
-func OfSummary(name string) SummaryFunc { return summaryFuncs[name] }
+// OfSummary returns the implementation of a range function of plan.AggregateColumns, or nil for any other name. All its
+// ranges must have the same Requested length. It is not safe for concurrent use.
+func OfSummary(name string) SummaryFunc {
+	switch name {
+	case "delta":
+		return extrapolated(false, false)
+	case "increase":
+		return extrapolated(true, false)
+	case "rate":
+		return extrapolated(true, true)
+	}
+	return summaryFuncs[name]
+}
 
 var summaryFuncs = map[string]SummaryFunc{
 	"avg_over_time":     func(s *downsample.Summary, _ Range) (float64, bool) { return s.Sum / s.Count, true },
@@ -26,22 +37,38 @@ var summaryFuncs = map[string]SummaryFunc{
 	"present_over_time": func(*downsample.Summary, Range) (float64, bool) { return 1, true },
 	"resets":            func(s *downsample.Summary, _ Range) (float64, bool) { return s.Resets, true },
 	"sum_over_time":     func(s *downsample.Summary, _ Range) (float64, bool) { return s.Sum, true },
-	"delta":             func(s *downsample.Summary, r Range) (float64, bool) { return extrapolate(s, r, false) },
-	"increase":          func(s *downsample.Summary, r Range) (float64, bool) { return extrapolate(s, r, true) },
-	"rate": func(s *downsample.Summary, r Range) (float64, bool) {
-		v, ok := extrapolate(s, r, true)
-		return v / (float64(r.Requested) / 1000), ok
-	},
 }
 
-// extrapolate returns the delta, or the counter increase, extrapolated to the range.
-func extrapolate(s *downsample.Summary, r Range, counter bool) (float64, bool) {
-	if s.Count < 2 {
-		return 0, false
+// extrapolated returns a function for the delta, or the increase of a counter, extrapolated to the range.
+func extrapolated(counter, perSecond bool) SummaryFunc {
+	// The GPUs of a node are scraped together, so a series often has the factor of the previous one.
+	var cachedShape rangeShape
+	var cachedFactor float64
+	return func(s *downsample.Summary, r Range) (float64, bool) {
+		if s.Count < 2 {
+			return 0, false
+		}
+		delta := s.Last - s.First
+		if counter {
+			delta += s.Correction
+		}
+		seconds := 1.0
+		if perSecond {
+			seconds = float64(r.Requested) / 1000
+		}
+
+		if counter && mayReachZero(delta, s.First, s.Count) {
+			factor := ExtrapolationFactor(delta, s.First, s.FirstTime, s.LastTime, s.Count, r.Start, r.End, true)
+			return delta * (factor / seconds), true
+		}
+		shape := rangeShape{
+			toStart: s.FirstTime - r.Start, toEnd: r.End - s.LastTime, sampled: s.LastTime - s.FirstTime,
+			samples: int(s.Count),
+		}
+		if shape != cachedShape {
+			cachedShape = shape
+			cachedFactor = ExtrapolationFactor(0, 0, s.FirstTime, s.LastTime, s.Count, r.Start, r.End, false) / seconds
+		}
+		return delta * cachedFactor, true
 	}
-	delta := s.Last - s.First
-	if counter {
-		delta += s.Correction
-	}
-	return delta * ExtrapolationFactor(delta, s.First, s.FirstTime, s.LastTime, s.Count, r.Start, r.End, counter), true
 }
