@@ -240,6 +240,19 @@ func (s *windowServer) requireExact(projected ...[2]int64) {
 
 var allWindows = [2]int64{4 * hour, threeDays - 2*hour}
 
+// Each querier reads its share of the steps from projections. The cuts fall within days.
+func TestWindowsSplitAmongQueriers(t *testing.T) {
+	s := newWindowServer(t)
+	members := startQueriers(t, s.server, nil)
+	q := oracleQuery{"sum by (gpu) (rate(c_total[2h30s]))", midnight + 4*hour, midnight + allWindows[1], 2 * time.Hour}
+	want := newVectorOracle(t, s.data).execute(t, q, inputOrder)
+	require.Empty(t, diffResponses(sortedByLabels(want), sortedByLabels(members[0].execute(q))))
+	require.Equal(t, len(members)-1, members[0].pieces("remote"))
+	for i, m := range members {
+		require.Equal(t, 1.0, counterValue(t, m.Registry, "varve_query_scans_total", "projection"), "querier %d", i)
+	}
+}
+
 func TestWindowsAfterLateSamples(t *testing.T) {
 	s := newWindowServer(t)
 	s.requireExact(allWindows)

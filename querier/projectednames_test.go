@@ -104,10 +104,11 @@ func TestProjectionsOfMixedExporters(t *testing.T) {
 				for _, host := range hosts {
 					expand := strings.NewReplacer("HOST", host, "UTIL", util, "RATIO", utilRatio, "TOTAL", fbTotal)
 					query := expand.Replace(template)
-					// The reference result comes from raw samples.
+					// The reference result comes from raw samples, and so do the steps that are not projected.
 					streamed := s.panel("/api/v1/query_range", query, "max_source_resolution", "0s").Body
-					require.JSONEq(t, streamed, s.panel("/api/v1/query_range", query).Body, query)
-					analyzed := s.explainPanel(query, "analyze", "true")
+					projected := s.panel("/api/v1/query_range", query, "max_source_resolution", "5m").Body
+					require.JSONEq(t, streamed, projected, query)
+					analyzed := s.explainPanel(query, "analyze", "true", "max_source_resolution", "5m")
 					for _, read := range reads {
 						require.Contains(t, analyzed, read, query)
 					}

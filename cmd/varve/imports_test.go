@@ -19,8 +19,9 @@ var layerings = []string{
 	"cmd > benchmarks e2e deploy docs web > cluster > distributor ingester querier compactor ruler > " +
 		"admin gpu simulator > blocks > pkg > proto",
 	"blocks/store > blocks/build > blocks/scan > " +
-		"blocks/retention > blocks/catalog blocks/late > blocks/source > blocks/block > blocks/downsample > " +
-		"blocks/dedup blocks/encoding blocks/rangecache blocks/replicas blocks/versions > blocks/samples",
+		"blocks/retention > blocks/catalog blocks/late > blocks/source > blocks/block blocks/states > " +
+		"blocks/downsample > blocks/dedup blocks/encoding blocks/rangecache blocks/replicas blocks/versions > " +
+		"blocks/samples",
 	"querier/internal/queriertest > querier/api > querier > querier/cache querier/exec querier/reader querier/quorum > " +
 		"querier/merge querier/rangefn querier/split > querier/steps > querier/plan querier/stream querier/vector > " +
 		"querier/internal",

@@ -117,5 +117,6 @@ func TestEstimateFollowsChurnAndProjections(t *testing.T) {
 	projected := total("x", 100, "", true)
 	require.InDelta(t, stepsPerDay*100*projectedCost, projected, 1)
 	require.Greater(t, total("x", 100, "", false), 2*projected)
+	require.InDelta(t, stepsPerDay*10*windowCost, total("x", 10, "rate", true), 1)
 	require.Zero(t, total("missing", 100, "", true))
 }

@@ -48,6 +48,7 @@ const (
 	aggregateCost    = 6             // of one aggregate, in samples
 	seriesCost       = 150           // of finding a series among aggregates, of which churn leaves it only a few
 	projectedCost    = 0.5           // of one step of a projection, for each label set of its day
+	windowCost       = 2.5           // the same for a range function
 	uncompactedCost  = 4             // of one sample that must be merged, counting each of its copies
 	recentSeriesCost = 400           // of fetching a series from an ingester, apart from its samples
 	headRange        = 3 * 3_600_000 // the most that ingesters hold beyond the newest block, in ms
@@ -85,6 +86,10 @@ func Estimate(req plan.Request, all *catalog.Periods, vectorized bool) Work {
 			w.Loads = append(w.Loads, Load{From: r.From, To: r.To, Samples: samplesPerMilli * float64(r.To-r.From)})
 		}
 	}
+	stepCost := projectedCost
+	if !req.IsInstant() {
+		stepCost = windowCost
+	}
 	for _, p := range periods {
 		m := w.blockFor(p.TimeRange)
 		if m == nil {
@@ -94,7 +99,7 @@ func Estimate(req plan.Request, all *catalog.Periods, vectorized bool) Work {
 		if vectorized {
 			if projection := w.Projection(p); projection != nil {
 				// LabelSets counts all metrics, so it overestimates a small one.
-				cost = min(cost, projectedCost*float64(projection.LabelSets)/float64(req.Steps.Step))
+				cost = min(cost, stepCost*float64(projection.LabelSets)/float64(req.Steps.Step))
 			}
 		}
 		add(p.TimeRange, cost)

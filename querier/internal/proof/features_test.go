@@ -230,7 +230,7 @@ func (ing *ingester) dropDamagedChunks(t *testing.T) {
 
 	v := h.View(head.AllTime())
 	for s := range h.AllSeries() {
-		_, _ = v.AppendChunks(nil, s, 0, 0)
+		_, _ = v.AppendChunks(nil, s, 0, math.MaxInt64)
 	}
 	v.Close()
 	require.True(t, h.Stats().NeedsRepair)
