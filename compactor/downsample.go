@@ -9,6 +9,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/downsample"
 )
 
 // downsampleJob builds one resolution of a compacted period.
@@ -29,27 +30,31 @@ func (j downsampleJob) describe() string {
 func (j downsampleJob) plan(_ *Compactor, _ *tenantView, w *workspace) (out output) {
 	raw := w.open(j.period.DownsamplingInput(j.aggregates))[0]
 	res := j.aggregates.Resolution
-	old := j.aggregates.Complete()
+	reusable := j.aggregates.Complete()
 	switch {
 	case !j.complete:
-		out.Plan = build.PlanWithoutAggregates(raw, res)
-		// Compactors whose clocks or rules differ may disagree on j.complete, and must not mix their shards.
-		out.variant = "without aggregates"
+		out = withoutAggregates(raw, res)
 		hasAggregates := func(m *block.Manifest) bool { return !m.OmitsAll() }
-		old = slices.DeleteFunc(slices.Clone(j.aggregates.Versions), hasAggregates)
-	case len(old) > 0 && !raw.FullyRetained():
+		reusable = slices.DeleteFunc(slices.Clone(j.aggregates.Versions), hasAggregates)
+	case len(j.aggregates.Complete()) > 0 && !raw.FullyRetained():
 		// Series whose raw samples have expired exist only in the old aggregates, so they must be carried over.
-		return output{Plan: build.PlanCarryOver(raw, res, w.open(old...))}
+		return output{Plan: build.PlanCarryOver(raw, res, w.open(j.aggregates.Complete()...))}
 	default:
 		out.Plan = build.PlanDownsample(raw, res)
 	}
 
 	// After a purge, only the shards that had deleted series need to be written again. An earlier block of the same
 	// kind supplies the others.
-	if base := j.period.BeforePurge(old); base != nil && isReusable(base, raw.Manifest) {
+	if base := j.period.BeforePurge(reusable); base != nil && isReusable(base, raw.Manifest) {
 		out.base = base
 	}
 	return out
+}
+
+// withoutAggregates plans a block that has at most a projection. Another compactor may write aggregates for the same
+// job, because its clock, its rules or its version differ. The variant keeps their shards apart.
+func withoutAggregates(raw build.Block, res downsample.Resolution) output {
+	return output{Plan: build.PlanWithoutAggregates(raw, res), variant: "without aggregates"}
 }
 
 // isReusable reports whether shards of a downsampled block can be combined with new ones that are built from raw.

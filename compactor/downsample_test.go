@@ -2,6 +2,7 @@ package compactor
 
 import (
 	"fmt"
+	"math/rand/v2"
 	"slices"
 	"strings"
 	"testing"
@@ -119,6 +120,7 @@ type seriesShape struct {
 }
 
 func newEnvOfShapes(t *testing.T, shapes ...seriesShape) *testEnv {
+	rng := rand.New(rand.NewPCG(1, 2)) // Noise does not compress, so sizes follow the number of samples.
 	var all []realdata.Series
 	for _, shape := range shapes {
 		for i := range shape.series {
@@ -126,7 +128,7 @@ func newEnvOfShapes(t *testing.T, shapes ...seriesShape) *testEnv {
 			start := (24*time.Hour - shape.lifetime) / time.Duration(shape.series) * time.Duration(i)
 			for age := time.Second; age < shape.lifetime; age += shape.interval {
 				s.Times = append(s.Times, testDay.Add(start+age).UnixMilli())
-				s.Values = append(s.Values, float64(len(s.Times)))
+				s.Values = append(s.Values, float64(rng.IntN(1<<20)))
 			}
 			all = append(all, s)
 		}
@@ -239,6 +241,26 @@ func TestRetentionOfOmittedMetrics(t *testing.T) {
 			}
 		})
 	}
+}
+
+// The cost of the aggregates is estimated from the series that remain, and not from those that the day once had.
+func TestRetentionAfterMostSeriesHaveExpired(t *testing.T) {
+	shape := seriesShape{metric: "dropped", series: 600, interval: 30 * time.Second, lifetime: 24 * time.Hour}
+	kept := shape
+	kept.metric = "kept"
+	kept.series = 60
+	env := newEnvOfShapes(t, shape, kept)
+	compactor := env.newCompactor(afterWait)
+	env.compactAt(compactor, afterWait)
+
+	rules, err := retention.Parse([]string{`{__name__="dropped"} raw 1d`, `{} raw 30d, downsampled 2y`})
+	require.NoError(t, err)
+	compactor.opts.Retention = retention.Fixed(rules)
+	for _, days := range []int{0, 8, 31, 39} { // Each rule takes effect, and then its undo window passes.
+		env.compactAt(compactor, afterWait.AddDate(0, 0, days))
+	}
+	require.Empty(t, env.liveBlocks()[0].Data)
+	require.EqualValues(t, kept.series*2880, env.downsampledAt(hour/12).Samples)
 }
 
 func (env *testEnv) previewExpiresRaw(rules retention.Rules, now time.Time) bool {

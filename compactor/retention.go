@@ -27,7 +27,7 @@ func (j rewriteJob) plan(c *Compactor, t *tenantView, w *workspace) (out output)
 	if raw := period.ProjectedFrom(j.original); raw != nil && j.forRetention {
 		retained := raw.WithoutTombstones().Without(j.Expired...)
 		res, _ := downsample.ByWidth(j.Resolution)
-		return output{Plan: build.PlanWithoutAggregates(w.open(retained)[0], res)}
+		return withoutAggregates(w.open(retained)[0], res)
 	}
 
 	inputs := w.open(j.Manifest)

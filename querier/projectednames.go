@@ -68,7 +68,7 @@ func (d *projectedPeriod) indexed() *block.Manifest {
 	if len(d.Block.OmittedAmong(d.metrics())) == 0 {
 		return d.Block
 	}
-	// The downsampled block omits some of the metrics to save space, so use the raw one.
+	// The downsampled block lacks the aggregates of some of the metrics, so use the raw one.
 	return d.state.Deduplicated.Block
 }
 

@@ -48,7 +48,7 @@ func (p *projectedScan) windowInstants(d *projectedPeriod, needs states.Needs) (
 // Sunday, and that at 24:00 includes a sample at exactly 00:00 on Wednesday.
 func (p *projectedScan) assignWindows() error {
 	sc := p.sel.read.Scan
-	reason := "the projections lack the states that " + sc.Func + " needs for this metric and range"
+	reason := "the projections of this metric do not support " + sc.Func + " over this range"
 	if err := p.keepPeriods(reason, func(d *projectedPeriod) bool { return !d.lacksStates }); err != nil {
 		return err
 	}

@@ -115,7 +115,7 @@ func TestExplainProjections(t *testing.T) {
 	for query, reason := range map[string]string{
 		`sum(irate(x[1h]))`:                "irate cannot be computed from projections",
 		`sum(max_over_time(x[1h]))`:        "max_over_time cannot be computed from projections",
-		`sum(rate(x[1h]))`:                 "the projections lack the states that rate needs", // x is sparse.
+		`sum(rate(x[1h]))`:                 "the projections of this metric do not support rate", // x is sparse.
 		`sum(rate(x[62m]))`:                "a range exceeds a multiple of 5m by more than 1m",
 		`sum(rate(x[2d]))`:                 "a range is longer than a day",
 		`sum(x offset 1m)`:                 "the start, the step or an offset is not a multiple of 5m",

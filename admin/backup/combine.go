@@ -114,7 +114,7 @@ func (b blocks) beyond(others blocks, ignored map[ulid.ULID]bool) blocks {
 
 // essential omits the blocks of a day that a compactor can derive from the others.
 // That leaves the raw blocks that no other supersedes, and the aggregates of data that those lack. A Partial block
-// omits metrics to save space, so it never stands in for raw samples.
+// lacks aggregates, so it never stands in for raw samples.
 func (b blocks) essential(ignored map[ulid.ULID]bool) blocks {
 	raw := blocks(catalog.Live(b.at(0)))
 	aggregates := b.where(func(m *block.Manifest) bool { return !m.IsRaw() && !m.Partial() })

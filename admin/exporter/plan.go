@@ -101,7 +101,7 @@ func planSources(periods *catalog.Periods, tr block.TimeRange, width int64, repl
 		case catalog.Corrupt:
 			corrupt = append(corrupt, a.Block)
 		}
-		// A complete block omits no metrics to save space. Only such blocks outlive raw samples.
+		// Only complete blocks outlive raw samples.
 		if slices.Contains(a.Complete(), a.Block) {
 			s.downsampled = append(s.downsampled, a.Block)
 		}

@@ -32,10 +32,10 @@ func (m *Manifest) aggregateRows(resolution int64) int64 {
 }
 
 // EstimatedSeriesMillis returns the SeriesMillis of a raw block. If an older build has not recorded those, it assumes
-// that every series spans the block.
+// scrapes every 30s or more often, so that retention rules are followed.
 func (m *Manifest) EstimatedSeriesMillis() int64 {
 	if m.SeriesMillis > 0 {
 		return m.SeriesMillis
 	}
-	return int64(m.Series) * (m.To - m.From)
+	return min(int64(m.Series)*(m.To-m.From), m.Samples*30_000)
 }

@@ -14,8 +14,8 @@ func (m *Manifest) Partial() bool {
 	return m.OmittedBytes > 0 || isProjectedCopy
 }
 
-// OmitsAll reports whether a partial block has no aggregates, but at most a projection. Only older builds wrote blocks
-// with the aggregates of some metrics.
+// OmitsAll reports whether a partial block has no aggregates, but at most a projection. Only older builds wrote
+// daily blocks with the aggregates of some metrics. It is false for the days of a monthly block, which share its files.
 func (m *Manifest) OmitsAll() bool { return m.Partial() && len(m.Data) == 0 }
 
 // filesWithSamples returns the files that a deletion or retention must consider. Those include the projections of a
@@ -27,7 +27,7 @@ func (m *Manifest) filesWithSamples() []File {
 	return slices.Concat(m.Data, m.Projections())
 }
 
-// OmittedAmong returns those of the metrics that the block may have omitted to save space.
+// OmittedAmong returns those of the metrics whose aggregates a partial block lacks.
 func (m *Manifest) OmittedAmong(metrics []string) []string {
 	if !m.Partial() {
 		return nil

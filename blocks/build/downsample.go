@@ -148,6 +148,9 @@ func writeDownsampled(
 		res:               res,
 		builder:           downsample.Builder{Resolution: res, From: m.From, To: m.To},
 	}
+	if opts.projectionOnly { // The boundary samples are not stored as rows, so the resolution does not limit their width.
+		d.builder.BoundaryWidth = states.MaxBoundaryWidth
+	}
 	return m, w.writeAll(ctx, src.MetricNames(), d.writeMetric)
 }
 
@@ -278,9 +281,6 @@ func (w *downsampleWriter) writeMetric(ctx context.Context, metric string) error
 
 // project adds a metric to the projection without storing its aggregates.
 func (w *downsampleWriter) project(ctx context.Context, metric string) error {
-	// The boundary samples are not stored as rows, so they are not limited to the resolution's width.
-	w.builder.BoundaryWidth = states.MaxBoundaryWidth
-	defer func() { w.builder.BoundaryWidth = w.res.BoundaryWidth }()
 	_, err := w.src.eachSeries(ctx, metric, func(_ encoding.ID, row uint32, s *downsample.Samples) error {
 		w.aggregate(s)
 		w.projector.addBuilt(row, &w.builder)

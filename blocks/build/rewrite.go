@@ -126,7 +126,7 @@ func PlanMonth(blocks []Block) *Plan {
 	}
 	p := planCopy(m, in, bindRewriter)
 	p.finish = func(m *block.Manifest) {
-		// A day may have left out the aggregates of some metrics to save space. Record which of the month's those are.
+		// A partial day lacks the aggregates of some or all metrics. Record which of the month's those are.
 		metrics := m.MetricNames()
 		for i, b := range blocks {
 			m.Days[i].Omitted = b.OmittedAmong(metrics)

@@ -11,7 +11,7 @@ import (
 // This file has what queries and exports ask of a period: which blocks have the series that they select.
 //
 // A block can lack series for two reasons: retention has removed them, which its filters record
-// (block.Manifest.Missing), or it is partial, and omits metrics to save space.
+// (block.Manifest.Missing), or it is partial, and lacks their aggregates.
 
 // Read describes what a query wants of a period.
 type Read struct {
@@ -108,7 +108,7 @@ func (p *Period) answers(part Part) bool {
 	return part.State == Current && part.Block.SupersedesAll(p.Unreadable)
 }
 
-// hasMetrics reports whether a downsampled block may have selected series, and omits none to save space.
+// hasMetrics reports whether a downsampled block may have selected series, and lacks the aggregates of none.
 func (p *Period) hasMetrics(m *block.Manifest, r Read) bool {
 	if !slices.ContainsFunc(r.Selectors, m.RetainsAny) {
 		return false

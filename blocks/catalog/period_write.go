@@ -57,7 +57,7 @@ func (p *Period) Lasting(a Aggregates) []*block.Manifest {
 	})
 }
 
-// Complete returns the versions that omit no metrics to save space. Only those outlive raw samples.
+// Complete returns the versions that are not partial. Only those outlive raw samples.
 func (a Aggregates) Complete() []*block.Manifest { return where(a.Versions, isComplete) }
 
 func isComplete(m *block.Manifest) bool { return !m.Partial() }
@@ -88,13 +88,16 @@ func (p *Period) NeedsAggregates(a Aggregates) bool {
 // OmittedBytes estimates the size of the aggregates that a resolution lacks, and that will be written only to let raw
 // samples expire. Compacted must exist.
 func (p *Period) OmittedBytes(a Aggregates) int64 {
-	switch {
-	case p.NeedsAggregates(a):
+	if p.NeedsAggregates(a) {
 		return 0
-	case p.IsDownsampled(a):
+	}
+	// The estimate in a partial block does not shrink when retention removes series from the raw block. But it is the
+	// better one if an older build has measured it, and has recorded too little about the raw block.
+	raw := p.Compacted()
+	if raw.SeriesMillis == 0 && p.IsDownsampled(a) {
 		return a.Block.OmittedBytes
 	}
-	return p.Compacted().AggregateBytes(a.Width)
+	return raw.AggregateBytes(a.Width)
 }
 
 // HasAggregates reports whether a resolution has a complete block that needs no rebuild.

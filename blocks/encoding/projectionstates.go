@@ -200,8 +200,8 @@ func (p *IntegerPage) Read(r io.ReaderAt, part *StatePart, page, column int) (er
 	return p.read(r, part.pages[page][column])
 }
 
-// maxRunLength is far more than any writer's part holds. It keeps a malformed page from exhausting the memory.
-const maxRunLength = 1 << 26
+// maxRunLength is more than any writer's part holds. It keeps a malformed page from exhausting the memory.
+const maxRunLength = 1 << 25
 
 func (p *IntegerPage) read(r io.ReaderAt, b blob) (err error) {
 	if p.data, err = b.readInto(r, p.data, &p.raw); err != nil {

@@ -114,6 +114,9 @@ func (r *Reader) Open(part Part, needs Needs, start, end int64) (err error) {
 	for c := range r.header {
 		r.header[c] = r.header[c][:0]
 	}
+	for c := range r.stored {
+		r.stored[c] = r.stored[c][:0]
+	}
 
 	var wanted []int
 	wanted, r.columns = needs.columns()
@@ -121,13 +124,14 @@ func (r *Reader) Open(part Part, needs Needs, start, end int64) (err error) {
 		if r.header[c], err = r.headerPage.ReadHeader(part.File, part.States, c, r.header[c]); err != nil {
 			return err
 		}
-		if c < headerSumTerms && len(r.header[c]) != part.Values.Series {
-			return errMismatch
-		}
+	}
+	if !r.hasValidHeader(wanted) {
+		return errors.New("the header of the states is malformed")
 	}
 
 	r.Numbers = resize(r.Numbers, part.Values.Series)
 	r.predicted = resize(r.predicted, part.Values.Series)
+	clear(r.predicted)
 	for i, series := range r.header[headerSeries] {
 		first := part.From + r.header[headerFirstTime][i]
 		r.Numbers[series] = 0
@@ -136,6 +140,33 @@ func (r *Reader) Open(part Part, needs Needs, start, end int64) (err error) {
 		}
 	}
 	return nil
+}
+
+// hasValidHeader reports whether the given columns of the header are safe to use as indexes and divisors.
+func (r *Reader) hasValidHeader(columns []int) bool {
+	h := &r.header
+	for _, c := range columns {
+		want := r.part.Values.Series
+		if c >= headerSumTerms {
+			want = len(h[c-(c-headerSumTerms)%termColumns]) // The first column of its list.
+		}
+		if len(h[c]) != want {
+			return false
+		}
+	}
+	length := r.part.To - r.part.From
+	for i, first := range h[headerFirstTime] {
+		duration := h[headerDuration][i]
+		isInBlock := 0 <= first && first < length && 0 <= duration && duration < length-first
+		isValid := (isInBlock || first == noSamples) &&
+			0 <= h[headerSeries][i] && h[headerSeries][i] < int64(r.part.Values.Series) &&
+			encoding.FloatScale <= h[headerScale][i] && h[headerScale][i] <= encoding.MaxScale &&
+			0 < h[headerPace][i] && h[headerPace][i] <= math.MaxInt32
+		if !isValid {
+			return false
+		}
+	}
+	return slices.IsSorted(h[headerFirstTime])
 }
 
 // resize returns a slice of length n. It keeps the memory of s if it can, but not necessarily its contents.
@@ -151,10 +182,13 @@ func (r *Reader) Close() { r.part = Part{} }
 
 // MemorySize estimates the memory that r needs at present, in bytes.
 func (r *Reader) MemorySize() int64 {
-	const seriesBytes, stateBytes = 12, 56
-	size := seriesBytes * int64(len(r.Numbers))
+	const seriesBytes, stateBytes = 24, 56 // seriesBytes is for Numbers, series, floats and predicted.
+	size := seriesBytes*int64(len(r.Numbers)) + r.headerPage.MemorySize()
 	for _, column := range r.header {
 		size += 8 * int64(len(column))
+	}
+	for _, c := range r.columns {
+		size += 8 * int64(len(r.stored[c]))
 	}
 	for i := range r.pages {
 		p := &r.pages[i]
@@ -393,6 +427,9 @@ func (r *Reader) restore(states []state, at int64) error {
 		boundary := boundaryEnd
 		if needs.BoundaryWidth > 0 {
 			boundaryEnd += int(stored[stateBoundaryCount][k])
+			if boundaryEnd < boundary || boundaryEnd > min(len(stored[stateBoundaryTime]), len(stored[stateBoundary])) {
+				return errMismatch
+			}
 		}
 		series := h[headerSeries][i]
 		if r.Numbers[series] == Excluded {

@@ -40,6 +40,13 @@ func scraped(start, end, interval int64, next func() float64) (s series) {
 
 // write returns the only part of a projection of the series, as package build would write it.
 func write(t *testing.T, length int64, all []series) (states.Part, encoding.StateIndex) {
+	return writeThrough(t, length, all, func(src encoding.StateSource) encoding.StateSource { return src })
+}
+
+// writeThrough is like write, but stores the states that wrap returns.
+func writeThrough(
+	t *testing.T, length int64, all []series, wrap func(encoding.StateSource) encoding.StateSource,
+) (states.Part, encoding.StateIndex) {
 	var file bytes.Buffer
 	w := encoding.NewProjectionWriter(&file)
 	b := states.NewBuilder(from, from+length)
@@ -65,7 +72,7 @@ func write(t *testing.T, length int64, all []series) (states.Part, encoding.Stat
 		}
 		b.Add(states.Series{Aggregates: a, Boundary: &aggregator.Boundary, BoundaryWidth: res.BoundaryWidth})
 	}
-	w.EndPart(b.Finish())
+	w.EndPart(wrap(b.Finish()))
 	w.End("m")
 	require.NoError(t, w.Close())
 
@@ -303,4 +310,59 @@ func TestColumnsOfPart(t *testing.T) {
 			})
 		})
 	}
+}
+
+// damagedSource replaces, or else drops, a random value in every thirtieth column.
+type damagedSource struct {
+	encoding.StateSource
+	rng *rand.Rand
+}
+
+func (s damagedSource) damage(column []int64) []int64 {
+	if len(column) == 0 || s.rng.IntN(30) > 0 {
+		return column
+	}
+	if s.rng.IntN(4) == 0 {
+		return column[:len(column)-1]
+	}
+	column[s.rng.IntN(len(column))] = []int64{-7, 0, 1 << 20, 1 << 32, math.MaxInt64}[s.rng.IntN(5)]
+	return column
+}
+
+func (s damagedSource) Header() [][]int64 {
+	header := s.StateSource.Header()
+	for c := range header {
+		header[c] = s.damage(header[c])
+	}
+	return header
+}
+
+func (s damagedSource) AppendColumn(dst []int64, column, instant int) []int64 {
+	return append(dst, s.damage(s.StateSource.AppendColumn(nil, column, instant))...)
+}
+
+// Checksums find damage to a file, so only a faulty writer can cause this.
+func TestMalformedStatesDoNotPanic(t *testing.T) {
+	const length = 12 * instant
+	rng := rand.New(rand.NewPCG(1, 2))
+	next := func() float64 { return float64(rng.IntN(100)) }
+	all := []series{scraped(0, length, 15_000, next), scraped(instant, length/2, 15_000, next)}
+	needs := states.Needs{Sum: true, First: true, BoundaryWidth: 30_000}
+	var r states.Reader
+	rejected := 0
+	for range 300 {
+		part, _ := writeThrough(t, length, all, func(src encoding.StateSource) encoding.StateSource {
+			return damagedSource{src, rng}
+		})
+		err := r.Open(part, needs, from-instant, from+2*length)
+		for end := int64(from); err == nil && end <= from+length+instant; end += instant {
+			if err = r.Load(end-instant-needs.BoundaryWidth, end); err == nil {
+				r.Summarize(func(uint32, *downsample.Summary) {})
+			}
+		}
+		if err != nil {
+			rejected++
+		}
+	}
+	require.Positive(t, rejected)
 }

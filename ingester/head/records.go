@@ -58,6 +58,9 @@ type seriesState struct {
 }
 
 func putState(e *encoding.Encbuf, state seriesState) {
+	if state.stale { // In this format, no steady sample is a stale marker. Older builds rely on that.
+		state.pace.Restart(state.pace.Last)
+	}
 	e.PutByte(tagState)
 	e.PutVarint64(state.pace.Last)
 	e.PutUvarint32(uint32(state.pace.Span))

@@ -378,7 +378,7 @@ func (req *Request) whyNotCoarser(c candidates, r scan.Range, histograms bool) s
 	case i < 0 && c.To-c.From < DayMillis:
 		return "aggregates are written after the day ends"
 	case i < 0:
-		return "no " + downsample.Resolutions[next].Name + " block has the selected series"
+		return "the day has no coarser aggregates of the selected series"
 	case quantile:
 		return fmt.Sprintf("daily value distributions are used only for whole days, beyond %d days", MaxSampleDays)
 	}

@@ -62,7 +62,7 @@ type Reader struct {
 	coarse      bool              // some ranges are not aligned with the aggregates
 
 	// What the workers have found so far.
-	huge           atomic.Bool // some sum has a term for which rangefn.IsHuge is true
+	huge           atomic.Bool // some sum has a term for which downsample.IsHuge is true
 	aliasesOverlap atomic.Bool // some interval has data under several aliases
 	rowsRead       atomic.Int64
 

@@ -322,8 +322,8 @@ func (e *bucketEnv) expired(name string, rules retention.Rules) ([]inventory.Exp
 	rows, keptDays, err := inv.Expired(e.Ctx, e.reader, rules, e.flags.ReplicaLabelsOf(name), e.flags.UndoWindow, e.Now())
 	if keptDays > 0 {
 		e.progress.End()
-		fmt.Fprintf(e.Stderr, "tenant %s: raw samples of %s stay past their period in place of larger aggregates\n",
-			name, cliutil.Plural(keptDays, "day"))
+		fmt.Fprintf(e.Stderr, "tenant %s: raw samples of %s stay until the downsampled period ends, because aggregates "+
+			"would be larger; a rule without \"downsampled\" deletes them on time\n", name, cliutil.Plural(keptDays, "day"))
 	}
 	return rows, err
 }
