@@ -202,14 +202,19 @@ func (w *writer) merge(metric string, copies []inputSeries, scale, limit int) er
 	// mint and maxt bound what is read. Choosing among HA replicas needs samples beyond the block's
 	// range, but dedup.Series returns only those within it.
 	mint, maxt := w.in.From, w.in.timeRange().MaxTime()
-	hasHAReplicas := copies[0].haReplica != copies[len(copies)-1].haReplica
+	haReplicaOf := func(s inputSeries) int32 { return s.haReplica }
+	if len(w.in.ReplicaLabels) == 0 {
+		// Nothing is deduplicated. Only one HA replica has samples in the range, but an input may reach beyond it.
+		haReplicaOf = func(inputSeries) int32 { return 0 }
+	}
+	hasHAReplicas := haReplicaOf(copies[0]) != haReplicaOf(copies[len(copies)-1])
 	if hasHAReplicas {
 		mint, maxt = dedup.ReadRange(mint, maxt, w.in.Now)
 	}
 
 	// First merge the copies of each HA replica, and then choose among the HA replicas.
 	haReplicas := make([]dedup.Replica, 0, 2)
-	for run := range source.Runs(copies, func(s inputSeries) int32 { return s.haReplica }) {
+	for run := range source.Runs(copies, haReplicaOf) {
 		var all []replicas.Chunk
 		for _, s := range run {
 			var err error

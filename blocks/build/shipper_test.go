@@ -83,3 +83,26 @@ func TestMissingTSDBBlocks(t *testing.T) {
 		t.Error("truncated file: want both blocks missing")
 	}
 }
+
+// Each day has one HA replica, so its IDs omit the replica label. The other day's replica must not displace it.
+func TestUploadOfBlockWhoseDaysHaveOtherReplicas(t *testing.T) {
+	var all []testSeries
+	for day, replica := range []string{"a", "b"} {
+		s := testSeries{labels: labels.FromStrings("__name__", "x", "replica", replica)}
+		for h := range int64(24) {
+			s.points = append(s.points, promql.FPoint{T: from + (24*int64(day)+h)*hour, F: 1})
+		}
+		all = append(all, s)
+	}
+	shipper := Shipper{Ranges: block.Ranges(2 * hour), KeepReplicaLabels: []string{"replica"}}
+	cat := catalog.New(objstore.NewInMemBucket())
+	written, err := shipper.Upload(t.Context(), cat, "t", t.TempDir(), createTSDBBlock(t, all))
+	if err != nil || len(written) != 2 {
+		t.Fatalf("got %v, %v, want two blocks", written, err)
+	}
+	for day, m := range written {
+		if m.Samples != 24 {
+			t.Errorf("day %d has %d samples, want 24", day, m.Samples)
+		}
+	}
+}
