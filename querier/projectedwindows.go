@@ -134,15 +134,9 @@ func (s *windowSource) appendStep(step int, out *vector.Vector) error {
 	r.Start, r.End = s.scan.window(step)
 	before := len(out.Rows)
 	hasSamples := false
-	err := s.Summarize(r.Start, r.End, func(row uint32, summary *downsample.Summary) {
-		hasSamples = true
-		if s.name.Factor != 1 {
-			s.name.convertSummary(summary)
-		}
-		if v, ok := s.function(summary, r); ok {
-			out.Rows = append(out.Rows, row)
-			out.Values = append(out.Values, v)
-		}
+	err := s.Summarize(r.Start, r.End, func(rows []uint32, summaries []downsample.Summary) {
+		hasSamples = hasSamples || len(rows) > 0
+		s.appendResults(out, rows, summaries, r)
 	})
 	if hasSamples {
 		s.name.hasValues.Store(true)
@@ -151,4 +145,18 @@ func (s *windowSource) appendStep(step int, out *vector.Vector) error {
 		s.scan.hasResults.Store(true)
 	}
 	return err
+}
+
+// appendResults applies the function to summaries. It overwrites rows.
+func (s *windowSource) appendResults(out *vector.Vector, rows []uint32, summaries []downsample.Summary, r rangefn.Range) {
+	if s.name.Factor != 1 {
+		for i := range summaries {
+			s.name.convertSummary(&summaries[i])
+		}
+	}
+	before := len(out.Values)
+	out.Values = slices.Grow(out.Values, len(rows))[:before+len(rows)]
+	n := s.function.Apply(out.Values[before:], rows, summaries, r)
+	out.Values = out.Values[:before+n]
+	out.Rows = append(out.Rows, rows[:n]...)
 }

@@ -43,14 +43,14 @@ type Windows struct {
 	numbers []uint32
 	finders []*rowFinder // For req.Blocks.
 
-	// A window that overlaps several blocks collects its summaries here. slots has 1 plus their index, by number.
-	pending *[]pendingSummary // From pendingBuffers.
+	// A window that overlaps several blocks collects its summaries in pending. slots has 1 plus their index, by number.
+	pending *pendingSummaries // From pendingBuffers.
 	slots   []uint32
 }
 
-type pendingSummary struct {
-	number uint32
-	downsample.Summary
+type pendingSummaries struct {
+	numbers   []uint32
+	summaries []downsample.Summary
 }
 
 // windowPart reads the selected series of a part.
@@ -63,7 +63,7 @@ type windowPart struct {
 
 var (
 	stateReaders   = sync.Pool{New: func() any { return new(states.Reader) }}
-	pendingBuffers = sync.Pool{New: func() any { return new([]pendingSummary) }}
+	pendingBuffers = sync.Pool{New: func() any { return new(pendingSummaries) }}
 )
 
 // Windows selects series from projections. ctx must remain valid while the result is in use.
@@ -122,7 +122,11 @@ func (w *Windows) addShard(s *projectedShard, blockIndex int) error {
 			From:   s.manifest.From,
 			To:     s.manifest.To,
 		}
-		open := func() error { return p.states.Open(part, w.req.Needs, w.req.Start, w.req.End) }
+		var numbers []uint32
+		open := func() (err error) {
+			numbers, err = p.states.Open(part, w.req.Needs, w.req.Start, w.req.End)
+			return err
+		}
 		if err := w.read(p, open); err != nil {
 			return err
 		}
@@ -130,9 +134,10 @@ func (w *Windows) addShard(s *projectedShard, blockIndex int) error {
 		if err != nil {
 			return err
 		}
-		if err := w.number(p, rows, selected, blockIndex); err != nil {
+		if err := w.number(p, numbers, rows, selected, blockIndex); err != nil {
 			return err
 		}
+		p.states.Select(numbers)
 	}
 	return nil
 }
@@ -147,10 +152,9 @@ func (w *Windows) read(p *windowPart, f func() error) error {
 	return budget.FromContext(w.ctx).Reserve(growth)
 }
 
-// number numbers the selected series of a part, and lists those that no earlier part has had. It overwrites rows, which
-// has the row of each stored series in the series table.
-func (w *Windows) number(p *windowPart, rows []uint32, selected rowMask, blockIndex int) error {
-	numbers := p.states.Numbers
+// number fills in the numbers of a part's selected series, and lists those that no earlier part has had. It overwrites
+// rows, which has the row of each stored series in the series table.
+func (w *Windows) number(p *windowPart, numbers, rows []uint32, selected rowMask, blockIndex int) error {
 	added := &vectorPart{projectedShard: p.projectedShard, tableRows: rows[:0]}
 	var ids *idCursor
 	if blockIndex > 0 {
@@ -227,9 +231,9 @@ func (w *Windows) identify(ids *idCursor, row, firstRow uint32, blockIndex int) 
 	return first + firstRow + row, nil
 }
 
-// Summarize calls visit with the number and the summary of each series that has samples in (start, end]. See
-// states.Reader.Summarize. It is fastest if the windows whose ends share an encoding.InstantPage follow each other.
-func (w *Windows) Summarize(start, end int64, visit func(number uint32, s *downsample.Summary)) error {
+// Summarize passes each series that has samples in (start, end] to visit. See states.Needs.PrefersTimeOrder for the
+// fastest order of windows.
+func (w *Windows) Summarize(start, end int64, visit states.Visitor) error {
 	var parts []*windowPart
 	for _, p := range w.sources {
 		if p.minTime <= end && p.manifest.MaxTime() > start {
@@ -247,21 +251,21 @@ func (w *Windows) Summarize(start, end int64, visit func(number uint32, s *downs
 			return err
 		}
 		w.slots = make([]uint32, w.len)
-		w.pending = pendingBuffers.Get().(*[]pendingSummary)
+		w.pending = pendingBuffers.Get().(*pendingSummaries)
 	}
-	*w.pending = (*w.pending)[:0]
+	w.pending.numbers = w.pending.numbers[:0]
+	w.pending.summaries = w.pending.summaries[:0]
 	if err := w.summarizeParts(parts, start, end, w.merge); err != nil {
 		return err
 	}
-	for i := range *w.pending {
-		p := &(*w.pending)[i]
-		w.slots[p.number] = 0
-		visit(p.number, &p.Summary)
+	for _, number := range w.pending.numbers {
+		w.slots[number] = 0
 	}
+	visit(w.pending.numbers, w.pending.summaries)
 	return nil
 }
 
-func (w *Windows) summarizeParts(parts []*windowPart, start, end int64, visit func(uint32, *downsample.Summary)) error {
+func (w *Windows) summarizeParts(parts []*windowPart, start, end int64, visit states.Visitor) error {
 	for _, p := range parts {
 		if err := w.read(p, func() error { return p.states.Load(start, end) }); err != nil {
 			return err
@@ -271,14 +275,18 @@ func (w *Windows) summarizeParts(parts []*windowPart, start, end int64, visit fu
 	return nil
 }
 
-// merge adds a summary to the pending summary of a series, which describes earlier samples.
-func (w *Windows) merge(number uint32, s *downsample.Summary) {
-	if slot := w.slots[number]; slot > 0 {
-		(*w.pending)[slot-1].Merge(s)
-		return
+// merge adds summaries to the pending ones of their series, which describe earlier samples.
+func (w *Windows) merge(numbers []uint32, summaries []downsample.Summary) {
+	p := w.pending
+	for i, number := range numbers {
+		if slot := w.slots[number]; slot > 0 {
+			p.summaries[slot-1].Merge(&summaries[i])
+			continue
+		}
+		p.numbers = append(p.numbers, number)
+		p.summaries = append(p.summaries, summaries[i])
+		w.slots[number] = uint32(len(p.numbers))
 	}
-	*w.pending = append(*w.pending, pendingSummary{number: number, Summary: *s})
-	w.slots[number] = uint32(len(*w.pending))
 }
 
 // Close releases the buffers of w for the next day. Calling it is optional.

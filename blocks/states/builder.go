@@ -24,7 +24,7 @@ type Series struct {
 type Builder struct {
 	from, length int64 // Of the block.
 
-	entries       []entry
+	entries       []addedSeries
 	buffer        []byte // The states of one series after another, as varints. Most take one byte.
 	sums, resets  termList
 	boundaryWidth int64 // The least of all series.
@@ -40,8 +40,8 @@ type Builder struct {
 	instants [encoding.LastInstant + 1][stateColumns][]byte
 }
 
-// entry is a series that has been added.
-type entry struct {
+// addedSeries is an entry of the header, and the place of its states.
+type addedSeries struct {
 	header     [headerSumTerms]int64
 	start, end int // Of its states in Builder.buffer.
 }
@@ -98,7 +98,7 @@ func (b *Builder) Add(s Series) {
 		b.minTime = min(b.minTime, h[headerFirstTime])
 		b.samples += h[headerCount]
 	}
-	b.entries = append(b.entries, entry{header: h, start: start, end: len(b.buffer)})
+	b.entries = append(b.entries, addedSeries{header: h, start: start, end: len(b.buffer)})
 }
 
 // describe returns the entry of a series in the header.
@@ -246,7 +246,7 @@ func (b *Builder) addStates(s Series, h *[headerSumTerms]int64, hasRunningSum bo
 
 // Finish orders the states by time, and returns them for encoding.ProjectionWriter.EndPart. They are valid until Reset.
 func (b *Builder) Finish() encoding.StateSource {
-	slices.SortStableFunc(b.entries, func(x, y entry) int {
+	slices.SortStableFunc(b.entries, func(x, y addedSeries) int {
 		return cmp.Compare(x.header[headerFirstTime], y.header[headerFirstTime])
 	})
 	for _, e := range b.entries {

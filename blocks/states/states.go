@@ -96,11 +96,15 @@ func mean(sum, count int64) int64 { return int64(float64(sum) / float64(max(1, c
 // fromFloat returns the integer that stands for v at a scale, or one that is close to it. It is an inverse of
 // encoding.Float.
 func fromFloat(v float64, scale int) int64 {
-	switch scale {
-	case encoding.FloatScale:
-		return int64(math.Float64bits(v))
-	case 0:
+	if scale == 0 { // This case is inlined.
 		return int64(v)
+	}
+	return fromScaledFloat(v, scale)
+}
+
+func fromScaledFloat(v float64, scale int) int64 {
+	if scale == encoding.FloatScale {
+		return int64(math.Float64bits(v))
 	}
 	return int64(math.RoundToEven(v * math.Pow10(scale)))
 }
@@ -136,33 +140,48 @@ func NeedsOf(columns []encoding.Column, length int64) (_ Needs, ok bool) {
 // ReadsValues reports whether a Reader also needs the projection's values for instant selectors.
 func (n Needs) ReadsValues() bool { return n.Last || n.First || n.BoundaryWidth > 0 }
 
-// columns returns the columns of the header and of the instants that a Reader needs.
-func (n Needs) columns() (header, state []int) {
-	header = []int{headerSeries, headerScale, headerFirstTime, headerDuration, headerCount, headerPace}
-	state = []int{stateCount}
+// headerColumns returns the columns of the header that a Reader needs.
+func (n Needs) headerColumns() []int {
+	columns := []int{headerSeries, headerScale, headerFirstTime, headerDuration, headerCount, headerPace}
 	if n.Sum {
-		header = append(header, headerSum, headerSumTerms+termSeries, headerSumTerms+termTime, headerSumTerms+termValue)
-		state = append(state, stateSum)
+		columns = append(columns, headerSum, headerSumTerms+termSeries, headerSumTerms+termTime, headerSumTerms+termValue)
 	}
 	if n.ReadsValues() {
-		header = append(header, headerFirst, headerLast)
-		state = append(state, stateLastTime, stateLast)
+		columns = append(columns, headerFirst, headerLast)
 	}
 	if n.First {
 		const terms = headerCorrectionTerms
-		header = append(header, terms+termSeries, terms+termTime, terms+termValue)
-		state = append(state, stateNextTime, stateNext)
+		columns = append(columns, terms+termSeries, terms+termTime, terms+termValue)
 	}
-	if n.BoundaryWidth > 0 {
-		state = append(state, stateBoundaryCount, stateBoundaryTime, stateBoundary)
-	}
-	return header, state
+	return columns
 }
 
-// ByteRanges returns what a Reader reads of a part's states for the given instants.
+// endColumns returns the columns of an instant that the end of a window needs.
+func (n Needs) endColumns() []int {
+	columns := []int{stateCount}
+	if n.Sum {
+		columns = append(columns, stateSum)
+	}
+	if n.ReadsValues() {
+		columns = append(columns, stateLastTime, stateLast)
+	}
+	return columns
+}
+
+// startColumns returns the columns that the start of a window needs in addition.
+func (n Needs) startColumns() (columns []int) {
+	if n.First {
+		columns = append(columns, stateNextTime, stateNext)
+	}
+	if n.BoundaryWidth > 0 {
+		columns = append(columns, stateBoundaryCount, stateBoundaryTime, stateBoundary)
+	}
+	return columns
+}
+
+// ByteRanges returns what a Reader may read of a part's states for the given instants.
 func (n Needs) ByteRanges(part *encoding.StatePart, instants []int) []encoding.ByteRange {
-	header, state := n.columns()
-	return part.ByteRanges(header, instants, state)
+	return part.ByteRanges(n.headerColumns(), instants, slices.Concat(n.endColumns(), n.startColumns()))
 }
 
 // The numbers in encoding.StatePart.Info. A part without states has none.

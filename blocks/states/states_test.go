@@ -167,21 +167,25 @@ func requireClose(t *testing.T, want, got, magnitude float64, what ...any) {
 
 // open selects all series of a part, and numbers them in the order in which they were added.
 func open(t *testing.T, r *states.Reader, part states.Part, needs states.Needs) {
-	require.NoError(t, r.Open(part, needs, part.From-1, part.To))
-	for series, number := range r.Numbers {
+	numbers, err := r.Open(part, needs, part.From-1, part.To)
+	require.NoError(t, err)
+	for series, number := range numbers {
 		if number != states.Excluded {
-			r.Numbers[series] = uint32(series)
+			numbers[series] = uint32(series)
 		}
 	}
+	r.Select(numbers)
 }
 
 // checkWindow compares the summaries of all series with the reference, and returns their number.
 func checkWindow(t *testing.T, r *states.Reader, needs states.Needs, all []series, start, end int64) (n int) {
 	require.NoError(t, r.Load(start, end))
 	got := make([]downsample.Summary, len(all))
-	r.Summarize(func(series uint32, s *downsample.Summary) {
-		got[series] = *s
-		n++
+	r.Summarize(func(numbers []uint32, summaries []downsample.Summary) {
+		for i, series := range numbers {
+			got[series] = summaries[i]
+			n++
+		}
 	})
 	for i, s := range all {
 		want, magnitude := s.summarize(start, end)
@@ -354,10 +358,13 @@ func TestMalformedStatesDoNotPanic(t *testing.T) {
 		part, _ := writeThrough(t, length, all, func(src encoding.StateSource) encoding.StateSource {
 			return damagedSource{src, rng}
 		})
-		err := r.Open(part, needs, from-instant, from+2*length)
+		numbers, err := r.Open(part, needs, from-instant, from+2*length)
+		if err == nil {
+			r.Select(numbers)
+		}
 		for end := int64(from); err == nil && end <= from+length+instant; end += instant {
 			if err = r.Load(end-instant-needs.BoundaryWidth, end); err == nil {
-				r.Summarize(func(uint32, *downsample.Summary) {})
+				r.Summarize(func([]uint32, []downsample.Summary) {})
 			}
 		}
 		if err != nil {

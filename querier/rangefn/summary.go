@@ -12,6 +12,18 @@ type Range struct {
 // result.
 type SummaryFunc func(s *downsample.Summary, r Range) (float64, bool)
 
+// Apply computes the results of several series in the same range, and returns their number. It stores the results at the
+// start of values, and moves the rows of their series to the start of rows.
+func (f SummaryFunc) Apply(values []float64, rows []uint32, summaries []downsample.Summary, r Range) (n int) {
+	for i := range summaries {
+		if v, ok := f(&summaries[i], r); ok {
+			values[n], rows[n] = v, rows[i]
+			n++
+		}
+	}
+	return n
+}
+
 // OfSummary returns the implementation of a range function of plan.AggregateColumns, or nil for any other name. All its
 // ranges must have the same Requested length. It is not safe for concurrent use.
 func OfSummary(name string) SummaryFunc {
@@ -44,6 +56,13 @@ func extrapolated(counter, perSecond bool) SummaryFunc {
 	// The GPUs of a node are scraped together, so a series often has the factor of the previous one.
 	var cachedShape rangeShape
 	var cachedFactor float64
+	factor := func(s *downsample.Summary, r Range, delta float64, stopsAtZero bool) float64 {
+		f := ExtrapolationFactor(delta, s.First, s.FirstTime, s.LastTime, s.Count, r.Start, r.End, stopsAtZero)
+		if perSecond {
+			f /= float64(r.Requested) / 1000
+		}
+		return f
+	}
 	return func(s *downsample.Summary, r Range) (float64, bool) {
 		if s.Count < 2 {
 			return 0, false
@@ -52,14 +71,9 @@ func extrapolated(counter, perSecond bool) SummaryFunc {
 		if counter {
 			delta += s.Correction
 		}
-		seconds := 1.0
-		if perSecond {
-			seconds = float64(r.Requested) / 1000
-		}
 
 		if counter && mayReachZero(delta, s.First, s.Count) {
-			factor := ExtrapolationFactor(delta, s.First, s.FirstTime, s.LastTime, s.Count, r.Start, r.End, true)
-			return delta * (factor / seconds), true
+			return delta * factor(s, r, delta, true), true
 		}
 		shape := rangeShape{
 			toStart: s.FirstTime - r.Start, toEnd: r.End - s.LastTime, sampled: s.LastTime - s.FirstTime,
@@ -67,7 +81,7 @@ func extrapolated(counter, perSecond bool) SummaryFunc {
 		}
 		if shape != cachedShape {
 			cachedShape = shape
-			cachedFactor = ExtrapolationFactor(0, 0, s.FirstTime, s.LastTime, s.Count, r.Start, r.End, false) / seconds
+			cachedFactor = factor(s, r, delta, false)
 		}
 		return delta * cachedFactor, true
 	}
