@@ -147,7 +147,7 @@ func TestLargeOperandsAreNotTransposed(t *testing.T) {
 		`x * rate(y[4h])`, `x > 1 and rate(y[4h]) > 0`, `x or on (node) rate(y[4h])`,
 		`rate(y[4h]) * on (node) group_left x`, `x * on (node) group_right rate(y[4h])`, `x + (x + -rate(y[4h]))`,
 	} {
-		require.Contains(t, s.explainPanel("sum("+operand+")"), "not vectorized: the projections lack the", operand)
+		require.Contains(t, s.explainPanel("sum("+operand+")"), "not vectorized: the projections of this", operand)
 	}
 	for _, operand := range []string{
 		`x * on (node) group_left rate(y[4h])`, `rate(y[4h]) * on (node) group_right x`, `x and topk(3, rate(y[4h]))`,
