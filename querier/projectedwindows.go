@@ -148,7 +148,9 @@ func (s *windowSource) appendStep(step int, out *vector.Vector) error {
 }
 
 // appendResults applies the function to summaries. It overwrites rows.
-func (s *windowSource) appendResults(out *vector.Vector, rows []uint32, summaries []downsample.Summary, r rangefn.Range) {
+func (s *windowSource) appendResults(
+	out *vector.Vector, rows []uint32, summaries []downsample.Summary, r rangefn.Range,
+) {
 	if s.name.Factor != 1 {
 		for i := range summaries {
 			s.name.convertSummary(&summaries[i])

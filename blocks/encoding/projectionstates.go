@@ -18,8 +18,8 @@ import (
 // contains the byte, because it is not valid in UTF-8.
 const statesSuffix = "\xff"
 
-// The states have the pages of the values, and one more for LastInstant. A window that starts just before midnight needs
-// nothing else of its first day.
+// The states have the pages of the values, and one more for LastInstant. A window that starts just before midnight
+// needs nothing else of its first day.
 const (
 	lastStatePage = projectionPages
 	statePages    = projectionPages + 1

@@ -73,8 +73,8 @@ type vectorizer struct {
 type coverage struct {
 	segments []Segment
 	reason   string
-	// mayBeLarge is set if a node without segments may return all series of a large metric. An instant selector that merely
-	// lacks projections is assumed to be small.
+	// mayBeLarge is set if a node without segments may return all series of a large metric. An instant selector that
+	// merely lacks projections is assumed to be small.
 	mayBeLarge bool
 }
 

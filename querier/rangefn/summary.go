@@ -12,8 +12,8 @@ type Range struct {
 // result.
 type SummaryFunc func(s *downsample.Summary, r Range) (float64, bool)
 
-// Apply computes the results of several series in the same range, and returns their number. It stores the results at the
-// start of values, and moves the rows of their series to the start of rows.
+// Apply computes the results of several series in the same range, and returns their number. It stores the results at
+// the start of values, and moves the rows of their series to the start of rows.
 func (f SummaryFunc) Apply(values []float64, rows []uint32, summaries []downsample.Summary, r Range) (n int) {
 	for i := range summaries {
 		if v, ok := f(&summaries[i], r); ok {
