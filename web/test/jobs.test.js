@@ -86,10 +86,14 @@ before(async () => {
   );
   const headers = { Authorization: "Bearer admin" };
   await eventually(() => write(varve.url, fleet, headers));
-  await eventually(async () => {
-    const response = await fetch(`${varve.url}/api/v1/gpu/runs?workload=103`, { headers });
-    assert.match(await response.text(), /"state":"completed"/);
-  });
+  const awaitRun = (query, pattern) =>
+    eventually(async () => {
+      const response = await fetch(`${varve.url}/api/v1/gpu/runs?${query}`, { headers });
+      assert.match(await response.text(), pattern);
+    });
+  await awaitRun("workload=103", /"state":"completed"/);
+  // A run that continues gets its condition from the first live step after the history has been computed.
+  await awaitRun("search=asr-2026-03-30", /"condition":"stalled"/);
 });
 after(() => Promise.all([browser?.close(), varve?.stop()]));
 
