@@ -112,6 +112,9 @@ type oracleMatrix struct {
 	layouts []oracleLayout
 
 	queries, results, errors, failures int
+
+	// projectsWindows is set if range functions read projections. That cuts a query into pieces too.
+	projectsWindows bool
 }
 
 // oracleLayout holds several queriers that read the same storage.
@@ -181,7 +184,7 @@ func (m *oracleMatrix) check(q oracleQuery) apiResponse {
 			s.execute(oracleQuery{q.text, q.start + third, q.end - third, q.step})
 		}
 		got := s.execute(q)
-		if cutsQueries(mode) {
+		if cutsQueries(mode) || m.projectsWindows {
 			got = withPositionsOf(want, got)
 		}
 		if diff := m.oracle.diff(m.t, q, want, got); diff != "" {

@@ -2,6 +2,7 @@ package main
 
 import (
 	"os"
+	"os"
 	"os/exec"
 	"slices"
 	"strings"
@@ -115,6 +116,19 @@ func TestImports(t *testing.T) {
 				t.Errorf("%s must not import %s", pkg, imported)
 			}
 		}
+	}
+}
+
+// Go skips a file whose name ends like that of an operating system or a processor, such as sliding_windows_test.go.
+func TestNoFileIsSkippedByAccident(t *testing.T) {
+	const format = `{{range .IgnoredGoFiles}}{{$.Dir}}/{{.}}{{"\n"}}{{end}}`
+	out, err := exec.Command("go", "list", "-f", format, module+"...").Output()
+	require.NoError(t, err)
+	for line := range strings.Lines(string(out)) {
+		path := strings.TrimSpace(line)
+		source, err := os.ReadFile(path)
+		require.NoError(t, err)
+		require.True(t, strings.Contains(string(source), "//go:build "), "%s is skipped because of its name", path)
 	}
 }
 

@@ -27,6 +27,7 @@ func TestOracleWindows(t *testing.T) {
 	canonical, renamed := renamedData(rng)
 	deduplicated, replicas := failoverData(rng)
 	m := &oracleMatrix{t: t, oracle: newVectorOracle(t, slices.Concat(data, canonical, deduplicated))}
+	m.projectsWindows = true
 	sent := slices.Concat(data, renamed, replicas)
 	today := newTodayServer(t, sent)
 	m.addLayout("today", today)
@@ -96,17 +97,23 @@ func (l oracleLayout) projectedScans(t *testing.T) (n float64) {
 // windowQuery returns an aggregation whose only selectors are in range functions. Most keep the series apart, so that
 // no error can hide in a sum.
 func windowQuery(rng *rand.Rand, metric string) string {
+	// The oracle has each DCGM series with both spellings of Hostname, so a query must select one of them.
+	isDCGM := strings.HasPrefix(metric, "DCGM")
+	host := pick(rng, "Hostname", "hostname")
 	call := func() string {
 		function := pick(rng, "rate", "rate", "increase", "delta", "avg_over_time", "sum_over_time", "count_over_time",
 			"first_over_time", "last_over_time", "present_over_time")
 		window := pick(rng, "30s", "1m", "5m", "5m1ms", "10m15s", "30m30s", "31m", "2h", "2h30s", "5h", "1d", "1d30s")
-		matchers := pick(rng, "", "", "", `{cluster="a"}`, `{gpu!="1"}`)
+		matchers := pick(rng, "", "", "", `cluster="a",`, `gpu!="1",`)
+		if isDCGM {
+			matchers += host + `!=""`
+		}
 		offset := pick(rng, "", "", "", " offset 5m", " offset -2h", " offset 1d")
-		return fmt.Sprintf("%s(%s%s[%s]%s)", function, metric, matchers, window, offset)
+		return fmt.Sprintf("%s(%s{%s}[%s]%s)", function, metric, matchers, window, offset)
 	}
 	switch template := pick(rng, 0, 0, 0, 1, 2, 3); {
-	case strings.HasPrefix(metric, "DCGM"): // The oracle has each series with both spellings of Hostname.
-		return fmt.Sprintf(`max by (%s, gpu) (%s)`, pick(rng, "Hostname", "hostname"), call())
+	case isDCGM:
+		return fmt.Sprintf(`max by (%s, gpu) (%s)`, host, call())
 	case template == 1:
 		return "max without () (" + call() + " unless " + call() + " > bool 1)"
 	case template == 2:
@@ -231,7 +238,8 @@ func (s *windowServer) requireExact(projected ...[2]int64) {
 		require.Empty(t, diffResponses(sortedByLabels(want), sortedByLabels(got)), "VARVE_SEED=%d: %s", testSeed(t), q)
 
 		explained := s.explainPanel(q.text, "analyze", "true")
-		require.Equal(t, len(projected), strings.Count(explained, "Z: projections"), explained)
+		const forms = 2 // The response has the plan as a tree and as text.
+		require.Equal(t, forms*len(projected), strings.Count(explained, "Z: projections"), explained)
 		for _, steps := range projected {
 			require.Contains(t, explained, projectedRead(steps[0], steps[1]), operand)
 		}
@@ -243,6 +251,7 @@ var allWindows = [2]int64{4 * hour, threeDays - 2*hour}
 // Each querier reads its share of the steps from projections. The cuts fall within days.
 func TestWindowsSplitAmongQueriers(t *testing.T) {
 	s := newWindowServer(t)
+	require.NoError(t, s.Store.Sync(t.Context(), testTenant))
 	members := startQueriers(t, s.server, nil)
 	q := oracleQuery{"sum by (gpu) (rate(c_total[2h30s]))", midnight + 4*hour, midnight + allWindows[1], 2 * time.Hour}
 	want := newVectorOracle(t, s.data).execute(t, q, inputOrder)
