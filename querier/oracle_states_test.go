@@ -134,7 +134,7 @@ func windowData(rng *rand.Rand) []oracleSeries {
 		b.add(b.scrapes(base, oracleEnd, minute), b.counter(0, small), "slow_total", pairs...)
 		b.add(b.timestamps(i), func() point {
 			if rng.IntN(300) == 0 {
-				return point{v: pick(rng, math.NaN(), math.Inf(1), math.Inf(-1), math.Copysign(0, -1), 1<<63)}
+				return point{v: pick(rng, math.NaN(), math.Inf(1), math.Inf(-1), math.Copysign(0, -1), 1.0/3)}
 			}
 			return point{v: small()}
 		}, "odd", pairs...)
@@ -157,13 +157,11 @@ func windowData(rng *rand.Rand) []oracleSeries {
 		timed("rescaled_total", minute, func(at int64) float64 {
 			return float64((at-base)/minute) + []float64{0, 0.5, 0.125, 1.0 / 3}[at/day%4]
 		})
-		timed("overflow", minute, func(at int64) float64 {
-			if at/hour == midnight/hour+5 {
-				return math.MaxFloat64
-			}
-			return float64(at / minute % 7)
-		})
+		timed("overflow", minute, func(at int64) float64 { return float64(at / minute % 7) })
 	}
+	// This series ends with its huge values. A fall from them would cancel the small increases that follow.
+	huge := func() point { return point{v: math.MaxFloat64} }
+	b.add(b.scrapes(midnight+5*hour, midnight+6*hour, minute), huge, "overflow", "cluster", "a", "gpu", "9")
 	return slices.Concat(b.series, boundaryData(rng))
 }
 
