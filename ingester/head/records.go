@@ -58,8 +58,9 @@ type seriesState struct {
 }
 
 func putState(e *encoding.Encbuf, state seriesState) {
-	if state.stale { // In this format, no steady sample is a stale marker. Older builds rely on that.
-		state.pace.Restart(state.pace.Last)
+	// Older builds assume that no steady sample is a stale marker. A negative span makes them trust no earlier sample.
+	if state.stale {
+		state.pace.Span = -state.pace.Span
 	}
 	e.PutByte(tagState)
 	e.PutVarint64(state.pace.Last)
@@ -83,6 +84,9 @@ func decodeState(d *encoding.Decbuf) (state seriesState) {
 	state.pace.Longest = int32(d.Uvarint32())
 	state.pace.Offset = int32(d.Uvarint32())
 	state.stale = d.Byte() == 1
+	if state.stale {
+		state.pace.Span = -state.pace.Span // See putState.
+	}
 	state.open.encoding = chunkenc.Encoding(d.Byte())
 	state.open.data = d.UvarintBytes()
 	return state
