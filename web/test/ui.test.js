@@ -636,8 +636,12 @@ uiTest("query: completion, views and several expressions", { path: "graph", stat
   await shows(first.locator("pre"), "samples");
 
   await button(page, "Add query").click();
-  await second.getByRole("textbox", { name: "Expression" }).fill("sum(");
-  await button(second, "Run").click();
+  // A new editor may miss what is filled in at once. The query is then empty.
+  await eventually(async () => {
+    await second.getByRole("textbox", { name: "Expression" }).fill("sum(");
+    await button(second, "Run").click();
+    assert.equal(param(page, "g1.expr"), "sum(");
+  });
   await shows(second.getByRole("alert"), "parse error");
   await button(first, "Remove query").click();
   await shows(first.getByRole("alert"), "parse error");
