@@ -168,16 +168,95 @@ func TestAliasesWithHAReplicas(t *testing.T) {
 	}
 }
 
-// Aliases apply only to PromQL selectors that match a name exactly, and can be disabled or replaced.
+// requireLookups checks that the series and label APIs show exactly the series of a query, of which there are n.
+func (s *server) requireLookups(selector string, from, to int64, n int) {
+	s.T.Helper()
+	var queried struct {
+		Result []struct{ Metric labels.Labels }
+	}
+	resp := s.Query(fmt.Sprintf("last_over_time(%s[%dms])", selector, to-from), to)
+	require.NoError(s.T, json.Unmarshal(resp.Data, &queried), resp.Body)
+	var want, got []labels.Labels
+	for _, r := range queried.Result {
+		want = append(want, r.Metric)
+	}
+	require.Len(s.T, want, n, selector)
+	slices.SortFunc(want, labels.Compare)
+
+	form := queriertest.RangeParams(from, to, "match[]", selector)
+	require.NoError(s.T, json.Unmarshal(s.Get("/api/v1/series", form).Data, &got))
+	require.Equal(s.T, fmt.Sprint(want), fmt.Sprint(got), selector)
+	names := []string{"__name__", "gpu", "team"}
+	if strings.Contains(selector, "DCGM_FI_DRIVER_VERSION") {
+		names = append(names, "DCGM_FI_DRIVER_VERSION")
+	} else {
+		names = append(names, "") // Lists of names show a renamed label as it is stored.
+	}
+	for _, name := range names {
+		require.ElementsMatch(s.T, labelsIn(want, name), s.listLabels(form, name), "%s: label %q", selector, name)
+	}
+	form.Set("limit", "1")
+	require.NoError(s.T, json.Unmarshal(s.Get("/api/v1/series", form).Data, &got))
+	require.Equal(s.T, fmt.Sprint(want[:min(n, 1)]), fmt.Sprint(got), selector)
+}
+
+func TestLookupsFollowAliases(t *testing.T) {
+	s, _ := newUpgradeServer(t)
+	const end = base + 4*hour
+	for _, name := range []string{util, utilRatio, "dcgm_gpu_utilization"} {
+		s.requireLookups(name, base+3*hour, end, 2) // Only the head, and only the new name.
+		s.requireLookups(name, base, base+30*minute, 2)
+		s.requireLookups(name, base, end, 4) // The driver's label was renamed too.
+		s.requireLookups(name+`{DCGM_FI_DRIVER_VERSION="580"}`, base, end, 2)
+		s.requireLookups(name+`{DCGM_FI_DRIVER_VERSION="580"}`, base+3*hour, end, 2)
+		s.requireLookups(name+`{gpu="none"}`, base, end, 0)
+	}
+	s.requireLookups(`{__name__="`+util+`", __name__=~".*"}`, base+3*hour, end, 2)
+	s.view(`{gpu="1"}`, testTenant).requireLookups(util, base+3*hour, end, 1)
+	s.view(`{__name__="`+util+`"}`, testTenant).requireLookups(util, base+3*hour, end, 0)
+
+	form := queriertest.RangeParams(base+3*hour, end, "match[]", util)
+	require.Equal(t, []string{"580"}, s.Get("/api/v1/label/DCGM_FI_DRIVER_VERSION/values", form).Strings(t))
+
+	s.enableDeletion(func() time.Time { return time.UnixMilli(end) })
+	s.admin("delete_series", http.StatusOK, "match[]", utilRatio+`{gpu="0"}`)
+	s.requireLookups(util, base+3*hour, end, 1)
+	s.requireLookups(utilRatio, base, end, 3)
+}
+
+func TestLookupsFollowAliasesInCluster(t *testing.T) {
+	gpus := scrape{at: base}
+	for i := range 64 {
+		name := []string{util, utilRatio}[i%2]
+		gpus.series = append(gpus.series, labelSet("__name__", name, "gpu", fmt.Sprint(i%45)))
+	}
+	s, _ := newServerWithIngesters(t, 4, gpus)
+	s.requireLookups(util, base-minute, base+minute, 45)
+}
+
+func TestLookupsFollowAliasesAfterExpiry(t *testing.T) {
+	s, _ := newMonthServer(t,
+		constantSeries{util, "upgraded", 50, 0, 30 * hour}, constantSeries{utilRatio, "upgraded", 0.5, 30 * hour, threeDays},
+		constantSeries{util, "old", 50, 0, threeDays}, constantSeries{utilRatio, "new", 0.5, 0, threeDays},
+	)
+	s.setRetention(10, downsampledOnly)
+	s.requireLookups(util, midnight, midnight+threeDays, 3)
+	s.setRetention(10, `{team="new"} raw 1d`)
+	s.requireLookups(util, midnight, midnight+threeDays, 2)
+}
+
+// Aliases apply only to selectors that match a name exactly, and can be disabled or replaced.
 func TestAliasesNotApplied(t *testing.T) {
 	s, _ := newUpgradeServer(t)
 	at := base + 3*hour
 	require.Empty(t, s.Vector(util, at, "aliases", "false"))
 	named := s.Vector(`count by (__name__) ({__name__=~"`+util+`.*"})`, at)
 	require.Equal(t, map[string]string{`{__name__="` + utilRatio + `"}`: "2"}, named)
-	form := queriertest.RangeParams(at, at+minute, "match[]", util)
-	require.JSONEq(t, "[]", string(s.Get("/api/v1/series", form).Data))
-	require.Empty(t, s.Get("/api/v1/label/gpu/values", form).Strings(t))
+	for _, params := range [][]string{{"match[]", util, "aliases", "false"}, {"match[]", `{__name__=~"` + util + `"}`}} {
+		form := queriertest.RangeParams(at, at+minute, params...)
+		require.JSONEq(t, "[]", string(s.Get("/api/v1/series", form).Data))
+		require.Empty(t, s.Get("/api/v1/label/gpu/values", form).Strings(t))
+	}
 	_, body := s.RemoteRead(at, at+minute, prompb.ReadRequest_STREAMED_XOR_CHUNKS)
 	require.Contains(t, string(body), utilRatio)
 	require.NotContains(t, string(body), energy)

@@ -39,7 +39,7 @@ func (a *adapter) LabelNames(
 	a.stores.recordLookup(ctx, matchers)
 	u := a.newLabelUnion(ctx, hints)
 	for _, s := range selectTenants(ctx, matchers) {
-		names := u.lookup(s.ctx, listNames, noLimit, a.storedSelectors(s))
+		names := u.lookup(s, listNames, noLimit, a.storedSelectors(s))
 		dropped := plan.Select(s.matchers, plan.Usage{}, a.stores.replicaLabels(s.ctx)).ReplicaLabels
 		names = plan.Subtract(names, dropped)
 		u.values = append(u.values, s.exposeNames(names)...)
@@ -60,19 +60,19 @@ func (a *adapter) LabelValues(
 	for _, s := range selectTenants(ctx, matchers) {
 		selectors := a.storedSelectors(s)
 		if s.tenant != "" && name == tenant.Label { // Any metric name shows that the tenant has a matching series.
-			if len(u.lookup(s.ctx, model.MetricNameLabel, 1, selectors)) > 0 {
+			if len(u.lookup(s, model.MetricNameLabel, 1, selectors)) > 0 {
 				u.values = append(u.values, s.tenant)
 			}
 			continue
 		}
 		stored := s.storedName(name)
-		u.values = append(u.values, u.lookup(s.ctx, stored, u.limit, selectors)...)
+		u.values = append(u.values, u.lookup(s, stored, u.limit, selectors)...)
 		if !a.stores.renamesLabels(ctx) {
 			continue
 		}
 		for _, selector := range selectors {
 			if other, narrowed := alias.OtherName(stored, selector); other != "" {
-				u.values = append(u.values, u.lookup(s.ctx, other, u.limit, [][]*labels.Matcher{narrowed})...)
+				u.values = append(u.values, u.lookup(s, other, u.limit, [][]*labels.Matcher{narrowed})...)
 			}
 		}
 	}
@@ -106,9 +106,28 @@ func (a *adapter) newLabelUnion(ctx context.Context, hints *storage.LabelHints) 
 	return u
 }
 
-// lookup returns the values of a label for the tenant of ctx, or the label names if name is listNames.
-// It records its error in u, for result to return.
-func (u *labelUnion) lookup(ctx context.Context, name string, limit int, selectors [][]*labels.Matcher) []string {
+// lookup returns the values of a label, or the label names if name is listNames, for selectors that are derived from s.
+// As in a query, the series of a metric's aliases count as its own.
+func (u *labelUnion) lookup(s tenantSelector, name string, limit int, selectors [][]*labels.Matcher) []string {
+	query := plan.Select(s.matchers, plan.Usage{}, nil)
+	aliases := u.stores.metricAliases(s.ctx, query.Matchers)
+	if len(aliases) == 0 {
+		return u.lookupStored(s.ctx, name, limit, selectors)
+	}
+	metrics := append(alias.Names(aliases), query.Metric)
+	var widened [][]*labels.Matcher
+	for _, matchers := range selectors {
+		widened = append(widened, alias.Matchers(matchers, metrics))
+	}
+	values := u.lookupStored(s.ctx, name, limit, widened)
+	if name == model.MetricNameLabel && len(values) > 0 {
+		return []string{query.Metric}
+	}
+	return values
+}
+
+// lookupStored is lookup without metric aliases. It records its error in u, for result to return.
+func (u *labelUnion) lookupStored(ctx context.Context, name string, limit int, selectors [][]*labels.Matcher) []string {
 	if u.err != nil {
 		return nil
 	}

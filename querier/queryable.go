@@ -27,7 +27,7 @@ import (
 // queryable adapts the read path to Prometheus' storage interfaces, for its engine and its API handlers.
 type queryable struct {
 	stores *stores
-	// usage is set for the selectors of a PromQL query, to which metric aliases apply too.
+	// usage is set for the selectors of a PromQL query.
 	usage func([]*labels.Matcher) plan.Usage
 	// budgeted also reserves memory for a caller that collects and encodes all series; see Querier.Budgeted.
 	budgeted bool
@@ -140,7 +140,7 @@ func (a *adapter) selectTenant(s tenantSelector, r read, usage plan.Usage, limit
 	}
 	r.Scan = plan.Select(s.matchers, usage, a.stores.replicaLabels(s.ctx))
 	r.promQL = a.usage != nil
-	if r.promQL {
+	if r.promQL || r.mode == lookup {
 		r.aliases = a.stores.metricAliases(s.ctx, r.Matchers)
 	}
 	if err := a.stores.checkComplete(s.ctx, r); err != nil {

@@ -84,7 +84,7 @@ func (s *stores) renamesLabels(ctx context.Context) bool {
 }
 
 // metricAliases returns the aliases of the only metric that matchers select, unless the request disables them. Metric
-// aliases apply only to PromQL. See docs/design/deduplication.md.
+// aliases apply only to PromQL and to lookups of series and labels. See docs/design/deduplication.md.
 func (s *stores) metricAliases(ctx context.Context, matchers []*labels.Matcher) []alias.Alias {
 	names := slices.DeleteFunc(slices.Clone(matchers), func(m *labels.Matcher) bool { return !isName(m) })
 	if requestOptions(ctx).NoAliases || len(names) != 1 || names[0].Type != labels.MatchEqual {
