@@ -29,7 +29,7 @@ import (
 
 // Group is a list of rules that are evaluated in order. It is immutable.
 type Group struct {
-	// File includes the object of a group that is part of a PrometheusRule, as in "cluster.yml:monitoring/gpus".
+	// File includes the group's PrometheusRule or mimirtool namespace, if any, as in "cluster.yml:monitoring/gpus".
 	File, Name string
 	// Interval separates the steps, whose timestamps are multiples of it.
 	Interval time.Duration
@@ -94,8 +94,9 @@ const (
 	maxErrors = 10
 )
 
-// Parse parses a Prometheus rule file, or a file of PrometheusRule objects. Its errors are of kind series.Invalid, and
-// name the file, the object and the line. The limits of a query's text apply to all of its expressions together.
+// Parse parses a rule file of Prometheus or mimirtool, or a file of PrometheusRule objects. Its errors are of kind
+// series.Invalid, and name the file, the object and the line. The limits of a query's text apply to all of its
+// expressions together.
 func Parse(file string, content []byte, defaults Defaults) ([]*Group, error) {
 	documents, err := parseYAML(content)
 	if err != nil {
@@ -120,8 +121,7 @@ func Parse(file string, content []byte, defaults Defaults) ([]*Group, error) {
 	return groups, nil
 }
 
-// fileParser parses the sections of a file, which share its limits. A section is a whole Prometheus rule file, or one
-// PrometheusRule object.
+// fileParser parses the sections of a file, which share its limits.
 type fileParser struct {
 	defaults                      Defaults
 	limiter                       promparser.Limiter
@@ -167,14 +167,15 @@ func (p *fileParser) parse(s section) ([]*Group, []error) {
 	return groups, nil
 }
 
-// checkFields rejects unknown fields. It allows partial_response_strategy, which is meant for Thanos and has no effect.
+// checkFields rejects unknown fields. It allows those of other rulers that groupOutline has.
 func checkFields(node *yaml.Node) error {
 	var file struct{ Groups []yaml.Node }
 	if err := node.Decode(&file); err != nil {
 		return err
 	}
 	for _, g := range file.Groups {
-		err := allowFields(&g, "name", "interval", "query_offset", "limit", "labels", "rules", "partial_response_strategy")
+		err := allowFields(&g, "name", "interval", "query_offset", "limit", "labels", "rules",
+			"evaluation_delay", "source_tenants", "align_evaluation_time_on_interval", "partial_response_strategy")
 		if err != nil {
 			return err
 		}
@@ -189,7 +190,7 @@ func checkFields(node *yaml.Node) error {
 			}
 		}
 	}
-	return allowFields(node, "groups")
+	return allowFields(node, "groups", "namespace")
 }
 
 // groupOutline holds what Varve checks in addition to Prometheus' parser. The nodes give errors their positions.
@@ -198,6 +199,13 @@ type groupOutline struct {
 	Interval yaml.Node
 	Labels   map[string]string
 	Rules    []ruleOutline
+
+	// These are Mimir's. EvaluationDelay is its former name for query_offset.
+	EvaluationDelay yaml.Node `yaml:"evaluation_delay"`
+	SourceTenants   []string  `yaml:"source_tenants"`
+	// These have no effect, because steps are always aligned, and rules never accept a partial response.
+	Align           bool   `yaml:"align_evaluation_time_on_interval"`
+	PartialResponse string `yaml:"partial_response_strategy"`
 }
 
 type ruleOutline struct {
@@ -299,8 +307,18 @@ func newGroup(file string, spec rulefmt.RuleGroup, nodes groupOutline, defaults 
 		File: file, Name: spec.Name, Limit: spec.Limit,
 		Interval: cmp.Or(time.Duration(spec.Interval), defaults.Interval), Offset: defaults.Offset,
 	}
-	if spec.QueryOffset != nil {
-		g.Offset = time.Duration(*spec.QueryOffset)
+	if len(nodes.SourceTenants) > 0 {
+		return g, fmt.Errorf("group %q: source_tenants is not supported, because rules read only their own tenant", g.Name)
+	}
+	var delay *model.Duration
+	if err := nodes.EvaluationDelay.Decode(&delay); err != nil {
+		return g, errorAt(nodes.EvaluationDelay, "evaluation_delay: %w", err)
+	}
+	if delay != nil && spec.QueryOffset != nil && *delay != *spec.QueryOffset {
+		return g, errorAt(nodes.EvaluationDelay, "evaluation_delay and query_offset differ; keep only query_offset")
+	}
+	if offset := cmp.Or(spec.QueryOffset, delay); offset != nil {
+		g.Offset = time.Duration(*offset)
 	}
 	if g.Interval < MinInterval {
 		return g, errorAt(nodes.Interval, "interval must be at least %s, got %s", MinInterval, g.Interval)

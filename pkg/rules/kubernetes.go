@@ -8,8 +8,8 @@ import (
 	"go.yaml.in/yaml/v3"
 )
 
-// section is a part of a file within which the names of groups are unique: all of a Prometheus rule file, or the spec
-// of one PrometheusRule object.
+// section is a part of a file within which the names of groups are unique: all of a Prometheus rule file, one
+// namespace of a file for mimirtool, or the spec of one PrometheusRule object.
 type section struct {
 	// name becomes Group.File, such as "team.yml" or "cluster.yml:monitoring/gpus". The state of alerts is stored under
 	// it, so it must not depend on the order or number of the objects.
@@ -26,16 +26,9 @@ type object struct {
 }
 
 func findSections(file string, documents []*yaml.Node) ([]section, error) {
-	if len(documents) == 1 && !hasKind(documents[0]) {
-		return []section{{name: file, node: documents[0]}}, nil
-	}
 	var sections []section
 	for _, document := range documents {
-		if !hasKind(document) {
-			return nil, fmt.Errorf("%d:%d: multiple YAML documents are supported only if all are PrometheusRule objects",
-				document.Line, document.Column)
-		}
-		found, err := objectSections(file, document)
+		found, err := documentSections(file, document, len(documents) == 1)
 		if err != nil {
 			return nil, err
 		}
@@ -44,7 +37,7 @@ func findSections(file string, documents []*yaml.Node) ([]section, error) {
 	lines := map[string]int{}
 	for _, s := range sections {
 		if line, repeated := lines[s.name]; repeated {
-			return nil, fmt.Errorf("%d:%d: PrometheusRule %s is already defined at line %d",
+			return nil, fmt.Errorf("%d:%d: %s is already defined at line %d",
 				s.node.Line, s.node.Column, strings.TrimPrefix(s.name, file+":"), line)
 		}
 		lines[s.name] = s.node.Line
@@ -52,9 +45,24 @@ func findSections(file string, documents []*yaml.Node) ([]section, error) {
 	return sections, nil
 }
 
-func hasKind(document *yaml.Node) bool {
-	var head struct{ Kind string }
-	return document.Decode(&head) == nil && head.Kind != ""
+func documentSections(file string, document *yaml.Node, isOnly bool) ([]section, error) {
+	var head struct{ Kind, Namespace string }
+	// The parser of the section has a better error for a document that is not a mapping.
+	if err := document.Decode(&head); err != nil && document.Kind == yaml.MappingNode {
+		return nil, err
+	}
+	switch {
+	case head.Kind != "":
+		return objectSections(file, document)
+	case len(head.Namespace) > maxNameBytes:
+		return nil, fmt.Errorf("%d:%d: namespace is longer than %d bytes", document.Line, document.Column, maxNameBytes)
+	case head.Namespace != "":
+		return []section{{name: file + ":" + head.Namespace, node: document}}, nil
+	case isOnly:
+		return []section{{name: file, node: document}}, nil
+	}
+	return nil, fmt.Errorf("%d:%d: multiple YAML documents are supported only if each is a PrometheusRule object or has "+
+		"a namespace", document.Line, document.Column)
 }
 
 // objectSections returns the section of a PrometheusRule, or those of a list's items.

@@ -37,6 +37,7 @@ func TestParsePrometheusRules(t *testing.T) {
 	a := prometheusRule("namespace: a, name: x", "record: r, expr: 1")
 	b := prometheusRule("namespace: b, name: x", "alert: A, expr: up")
 	both := []string{"f:a/x g 1", "f:b/x g up"}
+	const mimir = "\ngroups: [{name: g, rules: [{record: r, expr: 1}]}]\n"
 	for _, c := range []struct {
 		name, content string
 		want          []string
@@ -45,6 +46,8 @@ func TestParsePrometheusRules(t *testing.T) {
 		{"documents", "---\n# Empty.\n---\n" + a + "---\n" + b + "---\n", both},
 		{"list", listOf(a, b), both},
 		{"list and object", listOf(a) + "\n---\n" + b, both},
+		{"namespace", "namespace: a" + mimir, []string{"f:a g 1"}},
+		{"namespaces", "namespace: a" + mimir + "---\nnamespace: b" + mimir, []string{"f:a g 1", "f:b g 1"}},
 		{"empty list", "{apiVersion: v1, kind: List, items: [], metadata: {resourceVersion: ''}}", nil},
 		{"no groups", "{kind: PrometheusRule, metadata: {name: x}, spec: {}, status: {}}", nil},
 		{"JSON", `{"kind": "PrometheusRuleList", "items": [{"kind": "PrometheusRule", "metadata": {"name": "x"},
@@ -80,7 +83,10 @@ func TestParseInvalidPrometheusRules(t *testing.T) {
 		{"field of the spec", strings.Replace(valid, "groups:", "group:", 1), "field group not found"},
 		{"field of a list", "{kind: List, item: []}", "field item not found"},
 		{"repeated group", valid + "  - name: g", `f:ok: 9:5: groupname: "g" is repeated`},
-		{"repeated object", valid + "---\n" + valid, "f: 13:3: PrometheusRule ok is already defined at line 4"},
+		{"repeated object", valid + "---\n" + valid, "f: 13:3: ok is already defined at line 4"},
+		{"repeated namespace", "namespace: a\n---\nnamespace: a", "f: 3:1: a is already defined at line 1"},
+		{"list as namespace", "namespace: [a]", "cannot unmarshal"},
+		{"long namespace", "namespace: " + strings.Repeat("a", 2000), "namespace is longer than"},
 		{"other kind", listOf("{kind: Pod, metadata: {name: p}}"), `f: 3:3: object "p": kind must be PrometheusRule`},
 		{"no name", prometheusRule("", "record: r, expr: 1"), "metadata.name is missing"},
 		{"no spec", "{kind: PrometheusRule, metadata: {name: x}, groups: []}", "spec is missing"},
