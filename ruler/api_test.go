@@ -83,6 +83,90 @@ func TestConfigurationAPI(t *testing.T) {
 	})
 }
 
+// Grafana fetches each group of /api/v1/rules, with its escaped file as the namespace. It shows a rule as being created
+// or deleted unless both responses have it.
+func TestListedGroupsCanBeFetched(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.also(func(c *ruler.Config, _ *ruler.Options) { c.GPU = new(gpu.DefaultConfig()) })
+		const group = `{name: a/b, interval: 30s, query_offset: 2m, limit: 3, rules: [{record: one, expr: "1"},
+			{alert: Hot, expr: temp > 90, for: 5m, keep_firing_for: 1m, labels: {l: x}, annotations: {a: "\t\n"}}]}`
+		const object = "{kind: PrometheusRule, metadata: {namespace: ns, name: x}, spec: {groups: [" + group + "]}}"
+		m := w.run("querier")
+		setFile := func(name, content string) {
+			w.files[name] = []byte(content)
+			require.NoError(t, m.loadDir())
+		}
+		setFile("a/f.yml", object)
+		const inFile = "/f.yml:ns%2Fx/a%2Fb"
+		require.YAMLEq(t, group, m.request("a", http.MethodGet, configPath+inFile, "").Body.String())
+		m.expect("b", http.MethodGet, inFile, "", http.StatusNotFound, "group does not exist")
+		m.expect("a", http.MethodGet, "", "", http.StatusOK, "{}")
+
+		// The model includes a tenant's own alerts.
+		setFile("a/own.yml", "groups: [{name: varve.gpu.own, rules: [{alert: Own, expr: up}]}]")
+		m.expect("a", http.MethodGet, "/own.yml/varve.gpu.own", "", http.StatusOK, "alert: Own")
+		const builtIn = "/" + gpu.File + "/" + gpu.GroupName
+		m.expect("a", http.MethodGet, builtIn, "", http.StatusOK, "alert: GPUMissing")
+		m.expect("a", http.MethodGet, builtIn, "", http.StatusOK, "alert: Own")
+
+		for _, path := range []string{inFile, builtIn} {
+			namespace := path[:strings.LastIndex(path, "/")]
+			m.expect("a", http.MethodGet, namespace, "", http.StatusNotFound, "no rule groups found")
+			m.expect("a", http.MethodDelete, path, "", http.StatusBadRequest, "cannot be changed through the API")
+			m.expect("a", http.MethodDelete, namespace, "", http.StatusBadRequest, "cannot be changed through the API")
+			body := m.request("a", http.MethodGet, configPath+path, "").Body.String()
+			m.expect("a", http.MethodPost, namespace, body, http.StatusBadRequest, "cannot be changed through the API")
+		}
+		require.Empty(t, w.bucket.Objects())
+
+		// A file hides a stored group, which can still be deleted.
+		m.post("a", "later.yml", "g")
+		setFile("a/later.yml", "groups: [{name: g, rules: [{record: two, expr: '2'}]}]")
+		m.expect("a", http.MethodGet, "/later.yml/g", "", http.StatusOK, "record: two")
+		m.expect("a", http.MethodDelete, "/later.yml/g", "", http.StatusAccepted, "")
+	})
+}
+
+// Files and the API accept the same fields. The API returns them as they came, or mimirtool would see a difference.
+func TestFieldsOfOtherRulers(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		m := w.run("r1")
+		for _, c := range []struct{ fields, offset, err string }{
+			{fields: "evaluation_delay: 3m", offset: "3m"},
+			{fields: "evaluation_delay: 0s", offset: "0s"},
+			{fields: "evaluation_delay: 3m, query_offset: 3m", offset: "3m"},
+			{fields: "align_evaluation_time_on_interval: true, partial_response_strategy: warn", offset: "1m"},
+			{fields: "evaluation_delay: 3m, query_offset: 2m", err: "evaluation_delay and query_offset differ"},
+			{fields: "evaluation_delay: soon", err: "not a valid duration"},
+			{fields: "align_evaluation_time_on_interval: often", err: "cannot unmarshal"},
+			{fields: "source_tenants: [b]", err: "source_tenants is not supported"},
+		} {
+			group := "{name: g, " + c.fields + ", rules: [{alert: A, expr: up}]}"
+			err := w.setFile("a/f.yml", "{namespace: ns, groups: ["+group+"]}")
+			if c.err != "" {
+				require.ErrorContains(t, err, c.err)
+				m.expect("a", http.MethodPost, "/ns", group, http.StatusBadRequest, c.err)
+				continue
+			}
+			require.NoError(t, err)
+			m.expect("a", http.MethodGet, "/f.yml:ns/g", "", http.StatusOK, "query_offset: "+c.offset)
+			m.expect("a", http.MethodPost, "/ns", "{namespace: ns, "+group[1:], http.StatusAccepted, "")
+			require.YAMLEq(t, group, m.request("a", http.MethodGet, configPath+"/ns/g", "").Body.String())
+		}
+	})
+}
+
+func TestEvaluationDelay(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		const group = "{name: g, evaluation_delay: 3m, source_tenants: [], rules: [{record: one, expr: '1'}]}"
+		w.run("querier").expect("a", http.MethodPost, "/ns", group, http.StatusAccepted, "")
+		w.until(3.5)
+		w.run("r1")
+		w.until(8.5)
+		require.Equal(t, "0-5:1", w.points("one"))
+	})
+}
+
 func TestInvalidGroupsAreRejected(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
 		m := w.run("querier")
@@ -95,7 +179,8 @@ func TestInvalidGroupsAreRejected(t *testing.T) {
 			"name: g\n" + rules + "\n---\nname: h": "multiple YAML documents",
 			"name: g\ninterval: 1ms\n" + rules:     "at least 1s",
 			"name: g\nrules: [{alert: A, expr: 'up >'}]":         `ns: group \"g\", rule 1, \"A\": could not parse`,
-			"name: g\nsource_tenants: [b]\n" + rules:             "line 2: field source_tenants not found",
+			"name: g\nremote_write: [{url: x}]\n" + rules:        "line 2: field remote_write not found",
+			"name: g\nnamespace: other\n" + rules:                "but the path has",
 			"name: g\nalertmanager_url: http://x\n" + rules:      "field alertmanager_url not found",
 			"name: g\npassword_file: /etc/passwd\n" + rules:      "field password_file not found",
 			"name: g\nhttp_headers: {X: {files: [f]}}\n" + rules: "field http_headers not found",

@@ -46,7 +46,7 @@ func (r *Ruler) Handler() http.Handler {
 		// Mimir's ruler configuration API.
 		"GET /config/v1/rules":                        r.getGroups,
 		"GET /config/v1/rules/{namespace}":            r.getGroups,
-		"GET /config/v1/rules/{namespace}/{group}":    r.getGroups,
+		"GET /config/v1/rules/{namespace}/{group}":    r.getGroup,
 		"POST /config/v1/rules/{namespace}":           r.setGroup,
 		"DELETE /config/v1/rules/{namespace}":         r.deleteGroups,
 		"DELETE /config/v1/rules/{namespace}/{group}": r.deleteGroups,
@@ -124,14 +124,59 @@ func (r *Ruler) storedGroups(req *http.Request, tenant string) ([]*entry, error)
 	return found, nil
 }
 
-// getGroups fails if a group cannot be read, because clients that synchronize rules take the listing for complete.
+// fixedGroups returns the tenant's groups that the path names and that the API cannot change: those of files, and the
+// GPU model.
+func (r *Ruler) fixedGroups(req *http.Request, tenant string) (found []*rules.Group) {
+	namespace, name := req.PathValue("namespace"), req.PathValue("group")
+	files, _ := r.source.entries(tenant)
+	for _, e := range files {
+		found = append(found, e.groups...)
+	}
+	if namespace == gpu.File && r.model != nil {
+		groups, _ := r.source.groups(tenant)
+		_, overrides := splitOverrides(groups)
+		found = append(found, r.model.Spec(overrides, nil).Group)
+	}
+	isOther := func(g *rules.Group) bool { return g.File != namespace || (name != "" && g.Name != name) }
+	return slices.DeleteFunc(found, isOther)
+}
+
+// fixedError refuses a change to one of the fixedGroups in a namespace.
+func fixedError(namespace string) error {
+	if namespace == gpu.File {
+		return invalid("the namespace %s is reserved, and cannot be changed through the API; to change the GPU model, "+
+			"store a group named %s in another namespace", gpu.File, gpu.GroupName)
+	}
+	return invalid("the group is defined by the file %s in --rules.dir, and cannot be changed through the API", namespace)
+}
+
+// getGroup also serves fixed groups, because Grafana takes a group that runs but cannot be fetched for a deleted one.
+func (r *Ruler) getGroup(w http.ResponseWriter, req *http.Request, tenant string) error {
+	stored, err := r.storedGroups(req, tenant) // This also reloads the groups that extend the GPU model.
+	if err != nil && !errors.Is(err, errNotFound) {
+		return err
+	}
+	if fixed := r.fixedGroups(req, tenant); len(fixed) > 0 { // A file hides a stored group of the same name.
+		return respondYAML(w, newGroupSpec(fixed[0]))
+	}
+	if err != nil {
+		return err
+	}
+	spec, err := stored[0].spec()
+	if err != nil {
+		return series.Errorf(series.Unavailable, "%w", err)
+	}
+	return respondYAML(w, spec)
+}
+
+// getGroups serves clients that synchronize rules. It omits fixed groups, which they would try to delete. It fails if a
+// group cannot be read, because they take the listing for complete.
 func (r *Ruler) getGroups(w http.ResponseWriter, req *http.Request, tenant string) error {
 	found, err := r.storedGroups(req, tenant)
 	if err != nil {
 		return err
 	}
 	byNamespace := map[text][]groupSpec{}
-	var result any = byNamespace
 	for _, e := range found {
 		spec, err := e.spec()
 		if err != nil {
@@ -139,10 +184,11 @@ func (r *Ruler) getGroups(w http.ResponseWriter, req *http.Request, tenant strin
 		}
 		namespace := text(e.stored.Namespace)
 		byNamespace[namespace] = append(byNamespace[namespace], spec)
-		if req.PathValue("group") != "" {
-			result = spec // A single group is returned without its namespace.
-		}
 	}
+	return respondYAML(w, byNamespace)
+}
+
+func respondYAML(w http.ResponseWriter, result any) error {
 	body, err := yaml.Marshal(result)
 	if err != nil {
 		return err
@@ -230,17 +276,23 @@ func validName(name string) bool {
 
 // parseGroup validates the body of a request. Unknown fields are errors, so a tenant can name no files or URLs.
 func (r *Ruler) parseGroup(namespace string, body []byte) (s storedGroup, _ *rules.Group, err error) {
-	if !validName(namespace) || slices.Contains(strings.Split(namespace, "/"), "..") || namespace == gpu.File {
-		return s, nil, invalid("invalid namespace: it is reserved, too long, not UTF-8, or has the element ..")
+	if namespace == gpu.File {
+		return s, nil, fixedError(namespace)
+	}
+	if !validName(namespace) || slices.Contains(strings.Split(namespace, "/"), "..") {
+		return s, nil, invalid("invalid namespace: it is too long, not UTF-8, or has the element ..")
 	}
 	if err := rules.CheckYAML(body); err != nil {
 		return s, nil, invalid("parse rule group: %w", err)
 	}
-	var spec groupSpec
+	var spec uploadSpec
 	decoder := yaml.NewDecoder(bytes.NewReader(body))
 	decoder.KnownFields(true)
 	if err := decoder.Decode(&spec); err != nil {
 		return s, nil, invalid("parse rule group: %w", err)
+	}
+	if spec.Namespace != "" && spec.Namespace != namespace {
+		return s, nil, invalid("the group has the namespace %.80q, but the path has %q", spec.Namespace, namespace)
 	}
 	if len(spec.Rules) == 0 {
 		return s, nil, invalid("a rule group needs at least one rule")
@@ -249,7 +301,7 @@ func (r *Ruler) parseGroup(namespace string, body []byte) (s storedGroup, _ *rul
 		return s, nil, invalid(`group name must be at most %d bytes of UTF-8, and not ".", ".." or "/"`, maxNameLength)
 	}
 
-	file, err := yaml.Marshal(fileSpec{Groups: []groupSpec{spec}})
+	file, err := yaml.Marshal(fileSpec{Groups: []groupSpec{spec.groupSpec}})
 	if err != nil {
 		return s, nil, invalid("encode rule group: %w", err)
 	}
@@ -292,7 +344,7 @@ func (r *Ruler) checkUpload(ctx context.Context, tenant string, g *rules.Group) 
 	case total > maxTenantBytes:
 		return invalid("the tenant's stored groups would take %d bytes once parsed, limit is %d", total, maxTenantBytes)
 	case slices.ContainsFunc(files, isSame):
-		return invalid("group %q is defined by the file %s in --rules.dir", g.Name, g.File)
+		return fixedError(g.File)
 	case g.Interval < min(l.MinRuleInterval, r.cfg.Interval): // The default interval is always allowed.
 		return invalid("group has the interval %s, but min_rule_interval is %s", g.Interval, l.MinRuleInterval)
 	case l.MaxRulesPerGroup > 0 && len(g.Rules) > l.MaxRulesPerGroup:
@@ -305,6 +357,9 @@ func (r *Ruler) checkUpload(ctx context.Context, tenant string, g *rules.Group) 
 
 func (r *Ruler) deleteGroups(w http.ResponseWriter, req *http.Request, tenant string) error {
 	found, err := r.storedGroups(req, tenant)
+	if errors.Is(err, errNotFound) && len(r.fixedGroups(req, tenant)) > 0 {
+		return fixedError(req.PathValue("namespace"))
+	}
 	if err != nil {
 		return err
 	}

@@ -100,6 +100,29 @@ func TestRuleConfigurationStaysWithinTenant(t *testing.T) {
 	s.waitResponse(t, "/api/v1/status/buildinfo", `"ruler_config_api":"true"`, as("all", "b")...) // For Grafana.
 }
 
+// The requests are those of Grafana.
+func TestFixedGroupsNeedRulesScope(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	require.NoError(t, os.Mkdir(filepath.Join(dir, "anonymous"), 0o700))
+	const object = `{kind: PrometheusRule, metadata: {namespace: ns, name: x},
+		spec: {groups: [{name: a/b c, rules: [{alert: A, expr: up}]}]}}`
+	require.NoError(t, os.WriteFile(filepath.Join(dir, "anonymous", "f.yml"), []byte(object), 0o600))
+	file := fmt.Sprintf("- {name: r, tenants: ['*'], scopes: [rules], token_sha256: %x}\n", sha256.Sum256([]byte("r")))
+	s := startGPUServer(t, "--rules.dir="+dir, "--auth.credentials-file="+writeConfig(t, file),
+		"--auth.anonymous-scopes=read")
+	s.waitResponse(t, "/api/v1/rules", `"name":"a/b c","file":"f.yml:ns/x"`)
+	for _, group := range []string{"f.yml:ns%2Fx/a%2Fb%20c", "built-in/varve.gpu"} {
+		for _, prefix := range []string{"", "/prometheus"} {
+			path := prefix + "/config/v1/rules/" + group + "?subtype=mimir"
+			status, body := s.requestWith(t, http.MethodGet, path, "", "Authorization", "Bearer r")
+			assert.Equal(t, http.StatusOK, status, body)
+			status, _ = s.requestWith(t, http.MethodGet, path, "")
+			assert.Equal(t, http.StatusUnauthorized, status)
+		}
+	}
+}
+
 // lockedBuffer collects a log.
 type lockedBuffer struct {
 	mu  sync.Mutex
