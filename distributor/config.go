@@ -80,6 +80,8 @@ func DefaultResourceAttributes() []string {
 		"k8s.replicaset.name", "k8s.statefulset.name",
 		// These name the machine.
 		"host.name", "k8s.node.name",
+		// These name the Slurm job. Megatron has the second one too, because its first is like 40_2 in a job array.
+		"slurm.job.id", "slurm.job.id.raw",
 	}
 }
 

@@ -86,7 +86,7 @@ type serveCmd struct {
 		MaxInflightBytes units.Base2Bytes `placeholder:"SIZE" help:"Maximum memory used by all in-flight write requests. Further requests are rejected with 503, but tenants that hold less than an equal share may exceed it by a quarter. Must be at least --write.max-body plus three times --write.max-decoded. Defaults to half of --memory.limit, but at most 1GiB, and at least what the largest body needs."`
 	} `embed:"" prefix:"write." group:"Writes"`
 	cli.OutOfRangeFlags
-	PromoteResourceAttributes []string `name:"otlp.promote-resource-attributes" default:"default" placeholder:"NAME" group:"Writes" help:"OTLP resource attributes to promote to labels, such as default,process.pid. The word default stands for host.name, k8s.node.name and those that Prometheus recommends, such as k8s.container.name. Resources that differ only in other attributes share their series."`
+	PromoteResourceAttributes []string `name:"otlp.promote-resource-attributes" default:"default" placeholder:"NAME" group:"Writes" help:"OTLP resource attributes to promote to labels, such as default,process.pid. The word default stands for host.name, k8s.node.name, slurm.job.id, slurm.job.id.raw and those that Prometheus recommends, such as k8s.container.name. Resources that differ only in other attributes share their series."`
 
 	Limits struct {
 		MaxGlobalSeriesPerTenant int              `default:"0" help:"Maximum number of active series per tenant across the cluster, before replication. Further series are rejected with 400. 0 to disable."`

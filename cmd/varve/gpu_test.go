@@ -115,6 +115,40 @@ func TestGPUCommands(t *testing.T) {
 	require.ErrorContains(t, err, "dcgm.yml")
 }
 
+// Megatron names its job only in resource attributes. For a task of an array, the ID that Slurm's metrics use is in
+// slurm.job.id.raw.
+func TestStepsOverOTLPOnSharedNode(t *testing.T) {
+	t.Parallel()
+	s := startGPUServer(t)
+	attribute := func(key, value string) string {
+		return fmt.Sprintf(`{"key": %q, "value": {"stringValue": %q}}`, key, value)
+	}
+	now := time.Now()
+	for gpu, job := range []struct {
+		id, attributes string
+		stepMillis     int
+	}{
+		{"41", attribute("slurm.job.id", "41"), 2000},
+		{"42", attribute("slurm.job.id", "40_2") + "," + attribute("slurm.job.id.raw", "42"), 5000},
+	} {
+		ls := labels.FromStrings("__name__", "DCGM_FI_DEV_GPU_UTIL", "UUID", "GPU-"+job.id, "Hostname", "n1",
+			"gpu", fmt.Sprint(gpu), "hpc_job", job.id)
+		s.writeGPUs(t, func(b gpuBatch) { b.Sample(series.AppendLabels(nil, ls), now.UnixMilli(), 100) })
+		for i, at := range []time.Time{now.Add(-20 * time.Second), now} {
+			steps := 1 + 4*i
+			body := fmt.Sprintf(`{"resourceMetrics": [{"resource": {"attributes": [%s, %s]}, "scopeMetrics": [{"metrics": [
+				{"name": "megatron.training.step_duration_ms", "unit": "ms", "histogram": {"aggregationTemporality": 2,
+				"dataPoints": [{"timeUnixNano": "%d", "count": %d, "bucketCounts": [%[4]d], "sum": %d}]}}]}]}]}`,
+				attribute("host.name", "n1"), job.attributes, at.UnixNano(), steps, steps*job.stepMillis)
+			status, text := s.requestWith(t, http.MethodPost, "/otlp/v1/metrics", body, "Content-Type", "application/json")
+			require.Equal(t, http.StatusOK, status, text)
+			require.NotContains(t, text, "rejected")
+		}
+	}
+	s.waitModel(t, `round(varve:workload_step_seconds{workload="41"}, 0.1) == 2 and on () `+
+		`round(varve:workload_step_seconds{workload="42"}, 0.1) == 5`)
+}
+
 // A faulty GPU goes from one team to the token's team, and on to a third.
 func TestTeamSeesGPUWhileItHoldsIt(t *testing.T) {
 	t.Parallel()

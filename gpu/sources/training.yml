@@ -1,7 +1,7 @@
 # Megatron's metrics as OTLP translates them, and generic names for those of other training code.
 source: training
 labels:
-  job: [slurm_job_id, hpc_job, job_id]
+  job: [slurm_job_id_raw, slurm_job_id, hpc_job, job_id]
   pod: [exported_pod, pod, k8s_pod_name, kubernetes_pod_name, pod_name]
   namespace: [exported_namespace, namespace, k8s_namespace_name, kubernetes_namespace, pod_namespace]
   host: [host_name]
