@@ -69,17 +69,23 @@ func (c *Compactor) findLateSamples(
 	reader := c.newReader()
 	for i, m := range j.inputs {
 		// m is late if it has a series that retention has removed from another input, but whose aggregates remain.
-		// expired is nil if there can be no such series. Given no other inputs, ExpiredSeries would assume that the raw
-		// block was deleted by hand, and report m's own series.
+		// Given no other inputs, ClosedSeries would assume that the raw block was deleted by hand, and report m's own
+		// series.
 		others := slices.Delete(slices.Clone(j.inputs), i, i+1)
-		expired := catalog.ExpiredSeries(j.TimeRange, others, downsampled, nil)
-		if expired == nil || len(others) == 0 {
+		if len(others) == 0 {
+			continue
+		}
+		closed, err := reader.ClosedSeries(ctx, t.name, j.TimeRange, others, downsampled, t.replicaLabels)
+		if err != nil {
+			return false, err
+		}
+		if closed.IsEmpty() {
 			continue
 		}
 		example := labels.EmptyLabels()
-		err := reader.EachSeries(ctx, t.name, nil, scan.FullRanges(j.inputs[i:i+1]), m.From, m.MaxTime(),
+		err = reader.EachSeries(ctx, t.name, nil, scan.FullRanges(j.inputs[i:i+1]), m.From, m.MaxTime(),
 			func(ls labels.Labels, _ *scan.Cursor, _ source.Ref) error {
-				if example.IsEmpty() && expired(ls) {
+				if example.IsEmpty() && closed.Of(ls) > 0 {
 					example = ls
 				}
 				return nil

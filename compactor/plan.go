@@ -113,7 +113,9 @@ func planOpenDay(day *catalog.Period, cfg Config, now time.Time) (jobs []mergeJo
 // the largest block waits longer, so that more can be batched with it, because each merge rewrites the whole range.
 func waitElapsed(blocks []*block.Manifest, cfg Config, now time.Time) bool {
 	var total, largest, newest int64
+	hasAllRawSamples := true
 	for _, m := range blocks {
+		hasAllRawSamples = hasAllRawSamples && m.FullyRetained()
 		total += m.Samples
 		largest = max(largest, m.Samples)
 		// Sources are the ULIDs of the original uploads, so merging blocks does not restart the wait.
@@ -121,7 +123,8 @@ func waitElapsed(blocks []*block.Manifest, cfg Config, now time.Time) bool {
 	}
 	wait := cfg.WaitPeriod
 	isSmallMerge := len(blocks) > 1 && total-largest < largest/10
-	if isSmallMerge {
+	// Queries can combine raw blocks by themselves. But without all raw samples, they read outdated aggregates.
+	if isSmallMerge && hasAllRawSamples {
 		wait = max(wait, cfg.smallMergeWaitPeriod)
 	}
 	return now.Sub(time.UnixMilli(newest)) >= wait

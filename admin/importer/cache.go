@@ -11,9 +11,12 @@ import (
 	"sync"
 
 	"github.com/oklog/ulid/v2"
+	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/tsdb"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/tsdb/tombstones"
 
+	"github.com/varvedb/varve/admin/importer/thanos"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/series"
@@ -36,9 +39,10 @@ type cacheEntry struct {
 }
 
 type openBlock struct {
-	view  *blockView
-	block *tsdb.Block // Nil if its TSDB tombstones delete all of its samples.
-	dir   string      // Temporary copy, if any.
+	source *sourceBlock
+	view   *blockView
+	block  *tsdb.Block // Nil if its TSDB tombstones delete all of its samples.
+	dir    string      // Temporary copy, if any.
 }
 
 // reset sets the reference counts for days and closes unreferenced blocks. It must not run concurrently with an import.
@@ -125,12 +129,19 @@ func (c *blockCache) open(ctx context.Context, b *sourceBlock) (o *openBlock, er
 		}
 		dir = o.dir
 	}
-	if o.block, err = tsdb.OpenBlock(nil, dir, nil, nil); err != nil {
+	var pool chunkenc.Pool
+	if b.resolution() > 0 {
+		pool = thanos.Pool{Resolution: b.resolution()}
+	}
+	if o.block, err = tsdb.OpenBlock(nil, dir, pool, nil); err != nil {
 		return o, err
 	}
 	c.im.showProgress(fmt.Sprintf("verifying block %s (%s)", b.ULID, cliutil.Bytes(b.bytes)))
 	if err = bucket.VerifyTSDBBlock(ctx, o.block); err != nil {
 		return o, err
+	}
+	if b.resolution() > 0 { // Thanos never deletes from a downsampled block by tombstones.
+		return o, c.im.addView(ctx, b, o)
 	}
 	if err = c.applyTombstones(ctx, o); err != nil || o.block == nil {
 		return o, err
@@ -138,11 +149,17 @@ func (c *blockCache) open(ctx context.Context, b *sourceBlock) (o *openBlock, er
 	return o, c.im.addView(ctx, b, o)
 }
 
-// addView sets o.view, which adds the external labels of b. Unless KeepOutOfRange is set, the view also moves
-// impossible GPU readings to separate series; see package outofrange.
+// addView sets o.view, which has the selected series of b with its external labels. Unless KeepOutOfRange is set, the
+// view also moves impossible GPU readings to separate series; see package outofrange.
 func (im *importer) addView(ctx context.Context, b *sourceBlock, o *openBlock) error {
-	o.view = &blockView{BlockReader: o.block, labels: externalLabels(b.Meta, im.Labels)}
-	if im.KeepOutOfRange {
+	o.source = b
+	o.view = &blockView{BlockReader: o.block, external: b.externalLabels(), defaults: labels.FromMap(im.Labels).WithoutEmpty()}
+	if len(im.Selectors) > 0 {
+		if err := o.view.narrow(ctx, im.Selectors); err != nil {
+			return err
+		}
+	}
+	if im.KeepOutOfRange || b.resolution() > 0 { // For aggregates, see thanos.Request.Valid.
 		return nil
 	}
 	if err := o.view.divertOutOfRange(ctx); err != nil {

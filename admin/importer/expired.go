@@ -8,23 +8,25 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/tsdb/chunks"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/pkg/bucket"
 )
 
 // retentionCheck sorts the series of one day by what retention does to them.
 type retentionCheck struct {
 	day            block.TimeRange
-	isExpired      func(labels.Labels) bool // Nil if no selector has expired on the day.
-	outlivedFilter block.Filter             // See retention.Rules.PastAllRetention.
+	closed         scan.SampleCounts // See scan.Reader.ClosedSeries.
+	outlivedFilter block.Filter      // See retention.Rules.PastAllRetention.
 
-	expired  seriesTally // Rejected, because only their aggregates remain.
+	expired  seriesTally // Rejected, because they are closed and their aggregates lack some of the source's samples.
 	outlived seriesTally // Older than every retention period.
-	visible  bool        // Some series is neither expired nor outlived.
+	visible  bool        // Some series is neither closed nor outlived.
 }
 
 // seriesTally counts distinct series and remembers the first few.
@@ -44,22 +46,18 @@ func (t *seriesTally) add(ls labels.Labels) {
 	t.hash += labels.StableHash(ls)
 }
 
-// newRetentionCheck prepares the check of a day. Expired series are rejected because their stored aggregates would be
-// replaced by those of the imported samples alone; see catalog.ExpiredSeries.
-func (im *importer) newRetentionCheck(d dayPlan) *retentionCheck {
-	day := im.periods.At(d.timeRange())
-	return &retentionCheck{
-		day:            d.timeRange(),
-		isExpired:      catalog.ExpiredSeries(day.TimeRange, day.Raw(), day.Downsampled(), nil),
-		outlivedFilter: im.Retention.PastAllRetention(d.to, im.Now()),
-	}
-}
-
-// checkRetention removes the rejected series from in and records the outcome for the report. It returns false if
-// nothing remains to be imported.
+// checkRetention removes the closed series from in and records the outcome for the report. It returns false if nothing
+// remains to be imported.
 func (im *importer) checkRetention(ctx context.Context, d dayPlan, in *build.Input) (ok bool, err error) {
-	c := im.newRetentionCheck(d)
-	if c.isExpired == nil && c.outlivedFilter == nil {
+	c := &retentionCheck{day: d.timeRange(), outlivedFilter: im.Retention.PastAllRetention(d.to, im.Now())}
+	if !d.downsampled { // Aggregates never replace fuller ones.
+		day := im.periods.At(c.day)
+		c.closed, err = im.newReader().ClosedSeries(ctx, im.Tenant, c.day, day.Raw(), day.Downsampled(), im.ReplicaLabels)
+		if err != nil {
+			return false, fmt.Errorf("find the tenant's expired series: %w", err)
+		}
+	}
+	if c.closed.IsEmpty() && c.outlivedFilter == nil {
 		return true, nil
 	}
 	if err := c.run(ctx, in.TSDBBlocks); err != nil {
@@ -68,10 +66,10 @@ func (im *importer) checkRetention(ctx context.Context, d dayPlan, in *build.Inp
 	im.mu.Lock()
 	im.checks = append(im.checks, c)
 	im.mu.Unlock()
+	in.Omit = func(ls labels.Labels) bool { return c.closed.Of(ls) > 0 }
 	if c.expired.n == 0 {
 		return c.visible, nil
 	}
-	in.Omit = c.isExpired
 	// The day is only partly imported, so it must not count as done: a later run has to report the rejected series
 	// again, or import them if their aggregates have expired.
 	// An import is recognized by its source IDs, so derive other IDs from the set of rejected series. untimed removes
@@ -82,15 +80,29 @@ func (im *importer) checkRetention(ctx context.Context, d dayPlan, in *build.Inp
 
 // run classifies the series in blocks.
 func (c *retentionCheck) run(ctx context.Context, blocks []tsdb.BlockReader) error {
-	seen := map[uint64]bool{} // A series is usually in several of the blocks.
-	var metas []chunks.Meta
-	inDay := func(m chunks.Meta) bool { return m.MinTime < c.day.To && m.MaxTime >= c.day.From }
+	// A series is usually in several of the blocks, so both maps are by the hash of its labels.
+	seen := map[uint64]bool{}
+	samples := map[uint64]int64{} // Of closed series.
 	for _, b := range blocks {
-		err := bucket.EachSeries(ctx, b, &metas, func(_ storage.SeriesRef, ls labels.Labels) error {
-			if hash := ls.Hash(); !seen[hash] && slices.ContainsFunc(metas, inDay) {
-				seen[hash] = true
-				c.count(ls)
+		err := eachSeriesOfDay(ctx, b, c.day, func(ls labels.Labels, countSamples func() (int64, error)) error {
+			hash := ls.Hash()
+			switch stored := c.closed.Of(ls); {
+			case seen[hash]:
+				return nil
+			case stored > 0:
+				// A wider import meets the series of a narrower one again. Only further samples would be lost.
+				n, err := countSamples()
+				samples[hash] += n
+				if err != nil || isStored(stored, samples[hash]) {
+					return err
+				}
+				c.expired.add(ls)
+			case c.outlivedFilter.Hides(ls):
+				c.outlived.add(ls)
+			default:
+				c.visible = true
 			}
+			seen[hash] = true
 			return nil
 		})
 		if err != nil {
@@ -100,13 +112,36 @@ func (c *retentionCheck) run(ctx context.Context, blocks []tsdb.BlockReader) err
 	return nil
 }
 
-func (c *retentionCheck) count(ls labels.Labels) {
-	switch {
-	case c.isExpired != nil && c.isExpired(ls):
-		c.expired.add(ls)
-	case c.outlivedFilter.Hides(ls):
-		c.outlived.add(ls)
-	default:
-		c.visible = true
+// eachSeriesOfDay calls f for the series of b that have chunks in a day. countSamples reads those of a raw block.
+func eachSeriesOfDay(
+	ctx context.Context, b tsdb.BlockReader, day block.TimeRange,
+	f func(ls labels.Labels, countSamples func() (int64, error)) error,
+) error {
+	data, err := b.Chunks()
+	if err != nil {
+		return err
 	}
+	defer data.Close()
+	var metas []chunks.Meta
+	countSamples := func() (n int64, _ error) {
+		for _, m := range metas {
+			c, _, err := data.ChunkOrIterable(m)
+			if err != nil {
+				return 0, err
+			}
+			for it := c.Iterator(nil); it.Next() != chunkenc.ValNone; {
+				if t := it.AtT(); t >= day.From && t < day.To {
+					n++
+				}
+			}
+		}
+		return n, nil
+	}
+	return bucket.EachSeries(ctx, b, &metas, func(_ storage.SeriesRef, ls labels.Labels) error {
+		metas = slices.DeleteFunc(metas, func(m chunks.Meta) bool { return !m.OverlapsClosedInterval(day.From, day.MaxTime()) })
+		if len(metas) == 0 {
+			return nil
+		}
+		return f(ls, countSamples)
+	})
 }

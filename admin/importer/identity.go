@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/oklog/ulid/v2"
-	"github.com/prometheus/prometheus/model/labels"
 
 	"github.com/varvedb/varve/blocks/block"
 )
@@ -29,20 +28,52 @@ func (im *importer) fingerprint(b *sourceBlock, day block.TimeRange) string {
 			deletions = append(deletions, t.ID)
 		}
 	}
-	var expired []string
-	for _, m := range im.periods.At(day).Received {
-		for _, f := range slices.Concat(m.Expired, m.PartiallyExpired) {
+	text := fmt.Sprintf("labels=%s tombstones=%x deletions=%s expired=%s keep-out-of-range=%t",
+		b.addedLabels(im.Labels), b.tombstones, deletions, im.expiredFilters(b, day), im.KeepOutOfRange)
+	if len(im.Selectors) > 0 {
+		text += fmt.Sprintf(" series=%s", im.Selectors)
+	}
+	if b.resolution() > 0 {
+		text += fmt.Sprintf(" resolution=%d replica-labels=%s", b.resolution(), im.ReplicaLabels)
+	}
+	return text
+}
+
+// expiredFilters describes what retention has removed from the blocks that b would add to.
+func (im *importer) expiredFilters(b *sourceBlock, day block.TimeRange) (expired []string) {
+	period := im.periods.At(day)
+	blocks := period.Received
+	if b.resolution() > 0 {
+		blocks = period.Coarsest().Versions
+	}
+	// Series that were imported as aggregates look like expired ones, but have lost nothing.
+	isEstimated := func(f block.Filter) bool {
+		return slices.ContainsFunc(period.Coarsest().Versions, func(m *block.Manifest) bool {
+			return slices.ContainsFunc(m.Estimated, f.Equal)
+		})
+	}
+	for _, m := range blocks {
+		for _, f := range slices.Concat(m.Expired, slices.DeleteFunc(slices.Clone(m.PartiallyExpired), isEstimated)) {
 			expired = append(expired, fmt.Sprint(f))
 		}
 	}
 	slices.Sort(expired)
-	return fmt.Sprintf("labels=%s tombstones=%x deletions=%s expired=%s keep-out-of-range=%t",
-		labels.New(externalLabels(b.Meta, im.Labels)...), b.tombstones, deletions, expired, im.KeepOutOfRange)
+	return expired
 }
 
 // touchedBy reports whether the time range of a deletion overlaps the part of b that lies within day.
 func (b *sourceBlock) touchedBy(t block.StoredTombstone, day block.TimeRange) bool {
 	return t.TimeRange().Overlaps(day) && t.TimeRange().Overlaps(block.TSDBRange(b.BlockMeta))
+}
+
+// sourcesToDerive returns the IDs that stand for the samples of b. A downsampled block has a single one, because it has
+// hundreds of sources, and each of its days would list them all.
+func (b *sourceBlock) sourcesToDerive() []ulid.ULID {
+	if b.resolution() == 0 {
+		return b.Compaction.Sources
+	}
+	hash := sha256.Sum256(fmt.Append(nil, b.Compaction.Sources))
+	return []ulid.ULID{ulid.ULID(hash[:len(ulid.ULID{})])}
 }
 
 // deriveSources returns the IDs under which sources are imported at the given time.

@@ -1,5 +1,5 @@
 // Package importer converts TSDB blocks from Prometheus, Thanos, Mimir and Cortex, or the samples of a running server,
-// into daily Parquet blocks and adds them to a tenant.
+// into daily Parquet blocks and adds them to a tenant. Where Thanos has no raw samples, it imports the aggregates.
 //
 // Each day is published atomically, so an interrupted import can be run again and skips the days it has completed. The
 // source is never modified.
@@ -11,6 +11,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"os"
 	"path/filepath"
 	"slices"
@@ -19,6 +20,7 @@ import (
 	"time"
 
 	"github.com/oklog/ulid/v2"
+	"github.com/prometheus/prometheus/tsdb"
 	"github.com/thanos-io/objstore"
 	"golang.org/x/sync/errgroup"
 
@@ -27,7 +29,10 @@ import (
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/late"
+	"github.com/varvedb/varve/blocks/rangecache"
 	"github.com/varvedb/varve/blocks/retention"
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/disk"
@@ -37,18 +42,21 @@ import (
 
 // Config configures an import.
 type Config struct {
-	// The source is either TSDB blocks (see OpenSource), or a time range of a server.
+	// The source is either TSDB blocks (see OpenSource), or a server.
 	Source *bucket.Client
 	Server *pull.Client
-	Range  block.TimeRange
-	Name   string // An import from a server resumes only those with the same name.
+	// Range is the time to import. Of TSDB blocks, the days that it overlaps are imported whole, or all if it is zero.
+	Range block.TimeRange
+	// Selectors narrow an import of TSDB blocks to the series that match any of them, with their external labels.
+	Selectors []block.Selector
+	Name      string // An import from a server resumes only those with the same name.
 
 	Bucket  *bucket.Client   // Destination bucket.
 	Catalog *catalog.Catalog // Defaults to one of its own for Bucket.
 	Tenant  string           // Destination tenant.
 	// Labels are added to every series that does not already have them.
 	Labels         map[string]string
-	ReplicaLabels  []string // The tenant's HA replica labels.
+	ReplicaLabels  []string // The tenant's HA replica labels. Those that the compactor has recorded are added.
 	Dir            string   // For temporary files.
 	Concurrency    int      // Number of days converted in parallel.
 	KeepOutOfRange bool     // Do not divert out-of-range GPU readings; see package outofrange.
@@ -66,7 +74,7 @@ func Run(ctx context.Context, cfg Config) (err error) {
 	if err := tenant.Validate(cfg.Tenant); err != nil {
 		return err
 	}
-	im := &importer{Config: cfg, sourceBlocks: map[ulid.ULID]*sourceBlock{}, finishedDays: map[int64]bool{}}
+	im := &importer{Config: cfg, sourceBlocks: map[ulid.ULID]*sourceBlock{}, finishedDays: map[dayKey]bool{}}
 	im.Catalog = cmp.Or(im.Catalog, catalog.New(im.Bucket))
 	v, err := im.Catalog.Read(ctx, im.Tenant)
 	if err != nil {
@@ -84,6 +92,8 @@ func Run(ctx context.Context, cfg Config) (err error) {
 	if im.active, err = v.Tombstones(); err != nil {
 		return err
 	}
+	// Aggregates cannot be deduplicated later, so do not rely on the flags of the import alone.
+	im.ReplicaLabels = source.Union(slices.Sorted(slices.Values(im.ReplicaLabels)), v.ReplicaLabels())
 	if len(im.Retention) == 0 {
 		if im.Retention, err = retention.Parse(v.Retention()); err != nil {
 			return fmt.Errorf("read recorded retention rules: %w", err)
@@ -97,6 +107,8 @@ func Run(ctx context.Context, cfg Config) (err error) {
 	if im.Server != nil {
 		im.Concurrency = min(im.Concurrency, 2) // One day is read while another is converted.
 		im.printSource()
+	} else if err := im.printSenders(ctx); err != nil {
+		return err
 	}
 	if cfg.DryRun {
 		im.printPlan()
@@ -135,7 +147,7 @@ func Run(ctx context.Context, cfg Config) (err error) {
 		}
 		return errors.Join(im.reportPull(), fmt.Errorf("%w; run the same command again to resume", err))
 	}
-	return errors.Join(im.corruptionError(), im.reportRetention(), im.reportPull())
+	return errors.Join(im.corruptionError(), im.reportRetention(), im.reportHistograms(), im.reportPull())
 }
 
 type importer struct {
@@ -159,14 +171,36 @@ type importer struct {
 	omissions    omissions
 	emptyWindows []block.TimeRange // Those of which the server has no samples.
 
-	mu            sync.Mutex     // Guards the fields below while days are imported.
-	finishedDays  map[int64]bool // By start of day.
-	finishedBytes int64          // Their input size.
-	uploaded      []*block.Manifest
+	mu            sync.Mutex // Guards the fields below while days are imported.
+	finishedDays  map[dayKey]bool
+	finishedBytes int64   // Their input size.
+	uploaded      outcome // The total of uploadedDays.
 	uploadedDays  []dayPlan
+	omitted       omittedAggregates
 	failed        []error           // One per failed day.
 	checks        []*retentionCheck // One per day on which retention affects some series.
 	existingDays  int               // Days that were already imported.
+}
+
+// outcome describes what has been uploaded.
+type outcome struct {
+	samples, bytes int64
+	series         int // The most of any day.
+}
+
+func (im *importer) planner() planner {
+	within := block.TimeRange{From: math.MinInt64, To: math.MaxInt64}
+	if im.Range != (block.TimeRange{}) {
+		within = block.TimeRange{From: block.UTCDays.Day(im.Range.From).From, To: block.UTCDays.Day(im.Range.MaxTime()).To}
+	}
+	return planner{
+		within:        within,
+		selectors:     im.Selectors,
+		replicaLabels: im.ReplicaLabels,
+		existing:      im.existing,
+		fingerprint:   im.fingerprint,
+		now:           im.Now(),
+	}
 }
 
 // replan lists the source and the destination and updates im.plan.
@@ -185,8 +219,8 @@ func (im *importer) replan(ctx context.Context) error {
 	for _, b := range blocks {
 		im.sourceBlocks[b.ULID] = b
 	}
-	im.plan = newPlan(blocks, im.existing, im.fingerprint, im.Now())
-	im.plan.days = slices.DeleteFunc(im.plan.days, func(d dayPlan) bool { return im.finishedDays[d.from] })
+	im.plan = im.planner().plan(blocks)
+	im.plan.days = slices.DeleteFunc(im.plan.days, func(d dayPlan) bool { return im.finishedDays[d.key()] })
 	return nil
 }
 
@@ -243,7 +277,7 @@ func (im *importer) importAll(ctx context.Context) (err error) {
 		if err := cache.reset(im.plan.days); err != nil {
 			return err
 		}
-		err := im.importDays(ctx, cache)
+		err := im.importPlan(ctx, cache)
 		if !errors.Is(err, errBlockUnavailable) {
 			return err
 		}
@@ -253,11 +287,27 @@ func (im *importer) importAll(ctx context.Context) (err error) {
 	}
 }
 
-// importDays imports the planned days concurrently. It returns errBlockUnavailable if the plan is out of date.
-func (im *importer) importDays(ctx context.Context, cache *blockCache) error {
+// importPlan imports the raw days, and then what the downsampled ones add to them. It returns errBlockUnavailable if the
+// plan is out of date.
+func (im *importer) importPlan(ctx context.Context, cache *blockCache) error {
+	for days := range source.Runs(im.plan.days, func(d dayPlan) bool { return d.downsampled }) {
+		if days[0].downsampled {
+			if err := im.listDestination(ctx); err != nil {
+				return err
+			}
+		}
+		if err := im.importDays(ctx, cache, days); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// importDays imports days concurrently.
+func (im *importer) importDays(ctx context.Context, cache *blockCache, days []dayPlan) error {
 	group, groupCtx := errgroup.WithContext(ctx)
 	group.SetLimit(im.Concurrency)
-	for _, d := range im.plan.days {
+	for _, d := range days {
 		group.Go(func() error {
 			if groupCtx.Err() != nil {
 				return groupCtx.Err()
@@ -293,16 +343,15 @@ func (im *importer) importDay(ctx context.Context, cache *blockCache, d dayPlan)
 		return im.skipIfCorrupt(d, err)
 	}
 
-	m, err := im.buildDay(ctx, d, inputs, dir)
+	convert := im.importRaw
+	if d.downsampled {
+		convert = im.importDownsampled
+	}
+	result, err := convert(ctx, d, inputs, dir)
 	if err != nil {
 		return im.skipIfCorrupt(d, err)
 	}
-	if m.Samples > 0 {
-		if err := im.upload(ctx, dir, d, m); err != nil {
-			return err
-		}
-	}
-	im.finishDay(d, m, nil)
+	im.finishDay(d, result, nil)
 	return nil
 }
 
@@ -311,30 +360,32 @@ func (im *importer) skipIfCorrupt(d dayPlan, err error) error {
 	if series.KindOf(err) != series.Corrupt {
 		return err
 	}
-	im.finishDay(d, &block.Manifest{}, fmt.Errorf("%s: %w", cliutil.Day(d.from), err))
+	im.finishDay(d, outcome{}, fmt.Errorf("%s: %w", cliutil.Day(d.from), err))
 	return nil
 }
 
-func (im *importer) finishDay(d dayPlan, m *block.Manifest, err error) {
-	outcome := "finished "
+func (im *importer) finishDay(d dayPlan, result outcome, err error) {
+	verb := "finished "
 	if err != nil {
-		outcome = "skipped "
+		verb = "skipped "
 	}
-	defer im.showProgress(outcome + cliutil.Day(d.from)) // It takes im.mu, so it must run after the unlock.
+	defer im.showProgress(verb + cliutil.Day(d.from)) // It takes im.mu, so it must run after the unlock.
 	im.mu.Lock()
 	defer im.mu.Unlock()
-	im.finishedDays[d.from] = true
+	im.finishedDays[d.key()] = true
 	if err != nil {
 		im.failed = append(im.failed, err)
 	}
-	if m.Samples > 0 {
-		im.uploaded = append(im.uploaded, m)
+	if result.samples > 0 {
+		im.uploaded.samples += result.samples
+		im.uploaded.bytes += result.bytes
+		im.uploaded.series = max(im.uploaded.series, result.series)
 		im.uploadedDays = append(im.uploadedDays, d)
 	}
 	im.finishedBytes += d.bytes
 }
 
-func (im *importer) upload(ctx context.Context, dir string, d dayPlan, m *block.Manifest) error {
+func (im *importer) uploadFiles(ctx context.Context, dir string, m *block.Manifest) error {
 	if im.Bucket.LocalDir != "" {
 		if err := checkDiskSpace(im.Bucket.LocalDir, m.Bytes()); err != nil {
 			return err
@@ -346,6 +397,14 @@ func (im *importer) upload(ctx context.Context, dir string, d dayPlan, m *block.
 			return err
 		}
 	}
+	return nil
+}
+
+func (im *importer) upload(ctx context.Context, dir string, d dayPlan, m *block.Manifest) error {
+	if err := im.uploadFiles(ctx, dir, m); err != nil {
+		return err
+	}
+	m.ImportedAt = im.Now().UnixMilli()
 	// The GPU model is the set of series that rulers derive from the exporters' metrics; see package gpu.
 	m.ImportedModel = slices.ContainsFunc(m.MetricNames(), series.IsModelMetric)
 	// Ask rulers to compute the day's GPU model, through their queue in the bucket; see package late. If the commit
@@ -431,34 +490,67 @@ func (im *importer) openBlocks(ctx context.Context, cache *blockCache, d dayPlan
 	return blocks, nil
 }
 
-// buildDay writes the Parquet block for d into dir, leaving HA deduplication to the compactor. It returns a
-// series.Corrupt error if an input is unreadable despite having passed verification.
-func (im *importer) buildDay(ctx context.Context, d dayPlan, blocks []*openBlock, dir string) (*block.Manifest, error) {
+// importRaw writes the Parquet block for d into dir and uploads it, leaving HA deduplication to the compactor.
+func (im *importer) importRaw(ctx context.Context, d dayPlan, blocks []*openBlock, dir string) (outcome, error) {
 	if len(blocks) == 0 {
-		return &block.Manifest{}, nil
+		return outcome{}, nil
 	}
-	in := build.Input{From: d.from, To: d.to, Sources: slices.Clone(d.sources), Now: im.Now().UnixMilli()}
+	in := im.newInput(d, blocks)
 	in.TenantReplicaLabels = im.ReplicaLabels
-	for _, o := range blocks {
-		in.TSDBBlocks = append(in.TSDBBlocks, o.view)
-	}
 	if ok, err := im.checkRetention(ctx, d, &in); !ok || err != nil {
-		return &block.Manifest{}, err
+		return outcome{}, err
 	}
-	// A tombstone does not apply to a block that lists it as a source, so deleted data can be imported again.
+	in.Sources = append(in.Sources, im.overriddenDeletions(d)...)
+	im.showProgress(fmt.Sprintf("converting %s (%s)", cliutil.Day(d.from), cliutil.Plural(len(blocks), "block")))
+	m, err := build.Write(ctx, build.Output{Dir: dir}, in)
+	if err != nil {
+		return outcome{}, blameInput(err)
+	}
+	if m.Samples == 0 {
+		return outcome{}, nil
+	}
+	return outcome{samples: m.Samples, bytes: m.Bytes(), series: m.Series}, im.upload(ctx, dir, d, m)
+}
+
+func (im *importer) newInput(d dayPlan, blocks []*openBlock) build.Input {
+	return build.Input{
+		From: d.from, To: d.to, TSDBBlocks: views(blocks), Sources: slices.Clone(d.sources), Now: im.Now().UnixMilli(),
+	}
+}
+
+func views(blocks []*openBlock) (views []tsdb.BlockReader) {
+	for _, o := range blocks {
+		views = append(views, o.view)
+	}
+	return views
+}
+
+// overriddenDeletions returns the IDs of the tombstones of a day. A tombstone does not apply to a block that lists it as
+// a source, so deleted data can be imported again.
+func (im *importer) overriddenDeletions(d dayPlan) (ids []ulid.ULID) {
 	for _, tomb := range im.active {
 		if tomb.TimeRange().Overlaps(d.timeRange()) {
-			in.Sources = append(in.Sources, tomb.ID)
+			ids = append(ids, tomb.ID)
 		}
 	}
-	inputs := cliutil.Plural(len(in.TSDBBlocks), "block")
-	im.showProgress(fmt.Sprintf("converting %s (%s)", cliutil.Day(d.from), inputs))
-	m, err := build.Write(ctx, build.Output{Dir: dir}, in)
-	// TSDB has no error type for corruption, so blame the input for any error that is not known to be transient.
-	if bucket.Classify(err) != bucket.Transient { // Success counts as transient too.
-		return nil, series.Errorf(series.Corrupt, "%w", err)
+	return ids
+}
+
+// blameInput turns the error of a conversion into a series.Corrupt error, unless it is known to be transient. TSDB has
+// no error type for corruption, and an input can be unreadable despite having passed verification.
+func blameInput(err error) error {
+	if bucket.Classify(err) == bucket.Transient {
+		return err
 	}
-	return m, err
+	return series.Errorf(series.Corrupt, "%w", err)
+}
+
+// tableCacheBytes limits the memory for the labels of the tenant's blocks.
+const tableCacheBytes = 64 << 20
+
+// newReader returns a reader for the tenant's blocks.
+func (im *importer) newReader() *scan.Reader {
+	return scan.NewReader(rangecache.Uncached(im.Bucket), tableCacheBytes, nil)
 }
 
 // excludeBlock keeps a deleted or corrupt TSDB block out of the next plan.

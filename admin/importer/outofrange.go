@@ -40,6 +40,7 @@ func (v *blockView) divertOutOfRange(ctx context.Context) (err error) {
 	p := ix.PostingsForLabelMatching(ctx, model.MetricNameLabel, func(name string) bool {
 		return outofrange.ForMetric(name) != nil
 	})
+	p = v.onlySelected(p)
 	builder := labels.NewScratchBuilder(32)
 	var metas []chunks.Meta
 	for p.Next() {
@@ -120,6 +121,7 @@ func (ix viewIndex) Postings(ctx context.Context, name string, values ...string)
 	if err != nil {
 		return p, err
 	}
+	p = ix.view.onlySelected(p)
 	all, _ := index.AllPostingsKey()
 	namesDiverted := name == model.MetricNameLabel && slices.Contains(values, outofrange.MetricName)
 	if name == all || namesDiverted {

@@ -11,6 +11,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 // sourceBlock is a TSDB block in the source.
@@ -24,32 +25,56 @@ type sourceBlock struct {
 	tombstones []byte // Content of the tombstones file, or nil if the block has no tombstones.
 }
 
+// resolution returns the width of the block's aggregates in milliseconds, or 0 if it has raw samples.
+func (b *sourceBlock) resolution() int64 { return b.Thanos.Downsample.Resolution }
+
+func (b *sourceBlock) timeRange() block.TimeRange { return block.TSDBRange(b.BlockMeta) }
+
 // skipReason explains in the report why a TSDB block was not imported.
 type skipReason string
 
 const (
-	skipIncomplete  skipReason = "incomplete upload, no meta.json"
-	skipMarked      skipReason = "marked for deletion"
-	skipDownsampled skipReason = "downsampled"
-	skipSuperseded  skipReason = "superseded"
-	skipCorrupt     skipReason = "corrupt"
+	skipIncomplete skipReason = "incomplete upload, no meta.json"
+	skipMarked     skipReason = "marked for deletion"
+	skipUnselected skipReason = "outside --start, --end or --match"
+	skipSuperseded skipReason = "superseded"
+	skipCorrupt    skipReason = "corrupt"
 )
 
-// dayPlan lists the inputs of one daily block.
+// dayPlan lists the inputs of one commit: either the raw blocks of a day, or its downsampled ones.
 type dayPlan struct {
-	from, to int64 // Half-open, in Unix milliseconds.
-	blocks   []*sourceBlock
-	sources  []ulid.ULID // Derived from the blocks' compaction sources; see deriveSources.
-	bytes    int64       // Input size, prorated by overlap with the day.
+	from, to    int64 // Half-open, in Unix milliseconds.
+	downsampled bool
+	blocks      []*sourceBlock
+	sources     []ulid.ULID // Derived from the blocks' compaction sources; see deriveSources.
+	bytes       int64       // Input size, prorated by overlap with the day.
 }
 
-// plan describes the work of an import. Days are ordered newest first.
+// dayKey identifies a dayPlan.
+type dayKey struct {
+	from        int64
+	downsampled bool
+}
+
+func (d dayPlan) key() dayKey { return dayKey{from: d.from, downsampled: d.downsampled} }
+
+// plan describes the work of an import.
 type plan struct {
-	days            []dayPlan
-	existingDays    int     // Number of days already imported.
-	tooRecent       []int64 // Start times of days that may still receive blocks.
-	downsampledOnly []int64 // Start times of days without raw data.
-	skipped         map[skipReason][]*sourceBlock
+	days         []dayPlan      // The raw ones and then the downsampled ones, each newest first.
+	usable       []*sourceBlock // The selected blocks that are not skipped, even if they have been imported.
+	existingDays int            // Number of days already imported.
+	tooRecent    []int64        // Start times of days that may still receive blocks.
+	skipped      map[skipReason][]*sourceBlock
+}
+
+// planner holds what a plan depends on, besides the source's blocks.
+type planner struct {
+	within        block.TimeRange  // Whole days.
+	selectors     []block.Selector // See Config.Selectors.
+	replicaLabels []string
+	existing      []*block.Manifest // The tenant's raw blocks.
+	fingerprint   fingerprintFunc
+	now           time.Time
 }
 
 const dayMillis = int64(24 * time.Hour / time.Millisecond)
@@ -58,54 +83,110 @@ const dayMillis = int64(24 * time.Hour / time.Millisecond)
 // hour after its range ends, and Thanos then has to upload it.
 const minDayAge = 3 * time.Hour
 
-// newPlan assigns TSDB blocks to days, omitting what the tenant's existing blocks already contain. It does no I/O.
-func newPlan(blocks []*sourceBlock, existing []*block.Manifest, fingerprint fingerprintFunc, now time.Time) plan {
+// plan assigns TSDB blocks to days, omitting what the tenant's existing blocks already contain. It does no I/O.
+func (pl planner) plan(blocks []*sourceBlock) plan {
 	p := plan{skipped: map[skipReason][]*sourceBlock{}}
-	var usable []*sourceBlock
 	for _, b := range blocks {
-		if reason := reasonToSkip(b, blocks); reason != "" {
+		if reason := pl.reasonToSkip(b, blocks); reason != "" {
 			p.skipped[reason] = append(p.skipped[reason], b)
 		} else {
-			usable = append(usable, b)
+			p.usable = append(p.usable, b)
 		}
 	}
-	slices.SortFunc(usable, func(a, b *sourceBlock) int {
+	slices.SortFunc(p.usable, func(a, b *sourceBlock) int {
 		return cmp.Or(cmp.Compare(a.MinTime, b.MinTime), a.ULID.Compare(b.ULID))
 	})
 
-	rawDays := dayStarts(usable)
-	p.downsampledOnly = slices.DeleteFunc(dayStarts(p.skipped[skipDownsampled]), func(from int64) bool {
-		return slices.Contains(rawDays, from)
-	})
-	for _, from := range rawDays {
-		d := planDay(usable, existing, from, fingerprint, now)
-		switch {
-		case now.Sub(time.UnixMilli(d.to)) < minDayAge:
-			p.tooRecent = append(p.tooRecent, from)
-		case len(d.blocks) == 0:
+	var downsampledDays []dayPlan
+	for _, day := range pl.days(p.usable) {
+		if pl.now.Sub(time.UnixMilli(day.To)) < minDayAge {
+			p.tooRecent = append(p.tooRecent, day.From)
+			continue
+		}
+		rawBlocks, downsampledBlocks := pl.chooseBlocks(p.usable, day)
+		raw := pl.planDay(rawBlocks, day)
+		downsampled := pl.planDownsampled(downsampledBlocks, day)
+		if len(raw.blocks) > 0 {
+			p.days = append(p.days, raw)
+		}
+		if len(downsampled.blocks) > 0 {
+			downsampledDays = append(downsampledDays, downsampled)
+		}
+		if len(raw.blocks)+len(downsampled.blocks) == 0 {
 			p.existingDays++
-		default:
-			p.days = append(p.days, d)
 		}
 	}
+	p.days = append(p.days, downsampledDays...)
 	return p
 }
 
 // reasonToSkip returns why b should not be imported, or "" if it should.
-func reasonToSkip(b *sourceBlock, blocks []*sourceBlock) skipReason {
+func (pl planner) reasonToSkip(b *sourceBlock, blocks []*sourceBlock) skipReason {
+	hasMeta := b.Version != 0
 	switch {
+	case hasMeta && !pl.selects(b):
+		return skipUnselected
 	case b.skip != "":
 		return b.skip
-	case b.Thanos.Downsample.Resolution != 0:
-		return skipDownsampled
 	case slices.ContainsFunc(blocks, func(other *sourceBlock) bool { return other.skip == "" && supersedes(other, b) }):
 		return skipSuperseded
 	}
 	return ""
 }
 
+// selects reports whether b may have selected samples.
+func (pl planner) selects(b *sourceBlock) bool {
+	external := equalityMatchers(b.externalLabels())
+	mayMatch := func(s block.Selector) bool { return !series.Disjoint(s, external) }
+	return b.timeRange().Overlaps(pl.within) && (len(pl.selectors) == 0 || slices.ContainsFunc(pl.selectors, mayMatch))
+}
+
+// chooseBlocks returns the raw blocks of a day, and the downsampled blocks of the sites for which those are not enough.
+// Of such a site, it returns the finest aggregates of each HA replica, even of one that still has raw samples, because
+// only one replica of a series is imported.
+func (pl planner) chooseBlocks(blocks []*sourceBlock, day block.TimeRange) (raw, downsampled []*sourceBlock) {
+	for _, b := range blocks {
+		switch {
+		case !b.timeRange().Overlaps(day):
+		case b.resolution() == 0:
+			raw = append(raw, b)
+		default:
+			downsampled = append(downsampled, b)
+		}
+	}
+	all := slices.Clone(downsampled)
+	downsampled = slices.DeleteFunc(downsampled, func(b *sourceBlock) bool { return hasFinerCopy(b, all, day) })
+
+	lacksRawSamples := map[site]bool{}
+	for _, b := range downsampled {
+		if !hasFinerCopy(b, raw, day) {
+			lacksRawSamples[b.site(pl.replicaLabels)] = true
+		}
+	}
+	return raw, slices.DeleteFunc(downsampled, func(b *sourceBlock) bool {
+		return !lacksRawSamples[b.site(pl.replicaLabels)]
+	})
+}
+
+// hasFinerCopy reports whether the others, which are sorted by start time, have what b has of a day at a finer
+// resolution. Thanos keeps the sources of a block when it downsamples it, so they share some.
+func hasFinerCopy(b *sourceBlock, others []*sourceBlock, day block.TimeRange) bool {
+	remaining := b.timeRange().Intersect(day)
+	for _, o := range others {
+		isFiner := o.resolution() < b.resolution() && o.MinTime <= remaining.From && o.MaxTime > remaining.From
+		if !isFiner || !maps.Equal(o.Thanos.Labels, b.Thanos.Labels) {
+			continue
+		}
+		isShared := func(id ulid.ULID) bool { return slices.Contains(o.Compaction.Sources, id) }
+		if slices.ContainsFunc(b.Compaction.Sources, isShared) {
+			remaining.From = o.MaxTime
+		}
+	}
+	return remaining.From >= remaining.To
+}
+
 // supersedes reports whether a has all of b's sources and covers its time range. On equal sources, the older one wins,
-// unless the two are copies with different external labels.
+// unless the two differ in their external labels or in how much they hold.
 func supersedes(a, b *sourceBlock) bool {
 	numA, numB := len(a.Compaction.Sources), len(b.Compaction.Sources)
 	coversRange := a.MinTime <= b.MinTime && a.MaxTime >= b.MaxTime
@@ -115,11 +196,11 @@ func supersedes(a, b *sourceBlock) bool {
 	}
 	if numA == numB {
 		isOlder := a.ULID.Compare(b.ULID) < 0
-		if !isOlder || !maps.Equal(a.Thanos.Labels, b.Thanos.Labels) {
+		if !isOlder || !maps.Equal(a.Thanos.Labels, b.Thanos.Labels) || a.Stats != b.Stats {
 			return false
 		}
 	}
-	// Mimir's shards of a block do not match here, because bucket.ParseMeta gives each shard its own source IDs.
+	// The parts of a split block do not match here, because bucket.ParseMeta gives each part its own source IDs.
 	return containsAll(a.Compaction.Sources, b.Compaction.Sources)
 }
 
@@ -136,34 +217,29 @@ func containsAll(ids, subset []ulid.ULID) bool {
 	return true
 }
 
-// dayStarts returns the start of each day that the blocks overlap, newest first.
-func dayStarts(blocks []*sourceBlock) []int64 {
-	starts := map[int64]bool{}
+// days returns the selected days that the blocks overlap, newest first.
+func (pl planner) days(blocks []*sourceBlock) []block.TimeRange {
+	days := map[block.TimeRange]bool{}
 	for _, b := range blocks {
-		for _, day := range block.UTCDays.Days(block.TSDBRange(b.BlockMeta)) {
-			starts[day.From] = true
+		for _, day := range block.UTCDays.Days(b.timeRange().Intersect(pl.within)) {
+			days[day] = true
 		}
 	}
-	return slices.SortedFunc(maps.Keys(starts), func(a, b int64) int { return cmp.Compare(b, a) })
+	return slices.SortedFunc(maps.Keys(days), func(a, b block.TimeRange) int { return cmp.Compare(b.From, a.From) })
 }
 
-// planDay selects the blocks that overlap the day and have not been imported into it.
-func planDay(
-	blocks []*sourceBlock, existing []*block.Manifest, from int64, fingerprint fingerprintFunc, now time.Time,
-) dayPlan {
-	d := dayPlan{from: from, to: from + dayMillis}
+// planDay plans those of a day's blocks that have not been imported into it.
+func (pl planner) planDay(blocks []*sourceBlock, day block.TimeRange) dayPlan {
+	d := dayPlan{from: day.From, to: day.To}
 	for _, b := range blocks {
-		tr := block.TSDBRange(b.BlockMeta)
-		if !tr.Overlaps(d.timeRange()) {
-			continue
-		}
 		// Each derived ID has a hash of the original ID and the fingerprint, which covers the options of the import.
 		// IsImported compares only the hashes, so a repeated import is recognized although now differs; see
 		// identity.go.
-		sources := deriveSources(b.Compaction.Sources, fingerprint(b, d.timeRange()), now)
-		if !catalog.IsImported(existing, d.timeRange(), sources) {
+		sources := deriveSources(b.sourcesToDerive(), pl.fingerprint(b, day), pl.now)
+		if !catalog.IsImported(pl.existing, day, sources) {
 			d.blocks = append(d.blocks, b)
 			d.sources = append(d.sources, sources...)
+			tr := b.timeRange()
 			fraction := float64(min(tr.To, d.to)-max(tr.From, d.from)) / float64(tr.To-tr.From)
 			d.bytes += int64(fraction * float64(b.bytes))
 		}
@@ -171,6 +247,28 @@ func planDay(
 	slices.SortFunc(d.sources, ulid.ULID.Compare)
 	d.sources = slices.Compact(d.sources)
 	return d
+}
+
+// planDownsampled plans all of a day's downsampled blocks, unless all have been imported. Unlike samples, the aggregates
+// of a series from different imports cannot be merged.
+func (pl planner) planDownsampled(blocks []*sourceBlock, day block.TimeRange) dayPlan {
+	if missing := pl.planDay(blocks, day); len(missing.blocks) == 0 {
+		return missing
+	}
+	pl.existing = nil
+	d := pl.planDay(blocks, day)
+	d.downsampled = true
+	return d
+}
+
+// resolutionOf returns the finest resolution at which the day has all blocks of a site.
+func (d dayPlan) resolutionOf(s site, replicaLabels []string) (resolution int64) {
+	for _, b := range d.blocks {
+		if b.site(replicaLabels) == s {
+			resolution = max(resolution, b.resolution())
+		}
+	}
+	return resolution
 }
 
 func (d dayPlan) timeRange() block.TimeRange { return block.TimeRange{From: d.from, To: d.to} }

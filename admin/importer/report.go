@@ -2,11 +2,18 @@ package importer
 
 import (
 	"cmp"
+	"context"
 	"fmt"
 	"maps"
 	"slices"
 	"strings"
 
+	"github.com/prometheus/prometheus/model/labels"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/outofrange"
@@ -17,26 +24,85 @@ func (im *importer) printf(format string, args ...any) { fmt.Fprintf(im.Out, for
 
 func location(b *bucket.Client) string { return cmp.Or(b.Location, b.LocalDir) }
 
+// printSenders lists the sets of external labels in the source, and what to know about them before an import.
+func (im *importer) printSenders(ctx context.Context) error {
+	pl := im.planner()
+	if im.Range != (block.TimeRange{}) {
+		im.printf("time range: the whole UTC days from %s to %s", cliutil.Day(pl.within.From), cliutil.Day(pl.within.MaxTime()))
+	}
+	bySender := map[string][]*sourceBlock{}
+	for _, b := range im.plan.usable {
+		name := b.addedLabels(im.Labels).String()
+		bySender[name] = append(bySender[name], b)
+	}
+	var senders []labels.Labels
+	for _, name := range slices.Sorted(maps.Keys(bySender)) {
+		senders = append(senders, bySender[name][0].addedLabels(im.Labels))
+		im.printf("external labels %s: %s", name, describeResolutions(pl, bySender[name]))
+	}
+
+	isConfigured := func(name string) bool { return slices.Contains(im.ReplicaLabels, name) }
+	if names := slices.DeleteFunc(likelyReplicaLabels(senders), isConfigured); len(names) > 0 {
+		im.printf("warning: %s may identify HA replicas, whose series would count twice. If so, set "+
+			"--deduplication.replica-label=%s for the server and the import. "+
+			"Downsampled blocks cannot be deduplicated after their import.",
+			strings.Join(names, " and "), strings.Join(source.Union(im.ReplicaLabels, names), ","))
+	}
+
+	planned := slices.DeleteFunc(slices.Clone(im.plan.usable), func(b *sourceBlock) bool {
+		return !slices.ContainsFunc(im.plan.days, func(d dayPlan) bool { return slices.Contains(d.blocks, b) })
+	})
+	conflicts, err := findConflicts(ctx, im.Source, planned)
+	for _, name := range conflicts {
+		im.printf("warning: some series have a label %[1]s that differs from the external one. The external label wins, "+
+			"and their own value becomes exported_%[1]s. For live series to match, see the guide to migrating.", name)
+	}
+	return err
+}
+
+// describeResolutions lists the days of a sender's blocks by the finest resolution that each has.
+func describeResolutions(pl planner, blocks []*sourceBlock) string {
+	var parts []string
+	listed := map[block.TimeRange]bool{}
+	for _, res := range slices.Concat([]downsample.Resolution{{Name: "raw"}}, downsample.Resolutions) {
+		isOther := func(b *sourceBlock) bool { return b.resolution() != res.Width }
+		days := pl.days(slices.DeleteFunc(slices.Clone(blocks), isOther))
+		days = slices.DeleteFunc(days, func(day block.TimeRange) bool { return listed[day] })
+		for _, day := range days {
+			listed[day] = true
+		}
+		if len(days) > 0 {
+			parts = append(parts, fmt.Sprintf("%s on %s (%s to %s)", res.Name, cliutil.Plural(len(days), "day"),
+				cliutil.Day(days[len(days)-1].From), cliutil.Day(days[0].From)))
+		}
+	}
+	return strings.Join(parts, ", ")
+}
+
 // printPlan describes what an import would do. If im.Server is set, the samples come from a running server, so there
 // are no source blocks or sizes to print.
 func (im *importer) printPlan() {
 	bytes := int64(0)
 	for _, d := range im.plan.days {
+		noun := "block"
+		if d.downsampled {
+			noun = "downsampled block"
+		}
 		if im.Server != nil {
 			im.printf("%s", cliutil.Day(d.from))
 		} else {
-			im.printf("%s  %s, %s", cliutil.Day(d.from), cliutil.Plural(len(d.blocks), "block"), cliutil.Bytes(d.bytes))
+			im.printf("%s  %s, %s", cliutil.Day(d.from), cliutil.Plural(len(d.blocks), noun), cliutil.Bytes(d.bytes))
 		}
 		bytes += d.bytes
-		c := im.newRetentionCheck(d)
-		if c.isExpired != nil {
-			im.printf("  series whose raw samples of this day have expired would be rejected")
+		day := im.periods.At(d.timeRange())
+		if !d.downsampled && catalog.ExpiredSeries(day.TimeRange, day.Raw(), day.Downsampled(), nil) != nil {
+			im.printf("  series of which only the aggregates remain on this day may be rejected")
 		}
-		if c.outlivedFilter != nil {
+		if im.Retention.PastAllRetention(d.to, im.Now()) != nil {
 			im.printf("  for some or all series, this day is older than every retention period")
 		}
 	}
-	days := cliutil.Plural(len(im.plan.days), "day")
+	days := cliutil.Plural(countDays(im.plan.days), "day")
 	if im.Server != nil {
 		im.printf("would import %s into tenant %s in %s", days, im.Tenant, location(im.Bucket))
 	} else {
@@ -44,17 +110,29 @@ func (im *importer) printPlan() {
 			days, location(im.Source), cliutil.Bytes(bytes), im.Tenant, location(im.Bucket))
 		im.printf("would use up to %s of temporary space in %s", cliutil.Bytes(im.peakDiskUsage()), im.Dir)
 	}
+	im.printDownsampled(im.plan.days)
 	im.printOverridden("would override", im.plan.days)
 }
 
-// uploadTotals returns the size of the uploaded blocks, and the most series that one of them has.
-func (im *importer) uploadTotals() (samples, bytes int64, maxSeries int) {
-	for _, m := range im.uploaded {
-		maxSeries = max(maxSeries, m.Series)
-		samples += m.Samples
-		bytes += m.Bytes()
+// countDays counts a day once, even if it has both raw and downsampled blocks.
+func countDays(days []dayPlan) int {
+	starts := map[int64]bool{}
+	for _, d := range days {
+		starts[d.from] = true
 	}
-	return samples, bytes, maxSeries
+	return len(starts)
+}
+
+// printDownsampled says what to expect of the downsampled days.
+func (im *importer) printDownsampled(days []dayPlan) {
+	days = slices.DeleteFunc(slices.Clone(days), func(d dayPlan) bool { return !d.downsampled })
+	if len(days) == 0 {
+		return
+	}
+	slices.SortFunc(days, func(a, b dayPlan) int { return cmp.Compare(a.from, b.from) })
+	im.printf("note: on %s from %s to %s, some or all series have only aggregates. These days get no GPU ledger. "+
+		"If such a day has other data too, queries warn until the compactor has combined both.",
+		cliutil.Plural(len(days), "day"), cliutil.Day(days[0].from), cliutil.Day(days[len(days)-1].from))
 }
 
 func (im *importer) showProgress(status string) {
@@ -63,21 +141,21 @@ func (im *importer) showProgress(status string) {
 	totalDays := len(im.finishedDays)
 	totalBytes := im.finishedBytes
 	for _, d := range im.plan.days {
-		if !im.finishedDays[d.from] {
+		if !im.finishedDays[d.key()] {
 			totalDays++
 			totalBytes += d.bytes
 		}
 	}
-	samples, bytes, _ := im.uploadTotals()
 	im.progress.Show(fmt.Sprintf("%d of %d days, %s samples, %s%s; %s", len(im.finishedDays), totalDays,
-		cliutil.Count(samples), cliutil.Bytes(bytes), im.progress.ETA(im.finishedBytes, totalBytes), status))
+		cliutil.Count(im.uploaded.samples), cliutil.Bytes(im.uploaded.bytes),
+		im.progress.ETA(im.finishedBytes, totalBytes), status))
 }
 
 func (im *importer) printSummary() {
-	samples, bytes, maxSeries := im.uploadTotals()
 	im.printf("imported %s into tenant %s in %s: %d samples, %s, up to %d series per day",
-		cliutil.Plural(len(im.uploaded), "day"), im.Tenant, location(im.Bucket),
-		samples, cliutil.Bytes(bytes), maxSeries)
+		cliutil.Plural(countDays(im.uploadedDays), "day"), im.Tenant, location(im.Bucket),
+		im.uploaded.samples, cliutil.Bytes(im.uploaded.bytes), im.uploaded.series)
+	im.printDownsampled(im.uploadedDays)
 	im.printOverridden("overrode", im.uploadedDays)
 }
 
@@ -117,10 +195,12 @@ func (im *importer) printSkipped() {
 			}
 		}
 	}
-	// The days are sorted newest first.
-	if days := im.plan.downsampledOnly; len(days) > 0 {
-		im.printf("skipped: %s from %s to %s (only downsampled blocks)", cliutil.Plural(len(days), "day"),
-			cliutil.Day(days[len(days)-1]), cliutil.Day(days[0]))
+	if n := im.omitted.stored; n > 0 {
+		im.printf("skipped: the aggregates of %s (the tenant already has their samples)", cliutil.Plural(n, "series-day"))
+	}
+	if n := im.omitted.invalid; n > 0 {
+		im.printf("skipped: %s (impossible GPU readings; see --write.keep-out-of-range)",
+			cliutil.Plural(n, "downsampled interval"))
 	}
 	for _, err := range im.failed {
 		im.printf("skipped: %v", err)
@@ -148,7 +228,7 @@ func (im *importer) reportRetention() error {
 	}
 	for _, c := range im.checks {
 		if c.expired.n > 0 {
-			reject(c, c.expired.describe("matching a retention rule under which the day's raw samples have expired"))
+			reject(c, c.expired.describe("whose raw samples of that day have expired, so that they take no further ones"))
 		}
 		if c.outlived.n == 0 {
 			continue
@@ -169,6 +249,15 @@ func (im *importer) reportRetention() error {
 		return series.Errorf(series.Invalid, "rejected samples of %s", rejected[0])
 	}
 	return series.Errorf(series.Invalid, "rejected samples of %s; see above for %d more", rejected[0], len(rejected)-1)
+}
+
+// reportHistograms returns an error if downsampled native histograms were skipped.
+func (im *importer) reportHistograms() error {
+	if im.omitted.histograms.n == 0 {
+		return nil
+	}
+	return series.Errorf(series.Invalid, "skipped up to %s", im.omitted.histograms.describe(
+		"per day of downsampled native histograms"))
 }
 
 func (t *seriesTally) describe(property string) string {

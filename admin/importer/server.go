@@ -32,7 +32,7 @@ import (
 // about to delete it, and because the GPU model works forward.
 func (im *importer) planPull() (p plan) {
 	for _, day := range block.UTCDays.Days(im.Range) {
-		d := planDay([]*sourceBlock{im.serverBlock(day)}, im.existing, day.From, im.fingerprint, im.Now())
+		d := im.planner().planDay([]*sourceBlock{im.serverBlock(day)}, day)
 		if len(d.blocks) == 0 {
 			p.existingDays++
 		} else {

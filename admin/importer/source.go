@@ -14,6 +14,7 @@ import (
 	"github.com/thanos-io/objstore"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -150,6 +151,9 @@ func inspectBlock(ctx context.Context, source *bucket.Client, id ulid.ULID) (*so
 	if deleted {
 		b.skip = skipMarked
 		return b, nil
+	}
+	if _, ok := downsample.ByWidth(b.resolution()); !ok && b.resolution() != 0 {
+		return b.markCorrupt(fmt.Errorf("unknown resolution of %d ms", b.resolution())), nil
 	}
 	if err := b.statFiles(ctx, source); err != nil {
 		if series.KindOf(err) == series.Corrupt {

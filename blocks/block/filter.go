@@ -199,6 +199,11 @@ func (m *Manifest) Missing(matchers []*labels.Matcher) []Filter {
 	return UnionFilters(restrictAll(m.Expired, matchers), restrictAll(m.PartiallyExpired, matchers))
 }
 
+// HasEstimates reports whether any matching series may have estimated aggregates; see Manifest.Estimated.
+func (m *Manifest) HasEstimates(matchers []*labels.Matcher) bool {
+	return slices.ContainsFunc(m.Estimated, func(f Filter) bool { return len(f.Restrict(matchers)) > 0 })
+}
+
 // FullyRetained reports whether none of the block's data has expired.
 func (m *Manifest) FullyRetained() bool { return len(m.Expired)+len(m.PartiallyExpired) == 0 }
 

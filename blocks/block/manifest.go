@@ -53,6 +53,9 @@ type Manifest struct {
 	OnlyReplacements bool `json:"only_replacements,omitempty"`
 	// ImportedModel is set if series of the GPU model were imported into the day, which rulers must therefore keep.
 	ImportedModel bool `json:"imported_model,omitempty"`
+	// ImportedAt is when raw samples were last imported into the day, in Unix milliseconds, or 0. Retention leaves them
+	// alone for a while; see retention.ImportGrace.
+	ImportedAt int64 `json:"imported_at,omitempty"`
 	// RemovedReplicaLabels are the sorted labels that HA deduplication removed. If empty, series are stored as received.
 	RemovedReplicaLabels []string `json:"replica_labels,omitempty"`
 	// SingleReplicaLabels are the sorted HA replica labels, set only if no two series differ in them alone. They are
@@ -69,12 +72,19 @@ type Manifest struct {
 	// been removed, and those that are present are visible. This is unrelated to a partial block.
 	//
 	// INVARIANT: retention removes whole series from a day, and samples are never added to a removed series while its
-	// aggregates exist. A series in a compacted day is therefore complete. The importer and the compactor's
-	// holdBackLateSamples enforce this with catalog.ExpiredSeries.
+	// aggregates exist. A series in a compacted day is therefore complete, unless it is Estimated. The importer and the
+	// compactor's holdBackLateSamples enforce this with scan.Reader.ClosedSeries.
 	PartiallyExpired []Filter `json:"partially_expired,omitempty"`
 
 	// Resolution is the aggregation interval in milliseconds, or 0 for a raw block.
 	Resolution int64 `json:"resolution,omitempty"`
+	// Estimated has filters that hide the series that may have estimated aggregates. Such aggregates were imported from
+	// another store, which had no raw samples left. Their count, sum, minimum, maximum and counter increase are exact.
+	// Their sample times are estimates, a gauge's last value is a mean, and the remaining columns mean nothing. They
+	// have no boundary samples or distributions, and their block has no projection.
+	//
+	// The raw block of the day has the same filters in PartiallyExpired.
+	Estimated []Filter `json:"estimated,omitempty"`
 	// Kinds holds the aggregate kind by metric name. An entry in Days lists only those that differ from its month's.
 	Kinds map[string]AggregateKind `json:"aggregate_kinds,omitempty"`
 	// OmittedBytes is the estimated size of the aggregates that a partial block omits, and 0 for a complete block. In an

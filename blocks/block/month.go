@@ -62,7 +62,8 @@ func (m *Manifest) Join(next *Manifest) *Manifest {
 		return nil
 	}
 	sameFilters := slices.EqualFunc(m.Expired, next.Expired, Filter.Equal) &&
-		slices.EqualFunc(m.PartiallyExpired, next.PartiallyExpired, Filter.Equal)
+		slices.EqualFunc(m.PartiallyExpired, next.PartiallyExpired, Filter.Equal) &&
+		slices.EqualFunc(m.Estimated, next.Estimated, Filter.Equal)
 	if !sameFilters {
 		return nil
 	}

@@ -33,6 +33,9 @@ func minProjectedSeries(tr block.TimeRange) int {
 
 // isProjected reports whether the block with the given header may get a projection.
 func isProjected(m *block.Manifest, shards, labelSets int) bool {
+	if len(m.Estimated) > 0 { // Queries take the values of a projection for exact.
+		return false
+	}
 	return m.Resolution == encoding.InstantInterval && IsWorthProjecting(m.TimeRange(), shards, labelSets)
 }
 

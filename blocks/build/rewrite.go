@@ -19,8 +19,8 @@ import (
 // several versions of the day may be given. The first must be built from the raw samples that still exist; the others
 // supply the series whose raw samples have expired.
 //
-// Each series is copied whole from the first version that has it. Aggregates of the same series and day are never
-// merged, because they do not reveal which samples they have in common.
+// Each series is copied whole from one version; see chooseVersion. Aggregates of the same series and day are
+// never merged, because they do not reveal which samples they have in common.
 func PlanRewrite(blocks ...Block) *Plan {
 	m := mergeManifests(blocks)
 	if len(blocks) > 1 {
@@ -215,18 +215,45 @@ func (w *rewriter) writeMetric(ctx context.Context, metric string) error {
 	// The sort is stable, so the ranges of a series stay in the order of the inputs.
 	slices.SortStableFunc(ranges, func(a, b inputRange) int { return a.ID.Compare(b.ID) })
 	sections := sectionWriter{w: w.writer, metric: metric}
+	inputsAreVersions := len(w.manifest.Days) == 0 // From PlanRewrite. Those of PlanMonth are different days.
+	hasEstimates := w.manifest.HasEstimates(block.MetricSelector(metric))
 	for run := range source.Runs(ranges, func(r inputRange) encoding.ID { return r.ID }) {
-		inputsAreVersions := len(w.manifest.Days) == 0 // From PlanRewrite. Those of PlanMonth are different days.
 		if inputsAreVersions {
-			// The first version that has the series wins.
-			first := run[0].input
-			run = slices.DeleteFunc(run, func(r inputRange) bool { return r.input != first })
+			var err error
+			if run, err = chooseVersion(run, hasEstimates); err != nil {
+				return fmt.Errorf("compare the versions of a series: %w", err)
+			}
 		}
 		if err := errors.Join(w.writeSeries(&sections, run), ctx.Err()); err != nil {
 			return err
 		}
 	}
 	return errors.Join(sections.end(), ctx.Err())
+}
+
+// chooseVersion returns the ranges of one input, given those of a series in the order of the inputs.
+//
+// The first input wins, because the raw samples of a series are complete. Only beside estimated aggregates can they be
+// a part of the day, or a single late sample. The input with the most samples wins then.
+func chooseVersion(ranges []inputRange, hasEstimates bool) (chosen []inputRange, _ error) {
+	most := int64(-1)
+	for version := range source.Runs(ranges, func(r inputRange) int { return r.input }) {
+		if !hasEstimates || len(version) == len(ranges) {
+			return version, nil
+		}
+		var samples int64
+		for _, r := range version {
+			n, err := r.cursor.CountSamples(*r.Ref)
+			if err != nil {
+				return nil, err
+			}
+			samples += n
+		}
+		if samples > most {
+			chosen, most = version, samples
+		}
+	}
+	return chosen, nil
 }
 
 func (w *rewriter) writeSeries(sections *sectionWriter, ranges []inputRange) error {

@@ -329,6 +329,8 @@ func inherit(m *block.Manifest, inputs []Block, addTombstones bool) {
 		m.Sources = append(m.Sources, b.Sources...)
 		m.Replacements = block.Replacements(m, b.Manifest)
 		m.ImportedModel = m.ImportedModel || b.ImportedModel
+		m.ImportedAt = max(m.ImportedAt, b.ImportedAt)
+		m.Estimated = block.UnionFilters(m.Estimated, b.Estimated)
 		m.MixedMetrics = source.Union(m.MixedMetrics, b.MixedMetrics)
 		m.PartiallyExpired = block.UnionFilters(m.PartiallyExpired, b.PartiallyExpired)
 		for _, f := range b.Expired {

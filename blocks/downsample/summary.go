@@ -1,6 +1,10 @@
 package downsample
 
-import "math"
+import (
+	"math"
+
+	"github.com/varvedb/varve/blocks/encoding"
+)
 
 // Summary describes consecutive samples of a series. A reader sets only the fields that its function needs.
 type Summary struct {
@@ -55,3 +59,42 @@ const Huge = 1e290
 
 // IsHuge reports whether v is finite, and its magnitude at least Huge.
 func IsHuge(v float64) bool { return math.Abs(v) >= Huge && !math.IsInf(v, 0) }
+
+// FromSummaries returns the aggregates with the given summaries. Each must have samples, and lie in a later interval of
+// the given width than the one before.
+func FromSummaries(summaries []Summary, width int64) *Aggregates {
+	a := &Aggregates{}
+	put := func(c encoding.Column, v int64) { a.Columns[c] = append(a.Columns[c], v) }
+	putFloat := func(c encoding.Column, v float64) { put(c, int64(math.Float64bits(v))) }
+	for _, s := range summaries {
+		put(encoding.Time, IntervalEnd(s.LastTime, width))
+		put(encoding.Count, int64(s.Count))
+		putFloat(encoding.Sum, s.Sum)
+		putFloat(encoding.Min, s.Min)
+		putFloat(encoding.Max, s.Max)
+		putFloat(encoding.First, s.First)
+		put(encoding.FirstTime, s.FirstTime)
+		putFloat(encoding.Last, s.Last)
+		put(encoding.LastTime, s.LastTime)
+		putFloat(encoding.ResetCorrection, s.Correction)
+		put(encoding.Resets, int64(s.Resets))
+		put(encoding.Changes, int64(s.Changes))
+		put(encoding.Stale, 0)
+	}
+
+	// All columns share one scale, so they become decimals together or not at all.
+	values := Samples{Scale: encoding.FloatScale}
+	for c, column := range a.Columns {
+		if encoding.Column(c).IsScaled() {
+			values.Values = append(values.Values, column...)
+		}
+	}
+	values.TryDecimals()
+	a.Scale = values.Scale
+	for c, column := range a.Columns {
+		if encoding.Column(c).IsScaled() {
+			values.Values = values.Values[copy(column, values.Values):]
+		}
+	}
+	return a
+}

@@ -29,9 +29,20 @@ func (r *Rule) pastAllRetention(to int64, now time.Time) bool {
 	return r.pastRetention(downsample.Coarsest().Width, to, now)
 }
 
+// ImportGrace is how long the raw samples of a day are exempt from retention after an import into that day. It gives
+// rules the time to read samples that are already older than their retention period.
+const ImportGrace = 3 * 24 * time.Hour
+
+// isInGrace reports whether m is a raw block that is within ImportGrace. The importer's clock may have been ahead, so
+// an import that lies further in the future does not count.
+func isInGrace(m *block.Manifest, now time.Time) bool {
+	return m.ImportedAt != 0 && now.Sub(time.UnixMilli(m.ImportedAt)).Abs() < ImportGrace
+}
+
 // Stage identifies what the rules make of data that ends at to (Unix ms). The result of Expired for a block changes
-// only with the block's stage or with its period. The stage is 0 until a retention period has passed, and is the same
-// in all processes that have the same rules.
+// only with the block's stage, with its period, or at the end of ImportGrace, which the compactor follows with a
+// commit. The stage is 0 until a retention period has passed, and is the same in all processes that have the same
+// rules.
 func (rules Rules) Stage(to int64, now time.Time) uint64 {
 	if !slices.ContainsFunc(rules, func(r Rule) bool { return r.pastRetention(0, to, now) }) {
 		return 0
@@ -152,7 +163,7 @@ func (rules Rules) filter(m *block.Manifest, substitutes []*block.Manifest, now 
 		// For a downsampled block, pastRetention equals isGone, so only raw blocks reach isDownsampled.
 		isGone := r.pastAllRetention(m.To, now)
 		hidden := isGone || (r.pastRetention(m.Resolution, m.To, now) && r.isDownsampled(m, substitutes, f))
-		f = append(f, block.Clause{Series: r.matchers, Hidden: hidden})
+		f = append(f, block.Clause{Series: r.matchers, Hidden: hidden && !isInGrace(m, now)})
 	}
 	return f
 }

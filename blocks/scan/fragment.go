@@ -34,6 +34,8 @@ type Range struct {
 	// Coarse is set if the query is not aligned to the block's intervals and no finer data exists, so that its ranges
 	// are widened.
 	Coarse bool
+	// Estimated is set if the selected series may have estimated aggregates; see block.Manifest.Estimated.
+	Estimated bool
 
 	shard    encoding.Shard // Selects series by their stored IDs.
 	limit    int            // Unless zero, the lookup may stop once a file has more series.

@@ -35,6 +35,8 @@ type Thanos struct {
 		Resolution int64 `json:"resolution"` // Milliseconds, or 0 for raw data.
 	} `json:"downsample"`
 	Files []File `json:"files,omitempty"`
+	// Extensions may have any form. Cortex describes its partitions there.
+	Extensions json.RawMessage `json:"extensions,omitempty"`
 }
 
 // File describes a file of a TSDB block. SizeBytes is 0 if unknown.
@@ -48,22 +50,37 @@ const ShardLabel = "__compactor_shard_id__"
 
 // sources returns the IDs of the blocks that m was compacted from, or m's own ID if it lists none.
 //
-// Varve treats a block as redundant if another one has all of its sources. Mimir's compactor splits blocks into shards
-// that list the same sources but hold different series, so the shard is hashed into each ID to keep them apart.
+// Varve treats a block as redundant if another one has all of its sources. Mimir's shards and Cortex's partitions list
+// the same sources but hold different series, so the name of the part is hashed into each ID to keep them apart.
 func (m *Meta) sources() []ulid.ULID {
 	if len(m.Compaction.Sources) == 0 {
 		return []ulid.ULID{m.ULID}
 	}
 	sources := slices.Clone(m.Compaction.Sources)
-	shard := m.Thanos.Labels[ShardLabel]
-	if shard == "" {
+	part := m.part()
+	if part == "" {
 		return sources
 	}
 	for i := range sources {
-		hash := sha256.Sum256([]byte(sources[i].String() + " " + shard))
+		hash := sha256.Sum256([]byte(sources[i].String() + " " + part))
 		copy(sources[i][6:], hash[:]) // keep the 6-byte timestamp
 	}
 	return sources
+}
+
+// part names the share of the series of its sources that a block has. It is "" if the block has all of them.
+func (m *Meta) part() string {
+	var extensions struct {
+		Partition struct {
+			ID    int `json:"partition_id"`
+			Count int `json:"partition_count"`
+		} `json:"partition_info"`
+	}
+	err := json.Unmarshal(m.Thanos.Extensions, &extensions)
+	if p := extensions.Partition; err == nil && p.Count > 1 {
+		return fmt.Sprintf("partition %d of %d", p.ID, p.Count)
+	}
+	return m.Thanos.Labels[ShardLabel]
 }
 
 // ReadMetaFile is ParseMeta for dir/meta.json.
@@ -85,7 +102,7 @@ func WriteMeta(meta *Meta, dir string) error {
 }
 
 // ParseMeta parses and validates a meta.json. It normalizes Compaction.Sources to be non-empty and distinct between
-// Mimir shards.
+// the parts of a split block.
 func ParseMeta(data []byte) (*Meta, error) {
 	var m Meta
 	if err := json.Unmarshal(data, &m); err != nil {

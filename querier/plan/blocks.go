@@ -56,8 +56,22 @@ func (req *Request) candidates(periods, clean []*catalog.Period) []candidates {
 		if all[i].Raw != nil && req.mergesAliasesIn(all[i].Raw) {
 			all[i].Raw = nil
 		}
+		if !slices.Contains(estimableFuncs, req.Inner().Func) {
+			all[i].Downsampled = slices.DeleteFunc(all[i].Downsampled, req.hasEstimates)
+		}
 	}
 	return all
+}
+
+// estimableFuncs lists those of AggregateColumns that estimated aggregates can answer; see block.Manifest.Estimated.
+var estimableFuncs = []string{
+	"", "avg_over_time", "count_over_time", "increase", "max_over_time", "min_over_time", "present_over_time", "rate",
+	"sum_over_time",
+}
+
+// hasEstimates reports whether the selected series may have estimated aggregates in m.
+func (req *Request) hasEstimates(m *block.Manifest) bool {
+	return len(m.Estimated) > 0 && slices.ContainsFunc(req.selectorsByName(), m.HasEstimates)
 }
 
 // mergesAliasesIn reports whether a block may hold a series under several names. Merging their raw samples takes some
@@ -135,7 +149,8 @@ func (req *Request) Plan(periods, clean []*catalog.Period) (annos annotations.An
 	return annos
 }
 
-// annotate describes how results from r may be inexact. Package reader adds the annotation for r.Coarse.
+// annotate describes how results from r may be inexact. Package reader adds the annotations for r.Coarse and
+// r.Estimated.
 func (req *Request) annotate(annos *annotations.Annotations, r scan.Range, c candidates) {
 	if c.Outdated {
 		annos.Add(fmt.Errorf("%w: raw samples of %s have expired, and some downsampled data predates "+
@@ -163,19 +178,26 @@ func (req *Request) chooseAggregates(c candidates) scan.Range {
 	if _, ok := AggregateColumns[req.Inner().Func]; !ok {
 		return scan.Range{TimeRange: c.TimeRange, Manifest: c.Raw}
 	}
-	// c.Downsampled is sorted finest first. If c.DownsampledOnly is set, it is not empty.
+	// c.Downsampled is sorted finest first.
 	for _, m := range slices.Backward(c.Downsampled) {
 		res, ok := downsample.ByWidth(m.Resolution)
 		if !ok { // corrupt block: reading it reports the error
 			return scan.Range{TimeRange: c.TimeRange, Manifest: m}
 		}
 		exact, needsBoundary := req.Inner().isAligned(res.Width, res.BoundaryWidth, c.TimeRange)
-		if exact {
-			return scan.Range{TimeRange: c.TimeRange, Manifest: m, Boundary: needsBoundary}
+		estimated := req.hasEstimates(m)
+		switch {
+		case !exact:
+		case !needsBoundary || !estimated:
+			return scan.Range{TimeRange: c.TimeRange, Manifest: m, Boundary: needsBoundary, Estimated: estimated}
+		// Estimated aggregates have no boundary samples. A counter needs only the last one, which any resolution has.
+		case IsCounterFunc(req.Inner().Func):
+			return scan.Range{TimeRange: c.TimeRange, Manifest: m, Coarse: true, Estimated: true}
 		}
 	}
-	if c.DownsampledOnly {
-		return scan.Range{TimeRange: c.TimeRange, Manifest: c.Downsampled[0], Coarse: true}
+	if c.DownsampledOnly && len(c.Downsampled) > 0 {
+		finest := c.Downsampled[0]
+		return scan.Range{TimeRange: c.TimeRange, Manifest: finest, Coarse: true, Estimated: req.hasEstimates(finest)}
 	}
 	return scan.Range{TimeRange: c.TimeRange, Manifest: c.Raw}
 }

@@ -81,7 +81,7 @@ func (req *Request) chooseDistribution(c candidates) scan.Range {
 			return scan.Range{TimeRange: c.TimeRange, Manifest: m}
 		}
 		// A counter rarely repeats a value, so downsampling gives it no distribution.
-		if !res.HasDistribution(m.From, m.To) || req.hasKind(m, block.KindCounter) {
+		if !res.HasDistribution(m.From, m.To) || req.hasKind(m, block.KindCounter) || req.hasEstimates(m) {
 			continue
 		}
 		mint, maxt := req.Bounds()

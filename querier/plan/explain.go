@@ -353,6 +353,8 @@ func (req *Request) whyNotCoarser(c candidates, r scan.Range, histograms bool) s
 	_, supported := AggregateColumns[req.Inner().Func]
 	_, quantile := req.Quantile()
 	switch {
+	case r.Estimated:
+		return "the aggregates were imported without raw samples, so sample times are estimated"
 	case r.Coarse:
 		return "raw samples have expired, so ranges are widened to whole intervals"
 	case r.Manifest == nil && c.DownsampledOnly:

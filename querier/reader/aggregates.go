@@ -6,6 +6,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/querier/plan"
 	"github.com/varvedb/varve/querier/rangefn"
 	"github.com/varvedb/varve/querier/stream"
 )
@@ -184,6 +185,8 @@ type call struct {
 	aggEval aggEvaluator
 	scaled  bool                // see scaledFuncs
 	widthAt func(t int64) int64 // see Reader.widthAt; nil if all ranges are aligned
+
+	isEstimatedAt func(t int64) bool // set together with widthAt
 }
 
 // widen extends the range (start, end] to whole intervals where no finer data exists.
@@ -200,6 +203,24 @@ func (c *call) widen(start, end int64) (wideStart, wideEnd int64) {
 		wideEnd = downsample.IntervalEnd(end, width)
 	}
 	return wideStart, wideEnd
+}
+
+// counterStart returns the start of a counter function's range, which widen has moved from start to wideStart.
+//
+// Grafana's $__rate_interval is a little longer than the step, as in (9:59:45, 11:00]. Estimated aggregates have no
+// boundary samples to answer that exactly, and widening would average two hours. So if a range has less than half of
+// its first interval, it starts with the last sample of that interval instead.
+func (c *call) counterStart(start, wideStart, end int64) int64 {
+	if start == wideStart || !plan.IsCounterFunc(c.Window.Func) || !c.isEstimatedAt(start) {
+		return wideStart
+	}
+	width := c.widthAt(start)
+	intervalEnd := wideStart + width
+	hasWholeInterval := end-intervalEnd >= width
+	if !hasWholeInterval || intervalEnd-start > width/2 {
+		return wideStart
+	}
+	return intervalEnd - downsample.EstimatedLastOffset - 1 // Ranges are left-open.
 }
 
 // scaledFuncs lists the functions whose result is proportional to the range, and is therefore scaled from a widened
@@ -225,11 +246,12 @@ func (c *call) overAggregates(
 		wideStart, wideEnd := end-length, end
 		if c.widthAt != nil {
 			wideStart, wideEnd = c.widen(wideStart, wideEnd)
+			wideStart = c.counterStart(end-length, wideStart, end)
 		}
 		if c.aggEval.exhausted(wideStart) {
 			break
 		}
-		widened := wideEnd-wideStart > length
+		widened := wideStart != end-length || wideEnd != end
 		if widened && !hasSample(end-length, end) {
 			continue
 		}

@@ -199,6 +199,7 @@ func (rd *Reader) Annotations() annotations.Annotations {
 			"set max_source_resolution=0s to merge raw samples", annotations.PromQLInfo, cmp.Or(rd.Metric, "DCGM metrics")))
 	}
 	rd.annotateCoarse(&annos)
+	rd.annotateEstimated(&annos)
 	return annos
 }
 
@@ -208,6 +209,12 @@ func (rd *Reader) widthAt(t int64) int64 {
 		return plan.Granularity(*p)
 	}
 	return 0
+}
+
+// isEstimatedAt reports whether the interval that contains t may have estimated aggregates.
+func (rd *Reader) isEstimatedAt(t int64) bool {
+	r := rangeAt(rd.Ranges, t)
+	return r != nil && r.Estimated
 }
 
 // rangeAt returns the scan range whose aggregates cover t, or nil. Like PromQL ranges, the intervals of aggregates are
@@ -239,6 +246,18 @@ func (rd *Reader) annotateCoarse(annos *annotations.Annotations) {
 	annos.Add(fmt.Errorf("%w: raw samples from %s to %s are no longer available; ranges in this period are widened to "+
 		"intervals of %s", annotations.PromQLInfo, plan.FormatTime(from), plan.FormatTime(to),
 		model.Duration(time.Duration(width)*time.Millisecond)))
+}
+
+// annotateEstimated reports the period that has estimated aggregates.
+func (rd *Reader) annotateEstimated(annos *annotations.Annotations) {
+	estimated := slices.DeleteFunc(slices.Clone(rd.Ranges), func(r scan.Range) bool { return !r.Estimated })
+	if len(estimated) == 0 {
+		return
+	}
+	from, to := estimated[0].TimeRange.From, estimated[len(estimated)-1].TimeRange.To
+	annos.Add(fmt.Errorf("%w: data from %s to %s was imported as aggregates; sample times are estimated, "+
+		"and the value of a gauge is its mean over an interval", annotations.PromQLInfo,
+		plan.FormatTime(from), plan.FormatTime(to)))
 }
 
 var staleNaN = math.Float64frombits(value.StaleNaN)

@@ -73,6 +73,7 @@ func newWorker(ctx context.Context, rd *Reader) *worker {
 		c := &call{Func: rangefn.New(window), scaled: slices.Contains(scaledFuncs, window.Func)}
 		if rd.coarse {
 			c.widthAt = rd.widthAt
+			c.isEstimatedAt = rd.isEstimatedAt
 		}
 		return c
 	}

@@ -34,10 +34,10 @@ type importCmd struct {
 	Label         map[string]string `mapsep:"none" placeholder:"NAME=VALUE" help:"Label to add to series that lack it. Prometheus does not store its external labels in blocks, so pass them here to make imported series match remote-written ones. Can be repeated."`
 	DryRun        bool              `help:"Print what would be imported without writing anything."`
 
-	GPU            bool             `name:"gpu" group:"From a URL" help:"Import only the metrics that the built-in GPU model and its alerts read. --match narrows them further."`
-	Match          []string         `sep:"none" placeholder:"SELECTOR" group:"From a URL" help:"Series selector, such as '{job=\"dcgm\"}'. Can be repeated to import the series that match any selector. Defaults to all series."`
-	Start          cliutil.TimeFlag `placeholder:"TIME" group:"From a URL" help:"Start of the time range, inclusive: an RFC 3339 timestamp, a date, Unix seconds, or a duration relative to now such as -90d. Defaults to the day before last month."`
-	End            cliutil.TimeFlag `placeholder:"TIME" group:"From a URL" help:"End of the time range, exclusive, in the same formats. Defaults to now."`
+	GPU            bool             `name:"gpu" help:"Import only the metrics that the built-in GPU model and its alerts read. --match narrows them further."`
+	Match          []string         `sep:"none" placeholder:"SELECTOR" help:"Series selector, such as '{job=\"dcgm\"}'. Can be repeated to import the series that match any selector. Defaults to all series."`
+	Start          cliutil.TimeFlag `placeholder:"TIME" help:"Start of the time range, inclusive: an RFC 3339 timestamp, a date, Unix seconds, or a duration relative to now such as -90d. Defaults to the day before last month for a URL, and to the oldest of TSDB blocks. TSDB blocks are imported in whole UTC days."`
+	End            cliutil.TimeFlag `placeholder:"TIME" help:"End of the time range, exclusive, in the same formats. Defaults to now."`
 	FromTokenFile  string           `type:"path" placeholder:"FILE" group:"From a URL" help:"File that contains a bearer token for the source."`
 	FromHTTPConfig string           `name:"from-http-config" type:"path" placeholder:"FILE" group:"From a URL" help:"YAML file with Prometheus' HTTP client settings for the source, such as basic_auth, oauth2, tls_config and http_headers."`
 	Name           string           `placeholder:"NAME" group:"From a URL" help:"Name of this import. Only days that were imported under the same name are skipped. Choose a new one to read them again, or if the URL now leads to another server."`
@@ -61,7 +61,7 @@ Examples:
 	varve import --start=-1y --match='{job="dcgm"}' http://victoria-metrics:8428
 	varve import --tenant=team-a --from-tenant=team-a http://mimir:8080/prometheus
 	varve import --label=cluster=eu-1 /var/lib/prometheus/data
-	varve import thanos-bucket.yaml`
+	varve import --dry-run --start=-30d --gpu thanos-bucket.yaml`
 }
 
 func (c *importCmd) Run(e cli.Env) error {
@@ -129,8 +129,16 @@ func (c *importCmd) openBlocks(e cli.Env, cfg *importer.Config) (err error) {
 	switch {
 	case errors.Is(err, fs.ErrNotExist): // Do not quote what may be a URL with a password.
 		return fmt.Errorf("open source: %w; a URL must start with http:// or https://", cli.WithoutPath(err))
-	case c.GPU || len(c.Match) > 0 || c.Start != "" || c.End != "":
-		return errors.New("--gpu, --match, --start and --end apply only to a URL; TSDB blocks are imported whole")
+	case err != nil:
+		return err
+	}
+	if c.Start != "" || c.End != "" {
+		if cfg.Range, err = c.timeRange(e.Now(), time.Unix(0, 0)); err != nil {
+			return err
+		}
+	}
+	if c.GPU || len(c.Match) > 0 {
+		cfg.Selectors, err = c.selectors()
 	}
 	return err
 }
@@ -147,7 +155,10 @@ func (c *importCmd) openServer(e cli.Env, cfg *importer.Config) error {
 	if c.Load < 1 || c.Load > 100 {
 		return fmt.Errorf("--load must be between 1 and 100, got %d", c.Load)
 	}
-	if cfg.Range, err = c.timeRange(e.Now()); err != nil {
+	// By default, cover last month in every time zone.
+	year, month, _ := e.Now().UTC().Date()
+	dayBeforeLastMonth := time.Date(year, month-1, 0, 0, 0, 0, 0, time.UTC) // Day 0 precedes the first.
+	if cfg.Range, err = c.timeRange(e.Now(), dayBeforeLastMonth); err != nil {
 		return err
 	}
 	selectors, err := c.selectors()
@@ -182,12 +193,10 @@ func (c *importCmd) openServer(e cli.Env, cfg *importer.Config) error {
 	return err
 }
 
-// timeRange by default covers last month in every time zone.
-func (c *importCmd) timeRange(now time.Time) (block.TimeRange, error) {
-	year, month, _ := now.UTC().Date()
-	dayBeforeLastMonth := time.Date(year, month-1, 0, 0, 0, 0, 0, time.UTC) // Day 0 precedes the first.
+// timeRange returns the range from --start to --end.
+func (c *importCmd) timeRange(now, defaultStart time.Time) (block.TimeRange, error) {
 	tr := block.TimeRange{
-		From: c.Start.Millis(now, dayBeforeLastMonth.UnixMilli()),
+		From: c.Start.Millis(now, defaultStart.UnixMilli()),
 		To:   min(c.End.Millis(now, now.UnixMilli()), now.UnixMilli()),
 	}
 	if tr.From < 0 || tr.From >= tr.To {

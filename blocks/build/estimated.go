@@ -1,0 +1,86 @@
+package build
+
+import (
+	"context"
+	"errors"
+	"slices"
+
+	"github.com/prometheus/prometheus/model/labels"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/replicas"
+	"github.com/varvedb/varve/blocks/source"
+)
+
+// ForeignSeries is a series in the downsampled TSDB blocks of another store.
+type ForeignSeries struct {
+	Labels labels.Labels // Of one of its HA replicas.
+	Block  int           // The index in Input.TSDBBlocks of a block that has the series.
+	// Replicas has the chunks of each HA replica that overlap the time range of the block to write.
+	Replicas [][]replicas.Chunk
+}
+
+// EstimateFunc returns the aggregates of a series, or nil to leave it out. It must not retain its argument.
+type EstimateFunc func(ForeignSeries) (*downsample.Aggregates, error)
+
+// PlanEstimated plans a downsampled block with the aggregates that estimate derives from the series of in.TSDBBlocks.
+// It removes in.ReplicaLabels. The caller must set block.Manifest.Estimated before it publishes the block.
+func PlanEstimated(in Input, res downsample.Resolution, estimate EstimateFunc) *Plan {
+	m := &block.Manifest{
+		Version: block.Version, From: in.From, To: in.To, Resolution: res.Width,
+		Sources: sortedIDs(slices.Clone(in.Sources)),
+	}
+	return planCopy(m, in, func(w *writer) metricFunc {
+		return func(ctx context.Context, metric string) error { return w.writeEstimated(ctx, metric, estimate) }
+	})
+}
+
+func (w *writer) writeEstimated(ctx context.Context, metric string, estimate EstimateFunc) error {
+	inputs, err := w.find(ctx, metric)
+	if err != nil {
+		return err
+	}
+	sections := sectionWriter{w: w, metric: metric}
+	for copies := range source.Runs(inputs, func(s inputSeries) encoding.ID { return s.id }) {
+		foreign, err := w.readForeign(copies)
+		if err != nil {
+			return err
+		}
+		a, err := estimate(foreign)
+		if err != nil {
+			return err
+		}
+		if a == nil {
+			continue
+		}
+		for _, n := range a.Columns[encoding.Count] {
+			w.manifest.Samples += n
+		}
+		id := copies[0].id
+		kind := encoding.Kind{Scale: a.Scale, RowType: encoding.AggregateRows, Monotonic: a.Monotonic()}
+		err = sections.writeRows(kind, id, w.tableRows[id], a.Project(kind.Columns())...)
+		if err := errors.Join(err, ctx.Err()); err != nil {
+			return err
+		}
+	}
+	return sections.end()
+}
+
+// readForeign reads the copies of a series, which are sorted by HA replica.
+func (w *writer) readForeign(copies []inputSeries) (s ForeignSeries, err error) {
+	for replica := range source.Runs(copies, func(c inputSeries) int32 { return c.haReplica }) {
+		var chunks []replicas.Chunk
+		for _, c := range replica {
+			chunks, err = w.inputs[c.input].appendChunks(chunks, c.ref, w.in.From, w.in.timeRange().MaxTime())
+			if err != nil {
+				return s, err
+			}
+		}
+		s.Replicas = append(s.Replicas, chunks)
+	}
+	s.Block = int(copies[0].input)
+	s.Labels, err = w.inputs[s.Block].selectedLabels(copies[0].ref)
+	return s, err
+}
