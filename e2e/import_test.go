@@ -213,15 +213,18 @@ func TestImportIntoExpiredDay(t *testing.T) {
 	expired := func(live []*block.Manifest) bool { return len(live) == 1 && live[0].Samples == 0 }
 
 	runImport(t, importArgs("a", 0)...)
-	serve(0, "720", expired)
+	serve(4, "720", expired) // Imported samples are kept for three days.
+
+	// An import that finds the same samples again has nothing to reject.
+	runImport(t, append(importArgs("a", 0), "--match=util")...)
 
 	rejected := startProcess(t, filepath.Join(binDir, "varve"), append([]string{"import"}, importArgs("a", 12)...)...)
 	waitFor(t, "the import finishes", rejected.exited)
 	require.False(t, rejected.cmd.ProcessState.Success())
-	require.Contains(t, rejected.log.String(), start.Format(time.DateOnly)+": 1 series matching a retention rule")
+	require.Contains(t, rejected.log.String(), start.Format(time.DateOnly)+": 1 series whose raw samples of that day have expired")
 
 	runImport(t, importArgs("b", 0)...)
-	// Two days later, the compactor's wait for further uploads is over. Cluster a has 720 samples in aggregates, and b
+	// Days later, the compactor's wait for further uploads is over. Cluster a has 720 samples in aggregates, and b
 	// has 720 raw ones, which do not expire.
-	serve(2, "1440", func(live []*block.Manifest) bool { return len(live) == 1 && live[0].Samples > 0 })
+	serve(6, "1440", func(live []*block.Manifest) bool { return len(live) == 1 && live[0].Samples > 0 })
 }

@@ -22,7 +22,12 @@ func TestLedger(t *testing.T) {
 	dir := t.TempDir()
 	block := writeFleetBlock(t, start, start.AddDate(0, 0, 1))
 	runImport(t, "--tenant=anonymous", "--storage.path="+dir, filepath.Dir(block))
-	varve := startVarve(t, dir, "--gpu.model", "--compactor.interval=24h")
+	// The day is past its raw retention already, and the compactor gets to it long before the ruler.
+	flags := []string{
+		"--retention={} raw 30d, downsampled 100y",
+		"--compactor.interval=500ms", "--compactor.wait-period=1s", "--bucket-store.sync-interval=500ms",
+	}
+	varve := startVarve(t, dir, append(flags, "--gpu.model")...)
 	// This is the ruler's line "recomputed the GPU model" for all series, and for the last day that the import affects.
 	varve.waitLog(`series="" from="2025-06-11`) // The last samples count for some minutes of the next day.
 
@@ -50,8 +55,7 @@ func TestLedger(t *testing.T) {
 	require.Contains(t, notes, "of the 48.0 hours")
 
 	varve.interrupt()
-	varve = startVarve(t, dir, "--retention={} raw 30d, downsampled 100y",
-		"--compactor.interval=500ms", "--compactor.wait-period=1s", "--bucket-store.sync-interval=500ms")
+	varve = startVarve(t, dir, append(flags, "--clock-skew=73h")...)
 	const promQL = `sum by (team) (sum_over_time(varve:ledger_team_seconds{state="busy"}[365d])) / 3600`
 	// Aggregates cannot answer exactly at 12:07, so this query says when the raw samples are gone.
 	waitFor(t, "the raw samples have expired", func() bool {
@@ -68,4 +72,22 @@ func TestLedger(t *testing.T) {
 	_, examples := analyticsExamples(t, true)
 	require.Len(t, examples, 2)
 	requireExamplesAgree(t, varve, filepath.Join(dir, "bucket"), examples)
+}
+
+// TestLedgerTooLate runs the ruler only after the raw samples of an imported day have expired.
+func TestLedgerTooLate(t *testing.T) {
+	t.Parallel()
+	start := time.Date(2025, 6, 10, 0, 0, 0, 0, time.UTC)
+	dir := t.TempDir()
+	runImport(t, "--storage.path="+dir, filepath.Dir(writeFleetBlock(t, start, start.Add(2*time.Hour))))
+	flags := append([]string{"--retention={} raw 30d, downsampled 100y", "--clock-skew=73h"}, hastyFlags...)
+	varve := startVarve(t, dir, append(flags, "--rules.poll-interval=1h")...)
+	varve.waitLog("resolution=5m0s") // The last step before the raw samples expire.
+	varve.interrupt()
+
+	varve = startVarve(t, dir, append(flags, "--gpu.model", "--rules.poll-interval=200ms", "--rules.evaluation-interval=1s")...)
+	waitFor(t, "the doctor names the day", func() bool {
+		out, _ := exec.Command(filepath.Join(binDir, "varve"), "gpu", "doctor", "--url="+varve.url).CombinedOutput()
+		return strings.Contains(string(out), "came too late for the samples from 2025-06-10")
+	})
 }

@@ -332,6 +332,9 @@ func (b *backfill) inspect(ctx context.Context, tr block.TimeRange) (masks []uli
 	return slices.Compact(masks), reason, nil
 }
 
+// expiredSuffix ends each reason of checkRetention.
+const expiredSuffix = " have expired"
+
 // checkRetention returns the reason why retention rules out computing a range, or "". visible are the tenant's raw and
 // downsampled blocks as queries see them. For reaches, see neededFrom.
 func (b *backfill) checkRetention(visible []*block.Manifest, tr block.TimeRange, reaches []time.Duration) string {
@@ -349,13 +352,13 @@ func (b *backfill) checkRetention(visible []*block.Manifest, tr block.TimeRange,
 		for _, selector := range b.neededFrom(m, tr, reaches) {
 			for _, s := range selector.ByMetric() {
 				if len(m.Missing(s)) > 0 {
-					return fmt.Sprintf("raw samples of %s have expired", s)
+					return fmt.Sprint("raw samples of ", s, expiredSuffix)
 				}
 			}
 		}
 	}
 	if downsampled && !raw {
-		return "the raw samples have expired"
+		return "the raw samples" + expiredSuffix
 	}
 	return ""
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/prometheus/common/model"
@@ -163,8 +164,14 @@ func (n note) problem() gpu.Problem {
 			cliutil.Time(n.MinTime), cliutil.Time(n.MaxTime), n.Reason),
 		Fix: "As long as that is so, a backfill cannot correct them either.",
 	}
-	if n.backfillHelps() {
+	switch {
+	case n.backfillHelps():
 		p.Fix = n.backfillAdvice()
+	case strings.HasSuffix(n.Reason, expiredSuffix):
+		p.Summary = fmt.Sprintf("The GPU model came too late for the samples from %s to %s, because %s. "+
+			"The ledger may lack that time.", cliutil.Time(n.MinTime), cliutil.Time(n.MaxTime), n.Reason)
+		p.Fix = "Within --undo.window, a longer raw period in --retention brings the samples back. " +
+			"Later, delete those days and import them again. " + n.backfillAdvice()
 	}
 	return p
 }

@@ -193,7 +193,9 @@ func (im *importer) planner() planner {
 	if im.Range != (block.TimeRange{}) {
 		within = block.TimeRange{From: block.UTCDays.Day(im.Range.From).From, To: block.UTCDays.Day(im.Range.MaxTime()).To}
 	}
+	hasNoEstimates := func(m *block.Manifest) bool { return len(m.Estimated) == 0 }
 	return planner{
+		estimated:     slices.DeleteFunc(im.periods.Downsampled(), hasNoEstimates),
 		within:        within,
 		selectors:     im.Selectors,
 		replicaLabels: im.ReplicaLabels,

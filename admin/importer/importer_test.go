@@ -177,14 +177,12 @@ func TestImportThanos(t *testing.T) {
 		lbls := map[string]string{"cluster": "eu", "replica": replica}
 		writeBlock(t, source, lbls, gauge(0, 30, "util", "gpu", "0"), gauge(0, 30, "util", "gpu", "1", "cluster", "us"))
 	}
-	downsampled := writeBlock(t, source, map[string]string{"cluster": "eu"}, gauge(0, 30, "coarse"))
-	editMeta(t, downsampled, func(m *bucket.Meta) { m.Thanos.Downsample.Resolution = 300_000 })
 	old := writeBlock(t, source, nil, gauge(0, 30, "old"))
 	require.NoError(t, os.WriteFile(filepath.Join(old, bucket.DeletionMarkFile), []byte("{}"), 0o600))
 	want := map[string]int{} // At six samples per hour: 24 hours on June 15 and 6 hours on June 16.
 	for _, replica := range []string{"a", "b"} {
-		// The cluster label of GPU 1 takes precedence over the external one.
-		for _, lbls := range []string{"cluster=eu,gpu=0", "cluster=us,gpu=1"} {
+		// As in Thanos, the external label takes precedence over that of GPU 1.
+		for _, lbls := range []string{"cluster=eu,gpu=0", "cluster=eu,exported_cluster=us,gpu=1"} {
 			want[fmt.Sprintf("15 util{%s,replica=%s}", lbls, replica)] = 144
 			want[fmt.Sprintf("16 util{%s,replica=%s}", lbls, replica)] = 36
 		}
@@ -193,12 +191,14 @@ func TestImportThanos(t *testing.T) {
 	env.DryRun = true
 	require.NoError(t, env.run(source, ""))
 	require.Contains(t, env.out.String(), "2025-06-15  2 blocks")
+	require.Contains(t, env.out.String(), `{cluster="eu", replica="b"}: raw on 2 days (2025-06-15 to 2025-06-16)`)
+	require.Contains(t, env.out.String(), "their own value becomes exported_cluster")
+	require.Contains(t, env.out.String(), "--deduplication.replica-label=replica ")
 	require.Empty(t, env.objects())
 	env.DryRun = false
 	require.NoError(t, env.run(source, ""))
 	require.Equal(t, want, env.sampleCounts())
 	require.Contains(t, env.out.String(), "imported 2 days into tenant acme")
-	require.Contains(t, env.out.String(), "1 block (downsampled)")
 	require.Contains(t, env.out.String(), "1 block (marked for deletion)")
 	before := env.objects()
 	require.NoError(t, env.run(source, ""))
@@ -558,9 +558,10 @@ func TestImportExpiredSeries(t *testing.T) {
 	writeBlock(t, first, map[string]string{"replica": "a"}, gauge(0, 12, "util", "gpu", "0"), gauge(0, 12, "gone"))
 	require.NoError(t, env.run(first, ""))
 	env.expireRaw()
-	require.ErrorContains(t, env.run(first, ""), "raw samples have expired", "a repeat cannot restore them")
+	require.NoError(t, env.run(first, ""), "the aggregates have all samples of a repeat")
+	require.Empty(t, env.sampleCounts())
 
-	for from := 12; from < 26; from += 2 {
+	for from := 10; from < 26; from += 2 {
 		writeBlock(t, second, map[string]string{"replica": "b"}, gauge(from, from+2, "gone"),
 			gauge(from, from+2, "util", "gpu", "0"), gauge(from, from+2, "util", "gpu", "1"), gauge(from, from+2, "new"))
 	}
@@ -568,10 +569,10 @@ func TestImportExpiredSeries(t *testing.T) {
 	for i := range 2 {
 		env.Now = func() time.Time { return baseTime.AddDate(1, 0, i) }
 		err := env.run(second, "")
-		// The filter from expireRaw matches all four series on June 15. Only the two hours of June 16 are imported.
-		require.ErrorContains(t, err, "2025-06-15: 4 series matching a retention rule")
-		require.ErrorContains(t, err, `{__name__="new", replica="b"}`, "even a series that did not exist")
+		// On June 15, two of the series have aggregates. The other two are new, and so have nothing to lose.
+		require.ErrorContains(t, err, "2025-06-15: 2 series whose raw samples of that day have expired")
 		require.Equal(t, map[string]int{
+			"15 new{replica=b}": 84, "15 util{gpu=1,replica=b}": 84,
 			"16 new{replica=b}": 12, "16 gone{replica=b}": 12, "16 util{gpu=0,replica=b}": 12, "16 util{gpu=1,replica=b}": 12,
 		}, env.sampleCounts())
 		if i > 0 {

@@ -73,6 +73,7 @@ type planner struct {
 	selectors     []block.Selector // See Config.Selectors.
 	replicaLabels []string
 	existing      []*block.Manifest // The tenant's raw blocks.
+	estimated     []*block.Manifest // The tenant's blocks with estimated aggregates.
 	fingerprint   fingerprintFunc
 	now           time.Time
 }
@@ -252,6 +253,7 @@ func (pl planner) planDay(blocks []*sourceBlock, day block.TimeRange) dayPlan {
 // planDownsampled plans all of a day's downsampled blocks, unless all have been imported. Unlike samples, the aggregates
 // of a series from different imports cannot be merged.
 func (pl planner) planDownsampled(blocks []*sourceBlock, day block.TimeRange) dayPlan {
+	pl.existing = pl.estimated
 	if missing := pl.planDay(blocks, day); len(missing.blocks) == 0 {
 		return missing
 	}

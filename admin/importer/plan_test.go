@@ -3,6 +3,7 @@ package importer
 import (
 	"encoding/json"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 	"testing"
@@ -65,6 +66,19 @@ func markCorrupt(b *sourceBlock) { b.skip = skipCorrupt }
 
 func markDownsampled(b *sourceBlock) { b.Thanos.Downsample.Resolution = 300_000 }
 
+func markHourly(b *sourceBlock) { b.Thanos.Downsample.Resolution = 3_600_000 }
+
+func sentBy(cluster, replica string) func(*sourceBlock) {
+	return func(b *sourceBlock) { b.Thanos.Labels = map[string]string{"cluster": cluster, "replica": replica} }
+}
+
+func testPlanner(existing []*block.Manifest, now time.Time) planner {
+	return planner{
+		within: block.TimeRange{From: math.MinInt64, To: math.MaxInt64}, replicaLabels: []string{"replica"},
+		existing: existing, fingerprint: noFingerprint, now: now,
+	}
+}
+
 // format renders each day as, for example, "15: 1 2 of 3": June 15 is built from blocks 1 and 2, which have 3
 // compaction sources in total. The skipped days and blocks follow.
 func (p *plan) format() string {
@@ -79,13 +93,14 @@ func (p *plan) format() string {
 	var lines []string
 	for _, d := range p.days {
 		line := fmt.Sprintf("%s: %s", cliutil.Day(d.from)[8:], numbers(d.blocks))
-		lines = append(lines, fmt.Sprintf("%s of %d", line, len(d.sources)))
+		if d.downsampled {
+			lines = append(lines, line+" downsampled")
+		} else {
+			lines = append(lines, fmt.Sprintf("%s of %d", line, len(d.sources)))
+		}
 	}
 	for _, from := range p.tooRecent {
 		lines = append(lines, cliutil.Day(from)[8:]+": too recent")
-	}
-	for _, from := range p.downsampledOnly {
-		lines = append(lines, cliutil.Day(from)[8:]+": no raw data")
 	}
 	if p.existingDays > 0 {
 		lines = append(lines, fmt.Sprintf("existing: %d", p.existingDays))
@@ -147,13 +162,41 @@ func TestPlan(t *testing.T) {
 			blocks: []*sourceBlock{testBlock(1, 0, 2), testBlock(2, 2, 4), testBlock(3, 0, 4, 1, 2).with(markCorrupt)},
 			want:   "15: 1 2 of 2; corrupt: 3",
 		},
-		"compacted block is downsampled": {
-			blocks: []*sourceBlock{testBlock(1, 0, 2), testBlock(3, 0, 4, 1, 2).with(markDownsampled)},
-			want:   "15: 1 of 1; downsampled: 3",
+		"raw block has been downsampled": {
+			blocks: []*sourceBlock{testBlock(1, 0, 24, 8, 9), testBlock(3, 0, 24, 8, 9).with(markDownsampled)},
+			want:   "15: 1 of 2",
 		},
-		"raw data expired": {
-			blocks: []*sourceBlock{testBlock(1, 24, 26), testBlock(3, 0, 48).with(markDownsampled)},
-			want:   "16: 1 of 1; 15: no raw data; downsampled: 3",
+		"raw blocks cover only a part of the day": {
+			blocks: []*sourceBlock{testBlock(1, 0, 2), testBlock(3, 0, 4, 1, 2).with(markDownsampled)},
+			want:   "15: 1 of 1; 15: 3 downsampled",
+		},
+		"5m blocks are preferred to 1h blocks": {
+			blocks: []*sourceBlock{testBlock(3, 24, 48, 2).with(markDownsampled), testBlock(4, 0, 48, 1, 2).with(markHourly)},
+			want:   "16: 3 downsampled; 15: 4 downsampled",
+		},
+		"only another cluster has raw blocks": {
+			blocks: []*sourceBlock{
+				testBlock(1, 0, 24).with(sentBy("us", "a")), testBlock(2, 0, 24, 1).with(sentBy("us", "a")).with(markHourly),
+				testBlock(3, 0, 24).with(sentBy("eu", "a")).with(markDownsampled),
+			},
+			want: "15: 1 of 1; 15: 3 downsampled",
+		},
+		"only the other replica has raw blocks": {
+			blocks: []*sourceBlock{
+				testBlock(1, 0, 24).with(sentBy("eu", "a")), testBlock(2, 0, 24, 1).with(sentBy("eu", "a")).with(markHourly),
+				testBlock(3, 0, 24).with(sentBy("eu", "b")).with(markHourly),
+			},
+			want: "15: 1 of 1; 15: 2 3 downsampled",
+		},
+		"raw block is corrupt": {
+			blocks: []*sourceBlock{testBlock(1, 0, 24).with(markCorrupt), testBlock(3, 0, 24, 1).with(markDownsampled)},
+			want:   "15: 3 downsampled; corrupt: 1",
+		},
+		"same sources with other series": {
+			blocks: []*sourceBlock{
+				testBlock(3, 0, 4, 1, 2), testBlock(4, 0, 4, 1, 2).with(func(b *sourceBlock) { b.Stats.NumSeries = 7 }),
+			},
+			want: "15: 3 4 of 2",
 		},
 		// Each shard gets its own IDs for sources 1 and 2 (see shard), so there are four, and neither block supersedes
 		// the other.
@@ -187,7 +230,7 @@ func TestPlan(t *testing.T) {
 			if c.nowHours > 0 {
 				now = baseTime.Add(time.Duration(c.nowHours) * time.Hour)
 			}
-			p := newPlan(c.blocks, c.existing, noFingerprint, now)
+			p := testPlanner(c.existing, now).plan(c.blocks)
 			if got := p.format(); got != c.want {
 				t.Errorf("got %q, want %q", got, c.want)
 			}
@@ -199,7 +242,7 @@ func TestPlan(t *testing.T) {
 func TestPeakDiskUsage(t *testing.T) {
 	// Each block has 1000 bytes. The first two days each get 1500 bytes of input: half of block 1 and one other block.
 	blocks := []*sourceBlock{testBlock(1, 0, 48), testBlock(2, 0, 24), testBlock(3, 24, 48), testBlock(4, 72, 96)}
-	p := newPlan(blocks, nil, noFingerprint, baseTime.AddDate(1, 0, 0))
+	p := testPlanner(nil, baseTime.AddDate(1, 0, 0)).plan(blocks)
 	for _, c := range []struct {
 		download          bool
 		concurrency, want int

@@ -31,8 +31,9 @@ import (
 // planPull returns the days to read from the server. The oldest comes first, because the server's retention may be
 // about to delete it, and because the GPU model works forward.
 func (im *importer) planPull() (p plan) {
+	pl := im.planner()
 	for _, day := range block.UTCDays.Days(im.Range) {
-		d := im.planner().planDay([]*sourceBlock{im.serverBlock(day)}, day)
+		d := pl.planDay([]*sourceBlock{im.serverBlock(day)}, day)
 		if len(d.blocks) == 0 {
 			p.existingDays++
 		} else {

@@ -96,13 +96,14 @@ func WithoutServed(raw []*block.Manifest, served series.BlockSet) []*block.Manif
 	})
 }
 
-// IsImported reports whether the daily blocks of a day have all of the given sources. raw must be sorted by start time.
+// IsImported reports whether the daily blocks of a day have all of the given sources. blocks must be sorted by start
+// time.
 //
 // It compares only the entropy of the IDs. The importer's deriveSources sets that to a hash of the original source and
 // the options, and sets the timestamp to the time of the import, which differs when an import is repeated.
-func IsImported(raw []*block.Manifest, day block.TimeRange, sources []ulid.ULID) bool {
+func IsImported(blocks []*block.Manifest, day block.TimeRange, sources []ulid.ULID) bool {
 	imported := map[string]bool{}
-	for _, m := range block.Overlapping(raw, day.From, day.To) {
+	for _, m := range block.Overlapping(blocks, day.From, day.To) {
 		if m.TimeRange() != day {
 			continue
 		}

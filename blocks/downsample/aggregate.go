@@ -65,10 +65,6 @@ func IntervalEnd(t, width int64) int64 {
 // row" with timestamp From+MidnightOffset. Each day's rows thus lie in (From, To], so a month can be split by day.
 const MidnightOffset = 1
 
-// EstimatedLastOffset is how many milliseconds before the end of an interval its last sample is assumed to be, if the
-// time is unknown; see block.Manifest.Estimated.
-const EstimatedLastOffset = 1
-
 // RowEnd returns the end of the interval of the row with timestamp t. That is t itself, except for a midnight row:
 // interval ends are even, so clearing the low bit removes MidnightOffset.
 func RowEnd(t int64) int64 { return t &^ MidnightOffset }

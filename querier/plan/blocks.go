@@ -190,8 +190,9 @@ func (req *Request) chooseAggregates(c candidates) scan.Range {
 		case !exact:
 		case !needsBoundary || !estimated:
 			return scan.Range{TimeRange: c.TimeRange, Manifest: m, Boundary: needsBoundary, Estimated: estimated}
-		// Estimated aggregates have no boundary samples. A counter needs only the last one, which any resolution has.
-		case IsCounterFunc(req.Inner().Func):
+		// Estimated aggregates have no boundary samples. The reader then leaves out the start of a range at any
+		// resolution. But it widens a minimum or maximum by an interval, for which the finest is best.
+		case !IsExtremeFunc(req.Inner().Func):
 			return scan.Range{TimeRange: c.TimeRange, Manifest: m, Coarse: true, Estimated: true}
 		}
 	}

@@ -180,6 +180,9 @@ func IsCounterFunc(name string) bool {
 	return name == "rate" || name == "irate" || name == "increase" || name == "resets"
 }
 
+// IsExtremeFunc reports whether a PromQL function returns the least or the greatest sample of a range.
+func IsExtremeFunc(name string) bool { return name == "min_over_time" || name == "max_over_time" }
+
 // Scan is a leaf of a plan: a selector and the function that is applied to its samples, as in rate(x[5m]).
 type Scan struct {
 	Window

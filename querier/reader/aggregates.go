@@ -205,13 +205,13 @@ func (c *call) widen(start, end int64) (wideStart, wideEnd int64) {
 	return wideStart, wideEnd
 }
 
-// counterStart returns the start of a counter function's range, which widen has moved from start to wideStart.
+// narrow returns the start of the range (start, end] on estimated aggregates, given the result of widen.
 //
 // Grafana's $__rate_interval is a little longer than the step, as in (9:59:45, 11:00]. Estimated aggregates have no
-// boundary samples to answer that exactly, and widening would average two hours. So if a range has less than half of
-// its first interval, it starts with the last sample of that interval instead.
-func (c *call) counterStart(start, wideStart, end int64) int64 {
-	if start == wideStart || !plan.IsCounterFunc(c.Window.Func) || !c.isEstimatedAt(start) {
+// boundary samples to answer that exactly, and widening would average two hours. So a range drops its first interval if
+// it has at most half of it. Minimum and maximum are still widened, so that they never miss a sample.
+func (c *call) narrow(a *aggregates, start, wideStart, end int64) int64 {
+	if start == wideStart || !c.isEstimatedAt(start) || plan.IsExtremeFunc(c.Window.Func) {
 		return wideStart
 	}
 	width := c.widthAt(start)
@@ -220,7 +220,12 @@ func (c *call) counterStart(start, wideStart, end int64) int64 {
 	if !hasWholeInterval || intervalEnd-start > width/2 {
 		return wideStart
 	}
-	return intervalEnd - downsample.EstimatedLastOffset - 1 // Ranges are left-open.
+	// A counter needs the last sample of that interval, or the step from one interval to the next would be lost.
+	i, found := slices.BinarySearch(a.Columns[encoding.Time], intervalEnd)
+	if found && plan.IsCounterFunc(c.Window.Func) && a.Columns[encoding.LastTime][i] > start {
+		return a.Columns[encoding.LastTime][i] - 1 // Ranges are left-open.
+	}
+	return intervalEnd
 }
 
 // scaledFuncs lists the functions whose result is proportional to the range, and is therefore scaled from a widened
@@ -246,7 +251,7 @@ func (c *call) overAggregates(
 		wideStart, wideEnd := end-length, end
 		if c.widthAt != nil {
 			wideStart, wideEnd = c.widen(wideStart, wideEnd)
-			wideStart = c.counterStart(end-length, wideStart, end)
+			wideStart = c.narrow(a, end-length, wideStart, end)
 		}
 		if c.aggEval.exhausted(wideStart) {
 			break

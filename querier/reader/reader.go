@@ -230,9 +230,13 @@ func rangeAt(ranges []scan.Range, t int64) *scan.Range {
 // annotateCoarse reports the period in which ranges or steps split intervals.
 func (rd *Reader) annotateCoarse(annos *annotations.Annotations) {
 	var from, to, width int64
+	verb := "widened"
 	for _, r := range rd.Ranges {
 		if !r.Coarse {
 			continue
+		}
+		if r.Estimated {
+			verb = "rounded"
 		}
 		if width == 0 {
 			from = r.TimeRange.From
@@ -243,8 +247,8 @@ func (rd *Reader) annotateCoarse(annos *annotations.Annotations) {
 	if width == 0 {
 		return
 	}
-	annos.Add(fmt.Errorf("%w: raw samples from %s to %s are no longer available; ranges in this period are widened to "+
-		"intervals of %s", annotations.PromQLInfo, plan.FormatTime(from), plan.FormatTime(to),
+	annos.Add(fmt.Errorf("%w: raw samples from %s to %s are no longer available; ranges in this period are %s to "+
+		"intervals of %s", annotations.PromQLInfo, plan.FormatTime(from), plan.FormatTime(to), verb,
 		model.Duration(time.Duration(width)*time.Millisecond)))
 }
 

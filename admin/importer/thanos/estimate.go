@@ -2,6 +2,7 @@ package thanos
 
 import (
 	"cmp"
+	"math"
 	"slices"
 	"strings"
 
@@ -132,11 +133,10 @@ func summarize(windows []window, isCounter bool) []downsample.Summary {
 			s.Last = lastOfCounter(windows, i, previous)
 		}
 
-		_, isRising := rises(windows, i)
-		isExact := w.count == 1 || (isCounter && isRising && s.Last == w.max)
+		// A reader adds up First-previous, Last-First and Correction. That must be the increase.
 		s.First = w.min
-		if !isExact {
-			// A reader adds up First-previous, Last-First and Correction. Make that the increase.
+		onlyRises := previous <= w.min && s.Last == w.max && math.Abs(w.max-previous-w.increase) <= w.slack
+		if !onlyRises {
 			s.First = w.estimateFirst(previous)
 			s.Correction = w.increase - (s.Last - previous)
 		}
@@ -160,9 +160,11 @@ func lastOfCounter(windows []window, i int, previous float64) float64 {
 		return w.last.F
 	}
 	if i+1 < len(windows) && windows[i+1].first == nil {
-		before, ok := rises(windows, i+1)
-		if ok && before < w.max-windows[i+1].slack {
+		switch before, ok := rises(windows, i+1); {
+		case ok && before < w.max-windows[i+1].slack:
 			return before
+		case ok:
+			return w.max // It is free of rounding errors.
 		}
 	}
 	if _, ok := rises(windows, i); ok {
@@ -192,11 +194,15 @@ func (w *window) estimateFirst(previous float64) float64 {
 // times estimates the times of the first and the last sample. The samples are taken to be evenly spaced up to the end of
 // the window, unless the series is known to start or to end within it. usualCount is that of a full window.
 func (w *window) times(usualCount float64) (first, last int64) {
+	// Varve's intervals are left-open, so no time may equal w.start.
+	if known := cmp.Or(w.first, w.last); known != nil && w.count == 1 {
+		return max(known.T, w.start+1), max(known.T, w.start+1)
+	}
 	pace := int64(float64(w.width) / max(w.count, usualCount))
-	last = w.start + w.width - downsample.EstimatedLastOffset
+	last = w.start + w.width - 1
 	first = last - (w.width - pace)
 	if w.last != nil && w.last.T < last-pace {
-		last = max(w.last.T, w.start+2) // Varve's intervals are left-open, and two samples need two timestamps.
+		last = max(w.last.T, w.start+2) // Two samples need two timestamps.
 	}
 	if w.first != nil && w.first.T > first {
 		first = w.first.T
