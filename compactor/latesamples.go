@@ -85,7 +85,7 @@ func (c *Compactor) findLateSamples(
 		example := labels.EmptyLabels()
 		err = reader.EachSeries(ctx, t.name, nil, scan.FullRanges(j.inputs[i:i+1]), m.From, m.MaxTime(),
 			func(ls labels.Labels, _ *scan.Cursor, _ source.Ref) error {
-				if example.IsEmpty() && closed.Of(ls) > 0 {
+				if example.IsEmpty() && closed.Has(ls) {
 					example = ls
 				}
 				return nil

@@ -249,7 +249,7 @@ func TestThanosAfterLiveSamples(t *testing.T) {
 	m.run("import", writeRaw(t, []int{6}, 120, "__name__", "util", "cluster", "eu", "replica", "b"))
 	m.start()
 	m.waitCompactorPass()
-	require.Contains(t, m.importThanos(), "skipped: the aggregates of 2 series-days")
+	require.Contains(t, m.importThanos(), "skipped: 2 series-days")
 	m.waitWhole("errors_total", []int{5, 6}, "eu", "us")
 	m.waitWhole("util", []int{6}, "eu", "us")
 

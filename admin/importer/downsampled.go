@@ -50,7 +50,7 @@ func (im *importer) importDownsampled(ctx context.Context, d dayPlan, inputs []*
 		}
 		blocks = append(blocks, m)
 	}
-	im.addOmissions(e.omitted)
+	im.addOmissions(d, e.omitted)
 	coarsest := blocks[len(blocks)-1]
 	if coarsest.Samples == 0 {
 		return outcome{}, nil
@@ -79,22 +79,15 @@ func (im *importer) importDownsampled(ctx context.Context, d dayPlan, inputs []*
 	return result, im.publishTogether(ctx, dir, blocks)
 }
 
-// countStored counts the samples that the tenant has of a day, in raw blocks and in aggregates.
-func (im *importer) countStored(ctx context.Context, d dayPlan) (counts []scan.SampleCounts, _ error) {
+// countStored counts the samples that the tenant has of a day, in raw blocks or in aggregates.
+func (im *importer) countStored(ctx context.Context, d dayPlan) (scan.SampleCounts, error) {
 	day := im.periods.At(d.timeRange())
-	for _, blocks := range [][]*block.Manifest{day.Received, day.Coarsest().Complete()} {
-		c, err := im.newReader().CountSamples(ctx, im.Tenant, block.AttachTombstones(blocks, im.active), im.ReplicaLabels, nil)
-		if err != nil {
-			return nil, err
-		}
-		counts = append(counts, c)
+	blocks := day.Coarsest().Complete()
+	if !day.HasAggregates(day.Coarsest()) { // Otherwise the raw blocks add nothing, and take much longer to read.
+		blocks = append(blocks, day.Received...)
 	}
-	return counts, nil
+	return im.newReader().CountSamples(ctx, im.Tenant, block.AttachTombstones(blocks, im.active), im.ReplicaLabels, nil)
 }
-
-// isStored reports whether the tenant has about as many samples of a series as the source. HA replicas and
-// deduplication never quite agree, and a few more samples are no reason to replace exact data with estimates.
-func isStored(stored, inSource int64) bool { return float64(stored) >= 0.98*float64(inSource) }
 
 // estimator writes one resolution of a day.
 type estimator struct {
@@ -103,7 +96,7 @@ type estimator struct {
 	replicaLabels  []string
 	keepOutOfRange bool
 	inputs         []*openBlock // Those of the sites that have the resolution.
-	stored         []scan.SampleCounts
+	stored         scan.SampleCounts
 
 	// sites has, for each site with imported series, the external labels that all of those series have.
 	sites   map[site]block.Selector
@@ -112,13 +105,14 @@ type estimator struct {
 
 // omittedAggregates describes what an import has left out of downsampled blocks.
 type omittedAggregates struct {
-	stored     int // Series that the tenant already has.
-	invalid    int // Windows with impossible GPU readings.
+	stored     int         // Series that the tenant already has.
+	overlapped seriesTally // Series of which the tenant and the source each have time that the other lacks.
+	invalid    int         // Windows with impossible GPU readings.
 	histograms seriesTally
 }
 
 func (im *importer) newEstimator(
-	d dayPlan, inputs []*openBlock, res downsample.Resolution, stored []scan.SampleCounts,
+	d dayPlan, inputs []*openBlock, res downsample.Resolution, stored scan.SampleCounts,
 ) *estimator {
 	isTooCoarse := func(o *openBlock) bool {
 		return d.resolutionOf(o.source.site(im.ReplicaLabels), im.ReplicaLabels) > res.Width
@@ -162,9 +156,7 @@ func (e *estimator) estimate(s build.ForeignSeries) (*downsample.Aggregates, err
 		}
 	}
 
-	hasSeries := func(c scan.SampleCounts) bool { return isStored(c.Of(s.Labels), best.Samples) }
-	if best.Samples > 0 && slices.ContainsFunc(e.stored, hasSeries) {
-		e.omitted.stored++
+	if best.Samples > 0 && e.prefersStored(s.Labels, best.Summaries) {
 		return nil, nil
 	}
 	e.omitted.invalid += best.Invalid
@@ -173,6 +165,26 @@ func (e *estimator) estimate(s build.ForeignSeries) (*downsample.Aggregates, err
 	}
 	e.addToSite(s.Labels, e.inputs[s.Block])
 	return downsample.FromSummaries(best.Summaries, req.Width), nil
+}
+
+// prefersStored reports whether the tenant is better off with what it has of a series than with the summaries.
+func (e *estimator) prefersStored(ls labels.Labels, summaries []downsample.Summary) bool {
+	stored, ok := e.stored.Of(ls)
+	if !ok {
+		return false
+	}
+	var inSource scan.HourlyCounts
+	for _, s := range summaries {
+		inSource.Add(s.LastTime, int64(s.Count))
+	}
+	if stored.Covers(inSource) { // A few more samples are no reason to replace exact data with estimates.
+		e.omitted.stored++
+		return true
+	}
+	if !inSource.Covers(stored) {
+		e.omitted.overlapped.add(ls)
+	}
+	return stored.Total() >= inSource.Total()
 }
 
 // addToSite records that a series of a block is imported.
@@ -235,11 +247,16 @@ func (im *importer) publishTogether(ctx context.Context, dir string, blocks []*b
 }
 
 // addOmissions adds those of a day to the report.
-func (im *importer) addOmissions(o omittedAggregates) {
+func (im *importer) addOmissions(d dayPlan, o omittedAggregates) {
 	im.mu.Lock()
 	defer im.mu.Unlock()
 	im.omitted.stored += o.stored
 	im.omitted.invalid += o.invalid
+	if o.overlapped.n > 0 {
+		im.warnings = append(im.warnings, cliutil.Day(d.from)+": "+o.overlapped.describe(
+			"for which the tenant and the source each have hours that the other lacks")+
+			"; only the aggregates with more samples are kept")
+	}
 	if o.histograms.n > im.omitted.histograms.n {
 		im.omitted.histograms = o.histograms
 	}

@@ -1,6 +1,7 @@
 package importer
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -26,6 +27,7 @@ type retentionCheck struct {
 
 	expired  seriesTally // Rejected, because they are closed and their aggregates lack some of the source's samples.
 	outlived seriesTally // Older than every retention period.
+	repeated int         // Closed, but their aggregates cover the source's samples.
 	visible  bool        // Some series is neither closed nor outlived.
 }
 
@@ -65,8 +67,9 @@ func (im *importer) checkRetention(ctx context.Context, d dayPlan, in *build.Inp
 	}
 	im.mu.Lock()
 	im.checks = append(im.checks, c)
+	im.omitted.stored += c.repeated
 	im.mu.Unlock()
-	in.Omit = func(ls labels.Labels) bool { return c.closed.Of(ls) > 0 }
+	in.Omit = c.closed.Has
 	if c.expired.n == 0 {
 		return c.visible, nil
 	}
@@ -82,18 +85,17 @@ func (im *importer) checkRetention(ctx context.Context, d dayPlan, in *build.Inp
 func (c *retentionCheck) run(ctx context.Context, blocks []tsdb.BlockReader) error {
 	// A series is usually in several of the blocks, so both maps are by the hash of its labels.
 	seen := map[uint64]bool{}
-	samples := map[uint64]int64{} // Of closed series.
+	samples := map[uint64]*scan.HourlyCounts{} // Of closed series.
 	for _, b := range blocks {
-		err := eachSeriesOfDay(ctx, b, c.day, func(ls labels.Labels, countSamples func() (int64, error)) error {
+		err := eachSeriesOfDay(ctx, b, c.day, func(ls labels.Labels, countSamples func(*scan.HourlyCounts) error) error {
 			hash := ls.Hash()
-			switch stored := c.closed.Of(ls); {
+			switch stored, isClosed := c.closed.Of(ls); {
 			case seen[hash]:
 				return nil
-			case stored > 0:
+			case isClosed:
 				// A wider import meets the series of a narrower one again. Only further samples would be lost.
-				n, err := countSamples()
-				samples[hash] += n
-				if err != nil || isStored(stored, samples[hash]) {
+				samples[hash] = cmp.Or(samples[hash], new(scan.HourlyCounts))
+				if err := countSamples(samples[hash]); err != nil || stored.Covers(*samples[hash]) {
 					return err
 				}
 				c.expired.add(ls)
@@ -109,13 +111,14 @@ func (c *retentionCheck) run(ctx context.Context, blocks []tsdb.BlockReader) err
 			return err
 		}
 	}
+	c.repeated = len(samples) - c.expired.n
 	return nil
 }
 
 // eachSeriesOfDay calls f for the series of b that have chunks in a day. countSamples reads those of a raw block.
 func eachSeriesOfDay(
 	ctx context.Context, b tsdb.BlockReader, day block.TimeRange,
-	f func(ls labels.Labels, countSamples func() (int64, error)) error,
+	f func(ls labels.Labels, countSamples func(*scan.HourlyCounts) error) error,
 ) error {
 	data, err := b.Chunks()
 	if err != nil {
@@ -123,19 +126,19 @@ func eachSeriesOfDay(
 	}
 	defer data.Close()
 	var metas []chunks.Meta
-	countSamples := func() (n int64, _ error) {
+	countSamples := func(counts *scan.HourlyCounts) error {
 		for _, m := range metas {
 			c, _, err := data.ChunkOrIterable(m)
 			if err != nil {
-				return 0, err
+				return err
 			}
 			for it := c.Iterator(nil); it.Next() != chunkenc.ValNone; {
 				if t := it.AtT(); t >= day.From && t < day.To {
-					n++
+					counts.Add(t, 1)
 				}
 			}
 		}
-		return n, nil
+		return nil
 	}
 	return bucket.EachSeries(ctx, b, &metas, func(_ storage.SeriesRef, ls labels.Labels) error {
 		metas = slices.DeleteFunc(metas, func(m chunks.Meta) bool { return !m.OverlapsClosedInterval(day.From, day.MaxTime()) })

@@ -177,6 +177,7 @@ type importer struct {
 	uploaded      outcome // The total of uploadedDays.
 	uploadedDays  []dayPlan
 	omitted       omittedAggregates
+	warnings      []string
 	failed        []error           // One per failed day.
 	checks        []*retentionCheck // One per day on which retention affects some series.
 	existingDays  int               // Days that were already imported.

@@ -196,11 +196,14 @@ func (im *importer) printSkipped() {
 		}
 	}
 	if n := im.omitted.stored; n > 0 {
-		im.printf("skipped: the aggregates of %s (the tenant already has their samples)", cliutil.Plural(n, "series-day"))
+		im.printf("skipped: %s (the tenant already has at least 98%% of their samples, raw or as aggregates)", cliutil.Plural(n, "series-day"))
 	}
 	if n := im.omitted.invalid; n > 0 {
 		im.printf("skipped: %s (impossible GPU readings; see --write.keep-out-of-range)",
 			cliutil.Plural(n, "downsampled interval"))
+	}
+	for _, warning := range slices.Sorted(slices.Values(im.warnings)) {
+		im.printf("warning: %s", warning)
 	}
 	for _, err := range im.failed {
 		im.printf("skipped: %v", err)

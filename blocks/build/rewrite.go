@@ -241,16 +241,14 @@ func chooseVersion(ranges []inputRange, hasEstimates bool) (chosen []inputRange,
 		if !hasEstimates || len(version) == len(ranges) {
 			return version, nil
 		}
-		var samples int64
+		var counts scan.HourlyCounts
 		for _, r := range version {
-			n, err := r.cursor.CountSamples(*r.Ref)
-			if err != nil {
+			if err := r.cursor.CountSamples(*r.Ref, &counts); err != nil {
 				return nil, err
 			}
-			samples += n
 		}
-		if samples > most {
-			chosen, most = version, samples
+		if counts.Total() > most {
+			chosen, most = version, counts.Total()
 		}
 	}
 	return chosen, nil

@@ -81,7 +81,7 @@ func (p *Period) Choices(r Read) (c Choices) {
 // fullestBlock returns the block in which retention has left the most selected series, or nil. It prefers a raw block
 // to the usable aggregates, which are sorted finest first.
 func (p *Period) fullestBlock(r Read, usable []Aggregates) (fullest *block.Manifest, isDownsampled bool) {
-	fullest = p.rawRetention(r.Selectors...)
+	fullest = p.rawRetention()
 	for i, a := range usable {
 		if a.Block.Partial() {
 			continue
@@ -120,20 +120,26 @@ func (p *Period) hasMetrics(m *block.Manifest, r Read) bool {
 	return m.Projects(r.Projected) || !slices.ContainsFunc(r.Selectors, omits)
 }
 
-// rawRetention returns a raw block whose filters tell which selected series have expired, or nil if there is none.
-//
-// A nil selector selects all series.
-func (p *Period) rawRetention(selectors ...[]*labels.Matcher) *block.Manifest {
+// rawRetention returns a manifest whose filters tell which series have expired from any raw block, or nil if there is
+// no such block.
+func (p *Period) rawRetention() *block.Manifest {
 	raw := p.Raw()
-	if len(raw) == 0 {
+	affected := where(raw, hasExpiredSeries)
+	switch {
+	case len(raw) == 0:
 		return nil
+	case len(affected) == 0:
+		return raw[0]
+	case len(affected) == 1:
+		return affected[0]
 	}
-	for _, matchers := range selectors {
-		if m := first(raw, func(m *block.Manifest) bool { return len(m.Missing(matchers)) > 0 }); m != nil {
-			return m
-		}
+	// Until a backfill is merged, its block may have lost other series than the day's.
+	all := &block.Manifest{}
+	for _, m := range affected {
+		all.Expired = block.UnionFilters(all.Expired, m.Hidden(nil))
+		all.PartiallyExpired = block.UnionFilters(all.PartiallyExpired, m.Missing(nil))
 	}
-	return raw[0]
+	return all
 }
 
 // covers reports whether retention has provably left m all the selected series that it has left other.
@@ -215,7 +221,7 @@ func (p *Period) CoveringBlock(m *block.Manifest, t *block.Tombstone, matchers [
 // first. It omits a block if a coarser one has all of its series.
 func (p *Period) DownsampledOnly() (blocks []*block.Manifest) {
 	all := Read{Selectors: [][]*labels.Matcher{nil}}
-	raw := p.rawRetention(nil)
+	raw := p.rawRetention()
 	for _, a := range slices.Backward(p.Aggregates) {
 		if a.State == Absent || a.State == Corrupt || a.Block.Partial() {
 			continue

@@ -4,6 +4,7 @@ import (
 	"context"
 	"math"
 	"slices"
+	"time"
 
 	"github.com/prometheus/prometheus/model/labels"
 
@@ -13,19 +14,53 @@ import (
 	"github.com/varvedb/varve/blocks/source"
 )
 
-// SampleCounts holds the number of samples of some series. The HA replicas of a series count as one series, with the
-// samples of the fullest. The zero value is empty.
-type SampleCounts struct {
-	replicaLabels []string
-	byHash        map[uint64]int64
+// HourlyCounts holds the number of samples that a series has in each hour of a UTC day. It tells whether two copies of
+// the series cover the same time, even if they are different HA replicas or only aggregates.
+type HourlyCounts [24]int32
+
+// Add counts n samples at the time t in Unix milliseconds.
+func (c *HourlyCounts) Add(t, n int64) {
+	sinceMidnight := time.Duration(t-block.UTCDays.Day(t).From) * time.Millisecond
+	c[sinceMidnight/time.Hour] += int32(n)
 }
 
-// Of returns the number of samples of a series.
-func (c SampleCounts) Of(ls labels.Labels) int64 {
-	if c.IsEmpty() {
-		return 0
+// Total returns the number of samples.
+func (c HourlyCounts) Total() (n int64) {
+	for _, count := range c {
+		n += int64(count)
 	}
-	return c.byHash[c.hash(ls)]
+	return n
+}
+
+// Covers reports whether c lacks at most 2% of the samples of o. HA replicas and deduplication never quite agree.
+func (c HourlyCounts) Covers(o HourlyCounts) bool {
+	var missing int64
+	for hour := range c {
+		missing += int64(max(0, o[hour]-c[hour]))
+	}
+	return missing*50 <= o.Total()
+}
+
+// SampleCounts holds the HourlyCounts of the series of a day. The HA replicas of a series count as one series. The zero
+// value is empty.
+type SampleCounts struct {
+	replicaLabels []string
+	byHash        map[uint64]HourlyCounts
+}
+
+// Of returns the counts of a series, and whether it has any samples.
+func (c SampleCounts) Of(ls labels.Labels) (_ HourlyCounts, ok bool) {
+	if c.IsEmpty() {
+		return HourlyCounts{}, false
+	}
+	counts, ok := c.byHash[c.hash(ls)]
+	return counts, ok
+}
+
+// Has reports whether a series has any samples.
+func (c SampleCounts) Has(ls labels.Labels) bool {
+	_, ok := c.Of(ls)
+	return ok
 }
 
 // IsEmpty reports whether there are no series.
@@ -36,83 +71,78 @@ func (c SampleCounts) hash(ls labels.Labels) uint64 {
 	return labels.NewBuilder(ls).Del(c.replicaLabels...).Labels().Hash()
 }
 
-// CountSamples counts the unmasked samples of the series that include selects, or of all series if it is nil. blocks
-// must be either all raw or all downsampled, and sorted by block.Sort.
-//
-// It does not compare timestamps. Blocks with the same time range are taken for copies, of which the fullest counts.
+// CountSamples counts the unmasked samples in the raw or downsampled blocks of one day. If include is not nil, it
+// selects the series. For each series and hour, the block and the HA replica with the most samples count.
 func (r *Reader) CountSamples(
 	ctx context.Context, tenant string, blocks []*block.Manifest, replicaLabels []string,
 	include func(labels.Labels) bool,
 ) (SampleCounts, error) {
-	total := SampleCounts{replicaLabels: replicaLabels, byHash: map[uint64]int64{}}
+	all := SampleCounts{replicaLabels: replicaLabels, byHash: map[uint64]HourlyCounts{}}
 	for _, m := range blocks {
-		total.replicaLabels = source.Union(total.replicaLabels, m.RemovedReplicaLabels)
+		all.replicaLabels = source.Union(all.replicaLabels, m.RemovedReplicaLabels)
 	}
-	for copies := range source.Runs(blocks, (*block.Manifest).TimeRange) {
-		fullest := map[uint64]int64{}
-		for _, m := range copies {
-			err := r.eachCount(ctx, tenant, m, func(ls labels.Labels, n int64) {
-				if n > 0 && (include == nil || include(ls)) {
-					hash := total.hash(ls)
-					fullest[hash] = max(fullest[hash], n)
+	for _, m := range blocks {
+		ranges := []Range{{TimeRange: m.TimeRange(), Manifest: m, Columns: []encoding.Column{encoding.Count}, Histograms: true}}
+		for _, metric := range m.MetricNames() { // One at a time, to bound the memory.
+			soFar := map[uint64]HourlyCounts{} // A series can be in several files.
+			count := func(ls labels.Labels, cursor *Cursor, ref source.Ref) error {
+				if include != nil && !include(ls) {
+					return nil
 				}
-			})
+				counts := soFar[ls.Hash()]
+				err := cursor.CountSamples(ref, &counts)
+				soFar[ls.Hash()] = counts
+				all.raise(ls, counts)
+				return err
+			}
+			err := r.EachSeries(ctx, tenant, block.MetricSelector(metric), ranges, math.MinInt64, MaxTime, count)
 			if err != nil {
 				return SampleCounts{}, err
 			}
 		}
-		for hash, n := range fullest {
-			total.byHash[hash] += n
-		}
 	}
-	return total, nil
+	return all, nil
 }
 
-// eachCount calls f for the series of m with the number of their samples. It may do so several times for a series, with
-// the number so far.
-func (r *Reader) eachCount(ctx context.Context, tenant string, m *block.Manifest, f func(labels.Labels, int64)) error {
-	ranges := []Range{{TimeRange: m.TimeRange(), Manifest: m, Columns: []encoding.Column{encoding.Count}, Histograms: true}}
-	for _, metric := range m.MetricNames() { // One at a time, to bound the memory.
-		soFar := map[uint64]int64{} // A series can be in several files.
-		count := func(ls labels.Labels, cursor *Cursor, ref source.Ref) error {
-			n, err := cursor.CountSamples(ref)
-			hash := ls.Hash()
-			soFar[hash] += n
-			f(ls, soFar[hash])
-			return err
-		}
-		err := r.EachSeries(ctx, tenant, block.MetricSelector(metric), ranges, math.MinInt64, MaxTime, count)
-		if err != nil {
-			return err
+// raise makes the counts of a series at least the given ones.
+func (c SampleCounts) raise(ls labels.Labels, counts HourlyCounts) {
+	if counts.Total() == 0 {
+		return
+	}
+	hash := c.hash(ls)
+	for hour, n := range c.byHash[hash] {
+		counts[hour] = max(counts[hour], n)
+	}
+	c.byHash[hash] = counts
+}
+
+// CountSamples adds the unmasked samples that the rows of a series hold or summarize to counts. A row of native
+// histograms counts as one sample. Boundary samples and distributions count as none.
+func (c *Cursor) CountSamples(ref source.Ref, counts *HourlyCounts) error {
+	m := c.frag.manifest
+	if c.HasHistograms() {
+		counts.Add(m.From, int64(ref.N))
+		return nil
+	}
+	if !m.IsRaw() && c.frag.RowType != encoding.AggregateRows {
+		return nil
+	}
+	rows := make([][]int64, len(c.frag.Columns()))
+	if err := c.Rows(ref, rows); err != nil {
+		return err
+	}
+	countColumn := slices.Index(c.frag.Columns(), encoding.Count)
+	for i, t := range rows[0] {
+		if m.IsRaw() {
+			counts.Add(t, 1)
+		} else {
+			counts.Add(t-1, rows[countColumn][i]) // t is the end of an interval.
 		}
 	}
 	return nil
 }
 
-// CountSamples returns the number of unmasked samples that the rows of a series hold or summarize. A chunk of native
-// histograms counts as one sample. Boundary samples and distributions count as none.
-func (c *Cursor) CountSamples(ref source.Ref) (n int64, _ error) {
-	isRaw := c.frag.manifest.IsRaw()
-	switch {
-	case c.HasHistograms(), isRaw && len(c.frag.deletions) == 0:
-		return int64(ref.N), nil
-	case !isRaw && c.frag.RowType != encoding.AggregateRows:
-		return 0, nil
-	}
-	rows := make([][]int64, len(c.frag.Columns()))
-	if err := c.Rows(ref, rows); err != nil {
-		return 0, err
-	}
-	if isRaw {
-		return int64(len(rows[0])), nil
-	}
-	for _, count := range rows[slices.Index(c.frag.Columns(), encoding.Count)] {
-		n += count
-	}
-	return n, nil
-}
-
-// ClosedSeries returns the series of a day that cannot take new samples, with the number of samples in their
+// ClosedSeries returns the series of a day that cannot take new samples, with the counts of their
 // aggregates. Their raw samples have expired, so their aggregates would be replaced by those of the new samples alone.
 // Series that may have estimated aggregates are not closed, because the version with the most samples prevails.
 //

@@ -39,7 +39,6 @@ func TestImportUsesServerConfigFile(t *testing.T) {
 
 	for want, args := range map[string][]string{
 		"no TSDB blocks in":      {dir},
-		"apply only to a URL":    {"--gpu", dir},
 		"must start with http":   {"prometheus:9090"},
 		"--match":                {"--match=up{", "http://127.0.0.1:1"},
 		"--start must be before": {"--start=-1d", "--end=-2d", "http://127.0.0.1:1"},

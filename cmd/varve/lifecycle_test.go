@@ -368,7 +368,8 @@ func (s *simulation) importBlock() {
 	args = append(args, "--label=node=n"+team)
 	err := run(cli.Env{Ctx: s.t.Context(), Stdout: &out, Stderr: io.Discard, Now: s.readClock}, args)
 	s.logf("import %s: %q, error %v", describe(b.samples), out.String(), err)
-	if err != nil {
+	isInAggregates := strings.Contains(out.String(), "the tenant already has")
+	if err != nil || isInAggregates {
 		require.True(s.t, s.mayLackRaw(b.samples[0]), "rejected an import into a day with all its raw samples")
 		return
 	}

@@ -16,6 +16,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/build/buildtest"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
@@ -342,7 +343,7 @@ func TestRecoveryLogOmitsFinishedRetention(t *testing.T) {
 	s.importSeries(pastSeries{"brief", pastDay(0), pastDay(1)})
 	// Keep raw samples for a day, and aggregates for 1000 days.
 	s.rules = []modelRule{{selector("brief"), day, 1000 * day}}
-	s.restart()
+	s.restartAt(s.now.Add(retention.ImportGrace))
 	s.compactFor(time.Hour)
 	require.NotEmpty(t, s.logged(catalog.KindRetention))
 	s.compactFully()

@@ -18,6 +18,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/pkg/auth"
 )
@@ -223,7 +224,7 @@ func TestUndoRetentionTooLate(t *testing.T) {
 	s := newSimulation(t, 0)
 	s.importSeries(pastSeries{"brief", pastDay(0), pastDay(1)})
 	s.rules = []modelRule{{selector("brief"), day, 1000 * day}}
-	s.restart()
+	s.restartAt(s.now.Add(retention.ImportGrace))
 	s.compactFor(time.Hour)
 	id := fmt.Sprint(s.logged(catalog.KindRetention)[0].ID)
 	_, err := s.catalogCommand("undo", id)
