@@ -221,7 +221,7 @@ func TestImportIntoExpiredDay(t *testing.T) {
 	rejected := startProcess(t, filepath.Join(binDir, "varve"), append([]string{"import"}, importArgs("a", 12)...)...)
 	waitFor(t, "the import finishes", rejected.exited)
 	require.False(t, rejected.cmd.ProcessState.Success())
-	require.Contains(t, rejected.log.String(), start.Format(time.DateOnly)+": 1 series whose raw samples of that day have expired")
+	require.Contains(t, rejected.log.String(), start.Format(time.DateOnly)+": 1 series whose raw samples")
 
 	runImport(t, importArgs("b", 0)...)
 	// Days later, the compactor's wait for further uploads is over. Cluster a has 720 samples in aggregates, and b

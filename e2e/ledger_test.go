@@ -85,7 +85,8 @@ func TestLedgerTooLate(t *testing.T) {
 	varve.waitLog("resolution=5m0s") // The last step before the raw samples expire.
 	varve.interrupt()
 
-	varve = startVarve(t, dir, append(flags, "--gpu.model", "--rules.poll-interval=200ms", "--rules.evaluation-interval=1s")...)
+	flags = append(flags, "--gpu.model", "--rules.poll-interval=200ms", "--rules.evaluation-interval=1s")
+	varve = startVarve(t, dir, flags...)
 	waitFor(t, "the doctor names the day", func() bool {
 		out, _ := exec.Command(filepath.Join(binDir, "varve"), "gpu", "doctor", "--url="+varve.url).CombinedOutput()
 		return strings.Contains(string(out), "came too late for the samples from 2025-06-10")

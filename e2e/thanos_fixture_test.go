@@ -166,7 +166,8 @@ func thanosQueries() (queries []thanosQuery) {
 			add("%s", metric)
 		}
 		// Grafana's $__rate_interval is longer than the step by the scrape interval that it has been told.
-		for _, length := range []time.Duration{span.Step, 2 * span.Step, span.Step + 15*time.Second, span.Step + time.Minute} {
+		for _, extra := range []time.Duration{0, span.Step, 15 * time.Second, time.Minute} {
+			length := span.Step + extra
 			span.Overhang = length % span.Step
 			for _, f := range []string{"avg", "sum", "count", "min", "max"} {
 				add("%s_over_time(util[%ds])", f, int(length.Seconds()))
@@ -225,7 +226,8 @@ func TestThanosFixture(t *testing.T) {
 	}
 	compact()
 	since := func(day int) int { return int(time.Since(thanosDay(day)).Hours()) }
-	compact(fmt.Sprintf("--retention.resolution-raw=%dh", since(24)), fmt.Sprintf("--retention.resolution-5m=%dh", since(13)))
+	compact(fmt.Sprintf("--retention.resolution-raw=%dh", since(24)),
+		fmt.Sprintf("--retention.resolution-5m=%dh", since(13)))
 	compact() // Deletes the blocks that retention has marked.
 
 	start := func(args ...string) *server {

@@ -52,6 +52,14 @@ func (m *migration) run(args ...string) string {
 	return string(out)
 }
 
+// fail runs a command that must fail, and returns its output.
+func (m *migration) fail(args ...string) string {
+	m.t.Helper()
+	out, err := exec.Command(filepath.Join(binDir, "varve"), append(args, "--storage.path="+m.dir)...).CombinedOutput()
+	require.Error(m.t, err, "%s", out)
+	return string(out)
+}
+
 func (m *migration) importThanos(args ...string) string {
 	m.t.Helper()
 	return m.run(append([]string{"import", m.source, replicaFlag}, args...)...)
@@ -196,7 +204,8 @@ func TestThanosAnswers(t *testing.T) {
 	}
 
 	// A step of 5m finds both clusters on a day with only 1h blocks, although the compactor has written its 5m block.
-	got, _ := m.rangePoints(thanosQuery{Expr: "util", Start: thanosDay(5), End: thanosDay(6), Step: 5 * time.Minute}.params())
+	fine := thanosQuery{Expr: "util", Start: thanosDay(5), End: thanosDay(6), Step: 5 * time.Minute}
+	got, _ := m.rangePoints(fine.params())
 	assert.Len(t, got["eu"], 289)
 	assert.Len(t, got["us"], 289)
 	assert.JSONEq(t, `["eu", "us"]`, string(m.get("/api/v1/label/cluster/values", url.Values{
@@ -219,6 +228,7 @@ func writeRaw(t *testing.T, days []int, n int, pairs ...string) (source string) 
 
 func TestThanosInSteps(t *testing.T) {
 	m := newMigration(t)
+	require.Contains(t, m.fail("import", m.source), "look like an HA pair")
 	date := func(day int) string { return thanosDay(day).Format(time.DateOnly) }
 	out := m.importThanos("--start="+date(5), "--end="+date(16), `--match=util{cluster="eu"}`)
 	require.Contains(t, out, "imported 11 days")
@@ -269,6 +279,7 @@ func TestThanosDaysAreLikeOthers(t *testing.T) {
 	// A deletion can be undone.
 	m.requirePost(http.StatusNoContent, `/api/v1/admin/tsdb/delete_series?match[]=util{cluster="eu"}`, "")
 	m.waitWhole("util", estimatedDays, "us")
+	require.Contains(t, m.fail("import", m.source, replicaFlag, "--match=util"), "can still be undone")
 	m.run("bucket", "undo", m.waitOperation(catalog.KindDeletion, "undoable"))
 	m.waitWhole("util", estimatedDays, "eu", "us")
 

@@ -332,8 +332,11 @@ func (b *backfill) inspect(ctx context.Context, tr block.TimeRange) (masks []uli
 	return slices.Compact(masks), reason, nil
 }
 
-// expiredSuffix ends each reason of checkRetention.
-const expiredSuffix = " have expired"
+// Why a day lacks the raw samples for a backfill.
+const (
+	reasonExpired   = "the raw samples have expired"
+	reasonEstimated = "some series of those days were imported without raw samples"
+)
 
 // checkRetention returns the reason why retention rules out computing a range, or "". visible are the tenant's raw and
 // downsampled blocks as queries see them. For reaches, see neededFrom.
@@ -351,14 +354,19 @@ func (b *backfill) checkRetention(visible []*block.Manifest, tr block.TimeRange,
 		}
 		for _, selector := range b.neededFrom(m, tr, reaches) {
 			for _, s := range selector.ByMetric() {
-				if len(m.Missing(s)) > 0 {
-					return fmt.Sprint("raw samples of ", s, expiredSuffix)
+				hasEstimates := func(o *block.Manifest) bool { return o.TimeRange() == m.TimeRange() && o.HasEstimates(s) }
+				switch {
+				case len(m.Missing(s)) == 0:
+				case slices.ContainsFunc(visible, hasEstimates):
+					return reasonEstimated
+				default:
+					return fmt.Sprintf("%s for %s", reasonExpired, s)
 				}
 			}
 		}
 	}
 	if downsampled && !raw {
-		return "the raw samples" + expiredSuffix
+		return reasonExpired
 	}
 	return ""
 }

@@ -167,11 +167,11 @@ func (n note) problem() gpu.Problem {
 	switch {
 	case n.backfillHelps():
 		p.Fix = n.backfillAdvice()
-	case strings.HasSuffix(n.Reason, expiredSuffix):
+	case strings.HasPrefix(n.Reason, reasonExpired):
 		p.Summary = fmt.Sprintf("The GPU model came too late for the samples from %s to %s, because %s. "+
 			"The ledger may lack that time.", cliutil.Time(n.MinTime), cliutil.Time(n.MaxTime), n.Reason)
 		p.Fix = "Within --undo.window, a longer raw period in --retention brings the samples back. " +
-			"Later, delete those days and import them again. " + n.backfillAdvice()
+			"Later, delete those days, erase them, and import them again. " + n.backfillAdvice()
 	}
 	return p
 }

@@ -39,10 +39,10 @@ type cacheEntry struct {
 }
 
 type openBlock struct {
-	source *sourceBlock
-	view   *blockView
-	block  *tsdb.Block // Nil if its TSDB tombstones delete all of its samples.
-	dir    string      // Temporary copy, if any.
+	site  site
+	view  *blockView
+	block *tsdb.Block // Nil if its TSDB tombstones delete all of its samples.
+	dir   string      // Temporary copy, if any.
 }
 
 // reset sets the reference counts for days and closes unreferenced blocks. It must not run concurrently with an import.
@@ -152,10 +152,11 @@ func (c *blockCache) open(ctx context.Context, b *sourceBlock) (o *openBlock, er
 // addView sets o.view, which has the selected series of b with its external labels. Unless KeepOutOfRange is set, the
 // view also moves impossible GPU readings to separate series; see package outofrange.
 func (im *importer) addView(ctx context.Context, b *sourceBlock, o *openBlock) error {
-	o.source = b
-	o.view = &blockView{BlockReader: o.block, external: b.externalLabels(), defaults: labels.FromMap(im.Labels).WithoutEmpty()}
+	o.site = b.site(im.ReplicaLabels)
+	defaults := labels.FromMap(im.Labels).WithoutEmpty()
+	o.view = &blockView{BlockReader: o.block, external: b.externalLabels(), defaults: defaults}
 	if len(im.Selectors) > 0 {
-		if err := o.view.narrow(ctx, im.Selectors); err != nil {
+		if err := o.view.selectSeries(ctx, im.Selectors); err != nil {
 			return err
 		}
 	}

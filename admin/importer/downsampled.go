@@ -27,9 +27,17 @@ import (
 // which records that those series have no raw samples. The day then looks as if retention had removed them. If the day
 // has other blocks, the compactor combines the aggregates as it does after any backfill.
 
-// importDownsampled imports the series of a day's downsampled blocks that the tenant lacks. inputs are d.blocks, opened.
-func (im *importer) importDownsampled(ctx context.Context, d dayPlan, inputs []*openBlock, dir string) (outcome, error) {
-	in := im.newInput(d, inputs)
+// importDownsampled imports the series that the tenant lacks from the downsampled blocks of a day.
+func (im *importer) importDownsampled(
+	ctx context.Context, d dayPlan, opened []*openBlock, dir string,
+) (outcome, error) {
+	if im.awaitsDeletion(d) {
+		im.mu.Lock()
+		defer im.mu.Unlock()
+		im.postponed++
+		return outcome{}, nil
+	}
+	in := im.newInput(d, opened)
 	if ok, err := im.checkRetention(ctx, d, &in); !ok || err != nil {
 		return outcome{}, err
 	}
@@ -38,24 +46,29 @@ func (im *importer) importDownsampled(ctx context.Context, d dayPlan, inputs []*
 	if err != nil {
 		return outcome{}, fmt.Errorf("count the tenant's samples of %s: %w", cliutil.Day(d.from), err)
 	}
-	im.showProgress(fmt.Sprintf("converting %s (%s)", cliutil.Day(d.from), cliutil.Plural(len(inputs), "downsampled block")))
+	inputs := cliutil.Plural(len(opened), "downsampled block")
+	im.showProgress(fmt.Sprintf("converting %s (%s)", cliutil.Day(d.from), inputs))
 
+	resolutions := d.resolutions(im.ReplicaLabels)
 	var blocks []*block.Manifest
-	var e *estimator // In the end, that of the coarsest resolution, which has all series.
+	var estimators []*estimator
 	for _, res := range downsample.Resolutions {
-		e = im.newEstimator(d, inputs, res, stored)
+		isTooCoarse := func(o *openBlock) bool { return resolutions[o.site] > res.Width }
+		e := im.newEstimator(d, slices.DeleteFunc(slices.Clone(opened), isTooCoarse), res, stored)
 		m, err := e.write(ctx, in, dir)
 		if err != nil {
 			return outcome{}, blameInput(err)
 		}
 		blocks = append(blocks, m)
+		estimators = append(estimators, e)
 	}
-	im.addOmissions(d, e.omitted)
-	coarsest := blocks[len(blocks)-1]
+
+	// Only the coarsest resolution has all series.
+	coarsest, e := blocks[len(blocks)-1], estimators[len(estimators)-1]
+	im.addSkipped(d, e.skipped)
 	if coarsest.Samples == 0 {
 		return outcome{}, nil
 	}
-
 	raw, err := build.Write(ctx, build.Output{Dir: dir}, build.Input{From: d.from, To: d.to, Sources: in.Sources})
 	if err != nil {
 		return outcome{}, err
@@ -63,20 +76,39 @@ func (im *importer) importDownsampled(ctx context.Context, d dayPlan, inputs []*
 	blocks = append(blocks, raw)
 	metrics := metricSelector(coarsest.MetricNames(), im.periods.At(d.timeRange()))
 	for _, s := range slices.Sorted(maps.Keys(e.sites)) {
-		filter := block.Filter{{Series: slices.Concat(e.sites[s], metrics), Hidden: true}}
-		for _, m := range blocks {
-			if m.Resolution < d.resolutionOf(s, im.ReplicaLabels) {
-				m.PartiallyExpired = block.UnionFilters(m.PartiallyExpired, []block.Filter{filter})
-			} else {
-				m.Estimated = block.UnionFilters(m.Estimated, []block.Filter{filter})
-			}
-		}
+		markEstimated(blocks, slices.Concat(e.sites[s], metrics), resolutions[s])
 	}
+
 	result := outcome{samples: coarsest.Samples, series: coarsest.Series}
 	for _, m := range blocks {
+		if err := im.uploadFiles(ctx, dir, m); err != nil {
+			return outcome{}, err
+		}
 		result.bytes += m.Bytes()
 	}
-	return result, im.publishTogether(ctx, dir, blocks)
+	return result, im.publish(ctx, blocks...)
+}
+
+// awaitsDeletion reports whether a deletion that can still be undone masks blocks of the day. The compactor would not
+// combine those with imported blocks during the undo window, and queries would return only one or the other.
+func (im *importer) awaitsDeletion(d dayPlan) bool {
+	received := im.periods.At(d.timeRange()).Received
+	return slices.ContainsFunc(im.active, func(t *block.Tombstone) bool {
+		return t.State == block.TombstonePending && slices.ContainsFunc(received, t.Masks)
+	})
+}
+
+// markEstimated records in the blocks of a day that some series have estimated aggregates from the given resolution on,
+// and that finer blocks lack those series.
+func markEstimated(blocks []*block.Manifest, selector block.Selector, resolution int64) {
+	filters := []block.Filter{{{Series: selector, Hidden: true}}}
+	for _, m := range blocks {
+		if m.Resolution < resolution {
+			m.PartiallyExpired = block.UnionFilters(m.PartiallyExpired, filters)
+		} else {
+			m.Estimated = block.UnionFilters(m.Estimated, filters)
+		}
+	}
 }
 
 // countStored counts the samples that the tenant has of a day, in raw blocks or in aggregates.
@@ -95,16 +127,16 @@ type estimator struct {
 	resolution     downsample.Resolution
 	replicaLabels  []string
 	keepOutOfRange bool
-	inputs         []*openBlock // Those of the sites that have the resolution.
+	inputs         []*openBlock // The blocks of the sites that have the resolution.
 	stored         scan.SampleCounts
 
 	// sites has, for each site with imported series, the external labels that all of those series have.
 	sites   map[site]block.Selector
-	omitted omittedAggregates
+	skipped skippedAggregates
 }
 
-// omittedAggregates describes what an import has left out of downsampled blocks.
-type omittedAggregates struct {
+// skippedAggregates describes what an import has left out of downsampled blocks.
+type skippedAggregates struct {
 	stored     int         // Series that the tenant already has.
 	overlapped seriesTally // Series of which the tenant and the source each have time that the other lacks.
 	invalid    int         // Windows with impossible GPU readings.
@@ -114,15 +146,12 @@ type omittedAggregates struct {
 func (im *importer) newEstimator(
 	d dayPlan, inputs []*openBlock, res downsample.Resolution, stored scan.SampleCounts,
 ) *estimator {
-	isTooCoarse := func(o *openBlock) bool {
-		return d.resolutionOf(o.source.site(im.ReplicaLabels), im.ReplicaLabels) > res.Width
-	}
 	return &estimator{
 		request:        thanos.Request{TimeRange: d.timeRange(), Width: res.Width},
 		resolution:     res,
 		replicaLabels:  im.ReplicaLabels,
 		keepOutOfRange: im.KeepOutOfRange,
-		inputs:         slices.DeleteFunc(slices.Clone(inputs), isTooCoarse),
+		inputs:         inputs,
 		stored:         stored,
 		sites:          map[site]block.Selector{},
 	}
@@ -145,7 +174,7 @@ func (e *estimator) estimate(s build.ForeignSeries) (*downsample.Aggregates, err
 	for i, chunks := range s.Replicas {
 		r, err := thanos.Estimate(req, chunks)
 		if errors.Is(err, thanos.ErrHistograms) {
-			e.omitted.histograms.add(s.Labels)
+			e.skipped.histograms.add(s.Labels)
 			return nil, nil
 		}
 		if err != nil {
@@ -159,7 +188,7 @@ func (e *estimator) estimate(s build.ForeignSeries) (*downsample.Aggregates, err
 	if best.Samples > 0 && e.prefersStored(s.Labels, best.Summaries) {
 		return nil, nil
 	}
-	e.omitted.invalid += best.Invalid
+	e.skipped.invalid += best.Invalid
 	if best.Samples == 0 {
 		return nil, nil
 	}
@@ -177,25 +206,24 @@ func (e *estimator) prefersStored(ls labels.Labels, summaries []downsample.Summa
 	for _, s := range summaries {
 		inSource.Add(s.LastTime, int64(s.Count))
 	}
-	if stored.Covers(inSource) { // A few more samples are no reason to replace exact data with estimates.
-		e.omitted.stored++
+	if stored.HasMostOf(inSource) { // A few more samples are no reason to replace exact data with estimates.
+		e.skipped.stored++
 		return true
 	}
-	if !inSource.Covers(stored) {
-		e.omitted.overlapped.add(ls)
+	if !inSource.HasMostOf(stored) {
+		e.skipped.overlapped.add(ls)
 	}
 	return stored.Total() >= inSource.Total()
 }
 
 // addToSite records that a series of a block is imported.
 func (e *estimator) addToSite(ls labels.Labels, o *openBlock) {
-	s := o.source.site(e.replicaLabels)
-	common, ok := e.sites[s]
+	common, ok := e.sites[o.site]
 	if !ok {
 		common = equalityMatchers(labels.NewBuilder(o.view.labels()).Del(e.replicaLabels...).Labels())
 	}
 	// A series may have a value of its own for a label of Config.Labels.
-	e.sites[s] = slices.DeleteFunc(common, func(m *labels.Matcher) bool { return !m.Matches(ls.Get(m.Name)) })
+	e.sites[o.site] = slices.DeleteFunc(common, func(m *labels.Matcher) bool { return !m.Matches(ls.Get(m.Name)) })
 }
 
 func equalityMatchers(ls labels.Labels) (matchers block.Selector) {
@@ -213,7 +241,7 @@ const maxListedMetrics = 500
 func metricSelector(imported []string, day *catalog.Period) block.Selector {
 	var others []string
 	for _, m := range slices.Concat(day.Received, day.Downsampled()) {
-		if len(m.Estimated) == 0 {
+		if !isEstimated(m) {
 			others = source.Union(others, m.MetricNames())
 		}
 	}
@@ -229,35 +257,17 @@ func metricSelector(imported []string, day *catalog.Period) block.Selector {
 	return nil
 }
 
-// publishTogether uploads the blocks of a day, and adds them in one commit.
-func (im *importer) publishTogether(ctx context.Context, dir string, blocks []*block.Manifest) error {
-	if err := im.Catalog.Create(ctx, im.Tenant); err != nil {
-		return err
-	}
-	for _, m := range blocks {
-		if err := im.uploadFiles(ctx, dir, m); err != nil {
-			return err
-		}
-		if err := im.Catalog.UploadManifest(ctx, im.Tenant, m); err != nil {
-			return err
-		}
-	}
-	_, err := im.Catalog.Add(ctx, im.Tenant, blocks, catalog.Because(catalog.KindImport, cliutil.Day(blocks[0].From)))
-	return err
-}
-
-// addOmissions adds those of a day to the report.
-func (im *importer) addOmissions(d dayPlan, o omittedAggregates) {
-	im.mu.Lock()
-	defer im.mu.Unlock()
-	im.omitted.stored += o.stored
-	im.omitted.invalid += o.invalid
-	if o.overlapped.n > 0 {
-		im.warnings = append(im.warnings, cliutil.Day(d.from)+": "+o.overlapped.describe(
-			"for which the tenant and the source each have hours that the other lacks")+
+// addSkipped adds what was skipped of a day to the report.
+func (im *importer) addSkipped(d dayPlan, s skippedAggregates) {
+	if s.overlapped.n > 0 {
+		im.warn(d, s.overlapped.describe("for which the tenant and the source each have hours that the other lacks")+
 			"; only the aggregates with more samples are kept")
 	}
-	if o.histograms.n > im.omitted.histograms.n {
-		im.omitted.histograms = o.histograms
+	im.mu.Lock()
+	defer im.mu.Unlock()
+	im.skipped.stored += s.stored
+	im.skipped.invalid += s.invalid
+	if s.histograms.n > im.skipped.histograms.n {
+		im.skipped.histograms = s.histograms
 	}
 }

@@ -25,7 +25,7 @@ type retentionCheck struct {
 	closed         scan.SampleCounts // See scan.Reader.ClosedSeries.
 	outlivedFilter block.Filter      // See retention.Rules.PastAllRetention.
 
-	expired  seriesTally // Rejected, because they are closed and their aggregates lack some of the source's samples.
+	rejected seriesTally // Closed, and their aggregates lack some of the source's samples.
 	outlived seriesTally // Older than every retention period.
 	repeated int         // Closed, but their aggregates cover the source's samples.
 	visible  bool        // Some series is neither closed nor outlived.
@@ -52,7 +52,7 @@ func (t *seriesTally) add(ls labels.Labels) {
 // remains to be imported.
 func (im *importer) checkRetention(ctx context.Context, d dayPlan, in *build.Input) (ok bool, err error) {
 	c := &retentionCheck{day: d.timeRange(), outlivedFilter: im.Retention.PastAllRetention(d.to, im.Now())}
-	if !d.downsampled { // Aggregates never replace fuller ones.
+	if !d.downsampled { // The compactor keeps the fuller version, so aggregates need no check.
 		day := im.periods.At(c.day)
 		c.closed, err = im.newReader().ClosedSeries(ctx, im.Tenant, c.day, day.Raw(), day.Downsampled(), im.ReplicaLabels)
 		if err != nil {
@@ -67,17 +67,17 @@ func (im *importer) checkRetention(ctx context.Context, d dayPlan, in *build.Inp
 	}
 	im.mu.Lock()
 	im.checks = append(im.checks, c)
-	im.omitted.stored += c.repeated
+	im.skipped.stored += c.repeated
 	im.mu.Unlock()
 	in.Omit = c.closed.Has
-	if c.expired.n == 0 {
+	if c.rejected.n == 0 {
 		return c.visible, nil
 	}
 	// The day is only partly imported, so it must not count as done: a later run has to report the rejected series
 	// again, or import them if their aggregates have expired.
 	// An import is recognized by its source IDs, so derive other IDs from the set of rejected series. untimed removes
 	// the time of this run, so that a rerun that rejects the same series finds the partial import.
-	in.Sources = deriveSources(untimed(in.Sources), fmt.Sprintf("without=%x", c.expired.hash), im.Now())
+	in.Sources = deriveSources(untimed(in.Sources), fmt.Sprintf("without=%x", c.rejected.hash), im.Now())
 	return c.visible && !catalog.IsImported(im.existing, c.day, in.Sources), nil
 }
 
@@ -95,10 +95,10 @@ func (c *retentionCheck) run(ctx context.Context, blocks []tsdb.BlockReader) err
 			case isClosed:
 				// A wider import meets the series of a narrower one again. Only further samples would be lost.
 				samples[hash] = cmp.Or(samples[hash], new(scan.HourlyCounts))
-				if err := countSamples(samples[hash]); err != nil || stored.Covers(*samples[hash]) {
+				if err := countSamples(samples[hash]); err != nil || stored.HasMostOf(*samples[hash]) {
 					return err
 				}
-				c.expired.add(ls)
+				c.rejected.add(ls)
 			case c.outlivedFilter.Hides(ls):
 				c.outlived.add(ls)
 			default:
@@ -111,11 +111,11 @@ func (c *retentionCheck) run(ctx context.Context, blocks []tsdb.BlockReader) err
 			return err
 		}
 	}
-	c.repeated = len(samples) - c.expired.n
+	c.repeated = len(samples) - c.rejected.n
 	return nil
 }
 
-// eachSeriesOfDay calls f for the series of b that have chunks in a day. countSamples reads those of a raw block.
+// eachSeriesOfDay calls f for the series of b that have chunks in a day. countSamples works only for a raw block.
 func eachSeriesOfDay(
 	ctx context.Context, b tsdb.BlockReader, day block.TimeRange,
 	f func(ls labels.Labels, countSamples func(*scan.HourlyCounts) error) error,
@@ -141,7 +141,8 @@ func eachSeriesOfDay(
 		return nil
 	}
 	return bucket.EachSeries(ctx, b, &metas, func(_ storage.SeriesRef, ls labels.Labels) error {
-		metas = slices.DeleteFunc(metas, func(m chunks.Meta) bool { return !m.OverlapsClosedInterval(day.From, day.MaxTime()) })
+		isOutside := func(m chunks.Meta) bool { return !m.OverlapsClosedInterval(day.From, day.MaxTime()) }
+		metas = slices.DeleteFunc(metas, isOutside)
 		if len(metas) == 0 {
 			return nil
 		}

@@ -14,6 +14,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 // Thanos keeps the external labels of a sender, such as {cluster="eu-1", replica="a"}, in the meta.json of its blocks.
@@ -43,16 +44,45 @@ func likelyReplicaLabels(senders []labels.Labels) []string {
 	found := map[string]bool{}
 	for _, ls := range senders {
 		ls.Range(func(l labels.Label) {
-			words := strings.Split(strings.ToLower(l.Name), "_")
-			saysSo := slices.Contains(words, "ha") || strings.Contains(strings.ToLower(l.Name+" "+l.Value), "replica")
 			prefix, isFirstPod := strings.CutSuffix(l.Value, "-0")
 			hasSecondPod := isFirstPod && isSender[labels.NewBuilder(ls).Set(l.Name, prefix+"-1").Labels().String()]
-			if saysSo || hasSecondPod {
+			if saysReplica(l) || hasSecondPod {
 				found[l.Name] = true
 			}
 		})
 	}
 	return slices.Sorted(maps.Keys(found))
+}
+
+func saysReplica(l labels.Label) bool {
+	words := strings.Split(strings.ToLower(l.Name), "_")
+	return slices.Contains(words, "ha") || strings.Contains(strings.ToLower(l.Name+" "+l.Value), "replica")
+}
+
+// checkReplicas rejects a plan in which two sites with downsampled blocks of one day differ only in labels that name
+// HA replicas. Their series would count twice for good, because aggregates cannot be deduplicated later.
+func checkReplicas(days []dayPlan, replicaLabels []string) error {
+	for _, d := range days {
+		if !d.downsampled {
+			continue
+		}
+		sites := map[site]*sourceBlock{} // By what the site would be without those labels.
+		for _, b := range d.blocks {
+			suspects := slices.Clone(replicaLabels)
+			b.externalLabels().Range(func(l labels.Label) {
+				if saysReplica(l) {
+					suspects = append(suspects, l.Name)
+				}
+			})
+			if other := sites[b.site(suspects)]; other != nil && other.site(replicaLabels) != b.site(replicaLabels) {
+				return series.Errorf(series.Invalid, "the downsampled blocks of %s and %s look like an HA pair; set "+
+					"--deduplication.replica-label, or else import each by itself with --match",
+					other.externalLabels(), b.externalLabels())
+			}
+			sites[b.site(suspects)] = b
+		}
+	}
+	return nil
 }
 
 // findConflicts returns the sorted names of the external labels for which some series of the blocks has another value.

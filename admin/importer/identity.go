@@ -47,13 +47,13 @@ func (im *importer) expiredFilters(b *sourceBlock, day block.TimeRange) (expired
 		blocks = period.Coarsest().Versions
 	}
 	// Series that were imported as aggregates look like expired ones, but have lost nothing.
-	isEstimated := func(f block.Filter) bool {
+	marksEstimates := func(f block.Filter) bool {
 		return slices.ContainsFunc(period.Coarsest().Versions, func(m *block.Manifest) bool {
 			return slices.ContainsFunc(m.Estimated, f.Equal)
 		})
 	}
 	for _, m := range blocks {
-		for _, f := range slices.Concat(m.Expired, slices.DeleteFunc(slices.Clone(m.PartiallyExpired), isEstimated)) {
+		for _, f := range slices.Concat(m.Expired, slices.DeleteFunc(slices.Clone(m.PartiallyExpired), marksEstimates)) {
 			expired = append(expired, fmt.Sprint(f))
 		}
 	}

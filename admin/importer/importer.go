@@ -110,10 +110,17 @@ func Run(ctx context.Context, cfg Config) (err error) {
 	} else if err := im.printSenders(ctx); err != nil {
 		return err
 	}
+	replicaErr := checkReplicas(im.plan.days, im.ReplicaLabels)
 	if cfg.DryRun {
 		im.printPlan()
 		im.printSkipped()
+		if replicaErr != nil {
+			im.printf("would refuse to start: %v", replicaErr)
+		}
 		return im.corruptionError()
+	}
+	if replicaErr != nil {
+		return replicaErr
 	}
 	if err := im.Bucket.CheckCommits(ctx); err != nil {
 		return err
@@ -147,7 +154,7 @@ func Run(ctx context.Context, cfg Config) (err error) {
 		}
 		return errors.Join(im.reportPull(), fmt.Errorf("%w; run the same command again to resume", err))
 	}
-	return errors.Join(im.corruptionError(), im.reportRetention(), im.reportHistograms(), im.reportPull())
+	return errors.Join(im.corruptionError(), im.reportRetention(), im.reportDownsampled(), im.reportPull())
 }
 
 type importer struct {
@@ -176,8 +183,9 @@ type importer struct {
 	finishedBytes int64   // Their input size.
 	uploaded      outcome // The total of uploadedDays.
 	uploadedDays  []dayPlan
-	omitted       omittedAggregates
+	skipped       skippedAggregates
 	warnings      []string
+	postponed     int               // Downsampled days that have to wait for a deletion.
 	failed        []error           // One per failed day.
 	checks        []*retentionCheck // One per day on which retention affects some series.
 	existingDays  int               // Days that were already imported.
@@ -194,7 +202,7 @@ func (im *importer) planner() planner {
 	if im.Range != (block.TimeRange{}) {
 		within = block.TimeRange{From: block.UTCDays.Day(im.Range.From).From, To: block.UTCDays.Day(im.Range.MaxTime()).To}
 	}
-	hasNoEstimates := func(m *block.Manifest) bool { return len(m.Estimated) == 0 }
+	hasNoEstimates := func(m *block.Manifest) bool { return !isEstimated(m) }
 	return planner{
 		estimated:     slices.DeleteFunc(im.periods.Downsampled(), hasNoEstimates),
 		within:        within,
@@ -236,27 +244,27 @@ func (im *importer) listDestination(ctx context.Context) (err error) {
 		return err
 	}
 	im.manifestErr = listing.RawDamage
-	if im.existing, err = im.filterComplete(ctx, listing.Raw); err != nil {
+	objects, err := bucket.List(ctx, im.Bucket, block.TenantPrefix(im.Tenant)+"/", objstore.WithRecursiveIter())
+	if err != nil {
 		return err
 	}
+	slices.Sort(objects)
+	im.existing = im.filterComplete(listing.Raw, objects)
 	// Imported samples may replace deleted aggregates only once the deletion is final, and so cannot be canceled.
 	notFinal := func(t *block.Tombstone) bool { return t.State != block.TombstoneFinal }
-	downsampled := block.AttachTombstones(listing.Downsampled, slices.DeleteFunc(slices.Clone(im.active), notFinal))
+	final := slices.DeleteFunc(slices.Clone(im.active), notFinal)
+	downsampled := block.AttachTombstones(im.filterComplete(listing.Downsampled, objects), final)
 	im.periods = catalog.Listing{Raw: im.existing, Downsampled: downsampled}.Periods(catalog.PeriodOptions{})
 	return nil
 }
 
-// filterComplete returns the blocks whose files all exist. Importing a day again thus repairs it.
-func (im *importer) filterComplete(ctx context.Context, blocks []*block.Manifest) ([]*block.Manifest, error) {
-	objects, err := bucket.List(ctx, im.Bucket, block.TenantPrefix(im.Tenant)+"/", objstore.WithRecursiveIter())
-	if err != nil {
-		return nil, err
-	}
-	slices.Sort(objects)
+// filterComplete returns the blocks whose files are all among the sorted objects. Importing a day again thus repairs
+// it.
+func (im *importer) filterComplete(blocks []*block.Manifest, objects []string) []*block.Manifest {
 	isMissing := func(name string) bool { return !block.Contains(objects, name) }
 	return slices.DeleteFunc(slices.Clone(blocks), func(m *block.Manifest) bool {
 		return slices.ContainsFunc(m.Objects(im.Tenant), isMissing)
-	}), nil
+	})
 }
 
 // peakDiskUsage is 0 for a server, whose size is not known in advance.
@@ -290,8 +298,8 @@ func (im *importer) importAll(ctx context.Context) (err error) {
 	}
 }
 
-// importPlan imports the raw days, and then what the downsampled ones add to them. It returns errBlockUnavailable if the
-// plan is out of date.
+// importPlan imports the raw days, and then what the downsampled ones add to them. It returns errBlockUnavailable if
+// the plan is out of date.
 func (im *importer) importPlan(ctx context.Context, cache *blockCache) error {
 	for days := range source.Runs(im.plan.days, func(d dayPlan) bool { return d.downsampled }) {
 		if days[0].downsampled {
@@ -421,28 +429,37 @@ func (im *importer) upload(ctx context.Context, dir string, d dayPlan, m *block.
 
 var errMasked = errors.New("a replacement would mask the block")
 
-// publish commits a block, exempt from all replacements that precede the commit. A block.Replacement is a tombstone by
-// which recomputed results of rules hide earlier ones, and rulers may commit one at any time. It does not apply to a
-// block that lists its ID as a source.
-func (im *importer) publish(ctx context.Context, m *block.Manifest) error {
+// publish commits the blocks of a day together, exempt from all replacements that precede the commit. A
+// block.Replacement is a tombstone by which recomputed results of rules hide earlier ones, and rulers may commit one at
+// any time. It does not apply to a block that lists its ID as a source. The blocks must have the same sources.
+func (im *importer) publish(ctx context.Context, blocks ...*block.Manifest) error {
+	if err := im.Catalog.Create(ctx, im.Tenant); err != nil {
+		return err
+	}
+	first := blocks[0]
 	for {
-		masks, err := im.maskingReplacements(ctx, m)
+		masks, err := im.maskingReplacements(ctx, first)
 		if err != nil {
 			return err
 		}
-		m.Sources = append(m.Sources, masks...)
-		slices.SortFunc(m.Sources, ulid.ULID.Compare)
-		_, err = im.Catalog.Publish(ctx, im.Tenant, m, func(*catalog.Version) (*catalog.Commit, error) {
+		for _, m := range blocks {
+			m.Sources = append(m.Sources, masks...)
+			slices.SortFunc(m.Sources, ulid.ULID.Compare)
+			if err := im.Catalog.UploadManifest(ctx, im.Tenant, m); err != nil {
+				return err
+			}
+		}
+		_, err = im.Catalog.Add(ctx, im.Tenant, blocks, func(*catalog.Version) (*catalog.Commit, error) {
 			// Check again, against at least the catalog version that this commit follows. If the check sees a later version,
 			// the commit conflicts, so no replacement can slip in unnoticed.
-			newMasks, err := im.maskingReplacements(ctx, m)
+			newMasks, err := im.maskingReplacements(ctx, first)
 			if err != nil {
 				return nil, err
 			}
 			if len(newMasks) > 0 {
 				return nil, errMasked
 			}
-			return &catalog.Commit{Kind: catalog.KindImport, Reason: cliutil.Day(m.From)}, nil
+			return &catalog.Commit{Kind: catalog.KindImport, Reason: cliutil.Day(first.From)}, nil
 		})
 		if !errors.Is(err, errMasked) {
 			return err
@@ -503,6 +520,9 @@ func (im *importer) importRaw(ctx context.Context, d dayPlan, blocks []*openBloc
 	if ok, err := im.checkRetention(ctx, d, &in); !ok || err != nil {
 		return outcome{}, err
 	}
+	if im.hasEstimates(d) {
+		im.warn(d, keepsEstimates)
+	}
 	in.Sources = append(in.Sources, im.overriddenDeletions(d)...)
 	im.showProgress(fmt.Sprintf("converting %s (%s)", cliutil.Day(d.from), cliutil.Plural(len(blocks), "block")))
 	m, err := build.Write(ctx, build.Output{Dir: dir}, in)
@@ -513,6 +533,22 @@ func (im *importer) importRaw(ctx context.Context, d dayPlan, blocks []*openBloc
 		return outcome{}, nil
 	}
 	return outcome{samples: m.Samples, bytes: m.Bytes(), series: m.Series}, im.upload(ctx, dir, d, m)
+}
+
+const keepsEstimates = "the tenant has aggregates from downsampled blocks. A series keeps those unless the imported " +
+	"samples cover them, and the day gets no ledger. To replace the aggregates, delete the day first"
+
+func (im *importer) hasEstimates(d dayPlan) bool {
+	return slices.ContainsFunc(im.periods.At(d.timeRange()).Downsampled(), isEstimated)
+}
+
+func isEstimated(m *block.Manifest) bool { return len(m.Estimated) > 0 }
+
+// warn adds a warning about a day to the report.
+func (im *importer) warn(d dayPlan, text string) {
+	im.mu.Lock()
+	defer im.mu.Unlock()
+	im.warnings = append(im.warnings, cliutil.Day(d.from)+": "+text)
 }
 
 func (im *importer) newInput(d dayPlan, blocks []*openBlock) build.Input {
@@ -528,8 +564,8 @@ func views(blocks []*openBlock) (views []tsdb.BlockReader) {
 	return views
 }
 
-// overriddenDeletions returns the IDs of the tombstones of a day. A tombstone does not apply to a block that lists it as
-// a source, so deleted data can be imported again.
+// overriddenDeletions returns the IDs of the tombstones of a day. A tombstone does not apply to a block that lists it
+// as a source, so deleted data can be imported again.
 func (im *importer) overriddenDeletions(d dayPlan) (ids []ulid.ULID) {
 	for _, tomb := range im.active {
 		if tomb.TimeRange().Overlaps(d.timeRange()) {

@@ -602,7 +602,7 @@ func TestImportPastRetention(t *testing.T) {
 		// June 15 is skipped, because both series are past all retention. June 16 is imported whole for the sake of
 		// util, with a warning about debug; see checkRetention.
 		require.ErrorContains(t, env.run(source, ""), "2025-06-15: 2 series older than every retention period")
-		require.Contains(t, env.out.String(), "warning: 2025-06-16: queries will not return 1 series older than every")
+		require.Contains(t, env.out.String(), "warning: 2025-06-16: retention will remove 1 series older than every")
 		require.Equal(t, map[string]int{"16 util{}": 144, "16 debug{}": 144}, env.sampleCounts())
 	}
 }

@@ -105,7 +105,7 @@ func (pl planner) plan(blocks []*sourceBlock) plan {
 			continue
 		}
 		rawBlocks, downsampledBlocks := pl.chooseBlocks(p.usable, day)
-		raw := pl.planDay(rawBlocks, day)
+		raw := pl.planRaw(rawBlocks, day)
 		downsampled := pl.planDownsampled(downsampledBlocks, day)
 		if len(raw.blocks) > 0 {
 			p.days = append(p.days, raw)
@@ -229,48 +229,57 @@ func (pl planner) days(blocks []*sourceBlock) []block.TimeRange {
 	return slices.SortedFunc(maps.Keys(days), func(a, b block.TimeRange) int { return cmp.Compare(b.From, a.From) })
 }
 
-// planDay plans those of a day's blocks that have not been imported into it.
-func (pl planner) planDay(blocks []*sourceBlock, day block.TimeRange) dayPlan {
-	d := dayPlan{from: day.From, to: day.To}
+// planRaw plans those of a day's raw blocks that have not been imported into it.
+func (pl planner) planRaw(blocks []*sourceBlock, day block.TimeRange) dayPlan {
+	return pl.newDayPlan(pl.missing(blocks, pl.existing, day), day)
+}
+
+// planDownsampled plans all of a day's downsampled blocks, unless all have been imported. Unlike samples, aggregates
+// from different imports cannot be merged.
+func (pl planner) planDownsampled(blocks []*sourceBlock, day block.TimeRange) dayPlan {
+	if len(pl.missing(blocks, pl.estimated, day)) == 0 {
+		return dayPlan{}
+	}
+	d := pl.newDayPlan(blocks, day)
+	d.downsampled = true
+	return d
+}
+
+// missing returns the blocks that have not been imported into a day of the existing blocks.
+func (pl planner) missing(blocks []*sourceBlock, existing []*block.Manifest, day block.TimeRange) []*sourceBlock {
+	return slices.DeleteFunc(slices.Clone(blocks), func(b *sourceBlock) bool {
+		return catalog.IsImported(existing, day, pl.sources(b, day))
+	})
+}
+
+// sources returns the IDs under which b is imported into a day. Each has a hash of the original ID and the fingerprint,
+// which covers the options of the import. catalog.IsImported compares only the hashes, so a repeated import is
+// recognized although the time differs; see identity.go.
+func (pl planner) sources(b *sourceBlock, day block.TimeRange) []ulid.ULID {
+	return deriveSources(b.sourcesToDerive(), pl.fingerprint(b, day), pl.now)
+}
+
+func (pl planner) newDayPlan(blocks []*sourceBlock, day block.TimeRange) dayPlan {
+	d := dayPlan{from: day.From, to: day.To, blocks: blocks}
 	for _, b := range blocks {
-		// Each derived ID has a hash of the original ID and the fingerprint, which covers the options of the import.
-		// IsImported compares only the hashes, so a repeated import is recognized although now differs; see
-		// identity.go.
-		sources := deriveSources(b.sourcesToDerive(), pl.fingerprint(b, day), pl.now)
-		if !catalog.IsImported(pl.existing, day, sources) {
-			d.blocks = append(d.blocks, b)
-			d.sources = append(d.sources, sources...)
-			tr := b.timeRange()
-			fraction := float64(min(tr.To, d.to)-max(tr.From, d.from)) / float64(tr.To-tr.From)
-			d.bytes += int64(fraction * float64(b.bytes))
-		}
+		d.sources = append(d.sources, pl.sources(b, day)...)
+		tr := b.timeRange()
+		fraction := float64(min(tr.To, d.to)-max(tr.From, d.from)) / float64(tr.To-tr.From)
+		d.bytes += int64(fraction * float64(b.bytes))
 	}
 	slices.SortFunc(d.sources, ulid.ULID.Compare)
 	d.sources = slices.Compact(d.sources)
 	return d
 }
 
-// planDownsampled plans all of a day's downsampled blocks, unless all have been imported. Unlike samples, the aggregates
-// of a series from different imports cannot be merged.
-func (pl planner) planDownsampled(blocks []*sourceBlock, day block.TimeRange) dayPlan {
-	pl.existing = pl.estimated
-	if missing := pl.planDay(blocks, day); len(missing.blocks) == 0 {
-		return missing
-	}
-	pl.existing = nil
-	d := pl.planDay(blocks, day)
-	d.downsampled = true
-	return d
-}
-
-// resolutionOf returns the finest resolution at which the day has all blocks of a site.
-func (d dayPlan) resolutionOf(s site, replicaLabels []string) (resolution int64) {
+// resolutions returns, for each site, the finest resolution at which the day has all blocks of that site.
+func (d dayPlan) resolutions(replicaLabels []string) map[site]int64 {
+	resolutions := map[site]int64{}
 	for _, b := range d.blocks {
-		if b.site(replicaLabels) == s {
-			resolution = max(resolution, b.resolution())
-		}
+		s := b.site(replicaLabels)
+		resolutions[s] = max(resolutions[s], b.resolution())
 	}
-	return resolution
+	return resolutions
 }
 
 func (d dayPlan) timeRange() block.TimeRange { return block.TimeRange{From: d.from, To: d.to} }

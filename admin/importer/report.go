@@ -3,6 +3,7 @@ package importer
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -13,6 +14,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/cliutil"
@@ -28,7 +30,8 @@ func location(b *bucket.Client) string { return cmp.Or(b.Location, b.LocalDir) }
 func (im *importer) printSenders(ctx context.Context) error {
 	pl := im.planner()
 	if im.Range != (block.TimeRange{}) {
-		im.printf("time range: the whole UTC days from %s to %s", cliutil.Day(pl.within.From), cliutil.Day(pl.within.MaxTime()))
+		im.printf("time range: the whole UTC days from %s to %s",
+			cliutil.Day(pl.within.From), cliutil.Day(pl.within.MaxTime()))
 	}
 	bySender := map[string][]*sourceBlock{}
 	for _, b := range im.plan.usable {
@@ -83,7 +86,13 @@ func describeResolutions(pl planner, blocks []*sourceBlock) string {
 // are no source blocks or sizes to print.
 func (im *importer) printPlan() {
 	bytes := int64(0)
-	for _, d := range im.plan.days {
+	var outlived []dayPlan
+	newestFirst := func(a, b dayPlan) int { return cmp.Compare(b.from, a.from) }
+	listed := slices.Clone(im.plan.days)
+	if im.Server == nil {
+		slices.SortStableFunc(listed, newestFirst)
+	}
+	for _, d := range listed {
 		noun := "block"
 		if d.downsampled {
 			noun = "downsampled block"
@@ -98,8 +107,12 @@ func (im *importer) printPlan() {
 		if !d.downsampled && catalog.ExpiredSeries(day.TimeRange, day.Raw(), day.Downsampled(), nil) != nil {
 			im.printf("  series of which only the aggregates remain on this day may be rejected")
 		}
+		if !d.downsampled && im.hasEstimates(d) {
+			im.printf("  %s", keepsEstimates)
+		}
 		if im.Retention.PastAllRetention(d.to, im.Now()) != nil {
 			im.printf("  for some or all series, this day is older than every retention period")
+			outlived = append(outlived, d)
 		}
 	}
 	days := cliutil.Plural(countDays(im.plan.days), "day")
@@ -109,6 +122,9 @@ func (im *importer) printPlan() {
 		im.printf("would import %s from %s (%s) into tenant %s in %s",
 			days, location(im.Source), cliutil.Bytes(bytes), im.Tenant, location(im.Bucket))
 		im.printf("would use up to %s of temporary space in %s", cliutil.Bytes(im.peakDiskUsage()), im.Dir)
+	}
+	if n := countDays(outlived); n > 0 {
+		im.printf("warning: retention rules out some or all series on %s; see --retention", cliutil.Plural(n, "day"))
 	}
 	im.printDownsampled(im.plan.days)
 	im.printOverridden("would override", im.plan.days)
@@ -162,13 +178,10 @@ func (im *importer) printSummary() {
 // printOverridden names the deletions whose samples an import of the days restores, if the source has any.
 func (im *importer) printOverridden(verb string, days []dayPlan) {
 	for _, t := range im.tombstones {
-		n := 0
-		for _, d := range days {
-			if slices.ContainsFunc(d.blocks, func(b *sourceBlock) bool { return b.touchedBy(t, d.timeRange()) }) {
-				n++
-			}
+		isUntouched := func(d dayPlan) bool {
+			return !slices.ContainsFunc(d.blocks, func(b *sourceBlock) bool { return b.touchedBy(t, d.timeRange()) })
 		}
-		if n > 0 {
+		if n := countDays(slices.DeleteFunc(slices.Clone(days), isUntouched)); n > 0 {
 			im.printf("warning: %s deletion %s of %s on %s; repeat the deletion if the source has matching samples",
 				verb, t.ID, t.Selector(), cliutil.Plural(n, "day"))
 		}
@@ -195,10 +208,11 @@ func (im *importer) printSkipped() {
 			}
 		}
 	}
-	if n := im.omitted.stored; n > 0 {
-		im.printf("skipped: %s (the tenant already has at least 98%% of their samples, raw or as aggregates)", cliutil.Plural(n, "series-day"))
+	if n := im.skipped.stored; n > 0 {
+		im.printf("skipped: %s (the tenant already has at least %d%% of their samples, raw or as aggregates)",
+			cliutil.Plural(n, "series-day"), scan.MostPercent)
 	}
-	if n := im.omitted.invalid; n > 0 {
+	if n := im.skipped.invalid; n > 0 {
 		im.printf("skipped: %s (impossible GPU readings; see --write.keep-out-of-range)",
 			cliutil.Plural(n, "downsampled interval"))
 	}
@@ -230,8 +244,8 @@ func (im *importer) reportRetention() error {
 		im.printf("rejected: %s", rejected[len(rejected)-1])
 	}
 	for _, c := range im.checks {
-		if c.expired.n > 0 {
-			reject(c, c.expired.describe("whose raw samples of that day have expired, so that they take no further ones"))
+		if c.rejected.n > 0 {
+			reject(c, c.rejected.describe("whose raw samples of that day have expired, so that they take no further ones"))
 		}
 		if c.outlived.n == 0 {
 			continue
@@ -240,7 +254,7 @@ func (im *importer) reportRetention() error {
 		// If any series of the day is within retention, the outlived ones are imported with it. Otherwise, checkRetention
 		// has skipped the whole day.
 		if c.visible {
-			im.printf("warning: %s: queries will not return %s", cliutil.Day(c.day.From), outlived)
+			im.printf("warning: %s: retention will remove %s", cliutil.Day(c.day.From), outlived)
 		} else {
 			reject(c, outlived)
 		}
@@ -254,13 +268,19 @@ func (im *importer) reportRetention() error {
 	return series.Errorf(series.Invalid, "rejected samples of %s; see above for %d more", rejected[0], len(rejected)-1)
 }
 
-// reportHistograms returns an error if downsampled native histograms were skipped.
-func (im *importer) reportHistograms() error {
-	if im.omitted.histograms.n == 0 {
-		return nil
+// reportDownsampled returns an error if downsampled data was left out that the tenant does not have.
+func (im *importer) reportDownsampled() error {
+	var errs []error
+	if im.postponed > 0 {
+		errs = append(errs, series.Errorf(series.Invalid, "skipped the downsampled blocks of %s with a deletion that can "+
+			`still be undone; run the import again after its undo window, or after "varve bucket erase"`,
+			cliutil.Plural(im.postponed, "day")))
 	}
-	return series.Errorf(series.Invalid, "skipped up to %s", im.omitted.histograms.describe(
-		"per day of downsampled native histograms"))
+	if histograms := im.skipped.histograms; histograms.n > 0 {
+		errs = append(errs, series.Errorf(series.Invalid, "skipped up to %s",
+			histograms.describe("per day of downsampled native histograms")))
+	}
+	return errors.Join(errs...)
 }
 
 func (t *seriesTally) describe(property string) string {

@@ -27,7 +27,7 @@ func TestImportSelection(t *testing.T) {
 	selector, err := promparser.Parser{}.ParseMetricSelector(`util{cluster="eu"}`)
 	require.NoError(t, err)
 	env.Selectors = []block.Selector{selector}
-	env.Range = block.TimeRange{From: baseTime.Add(30 * time.Hour).UnixMilli(), To: baseTime.Add(48 * time.Hour).UnixMilli()}
+	env.Range = block.TimeRange{From: baseTime.Add(30 * time.Hour).UnixMilli(), To: baseTime.AddDate(0, 0, 2).UnixMilli()}
 	require.NoError(t, env.run(source, ""))
 	require.Contains(t, env.out.String(), "the whole UTC days from 2025-06-16 to 2025-06-16")
 	require.Equal(t, map[string]int{"16 util{cluster=eu}": 144}, env.sampleCounts())
@@ -80,7 +80,7 @@ func TestLikelyReplicaLabels(t *testing.T) {
 		senders []string
 		want    []string
 	}{
-		{"Thanos Ruler", []string{`{thanos_ruler_replica="x"}`, `{thanos_ruler_replica="y"}`}, []string{"thanos_ruler_replica"}},
+		{"Thanos Ruler", []string{`{thanos_ruler_replica="x"}`}, []string{"thanos_ruler_replica"}},
 		{"abbreviation", []string{`{prom_ha="x", shard="0"}`}, []string{"prom_ha"}},
 		{"pods", []string{`{pod="prom-0", site="eu"}`, `{pod="prom-1", site="eu"}`}, []string{"pod"}},
 		{"pods of two sites", []string{`{pod="prom-0", site="eu"}`, `{pod="prom-1", site="us"}`}, nil},

@@ -33,7 +33,7 @@ import (
 func (im *importer) planPull() (p plan) {
 	pl := im.planner()
 	for _, day := range block.UTCDays.Days(im.Range) {
-		d := pl.planDay([]*sourceBlock{im.serverBlock(day)}, day)
+		d := pl.planRaw([]*sourceBlock{im.serverBlock(day)}, day)
 		if len(d.blocks) == 0 {
 			p.existingDays++
 		} else {

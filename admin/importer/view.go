@@ -26,8 +26,8 @@ type blockView struct {
 	external labels.Labels // They replace the labels of a series.
 	defaults labels.Labels // The labels of a series replace these.
 
-	isNarrowed bool
-	selected   []storage.SeriesRef // Sorted. It applies only if isNarrowed is set.
+	hasSelection bool
+	selected     []storage.SeriesRef // Sorted. It applies only if hasSelection is set.
 
 	series   map[storage.SeriesRef][]chunks.Meta   // Chunks of the affected series and of their diverted series.
 	split    map[chunks.ChunkRef]*outofrange.Range // The affected chunks.
@@ -47,21 +47,21 @@ func (v *blockView) labels() labels.Labels {
 	return b.Labels()
 }
 
-// narrow hides the series that match none of the selectors.
-func (v *blockView) narrow(ctx context.Context, selectors []block.Selector) error {
+// selectSeries hides the series that match none of the selectors.
+func (v *blockView) selectSeries(ctx context.Context, selectors []block.Selector) error {
 	err := bucket.EachSeries(ctx, v, nil, func(ref storage.SeriesRef, ls labels.Labels) error {
 		if slices.ContainsFunc(selectors, func(s block.Selector) bool { return s.Matches(ls.Get) }) {
 			v.selected = append(v.selected, ref)
 		}
 		return nil
 	})
-	v.isNarrowed = true
+	v.hasSelection = true
 	return err
 }
 
 // onlySelected removes the hidden series from p.
 func (v *blockView) onlySelected(p index.Postings) index.Postings {
-	if !v.isNarrowed {
+	if !v.hasSelection {
 		return p
 	}
 	return index.Intersect(p, index.NewListPostings(v.selected))

@@ -190,8 +190,8 @@ func (t *Tombstone) Masks(m *Manifest) bool {
 }
 
 // IsExemptFrom reports whether a tombstone has been applied to the block, or precedes its import.
-// The importer lists the active tombstones among a block's sources (see its buildDay), so that deleted data can be
-// imported again.
+// The importer lists the active tombstones among a block's sources (see its overriddenDeletions), so that deleted data
+// can be imported again.
 func (m *Manifest) IsExemptFrom(tombstone ulid.ULID) bool { return m.HasSource(tombstone) }
 
 // Splits reports whether the tombstone starts or ends within a day. The day's aggregates must then be computed again

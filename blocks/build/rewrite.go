@@ -233,10 +233,10 @@ func (w *rewriter) writeMetric(ctx context.Context, metric string) error {
 
 // chooseVersion returns the ranges of one input, given those of a series in the order of the inputs.
 //
-// The first input wins, because the raw samples of a series are complete. Only beside estimated aggregates can they be
-// a part of the day, or a single late sample. The input with the most samples wins then.
+// The first input wins, because the raw samples of a series are complete. But beside estimated aggregates, the raw
+// samples may be a part of the day, or a single late sample. A later input then wins if it has clearly more samples.
 func chooseVersion(ranges []inputRange, hasEstimates bool) (chosen []inputRange, _ error) {
-	most := int64(-1)
+	var best scan.HourlyCounts
 	for version := range source.Runs(ranges, func(r inputRange) int { return r.input }) {
 		if !hasEstimates || len(version) == len(ranges) {
 			return version, nil
@@ -247,8 +247,9 @@ func chooseVersion(ranges []inputRange, hasEstimates bool) (chosen []inputRange,
 				return nil, err
 			}
 		}
-		if counts.Total() > most {
-			chosen, most = version, counts.Total()
+		isFuller := counts.Total() > best.Total() && !best.HasMostOf(counts)
+		if chosen == nil || isFuller {
+			chosen, best = version, counts
 		}
 	}
 	return chosen, nil

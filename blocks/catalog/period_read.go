@@ -235,8 +235,7 @@ func (p *Period) DownsampledOnly() (blocks []*block.Manifest) {
 }
 
 // ExpiredSeries returns a predicate for the series of a day that may have aggregates but no raw samples, or nil if no
-// series that satisfies matchers can be one. Such a series cannot take new samples, because its aggregates would be
-// replaced by those of the new samples alone. The predicate goes by the selectors that have expired, so it also holds
+// series that satisfies matchers can be one. The predicate goes by the selectors that have expired, so it also holds
 // for series that never existed. raw and downsampled are live blocks, sorted by start time.
 func ExpiredSeries(
 	day block.TimeRange, raw, downsampled []*block.Manifest, matchers []*labels.Matcher,

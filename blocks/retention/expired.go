@@ -36,7 +36,7 @@ const ImportGrace = 3 * 24 * time.Hour
 // isInGrace reports whether m is a raw block that is within ImportGrace. The importer's clock may have been ahead, so
 // an import that lies further in the future does not count.
 func isInGrace(m *block.Manifest, now time.Time) bool {
-	return m.ImportedAt != 0 && now.Sub(time.UnixMilli(m.ImportedAt)).Abs() < ImportGrace
+	return m.IsRaw() && m.ImportedAt != 0 && now.Sub(time.UnixMilli(m.ImportedAt)).Abs() < ImportGrace
 }
 
 // Stage identifies what the rules make of data that ends at to (Unix ms). The result of Expired for a block changes

@@ -32,13 +32,17 @@ func (c HourlyCounts) Total() (n int64) {
 	return n
 }
 
-// Covers reports whether c lacks at most 2% of the samples of o. HA replicas and deduplication never quite agree.
-func (c HourlyCounts) Covers(o HourlyCounts) bool {
+// MostPercent is the share of a series' samples that HasMostOf requires. HA replicas and deduplication never quite
+// agree.
+const MostPercent = 98
+
+// HasMostOf reports whether c has at least MostPercent of the samples of o, in the same hours.
+func (c HourlyCounts) HasMostOf(o HourlyCounts) bool {
 	var missing int64
 	for hour := range c {
 		missing += int64(max(0, o[hour]-c[hour]))
 	}
-	return missing*50 <= o.Total()
+	return 100*missing <= (100-MostPercent)*o.Total()
 }
 
 // SampleCounts holds the HourlyCounts of the series of a day. The HA replicas of a series count as one series. The zero
@@ -82,7 +86,8 @@ func (r *Reader) CountSamples(
 		all.replicaLabels = source.Union(all.replicaLabels, m.RemovedReplicaLabels)
 	}
 	for _, m := range blocks {
-		ranges := []Range{{TimeRange: m.TimeRange(), Manifest: m, Columns: []encoding.Column{encoding.Count}, Histograms: true}}
+		columns := []encoding.Column{encoding.Count}
+		ranges := []Range{{TimeRange: m.TimeRange(), Manifest: m, Columns: columns, Histograms: true}}
 		for _, metric := range m.MetricNames() { // One at a time, to bound the memory.
 			soFar := map[uint64]HourlyCounts{} // A series can be in several files.
 			count := func(ls labels.Labels, cursor *Cursor, ref source.Ref) error {

@@ -63,7 +63,7 @@ func (req *Request) candidates(periods, clean []*catalog.Period) []candidates {
 	return all
 }
 
-// estimableFuncs lists those of AggregateColumns that estimated aggregates can answer; see block.Manifest.Estimated.
+// estimableFuncs lists the functions that estimated aggregates can answer; see block.Manifest.Estimated.
 var estimableFuncs = []string{
 	"", "avg_over_time", "count_over_time", "increase", "max_over_time", "min_over_time", "present_over_time", "rate",
 	"sum_over_time",

@@ -1,7 +1,7 @@
 // Package thanos reads the chunks of Thanos' downsampled blocks, and estimates Varve's aggregates from them.
 //
-// Thanos divides time into windows of 5m or 1h. For each window of a series it keeps the count, sum, minimum and maximum
-// of the samples, and the increase that they would have as a counter. The format is defined by the package
+// Thanos divides time into windows of 5m or 1h. For each window of a series it keeps the count, sum, minimum and
+// maximum of the samples, and the increase that they would have as a counter. The format is defined by the package
 // pkg/compact/downsample of Thanos.
 package thanos
 
@@ -31,7 +31,8 @@ const (
 	numAggregates
 )
 
-// Pool decodes the chunks of a block with the given resolution in milliseconds, for Estimate. Pass it to tsdb.OpenBlock.
+// Pool decodes the chunks of a block with the given resolution in milliseconds, for Estimate. Pass it to
+// tsdb.OpenBlock.
 type Pool struct{ Resolution int64 }
 
 // Get implements chunkenc.Pool.

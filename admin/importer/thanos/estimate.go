@@ -39,6 +39,7 @@ func Estimate(req Request, chunks []replicas.Chunk) (r Result, _ error) {
 		if err != nil {
 			return Result{}, err
 		}
+		windows = slices.Grow(windows, len(decoded))
 		for i, w := range decoded {
 			isValid := req.Valid == nil || (!req.Valid.Excludes(w.min) && !req.Valid.Excludes(w.max))
 			if isValid {
@@ -191,8 +192,8 @@ func (w *window) estimateFirst(previous float64) float64 {
 	return previous + step
 }
 
-// times estimates the times of the first and the last sample. The samples are taken to be evenly spaced up to the end of
-// the window, unless the series is known to start or to end within it. usualCount is that of a full window.
+// times estimates the times of the first and the last sample. The samples are taken to be evenly spaced up to the end
+// of the window, unless the series is known to start or to end within it. usualCount is that of a full window.
 func (w *window) times(usualCount float64) (first, last int64) {
 	// Varve's intervals are left-open, so no time may equal w.start.
 	if known := cmp.Or(w.first, w.last); known != nil && w.count == 1 {

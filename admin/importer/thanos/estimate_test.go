@@ -153,7 +153,9 @@ func TestEstimate(t *testing.T) {
 		},
 		{
 			name: "impossible reading", metric: "DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION",
-			chunks:   []replicas.Chunk{chunkOf(t, everyMinute(0, 10, 11, 12, 13, 14, 20, blank, 22, 23, 24, 30, 31, 32, 33, 34))},
+			chunks: []replicas.Chunk{
+				chunkOf(t, everyMinute(0, 10, 11, 12, 13, 14, 20, blank, 22, 23, 24, 30, 31, 32, 33, 34)),
+			},
 			wantLast: []float64{14, 34}, wantIncrease: 24, wantInvalid: 1,
 		},
 	} {
@@ -212,7 +214,8 @@ func TestEstimateHistograms(t *testing.T) {
 	require.NoError(t, err)
 	data := appendInner(appendInner(nil, xorChunk(everyMinute(0, 1))), histograms)
 	data = appendInner(append(data, 0, 0), histograms) // There is no minimum or maximum.
-	_, err = Estimate(Request{TimeRange: firstDay, Width: fiveMinutes}, []replicas.Chunk{pooled(t, aggregateEncoding, data)})
+	chunks := []replicas.Chunk{pooled(t, aggregateEncoding, data)}
+	_, err = Estimate(Request{TimeRange: firstDay, Width: fiveMinutes}, chunks)
 	require.ErrorIs(t, err, ErrHistograms)
 }
 
