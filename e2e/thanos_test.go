@@ -268,6 +268,26 @@ func TestThanosAfterLiveSamples(t *testing.T) {
 	require.Empty(t, slices.Concat(resp.Warnings, resp.Infos))
 }
 
+// TestThanosCompletesADay has a day whose first hours Thanos has downsampled, and whose last hours Varve has received.
+func TestThanosCompletesADay(t *testing.T) {
+	m := newMigration(t)
+	const day = 5
+	// The series of job 3 has lasted from day 3 until 04:28 on day 5.
+	steps := []string{"__name__", "steps_total", "job", "3", "cluster", "us"}
+	m.run("import", filepath.Dir(blocktest.Write(t, func(app storage.AppenderV2) {
+		for at := thanosDay(day).Add(6*time.Hour + time.Second); at.Before(thanosDay(day + 1)); at = at.Add(thanosScrape) {
+			_, err := app.Append(0, labels.FromStrings(steps...), 0, at.UnixMilli(), 1, nil, nil, storage.AppendV2Options{})
+			require.NoError(t, err)
+		}
+	})))
+	m.importThanos("--end=" + thanosDay(day+1).Format(time.DateOnly))
+	m.start()
+	const inThanos, inVarve = 4*3734 - day*2880, 18 * 120
+	waitFor(t, "the day has both parts", func() bool {
+		return m.counts(`steps_total{job="3"}`, day)["us"] == inThanos+inVarve
+	})
+}
+
 func TestThanosDaysAreLikeOthers(t *testing.T) {
 	m := newMigration(t)
 	m.importThanos()

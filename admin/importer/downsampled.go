@@ -65,7 +65,7 @@ func (im *importer) importDownsampled(
 
 	// Only the coarsest resolution has all series.
 	coarsest, e := blocks[len(blocks)-1], estimators[len(estimators)-1]
-	im.addSkipped(d, e.skipped)
+	im.addSkipped(e.skipped)
 	if coarsest.Samples == 0 {
 		return outcome{}, nil
 	}
@@ -137,9 +137,8 @@ type estimator struct {
 
 // skippedAggregates describes what an import has left out of downsampled blocks.
 type skippedAggregates struct {
-	stored     int         // Series that the tenant already has.
-	overlapped seriesTally // Series of which the tenant and the source each have time that the other lacks.
-	invalid    int         // Windows with impossible GPU readings.
+	stored     int // Series that the tenant already has.
+	invalid    int // Windows with impossible GPU readings.
 	histograms seriesTally
 }
 
@@ -185,7 +184,8 @@ func (e *estimator) estimate(s build.ForeignSeries) (*downsample.Aggregates, err
 		}
 	}
 
-	if best.Samples > 0 && e.prefersStored(s.Labels, best.Summaries) {
+	if best.Samples > 0 && e.isStored(s.Labels, best.Summaries) {
+		e.skipped.stored++
 		return nil, nil
 	}
 	e.skipped.invalid += best.Invalid
@@ -196,24 +196,15 @@ func (e *estimator) estimate(s build.ForeignSeries) (*downsample.Aggregates, err
 	return downsample.FromSummaries(best.Summaries, req.Width), nil
 }
 
-// prefersStored reports whether the tenant is better off with what it has of a series than with the summaries.
-func (e *estimator) prefersStored(ls labels.Labels, summaries []downsample.Summary) bool {
+// isStored reports whether the tenant has most of the samples in the summaries. A few more samples are no reason to
+// turn exact data into estimates.
+func (e *estimator) isStored(ls labels.Labels, summaries []downsample.Summary) bool {
 	stored, ok := e.stored.Of(ls)
-	if !ok {
-		return false
-	}
 	var inSource scan.HourlyCounts
 	for _, s := range summaries {
 		inSource.Add(s.LastTime, int64(s.Count))
 	}
-	if stored.HasMostOf(inSource) { // A few more samples are no reason to replace exact data with estimates.
-		e.skipped.stored++
-		return true
-	}
-	if !inSource.HasMostOf(stored) {
-		e.skipped.overlapped.add(ls)
-	}
-	return stored.Total() >= inSource.Total()
+	return ok && stored.HasMostOf(inSource)
 }
 
 // addToSite records that a series of a block is imported.
@@ -258,11 +249,7 @@ func metricSelector(imported []string, day *catalog.Period) block.Selector {
 }
 
 // addSkipped adds what was skipped of a day to the report.
-func (im *importer) addSkipped(d dayPlan, s skippedAggregates) {
-	if s.overlapped.n > 0 {
-		im.warn(d, s.overlapped.describe("for which the tenant and the source each have hours that the other lacks")+
-			"; only the aggregates with more samples are kept")
-	}
+func (im *importer) addSkipped(s skippedAggregates) {
 	im.mu.Lock()
 	defer im.mu.Unlock()
 	im.skipped.stored += s.stored

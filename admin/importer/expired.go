@@ -52,7 +52,7 @@ func (t *seriesTally) add(ls labels.Labels) {
 // remains to be imported.
 func (im *importer) checkRetention(ctx context.Context, d dayPlan, in *build.Input) (ok bool, err error) {
 	c := &retentionCheck{day: d.timeRange(), outlivedFilter: im.Retention.PastAllRetention(d.to, im.Now())}
-	if !d.downsampled { // The compactor keeps the fuller version, so aggregates need no check.
+	if !d.downsampled { // The compactor keeps the fuller aggregates, so aggregates need no check.
 		day := im.periods.At(c.day)
 		c.closed, err = im.newReader().ClosedSeries(ctx, im.Tenant, c.day, day.Raw(), day.Downsampled(), im.ReplicaLabels)
 		if err != nil {

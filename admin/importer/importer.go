@@ -184,7 +184,6 @@ type importer struct {
 	uploaded      outcome // The total of uploadedDays.
 	uploadedDays  []dayPlan
 	skipped       skippedAggregates
-	warnings      []string
 	postponed     int               // Downsampled days that have to wait for a deletion.
 	failed        []error           // One per failed day.
 	checks        []*retentionCheck // One per day on which retention affects some series.
@@ -520,9 +519,6 @@ func (im *importer) importRaw(ctx context.Context, d dayPlan, blocks []*openBloc
 	if ok, err := im.checkRetention(ctx, d, &in); !ok || err != nil {
 		return outcome{}, err
 	}
-	if im.hasEstimates(d) {
-		im.warn(d, keepsEstimates)
-	}
 	in.Sources = append(in.Sources, im.overriddenDeletions(d)...)
 	im.showProgress(fmt.Sprintf("converting %s (%s)", cliutil.Day(d.from), cliutil.Plural(len(blocks), "block")))
 	m, err := build.Write(ctx, build.Output{Dir: dir}, in)
@@ -535,21 +531,11 @@ func (im *importer) importRaw(ctx context.Context, d dayPlan, blocks []*openBloc
 	return outcome{samples: m.Samples, bytes: m.Bytes(), series: m.Series}, im.upload(ctx, dir, d, m)
 }
 
-const keepsEstimates = "the tenant has aggregates from downsampled blocks. A series keeps those unless the imported " +
-	"samples cover them, and the day gets no ledger. To replace the aggregates, delete the day first"
-
 func (im *importer) hasEstimates(d dayPlan) bool {
 	return slices.ContainsFunc(im.periods.At(d.timeRange()).Downsampled(), isEstimated)
 }
 
 func isEstimated(m *block.Manifest) bool { return len(m.Estimated) > 0 }
-
-// warn adds a warning about a day to the report.
-func (im *importer) warn(d dayPlan, text string) {
-	im.mu.Lock()
-	defer im.mu.Unlock()
-	im.warnings = append(im.warnings, cliutil.Day(d.from)+": "+text)
-}
 
 func (im *importer) newInput(d dayPlan, blocks []*openBlock) build.Input {
 	return build.Input{

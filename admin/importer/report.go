@@ -108,7 +108,7 @@ func (im *importer) printPlan() {
 			im.printf("  series of which only the aggregates remain on this day may be rejected")
 		}
 		if !d.downsampled && im.hasEstimates(d) {
-			im.printf("  %s", keepsEstimates)
+			im.printf("  the tenant has imported aggregates, so this day gets no ledger unless it is deleted first")
 		}
 		if im.Retention.PastAllRetention(d.to, im.Now()) != nil {
 			im.printf("  for some or all series, this day is older than every retention period")
@@ -215,9 +215,6 @@ func (im *importer) printSkipped() {
 	if n := im.skipped.invalid; n > 0 {
 		im.printf("skipped: %s (impossible GPU readings; see --write.keep-out-of-range)",
 			cliutil.Plural(n, "downsampled interval"))
-	}
-	for _, warning := range slices.Sorted(slices.Values(im.warnings)) {
-		im.printf("warning: %s", warning)
 	}
 	for _, err := range im.failed {
 		im.printf("skipped: %v", err)

@@ -19,8 +19,9 @@ import (
 // several versions of the day may be given. The first must be built from the raw samples that still exist; the others
 // supply the series whose raw samples have expired.
 //
-// Each series is copied whole from one version; see chooseVersion. Aggregates of the same series and day are
-// never merged, because they do not reveal which samples they have in common.
+// Each series is copied whole from the first version that has it, unless there are estimates; see combineVersions.
+// Aggregates of the same series and interval are never merged, because they do not reveal which samples they have in
+// common.
 func PlanRewrite(blocks ...Block) *Plan {
 	m := mergeManifests(blocks)
 	if len(blocks) > 1 {
@@ -179,6 +180,10 @@ type rowBuffer struct {
 	columns [][]int64
 }
 
+func newRowBuffer(kind encoding.Kind) *rowBuffer {
+	return &rowBuffer{kind: kind, columns: make([][]int64, len(kind.Columns()))}
+}
+
 // inputRange locates the rows of a series in an input file.
 type inputRange struct {
 	*source.Ref
@@ -218,51 +223,37 @@ func (w *rewriter) writeMetric(ctx context.Context, metric string) error {
 	inputsAreVersions := len(w.manifest.Days) == 0 // From PlanRewrite. Those of PlanMonth are different days.
 	hasEstimates := w.manifest.HasEstimates(block.MetricSelector(metric))
 	for run := range source.Runs(ranges, func(r inputRange) encoding.ID { return r.ID }) {
-		if inputsAreVersions {
-			var err error
-			if run, err = chooseVersion(run, hasEstimates); err != nil {
-				return fmt.Errorf("compare the versions of a series: %w", err)
-			}
+		first := run[0].input
+		hasOneVersion := first == run[len(run)-1].input
+		copyRanges := w.copyRanges
+		switch {
+		case !inputsAreVersions || hasOneVersion:
+		case hasEstimates && !run[0].cursor.HasHistograms():
+			copyRanges = w.combineVersions
+		default: // The first version that has the series wins.
+			run = slices.DeleteFunc(run, func(r inputRange) bool { return r.input != first })
 		}
-		if err := errors.Join(w.writeSeries(&sections, run), ctx.Err()); err != nil {
+		if err := copyRanges(&sections, run); err != nil {
+			return fmt.Errorf("copy series %x: %w", run[0].ID.Bytes(), err)
+		}
+		if err := errors.Join(w.writeSeries(&sections, run[0].ID), ctx.Err()); err != nil {
 			return err
 		}
 	}
 	return errors.Join(sections.end(), ctx.Err())
 }
 
-// chooseVersion returns the ranges of one input, given those of a series in the order of the inputs.
-//
-// The first input wins, because the raw samples of a series are complete. But beside estimated aggregates, the raw
-// samples may be a part of the day, or a single late sample. A later input then wins if it has clearly more samples.
-func chooseVersion(ranges []inputRange, hasEstimates bool) (chosen []inputRange, _ error) {
-	var best scan.HourlyCounts
-	for version := range source.Runs(ranges, func(r inputRange) int { return r.input }) {
-		if !hasEstimates || len(version) == len(ranges) {
-			return version, nil
-		}
-		var counts scan.HourlyCounts
-		for _, r := range version {
-			if err := r.cursor.CountSamples(*r.Ref, &counts); err != nil {
-				return nil, err
-			}
-		}
-		isFuller := counts.Total() > best.Total() && !best.HasMostOf(counts)
-		if chosen == nil || isFuller {
-			chosen, best = version, counts
-		}
-	}
-	return chosen, nil
-}
-
-func (w *rewriter) writeSeries(sections *sectionWriter, ranges []inputRange) error {
-	id := ranges[0].ID
+func (w *rewriter) copyRanges(sections *sectionWriter, ranges []inputRange) error {
 	for _, r := range ranges {
 		if err := w.copyRange(sections, r); err != nil {
-			return fmt.Errorf("copy series %x: %w", id.Bytes(), err)
+			return err
 		}
 	}
+	return nil
+}
 
+// writeSeries writes the rows in w.buffers.
+func (w *rewriter) writeSeries(sections *sectionWriter, id encoding.ID) error {
 	w.projector.addCopied(w.tableRows[id], w.buffers)
 	for _, buf := range w.buffers {
 		if err := sections.writeRows(buf.kind, id, w.tableRows[id], buf.columns...); err != nil {
@@ -298,7 +289,7 @@ func (w *rewriter) buffer(kind encoding.Kind) *rowBuffer {
 			return buf
 		}
 	}
-	buf := &rowBuffer{kind: kind, columns: make([][]int64, len(kind.Columns()))}
+	buf := newRowBuffer(kind)
 	w.buffers = append(w.buffers, buf)
 	return buf
 }

@@ -95,7 +95,7 @@ func (r *Reader) CountSamples(
 					return nil
 				}
 				counts := soFar[ls.Hash()]
-				err := cursor.CountSamples(ref, &counts)
+				err := cursor.countSamples(ref, &counts)
 				soFar[ls.Hash()] = counts
 				all.raise(ls, counts)
 				return err
@@ -121,9 +121,9 @@ func (c SampleCounts) raise(ls labels.Labels, counts HourlyCounts) {
 	c.byHash[hash] = counts
 }
 
-// CountSamples adds the unmasked samples that the rows of a series hold or summarize to counts. A row of native
+// countSamples adds the unmasked samples that the rows of a series hold or summarize to counts. A row of native
 // histograms counts as one sample. Boundary samples and distributions count as none.
-func (c *Cursor) CountSamples(ref source.Ref, counts *HourlyCounts) error {
+func (c *Cursor) countSamples(ref source.Ref, counts *HourlyCounts) error {
 	m := c.frag.manifest
 	if c.HasHistograms() {
 		counts.Add(m.From, int64(ref.N))
@@ -149,7 +149,7 @@ func (c *Cursor) CountSamples(ref source.Ref, counts *HourlyCounts) error {
 
 // ClosedSeries returns the series of a day that cannot take new samples, with the counts of their
 // aggregates. Their raw samples have expired, so their aggregates would be replaced by those of the new samples alone.
-// Series that may have estimated aggregates are not closed, because the version with the most samples prevails.
+// Series that may have estimated aggregates are not closed, because the compactor combines those with new samples.
 //
 // raw and downsampled are the live blocks of the day, sorted by start time.
 func (r *Reader) ClosedSeries(

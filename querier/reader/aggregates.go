@@ -222,10 +222,17 @@ func (c *call) narrow(a *aggregates, start, wideStart, end int64) int64 {
 	}
 	// A counter needs the last sample of that interval, or the step from one interval to the next would be lost.
 	i, found := slices.BinarySearch(a.Columns[encoding.Time], intervalEnd)
-	if found && plan.IsCounterFunc(c.Window.Func) && a.Columns[encoding.LastTime][i] > start {
-		return a.Columns[encoding.LastTime][i] - 1 // Ranges are left-open.
+	if !found || !plan.IsCounterFunc(c.Window.Func) {
+		return intervalEnd
 	}
-	return intervalEnd
+	// If the interval has a gap, that sample may be much older than its estimated time, and the step would be a spike.
+	first, last := a.Columns[encoding.FirstTime][i], a.Columns[encoding.LastTime][i]
+	pace := width - (last - first)
+	hasGap := a.Columns[encoding.Count][i]*pace < width*9/10
+	if last <= start || hasGap {
+		return intervalEnd
+	}
+	return last - 1 // Ranges are left-open.
 }
 
 // scaledFuncs lists the functions whose result is proportional to the range, and is therefore scaled from a widened

@@ -64,7 +64,12 @@ type window struct {
 	slack    float64 // The rounding error of increase.
 	// Only at the ends of a chunk are the first and the last sample known. Otherwise they are nil.
 	first, last *promql.FPoint
+	isAssumed   bool  // first and increase are from forgetPrevious.
+	grid        *span // Nil unless placeOnGrid has succeeded.
 }
+
+// span holds the times of a window's first and last sample.
+type span struct{ first, last int64 }
 
 // windows returns the windows of c in order.
 func (c *chunk) windows() ([]window, error) {
@@ -85,47 +90,87 @@ func (c *chunk) windows() ([]window, error) {
 		}
 	}
 
-	// The counter has a running total at the end of each window, between the first and the last raw sample. Versions
-	// of Thanos before 0.9 omit the first.
-	var first *promql.FPoint
-	switch len(counter) - len(counts) {
-	case 2:
-		first, counter = &counter[0], counter[1:]
-	case 1:
-	default:
-		return nil, fmt.Errorf("a chunk has %d windows, but %d counter values", len(counts), len(counter))
-	}
-
 	windows := make([]window, len(counts))
 	for i, count := range counts {
 		if !(count.F >= 1 && count.F <= float64(c.width)) || count.T < 0 {
 			return nil, fmt.Errorf("the window at %d has %g samples", count.T, count.F)
 		}
-		w := &windows[i]
-		*w = window{
-			start: count.T - count.T%c.width, width: c.width, count: count.F, slack: math.Abs(counter[i].F) * 1e-12,
+		windows[i] = window{
+			start: count.T - count.T%c.width, width: c.width, count: count.F,
 			sum: columns[sumAggregate][i].F, min: columns[minAggregate][i].F, max: columns[maxAggregate][i].F,
 		}
-		switch {
-		case i > 0:
-			w.increase = counter[i].F - counter[i-1].F
-		case first != nil:
-			w.first = first
-			w.increase = counter[i].F - first.F
-		default:
-			w.forgetPrevious()
-		}
 	}
-	windows[len(windows)-1].last = &counter[len(counter)-1]
+	addIncreases(windows, counter)
+	placeOnGrid(windows)
 	return windows, nil
 }
 
+// addIncreases sets the increases of a chunk's windows, and its first and last sample. counter has a running total for
+// each window, between those two samples. Versions of Thanos before 0.9 omit the first sample. After an infinite
+// sample, the totals are NaN or missing.
+func addIncreases(windows []window, counter []promql.FPoint) {
+	if n := len(counter); n > 0 {
+		if w := &windows[len(windows)-1]; w.has(counter[n-1].T) {
+			w.last = &counter[n-1]
+		}
+		counter = counter[:n-1]
+	}
+	previous := math.NaN()
+	if len(counter) > 1 && windows[0].has(counter[1].T) {
+		windows[0].first = &counter[0]
+		previous = counter[0].F
+	}
+	for i := range windows {
+		w := &windows[i]
+		total := math.NaN()
+		for ; len(counter) > 0 && counter[0].T < w.start+w.width; counter = counter[1:] {
+			total = counter[0].F
+		}
+		w.increase = total - previous
+		w.slack = math.Abs(total) * 1e-12
+		if math.IsNaN(w.increase) || math.IsInf(w.increase, 0) {
+			w.forgetPrevious()
+		}
+		previous = total
+	}
+}
+
+// placeOnGrid sets the sample times of a chunk's windows, if their counts agree with evenly spaced samples from the
+// first of the chunk to its last. They do unless scrapes were missed.
+func placeOnGrid(windows []window) {
+	first, last := windows[0], windows[len(windows)-1]
+	var total float64
+	for _, w := range windows {
+		total += w.count
+	}
+	if first.isAssumed || last.last == nil || total < 2 {
+		return
+	}
+	pace := float64(last.last.T-first.first.T) / (total - 1)
+	const jitter = 100 // In milliseconds.
+	spans := make([]span, len(windows))
+	var before float64 // The number of samples in earlier windows.
+	for i, w := range windows {
+		s := span{first: first.first.T + int64(before*pace), last: first.first.T + int64((before+w.count-1)*pace)}
+		if s.first < w.start-jitter || s.last > w.start+w.width+jitter {
+			return
+		}
+		spans[i] = s
+		before += w.count
+	}
+	for i := range windows {
+		windows[i].grid = &spans[i]
+	}
+}
+
+func (w *window) has(t int64) bool { return t >= w.start && t < w.start+w.width }
+
 // forgetPrevious makes w independent of the previous window, by assuming that no counter was reset within w.
 func (w *window) forgetPrevious() {
-	if w.first == nil {
-		w.first = &promql.FPoint{T: w.start, F: w.min}
-		w.increase = w.max - w.min
-	}
+	w.first = &promql.FPoint{T: w.start, F: w.min}
+	w.increase = w.max - w.min
+	w.slack = 0
+	w.isAssumed = true
 }
 
 // windowsOfSamples returns a window for each raw sample.
@@ -134,7 +179,8 @@ func (c *chunk) windowsOfSamples() (windows []window, _ error) {
 	for _, s := range samples {
 		if !math.IsNaN(s.F) { // Thanos drops those too, including stale markers.
 			windows = append(windows, window{
-				start: s.T - s.T%c.width, width: c.width, count: 1, sum: s.F, min: s.F, max: s.F, first: &s, last: &s,
+				start: s.T - s.T%c.width, width: c.width, count: 1, sum: s.F, min: s.F, max: s.F,
+				first: &s, last: &s, grid: &span{first: s.T, last: s.T},
 			})
 		}
 	}

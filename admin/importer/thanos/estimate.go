@@ -109,14 +109,16 @@ func isCounter(metric string, windows []window) bool {
 	}
 	var rising, falling int
 	for i, w := range windows {
-		if _, ok := rises(windows, i); !ok {
+		switch _, ok := rises(windows, i); {
+		case w.isAssumed:
+		case !ok:
 			falling++
-		} else if w.increase > 0 {
+		case w.increase > 0:
 			rising++
 		}
 	}
 	const risesPerReset = 8
-	return rising >= risesPerReset*falling
+	return rising > risesPerReset*falling
 }
 
 // summarize returns a summary for each window.
@@ -192,26 +194,32 @@ func (w *window) estimateFirst(previous float64) float64 {
 	return previous + step
 }
 
-// times estimates the times of the first and the last sample. The samples are taken to be evenly spaced up to the end
-// of the window, unless the series is known to start or to end within it. usualCount is that of a full window.
+// times estimates the times of the first and the last sample. usualCount is the count of a full window.
 func (w *window) times(usualCount float64) (first, last int64) {
-	// Varve's intervals are left-open, so no time may equal w.start.
-	if known := cmp.Or(w.first, w.last); known != nil && w.count == 1 {
-		return max(known.T, w.start+1), max(known.T, w.start+1)
+	s := w.grid
+	if s == nil {
+		s = w.spread(usualCount)
 	}
-	pace := int64(float64(w.width) / max(w.count, usualCount))
-	last = w.start + w.width - 1
-	first = last - (w.width - pace)
-	if w.last != nil && w.last.T < last-pace {
-		last = max(w.last.T, w.start+2) // Two samples need two timestamps.
-	}
-	if w.first != nil && w.first.T > first {
-		first = w.first.T
-	}
+	// Varve's intervals are left-open, and two samples need two timestamps.
+	last = min(max(s.last, w.start+2), w.start+w.width-1)
 	if w.count == 1 {
 		return last, last
 	}
-	return max(w.start+1, min(first, last-1)), last
+	return min(max(s.first, w.start+1), last-1), last
+}
+
+// spread takes the samples to reach up to the end of the window, unless the series is known to start or end within it.
+func (w *window) spread(usualCount float64) *span {
+	pace := int64(float64(w.width) / max(w.count, usualCount))
+	end := w.start + w.width - 1
+	s := &span{first: end - (w.width - pace), last: end}
+	if w.last != nil && w.last.T < end-pace {
+		s.last = w.last.T
+	}
+	if w.first != nil {
+		s.first = max(s.first, w.first.T)
+	}
+	return s
 }
 
 func medianCount(windows []window) float64 {

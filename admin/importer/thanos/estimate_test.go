@@ -103,6 +103,8 @@ func TestEstimate(t *testing.T) {
 	rising := everyMinute(0, 10, 11, 12, 13, 14, 20, 21, 22, 23, 24, 30, 31, 32, 33, 34)
 	withoutFirst := aggregate(rising)
 	withoutFirst[counterAggregate] = withoutFirst[counterAggregate][1:]
+	withoutTotals := aggregate(rising)
+	withoutTotals[counterAggregate] = append(withoutTotals[counterAggregate][:2], rising[4])
 	const blank = 0x7ffffffffffffff0
 	for _, c := range []struct {
 		name, metric string
@@ -149,6 +151,11 @@ func TestEstimate(t *testing.T) {
 			chunks: []replicas.Chunk{
 				pooled(t, chunkenc.EncXOR, xorChunk(rising).Bytes()), pooled(t, chunkenc.EncXOR, xorChunk(nil).Bytes()),
 			},
+			wantLast: []float64{14, 24, 34}, wantIncrease: 24,
+		},
+		{
+			name:     "totals that Thanos has dropped after an infinite sample",
+			chunks:   []replicas.Chunk{pooled(t, aggregateEncoding, encode(withoutTotals))},
 			wantLast: []float64{14, 24, 34}, wantIncrease: 24,
 		},
 		{
@@ -203,6 +210,20 @@ func TestEstimateKeepsIncrease(t *testing.T) {
 				require.Equal(t, int64(i+1)*res.Width, downsample.IntervalEnd(s.FirstTime, res.Width), "seed %d", seed)
 				require.Equal(t, int64(i+1)*res.Width, downsample.IntervalEnd(s.LastTime, res.Width), "seed %d", seed)
 			}
+		}
+	}
+}
+
+func TestEstimateFindsRegularTimes(t *testing.T) {
+	for _, interval := range []int64{7_000, 45_000, 2 * minute, 4 * minute, 10 * minute} {
+		var samples []promql.FPoint
+		for at := int64(1234); at < 3*60*minute; at += interval {
+			samples = append(samples, promql.FPoint{T: at, F: float64(at)})
+		}
+		r, err := Estimate(Request{TimeRange: firstDay, Width: fiveMinutes}, []replicas.Chunk{chunkOf(t, samples)})
+		require.NoError(t, err)
+		for _, s := range r.Summaries {
+			require.Equal(t, []float64{s.First, s.Last}, []float64{float64(s.FirstTime), float64(s.LastTime)}, interval)
 		}
 	}
 }
