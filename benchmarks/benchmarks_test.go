@@ -508,6 +508,13 @@ func TestCommands(t *testing.T) {
 			[]string{"site", "--nodes=1", "--duration=2m", "--settle=0s", "--min-cpu=0", store("varve")},
 			[]string{"Query CPU, ms: workloads, memory", "Failed writes | 0"},
 		},
+		"live site": {
+			[]string{
+				"live", "--nodes=1", "--interval=5s", "--backlog=10s", "--duration=1s", "--refresh=1s", "--cut-after=0",
+				"--settle=0s", store("varve"),
+			},
+			[]string{"Real time, failed queries | 0", "Samples lost per series after SIGKILL | 0", "Failed writes | 0"},
+		},
 		"day of a site": {
 			[]string{"site", "--nodes=1", "--day", "--interval=1h", store("varve")},
 			[]string{"Deduplicated samples, MB", "Stored, MB"},

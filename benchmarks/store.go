@@ -206,8 +206,9 @@ func (s *store) expand(text, processName string) string {
 }
 
 // Ports lie below Linux's ephemeral range, which starts at 32768 by default. In that range, an outgoing connection
-// could take a store's port while the store restarts.
-const firstPort, numPorts = 10_000, 22_000
+// could take a store's port while the store restarts. The tests of package e2e, which may run at the same time, use the
+// ports below.
+const firstPort, numPorts = 27_000, 5_000
 
 // portsTried makes stores that start at the same time take different ports.
 var portsTried atomic.Int64

@@ -62,7 +62,6 @@ func (q queue) sends(metric string) bool {
 }
 
 func TestExamplesSendEachSeriesOnce(t *testing.T) {
-	const guide = "../docs/guides/getting-started.md"
 	inputs := modelInputs(t)
 	others := []string{"node_cpu_seconds_total", "DCGM_FI_DEV_VGPU_LICENSE_STATUS", "upstream", "node_network_up"}
 	text := func(file string) string { return string(readFile(t, file)) }
@@ -70,9 +69,6 @@ func TestExamplesSendEachSeriesOnce(t *testing.T) {
 		"Slurm":                 prometheusQueues(t, text("examples/slurm/prometheus.yml")),
 		"Compose, replica a":    prometheusQueues(t, text("prometheus/prometheus-a.yml")),
 		"Compose, replica b":    prometheusQueues(t, text("prometheus/prometheus-b.yml")),
-		"README":                prometheusQueues(t, documentedConfig(t, "../README.md", "remote_write:")),
-		"guide to Prometheus":   prometheusQueues(t, documentedConfig(t, guide, "remote_write:")),
-		"guide to Kubernetes":   operatorQueues(t, documentedConfig(t, guide, "remoteWrite:")),
 		"kube-prometheus-stack": operatorQueues(t, text("examples/kube-prometheus-stack/values.yaml")),
 		"Alloy":                 alloyQueues(text("examples/alloy/config.alloy")),
 		"vmagent":               vmagentQueues(t, text("examples/vmagent/scrape.yml")),
@@ -88,11 +84,43 @@ func TestExamplesSendEachSeriesOnce(t *testing.T) {
 	}
 }
 
-// documentedConfig returns the first YAML example of a page that has a key, filled in as the page asks.
+// The first remote_write that a newcomer sees has a single queue, and nothing to fill in.
+func TestFirstRemoteWrite(t *testing.T) {
+	const guide = "../docs/guides/getting-started.md"
+	for name, queues := range map[string][]queue{
+		"README":              prometheusQueues(t, documentedConfig(t, "../README.md", "remote_write:")),
+		"guide to Prometheus": prometheusQueues(t, documentedConfig(t, guide, "remote_write:")),
+		"guide to Kubernetes": operatorQueues(t, documentedConfig(t, guide, "remoteWrite:")),
+	} {
+		require.Equal(t, []queue{nil}, queues, name)
+	}
+}
+
+// The relabeling of the guide gives a live series the labels that the import of a Thanos block does.
+func TestRelabelingOfConflicts(t *testing.T) {
+	var settings struct {
+		Rules queue `yaml:"write_relabel_configs"`
+	}
+	text := documentedConfig(t, "../docs/guides/migrating.md", "write_relabel_configs:")
+	require.NoError(t, yaml.Unmarshal([]byte(text), &settings))
+	for _, rule := range settings.Rules {
+		require.NoError(t, rule.Validate(model.UTF8Validation))
+	}
+	for sent, want := range map[string]string{
+		"orders": `{cluster="eu-1", exported_cluster="orders"}`,
+		"eu-1":   `{cluster="eu-1"}`,
+	} {
+		b := labels.NewBuilder(labels.FromStrings("cluster", sent))
+		require.True(t, relabel.ProcessBuilder(b, settings.Rules...))
+		require.Equal(t, want, b.Labels().String())
+	}
+}
+
+// documentedConfig returns the first YAML example of a page that has a key.
 func documentedConfig(t *testing.T, page, key string) string {
 	for _, block := range regexp.MustCompile("(?s)```yaml\n(.*?)```").FindAllSubmatch(readFile(t, page), -1) {
 		if text := string(block[1]); strings.Contains(text, key) {
-			return strings.ReplaceAll(text, "GPU_INPUTS", rules.AnyOf(modelInputs(t)))
+			return text
 		}
 	}
 	t.Fatalf("%s has no example with %s", page, key)

@@ -146,7 +146,8 @@ func freeAddress(t *testing.T) string {
 	t.Helper()
 	for range 1000 {
 		// Stay below the ephemeral port range, so that an outgoing connection cannot take the port during a restart.
-		address := fmt.Sprintf("127.0.0.1:%d", 10000+rand.IntN(22000))
+		// The ports from 27000 on are for the tests of the benchmarks, which do not reserve theirs.
+		address := fmt.Sprintf("127.0.0.1:%d", 10000+rand.IntN(17000))
 		reservation, err := net.Listen("unix", "@varve-e2e-"+address)
 		if err != nil {
 			continue

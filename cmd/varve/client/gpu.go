@@ -39,6 +39,8 @@ type gpuCmd struct {
 	Rules gpuRulesCmd `cmd:"" help:"List or print the built-in rule and source files."`
 
 	Metrics gpuMetricsCmd `cmd:"" help:"List the metrics that the GPU features need, or print a rule that keeps only those."`
+
+	RemoteWrite remoteWriteCmd `cmd:"" help:"Print Prometheus' remote_write settings, with a separate queue for GPU metrics."`
 }
 
 type gpuDoctorCmd struct {

@@ -35,13 +35,23 @@ func (c *gpuMetricsCmd) Run(e cli.Env) error {
 	if c.Inputs && c.Format == "varve" {
 		return errors.New("--inputs is for a sender's queue; with --format=varve, it would drop the series of alerts")
 	}
-	model, err := modelWithAliases(c.MetricAliases)
+	names, files, err := c.names()
 	if err != nil {
 		return err
 	}
+	_, err = fmt.Fprintln(e.Stdout, c.render(names, files))
+	return err
+}
+
+// names returns the metrics to list, and the contents of c.Files.
+func (c *gpuMetricsCmd) names() ([]string, *tenantFiles, error) {
+	model, err := modelWithAliases(c.MetricAliases)
+	if err != nil {
+		return nil, nil, err
+	}
 	files, err := readTenantFiles(c.Files)
 	if err != nil {
-		return err
+		return nil, nil, err
 	}
 
 	spec := model.Spec(files.overrides, files.sources)
@@ -53,11 +63,10 @@ func (c *gpuMetricsCmd) Run(e cli.Env) error {
 	}
 	// A list with a gap would silently starve a rule.
 	if len(open) > 0 {
-		return fmt.Errorf("cannot list the metrics of %v; name them in the rules, as in {__name__=~\"a|b\"}, "+
+		return nil, nil, fmt.Errorf("cannot list the metrics of %v; name them in the rules, as in {__name__=~\"a|b\"}, "+
 			"or leave out their files and add the metrics by hand", open)
 	}
-	_, err = fmt.Fprintln(e.Stdout, c.render(names, files))
-	return err
+	return names, files, nil
 }
 
 func (c *gpuMetricsCmd) render(names []string, files *tenantFiles) string {

@@ -1,0 +1,342 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/varvedb/varve/gpu/output"
+	"github.com/varvedb/varve/pkg/loop"
+	"github.com/varvedb/varve/pkg/remotewrite"
+	"github.com/varvedb/varve/simulator/fleet"
+)
+
+// liveCommand runs a site as an operator would: with the GPU model, in real time, and through a block cut.
+type liveCommand struct {
+	Nodes    int           `default:"250" help:"Nodes of 8 GPUs. An HA pair sends about 23,700 series of each."`
+	Backlog  time.Duration `default:"2h" help:"Time range of the past samples, which are sent as fast as they are accepted."`
+	Duration time.Duration `default:"45m" help:"How long to go on in real time, at least."`
+	CutAfter time.Duration `default:"50m" help:"Shift Varve's clock so that a block is due this long after the start, and go on until it is uploaded. Set it so that the backlog is sent by then. 0 to disable."`
+	Interval time.Duration `default:"30s" help:"Scrape interval."`
+	Refresh  time.Duration `default:"1m" help:"How often the dashboards run their queries."`
+	Sets     []string      `default:"site,recent" help:"Query sets of the dashboards."`
+	Queues   int           `default:"8" help:"Remote write queues (shards) of each Prometheus."`
+	Settle   time.Duration `default:"3s" help:"Pause after a restart. Its CPU time counts toward it."`
+}
+
+// Validate is called by the flag parser.
+func (c *liveCommand) Validate() error {
+	if c.Nodes < 1 || c.Queues < 1 || c.Duration <= 0 || c.Refresh <= 0 || c.Interval < time.Second {
+		return errors.New("--nodes, --queues, --duration and --refresh must be positive, and --interval at least 1s")
+	}
+	if c.Backlog < c.Interval || c.Settle < 0 || c.CutAfter < 0 {
+		return errors.New("--backlog must be at least --interval, and --settle and --cut-after must not be negative")
+	}
+	if c.CutAfter > 0 && c.Backlog+c.CutAfter <= cutDelay {
+		return fmt.Errorf("--backlog and --cut-after must add up to more than %s, or there is no block to cut", cutDelay)
+	}
+	return nil
+}
+
+// cutDelay is how long after the end of a two-hour range an ingester cuts its block.
+const cutDelay = blockDue - ingesterBlockDuration
+
+// skewForCut returns the clock offset that makes a block due at the real time at.
+func skewForCut(at time.Time) time.Duration {
+	rangeEnd := at.Add(-cutDelay)
+	return rangeEnd.Truncate(ingesterBlockDuration).Add(ingesterBlockDuration).Sub(rangeEnd)
+}
+
+// Run measures one store after the other. Each takes as long as the site does.
+func (c *liveCommand) Run(ctx context.Context, targets []*target, stdout io.Writer) error {
+	const anyName = ""
+	queries, err := readQueries(c.Sets, anyName)
+	if err != nil {
+		return err
+	}
+	fmt.Fprintf(stdout, "\nAn HA pair on %d nodes, scraped every %s: a backlog of %s, then at least %s in real time.\n",
+		c.Nodes, c.Interval, c.Backlog, c.Duration)
+	report := newRunReport(nil, remotewrite.Protocol1, targets)
+	defer report.writeFigures(stdout)
+	for _, t := range targets {
+		r := &liveRunner{liveCommand: c}
+		var args []string
+		if t.Kind == varveKind {
+			r.awaitsUpload = c.CutAfter > 0
+			if r.awaitsUpload {
+				r.skew = skewForCut(time.Now().Add(c.CutAfter)).Round(time.Second)
+			}
+			args = []string{"--gpu.model", fmt.Sprint("--clock-skew=", r.skew)}
+		}
+		l, err := r.newLoad()
+		if err != nil {
+			return fmt.Errorf("generate load: %w", err)
+		}
+		err = withStore(ctx, t, args, func(s *store) error {
+			settings := &runCommand{Load: l.loadFlags, Settle: c.Settle, VisibleWithin: time.Minute}
+			r.runner = runner{runCommand: settings, store: s, stream: l.newStream(s.endpoint), queries: queries, report: report}
+			return r.run(ctx)
+		})
+		if err != nil {
+			return fmt.Errorf("%s: %w", t.name, err)
+		}
+	}
+	return nil
+}
+
+// liveRunner takes one store through the live command. It makes each request just before it sends it, because the
+// requests of a large site do not fit in memory.
+type liveRunner struct {
+	*liveCommand
+	runner       runner
+	skew         time.Duration // of the store's clock
+	awaitsUpload bool
+
+	feeds   []*siteFeed
+	samples int             // sent so far
+	behind  time.Duration   // the longest that a sample has waited to be acknowledged since the backlog
+	lags    []time.Duration // of the GPU model, at each refresh
+}
+
+// siteFeed is one connection of a Prometheus server, with its share of the targets.
+type siteFeed struct {
+	replica  int
+	scrapers map[int]*fleet.Scraper // by the index of the target
+	writer   *shardedWriter
+}
+
+// feedsPerReplica gives an HA pair four concurrent requests, as in the other commands.
+const feedsPerReplica = 2
+
+// now returns the time on the store's clock.
+func (r *liveRunner) now() time.Time { return time.Now().Add(r.skew) }
+
+func (r *liveRunner) newLoad() (*load, error) {
+	flags := loadFlags{HA: true, Interval: r.Interval, Batch: 2000, Tenants: 1}
+	l := &load{loadFlags: flags, nodes: r.Nodes, nodeSize: gpusPerNode, replicas: haPair, recorded: &recording{}}
+	l.start = r.now().Add(-r.Backlog).Truncate(r.Interval).UnixMilli()
+	site, err := newSite(l)
+	if err != nil {
+		return nil, err
+	}
+	for i := range len(haPair) * feedsPerReplica {
+		f := &siteFeed{replica: i / feedsPerReplica, scrapers: map[int]*fleet.Scraper{}}
+		f.writer = newShardedWriter(r.Queues, l.Batch)
+		for target := i % feedsPerReplica; target < len(site.Targets()); target += feedsPerReplica {
+			f.scrapers[target] = site.NewScraper(&site.Targets()[target], f.replica, l.start)
+		}
+		r.feeds = append(r.feeds, f)
+	}
+	return l, nil
+}
+
+func (r *liveRunner) run(ctx context.Context) error {
+	kill := func() error {
+		r.runner.store.kill()
+		return nil
+	}
+	for _, step := range []func(context.Context) error{
+		r.sendBacklog,
+		r.runLive,
+		r.runner.checkStored,
+		func(ctx context.Context) error { return r.restart(ctx, "SIGKILL", kill) },
+		func(ctx context.Context) error { return r.restart(ctx, "SIGTERM", r.runner.store.stop) },
+	} {
+		if err := step(ctx); err != nil {
+			return err
+		}
+	}
+	return r.runner.finish()
+}
+
+// sendRound sends the next scrape of each target, no sooner than its time.
+func (r *liveRunner) sendRound(ctx context.Context) error {
+	s := r.runner.stream
+	const slices = 30 // Of a round. Prometheus spreads its scrapes over the interval.
+	width := s.Interval.Milliseconds()
+	for slice := range int64(slices) {
+		from := s.roundStart(s.round) + slice*width/slices
+		to := s.roundStart(s.round) + (slice+1)*width/slices
+		if err := loop.Sleep(ctx, time.UnixMilli(to).Sub(r.now())); err != nil {
+			return err
+		}
+		group, ctx := errgroup.WithContext(ctx)
+		for _, f := range r.feeds {
+			group.Go(func() error { return f.send(ctx, s, from, to) })
+		}
+		if err := group.Wait(); err != nil {
+			return err
+		}
+		r.behind = max(r.behind, r.now().Sub(time.UnixMilli(from)))
+	}
+
+	r.samples = 0
+	for _, f := range r.feeds {
+		r.samples += f.writer.samples
+	}
+	if s.round == 0 {
+		s.recorded.series = r.samples
+	}
+	s.round++
+	return nil
+}
+
+// send scrapes and sends the targets whose time in the current round is in [from, to), in Unix milliseconds.
+func (f *siteFeed) send(ctx context.Context, s *stream, from, to int64) error {
+	for target, scraper := range f.scrapers {
+		if t := s.scrapeTime(target, f.replica, s.round); t >= from && t < to {
+			scraper.ScrapeAt(t, f.writer)
+		}
+	}
+	for _, req := range f.writer.drain() {
+		if err := s.send(ctx, s.endpoints[0], req); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// catchUp sends all rounds that have ended, including those that end meanwhile.
+func (r *liveRunner) catchUp(ctx context.Context) error {
+	s := r.runner.stream
+	for s.roundStart(s.round+1) < r.now().UnixMilli() {
+		if err := r.sendRound(ctx); err != nil {
+			return err
+		}
+		if s.round%20 == 0 {
+			slog.Info("catching up", "behind", r.now().Sub(time.UnixMilli(s.roundStart(s.round))).Round(time.Second),
+				"anonymous_mb", int(megabytes(r.runner.store.memory.current())))
+		}
+	}
+	return nil
+}
+
+func (r *liveRunner) sendBacklog(ctx context.Context) error {
+	start := time.Now()
+	u, err := r.runner.store.during(func() error { return r.catchUp(ctx) })
+	if err != nil {
+		return fmt.Errorf("send the backlog: %w", err)
+	}
+	record := r.runner.record
+	record("Active series", float64(r.runner.stream.series()))
+	record("Backlog, minutes until caught up", time.Since(start).Minutes())
+	record("Backlog, CPU per sample, µs", 1e6*u.cpu.Seconds()/float64(r.samples))
+	record("Backlog, retried writes", float64(r.runner.stream.writes.failed))
+	r.runner.recordMemory("Backlog, peak anonymous memory", r.runner.store.memory.peak())
+	return nil
+}
+
+// runLive sends samples in real time, while dashboards refresh.
+func (r *liveRunner) runLive(ctx context.Context) error {
+	s := r.runner.store
+	r.runner.stream.writes = attempts{}
+	r.behind = 0
+	start := time.Now()
+	samplesBefore := r.samples
+	u, err := s.during(func() error {
+		dashboardCtx, stop := context.WithCancel(ctx)
+		var dashboards errgroup.Group
+		dashboards.Go(func() error { return r.refreshDashboards(dashboardCtx) })
+		err := r.sendInRealTime(ctx)
+		stop()
+		return errors.Join(err, dashboards.Wait())
+	})
+	if err != nil {
+		return fmt.Errorf("run in real time: %w", err)
+	}
+	disk, err := diskUsage(s.dataDir())
+	if err != nil {
+		return err
+	}
+
+	record := r.runner.record
+	record("Real time, minutes", time.Since(start).Minutes())
+	record("Real time, cores", u.cpu.Seconds()/time.Since(start).Seconds())
+	record("Real time, CPU per sample, µs", 1e6*u.cpu.Seconds()/float64(r.samples-samplesBefore))
+	r.runner.recordMemory("Real time, anonymous memory at the end", s.memory.current())
+	record("Real time, disk at the end, MB", megabytes(disk))
+	record("Real time, longest delay of a sample, s", r.behind.Seconds())
+	record("Real time, median query, ms", milliseconds(quantile(r.runner.panels.latencies, 0.5)))
+	record("Real time, slowest query, s", quantile(r.runner.panels.latencies, 1).Seconds())
+	record("Real time, failed queries", float64(r.runner.panels.failed))
+	if len(r.lags) > 0 {
+		record("Real time, median age of the GPU model's last step, s", quantile(r.lags, 0.5).Seconds())
+		record("Real time, greatest age of the GPU model's last step, s", quantile(r.lags, 1).Seconds())
+	}
+	return nil
+}
+
+// sendInRealTime goes on for the duration, and then until a block has been uploaded, if one is due.
+func (r *liveRunner) sendInRealTime(ctx context.Context) error {
+	s := r.runner.store
+	uploaded := func() (bool, error) {
+		if !r.awaitsUpload {
+			return true, nil
+		}
+		return s.allUploaded(ctx, 1)
+	}
+	if early, err := uploaded(); err != nil || (early && r.awaitsUpload) {
+		return errors.Join(err, errors.New("a block was uploaded during the backlog; raise --cut-after"))
+	}
+	for start := time.Now(); time.Since(start) < r.Duration+r.CutAfter+time.Hour; {
+		if err := r.sendRound(ctx); err != nil {
+			return err
+		}
+		isUploaded, err := uploaded()
+		if err != nil || (isUploaded && time.Since(start) >= r.Duration) {
+			return err
+		}
+	}
+	return errors.New("no block was uploaded within an hour")
+}
+
+// refreshDashboards runs the queries of the last hour, and looks at the GPU model, until ctx is canceled.
+func (r *liveRunner) refreshDashboards(ctx context.Context) error {
+	queryCtx := context.WithoutCancel(ctx) // The last refresh must not count as failed.
+	s := r.runner.store
+	ticker := time.NewTicker(r.Refresh)
+	defer ticker.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-ticker.C:
+		}
+		end := r.now().Truncate(r.Interval)
+		r.runner.refresh(queryCtx, dashboard{end: end, length: time.Hour, step: r.Interval, node: nodeName(0)})
+		if s.Kind != varveKind {
+			continue
+		}
+		now := r.now()
+		lastStep, err := s.value(queryCtx, "max(max_over_time("+output.MetricCompletion+"[3h]))", now.UnixMilli())
+		if err != nil {
+			return err
+		}
+		// Until the model has recorded a step, it lags by all of the site's time.
+		last := max(int64(1000*lastStep), r.runner.stream.start)
+		lag := now.Sub(time.UnixMilli(last))
+		r.lags = append(r.lags, lag)
+		slog.Info("refreshed", "model_lag", lag.Round(time.Second), "anonymous_mb", int(megabytes(s.memory.current())))
+	}
+}
+
+// restart restarts the store right after a round, and sends the samples that Prometheus would have queued meanwhile.
+func (r *liveRunner) restart(ctx context.Context, signal string, stop func() error) error {
+	if err := errors.Join(r.catchUp(ctx), r.sendRound(ctx)); err != nil {
+		return err
+	}
+	start := time.Now()
+	if err := r.runner.restart(ctx, signal, stop); err != nil {
+		return err
+	}
+	if err := r.catchUp(ctx); err != nil {
+		return err
+	}
+	r.runner.record("Restart after "+signal+", s until caught up", time.Since(start).Seconds())
+	return nil
+}

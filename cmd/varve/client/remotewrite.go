@@ -1,0 +1,102 @@
+package client
+
+import (
+	"fmt"
+	"net/url"
+	"strings"
+	"text/template"
+
+	"github.com/varvedb/varve/cmd/varve/cli"
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/secret"
+)
+
+type remoteWriteCmd struct {
+	Files []string `arg:"" name:"file" optional:"" type:"existingfile" help:"The tenant's own source and rule files."`
+
+	Address       string   `default:"http://127.0.0.1:9433" placeholder:"URL" help:"Varve's address, as Prometheus reaches it."`
+	Format        string   `enum:"prometheus,helm" default:"prometheus" help:"Output: prometheus for prometheus.yml, or helm for the values of kube-prometheus-stack."`
+	Credentials   string   `placeholder:"FILE|SECRET" help:"Where Prometheus finds its bearer token: a file or, with --format=helm, a Kubernetes Secret with the key token."`
+	Tenant        string   `placeholder:"NAME" help:"Tenant to name in the X-Scope-OrgID header. A token for a single tenant needs none."`
+	MetricAliases []string `name:"query.metric-aliases" default:"dcgm" placeholder:"NEW=OLD*FACTOR" help:"The server's metric aliases. Each metric is matched under all of its names."`
+}
+
+func (*remoteWriteCmd) Help() string {
+	return `A refused sample blocks its queue while Prometheus retries it. With a queue of their own, the inputs of the GPU
+model and its alerts keep arriving while Varve refuses other series at a limit. The command asks no server, so pass all
+of the tenant's files. Run it again when you change them or upgrade Varve.
+
+Examples:
+
+	varve gpu remote-write --address=http://varve:9433
+	varve gpu remote-write --format=helm --address=http://varve-write.monitoring.svc:9433 --credentials=varve-write-token`
+}
+
+// remoteWriteTemplates has a template for each format. The second queue refers to the long pattern of the first.
+const remoteWriteTemplates = `
+{{- define "prometheus" -}}
+remote_write:
+{{- range .Queues}}
+  - name: {{.Name}}
+    url: {{printf "%q" $.URL}}
+    {{- with $.Credentials}}
+    authorization: {credentials_file: {{printf "%q" .}}}
+    {{- end}}
+    {{- with $.Tenant}}
+    headers: {X-Scope-OrgID: {{printf "%q" .}}}
+    {{- end}}
+    queue_config: {retry_on_http_429: true}
+    write_relabel_configs:
+      - {action: {{.Action}}, source_labels: [__name__], regex: {{.Regex}}}
+{{- end}}
+{{end}}
+
+{{- define "helm" -}}
+prometheus:
+  prometheusSpec:
+    remoteWrite:
+{{- range .Queues}}
+      - name: {{.Name}}
+        url: {{printf "%q" $.URL}}
+        {{- with $.Credentials}}
+        authorization:
+          credentials: {name: {{printf "%q" .}}, key: token}
+        {{- end}}
+        {{- with $.Tenant}}
+        headers: {X-Scope-OrgID: {{printf "%q" .}}}
+        {{- end}}
+        queueConfig: {retryOnRateLimit: true}
+        writeRelabelConfigs:
+          - {action: {{.Action}}, sourceLabels: [__name__], regex: {{.Regex}}}
+{{- end}}
+{{end}}`
+
+func (c *remoteWriteCmd) Run(e cli.Env) error {
+	address, err := secret.ParseURL(c.Address)
+	if err != nil {
+		return fmt.Errorf("--address: %w", err)
+	}
+	inputs := gpuMetricsCmd{Files: c.Files, Inputs: true, MetricAliases: c.MetricAliases}
+	names, _, err := inputs.names()
+	if err != nil {
+		return err
+	}
+
+	type queue struct{ Name, Action, Regex string }
+	templates := template.Must(template.New("").Parse(remoteWriteTemplates))
+	return templates.ExecuteTemplate(e.Stdout, c.Format, map[string]any{
+		"URL":         writeURL(address),
+		"Credentials": c.Credentials,
+		"Tenant":      c.Tenant,
+		"Queues": []queue{
+			{Name: "varve-gpu", Action: "keep", Regex: fmt.Sprintf("&gpu_inputs %q", rules.AnyOf(names))},
+			{Name: "varve-other", Action: "drop", Regex: "*gpu_inputs"},
+		},
+	})
+}
+
+// writeURL returns the URL of the write endpoint, given either that or the server's address.
+func writeURL(address *url.URL) string {
+	const path = "/api/v1/write"
+	return strings.TrimSuffix(strings.TrimSuffix(address.String(), "/"), path) + path
+}

@@ -1,0 +1,73 @@
+package main
+
+import (
+	"log/slog"
+	"strings"
+	"testing"
+
+	"github.com/prometheus/prometheus/config"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/model/relabel"
+	"github.com/stretchr/testify/require"
+	"go.yaml.in/yaml/v3"
+)
+
+// requireSplit checks that the first queue sends exactly the inputs of the GPU model, and the second all other metrics.
+func requireSplit(t *testing.T, gpu, other []*relabel.Config) {
+	sends := func(rules []*relabel.Config, metric string) bool {
+		return relabel.ProcessBuilder(labels.NewBuilder(labels.FromStrings("__name__", metric)), rules...)
+	}
+	for metric, isInput := range map[string]bool{
+		"DCGM_FI_DEV_XID_ERRORS": true, "up": true, "cdu_leak": true, "upstream": false, "node_load1": false,
+	} {
+		require.Equal(t, isInput, sends(gpu, metric), metric)
+		require.Equal(t, !isInput, sends(other, metric), metric)
+	}
+}
+
+func TestGPURemoteWrite(t *testing.T) {
+	source := writeConfig(t, "source: coolant\nfields: {coolant_leak: [{metric: cdu_leak}]}")
+	args := []string{"gpu", "remote-write", source, "--credentials=token: a", "--tenant=007"}
+
+	t.Run("prometheus", func(t *testing.T) {
+		out, err := execute(t, append(args, "--address=https://varve/prefix/")...)
+		require.NoError(t, err)
+		cfg, err := config.Load(out, slog.New(slog.DiscardHandler))
+		require.NoError(t, err)
+		queues := cfg.RemoteWriteConfigs
+		require.Len(t, queues, 2)
+		requireSplit(t, queues[0].WriteRelabelConfigs, queues[1].WriteRelabelConfigs)
+		for _, q := range queues {
+			require.Equal(t, "https://varve/prefix/api/v1/write", q.URL.String())
+			require.Equal(t, "token: a", q.HTTPClientConfig.Authorization.CredentialsFile)
+			require.Equal(t, "007", q.Headers["X-Scope-OrgID"])
+			require.True(t, q.QueueConfig.RetryOnRateLimit)
+		}
+	})
+
+	t.Run("helm", func(t *testing.T) {
+		out, err := execute(t, append(args, "--format=helm", "--address=http://varve:9433/api/v1/write")...)
+		require.NoError(t, err)
+		require.NotContains(t, out, "source_labels", "the operator spells it sourceLabels")
+		var values struct {
+			Prometheus struct {
+				Spec struct {
+					RemoteWrite []struct {
+						URL           string
+						Authorization struct{ Credentials struct{ Name, Key string } }
+						Rules         []*relabel.Config `yaml:"writeRelabelConfigs"`
+					} `yaml:"remoteWrite"`
+				} `yaml:"prometheusSpec"`
+			}
+		}
+		require.NoError(t, yaml.Unmarshal([]byte(strings.ReplaceAll(out, "sourceLabels", "source_labels")), &values))
+		queues := values.Prometheus.Spec.RemoteWrite
+		require.Len(t, queues, 2)
+		requireSplit(t, queues[0].Rules, queues[1].Rules)
+		require.Equal(t, "http://varve:9433/api/v1/write", queues[1].URL)
+		require.Equal(t, "token: a", queues[1].Authorization.Credentials.Name)
+	})
+
+	_, err := execute(t, "gpu", "remote-write", "--address=varve:9433")
+	require.ErrorContains(t, err, "--address")
+}
