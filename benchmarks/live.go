@@ -233,6 +233,9 @@ func (r *liveRunner) sendBacklog(ctx context.Context) error {
 
 // runLive sends samples in real time, while dashboards refresh.
 func (r *liveRunner) runLive(ctx context.Context) error {
+	if err := r.sendRound(ctx); err != nil { // The current round has begun before the backlog ended.
+		return err
+	}
 	s := r.runner.store
 	r.runner.stream.writes = attempts{}
 	r.behind = 0
