@@ -16,7 +16,7 @@ type AlertCoverage struct {
 	Alert  string `json:"alert"`
 	Status string `json:"status"`
 	GPUs   int    `json:"gpus"`
-	// Lacks lists the metrics or labels of which one would help.
+	// Lacks lists the metrics or labels that are missing. Any one of them would help.
 	Lacks []string `json:"lacks"`
 }
 

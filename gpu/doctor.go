@@ -37,7 +37,7 @@ type Diagnosis struct {
 	ModelRunning bool            `json:"modelRunning"`
 	Exporters    []Exporter      `json:"exporters"`
 	GPUs         Census          `json:"gpus"`
-	Alerts       []AlertCoverage `json:"alerts"` // Those that lack something.
+	Alerts       []AlertCoverage `json:"alerts"` // The alerts that lack something.
 	Problems     []Problem       `json:"problems"`
 	Runs         []Problem       `json:"runs,omitempty"` // What the list of runs shows as unknown.
 }
@@ -71,9 +71,9 @@ type Problem struct {
 // Patient is what a server says about a tenant, apart from its samples.
 type Patient struct {
 	Sources      string   // See Spec.Sources.
-	OtherTenants []string // Those that have recent samples.
+	OtherTenants []string // The other tenants that have recent samples.
 
-	ReplicaLabels []string                   // Those by which its queries are deduplicated.
+	ReplicaLabels []string                   // The labels by which its queries are deduplicated.
 	LostMetrics   map[series.Reason][]string // See Spec.Losses.
 }
 
@@ -94,8 +94,8 @@ type doctor struct {
 	exported map[gpuField]bool
 }
 
-// Diagnose examines a tenant's metrics at the given time. Its result depends only on those of the queries, and it does
-// not need the model to be running. It does not know a tenant's own rules.
+// Diagnose examines a tenant's metrics at the given time. Its result depends only on the results of the queries, and it
+// does not need the model to be running. It does not know a tenant's own rules.
 func (m *Model) Diagnose(ctx context.Context, query rules.QueryFunc, at time.Time, p Patient) (*Diagnosis, error) {
 	d := &doctor{
 		Diagnosis: Diagnosis{Time: at.UTC(), Exporters: []Exporter{}, Alerts: []AlertCoverage{}, Problems: []Problem{}},
@@ -217,7 +217,7 @@ func (d *doctor) checkExporter(from source.Reader, rows []*source.Row) {
 	for _, r := range from.Reads {
 		for _, s := range d.instant("%s", r.Scan.Inputs[0][:1]) {
 			found := r.RowOf(s.Metric, d.cfg)
-			// The condition of a fault picks out the bad values, and that of a reading the valid ones.
+			// The condition of a fault picks out the bad values, and the condition of a reading picks out the valid values.
 			isFiltered := r.Traits&source.IsFault == 0 && r.If != "" && r.Function == "" && len(s.Floats) > 0
 			isUsable := !isFiltered || r.If.Holds(s.Floats[0].F)
 			// If two GPUs report the same ID, the model may know this one by its TwinID.
@@ -463,7 +463,7 @@ func (d *doctor) checkUnits(rows []*source.Row) {
 
 // fixUnit names the fields behind a read whose values are too large by a factor, and says how to correct them.
 func (d *doctor) fixUnit(r *source.Read, factor float64) (field, fix string) {
-	// If the values arrive through a metric alias, the alias needs the correction. Otherwise, the source does.
+	// If the values arrive through a metric alias, the alias needs the factor. Otherwise, the source does.
 	var names, aliases []string
 	for _, p := range alias.DCGM() {
 		if r.Scan.Inputs[0][0].Value == p.Alias && d.stored(p.Name) {

@@ -51,10 +51,11 @@ func describeComparison(c allocation.Comparison) string {
 }
 
 // checkLedger names the nodes and workloads for which the ledger and the scheduler count different numbers of GPUs.
-// t is the doctor's own run of the GPU model, and recorded holds the latest results of the rulers' model, if that runs.
+// t is the doctor's own run of the GPU model, and recorded holds the latest results of the rulers' model, if the rulers
+// run it.
 func (d *doctor) checkLedger(t *pipeline, recorded promql.Matrix) {
-	// The doctor's run has seen only minutes. The model also knows the owners of GPUs that have been silent longer.
-	// So a difference on a node counts only if the model has recorded it too.
+	// The doctor's run has seen only minutes. The rulers' model also knows the owners of GPUs that have been silent
+	// longer. So a difference on a node counts only if the model has recorded it too.
 	confirmed := map[allocation.Comparison]bool{}
 	var incomplete []string
 	for _, s := range recorded {

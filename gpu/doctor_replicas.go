@@ -72,7 +72,7 @@ func (d *doctor) scrapesByGPU(presence *source.Read) map[string]promql.Matrix {
 }
 
 // leastDifference returns the fewest labels in which s differs from another series that was scraped at the same time.
-// The values of the series are scrape times. If one ends before the other begins, a label has merely changed.
+// The values of the series are scrape times. If one series ends before the other begins, a label has merely changed.
 func leastDifference(s promql.Series, others promql.Matrix) (least []string) {
 	endsBefore := func(a, b promql.Series) bool { return a.Floats[len(a.Floats)-1].F < b.Floats[0].F }
 	for _, other := range others {
@@ -94,7 +94,7 @@ func leastDifference(s promql.Series, others promql.Matrix) (least []string) {
 	return least
 }
 
-// exporterSetsAny reports whether one of some labels is known to come from the exporter of a series. Those that
+// exporterSetsAny reports whether one of some labels is known to come from the exporter of a series. The labels that
 // Prometheus adds are on the target's up as well.
 func (d *doctor) exporterSetsAny(names []string, ls labels.Labels) bool {
 	up := d.instant("%s", upOf(ls))

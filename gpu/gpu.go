@@ -4,7 +4,7 @@
 // rules directory are Prometheus rule files, which read the model's series. See docs/reference/gpu-model.md.
 //
 // The model is computed in steps, one for each evaluation interval. A Recorder drives each step through these stages.
-// Each is a package with its own state and its own part of the checkpoint, and imports only those above it.
+// Each is a package with its own state and its own part of the model checkpoint, and imports only the stages above it.
 //
 //	source      What do the metrics say at this step?
 //	inventory   Which GPUs exist, what do they read, and which faults do they have?
@@ -15,6 +15,9 @@
 //	failure     Which failures are open?
 //	ledger      Which state is each GPU in, and who pays?
 //	run         When do runs start and end, and how much of their time is progress?
+//
+// The model checkpoint is the state of the stages after a step, which is stored as series. The GPU inventory is the set
+// of GPUs that are expected to report. In this package, "checkpoint" and "inventory" mean nothing else.
 package gpu
 
 import (
@@ -94,7 +97,7 @@ func New(cfg Config) (*Model, error) {
 					url := runbook + strings.ToLower(r.Name)
 					r.Annotations = rules.WithLabel(r.Annotations, "runbook_url", url)
 				}
-				// The model's series have a sample at every step, so they need no lookback. With one, a series that
+				// The model's series have a sample at every step, so they need no lookback. With a lookback, a series that
 				// has ended without a stale marker would still count.
 				if !slices.ContainsFunc(r.Inputs, isRaw) {
 					r.Lookback = time.Millisecond
@@ -165,7 +168,8 @@ func loadSources(custom ...[]byte) (sources []*source.Source, _ error) {
 }
 
 // Parse is like rules.Parse, but also checks the names of recording rules. Only the groups that extend the model may
-// use reserved names. Recomputation replaces their series, so they must not have the names of other metrics.
+// use reserved names. Recomputation replaces the series of those groups, so their rules must not have the names of
+// other metrics.
 //
 // A source file is only checked, and has no groups; see IsSource.
 func Parse(file string, content []byte, defaults rules.Defaults) ([]*rules.Group, error) {
@@ -255,7 +259,8 @@ func (m member) replaces(old member) bool {
 	return m.group.Name == old.group.Name || (old.BuiltIn && inAnyGroup)
 }
 
-// override applies the rules of g. A replacement takes the position of the old rule, because later rules may read it.
+// override applies the rules of g. A replacement takes the position of the old rule, because later rules may read its
+// results.
 func override(members []member, g *rules.Group) []member {
 	// Insert all rules before deleting any, so that several rules of one name all find the old rule's position.
 	for _, r := range g.Rules {
@@ -287,7 +292,7 @@ func (m *Model) Clashes(groups ...*rules.Group) (warnings []string) {
 	return warnings
 }
 
-// ActionMetric records an operator's decision. Its value is the time of the decision in Unix seconds, its "action"
+// ActionMetric records an operator's action on a GPU. Its value is the time of the action in Unix seconds, its "action"
 // label is inventory.ActionRetire or inventory.ActionClear, and its "uuid" label names the GPU. As a stored series, it
 // also takes effect when the model is computed again.
 const ActionMetric = "varve_gpu_action_timestamp_seconds"

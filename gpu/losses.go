@@ -26,8 +26,8 @@ type Loss struct {
 	Reason  series.Reason
 	Metrics []string // Sorted.
 	Alerts  []string // The built-in alerts that need them, sorted.
-	// ImpliesGPUs is set if Metrics has any of those by which the source's GPUs are discovered, and HidesGPUs if it has
-	// all of them.
+	// ImpliesGPUs is set if Metrics has any of the metrics by which the source's GPUs are discovered, and HidesGPUs if it
+	// has all of them.
 	ImpliesGPUs, HidesGPUs bool
 }
 

@@ -72,8 +72,8 @@ func PageMetrics() []string {
 	return sortedSet(names)
 }
 
-// doctorMetrics are read by the doctor, besides the model's inputs. They omit those in unread: the hint that Varve does
-// not read an exporter is no reason to store its metrics.
+// doctorMetrics are read by the doctor, besides the model's inputs. They omit the metrics in the list unread: the hint
+// that Varve does not read an exporter is no reason to store its metrics.
 var doctorMetrics = []string{"up", outofrange.MetricName}
 
 // NeededMetrics returns the sorted names of all metrics that the GPU features need from senders, and of those that some

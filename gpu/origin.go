@@ -110,8 +110,8 @@ func (s *Spec) Origins(ctx context.Context, query rules.QueryFunc, steps rules.S
 	// metricSettings holds the result of hashSettings. A step that has no ledger, but only its completion marker, gives 1.
 	expr := fmt.Sprintf("0 * (%s == %s == %.0f) or %s or group(%s)", over("min", metricSettings),
 		over("max", metricSettings), s.settings, over("max", ledger.RecordedSeconds), over("max", output.MetricCompletion))
-	// A step stands for the interval that ends with it. If that used to be five minutes, the step at 10:05 also covers
-	// today's steps from 10:01 to 10:04. So read beyond the end, and mark backward from each recorded step.
+	// A step stands for the interval that ends with it. If the interval used to be five minutes, the step at 10:05 also
+	// covers today's steps from 10:01 to 10:04. So read beyond the end, and mark backward from each recorded step.
 	ahead := steps
 	ahead.End += maxInterval.Milliseconds() / steps.Interval * steps.Interval
 	m, err := query(ctx, rules.Query{Expr: expr, Steps: ahead, Internal: true})

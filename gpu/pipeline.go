@@ -46,7 +46,7 @@ type pipeline struct {
 	runs       *run.Tracker
 
 	settings float64        // See Spec.
-	digests  output.Digests // Those of the last checkpoint.
+	digests  output.Digests // The digests of the last checkpoint.
 }
 
 func newPipeline(spec *Spec) *pipeline {
@@ -109,7 +109,7 @@ func (p *pipeline) runStep(at int64, in *source.Input, decided decisions, out *o
 	out.AddCompletionMarker()
 }
 
-// checkpoint is the state after a step. The zero value is that before the first one.
+// checkpoint is the state after a step. The zero value is the state before the first step.
 type checkpoint struct {
 	time      int64
 	inventory []output.Record
@@ -139,7 +139,7 @@ func (p *pipeline) loadHistory(in *source.Input) {
 	p.inventory.LoadHistory(past, in.Steps.Start)
 }
 
-// restore gives the stages their records, and the input of the checkpoint's step for all that those omit.
+// restore gives the stages their records, and the input of the checkpoint's step for everything that the records omit.
 func (p *pipeline) restore(c *checkpoint, in *source.Input) {
 	discard := output.New()
 	discard.Discards = true

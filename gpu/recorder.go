@@ -62,8 +62,8 @@ func (r *Recorder) Update(spec *Spec) {
 	r.spec = spec
 }
 
-// Record computes and writes the given steps, which must follow those of the last call. It reports whether the tenant
-// has any GPU at them. If so, an error is that of write.
+// Record computes and writes the given steps, which must follow the steps of the last call. It reports whether the
+// tenant has any GPU at them. If so, an error comes from write.
 func (r *Recorder) Record(
 	ctx context.Context, query rules.QueryFunc, steps rules.Steps, write output.WriteFunc,
 ) (active bool, _ error) {
@@ -113,7 +113,7 @@ func (r *Recorder) advance(ctx context.Context, query rules.QueryFunc, steps rul
 }
 
 // readActions returns the operator's actions since the last step, which may be 0. It looks back further, because an
-// action can be written a while after its timestamp, and applying it twice is harmless.
+// action can be written a while after its timestamp, and applying an action twice is harmless.
 func readActions(ctx context.Context, query rules.QueryFunc, last int64, steps rules.Steps) (promql.Matrix, error) {
 	sinceLast := steps.Interval
 	if last != 0 {
@@ -124,8 +124,8 @@ func readActions(ctx context.Context, query rules.QueryFunc, last int64, steps r
 	return query(ctx, rules.Query{Expr: expr, Steps: steps, Internal: true})
 }
 
-// FollowWindow is the age up to which Follow notices a recomputed step. A recomputation that ends with an older one
-// must go on if it diverges.
+// FollowWindow is the age up to which Follow notices a recomputed step. A recomputation that ends with an older step
+// must go on if the stored steps after it diverge; see Diverges.
 const FollowWindow = 15 * time.Minute
 
 // Follow prepares the step next. If recent steps have been computed again with another outcome, as when a backlog shows
@@ -177,7 +177,7 @@ func (r *Recorder) catchUp(ctx context.Context, query rules.QueryFunc, checkpoin
 	return nil
 }
 
-// Diverges reports whether the stored steps after last, which is the recorder's last one, were computed from another
+// Diverges reports whether the stored steps after last, which is the recorder's last step, were computed from another
 // state than the recorder has. It compares the clusters that scope selects.
 // Record must have succeeded before.
 func (r *Recorder) Diverges(
@@ -203,7 +203,8 @@ func (r *Recorder) Diverges(
 	return (isComplete || step > last) && differ(r.pipeline.digests, assumed, inScope), err
 }
 
-// RecordedUntil returns the last stored step that can depend on the state at the given one, or else that step.
+// RecordedUntil returns the last stored step that can depend on the state at the given step. If there is none, it
+// returns the given step.
 func (r *Recorder) RecordedUntil(ctx context.Context, query rules.QueryFunc, step int64) (int64, error) {
 	expiry := r.spec.cfg.Expiry.Milliseconds()
 	expr := fmt.Sprintf("max(max_over_time(%s[%dms]))", output.MetricCompletion, expiry)
@@ -273,8 +274,8 @@ func (r *Recorder) restoreHistory(ctx context.Context, query rules.QueryFunc, p 
 // lastStep returns the last step that has been recorded up to the given time, or 0 if its inventory would have
 // expired.
 //
-// The value of a completion marker is its own timestamp. An import can hold others, and restoring from a step that was
-// never recorded would lose the inventory.
+// The value of a completion marker is its own timestamp. An import can hold markers with other values, and restoring
+// from a step that was never recorded would lose the inventory.
 func lastStep(ctx context.Context, query rules.QueryFunc, cfg Config, until int64) (int64, error) {
 	window := cfg.Expiry + source.Lookback
 	recent := fmt.Sprintf("last_over_time(%s[%s])", output.MetricCompletion, model.Duration(window))
@@ -308,7 +309,7 @@ func lastStep(ctx context.Context, query rules.QueryFunc, cfg Config, until int6
 const invalidStep = -1
 
 // readStep converts the result of an expression from Unix seconds to milliseconds. It returns 0 if there is none, and
-// invalidStep unless it is a time up to that of the query.
+// invalidStep unless the result is a time no later than the time of the query.
 func readStep(ctx context.Context, query rules.QueryFunc, expr string, at int64) (int64, error) {
 	m, err := query(ctx, rules.Query{Expr: expr, Steps: rules.At(at), Internal: true})
 	if err != nil || len(m) == 0 || len(m[0].Floats) == 0 {

@@ -20,8 +20,9 @@ type Spec struct {
 	Group *rules.Group
 	// Sources holds the tenant's source files as one YAML stream.
 	Sources string
-	// Inputs select the series that a Recorder reads, and Output those that it writes. It also reads Context: the
-	// series that describe targets and hosts. They mean nothing without Inputs, and senders without GPUs have them too.
+	// Inputs select the series that a Recorder reads, and Output those that it writes. A Recorder also reads Context: the
+	// series that describe targets and hosts. These series mean nothing without Inputs, and senders without GPUs have them
+	// too.
 	Inputs, Context []rules.Selector
 	Output          rules.Selector
 
@@ -111,7 +112,7 @@ func (m *Model) readers(custom [][]byte) []source.Reader {
 }
 
 // InputMetrics returns the sorted names of the exporters' metrics that the model and its rules read, with their
-// aliases. It cannot name those that a tenant's rule selects by an open pattern; see [OpenSelectors].
+// aliases. It cannot name the metrics that a tenant's rule selects by an open pattern; see [OpenSelectors].
 func (s *Spec) InputMetrics() []string {
 	selectors := slices.Concat(s.Inputs, s.Context, selectorsOf(s.Group))
 	names := sentMetrics(selectors)

@@ -31,7 +31,8 @@ var hardwareLabels = []string{"uuid", "node", "rack"}
 // alerts themselves cannot have the team's labels, because they would fire again whenever a GPU changes hands.
 // It is not safe for concurrent use.
 type WorkloadAlerts struct {
-	shared map[string]bool // Names of the alerts to record. All are built in: a tenant's could be about any team.
+	// Names of the alerts to record. All are built in: a tenant's own alert could be about any team.
+	shared map[string]bool
 	out    *output.Writer
 }
 

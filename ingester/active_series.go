@@ -9,9 +9,9 @@ import (
 )
 
 // The series limit applies to active series. Inactive series stay in the head until they are cut or evicted, but
-// do not count. A series is inactive if it is stale or idle. The head counts the stale ones, which end in a staleness
+// do not count. A series is inactive if it is stale or idle. The head counts the stale series, which end in a staleness
 // marker. Idle series simply stopped receiving samples, because the client was killed or, as with OTLP, sends no
-// markers. Counting them takes a scan of the head, so it is only done for a tenant at its limit.
+// markers. Counting idle series takes a scan of the head, so it is only done for a tenant at its limit.
 
 // seriesIdleTimeout is how long a series stays active after its last sample. It matches PromQL's default lookback.
 const seriesIdleTimeout = 5 * time.Minute
@@ -36,7 +36,7 @@ type idleCount struct {
 
 // idleCountOutdated reports whether idle series must be counted again, given the tenant's newest timestamp. A
 // backlog replays hours of churn per minute, so a count also expires by sample time, and when 1% of the series are
-// new. The size of the head does not show that, because a cut may have removed as many.
+// new. The size of the head does not show how many are new, because a cut may have removed as many series.
 func (l *limiter) idleCountOutdated(newest int64) bool {
 	c := l.idle.count.Load()
 	if c == nil || !l.now().Before(c.expires) {

@@ -28,7 +28,7 @@ type appendRequest struct {
 	now         int64 // Arrival time of the request, in Unix ms.
 	window      sampleWindow
 	oldest      int64 // The oldest timestamp that may be stored.
-	backlogFull bool  // Late samples must wait for checkpoints, cuts or uploads to catch up.
+	backlogFull bool  // Late samples must wait for head checkpoints, cuts or uploads to catch up.
 
 	// deferred holds the entry indexes of new series that exceed the series limit. They are retried last, because
 	// stale markers later in the batch may free capacity.
@@ -46,7 +46,7 @@ type appendRequest struct {
 type batchAppender struct {
 	appendRequest
 	app head.Appender
-	// written includes duplicates, because the request that stored the original may not have recorded it yet.
+	// written includes duplicates, because the request that stored the original may not have recorded its hour yet.
 	written writtenHours
 	scratch []byte // Buffer for the labels method.
 }
@@ -64,11 +64,13 @@ func (a *batchAppender) recycle() {
 // begin starts appending to the head.
 func (a *batchAppender) begin() error {
 	a.app.Begin(a.ctx, a.head.db)
-	// The watermark may have been raised since it was last checked. From here on, raising it waits for the commit.
+	// The watermark may have been raised since it was last checked. From here on, raising the watermark waits for the
+	// commit.
 	return a.head.watermark.LowerTo(a.ctx, a.oldest)
 }
 
-// pause commits the entries so far and calls f, so that a checkpoint, and all requests behind it, need not wait.
+// pause commits the entries so far and calls f, so that neither a head checkpoint nor the requests that wait behind it
+// have to wait for f.
 func (a *batchAppender) pause(f func()) error {
 	if err := a.commit(); err != nil {
 		return err
@@ -92,7 +94,7 @@ func (a *batchAppender) commit() error {
 
 // appendEntry appends the i-th entry of the batch. An error fails the request; rejected samples are counted in res.
 func (a *batchAppender) appendEntry(i int) error {
-	// Yield to a waiting checkpoint or cut, which holds up all new requests.
+	// Yield to a waiting head checkpoint or cut, which holds up all new requests.
 	if i > 0 && a.app.Awaited() {
 		if err := a.pause(func() {}); err != nil {
 			return err
@@ -105,7 +107,7 @@ func (a *batchAppender) appendEntry(i int) error {
 	a.series = nil
 
 	// Find the series by its reference, or else by its labels. An entry with neither must be resent with labels.
-	// The epoch identifies this opening of the head. An ID from an earlier one may belong to another series by now.
+	// The epoch identifies this opening of the head. An ID from an earlier epoch may belong to another series by now.
 	if e.Ref.Epoch == a.head.epoch {
 		a.series = a.app.ByID(e.Ref.ID)
 	}
@@ -305,8 +307,8 @@ func (a *batchAppender) appendSample(s *head.Sample) (stored bool, err error) {
 // now stored, and has rejected it otherwise.
 // Samples reach it through appendSample, which rejects collisions that relabeling has caused.
 func (a *batchAppender) storeSample(s *head.Sample) (stored bool, _ error) {
-	// current and oldestLate are timestamps, and either may be the later one; see sampleWindow. A sample before the
-	// first is late, and one before the second is outside the out-of-order window.
+	// current and oldestLate are timestamps, and either may be the later one; see sampleWindow. A sample before current is
+	// late, and a sample before oldestLate is outside the out-of-order window.
 	ageMayMatter := s.T < a.window.current || s.T < a.window.oldestLate || a.backlogFull
 	if ageMayMatter && !a.checkAge(s.T) {
 		return false, nil

@@ -45,9 +45,10 @@ func (t *tenantDB) holdSlots() error {
 // Watermark returns the ingester's watermark. Storing an older sample calls Options.LowerWatermark first.
 func (i *Ingester) Watermark() *placement.Watermark { return i.watermark }
 
-// WatermarkMargin is how far the watermark trails now minus Config.LocalRetention. It lets clients deliver a few hours
-// of backlog without lowering the watermark, which requires a write to the bucket. It also matters while the bucket is
-// down: queries within LocalRetention are then served by ingesters alone, so they must never skip this ingester.
+// WatermarkMargin is how far the watermark trails now minus Config.LocalRetention. The margin lets clients deliver a
+// few hours of backlog without lowering the watermark, which requires a write to the bucket. It also matters while the
+// bucket is down: queries within LocalRetention are then served by ingesters alone, so those queries must never skip
+// this ingester.
 const WatermarkMargin = 2 * time.Hour
 
 // NextWatermark returns the highest watermark that could be published now, in Unix ms and truncated to the hour. It

@@ -87,7 +87,7 @@ func DefaultConfig() Config {
 
 // StaggeredCutDelay returns a CutDelay for the named member of a cluster. Cutting a block takes a core for minutes, and
 // a write waits for two of its three replicas, so they should not cut together. The head normally spans up to 1.5 block
-// durations, so a delay of up to a sixth of one grows it by up to a ninth.
+// durations, so a delay of up to a sixth of a block duration grows the head by up to a ninth.
 func StaggeredCutDelay(name string, blockDuration time.Duration) time.Duration {
 	return time.Duration(xxhash.Sum64String(name) % uint64(max(1, blockDuration/6)))
 }
@@ -127,6 +127,6 @@ func (c Config) Validate() error {
 	return nil
 }
 
-// chunkSegmentSize limits the size of a block's chunk files. TSDB preallocates each file. If that exceeded MinFreeDisk,
-// a nearly full disk could accept writes but never cut or upload them.
+// chunkSegmentSize limits the size of a block's chunk files. TSDB preallocates each file. If a file's size exceeded
+// MinFreeDisk, a nearly full disk could accept writes but never cut or upload their samples.
 func (c Config) chunkSegmentSize() int64 { return min(max(c.MinFreeDisk/2, 8<<20), 128<<20) }

@@ -33,7 +33,7 @@ func (i *Ingester) CheckDeleted(ctx context.Context, tenant string, deletion blo
 	}
 
 	// A deletion that was made while a clock was two years ahead ends in two years. Until then, there are always samples
-	// from before its end. But none of its own series arrive, because distributors reject them.
+	// from before its end. But no samples of the deleted series arrive, because distributors reject them.
 	selectors, err := deletion.ParseSeries()
 	if err != nil {
 		return err

@@ -7,15 +7,15 @@ import (
 )
 
 // When memory is full or a tenant has too many series, inactive series are evicted: the whole head is cut early, after
-// which they can leave it. A series is inactive if it is stale (it ends in a stale marker) or idle (it has had no
-// sample for seriesIdleTimeout).
+// which the inactive series can leave the head. A series is inactive if it is stale (it ends in a stale marker) or idle
+// (it has had no sample for seriesIdleTimeout).
 //
 // Idleness is measured from the tenant's newest sample, so a head can stall: a sample backfill fills the memory, its
 // next series are rejected, its newest timestamp stops advancing, and no series ever becomes idle. The type progress
 // detects this, and evictInactive then measures idleness by the clock.
 
-// evictionConcurrency is the number of tenants that evict at a time. It keeps a large tenant from blocking the others,
-// while limiting the blocks being written when memory is short.
+// evictionConcurrency is the number of tenants that evict at a time. It keeps a large tenant from blocking other
+// tenants, while limiting the blocks being written when memory is short.
 const evictionConcurrency = 4
 
 func (s *scheduler) needsEviction() bool {
@@ -34,8 +34,8 @@ type progress struct {
 const (
 	// blockedAfter is how long a head must have made no progress before a rejection marks it as stalled.
 	blockedAfter = 5 * time.Second
-	// silentAfter is the same for a head without rejections. It is short enough to free the memory of a finished
-	// sample backfill before other tenants reach admit.RetryPeriod.
+	// silentAfter is how long a head without rejections must have made no progress to count as stalled. It is short enough
+	// to free the memory of a finished sample backfill before other tenants reach admit.RetryPeriod.
 	silentAfter = time.Minute
 )
 
@@ -65,9 +65,9 @@ func (p *progress) refuse(now int64) bool {
 // lag returns how old the newest sample was when it arrived, in ms.
 func (p *progress) lag() int64 { return p.advancedAt.Load() - p.newest.Load() }
 
-// shouldEmpty reports whether the head is stalled, and evicting all its series would help. It does not help a live
-// sender that has fallen further behind since the last time: its series do not fit, and it would never catch up. The
-// same lag means that the last eviction has failed, so it is repeated.
+// shouldEmpty reports whether the head is stalled, and evicting all its series would help. Evicting does not help a
+// live sender that has fallen further behind since the last eviction: the sender's series do not fit, and it would
+// never catch up. The same lag means that the last eviction has failed, so it is repeated.
 func (p *progress) shouldEmpty(now int64) bool {
 	if !p.blocked.Load() {
 		return now-p.advancedAt.Load() >= silentAfter.Milliseconds()
@@ -82,9 +82,9 @@ func (p *progress) shouldEmpty(now int64) bool {
 // numbers of inactive series are left to the regular cut.
 const minEvictionDivisor = 20
 
-// evictInactive evicts the series that are inactive as of the newest sample. If those are too few to relieve a stalled
-// head, it goes by the clock instead. That selects all series of a sample backfill, but never one with current samples,
-// which could lose its place to a flood of new series.
+// evictInactive evicts the series that are inactive as of the newest sample. If those series are too few to relieve a
+// stalled head, it measures idleness by the clock instead. The clock selects all series of a sample backfill, but never
+// a series with current samples, which could lose its place to a flood of new series.
 func (s *scheduler) evictInactive(ctx context.Context) error {
 	newest := s.db.Stats().Newest
 	if cutoff := s.limiter.idleCutoff(newest); s.worthEvicting(cutoff) {

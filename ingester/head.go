@@ -48,12 +48,13 @@ type tenantHead struct {
 	lastWrite    atomic.Int64 // Unix ms.
 	filesDeleted atomic.Bool  // See checkFiles.
 
-	inventoryMu sync.Mutex  // Keeps updateInventory from replacing a newer entry by an older one.
-	inInventory atomic.Bool // The saved inventory allows for further samples.
+	inventoryMu sync.Mutex  // Keeps updateInventory from replacing a newer entry by an older entry.
+	inInventory atomic.Bool // The saved disk inventory allows for further samples.
 	closed      atomic.Bool
 }
 
-// openHead opens the head in the tenant's directory, and reports what it lacks of expected.
+// openHead opens the head in the tenant's directory, and reports as lost whatever expected lists and the directory
+// lacks.
 func (t *tenantDB) openHead(expected head.Inventory) (_ *tenantHead, err error) {
 	h := &tenantHead{
 		tenantEnv: t.tenantEnv, name: t.name, dir: t.dir, log: t.log, epoch: rand.Uint64() | 1,
@@ -168,7 +169,7 @@ func (h *tenantHead) oldestLocal() int64 {
 }
 
 // oldestLocalOnly is like oldestLocal, but ignores the blocks that are visible in the bucket.
-// It includes the withdrawn blocks, so that queriers that would miss one keep asking.
+// It includes the withdrawn blocks, so that queriers that would miss such a block keep asking this ingester.
 func (h *tenantHead) oldestLocalOnly() int64 {
 	oldest := h.oldestExcept(h.shipper.VisibleInBucket)
 	withdrawn, _ := h.shipper.OldestWithdrawn()

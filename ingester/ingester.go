@@ -4,13 +4,16 @@
 // An Ingester has a tenantDB for each tenant (tenant.go), which has a tenantHead while it is open (head.go). A request
 // from package rpc is checked as a whole in write.go, and sample by sample in append.go. A new series goes on to
 // limiter.go, which asks package admit and then creates it in package head. Later, scheduler.go cuts the samples into
-// local blocks, and package shipper uploads those. Package local reads the head and the blocks.
+// local blocks, and package shipper uploads the blocks. Package local reads the head and the blocks.
+//
+// In this package, a checkpoint is always a head checkpoint, which moves samples from memory to a chunk file. The
+// inventory is always the disk inventory: the list of the files that the ingester must have; see package datadir.
 //
 // The package maintains these invariants:
 //
 //   - A sample is in the WAL before it is acknowledged.
 //   - A series has one value per timestamp. Resending it succeeds. Sending a different value is a conflict, as long as
-//     the first is within the local retention.
+//     the first value is within the local retention.
 //   - An intact local block is deleted only after its upload has been verified and is visible to all queriers.
 //   - Data loss is reported before the corrupt files are repaired or quarantined, so that a crash cannot hide it.
 //   - Files that have disappeared or gone back in time are data loss too; see package datadir.
@@ -60,7 +63,7 @@ import (
 // Options holds the dependencies of an Ingester. The fields from SlotKeys to PeerSlots connect it to a cluster.
 type Options struct {
 	Bucket     objstore.Bucket
-	Catalog    *catalog.Catalog // Defaults to one of its own for Bucket.
+	Catalog    *catalog.Catalog // Defaults to a catalog of the ingester's own for Bucket.
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
 	// Now is the clock. It defaults to time.Now.
@@ -104,15 +107,15 @@ type Options struct {
 	// cluster even if it is new to this ingester. It defaults to all slots, and must not block.
 	PeerSlots func() slots.Set
 
-	// Queries accounts for the memory of the process's queries. The ingester shrinks and drains it in favor of writes.
-	// It defaults to a pool of Config.MemoryLimit, or an unlimited one.
+	// Queries accounts for the memory of the process's queries. The ingester shrinks and drains the pool in favor of
+	// writes. It defaults to a pool of Config.MemoryLimit, or an unlimited one.
 	Queries *budget.Pool
 
 	// Test hooks.
 	collectGarbage func()                          // Defaults to runtime.GC.
 	freeDisk       func(dir string) (int64, error) // Defaults to disk.Free.
 	readHeap       func() memory.HeapStats         // Defaults to memory.ReadHeapStats.
-	diskInterval   time.Duration                   // Between checks of the disk, and saves of the inventory.
+	diskInterval   time.Duration                   // Between checks of the disk, and saves of the disk inventory.
 
 	intercept func(op, path string, do func() error) error // See head.Options.Intercept.
 }
@@ -124,13 +127,13 @@ type Ingester struct {
 	catalog *catalog.Catalog
 	log     *slog.Logger
 
-	listed        atomic.Bool  // Start has added all tenants on disk, so any other one has no local samples.
+	listed        atomic.Bool  // Start has added all tenants on disk, so any other tenant has no local samples.
 	ready         atomic.Bool  // Start has returned.
 	stopping      atomic.Bool  // Set with mu held, so that no tenant starts its loops afterward.
 	leaving       atomic.Bool  // Set by StopWrites.
 	appendMu      sync.RWMutex // Read-locked by each Append, so that StopWrites can wait for them.
 	tenantsFound  atomic.Int64 // Tenant directories found at startup.
-	tenantsOpened atomic.Int64 // How many of those Start has tried to open.
+	tenantsOpened atomic.Int64 // How many of those tenants Start has tried to open.
 
 	mu      sync.RWMutex // Guards tenants.
 	tenants map[string]*tenantDB
@@ -304,8 +307,8 @@ func (i *Ingester) addTenantsOnDisk() ([]*tenantDB, error) {
 // startupCheckTimeout is short, because an ingester must start while the bucket is down. Uploads check again.
 const startupCheckTimeout = 3 * time.Second
 
-// openAll opens and serves the tenants found on disk. A few open at a time, and the smallest go first, so that none
-// waits for larger ones. It fails only if the startup is canceled.
+// openAll opens and serves the tenants found on disk. A few open at a time, and the smallest go first, so that no
+// tenant waits for larger tenants. It fails only if the startup is canceled.
 func (i *Ingester) openAll(found []*tenantDB) error {
 	sizes := map[*tenantDB]int64{}
 	for _, t := range found {
@@ -409,15 +412,15 @@ func (i *Ingester) checkFiles() {
 	_ = i.dataDir.CheckLock() // Last, so that losses are reported before the shutdown begins.
 }
 
-// refreshInventory brings the file up to date with all open heads.
+// refreshInventory brings the disk inventory up to date with all open heads.
 func (i *Ingester) refreshInventory() {
 	i.forEachOpen(func(h *tenantHead) { h.updateInventory() })
 	i.dataDir.TrySaveInventory()
 }
 
-// Flush cuts all samples into blocks and uploads those, without interrupting reads or writes. If it returns nil, every
-// sample acknowledged before the call is in the bucket, or has been reported as lost. Otherwise the error names the
-// tenants that may still have samples that were not uploaded.
+// Flush cuts all samples into blocks and uploads the blocks, without interrupting reads or writes. If it returns nil,
+// every sample acknowledged before the call is in the bucket, or has been reported as lost. Otherwise the error names
+// the tenants that may still have samples that were not uploaded.
 func (i *Ingester) Flush(ctx context.Context) error {
 	if err := i.Ready(); err != nil {
 		return err

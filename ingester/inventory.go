@@ -10,7 +10,7 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// saveInventory durably records the head and its blocks.
+// saveInventory durably records the head and its blocks in the disk inventory.
 func (h *tenantHead) saveInventory() error {
 	h.updateInventory()
 	if err := h.dataDir.SaveInventory(); err != nil {
@@ -20,7 +20,7 @@ func (h *tenantHead) saveInventory() error {
 	return nil
 }
 
-// updateInventory records the head and its blocks in memory.
+// updateInventory records the head and its blocks in the disk inventory, without saving it.
 func (h *tenantHead) updateInventory() {
 	h.inventoryMu.Lock()
 	defer h.inventoryMu.Unlock()
@@ -44,8 +44,8 @@ func (h *tenantHead) updateInventory() {
 	h.dir.SetInventory(entry)
 }
 
-// dropBlockFromInventory precedes the deletion of a local block. The inventory has normally stopped listing it hours
-// ago.
+// dropBlockFromInventory precedes the deletion of a local block. The disk inventory has normally stopped listing the
+// block hours ago.
 func (h *tenantHead) dropBlockFromInventory(id ulid.ULID) {
 	entry, _ := h.dir.Inventory()
 	if _, listed := entry.Blocks[id]; listed {

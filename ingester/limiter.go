@@ -28,9 +28,9 @@ const (
 // limiter counts what a head holds, and asks package admit whether it may grow. It is safe for concurrent use.
 //
 // In a cluster, the series limit applies to a tenant's series on all ingesters. Each ingester enforces the share that
-// corresponds to the slots that it owns. When a slot moves, its series stay in the old owner's head until they are cut,
-// but only the new owner counts them. For example, with a limit of 1,000,000, an ingester that owns half of the slots
-// admits 500,000 active series in those slots.
+// corresponds to the slots that it owns. When a slot moves, the slot's series stay in the old owner's head until they
+// are cut, but only the new owner counts them. For example, with a limit of 1,000,000, an ingester that owns half of
+// the slots admits 500,000 active series in those slots.
 type limiter struct {
 	tenant     string
 	cfg        *Config
@@ -88,7 +88,8 @@ func (l *limiter) admit(ls series.LabelBytes, at int64) *refusal {
 	if !t.Oversized() {
 		l.oversizedSince = time.Time{}
 	}
-	// The other facts about a series can only help it, so they are gathered only if it needs help.
+	// The other facts about a series can only count in its favor, so they are gathered only if the series would be refused
+	// without them.
 	if admit.Decide(s, t, m).Verdict != admit.Accept {
 		if d := l.reconsider(ls, at, s, t, m); d.Verdict != admit.Accept {
 			return &refusal{Decision: d, explain: func() error { return l.explain(d.Cause, newName) }}
@@ -179,7 +180,7 @@ func (l *limiter) atLimit() bool { return l.maxSeries() > 0 && l.describe().AtLi
 
 // limitFactor returns the multiple of the series limit that applies to the whole head, or 0 if none applies. Series in
 // slots that have moved away must not count, and raising the limit by their number treats all kinds of series alike. If
-// an ingester owns half of the slots, and those have a quarter of its series, the factor is 2.
+// an ingester owns half of the slots, and those slots have a quarter of the head's series, the factor is 2.
 func (l *limiter) limitFactor() float64 {
 	owned, inCluster := l.slots.Owned()
 	if !inCluster {
@@ -205,7 +206,8 @@ func (l *limiter) ownedSeries() float64 {
 // maxSeries returns the tenant's current series limit, or 0 if it has none.
 func (l *limiter) maxSeries() int { return l.cfg.Limits.For(l.tenant).MaxSeries }
 
-// tenantBytes returns the approximate memory of the tenant's writes, apart from samples that a checkpoint would free.
+// tenantBytes returns the approximate memory of the tenant's writes, apart from samples that a head checkpoint would
+// free.
 func (l *limiter) tenantBytes() int64 { return l.bytes.Load() + l.otherBytes() }
 
 func (l *limiter) classOf(metric string) admit.Class {
@@ -218,7 +220,8 @@ func (l *limiter) classOf(metric string) admit.Class {
 	return admit.Input
 }
 
-// newLabelName returns a label name of a series that the head lacks, or "". It looks only if the head has too many.
+// newLabelName returns a label name of a series that the head lacks, or "". It looks only if the head has too many
+// label names.
 func (l *limiter) newLabelName(ls series.LabelBytes) string {
 	if l.head.NumLabelNames() < admit.MaxLabelNames {
 		return ""
@@ -299,7 +302,7 @@ func (l *limiter) count(s *head.Series, delta, labelBytes int, total head.Metric
 // counts from its next sample.
 func (l *limiter) countHistogram(s *head.Series, sample *head.Sample) {
 	size := int64(sample.Size())
-	if size <= seriesBytes { // It is not worth a lookup and an entry in the map.
+	if size <= seriesBytes { // A small histogram is not worth a lookup and an entry in the map.
 		return
 	}
 	if largest, ok := l.histograms.Load(s.ID()); ok && largest.(int64) >= size {

@@ -45,7 +45,7 @@ func (h *tenantHead) maintain(ctx context.Context, idle bool) error {
 	mustEmpty := idle || h.hasStrandedSamples(h.now().UnixMilli())
 	var cutErr error
 	if mustEmpty && !h.isEmpty() {
-		cutErr = h.scheduler.cutAll(ctx) // If the disk is full, the uploads below may free it.
+		cutErr = h.scheduler.cutAll(ctx) // If the disk is full, the uploads below may free space.
 	}
 	h.scheduler.triggerWork()
 	return errors.Join(cutErr, h.upload(ctx, verifyDueUploads))
@@ -71,7 +71,7 @@ func (h *tenantHead) hasStrandedSamples(now int64) bool {
 		return false
 	}
 	// advancedAt is the wall time at which the newest timestamp last grew.
-	// As long as such samples keep arriving, it is this ingester's clock that is behind.
+	// As long as samples from the future keep arriving, the fault is with this ingester's clock, which is behind.
 	return now-h.scheduler.progress.advancedAt.Load() >= h.cfg.BlockDuration.Milliseconds()
 }
 
@@ -86,7 +86,8 @@ func (h *tenantHead) upload(ctx context.Context, verifyAll bool) error {
 	return h.shipper.UploadPending(ctx, h.db, verifyAll, h.dropBlockFromInventory)
 }
 
-// flush implements Flush. A closed tenant has nothing to upload. One that failed to open might, so it causes an error.
+// flush implements Flush. A closed tenant has nothing to upload. A tenant that failed to open may have samples to
+// upload, so it causes an error.
 func (t *tenantDB) flush(ctx context.Context) error {
 	h, err := t.retain(forRead)
 	if h == nil {

@@ -6,16 +6,16 @@ import (
 )
 
 // Relabeling can give several of the series that clients send, the origins, the same labels. That is harmless if one
-// origin succeeds the other, as when a dropped label changes its value. If they overlap in time, their samples would be
-// interleaved, so only one origin is stored and the others are rejected. Ingesters decide this, because the origins may
-// arrive through different distributors. See series.Entry.Origin.
+// origin succeeds the other, as when a dropped label changes its value. If the origins overlap in time, their samples
+// would be interleaved, so only one origin is stored and the others are rejected. Ingesters decide this, because the
+// origins may arrive through different distributors. See series.Entry.Origin.
 //
 // The origin whose samples are stored is the series' owner. At its first sample, a successor cannot be told from a
-// rival, so it takes over, and the previous owner is remembered as displaced. If that one returns, the two collide, and
-// the lower origin wins. For example, with x for a rejected sample:
+// rival, so the new origin takes over, and the previous owner is remembered as displaced. If the displaced owner
+// returns, the two origins collide, and the lower origin wins. For example, with x for a rejected sample:
 //
 //	origin   1 2 1 2 1 2
-//	verdict  . . x x . x
+//	outcome  . . x x . x
 //
 // The third sample makes origin 1 the owner again, but is itself rejected, like every sample that reveals a collision.
 // An origin is a hash of the labels as they were sent, so all ingesters agree on which one is lower.
@@ -109,7 +109,8 @@ func (s *originState) admit(origin uint64, t int64, stale bool) originVerdict {
 		return originCollides
 	default:
 		// The origin looks like a successor, and takes over.
-		// An earlier displaced owner is kept until it expires. Otherwise, in 1 2 3 1 2 3, none would be seen to return.
+		// An earlier displaced owner is kept until displacedUntil. Otherwise, in 1 2 3 1 2 3, no origin would be seen to
+		// return.
 		if ownerActive && t >= s.displacedUntil {
 			s.displaced = s.owner
 			s.displacedUntil = t + timeout

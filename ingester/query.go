@@ -73,9 +73,9 @@ func (h *tenantHead) read(req source.Request, f func(local.DB, source.Request) e
 	}
 }
 
-// skippable returns the local blocks that a query can leave to the bucket, given those that the querier has seen there.
-// It excludes blocks that may be uploaded in several pieces: the querier may have seen only some of them, and would
-// miss the rest.
+// skippable returns the local blocks that a query can leave to the bucket, given the blocks that the querier has seen
+// there. It excludes blocks that may be uploaded in several pieces: the querier may have seen only some of the pieces,
+// and would miss the rest.
 func (h *tenantHead) skippable(blocks series.BlockSet) series.BlockSet {
 	if len(blocks) == 0 {
 		return nil
@@ -84,7 +84,7 @@ func (h *tenantHead) skippable(blocks series.BlockSet) series.BlockSet {
 	ranges := block.Ranges(h.cfg.BlockDuration.Milliseconds())
 	for _, b := range h.db.Blocks() {
 		meta := b.Meta()
-		// As in build.split, a block within one base range is uploaded whole. Any other is cut into days.
+		// As in build.split, a block within one base range is uploaded whole. Any other block is cut into days.
 		inOnePiece := meta.MaxTime <= ranges.Base(meta.MinTime).To
 		if blocks.Has(meta.ULID) && inOnePiece {
 			skip[meta.ULID] = struct{}{}
@@ -148,8 +148,8 @@ func (i *Ingester) HeadStats(
 	return local.HeadStats(ctx, h.db, selectors, activeSince.UnixMilli())
 }
 
-// StoredLabels returns the copy of key in the tenant's head, if that is open and has the label set. A caller that keeps
-// the result needs no copy of its own, but should heed Options.OnEviction.
+// StoredLabels returns the copy of key in the tenant's head, if the head is open and has the label set. A caller that
+// keeps the result needs no copy of its own, but should heed Options.OnEviction.
 func (i *Ingester) StoredLabels(tenant string, key source.SetKey) (_ source.SetKey, ok bool) {
 	h, err := i.acquire(tenant, forRead)
 	if err != nil || h == nil {
@@ -178,7 +178,8 @@ func (i *Ingester) AddVersions(_ context.Context, tenant string, dst versions.Ho
 	return nil
 }
 
-// TooOld returns the tenant's samples that this ingester has rejected as too old since it last went a week without any.
+// TooOld returns the tenant's samples that this ingester has rejected as too old so far. The count starts over after a
+// week without such a rejection.
 func (i *Ingester) TooOld(tenant string) TooOld {
 	t, _ := i.tenant(tenant, false)
 	if t == nil {

@@ -35,7 +35,7 @@ func (a *batchAppender) refuseUnlessResent(ls series.LabelBytes, s *head.Sample,
 	return stored, nil
 }
 
-// refuse passes the limiter's verdict on the current sample to the sender.
+// refuse passes the limiter's admission verdict on the current sample to the sender.
 func (a *batchAppender) refuse(r *refusal) {
 	var reason series.Reason
 	switch r.Cause {

@@ -16,12 +16,12 @@ import (
 	"github.com/varvedb/varve/pkg/loop"
 )
 
-// The head does no work of its own, so the ingester decides when to checkpoint it and when to cut blocks. Both follow
-// the time of the samples, so that a sample backfill needs no more memory than live data. The clock and the amount of
-// data set further bounds.
+// The head does no work of its own, so the ingester decides when to checkpoint it and when to cut blocks. Checkpoints
+// and cuts follow the time of the samples, so that a sample backfill needs no more memory than live data. The clock and
+// the amount of data set further bounds.
 //
-//   - A checkpoint moves closed chunks and late samples from memory to a chunk file. One is due after each chunk range,
-//     normally 15 minutes.
+//   - A head checkpoint moves closed chunks and late samples from memory to a chunk file. One is due after each chunk
+//     range, normally 15 minutes.
 //   - A cut moves the samples before a time, the horizon, from the head to TSDB blocks. One is due after each block
 //     range, normally 2 hours.
 
@@ -108,13 +108,14 @@ func (s *scheduler) startWork(operation string, running *atomic.Bool, work func(
 }
 
 // closedBefore returns the start of the chunk range that most series have entered, given the newest timestamp. It waits
-// for an eighth of a range, about two minutes, so that the chunks of the previous one end up in a single file. For
+// for an eighth of a range, about two minutes, so that the chunks of the previous range end up in a single file. For
 // example, it returns 11:45 at 12:01, and 12:00 at 12:02.
 func closedBefore(newest, chunkRange int64) int64 {
 	return head.AlignDown(max(newest, 0)-chunkRange/8, chunkRange)
 }
 
-// The cost of a checkpoint depends on the number of series, so the memory that it waits for is proportional.
+// The cost of a checkpoint depends on the number of series, so the buffered memory at which a checkpoint is due is
+// proportional to that number.
 const (
 	bufferedBytesPerSeries = 128
 	memoryFullDivisor      = 4 // Shrinks the buffer while memory is full.
@@ -146,8 +147,8 @@ func (s *scheduler) checkpoint(ctx context.Context) error {
 	chunkRange := s.cfg.chunkRange()
 	now := s.now().UnixMilli()
 	closed := closedBefore(s.db.Stats().Times.Max, chunkRange)
-	// A chunk that is still open a whole range later belongs to a series that has ended. Closing it any sooner would
-	// split the chunks of a lagging sender in different places on each ingester.
+	// A chunk that is still open a whole range later belongs to a series that has ended. Closing the chunk any sooner
+	// would split the chunks of a lagging sender in different places on each ingester.
 	if err := s.db.Checkpoint(ctx, min(closed, now)-chunkRange); err != nil {
 		return err
 	}
@@ -200,7 +201,7 @@ func (s *scheduler) cutHorizon(stats head.Stats) int64 {
 // lateFilesPerCut is the number of chunk files from which a backlog is cut without waiting for the next block range.
 const lateFilesPerCut = 32
 
-// cutDue reports whether to cut the samples before the horizon. Those that arrive after their range was cut are
+// cutDue reports whether to cut the samples before the horizon. Samples that arrive after their range was cut are
 // collected for a while, because each cut would otherwise write a tiny block.
 func (s *scheduler) cutDue(stats head.Stats, now int64) bool {
 	horizon := s.cutHorizon(stats)
@@ -222,12 +223,12 @@ func (s *scheduler) cutDueBlocks(ctx context.Context) error {
 		}
 		horizon := s.cutHorizon(stats)
 		// A series that the cut leaves empty stays in the head if it has had a sample since keepSince. A sample from a
-		// wrong clock can put the horizon in the future, so cap it to keep the active series.
+		// wrong clock can put the horizon in the future, so cap keepSince to keep the active series.
 		keepSince := min(horizon, s.limiter.idleCutoff(now))
 		if err := s.cut(ctx, horizon, keepSince); err != nil {
 			return err
 		}
-		// The horizon may be allSamples, which no later one could exceed.
+		// The horizon may be allSamples, which no later horizon could exceed.
 		s.noteCut(min(horizon, stats.Times.Max), now)
 	}
 }
@@ -248,7 +249,7 @@ func (s *scheduler) cut(ctx context.Context, before, keepSince int64) error {
 	if err := s.checkFiles(); err != nil {
 		return err
 	}
-	defer s.limiter.idle.invalidate() // It may count series that are gone now.
+	defer s.limiter.idle.invalidate() // The cached count may include series that are gone now.
 	err := s.db.Cut(ctx, head.CutOptions{Before: before, KeepSince: keepSince, BlockWidth: s.blockWidth})
 	if err != nil {
 		return fmt.Errorf("cut blocks of tenant %s: %w", s.limiter.tenant, err)
@@ -269,8 +270,8 @@ const (
 
 // backlogFull reports whether late samples must wait for checkpoints, cuts or uploads to catch up.
 func (s *scheduler) backlogFull(stats head.Stats) bool {
-	// A checkpoint, which moves samples from memory to a chunk file, is due at bufferSize, so twice that means it is
-	// behind.
+	// A checkpoint, which moves samples from memory to a chunk file, is due at bufferSize, so twice that size means that
+	// checkpoints are behind.
 	return stats.BufferedBytes >= 2*s.bufferSize() ||
 		stats.Blocks >= maxLocalBlocks ||
 		s.db.FilesBefore(s.cutHorizon(stats)) >= maxUncutFiles

@@ -131,8 +131,8 @@ const (
 )
 
 // retain returns the head, with a reference that keeps it open until release is called. It returns nil for a closed
-// tenant, unless write is set, which opens it. If the tenant has samples that cannot be read, retain returns an error,
-// so that callers never mistake it for an empty tenant.
+// tenant, unless write is set, in which case it opens the tenant. If the tenant has samples that cannot be read, retain
+// returns an error, so that callers never mistake it for an empty tenant.
 func (t *tenantDB) retain(write bool) (*tenantHead, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -174,7 +174,7 @@ func (t *tenantDB) retainIfOpen() (*tenantHead, tenantState) {
 	return t.head, t.state
 }
 
-// retainForWork keeps the head open for a checkpoint or cut, unless it is not open or its files may be gone.
+// retainForWork keeps the head open for a head checkpoint or cut, unless it is not open or its files may be gone.
 func (t *tenantDB) retainForWork() (release func(), ok bool) {
 	if t.dataDir.FatalErr() != nil {
 		return nil, false
@@ -341,7 +341,7 @@ func (t *tenantDB) closeAndDiscardLocked(ctx context.Context) error {
 	}
 	t.mu.Unlock() // Deleting files may be slow, and holding mu would block readers.
 	defer t.mu.Lock()
-	// The head goes last. After a crash, anything that still lists it would cause a report of data loss.
+	// The head is deleted last. After a crash, anything that still lists a deleted head would cause a report of data loss.
 	t.dir.DropFromInventory()
 	return t.dir.Discard(ctx, []string{datadir.OldHeadMarker, exemplars.Dir, head.Dir})
 }

@@ -21,8 +21,8 @@ func (i *Ingester) acquire(name string, write bool) (*tenantHead, error) {
 	return t.retain(write)
 }
 
-// tenant returns the tenant in whatever state it is, unless Start has yet to serve it. An unknown tenant is added if
-// create is set, and nil otherwise.
+// tenant returns the tenant in whatever state it is, unless Start has yet to serve it. If the tenant is unknown, it is
+// added if create is set, and otherwise the result is nil.
 func (i *Ingester) tenant(name string, create bool) (*tenantDB, error) {
 	i.mu.RLock()
 	t := i.tenants[name]
@@ -68,8 +68,8 @@ func (i *Ingester) addTenant(name string) (*tenantDB, error) {
 	return t, nil
 }
 
-// serve admits a tenant's requests, and starts its loops. They are separate, because each can be held up for long: by
-// the bucket, by a cut, or by a request. The caller must hold mu.
+// serve admits a tenant's requests, and starts its loops. The loops are separate, because each loop can be held up for
+// long: by the bucket, by a cut, or by a request. The caller must hold mu.
 func (i *Ingester) serve(t *tenantDB) {
 	t.served.Store(true)
 	if i.stopping.Load() {

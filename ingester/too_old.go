@@ -33,8 +33,8 @@ func (t *Tally) Add(other Tally) {
 	}
 }
 
-// TooOld describes samples that were rejected as too old. Senders do not retry those, so they leave a hole that
-// queries cannot see.
+// TooOld describes samples that were rejected as too old. Senders do not retry such samples, so the rejections leave a
+// hole that queries cannot see.
 type TooOld struct {
 	Tally
 	LastRejected int64 `json:"lastRejected"` // Unix ms.

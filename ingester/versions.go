@@ -29,7 +29,8 @@ func (w *writtenHours) addHour(at int64) {
 }
 
 // flush records a change to each hour, and empties the set.
-// It must follow the appends, or a query could cache a result that lacks their samples under the new version.
+// flush must be called after the appends, or a query could cache a result that lacks their samples under the new
+// version.
 func (w *writtenHours) flush(log *versions.Log) {
 	slices.Sort(w.starts)
 	for _, start := range slices.Compact(w.starts) {

@@ -13,15 +13,16 @@ import (
 //     sample, or older than the newest sample of their own series.
 //   - A sample backfill replays history in order. Its samples are far behind the clock, but are not late.
 //
-// Both go into the head like any other sample, so queries see them at once. However long they are, they take bounded
-// memory and disk space, because the sender is asked to retry while checkpoints, cuts or uploads are behind.
+// Both kinds of samples go into the head like any other sample, so queries see them at once. However long a backlog or
+// a backfill is, it takes bounded memory and disk space, because the sender is asked to retry while head checkpoints,
+// cuts or uploads are behind.
 
 // sampleWindow decides which samples of a request are too old. Times are in Unix ms.
-// By default, oldestLate is a week before reference, and current an hour. A short out-of-order window reverses their
-// order. A sample between them is then accepted unless its series has a newer one.
+// By default, oldestLate is a week before reference, and current is an hour before reference. A short out-of-order
+// window reverses their order. A sample between the two times is then accepted unless its series has a newer sample.
 type sampleWindow struct {
 	reference int64 // The tenant's newest timestamp, capped at now.
-	// current is the time from which a sample is not late, unless its series has a newer one.
+	// current is the time from which a sample is not late, unless its series has a newer sample.
 	current int64
 	// oldestLate is the start of the out-of-order time window.
 	oldestLate int64

@@ -12,8 +12,8 @@ import (
 // the whole request fails, each sample of an identifiable series is stored, rejected or shed; see
 // [series.AppendResult]. A sample also counts as stored if an identical one was stored before.
 //
-// Checkpoints and cuts wait for every open head.Appender, and hold up new ones meanwhile. Slow steps therefore run
-// before batchAppender.begin, or inside batchAppender.pause.
+// Head checkpoints and cuts wait for every open head.Appender, and hold up new appenders meanwhile. Slow steps
+// therefore run before batchAppender.begin, or inside batchAppender.pause.
 
 // Append stores b for tenant and records the outcome of each sample in res. If it returns nil, every sample that res
 // counts as stored is in the WAL, even if other samples were shed.
@@ -42,7 +42,7 @@ func (i *Ingester) Append(ctx context.Context, tenant string, b *series.Batch, r
 	return h.append(ctx, b, res)
 }
 
-// admitHead returns a retryable error if a write would open the tenant's head, and there is no memory for another one.
+// admitHead returns a retryable error if a write would open the tenant's head, and there is no memory for another head.
 func (i *Ingester) admitHead(tenant string) error {
 	if admit.DecideHead(i.memory.State()).Verdict == admit.Accept {
 		return nil
@@ -107,8 +107,9 @@ func (h *tenantHead) append(ctx context.Context, b *series.Batch, res *series.Ap
 		return err
 	}
 	stats := h.db.Stats()
-	// While memory is full, bufferSize is divided by memoryFullDivisor, which the product undoes. So all writes stop at
-	// four times the normal threshold of a checkpoint. Late samples are held back earlier; see backlogFull.
+	// While memory is full, bufferSize is divided by memoryFullDivisor, and the multiplication below undoes that division.
+	// So all writes stop at four times the normal threshold of a checkpoint. Late samples are held back earlier; see
+	// backlogFull.
 	if h.memory.Full() && stats.BufferedBytes >= 4*memoryFullDivisor*h.scheduler.bufferSize() {
 		return series.Errorf(series.Unavailable, "tenant %s: memory is full, and samples are outpacing head checkpoints; "+
 			"retry later, and check the ingester's log for errors if this persists", h.name)
@@ -117,7 +118,8 @@ func (h *tenantHead) append(ctx context.Context, b *series.Batch, res *series.Ap
 	window := h.windowFor(b, stats.Newest, now)
 	oldest := oldestSince(b, window.oldest())
 	// Queriers skip this ingester for times before its watermark, so the watermark must be lowered before older samples
-	// are stored. That writes to the bucket, so do it before a checkpoint could have to wait for it.
+	// are stored. Lowering it writes to the bucket, so it is done before the appender begins, or a head checkpoint could
+	// have to wait for the bucket.
 	if err := h.watermark.LowerTo(ctx, oldest); err != nil {
 		return err
 	}

@@ -22,7 +22,7 @@ const (
 // Metrics returns the names of the series that this stage computes.
 func Metrics() []string { return []string{metricActivity, metricIdlePower} }
 
-// Kinds of checkpoint records.
+// Kinds of records in the model checkpoint.
 const (
 	recordWorked    = "worked"     // Of a task that is not working: when it last did.
 	recordIdlePower = "idle_power" // Of a model, in watts.
@@ -40,7 +40,7 @@ const (
 	Unseen   State = "unseen"   // The GPU is silent or disabled, or has no utilization.
 )
 
-// idleMemory is how long an idle task remembers when it last worked. No failure is found later than that.
+// idleMemory is how long an idle task remembers when it last worked. No failure is found after a longer time.
 const idleMemory = 90 * time.Minute
 
 // Task is the part that a GPU has in a job.
@@ -76,7 +76,8 @@ func (t *Tracker) Works(j allocation.Job) bool {
 	return t.working[j] || t.progress.Of(j.Workload()).Advanced()
 }
 
-// IsStalled reports whether a busy GPU hangs. Unless its job knows better, it does if it spins while no other works.
+// IsStalled reports whether a busy GPU hangs. What the job reports about its own progress takes precedence. Otherwise,
+// the GPU hangs if it spins while no other GPU of the job works.
 func (t *Tracker) IsStalled(d *allocation.GPU, j allocation.Job) bool {
 	spins := func(k Task) bool { return k.State == Spinning && k.Job == j }
 	looksHung := slices.ContainsFunc(t.tasks[d], spins) && !t.working[j]
@@ -89,8 +90,8 @@ func (t *Tracker) LooksHung(d *allocation.GPU, j allocation.Job) bool {
 	return slices.ContainsFunc(t.tasks[d], looksHung) && !t.working[j]
 }
 
-// Run decides what each GPU does at the current step, and adds the stage's series and checkpoint to out. Observe must
-// have been called for the step.
+// Run decides what each GPU does at the current step, and adds the stage's series and its part of the model checkpoint
+// to out. Observe must have been called for the step.
 func (t *Tracker) Run(gpus []*allocation.GPU, out *output.Writer) {
 	t.updateIdlePower(gpus, out)
 	t.working = make(map[allocation.Job]bool, len(t.working))
@@ -210,7 +211,7 @@ func isEmpty(d *allocation.GPU) bool {
 	return !hasProcess && d.Reading(source.FieldUtilization) == 0 && d.Power > 0
 }
 
-// Restore gives a new tracker the state after the current step. It must have observed the recent steps.
+// Restore gives a new tracker the state after the current step. The tracker must have observed the recent steps.
 func (t *Tracker) Restore(gpus []*allocation.GPU, records output.Records, discard *output.Writer) {
 	for _, r := range records[recordIdlePower] {
 		t.idlePower[r.Get("model")] = r.Value

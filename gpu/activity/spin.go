@@ -30,14 +30,15 @@ const (
 // usualSpinPower is in watts. Few models that draw less are doing any work.
 const usualSpinPower = 160
 
-// maxSpinPower returns the watts below which a GPU may be spinning, given those of an empty one of its model.
-// Spinning takes A100s and H100s up to about twice their idle power, and more for a model that sleeps when it is empty.
-// The result is usualSpinPower clamped to between 2.5 and 4 times idle: 120, 160 and 250 W for 30, 50 and 100 W.
+// maxSpinPower returns the watts below which a GPU may be spinning, given the watts that an empty GPU of its model
+// draws. Spinning takes A100s and H100s up to about twice their idle power, and more for a model that sleeps when it is
+// empty. The result is usualSpinPower clamped to between 2.5 and 4 times idle: 120, 160 and 250 W for 30, 50 and 100 W.
 func maxSpinPower(idle float64) float64 { return min(max(usualSpinPower, 2.5*idle), 4*idle) }
 
 // assumedSpinPower stands in for maxSpinPower until an empty GPU of the model has been seen. An H100 spins at about a
-// fifth of its rated 700 W, and a B200 at over a quarter of its 1,000 W. Small models need a larger part.
-// The result is usualSpinPower clamped to between 35% and 60% of the rating: 42, 160 and 245 W for 70, 400 and 700 W.
+// fifth of its rated 700 W, and a B200 at over a quarter of its 1,000 W. Small models need a larger part of their
+// rating. The result is usualSpinPower clamped to between 35% and 60% of the rating: 42, 160 and 245 W for 70, 400 and
+// 700 W.
 func assumedSpinPower(d *allocation.GPU) float64 {
 	const ofUnknownModel = 700
 	rated := cmp.Or(d.RatedPower, source.Known(d.Reading(source.FieldPowerLimit), ofUnknownModel))
@@ -68,7 +69,7 @@ func (run suspicion) last() powerSample {
 	return run[len(run)-1]
 }
 
-// Observe notes the samples of a step that look hung. Checkpoints do not hold them.
+// Observe notes the samples of a step that look hung. Model checkpoints do not hold these samples.
 func (t *Tracker) Observe(devices []*inventory.Device) {
 	previous := t.suspects
 	t.suspects = map[string]suspicion{}
@@ -83,8 +84,8 @@ func (t *Tracker) Observe(devices []*inventory.Device) {
 	}
 }
 
-// extend returns the run with the latest sample of a GPU, or nil if that does not look hung. It keeps only enough to
-// cover spinWindow. A missing reading is NaN, and so fails every comparison.
+// extend returns the run with the latest sample of a GPU, or nil if that sample does not look hung. It keeps only
+// enough to cover spinWindow. A missing reading is NaN, and so fails every comparison.
 //
 // A short idle pause does not end the suspicion. If a GPU hangs from 10:00 to 10:06 and again from 10:09, the earlier
 // samples move to 10:03 through 10:09, and their energy likewise, as if it had never paused.

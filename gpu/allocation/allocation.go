@@ -37,7 +37,7 @@ func Metrics() []string {
 	}
 }
 
-// GPU is a GPU of the inventory, and who has it.
+// GPU is a GPU of the GPU inventory, together with the workloads that hold it.
 type GPU struct {
 	*inventory.Device
 	Host *Host
@@ -48,7 +48,7 @@ type GPU struct {
 	Overruled []source.WorkloadKey // The exporter names them, but their scheduler contradicts it.
 
 	Leases         []Lease
-	LastLeases     []Lease // Those of the previous step.
+	LastLeases     []Lease // The leases of the previous step.
 	OwnershipKnown bool    // Workloads have been named for it or its scrape job, so without a holder it is free.
 	attributed     bool    // Some GPU of its cluster and scrape job names a workload.
 	Withdrawn      bool    // The scheduler has stopped offering it; see withdraw.
@@ -70,12 +70,12 @@ func (d *GPU) IsHeldBy(j Job) bool {
 
 // Tracker holds the state of the stage.
 type Tracker struct {
-	GPUs  []*GPU // In the order of the inventory.
+	GPUs  []*GPU // In the order of the GPU inventory.
 	Hosts map[source.NodeKey]*Host
 
 	step       *source.Step
 	byID       map[string]*GPU
-	hostOfFact map[source.NodeKey]*Host // By the names that the facts of schedulers have for them.
+	hostOfFact map[source.NodeKey]*Host // By the names that the facts of schedulers have for the nodes.
 	jobHosts   map[jobHostKey]int64     // The last step at which each set of pods ran a job.
 }
 
@@ -86,7 +86,7 @@ func New(step *source.Step) *Tracker {
 	}
 }
 
-// follow adds and removes GPUs as the inventory has.
+// follow adds and removes GPUs, so that the tracker has the same ones as the GPU inventory.
 func (t *Tracker) follow(devices []*inventory.Device) {
 	for _, d := range t.GPUs {
 		if d.Removed {
@@ -102,7 +102,8 @@ func (t *Tracker) follow(devices []*inventory.Device) {
 	}
 }
 
-// Run decides who holds each GPU at the current step, and adds the stage's series and checkpoint to out.
+// Run decides who holds each GPU at the current step, and adds the stage's series and its part of the model checkpoint
+// to out.
 func (t *Tracker) Run(devices []*inventory.Device, out *output.Writer) {
 	t.follow(devices)
 	t.groupHosts()

@@ -16,8 +16,8 @@ import (
 // without the scheduler's side has not been checked.
 const CheckSeconds = "varve:ledger_check_seconds"
 
-// UnaccountedSeconds holds the GPU-seconds of one step that single nodes lack in the ledger, once they have done so for
-// 15 minutes. It has no side.
+// UnaccountedSeconds holds the GPU-seconds of one step that the ledger lacks for single nodes, once a node's difference
+// has lasted for 15 minutes. It has no label "side".
 const UnaccountedSeconds = "varve:ledger_unaccounted_seconds"
 
 // Values of the labels "check" and "side".
@@ -43,8 +43,8 @@ type reconciler struct {
 	step        *source.Step
 	comparisons []Comparison
 
-	gpuClusters []string                 // The clusters that have GPUs in the inventory.
-	unseen      map[source.NodeKey]*Host // Like hostOfFact, for the nodes that have no GPU in the inventory.
+	gpuClusters []string                 // The clusters that have GPUs in the GPU inventory.
+	unseen      map[source.NodeKey]*Host // Like hostOfFact, for the nodes that have no GPU in the GPU inventory.
 }
 
 // Reconcile returns the comparisons of the current step.
@@ -75,7 +75,7 @@ func (c *reconciler) clusterOf(r *source.Row) string {
 	return cluster
 }
 
-// findUnseenHosts describes the nodes that a scheduler lists, but that have no GPU in the inventory.
+// findUnseenHosts describes the nodes that a scheduler lists, but that have no GPU in the GPU inventory.
 func (c *reconciler) findUnseenHosts() {
 	for _, facts := range c.step.NodeFacts {
 		for _, r := range facts {
@@ -150,8 +150,8 @@ func (h *Host) isExempt(workload source.WorkloadKey) bool {
 	return h.schedulerSilent || h.Down || h.hasJustEnded(workload)
 }
 
-// allocations joins the demands of workloads with their leases. It does so by the workload, because the bill is right
-// even if the two sides have different names for its node.
+// allocations joins the demands of workloads with their leases. It joins by workload and not by node, because the bill
+// is right even if the two sides have different names for the workload's node.
 func (c *reconciler) allocations() map[allocationKey]*allocation {
 	all := make(map[allocationKey]*allocation, len(c.step.Demands))
 	of := func(cluster string, workload source.WorkloadKey) *allocation {
@@ -204,7 +204,7 @@ func (c *reconciler) allocations() map[allocationKey]*allocation {
 			if demands := c.step.InCluster(c.step.Demands[l.Key], d.Cluster); len(demands) > 0 {
 				of(demands[0].First(c.step.Config.ClusterLabels), l.Key).held++
 			} else if hasDemands[class{d.Cluster, l.Key.IsJob()}] || isKnownJob {
-				// Without either, the scheduler may not be scraped at all.
+				// Without any demand in the cluster or a current description, the scheduler may not be scraped at all.
 				a := of(d.Cluster, l.Key)
 				a.held++
 				a.addHost(d.Host)
@@ -215,7 +215,7 @@ func (c *reconciler) allocations() map[allocationKey]*allocation {
 }
 
 // compareAllocation compares amounts where the scheduler counts whole GPUs. Any other workload counts as one GPU, of
-// which it only has to hold some part.
+// which the workload only has to hold some part.
 func (c *reconciler) compareAllocation(a *allocation) {
 	h := a.host
 	if h == nil {
@@ -277,7 +277,7 @@ func (t *Tracker) recordChecks(out *output.Writer) {
 	t.recordIncompleteNodes(out)
 }
 
-// minAlikeNodes is how many nodes of one size it takes to doubt a smaller one.
+// minAlikeNodes is how many nodes of the usual size or larger it takes to suspect one smaller node of lacking GPUs.
 const minAlikeNodes = 3
 
 // recordIncompleteNodes finds the GPUs that neither side has ever seen, by comparing a node with the others of its
@@ -307,7 +307,7 @@ func (t *Tracker) recordIncompleteNodes(out *output.Writer) {
 	}
 }
 
-// KnowsNodeOf reports whether a fact is about a node of the inventory.
+// KnowsNodeOf reports whether a fact is about a node of the GPU inventory.
 func (t *Tracker) KnowsNodeOf(fact *source.Row) bool {
 	return t.hostOfFact[t.step.NodeOfFact(fact)] != nil
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/varvedb/varve/gpu/source"
 )
 
-// Kinds of checkpoint records.
+// Kinds of records in the model checkpoint.
 const (
 	recordOwnership = "ownership" // Of a GPU: its ownership is known, but the current samples would not show that.
 	recordWithdrawn = "withdrawn" // Of a GPU.
@@ -90,7 +90,7 @@ func (h *Host) save(out *output.Writer) {
 }
 
 // Restore gives a new tracker the state after the current step. The leases that the exporter names are not saved, so
-// it runs the step again, and then goes back to the stored outcome for the rest.
+// Restore runs the step again, and then goes back to the stored outcome for the rest.
 func (t *Tracker) Restore(devices []*inventory.Device, records output.Records, discard *output.Writer) {
 	t.follow(devices)
 	hostOf := func(r output.Record) *Host {
@@ -134,7 +134,7 @@ func (t *Tracker) loadGPUs(records output.Records) {
 	}
 }
 
-// mayHave reports whether a saved lease agrees with the exporter, which may have named others in late samples.
+// mayHave reports whether a saved lease agrees with the exporter, which may have named other workloads in late samples.
 func (d *GPU) mayHave(key source.WorkloadKey) bool {
 	namesOthers := slices.ContainsFunc(d.Leases, func(l Lease) bool { return l.basis == byExporter })
 	return d.lease(key) == nil && (d.isHeldBy(key) || !namesOthers)

@@ -8,7 +8,7 @@ import (
 )
 
 // maxUnconfirmed is how long a GPU keeps an owner that nobody confirms. A node that has crashed may be charged for that
-// long, as it is anyway without stale markers.
+// long, which happens anyway if the sender has no stale markers.
 const maxUnconfirmed = source.MinSilence
 
 // Lease carries an owner of a GPU from one step to the next, also while the GPU is silent.
@@ -16,7 +16,7 @@ type Lease struct {
 	*Owner
 	basis     string
 	Confirmed int64 // The last step at which the exporter or the scheduler confirmed the owner.
-	scheduled bool  // The scheduler has listed it as running, and so will tell when it ends.
+	scheduled bool  // The scheduler has listed the owner as running, and so will tell when the owner ends.
 
 	// As last observed.
 	Share  float64

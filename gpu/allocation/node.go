@@ -9,13 +9,13 @@ import (
 	"github.com/varvedb/varve/gpu/source"
 )
 
-// Host is a node of the inventory at one step.
+// Host is a node of the GPU inventory at one step.
 type Host struct {
 	source.NodeKey
 	GPUs      []*GPU
 	Reporting int // The number of its GPUs that have a current sample.
 
-	// A node that no scheduler describes has none of these.
+	// A node that no scheduler describes has none of these fields set.
 	Listed          bool // Its scheduler lists it or says whether it is ready. A count of its GPUs is not enough.
 	Ready           bool // It responds to its scheduler.
 	Down            bool // Its scheduler says that it does not respond.
@@ -35,7 +35,7 @@ type Host struct {
 
 	ListTime int64 // When the scheduler was asked for its jobs, if it says so.
 
-	// These pass from one step to the next.
+	// These fields pass from one step to the next.
 	marks             map[string]int64             // See mark.
 	strays, unlabeled map[source.WorkloadKey]int64 // See compareLabels.
 }
@@ -206,9 +206,9 @@ func (t *Tracker) applyStatements(h *Host, facts []*source.Row, previous *Host) 
 	h.Faults = slices.DeleteFunc(h.Faults, func(f source.Statement) bool { return slices.Contains(h.Maintenance, f) })
 }
 
-// mark notes since when a reason of an entry with only_new has been new, and reports whether it is: whether the node
-// was once seen without it. For example, a taint that reserves a pool of nodes is there from the start, and one that
-// isolates a node is not.
+// mark reports whether a reason is new, and notes since when. The reason comes from an entry with only_new, and is new
+// if the node was once seen without it. For example, a taint that reserves a pool of nodes is there from the start, and
+// a taint that isolates a node is not.
 func (t *Tracker) mark(h *Host, reason string, previous *Host) (isNew bool) {
 	since, continues := previous.marks[reason]
 	if !continues && previous.Listed {
@@ -228,7 +228,7 @@ func (h *Host) hasNewWorkload(previous *Host) bool {
 	return previous.Listed && slices.ContainsFunc(h.requests, isNew)
 }
 
-// setTime adds to a map that may be nil, as those of most nodes are.
+// setTime adds to a map that may be nil, as the maps of most nodes are.
 func setTime[K comparable](m *map[K]int64, key K, at int64) {
 	if *m == nil {
 		*m = map[K]int64{}
@@ -236,7 +236,7 @@ func setTime[K comparable](m *map[K]int64, key K, at int64) {
 	(*m)[key] = at
 }
 
-// withdraw marks the GPUs that the scheduler has probably stopped offering. It gives only their number.
+// withdraw marks the GPUs that the scheduler has probably stopped offering. The scheduler gives only their number.
 func (t *Tracker) withdraw(h *Host) {
 	for _, d := range h.GPUs {
 		// The kubelet withdraws the GPUs of a dead device plugin, and stops counting them five minutes later. A count of

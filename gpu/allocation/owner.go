@@ -9,9 +9,9 @@ import (
 	"github.com/varvedb/varve/gpu/source"
 )
 
-// The labels of a row make a claim, which names a pod or a batch job. If that is a real workload, it becomes an owner,
-// with the team and the name that its scheduler reports. A holder ties an owner to a GPU or to one partition, and a
-// usage adds up all that an owner holds of one GPU.
+// The labels of a row make a claim, which names a pod or a batch job. If the pod or job is a real workload, it becomes
+// an owner, with the team and the name that its scheduler reports. A holder ties an owner to a GPU or to one partition,
+// and a usage adds up all that an owner holds of one GPU.
 
 // jobHostKey identifies a set of pods that run batch jobs, such as Slurm's workers in Kubernetes.
 type jobHostKey struct {
@@ -25,7 +25,7 @@ func (t *Tracker) isJobHost(cluster string, c *source.Claim) bool {
 }
 
 // observeClaim notes the pods that a GPU's row shows not to be workloads: exporters, and hosts of batch jobs. For
-// example, with pod="exporter-x" and exported_pod="train-0", the former is the exporter's own pod.
+// example, with pod="exporter-x" and exported_pod="train-0", exporter-x is the exporter's own pod.
 func (t *Tracker) observeClaim(r *source.Row) {
 	c := r.Claims()
 	if c.Pod.Name != c.TargetPod.Pod { // The scrape has renamed the workload's label, because the target has its own.
@@ -36,8 +36,8 @@ func (t *Tracker) observeClaim(r *source.Row) {
 	}
 }
 
-// findJobHosts notes the pods of a node that are no owners. One that has all GPUs of a node on which batch jobs run is
-// such a pod: its jobs pay, and its other GPUs are free.
+// findJobHosts notes the pods of a node that are not owners, because they only host batch jobs. A pod is such a host if
+// it has all GPUs of a node on which batch jobs run. The jobs pay for their GPUs, and the pod's other GPUs are free.
 func (t *Tracker) findJobHosts(h *Host) {
 	runsJobs := slices.ContainsFunc(h.requests, func(q Request) bool { return q.Workload.IsJob() })
 	for _, d := range h.GPUs {
@@ -138,7 +138,7 @@ func (t *Tracker) findHolders(d *GPU) {
 		return
 	}
 	add := func(r *source.Row) {
-		if d.IsCrowded() { // The one row that the inventory has kept is no better than the others.
+		if d.IsCrowded() { // The one row that the GPU inventory has kept is no better than the dropped rows.
 			return
 		}
 		if key := r.Claims().Key(); t.hasLeft(d, key) {
@@ -174,8 +174,8 @@ func (t *Tracker) hasLeft(d *GPU, key source.WorkloadKey) bool {
 	if len(t.step.InCluster(t.step.Ended[key], d.Cluster)) > 0 {
 		return true
 	}
-	// Without a list of jobs, only an idle node rules one out. Descriptions are read ahead, so they include a job that
-	// the exporter has seen first.
+	// If the scheduler gives no list of jobs, a job is known to have ended only if its node is idle. Descriptions are read
+	// ahead of the step, so they include a job that the exporter has seen before the scheduler.
 	isIdle := d.Host.empty && !d.Host.schedulerSilent && d.Host.ListTime == 0
 	return key.IsJob() && isIdle && len(t.step.InCluster(t.step.Workloads[key], d.Cluster)) == 0
 }

@@ -12,7 +12,7 @@ import (
 // Request is the scheduler's statement that a running pod or job has a number of GPUs on a node.
 type Request struct {
 	row      *source.Row
-	Workload source.WorkloadKey // Unlike the row, it is still valid at the next step.
+	Workload source.WorkloadKey // Unlike the row, the key is still valid at the next step.
 	gpus     int
 }
 
@@ -36,7 +36,7 @@ func (q Request) lists(d *GPU) bool {
 	return indexes != "" && slices.Contains(strings.Split(indexes, ","), d.Index)
 }
 
-// allocate sets the holders of a node's reporting GPUs, and the leases of all.
+// allocate sets the holders of a node's reporting GPUs, and the leases of all its GPUs.
 func (t *Tracker) allocate(h *Host) {
 	// Start from the exporter's labels, and take away what the scheduler contradicts.
 	for _, d := range h.GPUs {
@@ -59,8 +59,8 @@ func (t *Tracker) allocate(h *Host) {
 		}
 	}
 
-	// Then give each request what it still lacks. New workloads choose first, or an idle one would move to the busy GPU
-	// that a new one has taken over.
+	// Then give each request what it still lacks. New workloads choose first, or an idle workload would move to the busy
+	// GPU that a new workload has taken over.
 	for _, q := range h.requests {
 		// On a node that shares its GPUs, q.gpus counts slices, which may all be on one GPU.
 		named := t.countNamed(h, q)
@@ -82,11 +82,11 @@ func (t *Tracker) allocate(h *Host) {
 	}
 }
 
-// compareLabels notes since which scrape the exporter has disagreed with the scheduler about each workload. Each sees a
-// start or an end up to a minute late, and the newer of the two is right.
+// compareLabels notes since which scrape the exporter has disagreed with the scheduler about each workload. Each of the
+// two sees a start or an end up to a minute late, and the one with the newer data is right.
 //
 // A stray is a workload that the exporter names, but that the scheduler does not have on the node. If its label
-// appeared at 10:00:30, a list from 10:00:00 says nothing about it, but one from 10:01:00 shows the label to be left
+// appeared at 10:00:30, a list from 10:00:00 says nothing about it, but a list from 10:01:00 shows the label to be left
 // over. An unlabeled workload is the opposite: the scheduler has it, but the exporter has stopped naming it.
 func (t *Tracker) compareLabels(h *Host) {
 	if h.Reporting == 0 { // The labels will be the same after a restart of the exporter.
@@ -197,7 +197,8 @@ func (t *Tracker) unshare(d *GPU) {
 	d.overrule(func(key source.WorkloadKey) bool { return key != first && (isExclusive || t.isOldStray(h, key)) })
 }
 
-// countNamed returns how many of a workload's GPUs the exporter accounts for: all for a pod that only hosts batch jobs.
+// countNamed returns how many of a workload's GPUs the exporter accounts for. For a pod that only hosts batch jobs, it
+// returns the number of all GPUs of the node.
 func (t *Tracker) countNamed(h *Host, q Request) (n int) {
 	c := q.row.Claims()
 	if t.isJobHost(h.Cluster, c) {
@@ -256,14 +257,14 @@ func (t *Tracker) canTake(q Request, d *GPU) bool {
 		lacksOnlySamples := h.Ready && (h.Reporting == 0 || !d.IsMissing())
 		return lacksOnlySamples && len(d.Leases) == 0
 	}
-	// A batch job does not give way to a pod, because it may run inside of it.
+	// A batch job does not give way to a pod, because the job may run inside that pod.
 	stays := func(o Holder) bool { return o.Key.IsJob() || !t.isOldStray(h, o.Key) }
 	return d.IsWhole() && !slices.ContainsFunc(d.Holders, stays)
 }
 
 func (t *Tracker) grant(q Request, d *GPU) {
 	o := t.ownerOf(d, q.row)
-	if l := d.lease(q.Workload); l != nil { // The exporter may have known more about it.
+	if l := d.lease(q.Workload); l != nil { // The exporter may have known more about the workload.
 		o = l.Owner
 	}
 	d.overrule(func(source.WorkloadKey) bool { return true })

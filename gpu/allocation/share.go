@@ -9,9 +9,9 @@ import (
 	"github.com/varvedb/varve/gpu/source"
 )
 
-// statedShare returns the part of a GPU that a scheduler such as HAMi has given a workload, or 0 if none says so. It is
-// the larger of its parts of the cores and of the memory: a pod with 10% of the cores and half of the memory leaves
-// room for only one more like it.
+// statedShare returns the part of a GPU that a scheduler such as HAMi has given a workload, or 0 if none says so. The
+// result is the larger of the workload's parts of the cores and of the memory: a pod with 10% of the cores and half of
+// the memory leaves room for only one more like it.
 func (d *GPU) statedShare(workload source.WorkloadKey) float64 {
 	if len(d.Grants) == 0 || !d.IsWhole() {
 		return 0
@@ -42,8 +42,8 @@ func (d *GPU) granted(workload source.WorkloadKey, f source.Field) (sum float64)
 	return sum
 }
 
-// divideAmongHolders sets the share of each holder. Those without a stated one get equal parts of their partition or
-// GPU. It returns false if the size of a partition is unknown.
+// divideAmongHolders sets the share of each holder. Holders without a stated share get equal parts of their partition
+// or GPU. It returns false if the size of a partition is unknown.
 func (d *GPU) divideAmongHolders() (ok bool) {
 	total := 0.0
 	for i := range d.Holders {
@@ -83,10 +83,11 @@ func (d *GPU) UtilizationOf(h Holder) float64 {
 			return p.Value
 		}
 	}
-	if h.Row.IsOfInstance() { // The GPU's average says nothing about it.
+	if h.Row.IsOfInstance() { // The GPU's average says nothing about this instance.
 		return math.NaN()
 	}
-	// Several readings can be one for each pod. The holder's is the one with the same labels as its own row.
+	// If there are several readings, each may belong to one pod. The holder's reading has the same labels as the holder's
+	// own row.
 	for _, u := range d.Utilizations {
 		if len(d.Utilizations) > 1 && u.LabelSet == h.Row.LabelSet {
 			return u.Value

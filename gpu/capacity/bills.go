@@ -78,7 +78,7 @@ func costOf(id, title string, groups map[string]tally.Amounts) measure {
 	}
 }
 
-// checks returns none for a part of the fleet, because they cover whole clusters.
+// checks returns no checks for a report on a part of the fleet, because each check covers a whole cluster.
 func (b builder) checks() []billing.Check {
 	if b.SeesSubset() {
 		return nil

@@ -43,7 +43,8 @@ func (t *Table) roundedColumn(i int) []any {
 		cells[k] = row[i]
 	}
 	switch c := t.Columns[i]; {
-	// The first is a unit price. FOCUS requires the others to equal their unit price times the quantity.
+	// costPerMillion is a unit price. FOCUS requires ListCost and ContractedCost to equal their unit price times the
+	// quantity.
 	case slices.Contains([]string{"costPerMillion", "ListCost", "ContractedCost"}, c.ID):
 		for k := range cells {
 			roundTogether(cells, []int{k}, millionths)

@@ -20,7 +20,7 @@ import (
 // GPU-seconds) of one step of the GPU model, so that sum_over_time gives a total.
 type data struct {
 	charges *billing.Charges
-	// Totals over the report's range. Those with a price can have several amounts with the same labels.
+	// Totals over the report's range. A total with a price can have several amounts with the same labels.
 	teams, energy, users, workloads, racks, stranded tally.Amounts
 	// The number of all workloads. The field workloads may have only the top-ranked ones; see readWorkloads.
 	workloadCount            tally.Amounts
@@ -31,7 +31,8 @@ type data struct {
 	unreliable   []string // See describeUnreliable.
 	// Seconds by the ID of the failure: those in the range and those from its start to its end.
 	downtime, wholeDowntime map[string]tally.Amounts
-	// The series of failure.MetricOutages in the range, the same with their final ends, and those of the present.
+	// outages has the series of failure.MetricOutages in the range, outageEnds the same series with their final ends, and
+	// currentOutages the series at present.
 	outages, outageEnds, currentOutages tally.Amounts
 	sides                               tally.Timeline // See ReadChecks.
 	unowned                             tally.Amounts  // Empty for a part of the fleet.
@@ -39,7 +40,7 @@ type data struct {
 	runTotals                           runTotals
 	// Sums over each local day, or part of one, of the range and of the forecast's history.
 	seconds, joules, recorded, queued, failures tally.Timeline
-	// The faults and the inventory at AsOf.
+	// The faults and the GPU inventory at AsOf.
 	faults, inventory tally.Amounts
 	warnings          []string
 }

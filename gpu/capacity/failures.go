@@ -18,8 +18,8 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// The GPU model decides what a failure is. It writes a record of each, and puts its ID on the time that was lost to
-// it. This file only lists the records, and adds up that time.
+// The GPU model decides what a failure is. The model writes a record of each failure, and puts the failure's ID on the
+// time that was lost to it. This file only lists the records, and adds up that time.
 
 const hasID = `failure!=""`
 
@@ -70,7 +70,8 @@ func (r *Request) describeUnlisted(d failureData) []string {
 		r.Start.Format(time.RFC3339), r.End.Format(time.RFC3339), r.Tenant)}
 }
 
-// minNotedExporterOnly is the share of a cluster's GPU time without a scheduler from which its failures are unreliable.
+// minNotedExporterOnly is the share of a cluster's GPU time without a scheduler from which a report calls the cluster's
+// failures unreliable.
 const minNotedExporterOnly = 0.01
 
 // describeUnreliable returns a note for each visible cluster in which no scheduler has reported the state of the nodes.
@@ -84,7 +85,7 @@ func describeUnreliable(
 	var shares tally.Amounts
 	by := []string{"cluster"}
 	rd.StartInstant(&shares, s.Total(ledger.ExporterOnlySeconds, by)+" / "+s.Total(ledger.TeamSeconds, by), s.End)
-	if _, err := rd.Wait(); err != nil { // The queries of the failures have had the same warnings.
+	if _, err := rd.Wait(); err != nil { // Ignore the warnings: the queries of the failures have had the same ones.
 		return nil, err
 	}
 	for _, share := range shares {
@@ -119,7 +120,7 @@ func (t timing) cells() []string {
 }
 
 // timingOf reads the series of one failure or outage. They have its start in the label "since", and its end as their
-// peak value, both in Unix seconds. It returns false if they do not, because an import can hold anything.
+// peak value, both in Unix seconds. It returns false for series of another form, because an import can hold anything.
 func (r *Request) timingOf(series tally.Amounts) (timing, bool) {
 	since, err := strconv.ParseInt(series[0].Get("since"), 10, 64)
 	s := tally.Span{Start: r.localTime(since), End: r.localTime(int64(series.Peak()))}
@@ -185,7 +186,7 @@ func (f listedFailure) isOfWorkload() bool {
 	return f.node == "" && f.records.List("source") == failure.OperatorSource
 }
 
-// model returns the model of the node's own GPUs or, for a workload's failure, that of the blocked ones.
+// model returns the model of the node's own GPUs or, for a workload's failure, the model of the blocked GPUs.
 func (f listedFailure) model() string {
 	first, _, _ := strings.Cut(cmp.Or(f.records.List("model"), f.losses.List("model")), ", ")
 	return first
@@ -237,8 +238,8 @@ func (r *Request) completeFailures(ctx context.Context, query rules.QueryFunc, d
 }
 
 // followToEnd updates the ends of the failures or outages that outlast the range. ends holds the peaks of their metric
-// in the range, and the labels in by identify each. Every pass reads twice as far as the last, so that the report on a
-// month five years ago does not read five years.
+// in the range, and the labels in by identify each failure or outage. Every pass reads twice as far as the last, so
+// that the report on a month five years ago does not read five years.
 func (r *Request) followToEnd(rd *tally.Reader, ends tally.Amounts, metric string, by ...string) error {
 	next := r.Scope
 	for length := 24 * time.Hour; next.End.Before(r.Now); length *= 2 {

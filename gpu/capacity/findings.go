@@ -130,7 +130,7 @@ func (r *Report) saving() Finding {
 func (r *Report) worstGPU() Finding {
 	// builder.offenders puts the GPUs with the most failures first.
 	for _, device := range r.records("offenders") {
-		// The ranking uses the larger of these two counts, so report that one.
+		// The ranking uses the larger of these two counts, so report the larger.
 		failures := device.number("recentFailures")
 		span := "six months"
 		if device.number("failures") > failures {

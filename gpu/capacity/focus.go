@@ -18,7 +18,8 @@ import (
 // focusTable is the ID of the table in version 1.2 of the FinOps Open Cost and Usage Specification.
 const focusTable = "focus"
 
-// focusColumns are the mandatory columns, those that apply to usage with unit prices and subaccounts, and our own.
+// focusColumns are the mandatory columns, the columns that apply to usage with unit prices and subaccounts, and our
+// own.
 const focusColumns = `BillingPeriodStart BillingPeriodEnd ChargePeriodStart ChargePeriodEnd InvoiceId
 	BilledCost EffectiveCost ListCost ContractedCost ListUnitPrice ContractedUnitPrice BillingCurrency
 	PricingQuantity PricingUnit ConsumedQuantity ConsumedUnit PricingCategory
@@ -29,8 +30,8 @@ const focusColumns = `BillingPeriodStart BillingPeriodEnd ChargePeriodStart Char
 
 var currencyCode = regexp.MustCompile(`^[A-Z]{3}$`)
 
-// focus returns a row for each day, cluster, team, model and state. The rows cover all of the ledger, and those that
-// the operator carries have no subaccount. The format allows no blank cost, so a missing price is an error.
+// focus returns a row for each day, cluster, team, model and state. The rows cover all of the ledger, and the rows
+// whose cost the operator carries have no subaccount. The format allows no blank cost, so a missing price is an error.
 func (b builder) focus() (*Table, error) {
 	if !currencyCode.MatchString(b.Currency) {
 		return nil, fmt.Errorf("FOCUS needs a currency code such as USD, got %q", b.Currency)
@@ -46,7 +47,7 @@ func (b builder) focus() (*Table, error) {
 					billing.ProductOf(x), c.Start.Format(time.DateOnly))
 			}
 			x.Value = groups[key].Sum()
-			// A correction is a difference from what was billed. Omit those that are only rounding errors.
+			// A billing correction is a difference from what was billed. Omit the differences that are only rounding errors.
 			if !c.IsCorrection || math.Abs(x.Value) > billing.Tolerance {
 				t.Rows = append(t.Rows, b.focusRow(c, x))
 			}
@@ -62,7 +63,7 @@ func (b builder) focusRow(c *billing.Charge, x tally.Amount) []any {
 	if slices.Contains(tally.ChargedStates, x.Get("state")) {
 		payer = x.Get("team")
 	}
-	// number is that of the month's statement, or 0 if the charge is not in any statement.
+	// number is the number of the month's statement, or 0 if the charge is not in any statement.
 	if c.Number > 0 {
 		invoice = fmt.Sprintf("%s-%s-%d", b.Tenant, c.Month, c.Number)
 	}

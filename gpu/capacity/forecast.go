@@ -12,13 +12,13 @@ import (
 	"github.com/varvedb/varve/gpu/ledger"
 )
 
-// Forecast predicts when the demand for a cluster's GPUs will exceed its healthy inventory. Amounts are daily averages
-// in GPUs.
+// Forecast predicts when the demand for a cluster's GPUs will exceed the healthy part of its GPU inventory. Amounts are
+// daily averages in GPUs.
 type Forecast struct {
 	Cluster string `json:"cluster"`
 	// Model is empty for the whole cluster. A cluster with several models also has a forecast for each.
 	Model string `json:"model,omitempty"`
-	// Subject names both, for people to read.
+	// Subject names the cluster and the model, for people to read.
 	Subject string `json:"subject"`
 	// Summary states the result, or why there is none.
 	Summary string `json:"summary"`
@@ -112,7 +112,8 @@ func (f *Forecast) own(a tally.Amounts) tally.Amounts {
 }
 
 // history converts a forecast's daily sums to GPUs. GPUs in an unknown state are neither demand nor capacity. Days with
-// unusually many of them are left out, because a gap in the telemetry would look like a drop in both.
+// unusually many such GPUs are left out, because a gap in the telemetry would look like a drop in both demand and
+// capacity.
 func (b builder) history(f *Forecast, seconds, recorded, queued tally.Timeline) []Day {
 	days := []Day{}
 	var observed []float64
@@ -255,7 +256,7 @@ func fit(days []Day) func(index float64) float64 {
 			}
 		}
 	}
-	slope := median(slopes) // There is at least one: among eight days or more, two share a weekday.
+	slope := median(slopes) // There is at least one slope: among eight days or more, two share a weekday.
 
 	// The line passes through the mean of the last two weeks, so that its level follows the current demand.
 	intercept := 0.0

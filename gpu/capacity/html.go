@@ -109,7 +109,8 @@ func (r *Report) periodChart(t *Table) (c chart) {
 // f must have a Trend, and therefore a history.
 func (r *Report) forecastChart(f Forecast) (c chart) {
 	first, _ := time.Parse(time.DateOnly, f.History[0].Date)
-	// The x axis counts days since the first one. The trend runs for at least four weeks, and a week past RunsOut.
+	// The x axis counts days since the first day of the history. The trend runs for at least four weeks, and a week past
+	// RunsOut.
 	index := func(d Day) float64 {
 		date, _ := time.Parse(time.DateOnly, d.Date)
 		return date.Sub(first).Hours() / 24

@@ -55,7 +55,7 @@ type Options struct {
 	Now    func() time.Time
 }
 
-// maxConcurrent limits the requests that are served at once. Further ones wait their tenant's turn.
+// maxConcurrent limits the requests that are served at once. Further requests wait their tenant's turn.
 const maxConcurrent = 4
 
 // NewHandler returns a handler.
@@ -130,7 +130,8 @@ func (h *Handler) changeMonth(r *http.Request) (contentType string, body []byte,
 	if start, err := time.Parse(billing.MonthFormat, month); err != nil || start.After(h.opts.Now()) {
 		return "", nil, series.Errorf(series.Invalid, "month must be a past one such as 2026-11, got %.80q", month)
 	}
-	// Closing fixes the prices in the statement, so they must be current. Reopening stores none, and ignores the error.
+	// Closing fixes the prices in the statement, so they must be current. Reopening stores no prices, and ignores the
+	// error.
 	if err := h.opts.Reload(); err != nil && r.URL.Path == ClosePath { // The error may quote another tenant's prices.
 		return "", nil, series.Errorf(series.Invalid, "cannot close %s: --capacity.prices-file is invalid; "+
 			"the server's log says why", month)

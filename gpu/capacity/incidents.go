@@ -14,8 +14,8 @@ import (
 // the same rule.
 const incidentWindow = 2 * time.Minute
 
-// setIncidents gives each failure the ID of the first one of its incident. The failures must be in the order of their
-// starts. A team sees no causes, and so no incidents.
+// setIncidents gives each failure the ID of the first failure of its incident. The failures must be in the order of
+// their starts. A team sees no causes, and so no incidents.
 func setIncidents(failures []listedFailure) {
 	type kind struct{ cluster, cause string }
 	latest := map[kind]listedFailure{} // The first failure of the latest incident.

@@ -58,7 +58,7 @@ func (b builder) reliabilityMeasures(by ...string) (rows []string, measures []me
 			g.repairHours += hours
 		}
 		groups[key] = g
-		// A row's availability is relative to all GPU-hours of its model. The keys of inventory also become the rows.
+		// A row's availability is relative to all GPU-hours of its model. The keys of the map inventory also become the rows.
 		inventory[key] = byModel[values["model"]]
 	}
 	isFleetTotal := len(by) == 0

@@ -104,7 +104,7 @@ var (
 
 var byWorkload = []string{"cluster", "team", "workload"}
 
-// titles are those of labels and states that are not just their capitalized names.
+// titles has the titles of labels and states that are not just their capitalized names.
 var titles = map[string]string{
 	"gpu": "GPU", "id": "ID", "uuid": "UUID", "part": "Part of incident", ledger.Idle: "Allocated but idle",
 }
@@ -172,7 +172,7 @@ func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, erro
 	}
 	for _, t := range report.Tables {
 		t.TotalRows = max(t.TotalRows, len(t.Rows))
-		if r.limit > 0 && t.ID != "periods" { // Its chart needs all rows.
+		if r.limit > 0 && t.ID != "periods" { // The chart of the periods needs all rows.
 			t.Rows = t.Rows[:min(r.limit, len(t.Rows))]
 		}
 	}
@@ -455,7 +455,7 @@ func (b builder) offenders() *Table {
 			return "down (" + faults[id].List("reason") + ")"
 		case len(inventory[id]) > 0:
 			return "working"
-		// Absence from the inventory means removal only if there is an inventory at all.
+		// A GPU's absence from the GPU inventory means that it was removed only if the GPU inventory is not empty.
 		case len(inventory) > 0:
 			return statusRemoved
 		}
@@ -592,7 +592,7 @@ func (b builder) notes() []string {
 	return append(notes, b.warnings...)
 }
 
-// provisionalHours returns the length of the evaluation gaps within the report. Those that overlap count twice.
+// provisionalHours returns the length of the evaluation gaps within the report. Gaps that overlap count twice.
 func (r *Request) provisionalHours() float64 {
 	var sum time.Duration
 	for _, gap := range r.EvaluationGaps {

@@ -1,6 +1,8 @@
-// Package capacity builds reports on the GPU ledger: capacity, costs, failures and suspect nodes. Each is a function
-// of the results of a few PromQL queries, and of the statements of closed months. The package owns all tables and their
-// formats, and the HTTP API, which also serves the packages billing and runs. See docs/guides/capacity.md.
+// Package capacity builds reports on the GPU ledger: capacity, costs, failures and suspect nodes. Each report is a
+// function of the results of a few PromQL queries, and of the statements of closed months. The package owns all tables
+// and their formats, and the HTTP API, which also serves the packages billing and runs. See docs/guides/capacity.md.
+//
+// In this package, a correction is always a billing correction; see package billing.
 package capacity
 
 import (
@@ -100,7 +102,7 @@ func ParseRequest(params url.Values, defaults Settings, now time.Time) (r Reques
 			return r, err
 		}
 	}
-	// The configured prices are in the default currency. In another one, only the months that were closed in that
+	// The configured prices are in the default currency. In another currency, only the months that were closed in that
 	// currency have prices, which are in their statements (monthly bills).
 	if r.IsEstimate {
 		r.Prices, err = billing.ParsePrices(params["price"])

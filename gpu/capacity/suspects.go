@@ -40,7 +40,7 @@ type Suspect struct {
 	LinkFlaps       float64   `json:"linkFlaps"`
 	// SlowHours is how long the node or one of its GPUs had a slow clock for which an alert fired.
 	SlowHours float64 `json:"slowHours"`
-	// Faults are the reasons for which GPUs are down now, and Alerts the names of those that fire for the hardware.
+	// Faults are the reasons for which GPUs are down now, and Alerts the names of the alerts that fire for the hardware.
 	Faults []string `json:"faults"`
 	Alerts []string `json:"alerts"`
 }
@@ -67,8 +67,8 @@ func FindSuspects(ctx context.Context, query rules.QueryFunc, scope tally.Scope)
 	rd := tally.NewReader(ctx, query)
 	slowAlerts := tally.Timeline{}
 	r.readFailures(rd, &failures)
-	// The queries run concurrently until rd.Wait, and append to their results. faults gets those of nodes here, and those
-	// of GPUs below.
+	// The queries run concurrently until rd.Wait, and append to their results. faults gets the faults of nodes here, and
+	// the faults of GPUs below.
 	rd.StartInstant(&faults, r.Selector(failure.MetricNodeFaults, `source!="varve"`), r.AsOf)
 	rd.StartInstant(&recorded, r.Total(ledger.RecordedSeconds, nil), r.End)
 	rd.StartInstant(&flaps, r.Total("varve:port_link_downs", []string{"cluster", "node"}), r.End)
@@ -162,7 +162,7 @@ func (r *Request) readSlowHours(
 	slow := tally.Timeline{}
 	rd := tally.NewReader(ctx, query)
 	rd.StartTimeline(slow, expr, r.Span().EveryHour())
-	if _, err := rd.Wait(); err != nil { // The query of the alerts has had the same warnings.
+	if _, err := rd.Wait(); err != nil { // Ignore the warnings: the query of the alerts has had the same ones.
 		return nil, err
 	}
 	for _, hour := range slices.Sorted(maps.Keys(slow)) {

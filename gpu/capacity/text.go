@@ -64,7 +64,7 @@ func (r *Report) WriteText(out io.Writer, width int, queries bool) error {
 		}
 		w.table(r.textColumns(t))
 		w.paragraph("", t.Omission())
-		if queries || t.ID != "periods" { // Its note is about the queries.
+		if queries || t.ID != "periods" { // The note of the periods is about the queries.
 			w.paragraph("", t.Note)
 		}
 		for _, c := range t.Columns {
@@ -160,8 +160,8 @@ func (w *textWriter) table(columns []textColumn) {
 	w.tablePart(part)
 }
 
-// rowNames returns the columns that identify a row in each part of a table, and the others. The former are the leading
-// labels if those take at most half of a line, and otherwise row numbers.
+// rowNames returns the columns that identify a row in each part of a table, and the other columns. The identifying
+// columns are the leading labels if these take at most half of a line, and otherwise row numbers.
 func (w *textWriter) rowNames(columns []textColumn) (repeated, rest []textColumn) {
 	n := slices.IndexFunc(columns, func(c textColumn) bool { return c.numeric })
 	if n > 0 && tableWidth(columns[:n]) <= w.width/2 {
@@ -214,7 +214,7 @@ func (w *textWriter) row(columns []textColumn, cell func(textColumn) string) {
 	}
 }
 
-// wrap breaks text into printable lines. It breaks a word only if that is longer than a line.
+// wrap breaks text into printable lines. It breaks a word only if the word is longer than a line.
 func wrap(text string, width int) (lines []string) {
 	for word := range strings.FieldsSeq(tally.Printable(text)) {
 		for piece := range slices.Chunk([]rune(word), max(1, width)) {

@@ -73,7 +73,8 @@ var byCandidate = []string{"cluster", "team", "workload", "model"}
 
 const (
 	oversizedTable = "oversized"
-	// minOversized is the number of steps at which a workload must have been oversized. Any can look so at startup.
+	// minOversized is the number of steps at which a workload must have been oversized. Any workload can look oversized at
+	// startup.
 	minOversized = 30
 	// maxCramped is the fraction of its busy time in which a workload may need more compute than a profile has.
 	maxCramped = 0.05
@@ -116,8 +117,9 @@ func (r *Request) readCandidates(rd *tally.Reader, c *candidates) error {
 
 // downsizing is a smaller profile for a workload.
 type downsizing struct {
-	profile        ledger.Profile
-	fitting, saved tally.Amounts // The seconds in which it would have sufficed, and the part of them that it frees.
+	profile ledger.Profile
+	// The seconds in which the profile would have sufficed, and the part of those seconds that it frees.
+	fitting, saved tally.Amounts
 }
 
 // smallestFit returns the smallest profile that holds a workload's peak memory, and suffices for the needed seconds.
@@ -159,11 +161,11 @@ func (b builder) oversized() *Table {
 	workloadOf := map[string]string{}
 	oversized := c.oversized.Groups(byCandidate...)
 	for workload := range c.steps.Groups(byCandidate...) {
-		// The allowance is a part of the busy time. As a part of all time, it could cover all the work of a workload that
-		// is mostly idle.
+		// The allowance, maxCramped, is a part of the busy time. As a part of all time, it could cover all the work of a
+		// workload that is mostly idle.
 		needed := measured[workload].Sum() - maxCramped*busy[workload].Sum()
 		f, ok := smallestFit(oversized[workload], memory[workload].Peak(), needed)
-		if ok && active[workload].Sum() > 0 { // One that has never computed has not shown what it needs.
+		if ok && active[workload].Sum() > 0 { // A workload that has never computed has not shown what it needs.
 			row := strings.Join([]string{workload, f.fitting.List("held"), f.profile.String()}, tally.KeySeparator)
 			fitting[row] = f.fitting
 			saved[row] = f.saved

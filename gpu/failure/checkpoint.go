@@ -10,11 +10,11 @@ import (
 	"github.com/varvedb/varve/gpu/source"
 )
 
-// Kinds of checkpoint records. A healthy node has none.
+// Kinds of records in the model checkpoint. A healthy node has none.
 const (
 	recordStage      = "failure_stage" // Tells a healthy fleet from a checkpoint that predates this stage.
 	recordFailure    = "failure"       // The value is lastOpen.
-	recordRepair     = "repair"        // The lastBroken of a failure, if that differs.
+	recordRepair     = "repair"        // The lastBroken of a failure, if it differs from lastOpen.
 	recordEvidence   = "evidence"      // The value is seen.
 	recordHold       = "hold"          // The value is last.
 	recordVictim     = "struck"        // An entry of Tracker.victims.

@@ -29,13 +29,14 @@ const (
 // evidence is a current or recent fault of a node, and what has come of it.
 type evidence struct {
 	inventory.Fault
-	noticed, seen int64 // The first and the last step at which it held.
-	// A standing fault was there when its node was first seen, or the node has long been in service with it. It is shown,
-	// but explains nothing.
+	noticed, seen int64 // The first and the last step at which the fault was present.
+	// A standing fault was there when its node was first seen, or the node has long been in service with it. Such a fault
+	// is shown, but is never the cause of a failure.
 	standing       bool
-	toleratedSince int64 // Since when the node has been in service with it, or 0.
+	toleratedSince int64 // Since when the node has been in service with the fault, or 0.
 	failure        *Failure
-	sharedID       string // The failure without a node that this fault is one of the signs of, if any; see openShared.
+	// If the fault is a sign of a failure that names no node, the ID of that failure; see openShared.
+	sharedID string
 }
 
 // disables reports whether the fault disables a GPU. A GPU has one such fault at a time, whose reason can change.
@@ -48,7 +49,7 @@ func (e *evidence) isSymptom() bool {
 	return e.Kind == inventory.KindSilence || e.Kind == inventory.KindUnready
 }
 
-// isTolerable reports whether a node can do its work with the fault, so that it can become standing.
+// isTolerable reports whether a node can do its work with the fault, so that the fault can become standing.
 func (e *evidence) isTolerable() bool {
 	return e.Kind == inventory.KindLink || e.Kind == inventory.KindStated || e.Kind == inventory.KindWarning
 }
@@ -163,8 +164,8 @@ func lastSample(h *allocation.Host) (last int64) {
 	return last
 }
 
-// onset dates a fault that consists of missing samples. If they have long been missing for a harmless reason, such as a
-// broken exporter, that time does not count.
+// onset dates a fault that consists of missing samples. If samples have long been missing for a harmless reason, such
+// as a broken exporter, that time does not count.
 func (t *Tracker) onset(lastSample int64) int64 {
 	if t.step.Since(lastSample) > source.Lookback+2*t.step.Config.Interval {
 		return t.step.Time
@@ -177,13 +178,13 @@ func (t *Tracker) silenceOf(h *allocation.Host) inventory.Fault {
 }
 
 // hasLostGPUUnseen reports whether the scheduler has singled out GPUs since the node's last sample, as when a dying GPU
-// takes the exporter with it.
+// takes the exporter down with it.
 func (n *node) hasLostGPUUnseen() bool {
 	isNew := n.withdrawal.since == 0 || n.withdrawal.since > lastSample(n.host)
 	return n.hasSingledOutGPUs() && isNew
 }
 
-// silentClusters returns the clusters of several nodes that are all silent. Their monitoring has failed.
+// silentClusters returns the clusters that have several nodes, all of which are silent. Their monitoring has failed.
 func (t *Tracker) silentClusters(hosts map[source.NodeKey]*allocation.Host) map[string]bool {
 	isHeard := map[string]bool{}
 	silentNodes := map[string]int{}
@@ -201,10 +202,12 @@ func (t *Tracker) silentClusters(hosts map[source.NodeKey]*allocation.Host) map[
 	return silent
 }
 
-// cannotHaveEnded reports whether a fault is absent only because its source is. Missing metrics are no evidence.
+// cannotHaveEnded reports whether a fault is absent only because its source is silent. Missing metrics are no evidence
+// that a fault has ended.
 func (t *Tracker) cannotHaveEnded(n *node, e *evidence) bool {
 	switch {
-	case e.standing && e.isTolerable() && n.host.IsOutOfService(): // A reboot clears it until it is found again.
+	case e.standing && e.isTolerable() && n.host.IsOutOfService():
+		// A reboot only hides a standing fault until it is found again.
 		return true
 	case e.GPUID != "":
 		d := n.gpuOf(e)
@@ -242,7 +245,8 @@ func (t *Tracker) note(n *node, f inventory.Fault) *evidence {
 	return e
 }
 
-// dropEndedFailure makes a fault that has returned need a consequence of its own.
+// dropEndedFailure detaches a fault that has returned from its failure, if the failure has ended. The fault then needs
+// a new consequence to open another failure.
 func (t *Tracker) dropEndedFailure(e *evidence) {
 	if e.failure != nil && e.failure.lastOpen < t.previous {
 		e.failure = nil
@@ -259,7 +263,7 @@ func (n *node) find(like *evidence) *evidence {
 	return nil
 }
 
-// ageFaults makes the faults standing with which a node has been in service for long enough.
+// ageFaults makes a fault standing once its node has been in service with it for standingAfter.
 func (t *Tracker) ageFaults(n *node) {
 	for _, e := range n.faults {
 		switch {
@@ -274,8 +278,8 @@ func (t *Tracker) ageFaults(n *node) {
 	}
 }
 
-// forgetFaults drops the faults that have long ended, or have been repaired: those must not explain the next outage,
-// however soon that follows.
+// forgetFaults drops the faults that have long ended, or have been repaired. A repaired fault must not explain the next
+// outage, however soon that outage follows.
 func (t *Tracker) forgetFaults(n *node) {
 	n.faults = slices.DeleteFunc(n.faults, func(e *evidence) bool {
 		if t.isCurrent(e) {

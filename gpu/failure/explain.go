@@ -10,9 +10,9 @@ type outageState int
 
 const (
 	unresponsive outageState = iota // The node does not respond, but is not closed. Only its kubelet may have stopped.
-	closed                          // It is closed, and nobody has called that maintenance.
-	planned                         // It is closed for maintenance. Only strong evidence overrules a plan.
-	withdrawn                       // It is in service without some GPUs.
+	closed                          // The node is closed, and nobody has called the outage maintenance.
+	planned                         // The node is closed for maintenance. Only strong evidence overrules a plan.
+	withdrawn                       // The node is in service without some GPUs.
 )
 
 func (n *node) stateOf(o *outage) outageState {
@@ -31,13 +31,16 @@ func (n *node) stateOf(o *outage) outageState {
 type condition int
 
 const (
-	never        condition = iota
-	ifEarlier              // It was there within a step of the closing. Later work, such as a reboot, looks like faults.
-	ifLasting              // It was there at the closing, and still is.
-	ifNew                  // It has come with the outage, as Slurm states a reason when it ends a node's jobs.
-	ifSingledOut           // Like ifEarlier, but only an XID explains that all GPUs go: a device plugin may be restarting.
-	ifDead                 // See hasDied.
-	ifGPULost              // See hasLostGPUUnseen.
+	never condition = iota
+	// The fault was there within a step of the closing. Later work, such as a reboot, looks like faults.
+	ifEarlier
+	ifLasting // The fault was there at the closing, and still is.
+	ifNew     // The fault came with the outage, as Slurm states a reason when it ends a node's jobs.
+	// Like ifEarlier, but if all GPUs of the node are withdrawn, only an XID counts. The cause may otherwise be a device
+	// plugin that is restarting.
+	ifSingledOut
+	ifDead    // See hasDied.
+	ifGPULost // See hasLostGPUUnseen.
 )
 
 // conditions says when each kind of fault explains an outage in each state.
@@ -59,7 +62,8 @@ func (t *Tracker) explains(n *node, e *evidence, o *outage) bool {
 		return false
 	case isCurrent && (e.Kind == inventory.KindDeclared || n.host.IsClosedFor(e.Statement)):
 		return true
-	case isCurrent && e.failure != nil: // Only the first maintenance after a failure is its repair.
+	case isCurrent && e.failure != nil:
+		// Maintenance counts as the repair of a failure only if the failure has had no outage yet.
 		return !o.planned || !e.failure.hadOutage
 	}
 	return !o.excused && t.meets(conditions[e.Kind][n.stateOf(o)], n, e, o)
@@ -99,7 +103,8 @@ func (t *Tracker) hasDied(n *node, silence *evidence) bool {
 	if !t.wasHeardUntil(n, downSince) && t.step.Since(downSince) < source.MinSilence {
 		return false
 	}
-	// A remediation may cordon a node within the step at which it is found down. It was silent a step earlier, then.
+	// A remediation may cordon a node within the step at which it is found down. If the node has died, it was already
+	// silent a step earlier.
 	wasSilentFirst := !o.planned && silence.noticed <= o.closedAt && silence.Since <= o.closedAt-2*t.step.Length()
 	return !o.wasExpected() || wasSilentFirst || t.struckWhileDraining(n, silence)
 }

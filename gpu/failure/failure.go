@@ -2,7 +2,7 @@
 //
 // A fault is only a statement. A [Failure] is a record with an ID, and only a consequence opens one: a GPU is disabled,
 // a node dies or is closed (node.go), or a job stops (job.go). The faults, outages and blocked GPUs that belong to a
-// failure point to it, and it is open for as long as any of them lasts.
+// failure point to the failure, which is open for as long as any of them lasts.
 package failure
 
 import (
@@ -31,15 +31,15 @@ const (
 	MetricRecords = "varve:ledger_failure_end_timestamp_seconds"
 	// MetricDowntime is the length of each step in which a failure's node or one of its GPUs cannot be used.
 	MetricDowntime = "varve:ledger_failure_down_seconds"
-	// MetricFailedParts is 1 at the step at which a GPU is disabled, or a failure opens without that.
+	// MetricFailedParts is 1 at the step at which a GPU is disabled, or at which a failure opens without a disabled GPU.
 	MetricFailedParts = "varve:ledger_gpu_failures"
-	// MetricWorkloads is 1 at the step at which a failure opens, for each workload that held a GPU of its node at its
-	// start. It has the labels "cluster" and "failure", and those of the workload in the ledger.
+	// MetricWorkloads is 1 at the step at which a failure opens, for each workload that held a GPU of the failure's node
+	// at the failure's start. It has the labels "cluster" and "failure", and those of the workload in the ledger.
 	MetricWorkloads = "varve:ledger_failure_workloads"
 	// MetricOutages is like MetricRecords for the periods in which a node is out of service. The label "step" has the
 	// length of a step in milliseconds.
 	MetricOutages = "varve:ledger_outage_end_timestamp_seconds"
-	// MetricNodeFaults is 1 for each current fault of a node or its parts, whether or not that is in service.
+	// MetricNodeFaults is 1 for each current fault of a node or its parts, whether or not the node is in service.
 	MetricNodeFaults = "varve:node_fault"
 )
 
@@ -108,7 +108,7 @@ func (v *Verdict) statement() source.Statement {
 	return source.Statement{Reason: cmp.Or(v.Reason, "declared"), Source: OperatorSource}
 }
 
-// These two allow nil.
+// declares and dismisses may be called on a nil verdict.
 func (v *Verdict) declares() bool  { return v != nil && v.IsFailure }
 func (v *Verdict) dismisses() bool { return v != nil && !v.IsFailure }
 
@@ -120,7 +120,7 @@ type verdictKey struct {
 
 // Input holds the results of the earlier stages.
 type Input struct {
-	Departed   map[source.NodeKey]bool // See the inventory.
+	Departed   map[source.NodeKey]bool // See inventory.Tracker.Departed.
 	Allocation *allocation.Tracker
 	Activity   *activity.Tracker
 	Signals    map[source.NodeKey][]inventory.Fault
@@ -150,7 +150,8 @@ func New(step *source.Step) *Tracker {
 	}
 }
 
-// Run opens and ends the failures of the current step, and adds the stage's series and checkpoint to out.
+// Run opens and ends the failures of the current step, and adds the stage's series and its part of the model checkpoint
+// to out.
 func (t *Tracker) Run(in Input, out *output.Writer) {
 	now := t.step.Time
 	t.out = out
@@ -203,7 +204,7 @@ func (t *Tracker) Run(in Input, out *output.Writer) {
 	t.previous = now
 }
 
-// checkReferences checks that nothing points to a forgotten failure, which a checkpoint could not restore.
+// checkReferences checks that nothing points to a forgotten failure, which a model checkpoint could not restore.
 func (t *Tracker) checkReferences() {
 	check := func(holder string, f *Failure) {
 		if f != nil && t.failures[f.ID] != f {

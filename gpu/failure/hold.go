@@ -60,8 +60,8 @@ func (n *node) isHeldBy(j allocation.Job) bool {
 	return n.host != nil && slices.ContainsFunc(n.host.GPUs, hasJob)
 }
 
-// listVictims records the workloads that held a node at the start of a new failure, or had left it with the cause. A
-// link error crashes a job at once, but becomes a failure only when the node is closed.
+// listVictims records the workloads that held a node at the start of a new failure, or that left the node when the
+// failure's cause began. A link error crashes a job at once, but becomes a failure only when the node is closed.
 func (t *Tracker) listVictims(n *node, f *Failure, cause *evidence) {
 	for _, h := range n.holds {
 		endedWithCause := t.covers(h, cause.Since) && h.last <= cause.Since+maxListLag.Milliseconds()

@@ -13,7 +13,7 @@ import (
 )
 
 const (
-	// stopWindow is how close to the start of a fault a task must have last worked to be blocked by it.
+	// stopWindow is how close to the start of a fault a task must have last worked to be blocked by that fault.
 	stopWindow = 5 * time.Minute
 	// maxIdleLead is how long before a fault an idle task may have last worked. The fault may be scraped later.
 	maxIdleLead = 2 * time.Minute
@@ -60,8 +60,8 @@ func (c threat) nvlinkRack() string {
 	return c.node.host.First().Rack
 }
 
-// elsewhereInRack returns the further NVLink errors that have begun together with one of a job's, in the same rack. One
-// bad link stops every job of the rack, and most of those jobs do not hold the node that is at fault.
+// elsewhereInRack returns the further NVLink errors that have begun together with a job's own NVLink error, in the same
+// rack. One bad link stops every job of the rack, and most of those jobs do not hold the node that is at fault.
 func (t *Tracker) elsewhereInRack(causes []threat) (further []threat) {
 	i := slices.IndexFunc(causes, func(c threat) bool { return c.nvlinkRack() != "" })
 	if i < 0 {
@@ -91,8 +91,8 @@ func compareThreats(a, b threat) int {
 	)
 }
 
-// exposedJobs returns the jobs that have the GPU of a fault, or its node. The fault may have ended a job's process
-// there, so the jobs at its start count too.
+// exposedJobs returns the jobs that hold the GPU of a fault, or any GPU of the node if the fault names no GPU. The
+// fault may have ended a job's process there, so the jobs that were there at the fault's start count too.
 func (t *Tracker) exposedJobs(n *node, e *evidence) map[allocation.Job]bool {
 	jobs := map[allocation.Job]bool{}
 	for _, h := range n.holds {
@@ -124,7 +124,7 @@ func (t *Tracker) threats() map[allocation.Job][]threat {
 	return all
 }
 
-// updateBlocks finds the tasks that wait because of a failure, and opens those that only a stopped job shows.
+// updateBlocks finds the tasks that wait because of a failure, and opens the failures that only a stopped job shows.
 func (t *Tracker) updateBlocks(in Input) {
 	t.blockedJobs = map[allocation.Job]bool{}
 	maps.DeleteFunc(t.blocks, func(_ blockKey, b block) bool { return t.isOverruled(b.failure) })
@@ -180,7 +180,8 @@ func (t *Tracker) surveyTasks(
 			}
 		}
 	}
-	// A task can open a failure for the later ones, and the order of the inventory changes with a restart.
+	// A task can open a failure that blocks the tasks after it, so their order matters. The order of the GPU inventory
+	// will not do, because it changes with a restart.
 	slices.SortFunc(stopped, func(a, b stoppedTask) int {
 		return cmp.Or(cmp.Compare(a.gpu.ID, b.gpu.ID), cmp.Compare(a.task.Job.Name, b.task.Job.Name))
 	})
@@ -217,7 +218,8 @@ func (t *Tracker) updateBlock(d *allocation.GPU, k activity.Task, blockerOf func
 	f.lastOpen = t.step.Time
 }
 
-// waives reports whether a failure still excuses a task that has stopped with it.
+// waives reports whether a task that has stopped with a failure still counts as blocked by that failure, so that its
+// team does not pay.
 func (t *Tracker) waives(f *Failure, k activity.Task) bool {
 	isRecent := t.step.Since(f.since) <= restartGrace
 	hangsOnSeenFault := k.LooksHung() && f.cause.Source == inventory.OwnSource
@@ -249,8 +251,8 @@ func (t *Tracker) openForJob(k activity.Task, causes []threat, nodes []*node) {
 	if slices.ContainsFunc(causes, func(c threat) bool { return t.failureBehind(c.evidence) != nil }) {
 		return
 	}
-	// A crash causes link errors on the job's other nodes, minutes before the scheduler notices it. So does a GPU that
-	// vanishes, before the second look.
+	// A crash causes link errors on the job's other nodes, minutes before the scheduler notices the crash. So does a GPU
+	// that vanishes, before a second look confirms that the GPU is missing.
 	awaitsSecondLook := func(d *allocation.GPU) bool { return !d.Reporting(t.step.Time) && !d.IsMissing() }
 	mayHaveCrashed := slices.ContainsFunc(nodes, func(n *node) bool {
 		hasFallenSilent := t.isSilent(n.host) && t.wasHeardUntil(n, t.step.Time)
@@ -334,7 +336,7 @@ func (t *Tracker) hasStoppedWith(k activity.Task, jobWorked int64, e *evidence) 
 	return worked >= e.Since-before.Milliseconds() && k.Worked <= e.Since+after.Milliseconds()
 }
 
-// canStop reports whether a job that has stopped with a fault makes that a failure.
+// canStop reports whether a fault becomes a failure because a job has stopped with it.
 func (t *Tracker) canStop(n *node, e *evidence, k activity.Task) bool {
 	if n.outage.wasExpected() && !t.struckWhileDraining(n, e) {
 		return false
@@ -342,7 +344,8 @@ func (t *Tracker) canStop(n *node, e *evidence, k activity.Task) bool {
 	switch e.Kind {
 	case inventory.KindLink:
 		return true
-	case inventory.KindStated, inventory.KindUnready: // A job also looks hung for a moment while it writes a checkpoint.
+	case inventory.KindStated, inventory.KindUnready:
+		// A job also looks hung for a moment while it writes a training checkpoint.
 		return k.State == activity.Spinning
 	}
 	return t.isUnexplainedSilence(n, e) && t.step.Since(e.Since) > source.MinSilence

@@ -15,7 +15,8 @@ const (
 	maxHarmlessSilence = 30 * time.Minute
 	// togetherWithin is how close in time the parts of a node in service must fail to be one failure.
 	togetherWithin = time.Hour
-	// maxEvictionDelay is how soon after closing a node somebody acts who does not mean to wait for its jobs.
+	// maxEvictionDelay is how soon after closing a node an operator acts on it, if the operator does not mean to wait for
+	// its jobs. A node that still runs a job after this time is draining, not under repair.
 	maxEvictionDelay = time.Hour
 	// maxListLag is how long a scheduler's metrics can go on showing a job that has ended.
 	maxListLag = 2 * time.Minute
@@ -24,7 +25,7 @@ const (
 // node is what is remembered of a node.
 type node struct {
 	key        source.NodeKey
-	host       *allocation.Host // Nil once it has left the inventory. Its faults may still stop jobs.
+	host       *allocation.Host // Nil once the node has left the GPU inventory. Its faults may still stop jobs.
 	lastListed int64            // The last step at which a scheduler described it.
 	lastHeld   int64            // The last step at which the scheduler had a workload on this node.
 	faults     []*evidence
@@ -37,8 +38,8 @@ type node struct {
 // outage is a period in which the scheduler does not offer something. The zero value means none.
 type outage struct {
 	since    int64
-	closedAt int64 // When it was closed, or 0 while it only fails to respond.
-	planned  bool  // A source or an operator has called it maintenance.
+	closedAt int64 // When the node was closed, or 0 while it only fails to respond.
+	planned  bool  // A source or an operator has called the outage maintenance.
 	excused  bool  // Its start is no failure: the node has never been in service, or an operator says so.
 	failure  *Failure
 }
@@ -91,7 +92,7 @@ func (t *Tracker) updateOutage(n *node, isFirstSight bool) {
 		return
 	case o.since != 0: // The node is back. Whatever has ended by now was repaired, or was part of the work.
 		n.faults = slices.DeleteFunc(n.faults, func(e *evidence) bool {
-			mayReturn := e.standing && !o.excused // Those of a new node only belonged to its boot.
+			mayReturn := e.standing && !o.excused // The standing faults of a new node only belonged to its boot.
 			return !t.isCurrent(e) && !mayReturn
 		})
 		*o = outage{}
@@ -171,7 +172,7 @@ func (t *Tracker) explain(n *node, o *outage) {
 		return
 	}
 	o.failure.hadOutage = true
-	for _, e := range n.faults { // What is found during a repair is part of it.
+	for _, e := range n.faults { // What is found during a repair is part of the failure.
 		if t.isCurrent(e) && !e.standing {
 			t.join(n, e, o.failure)
 		}
@@ -184,8 +185,8 @@ func (t *Tracker) isSharedCause(e *evidence) bool {
 	return e.failure == nil && f != nil && f.cause == e.Statement
 }
 
-// startOfFailure dates the failure behind an outage. A scheduler takes minutes to notice a death, so that is dated from
-// the node's last sample.
+// startOfFailure dates the failure behind an outage. A scheduler takes minutes to notice that a node has died, so such
+// a failure is dated from the node's last sample.
 func (t *Tracker) startOfFailure(n *node, o *outage, best *evidence) int64 {
 	// A remediation can close a node before the second look at a missing GPU, or long after a link has stopped a job.
 	hadEffect := best.disables() || best.sharedID != ""
@@ -229,7 +230,8 @@ func (t *Tracker) ongoing(n *node, e *evidence) *Failure {
 	return nil
 }
 
-// open gives a fault that has had a consequence a failure: the one that its node is in the midst of, or a new one.
+// open assigns a failure to a fault that has had a consequence. The fault joins the node's ongoing failure, or else
+// opens a new one.
 func (t *Tracker) open(n *node, e *evidence, since int64) {
 	// A node that dies again before its exporter is back has the same last sample, and so continues the same failure.
 	id := n.idFor(e, since)
@@ -246,13 +248,13 @@ func (t *Tracker) open(n *node, e *evidence, since int64) {
 	t.keepOpen(f)
 }
 
-// add returns the failure that has the ID of f, which is f if there is none yet.
+// add returns the known failure that has the ID of f. If there is none, it adds f and returns it.
 func (t *Tracker) add(f *Failure) *Failure {
 	t.failures[f.ID] = cmp.Or(t.failures[f.ID], f)
 	return t.failures[f.ID]
 }
 
-// join makes a fault one of the reasons of a failure, unless it has one.
+// join makes a fault one of the reasons of a failure, unless the fault already belongs to a failure.
 func (t *Tracker) join(n *node, e *evidence, f *Failure) {
 	if e.failure != nil {
 		return
@@ -274,8 +276,8 @@ func (t *Tracker) countFailedPart(n *node, e *evidence, f *Failure) {
 	}
 }
 
-// remove ends the outages of a node that has left the inventory. It has died if its scheduler has removed it without
-// notice, and under a workload.
+// remove ends the outages of a node that has left the GPU inventory. The node has died if its scheduler has removed it
+// without notice while it had a workload.
 func (t *Tracker) remove(n *node, byScheduler bool) {
 	h := n.host
 	hadWorkload := slices.ContainsFunc(h.GPUs, func(d *allocation.GPU) bool { return len(d.Leases) > 0 })
@@ -291,12 +293,12 @@ func (t *Tracker) remove(n *node, byScheduler bool) {
 	}
 	faults := slices.DeleteFunc(n.faults, func(e *evidence) bool { return e.failure == nil })
 	for _, e := range faults {
-		e.seen = min(e.seen, e.failure.lastOpen) // It must be forgotten no later than its failure.
+		e.seen = min(e.seen, e.failure.lastOpen) // The fault must be forgotten no later than its failure.
 	}
 	*n = node{key: n.key, faults: faults, holds: n.holds}
 }
 
-// isOverruled reports whether an operator says that a node has no failure now, or has declared one that is over.
+// isOverruled reports whether an operator says that a node has no failure now, or has declared a failure that is over.
 // A failure that was declared for a workload always counts as over: updateBlock declares it again at each step.
 func (t *Tracker) isOverruled(f *Failure) bool {
 	if f == nil {
@@ -306,7 +308,8 @@ func (t *Tracker) isOverruled(f *Failure) bool {
 	if v != nil || f.cause.Source != OperatorSource {
 		return v.dismisses()
 	}
-	// A declared failure outlasts its range only if something has joined it that would have opened one anyway.
+	// A declared failure outlasts the verdict's range only if a fault has joined it that would have opened a failure
+	// anyway.
 	n := t.nodes[f.NodeKey]
 	standsAlone := func(e *evidence) bool {
 		return e.failure == f && t.isCurrent(e) && (e.disables() || n.host.IsClosedFor(e.Statement))

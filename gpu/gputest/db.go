@@ -25,7 +25,7 @@ import (
 var Origin = time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
 
 var (
-	testSymbols = seriestest.NewSharedSymbolTable() // One per series would take gigabytes.
+	testSymbols = seriestest.NewSharedSymbolTable() // A table per series would take gigabytes.
 	testEngine  = promql.NewEngine(promql.EngineOpts{MaxSamples: math.MaxInt32, Timeout: time.Hour})
 	testNeeds   sync.Map // Caches needsOf.
 )
@@ -146,7 +146,7 @@ func (db DB) Query(ctx context.Context, q rules.Query) (promql.Matrix, error) {
 	return q.Exec(ctx, testEngine, db)
 }
 
-// needsOf returns the metrics without which an expression has no result. An invalid one needs none.
+// needsOf returns the metrics without which an expression has no result. An invalid expression needs none.
 func needsOf(text string) rules.Needs {
 	if needs, ok := testNeeds.Load(text); ok {
 		return needs.(rules.Needs)

@@ -55,7 +55,7 @@ func Filter(m promql.Matrix, keep func(promql.FPoint) bool) (kept promql.Matrix)
 }
 
 // RequireSameAfterRestarts compares a recorder that runs until the minute last with a succession of recorders that each
-// continue from the stored checkpoint. It adds the recorded series to db.
+// continue from the stored model checkpoint. It adds the recorded series to db.
 //
 // A new recorder takes over at every minute, or with -short only at eventful minutes.
 func RequireSameAfterRestarts(t *testing.T, spec *gpu.Spec, db DB, last int, name string) {
@@ -77,9 +77,9 @@ func RequireSameAfterRestarts(t *testing.T, spec *gpu.Spec, db DB, last int, nam
 	}
 }
 
-// eventfulMinutes returns the minutes at which a series begins or has just ended. State that a checkpoint lacks shows
-// as an event that a recorder misses or repeats: one that has forgotten since when a GPU idles does not call it stalled
-// at the minute at which that is due.
+// eventfulMinutes returns the minutes at which a series begins or has just ended. State that a model checkpoint lacks
+// shows as an event that a recorder misses or repeats. For example, a recorder that has forgotten since when a GPU
+// idles does not call the GPU stalled at the right minute.
 func eventfulMinutes(m promql.Matrix) map[int]bool {
 	isEventful := map[int]bool{}
 	for _, s := range m {

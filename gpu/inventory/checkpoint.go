@@ -9,10 +9,10 @@ import (
 	"github.com/varvedb/varve/gpu/source"
 )
 
-// Kinds of checkpoint records, all of a GPU. Unless noted, their value is the time since which they hold.
+// Kinds of records in the model checkpoint, all of a GPU. Unless noted, their value is the time since which they hold.
 const (
 	recordMissing  = "missing"
-	recordAbsent   = "absent"     // It has a recordMissing, but counts as missing only from this time.
+	recordAbsent   = "absent"     // The GPU has a recordMissing, but counts as missing only from this time.
 	recordFrozen   = "frozen"     // Its readings have stopped changing.
 	recordReported = "reported"   // Its exporter says that it is unhealthy.
 	recordFault    = "fault"      // The XID that makes it unhealthy.
@@ -50,7 +50,7 @@ func (d *Device) save(out *output.Writer) {
 	}
 }
 
-// Load fills an empty inventory from the series of MetricInfo and the checkpoint of the current step.
+// Load fills an empty inventory from the series of MetricInfo and the model checkpoint of the current step.
 func (t *Tracker) Load(info []output.Record, records output.Records) {
 	for _, r := range info {
 		if id := r.Get("uuid"); id != "" && t.devices[id] == nil {
@@ -119,7 +119,7 @@ func (t *Tracker) LoadHistory(past *Tracker, since int64) {
 		p.last.energy = source.Known(p.last.energy, d.last.energy)
 		frozeBeforeWindow := d.unchangedSince != 0 && d.unchangedSince < p.unchangedSince
 		unchangedInWindow := p.unchangedSince <= p.added
-		// p knows only the window, and would date the freeze to its first sample. The checkpoint has the real start.
+		// p knows only the window, and would date the freeze to its first sample. The model checkpoint has the real start.
 		if frozeBeforeWindow && unchangedInWindow {
 			p.unchangedSince = d.unchangedSince
 			p.repeats = d.repeats
@@ -134,11 +134,11 @@ func (t *Tracker) LoadHistory(past *Tracker, since int64) {
 	}
 }
 
-// Reobserve is like Observe and Update for the step of the checkpoint, whose samples have already been applied.
+// Reobserve is like Observe and Update for the step of the model checkpoint, whose samples have already been applied.
 func (t *Tracker) Reobserve(in *source.Input) {
 	t.Observe(t.step.Time, in)
 	for _, d := range t.Devices {
-		if d.SampleTime == 0 { // Its samples have arrived since the step was recorded, so the next one adds it.
+		if d.SampleTime == 0 { // The GPU's samples have arrived since the step was recorded, so the next step adds the GPU.
 			d.Removed = true
 		}
 	}

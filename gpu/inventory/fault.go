@@ -2,7 +2,7 @@ package inventory
 
 import "github.com/varvedb/varve/gpu/source"
 
-// Fault is a statement that something is wrong with a node or one of its parts. It does not say what that costs.
+// Fault is a statement that something is wrong with a node or one of its parts. It does not say what the fault costs.
 type Fault struct {
 	source.Statement
 	Kind  FaultKind
@@ -34,7 +34,7 @@ func OwnFault(kind FaultKind, reason string, since int64) Fault {
 }
 
 // AppendFaults appends the faults that the samples of a reporting GPU show at a time. If its scheduler has withdrawn
-// it, any recent XID counts, because a harmless code often overwrites the fatal one.
+// the GPU, any recent XID counts, because a harmless code often overwrites the fatal one.
 func (d *Device) AppendFaults(faults []Fault, now int64, isWithdrawn bool) []Fault {
 	add := func(kind FaultKind, reason string, since int64) {
 		f := OwnFault(kind, reason, since)

@@ -17,7 +17,8 @@ type Device struct {
 	added   int64 // When it first reported from its node and slot, or 0 if that is unknown.
 	Removed bool  // It is no longer in the inventory.
 
-	// listedIn is the cluster label of the scheduler's series for its node, which may differ from its own.
+	// listedIn is the cluster label of the scheduler's series for its node, which may differ from the GPU's own cluster
+	// label.
 	listedIn string
 
 	presence   presence
@@ -25,7 +26,8 @@ type Device struct {
 	secondLook int64 // While it is absent: the time from which it is missing.
 
 	history
-	// arrivals holds the first sample from each position, while its ID is reported from several. See hasTwin.
+	// arrivals holds the first sample from each position, while the GPU's ID is reported from several positions. See
+	// hasTwin.
 	arrivals map[string]float64
 	isTwin   bool // The last step has shown that several GPUs have its ID.
 
@@ -37,19 +39,19 @@ type Device struct {
 	observation
 }
 
-// history summarizes the recent samples of a GPU. Checkpoints do not hold it, so a restore recomputes it.
+// history summarizes the recent samples of a GPU. Model checkpoints do not hold it, so a restore recomputes it.
 type history struct {
-	// SampleTime is the timestamp of its newest sample, and PreviousTime that of the newest before it.
+	// SampleTime is the timestamp of its newest sample, and PreviousTime the timestamp of the sample before.
 	SampleTime, PreviousTime int64
 	// interval estimates the time between samples. It errs on the long side.
 	interval int64
 	// lastAbsent is the last step at which it had no current sample.
 	lastAbsent int64
 
-	last           vitals // The last value of each, even if it is no longer reported.
+	last           vitals // The last value of each vital, even if it is no longer reported.
 	unchangedSince int64
 	repeats        int // Consecutive samples in which the vitals have not changed.
-	changes        int // Consecutive samples since the latched fault in which they have.
+	changes        int // Consecutive samples since the latched fault in which the vitals have changed.
 
 	xidSeen int64 // The last sample with an XID since the GPU was reset.
 }
@@ -81,12 +83,12 @@ type observation struct {
 	unhealthy                bool
 	ignoredClaims            int // See limitClaims.
 
-	// Record derives these. The exporter of a frozen or lost GPU only repeats old readings, so they are NaN then.
+	// Record derives these fields. The exporter of a frozen or lost GPU only repeats old readings, so they are NaN then.
 	Utilization, Power float64
 	warnings           []source.Statement // The thresholds that its readings exceed.
 }
 
-// reset clears the slices as well, because a row behind the end of one would keep the table of its read alive.
+// reset clears the slices as well, because a row behind the end of a slice would keep the table of its read alive.
 func (o *observation) reset() {
 	for _, rows := range [...]*[]*source.Row{
 		&o.Info, &o.partitionInfo, &o.Utilizations, &o.xids, &o.Holds, &o.checks, &o.readings, &o.Partitions,
@@ -134,7 +136,7 @@ func (o *observation) choose(rows []*source.Row, r *source.Row, conflicts func(*
 }
 
 // scrapeTime returns the timestamp of a row's sample in seconds, or 0. It is the value of the presence row that has all
-// of its labels and the fewest others.
+// of the given row's labels, and the fewest other labels.
 func (o *observation) scrapeTime(r *source.Row) float64 {
 	var best *source.Row
 	for _, info := range o.Info {
@@ -233,7 +235,7 @@ func (d *Device) updateVitals() {
 	}
 }
 
-// updateVital stores a value unless it is NaN, and reports whether it differs from a known last one.
+// updateVital stores a value unless it is NaN, and reports whether it differs from the last value, if that is known.
 func updateVital(last *float64, value float64) (changed bool) {
 	if math.IsNaN(value) {
 		return false

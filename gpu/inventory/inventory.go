@@ -1,5 +1,7 @@
 // Package inventory is the stage of the GPU model that knows which GPUs exist, what they read, and which faults they
 // have.
+//
+// In this package, the inventory is always the GPU inventory: the set of GPUs that are expected to report.
 package inventory
 
 import (
@@ -91,7 +93,7 @@ func (t *Tracker) Observe(at int64, in *source.Input) {
 	}
 }
 
-// Update applies those rows to the state of the GPUs.
+// Update applies the rows from Observe to the state of the GPUs.
 func (t *Tracker) Update() {
 	for _, d := range t.Devices {
 		d.update(t.step)
@@ -233,7 +235,7 @@ func (t *Tracker) identify(d *Device) {
 		id.Rack = cmp.Or(id.Rack, d.Rack)
 		id.Scheduler = cmp.Or(id.Scheduler, d.Scheduler)
 	}
-	// A GPU that has moved counts as a new arrival, so it can replace a missing one there; see Device.replaces.
+	// A GPU that has moved counts as a new arrival, so it can replace a missing GPU there; see Device.replaces.
 	if id.Cluster != d.Cluster || id.Node != d.Node || id.slot != d.slot {
 		d.added = t.step.Time
 		d.widest = 0
@@ -249,10 +251,10 @@ func (t *Tracker) apply(actions promql.Matrix) {
 		if d == nil || due == 0 {
 			continue
 		}
-		at := source.Millis(a.Floats[due-1].F) // The value is the time of the decision.
+		at := source.Millis(a.Floats[due-1].F) // The value is the time of the action.
 		switch a.Metric.Get("action") {
 		case ActionRetire:
-			if d.SampleTime <= at && !d.Reporting(t.step.Time) { // A GPU that has reported since the decision stays.
+			if d.SampleTime <= at && !d.Reporting(t.step.Time) { // A GPU that has reported since the action stays.
 				d.Removed = true
 			}
 		case ActionClear:
@@ -264,7 +266,7 @@ func (t *Tracker) apply(actions promql.Matrix) {
 }
 
 // Prune removes the missing GPUs that have been retired, replaced or scaled down, or have expired.
-// actions has the operators' decisions. GPUs do not expire while their node awaits repair, which can take months.
+// actions has the operators' actions. GPUs do not expire while their node awaits repair, which can take months.
 func (t *Tracker) Prune(actions promql.Matrix, awaitsRepair func(source.NodeKey) bool) {
 	t.apply(actions)
 	t.Departed = map[source.NodeKey]bool{}
@@ -295,8 +297,9 @@ func (t *Tracker) Prune(actions promql.Matrix, awaitsRepair func(source.NodeKey)
 	t.sweep()
 }
 
-// replaces reports whether d has taken the place of a missing GPU of its node. It must have arrived afterward: others
-// can move up to the index of a lost GPU, and nodes of different sites can have the same name.
+// replaces reports whether d has taken the place of a missing GPU of its node. d must have arrived after the other GPU
+// went missing, because the remaining GPUs can move up to the index of a lost GPU, and nodes of different sites can
+// have the same name.
 func (d *Device) replaces(missing *Device) bool {
 	if d.Node == "" || d.added <= missing.SampleTime {
 		return false

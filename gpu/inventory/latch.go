@@ -8,7 +8,8 @@ import (
 )
 
 // An exporter keeps reporting a GPU's last XID, and a harmless code often overwrites a fatal one. So a GPU has two
-// state machines: Device.xid tells new errors from old ones, and the latch Device.fault holds the worst until a repair.
+// state machines: Device.xid tells new errors from old ones, and the latch Device.fault holds the worst error until a
+// repair.
 
 // event is an XID. The zero value means none.
 type event struct {
@@ -36,7 +37,7 @@ const (
 	dated              // The time of the XID is known.
 )
 
-// xidTransitions gives the state of a reported XID, by that of the GPU's last one and by what the sample shows.
+// xidTransitions gives the state of a reported XID, by the state of the GPU's last XID and by what the sample shows.
 var xidTransitions = [...]struct{ firstSample, repeat, change xidState }{
 	noXID:     {firstSample: inherited, repeat: dated, change: dated},
 	inherited: {firstSample: inherited, repeat: inherited, change: dated},
@@ -106,8 +107,8 @@ func (d *Device) updateXID() {
 		}
 	}
 
-	// A code is forgotten only after MinSilence, or one that a few scrapes lack would return as a new event. The latched
-	// code need not wait, because it does not outrank itself.
+	// A code is forgotten only after MinSilence, or else a code that a few scrapes lack would return as a new event. The
+	// latched code need not wait, because it does not outrank itself.
 	mayForget := d.xid.code == d.fault.code || d.PreviousTime-d.xidSeen >= source.MinSilence.Milliseconds()
 	if newest.state != noXID {
 		d.xid = newest

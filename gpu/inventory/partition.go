@@ -10,7 +10,7 @@ import (
 
 // ShareOf returns the fraction of the GPU that the partition of a row has, or NaN if that is unknown.
 func (d *Device) ShareOf(r *source.Row) float64 {
-	if r.Field == source.FieldHolder { // It does not say which partition it holds.
+	if r.Field == source.FieldHolder { // Such a row does not say which partition is held.
 		if !d.IsWhole() {
 			return math.NaN()
 		}

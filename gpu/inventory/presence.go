@@ -6,10 +6,11 @@ import (
 	"github.com/varvedb/varve/gpu/source"
 )
 
-// presence says whether a GPU has a current sample, and what the lack of one means.
+// presence says whether a GPU has a current sample, and what the lack of a sample means.
 //
-// One look does not show that a GPU is gone. When its pod changes, so do its series, and behind an HA pair the old ones
-// can end with one server's scrape while the new ones begin with the other's, up to a scrape interval later.
+// One look does not show that a GPU is gone. When its pod changes, so do its series, and behind an HA pair the old
+// series can end with one server's scrape while the new series begin with the other server's scrape, up to a scrape
+// interval later.
 type presence int
 
 const (
@@ -51,8 +52,9 @@ func (t *Tracker) LacksGPUs() bool {
 // IsMissing reports whether a second look has confirmed that the GPU does not report.
 func (d *Device) IsMissing() bool { return d.presence == missing }
 
-// Outlasts reports whether the GPU has had two samples in a row since another's last. One would not show that only the
-// other has vanished: behind an HA pair, the GPUs of a node can fall silent, or return, a scrape apart.
+// Outlasts reports whether the GPU has had two samples in a row since the last sample of another GPU. A single sample
+// would not show that only the other GPU has vanished: behind an HA pair, the GPUs of a node can fall silent, or
+// return, a scrape apart.
 func (d *Device) Outlasts(other *Device) bool {
 	return d.PreviousTime > max(d.lastAbsent, other.SampleTime)
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/varvedb/varve/gpu/source"
 )
 
-// Record adds the health and the readings of all GPUs to out, and the stage's checkpoint.
+// Record adds the health and the readings of all GPUs to out, and the stage's part of the model checkpoint.
 func (t *Tracker) Record(out *output.Writer) {
 	t.updateWidths()
 	skipped := t.Skipped
@@ -182,7 +182,7 @@ func (d *Device) isLatest(r *source.Row) bool {
 	return at == 0 || at > d.PreviousTime
 }
 
-// Memory returns the sum of a field over the partitions, or NaN. It takes them all from the same metric.
+// Memory returns the sum of a field over the partitions, or NaN. It takes all values from the same metric.
 func (d *Device) Memory(f source.Field) float64 {
 	var first *source.Read
 	sum := math.NaN()

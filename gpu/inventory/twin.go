@@ -28,11 +28,11 @@ func (t *Tracker) findTwins() {
 	t.sweep()
 }
 
-// hasTwin reports whether each of two positions has reported the GPU's ID since the other began to. The series of a GPU
-// that has moved may still be within the lookback, but they have no new samples.
+// hasTwin reports whether each of two positions has reported the GPU's ID since the other position first reported it.
+// The series of a GPU that has moved may still be within the lookback, but they have no new samples.
 //
-// For example, node A last reported the ID at 10:00, and node B began to at 10:01. So far, the GPU may have moved. If A
-// reports it again at 10:02, there are two GPUs.
+// For example, node A last reported the ID at 10:00, and node B first reported it at 10:01. So far, the GPU may have
+// moved. If A reports it again at 10:02, there are two GPUs.
 func (d *Device) hasTwin(cfg *source.Config) bool {
 	previous := d.arrivals
 	d.arrivals = nil
@@ -87,7 +87,7 @@ func (d *Device) apart(a, b *source.Row, cfg *source.Config) bool {
 		return sameScrape && differ(a.Position(), b.Position()) && d.ShareOf(a) == 1
 	}
 	// Two targets report the same node name. Machines can share a name, unless Kubernetes has named them, and their
-	// GPUs then share an ID if that is derived from the name (Row.Place). An equal UUID means one GPU, scraped twice.
+	// GPUs then share an ID if the ID is derived from the name (Row.Place). An equal UUID means one GPU, scraped twice.
 	inKubernetes := a.Get("node") != "" || a.Get("pod") != "" || b.Get("node") != "" || b.Get("pod") != ""
 	return differ(a.Host(), b.Host()) && a.ID == a.Place(cfg) && !inKubernetes
 }

@@ -29,7 +29,7 @@ func xidRank(code int) int {
 	return 0
 }
 
-// xidMayStopJobs reports whether a code is a hardware fault that leaves the GPU usable: that of a link, or a contained
+// xidMayStopJobs reports whether a code is a hardware fault that leaves the GPU usable: a link error, or a contained
 // memory error.
 func xidMayStopJobs(code int) bool { return xidClass(code) == classLink || code == 94 }
 

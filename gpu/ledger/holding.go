@@ -9,15 +9,17 @@ import (
 
 // Holding sums up the entries of one workload at one step.
 type Holding struct {
-	// These are GPU-seconds by state. Busy includes those whose activity is unknown, and Blocked the unhealthy ones.
+	// These are GPU-seconds by state. Busy includes the GPU-seconds whose activity is unknown, and Blocked the unhealthy
+	// ones.
 	Busy, Idle, Stalled, Blocked float64
-	// LooksHung is true if a busy GPU spins while none works, but that has not lasted long enough to count as stalled.
+	// LooksHung is true if a busy GPU spins while no GPU works, but the spinning has not lasted long enough to count as
+	// stalled.
 	LooksHung bool
 
 	Billed  map[string]float64          // The GPU-seconds that its team pays for, by model.
 	Holders map[source.WorkloadKey]bool // Its pods, or the batch job itself.
 	Nodes   map[string]bool
-	Owner   *allocation.Owner // That of the first holder by name.
+	Owner   *allocation.Owner // The owner of the first holder by name.
 	Failure string            // The ID of a failure to which it loses time, if any.
 	Clocks  Clocks
 }

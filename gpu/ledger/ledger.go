@@ -15,7 +15,7 @@ import (
 	"github.com/varvedb/varve/gpu/source"
 )
 
-// The ledger accounts for the time and energy of every GPU in the inventory. Each sample holds the amount for the
+// The ledger accounts for the time and energy of every GPU in the GPU inventory. Each sample holds the amount for the
 // interval that ends at its step, so sum_over_time gives the total for any range, at any resolution. The metrics for
 // workloads, teams and racks are sums of those for GPUs; see rules/ledger.yml.
 const (
@@ -80,7 +80,7 @@ type entry struct {
 
 	failure    string // The ID of the failure to which the time is lost, if any.
 	failedNode string // Its node, if the time is blocked or unavailable.
-	looksHung  bool   // It is busy for all that the ledger can say, but shows no work.
+	looksHung  bool   // The ledger books this part as busy, but the GPU shows no work.
 }
 
 func (e entry) isBilled() bool { return e.state == Busy || e.state == Idle || e.state == Stalled }
@@ -91,7 +91,7 @@ type ledger struct {
 	activity *activity.Tracker
 	failures *failure.Tracker
 	seconds  float64 // The length of the step.
-	entries  []entry // Those of the current GPU.
+	entries  []entry // The entries of the current GPU.
 	labels   []string
 	holdings Holdings
 }
@@ -285,7 +285,7 @@ func (l *ledger) bookAll(d *allocation.GPU) {
 func (l *ledger) book(d *allocation.GPU, e entry, seconds, joules float64) {
 	ownership := ""
 	switch {
-	case e.state == Unavailable: // The scheduler says so, whatever the exporter knows.
+	case e.state == Unavailable: // The scheduler says that the GPU is unavailable, whatever the exporter knows.
 	case d.Host.Reporting == 0 && e.failure == "" && (e.owner != nil || d.Host.Ready):
 		// The whole exporter is silent. Either addMissing has carried an owner over, or the scheduler says that the
 		// node is up.
@@ -308,7 +308,7 @@ func (l *ledger) book(d *allocation.GPU, e entry, seconds, joules float64) {
 }
 
 // needsOwner reports whether a team may have used the time of an entry. Nodes that are out of service run stress tests.
-// If a scheduler counts a node's GPUs, it also says who holds the silent ones. Under DRA, only the exporter does.
+// If a scheduler counts a node's GPUs, it also says who holds the silent GPUs. Under DRA, only the exporter does.
 func (l *ledger) needsOwner(d *allocation.GPU, e entry) bool {
 	if d.Reporting(l.out.Time) {
 		return (e.state == Busy || e.state == Stalled) && !d.Host.IsOutOfService()

@@ -23,7 +23,7 @@ const (
 	WorkloadMemoryBytes = "varve:usage_workload_memory_bytes"
 	TeamMemoryBytes     = "varve:usage_team_memory_bytes"
 	// WorkloadOversizedSeconds are the GPU-seconds in which a workload had the MIG profile in the label "held", but
-	// would have fitted that in "fits".
+	// would have fitted the profile in the label "fits".
 	WorkloadOversizedSeconds = "varve:usage_workload_oversized_seconds"
 )
 
@@ -151,7 +151,8 @@ func (u *usageRecorder) secondsOf(fraction float64) float64 {
 	return math.Round(fraction*u.seconds/unit) * unit
 }
 
-// addOversized records the smallest profile that has room for a holder's memory and load, if it has a larger one.
+// addOversized records the smallest profile that has room for a holder's memory and load, if the holder has a larger
+// profile.
 func (u *usageRecorder) addOversized(d *allocation.GPU, h allocation.Holder, share, memory, load float64) {
 	if u.gpus[d.JobOf(h.Owner)] != 1 { // A job on several GPUs cannot move to MIG instances.
 		return

@@ -8,8 +8,8 @@ import (
 	"github.com/varvedb/varve/gpu/source"
 )
 
-// Each step writes a checkpoint: what the stages remember, but could not learn again from recent samples. Apart from
-// the inventory, that is nothing for a healthy GPU at work.
+// Each step writes a model checkpoint: what the stages remember, but could not learn again from recent samples. Apart
+// from the GPU inventory, it holds nothing for a healthy GPU at work.
 //
 // A checkpoint is stored as series instead of an object, so that it shares the life cycle of the results. Whatever
 // replaces, undoes, deletes, exports or backs up a step does the same to its state, and any step can be continued.
@@ -55,10 +55,12 @@ func Flag(b bool) string {
 	return ""
 }
 
-// Digests hash a checkpoint by cluster. Each step records those of the state that it started from and of the one that
-// it left. If two consecutive steps disagree, the first has been computed again, and the second is out of date.
+// Digests hash a checkpoint by cluster. Each step records the digests of the state that it started from, and of the
+// state that it left. If two consecutive steps disagree, the first has been computed again, and the second is out of
+// date.
 //
-// They cover the labels of the records. Their values would differ after nearly every late sample, to no effect.
+// Digests cover only the labels of the records. The records' values would differ after nearly every late sample, to no
+// effect.
 type Digests map[string]uint32
 
 // Save adds a record of the selected GPU to the checkpoint.
@@ -79,7 +81,7 @@ func (o *Writer) SaveOfFleet(kind string, v float64, pairs ...string) {
 	o.AddTotal(MetricCheckpoint, v, append([]string{"version", CheckpointVersion, "record", kind}, pairs...)...)
 }
 
-// SaveFields adds a record that no digest covers for each of some named numbers, unless that is zero.
+// SaveFields adds a record that no digest covers for each of some named numbers, unless the number is zero.
 func (o *Writer) SaveFields(kind string, fields map[string]*float64, pairs ...string) {
 	pairs = append([]string{"field", "", "version", CheckpointVersion, "record", kind}, pairs...)
 	for name, v := range fields {
@@ -110,5 +112,5 @@ func (o *Writer) TakeDigests() Digests {
 }
 
 // mix combines two hashes. A sum would not notice if two GPUs swapped their records.
-// Digests add these up. The factors are made odd, so that neither can turn the product into zero.
+// Digests add up the results. The factors are made odd, so that neither can turn the product into zero.
 func mix(a, b uint64) uint32 { return uint32((a | 1) * (b | 1) >> 32) }

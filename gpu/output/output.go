@@ -1,4 +1,5 @@
-// Package output collects the series that the stages of the GPU model write, including their checkpoints.
+// Package output collects the series that the stages of the GPU model write, including the model checkpoint: the state
+// of the stages after each step. In this package, "checkpoint" means nothing else.
 package output
 
 import (
@@ -51,7 +52,7 @@ type Writer struct {
 // seriesGroup holds the series of one GPU. It is dropped once it is empty.
 type seriesGroup struct {
 	series []outputSeries
-	next   int // Follows the series that was used last. Steps usually add theirs in the same order.
+	next   int // Follows the series that was used last. Steps usually add their series in the same order.
 }
 
 type outputSeries struct {
@@ -186,8 +187,8 @@ func (g *seriesGroup) find(key uint64) (_ *outputSeries, isNew bool) {
 }
 
 // mergeLast returns the series that was just added, or drops it in favor of an earlier one with the same labels. Two
-// keys give the same labels if one pair overrides another. If both series were kept, the stale marker of the old one
-// would displace the value of the new one.
+// keys give the same labels if one pair overrides another. If both series were kept, the stale marker of the old series
+// would displace the value of the new series.
 func (g *seriesGroup) mergeLast() *outputSeries {
 	n := len(g.series) - 1
 	last := g.series[n]
@@ -284,12 +285,12 @@ func (o *Writer) write(ctx context.Context, write WriteFunc, groups ...*seriesGr
 	return rejected
 }
 
-// finish drops the samples of a group, and the series that have ended. If their markers may not have been stored, the
-// next step writes them again.
+// finish drops the samples of a group, and the series that have ended. If the stale markers of those series may not
+// have been stored, the next step writes the markers again.
 func (g *seriesGroup) finish(stored bool) {
 	for i := range g.series {
 		s := &g.series[i]
-		// If they are stored, Writer.write has left each series with a value or a stale marker.
+		// If the samples are stored, Writer.write has left each series with a value or a stale marker.
 		s.isOpen = !stored || !value.IsStaleNaN(s.points[len(s.points)-1].F)
 		s.points = s.points[:0]
 	}

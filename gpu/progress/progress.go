@@ -1,7 +1,8 @@
 // Package progress is the stage of the GPU model that knows whether workloads get anywhere, by their own account: the
-// steps of a trainer, or the requests of a server. That outranks what their GPUs show. Absent metrics say nothing.
+// steps of a trainer, or the requests of a server. This account outranks what their GPUs show. Absent metrics say
+// nothing.
 //
-// To tell them from the steps of the model, this package calls those of a trainer iterations.
+// This package calls the steps of a trainer iterations, to tell them from the steps of the model.
 package progress
 
 import (
@@ -31,21 +32,21 @@ type Status struct {
 	CountsCheckpoints bool
 
 	Count    float64 // Of its iterations.
-	IsGlobal bool    // The count resumes from a checkpoint.
+	IsGlobal bool    // The count resumes from a training checkpoint.
 	Move     Move
 	Stride   float64 // By how much the count rises at once, at most.
 	// MayRepeat is true if its process has counted more new iterations than its global step. So the process may have
-	// returned to a checkpoint, and caught up before its next report.
+	// returned to a training checkpoint, and caught up before its next report.
 	MayRepeat bool
 
 	Rate      float64       // Iterations per second, if there are new ones and the previous ones were seen. Or else 0.
 	Pause     time.Duration // The time since its last iteration.
-	IsLate    bool          // The pause is over twice as long as the last one.
-	isUnusual bool          // It is over twice as long as any earlier one.
-	IsStopped bool          // It is unusual, and has lasted for minStop.
+	IsLate    bool          // The pause is over twice as long as the last pause.
+	isUnusual bool          // The pause is over twice as long as any earlier pause.
+	IsStopped bool          // The pause is unusual, and has lasted for minStop.
 
-	Saved  bool    // It has finished a checkpoint.
-	Saving float64 // The seconds that this took.
+	Saved  bool    // The workload has finished a training checkpoint.
+	Saving float64 // The seconds that saving it took.
 }
 
 // Move says what a count of iterations has done since the last step.
@@ -54,16 +55,16 @@ type Move int
 // The moves of a count.
 const (
 	Still    Move = iota
-	Began         // It has left zero. Its iterations may only have been loaded from a checkpoint.
+	Began         // It has left zero. Its iterations may only have been loaded from a training checkpoint.
 	Rose          // It has risen from above zero.
-	Fell          // A new process has started, or the old one has gone back to a checkpoint.
+	Fell          // A new process has started, or the old one has gone back to a training checkpoint.
 	Switched      // It has dropped to the count of another task, such as the next model of a sweep.
 )
 
 // Advanced reports whether the workload has finished an iteration since the last step.
 func (s Status) Advanced() bool { return s.Move == Rose }
 
-// Kinds of checkpoint records.
+// Kinds of records in the model checkpoint.
 const (
 	recordTrainer = "trainer"
 	recordStuck   = "stuck_server"
@@ -78,20 +79,20 @@ type server struct {
 // replicaStatus is what the servers of one replica say about it.
 type replicaStatus struct {
 	state      signal.ServerState
-	hasStopped bool // One has been stuck for minStuck.
+	hasStopped bool // One of the servers has been stuck for minStuck.
 }
 
 // Tracker holds the state of the stage.
 type Tracker struct {
 	step     *source.Step
-	lastStep float64 // In seconds. It is not the previous one if the ruler has skipped some.
+	lastStep float64 // In seconds. It is earlier than the previous step if the ruler has skipped steps.
 	trainers map[allocation.Workload]*trainer
 	// stuckSince has the first step, in seconds, of each server that is stuck.
 	stuckSince map[server]float64
 
 	// These are valid for one step.
 	statuses map[allocation.Workload]Status
-	replicas map[allocation.Job]replicaStatus // Those that report requests.
+	replicas map[allocation.Job]replicaStatus // The replicas that report requests.
 }
 
 // New returns the state before the first step.
@@ -99,7 +100,7 @@ func New(step *source.Step) *Tracker {
 	return &Tracker{step: step, trainers: map[allocation.Workload]*trainer{}, stuckSince: map[server]float64{}}
 }
 
-// Restore gives a new tracker the state of a checkpoint.
+// Restore gives a new tracker the state of a model checkpoint.
 func (t *Tracker) Restore(records output.Records) {
 	t.lastStep = source.Seconds(t.step.Time)
 	for _, r := range records[recordTrainer] {
@@ -123,7 +124,7 @@ func (t *Tracker) trainerOf(key allocation.Workload) *trainer {
 // Of returns the status of a workload.
 func (t *Tracker) Of(w allocation.Workload) Status { return t.statuses[w] }
 
-// Hangs reports whether a job hangs, given whether its GPUs look so.
+// Hangs reports whether a job hangs, given whether its GPUs look hung.
 func (t *Tracker) Hangs(j allocation.Job, looksHung bool) bool {
 	if s := t.statuses[j.Workload()]; s.CountsIterations {
 		return s.IsStopped || (s.isUnusual && looksHung)
@@ -132,7 +133,7 @@ func (t *Tracker) Hangs(j allocation.Job, looksHung bool) bool {
 	return replica.hasStopped || (looksHung && replica.state != signal.Responsive)
 }
 
-// Run finds the statuses of the current step, and adds the stage's checkpoint to out.
+// Run finds the statuses of the current step, and adds the stage's part of the model checkpoint to out.
 func (t *Tracker) Run(reports signal.Reports, gpus []*allocation.GPU, out *output.Writer) {
 	at := clock{
 		now: source.Seconds(t.step.Time), previous: source.Seconds(t.step.Time - t.step.Length()), lastStep: t.lastStep,

@@ -12,12 +12,12 @@ import (
 // clock has the times of steps, in Unix seconds.
 type clock struct {
 	now, previous float64
-	lastStep      float64 // It is not the previous one if the ruler has skipped some.
+	lastStep      float64 // The last step that was computed. It is earlier than previous if the ruler skipped steps.
 }
 
 func (c clock) stepLength() float64 { return c.now - c.previous }
 
-// trainer is what is remembered of a workload that counts iterations or checkpoints. Its times are in seconds.
+// trainer is what is remembered of a workload that counts iterations or training checkpoints. Its times are in seconds.
 type trainer struct {
 	owner *allocation.Owner // Its first holder by name. Credentials are restricted by its labels.
 
@@ -32,7 +32,7 @@ type trainer struct {
 	stride       float64 // The largest rise from one reading to the next.
 }
 
-// fields names the values of the checkpoint.
+// fields names the values that the model checkpoint holds.
 func (w *trainer) fields() map[string]*float64 {
 	return map[string]*float64{
 		"iterations": &w.iterations, "checkpoints": &w.checkpoints, "checkpoint_seconds": &w.checkpointSeconds,
@@ -42,7 +42,7 @@ func (w *trainer) fields() map[string]*float64 {
 	}
 }
 
-// noteHolder notes that one of its pods, or the batch job itself, has a GPU.
+// noteHolder notes that one of the trainer's pods, or the batch job itself, has a GPU.
 func (w *trainer) noteHolder(holder *allocation.Owner, now float64) {
 	if w.held != now || holder.Key.Name < w.owner.Key.Name {
 		w.owner = holder
@@ -60,7 +60,8 @@ func (w *trainer) count(report *signal.Report, at clock) (s Status) {
 	w.checkpoints = checkpoints
 	w.checkpointSeconds = checkpointSeconds
 
-	// The two counts are not comparable, so the other one serves only until the global step is first set.
+	// The global step and the count of the current process are not comparable, so the count of the process serves only
+	// until the global step is first set.
 	if w.globalSince == 0 && report.GlobalStep.Max > 0 {
 		w.globalSince = at.now
 		w.iterations = 0
@@ -76,7 +77,9 @@ func (w *trainer) count(report *signal.Report, at clock) (s Status) {
 	s.CountsIterations = true
 	s.Count, s.Move = w.moveOf(counter, s.CountsCheckpoints && checkpoints > 0, at)
 	ownBefore := w.ownIterations
-	if s.IsGlobal && w.hasNewProcess(report.Steps) { // After a crash right after a checkpoint, nothing else falls.
+	// If a job crashes right after a training checkpoint, its global step does not fall. Only the count of its process
+	// does.
+	if s.IsGlobal && w.hasNewProcess(report.Steps) {
 		s.Move = Fell
 	}
 	s.MayRepeat = w.ownIterations-ownBefore > s.Count-w.iterations
@@ -85,7 +88,7 @@ func (w *trainer) count(report *signal.Report, at clock) (s Status) {
 	mayBeNewProcess := s.Move == Fell || w.heard < at.previous
 	w.iterations = s.Count
 	w.heard = at.now
-	if mayBeNewProcess && !s.CountsCheckpoints { // A new process may lack the metric until its first checkpoint.
+	if mayBeNewProcess && !s.CountsCheckpoints { // A new process may lack the metric until its first training checkpoint.
 		w.checkpoints = 0
 		w.checkpointSeconds = 0
 	}
@@ -99,7 +102,8 @@ func (w *trainer) hasNewProcess(c signal.Counter) bool {
 	return (c.HasFallen || c.HasNew) && w.ownIterations < last/2 // A rank that only lags is not that far behind.
 }
 
-// moveOf returns the count of iterations, and how it has moved. hasSaved is true of the current process.
+// moveOf returns the count of iterations, and how it has moved. hasSaved says that the current process has written a
+// training checkpoint.
 func (w *trainer) moveOf(c signal.Counter, hasSaved bool, at clock) (float64, Move) {
 	count := c.Value(w.iterations)
 	wasUnheard := w.heard < at.previous
@@ -147,7 +151,7 @@ func (w *trainer) timePause(s *Status, at clock) {
 	s.Pause = time.Duration(pause * float64(time.Second))
 	s.IsLate = pause > 2*max(w.lastPause, at.stepLength())
 	// It takes two readings to see a pause. Otherwise, at steps of 30 minutes, every new job would begin as stopped.
-	// The pause before a first rise may include compiling, so that pause excuses only the next one.
+	// The pause before a first rise may include compiling, so that pause excuses only the next pause.
 	s.isUnusual = !isFirstReading && pause > 2*max(w.longestPause, w.lastPause)
 	s.IsStopped = s.isUnusual && s.Pause >= limit
 }

@@ -28,12 +28,12 @@ func Phases() []string {
 }
 
 // account divides a run's time into phases. Whether time was useful is known only later: a pause can be an
-// evaluation, a checkpoint or a hang. So time collects in an open interval, and is booked once, when the run's count of
-// iterations moves or its attempt ends. All amounts are GPU-seconds.
+// evaluation, a training checkpoint or a hang. So time collects in an open interval, and is booked once, when the run's
+// count of iterations moves or its attempt ends. All amounts are GPU-seconds.
 //
-// An attempt goes through the stages below. Its first count may only have been loaded from a checkpoint, and its first
-// rise may include compiling, so it takes a second rise to tell the startup from the first iterations. In the table,
-// rows are stages, columns are methods, and a cell says how the method books the open time.
+// An attempt goes through the stages below. Its first count may only have been loaded from a training checkpoint, and
+// its first rise may include compiling, so it takes a second rise to tell the startup from the first iterations. In the
+// table, rows are stages, columns are methods, and a cell says how the method books the open time.
 //
 //	Stage      advance                          cutOff                    presume
 //	uncounted  stays open; to counted           starting                  productive if busy
@@ -57,15 +57,15 @@ type account struct {
 	// GPUs report a usual clock.
 	slowAmong float64
 
-	saving float64 // What the checkpoints of the open interval have taken, by the trainer's own account.
-	slack  float64 // The work beyond the pace in the previous interval, in which a checkpoint may have begun.
+	saving float64 // The time that the training checkpoints of the open interval have taken, by the trainer's own account.
+	slack  float64 // The work beyond the pace in the previous interval, in which a training checkpoint may have begun.
 
-	// These make the run's goodput an upper bound.
+	// These fields make the run's goodput an upper bound.
 	doubtful     float64 // Productive time that may have been something else.
 	hasResetMark bool
 
-	countsIterations, countsCheckpoints, hasSaved bool // The run has ever reported so.
-	hasGlobalStep                                 bool // Its latest count resumes from a checkpoint.
+	countsIterations, countsCheckpoints, hasSaved bool // Whether the run has ever reported each of these.
+	hasGlobalStep                                 bool // Its latest count resumes from a training checkpoint.
 
 	bookings []booking // The tracker takes them at each step.
 }
@@ -87,14 +87,14 @@ type booking struct {
 // interval is time that has yet to be booked.
 type interval struct {
 	busy, idle float64
-	saved      float64 // The busy time that came before its latest checkpoint.
+	saved      float64 // The busy time that came before its latest training checkpoint.
 	wasSlow    bool    // A GPU had a low clock.
-	isSuspect  bool    // A pause in it may be worse than an evaluation; see Tracker.book.
+	isSuspect  bool    // A pause in the interval may be worse than an evaluation; see Tracker.book.
 }
 
 func (i interval) total() float64 { return i.busy + i.idle }
 
-// take removes up to some seconds, the idle ones first, and returns how many those were. It rounds, like every
+// take removes up to some seconds, the idle seconds first, and returns how many it has removed. It rounds, like every
 // division of an interval, so that the phases add up exactly.
 func (i *interval) take(seconds float64) float64 {
 	seconds = min(max(0, math.Round(seconds)), i.total())
@@ -144,7 +144,7 @@ func (a *account) collect(h *ledger.Holding) {
 	if a.slowAmong > 0 {
 		a.open.wasSlow = true
 	} else if a.stage == steady && h.Clocks.IsBelow(slowClock*h.Clocks.Highest) {
-		a.doubtful += h.Busy // A GPU has always been slower than its peers, so no pace shows what that costs.
+		a.doubtful += h.Busy // A GPU has always been slower than its peers, so no pace shows what the slowness costs.
 	}
 }
 
@@ -155,7 +155,8 @@ func (a *account) extendStartup() {
 	a.open = interval{}
 }
 
-// advance takes in a count that is higher than the attempt's previous one. clock is that of the slowest GPU, or 0.
+// advance takes in a count that is higher than the attempt's previous count. clock is the clock of the slowest GPU, or
+// 0.
 func (a *account) advance(count, clock float64) {
 	iterations := count - a.count
 	if a.stage < risen {
@@ -163,7 +164,7 @@ func (a *account) advance(count, clock float64) {
 	}
 	// A job may leave some of its GPUs unused. If all look idle, nothing says which of them do the work.
 	pace := cmp.Or(a.open.busy, a.open.idle, a.heldPerStep) / iterations
-	if hasSpedUp := a.clock < slowClock*clock && pace < slowClock*a.pace; hasSpedUp { // It was slow from the start.
+	if hasSpedUp := a.clock < slowClock*clock && pace < slowClock*a.pace; hasSpedUp { // The run was slow from the start.
 		a.doubt(a.mark * (a.pace - pace))
 	}
 	switch a.stage {
@@ -172,7 +173,7 @@ func (a *account) advance(count, clock float64) {
 		a.extendStartup()
 		a.stage = counted
 	case counted:
-		if !a.open.wasSlow { // An attempt on a slow node is compared with the previous one.
+		if !a.open.wasSlow { // An attempt on a slow node is compared with the previous attempt.
 			a.pace = pace
 			a.clock = clock
 		}
@@ -189,8 +190,9 @@ func (a *account) advance(count, clock float64) {
 	a.count = count
 }
 
-// bookEarlySaving books the checkpoints of an attempt that has no pace yet, as far as idle GPUs show a wait. Busy GPUs
-// may have gone on with their work. If they have not, the pace includes the save, and will hide the later ones too.
+// bookEarlySaving books the training checkpoints of an attempt that has no pace yet, as far as idle GPUs show a wait.
+// Busy GPUs may have gone on with their work. If they have not, the pace includes the save, and will hide the later
+// saves too.
 func (a *account) bookEarlySaving() {
 	waited := a.open.take(min(a.saving, a.open.idle))
 	a.book(Checkpointing, waited)
@@ -203,8 +205,9 @@ func (a *account) bookEarlySaving() {
 // negligible is the share of some time that does not change a goodput noticeably.
 const negligible = 0.02
 
-// bookStatedSaving books checkpoints where no pace can show whether they have held the job up. Those that took much
-// longer than the open interval were written in the background.
+// bookStatedSaving books the time that the trainer states for its training checkpoints, where no pace can show whether
+// they have held the job up. Training checkpoints that took much longer than the open interval were written in the
+// background.
 func (a *account) bookStatedSaving() {
 	if a.saving <= a.open.total()+a.heldPerStep {
 		a.book(Checkpointing, a.open.take(a.saving))
@@ -215,8 +218,8 @@ func (a *account) bookStatedSaving() {
 // endStartup books the attempt's iterations so far at the pace, and the rest of its time as starting. stride is by how
 // much the count usually rises at once.
 func (a *account) endStartup(stride float64) {
-	// With a stride of 100, a first count of 80 has begun at zero, and one of 5,080 at about 4,980. A run's very first
-	// count may also be high because Prometheus was slow to find the trainer.
+	// With a stride of 100, a first count of 80 has begun at zero, and a first count of 5,080 at about 4,980. A run's very
+	// first count may also be high because Prometheus was slow to find the trainer.
 	hadTimeForAll := (a.count-stride/2)*a.pace <= a.startup.total()
 	beganAtZero := !a.hasGlobalStep || (hadTimeForAll && (a.first <= 3*stride || a.mark == 0))
 	from := max(0, a.first-stride)
@@ -273,8 +276,8 @@ func (a *account) bookRise(count, clock float64) {
 	}
 	a.bookWork(a.count, count, a.open.total())
 
-	// A checkpoint is reported when it ends, so its start may already be booked as work. What this interval cannot make
-	// up for is carried into the next.
+	// A training checkpoint is reported when it ends, so its start may already be booked as work. What this interval
+	// cannot make up for is carried into the next.
 	a.saving = math.Round(heldUp) - checkpointing
 	a.slack = a.saving + excess()
 	if !a.open.wasSlow {
@@ -285,7 +288,7 @@ func (a *account) bookRise(count, clock float64) {
 }
 
 // followPace adds the busy time of some iterations to the pace. The pace divides sums, because scrapes see only whole
-// iterations: if each takes 45 seconds, three minutes have one, one and two. A pause counts only in part.
+// iterations: if each takes 45 seconds, three minutes have one, one and two iterations. A pause counts only in part.
 func (a *account) followPace(seconds, iterations float64) {
 	if seconds == 0 {
 		return
@@ -326,7 +329,7 @@ func (a *account) bookCounted() {
 	a.bookStatedSaving()
 }
 
-// cutOff books open time that has led to no iteration. Without a count, nothing says that any was lost.
+// cutOff books open time that has led to no iteration. Without a count, nothing says that any time was lost.
 func (a *account) cutOff(phase string) {
 	if !a.countsIterations {
 		a.doubt(a.presume())
@@ -337,7 +340,7 @@ func (a *account) cutOff(phase string) {
 		a.bookAll(Starting)
 		return
 	}
-	// A checkpoint keeps the work that no count has reported yet.
+	// A training checkpoint keeps the work that no count has reported yet.
 	if saved := min(a.open.saved, a.open.busy); saved > a.heldPerStep {
 		a.open.busy -= saved
 		a.book(Productive, saved)
@@ -347,7 +350,8 @@ func (a *account) cutOff(phase string) {
 }
 
 // suspend is like cutOff, but leaves open the work that the next count may yet report, up to some iterations. For
-// example, a job that reports every 20 minutes has already worked for 20 again when its count is seen to fall.
+// example, a job that reports every 20 minutes has already worked for another 20 minutes by the time that its count is
+// seen to fall.
 func (a *account) suspend(phase string, iterations float64) {
 	unreported := min(a.open.busy, math.Round(iterations*a.pace)-a.heldPerStep)
 	if unreported <= a.heldPerStep {

@@ -9,10 +9,10 @@ import (
 	"github.com/varvedb/varve/gpu/source"
 )
 
-// Kinds of checkpoint records.
+// Kinds of records in the model checkpoint.
 const (
 	recordRun   = "run"       // Its labels are what rarely changes. The value is lastPresent.
-	recordField = "run_field" // One of its other numbers.
+	recordField = "run_field" // One of a run's other numbers.
 )
 
 func (r *run) fields() map[string]*float64 {
@@ -52,12 +52,12 @@ func (r *run) save(out *output.Writer) {
 	}
 	out.SaveOfNode(source.NodeKey{Cluster: r.Cluster}, recordRun, r.lastPresent, pairs...)
 	out.SaveFields(recordField, r.fields(), r.labels()...)
-	// If a recomputation changes these, the later steps would book something twice, or not at all.
+	// If a recomputation changes the values below, the later steps would book something twice, or not at all.
 	a := &r.account
 	out.Digest(r.Cluster, r.Name, "open", fmt.Sprint(a.unbooked(), a.open.idle, a.mark, r.interrupted, r.upperBound()))
 }
 
-// Restore gives a new tracker the state of a checkpoint.
+// Restore gives a new tracker the state of a model checkpoint.
 func (t *Tracker) Restore(records output.Records) {
 	for _, r := range records[recordRun] {
 		key := allocation.JobIn(r).Workload()

@@ -18,8 +18,8 @@ func (t *Tracker) book(r *run, h *ledger.Holding, p progress.Status) {
 	}
 
 	a.collect(h)
-	// A job without a count may have crashed right after a checkpoint, and be starting again. In a job without metrics
-	// of checkpoints, any pause may be a save.
+	// A job without a count may have crashed right after a training checkpoint, and be starting again. In a job without
+	// metrics of training checkpoints, any pause may be a save.
 	mayLoseTime := !p.CountsIterations || !a.countsCheckpoints || p.MayRepeat || h.LooksHung
 	a.open.isSuspect = a.open.isSuspect || mayLoseTime
 	r.hasWorked = r.hasWorked || h.Busy > 0
@@ -68,12 +68,12 @@ func (r *run) finish() {
 		a.doubtful += productive
 	case isSuspect:
 		a.doubt(productive)
-	default: // A job exits before a scrape can show its last checkpoint.
+	default: // A job exits before a scrape can show its last training checkpoint.
 		a.doubt(min(productive, r.unsaved))
 	}
 }
 
-// endUnexplained books the open time of a run that is gone, and may have succeeded for all that its scheduler says.
+// endUnexplained books the open time of a run that is gone, and whose scheduler does not say whether it has succeeded.
 func (r *run) endUnexplained() {
 	if r.isLate {
 		r.account.cutOff(Unfinished)
@@ -86,7 +86,7 @@ func (r *run) endUnexplained() {
 const (
 	BoundNoGlobalStep = "no_global_step" // Redone work is unknown.
 	BoundReset        = "count_reset"    // The count began again, with either the same work or another task.
-	BoundNoSuccess    = "no_success"     // The work since the last checkpoint may be lost.
+	BoundNoSuccess    = "no_success"     // The work since the last training checkpoint may be lost.
 	BoundBelowMark    = "below_mark"     // The run has not made up for its last interruption.
 	BoundUnexplained  = "unexplained"    // Some busy time counts as productive although no iterations account for it.
 )

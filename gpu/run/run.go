@@ -40,7 +40,7 @@ const outcomeWithin = 5 * time.Minute
 // run is what is remembered of a run.
 type run struct {
 	allocation.Workload
-	id    string   // Tells it from others of its name; see runOf.
+	id    string   // Tells the run from other runs of the same name; see runOf.
 	owner []string // The labels of its workload in the ledger.
 	state string
 
@@ -53,9 +53,9 @@ type run struct {
 
 	// These are in Unix seconds, and 0 if they are unknown.
 	start, end  float64
-	created     float64 // When its Kubernetes Job or its only pod was.
+	created     float64 // When its Kubernetes Job or its only pod was created.
 	released    float64 // The step at which it was last found to have given up its GPUs.
-	lastPresent float64 // The last step at which it held a GPU, or may have, or waited for one.
+	lastPresent float64 // The last step at which it held a GPU, may have held one, or waited for one.
 	interrupted float64 // The step of an interruption that has yet to be recorded; see recordInterruption.
 
 	attempt
@@ -67,14 +67,14 @@ type attempt struct {
 	since       float64 // Its first step.
 	scheduledAt float64 // The latest start that its scheduler has stated for any of its holders.
 	movedAt     float64 // The last step at which its count rose or it hung, or else its first step.
-	unsaved     float64 // Its busy GPU-seconds since its last checkpoint, or else since its first iteration.
+	unsaved     float64 // Its busy GPU-seconds since its last training checkpoint, or else since its first iteration.
 
 	hasWorked     bool // A GPU has been busy.
 	isInterrupted bool // An interruption has been counted, and the run has not recovered.
 	isLate        bool // At the last step with a count, the next iteration was overdue.
 }
 
-// isService reports whether the run only serves. A count of iterations or checkpoints makes it a job.
+// isService reports whether the run only serves. A count of iterations or training checkpoints makes it a job.
 func (r *run) isService() bool {
 	return r.serves && !r.account.countsIterations && !r.account.countsCheckpoints
 }
@@ -107,7 +107,7 @@ func New(step *source.Step) *Tracker {
 	return &Tracker{step: step, runs: map[allocation.Workload]*run{}}
 }
 
-// Run brings the runs up to the current step, and adds the stage's series and checkpoint to out.
+// Run brings the runs up to the current step, and adds the stage's series and its part of the model checkpoint to out.
 func (t *Tracker) Run(in Input, out *output.Writer) {
 	t.in = in
 	t.out = out
@@ -133,7 +133,7 @@ func (t *Tracker) Run(in Input, out *output.Writer) {
 	}
 }
 
-// lag returns the seconds by which a run's trainer, its GPUs and its scheduler may show the same event apart.
+// lag returns how many seconds apart a run's trainer, its GPUs and its scheduler may show the same event.
 func (t *Tracker) lag() float64 { return 2 * t.seconds }
 
 // forget records what is left of a run. The caller must have booked the run's open time.
@@ -210,7 +210,8 @@ func (t *Tracker) hold(key allocation.Workload, h *ledger.Holding, p progress.St
 		r.account.resetMark()
 		r.account.restart()
 	case h.IsBlocked():
-		if r.hasWorked && !r.account.countsIterations { // A count would show whether it has to start again.
+		// If the job counts iterations, its count will show whether it has to start again.
+		if r.hasWorked && !r.account.countsIterations {
 			t.interrupt(r)
 		}
 	// The ledger goes on booking a node that has just died, and a job is busy while it starts again. So only iterations
@@ -254,7 +255,7 @@ func (t *Tracker) restartInPlace(r *run, p progress.Status) {
 		a.restart()
 		return
 	}
-	if a.stage == counted { // It has come up again since its last interruption, although its count has not risen.
+	if a.stage == counted { // The job has come up again since its last interruption, although its count has not risen.
 		r.isInterrupted = false
 	}
 	a.suspend(Unfinished, min(p.Count, a.stride))
@@ -324,8 +325,9 @@ func (t *Tracker) endWait(r *run, s schedule) {
 	if submitted == 0 || submitted > s.firstStart {
 		return
 	}
-	// If periods are computed independently, each discovers the runs that are under way. So the run's wait has a series
-	// for each start, and only a recent start adds to the amounts. A pod has started before its image is pulled.
+	// If time ranges are computed independently, the computation of each range discovers the runs that are under way. So
+	// the run's wait has a series for each start, and only a recent start adds to the amounts. A pod has started before
+	// its image is pulled.
 	wait := s.firstStart - submitted
 	start := strconv.FormatInt(int64(s.firstStart), 10)
 	t.out.AddTotal(MetricAttemptWait, wait, r.labels("attempt", start, "lower_bound", output.Flag(isLowerBound))...)

@@ -48,7 +48,8 @@ func (t *Tracker) createdAt(w allocation.Workload) float64 {
 	return created
 }
 
-// controllerCreated returns when the Job of a run's pod was created, or 0. Under a JobSet, that has another name.
+// controllerCreated returns when the Job of a run's pod was created, or 0. Under a JobSet, the Job has another name
+// than the run.
 func (t *Tracker) controllerCreated(r *run) (created float64) {
 	pod := source.WorkloadKey{Namespace: r.Namespace, Name: r.holder}
 	for _, info := range t.step.InCluster(t.step.Workloads[pod], r.Cluster) {
@@ -59,7 +60,8 @@ func (t *Tracker) controllerCreated(r *run) (created float64) {
 	return created
 }
 
-// latest returns the latest time that a field has for a pod or job, and its row. Without one, it returns 0 and nil.
+// latest returns the latest time that a field has for a pod or job, and its row. Without such a time, it returns 0 and
+// nil.
 func (t *Tracker) latest(cluster string, key source.WorkloadKey, f source.Field) (at float64, row *source.Row) {
 	for _, r := range t.step.InCluster(t.step.Times[key], cluster) {
 		if r.Field == f && r.Value > at {
@@ -91,7 +93,8 @@ func (t *Tracker) outcomeOf(r *run) (state string, end float64) {
 	return state, 0
 }
 
-// awaitsNewPod reports whether a run's controller has created a pod since its last start, which has yet to start.
+// awaitsNewPod reports whether a run's controller has created a pod since the run's last start, and that pod has yet to
+// start.
 func (t *Tracker) awaitsNewPod(r *run) bool {
 	if r.IsJob() {
 		return false

@@ -9,7 +9,7 @@ import (
 )
 
 // The series of a run have the labels of its workload in the ledger, and "run". Together with "cluster", "namespace"
-// and "workload", that label identifies the run. It is empty if the others suffice.
+// and "workload", that label identifies the run. It is empty if the other three labels suffice.
 //
 // These are recorded while the run has GPUs, and whenever they change afterward. Times are in Unix seconds.
 const (
@@ -23,12 +23,12 @@ const (
 	MetricEnd   = "varve:run_end_timestamp_seconds"
 	// MetricOpenSeconds is the GPU-seconds of a job that have no phase yet, by their "state": busy or idle.
 	MetricOpenSeconds = "varve:run_open_seconds"
-	// MetricUnsavedSeconds is the busy GPU-seconds since the last checkpoint of a job that has lost its GPUs.
+	// MetricUnsavedSeconds is the busy GPU-seconds since the last training checkpoint of a job that has lost its GPUs.
 	MetricUnsavedSeconds = "varve:run_unsaved_seconds"
 )
 
-// Like those of the ledger, these samples hold the amount for one step. Those of teams lack "workload", "user" and
-// "run".
+// Like the samples of the ledger, these samples hold the amount for one step. The series of teams lack "workload",
+// "user" and "run".
 const (
 	MetricSeconds       = "varve:run_seconds"        // GPU-seconds by "phase". An open interval is booked at its end.
 	MetricBilledSeconds = "varve:run_billed_seconds" // The GPU-seconds that its team pays for, by "model".
@@ -44,8 +44,8 @@ const (
 
 // These are gauges.
 const (
-	// MetricAttemptWait is the time in the queue before the start in the label "attempt". It has at least one sample.
-	// The flag "lower_bound" says that it omits any time for which the workload had no pods yet.
+	// MetricAttemptWait is the time in the queue before the start in the label "attempt". Each series has at least one
+	// sample. The flag "lower_bound" says that the value omits any time for which the workload had no pods yet.
 	MetricAttemptWait = "varve:run_attempt_wait_seconds"
 
 	MetricGPUs  = "varve:run_gpus"
@@ -91,8 +91,8 @@ func (t *Tracker) recordBookings(r *run) {
 	r.account.bookings = r.account.bookings[:0]
 }
 
-// recordInterruption records a run's pending interruption, if any. Run leaves one pending for a moment, because a job
-// can exit before the next scrape of its GPUs shows the failure.
+// recordInterruption records a run's pending interruption, if any. Run leaves an interruption pending for a moment,
+// because a job can exit before the next scrape of its GPUs shows the failure.
 func (t *Tracker) recordInterruption(r *run) {
 	if r.interrupted != 0 {
 		t.add(r, MetricInterruptions, TeamInterruptions, 1, "failure", t.failureOf(r))

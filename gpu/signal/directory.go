@@ -10,8 +10,8 @@ import (
 	"github.com/varvedb/varve/gpu/source"
 )
 
-// directory finds the nodes, racks and workloads of the inventory by the names that signals have for them. It is valid
-// for one step.
+// directory finds the nodes, racks and workloads of the GPU inventory by the names that signals have for them. It is
+// valid for one step.
 type directory struct {
 	step     *source.Step
 	gpus     []*allocation.GPU
@@ -43,7 +43,7 @@ const (
 	gpuName                      // A GPU's index, or "" for any, in the scope of its node. It names its workloads.
 )
 
-// newDirectory indexes the inventory.
+// newDirectory indexes the GPU inventory.
 func newDirectory(step *source.Step, gpus []*allocation.GPU, signals []*source.Row, out *output.Writer) *directory {
 	dir := &directory{step: step, gpus: gpus, subjects: map[name][]*subject{}, hosts: map[string][]*source.Row{}}
 	var wanted source.Trait
@@ -121,7 +121,7 @@ func (dir *directory) addWorkloads(out *output.Writer) {
 	}
 }
 
-// add keeps at most two subjects of a cluster under one name, which is enough to make it ambiguous.
+// add keeps at most two subjects of a cluster under one name, which is enough to make the name ambiguous.
 func (dir *directory) add(s *subject, names ...name) {
 	for _, n := range names {
 		if n.name == "" && n.kind != gpuName { // The empty gpuName stands for any GPU of a node.
@@ -162,7 +162,8 @@ func (dir *directory) find(cluster string, names ...name) *subject {
 	return nil
 }
 
-// nodeOf returns the node of a row, and the time at which it booted or 0. One without GPUs has the row's own labels.
+// nodeOf returns the node of a row, and the time at which it booted or 0. A node without GPUs gets the row's own
+// labels.
 func (dir *directory) nodeOf(r *source.Row) (_ *subject, bootTime int64) {
 	cluster := r.First(dir.step.Config.ClusterLabels)
 	node := r.Node(&dir.step.Config)

@@ -9,14 +9,14 @@ import (
 
 // Report is what a workload says about its own progress at one step.
 type Report struct {
-	// GlobalStep resumes from a checkpoint. Steps may begin at zero in each process.
+	// GlobalStep resumes from a training checkpoint. Steps may begin at zero in each process.
 	GlobalStep, Steps              Counter
 	Checkpoints, CheckpointSeconds Counter
 	// Servers has an entry for each pod that serves requests, or for "" if its metrics name none.
 	Servers map[string]ServerState
 }
 
-// ServerState says how a server gets on with its requests. That of several is the highest.
+// ServerState says how a server gets on with its requests. The state of several servers is the highest of their states.
 type ServerState int
 
 // The states of a server.
@@ -57,8 +57,8 @@ func (c *Counter) add(value, previous float64) {
 	c.maxChanged = max(c.maxChanged, value)
 }
 
-// Value returns the highest of the series that have just changed, given its last result. Series that stand still may
-// belong to an earlier process, as in a Pushgateway, or with OTLP, which has no stale markers.
+// Value returns the highest of the series that have just changed. last is the previous result of Value. Series that
+// stand still may belong to an earlier process, as in a Pushgateway, or with OTLP, which has no stale markers.
 func (c Counter) Value(last float64) float64 {
 	switch {
 	case c.hasChanged:

@@ -50,7 +50,7 @@ func (all engines) add(workload *subject, r *source.Row) {
 	all[key] = e
 }
 
-// record records the requests of the engines that have processed no token lately, and adds all to the reports.
+// record records the requests of the engines that have processed no token lately, and adds all engines to the reports.
 func (all engines) record(out *output.Writer, reports Reports) {
 	for key, e := range all {
 		if e.countsRequests {

@@ -27,13 +27,13 @@ func Metrics() []string {
 	return []string{metricLossNotFinite, metricStuckRequests, MetricUnmatched, MetricFailedReads}
 }
 
-// recordLevel is the kind of the checkpoint's records, which hold Tracker.fallen.
+// recordLevel is the kind of the records in the model checkpoint that hold Tracker.fallen.
 const recordLevel = "level"
 
 // Tracker holds the state of the stage.
 type Tracker struct {
-	Faults  map[source.NodeKey][]inventory.Fault // Those of the current step, in any order.
-	Reports Reports                              // Likewise.
+	Faults  map[source.NodeKey][]inventory.Fault // The faults of the current step, in any order.
+	Reports Reports                              // The reports of the current step.
 
 	step   *source.Step
 	fallen map[signalKey]float64 // The level to which a port has yet to return; see addPortLevel.
@@ -44,7 +44,7 @@ func New(step *source.Step) *Tracker {
 	return &Tracker{step: step, fallen: map[signalKey]float64{}}
 }
 
-// Restore gives a new tracker the state of a checkpoint.
+// Restore gives a new tracker the state of a model checkpoint.
 func (t *Tracker) Restore(records output.Records) {
 	for _, r := range records[recordLevel] {
 		t.fallen[signalKey{
@@ -54,7 +54,8 @@ func (t *Tracker) Restore(records output.Records) {
 	}
 }
 
-// signalKey identifies a recorded series: that of a workload, or else the one with the other labels.
+// signalKey identifies a recorded series by its metric and its workload. If workload is nil, the other fields are the
+// labels.
 type signalKey struct {
 	metric                                             string
 	workload                                           *subject
@@ -106,7 +107,7 @@ func combine(values map[signalKey]*combination, key signalKey, r *source.Row, v 
 	}
 }
 
-// Run adds the signals of the current step and the stage's checkpoint to out.
+// Run adds the signals of the current step and the stage's part of the model checkpoint to out.
 func (t *Tracker) Run(rows []*source.Row, gpus []*allocation.GPU, out *output.Writer) {
 	t.Faults = map[source.NodeKey][]inventory.Fault{}
 	t.Reports = Reports{}
@@ -158,7 +159,7 @@ type signalStep struct {
 	// lastSum has the name of the last histogram that had a usable sum. Its weights are read right after its sums.
 	lastSum map[*source.LabelSet]*labels.Matcher
 	// wasDown has the ports that had no link at the last step. Fields are read in alphabetical order, so port_active
-	// fills it before the other fields of a port need it.
+	// fills the map before the other fields of a port need it.
 	wasDown map[*source.LabelSet]bool
 }
 
@@ -208,7 +209,7 @@ func (s *signalStep) addWorkloadSignal(r *source.Row, previous float64) {
 		s.tracker.Reports.of(key.workload.workload).counter(r.Field).add(r.Value, previous)
 		return
 	}
-	if !source.IsFinite(r.Value) { // Recording it would spoil every average of the loss.
+	if !source.IsFinite(r.Value) { // Recording NaN or Inf would spoil every average of the loss.
 		key.metric = metricLossNotFinite
 		s.values[key] = &combination{Read: r.Read, value: 1, weight: 1}
 		return
@@ -218,7 +219,7 @@ func (s *signalStep) addWorkloadSignal(r *source.Row, previous float64) {
 }
 
 func (s *signalStep) addPortCounter(r *source.Row) {
-	// A port without a link, such as an unused one, counts all kinds of errors while it tries to get one.
+	// A port without a link, such as an unused one, counts all kinds of errors while it tries to get a link.
 	countsErrors := r.Kind != "" // A source file gives each counter of errors a kind.
 	if countsErrors && s.wasDown[r.LabelSet] {
 		return
@@ -233,8 +234,9 @@ func (s *signalStep) addPortCounter(r *source.Row) {
 	}
 }
 
-// addPortLevel adds the level from which a port has fallen, for as long as it stays below it. For example, the rates
-// 400, 200, 200, 400 give nothing, 400, 400, nothing. previous is the row's value at the last step, or NaN.
+// addPortLevel adds the level from which a port has fallen, for as long as the port stays below that level. For
+// example, the rates 400, 200, 200, 400 give nothing, 400, 400, nothing. previous is the row's value at the last step,
+// or NaN.
 func (s *signalStep) addPortLevel(r *source.Row, previous float64) {
 	if r.Field == source.FieldPortActive && previous == 0 {
 		s.wasDown[r.LabelSet] = true

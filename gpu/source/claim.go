@@ -85,9 +85,9 @@ func (c *Claim) Key() WorkloadKey {
 // barePod is the kind of a row of FieldWorkloadInfo which says that its pod has no controller.
 const barePod = "Pod"
 
-// ReplicaOf names the part of its workload with which a pod works in step, or returns "" if that is all of it.
-// isService says that those parts are known to be the replicas of a service. listing has the scheduler's rows for the
-// pod. Names decide only if the scheduler states no controller.
+// ReplicaOf names the part of its workload with which a pod works in step, or returns "" if the pod works in step with
+// the whole workload. isService says that those parts are known to be the replicas of a service. listing has the
+// scheduler's rows for the pod. Names decide only if the scheduler states no controller.
 func (s *Step) ReplicaOf(c *Claim, listing []*Row) (replica string, isService bool) {
 	for _, i := range slices.Backward(listing) {
 		if replica := s.Stated(i, i.Labels.Replica...); replica != "" {
@@ -118,7 +118,7 @@ func (s *Step) ReplicaOf(c *Claim, listing []*Row) (replica string, isService bo
 }
 
 // WorkloadName returns the name that the descriptions of a pod or job have for its workload, or "". Within a source,
-// the first name counts. A later source outranks an earlier one, and so a tenant's source a built-in one.
+// the first name counts. A later source outranks an earlier one, so a tenant's source outranks a built-in source.
 func (s *Step) WorkloadName(descriptions ...*Row) (name string) {
 	var namedBy *Source
 	for _, r := range descriptions {
@@ -130,11 +130,11 @@ func (s *Step) WorkloadName(descriptions ...*Row) (name string) {
 }
 
 func (s *Step) workloadIn(r *Row) string {
-	if r.Kind == barePod { // It is a workload of its own, unless its name gives it a role in one.
+	if r.Kind == barePod { // The pod is a workload of its own, unless its name gives it a role in one.
 		return roleSuffix.ReplaceAllString(r.Claims().Pod.Name, "")
 	}
 	name := s.Stated(r, r.Labels.Workload...)
-	if r.First(r.Labels.Kind) == "ReplicaSet" { // Its Deployment outlasts it.
+	if r.First(r.Labels.Kind) == "ReplicaSet" { // A Deployment outlasts its ReplicaSets.
 		return replicaSetSuffix.ReplaceAllString(name, "")
 	}
 	return name

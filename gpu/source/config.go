@@ -25,7 +25,7 @@ import (
 type Config struct {
 	// Each list names the labels that may hold a property. The first one that a series has is used.
 	ClusterLabels, NodeLabels, RackLabels, TeamLabels, UserLabels []string
-	// Expiry is how long a missing GPU stays in the inventory.
+	// Expiry is how long a missing GPU stays in the GPU inventory.
 	Expiry time.Duration
 	// QuerySettings describes the server's settings that change what queries return, such as metric aliases.
 	QuerySettings string

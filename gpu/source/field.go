@@ -103,7 +103,7 @@ const (
 	ofSharing                        // It says how a GPU that another source reports is shared.
 	SumsByNode                       // Only its sum for each node is recorded.
 	isTime                           // It is a time in the life of a pod or job.
-	CountsProgress                   // It is a workload's count of its steps or checkpoints.
+	CountsProgress                   // It is a workload's count of its steps or training checkpoints.
 
 	AnyTrait      Trait = 0
 	isSignal            = ofPort | OfLoop | OfWorkload | OfHost

@@ -25,8 +25,8 @@ type Row struct {
 	IsLastKnown bool            // The value is the last known one from a scheduler that no longer reports.
 }
 
-// LabelSet holds the labels of a series that its schema names. All fields of a GPU usually have the same, and keep it
-// for hours, so it also caches what is derived from them.
+// LabelSet holds the labels of a series that its schema names. All fields of a GPU usually have the same label set, and
+// keep it for hours, so the set also caches what is derived from its labels.
 type LabelSet struct {
 	key    string // Identifies and orders the label sets of a schema.
 	labels []labels.Label
@@ -40,7 +40,7 @@ type LabelSet struct {
 	// Cache holds what later stages have derived from the labels. A map would cost a lookup for every row and step.
 	Cache struct{ GPU, Identity, Owner any }
 
-	run      int // The scanner's last run that had it.
+	run      int // The scanner's last run that had this set.
 	rowIndex int // Its position in the last table that had it.
 }
 
@@ -66,8 +66,8 @@ func (s *LabelSet) First(names []string) string {
 
 func (s *LabelSet) String() string { return labels.New(s.labels...).String() }
 
-// InsertRow adds r after the rows of earlier reads. It orders those of one read by their labels, so that results do not
-// depend on the order of a scan.
+// InsertRow adds r after the rows of earlier reads. It orders the rows of one read by their labels, so that results do
+// not depend on the order of a scan.
 func InsertRow(rows []*Row, r *Row) []*Row {
 	i := len(rows)
 	for i > 0 && rows[i-1].Read == r.Read && rows[i-1].key > r.key {
@@ -76,7 +76,7 @@ func InsertRow(rows []*Row, r *Row) []*Row {
 	return slices.Insert(rows, i, r)
 }
 
-// containerID matches the default host name of a container, which changes when that is created again.
+// containerID matches the default host name of a container, which changes when the container is created again.
 var containerID = regexp.MustCompile(`^[0-9a-f]{12}$`)
 
 // Node returns the name of the row's node, or else the host of its scrape target.
@@ -152,7 +152,7 @@ func (r *Row) namesGPU() bool {
 // Position identifies the row's GPU within its node: by its PCI address, or else by its index.
 func (r *Row) Position() string { return cmp.Or(r.Slot(), r.First(r.Labels.Index)) }
 
-// Place returns cluster/node/vendor/position for the row's GPU, or "" if that is too long. It includes the vendor
+// Place returns cluster/node/vendor/position for the row's GPU, or "" if the result is too long. It includes the vendor
 // because each vendor numbers its GPUs from 0.
 func (r *Row) Place(cfg *Config) string {
 	position := r.Position()
@@ -171,7 +171,7 @@ func (r *Row) Place(cfg *Config) string {
 }
 
 // maxPlaceLength keeps a place, which joins several label values, within the limit for a single value. Otherwise the
-// results would be rejected, and every step computed again.
+// results would be rejected, and every step would be computed again.
 const maxPlaceLength = 1024
 
 // NormalizeID returns the value of a GPU's "uuid" label. Exporters disagree on the prefix and the case of a UUID.

@@ -26,11 +26,12 @@ type Scan struct {
 	ahead     time.Duration // How long after each step the scan is evaluated; see descriptionDelay.
 	bits      bitMask
 	condition condition // It may be empty.
-	// endsWithSeries drops the result once the series is stale, or it would count for the next workload on the node.
+	// endsWithSeries drops the result once the series is stale, because the result would otherwise count for the next
+	// workload on the node.
 	endsWithSeries bool
 }
 
-// Function turns the recent samples of a series into a value. The empty one takes the current sample.
+// Function turns the recent samples of a series into a value. The empty Function takes the current sample.
 type Function string
 
 // The functions of source files.
@@ -43,7 +44,8 @@ const (
 	// Percentiles of the recent observations. The inputs are a native histogram and the buckets of a classic one.
 	histogramP95 Function = "histogram_p95"
 	histogramP99 Function = "histogram_p99"
-	// The number and the sum of all observations. The inputs are a native histogram and that series of a classic one.
+	// The number and the sum of all observations. The inputs are a native histogram and the _count or _sum series of a
+	// classic histogram.
 	histogramCount Function = "histogram_count"
 	histogramSum   Function = "histogram_sum"
 )
@@ -55,7 +57,7 @@ const (
 	sinceLastStep Function = "since_last_step" // The last value since the previous step, even of an ended series.
 	recentMinimum Function = "recent_minimum"
 	stepIncrease  Function = "step_increase" // It is negative at a counter reset.
-	// The rates of a histogram. The inputs are its native series, and the sum and count of its classic ones.
+	// The rates of a histogram. The inputs are its native series, and the sum and count of its classic series.
 	sumRate   Function = "sum_rate"
 	countRate Function = "count_rate"
 )
@@ -137,7 +139,7 @@ func (s Scan) Expr(interval int64) string {
 		// "and" drops the rate as soon as the series is stale.
 		expr = fmt.Sprintf("(rate(%[1]s[%[3]s]) and %[1]s or histogram_sum(rate(%[2]s[%[3]s]) and %[2]s))",
 			s.Inputs[1], input, model.Duration(s.window))
-	case countRate: // It counts only together with its sum, and thus ends with the series too.
+	case countRate: // A count is used only together with its sum, and thus ends with the series too.
 		expr = fmt.Sprintf("(rate(%[1]s[%[3]s]) or histogram_count(rate(%[2]s[%[3]s])))",
 			s.Inputs[2], input, model.Duration(s.window))
 	}

@@ -22,7 +22,7 @@ import (
 // Input holds what the sources say at some steps.
 type Input struct {
 	Steps   rules.Steps
-	tables  [][]Row // One for each read. Those of presence come first, because they add GPUs to the inventory.
+	tables  [][]Row // One for each read. The tables of presence come first, because they add GPUs to the GPU inventory.
 	HasGPUs bool    // Some row shows a GPU.
 	Signals []*Row
 }
@@ -56,7 +56,7 @@ type Scanner struct {
 	caches      map[*Schema]*labelCache
 	tables      map[*Read]*table
 	samples     map[*Read]sample
-	hasSignals  map[int]bool // The readers that had any in the last run.
+	hasSignals  map[int]bool // The readers that had any signals in the last run.
 }
 
 // NewScanner returns a scanner. maxBytes limits the memory of what the tenant's own sources read, unless it is zero.
@@ -68,14 +68,14 @@ func NewScanner(cfg Config, readers []Reader, maxBytes int64) *Scanner {
 }
 
 // ReadFields starts a run, and reads the fields that have any of the wanted traits. The fields of schedulers are read
-// only if a GPU is reporting or in the inventory.
+// only if a GPU is reporting or in the GPU inventory.
 func (s *Scanner) ReadFields(
 	ctx context.Context, query rules.QueryFunc, wanted Trait, steps rules.Steps, hasInventory bool,
 ) (*Input, error) {
 	s.startRun()
 	in := &Input{Steps: steps}
 	var ofSchedulers []*Read
-	var ofFields [][]Row // Held back, because all GPUs must be in the inventory before their fields are applied.
+	var ofFields [][]Row // Held back, because all GPUs must be in the GPU inventory before their fields are applied.
 	readAll := func(reads []*Read) error {
 		tables, err := s.readEach(ctx, reads, func(ctx context.Context, r *Read) ([]Row, error) {
 			if wanted != AnyTrait && r.Traits&wanted == 0 {
@@ -166,7 +166,7 @@ func (s *Scanner) readEach(
 		}
 		group.Go(func() (err error) {
 			defer func() {
-				if p := recover(); p != nil { // The caller could not recover from it.
+				if p := recover(); p != nil { // The caller could not recover from a panic in this goroutine.
 					err = series.Errorf(series.Unavailable, "read of %s panicked: %v\n%s", r.Field, p, debug.Stack())
 				}
 			}()
@@ -188,7 +188,7 @@ func (s *Scanner) readEach(
 // startRun forgets what the last run has not used.
 func (s *Scanner) startRun() {
 	maps.DeleteFunc(s.tables, func(_ *Read, t *table) bool { return t.run != s.run })
-	// Of the sampled reads, keep only those of one step, which the next steps can share.
+	// Of the sampled reads, keep only the results of one step, which the next steps can share.
 	maps.DeleteFunc(s.samples, func(_ *Read, last sample) bool { return last.steps.Len() > 1 })
 	for _, c := range s.caches {
 		c.sweep(s.run)
@@ -249,7 +249,8 @@ func (s *Scanner) fillTable(ctx context.Context, query rules.QueryFunc, r *Read,
 	return t, nil
 }
 
-// failure returns the row that stands in for a read that a retry would not help, and that the model can do without.
+// failure returns the row that stands in for a failed read. It is for reads that a retry would not help, and that the
+// model can do without.
 func (r *Read) failure(err error, steps rules.Steps) []Row {
 	reason := labels.Label{Name: "error", Value: fmt.Sprintf("%s: %.200s", r.Field, err)}
 	set := &LabelSet{labels: []labels.Label{reason}}
@@ -289,7 +290,7 @@ type table struct {
 	newIDs map[uint64]*LabelSet
 
 	rows            []Row
-	points          []promql.FPoint // Backs those of the rows.
+	points          []promql.FPoint // Backs the points of the rows.
 	bytes, maxBytes int64
 }
 

@@ -110,7 +110,7 @@ func (s *Source) signalReads(schema *Schema, name Field, m metric, prefix, suffi
 	return []*Read{s.newRead(name, m, schema, sc)}
 }
 
-// ReadSignals returns the rows of all signals, with those of each read in the order of their labels.
+// ReadSignals returns the rows of all signals, with the rows of each read in the order of their labels.
 func (s *Scanner) ReadSignals(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (rows []*Row, err error) {
 	var ofHosts []*Read
 	hadRows := s.hasSignals

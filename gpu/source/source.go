@@ -71,8 +71,8 @@ type metric struct {
 	Kind     string  // The kind of port errors that the metric counts, or of the workload that it describes.
 	Bits     bitMask
 	Reason   string // Explains a statement about a node. $name stands for the value of a label.
-	OnlyNew  bool   `yaml:"only_new"` // The statement counts only if its node was once seen without it.
-	Optional bool   // The doctor does not ask for it, because enabling it is not safe everywhere.
+	OnlyNew  bool   `yaml:"only_new"` // The statement counts only if its node was once seen without the statement.
+	Optional bool   // The doctor does not ask for the metric, because enabling it is not safe everywhere.
 }
 
 func (m metric) isCounter(f Field) bool { return Traits[f]&isCounter != 0 || m.Function == rate }
@@ -234,7 +234,8 @@ func (c condition) Holds(v float64) bool {
 	return v != limit
 }
 
-// bitMask selects adjacent bits of a sample, whose value becomes 1 if any of them is set. Zero leaves it as it is.
+// bitMask selects adjacent bits of a sample, whose value becomes 1 if any of them is set. A mask of zero leaves the
+// sample as it is.
 type bitMask uint32
 
 func (b *bitMask) UnmarshalYAML(n *yaml.Node) error {
@@ -398,7 +399,7 @@ func (s *Source) fieldRead(schema *Schema, name Field, m metric, input rules.Sel
 	r := s.newRead(name, m, schema, sc)
 	switch {
 	case m.Function != "": // The function gives the value, without a follow-up read.
-	case isRecent: // The inventory subtracts the recent minimum from the current value.
+	case isRecent: // Package inventory subtracts the recent minimum from the current value.
 		r.Then = s.newRead(name, m, schema, Scan{Inputs: sc.Inputs, function: recentMinimum})
 	case name == FieldWorkloadInfo:
 		// Step.describe combines these two reads.
@@ -418,7 +419,7 @@ func (s *Source) fieldRead(schema *Schema, name Field, m metric, input rules.Sel
 // far ahead as its query offset.
 const descriptionDelay = 2 * time.Minute
 
-// needsMore reports whether the rows of a read call for those of r.Then: the earlier values of counters that are not
+// needsMore reports whether the rows of a read call for the rows of r.Then: the earlier values of counters that are not
 // zero, or the current description of a workload that has had several.
 func (r *Read) needsMore(rows []Row) bool {
 	if r.Field != FieldWorkloadInfo {

@@ -65,8 +65,8 @@ func (m metric) checkReason(f Field) error {
 	return nil
 }
 
-// isThreshold reports whether an entry finds faults in the model's own readings. The model checks those as it records
-// them. It cannot read ALERTS instead, because imported and recomputed time has none.
+// isThreshold reports whether an entry finds faults in the model's own readings. The model checks the readings as it
+// records them. It cannot read ALERTS instead, because imported and recomputed time has none.
 func (m metric) isThreshold(f Field) bool {
 	return f == FieldNodeFault && m.Selector != nil && series.IsModelMetric(m.Selector[0].Value)
 }

@@ -107,7 +107,7 @@ func (s *Step) feedOf(r *Row) feed {
 	return feed{r.Name, r.First(s.Config.ClusterLabels), r.Get(model.JobLabel)}
 }
 
-// factSet holds the facts that a feed had at its last step with any.
+// factSet holds the facts that a feed had at the last step at which it had any facts.
 type factSet struct {
 	time       int64
 	listTime   int64 // When the scheduler was asked for them, if the feed says so.
@@ -132,7 +132,7 @@ func (s *Step) hear(r *Row, heard map[feed]*factSet) {
 }
 
 // replaceFacts puts the current facts of a feed in place of its earlier ones, unless they are only part of a list. If
-// both servers of an HA pair miss a scrape, deduplication can end some of its series a step before the others.
+// both servers of an HA pair miss a scrape, deduplication can end some of the feed's series a step before the others.
 func (s *Step) replaceFacts(key feed, set *factSet) {
 	last := s.factSets[key]
 	isPartialList := set.listTime == 0 && last != nil && s.Since(last.listTime) < MinSilence
@@ -161,8 +161,8 @@ func (f *factSet) date() {
 // ListTime returns when the scheduler was asked for a fact, or 0 if its source does not say.
 func (s *Step) ListTime(fact *Row) int64 { return s.factSets[s.feedOf(fact)].listTime }
 
-// indexFacts indexes the fact sets. Those of a silent scheduler stay in force for a while, so that its restart changes
-// nothing.
+// indexFacts indexes the fact sets. The facts of a silent scheduler stay in force for a while, so that its restart
+// changes nothing.
 func (s *Step) indexFacts() {
 	byName := func(a, b feed) int {
 		return cmp.Or(cmp.Compare(a.source, b.source), cmp.Compare(a.cluster, b.cluster),
@@ -232,7 +232,7 @@ func (s *Step) indexFact(r *Row, cluster string) {
 }
 
 // describe adds a row of FieldWorkloadInfo. The first read returns every description from the minutes around the step.
-// If a workload has several, the follow-up read returns the one at the step itself, which replaces them.
+// If a workload has several, the follow-up read returns the description at the step itself, which replaces the others.
 func (s *Step) describe(r *Row) {
 	key := r.Claims().Key()
 	superseded := func(o *Row) bool {
@@ -246,7 +246,7 @@ func (s *Step) IsRunning(cluster string, key WorkloadKey) bool {
 	return len(s.InCluster(s.Running[key], cluster)) > 0
 }
 
-// About returns the rows that an index by node has for a node of the inventory.
+// About returns the rows that an index by node has for a node of the GPU inventory.
 func (s *Step) About(index map[string][]*Row, key NodeKey) []*Row {
 	rows := s.InCluster(index[key.Node], key.Cluster)
 	if !strings.Contains(key.Node, ".") || ShortName(key.Node) == key.Node {
@@ -255,7 +255,8 @@ func (s *Step) About(index map[string][]*Row, key NodeKey) []*Row {
 	return slices.Concat(rows, s.InCluster(index[ShortName(key.Node)], key.Cluster)) // Slurm omits the domain.
 }
 
-// HasRemoved reports whether a scheduler lists nodes, but not this one. key has the scheduler's name for the cluster.
+// HasRemoved reports whether a scheduler lists nodes, but not the given node. key has the scheduler's name for the
+// cluster.
 func (s *Step) HasRemoved(scheduler string, key NodeKey) bool {
 	isListed := func(r *Row) bool { return r.First(s.Config.ClusterLabels) == key.Cluster }
 	if !s.listing[schedulerKey{scheduler, key.Cluster}] || slices.ContainsFunc(s.About(s.Nodes, key), isListed) {

@@ -23,7 +23,8 @@ func (s *Step) Targets(r *Row) []*Row {
 }
 
 // Stated is like Row.First, but skips the labels that only describe the row's scrape target. If a scrape adds
-// team="sre" to kube-state-metrics, that is the team of no pod. If the series had a team, it is now in exported_team.
+// team="sre" to kube-state-metrics, "sre" is not the team of any pod. If the series had a team, that team is now in
+// exported_team.
 func (s *Step) Stated(r *Row, names ...string) string {
 	for _, name := range names {
 		if v := r.Get(model.ExportedLabelPrefix + name); v != "" {

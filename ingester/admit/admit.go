@@ -10,10 +10,10 @@ package admit
 
 import "time"
 
-// Verdict is the answer to a sender.
+// Verdict is an admission verdict: the answer to a sender. It is unrelated to an operator's verdict on a failure.
 type Verdict int
 
-// The verdicts.
+// The admission verdicts.
 const (
 	Accept Verdict = iota
 	Retry          // The sender should keep the sample. It gets 503.
@@ -33,7 +33,7 @@ const (
 	HeadSize           // Inactive series have made the head twice as large as the series limit.
 )
 
-// Decision is a verdict and its cause. The zero value accepts.
+// Decision is an admission verdict and its cause. The zero value accepts.
 type Decision struct {
 	Verdict Verdict
 	Cause   Cause
@@ -56,7 +56,7 @@ type Series struct {
 //
 // Inputs and results have separate room, because one flooding input can make a flood of a dozen results: a runaway pod
 // label looks like many workloads. Those floods come one after the other, and take all room of their class. A result
-// with few series, such as a GPU's fault, therefore needs none. No sender can make up the names of results.
+// with few series, such as a GPU's fault, therefore needs no room. No sender can make up the names of results.
 type Class int
 
 // The classes.

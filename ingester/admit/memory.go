@@ -7,7 +7,7 @@ const (
 	reservePercent = 80 // The level up to which tenants below their share create series.
 	headPercent    = 79 // The level up to which tenants are opened.
 	resultPercent  = 82 // The level up to which a Result creates series.
-	inputPercent   = 85 // The level up to which an Input does, and a small Result.
+	inputPercent   = 85 // The level up to which an Input or a small Result creates series.
 	metricPercent  = 3  // The cap of one priority metric.
 	startPercent   = 5  // The size up to which a tenant creates series while others are loading.
 )
@@ -55,7 +55,7 @@ func DecideHead(m Memory) Decision {
 }
 
 // DecideHistogram decides whether s, which may exist, can have a native histogram of the given size in bytes. The head
-// keeps several copies of the latest buckets of each series, so it could otherwise grow without new series.
+// keeps several copies of the latest buckets of each series, so the head could otherwise grow without new series.
 func DecideHistogram(bytes int, s Series, t Tenant, m Memory) Decision {
 	if m.Full && bytes > MaxHistogramBytes {
 		return Decision{m.verdictWhileFull(s, t), FullMemory}
@@ -74,7 +74,7 @@ func (m Memory) verdictWhileFull(s Series, t Tenant) Verdict {
 }
 
 // hasReserveFor reports whether the tenant may create ordinary series although memory is full. The reserve ends a tenth
-// below the share, so that using it never makes a tenant the one to blame.
+// below the share, so that using the reserve never makes a tenant the one to blame.
 func (m Memory) hasReserveFor(t Tenant) bool {
 	return t.Bytes < min(m.Share-m.Share/10, reserveFactor*m.roomBelow(reservePercent))
 }
@@ -88,7 +88,8 @@ func (m Memory) hasRoomFor(class Class, own Holding) bool {
 	return own.Bytes < min(m.percent(metricPercent), room)
 }
 
-// waitsForStart reports whether the tenant could take the memory that only looks free, because others have yet to load.
+// waitsForStart reports whether the tenant could take the memory that only looks free, because other tenants have yet
+// to load.
 func (m Memory) waitsForStart(t Tenant) bool {
 	return m.Starting && m.Limit > 0 && t.Bytes >= m.percent(startPercent)
 }

@@ -47,8 +47,8 @@ func (t Tenant) AtLimit() bool { return t.reaches(t.Active, 1) }
 // Oversized reports whether the head has so many series that inactive ones must be evicted before it grows.
 func (t Tenant) Oversized() bool { return t.reaches(t.Series, oversizeFactor) }
 
-// NeedsEviction reports whether inactive series should leave the head early. At the limit they leave sooner, before the
-// churn of a priority metric has taken half of its cap.
+// NeedsEviction reports whether inactive series should leave the head early. At the series limit, inactive series leave
+// sooner, before the churn of a priority metric has taken half of the metric's cap.
 func (t Tenant) NeedsEviction() bool {
 	if t.AtLimit() {
 		return t.reaches(t.Series, 1+metricFactor/2)
@@ -84,8 +84,8 @@ func (t Tenant) hasRoomFor(class Class, own Holding) bool {
 	if class == Result && series < smallFactor*t.MaxSeries {
 		return true
 	}
-	// No metric counts for more than its cap, so a flood that came before the limit takes no more room than one that the
-	// cap has stopped.
+	// No metric counts for more than its cap, so a flood that came before the limit takes no more room than a flood that
+	// the cap has stopped.
 	room := classFactor * t.MaxSeries
 	for _, other := range t.Priority {
 		if other.Class == class {

@@ -5,7 +5,8 @@
 // does not jump, the Steady.
 //
 // For example, if the wall clock jumps from 12:00 to 15:00, the steady clock runs on from 12:00, with an Offset of 3h.
-// It follows the wall clock again once that is set back, or has kept this offset for clockProbation.
+// The steady clock follows the wall clock again once the wall clock is set back, or has kept this offset for
+// clockProbation.
 package clock
 
 import (
@@ -22,8 +23,8 @@ import (
 const (
 	// maxClockStep is the largest change of the wall clock that is believed at once.
 	maxClockStep = 10 * time.Minute
-	// clockProbation is the uptime after which a larger one is believed. Downtime cannot be told from such a change, so
-	// it extends the out-of-order window for this long.
+	// clockProbation is the uptime after which a larger change is believed. Downtime cannot be told from such a change, so
+	// downtime extends the out-of-order window for this long.
 	clockProbation = 7 * 24 * time.Hour
 	// File keeps the Steady across restarts. The name is not a valid tenant ID.
 	File = "clock~"
@@ -89,9 +90,9 @@ func (c *Steady) Trusted(now int64) int64 {
 	return min(now, last.at(c.uptime(), now).Time)
 }
 
-// Load continues from the last reading of the previous process. Without one, the wall clock is believed.
-// The downtime is not added to the reading, so one of more than maxClockStep looks like a jump ahead.
-// It returns what was saved, or the zero value.
+// Load continues from the last reading of the previous process. Without such a reading, the wall clock is believed.
+// The downtime is not added to the reading, so a downtime of more than maxClockStep looks like a jump ahead.
+// Load returns what was saved, or the zero value.
 func (c *Steady) Load() Saved {
 	saved := Saved{reading: reading{uptime: c.uptime()}}
 	data, err := os.ReadFile(c.file)

@@ -1,5 +1,7 @@
-// Package datadir manages the directory of an ingester and those of its tenants. It knows what they must hold, and
-// reports what is lost.
+// Package datadir manages the directory of an ingester and those of its tenants. It knows what the directories must
+// hold, and reports what is lost.
+//
+// In this package, the inventory is always the disk inventory: the ingester's list of the files that it must have.
 package datadir
 
 import (
@@ -106,7 +108,7 @@ func (d *Dir) Lock() error {
 // Locked reports whether this process holds the lock.
 func (d *Dir) Locked() bool { return d.lock != nil }
 
-// Unlock saves the inventory and releases the lock, if this process holds it.
+// Unlock saves the disk inventory and releases the lock, if this process holds it.
 func (d *Dir) Unlock() error {
 	if !d.Locked() {
 		return nil

@@ -23,21 +23,24 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// The inventory is the record of what the ingester's directory must hold. Opening a tenant reports as lost whatever the
-// inventory lists and the directory lacks. The file is beside the directory, so that it outlasts any part of it. If the
-// file is missing, the directory is trusted.
+// The disk inventory is the record of what the ingester's directory must hold. Opening a tenant reports as lost
+// whatever the inventory lists and the directory lacks. The inventory's file is beside the directory, so that the file
+// outlasts the deletion of any part of the directory. If the file is missing, the directory is trusted.
 //
-// An inventory that is a little out of date can miss a loss, but must never invent one. It is therefore saved:
+// An inventory that is a little out of date can miss a loss, but must never invent a loss. The inventory is therefore
+// saved:
 //
 //   - before a head accepts its first sample, and before samples leave a head for a block, because they would otherwise
-//     be in a place that it does not list;
-//   - before the ingester deletes a block or a head that it may list;
-//   - at startup and shutdown, and every InventoryInterval, which keeps it close to the end of each WAL.
+//     be in a place that the inventory does not list;
+//   - before the ingester deletes a block or a head that the inventory may list;
+//   - at startup and shutdown, and every InventoryInterval, which keeps the inventory close to the end of each WAL.
 
 const (
-	// inventoryPrefix precedes the directory's name in that of the file, which thus survives "rm -r ingester*".
+	// inventoryPrefix, followed by the directory's name, is the name of the inventory's file. With a prefix instead of a
+	// suffix, the file survives "rm -r ingester*".
 	inventoryPrefix = "inventory-"
-	// InventoryInterval bounds the writes before a crash whose removal from both a WAL and its summary goes unnoticed.
+	// InventoryInterval is the time between regular saves of the inventory. If the writes of the last interval before a
+	// crash are removed from both a WAL and its summary, the loss goes unnoticed.
 	InventoryInterval = 5 * time.Second
 )
 
@@ -54,14 +57,14 @@ type TenantInventory struct {
 	Head head.Inventory `json:"head"`
 	// Closed is set if the head has been closed, and has accepted no sample since.
 	Closed bool `json:"closed,omitzero"`
-	// Times covers the head's samples. Unless Closed is set, it may have received newer ones.
+	// Times covers the head's samples. Unless Closed is set, the head may have received newer samples.
 	Times series.LostRange `json:"times"`
 	// Blocks has the time ranges of the local blocks that queriers cannot read from the bucket yet.
 	Blocks map[ulid.ULID]series.LostRange `json:"blocks,omitempty"`
 }
 
-// bound replaces the unknown bounds of a loss in the head by those of the samples that it may have had at the time now.
-// The result is empty if it had none.
+// bound replaces the unknown bounds of a loss in the head by the bounds of the samples that the head may have had at
+// the time now. The result is empty if the head had no samples.
 func (v TenantInventory) bound(lost head.Range, now int64) head.Range {
 	if lost.Min == math.MinInt64 {
 		lost.Min = v.Times.MinTime
@@ -174,7 +177,7 @@ func (d *Dir) SaveInventory() error {
 }
 
 // TrySaveInventory is SaveInventory for callers that must go on regardless. A deletion, in particular, may be what
-// frees the space for the next attempt. A crash before that can only cause a needless report.
+// frees the space for the next attempt. A crash before the next attempt can only cause a needless report.
 func (d *Dir) TrySaveInventory() {
 	if err := d.SaveInventory(); err != nil {
 		d.opts.Logger.Warn("failed to save inventory, will retry", "err", err)

@@ -78,7 +78,7 @@ func (t *Tenant) HasData() bool {
 	return mayHaveHead || isUnreadable || slices.ContainsFunc(entries, isBlockDir)
 }
 
-// HeadFileBytes estimates the work of opening the tenant by the size of its head's files. It skips unreadable ones.
+// HeadFileBytes estimates the work of opening the tenant by the size of its head's files. It skips unreadable files.
 func (t *Tenant) HeadFileBytes() (bytes int64) {
 	_ = filepath.Walk(filepath.Join(t.Path, head.Dir), func(_ string, info fs.FileInfo, err error) error {
 		if err == nil {

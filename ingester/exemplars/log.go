@@ -146,7 +146,7 @@ func writeExemplars(segment io.Writer, size int64, exemplars []storedExemplar) (
 // appendLogRecord appends a record that Snappy has compressed to dst, in the format that wlog.Reader reads: as
 // fragments that cross no page boundary. offset is the position of dst in its segment.
 //
-// wlog.WL is not used, because it can be neither opened beside a stray file nor closed on a full disk.
+// wlog.WL is not used, because a wlog.WL can be neither opened beside a stray file nor closed on a full disk.
 func appendLogRecord(dst []byte, offset int64, record []byte) []byte {
 	const (
 		pageBytes   = 32 << 10

@@ -23,9 +23,9 @@ import (
 // Limits on the memory of a tenant's exemplars, in bytes.
 const (
 	bytesPerExemplar   = 1 << 10  // For each exemplar of the capacity, including the labels of its series.
-	minExemplarBytes   = 4 << 20  // For all of them, however low the capacity is.
-	smallExemplarBytes = 64 << 10 // What they may use even while memory is full.
-	// MaxSeriesLen limits the labels of a series that has exemplars, because the log repeats them for each.
+	minExemplarBytes   = 4 << 20  // For all exemplars together, however low the capacity is.
+	smallExemplarBytes = 64 << 10 // What exemplars may use even while memory is full.
+	// MaxSeriesLen limits the labels of a series that has exemplars, because the log repeats the labels for each exemplar.
 	MaxSeriesLen = 4 << 10
 	// exemplarOverhead approximates a storedExemplar and its map entry, without labels.
 	exemplarOverhead = 140
@@ -69,7 +69,7 @@ func Open(dir string, capacity int, mint int64, now time.Time, logger *slog.Logg
 }
 
 // Add stores valid exemplars of one series, and ignores duplicates. Call Commit before acknowledging them. While memory
-// is full, they only replace older ones.
+// is full, new exemplars only replace older exemplars.
 func (s *Store) Add(ls series.LabelBytes, exemplars []series.Exemplar, memoryFull bool) {
 	of := unique.Make(string(ls))
 	s.mu.Lock()
@@ -155,7 +155,7 @@ type exemplarQueue struct {
 	maxBytes int64
 
 	exemplars []storedExemplar            // In order of arrival.
-	stored    map[storedExemplar]struct{} // INVARIANT: It has the elements of exemplars.
+	stored    map[storedExemplar]struct{} // INVARIANT: The map has the elements of exemplars.
 	bytes     int64
 }
 

@@ -70,7 +70,7 @@ func (e *ConflictError) Error() string {
 
 // Append adds a sample, whose timestamp must be within ±2^61 and whose histogram must be valid. Append does not retain
 // the sample, but may change it into an equivalent one. It returns a *ConflictError if the head or a block has another
-// value for the timestamp. Any other error means that they could not be searched.
+// value for the timestamp. Any other error means that the head and the blocks could not be searched.
 func (a *Appender) Append(s *Series, sample *Sample) (Outcome, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -114,8 +114,9 @@ func convertStalenessMarker(marker *Sample, last chunkenc.Encoding) {
 
 // store adds a sample without logging it, and reports whether it is now in memory. The caller must hold s.mu.
 //
-// Searching for a duplicate is expensive, so a series remembers how far the last search has found it free of samples.
-// If it has samples at 10 and 50, storing one at 20 takes a search, but then storing 30 and 40 takes none.
+// Searching for a duplicate is expensive, so a series remembers how far the last search has found the series free of
+// samples. If it has samples at 10 and 50, storing a sample at 20 takes a search, but then storing 30 and 40 takes no
+// search.
 func (a *Appender) store(s *Series, sample *Sample) (_ Outcome, inMemory bool, _ error) {
 	t := sample.T
 	freeUntil := s.knownFreeUntil(t)
@@ -188,9 +189,9 @@ func (a *Appender) Commit() error {
 // log writes the request to the WAL of h. The caller must hold the barrier.
 func (a *Appender) log(h *Head) error {
 	if err := h.Err(); err != nil {
-		// Log no samples, but still the definitions of new series that GetOrCreate has queued. They may be too late for
-		// the checkpoint that clears the error, and later WALs depend on them. If this fails too, the WAL keeps
-		// the error.
+		// Log no samples, but still the definitions of new series that GetOrCreate has queued. The definitions may be too
+		// late for the checkpoint that clears the error, and later WALs depend on them. If this fails too, the WAL keeps the
+		// error.
 		_ = h.wal.commit(nil, emptyRange())
 		return err
 	}

@@ -181,8 +181,8 @@ func (in *blockInput) Series(ref storage.SeriesRef, builder *labels.ScratchBuild
 	return nil
 }
 
-// mergeChunks sets in.output to full chunks that do not overlap. They depend only on the samples, and not on the order
-// or the time of their arrival.
+// mergeChunks sets in.output to full chunks that do not overlap. The chunks depend only on the samples, and not on the
+// order or the time of the samples' arrival.
 func (in *blockInput) mergeChunks(s *Series) (err error) {
 	if in.input, err = in.head.appendFromFiles(in.input[:0], in.files, s, in.times); err != nil {
 		return err

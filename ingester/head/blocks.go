@@ -59,8 +59,8 @@ func (b *localBlock) forgetSeries() {
 	b.sorted = nil
 }
 
-// Blocks returns the blocks by their minimum time. Opening a reader of one fails with tsdb.ErrClosing if it has been
-// deleted since. View.Blocks avoids that.
+// Blocks returns the blocks by their minimum time. Opening a reader of a block fails with tsdb.ErrClosing if the block
+// has been deleted since. View.Blocks avoids that.
 func (h *Head) Blocks() []*tsdb.Block {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -71,8 +71,8 @@ func (h *Head) Blocks() []*tsdb.Block {
 	return blocks
 }
 
-// LoadBlocks opens the blocks that have appeared in the directory. They must only have samples that the head or its
-// other blocks have too, or appends may not notice conflicts with them. Once the head is open, new blocks come only
+// LoadBlocks opens the blocks that have appeared in the directory. Those blocks must only have samples that the head or
+// its other blocks have too, or appends may not notice conflicts with them. Once the head is open, new blocks come only
 // from Cut, and from the ingester's replaceCorrupt, which loads the rescued samples before it drops the corrupt block.
 func (h *Head) LoadBlocks() error {
 	h.blocksMu.Lock()
@@ -112,8 +112,8 @@ func (h *Head) LoadBlocks() error {
 	return nil
 }
 
-// DeleteBlock unloads a block, and deletes its directory unless the caller has moved that away. Views that have the
-// block can go on reading it.
+// DeleteBlock unloads a block, and deletes its directory unless the caller has moved the directory away. Views that
+// have the block can go on reading it.
 func (h *Head) DeleteBlock(block *tsdb.Block) error {
 	h.blocksMu.Lock()
 	defer h.blocksMu.Unlock()

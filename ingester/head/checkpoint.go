@@ -49,8 +49,8 @@ func (h *Head) checkpoint(ctx context.Context, closeBefore int64) error {
 			return err
 		}
 	}
-	// Everything in the earlier WALs is in memory by now, so the checkpoint will have it. It will also have some of the
-	// samples that are appended while it is written. Replay recognizes those as duplicates.
+	// Everything in the earlier WALs is in memory by now, so the checkpoint will have it. The checkpoint will also have
+	// some of the samples that are appended while it is written. Replay recognizes those samples as duplicates.
 	if err := h.startNextWAL(); err != nil {
 		return err
 	}
@@ -62,7 +62,7 @@ func (h *Head) checkpoint(ctx context.Context, closeBefore int64) error {
 		columns:     h.index.columns(),
 		open:        emptyRange(),
 	}
-	// readChunks searches a chunk file by metric ID and then by series ID. Each column is already sorted by the latter.
+	// readChunks searches a chunk file by metric ID and then by series ID. Each column is already sorted by series ID.
 	slices.SortFunc(c.columns, func(a, b column) int { return cmp.Compare(a.metric.id, b.metric.id) })
 	// Leave out the chunks that a cut has copied to blocks since the last checkpoint.
 	c.files, c.dropped = h.covered.apply(h.files)
@@ -73,14 +73,14 @@ func (h *Head) checkpoint(ctx context.Context, closeBefore int64) error {
 	}
 	// Even a failed commit may take effect, so a retry must use a new number instead of overwriting these files.
 	h.wal.awaitsCheckpoint = false
-	if err := c.commit(); err != nil { // It may have taken effect, so its files must stay.
+	if err := c.commit(); err != nil { // The commit may have taken effect, so the checkpoint's files must stay.
 		c.unmap()
 		return fmt.Errorf("commit head checkpoint %d: %w", c.number, err)
 	}
 
 	c.publish()
 	c.freeMemory()
-	h.searchCache.clear() // It may refer to the freed chunks.
+	h.searchCache.clear() // The cache may refer to the freed chunks.
 	h.warnIfNotRemoved(h.removeObsolete(c.number))
 	return nil
 }
@@ -121,7 +121,7 @@ func (h *Head) startNextWAL() error {
 }
 
 // checkpoint is a checkpoint in progress. Its file is a sequence of frames, each with entries that are compressed with
-// Snappy. All chunk files depend on it, so it is written twice.
+// Snappy. All chunk files depend on the checkpoint, so its file is written twice.
 type checkpoint struct {
 	head        *Head
 	number      uint32
@@ -223,8 +223,8 @@ func (c *checkpoint) addSeries(s *Series) chunkList {
 	if invariants.Enabled {
 		s.checkLast()
 	}
-	// The pace tells HA deduplication how regularly the samples in the head are spaced, so it must forget those that a
-	// cut has moved to blocks.
+	// The pace tells HA deduplication how regularly the samples in the head are spaced, so the pace must forget the
+	// samples that a cut has moved to blocks.
 	if covered := c.head.covered; covered != nil {
 		s.pace.Forget(covered.maxTime)
 		s.forgetSums(covered.maxTime)
@@ -236,7 +236,7 @@ func (c *checkpoint) addSeries(s *Series) chunkList {
 	}
 	putSeries(&c.entries, s)
 	putState(&c.entries, state)
-	return s.closed // It is only appended to or replaced, so the caller can read it without s.mu.
+	return s.closed // The list is only appended to or replaced, so the caller can read it without s.mu.
 }
 
 func (c *checkpoint) flushIfFull(ctx context.Context) error {
@@ -255,7 +255,7 @@ func (c *checkpoint) flush() error {
 	return c.out.write(c.compressed)
 }
 
-// discard frees the space of a checkpoint that has not been committed. The next one removes whatever is left.
+// discard frees the space of a checkpoint that has not been committed. The next checkpoint removes whatever is left.
 func (c *checkpoint) discard() {
 	c.unmap()
 	for _, kind := range []string{kindChunks, kindCheckpoint + tmpSuffix, kindCheckpointCopy + tmpSuffix} {
@@ -269,7 +269,7 @@ func (c *checkpoint) unmap() {
 	}
 }
 
-// commit makes c the checkpoint that Open loads. The first rename decides that.
+// commit makes c the checkpoint that Open loads. The commit takes effect with the first rename.
 func (c *checkpoint) commit() error {
 	fs := c.head.fs
 	for _, kind := range []string{kindCheckpoint, kindCheckpointCopy} {
@@ -288,7 +288,7 @@ func (c *checkpoint) publish() {
 		h.lastCheckpoint = c.number
 		clear(h.earlierWALs)
 		if c.added != nil {
-			for view := range h.views { // They have yet to read some of the chunks that are about to leave memory.
+			for view := range h.views { // Open views have yet to read some of the chunks that are about to leave memory.
 				view.pin(c.added)
 			}
 		}

@@ -10,8 +10,8 @@ import (
 const hourMillis = 60 * 60 * 1000
 
 // hourSums holds checksums of a series' samples in the head: first for the hour of Series.pace.Last, and then for the
-// hour before. Each is a sum of hashes, so it does not depend on the order in which the samples have arrived. They are
-// not stored, because unknownSum is always a safe answer.
+// hour before. Each checksum is a sum of hashes, so it does not depend on the order in which the samples have arrived.
+// The checksums are not stored, because unknownSum is always a safe answer.
 //
 // INVARIANT: Unless a sum is unknown, it covers exactly the samples of its hour that the head has.
 type hourSums [2]uint64
@@ -27,7 +27,7 @@ func hourOf(t int64) int64 {
 	return t / hourMillis
 }
 
-// add notes a new sample of a series whose newest one so far is at last.
+// add notes a new sample of a series whose newest sample so far is at last.
 func (s *hourSums) add(sample *Sample, last int64) {
 	age := hourOf(last) - hourOf(sample.T)
 	switch {

@@ -81,9 +81,9 @@ func cutUvarint(b []byte) (value uint64, rest []byte) {
 const (
 	maxChunkSamples        = 120
 	maxHistogramChunkBytes = 16 << 10
-	// maxDecodedChunkBytes limits the total Sample.Size of a chunk's histograms, each with the buckets of all. A sample
-	// of a few bytes can cause the whole chunk to be decoded. It also limits histogramChunk.recodedBytes, because each
-	// sample can have a new bucket.
+	// maxDecodedChunkBytes limits the total Sample.Size of a chunk's histograms, each counted with the buckets of all
+	// histograms in the chunk. A sample of a few bytes can cause the whole chunk to be decoded. It also limits
+	// histogramChunk.recodedBytes, because each sample can have a new bucket.
 	maxDecodedChunkBytes = 256 << 10
 )
 
@@ -106,8 +106,8 @@ func (b *chunkBuilder) setMinTime(t, width int64) {
 	b.maxDuration = uint32(min(maxTime-t, math.MaxUint32))
 }
 
-// histogramChunk is an open chunk of histograms and its appender. Most series have floats, so it has no field of its
-// own in a chunkBuilder, which thereby fits a cache line.
+// histogramChunk is an open chunk of histograms and its appender. Most series have floats, so a chunkBuilder has no
+// separate field for histograms, and thereby fits a cache line.
 type histogramChunk struct {
 	chunkenc.Appender
 	chunk      chunkenc.Chunk
@@ -178,8 +178,8 @@ func (b *chunkBuilder) addHistogram(closed chunkList, open *histogramChunk, s *S
 		recoded     bool
 		padded      Sample
 	)
-	// The encoder pads its argument to the buckets of the chunk, which can be far more, so it gets a shallow copy.
-	// These calls fail only if they are told not to replace the chunk.
+	// The encoder pads its argument to the buckets of the chunk, which can be far more, so the encoder gets a shallow
+	// copy. These calls fail only if they are told not to replace the chunk.
 	if s.H != nil {
 		padded.H = new(*s.H)
 		replacement, recoded, open.Appender, _ = open.AppendHistogram(nil, s.ST, s.T, padded.H, false)

@@ -23,7 +23,7 @@ import (
 //
 // An ID is the difference from the previous one in the page, modulo 2^64.
 //
-// Series are sorted by metric ID and then by their own, so a query of one metric reads adjacent pages. The index of the
+// Series are sorted by metric ID and then by series ID, so a query of one metric reads adjacent pages. The index of the
 // pages is part of each checkpoint, so damage to the file loses only the pages that it touches.
 //
 // Both the file and the struct are immutable. Cuts and repairs replace the struct with one that shows less of the file.
@@ -139,7 +139,7 @@ func (h *Head) readChunks(f *chunkFile, s *Series) (chunkList, error) {
 	return data.chunksOf(s.id), nil
 }
 
-// corruptPage returns the error for a damaged page, and has the next checkpoint look into it.
+// corruptPage returns the error for a damaged page, and has the next checkpoint look for damaged pages.
 func (h *Head) corruptPage(f *chunkFile, p page) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -197,7 +197,7 @@ func (h *Head) dropDamagedPages(ctx context.Context) (found bool, _ error) {
 		found = true
 	}
 	if found {
-		// A pace tells HA deduplication that a series' latest samples have no gaps. Any series may have one now.
+		// A pace tells HA deduplication that a series' latest samples have no gaps. Any series may have a gap now.
 		for s := range h.AllSeries() {
 			s.mu.Lock()
 			s.pace.Forget(s.pace.Last)

@@ -40,7 +40,7 @@ func (x *chunkIndex) extend(list chunkList) {
 	x.list = list
 }
 
-// segmentFor returns the segment to which the chunk at the given offset belongs: the last one of the first run that
+// segmentFor returns the segment to which the chunk at the given offset belongs: the last segment of the first run that
 // ends before the chunk. It adds a segment or a run if necessary.
 func (x *chunkIndex) segmentFor(c chunk, offset int) *segment {
 	next := segment{times: emptyRange(), from: offset}

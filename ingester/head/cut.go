@@ -12,7 +12,7 @@ import (
 type CutOptions struct {
 	// Before is the time before which samples are cut: a multiple of Options.ChunkRange, or math.MaxInt64.
 	Before int64
-	// BlockWidth returns the width of the aligned range whose samples share a block with one at the given time.
+	// BlockWidth returns the width of the aligned range whose samples share a block with a sample at the given time.
 	BlockWidth func(t int64) int64
 	// KeepSince decides which series stay in the head even though all of their samples have been cut: those that have had
 	// a sample since that time, and are not stale.
@@ -29,7 +29,7 @@ const keepChunksOpen = math.MinInt64
 func (h *Head) Cut(ctx context.Context, opts CutOptions) error {
 	h.cutMu.Lock()
 	defer h.cutMu.Unlock()
-	if err := h.LoadBlocks(); err != nil { // Write no more blocks if the last one cannot be opened.
+	if err := h.LoadBlocks(); err != nil { // Write no more blocks if the last block cannot be opened.
 		return err
 	}
 	files, err := h.prepareCut(ctx, opts.Before)
@@ -54,7 +54,7 @@ func (h *Head) Cut(ctx context.Context, opts CutOptions) error {
 		}
 		// Record the progress after each block, so that a cut which fails later does not write this block again.
 		h.checkpointMu.Lock()
-		// Blocks are written in time order, so times.Max covers the earlier ones too.
+		// Blocks are written in time order, so times.Max covers the earlier blocks too.
 		h.covered = &coverage{lastFile: files[len(files)-1].number, maxTime: times.Max}
 		h.checkpointMu.Unlock()
 	}
@@ -94,7 +94,7 @@ func (h *Head) prepareCut(ctx context.Context, before int64) ([]*chunkFile, erro
 
 // planBlocks returns the time ranges of the blocks to write, in order. A span is the time range of a file's chunks
 // within one Options.ChunkRange. Each block consists of whole spans, so no chunk is split. Ranges without samples are
-// skipped, because one sample from a wrong clock can leave thousands of them.
+// skipped, because one sample from a wrong clock can leave thousands of empty ranges.
 //
 // With a block width of 120, the spans [0, 29], [10, 20], [90, 119] and [600, 610] give the blocks [0, 119] and
 // [600, 610].
@@ -205,9 +205,9 @@ func (h *Head) removeSeries(empty []*Series, r *removal) {
 }
 
 // reviewAfterCut reports whether a series has samples in the head. If its newest sample has been cut but others have
-// not, it lowers s.pace.Last, the time up to which a sample is late (out of order), to the newest that remains. After a
-// sample from a clock that was a year ahead, all others would otherwise be late for a year. The caller must hold
-// checkpointMu.
+// not, it lowers s.pace.Last, the time up to which a sample is late (out of order), to the newest timestamp that
+// remains. After a sample from a clock that was a year ahead, all other samples would otherwise be late for a year. The
+// caller must hold checkpointMu.
 func (h *Head) reviewAfterCut(s *Series) (hasSamples bool, _ error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

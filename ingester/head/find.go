@@ -84,8 +84,9 @@ func (f *finder) find(ctx context.Context, h *Head, s *Series, t int64) (finding
 	return f.finding, nil
 }
 
-// consider reports whether the sample may be in a chunk, file or block with the given times. One that starts later
-// lowers freeUntil as if it started with a sample of the series, which saves reading it.
+// consider reports whether the sample may be in a chunk, file or block with the given times. If the chunk, file or
+// block starts after the sample, consider lowers freeUntil as if the series had a sample at that start, which saves a
+// read.
 func (f *finder) consider(times Range) bool {
 	f.steps++
 	if times.Min > f.t {
@@ -122,7 +123,8 @@ func (f *finder) searchMemory(h *Head, s *Series) error {
 	return nil
 }
 
-// searchLate does not lower freeUntil to the next of the scattered samples, which it could only find by a scan.
+// searchLate does not lower freeUntil to the next of the scattered samples, because it could find that sample only by a
+// scan.
 func (f *finder) searchLate(l *lateSamples) {
 	if sample, found := l.scattered[f.t]; found {
 		f.stored = new(sample)
@@ -193,7 +195,7 @@ func (f *finder) searchPage(h *Head, file *chunkFile, p page, s *Series) error {
 	return nil
 }
 
-// minCachedChunks is the number of chunks in a block from which a series' list of them is worth caching. An ordinary
+// minCachedChunks is the number of chunks in a block from which a series' list of chunks is worth caching. An ordinary
 // series has about 100 in a day.
 const minCachedChunks = 512
 
@@ -229,8 +231,8 @@ func (f *finder) searchBlock(h *Head, b *localBlock, name source.Name) error {
 }
 
 // readMetas sets f.metas to the chunks that a block has of the series f.encoded. It finds the series by binary search.
-// Selecting it by its labels would verify the checksum of each label's postings, which takes milliseconds in a large
-// block.
+// Selecting the series by its labels would verify the checksum of each label's postings, which takes milliseconds in a
+// large block.
 func (f *finder) readMetas(b *localBlock) error {
 	f.metas = f.metas[:0]
 	ix, err := b.Index()
@@ -249,7 +251,7 @@ func (f *finder) readMetas(b *localBlock) error {
 	f.builder.SetSymbolTable(f.symbols)
 	want := series.LabelBytes(f.encoded).Labels(&f.builder)
 	i, found := slices.BinarySearchFunc(refs, want, func(ref storage.SeriesRef, want labels.Labels) int {
-		// ix.Series switches the builder to the block's symbol table, so it has to be switched back.
+		// ix.Series switches the builder to the block's symbol table, so the builder has to be switched back.
 		err = errors.Join(err, ix.Series(ref, &f.builder, nil))
 		f.builder.SetSymbolTable(f.symbols)
 		return labels.Compare(f.builder.Labels(), want)

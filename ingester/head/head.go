@@ -17,6 +17,9 @@
 //     sample. Nothing else is read by Open, whether or not the head was closed.
 //   - Damage is reported before its evidence is deleted.
 //
+// In this package, a checkpoint is always a head checkpoint; see [Head.Checkpoint]. An inventory is the head's part of
+// the ingester's disk inventory; see [Inventory].
+//
 // See docs/design/head.md.
 package head
 
@@ -35,11 +38,12 @@ type Options struct {
 	// same samples thus have the same chunks.
 	ChunkRange int64
 	// UsualLag is how far samples usually lag behind the newest one, in ms. A power cut is assumed to have lost samples
-	// of that age. Logging an older one takes an occasional fsync.
+	// of that age. Logging an older sample takes an occasional fsync.
 	UsualLag int64
 	// HostCrashed tells Open that writes which were not synced may have been lost.
 	HostCrashed bool
-	// Expected is the latest Inventory that the caller has kept. Open reports as damage what the files lack of it.
+	// Expected is the latest Inventory that the caller has kept. Open reports as damage whatever it lists and the files
+	// lack.
 	Expected Inventory
 	// SegmentSize limits the size of a block's chunk files in bytes. TSDB preallocates them. 0 selects its default.
 	SegmentSize int64
@@ -54,7 +58,8 @@ type Options struct {
 	OnSeries func(s *Series, delta, bytes int, total MetricSize)
 	// OnDamage is called for each damaged file. If it fails, so does the operation that has found the damage.
 	OnDamage func(Damage) error
-	// OnCut is called before the head drops samples that a cut has written to blocks. If it fails, they stay.
+	// OnCut is called before the head drops samples that a cut has written to blocks. If the call fails, the samples stay
+	// in the head.
 	OnCut func() error
 	// OnBlockError is called when an append fails to read a block.
 	OnBlockError func(ulid.ULID, error)
@@ -97,8 +102,8 @@ type Head struct {
 	waiting atomic.Int32 // The callers of pauseAppends that do not have the barrier yet.
 
 	mu sync.Mutex // Guards the fields below.
-	// Changing these three also takes the barrier, so either lock suffices to read them. So does checkpointMu for wal
-	// and files, and blocksMu for blocks. The slices are immutable.
+	// Changing the next three fields also takes the barrier, so either lock suffices to read them. checkpointMu also
+	// suffices to read wal and files, and blocksMu to read blocks. The slices are immutable.
 	wal    *wal
 	files  []*chunkFile  // Oldest first.
 	blocks []*localBlock // By minimum time.

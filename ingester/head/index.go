@@ -22,8 +22,8 @@ import (
 // postings list only rows, so the 147 series of a GPU have one entry per label instead of 147.
 //
 // Series, label sets and metrics each have IDs that count from 1, and are not reused while the head is open. After a
-// restart, a new series may get the ID of one whose chunks have been cut. Chunk files may still contain those chunks,
-// but never return them; see chunkFile.offers.
+// restart, a new series may get the ID of a former series whose chunks have been cut. Chunk files may still contain
+// those chunks, but never return them; see chunkFile.offers.
 type seriesIndex struct {
 	// onSeries is called with mu held when a series is added (delta 1) or removed (-1). For bytes, see unsharedBytes.
 	onSeries func(s *Series, delta, bytes int, total MetricSize)
@@ -76,7 +76,7 @@ type metric struct {
 type MetricSize struct {
 	Series     int
 	LabelBytes int
-	LabelNames int // Those that were new to the head when the series' labels entered it.
+	LabelNames int // The names that were new to the head when these series entered it.
 }
 
 // add counts a series with the given labels that has entered the head (delta 1) or left it (delta -1).
@@ -176,7 +176,7 @@ func (x *seriesIndex) lookup(ls series.LabelBytes) *Series {
 }
 
 // getOrCreate returns the series with the given labels. It queues the definitions of what is new in w before another
-// appender can find it, so that no sample is logged ahead of its series.
+// appender can find the series, so that no sample is logged ahead of its series.
 func (x *seriesIndex) getOrCreate(ls series.LabelBytes, w *wal) *Series {
 	name, key := source.Split(ls)
 	x.mu.Lock()
@@ -347,7 +347,7 @@ func (x *seriesIndex) finishRemoval(r *removal) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	x.numNames.Store(int64(len(x.postings.LabelNames())))
-	x.symbols = nil // It may have the labels of removed sets.
+	x.symbols = nil // The table may have the labels of removed sets.
 	x.builder = labels.ScratchBuilder{}
 }
 

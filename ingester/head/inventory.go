@@ -5,9 +5,10 @@ import (
 	"slices"
 )
 
-// Inventory says how far a head's files have come. They cannot show by themselves that they were replaced by an older
-// copy, or deleted together, so the caller keeps the inventory elsewhere, and passes it to the next Open. It may be out
-// of date by then, because a head only advances.
+// Inventory is the head's part of the disk inventory. It says how far the head's files have come. The files cannot show
+// by themselves that they were replaced by an older copy, or deleted together, so the caller keeps the inventory
+// elsewhere, and passes it to the next Open. An inventory that is out of date by then does no harm, because a head only
+// advances.
 type Inventory struct {
 	// Checkpoint is the number of the newest checkpoint, or 0.
 	Checkpoint uint32 `json:"checkpoint,omitzero"`
@@ -38,7 +39,7 @@ func (h *Head) Inventory() Inventory {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	v := Inventory{Checkpoint: h.lastCheckpoint, Records: maps.Clone(h.earlierWALs)}
-	if h.wal.log == nil { // Open has failed to create it.
+	if h.wal.log == nil { // Open has failed to create the WAL.
 		return v
 	}
 	v.Records[h.wal.number] = h.wal.committed.Load()

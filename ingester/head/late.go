@@ -44,7 +44,7 @@ func (s *Series) insertLate(sample *Sample, freeUntil, chunkRange int64) {
 	s.pace.Forget(sample.T)
 }
 
-// inOrderWith reports whether chunks of the samples would follow those encoded before, and precede a sample at t.
+// inOrderWith reports whether chunks of the samples would follow the chunks encoded before, and precede a sample at t.
 func (l *lateSamples) inOrderWith(t int64) bool {
 	return l.scattered == nil && l.encodedUntil < l.sorted[0].T && l.newest() < t
 }
@@ -105,7 +105,7 @@ func (l *lateSamples) within(r Range) []Sample {
 	return l.addScattered(slices.Clone(l.sorted[l.search(r.Min):end]), r)
 }
 
-// addScattered adds the scattered samples in r to sorted ones, and keeps those sorted.
+// addScattered adds the scattered samples in r to a sorted list of samples, and keeps the list sorted.
 func (l *lateSamples) addScattered(sorted []Sample, r Range) []Sample {
 	if l.scattered == nil {
 		return sorted

@@ -87,8 +87,9 @@ func (h *Head) load(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	// The blocks are not loaded yet, which spares the replay searching them. The WAL has only samples that were not in a
-	// block when they were appended. If a crash has interrupted a cut since, the head keeps them too.
+	// The blocks are not loaded yet, which saves the replay from searching them. The WAL has only samples that were not in
+	// a block when they were appended. If a crash has interrupted a cut since, the head keeps those samples although a
+	// block has them too.
 	var lastWAL uint32
 	// wals is sorted, so lastWAL ends up as the highest number in use, or 0 in a new directory.
 	for _, number := range wals {
@@ -110,7 +111,7 @@ func (h *Head) load(ctx context.Context) error {
 
 	h.warnIfNotRemoved(h.removeObsolete(checkpoint))
 	if h.wal, err = h.createWAL(lastWAL + 1); err != nil {
-		// The disk may be full. Reading and deleting blocks must work all the same, or it would stay full.
+		// The disk may be full. Reading and deleting blocks must work all the same, or the disk would stay full.
 		// This placeholder has no files and fails all commits, until a checkpoint creates WAL lastWAL+1.
 		h.wal = &wal{number: lastWAL, err: err}
 		h.walErr = err
@@ -119,7 +120,8 @@ func (h *Head) load(ctx context.Context) error {
 	if !r.damaged && !lostPages {
 		return nil
 	}
-	// A checkpoint restores the second copies, and keeps the damage from being reported again. The head works without it.
+	// A checkpoint restores the second copies, and keeps the damage from being reported again. The head works even if this
+	// checkpoint fails.
 	if err := h.Checkpoint(ctx, keepChunksOpen); err != nil {
 		h.opts.Logger.Warn("failed to replace damaged files of the head", "err", err)
 	}

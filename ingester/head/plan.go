@@ -12,11 +12,11 @@ import (
 // counts only if it has content with the right checksum, or if another file that counts says that it exists.
 //
 // Passing over a real checkpoint cannot lose samples silently. Checkpoint 7 only replaces the previous checkpoint and
-// the WALs before 7, and WALs are numbered without gaps. Either those are all still there, and hold the same samples,
-// or Open notices that they are not.
+// the WALs before 7, and WALs are numbered without gaps. Either those files are all still there, and hold the same
+// samples, or Open notices that they are not.
 
-// moveMisfits renames the entries that have the name of a log but are files, or that of a file but are directories.
-// The head has not written them, and they would keep it from using the name. It returns the other entries.
+// moveMisfits renames the entries that have the name of a log but are files, or the name of a file but are directories.
+// The head has not written them, and they would keep the head from using the name. It returns the other entries.
 func (h *Head) moveMisfits(entries []dirEntry) (rest []dirEntry, _ error) {
 	for _, e := range entries {
 		var misfit bool
@@ -52,7 +52,7 @@ func unusedStrayPath(path string) string {
 }
 
 // planRecovery returns the number of the checkpoint to load, or 0 if there is none, and the sorted numbers of the WALs
-// to replay. Those include WALs that should exist but do not, so that the replay reports them.
+// to replay. The numbers include WALs that should exist but do not, so that the replay reports them.
 func (h *Head) planRecovery(ctx context.Context, entries []dirEntry) (checkpoint uint32, wals []uint32, err error) {
 	var numbers []uint32
 	for _, e := range entries {
@@ -77,7 +77,7 @@ func (h *Head) planRecovery(ctx context.Context, entries []dirEntry) (checkpoint
 				return 0, nil, err
 			}
 			if exists {
-				// If WALs are missing before this one, the last of them stands for all.
+				// If WALs are missing before this WAL, the last missing WAL stands for all of them.
 				wals = append(wals, number-1, number)
 				last = number
 			}
@@ -102,7 +102,7 @@ func (h *Head) newestCheckpoint(numbers []uint32) (uint32, error) {
 		if first || second {
 			return number, nil
 		}
-		if err := errors.Join(firstErr, secondErr); err != nil { // It may be temporary.
+		if err := errors.Join(firstErr, secondErr); err != nil { // The error may be temporary.
 			return 0, err
 		}
 	}
@@ -145,7 +145,7 @@ func (h *Head) hasWAL(ctx context.Context, number uint32) (bool, error) {
 	return false, err
 }
 
-// isContinued reports whether a WAL has the empty file that says that the next one exists.
+// isContinued reports whether a WAL has the empty file that says that the next WAL exists.
 func (h *Head) isContinued(number uint32) bool {
 	info, err := os.Stat(h.fs.path(number, kindContinued))
 	return err == nil && info.Size() == 0

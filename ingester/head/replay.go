@@ -26,7 +26,7 @@ type replayer struct {
 	damaged    bool
 
 	// These resolve the IDs in the files. Removals are not logged, so whatever was removed and created again since the
-	// checkpoint has two IDs. It keeps the first.
+	// checkpoint has two IDs. The head keeps the first ID.
 	metrics idTable[metric]
 	sets    idTable[labelSet]
 	series  idTable[Series]
@@ -90,7 +90,7 @@ func (c *checkpointCopy) readFrame(fs fileSystem, offset int64) ([]byte, error) 
 	return nil, nil
 }
 
-// loadCheckpoint takes each frame from whichever copy has it intact. The copies are identical, so it has the same
+// loadCheckpoint takes each frame from whichever copy has it intact. The copies are identical, so a frame has the same
 // offset in both.
 func (r *replayer) loadCheckpoint(ctx context.Context) error {
 	fs := r.head.fs
@@ -250,7 +250,8 @@ func (r *replayer) defineSeries(id, setID, metricID uint64) *Series {
 			r.unsorted = true
 		}
 		s = x.addSeries(id, set, m)
-		// No blocks are loaded yet, so samples in order need no search for duplicates. finish resets this.
+		// No blocks are loaded yet, so samples in order need no search for duplicates. The method finish makes the series
+		// search again.
 		s.freeUntil = math.MaxInt64
 	}
 	r.series.add(id, s)
@@ -286,12 +287,13 @@ func (r *replayer) restoreState(s *Series, state seriesState) error {
 type walContents struct {
 	summary      *walSummary // Nil if it is missing or damaged.
 	records      uint64      // The last sequence number.
-	lacksEarlier bool        // Some earlier ones are missing.
+	lacksEarlier bool        // Some earlier records are missing.
 	endsCleanly  bool        // The log exists, and has nothing unreadable after its last record.
 	orphaned     Range       // The times of the samples whose series is undefined.
 
-	expected uint64 // The records that it had according to Options.Expected.
-	// emptyIsPlausible is set if a log without records is no reason to think that it was emptied along with its summary.
+	expected uint64 // The records that the WAL had according to Options.Expected.
+	// emptyIsPlausible is set if the log may well have had no records. An empty log is then no sign that it was emptied
+	// along with its summary.
 	emptyIsPlausible bool
 }
 
@@ -313,7 +315,7 @@ func (c walContents) lost(hostCrashed bool) Range {
 	case max(c.records, c.summary.records) < c.expected:
 		return AllTime() // Both the log and its summary are older copies.
 	case c.lacksEarlier || c.records < c.summary.records:
-		// Committed records are missing. Their own times are unknown, so the range is that of the whole log.
+		// Committed records are missing. Their own times are unknown, so the range is the time range of the whole log.
 		return c.summary.times
 	default:
 		return c.orphaned
@@ -321,7 +323,7 @@ func (c walContents) lost(hostCrashed bool) Range {
 }
 
 // replayWAL applies both logs of a WAL and reports their damage. The copy of the definitions comes first, so that
-// samples find their series even if the main log has lost its definition.
+// samples find their series even if the main log has lost the definition of the series.
 func (r *replayer) replayWAL(ctx context.Context, number uint32) error {
 	fs := r.head.fs
 	summary, torn, err := readSummary(fs, number)
@@ -344,7 +346,7 @@ func (r *replayer) replayWAL(ctx context.Context, number uint32) error {
 		path := fs.path(number, kind)
 		reader := logReader{visit: func(payload []byte) error { return r.applyRecord(payload, &contents) }}
 		if summary != nil {
-			// The nonce starts each record, which lets the reader find the next one after damage.
+			// The nonce starts each record, which lets the reader find the next record after damage.
 			reader.nonce = summary.nonce
 		}
 		if err := reader.readLog(ctx, fs, path); err != nil {
@@ -429,7 +431,7 @@ func (r *replayer) finish() {
 	h.newest = h.times().Max
 	h.changed = true
 	for s := range h.AllSeries() {
-		s.forgetFreeRanges() // They were found without the blocks.
+		s.forgetFreeRanges() // The ranges were found without the blocks.
 	}
 	if r.unsorted {
 		for _, m := range h.index.metrics {

@@ -61,7 +61,7 @@ func (s *Sample) valueType() chunkenc.ValueType {
 }
 
 // sameValue reports whether one sample is a resend of the other. Floats are compared bitwise, so NaN equals itself and
-// 0 differs from -0. Empty buckets do not count, because a chunk adds those of neighboring samples.
+// 0 differs from -0. Empty buckets do not count, because a chunk adds the buckets of neighboring samples.
 func (s *Sample) sameValue(o *Sample) bool {
 	switch {
 	case s.IsStale() && o.IsStale(): // A stale marker can be a float or a histogram.

@@ -3,8 +3,8 @@ package head
 import "sync"
 
 // searchCache keeps the indexes of series with very many chunks, so that a search for duplicates does not have to read
-// the list of all of them. Ordinary series need no entry. It is cleared whenever the chunk files or the blocks change,
-// and so at each checkpoint. It is safe for concurrent use, and the zero value is empty.
+// the list of all their chunks. Ordinary series need no entry. The cache is cleared whenever the chunk files or the
+// blocks change, and so at each checkpoint. It is safe for concurrent use, and the zero value is empty.
 type searchCache struct {
 	mu     sync.RWMutex
 	values map[any]any // The keys have one of the three types below.

@@ -25,7 +25,7 @@ const AllShards = math.MaxUint64
 func (v *View) Select(
 	ctx context.Context, matchers []*labels.Matcher, shardKeys uint64, yield func(*Series) bool,
 ) error {
-	// stored is the time range of the head's samples, and times is that of the view.
+	// stored is the time range of the head's samples, and times is the time range of the view.
 	if !v.stored.Overlaps(v.times) {
 		return nil
 	}
@@ -53,7 +53,7 @@ func (v *View) visit(ctx context.Context, candidates iter.Seq[*Series], wanted, 
 			return nil
 		}
 	}
-	return ctx.Err() // The candidates end early if it is done.
+	return ctx.Err() // The candidates end early if ctx is done.
 }
 
 // Labels returns the values of a label among the series that Select finds, or their label names if name is empty, in no
@@ -124,7 +124,7 @@ func (v *View) allValues(ctx context.Context, name string) (values []string, _ e
 }
 
 // query finds the series that satisfy some matchers. As in seriesIndex, a row holds the series of one label set, and a
-// column those of one metric.
+// column holds the series of one metric.
 type query struct {
 	ctx        context.Context
 	index      *seriesIndex
@@ -269,7 +269,7 @@ func (q *query) candidateRows() index.Postings {
 		}
 	}
 
-	// Postings can be read only once, so each use needs a lookup of its own.
+	// Postings can be read only once, so each use needs a new lookup.
 	lookUpListed := func() index.Postings {
 		if len(listed) == 0 {
 			return postings.All()

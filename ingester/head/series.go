@@ -32,7 +32,7 @@ type Series struct {
 	stale     bool // The sample at pace.Last is a stale marker.
 	removed   bool // The series has left the head. Another series may have the same labels by now.
 	// filed is the number of the last checkpoint that has moved chunks from closed to its chunk file. Readers ignore
-	// later chunk files, because any chunks of the series in those are still in closed.
+	// later chunk files, because any chunks of the series in those files are still in closed.
 	filed uint32
 
 	open   *chunkBuilder // Has the sample at pace.Last, or is nil.
@@ -121,7 +121,8 @@ func (s *Series) appendInOrder(sample *Sample, chunkRange int64) (bytes int) {
 }
 
 // forgetFreeRanges makes the next samples search for duplicates.
-// It is needed when blocks may have samples in those ranges: after a WAL replay, and when a cut moves pace.Last back.
+// It is needed when blocks may have samples in the ranges that were known to be free: after a WAL replay, and when a
+// cut moves pace.Last back.
 func (s *Series) forgetFreeRanges() {
 	s.freeUntil = math.MinInt64
 	if s.late != nil {

@@ -83,7 +83,7 @@ func (v *View) Close() {
 // filesUpTo returns the files that complement what a series had in memory when Series.filed had the given value.
 //
 // A checkpoint publishes its file before it frees memory. In between, a series with filed == 6 still has the chunks
-// that it also has in file 7, so reading that file would return them twice.
+// in memory that it also has in file 7, so reading that file would return them twice.
 func (v *View) filesUpTo(filed uint32) []*chunkFile {
 	files := *v.files.Load()
 	for len(files) > 0 && files[len(files)-1].number > filed {

@@ -22,7 +22,7 @@ import (
 //
 // Each record is a frame with a nonce, a sequence number and a body that is compressed with Snappy. Records of samples
 // count from 1. Definitions, which introduce the metrics, label sets and series that samples refer to, have the number
-// 0. They are also written to a second log, because the samples of a whole WAL depend on them.
+// 0. Definitions are also written to a second log, because the samples of a whole WAL depend on them.
 type wal struct {
 	fs       fileSystem
 	number   uint32
@@ -33,7 +33,8 @@ type wal struct {
 	committed atomic.Uint64
 
 	queueMu sync.Mutex // Guards the next two fields.
-	// The definitions that the next commit must log ahead of its samples: full records, and then the last one.
+	// The definitions that the next commit must log ahead of its samples: full records, and then the record that is being
+	// filled.
 	queuedRecords [][]byte
 	queued        encoding.Encbuf
 
@@ -45,8 +46,8 @@ type wal struct {
 	frame       []byte // A buffer.
 	err         error  // The error of the first commit that failed.
 
-	// buffers holds *[]byte for records of definitions. Without it, new series would leave five times their labels as
-	// garbage. A pool empties itself, so a tenant keeps no buffer once its series exist.
+	// buffers holds *[]byte for records of definitions. Without the pool, new series would leave five times their labels
+	// as garbage. A pool empties itself, so a tenant keeps no buffer once its series exist.
 	buffers sync.Pool
 }
 
@@ -54,7 +55,7 @@ type wal struct {
 // alone could not tell a truncation from a crash, nor the timestamps of the records that it has lost.
 type walSummary struct {
 	// nonce is a random number that starts each record. After damage, the reader searches for the next intact record.
-	// Without the nonce, it could find one that a client has forged inside the buckets of a histogram.
+	// Without the nonce, it could find a record that a client has forged inside the buckets of a histogram.
 	nonce   uint64
 	records uint64 // The last sequence number.
 	times   Range
@@ -139,7 +140,7 @@ func (w *wal) createFiles(logger *slog.Logger) (err error) {
 	if err := w.fs.syncDir(w.fs.dir()); err != nil {
 		return err
 	}
-	// An empty marker under the previous number says that this WAL exists, so that Open notices if it is deleted. The
+	// An empty marker under the previous number says that this WAL exists, so that Open notices if the WAL is deleted. The
 	// marker comes last, or a crash in between would look like such a deletion.
 	return w.fs.writeAtomically(w.fs.path(w.number-1, kindContinued), nil)
 }
@@ -170,7 +171,7 @@ func (w *wal) commit(samples []byte, times Range) error {
 	if err := w.logRequest(samples, times); err != nil {
 		w.err = fmt.Errorf("write WAL: %w", err)
 	}
-	if cap(w.frame) > writeBufferSize { // Each tenant would keep a buffer for its largest request.
+	if cap(w.frame) > writeBufferSize { // Each tenant would otherwise keep a buffer for its largest request.
 		w.frame = nil
 	}
 	return w.err
@@ -281,7 +282,7 @@ func (h *Head) FilesDeleted() bool {
 		return h.wal
 	}
 	w := current()
-	if w.log == nil { // Open has failed to create it.
+	if w.log == nil { // Open has failed to create the WAL.
 		return false
 	}
 	_, err := os.Stat(wlog.SegmentName(w.log.Dir(), 0))

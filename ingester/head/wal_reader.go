@@ -12,7 +12,8 @@ import (
 	"strconv"
 )
 
-// TSDB's own reader stops at the first damaged byte of a log. This one continues with the next intact record.
+// TSDB's own reader stops at the first damaged byte of a log. The reader in this file continues with the next intact
+// record.
 //
 // A segment consists of pages. A record is split into fragments so that none crosses a page; see
 // tsdb/docs/format/wal.md in Prometheus' repository.
@@ -31,7 +32,7 @@ const (
 // because a record is a frame, which has a checksum of its own.
 type logReader struct {
 	visit func(payload []byte) error // Gets a record without its nonce.
-	nonce uint64                     // Random prefix of each record. If 0, it is taken from the first one.
+	nonce uint64                     // Random prefix of each record. If 0, it is taken from the first record.
 
 	segments int
 	record   []byte // The fragments so far.
@@ -64,8 +65,8 @@ func (r *logReader) readSegment(ctx context.Context, fs fileSystem, path string)
 		return err
 	}
 	defer f.Close()
-	// The previous process may have been killed before it synced the segment. If this one shuts down cleanly and the
-	// power fails afterwards, the next one would not suspect a loss.
+	// The previous process may have been killed before it synced the segment. If this process shuts down cleanly and the
+	// power fails afterwards, the next process would not suspect a loss.
 	if err := fs.sync(f); err != nil {
 		return err
 	}
@@ -83,7 +84,7 @@ func (r *logReader) readSegment(ctx context.Context, fs fileSystem, path string)
 }
 
 func (r *logReader) readPage(page []byte) error {
-	// No fragment starts in the trailing zeros, but the last one may end in them, so they are not cut off.
+	// No fragment starts in the trailing zeros, but the last fragment may end in them, so the zeros are not cut off.
 	padding := len(page) - len(bytes.TrimRight(page, "\x00"))
 	for len(page) > padding {
 		typ, data, ok := parseFragment(page)

@@ -19,8 +19,8 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Cache holds the decoded index entries of the series that queries have selected from blocks. Decoding one is slow,
-// because each label name and value is looked up in the block's symbol table. It is safe for concurrent use.
+// Cache holds the decoded index entries of the series that queries have selected from blocks. Decoding an entry is
+// slow, because each label name and value is looked up in the block's symbol table. It is safe for concurrent use.
 //
 // A full cache evicts at random. Dashboards cycle through their series, so evicting the least recently used would make
 // every lookup a miss as soon as they no longer fit.
@@ -90,7 +90,7 @@ func (c *Cache) Size() int64 {
 // owner identifies a block without keeping it alive.
 type owner = weak.Pointer[tsdb.Block]
 
-// lookup appends the entry of each reference to dst. A missing one is zero.
+// lookup appends the entry of each reference to dst. A missing entry is zero.
 func (c *Cache) lookup(dst []entry, o owner, refs []storage.SeriesRef) []entry {
 	c.mu.RLock()
 	defer c.mu.RUnlock()

@@ -54,8 +54,8 @@ func (s *selection) AppendChunks(
 		}
 	}
 
-	// If any chunks overlap or are out of order, replace all of them with one that merges their samples.
-	// Each chunk votes on its samples when replicas are merged, so overlapping ones would give this ingester several
+	// If any chunks overlap or are out of order, replace all of them with one chunk that merges their samples.
+	// Each chunk votes on its samples when replicas are merged, so overlapping chunks would give this ingester several
 	// votes.
 	for i := start + 1; i < len(dst); i++ {
 		if dst[i].MinTime <= dst[i-1].MaxTime { // Late samples, or a block that is still in the head too.
@@ -81,8 +81,8 @@ func (s *selection) appendBlockChunks(
 }
 
 // Pace implements source.Pacer, which tells the deduplication of HA pairs how regularly the last samples of a series
-// are spaced. That is unknown if the time range exceeds the request, or is spread over several blocks, or over a block
-// and the head.
+// are spaced. The pace is unknown if the time range exceeds the request, or is spread over several blocks, or over a
+// block and the head.
 func (s *selection) Pace(ref source.Ref, mint, maxt int64) (_ dedup.Tail, known bool) {
 	if mint < s.req.Start || maxt > s.req.End {
 		return dedup.Tail{}, false
@@ -98,8 +98,8 @@ func (s *selection) Pace(ref source.Ref, mint, maxt int64) (_ dedup.Tail, known 
 		inBlock = p
 	}
 	inHead := s.headSeriesOf(ref)
-	// The head's oldest sample and the series' newest one bound the series' samples in the head. A pace may extend
-	// beyond [mint, maxt]: dedup.Pacer only requires that it is measured on samples that include those in the range.
+	// The head's oldest sample and the series' newest sample bound the series' samples in the head. A pace may extend
+	// beyond [mint, maxt]: dedup.Pacer only requires that it is measured on samples that include the samples in the range.
 	headOverlaps := inHead != nil && s.view.Times().Min <= maxt && inHead.pace.Last >= mint
 	switch {
 	case headOverlaps:

@@ -26,7 +26,7 @@ import (
 // source.Pacer and source.Checksummer.
 //
 // Each selected series has a row, which is its index in names. What one block has of a series is a piece. The pieces of
-// all series share one slice, in which those of each series are linked into a chain.
+// all series share one slice, in which the pieces of each series are linked into a chain.
 type selection struct {
 	db       DB
 	req      source.Request
@@ -37,7 +37,7 @@ type selection struct {
 	blocks []*blockReader  // In time order.
 	served series.BlockSet // All local blocks, apart from skipped ones.
 
-	// These are indexed by row. The series that the head has come first.
+	// These are indexed by row. The series from the head come first.
 	names  []source.Name
 	inHead []headSeries
 	chains []chain // Nil if no block is open.
@@ -257,7 +257,7 @@ func matchingRefs(ctx context.Context, r tsdb.IndexReader, matchers []*labels.Ma
 	return index.ExpandPostings(postings)
 }
 
-// take appends series until refs has n. If they are fewer, the postings have ended or failed.
+// take appends series until refs has n series. If refs ends up with fewer, the postings have ended or failed.
 func take(refs []storage.SeriesRef, p index.Postings, n int) []storage.SeriesRef {
 	for len(refs) < n && p.Next() {
 		refs = append(refs, p.At())
@@ -342,7 +342,8 @@ func (s *selection) addCandidate(
 	return nil
 }
 
-// decode reads the entry of a series from the index and caches it. It is zero if the block has no chunks to offer.
+// decode reads the entry of a series from the index and caches it. The result is zero if the block has no chunks to
+// offer.
 func (s *selection) decode(b *blockReader, ref storage.SeriesRef) (entry, error) {
 	if s.symbols == nil {
 		s.symbols = labels.NewSymbolTable()
@@ -354,7 +355,8 @@ func (s *selection) decode(b *blockReader, ref storage.SeriesRef) (entry, error)
 	for i, m := range s.metas {
 		metas[i] = chunkMeta{ref: uint64(m.Ref), mint: m.MinTime, maxt: m.MaxTime}
 	}
-	s.builder.SetSymbolTable(s.symbols) // A block has set its own, which would retain the labels until it is deleted.
+	// A block has given the builder its own symbol table, which would retain the labels until the block is deleted.
+	s.builder.SetSymbolTable(s.symbols)
 	s.encoded = series.AppendLabels(s.encoded[:0], s.builder.Labels())
 	return s.db.Cache.add(b.owner, ref, s.encoded, metas), nil
 }

@@ -66,7 +66,8 @@ func (db DB) Scan(ctx context.Context, req source.Request) (source.Selection, er
 		sel.close()
 		return nil, err
 	}
-	// Probe asks in which time ranges the series have samples. Spare NewList those in which no series can have any.
+	// Probe asks in which time ranges the series have samples. Do not pass NewList the ranges in which no series can have
+	// any samples.
 	req.Probe = slices.DeleteFunc(slices.Clone(req.Probe), func(r block.TimeRange) bool { return !sel.overlaps(r) })
 	list, err := source.NewList(req, sel.names, sel)
 	if err != nil {
@@ -83,8 +84,8 @@ func (db DB) Scan(ctx context.Context, req source.Request) (source.Selection, er
 	return list, nil
 }
 
-// maxExactSeries is the number of series up to which Labels inspects those of blocks individually. It covers one GPU
-// node, which has about 1,200 series.
+// maxExactSeries is the number of series up to which Labels inspects the series of blocks individually. It covers one
+// GPU node, which has about 1,200 series.
 const maxExactSeries = 1_500
 
 // Labels is source.Source.Labels. The values of a few series are exact for the time range, so that a dashboard of one
@@ -176,7 +177,8 @@ func (s *selection) openBlocks(ctx context.Context) error {
 	s.served = series.BlockSet{}
 	for _, b := range s.view.Blocks() {
 		id := b.Meta().ULID
-		// The querier can read an uploaded block from the bucket instead. s.served tells it which ones it need not.
+		// The querier can read an uploaded block from the bucket instead. s.served tells the querier which blocks it need not
+		// read there.
 		maySkip := s.req.SkipUploaded && s.req.Uploaded.Has(id)
 		skipAtAnySize := s.req.SkipAbove == 0
 		mustSkip := s.db.Skip != nil && s.db.Skip(id)
@@ -234,8 +236,8 @@ func (b *blockReader) labels(ctx context.Context, name string, matchers []*label
 	}
 }
 
-// matchingNames returns the label names of the matching series. TSDB would decode all of those, so if they are many, it
-// looks for one series with each name instead.
+// matchingNames returns the label names of the matching series. TSDB would decode all of those series, so if they are
+// many, matchingNames looks for one series with each name instead.
 func (b *blockReader) matchingNames(ctx context.Context, matchers []*labels.Matcher) (found []string, _ error) {
 	names, err := b.index.LabelNames(ctx)
 	if err != nil {

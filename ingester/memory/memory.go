@@ -6,8 +6,8 @@
 // excludes their caches and reservations. Neither the garbage of queries nor inaccurate budgets therefore cause a write
 // to be rejected. The exception is unreserved memory of a query that is still running a second after its preemption.
 //
-// A measurement is expensive, so Check polls the runtime's cheap statistics, and measures only when those leave the
-// answer open. Package admit decides what full memory refuses.
+// A measurement is expensive, so Check polls the runtime's cheap statistics, and measures only when the statistics
+// leave the answer open. Package admit decides what full memory refuses.
 package memory
 
 import (
@@ -91,7 +91,7 @@ func New(opts Options) *Monitor { return &Monitor{opts: opts} }
 
 // FinishStart must be called once all tenants on disk have been loaded.
 func (m *Monitor) FinishStart() {
-	m.Check() // The share is only now that of all tenants.
+	m.Check() // Only now can the share be computed from the sizes of all tenants.
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.Full() { // The level must include all that was loaded, or each restart would make room.
@@ -124,7 +124,7 @@ func (m *Monitor) Charge(bytes int64) {
 func (m *Monitor) level() int64 { return m.heads.Load() + m.overhead.Load() }
 
 // noteCollection corrects the level by the result of a GC cycle. While memory is full, it only lowers the level. The
-// chunks of existing series keep growing, and those of a flood must not take the room of priority metrics.
+// chunks of existing series keep growing, and the chunks of a flood must not take the room of priority metrics.
 func (m *Monitor) noteCollection(live int64) {
 	overhead := live - m.opts.Queries.Cached() - m.heads.Load()
 	if m.Full() && m.started.Load() {
@@ -153,7 +153,7 @@ func (m *Monitor) HasGrown() bool {
 }
 
 // CheckIfGrown is what a request calls before it creates a series while HasGrown holds. However fast requests create
-// series, they thus cannot outrun the periodic check, or a measurement that is in progress.
+// series, the requests thus cannot outrun the periodic check, or a measurement that is in progress.
 func (m *Monitor) CheckIfGrown() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -179,7 +179,7 @@ func (m *Monitor) checkLocked() {
 	}
 
 	m.fullSince.Store(m.opts.Now().UnixMilli())
-	m.full.Store(full) // Last, because writers that see it set use the other fields.
+	m.full.Store(full) // Last, because writers that see full set use the other fields.
 	h := m.opts.ReadHeap()
 	log := m.opts.Logger.With("heap_bytes", h.Used, "live_bytes", h.Live, "memory_limit", m.opts.Limit)
 	if full {
@@ -209,7 +209,7 @@ func (m *Monitor) limitQueries(live int64) {
 	m.opts.Queries.SetLimit(max(available, m.percent(minQueryPercent)))
 }
 
-// isFull reports whether new series must be rejected. It measures the heap if cheap readings leave that open.
+// isFull reports whether new series must be rejected. It measures the heap if cheap readings leave the answer open.
 func (m *Monitor) isFull() bool {
 	h := m.opts.ReadHeap()
 	cached := m.opts.Queries.Cached()
@@ -230,7 +230,7 @@ func (m *Monitor) isFull() bool {
 	case time.Since(m.measuredAt) < fullMeasureInterval:
 		return true
 	case urgent || h.Live-cached-reserved <= recovered:
-		// Either queries must be preempted, or they may explain the excess. Their reservations are only estimates.
+		// Either queries must be preempted, or their memory may explain the excess. Their reservations are only estimates.
 		return m.heapExceeds(recovered)
 	}
 	return true
@@ -265,8 +265,8 @@ func (m *Monitor) BeginEviction() (end func()) {
 	return m.endEviction
 }
 
-// endEviction counts an eviction as finished. The last one first measures the effect of all, because refusals for lack
-// of memory may become permanent afterward.
+// endEviction counts an eviction as finished. The last eviction to finish first measures the effect of all evictions,
+// because refusals for lack of memory may become permanent afterward.
 func (m *Monitor) endEviction() {
 	m.endEvictionMu.Lock()
 	defer m.endEvictionMu.Unlock()

@@ -32,7 +32,7 @@ func (o *ownershipTracker) keep(previous slots.Set) {
 	}
 }
 
-// update records the currently owned slots. A slot only counts as gained if another ingester has data for it.
+// update records the currently owned slots. A slot only counts as gained if another ingester has data for that slot.
 // Otherwise, as in a new cluster, all of its series really are new.
 func (o *ownershipTracker) update(owned slots.Set, peerSlots func() slots.Set, now time.Time) {
 	o.mu.Lock()

@@ -60,7 +60,7 @@ func (s *Slots) Start() {
 }
 
 // Tracked reports whether series have slots, which they do only in a cluster. The methods that take a series or block
-// require that.
+// may be called only if Tracked is true.
 func (s *Slots) Tracked() bool { return s.opts.Keys != nil }
 
 // Hold records the slot of a series that is about to be created or is in a block.
@@ -113,9 +113,9 @@ func (s *Slots) Held() slots.Set {
 // RefreshInterval is the minimum time between two scans of Refresh.
 const RefreshInterval = time.Hour
 
-// Refresh releases the slots that have moved to other ingesters, unless scan, which must not block writes, passes them
-// to Hold. Owned slots are never released, because queriers contact the ingester for them anyway, so the scan is
-// skipped unless a slot has moved.
+// Refresh releases the slots that have moved to other ingesters, unless scan passes them to Hold. scan must not block
+// writes. Owned slots are never released, because queriers contact the ingester for them anyway, so the scan is skipped
+// unless a slot has moved.
 func (s *Slots) Refresh(scan func() error) error {
 	s.refreshMu.Lock()
 	defer s.refreshMu.Unlock()

@@ -11,13 +11,13 @@ import (
 // Watermark is a time before which all of this ingester's samples are visible in the bucket. Package cluster publishes
 // it in the ingester's registry entry, so that queries for older data can skip the ingester, even while it is down.
 //
-// There are two values. Queriers read the published one from the registry. The write path checks the enforced one, and
-// must lower the published value before it stores a sample that is older.
+// There are two values. Queriers read the published value from the registry. The write path checks the enforced value,
+// and must lower the published value before it stores a sample that is older.
 type Watermark struct {
 	// enforced is in Unix ms.
 	//
 	// INVARIANT: enforced is never below a published value that queriers may still use. Otherwise an older sample could
-	// be acknowledged while queries skip this ingester. The write path calls LowerTo before it stores any.
+	// be acknowledged while queries skip this ingester. The write path calls LowerTo before it stores such a sample.
 	enforced atomic.Int64
 	lower    func(ctx context.Context, oldest int64) error
 }
@@ -68,5 +68,5 @@ func (w *Watermark) TryRaise(next int64, isSafe func() bool) bool {
 // Get returns the enforced watermark in Unix ms.
 func (w *Watermark) Get() int64 { return w.enforced.Load() }
 
-// Set sets the enforced watermark in Unix ms. It must not be below a published one that queriers may use.
+// Set sets the enforced watermark in Unix ms. It must not be below a published value that queriers may use.
 func (w *Watermark) Set(ms int64) { w.enforced.Store(ms) }

@@ -91,7 +91,7 @@ func (r *haReplica) AppendFloats(dst *samples.Floats, mint, maxt int64, limit in
 	return r.merged.AppendFloats(dst, mint, maxt, limit)
 }
 
-// HasHistograms leaves it to AppendFloats to find any.
+// HasHistograms leaves it to AppendFloats to find any histograms.
 func (r *haReplica) HasHistograms() bool { return false }
 
 // Iterator is needed only for histograms, which have no output.

@@ -29,8 +29,8 @@ import (
 )
 
 // A scan starts with a Lookup call, whose first frame (message) summarizes the selected series. A small selection is
-// inline: its series follow in the same response. A large one is fetched later, with one Read call per range of series
-// IDs; see largeSelection. A frame stores its series and chunks in columns, as defined in proto/store.proto.
+// inline: its series follow in the same response. A large selection is fetched later, with one Read call per range of
+// series IDs; see largeSelection. A frame stores its series and chunks in columns, as defined in proto/store.proto.
 
 // Scan implements source.Source.
 func (c *ReadClient) Scan(ctx context.Context, req source.Request) (source.Selection, error) {
@@ -170,7 +170,7 @@ func (s *largeSelection) hasGrown(now source.List) bool {
 // replicas. Any other series was created after the query had started, and can be left out.
 func (s *largeSelection) describes(name source.Name, haReplica string) bool {
 	_, hasMetric := slices.BinarySearch(s.Info.Metrics, name.Metric)
-	// A summary lists at most two HA replicas (see source.AddHAReplica), so a list of two rules none out.
+	// A summary lists at most two HA replicas (see source.AddHAReplica), so a list of two rules out no replica.
 	hasReplica := len(s.Replicas) > 1 || slices.Contains(s.Replicas, haReplica)
 	isNew := func(l labels.Label) bool { return !s.HasLabel(l.Name) && !slices.Contains(s.req.ReplicaLabels, l.Name) }
 	if !hasMetric || !hasReplica {
@@ -286,7 +286,7 @@ func (r *frameReader) receive(frame *storepb.ScanFrame) error {
 	r.batches = table.Batches(refs, r.req.Identity)
 	if !r.req.Retain && len(r.batches) > 0 {
 		r.batches[len(r.batches)-1].Done = func() {
-			// Drop the chunks, which whoever keeps the table for its labels would otherwise keep alive.
+			// Drop the chunks. A caller that keeps the table for its labels would otherwise keep the chunks alive.
 			table.Loader = nil
 			r.reserved.Add(-size)
 			r.budget.Release(size)

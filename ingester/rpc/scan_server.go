@@ -54,7 +54,7 @@ func offerDigests(req source.Request, sel source.Selection) *storepb.Digests {
 		return nil
 	}
 	digests := source.Digests(req, list)
-	// If no checksum is known, as after a restart, nothing can match, so a small selection is better sent at once.
+	// If no checksum is known, as after a restart, nothing can match, so a small selection should be sent at once.
 	mayMatch := slices.ContainsFunc(digests, func(d source.Digest) bool { return d.Known })
 	isBetterInline := !mayMatch && list.Info.Series <= maxInlineSeries
 	if isBetterInline || len(digests) > maxDigests {

@@ -130,7 +130,8 @@ func (req *request) decode(in *ingesterpb.AppendRequest, memory *reservation) er
 }
 
 // noLabels is the label lookup for entries sent by reference.
-// Its nil makes the ingester report an outdated reference as unknown, so that the distributor resends with labels.
+// It returns nil, which makes the ingester report an outdated reference as unknown, so that the distributor resends
+// with labels.
 func noLabels(int) series.LabelBytes { return nil }
 
 // decodeByRef decodes the delta-encoded entries (series) that were sent by reference: without labels, under the series
@@ -190,7 +191,8 @@ func (req *request) decodeByRef(in *ingesterpb.AppendRequest) error {
 const (
 	// maxLabelBytes limits the size of a request's labels after symbols are resolved.
 	maxLabelBytes = 256 << 20
-	// maxArenaBytes is the size at which a request starts another arena. Growing one further would retain all its copies.
+	// maxArenaBytes is the size at which a request starts another arena. Growing an arena further would retain all its
+	// copies.
 	maxArenaBytes = 2 << 20
 )
 
@@ -243,7 +245,8 @@ func (req *request) restoreOrder(indexes []uint32) error {
 		return fmt.Errorf("got %d indexes for %d series with labels", len(indexes), len(req.labeled))
 	}
 
-	// Merge backward to avoid overwriting unread entries. Once all labeled ones are placed, so are the others.
+	// Merge backward to avoid overwriting unread entries. Once all labeled entries are placed, the other entries are in
+	// place too.
 	nextByRef := len(req.batch.Entries) - 1
 	nextLabeled := len(req.labeled) - 1
 	entries := append(req.batch.Entries, req.labeled...)

@@ -25,13 +25,14 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// This file handles corruption that is discovered while a local block is open. Any reader that meets it marks the block
-// as suspect. Queries that can read a suspect block from the bucket do so at once, and maintenance then verifies it. A
-// corrupt block that was uploaded is deleted. Of any other, the readable part is copied to a new block.
+// This file handles corruption that is discovered while a local block is open. Any reader that meets corruption marks
+// the block as suspect. Queries that can read a suspect block from the bucket do so at once, and maintenance then
+// verifies the block. A corrupt block that was uploaded is deleted. If a corrupt block was not uploaded, its readable
+// part is copied to a new block.
 //
-// A querier may take Options.VisibleAfter to see an upload. A block that is removed earlier is withdrawn: until then,
-// requests for its time range fail unless they say that they read it from the bucket. A start does the same with the
-// blocks that it cannot open or find; see RecoverBlocks.
+// A querier may take Options.VisibleAfter to see an upload. A block that is removed before that time has passed is
+// withdrawn: for the rest of the time, requests for its time range fail unless they say that they read the block from
+// the bucket. A start does the same with the blocks that it cannot open or find; see RecoverBlocks.
 
 // OnBlockError marks a block as suspect if reading it has failed with a sign of corruption.
 func (s *Shipper) OnBlockError(id ulid.ULID, err error) {
@@ -43,7 +44,7 @@ func (s *Shipper) OnBlockError(id ulid.ULID, err error) {
 // isSeenBy reports whether the sender of a request reads a block from the bucket if this ingester does not serve it.
 func (s *Shipper) isSeenBy(req source.Request, id ulid.ULID) bool {
 	state := s.state(id)
-	// Of a block that was uploaded in several pieces, the querier may have seen only some.
+	// Of a block that was uploaded in several pieces, the querier may have seen only some pieces.
 	inOnePiece := state.Uploaded != 0 && len(state.Refs) <= 1
 	return (inOnePiece && req.Uploaded.Has(id)) || s.VisibleInBucket(id)
 }
@@ -104,7 +105,7 @@ func (s *Shipper) CheckWithdrawn(req source.Request) error {
 	return nil
 }
 
-// findCorruptBlocks verifies the suspect blocks, and those parts of all others that no reader verifies.
+// findCorruptBlocks verifies the suspect blocks, and those parts of all other blocks that no reader verifies.
 func (s *Shipper) findCorruptBlocks(ctx context.Context, db *head.Head) {
 	for _, b := range db.Blocks() {
 		id := b.Meta().ULID

@@ -92,8 +92,9 @@ func (s *Shipper) recordedTimes(id ulid.ULID) (block.TimeRange, bool) {
 	return block.Inclusive(times.MinTime, times.MaxTime), listed
 }
 
-// isStray reports whether a directory is only named like a block. The inventory lists each block from before its
-// samples leave the head until they are in the bucket. It may be an old copy, however, so a meta.json counts too.
+// isStray reports whether a directory is only named like a block. The disk inventory lists each block from before its
+// samples leave the head until they are in the bucket. The disk inventory may be an old copy, however, so a meta.json
+// counts too.
 func (s *Shipper) isStray(id ulid.ULID) bool {
 	_, hasInventory := s.dir.Inventory()
 	_, recorded := s.recordedTimes(id)
@@ -119,8 +120,8 @@ func (s *Shipper) checkBlock(name string, id ulid.ULID) error {
 	return nil
 }
 
-// removeCorruptTombstones removes a block's file of TSDB tombstones if it is corrupt and had none, as in every block
-// that Varve writes. TSDB can open a block without that file, but not with a corrupt one.
+// removeCorruptTombstones removes a block's file of TSDB tombstones if the file is corrupt and the block had no
+// tombstones. No block that Varve writes has any. TSDB can open a block without that file, but not with a corrupt file.
 func (s *Shipper) removeCorruptTombstones(name string) error {
 	dir := filepath.Join(s.dir.Path, name)
 	if _, _, err := tombstones.ReadTombstones(dir); bucket.Classify(err) != bucket.Corrupt {
@@ -133,8 +134,8 @@ func (s *Shipper) removeCorruptTombstones(name string) error {
 	return os.RemoveAll(filepath.Join(dir, tombstones.TombstonesFilename))
 }
 
-// describeUnreadable returns the ID and the time range of a missing or corrupt block. If nothing tells the range, it is
-// all the time up to the block's creation, because a sample backfill can be of any age.
+// describeUnreadable returns the ID and the time range of a missing or corrupt block. If nothing tells the range, the
+// range is all the time up to the block's creation, because a sample backfill can be of any age.
 func (s *Shipper) describeUnreadable(id ulid.ULID) tsdb.BlockMeta {
 	meta := tsdb.BlockMeta{ULID: id, Compaction: tsdb.BlockMetaCompaction{Sources: []ulid.ULID{id}}}
 	times, recorded := s.recordedTimes(id)

@@ -84,7 +84,7 @@ func (p *Pool) Uploads() int64 { return p.numUploads.Load() }
 // finds that a block is missing from the bucket, it is pending again.
 //
 // INVARIANT: An intact block is deleted only if its upload was verified recently, and is visible to all queriers.
-// deleteExpendable checks both. Verifications are not saved, so after a restart each block needs a new one.
+// deleteExpendable checks both. Verifications are not saved, so after a restart each block needs a new verification.
 type Shipper struct {
 	opts *Options
 	dir  *datadir.Tenant

@@ -106,8 +106,8 @@ func unbilledChanges(changes tally.Amounts, statement int) map[string]map[string
 	return bySeries
 }
 
-// splitByCause returns a line for each cause, given their seconds. If those do not add up to l, something else has
-// changed the ledger too, and may have reverted any of them. No cause is then named.
+// splitByCause returns a line for each cause, given their seconds. If the seconds do not add up to l, something else
+// has changed the ledger too, and may have reverted any of the recorded changes. No cause is then named.
 func (l lineItem) splitByCause(seconds map[string]float64) (lines []lineItem) {
 	unexplained := l.Seconds
 	for _, cause := range slices.Sorted(maps.Keys(seconds)) {

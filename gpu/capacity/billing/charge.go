@@ -42,8 +42,8 @@ type bill struct {
 // Charges holds what is billed in a range.
 type Charges struct {
 	All      []*Charge     // By month, and then by time.
-	Seconds  tally.Amounts // Those of all charges.
-	Warnings []string      // Of the queries.
+	Seconds  tally.Amounts // The seconds of all charges.
+	Warnings []string      // The warnings of the queries.
 
 	lostDays []billedDay // The days of closed months that cannot be corrected.
 }

@@ -29,7 +29,7 @@ type Check struct {
 	Scheduler float64 `json:"scheduler"`
 	Ledger    float64 `json:"ledger"`
 	// Difference is the sum of each hour's absolute difference. A job that the exporter sees a minute late, and for a
-	// minute too long, cancels out. A day or a node that is billed twice and another that is not billed do not.
+	// minute too long, cancels out. A day or a node that is billed twice does not cancel out another that is not billed.
 	Difference float64 `json:"difference"`
 
 	// Unowned is the part of Difference that the scheduler has allocated, and that has no owner in the ledger.
@@ -122,7 +122,7 @@ func (bk *Book) checkMonth(ctx context.Context, query rules.QueryFunc, s *statem
 	bk.ReadUnowned(rd, &unowned, s.Span)
 	busyTime := bk.SumOver(ledger.TeamSeconds, s.Length(), []string{"cluster"}, tally.InState(ledger.Busy))
 	rd.StartInstant(&busy, busyTime, s.End)
-	if _, err := rd.Wait(); err != nil { // The queries of the days have had the same warnings.
+	if _, err := rd.Wait(); err != nil { // Ignore the warnings: the queries of the days have had the same ones.
 		return err
 	}
 	clusters := map[string]bool{}

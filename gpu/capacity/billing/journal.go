@@ -21,8 +21,8 @@ import (
 )
 
 // journal holds a tenant's statements in the bucket. They have consecutive numbers and are never overwritten, so of two
-// concurrent changes, one fails. Each has a copy, because the loss of the last one would silently reopen its month.
-// See statement.go.
+// concurrent changes, one fails. Each statement has a copy, because the loss of the last statement would silently
+// reopen its month. See statement.go.
 type journal struct {
 	bucket objstore.Bucket
 	tenant string

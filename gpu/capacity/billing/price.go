@@ -342,14 +342,15 @@ func productsOf(a tally.Amounts) (products []Product) {
 	return products
 }
 
-// PricePeriod has the prices of some models, which are nil if they have none, during a span.
+// PricePeriod has the prices of some models during a span. A model without a price has the value nil.
 type PricePeriod struct {
 	tally.Span
 	Models map[string]any `json:"models"`
 }
 
-// visibleProducts returns those of the models in the request's cluster whose prices the credential may see. A
-// restricted one sees only what its own report would show: the prices of GPUs that it has in the ledger of the range.
+// visibleProducts returns the products of some models in the request's cluster, as far as the credential may see their
+// prices. A restricted credential sees only what its own report would show: the prices of the GPUs that it has in the
+// ledger of the range.
 func (bk Book) visibleProducts(ctx context.Context, query rules.QueryFunc, models []string) ([]Product, error) {
 	var products []Product
 	for _, name := range models {

@@ -18,11 +18,12 @@ import (
 )
 
 // Closing a month copies the teams' sums of the ledger into a statement, with their prices. Whatever the ledger says
-// differently later is a correction, which belongs to the first open month, and is stored when that is closed.
+// differently later is a correction, which belongs to the first open month, and is stored when that month is closed.
 //
-// The ledger also changes when parts of it are deleted or expire, and that must not be billed. Each step therefore
-// records a control total. A recomputation replaces the total together with its parts, whereas a loss either leaves
-// the parts short of the total, or takes steps of the total too. Only days that show neither are corrected.
+// The ledger also changes when parts of it are deleted or expire, and such a loss must not be billed. Each step
+// therefore records a control total. A recomputation replaces the total together with its parts, whereas a loss either
+// leaves the parts short of the total, or takes steps of the total too. Only days that show neither sign of a loss are
+// corrected.
 
 // statement is the bill of one month. docs/reference/storage-format.md specifies its encoding.
 type statement struct {
@@ -126,7 +127,7 @@ func (d billedDay) hasLostData(billed billedDay) bool {
 	return !hasAllSteps || isEmptied || !d.isBalanced()
 }
 
-// minus returns the lines that must be added to the billed ones to give those of d.
+// minus returns the lines that must be added to the billed lines to give the lines of d.
 func (d billedDay) minus(billed billedDay) (differences []lineItem) {
 	bySeries := map[string]lineItem{}
 	add := func(lines []lineItem, sign float64) {
@@ -151,8 +152,8 @@ func billedSoFar(statements []*statement) map[int64]billedDay {
 	billed := map[int64]billedDay{}
 	for _, s := range statements {
 		for _, day := range slices.Concat(s.Days, s.Corrections) {
-			// Lines add up, because those of a correction are differences. Its Steps are totals, and replace the earlier
-			// ones.
+			// Lines add up, because the lines of a correction are differences. A correction's Steps are totals, and replace the
+			// earlier ones.
 			day.Lines = slices.Concat(billed[day.Start.Unix()].Lines, day.Lines)
 			billed[day.Start.Unix()] = day
 		}
@@ -172,7 +173,7 @@ func (bk *Book) readCorrections(ctx context.Context, query rules.QueryFunc) (pen
 		for _, day := range s.Days {
 			spans = append(spans, day.Span)
 		}
-		days, _, err := bk.readDays(ctx, query, spans) // The control total reveals what warnings would.
+		days, _, err := bk.readDays(ctx, query, spans) // Ignore the warnings: the control total reveals any missing data.
 		if err != nil {
 			return nil, nil, fmt.Errorf("compare %s with its statement: %w", s.Month, err)
 		}
@@ -345,9 +346,9 @@ func (bk Book) reopen(ctx context.Context, query rules.QueryFunc, force bool) (*
 	return &statement{Month: bk.Month, Reopened: true}, nil
 }
 
-// alignMonth gives a range that names a month the bounds with which that is billed, so that no time zone changes a
-// bill. A range that can have corrections starts with a whole billed day, because the ledger would give a part of that
-// day with its corrections already in it. alignMonth reports whether the range has changed.
+// alignMonth gives a range that names a month the bounds with which that month is billed, so that no time zone changes
+// a bill. A range that can have corrections starts with a whole billed day, because the ledger would give a part of
+// that day with its corrections already in it. alignMonth reports whether the range has changed.
 func (bk *Book) alignMonth() bool {
 	before := bk.Span()
 	location := bk.Start.Location()
@@ -358,7 +359,7 @@ func (bk *Book) alignMonth() bool {
 			bk.Start, bk.End = s.Start.In(location), s.End.In(location)
 		}
 		i := slices.IndexFunc(s.Days, func(day billedDay) bool { return day.Has(bk.Start) })
-		// Corrections of s belong to later months, so only a range that extends past s could count one twice.
+		// Corrections of s belong to later months, so only a range that extends past s could count a correction twice.
 		if i >= 0 && bk.End.After(s.End) {
 			bk.Start = s.Days[i].Start.In(location)
 		}

@@ -14,7 +14,7 @@ import (
 
 const (
 	// maxSpanByNode is the longest range for which nodes are named. A site that names no workloads has a series for
-	// every node, and years of those would be slow to read.
+	// every node, and years of those series would be slow to read.
 	maxSpanByNode = 32 * 24 * time.Hour
 	maxNamedNodes = 10
 )

@@ -15,7 +15,7 @@ import (
 // would take longer than reading the samples.
 type factSink struct {
 	names   []string                 // The labels that amounts keep.
-	shared  map[string]labels.Labels // By their joined values. Many runs have the same, such as phase="idle".
+	shared  map[string]labels.Labels // By their joined values. Many runs have the same labels, such as phase="idle".
 	builder labels.ScratchBuilder
 
 	found tally.Amounts

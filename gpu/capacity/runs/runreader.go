@@ -25,7 +25,8 @@ import (
 )
 
 // A month can have 100,000 runs, and the history millions. So the runs of the range are found first, and the few that
-// extend beyond it are followed by name. Only what filters and sorts them is read of all, and the rest for one page.
+// extend beyond it are followed by name. Only the facts that filter and sort are read for all runs. The other facts are
+// read for the runs of one page.
 
 // maxNamed is the most runs that one query selects by name.
 const maxNamed = 5000
@@ -164,7 +165,8 @@ func newRunReader(req request, query rules.QueryFunc, warnings []string) *runRea
 	return &runReader{req: req, query: unlimited, warnings: warnings}
 }
 
-// scan returns a fact of each of the runs during s. It also returns those of others, if that makes the query cheaper.
+// scan returns a fact of each of the runs during s. It also returns the fact of other runs, if doing so makes the query
+// cheaper.
 func (rr *runReader) scan(
 	ctx context.Context, runs []*runRecord, f fact, s tally.Span, matchers ...string,
 ) (map[RunID]tally.Amounts, error) {
@@ -214,7 +216,7 @@ func startedBy(runs []*runRecord, t time.Time) []*runRecord {
 }
 
 // withGPUsInRange drops the runs that have only changed their state in the range, such as a job that was canceled while
-// it waited to restart. One that has started in the range needs no check.
+// it waited to restart. A run that has started in the range needs no check.
 func (rr *runReader) withGPUsInRange(ctx context.Context, runs []*runRecord) ([]*runRecord, error) {
 	earlier := startedBy(runs, rr.req.Start)
 	gpus, err := rr.scan(ctx, earlier, factGPUs, rr.req.Span())
@@ -228,14 +230,14 @@ func (rr *runReader) withGPUsInRange(ctx context.Context, runs []*runRecord) ([]
 	return slices.DeleteFunc(runs, func(r *runRecord) bool { return lacksGPUs[r] }), nil
 }
 
-// maxPause is how long a run may have no samples, and still be followed beyond the range. That does not limit the time
-// for which it is known to be in the queue again.
+// maxPause is how long a run may have no samples, and still be followed beyond the range. maxPause does not limit the
+// time for which a run is known to be in the queue again.
 const maxPause = 7 * 24 * time.Hour
 
 // followBack widens the windows of the runs that began before the range, and completes their factFirstStart.
 func (rr *runReader) followBack(ctx context.Context, runs []*runRecord) error {
-	// The first pass looks for all runs, because one that has resumed states a later start. Each further pass looks twice
-	// as far back, but only for the runs that have started before the end of the last one.
+	// The first pass looks for all runs, because a run that has resumed states a later start. Each further pass looks
+	// twice as far back, but only for the runs that have started before the end of the previous pass.
 	searchedFrom := rr.req.Start
 	earlier := runs
 	for margin := maxPause; len(earlier) > 0 && margin < tally.MaxLength; margin *= 2 {
@@ -289,7 +291,8 @@ func (rr *runReader) windowOf(runs []*runRecord) tally.Span {
 
 // read sets some facts of the runs.
 func (rr *runReader) read(ctx context.Context, runs []*runRecord, facts ...fact) error {
-	// If there are too many to name, most need only the range. The others must not make that scan cover the history.
+	// If there are too many runs to select by name, those that lie within the range are read with one scan of the range.
+	// The other runs are read by name, so that the scan does not have to cover the whole history.
 	var bulk, rest []*runRecord
 	for _, r := range runs {
 		if len(runs) > maxNamed && rr.req.Span().Contains(r.window) {
@@ -416,7 +419,7 @@ func DescribeMissing(ctx context.Context, query rules.QueryFunc, s tally.Scope) 
 	}
 
 	// GPUs whose workloads are unknown have no runs either, and a backfill would add none. The series of workloads tell
-	// the cases apart. There are many, so only the busiest hour is read.
+	// the cases apart. There are many such series, so only the busiest hour is read.
 	hours := slices.Sorted(maps.Keys(missing))
 	busiest := slices.MaxFunc(hours, func(a, b int64) int { return cmp.Compare(missing[a].Sum(), missing[b].Sum()) })
 	var named tally.Amounts

@@ -45,7 +45,7 @@ type Run struct {
 	User    string `json:"user"`
 	State   string `json:"state"`
 	Service bool   `json:"service"`
-	// Condition is "stalled" or "blocked" while a running run is so as a whole.
+	// Condition is "stalled" or "blocked" while all of a running run is in that state.
 	Condition string `json:"condition,omitempty"`
 
 	Start            time.Time `json:"start"`
@@ -132,7 +132,7 @@ func (r *runRecord) hasServed() bool {
 func (r *runRecord) state(now time.Time) string {
 	info := r.info()
 	isSilent := float64(now.Unix())-info.Value > maxSilence.Seconds()
-	if info.Get("state") == run.Running && isSilent { // For example, an import has ended in the middle of it.
+	if info.Get("state") == run.Running && isSilent { // For example, an import has ended in the middle of the run.
 		return run.Ended
 	}
 	return info.Get("state")
@@ -337,7 +337,7 @@ func (o Options) sort(runs []*runRecord) {
 	type ranked struct {
 		*runRecord
 		score    float64
-		workload string // It breaks most ties. Reading it from the record would miss the CPU's cache.
+		workload string // The name breaks most ties. Reading it from the record would miss the CPU's cache.
 	}
 	ranking := make([]ranked, len(runs))
 	for i, r := range runs {
