@@ -1,7 +1,7 @@
 # The help of each series of the model, by its name without "varve:". The type and the unit follow from the name.
 # docs/reference/gpu-model.md has the labels and the details.
 
-gpu_info: 1 for each GPU in the inventory, even if it is missing.
+gpu_info: 1 for each GPU in the GPU inventory, even if it is missing.
 gpu_healthy: 1, or 0 while the GPU has a fault.
 gpu_fault_timestamp_seconds: When a current fault of the GPU began.
 gpu_xid_timestamp_seconds: When the GPU's last XID was first seen.
@@ -96,7 +96,7 @@ workload_prompt_tokens_per_second: Tokens of prompts that the workload reads.
 workload_gradient_norm: Norm of the gradient in training.
 workload_loss: Training loss.
 workload_loss_not_finite: 1 while the training loss is NaN or infinite.
-workload_checkpoint_seconds: Duration of a checkpoint that has just ended.
+workload_checkpoint_seconds: Duration of a training checkpoint that has just ended.
 workload_first_token_seconds: Mean time to the first token of recent requests.
 workload_request_seconds: Mean duration of recent requests.
 workload_first_token_p95_seconds: 95th percentile of the time to the first token, on the slowest replica.
@@ -145,7 +145,7 @@ run_end_timestamp_seconds: Last time at which the run had GPUs.
 run_gpus: GPUs that the run holds.
 run_seconds: GPU-seconds of a run that one evaluation has booked, by phase.
 run_open_seconds: GPU-seconds of a job that have no phase yet.
-run_unsaved_seconds: Busy GPU-seconds since the last checkpoint of a job that has lost its GPUs without success.
+run_unsaved_seconds: Busy GPU-seconds since the last training checkpoint of a job that has lost its GPUs without success.
 run_billed_seconds: GPU-seconds of a run in one evaluation interval that its team pays for.
 run_node_seconds: Node-seconds of a job in one evaluation interval.
 run_interruptions: Interruptions of a job in one evaluation interval.

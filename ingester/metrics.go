@@ -24,7 +24,7 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 			"Total number of samples of new series rejected because memory was full."),
 		headFailures: factory.NewCounterVec(prometheus.CounterOpts{
 			Name: "varve_ingester_head_failures_total",
-			Help: "Total number of failed checkpoints and block cuts, by operation. Both are retried.",
+			Help: "Total number of failed head checkpoints and block cuts, by operation. Both are retried.",
 		}, []string{"operation"}),
 	}
 

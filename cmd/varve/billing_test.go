@@ -180,7 +180,7 @@ func TestClosedMonths(t *testing.T) {
 		requireUnchanged()
 		out, err := s.client("capacity", "--range="+month(2), "--width=1000")
 		require.NoError(t, err)
-		require.Contains(t, out, "no corrections for 1 day")
+		require.Contains(t, out, "no billing corrections for 1 day")
 		require.ErrorContains(t, billing("reopen", 1), "without --force")
 		s.mustAdmin("undo", url.Values{"id": {fmt.Sprint(s.logged(catalog.KindDeletion)[0].ID)}})
 	}

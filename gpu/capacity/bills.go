@@ -54,7 +54,7 @@ func (b builder) corrections() *Table {
 		}
 	}
 	measures := []measure{costOf("cost", "Cost", groups), hoursOf("change", "Change", groups)}
-	t := table("corrections", "Corrections", by, keys(groups), measures, measures[0])
+	t := table("corrections", "Billing corrections", by, keys(groups), measures, measures[0])
 	t.Note = "The ledger of these days has changed since they were closed. They keep their prices, and are billed in " +
 		"the given month."
 	return t

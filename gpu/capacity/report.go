@@ -343,7 +343,7 @@ func (b builder) fleetMeasures(by ...string) []measure {
 	free := hours("free", "Free", ledger.Free)
 	busyShare := b.share("busyShare", "Busy share", ledger.TeamSeconds, by, groups, []string{ledger.Busy}, observedStates)
 	return slices.Concat(
-		[]measure{hours("total", "Inventory"), busyShare},
+		[]measure{hours("total", "GPU inventory"), busyShare},
 		b.allocation(ledger.TeamSeconds, by, groups),
 		[]measure{
 			free, ratio("fragmentation", "Fragmentation", b.hours("", "", ledger.StrandedSeconds, by, stranded), free),
@@ -419,7 +419,7 @@ func (b builder) failureCount(by []string) measure {
 
 func (b builder) failureRates(id, title string, by ...string) *Table {
 	groups := b.racks.Groups(by...)
-	total := b.hours("total", "Inventory", ledger.RackSeconds, by, groups)
+	total := b.hours("total", "GPU inventory", ledger.RackSeconds, by, groups)
 	failures := b.failureCount(by)
 	const hoursPer1000Days = 24000
 	query := fmt.Sprintf("%d * %s / (%s)", hoursPer1000Days, failures.Query, total.Query)

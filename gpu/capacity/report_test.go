@@ -300,8 +300,8 @@ func TestReportExplainsWhatItLacks(t *testing.T) {
 		return out.String()
 	}
 	require.Contains(t, text("range=last-month"), "no entries in this time range")
-	require.NotContains(t, text("range=last-month"), "Inventory", "zeros would look like a result")
-	require.Contains(t, text("range=1d"), "Inventory")
+	require.NotContains(t, text("range=last-month"), "GPU inventory", "zeros would look like a result")
+	require.Contains(t, text("range=1d"), "GPU inventory")
 	require.NotContains(t, text("range=1d"), "are unknown")
 
 	require.NoError(t, s.append(t.Context(), promql.Matrix{{

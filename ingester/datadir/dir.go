@@ -68,7 +68,7 @@ func New(opts Options) *Dir {
 		}),
 		walCorruptions: factory.NewCounterVec(prometheus.CounterOpts{
 			Name: "varve_ingester_wal_corruptions_total",
-			Help: "Total number of damaged WALs, checkpoints and head chunk files, by kind. " +
+			Help: "Total number of damaged WALs, head checkpoints and head chunk files, by kind. " +
 				"A torn tail is expected after a crash; corruption indicates a disk fault.",
 		}, []string{"kind"}),
 		walLostBytes: factory.NewCounterVec(prometheus.CounterOpts{

@@ -135,7 +135,7 @@ func (d *Dir) LoadInventory(last clock.Saved) error {
 		return nil
 	}
 	if err != nil {
-		return fmt.Errorf("read inventory: %w", err)
+		return fmt.Errorf("read disk inventory: %w", err)
 	}
 	var record inventoryRecord
 	err = json.Unmarshal(data, &record)
@@ -143,7 +143,7 @@ func (d *Dir) LoadInventory(last clock.Saved) error {
 		err = errors.Join(err, tenant.Validate(name))
 	}
 	if err != nil {
-		d.opts.Logger.Warn("inventory is corrupt, files that were deleted may go unnoticed", "path", path, "err", err)
+		d.opts.Logger.Warn("disk inventory is corrupt, deleted files may go unnoticed", "path", path, "err", err)
 		return nil
 	}
 	// After a rollback, a build that knows no inventory may have had good reason to delete what it lists.
@@ -170,7 +170,7 @@ func (d *Dir) SaveInventory() error {
 	}
 	data, _ := json.Marshal(inventoryRecord{Clock: d.opts.Clock.Last(), Tenants: v.tenants}) // It cannot fail.
 	if err := disk.WriteFile(inventoryFile(d.opts.Path), data); err != nil {
-		return series.Errorf(series.Unavailable, "save inventory: %w", err)
+		return series.Errorf(series.Unavailable, "save disk inventory: %w", err)
 	}
 	v.unsaved = false
 	return nil
@@ -180,6 +180,6 @@ func (d *Dir) SaveInventory() error {
 // frees the space for the next attempt. A crash before the next attempt can only cause a needless report.
 func (d *Dir) TrySaveInventory() {
 	if err := d.SaveInventory(); err != nil {
-		d.opts.Logger.Warn("failed to save inventory, will retry", "err", err)
+		d.opts.Logger.Warn("failed to save disk inventory, will retry", "err", err)
 	}
 }

@@ -123,7 +123,7 @@ func (h *Head) startsIntact(path string) (bool, error) {
 	}
 	isIntact := payload != nil
 	if !isIntact {
-		h.opts.Logger.Warn("file is not a checkpoint of the head, or is corrupt", "path", path)
+		h.opts.Logger.Warn("file is not a head checkpoint, or is corrupt", "path", path)
 	}
 	return isIntact, nil
 }

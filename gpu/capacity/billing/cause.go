@@ -75,7 +75,7 @@ func (bk *Book) addCauses(ctx context.Context, query rules.QueryFunc, pending []
 		rd.StartInstant(&changes[i], expr, day.End)
 	}
 	if _, err := rd.Wait(); err != nil { // After a warning, the changes do not add up.
-		return fmt.Errorf("read the causes of corrections: %w", err)
+		return fmt.Errorf("read the causes of billing corrections: %w", err)
 	}
 
 	for i, day := range pending {

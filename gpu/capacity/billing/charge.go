@@ -229,7 +229,7 @@ func (bk *Book) StatementNotes(charges *Charges) (notes []string) {
 	isBilled := func(c *Charge) bool { return len(c.Seconds) > 0 && (c.Number > 0 || c.IsCorrection) }
 	if slices.ContainsFunc(charges.All, isBilled) {
 		notes = append(notes, fmt.Sprintf("The last closed month is %s. The hours and costs of teams and clusters are "+
-			"as billed, with any corrections. Other tables and all queries show the ledger as it is now.",
+			"as billed, with any billing corrections. Other tables and all queries show the ledger as it is now.",
 			bk.lastStatement().Month))
 	}
 	if bk.PerGPU && len(bk.statements) > 0 {
@@ -240,7 +240,7 @@ func (bk *Book) StatementNotes(charges *Charges) (notes []string) {
 			continue
 		}
 		if s.Currency != bk.Currency {
-			notes = append(notes, fmt.Sprintf("%s was closed in %s, so it has no costs or corrections in %s.",
+			notes = append(notes, fmt.Sprintf("%s was closed in %s, so it has no costs or billing corrections in %s.",
 				s.Month, s.Currency, bk.Currency))
 		}
 		switch {
@@ -251,7 +251,7 @@ func (bk *Book) StatementNotes(charges *Charges) (notes []string) {
 			notes = append(notes, fmt.Sprintf("When %s was closed: %s", s.Month, strings.Join(s.Notes, " ")))
 		}
 	}
-	return append(notes, describeLoss("there are no corrections for", charges.lostDays)...)
+	return append(notes, describeLoss("there are no billing corrections for", charges.lostDays)...)
 }
 
 // describeLoss returns a note on the effect of an incomplete ledger, unless there are no such days.

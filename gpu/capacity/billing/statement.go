@@ -227,7 +227,8 @@ func (bk Book) close(ctx context.Context, query rules.QueryFunc, force bool) (*s
 	provisionalFrom := bk.FirstProvisional(s.Start, s.End)
 	if !provisionalFrom.IsZero() && !force {
 		return nil, series.Errorf(series.Unavailable, "cannot close %s yet: its ledger is being computed from %s on, "+
-			"which usually takes minutes, but waits while a deletion can be undone; with --force, the rest becomes a correction",
+			"which usually takes minutes, but waits while a deletion can be undone; "+
+			"with --force, the rest becomes a billing correction",
 			s.Month, provisionalFrom.Format(tally.TimeFormat))
 	}
 
@@ -265,7 +266,7 @@ func (bk Book) close(ctx context.Context, query rules.QueryFunc, force bool) (*s
 	}
 	s.Days = days
 	s.Corrections = pending
-	s.Notes = append(s.Notes, describeLoss("there are no corrections for", lost)...)
+	s.Notes = append(s.Notes, describeLoss("there are no billing corrections for", lost)...)
 	s.Notes = append(s.Notes, bk.describeOmissions(days)...)
 	for _, day := range slices.Concat(s.Days, s.Corrections) {
 		if i := slices.IndexFunc(day.Lines, func(l lineItem) bool { return math.IsNaN(l.PerHour) }); i >= 0 {
