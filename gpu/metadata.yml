@@ -145,7 +145,7 @@ run_end_timestamp_seconds: Last time at which the run had GPUs.
 run_gpus: GPUs that the run holds.
 run_seconds: GPU-seconds of a run that one evaluation has booked, by phase.
 run_open_seconds: GPU-seconds of a job that have no phase yet.
-run_unsaved_seconds: Busy GPU-seconds since the last training checkpoint of a job that has lost its GPUs without success.
+run_unsaved_seconds: Busy GPU-seconds since the last training checkpoint of a job that lost its GPUs without success.
 run_billed_seconds: GPU-seconds of a run in one evaluation interval that its team pays for.
 run_node_seconds: Node-seconds of a job in one evaluation interval.
 run_interruptions: Interruptions of a job in one evaluation interval.

@@ -64,7 +64,7 @@ func (r *Report) WriteText(out io.Writer, width int, queries bool) error {
 		}
 		w.table(r.textColumns(t))
 		w.paragraph("", t.Omission())
-		if queries || t.ID != "periods" { // The note of the periods is about the queries.
+		if queries || t.ID != "periods" { // Its note is about the queries.
 			w.paragraph("", t.Note)
 		}
 		for _, c := range t.Columns {

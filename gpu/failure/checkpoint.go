@@ -14,7 +14,7 @@ import (
 const (
 	recordStage      = "failure_stage" // Tells a healthy fleet from a checkpoint that predates this stage.
 	recordFailure    = "failure"       // The value is lastOpen.
-	recordRepair     = "repair"        // The lastBroken of a failure, if it differs from lastOpen.
+	recordRepair     = "repair"        // The lastBroken of a failure, if that differs.
 	recordEvidence   = "evidence"      // The value is seen.
 	recordHold       = "hold"          // The value is last.
 	recordVictim     = "struck"        // An entry of Tracker.victims.

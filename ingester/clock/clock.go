@@ -90,9 +90,9 @@ func (c *Steady) Trusted(now int64) int64 {
 	return min(now, last.at(c.uptime(), now).Time)
 }
 
-// Load continues from the last reading of the previous process. Without such a reading, the wall clock is believed.
-// The downtime is not added to the reading, so a downtime of more than maxClockStep looks like a jump ahead.
-// Load returns what was saved, or the zero value.
+// Load continues from the last reading of the previous process. Without one, the wall clock is believed.
+// The downtime is not added to the reading, so one of more than maxClockStep looks like a jump ahead.
+// It returns what was saved, or the zero value.
 func (c *Steady) Load() Saved {
 	saved := Saved{reading: reading{uptime: c.uptime()}}
 	data, err := os.ReadFile(c.file)
