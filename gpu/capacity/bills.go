@@ -54,7 +54,7 @@ func (b builder) corrections() *Table {
 		}
 	}
 	measures := []measure{costOf("cost", "Cost", groups), hoursOf("change", "Change", groups)}
-	t := table("corrections", "Corrections", by, keys(groups), measures, measures[0])
+	t := table("corrections", "Billing corrections", by, keys(groups), measures, measures[0])
 	t.Note = "The ledger of these days has changed since they were closed. They keep their prices, and are billed in " +
 		"the given month."
 	return t
@@ -78,7 +78,7 @@ func costOf(id, title string, groups map[string]tally.Amounts) measure {
 	}
 }
 
-// checks returns none for a part of the fleet, because they cover whole clusters.
+// checks returns no checks for a report on a part of the fleet, because each check covers a whole cluster.
 func (b builder) checks() []billing.Check {
 	if b.SeesSubset() {
 		return nil

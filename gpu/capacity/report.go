@@ -104,7 +104,7 @@ var (
 
 var byWorkload = []string{"cluster", "team", "workload"}
 
-// titles are those of labels and states that are not just their capitalized names.
+// titles has the titles of labels and states that are not just their capitalized names.
 var titles = map[string]string{
 	"gpu": "GPU", "id": "ID", "uuid": "UUID", "part": "Part of incident", ledger.Idle: "Allocated but idle",
 }
@@ -172,7 +172,7 @@ func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, erro
 	}
 	for _, t := range report.Tables {
 		t.TotalRows = max(t.TotalRows, len(t.Rows))
-		if r.limit > 0 && t.ID != "periods" { // Its chart needs all rows.
+		if r.limit > 0 && t.ID != "periods" { // The chart of the periods needs all rows.
 			t.Rows = t.Rows[:min(r.limit, len(t.Rows))]
 		}
 	}
@@ -343,7 +343,7 @@ func (b builder) fleetMeasures(by ...string) []measure {
 	free := hours("free", "Free", ledger.Free)
 	busyShare := b.share("busyShare", "Busy share", ledger.TeamSeconds, by, groups, []string{ledger.Busy}, observedStates)
 	return slices.Concat(
-		[]measure{hours("total", "Inventory"), busyShare},
+		[]measure{hours("total", "GPU inventory"), busyShare},
 		b.allocation(ledger.TeamSeconds, by, groups),
 		[]measure{
 			free, ratio("fragmentation", "Fragmentation", b.hours("", "", ledger.StrandedSeconds, by, stranded), free),
@@ -419,7 +419,7 @@ func (b builder) failureCount(by []string) measure {
 
 func (b builder) failureRates(id, title string, by ...string) *Table {
 	groups := b.racks.Groups(by...)
-	total := b.hours("total", "Inventory", ledger.RackSeconds, by, groups)
+	total := b.hours("total", "GPU inventory", ledger.RackSeconds, by, groups)
 	failures := b.failureCount(by)
 	const hoursPer1000Days = 24000
 	query := fmt.Sprintf("%d * %s / (%s)", hoursPer1000Days, failures.Query, total.Query)
@@ -455,7 +455,7 @@ func (b builder) offenders() *Table {
 			return "down (" + faults[id].List("reason") + ")"
 		case len(inventory[id]) > 0:
 			return "working"
-		// Absence from the inventory means removal only if there is an inventory at all.
+		// A GPU's absence from the GPU inventory means that it was removed only if the GPU inventory is not empty.
 		case len(inventory) > 0:
 			return statusRemoved
 		}
@@ -592,7 +592,7 @@ func (b builder) notes() []string {
 	return append(notes, b.warnings...)
 }
 
-// provisionalHours returns the length of the evaluation gaps within the report. Those that overlap count twice.
+// provisionalHours returns the length of the evaluation gaps within the report. Gaps that overlap count twice.
 func (r *Request) provisionalHours() float64 {
 	var sum time.Duration
 	for _, gap := range r.EvaluationGaps {

@@ -10,7 +10,7 @@ import (
 	"github.com/varvedb/varve/gpu/source"
 )
 
-// Kinds of checkpoint records. A healthy node has none.
+// Kinds of records in the model checkpoint. A healthy node has none.
 const (
 	recordStage      = "failure_stage" // Tells a healthy fleet from a checkpoint that predates this stage.
 	recordFailure    = "failure"       // The value is lastOpen.
