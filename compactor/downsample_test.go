@@ -99,7 +99,7 @@ func TestDownsamplingOfRecordedData(t *testing.T) {
 				env.requireNoOrphans()
 
 				require.True(t, fine.OmitsAll())
-				require.Positive(t, fine.OmittedBytes, "older builds must take the block for a partial one")
+				require.Positive(t, fine.OmittedBytes, "only that marks the block as partial")
 				require.Zero(t, fine.LabelSets, "no metric has enough series for a projection")
 				if interval > 5*time.Minute {
 					require.True(t, coarse.OmitsAll())

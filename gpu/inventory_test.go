@@ -495,7 +495,7 @@ func TestRestoreIgnoresImpossibleHeartbeats(t *testing.T) {
 	addWorking(db, gpuA, 0, 40)
 	addWorking(db, gpuB, 0, 5) // Only the restored inventory knows it.
 	before := gputest.Replay(t, spec, db, minute(0), minute(29)).Recorded
-	for _, v := range []float64{4e9, 1, -1, math.Inf(1), math.NaN()} {
+	for _, v := range []float64{4e9, float64(minute(29))/1000 + 30, float64(minute(2)) / 1000, 1, -1, math.Inf(1), math.NaN()} {
 		for _, more := range []string{"", `{job="other"}`} {
 			stored := maps.Clone(db)
 			stored.Insert(before.Matrix()...)
@@ -510,22 +510,6 @@ func TestRestoreIgnoresImpossibleHeartbeats(t *testing.T) {
 				after.By(minute(40), "sum_over_time("+ledger.GPUSeconds+"[1h])", "uuid"),
 				"%s%s %v", output.MetricCompletion, more, v)
 		}
-	}
-}
-
-// These are the conditions under which builds with lanes continue from a step, and warn that they forget faults.
-func TestCheckpointAfterRollback(t *testing.T) {
-	t.Parallel()
-	db := memDB{}
-	addWorking(db, gpuA, 0, 20)
-	addWorking(db, gpuB, 0, 5)
-	o := gputest.Replay(t, defaultSpec(t, time.Minute), db, minute(0), minute(20))
-	for _, tc := range []struct{ name, expr string }{
-		{"step is complete", `count(varve:gpu_model_timestamp_seconds{lane=~"[0-9a-f]"} == time()) == 16`},
-		{"missing GPU is remembered", `varve:gpu_model_checkpoint{version="3", record="missing", uuid="b"}`},
-		{"warning is logged", `absent(varve:gpu_model_checkpoint_hash{version="3"})`},
-	} {
-		assert.Len(t, o.At(minute(20), tc.expr), 1, tc.name)
 	}
 }
 

@@ -151,7 +151,9 @@ func (p *pipeline) restore(c *checkpoint, in *source.Input) {
 	p.activity.Restore(p.allocation.GPUs, c.records, discard)
 	p.signals.Restore(c.records)
 	p.progress.Restore(c.records)
-	p.failures.Restore(p.allocation.Hosts, c.records)
+	if len(c.digests) > 0 { // Otherwise the nodes count as new, so that their old faults do not count as new failures.
+		p.failures.Restore(p.allocation.Hosts, c.records)
+	}
 	p.runs.Restore(c.records)
 }
 
@@ -161,13 +163,9 @@ const (
 	digestAfter  = "after"
 )
 
-// digestVersion hides the digests from builds that predate failure records. After a rollback, they thus warn that they
-// forget faults, but still read the records that they know.
-const digestVersion = output.CheckpointVersion + ".1"
-
 func addDigests(out *output.Writer, of string, all output.Digests) {
 	for cluster, digest := range all {
-		out.AddTotal(metricDigest, float64(digest), "version", digestVersion, "of", of, "cluster", cluster)
+		out.AddTotal(metricDigest, float64(digest), "version", output.CheckpointVersion, "of", of, "cluster", cluster)
 	}
 }
 

@@ -209,7 +209,7 @@ func New(cfg Config, opts Options) (*Ingester, error) {
 		appenders:     sync.Pool{New: func() any { return new(batchAppender) }},
 	}
 	i.dataDir = datadir.New(datadir.Options{
-		Path: cfg.Dir, MinFree: cfg.MinFreeDisk, FreeDisk: opts.freeDisk, Clock: i.steady, Now: opts.Now,
+		Path: cfg.Dir, MinFree: cfg.MinFreeDisk, FreeDisk: opts.freeDisk, Now: opts.Now,
 		OnDataLoss: opts.OnDataLoss, Shutdown: opts.Shutdown, Logger: opts.Logger, Registerer: opts.Registerer,
 	})
 	i.slots = placement.New(placement.Options{
@@ -246,8 +246,8 @@ func (i *Ingester) Start(ctx context.Context) error {
 		return err
 	}
 	i.dataDir.CheckSpace()
-	last := i.steady.Load() // The saved reading reveals downtime, which extends the out-of-order window.
-	if err := i.dataDir.LoadInventory(last); err != nil {
+	i.steady.Load() // The saved reading reveals downtime, which extends the out-of-order window.
+	if err := i.dataDir.LoadInventory(); err != nil {
 		return errors.Join(err, i.closeAll())
 	}
 	i.steady.Tick()

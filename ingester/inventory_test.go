@@ -1,7 +1,6 @@
 package ingester
 
 import (
-	"encoding/json"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -14,9 +13,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/scan/scantest"
-	"github.com/varvedb/varve/ingester/clock"
 	"github.com/varvedb/varve/ingester/datadir"
-	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -393,33 +390,4 @@ func TestUnwritableInventory(t *testing.T) {
 	require.NoError(t, os.Mkdir(obstacle, 0o777))
 	ti.writeAt(2 * time.Minute) // Only the first write needs the inventory.
 	require.Zero(t, ti.lossReports.Load())
-}
-
-// A build without inventories closes the idle tenant. It leaves the inventory as it is, and rewrites clock.File.
-func TestInventoryAfterRollback(t *testing.T) {
-	t.Parallel()
-	for _, c := range []struct {
-		name     string
-		ranAfter time.Duration // The last run of that build, relative to the last one of this build.
-		reported bool
-	}{
-		{name: "older build has run since", ranAfter: time.Minute, reported: false},
-		{name: "copy from before the upgrade", ranAfter: -time.Minute, reported: true},
-	} {
-		t.Run(c.name, func(t *testing.T) {
-			t.Parallel()
-			ti := newTestIngester(t, nil)
-			ti.writeAt(0)
-			require.NoError(t, ti.Close())
-			ti.remove(t, "a/"+head.Dir)
-			saved, err := json.Marshal(map[string]int64{"time": ti.clock.now().Add(c.ranAfter).UnixMilli()})
-			require.NoError(t, err)
-			require.NoError(t, os.WriteFile(filepath.Join(ti.cfg.Dir, clock.File), saved, 0o666))
-
-			ti.start()
-			require.Equal(t, c.reported, len(ti.lostRanges(0, 0)) > 0)
-			ti.restart()
-			require.Empty(t, *ti.lost.Load())
-		})
-	}
 }

@@ -98,7 +98,7 @@ func TestPartialBlocks(t *testing.T) {
 	want := results()
 
 	blocks := s.compacted(querier.DefaultConfig().ReplicaLabels, 0)
-	// Write partial blocks as older builds did: one with no metric at 5m, and one with the day's dense metrics at 1h.
+	// Write partial blocks: one with no metric at 5m, and one with the day's dense metrics at 1h.
 	for d, raw := range blocks {
 		isSparse := func(name string) bool { return intervals[name][d] == sparse }
 		for res, metrics := range map[downsample.Resolution][]string{

@@ -10,12 +10,12 @@ import (
 // block only speeds up queries. It never replaces raw samples, so retention does not count it, and it can be dropped at
 // any time.
 func (m *Manifest) Partial() bool {
-	isProjectedCopy := m.Disposable && !m.IsRaw() // Older builds recorded no OmittedBytes for those.
+	isProjectedCopy := m.Disposable && !m.IsRaw() // In the frozen fixtures, those have no OmittedBytes.
 	return m.OmittedBytes > 0 || isProjectedCopy
 }
 
-// OmitsAll reports whether a partial block has no aggregates, but at most a projection. Only older builds wrote
-// daily blocks with the aggregates of some metrics. It is false for the days of a monthly block, which share its files.
+// OmitsAll reports whether a partial block has no aggregates, but at most a projection. It is false for the days
+// of a monthly block, which share its files.
 func (m *Manifest) OmitsAll() bool { return m.Partial() && len(m.Data) == 0 }
 
 // filesWithSamples returns the files that a deletion or retention must consider. Those include the projections of a

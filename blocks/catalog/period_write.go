@@ -91,13 +91,7 @@ func (p *Period) OmittedBytes(a Aggregates) int64 {
 	if p.NeedsAggregates(a) {
 		return 0
 	}
-	// The estimate in a partial block does not shrink when retention removes series from the raw block. But it is the
-	// better one if an older build has measured it, and has recorded too little about the raw block.
-	raw := p.Compacted()
-	if raw.SeriesMillis == 0 && p.IsDownsampled(a) {
-		return a.Block.OmittedBytes
-	}
-	return raw.AggregateBytes(a.Width)
+	return p.Compacted().AggregateBytes(a.Width)
 }
 
 // HasAggregates reports whether a resolution has a complete block that needs no rebuild.

@@ -417,7 +417,7 @@ func checkFixtureModel(s *simulation) {
 	s.removeFiles("bucket/__varve__/late")
 	s.serveFlags = gpuModelFlags
 	s.start()
-	const missingSince = `varve:gpu_model_checkpoint{version="3",record="missing",uuid="1"}`
+	const missingSince = `max(varve:gpu_model_checkpoint{record="missing",uuid="1"})`
 	// GPU 1 stopped two hours before fixtureModelEnd, and its last sample is a minute older still.
 	want := fmt.Sprint(fixtureModelEnd.Add(-121 * time.Minute).Unix())
 	end := fixtureModelEnd.Add(3 * time.Hour)

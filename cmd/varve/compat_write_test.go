@@ -2,6 +2,7 @@ package main
 
 import (
 	"archive/zip"
+	"encoding/json"
 	"flag"
 	"fmt"
 	"io"
@@ -23,6 +24,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/cmd/varve/cli"
+	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 	"github.com/varvedb/varve/pkg/rules"
 )
@@ -32,6 +34,7 @@ var newFixture = flag.String("new-fixture", "", "write the fixtures of a release
 var (
 	fixtureModelEnd  = time.Date(2099, 11, 11, 0, 0, 0, 0, time.UTC) // GPU 0 stops here, two hours after GPU 1.
 	fixtureMonthly   = time.Date(2099, 12, 1, 0, 0, 0, 0, time.UTC)  // Has a monthly block of two days.
+	fixtureEstimated = time.Date(2100, 1, 20, 0, 0, 0, 0, time.UTC)  // Has only estimated aggregates.
 	fixtureStagedDay = time.Date(2100, 2, 6, 0, 0, 0, 0, time.UTC)   // Its deduplication was interrupted.
 	fixtureHADay     = time.Date(2100, 2, 7, 0, 0, 0, 0, time.UTC)   // Has both replicas, and a copy in two shards.
 	fixtureOpenRange = time.Date(2100, 2, 9, 12, 0, 0, 0, time.UTC)  // Has disposable blocks.
@@ -121,6 +124,7 @@ func (s *simulation) writeFixtureHistory() {
 	s.serveFlags = nil
 	s.restart()
 	s.importFixtureDay()
+	s.importFixtureEstimates()
 	s.importSeries(pastSeries{"monthly", fixtureMonthly.Add(23 * time.Hour), fixtureMonthly.Add(25 * time.Hour)})
 	s.rules = fixtureRetention()
 	s.restart()
@@ -310,4 +314,26 @@ func (s *simulation) importFixtureDay() {
 	env := cli.Env{Ctx: s.t.Context(), Stdout: io.Discard, Stderr: io.Discard, Now: s.readClock}
 	require.NoError(s.t, run(env, append([]string{"import", filepath.Dir(dir), "--tenant=" + modelTenant}, s.flags()...)))
 	s.importSeries(pastSeries{"hist", fixtureDay.Add(time.Hour), fixtureDay.Add(2 * time.Hour)})
+}
+
+// importFixtureEstimates imports a block that Thanos has downsampled to five minutes. Its series has the value i in
+// minute i of the day.
+func (s *simulation) importFixtureEstimates() {
+	dir := blocktest.Write(s.t, func(app storage.AppenderV2) {
+		for i := range 1440 {
+			at := fixtureEstimated.Add(time.Duration(i)*time.Minute + 30*time.Second).UnixMilli()
+			_, err := app.Append(0, labels.FromStrings("__name__", "estimated"), 0, at, float64(i), nil, nil,
+				storage.AppendV2Options{})
+			require.NoError(s.t, err)
+		}
+	})
+	meta, err := bucket.ParseMeta(contentOf(s.t, dir, bucket.MetaFile))
+	require.NoError(s.t, err)
+	meta.Thanos.Downsample.Resolution = (5 * time.Minute).Milliseconds()
+	content, err := json.Marshal(meta)
+	require.NoError(s.t, err)
+	require.NoError(s.t, os.WriteFile(filepath.Join(dir, bucket.MetaFile), content, 0o666))
+
+	env := cli.Env{Ctx: s.t.Context(), Stdout: io.Discard, Stderr: io.Discard, Now: s.readClock}
+	require.NoError(s.t, run(env, append([]string{"import", filepath.Dir(dir), "--tenant=" + modelTenant}, s.flags()...)))
 }

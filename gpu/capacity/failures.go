@@ -15,6 +15,7 @@ import (
 	"github.com/varvedb/varve/gpu/failure"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
@@ -33,8 +34,6 @@ type failureData struct {
 	records tally.Amounts  // One for each reason, with the Unix time of its end.
 	losses  tally.Timeline // GPU-seconds by hour. They include all unhealthy time, for the table of GPUs.
 	holders tally.Amounts  // The workloads that held the nodes of the failures that opened in the range.
-	// withoutID is not empty if the range has failures from a build that wrote no records.
-	withoutID tally.Amounts
 }
 
 // readFailures starts to fill d.
@@ -54,20 +53,21 @@ func (r *Request) readFailures(rd *tally.Reader, d *failureData) {
 	readLosses(ledger.WorkloadSeconds, "failed_node workload", tally.InState(ledger.Blocked), hasID)
 	readLosses(ledger.TeamSeconds, "failed_node", tally.InState(ledger.Unavailable), hasID)
 
-	rd.StartInstant(&d.withoutID, r.Total(failure.MetricFailedParts, nil, `failure=""`), r.End)
-	rd.StartInstant(&d.withoutID, r.Total(ledger.TeamSeconds, nil, `failed_uuid!=""`), r.End)
+	rd.Go(func() error { return r.checkFailureIDs(rd) })
 }
 
-// describeUnlisted returns a note if the range has failures without records.
-func (r *Request) describeUnlisted(d failureData) []string {
-	if len(d.withoutID) == 0 {
-		return nil
+// checkFailureIDs fails if the range has a failure without an ID, which would otherwise seem not to have happened.
+func (r *Request) checkFailureIDs(rd *tally.Reader) error {
+	var found tally.Amounts
+	expr := r.Total(failure.MetricFailedParts, nil, `failure=""`) + " or " +
+		r.Total(ledger.TeamSeconds, nil, `failed_uuid!=""`)
+	if err := rd.Instant(&found, expr, r.End); err != nil || len(found) == 0 {
+		return err
 	}
-	return []string{fmt.Sprintf("Failures that an earlier build of Varve recorded are not listed, and are left out of "+
-		"the cost of failures. A backfill lists them, but also bills those whole days by today's rules. It needs their "+
-		"raw samples, and a server with --web.enable-admin-api. Run on one line: "+
-		"varve rules backfill --gpu --replace --start=%s --end=%s --tenant=%s",
-		r.Start.Format(time.RFC3339), r.End.Format(time.RFC3339), r.Tenant)}
+	return series.Errorf(series.Invalid, "the ledger has failures in an unsupported format; choose a later range, or "+
+		"recompute this one. That bills those whole days by today's rules, and needs their raw samples and a server with "+
+		"--web.enable-admin-api. Run on one line: varve rules backfill --gpu --replace --start=%s --end=%s --tenant=%s",
+		r.Start.Format(time.RFC3339), r.End.Format(time.RFC3339), r.Tenant)
 }
 
 // minNotedExporterOnly is the share of a cluster's GPU time without a scheduler from which its failures are unreliable.

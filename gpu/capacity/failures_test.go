@@ -78,31 +78,26 @@ func TestStandingFaultIsAHint(t *testing.T) {
 	require.Equal(t, []string{"cordoned | GpuPowerWatch"}, report.lines("unexplained", "reasons hints"))
 }
 
-func TestFailuresOfAnEarlierBuild(t *testing.T) {
-	const command = "varve rules backfill --gpu --replace --start="
-	for _, c := range []struct {
-		name, metric, labels string
-		isNoted              bool
-	}{
-		{"failed GPU", failure.MetricFailedParts, "uuid=u1", true},
-		{"repair that began before the range", ledger.TeamSeconds, "state=unavailable failed_uuid=u1", true},
-		{"this build", failure.MetricFailedParts, "uuid=u1 failure=20260330-000000-00000000", false},
+func TestRefusesFailuresWithoutID(t *testing.T) {
+	for _, c := range []struct{ name, metric, labels string }{
+		{"failed GPU", failure.MetricFailedParts, "uuid=u1"},
+		{"repair that began before the range", ledger.TeamSeconds, "state=unavailable failed_uuid=u1"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			s := newStore(t)
 			s.book(0, 1, 1, "state=free")
 			s.during(0, 1, 1, c.metric, c.labels)
 			for _, path := range []string{"/", SuspectsPath} {
-				require.Equal(t, c.isNoted, strings.Contains(s.get(path, http.StatusOK), command), path)
+				require.Contains(t, s.get(path, http.StatusBadRequest), "varve rules backfill --gpu --replace --start=", path)
 			}
 		})
 	}
 }
 
-// A backfill replaces failed_uuid by an ID, and any recomputation can change an ID.
+// Any recomputation can change the ID of a failure.
 func TestRelabeledFailureChangesNoBill(t *testing.T) {
 	before, after := newStore(t), newStore(t)
-	for s, label := range map[*store]string{before: " failed_uuid=u1", after: after.fail(0, 2, "node=n1")} {
+	for s, label := range map[*store]string{before: " failure=other", after: after.fail(0, 2, "node=n1")} {
 		s.book(0, 2, 1, "state=busy team=a")
 		s.book(0, 2, 7, "state=blocked team=a failed_node=n1"+label)
 		s.during(0, 2, 8*3600, ledger.TotalSeconds, "")

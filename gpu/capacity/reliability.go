@@ -72,8 +72,7 @@ func (b builder) reliabilityMeasures(by ...string) (rows []string, measures []me
 	recordedHours := b.recorded.Within(b.Start, b.End).Sum() / 3600
 	column := func(id, title, unit string, value func(reliability, string) float64) measure {
 		return measure{Column{ID: id, Title: title, Unit: unit}, func(key string) float64 {
-			// Most of a failure belongs to no team, and those of an earlier build would seem not to have happened.
-			if b.SeesSubset() || len(b.withoutID) > 0 {
+			if b.SeesSubset() { // Most of a failure belongs to no team.
 				return math.NaN()
 			}
 			return value(groups[key], key)

@@ -583,7 +583,6 @@ func (b builder) notes() []string {
 			"busy, or as idle if the workload was idle before.", hours))
 	}
 	notes = append(notes, b.unreliable...)
-	notes = append(notes, b.describeUnlisted(b.failureData)...)
 	notes = append(notes, billing.DescribeDifferences(b.checks())...)
 	notes = append(notes, billing.DescribeUnowned(b.unowned, b.data.teams.Where("state", ledger.Busy))...)
 	notes = append(notes, b.PriceNotes(b.data.teams)...)

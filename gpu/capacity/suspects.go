@@ -101,7 +101,6 @@ func FindSuspects(ctx context.Context, query rules.QueryFunc, scope tally.Scope)
 		s.Notes = append(s.Notes, fmt.Sprintf("The ledger covers only %.1f of the 28 days.", days))
 	}
 	s.Notes = append(s.Notes, unreliable...)
-	s.Notes = append(s.Notes, r.describeUnlisted(failures)...)
 
 	nodes := map[string]*Suspect{}
 	at := func(cluster, node string) *Suspect {

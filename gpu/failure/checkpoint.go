@@ -12,20 +12,18 @@ import (
 
 // Kinds of checkpoint records. A healthy node has none.
 const (
-	recordStage      = "failure_stage" // Tells a healthy fleet from a checkpoint that predates this stage.
-	recordFailure    = "failure"       // The value is lastOpen.
-	recordRepair     = "repair"        // The lastBroken of a failure, if that differs.
-	recordEvidence   = "evidence"      // The value is seen.
-	recordHold       = "hold"          // The value is last.
-	recordVictim     = "struck"        // An entry of Tracker.victims.
-	recordOutage     = "outage"        // The value is since.
-	recordWithdrawal = "withdrawal"    // Likewise.
-	recordUnlisted   = "unlisted"      // The value is lastListed.
-	recordBlock      = "block"         // The value is seen.
+	recordFailure    = "failure"    // The value is lastOpen.
+	recordRepair     = "repair"     // The lastBroken of a failure, if that differs.
+	recordEvidence   = "evidence"   // The value is seen.
+	recordHold       = "hold"       // The value is last.
+	recordVictim     = "struck"     // An entry of Tracker.victims.
+	recordOutage     = "outage"     // The value is since.
+	recordWithdrawal = "withdrawal" // Likewise.
+	recordUnlisted   = "unlisted"   // The value is lastListed.
+	recordBlock      = "block"      // The value is seen.
 )
 
 func (t *Tracker) save() {
-	t.out.SaveOfFleet(recordStage, 1)
 	for _, f := range t.failures {
 		t.out.SaveOfNode(f.NodeKey, recordFailure, source.Seconds(f.lastOpen),
 			"failure", f.ID, "rack", f.rack, "model", f.model, "reason", f.cause.Reason, "source", f.cause.Source,
@@ -98,9 +96,6 @@ func (t *Tracker) outageIn(r output.Record) outage {
 
 // Restore gives a new tracker the state after the current step. A deletion may have removed any of the records.
 func (t *Tracker) Restore(hosts map[source.NodeKey]*allocation.Host, records output.Records) {
-	if len(records[recordStage]) == 0 {
-		return // The nodes count as new, or their old faults would.
-	}
 	t.previous = t.step.Time
 	for _, r := range records[recordFailure] {
 		t.add(&Failure{

@@ -16,13 +16,14 @@ import (
 
 // The series by which a step can be continued.
 const (
+	// MetricCompletion has 16 equal copies in the frozen fixtures, so no query may sum or count its series.
 	MetricCompletion = source.ModelPrefix + "model_timestamp_seconds"
 	MetricCheckpoint = source.ModelPrefix + "model_checkpoint"
 )
 
 // CheckpointVersion is the value of the label "version". It must change with the meaning of any record, and with any
 // change of the computation that must not be applied to recorded steps, unless a built-in source changes with it.
-const CheckpointVersion = "3"
+const CheckpointVersion = "4"
 
 // Record is one series of a checkpoint. Its labels are its fields.
 type Record struct {

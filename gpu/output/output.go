@@ -159,16 +159,8 @@ func (o *Writer) total(metric string, pairs []string) *outputSeries {
 	return s
 }
 
-// MarkerLanes has the label "lane" of each copy of the completion marker. Earlier builds ignore a step that lacks one,
-// so after a rollback they would silently continue from the last step before the upgrade.
-const MarkerLanes = "0123456789abcdef"
-
 // AddCompletionMarker declares that the step is complete.
-func (o *Writer) AddCompletionMarker() {
-	for _, lane := range MarkerLanes {
-		o.AddTotal(MetricCompletion, source.Seconds(o.Time), "lane", string(lane))
-	}
-}
+func (o *Writer) AddCompletionMarker() { o.AddTotal(MetricCompletion, source.Seconds(o.Time)) }
 
 // find returns the series with a key, which it adds if necessary.
 func (g *seriesGroup) find(key uint64) (_ *outputSeries, isNew bool) {

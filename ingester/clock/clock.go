@@ -46,19 +46,12 @@ func New(dir string, now func() time.Time, uptime func() time.Duration, log *slo
 	return c
 }
 
+// reading is the content of File.
 type reading struct {
 	Time    int64         `json:"time"`    // Unix ms.
 	Offset  int64         `json:"offset"`  // The wall clock minus Time at the last jump, in ms.
 	Doubted time.Duration `json:"doubted"` // The uptime since that jump.
 	uptime  time.Duration // At the time of this reading.
-}
-
-// Saved is the content of File.
-type Saved struct {
-	reading
-	// HasInventory is always saved as true. Every start rewrites the file, so a build that does not know the field
-	// gives itself away by dropping it.
-	HasInventory bool `json:"has_inventory"`
 }
 
 // at returns the reading for a later uptime, at which the wall clock shows now (Unix ms).
@@ -91,22 +84,12 @@ func (c *Steady) Trusted(now int64) int64 {
 
 // Load continues from the last reading of the previous process. Without one, the wall clock is believed.
 // The downtime is not added to the reading, so one of more than maxClockStep looks like a jump ahead.
-// It returns what was saved, or the zero value.
-func (c *Steady) Load() Saved {
-	saved := Saved{reading: reading{uptime: c.uptime()}}
-	data, err := os.ReadFile(c.file)
-	if err != nil {
-		return Saved{}
+func (c *Steady) Load() {
+	saved := reading{uptime: c.uptime()}
+	if data, err := os.ReadFile(c.file); err == nil && json.Unmarshal(data, &saved) == nil {
+		c.last.Store(&saved)
 	}
-	if err := json.Unmarshal(data, &saved); err != nil {
-		return Saved{}
-	}
-	c.last.Store(&saved.reading)
-	return saved
 }
-
-// Last returns the last reading, in Unix ms.
-func (c *Steady) Last() int64 { return c.last.Load().Time }
 
 // Tick takes and saves a reading. Calls must not overlap.
 func (c *Steady) Tick() {
@@ -120,7 +103,7 @@ func (c *Steady) Tick() {
 			"by", time.Duration(now-next.Time)*time.Millisecond)
 	}
 
-	data, _ := json.Marshal(Saved{reading: next, HasInventory: true}) // It cannot fail.
+	data, _ := json.Marshal(next) // It cannot fail.
 	// An outdated reading only extends the window, and a failing disk is reported elsewhere.
 	_ = disk.WriteFile(c.file, data)
 }

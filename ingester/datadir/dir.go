@@ -28,7 +28,6 @@ type Options struct {
 	Path       string
 	MinFree    int64 // In bytes. Below that, the directory counts as not writable.
 	FreeDisk   func(dir string) (int64, error)
-	Clock      *clock.Steady
 	Now        func() time.Time
 	OnDataLoss func(series.LostRange) error // Called before the evidence of a loss is repaired.
 	Shutdown   func()                       // Called once, by Fail.

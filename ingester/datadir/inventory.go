@@ -16,7 +16,6 @@ import (
 
 	"github.com/oklog/ulid/v2"
 
-	"github.com/varvedb/varve/ingester/clock"
 	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/series"
@@ -43,8 +42,6 @@ const (
 
 // inventoryRecord is the content of the file.
 type inventoryRecord struct {
-	// Clock is the steady clock's last reading when the file was saved; see LoadInventory.
-	Clock int64 `json:"clock"`
 	// Tenants has the tenants that have a head. Its values are immutable.
 	Tenants map[string]TenantInventory `json:"tenants"`
 }
@@ -124,8 +121,8 @@ func inventoryFile(dir string) string {
 	return filepath.Join(parent, inventoryPrefix+name+".json")
 }
 
-// LoadInventory reads the file, given the clock that the last process has saved.
-func (d *Dir) LoadInventory(last clock.Saved) error {
+// LoadInventory reads the file.
+func (d *Dir) LoadInventory() error {
 	path := inventoryFile(d.opts.Path)
 	data, err := os.ReadFile(path)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -142,11 +139,6 @@ func (d *Dir) LoadInventory(last clock.Saved) error {
 	if err != nil {
 		d.opts.Logger.Warn("inventory is corrupt, files that were deleted may go unnoticed", "path", path, "err", err)
 		return nil
-	}
-	// After a rollback, a build that knows no inventory may have had good reason to delete what it lists.
-	olderBuildRanSince := !last.HasInventory && last.Time > record.Clock
-	if olderBuildRanSince {
-		return os.Remove(path)
 	}
 	d.inventory.mu.Lock()
 	defer d.inventory.mu.Unlock()
@@ -165,7 +157,7 @@ func (d *Dir) SaveInventory() error {
 	if err := d.CheckLock(); err != nil {
 		return err // The file may now belong to another process.
 	}
-	data, _ := json.Marshal(inventoryRecord{Clock: d.opts.Clock.Last(), Tenants: v.tenants}) // It cannot fail.
+	data, _ := json.Marshal(inventoryRecord{Tenants: v.tenants}) // It cannot fail.
 	if err := disk.WriteFile(inventoryFile(d.opts.Path), data); err != nil {
 		return series.Errorf(series.Unavailable, "save inventory: %w", err)
 	}

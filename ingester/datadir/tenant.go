@@ -20,6 +20,7 @@ import (
 // Entries in a tenant's directory.
 const (
 	// OldHeadMarker is an empty file that says that the tenant has a head, in a directory without an inventory.
+	// It is never written, and is read only for the frozen fixture v0.1.0.zip.
 	OldHeadMarker = "has-head"
 	// quarantineDir holds blocks and other files that could not be read.
 	quarantineDir = "quarantine"

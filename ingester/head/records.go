@@ -58,10 +58,6 @@ type seriesState struct {
 }
 
 func putState(e *encoding.Encbuf, state seriesState) {
-	// Older builds assume that no steady sample is a stale marker. A negative span makes them trust no earlier sample.
-	if state.stale {
-		state.pace.Span = -state.pace.Span
-	}
 	e.PutByte(tagState)
 	e.PutVarint64(state.pace.Last)
 	e.PutUvarint32(uint32(state.pace.Span))
@@ -84,9 +80,6 @@ func decodeState(d *encoding.Decbuf) (state seriesState) {
 	state.pace.Longest = int32(d.Uvarint32())
 	state.pace.Offset = int32(d.Uvarint32())
 	state.stale = d.Byte() == 1
-	if state.stale {
-		state.pace.Span = -state.pace.Span // See putState.
-	}
 	state.open.encoding = chunkenc.Encoding(d.Byte())
 	state.open.data = d.UvarintBytes()
 	return state

@@ -20,11 +20,6 @@ func TestCheckpointKeepsPace(t *testing.T) {
 			require.NoError(t, d.Err())
 			require.Equal(t, pace, got.pace)
 			require.Equal(t, stale, got.stale)
-
-			// An older build takes the span as it is, and must not find the stale marker among the steady samples.
-			older := encoding.Decbuf{B: e.B[1:]}
-			older.Varint64()
-			require.Equal(t, stale, int32(older.Uvarint32()) <= 0)
 		})
 	}
 }

@@ -43,42 +43,20 @@ func TestLargeScansAreCompressed(t *testing.T) {
 	}
 }
 
-// earlierWriteServer does not say that it accepts compression.
-type earlierWriteServer struct{ *WriteServer }
-
-func (s earlierWriteServer) Append(
-	ctx context.Context, in *ingesterpb.AppendRequest,
-) (*ingesterpb.AppendResponse, error) {
-	out, err := s.WriteServer.Append(ctx, in)
-	if err == nil {
-		out.AcceptsCompression = false
-	}
-	return out, err
-}
-
 type discarder struct{}
 
 func (discarder) Append(context.Context, string, *series.Batch, *series.AppendResult) error {
 	return nil
 }
 
-func TestWritesAreCompressedOnceAccepted(t *testing.T) {
-	current := NewWriteServer(discarder{}, 1<<30, nil)
-	for name, server := range map[string]ingesterpb.IngesterServer{
-		"this build": current, "an earlier build": earlierWriteServer{current},
-	} {
-		t.Run(name, func(t *testing.T) {
-			var saved savings
-			register := func(s *grpc.Server) { ingesterpb.RegisterIngesterServer(s, server) }
-			client := NewWriteClient("ingester", connect(t, register, grpc.WithStatsHandler(&saved)))
-			var b series.Batch
-			for range 100 {
-				b.Metadata = append(b.Metadata, series.Metadata{Family: "gpu_temperature"})
-			}
-			require.NoError(t, client.Append(t.Context(), "a", &b, &series.AppendResult{}))
-			require.Zero(t, saved.Load())
-			require.NoError(t, client.Append(t.Context(), "a", &b, &series.AppendResult{}))
-			require.Equal(t, server == current, saved.Load() > 0)
-		})
+func TestWritesAreCompressed(t *testing.T) {
+	var saved savings
+	register := func(s *grpc.Server) { ingesterpb.RegisterIngesterServer(s, NewWriteServer(discarder{}, 1<<30, nil)) }
+	client := NewWriteClient("ingester", connect(t, register, grpc.WithStatsHandler(&saved)))
+	var b series.Batch
+	for range 100 {
+		b.Metadata = append(b.Metadata, series.Metadata{Family: "gpu_temperature"})
 	}
+	require.NoError(t, client.Append(t.Context(), "a", &b, &series.AppendResult{}))
+	require.Positive(t, saved.Load())
 }

@@ -106,7 +106,7 @@ func (s *readServer) scan(
 		}
 		defer sel.Close()
 		if sel.Summary().Series > source.FewSeries {
-			_ = grpc.SetSendCompressor(ctx, transport.Compressor) // It fails if the querier runs an earlier build.
+			_ = grpc.SetSendCompressor(ctx, transport.Compressor) // If it fails, frames are sent uncompressed.
 		}
 		frame := s.getFrame()
 		defer s.putFrame(frame)

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"slices"
 	"sync"
-	"sync/atomic"
 
 	"google.golang.org/grpc"
 
@@ -20,9 +19,6 @@ type WriteClient struct {
 	name  string
 	rpc   ingesterpb.IngesterClient
 	calls sync.Pool // of *Call
-	// compresses is set once the ingester has said that it accepts that, which one of an earlier build does not. A client
-	// talks to a single process; see transport.ForMember.
-	compresses atomic.Bool
 }
 
 // NewWriteClient returns a client for the ingester on conn. name identifies the ingester in errors.
@@ -165,18 +161,13 @@ func (call *Call) Size() int {
 
 // Do sends the request and waits for the response.
 func (call *Call) Do(ctx context.Context) error {
-	var options []grpc.CallOption
-	if call.client.compresses.Load() {
-		options = append(options, grpc.UseCompressor(transport.Compressor))
-	}
-	out, err := call.client.rpc.Append(ctx, &call.in, options...)
+	out, err := call.client.rpc.Append(ctx, &call.in, grpc.UseCompressor(transport.Compressor))
 	if err != nil {
 		return transport.FromStatus("ingester "+call.client.name, err)
 	}
 	if err := call.validate(out); err != nil {
 		return series.Errorf(series.Internal, "invalid response from ingester %s: %w", call.client.name, err)
 	}
-	call.client.compresses.Store(out.GetAcceptsCompression())
 	call.out = out
 	for _, i := range out.GetUnknown() {
 		call.unknown = append(call.unknown, call.batchIndex(i))

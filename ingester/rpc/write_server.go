@@ -286,10 +286,8 @@ func (req *request) response(labeledIndexes []uint32) *ingesterpb.AppendResponse
 		NotStored:       req.notStored,
 		RejectedMessage: req.res.Rejected.First,
 		DroppedMessage:  req.res.Dropped.First,
-
-		AcceptsCompression: true,
-		Rejected:           toCounts(&req.res.Rejected),
-		Dropped:            toCounts(&req.res.Dropped),
+		Rejected:        toCounts(&req.res.Rejected),
+		Dropped:         toCounts(&req.res.Dropped),
 	}
 	for _, i := range labeledIndexes {
 		ref := req.batch.Entries[i].Ref

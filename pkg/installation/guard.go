@@ -132,10 +132,10 @@ func (g *Guard) claim(ctx context.Context, current, next Record) error {
 func (g *Guard) save(change func(*diskRecord)) error {
 	next := g.disk
 	change(&next)
+	next.Format = dirFormat
 	if next == g.disk {
 		return nil
 	}
-	next.Format = dirFormat
 	data, _ := json.Marshal(next) // Cannot fail.
 	if err := disk.WriteFile(filepath.Join(g.cfg.Dir, File), data); err != nil {
 		return err

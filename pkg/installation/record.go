@@ -28,7 +28,7 @@ const (
 	Object = "__varve__/" + File
 
 	// dirFormat is the format of a data directory.
-	dirFormat = 2
+	dirFormat = 3
 
 	idLength = 12 // 60 bits. IDs are gossiped, where space is scarce.
 )

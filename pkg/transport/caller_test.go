@@ -7,7 +7,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
 	"github.com/varvedb/varve/pkg/auth"
@@ -69,10 +68,6 @@ func TestCallsCarryAccounting(t *testing.T) {
 	seen := make(chan accounting, 1)
 	direct := witness{seen: seen}.start(t, serve, dial)
 	relayed := witness{next: direct}.start(t, serve, dial)
-	// Members of earlier builds neither send nor read the headers.
-	plainDial := []grpc.DialOption{grpc.WithTransportCredentials(insecure.NewCredentials())}
-	fromEarlierBuild := witness{seen: seen}.start(t, serve, plainDial)
-	toEarlierBuild := witness{seen: seen}.start(t, nil, dial)
 
 	model := accounting{principal: auth.Principal{Name: ":gpu-model"}, routine: true}
 	user := accounting{principal: auth.Principal{Name: "sso:Zoë\n"}}
@@ -90,8 +85,6 @@ func TestCallsCarryAccounting(t *testing.T) {
 			sent: accounting{principal: admin}, want: accounting{principal: auth.Principal{Name: "root"}},
 		},
 		{name: "through another member", client: relayed, sent: model, want: model},
-		{name: "from an earlier build", client: fromEarlierBuild, sent: model},
-		{name: "to an earlier build", client: toEarlierBuild, sent: model},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			ctx := auth.NewContext(t.Context(), &c.sent.principal)

@@ -8,8 +8,7 @@ import (
 	"google.golang.org/grpc/encoding"
 )
 
-// Compressor is the name of a gRPC compressor that uses S2, a faster and stronger variant of Snappy. Members of earlier
-// builds lack it.
+// Compressor is the name of a gRPC compressor that uses S2, a faster and stronger variant of Snappy.
 const Compressor = "s2"
 
 // gRPC takes compressors only during initialization.

@@ -235,12 +235,11 @@ type AppendResponse struct {
 	Dropped    []*Count     `protobuf:"bytes,8,rep,name=dropped,proto3" json:"dropped,omitempty"`    // Exemplars and metadata, which do not fail the request.
 	Rejected   []*Count     `protobuf:"bytes,12,rep,name=rejected,proto3" json:"rejected,omitempty"` // Samples and histograms.
 	// These describe the first item with each outcome.
-	RejectedMessage    string `protobuf:"bytes,9,opt,name=rejected_message,json=rejectedMessage,proto3" json:"rejected_message,omitempty"`
-	ShedMessage        string `protobuf:"bytes,10,opt,name=shed_message,json=shedMessage,proto3" json:"shed_message,omitempty"`
-	DroppedMessage     string `protobuf:"bytes,11,opt,name=dropped_message,json=droppedMessage,proto3" json:"dropped_message,omitempty"`
-	AcceptsCompression bool   `protobuf:"varint,13,opt,name=accepts_compression,json=acceptsCompression,proto3" json:"accepts_compression,omitempty"` // Later requests to this process may use transport.Compressor.
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	RejectedMessage string `protobuf:"bytes,9,opt,name=rejected_message,json=rejectedMessage,proto3" json:"rejected_message,omitempty"`
+	ShedMessage     string `protobuf:"bytes,10,opt,name=shed_message,json=shedMessage,proto3" json:"shed_message,omitempty"`
+	DroppedMessage  string `protobuf:"bytes,11,opt,name=dropped_message,json=droppedMessage,proto3" json:"dropped_message,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *AppendResponse) Reset() {
@@ -355,13 +354,6 @@ func (x *AppendResponse) GetDroppedMessage() string {
 		return x.DroppedMessage
 	}
 	return ""
-}
-
-func (x *AppendResponse) GetAcceptsCompression() bool {
-	if x != nil {
-		return x.AcceptsCompression
-	}
-	return false
 }
 
 // NotStored lists the items of one entry that were rejected, shed or dropped for the same reason.
@@ -504,7 +496,7 @@ const file_ingester_proto_rawDesc = "" +
 	"\x12metric_family_name\x18\x01 \x01(\tR\x10metricFamilyName\x12\x12\n" +
 	"\x04type\x18\x02 \x01(\tR\x04type\x12\x12\n" +
 	"\x04unit\x18\x03 \x01(\tR\x04unit\x12\x12\n" +
-	"\x04help\x18\x04 \x01(\tR\x04help\"\xfb\x03\n" +
+	"\x04help\x18\x04 \x01(\tR\x04help\"\xd0\x03\n" +
 	"\x0eAppendResponse\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x06R\x05epoch\x12\x12\n" +
 	"\x04refs\x18\x02 \x03(\x04R\x04refs\x12\x18\n" +
@@ -521,8 +513,7 @@ const file_ingester_proto_rawDesc = "" +
 	"\x10rejected_message\x18\t \x01(\tR\x0frejectedMessage\x12!\n" +
 	"\fshed_message\x18\n" +
 	" \x01(\tR\vshedMessage\x12'\n" +
-	"\x0fdropped_message\x18\v \x01(\tR\x0edroppedMessage\x12/\n" +
-	"\x13accepts_compression\x18\r \x01(\bR\x12acceptsCompression\"W\n" +
+	"\x0fdropped_message\x18\v \x01(\tR\x0edroppedMessageJ\x04\b\r\x10\x0e\"W\n" +
 	"\tNotStored\x12\x14\n" +
 	"\x05entry\x18\x01 \x01(\rR\x05entry\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\x12\x1c\n" +

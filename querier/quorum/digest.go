@@ -76,7 +76,7 @@ func (s *selection) compareDigests(req source.Request) {
 			for k := range digests[i] {
 				digests[i][k].Known = false
 			}
-		default: // It runs an earlier build, or has too many groups.
+		default: // It has too many groups.
 			return
 		}
 	}

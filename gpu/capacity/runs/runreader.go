@@ -426,9 +426,9 @@ func DescribeMissing(ctx context.Context, query rules.QueryFunc, s tally.Scope) 
 		return nil, err
 	}
 
-	reason := "an earlier build of Varve recorded them"
+	reason := "their varve:run_* series are missing"
 	if s.Restriction != "" {
-		reason += ", or this credential cannot see their runs"
+		reason += ", or this credential cannot see them"
 	}
 	utc := func(seconds int64) string { return time.Unix(seconds, 0).UTC().Format(time.RFC3339) }
 	return []string{fmt.Sprintf("Runs and goodput leave out %d of the hours, because %s. A backfill adds them, but also "+

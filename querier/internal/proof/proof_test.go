@@ -210,10 +210,10 @@ func TestThirdCopiesArriveDuringQueries(t *testing.T) {
 	})
 }
 
-// earlierBuild ignores the offer of a digest read, as an ingester does that does not know the field.
-type earlierBuild struct{ grpc.ServerStream }
+// withoutDigests declines the offer of a digest read, as an ingester does that has too many groups.
+type withoutDigests struct{ grpc.ServerStream }
 
-func (s earlierBuild) RecvMsg(m any) error {
+func (s withoutDigests) RecvMsg(m any) error {
 	err := s.ServerStream.RecvMsg(m)
 	if lookup, ok := m.(*storepb.ScanRequest); ok {
 		lookup.Output = nil
@@ -221,7 +221,7 @@ func (s earlierBuild) RecvMsg(m any) error {
 	return err
 }
 
-func TestMemberOfEarlierBuild(t *testing.T) {
+func TestMemberWithoutDigests(t *testing.T) {
 	forEachSeed(t, "one of three", func(t *testing.T, seed uint64) {
 		h := newHistory(seed, halfPast)
 		h.addFleet()
@@ -232,7 +232,7 @@ func TestMemberOfEarlierBuild(t *testing.T) {
 		c.deliverRest(t, 0)
 		c.setHook(func(ing *ingester, _ string, stream grpc.ServerStream) grpc.ServerStream {
 			if ing.copy == 0 {
-				return earlierBuild{stream}
+				return withoutDigests{stream}
 			}
 			return stream
 		})
@@ -272,7 +272,7 @@ func TestWritesBetweenTwoAnswers(t *testing.T) {
 			} else {
 				otherCall <- stream.Context()
 			}
-			return earlierBuild{stream}
+			return withoutDigests{stream}
 		})
 		want := ordinary.ask(t, ordinary.querier, q)
 		require.NotEqual(t, bySeries(t, ordinary.ask(t, ordinary.single, q)), bySeries(t, want))
