@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/stretchr/testify/assert"
@@ -511,6 +512,39 @@ func TestRestoreIgnoresImpossibleHeartbeats(t *testing.T) {
 				"%s%s %v", output.MetricCompletion, more, v)
 		}
 	}
+}
+
+// The frozen fixtures have checkpoints of version 3, and 16 copies of each completion marker.
+func TestContinuesFromFixtureVersion(t *testing.T) {
+	t.Parallel()
+	spec := defaultSpec(t, time.Minute)
+	db := memDB{}
+	addWorking(db, gpuA, 0, 40)
+	addWorking(db, gpuB, 0, 5)
+	want := gputest.Replay(t, spec, maps.Clone(db), minute(0), minute(40))
+	for _, s := range gputest.Replay(t, spec, maps.Clone(db), minute(0), minute(29)).Recorded.Matrix() {
+		b := labels.NewBuilder(s.Metric)
+		if s.Metric.Get("version") == output.CheckpointVersion {
+			b.Set("version", "3")
+		}
+		if s.Metric.Get("__name__") != output.MetricCompletion {
+			db.Insert(promql.Series{Metric: b.Labels(), Floats: s.Floats})
+			continue
+		}
+		for lane := range 16 {
+			db.Insert(promql.Series{Metric: b.Set("lane", fmt.Sprintf("%x", lane)).Labels(), Floats: s.Floats})
+		}
+	}
+	// The second recorder finds both kinds of markers.
+	db.Insert(gputest.Record(t, gpu.NewRecorder(spec, gpu.Options{}), db.Query, 30, 34)...)
+	db.Insert(gputest.Record(t, gpu.NewRecorder(spec, gpu.Options{}), db.Query, 35, 40)...)
+
+	got := gputest.Outcome{T: t, Recorded: db}
+	for _, metric := range []string{ledger.GPUSeconds, failure.MetricFailedParts} {
+		expr := "sum_over_time(" + metric + "[1h])"
+		assert.Equal(t, want.By(minute(40), expr, "uuid"), got.By(minute(40), expr, "uuid"), metric)
+	}
+	assert.Len(t, got.At(minute(40), output.MetricCompletion+" == time()"), 1)
 }
 
 func TestScrapeIntervals(t *testing.T) {

@@ -151,7 +151,8 @@ func (p *pipeline) restore(c *checkpoint, in *source.Input) {
 	p.activity.Restore(p.allocation.GPUs, c.records, discard)
 	p.signals.Restore(c.records)
 	p.progress.Restore(c.records)
-	if len(c.digests) > 0 { // Otherwise the nodes count as new, so that their old faults do not count as new failures.
+	// In a checkpoint of another version, a lack of records does not show a healthy fleet. The nodes then count as new.
+	if len(c.digests) > 0 || failure.HasRecords(c.records) {
 		p.failures.Restore(p.allocation.Hosts, c.records)
 	}
 	p.runs.Restore(c.records)

@@ -105,8 +105,6 @@ func (s scenario) answer(t *testing.T, question string) any {
 		return p.NeedsAggregates(hourly)
 	case "needs-5m-aggregates":
 		return p.NeedsAggregates(p.Aggregates[0])
-	case "omitted-5m-bytes":
-		return p.OmittedBytes(p.Aggregates[0])
 	case "input-sources":
 		return len(p.DownsamplingInput(hourly).Sources)
 	case "dispensable":

@@ -134,26 +134,31 @@ func TestRuleOnARemovedLabelKeepsWhatItMightMatch(t *testing.T) {
 // x, with 1,000 bytes, expires either way.
 func TestFullDownsamplingMustNotWasteSpace(t *testing.T) {
 	rules := mustParse(t, "x raw 1d; raw 7d, downsampled 30d")
-	const large = negligibleBytes + maxGrowth*100
+	// Each sample of the day needs an aggregate, which is eight times as large, at each of two resolutions.
+	const large = (negligibleBytes + maxGrowth*96) / 16
 	for _, c := range []struct {
-		name                                      string
-		age, bytesOfY, fineOmitted, hourlyOmitted int64
-		err                                       error
-		wantBlocks                                int
+		name                    string
+		age, bytesOfY, rawBytes int64
+		hourlyIsComplete        bool
+		err                     error
+		wantBlocks              int
 	}{
-		{name: "adds little", age: 7, bytesOfY: 100, fineOmitted: large - 10, hourlyOmitted: 10, wantBlocks: 2},
-		{name: "adds too much", age: 7, bytesOfY: 99, fineOmitted: large - 10, hourlyOmitted: 10},
-		{name: "frees nothing", age: 7, fineOmitted: 1},
-		{name: "1h block is complete", age: 7, bytesOfY: 100, fineOmitted: large, wantBlocks: 1},
-		{name: "within retention", age: 6, bytesOfY: 101, fineOmitted: 100},
-		{name: "unknown size", age: 7, bytesOfY: 101, fineOmitted: 100, err: errors.New("network error")},
+		{name: "adds little", age: 7, bytesOfY: 96, rawBytes: large, wantBlocks: 2},
+		{name: "adds too much", age: 7, bytesOfY: 95, rawBytes: large},
+		{name: "frees nothing", age: 7, rawBytes: 1},
+		{name: "1h block is complete", age: 7, bytesOfY: 96, rawBytes: 2 * large, hourlyIsComplete: true, wantBlocks: 1},
+		{name: "within retention", age: 6, bytesOfY: 101, rawBytes: 100},
+		{name: "unknown size", age: 7, bytesOfY: 101, rawBytes: 100, err: errors.New("network error")},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			d := newCompactedDay()
-			d.raw.Samples = 1e6 // Too sparse to get 1h aggregates in any case.
-			d.raw.Series = 1e6
-			d.fine.OmittedBytes = c.fineOmitted
-			d.hourly.OmittedBytes = c.hourlyOmitted
+			d.raw.Samples = 1 << 20 // Too sparse to get 1h aggregates in any case.
+			d.raw.Series = 1 << 20
+			d.raw.Data[0].Bytes = c.rawBytes
+			d.fine.OmittedBytes = 1
+			if !c.hourlyIsComplete {
+				d.hourly.OmittedBytes = 1
+			}
 			sizes := map[string]int64{"x": 1000, "x y": 1000 + c.bytesOfY}
 			reclaimable := func(f block.Filter) (int64, error) { return sizes[hiddenMetrics(f)], c.err }
 			planned, err := rules.FullDownsampling(d.period(), daysLater(c.age), reclaimable)

@@ -18,6 +18,7 @@ import (
 	"github.com/prometheus/prometheus/util/compression"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/ingester"
 )
@@ -27,6 +28,9 @@ const completeFixture = fixtureDir + "/v0.1.0.zip"
 
 // dictionaryFixture was written like completeFixture, but its manifests have version 3.
 const dictionaryFixture = fixtureDir + "/v0.1.0-manifest3.zip"
+
+// format3Fixture has a data directory of format 3, model checkpoints of version 4, and a day of estimated aggregates.
+const format3Fixture = fixtureDir + "/v0.1.0-format3.zip"
 
 // Directories in completeFixture.
 const (
@@ -40,6 +44,7 @@ func TestFixturesAreUnchanged(t *testing.T) {
 	want := map[string]string{
 		completeFixture:   "fddb1d9fda0cd4ffd4491b798142d7bc76752b1288cbcd83a6d5a69da9df88c5",
 		dictionaryFixture: "a424a9e5435f5e7ab9fa3be6b6a534f18bae8b20e8c38aecf3d76677385a02ca",
+		format3Fixture:    "da2a359ab1c1ac0ea65960cd4db9bb8fd647bdacd2ec8326c5585ef19a8214ca",
 		remoteFixture:     "3632872d796d64dda07142d68f4131a2ee6f023188311b5956e9e46264b41dc8",
 	}
 	got := map[string]string{}
@@ -217,6 +222,32 @@ func TestFixtureManifests(t *testing.T) {
 			tc.check(s)
 		})
 	}
+}
+
+// TestFixtureFormat3 checks what format3Fixture has that the earlier archives lack, or have in another form.
+func TestFixtureFormat3(t *testing.T) {
+	t.Parallel()
+	for _, tc := range []struct {
+		name  string
+		check func(*simulation)
+	}{
+		{"ingester", checkFixtureIngester},
+		{"trusted time", checkFixtureClock},
+		{"checkpoint of the GPU model", checkFixtureModel},
+		{"estimated aggregates", checkFixtureEstimates},
+	} {
+		t.Run(tc.name, func(t *testing.T) { tc.check(openFixture(t, format3Fixture)) })
+	}
+}
+
+// checkFixtureEstimates checks the day of importFixtureEstimates, whose values are 0 to 1439.
+func checkFixtureEstimates(s *simulation) {
+	s.start()
+	require.Equal(s.t, "1036080", s.values("sum_over_time(estimated[1d])", fixtureEstimated.Add(day)))
+	listing := s.loadListing()
+	hasEstimates := func(m *block.Manifest) bool { return m.From == fixtureEstimated.UnixMilli() && len(m.Estimated) > 0 }
+	require.True(s.t, slices.ContainsFunc(listing.Downsampled, hasEstimates))
+	require.True(s.t, slices.ContainsFunc(listing.Raw, func(m *block.Manifest) bool { return m.ImportedAt > 0 }))
 }
 
 // requireFixtureHead checks the samples of writeFixtureHead and writeFixtureWAL. Each value is the sample's age in

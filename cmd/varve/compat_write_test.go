@@ -105,7 +105,7 @@ func (s *simulation) writeFixtureModel() {
 	to := fixtureMonth.Add(115 * time.Minute)
 	s.importSeries(pastSeries{fmt.Sprintf(gpu, "a"), from, to}, pastSeries{fmt.Sprintf(gpu, ""), to, to.Add(time.Hour)})
 	s.settle()
-	_, err := s.client("billing", "close", "2099-10")
+	_, err := s.client("billing", "close", "2099-10", "--force") // The second hour has no owner.
 	require.NoError(s.t, err)
 
 	evening := fixtureModelEnd.Add(-3 * time.Hour)

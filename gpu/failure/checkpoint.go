@@ -94,6 +94,14 @@ func (t *Tracker) outageIn(r output.Record) outage {
 	}
 }
 
+// HasRecords reports whether a checkpoint has any record of this stage.
+func HasRecords(records output.Records) bool {
+	kinds := []string{
+		recordFailure, recordEvidence, recordHold, recordOutage, recordWithdrawal, recordUnlisted, recordBlock,
+	}
+	return slices.ContainsFunc(kinds, func(kind string) bool { return len(records[kind]) > 0 })
+}
+
 // Restore gives a new tracker the state after the current step. A deletion may have removed any of the records.
 func (t *Tracker) Restore(hosts map[source.NodeKey]*allocation.Host, records output.Records) {
 	t.previous = t.step.Time
