@@ -496,7 +496,8 @@ func TestRestoreIgnoresImpossibleHeartbeats(t *testing.T) {
 	addWorking(db, gpuA, 0, 40)
 	addWorking(db, gpuB, 0, 5) // Only the restored inventory knows it.
 	before := gputest.Replay(t, spec, db, minute(0), minute(29)).Recorded
-	for _, v := range []float64{4e9, float64(minute(29))/1000 + 30, float64(minute(2)) / 1000, 1, -1, math.Inf(1), math.NaN()} {
+	betweenSteps, earlierStep := source.Seconds(minute(29))+30, source.Seconds(minute(2))
+	for _, v := range []float64{4e9, betweenSteps, earlierStep, 1, -1, math.Inf(1), math.NaN()} {
 		for _, more := range []string{"", `{job="other"}`} {
 			stored := maps.Clone(db)
 			stored.Insert(before.Matrix()...)
@@ -514,7 +515,7 @@ func TestRestoreIgnoresImpossibleHeartbeats(t *testing.T) {
 	}
 }
 
-// The frozen fixtures have checkpoints of version 3, and 16 copies of each completion marker.
+// Older frozen fixtures have checkpoints of version 3, and 16 copies of each completion marker.
 func TestContinuesFromFixtureVersion(t *testing.T) {
 	t.Parallel()
 	spec := defaultSpec(t, time.Minute)

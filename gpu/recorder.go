@@ -329,7 +329,7 @@ func versioned(metric, version string) rules.Selector {
 	return append(rules.Named(metric), labels.MustNewMatcher(labels.MatchEqual, "version", version))
 }
 
-// fixtureVersion is the checkpoint version in the frozen fixtures. Its records still have the same meaning, but those
+// fixtureVersion is the checkpoint version in older frozen fixtures. Its records still have the same meaning, but those
 // of failures may be absent.
 const fixtureVersion = "3"
 

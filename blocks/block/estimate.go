@@ -31,7 +31,7 @@ func (m *Manifest) aggregateRows(resolution int64) int64 {
 	return min(intervals, m.Samples)
 }
 
-// EstimatedSeriesMillis returns the SeriesMillis of a raw block. The frozen fixtures lack those. It then assumes
+// EstimatedSeriesMillis returns the SeriesMillis of a raw block. Older frozen fixtures lack those. It then assumes
 // scrapes every 30s or more often, so that retention rules are followed.
 func (m *Manifest) EstimatedSeriesMillis() int64 {
 	if m.SeriesMillis > 0 {

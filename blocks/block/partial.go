@@ -10,7 +10,7 @@ import (
 // block only speeds up queries. It never replaces raw samples, so retention does not count it, and it can be dropped at
 // any time.
 func (m *Manifest) Partial() bool {
-	isProjectedCopy := m.Disposable && !m.IsRaw() // In the frozen fixtures, those have no OmittedBytes.
+	isProjectedCopy := m.Disposable && !m.IsRaw() // In older frozen fixtures, those have no OmittedBytes.
 	return m.OmittedBytes > 0 || isProjectedCopy
 }
 

@@ -217,7 +217,7 @@ func joinParts(parts []*block.Manifest) *block.Manifest {
 		m.LabelSets += part.LabelSets
 		m.Samples += part.Samples
 		if part.IsRaw() {
-			m.SeriesMillis += part.EstimatedSeriesMillis() // The staged shards of the frozen fixtures lack it.
+			m.SeriesMillis += part.EstimatedSeriesMillis() // The shards of older frozen fixtures lack it.
 		}
 		for metric, n := range part.LargeMetrics {
 			m.LargeMetrics[metric] += n
