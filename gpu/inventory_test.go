@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/stretchr/testify/assert"
@@ -495,7 +496,8 @@ func TestRestoreIgnoresImpossibleHeartbeats(t *testing.T) {
 	addWorking(db, gpuA, 0, 40)
 	addWorking(db, gpuB, 0, 5) // Only the restored inventory knows it.
 	before := gputest.Replay(t, spec, db, minute(0), minute(29)).Recorded
-	for _, v := range []float64{4e9, 1, -1, math.Inf(1), math.NaN()} {
+	betweenSteps, earlierStep := source.Seconds(minute(29))+30, source.Seconds(minute(2))
+	for _, v := range []float64{4e9, betweenSteps, earlierStep, 1, -1, math.Inf(1), math.NaN()} {
 		for _, more := range []string{"", `{job="other"}`} {
 			stored := maps.Clone(db)
 			stored.Insert(before.Matrix()...)
@@ -513,20 +515,37 @@ func TestRestoreIgnoresImpossibleHeartbeats(t *testing.T) {
 	}
 }
 
-// These are the conditions under which builds with lanes continue from a step, and warn that they forget faults.
-func TestCheckpointAfterRollback(t *testing.T) {
+// Older frozen fixtures have checkpoints of version 3, and 16 copies of each completion marker.
+func TestContinuesFromFixtureVersion(t *testing.T) {
 	t.Parallel()
+	spec := defaultSpec(t, time.Minute)
 	db := memDB{}
-	addWorking(db, gpuA, 0, 20)
+	addWorking(db, gpuA, 0, 40)
 	addWorking(db, gpuB, 0, 5)
-	o := gputest.Replay(t, defaultSpec(t, time.Minute), db, minute(0), minute(20))
-	for _, tc := range []struct{ name, expr string }{
-		{"step is complete", `count(varve:gpu_model_timestamp_seconds{lane=~"[0-9a-f]"} == time()) == 16`},
-		{"missing GPU is remembered", `varve:gpu_model_checkpoint{version="3", record="missing", uuid="b"}`},
-		{"warning is logged", `absent(varve:gpu_model_checkpoint_hash{version="3"})`},
-	} {
-		assert.Len(t, o.At(minute(20), tc.expr), 1, tc.name)
+	want := gputest.Replay(t, spec, maps.Clone(db), minute(0), minute(40))
+	for _, s := range gputest.Replay(t, spec, maps.Clone(db), minute(0), minute(29)).Recorded.Matrix() {
+		b := labels.NewBuilder(s.Metric)
+		if s.Metric.Get("version") == output.CheckpointVersion {
+			b.Set("version", "3")
+		}
+		if s.Metric.Get("__name__") != output.MetricCompletion {
+			db.Insert(promql.Series{Metric: b.Labels(), Floats: s.Floats})
+			continue
+		}
+		for lane := range 16 {
+			db.Insert(promql.Series{Metric: b.Set("lane", fmt.Sprintf("%x", lane)).Labels(), Floats: s.Floats})
+		}
 	}
+	// The second recorder finds both kinds of markers.
+	db.Insert(gputest.Record(t, gpu.NewRecorder(spec, gpu.Options{}), db.Query, 30, 34)...)
+	db.Insert(gputest.Record(t, gpu.NewRecorder(spec, gpu.Options{}), db.Query, 35, 40)...)
+
+	got := gputest.Outcome{T: t, Recorded: db}
+	for _, metric := range []string{ledger.GPUSeconds, failure.MetricFailedParts} {
+		expr := "sum_over_time(" + metric + "[1h])"
+		assert.Equal(t, want.By(minute(40), expr, "uuid"), got.By(minute(40), expr, "uuid"), metric)
+	}
+	assert.Len(t, got.At(minute(40), output.MetricCompletion+" == time()"), 1)
 }
 
 func TestScrapeIntervals(t *testing.T) {
