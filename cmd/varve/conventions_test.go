@@ -41,7 +41,9 @@ func TestCommandConventions(t *testing.T) {
 				switch f.Name {
 				case "format":
 					require.Contains(t, []string{"text", "auto"}, f.Default)
-					require.NotEmpty(t, f.Enum)
+					if cmd.Path() != "export" { // It writes files.
+						require.Contains(t, f.EnumSlice(), "text")
+					}
 				case "tenant":
 					tenantRequired = f.Required
 				}

@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"go.yaml.in/yaml/v3"
 
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/auth"
@@ -293,4 +294,32 @@ func TestTokenCreate(t *testing.T) {
 	require.NoError(t, query("--tenant=b"))
 	require.NoError(t, query("--token-file="+writeConfig(t, second)))
 	require.ErrorContains(t, query("--token-file="+writeConfig(t, second), "--tenant=b"), `no access to tenant "b"`)
+}
+
+func TestOpenAPILeadsToGPUEndpoints(t *testing.T) {
+	t.Parallel()
+	s, _ := startServer(t, "--storage.path="+t.TempDir())
+	s.waitReady(t, 200, "ready")
+	isAboutGPUs := regexp.MustCompile(`^/api/v1(.*/(?:gpu|capacity|billing)\b.*)`)
+	for _, version := range []string{"3.1", "3.2"} {
+		_, text := s.send(t, "GET", "/api/v1/openapi.yaml?openapi_version="+version)
+		var spec struct {
+			Paths map[string]any
+			Link  struct{ URL, Description string } `yaml:"externalDocs"`
+		}
+		require.NoError(t, yaml.Unmarshal([]byte(text), &spec))
+		require.Contains(t, spec.Paths, "/query")
+		status, page := s.send(t, "GET", spec.Link.URL)
+		require.Equal(t, 200, status, page)
+
+		var endpoints []string
+		for _, r := range s.routes() {
+			if m := isAboutGPUs.FindStringSubmatch(r.pattern); m != nil {
+				endpoints = append(endpoints, m[1])
+				require.Contains(t, page, r.pattern+"`")
+			}
+		}
+		require.NotEmpty(t, endpoints)
+		require.ElementsMatch(t, endpoints, regexp.MustCompile(`/[a-z/]+`).FindAllString(spec.Link.Description, -1))
+	}
 }

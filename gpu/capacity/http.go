@@ -204,7 +204,11 @@ func (h *Handler) render(r *http.Request) (contentType string, body []byte, err 
 		return encodeJSON(report)
 	case "text":
 		contentType = "text/plain; charset=utf-8"
-		err = report.WriteText(&out, width, params.Get("promql") == "true")
+		write := report.WriteText
+		if req.Table != "" {
+			write = report.writeTableAsText
+		}
+		err = write(&out, width, params.Get("promql") == "true")
 	case "html":
 		contentType = "text/html; charset=utf-8"
 		err = report.writeHTML(&out)

@@ -3,6 +3,7 @@ package capacity
 import (
 	"context"
 	"encoding/csv"
+	"encoding/json"
 	"fmt"
 	"math/rand/v2"
 	"net/http"
@@ -282,6 +283,35 @@ func TestFormats(t *testing.T) {
 	require.Contains(t, get("format=csv&table=x", http.StatusBadRequest), "table must be one of teams")
 	require.Contains(t, get("format=x", http.StatusBadRequest), "format must be")
 	require.Contains(t, get("cluster=none&format=html", http.StatusBadRequest), "the ledger has no cluster")
+}
+
+func TestEveryTableAsText(t *testing.T) {
+	s, end := newLedger(t, 35, func(int) float64 { return 50 })
+	h := s.handler(Settings{Prices: billing.Prices{{PerHour: 2.55}}, Currency: "EUR"}, end)
+	get := func(params string) []byte {
+		w := httptest.NewRecorder()
+		h.ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/?range=30d&"+params, nil))
+		require.Equal(t, http.StatusOK, w.Code, w.Body)
+		return w.Body.Bytes()
+	}
+	ids := []string{focusTable, runsTable}
+	for _, table := range s.report("range=30d", end).Tables {
+		ids = append(ids, table.ID)
+	}
+	for _, id := range ids {
+		var response struct{ Data Report }
+		require.NoError(t, json.Unmarshal(get("table="+id), &response))
+		table := response.Data.Tables[0]
+
+		text := string(get("format=text&width=2000&table=" + id))
+		_, rows, found := strings.Cut(text, "\n\n"+table.Title+"\n")
+		require.True(t, found, text)
+		require.Greater(t, strings.Count(rows, "\n"), len(table.Rows), text)
+		require.Equal(t, len(table.Rows) == 0, strings.Contains(rows, "has no rows"), text)
+		require.NotRegexp(t, "Showing|Forecast|The busy share leaves|\x1b", text)
+		require.NotRegexp(t, `.{81}`, string(get("format=text&table="+id)))
+	}
+	require.Contains(t, string(get("format=text&table=focus")), " 2.55 ")
 }
 
 func (s *store) handler(settings Settings, now time.Time) *Handler {

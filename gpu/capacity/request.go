@@ -121,7 +121,7 @@ func (r *Request) parseRows(params url.Values) (err error) {
 		return fmt.Errorf("sort must be waste or cost, got %q", order)
 	}
 	r.byCost = order == "cost"
-	if format == "text" {
+	if format == "text" && (r.Table == "" || r.Table == runsTable) { // Any other table is complete in every format.
 		r.limit = textRows
 	}
 	if text := params.Get("limit"); text != "" {

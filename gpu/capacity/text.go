@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"io"
+	"math"
 	"slices"
 	"strconv"
 	"strings"
@@ -21,17 +22,8 @@ const (
 // WriteText writes the report in lines of at most width characters, which must be at least MinWidth. With queries set,
 // it adds the PromQL of each figure, which is not wrapped so that it can be copied.
 func (r *Report) WriteText(out io.Writer, width int, queries bool) error {
-	w := &textWriter{width: width}
-	query := func(title, expr string) {
-		if queries && expr != "" {
-			fmt.Fprintf(w, "  # %s: %s\n", title, expr)
-		}
-	}
-	w.paragraph("", "GPU capacity, "+r.heading())
-	w.paragraph("", r.Prices)
-	for _, note := range r.Caveats() {
-		w.section(note)
-	}
+	w := &textWriter{width: width, showQueries: queries}
+	r.writeHeading(w)
 	for _, f := range r.Findings {
 		w.section(f.Title + ": " + f.Answer)
 		w.paragraph("  ", f.Detail)
@@ -43,36 +35,61 @@ func (r *Report) WriteText(out io.Writer, width int, queries bool) error {
 		w.paragraph("", "The busy share leaves out unknown time. The wasted share is that of the time that teams pay for.")
 	}
 	for _, f := range r.Summary {
-		query(f.Title, f.Query)
+		w.query(f.Title, f.Query)
 	}
 
 	for _, f := range r.Forecasts {
 		w.section(r.forecastTitle(f))
 		w.paragraph("", f.Summary)
 		for _, name := range []string{"allocated", "queued", "capacity"} {
-			query(name, f.Queries[name])
+			w.query(name, f.Queries[name])
 		}
 	}
 
 	for _, t := range r.Tables {
-		if t.TotalRows == 0 || repeatsTeams(t) {
-			continue
-		}
-		w.section(t.Title)
-		for _, warning := range t.Warnings {
-			w.paragraph("", warning)
-		}
-		w.table(r.textColumns(t))
-		w.paragraph("", t.Omission())
-		if queries || t.ID != "periods" { // Its note is about the queries.
-			w.paragraph("", t.Note)
-		}
-		for _, c := range t.Columns {
-			query(c.Title, c.Query)
+		if t.TotalRows > 0 && !repeatsTeams(t) {
+			r.writeTable(w, t)
 		}
 	}
 	_, err := io.WriteString(out, w.String())
 	return err
+}
+
+// writeTableAsText is like WriteText for a report on one table, which it writes even if it is empty. It leaves out the
+// findings and the summary, because such a report has not read all of their inputs.
+func (r *Report) writeTableAsText(out io.Writer, width int, queries bool) error {
+	w := &textWriter{width: width, showQueries: queries}
+	r.writeHeading(w)
+	r.writeTable(w, r.Tables[0])
+	_, err := io.WriteString(out, w.String())
+	return err
+}
+
+func (r *Report) writeHeading(w *textWriter) {
+	w.paragraph("", "GPU capacity, "+r.heading())
+	w.paragraph("", r.Prices)
+	for _, note := range r.Caveats() {
+		w.section(note)
+	}
+}
+
+func (r *Report) writeTable(w *textWriter, t *Table) {
+	w.section(t.Title)
+	for _, warning := range t.Warnings {
+		w.paragraph("", warning)
+	}
+	if t.TotalRows == 0 {
+		w.paragraph("", "The table has no rows.")
+		return
+	}
+	w.table(r.textColumns(t))
+	w.paragraph("", t.Omission())
+	if w.showQueries || t.ID != "periods" { // Its note is about the queries.
+		w.paragraph("", t.Note)
+	}
+	for _, c := range t.Columns {
+		w.query(c.Title, c.Query)
+	}
 }
 
 // repeatsTeams reports whether t is the table of users, but no exporter has named a user.
@@ -108,7 +125,12 @@ func (r *Report) textColumns(t *Table) (columns []textColumn) {
 		title := strings.ToUpper(cmp.Or(shortTitles[c.ID], c.Title))
 		column := textColumn{title: title, unit: r.unit(c), numeric: c.Unit != ""}
 		for _, row := range t.Rows {
-			column.cells = append(column.cells, r.format(c, row[i]))
+			text := r.format(c, row[i])
+			// The columns of FOCUS have no units, and the usual rounding would turn a price of 2.55 into 2.5.
+			if v, ok := row[i].(float64); ok && t.ID == focusTable {
+				text = strconv.FormatFloat(math.Round(v*millionths)/millionths, 'f', -1, 64)
+			}
+			column.cells = append(column.cells, text)
 		}
 		columns = append(columns, column)
 	}
@@ -118,7 +140,8 @@ func (r *Report) textColumns(t *Table) (columns []textColumn) {
 // textWriter lays out text for a terminal. It never leaves anything out.
 type textWriter struct {
 	strings.Builder
-	width int
+	width       int
+	showQueries bool
 }
 
 const columnSeparator = "  "
@@ -131,6 +154,12 @@ func (w *textWriter) section(title string) {
 func (w *textWriter) paragraph(indent, text string) {
 	for _, line := range wrap(text, w.width-len(indent)) {
 		fmt.Fprintln(w, indent+line)
+	}
+}
+
+func (w *textWriter) query(title, expr string) {
+	if w.showQueries && expr != "" {
+		fmt.Fprintf(w, "  # %s: %s\n", title, expr)
 	}
 }
 

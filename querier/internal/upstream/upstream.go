@@ -6,6 +6,7 @@ package upstream
 
 import (
 	"context"
+	"io"
 	"log/slog"
 	"math"
 	"net/http"
@@ -106,11 +107,23 @@ func NewHandler(o Options) http.Handler {
 	return router
 }
 
+// externalDocs is appended to Prometheus' specification, which has no key of that name.
+const externalDocs = `externalDocs:
+  url: /docs/reference/http-api.md
+  description: >-
+    This server is Varve, and this document covers only the API that Varve shares with Prometheus. The linked page
+    describes Varve's own endpoints. Those for GPUs are /capacity, /capacity/prices, /gpu/doctor, /gpu/runs,
+    /gpu/suspects, /gpu/verdicts, /admin/gpu/verdict, /admin/billing/close and /admin/billing/reopen.
+`
+
 // NewOpenAPIHandler serves Prometheus' OpenAPI specification, which it renders for the first request. That takes longer
 // than starting an empty server, and few servers are ever asked for it.
 func NewOpenAPIHandler(log *slog.Logger) http.HandlerFunc {
 	render := sync.OnceValue(func() http.HandlerFunc {
 		return v1.NewOpenAPIBuilder(v1.OpenAPIOptions{Version: Version}, log).ServeOpenAPI
 	})
-	return func(w http.ResponseWriter, r *http.Request) { render().ServeHTTP(w, r) }
+	return func(w http.ResponseWriter, r *http.Request) {
+		render().ServeHTTP(w, r)
+		_, _ = io.WriteString(w, externalDocs)
+	}
 }
