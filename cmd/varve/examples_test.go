@@ -15,8 +15,9 @@ import (
 var (
 	shellBlock = regexp.MustCompile("(?s)```sh\n(.*?)```")
 	// varveCommand captures the arguments, up to a comment, a redirection or the next command.
-	varveCommand = regexp.MustCompile(`(?m)(?:^ *|[|&(] *| -- )(?:bin/)?varve((?: +` + shellWord + `)*)(?:[ );]|$)`)
-	quotedText   = regexp.MustCompile(`'([^']*)'|"([^"]*)"`)
+	varveCommand = regexp.MustCompile(
+		`(?m)(?:^ *|[|&(] *| -- )(?:\w+=\S+ )*(?:bin/)?varve((?: +` + shellWord + `)*)(?:[ );]|$)`)
+	quotedText = regexp.MustCompile(`'([^']*)'|"([^"]*)"`)
 )
 
 const shellWord = `(?:[^\s'"#|&<>;)]|'[^']*'|"[^"]*")+`

@@ -42,6 +42,7 @@ func List[R any](w io.Writer, asJSON bool, rows []R) error {
 }
 
 // formatCell rounds an int64 as a count, or as a size if its field is named Bytes. A zero time or float is unknown.
+// Like an empty list, it becomes a dash.
 func formatCell(value reflect.Value, f reflect.StructField) string {
 	switch v := value.Interface().(type) {
 	case time.Time:
@@ -57,6 +58,10 @@ func formatCell(value reflect.Value, f reflect.StructField) string {
 			return Bytes(v)
 		}
 		return Count(v)
+	case []string:
+		if len(v) > 0 {
+			return strings.Join(v, ", ")
+		}
 	default:
 		return fmt.Sprint(v)
 	}
