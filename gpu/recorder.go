@@ -233,8 +233,8 @@ func (r *Recorder) restore(ctx context.Context, query rules.QueryFunc, step int6
 	p.load(c)
 	if !p.isEmpty() {
 		if len(c.digests) == 0 {
-			r.opts.Logger.Warn("the GPU model has no checkpoint of this version, so it keeps its inventory but may "+
-				"forget earlier faults", "step", cliutil.Time(step), "version", output.CheckpointVersion)
+			r.opts.Logger.Warn("the GPU model has no checkpoint of this version, so it keeps the GPU inventory but "+
+				"may forget earlier faults", "step", cliutil.Time(step), "version", output.CheckpointVersion)
 		}
 		if err := r.restoreHistory(ctx, query, p); err != nil {
 			return err

@@ -41,7 +41,7 @@ type rulerFlags struct {
 		TeamLabels []string      `default:"label_team,team,account,exported_namespace,namespace" placeholder:"LABEL" help:"Labels that name the team of a workload; the first one present is used."`
 		UserLabels []string      `default:"label_user" placeholder:"LABEL" help:"Labels of kube_pod_labels or of a GPU's series that name the user of a pod; the first one present is used."`
 		RackLabels []string      `default:"rack,label_rack" placeholder:"LABEL" help:"Labels that name the rack of a GPU or of its node; the first one present is used."`
-		Expiry     time.Duration `default:"168h" help:"How long a missing GPU stays in the inventory unless it is replaced or retired."`
+		Expiry     time.Duration `default:"168h" help:"How long a missing GPU stays in the GPU inventory unless it is replaced or retired."`
 	} `embed:"" prefix:"gpu." group:"Rules"`
 }
 

@@ -30,7 +30,7 @@ import (
 type gpuCmd struct {
 	Doctor   gpuDoctorCmd   `cmd:"" help:"Report the exporters and GPUs found, the alerts that cannot fire, and wrong units."`
 	Suspects gpuSuspectsCmd `cmd:"" help:"Rank nodes by their faults in the last 28 days, with the evidence for each."`
-	Retire   gpuRetireCmd   `cmd:"" help:"Remove missing GPUs from the inventory."`
+	Retire   gpuRetireCmd   `cmd:"" help:"Remove missing GPUs from the GPU inventory."`
 
 	Verdict  gpuVerdictCmd  `cmd:"" help:"State that an outage or a stall was a failure, or that a failure was none."`
 	Verdicts gpuVerdictsCmd `cmd:"" help:"List all verdicts, oldest first, and who gave or withdrew them."`
