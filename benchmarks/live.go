@@ -10,7 +10,6 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/varvedb/varve/gpu/output"
 	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/simulator/fleet"
@@ -316,7 +315,7 @@ func (r *liveRunner) refreshDashboards(ctx context.Context) error {
 			continue
 		}
 		now := r.now()
-		lastStep, err := s.value(queryCtx, "max(max_over_time("+output.MetricCompletion+"[3h]))", now.UnixMilli())
+		lastStep, err := s.value(queryCtx, "max(max_over_time(varve:gpu_model_timestamp_seconds[3h]))", now.UnixMilli())
 		if err != nil {
 			return err
 		}

@@ -46,7 +46,7 @@ func TestGPURemoteWrite(t *testing.T) {
 	})
 
 	t.Run("helm", func(t *testing.T) {
-		out, err := execute(t, append(args, "--format=helm", "--address=http://varve:9433/api/v1/write")...)
+		out, err := execute(t, append(args, "--helm", "--address=http://varve:9433/api/v1/write")...)
 		require.NoError(t, err)
 		require.NotContains(t, out, "source_labels", "the operator spells it sourceLabels")
 		var values struct {

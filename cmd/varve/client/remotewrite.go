@@ -15,8 +15,8 @@ type remoteWriteCmd struct {
 	Files []string `arg:"" name:"file" optional:"" type:"existingfile" help:"The tenant's own source and rule files."`
 
 	Address       string   `default:"http://127.0.0.1:9433" placeholder:"URL" help:"Varve's address, as Prometheus reaches it."`
-	Format        string   `enum:"prometheus,helm" default:"prometheus" help:"Output: prometheus for prometheus.yml, or helm for the values of kube-prometheus-stack."`
-	Credentials   string   `placeholder:"FILE|SECRET" help:"Where Prometheus finds its bearer token: a file or, with --format=helm, a Kubernetes Secret with the key token."`
+	Helm          bool     `help:"Print the Helm values of kube-prometheus-stack, and not a section of prometheus.yml."`
+	Credentials   string   `placeholder:"FILE|SECRET" help:"Where Prometheus finds its bearer token: a file or, with --helm, a Kubernetes Secret with the key token."`
 	Tenant        string   `placeholder:"NAME" help:"Tenant to name in the X-Scope-OrgID header. A token for a single tenant needs none."`
 	MetricAliases []string `name:"query.metric-aliases" default:"dcgm" placeholder:"NEW=OLD*FACTOR" help:"The server's metric aliases. Each metric is matched under all of its names."`
 }
@@ -29,10 +29,10 @@ of the tenant's files. Run it again when you change them or upgrade Varve.
 Examples:
 
 	varve gpu remote-write --address=http://varve:9433
-	varve gpu remote-write --format=helm --address=http://varve-write.monitoring.svc:9433 --credentials=varve-write-token`
+	varve gpu remote-write --helm --address=http://varve-write.monitoring.svc:9433 --credentials=varve-write-token`
 }
 
-// remoteWriteTemplates has a template for each format. The second queue refers to the long pattern of the first.
+// remoteWriteTemplates has the two forms of the settings. The second queue refers to the long pattern of the first.
 const remoteWriteTemplates = `
 {{- define "prometheus" -}}
 remote_write:
@@ -83,8 +83,12 @@ func (c *remoteWriteCmd) Run(e cli.Env) error {
 	}
 
 	type queue struct{ Name, Action, Regex string }
+	name := "prometheus"
+	if c.Helm {
+		name = "helm"
+	}
 	templates := template.Must(template.New("").Parse(remoteWriteTemplates))
-	return templates.ExecuteTemplate(e.Stdout, c.Format, map[string]any{
+	return templates.ExecuteTemplate(e.Stdout, name, map[string]any{
 		"URL":         writeURL(address),
 		"Credentials": c.Credentials,
 		"Tenant":      c.Tenant,
