@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"runtime/debug"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -60,9 +61,12 @@ func (c *liveCommand) Run(ctx context.Context, targets []*target, stdout io.Writ
 	}
 	fmt.Fprintf(stdout, "\nAn HA pair on %d nodes, scraped every %s: a backlog of %s, then at least %s in real time.\n",
 		c.Nodes, c.Interval, c.Backlog, c.Duration)
+	// The simulator keeps the labels of every series. With Go's default of as much garbage again, 250 nodes take 12 GB.
+	defer debug.SetGCPercent(debug.SetGCPercent(15))
 	report := newRunReport(nil, remotewrite.Protocol1, targets)
 	defer report.writeFigures(stdout)
 	for _, t := range targets {
+		debug.FreeOSMemory() // Of the previous store's simulator.
 		r := &liveRunner{liveCommand: c}
 		var args []string
 		if t.Kind == varveKind {
