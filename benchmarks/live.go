@@ -7,6 +7,7 @@ import (
 	"io"
 	"log/slog"
 	"runtime/debug"
+	"sync"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -21,7 +22,7 @@ type liveCommand struct {
 	Nodes    int           `default:"250" help:"Nodes of 8 GPUs. An HA pair sends about 23,700 series of each."`
 	Backlog  time.Duration `default:"2h" help:"Time range of the past samples, which are sent as fast as they are accepted."`
 	Duration time.Duration `default:"45m" help:"How long to go on in real time, at least."`
-	CutAfter time.Duration `default:"50m" help:"Shift Varve's clock so that a block is due this long after the start, and go on until it is uploaded. Set it so that the backlog is sent by then. 0 to disable."`
+	CutAfter time.Duration `default:"1h" help:"Shift Varve's clock so that a block is due this long after the start, and go on until it is uploaded. Set it so that the backlog is sent by then. 0 to disable."`
 	Interval time.Duration `default:"30s" help:"Scrape interval."`
 	Refresh  time.Duration `default:"1m" help:"How often the dashboards run their queries."`
 	Sets     []string      `default:"site,recent" help:"Query sets of the dashboards."`
@@ -70,9 +71,9 @@ func (c *liveCommand) Run(ctx context.Context, targets []*target, stdout io.Writ
 		r := &liveRunner{liveCommand: c}
 		var args []string
 		if t.Kind == varveKind {
-			r.awaitsUpload = c.CutAfter > 0
-			if r.awaitsUpload {
-				r.skew = skewForCut(time.Now().Add(c.CutAfter)).Round(time.Second)
+			if c.CutAfter > 0 {
+				r.cutAt = time.Now().Add(c.CutAfter)
+				r.skew = skewForCut(r.cutAt).Round(time.Second)
 			}
 			args = []string{"--gpu.model", fmt.Sprint("--clock-skew=", r.skew)}
 		}
@@ -83,7 +84,7 @@ func (c *liveCommand) Run(ctx context.Context, targets []*target, stdout io.Writ
 		err = withStore(ctx, t, args, func(s *store) error {
 			settings := &runCommand{Load: l.loadFlags, Settle: c.Settle, VisibleWithin: time.Minute}
 			r.runner = runner{runCommand: settings, store: s, stream: l.newStream(s.endpoint), queries: queries, report: report}
-			return r.run(ctx)
+			return r.runSite(ctx)
 		})
 		if err != nil {
 			return fmt.Errorf("%s: %w", t.name, err)
@@ -96,14 +97,14 @@ func (c *liveCommand) Run(ctx context.Context, targets []*target, stdout io.Writ
 // requests of a large site do not fit in memory.
 type liveRunner struct {
 	*liveCommand
-	runner       runner
-	skew         time.Duration // of the store's clock
-	awaitsUpload bool
+	runner
+	skew  time.Duration // of the store's clock
+	cutAt time.Time     // the real time at which a block is due, or zero if the run does not wait for one
 
 	feeds   []*siteFeed
 	samples int             // sent so far
 	behind  time.Duration   // the longest that a sample has waited to be acknowledged since the backlog
-	lags    []time.Duration // of the GPU model, at each refresh
+	lags    []time.Duration // of the GPU model, every lagInterval
 }
 
 // siteFeed is one connection of a Prometheus server, with its share of the targets.
@@ -138,33 +139,33 @@ func (r *liveRunner) newLoad() (*load, error) {
 	return l, nil
 }
 
-func (r *liveRunner) run(ctx context.Context) error {
+func (r *liveRunner) runSite(ctx context.Context) error {
 	kill := func() error {
-		r.runner.store.kill()
+		r.store.kill()
 		return nil
 	}
 	for _, step := range []func(context.Context) error{
 		r.sendBacklog,
 		r.runLive,
-		r.runner.checkStored,
-		func(ctx context.Context) error { return r.restart(ctx, "SIGKILL", kill) },
-		func(ctx context.Context) error { return r.restart(ctx, "SIGTERM", r.runner.store.stop) },
+		r.checkStored,
+		func(ctx context.Context) error { return r.restartAndCatchUp(ctx, "SIGKILL", kill) },
+		func(ctx context.Context) error { return r.restartAndCatchUp(ctx, "SIGTERM", r.store.stop) },
 	} {
 		if err := step(ctx); err != nil {
 			return err
 		}
 	}
-	return r.runner.finish()
+	return r.finish()
 }
 
 // sendRound sends the next scrape of each target, no sooner than its time.
 func (r *liveRunner) sendRound(ctx context.Context) error {
-	s := r.runner.stream
-	const slices = 30 // Of a round. Prometheus spreads its scrapes over the interval.
+	s := r.stream
+	const parts = 30 // Of a round. Prometheus spreads its scrapes over the interval.
 	width := s.Interval.Milliseconds()
-	for slice := range int64(slices) {
-		from := s.roundStart(s.round) + slice*width/slices
-		to := s.roundStart(s.round) + (slice+1)*width/slices
+	for part := range int64(parts) {
+		from := s.roundStart(s.round) + part*width/parts
+		to := s.roundStart(s.round) + (part+1)*width/parts
 		if err := loop.Sleep(ctx, time.UnixMilli(to).Sub(r.now())); err != nil {
 			return err
 		}
@@ -206,14 +207,14 @@ func (f *siteFeed) send(ctx context.Context, s *stream, from, to int64) error {
 
 // catchUp sends all rounds that have ended, including those that end meanwhile.
 func (r *liveRunner) catchUp(ctx context.Context) error {
-	s := r.runner.stream
+	s := r.stream
 	for s.roundStart(s.round+1) < r.now().UnixMilli() {
 		if err := r.sendRound(ctx); err != nil {
 			return err
 		}
 		if s.round%20 == 0 {
 			slog.Info("catching up", "behind", r.now().Sub(time.UnixMilli(s.roundStart(s.round))).Round(time.Second),
-				"anonymous_mb", int(megabytes(r.runner.store.memory.current())))
+				"anonymous_mb", int(megabytes(r.store.memory.current())))
 		}
 	}
 	return nil
@@ -221,16 +222,18 @@ func (r *liveRunner) catchUp(ctx context.Context) error {
 
 func (r *liveRunner) sendBacklog(ctx context.Context) error {
 	start := time.Now()
-	u, err := r.runner.store.during(func() error { return r.catchUp(ctx) })
+	u, err := r.store.during(func() error { return r.catchUp(ctx) })
 	if err != nil {
 		return fmt.Errorf("send the backlog: %w", err)
 	}
-	record := r.runner.record
-	record("Active series", float64(r.runner.stream.series()))
-	record("Backlog, minutes until caught up", time.Since(start).Minutes())
-	record("Backlog, CPU per sample, µs", 1e6*u.cpu.Seconds()/float64(r.samples))
-	record("Backlog, retried writes", float64(r.runner.stream.writes.failed))
-	r.runner.recordMemory("Backlog, peak anonymous memory", r.runner.store.memory.peak())
+	if !r.cutAt.IsZero() && time.Now().After(r.cutAt) {
+		return errors.New("a block was due before the backlog had been sent; raise --cut-after")
+	}
+	r.record("Active series", float64(r.stream.series()))
+	r.record("Backlog, minutes until caught up", time.Since(start).Minutes())
+	r.record("Backlog, CPU per sample, µs", 1e6*u.cpu.Seconds()/float64(r.samples))
+	r.record("Backlog, retried writes", float64(r.stream.writes.failed))
+	r.recordMemory("Backlog, peak anonymous memory", r.store.memory.peak())
 	return nil
 }
 
@@ -239,18 +242,22 @@ func (r *liveRunner) runLive(ctx context.Context) error {
 	if err := r.sendRound(ctx); err != nil { // The current round has begun before the backlog ended.
 		return err
 	}
-	s := r.runner.store
-	r.runner.stream.writes = attempts{}
+	s := r.store
+	r.stream.writes = attempts{}
 	r.behind = 0
 	start := time.Now()
 	samplesBefore := r.samples
 	u, err := s.during(func() error {
-		dashboardCtx, stop := context.WithCancel(ctx)
-		var dashboards errgroup.Group
-		dashboards.Go(func() error { return r.refreshDashboards(dashboardCtx) })
+		watchCtx, stop := context.WithCancel(ctx)
+		var watchers sync.WaitGroup
+		watchers.Go(func() { r.refreshDashboards(watchCtx) })
+		if s.Kind == varveKind {
+			watchers.Go(func() { r.watchModel(watchCtx) })
+		}
 		err := r.sendInRealTime(ctx)
 		stop()
-		return errors.Join(err, dashboards.Wait())
+		watchers.Wait()
+		return err
 	})
 	if err != nil {
 		return fmt.Errorf("run in real time: %w", err)
@@ -260,89 +267,94 @@ func (r *liveRunner) runLive(ctx context.Context) error {
 		return err
 	}
 
-	record := r.runner.record
-	record("Real time, minutes", time.Since(start).Minutes())
-	record("Real time, cores", u.cpu.Seconds()/time.Since(start).Seconds())
-	record("Real time, CPU per sample, µs", 1e6*u.cpu.Seconds()/float64(r.samples-samplesBefore))
-	r.runner.recordMemory("Real time, anonymous memory at the end", s.memory.current())
-	record("Real time, disk at the end, MB", megabytes(disk))
-	record("Real time, longest delay of a sample, s", r.behind.Seconds())
-	record("Real time, median query, ms", milliseconds(quantile(r.runner.panels.latencies, 0.5)))
-	record("Real time, slowest query, s", quantile(r.runner.panels.latencies, 1).Seconds())
-	record("Real time, failed queries", float64(r.runner.panels.failed))
+	r.record("Real time, minutes", time.Since(start).Minutes())
+	r.record("Real time, cores", u.cpu.Seconds()/time.Since(start).Seconds())
+	r.record("Real time, CPU per sample, µs", 1e6*u.cpu.Seconds()/float64(r.samples-samplesBefore))
+	r.recordMemory("Real time, peak anonymous memory", s.memory.peak())
+	r.recordMemory("Real time, anonymous memory at the end", s.memory.current())
+	r.record("Real time, disk at the end, MB", megabytes(disk))
+	r.record("Real time, longest delay of a sample, s", r.behind.Seconds())
+	r.record("Real time, median query, ms", milliseconds(quantile(r.panels.latencies, 0.5)))
+	r.record("Real time, slowest query, s", quantile(r.panels.latencies, 1).Seconds())
+	r.record("Real time, failed queries", float64(r.panels.failed))
 	if len(r.lags) > 0 {
-		record("Real time, median age of the GPU model's last step, s", quantile(r.lags, 0.5).Seconds())
-		record("Real time, greatest age of the GPU model's last step, s", quantile(r.lags, 1).Seconds())
+		r.record("Real time, median age of the GPU model's last step, s", quantile(r.lags, 0.5).Seconds())
+		r.record("Real time, greatest age of the GPU model's last step, s", quantile(r.lags, 1).Seconds())
 	}
 	return nil
 }
 
 // sendInRealTime goes on for the duration, and then until a block has been uploaded, if one is due.
 func (r *liveRunner) sendInRealTime(ctx context.Context) error {
-	s := r.runner.store
-	uploaded := func() (bool, error) {
-		if !r.awaitsUpload {
-			return true, nil
-		}
-		return s.allUploaded(ctx, 1)
-	}
-	if early, err := uploaded(); err != nil || (early && r.awaitsUpload) {
-		return errors.Join(err, errors.New("a block was uploaded during the backlog; raise --cut-after"))
-	}
-	for start := time.Now(); time.Since(start) < r.Duration+r.CutAfter+time.Hour; {
+	for start := time.Now(); time.Since(start) < r.Duration; {
 		if err := r.sendRound(ctx); err != nil {
 			return err
 		}
-		isUploaded, err := uploaded()
-		if err != nil || (isUploaded && time.Since(start) >= r.Duration) {
+	}
+	if r.cutAt.IsZero() {
+		return nil
+	}
+	for time.Since(r.cutAt) < time.Hour {
+		isUploaded, err := r.store.allUploaded(ctx, 1)
+		if err != nil || isUploaded {
+			return err
+		}
+		if err := r.sendRound(ctx); err != nil {
 			return err
 		}
 	}
-	return errors.New("no block was uploaded within an hour")
+	return errors.New("no block was uploaded within an hour after it was due")
 }
 
-// refreshDashboards runs the queries of the last hour, and looks at the GPU model, until ctx is canceled.
-func (r *liveRunner) refreshDashboards(ctx context.Context) error {
+// refreshDashboards runs the queries of the last hour until ctx is canceled.
+func (r *liveRunner) refreshDashboards(ctx context.Context) {
 	queryCtx := context.WithoutCancel(ctx) // The last refresh must not count as failed.
-	s := r.runner.store
 	ticker := time.NewTicker(r.Refresh)
 	defer ticker.Stop()
 	for {
 		select {
 		case <-ctx.Done():
-			return nil
+			return
 		case <-ticker.C:
 		}
 		end := r.now().Truncate(r.Interval)
-		r.runner.refresh(queryCtx, dashboard{end: end, length: time.Hour, step: r.Interval, node: nodeName(0)})
-		if s.Kind != varveKind {
-			continue
-		}
-		now := r.now()
-		lastStep, err := s.value(queryCtx, "max(max_over_time(varve:gpu_model_timestamp_seconds[3h]))", now.UnixMilli())
-		if err != nil {
-			return err
-		}
-		// Until the model has recorded a step, it lags by all of the site's time.
-		last := max(int64(1000*lastStep), r.runner.stream.start)
-		lag := now.Sub(time.UnixMilli(last))
-		r.lags = append(r.lags, lag)
-		slog.Info("refreshed", "model_lag", lag.Round(time.Second), "anonymous_mb", int(megabytes(s.memory.current())))
+		r.refresh(queryCtx, dashboard{end: end, length: time.Hour, step: r.Interval, node: nodeName(0)})
+		slog.Info("refreshed", "anonymous_mb", int(megabytes(r.store.memory.current())))
 	}
 }
 
-// restart restarts the store right after a round, and sends the samples that Prometheus would have queued meanwhile.
-func (r *liveRunner) restart(ctx context.Context, signal string, stop func() error) error {
+// lagInterval is how often the age of the GPU model's last step is read. The model steps once a minute, so an interval
+// that divides a minute would always see the same points of that cycle.
+const lagInterval = 7 * time.Second
+
+// watchModel records the age of the GPU model's last step until ctx is canceled.
+func (r *liveRunner) watchModel(ctx context.Context) {
+	const query = "max(max_over_time(varve:gpu_model_timestamp_seconds[3h]))"
+	// Until the model has recorded a step, or while queries fail, its age grows.
+	lastStep := r.stream.start
+	for loop.Sleep(ctx, lagInterval) == nil {
+		now := r.now()
+		seconds, err := r.store.value(context.WithoutCancel(ctx), query, now.UnixMilli())
+		if err != nil {
+			slog.Warn("reading the GPU model's last step failed", "err", err)
+		}
+		lastStep = max(lastStep, int64(1000*seconds))
+		r.lags = append(r.lags, now.Sub(time.UnixMilli(lastStep)))
+	}
+}
+
+// restartAndCatchUp restarts the store right after a round, and sends what Prometheus would have queued meanwhile.
+func (r *liveRunner) restartAndCatchUp(ctx context.Context, signal string, stop func() error) error {
 	if err := errors.Join(r.catchUp(ctx), r.sendRound(ctx)); err != nil {
 		return err
 	}
 	start := time.Now()
-	if err := r.runner.restart(ctx, signal, stop); err != nil {
+	if err := r.restart(ctx, signal, stop); err != nil {
 		return err
 	}
 	if err := r.catchUp(ctx); err != nil {
 		return err
 	}
-	r.runner.record("Restart after "+signal+", s until caught up", time.Since(start).Seconds())
+	r.record("Restart after "+signal+", s until caught up", time.Since(start).Seconds())
 	return nil
 }
