@@ -24,16 +24,16 @@ import (
 )
 
 // TestDocumentedCommands runs the sh blocks of some pages from top to bottom, except those that follow a line such as
-// <!-- needs: Kubernetes -->. Each command runs in a shell of its own, and must succeed. Each page starts with a
-// running server that has the history of one GPU. TestDocumentedCommandsParse in cmd/varve covers the other blocks.
+// <!-- needs: Kubernetes -->. Each command runs in a shell of its own, and must succeed.
+// TestDocumentedCommandsParse in cmd/varve covers the other blocks.
 func TestDocumentedCommands(t *testing.T) {
 	t.Parallel()
 	now := time.Now().UTC()
-	// Each function provides what its page assumes, before the server starts.
+	// Each function provides what its page assumes.
 	for page, setUp := range map[string]func(*reader){
-		"README.md":                      (*reader).startPrometheus,
+		"README.md":                      setUpTrial,
 		"docs/guides/getting-started.md": setUpGettingStarted,
-		"docs/guides/jobs.md":            func(*reader) {},
+		"docs/guides/jobs.md":            (*reader).startWithHistory,
 		"docs/guides/failures.md":        setUpFailures,
 		"docs/guides/billing.md":         setUpBilling,
 		"docs/guides/limits.md":          setUpLimits,
@@ -44,11 +44,13 @@ func TestDocumentedCommands(t *testing.T) {
 			t.Parallel()
 			r := newReader(t, page, now)
 			setUp(r)
-			r.mustRun("varve import --config.file=varve.yaml " + filepath.Dir(r.writeHistory(exampleGPU("n2"))))
-			r.follow("varve --config.file=varve.yaml")
-			r.waitLedger("--range=100d --end=-1d")
 
-			for _, command := range shellCommands(r.page) {
+			commands := shellCommands(r.page)
+			require.NotEmpty(t, commands)
+			for key := range r.before {
+				require.Contains(t, strings.Join(commands, "\n"), key, "the page has lost a command")
+			}
+			for _, command := range commands {
 				t.Log(command)
 				r.follow(command)
 			}
@@ -56,10 +58,33 @@ func TestDocumentedCommands(t *testing.T) {
 	}
 }
 
+// startWithHistory starts a server, and waits until its ledger has the history of one GPU.
+func (r *reader) startWithHistory() {
+	r.mustRun("varve import --config.file=varve.yaml " + filepath.Dir(r.writeHistory(exampleGPU("n2"))))
+	r.follow("varve --config.file=varve.yaml")
+	r.waitLedger("--range=100d --end=-1d")
+}
+
+// setUpTrial is for the pages that start with an empty directory, and report on what they import from Prometheus.
+func setUpTrial(r *reader) {
+	r.startPrometheus()
+	waitForImportedGPU := func(command string) string {
+		r.waitLedger("--range=14d --end=-1d")
+		return command
+	}
+	r.before = map[string]func(string) string{"capacity --range=14d": waitForImportedGPU}
+}
+
 func setUpGettingStarted(r *reader) {
 	r.write("varve.yaml", r.yamlBlock("storage:"))
 	r.write("test.yml", r.yamlBlock("VarveTest"))
 	r.mustRun("mkdir rules")
+	sendCurrentSamples := func(command string) string {
+		r.sendHour(exampleGPU("n2"), time.Now().Add(-59*time.Minute))
+		return command
+	}
+	r.before = map[string]func(string) string{"gpu doctor": sendCurrentSamples}
+	r.startWithHistory()
 }
 
 func setUpFailures(r *reader) {
@@ -69,11 +94,13 @@ func setUpFailures(r *reader) {
 		return command
 	}
 	r.before = map[string]func(string) string{"--start=-5h": sendRecentSamples}
+	r.startWithHistory()
 }
 
 func setUpBilling(r *reader) {
 	r.write("prices.yaml", r.yamlBlock("price:"))
 	r.write("varve.yaml", "capacity: {prices-file: prices.yaml}")
+	r.startWithHistory()
 }
 
 func setUpLimits(r *reader) {
@@ -81,10 +108,11 @@ func setUpLimits(r *reader) {
 	// varve usage refuses a time that is longer than its record of reads.
 	r.write("data/bucket/__varve__/reads/anonymous/old.json",
 		fmt.Sprintf(`{"started": %d, "saved": %d}`, r.now.AddDate(-1, 0, 0).Unix(), r.now.Unix()))
+	r.startWithHistory()
 }
 
 func setUpMigrating(r *reader) {
-	r.startPrometheus()
+	setUpTrial(r)
 	r.write("rules/up.yml", "groups: [{name: up, rules: [{record: job:up:sum, expr: sum by (job) (up)}]}]")
 	copyBlock := func(block, dir string) {
 		require.NoError(r.t, os.CopyFS(filepath.Join(r.dir, dir, filepath.Base(block)), os.DirFS(block)))
@@ -94,7 +122,7 @@ func setUpMigrating(r *reader) {
 	r.writeBucketConfig("mimir-bucket.yml", "mimir")
 
 	// The bucket of thanos_fixture_test.go has fixed dates, so --start=-30d would soon miss it.
-	block := r.writeHistory(exampleGPU("thanos"))
+	block := r.writeHistory(labels.NewBuilder(exampleGPU("thanos")).Set("cluster", "eu").Labels())
 	meta, err := bucket.ReadMetaFile(block)
 	require.NoError(r.t, err)
 	meta.Thanos.Labels = map[string]string{"replica": "a"}
@@ -113,6 +141,7 @@ func setUpRecovery(r *reader) {
 	for _, tenant := range []string{"fleet", "acme"} {
 		r.mustRun("varve import --config.file=varve.yaml --tenant=" + tenant + " " + history)
 	}
+	r.startWithHistory()
 
 	// The guide treats one mishap after another. These functions cause each, and fill in the IDs that result.
 	withDeletion := func(command string) string {
@@ -141,8 +170,10 @@ func setUpRecovery(r *reader) {
 			r.server().interrupt()
 			// The command uses ./data as its new disk.
 			r.mustRun(r.localize("mv /var/lib/varve /var/lib/varve-old && mkdir data && ln -s $PWD/data /var/lib/varve"))
-			command, _, _ = strings.Cut(command, " --installation.take-over")
-			return command + " " + r.demandedFlag(r.asServer(command), "--installation.take-over")
+			exampleFlag := r.find(`(--installation.take-over=\S+)`, command)
+			withoutFlag := strings.Replace(command, exampleFlag, "", 1)
+			realFlag := r.demandedFlag(r.asServer(withoutFlag), "--installation.take-over")
+			return strings.Replace(command, exampleFlag, realFlag, 1)
 		},
 		"restore rescue-1/bucket": func(command string) string {
 			return command + " " + r.demandedFlag(command, "--source-installation")
@@ -255,8 +286,10 @@ func (r *reader) follow(command string) {
 func (r *reader) asServer(command string) string {
 	// The ruler waits for one evaluation interval before it computes the ledger, but shorter intervals mean more steps.
 	flags := "--web.listen-address=" + r.localize(defaultAddress) +
-		" --web.enable-admin-api --bucket-store.sync-interval=500ms --rules.poll-interval=200ms" +
-		" --rules.evaluation-interval=10s"
+		" --bucket-store.sync-interval=500ms --rules.poll-interval=200ms --rules.evaluation-interval=10s"
+	if strings.Contains(r.page, "--web.enable-admin-api") { // The page tells the reader to set it.
+		flags += " --web.enable-admin-api"
+	}
 	return serverCommand.ReplaceAllString(command, "${1}exec $2 "+flags+"$3")
 }
 

@@ -67,7 +67,7 @@ func (p *progress) lag() int64 { return p.advancedAt.Load() - p.newest.Load() }
 
 // shouldEmpty reports whether the head is stalled, and evicting all its series would help. Evicting does not help a
 // live sender that has fallen further behind since the last eviction: the sender's series do not fit, and it would
-// never catch up. The same lag means that the last eviction has failed, so it is repeated.
+// never catch up. If the sender's lag is unchanged, the last eviction failed, and is tried again.
 func (p *progress) shouldEmpty(now int64) bool {
 	if !p.blocked.Load() {
 		return now-p.advancedAt.Load() >= silentAfter.Milliseconds()

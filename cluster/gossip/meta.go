@@ -128,7 +128,7 @@ type header struct {
 
 // formatVersion is the version of the whole cluster protocol. It also covers gRPC, because a member calls only the
 // processes whose metadata it has decoded. See docs/reference/compatibility.md.
-const formatVersion = 3
+const formatVersion = 4
 
 func (s *Meta) stringFields() [7]*string {
 	return [7]*string{&s.Name, &s.Zone, &s.Host, &s.GRPC, &s.HTTP, &s.Version, &s.Installation}

@@ -17,7 +17,8 @@ var (
 	// varveCommand captures the arguments, up to a comment, a redirection or the next command.
 	varveCommand = regexp.MustCompile(
 		`(?m)(?:^ *|[|&(] *| -- )(?:\w+=\S+ )*(?:bin/)?varve((?: +` + shellWord + `)*)(?:[ );]|$)`)
-	quotedText = regexp.MustCompile(`'([^']*)'|"([^"]*)"`)
+	inlineCommand = regexp.MustCompile("`(?:bin/)?varve( [^`]+)`")
+	quotedText    = regexp.MustCompile(`'([^']*)'|"([^"]*)"`)
 )
 
 const shellWord = `(?:[^\s'"#|&<>;)]|'[^']*'|"[^"]*")+`
@@ -37,16 +38,28 @@ func TestDocumentedCommandsParse(t *testing.T) {
 		require.NoError(t, err)
 		for _, block := range shellBlock.FindAllStringSubmatch(string(text), -1) {
 			for _, m := range varveCommand.FindAllStringSubmatch(strings.ReplaceAll(block[1], "\\\n", ""), -1) {
-				var args []string
-				for _, word := range regexp.MustCompile(shellWord).FindAllString(m[1], -1) {
-					args = append(args, quotedText.ReplaceAllString(word, "$1$2"))
-				}
-				if _, err := newParser(&commands{}, anyFile).Parse(args); err != nil {
+				if _, err := newParser(&commands{}, anyFile).Parse(shellWords(m[1])); err != nil {
 					t.Errorf("%s: varve%s: %v", page, m[1], err)
 				}
 				commandLines++
 			}
 		}
+		// A command within a sentence may lack its arguments, but what it has must exist.
+		for _, m := range inlineCommand.FindAllStringSubmatch(string(text), -1) {
+			trace, err := kong.Trace(newParser(&commands{}, anyFile), shellWords(m[1]))
+			require.NoError(t, err)
+			if trace.Error != nil {
+				t.Errorf("%s: varve%s: %v", page, m[1], trace.Error)
+			}
+		}
 	}
 	require.Greater(t, commandLines, 70, "the patterns no longer find the commands")
+}
+
+// shellWords splits a command line into arguments, and removes their quotes.
+func shellWords(line string) (args []string) {
+	for _, word := range regexp.MustCompile(shellWord).FindAllString(line, -1) {
+		args = append(args, quotedText.ReplaceAllString(word, "$1$2"))
+	}
+	return args
 }

@@ -17,7 +17,7 @@ SET TimeZone = 'UTC';
 SET VARIABLE prefix = concat(
     getvariable('bucket'), '/__varve__/blocks/', coalesce(getvariable('tenant'), 'anonymous'), '/');
 
--- The catalog is a log of commits. Every 50th is a checkpoint, whose base holds the result of all earlier ones.
+-- The catalog is a log of commits. Every 50th is a catalog checkpoint, whose base has the result of all earlier ones.
 SET VARIABLE commit_files = (
     SELECT coalesce(list(file), error('no catalog in ' || getvariable('prefix') || '; check the bucket and the tenant'))
     FROM (SELECT file, try_cast(parse_filename(file)[:12] AS BIGINT) AS number

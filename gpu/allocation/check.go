@@ -120,7 +120,7 @@ func (c *reconciler) compareCapacity(h *Host) {
 type allocation struct {
 	allocationKey
 	demand    *source.Row // Nil if the scheduler does not say that it needs a GPU.
-	host      *Host       // The one of its nodes that best explains a difference, or nil if they are unknown.
+	host      *Host       // The workload's node that best explains a difference, or nil if its nodes are unknown.
 	requested float64     // Zero if the scheduler gives no amount.
 	held      float64     // The GPUs of which it holds any part.
 }

@@ -91,7 +91,8 @@ func (t *Tracker) expireLeases(d *GPU) {
 	d.Leases = kept
 }
 
-// runsOn reports whether a scheduler says that a pod or job runs, and not that it has moved away from a GPU's node.
+// runsOn reports whether a scheduler says that a pod or job is running. It is false if the GPU's node is ready and the
+// scheduler places the workload only on other nodes.
 func (t *Tracker) runsOn(d *GPU, key source.WorkloadKey) bool {
 	isHere := d.Host.hasRequest(key)
 	hasMoved := !isHere && d.Host.Ready && len(t.step.InCluster(t.step.Requested[key], d.Cluster)) > 0

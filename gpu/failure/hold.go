@@ -7,7 +7,8 @@ import (
 	"github.com/varvedb/varve/gpu/allocation"
 )
 
-// holdMemory is how long after its start a failure can open. A fault that is older has become standing.
+// holdMemory is how long a hold is kept after it has ended. A fault can open a failure for only that long, because the
+// fault then becomes standing; see standingAfter.
 const holdMemory = time.Hour
 
 // hold is the period in which a job has had a GPU. A failure is often found only after its victims have exited, so a

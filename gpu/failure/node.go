@@ -308,8 +308,7 @@ func (t *Tracker) isOverruled(f *Failure) bool {
 	if v != nil || f.cause.Source != OperatorSource {
 		return v.dismisses()
 	}
-	// A declared failure outlasts the verdict's range only if a fault has joined it that would have opened a failure
-	// anyway.
+	// A declared failure ends with the verdict's range, unless it includes a fault that is a failure by itself.
 	n := t.nodes[f.NodeKey]
 	standsAlone := func(e *evidence) bool {
 		return e.failure == f && t.isCurrent(e) && (e.disables() || n.host.IsClosedFor(e.Statement))

@@ -363,7 +363,7 @@ func (x *DeletionRequest) GetSeries() []string {
 
 type RuleStatesResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Groups        []*RuleGroup           `protobuf:"bytes,2,rep,name=groups,proto3" json:"groups,omitempty"`
+	Groups        []*RuleGroup           `protobuf:"bytes,1,rep,name=groups,proto3" json:"groups,omitempty"`
 	Warnings      []string               `protobuf:"bytes,3,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	Alertmanagers []string               `protobuf:"bytes,4,rep,name=alertmanagers,proto3" json:"alertmanagers,omitempty"` // URLs.
 	unknownFields protoimpl.UnknownFields
@@ -1126,11 +1126,11 @@ const file_cluster_proto_rawDesc = "" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\x03R\x04from\x12\x0e\n" +
 	"\x02to\x18\x03 \x01(\x03R\x02to\x12\x16\n" +
-	"\x06series\x18\x04 \x03(\tR\x06series\"\x91\x01\n" +
+	"\x06series\x18\x04 \x03(\tR\x06series\"\x8b\x01\n" +
 	"\x12RuleStatesResponse\x123\n" +
-	"\x06groups\x18\x02 \x03(\v2\x1b.varve.cluster.v1.RuleGroupR\x06groups\x12\x1a\n" +
+	"\x06groups\x18\x01 \x03(\v2\x1b.varve.cluster.v1.RuleGroupR\x06groups\x12\x1a\n" +
 	"\bwarnings\x18\x03 \x03(\tR\bwarnings\x12$\n" +
-	"\ralertmanagers\x18\x04 \x03(\tR\ralertmanagersJ\x04\b\x01\x10\x02\"\xfa\x02\n" +
+	"\ralertmanagers\x18\x04 \x03(\tR\ralertmanagers\"\xfa\x02\n" +
 	"\tRuleGroup\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04file\x18\x02 \x01(\tR\x04file\x12,\n" +

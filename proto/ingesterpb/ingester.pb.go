@@ -496,7 +496,7 @@ const file_ingester_proto_rawDesc = "" +
 	"\x12metric_family_name\x18\x01 \x01(\tR\x10metricFamilyName\x12\x12\n" +
 	"\x04type\x18\x02 \x01(\tR\x04type\x12\x12\n" +
 	"\x04unit\x18\x03 \x01(\tR\x04unit\x12\x12\n" +
-	"\x04help\x18\x04 \x01(\tR\x04help\"\xd0\x03\n" +
+	"\x04help\x18\x04 \x01(\tR\x04help\"\xca\x03\n" +
 	"\x0eAppendResponse\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x06R\x05epoch\x12\x12\n" +
 	"\x04refs\x18\x02 \x03(\x04R\x04refs\x12\x18\n" +
@@ -513,7 +513,7 @@ const file_ingester_proto_rawDesc = "" +
 	"\x10rejected_message\x18\t \x01(\tR\x0frejectedMessage\x12!\n" +
 	"\fshed_message\x18\n" +
 	" \x01(\tR\vshedMessage\x12'\n" +
-	"\x0fdropped_message\x18\v \x01(\tR\x0edroppedMessageJ\x04\b\r\x10\x0e\"W\n" +
+	"\x0fdropped_message\x18\v \x01(\tR\x0edroppedMessage\"W\n" +
 	"\tNotStored\x12\x14\n" +
 	"\x05entry\x18\x01 \x01(\rR\x05entry\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\x12\x1c\n" +

@@ -1299,7 +1299,7 @@ func (x *MetadataRequest) GetMetricFamilyName() string {
 
 type MetadataResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Metadata      []*MetricMetadata      `protobuf:"bytes,2,rep,name=metadata,proto3" json:"metadata,omitempty"` // A family may occur more than once.
+	Metadata      []*MetricMetadata      `protobuf:"bytes,1,rep,name=metadata,proto3" json:"metadata,omitempty"` // A family may occur more than once.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1464,7 +1464,7 @@ func (x *HeadStatsRequest) GetSelectors() []*LabelMatchers {
 
 type HeadStatsResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Stats         *HeadStats             `protobuf:"bytes,2,opt,name=stats,proto3" json:"stats,omitempty"` // Absent if the tenant has no open TSDB.
+	Stats         *HeadStats             `protobuf:"bytes,1,opt,name=stats,proto3" json:"stats,omitempty"` // Absent if the tenant has no open TSDB.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1896,9 +1896,9 @@ const file_store_proto_rawDesc = "" +
 	"\x06series\x18\x01 \x03(\v2\x1e.varve.store.v1.ExemplarSeriesR\x06series\"W\n" +
 	"\x0fMetadataRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12,\n" +
-	"\x12metric_family_name\x18\x02 \x01(\tR\x10metricFamilyName\"T\n" +
+	"\x12metric_family_name\x18\x02 \x01(\tR\x10metricFamilyName\"N\n" +
 	"\x10MetadataResponse\x12:\n" +
-	"\bmetadata\x18\x02 \x03(\v2\x1e.varve.store.v1.MetricMetadataR\bmetadataJ\x04\b\x01\x10\x02\"z\n" +
+	"\bmetadata\x18\x01 \x03(\v2\x1e.varve.store.v1.MetricMetadataR\bmetadata\"z\n" +
 	"\x0eMetricMetadata\x12,\n" +
 	"\x12metric_family_name\x18\x01 \x01(\tR\x10metricFamilyName\x12\x12\n" +
 	"\x04type\x18\x02 \x01(\tR\x04type\x12\x12\n" +
@@ -1906,9 +1906,9 @@ const file_store_proto_rawDesc = "" +
 	"\x04help\x18\x04 \x01(\tR\x04help\"g\n" +
 	"\x10HeadStatsRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12;\n" +
-	"\tselectors\x18\x02 \x03(\v2\x1d.varve.store.v1.LabelMatchersR\tselectors\"J\n" +
+	"\tselectors\x18\x02 \x03(\v2\x1d.varve.store.v1.LabelMatchersR\tselectors\"D\n" +
 	"\x11HeadStatsResponse\x12/\n" +
-	"\x05stats\x18\x02 \x01(\v2\x19.varve.store.v1.HeadStatsR\x05statsJ\x04\b\x01\x10\x02\"\xbf\a\n" +
+	"\x05stats\x18\x01 \x01(\v2\x19.varve.store.v1.HeadStatsR\x05stats\"\xbf\a\n" +
 	"\tHeadStats\x12\x16\n" +
 	"\x06series\x18\x01 \x01(\x04R\x06series\x12\x16\n" +
 	"\x06chunks\x18\x02 \x01(\x04R\x06chunks\x12\x19\n" +

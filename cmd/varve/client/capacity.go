@@ -34,7 +34,7 @@ type capacityCmd struct {
 	Currency    string   `placeholder:"NAME" help:"Currency of the prices."`
 
 	Format string `enum:"auto,text,json,html,csv" default:"auto" help:"Output format. One of: ${enum}. The default is text, or CSV with --table. HTML is a self-contained web page with charts."`
-	Table  string `placeholder:"NAME" help:"Print all rows of one table, as CSV, JSON or text: teams, months, corrections, users, workloads, oversized for those that fit a smaller MIG profile, tokens, goodput, failures, unexplained, maintenance, offenders, causes, availability, models, racks, clusters, reconciliation, periods, or focus for FinOps FOCUS 1.2. The table runs lists jobs, and also takes --limit, which defaults to 20 in text."`
+	Table  string `placeholder:"NAME" help:"Print all rows of one table, as CSV, JSON or text: teams, months, corrections, users, workloads, oversized for those that fit a smaller MIG profile, tokens, goodput, failures, unexplained, maintenance, offenders, causes, availability, models, racks, clusters, reconciliation, periods, or focus for FinOps FOCUS 1.2. The table runs lists jobs, and prints only as many as --limit, which defaults to 20 in text."`
 	PromQL bool   `name:"promql" help:"Show the query behind each figure. JSON and HTML always include them."`
 	Width  int    `placeholder:"N" help:"Width of the text in characters. Wider tables are printed in parts. Defaults to the terminal's width, or else 80."`
 

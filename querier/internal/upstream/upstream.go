@@ -1,6 +1,6 @@
 // Package upstream sets up Prometheus' own HTTP handlers, which package api wraps.
 //
-// A package that mentions v1.API compiles the generic types of an OpenAPI library, which takes about 15 CPU-seconds.
+// A package that mentions v1.API compiles the generic types of an OpenAPI library, which takes about 9 CPU-seconds.
 // This one hides that type and imports almost nothing of Varve, so that it is seldom compiled again.
 package upstream
 
