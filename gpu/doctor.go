@@ -182,7 +182,8 @@ func (d *doctor) instant(format string, args ...any) promql.Matrix {
 func (d *doctor) stored(name string) bool { return len(d.instant("count({__name__=~%q})", name)) > 0 }
 
 func (d *doctor) report(fix, format string, args ...any) {
-	d.Problems = append(d.Problems, Problem{Summary: fmt.Sprintf(format, args...), Fix: fix})
+	summary := cliutil.Printable(fmt.Sprintf(format, args...))
+	d.Problems = append(d.Problems, Problem{Summary: summary, Fix: fix})
 }
 
 // reportOnce reports only the first example of a problem.

@@ -19,6 +19,7 @@ import (
 
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/cmd/varve/client"
+	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/secret"
 )
 
@@ -52,9 +53,9 @@ func (c *helpCmd) Run(e cli.Env) error { return run(e, append(c.Command, "--help
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
-	env := cli.Env{Ctx: ctx, Stdout: os.Stdout, Stderr: os.Stderr, Now: time.Now}
+	env := cli.Env{Ctx: ctx, Stdout: cliutil.GuardTerminal(os.Stdout), Stderr: os.Stderr, Now: time.Now}
 	if err := run(env, os.Args[1:]); err != nil {
-		fmt.Fprintln(os.Stderr, "varve:", err)
+		fmt.Fprintln(os.Stderr, "varve:", cliutil.PrintableLines(err.Error()))
 		os.Exit(1)
 	}
 }

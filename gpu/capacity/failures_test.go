@@ -187,6 +187,7 @@ func TestFailuresAreUnreliableWithoutAScheduler(t *testing.T) {
 	for _, c := range []struct{ name, path, want string }{
 		{"JSON", "/?table=failures", everyCluster + ", " + everyCluster}, // With the table, and in the notes.
 		{"text", "/?format=text", everyCluster},
+		{"text of the table", "/?format=text&table=failures", everyCluster},
 		{"HTML", "/?format=html", everyCluster},
 		{"suspects", SuspectsPath, everyCluster},
 		{"team", "/?format=text&team=late", "late 50%"},

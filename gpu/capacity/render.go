@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/gpu/capacity/tally"
+	"github.com/varvedb/varve/pkg/cliutil"
 )
 
 // format returns a cell as people read it.
@@ -18,7 +19,7 @@ func (r *Report) format(c Column, value any) string {
 	case c.ID == "status" && text == "": // The failure or outage has ended. A "-" would suggest a missing value.
 		return ""
 	case !isNumber:
-		return cmp.Or(tally.Printable(text), "-")
+		return cmp.Or(cliutil.Printable(text), "-")
 	case c.Unit == unitCurrency:
 		return tally.FormatMoney(v)
 	case v < 0:
@@ -49,7 +50,7 @@ func (r *Report) unit(c Column) string {
 func (r *Report) heading() string {
 	span := fmt.Sprintf("%s to %s, %s", r.Start.Format(tally.TimeFormat), r.End.Format(tally.TimeFormat), r.Timezone)
 	if r.Team != "" {
-		return "team " + tally.Printable(r.Team) + ", " + span
+		return "team " + cliutil.Printable(r.Team) + ", " + span
 	}
 	return span
 }
@@ -75,7 +76,7 @@ func (r *Report) Caveats() []string {
 func (r *Report) forecastTitle(f Forecast) string {
 	title := "Forecast"
 	if f.Subject != "" {
-		title += " for " + tally.Printable(f.Subject)
+		title += " for " + cliutil.Printable(f.Subject)
 	}
 	return title + ", as of " + r.AsOf.Format(time.DateOnly)
 }

@@ -13,6 +13,7 @@ import (
 
 	"github.com/varvedb/varve/gpu/capacity/billing"
 	"github.com/varvedb/varve/gpu/capacity/tally"
+	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/gpu/failure"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/rules"
@@ -208,9 +209,9 @@ func (s *Suspects) WriteText(out io.Writer) error {
 			last = e.Start.Format(tally.TimeFormat) + ", " + e.Reasons
 		}
 		fmt.Fprintf(w, "%d\t%s\t%s\t%d\t%.1f\t%.0f\t%.1f\t%s\t%s\n", n.Rank,
-			tally.Printable(n.Cluster), tally.Printable(n.Node),
-			len(n.Episodes), n.BlockedGPUHours, n.LinkFlaps, n.SlowHours, tally.Printable(last),
-			tally.Printable(cmp.Or(strings.Join(slices.Concat(n.Faults, n.Alerts), ", "), "-")))
+			cliutil.Printable(n.Cluster), cliutil.Printable(n.Node),
+			len(n.Episodes), n.BlockedGPUHours, n.LinkFlaps, n.SlowHours, cliutil.Printable(last),
+			cliutil.Printable(cmp.Or(strings.Join(slices.Concat(n.Faults, n.Alerts), ", "), "-")))
 	}
 	for _, note := range s.Notes {
 		fmt.Fprintln(w, note)

@@ -10,7 +10,7 @@ import (
 	"strings"
 	"unicode/utf8"
 
-	"github.com/varvedb/varve/gpu/capacity/tally"
+	"github.com/varvedb/varve/pkg/cliutil"
 )
 
 // Widths of a text report, in characters.
@@ -60,7 +60,9 @@ func (r *Report) WriteText(out io.Writer, width int, queries bool) error {
 func (r *Report) writeTableAsText(out io.Writer, width int, queries bool) error {
 	w := &textWriter{width: width, showQueries: queries}
 	r.writeHeading(w)
-	r.writeTable(w, r.Tables[0])
+	t := *r.Tables[0]
+	t.Warnings = nil // The heading, just above, has them among the report's notes.
+	r.writeTable(w, &t)
 	_, err := io.WriteString(out, w.String())
 	return err
 }
@@ -245,7 +247,7 @@ func (w *textWriter) row(columns []textColumn, cell func(textColumn) string) {
 
 // wrap breaks text into printable lines. It breaks a word only if the word is longer than a line.
 func wrap(text string, width int) (lines []string) {
-	for word := range strings.FieldsSeq(tally.Printable(text)) {
+	for word := range strings.FieldsSeq(cliutil.Printable(text)) {
 		for piece := range slices.Chunk([]rune(word), max(1, width)) {
 			last := len(lines) - 1
 			if last >= 0 && utf8.RuneCountInString(lines[last])+1+len(piece) <= width {

@@ -7,10 +7,7 @@ import (
 	"fmt"
 	"io"
 	"net/url"
-	"os"
 	"strconv"
-
-	"golang.org/x/term"
 
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/gpu/capacity"
@@ -166,12 +163,8 @@ func printTableAsCSV(e cli.Env, body io.Reader) error {
 }
 
 func terminalWidth(out io.Writer) int {
-	file, ok := out.(*os.File)
-	if !ok {
-		return capacity.DefaultWidth
-	}
-	width, _, err := term.GetSize(int(file.Fd()))
-	if err != nil || width <= 0 {
+	width := cliutil.TerminalWidth(out)
+	if width == 0 {
 		return capacity.DefaultWidth
 	}
 	return max(width, capacity.MinWidth)

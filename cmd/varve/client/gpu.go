@@ -197,7 +197,8 @@ func (c *gpuActionFlags) act(e cli.Env, action, reason, condition string) error 
 	now := e.Now().UnixMilli()
 	for _, s := range faults {
 		m := s.Metric
-		fmt.Fprintf(e.Stdout, "%s: node %s, GPU %s, %s\n", action, m["node"], m["gpu"], m["uuid"])
+		line := fmt.Sprintf("%s: node %s, GPU %s, %s", action, m["node"], m["gpu"], m["uuid"])
+		fmt.Fprintln(e.Stdout, cliutil.Printable(line))
 		encoder.Series(series.AppendLabels(nil, labels.FromStrings(model.MetricNameLabel, gpu.ActionMetric,
 			"action", action, "cluster", string(m["cluster"]), "node", string(m["node"]), "uuid", string(m["uuid"]))))
 		// The model reads the time of the action from the value, in Unix seconds.

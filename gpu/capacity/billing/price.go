@@ -18,6 +18,7 @@ import (
 	"go.yaml.in/yaml/v3"
 
 	"github.com/varvedb/varve/gpu/capacity/tally"
+	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
@@ -326,8 +327,8 @@ func (bk *Book) PriceNotes(seconds tally.Amounts) (notes []string) {
 		if p.From.Before(bk.End) && !slices.ContainsFunc(bk.products, p.covers) {
 			notes = append(notes, fmt.Sprintf("The price of %s matches no GPU in this time range. The models are %s; "+
 				"the clusters are %s.",
-				tally.Printable(p.describe(bk.Currency)), tally.Printable(seconds.List("model")),
-				tally.Printable(cmp.Or(seconds.List("cluster"), "unnamed"))))
+				cliutil.Printable(p.describe(bk.Currency)), cliutil.Printable(seconds.List("model")),
+				cliutil.Printable(cmp.Or(seconds.List("cluster"), "unnamed"))))
 		}
 	}
 	return notes

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/gpu/capacity/tally"
+	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/gpu/ledger"
 )
 
@@ -55,7 +56,7 @@ func nameNodes(nodes tally.Amounts) string {
 	})
 	var names []string
 	for _, n := range nodes[:min(len(nodes), maxNamedNodes)] {
-		names = append(names, fmt.Sprintf("%s (%.1f)", tally.Printable(n.Get("node")), n.Value/3600))
+		names = append(names, fmt.Sprintf("%s (%.1f)", cliutil.Printable(n.Get("node")), n.Value/3600))
 	}
 	if len(nodes) > maxNamedNodes {
 		names = append(names, fmt.Sprintf("and %d more", len(nodes)-maxNamedNodes))

@@ -4,7 +4,6 @@ import (
 	"math"
 	"strconv"
 	"strings"
-	"unicode"
 )
 
 // TimeFormat is the layout of times in text for people.
@@ -29,16 +28,6 @@ func WithCommas(digits string) string {
 		digits = digits[:i] + "," + digits[i:]
 	}
 	return digits
-}
-
-// Printable keeps a label's value from controlling the terminal.
-func Printable(text string) string {
-	return strings.Map(func(r rune) rune {
-		if unicode.IsControl(r) {
-			return unicode.ReplacementChar
-		}
-		return r
-	}, text)
 }
 
 // Cell returns nil for an undefined figure, such as a ratio of nothing, which JSON cannot encode as a number.
