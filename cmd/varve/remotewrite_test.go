@@ -68,6 +68,22 @@ func TestGPURemoteWrite(t *testing.T) {
 		require.Equal(t, "token: a", queues[1].Authorization.Credentials.Name)
 	})
 
-	_, err := execute(t, "gpu", "remote-write", "--address=varve:9433")
-	require.ErrorContains(t, err, "--address")
+	t.Run("the other write endpoint", func(t *testing.T) {
+		out, err := execute(t, "gpu", "remote-write", "--address=http://varve/api/v1/push")
+		require.NoError(t, err)
+		require.Contains(t, out, `url: "http://varve/api/v1/push"`)
+	})
+
+	for name, arg := range map[string]string{
+		"no scheme":      "--address=varve:9433",
+		"query":          "--address=http://varve/?x=1",
+		"fragment":       "--address=http://varve/#/fleet",
+		"invalid tenant": "--tenant=team/a",
+	} {
+		t.Run(name, func(t *testing.T) {
+			_, err := execute(t, "gpu", "remote-write", arg)
+			flag, _, _ := strings.Cut(arg, "=")
+			require.ErrorContains(t, err, flag+": ")
+		})
+	}
 }

@@ -1,14 +1,15 @@
 package client
 
 import (
+	"errors"
 	"fmt"
-	"net/url"
 	"strings"
 	"text/template"
 
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/secret"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
 type remoteWriteCmd struct {
@@ -17,7 +18,7 @@ type remoteWriteCmd struct {
 	Address       string   `default:"http://127.0.0.1:9433" placeholder:"URL" help:"Varve's address, as Prometheus reaches it."`
 	Helm          bool     `help:"Print the Helm values of kube-prometheus-stack, and not a section of prometheus.yml."`
 	Credentials   string   `placeholder:"FILE|SECRET" help:"Where Prometheus finds its bearer token: a file or, with --helm, a Kubernetes Secret with the key token."`
-	Tenant        string   `placeholder:"NAME" help:"Tenant to name in the X-Scope-OrgID header. A token for a single tenant needs none."`
+	Tenant        string   `placeholder:"NAME" help:"Tenant to name in the X-Scope-OrgID header. A token for a single tenant needs none, and also works with Prometheus 2.42, which does not send the header."`
 	MetricAliases []string `name:"query.metric-aliases" default:"dcgm" placeholder:"NEW=OLD*FACTOR" help:"The server's metric aliases. Each metric is matched under all of its names."`
 }
 
@@ -72,9 +73,15 @@ prometheus:
 {{end}}`
 
 func (c *remoteWriteCmd) Run(e cli.Env) error {
-	address, err := secret.ParseURL(c.Address)
+	// Prometheus drops the samples of a request that fails with 4xx, so a mistake here would lose all of them.
+	endpoint, err := writeURL(c.Address)
 	if err != nil {
 		return fmt.Errorf("--address: %w", err)
+	}
+	if c.Tenant != "" {
+		if err := tenant.Validate(c.Tenant); err != nil {
+			return fmt.Errorf("--tenant: %w", err)
+		}
 	}
 	inputs := gpuMetricsCmd{Files: c.Files, Inputs: true, MetricAliases: c.MetricAliases}
 	names, _, err := inputs.names()
@@ -89,7 +96,7 @@ func (c *remoteWriteCmd) Run(e cli.Env) error {
 	}
 	templates := template.Must(template.New("").Parse(remoteWriteTemplates))
 	return templates.ExecuteTemplate(e.Stdout, name, map[string]any{
-		"URL":         writeURL(address),
+		"URL":         endpoint,
 		"Credentials": c.Credentials,
 		"Tenant":      c.Tenant,
 		"Queues": []queue{
@@ -99,8 +106,18 @@ func (c *remoteWriteCmd) Run(e cli.Env) error {
 	})
 }
 
-// writeURL returns the URL of the write endpoint, given either that or the server's address.
-func writeURL(address *url.URL) string {
-	const path = "/api/v1/write"
-	return strings.TrimSuffix(strings.TrimSuffix(address.String(), "/"), path) + path
+// writeURL returns the URL of a write endpoint, given either that or the server's address.
+func writeURL(address string) (string, error) {
+	u, err := secret.ParseURL(address)
+	if err != nil {
+		return "", err
+	}
+	if strings.ContainsAny(address, "?#") {
+		return "", errors.New("expected a URL without a query or a fragment, such as http://varve:9433")
+	}
+	base := strings.TrimRight(u.String(), "/")
+	if strings.HasSuffix(base, "/api/v1/write") || strings.HasSuffix(base, "/api/v1/push") {
+		return base, nil
+	}
+	return base + "/api/v1/write", nil
 }
