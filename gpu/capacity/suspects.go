@@ -13,9 +13,9 @@ import (
 
 	"github.com/varvedb/varve/gpu/capacity/billing"
 	"github.com/varvedb/varve/gpu/capacity/tally"
-	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/gpu/failure"
 	"github.com/varvedb/varve/gpu/ledger"
+	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/rules"
 )
 

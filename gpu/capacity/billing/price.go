@@ -18,8 +18,8 @@ import (
 	"go.yaml.in/yaml/v3"
 
 	"github.com/varvedb/varve/gpu/capacity/tally"
-	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/gpu/ledger"
+	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"

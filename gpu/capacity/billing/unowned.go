@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/gpu/capacity/tally"
-	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/gpu/ledger"
+	"github.com/varvedb/varve/pkg/cliutil"
 )
 
 const (
