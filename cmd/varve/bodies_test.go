@@ -47,7 +47,8 @@ func TestUnfinishedBodiesAffectOnlyTheirTenant(t *testing.T) {
 	unfinished, sender := io.Pipe()
 	result := make(chan int)
 	go func() { result <- post("slow", unfinished).Code }()
-	for _, size := range []int{maxBodyBytes - 1, 1} { // Once the last byte is read, all others have been reserved.
+	// The empty write returns when the handler reads again, by which time it has reserved the whole body.
+	for _, size := range []int{maxBodyBytes, 0} {
 		_, err := sender.Write(make([]byte, size))
 		require.NoError(t, err)
 	}
