@@ -14,7 +14,6 @@ import (
 
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/disk"
-	"github.com/varvedb/varve/pkg/format"
 )
 
 // Guard admits a process to its bucket. It is safe for concurrent use.
@@ -55,7 +54,7 @@ func Compare(ctx context.Context, cfg Config, bkt *bucket.Client) error {
 		return err
 	}
 	if g.disk.ID == "" {
-		return format.CheckObjects(ctx, bkt, Object)
+		return checkBucketFormat(ctx, bkt)
 	}
 	r, err := Read(ctx, g.bucket)
 	if err != nil {
@@ -96,7 +95,8 @@ func (g *Guard) Admit(ctx context.Context, peers Peers) error {
 	}
 
 	// The bucket is written before the disk, because a disk with an ID that its bucket lacks is refused.
-	if next != current {
+	raisesFormat := g.cfg.Ingester && current.Format < bucketFormat
+	if next != current || raisesFormat {
 		if err := g.claim(ctx, current, next); err != nil {
 			return err
 		}

@@ -3,6 +3,7 @@ package installation_test
 import (
 	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"log/slog"
 	"os"
@@ -89,6 +90,67 @@ func TestBackup(t *testing.T) {
 	cfg.TakeOver = codeOf(t, start(t, cfg, backup))
 	require.NoError(t, start(t, cfg, backup))
 	require.ErrorContains(t, installation.MarkBackup(ctx, live, backup), "not a backup")
+}
+
+// setFormat rewrites the format in a bucket's record, and returns the record.
+func setFormat(t *testing.T, bkt *bucket.Client, format int) installation.Record {
+	r := readRecord(t, bkt)
+	r.Format = format
+	data, err := json.Marshal(r)
+	require.NoError(t, err)
+	require.NoError(t, bucket.WriteObject(t.Context(), bkt, installation.Object, data))
+	return r
+}
+
+func readRecord(t *testing.T, bkt *bucket.Client) installation.Record {
+	r, err := installation.Read(t.Context(), bkt)
+	require.NoError(t, err)
+	return r
+}
+
+// Builds that know only format 1 would misread the GPU model's checkpoints, so they must find a newer format.
+func TestOlderFormatIsRaised(t *testing.T) {
+	requireRaisedOnce := func(t *testing.T, bkt *bucket.Client, use func() error) {
+		want := setFormat(t, bkt, 1)
+		require.NoError(t, use())
+		raised := readRecord(t, bkt)
+		want.Format, want.Nonce = 2, raised.Nonce
+		require.Equal(t, want, raised)
+
+		require.NoError(t, use())
+		require.Equal(t, raised, readRecord(t, bkt), "the record was written again")
+	}
+
+	t.Run("by a single process", func(t *testing.T) {
+		bkt, cfg := newBucket(t), newSingle(t)
+		require.NoError(t, start(t, cfg, bkt))
+		requireRaisedOnce(t, bkt, func() error { return start(t, cfg, bkt) })
+	})
+	t.Run("by any ingester of a cluster", func(t *testing.T) {
+		bkt := newBucket(t)
+		members, _ := startCluster(t, bkt)
+		requireRaisedOnce(t, bkt, func() error { return start(t, members[1], bkt) })
+	})
+	t.Run("by a backup", func(t *testing.T) {
+		live, backup := newBucket(t), newBucket(t)
+		require.NoError(t, start(t, newSingle(t), live))
+		require.NoError(t, installation.MarkBackup(t.Context(), live, backup))
+		requireRaisedOnce(t, backup, func() error { return installation.MarkBackup(t.Context(), live, backup) })
+	})
+	t.Run("not by a querier, which may lack the permission", func(t *testing.T) {
+		bkt := newBucket(t)
+		_, peers := startCluster(t, bkt)
+		old := setFormat(t, bkt, 1)
+		require.NoError(t, newGuard(t, installation.Config{Dir: t.TempDir()}, bkt).Admit(t.Context(), peers))
+		require.Equal(t, old, readRecord(t, bkt))
+	})
+	t.Run("not by a process that is refused", func(t *testing.T) {
+		bkt := newBucket(t)
+		require.NoError(t, start(t, newSingle(t), bkt))
+		old := setFormat(t, bkt, 1)
+		require.ErrorIs(t, start(t, newSingle(t), bkt), installation.ErrRefused)
+		require.Equal(t, old, readRecord(t, bkt))
+	})
 }
 
 func TestMembersFoundOneInstallation(t *testing.T) {

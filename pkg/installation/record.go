@@ -24,17 +24,22 @@ import (
 const (
 	// File is the name of the record in a data directory. Its format is that of the whole directory.
 	File = "installation.json"
-	// Object is the name of the record in a bucket. No other object in the bucket has a newer format.
+	// Object is the name of the record in a bucket. Its format is that of the whole bucket.
 	Object = "__varve__/" + File
 
 	// dirFormat is the format of a data directory.
 	dirFormat = 3
+	// bucketFormat is the format of a bucket. An ingester raises an older format when it is admitted, and a backup
+	// raises that of its destination. Older builds then refuse the bucket instead of misreading it.
+	bucketFormat = 2
 
 	idLength = 12 // 60 bits. IDs are gossiped, where space is scarce.
 )
 
 // Record says whom a bucket belongs to. It is zero if the bucket has not been claimed.
 type Record struct {
+	Format int `json:"format"`
+
 	// ID is the installation's name, such as "5QX2". After a takeover with new disks it has a suffix, as in "5QX2-K7",
 	// which shuts out the old disks. Backups and commands go by the name alone.
 	ID string `json:"id"`
@@ -60,6 +65,8 @@ func (r Record) successorID() string {
 	return fmt.Sprintf("%s-%X", nameOf(r.ID), sum[:3])
 }
 
+var errCorrupt = fmt.Errorf("%w: %s is corrupt; delete it and try again", ErrRefused, Object)
+
 // Read returns the record of a bucket.
 func Read(ctx context.Context, bkt objstore.BucketReader) (r Record, _ error) {
 	data, err := bucket.ReadObject(ctx, bkt, Object, bucket.MaxMetadataBytes)
@@ -69,11 +76,11 @@ func Read(ctx context.Context, bkt objstore.BucketReader) (r Record, _ error) {
 	if err != nil {
 		return r, err
 	}
-	if err := format.Check(data); err != nil {
+	if err := format.CheckUpTo(data, bucketFormat); err != nil {
 		return r, fmt.Errorf("%w: %s: %w", ErrRefused, Object, err)
 	}
 	if err := json.Unmarshal(data, &r); err != nil || r.ID == "" {
-		return r, fmt.Errorf("%w: %s is corrupt; delete it and try again", ErrRefused, Object)
+		return r, errCorrupt
 	}
 	return r, nil
 }
@@ -83,17 +90,26 @@ func CheckFormats(ctx context.Context, dir string, bkt objstore.BucketReader) er
 	if _, err := readDisk(dir); errors.Is(err, format.ErrNewer) {
 		return err
 	}
-	return format.CheckObjects(ctx, bkt, Object)
+	return checkBucketFormat(ctx, bkt)
+}
+
+// checkBucketFormat fails if a newer release has written the bucket. Unlike Read, it accepts a corrupt record.
+func checkBucketFormat(ctx context.Context, bkt objstore.BucketReader) error {
+	if _, err := Read(ctx, bkt); !errors.Is(err, errCorrupt) {
+		return err
+	}
+	return nil
 }
 
 // replace writes r in place of old. Of several processes that find a bucket unclaimed, only one succeeds.
 func (r Record) replace(ctx context.Context, bkt objstore.Bucket, old Record) error {
+	r.Format = bucketFormat
 	r.Nonce = rand.Text()[:idLength]
-	data, _ := format.Marshal(r) // Cannot fail.
+	data, _ := json.Marshal(r) // Cannot fail.
 	if old.ID == "" {
 		return bucket.CreateObject(ctx, bkt, Object, data)
 	}
-	if err := format.CheckObjects(ctx, bkt, Object); err != nil { // old may have been read long ago.
+	if err := checkBucketFormat(ctx, bkt); err != nil { // old may have been read long ago.
 		return err
 	}
 	return bucket.WriteObject(ctx, bkt, Object, data)
@@ -114,6 +130,8 @@ func MarkBackup(ctx context.Context, src objstore.BucketReader, dst objstore.Buc
 		return Record{ID: cmp.Or(from.ID, unclaimedSourceID), Backup: true}.replace(ctx, dst, to)
 	case nameOf(to.ID) != nameOf(from.ID):
 		return fmt.Errorf("the destination is a backup of another installation, %s; choose a new one", to.ID)
+	case to.Format < bucketFormat:
+		return to.replace(ctx, dst, to)
 	}
 	return nil
 }
