@@ -200,7 +200,7 @@ func printResult(out io.Writer, kind model.ValueType, result json.RawMessage) (e
 
 	w := bufio.NewWriterSize(out, 64<<10)
 	if common := cutCommonLabels(list); len(common) > 0 {
-		fmt.Fprintf(w, "common labels: %s\n\n", common)
+		fmt.Fprintf(w, "common labels: %s\n\n", formatMetric(common))
 	}
 	switch {
 	case len(list) == 0:
@@ -228,6 +228,9 @@ func cutCommonLabels(list []resultSeries) model.Metric {
 	return common
 }
 
+// formatMetric returns a single line. Metric.String quotes label values, but not names, which may have line breaks too.
+func formatMetric(m model.Metric) string { return cliutil.Printable(m.String()) }
+
 func formatSampleTime(t model.Time) string { return t.Time().UTC().Format(time.RFC3339Nano) }
 
 // printVector prints a row for each series. The labels come last, because they can be wider than a terminal.
@@ -238,7 +241,7 @@ func printVector(out io.Writer, list []resultSeries) error {
 		if h := s.Histogram; h != nil {
 			s.Value = model.String{Timestamp: h.Timestamp, Value: h.Histogram.String()}
 		}
-		fmt.Fprintf(w, "%s\t%s\t%s\n", formatSampleTime(s.Value.Timestamp), s.Value.Value, s.Metric)
+		fmt.Fprintf(w, "%s\t%s\t%s\n", formatSampleTime(s.Value.Timestamp), s.Value.Value, formatMetric(s.Metric))
 	}
 	return w.Flush()
 }
@@ -246,7 +249,7 @@ func printVector(out io.Writer, list []resultSeries) error {
 // printMatrix prints the labels of each series, followed by a line for each of its points.
 func printMatrix(w io.Writer, list []resultSeries) error {
 	for _, s := range list {
-		if _, err := fmt.Fprintln(w, s.Metric); err != nil {
+		if _, err := fmt.Fprintln(w, formatMetric(s.Metric)); err != nil {
 			return err
 		}
 		// Timestamps and values contain no punctuation of JSON, so [[1,"5"],[2,"NaN"]] splits into 1, 5, 2 and NaN.

@@ -34,6 +34,23 @@ TIME                  VALUE                                        SERIES
 `, out.String())
 }
 
+func TestPrintResultKeepsNamesWithinTheirLines(t *testing.T) {
+	const a = `"metric":{"__name__":"x\ny","a\tb":"0"}`
+	const b = `"metric":{"__name__":"x\ny","a\nb":"1"}`
+	var out strings.Builder
+	require.NoError(t, printResult(&out, model.ValMatrix, json.RawMessage(`[{`+a+`,"values":[[1,"5"]]}]`)))
+	require.NoError(t, printResult(&out, model.ValVector, json.RawMessage(
+		`[{`+a+`,"value":[1,"5"]},{`+b+`,"value":[1,"6"]}]`)))
+	require.Equal(t, `x�y{a�b="0"}
+  1970-01-01T00:00:01Z  5
+common labels: x�y
+
+TIME                  VALUE  SERIES
+1970-01-01T00:00:01Z  5      {a�b="0"}
+1970-01-01T00:00:01Z  6      {a�b="1"}
+`, out.String())
+}
+
 func TestDefaultStep(t *testing.T) {
 	const day = 24 * time.Hour
 	for length, want := range map[time.Duration]time.Duration{
