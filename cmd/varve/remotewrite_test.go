@@ -27,10 +27,10 @@ func requireSplit(t *testing.T, gpu, other []*relabel.Config) {
 
 func TestGPURemoteWrite(t *testing.T) {
 	source := writeConfig(t, "source: coolant\nfields: {coolant_leak: [{metric: cdu_leak}]}")
-	args := []string{"gpu", "remote-write", source, "--credentials=token: a", "--tenant=007"}
+	args := []string{"gpu", "remote-write", source, "--tenant=007"}
 
 	t.Run("prometheus", func(t *testing.T) {
-		out, err := execute(t, append(args, "--address=https://varve/prefix/")...)
+		out, err := execute(t, append(args, "--credentials=token: a", "--address=https://varve/prefix/")...)
 		require.NoError(t, err)
 		cfg, err := config.Load(out, slog.New(slog.DiscardHandler))
 		require.NoError(t, err)
@@ -46,7 +46,8 @@ func TestGPURemoteWrite(t *testing.T) {
 	})
 
 	t.Run("helm", func(t *testing.T) {
-		out, err := execute(t, append(args, "--helm", "--address=http://varve:9433/api/v1/write")...)
+		helm := []string{"--helm", "--credentials=write-token.1", "--address=http://varve:9433/api/v1/write"}
+		out, err := execute(t, append(args, helm...)...)
 		require.NoError(t, err)
 		require.NotContains(t, out, "source_labels", "the operator spells it sourceLabels")
 		var values struct {
@@ -65,7 +66,12 @@ func TestGPURemoteWrite(t *testing.T) {
 		require.Len(t, queues, 2)
 		requireSplit(t, queues[0].Rules, queues[1].Rules)
 		require.Equal(t, "http://varve:9433/api/v1/write", queues[1].URL)
-		require.Equal(t, "token: a", queues[1].Authorization.Credentials.Name)
+		require.Equal(t, "write-token.1", queues[1].Authorization.Credentials.Name)
+	})
+
+	t.Run("helm with a file instead of a Secret", func(t *testing.T) {
+		_, err := execute(t, "gpu", "remote-write", "--helm", "--credentials=/etc/prometheus/token")
+		require.ErrorContains(t, err, "--credentials: with --helm, expected the name of a Kubernetes Secret")
 	})
 
 	t.Run("the other write endpoint", func(t *testing.T) {

@@ -3,6 +3,7 @@ package client
 import (
 	"errors"
 	"fmt"
+	"regexp"
 	"strings"
 	"text/template"
 
@@ -72,6 +73,9 @@ prometheus:
 {{- end}}
 {{end}}`
 
+// secretName matches the name of a Kubernetes Secret, which is a lowercase DNS name (RFC 1123).
+var secretName = regexp.MustCompile(`^[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*$`)
+
 func (c *remoteWriteCmd) Run(e cli.Env) error {
 	// Prometheus drops the samples of a request that fails with 4xx, so a mistake here would lose all of them.
 	endpoint, err := writeURL(c.Address)
@@ -82,6 +86,10 @@ func (c *remoteWriteCmd) Run(e cli.Env) error {
 		if err := tenant.Validate(c.Tenant); err != nil {
 			return fmt.Errorf("--tenant: %w", err)
 		}
+	}
+	if c.Helm && c.Credentials != "" && !secretName.MatchString(c.Credentials) {
+		return fmt.Errorf("--credentials: with --helm, expected the name of a Kubernetes Secret, such as "+
+			"varve-write-token, but got %q", c.Credentials)
 	}
 	inputs := gpuMetricsCmd{Files: c.Files, Inputs: true, MetricAliases: c.MetricAliases}
 	names, _, err := inputs.names()
