@@ -7,7 +7,7 @@ import (
 	"sync"
 	"time"
 
-	"golang.org/x/sys/unix"
+	"golang.org/x/term"
 )
 
 // Progress reports the status of a long-running command. It redraws one line on a terminal and prints periodic lines
@@ -32,8 +32,8 @@ const clearLine = "\r\x1b[K"
 func NewProgress(out io.Writer, now func() time.Time) *Progress {
 	p := &Progress{out: out, now: now, start: now(), lastPrint: now()}
 	if f, ok := out.(*os.File); ok {
-		if size, err := unix.IoctlGetWinsize(int(f.Fd()), unix.TIOCGWINSZ); err == nil {
-			p.width = max(int(size.Col), 40)
+		if width, _, err := term.GetSize(int(f.Fd())); err == nil {
+			p.width = max(width, 40)
 		}
 	}
 	return p
