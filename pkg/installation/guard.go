@@ -113,19 +113,29 @@ func (g *Guard) Admit(ctx context.Context, peers Peers) error {
 	return nil
 }
 
-// claim replaces the bucket's record.
+// claim replaces the bucket's record, unless that has changed since it was read.
 func (g *Guard) claim(ctx context.Context, current, next Record) error {
 	if g.cfg.Single {
 		if err := g.CheckNoCluster(ctx, g.bucket); err != nil {
 			return err
 		}
 	}
-	err := next.replace(ctx, g.bucket, current)
+	// The checks since current was read can be slow. Writing next would undo a takeover that has happened meanwhile.
+	latest, err := Read(ctx, g.bucket)
+	if err != nil {
+		return err
+	}
+	if latest != current {
+		return errRecordChanged
+	}
+	err = next.replace(ctx, g.bucket, current)
 	if err != nil && g.bucket.IsConditionNotMetErr(err) {
-		return fmt.Errorf("%w: another process has just claimed the bucket", ErrWaiting)
+		return errRecordChanged
 	}
 	return err
 }
+
+var errRecordChanged = fmt.Errorf("%w: another process has just claimed the bucket", ErrWaiting)
 
 // save applies a change to the record in the data directory. The caller must hold g.mu.
 // It skips needless writes, so that a process can restart with a full disk.

@@ -153,6 +153,33 @@ func TestOlderFormatIsRaised(t *testing.T) {
 	})
 }
 
+func TestRaisingTheFormatDoesNotUndoTakeOver(t *testing.T) {
+	bkt, old, successor := newBucket(t), newSingle(t), newSingle(t)
+	require.NoError(t, start(t, old, bkt))
+	setFormat(t, bkt, 1)
+	successor.TakeOver = codeOf(t, start(t, successor, bkt))
+
+	slow := newGuard(t, old, bkt)
+	slow.CheckNoCluster = func(context.Context, objstore.Bucket) error { return start(t, successor, bkt) }
+	require.ErrorIs(t, slow.Admit(t.Context(), installation.Peers{}), installation.ErrWaiting)
+	require.ErrorContains(t, slow.Admit(t.Context(), installation.Peers{}), "has been taken over")
+	require.NoError(t, start(t, successor, bkt))
+}
+
+func TestRestoreKeepsNewerDataOutOfOlderBucket(t *testing.T) {
+	ctx := t.Context()
+	live, backup, cfg := newBucket(t), newBucket(t), newSingle(t)
+	require.NoError(t, start(t, cfg, live))
+	require.NoError(t, installation.MarkBackup(ctx, live, backup))
+	setFormat(t, live, 1)
+	require.ErrorContains(t, installation.CheckSource(ctx, backup, live, ""), "start this release")
+
+	require.NoError(t, start(t, cfg, live))
+	require.NoError(t, installation.CheckSource(ctx, backup, live, ""))
+	setFormat(t, backup, 1)
+	require.NoError(t, installation.CheckSource(ctx, backup, live, ""), "an older backup")
+}
+
 func TestMembersFoundOneInstallation(t *testing.T) {
 	ctx := t.Context()
 	bkt := newBucket(t)

@@ -31,6 +31,8 @@ const (
 	dirFormat = 3
 	// bucketFormat is the format of a bucket. An ingester raises an older format when it is admitted, and a backup
 	// raises that of its destination. Older builds then refuse the bucket instead of misreading it.
+	// This release both reads up to it and writes it. To allow a rollback, a later format must be read one release
+	// before it is written; see docs/reference/compatibility.md.
 	bucketFormat = 2
 
 	idLength = 12 // 60 bits. IDs are gossiped, where space is scarce.
@@ -150,12 +152,17 @@ func TransferBackup(ctx context.Context, src objstore.BucketReader, dst objstore
 }
 
 // CheckSource fails if src, a backup or a copy of a bucket, belongs to another installation than dst, unless that
-// installation is the accepted one.
+// installation is the accepted one. It also fails if src has a newer format than dst, which an older build could then
+// misread.
 func CheckSource(ctx context.Context, src, dst objstore.BucketReader, accepted string) error {
 	from, srcErr := Read(ctx, src)
 	to, dstErr := Read(ctx, dst)
 	if err := errors.Join(srcErr, dstErr); err != nil {
 		return err
+	}
+	if to.ID != "" && to.Format < from.Format {
+		return fmt.Errorf("the backup has format %d, but the bucket still has format %d; start this release of Varve "+
+			"on the bucket once, which raises its format, and then restore", from.Format, to.Format)
 	}
 	source := nameOf(from.ID)
 	eitherUnclaimed := to.ID == "" || source == "" || source == unclaimedSourceID
