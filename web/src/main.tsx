@@ -182,14 +182,22 @@ function SignIn({ reason }: { reason: string }) {
   );
 }
 
+/** Reports whether a key goes to an element that takes text, or that picks an option by its first letters. */
+function isTyping(event: KeyboardEvent) {
+  // event.target would be only the host of a shadow root, such as the one that the PromQL editor is in.
+  const [target] = event.composedPath();
+  return target instanceof HTMLElement && (target.isContentEditable || target.matches("input, textarea, select"));
+}
+
+function focusSearchOnSlash(event: KeyboardEvent) {
+  const search = document.querySelector<HTMLElement>("input[type=search]");
+  if (event.key !== "/" || !search || isTyping(event)) return;
+  event.preventDefault();
+  search.focus();
+}
+
 addEventListener("storage", reloadIfTokenChanged);
 addEventListener("pageshow", reloadIfTokenChanged); // A page in the back/forward cache misses storage events.
 addEventListener("click", interceptLink);
-addEventListener("keydown", (event) => {
-  const search = document.querySelector<HTMLElement>("input[type=search]");
-  if (event.key === "/" && search && !(event.target as Element).matches("input, textarea")) {
-    event.preventDefault();
-    search.focus();
-  }
-});
+addEventListener("keydown", focusSearchOnSlash);
 render(<App />, document.body);
