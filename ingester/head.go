@@ -72,7 +72,6 @@ func (t *tenantDB) openHead(expected head.Inventory) (_ *tenantHead, err error) 
 	// can still write blocks of current samples.
 	h.db, err = head.Open(t.ctx, t.dir.Path, head.Options{
 		ChunkRange:   t.cfg.chunkRange(),
-		UsualLag:     t.cfg.usualLag(),
 		HostCrashed:  t.hostCrashed,
 		Expected:     expected,
 		SegmentSize:  t.cfg.chunkSegmentSize(),

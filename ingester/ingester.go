@@ -84,8 +84,8 @@ type Options struct {
 	// OnEviction is called after inactive series have been evicted, and before the effect on memory is measured. It
 	// should release what refers to their labels; see Ingester.StoredLabels. It may be nil.
 	OnEviction func(tenant string)
-	// HostCrashed indicates that the host rebooted while a previous process was using the directory. The end of the
-	// WAL may never have reached the disk, which leaves no detectable corruption, so data loss is assumed.
+	// HostCrashed indicates that the host rebooted while a previous process was using the directory. Whatever was
+	// not synced may be missing or damaged.
 	HostCrashed bool
 
 	// SlotKeys selects the labels that determine a series' slot. If it is nil, slots are not tracked.

@@ -10,7 +10,6 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -242,24 +241,6 @@ func TestRestartAfterBacklog(t *testing.T) {
 		require.Equal(t, at(-day), ti.head("a").db.Stats().Times.Min)
 	}
 	require.Zero(t, ti.lossReports.Load())
-}
-
-// A power loss can have destroyed samples as old as the backlog that was arriving.
-func TestLossRangeCoversBacklog(t *testing.T) {
-	t.Parallel()
-	for _, backlog := range []bool{false, true} {
-		t.Run(fmt.Sprint("backlog=", backlog), func(t *testing.T) {
-			ti := newTestIngester(t, nil)
-			ti.append("a", new(batch).floats(metric("live"), sampleAt(present, 1)))
-			if backlog {
-				ti.append("a", new(batch).floats(metric("late"), sampleAt(-3*day, 1)))
-			}
-			ti.kill()
-			ti.startWith(Options{Catalog: catalog.New(ti.bkt), HostCrashed: true})
-			require.NotEmpty(t, ti.lostRanges(present-time.Minute, present))
-			require.Equal(t, backlog, len(ti.lostRanges(-3*day, -2*day)) > 0)
-		})
-	}
 }
 
 func TestTooOldSamplesAreReported(t *testing.T) {

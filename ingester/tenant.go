@@ -226,6 +226,9 @@ func (t *tenantDB) open() (*tenantHead, error) {
 	if err := t.dataDir.FatalErr(); err != nil {
 		return nil, err
 	}
+	if err := t.dir.SyncName(); err != nil {
+		return nil, err
+	}
 	if err := t.shipper.RecoverBlocks(t.ctx); err != nil {
 		return nil, err
 	}

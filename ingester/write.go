@@ -16,7 +16,7 @@ import (
 // therefore run before batchAppender.begin, or inside batchAppender.pause.
 
 // Append stores b for tenant and records the outcome of each sample in res. If it returns nil, every sample that res
-// counts as stored is in the WAL, even if other samples were shed.
+// counts as stored is on disk, even if other samples were shed.
 //
 // An error fails the whole request, although some of it may have been stored. Retrying is safe because samples that are
 // already stored are recognized as duplicates.
@@ -149,6 +149,10 @@ func (h *tenantHead) append(ctx context.Context, b *series.Batch, res *series.Ap
 	}
 	if err := a.commit(); err != nil {
 		return err
+	}
+	if err := h.db.Sync(); err != nil {
+		h.log.Error("failed to sync a write request", "err", err)
+		return series.Errorf(series.Unavailable, "tenant %s: %w", h.name, err)
 	}
 
 	h.scheduler.progress.observe(h.newest(), h.now().UnixMilli())

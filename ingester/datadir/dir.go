@@ -21,6 +21,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/fileutil"
 
 	"github.com/varvedb/varve/ingester/clock"
+	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
@@ -94,6 +95,7 @@ func (d *Dir) Lock() error {
 	if d.Locked() {
 		return nil
 	}
+	syncParents(d.opts.Path)
 	path := filepath.Join(d.opts.Path, lockFile)
 	lock, _, err := fileutil.Flock(path)
 	if err != nil {
@@ -102,6 +104,15 @@ func (d *Dir) Lock() error {
 	d.lock = lock
 	d.lockInfo, err = os.Stat(path)
 	return err
+}
+
+// syncParents makes the path to dir durable, any part of which may be new. It ignores errors, because the parents that
+// Varve did not create may be unreadable, or on file systems that cannot sync.
+func syncParents(dir string) {
+	for dir != filepath.Dir(dir) {
+		dir = filepath.Dir(dir)
+		_ = disk.SyncDir(dir)
+	}
 }
 
 // Locked reports whether this process holds the lock.

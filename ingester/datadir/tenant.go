@@ -15,6 +15,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/fileutil"
 
 	"github.com/varvedb/varve/ingester/head"
+	"github.com/varvedb/varve/pkg/disk"
 )
 
 // Entries in a tenant's directory.
@@ -70,6 +71,9 @@ func (t *Tenant) Prepare(files ...string) error {
 	}
 	return nil
 }
+
+// SyncName makes the directory's own entry durable. A power cut could otherwise take a new tenant's synced files.
+func (t *Tenant) SyncName() error { return disk.SyncDir(t.root.opts.Path) }
 
 // HasData reports whether the tenant's directory may contain a head or blocks.
 func (t *Tenant) HasData() bool {

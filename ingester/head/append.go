@@ -14,8 +14,8 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Appender adds the samples of one request. They are visible at once, and survive a crash of the process once Commit
-// has succeeded. There is no rollback. An Appender is not safe for concurrent use, but several can run in parallel,
+// Appender adds the samples of one request. They are visible at once, and durable once Commit and then [Head.Sync]
+// have succeeded. There is no rollback. An Appender is not safe for concurrent use, but several can run in parallel,
 // even for the same series. The zero value is ready for Begin, and can be reused after Commit.
 type Appender struct {
 	ctx    context.Context
@@ -78,7 +78,7 @@ func (a *Appender) Append(s *Series, sample *Sample) (Outcome, error) {
 		convertStalenessMarker(sample, s.lastEncoding())
 	}
 	outcome, inMemory, err := a.store(s, sample)
-	// A duplicate is logged too, because the appender that has stored the original may never commit.
+	// A duplicate is logged too, because the appender that has stored the original may never commit or sync.
 	if inMemory {
 		a.record.add(s.id, sample)
 	}

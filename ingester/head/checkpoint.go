@@ -107,17 +107,29 @@ func (h *Head) startNextWAL() error {
 	next.awaitsCheckpoint = true
 	h.betweenAppends(func() {
 		if previous.log != nil { // Otherwise Open has failed to create it.
-			h.earlierWALs[previous.number] = previous.committed.Load()
+			h.earlierWALs[previous.number] = previous.durable.Load()
+			h.closingWAL = previous
 		}
 		h.wal = next
 		// recent describes what was appended to the current WAL, and earlier everything else in memory.
 		h.earlier.add(h.recent)
 		h.recent = nothingBuffered()
 	})
-	if err := previous.close(); err != nil { // Its records have been written, and the checkpoint is about to replace it.
-		h.opts.Logger.Warn("failed to close WAL", "wal", previous.number, "err", err)
+	if previous.log != nil {
+		h.closeWAL(previous)
 	}
 	return nil
+}
+
+// closeWAL closes h.closingWAL. The checkpoint is about to replace that WAL, so a failure does not stop the checkpoint.
+func (h *Head) closeWAL(w *wal) {
+	if err := errors.Join(h.syncWAL(w), w.close()); err != nil {
+		h.opts.Logger.Warn("failed to close WAL", "wal", w.number, "err", err)
+	}
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.earlierWALs[w.number] = w.durable.Load()
+	h.closingWAL = nil
 }
 
 // checkpoint is a checkpoint in progress. Its file is a sequence of frames, each with entries that are compressed with

@@ -2,6 +2,8 @@ package head_test
 
 import (
 	"bytes"
+	"encoding/binary"
+	"hash/crc32"
 	"io/fs"
 	"maps"
 	"math/rand/v2"
@@ -40,6 +42,18 @@ func (img image) has(path string) bool {
 	_, ok := img[path]
 	return ok
 }
+
+// hasBrokenSummary reports whether the summary of any WAL fails its checksum, which follows the length of its frame.
+func (img image) hasBrokenSummary() bool {
+	for path, data := range img {
+		if strings.HasSuffix(path, ".committed") && binary.BigEndian.Uint32(data[4:]) != checksum(data[8:]) {
+			return true
+		}
+	}
+	return false
+}
+
+func checksum(data []byte) uint32 { return crc32.Checksum(data, crc32.MakeTable(crc32.Castagnoli)) }
 
 func (img image) restore(t *testing.T, root string) {
 	require.NoError(t, os.RemoveAll(root))

@@ -248,7 +248,9 @@ func randomFault(rng *rand.Rand, kinds ...faultKind) fault {
 func (h *history) intercept(op, path string, do func() error) error {
 	if meanwhile := h.meanwhile; meanwhile != nil {
 		h.meanwhile = nil // Its own file operations must not call it again.
+		h.inSync = strings.Contains(path, ".wal/") || strings.HasSuffix(path, ".committed")
 		meanwhile(op)
+		h.inSync = false
 		h.meanwhile = meanwhile
 	}
 	if op == "close log" {
@@ -284,7 +286,8 @@ func (h *history) intercept(op, path string, do func() error) error {
 	case powerCut:
 		h.crashed = h.disk.cutPower(h.rng)
 		h.hostCrashed = true
-		h.expose(func(_ point, e *expected) bool { return e.commit > h.checkpointed })
+		// No acknowledged sample may be lost. Only a head that finds a summary destroyed may even suspect a loss.
+		h.lossy = h.lossy || h.crashed.hasBrokenSummary()
 	case fullDisk:
 		h.fullSteps = 2 + h.rng.IntN(5)
 	case failure:

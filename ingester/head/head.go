@@ -14,7 +14,8 @@
 //     order and more than once, so appenders need not log in the order in which they append.
 //   - A sample is readable and durable in the next place before it leaves the previous one.
 //   - The newest checkpoint, the chunk files that it lists, the WALs since then and the blocks have every committed
-//     sample. Nothing else is read by Open, whether or not the head was closed.
+//     sample, after a power cut up to the last [Head.Sync]. Nothing else is read by Open, whether or not the
+//     head was closed.
 //   - Damage is reported before its evidence is deleted.
 //
 // In this package, a checkpoint is always a head checkpoint; see [Head.Checkpoint]. An inventory is the head's part of
@@ -37,9 +38,6 @@ type Options struct {
 	// ChunkRange is the width in ms of the aligned time ranges at whose ends chunks are closed. Heads that receive the
 	// same samples thus have the same chunks.
 	ChunkRange int64
-	// UsualLag is how far samples usually lag behind the newest one, in ms. A power cut is assumed to have lost samples
-	// of that age. Logging an older sample takes an occasional fsync.
-	UsualLag int64
 	// HostCrashed tells Open that writes which were not synced may have been lost.
 	HostCrashed bool
 	// Expected is the latest Inventory that the caller has kept. Open reports as damage whatever it lists and the files
@@ -74,7 +72,7 @@ type Damage struct {
 	Bytes int64
 	// Torn is set if a crash explains the damage, such as an incomplete record at the end of a WAL.
 	Torn bool
-	// Lost covers the committed samples that may be gone. It is empty if there are none. An unknown bound is
+	// Lost covers the synced samples that may be gone. It is empty if there are none. An unknown bound is
 	// math.MinInt64 or math.MaxInt64.
 	Lost Range
 }
@@ -117,6 +115,7 @@ type Head struct {
 	repairs uint64   // See View.Repairs.
 	walErr  error    // See Err.
 
+	closingWAL     *wal // The previous WAL, until it has been synced or walErr is set.
 	lastCheckpoint uint32
 	earlierWALs    map[uint32]uint64 // Inventory.Records, without the current WAL.
 	closed         bool
@@ -199,8 +198,8 @@ func (h *Head) HasLabelName(name string) bool { return h.index.hasLabelName(name
 // NumStaleSeries returns the number of series that end in a stale marker.
 func (h *Head) NumStaleSeries() uint64 { return uint64(h.numStale.Load()) }
 
-// Err returns the error of a failed write to the WAL. Memory may then have series that the WAL lacks, so commits fail
-// until a checkpoint has succeeded.
+// Err returns the error of a failed write or sync of the WAL. Memory may then have series that the WAL lacks, so
+// commits fail until a checkpoint has succeeded.
 func (h *Head) Err() error {
 	h.mu.Lock()
 	defer h.mu.Unlock()

@@ -23,7 +23,7 @@ import (
 const chunkRange = 1000 // All times are in ms.
 
 func testOptions() head.Options {
-	return head.Options{ChunkRange: chunkRange, UsualLag: 200, SegmentSize: 64 << 10}
+	return head.Options{ChunkRange: chunkRange, SegmentSize: 64 << 10}
 }
 
 func openHead(t *testing.T, dir string) *head.Head {
@@ -111,7 +111,7 @@ func (p point) sample(seed uint64) head.Sample {
 	return s
 }
 
-// write commits the samples that the seed 0 stands for.
+// write commits and syncs the samples that the seed 0 stands for.
 func write(h *head.Head, points ...point) error {
 	var app head.Appender
 	app.Begin(context.Background(), h)
@@ -121,7 +121,10 @@ func write(h *head.Head, points ...point) error {
 			return err
 		}
 	}
-	return app.Commit()
+	if err := app.Commit(); err != nil {
+		return err
+	}
+	return h.Sync()
 }
 
 // samples is the result of a read.

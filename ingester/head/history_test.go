@@ -33,8 +33,10 @@ type history struct {
 	meanwhile func(op string) // Runs before each file operation, like another goroutine.
 
 	commits        int
-	checkpointed   int  // The number of commits before the last successful checkpoint began.
-	cutInterrupted bool // Samples may have been left in two places.
+	overlapping    bool     // Requests may put off their sync.
+	unsynced       []logged // What the running head has committed, and the next sync will acknowledge.
+	inSync         bool     // meanwhile runs inside a sync of the WAL, which this goroutine cannot also wait for.
+	cutInterrupted bool     // Samples may have been left in two places.
 
 	faults           []fault // The faults that have yet to strike, in order.
 	failures         int     // The number of injected errors since the last repair.
@@ -49,6 +51,12 @@ type history struct {
 	audited    image          // If set, the files after the last operation.
 	lastRecord extent         // Where the last record was written to a log.
 	logClosers []func() error // A fault may have kept the head from closing its logs.
+}
+
+// logged is a committed sample, and where it is in the WAL.
+type logged struct {
+	sample *expected
+	at     extent
 }
 
 type openView struct {
@@ -67,6 +75,7 @@ func newHistory(t *testing.T, seed uint64) *history {
 
 // runRandom runs a history with one fault of any kind, and then the given number of crashes and failures.
 func (h *history) runRandom(furtherFaults int) {
+	h.overlapping = oneIn(h.rng, 2)
 	h.open()
 	h.randomSteps(h.rng.IntN(18))
 	if oneIn(h.rng, 3) {
@@ -189,6 +198,7 @@ func (h *history) stop() {
 		}
 		h.head = nil
 	}
+	h.unsynced = nil
 	for _, closeLog := range h.logClosers {
 		_ = closeLog()
 	}
@@ -292,13 +302,29 @@ func (h *history) request(points ...point) {
 		require.True(h.t, h.head.Stats().NeedsRepair)
 		return
 	}
-	h.commits++
 	for _, e := range accepted {
-		if e.commit == 0 {
-			e.commit = h.commits
-			e.record = h.lastRecord
+		h.unsynced = append(h.unsynced, logged{e, h.lastRecord})
+	}
+	// Some requests have yet to sync when later steps run, as if they were other goroutines.
+	if stalls := h.overlapping && oneIn(h.rng, 3); !stalls && !h.inSync {
+		h.sync()
+	}
+}
+
+// sync acknowledges the committed samples. From then on, no crash or power cut may lose them.
+func (h *history) sync() {
+	if !h.succeeded(h.head.Sync()) {
+		require.True(h.t, h.head.Stats().NeedsRepair)
+		return
+	}
+	h.commits++
+	for _, l := range h.unsynced {
+		if l.sample.commit == 0 {
+			l.sample.commit = h.commits
+			l.sample.record = l.at
 		}
 	}
+	h.unsynced = nil
 }
 
 // maintain runs a checkpoint or a cut, often with other calls in the middle of it, and reports whether it succeeded.
@@ -306,12 +332,8 @@ func (h *history) maintain(do func() error) bool {
 	if !oneIn(h.rng, 3) {
 		h.meanwhile = h.interfere
 	}
-	commits := h.commits
 	err := do()
 	h.meanwhile = nil
-	if err == nil {
-		h.checkpointed = max(h.checkpointed, commits)
-	}
 	return h.succeeded(err)
 }
 

@@ -12,7 +12,7 @@ import (
 type Inventory struct {
 	// Checkpoint is the number of the newest checkpoint, or 0.
 	Checkpoint uint32 `json:"checkpoint,omitzero"`
-	// Records has the number of committed records in each WAL since that checkpoint.
+	// Records has the number of synced records in each WAL since that checkpoint.
 	Records map[uint32]uint64 `json:"records,omitzero"`
 	// OpenWAL is the WAL that may have received more records since, or 0.
 	OpenWAL uint32 `json:"open_wal,omitzero"`
@@ -42,7 +42,7 @@ func (h *Head) Inventory() Inventory {
 	if h.wal.log == nil { // Open has failed to create the WAL.
 		return v
 	}
-	v.Records[h.wal.number] = h.wal.committed.Load()
+	v.Records[h.wal.number] = h.wal.durable.Load()
 	if !h.closed {
 		v.OpenWAL = h.wal.number
 	}

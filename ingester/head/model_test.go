@@ -20,7 +20,7 @@ type model struct {
 type expected struct {
 	seed    uint64
 	content content
-	commit  int    // The number of the first successful commit that had the sample, or 0.
+	commit  int    // The number of the first successful sync that covered the sample, or 0.
 	record  extent // Where that was logged.
 	exposed bool   // A fault may have destroyed it.
 	deleted bool   // Its block was deleted, but a fault may have left a copy.

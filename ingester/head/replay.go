@@ -285,11 +285,11 @@ func (r *replayer) restoreState(s *Series, state seriesState) error {
 
 // walContents describes what the replay of a WAL has found.
 type walContents struct {
-	summary      *walSummary // Nil if it is missing or damaged.
-	records      uint64      // The last sequence number.
-	lacksEarlier bool        // Some earlier records are missing.
-	endsCleanly  bool        // The log exists, and has nothing unreadable after its last record.
-	orphaned     Range       // The times of the samples whose series is undefined.
+	summary     *walSummary // Nil if it is missing or damaged.
+	records     uint64      // The last sequence number before any gap.
+	hasGap      bool        // Records follow a missing one.
+	endsCleanly bool        // The log exists, and has nothing unreadable after its last record.
+	orphaned    Range       // The times of the synced samples whose series is undefined.
 
 	expected uint64 // The records that the WAL had according to Options.Expected.
 	// emptyIsPlausible is set if the log may well have had no records. An empty log is then no sign that it was emptied
@@ -297,25 +297,25 @@ type walContents struct {
 	emptyIsPlausible bool
 }
 
-// lost returns the range of the committed samples that the replay may have missed.
+// lost returns the range of the acknowledged samples that the replay may have missed. Whatever follows the last sync
+// was not acknowledged, and a power cut can leave any part of it.
 func (c walContents) lost(hostCrashed bool) Range {
 	if c.summary == nil {
 		mayBeEmptied := c.records == 0 && !c.emptyIsPlausible
 		mayLackEnd := hostCrashed || !c.endsCleanly || c.records < c.expected
-		if c.lacksEarlier || mayLackEnd || mayBeEmptied {
+		if c.hasGap || mayLackEnd || mayBeEmptied {
 			return AllTime() // Nothing says what the log held.
 		}
 		return c.orphaned
 	}
 	switch {
 	case hostCrashed && c.summary.floor != noFloor:
-		// The summary may be as outdated as the log. Only its floor, a lower bound on the timestamps, is known to have
-		// been synced. noFloor would prove that no sample was logged.
+		// The summary may be as outdated as the log. Only its floor is known to have been synced.
 		return Range{c.summary.floor, math.MaxInt64}
 	case max(c.records, c.summary.records) < c.expected:
 		return AllTime() // Both the log and its summary are older copies.
-	case c.lacksEarlier || c.records < c.summary.records:
-		// Committed records are missing. Their own times are unknown, so the range is the time range of the whole log.
+	case c.records < c.summary.records:
+		// Synced records are missing. Their own times are unknown, so the range is the time range of the whole log.
 		return c.summary.times
 	default:
 		return c.orphaned
@@ -360,10 +360,13 @@ func (r *replayer) replayWAL(ctx context.Context, number uint32) error {
 		if damage.Bytes == 0 && damage.Lost.Empty() {
 			continue
 		}
-		// Torn means that a crash explains the damage. The damage must then be at the end of the log, and can include
-		// committed samples only if the host has crashed, not just the process.
+		// Torn means that a crash explains the damage. A crash of the process only cuts off the last write. A power cut
+		// can also leave holes after the last sync, or take acknowledged samples from the end of a WAL with a floor.
 		onlyAtEnd := reader.skipped == 0
-		damage.Torn = onlyAtEnd && (damage.Lost.Empty() || r.head.opts.HostCrashed)
+		damage.Torn = onlyAtEnd && damage.Lost.Empty()
+		if r.head.opts.HostCrashed {
+			damage.Torn = onlyAtEnd || damage.Lost.Empty()
+		}
 		if err := r.report(damage); err != nil {
 			return err
 		}
@@ -399,10 +402,12 @@ func (r *replayer) applyRecord(payload []byte, contents *walContents) error {
 	if sequence == definitionsSequence {
 		return r.applyEntries(compressed)
 	}
-	if sequence != contents.records+1 {
-		contents.lacksEarlier = true
+	if sequence == contents.records+1 {
+		contents.records = sequence
+	} else {
+		contents.hasGap = true
 	}
-	contents.records = sequence
+	synced := contents.summary == nil || sequence <= max(contents.summary.records, contents.expected)
 	body, err := r.decompress(compressed)
 	if err != nil {
 		return err
@@ -412,7 +417,9 @@ func (r *replayer) applyRecord(payload []byte, contents *walContents) error {
 		if s == nil {
 			// Both definitions of the series are lost. A new series with its ID would inherit these samples.
 			r.head.index.lastID.series = max(r.head.index.lastID.series, id)
-			contents.orphaned = contents.orphaned.union(Range{sample.T, sample.T})
+			if synced {
+				contents.orphaned = contents.orphaned.union(Range{sample.T, sample.T})
+			}
 			return nil
 		}
 		_, _, err := r.app.store(s, sample)

@@ -17,20 +17,19 @@ import (
 	"github.com/prometheus/prometheus/util/compression"
 )
 
-// wal logs the appends between two checkpoints. Like Prometheus, it writes each request to the operating system before
-// it is acknowledged, but does not wait for the disk.
+// wal logs the appends between two checkpoints. A commit writes to the operating system, and sync.go says how
+// its records reach the disk.
 //
 // Each record is a frame with a nonce, a sequence number and a body that is compressed with Snappy. Records of samples
 // count from 1. Definitions, which introduce the metrics, label sets and series that samples refer to, have the number
 // 0. Definitions are also written to a second log, because the samples of a whole WAL depend on them.
 type wal struct {
-	fs       fileSystem
-	number   uint32
-	usualLag int64
+	fs     fileSystem
+	number uint32
 	// awaitsCheckpoint is set until the checkpoint that has started the WAL is written. Head.checkpointMu guards it.
 	awaitsCheckpoint bool
-	// committed follows summary.records, for readers that must not wait for a commit.
-	committed atomic.Uint64
+	// durable is the last sequence number that has been synced, for readers that must not wait for a commit.
+	durable atomic.Uint64
 
 	queueMu sync.Mutex // Guards the next two fields.
 	// The definitions that the next commit must log ahead of its samples: full records, and then the record that is being
@@ -38,30 +37,35 @@ type wal struct {
 	queuedRecords [][]byte
 	queued        encoding.Encbuf
 
-	mu          sync.Mutex // Guards the fields below. It is taken before queueMu.
 	log         *wlog.WL
 	definitions *wlog.WL
 	summaryFile *os.File
-	summary     walSummary
-	frame       []byte // A buffer.
-	err         error  // The error of the first commit that failed.
+
+	mu        sync.Mutex // Guards the fields below, and writes to the logs. It is taken before queueMu.
+	summary   walSummary // What the next sync will write to summaryFile.
+	logged    uint64     // The number of records that have been logged, including definitions.
+	synced    uint64     // The value of logged at the start of the last successful sync.
+	syncing   bool
+	syncEnded sync.Cond
+	frame     []byte // A buffer.
+	err       error  // Set once a commit or a sync has failed.
 
 	// buffers holds *[]byte for records of definitions. Without the pool, new series would leave five times their labels
 	// as garbage. A pool empties itself, so a tenant keeps no buffer once its series exist.
 	buffers sync.Pool
 }
 
-// walSummary says what has been committed to a WAL. It has a file of its own, which each commit overwrites. The log
-// alone could not tell a truncation from a crash, nor the timestamps of the records that it has lost.
+// walSummary says what has been synced of a WAL. It has a file of its own, which is overwritten after each sync. The
+// log alone could not tell a truncation from a crash, nor the timestamps of the records that it has lost. After a power
+// cut, the summary may be behind the log, but is never ahead of it.
 type walSummary struct {
 	// nonce is a random number that starts each record. After damage, the reader searches for the next intact record.
 	// Without the nonce, it could find a record that a client has forged inside the buckets of a histogram.
 	nonce   uint64
 	records uint64 // The last sequence number.
 	times   Range
-	// floor is a lower bound on the timestamps that holds even after a power cut, because it is synced before an older
-	// sample is logged. After a crash of the host, times may be out of date, so replay reports everything from floor on
-	// as possibly lost.
+	// floor is a lower bound on the timestamps of the samples that were acknowledged without a sync. It is noFloor,
+	// except in the WALs of releases that did not wait for the disk.
 	floor int64
 }
 
@@ -70,8 +74,11 @@ const (
 	nonceSize      = 8
 	// definitionsSequence is the sequence number of every record that defines metrics, label sets and series.
 	definitionsSequence = 0
-	// noFloor is the floor of a WAL that an empty head has started. It proves that no sample has been logged.
+	// noFloor is the floor of a WAL from which a power cut can take no acknowledged sample.
 	noFloor = math.MaxInt64
+	// segmentSize keeps each log in one file. TSDB would sync a full segment in the background, only log a failure, and
+	// not sync the name of the next segment.
+	segmentSize = 1 << 62
 )
 
 func newSummary() walSummary {
@@ -102,15 +109,8 @@ func decodeSummary(payload []byte) walSummary {
 
 // createWAL durably creates an empty WAL. It replaces what an earlier attempt has left.
 func (h *Head) createWAL(number uint32) (*wal, error) {
-	w := &wal{
-		fs:       h.fs,
-		number:   number,
-		usualLag: h.opts.UsualLag,
-		summary:  newSummary(),
-	}
-	if times := h.Stats().Times; !times.Empty() {
-		w.summary.floor = Before(times.Max, w.usualLag) // Spares the first commit an fsync.
-	}
+	w := &wal{fs: h.fs, number: number, summary: newSummary()}
+	w.syncEnded.L = &w.mu
 	if err := w.createFiles(h.opts.Logger); err != nil {
 		_ = w.close() // It has no records.
 		return nil, fmt.Errorf("create WAL: %w", err)
@@ -151,7 +151,7 @@ func (w *wal) createLog(kind string, logger *slog.Logger) (log *wlog.WL, err err
 		return nil, err
 	}
 	err = w.fs.do("create log", dir, func() error {
-		log, err = wlog.New(logger, nil, dir, compression.None)
+		log, err = wlog.NewSize(logger, nil, dir, segmentSize, compression.None)
 		return err
 	})
 	if err != nil {
@@ -190,25 +190,12 @@ func (w *wal) logRequest(samples []byte, times Range) error {
 	if samples == nil {
 		return nil
 	}
-	if times.Min < w.summary.floor {
-		// Lower the floor by more than necessary, so that the next slightly older sample needs no fsync.
-		w.summary.floor = Before(times.Min, w.usualLag)
-		if err := w.writeSummary(); err != nil {
-			return err
-		}
-		if err := w.fs.sync(w.summaryFile); err != nil {
-			return err
-		}
-	}
-
-	// The record precedes the summary, or a crash in between would look like the loss of a committed record.
 	if err := w.logRecord(w.log, w.summary.records+1, samples); err != nil {
 		return err
 	}
 	w.summary.records++
-	w.committed.Store(w.summary.records)
 	w.summary.times = w.summary.times.union(times)
-	return w.writeSummary()
+	return nil
 }
 
 // definitionRecordBytes is the size from which a record of definitions is ended. Logging and replaying a record take
@@ -265,12 +252,8 @@ func (w *wal) logRecord(log *wlog.WL, sequence uint64, body []byte) error {
 	header := binary.BigEndian.AppendUint64(nil, w.summary.nonce)
 	header = binary.AppendUvarint(header, sequence)
 	w.frame = appendFrame(w.frame[:0], header, body)
+	w.logged++
 	return w.fs.do("log", log.Dir(), func() error { return log.Log(w.frame) })
-}
-
-func (w *wal) writeSummary() error {
-	w.frame = w.summary.encode(w.frame[:0])
-	return w.fs.writeAt(w.summaryFile, w.frame, 0)
 }
 
 // FilesDeleted reports whether someone has deleted the WAL that is being written. Commits keep succeeding then, but
@@ -291,6 +274,7 @@ func (h *Head) FilesDeleted() bool {
 
 // close syncs and closes the files. No commit may be in progress.
 func (w *wal) close() error {
+	_ = w.sync() // The requests that wait for it get the error. After it, no sync uses the files.
 	var errs []error
 	for _, log := range []*wlog.WL{w.definitions, w.log} {
 		if log != nil {
