@@ -720,7 +720,7 @@ func TestLoadOfHistogramsWithUniqueLabels(t *testing.T) {
 }
 
 func TestSiteScattersEachScrapeOverAllQueues(t *testing.T) {
-	c := siteCommand{Nodes: 1, Duration: time.Minute, Interval: time.Minute, Queues: 8}
+	c := siteCommand{Nodes: 1, Duration: time.Minute, Interval: time.Minute, Queues: 8, Senders: 4}
 	l, err := c.newLoad(t.Context(), time.Date(2024, 1, 20, 12, 0, 0, 0, time.UTC))
 	require.NoError(t, err)
 	require.Equal(t, 2*c.Queues, l.requestsIn(0))

@@ -162,10 +162,12 @@ func (r *runner) measureWrites(ctx context.Context) error {
 	r.record("New series per second", series/creationTime.Seconds())
 
 	rounds := r.stream.rounds(min(r.WriteOnly, r.Load.Duration))
+	start = time.Now()
 	u, err := r.store.during(write(1 + rounds))
 	if err != nil {
 		return err
 	}
+	r.record("Samples per second", series*float64(rounds)/(time.Since(start)-r.Settle).Seconds())
 	r.writeCPU = creation.cpu + u.cpu
 	r.record("CPU of the writes, s", r.writeCPU.Seconds())
 	r.record("CPU per sample, µs", 1e6*u.cpu.Seconds()/series/float64(rounds))

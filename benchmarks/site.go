@@ -23,6 +23,7 @@ type siteCommand struct {
 	Day      bool          `help:"Measure a whole day and its compaction. The harness needs about 3 GB per node."`
 	Interval time.Duration `default:"30s" help:"Scrape interval."`
 	Queues   int           `default:"8" help:"Remote write queues (shards) of each Prometheus."`
+	Senders  int           `default:"4" help:"Concurrent write requests."`
 	Repeat   int           `default:"1" help:"Runs per store, in alternating order."`
 	Settle   time.Duration `default:"3s" help:"Pause after writes. Its CPU time counts toward them."`
 	Meter    meter         `embed:""`
@@ -30,8 +31,8 @@ type siteCommand struct {
 
 // Validate is called by the flag parser.
 func (c *siteCommand) Validate() error {
-	if c.Nodes < 1 || c.Queues < 1 || c.Repeat < 1 || c.Settle < 0 {
-		return errors.New("--nodes, --queues and --repeat must be positive, and --settle must not be negative")
+	if c.Nodes < 1 || c.Queues < 1 || c.Senders < 1 || c.Repeat < 1 || c.Settle < 0 {
+		return errors.New("--nodes, --queues, --senders and --repeat must be positive, and --settle must not be negative")
 	}
 	if c.Interval < time.Second || dayLength%c.Interval != 0 {
 		return errors.New("--interval must be at least 1s, and must divide a day")
@@ -89,7 +90,7 @@ func (c *siteCommand) Run(ctx context.Context, targets []*target, stdout io.Writ
 }
 
 func (c *siteCommand) newLoad(ctx context.Context, now time.Time) (_ *load, err error) {
-	flags := loadFlags{HA: true, Duration: c.Duration, Interval: c.Interval, Batch: 2000, Senders: 4, Tenants: 1}
+	flags := loadFlags{HA: true, Duration: c.Duration, Interval: c.Interval, Batch: 2000, Senders: c.Senders, Tenants: 1}
 	l := &load{loadFlags: flags, nodes: c.Nodes, nodeSize: gpusPerNode, replicas: haPair}
 	l.start = now.Add(-c.Duration - 2*c.Interval).Truncate(ingesterBlockDuration).UnixMilli()
 	rounds := 1 + l.rounds(c.Duration) // measureWrites takes a further round to create the series.
