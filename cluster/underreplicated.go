@@ -46,7 +46,7 @@ func (r *registration) tryReportHostCrash(ctx context.Context) error {
 		return err
 	}
 	if crashed {
-		r.log.Warn("host crash detected, unsynced WAL records may be missing")
+		r.log.Warn("host crash detected, peers will upload their replicas as a precaution")
 		writeCtx, cancel := context.WithTimeout(ctx, 10*time.Second)
 		err := r.cfg.markUnderReplicated(writeCtx, r.bucket, r.cfg.NodeName, r.ingester.Slots().Announced(), nil)
 		cancel()

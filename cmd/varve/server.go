@@ -267,8 +267,8 @@ func (s *server) initIngester() (err error) {
 		s.standalone = cluster.NewStandalone(remote, s.flags.StoragePath, s.flags.now(), options.Logger)
 		options.OnDataLoss = s.standalone.ReportLoss
 	}
-	// A crash of the host can drop the end of the WAL without a trace. Samples that a single process has accepted have
-	// no replicas, so the ingester must then assume a loss.
+	// A crash of the host can drop whatever was not synced, without a trace. Samples that a single process has accepted
+	// have no replicas, so the ingester must then check whether any of them can be affected.
 	if !s.flags.clustered() || cluster.WasStandalone(s.flags.StoragePath) {
 		crashed, err := cluster.NewBootMarker(s.flags.StoragePath).HostCrashed()
 		options.HostCrashed = crashed || err != nil // Assume a crash if the boot marker is unreadable.

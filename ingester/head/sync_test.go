@@ -166,7 +166,7 @@ func TestHoleAfterLastSyncIsNoLoss(t *testing.T) {
 	}
 }
 
-// A release that did not wait for the disk has left a floor in the summary, from which a power cut may have lost samples.
+// A release that did not wait for the disk has left a floor in the summary. A power cut may have lost samples since.
 func TestPowerCutOfUnsyncedWALIsReported(t *testing.T) {
 	h := newHistory(t, 1)
 	h.open()
