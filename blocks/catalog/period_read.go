@@ -217,18 +217,23 @@ func (p *Period) CoveringBlock(m *block.Manifest, t *block.Tombstone, matchers [
 	return coarsest
 }
 
-// DownsampledOnly returns the intact downsampled blocks that may have series whose raw samples have expired, coarsest
-// first. It omits a block if a coarser one has all of its series.
+// DownsampledOnly returns the downsampled blocks that may have series whose raw samples have expired: the intact ones,
+// coarsest first, and then the corrupt ones, so that a lookup fails instead of omitting their series. It omits a block
+// if an earlier one has all of its series.
 func (p *Period) DownsampledOnly() (blocks []*block.Manifest) {
+	var intact []*block.Manifest
+	for _, a := range slices.Backward(p.Aggregates) {
+		if a.State != Absent && a.State != Corrupt && !a.Block.Partial() {
+			intact = append(intact, a.Block)
+		}
+	}
+
 	all := Read{Selectors: [][]*labels.Matcher{nil}}
 	raw := p.rawRetention()
-	for _, a := range slices.Backward(p.Aggregates) {
-		if a.State == Absent || a.State == Corrupt || a.Block.Partial() {
-			continue
-		}
-		hasAllSeries := func(other *block.Manifest) bool { return other != nil && !all.mayHaveMore(a.Block, other) }
+	for _, m := range slices.Concat(intact, p.Unrecoverable) {
+		hasAllSeries := func(other *block.Manifest) bool { return other != nil && !all.mayHaveMore(m, other) }
 		if !hasAllSeries(raw) && !slices.ContainsFunc(blocks, hasAllSeries) {
-			blocks = append(blocks, a.Block)
+			blocks = append(blocks, m)
 		}
 	}
 	return blocks

@@ -175,12 +175,14 @@ func (v *View) DownsampledOnly(mint, maxt int64) []*block.Manifest {
 	return block.JoinAll(block.Overlapping(v.list.downsampledOnly, tr.From, tr.To))
 }
 
-// Stored returns the raw blocks and then the downsampled blocks, each sorted by start time. visible[i] is stored[i] as
-// queries see it. The two differ only if the block may have expired series that are not deleted yet.
+// Stored returns the raw blocks, the intact downsampled blocks and the corrupt ones, each sorted by start time.
+// visible[i] is stored[i] as queries see it. The two differ only if the block may have expired series that are not
+// deleted yet.
 func (v *View) Stored() (stored, visible []*block.Manifest) {
-	stored = slices.Concat(v.list.stored.Raw(), v.list.stored.Downsampled())
-	visible = slices.Concat(v.list.visible.Raw(), v.list.visible.Downsampled())
-	return stored, visible
+	blocksOf := func(ps *catalog.Periods) []*block.Manifest {
+		return slices.Concat(ps.Raw(), ps.Downsampled(), slices.DeleteFunc(ps.Corrupt(), (*block.Manifest).IsRaw))
+	}
+	return blocksOf(v.list.stored), blocksOf(v.list.visible)
 }
 
 // Tombstones returns the tombstones that apply to the tenant's ingesters and overlap [mint, maxt], in Unix
