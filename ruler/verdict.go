@@ -161,6 +161,9 @@ func (r *Ruler) readVerdicts(ctx context.Context, tenant string) (verdictLog, er
 	if err != nil {
 		return nil, fmt.Errorf("list the verdicts: %w", err)
 	}
+	if err := checkConsecutive(tenant, objects); err != nil {
+		return nil, err
+	}
 	log := make(verdictLog, len(objects))
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(maxConcurrentVerdictReads)
@@ -175,6 +178,17 @@ func (r *Ruler) readVerdicts(ctx context.Context, tenant string) (verdictLog, er
 		})
 	}
 	return log, group.Wait()
+}
+
+// checkConsecutive fails if a verdict is missing before the last one. Without it, bills would silently change.
+func checkConsecutive(tenant string, objects []storedVerdict) error {
+	for i, object := range objects {
+		if object.number > i+1 {
+			return fmt.Errorf(`%s is missing; restore a backup or, to do without that verdict, store `+
+				`{"verdict": "withdrawn"} under its name`, verdictObject(tenant, i+1))
+		}
+	}
+	return nil
 }
 
 // listVerdicts returns the objects of a tenant's verdicts, oldest first.
@@ -218,6 +232,7 @@ func (r *Ruler) loadVerdict(ctx context.Context, object storedVerdict) (v Verdic
 
 // appendVerdict stores v, unless another verdict has been stored under its number.
 func (r *Ruler) appendVerdict(ctx context.Context, tenant string, v Verdict) error {
+	// It needs no nonce. Equal content is the same verdict by one author at one instant, and both requests may succeed.
 	data, err := format.Marshal(v)
 	if err != nil {
 		return err

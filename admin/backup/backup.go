@@ -245,7 +245,7 @@ func (c *copier) finish(ctx context.Context, rec Record) error {
 		}
 	}
 
-	data, err := format.Marshal(rec)
+	data, err := format.MarshalUnique(rec)
 	if err != nil {
 		return err
 	}

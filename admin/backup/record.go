@@ -231,27 +231,30 @@ func readRuleDir(ctx context.Context, bkt objstore.Bucket, dir string, objects m
 		if err != nil {
 			return err
 		}
-		err = readRuleObjects(ctx, bkt, names, objects)
-		hasVanished := err != nil && bkt.IsObjNotFoundErr(err)
-		if !hasVanished {
+		if complete, err := readRuleObjects(ctx, bkt, names, objects); complete || err != nil {
 			return err
 		}
 	}
 }
 
-// readRuleObjects adds the named objects that are not in objects yet.
-func readRuleObjects(ctx context.Context, bkt objstore.Bucket, names []string, objects map[string][]byte) error {
+// readRuleObjects adds the named objects that are not in objects yet. It stops at one that has been deleted.
+func readRuleObjects(
+	ctx context.Context, bkt objstore.Bucket, names []string, objects map[string][]byte,
+) (complete bool, _ error) {
 	for _, name := range names {
 		if !isRuleObject(name) || objects[name] != nil {
 			continue
 		}
 		data, err := bucket.ReadObject(ctx, bkt, name, math.MaxInt32)
+		if bucket.IsDeletedSinceListing(ctx, bkt, name, err) {
+			return false, nil
+		}
 		if err != nil {
-			return err
+			return false, err
 		}
 		objects[name] = data
 	}
-	return nil
+	return true, nil
 }
 
 // ruleDirs returns the directories of Record.Rules, in the order in which they are read.

@@ -741,7 +741,7 @@ func (r *restorer) restoreRules(ctx context.Context, objects map[string][]byte) 
 		if err == nil && !exists && !r.DryRun {
 			err = bucket.CreateObject(ctx, r.dst.Bucket, name, objects[name])
 		}
-		if err != nil && !r.dst.Bucket.IsConditionNotMetErr(err) {
+		if err != nil && !errors.Is(err, bucket.ErrExists) {
 			return err
 		}
 		if exists {

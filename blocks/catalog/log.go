@@ -179,22 +179,10 @@ func writeCommit(ctx context.Context, bkt objstore.Bucket, tenant string, c *Com
 		return fmt.Errorf("encode commit: %w", err)
 	}
 
-	createErr := bucket.CreateObject(ctx, bkt, CommitName(tenant, c.Number), compress(data))
-	if createErr == nil {
-		return nil
-	}
-
-	// An error does not prove failure: if a response is lost, the client's retry conflicts with its own first attempt.
-	// The ID of the stored commit tells who won.
-	winner, readErr := ReadCommit(ctx, bkt, tenant, c.Number)
-	switch {
-	case readErr != nil:
-		return createErr
-	case winner.ID != c.ID:
+	// The commit's random ID makes its content unique.
+	err = bucket.CreateObject(ctx, bkt, CommitName(tenant, c.Number), compress(data))
+	if errors.Is(err, bucket.ErrExists) {
 		return ErrConflict
-	case errors.Is(createErr, bucket.ErrNotDurable):
-		// The commit is ours and is visible, but may not survive a crash of the host.
-		return createErr
 	}
-	return nil
+	return err
 }

@@ -260,7 +260,7 @@ func (b responseLoser) Upload(ctx context.Context, name string, r io.Reader, o .
 	return io.ErrUnexpectedEOF
 }
 
-// After a failed upload, writeCommit reads the commit back, and recognizes it as its own by the ID.
+// After a failed upload, bucket.CreateObject reads the commit back, and recognizes it as its own.
 func TestStoresCommitOnceIfAResponseIsLost(t *testing.T) {
 	onEachStore(t, func(t *testing.T, c storeConfig) {
 		commitChain(t, catalog.New(responseLoser{Bucket: c.open(t).Bucket}), 1)

@@ -17,8 +17,6 @@ import (
 	kitlog "github.com/go-kit/log"
 	"github.com/thanos-io/objstore"
 	"github.com/thanos-io/objstore/providers/azure"
-	"github.com/thanos-io/objstore/providers/gcs"
-	"github.com/thanos-io/objstore/providers/s3"
 )
 
 // Client is an open bucket.
@@ -88,9 +86,9 @@ func openProvider(ctx context.Context, cfg *config, wrap func(http.RoundTripper)
 	var err error
 	switch cfg.kind {
 	case "S3":
-		bkt, err = s3.NewBucket(kitlog.NewNopLogger(), cfg.provider, "varve", wrap)
+		bkt, err = openS3(cfg.provider, wrap)
 	case "GCS":
-		bkt, err = gcs.NewBucket(ctx, kitlog.NewNopLogger(), cfg.provider, "varve", wrap)
+		bkt, err = openGCS(ctx, cfg.provider, wrap)
 	case "AZURE":
 		bkt, err = azure.NewBucket(kitlog.NewNopLogger(), cfg.provider, "varve", wrap)
 	default: // parseConfig accepts no other type than FILESYSTEM.

@@ -11,7 +11,6 @@ import (
 	"github.com/minio/minio-go/v7/pkg/s3utils"
 	"github.com/thanos-io/objstore/providers/azure"
 	"github.com/thanos-io/objstore/providers/filesystem"
-	"github.com/thanos-io/objstore/providers/gcs"
 	"github.com/thanos-io/objstore/providers/s3"
 	"go.yaml.in/yaml/v3"
 
@@ -90,7 +89,7 @@ func parseConfig(data []byte) (*config, error) {
 	case "S3":
 		err = validateS3Config(data, cfg.public["bucket"])
 	case "GCS":
-		_, err = decodeConfig[gcs.Config](data)
+		err = validateGCSConfig(data)
 	case "AZURE":
 		_, err = decodeConfig[azure.Config](data)
 		// Creating the container takes a request, which would keep the process from starting during an outage.

@@ -4,16 +4,12 @@ import (
 	"bytes"
 	"context"
 	"fmt"
-	"math/rand/v2"
-	"net/http"
 	"path"
+	"slices"
 	"strings"
-	"time"
 
 	kitlog "github.com/go-kit/log"
 	"github.com/thanos-io/objstore"
-
-	"github.com/varvedb/varve/pkg/loop"
 )
 
 // List returns the names in a directory of the bucket. Those of subdirectories end in a slash.
@@ -43,24 +39,14 @@ func WriteObject(ctx context.Context, bkt objstore.Bucket, name string, data []b
 	return nil
 }
 
-// CreateObject creates an object unless it exists, in which case bkt.IsConditionNotMetErr recognizes the error.
-func CreateObject(ctx context.Context, bkt objstore.Bucket, name string, data []byte) error {
-	const maxAttempts = 10
-	for attempt := 1; ; attempt++ {
-		err := bkt.Upload(ctx, name, bytes.NewReader(data), objstore.WithIfNotExists())
-		if err == nil {
-			return nil
-		}
-		// S3 answers 409 while another conditional write is in progress, which may yet fail.
-		undecided := httpStatus(err) == http.StatusConflict && !bkt.IsConditionNotMetErr(err)
-		if !undecided || attempt == maxAttempts {
-			return fmt.Errorf("create %s: %w", name, err)
-		}
-		backoff := rand.N(time.Duration(attempt) * 100 * time.Millisecond)
-		if loop.Sleep(ctx, backoff) != nil {
-			return fmt.Errorf("create %s: %w", name, err)
-		}
+// IsDeletedSinceListing reports whether err, from reading a listed object, means that it has been deleted since. An
+// object that the store does not find but still lists is unreadable, and must not be taken for deleted.
+func IsDeletedSinceListing(ctx context.Context, bkt objstore.BucketReader, name string, err error) bool {
+	if err == nil || !bkt.IsObjNotFoundErr(err) {
+		return false
 	}
+	names, err := List(WithoutCache(ctx), bkt, path.Dir(name)+"/")
+	return err == nil && !slices.Contains(names, name)
 }
 
 // Delete deletes those of the objects that exist, in order.

@@ -258,7 +258,7 @@ func concurrently(n int, f func(i int) error) []error {
 func race(ctx context.Context, bkt objstore.Bucket, name string) error {
 	results := concurrently(probeWriters, func(i int) error {
 		// The contents differ, so that the store cannot take one request for the repetition of another.
-		return CreateObject(ctx, bkt, name, fmt.Appendf(nil, "writer %d\n", i))
+		return uploadIfAbsent(ctx, bkt, name, fmt.Appendf(nil, "writer %d\n", i))
 	})
 
 	winners, losers := 0, 0

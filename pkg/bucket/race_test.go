@@ -51,7 +51,7 @@ const requestsPerProbe = probeRounds * probeWriters
 func TestProbeVerdicts(t *testing.T) {
 	mem := objstore.NewInMemBucket()
 	require.NoError(t, CreateObject(t.Context(), mem, "a", nil))
-	errExists := errors.Unwrap(CreateObject(t.Context(), mem, "a", nil))
+	errExists := errors.Unwrap(uploadIfAbsent(t.Context(), mem, "a", nil))
 	errBusy := minio.ErrorResponse{StatusCode: http.StatusServiceUnavailable, Message: "slow down"}
 
 	for _, c := range []struct {
@@ -143,7 +143,7 @@ func TestProbeVerdicts(t *testing.T) {
 func TestPassingRefusalsDoNotStopCommits(t *testing.T) {
 	mem := objstore.NewInMemBucket()
 	require.NoError(t, CreateObject(t.Context(), mem, "a", nil))
-	errExists := errors.Unwrap(CreateObject(t.Context(), mem, "a", nil))
+	errExists := errors.Unwrap(uploadIfAbsent(t.Context(), mem, "a", nil))
 	errNotImplemented := minio.ErrorResponse{StatusCode: http.StatusNotImplemented}
 	const firstCommit = requestsPerProbe + 1
 

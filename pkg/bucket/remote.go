@@ -58,8 +58,11 @@ func (b remoteBucket) GetRange(ctx context.Context, name string, off, length int
 }
 
 func (b remoteBucket) Exists(ctx context.Context, name string) (bool, error) {
-	exists, err := b.Bucket.Exists(ctx, name)
-	return exists, b.Redact(err)
+	_, err := b.Attributes(ctx, name) // The provider's Exists would go by its own IsObjNotFoundErr.
+	if b.IsObjNotFoundErr(err) {
+		return false, nil
+	}
+	return err == nil, err
 }
 
 func (b remoteBucket) Attributes(ctx context.Context, name string) (objstore.ObjectAttributes, error) {
@@ -76,7 +79,8 @@ func (b remoteBucket) Delete(ctx context.Context, name string) error {
 }
 
 func (b remoteBucket) IsObjNotFoundErr(err error) bool {
-	return anyWrapped(err, b.Bucket.IsObjNotFoundErr)
+	// The Azure provider also counts 400 InvalidUri, which says nothing about the object.
+	return anyWrapped(err, b.Bucket.IsObjNotFoundErr) && httpStatus(err) != http.StatusBadRequest
 }
 
 func (b remoteBucket) IsConditionNotMetErr(err error) bool {

@@ -234,9 +234,10 @@ func (b *watchedBucket) IterWithAttributes(
 			return err
 		}
 		isLast := len(objects) < listingBatchSize
-		// S3 can hold a key such as "a/../b", which Varve cannot have written.
+		// S3 can hold a key such as "a/../b", which Varve cannot have written. GCS and Azure list the empty object by
+		// which other tools represent dir itself.
 		objects = slices.DeleteFunc(objects, func(o objstore.IterObjectAttributes) bool {
-			return !validDir(o.Name) || !strings.HasPrefix(o.Name, dir)
+			return !validDir(o.Name) || !strings.HasPrefix(o.Name, dir) || o.Name == dir
 		})
 		if err := objects.each(f); err != nil || isLast {
 			return err

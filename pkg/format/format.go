@@ -4,6 +4,7 @@ package format
 
 import (
 	"context"
+	"crypto/rand"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -21,7 +22,13 @@ const version = 1
 var ErrNewer = errors.New("written by a newer release of Varve")
 
 // Marshal encodes a struct as JSON, and adds the field "format".
-func Marshal(v any) ([]byte, error) {
+func Marshal(v any) ([]byte, error) { return marshal(v, "") }
+
+// MarshalUnique is like Marshal, and also adds a random "nonce". Of several writers that pass equal values to it and
+// then to bucket.CreateObject, only one succeeds.
+func MarshalUnique(v any) ([]byte, error) { return marshal(v, `,"nonce":"`+rand.Text()+`"`) }
+
+func marshal(v any, moreFields string) ([]byte, error) {
 	data, err := json.Marshal(v)
 	if err != nil {
 		return nil, err
@@ -29,7 +36,7 @@ func Marshal(v any) ([]byte, error) {
 	if data[0] != '{' {
 		return nil, fmt.Errorf("%T is not encoded as a JSON object", v)
 	}
-	out := fmt.Appendf(nil, `{"format":%d`, version)
+	out := fmt.Appendf(nil, `{"format":%d%s`, version, moreFields)
 	if string(data) != "{}" {
 		out = append(out, ',')
 	}

@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/rand"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"path/filepath"
 	"sync"
@@ -129,7 +130,7 @@ func (g *Guard) claim(ctx context.Context, current, next Record) error {
 		return errRecordChanged
 	}
 	err = next.replace(ctx, g.bucket, current)
-	if err != nil && g.bucket.IsConditionNotMetErr(err) {
+	if errors.Is(err, bucket.ErrExists) {
 		return errRecordChanged
 	}
 	return err

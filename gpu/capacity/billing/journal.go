@@ -126,7 +126,7 @@ func decodeStatement(data []byte) (*statement, error) {
 // load must have been called on j, because it finds the last number.
 func (j *journal) append(ctx context.Context, s *statement) error {
 	s.Number = j.last + 1
-	text, err := format.Marshal(s)
+	text, err := format.MarshalUnique(s)
 	if err != nil {
 		return err
 	}
@@ -138,7 +138,7 @@ func (j *journal) append(ctx context.Context, s *statement) error {
 	}
 
 	err = bucket.CreateObject(ctx, j.bucket, j.name(s.Number), data.Bytes())
-	if err != nil && j.bucket.IsConditionNotMetErr(err) {
+	if errors.Is(err, bucket.ErrExists) {
 		return series.Errorf(series.Unavailable, "another request has just closed or reopened a month; try again")
 	}
 	if err != nil {
