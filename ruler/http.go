@@ -21,6 +21,7 @@ import (
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/format"
+	"github.com/varvedb/varve/pkg/input"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -281,6 +282,9 @@ func (r *Ruler) parseGroup(namespace string, body []byte) (s storedGroup, _ *rul
 	}
 	if !validName(namespace) || slices.Contains(strings.Split(namespace, "/"), "..") {
 		return s, nil, invalid("invalid namespace: it is too long, not UTF-8, or has the element ..")
+	}
+	if body, err = input.Text(body); err != nil {
+		return s, nil, invalid("parse rule group: %w", err)
 	}
 	if err := rules.CheckYAML(body); err != nil {
 		return s, nil, invalid("parse rule group: %w", err)

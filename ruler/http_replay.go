@@ -18,6 +18,7 @@ import (
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/input"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/tenant"
 )
@@ -93,7 +94,11 @@ func (r *Ruler) parseReplay(req *http.Request, tenantID string, body []byte) (p 
 		return p, invalid("start must be before end, and in the past")
 	}
 
-	groups, err := gpu.Parse(cmp.Or(params.Get("file"), "request"), body, r.cfg.Defaults)
+	file := cmp.Or(params.Get("file"), "request")
+	if body, err = input.Text(body); err != nil {
+		return p, invalid("%s: %w", file, err)
+	}
+	groups, err := gpu.Parse(file, body, r.cfg.Defaults)
 	if err != nil {
 		return p, err
 	}

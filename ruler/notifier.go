@@ -67,6 +67,10 @@ func parseAlertmanagers(c Config) (list []alertmanager, err error) {
 				"http://alertmanager:9093, optionally with the prefix dns+ or dnssrv+", i+1)
 		}
 
+		if strings.Contains(u.Host+u.Path, ",") {
+			return nil, fmt.Errorf("--alertmanager.url: URL %d has a comma; repeat the flag for each Alertmanager", i+1)
+		}
+
 		am.config = *client
 		if u.User != nil {
 			password, _ := u.User.Password()
@@ -152,7 +156,7 @@ func newSender(cfg Config, opts Options) (*sender, error) {
 		return nil, err
 	}
 	for i, am := range list {
-		if list[i].client, err = commonconfig.NewClientFromConfig(am.config, "alertmanager"); err != nil {
+		if list[i].client, err = secret.NewClient(am.config, "alertmanager"); err != nil {
 			return nil, fmt.Errorf("--alertmanager.url: URL %d: %w", i+1, err)
 		}
 	}

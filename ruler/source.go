@@ -8,9 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"os"
 	"path"
-	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -23,6 +21,7 @@ import (
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/format"
+	"github.com/varvedb/varve/pkg/input"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -79,55 +78,6 @@ func groupID(tenant, file, name string) string {
 	return fmt.Sprintf("%s/%.16x.json", tenant, sha256.Sum256(fmt.Appendf(nil, "%q%q", file, name)))
 }
 
-// ReadDir returns an encoding of the files DIR/<tenant>/*.{yml,yaml,json} for LoadDir. It is equal for equal files.
-func ReadDir(dir string) ([]byte, error) {
-	tenants, err := os.ReadDir(dir)
-	if err != nil {
-		return nil, err
-	}
-	files := map[string][]byte{}
-	for _, t := range tenants {
-		if strings.HasPrefix(t.Name(), ".") { // Kubernetes keeps the versions of a volume in hidden directories.
-			continue
-		}
-		if info, err := os.Stat(filepath.Join(dir, t.Name())); err == nil && !info.IsDir() {
-			if isRuleFile(t.Name()) {
-				files[t.Name()] = nil // LoadDir reports it.
-			}
-			continue
-		}
-		if err := readTenantDir(dir, t.Name(), files); err != nil {
-			return nil, err
-		}
-	}
-	return json.Marshal(files)
-}
-
-// readTenantDir adds the contents of a tenant's rule files to files, by "<tenant>/<name>".
-func readTenantDir(dir, tenant string, files map[string][]byte) error {
-	entries, err := os.ReadDir(filepath.Join(dir, tenant))
-	if err != nil {
-		return err
-	}
-	for _, e := range entries {
-		if !isRuleFile(e.Name()) || strings.HasPrefix(e.Name(), ".") {
-			continue
-		}
-		key := tenant + "/" + e.Name()
-		content, err := os.ReadFile(filepath.Join(dir, key))
-		if err != nil {
-			return err
-		}
-		files[key] = content
-	}
-	return nil
-}
-
-func isRuleFile(name string) bool {
-	ext := path.Ext(name)
-	return ext == ".yml" || ext == ".yaml" || ext == ".json"
-}
-
 // CheckDir returns the groups of a rules directory, and the errors that LoadDir would.
 func CheckDir(dir string, defaults rules.Defaults) (groups []*rules.Group, _ error) {
 	content, err := ReadDir(dir)
@@ -157,9 +107,9 @@ func (s *source) loadDir(content []byte) (errs error) {
 			continue
 		}
 		e := s.parseFile(name, file, files[key])
-		next[key] = e
+		next[e.key] = e
 		if e.err != nil {
-			if old := s.files[key]; old != nil {
+			if old := s.files[e.key]; old != nil {
 				e.groups = old.groups
 				e.exporter = old.exporter
 			}
@@ -172,9 +122,14 @@ func (s *source) loadDir(content []byte) (errs error) {
 }
 
 func (s *source) parseFile(tenantID, file string, content []byte) *entry {
-	e := &entry{key: tenantID + "/" + file}
-	if err := tenant.Validate(tenantID); err != nil {
-		e.err = err
+	// The directory of a key is its tenant, even for a file that is reported for being in a subdirectory.
+	e := &entry{key: tenantID + "/" + strings.ReplaceAll(file, "/", `\`)}
+	if e.err = cmp.Or(tenant.Validate(tenantID), checkRuleFileName(file)); e.err != nil {
+		return e
+	}
+	content, err := input.Text(content)
+	if err != nil {
+		e.err = fmt.Errorf("%s: %w", file, err)
 		return e
 	}
 	e.groups, e.err = gpu.Parse(file, content, s.defaults)

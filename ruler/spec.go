@@ -9,6 +9,7 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"go.yaml.in/yaml/v3"
 
+	"github.com/varvedb/varve/pkg/input"
 	"github.com/varvedb/varve/pkg/rules"
 )
 
@@ -22,7 +23,7 @@ type groupSpec struct {
 	Name        text            `yaml:"name"`
 	Interval    model.Duration  `yaml:"interval,omitempty"`
 	QueryOffset *model.Duration `yaml:"query_offset,omitempty"`
-	Limit       int             `yaml:"limit,omitempty"`
+	Limit       input.Int       `yaml:"limit,omitempty"`
 	Rules       []ruleSpec      `yaml:"rules"`
 	Labels      map[text]text   `yaml:"labels,omitempty"`
 
@@ -52,7 +53,8 @@ type ruleSpec struct {
 // newGroupSpec describes a group as it runs, and as /api/v1/rules shows it: its rules have the group's labels.
 func newGroupSpec(g *rules.Group) groupSpec {
 	spec := groupSpec{
-		Name: text(g.Name), Interval: model.Duration(g.Interval), QueryOffset: new(model.Duration(g.Offset)), Limit: g.Limit,
+		Name: text(g.Name), Interval: model.Duration(g.Interval), QueryOffset: new(model.Duration(g.Offset)),
+		Limit: input.Int(g.Limit),
 	}
 	for _, r := range g.Rules {
 		rule := ruleSpec{

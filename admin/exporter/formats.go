@@ -2,7 +2,6 @@ package exporter
 
 import (
 	"bufio"
-	"encoding/csv"
 	"io"
 	"math"
 	"slices"
@@ -10,7 +9,9 @@ import (
 	"strings"
 
 	"github.com/parquet-go/parquet-go"
+	"github.com/prometheus/common/model"
 
+	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -32,21 +33,28 @@ type tableWriter interface {
 
 type csvWriter struct {
 	*schema
-	out    *csv.Writer
-	record []string
+	out *cliutil.CSVWriter
 }
 
 func newCSVWriter(w io.Writer, s *schema) (tableWriter, error) {
-	out := csv.NewWriter(bufio.NewWriterSize(w, 1<<20)) // csv.Writer adopts the buffer, and flushes it.
-	return &csvWriter{schema: s, out: out}, out.Write(s.columns())
+	out := cliutil.NewCSVWriter(bufio.NewWriterSize(w, 1<<20)) // csv.Writer adopts the buffer, and flushes it.
+	out.Text(s.columns()...)
+	return &csvWriter{schema: s, out: out}, out.EndRow()
 }
 
 func (w *csvWriter) write(metric string, labelValues []string, rows []row) error {
+	// The bounds of a classic histogram's buckets are numbers, such as -0.5 and +Inf, although they are in a label.
+	bound := slices.Index(w.labels, model.BucketLabel)
+	if bound >= 0 {
+		if _, err := strconv.ParseFloat(labelValues[bound], 64); err != nil {
+			bound = -1
+		}
+	}
 	for i := range rows {
 		r := &rows[i]
-		w.record = append(w.record[:0], series.FormatTime(r.time), metric)
+		w.out.Text(series.FormatTime(r.time), metric)
 		if w.hasCount {
-			w.record = append(w.record, strconv.FormatInt(r.count, 10))
+			w.out.Number(strconv.FormatInt(r.count, 10))
 		}
 		for _, c := range w.floats {
 			// count is the number of float samples, so a row with only a histogram leaves these columns empty.
@@ -54,17 +62,23 @@ func (w *csvWriter) write(metric string, labelValues []string, rows []row) error
 			if r.count > 0 {
 				text = formatFloat(c.value(r))
 			}
-			w.record = append(w.record, text)
+			w.out.Number(text)
 		}
 		if w.hasHistograms {
 			var text []byte
 			if r.histogram != nil {
 				text = histogramJSON(r.histogram)
 			}
-			w.record = append(w.record, string(text))
+			w.out.Text(string(text))
 		}
-		w.record = append(w.record, labelValues...)
-		if err := w.out.Write(w.record); err != nil {
+		for k, value := range labelValues {
+			if k == bound {
+				w.out.Number(value)
+			} else {
+				w.out.Text(value)
+			}
+		}
+		if err := w.out.EndRow(); err != nil {
 			return err
 		}
 	}
@@ -86,10 +100,7 @@ func formatFloat(v float64) string {
 	return text
 }
 
-func (w *csvWriter) close() error {
-	w.out.Flush()
-	return w.out.Error()
-}
+func (w *csvWriter) close() error { return w.out.Flush() }
 
 // These limits bound the memory of a parquetWriter, which buffers a page per column and a compressed row group.
 const (

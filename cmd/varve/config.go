@@ -290,7 +290,7 @@ func (f *serveCmd) querierConfig() querier.Config {
 	if f.ReadOnly {
 		c.IngesterRetention = 0
 	}
-	c.ReplicaLabels = cli.SplitList(f.ReplicaLabels...)
+	c.ReplicaLabels = f.ReplicaLabels
 	c.TenantReplicaLabels = map[string][]string{}
 	for tenant := range f.TenantReplicaLabels {
 		c.TenantReplicaLabels[tenant] = f.ReplicaLabelsOf(tenant)

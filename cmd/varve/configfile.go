@@ -1,10 +1,8 @@
 package main
 
 import (
-	"bytes"
 	"errors"
 	"fmt"
-	"io"
 	"maps"
 	"os"
 	"slices"
@@ -13,6 +11,7 @@ import (
 	"github.com/alecthomas/kong"
 	"go.yaml.in/yaml/v3"
 
+	"github.com/varvedb/varve/pkg/input"
 	"github.com/varvedb/varve/pkg/secret"
 )
 
@@ -28,22 +27,28 @@ type configFile struct {
 }
 
 type configValue struct {
-	value any
+	value any  // A string, or a []string for a list.
+	null  bool // The value is missing, or is written as null or ~.
 	line  int
 	used  bool // False if the command line overrides the value.
 }
 
 // configFileArg returns the value of --config.file. It is needed before parsing, because the file supplies flag values.
-func configFileArg(args []string) string {
+func configFileArg(args []string) (path string, _ error) {
 	for i, a := range args {
-		if value, ok := strings.CutPrefix(a, "--config.file="); ok {
-			return value
-		}
+		value, ok := strings.CutPrefix(a, "--config.file=")
 		if a == "--config.file" && i+1 < len(args) {
-			return args[i+1]
+			value, ok = args[i+1], true
 		}
+		if !ok {
+			continue
+		}
+		if path != "" && value != path {
+			return "", fmt.Errorf("--config.file names both %s and %s; merge them into one file", path, value)
+		}
+		path = value
 	}
-	return ""
+	return path, nil
 }
 
 // readConfigFile reads the file at path. An empty path yields an empty configuration.
@@ -57,26 +62,22 @@ func readConfigFile(path string) (*configFile, error) {
 		return nil, fmt.Errorf("read config file: %w", err)
 	}
 
-	var doc, extra yaml.Node
-	decoder := yaml.NewDecoder(bytes.NewReader(text))
-	switch err := decoder.Decode(&doc); {
-	case errors.Is(err, io.EOF):
+	file, err := input.ParseYAML(text)
+	if err != nil {
+		return nil, fmt.Errorf("parse %s: %w", path, secret.YAMLError(err))
+	}
+	if file.Root == nil {
 		return c, nil
-	case err != nil:
-		return nil, fmt.Errorf("parse %s: %w", path, secret.YAMLError(err))
 	}
-	switch err := decoder.Decode(&extra); {
-	case err == nil:
-		return nil, c.errorf(extra.Line, "multiple YAML documents are not supported")
-	case !errors.Is(err, io.EOF):
-		return nil, fmt.Errorf("parse %s: %w", path, secret.YAMLError(err))
+	if err := file.CheckCommas(); err != nil {
+		return nil, fmt.Errorf("parse %s: %w", path, err)
 	}
-	if err := c.flatten("", doc.Content[0]); err != nil {
+	if err := c.flatten("", file.Root); err != nil {
 		return nil, err
 	}
 
-	dropComments(&doc)
-	text, err = yaml.Marshal(&doc)
+	dropComments(file.Root)
+	text, err = yaml.Marshal(file.Root)
 	c.text = string(text)
 	return c, err
 }
@@ -110,29 +111,33 @@ func (c *configFile) flatten(key string, n *yaml.Node) error {
 		}
 		return nil
 	case yaml.SequenceNode:
-		items := make([]any, 0, len(n.Content))
+		items := make([]string, 0, len(n.Content))
 		for _, item := range n.Content {
 			if item.Kind != yaml.ScalarNode && key != "" { // set rejects a list at the top level.
 				return c.errorf(item.Line, "items of %s must be scalars", key)
 			}
+			if input.IsNull(item) && key != "" {
+				return c.errorf(item.Line, "an item of %s is missing", key)
+			}
 			items = append(items, item.Value)
 		}
-		return c.set(key, n.Line, items)
+		return c.set(key, n, items)
 	case yaml.AliasNode:
 		return c.flatten(key, n.Alias)
 	default:
-		return c.set(key, n.Line, n.Value)
+		return c.set(key, n, n.Value)
 	}
 }
 
-func (c *configFile) set(key string, line int, value any) error {
+func (c *configFile) set(key string, n *yaml.Node, value any) error {
+	line := n.Line
 	if key == "" {
 		return c.errorf(line, "expected a mapping of flag names to values")
 	}
 	if prev, ok := c.values[key]; ok {
 		return c.errorf(line, "key %s is already set on line %d", key, prev.line)
 	}
-	c.values[key] = &configValue{value: value, line: line}
+	c.values[key] = &configValue{value: value, null: input.IsNull(n), line: line}
 	return nil
 }
 
@@ -159,6 +164,16 @@ func (c *configFile) Resolve(_ *kong.Context, _ *kong.Path, flag *kong.Flag) (an
 		return nil, nil
 	}
 	v.used = true
+	_, isList := v.value.([]string)
+	isEmptyList := flag.IsCumulative() && v.value == ""
+	switch {
+	case v.null && !isEmptyList:
+		return nil, errors.New(`value is missing; remove the key for the default, or write "" for an empty value`)
+	case isList && !flag.IsCumulative():
+		return nil, errors.New("expected a single value, not a list")
+	case isEmptyList:
+		return []string{}, nil
+	}
 	return v.value, nil
 }
 

@@ -17,6 +17,7 @@ import (
 	"github.com/varvedb/varve/gpu/capacity/billing"
 	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/auth"
+	"github.com/varvedb/varve/pkg/input"
 	"github.com/varvedb/varve/pkg/secret"
 	"github.com/varvedb/varve/pkg/transport"
 )
@@ -182,7 +183,7 @@ type capacityFlags struct {
 		Timezone    string   `default:"UTC" placeholder:"ZONE" help:"Time zone of the days and months in capacity reports, such as Europe/Berlin."`
 		PricesFile  string   `xor:"prices" type:"path" placeholder:"FILE" help:"File of the prices of a GPU-hour by tenant, cluster and model, each with a start date. It is reloaded when it changes. Without prices, reports show no costs."`
 		Price       []string `xor:"prices" sep:"none" placeholder:"[MODEL=]PRICE" help:"Price of a GPU-hour at all times, for the models whose name has the words MODEL, or else for all others. Can be repeated. For bills, use --capacity.prices-file instead."`
-		EnergyPrice float64  `placeholder:"PRICE" help:"Price of a kWh."`
+		EnergyPrice float64  `type:"price" placeholder:"PRICE" help:"Price of a kWh."`
 		Currency    string   `default:"USD" placeholder:"NAME" help:"Currency of the prices."`
 		Operator    string   `default:"Operator" placeholder:"NAME" help:"Name of the provider and invoice issuer in FOCUS exports."`
 	} `embed:"" prefix:"capacity." group:"Rules"`
@@ -295,7 +296,7 @@ func (f *serveCmd) completeCluster() error {
 		return err
 	}
 	if f.Cluster.SecretFile != "" {
-		text, err := os.ReadFile(f.Cluster.SecretFile)
+		text, err := input.ReadFile(f.Cluster.SecretFile)
 		if err != nil {
 			return fmt.Errorf("--cluster.secret-file: %w", err)
 		}

@@ -92,7 +92,7 @@ func TestInvalidConfigFile(t *testing.T) {
 		},
 		{"invalid value", "query:\n  timeout: many\n", `varve.yaml:2: --query.timeout: invalid duration "many"`},
 		{"mapping in a list", "cluster:\n  join: [{a: b}]\n", "varve.yaml:2: items of cluster.join must be scalars"},
-		{"two documents", "web: {listen-address: a}\n---\nfoo: 1\n", "varve.yaml:2: multiple YAML documents"},
+		{"two documents", "web: {listen-address: a}\n---\nfoo: 1\n", "varve.yaml: line 2: multiple YAML documents"},
 		{"syntax error in a second document", "web: {listen-address: a}\n---\nfoo: [", "varve.yaml: line 3"},
 		{"syntax error", "http: [", "varve.yaml: line 1"},
 		{"recursive anchor", "a: &a {b: *a}\n", "varve.yaml:1: keys are nested too deeply"},

@@ -11,7 +11,6 @@ import (
 	"io"
 	"os"
 	"os/signal"
-	"reflect"
 	"syscall"
 	"time"
 
@@ -85,7 +84,11 @@ var errExit = errors.New("exit requested")
 
 // parse parses a command line together with the configuration file that it names, and validates the server's flags.
 func parse(args []string, stdout, stderr io.Writer) (*commands, *kong.Context, error) {
-	file, err := readConfigFile(configFileArg(args))
+	path, err := configFileArg(args)
+	if err != nil {
+		return nil, nil, err
+	}
+	file, err := readConfigFile(path)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -111,13 +114,13 @@ func parse(args []string, stdout, stderr io.Writer) (*commands, *kong.Context, e
 }
 
 func newParser(c *commands, options ...kong.Option) *kong.Kong {
+	options = append(options, valueMappers()...)
 	return kong.Must(c, append(options,
 		kong.Name("varve"),
 		kong.Description(description),
 		kong.ConfigureHelp(kong.HelpOptions{Compact: true, WrapUpperBound: 120, FlagsLast: true}),
 		kong.ValueFormatter(flagHelp),
 		kong.Vars{"version": versionText()},
-		kong.TypeMapper(reflect.TypeFor[time.Duration](), kong.MapperFunc(decodeDuration)),
 	)...)
 }
 
@@ -127,14 +130,4 @@ func flagHelp(v *kong.Value) string {
 		return v.Help + " Default: " + v.Default
 	}
 	return v.Help
-}
-
-func decodeDuration(ctx *kong.DecodeContext, target reflect.Value) error {
-	var text string
-	if err := ctx.Scan.PopValueInto("duration", &text); err != nil {
-		return err
-	}
-	d, err := cli.ParseDuration(text)
-	target.SetInt(int64(d))
-	return err
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/prometheus/common/config"
 
 	"github.com/varvedb/varve/cmd/varve/cli"
+	"github.com/varvedb/varve/pkg/input"
 )
 
 const (
@@ -100,7 +101,7 @@ func (f *serveCmd) completeZone() error {
 	if f.Node.Zone != "" {
 		return errors.New("--node.zone-file: cannot be combined with --node.zone")
 	}
-	content, err := os.ReadFile(f.Node.ZoneFile)
+	content, err := input.ReadFile(f.Node.ZoneFile)
 	if err != nil {
 		return fmt.Errorf("--node.zone-file: %w", err)
 	}

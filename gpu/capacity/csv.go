@@ -2,32 +2,40 @@ package capacity
 
 import (
 	"cmp"
-	"encoding/csv"
 	"io"
 	"math"
 	"slices"
 	"strconv"
-	"strings"
 
 	"github.com/varvedb/varve/gpu/capacity/tally"
+	"github.com/varvedb/varve/pkg/cliutil"
 )
 
 // WriteCSV writes the table with the IDs of its columns. Money is rounded, and an undefined figure is an empty field.
 func (t *Table) WriteCSV(out io.Writer) error {
-	records := make([][]string, 1+len(t.Rows))
+	w := cliutil.NewCSVWriter(out)
+	columns := make([][]any, len(t.Columns))
 	for i, c := range t.Columns {
-		records[0] = append(records[0], c.ID)
-		for k, cell := range t.roundedColumn(i) {
-			text, _ := cell.(string)
-			if v, ok := cell.(float64); ok {
-				text = strconv.FormatFloat(v, 'f', -1, 64)
-			} else if text != "" && strings.ContainsRune("=+-@\t\r", rune(text[0])) { // Prevents CSV formula injection.
-				text = "'" + text
+		w.Text(c.ID)
+		columns[i] = t.roundedColumn(i)
+	}
+	if err := w.EndRow(); err != nil {
+		return err
+	}
+	for k := range t.Rows {
+		for _, cells := range columns {
+			if v, ok := cells[k].(float64); ok {
+				w.Number(strconv.FormatFloat(v, 'f', -1, 64))
+			} else {
+				text, _ := cells[k].(string)
+				w.Text(text)
 			}
-			records[k+1] = append(records[k+1], text)
+		}
+		if err := w.EndRow(); err != nil {
+			return err
 		}
 	}
-	return csv.NewWriter(out).WriteAll(records)
+	return w.Flush()
 }
 
 // The fractions of a currency's unit to which money is rounded.

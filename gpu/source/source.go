@@ -18,6 +18,7 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"go.yaml.in/yaml/v3"
 
+	"github.com/varvedb/varve/pkg/input"
 	"github.com/varvedb/varve/pkg/promparser"
 	"github.com/varvedb/varve/pkg/rules"
 )
@@ -89,17 +90,26 @@ var (
 
 // Parse applies a source file to s. The keys that the file lacks keep their values.
 func Parse(s *Source, content []byte) error {
-	decoder := yaml.NewDecoder(bytes.NewReader(content))
-	decoder.KnownFields(true)
-	if err := decoder.Decode(s); err != nil {
+	file, err := input.ParseYAML(content)
+	if err != nil {
+		return err
+	}
+	if err := file.CheckCommas(); err != nil {
+		return err
+	}
+	if err := file.Decode(s); err != nil {
 		return errors.New(yamlTerms.Replace(goType.ReplaceAllString(err.Error(), "$1")))
 	}
 
-	// Decode the file again, to learn which entries and keys it sets itself.
+	// Decode the file again, to learn which entries and keys it sets itself, and to check how it writes numbers.
 	var written struct {
-		Fields map[Field][]writtenKeys
+		Fields             map[Field][]writtenKeys
+		IdlePartitionBytes input.Float                   `yaml:"idle_partition_bytes"`
+		RatedPower         []struct{ Watts input.Float } `yaml:"rated_power"`
 	}
-	_ = yaml.Unmarshal(content, &written) // It has just been decoded.
+	if err := yaml.Unmarshal(content, &written); err != nil {
+		return errors.New(yamlTerms.Replace(err.Error()))
+	}
 	for _, name := range slices.Sorted(maps.Keys(s.Fields)) {
 		for i, keys := range written.Fields[name] {
 			if err := s.Fields[name][i].check(name, keys); err != nil {
@@ -131,8 +141,13 @@ type writtenKeys struct{ Factor, Limit yaml.Node }
 
 // check validates an entry of the field f.
 func (m metric) check(f Field, written writtenKeys) error {
+	for _, n := range []*yaml.Node{&written.Factor, &written.Limit} {
+		if _, err := input.Decimal(cmp.Or(n.Alias, n).Value); err != nil && !n.IsZero() {
+			return errorAt(n, "%w", err)
+		}
+	}
 	hasFactor := !written.Factor.IsZero()
-	if hasFactor && (m.Factor == 0 || !IsFinite(m.Factor)) {
+	if hasFactor && m.Factor == 0 {
 		return errorAt(&written.Factor, "factor must be a number other than 0")
 	}
 	hasLimit := !written.Limit.IsZero()
@@ -241,7 +256,8 @@ type bitMask uint32
 func (b *bitMask) UnmarshalYAML(n *yaml.Node) error {
 	mask, err := strconv.ParseUint(n.Value, 0, 32)
 	width := bits.Len64(mask) - bits.TrailingZeros64(mask)
-	if err != nil || bits.OnesCount64(mask) != width {
+	isOctal := strings.HasPrefix(n.Value, "0") && strings.Trim(n.Value, "01234567") == "" && mask > 0
+	if err != nil || isOctal || bits.OnesCount64(mask) != width {
 		return errorAt(n, "invalid bits %q, want a mask of adjacent bits such as 0x60", n.Value)
 	}
 	*b = bitMask(mask)

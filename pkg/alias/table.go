@@ -6,9 +6,7 @@ package alias
 import (
 	"fmt"
 	"maps"
-	"math"
 	"slices"
-	"strconv"
 	"strings"
 
 	"github.com/grafana/regexp"
@@ -16,6 +14,7 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/util/annotations"
 
+	"github.com/varvedb/varve/pkg/input"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -122,10 +121,10 @@ func Parse(specs []string) (pairs []Pair, err error) {
 		alias, factor, scaled := strings.Cut(rest, "*")
 		p := Pair{Name: strings.TrimSpace(name), Alias: strings.TrimSpace(alias), Factor: 1}
 		if scaled {
-			p.Factor, err = strconv.ParseFloat(strings.TrimSpace(factor), 64)
+			p.Factor, err = input.Decimal(factor)
 		}
 		validNames := ok && p.Name != "" && p.Alias != "" && p.Name != p.Alias
-		validFactor := err == nil && p.Factor >= 0 && p.Factor <= math.MaxFloat64 // Excludes NaN and infinity.
+		validFactor := err == nil && p.Factor >= 0
 		if !validNames || !validFactor {
 			return nil, series.Errorf(series.Invalid,
 				"invalid metric alias %q: expected new=old, or new=old*factor if the unit has changed", spec)

@@ -309,7 +309,7 @@ func TestInvalidCredentials(t *testing.T) {
 		{"invalid selector", "  matchers: '{a=}'", "matchers: "},
 		{"unquoted selector", `  matchers: {a="b"}`, "line 5: "},
 		{"empty entry", "  certificate: c\n-", "value is missing"},
-		{"two documents", "  certificate: c\n---\n- name: z", "after the first YAML document"},
+		{"two documents", "  certificate: c\n---\n- name: z", "line 6: multiple YAML documents"},
 		{"no claims", "  oidc: {issuer: 'https://i', audience: v}", "claims are required"},
 		{"plaintext issuer", "  oidc: {issuer: 'http://i', audience: v, claims: {a: b}}", "must use https"},
 		{"empty token", fmt.Sprintf("  token_sha256: %x", sha256.Sum256(nil)), "token_sha256 must be"},

@@ -2,12 +2,12 @@ package auth
 
 import (
 	"bytes"
+	"cmp"
 	"crypto/rand"
 	"crypto/sha256"
 	"encoding/hex"
 	"errors"
 	"fmt"
-	"io"
 	"slices"
 	"strings"
 	"time"
@@ -15,6 +15,7 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"go.yaml.in/yaml/v3"
 
+	"github.com/varvedb/varve/pkg/input"
 	"github.com/varvedb/varve/pkg/lru"
 	"github.com/varvedb/varve/pkg/promparser"
 	"github.com/varvedb/varve/pkg/secret"
@@ -23,17 +24,34 @@ import (
 
 // Credential is an entry of the credentials file, which is a YAML list. See docs/guides/security.md for the fields.
 type Credential struct {
-	Name     string    `yaml:"name"`
-	Tenants  []string  `yaml:"tenants,flow"`
-	Scopes   []Scope   `yaml:"scopes,flow"`
-	Matchers string    `yaml:"matchers,omitempty"`
-	Expires  time.Time `yaml:"expires,omitempty"`
+	Name     string   `yaml:"name"`
+	Tenants  []string `yaml:"tenants,flow"`
+	Scopes   []Scope  `yaml:"scopes,flow"`
+	Matchers string   `yaml:"matchers,omitempty"`
+	Expires  Expiry   `yaml:"expires,omitempty"`
 
 	// Exactly one of these identifies the client. They are written last, so that an entry that is cut short is invalid
 	// instead of losing its restrictions.
 	Certificate string `yaml:"certificate,omitempty"`
 	OIDC        *OIDC  `yaml:"oidc,omitempty"`
 	TokenSHA256 string `yaml:"token_sha256,omitempty"`
+}
+
+// Expiry is the time at which a credential expires.
+type Expiry struct{ time.Time }
+
+// MarshalYAML implements yaml.Marshaler.
+func (e Expiry) MarshalYAML() (any, error) { return e.Time, nil }
+
+// UnmarshalYAML implements yaml.Unmarshaler. Its error does not quote the value, which could be a misplaced token.
+func (e *Expiry) UnmarshalYAML(n *yaml.Node) error {
+	t, ok := input.Time(n.Value)
+	if !ok {
+		const reason = "expires: invalid time, expected a value such as 2027-06-30 or 2027-06-30T12:00:00Z"
+		return &input.LineError{Line: n.Line, Reason: reason}
+	}
+	e.Time = t
+	return nil
 }
 
 // NewToken returns a token with at least 128 random bits, and the value for Credential.TokenSHA256. Such a token cannot
@@ -92,7 +110,7 @@ func (c *Credential) grant() (_ *grant, err error) {
 		return nil, err
 	}
 
-	g := &grant{Principal: Principal{Name: c.Name, Tenants: c.Tenants, Scopes: c.Scopes}, expires: c.Expires}
+	g := &grant{Principal: Principal{Name: c.Name, Tenants: c.Tenants, Scopes: c.Scopes}, expires: c.Expires.Time}
 	if slices.Contains(c.Scopes, Metrics) && !g.HasTenant(AnyTenant) {
 		return nil, fmt.Errorf("the metrics scope reveals all tenants, so tenants must be [%q]", AnyTenant)
 	}
@@ -146,50 +164,28 @@ func ValidateCredentials(content []byte) error {
 }
 
 func parseCredentials(content []byte) (*credentials, error) {
-	if len(bytes.TrimSpace(content)) == 0 { // Most likely, the file is being rewritten.
-		return nil, errors.New("the file is empty; to have no credentials, leave a comment in it")
-	}
-
-	// The content is parsed twice: only a decoder rejects unknown keys, and only nodes have line numbers.
-	strict := yaml.NewDecoder(bytes.NewReader(content))
-	strict.KnownFields(true)
-	if err := strict.Decode(new([]Credential)); err != nil && !errors.Is(err, io.EOF) {
+	file, err := input.ParseYAML(content)
+	if err != nil {
 		return nil, secret.YAMLError(err) // Someone may have pasted a token instead of its hash.
 	}
-	if err := strict.Decode(new(yaml.Node)); !errors.Is(err, io.EOF) {
-		return nil, errors.New("unexpected content after the first YAML document")
+	if file.Root == nil && !bytes.ContainsRune(content, '#') { // Most likely, the file is being rewritten.
+		return nil, errors.New("the file is empty; to have no credentials, leave a comment in it")
 	}
-	var nodes []yaml.Node
-	if err := yaml.Unmarshal(content, &nodes); err != nil {
+	var entries []Credential
+	// A template with an unset variable must not lift a restriction.
+	if err := cmp.Or(file.Decode(&entries), file.CheckBlanks()); err != nil {
 		return nil, secret.YAMLError(err)
 	}
 
 	all := &credentials{
 		tokens: map[digest]*grant{}, issuers: map[string]*issuer{}, verified: lru.New[digest, *grant](jwtCacheSize),
 	}
-	for _, node := range nodes {
-		var c Credential
-		if err := errors.Join(rejectBlanks(&node), secret.YAMLError(node.Decode(&c))); err != nil {
-			return nil, err
-		}
+	for i, c := range entries {
 		if err := all.add(&c); err != nil {
-			return nil, fmt.Errorf("line %d: credential %q: %w", node.Line, c.Name, err)
+			return nil, fmt.Errorf("line %d: credential %q: %w", file.Root.Content[i].Line, c.Name, err)
 		}
 	}
 	return all, nil
-}
-
-// rejectBlanks fails if a value is null or empty. A template with an unset variable must not lift a restriction.
-func rejectBlanks(node *yaml.Node) error {
-	if node.Kind == yaml.ScalarNode && (node.Value == "" || node.Tag == "!!null") {
-		return fmt.Errorf("line %d: value is missing", node.Line)
-	}
-	for _, child := range node.Content {
-		if err := rejectBlanks(child); err != nil {
-			return err
-		}
-	}
-	return nil
 }
 
 func (all *credentials) add(c *Credential) error {

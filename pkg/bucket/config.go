@@ -1,7 +1,6 @@
 package bucket
 
 import (
-	"bytes"
 	"errors"
 	"fmt"
 	"path/filepath"
@@ -14,6 +13,7 @@ import (
 	"github.com/thanos-io/objstore/providers/s3"
 	"go.yaml.in/yaml/v3"
 
+	"github.com/varvedb/varve/pkg/input"
 	"github.com/varvedb/varve/pkg/secret"
 )
 
@@ -25,9 +25,11 @@ type clientConfig[C any] struct {
 }
 
 func decodeConfig[C any](data []byte) (cfg clientConfig[C], err error) {
-	decoder := yaml.NewDecoder(bytes.NewReader(data))
-	decoder.KnownFields(true)
-	err = decoder.Decode(&cfg)
+	file, err := input.ParseYAML(data)
+	if err != nil {
+		return cfg, err
+	}
+	err = file.Decode(&cfg)
 	return cfg, err
 }
 

@@ -3,10 +3,12 @@ package cliutil
 import (
 	"fmt"
 	"math"
-	"strconv"
+	"regexp"
 	"time"
 
 	"github.com/prometheus/common/model"
+
+	"github.com/varvedb/varve/pkg/input"
 )
 
 // TimeFlag is the value of a time flag, which ParseTime accepts.
@@ -25,6 +27,9 @@ func (f TimeFlag) Millis(now time.Time, defaultMillis int64) int64 {
 	return ms
 }
 
+// dateWithoutDashes matches 2026, 202612 and 20261220, which as Unix seconds would be in 1970.
+var dateWithoutDashes = regexp.MustCompile(`^20\d\d(\d\d){0,2}$`)
+
 // ParseTime converts the value of a time flag to Unix ms. It returns defaultMillis if text is empty.
 func ParseTime(text string, now time.Time, defaultMillis int64) (int64, error) {
 	switch text {
@@ -33,10 +38,8 @@ func ParseTime(text string, now time.Time, defaultMillis int64) (int64, error) {
 	case "now":
 		return now.UnixMilli(), nil
 	}
-	for _, layout := range []string{time.RFC3339, time.DateOnly} {
-		if t, err := time.Parse(layout, text); err == nil {
-			return t.UnixMilli(), nil
-		}
+	if t, ok := input.Time(text); ok {
+		return t.UnixMilli(), nil
 	}
 	if d, err := model.ParseDuration(text[1:]); err == nil {
 		switch text[0] {
@@ -47,7 +50,10 @@ func ParseTime(text string, now time.Time, defaultMillis int64) (int64, error) {
 		}
 	}
 	const maxSeconds = 1e12 // A larger number is probably in milliseconds.
-	if seconds, err := strconv.ParseFloat(text, 64); err == nil && math.Abs(seconds) < maxSeconds {
+	if seconds, err := input.Decimal(text); err == nil && math.Abs(seconds) < maxSeconds {
+		if dateWithoutDashes.MatchString(text) {
+			return 0, fmt.Errorf("%s could be a date or Unix seconds; write a date as 2026-12-20, or seconds as %[1]s.0", text)
+		}
 		return int64(math.Round(seconds * 1000)), nil
 	}
 	return 0, fmt.Errorf("invalid time %q: expected a value such as 2026-12-20T14:00:00Z, 2026-12-20, 1797775200 or -7d",

@@ -23,6 +23,7 @@ import (
 	"go.yaml.in/yaml/v3"
 
 	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/input"
 	"github.com/varvedb/varve/pkg/promparser"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -197,6 +198,7 @@ func checkFields(node *yaml.Node) error {
 type groupOutline struct {
 	Name     string
 	Interval yaml.Node
+	Limit    input.Int // Decoding it checks how the number is written.
 	Labels   map[string]string
 	Rules    []ruleOutline
 

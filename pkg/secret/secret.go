@@ -9,6 +9,8 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+
+	"github.com/varvedb/varve/pkg/input"
 )
 
 // Mask is what replaces a secret. It needs no escaping in JSON or logfmt.
@@ -102,6 +104,9 @@ var (
 func YAMLError(err error) error {
 	if err == nil {
 		return nil
+	}
+	if safe, ok := errors.AsType[*input.LineError](err); ok {
+		return safe
 	}
 	var faults []string
 	for _, m := range yamlLineRE.FindAllStringSubmatch(err.Error(), -1) {

@@ -1,20 +1,18 @@
 package tenant
 
 import (
-	"bytes"
 	"cmp"
 	"errors"
 	"fmt"
-	"io"
 	"maps"
-	"math"
 	"slices"
 	"time"
 
-	"github.com/alecthomas/units"
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/relabel"
 	"go.yaml.in/yaml/v3"
+
+	"github.com/varvedb/varve/pkg/input"
 )
 
 // Overrides holds the limits of all tenants. It is immutable.
@@ -63,23 +61,14 @@ func (s *Overrides) addTenant(name string, section *yaml.Node) error {
 }
 
 func parseDocument(content []byte) (*yaml.Node, error) {
-	var doc, extra yaml.Node
-	decoder := yaml.NewDecoder(bytes.NewReader(content))
-	if err := decoder.Decode(&doc); err != nil && !errors.Is(err, io.EOF) {
+	file, err := input.ParseYAML(content)
+	if err != nil {
 		return nil, err
 	}
-	if doc.IsZero() { // Most likely, the file is being rewritten.
+	if file.Root == nil { // Most likely, the file is being rewritten.
 		return nil, errors.New(`the file is empty; to set no limits, write "{}"`)
 	}
-
-	err := decoder.Decode(&extra)
-	if err == nil {
-		return nil, fmt.Errorf("line %d: multiple YAML documents are not supported", extra.Line)
-	}
-	if !errors.Is(err, io.EOF) {
-		return nil, err
-	}
-	return doc.Content[0], nil
+	return file.Root, file.CheckCommas()
 }
 
 // resolveAlias returns the node that an alias such as *small refers to, and any other node unchanged.
@@ -177,34 +166,26 @@ func (l *Limits) set(key string, value *yaml.Node) (err error) {
 	return err
 }
 
-func parseSize(value *yaml.Node) (int64, error) {
-	size, err := units.ParseBase2Bytes(value.Value)
-	if err != nil || size < 0 || value.Value == "" {
-		return 0, fmt.Errorf("expected a size such as 512MiB, got %q", value.Value)
-	}
-	return int64(size), nil
-}
+func parseSize(value *yaml.Node) (int64, error) { return nonNegative(input.Size(value.Value)) }
 
 func parseDuration(value *yaml.Node) (time.Duration, error) {
-	d, err := model.ParseDuration(value.Value)
-	if err != nil {
-		return 0, fmt.Errorf("expected a duration such as 31d, got %q", value.Value)
-	}
-	return time.Duration(d), nil
+	return nonNegative(input.Duration(value.Value))
 }
 
-// parseNumber is stricter than the YAML decoder, which would truncate 0.5 to the integer 0, and so lift the limit.
 func parseNumber[T int | float64](value *yaml.Node) (T, error) {
-	var f float64
-	err := value.Decode(&f)
-	inRange := f >= 0 && f < math.MaxInt64 // False for NaN.
-	if err != nil || !inRange {
-		return 0, fmt.Errorf("expected a non-negative number, got %q", value.Value)
+	if _, isInt := any(T(0)).(int); isInt {
+		n, err := nonNegative(input.Integer(value.Value))
+		return T(n), err
 	}
-	if float64(T(f)) != f {
-		return 0, fmt.Errorf("expected an integer, got %q", value.Value)
+	f, err := nonNegative(input.Number(value.Value))
+	return T(f), err
+}
+
+func nonNegative[T ~int64 | float64](v T, err error) (T, error) {
+	if err == nil && v < 0 {
+		return 0, fmt.Errorf("expected a non-negative number, got %v", v)
 	}
-	return T(f), nil
+	return v, err
 }
 
 // parseRetention accepts a list of rules, or a bare duration such as 30d as the only rule.
@@ -246,9 +227,12 @@ func parseRelabeling(list *yaml.Node) (r Relabeling, err error) {
 
 func parseRelabelRule(item *yaml.Node) (*relabel.Config, error) {
 	// The decoder ignores unknown keys, so a misspelled regex would make the rule match every series.
-	err := eachKey(resolveAlias(item), func(key string, _ *yaml.Node) error {
+	err := eachKey(resolveAlias(item), func(key string, value *yaml.Node) error {
 		if !slices.Contains(relabelKeys, key) {
 			return errors.New("unknown key in relabeling rule")
+		}
+		if key == "modulus" {
+			return value.Decode(new(input.Int))
 		}
 		return nil
 	})

@@ -2,14 +2,16 @@ package transport
 
 import (
 	"bytes"
+	"cmp"
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/pem"
 	"fmt"
-	"os"
 	"slices"
 	"sync"
 	"time"
+
+	"github.com/varvedb/varve/pkg/input"
 )
 
 // reloadInterval is the minimum time between reloads, so that a burst of handshakes does not parse the files over and
@@ -77,7 +79,7 @@ func loadConfigs(t TLS) (configs, error) {
 		client: &tls.Config{MinVersion: tls.VersionTLS12},
 	}
 	if t.CertFile != "" {
-		cert, err := tls.LoadX509KeyPair(t.CertFile, t.KeyFile)
+		cert, err := loadKeyPair(t.CertFile, t.KeyFile)
 		if err != nil {
 			return configs{}, fmt.Errorf("load TLS certificate %s with key %s: %w", t.CertFile, t.KeyFile, err)
 		}
@@ -100,10 +102,19 @@ func loadConfigs(t TLS) (configs, error) {
 	return c, nil
 }
 
+func loadKeyPair(certFile, keyFile string) (tls.Certificate, error) {
+	cert, certErr := input.ReadFile(certFile)
+	key, keyErr := input.ReadFile(keyFile)
+	if err := cmp.Or(certErr, keyErr); err != nil {
+		return tls.Certificate{}, err
+	}
+	return tls.X509KeyPair(cert, key)
+}
+
 // readCAs is stricter than x509.CertPool.AppendCertsFromPEM, which silently skips invalid entries. A skipped CA would
 // go unnoticed until its clients were rejected.
 func readCAs(file string) (*x509.CertPool, error) {
-	content, err := os.ReadFile(file)
+	content, err := input.ReadFile(file)
 	if err != nil {
 		return nil, fmt.Errorf("read TLS CA file: %w", err)
 	}

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -15,8 +16,10 @@ import (
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/input"
 	"github.com/varvedb/varve/pkg/installation"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
 // StorageFlags select the data directory and the bucket. They are shared by all commands that access the bucket.
@@ -161,12 +164,22 @@ type DedupFlags struct {
 	TenantReplicaLabels map[string]string `name:"deduplication.tenant-replica-label" placeholder:"TENANT=LABEL,..." group:"Deduplication" help:"Per-tenant override of --deduplication.replica-label. Repeat the flag or separate tenants with semicolons."`
 }
 
+// checkTenants refuses overrides that could match no tenant or label.
+func (f *DedupFlags) checkTenants() error {
+	for name, labels := range f.TenantReplicaLabels {
+		if err := cmp.Or(tenant.Validate(name), input.CheckList(labels)); err != nil {
+			return fmt.Errorf("--deduplication.tenant-replica-label: %w", err)
+		}
+	}
+	return nil
+}
+
 // ReplicaLabelsOf returns the labels that distinguish the HA replicas of a tenant.
 func (f *DedupFlags) ReplicaLabelsOf(tenant string) []string {
 	if override, ok := f.TenantReplicaLabels[tenant]; ok {
-		return SplitList(override)
+		return input.List(override)
 	}
-	return SplitList(f.ReplicaLabels...)
+	return f.ReplicaLabels
 }
 
 // RetentionFlags determine the retention rules. They include the metric aliases, because rules follow them.
@@ -178,7 +191,7 @@ type RetentionFlags struct {
 
 // ParseAliases returns the pairs of --query.metric-aliases.
 func (f *RetentionFlags) ParseAliases() ([]alias.Pair, error) {
-	pairs, err := alias.Parse(SplitList(f.MetricAliases...))
+	pairs, err := alias.Parse(f.MetricAliases)
 	if err != nil {
 		return nil, fmt.Errorf("--query.metric-aliases: %w", err)
 	}

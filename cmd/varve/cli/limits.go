@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"os"
@@ -29,7 +30,7 @@ func (l *TenantLimits) Retention(tenant string) retention.Rules {
 // ReadLimits returns the limits that result from the defaults, --retention and the current --limits.file.
 func (f *RetentionFlags) ReadLimits(defaults tenant.Limits, dedup *DedupFlags) (*TenantLimits, error) {
 	aliases, err := f.ParseAliases()
-	if err != nil {
+	if err := cmp.Or(err, dedup.checkTenants()); err != nil {
 		return nil, err
 	}
 	defaults.Retention = f.Retention

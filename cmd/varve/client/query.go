@@ -19,6 +19,7 @@ import (
 
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/input"
 	"github.com/varvedb/varve/pkg/secret"
 )
 
@@ -156,7 +157,7 @@ func parseStep(text string) (time.Duration, error) {
 	if _, err := strconv.ParseFloat(text, 64); err == nil {
 		text += "s"
 	}
-	return cli.ParseDuration(text)
+	return input.Duration(text)
 }
 
 // defaultStep returns the smallest multiple of a round duration that divides length into at most 250 steps. For

@@ -1,7 +1,6 @@
 package client
 
 import (
-	"bytes"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -9,6 +8,7 @@ import (
 	"net/http"
 	"net/url"
 	"os"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -16,6 +16,7 @@ import (
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/input"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/rules/backtest"
 	"github.com/varvedb/varve/ruler"
@@ -52,7 +53,7 @@ func (c *rulesCheckCmd) Run(e cli.Env) (errs error) {
 }
 
 func readRuleFile(name string) ([]byte, []*rules.Group, error) {
-	content, err := os.ReadFile(name)
+	content, err := input.ReadFile(name)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -170,7 +171,7 @@ func (c *rulesBacktestCmd) readIncidents() ([]backtest.Incident, error) {
 	if err != nil {
 		return nil, err
 	}
-	return backtest.ParseIncidents(bytes.NewReader(content))
+	return backtest.ParseIncidents(content)
 }
 
 func (c *rulesBacktestCmd) Run(e cli.Env) error {
@@ -191,12 +192,29 @@ func (c *rulesBacktestCmd) Run(e cli.Env) error {
 
 	report := backtest.NewReport(start, end, names, firings)
 	if c.Incidents != "" {
-		report.Score(incidents, c.MaxLead)
+		if err := c.score(e, report, incidents); err != nil {
+			return err
+		}
 	}
 	if c.wantsJSON() {
 		return json.NewEncoder(e.Stdout).Encode(report)
 	}
 	return report.Print(e.Stdout, c.Firings)
+}
+
+// score fails if a column that is not a label, such as a ticket's number, leaves nothing to report.
+func (c *rulesBacktestCmd) score(e cli.Env, report *backtest.Report, incidents []backtest.Incident) error {
+	unknown := report.Score(incidents, c.MaxLead)
+	if len(unknown) == 0 {
+		return nil
+	}
+	err := fmt.Errorf("%s: the columns %q are not labels of any alert that fired, so no alert matches an incident "+
+		"that has a value there; remove or rename them", c.Incidents, unknown)
+	if !slices.ContainsFunc(report.Alerts, func(a *backtest.Alert) bool { return a.Hits > 0 }) {
+		return err
+	}
+	fmt.Fprintln(e.Stderr, "Warning:", err)
+	return nil
 }
 
 type rulesBackfillCmd struct {

@@ -6,6 +6,7 @@ import (
 	"io/fs"
 	"os"
 	"time"
+	"unicode/utf8"
 
 	"go.yaml.in/yaml/v3"
 
@@ -44,7 +45,7 @@ func (c *tokenCreateCmd) Run(e cli.Env) error {
 		return errors.New("--expires-in is negative")
 	}
 	if c.ExpiresIn > 0 {
-		credential.Expires = e.Now().Add(c.ExpiresIn).UTC().Truncate(time.Second)
+		credential.Expires.Time = e.Now().Add(c.ExpiresIn).UTC().Truncate(time.Second)
 	}
 	if err := credential.Validate(); err != nil {
 		return err
@@ -70,6 +71,9 @@ func appendCredential(path string, c auth.Credential) error {
 	content, err := os.ReadFile(path)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
+	}
+	if !utf8.Valid(content) { // The entry would have another encoding than the rest.
+		return errors.New("save the file as UTF-8 first")
 	}
 	if len(content) > 0 && content[len(content)-1] != '\n' {
 		entry = append([]byte("\n"), entry...)

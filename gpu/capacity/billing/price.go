@@ -1,25 +1,22 @@
 package billing
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"maps"
 	"math"
 	"slices"
-	"strconv"
 	"strings"
 	"time"
 
 	"github.com/prometheus/common/model"
-	"go.yaml.in/yaml/v3"
 
 	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/input"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -41,37 +38,53 @@ type Prices []Price
 
 // ParsePriceFile reads the format of docs/guides/billing.md. Its dates are in the given location.
 func ParsePriceFile(content []byte, location *time.Location) (prices Prices, _ error) {
-	type entry struct{ From, Tenant, Cluster, Model, Price string }
-	var entries []entry
-	decoder := yaml.NewDecoder(bytes.NewReader(content))
-	decoder.KnownFields(true)
-	if err := decoder.Decode(&entries); err != nil && !errors.Is(err, io.EOF) {
+	file, err := input.ParseYAML(content)
+	if err != nil {
+		return nil, err
+	}
+	// An empty model or tenant would apply the price to all.
+	if err := cmp.Or(file.CheckCommas(), file.CheckBlanks()); err != nil {
+		return nil, err
+	}
+	var entries []priceEntry
+	if err := file.Decode(&entries); err != nil {
 		return nil, fmt.Errorf("want a list of entries such as {from: 2026-01-01, price: 2.50}: %w", err)
 	}
-	if len(entries) == 0 || !errors.Is(decoder.Decode(new(any)), io.EOF) {
-		return nil, errors.New("want one YAML document with at least one price")
+	if len(entries) == 0 {
+		return nil, errors.New("want at least one price")
 	}
 
-	seen := map[entry]int{}
+	lines := map[Price]int{} // By all that a price has but its amount.
 	for i, e := range entries {
-		from, err := tally.ParseDate(e.From, location)
+		line := file.Root.Content[i].Line
+		p, err := e.parse(location)
 		if err != nil {
-			return nil, fmt.Errorf("entry %d: from must be a date such as 2026-01-01, got %q", i+1, e.From)
+			return nil, fmt.Errorf("line %d: %w", line, err)
 		}
-		perHour, err := ParsePrice(e.Price)
-		if err != nil {
-			return nil, fmt.Errorf("entry %d: %w", i+1, err)
+		prices = append(prices, p)
+		p.PerHour = 0
+		if first, repeated := lines[p]; repeated {
+			return nil, fmt.Errorf("lines %d and %d have the same date, tenant, cluster and model", first, line)
 		}
-		// Entries that differ only in their price are duplicates. seen holds 1-based entry numbers.
-		e.Price = ""
-		if seen[e] > 0 {
-			return nil, fmt.Errorf("entries %d and %d have the same date, tenant, cluster and model", seen[e], i+1)
-		}
-		seen[e] = i + 1
-		prices = append(prices, Price{From: from, Tenant: e.Tenant, Cluster: e.Cluster, Model: e.Model, PerHour: perHour})
+		lines[p] = line
 	}
 	slices.SortStableFunc(prices, byPrecedence)
 	return prices, nil
+}
+
+// priceEntry is a Price as it is written in the file.
+type priceEntry struct{ From, Tenant, Cluster, Model, Price string }
+
+func (e priceEntry) parse(location *time.Location) (p Price, err error) {
+	if p.From, err = tally.ParseDate(e.From, location); err != nil {
+		return p, fmt.Errorf("from must be a date such as 2026-01-01, got %q", e.From)
+	}
+	var errs [4]error
+	p.Tenant, errs[0] = input.Name(e.Tenant)
+	p.Cluster, errs[1] = input.Name(e.Cluster)
+	p.Model, errs[2] = input.Name(e.Model)
+	p.PerHour, errs[3] = ParsePrice(e.Price)
+	return p, errors.Join(errs[:]...)
 }
 
 // byPrecedence puts the more specific price first: by tenant, then cluster, then model. Among equals, the newest wins.
@@ -99,12 +112,16 @@ func ParsePrices(texts []string) (prices Prices, _ error) {
 		return nil, fmt.Errorf("at most %d prices are allowed", maxPrices)
 	}
 	for _, text := range texts {
-		i := strings.LastIndex(text, "=")
+		i := strings.Index(text, "=")
+		name, nameErr := input.Name(text[:max(0, i)])
 		perHour, err := ParsePrice(text[i+1:])
-		if err != nil {
+		if strings.Count(text, "=") > 1 {
+			return nil, fmt.Errorf("%q has several prices; give each one separately", text)
+		}
+		if err := cmp.Or(nameErr, err); err != nil {
 			return nil, err
 		}
-		prices = append(prices, Price{Model: text[:max(0, i)], Abbreviated: true, PerHour: perHour})
+		prices = append(prices, Price{Model: name, Abbreviated: true, PerHour: perHour})
 	}
 	slices.SortStableFunc(prices, byPrecedence)
 
@@ -120,9 +137,12 @@ func ParsePrices(texts []string) (prices Prices, _ error) {
 
 // ParsePrice reads a finite number that is not negative.
 func ParsePrice(text string) (float64, error) {
-	v, err := strconv.ParseFloat(text, 64)
-	if err != nil || v < 0 || math.IsNaN(v) || math.IsInf(v, 0) {
-		return 0, fmt.Errorf("a price must be a number such as 2.50, got %q", text)
+	v, err := input.Decimal(text)
+	if err != nil {
+		return 0, fmt.Errorf("a price must be a plain number: %w", err)
+	}
+	if v < 0 {
+		return 0, fmt.Errorf("a price must be 0 or more, got %q", text)
 	}
 	return v, nil
 }

@@ -13,10 +13,10 @@ func TestInvalidPriceFiles(t *testing.T) {
 	for _, tc := range []struct{ name, file, wantErr string }{
 		{"empty", "", "at least one price"},
 		{"not a list", "price: 1", "want a list"},
-		{"two documents", valid + "---\n" + valid, "one YAML document"},
-		{"duplicate", valid + valid, "entries 1 and 2"},
-		{"no date", valid + "- {price: 1}", "entry 2: from must be"},
-		{"no price", "- {from: 2026-01-01}", "entry 1: a price must be"},
+		{"two documents", valid + "---\n" + valid, "line 2: multiple YAML documents"},
+		{"duplicate", valid + valid, "lines 1 and 2"},
+		{"no date", valid + "- {price: 1}", "line 2: from must be"},
+		{"no price", "- {from: 2026-01-01}", "line 1: a price must be"},
 		{"unknown field", valid + "- {team: a}", "line 2: field team"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {

@@ -3,8 +3,6 @@
 package backtest
 
 import (
-	"encoding/csv"
-	"errors"
 	"fmt"
 	"io"
 	"slices"
@@ -70,66 +68,19 @@ func NewReport(start, end time.Time, names []string, firings []rules.Firing) *Re
 	return r
 }
 
-// ParseIncidents reads a CSV file with the column start, optionally the column end, and columns named after labels.
-// Times are in RFC 3339 format. An incident without an end lasts an hour. An empty label value matches any alert.
-func ParseIncidents(r io.Reader) (incidents []Incident, err error) {
-	reader := csv.NewReader(r)
-	reader.Comment = '#'
-	reader.TrimLeadingSpace = true
-	header, err := reader.Read()
-	if err != nil || !slices.Contains(header, "start") {
-		return nil, errors.New("expected a header such as start,end,node")
-	}
-	for {
-		record, err := reader.Read()
-		if errors.Is(err, io.EOF) {
-			return incidents, nil
-		}
-		if err != nil {
-			return nil, err
-		}
-		in, err := parseIncident(header, record)
-		if err != nil {
-			line, _ := reader.FieldPos(0)
-			return nil, fmt.Errorf("line %d: %w", line, err)
-		}
-		incidents = append(incidents, in)
-	}
-}
-
-func parseIncident(header, record []string) (in Incident, err error) {
-	b := labels.NewBuilder(labels.EmptyLabels())
-	for i, name := range header {
-		switch name {
-		case "start":
-			in.Start, err = time.Parse(time.RFC3339, record[i])
-		case "end":
-			if record[i] != "" {
-				in.End, err = time.Parse(time.RFC3339, record[i])
-			}
-		default:
-			b.Set(name, record[i])
-		}
-		if err != nil {
-			return in, fmt.Errorf("%s must be a time such as 2026-01-31T14:00:00Z, got %q", name, record[i])
-		}
-	}
-	in.Labels = b.Labels()
-	if in.End.IsZero() {
-		in.End = in.Start.Add(time.Hour)
-	} else if in.End.Before(in.Start) {
-		return in, errors.New("end is before start")
-	}
-	return in, nil
-}
-
 // Score matches the firings with the incidents that overlap the report's time range. A firing detects an incident if it
 // starts during the incident, or up to maxLead before it. One that started earlier would not have told anyone.
-func (r *Report) Score(incidents []Incident, maxLead time.Duration) {
+// Score returns the columns that are not a label of any firing.
+func (r *Report) Score(incidents []Incident, maxLead time.Duration) (unknownColumns []string) {
 	// The copy is never nil, because nil means that the report has not been scored.
 	r.Incidents = slices.DeleteFunc(append([]Incident{}, incidents...), func(in Incident) bool {
 		return in.End.Before(r.Start) || in.Start.After(r.End)
 	})
+	var firings []rules.Firing
+	for _, a := range r.Alerts {
+		firings = append(firings, a.Firings...)
+	}
+	unknownColumns = matchColumns(r.Incidents, firings)
 	for _, a := range r.Alerts {
 		detected := map[int]bool{}
 		for _, f := range a.Firings {
@@ -152,6 +103,7 @@ func (r *Report) Score(incidents []Incident, maxLead time.Duration) {
 		}
 		a.Hits = len(detected)
 	}
+	return unknownColumns
 }
 
 func (in *Incident) matches(alert labels.Labels) bool {
