@@ -31,7 +31,7 @@ cluster:
   join: [varve-0:9435, varve-1:9435]
 '''
 
-Durations are written as '90s', '2h' or '30d', and sizes as '256MiB' or '16GiB'. The other commands read the same file,
+[Input](input.md) says how to write lists, numbers, sizes and durations. The other commands read the same file,
 and accept the storage and deduplication flags where they apply.
 
 ## Conventions of commands

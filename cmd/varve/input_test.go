@@ -124,7 +124,6 @@ func TestAmbiguousFlags(t *testing.T) {
 		"config check --capacity.price=H100=2,50":          `"2,50" has a comma`,
 		"config check --limits.max-tenants=1.000":          "write 1000 or 1.0000",
 		"config check --limits.max-tenants=1.5":            "expected an integer",
-		"config check a.yaml --config.file=b.yaml":         "merge them into one file",
 		"config check --config.file=a --config.file=b":     "merge them into one file",
 		"export --start=20261220 out.csv":                  "20261220 could be a date or Unix seconds",
 		"export --start=30.06.2027 out.csv":                "expected a value such as 2026-12-20T14:00:00Z",

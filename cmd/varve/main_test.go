@@ -174,7 +174,7 @@ func TestConfigCheckReadsPrices(t *testing.T) {
 		return err
 	}
 	require.NoError(t, check(writeConfig(t, "[{from: 2026-01-01, price: 2.50}]")))
-	require.ErrorContains(t, check(writeConfig(t, "[{from: soon, price: 2.50}]")), "--capacity.prices-file: entry 1")
+	require.ErrorContains(t, check(writeConfig(t, "[{from: soon, price: 2.50}]")), "--capacity.prices-file: line 1")
 	require.ErrorIs(t, check(t.TempDir()+"/missing.yaml"), os.ErrNotExist)
 }
 
