@@ -25,6 +25,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -180,6 +181,9 @@ func Parse(file string, content []byte, defaults rules.Defaults) ([]*rules.Group
 		return nil, nil
 	}
 	groups, err := rules.Parse(file, content, defaults)
+	if err != nil && sourceKeys.Match(content) {
+		return nil, fmt.Errorf("%w; a source file is one YAML document with a name such as \"source: acme\"", err)
+	}
 	for _, g := range groups {
 		for _, r := range g.Recording().Rules {
 			switch {
@@ -193,6 +197,9 @@ func Parse(file string, content []byte, defaults rules.Defaults) ([]*rules.Group
 	}
 	return groups, err
 }
+
+// sourceKeys matches the keys by which a faulty source file differs from a faulty rule file.
+var sourceKeys = regexp.MustCompile(`(?m)^(fields|presence):`)
 
 // IsSource reports whether a file describes an exporter, instead of holding rules.
 func IsSource(content []byte) bool { return source.NameOf(content) != "" }

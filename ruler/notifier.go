@@ -27,6 +27,7 @@ import (
 	commonconfig "github.com/prometheus/common/config"
 	"golang.org/x/time/rate"
 
+	"github.com/varvedb/varve/pkg/input"
 	"github.com/varvedb/varve/pkg/secret"
 )
 
@@ -38,10 +39,18 @@ type alertmanager struct {
 	client *http.Client // Set by newSender.
 }
 
+func loadHTTPConfig(path string) (*commonconfig.HTTPClientConfig, error) {
+	config, content, err := commonconfig.LoadHTTPConfigFile(path)
+	if err == nil {
+		_, err = input.ParseYAML(content) // The library ignores a second document.
+	}
+	return config, err
+}
+
 func parseAlertmanagers(c Config) (list []alertmanager, err error) {
 	client := &commonconfig.DefaultHTTPClientConfig
 	if c.AlertmanagerHTTPConfigFile != "" {
-		if client, _, err = commonconfig.LoadHTTPConfigFile(c.AlertmanagerHTTPConfigFile); err != nil {
+		if client, err = loadHTTPConfig(c.AlertmanagerHTTPConfigFile); err != nil {
 			// Errors other than these two quote values, which may be secrets.
 			safeToShow := errors.As(err, new(*fs.PathError)) || strings.HasPrefix(err.Error(), "at most one of")
 			if !safeToShow {

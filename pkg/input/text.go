@@ -22,13 +22,15 @@ type LineError struct {
 
 func (e *LineError) Error() string { return fmt.Sprintf("line %d: %s", e.Line, e.Reason) }
 
+func lineAfter(text []byte) int { return 1 + bytes.Count(text, []byte("\n")) }
+
 // Text returns content as UTF-8 without a byte order mark. The content must be UTF-8, or UTF-16 with such a mark.
 // Otherwise, the result ends before the first invalid character.
 func Text(content []byte) ([]byte, error) {
 	text, _, err := transform.Bytes(
 		transform.Chain(textunicode.BOMOverride(transform.Nop), encoding.UTF8Validator), content)
 	if err != nil {
-		return text, &LineError{1 + bytes.Count(text, []byte("\n")), "invalid character; save the file as UTF-8"}
+		return text, &LineError{lineAfter(text), "invalid character; save the file as UTF-8"}
 	}
 	return text, nil
 }
@@ -50,7 +52,9 @@ func ReadFile(path string) ([]byte, error) {
 // like a space or like nothing, which come with text copied from a web page, and would make the value match nothing.
 func Name(text string) (string, error) {
 	name := strings.TrimSpace(text)
-	if strings.ContainsFunc(name, func(r rune) bool { return !unicode.IsPrint(r) }) {
+	// Joiners are part of some scripts and of emoji.
+	isInvisible := func(r rune) bool { return !unicode.IsPrint(r) && !unicode.Is(unicode.Join_Control, r) }
+	if strings.ContainsFunc(name, isInvisible) {
 		return "", fmt.Errorf("%q has an invisible character or an unusual space; type it again", name)
 	}
 	return name, nil

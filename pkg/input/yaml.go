@@ -32,7 +32,7 @@ func ParseYAML(content []byte) (*YAML, error) {
 		case errors.Is(err, io.EOF):
 			return file, nil
 		case err != nil:
-			return nil, err
+			return nil, ExplainSyntax(text, err)
 		case IsNull(document.Content[0]) && document.Content[0].Value == "":
 		case first:
 			file.Root = document.Content[0]
@@ -40,6 +40,26 @@ func ParseYAML(content []byte) (*YAML, error) {
 			return nil, &LineError{document.Line, "multiple YAML documents are not supported; remove the ---"}
 		}
 	}
+}
+
+// typos are mistakes that are hard to see, and that the parser reports in its own terms, often at another line.
+var typos = []struct {
+	pattern *regexp.Regexp
+	reason  string
+}{
+	{regexp.MustCompile("(?m)^```"), "remove the code fence"},
+	{regexp.MustCompile(`(?m)^ *\t[ \t]*\S`), "indent with spaces instead of a tab"},
+	{regexp.MustCompile(`(?m)(^ *|[:-])\x{a0}`), "replace the no-break space with a plain one"},
+}
+
+// ExplainSyntax adds the likely cause, as a LineError, to an error with which the YAML parser has refused text.
+func ExplainSyntax(text []byte, err error) error {
+	for _, typo := range typos {
+		if at := typo.pattern.FindIndex(text); at != nil {
+			return fmt.Errorf("%w; %w", err, &LineError{lineAfter(text[:at[0]]), typo.reason})
+		}
+	}
+	return err
 }
 
 // Decode stores the document in v, and refuses keys for which v has no field. Its errors may quote the content.

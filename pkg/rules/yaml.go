@@ -10,6 +10,8 @@ import (
 	"strings"
 
 	"go.yaml.in/yaml/v3"
+
+	"github.com/varvedb/varve/pkg/input"
 )
 
 const (
@@ -52,7 +54,7 @@ func parseYAML(content []byte) ([]*yaml.Node, error) {
 			return roots, nil
 		}
 		if err != nil {
-			return nil, err
+			return nil, input.ExplainSyntax(content, err)
 		}
 		if err := checkNode(&document, &remaining); err != nil {
 			return nil, err

@@ -105,9 +105,6 @@ func YAMLError(err error) error {
 	if err == nil {
 		return nil
 	}
-	if safe, ok := errors.AsType[*input.LineError](err); ok {
-		return safe
-	}
 	var faults []string
 	for _, m := range yamlLineRE.FindAllStringSubmatch(err.Error(), -1) {
 		position, message := m[1], m[2]
@@ -124,6 +121,9 @@ func YAMLError(err error) error {
 			reason = "unknown key"
 		}
 		faults = append(faults, position+reason)
+	}
+	if safe, ok := errors.AsType[*input.LineError](err); ok && len(faults) == 0 {
+		return safe
 	}
 	return errors.New(cmp.Or(strings.Join(faults, "; "), "invalid YAML; check that values with punctuation are quoted"))
 }
