@@ -304,9 +304,6 @@ func (x *Execution) parallel(n, limit int, f func(i int) error) error {
 	return err
 }
 
-// checkInterval is the number of series and points after which a loop checks for cancellation.
-const checkInterval = 1 << 12
-
 // drain reads the parts of a stream concurrently. newSink returns the function that receives the series of a part. It
 // reports the memory that it retains to the meter.
 func (n *node) drain(in stream.Stream, newSink func(part int, m *meter) func(*stream.Series) error) error {
@@ -402,9 +399,22 @@ func (n *node) warn(err error) { n.annotate(annotations.New().Add(err)) }
 // errTooLarge stops the evaluation of a shared node whose result is not worth keeping.
 var errTooLarge = errors.New("shared result is too large")
 
-// build returns the node's value. A shared node is evaluated once and kept, unless that takes too much memory. Each
-// consumer then gets a stream of its own, which trades CPU for memory.
+// build returns the node's value. It is the only way from a node to its consumers, so it applies cancellation for all
+// operators: between building one and the next, and between the series that they pass on.
 func (n *node) build() (value, error) {
+	v, err := n.buildShared()
+	if err != nil {
+		return v, err
+	}
+	if v.Open != nil {
+		v.Stream = n.cancelable(v.Stream)
+	}
+	return v, n.x.ctx.Err()
+}
+
+// buildShared evaluates a shared node once and keeps its result, unless that takes too much memory. Each consumer then
+// gets a stream of its own, which trades CPU for memory.
+func (n *node) buildShared() (value, error) {
 	if n.result != nil {
 		return n.result(), nil
 	}
@@ -442,9 +452,6 @@ func (n *node) buildMeasured() (value, error) {
 	stop()
 	if err != nil {
 		return v, err
-	}
-	if v.Open != nil {
-		v.Stream = n.cancelable(v.Stream)
 	}
 	// States have several points per step, and the results of shards come from other processes.
 	returnsOwnSeries := v.Open != nil && !n.returnsStates && !n.evaluatedByShards
@@ -501,24 +508,17 @@ func (n *node) checkSeries(s *stream.Series) {
 	}
 }
 
-// cancelable checks for cancellation between the series of in. Every node needs it, because a single call in
-// drain can pass a long series through many operators, or many series through one that drops them all.
+// cancelable ends in with the context's error once the query is canceled or has timed out. Every series passes it on
+// its way into an operator, so a canceled query does at most one more operator's work on one series, however deep the
+// plan is and whatever a series costs. The check is an atomic load.
 func (n *node) cancelable(in stream.Stream) stream.Stream {
 	out := in
 	out.Open = func(part int) stream.Iterator {
 		next := in.Open(part)
-		work := 0
 		return func() (*stream.Series, error) {
 			s, err := next()
-			if s == nil {
-				return nil, err
-			}
-			work += 1 + len(s.Points) + len(s.Histograms)
-			if work > checkInterval {
-				work = 0
-				if n.x.ctx.Err() != nil {
-					return nil, n.x.ctx.Err()
-				}
+			if s != nil && n.x.ctx.Err() != nil {
+				return nil, n.x.ctx.Err()
 			}
 			return s, err
 		}
@@ -528,11 +528,9 @@ func (n *node) cancelable(in stream.Stream) stream.Stream {
 
 // sortFunc is like slices.SortFunc, but panics with the context's error once the query is canceled. See protect.
 func sortFunc[T any](n *node, list []T, compare func(a, b T) int) {
-	work := 0
 	slices.SortFunc(list, func(a, b T) int {
-		work++
-		if work%checkInterval == 0 && n.x.ctx.Err() != nil {
-			panic(n.x.ctx.Err())
+		if err := n.x.ctx.Err(); err != nil {
+			panic(err)
 		}
 		return compare(a, b)
 	})

@@ -245,8 +245,8 @@ func (n *node) newScalar(at func(step int) float64) (scalar, error) {
 	s := make(scalar, n.Steps.Len())
 	for step := range s {
 		s[step] = at(step)
-		if step%checkInterval == 0 && n.x.ctx.Err() != nil {
-			return nil, n.x.ctx.Err()
+		if err := n.x.ctx.Err(); err != nil {
+			return nil, err
 		}
 	}
 	return s, nil

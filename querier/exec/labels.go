@@ -180,9 +180,6 @@ func (n *node) relabel(in stream.Stream) (value, error) {
 			input := strings.Join(values, f.separator)
 			edits, ok := cache[input]
 			if !ok {
-				if err := n.x.ctx.Err(); err != nil { // A pattern can take milliseconds to match.
-					return err
-				}
 				if output, changed := f.compute(input); changed {
 					edits = []labels.Label{{Name: target, Value: output}}
 					m.bytes += len(output)
