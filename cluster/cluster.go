@@ -47,6 +47,7 @@ type Cluster struct {
 	ingester *ingester.Ingester
 	log      *slog.Logger
 	opts     Options
+	queries  LocalQueries // Nil unless the member is a querier.
 
 	processID uint64 // See gossip.Meta.Process.
 	gossip    *gossip.Gossip

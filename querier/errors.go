@@ -14,8 +14,20 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// statusClientClosed is the status Prometheus uses when the client has disconnected.
+// statusClientClosed is the status Prometheus uses for a canceled query. Unlike a 5xx, it invites no retry.
 const statusClientClosed = 499
+
+// ErrCanceled is wrapped by the cause with which an operator cancels the context of a query.
+var ErrCanceled = errors.New("an operator canceled the query")
+
+// Interruption returns the reason why the server has canceled the query of ctx, or nil if it has not: the query was
+// preempted to free its memory (see package budget), or an operator asked for it.
+func Interruption(ctx context.Context) error {
+	if cause := context.Cause(ctx); errors.Is(cause, ErrCanceled) {
+		return cause
+	}
+	return budget.Preempted(ctx)
+}
 
 // ClassifyError maps err to an HTTP status code and a Prometheus errorType. If ctx is done, the cancellation or timeout
 // takes precedence over err, which is probably a consequence of it.
@@ -63,8 +75,8 @@ func asAPIError(ctx context.Context, err error) error {
 	if err == nil || errors.As(err, &apiErr) {
 		return err
 	}
-	if preempted := budget.Preempted(ctx); preempted != nil {
-		err = preempted // Report why the query was canceled, rather than what that interrupted.
+	if reason := Interruption(ctx); reason != nil {
+		err = reason // Report why the query was canceled, rather than what that interrupted.
 	}
 	code, errorType := ClassifyError(ctx, err)
 	if errorType == "timeout" { // Use the engine's wording, whichever step the deadline interrupts.

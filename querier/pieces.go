@@ -37,6 +37,7 @@ func (q *query) newPiece() *split.Piece {
 // setRequestOptions copies the restriction and the request options of ctx to a piece, for PieceContext.
 func setRequestOptions(ctx context.Context, p *split.Piece) {
 	opts := requestOptions(ctx)
+	p.QueryId = opts.QueryID
 	p.PartialResponse = opts.PartialResponse
 	p.NoDedup = opts.NoDedup
 	p.NoAliases = opts.NoAliases

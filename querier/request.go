@@ -8,6 +8,8 @@ import (
 // RequestOptions are per-request settings. They travel in the context because Prometheus' API and engine sit between
 // the HTTP handler and the querier. The zero value gives the default behavior.
 type RequestOptions struct {
+	// QueryID identifies the request among the active queries. The pieces of a split query are listed under it too.
+	QueryID string
 	// NoDedup returns HA replicas as separate series.
 	NoDedup bool
 	// NoAliases disables metric and label aliases.

@@ -1104,6 +1104,198 @@ func (x *RejectedSamples) GetLastRejected() int64 {
 	return 0
 }
 
+type ActiveQueriesRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Tenants       string                 `protobuf:"bytes,1,opt,name=tenants,proto3" json:"tenants,omitempty"` // Those of the requests, as X-Scope-OrgID lists them. Empty for all requests.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ActiveQueriesRequest) Reset() {
+	*x = ActiveQueriesRequest{}
+	mi := &file_cluster_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ActiveQueriesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ActiveQueriesRequest) ProtoMessage() {}
+
+func (x *ActiveQueriesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_cluster_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ActiveQueriesRequest.ProtoReflect.Descriptor instead.
+func (*ActiveQueriesRequest) Descriptor() ([]byte, []int) {
+	return file_cluster_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *ActiveQueriesRequest) GetTenants() string {
+	if x != nil {
+		return x.Tenants
+	}
+	return ""
+}
+
+type ActiveQueriesResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Querier       string                 `protobuf:"bytes,1,opt,name=querier,proto3" json:"querier,omitempty"` // Its node name.
+	Json          []byte                 `protobuf:"bytes,2,opt,name=json,proto3" json:"json,omitempty"`       // The list, as the HTTP API returns it.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ActiveQueriesResponse) Reset() {
+	*x = ActiveQueriesResponse{}
+	mi := &file_cluster_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ActiveQueriesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ActiveQueriesResponse) ProtoMessage() {}
+
+func (x *ActiveQueriesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cluster_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ActiveQueriesResponse.ProtoReflect.Descriptor instead.
+func (*ActiveQueriesResponse) Descriptor() ([]byte, []int) {
+	return file_cluster_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *ActiveQueriesResponse) GetQuerier() string {
+	if x != nil {
+		return x.Querier
+	}
+	return ""
+}
+
+func (x *ActiveQueriesResponse) GetJson() []byte {
+	if x != nil {
+		return x.Json
+	}
+	return nil
+}
+
+type CancelQueryRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	Tenants       string                 `protobuf:"bytes,2,opt,name=tenants,proto3" json:"tenants,omitempty"` // Those that the query must have, as X-Scope-OrgID lists them. Empty for any.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CancelQueryRequest) Reset() {
+	*x = CancelQueryRequest{}
+	mi := &file_cluster_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CancelQueryRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CancelQueryRequest) ProtoMessage() {}
+
+func (x *CancelQueryRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_cluster_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CancelQueryRequest.ProtoReflect.Descriptor instead.
+func (*CancelQueryRequest) Descriptor() ([]byte, []int) {
+	return file_cluster_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *CancelQueryRequest) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *CancelQueryRequest) GetTenants() string {
+	if x != nil {
+		return x.Tenants
+	}
+	return ""
+}
+
+type CancelQueryResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Found         bool                   `protobuf:"varint,1,opt,name=found,proto3" json:"found,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CancelQueryResponse) Reset() {
+	*x = CancelQueryResponse{}
+	mi := &file_cluster_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CancelQueryResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CancelQueryResponse) ProtoMessage() {}
+
+func (x *CancelQueryResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cluster_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CancelQueryResponse.ProtoReflect.Descriptor instead.
+func (*CancelQueryResponse) Descriptor() ([]byte, []int) {
+	return file_cluster_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *CancelQueryResponse) GetFound() bool {
+	if x != nil {
+		return x.Found
+	}
+	return false
+}
+
 var File_cluster_proto protoreflect.FileDescriptor
 
 const file_cluster_proto_rawDesc = "" +
@@ -1205,7 +1397,17 @@ const file_cluster_proto_rawDesc = "" +
 	"\x06reason\x18\x01 \x01(\tR\x06reason\x12\x18\n" +
 	"\asamples\x18\x02 \x01(\x03R\asamples\x12\x18\n" +
 	"\aexample\x18\x03 \x01(\tR\aexample\x12#\n" +
-	"\rlast_rejected\x18\x04 \x01(\x03R\flastRejected2\xa2\x06\n" +
+	"\rlast_rejected\x18\x04 \x01(\x03R\flastRejected\"0\n" +
+	"\x14ActiveQueriesRequest\x12\x18\n" +
+	"\atenants\x18\x01 \x01(\tR\atenants\"E\n" +
+	"\x15ActiveQueriesResponse\x12\x18\n" +
+	"\aquerier\x18\x01 \x01(\tR\aquerier\x12\x12\n" +
+	"\x04json\x18\x02 \x01(\fR\x04json\">\n" +
+	"\x12CancelQueryRequest\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
+	"\atenants\x18\x02 \x01(\tR\atenants\"+\n" +
+	"\x13CancelQueryResponse\x12\x14\n" +
+	"\x05found\x18\x01 \x01(\bR\x05found2\xe0\a\n" +
 	"\x06Member\x12J\n" +
 	"\n" +
 	"DefendName\x12#.varve.cluster.v1.DefendNameRequest\x1a\x17.varve.cluster.v1.Empty\x12L\n" +
@@ -1220,7 +1422,9 @@ const file_cluster_proto_rawDesc = "" +
 	"\x0fIngestionStatus\x12\x1f.varve.cluster.v1.TenantRequest\x1a).varve.cluster.v1.IngestionStatusResponse\x12J\n" +
 	"\fCheckDeleted\x12!.varve.cluster.v1.DeletionRequest\x1a\x17.varve.cluster.v1.Empty\x12F\n" +
 	"\n" +
-	"DropTenant\x12\x1f.varve.cluster.v1.TenantRequest\x1a\x17.varve.cluster.v1.EmptyB*Z(github.com/varvedb/varve/proto/clusterpbb\x06proto3"
+	"DropTenant\x12\x1f.varve.cluster.v1.TenantRequest\x1a\x17.varve.cluster.v1.Empty\x12`\n" +
+	"\rActiveQueries\x12&.varve.cluster.v1.ActiveQueriesRequest\x1a'.varve.cluster.v1.ActiveQueriesResponse\x12Z\n" +
+	"\vCancelQuery\x12$.varve.cluster.v1.CancelQueryRequest\x1a%.varve.cluster.v1.CancelQueryResponseB*Z(github.com/varvedb/varve/proto/clusterpbb\x06proto3"
 
 var (
 	file_cluster_proto_rawDescOnce sync.Once
@@ -1234,7 +1438,7 @@ func file_cluster_proto_rawDescGZIP() []byte {
 	return file_cluster_proto_rawDescData
 }
 
-var file_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
+var file_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
 var file_cluster_proto_goTypes = []any{
 	(*Empty)(nil),                   // 0: varve.cluster.v1.Empty
 	(*DefendNameRequest)(nil),       // 1: varve.cluster.v1.DefendNameRequest
@@ -1253,21 +1457,25 @@ var file_cluster_proto_goTypes = []any{
 	(*IngestionStatusResponse)(nil), // 14: varve.cluster.v1.IngestionStatusResponse
 	(*LostMetric)(nil),              // 15: varve.cluster.v1.LostMetric
 	(*RejectedSamples)(nil),         // 16: varve.cluster.v1.RejectedSamples
-	nil,                             // 17: varve.cluster.v1.Rule.LabelsEntry
-	nil,                             // 18: varve.cluster.v1.Alerting.AnnotationsEntry
-	nil,                             // 19: varve.cluster.v1.Alert.LabelsEntry
-	nil,                             // 20: varve.cluster.v1.Alert.AnnotationsEntry
+	(*ActiveQueriesRequest)(nil),    // 17: varve.cluster.v1.ActiveQueriesRequest
+	(*ActiveQueriesResponse)(nil),   // 18: varve.cluster.v1.ActiveQueriesResponse
+	(*CancelQueryRequest)(nil),      // 19: varve.cluster.v1.CancelQueryRequest
+	(*CancelQueryResponse)(nil),     // 20: varve.cluster.v1.CancelQueryResponse
+	nil,                             // 21: varve.cluster.v1.Rule.LabelsEntry
+	nil,                             // 22: varve.cluster.v1.Alerting.AnnotationsEntry
+	nil,                             // 23: varve.cluster.v1.Alert.LabelsEntry
+	nil,                             // 24: varve.cluster.v1.Alert.AnnotationsEntry
 }
 var file_cluster_proto_depIdxs = []int32{
 	3,  // 0: varve.cluster.v1.LeaseHoldersResponse.holders:type_name -> varve.cluster.v1.LeaseHolder
 	8,  // 1: varve.cluster.v1.RuleStatesResponse.groups:type_name -> varve.cluster.v1.RuleGroup
 	9,  // 2: varve.cluster.v1.RuleGroup.rules:type_name -> varve.cluster.v1.Rule
-	17, // 3: varve.cluster.v1.Rule.labels:type_name -> varve.cluster.v1.Rule.LabelsEntry
+	21, // 3: varve.cluster.v1.Rule.labels:type_name -> varve.cluster.v1.Rule.LabelsEntry
 	10, // 4: varve.cluster.v1.Rule.alerting:type_name -> varve.cluster.v1.Alerting
-	18, // 5: varve.cluster.v1.Alerting.annotations:type_name -> varve.cluster.v1.Alerting.AnnotationsEntry
+	22, // 5: varve.cluster.v1.Alerting.annotations:type_name -> varve.cluster.v1.Alerting.AnnotationsEntry
 	11, // 6: varve.cluster.v1.Alerting.alerts:type_name -> varve.cluster.v1.Alert
-	19, // 7: varve.cluster.v1.Alert.labels:type_name -> varve.cluster.v1.Alert.LabelsEntry
-	20, // 8: varve.cluster.v1.Alert.annotations:type_name -> varve.cluster.v1.Alert.AnnotationsEntry
+	23, // 7: varve.cluster.v1.Alert.labels:type_name -> varve.cluster.v1.Alert.LabelsEntry
+	24, // 8: varve.cluster.v1.Alert.annotations:type_name -> varve.cluster.v1.Alert.AnnotationsEntry
 	16, // 9: varve.cluster.v1.IngestionStatusResponse.rejected:type_name -> varve.cluster.v1.RejectedSamples
 	15, // 10: varve.cluster.v1.IngestionStatusResponse.lost:type_name -> varve.cluster.v1.LostMetric
 	1,  // 11: varve.cluster.v1.Member.DefendName:input_type -> varve.cluster.v1.DefendNameRequest
@@ -1280,18 +1488,22 @@ var file_cluster_proto_depIdxs = []int32{
 	2,  // 18: varve.cluster.v1.Member.IngestionStatus:input_type -> varve.cluster.v1.TenantRequest
 	6,  // 19: varve.cluster.v1.Member.CheckDeleted:input_type -> varve.cluster.v1.DeletionRequest
 	2,  // 20: varve.cluster.v1.Member.DropTenant:input_type -> varve.cluster.v1.TenantRequest
-	0,  // 21: varve.cluster.v1.Member.DefendName:output_type -> varve.cluster.v1.Empty
-	0,  // 22: varve.cluster.v1.Member.ReloadTombstones:output_type -> varve.cluster.v1.Empty
-	4,  // 23: varve.cluster.v1.Member.GrantLease:output_type -> varve.cluster.v1.GrantLeaseResponse
-	5,  // 24: varve.cluster.v1.Member.LeaseHolders:output_type -> varve.cluster.v1.LeaseHoldersResponse
-	7,  // 25: varve.cluster.v1.Member.RuleStates:output_type -> varve.cluster.v1.RuleStatesResponse
-	12, // 26: varve.cluster.v1.Member.Tenants:output_type -> varve.cluster.v1.TenantsResponse
-	13, // 27: varve.cluster.v1.Member.TooOld:output_type -> varve.cluster.v1.TooOldResponse
-	14, // 28: varve.cluster.v1.Member.IngestionStatus:output_type -> varve.cluster.v1.IngestionStatusResponse
-	0,  // 29: varve.cluster.v1.Member.CheckDeleted:output_type -> varve.cluster.v1.Empty
-	0,  // 30: varve.cluster.v1.Member.DropTenant:output_type -> varve.cluster.v1.Empty
-	21, // [21:31] is the sub-list for method output_type
-	11, // [11:21] is the sub-list for method input_type
+	17, // 21: varve.cluster.v1.Member.ActiveQueries:input_type -> varve.cluster.v1.ActiveQueriesRequest
+	19, // 22: varve.cluster.v1.Member.CancelQuery:input_type -> varve.cluster.v1.CancelQueryRequest
+	0,  // 23: varve.cluster.v1.Member.DefendName:output_type -> varve.cluster.v1.Empty
+	0,  // 24: varve.cluster.v1.Member.ReloadTombstones:output_type -> varve.cluster.v1.Empty
+	4,  // 25: varve.cluster.v1.Member.GrantLease:output_type -> varve.cluster.v1.GrantLeaseResponse
+	5,  // 26: varve.cluster.v1.Member.LeaseHolders:output_type -> varve.cluster.v1.LeaseHoldersResponse
+	7,  // 27: varve.cluster.v1.Member.RuleStates:output_type -> varve.cluster.v1.RuleStatesResponse
+	12, // 28: varve.cluster.v1.Member.Tenants:output_type -> varve.cluster.v1.TenantsResponse
+	13, // 29: varve.cluster.v1.Member.TooOld:output_type -> varve.cluster.v1.TooOldResponse
+	14, // 30: varve.cluster.v1.Member.IngestionStatus:output_type -> varve.cluster.v1.IngestionStatusResponse
+	0,  // 31: varve.cluster.v1.Member.CheckDeleted:output_type -> varve.cluster.v1.Empty
+	0,  // 32: varve.cluster.v1.Member.DropTenant:output_type -> varve.cluster.v1.Empty
+	18, // 33: varve.cluster.v1.Member.ActiveQueries:output_type -> varve.cluster.v1.ActiveQueriesResponse
+	20, // 34: varve.cluster.v1.Member.CancelQuery:output_type -> varve.cluster.v1.CancelQueryResponse
+	23, // [23:35] is the sub-list for method output_type
+	11, // [11:23] is the sub-list for method input_type
 	11, // [11:11] is the sub-list for extension type_name
 	11, // [11:11] is the sub-list for extension extendee
 	0,  // [0:11] is the sub-list for field type_name
@@ -1311,7 +1523,7 @@ func file_cluster_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cluster_proto_rawDesc), len(file_cluster_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   21,
+			NumMessages:   25,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

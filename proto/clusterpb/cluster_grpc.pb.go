@@ -29,6 +29,8 @@ const (
 	Member_IngestionStatus_FullMethodName  = "/varve.cluster.v1.Member/IngestionStatus"
 	Member_CheckDeleted_FullMethodName     = "/varve.cluster.v1.Member/CheckDeleted"
 	Member_DropTenant_FullMethodName       = "/varve.cluster.v1.Member/DropTenant"
+	Member_ActiveQueries_FullMethodName    = "/varve.cluster.v1.Member/ActiveQueries"
+	Member_CancelQuery_FullMethodName      = "/varve.cluster.v1.Member/CancelQuery"
 )
 
 // MemberClient is the client API for Member service.
@@ -58,6 +60,10 @@ type MemberClient interface {
 	CheckDeleted(ctx context.Context, in *DeletionRequest, opts ...grpc.CallOption) (*Empty, error)
 	// DropTenant has an ingester drop a tenant that is being erased, and succeeds once the tenant is gone.
 	DropTenant(ctx context.Context, in *TenantRequest, opts ...grpc.CallOption) (*Empty, error)
+	// ActiveQueries asks a querier for the read requests that it is serving.
+	ActiveQueries(ctx context.Context, in *ActiveQueriesRequest, opts ...grpc.CallOption) (*ActiveQueriesResponse, error)
+	// CancelQuery has a querier cancel a query that it has received from a client.
+	CancelQuery(ctx context.Context, in *CancelQueryRequest, opts ...grpc.CallOption) (*CancelQueryResponse, error)
 }
 
 type memberClient struct {
@@ -168,6 +174,26 @@ func (c *memberClient) DropTenant(ctx context.Context, in *TenantRequest, opts .
 	return out, nil
 }
 
+func (c *memberClient) ActiveQueries(ctx context.Context, in *ActiveQueriesRequest, opts ...grpc.CallOption) (*ActiveQueriesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ActiveQueriesResponse)
+	err := c.cc.Invoke(ctx, Member_ActiveQueries_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *memberClient) CancelQuery(ctx context.Context, in *CancelQueryRequest, opts ...grpc.CallOption) (*CancelQueryResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CancelQueryResponse)
+	err := c.cc.Invoke(ctx, Member_CancelQuery_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // MemberServer is the server API for Member service.
 // All implementations must embed UnimplementedMemberServer
 // for forward compatibility.
@@ -195,6 +221,10 @@ type MemberServer interface {
 	CheckDeleted(context.Context, *DeletionRequest) (*Empty, error)
 	// DropTenant has an ingester drop a tenant that is being erased, and succeeds once the tenant is gone.
 	DropTenant(context.Context, *TenantRequest) (*Empty, error)
+	// ActiveQueries asks a querier for the read requests that it is serving.
+	ActiveQueries(context.Context, *ActiveQueriesRequest) (*ActiveQueriesResponse, error)
+	// CancelQuery has a querier cancel a query that it has received from a client.
+	CancelQuery(context.Context, *CancelQueryRequest) (*CancelQueryResponse, error)
 	mustEmbedUnimplementedMemberServer()
 }
 
@@ -234,6 +264,12 @@ func (UnimplementedMemberServer) CheckDeleted(context.Context, *DeletionRequest)
 }
 func (UnimplementedMemberServer) DropTenant(context.Context, *TenantRequest) (*Empty, error) {
 	return nil, status.Error(codes.Unimplemented, "method DropTenant not implemented")
+}
+func (UnimplementedMemberServer) ActiveQueries(context.Context, *ActiveQueriesRequest) (*ActiveQueriesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ActiveQueries not implemented")
+}
+func (UnimplementedMemberServer) CancelQuery(context.Context, *CancelQueryRequest) (*CancelQueryResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method CancelQuery not implemented")
 }
 func (UnimplementedMemberServer) mustEmbedUnimplementedMemberServer() {}
 func (UnimplementedMemberServer) testEmbeddedByValue()                {}
@@ -436,6 +472,42 @@ func _Member_DropTenant_Handler(srv interface{}, ctx context.Context, dec func(i
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Member_ActiveQueries_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ActiveQueriesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MemberServer).ActiveQueries(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Member_ActiveQueries_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MemberServer).ActiveQueries(ctx, req.(*ActiveQueriesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Member_CancelQuery_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CancelQueryRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MemberServer).CancelQuery(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Member_CancelQuery_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MemberServer).CancelQuery(ctx, req.(*CancelQueryRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Member_ServiceDesc is the grpc.ServiceDesc for Member service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -482,6 +554,14 @@ var Member_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "DropTenant",
 			Handler:    _Member_DropTenant_Handler,
+		},
+		{
+			MethodName: "ActiveQueries",
+			Handler:    _Member_ActiveQueries_Handler,
+		},
+		{
+			MethodName: "CancelQuery",
+			Handler:    _Member_CancelQuery_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

@@ -47,6 +47,7 @@ type Piece struct {
 	BlocksAge     int64  `protobuf:"varint,17,opt,name=blocks_age,json=blocksAge,proto3" json:"blocks_age,omitempty"`
 	MasksHash     uint64 `protobuf:"fixed64,20,opt,name=masks_hash,json=masksHash,proto3" json:"masks_hash,omitempty"` // Of the sender's deletions and replacing backfills. All pieces must see the same.
 	Coordinator   string `protobuf:"bytes,18,opt,name=coordinator,proto3" json:"coordinator,omitempty"`                // The sender's node name, for logs.
+	QueryId       string `protobuf:"bytes,21,opt,name=query_id,json=queryId,proto3" json:"query_id,omitempty"`         // The ID under which the sender lists the whole query as active.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -217,6 +218,13 @@ func (x *Piece) GetMasksHash() uint64 {
 func (x *Piece) GetCoordinator() string {
 	if x != nil {
 		return x.Coordinator
+	}
+	return ""
+}
+
+func (x *Piece) GetQueryId() string {
+	if x != nil {
+		return x.QueryId
 	}
 	return ""
 }
@@ -659,7 +667,7 @@ var File_querier_proto protoreflect.FileDescriptor
 
 const file_querier_proto_rawDesc = "" +
 	"\n" +
-	"\rquerier.proto\x12\x10varve.querier.v1\"\x83\x05\n" +
+	"\rquerier.proto\x12\x10varve.querier.v1\"\x9e\x05\n" +
 	"\x05Piece\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x14\n" +
 	"\x05query\x18\x02 \x01(\fR\x05query\x12\x14\n" +
@@ -688,7 +696,8 @@ const file_querier_proto_rawDesc = "" +
 	"blocks_age\x18\x11 \x01(\x03R\tblocksAge\x12\x1d\n" +
 	"\n" +
 	"masks_hash\x18\x14 \x01(\x06R\tmasksHash\x12 \n" +
-	"\vcoordinator\x18\x12 \x01(\tR\vcoordinatorB\x11\n" +
+	"\vcoordinator\x18\x12 \x01(\tR\vcoordinator\x12\x19\n" +
+	"\bquery_id\x18\x15 \x01(\tR\aqueryIdB\x11\n" +
 	"\x0f_max_resolution\"n\n" +
 	"\x05Frame\x120\n" +
 	"\x06series\x18\x01 \x03(\v2\x18.varve.querier.v1.SeriesR\x06series\x123\n" +

@@ -42,6 +42,8 @@ type Options struct {
 	Gatherer prometheus.Gatherer
 	// Admin enables the admin API. It may be nil.
 	Admin *AdminOptions
+	// Peers reaches the other queriers. It is nil outside a cluster.
+	Peers Peers
 	// AcceptsWrites advertises the remote write and OTLP receivers in /api/v1/features.
 	AcceptsWrites bool
 	// ServesRules advertises the rule configuration API to the clients that may use it.

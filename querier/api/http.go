@@ -89,6 +89,7 @@ func (a *API) routes(promAPI http.Handler) map[string]*endpoint {
 	add(a.forTenant(a.serveUsage), a.queryGate, get, "/status/usage")
 	add(a.wrap(a.serveActiveQueries), nil, get, "/status/active_queries")
 	add(a.wrap(a.serveAllActiveQueries), nil, get, "/admin/active_queries")
+	add(a.wrap(a.cancelQuery), nil, postPut, "/admin/cancel_query")
 	add(a.wrap(a.serveBuildInfo), nil, get, "/status/buildinfo")
 	add(a.wrap(a.serveConfig), nil, get, "/status/config")
 	add(a.wrap(a.serveFlags), nil, get, "/status/flags")
@@ -170,23 +171,30 @@ func (a *API) serve(w *deadlineWriter, r *http.Request, e *endpoint) (err error)
 	}
 
 	// Admission comes before reading the body, so that the body counts against the memory budget.
-	admitted, q, err := a.admit(ctx, description{Endpoint: e.name, Client: r.RemoteAddr})
+	admitted, q, err := a.admit(ctx, description{ID: newQueryID(), Endpoint: e.name, Client: r.RemoteAddr})
 	if err != nil {
 		return err
 	}
-	defer func() {
-		code := w.code
-		if err != nil {
-			// A query that is preempted (canceled to free its memory) reports that, not the error that resulted.
-			err = preferPreemption(admitted, err)
-			code, _ = querier.ClassifyError(admitted, err)
-		}
-		a.finish(q, code)
-	}()
-	stopWatching := w.abortOnPreemption(admitted)
+	defer func() { a.finish(q, w.code) }()
+	if err := a.serveAdmitted(admitted, w, r, e, q); err != nil {
+		a.respondError(w, r.WithContext(admitted), err) // Only this context tells whether the query was interrupted.
+	}
+	return nil
+}
+
+// serveAdmitted is the part of serve during which the request q is among the active queries.
+func (a *API) serveAdmitted(
+	admitted context.Context, w *deadlineWriter, r *http.Request, e *endpoint, q *request,
+) error {
+	w.receiving.Store(r.ContentLength != 0)
+	stopWatching := w.abortOnInterruption(admitted)
 	defer stopWatching()
 
-	ctx, err = a.prepare(admitted, w, r, e)
+	ctx, err := a.prepare(admitted, w, r, e)
+	w.receiving.Store(false)
+	if r.ContentLength != 0 && admitted.Err() != nil {
+		w.Header().Set("Connection", "close") // After a read that has timed out, net/http cancels all later requests.
+	}
 	q.setParameters(r.Form) // Even on error, because finish may log the request.
 	if err != nil {
 		return err
@@ -195,16 +203,11 @@ func (a *API) serve(w *deadlineWriter, r *http.Request, e *endpoint) (err error)
 		return err
 	}
 
-	// The engine has its own timeout, but other endpoints rely on this one. Remote read keeps reading data while it
-	// streams the response, so it gets the longer timeout.
-	timeout := a.cfg.Timeout
-	requestTimeout := requestTimeoutFactor * a.cfg.Timeout
-	if e.remoteRead {
-		timeout = requestTimeout
-	}
-	ctx, cancel := context.WithTimeout(ctx, timeout)
+	// The engine has its own timeout, but other endpoints rely on this one. A streamed remote read goes on reading data
+	// while it sends, so it must end within the timeout as a whole.
+	ctx, cancel := context.WithTimeout(ctx, a.cfg.Timeout)
 	defer cancel()
-	w.end = time.Now().Add(requestTimeout)
+	w.end = time.Now().Add(requestTimeoutFactor * a.cfg.Timeout)
 	e.call(ctx, w, r)
 	return nil
 }
@@ -392,6 +395,9 @@ func parseOptions(
 		NoWarnings: e.noWarnings && !isFederation,
 		// Statistics describe the evaluation of all steps.
 		NoCache: hasNoStore(header) || form.Get("stats") != "",
+	}
+	if q := requestFromContext(ctx); q != nil {
+		opts.QueryID = q.desc.ID
 	}
 	if e.remoteRead {
 		allowExpired, err := boolParam(form, "allow_expired", false)

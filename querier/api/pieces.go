@@ -10,6 +10,9 @@ import (
 	"github.com/varvedb/varve/querier/split"
 )
 
+// pieceEndpoint stands in the description of a piece, which no HTTP endpoint receives.
+const pieceEndpoint = "piece"
+
 // ServePiece implements split.Handler. A piece, a part of another querier's query, is subject to the same limits as a
 // query, but does not wait for a slot of the gate. Its sender holds one too, so waiting could deadlock two queriers.
 func (a *API) ServePiece(
@@ -18,7 +21,10 @@ func (a *API) ServePiece(
 	if ctx, err = querier.PieceContext(ctx, p); err != nil {
 		return err
 	}
-	desc := description{Endpoint: "piece", Query: truncate(string(p.GetQuery())), Client: truncate(p.GetCoordinator())}
+	desc := description{
+		ID: p.GetQueryId(), Endpoint: pieceEndpoint,
+		Query: truncate(string(p.GetQuery())), Client: truncate(p.GetCoordinator()),
+	}
 	isRangeQuery := p.GetStep() > 0
 	if isRangeQuery {
 		desc.Start = formatTime(p.GetStart())

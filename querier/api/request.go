@@ -6,7 +6,6 @@ import (
 	"math"
 	"net/http"
 	"net/url"
-	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -14,7 +13,6 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/common/model"
-	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/budget"
@@ -36,6 +34,7 @@ type request struct {
 	started time.Time
 	budget  *budget.Budget
 	stats   *querystats.Stats
+	cancel  context.CancelCauseFunc
 
 	client   fair.Client
 	inFlight prometheus.Gauge
@@ -49,6 +48,7 @@ type request struct {
 
 // description says what a request asks for. Times are as the client wrote them.
 type description struct {
+	ID         string `json:"id"` // A piece has that of the whole query.
 	Endpoint   string `json:"endpoint"`
 	Query      string `json:"query,omitempty"`
 	Time       string `json:"time,omitempty"`
@@ -114,6 +114,7 @@ func (a *API) admit(ctx context.Context, desc description) (context.Context, *re
 	if ctx, q.budget, err = a.deps.Memory.Admit(ctx, a.cfg.MaxMemory); err != nil {
 		return ctx, nil, err
 	}
+	ctx, q.cancel = context.WithCancelCause(ctx)
 	q.client = fair.Reader(ctx)
 	q.inFlight = a.metrics.inFlight
 	ctx, q.stats = querystats.NewContext(ctx)
@@ -169,6 +170,7 @@ func (q *request) releaseSlot() {
 // finish releases what the request holds, and logs it if it was slow or too large. code is its HTTP status.
 func (a *API) finish(q *request, code int) {
 	q.releaseSlot()
+	q.cancel(nil)
 	q.budget.Close()
 	a.active.Delete(q)
 
@@ -198,13 +200,14 @@ func (a *API) logRequest(message string, q *request, code int) {
 	args = append(args, "client", s.Client, "status", code,
 		"duration_seconds", s.Duration, "queue_seconds", s.QueueTime, "peak_memory_bytes", s.PeakMemory,
 		"series", s.Series, "samples", s.Samples, "cached_steps", s.CachedSteps,
-		"bucket_bytes", s.BucketBytes, "cache_bytes", s.CacheBytes, "ingester_bytes", s.IngesterBytes)
+		"bucket_bytes", s.BucketBytes, "cache_bytes", s.CacheBytes, "ingester_bytes", s.IngesterBytes, "id", s.ID)
 	a.log.Warn(message, args...)
 }
 
 // requestStatus is an element of the list of active queries.
 type requestStatus struct {
 	description
+	Querier       string    `json:"querier,omitempty"` // The node name, in a list of all queriers.
 	Tenant        string    `json:"tenant"`
 	State         string    `json:"state"`
 	Received      time.Time `json:"received"`
@@ -245,30 +248,4 @@ func (q *request) status() requestStatus {
 		CacheBytes:    q.stats.CacheBytes.Load(),
 		IngesterBytes: q.stats.IngesterBytes.Load(),
 	}
-}
-
-// serveActiveQueries serves /api/v1/status/active_queries: the tenant's requests on this querier, oldest first. The
-// text of a query can reveal labels, so a restricted client gets only the requests that have the same restriction.
-func (a *API) serveActiveQueries(_ http.ResponseWriter, r *http.Request) (any, annotations.Annotations, error) {
-	tenants := joinTenants(r.Context())
-	own := tenant.RestrictionFromContext(r.Context())
-	hidden := func(s requestStatus) bool {
-		return s.Tenant != tenants || (own.Applies() && s.Matchers != own.Selector)
-	}
-	return slices.DeleteFunc(a.activeQueries(), hidden), nil, nil
-}
-
-// serveAllActiveQueries serves /api/v1/admin/active_queries, which covers all tenants. It relies on cmd/varve/routes.go
-// to admit only admins of the whole server.
-func (a *API) serveAllActiveQueries(http.ResponseWriter, *http.Request) (any, annotations.Annotations, error) {
-	return a.activeQueries(), nil, nil
-}
-
-func (a *API) activeQueries() []requestStatus {
-	list := []requestStatus{}
-	for key := range a.active.Range {
-		list = append(list, key.(*request).status())
-	}
-	slices.SortFunc(list, func(a, b requestStatus) int { return a.Received.Compare(b.Received) })
-	return list
 }

@@ -15,7 +15,6 @@ import (
 	v1 "github.com/prometheus/prometheus/web/api/v1"
 
 	"github.com/varvedb/varve/blocks/catalog"
-	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/querier"
 )
@@ -74,7 +73,11 @@ func (a *API) respondError(w http.ResponseWriter, r *http.Request, err error) {
 		a.writeError(w, http.StatusGone, "not_found", err.Error())
 		return
 	}
-	err = preferPreemption(r.Context(), err)
+	if errors.Is(err, errNoSuchQuery) {
+		a.writeError(w, http.StatusNotFound, "not_found", err.Error())
+		return
+	}
+	err = preferInterruption(r.Context(), err)
 	code, errorType := querier.ClassifyError(r.Context(), err)
 	if errorType == "unavailable" {
 		w.Header().Set("Retry-After", "5")
@@ -82,10 +85,10 @@ func (a *API) respondError(w http.ResponseWriter, r *http.Request, err error) {
 	a.writeError(w, code, errorType, err.Error())
 }
 
-// preferPreemption returns the reason why the query of ctx was preempted (canceled to free its memory; see package
-// budget), or err if it was not. After a preemption, err may say no more than "context canceled".
-func preferPreemption(ctx context.Context, err error) error {
-	if reason := budget.Preempted(ctx); reason != nil {
+// preferInterruption returns the reason why the server has canceled the query of ctx, or err if it has not. After an
+// interruption, err may say no more than "context canceled".
+func preferInterruption(ctx context.Context, err error) error {
+	if reason := querier.Interruption(ctx); reason != nil {
 		return reason
 	}
 	return err
@@ -119,8 +122,9 @@ type deadlineWriter struct {
 	code      int          // status of the response; zero until it has started
 	errStatus *errorStatus // set for remote read, whose handler reports every read error as 500
 
-	sending   atomic.Bool // a successful response has started
-	preempted atomic.Bool
+	receiving   atomic.Bool // the request's body is being read
+	sending     atomic.Bool // a successful response has started
+	interrupted atomic.Bool // see querier.Interruption
 }
 
 // writeSize is the number of bytes a client must read within each deadlineWriter.timeout to stay connected.
@@ -182,25 +186,29 @@ func (w *deadlineWriter) extend() {
 		deadline = w.end
 	}
 	_ = w.control.SetWriteDeadline(deadline)
-	w.abortIfPreempted() // last, so that a concurrent abort cannot be undone
+	w.abortIfInterrupted() // last, so that a concurrent abort cannot be undone
 }
 
-// abortIfPreempted makes writes fail once both preempted and sending are set. It is called after setting either flag,
-// so their order does not matter.
-func (w *deadlineWriter) abortIfPreempted() {
-	if w.preempted.Load() && w.sending.Load() {
+// abortIfInterrupted makes writes fail once both interrupted and sending are set. It is called after setting either
+// flag, so their order does not matter.
+func (w *deadlineWriter) abortIfInterrupted() {
+	if w.interrupted.Load() && w.sending.Load() {
 		_ = w.control.SetWriteDeadline(time.Now())
 	}
 }
 
-// abortOnPreemption interrupts a successful response if the query of ctx is preempted. An error response is still sent.
-// The handler must call stop before it returns.
-func (w *deadlineWriter) abortOnPreemption(ctx context.Context) (stop func()) {
+// abortOnInterruption stops waiting for the client if the query of ctx is interrupted, whether for the rest of its
+// body or for it to read a successful response. An error response is still sent. The handler must call stop before it
+// returns.
+func (w *deadlineWriter) abortOnInterruption(ctx context.Context) (stop func()) {
 	done := make(chan struct{})
 	cancel := context.AfterFunc(ctx, func() {
 		defer close(done)
-		w.preempted.Store(budget.Preempted(ctx) != nil)
-		w.abortIfPreempted()
+		w.interrupted.Store(querier.Interruption(ctx) != nil)
+		w.abortIfInterrupted()
+		if w.interrupted.Load() && w.receiving.Load() {
+			_ = w.control.SetReadDeadline(time.Now())
+		}
 	})
 	return func() {
 		if !cancel() { // The callback has started, and must not use the writer after the handler has returned.

@@ -39,7 +39,7 @@ func TestPreemptionBeforeFirstWrite(t *testing.T) {
 			require.NoError(t, err)
 			recorder := &deadlineRecorder{ResponseRecorder: httptest.NewRecorder()}
 			w := newDeadlineWriter(recorder, time.Hour)
-			stop := w.abortOnPreemption(ctx)
+			stop := w.abortOnInterruption(ctx)
 			b.Preempt()
 			stop() // Waits for the callback that Preempt has triggered.
 			w.WriteHeader(c.code)
