@@ -6,9 +6,11 @@ import (
 	"fmt"
 	"log"
 	"log/slog"
+	"math"
 	"net"
 	"net/http"
 	"strings"
+	"syscall"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus/promhttp"
@@ -108,10 +110,30 @@ func (s *server) listen() error {
 			s.log.Warn("tokens are sent unencrypted unless a proxy adds TLS; set --web.tls.cert-file")
 		}
 	}
-	if tlsConfig != nil {
-		s.listener = tls.NewListener(s.listener, tlsConfig)
-	}
+	limit := transport.NewConnectionLimit(s.flags.memory.connections, maxConnections(), time.Now, s.registry)
+	s.listener = limit.Listener(s.listener, tlsConfig)
 	return nil
+}
+
+// maxConnections leaves half of the process's file descriptors to its files and to the other members.
+func maxConnections() int64 {
+	files := syscall.Rlimit{Cur: math.MaxInt32}
+	_ = syscall.Getrlimit(syscall.RLIMIT_NOFILE, &files) // If that is unknown, only memory limits them.
+	return int64(min(files.Cur, math.MaxInt32) / 2)
+}
+
+// attributeConnections tells the limit on connections which credential a request has passed the guard with.
+func attributeConnections(routes []route) []route {
+	for i, route := range routes {
+		if route.policy.Public {
+			continue
+		}
+		routes[i].handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			transport.Authenticated(r.Context(), auth.FromContext(r.Context()).Name)
+			route.handler.ServeHTTP(w, r)
+		})
+	}
+	return routes
 }
 
 func (f *serveCmd) webScheme() string {
@@ -122,14 +144,16 @@ func (f *serveCmd) webScheme() string {
 }
 
 func (s *server) newHTTPServer() *http.Server {
-	return &http.Server{
-		Handler:           s.closeWhenStopping(newRouter(s.guard, s.requireFresh(s.closeToDeleted(s.routes())))),
-		MaxHeaderBytes:    128 << 10, // Headers are read before authentication. Longer queries can use POST.
+	routes := attributeConnections(s.requireFresh(s.closeToDeleted(s.routes())))
+	server := &http.Server{
+		Handler:           s.closeWhenStopping(newRouter(s.guard, routes)),
 		ReadHeaderTimeout: 10 * time.Second,
 		ReadTimeout:       2 * time.Minute, // The distributor applies a stricter deadline to stalled writes.
 		IdleTimeout:       5 * time.Minute,
 		ErrorLog:          log.New(&httpErrorLog{log: s.log.With("component", "http")}, "", 0),
 	}
+	transport.TrackConnections(server)
+	return server
 }
 
 // httpErrorLog receives the errors of net/http. Any client can cause errors, so all but panics are rate-limited.

@@ -49,6 +49,8 @@ func memoryUsage() (used, limit int64) {
 type memoryShares struct {
 	queries       int64 // all running queries and unsent responses
 	bodies        int64 // bodies of requests other than writes and queries
+	connections   int64 // HTTP connections and the headers of their requests
+	ruleGroups    int64 // the rule groups that all tenants have stored through the API
 	manifestCache int64 // manifests of the bucket blocks before the recent days
 	metadataCache int64 // series tables and Parquet metadata of bucket blocks
 	pageCache     int64 // decompressed pages of bucket blocks
@@ -62,6 +64,8 @@ func divideMemory(limit int64, roles gossip.Role) memoryShares {
 	shares := memoryShares{
 		queries:       limit / 2,
 		bodies:        max(limit/32, maxBodyMemory),
+		connections:   limit / 16,
+		ruleGroups:    limit / 4, // One tenant can upload a quarter of this.
 		manifestCache: limit / 16,
 		metadataCache: limit / 16,
 		pageCache:     limit / 32,

@@ -50,8 +50,8 @@ func (s *server) makeBucketReadOnly(ctx context.Context) error {
 // refuseChanges wraps the handler of a route for --read-only.
 // It only provides a clear response. The bucket itself rejects writes; see makeBucketReadOnly.
 func refuseChanges(policy auth.Policy, h http.HandlerFunc) http.HandlerFunc {
-	if policy.Public || policy.Scope == auth.Read || policy.Tenancy == auth.AllTenants {
-		return h // These read, or manage only the process.
+	if policy.Public || policy.Scope == auth.Read || policy.Tenancy == auth.AllTenants || policy.AdmitsServerAdmins {
+		return h // These read, or manage only the process and its queries.
 	}
 	return func(w http.ResponseWriter, r *http.Request) {
 		if r.Method == http.MethodGet {
