@@ -2,6 +2,7 @@ package head
 
 import (
 	"fmt"
+	"runtime"
 
 	"github.com/prometheus/prometheus/tsdb/wlog"
 )
@@ -49,18 +50,30 @@ func (h *Head) syncWAL(w *wal) error {
 func (w *wal) sync() error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+	w.mostUnsynced = max(w.mostUnsynced, w.unsynced())
+	yielded := false
 	for needed := w.logged; w.synced < needed; {
 		switch {
 		case w.syncing: // That sync may have begun too early to count, so the loop checks again.
 			w.syncEnded.Wait()
 		case w.err != nil:
 			return w.err
+		case !yielded && w.unsynced() < w.mostUnsynced/2:
+			// Let requests that are ready to run join, until half of the usual number wait. A sync for only the first
+			// would be followed by one for all the others, during which the CPUs would have nothing to do.
+			yielded = true
+			w.mu.Unlock()
+			runtime.Gosched()
+			w.mu.Lock()
 		default:
 			w.leadSync()
 		}
 	}
 	return w.err
 }
+
+// unsynced returns the number of requests whose samples are not on disk yet. The caller must hold mu.
+func (w *wal) unsynced() uint64 { return w.summary.records - w.durable.Load() }
 
 // leadSync syncs on behalf of all waiting requests. The caller must hold mu, which is released meanwhile.
 func (w *wal) leadSync() {

@@ -41,14 +41,15 @@ type wal struct {
 	definitions *wlog.WL
 	summaryFile *os.File
 
-	mu        sync.Mutex // Guards the fields below, and writes to the logs. It is taken before queueMu.
-	summary   walSummary // What the next sync will write to summaryFile.
-	logged    uint64     // The number of records that have been logged, including definitions.
-	synced    uint64     // The value of logged at the start of the last successful sync.
-	syncing   bool
-	syncEnded sync.Cond
-	frame     []byte // A buffer.
-	err       error  // Set once a commit or a sync has failed.
+	mu           sync.Mutex // Guards the fields below, and writes to the logs. It is taken before queueMu.
+	summary      walSummary // What the next sync will write to summaryFile.
+	logged       uint64     // The number of records that have been logged, including definitions.
+	synced       uint64     // The value of logged at the start of the last successful sync.
+	mostUnsynced uint64     // The highest value of unsynced so far.
+	syncing      bool
+	syncEnded    sync.Cond
+	frame        []byte // A buffer.
+	err          error  // Set once a commit or a sync has failed.
 
 	// buffers holds *[]byte for records of definitions. Without the pool, new series would leave five times their labels
 	// as garbage. A pool empties itself, so a tenant keeps no buffer once its series exist.
