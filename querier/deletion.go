@@ -75,11 +75,7 @@ func (d *Deletion) load(ctx context.Context, snap *store.Snapshot, tr block.Time
 	d.raw = periods.Raw()
 	d.aggregated = nil
 	for _, p := range periods.All() {
-		aggregated := p.DownsampledOnly()
-		if len(aggregated) == 0 {
-			aggregated = p.Unrecoverable // Reading them fails the request, instead of hiding what it would delete.
-		}
-		d.aggregated = append(d.aggregated, aggregated...)
+		d.aggregated = append(d.aggregated, p.DownsampledOnly()...)
 	}
 	return nil
 }

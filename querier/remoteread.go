@@ -126,7 +126,7 @@ func (s *stores) checkComplete(ctx context.Context, r read) error {
 	// Check the latest block first, because the error advises starting the read after the block that fails.
 	for _, m := range slices.Backward(candidates) {
 		overlaps := m.From <= r.end && m.To > r.start
-		if !overlaps || m.Err() != nil {
+		if !overlaps {
 			continue
 		}
 		expired, err := s.hasExpiredSamples(ctx, r, periods.Raw(), m)

@@ -226,7 +226,7 @@ func (s *source) load(ctx context.Context, key string, old *entry, modified time
 	stored, err := s.readGroup(ctx, key)
 	e.confirmed = e.confirmed && err == nil
 	switch {
-	case err != nil && s.bucket.IsObjNotFoundErr(err): // It has been deleted since the listing.
+	case bucket.IsDeletedSinceListing(ctx, s.bucket, groupsPrefix+key, err):
 	case err != nil:
 		e.readErr = fmt.Errorf("read stored rule group %s: %w", groupsPrefix+key, err)
 	case stored != old.stored:

@@ -162,7 +162,7 @@ func (w *worker) read(ctx context.Context) error {
 		entries, err := late.Read(ctx, w.ruler.opts.Bucket, name)
 		// Another worker's save has moved the object's gaps to a newer one, so list again. Mark the object as read
 		// first: a cached listing may keep showing it, and the recursion must end.
-		if err != nil && w.ruler.opts.Bucket.IsObjNotFoundErr(err) {
+		if bucket.IsDeletedSinceListing(ctx, w.ruler.opts.Bucket, name, err) {
 			w.objects = append(w.objects, name)
 			w.changed = true
 			return w.read(ctx)

@@ -65,15 +65,16 @@ func resolutionName(m *block.Manifest) string {
 	return cmp.Or(res.Name, "unknown")
 }
 
-// blocksAt returns the intact blocks of a resolution ("raw", "5m" or "1h") that are not superseded.
+// blocksAt returns the blocks of a resolution ("raw", "5m" or "1h") that are not superseded, even without a manifest.
 func (inv *Inventory) blocksAt(resolution string) (blocks []*block.Manifest) {
 	periods := inv.listing.Periods(catalog.PeriodOptions{})
 	if resolution == Raw {
-		return periods.Received()
+		return periods.Raw()
 	}
 	for _, p := range periods.All() {
 		blocks = append(blocks, p.Downsampled()...)
 	}
+	blocks = append(blocks, periods.Corrupt()...)
 	return slices.DeleteFunc(blocks, func(m *block.Manifest) bool { return resolutionName(m) != resolution })
 }
 

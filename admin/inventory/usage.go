@@ -49,7 +49,7 @@ func formatDayOrMonth(m *block.Manifest) string {
 func (inv *Inventory) Periods(resolution string) (periods []string) {
 	for _, m := range inv.blocksAt(resolution) {
 		// RetainsAny(nil) is false if retention has expired all of the block's series.
-		if len(m.Data) > 0 && m.RetainsAny(nil) {
+		if m.Err() != nil || (len(m.Data) > 0 && m.RetainsAny(nil)) {
 			periods = append(periods, formatDayOrMonth(m))
 		}
 	}
@@ -67,6 +67,9 @@ func (inv *Inventory) Usage(ctx context.Context, r *scan.Reader, resolution, per
 		// A monthly block is listed once for each of its days. WholeBlock returns the manifest that they share.
 		if formatDayOrMonth(m) != period || slices.Contains(blocks, m.WholeBlock()) {
 			continue
+		}
+		if err := m.Err(); err != nil {
+			return nil, err
 		}
 		m = m.WholeBlock()
 		blocks = append(blocks, m)

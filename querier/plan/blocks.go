@@ -345,7 +345,8 @@ func Granularity(r scan.Range) int64 {
 // see DownsampledOnlyRanges.
 func (req *Request) chooseHistograms(c candidates) scan.Range {
 	c.Downsampled = slices.DeleteFunc(slices.Clone(c.Downsampled), func(m *block.Manifest) bool {
-		return !m.IsRaw() && m.Kind(req.Metric) != block.KindHistogram
+		// The kinds in a block without a manifest are unknown. Reading it reports the error.
+		return !m.IsRaw() && m.Err() == nil && m.Kind(req.Metric) != block.KindHistogram
 	})
 	needsEverySample := req.Func == "changes" || req.Func == "timestamp" // Downsampling retains only some.
 	c.Raw = nil
