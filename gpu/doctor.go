@@ -97,6 +97,7 @@ type doctor struct {
 // Diagnose examines a tenant's metrics at the given time. Its result depends only on the results of the queries, and it
 // does not need the model to be running. It does not know a tenant's own rules.
 func (m *Model) Diagnose(ctx context.Context, query rules.QueryFunc, at time.Time, p Patient) (*Diagnosis, error) {
+	query = query.AsInternal()
 	d := &doctor{
 		Diagnosis: Diagnosis{Time: at.UTC(), Exporters: []Exporter{}, Alerts: []AlertCoverage{}, Problems: []Problem{}},
 		cfg:       &m.cfg,

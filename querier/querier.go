@@ -94,6 +94,10 @@ func New(cfg Config, opts Options) (*Querier, error) {
 		prometheus: promql.NewEngine(q.engineOptions()), cfg: cfg, metrics: q.stores.metrics, splitter: newSplitter(q),
 		checkLength: q.CheckLength,
 	}
+	if s := q.engine.splitter; s != nil {
+		// The coordinator has checked the length of the whole query, or knows that it is exempt.
+		s.engine = q.engine.withoutLengthLimit()
+	}
 	q.cached = q.withCache(q.engine)
 	return q, nil
 }

@@ -57,7 +57,7 @@ func (q *Querier) evaluate(ctx context.Context, query rules.Query) (promql.Matri
 	query.Wrap = nil
 	engine.sink = query.Sink
 	if query.Internal {
-		engine.checkLength = func(context.Context, float64) error { return nil }
+		engine = engine.withoutLengthLimit()
 	}
 
 	limiter := promparser.Limiter{Reserve: memory.Reserve} // The engine's parser has no access to the budget.

@@ -32,7 +32,7 @@ import (
 // splitter splits queries, and evaluates the pieces of other queriers.
 type splitter struct {
 	stores       *stores
-	engine       promql.QueryEngine // Prepares the queries of pieces.
+	engine       promql.QueryEngine // Prepares the queries of pieces. New sets it.
 	parser       parser.Parser
 	queriers     func() []split.Querier // See [Options.Queriers].
 	splitSamples int64                  // See [Config.SplitSamples].
@@ -53,7 +53,6 @@ func newSplitter(q *Querier) *splitter {
 	settings := fmt.Sprint(q.cfg.ReplicaLabels, q.cfg.TenantReplicaLabels, q.cfg.MetricAliases)
 	return &splitter{
 		stores:       q.stores,
-		engine:       &q.engine, // A pointer, because the engine is created with its splitter.
 		parser:       q.parser,
 		queriers:     q.opts.Queriers,
 		splitSamples: q.cfg.SplitSamples,

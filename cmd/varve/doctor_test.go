@@ -382,7 +382,7 @@ func TestDoctorEndpoint(t *testing.T) {
 		{"defaults to now", p.tenant, "", http.StatusOK, `"exporters":[]`},
 		{"other tenant", "other", fmt.Sprint(p.at.Unix()), http.StatusOK, `"exporters":[]`},
 		{"invalid time", p.tenant, "noon", http.StatusBadRequest, "invalid time"},
-		{"query limits", "limited", "", http.StatusBadRequest, "max_query_length"},
+		{"query limits", "limited", "", http.StatusOK, `"exporters":[]`},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			code, body := p.server.send(t, http.MethodGet, "/api/v1/gpu/doctor?time="+c.time, "X-Scope-OrgID", c.tenant)

@@ -148,6 +148,7 @@ func (s *server) addQueryRoutes(t *routeTable) {
 	}
 	t.add(t.query, s.queryAPI.ServeHTTP, "/federate")
 	api(t.query, "label/{name}/values", "metadata", "status/active_queries")
+	t.add(t.query, s.serveQueryLimits, "/api/v1/status/query_limits")
 	api(t.queryOneTenant, "status/tsdb")
 
 	// s.ruler is set in every process that runs queries, even without the ruler role.

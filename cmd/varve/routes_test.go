@@ -52,7 +52,7 @@ var access = map[string]string{
 	"reader restricted multi operator": "status/config status/flags",
 	"reader restricted multi": `query query_range query_exemplars explain series labels label/{name}/values
 		search/metric_names search/label_names search/label_values read /federate metadata format_query parse_query
-		status/active_queries`,
+		status/active_queries status/query_limits`,
 	"reader restricted": "status/tsdb alerts/external rules/backtest capacity capacity/prices gpu/runs gpu/verdicts",
 	"ruler":             "/config/v1/rules /config/v1/rules/{namespace} /config/v1/rules/{namespace}/{group}",
 	"reader":            `status/tsdb/blocks status/tenant status/usage rules alerts silences gpu/suspects gpu/doctor`,

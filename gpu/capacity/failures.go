@@ -9,8 +9,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/prometheus/prometheus/promql"
-
 	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/gpu/failure"
 	"github.com/varvedb/varve/gpu/ledger"
@@ -195,13 +193,8 @@ func (f listedFailure) model() string {
 // completeFailures sets d.nodeFailures and their downtime. Failures and outages can begin before the range and end
 // after it, so these queries depend on the results of readFailures and readOutages.
 func (r *Request) completeFailures(ctx context.Context, query rules.QueryFunc, d *data) (err error) {
-	// The tenant's maximum query length applies to the range. One long repair must not make every report fail.
-	unlimited := func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
-		q.Internal = true
-		return query(ctx, q)
-	}
 	var open tally.Amounts
-	rd := tally.NewReader(ctx, unlimited, d.warnings...)
+	rd := tally.NewReader(ctx, query, d.warnings...)
 	rd.Go(func() error { return r.followToEnd(rd, d.records, failure.MetricRecords, "failure") })
 	rd.Go(func() error { return r.followToEnd(rd, d.outageEnds, failure.MetricOutages, byOutage...) })
 	rd.StartInstant(&open, fmt.Sprintf("group by (failure) (%s or %s)",
@@ -218,7 +211,7 @@ func (r *Request) completeFailures(ctx context.Context, query rules.QueryFunc, d
 	}
 	var inRange, total, holders tally.Amounts
 	by := []string{"failure"}
-	rd = tally.NewReader(ctx, unlimited, d.warnings...)
+	rd = tally.NewReader(ctx, query, d.warnings...)
 	rd.StartInstant(&inRange, r.Total(failure.MetricDowntime, by), r.End)
 	rd.StartInstant(&total, r.SumOver(failure.MetricDowntime, whole.Length(), by), whole.End)
 	rd.StartInstant(&holders, r.SumOver(failure.MetricWorkloads, r.End.Sub(whole.Start), byHolder), r.End)

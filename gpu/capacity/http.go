@@ -60,6 +60,8 @@ const maxConcurrent = 4
 
 // NewHandler returns a handler.
 func NewHandler(opts Options) *Handler {
+	// Requests choose only the range, up to tally.MaxLength, and label values. The limits on memory and time still apply.
+	opts.Query = opts.Query.AsInternal()
 	return &Handler{opts: opts, gate: fair.NewGate(maxConcurrent, nil)}
 }
 

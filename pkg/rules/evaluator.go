@@ -268,6 +268,7 @@ func (e *Evaluator) queryFor(r *Rule) QueryFunc {
 		if e.env.wrap != nil {
 			e.env.wrap(r, &q)
 		}
+		q.Internal = q.Internal || r.BuiltIn // Only now, because wrap must tell the rule's expression from other queries.
 		return e.query(ctx, q)
 	}
 }

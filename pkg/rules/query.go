@@ -97,6 +97,14 @@ func (q Query) Into(ctx context.Context, query QueryFunc, sink Sink) error {
 // QueryFunc evaluates a query. It fails rather than return a partial response. The caller may modify the result.
 type QueryFunc func(context.Context, Query) (promql.Matrix, error)
 
+// AsInternal returns f with Query.Internal set for all queries. No PromQL that a tenant has written may reach it.
+func (f QueryFunc) AsInternal() QueryFunc {
+	return func(ctx context.Context, q Query) (promql.Matrix, error) {
+		q.Internal = true
+		return f(ctx, q)
+	}
+}
+
 // Exec evaluates q with an engine.
 func (q Query) Exec(ctx context.Context, engine promql.QueryEngine, source storage.Queryable) (promql.Matrix, error) {
 	if q.Wrap != nil {

@@ -227,7 +227,7 @@ func (r Replay) nextOfFeed(ctx context.Context, mint, maxt int64) (_ promql.Matr
 	if steps.Len() == 0 {
 		return nil, nil, nil
 	}
-	m, active, err := r.Feed.Next(ctx, r.Query, steps)
+	m, active, err := r.Feed.Next(ctx, r.Query.AsInternal(), steps)
 	switch {
 	case err != nil:
 		return nil, nil, groupError(ctx, g, steps, err)

@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"github.com/prometheus/common/model"
-	"github.com/prometheus/prometheus/promql"
 	"github.com/thanos-io/objstore"
 	"golang.org/x/sync/errgroup"
 
@@ -156,13 +155,7 @@ type runReader struct {
 
 func newRunReader(req request, query rules.QueryFunc, warnings []string) *runReader {
 	req.Team = "" // A run may have had another team for some time.
-	// The tenant's maximum query length applies to the range. One old service must not make every list fail. All
-	// other limits, and the credential's restriction, apply to these queries too.
-	unlimited := func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
-		q.Internal = true
-		return query(ctx, q)
-	}
-	return &runReader{req: req, query: unlimited, warnings: warnings}
+	return &runReader{req: req, query: query, warnings: warnings}
 }
 
 // scan returns a fact of each of the runs during s. It also returns the fact of other runs, if doing so makes the query

@@ -4,7 +4,7 @@ import { type Client, type Sample, selector, useLoad } from "../lib/api";
 import { type Unit, format, isoTime } from "../lib/format";
 import { faultName, ledger } from "../lib/model";
 import { loadRunbook } from "../lib/runbook";
-import { DAY, HOUR, clock, withLastStep } from "../lib/time";
+import { HOUR, YEAR, clock, formatDuration, formatLookback, withLastStep } from "../lib/time";
 import { Dialog, Loaded } from "./layout";
 
 const identity = {
@@ -28,12 +28,12 @@ const peaks: [title: string, name: string, unit?: Unit][] = [
 
 const MAX_EVENTS = 50;
 
-/** Returns a line for each XID and fault of a year, the latest first. Those of one kind and hour count once. */
-async function loadEvents(api: Client, match: string, end: number) {
+/** Returns a line for each XID and fault in the range, the latest first. Those of one kind and hour count once. */
+async function loadEvents(api: Client, match: string, range: number, end: number) {
   const starts = (name: string) =>
     `max by (xid, reason) (max_over_time(varve:gpu_${name}_timestamp_seconds${match}[1h]))`;
-  const year = withLastStep({ range: 365 * DAY, step: HOUR, end, live: false });
-  const series = await api.queryRange(`${starts("xid")} or ${starts("fault")}`, year);
+  const window = withLastStep({ range, step: HOUR, end, live: false });
+  const series = await api.queryRange(`${starts("xid")} or ${starts("fault")}`, window);
   const runbook = await loadRunbook(api);
   const lines = series.flatMap(({ labels, values }) => {
     const meaning = labels.xid ? `: ${runbook.xid(labels.xid)?.meaning.replace(/\s+/g, " ")}` : "";
@@ -44,12 +44,13 @@ async function loadEvents(api: Client, match: string, end: number) {
 
 async function loadSummary(api: Client, uuid: string, end: number) {
   const match = selector({ uuid });
-  const peak = (name: string) => `max_over_time(varve:gpu_${name}${match}[1y])`;
+  const range = await api.lookback(YEAR);
+  const peak = (name: string) => `max_over_time(varve:gpu_${name}${match}[${formatDuration(range)}])`;
   const [current, past, [observed], events, ...highest] = await Promise.all([
     api.query(`varve:gpu_info${match}`, end),
     api.query(peak("info"), end),
-    api.query(ledger("gpu_seconds", match, "", 365 * DAY), end),
-    loadEvents(api, match, end),
+    api.query(ledger("gpu_seconds", match, "", range), end),
+    loadEvents(api, match, range, end),
     ...peaks.map(([, name]) => api.query(`max(${peak(name)})`, end)),
   ]);
   const valuesOf = (samples: Sample[], name: string) => [...new Set(samples.flatMap((s) => s.labels[name] ?? []))];
@@ -65,7 +66,7 @@ async function loadSummary(api: Client, uuid: string, end: number) {
     `UUID: ${past[0]?.labels.vendor === "nvidia" ? "GPU-" : ""}${uuid}`,
     ...Object.entries(identity).map(([name, title]) => `${title}: ${describe(name)}`),
     "",
-    `Monitored for ${format(observed?.value, "duration")} of the year up to ${isoTime(end)}.`,
+    `Monitored for ${format(observed?.value, "duration")} of the ${formatLookback(range)} up to ${isoTime(end)}.`,
     "",
     "XIDs and faults in that time:",
     ...(shown.length ? shown : ["none"]).map((line) => `  ${line}`),

@@ -1,7 +1,7 @@
 // The client of Varve's HTTP API.
 import { createContext } from "preact";
 import { useContext, useEffect, useState } from "preact/hooks";
-import { type Window, steps } from "./time";
+import { DAY, HOUR, type Window, steps } from "./time";
 import { type Params, baseURL, param, search } from "./url";
 
 export type Labels = Record<string, string>;
@@ -137,6 +137,13 @@ export class Client {
       }
       return { labels: s.metric, values };
     });
+  }
+
+  /** Shortens how far a page looks back by itself, so that the range and one step fit the tenant's max_query_length. */
+  async lookback(wanted: number) {
+    const { maxQueryLength: limit } = await this.get<{ maxQueryLength: number }>("status/query_limits");
+    const unit = limit >= 2 * DAY ? DAY : HOUR;
+    return limit ? Math.min(wanted, Math.max(1, Math.floor(limit / unit) - 1) * unit) : wanted;
   }
 
   /** Yields the objects of a response in newline-delimited JSON. */

@@ -29,8 +29,9 @@ export type Owner = Awaited<ReturnType<typeof loadOwner>>;
  * open. It looks further back until it finds some, and returns that range too.
  */
 export async function findWorkloads(api: Client, { cluster, team, workload }: Labels, window: Window) {
-  const longer = [7 * DAY, 30 * DAY, 365 * DAY].filter((range) => range > window.range);
-  for (const range of [window.range, ...longer]) {
+  const longest = await api.lookback(365 * DAY);
+  const longer = [7 * DAY, 30 * DAY].filter((range) => range < longest).concat(longest);
+  for (const range of [window.range, ...longer.filter((range) => range > window.range)]) {
     const named = `max_over_time(${RUN_INFO}${selector({ job_name: workload })}[${formatDuration(range)}])`;
     const query = `topk(100, max by (cluster, workload) (${named}))`;
     const jobs = (await api.query(query, window.end)).map((s) => s.labels);

@@ -163,7 +163,8 @@ export async function findPrevious(api: Client, run: Run) {
 /** Returns the usual seconds per training step, if the run counts its steps. */
 export async function loadStepTime(api: Client, { cluster, namespace, workload, run, end, durationSeconds }: Run) {
   const rates = `varve:run_steps_per_second${selector({ cluster, namespace, workload, run })}`;
-  const query = `1 / avg(avg_over_time(${rates}[${formatDuration(Math.max(MINUTE, durationSeconds))}]))`;
+  const range = await api.lookback(Math.max(MINUTE, durationSeconds));
+  const query = `1 / avg(avg_over_time(${rates}[${formatDuration(range)}]))`;
   return (await api.query(query, parseTime(end))).at(0)?.value;
 }
 

@@ -34,6 +34,11 @@ export function formatDuration(seconds: number, maxUnits = Infinity) {
 export const formatAge = (seconds: number) =>
   formatDuration(seconds < MINUTE ? Math.max(0, seconds) : seconds - (seconds % MINUTE), 2);
 
+export const YEAR = units.y;
+
+/** Names the result of Client.lookback in a sentence such as "in the year up to now". */
+export const formatLookback = (seconds = YEAR) => (seconds === YEAR ? "year" : formatDuration(seconds));
+
 export interface Window {
   range: number;
   end: number;

@@ -38,7 +38,18 @@ import {
 } from "../lib/model";
 import { loadNodeStatus } from "../lib/outages";
 import { pick } from "../lib/silences";
-import { DAY, HOUR, type Window, formatDuration, setWindow, steps, useNow, useWindow, withLastStep } from "../lib/time";
+import {
+  HOUR,
+  type Window,
+  YEAR,
+  formatDuration,
+  formatLookback,
+  setWindow,
+  steps,
+  useNow,
+  useWindow,
+  withLastStep,
+} from "../lib/time";
 import { param } from "../lib/url";
 
 /** Loads the GPUs that have the labels at the end of the window. */
@@ -127,12 +138,18 @@ function NodeStatus({ labels: { cluster, node }, window }: Scope) {
 }
 
 function NodeFailures({ labels, window }: Scope) {
-  const load = useLoad((api) => loadFailures(api, labels, { ...window, range: 365 * DAY }), [labels, window.end]);
-  if (!load.error && !load.data?.length) return null;
+  const load = useLoad(
+    async (api) => {
+      const range = await api.lookback(YEAR);
+      return { range, rows: await loadFailures(api, labels, { ...window, range }) };
+    },
+    [labels, window.end],
+  );
+  if (!load.error && !load.data?.rows.length) return null;
   return (
-    <Card title="Failures" note="In the year up to the end of this time range">
+    <Card title="Failures" note={`In the ${formatLookback(load.data?.range)} up to the end of this time range`}>
       <Loaded load={load} what="the node's failures">
-        {(rows) => (
+        {({ rows }) => (
           <Table
             id="failures"
             rows={rows}
@@ -274,23 +291,26 @@ function Identity({ labels, window }: Scope) {
 }
 
 function Failures({ labels, window }: Scope) {
-  const year = withLastStep({ ...window, range: 365 * DAY, step: HOUR });
   const counts = `sum_over_time(varve:ledger_gpu_failures${selector(labels)}[1h])`;
   const query = `group by (cluster, node, reason, failure) (${counts})`;
   const load = useLoad(
     async (api) => {
-      const times = steps(year);
-      return (await api.queryRange(query, year))
+      const range = await api.lookback(YEAR);
+      const past = withLastStep({ ...window, range, step: HOUR });
+      const times = steps(past);
+      const rows = (await api.queryRange(query, past))
         .flatMap((s) => s.values.flatMap((v, i) => (v ? { labels: s.labels, hour: times[i] - HOUR } : [])))
         .sort((a, b) => b.hour - a.hour);
+      return { range, rows };
     },
     [query, window.end],
   );
   const restricted = useSession().matchers.length > 0;
+  const note = `In the ${formatLookback(load.data?.range)} up to the end of this time range, in any node`;
   return (
-    <Card title="Failures" note="In the year up to the end of this time range, in any node">
+    <Card title="Failures" note={note}>
       <Loaded load={load} what="the GPU's failures">
-        {(rows) => (
+        {({ rows }) => (
           <Table
             id="failures"
             rows={rows}

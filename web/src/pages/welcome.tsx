@@ -4,7 +4,7 @@ import { Card, Empty, Loaded } from "../components/layout";
 import { type Client, getToken, useLoad, useSession } from "../lib/api";
 import { formatTime } from "../lib/format";
 import { REPORTING } from "../lib/model";
-import { DAY, HOUR, MINUTE, steps, withLastStep } from "../lib/time";
+import { DAY, HOUR, MINUTE, formatDuration, steps, withLastStep } from "../lib/time";
 import { baseURL, href, param } from "../lib/url";
 
 /** How far back to look for GPUs unasked, and on request. The querier has to load the blocks of that time. */
@@ -18,8 +18,7 @@ async function findHistory(api: Client, now: number, lookback: number) {
     const [series] = await api.queryRange(`max(max_over_time(${REPORTING}[${step}s]))`, window);
     return steps(window).filter((_, i) => series?.values[i]);
   };
-  // The tenant's limits may forbid the longer range.
-  const days = await reportingSteps(now, lookback, DAY).catch(() => reportingSteps(now, 7 * DAY, DAY));
+  const days = await reportingSteps(now, await api.lookback(lookback), DAY);
   if (!days.length) return null;
   // Narrow the last day down to its last hour, and that to its last minute.
   const hours = await reportingSteps(days.at(-1)!, DAY, HOUR);
@@ -54,6 +53,8 @@ export function NoGPUs({ time }: { time: number }) {
   const { matchers } = useSession();
   const [lookback, setLookback] = useState(RECENT);
   const past = useLoad((api) => findHistory(api, time, lookback), [lookback]);
+  const longest = useLoad((api) => api.lookback(EVER), []).data ?? EVER;
+  const searched = longest < EVER ? `the last ${formatDuration(longest)}` : "the stored history";
   const headline = (receiving: boolean) => {
     if (past.data) return "No GPUs are reporting";
     if (receiving) return "Metrics are arriving, but no GPUs yet";
@@ -89,7 +90,7 @@ export function NoGPUs({ time }: { time: number }) {
               {(history) => {
                 if (history) return <History {...history} />;
                 if (lookback === RECENT) return <button onClick={() => setLookback(EVER)}>Look for older GPUs</button>;
-                return !past.loading && <p class="muted">No GPUs were found in the stored history.</p>;
+                return !past.loading && <p class="muted">No GPUs were found in {searched}.</p>;
               }}
             </Loaded>
             <ol>
