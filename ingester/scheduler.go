@@ -49,6 +49,7 @@ type scheduler struct {
 
 	checkpointedAt atomic.Int64 // When the last successful checkpoint started, by the clock.
 	checkpointedTo atomic.Int64 // The closedBefore of the last checkpoint.
+	closedEarlyAt  atomic.Int64 // When a checkpoint last closed all chunks, by the clock.
 	cutAt          atomic.Int64 // When the head last had no samples before its cutHorizon, by the clock.
 	cutTo          atomic.Int64 // The cutHorizon at that time.
 }
@@ -137,7 +138,16 @@ func (s *scheduler) checkpointDue(stats head.Stats, now int64) bool {
 	overdue := stats.Changed && now-s.checkpointedAt.Load() >= 2*cfg.chunkRange()
 	scheduled := rangeEnded && worthAFile
 	bufferFull := stats.BufferedBytes >= s.bufferSize()
-	return stats.NeedsRepair || overdue || scheduled || bufferFull
+	return stats.NeedsRepair || overdue || scheduled || bufferFull || s.mustCloseChunks(now)
+}
+
+// earlyCloseInterval keeps the chunk files of tight memory well below maxHeadFiles.
+const earlyCloseInterval = 2 * time.Minute
+
+// mustCloseChunks reports whether the open chunks must leave memory before their range ends. Full memory stops new
+// series, but those of a flood are admitted with one sample, and would then grow into the memory of queries.
+func (s *scheduler) mustCloseChunks(now int64) bool {
+	return s.memory.Tight() && now-s.closedEarlyAt.Load() >= earlyCloseInterval.Milliseconds()
 }
 
 func (s *scheduler) checkpoint(ctx context.Context) error {
@@ -149,7 +159,12 @@ func (s *scheduler) checkpoint(ctx context.Context) error {
 	closed := closedBefore(s.db.Stats().Times.Max, chunkRange)
 	// A chunk that is still open a whole range later belongs to a series that has ended. Closing the chunk any sooner
 	// would split the chunks of a lagging sender in different places on each ingester.
-	if err := s.db.Checkpoint(ctx, min(closed, now)-chunkRange); err != nil {
+	closeBefore := min(closed, now) - chunkRange
+	if s.mustCloseChunks(now) {
+		closeBefore = allSamples
+		s.closedEarlyAt.Store(now)
+	}
+	if err := s.db.Checkpoint(ctx, closeBefore); err != nil {
 		return err
 	}
 	s.checkpointedAt.Store(now)

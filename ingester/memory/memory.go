@@ -26,6 +26,7 @@ const (
 	measurePercent   = 80 // The heap is measured when it reaches this size, including garbage but excluding queries.
 	fullPercent      = 70 // Memory becomes full when this much is live, excluding queries.
 	recoveredPercent = 65 // Memory stays full until at most this much is live, excluding queries.
+	tightPercent     = 78 // Full memory is tight while this much is live, excluding queries; see Tight.
 	ceilingPercent   = 90 // Queries may use this much, less what the rest of the process uses.
 	urgentPercent    = 95 // Large queries are preempted when this much is live in total.
 	minQueryPercent  = 5  // Queries may always use this much.
@@ -82,6 +83,8 @@ type Monitor struct {
 	grown    atomic.Int64 // The positive charges since the last check began.
 	overhead atomic.Int64 // The live bytes beyond heads and the queries' caches; see noteCollection.
 
+	withoutQueries atomic.Int64 // The live bytes of the last GC cycle, less the queries and their caches.
+
 	evictions     atomic.Int64 // The evictions that are waiting, running or being measured.
 	endEvictionMu sync.Mutex   // Serializes endEviction.
 }
@@ -102,6 +105,9 @@ func (m *Monitor) FinishStart() {
 
 // Full reports whether memory is full.
 func (m *Monitor) Full() bool { return m.full.Load() }
+
+// Tight reports whether the heap has kept growing since memory became full, and is taking the room of queries.
+func (m *Monitor) Tight() bool { return m.Full() && m.withoutQueries.Load() > m.percent(tightPercent) }
 
 // State returns the input of an admission.
 func (m *Monitor) State() admit.Memory {
@@ -205,6 +211,7 @@ func (m *Monitor) collectIfDue() {
 func (m *Monitor) limitQueries(live int64) {
 	// The GC may have counted queries that have ended since, so subtract their peak rather than their current usage.
 	withoutQueries := max(0, live-m.opts.Queries.ResetPeak())
+	m.withoutQueries.Store(withoutQueries - m.opts.Queries.Cached())
 	available := m.percent(ceilingPercent) - withoutQueries
 	m.opts.Queries.SetLimit(max(available, m.percent(minQueryPercent)))
 }
