@@ -77,7 +77,7 @@ func (b *Budget) take(bytes int64) error {
 				ErrExceeded, format(limit), tenantLimitName)
 		}
 	}
-	if err := b.pool.take(b.account, bytes, b.used+bytes); err != nil {
+	if err := b.pool.take(b, bytes); err != nil {
 		return err
 	}
 	// These totals are cumulative, so giveBack does not reduce them. The server tunes the garbage collector by them.

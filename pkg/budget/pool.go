@@ -16,6 +16,10 @@ import (
 // starve the rest.
 const smallQueryDivisor = 200
 
+// Routine queries may exceed the limit and its overdraft by 1/routineDivisor of the pool's capacity. That is an eighth
+// of --memory.limit, and enough to read the largest inputs that an ingester admits.
+const routineDivisor = 4
+
 // Pool limits the memory of all queries in a process. A tenant or principal that holds less than its share may overdraw
 // it; see fair.Quota. It is safe for concurrent use.
 type Pool struct {
@@ -92,9 +96,11 @@ func (p *Pool) Admit(ctx context.Context, limit int64) (context.Context, *Budget
 
 type routineKey struct{}
 
-// Routine marks the queries of ctx as part of the steady state, rather than a load that comes and goes.
-// They have the same limits as other queries, but count toward RoutineTotal instead of Total. The server tunes the
-// garbage collector by these two.
+// Routine marks the queries of ctx as those of the GPU model, on which pages depend. No other query can take their
+// memory: they have a reserve beyond the pool's limit, are exempt from the limits of tenants, and are not preempted.
+//
+// They are part of the steady state, rather than a load that comes and goes, so they count toward RoutineTotal instead
+// of Total. The server tunes the garbage collector by these two.
 func Routine(ctx context.Context) context.Context { return context.WithValue(ctx, routineKey{}, true) }
 
 // IsRoutine reports whether ctx comes from Routine.
@@ -111,17 +117,17 @@ func (p *Pool) admit(ctx context.Context, b *Budget) (context.Context, *Budget, 
 		return ctx, nil, nil
 	}
 	client := fair.Reader(ctx)
+	b.isRoutine = IsRoutine(ctx)
 	// Apply the lowest limit among the query's tenants. 0 means no limit.
 	for name := range client.Tenants() {
 		limit := p.tenantLimit(name)
 		isLowest := b.tenantLimit == 0 || limit < b.tenantLimit
-		if limit > 0 && isLowest {
+		if limit > 0 && isLowest && !b.isRoutine {
 			b.tenantLimit = limit
 			b.limit = min(b.limit, limit)
 		}
 	}
 	b.account = p.quota.Open(client)
-	b.isRoutine = IsRoutine(ctx)
 	ctx, b.cancel = context.WithCancelCause(ctx)
 	if err := p.add(ctx, b); err != nil {
 		b.Close()
@@ -192,8 +198,8 @@ const (
 )
 
 // Drain calls f at a time when no queries are running. It holds back new queries until f returns, and preempts those
-// that do not finish soon, or at once if they are large and memory is needed urgently. If a query ignores that, f is
-// called anyway. Calls must not overlap.
+// that do not finish soon, or at once if they are large and memory is needed urgently. If a query ignores that or is
+// Routine, f is called anyway. Calls must not overlap.
 //
 // An ingester that is short of memory uses it to measure the heap without queries.
 func (p *Pool) Drain(urgent bool, f func()) {
@@ -229,7 +235,7 @@ func (p *Pool) preemptFor(timeout time.Duration, bytes int64) {
 		p.mu.Lock()
 		running := len(p.admitted)
 		for b := range p.admitted {
-			if b.Used() > bytes {
+			if b.Used() > bytes && !b.isRoutine {
 				b.Preempt()
 			}
 		}
@@ -247,15 +253,20 @@ func (p *Pool) remove(b *Budget) {
 	delete(p.admitted, b)
 }
 
-// take reserves bytes for a query that will then hold total bytes.
-func (p *Pool) take(account *fair.Account, bytes, total int64) error {
-	take := account.Take
-	if total <= p.capacity/smallQueryDivisor {
-		take = account.TakeSmall
+// take reserves further bytes for a query. b.mu must be held.
+func (p *Pool) take(b *Budget, bytes int64) error {
+	take := b.account.Take
+	if b.used+bytes <= p.capacity/smallQueryDivisor {
+		take = b.account.TakeSmall
 	}
-	if !take(bytes, p.Limit()) {
+	limit := p.Limit()
+	if b.isRoutine {
+		overdraft := limit / 4 // The most that fair.Quota grants other queries.
+		limit += min(overdraft+p.capacity/routineDivisor, math.MaxInt64-limit)
+	}
+	if !take(bytes, limit) {
 		return series.Errorf(series.Unavailable, "%w: all queries together may use %s (a share of --memory.limit); "+
-			"retry later", ErrExceeded, format(p.Limit()))
+			"retry later", ErrExceeded, format(limit))
 	}
 	if used := p.Used(); used > p.peak.Load() {
 		p.peak.Store(used) // A lost update is harmless, because the peak only feeds an estimate.
