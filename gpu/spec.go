@@ -119,6 +119,18 @@ func (s *Spec) InputMetrics() []string {
 	return sortedSet(s.cfg.Aliases.Expand(names...))
 }
 
+// GPULabels returns the labels by which the model's inputs identify a GPU, in the order of their sources.
+func (s *Spec) GPULabels() (names []string) {
+	for _, r := range source.AllReads(s.readers) {
+		for _, name := range r.Labels.ID {
+			if !slices.Contains(names, name) {
+				names = append(names, name)
+			}
+		}
+	}
+	return names
+}
+
 // WithVerdicts returns a copy of s that applies an operator's verdicts, which must be in the order in which they
 // were made. They are inputs, like samples, so steps that were recorded without them still have the same settings.
 func (s *Spec) WithVerdicts(verdicts []failure.Verdict) *Spec {

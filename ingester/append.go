@@ -320,7 +320,7 @@ func (a *batchAppender) storeSample(s *head.Sample) (stored bool, _ error) {
 			return false, nil
 		}
 		var refused *refusal
-		a.series, refused = a.head.limiter.create(&a.app, ls, s.T)
+		a.series, refused = a.head.limiter.create(&a.app, ls, s)
 		if refused != nil {
 			return a.refuseUnlessResent(ls, s, refused)
 		}

@@ -41,6 +41,9 @@ type Config struct {
 	// Priority reports whether a metric may exceed MaxSeries and use full memory; see package admit. It may be nil. It
 	// must select a bounded number of names, and must not block.
 	Priority func(tenant, metric string) bool
+	// GPULabels returns the labels that identify a GPU in priority metrics. The first that a series has counts. It may
+	// be nil, and must not block.
+	GPULabels func(tenant string) []string
 	// SeriesLimitGracePeriod is how long MaxSeries is doubled for a slot after it moves to this
 	// ingester. Its series look new here, but may already exist in the cluster.
 	SeriesLimitGracePeriod time.Duration

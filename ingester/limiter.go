@@ -44,6 +44,7 @@ type limiter struct {
 	histograms sync.Map      // From the series ID to the int64 size of its largest histogram.
 	created    atomic.Uint64 // The series that have entered the head, including those that have since left.
 	idle       idleCountCache
+	allowances allowances
 
 	lastLimit      atomic.Int64 // The series limit at the last write, or 0 before the first.
 	limitLoweredAt atomic.Int64 // When a write first saw a lower series limit, in Unix ms.
@@ -53,10 +54,11 @@ type limiter struct {
 
 	mu       sync.Mutex // Guards the fields below. The head calls count under a lock, so never call the head with mu.
 	priority map[string]admit.Holding
-	bySlot   [slots.Count]int32 // The series in the head.
-	owned    slots.Set          // As last seen.
-	inAll    int32              // The sum of bySlot.
-	inOwned  int32              // The sum of bySlot over owned.
+	recent   map[string]*recentInput // By metric. createMu, not mu, guards the scans in its values.
+	bySlot   [slots.Count]int32      // The series in the head.
+	owned    slots.Set               // As last seen.
+	inAll    int32                   // The sum of bySlot.
+	inOwned  int32                   // The sum of bySlot over owned.
 }
 
 // refusal is why a sample is not stored.
@@ -65,13 +67,17 @@ type refusal struct {
 	explain func() error // It is lazy, because a flood has millions of refusals.
 }
 
-// create creates the series with the given labels, or returns a refusal. at is the time of its sample, in Unix ms.
-func (l *limiter) create(app *head.Appender, ls series.LabelBytes, at int64) (*head.Series, *refusal) {
+// create creates the series with the given labels for a sample, or returns a refusal.
+func (l *limiter) create(app *head.Appender, ls series.LabelBytes, sample *head.Sample) (*head.Series, *refusal) {
 	l.createMu.Lock()
 	defer l.createMu.Unlock()
-	refused := l.admit(ls, at)
+	allowance, refused := l.admit(ls, sample)
 	if refused == nil {
-		return app.GetOrCreate(ls), nil
+		s := app.GetOrCreate(ls)
+		if allowance != nil {
+			l.allowances.add(s, grant{key: *allowance, bytes: int64(seriesBytes + len(ls))})
+		}
+		return s, nil
 	}
 	if s := app.ByLabels(ls); s != nil { // Another request has just created it.
 		return s, nil
@@ -79,36 +85,41 @@ func (l *limiter) create(app *head.Appender, ls series.LabelBytes, at int64) (*h
 	return nil, refused
 }
 
-// admit returns nil if a new series may be created. The caller must hold createMu.
-func (l *limiter) admit(ls series.LabelBytes, at int64) *refusal {
+// admit returns no refusal if a new series may be created, and the allowance that the series needs for that, if any.
+// The caller must hold createMu.
+func (l *limiter) admit(ls series.LabelBytes, sample *head.Sample) (allowance *allowanceKey, _ *refusal) {
 	t := l.describe()
 	m := l.memory.State()
 	newName := l.newLabelName(ls)
-	s := admit.Series{HasNewName: newName != ""}
+	s := admit.Series{Metric: string(ls.Get(model.MetricNameLabel)), HasNewName: newName != ""}
+	if m.Limit > 0 {
+		s.RecentBytes = l.recentBytes(s.Metric, sample.T, m.MaxRecentBytes())
+	}
 	if !t.Oversized() {
 		l.oversizedSince = time.Time{}
 	}
 	// The other facts about a series can only count in its favor, so they are gathered only if the series would be refused
 	// without them.
 	if admit.Decide(s, t, m).Verdict != admit.Accept {
-		if d := l.reconsider(ls, at, s, t, m); d.Verdict != admit.Accept {
-			return &refusal{Decision: d, explain: func() error { return l.explain(d.Cause, newName) }}
+		var d admit.Decision
+		if d, allowance = l.reconsider(ls, sample, s, t, m); d.Verdict != admit.Accept {
+			return nil, &refusal{Decision: d, explain: func() error { return l.explain(d.Cause, newName) }}
 		}
 	}
 	if err := l.slots.Claim(l.tenant, ls); err != nil { // Queriers would not ask this ingester for the series yet.
-		return &refusal{Decision: admit.Decision{Verdict: admit.Retry}, explain: func() error { return err }}
+		return nil, &refusal{Decision: admit.Decision{Verdict: admit.Retry}, explain: func() error { return err }}
 	}
-	return nil
+	return allowance, nil
 }
 
-// reconsider completes s and t, and decides again. The caller must hold createMu.
+// reconsider completes s and t, and decides again. It also returns the allowance on which the decision rests, if any.
+// The caller must hold createMu.
 func (l *limiter) reconsider(
-	ls series.LabelBytes, at int64, s admit.Series, t admit.Tenant, m admit.Memory,
-) admit.Decision {
+	ls series.LabelBytes, sample *head.Sample, s admit.Series, t admit.Tenant, m admit.Memory,
+) (admit.Decision, *allowanceKey) {
 	now := l.now()
-	s.Metric = string(ls.Get(model.MetricNameLabel))
 	s.Class = l.classOf(s.Metric)
-	s.IsHistorical = isHistorical(at, now.UnixMilli())
+	s.IsHistorical = isHistorical(sample.T, now.UnixMilli())
 	s.Ownership = l.ownership(ls, now)
 	t.OversizedFor = now.Sub(cmp.Or(l.oversizedSince, now))
 
@@ -119,7 +130,31 @@ func (l *limiter) reconsider(
 	if d.Cause == admit.HeadSize {
 		l.oversizedSince = cmp.Or(l.oversizedSince, now)
 	}
-	return d
+	if d.Verdict == admit.Accept || s.Class != admit.Input {
+		return d, nil
+	}
+	key := allowanceKey{allowanceKind{metric: s.Metric, isZero: sample.V == 0}, l.gpuOf(ls)}
+	if key.gpu == "" {
+		return d, nil
+	}
+	isUsedUp, held := l.allowances.state(key, l.idleCutoff(sample.T))
+	// A flood also sends stale markers for the series that were refused. They would be inactive at once, and never use
+	// the allowance up.
+	isUsedUp = isUsedUp || sample.IsStale()
+	return admit.DecideAllowance(d, isUsedUp, held, s, t, m), &key
+}
+
+// gpuOf returns the ID of the GPU that a series names, or "".
+func (l *limiter) gpuOf(ls series.LabelBytes) string {
+	if l.cfg.GPULabels == nil {
+		return ""
+	}
+	for _, name := range l.cfg.GPULabels(l.tenant) {
+		if id := ls.Get(name); len(id) > 0 {
+			return string(id)
+		}
+	}
+	return ""
 }
 
 // explain returns the error for a sender whose series a limit has refused.
@@ -135,6 +170,9 @@ func (l *limiter) explain(cause admit.Cause, newName string) error {
 		}
 		return fmt.Errorf("per-tenant series limit of %d exceeded%s; find runaway labels with varve usage, or raise "+
 			"max_series above varve_tenant_series", l.maxSeries(), scope)
+	case admit.InputSize:
+		return fmt.Errorf("the metric has more series than the GPU model can read within the memory limit of %d bytes; "+
+			"find its runaway label with varve usage, or raise --memory.limit", l.cfg.MemoryLimit)
 	case admit.Start:
 		return errors.New("ingester is starting, and needs its memory for the series on disk; retry later")
 	case admit.HeadSize:
@@ -277,6 +315,11 @@ func (l *limiter) count(s *head.Series, delta, labelBytes int, total head.Metric
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	metric := s.Name().Metric
+	if before := l.priority[metric]; delta < 0 && before.Class == admit.Input {
+		last, _ := s.Last()
+		l.noteEvicted(metric, last, before.Bytes/int64(before.Series))
+		l.allowances.remove(s)
+	}
 	if class := l.classOf(metric); class != admit.Ordinary && total.Series > 0 {
 		bytes := int64(total.Series*seriesBytes + total.LabelBytes)
 		l.priority[metric] = admit.Holding{Class: class, Series: total.Series, Bytes: bytes, LabelNames: total.LabelNames}

@@ -27,8 +27,9 @@ type ModelMetrics struct {
 }
 
 type tenantMetrics struct {
-	spec  *gpu.Spec
-	names map[string]bool // Apart from those that start with series.ModelPrefix.
+	spec      *gpu.Spec
+	names     map[string]bool // Apart from those that start with series.ModelPrefix.
+	gpuLabels []string
 }
 
 // NewModelMetrics returns the metrics of the built-in model.
@@ -49,7 +50,7 @@ func newTenantMetrics(spec *gpu.Spec) tenantMetrics {
 	for _, name := range slices.Concat(spec.InputMetrics(), gpu.AlertMetrics()) {
 		names[name] = true
 	}
-	return tenantMetrics{spec: spec, names: names}
+	return tenantMetrics{spec: spec, names: names, gpuLabels: spec.GPULabels()}
 }
 
 // LoadDir is like Ruler.LoadDir. Its calls must not overlap.
@@ -66,6 +67,9 @@ func (m *ModelMetrics) LoadDir(content []byte) error {
 	m.custom.Store(&custom)
 	return err
 }
+
+// GPULabels returns the labels that identify a GPU in a tenant's metrics. The caller must not modify the result.
+func (m *ModelMetrics) GPULabels(tenant string) []string { return m.of(tenant).gpuLabels }
 
 func (m *ModelMetrics) of(tenant string) tenantMetrics {
 	if t, ok := (*m.custom.Load())[tenant]; ok {

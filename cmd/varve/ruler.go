@@ -96,6 +96,7 @@ func (s *server) initPriority() error {
 		return err
 	}
 	s.priority = metrics.Has
+	s.gpuLabels = metrics.GPULabels
 	// A mistake in a rule file must not keep an ingester from starting. The other files still apply.
 	if err := s.reloader.watchWith("sources", s.flags.Rules.Dir, ruler.ReadDir, metrics.LoadDir); err != nil {
 		s.log.Warn("failed to load --rules.dir, the metrics of its sources may lack priority", "err", err)

@@ -91,6 +91,7 @@ type server struct {
 	currentLimits  atomic.Pointer[cli.TenantLimits]
 	reportSettings atomic.Pointer[capacity.Settings]
 	priority       func(tenant, metric string) bool // Nil without the GPU model.
+	gpuLabels      func(tenant string) []string     // Likewise.
 
 	bucket      *bucket.Client
 	catalog     *catalog.Catalog
@@ -277,6 +278,7 @@ func (s *server) initIngester() (err error) {
 	cfg := s.flags.ingesterConfig()
 	cfg.Limits = s.limits
 	cfg.Priority = s.priority
+	cfg.GPULabels = s.gpuLabels
 	s.ingester, err = ingester.New(cfg, options)
 	return err
 }

@@ -1,5 +1,5 @@
-// Package admit decides whether a tenant's head may grow. Its functions are pure: they go by what the head holds now,
-// and remember no grants, so neither a restart nor a changed limit makes room.
+// Package admit decides whether a tenant's head may grow. Its functions are pure. They go by what the head holds now,
+// so neither a restart nor a changed limit makes room, apart from the small allowances of GPUs in input.go.
 //
 // An ordinary series is accepted until the tenant reaches a limit. Beyond a limit, a priority metric may grow while it
 // holds less than its cap, and less than the room that is left for its class. A flood therefore stops while there is
@@ -31,6 +31,7 @@ const (
 	Start              // Tenants that are still loading need the memory.
 	FullMemory         // The process is short of memory.
 	HeadSize           // Inactive series have made the head twice as large as the series limit.
+	InputSize          // The GPU model could not read more series of the metric.
 )
 
 // Decision is an admission verdict and its cause. The zero value accepts.
@@ -50,6 +51,9 @@ type Series struct {
 	HasNewName   bool // It has a label name that the head lacks. This matters only from MaxLabelNames on.
 	IsHistorical bool // Its sample is over a day old, so retries hold back nothing urgent.
 	Ownership    Ownership
+	// RecentBytes is the size of the recent series of its metric, if that is an Input and the series is recent too; see
+	// ReadWindow.
+	RecentBytes int64
 }
 
 // Class says whether a metric has priority.
@@ -78,8 +82,11 @@ const (
 
 // Decide decides whether a tenant may create a series.
 func Decide(s Series, t Tenant, m Memory) Decision {
+	if m.isUnreadable(s.RecentBytes) { // Not even an eviction would help, so the sender must not wait.
+		return Decision{Reject, InputSize}
+	}
 	d := decideOrdinary(s, t, m)
-	if d.Verdict != Accept && s.Class != Ordinary && fitsBeyondLimits(s, t, m) {
+	if d.Verdict != Accept && s.Class != Ordinary && fitsBeyondLimits(s, t.Priority[s.Metric], t, m) {
 		return Decision{}
 	}
 	return d // Priority never changes how a series is refused.
@@ -112,9 +119,8 @@ func verdictAfter(shortage time.Duration, s Series, m Memory) Verdict {
 	return Reject
 }
 
-// fitsBeyondLimits reports whether a priority metric has room beyond each limit that has been reached.
-func fitsBeyondLimits(s Series, t Tenant, m Memory) bool {
-	own := t.Priority[s.Metric]
+// fitsBeyondLimits reports whether a priority metric that holds own has room beyond each limit that has been reached.
+func fitsBeyondLimits(s Series, own Holding, t Tenant, m Memory) bool {
 	if t.lacksNamesFor(s) && own.LabelNames >= min(metricLabelNames, priorityLabelNames-t.LabelNames) {
 		return false
 	}

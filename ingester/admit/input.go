@@ -1,0 +1,52 @@
+package admit
+
+import "time"
+
+// The GPU model reads all recent series of an Input at each step, and fails if they do not fit beside the head. One
+// Input may therefore not take the whole head, even while memory is free. In the sites of docs/guides/sizing.md, the
+// largest takes 2%.
+const (
+	// ReadWindow covers the longest range that a live step of the model reads. Series are recent if they have a sample
+	// within it.
+	ReadWindow = 30 * time.Minute
+	// readablePercent is the cap of the recent series of one Input, in percent of Memory.Limit.
+	readablePercent = 5
+)
+
+// MaxRecentBytes returns the size at which the recent series of one Input stop. Limit must not be 0.
+func (m Memory) MaxRecentBytes() int64 { return m.percent(readablePercent) }
+
+// A flood of an Input must not keep out the series by which another GPU reports a fault, or reports at all once its pod
+// has changed. So each GPU has an allowance of a few active series in each Input, which it uses when a limit has stopped
+// that Input. The series in these allowances count as a metric of their own, with a quarter of the usual caps.
+//
+// Series that begin with the value 0 have separate allowances. A label that runs away on all GPUs also floods their
+// metrics of faults, but with zeros, so a GPU that then fails still has room.
+const (
+	// AllowanceSeries leaves room for an HA pair that scrapes a GPU with eight partitions.
+	AllowanceSeries  = 16
+	allowanceDivisor = 4
+)
+
+// DecideAllowance reconsiders the series of a GPU that Decide has refused. isUsedUp says that the GPU's allowance has
+// AllowanceSeries active series, and held is what the allowances of all GPUs hold in the series' metric. An accepted
+// series enters the allowance.
+func DecideAllowance(refusal Decision, isUsedUp bool, held Holding, s Series, t Tenant, m Memory) Decision {
+	switch {
+	case s.IsHistorical: // It cannot page.
+		return refusal
+	case isUsedUp: // This GPU floods. While the sender retried that, its queue would hold back the samples of all GPUs.
+		return Decision{Reject, refusal.Cause}
+	}
+	own := t.Priority[s.Metric]
+	own.Series = held.Series * allowanceDivisor
+	own.Bytes = held.Bytes * allowanceDivisor
+	if m.isUnreadable(own.Bytes) || !fitsBeyondLimits(s, own, t, m) {
+		return refusal
+	}
+	return Decision{}
+}
+
+func (m Memory) isUnreadable(recentBytes int64) bool {
+	return m.Limit > 0 && recentBytes >= m.MaxRecentBytes()
+}
