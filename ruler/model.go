@@ -39,7 +39,7 @@ func (r *Ruler) queryBehindModel(ctx context.Context, q rules.Query) (promql.Mat
 	r.mu.Lock()
 	live := r.runners[modelID(name)]
 	r.mu.Unlock()
-	for live != nil && live.evaluating.Load() {
+	for live != nil && live.evaluatingSince.Load() != nil {
 		if !sleep(ctx, 50*time.Millisecond) {
 			return nil, ctx.Err()
 		}

@@ -33,8 +33,8 @@ type runner struct {
 	ctx        context.Context
 	stop       context.CancelFunc
 	done       atomic.Bool
-	// evaluating is set during a step.
-	evaluating atomic.Bool
+	// evaluatingSince is the start of the current step, and nil between steps.
+	evaluatingSince atomic.Pointer[time.Time]
 
 	wanted atomic.Pointer[definition]  // Nil once the group has been deleted.
 	status atomic.Pointer[groupStatus] // Nil until the first evaluation.
@@ -307,8 +307,8 @@ func (r *runner) evalRules(ctx context.Context, d *definition, step rules.Steps)
 // evaluate evaluates one step, notifies the Alertmanagers and saves the state.
 func (r *runner) evaluate(ctx context.Context, d *definition, step rules.Steps) {
 	start := time.Now()
-	r.evaluating.Store(true)
-	defer r.evaluating.Store(false)
+	r.evaluatingSince.Store(&start)
+	defer r.evaluatingSince.Store(nil)
 	r.store = r.ruler.write
 	if step.Start <= r.progress.evaluated { // The previous owner has recorded it, possibly with other rules or flags.
 		r.store = func(context.Context, promql.Matrix) error { return nil }
@@ -328,6 +328,9 @@ func (r *runner) evaluate(ctx context.Context, d *definition, step rules.Steps) 
 		r.log.Warn("failed to evaluate rules", "failed", len(errs), "err", errs[0])
 	}
 	r.lastError = errorText
+	if interval := r.evaluator.Group.Interval; took > interval {
+		r.log.Warn("evaluation took longer than its interval", "took", took, "interval", interval)
+	}
 
 	r.advance(d, step)
 	if r.progress.failing || took > r.evaluator.Group.Interval {

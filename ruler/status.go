@@ -176,10 +176,10 @@ func (r *Ruler) localStatus(tenant string) (s tenantStatus) {
 		if run == nil || run.status.Load() == nil {
 			status := newGroupStatus(rules.NewEvaluator(g, rules.Env{}), time.Time{}, 0, nil)
 			d.kind.describe(status)
-			s.Groups = append(s.Groups, status)
+			s.Groups = append(s.Groups, s.reportOverrun(run, status))
 			continue
 		}
-		status := run.status.Load()
+		status := s.reportOverrun(run, run.status.Load())
 		if status.warning != "" {
 			s.Warnings = append(s.Warnings, fmt.Sprintf("%s: %q: %s", g.File, g.Name, status.warning))
 		}
