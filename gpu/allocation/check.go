@@ -169,14 +169,12 @@ func (c *reconciler) allocations() map[allocationKey]*allocation {
 	}
 	hasDemands := map[class]bool{}
 	for workload, rows := range c.step.Demands {
-		counted := map[source.NodeKey][]*source.Row{}
-		for _, r := range rows {
+		for _, r := range source.Distinct(rows, c.step.NodeOfFact) {
 			node := c.step.NodeOfFact(r)
 			isQueued := node.Node == "" && !workload.IsJob()
-			if isQueued || slices.ContainsFunc(counted[node], r.Repeats) {
+			if isQueued {
 				continue
 			}
-			counted[node] = append(counted[node], r)
 			a := of(node.Cluster, workload)
 			a.demand = r
 			a.addHost(c.hostOf(node))

@@ -28,7 +28,8 @@ type Host struct {
 	Offered   float64 // The part of the capacity that workloads can request.
 	Withdrawn int     // The GPUs that the scheduler has stopped offering.
 	requests  []Request
-	Unnamed   []Request // The requests whose workload the exporter names on too few GPUs.
+	requestOf map[source.WorkloadKey]int // The positions in requests.
+	Unnamed   []Request                  // The requests whose workload the exporter names on too few GPUs.
 
 	// The reasons that sources state; see applyStatements.
 	Faults, ClosedFor, Maintenance []source.Statement
@@ -103,10 +104,7 @@ func (t *Tracker) applyFacts(h *Host, facts []*source.Row, previous *Host) {
 		h.Listed = true
 		h.ListTime = max(h.ListTime, t.step.ListTime(r))
 	}
-	for i, r := range facts {
-		if slices.ContainsFunc(facts[:i], r.Repeats) {
-			continue
-		}
+	for _, r := range source.Distinct(facts, nil) {
 		h.schedulerSilent = h.schedulerSilent || r.IsLastKnown
 		switch r.Field {
 		case source.FieldNodeReady:

@@ -18,16 +18,21 @@ type Request struct {
 
 func (h *Host) addRequest(r *source.Row) {
 	key := r.Claims().Key()
-	i := slices.IndexFunc(h.requests, func(q Request) bool { return q.Workload == key })
-	if i < 0 {
+	i, exists := h.requestOf[key]
+	if !exists {
+		if h.requestOf == nil {
+			h.requestOf = map[source.WorkloadKey]int{}
+		}
 		i = len(h.requests)
+		h.requestOf[key] = i
 		h.requests = append(h.requests, Request{row: r, Workload: key})
 	}
 	h.requests[i].gpus += int(min(math.Ceil(r.Value), float64(len(h.GPUs))))
 }
 
 func (h *Host) hasRequest(key source.WorkloadKey) bool {
-	return slices.ContainsFunc(h.requests, func(q Request) bool { return q.Workload == key })
+	_, exists := h.requestOf[key]
+	return exists
 }
 
 // lists reports whether the scheduler gives the index of a GPU for the request, as Slurm does.

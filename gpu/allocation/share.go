@@ -28,16 +28,15 @@ func (d *GPU) statedShare(workload source.WorkloadKey) float64 {
 // granted returns the sum of a field over the containers of a workload. To count no container twice, it uses only the
 // first metric that supplies the field, and skips the rows that another replica of the exporter repeats.
 func (d *GPU) granted(workload source.WorkloadKey, f source.Field) (sum float64) {
-	var counted []*source.Row
+	var own []*source.Row
 	for _, r := range d.Grants {
-		if r.Field != f || r.Claims().Key() != workload {
-			continue
+		isOtherMetric := len(own) > 0 && own[0].Read != r.Read
+		if r.Field == f && r.Claims().Key() == workload && !isOtherMetric {
+			own = append(own, r)
 		}
-		isOtherMetric := len(counted) > 0 && counted[0].Read != r.Read
-		if !isOtherMetric && !slices.ContainsFunc(counted, r.Repeats) {
-			counted = append(counted, r)
-			sum += r.Value
-		}
+	}
+	for _, r := range source.Distinct(own, nil) {
+		sum += r.Value
 	}
 	return sum
 }

@@ -31,18 +31,35 @@ func (t *Tracker) updateHolds(n *node) {
 		return
 	}
 	n.holds = slices.DeleteFunc(n.holds, func(h hold) bool { return t.step.Since(h.last) > holdMemory })
+	positions := n.indexHolds()
 	for _, d := range n.host.GPUs {
-		n.extendHolds(d.LastLeases, hold{gpuID: d.ID, last: t.previous})
-		n.extendHolds(d.Leases, hold{gpuID: d.ID, first: t.step.Time, last: t.step.Time})
+		n.extendHolds(positions, d.LastLeases, hold{gpuID: d.ID, last: t.previous})
+		n.extendHolds(positions, d.Leases, hold{gpuID: d.ID, first: t.step.Time, last: t.step.Time})
 	}
 }
 
-// extendHolds adds a period to the holds of the jobs that have some leases.
-func (n *node) extendHolds(leases []allocation.Lease, period hold) {
+type holdKey struct {
+	gpuID string
+	peers allocation.PeerGroup
+}
+
+// indexHolds returns the position of each hold. A node whose pods keep changing collects many thousands.
+func (n *node) indexHolds() map[holdKey]int {
+	positions := make(map[holdKey]int, len(n.holds))
+	for i, h := range n.holds {
+		positions[holdKey{h.gpuID, h.Peers}] = i
+	}
+	return positions
+}
+
+// extendHolds adds a period to the holds of the jobs that have some leases. positions is from indexHolds.
+func (n *node) extendHolds(positions map[holdKey]int, leases []allocation.Lease, period hold) {
 	for _, l := range leases {
-		i := slices.IndexFunc(n.holds, func(h hold) bool { return h.gpuID == period.gpuID && h.Peers == l.Peers })
-		if i < 0 {
+		key := holdKey{period.gpuID, l.Peers}
+		i, exists := positions[key]
+		if !exists {
 			i = len(n.holds)
+			positions[key] = i
 			n.holds = append(n.holds, period)
 		}
 		n.holds[i].Owner = l.Owner

@@ -283,8 +283,9 @@ func (t *Tracker) remove(n *node, byScheduler bool) {
 	hadWorkload := slices.ContainsFunc(h.GPUs, func(d *allocation.GPU) bool { return len(d.Leases) > 0 })
 	wasExpected := n.outage.wasExpected() || len(h.Maintenance) > 0 || t.verdictOf(n).dismisses()
 	if byScheduler && hadWorkload && !wasExpected && n.outage.failure == nil {
+		positions := n.indexHolds()
 		for _, d := range h.GPUs {
-			n.extendHolds(d.Leases, hold{gpuID: d.ID, last: t.previous})
+			n.extendHolds(positions, d.Leases, hold{gpuID: d.ID, last: t.previous})
 		}
 		e := t.note(n, t.silenceOf(h))
 		if e.failure == nil && !e.standing {

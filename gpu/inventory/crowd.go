@@ -18,6 +18,8 @@ func (o *observation) IsCrowded() bool { return o.ignoredClaims > 0 }
 // limitClaims reduces the presence rows and the rows of holders to MaxClaims. If the runaway label does not name a
 // workload, it is enough to drop the rows that repeat another's claim.
 func (o *observation) limitClaims() {
+	source.SortRows(o.Info)
+	source.SortRows(o.Holds)
 	total := len(o.Info) + len(o.Holds)
 	if total <= MaxClaims {
 		return
@@ -54,6 +56,37 @@ func withoutRepeatedClaims(rows []*source.Row) (kept []*source.Row) {
 		}
 	}
 	return kept
+}
+
+// MaxNodeGPUs is how many GPUs a node may have in the inventory. Each costs dozens of results, and is missing for days
+// once its series end, so the ID of a GPU must not run away.
+const MaxNodeGPUs = 1024
+
+// limitNewcomers removes the GPUs that this step has added to a node, if they make more than MaxNodeGPUs. Nothing says
+// which of them are real, so it removes them all. The GPUs that the node had before stay.
+func (t *Tracker) limitNewcomers(newcomers []*Device) {
+	if len(newcomers) == 0 {
+		return
+	}
+	cfg := &t.step.Config
+	nodeOf := func(d *Device) source.NodeKey {
+		if len(d.Info) == 0 {
+			return source.NodeKey{Cluster: d.Cluster, Node: d.Node}
+		}
+		source.SortRows(d.Info)
+		return source.NodeKey{Cluster: d.Info[0].First(cfg.ClusterLabels), Node: d.Info[0].Node(cfg)}
+	}
+	gpus := map[source.NodeKey]int{}
+	for _, d := range t.Devices {
+		gpus[nodeOf(d)]++
+	}
+	for _, d := range newcomers {
+		if node := nodeOf(d); node.Node != "" && gpus[node] > MaxNodeGPUs {
+			d.Removed = true
+			t.refused += len(d.Info)
+		}
+	}
+	t.sweep()
 }
 
 func byValue(a, b *source.Row) int { return cmp.Compare(a.Value, b.Value) }

@@ -71,6 +71,7 @@ type observation struct {
 	// labels have changed within the lookback.
 	Info []*source.Row
 
+	fields                   []*source.Row // The rows that Observe has yet to sort into the lists below.
 	partitionInfo            []*source.Row
 	Utilizations             []*source.Row // All rows of FieldUtilization. An exporter may have one for each pod.
 	xids                     []*source.Row
@@ -92,7 +93,7 @@ type observation struct {
 func (o *observation) reset() {
 	for _, rows := range [...]*[]*source.Row{
 		&o.Info, &o.partitionInfo, &o.Utilizations, &o.xids, &o.Holds, &o.checks, &o.readings, &o.Partitions,
-		&o.PartReadings, &o.counters, &o.Grants,
+		&o.PartReadings, &o.counters, &o.Grants, &o.fields,
 	} {
 		*rows = slices.Delete(*rows, 0, len(*rows))
 	}
@@ -119,7 +120,7 @@ func (o *observation) Reading(f source.Field) float64 {
 func (o *observation) choose(rows []*source.Row, r *source.Row, conflicts func(*source.Row) bool) []*source.Row {
 	i := slices.IndexFunc(rows, conflicts)
 	if i < 0 {
-		return source.InsertRow(rows, r)
+		return append(rows, r)
 	}
 	old := rows[i]
 	if r.Read != old.Read && r.Traits&source.IsFault == 0 {

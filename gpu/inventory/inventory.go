@@ -48,6 +48,7 @@ type Tracker struct {
 	Departed map[source.NodeKey]bool // The silent nodes that their scheduler has removed at this step.
 	Skipped  int                     // Series that identify no GPU.
 
+	refused     int // The presence rows of the GPUs that limitNewcomers has removed.
 	step        *source.Step
 	devices     map[string]*Device // By ID.
 	twins       map[string]bool    // The IDs that several GPUs report; see findTwins.
@@ -83,13 +84,19 @@ func (t *Tracker) sweep() {
 // Observe advances the sources to a step, and gives each GPU its rows.
 func (t *Tracker) Observe(at int64, in *source.Input) {
 	t.Skipped = 0
+	t.refused = 0
 	t.findTwins()
 	for _, d := range t.Devices {
 		d.reset()
 	}
+	known := len(t.Devices)
 	t.step.Advance(at, in, t.observeDevice)
+	t.limitNewcomers(t.Devices[known:])
 	for _, d := range t.Devices {
 		d.limitClaims()
+		for _, r := range source.LimitRows(d.fields, MaxClaims) {
+			d.addField(r)
+		}
 	}
 }
 
@@ -128,26 +135,34 @@ func (t *Tracker) deviceOf(r *source.Row) *Device {
 // observeDevice adds a row to the observation of its GPU.
 func (t *Tracker) observeDevice(r *source.Row) {
 	d := t.deviceOf(r)
-	samePartition := func(o *source.Row) bool { return o.Field == r.Field && o.Partition == r.Partition }
 	switch {
 	case r.Field == source.FieldPresence && !r.ShowsGPU():
 		t.Skipped++
 	case d == nil: // The GPU is not in the inventory.
 	case r.Field == source.FieldPresence:
-		d.Info = source.InsertRow(d.Info, r)
+		d.Info = append(d.Info, r)
 	case r.Field == source.FieldSighting:
 		d.sighted = t.step.Time
 	case r.Field == source.FieldHolder:
-		d.Holds = source.InsertRow(d.Holds, r)
+		d.Holds = append(d.Holds, r)
+	default:
+		d.fields = append(d.fields, r)
+	}
+}
+
+// addField adds a row to the list of its field. The GPU must have all of its presence rows.
+func (d *Device) addField(r *source.Row) {
+	samePartition := func(o *source.Row) bool { return o.Field == r.Field && o.Partition == r.Partition }
+	switch {
 	case r.Field == source.FieldHolderCores, r.Field == source.FieldHolderMemory:
-		d.Grants = source.InsertRow(d.Grants, r)
+		d.Grants = append(d.Grants, r)
 	case r.Traits&source.IsRecent != 0 && r.Function == "": // A raw counter or its recent minimum; see addRecentErrors.
 		d.counters = append(d.counters, r)
 	case r.Field == source.FieldFailedCheck:
 		sameCheck := func(o *source.Row) bool { return o.First(o.Labels.Check) == r.First(r.Labels.Check) }
 		d.checks = d.choose(d.checks, r, sameCheck)
 	case r.Field == source.FieldPartitionInfo:
-		d.partitionInfo = source.InsertRow(d.partitionInfo, r)
+		d.partitionInfo = append(d.partitionInfo, r)
 	case r.Field == source.FieldPartition:
 		d.Partitions = d.choose(d.Partitions, r, samePartition)
 	case r.Traits&source.IsMemory != 0, r.Traits&source.IsProfiled != 0 && r.IsOfInstance():

@@ -12,7 +12,7 @@ import (
 // Record adds the health and the readings of all GPUs to out, and the stage's part of the model checkpoint.
 func (t *Tracker) Record(out *output.Writer) {
 	t.updateWidths()
-	skipped := t.Skipped
+	skipped := t.Skipped + t.refused
 	for _, d := range t.Devices {
 		skipped += d.ignoredClaims
 		out.Begin(d.Location())

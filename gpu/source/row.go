@@ -66,16 +66,6 @@ func (s *LabelSet) First(names []string) string {
 
 func (s *LabelSet) String() string { return labels.New(s.labels...).String() }
 
-// InsertRow adds r after the rows of earlier reads. It orders the rows of one read by their labels, so that results do
-// not depend on the order of a scan.
-func InsertRow(rows []*Row, r *Row) []*Row {
-	i := len(rows)
-	for i > 0 && rows[i-1].Read == r.Read && rows[i-1].key > r.key {
-		i--
-	}
-	return slices.Insert(rows, i, r)
-}
-
 // containerID matches the default host name of a container, which changes when the container is created again.
 var containerID = regexp.MustCompile(`^[0-9a-f]{12}$`)
 
@@ -208,11 +198,34 @@ func (r *Row) TwinID(cfg *Config) string {
 	return r.ID + "@" + r.Host()
 }
 
-// Repeats reports whether two rows state the same fact, as they do if the scheduler's exporter has several replicas.
-func (r *Row) Repeats(o *Row) bool {
-	differs := func(name string) bool { return r.Get(name) != o.Get(name) }
-	sameSubject := r.Field != FieldRequest || r.Claims().Key() == o.Claims().Key()
-	return r.Read == o.Read && sameSubject && !slices.ContainsFunc(r.Labels.Resource, differs)
+// Distinct omits the rows that state the same fact as an earlier row, as they do if the scheduler's exporter has several
+// replicas. nodeOf is nil if all rows are about one node. It may return rows itself.
+func Distinct(rows []*Row, nodeOf func(*Row) NodeKey) []*Row {
+	if len(rows) <= 1 {
+		return rows
+	}
+	type fact struct {
+		read     *Read
+		node     NodeKey
+		workload WorkloadKey
+		resource string
+	}
+	seen := map[fact]bool{}
+	return slices.DeleteFunc(slices.Clone(rows), func(r *Row) bool {
+		f := fact{read: r.Read}
+		if nodeOf != nil {
+			f.node = nodeOf(r)
+		}
+		if r.Field == FieldRequest {
+			f.workload = r.Claims().Key()
+		}
+		for _, name := range r.Labels.Resource {
+			f.resource += r.Get(name) + keySeparator
+		}
+		isRepeated := seen[f]
+		seen[f] = true
+		return isRepeated
+	})
 }
 
 // ProfileIn returns the first profile that other rows of the same source and partition name, or "".

@@ -169,7 +169,7 @@ func (s *Scanner) appendSignals(
 		for i := range found {
 			rows = append(rows, &found[i])
 		}
-		slices.SortFunc(rows[first:], func(a, b *Row) int { return strings.Compare(a.key, b.key) })
+		slices.SortFunc(rows[first:], byLabels)
 	}
 	return rows, nil
 }

@@ -418,7 +418,7 @@ func (s *Source) fieldRead(schema *Schema, name Field, m metric, input rules.Sel
 	case isRecent: // Package inventory subtracts the recent minimum from the current value.
 		r.Then = s.newRead(name, m, schema, Scan{Inputs: sc.Inputs, function: recentMinimum})
 	case name == FieldWorkloadInfo:
-		// Step.describe combines these two reads.
+		// Step.dropSuperseded combines these two reads.
 		r.Scan.function = lastValue
 		r.Scan.ahead = descriptionDelay
 		r.Then = s.newRead(name, m, schema, sc)

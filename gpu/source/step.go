@@ -83,21 +83,31 @@ func (s *Step) Advance(at int64, in *Input, observeGPU func(*Row)) {
 			s.hear(r, heard)
 		case r.Field == FieldTargetInfo:
 			key := s.instanceOf(r)
-			s.targets[key] = InsertRow(s.targets[key], r)
+			s.targets[key] = append(s.targets[key], r)
 			s.ExporterPods[r.Claims().TargetPod] = true
 		case r.Traits&isTime != 0:
 			key := r.Claims().Key()
-			s.Times[key] = InsertRow(s.Times[key], r)
+			s.Times[key] = append(s.Times[key], r)
 		case r.Field == FieldWorkloadInfo:
-			s.describe(r)
+			key := r.Claims().Key()
+			s.Workloads[key] = append(s.Workloads[key], r)
 		default:
 			observeGPU(r)
 		}
 	}
+	limitIndex(s.targets)
+	limitIndex(s.Times)
+	limitIndex(s.Workloads)
+	s.dropSuperseded()
 	for key, set := range heard {
 		s.replaceFacts(key, set)
 	}
 	s.indexFacts()
+	limitIndex(s.Nodes)
+	limitIndex(s.Aliases)
+	limitIndex(s.NodeFacts)
+	limitIndex(s.Running)
+	limitIndex(s.Ended)
 }
 
 // feed identifies the scheduler of a cluster.
@@ -206,39 +216,45 @@ func (s *Step) indexFact(r *Row, cluster string) {
 	}
 	switch r.Field {
 	case FieldNodeInfo:
-		s.Nodes[node] = InsertRow(s.Nodes[node], r)
+		s.Nodes[node] = append(s.Nodes[node], r)
 		if !r.IsLastKnown {
 			s.listing[schedulerKey{r.Scheduler, cluster}] = true
 		}
 	case fieldListTime: // It is about no node, whatever labels its scrape has added.
 	case fieldNodeAlias: // It gives the node of an exporter's pod.
 		pod := r.First(r.Labels.Pod)
-		s.Aliases[pod] = InsertRow(s.Aliases[pod], r)
+		s.Aliases[pod] = append(s.Aliases[pod], r)
 	case fieldWorkloadRunning:
 		key := r.Claims().Key()
 		s.Running[key] = append(s.Running[key], r)
 	case fieldWorkloadEnded:
 		key := r.Claims().Key()
-		s.Ended[key] = InsertRow(s.Ended[key], r)
+		s.Ended[key] = append(s.Ended[key], r)
 	case FieldRequest:
 		key := r.Claims().Key()
 		s.Requested[key] = append(s.Requested[key], r)
 		fallthrough
 	default:
 		if node != "" {
-			s.NodeFacts[node] = InsertRow(s.NodeFacts[node], r)
+			s.NodeFacts[node] = append(s.NodeFacts[node], r)
 		}
 	}
 }
 
-// describe adds a row of FieldWorkloadInfo. The first read returns every description from the minutes around the step.
-// If a workload has several, the follow-up read returns the description at the step itself, which replaces the others.
-func (s *Step) describe(r *Row) {
-	key := r.Claims().Key()
-	superseded := func(o *Row) bool {
-		return o.Then == r.Read && o.First(s.Config.ClusterLabels) == r.First(s.Config.ClusterLabels)
+// dropSuperseded applies the follow-up reads of FieldWorkloadInfo. The first read returns every description from the
+// minutes around the step. If a workload has several, the follow-up read returns the description at the step itself,
+// which replaces the others.
+func (s *Step) dropSuperseded() {
+	for key, rows := range s.Workloads {
+		isSuperseded := func(old *Row) bool {
+			return slices.ContainsFunc(rows, func(r *Row) bool {
+				return old.Then == r.Read && old.First(s.Config.ClusterLabels) == r.First(s.Config.ClusterLabels)
+			})
+		}
+		if slices.ContainsFunc(rows, isSuperseded) {
+			s.Workloads[key] = slices.DeleteFunc(slices.Clone(rows), isSuperseded)
+		}
 	}
-	s.Workloads[key] = InsertRow(slices.DeleteFunc(s.Workloads[key], superseded), r)
 }
 
 // IsRunning reports whether a scheduler says that a pod or job runs.
