@@ -15,6 +15,7 @@ type allowances struct {
 	mu     sync.Mutex
 	active map[allowanceKey][]*head.Series // They were active when state last saw them.
 	held   map[allowanceKind]admit.Holding // Includes the inactive series, until they leave the head.
+	all    admit.Holding                   // The sum of held.
 	grants map[*head.Series]grant
 }
 
@@ -91,4 +92,13 @@ func (a *allowances) hold(g grant, delta int) {
 	held.Series += delta
 	held.Bytes += int64(delta) * g.bytes
 	a.held[g.key.allowanceKind] = held
+	a.all.Series += delta
+	a.all.Bytes += int64(delta) * g.bytes
+}
+
+// total returns what all allowances hold.
+func (a *allowances) total() admit.Holding {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return a.all
 }

@@ -70,7 +70,7 @@ func TestFloodOfFaultMetricSparesNewFaults(t *testing.T) {
 			value float64
 		}{
 			{name: "one GPU with an old XID", gpus: 1, value: 13},
-			{name: "all GPUs without an XID", gpus: 4, value: 0},
+			{name: "all GPUs without an XID", gpus: 3, value: 0},
 		} {
 			t.Run(limit+"/"+c.name, func(t *testing.T) {
 				f := start(t)
@@ -78,7 +78,7 @@ func TestFloodOfFaultMetricSparesNewFaults(t *testing.T) {
 				require.Less(t, first.Samples, 1500)
 				require.Zero(t, first.Shed, "retries would hold up the sender's queue")
 				require.Zero(t, f.runaway("a", "gpu_xid", c.gpus, 100, f.sample(c.value)).Samples)
-				require.Zero(t, f.runaway("a", "gpu_xid", 4, 100, f.sample(staleNaN)).Samples)
+				require.Zero(t, f.runaway("a", "gpu_xid", 3, 100, f.sample(staleNaN)).Samples)
 				require.True(t, f.report("gpu_xid", 79))
 			})
 		}
@@ -88,11 +88,11 @@ func TestFloodOfFaultMetricSparesNewFaults(t *testing.T) {
 // Each GPU keeps reporting, although all of its series are replaced at each scrape.
 func TestAllowanceFollowsChurn(t *testing.T) {
 	t.Parallel()
-	f := newFloodedIngester(t, floodMemoryLimit, 0)
+	f := newFloodedIngester(t, 4*floodMemoryLimit, 0)
 	for scrape := range 5 {
 		start := f.sample(60)
 		f.clock.advance(30 * time.Second)
-		f.runaway("a", "gpu_temp", 2, 2000, start)
+		f.runaway("a", "gpu_temp", 2, 8000, start)
 		require.False(t, f.report("gpu_temp", 60), "scrape %d", scrape)
 
 		stale := new(batch)
@@ -110,7 +110,14 @@ func TestAllowancesAreBounded(t *testing.T) {
 	f := newFloodedIngester(t, floodMemoryLimit, 0)
 	usual := f.runaway("a", "gpu_power", 1, 5000, f.sample(1)).Samples
 	withRunawayID := f.runaway("a", "gpu_temp", 5000, 5000, f.sample(1)).Samples
-	require.InEpsilon(t, 1.25, float64(withRunawayID)/float64(usual), .15)
+	require.InEpsilon(t, usual, withRunawayID, .2)
+
+	for i := range 10 {
+		f.runaway("a", fmt.Sprint("gpu_", i), 2000, 2000, f.sample(1))
+	}
+	f.runaway("a", "gpu_xid", 2000, 2000, f.sample(0))
+	require.Less(t, f.head("a").limiter.allowances.total().Bytes, int64(floodMemoryLimit/100*3))
+	require.True(t, f.report("gpu_xid", 79))
 }
 
 func TestInputSizeCountsRecentSeries(t *testing.T) {

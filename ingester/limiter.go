@@ -126,6 +126,7 @@ func (l *limiter) reconsider(
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	t.Priority = l.priority
+	t.Allowances = l.allowances.total()
 	d := admit.Decide(s, t, m)
 	if d.Cause == admit.HeadSize {
 		l.oversizedSince = cmp.Or(l.oversizedSince, now)

@@ -86,7 +86,7 @@ func Decide(s Series, t Tenant, m Memory) Decision {
 		return Decision{Reject, InputSize}
 	}
 	d := decideOrdinary(s, t, m)
-	if d.Verdict != Accept && s.Class != Ordinary && fitsBeyondLimits(s, t.Priority[s.Metric], t, m) {
+	if d.Verdict != Accept && s.Class != Ordinary && fitsBeyondLimits(s, t, m) {
 		return Decision{}
 	}
 	return d // Priority never changes how a series is refused.
@@ -119,8 +119,9 @@ func verdictAfter(shortage time.Duration, s Series, m Memory) Verdict {
 	return Reject
 }
 
-// fitsBeyondLimits reports whether a priority metric that holds own has room beyond each limit that has been reached.
-func fitsBeyondLimits(s Series, own Holding, t Tenant, m Memory) bool {
+// fitsBeyondLimits reports whether a priority metric has room beyond each limit that has been reached.
+func fitsBeyondLimits(s Series, t Tenant, m Memory) bool {
+	own := t.Priority[s.Metric]
 	if t.lacksNamesFor(s) && own.LabelNames >= min(metricLabelNames, priorityLabelNames-t.LabelNames) {
 		return false
 	}

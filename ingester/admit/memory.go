@@ -4,12 +4,14 @@ import "time"
 
 // Thresholds in percent of Memory.Limit. Memory becomes full at 70%.
 const (
-	reservePercent = 80 // The level up to which tenants below their share create series.
-	headPercent    = 79 // The level up to which tenants are opened.
-	resultPercent  = 82 // The level up to which a Result creates series.
-	inputPercent   = 85 // The level up to which an Input or a small Result creates series.
-	metricPercent  = 3  // The cap of one priority metric.
-	startPercent   = 5  // The size up to which a tenant creates series while others are loading.
+	reservePercent     = 80 // The level up to which tenants below their share create series.
+	headPercent        = 79 // The level up to which tenants are opened.
+	resultPercent      = 82 // The level up to which a Result creates series.
+	inputPercent       = 85 // The level up to which an Input creates series.
+	allowancePercent   = 87 // The level up to which a GPU uses its allowance.
+	smallResultPercent = 88 // The level up to which a small Result creates series.
+	metricPercent      = 3  // The cap of one priority metric.
+	startPercent       = 5  // The size up to which a tenant creates series while others are loading.
 )
 
 // smallResultDivisor limits a small Result to a thousandth of Memory.Limit.
@@ -82,7 +84,10 @@ func (m Memory) hasReserveFor(t Tenant) bool {
 // hasRoomFor reports whether a priority metric may have another series although memory is full.
 func (m Memory) hasRoomFor(class Class, own Holding) bool {
 	room := m.roomBelow(inputPercent)
-	if class == Result && own.Bytes >= m.Limit/smallResultDivisor {
+	switch {
+	case class == Result && own.Bytes < m.Limit/smallResultDivisor:
+		room = m.roomBelow(smallResultPercent)
+	case class == Result:
 		room = m.roomBelow(resultPercent)
 	}
 	return own.Bytes < min(m.percent(metricPercent), room)

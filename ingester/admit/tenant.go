@@ -31,6 +31,7 @@ type Tenant struct {
 	LabelNames   int
 	Bytes        int64              // The tenant's memory.
 	Priority     map[string]Holding // By name, for each priority metric in the head.
+	Allowances   Holding            // The part of the inputs that is in the allowances of GPUs; see DecideAllowance.
 }
 
 // Holding is what the active and inactive series of one metric take.
@@ -87,6 +88,9 @@ func (t Tenant) hasRoomFor(class Class, own Holding) bool {
 	// No metric counts for more than its cap, so a flood that came before the limit takes no more room than a flood that
 	// the cap has stopped.
 	room := classFactor * t.MaxSeries
+	if class == Input {
+		room += float64(t.Allowances.Series) // They have room of their own.
+	}
 	for _, other := range t.Priority {
 		if other.Class == class {
 			room -= min(float64(other.Series), metricCap)
