@@ -43,7 +43,7 @@ type reconciler struct {
 	step        *source.Step
 	comparisons []Comparison
 
-	gpuClusters []string                 // The clusters that have GPUs in the GPU inventory.
+	gpuClusters []string                 // Up to two of the clusters that have GPUs in the GPU inventory.
 	unseen      map[source.NodeKey]*Host // Like hostOfFact, for the nodes that have no GPU in the GPU inventory.
 }
 
@@ -51,7 +51,7 @@ type reconciler struct {
 func (t *Tracker) Reconcile() []Comparison {
 	c := &reconciler{tracker: t, step: t.step, unseen: map[source.NodeKey]*Host{}}
 	for _, h := range t.Hosts {
-		if !slices.Contains(c.gpuClusters, h.Cluster) {
+		if len(c.gpuClusters) < 2 && !slices.Contains(c.gpuClusters, h.Cluster) {
 			c.gpuClusters = append(c.gpuClusters, h.Cluster)
 		}
 		c.compareCapacity(h)
@@ -77,15 +77,19 @@ func (c *reconciler) clusterOf(r *source.Row) string {
 
 // findUnseenHosts describes the nodes that a scheduler lists, but that have no GPU in the GPU inventory.
 func (c *reconciler) findUnseenHosts() {
+	factsOf := map[source.NodeKey][]*source.Row{}
 	for _, facts := range c.step.NodeFacts {
 		for _, r := range facts {
 			if key := c.step.NodeOfFact(r); c.hostOf(key) == nil {
-				h := &Host{NodeKey: source.NodeKey{Cluster: c.clusterOf(r), Node: key.Node}}
-				// The node has no state from the previous step, hence the empty host.
-				c.tracker.applyFacts(h, c.step.InCluster(facts, key.Cluster), &Host{})
-				c.unseen[key] = h
+				factsOf[key] = append(factsOf[key], r)
 			}
 		}
+	}
+	for key, facts := range factsOf {
+		h := &Host{NodeKey: source.NodeKey{Cluster: c.clusterOf(facts[0]), Node: key.Node}}
+		// The node has no state from the previous step, hence the empty host.
+		c.tracker.applyFacts(h, facts, &Host{})
+		c.unseen[key] = h
 	}
 }
 
