@@ -33,7 +33,7 @@ func valueMappers() []kong.Option {
 func scalarMapper[T ~int64 | float64](parse func(string) (T, error)) kong.MapperFunc {
 	return func(ctx *kong.DecodeContext, target reflect.Value) error {
 		var text string
-		if err := ctx.Scan.PopValueInto("numeric", &text); err != nil {
+		if err := ctx.Scan.PopValueInto("flag", &text); err != nil {
 			return err
 		}
 		v, err := parse(text)
@@ -42,7 +42,7 @@ func scalarMapper[T ~int64 | float64](parse func(string) (T, error)) kong.Mapper
 		}
 		target = reflect.Indirect(target)
 		target.Set(reflect.ValueOf(v).Convert(target.Type()))
-		overflowed := reflect.ValueOf(v).Convert(target.Type()).Convert(reflect.TypeOf(v)).Interface() != v
+		overflowed := !target.Convert(reflect.TypeOf(v)).Equal(reflect.ValueOf(v))
 		if overflowed || (v < 0 && target.CanUint()) {
 			return fmt.Errorf("%s is out of range", text)
 		}

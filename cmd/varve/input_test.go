@@ -142,16 +142,17 @@ func TestAmbiguousFlags(t *testing.T) {
 }
 
 func TestFilesInAnyEncoding(t *testing.T) {
-	for command, content := range map[string]string{
-		"config check --limits.file=":                          "defaults:\n  max_series: 100000\n",
-		"config check --capacity.prices-file=":                 "- from: 2026-01-01\n  price: 2.50\n",
-		"config check --auth.credentials-file=":                "- {name: a, tenants: [a], scopes: [read], certificate: c}\n",
-		"config check --objstore.config-file=":                 "type: FILESYSTEM\nconfig: {directory: " + t.TempDir() + "}\n",
-		"config check --target=querier --cluster.secret-file=": strings.Repeat("A", 44) + "\n",
+	for flags, content := range map[string]string{
+		"--limits.file=":           "defaults:\n  max_series: 100000\n",
+		"--capacity.prices-file=":  "- from: 2026-01-01\n  price: 2.50\n",
+		"--auth.credentials-file=": "- {name: a, tenants: [a], scopes: [read], certificate: c}\n",
+		"--objstore.config-file=":  "type: FILESYSTEM\nconfig: {directory: " + t.TempDir() + "}\n",
+
+		"--target=querier --cluster.secret-file=": strings.Repeat("A", 44) + "\n",
 	} {
 		for _, saved := range savedForms(t, content) {
-			_, err := execute(t, strings.Fields(command+writeConfig(t, saved))...)
-			assert.NoError(t, err, command)
+			_, err := execute(t, strings.Fields("config check "+flags+writeConfig(t, saved))...)
+			assert.NoError(t, err, flags)
 		}
 	}
 	for _, saved := range savedForms(t, "source: dcgm\nfields:\n  power_watts: [{metric: a}]\n") {

@@ -221,6 +221,9 @@ func (g *Guard) authenticate(r *http.Request) (*Principal, error) {
 	return &found.Principal, nil
 }
 
+// withoutBOM removes the byte order mark that Prometheus or a shell copies from a token's file into the request.
+func withoutBOM(token string) string { return strings.TrimPrefix(token, "\ufeff") }
+
 // findToken looks up a bearer token, or a password with the credential's name as the user name.
 func (g *Guard) findToken(all *credentials, header string, r *http.Request, now time.Time) (*grant, error) {
 	scheme, token, _ := strings.Cut(header, " ")
@@ -228,11 +231,12 @@ func (g *Guard) findToken(all *credentials, header string, r *http.Request, now 
 		// Any other scheme yields an empty password, which matches nothing, because Load rejects the hash of an empty
 		// token.
 		user, password, _ := r.BasicAuth()
-		if found := all.tokens[sha256.Sum256([]byte(password))]; found != nil && found.Name == user {
+		if found := all.tokens[sha256.Sum256([]byte(withoutBOM(password)))]; found != nil && found.Name == user {
 			return found, nil
 		}
 		return nil, errInvalidToken
 	}
+	token = withoutBOM(token)
 	// The duration of a lookup can reveal something about a hash, but that does not help in guessing the token.
 	hash := sha256.Sum256([]byte(token))
 	if found := all.tokens[hash]; found != nil {

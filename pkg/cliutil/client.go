@@ -1,14 +1,12 @@
 package cliutil
 
 import (
-	"errors"
 	"net/http"
 	"os"
 	"strings"
 
 	"github.com/prometheus/common/config"
 
-	"github.com/varvedb/varve/pkg/input"
 	"github.com/varvedb/varve/pkg/secret"
 	"github.com/varvedb/varve/pkg/tenant"
 )
@@ -28,12 +26,9 @@ func (f *ClientFlags) Client(tenantID string) (*http.Client, error) {
 	c := config.DefaultHTTPClientConfig
 	c.ProxyFromEnvironment = true
 	c.TLSConfig = config.TLSConfig{CAFile: f.CAFile, CertFile: f.CertFile, KeyFile: f.KeyFile}
-	envToken, err := input.Text([]byte(os.Getenv("VARVE_TOKEN"))) // A shell copies the byte order mark from a file.
 	if f.TokenFile != "" {
 		c.Authorization = &config.Authorization{Type: "Bearer", CredentialsFile: f.TokenFile}
-	} else if err != nil {
-		return nil, errors.New("VARVE_TOKEN is not UTF-8; pass its file with --token-file instead")
-	} else if token := strings.TrimSpace(string(envToken)); token != "" {
+	} else if token := strings.TrimSpace(os.Getenv("VARVE_TOKEN")); token != "" {
 		c.Authorization = &config.Authorization{Type: "Bearer", Credentials: config.Secret(token)}
 	}
 	if tenantID != "" {

@@ -54,7 +54,8 @@ func Integer(text string) (int64, error) {
 	if err != nil {
 		return 0, err
 	}
-	if exact, err := strconv.ParseInt(text, 10, 64); err == nil { // A float64 has only 53 bits.
+	digits := strings.ReplaceAll(strings.TrimSpace(text), "_", "")
+	if exact, err := strconv.ParseInt(digits, 10, 64); err == nil { // A float64 has only 53 bits.
 		return exact, nil
 	}
 	if v != math.Trunc(v) || math.Abs(v) >= math.MaxInt64 {

@@ -5,7 +5,7 @@ import { type Unit, format, formatDate, formatTimeWithoutZone } from "../lib/for
 import { tableLink } from "../lib/links";
 import { around, during, links, states } from "../lib/model";
 import { DAY, clock, parseTime, timeParam } from "../lib/time";
-import { type Params, href, param, search, setParams } from "../lib/url";
+import { type Params, appendPrices, href, param, search, setParams } from "../lib/url";
 import { Chart, type Line } from "./chart";
 import { DownloadButton, Field, Select } from "./controls";
 import { Badge, Card, Icon, Notice, Tile } from "./layout";
@@ -84,7 +84,7 @@ function reportPath(more: Params) {
   const { price, ...others } = sameReport();
   const ofTeam = param("team") && { team: param("team"), sort: "cost" };
   const params = new URLSearchParams(search({ ...others, ...ofTeam, ...more }));
-  for (const part of price.split(",")) if (part.trim()) params.append("price", part.trim());
+  appendPrices(params, price);
   return `capacity?${params}`;
 }
 

@@ -14,7 +14,7 @@ import {
   reading,
 } from "./model";
 import { HOUR, MINUTE, type Window, formatDuration, parseTime, steps, withLastStep } from "./time";
-import { search } from "./url";
+import { appendPrices, search } from "./url";
 
 /** The states in which utilization says nothing. A stalled GPU even reports 100%. */
 export const LOST: State[] = [...WAITING, "unhealthy"];
@@ -265,7 +265,7 @@ async function loadPrices(api: Client, cluster: string, models: string[], window
   const end = window.end;
   const params = new URLSearchParams(search({ cluster, start, end }));
   for (const model of models) params.append("model", model);
-  for (const part of entered.split(",")) if (part.trim()) params.append("price", part.trim());
+  appendPrices(params, entered);
   type Raw = Pick<PricePeriod, "models"> & { start: string; end: string };
   return (await api.get<Raw[]>(`capacity/prices?${params}`))
     .map((p): PricePeriod => ({
