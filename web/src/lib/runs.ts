@@ -3,7 +3,7 @@ import { type Client, type Labels, type Value, selector } from "./api";
 import { format } from "./format";
 import { links } from "./model";
 import { DAY, HOUR, MINUTE, clock, formatAge, formatDuration, parseTime } from "./time";
-import { type Params, param, search } from "./url";
+import { type Params, appendPrices, param, search } from "./url";
 
 /** activity completes "20m more". */
 export const phases = {
@@ -80,7 +80,7 @@ export interface Run {
 /** prices is a list separated by commas, as the user enters it. */
 export function loadRuns(api: Client, filter: Params, prices = "") {
   const params = new URLSearchParams(search(filter));
-  for (const price of prices.split(",")) if (price.trim()) params.append("price", price.trim());
+  appendPrices(params, prices);
   return api.get<{ total: number; currency: string; notes: string[]; runs: Run[] }>(`gpu/runs?${params}`);
 }
 
