@@ -115,6 +115,40 @@ func TestRunawayIDAddsNoGPUs(t *testing.T) {
 	assert.Contains(t, o.Alerts(), "GPULost:critical=1")
 }
 
+// sharedGPUs has ten pods on the GPU 0, and one on each of seven partitions of the GPU 1. From minute 1 on, the GPUs 2
+// and 3 name 50 pods each.
+func sharedGPUs() memDB {
+	db := memDB{}
+	const temperature = `DCGM_FI_DEV_GPU_TEMP{UUID="GPU-%d",Hostname="n1",namespace="ml",pod="p%d",GPU_I_ID="%s"}`
+	for pod := range 50 {
+		if pod < 10 {
+			db.Constant(fmt.Sprintf(temperature, 0, pod, ""), 0, 2, 50)
+		}
+		if pod < 7 {
+			db.Constant(fmt.Sprintf(temperature, 1, pod, strconv.Itoa(pod)), 0, 2, 50)
+		}
+		db.Constant(fmt.Sprintf(temperature, 2, pod, ""), 1, 2, 50)
+		db.Constant(fmt.Sprintf(temperature, 3, pod, ""), 1, 2, 50)
+	}
+	return db
+}
+
+func TestMostSharedGPUsAreCrowdedFirst(t *testing.T) {
+	t.Parallel()
+	for limit, skipped := range map[int]float64{9 + 2*49: 0, 9 + 2*49 - 1: 100, 9: 100, 8: 110} {
+		t.Run(strconv.Itoa(limit), func(t *testing.T) {
+			db := sharedGPUs()
+			cfg := gpu.DefaultConfig()
+			cfg.MaxSharers = limit
+			spec := modelSpec(t, cfg)
+			o := gputest.Replay(t, spec, db, minute(0), minute(2))
+			assert.Equal(t, skipped, o.By(minute(2), "varve:gpu_model_skipped_series")[""])
+			assert.Len(t, o.At(minute(2), inventory.MetricHealthy+" == 1"), 4)
+			gputest.RequireSameAfterRestarts(t, spec, db, 2, "sharers")
+		})
+	}
+}
+
 // BenchmarkRunawayLabel records three steps of a flood. Four times the series should take about four times as long.
 func BenchmarkRunawayLabel(b *testing.B) {
 	discard := func(context.Context, promql.Matrix) error { return nil }

@@ -47,7 +47,8 @@ func (f *floodedIngester) runaway(tenant, name string, gpus, n int, samples ...s
 // report sends a new series of the GPU 1, and reports whether it is stored.
 func (f *floodedIngester) report(name string, v float64) bool {
 	f.pods++
-	return f.append("a", new(batch).floats(metric(name, "UUID", "1", "pod", fmt.Sprint(f.pods)), f.sample(v))).Samples == 1
+	b := new(batch).floats(metric(name, "UUID", "1", "pod", fmt.Sprint(f.pods)), f.sample(v))
+	return f.append("a", b).Samples == 1
 }
 
 func TestFloodOfFaultMetricSparesNewFaults(t *testing.T) {

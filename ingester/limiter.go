@@ -98,8 +98,8 @@ func (l *limiter) admit(ls series.LabelBytes, sample *head.Sample) (allowance *a
 	if !t.Oversized() {
 		l.oversizedSince = time.Time{}
 	}
-	// The other facts about a series can only count in its favor, so they are gathered only if the series would be refused
-	// without them.
+	// The other facts about a series can only count in its favor, so they are gathered only if the series would be
+	// refused without them.
 	if admit.Decide(s, t, m).Verdict != admit.Accept {
 		var d admit.Decision
 		if d, allowance = l.reconsider(ls, sample, s, t, m); d.Verdict != admit.Accept {

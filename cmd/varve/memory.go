@@ -83,6 +83,15 @@ func divideMemory(limit int64, roles gossip.Role) memoryShares {
 	return shares
 }
 
+// maxSharers gives the workloads that share GPUs about a quarter of the memory. Each takes 4 KiB in the GPU model, and
+// three times as much in the head for its results.
+func maxSharers(limit int64, roles gossip.Role) int {
+	if roles&gossip.Ingester == 0 {
+		return int(limit / (16 << 10))
+	}
+	return int(limit / (64 << 10))
+}
+
 // The headroom is how far the heap may grow beyond its live data before a collection. GOGC sets it in percent.
 //
 // By default, Go lets the heap double between collections. Varve's heap is mostly long-lived head series, and appending

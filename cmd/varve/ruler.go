@@ -130,6 +130,7 @@ func (f *serveCmd) rulerConfig(address string) ruler.Config {
 	model.Defaults = c.Defaults
 	model.Aliases = c.Aliases
 	model.Expiry = f.GPU.Expiry
+	model.MaxSharers = maxSharers(int64(f.MemoryLimit), f.roles)
 	model.TeamLabels = cli.SplitList(f.GPU.TeamLabels...)
 	model.UserLabels = cli.SplitList(f.GPU.UserLabels...)
 	model.RackLabels = cli.SplitList(f.GPU.RackLabels...)

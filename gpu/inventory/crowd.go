@@ -29,6 +29,11 @@ func (o *observation) limitClaims() {
 	if len(o.Info)+len(o.Holds) <= MaxClaims {
 		return
 	}
+	o.ignoreClaims(total)
+}
+
+// ignoreClaims makes the GPU crowded. total is the number of its series that can name a workload.
+func (o *observation) ignoreClaims(total int) {
 	o.ignoredClaims = total
 	o.Holds = nil
 	if len(o.Info) > 0 { // The newest scrape keeps the GPU's health and readings known.
@@ -56,6 +61,51 @@ func withoutRepeatedClaims(rows []*source.Row) (kept []*source.Row) {
 		}
 	}
 	return kept
+}
+
+// limitSharers applies source.Config.MaxSharers. A label that runs away on a whole fleet can stay below MaxClaims on
+// each GPU. The GPUs with the most workloads become crowded first, and those with equally many together.
+func (t *Tracker) limitSharers() {
+	limit := t.step.Config.MaxSharers
+	furtherRows := 0
+	for _, d := range t.Devices {
+		furtherRows += max(0, len(d.Info)+len(d.Holds)-1)
+	}
+	if limit == 0 || furtherRows <= limit { // This spares most fleets the count.
+		return
+	}
+	var bySharers [MaxClaims + 1][]*Device
+	for _, d := range t.Devices {
+		n := d.sharers()
+		bySharers[n] = append(bySharers[n], d)
+	}
+	total := 0
+	for n, devices := range bySharers {
+		if total += n * len(devices); total <= limit {
+			continue
+		}
+		for _, d := range devices {
+			d.ignoreClaims(len(d.Info) + len(d.Holds))
+		}
+	}
+}
+
+// maxPartitions is the most partitions into which any GPU can be divided.
+const maxPartitions = 8
+
+// sharers returns how many workloads the GPU names beyond one for each of its partitions.
+func (o *observation) sharers() int {
+	type claim struct {
+		workload  source.WorkloadKey
+		partition string
+	}
+	claims := map[claim]bool{}
+	partitions := map[string]bool{}
+	for _, r := range slices.Concat(o.Info, o.Holds) {
+		claims[claim{r.Claims().Key(), r.Partition}] = true
+		partitions[r.Partition] = true
+	}
+	return len(claims) - min(len(partitions), maxPartitions)
 }
 
 // MaxNodeGPUs is how many GPUs a node may have in the inventory. Each costs dozens of results, and is missing for days

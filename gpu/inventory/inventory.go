@@ -94,6 +94,9 @@ func (t *Tracker) Observe(at int64, in *source.Input) {
 	t.limitNewcomers(t.Devices[known:])
 	for _, d := range t.Devices {
 		d.limitClaims()
+	}
+	t.limitSharers()
+	for _, d := range t.Devices {
 		for _, r := range source.LimitRows(d.fields, MaxClaims) {
 			d.addField(r)
 		}

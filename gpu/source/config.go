@@ -27,6 +27,9 @@ type Config struct {
 	ClusterLabels, NodeLabels, RackLabels, TeamLabels, UserLabels []string
 	// Expiry is how long a missing GPU stays in the GPU inventory.
 	Expiry time.Duration
+	// MaxSharers is how many workloads a tenant's GPUs may name at one step beyond one for each GPU or partition, or 0
+	// for any number. It bounds the memory of the model and of its results.
+	MaxSharers int
 	// QuerySettings describes the server's settings that change what queries return, such as metric aliases.
 	QuerySettings string
 	// Aliases are those that queries apply. They tell under which other names the inputs may arrive.

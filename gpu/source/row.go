@@ -198,8 +198,8 @@ func (r *Row) TwinID(cfg *Config) string {
 	return r.ID + "@" + r.Host()
 }
 
-// Distinct omits the rows that state the same fact as an earlier row, as they do if the scheduler's exporter has several
-// replicas. nodeOf is nil if all rows are about one node. It may return rows itself.
+// Distinct omits the rows that state the same fact as an earlier row, as they do if the scheduler's exporter has
+// several replicas. nodeOf is nil if all rows are about one node. It may return rows itself.
 func Distinct(rows []*Row, nodeOf func(*Row) NodeKey) []*Row {
 	if len(rows) <= 1 {
 		return rows
