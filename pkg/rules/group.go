@@ -340,7 +340,8 @@ func newGroup(file string, spec rulefmt.RuleGroup, nodes groupOutline, defaults 
 		for _, source := range r.metered {
 			g.Bytes += int64(len(source))
 		}
-		g.Bytes += int64(len(r.text) + budget.LabelsSize(r.Labels) + budget.LabelsSize(r.Annotations))
+		// A running group keeps copies of some of this text, such as the labels in the keys of its rules.
+		g.Bytes += int64(len(r.text) + 2*(budget.LabelsSize(r.Labels)+budget.LabelsSize(r.Annotations)))
 	}
 	g.Bytes += limiter.Bytes()
 	return g, nil
