@@ -174,6 +174,8 @@ func (s *server) addQueryRoutes(t *routeTable) {
 	api(t.adminTenant, "admin/log", "admin/undo", "admin/erase")
 	api(auth.Policy{Scope: auth.Admin, Operator: true}, "admin/delete_tenant")
 	api(t.adminServer, "admin/active_queries", "status/runtimeinfo")
+	// An admin of the server can cancel any query without naming its tenants.
+	api(auth.Policy{Scope: auth.Admin, Tenancy: auth.ManyTenants, AdmitsServerAdmins: true}, "admin/cancel_query")
 	// Of the server's settings, readers see only those that affect their queries.
 	settings := auth.Policy{Scope: auth.Read, Tenancy: auth.ManyTenants, Matchers: true, AdmitsServerAdmins: true}
 	api(settings, "status/config", "status/flags")

@@ -59,7 +59,7 @@ var access = map[string]string{
 	"writer":            "write push /otlp/v1/metrics otlp/v1/metrics",
 	"admin operator": `admin/tsdb/delete_series admin/tsdb/deletions admin/tsdb/cancel_deletion
 		admin/tsdb/clean_tombstones admin/tsdb/snapshot rules/backfill admin/log admin/undo admin/erase
-		admin/billing/close admin/billing/reopen admin/gpu/verdict`,
+		admin/billing/close admin/billing/reopen admin/gpu/verdict admin/cancel_query`,
 	"operator": `/-/reload /debug/pprof/ /debug/pprof/profile /debug/pprof/symbol /debug/pprof/trace /cluster
 		/cluster/leave /cluster/forget /ingester/flush admin/delete_tenant
 		admin/active_queries status/runtimeinfo`,

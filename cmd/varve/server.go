@@ -390,12 +390,16 @@ func (s *server) initQueryAPI() (err error) {
 			apiOptions.Admin.CheckClock = s.cluster.CheckClock
 		}
 	}
+	if s.cluster != nil {
+		apiOptions.Peers = s.cluster
+	}
 	s.queryAPI, err = api.New(s.querier, apiOptions)
 	if err != nil {
 		return err
 	}
 	if s.cluster != nil {
 		s.cluster.ServePieces(s.queryAPI)
+		s.cluster.ServeQueries(s.queryAPI)
 	}
 	return nil
 }
