@@ -142,7 +142,7 @@ func TestStaleMarkerSuppressedByValue(t *testing.T) {
 
 	// b has a single sample, and its next one is not yet overdue.
 	got = deduplicateAt(t, 18_000, newReplicas(t, a[:2], secs(5, 1))...)
-	require.Equal(t, "5:1 ", format(got), "a's stale marker must be dropped, because the series has not ended on b")
+	require.Equal(t, "0:1 5:1 ", format(got), "a's stale marker must be dropped, because the series has not ended on b")
 }
 
 func TestStaleMarkerEmittedOnce(t *testing.T) {

@@ -8,6 +8,8 @@
 // Timestamps and values are never altered, and the result does not depend on the query range. The package does no I/O
 // and reads no clock. Package replicas must merge the ingesters' copies first. See docs/design/deduplication.md.
 //
+// Where one series ends and its successor begins, both take their edge from the same replica; see change.go.
+//
 // Ingesters run it for queriers, so a change of its results needs a new number for Summary.digests in store.proto.
 package dedup
 
@@ -180,6 +182,9 @@ func (p *planner) plan(in Series, needed samples.Spans) ([]run, error) {
 		if !found {
 			break
 		}
+		if err := p.endWithWindow(); err != nil {
+			return nil, err
+		}
 		// Later runs start at p.win.limit or after, and a switch reaches back by at most switchMargin.
 		for p.final < len(p.runs) && p.runs[p.final].maxt <= p.win.limit-switchMargin(p.runs[p.final].interval) {
 			p.final++
@@ -275,7 +280,11 @@ func (p *planner) expand(replica int) error {
 func (p *planner) selectRuns() error {
 	w := &p.win
 	// math.MinInt64 stands for the start of the window, where there is no output yet.
+	birth, isBirth := w.birthAfter(math.MinInt64)
 	for _, candidate := range w.candidates(math.MinInt64) {
+		if isBirth && candidate.replica != birth.replica {
+			break // the first sample is another replica's, which only cover can arrange
+		}
 		if err := p.expand(candidate.replica); err != nil {
 			return err
 		}
@@ -283,9 +292,13 @@ func (p *planner) selectRuns() error {
 		if !r.reaches(w.end) {
 			continue
 		}
-		if _, ok := w.staleMarkers(noRun(), r.mint); ok {
+		if r.interval == window {
+			break // a lone sample only seems to span the window, and another replica's stale marker may follow it
+		}
+		if _, ok := w.staleMarkers(math.MinInt64, r.mint); ok {
 			break // a stale marker must be emitted before r, which only cover can do
 		}
+		r.isBirth = isBirth
 		return p.addRun(r)
 	}
 
@@ -305,6 +318,12 @@ func (p *planner) selectRuns() error {
 // addRun appends a run to the plan. Switching HA replicas may truncate or remove earlier runs, and invalidates
 // p.win.points.
 func (p *planner) addRun(next run) error {
+	if next.isAgreedEnd {
+		p.dropFrom(next.mint)
+		p.runs = append(p.runs, next)
+		return nil
+	}
+
 	// If a splice consumes the whole last run, next now follows the run before that, and is spliced with it in turn.
 	for n := len(p.runs); n > p.final && p.runs[n-1].replica != next.replica; n-- {
 		remains, err := p.splice(&p.runs[n-1], &next)
@@ -316,7 +335,9 @@ func (p *planner) addRun(next run) error {
 		}
 		p.runs = p.runs[:n-1]
 	}
-	p.runs = append(p.runs, next)
+	if next.mint <= next.maxt {
+		p.runs = append(p.runs, next)
+	}
 	return nil
 }
 
@@ -332,6 +353,12 @@ func (p *planner) splice(r, next *run) (bool, error) {
 	if crossesWindow && out.isDeduplicated() {
 		return true, nil // the compactor already chose this boundary
 	}
+	if r.isStale && (next.isStale || next.isBirth) {
+		return true, nil // there is no step between values to even out
+	}
+	if r.isBirth && r.maxt == r.firstT {
+		return p.followBirth(*r, next, interval)
+	}
 
 	// Use only points in the two runs' windows, because otherwise the result would depend on the query range.
 	mint := max(next.mint-switchMargin(interval), windowStart(r.maxt, p.now))
@@ -344,6 +371,9 @@ func (p *planner) splice(r, next *run) (bool, error) {
 		return false, err
 	}
 	outgoing := out.points.since(mint).before(min(maxt, r.maxt) + 1)
+	if r.isBirth {
+		outgoing = outgoing.since(r.firstT)
+	}
 	incoming := in.points.since(mint).before(maxt + 1)
 	// A deduplicated window does not say which replica it came from, so this may be no switch at all. switchPoint could
 	// take a gauge's decrease at the boundary for clock skew, and drop samples to hide it. So keep both runs as they

@@ -204,7 +204,8 @@ func (p *planner) knownFirstIn(start, maxt int64) bool {
 		if !firstIsPunctual && (mayBePunctual || mayHaveEarlierScrape) {
 			return false
 		}
-		if mayNeedMarker && other.endsStaleBefore(limit) {
+		mayEndWithWindow := maxt > limit-maxSkew // see planner.endWithWindow
+		if (mayNeedMarker || mayEndWithWindow) && other.endsStaleBefore(limit) {
 			return false
 		}
 		_, otherEnds := other.lastValue()

@@ -12,6 +12,15 @@ type run struct {
 	interval   int64 // scrape interval, ms
 	endsStale  bool  // followed by a stale marker
 	firstT     int64 // mint, before splice moved it back; counter reset hints up to this timestamp are unreliable
+
+	isBirth     bool // the sample at firstT begins the series, or follows a stale marker, so no switch may drop it
+	isStale     bool // the run consists of stale markers
+	isAgreedEnd bool // the run starts with a stale marker that another replica confirms, so earlier runs end before it
+}
+
+// markerRun returns a run of one stale marker.
+func markerRun(replica int, t, interval int64) run {
+	return run{replica: replica, mint: t, maxt: t, interval: interval, isStale: true}
 }
 
 // noRun stands for the previous run at the start of a window, where there is none.
@@ -122,16 +131,8 @@ func (p points) runFrom(i int, interval int64) run {
 //
 // t is the end of the output so far, or math.MinInt64 at the window's start. The result is valid until the next call.
 func (s *windowPoints) candidates(t int64) []run {
-	s.runs = s.runs[:0]
-	first := int64(math.MaxInt64)
-	fastest := int64(math.MaxInt64)
-	for replica := range s.points {
-		if r, ok := s.runAfter(replica, t); ok {
-			s.runs = append(s.runs, r)
-			first = min(first, r.mint)
-		}
-	}
-	s.runs = slices.DeleteFunc(s.runs, func(r run) bool {
+	runs, first := s.runsAfter(t)
+	runs = slices.DeleteFunc(runs, func(r run) bool {
 		last := t
 		// 4/3 intervals is the longest step that switchPoint aims for.
 		maxGap := r.interval + r.interval/3
@@ -143,20 +144,41 @@ func (s *windowPoints) candidates(t int64) []run {
 		leavesAvoidableGap := first-last <= maxGap && r.mint-last > maxGap
 		return startsLate || leavesAvoidableGap
 	})
-	for _, r := range s.runs {
+	return withoutSlower(runs)
+}
+
+// runsAfter returns each replica's next run after t, in replica order, and the start of the earliest. The result is
+// valid until the next call.
+func (s *windowPoints) runsAfter(t int64) (_ []run, first int64) {
+	s.runs = s.runs[:0]
+	first = math.MaxInt64
+	for replica := range s.points {
+		if r, ok := s.runAfter(replica, t); ok {
+			s.runs = append(s.runs, r)
+			first = min(first, r.mint)
+		}
+	}
+	return s.runs, first
+}
+
+// withoutSlower removes the runs whose scrape interval is substantially longer than the shortest.
+func withoutSlower(runs []run) []run {
+	fastest := int64(math.MaxInt64)
+	for _, r := range runs {
 		fastest = min(fastest, r.interval)
 	}
-	return slices.DeleteFunc(s.runs, func(r run) bool { return isSlower(r.interval, fastest) })
+	return slices.DeleteFunc(runs, func(r run) bool { return isSlower(r.interval, fastest) })
 }
 
 // longestRun returns the candidate after t that extends furthest. Runs tie if they end within one interval of each
-// other or both reach the end of the window. The replica with the lower index wins a tie.
+// other, end with the same change, or both reach the end of the window. The replica with the lower index wins a tie.
 func (s *windowPoints) longestRun(t int64) (best run, ok bool) {
 	for _, r := range s.candidates(t) {
 		if r.reaches(s.end) {
 			return r, true
 		}
-		if !ok || r.maxt-best.maxt > r.interval {
+		endsAlike := r.endsStale && best.endsStale && isSameEnd(r.maxt, best.maxt, r.interval)
+		if !ok || r.maxt-best.maxt > r.interval && !endsAlike {
 			best, ok = r, true
 		}
 	}
@@ -164,9 +186,11 @@ func (s *windowPoints) longestRun(t int64) (best run, ok bool) {
 }
 
 // cover selects the runs for a window that no single run spans. It repeatedly takes the run that extends furthest, and
-// emits stale markers only in the gaps that remain between those runs.
+// emits stale markers only in the gaps that remain between those runs. Births and ends come from their leaders, and
+// may overlap the runs beside them; see change.go.
 func (s *windowPoints) cover() (selected []run) {
 	last := noRun()
+	born := int64(math.MinInt64)
 	for {
 		next, ok := s.longestRun(last.maxt)
 		if ok && s.repeatsLastScrape(last, next) {
@@ -176,11 +200,26 @@ func (s *windowPoints) cover() (selected []run) {
 		if !ok {
 			next.mint = math.MaxInt64 // No run follows, so look for stale markers up to the end of the window.
 		}
-		if m, ok := s.staleMarkers(last, next.mint); ok {
-			selected = append(selected, m)
+
+		mayBeBirth := last.replica < 0
+		if markers := s.absence(last.maxt, next.mint, born); len(markers) > 0 {
+			selected = append(selected, markers...)
+			last.maxt = max(last.maxt, markers[len(markers)-1].maxt)
+			mayBeBirth = true
+			next, ok = s.longestRun(last.maxt)
 		}
 		if !ok {
 			return selected
+		}
+		if mayBeBirth {
+			if birth, isBirth := s.birthAfter(last.maxt); isBirth {
+				born = birth.mint
+				next, _ = s.longestRun(born - 1)
+				if next.isBirth = next.replica == birth.replica; !next.isBirth {
+					birth.maxt = born
+					selected = append(selected, birth)
+				}
+			}
 		}
 		selected = append(selected, next)
 		last = next
@@ -198,19 +237,31 @@ func (s *windowPoints) repeatsLastScrape(last, next run) bool {
 	return next.endsStale || len(s.candidates(last.maxt+last.interval)) == 0
 }
 
-// staleMarkers returns the stale markers to emit after the run last and before until. It prefers last's HA replica.
-func (s *windowPoints) staleMarkers(last run, until int64) (m run, ok bool) {
-	if last.replica >= 0 {
-		if m, ok = s.staleMarkersOf(last.replica, last.maxt, until); ok {
-			return m, true
-		}
+// absence returns the stale markers to emit in (after, until), for a series that was born at born. There is usually at
+// most one. But the zeros of up count as markers too, and if they stop on one replica, another's follow.
+func (s *windowPoints) absence(after, until, born int64) (markers []run) {
+	m, ok := s.staleMarkers(after, until)
+	if !ok {
+		return nil
 	}
+	m = s.endOf(m, born)
+	if rest, ok := s.staleMarkersOf(m.replica, max(after, m.mint), until); ok {
+		m.maxt = rest.maxt
+	}
+	for ; ok; m, ok = s.staleMarkers(m.maxt+longestStep(m.interval), until) {
+		markers = append(markers, m)
+	}
+	return markers
+}
+
+// staleMarkers returns the stale markers in (after, until) of the replica whose markers start first.
+func (s *windowPoints) staleMarkers(after, until int64) (first run, found bool) {
 	for replica := range s.points {
-		if m, ok = s.staleMarkersOf(replica, last.maxt, until); ok {
-			return m, true
+		if m, ok := s.staleMarkersOf(replica, after, until); ok && (!found || m.mint < first.mint) {
+			first, found = m, true
 		}
 	}
-	return m, false
+	return first, found
 }
 
 // staleMarkersOf returns a replica's stale markers in (after, until), except where another replica has a value.
@@ -221,7 +272,7 @@ func (s *windowPoints) staleMarkersOf(replica int, after, until int64) (m run, o
 			continue
 		}
 		if !ok {
-			m = run{replica: replica, mint: points.times[i], interval: s.interval(points)}
+			m = markerRun(replica, points.times[i], s.interval(points))
 			ok = true
 		}
 		m.maxt = points.times[i]
@@ -232,8 +283,9 @@ func (s *windowPoints) staleMarkersOf(replica int, after, until int64) (m run, o
 // deliveryDelay is the time in ms allowed for a scraped sample to arrive. Prometheus flushes every 5s and may retry.
 const deliveryDelay = 15_000
 
-// hasValueAt reports whether a replica other than exclude has a value within about one interval after t. It also
-// returns true if a replica's last point is a value and its next scrape is not yet overdue at the end of the window.
+// hasValueAt reports whether a replica other than exclude carries on after a stale marker at t. It also returns true
+// if a replica's last point is a value and its next scrape is not yet overdue at the end of the window. For a closed
+// window, planner.endWithWindow then decides.
 func (s *windowPoints) hasValueAt(t int64, exclude int) bool {
 	for replica, points := range s.points {
 		if replica == exclude || points.len() == 0 {
@@ -241,11 +293,11 @@ func (s *windowPoints) hasValueAt(t int64, exclude int) bool {
 		}
 		i := points.search(t)
 		interval := s.interval(points)
-		if i < points.len() && !points.missing(i) && withinInterval(points.times[i]-t, interval) {
+		if points.carriesOn(t, interval) {
 			return true
 		}
 		endsWithValue := i == points.len() && !points.missing(i-1)
-		if endsWithValue && s.end-points.times[i-1] <= longestStep(interval)+deliveryDelay {
+		if endsWithValue && s.end-points.times[i-1] < min(longestStep(interval)+deliveryDelay+1, maxSkew) {
 			return true
 		}
 	}

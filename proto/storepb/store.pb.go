@@ -656,7 +656,7 @@ type Summary struct {
 	Opened     [][]byte               `protobuf:"bytes,11,rep,name=opened,proto3" json:"opened,omitempty"`  // ULIDs.
 	// Present if a Lookup offers a digest read. A build that groups series or deduplicates them differently must use
 	// another field number.
-	Digests       *Digests `protobuf:"bytes,12,opt,name=digests,proto3" json:"digests,omitempty"`
+	Digests       *Digests `protobuf:"bytes,14,opt,name=digests,proto3" json:"digests,omitempty"`
 	Epoch         uint64   `protobuf:"fixed64,13,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1842,7 +1842,7 @@ const file_store_proto_rawDesc = "" +
 	"\x04scan\x18\x01 \x01(\v2\x1b.varve.store.v1.ScanRequestR\x04scan\x12,\n" +
 	"\x04from\x18\x02 \x01(\v2\x18.varve.store.v1.SeriesIDR\x04from\x12(\n" +
 	"\x02to\x18\x03 \x01(\v2\x18.varve.store.v1.SeriesIDR\x02to\x12+\n" +
-	"\x05share\x18\x04 \x01(\v2\x15.varve.store.v1.ShareR\x05share\"\xae\x03\n" +
+	"\x05share\x18\x04 \x01(\v2\x15.varve.store.v1.ShareR\x05share\"\xb4\x03\n" +
 	"\aSummary\x12\x16\n" +
 	"\x06series\x18\x01 \x01(\x04R\x06series\x12\x12\n" +
 	"\x04rows\x18\x02 \x01(\x03R\x04rows\x12\x18\n" +
@@ -1859,8 +1859,8 @@ const file_store_proto_rawDesc = "" +
 	"\x06inline\x18\n" +
 	" \x01(\bR\x06inline\x12\x16\n" +
 	"\x06opened\x18\v \x03(\fR\x06opened\x121\n" +
-	"\adigests\x18\f \x01(\v2\x17.varve.store.v1.DigestsR\adigests\x12\x14\n" +
-	"\x05epoch\x18\r \x01(\x06R\x05epoch\"\xaf\x02\n" +
+	"\adigests\x18\x0e \x01(\v2\x17.varve.store.v1.DigestsR\adigests\x12\x14\n" +
+	"\x05epoch\x18\r \x01(\x06R\x05epochJ\x04\b\f\x10\r\"\xaf\x02\n" +
 	"\tScanFrame\x121\n" +
 	"\asummary\x18\x01 \x01(\v2\x17.varve.store.v1.SummaryR\asummary\x12\x16\n" +
 	"\x06labels\x18\x02 \x01(\fR\x06labels\x12\x1f\n" +
