@@ -63,6 +63,9 @@ type Config struct {
 	// PromoteResourceAttributes lists the OTLP resource attributes to add as labels to every series of the resource.
 	// Other attributes appear only on target_info.
 	PromoteResourceAttributes []string
+	// UsedLabels returns the labels by which Varve tells a tenant's replicas, clusters, nodes, teams and the like apart.
+	// The resource attributes that spell them are promoted too; see otlpNames. It may be nil, and must not block.
+	UsedLabels func(tenant string) []string
 
 	// The remaining settings are only changed by tests.
 	bodyStallTimeout    time.Duration // See stallDeadline.

@@ -231,7 +231,7 @@ func TestIsolatorCountsLongAttributes(t *testing.T) {
 	resource := o.md.ResourceMetrics().At(0)
 	resource.Resource().Attributes().PutStr("host.name", strings.Repeat("x", 1<<20))
 	o.gauge("m", 1, testNow)
-	isolator := newTestServer(t, nil).newIsolator(t.Context())
+	isolator := newIsolator(t.Context(), new(Config).otlpNames("").settings)
 	attempts := 0
 	for attempts < 1000 && isolator.checkFor(resource, o.sm, o.sm.Metrics().At(0)) == nil {
 		attempts++

@@ -76,7 +76,8 @@ func (d *Distributor) handleOTLP(
 	}
 	md := export.Metrics()
 	res.points = md.DataPointCount()
-	if err := d.translate(r.Context(), t, req, md); err != nil {
+	names := d.cfg.otlpNames(t.name)
+	if err := d.translate(r.Context(), t, req, md, names); err != nil {
 		return err
 	}
 	if err := d.commit(r.Context(), t, req, &res.AppendResult); err != nil {
@@ -84,7 +85,7 @@ func (d *Distributor) handleOTLP(
 	}
 	// Rejections for an unsupported temporality have a report of their own; see reportTemporality.
 	d.reportOtherReasons(t, &res.Rejected)
-	res.warning = checkResources(md, d.cfg.PromoteResourceAttributes)
+	res.warning = checkResources(md, names.isPromoted)
 	if res.warning != "" {
 		d.reportSharedSeries(t, res.warning)
 	}

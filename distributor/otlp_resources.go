@@ -16,10 +16,9 @@ import (
 // "". For example, that happens to two processes that differ only in process.pid, unless that attribute is promoted.
 //
 // The points are not rejected, because both resources may describe one sender, before and after a restart.
-func checkResources(md pmetric.Metrics, promoted []string) (warning string) {
-	// The first three become the labels job and instance.
-	labeled := append([]string{"service.name", "service.namespace", "service.instance.id"}, promoted...)
-	isLabeled := func(name string) bool { return slices.Contains(labeled, name) }
+func checkResources(md pmetric.Metrics, isPromoted func(attribute string) bool) (warning string) {
+	identifying := []string{"service.name", "service.namespace", "service.instance.id"} // They become job and instance.
+	isLabeled := func(name string) bool { return slices.Contains(identifying, name) || isPromoted(name) }
 
 	byLabels := map[uint64][]hashedResource{}
 	for _, rm := range md.ResourceMetrics().All() {
@@ -47,15 +46,16 @@ type hashedResource struct {
 
 // findSharedSeries is checkResources for resources that get the same labels.
 func findSharedSeries(resources []hashedResource) (warning string) {
-	type seriesKey struct{ metric, attributes uint64 } // Hashes.
+	type seriesKey struct{ scope, metric, attributes uint64 } // Hashes.
 	writers := map[seriesKey]*hashedResource{}
 	for i := range resources {
 		r := &resources[i]
 		for _, sm := range r.ScopeMetrics().All() {
+			scope := xxhash.Sum64String(sm.Scope().Name()) + hashAttributes(sm.Scope().Attributes(), anyName)
 			for _, m := range sm.Metrics().All() {
 				metric := xxhash.Sum64String(m.Name())
 				for _, p := range pointsOf(m) {
-					key := seriesKey{metric, hashAttributes(p.Attributes(), anyName)}
+					key := seriesKey{scope, metric, hashAttributes(p.Attributes(), anyName)}
 					if other, ok := writers[key]; ok && other.hash != r.hash {
 						return sharedSeriesWarning(m.Name(), other.Resource(), r.Resource())
 					}

@@ -618,7 +618,7 @@ func TestOTLPWithSDKExporter(t *testing.T) {
 		if err := provider.ForceFlush(ctx); err != nil {
 			t.Fatalf("%v: %v", compression, err)
 		}
-		const sender, service = `host_name="node-b", job="trainer", `, `service_name="trainer"`
+		const sender, service = `host_name="node-b", job="trainer", `, `otel_scope_name="test", service_name="trainer"`
 		if n := len(srv.store.hists[`anonymous/{__name__="native", `+sender+service+`}`]); n != 1 {
 			t.Errorf("%d native histograms: %v", n, srv.store.hists)
 		}
@@ -658,7 +658,7 @@ func (d *Distributor) pushOTLP(ctx context.Context, media string, body []byte) e
 		return err
 	}
 	tenant := d.tenants.get("anonymous", testNow)
-	if err := d.translate(ctx, tenant, req, export.Metrics()); err != nil {
+	if err := d.translate(ctx, tenant, req, export.Metrics(), d.cfg.otlpNames(tenant.name)); err != nil {
 		return err
 	}
 	return d.commit(ctx, tenant, req, &series.AppendResult{})

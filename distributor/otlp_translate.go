@@ -1,13 +1,12 @@
 package distributor
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"time"
 	"unsafe"
 
-	"github.com/prometheus/prometheus/config"
 	"github.com/prometheus/prometheus/model/exemplar"
 	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/model/labels"
@@ -21,20 +20,26 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// maxOTLPAttributes limits the attributes of a data point and of a resource. The converter's work grows with their
-// square, and comes before the validation of labels.
+// maxOTLPAttributes limits the attributes of a data point, a scope and a resource. The converter's work grows with
+// their square, and comes before the validation of labels.
 const maxOTLPAttributes = 1024
 
-// translate converts md with Prometheus' OTLP translator and adds the result to req.batch. Names are escaped and get
-// unit and type suffixes. Explicit-bucket histograms become classic histograms, and exponential ones native histograms.
-func (d *Distributor) translate(ctx context.Context, t *tenantState, req *request, md pmetric.Metrics) error {
-	req.rejectPoints(md, func(rm pmetric.ResourceMetrics, _ pmetric.ScopeMetrics, m pmetric.Metric) pointCheck {
+// translate converts md with Prometheus' OTLP translator and adds the result to req.batch. Explicit-bucket histograms
+// become classic histograms, and exponential ones native histograms.
+func (d *Distributor) translate(
+	ctx context.Context, t *tenantState, req *request, md pmetric.Metrics, names *otlpNames,
+) error {
+	trimScopes(md)
+	req.rejectPoints(md, func(rm pmetric.ResourceMetrics, sm pmetric.ScopeMetrics, m pmetric.Metric) pointCheck {
 		d.reportTemporality(t, m)
 		return func(p point) (series.Reason, string) {
 			limit := max(maxOTLPAttributes, d.cfg.MaxLabelNamesPerSeries)
 			if n := max(rm.Resource().Attributes().Len(), p.Attributes().Len()); n > limit {
 				return series.ReasonTooManyLabels,
 					fmt.Sprintf("data point or its resource has %d attributes, limit is %d", n, limit)
+			}
+			if n := sm.Scope().Attributes().Len(); n > limit {
+				return series.ReasonTooManyLabels, fmt.Sprintf("scope has %d attributes, limit is %d", n, limit)
 			}
 			return req.validatePoint(m, p)
 		}
@@ -45,7 +50,7 @@ func (d *Distributor) translate(ctx context.Context, t *tenantState, req *reques
 	rejected := req.received
 	req.local = series.AppendResult{}
 
-	conv, err := d.convert(ctx, t, req, md)
+	conv, err := d.convert(ctx, t, req, md, names)
 	if err != nil {
 		return err
 	}
@@ -55,11 +60,11 @@ func (d *Distributor) translate(ctx context.Context, t *tenantState, req *reques
 		req.rewind()
 		req.local = prechecks
 		req.received = rejected
-		req.rejectPoints(md, d.newIsolator(ctx).checkFor)
+		req.rejectPoints(md, newIsolator(ctx, names.settings).checkFor)
 		prechecks = req.local
 		req.local = series.AppendResult{}
 
-		conv, err = d.convert(ctx, t, req, md)
+		conv, err = d.convert(ctx, t, req, md, names)
 		if err != nil {
 			return err
 		}
@@ -98,38 +103,36 @@ func normalizeStalePoint(p point) {
 
 type conversion struct {
 	warnings annotations.Annotations
-	errs     error // Errors of individual metrics, which do not fail the request.
+	errs     error // Errors of individual metrics of the first resource that has any. They do not fail the request.
 }
 
-// convert runs Prometheus' converter. A returned error fails the whole request.
+// convert runs Prometheus' converter. It passes one resource at a time, so that the appender knows whose series it
+// gets. A returned error fails the whole request.
 func (d *Distributor) convert(
-	ctx context.Context, t *tenantState, req *request, md pmetric.Metrics,
+	ctx context.Context, t *tenantState, req *request, md pmetric.Metrics, names *otlpNames,
 ) (conversion, error) {
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
 	app := &otlpAppender{d: d, t: t, req: req, stop: stop}
 	converter := otlptranslator.NewPrometheusConverter(app)
-	warnings, errs := converter.FromMetrics(ctx, md, d.translatorSettings())
-	switch {
-	case app.err != nil:
-		return conversion{}, app.err
-	case ctx.Err() != nil:
-		return conversion{}, series.Errorf(series.Unavailable, "translate OTLP metrics: %w", ctx.Err())
+	single := pmetric.NewMetrics()
+	borrowed := single.ResourceMetrics().AppendEmpty()
+	var conv conversion
+	for _, rm := range md.ResourceMetrics().All() {
+		app.resource = names.ofResource(rm.Resource())
+		rm.MoveTo(borrowed)
+		warnings, errs := converter.FromMetrics(ctx, single, names.settings)
+		borrowed.MoveTo(rm)
+		switch {
+		case app.err != nil:
+			return conversion{}, app.err
+		case ctx.Err() != nil:
+			return conversion{}, series.Errorf(series.Unavailable, "translate OTLP metrics: %w", ctx.Err())
+		}
+		conv.warnings.Merge(warnings)
+		conv.errs = cmp.Or(conv.errs, errs)
 	}
-	return conversion{warnings: warnings, errs: errs}, nil
-}
-
-func (d *Distributor) translatorSettings() otlptranslator.Settings {
-	c := config.DefaultOTLPConfig
-	c.PromoteResourceAttributes = d.cfg.PromoteResourceAttributes
-	return otlptranslator.Settings{
-		AddMetricSuffixes:                    c.TranslationStrategy.ShouldAddSuffixes(),
-		AllowUTF8:                            !c.TranslationStrategy.ShouldEscape(),
-		PromoteResourceAttributes:            otlptranslator.NewPromoteResourceAttributes(c),
-		LookbackDelta:                        5 * time.Minute,
-		LabelNameUnderscoreSanitization:      c.LabelNameUnderscoreSanitization,
-		LabelNamePreserveMultipleUnderscores: c.LabelNamePreserveMultipleUnderscores,
-	}
+	return conv, nil
 }
 
 // otlpAppender is a storage.AppenderV2 that adds samples to a request's batch, validating them as for remote write.
@@ -140,6 +143,7 @@ type otlpAppender struct {
 	// stop ends the conversion. After an error, the converter would go on to build the labels of every other metric.
 	stop context.CancelFunc
 
+	resource      resourceNames // Of the resource that is being converted.
 	rawLabels     []byte
 	usedBytes     int
 	reservedBytes int
@@ -148,7 +152,7 @@ type otlpAppender struct {
 }
 
 // maxTargetInfos limits the number of target_info samples per request. The converter emits one every 2.5 minutes
-// (half of the LookbackDelta in translatorSettings) between a resource's first and last data point, and the client
+// (half of the LookbackDelta in otlpNames) between a resource's first and last data point, and the client
 // controls that range. The limit allows one resource about 17 days.
 const maxTargetInfos = 10_000
 
@@ -172,7 +176,12 @@ func (a *otlpAppender) Append(
 
 	b := &a.req.batch
 	meta := &opts.Metadata
-	a.rawLabels = series.AppendLabels(a.rawLabels[:0], ls)
+	// The help text tells the converter's own series from a sender's metric of the same name.
+	if opts.MetricFamilyName == "target_info" && meta.Help == "Target metadata" {
+		a.rawLabels = a.resource.appendTargetInfo(a.rawLabels[:0], ls)
+	} else {
+		a.rawLabels = a.resource.appendPromoted(a.rawLabels[:0], ls)
+	}
 	s := remotewrite.Series{
 		Samples:    rangeAt(len(b.Samples)),
 		Histograms: rangeAt(len(b.Histograms)),
@@ -401,8 +410,8 @@ type isolator struct {
 // isolationBudget is measured in attributes processed, and corresponds to a few hundred milliseconds.
 const isolationBudget = 1_000_000
 
-func (d *Distributor) newIsolator(ctx context.Context) *isolator {
-	s := &isolator{ctx: ctx, settings: d.translatorSettings(), budget: isolationBudget}
+func newIsolator(ctx context.Context, settings otlptranslator.Settings) *isolator {
+	s := &isolator{ctx: ctx, settings: settings, budget: isolationBudget}
 	s.settings.DisableTargetInfo = true
 	return s
 }

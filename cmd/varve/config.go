@@ -11,6 +11,7 @@ import (
 	"os"
 	"path/filepath"
 	"runtime"
+	"slices"
 	"time"
 
 	"github.com/varvedb/varve/blocks/store"
@@ -263,6 +264,7 @@ func (f *serveCmd) distributorConfig() distributor.Config {
 	c.LateAfter = f.Rules.QueryOffset
 	c.ClusterLabels = withCustom(f.Slots.ClusterLabels, gpu.DefaultConfig().ClusterLabels)
 	c.PromoteResourceAttributes = expandResourceAttributes(f.PromoteResourceAttributes)
+	c.UsedLabels = f.usedLabels()
 	c.RetrySeriesLimit = f.Limits.SeriesRetry
 	c.MaxLabelNamesPerSeries = f.Limits.MaxLabelNamesPerSeries
 	c.MaxLabelNameLength = f.Limits.MaxLabelNameLength
@@ -307,6 +309,13 @@ func (f *serveCmd) bucketStoreConfig() store.Config {
 	// Ingesters assume that queriers see an uploaded block after VisibleAfter, so older block lists must not be used.
 	c.MaxBlockListAge = max(f.Ingester.VisibleAfter-c.SyncInterval, c.SyncInterval)
 	return c
+}
+
+// usedLabels returns a function that lists the labels to which the flags give a meaning for a tenant.
+func (f *serveCmd) usedLabels() func(tenant string) []string {
+	model := f.rulerConfig("").Doctor // Its cluster and node labels include those of --slots.*.
+	common := slices.Concat(model.ClusterLabels, model.NodeLabels, model.RackLabels, model.TeamLabels, model.UserLabels)
+	return func(tenant string) []string { return slices.Concat(common, f.ReplicaLabelsOf(tenant)) }
 }
 
 // expandResourceAttributes replaces the word "default" in --otlp.promote-resource-attributes.

@@ -19,6 +19,7 @@ import (
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/input"
 	"github.com/varvedb/varve/pkg/secret"
+	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/pkg/transport"
 )
 
@@ -87,7 +88,9 @@ type serveCmd struct {
 		MaxInflightBytes units.Base2Bytes `placeholder:"SIZE" help:"Maximum memory used by all in-flight write requests. Further requests are rejected with 503, but tenants that hold less than an equal share may exceed it by a quarter. Must be at least --write.max-body plus three times --write.max-decoded. Defaults to half of --memory.limit, but at most 1GiB, and at least what the largest body needs."`
 	} `embed:"" prefix:"write." group:"Writes"`
 	cli.OutOfRangeFlags
-	PromoteResourceAttributes []string `name:"otlp.promote-resource-attributes" default:"default" placeholder:"NAME" group:"Writes" help:"OTLP resource attributes to promote to labels, such as default,process.pid. The word default stands for host.name, k8s.node.name, slurm.job.id, slurm.job.id.raw and those that Prometheus recommends, such as k8s.container.name. Resources that differ only in other attributes share their series."`
+	PromoteResourceAttributes []string `name:"otlp.promote-resource-attributes" default:"default" placeholder:"NAME" group:"Writes" help:"OTLP resource attributes to promote to labels, such as default,process.pid. The word default stands for host.name, k8s.node.name, slurm.job.id, slurm.job.id.raw and those that Prometheus recommends, such as k8s.container.name. Attributes that spell a configured replica, cluster, node, rack, team or user label are always promoted. Resources that differ only in other attributes share their series."`
+
+	OTLPTranslation tenant.OTLPTranslation `name:"otlp.translation-strategy" default:"UnderscoreEscapingWithSuffixes" placeholder:"STRATEGY" group:"Writes" help:"How the names of OTLP metrics and attributes are translated, as in Prometheus: UnderscoreEscapingWithSuffixes, UnderscoreEscapingWithoutSuffixes, NoUTF8EscapingWithSuffixes or NoTranslation."`
 
 	Limits struct {
 		MaxGlobalSeriesPerTenant int              `default:"0" help:"Maximum number of active series per tenant across the cluster, before replication. Further series are rejected with 400. 0 to disable."`

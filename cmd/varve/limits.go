@@ -17,6 +17,7 @@ func (f *serveCmd) defaultLimits() tenant.Limits {
 		MaxSeries:            f.Limits.MaxGlobalSeriesPerTenant,
 		IngestionRate:        f.Limits.IngestionRate,
 		IngestionBurstSize:   f.Limits.IngestionBurstSize,
+		OTLPTranslation:      f.OTLPTranslation,
 		MaxConcurrentQueries: f.Limits.MaxConcurrentQueries,
 		MaxQueryMemory:       int64(f.Limits.MaxQueryMemory),
 		MaxQueryLength:       f.Limits.MaxQueryLength,

@@ -19,6 +19,8 @@ type Limits struct {
 	IngestionBurstSize int
 	// Relabeling is applied to each series before it is stored.
 	Relabeling Relabeling
+	// OTLPTranslation determines the names of the metrics and labels that arrive by OTLP.
+	OTLPTranslation OTLPTranslation
 
 	// MaxConcurrentQueries limits the queries that run at once on one querier. Further queries are queued.
 	MaxConcurrentQueries int

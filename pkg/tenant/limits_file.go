@@ -143,6 +143,8 @@ func (l *Limits) set(key string, value *yaml.Node) (err error) {
 		l.IngestionBurstSize, err = parseNumber[int](value)
 	case "metric_relabel_configs":
 		l.Relabeling, err = parseRelabeling(value)
+	case "otlp_translation_strategy":
+		err = l.OTLPTranslation.UnmarshalText([]byte(value.Value))
 	case "max_concurrent_queries":
 		l.MaxConcurrentQueries, err = parseNumber[int](value)
 	case "max_query_memory":
