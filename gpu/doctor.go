@@ -75,6 +75,8 @@ type Patient struct {
 
 	ReplicaLabels []string                   // The labels by which its queries are deduplicated.
 	LostMetrics   map[series.Reason][]string // See Spec.Losses.
+
+	ResourceLabels []string // The labels that its OTLP series can get from their resource, including ReplicaLabels.
 }
 
 type gpuField struct {
@@ -135,7 +137,7 @@ func (m *Model) Diagnose(ctx context.Context, query rules.QueryFunc, at time.Tim
 	hasEnded := func(s promql.Series) bool { return value.IsStaleNaN(s.Floats[len(s.Floats)-1].F) }
 	computed = slices.DeleteFunc(computed, hasEnded)
 
-	d.checkReplicas(spec.readers, p.ReplicaLabels)
+	d.checkSenders(spec.readers, p)
 	d.checkJoins(t, rows)
 	d.checkOwners(t)
 	d.checkFaultSources(t, rows)

@@ -1,6 +1,7 @@
 package gpu
 
 import (
+	"context"
 	"fmt"
 	"maps"
 	"slices"
@@ -12,101 +13,123 @@ import (
 	"github.com/prometheus/prometheus/promql"
 
 	"github.com/varvedb/varve/gpu/source"
+	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/rules"
 )
 
-// checkReplicas reports the HA pairs that are not deduplicated, whatever their label is called. Two series come from
+// UnmergedPair describes senders that look like an HA pair, but are not deduplicated.
+type UnmergedPair struct {
+	Labels string // In which their series differ, as in "a and b".
+	Flag   string // Would deduplicate them. It is quoted for a shell, if necessary.
+	GPU    string // The ID of a GPU that both report.
+}
+
+// Problem returns the description for the doctor and the Status page.
+func (p UnmergedPair) Problem() Problem {
+	summary := fmt.Sprintf("Queries count GPUs such as %s twice, because they have series that differ only in %s. "+
+		"Bills and built-in alerts count them once.", p.GPU, p.Labels)
+	fix := fmt.Sprintf("If they come from an HA pair, start Varve with %s, or give that list to "+
+		"--deduplication.tenant-replica-label. Otherwise, scrape each exporter only once.", p.Flag)
+	return Problem{Summary: cliutil.Printable(summary), Fix: cliutil.Printable(fix)}
+}
+
+// UnmergedPairs returns the pairs that Diagnose would report, given the tenant's replica labels.
+func (s *Spec) UnmergedPairs(
+	ctx context.Context, query rules.QueryFunc, at time.Time, replicaLabels []string,
+) ([]UnmergedPair, error) {
+	d := newSenderDoctor(ctx, query, at, &s.cfg)
+	pairs := d.findPairs(s.readers, replicaLabels)
+	return pairs, d.err
+}
+
+// findPairs returns the HA pairs that are not deduplicated, whatever their label is called. Two series come from
 // such a pair if they report the same GPU from the same target at the same time, and differ only in labels that mean
 // nothing to the model and do not come from the exporter.
-func (d *doctor) checkReplicas(readers []source.Reader, configured []string) {
-	checked := map[string]bool{}
+func (d *doctor) findPairs(readers []source.Reader, configured []string) (pairs []UnmergedPair) {
 	for _, from := range readers {
 		if from.Presence == nil {
 			continue
 		}
 		byGPU := d.scrapesByGPU(from.Presence)
 		for _, key := range slices.Sorted(maps.Keys(byGPU)) {
-			example := byGPU[key][0]
-			names := leastDifference(example, byGPU[key][1:])
-			list := strings.Join(names, " and ")
-			if len(names) == 0 || checked[list] {
+			example := byGPU[key][0].Metric
+			differences := concurrentDifferences(byGPU[key])
+			isKnown := func(names []string) bool {
+				return slices.ContainsFunc(pairs, func(p UnmergedPair) bool { return p.Labels == strings.Join(names, " and ") })
+			}
+			if len(differences) == 0 || slices.ContainsFunc(differences, isKnown) {
 				continue
 			}
-			checked[list] = true
-			if d.exporterSetsAny(names, example.Metric) {
-				continue
+			up := d.instant("%s", upOf(example))
+			if i := slices.IndexFunc(differences, func(names []string) bool { return !exporterSetsAny(names, up) }); i >= 0 {
+				pairs = append(pairs, UnmergedPair{
+					Labels: strings.Join(differences[i], " and "),
+					Flag:   replicaFlag(slices.Concat(configured, differences[i])),
+					GPU:    from.Presence.RowOf(example, d.cfg).ID,
+				})
 			}
-			fix := fmt.Sprintf("If they come from an HA pair, start Varve with --deduplication.replica-label=%s, or give "+
-				"that list to --deduplication.tenant-replica-label. Otherwise, scrape each exporter only once.",
-				strings.Join(slices.Concat(configured, names), ","))
-			d.report(fix, "Queries count GPUs such as %s twice, because they have series that differ only in %s.",
-				from.Presence.RowOf(example.Metric, d.cfg).ID, list)
 		}
 	}
+	return pairs
 }
 
-// scrapesByGPU returns the recent scrape times of the first presence metric that shows any GPU. It groups the series by
-// their target, and by all labels that the model reads, such as those of pods and MIG instances.
+// replicaFlag returns the flag that sets some replica labels. Senders choose the names, and operators paste the flag.
+func replicaFlag(names []string) string {
+	list := strings.Join(names, ",")
+	needsQuotes := func(name string) bool { return !model.LegacyValidation.IsValidLabelName(name) }
+	if slices.ContainsFunc(names, needsQuotes) {
+		list = "'" + strings.ReplaceAll(list, "'", `'\''`) + "'"
+	}
+	return "--deduplication.replica-label=" + list
+}
+
+// scrapesByGPU returns the recent scrape times of some GPUs that have several series. It groups the series by all
+// labels that the model reads, such as those of targets, pods and MIG instances.
 func (d *doctor) scrapesByGPU(presence *source.Read) map[string]promql.Matrix {
-	steps := rules.Steps{
-		Start: d.Time.Add(-source.Lookback).UnixMilli(), End: d.Time.UnixMilli(), Interval: time.Minute.Milliseconds(),
+	input, examples := d.repeatedGPUs(presence)
+	if len(examples) == 0 {
+		return nil
+	}
+	for _, name := range append([]string{model.InstanceLabel}, presence.Labels.ID...) {
+		var values []string
+		for _, example := range examples {
+			values = append(values, example.Get(name))
+		}
+		input = append(slices.Clip(input), labels.MustNewMatcher(labels.MatchRegexp, name, rules.AnyOf(sortedSet(values))))
 	}
 	byGPU := map[string]promql.Matrix{}
-	for _, input := range presence.Scan.Inputs {
-		if d.err != nil || len(byGPU) > 0 {
-			break
-		}
-		scrapes, err := d.run(rules.Query{Expr: fmt.Sprintf("timestamp(%s)", input), Steps: steps})
-		if err != nil {
-			d.err = fmt.Errorf("query the scrape times of %s: %w", input, err)
-			break
-		}
-		for _, s := range scrapes {
-			if row := presence.RowOf(s.Metric, d.cfg); row.ShowsGPU() {
-				key := row.String() + upOf(s.Metric).String()
-				byGPU[key] = append(byGPU[key], s)
-			}
+	for _, s := range d.sampleTimes(input, source.Lookback) {
+		if row := presence.RowOf(s.Metric, d.cfg); row.ShowsGPU() {
+			byGPU[row.String()] = append(byGPU[row.String()], s)
 		}
 	}
 	return byGPU
 }
 
-// leastDifference returns the fewest labels in which s differs from another series that was scraped at the same time.
-// The values of the series are scrape times. If one series ends before the other begins, a label has merely changed.
-func leastDifference(s promql.Series, others promql.Matrix) (least []string) {
-	endsBefore := func(a, b promql.Series) bool { return a.Floats[len(a.Floats)-1].F < b.Floats[0].F }
-	for _, other := range others {
-		if endsBefore(s, other) || endsBefore(other, s) {
-			continue
-		}
-		differing := map[string]bool{}
-		compare := func(l labels.Label) {
-			if s.Metric.Get(l.Name) != other.Metric.Get(l.Name) {
-				differing[l.Name] = true
-			}
-		}
-		s.Metric.Range(compare)
-		other.Metric.Range(compare)
-		if least == nil || len(differing) < len(least) {
-			least = slices.Sorted(maps.Keys(differing))
+// repeatedGPUs returns the first presence metric that shows any GPU, and examples from each cluster of the GPUs for
+// which it has several series.
+func (d *doctor) repeatedGPUs(presence *source.Read) (rules.Selector, []labels.Labels) {
+	jobLabels := append([]string{model.JobLabel}, d.cfg.ClusterLabels...)
+	showsNoGPU := func(s promql.Series) bool { return !presence.RowOf(s.Metric, d.cfg).ShowsGPU() }
+	for _, input := range presence.Scan.Inputs {
+		groups := d.largestGroups(input, source.Lookback, jobLabels, presence.Schema.Names)
+		if groups = slices.DeleteFunc(groups, showsNoGPU); len(groups) > 0 {
+			return input, examplesAmong(groups)
 		}
 	}
-	return least
+	return nil, nil
 }
 
-// exporterSetsAny reports whether one of some labels is known to come from the exporter of a series. The labels that
-// Prometheus adds are on the target's up as well.
-func (d *doctor) exporterSetsAny(names []string, ls labels.Labels) bool {
-	up := d.instant("%s", upOf(ls))
-	isAbsent := func(name string) bool {
-		return !slices.ContainsFunc(up, func(s promql.Series) bool { return s.Metric.Has(name) })
+// exporterSetsAny reports whether one of some labels is known to come from a target's exporter. The labels that
+// tell Prometheus servers apart tell the target's series of up apart as well.
+func exporterSetsAny(names []string, up promql.Matrix) bool {
+	isConstant := func(name string) bool {
+		return !slices.ContainsFunc(up, func(s promql.Series) bool { return s.Metric.Get(name) != up[0].Metric.Get(name) })
 	}
-	return len(up) > 0 && slices.ContainsFunc(names, isAbsent)
+	return len(up) > 0 && slices.ContainsFunc(names, isConstant)
 }
 
 // upOf selects the metric up of the target from which a series was scraped.
 func upOf(ls labels.Labels) rules.Selector {
-	return append(rules.Named("up"),
-		labels.MustNewMatcher(labels.MatchEqual, model.JobLabel, ls.Get(model.JobLabel)),
-		labels.MustNewMatcher(labels.MatchEqual, model.InstanceLabel, ls.Get(model.InstanceLabel)))
+	return slices.Concat(rules.Named("up"), equalTo(ls, model.JobLabel, model.InstanceLabel))
 }

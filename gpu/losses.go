@@ -18,6 +18,7 @@ import (
 const (
 	metricLostInputs     = source.ModelPrefix + "model_lost_inputs"     // 1 for each Loss.
 	metricRefusedResults = source.ModelPrefix + "model_refused_results" // Samples, by reason.
+	metricUnmergedPairs  = source.ModelPrefix + "model_unmerged_pairs"  // 1 for each UnmergedPair.
 )
 
 // Loss describes inputs of the model that reach Varve, but are not stored.
@@ -115,25 +116,33 @@ func (l Loss) problem() Problem {
 }
 
 // Unstored holds the metrics that say what the store has refused, by name. A full store would refuse them too, so they
-// exist only in memory, for the model's rules at one live step.
+// exist only in memory, for the model's rules at one live step. So do findings that only an alert needs.
 type Unstored map[string]promql.Matrix
 
 // NewUnstored returns the metrics for the step t, given the lost inputs and the model's own refused results.
 func NewUnstored(t int64, losses []Loss, refused *series.Rejections) Unstored {
-	u := Unstored{metricLostInputs: nil, metricRefusedResults: nil}
-	add := func(name string, v int, ls map[string]string) {
-		ls[model.MetricNameLabel] = name
-		points := []promql.FPoint{{T: t, F: float64(v)}}
-		u[name] = append(u[name], promql.Series{Metric: rules.LabelsFromMap(ls), Floats: points})
-	}
+	u := Unstored{metricLostInputs: nil, metricRefusedResults: nil, metricUnmergedPairs: nil}
 	for _, l := range losses {
-		add(metricLostInputs, 1,
+		u.add(t, metricLostInputs, 1,
 			map[string]string{"source": l.Source, "reason": string(l.Reason), "metrics": l.Examples(), "effect": l.Effect()})
 	}
 	refused.Each(func(reason series.Reason, n int) {
-		add(metricRefusedResults, n, map[string]string{"reason": string(reason)})
+		u.add(t, metricRefusedResults, n, map[string]string{"reason": string(reason)})
 	})
 	return u
+}
+
+// AddPairs adds the unmerged pairs of the step t.
+func (u Unstored) AddPairs(t int64, pairs []UnmergedPair) {
+	for _, p := range pairs {
+		u.add(t, metricUnmergedPairs, 1, map[string]string{"differing": p.Labels, "flag": p.Flag})
+	}
+}
+
+func (u Unstored) add(t int64, name string, v int, ls map[string]string) {
+	ls[model.MetricNameLabel] = name
+	points := []promql.FPoint{{T: t, F: float64(v)}}
+	u[name] = append(u[name], promql.Series{Metric: rules.LabelsFromMap(ls), Floats: points})
 }
 
 // NamedIn reports whether some PromQL names any of the metrics.

@@ -74,7 +74,7 @@ func PageMetrics() []string {
 
 // doctorMetrics are read by the doctor, besides the model's inputs. They omit the metrics in the list unread: the hint
 // that Varve does not read an exporter is no reason to store its metrics.
-var doctorMetrics = []string{"up", outofrange.MetricName}
+var doctorMetrics = []string{"up", metricTargetInfo, outofrange.MetricName}
 
 // NeededMetrics returns the sorted names of all metrics that the GPU features need from senders, and of those that some
 // further groups read, with their aliases.

@@ -58,6 +58,6 @@ func TestAlertsAreDocumented(t *testing.T) {
 	maps.DeleteFunc(names, func(_ string, needsNothing bool) bool { return !needsNothing })
 	assert.Equal(t, []string{
 		"GPUClusterSilent", "GPUInputsLost", "GPUMissing", "GPUNodeIncomplete", "GPUNodeSilent", "GPUResultsRefused",
-		"GPUSourceFailing",
+		"GPUSourceFailing", "HAPairNotDeduplicated",
 	}, slices.Sorted(maps.Keys(names)))
 }

@@ -109,6 +109,8 @@ type Options struct {
 	Tenants func(context.Context) ([]string, error)
 	// OtherTenants returns the other active tenants that the credential of ctx may read, for diagnoses.
 	OtherTenants func(ctx context.Context, tenant string) []string
+	// ResourceLabels, if set, returns the labels that OTLP series can get from their resource, for diagnoses.
+	ResourceLabels func(tenant string) []string
 	// Ingestion, if set, returns the status of each distributor. The result may be valid in spite of an error.
 	Ingestion func(ctx context.Context, tenant string) ([]*clusterpb.IngestionStatusResponse, error)
 	// Reload makes all processes that query or write, including this one, list the tenant's blocks and fences again.

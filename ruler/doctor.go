@@ -31,14 +31,9 @@ func (r *Ruler) serveDoctor(w http.ResponseWriter, req *http.Request, tenant str
 		return err
 	}
 	status := r.clusterStatus(ctx, tenant)
-	patient := gpu.Patient{
-		OtherTenants:  r.opts.OtherTenants(ctx, tenant),
-		ReplicaLabels: r.opts.ReplicaLabels(tenant),
-		LostMetrics:   r.lostMetrics(ctx, tenant),
-	}
-	for _, g := range status.Groups {
-		patient.Sources += g.Sources // The tenant's descriptions of exporters. Only the GPU model's group has any.
-	}
+	patient := r.patient(tenant, status)
+	patient.OtherTenants = r.opts.OtherTenants(ctx, tenant)
+	patient.LostMetrics = r.lostMetrics(ctx, tenant)
 	diagnosis, err := model.Diagnose(ctx, r.opts.Query, time.UnixMilli(at), patient)
 	if err != nil {
 		return err

@@ -104,6 +104,7 @@ func (k modelKind) start(ctx context.Context, r *runner, env *rules.Env) (contex
 	d := &modelDriver{runner: r, recorder: gpu.NewRecorder(k.Spec, opts), pruner: pruner{ruler: r.ruler}}
 	d.workloadAlerts = r.ruler.model.NewWorkloadAlerts()
 	d.partners = r.ruler.model.NewHAPartners(r.ruler.opts.ReplicaLabels(r.tenant))
+	d.unmerged = pairWatch{replicaLabels: r.ruler.opts.ReplicaLabels(r.tenant), log: r.log}
 	env.Query = d.query
 	// Later rules of the same step may read these results, so the pruner must learn of their metrics.
 	env.Append = func(ctx context.Context, rule *rules.Rule, m promql.Matrix) error {
@@ -127,6 +128,7 @@ type modelDriver struct {
 	pruner         pruner
 	workloadAlerts *gpu.WorkloadAlerts
 	partners       *gpu.HAPartners
+	unmerged       pairWatch
 	unstored       gpu.Unstored // Of the current step.
 
 	// The outcome of the last step.
@@ -213,6 +215,8 @@ func (m *modelDriver) eval(ctx context.Context, d *definition, step rules.Steps)
 		return append(errs, m.evaluator.EvalEmpty(ctx, step)...)
 	}
 	m.partnersErr = m.partners.Record(ctx, m.pruner.query, step, m.storeResults)
+	m.unmerged.check(ctx, spec, m.pruner.query, time.UnixMilli(step.Start))
+	m.unstored.AddPairs(step.Start, m.unmerged.pairs)
 	m.pruner.list(ctx, step.Start) // The step may have recorded a new metric.
 	errs = append(errs, m.evaluator.Eval(ctx, step)...)
 	if err := m.workloadAlerts.Record(ctx, m.ruler.query, step, m.evaluator.States, m.storeResults); err != nil {
@@ -272,6 +276,9 @@ func (m *modelDriver) resume(c checkpoint, first bool) {
 
 func (m *modelDriver) describe(s *groupStatus) {
 	s.Inactive = m.inactive
+	if m.unmerged.err != nil {
+		s.warning = "HAPairNotDeduplicated may be out of date: " + m.unmerged.err.Error()
+	}
 	if m.partnersErr != nil {
 		s.warning = "HAServerSilent cannot fire: " + m.partnersErr.Error()
 	}

@@ -154,6 +154,8 @@ func withCustom(configured, defaults []string) []string {
 }
 
 func (s *server) initRuler() (err error) {
+	writes := s.flags.distributorConfig()
+	writes.Limits = s.limits
 	options := ruler.Options{
 		Bucket:        s.bucket,
 		Catalog:       s.catalog,
@@ -172,6 +174,7 @@ func (s *server) initRuler() (err error) {
 		OtherTenants:  s.otherTenants,
 		Ingestion:     s.ingestionStatuses,
 	}
+	options.ResourceLabels = writes.ResourceLabels
 	if s.distributor != nil {
 		options.Write = s.writeRuleResults
 	}

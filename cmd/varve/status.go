@@ -15,6 +15,7 @@ import (
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/proto/clusterpb"
+	"github.com/varvedb/varve/querier"
 )
 
 func respond(w http.ResponseWriter, data any) {
@@ -43,7 +44,8 @@ func (s *server) serveSession(w http.ResponseWriter, r *http.Request) {
 }
 
 // serveTenantStatus reports a tenant's limits, its retention rules, what it has in the bucket, and the samples that
-// were rejected as too old, along with what the distributors have recently accepted and rejected.
+// were rejected as too old, along with what the distributors have recently accepted and rejected, and what is
+// wrong with the senders' labels.
 func (s *server) serveTenantStatus(w http.ResponseWriter, r *http.Request) {
 	name, _ := tenant.FromContext(r.Context()) // The route's policy guarantees one.
 	withSizes, err := strconv.ParseBool(cmp.Or(r.FormValue("sizes"), "false"))
@@ -78,6 +80,16 @@ func (s *server) serveTenantStatus(w http.ResponseWriter, r *http.Request) {
 	status["ingestion"] = ingestion
 	if len(ingestion.otlpRejections) > 0 {
 		status["otlpRejections"] = ingestion.otlpRejections
+	}
+
+	// Like the doctor's, these queries must not make a metric seem to be in use.
+	unrecordedCtx := querier.WithRequestOptions(r.Context(), querier.RequestOptions{Unrecorded: true})
+	problems, err := s.ruler.SenderProblems(unrecordedCtx, name)
+	if len(problems) > 0 {
+		status["senderProblems"] = problems
+	}
+	if err != nil {
+		status["senderProblemsError"] = err.Error()
 	}
 
 	if others := s.otherTenants(r.Context(), name); len(others) > 0 {

@@ -140,3 +140,16 @@ groups:
             The server {{ $labels.server }} of an HA pair{{ with $labels.cluster }} in {{ . }}{{ end }} has stopped
             sending samples.
           action: Check that Prometheus and its remote write. Until it is back, nothing fills the other server's gaps.
+      # The series is in the ruler's memory, and absent at a step that has failed, which keep_firing_for bridges.
+      - alert: HAPairNotDeduplicated
+        expr: varve:gpu_model_unmerged_pairs
+        for: 5m
+        keep_firing_for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            Queries count GPUs twice, because they have series that differ only in {{ $labels.differing }}. Bills and
+            built-in alerts count them once.
+          action: >-
+            If they come from an HA pair, start Varve with {{ $labels.flag }}. Otherwise, scrape each exporter only
+            once.

@@ -62,6 +62,24 @@ tests:
               action: >-
                 Check that Prometheus and its remote write. Until it is back, nothing fills the other server's gaps.
 
+  - name: a pair that is not deduplicated alerts with its flag
+    interval: 1m
+    input_series:
+      - {series: 'varve:gpu_model_unmerged_pairs{differing="replica", flag="--flag=replica"}', values: 1x10}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: HAPairNotDeduplicated}
+      - eval_time: 5m
+        alertname: HAPairNotDeduplicated
+        exp_alerts:
+          - exp_labels: {severity: warning, differing: replica, flag: --flag=replica}
+            exp_annotations:
+              summary: >-
+                Queries count GPUs twice, because they have series that differ only in replica. Bills and built-in
+                alerts count them once.
+              action: >-
+                If they come from an HA pair, start Varve with --flag=replica. Otherwise, scrape each exporter only
+                once.
+
   - name: only a storm of corrected errors alerts
     interval: 1m
     input_series:

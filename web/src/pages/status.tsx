@@ -18,6 +18,8 @@ interface TenantStatus {
   tooOld?: { samples: number; minTime: number; maxTime: number; lastRejected: number };
   tooOldError?: string;
   otlpRejections?: string[];
+  senderProblems?: Problem[];
+  senderProblemsError?: string;
   ingestion: { samplesPerSecond: number; rejected: { reason: string; samples: number; example: string }[] };
   ingestionError?: string;
   resolutions: { seconds: number; blocks: number; bytes?: number; from: number; to: number }[];
@@ -53,6 +55,7 @@ export function StatusPage() {
     <>
       <PageHeader title="Status" below={facts.filter(Boolean).join(" · ")} />
       {tenant.data && <TooOld {...tenant.data} />}
+      {tenant.data && <SenderProblems {...tenant.data} />}
       {tenant.data && <Ingestion {...tenant.data} />}
       <Doctor />
       <Cardinality maxSeries={tenant.data?.limits.max_series} />
@@ -99,6 +102,19 @@ function TooOld({ tooOld, tooOldError }: TenantStatus) {
   );
 }
 
+function SenderProblems({ senderProblems = [], senderProblemsError }: TenantStatus) {
+  return (
+    <>
+      {senderProblems.map(({ summary, fix }) => (
+        <Notice key={summary} tone="bad">
+          {summary} {fix}
+        </Notice>
+      ))}
+      {senderProblemsError && <Notice tone="warning">Cannot check the senders' labels: {senderProblemsError}</Notice>}
+    </>
+  );
+}
+
 function Ingestion({ ingestion, ingestionError, otlpRejections }: TenantStatus) {
   return (
     <>
@@ -138,11 +154,16 @@ function Ingestion({ ingestion, ingestionError, otlpRejections }: TenantStatus) 
   );
 }
 
+interface Problem {
+  summary: string;
+  fix: string;
+}
+
 /** See gpu/doctor.go. */
 interface Diagnosis {
   exporters: { name: string; gpus: number }[];
   alerts: { alert: string; status: string; lacks: string[] }[];
-  problems: { summary: string; fix: string }[];
+  problems: Problem[];
 }
 
 /** The doctor reads every GPU's series, so for a larger fleet it runs only on request. */

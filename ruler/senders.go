@@ -1,0 +1,70 @@
+package ruler
+
+import (
+	"context"
+	"log/slog"
+	"slices"
+	"time"
+
+	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/rules"
+)
+
+// sendersTimeout keeps the checks of senders from holding up the Status page, or the alerts of the GPU model.
+const sendersTimeout = 10 * time.Second
+
+// SenderProblems returns those of the doctor's findings that come from how a tenant's senders label their series. They
+// are cheap enough to look for in a fleet of any size. After an error, the result is valid but may be incomplete.
+func (r *Ruler) SenderProblems(ctx context.Context, tenant string) ([]gpu.Problem, error) {
+	ctx, cancel := context.WithTimeout(ctx, sendersTimeout)
+	defer cancel()
+	slot := r.diagnoses.Request(fair.Reader(ctx))
+	defer slot.Release()
+	if err := slot.Wait(ctx); err != nil {
+		return nil, err
+	}
+	model, err := r.doctorModel()
+	if err != nil {
+		return nil, err
+	}
+	return model.CheckSenders(ctx, r.opts.Query, r.opts.Now(), r.patient(tenant, r.clusterStatus(ctx, tenant)))
+}
+
+// patient describes a tenant's settings to the doctor.
+func (r *Ruler) patient(tenant string, status tenantStatus) gpu.Patient {
+	p := gpu.Patient{ReplicaLabels: r.opts.ReplicaLabels(tenant)}
+	if r.opts.ResourceLabels != nil {
+		p.ResourceLabels = r.opts.ResourceLabels(tenant)
+	}
+	for _, g := range status.Groups {
+		p.Sources += g.Sources // The tenant's descriptions of exporters. Only the GPU model's group has any.
+	}
+	return p
+}
+
+// pairWatch looks for HA pairs that are not deduplicated, at each step of a tenant's GPU model.
+type pairWatch struct {
+	replicaLabels []string
+	log           *slog.Logger
+
+	pairs []gpu.UnmergedPair // Of the last check that has succeeded.
+	err   error              // Of the last check. It does not fail the step.
+}
+
+// check updates w.pairs, and logs those that are new.
+func (w *pairWatch) check(ctx context.Context, spec *gpu.Spec, query rules.QueryFunc, at time.Time) {
+	ctx, cancel := context.WithTimeout(ctx, sendersTimeout)
+	defer cancel()
+	pairs, err := spec.UnmergedPairs(ctx, query, at, w.replicaLabels)
+	if w.err = err; err != nil {
+		return
+	}
+	for _, p := range pairs {
+		if !slices.ContainsFunc(w.pairs, func(known gpu.UnmergedPair) bool { return known.Labels == p.Labels }) {
+			problem := p.Problem()
+			w.log.Warn("HA pair is not deduplicated", "problem", problem.Summary, "fix", problem.Fix)
+		}
+	}
+	w.pairs = pairs
+}
