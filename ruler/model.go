@@ -228,11 +228,11 @@ func (m *modelDriver) eval(ctx context.Context, d *definition, step rules.Steps)
 func (m *modelDriver) record(ctx context.Context, spec *gpu.Spec, step rules.Steps) (active bool, _ error) {
 	m.recorder.Update(spec)
 	// If a correction has changed recent steps, continue from its state instead of the recorder's own.
-	if err := m.recorder.Follow(ctx, m.ruler.query, step.Start); err != nil {
+	if err := m.recorder.Follow(ctx, rules.QueryFunc(m.ruler.query).AsInternal(), step.Start); err != nil {
 		return false, err
 	}
 	m.pruner.list(ctx, step.Start)
-	return m.recorder.Record(ctx, m.pruner.query, step, m.storeResults)
+	return m.recorder.Record(ctx, rules.QueryFunc(m.pruner.query).AsInternal(), step, m.storeResults)
 }
 
 func isRejection(err error) bool { return errors.As(err, new(*series.Rejections)) }
