@@ -1,0 +1,194 @@
+package e2e
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"net/http"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/pkg/remotewrite"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// labelFlood describes the series of a runaway label. Each metric gets that many for each replica.
+type labelFlood struct {
+	metrics []string
+	series  int
+	gpus    int    // It affects the first GPUs. With 0, it is an application's.
+	label   string // The default is "pod".
+	padding int    // Further bytes in each value.
+	tenant  string
+	isPair  bool
+	flags   []string
+}
+
+const floodFleet = 16 // The least number of GPUs.
+
+var floodGPUMetrics = []string{
+	"DCGM_FI_DEV_GPU_UTIL", "DCGM_FI_DEV_GPU_TEMP", "DCGM_FI_DEV_POWER_USAGE", "DCGM_FI_DEV_FB_USED",
+	"DCGM_FI_DEV_XID_ERRORS",
+}
+
+// A store with 512 MiB and default flags gets a flood, until its limits refuse it. Then the GPU 9 falls off the bus,
+// which dcgm-exporter reports in a new series.
+func TestXIDPagesDuringFlood(t *testing.T) {
+	skipIfShort(t)
+	t.Parallel()
+	utilization := floodGPUMetrics[:1]
+	app := []string{"app_requests_total"}
+	limited := []string{"--limits.max-global-series-per-tenant=50000"}
+	for name, f := range map[string]labelFlood{
+		"one GPU":                   {metrics: utilization, series: 100_000, gpus: 1},
+		"all GPUs":                  {metrics: utilization, series: 100_000, gpus: floodFleet},
+		"all GPUs of a large fleet": {metrics: utilization, series: 100_000, gpus: 128},
+		"an application":            {metrics: app, series: 700_000},
+		"one GPU with max_series":   {metrics: floodGPUMetrics, series: 40_000, gpus: 1, flags: limited},
+		"all metrics of an HA pair": {metrics: floodGPUMetrics, series: 30_000, gpus: floodFleet, isPair: true},
+		"long values":               {metrics: floodGPUMetrics, series: 15_000, gpus: 1, label: "namespace", padding: 1900},
+		"the ID of a GPU":           {metrics: floodGPUMetrics, series: 40_000, gpus: 1, label: "UUID"},
+		"another tenant":            {metrics: app, series: 700_000, tenant: "other"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s := startVarve(t, t.TempDir(), append(f.flags, "--gpu.model", "--memory.limit=512MiB")...)
+			// scrapeUntil sends the fleet and the flood every 30 seconds.
+			var next, failedAt time.Time
+			refused := 0
+			scrapeUntil := func(condition string, holds func() bool) {
+				waitFor(t, condition, func() bool {
+					if time.Now().After(next) {
+						next = time.Now().Add(30 * time.Second)
+						f.sendFleet(s, !failedAt.IsZero())
+						refused += f.send(s.withTenant(f.tenant))
+					}
+					return holds()
+				})
+			}
+			// The model must know the GPUs before the flood, and have read the flood before the fault.
+			f.sendFleet(s, false)
+			floodStart := time.Now().Truncate(time.Minute).Add(time.Minute)
+			time.Sleep(time.Until(floodStart.Add(time.Second)))
+			scrapeUntil("the model has read the flood", func() bool {
+				return len(s.instant(fmt.Sprint("varve:gpu_model_timestamp_seconds > ", floodStart.Unix()), time.Now())) > 0
+			})
+			require.Positive(t, refused)
+
+			failedAt = time.Now()
+			f.sendFleet(s, true)
+			var firingSince time.Time
+			scrapeUntil("XID 79 pages", func() bool {
+				firingSince = s.firingSince("GPULost")
+				return !firingSince.IsZero()
+			})
+			// Without a flood, the alert fires at the first step after the sample.
+			firstStep := failedAt.Truncate(time.Minute).Add(time.Minute)
+			require.WithinRange(t, firingSince, firstStep, firstStep.Add(time.Minute))
+		})
+	}
+}
+
+func (f labelFlood) replicas() []string {
+	if f.isPair {
+		return []string{"a", "b"}
+	}
+	return []string{""}
+}
+
+// addFloodSeries adds a sample of a GPU, or of an application if gpu is negative. changes has further labels.
+func addFloodSeries(e *remotewrite.Encoder, metric string, gpu int, v float64, changes map[string]string) {
+	ls := map[string]string{"__name__": metric}
+	if gpu >= 0 {
+		node := fmt.Sprint("n", gpu/8)
+		ls = map[string]string{
+			"__name__": metric, "UUID": fmt.Sprintf("GPU-%036x", 0xa00+gpu), "gpu": fmt.Sprint(gpu % 8), "Hostname": node,
+			"instance": node + ":9400", "job": "dcgm", "namespace": "ml", "pod": fmt.Sprint("train-", gpu),
+		}
+	}
+	maps.Copy(ls, changes)
+	var pairs []string
+	for name, value := range ls {
+		if value != "" {
+			pairs = append(pairs, name, value)
+		}
+	}
+	e.Series(series.FromStrings(pairs...))
+	e.Sample(0, time.Now().UnixMilli(), v)
+}
+
+// floodReading returns a value that changes with time, and that is no fault.
+func floodReading(metric string) float64 {
+	if strings.Contains(metric, "XID") {
+		return 0
+	}
+	return 40 + float64(time.Now().Unix()%200)/10
+}
+
+// sendFleet sends the series that the GPUs have without the flood. All must be stored.
+func (f labelFlood) sendFleet(s *server, hasFailed bool) {
+	e := remotewrite.NewEncoder(remotewrite.Protocol1)
+	for _, replica := range f.replicas() {
+		for gpu := range max(floodFleet, f.gpus) {
+			for _, metric := range floodGPUMetrics {
+				own := map[string]string{"prometheus_replica": replica}
+				if hasFailed && gpu == 9 && strings.Contains(metric, "XID") {
+					own["err_code"] = "79"
+					addFloodSeries(e, metric, gpu, 79, own)
+				} else {
+					addFloodSeries(e, metric, gpu, floodReading(metric), own)
+				}
+			}
+		}
+	}
+	code, text := s.post(remotewrite.Protocol1, e.Snappy())
+	require.Equal(s.t, http.StatusNoContent, code, text)
+}
+
+// send sends one scrape of the flood without retries, and returns how many of its requests were refused.
+func (f labelFlood) send(s *server) (refused int) {
+	const batch = 1000
+	padding := strings.Repeat("x", f.padding)
+	for _, replica := range f.replicas() {
+		for first := 0; first < f.series; first += batch {
+			e := remotewrite.NewEncoder(remotewrite.Protocol1)
+			for i := first; i < first+batch; i++ {
+				gpu := -1
+				if f.gpus > 0 {
+					gpu = i % f.gpus
+				}
+				changes := map[string]string{
+					"prometheus_replica": replica, cmp.Or(f.label, "pod"): fmt.Sprintf("request-%08x%s", i, padding),
+				}
+				for _, metric := range f.metrics {
+					addFloodSeries(e, metric, gpu, floodReading(metric), changes)
+				}
+			}
+			if code, _ := s.post(remotewrite.Protocol1, e.Snappy()); code != http.StatusNoContent {
+				refused++
+			}
+		}
+	}
+	return refused
+}
+
+// firingSince returns the step at which an alert became active, or the zero time unless it is firing.
+func (s *server) firingSince(name string) time.Time {
+	var data struct {
+		Alerts []struct {
+			Labels   map[string]string
+			State    string
+			ActiveAt time.Time
+		}
+	}
+	mustUnmarshal(s.t, s.get("/api/v1/alerts", nil).Data, &data)
+	for _, a := range data.Alerts {
+		if a.Labels["alertname"] == name && a.State == "firing" {
+			return a.ActiveAt
+		}
+	}
+	return time.Time{}
+}
