@@ -533,8 +533,10 @@ func (d *doctor) checkCrowded(devices []*inventory.Device) {
 	if len(crowded) == 0 {
 		return
 	}
-	d.report("Find the label that keeps taking new values, and correct the exporter or its relabeling.",
-		"The model ignores the workload labels of GPUs with more than %d workloads. It has found %d, such as %s on %s.",
+	d.report("Find the label that keeps taking new values, and correct the exporter or its relabeling. If the "+
+		"workloads are real, raise --memory.limit.",
+		"The model ignores the workload labels of GPUs with more than %d workloads, or more than its memory holds. It "+
+			"has found %d, such as %s on %s.",
 		inventory.MaxClaims, len(crowded), crowded[0].ID, crowded[0].Node)
 }
 
