@@ -34,6 +34,8 @@ type Config struct {
 	Evaluates bool
 	// MaxConcurrent limits the queries of rules that run at once.
 	MaxConcurrent int
+	// GroupMemory limits the bytes that the stored groups of all tenants take in this process. Zero means no limit.
+	GroupMemory int64
 	// PollInterval is how often the stored groups, the late samples and the tenants are listed.
 	PollInterval time.Duration
 	// EnableAdminAPI allows backfills that replace series.

@@ -163,7 +163,7 @@ func (r *Ruler) getGroup(w http.ResponseWriter, req *http.Request, tenant string
 	if err != nil {
 		return err
 	}
-	spec, err := stored[0].spec()
+	spec, err := r.source.spec(req.Context(), stored[0])
 	if err != nil {
 		return series.Errorf(series.Unavailable, "%w", err)
 	}
@@ -177,16 +177,50 @@ func (r *Ruler) getGroups(w http.ResponseWriter, req *http.Request, tenant strin
 	if err != nil {
 		return err
 	}
-	byNamespace := map[text][]groupSpec{}
 	for _, e := range found {
-		spec, err := e.spec()
-		if err != nil {
+		if mayBeBroken := e.readErr != nil || (e.parseErr != nil && e.needs == 0); !mayBeBroken {
+			continue
+		}
+		if _, err := r.source.spec(req.Context(), e); err != nil {
 			return series.Errorf(series.Unavailable, "%w", err)
 		}
-		namespace := text(e.stored.Namespace)
-		byNamespace[namespace] = append(byNamespace[namespace], spec)
 	}
-	return respondYAML(w, byNamespace)
+	if len(found) == 0 {
+		return respondYAML(w, map[text][]groupSpec{})
+	}
+	w.Header().Set("Content-Type", "application/yaml")
+	if err := r.source.writeListing(req.Context(), w, found); err != nil {
+		r.opts.Logger.Debug("failed to send rule groups", "tenant", tenant, "err", err)
+		panic(http.ErrAbortHandler) // A truncated listing must not end normally.
+	}
+	return nil
+}
+
+// writeListing writes a YAML mapping from namespaces to their groups. It encodes one group at a time, because all
+// together may not fit in memory.
+func (s *source) writeListing(ctx context.Context, w io.Writer, entries []*entry) error {
+	slices.SortStableFunc(entries, func(a, b *entry) int { return cmp.Compare(a.stored.Namespace, b.stored.Namespace) })
+	for i, e := range entries {
+		spec, err := s.spec(ctx, e)
+		if err != nil {
+			return err
+		}
+		encoded, err := yaml.Marshal(map[text][]groupSpec{text(e.stored.Namespace): {spec}})
+		if err != nil {
+			return err
+		}
+		if i > 0 && entries[i-1].stored.Namespace == e.stored.Namespace {
+			// Continue the list by dropping the key. That takes one line, but a long key is followed by a colon on the next.
+			_, encoded, _ = bytes.Cut(encoded, []byte("\n"))
+			if encoded[0] == ':' {
+				encoded[0] = ' '
+			}
+		}
+		if _, err := w.Write(encoded); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 func respondYAML(w http.ResponseWriter, result any) error {
@@ -199,13 +233,19 @@ func respondYAML(w http.ResponseWriter, result any) error {
 	return nil
 }
 
-// spec returns the current content of a stored group.
-func (e *entry) spec() (groupSpec, error) {
+// spec returns the current content of a stored group, even if there is no room to load it.
+func (s *source) spec(ctx context.Context, e *entry) (_ groupSpec, err error) {
 	if e.readErr != nil {
 		return groupSpec{}, e.readErr
 	}
+	stored := e.stored
+	if e.needs > 0 {
+		if stored, err = s.readGroup(ctx, e.key); err != nil {
+			return groupSpec{}, fmt.Errorf("read stored rule group %s: %w", groupsPrefix+e.key, err)
+		}
+	}
 	var file fileSpec
-	if err := yaml.Unmarshal([]byte(e.stored.File), &file); err != nil || len(file.Groups) != 1 {
+	if err := yaml.Unmarshal([]byte(stored.File), &file); err != nil || len(file.Groups) != 1 {
 		return groupSpec{}, fmt.Errorf("stored rule group %s is corrupt", groupsPrefix+e.key)
 	}
 	return file.Groups[0], nil
@@ -242,10 +282,10 @@ func (r *Ruler) setGroup(w http.ResponseWriter, req *http.Request, tenant string
 	if err != nil {
 		return err
 	}
-	if err := r.source.sync(req.Context(), tenant); err != nil {
+	if err := r.source.sync(req.Context(), allTenants); err != nil { // They share the memory.
 		return err
 	}
-	if err := r.checkUpload(req.Context(), tenant, group); err != nil {
+	if err := r.checkUpload(req.Context(), tenant, s, group); err != nil {
 		return err
 	}
 
@@ -304,6 +344,9 @@ func (r *Ruler) parseGroup(namespace string, body []byte) (s storedGroup, _ *rul
 	if !validName(string(spec.Name)) {
 		return s, nil, invalid(`group name must be at most %d bytes of UTF-8, and not ".", ".." or "/"`, maxNameLength)
 	}
+	if err := checkExpressions(spec.groupSpec, r.cfg.GroupMemory); err != nil {
+		return s, nil, err
+	}
 
 	file, err := yaml.Marshal(fileSpec{Groups: []groupSpec{spec.groupSpec}})
 	if err != nil {
@@ -322,41 +365,32 @@ func (r *Ruler) parseGroup(namespace string, body []byte) (s storedGroup, _ *rul
 // position matches the lines and columns in an error such as `5:11: group "g", rule 1`.
 var position = regexp.MustCompile(`(?:\d+:\d+: )+([gG]roup)`)
 
-// maxTenantBytes limits the memory of a tenant's stored groups, which every ruler holds.
-const maxTenantBytes = 2 * rules.MaxBytes
-
-// checkUpload returns an error unless the client may store g, and remove the group that g replaces.
-func (r *Ruler) checkUpload(ctx context.Context, tenant string, g *rules.Group) error {
+// checkUpload returns an error unless the client may store s, whose group is g, and remove the one that it replaces.
+func (r *Ruler) checkUpload(ctx context.Context, tenant string, s storedGroup, g *rules.Group) error {
 	files, objects := r.source.entries(tenant)
 	isSame := func(e *entry) bool {
 		return slices.ContainsFunc(e.groups, func(o *rules.Group) bool { return o.File == g.File && o.Name == g.Name })
 	}
-	total := g.Bytes
-	affected := []*rules.Group{g}
-	for _, e := range objects {
-		if isSame(e) {
-			affected = append(affected, e.groups...)
-		} else if len(e.groups) > 0 {
-			total += e.groups[0].Bytes // An object holds one group.
-		}
+	key := groupID(tenant, s.Namespace, s.Name)
+	replaced := &entry{}
+	if i := slices.IndexFunc(objects, func(e *entry) bool { return e.key == key }); i >= 0 {
+		replaced = objects[i]
 	}
-	if err := authorize(ctx, affected...); err != nil {
+	if err := authorize(ctx, append([]*rules.Group{g}, replaced.groups...)...); err != nil {
 		return err
 	}
 
 	switch l := r.opts.Limits.For(tenant); {
-	case total > maxTenantBytes:
-		return invalid("the tenant's stored groups would take %d bytes once parsed, limit is %d", total, maxTenantBytes)
 	case slices.ContainsFunc(files, isSame):
 		return fixedError(g.File)
 	case g.Interval < min(l.MinRuleInterval, r.cfg.Interval): // The default interval is always allowed.
 		return invalid("group has the interval %s, but min_rule_interval is %s", g.Interval, l.MinRuleInterval)
 	case l.MaxRulesPerGroup > 0 && len(g.Rules) > l.MaxRulesPerGroup:
 		return invalid("group has %d rules, but max_rules_per_group is %d", len(g.Rules), l.MaxRulesPerGroup)
-	case l.MaxRuleGroups > 0 && len(objects) >= l.MaxRuleGroups && !slices.ContainsFunc(objects, isSame):
+	case l.MaxRuleGroups > 0 && len(objects) >= l.MaxRuleGroups && replaced.key == "":
 		return invalid("tenant has %d stored groups, and max_rule_groups is %d", len(objects), l.MaxRuleGroups)
 	}
-	return nil
+	return r.source.memory().checkUpload(tenant, replaced, &entry{stored: s, groups: []*rules.Group{g}})
 }
 
 func (r *Ruler) deleteGroups(w http.ResponseWriter, req *http.Request, tenant string) error {

@@ -98,7 +98,8 @@ func New(cfg Config, opts Options) (_ *Ruler, err error) {
 		tenants: map[string]bool{},
 		ready:   make(chan struct{}),
 		source: &source{
-			defaults: cfg.Defaults, bucket: opts.Bucket, syncing: semaphore.NewWeighted(1), objects: map[string]*entry{},
+			defaults: cfg.Defaults, bucket: opts.Bucket, maxBytes: cfg.GroupMemory,
+			syncing: semaphore.NewWeighted(1), objects: map[string]*entry{},
 		},
 		gate:           fair.NewGate(cfg.MaxConcurrent, tenantLimit),
 		needs:          lru.New[string, rules.Needs](needsCacheBytes),

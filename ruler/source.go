@@ -32,6 +32,7 @@ import (
 type source struct {
 	defaults rules.Defaults
 	bucket   objstore.Bucket
+	maxBytes int64               // See Config.GroupMemory.
 	syncing  *semaphore.Weighted // Keeps an older listing from replacing a newer one.
 	listed   atomic.Bool         // The stored groups of all tenants have been listed once.
 
@@ -55,6 +56,8 @@ type entry struct {
 	// confirmed is set once the object has been read again a while later. Modification times have a resolution of up to
 	// a second, so they cannot reveal a second write within that time.
 	confirmed bool
+	// needs is the memory that stored would take, if there is no room for it. stored.File is then empty.
+	needs int64
 }
 
 // storedGroup is the content of an object.
@@ -172,14 +175,17 @@ func (s *source) sync(ctx context.Context, tenant string) error {
 		return !exists && strings.HasPrefix(key, prefix)
 	})
 	changed := len(next) != n
-	for key, modified := range listed {
+	memory := newGroupMemory(s.maxBytes, next)
+	for key := range memory.inTurns(outdated(listed, next)) {
 		old := cmp.Or(next[key], &entry{})
-		upToDate := old.confirmed && old.modified.Equal(modified)
-		if upToDate || ctx.Err() != nil {
+		room := memory.roomToLoad(path.Dir(key), old)
+		stillTooLarge := old.isCurrent(listed[key]) && old.needs > room
+		if stillTooLarge || ctx.Err() != nil {
 			continue
 		}
-		e := s.load(ctx, key, old, modified)
+		e := s.load(ctx, key, old, listed[key], room)
 		next[key] = e
+		memory.add(path.Dir(key), e.memory()-old.memory())
 		if e.stored != old.stored {
 			changed = true
 		}
@@ -194,6 +200,26 @@ func (s *source) sync(ctx context.Context, tenant string) error {
 		s.version++
 	}
 	return ctx.Err()
+}
+
+// outdated returns the keys of the listed objects that may have changed or are not loaded, the oldest first.
+func outdated(listed map[string]time.Time, objects map[string]*entry) (keys []string) {
+	for key, modified := range listed {
+		if e := objects[key]; e == nil || !e.isCurrent(modified) || e.needs > 0 {
+			keys = append(keys, key)
+		}
+	}
+	slices.SortFunc(keys, func(a, b string) int { return cmp.Or(listed[a].Compare(listed[b]), cmp.Compare(a, b)) })
+	return keys
+}
+
+func (e *entry) isCurrent(modified time.Time) bool { return e.confirmed && e.modified.Equal(modified) }
+
+// memory returns the memory of the stored groups that have been loaded.
+func (s *source) memory() *groupMemory {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return newGroupMemory(s.maxBytes, s.objects)
 }
 
 // syncAll reloads the stored groups of all tenants. Unlike sync, it also fails if one of them cannot be loaded.
@@ -211,11 +237,12 @@ func (s *source) syncAll(ctx context.Context) error {
 	return nil
 }
 
-// load reads an object again. The result keeps the groups of old unless the object holds valid new ones, so that a
-// bucket error or a bad edit does not resolve alerts.
-func (s *source) load(ctx context.Context, key string, old *entry, modified time.Time) *entry {
+// load reads an object again. The result keeps the groups of old unless the object holds valid new ones that take at
+// most room bytes, so that a bucket error or a bad edit does not resolve alerts.
+func (s *source) load(ctx context.Context, key string, old *entry, modified time.Time, room int64) *entry {
 	e := &entry{
-		key: key, groups: old.groups, stored: old.stored, parseErr: old.parseErr, modified: modified, loadedAt: time.Now(),
+		key: key, groups: old.groups, stored: old.stored, parseErr: old.parseErr, needs: old.needs,
+		modified: modified, loadedAt: time.Now(),
 	}
 	// loadedAt is the first read with this modification time. A read confirmAfter later has seen any second write with
 	// the same time, so sync can skip the object from then on.
@@ -231,11 +258,14 @@ func (s *source) load(ctx context.Context, key string, old *entry, modified time
 		e.readErr = fmt.Errorf("read stored rule group %s: %w", groupsPrefix+key, err)
 	case stored != old.stored:
 		e.stored = stored
-		e.parseErr = nil
+		e.parseErr, e.needs = nil, 0
 		if groups, err := gpu.Parse(stored.Namespace, []byte(stored.File), s.defaults); err == nil {
 			e.groups = groups
 		} else {
 			e.parseErr = fmt.Errorf("load stored rule group %s: %w", groupsPrefix+key, err)
+		}
+		if e.memory() > room {
+			e.unload(old)
 		}
 	}
 	e.err = cmp.Or(e.readErr, e.parseErr)

@@ -111,6 +111,7 @@ func (f *serveCmd) rulerConfig(address string) ruler.Config {
 		Evaluates:                  f.roles.Has(gossip.Ruler),
 		EnableAdminAPI:             f.Web.EnableAdminAPI,
 		MaxConcurrent:              f.Rules.MaxConcurrent,
+		GroupMemory:                f.memory.ruleGroups,
 		PollInterval:               f.Rules.PollInterval,
 		AlertmanagerURLs:           f.Alertmanager.URL,
 		AlertmanagerExternalURL:    f.Alertmanager.ExternalURL,
