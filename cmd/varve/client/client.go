@@ -4,6 +4,7 @@ package client
 // Commands is this package's part of the command tree. Each command is a struct of flags with a Run method.
 type Commands struct {
 	Query    queryCmd    `cmd:"" help:"Run a PromQL query on a server, or show its plan."`
+	Queries  queriesCmd  `cmd:"" help:"List and cancel the queries that a server is running."`
 	Capacity capacityCmd `cmd:"" help:"Report on the use, waste, cost, failures and future of a GPU fleet."`
 	Billing  billingCmd  `cmd:"" help:"Close and reopen the months of the GPU ledger."`
 	Usage    usageCmd    `cmd:"" help:"Show the cost and use of each metric, and print rules that drop the unused ones."`
