@@ -124,3 +124,51 @@ func TestChangesAreIndependentOfRange(t *testing.T) {
 		}
 	}
 }
+
+// erratic returns samples around the start of an hour, with stale markers, gaps and values in any order.
+func erratic(rng *rand.Rand, interval int64) (all []sample) {
+	staleRate, gapRate := rng.Float64()/2, rng.Float64()/2
+	for t := pairStart - rng.Int64N(12*interval); t < pairStart+12*interval; t += interval + rng.Int64N(interval/8) {
+		switch {
+		case rng.Float64() < gapRate:
+		case rng.Float64() < staleRate:
+			all = append(all, sample{t: t, v: stale})
+		default:
+			all = append(all, sample{t: t, v: float64(t + rng.Int64N(2*interval))})
+		}
+	}
+	return all
+}
+
+// Whatever the replicas have, the output is in order, comes from them, and does not depend on the query's range. A
+// single replica is returned as it is, because queries then skip deduplication.
+func TestErraticReplicas(t *testing.T) {
+	for seed := range 500 * seeds() {
+		rng := rand.New(rand.NewPCG(seed, 15))
+		interval := []int64{15_000, 60_000, 240_000}[rng.IntN(3)]
+		var in [][]sample
+		for range 1 + rng.IntN(3) {
+			in = append(in, erratic(rng, interval))
+		}
+		now := pairStart + 14*interval + rng.Int64N(2)*2*deduptest.Hour
+		full := read(t, dedup.Iterate(nil, seriesAt(now, newReplicas(t, in...)...)))
+		requireIncreasing(t, full, fmt.Sprint("seed ", seed))
+		all := slices.Concat(in...)
+		for _, x := range full {
+			require.True(t, slices.ContainsFunc(all, func(y sample) bool { return y.t == x.t }), "seed %d", seed)
+		}
+		if len(in) == 1 {
+			requireSamples(t, in[0], full, "seed %d", seed)
+		}
+
+		mint := pairStart + (rng.Int64N(16)-12)*interval
+		maxt := mint + rng.Int64N(8*interval)
+		first, last := dedup.ReadRange(mint, maxt, now)
+		for i := range in {
+			in[i] = within(first, last, in[i])
+		}
+		part := dedup.Series{Replicas: newReplicas(t, in...), MinTime: mint, MaxTime: maxt, Now: now}
+		requireSamples(t, within(mint, maxt, full), read(t, dedup.Iterate(nil, part)), "seed %d", seed)
+		requireSameInBulk(t, within(mint, maxt, full), part)
+	}
+}

@@ -382,7 +382,11 @@ func (p *planner) splice(r, next *run) (bool, error) {
 		return true, nil
 	}
 
-	last, first := switchPoint(outgoing, incoming, incoming.search(next.mint), interval)
+	// The switch may bring in the incoming point before next, but only into r's window: the output of a later window
+	// must not depend on whether r has been planned.
+	planned := incoming.search(next.mint)
+	mayStepBack := planned > 0 && incoming.times[planned-1] < windowEnd(windowStart(r.maxt, p.now), p.now)
+	last, first := switchPoint(outgoing, incoming, planned, mayStepBack, interval)
 	next.mint = incoming.times[first]
 	examinedUntil := next.mint + lookahead + 1
 	last = handover{

@@ -311,8 +311,8 @@ const maxSkew = 5 * 60 * 1000
 func switchMargin(interval int64) int64 { return max(maxSkew, 3*interval) }
 
 // switchPoint decides where exactly the output leaves one HA replica (outgoing) for another (incoming). The slices hold
-// their points near the switch, which is planned at incoming[switchIdx]. It returns the indices of the last outgoing
-// point to emit (-1 if none) and of the first incoming one.
+// their points near the switch, which is planned at incoming[switchIdx], or one earlier if mayStepBack. It returns the
+// indices of the last outgoing point to emit (-1 if none) and of the first incoming one.
 //
 // It aims for a step of 1/3 to 4/3 intervals, because a shorter step makes PromQL's rate underestimate the interval and
 // extrapolate too little. Clock skew can make a counter decrease at the switch, which would look like a reset, so it
@@ -322,9 +322,9 @@ func switchMargin(interval int64) int64 { return max(maxSkew, 3*interval) }
 //
 // For example, if a counter's outgoing values end with 100, 110, 120 and the incoming ones start at 115, the output is
 // 100, 110, 115.
-func switchPoint(outgoing, incoming points, switchIdx int, interval int64) (last, first int) {
+func switchPoint(outgoing, incoming points, switchIdx int, mayStepBack bool, interval int64) (last, first int) {
 	last = outgoing.len() - 1
-	hasEarlierValue := switchIdx > 0 && !incoming.missing(switchIdx-1)
+	hasEarlierValue := mayStepBack && !incoming.missing(switchIdx-1)
 	if hasEarlierValue && last >= 0 && incoming.times[switchIdx-1]-outgoing.times[last] >= interval/3 {
 		switchIdx-- // the preceding incoming point, from the previous window, also fits after outgoing and shortens the step
 	}
