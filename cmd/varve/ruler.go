@@ -15,7 +15,6 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/cluster/gossip"
-	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/loop"
@@ -25,7 +24,7 @@ import (
 
 type rulerFlags struct {
 	Rules struct {
-		Dir                string        `type:"path" placeholder:"DIR" help:"Directory of Prometheus rule files or PrometheusRule objects, as DIR/<tenant>/*.yml or *.json. It is reloaded when it changes, and must be the same on all rulers. Distributors and ingesters read it for the names of the GPU model's inputs."`
+		Dir                string        `type:"path" placeholder:"DIR" help:"Directory of Prometheus rule files or PrometheusRule objects, as DIR/<tenant>/*.yml, *.yaml, *.json or *.rules. It is reloaded when it changes, and must be the same on all rulers. Distributors and ingesters read it for the names of the GPU model's inputs."`
 		EvaluationInterval time.Duration `default:"1m" help:"Interval of the GPU model, and of the groups that do not set one."`
 		QueryOffset        time.Duration `default:"1m" help:"How long to wait for samples before evaluating rules at their time. A group's query_offset overrides it."`
 		MaxConcurrent      int           `default:"8" help:"Maximum number of queries that rules run at once in one process. The GPU models have as many slots of their own."`
@@ -132,9 +131,9 @@ func (f *serveCmd) rulerConfig(address string) ruler.Config {
 	model.Aliases = c.Aliases
 	model.Expiry = f.GPU.Expiry
 	model.MaxSharers = maxSharers(int64(f.MemoryLimit), f.roles)
-	model.TeamLabels = cli.SplitList(f.GPU.TeamLabels...)
-	model.UserLabels = cli.SplitList(f.GPU.UserLabels...)
-	model.RackLabels = cli.SplitList(f.GPU.RackLabels...)
+	model.TeamLabels = f.GPU.TeamLabels
+	model.UserLabels = f.GPU.UserLabels
+	model.RackLabels = f.GPU.RackLabels
 	model.ClusterLabels = withCustom(f.Slots.ClusterLabels, model.ClusterLabels)
 	model.NodeLabels = withCustom(f.Slots.NodeLabels, model.NodeLabels)
 	model.QuerySettings = gpu.QuerySettings(f.aliases, f.ReplicaLabels, f.TenantReplicaLabels, f.Query.LookbackDelta)

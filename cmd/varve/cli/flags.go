@@ -8,8 +8,6 @@ import (
 	"os"
 	"os/user"
 	"path/filepath"
-	"slices"
-	"strings"
 	"time"
 
 	"github.com/varvedb/varve/blocks/catalog"
@@ -203,9 +201,4 @@ func (f *RetentionFlags) ParseAliases() ([]alias.Pair, error) {
 		}
 	}
 	return pairs, nil
-}
-
-// SplitList splits comma-separated lists and drops empty elements.
-func SplitList(lists ...string) []string {
-	return slices.Collect(strings.FieldsFuncSeq(strings.Join(lists, ","), func(r rune) bool { return r == ',' }))
 }
