@@ -28,8 +28,8 @@ const (
 
 // TestLaggingPair has an HA pair of Prometheus servers scrape sound GPUs whose pods keep changing.
 //
-// A new pod ends a GPU's series and begins others. Deduplication may take the end from one server and the beginning
-// from the other, so that the GPU has no series for a few seconds. That must not count as a failure.
+// A new pod ends a GPU's series and begins others. While samples are in flight, or at the edge of a gap, the GPU
+// may then have no series for a few seconds. That must not count as a failure.
 func TestLaggingPair(t *testing.T) {
 	if os.Getenv("VARVE_PAIR") == "" {
 		t.Skip("runs in make test-pair")
