@@ -32,7 +32,10 @@ func TestClusterFlood(t *testing.T) {
 	send := func(metric string, n int, value float64, more ...string) (code int) {
 		e := remotewrite.NewEncoder(remotewrite.Protocol2)
 		for i := range n {
-			pairs := []string{"__name__", metric, "Hostname", fmt.Sprint("n", i), "UUID", fmt.Sprint("GPU-", i)}
+			pairs := []string{"__name__", metric, "Hostname", fmt.Sprint("n", i)}
+			if strings.HasPrefix(metric, "DCGM_") { // A series that names a GPU has an allowance beyond the cap.
+				pairs = append(pairs, "UUID", fmt.Sprint("GPU-", i))
+			}
 			e.Series(series.FromStrings(append(pairs, more...)...))
 			e.Sample(0, time.Now().UnixMilli(), value)
 		}

@@ -53,7 +53,7 @@ func TestReloadOnSignalAndChange(t *testing.T) {
 	varve.waitLog("reloaded file")
 
 	m.update("max_series: many")
-	varve.waitLog("line 2: max_series: expected a non-negative number")
+	varve.waitLog("line 2: max_series: expected a number")
 	require.Zero(t, metricValue(t, varve, "varve_config_last_reload_successful"))
 	waitForLimit(t, varve, "max_series", 1)
 
