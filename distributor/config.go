@@ -44,6 +44,9 @@ type Config struct {
 	Limits tenant.LimitsFunc
 	// Priority selects the metrics whose losses IngestionStatus lists by name. It may be nil, and must not block.
 	Priority func(tenant, metric string) bool
+	// GPULabels returns the labels that identify a GPU in those metrics. It may be nil, and must not block.
+	// It requires Priority.
+	GPULabels func(tenant string) []string
 
 	// RetrySeriesLimit responds with 429 instead of 400 when the tenant's series limit is reached, so that senders can
 	// retry until an operator raises the limit.

@@ -590,6 +590,7 @@ func (d *Distributor) commit(ctx context.Context, t *tenantState, req *request, 
 		var unused []series.Ref
 		defer func() { d.forget(t, unused) }()
 		res.OnNotStored = req.onNotStored
+		req.batch.HasGPUs = t.hasGPUs.Load()
 		if err := d.appender.Append(ctx, t.name, &req.batch, res); err != nil {
 			req.unmarkForwarded()
 			res.Reset()
@@ -643,6 +644,7 @@ func (d *Distributor) cacheRefs(t *tenantState, req *request) (unused []series.R
 			unused = append(unused, old)
 		}
 		d.borrowForNewSeries(t, e)
+		d.noticeGPU(t, &req.batch, i)
 	}
 	return unused
 }

@@ -32,6 +32,7 @@ type tenantState struct {
 	metadata   *metadataCache
 	tombstones *tombstoneCache
 	lastWrite  atomic.Int64 // Unix milliseconds.
+	hasGPUs    atomic.Bool  // See noticeGPU.
 
 	recent         *recentWrites
 	otlpRejections *otlpRejections

@@ -2,10 +2,15 @@ package e2e
 
 import (
 	"cmp"
+	"context"
 	"fmt"
+	"iter"
 	"maps"
 	"net/http"
+	"slices"
 	"strings"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -22,7 +27,7 @@ type labelFlood struct {
 	gpus    int    // It affects the first GPUs. With 0, it is an application's.
 	label   string // The default is "pod".
 	padding int    // Further bytes in each value.
-	tenant  string
+	first   int    // The number of the first value.
 	isPair  bool
 	flags   []string
 }
@@ -40,18 +45,15 @@ func TestXIDPagesDuringFlood(t *testing.T) {
 	skipIfShort(t)
 	t.Parallel()
 	utilization := floodGPUMetrics[:1]
-	app := []string{"app_requests_total"}
 	limited := []string{"--limits.max-global-series-per-tenant=50000"}
 	for name, f := range map[string]labelFlood{
 		"one GPU":                   {metrics: utilization, series: 100_000, gpus: 1},
 		"all GPUs":                  {metrics: utilization, series: 100_000, gpus: floodFleet},
 		"all GPUs of a large fleet": {metrics: utilization, series: 100_000, gpus: 128},
-		"an application":            {metrics: app, series: 700_000},
 		"one GPU with max_series":   {metrics: floodGPUMetrics, series: 40_000, gpus: 1, flags: limited},
 		"all metrics of an HA pair": {metrics: floodGPUMetrics, series: 30_000, gpus: floodFleet, isPair: true},
 		"long values":               {metrics: floodGPUMetrics, series: 15_000, gpus: 1, label: "namespace", padding: 1900},
 		"the ID of a GPU":           {metrics: floodGPUMetrics, series: 40_000, gpus: 1, label: "UUID"},
-		"another tenant":            {metrics: app, series: 700_000, tenant: "other"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -64,7 +66,7 @@ func TestXIDPagesDuringFlood(t *testing.T) {
 					if time.Now().After(next) {
 						next = time.Now().Add(30 * time.Second)
 						f.sendFleet(s, !failedAt.IsZero())
-						refused += f.send(s.withTenant(f.tenant))
+						refused += f.send(s)
 					}
 					return holds()
 				})
@@ -85,10 +87,102 @@ func TestXIDPagesDuringFlood(t *testing.T) {
 				firingSince = s.firingSince("GPULost")
 				return !firingSince.IsZero()
 			})
-			// Without a flood, the alert fires at the first step after the sample.
-			firstStep := failedAt.Truncate(time.Minute).Add(time.Minute)
-			require.WithinRange(t, firingSince, firstStep, firstStep.Add(time.Minute))
+			requireTimelyPage(t, failedAt, firingSince)
 		})
+	}
+}
+
+// requireTimelyPage allows one step of delay. Without a flood, the alert fires at the first step after the sample.
+func requireTimelyPage(t *testing.T, failedAt, firingSince time.Time) {
+	firstStep := failedAt.Truncate(time.Minute).Add(time.Minute)
+	require.WithinRange(t, firingSince, firstStep, firstStep.Add(time.Minute))
+}
+
+// One queue sends the GPUs and an application, whose pods churn. The GPU 9 falls off the bus as soon as full memory has
+// stopped that queue.
+func TestXIDPagesBehindRetries(t *testing.T) {
+	skipIfShort(t)
+	t.Parallel()
+	app := func(n int) labelFlood { return labelFlood{metrics: []string{"app_requests_total"}, series: n} }
+	for name, c := range map[string]struct {
+		own    labelFlood
+		others []labelFlood // Each is a tenant's. The second takes the reserve of small tenants.
+	}{
+		"an application": {own: app(700_000)},
+		"other tenants":  {own: app(100_000), others: []labelFlood{app(500_000), app(150_000)}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s := startVarve(t, t.TempDir(), "--gpu.model", "--memory.limit=512MiB")
+			c.own.sendFleet(s, false)
+			// A fault late in a minute leaves the least time until the step that must see it.
+			time.Sleep(time.Until(time.Now().Add(30 * time.Second).Truncate(time.Minute).Add(30 * time.Second)))
+
+			var senders sync.WaitGroup
+			t.Cleanup(senders.Wait)
+			q := &retryingQueue{scrapes: make(chan iter.Seq[[]byte], 100)}
+			senders.Go(func() { q.run(t.Context(), s) })
+			var next, failedAt, firingSince time.Time
+			scrapeUntil := func(condition string, holds func() bool) {
+				waitFor(t, condition, func() bool {
+					if now := time.Now(); now.After(next) {
+						next = now.Add(30 * time.Second)
+						c.own.first += 2000
+						q.scrapes <- slices.Values([][]byte{c.own.fleet(now, !failedAt.IsZero())})
+						q.scrapes <- c.own.requests(now)
+						senders.Go(func() {
+							for i, other := range c.others {
+								other.send(s.withTenant(fmt.Sprint("other-", i)))
+							}
+						})
+					}
+					return holds()
+				})
+			}
+			scrapeUntil("full memory stops the queue", q.foundMemoryFull.Load)
+
+			failedAt = time.Now()
+			q.scrapes <- slices.Values([][]byte{c.own.fleet(failedAt, true)})
+			scrapeUntil("XID 79 pages", func() bool {
+				firingSince = s.firingSince("GPULost")
+				return !firingSince.IsZero()
+			})
+			t.Logf("failed at %s, firing since %s", failedAt, firingSince)
+			requireTimelyPage(t, failedAt, firingSince)
+			require.Positive(t, metricValue(t, s, `varve_discarded_samples_total{reason="memory_full"}`))
+		})
+	}
+}
+
+// retryingQueue sends requests as a queue of Prometheus does: in order, and each until its status is below 500.
+type retryingQueue struct {
+	scrapes         chan iter.Seq[[]byte]
+	foundMemoryFull atomic.Bool
+}
+
+func (q *retryingQueue) run(ctx context.Context, s *server) {
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case requests := <-q.scrapes:
+			for body := range requests {
+				q.deliver(ctx, s, body)
+			}
+		}
+	}
+}
+
+func (q *retryingQueue) deliver(ctx context.Context, s *server, body []byte) {
+	for backoff := 30 * time.Millisecond; ctx.Err() == nil; backoff = min(2*backoff, 5*time.Second) {
+		code, text := s.post(remotewrite.Protocol1, body)
+		if code > 0 && code < http.StatusInternalServerError {
+			return
+		}
+		if strings.Contains(text, "memory is full") {
+			q.foundMemoryFull.Store(true)
+		}
+		time.Sleep(backoff)
 	}
 }
 
@@ -100,7 +194,9 @@ func (f labelFlood) replicas() []string {
 }
 
 // addFloodSeries adds a sample of a GPU, or of an application if gpu is negative. changes has further labels.
-func addFloodSeries(e *remotewrite.Encoder, metric string, gpu int, v float64, changes map[string]string) {
+func addFloodSeries(
+	e *remotewrite.Encoder, metric string, gpu int, at time.Time, v float64, changes map[string]string,
+) {
 	ls := map[string]string{"__name__": metric}
 	if gpu >= 0 {
 		node := fmt.Sprint("n", gpu/8)
@@ -117,7 +213,7 @@ func addFloodSeries(e *remotewrite.Encoder, metric string, gpu int, v float64, c
 		}
 	}
 	e.Series(series.FromStrings(pairs...))
-	e.Sample(0, time.Now().UnixMilli(), v)
+	e.Sample(0, at.UnixMilli(), v)
 }
 
 // floodReading returns a value that changes with time, and that is no fault.
@@ -130,6 +226,11 @@ func floodReading(metric string) float64 {
 
 // sendFleet sends the series that the GPUs have without the flood. All must be stored.
 func (f labelFlood) sendFleet(s *server, hasFailed bool) {
+	code, text := s.post(remotewrite.Protocol1, f.fleet(time.Now(), hasFailed))
+	require.Equal(s.t, http.StatusNoContent, code, text)
+}
+
+func (f labelFlood) fleet(at time.Time, hasFailed bool) []byte {
 	e := remotewrite.NewEncoder(remotewrite.Protocol1)
 	for _, replica := range f.replicas() {
 		for gpu := range max(floodFleet, f.gpus) {
@@ -137,42 +238,52 @@ func (f labelFlood) sendFleet(s *server, hasFailed bool) {
 				own := map[string]string{"prometheus_replica": replica}
 				if hasFailed && gpu == 9 && strings.Contains(metric, "XID") {
 					own["err_code"] = "79"
-					addFloodSeries(e, metric, gpu, 79, own)
+					addFloodSeries(e, metric, gpu, at, 79, own)
 				} else {
-					addFloodSeries(e, metric, gpu, floodReading(metric), own)
+					addFloodSeries(e, metric, gpu, at, floodReading(metric), own)
 				}
 			}
 		}
 	}
-	code, text := s.post(remotewrite.Protocol1, e.Snappy())
-	require.Equal(s.t, http.StatusNoContent, code, text)
+	return e.Snappy()
 }
 
 // send sends one scrape of the flood without retries, and returns how many of its requests were refused.
 func (f labelFlood) send(s *server) (refused int) {
-	const batch = 1000
-	padding := strings.Repeat("x", f.padding)
-	for _, replica := range f.replicas() {
-		for first := 0; first < f.series; first += batch {
-			e := remotewrite.NewEncoder(remotewrite.Protocol1)
-			for i := first; i < first+batch; i++ {
-				gpu := -1
-				if f.gpus > 0 {
-					gpu = i % f.gpus
-				}
-				changes := map[string]string{
-					"prometheus_replica": replica, cmp.Or(f.label, "pod"): fmt.Sprintf("request-%08x%s", i, padding),
-				}
-				for _, metric := range f.metrics {
-					addFloodSeries(e, metric, gpu, floodReading(metric), changes)
-				}
-			}
-			if code, _ := s.post(remotewrite.Protocol1, e.Snappy()); code != http.StatusNoContent {
-				refused++
-			}
+	for body := range f.requests(time.Now()) {
+		if code, _ := s.post(remotewrite.Protocol1, body); code != http.StatusNoContent {
+			refused++
 		}
 	}
 	return refused
+}
+
+// requests returns the requests of one scrape of the flood.
+func (f labelFlood) requests(at time.Time) iter.Seq[[]byte] {
+	const batch = 1000
+	padding := strings.Repeat("x", f.padding)
+	return func(yield func([]byte) bool) {
+		for _, replica := range f.replicas() {
+			for first := f.first; first < f.first+f.series; first += batch {
+				e := remotewrite.NewEncoder(remotewrite.Protocol1)
+				for i := first; i < first+batch; i++ {
+					gpu := -1
+					if f.gpus > 0 {
+						gpu = i % f.gpus
+					}
+					changes := map[string]string{
+						"prometheus_replica": replica, cmp.Or(f.label, "pod"): fmt.Sprintf("request-%08x%s", i, padding),
+					}
+					for _, metric := range f.metrics {
+						addFloodSeries(e, metric, gpu, at, floodReading(metric), changes)
+					}
+				}
+				if !yield(e.Snappy()) {
+					return
+				}
+			}
+		}
+	}
 }
 
 // firingSince returns the step at which an alert became active, or the zero time unless it is firing.

@@ -45,6 +45,9 @@ type limiter struct {
 	created    atomic.Uint64 // The series that have entered the head, including those that have since left.
 	idle       idleCountCache
 	allowances allowances
+	// hasGPUs is set by a distributor's batch, or by a GPU's series in the head. The latter outlasts a restart, after
+	// which a sender that is retrying other series would send none.
+	hasGPUs atomic.Bool
 
 	lastLimit      atomic.Int64 // The series limit at the last write, or 0 before the first.
 	limitLoweredAt atomic.Int64 // When a write first saw a lower series limit, in Unix ms.
@@ -55,10 +58,11 @@ type limiter struct {
 	mu       sync.Mutex // Guards the fields below. The head calls count under a lock, so never call the head with mu.
 	priority map[string]admit.Holding
 	recent   map[string]*recentInput // By metric. createMu, not mu, guards the scans in its values.
-	bySlot   [slots.Count]int32      // The series in the head.
-	owned    slots.Set               // As last seen.
-	inAll    int32                   // The sum of bySlot.
-	inOwned  int32                   // The sum of bySlot over owned.
+	hold     admit.Hold
+	bySlot   [slots.Count]int32 // The series in the head.
+	owned    slots.Set          // As last seen.
+	inAll    int32              // The sum of bySlot.
+	inOwned  int32              // The sum of bySlot over owned.
 }
 
 // refusal is why a sample is not stored.
@@ -103,7 +107,7 @@ func (l *limiter) admit(ls series.LabelBytes, sample *head.Sample) (allowance *a
 	if admit.Decide(s, t, m).Verdict != admit.Accept {
 		var d admit.Decision
 		if d, allowance = l.reconsider(ls, sample, s, t, m); d.Verdict != admit.Accept {
-			return nil, &refusal{Decision: d, explain: func() error { return l.explain(d.Cause, newName) }}
+			return nil, l.refuse(d, sample, m, func() error { return l.explain(d.Cause, newName) })
 		}
 	}
 	if err := l.slots.Claim(l.tenant, ls); err != nil { // Queriers would not ask this ingester for the series yet.
@@ -143,6 +147,22 @@ func (l *limiter) reconsider(
 	// the allowance up.
 	isUsedUp = isUsedUp || sample.IsStale()
 	return admit.DecideAllowance(d, isUsedUp, held, s, t, m), &key
+}
+
+// refuse returns the refusal of a sample, which it makes permanent if retries have held back GPUs for too long.
+func (l *limiter) refuse(d admit.Decision, sample *head.Sample, m admit.Memory, explain func() error) *refusal {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	limited := d
+	if l.hasGPUs.Load() {
+		limited, l.hold = l.hold.Limit(d, time.UnixMilli(sample.T), l.now(), m)
+	}
+	if limited == d {
+		return &refusal{Decision: d, explain: explain}
+	}
+	return &refusal{Decision: limited, explain: func() error {
+		return fmt.Errorf("%w; retries of over %s would delay the tenant's GPU alerts", explain(), admit.MaxHold)
+	}}
 }
 
 // gpuOf returns the ID of the GPU that a series names, or "".
@@ -189,14 +209,15 @@ func (l *limiter) admitHistogram(sample *head.Sample) *refusal {
 		return nil
 	}
 	s := admit.Series{IsHistorical: isHistorical(sample.T, l.now().UnixMilli())}
-	d := admit.DecideHistogram(sample.Size(), s, admit.Tenant{Bytes: l.tenantBytes()}, l.memory.State())
+	m := l.memory.State()
+	d := admit.DecideHistogram(sample.Size(), s, admit.Tenant{Bytes: l.tenantBytes()}, m)
 	if d.Verdict == admit.Accept {
 		return nil
 	}
-	return &refusal{Decision: d, explain: func() error {
+	return l.refuse(d, sample, m, func() error {
 		return fmt.Errorf("memory is full (limit %d bytes); native histograms of more than about %d buckets are "+
 			"rejected until memory is freed", l.cfg.MemoryLimit, admit.MaxHistogramBytes/8)
-	}}
+	})
 }
 
 // describe returns what the head holds, without the fields that only a decision on a series needs.
@@ -324,6 +345,9 @@ func (l *limiter) count(s *head.Series, delta, labelBytes int, total head.Metric
 	if class := l.classOf(metric); class != admit.Ordinary && total.Series > 0 {
 		bytes := int64(total.Series*seriesBytes + total.LabelBytes)
 		l.priority[metric] = admit.Holding{Class: class, Series: total.Series, Bytes: bytes, LabelNames: total.LabelNames}
+		if class == admit.Input && !l.hasGPUs.Load() && l.gpuOf(s.Name().AppendLabelBytes(nil)) != "" {
+			l.hasGPUs.Store(true)
+		}
 	} else {
 		delete(l.priority, metric)
 	}

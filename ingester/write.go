@@ -101,6 +101,9 @@ func (h *tenantHead) append(ctx context.Context, b *series.Batch, res *series.Ap
 	}
 
 	h.limiter.observeLimit(h.now())
+	if b.HasGPUs {
+		h.limiter.hasGPUs.Store(true)
+	}
 	now := h.now().UnixMilli()
 	h.lastWrite.Store(now)
 	if err := h.throttleSampleBackfill(ctx, b, now); err != nil {

@@ -53,7 +53,7 @@ type serveCmd struct {
 		Default  string `default:"anonymous" placeholder:"NAME" help:"Tenant of requests without an X-Scope-OrgID header, unless their credential has a single tenant."`
 		Required bool   `help:"Reject requests without an X-Scope-OrgID header, unless their credential has a single tenant."`
 	} `embed:"" prefix:"tenant." group:"Server"`
-	MemoryLimit units.Base2Bytes `name:"memory.limit" placeholder:"SIZE" group:"Server" help:"Memory limit of the process, such as 16GiB. Queries and their caches get shares of it and yield to writes. When the rest of the process uses more than 70%, new series are rejected, with 503 for two minutes and then with 400. Existing series are still accepted, and those that the GPU model needs have priority. Defaults to GOMEMLIMIT, or else 90% of the cgroup's or host's memory."`
+	MemoryLimit units.Base2Bytes `name:"memory.limit" placeholder:"SIZE" group:"Server" help:"Memory limit of the process, such as 16GiB. Queries and their caches get shares of it and yield to writes. When the rest of the process uses more than 70%, new series are rejected, with 503 for two minutes (30 seconds for a tenant with GPUs) and then with 400. Existing series are still accepted, and those that the GPU model needs have priority. Defaults to GOMEMLIMIT, or else 90% of the cgroup's or host's memory."`
 	ClockSkew   time.Duration    `hidden:"" group:"Server" help:"Offset added to the clock. For tests."`
 
 	ClockSkewFrom int64 `hidden:"" group:"Server" help:"Time (Unix ms) from which --clock-skew applies. For tests."`

@@ -445,6 +445,7 @@ func (s *server) initDistributor() (err error) {
 	cfg := s.flags.distributorConfig()
 	cfg.Limits = s.limits
 	cfg.Priority = s.priority
+	cfg.GPULabels = s.gpuLabels
 	var appender distributor.Appender = s.ingester
 	if s.cluster != nil {
 		replicationCfg := replicate.DefaultConfig()

@@ -58,6 +58,7 @@ func (req *request) newSubBatch(owner *Owner, sizeHint int) *subBatch {
 		Histograms: parent.Histograms,
 		Exemplars:  parent.Exemplars,
 		Metadata:   parent.Metadata,
+		HasGPUs:    parent.HasGPUs,
 		LabelsOf:   func(i int) series.LabelBytes { return parent.Labels(sb.entries[i]) },
 	}
 	req.subBatches = append(req.subBatches, sb)

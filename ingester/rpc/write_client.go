@@ -51,6 +51,7 @@ func (c *WriteClient) NewCall(tenant string, b *series.Batch, resend []int) *Cal
 		call = &Call{client: c, encoder: remotewrite.NewEncoder(remotewrite.Protocol2)}
 	}
 	call.in.Tenant = tenant
+	call.in.HasGpus = b.HasGPUs
 	call.entries = slices.Clone(resend)
 	if resend == nil {
 		call.addBatch(b)

@@ -104,6 +104,7 @@ func (s *WriteServer) recycle(req *request) {
 func (req *request) decode(in *ingesterpb.AppendRequest, memory *reservation) error {
 	req.arena = req.arena[:0]
 	req.batch.LabelsOf = noLabels
+	req.batch.HasGPUs = in.GetHasGpus()
 	if err := req.decodeByRef(in); err != nil {
 		return err
 	}

@@ -15,6 +15,10 @@ type Batch struct {
 	Exemplars  []Exemplar
 	Metadata   []Metadata
 
+	// HasGPUs says that the tenant has sent series of GPUs, maybe in other batches. An ingester of a cluster cannot always
+	// tell, as other ingesters may have all of them.
+	HasGPUs bool
+
 	// LabelsOf builds the labels of an entry whose Labels field is nil. The result is valid until the next call. On an
 	// ingester the result is nil if the distributor sent only the entry's Ref; see AppendResult.Unknown.
 	LabelsOf func(i int) LabelBytes
@@ -110,6 +114,7 @@ func (b *Batch) Reset() {
 	b.Histograms = b.Histograms[:0]
 	b.Exemplars = b.Exemplars[:0]
 	b.Metadata = b.Metadata[:0]
+	b.HasGPUs = false
 	b.LabelsOf = nil
 }
 

@@ -40,6 +40,7 @@ type AppendRequest struct {
 	Metadata       []*MetricMetadata `protobuf:"bytes,10,rep,name=metadata,proto3" json:"metadata,omitempty"`
 	// The series.Entry.Origin of each entry, by batch index. Trailing zeros are omitted.
 	Origins       []uint64 `protobuf:"fixed64,11,rep,packed,name=origins,proto3" json:"origins,omitempty"`
+	HasGpus       bool     `protobuf:"varint,12,opt,name=has_gpus,json=hasGpus,proto3" json:"has_gpus,omitempty"` // See series.Batch.HasGPUs.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -149,6 +150,13 @@ func (x *AppendRequest) GetOrigins() []uint64 {
 		return x.Origins
 	}
 	return nil
+}
+
+func (x *AppendRequest) GetHasGpus() bool {
+	if x != nil {
+		return x.HasGpus
+	}
+	return false
 }
 
 // MetricMetadata describes a metric family.
@@ -476,7 +484,7 @@ var File_ingester_proto protoreflect.FileDescriptor
 
 const file_ingester_proto_rawDesc = "" +
 	"\n" +
-	"\x0eingester.proto\x12\x11varve.ingester.v1\"\xe2\x02\n" +
+	"\x0eingester.proto\x12\x11varve.ingester.v1\"\xfd\x02\n" +
 	"\rAppendRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x06R\x05epoch\x12\x12\n" +
@@ -491,7 +499,8 @@ const file_ingester_proto_rawDesc = "" +
 	"\x0flabeled_indexes\x18\t \x03(\rR\x0elabeledIndexes\x12=\n" +
 	"\bmetadata\x18\n" +
 	" \x03(\v2!.varve.ingester.v1.MetricMetadataR\bmetadata\x12\x18\n" +
-	"\aorigins\x18\v \x03(\x06R\aorigins\"z\n" +
+	"\aorigins\x18\v \x03(\x06R\aorigins\x12\x19\n" +
+	"\bhas_gpus\x18\f \x01(\bR\ahasGpus\"z\n" +
 	"\x0eMetricMetadata\x12,\n" +
 	"\x12metric_family_name\x18\x01 \x01(\tR\x10metricFamilyName\x12\x12\n" +
 	"\x04type\x18\x02 \x01(\tR\x04type\x12\x12\n" +
