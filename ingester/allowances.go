@@ -2,17 +2,14 @@ package ingester
 
 import (
 	"slices"
-	"sync"
 
 	"github.com/varvedb/varve/ingester/admit"
 	"github.com/varvedb/varve/ingester/head"
 )
 
 // allowances tracks the series that GPUs have created beyond the limits; see admit.DecideAllowance. It is empty until a
-// limit stops an input of the GPU model, and again after a restart. The zero value is ready, and safe for concurrent
-// use.
+// limit stops an input of the GPU model, and again after a restart. The zero value is ready.
 type allowances struct {
-	mu     sync.Mutex
 	active map[allowanceKey][]*head.Series // They were active when state last saw them.
 	held   map[allowanceKind]admit.Holding // Includes the inactive series, until they leave the head.
 	all    admit.Holding                   // The sum of held.
@@ -39,8 +36,6 @@ type grant struct {
 // state reports whether an allowance is used up, and what all of its kind hold. Series without a sample since
 // idleCutoff are inactive.
 func (a *allowances) state(key allowanceKey, idleCutoff int64) (isUsedUp bool, held admit.Holding) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
 	a.deactivate(key, func(s *head.Series) bool {
 		last, stale := s.Last()
 		return stale || last < idleCutoff
@@ -48,7 +43,7 @@ func (a *allowances) state(key allowanceKey, idleCutoff int64) (isUsedUp bool, h
 	return len(a.active[key]) >= admit.AllowanceSeries, a.held[key.allowanceKind]
 }
 
-// deactivate frees the part of an allowance that some series have used. The caller must hold mu.
+// deactivate frees the part of an allowance that some series have used.
 func (a *allowances) deactivate(key allowanceKey, isInactive func(*head.Series) bool) {
 	if active := slices.DeleteFunc(a.active[key], isInactive); len(active) > 0 {
 		a.active[key] = active
@@ -59,8 +54,6 @@ func (a *allowances) deactivate(key allowanceKey, isInactive func(*head.Series) 
 
 // add notes a series that has been created within an allowance.
 func (a *allowances) add(s *head.Series, g grant) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
 	if a.grants == nil {
 		a.active = map[allowanceKey][]*head.Series{}
 		a.held = map[allowanceKind]admit.Holding{}
@@ -76,8 +69,6 @@ func (a *allowances) add(s *head.Series, g grant) {
 
 // remove notes that any series has left the head.
 func (a *allowances) remove(s *head.Series) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
 	g, isGranted := a.grants[s]
 	if !isGranted {
 		return
@@ -94,11 +85,4 @@ func (a *allowances) hold(g grant, delta int) {
 	a.held[g.key.allowanceKind] = held
 	a.all.Series += delta
 	a.all.Bytes += int64(delta) * g.bytes
-}
-
-// total returns what all allowances hold.
-func (a *allowances) total() admit.Holding {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	return a.all
 }

@@ -117,7 +117,7 @@ func TestAllowancesAreBounded(t *testing.T) {
 		f.runaway("a", fmt.Sprint("gpu_", i), 2000, 2000, f.sample(1))
 	}
 	f.runaway("a", "gpu_xid", 2000, 2000, f.sample(0))
-	require.Less(t, f.head("a").limiter.allowances.total().Bytes, int64(floodMemoryLimit/100*3))
+	require.Less(t, f.head("a").limiter.allowances.all.Bytes, int64(floodMemoryLimit/100*3))
 	require.True(t, f.report("gpu_xid", 79))
 }
 

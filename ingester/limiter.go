@@ -44,7 +44,6 @@ type limiter struct {
 	histograms sync.Map      // From the series ID to the int64 size of its largest histogram.
 	created    atomic.Uint64 // The series that have entered the head, including those that have since left.
 	idle       idleCountCache
-	allowances allowances
 	// hasGPUs is set by a distributor's batch, or by a GPU's series in the head. The latter outlasts a restart, after
 	// which a sender that is retrying other series would send none.
 	hasGPUs atomic.Bool
@@ -55,14 +54,15 @@ type limiter struct {
 	createMu       sync.Mutex // Makes admitting and creating a series one step, and guards oversizedSince.
 	oversizedSince time.Time  // When admit.HeadSize first refused a series, or zero.
 
-	mu       sync.Mutex // Guards the fields below. The head calls count under a lock, so never call the head with mu.
-	priority map[string]admit.Holding
-	recent   map[string]*recentInput // By metric. createMu, not mu, guards the scans in its values.
-	hold     admit.Hold
-	bySlot   [slots.Count]int32 // The series in the head.
-	owned    slots.Set          // As last seen.
-	inAll    int32              // The sum of bySlot.
-	inOwned  int32              // The sum of bySlot over owned.
+	mu         sync.Mutex // Guards the fields below. The head calls count under a lock, so never call the head with mu.
+	priority   map[string]admit.Holding
+	recent     map[string]*recentInput // By metric. createMu, not mu, guards the scans in its values.
+	hold       admit.Hold
+	allowances allowances
+	bySlot     [slots.Count]int32 // The series in the head.
+	owned      slots.Set          // As last seen.
+	inAll      int32              // The sum of bySlot.
+	inOwned    int32              // The sum of bySlot over owned.
 }
 
 // refusal is why a sample is not stored.
@@ -79,7 +79,9 @@ func (l *limiter) create(app *head.Appender, ls series.LabelBytes, sample *head.
 	if refused == nil {
 		s := app.GetOrCreate(ls)
 		if allowance != nil {
+			l.mu.Lock()
 			l.allowances.add(s, grant{key: *allowance, bytes: int64(seriesBytes + len(ls))})
+			l.mu.Unlock()
 		}
 		return s, nil
 	}
@@ -130,7 +132,7 @@ func (l *limiter) reconsider(
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	t.Priority = l.priority
-	t.Allowances = l.allowances.total()
+	t.Allowances = l.allowances.all
 	d := admit.Decide(s, t, m)
 	if d.Cause == admit.HeadSize {
 		l.oversizedSince = cmp.Or(l.oversizedSince, now)
