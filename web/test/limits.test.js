@@ -27,6 +27,16 @@ uiTest("a GPU's page says how far it has looked", { path: "gpu?uuid=u1", token: 
   assert.match(await page.getByRole("textbox", { name: "Summary" }).inputValue(), /of the 6d up to/);
 });
 
+async function startWithLimitOfHours(t) {
+  const strict = await startVarve(["--limits.max-query-length=6h"]);
+  t.after(() => strict.stop());
+  return strict.url;
+}
+
+uiTest("the doctor loads under a limit of hours", { path: "status", token: "", base: startWithLimitOfHours }, (page) =>
+  shows(card(page, "Doctor"), "checked only on request"),
+);
+
 uiTest("other pages load", { token: "" }, async (page) => {
   for (const path of ["node?node=n1", "workload?workload=none", "jobs", "capacity", "suspects", "status"]) {
     await settled(page);

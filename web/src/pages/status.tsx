@@ -5,7 +5,7 @@ import { type Labels, useLoad, useSession } from "../lib/api";
 import { format, formatTime, plural } from "../lib/format";
 import { sum } from "../lib/math";
 import { REPORTING } from "../lib/model";
-import { clock, formatDuration, parseTime, useNow } from "../lib/time";
+import { DAY, clock, formatDuration, parseTime, useNow } from "../lib/time";
 import { Cardinality } from "./cardinality";
 
 /** See cmd/varve/status.go. */
@@ -173,7 +173,8 @@ function Doctor() {
   const [runs, setRuns] = useState(0);
   const load = useLoad(
     async (api) => {
-      const [fleet] = await api.query(`max(max_over_time(${REPORTING}[1d]))`, clock());
+      const range = await api.lookback(DAY);
+      const [fleet] = await api.query(`max(max_over_time(${REPORTING}[${range}s]))`, clock());
       const isSmall = fleet !== undefined && fleet.value <= MAX_UNASKED_GPUS;
       return runs > 0 || isSmall ? api.get<Diagnosis>("gpu/doctor") : null;
     },
@@ -295,6 +296,7 @@ function Undoable({ undoable = [], sized }: TenantStatus & { sized?: TenantStatu
 }
 
 interface ActiveQuery {
+  id: string;
   endpoint: string;
   query: string;
   state: string;
@@ -307,7 +309,7 @@ interface ActiveQuery {
 function ActiveQueries() {
   const load = useLoad((api) => api.get<ActiveQuery[]>("status/active_queries"), [useNow(5)]);
   return (
-    <Card title="Active queries" note="On this querier, refreshed every five seconds">
+    <Card title="Active queries" note="On this querier, refreshed every five seconds. See varve queries cancel --help.">
       <Loaded load={load} what="the active queries">
         {(queries) => (
           <Table
@@ -315,6 +317,7 @@ function ActiveQueries() {
             rows={queries.filter((q) => !q.endpoint.startsWith("status/"))} // Those are this page's own.
             empty="No queries are running."
             columns={[
+              { title: "ID", value: (q) => q.id },
               {
                 title: "Query",
                 wrap: true,
