@@ -73,7 +73,8 @@ func parseAlertmanagers(c Config) (list []alertmanager, err error) {
 		misparsed := strings.Contains(u.Path+u.RawQuery+u.Fragment, "@")
 		if u.Host == "" || (u.Scheme != "http" && u.Scheme != "https") || misparsed {
 			return nil, fmt.Errorf("--alertmanager.url: URL %d is invalid: expected a value such as "+
-				"http://alertmanager:9093, optionally with the prefix dns+ or dnssrv+", i+1)
+				"http://alertmanager:9093, optionally with the prefix dns+ or dnssrv+; "+
+				"repeat the flag for each Alertmanager", i+1)
 		}
 
 		if strings.Contains(u.Host+u.Path, ",") {

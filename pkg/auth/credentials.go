@@ -47,7 +47,8 @@ func (e Expiry) MarshalYAML() (any, error) { return e.Time, nil }
 func (e *Expiry) UnmarshalYAML(n *yaml.Node) error {
 	t, ok := input.Time(n.Value)
 	if !ok {
-		const reason = "expires: invalid time, expected a value such as 2027-06-30 or 2027-06-30T12:00:00Z"
+		const reason = "expires: invalid time, expected a value such as 2027-06-30, or a time with its zone, " +
+			"such as 2027-06-30T12:00:00Z"
 		return &input.LineError{Line: n.Line, Reason: reason}
 	}
 	e.Time = t

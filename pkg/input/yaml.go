@@ -50,6 +50,7 @@ var typos = []struct {
 	{regexp.MustCompile("(?m)^```"), "remove the code fence"},
 	{regexp.MustCompile(`(?m)^ *\t[ \t]*\S`), "indent with spaces instead of a tab"},
 	{regexp.MustCompile(`(?m)(^ *|[:-])\x{a0}`), "replace the no-break space with a plain one"},
+	{regexp.MustCompile(`\x00`), "invalid character; save the file as UTF-8"}, // UTF-16 without a byte order mark.
 }
 
 // ExplainSyntax adds the likely cause, as a LineError, to an error with which the YAML parser has refused text.
@@ -101,7 +102,8 @@ func (y *YAML) CheckCommas() error {
 		a, b := parent.Content[i-1], parent.Content[i]
 		onlyCommaBetween := a.Line == b.Line && b.Column == a.Column+utf8.RuneCountInString(a.Value)+1
 		if onlyCommaBetween && b.Style == 0 && beforeComma.MatchString(a.Value) && afterComma.MatchString(b.Value) {
-			return fmt.Errorf("line %d: %w, or put a space between two values", a.Line, commaError(a.Value+","+b.Value))
+			return fmt.Errorf("line %d: %w; if these are two values, put a space after the comma",
+				a.Line, commaError(a.Value+","+b.Value))
 		}
 		return nil
 	})
