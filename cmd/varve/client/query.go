@@ -97,7 +97,9 @@ func (c *queryCmd) Run(e cli.Env) error {
 		fmt.Fprintln(e.Stderr, annotation)
 	}
 	if resp.Status != "success" {
-		return fmt.Errorf("query failed (%s): %s", reply.Status, resp.Error)
+		// A canceled query's 499 has no name, so the server's status line reads "499 status code 499".
+		status := strings.TrimSpace(fmt.Sprint(reply.StatusCode, " ", http.StatusText(reply.StatusCode)))
+		return fmt.Errorf("query failed (%s): %s", status, resp.Error)
 	}
 	return err
 }
