@@ -39,7 +39,9 @@ func isSameEnd(t, u, interval int64) bool { return withinInterval(max(t-u, u-t),
 
 // isPunctual reports whether r starts within the first interval of the window. A series that is born just before the
 // window ends has too few samples to reveal its interval, so the last minutes never count.
-func (s *windowPoints) isPunctual(r run) bool { return r.mint-s.start < min(r.interval, window-maxSkew) }
+func (s *windowPoints) isPunctual(r run) bool {
+	return r.mint-s.start < min(r.interval, window-maxSkew)
+}
 
 // birthAfter returns the leader's run for the first value after t, before which the series was absent. For the start
 // of the window, t is math.MinInt64, and there is no birth if the series may be older than the window.
