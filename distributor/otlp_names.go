@@ -175,6 +175,18 @@ func trimScopes(md pmetric.Metrics) {
 			if strings.HasSuffix(sm.Scope().Name(), "/prometheusreceiver") {
 				sm.Scope().SetName("")
 			}
+			if sm.Scope().Name() == "" && sm.Scope().Attributes().Len() > 0 {
+				sm.Scope().SetName("unknown") // The converter would ignore the attributes.
+			}
 		}
+	}
+}
+
+// keepRelayedScope copies the scope's name that a relayed data point has as an attribute, which the converter would
+// overwrite with that of the relay. The prefix is the one that Prometheus uses when a scraped label collides.
+func keepRelayedScope(scope pcommon.InstrumentationScope, attributes pcommon.Map) {
+	const label = "otel_scope_name"
+	if own, ok := attributes.Get(label); ok && scope.Name() != "" && own.AsString() != scope.Name() {
+		attributes.PutStr("exported_"+label, own.AsString())
 	}
 }

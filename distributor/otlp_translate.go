@@ -30,6 +30,11 @@ func (d *Distributor) translate(
 	ctx context.Context, t *tenantState, req *request, md pmetric.Metrics, names *otlpNames,
 ) error {
 	trimScopes(md)
+	// Unless it escapes names, the converter panics at an attribute without a name. A resource's would only have been
+	// on target_info, so it is no reason to reject the data points.
+	for _, rm := range md.ResourceMetrics().All() {
+		rm.Resource().Attributes().RemoveIf(func(name string, _ pcommon.Value) bool { return name == "" })
+	}
 	req.rejectPoints(md, func(rm pmetric.ResourceMetrics, sm pmetric.ScopeMetrics, m pmetric.Metric) pointCheck {
 		d.reportTemporality(t, m)
 		return func(p point) (series.Reason, string) {
@@ -41,6 +46,10 @@ func (d *Distributor) translate(
 			if n := sm.Scope().Attributes().Len(); n > limit {
 				return series.ReasonTooManyLabels, fmt.Sprintf("scope has %d attributes, limit is %d", n, limit)
 			}
+			if _, ok := p.Attributes().Get(""); ok {
+				return series.ReasonUntranslatable, "label name is empty"
+			}
+			keepRelayedScope(sm.Scope(), p.Attributes())
 			return req.validatePoint(m, p)
 		}
 	})
