@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"net/http"
+	"regexp"
 	"slices"
 
 	"github.com/prometheus/prometheus/util/annotations"
@@ -32,6 +33,8 @@ type Peers interface {
 
 // newQueryID returns an ID that is unique in a cluster without coordination. It is no secret.
 func newQueryID() string { return fmt.Sprintf("%016x", rand.Uint64()) }
+
+var queryIDPattern = regexp.MustCompile(`^[0-9a-f]{16}$`)
 
 // serveActiveQueries serves /api/v1/status/active_queries: the requests of the client's tenants. The text of a query
 // can reveal labels, so a restricted client gets only the requests that have the same restriction.
@@ -115,6 +118,10 @@ func (a *API) cancelQuery(_ http.ResponseWriter, r *http.Request) (any, annotati
 	id := r.Form.Get("id")
 	if id == "" {
 		return nil, nil, series.Errorf(series.Invalid, "missing parameter %q: the ID of an active query", "id")
+	}
+	if !queryIDPattern.MatchString(id) { // A 404 would suggest that the query has ended.
+		return nil, nil, series.Errorf(series.Invalid,
+			"invalid query ID %.40q: expected 16 lowercase hexadecimal digits", id)
 	}
 	tenants := joinTenants(r.Context())
 	found := a.CancelLocal(tenants, id)

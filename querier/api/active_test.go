@@ -80,7 +80,9 @@ func TestCancelQuery(t *testing.T) {
 		awaitStates(t, s, "running", "queued")
 		ids := queryIDs(t, s)
 		require.Equal(t, http.StatusNotFound, cancelQuery(s, ids[0], "X-Scope-OrgID", "other"))
-		require.Equal(t, http.StatusBadRequest, cancelQuery(s, ""))
+		for _, malformed := range []string{"", ids[0][:8], " " + ids[0], ids[0] + "," + ids[0]} {
+			require.Equal(t, http.StatusBadRequest, cancelQuery(s, malformed))
+		}
 
 		requireCanceled(t, queued, ids[1])
 		awaitStates(t, s, "running")
