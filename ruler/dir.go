@@ -16,10 +16,10 @@ import (
 
 var (
 	ruleFileName = regexp.MustCompile(`(?i)^[^/]+\.(yml|yaml|json|rules)$`)
-	// setAside matches the names of documentation, and of the copies that editors, scripts and people put aside.
-	setAside = regexp.MustCompile(`(?i)^readme|~$|#$|\.(md|new|tmp|bak|old|orig|disabled)$`)
+	// setAside matches the names of documentation, and of the copies that tools and people put aside.
+	setAside = regexp.MustCompile(`(?i)^readme|~$|#$|\.(md|new|tmp|bak|old|orig|disabled|dpkg-\w+|rpm\w+)$`)
 	// ruleKeys matches a key that every rule file or source file has.
-	ruleKeys = regexp.MustCompile(`(?m)\bgroups"?\s*:|^source:|"source"\s*:`)
+	ruleKeys = regexp.MustCompile(`(?m)\bgroups["']?\s*:|^source:|"source"\s*:`)
 )
 
 // ReadDir returns an encoding of the rule files in DIR/<tenant> for LoadDir. It is equal for equal files. It includes

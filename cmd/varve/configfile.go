@@ -134,6 +134,9 @@ func (c *configFile) set(key string, n *yaml.Node, value any) error {
 	if key == "" {
 		return c.errorf(line, "expected a mapping of flag names to values")
 	}
+	if key == "config.file" {
+		return c.errorf(line, "a configuration file cannot include another; merge them into one file")
+	}
 	if prev, ok := c.values[key]; ok {
 		return c.errorf(line, "key %s is already set on line %d", key, prev.line)
 	}
@@ -165,10 +168,11 @@ func (c *configFile) Resolve(_ *kong.Context, _ *kong.Path, flag *kong.Flag) (an
 	}
 	v.used = true
 	_, isList := v.value.([]string)
-	isEmptyList := flag.IsCumulative() && v.value == ""
+	// Where each value is one item, such as a URL, an empty one is more likely a template's unset variable than [].
+	isEmptyList := flag.IsCumulative() && flag.Tag.Sep == ',' && v.value == ""
 	switch {
 	case v.null && !isEmptyList:
-		return nil, errors.New(`value is missing; remove the key for the default, or write "" for an empty value`)
+		return nil, errors.New(`value is missing; remove the key for the default, or write "" or [] for an empty one`)
 	case isList && !flag.IsCumulative():
 		return nil, errors.New("expected a single value, not a list")
 	case isEmptyList:

@@ -6,6 +6,7 @@ import (
 	"bytes"
 	"fmt"
 	"os"
+	"regexp"
 	"strings"
 	"unicode"
 
@@ -70,15 +71,21 @@ func List(lists ...string) (items []string) {
 	return items
 }
 
-// CheckList refuses a List that was written with another separator, and would pass for a single item. It leaves an
-// item such as "new = old" to the parser of such pairs.
+var (
+	// otherSyntax matches another separator, a quote, or a bracket that is not that of an IPv6 address.
+	otherSyntax = regexp.MustCompile(`[ ;|，、"]|^['‘“„]|^\[[^:]*$`)
+	// operator matches what may have space around it within an item, as in "new = old * 1024".
+	operator = regexp.MustCompile(` *= *|\b *\* *\b`)
+)
+
+// CheckList refuses a List that was written in another syntax, whose punctuation would pass for part of an item.
 func CheckList(lists ...string) error {
 	for _, item := range List(lists...) {
 		if _, err := Name(item); err != nil {
 			return err
 		}
-		if strings.ContainsAny(item, " ;，、\"") && !strings.Contains(item, "=") {
-			return fmt.Errorf("%q is not a single item; separate items with commas, and do not quote them", item)
+		if otherSyntax.MatchString(operator.ReplaceAllString(item, "")) {
+			return fmt.Errorf("%q is not a single item; separate items with commas, without quotes or brackets", item)
 		}
 	}
 	return nil

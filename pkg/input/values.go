@@ -105,7 +105,7 @@ func Timestamp(text string) (t time.Time, ok bool) {
 
 // Time reads a Timestamp, or a date such as 2026-12-20, which means its start in UTC.
 func Time(text string) (t time.Time, ok bool) {
-	if t, err := time.Parse(time.DateOnly, strings.TrimSpace(text)); err == nil {
+	if t, err := time.Parse("2006-1-2", strings.TrimSpace(text)); err == nil {
 		return t, true
 	}
 	return Timestamp(text)

@@ -2,7 +2,9 @@ package secret
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"io/fs"
 	"net/http"
 	"strings"
 
@@ -10,6 +12,18 @@ import (
 
 	"github.com/varvedb/varve/pkg/input"
 )
+
+// LoadHTTPConfig reads a file in the format of Prometheus' http_config. Its errors quote no values.
+func LoadHTTPConfig(path string) (*config.HTTPClientConfig, error) {
+	c, content, err := config.LoadHTTPConfigFile(path)
+	if err == nil {
+		_, err = input.ParseYAML(content) // The library ignores a second document.
+	}
+	if err == nil || errors.As(err, new(*fs.PathError)) || strings.HasPrefix(err.Error(), "at most one of") {
+		return c, err
+	}
+	return nil, YAMLError(err)
+}
 
 // NewClient is config.NewClientFromConfig, but reads the files of tokens, passwords and certificates as input.Text.
 // They are read again for each request, so that they can be rotated. It changes the structs that c points to.

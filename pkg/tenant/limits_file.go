@@ -233,6 +233,9 @@ func parseRelabelRule(item *yaml.Node) (*relabel.Config, error) {
 		if !slices.Contains(relabelKeys, key) {
 			return errors.New("unknown key in relabeling rule")
 		}
+		if input.IsNull(value) { // So would one without a value.
+			return errors.New(`missing value; remove the key for the default, or write "" for an empty value`)
+		}
 		if key == "modulus" {
 			return value.Decode(new(input.Int))
 		}

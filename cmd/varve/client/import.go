@@ -247,7 +247,7 @@ func (c *importCmd) gpuMetrics() (block.Selector, error) {
 func (c *importCmd) sourceClient() (_ *http.Client, err error) {
 	cfg := &config.HTTPClientConfig{EnableHTTP2: true, ProxyConfig: config.ProxyConfig{ProxyFromEnvironment: true}}
 	if c.FromHTTPConfig != "" {
-		if cfg, _, err = config.LoadHTTPConfigFile(c.FromHTTPConfig); err != nil {
+		if cfg, err = secret.LoadHTTPConfig(c.FromHTTPConfig); err != nil {
 			return nil, fmt.Errorf("--from-http-config: %w", err)
 		}
 	}
@@ -255,5 +255,5 @@ func (c *importCmd) sourceClient() (_ *http.Client, err error) {
 		cfg.Authorization = &config.Authorization{Type: "Bearer", CredentialsFile: c.FromTokenFile}
 	}
 	cfg.FollowRedirects = false // A redirect drops the body of a POST, and usually leads to a login page.
-	return config.NewClientFromConfig(*cfg, "import")
+	return secret.NewClient(*cfg, "import")
 }

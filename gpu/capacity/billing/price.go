@@ -80,7 +80,9 @@ func (e priceEntry) parse(location *time.Location) (p Price, err error) {
 		return p, fmt.Errorf("from must be a date such as 2026-01-01, got %q", e.From)
 	}
 	var errs [4]error
-	p.Tenant, errs[0] = input.Name(e.Tenant)
+	if p.Tenant = strings.TrimSpace(e.Tenant); p.Tenant != "" {
+		errs[0] = tenant.Validate(p.Tenant)
+	}
 	p.Cluster, errs[1] = input.Name(e.Cluster)
 	p.Model, errs[2] = input.Name(e.Model)
 	p.PerHour, errs[3] = ParsePrice(e.Price)
@@ -115,8 +117,8 @@ func ParsePrices(texts []string) (prices Prices, _ error) {
 		i := strings.Index(text, "=")
 		name, nameErr := input.Name(text[:max(0, i)])
 		perHour, err := ParsePrice(text[i+1:])
-		if strings.Count(text, "=") > 1 {
-			return nil, fmt.Errorf("%q has several prices; give each one separately", text)
+		if strings.Count(text, "=") > 1 || strings.ContainsAny(name, ",;") {
+			return nil, fmt.Errorf("%q has several prices or models; give each one separately", text)
 		}
 		if err := cmp.Or(nameErr, err); err != nil {
 			return nil, err
