@@ -8,7 +8,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"io/fs"
 	"log/slog"
 	"maps"
 	"net"
@@ -27,7 +26,6 @@ import (
 	commonconfig "github.com/prometheus/common/config"
 	"golang.org/x/time/rate"
 
-	"github.com/varvedb/varve/pkg/input"
 	"github.com/varvedb/varve/pkg/secret"
 )
 
@@ -39,23 +37,10 @@ type alertmanager struct {
 	client *http.Client // Set by newSender.
 }
 
-func loadHTTPConfig(path string) (*commonconfig.HTTPClientConfig, error) {
-	config, content, err := commonconfig.LoadHTTPConfigFile(path)
-	if err == nil {
-		_, err = input.ParseYAML(content) // The library ignores a second document.
-	}
-	return config, err
-}
-
 func parseAlertmanagers(c Config) (list []alertmanager, err error) {
 	client := &commonconfig.DefaultHTTPClientConfig
 	if c.AlertmanagerHTTPConfigFile != "" {
-		if client, err = loadHTTPConfig(c.AlertmanagerHTTPConfigFile); err != nil {
-			// Errors other than these two quote values, which may be secrets.
-			safeToShow := errors.As(err, new(*fs.PathError)) || strings.HasPrefix(err.Error(), "at most one of")
-			if !safeToShow {
-				err = secret.YAMLError(err)
-			}
+		if client, err = secret.LoadHTTPConfig(c.AlertmanagerHTTPConfigFile); err != nil {
 			return nil, fmt.Errorf("--alertmanager.http-config-file: %w", err)
 		}
 	}
