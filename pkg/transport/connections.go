@@ -132,8 +132,8 @@ func (l *ConnectionLimit) counted(c *limitedConn) int64 {
 }
 
 // chooseVictims returns connections that together hold at least the given bytes. It takes them from whichever client
-// holds the most. Among a client's connections, it starts with the largest product of size and age, so that a request
-// which has only just arrived outlasts both a few large stalled ones and many small ones.
+// holds the most. Among a client's connections, it starts with the spare ones. It then goes by the product of size and
+// age, so that a request which has only just arrived outlasts both a few large stalled ones and many small ones.
 func chooseVictims(conns map[*limitedConn]struct{}, bytes int64, now time.Time) (victims []*limitedConn) {
 	type candidate struct {
 		*limitedConn
@@ -145,7 +145,15 @@ func chooseVictims(conns map[*limitedConn]struct{}, bytes int64, now time.Time) 
 		age := now.Sub(c.since).Seconds()
 		candidates = append(candidates, candidate{limitedConn: c, byteSeconds: float64(c.bytes()) * age})
 	}
-	slices.SortFunc(candidates, func(a, b candidate) int { return cmp.Compare(a.byteSeconds, b.byteSeconds) })
+	slices.SortFunc(candidates, func(a, b candidate) int { // The most worth keeping come first.
+		switch {
+		case a.isSpare() == b.isSpare():
+			return cmp.Compare(a.byteSeconds, b.byteSeconds)
+		case a.isSpare():
+			return 1
+		}
+		return -1
+	})
 	held := map[client]int64{}
 	for i, c := range candidates {
 		held[c.client] += c.bytes()
@@ -172,7 +180,7 @@ type client struct {
 type holding struct {
 	client  client    // That of its latest authenticated request.
 	serving bool      // It has a request whose headers are complete.
-	since   time.Time // When serving last changed.
+	since   time.Time // When serving last changed, or an authenticated client sent a part of its next headers.
 
 	base      int64
 	untilIdle int64 // What it holds until it has no request.
@@ -180,6 +188,10 @@ type holding struct {
 }
 
 func (h *holding) bytes() int64 { return h.base + h.untilIdle + h.streams }
+
+// isSpare reports whether a connection is between requests, so that closing it cancels none. Before authentication it
+// is rather on its way to its first request, which must outlast a flood.
+func (h *holding) isSpare() bool { return h.client.authenticated && !h.serving }
 
 type limitedConn struct {
 	net.Conn
@@ -202,6 +214,9 @@ func (c *limitedConn) Read(p []byte) (int, error) {
 		switch {
 		case !c.serving: // Beyond the limit on headers, it is the rest of a rejected HTTP/2 body, which is discarded.
 			c.untilIdle = min(c.untilIdle+int64(n)*unfinishedFactor, maxHeaderBytes*unfinishedFactor)
+			if c.client.authenticated { // The time for which it was idle must not count against its request.
+				c.since = c.limit.now()
+			}
 		case !c.client.authenticated: // HTTP/2 buffers a body that no handler has reserved.
 			c.untilIdle += int64(n)
 		}

@@ -166,3 +166,36 @@ func TestHTTP2StreamsCountTowardTheirConnection(t *testing.T) {
 	require.Error(t, <-first)
 	s.await(func() bool { return s.shed() > 0 })
 }
+
+// A site with more senders than fit loses idle connections, but no request.
+func TestIdleConnectionsAreShedBeforeRequests(t *testing.T) {
+	s := startLimitedServer(t, 1e6, nil)
+	s.send("GET /wait HTTP/1.1\r\nHost: x\r\nToken: sender\r\n\r\n")
+	s.await(func() bool { return s.waiting.Load() == 1 })
+	for range 2 * testConnectionMemory / connectionBytes {
+		s.requireServed(s.send(""))
+	}
+	require.Positive(t, s.shed())
+	require.EqualValues(t, 1, s.waiting.Load())
+}
+
+func TestRequestOnLongIdleConnectionIsNotShed(t *testing.T) {
+	s := startLimitedServer(t, 1e6, nil)
+	const n = testConnectionMemory/connectionBytes - 8
+	oldest := s.send("")
+	s.requireServed(oldest)
+	for range n - 1 {
+		s.requireServed(s.send(""))
+	}
+	s.await(func() bool { return s.used() == n*connectionBytes })
+	require.Zero(t, s.shed())
+	s.limit.mu.Lock()
+	s.limit.now = func() time.Time { return time.Now().Add(time.Hour) }
+	s.limit.mu.Unlock()
+
+	// While they arrive, these headers exceed the limit.
+	_, err := io.WriteString(oldest, "GET /wait HTTP/1.1\r\nHost: x\r\nToken: sender\r\nCookie: "+
+		strings.Repeat("x", 16_000)+"\r\n\r\n")
+	require.NoError(t, err)
+	s.await(func() bool { return s.waiting.Load() == 1 && s.shed() > 0 })
+}
