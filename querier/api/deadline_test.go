@@ -5,6 +5,7 @@ import (
 	"net/http"
 	"net/url"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/prometheus/prometheus/storage"
@@ -31,17 +32,20 @@ func TestNestedLabelReplaceTimesOut(t *testing.T) {
 	awaitStates(t, s)
 }
 
-func TestStreamedRemoteReadEndsAtTimeout(t *testing.T) {
-	const timeout = 200 * time.Millisecond
-	s := queriertest.NewServer(t, func(c *querier.Config, _ *querier.Options) { c.Timeout = timeout })
-	queriertest.Fill(t, s.Ingester.DB, manySeries)
-	c := &slowClient{read: func(c *slowClient) error {
-		if c.writes == 1 {
-			time.Sleep(2 * timeout)
-		}
-		return nil
-	}}
-	aborted := serveRead(t.Context(), s, c)
-	require.True(t, aborted || c.code == http.StatusServiceUnavailable, "got status %d", c.code)
-	require.LessOrEqual(t, c.writes, 3, "a frame takes three writes")
+// The time of a streamed read includes that which its client, such as varve import, takes to store the samples.
+func TestStreamedRemoteReadMayOutlastTimeout(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		time.Sleep(time.Until(time.UnixMilli(base + hour)))
+		const timeout = time.Minute
+		s := queriertest.NewServer(t, func(c *querier.Config, _ *querier.Options) { c.Timeout = timeout })
+		queriertest.Fill(t, s.Ingester.DB, manySeries)
+		c := &slowClient{read: func(c *slowClient) error {
+			if c.writes == 1 {
+				time.Sleep(2 * timeout)
+			}
+			return nil
+		}}
+		require.False(t, serveRead(t.Context(), s, c), "aborted")
+		require.Greater(t, c.writes, 100)
+	})
 }

@@ -203,11 +203,16 @@ func (a *API) serveAdmitted(
 		return err
 	}
 
-	// The engine has its own timeout, but other endpoints rely on this one. A streamed remote read goes on reading data
-	// while it sends, so it must end within the timeout as a whole.
-	ctx, cancel := context.WithTimeout(ctx, a.cfg.Timeout)
+	// The engine has its own timeout, but other endpoints rely on this one. Remote read keeps reading data while it
+	// streams the response, so it gets the longer timeout.
+	timeout := a.cfg.Timeout
+	requestTimeout := requestTimeoutFactor * a.cfg.Timeout
+	if e.remoteRead {
+		timeout = requestTimeout
+	}
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	w.end = time.Now().Add(requestTimeoutFactor * a.cfg.Timeout)
+	w.end = time.Now().Add(requestTimeout)
 	e.call(ctx, w, r)
 	return nil
 }

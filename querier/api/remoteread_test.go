@@ -233,7 +233,7 @@ func manySeries(app storage.AppenderV2) {
 // A client that reads slowly must not keep a head querier open indefinitely.
 func TestRemoteReadSlowClient(t *testing.T) {
 	s := queriertest.NewServer(t, func(c *querier.Config, _ *querier.Options) {
-		// A write ends after requestTimeoutFactor times the timeout, here 500ms, whatever WriteTimeout allows.
+		// A remote read ends after requestTimeoutFactor times the timeout, here 500ms, whatever WriteTimeout allows.
 		c.Timeout = 100 * time.Millisecond
 		c.WriteTimeout = time.Hour
 	})
