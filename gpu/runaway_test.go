@@ -149,6 +149,19 @@ func TestMostSharedGPUsAreCrowdedFirst(t *testing.T) {
 	}
 }
 
+func TestOnlyHolderOfGPUIsNoSharer(t *testing.T) {
+	t.Parallel()
+	db := memDB{}
+	for i := range 3 {
+		db.Constant(fmt.Sprintf(`DCGM_FI_DEV_GPU_TEMP{UUID="GPU-%d",Hostname="n1"}`, i), 0, 2, 50)
+		db.Constant(fmt.Sprintf(`ceems_compute_unit_gpu_index_flag{gpuuuid="GPU-%d",uuid="10%[1]d"}`, i), 0, 2, 1)
+	}
+	cfg := gpu.DefaultConfig()
+	cfg.MaxSharers = 1
+	o := gputest.Replay(t, modelSpec(t, cfg), db, minute(0), minute(2))
+	assert.Zero(t, o.By(minute(2), "varve:gpu_model_skipped_series")[""])
+}
+
 // BenchmarkRunawayLabel records three steps of a flood. Four times the series should take about four times as long.
 func BenchmarkRunawayLabel(b *testing.B) {
 	discard := func(context.Context, promql.Matrix) error { return nil }

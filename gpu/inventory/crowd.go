@@ -102,8 +102,11 @@ func (o *observation) sharers() int {
 	claims := map[claim]bool{}
 	partitions := map[string]bool{}
 	for _, r := range slices.Concat(o.Info, o.Holds) {
-		claims[claim{r.Claims().Key(), r.Partition}] = true
-		partitions[r.Partition] = true
+		// With a source of holders, such as HAMi, the presence rows name no workload.
+		if workload := r.Claims().Key(); workload != (source.WorkloadKey{}) {
+			claims[claim{workload, r.Partition}] = true
+			partitions[r.Partition] = true
+		}
 	}
 	return len(claims) - min(len(partitions), maxPartitions)
 }
