@@ -194,8 +194,9 @@ func (s *source) sync(ctx context.Context, tenant string) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.objects = next
-	// The first listing is a change even without groups, because Ruler.defineModel waits for it.
-	firstListing := tenant == allTenants && !s.listed.Swap(true)
+	// The first listing is a change even without groups, because Ruler.defineModel waits for it. One that an upload's
+	// client has canceled may have skipped groups.
+	firstListing := tenant == allTenants && ctx.Err() == nil && !s.listed.Swap(true)
 	if firstListing || changed {
 		s.version++
 	}
