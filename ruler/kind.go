@@ -24,6 +24,8 @@ type kind interface {
 type driver interface {
 	// eval evaluates a step, and returns its errors.
 	eval(context.Context, *definition, rules.Steps) []error
+	// afterStep does what the alerts of a step must not wait for. They have been handed to the notifier by then.
+	afterStep(context.Context, *definition, rules.Steps)
 	// advance adds gaps to the runner's progress after a new step.
 	advance(*definition, rules.Steps)
 	// resume merges the checkpoint of another runner into the progress. first is set on this runner's first read.
@@ -51,6 +53,8 @@ type ruleDriver struct{ *runner }
 
 // describe implements driver. The states of the rules already hold the whole outcome.
 func (ruleDriver) describe(*groupStatus) {}
+
+func (ruleDriver) afterStep(context.Context, *definition, rules.Steps) {}
 
 func (r ruleDriver) eval(ctx context.Context, _ *definition, step rules.Steps) []error {
 	return r.evaluator.Eval(ctx, step)

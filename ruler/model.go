@@ -215,7 +215,6 @@ func (m *modelDriver) eval(ctx context.Context, d *definition, step rules.Steps)
 		return append(errs, m.evaluator.EvalEmpty(ctx, step)...)
 	}
 	m.partnersErr = m.partners.Record(ctx, m.pruner.query, step, m.storeResults)
-	m.unmerged.check(ctx, spec, m.pruner.query, time.UnixMilli(step.Start))
 	m.unstored.AddPairs(step.Start, m.unmerged.pairs)
 	m.pruner.list(ctx, step.Start) // The step may have recorded a new metric.
 	errs = append(errs, m.evaluator.Eval(ctx, step)...)
@@ -223,6 +222,20 @@ func (m *modelDriver) eval(ctx context.Context, d *definition, step rules.Steps)
 		errs = append(errs, fmt.Errorf("record the alerts of workloads: %w", err))
 	}
 	return errs
+}
+
+// afterStep looks for unmerged pairs, which the next step's alert reports. That groups a series of every GPU.
+func (m *modelDriver) afterStep(ctx context.Context, d *definition, step rules.Steps) {
+	if m.inactive {
+		m.unmerged.pairs, m.unmerged.err = nil, nil
+		return
+	}
+	check := func(ctx context.Context) {
+		m.unmerged.check(ctx, d.kind.(modelKind).Spec, m.pruner.query, time.UnixMilli(step.Start))
+	}
+	if panicked := m.ruler.guard(ctx, m.id, noVersion, check); panicked != nil {
+		m.unmerged.err = panicked
+	}
 }
 
 func (m *modelDriver) record(ctx context.Context, spec *gpu.Spec, step rules.Steps) (active bool, _ error) {

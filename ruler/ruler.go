@@ -45,6 +45,8 @@ type Ruler struct {
 	backtests, backfills, modelBackfills, fills *fair.Gate
 	// diagnoses limits the runs of the doctor, each of which holds a whole fleet outside the budget of queries.
 	diagnoses *fair.Gate
+	// senderChecks limits the calls of SenderProblems. The Status page makes one while it runs the doctor.
+	senderChecks *fair.Gate
 	// lookups limits the requests of a tenant in lookUp and lookUpVerdicts. Tenants do not wait for each other.
 	lookups *fair.Gate
 	// lagging paces the corrections for lagging senders; see correctThrottled.
@@ -110,6 +112,7 @@ func New(cfg Config, opts Options) (_ *Ruler, err error) {
 		modelBackfills: fair.NewGate(1, onePerTenant),
 		fills:          fair.NewGate(2, nil),
 		diagnoses:      fair.NewGate(2, onePerTenant),
+		senderChecks:   fair.NewGate(2, onePerTenant),
 		lookups:        fair.NewGate(math.MaxInt32, onePerTenant),
 		lagging:        fair.NewGate(1, nil),
 		uploads:        fair.NewGate(2, onePerTenant),

@@ -178,7 +178,9 @@ func (r *runner) evaluateDue(ctx context.Context, d *definition, last, due int64
 
 	// The previous owner's clock may be ahead. An earlier step would undo the changes of its alerts.
 	step := max(due, r.progress.evaluated/interval*interval)
-	r.evaluate(d.ctx, d, rules.Steps{Start: step, End: step, Interval: interval})
+	steps := rules.Steps{Start: step, End: step, Interval: interval}
+	r.evaluate(d.ctx, d, steps)
+	r.driver.afterStep(d.ctx, d, steps)
 	return step
 }
 

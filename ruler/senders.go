@@ -11,7 +11,7 @@ import (
 	"github.com/varvedb/varve/pkg/rules"
 )
 
-// sendersTimeout keeps the checks of senders from holding up the Status page, or the alerts of the GPU model.
+// sendersTimeout keeps the checks of senders from holding up the Status page, or the next step of the GPU model.
 const sendersTimeout = 10 * time.Second
 
 // SenderProblems returns those of the doctor's findings that come from how a tenant's senders label their series. They
@@ -19,7 +19,7 @@ const sendersTimeout = 10 * time.Second
 func (r *Ruler) SenderProblems(ctx context.Context, tenant string) ([]gpu.Problem, error) {
 	ctx, cancel := context.WithTimeout(ctx, sendersTimeout)
 	defer cancel()
-	slot := r.diagnoses.Request(fair.Reader(ctx))
+	slot := r.senderChecks.Request(fair.Reader(ctx))
 	defer slot.Release()
 	if err := slot.Wait(ctx); err != nil {
 		return nil, err
@@ -43,7 +43,7 @@ func (r *Ruler) patient(tenant string, status tenantStatus) gpu.Patient {
 	return p
 }
 
-// pairWatch looks for HA pairs that are not deduplicated, at each step of a tenant's GPU model.
+// pairWatch looks for HA pairs that are not deduplicated, after each step of a tenant's GPU model.
 type pairWatch struct {
 	replicaLabels []string
 	log           *slog.Logger
@@ -54,9 +54,12 @@ type pairWatch struct {
 
 // check updates w.pairs, and logs those that are new.
 func (w *pairWatch) check(ctx context.Context, spec *gpu.Spec, query rules.QueryFunc, at time.Time) {
-	ctx, cancel := context.WithTimeout(ctx, sendersTimeout)
+	checkCtx, cancel := context.WithTimeout(ctx, sendersTimeout)
 	defer cancel()
-	pairs, err := spec.UnmergedPairs(ctx, query, at, w.replicaLabels)
+	pairs, err := spec.UnmergedPairs(checkCtx, query, at, w.replicaLabels)
+	if ctx.Err() != nil { // The model has been redefined or stopped.
+		return
+	}
 	if w.err = err; err != nil {
 		return
 	}
