@@ -118,7 +118,7 @@ func (l *ConnectionLimit) update(c *limitedConn, change func()) {
 	l.mu.Unlock()
 
 	for _, victim := range victims {
-		_ = victim.Conn.Close() // This also cancels its requests.
+		_ = victim.Close() // This also cancels its requests.
 		l.closed.Inc()
 	}
 }
