@@ -109,7 +109,7 @@ func TestXIDPagesBehindRetries(t *testing.T) {
 		others []labelFlood // Each is a tenant's. The second takes the reserve of small tenants.
 	}{
 		"an application": {own: app(700_000)},
-		"other tenants":  {own: app(100_000), others: []labelFlood{app(500_000), app(150_000)}},
+		"other tenants":  {own: app(180_000), others: []labelFlood{app(500_000), app(150_000)}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -148,6 +148,7 @@ func TestXIDPagesBehindRetries(t *testing.T) {
 				return !firingSince.IsZero()
 			})
 			t.Logf("failed at %s, firing since %s", failedAt, firingSince)
+			require.True(t, q.wasReleased.Load(), "the queue must have moved on because its retries were cut short")
 			requireTimelyPage(t, failedAt, firingSince)
 			require.Positive(t, metricValue(t, s, `varve_discarded_samples_total{reason="memory_full"}`))
 		})
@@ -158,6 +159,7 @@ func TestXIDPagesBehindRetries(t *testing.T) {
 type retryingQueue struct {
 	scrapes         chan iter.Seq[[]byte]
 	foundMemoryFull atomic.Bool
+	wasReleased     atomic.Bool // A request got 400 for the sake of GPU alerts.
 }
 
 func (q *retryingQueue) run(ctx context.Context, s *server) {
@@ -176,6 +178,9 @@ func (q *retryingQueue) run(ctx context.Context, s *server) {
 func (q *retryingQueue) deliver(ctx context.Context, s *server, body []byte) {
 	for backoff := 30 * time.Millisecond; ctx.Err() == nil; backoff = min(2*backoff, 5*time.Second) {
 		code, text := s.post(remotewrite.Protocol1, body)
+		if code == http.StatusBadRequest && strings.Contains(text, "would delay the tenant's GPU alerts") {
+			q.wasReleased.Store(true)
+		}
 		if code > 0 && code < http.StatusInternalServerError {
 			return
 		}
