@@ -101,6 +101,7 @@ func (n *otlpNames) isPromoted(attribute string) bool { return len(n.labelsOf(ni
 // resourceNames holds what one resource adds to the labels that the converter has made.
 type resourceNames struct {
 	promoted []labels.Label // Sorted, with distinct names and no empty values.
+	used     []labels.Label // Those of promoted that Varve is configured to use.
 	// respelled maps labels of target_info to the names that the same attributes have on the other series.
 	respelled map[string]string
 }
@@ -125,12 +126,23 @@ func (n *otlpNames) ofResource(resource pcommon.Resource) resourceNames {
 		return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.Value, b.Value))
 	})
 	r.promoted = slices.CompactFunc(r.promoted, func(a, b labels.Label) bool { return a.Name == b.Name })
+	for _, l := range r.promoted {
+		if slices.Contains(n.used[n.escape(l.Name)], l.Name) {
+			r.used = append(r.used, l)
+		}
+	}
 	return r
 }
 
 // appendPromoted encodes the labels of a data point's series, merged with the promoted ones. Like Prometheus' external
-// labels, those yield to a label of the same name.
+// labels, those yield to a label of the same name. One that Varve uses then gets a prefix, because it may be all that
+// tells two resources apart.
 func (r *resourceNames) appendPromoted(dst []byte, ls labels.Labels) []byte {
+	for _, l := range r.used {
+		if own := ls.Get(l.Name); own != "" && own != l.Value {
+			ls = labels.NewBuilder(ls).Set("resource_"+l.Name, l.Value).Labels()
+		}
+	}
 	pending := r.promoted
 	ls.Range(func(own labels.Label) {
 		if own.Value == "" {

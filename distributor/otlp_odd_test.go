@@ -55,3 +55,20 @@ func TestOTLPOddScopesStayApart(t *testing.T) {
 		require.Contains(t, stored, label+`="b"`)
 	}
 }
+
+// Envoy's metrics, for example, have a cluster attribute that means something else than the resource's.
+func TestOTLPUsedAttributeSurvivesDataPointsOwn(t *testing.T) {
+	srv := newTestServer(t, func(c *Config) { c.UsedLabels = func(string) []string { return []string{"cluster"} } })
+	for _, cluster := range []string{"east", "upstream"} {
+		o := newOTLPBuilder()
+		o.md.ResourceMetrics().At(0).Resource().Attributes().PutStr("cluster", cluster)
+		o.gauge("connections", 1, testNow).Attributes().PutStr("cluster", "upstream")
+		n, text := partialSuccess(t, srv.export(o.proto(t)))
+		require.Zero(t, n, text)
+	}
+
+	stored := strings.Join(slices.Collect(maps.Keys(srv.store.floats)), "\n")
+	require.Equal(t, 2, strings.Count(stored, "connections"), stored)
+	require.Contains(t, stored, `resource_cluster="east"`)
+	require.NotContains(t, stored, `resource_cluster="upstream"`)
+}
