@@ -38,6 +38,7 @@ func TestStreamedRemoteReadMayOutlastTimeout(t *testing.T) {
 		time.Sleep(time.Until(time.UnixMilli(base + hour)))
 		const timeout = time.Minute
 		s := queriertest.NewServer(t, func(c *querier.Config, _ *querier.Options) { c.Timeout = timeout })
+		s.CloseSocket()
 		queriertest.Fill(t, s.Ingester.DB, manySeries)
 		c := &slowClient{read: func(c *slowClient) error {
 			if c.writes == 1 {

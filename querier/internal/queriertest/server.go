@@ -53,6 +53,8 @@ type Server struct {
 	Handler http.Handler
 	// APIOptions take effect at the next call to Listen.
 	APIOptions api.Options
+	// CloseSocket stops serving URL. The clock of a synctest bubble stands still while a goroutine waits on a socket.
+	CloseSocket func()
 }
 
 // StoreConfig is store.DefaultConfig without recent days, so that each read must load the days that it needs.
@@ -114,6 +116,7 @@ func (s *Server) Listen(configure func(*querier.Config, *querier.Options)) {
 	web := httptest.NewServer(s.Handler)
 	s.T.Cleanup(web.Close)
 	s.URL = web.URL
+	s.CloseSocket = web.Close
 }
 
 // Upload writes the samples that f appends to a TSDB block and uploads it with UploadDir. It returns the block's
