@@ -35,8 +35,8 @@ func (s *simulation) sendPair(name string, p *deduptest.Pair) {
 	require.Equal(s.t, http.StatusNoContent, resp.Code, resp.Body)
 }
 
-// flawedSteps returns the steps, two seconds apart, at which a slot's sum is not 1. In each hour without an overlap, it
-// also checks that a join works.
+// flawedSteps returns the runs of steps, two seconds apart, at which a slot's sum is not 1. In each hour without an
+// overlap, it also checks that a join works.
 func (s *simulation) flawedSteps(name string, p *deduptest.Pair) (flaws []deduptest.Flaw) {
 	const step = 2000
 	for hour := p.From; hour < p.To; hour += deduptest.Hour {
@@ -51,9 +51,14 @@ func (s *simulation) flawedSteps(name string, p *deduptest.Pair) (flaws []dedupt
 		overlaps := false
 		for slot := range p.Slots {
 			for t := hour; t < hour+deduptest.Hour; t += step {
-				if sum := sums[sampleID{name: name, team: fmt.Sprint(slot), t: t}]; sum != 1 {
-					flaws = append(flaws, deduptest.Flaw{From: t, To: t + 1, Series: int(sum)})
-					overlaps = overlaps || sum > 1
+				sum := int(sums[sampleID{name: name, team: fmt.Sprint(slot), t: t}])
+				overlaps = overlaps || sum > 1
+				switch last := len(flaws) - 1; {
+				case sum == 1:
+				case last >= 0 && flaws[last].To == t && flaws[last].Series == sum:
+					flaws[last].To += step
+				default:
+					flaws = append(flaws, deduptest.Flaw{From: t, To: t + step, Series: sum})
 				}
 			}
 		}
@@ -107,7 +112,7 @@ func TestPairLooksLikeOnePrometheus(t *testing.T) {
 			}
 			require.Equal(t, inHead[name], flaws, "%s, %s", name, stage)
 		}
-		t.Logf("%s: flawed steps of %d: %v", stage, count*hours*slots*1800, counts)
+		t.Logf("%s: flaws in %d hours: %v", stage, count*hours, counts)
 	})
 }
 
