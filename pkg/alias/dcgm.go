@@ -1,9 +1,24 @@
 package alias
 
-// DCGM returns the aliases for the metrics that NVIDIA's dcgm-exporter renamed in version 4.9, followed by those for
-// the lower-case names of version 1.x. In each pair, Alias is the older name, and Name = Alias * Factor.
+import "strings"
+
+// DCGM returns the aliases for the metrics that NVIDIA has renamed. In each pair, Alias is the older name, and Name =
+// Alias * Factor.
 func DCGM() []Pair {
-	const dev, prof = "DCGM_FI_DEV_", "DCGM_FI_PROF_"
+	pairs := dcgmRenames()
+	for _, p := range pairs {
+		// OTLP's translation adds _total to the name of a counter, even if that ends in _TOTAL.
+		if strings.HasSuffix(p.Name, "_TOTAL") {
+			pairs = append(pairs, Pair{Name: p.Name + "_total", Alias: p.Alias + "_total", Factor: p.Factor})
+		}
+	}
+	return pairs
+}
+
+// dcgmRenames returns the renames of dcgm-exporter 4.9 and of DCGM 4.6, followed by those of the lower-case names of
+// dcgm-exporter 1.x.
+func dcgmRenames() []Pair {
+	const dev, prof, link = "DCGM_FI_DEV_", "DCGM_FI_PROF_", "DCGM_FI_DEV_NVLINK_"
 	return []Pair{
 		{Name: dev + "SM_CLOCK_HERTZ", Alias: dev + "SM_CLOCK", Factor: 1e6},
 		{Name: dev + "MEMORY_CLOCK_HERTZ", Alias: dev + "MEM_CLOCK", Factor: 1e6},
@@ -12,8 +27,8 @@ func DCGM() []Pair {
 		{Name: dev + "BOARD_POWER_WATTS", Alias: dev + "POWER_USAGE", Factor: 1},
 		{Name: dev + "GPU_ENERGY_JOULES_TOTAL", Alias: dev + "TOTAL_ENERGY_CONSUMPTION", Factor: 1e-3},
 		{Name: dev + "PCIE_REPLAY_TOTAL", Alias: dev + "PCIE_REPLAY_COUNTER", Factor: 1},
-		// Version 4.6 of the DCGM library reports GPU_UTIL_RATIO as 0-100. Its users must set this factor to 1 with
-		// --query.metric-aliases.
+		// DCGM 4.6 has percentages under this name. A factor cannot depend on the value, because it also converts the
+		// sums of downsampled blocks. The GPU model recognizes them; see gpu/inventory/percent.go.
 		{Name: dev + "GPU_UTIL_RATIO", Alias: dev + "GPU_UTIL", Factor: 1e-2},
 		{Name: dev + "MEMORY_UTIL_RATIO", Alias: dev + "MEM_COPY_UTIL", Factor: 1e-2},
 		{Name: dev + "ENC_UTIL_RATIO", Alias: dev + "ENC_UTIL", Factor: 1e-2},
@@ -31,6 +46,24 @@ func DCGM() []Pair {
 		{Name: prof + "TENSOR_UTIL_RATIO", Alias: prof + "PIPE_TENSOR_ACTIVE", Factor: 1},
 		{Name: prof + "DRAM_UTIL_RATIO", Alias: prof + "DRAM_ACTIVE", Factor: 1},
 		{Name: prof + "SM_UTIL_RATIO", Alias: prof + "SM_ACTIVE", Factor: 1},
+		{Name: dev + "GPU_THERMAL_THROTTLE_SECONDS_TOTAL", Alias: dev + "THERMAL_VIOLATION", Factor: 1e-9},
+
+		// In dcgm_fields.h of DCGM 4.6, both names stand for one field.
+		{Name: dev + "GPU_MAX_OP_TEMP_CELSIUS", Alias: dev + "GPU_MAX_OP_TEMP", Factor: 1},
+		{Name: dev + "MEMORY_MAX_OP_TEMP_CELSIUS", Alias: dev + "MEM_MAX_OP_TEMP", Factor: 1},
+		{Name: link + "RECOVERY_FAILED_TOTAL", Alias: link + "COUNT_LINK_RECOVERY_FAILED_EVENTS", Factor: 1},
+		{Name: link + "RECOVERY_SUCCESSFUL_TOTAL", Alias: link + "COUNT_LINK_RECOVERY_SUCCESSFUL_EVENTS", Factor: 1},
+		{Name: link + "INTEGRITY_ERROR_TOTAL", Alias: link + "COUNT_LOCAL_LINK_INTEGRITY_ERRORS", Factor: 1},
+		{Name: link + "RX_PACKET_DROPPED_TOTAL", Alias: link + "COUNT_RX_BUFFER_OVERRUN_ERRORS", Factor: 1},
+		{Name: link + "RX_ERROR_TOTAL", Alias: link + "COUNT_RX_ERRORS", Factor: 1},
+		{Name: link + "RX_GENERAL_ERROR_TOTAL", Alias: link + "COUNT_RX_GENERAL_ERRORS", Factor: 1},
+		{Name: link + "RX_PACKET_MALFORMED_TOTAL", Alias: link + "COUNT_RX_MALFORMED_PACKET_ERRORS", Factor: 1},
+		{Name: link + "RX_SYMBOL_ERROR_TOTAL", Alias: link + "COUNT_RX_SYMBOL_ERRORS", Factor: 1},
+		{Name: link + "CRC_DATA_ERROR_TOTAL", Alias: link + "CRC_DATA_ERROR_COUNT_TOTAL", Factor: 1},
+		{Name: link + "CRC_FLIT_ERROR_TOTAL", Alias: link + "CRC_FLIT_ERROR_COUNT_TOTAL", Factor: 1},
+		{Name: link + "RECOVERY_ERROR_TOTAL", Alias: link + "RECOVERY_ERROR_COUNT_TOTAL", Factor: 1},
+		{Name: link + "REPLAY_ERROR_TOTAL", Alias: link + "REPLAY_ERROR_COUNT_TOTAL", Factor: 1},
+		{Name: dev + "BOARD_POWER_LIMIT_REQUESTED_WATTS", Alias: dev + "POWER_MGMT_LIMIT", Factor: 1},
 
 		// This field was renamed earlier, but many counters files still have its old name.
 		{Name: dev + "CLOCKS_EVENT_REASONS", Alias: dev + "CLOCK_THROTTLE_REASONS", Factor: 1},

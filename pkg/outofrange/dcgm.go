@@ -2,6 +2,7 @@ package outofrange
 
 import (
 	"fmt"
+	"maps"
 	"math"
 	"strings"
 )
@@ -42,12 +43,12 @@ func dcgmRanges() map[string]*Range {
 
 	celsius := &Range{min: -273.15, max: 250}
 	add(celsius, dev, `GPU_TEMP MEMORY_TEMP GPU_TEMP_CELSIUS MEMORY_TEMP_CELSIUS GPU_TEMP_LIMIT GPU_MAX_OP_TEMP
-		MEM_MAX_OP_TEMP SLOWDOWN_TEMP SHUTDOWN_TEMP`)
+		MEM_MAX_OP_TEMP SLOWDOWN_TEMP SHUTDOWN_TEMP GPU_MAX_OP_TEMP_CELSIUS MEMORY_MAX_OP_TEMP_CELSIUS`)
 	add(celsius, v1, "gpu_temp memory_temp")
 
 	watts := &Range{max: 1e5}
 	add(watts, dev, `POWER_USAGE POWER_USAGE_INSTANT BOARD_POWER_WATTS ENFORCED_POWER_LIMIT POWER_MGMT_LIMIT
-		POWER_MGMT_LIMIT_MIN POWER_MGMT_LIMIT_MAX POWER_MGMT_LIMIT_DEF`)
+		POWER_MGMT_LIMIT_MIN POWER_MGMT_LIMIT_MAX POWER_MGMT_LIMIT_DEF BOARD_POWER_LIMIT_REQUESTED_WATTS`)
 	add(watts, v1, "power_usage")
 
 	megahertz := &Range{max: 1e6}
@@ -64,6 +65,7 @@ func dcgmRanges() map[string]*Range {
 	// In millijoules, the bound is 10 kW for 28 years.
 	// It is also below the int64 blank converted to joules, which is 9.2e15.
 	add(&Range{max: 9e15, reaches2G: true}, dev, "GPU_ENERGY_JOULES_TOTAL")
+	add(&Range{max: 9e9, reaches2G: true}, dev, "GPU_THERMAL_THROTTLE_SECONDS_TOTAL") // The int64 blank is 9.2e9 s.
 
 	// Codes, states and counts of physical parts are only checked for blank and negative values.
 	small := &Range{max: math.MaxFloat64}
@@ -80,6 +82,11 @@ func dcgmRanges() map[string]*Range {
 		PCIE_RX_THROUGHPUT NVLINK_THROUGHPUT_TOTAL POWER_VIOLATION THERMAL_VIOLATION SYNC_BOOST_VIOLATION
 		BOARD_LIMIT_VIOLATION LOW_UTIL_VIOLATION RELIABILITY_VIOLATION TOTAL_APP_CLOCKS_VIOLATION
 		TOTAL_BASE_CLOCKS_VIOLATION`)
+	add(counter, dev+"NVLINK_", `CRC_FLIT_ERROR_TOTAL CRC_DATA_ERROR_TOTAL REPLAY_ERROR_TOTAL RECOVERY_ERROR_TOTAL
+		RECOVERY_FAILED_TOTAL RECOVERY_SUCCESSFUL_TOTAL INTEGRITY_ERROR_TOTAL RX_PACKET_DROPPED_TOTAL RX_ERROR_TOTAL
+		RX_GENERAL_ERROR_TOTAL RX_PACKET_MALFORMED_TOTAL RX_SYMBOL_ERROR_TOTAL`)
+	add(counter, dev+"NVLINK_COUNT_", `LINK_RECOVERY_FAILED_EVENTS LINK_RECOVERY_SUCCESSFUL_EVENTS RX_ERRORS
+		LOCAL_LINK_INTEGRITY_ERRORS RX_BUFFER_OVERRUN_ERRORS RX_GENERAL_ERRORS RX_MALFORMED_PACKET_ERRORS RX_SYMBOL_ERRORS`)
 	add(counter, prof, "PCIE_TX_BYTES PCIE_RX_BYTES NVLINK_TX_BYTES NVLINK_RX_BYTES")
 	add(counter, v1, "total_energy_consumption pcie_replay_counter nvlink_bandwidth_total")
 	for kind := range strings.FieldsSeq("SBE_VOL DBE_VOL SBE_AGG DBE_AGG") {
@@ -92,6 +99,9 @@ func dcgmRanges() map[string]*Range {
 		for link := range nvlinks {
 			add(counter, dev+"NVLINK_"+kind, fmt.Sprint("_L", link))
 		}
+	}
+	for name, r := range maps.Clone(all) { // OTLP's translation adds a suffix to whatever is declared a counter.
+		all[name+"_total"] = r
 	}
 	return all
 }
