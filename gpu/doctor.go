@@ -122,9 +122,14 @@ func (m *Model) Diagnose(ctx context.Context, query rules.QueryFunc, at time.Tim
 		return nil, err
 	}
 
+	signals, err := scanner.ReadSignals(ctx, query, steps)
+	if err != nil {
+		return nil, err
+	}
+
 	// These checks need the points of all steps, so they come before the model, which consumes them.
 	rows := slices.Collect(in.Rows)
-	d.checkUnits(rows)
+	d.checkRanges(slices.Concat(rows, signals), d.checkUnits(rows))
 	d.checkScrapes(rows)
 
 	// Compute the model in memory, and keep the series that have a value at the last step.
@@ -224,6 +229,9 @@ func (d *doctor) checkExporter(from source.Reader, rows []*source.Row) {
 			// The condition of a fault picks out the bad values, and the condition of a reading picks out the valid values.
 			isFiltered := r.Traits&source.IsFault == 0 && r.If != "" && r.Function == "" && len(s.Floats) > 0
 			isUsable := !isFiltered || r.If.Holds(s.Floats[0].F)
+			if r.Function == "" && r.Traits&source.IsFault == 0 {
+				isUsable = isUsable && r.IsReading(s.Floats[0].F*cmp.Or(r.Factor, 1))
+			}
 			// If two GPUs report the same ID, the model may know this one by its TwinID.
 			for _, id := range []string{found.ID, found.TwinID(d.cfg)} {
 				key := gpuField{id, r.Field}
@@ -437,15 +445,15 @@ var misreadings = []misreading{
 	{"*_hertz", 1e13, 1e16, 1e6, "Hz instead of MHz"},
 }
 
-// checkUnits reports the reads whose last values lie in the range of a misreading.
-func (d *doctor) checkUnits(rows []*source.Row) {
+// checkUnits reports and returns the reads whose last values lie in the range of a misreading.
+func (d *doctor) checkUnits(rows []*source.Row) (reported map[*source.Read]bool) {
 	power := map[string]float64{} // In watts, for the GPUs that report a plausible value.
 	for _, r := range rows {
 		if v := r.Points[len(r.Points)-1].F; r.Field == source.FieldPower && v > 1 && v <= 5e3 {
 			power[r.ID] = v
 		}
 	}
-	reported := map[*source.Read]bool{}
+	reported = map[*source.Read]bool{}
 	for _, r := range rows {
 		first, last := r.Points[0], r.Points[len(r.Points)-1]
 		v := last.F
@@ -461,6 +469,21 @@ func (d *doctor) checkUnits(rows []*source.Row) {
 				d.report(fix, "%s seems to hold %s, for example on the GPU %s.", name, m.unit, r.ID)
 				reported[r.Read] = true
 			}
+		}
+	}
+	return reported
+}
+
+// checkRanges reports the other reads that have values outside their unit's range. A 0 is how exporters say that a
+// device lacks a sensor, which checkAlerts covers.
+func (d *doctor) checkRanges(rows []*source.Row, reported map[*source.Read]bool) {
+	for _, r := range rows {
+		i := slices.IndexFunc(r.Points, func(p promql.FPoint) bool { return p.F != 0 && !r.IsReading(p.F) })
+		if i >= 0 && !reported[r.Read] {
+			reported[r.Read] = true
+			d.report("Correct the exporter, or the factor in the source "+r.Name+". Teams still pay for what they hold.",
+				"The model ignores values of %s that are out of range, such as %g for %s of %s.",
+				r.Scan.Inputs[0][0].Value, r.Points[i].F, r.Field, r.LabelSet)
 		}
 	}
 }

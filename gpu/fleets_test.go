@@ -208,7 +208,7 @@ var fleetCases = []struct {
 			DCGM_FI_DEV_GPU_TEMP{A30,GPU_I_ID="1",pod="a"} 50
 			DCGM_FI_DEV_GPU_TEMP{A30,GPU_I_ID="2",pod="b"} 50
 			DCGM_FI_PROF_GR_ENGINE_ACTIVE{A30,GPU_I_ID="1",pod="a"} 1`,
-		ledger: map[string]float64{"busy//a": 150, "unknown//b": 150, "free//": 300},
+		ledger: map[string]float64{"busy//a": 150, "busy//b": 150, "free//": 300},
 	},
 	{
 		// up has the same pod label, which shows that it names the scrape target and not a workload.
@@ -289,7 +289,7 @@ var fleetCases = []struct {
 			DCGM_FI_DEV_GPU_TEMP{A30,GPU_I_ID="4"} 40
 			DCGM_FI_DEV_FB_USED{A30,GPU_I_ID="4"} 12`,
 		// The A30 has no utilization at all, so divide books even its three unheld slices as unknown instead of free.
-		ledger: map[string]float64{"busy//": 600, "unknown/ml/server": 150, "unknown//": 450},
+		ledger: map[string]float64{"busy//": 600, "busy/ml/server": 150, "unknown//": 450},
 	},
 	// NVIDIA/dcgm-exporter#512.
 	{
@@ -639,7 +639,7 @@ func TestEngineActivityInPlaceOfUtilization(t *testing.T) {
 	addPage(db, `DCGM_FI_DEV_GPU_TEMP{UUID="GPU-01",namespace="ml",pod="notebook-0"} 40
 		DCGM_FI_PROF_GR_ENGINE_ACTIVE{UUID="GPU-01",namespace="ml",pod="notebook-0"} 0`, 0, 9)
 	const source = `{source: dcgm, fields: {utilization_ratio: [{metric: 'DCGM_FI_PROF_GR_ENGINE_ACTIVE{GPU_I_ID=""}'}]}}`
-	for file, state := range map[string]string{"": ledger.Unknown, source: ledger.Idle} {
+	for file, state := range map[string]string{"": ledger.Busy, source: ledger.Idle} {
 		o := gputest.Replay(t, modelSpec(t, gpu.DefaultConfig(), file), db, minute(0), minute(9))
 		assert.Equal(t, map[string]float64{state + "/ml/notebook": 600}, ledgerUntil(o, 9))
 	}

@@ -153,8 +153,8 @@ func (d *GPU) keepOwnersWhileBusy() {
 func (d *GPU) remember() {
 	for _, u := range d.Usages {
 		if l := d.lease(u.Key); l != nil {
-			l.Share = u.Share - u.Unknown
-			l.Unused = u.Active == 0
+			l.Share = u.Share
+			l.Unused = u.Active+u.Unknown == 0
 		}
 	}
 }

@@ -17,7 +17,9 @@ const (
 	recordReported = "reported"   // Its exporter says that it is unhealthy.
 	recordFault    = "fault"      // The XID that makes it unhealthy.
 	recordXID      = "xid"        // Its last XID. As in metricXID, an inherited one is stored without a time.
-	recordEnergy   = "energy"     // The last known reading, while the exporter reports none.
+	recordEnergy   = "energy"     // The last known reading, while the exporter reports none, or 0.
+	recordPower    = "power"      // The same, so that a GPU whose power has dropped to 0 stays frozen.
+	recordPercent  = "percent"    // A field of Device.inPercent. The value is 1.
 	recordWidest   = "pcie_width" // The most PCIe lanes that it has used, while it uses fewer.
 )
 
@@ -42,8 +44,14 @@ func (d *Device) save(out *output.Writer) {
 	if d.xid.state != noXID {
 		out.Save(recordXID, source.Seconds(d.xid.time), "xid", strconv.Itoa(d.xid.code))
 	}
-	if math.IsNaN(d.Reading(source.FieldEnergy)) && !math.IsNaN(d.last.energy) {
+	if source.Known(d.Reading(source.FieldEnergy), 0) == 0 && !math.IsNaN(d.last.energy) {
 		out.Save(recordEnergy, d.last.energy)
+	}
+	if d.presence == present && math.IsNaN(d.Reading(source.FieldPower)) && !math.IsNaN(d.last.power) {
+		out.Save(recordPower, d.last.power)
+	}
+	for _, f := range d.inPercent {
+		out.Save(recordPercent, 1, "field", string(f))
 	}
 	if d.widest > source.Known(d.Reading(source.FieldPCIeWidth), 0) {
 		out.Save(recordWidest, d.widest)
@@ -104,6 +112,10 @@ func (d *Device) loadHealth(r output.Record, step int64) {
 		}
 	case recordEnergy:
 		d.last.energy = r.Value
+	case recordPower:
+		d.last.power = r.Value
+	case recordPercent:
+		d.inPercent = append(d.inPercent, source.Field(r.Get("field")))
 	case recordWidest:
 		d.widest = r.Value
 	}
@@ -117,6 +129,7 @@ func (t *Tracker) LoadHistory(past *Tracker, since int64) {
 			continue
 		}
 		p.last.energy = source.Known(p.last.energy, d.last.energy)
+		p.last.power = source.Known(p.last.power, d.last.power)
 		frozeBeforeWindow := d.unchangedSince != 0 && d.unchangedSince < p.unchangedSince
 		unchangedInWindow := p.unchangedSince <= p.added
 		// p knows only the window, and would date the freeze to its first sample. The model checkpoint has the real start.

@@ -36,6 +36,8 @@ type Device struct {
 	reportedSince int64   // Since when the exporter has declared it unhealthy.
 	widest        float64 // The most PCIe lanes that it has used in its slot.
 
+	inPercent []source.Field // The ratios that its exporter sends in percent; see percent.go.
+
 	observation
 }
 
@@ -212,6 +214,9 @@ func (d *Device) update(step *source.Step) {
 // updateVitals compares the vitals of a new sample with the last ones, which shows resets and frozen readings.
 func (d *Device) updateVitals() {
 	energy := d.Reading(source.FieldEnergy)
+	if energy == 0 && math.IsNaN(d.last.energy) { // A counter that has never counted is no reading.
+		energy = math.NaN()
+	}
 	if energy < d.last.energy*resetRatio { // The driver has been reloaded, so the GPU has been reset.
 		d.maybeReleaseLatch(driverReload)
 		d.xidSeen = 0

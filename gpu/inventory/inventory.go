@@ -96,7 +96,9 @@ func (t *Tracker) Observe(at int64, in *source.Input) {
 		d.limitClaims()
 	}
 	t.limitSharers()
+	t.findPercentages()
 	for _, d := range t.Devices {
+		d.fields = slices.DeleteFunc(d.fields, d.isNoReading)
 		for _, r := range source.LimitRows(d.fields, MaxClaims) {
 			d.addField(r)
 		}

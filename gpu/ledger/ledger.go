@@ -65,7 +65,7 @@ const (
 )
 
 // Unobserved is the value of the ledger's label "ownership" for the time of a GPU that is only thought to go on as
-// before, because its exporter is silent.
+// before, because its exporter is silent, or to be busy, because it has no utilization.
 const Unobserved = "unobserved"
 
 // quantum is the unit of the ledger in seconds. Its multiples are exact in binary and in decimal, so the shares of a
@@ -81,6 +81,7 @@ type entry struct {
 	failure    string // The ID of the failure to which the time is lost, if any.
 	failedNode string // Its node, if the time is blocked or unavailable.
 	looksHung  bool   // The ledger books this part as busy, but the GPU shows no work.
+	unmeasured bool   // The ledger books this part as busy, but has no utilization for it.
 }
 
 func (e entry) isBilled() bool { return e.state == Busy || e.state == Idle || e.state == Stalled }
@@ -142,8 +143,12 @@ func (l *ledger) addReporting(d *allocation.GPU, impact failure.Impact) {
 		switch {
 		case e.state == Unhealthy:
 			e.failure = impact.DownFor
-		case e.state == Unknown && e.owner != nil && impact.Dismissed && d.IsDisabled():
-			e.state = Busy // Its readings are frozen, but an operator says that only the exporter is at fault.
+		case e.state == Unknown && e.owner != nil && (!d.IsDisabled() || impact.Dismissed):
+			// A team pays for what it holds, whether or not there is a reading. Nothing shows that the time is waste.
+			if !l.failures.IsBlocked(d.JobOf(e.owner)) {
+				e.state = Busy
+				e.unmeasured = !d.IsDisabled()
+			}
 		case e.share > 0 && (e.state == Busy || e.state == Idle):
 			l.markStopped(d, e)
 		}
@@ -286,6 +291,8 @@ func (l *ledger) book(d *allocation.GPU, e entry, seconds, joules float64) {
 	ownership := ""
 	switch {
 	case e.state == Unavailable: // The scheduler says that the GPU is unavailable, whatever the exporter knows.
+	case e.unmeasured:
+		ownership = Unobserved
 	case d.Host.Reporting == 0 && e.failure == "" && (e.owner != nil || d.Host.Ready):
 		// The whole exporter is silent. Either addMissing has carried an owner over, or the scheduler says that the
 		// node is up.

@@ -173,7 +173,7 @@ func (s *signalStep) add(r *source.Row) {
 	if !r.Advance(now) || r.Traits&source.OfHost != 0 { // The rows of hosts serve only the directory.
 		return
 	}
-	if !source.IsFinite(r.Value) && r.Field != source.FieldLoss {
+	if !r.IsReading(r.Value) || (!source.IsFinite(r.Value) && r.Field != source.FieldLoss) {
 		return
 	}
 	switch {

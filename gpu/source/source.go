@@ -341,11 +341,13 @@ type Read struct {
 	Then         *Read   // A follow-up read, which runs only if needsMore says so. It may be nil.
 	Custom       bool    // A tenant has written or changed the scan.
 	Weighs       bool    // Its values are the weights of a HistogramMean.
+	readings     span    // See IsReading.
 }
 
 func (s *Source) newRead(name Field, m metric, schema *Schema, sc Scan) *Read {
 	return &Read{
 		Source: s, metric: m, Scan: sc, Field: name, Traits: Traits[name], RecordedName: name.MetricName(), Schema: schema,
+		readings: readingsOf(name, m.Function),
 	}
 }
 

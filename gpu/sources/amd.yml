@@ -43,15 +43,15 @@ fields:
   tensor_activity_ratio: [{metric: gpu_prof_tensor_active_percent, factor: 0.01}]
   memory_used_bytes: [{metric: gpu_used_vram, factor: 1048576}]
   memory_total_bytes: [{metric: gpu_total_vram, factor: 1048576}]
-  power_watts: [{metric: gpu_power_usage, if: "> 0"}, {metric: gpu_package_power}, {metric: gpu_average_package_power}]
+  power_watts: [{metric: gpu_power_usage}, {metric: gpu_package_power}, {metric: gpu_average_package_power}]
   energy_joules_total: [{metric: gpu_energy_consumed, factor: 1e-6}]
   clock_hertz: [{metric: 'gpu_clock{clock_type=~"(?i).*system"}', factor: 1e6}]
   temperature_celsius: # The junction is the hottest spot of the die, so its limit is higher than that of the edge.
-    - {metric: gpu_junction_temperature, if: "> 0", limit: 100}
-    - {metric: gpu_edge_temperature, if: "> 0", limit: 95}
+    - {metric: gpu_junction_temperature, limit: 100}
+    - {metric: gpu_edge_temperature, limit: 95}
   memory_temperature_celsius:
-    - {metric: gpu_hbm_temperature, if: "> 0", limit: 95}
-    - {metric: gpu_memory_temperature, if: "> 0", limit: 95}
+    - {metric: gpu_hbm_temperature, limit: 95}
+    - {metric: gpu_memory_temperature, limit: 95}
   thermal_throttling_ratio:
     - {metric: gpu_violation_socket_thermal_residency_percentage, factor: 0.01}
     - {metric: gpu_violation_hbm_thermal_residency_percentage, factor: 0.01}

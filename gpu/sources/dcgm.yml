@@ -1,4 +1,4 @@
-# NVIDIA's dcgm-exporter. Names are those of release 4.8; Varve's metric aliases extend them to 4.9 and 1.x.
+# NVIDIA's dcgm-exporter. Names are those of release 4.8; Varve's metric aliases extend them to later ones and 1.x.
 source: dcgm
 exporter: dcgm-exporter
 vendor: nvidia
@@ -57,15 +57,15 @@ fields:
   energy_joules_total: [{metric: DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION, factor: 0.001}]
   clock_hertz: [{metric: DCGM_FI_DEV_SM_CLOCK, factor: 1e6}]
   temperature_celsius: [{metric: DCGM_FI_DEV_GPU_TEMP, limit: 87}]
-  temperature_limit_celsius: [{metric: DCGM_FI_DEV_GPU_MAX_OP_TEMP, if: "> 0"}]
-  memory_temperature_celsius: [{metric: DCGM_FI_DEV_MEMORY_TEMP, if: "> 0", limit: 95}] # 0 without HBM.
-  memory_temperature_limit_celsius: [{metric: DCGM_FI_DEV_MEM_MAX_OP_TEMP, if: "> 0"}]
+  temperature_limit_celsius: [{metric: DCGM_FI_DEV_GPU_MAX_OP_TEMP}]
+  memory_temperature_celsius: [{metric: DCGM_FI_DEV_MEMORY_TEMP, limit: 95}]
+  memory_temperature_limit_celsius: [{metric: DCGM_FI_DEV_MEM_MAX_OP_TEMP}]
   thermal_throttling_ratio:
     - {metric: DCGM_FI_DEV_THERMAL_VIOLATION, function: rate, factor: 1e-9}
     - {metric: DCGM_FI_DEV_CLOCKS_EVENT_REASONS, bits: 0x60}
   power_brake: [{metric: DCGM_FI_DEV_CLOCKS_EVENT_REASONS, bits: 0x80}]
   hardware_slowdown: [{metric: DCGM_FI_DEV_CLOCKS_EVENT_REASONS, bits: 0x08}]
-  power_limit_watts: [{metric: DCGM_FI_DEV_POWER_MGMT_LIMIT, if: "> 0"}]
+  power_limit_watts: [{metric: DCGM_FI_DEV_POWER_MGMT_LIMIT}]
   nvlink_transmit_bytes_per_second: [{metric: DCGM_FI_PROF_NVLINK_TX_BYTES}]
   nvlink_receive_bytes_per_second: [{metric: DCGM_FI_PROF_NVLINK_RX_BYTES}]
   pcie_transmit_bytes_per_second: [{metric: DCGM_FI_PROF_PCIE_TX_BYTES}]

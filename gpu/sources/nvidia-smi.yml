@@ -29,13 +29,13 @@ fields:
   clock_hertz: [{metric: nvidia_smi_clocks_current_sm_clock_hz}]
   temperature_celsius: [{metric: nvidia_smi_temperature_gpu, limit: 87}]
   temperature_headroom_celsius: [{metric: nvidia_smi_temperature_gpu_tlimit}]
-  memory_temperature_celsius: [{metric: nvidia_smi_temperature_memory, if: "> 0", limit: 95}]
+  memory_temperature_celsius: [{metric: nvidia_smi_temperature_memory, limit: 95}]
   thermal_throttling_ratio:
     - {metric: nvidia_smi_clocks_event_reasons_hw_thermal_slowdown, function: average}
     - {metric: nvidia_smi_clocks_event_reasons_sw_thermal_slowdown, function: average}
   power_brake: [{metric: nvidia_smi_clocks_event_reasons_hw_power_brake_slowdown}]
   hardware_slowdown: [{metric: nvidia_smi_clocks_event_reasons_hw_slowdown}]
-  power_limit_watts: [{metric: nvidia_smi_power_limit_watts, if: "> 0"}]
+  power_limit_watts: [{metric: nvidia_smi_power_limit_watts}]
   recent_corrected_ecc_errors: [{metric: nvidia_smi_ecc_errors_corrected_volatile_total}]
   uncorrected_ecc_errors: [{metric: nvidia_smi_ecc_errors_uncorrected_volatile_total}]
   recent_uncorrectable_remapped_rows: [{metric: nvidia_smi_remapped_rows_uncorrectable}]
