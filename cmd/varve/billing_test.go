@@ -4,6 +4,7 @@ import (
 	"encoding/csv"
 	"fmt"
 	"io"
+	"maps"
 	"math"
 	"net/http"
 	"net/http/httptest"
@@ -57,7 +58,13 @@ func (s *simulation) requireBill(month string, want map[string]float64) {
 	for name, v := range want {
 		totals[strings.TrimSuffix(name, "*")] += v
 	}
-	require.Equal(s.t, totals, costs("teams", "team", "cost"), month)
+	teams := costs("teams", "team", "cost")
+	// A team whose hours were found after the closing has used them in this month, but owes them in a later one.
+	maps.DeleteFunc(teams, func(name string, cost float64) bool {
+		_, isBilled := totals[name]
+		return cost == 0 && !isBilled
+	})
+	require.Equal(s.t, totals, teams, month)
 	require.Equal(s.t, totals, costs("months", "team", "cost"), month)
 }
 

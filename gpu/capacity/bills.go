@@ -60,10 +60,18 @@ func (b builder) corrections() *Table {
 	return t
 }
 
-// withoutCorrections returns the time that lies in the report's range. A share must not include the hours of an earlier
-// month, which can even be negative.
-func withoutCorrections(seconds tally.Amounts) tally.Amounts {
-	return seconds.Where(billing.CauseLabel, "")
+// correctionsOf returns the measure of the billing corrections in what each row owes, if the range has any.
+func (b builder) correctionsOf(by ...string) []measure {
+	var seconds tally.Amounts
+	for _, c := range b.charges.All {
+		if c.IsCorrection {
+			seconds = append(seconds, c.Seconds.Where("state", tally.ChargedStates...)...)
+		}
+	}
+	if len(seconds) == 0 {
+		return nil
+	}
+	return []measure{costOf("corrected", "Corrections in cost", seconds.Groups(by...))}
 }
 
 // hoursOf and costOf return measures (table columns) without a PromQL query, because statements cannot be queried.

@@ -12,12 +12,21 @@ import (
 )
 
 // WriteCSV writes the table with the IDs of its columns. Money is rounded, and an undefined figure is an empty field.
+// CSV has no room for notes, so an estimate gets a last column that marks every row.
 func (t *Table) WriteCSV(out io.Writer) error {
 	w := cliutil.NewCSVWriter(out)
 	columns := make([][]any, len(t.Columns))
 	for i, c := range t.Columns {
 		w.Text(c.ID)
 		columns[i] = t.roundedColumn(i)
+	}
+	if t.IsEstimate {
+		name := "estimate"
+		if t.ID == focusTable {
+			name = "x_Estimate" // FOCUS prescribes this form for custom columns.
+		}
+		w.Text(name)
+		columns = append(columns, slices.Repeat([]any{"true"}, len(t.Rows)))
 	}
 	if err := w.EndRow(); err != nil {
 		return err

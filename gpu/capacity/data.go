@@ -45,6 +45,9 @@ type data struct {
 	warnings          []string
 }
 
+// wasteHasCost reports whether waste can be ranked by money, which needs a price for all of it.
+func (d *data) wasteHasCost() bool { return d.teams.Where("state", wastedStates...).Cost() > 0 }
+
 const (
 	queuedMetric = "varve:scheduler_gpus"
 	faultMetric  = "varve:gpu_fault_timestamp_seconds"
@@ -57,7 +60,7 @@ func (r *Request) read(ctx context.Context, query rules.QueryFunc) (*data, error
 	if err != nil {
 		return nil, err
 	}
-	d := &data{charges: charges, teams: charges.Seconds}
+	d := &data{charges: charges, teams: charges.Used}
 
 	rd := tally.NewReader(ctx, query, charges.Warnings...)
 	if r.Table == "" || r.Table == "workloads" {
@@ -140,7 +143,7 @@ func (r *Request) readWorkloads(rd *tally.Reader, d *data) error {
 	var named []string
 	if d.workloadCount.Sum() > maxUnranked {
 		var top tally.Amounts
-		ranking := fmt.Sprintf("topk(%d, %s)", r.limit, r.order(metric, byWorkload, nil).Query)
+		ranking := fmt.Sprintf("topk(%d, %s)", r.limit, r.order(d, metric, byWorkload, nil).Query)
 		if err := rd.Instant(&top, ranking, r.End); err != nil {
 			return err
 		}

@@ -21,8 +21,11 @@ type Finding struct {
 }
 
 // findings derives the findings from the report's tables and forecasts. It leaves out those without data.
-func (r *Report) findings() []Finding {
-	all := []Finding{r.mostWaste(), r.failureCost(), r.worstGPU(), r.runOut(), r.saving()}
+func (b builder) findings(r *Report) []Finding {
+	all := []Finding{r.failureCost(), r.saving()}
+	if !b.SeesSubset() { // Whatever is hidden may rank higher.
+		all = []Finding{r.mostWaste(b.wasteHasCost()), r.failureCost(), r.worstGPU(), r.runOut(), r.saving()}
+	}
 	return slices.DeleteFunc(all, func(f Finding) bool { return f.Answer == "" })
 }
 
@@ -60,13 +63,17 @@ func (r *Report) money(cost any) string {
 	return r.format(Column{Unit: unitCurrency}, cost) + " " + r.Currency
 }
 
-func (r *Report) mostWaste() Finding {
+func (r *Report) mostWaste(byCost bool) Finding {
 	wasted := func(team record) float64 { return team.number(ledger.Idle) + team.number(ledger.Stalled) }
 	teams := slices.DeleteFunc(r.records("teams"), func(t record) bool { return t.text("team") == "" || wasted(t) == 0 })
-	if len(teams) == 0 || r.Team != "" {
+	if len(teams) == 0 {
 		return Finding{}
 	}
-	team := slices.MaxFunc(teams, func(a, b record) int { return cmp.Compare(wasted(a), wasted(b)) })
+	basis, rank := unitHours, wasted
+	if byCost {
+		basis, rank = "cost", func(team record) float64 { return team.number("wasteCost") }
+	}
+	team := slices.MaxFunc(teams, func(a, b record) int { return cmp.Compare(rank(a), rank(b)) })
 	// A GPU is blocked if a hardware fault has stopped its workload, but counts as idle until the fault is noticed. A
 	// little waste beside much blocked time is probably that delay, for which the team is not to blame.
 	if wasted(team) < team.number(ledger.Blocked)/4 {
@@ -79,7 +86,7 @@ func (r *Report) mostWaste() Finding {
 	}
 	name := team.text("team")
 	return Finding{
-		ID: "waste", Title: "Team with the most waste", Answer: name, Detail: detail + ".",
+		ID: "waste", Title: "Team with the most waste, by " + basis, Answer: name, Detail: detail + ".",
 		Labels: map[string]string{"team": name},
 	}
 }
@@ -100,8 +107,15 @@ func (r *Report) failureCost() Finding {
 	if i := slices.IndexFunc(r.Summary, func(f Figure) bool { return f.ID == "failureCost" }); i >= 0 {
 		answer = cmp.Or(r.money(r.Summary[i].Value), answer)
 	}
-	detail := fmt.Sprintf("Failures: %d. GPU-hours lost: %s unhealthy, %s missing, %s blocked and %s unavailable.",
-		len(failures), hours(ledger.Unhealthy), hours("missing"), hours(ledger.Blocked), hours(ledger.Unavailable))
+	var parts []string
+	for _, id := range []string{ledger.Unhealthy, "missing", ledger.Blocked, ledger.Unavailable} {
+		if isHidden := failures[0][id] == nil; !isHidden {
+			parts = append(parts, hours(id)+" "+id)
+		}
+	}
+	last := len(parts) - 1
+	detail := fmt.Sprintf("Failures: %d. GPU-hours lost: %s and %s.",
+		len(failures), strings.Join(parts[:last], ", "), parts[last])
 	return Finding{ID: "failures", Title: "Cost of failures", Answer: answer, Detail: detail}
 }
 

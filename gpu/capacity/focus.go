@@ -70,6 +70,10 @@ func (b builder) focusRow(c *billing.Charge, x tally.Amount) []any {
 	if c.IsCorrection {
 		class = "Correction"
 	}
+	description := strings.TrimSpace(x.Get("model") + " GPU time, " + x.Get("state"))
+	if b.IsEstimate { // A tool that imports FOCUS may drop the custom column.
+		description = "Estimate, not a bill: " + description
+	}
 	hours := x.Value / 3600
 	sku := cmp.Or(x.Get("model"), "GPU")
 	cost := hours * x.Price
@@ -81,7 +85,7 @@ func (b builder) focusRow(c *billing.Charge, x tally.Amount) []any {
 		hours, "GPU-Hours", hours, "GPU-Hours", "Standard",
 		sku, fmt.Sprintf("%s@%g", sku, x.Price), "GPU Time", string(details),
 		b.Tenant, b.Tenant, payer, payer, b.operator, b.operator, b.operator,
-		"Usage", class, "Usage-Based", strings.TrimSpace(x.Get("model") + " GPU time, " + x.Get("state")), "Compute", "GPU",
+		"Usage", class, "Usage-Based", description, "Compute", "GPU",
 		x.Get("cluster"), x.Get("team"), x.Get("model"), x.Get("state"), x.Get(billing.CauseLabel),
 	}
 	for i := range row {

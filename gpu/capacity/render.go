@@ -47,6 +47,13 @@ func (r *Report) unit(c Column) string {
 	return c.Unit
 }
 
+func (r *Report) title() string {
+	if r.IsEstimate {
+		return "GPU capacity estimate"
+	}
+	return "GPU capacity"
+}
+
 func (r *Report) heading() string {
 	span := fmt.Sprintf("%s to %s, %s", r.Start.Format(tally.TimeFormat), r.End.Format(tally.TimeFormat), r.Timezone)
 	if r.Team != "" {

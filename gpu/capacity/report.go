@@ -37,6 +37,8 @@ type Report struct {
 	Team     string    `json:"team,omitempty"`
 	Period   string    `json:"period"`
 	Currency string    `json:"currency"`
+	// IsEstimate says that the request has brought its own prices, so that no cost is what anybody owes.
+	IsEstimate bool `json:"estimate,omitempty"`
 	// Prices states the prices behind the costs, for people to read.
 	Prices string `json:"prices,omitempty"`
 	// AsOf is the time of the forecasts and of the GPUs' status.
@@ -87,6 +89,8 @@ type Table struct {
 	Rows    [][]any  `json:"rows"`
 	// Warnings say why the rows cannot be trusted, even if there are none.
 	Warnings []string `json:"warnings,omitempty"`
+	// IsEstimate repeats that of the report, because CSV holds only the table.
+	IsEstimate bool `json:"estimate,omitempty"`
 	// TotalRows is more than the number of Rows if the table has been shortened.
 	TotalRows int `json:"totalRows"`
 	offset    int // The number of rows before the first of Rows.
@@ -130,12 +134,13 @@ const (
 // Build runs the queries of a report and computes it.
 func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, error) {
 	// A credential that cannot see the recorded sums gets its report from the series of the individual GPUs.
-	r.PerGPU = tally.HidesSums(tenant.RestrictionFromContext(ctx))
+	restriction := tenant.RestrictionFromContext(ctx)
+	r.PerGPU = tally.HidesSums(restriction)
 	d, err := r.read(ctx, query)
 	if err != nil {
 		return nil, err
 	}
-	if len(d.teams) == 0 {
+	if len(d.charges.Owed) == 0 {
 		if err := r.CheckNames(ctx, query); err != nil {
 			return nil, err
 		}
@@ -145,7 +150,8 @@ func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, erro
 	report := &Report{
 		Start: r.Start, End: r.End, Timezone: r.Start.Location().String(), Period: r.Period, Currency: r.Currency,
 		AsOf: r.AsOf.Truncate(time.Second), ProvisionalFrom: r.FirstProvisional(r.Start, r.End),
-		Team: r.Team, Prices: r.DescribePrices(r.energyPrice), Notes: b.notes(), Forecasts: b.forecasts(),
+		Team: r.Team, Prices: r.DescribePrices(r.energyPrice), Forecasts: b.forecasts(), IsEstimate: r.IsEstimate,
+		Notes: append(b.scopeNotes(), b.notes()...),
 	}
 	efficiency := b.efficiency(b.teamUsage, teamUsage)
 	_, reliability := b.reliabilityMeasures()
@@ -161,7 +167,8 @@ func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, erro
 		b.failureRates("models", "Failures by model", "model"),
 		b.failureRates("racks", "Failures by rack", "cluster", "rack"), b.clusters(), b.reconciliation(), b.periods(),
 	}
-	report.Findings = report.findings()
+	report.blank(r.hiddenFigures(restriction))
+	report.Findings = b.findings(report)
 
 	if r.Table != "" {
 		t, err := b.only(report.Tables)
@@ -171,6 +178,7 @@ func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, erro
 		report.Tables = []*Table{t}
 	}
 	for _, t := range report.Tables {
+		t.IsEstimate = r.IsEstimate
 		t.TotalRows = max(t.TotalRows, len(t.Rows))
 		if r.limit > 0 && t.ID != "periods" { // The chart of the periods needs all rows.
 			t.Rows = t.Rows[:min(r.limit, len(t.Rows))]
@@ -280,12 +288,8 @@ func (r *Request) ifPriced(measures ...measure) []measure {
 func (r *Request) share(
 	id, title, metric string, by []string, groups map[string]tally.Amounts, states, ofStates []string,
 ) measure {
-	inRange := map[string]tally.Amounts{}
-	for key, seconds := range groups {
-		inRange[key] = withoutCorrections(seconds)
-	}
-	part := r.hours("", "", metric, by, inRange, states...)
-	return ratio(id, title, part, r.hours("", "", metric, by, inRange, ofStates...))
+	part := r.hours("", "", metric, by, groups, states...)
+	return ratio(id, title, part, r.hours("", "", metric, by, groups, ofStates...))
 }
 
 // ratio divides two measures of hours. Their conversions from seconds cancel out, so the query omits them.
@@ -308,15 +312,16 @@ func (b builder) allocation(metric string, by []string, groups map[string]tally.
 }
 
 // order returns the measure by which teams, users and workloads are sorted.
-func (r *Request) order(metric string, by []string, groups map[string]tally.Amounts) measure {
-	if !r.byCost {
-		return r.hours("", "", metric, by, groups, wastedStates...)
+func (r *Request) order(d *data, metric string, by []string, groups map[string]tally.Amounts) measure {
+	states := wastedStates
+	if r.byCost {
+		states = tally.ChargedStates
 	}
-	// The query is empty if there are no prices. The charged hours then stand in for the cost.
-	if cost := r.cost("", "", metric, by, groups, tally.ChargedStates...); cost.Query != "" {
+	// The query is empty if there are no prices. The hours then stand in for the cost.
+	if cost := r.cost("", "", metric, by, groups, states...); cost.Query != "" && (r.byCost || d.wasteHasCost()) {
 		return cost
 	}
-	return r.hours("", "", metric, by, groups, tally.ChargedStates...)
+	return r.hours("", "", metric, by, groups, states...)
 }
 
 func (b builder) energyMeasures(by []string) []measure {
@@ -351,14 +356,15 @@ func (b builder) fleetMeasures(by ...string) []measure {
 			hours("unhealthy", "Unhealthy", ledger.Unhealthy), hours("unknown", "Unknown", ledger.Unknown),
 		},
 		b.energyMeasures(by),
-		b.ifPriced(b.cost("totalCost", "Total cost", ledger.TeamSeconds, by, groups, allStates...)),
+		b.ifPriced(b.cost("totalCost", "Total cost", ledger.TeamSeconds, by, b.charges.Owed.Groups(by...), allStates...)),
 	)
 }
 
 // payers divide the total cost by who pays.
 func (b builder) payers() []measure {
 	const metric = ledger.TeamSeconds
-	owned := slices.DeleteFunc(slices.Clone(b.data.teams), func(x tally.Amount) bool { return !x.Has("team") })
+	owed := b.charges.Owed
+	owned := slices.DeleteFunc(slices.Clone(owed), func(x tally.Amount) bool { return !x.Has("team") })
 	charge := func(id, title, matcher string, seconds tally.Amounts) measure {
 		m := b.cost(id, title, metric, nil, seconds.Groups(), tally.ChargedStates...)
 		m.Query = b.CostQuery(metric, nil, tally.InState(tally.ChargedStates...), matcher)
@@ -366,25 +372,34 @@ func (b builder) payers() []measure {
 	}
 	return b.ifPriced(
 		charge("teamCost", "Charged to teams", `team!=""`, owned),
-		charge("unattributedCost", "Used without a team", `team=""`, b.data.teams.Where("team", "")),
-		b.cost("operatorCost", "Carried by the operator", metric, nil, b.data.teams.Groups(), operatorStates...),
+		charge("unattributedCost", "Used without a team", `team=""`, owed.Where("team", "")),
+		b.cost("operatorCost", "Carried by the operator", metric, nil, owed.Groups(), operatorStates...),
 	)
 }
 
 func keys(groups map[string]tally.Amounts) []string { return slices.Collect(maps.Keys(groups)) }
 
-// owners returns a table of what teams, users or workloads cost and waste.
-func (b builder) owners(id, metric string, by []string, seconds tally.Amounts, more ...measure) *Table {
-	groups := seconds.Where("state", tally.AllocatedStates...).Groups(by...)
-	cost := b.ifPriced(b.cost("cost", "Cost", metric, by, groups, tally.ChargedStates...))
-	measures := slices.Concat(cost, b.allocation(metric, by, groups), more)
-	return table(id, titleOf(id), by, keys(groups), measures, b.order(metric, by, groups))
+func keysOfEither(a, b map[string]tally.Amounts) []string {
+	either := maps.Clone(a)
+	maps.Copy(either, b)
+	return keys(either)
+}
+
+// owners returns a table of what teams, users or workloads cost and waste. Only the cost comes from owed.
+func (b builder) owners(id, metric string, by []string, used, owed map[string]tally.Amounts, more ...measure) *Table {
+	cost := b.ifPriced(b.cost("cost", "Cost", metric, by, owed, tally.ChargedStates...))
+	measures := slices.Concat(cost, b.allocation(metric, by, used), more)
+	return table(id, titleOf(id), by, keysOfEither(used, owed), measures, b.order(b.data, metric, by, used))
+}
+
+func allocated(seconds tally.Amounts, by []string) map[string]tally.Amounts {
+	return seconds.Where("state", tally.AllocatedStates...).Groups(by...)
 }
 
 func (b builder) teams() *Table {
 	by := []string{"team"}
-	more := slices.Concat(b.efficiency(b.teamUsage, teamUsage, by...), b.energyMeasures(by))
-	t := b.owners("teams", ledger.TeamSeconds, by, b.data.teams, more...)
+	more := slices.Concat(b.efficiency(b.teamUsage, teamUsage, by...), b.energyMeasures(by), b.correctionsOf(by...))
+	t := b.owners("teams", ledger.TeamSeconds, by, allocated(b.data.teams, by), allocated(b.charges.Owed, by), more...)
 	t.Note = "Teams pay for busy, idle and stalled time, and waste the last two. The operator carries blocked time."
 	if slices.ContainsFunc(t.Rows, func(row []any) bool { return row[0] == "" }) {
 		t.Note += " The row without a team has the time that no exporter attributes to one, and the energy of free GPUs."
@@ -393,12 +408,15 @@ func (b builder) teams() *Table {
 }
 
 func (b builder) users() *Table {
-	return b.owners("users", ledger.WorkloadSeconds, []string{"team", "user"}, b.data.users)
+	by := []string{"team", "user"}
+	used := allocated(b.data.users, by)
+	return b.owners("users", ledger.WorkloadSeconds, by, used, used)
 }
 
 func (b builder) workloads() *Table {
 	efficiency := b.efficiency(b.workloadUsage, workloadUsage, byWorkload...)
-	t := b.owners("workloads", ledger.WorkloadSeconds, byWorkload, b.data.workloads, efficiency...)
+	used := allocated(b.data.workloads, byWorkload)
+	t := b.owners("workloads", ledger.WorkloadSeconds, byWorkload, used, used, efficiency...)
 	// Only the top workloads may have been read, so their number comes from a separate query.
 	t.TotalRows = int(b.workloadCount.Sum())
 	return t
@@ -407,7 +425,8 @@ func (b builder) workloads() *Table {
 func (b builder) clusters() *Table {
 	by := []string{"cluster"}
 	measures := b.fleetMeasures(by...)
-	t := table("clusters", "Clusters", by, keys(b.data.teams.Groups(by...)), measures, measures[0])
+	rows := keysOfEither(b.data.teams.Groups(by...), b.charges.Owed.Groups(by...))
+	t := table("clusters", "Clusters", by, rows, measures, measures[0])
 	t.Note = "Fragmentation is the share of free time in nodes whose other GPUs are in use."
 	return t
 }
@@ -532,11 +551,20 @@ func (b builder) periods() *Table {
 	return t
 }
 
+// scopeNotes come first, because they apply to every figure.
+func (b builder) scopeNotes() []string {
+	notes := append([]string{}, b.DescribeEstimate()...) // JSON would show nil as null.
+	if b.Restriction != "" {
+		notes = append(notes, fmt.Sprintf("This credential is restricted to %s. The figures cover only those series, and "+
+			"the others are blank. There is no ranking or forecast.", b.Restriction))
+	}
+	return notes
+}
+
 // coverageNotes say which hours the ledger lacks. A restricted credential sees too little to tell.
 func (b builder) coverageNotes() (notes []string) {
 	if b.Restriction != "" {
-		return []string{fmt.Sprintf("This credential is restricted to %s. The figures cover only those series, and "+
-			"there is no forecast.", b.Restriction)}
+		return nil
 	}
 	length := min(b.End.Sub(b.Start), b.Now.Sub(b.Start)).Hours()
 	if missing := length - b.recorded.Within(b.Start, b.End).Sum()/3600; missing > maxLag.Hours() {
@@ -567,7 +595,7 @@ func (b builder) notes() []string {
 			"The ledger has no entries in this time range. If your samples begin later, choose another range, such as 14d. "+
 				"If GPUs were reporting, check the tenant, and run varve gpu doctor.")
 	}
-	notes := append([]string{}, b.coverageNotes()...)
+	notes := b.coverageNotes()
 	if hours := b.data.teams.Where("ownership", "unknown").Where("state", ledger.Free).Sum() / 3600; hours >= 0.5 {
 		notes = append(notes, fmt.Sprintf("%.0f GPU-hours count as free but may have been allocated, because their "+
 			"exporter reports no workloads.", hours))
@@ -585,7 +613,7 @@ func (b builder) notes() []string {
 	notes = append(notes, b.unreliable...)
 	notes = append(notes, billing.DescribeDifferences(b.checks())...)
 	notes = append(notes, billing.DescribeUnowned(b.unowned, b.data.teams.Where("state", ledger.Busy))...)
-	notes = append(notes, b.PriceNotes(b.data.teams)...)
+	notes = append(notes, b.PriceNotes(slices.Concat(b.data.teams, b.charges.Owed))...)
 	notes = append(notes, b.StatementNotes(b.charges)...)
 	notes = append(notes, b.runTotals.notes...)
 	return append(notes, b.warnings...)

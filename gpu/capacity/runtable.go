@@ -20,6 +20,7 @@ func (r *Request) reportOfRuns(page *runs.Page) *Report {
 	t := table(runsTable, "Runs", labels, nil, nil, measure{})
 	t.Note = "Figures are for the whole run. If goodput is only an upper bound, the column \"bound\" says why."
 	t.TotalRows = page.Total
+	t.IsEstimate = r.IsEstimate
 	t.offset = r.runs.Offset
 	t.Columns = append(t.Columns,
 		Column{ID: "gpus", Title: "GPUs", Unit: unitCount},
@@ -52,6 +53,6 @@ func (r *Request) reportOfRuns(page *runs.Page) *Report {
 	return &Report{
 		Start: r.Start, End: r.End, Timezone: r.Start.Location().String(), Team: r.Team, Period: r.Period,
 		Currency: r.Currency, AsOf: r.Now.Truncate(time.Second), Tables: []*Table{t}, Notes: notes,
-		Findings: []Finding{}, Summary: []Figure{}, Forecasts: []Forecast{},
+		Findings: []Finding{}, Summary: []Figure{}, Forecasts: []Forecast{}, IsEstimate: r.IsEstimate,
 	}
 }

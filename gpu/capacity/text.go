@@ -68,7 +68,7 @@ func (r *Report) writeTableAsText(out io.Writer, width int, queries bool) error 
 }
 
 func (r *Report) writeHeading(w *textWriter) {
-	w.paragraph("", "GPU capacity, "+r.heading())
+	w.paragraph("", r.title()+", "+r.heading())
 	w.paragraph("", r.Prices)
 	for _, note := range r.Caveats() {
 		w.section(note)

@@ -39,10 +39,11 @@ type bill struct {
 	Number int // The number of the month's statement, or 0 if the charge is in none.
 }
 
-// Charges holds what is billed in a range.
+// Charges holds what is billed in a range, and what was used in it. The two differ by billing corrections.
 type Charges struct {
 	All      []*Charge     // By month, and then by time.
-	Seconds  tally.Amounts // The seconds of all charges.
+	Owed     tally.Amounts // The seconds of all charges. Only what is owed may be computed from them.
+	Used     tally.Amounts // The range's own seconds, as they are known now.
 	Warnings []string      // The warnings of the queries.
 
 	lostDays []billedDay // The days of closed months that cannot be corrected.
@@ -72,6 +73,7 @@ func (bk *Book) ReadCharges(ctx context.Context, query rules.QueryFunc, daily bo
 		bounds = append(bounds, day.Start, day.End)
 	}
 
+	var unbilled []*Charge
 	rd := tally.NewReader(ctx, query)
 	by := strings.Fields("cluster team model state ownership")
 	for _, s := range bk.Span().Split(bounds) {
@@ -79,20 +81,24 @@ func (bk *Book) ReadCharges(ctx context.Context, query rules.QueryFunc, daily bo
 			continue
 		}
 		c := &Charge{Span: s, bill: bk.billOf(s.Start)}
-		d.All = append(d.All, c)
+		unbilled = append(unbilled, c)
 		rd.Go(func() error { return bk.readSpans(rd, &c.Seconds, []tally.Span{s}, ledger.TeamSeconds, by) })
 	}
 	if d.Warnings, err = rd.Wait(); err != nil {
 		return nil, err
 	}
 
+	for _, c := range unbilled {
+		d.Used = append(d.Used, c.Seconds...)
+	}
+	d.All = append(d.All, unbilled...)
 	slices.SortStableFunc(d.All, func(a, b *Charge) int {
 		return cmp.Or(strings.Compare(a.Month, b.Month), a.Start.Compare(b.Start))
 	})
 	for _, c := range d.All {
-		d.Seconds = append(d.Seconds, c.Seconds...)
+		d.Owed = append(d.Owed, c.Seconds...)
 	}
-	bk.products = productsOf(d.Seconds)
+	bk.products = productsOf(slices.Concat(d.Owed, d.Used))
 	bk.spans = bk.priceSpans()
 	return d, nil
 }
@@ -138,15 +144,19 @@ func (bk *Book) readSpans(
 
 // readStatements adds the charges of closed months and their corrections, and returns the days that it has covered.
 func (bk *Book) readStatements(ctx context.Context, query rules.QueryFunc, d *Charges) (billed []tally.Span, _ error) {
+	secondsOf := func(day billedDay, currency string) tally.Amounts {
+		seconds := bk.visible(day.Lines, tenant.RestrictionFromContext(ctx).Matchers)
+		if currency != bk.Currency {
+			for i := range seconds {
+				// Currencies are never converted. NaN keeps the hours, and leaves every cost that includes them blank.
+				seconds[i].Price = math.NaN()
+			}
+		}
+		return seconds
+	}
 	add := func(b bill, currency string, isCorrection bool, days ...billedDay) {
 		for _, day := range days {
-			seconds := bk.visible(day.Lines, tenant.RestrictionFromContext(ctx).Matchers)
-			if currency != bk.Currency {
-				for i := range seconds {
-					// Currencies are never converted. NaN keeps the hours, and leaves every cost that includes them blank.
-					seconds[i].Price = math.NaN()
-				}
-			}
+			seconds := secondsOf(day, currency)
 			d.All = append(d.All, &Charge{Span: day.Span, Seconds: seconds, bill: b, IsCorrection: isCorrection})
 		}
 	}
@@ -156,11 +166,19 @@ func (bk *Book) readStatements(ctx context.Context, query rules.QueryFunc, d *Ch
 				s.Month, s.Currency, bk.Currency)
 		}
 		b := bill{Month: s.Month, Period: s.Span, Number: s.Number}
+		first := len(billed)
 		for _, day := range s.Days {
 			if bk.Span().Contains(day.Span) {
 				add(b, s.Currency, false, day)
 				billed = append(billed, day.Span)
 			}
+		}
+		used, err := bk.readUsed(ctx, query, billed[first:])
+		if err != nil {
+			return nil, fmt.Errorf("read the usage of %s: %w", s.Month, err)
+		}
+		for _, day := range used {
+			d.Used = append(d.Used, secondsOf(day, s.Currency)...)
 		}
 		if bk.Span().Has(s.Start) {
 			add(b, s.Currency, true, s.Corrections...)
@@ -178,6 +196,19 @@ func (bk *Book) readStatements(ctx context.Context, query rules.QueryFunc, d *Ch
 		d.lostDays = lost
 	}
 	return billed, nil
+}
+
+// readUsed returns what the ledger has now for some closed days. If a day has lost data, what has been billed for the
+// day stands in.
+func (bk *Book) readUsed(ctx context.Context, query rules.QueryFunc, closed []tally.Span) ([]billedDay, error) {
+	days, _, err := bk.readDays(ctx, query, closed) // Ignore the warnings: the control total reveals any missing data.
+	billed := billedSoFar(bk.statements)
+	for i, day := range days {
+		if before := billed[day.Start.Unix()]; day.hasLostData(before) {
+			days[i] = before
+		}
+	}
+	return days, err
 }
 
 // visible returns the lines of the request's cluster and team whose series a credential may read.
@@ -206,7 +237,7 @@ func (bk *Book) visible(lines []lineItem, restriction []*labels.Matcher) (second
 }
 
 // MonthStatus returns the status of each month with charges: "partial" if the range omits some of the month so far,
-// "closed" if all of its charges come from a statement, and otherwise "open".
+// "estimate" if statements do not apply, "closed" if all of its charges come from a statement, and otherwise "open".
 func (bk *Book) MonthStatus(charges *Charges) map[string]string {
 	status := map[string]string{}
 	for _, c := range charges.All {
@@ -215,6 +246,8 @@ func (bk *Book) MonthStatus(charges *Charges) map[string]string {
 		switch {
 		case !isWhole:
 			status[c.Month] = "partial"
+		case bk.IsEstimate || bk.hidesStatements():
+			status[c.Month] = "estimate"
 		case c.Number == 0:
 			status[c.Month] = "open"
 		case status[c.Month] == "":
@@ -224,15 +257,26 @@ func (bk *Book) MonthStatus(charges *Charges) map[string]string {
 	return status
 }
 
+func (bk *Book) hidesStatements() bool { return bk.PerGPU && len(bk.statements) > 0 }
+
+// DescribeEstimate returns a note if the request has its own prices.
+func (bk *Book) DescribeEstimate() []string {
+	if !bk.IsEstimate {
+		return nil
+	}
+	return []string{"This is an estimate, not a bill. It uses trial prices, and ignores the server's prices, closed " +
+		"months and billing corrections."}
+}
+
 // StatementNotes says how closed months affect the charges.
 func (bk *Book) StatementNotes(charges *Charges) (notes []string) {
 	isBilled := func(c *Charge) bool { return len(c.Seconds) > 0 && (c.Number > 0 || c.IsCorrection) }
 	if slices.ContainsFunc(charges.All, isBilled) {
-		notes = append(notes, fmt.Sprintf("The last closed month is %s. The hours and costs of teams and clusters are "+
-			"as billed, with any billing corrections. Other tables and all queries show the ledger as it is now.",
+		notes = append(notes, fmt.Sprintf("The last closed month is %s. What teams and the operator owe is as billed, "+
+			"with any billing corrections. All other figures and all queries show this time range's own hours.",
 			bk.lastStatement().Month))
 	}
-	if bk.PerGPU && len(bk.statements) > 0 {
+	if bk.hidesStatements() {
 		notes = append(notes, "Statements are by team, and this credential cannot read them. These figures are not the bill.")
 	}
 	for _, s := range bk.statements {

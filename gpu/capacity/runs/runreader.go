@@ -358,8 +358,10 @@ func (rr *runReader) readPage(ctx context.Context, runs []*runRecord) (*Page, er
 	}
 	opts.sort(shown) // Their starts are now exact.
 	slices.Sort(rr.warnings)
-	notes := append([]string{}, slices.Compact(rr.warnings)...) // JSON would show nil as null.
+	notes := append([]string{}, rr.req.DescribeEstimate()...) // JSON would show nil as null.
+	notes = append(notes, slices.Compact(rr.warnings)...)
 	page := &Page{Total: len(runs), Currency: rr.req.Currency, Notes: notes, Runs: []*Run{}}
+	page.IsEstimate = rr.req.IsEstimate
 	for _, r := range shown {
 		if r.facts[factFirstStart] == nil || r.facts[factEnd] == nil || r.facts[factGPUs] == nil {
 			return nil, series.Errorf(series.Unavailable, "some varve:run_* series of workload %q are missing; try again, "+

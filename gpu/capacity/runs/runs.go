@@ -21,10 +21,11 @@ import (
 
 // Page is a page of the runs that had GPUs in a time range.
 type Page struct {
-	Total    int      `json:"total"` // Of all pages.
-	Currency string   `json:"currency"`
-	Notes    []string `json:"notes"`
-	Runs     []*Run   `json:"runs"`
+	Total      int      `json:"total"` // Of all pages.
+	Currency   string   `json:"currency"`
+	IsEstimate bool     `json:"estimate,omitempty"` // The request has its own prices.
+	Notes      []string `json:"notes"`
+	Runs       []*Run   `json:"runs"`
 }
 
 // RunID identifies a run.
@@ -174,7 +175,11 @@ func (r *runRecord) goodput() float64 {
 // upperBound returns why a job's goodput is only an upper bound, or "".
 func (r *runRecord) upperBound(now time.Time) string {
 	info := r.info()
+	// Each record of a job has one of these labels, unless its build found redone work from training checkpoints alone.
+	predatesBounds := !info.Has("global_step") && !info.Has("upper_bound")
 	switch {
+	case predatesBounds && r.everHad("counts_checkpoints"):
+		return ""
 	case !info.Has("global_step"):
 		return run.BoundNoGlobalStep
 	case info.Has("upper_bound"):

@@ -114,14 +114,20 @@ func (s *Scope) Selector(metric string, matchers ...string) string {
 	if s.Team != "" && metric != ledger.RecordedSeconds {
 		matchers = append(slices.Clip(matchers), fmt.Sprintf("team=%q", s.Team))
 	}
-	// The credential is restricted by a label that the recorded sums may lack, such as user; see HidesSums.
-	if s.PerGPU {
-		metric = finestMetric.Replace(metric)
-	}
+	metric = s.Metric(metric)
 	if len(matchers) == 0 {
 		return metric
 	}
 	return metric + "{" + strings.Join(matchers, ", ") + "}"
+}
+
+// Metric returns the metric that the request reads in place of the given one.
+func (s *Scope) Metric(name string) string {
+	// The credential is restricted by a label that the recorded sums may lack, such as user; see HidesSums.
+	if s.PerGPU {
+		return finestMetric.Replace(name)
+	}
+	return name
 }
 
 // finestMetric replaces the name of a sum by that of the metric with the most labels.
