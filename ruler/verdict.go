@@ -66,6 +66,11 @@ type Verdict struct {
 	Failures []string `json:"failures,omitempty"`
 	// Parties are those whose bills the verdict can change.
 	Parties []Party `json:"parties,omitempty"`
+
+	// Skipped has the parts of the range that only a backfill could recompute when the verdict was given.
+	Skipped []SkippedPart `json:"skipped,omitempty"`
+	// Pending is the command of that backfill, for as long as it is needed. It is not stored; see markPending.
+	Pending string `json:"pending,omitempty"`
 }
 
 // Party is a holder of GPUs, as in the labels of the ledger. The zero value is the operator, who pays for the time
@@ -84,6 +89,15 @@ type ListedVerdict struct {
 	Verdict
 	// EndedBy is the withdrawal or the repetition that has taken its place. It is nil while the verdict is in force.
 	EndedBy *Verdict `json:"endedBy,omitempty"`
+}
+
+// endWith notes the verdict or the withdrawal that has taken v's place.
+func (v *ListedVerdict) endWith(end Verdict) {
+	if v.Pending != "" && end.Kind == Withdrawn { // v has not taken effect, so there is nothing to take back.
+		end.Pending = ""
+	}
+	v.Pending = ""
+	v.EndedBy = &end
 }
 
 // Signature returns the number and the author, as in "verdict 3 by ada" or "withdrawal 4 by bo".
@@ -247,7 +261,7 @@ func (l verdictLog) list() []ListedVerdict {
 	for _, v := range l {
 		for _, i := range byTarget[v.Target] {
 			if list[i].EndedBy == nil && v.replaces(list[i].Verdict) {
-				list[i].EndedBy = &v
+				list[i].endWith(v)
 			}
 		}
 		if v.Kind != Withdrawn {

@@ -57,6 +57,9 @@ func (r *Ruler) lookUpVerdicts(ctx context.Context, tenant string) ([]ListedVerd
 	if err != nil {
 		return nil, err
 	}
+	if err := r.markPending(ctx, tenant, log); err != nil {
+		return nil, err
+	}
 	return log.list(), nil
 }
 
@@ -98,8 +101,8 @@ func (r *Ruler) serveGiveVerdict(w http.ResponseWriter, req *http.Request, tenan
 	groups, _ := r.source.groups(tenant) // The model, too, runs without the groups that fail to load.
 	_, overrides := splitOverrides(groups)
 	spec := r.model.Spec(overrides, r.source.exporters(tenant)).Recording()
-	warnings, err := r.checkRecomputable(ctx, tenant, spec, v)
-	if err != nil {
+	var warnings []string
+	if v.Skipped, warnings, err = r.checkRecomputable(ctx, tenant, spec, v); err != nil {
 		return err
 	}
 	log, err := r.readVerdicts(ctx, tenant)
@@ -126,6 +129,7 @@ func (r *Ruler) serveGiveVerdict(w http.ResponseWriter, req *http.Request, tenan
 	if err := r.storeAndQueue(ctx, tenant, v, gap); err != nil {
 		return err
 	}
+	v.Pending = v.neededBackfill(tenant, nil)
 	return respond(w, v, warnings)
 }
 
@@ -291,11 +295,11 @@ func (r *Ruler) trace(ctx context.Context, log verdictLog, v Verdict) (failures 
 	return failures[:min(len(failures), maxTraced)], parties[:min(len(parties), maxTraced)], nil
 }
 
-// checkRecomputable plans the recomputation of v's range as the worker will. It returns a warning for each part that
-// needs a backfill, and an error if not even that would help.
+// checkRecomputable plans the recomputation of v's range as the worker will. It returns the parts that need a
+// backfill, and warnings that say why. It returns an error if not even a backfill would help.
 func (r *Ruler) checkRecomputable(
 	ctx context.Context, tenant string, spec *gpu.Spec, v Verdict,
-) (warnings []string, _ error) {
+) (skipped []SkippedPart, warnings []string, _ error) {
 	b := r.newModelBackfill(tenant, correcting, spec, nil)
 	var notes []note
 	steps := rules.StepsIn(v.Start.UnixMilli(), v.timeRange().MaxTime(), spec.Group.Interval)
@@ -303,16 +307,17 @@ func (r *Ruler) checkRecomputable(
 		day := r.cfg.BlockRanges.Day(steps.Start)
 		p := part{TimeRange: block.Inclusive(steps.Start, steps.End).Intersect(day)}
 		if _, _, err := b.prepare(ctx, &p); err != nil {
-			return nil, err
+			return nil, nil, err
 		}
 		switch n := (note{MinTime: p.From, MaxTime: p.MaxTime(), Reason: p.skipped}); {
 		case n.backfillHelps():
 			notes = withNote(notes, n)
+			skipped = append(skipped, SkippedPart(p.TimeRange))
 		case n.Reason == reasonDeletion:
-			return nil, invalid("%s cannot be recomputed while %s; undo it, or wait until it is final",
+			return nil, nil, invalid("%s cannot be recomputed while %s; undo it, or wait until it is final",
 				cliutil.Day(n.MinTime), n.Reason)
 		case n.Reason != "":
-			return nil, invalid("%s cannot be recomputed, because %s; start later, and settle that time outside Varve",
+			return nil, nil, invalid("%s cannot be recomputed, because %s; start later, and settle that time outside Varve",
 				cliutil.Day(n.MinTime), n.Reason)
 		}
 		steps = rules.StepsIn(p.To, steps.End, spec.Group.Interval)
@@ -324,7 +329,7 @@ func (r *Ruler) checkRecomputable(
 		warnings = append(warnings, fmt.Sprintf("The steps from %s to %s UTC are not recomputed, because %s. %s",
 			cliutil.Time(n.MinTime), cliutil.Time(n.MaxTime), n.Reason, n.backfillAdvice()))
 	}
-	return warnings, nil
+	return skipped, warnings, nil
 }
 
 // lastAffected returns the end of v's gap. The worker extends that for as long as the model's state differs.

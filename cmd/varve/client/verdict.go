@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"net/url"
 	"strings"
 	"time"
@@ -68,7 +69,7 @@ func (c *gpuVerdictCmd) Run(e cli.Env) error {
 	fmt.Fprintln(e.Stdout, describeVerdict(response.Data))
 	if len(response.Warnings) > 0 {
 		fmt.Fprintln(e.Stdout, strings.Join(response.Warnings, "\n"))
-		return errors.New("the change is stored, but needs a backfill to take effect")
+		return errors.New("the change is stored, but is pending: it needs a backfill to take effect")
 	}
 	fmt.Fprintln(e.Stdout, "The range is queued for recomputation. Until that is done, reports call it provisional.")
 	return nil
@@ -99,11 +100,20 @@ func (c *gpuVerdictsCmd) Run(e cli.Env) error {
 	}
 	for _, v := range list {
 		fmt.Fprintln(e.Stdout, describeVerdict(v.Verdict))
+		printPending(e.Stdout, v.Verdict)
 		if end := v.EndedBy; end != nil {
 			text := fmt.Sprintf("no longer in force since %s: %s  %s",
 				end.Decided.Format(time.RFC3339), end.Signature(), end.Reason)
 			fmt.Fprintln(e.Stdout, "    "+strings.TrimSpace(text))
+			printPending(e.Stdout, *end)
 		}
 	}
 	return nil
+}
+
+func printPending(out io.Writer, v ruler.Verdict) {
+	if v.Pending != "" {
+		fmt.Fprintf(out, "    %s is pending until this backfill, which bills those whole days by today's rules:\n    %s\n",
+			v.Signature(), v.Pending)
+	}
 }
