@@ -40,6 +40,12 @@ func hours(metric, by, state string) string {
 // orZero is 0 rather than absent if the ledger has entries, but none that expr counts.
 func orZero(expr, metric, by string) string { return expr + " or 0 * " + total(metric, by, "") }
 
+// ifUnrestricted follows a 0 that stands in for series that may be hidden, as free time is from a team. A restricted
+// credential cannot read the recorded seconds either, so it gets no value rather than a misleading 0.
+func ifUnrestricted(window string) string {
+	return fmt.Sprintf(" and on () count_over_time(%s[%s])", ledger.RecordedSeconds, window)
+}
+
 func wattHours(metric, by string) string { return total(metric, by, "") + " / 3600" }
 
 // perRecordedSecond divides by the time that the ledger covers in each step of a graph. That series has no labels, so a
@@ -50,7 +56,8 @@ const perRecordedSecond = " / (sum(sum_over_time(" + ledger.RecordedSeconds +
 // averageGPUs returns the average number of GPUs in a state during each step of a graph.
 func averageGPUs(metric, state string) string {
 	return fmt.Sprintf(`(sum(sum_over_time(%[1]s{$filter, state=~%[2]q}[$__interval]))
-		or 0 * sum(sum_over_time(%[1]s{$filter}[$__interval])))`, metric, state) + perRecordedSecond
+		or 0 * sum(sum_over_time(%[1]s{$filter}[$__interval]))%[3]s)`,
+		metric, state, ifUnrestricted("$__interval")) + perRecordedSecond
 }
 
 func (b *board) gpusByState(width uint32, metric string) {
@@ -135,7 +142,7 @@ func node() *board {
 	b.inventory(4)
 	b.stat(4, "Energy", "watth", "Energy of the GPU boards in the time range.", wattHours(ledger.GPUJoules, ""))
 	b.alarm(4, "Failures", "How often a GPU or another part failed in the time range.",
-		orZero(total(failure.MetricFailedParts, "", ""), ledger.GPUSeconds, ""))
+		orZero(total(failure.MetricFailedParts, "", ""), ledger.GPUSeconds, "")+ifUnrestricted("$__range"))
 	b.causes()
 	now := func(name, unit, metric string) query {
 		return query{name: name, unit: unit, expr: "max by (gpu, uuid) (" + metric + "{$filter})"}
@@ -168,6 +175,7 @@ func node() *board {
 	var columns []query
 	for _, state := range states {
 		expr := orZero(hours(ledger.GPUSeconds, "cluster, gpu", state.name), ledger.GPUSeconds, "cluster, gpu")
+		expr += ifUnrestricted("$__range")
 		columns = append(columns, query{name: state.name, unit: gpuHours, expr: expr})
 	}
 	b.table(12, "Hours by GPU", "How each GPU spent the time range.", "gpu cluster", columns...)

@@ -485,14 +485,15 @@ for (const width of [1440, 390]) {
 
 uiTest("capacity: prices, queries and downloads", { path: "capacity" }, async (page) => {
   await shows(card(page, "Teams").locator("tbody tr"), "robotics");
-  await shows(tile(page, "Team with the most waste"), "robotics");
+  await shows(tile(page, "Team with the most waste, by cost"), "robotics");
   await button(page, "Failures").click();
   await shows(card(page, "Failed GPUs"), "down (xid)");
   await button(page, "Billing").click();
   await page.getByPlaceholder("Price per GPU-hour").fill("H100=1000, 1");
   await page.keyboard.press("Enter");
   await shows(tile(page, "Cost of waste"), /^[12],\d{3}\.\d\d$/); // Two GPUs for an hour.
-  assert.match(await download(page, button(card(page, "Teams"), "CSV")), /^robotics,/m);
+  await shows(page.locator("main"), "This is an estimate, not a bill.");
+  assert.match(await download(page, button(card(page, "Teams"), "CSV")), /,estimate\nrobotics,/);
   assert.match(await download(page, button(page, "Report")), /<html[^]*robotics/);
   await page.getByLabel("Time range").selectOption("last-year");
   await page.getByLabel("Time range").selectOption("custom");
@@ -526,7 +527,7 @@ uiTest(
     await button(page, "Billing").click();
     await link(card(page, "Teams"), "vision").click();
     await shows(page.locator("h1"), "vision");
-    await shows(tile(page, "Owed"), /^[345],\d{3}\.\d\d$/); // Four GPUs for an hour.
+    await shows(tile(page, "Estimated cost"), /^[345],\d{3}\.\d\d$/); // Four GPUs for an hour.
     assert.doesNotMatch(await page.locator("main").innerText(), /robotics|notebook/);
     const focus = await download(page, button(page, "FOCUS"));
     assert.match(focus, /^BillingPeriodStart,[^]*,anonymous,vision,vision,/);
@@ -579,6 +580,7 @@ uiTest("a failure costs what the report says", {}, (page) =>
     await button(page, "Failures").click();
     await card(page, "Cost of each failure").locator("tbody a").first().click();
     assert.equal(`${await tile(page, "Cost").innerText()} USD`, cost);
+    await shows(page.getByRole("group", { name: "Cost", exact: true }), "Estimate: ");
   }),
 );
 

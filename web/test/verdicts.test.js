@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { execSync } from "node:child_process";
 import { dirname } from "node:path";
 import { test } from "node:test";
-import { VARVE, eventually, launchBrowser, settled, startDemo } from "./harness.js";
+import { VARVE, eventually, launchBrowser, settled, startDemo, startVarve } from "./harness.js";
 
 const shell = (command) => execSync(command, { env: { PATH: dirname(VARVE) }, encoding: "utf8" });
 
@@ -59,4 +59,21 @@ test("the command on a failure's page overrules it, and changes only the bill of
   const [{ metric }] = await query(declared);
   assert.match(await textOf(`failure?id=${metric.failure}`), /Verdict 3 was given by anonymous on .+: “NFS”/);
   assert.match(shell(await page.locator("pre.command").innerText()), /withdrawal 4 by anonymous/);
+});
+
+test("a verdict that needs a backfill is pending, with the command", async (t) => {
+  const varve = await startVarve([]);
+  t.after(() => varve.stop());
+  const browser = await launchBrowser();
+  t.after(() => browser.close());
+  const page = await browser.newPage();
+  // TestVerdictIsPendingUntilItsBackfill covers the server's side.
+  const pending = "varve rules backfill --gpu --replace --start=2026-11-03 --end=2026-11-04 --tenant=anonymous";
+  const times = { start: "2026-11-03T00:00:00Z", end: "2026-11-04T00:00:00Z", decided: "2026-11-05T00:00:00Z" };
+  const data = [{ number: 1, node: "n2", verdict: "no-failure", reason: "BIOS", ...times, pending }];
+  await page.route("**/api/v1/gpu/verdicts*", (route) => route.fulfill({ json: { status: "success", data } }));
+  await page.goto(`${varve.url}/capacity?tab=billing`);
+  const verdicts = page.getByRole("region", { name: "Verdicts", exact: true });
+  assert.equal(await verdicts.locator("pre.command").innerText(), pending);
+  assert.match(await verdicts.locator("tbody").innerText(), /Pending/);
 });

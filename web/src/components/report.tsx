@@ -1,6 +1,6 @@
 // The parts of pages that show a report of /api/v1/capacity; see gpu/capacity/report.go.
 import { useMemo } from "preact/hooks";
-import { Client, type Labels, useLoad } from "../lib/api";
+import { Client, type Labels, useLoad, useSession } from "../lib/api";
 import { type Unit, format, formatDate, formatTimeWithoutZone } from "../lib/format";
 import { tableLink } from "../lib/links";
 import { around, during, links, states } from "../lib/model";
@@ -52,6 +52,7 @@ export interface Report {
   timezone: string;
   team?: string;
   currency: string;
+  estimate?: boolean;
   prices?: string;
   provisionalFrom?: string;
   findings: Finding[];
@@ -151,7 +152,7 @@ export function ReportControls({ report }: { report?: Report }) {
   );
 }
 
-export function describePeriod({ start, end, timezone, prices, provisionalFrom }: Report) {
+export function describePeriod({ start, end, timezone, estimate, prices, provisionalFrom }: Report) {
   // The end is exclusive, so a report that ends at midnight has the day before as its last.
   const last = dayOf(end) - (end.includes("T00:00") ? DAY / 2 : 0);
   const from = new Date(provisionalFrom ?? end).toLocaleString("en-US", {
@@ -162,19 +163,19 @@ export function describePeriod({ start, end, timezone, prices, provisionalFrom }
   });
   const provisional = provisionalFrom ? ` · Provisional from ${from}` : "";
   const days = `${formatDate(dayOf(start))} to ${formatDate(last)}, ${timezone}`;
-  return days + provisional + (prices ? ` · ${prices}` : "");
+  return days + provisional + (estimate ? " · Estimate" : "") + (prices ? ` · ${prices}` : "");
 }
 
-function Download({ params, ...button }: { file: string; params: Params; text: string; quiet?: boolean }) {
+function Download({ params, file, ...button }: { file: string; params: Params; text: string; quiet?: boolean }) {
   const content = async () => (await new Client().send(`api/v1/${reportPath(params)}`)).blob();
-  return <DownloadButton {...button} content={content} />;
+  return <DownloadButton {...button} file={param("price") ? `estimate-${file}` : file} content={content} />;
 }
 
 const units: Record<string, Unit> = { ratio: "ratio", kWh: "kWh", currency: "money" };
 const unitsByID: Record<string, Unit> = { availability: "fineRatio", differenceRatio: "fineRatio" };
 const unitOf = (m: Measure) => unitsByID[m.id!] ?? units[m.unit!] ?? "number";
 
-/** Most reports have no rows for these tables. */
+/** Most reports have no rows for these tables, or none that a team may see. */
 const HIDDEN_IF_EMPTY = [
   "corrections",
   "oversized",
@@ -184,6 +185,8 @@ const HIDDEN_IF_EMPTY = [
   "availability",
   "causes",
   "reconciliation",
+  "models",
+  "racks",
 ];
 const colorOf = (m: Measure) => (m.id in states ? m.id : undefined);
 
@@ -288,7 +291,9 @@ export function PeriodChart({ table, wide }: { table: ReportTable; wide: boolean
   const lines = useMemo(
     () =>
       table.columns.flatMap((c, i): Line[] =>
-        colorOf(c) ? [{ label: c.title, color: c.id, values: table.rows.map((row) => row[i] as number) }] : [],
+        colorOf(c) && table.rows.every((row) => row[i] !== null)
+          ? [{ label: c.title, color: c.id, values: table.rows.map((row) => row[i] as number) }]
+          : [],
       ),
     [table],
   );
@@ -323,6 +328,7 @@ interface TableCardProps {
 
 /** Shows a table. The table of users is left out if no exporter names any, as are some that are usually empty. */
 export function TableCard({ id, report, period, only = () => true }: TableCardProps) {
+  const restricted = useSession().matchers.length > 0;
   const table = tableOf(report, id);
   if (id === "users" && !table.rows.some(([, user]) => user)) return null;
   if (HIDDEN_IF_EMPTY.includes(id) && !table.rows.length) return null;
@@ -369,7 +375,7 @@ export function TableCard({ id, report, period, only = () => true }: TableCardPr
         id={id}
         columns={columns.filter((_, i) => !hidden.includes(table.columns[i].id))}
         rows={id === "periods" ? table.rows.toReversed() : table.rows.filter(only)}
-        empty="None in this time range."
+        empty={restricted ? "None that this credential may see." : "None in this time range."}
       />
       <Queries measures={table.columns} at={id === "periods" ? midnight(report.end) : report.end} />
     </Card>

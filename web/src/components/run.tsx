@@ -22,7 +22,7 @@ import {
   stateName,
 } from "../lib/runs";
 import { MINUTE, type Window, formatAge, parseTime } from "../lib/time";
-import { href, param } from "../lib/url";
+import { href, markEstimate, param } from "../lib/url";
 import type { Workload } from "../lib/workload";
 import { Card, Loaded, Notice, Swatch, Tile } from "./layout";
 import { LossChart } from "./timeline";
@@ -106,7 +106,7 @@ function Totals({ run, currency }: { run: Run; currency: string }) {
   const failures = run.failures.map((id, i) => [i > 0 && ", ", <a href={links.failure(id)}>Failure {i + 1}</a>]);
   const waitDetail = run.waitSeconds === null ? "The scheduler does not export it" : "in the queue, over all starts";
   const pricedTime = run.recordedFrom ? "its recorded time" : "the whole run";
-  const costDetail = run.cost === null ? "Its GPUs have no price" : `${currency} for ${pricedTime}`;
+  const costDetail = run.cost === null ? "Its GPUs have no price" : markEstimate(`${currency} for ${pricedTime}`);
   // Below "Stalled", a bare "since 15:16" would read as the start of the hang.
   const stateDetail = run.condition ? `running ${spanOf(run)}` : spanOf(run);
   return (

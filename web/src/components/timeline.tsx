@@ -8,7 +8,7 @@ import { sum } from "../lib/math";
 import { PAID, WAITING, links, overStep } from "../lib/model";
 import { type Phase, phases } from "../lib/runs";
 import { HOUR, type Window, setWindow, steps, withLastStep } from "../lib/time";
-import { param, setParams } from "../lib/url";
+import { markEstimate, param, setParams } from "../lib/url";
 import { type Charges, type Workload, loadBand, meanUsage, memberReading, peakMemory } from "../lib/workload";
 import { Chart, type ChartProps, type Line } from "./chart";
 import { Field } from "./controls";
@@ -95,7 +95,7 @@ async function loadCost(api: Client, request: Request, tokens: Row): Promise<Row
     const rate = tokens.lines[0].values[tokens.times.indexOf(time)];
     return priced && rate && perHour >= 0 ? (1e6 * perHour) / (rate * HOUR) : null;
   });
-  const note = `In ${currency}, from the price of its GPUs`;
+  const note = markEstimate(`In ${currency}, from the price of its GPUs`);
   return { title: "Cost per million tokens", note, unit: "price", query: "", times, lines: [{ label: "", values }] };
 }
 

@@ -19,9 +19,23 @@ const byline = (v: Verdict) =>
 const isWithdrawn = (v: Verdict) => v.endedBy?.verdict === "withdrawn";
 
 function statusOf(v: Verdict) {
-  if (!v.endedBy) return "In force";
-  if (isWithdrawn(v)) return `Ended with withdrawal ${v.endedBy.number} ${byline(v.endedBy)}`;
+  if (!v.endedBy) return v.pending ? "Pending" : "In force";
+  const end = v.endedBy.pending ? "Will end with the pending" : "Ended with";
+  if (isWithdrawn(v)) return `${end} withdrawal ${v.endedBy.number} ${byline(v.endedBy)}`;
   return `Replaced by verdict ${v.endedBy.number}`;
+}
+
+/** Shows the backfill that a verdict or its withdrawal waits for, if any. */
+function Pending({ verdict }: { verdict: Verdict }) {
+  const v = isWithdrawn(verdict) ? verdict.endedBy! : verdict;
+  if (!v.pending) return null;
+  return (
+    <Notice tone="warning">
+      {v === verdict ? "Verdict" : "Withdrawal"} {v.number} is pending. It takes effect with this backfill, which bills
+      those whole days by today’s rules, and so can change who pays.
+      <pre class="command">{v.pending}</pre>
+    </Notice>
+  );
 }
 
 function useVerdicts(failure?: string) {
@@ -38,6 +52,9 @@ export function VerdictList() {
     node && links.node({ cluster, node }, around(parseTime(start), parseTime(end)));
   return (
     <Card title="Verdicts" note="Where an operator has overruled Varve, in any time range, the latest first">
+      {load.data?.filter(isWanted).map((v) => (
+        <Pending verdict={v} />
+      ))}
       <Loaded load={load} what="the verdicts">
         {(verdicts) => (
           <Table
@@ -64,6 +81,7 @@ export function VerdictList() {
 function headline(v: Verdict, isOnRecord: boolean) {
   if (v.verdict === "failure") return "An operator had declared this failure, and that verdict was withdrawn.";
   if (isWithdrawn(v)) return "A verdict against this failure was withdrawn.";
+  if (v.pending) return "A verdict against this failure has yet to take effect.";
   if (isOnRecord) return "A verdict overrules a part of this failure, or has yet to take effect.";
   return "This failure was overruled.";
 }
@@ -73,14 +91,16 @@ export function VerdictsOnFailure(props: { id: string; isOnRecord: boolean; chil
   const { id, isOnRecord, children } = props;
   const load = useVerdicts(id);
   // A failure that outlasts the withdrawal of a declaration has a cause of its own.
-  const applies = (v: Verdict) => (v.verdict === "failure" ? !isOnRecord : !v.endedBy || isWithdrawn(v));
-  const notice = (v: Verdict) => (
+  const applies = (v: Verdict) =>
+    v.verdict === "failure" ? !isOnRecord || v.endedBy?.pending : !v.endedBy || isWithdrawn(v);
+  const notice = (v: Verdict) => [
     <Notice>
       <b>{headline(v, isOnRecord)}</b> Verdict {v.number} was given {byline(v)}. It says that {subjectOf(v)} had{" "}
       {kindOf(v)} ({rangeOf(v)}). {v.endedBy && `${statusOf(v)}. `}
       <a href={href("alerts", { tab: "history" })}>All verdicts</a>
-    </Notice>
-  );
+    </Notice>,
+    <Pending verdict={v} />,
+  ];
   if (!id) return <>{children}</>;
   return (
     <Loaded load={load} what="the verdicts">

@@ -143,6 +143,8 @@ export interface Verdict {
   reason?: string;
   decided: string;
   author?: string;
+  /** The command of the backfill that it needs to take effect. */
+  pending?: string;
   endedBy?: Verdict;
 }
 

@@ -69,6 +69,9 @@ export function interceptLink(event: MouseEvent) {
 /** Matches a comma between prices. One within a number, as in 2,50, is left for the server to refuse with the fix. */
 const BETWEEN_PRICES = /(?<!\d),|,(?!(?:\d+|\d{3}\.\d+)\s*(?:,|$))/;
 
+/** Marks the description of a cost if the user has entered trial prices. */
+export const markEstimate = (text: string) => (param("price") ? `Estimate: ${text}` : text);
+
 /** Adds a list of prices, as the user has entered it, to the parameters of a request. */
 export function appendPrices(params: URLSearchParams, entered: string) {
   for (const price of entered.split(BETWEEN_PRICES)) if (price.trim()) params.append("price", price.trim());

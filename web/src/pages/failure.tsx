@@ -10,7 +10,7 @@ import { format, formatSpan, formatTime } from "../lib/format";
 import { groupBy, sum } from "../lib/math";
 import { around, links } from "../lib/model";
 import { HOUR, useNow } from "../lib/time";
-import { href, param } from "../lib/url";
+import { href, markEstimate, param } from "../lib/url";
 import { loadCost } from "../lib/workload";
 
 /** The states in which time is lost, with their titles in the report. */
@@ -86,6 +86,8 @@ function Details({ failure }: { failure: Failure }) {
 
 function Costs({ failure: { id, cluster, window, losses, record, downtime } }: { failure: Failure }) {
   const { currency } = useSession();
+  // Like the record, unavailable time has no owner, so a team's credential cannot see it.
+  const visibleStates = Object.entries(lostStates).filter(([state]) => record || state !== "unavailable");
   const price = param("price");
   const load = useLoad((api) => loadCost(api, "gpu_seconds", { cluster, failure: id }, window, price), [window, price]);
   return (
@@ -96,12 +98,12 @@ function Costs({ failure: { id, cluster, window, losses, record, downtime } }: {
             <Tile
               label="Cost"
               value={format(cost, "money")}
-              detail={Number.isNaN(cost) ? "A GPU model has no price" : `${currency} that no team pays`}
+              detail={Number.isNaN(cost) ? "A GPU model has no price" : markEstimate(`${currency} that no team pays`)}
             />
           )}
           {record && <Tile label="Downtime" value={format(downtime, "duration")} detail="of the node or a GPU" />}
           <Tile label="Lost" value={format(hours(losses))} detail="GPU-hours" />
-          {Object.entries(lostStates).map(([state, title]) => (
+          {visibleStates.map(([state, title]) => (
             <Tile label={title} color={state} value={format(hoursIn(state, losses))} detail="GPU-hours" />
           ))}
         </div>

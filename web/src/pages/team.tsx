@@ -3,6 +3,7 @@ import { Loaded, Notice, PageHeader } from "../components/layout";
 import {
   Figures,
   PeriodChart,
+  type Report,
   ReportControls,
   TableCard,
   describePeriod,
@@ -15,10 +16,10 @@ import {
 import { links } from "../lib/model";
 import { href, param } from "../lib/url";
 
-const renamed: Record<string, [string, string]> = {
-  teamCost: ["Owed", "for busy, idle and stalled time"],
+const renamed = (report: Report): Record<string, [string, string]> => ({
+  teamCost: [report.estimate ? "Estimated cost" : "Owed", "for busy, idle and stalled time"],
   operatorCost: ["Not charged", "for failed and blocked GPUs"],
-};
+});
 
 /** The key keeps another team's figures from showing while this one's load. */
 export const TeamPage = () => <Team key={param("team")} team={param("team")} />;
@@ -50,7 +51,7 @@ function Team({ team }: { team: string }) {
             {notesOf(report).map((note) => (
               <Notice>{note}</Notice>
             ))}
-            <Figures report={report} ids={["teamCost", "wasteCost", "operatorCost"]} renamed={renamed} />
+            <Figures report={report} ids={["teamCost", "wasteCost", "operatorCost"]} renamed={renamed(report)} />
             <Figures report={report} ids={["busy", "idle", "stalled", "blocked", "wasteRatio"]} />
             <Figures report={report} ids={[...efficiencyOf(report), "energy"]} />
             <TableCard id="workloads" report={report} />

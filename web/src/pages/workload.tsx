@@ -21,7 +21,7 @@ import { type State, around, during, links, states } from "../lib/model";
 import { type Owner, findWorkloads, loadOwner } from "../lib/owners";
 import type { Run } from "../lib/runs";
 import { HOUR, type Window, formatDuration, setWindow, useWindow } from "../lib/time";
-import { param, setParams } from "../lib/url";
+import { markEstimate, param, setParams } from "../lib/url";
 import {
   type Charges,
   LOST,
@@ -330,7 +330,7 @@ function Summary({ workload, charges }: { workload: Workload; charges?: Charges 
         <Tile
           label="Cost in this range"
           value={format(charges.cost, "money")}
-          detail={`${currency} for busy, idle and stalled time`}
+          detail={markEstimate(`${currency} for busy, idle and stalled time`)}
         />
       )}
       <Tile label="Energy" value={format(energy, "kWh")} detail="drawn by its GPUs" />
