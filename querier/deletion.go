@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/util/annotations"
@@ -165,6 +166,41 @@ func rangeParams(tr block.TimeRange) string {
 		return end
 	}
 	return "start=" + time.UnixMilli(tr.From).UTC().Format(time.RFC3339Nano) + "&" + end
+}
+
+// maxDeletedMetrics bounds the names that one deletion adds to the catalog.
+const maxDeletedMetrics = 5000
+
+// Metrics returns the value for block.Tombstone.Metrics. It includes the series that retention or another deletion
+// hides, because those can come back.
+func (d *Deletion) Metrics(ctx context.Context) ([]string, error) {
+	t := d.tombstone
+	req := source.Request{Tenant: d.tenant, Start: t.From, End: t.MaxTime(), Limit: maxDeletedMetrics + 1}
+	for _, sel := range t.Series {
+		req.Selectors = append(req.Selectors, sel)
+	}
+	stored, _ := d.view.Stored()
+	var unmasked []*block.Manifest
+	for _, m := range block.Overlapping(stored, t.From, t.To) {
+		if m.IsRaw() { // No result is computed from aggregates.
+			unmasked = append(unmasked, m.WithoutTombstones())
+		}
+	}
+
+	names := []string{}
+	blocks := scan.Blocks{Reader: d.stores.bucket.Reader(), Ranges: scan.FullRanges(unmasked)}
+	for _, from := range []source.Source{d.stores.ingesters, blocks} {
+		found, warnings, err := from.Labels(ctx, req, model.MetricNameLabel)
+		if err := errors.Join(append(warnings.AsErrors(), err)...); err != nil {
+			return nil, err
+		}
+		names = append(names, found...)
+	}
+	slices.Sort(names)
+	if names = slices.Compact(names); len(names) > maxDeletedMetrics {
+		return nil, fmt.Errorf("it selects more than %d", maxDeletedMetrics)
+	}
+	return names, nil
 }
 
 // DeletionPreview describes the data that a deletion would remove.

@@ -109,6 +109,20 @@ type flow struct {
 	inputs []rules.Selector // Under any of their names.
 	output rules.Selector   // It starts with the matcher for the metric name.
 	rule   *rules.Rule      // It is nil for the GPU model.
+
+	context []rules.Selector // See gpu.Spec.Context.
+}
+
+// isChangedBy reports whether a deletion may have removed some of the flow's results, or what they were computed from.
+func (f flow) isChangedBy(t *block.Tombstone) bool {
+	removed := func(s rules.Selector) bool { return t.MayHaveRemoved(s) }
+	if removed(f.output) || slices.ContainsFunc(f.inputs, removed) {
+		return true
+	}
+	// A target's context, such as up, matters only if the target has inputs. A deletion that does not go by metric
+	// names, such as {job="web"}, would have removed those too.
+	isSpared := func(s rules.Selector) bool { return len(t.SelectorsFor(s[:1])) == 0 }
+	return slices.ContainsFunc(f.context, removed) && slices.ContainsFunc(f.inputs, isSpared)
 }
 
 // mode says what a backfill does to steps that have results.
@@ -318,12 +332,11 @@ func (b *backfill) inspect(ctx context.Context, tr block.TimeRange) (masks []uli
 	reason = cmp.Or(b.checkRetention(visible, tr, reaches), b.subject.reasonToSkip(stored, tr))
 
 	for _, t := range view.Tombstones(tr.From, tr.MaxTime()) {
-		selects := func(s rules.Selector) bool { return len(t.SelectorsFor(s)) > 0 }
 		for _, f := range b.flows {
 			switch {
-			case t.State == block.TombstonePending && (selects(f.output) || slices.ContainsFunc(f.inputs, selects)):
+			case t.State == block.TombstonePending && f.isChangedBy(t):
 				reason = cmp.Or(reason, reasonDeletion)
-			case selects(f.output):
+			case len(t.SelectorsFor(f.output)) > 0:
 				masks = append(masks, t.ID)
 			}
 		}
@@ -381,7 +394,7 @@ func (b *backfill) neededFrom(m *block.Manifest, tr block.TimeRange, reaches []t
 		// The first steps of that day then lack the raw samples from before midnight.
 		reachesBlock := reaches[i] > time.Hour && m.To > tr.From-reaches[i].Milliseconds()
 		if within || reachesBlock {
-			needed = append(needed, f.inputs...)
+			needed = append(append(needed, f.inputs...), f.context...)
 		}
 		// No series of the result's metric may have expired, whatever its labels: the compactor then keeps the old
 		// aggregates of the whole metric.

@@ -105,7 +105,7 @@ type modelSubject struct {
 // newModelBackfill returns a backfill of a GPU model.
 func (r *Ruler) newModelBackfill(tenant string, m mode, spec *gpu.Spec, gaps []late.Gap) *backfill {
 	b := &backfill{env: r.backfillEnv(), tenant: tenant, mode: m, partGate: r.modelBackfills}
-	b.addFlow(flow{inputs: slices.Concat(spec.Inputs, spec.Context), output: spec.Output})
+	b.addFlow(flow{inputs: spec.Inputs, context: spec.Context, output: spec.Output})
 	b.addGroup(spec.Group)
 	b.subject = &modelSubject{
 		tenant:           tenant,
@@ -169,7 +169,7 @@ func (b *modelSubject) plan(ctx context.Context, p *part) (compute bool, err err
 		return false, err
 	}
 	scope := clusterSelector(b.gaps)
-	deleted, erased, err := b.deletedRanges(ctx, p.TimeRange)
+	damages, err := b.damages(ctx, p.TimeRange)
 	if err != nil {
 		return false, err
 	}
@@ -182,17 +182,19 @@ func (b *modelSubject) plan(ctx context.Context, p *part) (compute bool, err err
 	judge := func(t int64) treatment {
 		step := block.Inclusive(t, t)
 		origin := origins[steps.Index(t)]
+		erasedBy := slices.IndexFunc(damages, func(d damage) bool { return d.erased.Overlaps(step) })
+		damagedBy := slices.IndexFunc(damages, func(d damage) bool { return d.Overlaps(step) })
 		switch {
-		case b.mode == correcting && slices.ContainsFunc(erased, step.Overlaps):
-			return treatment{reason: reasonDeleted}
+		case b.mode == correcting && erasedBy >= 0:
+			return treatment{reason: damages[erasedBy].reason()}
 		case origin == gpu.Unrecorded:
 			return treatment{compute: true}
 		case b.mode == adding:
 			return treatment{}
 		case origin == gpu.OtherSettings:
 			return treatment{reason: reasonSettings}
-		case slices.ContainsFunc(deleted, step.Overlaps):
-			return treatment{reason: reasonDeleted}
+		case damagedBy >= 0:
+			return treatment{reason: damages[damagedBy].reason()}
 		}
 		return treatment{compute: true, scoped: scope != nil, oldInterval: p.model != b.spec}
 	}
@@ -226,15 +228,25 @@ func clusterSelector(gaps []late.Gap) rules.Selector {
 	return rules.Selector{labels.MustNewMatcher(labels.MatchRegexp, "cluster", pattern.String())}
 }
 
-// deletedRanges returns the times at which any deletion so far may have affected the model in tr. One in another
-// cluster counts too, because it would change the fleet's totals. erased holds the ranges in which a deletion has
-// removed the completion marker, the series that marks a step as recorded, so that recorded steps look unrecorded.
-func (b *modelSubject) deletedRanges(
-	ctx context.Context, tr block.TimeRange,
-) (ranges, erased []block.TimeRange, _ error) {
+// damage is a deletion that has removed some of the model's inputs or results.
+type damage struct {
+	block.TimeRange                   // The steps that it affects.
+	op              catalog.Operation // Only its ID may be shown to those who are not admins.
+	// erased is the range in which it has removed the completion marker, the series that marks a step as recorded, so
+	// that recorded steps look unrecorded.
+	erased block.TimeRange
+}
+
+func (d damage) reason() string {
+	return fmt.Sprintf("%s (%s in varve bucket log)", reasonDeleted, d.op)
+}
+
+// damages returns the deletions so far that affect the model in tr. One in another cluster counts too, because it would
+// change the fleet's totals.
+func (b *modelSubject) damages(ctx context.Context, tr block.TimeRange) (found []damage, _ error) {
 	v, err := b.catalog.Read(ctx, b.tenant)
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
 	completionMarker := labels.FromStrings(model.MetricNameLabel, output.MetricCompletion)
 	inputs := block.TimeRange{From: tr.From - reach(b.spec.Group.Rules, tr.From), To: tr.To}
@@ -244,20 +256,19 @@ func (b *modelSubject) deletedRanges(
 		}
 		tombstones, err := v.Compile(op) // One at a time, because no limit bounds the memory of completed ones.
 		if err != nil {
-			return nil, nil, err
+			return nil, err
 		}
 		t := tombstones[0] // The catalog validates that a deletion has exactly one.
+		if !slices.ContainsFunc(b.flows, func(f flow) bool { return f.isChangedBy(t) }) {
+			continue
+		}
+		d := damage{TimeRange: block.TimeRange{From: t.From, To: t.To + reach(b.spec.Group.Rules, tr.To)}, op: op}
 		if t.Matches(completionMarker.Get) {
-			erased = append(erased, t.TimeRange())
+			d.erased = t.TimeRange()
 		}
-		affects := func(s rules.Selector) bool { return len(t.SelectorsFor(s)) > 0 }
-		for _, f := range b.flows {
-			if affects(f.output) || slices.ContainsFunc(f.inputs, affects) {
-				ranges = append(ranges, block.TimeRange{From: t.From, To: t.To + reach(b.spec.Group.Rules, tr.To)})
-			}
-		}
+		found = append(found, d)
 	}
-	return ranges, erased, nil
+	return found, nil
 }
 
 // maxLoss is how much less time with reporting GPUs the new results may have than the stored ones. Late stale markers

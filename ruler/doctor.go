@@ -2,6 +2,7 @@ package ruler
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net/http"
 	"slices"
@@ -50,11 +51,12 @@ func (r *Ruler) knownProblems(ctx context.Context, tenant string, warnings []str
 	}
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
-	notes, err := r.readNotes(ctx, tenant)
-	if err != nil {
+	notes, notesErr := r.readNotes(ctx, tenant)
+	waiting, err := r.waitingForDeletions(ctx, tenant)
+	if err := errors.Join(notesErr, err); err != nil {
 		return append(problems, gpu.Problem{Summary: fmt.Sprint("failed to list gaps: ", err), Fix: "Check the bucket."})
 	}
-	return append(problems, modelProblems(tenant, notes)...)
+	return append(problems, modelProblems(tenant, append(waiting, notes...))...)
 }
 
 // warningProblem adds a fix to a ruler's warning.

@@ -103,7 +103,9 @@ func (j *job) skip(next int64, reason string) {
 func (w *worker) reportFailures(j *job, f failures) {
 	if f.count > 0 {
 		w.ruler.metrics.failures.WithLabelValues(w.tenant).Add(float64(f.count))
-		j.notes = append(j.notes, note{Group: j.gaps[0].Group, MinTime: f.mint, MaxTime: f.maxt, Reason: f.first})
+		n := note{Group: j.gaps[0].Group, MinTime: f.mint, MaxTime: f.maxt, Reason: f.first}
+		n.OfExtension = j.gaps[0].kind() != ruleGap
+		j.notes = append(j.notes, n)
 	}
 }
 

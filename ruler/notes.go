@@ -18,13 +18,15 @@ import (
 )
 
 // note tells a tenant about steps that have not been computed, or about a lagging sender of samples (see
-// schedule.trackSender). Notes only inform the rules API and the doctor, so a rare lost update does no harm.
+// schedule.trackSender). Notes inform the rules API, the doctor and reports, and no result depends on them.
 type note struct {
 	Group   string `json:"group,omitempty"`  // Empty for a sender.
 	Sender  string `json:"sender,omitempty"` // Its cluster and its lag.
 	MinTime int64  `json:"from,omitempty"`
 	MaxTime int64  `json:"to,omitempty"`
 	Reason  string `json:"reason"`
+	// OfExtension is set if the GPU model was computed, and only a rule that the tenant has added to it failed.
+	OfExtension bool `json:"of_extension,omitempty"`
 	// Expires is set by addNotes unless the note is about a sender.
 	Expires time.Time `json:"expires"`
 }
@@ -32,7 +34,10 @@ type note struct {
 const (
 	noteExpiry      = 24 * time.Hour
 	modelNoteExpiry = 35 * 24 * time.Hour // Past the next monthly report.
-	maxNotes        = 20                  // For each group, and for senders.
+	maxNotes        = 100                 // For each group, and for senders.
+
+	// Reports cite the notes about the GPU model after they have expired, for as long as a month can be corrected.
+	modelNoteRetention = 366 * 24 * time.Hour
 )
 
 // storedNotes is the content of notesObject.
@@ -42,7 +47,13 @@ type storedNotes struct {
 
 func notesObject(tenant string) string { return checkpointPrefix + tenant + "/notes.json" }
 
+// readNotes returns the notes that have not expired.
 func (r *Ruler) readNotes(ctx context.Context, tenant string) ([]note, error) {
+	notes, err := r.readRetainedNotes(ctx, tenant)
+	return slices.DeleteFunc(notes, func(n note) bool { return n.Expires.Before(r.opts.Now()) }), err
+}
+
+func (r *Ruler) readRetainedNotes(ctx context.Context, tenant string) ([]note, error) {
 	data, err := readObject(ctx, r.opts.Bucket, notesObject(tenant), maxCheckpointBytes)
 	if err != nil && !r.opts.Bucket.IsObjNotFoundErr(err) {
 		return nil, err
@@ -52,11 +63,16 @@ func (r *Ruler) readNotes(ctx context.Context, tenant string) ([]note, error) {
 	if errors.Is(err, format.ErrNewer) { // Other errors mean corruption, which the next note repairs.
 		return nil, fmt.Errorf("%s: %w", notesObject(tenant), err)
 	}
-	return slices.DeleteFunc(stored.Notes, func(n note) bool { return n.Expires.Before(r.opts.Now()) }), nil
+	return slices.DeleteFunc(stored.Notes, func(n note) bool {
+		if n.Group == modelID(tenant) {
+			return n.Expires.Add(modelNoteRetention).Before(r.opts.Now())
+		}
+		return n.Expires.Before(r.opts.Now())
+	}), nil
 }
 
 func (r *Ruler) updateNotes(ctx context.Context, tenant string, update func([]note) []note) error {
-	old, err := r.readNotes(ctx, tenant)
+	old, err := r.readRetainedNotes(ctx, tenant)
 	if err != nil {
 		return err
 	}
@@ -100,7 +116,7 @@ func withNote(notes []note, n note) []note {
 		// Notes merge despite different reasons, because each error of a rule names other series and times. The GPU
 		// model's reasons that a backfill can remedy are kept apart.
 		reasonMatters := o.backfillHelps() || n.backfillHelps()
-		alike := o.Sender == n.Sender && (o.Reason == n.Reason || !reasonMatters)
+		alike := o.Sender == n.Sender && o.OfExtension == n.OfExtension && (o.Reason == n.Reason || !reasonMatters)
 		adjoins := o.MinTime <= n.MaxTime+maxDistance && n.MinTime <= o.MaxTime+maxDistance
 		if alike && adjoins {
 			n.MinTime, n.MaxTime = min(n.MinTime, o.MinTime), max(n.MaxTime, o.MaxTime)
@@ -148,7 +164,7 @@ func (s *schedule) laggingSenders() (notes []note) {
 // backfillHelps reports whether the reason only prevents automatic corrections, so that an explicit backfill can
 // overrule it. Other reasons, such as reasonNoInputs, stop a backfill too.
 func (n note) backfillHelps() bool {
-	return n.Reason == reasonImported || n.Reason == reasonSettings || n.Reason == reasonDeleted
+	return n.Reason == reasonImported || n.Reason == reasonSettings || strings.HasPrefix(n.Reason, reasonDeleted)
 }
 
 // problem converts a note about a sender or the GPU model.
@@ -167,6 +183,8 @@ func (n note) problem() gpu.Problem {
 	switch {
 	case n.backfillHelps():
 		p.Fix = n.backfillAdvice()
+	case strings.HasPrefix(n.Reason, reasonDeletion):
+		p.Fix = "Undo the deletion with varve bucket undo. Once it is final, only a backfill corrects those steps."
 	case strings.HasPrefix(n.Reason, reasonExpired):
 		p.Summary = fmt.Sprintf("The GPU model came too late for the samples from %s to %s, because %s. "+
 			"The ledger may lack that time.", cliutil.Time(n.MinTime), cliutil.Time(n.MaxTime), n.Reason)

@@ -185,9 +185,10 @@ func (w *worker) save(ctx context.Context) error {
 	}
 	err := w.ruler.addNotes(ctx, w.tenant, append(w.schedule.laggingSenders(), w.notes...))
 	w.ruler.fail(ctx, "recompute", "failed to save notes", err, "tenant", w.tenant)
-	if err == nil {
-		w.notes = nil
+	if err != nil && len(w.notes) > 0 { // Until its note is stored, a skipped gap must survive a crash in the queue.
+		return nil
 	}
+	w.notes = nil
 
 	// Write before deleting: a crash in between duplicates gaps, which addGap merges, but loses none.
 	var remaining late.Entries

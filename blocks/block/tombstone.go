@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/oklog/ulid/v2"
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 
 	"github.com/varvedb/varve/pkg/series"
@@ -23,6 +24,9 @@ type Tombstone struct {
 	From   int64      // Unix milliseconds, inclusive.
 	To     int64      // Unix milliseconds, exclusive. Never after the creation time.
 	Series []Selector // A series is deleted if any selector matches its stored labels.
+	// Metrics names the metrics that had matching series when the tombstone was created, and possibly more. It is nil if
+	// they are unknown, and empty if there were none. It does not affect what is masked.
+	Metrics []string
 
 	State TombstoneState
 	// Replacement is set if the tombstone is not a user's deletion, but hides the old results that a rule backfill has
@@ -32,15 +36,16 @@ type Tombstone struct {
 
 // StoredTombstone is a Tombstone as the catalog holds it, with its selectors in PromQL syntax.
 type StoredTombstone struct {
-	ID     ulid.ULID `json:"id"`
-	From   int64     `json:"from"`
-	To     int64     `json:"to"`
-	Series []string  `json:"series"`
+	ID      ulid.ULID `json:"id"`
+	From    int64     `json:"from"`
+	To      int64     `json:"to"`
+	Series  []string  `json:"series"`
+	Metrics []string  `json:"metrics,omitzero"`
 }
 
 // Stored returns the stored form of t.
 func (t *Tombstone) Stored() StoredTombstone {
-	stored := StoredTombstone{ID: t.ID, From: t.From, To: t.To}
+	stored := StoredTombstone{ID: t.ID, From: t.From, To: t.To, Metrics: t.Metrics}
 	for _, s := range t.Series {
 		stored.Series = append(stored.Series, s.String())
 	}
@@ -129,6 +134,16 @@ func (t *Tombstone) UsesLabel(name string) bool {
 // SelectorsFor returns the selectors that may select some of the matching series.
 func (t *Tombstone) SelectorsFor(matchers []*labels.Matcher) []Selector {
 	return slices.DeleteFunc(slices.Clone(t.Series), func(s Selector) bool { return series.Disjoint(s, matchers) })
+}
+
+// MayHaveRemoved reports whether the tombstone may have removed some of the matching series. Unlike SelectorsFor, it
+// goes by what was stored: {job="web"} could select a series of any metric, but has removed only those of t.Metrics.
+func (t *Tombstone) MayHaveRemoved(matchers []*labels.Matcher) bool {
+	isSelected := func(metric string) bool {
+		rejects := func(m *labels.Matcher) bool { return m.Name == model.MetricNameLabel && !m.Matches(metric) }
+		return !slices.ContainsFunc(matchers, rejects)
+	}
+	return len(t.SelectorsFor(matchers)) > 0 && (t.Metrics == nil || slices.ContainsFunc(t.Metrics, isSelected))
 }
 
 // AttachTombstones returns the blocks, each with the overlapping tombstones that have not yet been applied to it, in

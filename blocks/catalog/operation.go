@@ -193,6 +193,9 @@ func Delete(t *block.Tombstone) Edit {
 		if _, err := stored.ParseSeries(); err != nil { // A tombstone that nobody can read would stop the tenant.
 			return nil, series.Errorf(series.Invalid, "delete series: %w", err)
 		}
+		if !v.hasRoomForMetrics(stored) {
+			stored.Metrics = nil
+		}
 		return Begin(Operation{Kind: KindDeletion, Reason: reason, Tombstones: []block.StoredTombstone{stored}}), nil
 	}
 }

@@ -54,7 +54,7 @@ func (v *Version) Compile(op Operation) ([]*block.Tombstone, error) {
 			return nil, series.Errorf(series.Corrupt, `%s has an invalid selector; see "varve bucket log"`, op)
 		}
 		tombstones = append(tombstones, &block.Tombstone{
-			ID: t.ID, From: t.From, To: t.To, Series: selectors, State: op.State,
+			ID: t.ID, From: t.From, To: t.To, Series: selectors, Metrics: t.Metrics, State: op.State,
 		})
 	}
 	return tombstones, nil
@@ -92,7 +92,18 @@ const (
 	// maxHistoryBytes bounds the JSON of the deletions and rule backfills in any state, which every catalog checkpoint
 	// repeats. It allows for about 40,000 short ones.
 	maxHistoryBytes = 16 << 20
+	// maxMetricNames bounds the names in the Metrics of all tombstones, to about a quarter of maxHistoryBytes.
+	maxMetricNames = 100_000
 )
+
+// hasRoomForMetrics reports whether the history can keep t.Metrics. The deletion itself does not need them.
+func (v *Version) hasRoomForMetrics(t block.StoredTombstone) bool {
+	names := len(t.Metrics)
+	for _, op := range v.Deletions() {
+		names += len(op.Tombstones[0].Metrics)
+	}
+	return names <= maxMetricNames
+}
 
 // checkRoomForDeletion returns a series.Invalid error if t would take the active deletions beyond their limits.
 func (v *Version) checkRoomForDeletion(t block.StoredTombstone) error {

@@ -156,6 +156,7 @@ func (s *server) addQueryRoutes(t *routeTable) {
 		Settings:       s.reportSettings.Load,
 		Query:          s.querier.Evaluate,
 		EvaluationGaps: s.ruler.ModelGaps,
+		Omissions:      s.ruler.ModelOmissions,
 		Bucket:         s.bucket,
 		Now:            s.flags.now,
 		Reload:         s.reloadPrices,

@@ -18,6 +18,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/gpu/capacity/billing"
 	"github.com/varvedb/varve/gpu/capacity/runs"
+	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/rules"
@@ -41,7 +42,7 @@ const (
 	ReopenPath   = "/api/v1/admin/billing/reopen"
 )
 
-// Options are the dependencies of a Handler. All are required.
+// Options are the dependencies of a Handler. All but Omissions are required.
 type Options struct {
 	// Settings returns the current defaults of requests.
 	Settings func() *Settings
@@ -50,6 +51,8 @@ type Options struct {
 	Query  rules.QueryFunc
 	// EvaluationGaps returns the time ranges in which a tenant's ledger has yet to be recomputed.
 	EvaluationGaps func(ctx context.Context, tenant string) ([]block.TimeRange, error)
+	// Omissions returns those in which it has been left as it is.
+	Omissions func(ctx context.Context, tenant string) ([]tally.Omission, error)
 	// Bucket holds the statements, which are the bills of closed months.
 	Bucket objstore.Bucket
 	Now    func() time.Time
@@ -119,7 +122,11 @@ func (h *Handler) newRequest(ctx context.Context, params url.Values) (Request, e
 	req.Tenant = name
 	req.Restriction = tenant.RestrictionFromContext(ctx).Selector
 	// If the gaps are unknown, reports still work but are provisional throughout, and closing a month needs force.
-	if req.EvaluationGaps, err = h.opts.EvaluationGaps(ctx, name); err != nil { // Any hour may be affected.
+	req.EvaluationGaps, err = h.opts.EvaluationGaps(ctx, name)
+	if err == nil && h.opts.Omissions != nil { // Second, because a gap turns into an omission.
+		req.Omissions, err = h.opts.Omissions(ctx, name)
+	}
+	if err != nil { // Any hour may be affected.
 		req.EvaluationGaps = []block.TimeRange{{To: math.MaxInt64}}
 	}
 	return req, nil

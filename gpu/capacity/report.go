@@ -587,6 +587,10 @@ func (b builder) coverageNotes() (notes []string) {
 }
 
 func (b builder) notes() []string {
+	return append(b.ledgerNotes(), tally.DescribeOmissions(b.Omissions, b.Span())...)
+}
+
+func (b builder) ledgerNotes() []string {
 	if len(b.data.teams) == 0 && !b.FirstProvisional(b.Start, b.End).IsZero() {
 		return []string{"The ledger has no entries in this time range yet. They are being computed, so try again later."}
 	}
@@ -607,8 +611,8 @@ func (b builder) notes() []string {
 	}
 	unobserved := b.data.teams.Where("ownership", ledger.Unobserved).Where("state", tally.ChargedStates...)
 	if hours := unobserved.Sum() / 3600; hours >= 0.5 {
-		notes = append(notes, fmt.Sprintf("%.1f GPU-hours are charged although their exporter was silent. They count as "+
-			"busy, or as idle if the workload was idle before.", hours))
+		notes = append(notes, fmt.Sprintf("%.1f GPU-hours are charged although their exporter was silent or gave "+
+			"no utilization. They count as busy, or as idle if the workload was idle before the silence.", hours))
 	}
 	notes = append(notes, b.unreliable...)
 	notes = append(notes, billing.DescribeDifferences(b.checks())...)

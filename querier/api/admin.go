@@ -82,6 +82,10 @@ func (a *API) deleteSeries(
 		return preview, warnings.Merge(extra), err
 	}
 
+	// Once the samples are purged, nothing else shows which results depended on them.
+	if t.Metrics, err = checked.Metrics(ctx); err != nil {
+		a.log.Warn("failed to list the metrics of a deletion", "tenant", tenant, "id", t.ID, "err", err)
+	}
 	v, err := a.update(ctx, tenant, func(v *catalog.Version) (*catalog.Commit, error) {
 		if !auth.FromContext(ctx).IsServerAdmin() {
 			// The history never shrinks, so an operator must remain able to delete once it is full.

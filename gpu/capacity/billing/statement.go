@@ -1,6 +1,7 @@
 package billing
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -225,11 +226,11 @@ func (bk Book) close(ctx context.Context, query rules.QueryFunc, force bool) (*s
 	}
 	// Hours are provisional while the ruler has yet to compute them. The zero time means that there are none.
 	provisionalFrom := bk.FirstProvisional(s.Start, s.End)
+	omissions := tally.DescribeOmissions(bk.Omissions, s.Span)
 	if !provisionalFrom.IsZero() && !force {
-		return nil, series.Errorf(series.Unavailable, "cannot close %s yet: its ledger is being computed from %s on, "+
-			"which usually takes minutes, but waits while a deletion can be undone; "+
-			"with --force, the rest becomes a billing correction",
-			s.Month, provisionalFrom.Format(tally.TimeFormat))
+		return nil, series.Errorf(series.Unavailable, "cannot close %s yet: its ledger is being computed from %s on; "+
+			"with --force, the rest becomes a billing correction. %s", s.Month, provisionalFrom.Format(tally.TimeFormat),
+			cmp.Or(strings.Join(omissions, " "), "This usually takes minutes."))
 	}
 
 	days, warnings, err := bk.readDays(ctx, query, s.Split(s.Starts("day")))
@@ -267,7 +268,7 @@ func (bk Book) close(ctx context.Context, query rules.QueryFunc, force bool) (*s
 	s.Days = days
 	s.Corrections = pending
 	s.Notes = append(s.Notes, describeLoss("there are no billing corrections for", lost)...)
-	s.Notes = append(s.Notes, bk.describeOmissions(days)...)
+	s.Notes = slices.Concat(s.Notes, omissions, bk.describeOmissions(days))
 	for _, day := range slices.Concat(s.Days, s.Corrections) {
 		if i := slices.IndexFunc(day.Lines, func(l lineItem) bool { return math.IsNaN(l.PerHour) }); i >= 0 {
 			of := Product{cluster: day.Lines[i].Labels["cluster"], model: day.Lines[i].Labels["model"]}

@@ -23,6 +23,7 @@ type Scope struct {
 	Now        time.Time
 	// EvaluationGaps are the ranges in which the ledger has yet to be recomputed.
 	EvaluationGaps []block.TimeRange
+	Omissions      []Omission
 	// AsOf is the time of the forecasts and of the GPUs' status: the end if the request names one, and otherwise Now.
 	AsOf    time.Time
 	Cluster string // Empty for all.
