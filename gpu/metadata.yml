@@ -57,6 +57,8 @@ gpu_slow_clock_ratio: Clock of a busy GPU relative to its peers on the node, whi
 node_slow_clock_ratio: Clock of a node's slowest busy GPU relative to the workload's nodes, while it is low.
 node_workload_clock_hertz: Clock of a workload's slowest busy GPU on the node.
 
+gpu_model_scheduler_gpus: What the sources give for scheduler_gpus.
+gpu_model_scheduler_queued_jobs: What the sources give for scheduler_queued_jobs.
 scheduler_gpus: GPUs as the scheduler counts them, by state.
 scheduler_queued_jobs: Pending Slurm jobs.
 rack_gpu_temperature_celsius: Average temperature of the rack's GPUs.

@@ -267,9 +267,9 @@ func TestOverridesMatchByName(t *testing.T) {
 		{"varve.gpu.mine", "alert", "GPUClusterSilent", 0},
 		{"varve.gpu.alerts", "alert", "PortDown", 0},
 		{"varve.gpu", "record", "varve:node_hot_gpus", 0},
-		// The Kubernetes group has three rules of this name, and Slurm's has two. A new group replaces none of them.
-		{"varve.gpu.slurm", "record", "varve:scheduler_gpus", 3},
-		{"varve.gpu.pbs", "record", "varve:scheduler_gpus", 5},
+		// The Kubernetes group has a rule of this name, and so does Slurm's. A new group replaces neither.
+		{"varve.gpu.slurm", "record", "varve:scheduler_gpus", 1},
+		{"varve.gpu.pbs", "record", "varve:scheduler_gpus", 2},
 	} {
 		const file = "groups: [{name: %s, rules: [{%s: %q, expr: a}, {%[2]s: %[3]q, expr: b}]}]"
 		var builtIn, custom int

@@ -87,7 +87,8 @@ func (p *pipeline) runStep(at int64, in *source.Input, decided decisions, out *o
 	out.Time = at
 	p.inventory.Prune(decided.actions, p.failures.AwaitsRepair)
 	p.inventory.Record(out)
-	p.allocation.Run(p.inventory.Devices, out)
+	p.allocation.Run(p.inventory.Devices, p.failures.HasFailed, out)
+	p.inventory.RecordHealth(out)
 	p.signals.Run(in.Signals, p.allocation.GPUs, out)
 	p.progress.Run(p.signals.Reports, p.allocation.GPUs, out)
 	p.activity.Observe(p.inventory.Devices)

@@ -33,7 +33,7 @@ func Metrics() []string {
 	return []string{
 		MetricAllocated, MetricShare, MetricWorkloadBusy, MetricWorkloadPower, MetricReporting, metricJobHost,
 		metricNodeReporting, metricNodeSilent, metricNodeWithdrawn, MetricNodeAbsent, MetricUnaccounted, metricReplicas,
-		CheckSeconds,
+		CheckSeconds, metricSchedulerGPUs, metricQueuedJobs,
 	}
 }
 
@@ -76,6 +76,7 @@ type Tracker struct {
 	step       *source.Step
 	byID       map[string]*GPU
 	hostOfFact map[source.NodeKey]*Host // By the names that the facts of schedulers have for the nodes.
+	clusters   []string                 // Up to two of the clusters that have GPUs.
 	jobHosts   map[jobHostKey]int64     // The last step at which each set of pods ran a job.
 }
 
@@ -99,12 +100,13 @@ func (t *Tracker) follow(devices []*inventory.Device) {
 			t.byID[d.ID] = &GPU{Device: d}
 		}
 		t.GPUs[i] = t.byID[d.ID]
+		d.Omitted = false
 	}
 }
 
 // Run decides who holds each GPU at the current step, and adds the stage's series and its part of the model checkpoint
-// to out.
-func (t *Tracker) Run(devices []*inventory.Device, out *output.Writer) {
+// to out. hasFailed says whether a GPU was out of order at the last step.
+func (t *Tracker) Run(devices []*inventory.Device, hasFailed func(*GPU) bool, out *output.Writer) {
 	t.follow(devices)
 	t.groupHosts()
 	for _, h := range t.Hosts {
@@ -118,6 +120,7 @@ func (t *Tracker) Run(devices []*inventory.Device, out *output.Writer) {
 		t.withdraw(h)
 	}
 	t.findKnownOwnership()
+	t.findOmitted(hasFailed)
 
 	for _, d := range t.GPUs {
 		out.Begin(d.Location())
@@ -134,24 +137,29 @@ func (t *Tracker) Run(devices []*inventory.Device, out *output.Writer) {
 	}
 	t.recordJobHosts(out)
 	t.recordTotals(out)
+	t.recordSchedulerTotals(out)
 	t.recordServices(out)
 	t.recordChecks(out)
 }
 
+// scrapeJob identifies exporters that are set up alike.
+type scrapeJob struct{ cluster, name string }
+
+func (d *GPU) scrapeJob() scrapeJob { return scrapeJob{d.Cluster, d.ScrapeJob} }
+
 func (t *Tracker) findKnownOwnership() {
 	// A GPU without a workload's labels is known to be free only if its exporter would name a workload. One GPU that
 	// has such labels shows this for its whole scrape job.
-	type scrapeJob struct{ cluster, name string }
 	attributed := map[scrapeJob]bool{}
 	for _, d := range t.GPUs {
 		names := func(r *source.Row) bool { return d.Current(r) && t.namesWorkload(r) }
-		key := scrapeJob{cluster: d.Cluster, name: d.ScrapeJob}
+		key := d.scrapeJob()
 		if !attributed[key] && slices.ContainsFunc(d.Info, names) {
 			attributed[key] = true
 		}
 	}
 	for _, d := range t.GPUs {
-		d.attributed = attributed[scrapeJob{cluster: d.Cluster, name: d.ScrapeJob}]
+		d.attributed = attributed[d.scrapeJob()]
 		d.OwnershipKnown = d.OwnershipKnown || d.attributed || len(d.Holders) > 0
 	}
 }

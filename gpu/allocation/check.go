@@ -43,17 +43,13 @@ type reconciler struct {
 	step        *source.Step
 	comparisons []Comparison
 
-	gpuClusters []string                 // Up to two of the clusters that have GPUs in the GPU inventory.
-	unseen      map[source.NodeKey]*Host // Like hostOfFact, for the nodes that have no GPU in the GPU inventory.
+	unseen map[source.NodeKey]*Host // Like hostOfFact, for the nodes that have no GPU in the GPU inventory.
 }
 
 // Reconcile returns the comparisons of the current step.
 func (t *Tracker) Reconcile() []Comparison {
 	c := &reconciler{tracker: t, step: t.step, unseen: map[source.NodeKey]*Host{}}
 	for _, h := range t.Hosts {
-		if len(c.gpuClusters) < 2 && !slices.Contains(c.gpuClusters, h.Cluster) {
-			c.gpuClusters = append(c.gpuClusters, h.Cluster)
-		}
 		c.compareCapacity(h)
 	}
 	c.findUnseenHosts()
@@ -66,13 +62,13 @@ func (t *Tracker) Reconcile() []Comparison {
 	return c.comparisons
 }
 
-// clusterOf returns the name that the GPUs have for the cluster of a scheduler's row. Either side may lack the label.
+// clusterOf is like Tracker.clusterOf. If no GPU has a cluster, they are also compared with a scheduler that names one
+// but has other names for their nodes.
 func (c *reconciler) clusterOf(r *source.Row) string {
-	cluster := r.First(c.step.Config.ClusterLabels)
-	if len(c.gpuClusters) == 1 && (c.gpuClusters[0] == "" || cluster == "") {
-		return c.gpuClusters[0]
+	if slices.Equal(c.tracker.clusters, []string{""}) {
+		return ""
 	}
-	return cluster
+	return c.tracker.clusterOf(r)
 }
 
 // findUnseenHosts describes the nodes that a scheduler lists, but that have no GPU in the GPU inventory.
@@ -113,7 +109,7 @@ func (c *reconciler) compareCapacity(h *Host) {
 	if source.Known(h.capacity, 0) <= 0 || h.schedulerSilent || h.IsOutOfService() || !h.countsWholeGPUs() {
 		return
 	}
-	reporting := float64(h.Reporting)
+	reporting := float64(h.Reporting + h.Omitted)
 	// A withdrawn GPU may report or not. With one of eight withdrawn, both seven and eight are as expected.
 	expected := min(h.capacity, max(reporting, h.capacity-float64(h.Withdrawn)))
 	c.comparisons = append(c.comparisons,
@@ -151,7 +147,7 @@ func (a *allocation) addHost(h *Host) {
 // isExempt reports whether the scheduler's figures for a workload are out of date. For example, Kubernetes goes on
 // listing the pods of a dead node.
 func (h *Host) isExempt(workload source.WorkloadKey) bool {
-	return h.schedulerSilent || h.Down || h.hasJustEnded(workload)
+	return h.schedulerSilent || h.Down || h.hasJustStarted(workload) || h.hasJustEnded(workload)
 }
 
 // allocations joins the demands of workloads with their leases. It joins by workload and not by node, because the bill
@@ -203,8 +199,8 @@ func (c *reconciler) allocations() map[allocationKey]*allocation {
 			// A current description (renewLeases marks an old one byMemory) shows that the job's scheduler is scraped.
 			// It can precede the job's demand, because descriptions are read ahead of the step.
 			isKnownJob := l.Key.IsJob() && l.described && l.basis == byExporter
-			if demands := c.step.InCluster(c.step.Demands[l.Key], d.Cluster); len(demands) > 0 {
-				of(demands[0].First(c.step.Config.ClusterLabels), l.Key).held++
+			if demands := c.step.On(c.step.Demands, d.Host.NodeKey, l.Key); len(demands) > 0 {
+				of(c.step.ClusterOf(demands[0]), l.Key).held++
 			} else if hasDemands[class{d.Cluster, l.Key.IsJob()}] || isKnownJob {
 				// Without any demand in the cluster or a current description, the scheduler may not be scraped at all.
 				a := of(d.Cluster, l.Key)
@@ -234,7 +230,7 @@ func (c *reconciler) compareAllocation(a *allocation) {
 	// A node on which only four of eight GPUs report looks time-sliced, as its capacity is twice its GPUs (IsSliced).
 	// But one workload would not request all slices of a node, so a request for its full capacity is in whole GPUs.
 	hasWholeNode := a.requested == h.capacity && !h.isPartitioned()
-	running := c.step.IsRunning(a.cluster, a.workload)
+	running := len(c.step.InCluster(c.step.Running[a.workload], a.cluster)) > 0
 	switch {
 	case a.demand == nil && running: // It has its GPUs by other means, such as a DRA claim.
 		return

@@ -112,7 +112,7 @@ func (t *Tracker) Restore(devices []*inventory.Device, records output.Records, d
 		t.jobHosts[jobHostKey{r.Get("cluster"), workloadIn(r)}] = r.Time()
 	}
 	t.loadGPUs(records)
-	t.Run(devices, discard)
+	t.Run(devices, func(*GPU) bool { return false }, discard) // No state depends on which GPUs are omitted.
 	t.loadGPUs(records)
 }
 

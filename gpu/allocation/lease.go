@@ -35,8 +35,8 @@ const (
 // Pays reports whether the owner still counts as holding the GPU.
 func (l Lease) Pays() bool { return l.basis != dormant }
 
-// renewLeases gives a GPU to the holders that its exporter names. A holder that its scheduler no longer describes
-// keeps its team and name.
+// renewLeases gives a GPU to the holders that its exporter names. A holder that its scheduler no longer describes,
+// or describes in two ways, keeps its team and name.
 func (t *Tracker) renewLeases(d *GPU) {
 	renewed := make([]Lease, 0, 8)
 	for i, h := range d.Holders {
@@ -46,7 +46,7 @@ func (t *Tracker) renewLeases(d *GPU) {
 			next.basis = byMemory
 			d.Holders[i].Owner = last.Owner
 		}
-		if h.IsNamed() && !slices.ContainsFunc(renewed, func(l Lease) bool { return l.Key == h.Key }) {
+		if next.IsNamed() && !slices.ContainsFunc(renewed, func(l Lease) bool { return l.Key == h.Key }) {
 			renewed = append(renewed, next)
 		}
 	}
@@ -95,8 +95,8 @@ func (t *Tracker) expireLeases(d *GPU) {
 // scheduler places the workload only on other nodes.
 func (t *Tracker) runsOn(d *GPU, key source.WorkloadKey) bool {
 	isHere := d.Host.hasRequest(key)
-	hasMoved := !isHere && d.Host.Ready && len(t.step.InCluster(t.step.Requested[key], d.Cluster)) > 0
-	return !hasMoved && t.step.IsRunning(d.Cluster, key)
+	hasMoved := !isHere && d.Host.Ready && len(t.step.On(t.step.Requested, d.Host.NodeKey, key)) > 0
+	return !hasMoved && t.step.IsRunning(d.Host.NodeKey, key)
 }
 
 // runsBatchJob reports whether a scheduler lists a job on a node as running. Slurm ends the jobs of a dead node, so

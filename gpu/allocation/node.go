@@ -14,6 +14,7 @@ type Host struct {
 	source.NodeKey
 	GPUs      []*GPU
 	Reporting int // The number of its GPUs that have a current sample.
+	Omitted   int // The number of those that lack one only because nobody holds them.
 
 	// A node that no scheduler describes has none of these fields set.
 	Listed          bool // Its scheduler lists it or says whether it is ready. A count of its GPUs is not enough.
@@ -34,7 +35,8 @@ type Host struct {
 	// The reasons that sources state; see applyStatements.
 	Faults, ClosedFor, Maintenance []source.Statement
 
-	ListTime int64 // When the scheduler was asked for its jobs, if it says so.
+	ListTime int64 // When the scheduler was asked for all its jobs, if it says so.
+	asOf     int64 // That, or else when its facts were scraped, if it says so.
 
 	// These fields pass from one step to the next.
 	marks             map[string]int64             // See mark.
@@ -68,12 +70,16 @@ func (t *Tracker) groupHosts() {
 	previous := t.Hosts
 	t.hostOfFact = make(map[source.NodeKey]*Host, len(t.hostOfFact))
 	t.Hosts = make(map[source.NodeKey]*Host, len(t.Hosts))
+	t.clusters = nil
 	for _, d := range t.GPUs {
 		key := source.NodeKey{Cluster: d.Cluster, Node: d.Node}
 		d.Host = t.Hosts[key]
 		if d.Host == nil {
 			d.Host = &Host{NodeKey: key}
 			t.Hosts[key] = d.Host
+			if len(t.clusters) < 2 && !slices.Contains(t.clusters, d.Cluster) {
+				t.clusters = append(t.clusters, d.Cluster)
+			}
 		}
 		d.Host.GPUs = append(d.Host.GPUs, d)
 		if d.Reporting(t.step.Time) {
@@ -102,10 +108,12 @@ func (t *Tracker) applyFacts(h *Host, facts []*source.Row, previous *Host) {
 	var capacity, allocatable resourceSum
 	for _, r := range t.step.About(t.step.Nodes, h.NodeKey) {
 		h.Listed = true
-		h.ListTime = max(h.ListTime, t.step.ListTime(r))
+		h.asOf = max(h.asOf, r.AsOf())
+		h.ListTime = max(h.ListTime, r.ListTime())
 	}
 	for _, r := range source.Distinct(facts, nil) {
 		h.schedulerSilent = h.schedulerSilent || r.IsLastKnown
+		h.asOf = max(h.asOf, r.AsOf())
 		switch r.Field {
 		case source.FieldNodeReady:
 			h.Listed = true
@@ -115,15 +123,16 @@ func (t *Tracker) applyFacts(h *Host, facts []*source.Row, previous *Host) {
 			h.empty = true
 		case source.FieldNodeCapacity:
 			capacity.add(r)
-			h.ListTime = max(h.ListTime, t.step.ListTime(r)) // The node may lack a state; see source.Step.HasRemoved.
+			h.ListTime = max(h.ListTime, r.ListTime()) // The node may lack a state; see source.Step.HasRemoved.
 		case source.FieldNodeAllocatable:
 			allocatable.add(r)
 		case source.FieldRequest:
-			if t.step.IsRunning(h.Cluster, r.Claims().Key()) {
+			if t.step.IsRunning(h.NodeKey, r.Claims().Key()) {
 				h.addRequest(r)
 			}
 		}
 	}
+	h.asOf = cmp.Or(h.ListTime, h.asOf)
 	h.Ready = h.Ready && !h.Down
 
 	// A scheduler that counts at least twice the node's GPUs counts slices. If it offers 28 of the 32 slices of eight

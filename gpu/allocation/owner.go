@@ -1,7 +1,6 @@
 package allocation
 
 import (
-	"cmp"
 	"maps"
 	"slices"
 
@@ -110,7 +109,8 @@ func newOwner(key source.WorkloadKey, values map[string]string, replica string) 
 	return o
 }
 
-// IsNamed reports whether the workload is known. The zero owner only says that a GPU or a partition is taken.
+// IsNamed reports whether the workload and its team are known. Any other owner only says that a GPU or a partition is
+// taken. It has a key if that is the name of two workloads.
 func (o *Owner) IsNamed() bool { return o.Labels != nil }
 
 // AppendWorkloadLabels appends the owner's labels except for the pod, whose name would only multiply the series.
@@ -168,16 +168,21 @@ func (t *Tracker) findHolders(d *GPU) {
 
 // hasLeft reports whether a pod or job has ended, although an exporter names it.
 func (t *Tracker) hasLeft(d *GPU, key source.WorkloadKey) bool {
-	if t.step.IsRunning(d.Cluster, key) {
+	node := d.Host.NodeKey
+	if t.step.IsRunning(node, key) {
 		return false
 	}
-	if len(t.step.InCluster(t.step.Ended[key], d.Cluster)) > 0 {
+	if len(t.step.On(t.step.Ended, node, key)) > 0 {
 		return true
+	}
+	if !key.IsJob() { // A pod that is deleted is never listed as ended, but only lacks in the newer scrape.
+		l := d.lease(key)
+		return l != nil && l.scheduled && d.Host.asOf > d.SampleTime
 	}
 	// If the scheduler gives no list of jobs, a job is known to have ended only if its node is idle. Descriptions are read
 	// ahead of the step, so they include a job that the exporter has seen before the scheduler.
 	isIdle := d.Host.empty && !d.Host.schedulerSilent && d.Host.ListTime == 0
-	return key.IsJob() && isIdle && len(t.step.InCluster(t.step.Workloads[key], d.Cluster)) == 0
+	return isIdle && len(t.step.On(t.step.Workloads, node, key)) == 0
 }
 
 // addHolder lets an owner hold the partition or GPU of a row, unless it does already. An unnamed owner holds only what
@@ -207,80 +212,4 @@ func (t *Tracker) namesWorkload(r *source.Row) bool {
 	}
 	isExporter := c.Pod.Name == c.TargetPod.Pod && t.step.ExporterPods[c.TargetPod]
 	return !isExporter
-}
-
-// cachedOwner is the owner of a label set, and the label sets from which it was derived.
-type cachedOwner struct {
-	owner        *Owner
-	joined       []*source.LabelSet
-	descriptions int // One series can both describe a job and say that it runs.
-}
-
-// ownerOf describes the workload of a row, with the help of what its scheduler reports.
-func (t *Tracker) ownerOf(d *GPU, r *source.Row) *Owner {
-	c := r.Claims()
-	key := c.Key()
-	info := t.step.InCluster(t.step.Workloads[key], d.Cluster) // The scheduler's descriptions of the workload.
-	listing := info                                            // The rows that show that a scheduler knows the workload.
-	if len(info) == 0 {
-		listing = t.step.InCluster(t.step.Running[key], d.Cluster)
-	}
-
-	// The row's label set caches the owner for as long as it is joined with the same rows.
-	joined := t.appendWithTargets(make([]*source.LabelSet, 0, 16), r)
-	for _, listed := range listing {
-		joined = t.appendWithTargets(joined, listed)
-	}
-	cached, ok := r.Cache.Owner.(cachedOwner)
-	if ok && slices.Equal(joined, cached.joined) && cached.descriptions == len(info) {
-		return cached.owner
-	}
-
-	// A pod in a namespace such as runai-reservation only reserves the GPU for other pods, so it stays unnamed.
-	o := &Owner{}
-	if !r.ReservationNamespaces.Matches(key.Namespace) {
-		replica, isService := t.step.ReplicaOf(c, listing)
-		o = newOwner(key, t.ownerLabels(r, info), replica)
-		o.IsService = isService
-		o.described = len(info) > 0
-	}
-	r.Cache.Owner = cachedOwner{owner: o, joined: append([]*source.LabelSet(nil), joined...), descriptions: len(info)}
-	return o
-}
-
-func (t *Tracker) appendWithTargets(sets []*source.LabelSet, r *source.Row) []*source.LabelSet {
-	for _, up := range t.step.Targets(r) {
-		sets = append(sets, up.LabelSet)
-	}
-	return append(sets, r.LabelSet)
-}
-
-// ownerLabels combines the labels of the row that names a workload with those of the workload's descriptions.
-func (t *Tracker) ownerLabels(r *source.Row, info []*source.Row) map[string]string {
-	c := r.Claims()
-	cfg := &t.step.Config
-	values := map[string]string{}
-	for _, from := range slices.Concat([]*source.Row{r}, info) {
-		values["user"] = cmp.Or(values["user"], t.step.Stated(from, slices.Concat(from.Labels.User, cfg.UserLabels)...))
-		for _, name := range cfg.TeamLabels { // Keep them all: a credential may be restricted by any of them.
-			values[name] = cmp.Or(values[name], t.step.Stated(from, name))
-		}
-	}
-	values["workload"] = cmp.Or(t.step.WorkloadName(r), t.step.WorkloadName(info...), c.Job, c.Stem().Name)
-	values["namespace"] = c.Key().Namespace // A batch job has none, even inside a pod.
-	if c.Job == "" {
-		values["pod"] = c.Pod.Name
-	}
-
-	// The first team label with a value names the team. The last resort is the team of the GPU's own scrape target, as
-	// on a node that one team has bought. The team that runs the scheduler's exporter never pays.
-	var team, nodeTeam string
-	for _, name := range cfg.TeamLabels {
-		team = cmp.Or(team, values[name])
-		if r.Field != source.FieldRequest && name != "namespace" {
-			nodeTeam = cmp.Or(nodeTeam, r.Get(name))
-		}
-	}
-	values["team"] = cmp.Or(team, nodeTeam)
-	return values
 }

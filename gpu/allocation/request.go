@@ -99,7 +99,7 @@ func (t *Tracker) compareLabels(h *Host) {
 	}
 	strays, unlabeled := h.strays, h.unlabeled
 	h.strays, h.unlabeled = nil, nil
-	if h.ListTime == 0 && len(h.requests) == 0 {
+	if h.asOf == 0 && len(h.requests) == 0 {
 		return
 	}
 	for _, d := range h.GPUs {
@@ -116,7 +116,7 @@ func (t *Tracker) compareLabels(h *Host) {
 	}
 
 	for _, q := range h.requests {
-		if h.ListTime == 0 || t.countNamed(h, q) > 0 {
+		if h.asOf == 0 || t.countNamed(h, q) > 0 {
 			continue
 		}
 		since := unlabeled[q.Workload]
@@ -125,7 +125,7 @@ func (t *Tracker) compareLabels(h *Host) {
 				since = d.SampleTime
 			}
 		}
-		if since > h.ListTime {
+		if since > h.asOf {
 			setTime(&h.unlabeled, q.Workload, since)
 		}
 	}
@@ -136,8 +136,8 @@ func (t *Tracker) isStray(h *Host, o Holder) bool {
 		return false
 	}
 	// A workload that runs without any request has its GPUs by other means, such as shards or a DRA claim.
-	isElsewhere := len(t.step.InCluster(t.step.Requested[o.Key], h.Cluster)) > 0
-	return isElsewhere || !t.step.IsRunning(h.Cluster, o.Key)
+	isElsewhere := len(t.step.On(t.step.Requested, h.NodeKey, o.Key)) > 0
+	return isElsewhere || !t.step.IsRunning(h.NodeKey, o.Key)
 }
 
 // isOldStray reports whether a stray's label is older than the scheduler's list. An undated list counts as a step old.
@@ -147,7 +147,20 @@ func (t *Tracker) isOldStray(h *Host, key source.WorkloadKey) bool {
 }
 
 // hasJustEnded reports whether the exporter has dropped a workload's labels since the scheduler listed it.
-func (h *Host) hasJustEnded(key source.WorkloadKey) bool { return h.unlabeled[key] > h.ListTime }
+func (h *Host) hasJustEnded(key source.WorkloadKey) bool { return h.unlabeled[key] > h.asOf }
+
+// hasJustStarted reports whether the exporter has begun to name a pod since its scheduler was scraped. The label
+// of a batch job may also be left over, which the checks must show.
+func (h *Host) hasJustStarted(key source.WorkloadKey) bool {
+	return !key.IsJob() && h.asOf != 0 && h.strays[key] > h.asOf
+}
+
+// WasJustReleased reports whether the scheduler has ended a workload of the GPU since its last sample, which thus still
+// shows that workload at work.
+func (d *GPU) WasJustReleased() bool {
+	hasLeft := func(l Lease) bool { return slices.Contains(d.Overruled, l.Key) }
+	return d.Host.asOf > d.SampleTime && slices.ContainsFunc(d.LastLeases, hasLeft)
+}
 
 // isCounted reports whether a GPU is one unit of the scheduler's amounts.
 func (d *GPU) isCounted() bool { return !d.Host.IsSliced && len(d.Grants) == 0 && d.IsWhole() }

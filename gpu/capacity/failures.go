@@ -96,7 +96,7 @@ func describeUnreliable(
 			subject += fmt.Sprintf(" in cluster %q", cluster)
 		}
 		notes = append(notes, fmt.Sprintf("%s is unreliable, because no scheduler reported the state of the nodes for "+
-			"%.0f%% of the GPU time. Crashes may be missing, and planned reboots may count as failures. "+
+			"%.0f%% of the GPU time. It lacks the crashes that stopped no job on another node. "+
 			"Send the metrics of Kubernetes or Slurm that varve gpu metrics lists.", subject, 100*share.Value))
 	}
 	slices.Sort(notes)

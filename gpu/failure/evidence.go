@@ -34,6 +34,7 @@ type evidence struct {
 	// is shown, but is never the cause of a failure.
 	standing       bool
 	toleratedSince int64 // Since when the node has been in service with the fault, or 0.
+	stoppedJob     int64 // The last step at which a job that has stopped with the fault was waiting.
 	failure        *Failure
 	// If the fault is a sign of a failure that names no node, the ID of that failure; see openShared.
 	sharedID string
@@ -213,7 +214,7 @@ func (t *Tracker) cannotHaveEnded(n *node, e *evidence) bool {
 		d := n.gpuOf(e)
 		isOutOfSight := d != nil && !d.Reporting(t.step.Time)
 		needsRepair := e.disables() && e.failure != nil
-		return isOutOfSight && (e.standing || needsRepair || !d.IsMissing())
+		return isOutOfSight && (e.standing || needsRepair || d.AwaitsSecondLook())
 	case e.Kind == inventory.KindSilence:
 		return e.failure != nil && !n.host.Ready && t.isSilent(n.host)
 	}

@@ -357,8 +357,12 @@ func (t *Tracker) ImpactOn(d *allocation.GPU) (impact Impact) {
 // idOfSilence returns the ID under which a fault books the time of a silent node, or "".
 func (t *Tracker) idOfSilence(n *node, e *evidence) string {
 	if e.failure == nil && t.isUnexplainedSilence(n, e) {
-		// The time carries the ID in advance. If the node returns soon, no record gets that ID, and nothing has failed.
-		return cmp.Or(idOf(t.ongoing(n, e)), n.idFor(e, e.Since))
+		// Silence alone is no failure, but the node may be switched off for a repair. If a job has stopped with it, the
+		// time carries the ID in advance. If the node then returns soon, no record gets that ID, and nothing has failed.
+		if f := t.ongoing(n, e); f != nil || e.stoppedJob != t.step.Time {
+			return idOf(f)
+		}
+		return n.idFor(e, e.Since)
 	}
 	if e.Kind == inventory.KindSilence || e.Kind == inventory.KindDeclared {
 		return idOf(e.failure)
@@ -370,4 +374,12 @@ func (t *Tracker) idOfSilence(n *node, e *evidence) string {
 func (t *Tracker) AwaitsRepair(key source.NodeKey) bool {
 	n := t.nodes[key]
 	return n != nil && n.outage.failure != nil && (n.host.Closed || n.outage.failure.cause.Reason != reasonSilent)
+}
+
+// HasFailed reports whether a failure disabled a GPU at the last step.
+func (t *Tracker) HasFailed(d *allocation.GPU) bool {
+	n := t.nodes[d.Host.NodeKey]
+	return n != nil && slices.ContainsFunc(n.faults, func(e *evidence) bool {
+		return e.GPUID == d.ID && e.disables() && e.failure != nil && e.seen == t.previous
+	})
 }

@@ -251,12 +251,14 @@ func (t *Tracker) openForJob(k activity.Task, causes []threat, nodes []*node) {
 	if slices.ContainsFunc(causes, func(c threat) bool { return t.failureBehind(c.evidence) != nil }) {
 		return
 	}
+	for _, c := range causes {
+		c.evidence.stoppedJob = t.step.Time
+	}
 	// A crash causes link errors on the job's other nodes, minutes before the scheduler notices the crash. So does a GPU
 	// that vanishes, before a second look confirms that the GPU is missing.
-	awaitsSecondLook := func(d *allocation.GPU) bool { return !d.Reporting(t.step.Time) && !d.IsMissing() }
 	mayHaveCrashed := slices.ContainsFunc(nodes, func(n *node) bool {
 		hasFallenSilent := t.isSilent(n.host) && t.wasHeardUntil(n, t.step.Time)
-		return hasFallenSilent || slices.ContainsFunc(n.host.GPUs, awaitsSecondLook)
+		return hasFallenSilent || slices.ContainsFunc(n.host.GPUs, (*allocation.GPU).AwaitsSecondLook)
 	})
 	causes = slices.DeleteFunc(slices.Clone(causes), func(c threat) bool {
 		return !t.canStop(c.node, c.evidence, k) || (mayHaveCrashed && !c.evidence.isSymptom())

@@ -11,8 +11,6 @@ import (
 )
 
 const (
-	// maxHarmlessSilence is how long a node without a scheduler may be silent. It allows for a reboot.
-	maxHarmlessSilence = 30 * time.Minute
 	// togetherWithin is how close in time the parts of a node in service must fail to be one failure.
 	togetherWithin = time.Hour
 	// maxEvictionDelay is how soon after closing a node an operator acts on it, if the operator does not mean to wait for
@@ -133,7 +131,7 @@ func (t *Tracker) isFailureInItself(n *node, e *evidence) bool {
 	case inventory.KindDisabling:
 		return n.outage.since == 0 || t.struckWhileDraining(n, e)
 	}
-	return t.isUnexplainedSilence(n, e) && t.step.Since(e.Since) >= maxHarmlessSilence
+	return false
 }
 
 // isUnexplainedSilence reports whether a node is silent, and no scheduler says whether it is up.

@@ -73,7 +73,8 @@ func (o Outcome) checkRuns(pos string) {
 	}
 	booked := total("sum_over_time", run.MetricSeconds)
 	latestInfo := "topk by (cluster, namespace, workload, run) (1, max_over_time(" + run.MetricInfo + "[1y]))"
-	open := o.By(Minute(o.last), fmt.Sprintf("last_over_time(%s[1y]) and on (workload, run, team, user, service) %s",
+	open := o.By(Minute(o.last), fmt.Sprintf(
+		"last_over_time(%s[1y]) and on (cluster, workload, run, team, user, service) %s",
 		run.MetricOpenSeconds, latestInfo), "workload")
 	for workload, held := range total("sum_over_time", ledger.GPUSeconds) {
 		assert.Equal(o.T, held, booked[workload]+open[workload], "%s: the time of %s must add up", pos, workload)

@@ -24,6 +24,8 @@ type Device struct {
 	presence   presence
 	sighted    int64 // The last step with a row of source.FieldSighting.
 	secondLook int64 // While it is absent: the time from which it is missing.
+	// Omitted is set by the stage allocation, if the GPU does not report only because nobody holds it.
+	Omitted bool
 
 	history
 	// arrivals holds the first sample from each position, while the GPU's ID is reported from several positions. See
@@ -65,6 +67,10 @@ type identity struct {
 	driver, serial                 string
 	ScrapeJob                      string  // It is not recorded.
 	RatedPower                     float64 // In watts, or 0. It is not recorded either.
+}
+
+func (id *identity) nodeKey() source.NodeKey {
+	return source.NodeKey{Cluster: id.Cluster, Node: id.Node}
 }
 
 // observation holds what the sources say about a GPU at the current step.

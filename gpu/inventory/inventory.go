@@ -42,7 +42,7 @@ const (
 	ActionClear  = "clear"  // Ends a latched XID fault.
 )
 
-// Tracker holds the inventory. Each step calls Observe, Update, Prune and Record, in this order.
+// Tracker holds the inventory. Each step calls Observe, Update, Prune, Record and RecordHealth, in this order.
 type Tracker struct {
 	Devices  []*Device               // In a stable order.
 	Departed map[source.NodeKey]bool // The silent nodes that their scheduler has removed at this step.
@@ -53,6 +53,7 @@ type Tracker struct {
 	devices     map[string]*Device // By ID.
 	twins       map[string]bool    // The IDs that several GPUs report; see findTwins.
 	usualWidths map[string]float64 // The median PCIe width of each model.
+	stated      []identity         // Scratch space for identifyAll.
 }
 
 // New returns an empty inventory.
@@ -185,10 +186,31 @@ func (d *Device) addField(r *source.Row) {
 	}
 }
 
+// identifyAll updates the labels of the GPUs. Their schedulers are found by their nodes, and have a say in their
+// clusters.
 func (t *Tracker) identifyAll() {
+	clusters := map[source.NodeKey]string{}
+	t.stated = t.stated[:0]
 	for _, d := range t.Devices {
+		id := d.identity
+		if r := d.identityRow(); r != nil && d.Reporting(t.step.Time) {
+			id = t.identityIn(r)
+		}
+		t.stated = append(t.stated, id)
+		cluster := id.Cluster
+		if cluster == "" && id.Node == d.Node {
+			cluster = d.Cluster
+		}
+		clusters[id.nodeKey()] = max(clusters[id.nodeKey()], cluster)
+	}
+	t.step.Resolve(clusters)
+	for i, d := range t.Devices {
+		id := t.stated[i]
+		id.Cluster = clusters[id.nodeKey()]
 		if d.Reporting(t.step.Time) {
-			t.identify(d)
+			t.identify(d, id)
+		} else {
+			d.Cluster = id.Cluster
 		}
 		d.isTwin = d.hasTwin(&t.step.Config)
 	}
@@ -221,12 +243,8 @@ func (d *Device) identityRow() *source.Row {
 	return best
 }
 
-// identify updates the labels of a reporting GPU.
-func (t *Tracker) identify(d *Device) {
-	r := d.identityRow()
-	if r == nil {
-		return
-	}
+// identityIn returns the labels that a presence row states.
+func (t *Tracker) identityIn(r *source.Row) identity {
 	if r.Cache.Identity == nil {
 		id := identity{
 			Cluster: r.First(t.step.Config.ClusterLabels), Rack: r.First(t.step.Config.RackLabels), Node: r.Node(&t.step.Config),
@@ -237,13 +255,17 @@ func (t *Tracker) identify(d *Device) {
 		r.Cache.Identity = id
 	}
 
-	// The scheduler fills in what the exporter does not know. It also has the node of an exporter that reports the
-	// name of its own pod instead.
+	// The scheduler has the node of an exporter that reports the name of its own pod instead.
 	id := r.Cache.Identity.(identity)
 	for _, pod := range t.step.InCluster(t.step.Aliases[id.Node], id.Cluster) {
 		id.Node = pod.First(source.FactNodeLabels)
 	}
-	for _, n := range t.step.About(t.step.Nodes, source.NodeKey{Cluster: id.Cluster, Node: id.Node}) {
+	return id
+}
+
+// identify gives a reporting GPU its labels. The scheduler fills in what the exporter does not know.
+func (t *Tracker) identify(d *Device, id identity) {
+	for _, n := range t.step.About(t.step.Nodes, id.nodeKey()) {
 		id.Rack = cmp.Or(id.Rack, t.step.Stated(n, t.step.Config.RackLabels...))
 		if id.Scheduler == "" {
 			id.Scheduler = n.Scheduler
@@ -297,7 +319,7 @@ func (t *Tracker) Prune(actions promql.Matrix, awaitsRepair func(source.NodeKey)
 		}
 		key := source.NodeKey{Cluster: d.Cluster, Node: d.Node}
 		silent[key] = append(silent[key], d)
-		scaledDown := d.Scheduler != "" && t.step.HasRemoved(d.Scheduler, source.NodeKey{Cluster: d.listedIn, Node: d.Node})
+		scaledDown := d.Scheduler != "" && t.step.HasRemoved(d.Scheduler, d.listedIn, key)
 		if scaledDown {
 			t.Departed[key] = true
 		}

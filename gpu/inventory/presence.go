@@ -49,8 +49,11 @@ func (t *Tracker) LacksGPUs() bool {
 	return slices.ContainsFunc(t.Devices, func(d *Device) bool { return d.presence != present })
 }
 
-// IsMissing reports whether a second look has confirmed that the GPU does not report.
-func (d *Device) IsMissing() bool { return d.presence == missing }
+// IsMissing reports whether a second look has confirmed that the GPU does not report, although it should.
+func (d *Device) IsMissing() bool { return d.presence == missing && !d.Omitted }
+
+// AwaitsSecondLook reports whether the GPU has stopped reporting, but may be about to go on.
+func (d *Device) AwaitsSecondLook() bool { return d.presence == absent && !d.Omitted }
 
 // Outlasts reports whether the GPU has had two samples in a row since the last sample of another GPU. A single sample
 // would not show that only the other GPU has vanished: behind an HA pair, the GPUs of a node can fall silent, or

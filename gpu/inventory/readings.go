@@ -9,14 +9,13 @@ import (
 	"github.com/varvedb/varve/gpu/source"
 )
 
-// Record adds the health and the readings of all GPUs to out, and the stage's part of the model checkpoint.
+// Record adds the readings of all GPUs to out, and the stage's part of the model checkpoint.
 func (t *Tracker) Record(out *output.Writer) {
 	t.updateWidths()
 	skipped := t.Skipped + t.refused
 	for _, d := range t.Devices {
 		skipped += d.ignoredClaims
 		out.Begin(d.Location())
-		d.recordHealth(out)
 		out.Add(MetricEnergy, d.last.energy) // It stays constant while the GPU is down, so that a reset can be detected.
 		if d.Reporting(t.step.Time) && !d.frozen() && d.latchState() != lost {
 			d.Utilization = t.recordReadings(out, d)
@@ -54,6 +53,14 @@ func UpperMedian(values []float64) float64 {
 	}
 	slices.Sort(values)
 	return values[len(values)/2]
+}
+
+// RecordHealth adds the health of all GPUs to out. It must be known which of them are omitted.
+func (t *Tracker) RecordHealth(out *output.Writer) {
+	for _, d := range t.Devices {
+		out.Begin(d.Location())
+		d.recordHealth(out)
+	}
 }
 
 func (d *Device) recordHealth(out *output.Writer) {

@@ -233,7 +233,10 @@ func divide(entries []entry, d *allocation.GPU, disabled bool, utilization float
 // addMissing makes the entries of a GPU that does not report. Its owners go on paying as before, unless it is down or
 // their job is blocked.
 func (l *ledger) addMissing(d *allocation.GPU, impact failure.Impact) {
-	rest := 1.0
+	rest, restState := 1.0, Unknown
+	if d.Omitted {
+		restState = Free
+	}
 	for _, held := range d.Leases {
 		if impact.Disabled || d.Host.Down || !held.Pays() || l.failures.IsBlocked(d.JobOf(held.Owner)) {
 			continue
@@ -245,7 +248,7 @@ func (l *ledger) addMissing(d *allocation.GPU, impact failure.Impact) {
 		l.entries = append(l.entries, e)
 		rest -= e.share
 	}
-	l.entries = append(l.entries, entry{state: Unknown, share: rest, failure: impact.DownFor})
+	l.entries = append(l.entries, entry{state: restState, share: rest, failure: impact.DownFor})
 	if d.Host.Closed {
 		l.markUnavailable(d, impact)
 	}
@@ -318,7 +321,7 @@ func (l *ledger) book(d *allocation.GPU, e entry, seconds, joules float64) {
 // If a scheduler counts a node's GPUs, it also says who holds the silent GPUs. Under DRA, only the exporter does.
 func (l *ledger) needsOwner(d *allocation.GPU, e entry) bool {
 	if d.Reporting(l.out.Time) {
-		return (e.state == Busy || e.state == Stalled) && !d.Host.IsOutOfService()
+		return (e.state == Busy || e.state == Stalled) && !d.Host.IsOutOfService() && !d.WasJustReleased()
 	}
 	return e.state == Unknown && e.failure == "" && d.Host.Ready && !d.Host.IsCounted()
 }

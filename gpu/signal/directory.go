@@ -15,6 +15,7 @@ import (
 type directory struct {
 	step     *source.Step
 	gpus     []*allocation.GPU
+	nodes    map[source.NodeKey]*subject
 	subjects map[name][]*subject
 	hosts    map[string][]*source.Row // By Row.Node.
 }
@@ -35,7 +36,7 @@ type name struct {
 type nameKind int
 
 const (
-	nodeName     nameKind = iota // The name or the address of a node, without a scope.
+	address      nameKind = iota // That of the exporter of a node, without a scope.
 	rackName                     // A rack, without a scope.
 	jobName                      // A batch job, without a scope.
 	podName                      // A pod, with or without the scope of its namespace.
@@ -63,6 +64,7 @@ func newDirectory(step *source.Step, gpus []*allocation.GPU, signals []*source.R
 
 func (dir *directory) addNodesAndRacks() {
 	nodes := map[source.NodeKey]*subject{}
+	dir.nodes = nodes
 	racks := map[string]*subject{} // By cluster, because a rack is looked up only to learn its cluster.
 	for _, d := range dir.gpus {
 		key := source.NodeKey{Cluster: d.Cluster, Node: d.Node}
@@ -71,14 +73,13 @@ func (dir *directory) addNodesAndRacks() {
 			if racks[d.Cluster] == nil {
 				racks[d.Cluster] = &subject{cluster: d.Cluster}
 			}
-			dir.add(nodes[key], name{kind: nodeName, name: d.Node}, name{kind: nodeName, name: source.ShortName(d.Node)})
 		}
 		node := nodes[key]
 		node.rack = max(node.rack, d.Rack) // If its GPUs disagree, any rack beats none, whatever their order.
 		dir.add(racks[d.Cluster], name{kind: rackName, name: d.Rack})
 		for _, r := range d.Info {
 			if d.Current(r) {
-				dir.add(node, name{kind: nodeName, name: r.Host()})
+				dir.add(node, name{kind: address, name: r.Host()})
 			}
 		}
 	}
@@ -176,17 +177,16 @@ func (dir *directory) nodeOf(r *source.Row) (_ *subject, bootTime int64) {
 		}
 	}
 
-	names := []name{
-		{kind: nodeName, name: node},
-		{kind: nodeName, name: hostName},
-		{kind: nodeName, name: source.ShortName(node)},
-		{kind: nodeName, name: source.ShortName(hostName)},
-	}
-	if found := dir.find(cluster, names...); found != nil {
-		return found, bootTime
+	for _, known := range []string{node, hostName, source.ShortName(node), source.ShortName(hostName)} {
+		if key, ok := dir.step.FindNode(source.NodeKey{Cluster: cluster, Node: known}); ok && dir.nodes[key] != nil {
+			return dir.nodes[key], bootTime
+		}
+		if found := dir.find(cluster, name{kind: address, name: known}); found != nil {
+			return found, bootTime
+		}
 	}
 	// The address of the scrape target counts only for a node that has no other name.
-	if found := dir.find(cluster, name{kind: nodeName, name: host}); found != nil && found.node == host {
+	if found := dir.find(cluster, name{kind: address, name: host}); found != nil && found.node == host {
 		return found, bootTime
 	}
 	if node == host {
@@ -230,12 +230,11 @@ func (dir *directory) locateLoop(key *signalKey, r *source.Row) {
 // workloadOf returns the workload of a row, or nil. It goes by the row's node and GPU only if the row names no job or
 // pod: a job that has ended, or a pod without GPUs, is not the workload that has the GPUs of its node.
 func (dir *directory) workloadOf(r *source.Row) *subject {
-	c := r.Claims()
-	if c.Job != "" || c.Pod.Name != "" {
+	node, _ := dir.nodeOf(r)
+	if c := r.Claims(); c.Job != "" || c.Pod.Name != "" {
 		// The pod's stem may be the name of its workload.
-		return dir.find(r.First(dir.step.Config.ClusterLabels), name{kind: jobName, name: c.Job},
+		return dir.find(cmp.Or(r.First(dir.step.Config.ClusterLabels), node.cluster), name{kind: jobName, name: c.Job},
 			name{podName, c.Pod.Namespace, c.Pod.Name}, name{workloadName, c.Pod.Namespace, c.Stem().Name})
 	}
-	node, _ := dir.nodeOf(r)
 	return dir.find(node.cluster, name{gpuName, node.node, r.First(r.Labels.Index)})
 }

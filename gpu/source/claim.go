@@ -82,6 +82,14 @@ func (c *Claim) Key() WorkloadKey {
 	return c.Pod
 }
 
+// subject returns the workload or the namespace that a scheduler's row is about.
+func (r *Row) subject() WorkloadKey {
+	if r.Field == FieldNamespaceInfo { // Any pod in its labels is that of the scrape target.
+		return WorkloadKey{Namespace: r.First(r.Labels.Namespace)}
+	}
+	return r.Claims().Key()
+}
+
 // barePod is the kind of a row of FieldWorkloadInfo which says that its pod has no controller.
 const barePod = "Pod"
 

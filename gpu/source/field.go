@@ -25,6 +25,7 @@ const (
 	FieldNodeInfo      Field = "node_info"
 	fieldNodeAlias     Field = "node_alias"
 	FieldWorkloadInfo  Field = "workload_info"
+	FieldNamespaceInfo Field = "namespace_info"
 	FieldTargetInfo    Field = "target_info"
 
 	FieldNodeReady       Field = "node_ready"
@@ -39,6 +40,14 @@ const (
 	FieldNodeFault       Field = "node_fault"
 	FieldNodeMaintenance Field = "node_maintenance"
 	fieldListTime        Field = "list_timestamp_seconds"
+	fieldScrapeTime      Field = "scrape_timestamp_seconds"
+	fieldWorkloadPending Field = "workload_pending"
+
+	FieldTotalCapacity  Field = "scheduler_capacity_gpus"
+	FieldTotalAllocated Field = "scheduler_allocated_gpus"
+	FieldTotalClaimed   Field = "scheduler_claimed_gpus"
+	FieldTotalQueued    Field = "scheduler_queued_gpus"
+	FieldQueuedJobs     Field = "scheduler_queued_jobs"
 
 	FieldCreateTime Field = "workload_create_timestamp_seconds"
 	FieldSubmitTime Field = "workload_submit_timestamp_seconds"
@@ -91,7 +100,7 @@ const (
 	IsProfiled                       // Under MIG, each instance has its own.
 	OfOwner                          // Its series are told apart by the labels of their workload.
 	ofScheduler                      // It belongs to no GPU.
-	isFact                           // It is the current state of a scheduler; see factSet.
+	isFact                           // It is the current state of a scheduler; see feed.
 	ListsNodes                       // Every node has it.
 	OfHistory                        // A restore reads its recent samples, for the history of GPUs and schedulers.
 	ofPort                           // It belongs to a network port.
@@ -104,6 +113,9 @@ const (
 	SumsByNode                       // Only its sum for each node is recorded.
 	isTime                           // It is a time in the life of a pod or job.
 	CountsProgress                   // It is a workload's count of its steps or training checkpoints.
+	isDescription                    // Its labels describe a workload or a namespace.
+	ofNoNode                         // It is a fact about no node, whatever labels its scrape has added.
+	isTotal                          // It serves only a scheduler's own totals.
 
 	AnyTrait      Trait = 0
 	isSignal            = ofPort | OfLoop | OfWorkload | OfHost
@@ -124,7 +136,8 @@ var Traits = map[Field]Trait{
 	FieldPartition:     OfOwner,
 	FieldNodeInfo:      schedulerFact | ListsNodes,
 	fieldNodeAlias:     schedulerFact,
-	FieldWorkloadInfo:  ofScheduler,
+	FieldWorkloadInfo:  ofScheduler | isDescription,
+	FieldNamespaceInfo: ofScheduler | isDescription,
 	FieldTargetInfo:    ofScheduler,
 	FieldCreateTime:    ofScheduler | isTime,
 	FieldSubmitTime:    ofScheduler | isTime,
@@ -139,10 +152,18 @@ var Traits = map[Field]Trait{
 	FieldNodeCapacity:    schedulerFact | ListsNodes,
 	FieldNodeAllocatable: schedulerFact | ListsNodes,
 	FieldRequest:         schedulerFact | IsFault,
-	fieldWorkloadEnded:   schedulerFact | IsFault,
-	fieldWorkloadRunning: schedulerFact | IsFault,
+	fieldWorkloadEnded:   schedulerFact | IsFault | ofNoNode,
+	fieldWorkloadRunning: schedulerFact | IsFault | ofNoNode,
 	fieldNeedsGPU:        schedulerFact | IsFault,
-	fieldListTime:        schedulerFact | ListsNodes,
+	fieldListTime:        schedulerFact | ListsNodes | ofNoNode,
+	fieldScrapeTime:      schedulerFact | ofNoNode,
+	fieldWorkloadPending: ofScheduler | IsFault | isTotal,
+
+	FieldTotalCapacity:  ofScheduler | isTotal,
+	FieldTotalAllocated: ofScheduler | isTotal,
+	FieldTotalClaimed:   ofScheduler | isTotal,
+	FieldTotalQueued:    ofScheduler | isTotal,
+	FieldQueuedJobs:     ofScheduler | isTotal,
 
 	FieldMediaActivity:     IsFault | OfOwner,
 	FieldUtilization:       IsRecorded | OfOwner | OfHistory,

@@ -23,6 +23,7 @@ type Row struct {
 	Points      []promql.FPoint // The samples from the current step on; see Advance.
 	Value       float64         // At the current step.
 	IsLastKnown bool            // The value is the last known one from a scheduler that no longer reports.
+	feed        *feed           // Of a scheduler's row. It is nil if the row's target has no facts.
 }
 
 // LabelSet holds the labels of a series that its schema names. All fields of a GPU usually have the same label set, and
@@ -30,6 +31,7 @@ type Row struct {
 type LabelSet struct {
 	key    string // Identifies and orders the label sets of a schema.
 	labels []labels.Label
+	others []labels.Label // See Schema.keepsOthers.
 
 	ID        string // The GPU's ID. Empty if the series belongs to none, or does not say to which.
 	idIsPlace bool   // The GPU has no usable UUID or serial number; see Row.Place.
@@ -45,8 +47,21 @@ type LabelSet struct {
 }
 
 // Get returns the value of a label, or "".
-func (s *LabelSet) Get(name string) string {
-	for _, l := range s.labels {
+func (s *LabelSet) Get(name string) string { return valueIn(s.labels, name) }
+
+// other is like Get for a label that the schema does not name.
+func (s *LabelSet) other(name string) string { return valueIn(s.others, name) }
+
+func (s *LabelSet) otherNames() []string {
+	names := make([]string, len(s.others))
+	for i, l := range s.others {
+		names[i] = l.Name
+	}
+	return names
+}
+
+func valueIn(list []labels.Label, name string) string {
+	for _, l := range list {
 		if l.Name == name {
 			return l.Value
 		}
@@ -227,6 +242,19 @@ func Distinct(rows []*Row, nodeOf func(*Row) NodeKey) []*Row {
 		return isRepeated
 	})
 }
+
+// Part identifies the part of a total that a row states. A scrape may have renamed its labels.
+func (r *Row) Part() string {
+	var part strings.Builder
+	for _, name := range r.Per {
+		exported := model.ExportedLabelPrefix + name
+		part.WriteString(cmp.Or(r.Get(exported), r.other(exported), r.Get(name), r.other(name)) + keySeparator)
+	}
+	return part.String()
+}
+
+// IsPerPod reports whether the parts of the row's total are pods.
+func (r *Row) IsPerPod() bool { return slices.Contains(r.Per, "pod") }
 
 // ProfileIn returns the first profile that other rows of the same source and partition name, or "".
 func (r *Row) ProfileIn(others []*Row) string {

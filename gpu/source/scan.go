@@ -161,7 +161,11 @@ func (f Function) isPercentile() bool { return f == histogramP95 || f == histogr
 func (f Function) isOfHistogram() bool { return strings.HasPrefix(string(f), "histogram_") }
 
 // Schema lists the sorted names of the labels that some reads of a source keep.
-type Schema struct{ Names []string }
+type Schema struct {
+	Names []string
+	// keepsOthers keeps all further labels as well, but apart. Any of them may tell two schedulers apart; see feedKey.
+	keepsOthers bool
+}
 
 func newSchema(names []string) *Schema {
 	slices.Sort(names)
@@ -184,6 +188,16 @@ func (s *Schema) appendKey(dst []byte, ls rules.LabelReader) []byte {
 			dst = append(append(dst, v...), keySeparator...)
 		}
 	}
+	if !s.keepsOthers {
+		return dst
+	}
+	dst = append(append(dst, keySeparator...), keySeparator...) // A label without a name precedes the others.
+	ls.Range(func(l labels.Label) {
+		if _, isNamed := slices.BinarySearch(s.Names, l.Name); !isNamed && l.Name != model.MetricNameLabel {
+			dst = append(append(dst, l.Name...), keySeparator...)
+			dst = append(append(dst, l.Value...), keySeparator...)
+		}
+	})
 	return dst
 }
 
@@ -195,6 +209,9 @@ func newLabelSet(key []byte) *LabelSet {
 	for i := range s.labels {
 		s.labels[i].Name, rest, _ = strings.Cut(rest, keySeparator)
 		s.labels[i].Value, rest, _ = strings.Cut(rest, keySeparator)
+	}
+	if i := slices.Index(s.labels, labels.Label{}); i >= 0 {
+		s.labels, s.others = s.labels[:i], s.labels[i+1:]
 	}
 	return s
 }

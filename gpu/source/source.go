@@ -34,7 +34,7 @@ type Source struct {
 	Presence  []Selector
 	Labels    struct {
 		ID, Index, Slot, Model, Partition, Profile, XID, Check []string
-		Driver, Serial, Title, Queue, State                    []string
+		Driver, Serial, Title, Queue, State, Slice             []string
 		Job, User, Pod, Namespace, Workload, Kind, Resource    []string
 		Host, Device, Port, Rack, CDU, Loop, Replica, Engine   []string
 	}
@@ -71,9 +71,10 @@ type metric struct {
 	Combine  string  // How the series of one workload become one.
 	Kind     string  // The kind of port errors that the metric counts, or of the workload that it describes.
 	Bits     bitMask
-	Reason   string // Explains a statement about a node. $name stands for the value of a label.
-	OnlyNew  bool   `yaml:"only_new"` // The statement counts only if its node was once seen without the statement.
-	Optional bool   // The doctor does not ask for the metric, because enabling it is not safe everywhere.
+	Reason   string   // Explains a statement about a node. $name stands for the value of a label.
+	Per      []string // The labels that tell the parts of a total apart. Series that agree in them count once.
+	OnlyNew  bool     `yaml:"only_new"` // The statement counts only if its node was once seen without the statement.
+	Optional bool     // The doctor does not ask for the metric, because enabling it is not safe everywhere.
 }
 
 func (m metric) isCounter(f Field) bool { return Traits[f]&isCounter != 0 || m.Function == rate }
@@ -153,6 +154,9 @@ func (m metric) check(f Field, written writtenKeys) error {
 	hasLimit := !written.Limit.IsZero()
 	if hasLimit && f != FieldTemperature && f != FieldMemoryTemperature {
 		return errorAt(&written.Limit, "only %s and %s have a limit", FieldTemperature, FieldMemoryTemperature)
+	}
+	if len(m.Per) > 0 && Traits[f]&isTotal == 0 {
+		return fmt.Errorf("field %s: only the totals of a scheduler have per", f)
 	}
 	if err := m.checkSignal(f); err != nil {
 		return err
@@ -419,7 +423,9 @@ func (s *Source) fieldRead(schema *Schema, name Field, m metric, input rules.Sel
 	case m.Function != "": // The function gives the value, without a follow-up read.
 	case isRecent: // Package inventory subtracts the recent minimum from the current value.
 		r.Then = s.newRead(name, m, schema, Scan{Inputs: sc.Inputs, function: recentMinimum})
-	case name == FieldWorkloadInfo:
+	case name == fieldScrapeTime:
+		r.Scan.function = scrapeTime
+	case Traits[name]&isDescription != 0:
 		// Step.dropSuperseded combines these two reads.
 		r.Scan.function = lastValue
 		r.Scan.ahead = descriptionDelay
@@ -440,12 +446,12 @@ const descriptionDelay = 2 * time.Minute
 // needsMore reports whether the rows of a read call for the rows of r.Then: the earlier values of counters that are not
 // zero, or the current description of a workload that has had several.
 func (r *Read) needsMore(rows []Row) bool {
-	if r.Field != FieldWorkloadInfo {
+	if r.Traits&isDescription == 0 {
 		return len(rows) > 0 // The scan's condition, isPositive, has dropped the counters that are zero.
 	}
 	workloads := make(map[WorkloadKey]bool, len(rows))
 	for i := range rows {
-		workloads[rows[i].Claims().Key()] = true
+		workloads[rows[i].subject()] = true
 	}
 	return len(workloads) < len(rows)
 }
@@ -461,7 +467,12 @@ func (s *Source) fieldSchema(cfg Config, all []*Source) *Schema {
 			names = slices.Concat(names, other.statedLabels(cfg), other.Labels.Job, other.Labels.Pod)
 		}
 	}
-	return newSchema(names)
+	schema := newSchema(names)
+	for f := range s.Fields {
+		schema.keepsOthers = schema.keepsOthers || (Traits[f]&ofScheduler != 0 && f != FieldTargetInfo)
+	}
+	schema.keepsOthers = schema.keepsOthers && len(s.Presence) == 0
+	return schema
 }
 
 // statedLabels lists the labels that are read with Step.Stated.
@@ -475,7 +486,7 @@ func (s *Source) labelNames(cfg Config) []string {
 	return slices.Concat(
 		cfg.ClusterLabels, cfg.NodeLabels, FactNodeLabels, []string{model.InstanceLabel, model.JobLabel},
 		l.ID, l.Index, l.Slot, l.Model, l.Partition, l.Profile, l.XID, l.Check, l.Job, l.Pod, l.Namespace,
-		l.Kind, l.Resource, l.Driver, l.Serial, l.State, s.statedLabels(cfg), s.reasonLabels(),
+		l.Kind, l.Resource, l.Driver, l.Serial, l.State, l.Slice, s.statedLabels(cfg), s.reasonLabels(),
 	)
 }
 

@@ -53,6 +53,8 @@ func (r *Row) isAbout(up *Row) bool {
 	switch c := r.Claims(); {
 	case r.Field == FieldNodeInfo:
 		return up.First(FactNodeLabels) == r.First(FactNodeLabels)
+	case r.Field == FieldNamespaceInfo:
+		return false
 	case c.Job != "":
 		return up.First(r.Labels.Job) == c.Job
 	default:

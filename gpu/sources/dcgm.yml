@@ -14,6 +14,7 @@ labels:
   profile: [GPU_I_PROFILE]
   check: [health_error_code]
   job: [hpc_job]
+  slice: [vgpu]
   pod: [exported_pod, pod_name, pod]
   namespace: [exported_namespace, pod_namespace, namespace]
 placeholder_ids: (GPU-)?(0{8}[0-]*|f{8}[f-]*)

@@ -1,4 +1,4 @@
-# kube-state-metrics. It needs --metric-labels-allowlist to export the labels that name racks and teams.
+# kube-state-metrics, and Kueue. The labels that name racks and teams must be in --metric-labels-allowlist.
 source: kubernetes
 scheduler: kubernetes
 labels:
@@ -21,12 +21,16 @@ fields:
     - {metric: kube_pod_labels}
     - {metric: 'kube_pod_owner{owner_kind!~"Node|<none>|"}'}
     - {metric: 'kube_pod_owner{owner_kind=~"<none>|"}', kind: Pod}
+  namespace_info: [{metric: kube_namespace_labels}]
+  workload_pending: [{metric: 'kube_pod_status_phase{phase="Pending"}'}]
   workload_running: [{metric: 'kube_pod_status_phase{phase="Running"}'}]
   workload_ended: [{metric: 'kube_pod_status_phase{phase=~"Succeeded|Failed"}'}]
   workload_submit_timestamp_seconds: [{metric: kube_pod_created}]
   workload_start_timestamp_seconds: [{metric: kube_pod_start_time}]
   workload_requested_gpus:
-    - metric: kube_pod_container_resource_requests{resource=~"(nvidia|amd).com.gpu(.shared)?|gpu.intel.com.(i915|xe)"}
+    - &requests
+      metric: kube_pod_container_resource_requests{resource=~"(nvidia|amd).com.gpu(.shared)?|gpu.intel.com.(i915|xe)"}
+  scrape_timestamp_seconds: [{metric: kube_node_info}, *requests]
   # Any other kind of accelerator, or part of one, so that the ledger notices if it cannot see its owner.
   workload_needs_gpu:
     - metric: >-
@@ -82,3 +86,25 @@ fields:
     - metric: kube_node_status_capacity{resource=~"(nvidia|amd).com.gpu(.shared)?|gpu.intel.com.(i915|xe)"}
   node_allocatable_gpus:
     - metric: kube_node_status_allocatable{resource=~"(nvidia|amd).com.gpu(.shared)?|gpu.intel.com.(i915|xe)"}
+  # The scheduler's own totals. With partitions or time slicing, it counts slices rather than boards.
+  scheduler_capacity_gpus:
+    - metric: >-
+        kube_node_status_allocatable{
+          resource=~"(nvidia|amd).com.(gpu(.shared)?|mig.*|.px.nps.)|gpu.intel.com.(i915|xe)"}
+      per: [node, resource]
+  scheduler_allocated_gpus:
+    - &slices
+      metric: >-
+        kube_pod_container_resource_requests{
+          resource=~"(nvidia|amd).com.(gpu(.shared)?|mig.*|.px.nps.)|gpu.intel.com.(i915|xe)"}
+      per: [namespace, pod, container, resource]
+  # kube-state-metrics does not count the devices of a DRA claim, but dcgm-exporter labels them.
+  scheduler_claimed_gpus:
+    - {metric: 'DCGM_FI_DEV_GPU_TEMP{dra_claim_name!=""}', if: ">= bool 0", per: [UUID, GPU_I_ID]}
+  # Kueue's queue includes its gated pods, so pending pods count only in clusters without it.
+  scheduler_queued_gpus:
+    - metric: >-
+        kueue_cluster_queue_resource_pending{
+          resource=~"(nvidia|amd).com.(gpu(.shared)?|mig.*|.px.nps.)|gpu.intel.com.(i915|xe)"}
+      per: [cluster_queue, resource]
+    - *slices

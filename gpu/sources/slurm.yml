@@ -60,3 +60,10 @@ fields:
       reason: $status
     - metric: slurm_node_cpu_total{status=~"(?i)(.*[+])?(maint|power|reboot).*|.*[$~%#^]"}
       reason: $status
+  scheduler_capacity_gpus: [{metric: slurm_gpus_total}, {metric: slurm_node_gpus, per: [node]}]
+  scheduler_allocated_gpus:
+    - {metric: slurm_gpus_alloc}
+    - {metric: slurm_jobs_gpus_alloc}
+    - {metric: slurm_job_gpus, per: [job_id, node]}
+  # Slurm counts queued jobs, not GPUs. Each needs at least one, if it needs any.
+  scheduler_queued_jobs: [{metric: slurm_jobs_pending}, {metric: slurm_queue_pending, per: [user, partition, reason]}]

@@ -64,8 +64,13 @@ type Query struct {
 	Wrap func(storage.Queryable) storage.Queryable
 }
 
-// LabelReader returns the value of a label, or "".
-type LabelReader interface{ Get(name string) string }
+// LabelReader reads a label set.
+type LabelReader interface {
+	// Get returns the value of a label, or "".
+	Get(name string) string
+	// Range calls f with each label, in the order of their names.
+	Range(f func(labels.Label))
+}
 
 // Sink receives the result of a range query series by series. That is much cheaper than building a matrix if the caller
 // knows most label sets already. Calls do not overlap.

@@ -90,6 +90,13 @@ func (l *Labels) List(buf []labels.Label) []labels.Label {
 	return Set(buf, labels.Label{Name: model.MetricNameLabel, Value: l.Name})
 }
 
+// Range calls f with each label, in the order of their names.
+func (l *Labels) Range(f func(labels.Label)) {
+	for _, label := range l.List(make([]labels.Label, 0, 32)) {
+		f(label)
+	}
+}
+
 // Set sets a label in a sorted list, in place, or deletes it if its value is empty.
 func Set(list []labels.Label, l labels.Label) []labels.Label {
 	switch i, found := search(list, l.Name); {

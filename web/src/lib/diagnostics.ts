@@ -136,7 +136,7 @@ const HOST_LABELS = ["node", "kubernetes_node", "nodename", "instance"];
 /** Returns the selector of the node-exporters of some nodes, and the node of each of their instances. */
 async function findExporters(api: Client, { cluster, nodes }: Hardware, window: Window) {
   const inCluster = { cluster: cluster ? [cluster, ""] : undefined };
-  const pattern = JSON.stringify(`(${nodes.map((node) => escapeRegex(shortName(node))).join("|")})([.:].*)?`);
+  const pattern = JSON.stringify(`(?i)(${nodes.map((node) => escapeRegex(shortName(node))).join("|")})([.:].*)?`);
   const body = new URLSearchParams({ start: String(window.end - window.range), end: String(window.end) });
   for (const metric of ["node_uname_info", "node_memory_MemTotal_bytes"]) {
     for (const name of HOST_LABELS) body.append("match[]", metric + also(selector(inCluster), `${name}=~${pattern}`));
@@ -144,9 +144,10 @@ async function findExporters(api: Client, { cluster, nodes }: Hardware, window: 
   const nodeOf = new Map<string, string>();
   for (const labels of await api.get<Labels[]>("series", {}, { method: "POST", body })) {
     const names = HOST_LABELS.map((name) => labels[name]?.replace(/:\d+$/, "")).filter(Boolean);
-    // Either side may omit the domain, but n1.east is not n1.west.
+    // As in the model, case does not count and either side may omit the domain, but n1.east is not n1.west.
     const isSame = (a: string, b: string) => a === b || a === shortName(b) || shortName(a) === b;
-    const node = nodes.find((node) => names.some((name) => isSame(name, node)));
+    const found = nodes.filter((node) => names.some((name) => isSame(name.toLowerCase(), node.toLowerCase())));
+    const node = found.length === 1 ? found[0] : found.find((node) => names.includes(node));
     if (node && labels.instance) nodeOf.set(labels.instance, node);
   }
   return { nodeOf, match: selector({ ...inCluster, instance: [...nodeOf.keys()] }) };

@@ -1,0 +1,207 @@
+package source
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/prometheus/common/model"
+)
+
+// target identifies a scrape target of a scheduler by the labels that the model knows.
+type target struct{ scheduler, cluster, scrapeJob, instance string }
+
+func (s *Step) targetOf(r *Row) target {
+	return target{
+		scheduler: cmp.Or(r.Scheduler, r.Name), cluster: r.First(s.Config.ClusterLabels),
+		scrapeJob: r.Get(model.JobLabel), instance: r.Get(model.InstanceLabel),
+	}
+}
+
+// feedKey identifies a feed. Targets of two sites can be alike in all but an external label, whatever it is called.
+// Such a label is on every fact of its target, so the labels that all those facts have are taken for the site's.
+type feedKey struct {
+	target
+	site string // The values of feed.siteLabels.
+}
+
+// feed holds the facts that one scrape target had at the last step at which it had any.
+type feed struct {
+	feedKey
+	siteLabels []string // Sorted.
+	rows       []Row
+	nodes      map[string]bool // The names by which its facts refer to nodes.
+
+	heard      int64 // That step.
+	listTime   int64 // When the scheduler was asked for a complete list, if the feed says so.
+	scrapeTime int64 // When the facts were scraped, if the feed says so.
+
+	listsNodes    bool // It has facts even when nothing is running, so having none means that it is down.
+	runsWorkloads bool
+
+	// Step.Resolve sets these at each step.
+	gpuNodes   map[NodeKey]string // The name by which it mentions each.
+	gpuCluster string             // The name that the GPUs of those nodes have for their cluster.
+}
+
+// currentUntil returns when the facts were last known to hold. A textfile is served for ever after its script has
+// stopped, so an old list counts as a silent scheduler.
+func (f *feed) currentUntil() int64 {
+	if f.listTime == 0 {
+		return f.heard
+	}
+	return min(f.heard, f.listTime+MinSilence.Milliseconds())
+}
+
+// updateFeeds puts the facts among the current rows of schedulers in place of the earlier ones, and gives the other
+// rows their feeds.
+func (s *Step) updateFeeds(rows []*Row) {
+	siteLabels := s.findSiteLabels(rows)
+	keyOf := func(r *Row) feedKey {
+		key := feedKey{target: s.targetOf(r)}
+		for _, name := range siteLabels[key.target] {
+			key.site += r.other(name) + keySeparator
+		}
+		return key
+	}
+
+	heard := map[feedKey]*feed{}
+	for _, r := range rows {
+		if r.Traits&isFact == 0 {
+			continue
+		}
+		key := keyOf(r)
+		if heard[key] == nil {
+			heard[key] = &feed{feedKey: key, siteLabels: siteLabels[key.target], heard: s.Time, nodes: map[string]bool{}}
+			heard[key].rows = make([]Row, 0, len(cmp.Or(s.feeds[key], heard[key]).rows))
+		}
+		heard[key].add(r, s.nodeNamedBy(r))
+	}
+	for key, f := range heard {
+		// If both servers of an HA pair miss a scrape, deduplication can end some series a step before the others.
+		last := s.feeds[key]
+		if isPartialList := f.listTime == 0 && last != nil && s.Since(last.listTime) < MinSilence; !isPartialList {
+			s.feeds[key] = f
+		}
+	}
+	s.dropSilentFeeds()
+	s.dropReplacedFeeds()
+
+	for _, r := range rows {
+		if r.Traits&isFact == 0 {
+			r.feed = s.feeds[keyOf(r)]
+		}
+	}
+}
+
+// findSiteLabels returns the names of the labels that all facts of each target have, beyond those that the model knows.
+func (s *Step) findSiteLabels(rows []*Row) map[target][]string {
+	common := map[target][]string{}
+	for _, r := range rows {
+		if r.Traits&isFact == 0 {
+			continue
+		}
+		key := s.targetOf(r)
+		names, isKnown := common[key]
+		lacks := func(name string) bool { return r.other(name) == "" }
+		if !isKnown {
+			common[key] = r.otherNames()
+		} else if slices.ContainsFunc(names, lacks) {
+			common[key] = slices.DeleteFunc(names, lacks)
+		}
+	}
+	for _, f := range s.sortedFeeds() {
+		if _, isHeard := common[f.target]; !isHeard {
+			common[f.target] = f.siteLabels
+		}
+	}
+	return common
+}
+
+// add copies a fact, which may have to outlast its table. node is the node that it is about, if any.
+func (f *feed) add(r *Row, node string) {
+	f.rows = append(f.rows, Row{LabelSet: r.LabelSet, Read: r.Read, Value: r.Value, feed: f})
+	f.listsNodes = f.listsNodes || r.Traits&ListsNodes != 0
+	f.runsWorkloads = f.runsWorkloads || r.Field == fieldWorkloadRunning
+	if node != "" {
+		f.nodes[node] = true
+	}
+	switch r.Field {
+	case fieldListTime:
+		f.listTime = max(f.listTime, Millis(r.Value))
+	case fieldScrapeTime:
+		f.scrapeTime = max(f.scrapeTime, Millis(r.Value))
+	}
+}
+
+// dropSilentFeeds keeps the facts of a silent scheduler in force for a while, so that its restart changes nothing. A
+// feed that lists no nodes may just have nothing to say, unless it has fallen silent together with one that does.
+func (s *Step) dropSilentFeeds() {
+	type silence struct {
+		job   target
+		since int64
+	}
+	isDown := map[silence]bool{}
+	for _, f := range s.feeds {
+		if f.listsNodes {
+			isDown[silence{f.job(), f.heard}] = true
+		}
+	}
+	maps.DeleteFunc(s.feeds, func(_ feedKey, f *feed) bool {
+		return s.Since(f.currentUntil()) > Lookback || (f.heard < s.Time && !isDown[silence{f.job(), f.heard}])
+	})
+}
+
+// job returns what the targets of one scrape job have in common.
+func (t target) job() target {
+	t.instance = ""
+	return t
+}
+
+// dropReplacedFeeds drops a feed if another of its scrape job has newer facts about one of its nodes. Its exporter has
+// then moved, or it is the older list of another host.
+func (s *Step) dropReplacedFeeds() {
+	type subject struct {
+		job        target
+		site, node string
+	}
+	if len(s.feeds) < 2 {
+		return
+	}
+	heard, listed := map[subject]int64{}, map[subject]int64{}
+	for _, f := range s.feeds {
+		for node := range f.nodes {
+			// The labels of a site may change as an exporter moves, but those of two current lists are those of two sites.
+			anywhere, atSite := subject{f.job(), "", node}, subject{f.job(), f.site, node}
+			heard[anywhere] = max(heard[anywhere], f.heard)
+			listed[atSite] = max(listed[atSite], f.listTime)
+		}
+	}
+	maps.DeleteFunc(s.feeds, func(_ feedKey, f *feed) bool {
+		for node := range f.nodes {
+			isOlderList := f.listTime != 0 && listed[subject{f.job(), f.site, node}] > f.listTime
+			if isOlderList || heard[subject{f.job(), "", node}] > f.heard {
+				return true
+			}
+		}
+		return false
+	})
+}
+
+// sortedFeeds returns the feeds in an order that does not depend on that of a scan.
+func (s *Step) sortedFeeds() []*feed {
+	return slices.SortedFunc(maps.Values(s.feeds), func(a, b *feed) int {
+		return cmp.Or(
+			strings.Compare(a.scheduler, b.scheduler), strings.Compare(a.cluster, b.cluster),
+			strings.Compare(a.scrapeJob, b.scrapeJob), strings.Compare(a.site, b.site),
+			strings.Compare(a.instance, b.instance),
+		)
+	})
+}
+
+// ListTime returns when the scheduler was asked for the complete list that has a fact, or 0 if its source does not say.
+func (r *Row) ListTime() int64 { return r.feed.listTime }
+
+// AsOf returns the time at which a fact was true, or 0 if its source does not say.
+func (r *Row) AsOf() int64 { return cmp.Or(r.feed.listTime, r.feed.scrapeTime) }
