@@ -11,13 +11,14 @@ import (
 var (
 	firstSeed = flag.Uint64("first-seed", 1, "seed of the first simulated month")
 	months    = flag.Uint64("months", 1, "number of seeds for which a month is simulated")
+	monthDays = flag.Int("days", 31, "number of days of each month that are simulated")
 )
 
 var schedulers = []site.Scheduler{site.Kubernetes, site.Slurm}
 
 // eachMonth runs a subtest for each scheduler and seed. With -short, a month has only its first days.
 func eachMonth(t *testing.T, shortDays int, test func(*testing.T, site.Config)) {
-	days := 31
+	days := *monthDays
 	if testing.Short() {
 		days = shortDays
 	}
@@ -37,7 +38,6 @@ func checkAccount(t *testing.T, cfg site.Config, see view) {
 	got := readAccount(t, recorded, cfg.To)
 	s := newScore()
 	s.isBlind = cfg.WithoutSchedulerMetrics
-	s.absences = truth.Absences()
 	if len(cfg.Operations) == 1 { // Such a site may lose 20 nodes a day. A month gets no such allowance.
 		for _, f := range truth.Failures() {
 			s.unnoticedHours += gpuHours(f.DownGPUs+f.BlockedGPUs, f.Unnoticed)
@@ -59,7 +59,7 @@ func TestMonths(t *testing.T) {
 	eachMonth(t, 4, func(t *testing.T, cfg site.Config) { checkAccount(t, cfg, live) })
 }
 
-// TestVariants reads the history of TestMonths in other ways.
+// TestVariants reads the history of TestMonths in other ways, and with exporters that are down for hours.
 func TestVariants(t *testing.T) {
 	if testing.Short() {
 		t.Skip("simulates several months")
@@ -67,7 +67,10 @@ func TestVariants(t *testing.T) {
 	t.Parallel()
 	eachMonth(t, 0, func(t *testing.T, cfg site.Config) {
 		t.Run("backfill", func(t *testing.T) { checkAccount(t, cfg, settled) })
-		blind := cfg
+		outages := cfg
+		outages.ExporterOutages = true
+		t.Run("exporter outages", func(t *testing.T) { checkAccount(t, outages, live) })
+		blind := outages
 		blind.WithoutSchedulerMetrics = true
 		t.Run("without scheduler", func(t *testing.T) { checkAccount(t, blind, live) })
 		if cfg.Scheduler == site.Slurm {

@@ -57,8 +57,7 @@ func (f findings) fail(t *testing.T) {
 
 // score compares an account with the truth. It tolerates a difference only for a reason that lies in the truth.
 type score struct {
-	isBlind  bool // Varve has no metrics of the scheduler.
-	absences []site.Absence
+	isBlind bool // Varve has no metrics of the scheduler.
 	// unnoticedHours is what teams may be overcharged in all for dead nodes that the scheduler still reports as ready.
 	unnoticedHours float64
 
@@ -82,34 +81,16 @@ func (s *score) note(kind, excuse, description string) {
 
 // excuseMissed returns why a failure need not be listed, or "".
 func (s *score) excuseMissed(f site.Failure) string {
-	isOnlySilence := f.Cause == site.Crash || f.Cause == site.PowerCut
+	isOnlySilence := f.Cause == site.Crash || f.Cause == site.PowerCut || f.Cause == site.SpotNode
 	switch {
 	case f.To-f.From < 3*step:
 		return "shorter than three steps"
 	case s.isBlind && f.Cause == site.LostEpilog:
 		return "only slurmd was down"
-	case s.isBlind && isOnlySilence && s.silenceAt(f.Node, f.From) < 30*minute+timeError:
-		return "silent for under half an hour"
+	case s.isBlind && isOnlySilence && !f.HasWitness:
+		return "no sign but silence"
 	}
 	return ""
-}
-
-// excuseInvented returns why a row may be listed although nothing has failed, or "".
-func (s *score) excuseInvented(l listedFailure) string {
-	if s.isBlind && s.silenceAt(l.node, l.From) >= 5*minute-step {
-		return "planned silence"
-	}
-	return ""
-}
-
-// silenceAt returns the length of a node's silence that begins at about a time, or 0.
-func (s *score) silenceAt(node string, at int64) int64 {
-	for _, a := range s.absences {
-		if a.Node == node && abs(a.From-at) <= timeError {
-			return a.To - a.From
-		}
-	}
-	return 0
 }
 
 // match is a true failure and its row.
@@ -157,7 +138,7 @@ func (s *score) compareFailures(truth []site.Failure, listed []listedFailure) {
 		unmatched = slices.DeleteFunc(unmatched, isSame)
 	}
 	for _, l := range unmatched {
-		s.note("invented", s.excuseInvented(l), l.String())
+		s.note("invented", "", l.String())
 	}
 	for i, m := range matches {
 		s.compareTimes(m)

@@ -31,14 +31,26 @@ func siteConfig(scheduler site.Scheduler, seed uint64, days int) site.Config {
 
 // simulate returns a site, and what the GPU model has recorded of it under a prefix of metric names.
 func simulate(t *testing.T, cfg site.Config, see view, prefix string) (*site.Site, *store) {
+	scraped := newStore()
+	truth := scraped.scrape(t, cfg, see)
+	return truth, scraped.record(t, cfg, prefix)
+}
+
+// scrape simulates a site, and adds its series.
+func (s *store) scrape(t *testing.T, cfg site.Config, see view) *site.Site {
 	truth, err := site.New(cfg)
 	require.NoError(t, err)
-	scraped := newStore()
 	for series := range truth.Scrape {
-		scraped.seriesOf(series.Labels).floats, err = see(truth, series)
+		stored := s.seriesOf(series.Labels)
+		require.Zero(t, stored.floats.Len(), "two targets have %s", series.Labels)
+		stored.floats, err = see(truth, series)
 		require.NoError(t, err)
 	}
+	return truth
+}
 
+// record returns what the GPU model records under a prefix of metric names, during the time of a site.
+func (s *store) record(t *testing.T, cfg site.Config, prefix string) *store {
 	model, err := gpu.New(gpu.DefaultConfig())
 	require.NoError(t, err)
 	spec := model.Spec(nil, nil).Recording()
@@ -46,7 +58,7 @@ func simulate(t *testing.T, cfg site.Config, see view, prefix string) (*site.Sit
 		return !strings.HasPrefix(r.Name, prefix)
 	})
 	recorded := newStore()
-	replay := rules.Replay{MinTime: cfg.From.UnixMilli() + 1, MaxTime: cfg.To.UnixMilli(), Query: scraped.query}
+	replay := rules.Replay{MinTime: cfg.From.UnixMilli() + 1, MaxTime: cfg.To.UnixMilli(), Query: s.query}
 	replay.Append = func(_ context.Context, m promql.Matrix) error {
 		for _, series := range m {
 			if strings.HasPrefix(series.Metric.Get("__name__"), prefix) {
@@ -58,7 +70,7 @@ func simulate(t *testing.T, cfg site.Config, see view, prefix string) (*site.Sit
 	spec.AddTo(&replay)
 	_, err = replay.Run(t.Context())
 	require.NoError(t, err)
-	return truth, recorded
+	return recorded
 }
 
 // store holds uncompressed samples for Prometheus' engine.

@@ -128,7 +128,9 @@ func (s *Site) addJob(j *job) {
 	s.jobs = append(s.jobs, j)
 }
 
-func drawTeam(rng random) string { return pick(rng, []string{"llm", "speech", "vision"}) }
+var teams = []string{"llm", "speech", "vision"}
+
+func drawTeam(rng random) string { return pick(rng, teams) }
 
 type size struct{ nodes, gpusPerNode int }
 

@@ -29,7 +29,7 @@ func (s *Site) targets(rng random) (targets []target) {
 		c.addNode(n)
 		targets = append(targets, target{
 			life: n.life, version: c.version(),
-			labels: append(s.targetLabels("dcgm-exporter", n.name+":9400", ExporterTeam), "rack", n.rack),
+			labels: append(s.targetLabels("dcgm-exporter", n.name+":9400", ExporterTeam), "rack", s.unique(n.rack)),
 			expose: func(p *page, t int64) bool {
 				for gpu := range gpusPerNode {
 					s.exposeGPU(p, n, gpu, t, rng)
@@ -49,6 +49,9 @@ func (s *Site) targetLabels(job, instance, team string) []string {
 	if s.cfg.TargetLabels {
 		pairs = append(pairs, "team", team)
 	}
+	if s.cfg.ExternalLabel != "" {
+		pairs = append(pairs, s.cfg.ExternalLabel, s.clusterName())
+	}
 	return pairs
 }
 
@@ -64,9 +67,12 @@ func (s *Site) schedulerTarget(rng random) target {
 	jobs := jobCursor{waiting: s.jobs}
 	if s.cfg.Scheduler == Kubernetes {
 		return target{
-			life: s.span, labels: s.targetLabels("kube-state-metrics", "10.0.0.1:8080", "sre"), version: version,
+			life: s.span, version: version,
+			labels: s.targetLabels("kube-state-metrics", s.schedulerInstance("kube-state-metrics:8080"), "sre"),
 			expose: func(p *page, t int64) bool {
-				s.exposeKubernetes(p, t, jobs.advanceTo(t))
+				running := jobs.advanceTo(t)
+				s.exposeKubernetes(p, t, running)
+				s.exposeTeamLabels(p, running)
 				exposeKubernetesRuns(p, s.listRuns(t))
 				return true
 			},
@@ -77,12 +83,12 @@ func (s *Site) schedulerTarget(rng random) target {
 	cronOffset := rng.between(0, minute)
 	listedAt := func(t int64) int64 { return max(t-(t-cronOffset)%minute, s.span.From) }
 	return target{
-		life: s.span, labels: s.targetLabels("node-exporter", "controller:9100", "sre"),
+		life: s.span, labels: s.targetLabels("node-exporter", s.schedulerInstance("controller:9100"), "sre"),
 		version: func(t int64) int64 { return version(listedAt(t)) },
 		expose: func(p *page, t int64) bool {
 			p.addFunc("slurm_job_list_timestamp_seconds", func(t int64) float64 { return float64(listedAt(t) / second) })
 			s.exposeSlurmNodes(p, listedAt(t))
-			exposeSlurmJobs(p, jobs.advanceTo(listedAt(t)))
+			s.exposeSlurmJobs(p, jobs.advanceTo(listedAt(t)))
 			exposeSlurmRuns(p, s.listRuns(listedAt(t)))
 			return true
 		},
@@ -161,7 +167,8 @@ func (s *Site) exposeGPU(p *page, n *node, gpu int, t int64, rng random) {
 	utilization := func(int64) float64 { return l.utilization + float64(rng.IntN(int(l.noise))) }
 	watts := func(int64) float64 { return l.watts + l.noise*rng.Float64() }
 	id := []string{
-		"UUID", fmt.Sprintf("GPU-%s-%d", n.name, gpu), "gpu", strconv.Itoa(gpu), "Hostname", n.name, "modelName", "H100",
+		"UUID", fmt.Sprintf("GPU-%s-%d", n.name, gpu), "gpu", strconv.Itoa(gpu), "modelName", "H100",
+		"Hostname", s.cfg.ExporterNodes.of(n),
 	}
 	for _, workload := range s.workloadLabels(n, gpu, t) {
 		labels := slices.Concat(id, workload)
@@ -187,7 +194,7 @@ func (s *Site) workloadLabels(n *node, gpu int, t int64) (sets [][]string) {
 	if j := n.jobAt(gpu, t); j != nil && s.cfg.Scheduler == Slurm {
 		sets = append(sets, []string{"hpc_job", strconv.Itoa(j.id)})
 	} else if j != nil {
-		sets = append(sets, j.podLabels(n))
+		sets = append(sets, s.podLabels(j, n))
 	}
 	for _, l := range n.leftovers[gpu] {
 		set := []string{"hpc_job", strconv.Itoa(l.job.id)}
@@ -203,14 +210,6 @@ func (s *Site) workloadLabels(n *node, gpu int, t int64) (sets [][]string) {
 	return sets
 }
 
-func (j *job) podLabels(n *node) []string {
-	if j.run != nil {
-		rank := slices.IndexFunc(j.parts, func(p part) bool { return p.node == n })
-		return j.run.podLabels(j.attempt, rank)
-	}
-	return []string{"namespace", j.team, "pod", fmt.Sprintf("job-%d-%s", j.id, n.name)}
-}
-
 // exposeKubernetes is kube-state-metrics.
 func (s *Site) exposeKubernetes(p *page, t int64, running []*job) {
 	const resource = "nvidia_com_gpu"
@@ -218,14 +217,15 @@ func (s *Site) exposeKubernetes(p *page, t int64, running []*job) {
 		if !n.life.contains(t) {
 			continue
 		}
-		condition := func(name string, isTrue bool) {
-			p.add("kube_node_status_condition", boolToFloat(isTrue), "node", n.name, "condition", name, "status", "true")
+		name := s.nodeLabel(n)
+		condition := func(kind string, isTrue bool) {
+			p.add("kube_node_status_condition", boolToFloat(isTrue), "node", name, "condition", kind, "status", "true")
 		}
-		p.add("kube_node_info", 1, "node", n.name)
-		p.add("kube_node_spec_unschedulable", boolToFloat(n.closed.contain(t)), "node", n.name)
+		p.add("kube_node_info", 1, "node", name)
+		p.add("kube_node_spec_unschedulable", boolToFloat(n.closed.contain(t)), "node", name)
 		if !n.usesDRA {
-			p.add("kube_node_status_capacity", gpusPerNode, "node", n.name, "resource", resource)
-			p.add("kube_node_status_allocatable", gpusPerNode, "node", n.name, "resource", resource)
+			p.add("kube_node_status_capacity", gpusPerNode, "node", name, "resource", resource)
+			p.add("kube_node_status_allocatable", gpusPerNode, "node", name, "resource", resource)
 		}
 		condition("Ready", !n.down.contain(t))
 		for _, c := range n.conditions {
@@ -234,7 +234,7 @@ func (s *Site) exposeKubernetes(p *page, t int64, running []*job) {
 			}
 		}
 		if taint, ok := n.taints.at(t); ok {
-			p.add("kube_node_spec_taint", 1, "node", n.name, "key", taint.text, "effect", "NoSchedule")
+			p.add("kube_node_spec_taint", 1, "node", name, "key", taint.text, "effect", "NoSchedule")
 		}
 	}
 
@@ -245,7 +245,7 @@ func (s *Site) exposeKubernetes(p *page, t int64, running []*job) {
 		}
 		for _, part := range j.parts {
 			add := func(metric string, v float64, pairs ...string) {
-				p.add(metric, v, slices.Concat(j.podLabels(part.node), pairs)...)
+				p.add(metric, v, slices.Concat(s.podLabels(j, part.node), pairs)...)
 			}
 			add("kube_pod_owner", 1, "owner_kind", kind, "owner_name", fmt.Sprint("job-", j.id))
 			add("kube_pod_status_phase", 1, "phase", "Running")
@@ -253,7 +253,8 @@ func (s *Site) exposeKubernetes(p *page, t int64, running []*job) {
 				add("kube_pod_resourceclaim_info", 1, "claim_name", "gpus")
 				continue
 			}
-			add("kube_pod_container_resource_requests", float64(len(part.gpus)), "node", part.node.name, "resource", resource)
+			name := s.nodeLabel(part.node)
+			add("kube_pod_container_resource_requests", float64(len(part.gpus)), "node", name, "resource", resource)
 		}
 	}
 }
@@ -264,26 +265,28 @@ func (s *Site) exposeSlurmNodes(p *page, listedAt int64) {
 		if !n.life.contains(listedAt) {
 			continue
 		}
-		p.add("slurm_node_gpus", gpusPerNode, "node", n.name)
-		p.add("slurm_node_status", 1, "node", n.name, "status", n.slurmState(listedAt))
+		name := s.nodeLabel(n)
+		p.add("slurm_node_gpus", gpusPerNode, "node", name)
+		p.add("slurm_node_status", 1, "node", name, "status", n.slurmState(listedAt))
 		closure, isClosed := n.closed.at(listedAt)
 		switch {
 		case isClosed && closure.text != "":
-			p.add("slurm_node_drain_reason_info", 1, "node", n.name, "reason", closure.text)
+			p.add("slurm_node_drain_reason_info", 1, "node", name, "reason", closure.text)
 		case n.down.contain(listedAt):
-			p.add("slurm_node_drain_reason_info", 1, "node", n.name, "reason", "Not responding")
+			p.add("slurm_node_drain_reason_info", 1, "node", name, "reason", "Not responding")
 		}
 	}
 }
 
 // exposeSlurmJobs is what job-info.sh writes about running and suspended jobs.
-func exposeSlurmJobs(p *page, jobs []*job) {
+func (s *Site) exposeSlurmJobs(p *page, jobs []*job) {
 	for _, j := range jobs {
 		id := strconv.Itoa(j.id)
 		p.add("slurm_job_info", 1, "job_id", id, "account", j.team, "gpus", strconv.Itoa(j.numGPUs()))
 		p.add("slurm_job_start_timestamp_seconds", float64(j.From/second), "job_id", id)
 		for _, part := range j.parts {
-			p.add("slurm_job_gpus", float64(len(part.gpus)), "job_id", id, "node", part.node.name, "indexes", part.indexes())
+			name := s.nodeLabel(part.node)
+			p.add("slurm_job_gpus", float64(len(part.gpus)), "job_id", id, "node", name, "indexes", part.indexes())
 		}
 	}
 }

@@ -105,7 +105,7 @@ func (s *Site) planOperations(rng random) {
 		case SpotNode:
 			p.rentSpotNode(t)
 		case ExporterRestart:
-			n.silent.add(t, t+rng.between(minute, 20*minute), "")
+			t = p.restartExporter(n, t)
 		case Crash:
 			t = p.crash(n, Crash, t, t+rng.between(8*minute, 90*minute))
 		case PowerCut:
@@ -129,6 +129,18 @@ func (s *Site) planOperations(rng random) {
 func (p planner) cordon(n *node, t int64) (end int64) {
 	end = t + p.rng.between(8*minute, 15*minute)
 	n.closed.add(t, end, "driver upgrade")
+	return end
+}
+
+// restartExporter holds up the next operation only for an outage, which could hide all of it.
+func (p planner) restartExporter(n *node, t int64) (end int64) {
+	length := p.rng.between(minute, 20*minute)
+	if !p.cfg.ExporterOutages {
+		n.silent.add(t, t+length, "")
+		return t
+	}
+	end = t + 10*length
+	n.silent.add(t, end, "")
 	return end
 }
 

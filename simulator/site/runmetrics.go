@@ -16,7 +16,7 @@ func (s *Site) trainerTargets() (targets []target) {
 			if j.run == nil || rank > 0 && !j.run.reportsFromAllNodes {
 				continue
 			}
-			labels := j.podLabels(part.node)
+			labels := s.podLabels(j, part.node)
 			if s.cfg.Scheduler == Slurm {
 				labels = []string{"slurm_job_id", j.run.Workload}
 			}

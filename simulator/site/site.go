@@ -6,7 +6,7 @@
 // happens on a node. A Site has few readings, but a scheduler. New first plans what happens to each node
 // (operations.go, reservations.go), and then places jobs around that (jobs.go). truth.go draws the balance. An HA pair
 // (pair.go) scrapes the resulting metrics (metrics.go). With Config.Training, runs.go places the jobs instead, and
-// runmetrics.go adds their metrics.
+// runmetrics.go adds their metrics. conventions.go has the names by which the metrics know nodes, jobs and teams.
 //
 // Times and durations are in milliseconds, and times count from the Unix epoch.
 package site
@@ -39,7 +39,13 @@ type Config struct {
 	// Training makes each job wait in a queue, start up, iterate, save checkpoints, sometimes hang, and resume after an
 	// interruption. See Site.Runs. The operations stay the same.
 	Training bool
+	// ExporterOutages makes each ExporterRestart last ten times as long.
+	ExporterOutages bool
 
+	// Cluster numbers the sites of one fleet from 1, and gives each its own nodes. The history stays the same.
+	Cluster int
+	// Conventions cannot be combined with Training.
+	Conventions
 	// TargetLabels adds team="sre" to the scheduler's series, and team="platform" to those of the exporters. The
 	// history stays the same.
 	TargetLabels bool
@@ -60,6 +66,8 @@ const (
 	gpusPerNode  = 4
 	nodesPerRack = 3
 	firstJobID   = 1000
+	// jobIDsPerCluster keeps the IDs of clusters apart, unless they share names.
+	jobIDsPerCluster = 1_000_000
 )
 
 // Span is a period that includes From and excludes To.
@@ -163,6 +171,9 @@ func New(cfg Config) (*Site, error) {
 	if cfg.DRA && cfg.Scheduler != Kubernetes {
 		return nil, fmt.Errorf("%s has no DRA", cfg.Scheduler)
 	}
+	if cfg.Training && cfg.Conventions != (Conventions{}) {
+		return nil, fmt.Errorf("training runs have no conventions, but got %+v", cfg.Conventions)
+	}
 	for _, op := range cfg.Operations {
 		if !slices.Contains(Operations(cfg.Scheduler), op) {
 			return nil, fmt.Errorf("%s has no operation %q", cfg.Scheduler, op)
@@ -181,20 +192,23 @@ func New(cfg Config) (*Site, error) {
 		s.placeJobs(rng)
 	}
 	slices.SortStableFunc(s.jobs, func(a, b *job) int { return cmp.Compare(a.From, b.From) })
+	if cfg.SharesNames {
+		s.numberJobsByTime()
+	}
 	s.addBlockedTime()
 	return s, nil
 }
 
 func (s *Site) newNode(life Span) *node {
 	number := len(s.nodes) + 1
-	n := &node{name: fmt.Sprint("node-", number), life: life, usesDRA: s.cfg.DRA && number%3 == 0}
+	n := &node{name: s.unique(fmt.Sprint("node-", number)), life: life, usesDRA: s.cfg.DRA && number%3 == 0}
 	s.nodes = append(s.nodes, n)
 	return n
 }
 
 func (s *Site) nextJobID() int {
 	s.jobIDs++
-	return firstJobID + s.jobIDs - 1
+	return s.cfg.Cluster*jobIDsPerCluster + firstJobID + s.jobIDs - 1
 }
 
 type random struct{ *rand.Rand }

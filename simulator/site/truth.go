@@ -13,17 +13,13 @@ type Failure struct {
 	Unnoticed int64
 	// ReportsAt is when the node's exporter is back too. It is never before To.
 	ReportsAt int64
+	// HasWitness is set if it has stopped a job at work, and the exporter of one of the job's nodes shows that.
+	HasWitness bool
 
 	// DownHours are the GPU-hours in which the node's GPUs were broken or out of service. BlockedHours are those in
 	// which sound GPUs, BlockedGPUs in all, were held by jobs that the failure had stopped.
 	DownHours, BlockedHours float64
 	DownGPUs, BlockedGPUs   int
-}
-
-// Absence is a span in which a node's exporter does not answer, for whatever reason.
-type Absence struct {
-	Span
-	Node string
 }
 
 // Bill is the truth about a team.
@@ -43,19 +39,6 @@ func (s *Site) Failures() (failures []Failure) {
 		failures = append(failures, *f)
 	}
 	return failures
-}
-
-// Absences returns the silences of all exporters. That of a node which has been removed lasts until Config.To.
-func (s *Site) Absences() (absences []Absence) {
-	for _, n := range s.nodes {
-		for _, silence := range n.silent {
-			absences = append(absences, Absence{silence.Span, n.name})
-		}
-		if n.life.To < s.span.To {
-			absences = append(absences, Absence{Span{n.life.To, s.span.To}, n.name})
-		}
-	}
-	return absences
 }
 
 // Bills returns the bill of each team.
@@ -88,6 +71,9 @@ func (s *Site) addBlockedTime() {
 			if blocked := (Span{j.blockedFrom(), j.soundUntil(n, gpu)}).hours(); blocked > 0 {
 				j.stoppedBy.BlockedHours += blocked
 				j.stoppedBy.BlockedGPUs++
+			}
+			if j.blockedFrom() < j.To && !n.silent.contain(j.stoppedAt) {
+				j.stoppedBy.HasWitness = true
 			}
 		}
 	}
