@@ -89,6 +89,8 @@ func (s *score) excuseMissed(f site.Failure) string {
 		return "only slurmd was down"
 	case s.isBlind && isOnlySilence && !f.HasWitness:
 		return "no sign but silence"
+	case s.isBlind && isOnlySilence && f.Unnoticed < 5*minute:
+		return "job was ended within five minutes"
 	}
 	return ""
 }
@@ -253,6 +255,9 @@ func (s *score) compareBills(truth map[string]site.Bill, a account) {
 		if excess := -shortfall - maxBillError*want.Hours; excess > 0 && excess <= s.unnoticedHours {
 			s.unnoticedHours -= excess
 			excuse = "booked before the scheduler noticed"
+		}
+		if s.isBlind && shortfall > 0 && shortfall <= want.HiddenHours+maxBillError*want.Hours {
+			excuse = "silent time is unknown"
 		}
 		s.note("bill", excuse, fmt.Sprintf("%s owes %+v, but is billed %.2f", team, want, a.billedHours[team]))
 	}
