@@ -198,9 +198,7 @@ func (s *Step) findRivals(schedulers []*scheduler) map[string]bool {
 // those that service discovery adds.
 func (c *scheduler) siteLabels() (list []labels.Label) {
 	for _, f := range c.feeds {
-		for _, name := range f.siteLabels {
-			list = append(list, labels.Label{Name: name, Value: f.rows[0].other(name)})
-		}
+		list = append(list, f.siteLabels...)
 	}
 	slices.SortStableFunc(list, func(a, b labels.Label) int { return cmp.Compare(len(a.Name), len(b.Name)) })
 	return list

@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
 )
 
 // target identifies a scrape target of a scheduler by the labels that the model knows.
@@ -23,13 +24,13 @@ func (s *Step) targetOf(r *Row) target {
 // Such a label is on every fact of its target, so the labels that all those facts have are taken for the site's.
 type feedKey struct {
 	target
-	site string // The values of feed.siteLabels.
+	site string // See appendSite.
 }
 
 // feed holds the facts that one scrape target had at the last step at which it had any.
 type feed struct {
 	feedKey
-	siteLabels []string // Sorted.
+	siteLabels []labels.Label
 	rows       []Row
 	nodes      map[string]bool // The names by which its facts refer to nodes.
 
@@ -54,69 +55,70 @@ func (f *feed) currentUntil() int64 {
 	return min(f.heard, f.listTime+MinSilence.Milliseconds())
 }
 
-// updateFeeds puts the facts among the current rows of schedulers in place of the earlier ones, and gives the other
-// rows their feeds.
-func (s *Step) updateFeeds(rows []*Row) {
-	siteLabels := s.findSiteLabels(rows)
-	keyOf := func(r *Row) feedKey {
-		key := feedKey{target: s.targetOf(r)}
-		for _, name := range siteLabels[key.target] {
-			key.site += r.other(name) + keySeparator
-		}
-		return key
-	}
-
-	heard := map[feedKey]*feed{}
-	for _, r := range rows {
-		if r.Traits&isFact == 0 {
-			continue
-		}
-		key := keyOf(r)
-		if heard[key] == nil {
-			heard[key] = &feed{feedKey: key, siteLabels: siteLabels[key.target], heard: s.Time, nodes: map[string]bool{}}
-			heard[key].rows = make([]Row, 0, len(cmp.Or(s.feeds[key], heard[key]).rows))
-		}
-		heard[key].add(r, s.nodeNamedBy(r))
-	}
-	for key, f := range heard {
-		// If both servers of an HA pair miss a scrape, deduplication can end some series a step before the others.
-		last := s.feeds[key]
-		if isPartialList := f.listTime == 0 && last != nil && s.Since(last.listTime) < MinSilence; !isPartialList {
-			s.feeds[key] = f
+// updateFeeds puts the current facts of each target in place of the earlier ones.
+func (s *Step) updateFeeds(facts map[target][]*Row) {
+	for t, rows := range facts {
+		for _, f := range s.splitBySite(t, rows) {
+			// If both servers of an HA pair miss a scrape, deduplication can end some series a step before the others.
+			last := s.feeds[f.feedKey]
+			if isPartialList := f.listTime == 0 && last != nil && s.Since(last.listTime) < MinSilence; !isPartialList {
+				s.feeds[f.feedKey] = f
+			}
 		}
 	}
 	s.dropSilentFeeds()
 	s.dropReplacedFeeds()
-
-	for _, r := range rows {
-		if r.Traits&isFact == 0 {
-			r.feed = s.feeds[keyOf(r)]
-		}
-	}
 }
 
-// findSiteLabels returns the names of the labels that all facts of each target have, beyond those that the model knows.
-func (s *Step) findSiteLabels(rows []*Row) map[target][]string {
-	common := map[target][]string{}
+// splitBySite returns the feeds that the current facts of a target make up.
+func (s *Step) splitBySite(t target, facts []*Row) map[string]*feed {
+	common := slices.Clone(facts[0].others)
+	for _, r := range facts {
+		common = slices.DeleteFunc(common, func(l labels.Label) bool { return r.other(l.Name) == "" })
+	}
+
+	bySite := map[string]*feed{}
+	var site []byte
+	for _, r := range facts {
+		site = appendSite(site[:0], r, common)
+		f := bySite[string(site)]
+		if f == nil {
+			f = &feed{feedKey: feedKey{t, string(site)}, heard: s.Time, nodes: map[string]bool{}}
+			f.rows = make([]Row, 0, len(cmp.Or(s.feeds[f.feedKey], f).rows))
+			for _, l := range common {
+				f.siteLabels = append(f.siteLabels, labels.Label{Name: l.Name, Value: r.other(l.Name)})
+			}
+			bySite[f.site] = f
+		}
+		f.add(r, s.nodeNamedBy(r))
+	}
+	return bySite
+}
+
+// appendSite appends a row's own values of the site labels.
+func appendSite(dst []byte, r *Row, siteLabels []labels.Label) []byte {
+	for _, l := range siteLabels {
+		dst = append(append(dst, r.other(l.Name)...), keySeparator...)
+	}
+	return dst
+}
+
+// assignFeeds gives rows that are no facts their feeds. The newest feed of a target says which labels are the site's.
+func (s *Step) assignFeeds(rows []*Row) {
+	newest := map[target]*feed{}
+	for _, f := range s.feeds {
+		if other := newest[f.target]; other == nil || f.heard > other.heard {
+			newest[f.target] = f
+		}
+	}
+	var site []byte
 	for _, r := range rows {
-		if r.Traits&isFact == 0 {
-			continue
-		}
-		key := s.targetOf(r)
-		names, isKnown := common[key]
-		lacks := func(name string) bool { return r.other(name) == "" }
-		if !isKnown {
-			common[key] = r.otherNames()
-		} else if slices.ContainsFunc(names, lacks) {
-			common[key] = slices.DeleteFunc(names, lacks)
+		r.feed = nil
+		if f := newest[s.targetOf(r)]; f != nil {
+			site = appendSite(site[:0], r, f.siteLabels)
+			r.feed = s.feeds[feedKey{f.target, string(site)}]
 		}
 	}
-	for _, f := range s.sortedFeeds() {
-		if _, isHeard := common[f.target]; !isHeard {
-			common[f.target] = f.siteLabels
-		}
-	}
-	return common
 }
 
 // add copies a fact, which may have to outlast its table. node is the node that it is about, if any.

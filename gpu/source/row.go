@@ -52,14 +52,6 @@ func (s *LabelSet) Get(name string) string { return valueIn(s.labels, name) }
 // other is like Get for a label that the schema does not name.
 func (s *LabelSet) other(name string) string { return valueIn(s.others, name) }
 
-func (s *LabelSet) otherNames() []string {
-	names := make([]string, len(s.others))
-	for i, l := range s.others {
-		names[i] = l.Name
-	}
-	return names
-}
-
 func valueIn(list []labels.Label, name string) string {
 	for _, l := range list {
 		if l.Name == name {

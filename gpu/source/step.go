@@ -73,7 +73,8 @@ func (s *Step) Advance(at int64, in *Input, observeGPU func(*Row)) {
 	s.clusterOfLabel, s.clusterOfSite = nil, map[labels.Label]string{}
 	s.Totals, s.FailedReads = nil, nil
 
-	var ofSchedulers []*Row
+	facts := map[target][]*Row{}
+	var nonFacts []*Row // The other rows of schedulers.
 	for r := range in.Rows {
 		if !r.Advance(at) || !IsFinite(r.Value) {
 			continue
@@ -85,20 +86,20 @@ func (s *Step) Advance(at int64, in *Input, observeGPU func(*Row)) {
 			key := s.instanceOf(r)
 			s.targets[key] = append(s.targets[key], r)
 			s.ExporterPods[r.Claims().TargetPod] = true
+		case r.Traits&isFact != 0:
+			key := s.targetOf(r)
+			facts[key] = append(facts[key], r)
 		case r.Traits&ofScheduler != 0:
-			ofSchedulers = append(ofSchedulers, r)
+			s.indexRow(r)
+			nonFacts = append(nonFacts, r)
 		default:
 			observeGPU(r)
 		}
 	}
 	limitIndex(s.targets)
 
-	s.updateFeeds(ofSchedulers)
-	for _, r := range ofSchedulers {
-		if r.Traits&isFact == 0 {
-			s.indexRow(r)
-		}
-	}
+	s.updateFeeds(facts)
+	s.assignFeeds(nonFacts)
 	for _, f := range s.sortedFeeds() {
 		f.gpuNodes, f.gpuCluster = nil, ""
 		for i := range f.rows {
