@@ -125,7 +125,7 @@ type allocation struct {
 	held      float64     // The GPUs of which it holds any part.
 }
 
-// allocationKey has the scheduler's name for the cluster, unless the workload has no demand.
+// allocationKey has the cluster of the workload's demand (see source.Step.ClusterOf), or else that of its GPUs.
 type allocationKey struct {
 	cluster  string
 	workload source.WorkloadKey

@@ -18,8 +18,20 @@ type scheduler struct {
 	feeds []*feed
 	nodes []NodeKey // Sorted, as in the exporters' labels.
 	label string    // The cluster label of its feeds, if any.
-	// The cluster of its GPUs, if that has a name. If their exporters disagree, two of the names.
-	clusters []string
+
+	cluster string // That of its GPUs, if they agree on a name.
+	isSplit bool   // They have several names.
+}
+
+// isUnnamed reports whether there is a scheduler, and none of its GPUs has a cluster.
+func (c *scheduler) isUnnamed() bool { return c != nil && c.cluster == "" && !c.isSplit }
+
+// gpuCluster returns the name that the GPUs of the feed's scheduler have for their cluster, or "".
+func (f *feed) gpuCluster() string {
+	if f == nil || f.partOf == nil {
+		return ""
+	}
+	return f.partOf.cluster
 }
 
 // Resolve matches the schedulers with the nodes of the GPU inventory, and must follow each Advance. The keys of nodes
@@ -32,13 +44,13 @@ func (s *Step) Resolve(nodes map[NodeKey]string) {
 	mentions := findMentions(feeds, stated)
 	schedulers := groupFeeds(stated, mentions)
 	for _, c := range schedulers {
-		c.findClusters(nodes)
+		c.findCluster(nodes)
 	}
 	s.nameClusters(schedulers, nodes)
 	for _, c := range schedulers {
 		for _, key := range c.nodes {
-			if key.Cluster == "" && len(c.clusters) == 1 {
-				nodes[key] = c.clusters[0]
+			if key.Cluster == "" && c.cluster != "" {
+				nodes[key] = c.cluster
 			}
 		}
 	}
@@ -55,7 +67,7 @@ func (s *Step) Resolve(nodes map[NodeKey]string) {
 	s.dropSuperseded()
 }
 
-// groupFeeds returns the schedulers of some nodes, in the order of their first nodes.
+// groupFeeds returns the schedulers of some nodes, in the order of their first nodes, and sets feed.partOf.
 func groupFeeds(nodes []NodeKey, mentions map[NodeKey][]mention) (schedulers []*scheduler) {
 	parent := map[*feed]*feed{}
 	root := func(f *feed) *feed {
@@ -75,7 +87,6 @@ func groupFeeds(nodes []NodeKey, mentions map[NodeKey][]mention) (schedulers []*
 	}
 
 	byRoot := map[*feed]*scheduler{}
-	isAdded := map[*feed]bool{}
 	for i, feeds := range feedsOf {
 		if len(feeds) == 0 {
 			continue
@@ -88,8 +99,8 @@ func groupFeeds(nodes []NodeKey, mentions map[NodeKey][]mention) (schedulers []*
 		}
 		c.nodes = append(c.nodes, nodes[i])
 		for _, f := range feeds {
-			if !isAdded[f] {
-				isAdded[f] = true
+			if f.partOf == nil {
+				f.partOf = c
 				c.feeds = append(c.feeds, f)
 				c.label = cmp.Or(c.label, f.cluster)
 			}
@@ -113,23 +124,24 @@ func schedulerFeeds(mentions []mention) (feeds []*feed) {
 	return feeds
 }
 
-// findClusters collects the clusters of the scheduler's nodes. A node without a label of its own keeps the name that it
+// findCluster finds the cluster of the scheduler's nodes. A node without a label of its own keeps the name that it
 // was given, or else its runs and failures would be cut in two whenever another scheduler came or went.
-func (c *scheduler) findClusters(nodes map[NodeKey]string) {
+func (c *scheduler) findCluster(nodes map[NodeKey]string) {
 	for _, key := range c.nodes {
 		name := key.Cluster
 		if name == "" && nodes[key] != "" {
 			name = cmp.Or(c.label, nodes[key])
 		}
-		if name != "" && len(c.clusters) < 2 && !slices.Contains(c.clusters, name) {
-			c.clusters = append(c.clusters, name)
+		if c.cluster = cmp.Or(c.cluster, name); name != "" && name != c.cluster {
+			c.cluster, c.isSplit = "", true
+			return
 		}
 	}
 }
 
 // nameClusters names the clusters of the schedulers that would otherwise have to share the unnamed one.
 func (s *Step) nameClusters(schedulers []*scheduler, nodes map[NodeKey]string) {
-	unnamed := slices.DeleteFunc(slices.Clone(schedulers), func(c *scheduler) bool { return len(c.clusters) > 0 })
+	unnamed := slices.DeleteFunc(slices.Clone(schedulers), func(c *scheduler) bool { return !c.isUnnamed() })
 	if len(unnamed) < 2 {
 		return
 	}
@@ -149,35 +161,27 @@ func (s *Step) nameClusters(schedulers []*scheduler, nodes map[NodeKey]string) {
 				name = l.Value
 			}
 		}
-		name = cmp.Or(name, c.nodes[0].Node)
-		isTaken[name] = true
-		c.clusters = []string{name}
+		c.cluster = cmp.Or(name, c.nodes[0].Node)
+		isTaken[c.cluster] = true
 	}
 }
 
 // findRivals returns the kinds of which there is evidently more than one scheduler. Having no GPU node in common does
 // not show that, because one exporter may be split into shards. But shards are at one site, make no complete lists, and
 // never run the same workload.
-func (s *Step) findRivals(schedulers []*scheduler) map[string]bool {
-	type site struct{ cluster, values string }
-	type first struct {
-		of   *scheduler
-		site site
-	}
+func (s *Step) findRivals(unnamed []*scheduler) map[string]bool {
 	rivals := map[string]bool{}
-	firsts := map[string]first{}
-	schedulerOf := map[*feed]*scheduler{}
-	for _, c := range schedulers {
+	firsts := map[string]*feed{} // By kind.
+	for _, c := range unnamed {
 		for _, f := range c.feeds {
-			schedulerOf[f] = c
 			// With one kind of facts alone, the labels of a node or a pod look like those of a site.
 			if isWhole := f.listTime != 0 || (f.listsNodes && f.runsWorkloads); !isWhole {
 				continue
 			}
-			own := first{c, site{f.cluster, f.site}}
-			other := cmp.Or(firsts[f.scheduler], own)
-			firsts[f.scheduler] = other
-			if other.of != c && (other.site != own.site || f.listTime != 0) {
+			first := cmp.Or(firsts[f.scheduler], f)
+			firsts[f.scheduler] = first
+			isElsewhere := first.cluster != f.cluster || first.site != f.site
+			if first.partOf != c && (isElsewhere || f.listTime != 0) {
 				rivals[f.scheduler] = true
 			}
 		}
@@ -185,9 +189,10 @@ func (s *Step) findRivals(schedulers []*scheduler) map[string]bool {
 	for _, rows := range s.Running {
 		var runner *scheduler
 		for _, r := range rows {
-			c := schedulerOf[r.feed]
-			if runner = cmp.Or(runner, c); c != nil && c != runner {
-				rivals[r.feed.scheduler] = true
+			if c := r.feed.partOf; c.isUnnamed() {
+				if runner = cmp.Or(runner, c); c != runner {
+					rivals[r.feed.scheduler] = true
+				}
 			}
 		}
 	}
@@ -208,29 +213,28 @@ func (c *scheduler) siteLabels() (list []labels.Label) {
 // with another value.
 func ownersOfSites(schedulers []*scheduler) map[labels.Label]*scheduler {
 	type kindAndName struct{ scheduler, label string }
-	holders := map[kindAndName]map[*scheduler]bool{}
-	owners := map[labels.Label]*scheduler{}
+	owners, ownersOfNames := map[labels.Label]*scheduler{}, map[kindAndName]*scheduler{}
 	for _, c := range schedulers {
 		for _, l := range c.siteLabels() {
-			if owner, isOwned := owners[l]; !isOwned {
-				owners[l] = c
-			} else if owner != c {
-				owners[l] = nil
-			}
-			key := kindAndName{c.feeds[0].scheduler, l.Name}
-			if holders[key] == nil {
-				holders[key] = map[*scheduler]bool{}
-			}
-			holders[key][c] = true
+			setSoleOwner(owners, l, c)
+			setSoleOwner(ownersOfNames, kindAndName{c.feeds[0].scheduler, l.Name}, c)
 		}
 	}
 	maps.DeleteFunc(owners, func(l labels.Label, c *scheduler) bool {
-		return c == nil || len(holders[kindAndName{c.feeds[0].scheduler, l.Name}]) < 2
+		return c == nil || ownersOfNames[kindAndName{c.feeds[0].scheduler, l.Name}] == c
 	})
 	return owners
 }
 
-// placeFeeds gives the feeds their GPU nodes and their cluster.
+// setSoleOwner maps a key to a scheduler, or to nil once it has had two.
+func setSoleOwner[K comparable](owners map[K]*scheduler, key K, c *scheduler) {
+	if owner, isOwned := owners[key]; isOwned && owner != c {
+		c = nil
+	}
+	owners[key] = c
+}
+
+// placeFeeds gives the feeds their GPU nodes, and notes which labels stand for which cluster.
 func (s *Step) placeFeeds(feeds []*feed, schedulers []*scheduler) {
 	for key, mentions := range s.mentions {
 		for _, m := range mentions {
@@ -240,29 +244,17 @@ func (s *Step) placeFeeds(feeds []*feed, schedulers []*scheduler) {
 			m.feed.gpuNodes[key] = m.name
 		}
 	}
-	s.clusterOfLabel = map[string]string{}
-	for _, c := range schedulers {
-		if len(c.clusters) > 1 {
-			continue
-		}
-		cluster := strings.Join(c.clusters, "")
-		for _, f := range c.feeds {
-			f.gpuCluster = cluster
-			if f.cluster != "" {
-				s.clusterOfLabel[f.cluster] = max(s.clusterOfLabel[f.cluster], cluster)
-			}
-		}
-	}
 	for l, c := range ownersOfSites(schedulers) {
-		if len(c.clusters) == 1 {
-			s.clusterOfSite[l] = c.clusters[0]
-		}
+		s.clusterOfSite[l] = c.cluster
 	}
-	s.listing = map[lister]bool{}
+	s.clusterOfLabel, s.listing = map[string]string{}, map[lister]bool{}
 	for _, f := range feeds {
+		if f.cluster != "" && f.partOf != nil && !f.partOf.isSplit {
+			s.clusterOfLabel[f.cluster] = max(s.clusterOfLabel[f.cluster], f.gpuCluster())
+		}
 		isNodeInfo := func(r Row) bool { return r.Field == FieldNodeInfo && !r.IsLastKnown }
 		if slices.ContainsFunc(f.rows, isNodeInfo) {
-			s.listing[lister{f.rows[0].Scheduler, f.cluster, f.gpuCluster}] = true
+			s.listing[lister{f.rows[0].Scheduler, f.cluster, f.gpuCluster()}] = true
 		}
 	}
 }
@@ -276,8 +268,8 @@ func (s *Step) ClusterOf(r *Row) string {
 		}
 		return label
 	}
-	if r.feed != nil && r.feed.gpuCluster != "" {
-		return r.feed.gpuCluster
+	if cluster := r.feed.gpuCluster(); cluster != "" {
+		return cluster
 	}
 	for _, l := range r.others {
 		if cluster := s.clusterOfSite[l]; cluster != "" {

@@ -42,8 +42,8 @@ type feed struct {
 	runsWorkloads bool
 
 	// Step.Resolve sets these at each step.
-	gpuNodes   map[NodeKey]string // The name by which it mentions each.
-	gpuCluster string             // The name that the GPUs of those nodes have for their cluster.
+	gpuNodes map[NodeKey]string // The name by which it mentions each.
+	partOf   *scheduler         // Nil if it schedules none of them.
 }
 
 // currentUntil returns when the facts were last known to hold. A textfile is served for ever after its script has

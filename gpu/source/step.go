@@ -101,7 +101,7 @@ func (s *Step) Advance(at int64, in *Input, observeGPU func(*Row)) {
 	s.updateFeeds(facts)
 	s.assignFeeds(nonFacts)
 	for _, f := range s.sortedFeeds() {
-		f.gpuNodes, f.gpuCluster = nil, ""
+		f.gpuNodes, f.partOf = nil, nil
 		for i := range f.rows {
 			f.rows[i].IsLastKnown = f.currentUntil() < s.Time
 			s.indexFact(&f.rows[i])
