@@ -289,7 +289,8 @@ func (s *Step) InCluster(rows []*Row, cluster string) []*Row {
 			return label == cluster
 		}
 		of := s.ClusterOf(r)
-		return of == cluster || of == ""
+		isOfUnnamedCluster := r.feed != nil && r.feed.partOf.isUnnamed()
+		return of == cluster || (of == "" && !isOfUnnamedCluster)
 	})
 	if len(own) > 0 || cluster != "" {
 		return own
