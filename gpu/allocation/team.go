@@ -3,6 +3,7 @@ package allocation
 import (
 	"cmp"
 	"slices"
+	"strings"
 
 	"github.com/varvedb/varve/gpu/source"
 )
@@ -74,9 +75,15 @@ func (t *Tracker) ownerLabels(
 	for _, from := range rows {
 		values["user"] = cmp.Or(values["user"], t.step.Stated(from, slices.Concat(from.Labels.User, cfg.UserLabels)...))
 	}
-	rows = append(rows, ofNamespace...)
+	withNamespace := slices.Concat(rows, ofNamespace)
 	for _, name := range cfg.TeamLabels { // Keep them all: a credential may be restricted by any of them.
-		if values[name], isCertain = t.firstStated(rows, name); !isCertain {
+		from := withNamespace
+		// A GPU exporter may state a pod's labels without the prefix that kube-state-metrics adds.
+		bare := strings.TrimPrefix(name, "label_")
+		if slices.Contains(cfg.TeamLabels, bare) && t.step.Stated(r, bare) != "" {
+			from = rows
+		}
+		if values[name], isCertain = t.firstStated(from, name); !isCertain {
 			return nil, false
 		}
 	}

@@ -209,8 +209,8 @@ func (s *Scanner) readSteps(
 	// Descriptions are read ahead of the steps; table.finish moves the points back.
 	q.Steps.Start += r.Scan.ahead.Milliseconds()
 	q.Steps.End += r.Scan.ahead.Milliseconds()
-	// Facts, totals and the signals of workloads must end soon even without a stale marker.
-	if r.Traits&(OfWorkload|isFact|isTotal) != 0 {
+	// Facts, totals, replaced descriptions and the signals of workloads must end soon even without a stale marker.
+	if r.Traits&(OfWorkload|isFact|isTotal|isDescription) != 0 {
 		q.Lookback = MinSilence
 	}
 
