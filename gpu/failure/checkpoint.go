@@ -58,7 +58,8 @@ func (e *evidence) save(out *output.Writer, key source.NodeKey) {
 	out.SaveOfNode(key, recordEvidence, source.Seconds(e.seen),
 		"reason", e.Reason, "source", e.Source, "kind", string(e.Kind), "of_gpu", e.GPUID,
 		"since", formatInt(e.Since), "noticed", formatInt(e.noticed), "tolerated_since", formatInt(e.toleratedSince),
-		"standing", output.Flag(e.standing), "failure", idOf(e.failure), "shared", e.sharedID)
+		"standing", output.Flag(e.standing), "failure", idOf(e.failure), "shared", e.sharedID,
+		"ended_job", output.Flag(e.endedJob))
 }
 
 func (h hold) save(out *output.Writer, key source.NodeKey) {
@@ -73,6 +74,7 @@ func (t *Tracker) evidenceIn(r output.Record) *evidence {
 		},
 		seen: r.Time(), noticed: r.Int("noticed"), toleratedSince: r.Int("tolerated_since"),
 		standing: r.Has("standing"), failure: t.failures[r.Get("failure")], sharedID: r.Get("shared"),
+		endedJob: r.Has("ended_job"),
 	}
 }
 

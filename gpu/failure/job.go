@@ -129,6 +129,7 @@ func (t *Tracker) updateBlocks(in Input) {
 	t.blockedJobs = map[allocation.Job]bool{}
 	maps.DeleteFunc(t.blocks, func(_ blockKey, b block) bool { return t.isOverruled(b.failure) })
 	threats := t.threats()
+	t.noteEndedJobs(in, threats)
 	stopped, nodesOf := t.surveyTasks(in, threats)
 	jobWorked := map[allocation.Job]int64{}
 	for _, s := range stopped {
@@ -153,6 +154,32 @@ func (t *Tracker) updateBlocks(in Input) {
 		t.updateBlock(s.gpu, s.task, blockerOf)
 	}
 	maps.DeleteFunc(t.blocks, func(_ blockKey, b block) bool { return t.step.Since(b.seen) > faultMemory })
+}
+
+// noteEndedJobs marks the silence of a node whose job ends on its other nodes, although it was at work on this one until
+// the last sample. A job seldom waits for a dead node until the silence is long.
+func (t *Tracker) noteEndedJobs(in Input, threats map[allocation.Job][]threat) {
+	for _, d := range in.Allocation.GPUs {
+		for _, l := range d.LastLeases {
+			j := d.JobOf(l.Owner)
+			if len(threats[j]) == 0 || !d.Reporting(t.step.Time) || d.IsHeldBy(j) || in.Activity.Works(j) {
+				continue
+			}
+			for _, c := range threats[j] {
+				isRecent := t.step.Since(c.evidence.Since) <= stopWindow+t.step.Config.Interval
+				if isRecent && c.node.host != nil && t.isUnexplainedSilence(c.node, c.evidence) && c.node.wasBusyWith(j) {
+					c.evidence.endedJob = true
+				}
+			}
+		}
+	}
+}
+
+// wasBusyWith reports whether a job used any GPU of a silent node at its last sample.
+func (n *node) wasBusyWith(j allocation.Job) bool {
+	return slices.ContainsFunc(n.host.GPUs, func(d *allocation.GPU) bool {
+		return slices.ContainsFunc(d.LastLeases, func(l allocation.Lease) bool { return d.JobOf(l.Owner) == j && !l.Unused })
+	})
 }
 
 type stoppedTask struct {
@@ -350,5 +377,5 @@ func (t *Tracker) canStop(n *node, e *evidence, k activity.Task) bool {
 		// A job also looks hung for a moment while it writes a training checkpoint.
 		return k.State == activity.Spinning
 	}
-	return t.isUnexplainedSilence(n, e) && t.step.Since(e.Since) > source.MinSilence
+	return t.isLongSilence(n, e)
 }

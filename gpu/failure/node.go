@@ -131,13 +131,18 @@ func (t *Tracker) isFailureInItself(n *node, e *evidence) bool {
 	case inventory.KindDisabling:
 		return n.outage.since == 0 || t.struckWhileDraining(n, e)
 	}
-	return false
+	return e.endedJob && t.isLongSilence(n, e)
 }
 
 // isUnexplainedSilence reports whether a node is silent, and no scheduler says whether it is up.
 func (t *Tracker) isUnexplainedSilence(n *node, e *evidence) bool {
 	lacksScheduler := !n.host.Ready && n.outage.since == 0 && !n.isUnlisted()
 	return e.Kind == inventory.KindSilence && t.isCurrent(e) && !e.standing && lacksScheduler
+}
+
+// isLongSilence reports whether an unexplained silence has outlasted a restart of the exporter.
+func (t *Tracker) isLongSilence(n *node, e *evidence) bool {
+	return t.isUnexplainedSilence(n, e) && t.step.Since(e.Since) > source.MinSilence
 }
 
 // explain makes an outage a failure if a fault is its cause.
