@@ -73,6 +73,32 @@ func TestSeriesBeginAndEndTogether(t *testing.T) {
 	}
 }
 
+// A series that one replica alone has seen cannot tell whether the other was down, and its neighbors cannot tell that it
+// exists. It must cause no flaw beyond its own life. docs/design/deduplication.md publishes the logged counts.
+func TestBriefLivesHarmOnlyTheirOwnTime(t *testing.T) {
+	changes, counts := 0, map[string]int{}
+	for seed := range max(250, seeds()) {
+		p := deduptest.NewPairWithBriefLives(seed, pairStart, 4, 2)
+		changes += p.Changes
+		now := p.To + deduptest.Hour/4
+		for _, f := range flawsOf(t, p, now, p.To, [2]int64{now, now}) {
+			cause := string(p.Excuse(f))
+			for _, s := range p.Series {
+				seen := slices.Concat(s.Replicas[:]...)
+				reach := p.Interval + p.Skew
+				if len(seen) == 2 && seen[0].T-reach <= f.From && f.To <= seen[1].T+reach {
+					cause = fmt.Sprint("seen once, by the second replica: ", len(s.Replicas[1]) > 0)
+				}
+			}
+			counts[fmt.Sprintf("%d series, %s", f.Series, cause)]++
+			if cause == string(deduptest.None) {
+				t.Errorf("seed %d, interval %d, skew %d: %+v", seed, p.Interval, p.Skew, f)
+			}
+		}
+	}
+	t.Logf("%d changes; flaws: %v", changes, counts)
+}
+
 // While senders lag, only changes that one of them has yet to deliver can be flawed.
 func TestSeriesBeginAndEndTogetherWhileSendersLag(t *testing.T) {
 	for seed := range max(250, seeds()) {

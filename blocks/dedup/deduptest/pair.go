@@ -66,13 +66,30 @@ type life struct {
 // NewPair simulates some hours from the time from. A slot's label changes about ten times an hour. If the pair is
 // faulty, each replica has a restart, a stall or failed scrapes about once an hour, but never together with the other.
 func NewPair(seed uint64, from int64, hours, slots int, faulty bool) *Pair {
+	return simulate(seed, from, hours, slots, faulty, (*Pair).newLives)
+}
+
+// NewPairWithBriefLives is like NewPair without faults, but each change passes through a label that lasts for less than
+// an interval, as that of a pod does while it gets its address.
+func NewPairWithBriefLives(seed uint64, from int64, hours, slots int) *Pair {
+	return simulate(seed, from, hours, slots, false, func(p *Pair, rng *rand.Rand) []life {
+		lives := []life{{from: math.MinInt64}}
+		for t := p.From + 4*p.Interval; t < p.To; t += 4*p.Interval + int64(rng.ExpFloat64()*Hour/10) {
+			lives = append(lives, life{t, len(lives)}, life{t + 1 + rng.Int64N(p.Interval-1), len(lives) + 1})
+			p.Changes++
+		}
+		return lives
+	})
+}
+
+func simulate(seed uint64, from int64, hours, slots int, faulty bool, newLives func(*Pair, *rand.Rand) []life) *Pair {
 	rng := rand.New(rand.NewPCG(seed, 114))
 	p := &Pair{From: from, To: from + int64(hours)*Hour, Slots: slots}
 	p.Interval = []int64{5000, 15_000, 30_000, 60_000}[rng.IntN(4)]
 	p.Skew = rng.Int64N(p.Interval / 10)
 	lives := make([][]life, slots)
 	for slot := range lives {
-		lives[slot] = p.newLives(rng)
+		lives[slot] = newLives(p, rng)
 	}
 	var faults []fault
 	if faulty {
