@@ -1,6 +1,7 @@
 package source
 
 import (
+	"maps"
 	"net/netip"
 	"slices"
 	"strings"
@@ -91,7 +92,7 @@ func findMentions(feeds []*feed, nodes []NodeKey) map[NodeKey][]mention {
 	index := newNodeIndex(nodes)
 	all := make(map[NodeKey][]mention, len(nodes))
 	for _, f := range feeds {
-		for name := range f.nodes {
+		for _, name := range slices.Sorted(maps.Keys(f.nodes)) { // The order decides which are beyond maxMentions.
 			found, like := index.find(NodeKey{f.cluster, name})
 			for _, key := range found {
 				if len(all[key]) < maxMentions {
