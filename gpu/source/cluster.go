@@ -313,7 +313,13 @@ func (s *Step) On(index map[WorkloadKey][]*Row, node NodeKey, key WorkloadKey) [
 // OfNamespace is like On for the descriptions of a pod's namespace.
 func (s *Step) OfNamespace(node NodeKey, pod WorkloadKey) []*Row {
 	rows := s.InCluster(s.Namespaces[WorkloadKey{Namespace: pod.Namespace}], node.Cluster)
-	if len(rows) < 2 { // Among shards, a namespace and its pods are in different feeds.
+	// Among shards, a namespace and its pods are in different feeds. But a feed without GPU nodes must be at their site.
+	mentions := s.mentions[node]
+	rows = keep(rows, func(r *Row) bool {
+		isSameSite := func(m mention) bool { return m.feed.cluster == r.feed.cluster && m.feed.site == r.feed.site }
+		return r.feed == nil || len(r.feed.gpuNodes) > 0 || len(mentions) == 0 || slices.ContainsFunc(mentions, isSameSite)
+	})
+	if len(rows) < 2 {
 		return rows
 	}
 	return s.ofOwnScheduler(rows, node, pod)
