@@ -52,7 +52,7 @@ func (l Lease) save(out *output.Writer) {
 	out.Save(recordLease, source.Seconds(l.Confirmed), append([]string{
 		"holder", l.Key.Name, "peers", l.Peers.replica, "basis", l.basis, "scheduled", strconv.FormatBool(l.scheduled),
 		"share", strconv.FormatFloat(l.Share, 'g', -1, 64), "unused", strconv.FormatBool(l.Unused),
-		"described", strconv.FormatBool(l.described),
+		"described", strconv.FormatBool(l.described), "was_labeled", strconv.FormatBool(l.wasLabeled),
 	}, l.Labels...)...)
 }
 
@@ -71,7 +71,7 @@ func leaseIn(r output.Record, teamLabels []string) Lease {
 	o.described = r.Get("described") == "true"
 	return Lease{
 		Owner: o, basis: r.Get("basis"), Confirmed: r.Time(), scheduled: r.Get("scheduled") == "true",
-		Share: share, Unused: r.Get("unused") == "true",
+		Share: share, Unused: r.Get("unused") == "true", wasLabeled: r.Get("was_labeled") == "true",
 	}
 }
 

@@ -18,6 +18,8 @@ type Lease struct {
 	Confirmed int64 // The last step at which the exporter or the scheduler confirmed the owner.
 	scheduled bool  // The scheduler has listed the owner as running, and so will tell when the owner ends.
 
+	wasLabeled bool // The basis is a request, but the owner is still the one that the exporter had named.
+
 	// As last observed.
 	Share  float64
 	Unused bool

@@ -282,12 +282,18 @@ func (t *Tracker) canTake(q Request, d *GPU) bool {
 
 func (t *Tracker) grant(q Request, d *GPU) {
 	o := t.ownerOf(d, q.row)
-	if l := d.lease(q.Workload); l != nil { // The exporter may have known more about the workload.
-		o = l.Owner
+	next := Lease{basis: byRequest, Confirmed: t.step.Time, scheduled: true, Share: 1}
+	if last := d.lease(q.Workload); last != nil {
+		// The exporter may have known more about the workload. Otherwise the scheduler's latest description counts.
+		next.wasLabeled = last.wasLabeled || last.basis != byRequest
+		if next.wasLabeled || q.row.IsLastKnown || !o.IsNamed() || (last.described && !o.described) {
+			o = last.Owner
+		}
 	}
 	d.overrule(func(source.WorkloadKey) bool { return true })
 	if o.IsNamed() {
-		d.Leases = append(d.Leases[:0], Lease{Owner: o, basis: byRequest, Confirmed: t.step.Time, scheduled: true, Share: 1})
+		next.Owner = o
+		d.Leases = append(d.Leases[:0], next)
 	}
 	if d.Reporting(t.step.Time) {
 		d.Holders = []Holder{{Owner: o, Row: q.row}}
