@@ -176,7 +176,7 @@ func (n note) problem() gpu.Problem {
 		}
 	}
 	p := gpu.Problem{
-		Summary: fmt.Sprintf("The GPU model may lack late samples or missed steps from %s to %s, because %s.",
+		Summary: fmt.Sprintf("The GPU model may lack late samples, missed steps or verdicts from %s to %s, because %s.",
 			cliutil.Time(n.MinTime), cliutil.Time(n.MaxTime), n.Reason),
 		Fix: "As long as that is so, a backfill cannot correct them either.",
 	}
@@ -184,7 +184,8 @@ func (n note) problem() gpu.Problem {
 	case n.backfillHelps():
 		p.Fix = n.backfillAdvice()
 	case strings.HasPrefix(n.Reason, reasonDeletion):
-		p.Fix = "Undo the deletion with varve bucket undo. Once it is final, only a backfill corrects those steps."
+		p.Fix = "Undo the deletion with varve bucket undo. Or wait until it is final, which varve bucket erase " +
+			"brings forward, and run a backfill. That drops the time of any GPUs whose samples were deleted."
 	case strings.HasPrefix(n.Reason, reasonExpired):
 		p.Summary = fmt.Sprintf("The GPU model came too late for the samples from %s to %s, because %s. "+
 			"The ledger may lack that time.", cliutil.Time(n.MinTime), cliutil.Time(n.MaxTime), n.Reason)

@@ -32,8 +32,8 @@ func DescribeOmissions(all []Omission, within Span) (notes []string) {
 	format := func(t int64) string { return time.UnixMilli(t).In(within.Start.Location()).Format(TimeFormat) }
 	for _, reason := range reasons {
 		extent := extents[reason].Intersect(span)
-		notes = append(notes, fmt.Sprintf("Bills may lack late samples or missed steps between %s and %s, because %s. "+
-			"See varve gpu doctor.", format(extent.From), format(extent.To), reason))
+		notes = append(notes, fmt.Sprintf("Bills may lack late samples, missed steps or verdicts between %s and %s, "+
+			"because %s. See varve gpu doctor.", format(extent.From), format(extent.To), reason))
 	}
 	return notes
 }
