@@ -305,11 +305,11 @@ func TestDoctorChecksJoins(t *testing.T) {
 	p := startClinic(t)(t)
 	p.add("DCGM_FI_DEV_GPU_TEMP", 60, 0, "UUID", "GPU-1", "Hostname", "n1", "cluster", "a", "namespace", "ml", "pod", "p")
 	// The first series differs from the GPU in the node's name, and the second in the cluster.
-	p.add("kube_node_info", 1, 0, "node", "n1.example")
+	p.add("kube_node_info", 1, 0, "node", "n2.example")
 	p.add("kube_pod_labels", 1, 0, "cluster", "b", "namespace", "ml", "pod", "p")
 	p.add("slurm_job_info", 1, 0, "job_id", "1")
 	out := p.examine()
-	assert.Regexp(t, "kube_node_info matches no GPU.*n1.example.* such as n1", out)
+	assert.Regexp(t, "kube_node_info matches no GPU.*n2.example.* such as n1", out)
 	assert.Contains(t, out, "kube_pod_labels matches no GPU")
 	assert.NotContains(t, out, "slurm_job_info") // No GPU runs a job.
 
