@@ -14,6 +14,7 @@ const (
 	recordOwnership = "ownership" // Of a GPU: its ownership is known, but the current samples would not show that.
 	recordWithdrawn = "withdrawn" // Of a GPU.
 	recordLease     = "lease"     // Of a GPU: an owner that the exporter does not name, and when it was last confirmed.
+	recordDeleted   = "deleted"   // Of a GPU: a pod that its exporter still names; see hasLeft.
 	recordMark      = "mark"      // Of a node; see mark.
 	recordStray     = "stray"     // Of a node; see compareLabels.
 	recordUnlabeled = "unlabeled" // Likewise.
@@ -40,6 +41,9 @@ func (d *GPU) save(out *output.Writer) {
 	}
 	if d.Withdrawn {
 		out.Save(recordWithdrawn, 1)
+	}
+	for _, key := range d.deleted {
+		out.Save(recordDeleted, 1, "namespace", key.Namespace, "workload", key.Name)
 	}
 	for _, l := range d.Leases {
 		if l.basis != byExporter {
@@ -112,6 +116,11 @@ func (t *Tracker) Restore(devices []*inventory.Device, records output.Records, d
 		t.jobHosts[jobHostKey{r.Get("cluster"), workloadIn(r)}] = r.Time()
 	}
 	t.loadGPUs(records)
+	for _, r := range records[recordDeleted] {
+		if d := t.byID[r.Get("uuid")]; d != nil {
+			d.Leases = append(d.Leases, Lease{Owner: &Owner{Key: workloadIn(r)}, scheduled: true})
+		}
+	}
 	t.Run(devices, func(*GPU) bool { return false }, discard) // No state depends on which GPUs are omitted.
 	t.loadGPUs(records)
 }

@@ -133,7 +133,7 @@ type Holder struct {
 // findHolders sets the holders that the exporters name for a GPU. An owner that several scrapes report counts once.
 func (t *Tracker) findHolders(d *GPU) {
 	d.Holders = nil
-	d.Overruled = nil
+	d.Overruled, d.deleted = nil, nil
 	if !d.Reporting(t.step.Time) {
 		return
 	}
@@ -177,7 +177,11 @@ func (t *Tracker) hasLeft(d *GPU, key source.WorkloadKey) bool {
 	}
 	if !key.IsJob() { // A pod that is deleted is never listed as ended, but only lacks in the newer scrape.
 		l := d.lease(key)
-		return l != nil && l.scheduled && d.Host.asOf > d.SampleTime
+		isDeleted := l != nil && l.scheduled && d.Host.asOf > d.SampleTime
+		if isDeleted {
+			d.deleted = append(d.deleted, key)
+		}
+		return isDeleted
 	}
 	// If the scheduler gives no list of jobs, a job is known to have ended only if its node is idle. Descriptions are read
 	// ahead of the step, so they include a job that the exporter has seen before the scheduler.

@@ -82,7 +82,9 @@ func (d *Device) loadIdentity(r output.Record, step int64) {
 	}
 	d.SampleTime = step // It was reporting, unless a recordMissing says otherwise.
 	d.added = 0         // Unknown, unless LoadHistory finds that the GPU is new.
-	d.listedIn = d.Cluster
+	if d.Scheduler != "" {
+		d.listedIn = d.Cluster
+	}
 }
 
 func (d *Device) loadHealth(r output.Record, step int64) {

@@ -66,6 +66,7 @@ type identity struct {
 	Model, vendor, slot, Scheduler string
 	driver, serial                 string
 	ScrapeJob                      string  // It is not recorded.
+	site                           string  // Nor is this; see source.Step.SiteOf.
 	RatedPower                     float64 // In watts, or 0. It is not recorded either.
 }
 

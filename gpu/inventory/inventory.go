@@ -189,21 +189,29 @@ func (d *Device) addField(r *source.Row) {
 // identifyAll updates the labels of the GPUs. Their schedulers are found by their nodes, and have a say in their
 // clusters.
 func (t *Tracker) identifyAll() {
-	clusters := map[source.NodeKey]string{}
 	t.stated = t.stated[:0]
 	for _, d := range t.Devices {
 		id := d.identity
+		id.site = d.Cluster // A silent GPU may be in a cluster that is named after its site.
 		if r := d.identityRow(); r != nil && d.Reporting(t.step.Time) {
 			id = t.identityIn(r)
+			id.site = t.step.SiteOf(r)
 		}
 		t.stated = append(t.stated, id)
+	}
+	separateNamesakes(t.stated)
+
+	clusters, isOld := map[source.NodeKey]string{}, map[source.NodeKey]bool{}
+	for i, d := range t.Devices {
+		id := &t.stated[i]
 		cluster := id.Cluster
 		if cluster == "" && id.Node == d.Node {
 			cluster = d.Cluster
+			isOld[id.nodeKey()] = true
 		}
 		clusters[id.nodeKey()] = max(clusters[id.nodeKey()], cluster)
 	}
-	t.step.Resolve(clusters)
+	t.step.Resolve(clusters, isOld)
 	for i, d := range t.Devices {
 		id := t.stated[i]
 		id.Cluster = clusters[id.nodeKey()]
@@ -213,6 +221,25 @@ func (t *Tracker) identifyAll() {
 			d.Cluster = id.Cluster
 		}
 		d.isTwin = d.hasTwin(&t.step.Config)
+	}
+}
+
+// separateNamesakes makes the site the cluster of the nodes whose name is used at several sites. GPUs of different sites
+// then have the same index.
+func separateNamesakes(gpus []identity) {
+	type place struct{ node, index string }
+	siteAt := map[place]string{}
+	isShared := map[string]bool{}
+	for _, id := range gpus {
+		if at := (place{id.Node, id.Index}); id.site != "" {
+			siteAt[at] = cmp.Or(siteAt[at], id.site)
+			isShared[id.Node] = isShared[id.Node] || siteAt[at] != id.site
+		}
+	}
+	for i, id := range gpus {
+		if id.Cluster == "" && isShared[id.Node] {
+			gpus[i].Cluster = id.site
+		}
 	}
 }
 

@@ -36,17 +36,19 @@ func (f *feed) gpuCluster() string {
 
 // Resolve matches the schedulers with the nodes of the GPU inventory, and must follow each Advance. The keys of nodes
 // are as the exporters state them. Each value is the cluster that the node has so far. Resolve updates those values.
-func (s *Step) Resolve(nodes map[NodeKey]string) {
+// isOld has the unlabeled nodes that an earlier step has recorded.
+func (s *Step) Resolve(nodes map[NodeKey]string, isOld map[NodeKey]bool) {
 	stated := slices.SortedFunc(maps.Keys(nodes), func(a, b NodeKey) int {
 		return cmp.Or(strings.Compare(a.Node, b.Node), strings.Compare(a.Cluster, b.Cluster))
 	})
 	feeds := s.sortedFeeds()
-	mentions := findMentions(feeds, stated)
+	mentions := s.findMentions(feeds, stated)
 	schedulers := groupFeeds(stated, mentions)
+	forgetMovedNodes(schedulers, nodes)
 	for _, c := range schedulers {
 		c.findCluster(nodes)
 	}
-	s.nameClusters(schedulers, nodes)
+	s.nameClusters(schedulers, nodes, isOld)
 	for _, c := range schedulers {
 		for _, key := range c.nodes {
 			if key.Cluster == "" && c.cluster != "" {
@@ -124,6 +126,28 @@ func schedulerFeeds(mentions []mention) (feeds []*feed) {
 	return feeds
 }
 
+// forgetMovedNodes takes the name from a node that has joined the scheduler of another named cluster. A name belongs to
+// the scheduler that has most of its nodes.
+func forgetMovedNodes(schedulers []*scheduler, nodes map[NodeKey]string) {
+	most, owners := map[string]int{}, map[string]*scheduler{}
+	for _, c := range schedulers {
+		counts := map[string]int{}
+		for _, key := range c.nodes {
+			name := nodes[key]
+			if counts[name]++; name != "" && counts[name] > most[name] {
+				most[name], owners[name] = counts[name], c
+			}
+		}
+	}
+	for _, c := range owners {
+		for _, key := range c.nodes {
+			if key.Cluster == "" && owners[nodes[key]] != c {
+				nodes[key] = ""
+			}
+		}
+	}
+}
+
 // findCluster finds the cluster of the scheduler's nodes. A node without a label of its own keeps the name that it
 // was given, or else its runs and failures would be cut in two whenever another scheduler came or went.
 func (c *scheduler) findCluster(nodes map[NodeKey]string) {
@@ -139,20 +163,32 @@ func (c *scheduler) findCluster(nodes map[NodeKey]string) {
 	}
 }
 
-// nameClusters names the clusters of the schedulers that would otherwise have to share the unnamed one.
-func (s *Step) nameClusters(schedulers []*scheduler, nodes map[NodeKey]string) {
-	unnamed := slices.DeleteFunc(slices.Clone(schedulers), func(c *scheduler) bool { return !c.isUnnamed() })
-	if len(unnamed) < 2 {
+// nameClusters names the clusters of the schedulers that their GPUs' labels do not tell apart. A new name cuts runs and
+// failures in two, so the largest one that has been recorded without a name stays so.
+func (s *Step) nameClusters(schedulers []*scheduler, nodes map[NodeKey]string, isOld map[NodeKey]bool) {
+	var unlabeled []*scheduler
+	var eldest *scheduler
+	for _, c := range schedulers {
+		if slices.ContainsFunc(c.nodes, func(key NodeKey) bool { return key.Cluster == "" }) {
+			unlabeled = append(unlabeled, c)
+		}
+		wasRecorded := c.isUnnamed() && slices.ContainsFunc(c.nodes, func(key NodeKey) bool { return isOld[key] })
+		if wasRecorded && (eldest == nil || len(c.nodes) > len(eldest.nodes)) {
+			eldest = c
+		}
+	}
+	needsName := func(c *scheduler) bool { return c.isUnnamed() && c != eldest }
+	if len(unlabeled) < 2 || !slices.ContainsFunc(unlabeled, needsName) {
 		return
 	}
-	rivals := s.findRivals(unnamed)
-	owners := ownersOfSites(unnamed)
+	rivals := s.findRivals(unlabeled)
+	owners := ownersOfSites(unlabeled)
 	isTaken := map[string]bool{}
 	for _, name := range nodes {
 		isTaken[name] = true
 	}
-	for _, c := range unnamed {
-		if !slices.ContainsFunc(c.feeds, func(f *feed) bool { return rivals[f.scheduler] }) {
+	for _, c := range unlabeled {
+		if !needsName(c) || !slices.ContainsFunc(c.feeds, func(f *feed) bool { return rivals[f.scheduler] }) {
 			continue
 		}
 		name := c.label
@@ -169,19 +205,20 @@ func (s *Step) nameClusters(schedulers []*scheduler, nodes map[NodeKey]string) {
 // findRivals returns the kinds of which there is evidently more than one scheduler. Having no GPU node in common does
 // not show that, because one exporter may be split into shards. But shards are at one site, make no complete lists, and
 // never run the same workload.
-func (s *Step) findRivals(unnamed []*scheduler) map[string]bool {
+func (s *Step) findRivals(schedulers []*scheduler) map[string]bool {
 	rivals := map[string]bool{}
 	firsts := map[string]*feed{} // By kind.
-	for _, c := range unnamed {
+	isAsked := map[*scheduler]bool{}
+	for _, c := range schedulers {
+		isAsked[c] = true
 		for _, f := range c.feeds {
 			// With one kind of facts alone, the labels of a node or a pod look like those of a site.
-			if isWhole := f.listTime != 0 || (f.listsNodes && f.runsWorkloads); !isWhole {
+			if isWhole := f.listTime != 0 || (f.listsNodes && f.runsWorkloads); !isWhole && f.cluster == "" {
 				continue
 			}
 			first := cmp.Or(firsts[f.scheduler], f)
 			firsts[f.scheduler] = first
-			isElsewhere := first.cluster != f.cluster || first.site != f.site
-			if first.partOf != c && (isElsewhere || f.listTime != 0) {
+			if first.partOf != c && (f.isElsewhereThan(first) || f.listTime != 0) {
 				rivals[f.scheduler] = true
 			}
 		}
@@ -189,7 +226,7 @@ func (s *Step) findRivals(unnamed []*scheduler) map[string]bool {
 	for _, rows := range s.Running {
 		var runner *scheduler
 		for _, r := range rows {
-			if c := r.feed.partOf; c.isUnnamed() {
+			if c := r.feed.partOf; isAsked[c] {
 				if runner = cmp.Or(runner, c); c != runner {
 					rivals[r.feed.scheduler] = true
 				}

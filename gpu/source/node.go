@@ -88,14 +88,14 @@ const maxMentions = 64
 
 // findMentions matches the names in the feeds with some nodes. Of the names that one scrape job has for a node, only
 // the closest counts: next to n1, n1.example.com is another node. If two are equally close, neither counts.
-func findMentions(feeds []*feed, nodes []NodeKey) map[NodeKey][]mention {
+func (s *Step) findMentions(feeds []*feed, nodes []NodeKey) map[NodeKey][]mention {
 	index := newNodeIndex(nodes)
 	all := make(map[NodeKey][]mention, len(nodes))
 	for _, f := range feeds {
 		for _, name := range slices.Sorted(maps.Keys(f.nodes)) { // The order decides which are beyond maxMentions.
 			found, like := index.find(NodeKey{f.cluster, name})
 			for _, key := range found {
-				if len(all[key]) < maxMentions {
+				if len(all[key]) < maxMentions && !s.isAtOtherSite(f, key.Cluster) {
 					all[key] = append(all[key], mention{f, name, like})
 				}
 			}

@@ -31,7 +31,7 @@ type Row struct {
 type LabelSet struct {
 	key    string // Identifies and orders the label sets of a schema.
 	labels []labels.Label
-	others []labels.Label // See Schema.keepsOthers.
+	others []labels.Label // See Schema.keepsOthers and keepCommon.
 
 	ID        string // The GPU's ID. Empty if the series belongs to none, or does not say to which.
 	idIsPlace bool   // The GPU has no usable UUID or serial number; see Row.Place.

@@ -192,13 +192,20 @@ func (s *Schema) appendKey(dst []byte, ls rules.LabelReader) []byte {
 		return dst
 	}
 	dst = append(append(dst, keySeparator...), keySeparator...) // A label without a name precedes the others.
-	ls.Range(func(l labels.Label) {
-		if _, isNamed := slices.BinarySearch(s.Names, l.Name); !isNamed && l.Name != model.MetricNameLabel {
-			dst = append(append(dst, l.Name...), keySeparator...)
-			dst = append(append(dst, l.Value...), keySeparator...)
-		}
+	s.rangeOthers(ls, func(l labels.Label) {
+		dst = append(append(dst, l.Name...), keySeparator...)
+		dst = append(append(dst, l.Value...), keySeparator...)
 	})
 	return dst
+}
+
+// rangeOthers calls f with each label of a series that the schema does not name.
+func (s *Schema) rangeOthers(ls rules.LabelReader, f func(labels.Label)) {
+	ls.Range(func(l labels.Label) {
+		if _, isNamed := slices.BinarySearch(s.Names, l.Name); !isNamed && l.Name != model.MetricNameLabel {
+			f(l)
+		}
+	})
 }
 
 // newLabelSet parses a key that appendKey has built. The labels share the memory of the set's key.

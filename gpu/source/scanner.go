@@ -349,13 +349,16 @@ func (t *table) labelSet(id uint64, ls rules.LabelReader) *LabelSet {
 		return set
 	}
 	c.key = t.read.Schema.appendKey(c.key[:0], ls)
-	set := c.byKey[string(c.key)]
-	if set == nil {
+	set, exists := c.byKey[string(c.key)]
+	if !exists {
 		set = newLabelSet(c.key)
 		// The row is temporary: identify stores the GPU and partition in the label set.
 		r := Row{LabelSet: set, Read: t.read}
 		r.identify(t.cfg)
 		c.byKey[set.key] = set
+	}
+	if len(t.read.Presence) > 0 && set.First(t.cfg.ClusterLabels) == "" {
+		set.keepCommon(ls, t.read.Schema, !exists)
 	}
 	t.newIDs[id] = set
 	return set

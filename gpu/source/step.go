@@ -29,6 +29,7 @@ type Step struct {
 
 	targets map[instanceKey][]*Row
 	feeds   map[feedKey]*feed
+	sites   map[labels.Label]bool // See findSites.
 
 	// Resolve sets these.
 	gpuNodes       nodeIndex
@@ -100,7 +101,9 @@ func (s *Step) Advance(at int64, in *Input, observeGPU func(*Row)) {
 
 	s.updateFeeds(facts)
 	s.assignFeeds(nonFacts)
-	for _, f := range s.sortedFeeds() {
+	feeds := s.sortedFeeds()
+	s.sites = findSites(feeds)
+	for _, f := range feeds {
 		f.gpuNodes, f.partOf = nil, nil
 		for i := range f.rows {
 			f.rows[i].IsLastKnown = f.currentUntil() < s.Time
