@@ -73,8 +73,8 @@ func TestSeriesBeginAndEndTogether(t *testing.T) {
 	}
 }
 
-// A series that one replica alone has seen cannot tell whether the other was down, and its neighbors cannot tell that it
-// exists. It must cause no flaw beyond its own life. docs/design/deduplication.md publishes the logged counts.
+// A series that one replica alone has seen cannot tell whether the other was down, and its neighbors cannot tell that
+// it exists. It must cause no flaw beyond its own life. docs/design/deduplication.md publishes the logged counts.
 func TestBriefLivesHarmOnlyTheirOwnTime(t *testing.T) {
 	changes, counts := 0, map[string]int{}
 	for seed := range max(250, seeds()) {

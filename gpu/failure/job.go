@@ -156,8 +156,8 @@ func (t *Tracker) updateBlocks(in Input) {
 	maps.DeleteFunc(t.blocks, func(_ blockKey, b block) bool { return t.step.Since(b.seen) > faultMemory })
 }
 
-// noteEndedJobs marks the silence of a node whose job ends on its other nodes, although it was at work on this one until
-// the last sample. A job seldom waits for a dead node until the silence is long.
+// noteEndedJobs marks the silence of a node whose job ends on its other nodes, although it was at work on this one
+// until the last sample. A job seldom waits for a dead node until the silence is long.
 func (t *Tracker) noteEndedJobs(in Input, threats map[allocation.Job][]threat) {
 	for _, d := range in.Allocation.GPUs {
 		for _, l := range d.LastLeases {

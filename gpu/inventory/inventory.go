@@ -224,8 +224,8 @@ func (t *Tracker) identifyAll() {
 	}
 }
 
-// separateNamesakes makes the site the cluster of the nodes whose name is used at several sites. GPUs of different sites
-// then have the same index.
+// separateNamesakes makes the site the cluster of the nodes whose name is used at several sites. GPUs of different
+// sites then have the same index.
 func separateNamesakes(gpus []identity) {
 	type place struct{ node, index string }
 	siteAt := map[place]string{}
