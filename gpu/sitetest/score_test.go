@@ -89,8 +89,6 @@ func (s *score) excuseMissed(f site.Failure) string {
 		return "only slurmd was down"
 	case s.isBlind && isOnlySilence && !f.HasWitness:
 		return "no sign but silence"
-	case s.isBlind && isOnlySilence && f.Unnoticed < 5*minute:
-		return "job was ended within five minutes"
 	}
 	return ""
 }
