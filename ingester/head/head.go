@@ -190,7 +190,7 @@ func (h *Head) FilesBefore(t int64) (n int) {
 func (h *Head) NumSeries() uint64 { return uint64(h.index.numSeries.Load()) }
 
 // NumLabelNames returns the number of distinct label names in the head, other than that of the metric name.
-func (h *Head) NumLabelNames() int { return int(h.index.numNames.Load()) }
+func (h *Head) NumLabelNames() int { return int(h.index.postings.numNames.Load()) }
 
 // HasLabelName reports whether NumLabelNames counts the given name.
 func (h *Head) HasLabelName(name string) bool { return h.index.hasLabelName(name) }

@@ -2,7 +2,6 @@ package head
 
 import (
 	"cmp"
-	"context"
 	"iter"
 	"slices"
 	"strings"
@@ -10,8 +9,6 @@ import (
 	"sync/atomic"
 
 	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/storage"
-	"github.com/prometheus/prometheus/tsdb/index"
 
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/source"
@@ -31,9 +28,8 @@ type seriesIndex struct {
 	// These can be read without mu.
 	series    idTable[Series]
 	setsByID  idTable[labelSet]
-	postings  *index.MemPostings // Maps labels to set IDs. It may still list sets that have been removed.
+	postings  postings // It may still list sets that have been removed.
 	numSeries atomic.Int64
-	numNames  atomic.Int64 // The label names in the postings.
 
 	mu      sync.RWMutex // Guards the fields below, and the lists of series in sets and metrics.
 	sets    *source.SetTable[*labelSet]
@@ -41,10 +37,8 @@ type seriesIndex struct {
 	lastID  struct{ series, set, metric uint64 }
 
 	// Buffers for addSet.
-	list    []labels.Label
-	hasher  encoding.Hasher
-	symbols *labels.SymbolTable // Nil until needed.
-	builder labels.ScratchBuilder
+	list   []labels.Label
+	hasher encoding.Hasher
 }
 
 // labelSet holds the labels of some series, without the metric name.
@@ -100,7 +94,7 @@ func (m *metric) makeColumn(n int) []*Series {
 func newSeriesIndex(onSeries func(*Series, int, int, MetricSize)) *seriesIndex {
 	return &seriesIndex{
 		onSeries: onSeries,
-		postings: index.NewMemPostings(),
+		postings: postings{byName: map[string]*labelValues{}},
 		sets:     source.NewSetTable[*labelSet](),
 		metrics:  map[string]*metric{},
 	}
@@ -214,9 +208,6 @@ func (x *seriesIndex) addMetric(id uint64, name string) *metric {
 	return m
 }
 
-// maxScratchSymbols bounds seriesIndex.symbols, which exists only because the postings take labels.Labels.
-const maxScratchSymbols = 1024
-
 // addSet adds a label set with a copy of key. The caller must hold mu.
 func (x *seriesIndex) addSet(id uint64, key source.SetKey) *labelSet {
 	set := &labelSet{LabelSet: source.NewLabelSet(key), id: id}
@@ -225,42 +216,20 @@ func (x *seriesIndex) addSet(id uint64, key source.SetKey) *labelSet {
 	x.sets.Add(set)
 	x.setsByID.add(id, set)
 
-	if x.symbols == nil || x.symbols.Len() > maxScratchSymbols {
-		x.symbols = labels.NewSymbolTable()
-		x.builder.SetSymbolTable(x.symbols)
-	}
-	x.builder.Reset()
-	x.builder.SetUnsafeAdd(true) // Copy the strings, or a value that outlives the set would retain all of its labels.
-	for _, l := range x.list {
-		x.builder.Add(l.Name, l.Value)
-		switch {
-		case x.hasLabel(l):
-		case x.hasLabelName(l.Name):
-			set.postingsBytes += labelValueBytes
-		default:
-			set.postingsBytes += labelValueBytes + labelNameBytes
-			set.newNames++
-			x.numNames.Add(1)
-		}
-	}
-	x.postings.Add(storage.SeriesRef(id), x.builder.Labels())
+	newValues, newNames := x.postings.add(id, x.list)
+	set.postingsBytes = uint32(newValues*labelValueBytes + newNames*labelNameBytes)
+	set.newNames = uint16(newNames)
 	return set
 }
 
 // The approximate memory that the postings need for a new value or name of a label. That is far more than the text: a
-// series with 250 label names of its own has 3 kB of labels, but takes 180 kB.
+// series with 250 label names of its own has 3 kB of labels, but is charged 180 kB.
 const (
 	labelValueBytes = 128
 	labelNameBytes  = 600
 )
 
-func (x *seriesIndex) hasLabel(l labels.Label) bool {
-	return x.postings.Postings(context.Background(), l.Name, l.Value).Next()
-}
-
-func (x *seriesIndex) hasLabelName(name string) bool {
-	return len(x.postings.LabelValues(context.Background(), name, &storage.LabelHints{Limit: 1})) > 0
-}
+func (x *seriesIndex) hasLabelName(name string) bool { return len(x.postings.values(name)) > 0 }
 
 // addSeries adds a series that does not exist. The caller must hold mu.
 func (x *seriesIndex) addSeries(id uint64, set *labelSet, m *metric) *Series {
@@ -330,25 +299,18 @@ func (x *seriesIndex) finishRemoval(r *removal) {
 		x.compactColumn(m)
 	}
 
-	ids := make(map[storage.SeriesRef]struct{}, len(r.sets))
-	affected := map[labels.Label]struct{}{}
+	affected := map[string]map[string]struct{}{}
 	var list []labels.Label
 	for _, set := range r.sets {
-		ids[storage.SeriesRef(set.id)] = struct{}{}
 		list = set.Append(list[:0])
 		for _, l := range list {
-			if _, ok := affected[l]; !ok { // The postings retain the strings of the labels that remain.
-				affected[labels.Label{Name: strings.Clone(l.Name), Value: strings.Clone(l.Value)}] = struct{}{}
+			if affected[l.Name] == nil {
+				affected[l.Name] = map[string]struct{}{}
 			}
+			affected[l.Name][l.Value] = struct{}{}
 		}
 	}
-	x.postings.Delete(ids, affected)
-
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	x.numNames.Store(int64(len(x.postings.LabelNames())))
-	x.symbols = nil // The table may have the labels of removed sets.
-	x.builder = labels.ScratchBuilder{}
+	x.postings.prune(affected, func(id uint64) bool { return x.setsByID.get(id) != nil })
 }
 
 // compactColumn drops the removed series from m.series. It filters without the lock: a request takes the lock for each

@@ -115,8 +115,8 @@ func (v *View) allValues(ctx context.Context, name string) (values []string, _ e
 		return values, nil
 	}
 	q := &query{ctx: ctx, index: x, allMetrics: true}
-	for _, value := range x.postings.LabelValues(ctx, name, nil) {
-		if err := addIfAny(value, q.byRow(x.postings.Postings(ctx, name, value))); err != nil {
+	for _, l := range x.postings.values(name) {
+		if err := addIfAny(l.value, q.byRow(x.postings.withValues(ctx, name, l.value))); err != nil {
 			return nil, err
 		}
 	}
@@ -257,7 +257,7 @@ func (q *query) passes(name source.Name) bool {
 
 // candidateRows returns the IDs of a superset of the label sets that satisfy the filters.
 func (q *query) candidateRows() index.Postings {
-	postings := q.index.postings
+	postings := &q.index.postings
 	var listed, patterns []*labels.Matcher
 	for _, f := range q.filters {
 		switch m := f.matcher; {
@@ -272,11 +272,11 @@ func (q *query) candidateRows() index.Postings {
 	// Postings can be read only once, so each use needs a new lookup.
 	lookUpListed := func() index.Postings {
 		if len(listed) == 0 {
-			return postings.All()
+			return postings.all(q.ctx)
 		}
 		var lists []index.Postings
 		for _, m := range listed {
-			lists = append(lists, postings.Postings(q.ctx, m.Name, series.PossibleValues(m)...))
+			lists = append(lists, postings.withValues(q.ctx, m.Name, series.PossibleValues(m)...))
 		}
 		return index.Intersect(lists...)
 	}
@@ -288,7 +288,7 @@ func (q *query) candidateRows() index.Postings {
 	}
 	lists := []index.Postings{lookUpListed()}
 	for _, m := range patterns {
-		lists = append(lists, postings.PostingsForLabelMatching(q.ctx, m.Name, m.Matches))
+		lists = append(lists, postings.matching(q.ctx, m))
 	}
 	return index.Intersect(lists...)
 }
