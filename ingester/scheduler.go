@@ -81,8 +81,8 @@ func (s *scheduler) triggerWork() {
 	if horizon := s.cutHorizon(stats); stats.Times.Min >= horizon {
 		s.noteCut(horizon, now)
 	}
-	if s.cutDue(stats, now) {
-		s.startWork("cut", &s.cutting, s.cutDueBlocks)
+	if stats.Unverified || s.cutDue(stats, now) {
+		s.startWork("cut", &s.cutting, s.verifyAndCut)
 	}
 }
 
@@ -226,6 +226,14 @@ func (s *scheduler) cutDue(stats head.Stats, now int64) bool {
 	rangeEnded := horizon > s.cutTo.Load()
 	overdue := now-s.cutAt.Load() >= s.cfg.BlockDuration.Milliseconds()
 	return rangeEnded || overdue || s.db.FilesBefore(horizon) >= lateFilesPerCut
+}
+
+// verifyAndCut verifies the chunk files even if no cut is due, so that a loss is reported soon after a start.
+func (s *scheduler) verifyAndCut(ctx context.Context) error {
+	if err := s.db.Verify(ctx); err != nil {
+		return err
+	}
+	return s.cutDueBlocks(ctx)
 }
 
 // cutDueBlocks cuts the samples before the horizon until none are due.

@@ -35,8 +35,7 @@ func (h *Head) repairIfSuspect(ctx context.Context) error {
 	if !suspect {
 		return nil
 	}
-	_, err := h.dropDamagedPages(ctx)
-	return err
+	return h.dropDamagedPages(ctx)
 }
 
 // checkpoint is Checkpoint without the repair. The caller must hold checkpointMu.

@@ -73,6 +73,11 @@ func (f *chunkFile) readPage(p page) (data pageData, intact bool) {
 	return data, intact
 }
 
+func (f *chunkFile) isDamaged(p page) bool {
+	_, intact := f.readPage(p)
+	return !intact
+}
+
 // guardRead returns the result of verify, which reads a memory-mapped file, or false if that faults.
 func guardRead(verify func() bool) (intact bool) {
 	// A bad sector, or a file that was truncated after it was mapped, would otherwise kill the process with SIGBUS.
@@ -174,24 +179,21 @@ func (h *Head) mapFile(f *chunkFile) error {
 
 // dropDamagedPages reads all chunk files, and reports and forgets their damaged pages. The caller must hold
 // checkpointMu.
-func (h *Head) dropDamagedPages(ctx context.Context) (found bool, _ error) {
+func (h *Head) dropDamagedPages(ctx context.Context) error {
 	// checkpointMu suffices to read h.files. Readers share the slice, so change a copy.
 	files := slices.Clone(h.files)
+	found := false
 	for i, f := range files {
 		if err := ctx.Err(); err != nil {
-			return false, err
+			return err
 		}
-		isDamaged := func(p page) bool {
-			_, intact := f.readPage(p)
-			return !intact
-		}
-		if !slices.ContainsFunc(f.pages, isDamaged) {
+		if !slices.ContainsFunc(f.pages, f.isDamaged) {
 			continue
 		}
 		repaired := *f
-		repaired.pages = slices.DeleteFunc(slices.Clone(f.pages), isDamaged)
+		repaired.pages = slices.DeleteFunc(slices.Clone(f.pages), f.isDamaged)
 		if err := h.opts.OnDamage(Damage{Path: h.fs.path(f.number, kindChunks), Lost: f.times()}); err != nil {
-			return false, err
+			return err
 		}
 		files[i] = &repaired
 		found = true
@@ -212,7 +214,7 @@ func (h *Head) dropDamagedPages(ctx context.Context) (found bool, _ error) {
 			h.repairs++
 		}
 	})
-	return found, nil
+	return nil
 }
 
 // chunkFileWriter writes a chunkFile.

@@ -32,6 +32,9 @@ func (h *Head) Cut(ctx context.Context, opts CutOptions) error {
 	if err := h.LoadBlocks(); err != nil { // Write no more blocks if the last block cannot be opened.
 		return err
 	}
+	if err := h.verify(ctx); err != nil { // The cut may delete a file whose damage nobody has met.
+		return err
+	}
 	files, err := h.prepareCut(ctx, opts.Before)
 	if err != nil {
 		return err

@@ -350,20 +350,20 @@ func (h *history) damage() {
 		names[s.ID()] = nameOfSeries(s)
 	}
 	how := pick(h.rng, "flip", "zero", "truncate", "delete")
-	h.damagedWhileOpen = kind == "chunks" && oneIn(h.rng, 2)
-	if !h.damagedWhileOpen {
+	if staysOpen := kind == "chunks" && oneIn(h.rng, 2); !staysOpen {
 		if oneIn(h.rng, 2) {
 			h.kill()
 		}
 		h.stop()
 	}
+	h.chunksDamaged = kind == "chunks" // Open does not read all pages, so reads can fail in either case.
 
 	path := pick(h.rng, paths...)
 	data, err := os.ReadFile(path)
 	require.NoError(h.t, err)
 	hit := damageFile(h.t, h.rng, how, path, data)
 	h.t.Logf("%s %s from %d to %d of %d, open: %t",
-		how, strings.TrimPrefix(path, h.dir), hit.from, hit.to, len(data), h.damagedWhileOpen)
+		how, strings.TrimPrefix(path, h.dir), hit.from, hit.to, len(data), h.head != nil)
 	// Only WALs and chunk files may lose samples. The others hold none, or have a second copy.
 	switch kind {
 	case "committed": // Without its summary, a log that had no samples when it was killed looks like an emptied one.

@@ -115,6 +115,11 @@ type Head struct {
 	repairs uint64   // See View.Repairs.
 	walErr  error    // See Err.
 
+	// unverified has the chunk files that Open has found, until Verify has read them.
+	//
+	// INVARIANT: None of them has been dropped, because a cut verifies them first.
+	unverified []*chunkFile
+
 	closingWAL     *wal // The previous WAL, until it has been synced or walErr is set.
 	lastCheckpoint uint32
 	earlierWALs    map[uint32]uint64 // Inventory.Records, without the current WAL.
@@ -146,7 +151,8 @@ type Stats struct {
 	Changed bool
 	// NeedsRepair is set if appends or reads are failing, and a checkpoint would help.
 	NeedsRepair bool
-	Files       int // The number of chunk files.
+	Unverified  bool // Verify has files to read.
+	Files       int  // The number of chunk files.
 	Blocks      int
 }
 
@@ -161,6 +167,7 @@ func (h *Head) Stats() Stats {
 		BufferedBytes: h.earlier.bytes + h.recent.bytes,
 		Changed:       h.changed,
 		NeedsRepair:   h.suspect || h.walErr != nil,
+		Unverified:    len(h.unverified) > 0,
 		Blocks:        len(h.blocks),
 	}
 }

@@ -38,13 +38,13 @@ type history struct {
 	inSync         bool     // meanwhile runs inside a sync of the WAL, which this goroutine cannot also wait for.
 	cutInterrupted bool     // Samples may have been left in two places.
 
-	faults           []fault // The faults that have yet to strike, in order.
-	failures         int     // The number of injected errors since the last repair.
-	fullSteps        int     // For how many steps the disk stays full.
-	crashed          image   // What the next process will find. The current one can do nothing once it is set.
-	hostCrashed      bool
-	inventory        head.Inventory // As of the last completed step.
-	damagedWhileOpen bool
+	faults        []fault // The faults that have yet to strike, in order.
+	failures      int     // The number of injected errors since the last repair.
+	fullSteps     int     // For how many steps the disk stays full.
+	crashed       image   // What the next process will find. The current one can do nothing once it is set.
+	hostCrashed   bool
+	inventory     head.Inventory // As of the last completed step.
+	chunksDamaged bool
 
 	disk       durability
 	ops        []string
@@ -142,7 +142,7 @@ func (h *history) succeeded(err error) bool {
 	switch {
 	case errors.Is(err, errInjected):
 		require.True(h.t, h.failures > 0 || h.crashed != nil, "an error has outlasted the repair: %v", err)
-	case err != nil && h.damagedWhileOpen:
+	case err != nil && h.chunksDamaged:
 		require.ErrorContains(h.t, err, "is corrupt at offset")
 	default:
 		require.NoError(h.t, err)
@@ -180,6 +180,9 @@ func (h *history) open() {
 		}
 		var err error
 		h.head, err = head.Open(h.t.Context(), h.dir, opts)
+		if err != nil {
+			require.ErrorIs(h.t, err, errInjected, "a damaged page must not keep the head from opening")
+		}
 		if !h.succeeded(err) || h.crashed != nil {
 			h.fullSteps = 0
 			h.stop()

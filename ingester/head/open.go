@@ -16,8 +16,8 @@ import (
 // Dir cannot be attributed to their series then. Open succeeds once the caller has moved Dir away.
 var ErrUnrecoverable = errors.New("both copies of the head checkpoint are missing or damaged")
 
-// Open loads or creates the head in dir, and opens the TSDB blocks there. It reads every byte of the head, and passes
-// any damage to opts.OnDamage. No other head may be using dir.
+// Open loads or creates the head in dir, and opens the TSDB blocks there. It passes any damage to opts.OnDamage, but
+// leaves most of the chunk files to [Head.Verify]. No other head may be using dir.
 func Open(ctx context.Context, dir string, opts Options) (*Head, error) {
 	if opts.ChunkRange <= 0 {
 		return nil, fmt.Errorf("chunk range must be positive, got %d ms", opts.ChunkRange)
@@ -83,8 +83,8 @@ func (h *Head) load(ctx context.Context) error {
 			return fmt.Errorf("load head checkpoint %d: %w", checkpoint, err)
 		}
 	}
-	lostPages, err := h.dropDamagedPages(ctx)
-	if err != nil {
+	h.unverified = h.files
+	if err := h.withRepair(ctx, h.checkFileEnds); err != nil {
 		return err
 	}
 	// The blocks are not loaded yet, which saves the replay from searching them. The WAL has only samples that were not in
@@ -94,7 +94,7 @@ func (h *Head) load(ctx context.Context) error {
 	// wals is sorted, so lastWAL ends up as the highest number in use, or 0 in a new directory.
 	for _, number := range wals {
 		lastWAL = number
-		if err := r.replayWAL(ctx, number); err != nil {
+		if err := h.withRepair(ctx, func() error { return r.replayWAL(ctx, number) }); err != nil {
 			return err
 		}
 	}
@@ -104,8 +104,12 @@ func (h *Head) load(ctx context.Context) error {
 		return err
 	}
 	// Removals are not logged, so the replay may have restored series whose samples have all been cut.
-	const keepNone = math.MaxInt64
-	if _, err := h.removeEmptySeries(keepNone); err != nil {
+	removeEmpty := func() error {
+		const keepNone = math.MaxInt64
+		_, err := h.removeEmptySeries(keepNone)
+		return err
+	}
+	if err := h.withRepair(ctx, removeEmpty); err != nil {
 		return err
 	}
 
@@ -117,7 +121,7 @@ func (h *Head) load(ctx context.Context) error {
 		h.walErr = err
 		return nil
 	}
-	if !r.damaged && !lostPages {
+	if !r.damaged && h.repairs == 0 {
 		return nil
 	}
 	// A checkpoint restores the second copies, and keeps the damage from being reported again. The head works even if this

@@ -22,7 +22,8 @@ import (
 type replayer struct {
 	head       *Head
 	checkpoint uint32
-	app        Appender // Stores samples without logging them.
+	app        Appender      // Stores the samples of the checkpoint without logging them.
+	storer     *sampleStorer // Stores those of the log that is being read.
 	damaged    bool
 
 	// These resolve the IDs in the files. Removals are not logged, so whatever was removed and created again since the
@@ -33,6 +34,7 @@ type replayer struct {
 
 	current  *Series // The series of the last tagSeries entry, to which a tagState entry applies.
 	complete bool    // The checkpoint's last entry has been read.
+	aliased  bool    // A series has two IDs.
 	unsorted bool    // Series were defined out of order, because the first log lacked some.
 
 	// Buffers.
@@ -254,6 +256,7 @@ func (r *replayer) defineSeries(id, setID, metricID uint64) *Series {
 		// search again.
 		s.freeUntil = math.MaxInt64
 	}
+	r.aliased = r.aliased || s.id != id
 	r.series.add(id, s)
 	return s
 }
@@ -349,7 +352,7 @@ func (r *replayer) replayWAL(ctx context.Context, number uint32) error {
 			// The nonce starts each record, which lets the reader find the next record after damage.
 			reader.nonce = summary.nonce
 		}
-		if err := reader.readLog(ctx, fs, path); err != nil {
+		if err := r.replayLog(ctx, &reader, path); err != nil {
 			return err
 		}
 		damage := Damage{Path: path, Bytes: reader.skipped + reader.trailing, Lost: emptyRange()}
@@ -373,6 +376,15 @@ func (r *replayer) replayWAL(ctx context.Context, number uint32) error {
 	}
 	r.head.earlierWALs[number] = contents.records
 	return nil
+}
+
+// replayLog returns once the samples of the log have been stored.
+func (r *replayer) replayLog(ctx context.Context, reader *logReader, path string) error {
+	r.storer = startStorer(ctx, r.head)
+	readErr := reader.readLog(ctx, r.head.fs, path)
+	added, storeErr := r.storer.finish()
+	r.app.added.add(added)
+	return errors.Join(readErr, storeErr)
 }
 
 // readSummary returns nil if the summary of a WAL is missing or damaged. torn is set if an interrupted overwrite
@@ -422,11 +434,11 @@ func (r *replayer) applyRecord(payload []byte, contents *walContents) error {
 			}
 			return nil
 		}
-		_, _, err := r.app.store(s, sample)
-		if _, conflict := errors.AsType[*ConflictError](err); conflict {
-			return nil // The second value was accepted after damage had lost the first. Either will do.
+		if r.aliased { // Otherwise the IDs are equal, and reading s would only be a cache miss.
+			id = s.id
 		}
-		return err
+		r.storer.add(id, s, sample)
+		return nil
 	})
 }
 
