@@ -56,8 +56,9 @@ const ballastSize = 128 << 20
 
 // fakeStore keeps the timestamps of two metrics in files, and answers every query with a count of them. It rejects its
 // first write with 503. Its faults are "drop", which loses a sample of each write of checkedMetric, "drop-written",
-// which does so for writtenMetric, and "forget", which loses everything in a restart. It ignores remote write 2.0,
-// unless "v2" makes it accept that version, or "strict" makes it reject it.
+// which does so for writtenMetric, "forget", which loses everything in a restart, and "alter", with which a restart
+// changes all results but counts. It ignores remote write 2.0, unless "v2" makes it accept that version, or "strict"
+// makes it reject it.
 type fakeStore struct {
 	dir    string
 	faults []string
@@ -156,6 +157,9 @@ func (s *fakeStore) count(r *http.Request) (n int) {
 		return 0
 	}
 	match := countQuery.FindStringSubmatch(r.FormValue("query"))
+	if match == nil && slices.Contains(s.faults, "alter") {
+		return os.Getpid()
+	}
 	if match == nil {
 		return 1
 	}
@@ -506,7 +510,19 @@ func TestCommands(t *testing.T) {
 		},
 		"site": {
 			[]string{"site", "--nodes=1", "--duration=2m", "--settle=0s", "--min-cpu=0", store("varve")},
-			[]string{"Query CPU, ms: workloads, memory", "Failed writes | 0"},
+			[]string{"Query CPU, ms: workloads, memory", "Samples lost per series after SIGTERM | 0", "Failed writes | 0"},
+		},
+		"GPUs through a cut": {
+			[]string{
+				"site", "--gpus=8", "--settle=0s", "--min-cpu=0", store("varve,arg=--ingester.maintenance-interval=200ms"),
+			},
+			[]string{
+				"Active series | 2352", "Cut and upload, CPU s per million active series", "Failed queries during the cut | 0",
+			},
+		},
+		"distributor of a site": {
+			smallSite("--gpus=8", store("varve-cluster,arg=--shutdown-delay=0s")),
+			[]string{"Distributor's live heap, B per active series"},
 		},
 		"live site": {
 			[]string{
@@ -668,7 +684,7 @@ func TestLoad(t *testing.T) {
 	active := map[string]int{}
 	ended := 0
 	for round := range l.rounds(f.Duration) {
-		for i := range l.requestsIn(round) {
+		for i := range l.requestsPerRound() {
 			req, err := decodeRequest(s.request(round, i))
 			require.NoError(t, err)
 			for _, ts := range req.Timeseries {
@@ -721,12 +737,13 @@ func TestLoadOfHistogramsWithUniqueLabels(t *testing.T) {
 
 func TestSiteScattersEachScrapeOverAllQueues(t *testing.T) {
 	c := siteCommand{Nodes: 1, Duration: time.Minute, Interval: time.Minute, Queues: 8, Senders: 4}
-	l, err := c.newLoad(t.Context(), time.Date(2024, 1, 20, 12, 0, 0, 0, time.UTC))
+	l, err := c.newLoad(time.Date(2024, 1, 20, 12, 0, 0, 0, time.UTC))
 	require.NoError(t, err)
-	require.Equal(t, 2*c.Queues, l.requestsIn(0))
+	l.site.scrape(0)
+	require.Equal(t, 2*c.Queues, l.requestsPerRound())
 	s := l.newStream(endpoint{}).senders[0]
 	seen := map[string]bool{}
-	for i := range l.requestsIn(0) {
+	for i := range l.requestsPerRound() {
 		req, err := decodeRequest(s.request(0, i))
 		require.NoError(t, err)
 		scrapes := map[int64]bool{}
@@ -748,7 +765,7 @@ func BenchmarkLoad(b *testing.B) {
 	require.NoError(b, err)
 	s := l.newStream(endpoint{}).senders[0]
 	for i := 0; b.Loop(); i++ {
-		s.request(1, i%l.requestsIn(1))
+		s.request(1, i%l.requestsPerRound())
 	}
 	b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N*f.Batch), "ns/sample")
 }

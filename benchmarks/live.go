@@ -122,7 +122,7 @@ func (r *liveRunner) now() time.Time { return time.Now().Add(r.skew) }
 
 func (r *liveRunner) newLoad() (*load, error) {
 	flags := loadFlags{HA: true, Interval: r.Interval, Batch: 2000, Tenants: 1}
-	l := &load{loadFlags: flags, nodes: r.Nodes, nodeSize: gpusPerNode, replicas: haPair, recorded: &recording{}}
+	l := &load{loadFlags: flags, nodes: r.Nodes, nodeSize: gpusPerNode, replicas: haPair, site: &sitePair{}}
 	l.start = r.now().Add(-r.Backlog).Truncate(r.Interval).UnixMilli()
 	site, err := newSite(l)
 	if err != nil {
@@ -140,15 +140,11 @@ func (r *liveRunner) newLoad() (*load, error) {
 }
 
 func (r *liveRunner) runSite(ctx context.Context) error {
-	kill := func() error {
-		r.store.kill()
-		return nil
-	}
 	for _, step := range []func(context.Context) error{
 		r.sendBacklog,
 		r.runLive,
 		r.checkStored,
-		func(ctx context.Context) error { return r.restartAndCatchUp(ctx, "SIGKILL", kill) },
+		func(ctx context.Context) error { return r.restartAndCatchUp(ctx, "SIGKILL", r.kill) },
 		func(ctx context.Context) error { return r.restartAndCatchUp(ctx, "SIGTERM", r.store.stop) },
 	} {
 		if err := step(ctx); err != nil {
@@ -184,7 +180,7 @@ func (r *liveRunner) sendRound(ctx context.Context) error {
 		r.samples += f.writer.samples
 	}
 	if s.round == 0 {
-		s.recorded.series = r.samples
+		s.site.series = r.samples
 	}
 	s.round++
 	return nil

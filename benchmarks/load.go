@@ -61,7 +61,7 @@ type load struct {
 	start    int64    // of round 0, in Unix milliseconds
 	metrics  []templateMetric
 	hostname hostnameSpelling // for encodeHistory
-	recorded *recording       // If set, a stream sends this instead of the metrics.
+	site     *sitePair        // If set, a stream sends its scrapes instead of the metrics. It serves only one stream.
 }
 
 // templateMetric holds the simulated values of a metric, by GPU and round.
@@ -122,8 +122,8 @@ func (l *load) gpus() int { return l.nodes * l.nodeSize }
 
 // series returns the number of active series, which is also that of the samples in a round without stale markers.
 func (l *load) series() int {
-	if l.recorded != nil {
-		return l.recorded.series
+	if l.site != nil {
+		return l.site.series
 	}
 	return l.seriesPerMetric() * len(l.metrics)
 }
@@ -262,17 +262,17 @@ type sender struct {
 
 func (l *load) nodesPerRequest() int { return max(1, l.Batch/gpusPerNode/len(l.metrics)) }
 
-func (l *load) requestsIn(round int) int {
-	if l.recorded != nil {
-		return len(l.recorded.requests[round])
+func (l *load) requestsPerRound() int {
+	if l.site != nil {
+		return len(l.site.requests)
 	}
 	return len(l.replicas) * ((l.nodes + l.nodesPerRequest() - 1) / l.nodesPerRequest())
 }
 
 // request returns the ith request of a round. It is valid until the next call.
 func (s *sender) request(round, i int) []byte {
-	if s.recorded != nil {
-		return s.recorded.requests[round][i]
+	if s.site != nil {
+		return s.site.requests[i]
 	}
 	s.enc.Reset()
 	replica := i % len(s.replicas)
@@ -343,7 +343,8 @@ type stream struct {
 	*load
 	endpoints []endpoint // one per tenant
 	senders   []*sender
-	round     int // the next one to send
+	round     int           // the next one to send
+	scraping  time.Duration // spent on simulating a site, between the rounds
 
 	mu     sync.Mutex
 	writes attempts // A failed request is retried, which counts toward its latency.
@@ -365,7 +366,12 @@ func (l *load) newStream(e endpoint) *stream {
 // sendUntil sends the rounds before end. Each is complete before the next begins, which keeps every series in order.
 func (s *stream) sendUntil(ctx context.Context, end int) error {
 	for ; s.round < end; s.round++ {
-		requests := s.Tenants * s.requestsIn(s.round)
+		if s.site != nil {
+			start := time.Now()
+			s.site.scrape(s.round)
+			s.scraping += time.Since(start)
+		}
+		requests := s.Tenants * s.requestsPerRound()
 		var taken atomic.Int64
 		group, ctx := errgroup.WithContext(ctx)
 		for _, sender := range s.senders {

@@ -19,7 +19,7 @@ type commands struct {
 	Run    runCommand    `cmd:"" help:"Measure a fleet's steady state: writes, queries, a block cut and restarts."`
 	Corpus corpusCommand `cmd:"" help:"Measure the queries of typical dashboards and rules, from an hour to a year."`
 
-	Site     siteCommand     `cmd:"" help:"Measure all that kube-prometheus sends: writes, memory and queries, or a whole day."`
+	Site     siteCommand     `cmd:"" help:"Measure a whole site or a GPU fleet through restarts and a block cut, or a whole day."`
 	Live     liveCommand     `cmd:"" help:"Run a whole site in real time, with the GPU model, dashboards, a block cut and restarts."`
 	Today    todayCommand    `cmd:"" help:"Measure queries of the uncompacted day beside those of compacted days."`
 	Cluster  clusterCommand  `cmd:"" help:"Measure the CPU time and traffic of a cluster beside a single process."`

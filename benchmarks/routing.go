@@ -81,8 +81,7 @@ func (c *routingCommand) record(ctx context.Context) ([]recording, error) {
 	}
 	senders := make([]recording, c.Shards*len(haPair))
 	err = inParallel(ctx, len(senders), func(i int) error {
-		server := siteServer{site: site, targets: shards[i%c.Shards], replica: i / c.Shards, queues: queues}
-		senders[i] = server.record(ctx, l, c.Rounds)
+		senders[i] = newSiteServer(l, site, shards[i%c.Shards], i/c.Shards, queues).record(ctx, c.Rounds)
 		return ctx.Err()
 	})
 	return senders, err

@@ -114,7 +114,10 @@ type runner struct {
 	peakRSS  int64         // of the processes before the last restart, in bytes
 	panels   attempts      // while writes were running
 	writeCPU time.Duration // of measureWrites
+	roundCPU time.Duration // of a round in measureWrites
+	queryCPU time.Duration // of each query once, in measureQueries
 	startCPU time.Duration // of the last restart
+	downtime time.Duration // of the last restart
 }
 
 func (r *runner) run(ctx context.Context) error {
@@ -144,35 +147,37 @@ func (r *runner) record(title string, value float64) {
 // measureWrites creates the series and sends the first samples. Nothing is queried, so all CPU time is due to writes.
 func (r *runner) measureWrites(ctx context.Context) error {
 	// A round is one scrape of all series. write sends the rounds before end, so write(1) creates the series.
+	var sending time.Duration // in the last write
 	write := func(end int) func() error {
 		return func() error {
+			start := time.Now()
+			r.stream.scraping = 0
 			if err := r.stream.sendUntil(ctx, end); err != nil {
 				return err
 			}
+			sending = time.Since(start) - r.stream.scraping
 			return loop.Sleep(ctx, r.Settle)
 		}
 	}
-	start := time.Now()
 	creation, err := r.store.during(write(1))
 	if err != nil {
 		return fmt.Errorf("create series: %w", err)
 	}
-	creationTime := time.Since(start) - r.Settle
 	series := float64(r.stream.series())
-	r.record("New series per second", series/creationTime.Seconds())
+	r.record("New series per second", series/sending.Seconds())
 
 	rounds := r.stream.rounds(min(r.WriteOnly, r.Load.Duration))
-	start = time.Now()
 	u, err := r.store.during(write(1 + rounds))
 	if err != nil {
 		return err
 	}
-	r.record("Samples per second", series*float64(rounds)/(time.Since(start)-r.Settle).Seconds())
+	r.record("Samples per second", series*float64(rounds)/sending.Seconds())
+	r.roundCPU = u.cpu / time.Duration(rounds)
 	r.writeCPU = creation.cpu + u.cpu
 	r.record("CPU of the writes, s", r.writeCPU.Seconds())
 	r.record("CPU per sample, µs", 1e6*u.cpu.Seconds()/series/float64(rounds))
 	r.record("CPU per new series, µs", 1e6*creation.cpu.Seconds()/series)
-	r.record("Peak RSS per active series, B", float64(u.peakRSS)/series)
+	r.record("Peak RSS during the writes, B per active series", float64(u.peakRSS)/series)
 	r.recordMemory("Anonymous memory after the writes", r.store.memory.current())
 	r.recordMemory("Peak anonymous memory during the writes", r.store.memory.peak())
 	r.record("Slowest write before queries, ms", milliseconds(quantile(r.stream.writes.latencies, 1)))
@@ -245,6 +250,7 @@ func (r *runner) measureQueries(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	r.queryCPU = total.cpu
 	r.record("All queries, CPU ms", milliseconds(total.cpu))
 	r.record("All queries, wall ms", milliseconds(total.wall))
 	r.recordBusiest("queries", u)
@@ -256,14 +262,16 @@ func (r *runner) restartAfterKill(ctx context.Context) error {
 	if err := r.stream.sendUntil(ctx, r.stream.round+1); err != nil {
 		return err
 	}
-	kill := func() error {
-		r.store.kill()
-		return nil
-	}
-	if err := r.restart(ctx, "SIGKILL", kill); err != nil {
+	if err := r.restart(ctx, "SIGKILL", r.kill); err != nil {
 		return err
 	}
 	r.record("Restart after SIGKILL, % of the writes' CPU", 100*r.startCPU.Seconds()/r.writeCPU.Seconds())
+	return nil
+}
+
+// kill is the counterpart of store.stop for restart.
+func (r *runner) kill() error {
+	r.store.kill()
 	return nil
 }
 
@@ -281,7 +289,8 @@ func (r *runner) restart(ctx context.Context, signal string, stop func() error) 
 	if err := r.store.start(ctx); err != nil {
 		return err
 	}
-	r.record("Restart after "+signal+", s", time.Since(start).Seconds())
+	r.downtime = time.Since(start)
+	r.record("Restart after "+signal+", s", r.downtime.Seconds())
 	if err := loop.Sleep(ctx, r.Settle); err != nil {
 		return err
 	}
@@ -395,7 +404,7 @@ func (r *runner) finish() error {
 	if err != nil {
 		return err
 	}
-	r.record("Peak RSS, MB", megabytes(max(r.peakRSS, u.peakRSS)))
+	r.recordMemory("Peak RSS", max(r.peakRSS, u.peakRSS))
 	r.recordMemory("Peak anonymous memory", r.store.memory.peak())
 	r.record("Write p99, ms", milliseconds(quantile(r.stream.writes.latencies, 0.99)))
 	r.record("Slowest write, ms", milliseconds(quantile(r.stream.writes.latencies, 1)))

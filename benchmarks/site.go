@@ -8,7 +8,6 @@ import (
 	"log/slog"
 	"net/http"
 	"path/filepath"
-	"runtime/debug"
 	"strings"
 	"time"
 
@@ -18,102 +17,115 @@ import (
 )
 
 type siteCommand struct {
-	Nodes    int           `default:"48" help:"Nodes of 8 GPUs. An HA pair sends about 23,700 series of each."`
-	Duration time.Duration `default:"10m" help:"Time range of the samples, unless --day is set."`
-	Day      bool          `help:"Measure a whole day and its compaction. The harness needs about 3 GB per node."`
+	Nodes    int           `default:"24" help:"Nodes of 8 GPUs. An HA pair sends about 23,700 series of each."`
+	GPUs     int           `name:"gpus" help:"Instead of whole nodes, send this many GPUs with 147 metrics each."`
+	Duration time.Duration `default:"3h" help:"Time range of the samples, unless --day is set. Less than 3h omits the block cut."`
+	Day      bool          `help:"Measure a whole day and its compaction."`
 	Interval time.Duration `default:"30s" help:"Scrape interval."`
-	Queues   int           `default:"8" help:"Remote write queues (shards) of each Prometheus."`
+	Queues   int           `default:"8" help:"Remote write queues (shards) of each Prometheus, for whole nodes."`
 	Senders  int           `default:"4" help:"Concurrent write requests."`
 	Repeat   int           `default:"1" help:"Runs per store, in alternating order."`
-	Settle   time.Duration `default:"3s" help:"Pause after writes. Its CPU time counts toward them."`
+	Settle   time.Duration `default:"3s" help:"Pause after writes and restarts. Its CPU time counts toward them."`
 	Meter    meter         `embed:""`
 }
 
+// siteRefresh is the time range of samples after which the dashboards run their queries again.
+const siteRefresh = 5 * time.Minute
+
 // Validate is called by the flag parser.
 func (c *siteCommand) Validate() error {
-	if c.Nodes < 1 || c.Queues < 1 || c.Senders < 1 || c.Repeat < 1 || c.Settle < 0 {
-		return errors.New("--nodes, --queues, --senders and --repeat must be positive, and --settle must not be negative")
+	if c.Nodes < 1 || c.Queues < 1 || c.Senders < 1 || c.Repeat < 1 {
+		return errors.New("--nodes, --queues, --senders and --repeat must be positive")
+	}
+	if c.GPUs < 0 || c.Settle < 0 {
+		return errors.New("--gpus and --settle must not be negative")
 	}
 	if c.Interval < time.Second || dayLength%c.Interval != 0 {
 		return errors.New("--interval must be at least 1s, and must divide a day")
 	}
-	if !c.Day && (c.Duration < c.Interval || c.Duration > fullHead) {
-		return fmt.Errorf("--duration must be from --interval to %s; for more, use --day", fullHead)
+	if c.Day && c.GPUs > 0 {
+		return errors.New("--day needs whole nodes; for a day of GPUs, use the compact command")
+	}
+	if !c.Day && (c.Interval > siteRefresh || c.Duration < c.Interval || c.Duration > blockDue) {
+		return fmt.Errorf("without --day, --interval must be at most %s, and --duration from --interval to %s",
+			siteRefresh, blockDue)
 	}
 	return c.Meter.validate()
 }
 
 // Run sends the same requests to each store, in a new directory for each repetition.
 func (c *siteCommand) Run(ctx context.Context, targets []*target, stdout io.Writer) error {
-	measure := (*runner).measureSite
 	if c.Day {
-		measure = (*runner).measureDay
 		if err := requireKinds(targets, varveKind, victoriaMetricsKind); err != nil {
 			return fmt.Errorf("--day: %w", err)
 		}
 	}
+	set, subject := "site", fmt.Sprintf("%d whole nodes, with %d queues each,", c.Nodes, c.Queues)
+	if c.GPUs > 0 {
+		set, subject = "recent", fmt.Sprintf("%d GPUs with 147 metrics", c.GPUs)
+	}
 	const anyName = ""
-	queries, err := readQueries([]string{"site"}, anyName)
+	queries, err := readQueries([]string{set}, anyName)
 	if err != nil {
 		return err
 	}
-	l, err := c.newLoad(ctx, time.Now())
-	if err != nil {
-		return fmt.Errorf("generate load: %w", err)
+	if c.Day {
+		c.Duration = dayLength
 	}
-	debug.FreeOSMemory() // Otherwise, the first store would run beside the collection of the simulator's garbage.
+	fmt.Fprintf(stdout, "\nAn HA pair scrapes %s every %s for %s.\n", subject, c.Interval, c.Duration)
 
-	settings := &runCommand{
-		Load: l.loadFlags, WriteOnly: l.Duration, Settle: c.Settle, VisibleWithin: time.Minute, Meter: c.Meter,
-	}
-	report := newRunReport(l, remotewrite.Protocol1, targets)
-	fmt.Fprintf(stdout, "\nAn HA pair with %d queues each on %d nodes: %d active series, scraped every %s for %s.\n",
-		c.Queues, c.Nodes, l.series(), l.Interval, l.Duration)
+	now := time.Now()
+	report := newRunReport(nil, remotewrite.Protocol1, targets)
 	defer report.writeFigures(stdout)
 	for i := range c.Repeat * len(targets) {
 		report.repetition = i / len(targets)
 		t := targets[(i+report.repetition)%len(targets)] // Alternate the order: AB, BA, AB.
 		slog.Info("measuring", "store", t.name, "repetition", 1+report.repetition)
-		var args []string
-		if c.Day && t.Kind == varveKind { // Cut blocks as fast as the samples arrive, and compact them afterward.
-			args = append(fastUploadArgs(), "--compactor.interval=24h")
+		if report.load, err = c.newLoad(now); err != nil { // A simulated site cannot be rewound.
+			return fmt.Errorf("generate load: %w", err)
 		}
-		err := withStore(ctx, t, args, func(s *store) error {
-			r := &runner{runCommand: settings, store: s, stream: l.newStream(s.endpoint), queries: queries, report: report}
-			return measure(r, ctx)
-		})
-		if err != nil {
+		if err := c.measure(ctx, t, queries, report); err != nil {
 			return fmt.Errorf("%s: %w", t.name, err)
 		}
 	}
 	return nil
 }
 
-func (c *siteCommand) newLoad(ctx context.Context, now time.Time) (_ *load, err error) {
+// newLoad returns the same samples for the same time.
+func (c *siteCommand) newLoad(now time.Time) (_ *load, err error) {
 	flags := loadFlags{HA: true, Duration: c.Duration, Interval: c.Interval, Batch: 2000, Senders: c.Senders, Tenants: 1}
+	if c.GPUs > 0 {
+		flags.Profile = fleet.H100Full
+		return newLoad(flags, c.GPUs, now)
+	}
 	l := &load{loadFlags: flags, nodes: c.Nodes, nodeSize: gpusPerNode, replicas: haPair}
 	l.start = now.Add(-c.Duration - 2*c.Interval).Truncate(ingesterBlockDuration).UnixMilli()
-	rounds := 1 + l.rounds(c.Duration) // measureWrites takes a further round to create the series.
 	if c.Day {
-		l.Duration = dayLength
 		// Varve would cut a small head of any earlier day into one block, instead of the usual twelve.
 		l.start = now.Add(-dayLength).Truncate(dayLength).UnixMilli()
-		rounds = l.rounds(dayLength)
 	}
-	l.recorded, err = recordSite(ctx, l, rounds, c.Queues)
+	l.site, err = newSitePair(l, c.Queues)
 	return l, err
 }
 
-// measureSite measures writes, memory and queries as the run command does.
-func (r *runner) measureSite(ctx context.Context) error {
-	for _, step := range []func(context.Context) error{r.measureWrites, r.checkStored, r.measureQueries, r.checkReplica} {
-		if err := step(ctx); err != nil {
-			return err
-		}
+// measure sends the report's load to a new store.
+func (c *siteCommand) measure(ctx context.Context, t *target, queries []query, report *runReport) error {
+	l := report.load
+	settings := &runCommand{
+		Load: l.loadFlags, WriteOnly: time.Hour, Refresh: siteRefresh, Settle: c.Settle, VisibleWithin: time.Minute,
+		Meter: c.Meter,
 	}
-	r.recordMemory("Peak anonymous memory", r.store.memory.peak())
-	r.record("Failed writes", float64(r.stream.writes.failed))
-	return nil
+	var args []string
+	if c.Day && t.Kind == varveKind { // Cut blocks as fast as the samples arrive, and compact them afterward.
+		args = append(fastUploadArgs(), "--compactor.interval=24h")
+	}
+	return withStore(ctx, t, args, func(s *store) error {
+		r := &runner{runCommand: settings, store: s, stream: l.newStream(s.endpoint), queries: queries, report: report}
+		if c.Day {
+			return r.measureDay(ctx)
+		}
+		return r.measureHead(ctx)
+	})
 }
 
 // checkReplica repeats the queries on one HA replica, where stores must agree whether or not they deduplicate.

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"slices"
+	"sync"
 
 	"github.com/cespare/xxhash/v2"
 	"github.com/prometheus/prometheus/model/histogram"
@@ -32,33 +33,49 @@ func newSite(l *load) (*fleet.Fleet, error) {
 
 // siteServer is a Prometheus server that scrapes some targets of a site.
 type siteServer struct {
-	site    *fleet.Fleet
-	targets []*fleet.Target
-	replica int
-	queues  int
+	load     *load
+	replica  int
+	scrapers []*fleet.Scraper
+	writer   *shardedWriter
+	series   int // in the first round
 }
 
-// record returns the requests of the first rounds of l. It returns fewer if ctx is canceled.
-func (s siteServer) record(ctx context.Context, l *load, rounds int) (r recording) {
-	var scrapers []*fleet.Scraper
-	for _, target := range s.targets {
-		scrapers = append(scrapers, s.site.NewScraper(target, s.replica, l.start))
+func newSiteServer(l *load, site *fleet.Fleet, targets []*fleet.Target, replica, queues int) *siteServer {
+	s := &siteServer{load: l, replica: replica, writer: newShardedWriter(queues, l.Batch)}
+	for _, target := range targets {
+		s.scrapers = append(s.scrapers, site.NewScraper(target, replica, l.start))
 	}
-	writer := newShardedWriter(s.queues, l.Batch)
+	return s
+}
+
+// scrape returns the requests of a round. Rounds must be scraped in order.
+func (s *siteServer) scrape(round int) [][]byte {
+	for i, scraper := range s.scrapers {
+		scraper.ScrapeAt(s.load.scrapeTime(i, s.replica, round), s.writer)
+	}
+	if round == 0 {
+		s.series = s.writer.samples
+	}
+	return s.writer.drain()
+}
+
+// record returns the requests of the first rounds. It returns fewer if ctx is canceled.
+func (s *siteServer) record(ctx context.Context, rounds int) (r recording) {
 	for round := 0; round < rounds && ctx.Err() == nil; round++ {
-		for i, scraper := range scrapers {
-			scraper.ScrapeAt(l.scrapeTime(i, s.replica, round), writer)
-		}
-		if round == 0 {
-			r.series = writer.samples
-		}
-		r.requests = append(r.requests, writer.drain())
+		r.requests = append(r.requests, s.scrape(round))
 	}
+	r.series = s.series
 	return r
 }
 
-// recordSite returns the requests in which l's HA replicas send all that kube-prometheus scrapes of l's nodes.
-func recordSite(ctx context.Context, l *load, rounds, queues int) (*recording, error) {
+// sitePair is an HA pair that scrapes a whole site. It holds the requests of only one round at a time.
+type sitePair struct {
+	servers  []*siteServer
+	requests [][]byte // of the last round
+	series   int      // of both servers, in the first round
+}
+
+func newSitePair(l *load, queues int) (*sitePair, error) {
 	site, err := newSite(l)
 	if err != nil {
 		return nil, err
@@ -67,24 +84,26 @@ func recordSite(ctx context.Context, l *load, rounds, queues int) (*recording, e
 	for i := range site.Targets() {
 		targets = append(targets, &site.Targets()[i])
 	}
-	servers := make([]recording, len(l.replicas))
-	err = inParallel(ctx, len(servers), func(replica int) error {
-		server := siteServer{site: site, targets: targets, replica: replica, queues: queues}
-		servers[replica] = server.record(ctx, l, rounds)
-		return ctx.Err()
-	})
-	if err != nil {
-		return nil, err
+	p := &sitePair{}
+	for replica := range l.replicas {
+		p.servers = append(p.servers, newSiteServer(l, site, targets, replica, queues))
 	}
+	return p, nil
+}
 
-	all := &recording{requests: make([][][]byte, rounds)}
-	for _, server := range servers {
-		all.series += server.series
-		for round, requests := range server.requests {
-			all.requests[round] = slices.Concat(all.requests[round], requests)
-		}
+// scrape replaces the requests with those of the next round.
+func (p *sitePair) scrape(round int) {
+	requests := make([][][]byte, len(p.servers))
+	var scrapes sync.WaitGroup
+	for i, server := range p.servers {
+		scrapes.Go(func() { requests[i] = server.scrape(round) })
 	}
-	return all, nil
+	scrapes.Wait()
+	p.requests = slices.Concat(requests...)
+	p.series = 0
+	for _, server := range p.servers {
+		p.series += server.series
+	}
 }
 
 // shardedWriter batches samples as Prometheus' remote write does. It scatters the series over queues, so that a
