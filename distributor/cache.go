@@ -1,94 +1,40 @@
 package distributor
 
 import (
-	"bytes"
-	"slices"
+	"math/bits"
 	"sync"
 	"sync/atomic"
 
-	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/fair"
-	"github.com/varvedb/varve/pkg/invariants"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// labelCache maps the raw labels of a series (its protobuf label fields, exactly as the sender encoded them) to the
-// result of validating them and to the Appender's series reference. It is bounded and safe for concurrent use.
+// labelCache maps the fingerprint of a series' raw labels to the result of validating them and to the Appender's series
+// reference. It does not hold the labels, because each request brings them. It is bounded and safe for concurrent use.
 //
-// Senders write their series in a stable order, so each entry points to the entry that followed it last time, and a
-// lookup tries that prediction first. Confirming it by comparing bytes costs a third as much as a hash table lookup
-// with its CPU cache misses. Hash lookups also compare the bytes, so collisions are harmless.
+// Nothing would detect two series with the same fingerprint, which is why that has 128 bits and each cache its own
+// random seeds.
 //
-// A GPU has about a hundred series that differ only in the metric name. An entry therefore consists of two interned
-// fragments, the name and the remaining labels. This cuts memory use to a quarter and keeps the compared bytes in the
-// CPU cache. If the process has an ingester, the cache does not even hold those bytes itself; see borrow.go.
+// Senders write their series in a stable order, so each record names the one that followed it last time. A lookup tries
+// that prediction first, which saves the lock and the CPU cache misses of the hash table.
 //
-// Entries leave only when they have gone unused; see sweep. A full cache admits no more, because senders cycle through
+// Records leave only when they have gone unused; see sweep. A full cache admits no more, because senders cycle through
 // their series: evicting one to admit another would make every lookup a miss, instead of only those of the excess.
 type labelCache struct {
-	hashBytes func([]byte) uint64
-	stripes   [cacheStripes]cacheStripe
-	fragments fragmentTable
-	budget    cacheBudget
-	closed    atomic.Bool // If set, inserted entries are not stored.
-}
-
-// cacheEntry is a cached label set. It is immutable except for its atomic fields.
-//
-// INVARIANT: The struct is exactly 64 bytes, so that a correct prediction reads only one CPU cache line of it.
-type cacheEntry struct {
-	name         *fragment     // The __name__ label field. Empty if there is none.
-	rest         *fragment     // All other label fields.
-	nonCanonical *nonCanonical // Nil if anyone may write the raw labels as they are: valid, canonical, not relabeled.
-
-	next  atomic.Pointer[cacheEntry] // The entry that followed this one last time.
-	flags atomic.Uint32
-
-	// epoch and id are the fields of the Appender's series.Ref. A seqlock lets readers load both without locking:
-	// writers hold the stripe's lock, and version is odd during a write.
-	version   atomic.Uint32
-	epoch, id atomic.Uint64
-
-	hash uint64
-}
-
-// Bits of cacheEntry.flags.
-const (
-	flagReferenced uint32 = 1 << iota // Used since the last sweep.
-	flagEvicted                       // Removed from the cache, or never admitted to it.
-)
-
-func (e *cacheEntry) evicted() bool { return e.flags.Load()&flagEvicted != 0 }
-func (e *cacheEntry) markEvicted()  { e.flags.Or(flagEvicted) }
-
-// nonCanonical describes raw labels that cannot be stored as they are, or not by every writer. Canonical labels are
-// sorted and have no empty values. labelValidator.resolve produces four kinds:
-//
-//   - Dropped by relabeling: the pointer is droppedByRule.
-//   - Invalid: only invalid is set.
-//   - Rewritten: labels is set, and so is origin if relabeling changed them. needs may be set too.
-//   - Canonical, but with a reserved name: only needs is set.
-type nonCanonical struct {
-	invalid *validationError
-	labels  series.LabelBytes // The canonical form, after relabeling. Nil if it is the raw one.
-	origin  uint64            // See series.Entry.Origin.
-	renamed bool              // Relabeling has changed the metric name.
-	needs   privilege
+	hasher        *remotewrite.Hasher
+	clusterLabels []string
+	stripes       [cacheStripes]cacheStripe
+	records       recordStore   // Its lock is taken after that of a stripe.
+	epoch         atomic.Uint64 // Of the latest reference, and so probably of a new series' reference.
+	closed        atomic.Bool   // If set, inserted series are not stored.
 }
 
 // cacheStripe is an open-addressing hash table with linear probing.
-//
-// Its layout suits the garbage collector. Slots with pointers would send it to a random place in memory for each
-// series, and the requests that have to assist it would stall for a second. Instead, it finds the entries in the order
-// of their allocation, and all those of a GPU in one stripe.
 type cacheStripe struct {
-	mu      sync.Mutex
-	entries []*cacheEntry // Oldest first.
-	// slots holds indexes into entries, plus one. Zero marks a free slot.
-	//
-	// INVARIANT: The length is zero or a power of two, and at most 3/4 of the slots are occupied.
-	slots []uint32
+	mu    sync.Mutex
+	slots []uint32 // Each holds a record or noRecord.
+	used  int      // INVARIANT: At most 3/4 of the slots.
 }
 
 // cacheBudget is one cache's part of the bytes of all tenants' caches.
@@ -99,305 +45,213 @@ type cacheBudget struct {
 
 const (
 	cacheStripes = 64
-	// entryOverhead is the size of an entry and its share of the hash table, in bytes.
-	entryOverhead = 80
-	// nonCanonicalOverhead approximates the size of a nonCanonical or a validationError, without its text.
-	nonCanonicalOverhead = 48
 	// maxCachedLabelBytes is the size above which label sets are not cached, because they are probably invalid.
 	maxCachedLabelBytes = 64 << 10
 )
 
-func newLabelCache(budget cacheBudget, hash func([]byte) uint64) *labelCache {
-	return &labelCache{
-		hashBytes: hash,
-		fragments: fragmentTable{fragments: source.NewSetTable[*fragment]()},
-		budget:    budget,
+func newLabelCache(budget cacheBudget, clusterLabels []string) *labelCache {
+	c := &labelCache{
+		hasher:        remotewrite.NewHasher(),
+		clusterLabels: clusterLabels,
+		records:       recordStore{budget: budget, classes: map[classKey]*class{}},
+	}
+	c.records.pages.Store(new([]atomic.Pointer[recordPage]))
+	return c
+}
+
+// cachePosition is a request's place in the order of series. The zero value predicts nothing.
+type cachePosition struct {
+	last *record // Of the previous series, or nil.
+	next *record // The one that followed it last time, or nil.
+}
+
+// predict completes e and advances p if e is the series that p expects.
+func (c *labelCache) predict(p *cachePosition, e *cacheEntry) bool {
+	if p.next == nil || !p.next.load(e) {
+		return false
+	}
+	c.moveTo(p, p.next)
+	return true
+}
+
+// follow advances p to a record that it has not predicted, so that it does next time. index may be noRecord.
+func (c *labelCache) follow(p *cachePosition, index uint32) {
+	r := c.records.at(index)
+	if r == nil { // Stay, so that the series after an uncached one is predicted too.
+		return
+	}
+	if p.last != nil {
+		p.last.next.Store(index)
+	}
+	c.moveTo(p, r)
+}
+
+func (c *labelCache) moveTo(p *cachePosition, r *record) {
+	p.last, p.next = r, c.records.at(r.next.Load())
+	if p.next != nil {
+		p.next.state.Load() // Makes the CPU fetch the record while the current series is being processed.
 	}
 }
 
-// hash returns the hash of raw labels. Its upper half selects the stripe, and does not depend on the metric name.
-func (c *labelCache) hash(raw []byte) uint64 {
-	before, name, after := cutName(raw)
-	rest := 31*c.hashBytes(before) + c.hashBytes(after)
-	return rest ^ (c.hashBytes(name) >> 32)
+// find completes e and returns its record, or else noRecord.
+func (c *labelCache) find(e *cacheEntry) uint32 {
+	s := c.stripe(e.hash)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	index := c.search(s, e.hash)
+	if index != noRecord {
+		c.records.at(index).load(e) // It cannot fail under the lock.
+	}
+	return index
 }
 
-// sweep evicts the entries that have not been used since the previous sweep, and returns their series references.
+// insert completes e with x, the result of resolving its labels raw. It returns the new record, or the existing one if
+// another request was first. If the series is not cached, it returns noRecord and the bytes that e holds instead.
+func (c *labelCache) insert(e *cacheEntry, raw []byte, x *nonCanonical) (index uint32, unshared int) {
+	key := classKeyOf(raw, c.clusterLabels)
+	s := c.stripe(e.hash)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	index = c.search(s, e.hash)
+	// closed is read under the stripe's lock, so a concurrent close either evicts this series or is seen here.
+	if index == noRecord && len(raw) <= maxCachedLabelBytes && !c.closed.Load() {
+		if index = c.records.add(e.hash, key, x, c.epoch.Load()); index != noRecord {
+			c.put(s, index)
+		}
+	}
+	if index == noRecord {
+		e.traits, e.ref = newClass(key).traits(x, 0), series.Ref{}
+		return noRecord, key.size() + x.size()
+	}
+	c.records.at(index).load(e)
+	return index, 0
+}
+
+// setRef stores ref for later requests with the series e. It returns the reference that is no longer used: the previous
+// one, which may be zero, or ref itself if e is not cached.
+func (c *labelCache) setRef(e *cacheEntry, ref series.Ref) (unused series.Ref) {
+	s := c.stripe(e.hash)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	r := c.records.at(c.search(s, e.hash))
+	if r == nil {
+		return ref
+	}
+	t := r.traits.Load()
+	if t.nonCanonical != e.nonCanonical { // The record is newer than e, and may stand for other stored labels.
+		return ref
+	}
+	if old := t.ref(r.id.Load()); old != ref {
+		unused = old
+	}
+	if ref.ID != 0 && ref.Epoch != t.epoch {
+		t = t.class.traits(t.nonCanonical, ref.Epoch)
+		c.epoch.Store(ref.Epoch)
+	}
+	r.store(e.hash, t, ref.ID)
+	return unused
+}
+
+// sweep evicts the series that have not been used since the previous sweep, and returns their references.
 // The caller must pass them to Distributor.forget, so that the appender releases its state for them.
 func (c *labelCache) sweep() []series.Ref {
-	return c.retain(func(e *cacheEntry) bool {
-		oldFlags := e.flags.And(^flagReferenced)
-		return oldFlags&flagReferenced != 0
-	})
+	return c.retain(func(r *record) bool { return r.state.And(^stateReferenced)&stateReferenced != 0 })
 }
 
 // close empties the cache and releases its budget. In-flight requests may continue to use it, but their inserts are not
 // stored.
 func (c *labelCache) close() {
-	defer c.budget.Close()
+	defer c.records.budget.Close()
 	c.closed.Store(true)
-	c.retain(func(*cacheEntry) bool { return false })
+	c.retain(func(*record) bool { return false })
 }
 
-// predict returns the entry that followed prev last time, or nil.
-func predict(prev *cacheEntry) *cacheEntry {
-	if prev == nil {
-		return nil
+// retain evicts the records that keep rejects, and returns their references.
+func (c *labelCache) retain(keep func(*record) bool) (unused []series.Ref) {
+	for i := range c.stripes {
+		s := &c.stripes[i]
+		s.mu.Lock()
+		before := s.used
+		for slot, index := range s.slots {
+			if r := c.records.at(index); r != nil && !keep(r) {
+				unused = append(unused, r.traits.Load().ref(r.id.Load()))
+				c.records.remove(index)
+				s.slots[slot] = noRecord
+				s.used--
+			}
+		}
+		if s.used < before {
+			c.rehash(s)
+		}
+		s.mu.Unlock()
 	}
-	if e := prev.next.Load(); e != nil && !e.evicted() {
-		return e
-	}
-	return nil
+	return unused
 }
 
-// prefetchNext reads from the entry after e, so that the CPU loads its cache line while e is being processed.
-func (e *cacheEntry) prefetchNext() {
-	if next := e.next.Load(); next != nil {
-		next.flags.Load()
-	}
-}
-
-// link records that next followed prev, so that predict(prev) returns next.
-func link(prev, next *cacheEntry) {
-	if prev != nil && prev.next.Load() != next && !prev.evicted() && !next.evicted() {
-		prev.next.Store(next)
-	}
-}
-
-// touch protects e from the next sweep.
-func (e *cacheEntry) touch() {
-	if e.flags.Load()&flagReferenced == 0 { // An unconditional store would invalidate the cache line on other cores.
-		e.flags.Or(flagReferenced)
-	}
-}
-
-// prediction returns the entry's raw labels in the form that remotewrite.Cursor.Expect takes.
-func (e *cacheEntry) prediction() remotewrite.Prediction {
-	return remotewrite.Prediction{Before: e.rest.before(), Name: e.nameField(), After: e.rest.after()}
-}
-
-// nameField returns the encoded __name__ label, which is empty if there is none.
-func (e *cacheEntry) nameField() series.LabelBytes { return e.name.after() }
-
-// rawLen returns the size of the raw labels.
-func (e *cacheEntry) rawLen() int { return e.name.len() + e.rest.len() }
-
-// matches reports whether raw equals e.rest with e.name inserted in its place.
-func (e *cacheEntry) matches(raw []byte) bool {
-	i := int(e.rest.beforeLen)
-	j := i + e.name.len()
-	return len(raw) == e.rawLen() && bytes.Equal(raw[i:j], e.nameField()) &&
-		bytes.Equal(raw[:i], e.rest.before()) && bytes.Equal(raw[j:], e.rest.after())
-}
-
-func (e *cacheEntry) appendRaw(dst []byte) []byte {
-	dst = append(dst, e.rest.before()...)
-	dst = append(dst, e.nameField()...)
-	return append(dst, e.rest.after()...)
-}
-
-// appendLabels appends the canonical labels of a valid entry to dst.
-func (e *cacheEntry) appendLabels(dst series.LabelBytes) series.LabelBytes {
-	if e.nonCanonical != nil && e.nonCanonical.labels != nil {
-		return append(dst, e.nonCanonical.labels...)
-	}
-	return e.appendRaw(dst)
-}
-
-// String formats the labels for error messages.
-func (e *cacheEntry) String() string { return e.appendLabels(nil).String() }
-
-// validationError returns the reason why a writer with the given privilege may not write e, or nil.
-func (e *cacheEntry) validationError(p privilege) *validationError {
-	if e.nonCanonical == nil {
-		return nil
-	}
-	if p < e.nonCanonical.needs {
-		return reservedError(e)
-	}
-	return e.nonCanonical.invalid
-}
-
-// size returns the entry's size in bytes, excluding its shared fragments.
-func (e *cacheEntry) size() int64 {
-	x := e.nonCanonical
-	// These two are package-level values that many entries point to.
-	isShared := x == droppedByRule || x == onlyForRuler
-	if x == nil || isShared {
-		return entryOverhead
-	}
-	n := entryOverhead + nonCanonicalOverhead + len(x.labels)
-	if x.invalid != nil {
-		n += nonCanonicalOverhead + len(x.invalid.message)
-	}
-	return int64(n)
-}
-
-// find returns the entry for raw, whose hash is h, or nil.
-func (c *labelCache) find(h uint64, raw []byte) *cacheEntry {
-	s := c.stripe(h)
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	e := s.find(h, raw)
-	if e != nil {
-		e.touch()
-	}
-	return e
-}
-
-// insert caches a copy of raw, which must be well-formed protobuf, with the result of resolving it.
-// It returns the new entry, or the existing one if another request inserted it first. An entry that does not fit is
-// marked as evicted, but remains usable by the calling request.
-func (c *labelCache) insert(h uint64, raw []byte, x *nonCanonical) *cacheEntry {
-	e := &cacheEntry{hash: h, nonCanonical: x}
-	e.touch()
-	before, nameField, after := cutName(raw)
-	name := keyOf(nil, nameField)
-	rest := keyOf(before, after)
-
-	s := c.stripe(h)
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if other := s.find(h, raw); other != nil {
-		return other
-	}
-
-	// The fragments are counted in full, because finding out whether they are new takes a lock.
-	maxSize := e.size() + int64(len(raw)) + 2*fragmentOverhead
-	// closed is read under the stripe's lock, so a concurrent close either evicts this entry or is seen here.
-	cacheable := len(raw) <= maxCachedLabelBytes && !c.closed.Load() && c.budget.Allows(maxSize, c.budget.max)
-	if !cacheable {
-		e.name = newFragment(name)
-		e.rest = newFragment(rest)
-		e.markEvicted()
-		return e
-	}
-
-	var nameBytes, restBytes int64
-	e.name, nameBytes = c.fragments.intern(name)
-	e.rest, restBytes = c.fragments.intern(rest)
-	c.budget.Add(e.size() + nameBytes + restBytes)
-	s.put(e)
-	return e
-}
-
-func (c *labelCache) stripe(h uint64) *cacheStripe {
-	return &c.stripes[(h>>32)%cacheStripes]
-}
-
-// size returns the number of entries and their size in bytes.
+// size returns the number of series and their size in bytes.
 func (c *labelCache) size() (entries int, bytes int64) {
 	for i := range c.stripes {
 		s := &c.stripes[i]
 		s.mu.Lock()
-		entries += len(s.entries)
+		entries += s.used
 		s.mu.Unlock()
 	}
-	return entries, c.budget.Used()
+	return entries, c.records.budget.Used()
 }
 
-func (s *cacheStripe) find(h uint64, raw []byte) *cacheEntry {
-	if len(s.entries) == 0 {
-		return nil
+func (c *labelCache) stripe(h remotewrite.Fingerprint) *cacheStripe {
+	return &c.stripes[h.Hi%cacheStripes]
+}
+
+// search returns the record of h, or noRecord. Like put and rehash, it needs the lock of s.
+func (c *labelCache) search(s *cacheStripe, h remotewrite.Fingerprint) uint32 {
+	if s.used == 0 {
+		return noRecord
 	}
-	for i := s.home(h); s.slots[i] != 0; i = s.nextSlot(i) {
-		if e := s.entries[s.slots[i]-1]; e.hash == h && e.matches(raw) {
-			return e
+	for i := s.home(h.Lo); ; i = s.nextSlot(i) {
+		if index := s.slots[i]; index == noRecord || c.records.at(index).has(h) {
+			return index
 		}
 	}
-	return nil
 }
 
-// home returns the slot at which probing for the hash h starts.
-func (s *cacheStripe) home(h uint64) int { return int(h) & (len(s.slots) - 1) }
-
-func (s *cacheStripe) nextSlot(i int) int { return (i + 1) & (len(s.slots) - 1) }
-
-func (s *cacheStripe) put(e *cacheEntry) {
-	if len(s.entries)*4 >= len(s.slots)*3 {
-		s.slots = make([]uint32, max(8, 2*len(s.slots)))
-		s.rehash()
+// put makes a new record findable.
+func (c *labelCache) put(s *cacheStripe, index uint32) {
+	s.used++
+	if 4*s.used > 3*len(s.slots) {
+		c.rehash(s)
 	}
-	s.entries = append(s.entries, e)
-	s.assignSlot(len(s.entries) - 1)
-	if invariants.Enabled {
-		s.checkSlots()
-	}
+	c.assignSlot(s, index)
 }
 
-func (s *cacheStripe) checkSlots() {
-	n := len(s.slots)
-	isPowerOfTwo := n&(n-1) == 0
-	if !isPowerOfTwo || 4*len(s.entries) > 3*n {
-		invariants.Failf("cache stripe has %d slots for %d entries", n, len(s.entries))
+// rehash moves the records of s to a table that is half full.
+func (c *labelCache) rehash(s *cacheStripe) {
+	old := s.slots
+	s.slots = make([]uint32, 2*s.used)
+	for _, index := range old {
+		if index != noRecord {
+			c.assignSlot(s, index)
+		}
 	}
 }
 
-// assignSlot makes s.entries[index] findable.
-func (s *cacheStripe) assignSlot(index int) {
-	i := s.home(s.entries[index].hash)
-	for s.slots[i] != 0 {
+func (c *labelCache) assignSlot(s *cacheStripe, index uint32) {
+	i := s.home(c.records.at(index).lo.Load())
+	for s.slots[i] != noRecord {
 		i = s.nextSlot(i)
 	}
-	s.slots[i] = uint32(index + 1)
+	s.slots[i] = index
 }
 
-func (s *cacheStripe) rehash() {
-	clear(s.slots)
-	for index := range s.entries {
-		s.assignSlot(index)
-	}
+// home returns the slot at which probing for a hash starts.
+func (s *cacheStripe) home(hash uint64) int {
+	slot, _ := bits.Mul64(hash, uint64(len(s.slots)))
+	return int(slot)
 }
 
-// retain evicts the entries that keep rejects, and returns their references.
-func (c *labelCache) retain(keep func(*cacheEntry) bool) (unused []series.Ref) {
-	for i := range c.stripes {
-		s := &c.stripes[i]
-		s.mu.Lock()
-		s.entries = slices.DeleteFunc(s.entries, func(e *cacheEntry) bool {
-			if keep(e) {
-				return false
-			}
-			fragmentBytes := c.fragments.release(e)
-			c.budget.Add(-e.size() - fragmentBytes)
-			// Other entries may still point to e. Clear e.next so that they do not keep a chain of evicted ones alive.
-			e.markEvicted()
-			e.next.Store(nil)
-			unused = append(unused, e.ref())
-			return true
-		})
-		s.rehash()
-		s.mu.Unlock()
+func (s *cacheStripe) nextSlot(i int) int {
+	if i+1 == len(s.slots) {
+		return 0
 	}
-	return unused
-}
-
-// ref returns the appender's reference. It returns the zero Ref if there is none, or if a concurrent update could have
-// mixed the epoch of one reference with the ID of another.
-func (e *cacheEntry) ref() series.Ref {
-	version := e.version.Load()
-	r := series.Ref{Epoch: e.epoch.Load(), ID: e.id.Load()}
-	if version%2 != 0 || e.version.Load() != version {
-		return series.Ref{}
-	}
-	return r
-}
-
-// setRef stores r in e for later requests. It returns the reference that is no longer used: the previous one, which may
-// be zero, or r itself if e has been evicted.
-func (c *labelCache) setRef(e *cacheEntry, r series.Ref) (unused series.Ref) {
-	s := c.stripe(e.hash)
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if e.evicted() {
-		return r
-	}
-	if old := e.ref(); old != r {
-		unused = old
-	}
-	e.version.Add(1)
-	e.epoch.Store(r.Epoch)
-	e.id.Store(r.ID)
-	e.version.Add(1)
-	return unused
+	return i + 1
 }

@@ -2,8 +2,9 @@ package distributor
 
 import (
 	"fmt"
-	"hash/maphash"
-	"slices"
+	"runtime"
+	"strings"
+	"sync"
 	"testing"
 	"unsafe"
 
@@ -11,42 +12,31 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
 )
 
-func seededHash() func([]byte) uint64 {
-	seed := maphash.MakeSeed()
-	return func(b []byte) uint64 { return maphash.Bytes(seed, b) }
-}
-
-// predictedEntry returns the entry that followed prev last time if its labels are raw, and otherwise nil.
-func predictedEntry(prev *cacheEntry, raw []byte) *cacheEntry {
-	if e := predict(prev); e != nil && e.matches(raw) && !e.evicted() {
-		e.touch()
-		return e
+// lookup finds or inserts e as a request does, and reports whether it was cached before.
+func (c *labelCache) lookup(p *cachePosition, e *cacheEntry) (hit bool) {
+	if c.predict(p, e) {
+		return true
 	}
-	return nil
+	index := c.find(e)
+	hit = index != noRecord
+	if !hit {
+		index, _ = c.insert(e, e.raw, nil)
+	}
+	c.follow(p, index)
+	return hit
 }
 
-// lookupAll looks up or inserts keys as a request does, and returns the number of hits.
+// lookupAll looks up keys in order, and returns the number of hits.
 func (c *labelCache) lookupAll(keys []series.LabelBytes) (hits int) {
-	var last *cacheEntry
+	var p cachePosition
 	for _, k := range keys {
-		e := predictedEntry(last, k)
-		hit := true
-		if e == nil {
-			h := c.hash(k)
-			e = c.find(h, k)
-			if e == nil {
-				e = c.insert(h, k, nil)
-				hit = false
-			}
-			link(last, e)
-		}
-		if hit {
+		if c.lookup(&p, &cacheEntry{raw: k, hash: c.hasher.Sum(k)}) {
 			hits++
 		}
-		last = e
 	}
 	return hits
 }
@@ -59,16 +49,16 @@ func makeKeys(prefix string, from, to int) []series.LabelBytes {
 	return out
 }
 
-func newTestCache(maxBytes int64, hash func([]byte) uint64) *labelCache {
+func newTestCache(maxBytes int64) *labelCache {
 	account := new(fair.Quota).Open(fair.Client{})
-	return newLabelCache(cacheBudget{Account: account, max: maxBytes}, hash)
+	return newLabelCache(cacheBudget{Account: account, max: maxBytes}, []string{"cluster"})
 }
 
 // Senders cycle through their series. If a full cache evicted its oldest entry for each new one, it would have no hits
 // at all once the series no longer fit.
 func TestFullCacheMissesOnlyTheExcess(t *testing.T) {
-	// A series takes about 190 bytes (entryOverhead, fragmentOverhead and its label), so about 900 fit.
-	c := newTestCache(170_000, seededHash())
+	// A series takes 48 bytes (entryOverhead), so about 800 fit.
+	c := newTestCache(40_000)
 	keys := makeKeys("m", 0, 1000)
 	c.lookupAll(keys)
 	cached, _ := c.size()
@@ -81,11 +71,11 @@ func TestFullCacheMissesOnlyTheExcess(t *testing.T) {
 }
 
 func TestSweepMakesRoomForNewSeries(t *testing.T) {
-	c := newTestCache(170_000, seededHash())
+	c := newTestCache(40_000)
 	steady := makeKeys("steady", 0, 100)
 	c.lookupAll(steady)
 	// A series is evicted by the second sweep after its last use. The cache thus holds at most three rounds and the
-	// steady series, 400 of the 900 or so that fit.
+	// steady series, 400 of the 800 or so that fit.
 	for round := range 40 { // Churn through several times the capacity.
 		churned := makeKeys("churn", 100*(round+1), 100*(round+2))
 		c.lookupAll(churned)
@@ -95,34 +85,64 @@ func TestSweepMakesRoomForNewSeries(t *testing.T) {
 	}
 }
 
-func TestCacheEntryFitsCacheLine(t *testing.T) {
-	if n := unsafe.Sizeof(cacheEntry{}); n != 64 {
-		t.Errorf("got entry size %d, want 64", n)
-	}
-	if n := unsafe.Sizeof(fragment{}); n != 64 {
-		t.Errorf("got fragment size %d, want 64", n)
-	}
+func TestRecordSize(t *testing.T) {
+	require.EqualValues(t, 40, unsafe.Sizeof(record{}))
 }
 
 func TestCacheByteLimit(t *testing.T) {
-	const limit = 1 << 20
-	c := newTestCache(limit, seededHash())
+	const limit = 1 << 19
+	c := newTestCache(limit)
+	huge := []series.LabelBytes{rawLabels("__name__", strings.Repeat("x", maxCachedLabelBytes))}
+	c.lookupAll(huge)
+	require.Zero(t, c.lookupAll(huge), "an oversized label set is not cached")
 	c.lookupAll(makeKeys("k", 0, 20_000))
 	n, size := c.size()
-	if size > limit || n == 0 {
-		t.Errorf("got %d entries of %d bytes, want a non-empty cache of at most %d bytes", n, size, limit)
-	}
-	if total := c.actualBytes(); total != size {
-		t.Errorf("got size %d, want %d", size, total)
-	}
-	huge := rawLabels("__name__", string(make([]byte, maxCachedLabelBytes)))
-	if e := c.insert(1, huge, nil); !e.evicted() || c.find(1, huge) != nil {
-		t.Error("oversized label set was cached")
-	}
+	require.LessOrEqual(t, size, int64(limit))
+	require.InEpsilon(t, limit/entryOverhead, n, .02)
+}
+
+func liveHeap() float64 {
+	runtime.GC() // Twice, because pooled requests survive one cycle.
+	runtime.GC()
+	var stats runtime.MemStats
+	runtime.ReadMemStats(&stats)
+	return float64(stats.HeapAlloc)
+}
+
+// The heap that a series takes does not depend on its labels, matches its charge, and is freed when it ends.
+func TestCacheMemory(t *testing.T) {
+	forEachProtocol(t, func(t *testing.T, p remotewrite.Protocol) {
+		const requests, total = 25, 25 * 2000
+		bodies := fleetBodies(p, requests)
+		d := newTestDistributor(t, nopAppender{}, nil)
+		empty := liveHeap()
+		for _, body := range bodies {
+			require.NoError(t, d.push(t.Context(), "a", p, body, &series.AppendResult{}))
+		}
+		require.EqualValues(t, total, d.tenants.cachedSeries())
+		perSeries := (liveHeap() - empty) / total
+		t.Logf("%.1f bytes per series", perSeries)
+		require.Less(t, perSeries, 50.0)
+		require.InDelta(t, perSeries, float64(d.cacheBytes.Used())/total, 4)
+
+		d.sweep()
+		d.sweep()
+		require.Zero(t, d.cacheBytes.Used())
+		require.Less(t, (liveHeap()-empty)/total, 2.0)
+		runtime.KeepAlive(bodies)
+		runtime.KeepAlive(d)
+	})
+}
+
+func TestTenantsHaveTheirOwnFingerprints(t *testing.T) {
+	d := newTestDistributor(t, nopAppender{}, nil)
+	k := rawLabels("__name__", "m")
+	a, b := d.tenants.get("a", testNow).cache.hasher.Sum(k), d.tenants.get("b", testNow).cache.hasher.Sum(k)
+	require.Len(t, map[uint64]bool{a.Lo: true, a.Hi: true, b.Lo: true, b.Hi: true}, 4)
 }
 
 func TestFullCacheAdmitsOtherTenants(t *testing.T) {
-	const limit = 1 << 20
+	const limit = 1 << 19
 	d := newTestDistributor(t, nopAppender{}, func(c *Config) { c.CacheBytes = limit })
 	flood := d.tenants.get("a", testNow).cache
 	other := d.tenants.get("b", testNow).cache
@@ -135,179 +155,99 @@ func TestFullCacheAdmitsOtherTenants(t *testing.T) {
 	require.Less(t, d.cacheBytes.Used(), int64(limit*5/4)) // A tenant below its share may overdraw.
 }
 
-// actualBytes recomputes the size of the cache's entries and fragments.
-func (c *labelCache) actualBytes() int64 {
-	total := int64(0)
-	for i := range c.stripes {
-		for _, e := range c.stripes[i].entries {
-			total += e.size()
-		}
-	}
-	for _, p := range c.fragments.all() {
-		total += p.size()
-	}
-	return total
-}
-
-func TestCacheEviction(t *testing.T) {
-	// All keys have the hash 1, so evicting one must keep the colliding ones reachable.
-	c := newTestCache(1<<20, func([]byte) uint64 { return 1 })
-	a := rawLabels("__name__", "a")
-	b := rawLabels("__name__", "b")
-	d := rawLabels("__name__", "d")
-	ea := c.insert(1, a, nil)
-	eb := c.insert(1, b, nil)
-	link(ea, eb)
-
-	// Only a goes unused between two sweeps.
-	c.sweep()
-	eb.touch()
-	ed := c.insert(1, d, nil)
-	c.sweep()
-	require.True(t, ea.evicted())
-	require.Nil(t, ea.next.Load())
-	require.Nil(t, c.find(1, a))
-	require.Same(t, eb, c.find(1, b))
-	require.Same(t, ed, c.find(1, d))
-
-	// Now d goes unused. b still points to it, but must not predict it.
-	link(eb, ed)
-	c.sweep()
-	eb.touch()
-	c.sweep()
-	require.Nil(t, predictedEntry(eb, d))
-}
-
-// Lookups must agree with a map of all inserted entries, however often the hash function collides.
+// The cache must agree with a map, also if either half of the fingerprints is the same for all series.
 func TestCacheMatchesModel(t *testing.T) {
+	type state struct {
+		ref  series.Ref
+		used bool
+	}
 	rapid.Check(t, func(t *rapid.T) {
-		// The mask keeps only some bits of the hash: none, a few low or high ones, or all.
-		bits := rapid.SampledFrom([]uint64{0, 1, 7, 7 << 32, ^uint64(0)}).Draw(t, "bits")
-		hash := seededHash()
-		maxBytes := int64(rapid.IntRange(300, 20_000).Draw(t, "bytes"))
-		c := newTestCache(maxBytes, func(b []byte) uint64 { return hash(b) & bits })
-		model := map[string]*cacheEntry{}
-		var last *cacheEntry
-		for range rapid.IntRange(1, 200).Draw(t, "steps") {
-			// Use few values, so that fragments are shared, and vary the position of the metric name.
-			a := rapid.IntRange(0, 3).Draw(t, "a")
-			b := rapid.IntRange(0, 1).Draw(t, "b")
-			pairs := []string{"a", fmt.Sprint(a), "b", fmt.Sprint(b)}
-			pos := 2 * rapid.IntRange(0, 2).Draw(t, "name position")
-			name := fmt.Sprint("m", rapid.IntRange(0, 3).Draw(t, "name"))
-			k := rawLabels(slices.Insert(pairs, pos, "__name__", name)...)
-			e := predictedEntry(last, k)
-			if e == nil {
-				e = c.find(c.hash(k), k)
-			}
-			if e == nil {
-				e = c.insert(c.hash(k), k, nil)
-				model[string(k)] = e
-			}
-			if got := e.appendRaw(nil); string(got) != string(k) || model[string(k)] != e {
-				t.Fatalf("looked up %q, got %q", k, got)
-			}
-			link(last, e)
-			last = e
-			if rapid.IntRange(0, 9).Draw(t, "sweep") == 0 {
-				c.sweep()
-			}
-			n, bytes := c.size()
-			if bytes > c.budget.max || bytes != c.actualBytes() {
-				t.Fatalf("got %d entries and %d bytes (actually %d), want at most %d bytes",
-					n, bytes, c.actualBytes(), c.budget.max)
-			}
-			// The high 32 bits of a hash select the stripe, so the masks 0, 1 and 7 put all entries in this one.
-			for _, e := range c.stripes[0].entries {
-				if c.stripes[0].find(e.hash, e.appendRaw(nil)) != e {
-					t.Fatalf("%s is not reachable from its home slot", e)
+		c := newTestCache(int64(rapid.IntRange(0, 4*pageBytes).Draw(t, "bytes")))
+		equalHalf := rapid.SampledFrom([]string{"low", "high", "none"}).Draw(t, "equal half")
+		model := map[int]*state{}
+		for step := range rapid.IntRange(1, 20).Draw(t, "steps") {
+			var p cachePosition
+			first := rapid.IntRange(0, 300).Draw(t, "first")
+			epoch := rapid.Uint64Range(0, 2).Draw(t, "epoch") // With 0, the appender rejects the series.
+			for i := range rapid.IntRange(1, 150).Draw(t, "series") {
+				i += first
+				key := classKey{metric: fmt.Sprint("m", i%3), cluster: fmt.Sprint("c", i%2)}
+				e := &cacheEntry{raw: rawLabels("__name__", key.metric, "cluster", key.cluster, "i", fmt.Sprint(i))}
+				e.hash = c.hasher.Sum(e.raw)
+				switch equalHalf {
+				case "low":
+					e.hash.Lo = 1<<64 - 1 // Probing starts at the last slot.
+				case "high":
+					e.hash.Hi = 0
+				}
+				old := model[i]
+				if hit := c.lookup(&p, e); hit != (old != nil) || e.class.classKey != key {
+					t.Fatalf("series %d: got hit = %v and class %v", i, hit, e.class.classKey)
+				}
+
+				var ref, want series.Ref
+				if epoch != 0 {
+					ref = series.Ref{Epoch: epoch, ID: uint64(1000*step + i + 1)}
+				}
+				if old != nil {
+					want = old.ref
+				}
+				wantUnused := ref
+				if c.find(new(*e)) != noRecord {
+					model[i], wantUnused = &state{ref: ref, used: true}, want
+				}
+				if unused := c.setRef(e, ref); e.ref != want || unused != wantUnused {
+					t.Fatalf("series %d: got %v and unused %v, want %v and %v", i, e.ref, unused, want, wantUnused)
 				}
 			}
+			if rapid.Bool().Draw(t, "sweep") {
+				var evicted []series.Ref
+				for i, s := range model {
+					if !s.used {
+						evicted = append(evicted, s.ref)
+						delete(model, i)
+					}
+					s.used = false
+				}
+				require.ElementsMatch(t, evicted, c.sweep())
+			}
+			n, bytes := c.size()
+			require.Len(t, model, n)
+			require.LessOrEqual(t, bytes, c.records.budget.max)
 		}
 		c.close()
-		if n, bytes := c.size(); n != 0 || bytes != 0 || len(c.fragments.all()) != 0 {
-			t.Fatalf("closed cache has %d entries, %d bytes, %d fragments", n, bytes, len(c.fragments.all()))
-		}
+		n, bytes := c.size()
+		require.Zero(t, n)
+		require.Zero(t, bytes)
+		require.Empty(t, c.records.classes)
 	})
 }
 
-// Every reference that is written has ID = 100 * Epoch, so any other pair mixes two writes.
-func TestCacheRefIsAtomic(t *testing.T) {
-	c := newTestCache(1<<20, seededHash())
-	k := rawLabels("__name__", "m")
-	e := c.insert(c.hash(k), k, nil)
-	done := make(chan struct{})
-	go func() {
-		defer close(done)
-		for i := range uint64(20_000) {
-			c.setRef(e, series.Ref{Epoch: i%3 + 1, ID: (i%3 + 1) * 100})
-		}
-	}()
-	for {
-		if r := e.ref(); r.Epoch*100 != r.ID && r != (series.Ref{}) {
-			t.Fatalf("got torn reference %+v", r)
-		}
-		select {
-		case <-done:
-			return
-		default:
-		}
-	}
-}
-
-func BenchmarkCacheHashed(b *testing.B) {
-	c := newTestCache(1<<30, seededHash())
-	keys := makeKeys("DCGM_FI_DEV_GPU_UTIL", 0, 100_000)
-	c.lookupAll(keys)
-	b.ReportAllocs()
-	i := 0
-	for b.Loop() {
-		k := keys[i%len(keys)]
-		if c.find(c.hash(k), k) == nil {
-			b.Fatal("unexpected cache miss")
-		}
-		i += 7919 // A prime stride visits all keys, but not in the order of their allocation.
-	}
-}
-
-// BenchmarkCachePredicted measures the common case: a hit by prediction.
-func BenchmarkCachePredicted(b *testing.B) {
-	c := newTestCache(1<<30, seededHash())
-	keys := makeKeys("DCGM_FI_DEV_GPU_UTIL", 0, 100_000)
-	c.lookupAll(keys)
-	c.lookupAll(keys)
-	b.ReportAllocs()
-	var last *cacheEntry
-	i := 0
-	for b.Loop() {
-		e := predict(last)
-		if e == nil || !e.matches(keys[i]) {
-			if i != 0 {
-				b.Fatal("unexpected cache miss")
+// While records are freed, reused and given new references, a lookup must never mix two of their states.
+func TestCacheReadsAreAtomic(t *testing.T) {
+	c := newTestCache(1 << 20)
+	var senders sync.WaitGroup
+	for sender := range uint64(4) {
+		senders.Go(func() {
+			var p cachePosition
+			for step := range uint64(20_000) {
+				i := 1 + step%3 + step/500%4
+				metric := fmt.Sprint("m", i)
+				e := &cacheEntry{raw: rawLabels("__name__", metric)}
+				e.hash = c.hasher.Sum(e.raw)
+				c.lookup(&p, e)
+				if e.class.metric != metric || e.ref.ID != 100*i*e.ref.Epoch {
+					t.Errorf("got %s and reference %+v for %s", e.class.metric, e.ref, metric)
+					return
+				}
+				c.setRef(e, series.Ref{Epoch: sender + 1, ID: 100 * i * (sender + 1)})
+				if step%50 == sender {
+					c.sweep()
+				}
 			}
-			e = c.find(c.hash(keys[i]), keys[i])
-		}
-		e.touch()
-		last = e
-		i++
-		if i == len(keys) {
-			last = nil
-			i = 0
-		}
+		})
 	}
-}
-
-// BenchmarkCacheInsert measures inserting a new series, and a miss once the cache is full.
-func BenchmarkCacheInsert(b *testing.B) {
-	c := newTestCache(1<<24, seededHash())
-	keys := makeKeys("DCGM_FI_DEV_GPU_UTIL", 0, 200_000)
-	b.ReportAllocs()
-	i := 0
-	for b.Loop() {
-		k := keys[i%len(keys)]
-		c.insert(c.hash(k), k, nil)
-		i++
-	}
+	senders.Wait()
 }
 
 func BenchmarkValidateLabels(b *testing.B) {

@@ -170,7 +170,7 @@ func (c *Config) ClampRequestLimits() {
 
 // maxRequestMemory returns the most memory that one request can reserve: the compressed body, the decompressed body and
 // the parsed data, which OTLP holds both before and after translation. A request within these limits must succeed when
-// no other request is in flight.
+// no other request is in flight, unless what it holds for its series takes the rest; see request.hold.
 func (c *Config) maxRequestMemory() int64 {
 	const slack = maxZstdWindow + 1<<20
 	return int64(c.MaxBodyBytes) + int64(c.MaxDecodedBytes) + 2*int64(c.MaxRequestBytes) + slack

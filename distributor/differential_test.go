@@ -370,8 +370,8 @@ func TestPushMatchesReference(t *testing.T) {
 		cfg.MaxLabelNameLength = 30
 		cfg.MaxLabelValueLength = 50
 		// The outcome must not depend on the label cache. A run sends up to 72 series, and the smaller cache holds
-		// fewer than 25; see entryOverhead.
-		cfg.CacheBytes = rapid.SampledFrom([]int64{2000, 30_000}).Draw(t, "cached")
+		// about half of them.
+		cfg.CacheBytes = rapid.SampledFrom([]int64{pageBytes + 1500, 30_000}).Draw(t, "cached")
 		d := mustNew(t, rec, cfg)
 		var sent []series.LabelBytes
 		for range rapid.IntRange(1, 6).Draw(t, "requests") {

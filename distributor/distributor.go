@@ -2,7 +2,6 @@ package distributor
 
 import (
 	"context"
-	"hash/maphash"
 	"log/slog"
 	"net/http"
 	"sync"
@@ -50,10 +49,8 @@ type Distributor struct {
 	appender   Appender
 	forgetter  Forgetter // Nil unless appender implements it.
 	now        func() time.Time
-	hash       func([]byte) uint64 // For the label caches.
-	instances  func() int          // See SetInstanceCount.
-	catalog    *catalog.Catalog    // See SetCatalog. May be nil.
-	labelStore LabelStore          // See SetLabelStore. May be nil.
+	instances  func() int       // See SetInstanceCount.
+	catalog    *catalog.Catalog // See SetCatalog. May be nil.
 	logger     *slog.Logger
 	metrics    *metrics
 	tenants    tenants
@@ -77,12 +74,10 @@ func New(
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
-	seed := maphash.MakeSeed() // Random, so that clients cannot craft colliding label sets.
 	d := &Distributor{
 		cfg:       cfg,
 		appender:  app,
 		now:       now,
-		hash:      func(b []byte) uint64 { return maphash.Bytes(seed, b) },
 		instances: func() int { return 1 },
 		logger:    logger,
 	}
@@ -94,7 +89,7 @@ func New(
 
 func (d *Distributor) newTenantState(name string) *tenantState {
 	account := d.cacheBytes.Open(fair.Client{Tenant: name})
-	cache := newLabelCache(cacheBudget{Account: account, max: d.cfg.CacheBytes}, d.hash)
+	cache := newLabelCache(cacheBudget{Account: account, max: d.cfg.CacheBytes}, d.cfg.ClusterLabels)
 	metadata := &metadataCache{
 		max:           d.cfg.maxMetadataFamilies,
 		maxNameLength: d.cfg.MaxLabelValueLength,
@@ -149,13 +144,12 @@ func (d *Distributor) Run(ctx context.Context) {
 	}
 }
 
-// sweep drops the state of idle tenants, and the cached labels of series that have ended.
+// sweep drops the state of idle tenants, and the cached series that have ended.
 func (d *Distributor) sweep() {
 	if n := d.tenants.dropIdle(d.now()); n > 0 {
 		d.logger.Info("dropped state of idle tenants", "tenants", n)
 	}
 	for _, t := range d.tenants.all() {
 		d.forget(t, t.cache.sweep())
-		d.SyncLabels(t.name)
 	}
 }

@@ -140,11 +140,10 @@ func (d *Distributor) noteLate(tenant string, req *request) {
 		w          *lateWindow // The window of key.
 		lastMetric string      // The metric that was last added to w.
 		times      []int64
-		values     valuePool
 	)
 	for i, e := range req.entries {
 		times = req.storedTimes(times[:0], i)
-		metric, cluster := e.metricAndCluster(d.cfg.ClusterLabels, &values)
+		metric, cluster := e.metricAndCluster(d.cfg.ClusterLabels)
 		for _, t := range times {
 			if t > threshold {
 				continue
@@ -171,50 +170,13 @@ func (req *request) hasSamplesUpTo(t int64) bool {
 }
 
 // metricAndCluster returns the metric name of the series, and the first of the cluster labels that it has.
-func (e *cacheEntry) metricAndCluster(clusterLabels []string, values *valuePool) (metric, cluster string) {
-	// Rewritten labels, as after relabeling, are the ones that are stored. Otherwise the entry has its labels in two
-	// fragments, which it shares with other entries: the metric name and the rest.
+func (e *cacheEntry) metricAndCluster(clusterLabels []string) (metric, cluster string) {
+	// Rewritten labels, as after relabeling, are the ones that are stored.
 	if e.nonCanonical != nil && e.nonCanonical.labels != nil {
 		ls := e.nonCanonical.labels
-		return firstValue(ls, model.MetricNameLabel), firstValue(ls, clusterLabels...)
+		return string(ls.Get(model.MetricNameLabel)), string(firstValue(ls, clusterLabels))
 	}
-	return e.name.firstValue(values, model.MetricNameLabel), e.rest.firstValue(values, clusterLabels...)
-}
-
-// firstValue caches its result, so the names must always be the same. Parsing would cost more than the rest of a write.
-func (f *fragment) firstValue(values *valuePool, names ...string) string {
-	if f.value.Load() == nil {
-		f.value.Store(values.firstValue(f, names))
-	}
-	return *f.value.Load()
-}
-
-// valuePool lets the fragments of a request share their cached value. They usually have the same cluster, and a copy
-// for each would cost memory, and CPU cache misses in every later request. The zero value is ready to use.
-type valuePool struct {
-	last   *string
-	labels []byte // A buffer.
-}
-
-// firstValue returns the value of the first of the named labels that f has, or "".
-func (p *valuePool) firstValue(f *fragment, names []string) *string {
-	p.labels = append(p.labels[:0], f.before()...)
-	p.labels = append(p.labels, f.after()...)
-	value := firstValue(p.labels, names...)
-	if p.last == nil || *p.last != value {
-		p.last = new(value)
-	}
-	return p.last
-}
-
-// firstValue returns the value of the first of the named labels that ls has, or "".
-func firstValue(ls series.LabelBytes, names ...string) string {
-	for _, name := range names {
-		if value := ls.Get(name); len(value) > 0 {
-			return string(value)
-		}
-	}
-	return ""
+	return e.class.metric, e.class.cluster
 }
 
 // samplePosition identifies a sample in a batch, as in series.AppendResult.OnNotStored.

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
@@ -23,8 +24,12 @@ func (d *Distributor) reserve(c fair.Client) reservation {
 	return reservation{account: d.inflight.Open(c), limit: d.cfg.MaxInflightBytes}
 }
 
-// grow reserves n more bytes. It fails with a retryable error, because memory is freed as other requests finish.
+// grow reserves n more bytes. Its error is retryable if other requests hold the memory, because they will finish.
 func (r *reservation) grow(n int) error {
+	if r.bytes+int64(n) > r.limit {
+		return series.Errorf(series.Invalid, "request needs more than %d bytes of memory; send smaller batches: %w",
+			r.limit, remotewrite.ErrTooLarge)
+	}
 	if !r.account.Take(int64(n), r.limit) {
 		return series.Errorf(series.Unavailable,
 			"distributor overloaded: tenant has %d bytes of writes in flight, need %d more (limit %d for all tenants)",

@@ -24,13 +24,13 @@ const (
 
 // lostSeries is a series of a request that has lost samples. It may lack priority.
 type lostSeries struct {
-	entry  *cacheEntry
+	*traits
 	reason series.Reason
 }
 
 // noteLoss notes that a sample of e is not stored, or not under the name that it was sent with.
 func (req *request) noteLoss(e *cacheEntry, reason series.Reason) {
-	l := lostSeries{entry: e, reason: reason}
+	l := lostSeries{traits: e.traits, reason: reason}
 	if n := len(req.lost); n == 0 || req.lost[n-1] != l {
 		req.lost = append(req.lost, l)
 	}
@@ -90,9 +90,8 @@ func (d *Distributor) recordLosses(t *tenantState, req *request) {
 		return d.cfg.Priority(t.name, metric) && !series.IsModelMetric(metric)
 	}
 	now := d.now()
-	var values valuePool
 	for _, l := range req.lost {
-		sent, stored := l.metricNames(&values)
+		sent, stored := l.metricNames()
 		metric := stored
 		if l.reason == series.ReasonRelabeled {
 			metric = sent
@@ -109,10 +108,10 @@ func (d *Distributor) recordLosses(t *tenantState, req *request) {
 }
 
 // metricNames returns the name of the series before and after relabeling. They are equal if it is dropped.
-func (l lostSeries) metricNames(values *valuePool) (sent, stored string) {
-	sent = l.entry.name.firstValue(values, model.MetricNameLabel)
-	if x := l.entry.nonCanonical; x != nil && x.renamed {
-		return sent, firstValue(x.labels, model.MetricNameLabel)
+func (l lostSeries) metricNames() (sent, stored string) {
+	sent = l.class.metric
+	if x := l.nonCanonical; x != nil && x.renamed {
+		return sent, string(x.labels.Get(model.MetricNameLabel))
 	}
 	return sent, sent
 }

@@ -44,16 +44,20 @@ type metadataCache struct {
 	lastSweep int64 // Unix milliseconds.
 }
 
-// cachedFamily returns the family that matches m if it was recently seen with the metric name that f holds, or nil.
-// f must be a name fragment: the interned __name__ label that the series of a metric share (see fragments.go).
-func (f *fragment) cachedFamily(m *remotewrite.Metadata) *family {
-	for i := range f.families {
-		fam := f.families[i].Load()
+// cachedFamily returns the family that matches m if it was recently seen with the series of c, or nil.
+func (c *class) cachedFamily(m *remotewrite.Metadata) *family {
+	for i := range c.families {
+		fam := c.families[i].Load()
 		if fam != nil && fam.Type == m.Type && fam.Unit == string(m.Unit) && fam.Help == string(truncateHelp(m.Help)) {
 			return fam
 		}
 	}
 	return nil
+}
+
+func (c *class) cacheFamily(fam *family) {
+	previous := c.families[0].Swap(fam)
+	c.families[1].Store(previous)
 }
 
 // truncateHelp truncates help to maxHelpBytes at a rune boundary.

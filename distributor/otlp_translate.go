@@ -217,9 +217,7 @@ func (a *otlpAppender) addSeries(s *remotewrite.Series, exemplars int) error {
 	if err := a.reserve(sampleCost + exemplars*exemplarCost); err != nil {
 		return err
 	}
-	// Senders repeat their order of series, so the label cache first tries the entry that followed prev last time.
-	a.req.prediction = predict(a.req.prev)
-	e, err := a.d.lookupRaw(a.t, a.req, a.rawLabels)
+	e, err := a.req.lookupLabels(a.t, a.rawLabels)
 	if err != nil {
 		return err
 	}

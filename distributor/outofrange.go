@@ -18,16 +18,18 @@ func (req *request) appendOutOfRange(t *tenantState, source *cacheEntry) error {
 	req.scratch = outofrange.AppendLabels(sourceLabels, sourceLabels)
 	raw := req.scratch[len(sourceLabels):]
 
-	// Unlike lookupRaw, this does not update the cache's prediction of which series comes next, because the next request
+	// Unlike lookup, this does not update the cache's prediction of which series comes next, because the next request
 	// will probably not have this series.
 	// It also skips validation: the source is valid, and the added label must not count against the sender's limit.
-	h := t.cache.hash(raw)
-	e := t.cache.find(h, raw)
-	if e == nil {
-		if err := req.memory.grow(len(raw) + entryOverhead); err != nil {
+	e, err := req.entryWithLabels(t, raw)
+	if err != nil {
+		return err
+	}
+	if t.cache.find(e) == noRecord {
+		_, unshared := t.cache.insert(e, raw, nil) // nil declares the labels valid and canonical.
+		if err := req.hold(unshared); err != nil {
 			return err
 		}
-		e = t.cache.insert(h, raw, nil) // nil declares the labels valid and canonical.
 	}
 	if e.nonCanonical == droppedByRule { // A client has sent this very series, and a rule drops it.
 		req.relabelDrops.Samples += len(samples)
@@ -49,7 +51,7 @@ func (req *request) appendOutOfRange(t *tenantState, source *cacheEntry) error {
 	at := rangeAt(len(b.Samples))
 	b.Samples = append(b.Samples, samples...)
 	at.To = uint32(len(b.Samples))
-	b.Entries = append(b.Entries, series.Entry{Ref: e.ref(), Samples: at})
+	b.Entries = append(b.Entries, series.Entry{Ref: e.ref, Samples: at})
 	req.entries = append(req.entries, e) // Parallel to b.Entries.
 	req.diverted += len(samples)
 	return nil

@@ -7,7 +7,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/histogram"
 
 	"github.com/varvedb/varve/pkg/invariants"
@@ -20,8 +19,7 @@ import (
 // the batch's slices, so invalid data is removed by compacting and truncating them. Then commit passes the batch to the
 // Appender and accounts for every sample.
 
-// request holds the state and buffers of one write request. Requests are pooled. Each series is looked up in the
-// tenant's labelCache, starting with a prediction: the cache entry that followed the previous series last time.
+// request holds the state and buffers of one write request. Requests are pooled.
 type request struct {
 	body    []byte // Compressed.
 	decoded []byte
@@ -31,9 +29,10 @@ type request struct {
 	validator  labelValidator
 	batch      series.Batch
 	entries    []*cacheEntry   // INVARIANT: Parallel to batch.Entries.
-	prev       *cacheEntry     // Label cache entry of the previous series.
-	prediction *cacheEntry     // Predicted label cache entry of the current series.
-	symbols    *symbolCache    // Only used for remote write 2.0.
+	slab       []cacheEntry    // Backs the latest entries; see newEntry.
+	position   cachePosition   // Predicts the next series.
+	kept       keptLabels      // The labels of entries, unless the body has them.
+	spare      int             // Bytes that memory has reserved, and that hold has yet to use.
 	forwarded  []*family       // Families whose metadata is in batch.
 	outOfRange []series.Sample // Readings of the current series that are yet to be diverted.
 	arena      []byte          // Backs the labels of exemplars.
@@ -97,6 +96,8 @@ func (d *Distributor) putRequest(req *request) {
 		max(cap(b.Entries), cap(b.Histograms), cap(b.Exemplars), cap(b.Metadata)) > maxPooledElements {
 		*b = series.Batch{}
 	}
+	req.kept.reset()
+	req.spare = 0
 	req.body = resetBuffer(req.body)
 	req.decoded = resetBuffer(req.decoded)
 	req.arena = resetBuffer(req.arena)
@@ -115,8 +116,9 @@ func (req *request) resetBatch() {
 	clear(req.forwarded)
 	req.entries = req.entries[:0]
 	req.forwarded = req.forwarded[:0]
-	req.prev = nil
-	req.prediction = nil
+	clear(req.slab)
+	req.slab = req.slab[:0]
+	req.position = cachePosition{}
 	req.labelBytes = 0
 	req.received = 0
 	req.droppedStarts = 0
@@ -150,16 +152,10 @@ func (d *Distributor) scan(t *tenantState, req *request, p remotewrite.Protocol,
 		Resolved:     d.cfg.MaxRequestBytes,
 		Grow:         req.memory.grow,
 	})
-	if p == remotewrite.Protocol2 {
-		if req.symbols == nil {
-			req.symbols = &symbolCache{}
-		}
-		req.symbols.reset()
-	}
 
-	for req.next() {
+	for req.cursor.Next() {
 		s := req.cursor.Series()
-		e, err := d.lookup(t, req, s)
+		e, err := req.lookup(t, s)
 		if err != nil {
 			return err
 		}
@@ -184,24 +180,12 @@ func (d *Distributor) scan(t *tenantState, req *request, p remotewrite.Protocol,
 func (req *request) countLabels(s *remotewrite.Series, e *cacheEntry, limit int) error {
 	const samplesPerCount = 64
 	times := 1 + (s.Samples.Len()+s.Histograms.Len())/samplesPerCount
-	req.labelBytes += times * e.rawLen()
+	req.labelBytes += times * e.size
 	if req.labelBytes <= limit {
 		return nil
 	}
 	return series.Errorf(series.Invalid, "expanded labels exceed %d bytes at series %s; send smaller batches: %w",
 		limit, e, remotewrite.ErrTooLarge)
-}
-
-// next predicts the next series from the previous one and advances the cursor.
-func (req *request) next() bool {
-	req.prediction = predict(req.prev)
-	if req.prediction != nil {
-		req.prediction.prefetchNext()
-		if req.protocol == remotewrite.Protocol1 {
-			req.cursor.Expect(req.prediction.prediction())
-		}
-	}
-	return req.cursor.Next()
 }
 
 // processSeries validates s, whose cache entry is e, and adds its valid data to the batch.
@@ -270,13 +254,14 @@ func (d *Distributor) appendSeries(t *tenantState, req *request, s *remotewrite.
 	if s.Samples.Len() == 0 && s.Histograms.Len() == 0 && s.Exemplars.Len() == 0 {
 		return nil
 	}
-	entry := series.Entry{
-		Ref: e.ref(), Origin: origin, Samples: s.Samples, Histograms: s.Histograms, Exemplars: s.Exemplars,
+	// Filling the entry in place is faster than copying it.
+	req.batch.Entries = append(req.batch.Entries, series.Entry{})
+	entry := &req.batch.Entries[len(req.batch.Entries)-1]
+	entry.Ref, entry.Origin = e.ref, origin
+	entry.Samples, entry.Histograms, entry.Exemplars = s.Samples, s.Histograms, s.Exemplars
+	if e.nonCanonical == nil && e.symbols == nil { // Otherwise labelsOf builds them on demand.
+		entry.Labels = e.raw
 	}
-	if e.nonCanonical == nil {
-		entry.Labels = s.RawLabels // Points into the body. Nil for 2.0, where labelsOf builds them on demand.
-	}
-	req.batch.Entries = append(req.batch.Entries, entry)
 	req.entries = append(req.entries, e)
 	return nil
 }
@@ -285,64 +270,6 @@ func (d *Distributor) appendSeries(t *tenantState, req *request, s *remotewrite.
 func (req *request) labelsOf(i int) series.LabelBytes {
 	req.scratch = req.entries[i].appendLabels(req.scratch[:0])
 	return req.scratch
-}
-
-// lookup returns the cache entry for the labels of s, creating it if necessary. The prediction is confirmed by
-// s.MatchedPrediction in remote write 1.0, and by the symbol references s.Refs in 2.0, without resolving the labels.
-func (d *Distributor) lookup(t *tenantState, req *request, s *remotewrite.Series) (*cacheEntry, error) {
-	if e := req.prediction; e != nil {
-		confirmed := s.MatchedPrediction || (len(s.Refs) > 0 && req.symbols.matches(e, s.Refs))
-		if confirmed && !e.evicted() {
-			return req.recordPredictedHit(e), nil
-		}
-	}
-
-	raw, ok := req.cursor.Labels()
-	if !ok {
-		return nil, req.cursor.Err()
-	}
-	e, err := d.lookupRaw(t, req, raw)
-	if err != nil {
-		return nil, err
-	}
-	if len(s.Refs) > 0 {
-		req.symbols.add(e, s.Refs, req.cursor.Symbol)
-	}
-	return e, nil
-}
-
-func (req *request) recordPredictedHit(e *cacheEntry) *cacheEntry {
-	e.touch()
-	req.predictedHits++
-	req.prev = e
-	return e
-}
-
-// lookupRaw returns the cache entry for raw. It tries the prediction, then the hash table, and then validates raw.
-func (d *Distributor) lookupRaw(t *tenantState, req *request, raw []byte) (*cacheEntry, error) {
-	if e := req.prediction; e != nil && e.matches(raw) && !e.evicted() {
-		return req.recordPredictedHit(e), nil
-	}
-	h := t.cache.hash(raw)
-	e := t.cache.find(h, raw)
-	if e != nil {
-		req.hashHits++
-	} else {
-		req.misses++
-		// The request retains the entry even if the cache does not, so charge it to the request.
-		if err := req.memory.grow(len(raw) + entryOverhead); err != nil {
-			return nil, err
-		}
-		x, err := req.validator.resolve(raw, t.relabeling.Rules)
-		if err != nil {
-			seriesNumber := req.predictedHits + req.hashHits + req.misses
-			return nil, fmt.Errorf("parse labels of series %d: %w", seriesNumber, err)
-		}
-		e = t.cache.insert(h, raw, x)
-	}
-	link(req.prev, e)
-	req.prev = e
-	return e, nil
 }
 
 // rejectSeries removes s from the batch. Its samples count as rejected, and its exemplars only as dropped.
@@ -380,7 +307,7 @@ func (req *request) filterSamples(s *remotewrite.Series, e *cacheEntry, divert b
 		if sample.ST != 0 {
 			sample.ST = req.checkStartTimestamp(sample.ST, sample.T)
 		}
-		if r := e.name.valueRange; r != nil && r.Excludes(sample.V) && divert {
+		if r := e.class.valueRange; r != nil && r.Excludes(sample.V) && divert {
 			req.outOfRange = append(req.outOfRange, sample)
 			continue
 		}
@@ -546,12 +473,11 @@ func (req *request) filterExemplars(s *remotewrite.Series, enabled bool) error {
 func (d *Distributor) addMetadata(t *tenantState, req *request, e *cacheEntry, m *remotewrite.Metadata) {
 	var f *family
 	if e != nil {
-		f = e.name.cachedFamily(m)
+		f = e.class.cachedFamily(m)
 	}
 	if f == nil {
 		if e != nil {
-			metricName := e.nameField().Get(model.MetricNameLabel)
-			m.Family = familyName(metricName, m.Type)
+			m.Family = familyName(bytesOf(e.class.metric), m.Type)
 		}
 		var reason series.Reason
 		f, reason = t.metadata.intern(m, req.now)
@@ -560,7 +486,7 @@ func (d *Distributor) addMetadata(t *tenantState, req *request, e *cacheEntry, m
 			return
 		}
 		if e != nil {
-			e.name.cacheFamily(f)
+			e.class.cacheFamily(f)
 		}
 	}
 	if f.markIfDue(req.now) {
@@ -637,13 +563,12 @@ func (d *Distributor) commit(ctx context.Context, t *tenantState, req *request, 
 func (d *Distributor) cacheRefs(t *tenantState, req *request) (unused []series.Ref) {
 	for i, e := range req.entries {
 		ref := req.batch.Entries[i].Ref
-		if ref == e.ref() {
+		if ref == e.ref {
 			continue
 		}
 		if old := t.cache.setRef(e, ref); old != (series.Ref{}) {
 			unused = append(unused, old)
 		}
-		d.borrowForNewSeries(t, e)
 		d.noticeGPU(t, &req.batch, i)
 	}
 	return unused

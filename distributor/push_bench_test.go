@@ -101,3 +101,20 @@ func BenchmarkPushParallel(b *testing.B) {
 	})
 	b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/2000, "ns/sample")
 }
+
+// BenchmarkPushNew measures series that the cache has yet to see.
+func BenchmarkPushNew(b *testing.B) {
+	for _, p := range []remotewrite.Protocol{remotewrite.Protocol1, remotewrite.Protocol2} {
+		b.Run(fmt.Sprint("v", p), func(b *testing.B) {
+			bodies := fleetBodies(p, 50)
+			b.ReportAllocs()
+			for b.Loop() {
+				push := newPusher(b, p, nil, nil)
+				for _, body := range bodies {
+					push(body)
+				}
+			}
+			b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N*len(bodies))/2000, "ns/sample")
+		})
+	}
+}

@@ -257,7 +257,7 @@ func (f *serveCmd) distributorConfig() distributor.Config {
 
 	c.CacheBytes = f.memory.labelCache
 	if f.clustered() {
-		c.CacheBytes -= c.CacheBytes / 3 // Reserved for the replicator: 40 bytes per cache entry of 80 or more.
+		c.CacheBytes = c.CacheBytes / 88 * 48 // A series takes 48 bytes of the cache, and 40 in the replicator.
 	}
 
 	c.CreationGracePeriod = f.Limits.CreationGracePeriod

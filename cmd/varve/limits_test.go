@@ -178,12 +178,12 @@ func TestReloadIngestionRate(t *testing.T) {
 	s.mustWrite("a", "m 1 2 1")
 }
 
-func TestLabelCacheSharesLabelsWithHead(t *testing.T) {
+func TestLabelCacheHoldsNoLabels(t *testing.T) {
 	t.Parallel()
 	s := startLimited(t, "")
 	s.mustWrite("a", "m "+strings.Repeat("x", 8000)+" 0 1")
 	_, text := s.request(t, http.MethodGet, "/metrics", "")
-	require.Regexp(t, `\nvarve_cache_bytes\{cache="labels"\} \d{3}\n`, text, "want hundreds of bytes, not 8,000")
+	require.Regexp(t, `\nvarve_cache_bytes\{cache="labels"\} 4\d{3}\n`, text, "want one page, not 8,000 bytes")
 }
 
 const dropID = " a: {metric_relabel_configs: [{action: labeldrop, regex: id}]}"

@@ -71,7 +71,7 @@ func divideMemory(limit int64, roles gossip.Role) memoryShares {
 		pageCache:     limit / 32,
 		resultsCache:  limit / 32,
 		indexCache:    limit / 16,
-		labelCache:    limit / 8, // A series takes a fifth as much there as in the head, which has its labels.
+		labelCache:    limit / 8, // A series takes about a seventh as much there as in the head.
 	}
 	if roles&gossip.Ingester == 0 {
 		shares.manifestCache = limit / 8

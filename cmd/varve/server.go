@@ -252,9 +252,6 @@ func (s *server) initIngester() (err error) {
 		Queries:       s.queries,
 		Shutdown:      func() { s.shutdown() },
 	}
-	if s.flags.roles.Writes() { // The distributor is created later, but before the ingester starts.
-		options.OnEviction = func(tenant string) { s.distributor.SyncLabels(tenant) }
-	}
 	if s.flags.clustered() {
 		options.SlotKeys = new(s.flags.slotKeys())
 		options.ReplicationFactor = s.flags.ReplicationFactor
@@ -465,9 +462,6 @@ func (s *server) initDistributor() (err error) {
 		return err
 	}
 	s.distributor.SetCatalog(s.catalog)
-	if s.ingester != nil {
-		s.distributor.SetLabelStore(s.ingester)
-	}
 	if s.cluster != nil {
 		s.distributor.SetInstanceCount(s.cluster.Distributors)
 	}

@@ -31,13 +31,12 @@ const growStep = 256 << 10
 
 // Series is the current series of a Cursor. Unless noted otherwise, its slices are valid until the next call to Next.
 type Series struct {
-	// RawLabels holds the encoded label fields of a 1.0 series as sent; read them with NextLabel. Senders encode a
-	// series the same way in every request, so this works as a cache key. It is valid until the cursor is reset.
+	// RawLabels holds the encoded label fields of a 1.0 series as sent; read them with NextLabel. It is valid until the
+	// cursor is reset.
 	RawLabels []byte
-	// MatchedPrediction reports whether RawLabels equals the prediction passed to Expect.
-	MatchedPrediction bool
-	// Refs holds the alternating name and value references of a 2.0 series. Cursor.Labels validates and resolves them.
-	Refs []uint32
+	// Encoded is the message of a 2.0 series, from which Cursor.AppendLabels can build its labels later. It is valid
+	// until the cursor is reset.
+	Encoded []byte
 
 	// The series' data, as index ranges in the batch. Exemplar labels are unvalidated and last until the next Reset.
 	Samples    series.Range
@@ -84,23 +83,16 @@ type Cursor struct {
 	used     int // Bytes counted against Limits.Memory.
 	resolved int // Bytes counted against Limits.Resolved.
 
-	current    Series
-	metadata   []Metadata // 1.0 only.
-	prediction Prediction
+	current  Series
+	metadata []Metadata // 1.0 only.
 
-	encoded   []byte // Encoding of the current series; 2.0 only.
-	symbols   []span // 2.0 only.
-	refs      []uint32
-	rawLabels []byte // Encoded labels being built for the current series.
-	arena     []byte // Copied labels that must stay valid until Reset.
+	symbols      []span       // 2.0 only, like the next three.
+	symbolHashes []symbolHash // Parallel to symbols, or empty until Fingerprint is called.
+	refs         []uint32     // The alternating name and value references of the current series.
+	earlierRefs  []uint32     // The same for AppendLabels.
+	rawLabels    []byte       // Encoded labels being built for the current series.
+	arena        []byte       // Copied labels that must stay valid until Reset.
 }
-
-// Prediction holds the encoded label fields of a series, split into the metric name and the labels before and after it.
-type Prediction struct{ Before, Name, After []byte }
-
-// Expect sets the likely labels of the next series in a 1.0 request. Comparing against a prediction is cheaper than
-// parsing the labels to find their end.
-func (c *Cursor) Expect(p Prediction) { c.prediction = p }
 
 // span is a byte range of the body. It is smaller than a slice header, which matters for a request that consists only
 // of empty symbols.
@@ -135,13 +127,13 @@ func (c *Cursor) Release() {
 	clear(c.metadata)
 	c.current = Series{}
 	c.request = message{}
-	c.prediction = Prediction{}
 	c.batch = nil
 	c.body = nil
-	c.encoded = nil
 	c.metadata = resetSlice(c.metadata, maxRetainedElements)
 	c.symbols = resetSlice(c.symbols, maxRetainedElements)
+	c.symbolHashes = resetSlice(c.symbolHashes, maxRetainedElements)
 	c.refs = resetSlice(c.refs, maxRetainedElements)
+	c.earlierRefs = resetSlice(c.earlierRefs, maxRetainedElements)
 	c.rawLabels = resetSlice(c.rawLabels, maxRetainedBytes)
 	// The arena is only reset here, between requests, because the batch's exemplars point into it.
 	c.arena = resetSlice(c.arena, maxRetainedBytes)
@@ -227,12 +219,9 @@ func (c *Cursor) beginSeries() {
 	b := c.batch
 	s := &c.current
 	s.RawLabels = nil
-	s.Refs = nil
-	s.MatchedPrediction = false
 	s.Samples = emptyRange(len(b.Samples))
 	s.Histograms = emptyRange(len(b.Histograms))
 	s.Exemplars = emptyRange(len(b.Exemplars))
-	s.Metadata = Metadata{}
 	s.BadHistograms = 0
 	s.HistogramError = ""
 	c.rawLabels = c.rawLabels[:0]

@@ -1,7 +1,6 @@
 package remotewrite
 
 import (
-	"bytes"
 	"slices"
 
 	"github.com/prometheus/common/model"
@@ -47,11 +46,7 @@ func (c *Cursor) seriesV1(msg []byte) bool {
 		return false
 	}
 
-	labelsEnd := c.prediction.match(msg) // Skip parsing the labels if they are the ones that the caller predicted.
-	c.current.MatchedPrediction = labelsEnd > 0
-	if labelsEnd == 0 {
-		labelsEnd = leadingLabelsLen(msg)
-	}
+	labelsEnd := leadingLabelsLen(msg)
 
 	// end is the end of the previous field, so decoding starts after the leading labels.
 	m := message{b: msg, end: labelsEnd}
@@ -76,33 +71,12 @@ func (c *Cursor) seriesV1(msg []byte) bool {
 
 	c.current.RawLabels = msg[:labelsEnd]
 	if len(c.rawLabels) > 0 {
-		c.current.MatchedPrediction = false
 		if !c.joinLabels(&c.current.RawLabels, c.rawLabels) {
 			return false
 		}
 	}
 	c.endSeries()
 	return c.check(&m)
-}
-
-// match returns the length of the labels at the start of msg if they equal the prediction, and 0 otherwise.
-func (p *Prediction) match(msg []byte) int {
-	nameStart := len(p.Before)
-	nameEnd := nameStart + len(p.Name)
-	end := nameEnd + len(p.After)
-	if end == 0 || end > len(msg) {
-		return 0
-	}
-	hasMoreLabels := end < len(msg) && msg[end] == 1<<3|wireBytes
-	if hasMoreLabels {
-		return 0
-	}
-	if bytes.Equal(msg[nameStart:nameEnd], p.Name) &&
-		bytes.Equal(msg[:nameStart], p.Before) &&
-		bytes.Equal(msg[nameEnd:end], p.After) {
-		return end
-	}
-	return 0
 }
 
 // leadingLabelsLen returns the length of the consecutive label fields at the start of msg. It stops at any unusual

@@ -82,8 +82,7 @@ func (c *Cursor) seriesV2(msg []byte) bool {
 			return false
 		}
 	}
-	c.encoded = msg
-	c.current.Refs = c.refs
+	c.current.Encoded = msg
 	c.endSeries()
 	return c.check(&m) && c.resolveMetadata(msg, meta)
 }
@@ -95,8 +94,25 @@ func (c *Cursor) resolveLabels() ([]byte, bool) {
 	}
 	oldCap := cap(c.rawLabels)
 	var ok bool
-	c.rawLabels, ok = c.resolve(c.encoded, c.rawLabels, c.current.Refs, c.limits.SeriesLabels)
+	c.rawLabels, ok = c.resolve(c.current.Encoded, c.rawLabels, c.refs, c.limits.SeriesLabels)
 	return c.rawLabels, ok && c.reserve(cap(c.rawLabels)-oldCap)
+}
+
+// AppendLabels appends to dst what Labels returns for a series of this 2.0 request, even after the cursor has advanced.
+// encoded is the Series.Encoded of a series for which Labels or Fingerprint has succeeded.
+func (c *Cursor) AppendLabels(dst, encoded []byte) []byte {
+	refs := c.earlierRefs[:0]
+	m := message{b: encoded}
+	for m.next() {
+		switch m.tag {
+		case 1<<3 | wireVarint:
+			refs = append(refs, uint32(m.value))
+		case 1<<3 | wireBytes:
+			refs, _ = c.unpackRefs(refs, m.bytes()) // seriesV2 has decoded the same bytes.
+		}
+	}
+	c.earlierRefs = refs
+	return c.appendResolved(dst, refs, c.limits.SeriesLabels)
 }
 
 // addRef appends a symbol reference that is not packed to c.refs.
@@ -116,7 +132,13 @@ func (c *Cursor) packedRefs(data []byte) bool {
 		}
 		c.refs = slices.Grow(c.refs, len(data))
 	}
-	refs := c.refs
+	var ok bool
+	c.refs, ok = c.unpackRefs(c.refs, data)
+	return ok
+}
+
+// unpackRefs appends the symbol references of a packed field to refs.
+func (c *Cursor) unpackRefs(refs []uint32, data []byte) ([]uint32, bool) {
 	for i := 0; i < len(data); {
 		if data[i] < 0x80 { // Saves a call for one- and two-byte values.
 			refs = append(refs, uint32(data[i]))
@@ -130,34 +152,45 @@ func (c *Cursor) packedRefs(data []byte) bool {
 		}
 		v, n := protowire.ConsumeVarint(data[i:])
 		if n < 0 {
-			return c.fail(data, i, wireError(n))
+			return refs, c.fail(data, i, wireError(n))
 		}
 		refs = append(refs, uint32(v))
 		i += n
 	}
-	c.refs = refs
+	return refs, true
+}
+
+// checkRefs verifies that refs, which are from msg, are pairs of existing symbols.
+func (c *Cursor) checkRefs(msg []byte, refs []uint32) bool {
+	if len(refs)%2 != 0 {
+		return c.fail(msg, 0, fmt.Errorf("odd number of label references: %d", len(refs)))
+	}
+	for i := 0; i+1 < len(refs); i += 2 {
+		if name, value := refs[i], refs[i+1]; int(max(name, value)) >= len(c.symbols) {
+			err := fmt.Errorf("label references %d and %d out of range for %d symbols", name, value, len(c.symbols))
+			return c.fail(msg, 0, err)
+		}
+	}
 	return true
 }
 
-// resolve appends the encoded labels for refs to dst. Once it has appended more than limit bytes, it only validates the
-// remaining references.
+// appendResolved appends the encoded labels for refs, which must be valid, until it has appended more than limit bytes.
 // A truncated result is thus always longer than limit, which is how the caller knows to reject it.
+func (c *Cursor) appendResolved(dst []byte, refs []uint32, limit int) []byte {
+	start := len(dst)
+	for i := 0; i+1 < len(refs) && len(dst)-start <= limit; i += 2 {
+		dst = appendLabel(dst, c.symbol(refs[i]), c.symbol(refs[i+1]))
+	}
+	return dst
+}
+
+// resolve is appendResolved for references that are yet to be checked, and that count against Limits.Resolved.
 func (c *Cursor) resolve(msg, dst []byte, refs []uint32, limit int) ([]byte, bool) {
-	if len(refs)%2 != 0 {
-		return dst, c.fail(msg, 0, fmt.Errorf("odd number of label references: %d", len(refs)))
+	if !c.checkRefs(msg, refs) {
+		return dst, false
 	}
 	start := len(dst)
-	for i := 0; i+1 < len(refs); i += 2 {
-		name, value := refs[i], refs[i+1]
-		if int(max(name, value)) >= len(c.symbols) {
-			err := fmt.Errorf("label references %d and %d out of range for %d symbols", name, value, len(c.symbols))
-			return dst, c.fail(msg, 0, err)
-		}
-		if len(dst)-start > limit {
-			continue
-		}
-		dst = appendLabel(dst, c.Symbol(name), c.Symbol(value))
-	}
+	dst = c.appendResolved(dst, refs, limit)
 	c.resolved += len(dst) - start
 	if c.resolved > c.limits.Resolved {
 		c.err = series.Errorf(series.Invalid, "decode request of %d bytes: expanded labels exceed %d bytes: %w",
@@ -167,8 +200,8 @@ func (c *Cursor) resolve(msg, dst []byte, refs []uint32, limit int) ([]byte, boo
 	return dst, true
 }
 
-// Symbol returns a symbol of a 2.0 request. ref must be valid, as those of a series are once Labels has succeeded.
-func (c *Cursor) Symbol(ref uint32) []byte {
+// symbol returns a symbol of a 2.0 request. ref must be valid.
+func (c *Cursor) symbol(ref uint32) []byte {
 	s := c.symbols[ref]
 	return c.body[s.off : s.off+s.len]
 }
@@ -268,6 +301,7 @@ func (c *Cursor) resolveMetadata(msg []byte, m metadataRefs) bool {
 		err := fmt.Errorf("metadata references %d and %d out of range for %d symbols", m.help, m.unit, len(c.symbols))
 		return c.fail(msg, 0, err)
 	}
-	c.current.Metadata = Metadata{Type: metricType(m.typ), Help: c.Symbol(m.help), Unit: c.Symbol(m.unit)}
+	meta := &c.current.Metadata // Filling it in place is faster than copying a literal.
+	meta.Family, meta.Type, meta.Help, meta.Unit = nil, metricType(m.typ), c.symbol(m.help), c.symbol(m.unit)
 	return true
 }

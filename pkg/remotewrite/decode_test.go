@@ -51,7 +51,6 @@ func scan(p Protocol, body []byte, limits Limits) (decoded, error) {
 	var b series.Batch
 	c.Reset(p, body, &b, limits)
 	var out decoded
-	var last []byte
 	for c.Next() {
 		s := c.Series()
 		ps := decodedSeries{Meta: copyMetadata(&s.Metadata)}
@@ -59,14 +58,9 @@ func scan(p Protocol, body []byte, limits Limits) (decoded, error) {
 		if !ok {
 			break
 		}
-		if s.MatchedPrediction && string(raw) != string(last) {
-			return out, fmt.Errorf("labels %q wrongly matched prediction %q", raw, last)
+		if p == Protocol2 && !bytes.Equal(c.AppendLabels(nil, s.Encoded), raw) {
+			return out, fmt.Errorf("AppendLabels differs from the labels %q", raw)
 		}
-		// Predict that the next series has the same labels. Where the prediction is split does not matter.
-		last = append(last[:0], raw...)
-		nameStart := len(raw) / 3
-		nameEnd := len(raw) / 2
-		c.Expect(Prediction{Before: last[:nameStart], Name: last[nameStart:nameEnd], After: last[nameEnd:]})
 		var err error
 		if ps.Labels, err = pairs(raw); err != nil {
 			return out, err
@@ -387,7 +381,7 @@ func TestCursorDoesNotCopyLabels(t *testing.T) {
 	var c Cursor
 	var b series.Batch
 	c.Reset(Protocol1, body, &b, noLimits)
-	if !c.Next() || !bytes.Equal(c.Series().RawLabels, labels) || c.Series().MatchedPrediction {
+	if !c.Next() || !bytes.Equal(c.Series().RawLabels, labels) {
 		t.Fatalf("labels %q, want %q", c.Series().RawLabels, labels)
 	}
 	if i := bytes.Index(body, labels); &c.Series().RawLabels[0] != &body[i] {
@@ -400,39 +394,6 @@ func TestCursorDoesNotCopyLabels(t *testing.T) {
 	require.True(t, c.Next())
 	if got, ok := c.Labels(); !ok || !bytes.Equal(got, labels) {
 		t.Errorf("2.0 labels: got %q, want %q", got, labels)
-	}
-}
-
-func TestCursorExpect(t *testing.T) {
-	labels := series.AppendLabel(series.AppendLabel(nil, "__name__", "m"), "a", "1")
-	more := series.AppendLabel(bytes.Clone(labels), "b", "2")
-	extra := append(bytes.Clone(labels), field(nil, 2, []byte{0x10, 1})...)
-	extra = append(extra, more[len(labels):]...)
-	for _, c := range []struct {
-		name           string
-		predicted, raw []byte
-		message        []byte
-		expected       bool
-	}{
-		{"equal", labels, labels, labels, true},
-		{"extra label", labels, more, more, false},
-		{"missing label", more, labels, labels, false},
-		{"label after the sample", labels, more, extra, false},
-		{"different value", series.FromStrings("__name__", "m", "a", "2"), labels, labels, false},
-		{"no prediction", nil, labels, labels, false},
-	} {
-		for i := 0; i <= len(c.predicted); i++ {
-			var cur Cursor
-			var b series.Batch
-			cur.Reset(Protocol1, field(nil, 1, c.message), &b, noLimits)
-			cur.Expect(Prediction{Before: c.predicted[:i/2], Name: c.predicted[i/2 : i], After: c.predicted[i:]})
-			if !cur.Next() {
-				t.Fatal(cur.Err())
-			}
-			if s := cur.Series(); string(s.RawLabels) != string(c.raw) || s.MatchedPrediction != c.expected {
-				t.Errorf("%s, split at %d: got labels %q, matched = %v", c.name, i, s.RawLabels, s.MatchedPrediction)
-			}
-		}
 	}
 }
 

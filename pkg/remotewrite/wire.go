@@ -46,6 +46,19 @@ func (m *message) next() bool { return m.end < len(m.b) && m.read() }
 func (m *message) read() bool {
 	m.start = m.end
 	b := m.b[m.start:]
+	// Fast path for most fields: a tag of one byte, and a length of one or two.
+	if len(b) > 2 && b[0]&0x87 == wireBytes && b[0]>>3 != 0 && b[1]&b[2] < 0x80 {
+		header, size := 2, int(b[1])
+		if size >= 0x80 {
+			header, size = 3, size&0x7f|int(b[2])<<7
+		}
+		if header+size <= len(b) {
+			m.tag, m.value = uint64(b[0]), uint64(size)
+			m.end += header + size
+			return true
+		}
+	}
+
 	tag, tagLen := uint64(b[0]), 1
 	if tag >= 0x80 {
 		tag, tagLen = protowire.ConsumeVarint(b)
