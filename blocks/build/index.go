@@ -6,8 +6,8 @@ import (
 	"fmt"
 	"hash/crc32"
 	"path/filepath"
-	"strings"
 
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
@@ -17,15 +17,22 @@ import (
 	"github.com/prometheus/prometheus/tsdb/index"
 )
 
-// bulkIndex is an index reader for decoding all series of a block on disk. It holds the symbols in memory, because TSDB
-// searches the file for each label name and value, which would be most of the cost of an upload. The format is in
+// bulkIndex is an index reader for decoding all series of a block on disk. It lists the symbols, because TSDB searches
+// the file for each label name and value, which would be most of the cost of an upload. The format is in
 // tsdb/docs/format/index.md of Prometheus' repository. It is not safe for concurrent use.
 type bulkIndex struct {
 	tsdb.IndexReader
 	file    *fileutil.MmapFile
-	symbols []string
+	symbols []string // They point into the memory-mapped index.
 	table   *labels.SymbolTable
+
+	// Buffers for labelSet.
+	set, unlabeled []byte
+	builder        labels.ScratchBuilder
 }
+
+// maxTableSymbols bounds bulkIndex.table, which retains a copy of every string that has passed through it.
+const maxTableSymbols = 4096
 
 // openIndex returns a bulkIndex if it can, and otherwise the block's own reader.
 func openIndex(b tsdb.BlockReader) (tsdb.IndexReader, error) {
@@ -51,7 +58,7 @@ func openIndex(b tsdb.BlockReader) (tsdb.IndexReader, error) {
 	bulk := &bulkIndex{IndexReader: ix, file: file, table: labels.NewSymbolTable()}
 	symbols := ix.Symbols()
 	for symbols.Next() {
-		bulk.symbols = append(bulk.symbols, strings.Clone(symbols.At()))
+		bulk.symbols = append(bulk.symbols, symbols.At())
 	}
 	if err := symbols.Err(); err != nil {
 		return nil, errors.Join(err, bulk.Close())
@@ -59,15 +66,47 @@ func openIndex(b tsdb.BlockReader) (tsdb.IndexReader, error) {
 	return bulk, nil
 }
 
-func (x *bulkIndex) Series(ref storage.SeriesRef, builder *labels.ScratchBuilder, metas *[]chunks.Meta) error {
+// entry returns the verified entry of a series: the number of its labels, their symbols, and its chunks.
+func (x *bulkIndex) entry(ref storage.SeriesRef) tsdbenc.Decbuf {
 	const alignment = 16 // A reference is the offset of its entry, divided by this.
-	entry := tsdbenc.NewDecbufUvarintAt(x, int(ref*alignment), crc32.MakeTable(crc32.Castagnoli))
+	return tsdbenc.NewDecbufUvarintAt(x, int(ref*alignment), crc32.MakeTable(crc32.Castagnoli))
+}
+
+func (x *bulkIndex) Series(ref storage.SeriesRef, builder *labels.ScratchBuilder, metas *[]chunks.Meta) error {
+	entry := x.entry(ref)
 	if entry.Err() != nil {
 		return fmt.Errorf("read series %d: %w", ref, entry.Err())
 	}
+	if x.table.Len() > maxTableSymbols {
+		x.table = labels.NewSymbolTable()
+	}
 	builder.SetSymbolTable(x.table)
+	builder.SetUnsafeAdd(true) // Copy the strings, since labels may outlive the mapping.
 	decoder := index.Decoder{LookupSymbol: x.symbol}
 	return decoder.Series(entry.Get(), builder, metas)
+}
+
+// labelSet is like Series, but does not decode the labels. It returns the symbols of those other than the metric name,
+// which are valid until the next call, and whether there is a metric name.
+func (x *bulkIndex) labelSet(ref storage.SeriesRef, metas *[]chunks.Meta) (set []byte, named bool, _ error) {
+	entry := x.entry(ref)
+	x.set = x.set[:0]
+	for n := entry.Uvarint(); n > 0 && entry.Err() == nil; n-- {
+		label := entry.Get()
+		name := entry.Uvarint32()
+		entry.Uvarint() // The value.
+		if int(name) < len(x.symbols) && x.symbols[name] == model.MetricNameLabel {
+			named = true
+			continue
+		}
+		x.set = append(x.set, label[:len(label)-entry.Len()]...)
+	}
+	if entry.Err() != nil {
+		return nil, false, fmt.Errorf("read series %d: %w", ref, entry.Err())
+	}
+	// TSDB decodes only whole entries, so give it one that has the same chunks and no labels.
+	x.unlabeled = append(append(x.unlabeled[:0], 0), entry.Get()...)
+	return x.set, named, new(index.Decoder).Series(x.unlabeled, &x.builder, metas)
 }
 
 func (x *bulkIndex) symbol(_ context.Context, i uint32) (string, error) {

@@ -51,9 +51,17 @@ type tsdbReader struct {
 	omit        func(labels.Labels) bool // See Input.Omit.
 	shard       *[]storage.SeriesRef     // The series to read, or nil for all.
 
-	hasUnnamed bool // Some series have no metric name.
+	hasUnnamed bool                 // Some series have no metric name.
+	keys       map[string]seriesKey // The results of the last eachLabelSet, by tsdbSeries.set.
 	builder    labels.ScratchBuilder
 	metas      []chunks.Meta
+}
+
+// tsdbSeries is a series whose labels may not have been decoded.
+type tsdbSeries struct {
+	ref   uint64
+	named bool   // It has a metric name.
+	set   []byte // Equal for series that differ only in the metric name, or empty if the index cannot tell.
 }
 
 func newTSDBReader(b tsdb.BlockReader, omit func(labels.Labels) bool) (*tsdbReader, error) {
@@ -70,7 +78,7 @@ func newTSDBReader(b tsdb.BlockReader, omit func(labels.Labels) bool) (*tsdbRead
 
 func (b *tsdbReader) close() error { return errors.Join(b.indexReader.Close(), b.chunkReader.Close()) }
 
-// prepare implements inputReader. It has nothing to do, because selectMetric computes the keys from the labels.
+// prepare implements inputReader. It has nothing to do, because selectMetric computes the missing keys.
 func (*tsdbReader) prepare(context.Context, keyFunc) error { return nil }
 
 // tsdbPartition holds the sorted series references of each shard of a TSDB block.
@@ -85,10 +93,13 @@ func (b *tsdbReader) selectShard(ctx context.Context, shard encoding.Shard, part
 	if *partition == nil {
 		refs := make(tsdbPartition, shard.Count)
 		var hasher encoding.Hasher
+		shardOf := func(ls labels.Labels) uint32 { return hasher.ID(ls).ShardIndex(shard.Count) }
+		shards := map[string]uint32{}
 		name, value := index.AllPostingsKey()
-		err := b.eachPosting(ctx, name, value, func(ref uint64, ls labels.Labels) {
-			i := hasher.ID(ls).ShardIndex(shard.Count)
-			refs[i] = append(refs[i], storage.SeriesRef(ref))
+		err := b.eachPosting(ctx, name, value, func(s tsdbSeries) error {
+			i, err := oncePerSet(b, shards, s, shardOf)
+			refs[i] = append(refs[i], storage.SeriesRef(s.ref))
+			return err
 		})
 		if err != nil {
 			return err
@@ -100,12 +111,14 @@ func (b *tsdbReader) selectShard(ctx context.Context, shard encoding.Shard, part
 }
 
 func (b *tsdbReader) eachLabelSet(ctx context.Context, from, to int64, f labelSetFunc) error {
+	b.keys = map[string]seriesKey{}
 	name, value := index.AllPostingsKey()
-	return b.eachPosting(ctx, name, value, func(ref uint64, ls labels.Labels) {
-		b.hasUnnamed = b.hasUnnamed || !ls.Has(model.MetricNameLabel)
+	return b.eachPosting(ctx, name, value, func(s tsdbSeries) (err error) {
+		b.hasUnnamed = b.hasUnnamed || !s.named
 		if slices.ContainsFunc(b.metas, func(m chunks.Meta) bool { return m.MinTime < to && m.MaxTime >= from }) {
-			f(ref, ls)
+			_, err = oncePerSet(b, b.keys, s, func(ls labels.Labels) seriesKey { return f(s.ref, ls) })
 		}
+		return err
 	})
 }
 
@@ -114,15 +127,38 @@ func (b *tsdbReader) selectMetric(ctx context.Context, name string, makeKey keyF
 	if name == "" { // There are no postings for an absent label.
 		label, value = index.AllPostingsKey()
 	}
-	return b.eachPosting(ctx, label, value, func(ref uint64, ls labels.Labels) {
-		if name != "" || !ls.Has(model.MetricNameLabel) {
-			f(ref, makeKey(ls))
+	return b.eachPosting(ctx, label, value, func(s tsdbSeries) error {
+		if name == "" && s.named {
+			return nil
 		}
+		key, err := oncePerSet(b, b.keys, s, makeKey)
+		if err == nil {
+			f(s.ref, key)
+		}
+		return err
 	})
 }
 
+// oncePerSet returns what compute, which must ignore the metric name, makes of the labels of s. It keeps the result in
+// known, so that the labels of a GPU are decoded and hashed once, and not for each of its metrics.
+func oncePerSet[T any](b *tsdbReader, known map[string]T, s tsdbSeries, compute func(labels.Labels) T) (T, error) {
+	result, ok := known[string(s.set)]
+	if ok {
+		return result, nil
+	}
+	ls, err := b.labels(s.ref)
+	if err != nil {
+		return result, err
+	}
+	result = compute(ls)
+	if len(s.set) > 0 {
+		known[string(s.set)] = result
+	}
+	return result, nil
+}
+
 // eachPosting calls f for each series with the given label, after loading its chunk metadata into b.metas.
-func (b *tsdbReader) eachPosting(ctx context.Context, name, value string, f func(uint64, labels.Labels)) error {
+func (b *tsdbReader) eachPosting(ctx context.Context, name, value string, f func(tsdbSeries) error) error {
 	p, err := b.indexReader.Postings(ctx, name, value)
 	if err != nil {
 		return err
@@ -131,15 +167,34 @@ func (b *tsdbReader) eachPosting(ctx context.Context, name, value string, f func
 		p = index.Intersect(p, index.NewListPostings(*b.shard))
 	}
 	for p.Next() {
-		ls, err := b.labels(uint64(p.At()))
+		if b.omit != nil {
+			ls, err := b.labels(uint64(p.At()))
+			if err != nil {
+				return err
+			}
+			if b.omit(ls) {
+				continue
+			}
+		}
+		s, err := b.load(uint64(p.At()))
 		if err != nil {
 			return err
 		}
-		if b.omit == nil || !b.omit(ls) {
-			f(uint64(p.At()), ls)
+		if err := f(s); err != nil {
+			return err
 		}
 	}
 	return errors.Join(p.Err(), ctx.Err())
+}
+
+// load reads the chunk metadata of a series into b.metas. The result is valid until the next call.
+func (b *tsdbReader) load(ref uint64) (tsdbSeries, error) {
+	if bulk, ok := b.indexReader.(*bulkIndex); ok {
+		set, named, err := bulk.labelSet(storage.SeriesRef(ref), &b.metas)
+		return tsdbSeries{ref: ref, named: named, set: set}, err
+	}
+	ls, err := b.labels(ref)
+	return tsdbSeries{ref: ref, named: ls.Has(model.MetricNameLabel)}, err
 }
 
 func (b *tsdbReader) labels(ref uint64) (labels.Labels, error) {
@@ -164,7 +219,7 @@ func (b *tsdbReader) metrics(ctx context.Context) (metrics []string, err error) 
 }
 
 func (b *tsdbReader) appendChunks(dst []replicas.Chunk, ref uint64, mint, maxt int64) ([]replicas.Chunk, error) {
-	if err := b.indexReader.Series(storage.SeriesRef(ref), &b.builder, &b.metas); err != nil {
+	if _, err := b.load(ref); err != nil {
 		return nil, err
 	}
 	// Only a head returns an iterable in place of a chunk, so that result of ChunkOrIterable is ignored.

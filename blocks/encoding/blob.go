@@ -1,14 +1,18 @@
 package encoding
 
 import (
+	"bufio"
+	"bytes"
 	"crypto/sha256"
 	"encoding/base64"
 	"encoding/binary"
+	"errors"
 	"fmt"
 	"hash/crc32"
 	"io"
 	"slices"
 
+	"github.com/klauspost/compress/zstd"
 	"github.com/parquet-go/parquet-go"
 	tsdbenc "github.com/prometheus/prometheus/tsdb/encoding"
 )
@@ -38,21 +42,52 @@ func (w *blobWriter) add(content []byte) blob {
 	if len(content) <= maxInlineBytes {
 		return blob{inline: content}
 	}
-	hash := sha256.Sum256(content)
-	b, ok := w.byHash[hash]
-	if ok {
-		return b
-	}
+	return w.once(sha256.Sum256(content), func() blob {
+		start := len(w.data)
+		w.data = compress(w.data, content)
+		compressed := w.data[start:]
+		return blob{offset: w.flushed + int64(start), size: int64(len(compressed)), crc: crc32.ChecksumIEEE(compressed)}
+	})
+}
 
-	start := len(w.data)
-	w.data = compress(w.data, content)
-	compressed := w.data[start:]
-	b = blob{offset: w.flushed + int64(start), size: int64(len(compressed)), crc: crc32.ChecksumIEEE(compressed)}
+// addStrings is like add for a list of strings, each after its length. Their size has no limit, so it writes the blob
+// to out as it compresses it, like flush.
+func (w *blobWriter) addStrings(out *countingWriter, list []string) blob {
+	var buf []byte
+	content := func(dst io.Writer) {
+		for _, s := range list {
+			buf = appendString(buf[:0], s)
+			_, _ = dst.Write(buf) // None of the writers below can fail.
+		}
+	}
+	hasher := sha256.New()
+	raw := countingWriter{w: hasher}
+	content(&raw)
+	if raw.n <= maxInlineBytes {
+		var inline bytes.Buffer
+		content(&inline)
+		return blob{inline: inline.Bytes()}
+	}
+	return w.once([sha256.Size]byte(hasher.Sum(nil)), func() blob {
+		w.flush(out)
+		start := out.n
+		crc := crc32.NewIEEE()
+		compressTo(defaultCompressors, io.MultiWriter(out, crc), int(raw.n), content)
+		b := blob{offset: w.flushed, size: out.n - start, crc: crc.Sum32()}
+		w.flushed += b.size
+		return b
+	})
+}
+
+// once returns the blob whose content has the given hash, and calls store if there is none yet.
+func (w *blobWriter) once(hash [sha256.Size]byte, store func() blob) blob {
 	if w.byHash == nil {
 		w.byHash = map[[sha256.Size]byte]blob{}
 	}
-	w.byHash[hash] = b
-	return b
+	if _, ok := w.byHash[hash]; !ok {
+		w.byHash[hash] = store()
+	}
+	return w.byHash[hash]
 }
 
 // flush writes the buffered blobs. Nothing else may be written between them and later ones.
@@ -63,9 +98,8 @@ func (w *blobWriter) flush(out *countingWriter) {
 }
 
 // finish writes the blobs, and returns the metadata value for a directory that refers to them.
-// No blobs may have been flushed before. Only ProjectionWriter flushes early, and it does not call finish.
 func (w *blobWriter) finish(out *countingWriter, directory []byte) string {
-	directory = append(appendUvarints(nil, out.n), directory...) // It starts with the offset of the first blob.
+	directory = append(appendUvarints(nil, out.n-w.flushed), directory...) // It starts with the first blob's offset.
 	w.flush(out)
 	return base64.RawStdEncoding.EncodeToString(compress(nil, directory)) // Metadata values must be text.
 }
@@ -96,10 +130,41 @@ func (b blob) readInto(r io.ReaderAt, dst []byte, buf *[]byte) ([]byte, error) {
 	if n, err := r.ReadAt(raw, b.offset); n < len(raw) {
 		return nil, fmt.Errorf("read %d bytes at offset %d: %w", b.size, b.offset, err)
 	}
-	if crc := crc32.ChecksumIEEE(raw); crc != b.crc {
-		return nil, fmt.Errorf("corrupt index at offset %d: got checksum %08x, want %08x", b.offset, crc, b.crc)
+	if err := b.checkCRC(crc32.ChecksumIEEE(raw)); err != nil {
+		return nil, err
 	}
 	return decompress(dst, raw)
+}
+
+// countStrings verifies a blob of addStrings without holding it in memory, and returns the number of its strings.
+func (b blob) countStrings(r io.ReaderAt, decoder *zstd.Decoder) (n int, _ error) {
+	var content io.Reader = bytes.NewReader(b.inline)
+	crc := crc32.NewIEEE()
+	if b.size > 0 {
+		if err := decoder.Reset(io.TeeReader(io.NewSectionReader(r, b.offset, b.size), crc)); err != nil {
+			return 0, err
+		}
+		content = decoder
+	}
+	for in := bufio.NewReader(content); ; n++ {
+		size, err := binary.ReadUvarint(in)
+		if errors.Is(err, io.EOF) {
+			return n, b.checkCRC(crc.Sum32()) // Both are 0 for an inline blob.
+		}
+		if err != nil {
+			return 0, err
+		}
+		if _, err := in.Discard(int(size)); err != nil {
+			return 0, err
+		}
+	}
+}
+
+func (b blob) checkCRC(crc uint32) error {
+	if crc != b.crc {
+		return fmt.Errorf("corrupt index at offset %d: got checksum %08x, want %08x", b.offset, crc, b.crc)
+	}
+	return nil
 }
 
 // directoryReader decodes a directory. The caller must check Err at the end.

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/binary"
 	"hash/crc32"
+	"io"
 	"math/bits"
 	"slices"
 	"sync"
@@ -31,16 +32,22 @@ func newCompressors(level zstd.EncoderLevel) *sync.Pool {
 
 func compress(dst, src []byte) []byte { return compressWith(defaultCompressors, dst, src) }
 
-// compressWith avoids EncodeAll, which gives the encoder a channel. A channel belongs to the synctest bubble in which
-// it was made, and the pool would carry it into the next test.
 func compressWith(pool *sync.Pool, dst, src []byte) []byte {
+	out := bytes.NewBuffer(dst)
+	compressTo(pool, out, len(src), func(w io.Writer) { _, _ = w.Write(src) })
+	return out.Bytes()
+}
+
+// compressTo compresses the size bytes that content writes. Writing to out must not fail.
+//
+// It avoids EncodeAll, which gives the encoder a channel. A channel belongs to the synctest bubble in which it was
+// made, and the pool would carry it into the next test.
+func compressTo(pool *sync.Pool, out io.Writer, size int, content func(io.Writer)) {
 	e := pool.Get().(*zstd.Encoder)
 	defer pool.Put(e)
-	out := bytes.NewBuffer(dst)
-	e.ResetContentSize(out, int64(len(src)))
-	_, _ = e.Write(src) // Writing to a buffer cannot fail.
+	e.ResetContentSize(out, int64(size))
+	content(e)
 	_ = e.Close()
-	return out.Bytes()
 }
 
 // decompressor serves GOMAXPROCS callers at a time. Every decoder has a channel, so unlike those in the pool of

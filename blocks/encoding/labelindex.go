@@ -6,6 +6,8 @@ import (
 	"iter"
 	"math/bits"
 	"slices"
+
+	"github.com/klauspost/compress/zstd"
 )
 
 // A series table stores each row's labels in a Parquet map column, which suits reading all labels of a few rows. For
@@ -17,10 +19,11 @@ type labelBlobs struct{ values, runs blob }
 
 // labelIndexWriter builds the index of one label.
 type labelIndexWriter struct {
-	indexes      map[string]int64 // Values are numbered in the order in which they first appear.
-	values, runs []byte
-	current      string // The value of rows [from, to), which are not in runs yet.
-	from, to     int
+	indexes  map[string]int64 // Values are numbered in the order in which they first appear.
+	values   []string         // They share their bytes with the keys of indexes.
+	runs     []byte
+	current  string // The value of rows [from, to), which are not in runs yet.
+	from, to int
 }
 
 // add sets the value of a row. Rows that are skipped lack the label.
@@ -49,7 +52,7 @@ func (w *labelIndexWriter) endRun() {
 	if !ok {
 		index = known
 		w.indexes[w.current] = index
-		w.values = appendString(w.values, w.current)
+		w.values = append(w.values, w.current)
 	}
 	w.runs = appendUvarints(w.runs, int64(w.to-w.from), known-index) // Values tend to recur soon or never.
 	w.from = w.to
@@ -93,12 +96,37 @@ func (t *SeriesTable) ReadLabel(r io.ReaderAt, name string) (c *LabelColumn, err
 	if !t.Has(name) {
 		return nil, nil
 	}
-	words := (t.Len() + 63) / 64
-	c = &LabelColumn{starts: make([]uint64, words), runsBefore: make([]uint32, words+1)}
-	if c.Values, err = t.ReadValues(r, name); err != nil {
+	values, err := t.ReadValues(r, name)
+	if err != nil {
 		return nil, err
 	}
+	if c, err = t.readRuns(r, name, len(values)); err != nil {
+		return nil, err
+	}
+	c.Values = values
+	return c, nil
+}
 
+// verifyLabels checks the index of each label, without holding its values in memory.
+func (t *SeriesTable) verifyLabels(r io.ReaderAt) error {
+	decoder, _ := zstd.NewReader(nil, zstd.WithDecoderConcurrency(1)) // The option is valid.
+	defer decoder.Close()
+	for _, name := range t.names {
+		numValues, err := t.index[name].values.countStrings(r, decoder)
+		if err != nil {
+			return wrapReadError("values of label "+name, nil, err)
+		}
+		if _, err := t.readRuns(r, name, numValues); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// readRuns returns a label without its Values.
+func (t *SeriesTable) readRuns(r io.ReaderAt, name string, numValues int) (c *LabelColumn, err error) {
+	words := (t.Len() + 63) / 64
+	c = &LabelColumn{starts: make([]uint64, words), runsBefore: make([]uint32, words+1)}
 	defer func() { err = wrapReadError("label "+name, recover(), err) }()
 	b, err := t.index[name].runs.read(r)
 	if err != nil {
@@ -111,7 +139,7 @@ func (t *SeriesTable) ReadLabel(r io.ReaderAt, name string) (c *LabelColumn, err
 		length, pos = uvarint(b, pos)
 		distance, pos = uvarint(b, pos)
 		// A distance greater than known wraps around, so this rejects it too.
-		if length == 0 || known-distance >= uint64(len(c.Values)) {
+		if length == 0 || known-distance >= uint64(numValues) {
 			return nil, fmt.Errorf("invalid run at row %d", c.rows)
 		}
 		c.starts[c.rows/64] |= 1 << (c.rows % 64)

@@ -355,10 +355,8 @@ func (t *SeriesTable) Verify(r io.ReaderAt, want []ID) error {
 			return err
 		}
 	}
-	for _, name := range t.names {
-		if _, err := t.ReadLabel(r, name); err != nil {
-			return err
-		}
+	if err := t.verifyLabels(r); err != nil {
+		return err
 	}
 	if !slices.Equal(all, want) {
 		return errors.New("series IDs differ from those written")

@@ -49,7 +49,7 @@ func tableSchema() []format.SchemaElement {
 // dictionary indexes within two bytes, or once its distinct names and values reach tableGroupBytes.
 const (
 	tableGroupRows  = 8 << 10
-	tableGroupBytes = 16 << 20
+	tableGroupBytes = 4 << 20
 )
 
 // WriteTable writes a block's series table, with one row per ID. ids must be sorted. Only the labels in names, which
@@ -165,7 +165,8 @@ func (w *tableWriter) endGroup() error {
 	}
 	w.meta.RowGroups = append(w.meta.RowGroups, group)
 	w.meta.NumRows += group.NumRows
-	*w = tableWriter{out: w.out, index: w.index, meta: w.meta}
+	values := dictionaryColumn{entries: w.values.entries[:0]} // Growing it again would take five times its size.
+	*w = tableWriter{out: w.out, index: w.index, meta: w.meta, values: values}
 	return w.out.err
 }
 
@@ -188,7 +189,7 @@ func (w *tableWriter) writeIndex(ids []ID) {
 			index.extend(len(ids), "") // The rows from index.to on lack the label.
 			index.endRun()
 			directory = appendString(directory, name)
-			directory = blobs.add(index.values).appendTo(directory)
+			directory = blobs.addStrings(&w.out, index.values).appendTo(directory)
 			directory = blobs.add(index.runs).appendTo(directory)
 		}
 	}

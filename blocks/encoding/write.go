@@ -54,6 +54,12 @@ func (c *countingWriter) write(p []byte) {
 	}
 }
 
+// Write implements io.Writer. It leaves any error in c.err.
+func (c *countingWriter) Write(p []byte) (int, error) {
+	c.write(p)
+	return len(p), nil
+}
+
 // writeFooter ends a file with its metadata, the length of that, and the magic bytes.
 func (c *countingWriter) writeFooter(metadata []byte, magic string) {
 	footer := binary.LittleEndian.AppendUint32(metadata, uint32(len(metadata)))
