@@ -267,14 +267,23 @@ func (s *scheduler) cutAll(ctx context.Context) error {
 	return s.cut(ctx, allSamples, keepNoSeries)
 }
 
+// Full heads leave less than a third of the memory limit, in which one block may be written while another is uploaded.
+const (
+	blockMemoryDivisor = 10
+	minBlockBytes      = 16 << 20 // The buffers of a cut take about as much, so smaller blocks would save little.
+)
+
 // cut moves samples to blocks; see head.CutOptions. The caller must hold a reference to the tenant.
 func (s *scheduler) cut(ctx context.Context, before, keepSince int64) error {
 	if err := s.checkFiles(); err != nil {
 		return err
 	}
 	defer s.limiter.idle.invalidate() // The cached count may include series that are gone now.
-	err := s.db.Cut(ctx, head.CutOptions{Before: before, KeepSince: keepSince, BlockWidth: s.blockWidth})
-	if err != nil {
+	opts := head.CutOptions{Before: before, KeepSince: keepSince, BlockWidth: s.blockWidth}
+	if s.cfg.MemoryLimit > 0 {
+		opts.MaxBlockBytes = max(s.cfg.MemoryLimit/blockMemoryDivisor, minBlockBytes)
+	}
+	if err := s.db.Cut(ctx, opts); err != nil {
 		return fmt.Errorf("cut blocks of tenant %s: %w", s.limiter.tenant, err)
 	}
 	return nil

@@ -10,15 +10,19 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	"github.com/thanos-io/objstore"
 
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/build"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/series"
 )
 
 var benchGPUs = flag.Int("bench.gpus", 1000, "number of GPUs in BenchmarkFleet")
 
-// BenchmarkFleet fills a head with three hours of 147 metrics per GPU at 30 s, with six-hour pods. It then restarts it
-// and cuts a block. Figures are CPU time or live heap, per sample or active series.
+// BenchmarkFleet fills a head with three hours of 147 metrics per GPU at 30 s, with six-hour pods. It then restarts it,
+// and cuts and uploads a block. Figures are CPU time or live heap, per sample or active series.
 func BenchmarkFleet(b *testing.B) {
 	const (
 		minute     = int64(60_000)
@@ -58,6 +62,11 @@ func BenchmarkFleet(b *testing.B) {
 			Before: start + 120*minute, KeepSince: math.MaxInt64, BlockWidth: func(int64) int64 { return 120 * minute },
 		}
 		report(cpuTime(func() { require.NoError(b, h.Cut(b.Context(), cut)) }), "cut-ns/series")
+		shipper := build.Shipper{Ranges: block.Ranges(120 * minute), KeepReplicaLabels: []string{"prometheus_replica"}}
+		report(cpuTime(func() {
+			_, err = shipper.Upload(b.Context(), catalog.New(objstore.NewInMemBucket()), "a", b.TempDir(), h.Blocks()[0])
+		}), "upload-ns/series")
+		require.NoError(b, err)
 		require.NoError(b, h.Close())
 	}
 }

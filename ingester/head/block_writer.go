@@ -2,29 +2,34 @@ package head
 
 import (
 	"context"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"iter"
 	"maps"
 	"math"
-	"math/bits"
+	"os"
+	"path/filepath"
 	"slices"
-	"strings"
 
-	"github.com/prometheus/common/model"
+	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/tsdb/chunks"
-	"github.com/prometheus/prometheus/tsdb/index"
+	"github.com/prometheus/prometheus/tsdb/fileutil"
 	"github.com/prometheus/prometheus/tsdb/tombstones"
 
 	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/blocks/samples"
-	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/disk"
 )
 
-// writeBlock writes the chunks that the files have in a time range to a TSDB block.
-func (h *Head) writeBlock(ctx context.Context, files []*chunkFile, times Range) error {
-	in := &blockInput{head: h, times: times, symbols: labels.NewSymbolTable()}
+// writeBlocks writes the chunks that the files have in a time range to a TSDB block. If that would exceed maxBytes, it
+// divides the series among several; see CutOptions.MaxBlockBytes.
+func (h *Head) writeBlocks(ctx context.Context, files []*chunkFile, times Range, maxBytes int64) error {
+	in := &blockInput{head: h, times: times}
 	for _, f := range files {
 		if f.overlaps(times) {
 			in.files = append(in.files, f)
@@ -33,38 +38,38 @@ func (h *Head) writeBlock(ctx context.Context, files []*chunkFile, times Range) 
 	if err := in.findSeries(ctx); err != nil {
 		return err
 	}
-	writer, err := tsdb.NewLeveledCompactorWithOptions(ctx, nil, h.opts.Logger, []int64{h.opts.ChunkRange}, noPool{},
-		tsdb.LeveledCompactorOptions{MaxBlockChunkSegmentSize: h.opts.SegmentSize})
-	if err != nil {
-		return err
-	}
 	return h.fs.do("write block", h.fs.root, func() error {
-		meta := in.Meta()
-		_, err := writer.Write(h.fs.root, in, meta.MinTime, meta.MaxTime, nil)
-		return err
+		// No block appears until all are complete, or each attempt on a full disk would add the first ones again.
+		var dirs []string
+		for x := range in.divide(maxBytes) {
+			id := ulid.MustNew(ulid.Now(), rand.Reader)
+			dir := filepath.Join(h.fs.root, id.String())
+			defer os.RemoveAll(dir + creationSuffix)
+			if err := in.writeBlock(ctx, dir+creationSuffix, id, x); err != nil {
+				return err
+			}
+			dirs = append(dirs, dir)
+		}
+		for _, dir := range dirs {
+			if err := fileutil.Rename(dir+creationSuffix, dir); err != nil { // It syncs the parent directory.
+				return err
+			}
+		}
+		return nil
 	})
 }
 
-// noPool keeps TSDB from collecting the chunks that it has written, which nothing would reuse.
-type noPool struct{ chunkenc.Pool }
-
-func (noPool) Put(chunkenc.Chunk) error { return nil }
-
-// blockInput presents chunk files to TSDB's block writer. It is a tsdb.BlockReader, a tsdb.ChunkReader, and as much of
-// a tsdb.IndexReader as the writer needs to read all series once, in order.
+// blockInput reads the series that chunk files have in a time range.
 type blockInput struct {
-	tsdb.IndexReader // Nil. It stands in for the methods that the writer never calls.
-
 	head  *Head
 	files []*chunkFile
 	times Range
 
-	sorted  []storage.SeriesRef // The IDs of the series, sorted by labels.
-	strings []string            // Their label names and values, sorted.
+	ids       map[uint64]uint64 // The set of series IDs: bit id%64 of the word id/64.
+	numSeries int
+	sets      []*labelSet // Those of the series, sorted.
 
-	// Buffers for Series.
-	symbols *labels.SymbolTable
-	labels  []labels.Label
+	// Buffers for mergeChunks.
 	input   []replicas.Chunk
 	floats  samples.Floats
 	it      chunkenc.Iterator
@@ -72,10 +77,13 @@ type blockInput struct {
 	output  chunkList
 }
 
-// findSeries sets sorted and strings. It reads the files instead of the index, because a block of late samples may have
-// only a few of the head's series.
+func (in *blockInput) has(id uint64) bool { return in.ids[id/64]&(1<<(id%64)) != 0 }
+
+// findSeries sets ids, numSeries and sets. It reads the files instead of the index, because a block of late samples may
+// have only a few of the head's series.
 func (in *blockInput) findSeries(ctx context.Context) error {
-	bitmap := map[uint64]uint64{} // The set of series IDs: bit id%64 of the word id/64.
+	in.ids = map[uint64]uint64{}
+	sets := map[*labelSet]struct{}{}
 	for _, f := range in.files {
 		for _, p := range f.pages {
 			if err := ctx.Err(); err != nil {
@@ -87,98 +95,108 @@ func (in *blockInput) findSeries(ctx context.Context) error {
 			}
 			for id, list := range data.all {
 				for c := range list.all {
-					if f.offers(c, in.times) {
-						bitmap[id/64] |= 1 << (id % 64)
+					if !f.offers(c, in.times) || in.has(id) {
+						continue
 					}
+					in.ids[id/64] |= 1 << (id % 64)
+					in.numSeries++
+					// The series exists: f.offers accepts only chunks that have not been cut, and removeEmptySeries keeps
+					// the series that have any.
+					sets[in.head.index.series.get(id).set] = struct{}{}
 				}
 			}
 		}
 	}
-
-	bySet := map[*labelSet][]*Series{}
-	for high, word := range bitmap {
-		for ; word != 0; word &= word - 1 { // Clears the lowest bit that is set.
-			id := high*64 + uint64(bits.TrailingZeros64(word))
-			// The series exists: f.offers accepts only chunks that have not been cut, and removeEmptySeries keeps the
-			// series that have any.
-			s := in.head.index.series.get(id)
-			bySet[s.set] = append(bySet[s.set], s)
-		}
-	}
-	in.strings = sortedStrings(bySet)
-	in.sorted = sortByLabels(bySet)
+	in.sets = slices.SortedFunc(maps.Keys(sets), func(a, b *labelSet) int { return a.Key().Compare(b.Key()) })
 	return nil
 }
 
-// sortedStrings returns the distinct label names and values of the series, for the block's symbol table.
-func sortedStrings(bySet map[*labelSet][]*Series) []string {
-	all := map[string]struct{}{model.MetricNameLabel: {}}
-	var list []labels.Label
-	for set, members := range bySet {
-		list = set.Append(list[:0])
-		for _, l := range list {
-			all[l.Name] = struct{}{}
-			all[l.Value] = struct{}{}
-		}
-		for _, s := range members {
-			all[s.metric.name] = struct{}{}
-		}
-	}
-	return slices.Sorted(maps.Keys(all))
-}
-
-// sortByLabels returns the IDs of the series in the order of labels.Compare. It compares only label sets, not series.
-//
-// The metric name sorts after labels such as Hostname, and before those such as pod. So among the sets that agree up to
-// the metric name, series are ordered by metric first:
-//
-//	{Hostname="a", __name__="power", pod="x"}
-//	{Hostname="a", __name__="power", pod="y"}
-//	{Hostname="a", __name__="temp",  pod="x"}
-//	{Hostname="b", __name__="power", pod="x"}
-func sortByLabels(bySet map[*labelSet][]*Series) []storage.SeriesRef {
-	sets := slices.SortedFunc(maps.Keys(bySet), func(a, b *labelSet) int { return a.Key().Compare(b.Key()) })
-	numSeries := 0
-	for _, members := range bySet {
-		numSeries += len(members)
-	}
-	sorted := make([]storage.SeriesRef, 0, numSeries)
-	for group := range source.Runs(sets, func(set *labelSet) string { return set.Key().BeforeName() }) {
-		byMetric := map[string][]storage.SeriesRef{}
-		for _, set := range group {
-			for _, s := range bySet[set] {
-				byMetric[s.metric.name] = append(byMetric[s.metric.name], storage.SeriesRef(s.id))
+// divide yields the series of each block. A block ends with the series that makes it reach maxBytes.
+func (in *blockInput) divide(maxBytes int64) iter.Seq[*blockIndex] {
+	return func(yield func(*blockIndex) bool) {
+		var x *blockIndex
+		var members []*Series
+		remaining := in.numSeries
+		for _, set := range in.sets {
+			in.head.index.mu.RLock()
+			members = append(members[:0], set.series...)
+			in.head.index.mu.RUnlock()
+			for _, s := range members {
+				if !in.has(s.id) {
+					continue
+				}
+				if x == nil {
+					room := min(int64(remaining), maxBytes/blockSeriesBytes)
+					x = &blockIndex{series: make([]blockSeries, 0, room), labels: map[labels.Label]*blockLabel{}}
+				}
+				x.add(s)
+				remaining--
+				if x.bytes < maxBytes && remaining > 0 {
+					continue
+				}
+				if !yield(x) {
+					return
+				}
+				x = nil
 			}
 		}
-		for _, name := range slices.Sorted(maps.Keys(byMetric)) {
-			sorted = append(sorted, byMetric[name]...)
+		if remaining > 0 { // The cut would go on to drop their chunks.
+			panic("head: a series with chunks is missing from its label set")
 		}
 	}
-	return sorted
 }
 
-// Series returns the labels and the chunks of a series. The chunks are valid until the next call.
-func (in *blockInput) Series(ref storage.SeriesRef, builder *labels.ScratchBuilder, metas *[]chunks.Meta) error {
-	s := in.head.index.series.get(uint64(ref))
-	in.labels = s.set.Append(in.labels[:0])
-	at, _ := slices.BinarySearchFunc(in.labels, model.MetricNameLabel, func(l labels.Label, name string) int {
-		return strings.Compare(l.Name, name)
-	})
-	in.labels = slices.Insert(in.labels, at, labels.Label{Name: model.MetricNameLabel, Value: s.metric.name})
-	builder.SetSymbolTable(in.symbols)
-	builder.Reset()
-	for _, l := range in.labels {
-		builder.Add(l.Name, l.Value)
+// writeBlock writes and syncs a block with the series of x.
+func (in *blockInput) writeBlock(ctx context.Context, dir string, id ulid.ULID, x *blockIndex) error {
+	meta := tsdb.BlockMeta{
+		Version:    1,
+		ULID:       id,
+		MinTime:    in.times.Min,
+		MaxTime:    in.times.Max + 1, // Despite its name, it is exclusive.
+		Compaction: tsdb.BlockMetaCompaction{Level: 1, Sources: []ulid.ULID{id}},
 	}
-
-	if err := in.mergeChunks(s); err != nil {
+	out, err := chunks.NewWriter(filepath.Join(dir, "chunks"), chunks.WithSegmentSize(in.head.opts.SegmentSize))
+	if err != nil {
 		return err
 	}
-	*metas = (*metas)[:0]
-	for c := range in.output.all {
-		*metas = append(*metas, chunks.Meta{Chunk: c.decoder(), MinTime: c.times.Min, MaxTime: c.times.Max})
+	var metas []chunks.Meta
+	err = x.write(ctx, filepath.Join(dir, bucket.IndexFile), func(s *Series) ([]chunks.Meta, error) {
+		if err := in.mergeChunks(s); err != nil {
+			return nil, err
+		}
+		metas = metas[:0]
+		for c := range in.output.all {
+			metas = append(metas, chunks.Meta{Chunk: c.decoder(), MinTime: c.times.Min, MaxTime: c.times.Max})
+		}
+		countSeries(&meta.Stats, metas)
+		return metas, out.WriteChunks(metas...) // It sets their references.
+	})
+	if err := errors.Join(err, out.Close()); err != nil {
+		return err
 	}
-	return nil
+
+	if _, err := tombstones.WriteFile(in.head.opts.Logger, dir, tombstones.NewMemTombstones()); err != nil {
+		return err
+	}
+	encoded, err := json.MarshalIndent(meta, "", "\t")
+	if err != nil {
+		return err
+	}
+	return disk.WriteFile(filepath.Join(dir, bucket.MetaFile), encoded) // It syncs dir too.
+}
+
+func countSeries(stats *tsdb.BlockStats, metas []chunks.Meta) {
+	stats.NumSeries++
+	for _, m := range metas {
+		n := uint64(m.Chunk.NumSamples())
+		stats.NumChunks++
+		stats.NumSamples += n
+		if m.Chunk.Encoding() == chunkenc.EncXOR2 {
+			stats.NumFloatSamples += n
+		} else {
+			stats.NumHistogramSamples += n
+		}
+	}
 }
 
 // mergeChunks sets in.output to full chunks that do not overlap. The chunks depend only on the samples, and not on the
@@ -221,34 +239,4 @@ func (in *blockInput) addFloats(merged *replicas.Series) error {
 		in.output = in.builder.add(in.output, &sample, unaligned)
 	}
 	return nil
-}
-
-// Symbols implements tsdb.IndexReader.
-func (in *blockInput) Symbols() index.StringIter { return index.NewStringListIter(in.strings) }
-
-// Postings implements tsdb.IndexReader. The writer asks only for all series, so the arguments are ignored.
-func (in *blockInput) Postings(context.Context, string, ...string) (index.Postings, error) {
-	return index.NewListPostings(in.sorted), nil
-}
-
-// SortedPostings implements tsdb.IndexReader. The result of Postings is already sorted by labels.
-func (*blockInput) SortedPostings(p index.Postings) index.Postings { return p }
-
-// ChunkOrIterable implements tsdb.ChunkReader. Series has put the chunk into m.
-func (*blockInput) ChunkOrIterable(m chunks.Meta) (chunkenc.Chunk, chunkenc.Iterable, error) {
-	return m.Chunk, nil, nil
-}
-
-// The remaining methods implement tsdb.BlockReader, and the Close of both readers.
-
-func (in *blockInput) Index() (tsdb.IndexReader, error)  { return in, nil }
-func (in *blockInput) Chunks() (tsdb.ChunkReader, error) { return in, nil }
-func (*blockInput) Size() int64                          { return 0 }
-func (*blockInput) Close() error                         { return nil }
-
-func (*blockInput) Tombstones() (tombstones.Reader, error) { return tombstones.NewMemTombstones(), nil }
-
-func (in *blockInput) Meta() tsdb.BlockMeta {
-	// Despite its name, the MaxTime of a TSDB block is exclusive.
-	return tsdb.BlockMeta{MinTime: in.times.Min, MaxTime: in.times.Max + 1}
 }

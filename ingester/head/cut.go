@@ -17,7 +17,13 @@ type CutOptions struct {
 	// KeepSince decides which series stay in the head even though all of their samples have been cut: those that have had
 	// a sample since that time, and are not stale.
 	KeepSince int64
+	// MaxBlockBytes bounds the memory that writing or uploading one block takes, apart from buffers of a fixed size. The
+	// series of a range that needs more are divided among several blocks. It is at most maxBlockBytes, the default.
+	MaxBlockBytes int64
 }
+
+// maxBlockBytes keeps the symbols of a block, and its table of postings, below TSDB's limit of 4 GiB.
+const maxBlockBytes = 2 << 30
 
 // keepChunksOpen is the closeBefore of a checkpoint that closes no open chunk.
 const keepChunksOpen = math.MinInt64
@@ -45,11 +51,12 @@ func (h *Head) Cut(ctx context.Context, opts CutOptions) error {
 		}
 	}()
 
+	maxBytes := min(cmp.Or(opts.MaxBlockBytes, maxBlockBytes), maxBlockBytes)
 	for _, times := range planBlocks(files, opts) {
 		if n := h.Stats().Blocks; n >= h.opts.MaxBlocks {
 			return fmt.Errorf("cannot write another block until some of the %d have been deleted", n)
 		}
-		if err := h.writeBlock(ctx, files, times); err != nil {
+		if err := h.writeBlocks(ctx, files, times, maxBytes); err != nil {
 			return fmt.Errorf("write block from %d to %d: %w", times.Min, times.Max, err)
 		}
 		if err := h.LoadBlocks(); err != nil {

@@ -1,0 +1,320 @@
+package head
+
+import (
+	"cmp"
+	"context"
+	"encoding/binary"
+	"errors"
+	"hash/crc32"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/tsdb/chunks"
+	"github.com/prometheus/prometheus/tsdb/encoding"
+	"github.com/prometheus/prometheus/tsdb/index"
+)
+
+// blockIndex collects the series of a block, and writes the same index file for them as TSDB's writer would; see
+// tsdb/docs/format/index.md in Prometheus' repository. Unlike that writer, it handles labels once per label set.
+type blockIndex struct {
+	series []blockSeries // Grouped by label set.
+	sets   []blockSet    // Sorted.
+	labels map[labels.Label]*blockLabel
+	bytes  int64 // See CutOptions.MaxBlockBytes.
+
+	list []labels.Label // A buffer for add.
+}
+
+type blockSeries struct {
+	*Series
+	set uint32 // An index into blockIndex.sets.
+	ref uint32 // Its reference in the file, once it has been written.
+}
+
+type blockSet struct {
+	from, to uint32 // Its range in blockIndex.series.
+	// group is the index of the first set with the same labels before the metric name.
+	group     uint32
+	numLabels uint32
+	// symbols has the name and the value of each label as uvarints. The metric name belongs at the offset nameAt.
+	nameAt  uint32
+	symbols []byte
+}
+
+// blockLabel is a label that some series of a block have.
+type blockLabel struct {
+	labels.Label
+	nameSymbol, valueSymbol uint32
+	members                 []uint32 // Indexes into blockIndex.series for a metric name, and otherwise into its sets.
+	postingsAt              uint64   // The offset of its postings in the file.
+}
+
+// The approximate memory that a block takes while it is written or uploaded, whichever is more.
+const (
+	blockSeriesBytes   = 40
+	blockSetBytes      = 256
+	blockSetLabelBytes = 12  // For each label of a set.
+	blockLabelBytes    = 192 // For each distinct label, besides its text.
+	metricNameCopies   = 8   // An upload copies metric names to the files' directories and to the manifest.
+)
+
+// add adds a series. Series must be added in the order of their label sets.
+func (x *blockIndex) add(s *Series) {
+	position := uint32(len(x.series))
+	if position == 0 || x.series[position-1].Series.set != s.set {
+		x.addSet(s.set)
+	}
+	x.sets[len(x.sets)-1].to++
+	x.series = append(x.series, blockSeries{Series: s, set: uint32(len(x.sets) - 1)})
+	x.addMember(labels.Label{Name: model.MetricNameLabel, Value: s.metric.name}, position)
+	x.bytes += blockSeriesBytes
+}
+
+func (x *blockIndex) addSet(set *labelSet) {
+	x.list = set.Append(x.list[:0])
+	number, first := uint32(len(x.sets)), uint32(len(x.series))
+	added := blockSet{from: first, to: first, group: number, numLabels: uint32(len(x.list))}
+	if number > 0 && x.series[first-1].Series.set.Key().BeforeName() == set.Key().BeforeName() {
+		added.group = x.sets[number-1].group
+	}
+	x.sets = append(x.sets, added)
+	for _, l := range x.list {
+		x.addMember(l, number)
+	}
+	x.bytes += int64(blockSetBytes + blockSetLabelBytes*len(x.list))
+}
+
+func (x *blockIndex) addMember(l labels.Label, member uint32) {
+	label := x.labels[l]
+	if label == nil {
+		label = &blockLabel{Label: l}
+		x.labels[l] = label
+		text := len(l.Name) + len(l.Value)
+		if l.Name == model.MetricNameLabel {
+			text *= metricNameCopies
+		}
+		x.bytes += int64(blockLabelBytes + text)
+	}
+	label.members = append(label.members, member)
+}
+
+// write writes and syncs the file. It calls chunksOf for each series, in the order of labels.Compare.
+func (x *blockIndex) write(
+	ctx context.Context, path string, chunksOf func(*Series) ([]chunks.Meta, error),
+) (err error) {
+	f, err := index.NewFileWriter(path)
+	if err != nil {
+		return err
+	}
+	w := &indexFile{f: f}
+	defer func() { err = errors.Join(cmp.Or(err, w.err), f.Close()) }()
+	sorted := slices.SortedFunc(maps.Values(x.labels), func(a, b *blockLabel) int {
+		return cmp.Or(strings.Compare(a.Name, b.Name), strings.Compare(a.Value, b.Value))
+	})
+	w.write(append(binary.BigEndian.AppendUint32(nil, index.MagicIndex), index.FormatV2))
+
+	symbolsAt := f.Pos()
+	symbols := x.assignSymbols(sorted)
+	w.writeList(len(symbols), func(i int) { w.buf.PutUvarintStr(symbols[i]) })
+
+	seriesAt := f.Pos()
+	order := x.sortSeries(sorted)
+	for _, next := range order {
+		s := &x.series[next.position]
+		metas, err := chunksOf(s.Series)
+		if err := cmp.Or(err, w.err, ctx.Err()); err != nil {
+			return err
+		}
+		s.ref = w.writeSeries(&x.sets[s.set], sorted[next.metric], metas)
+	}
+
+	postingsAt := f.Pos()
+	refs := make([]uint32, len(order))
+	for i, next := range order {
+		refs[i] = x.series[next.position].ref
+	}
+	all := &blockLabel{postingsAt: w.writePostings(refs)} // The empty label lists all series.
+	for _, l := range sorted {
+		if err := cmp.Or(w.err, ctx.Err()); err != nil {
+			return err
+		}
+		l.postingsAt = w.writePostings(x.postings(refs[:0], l))
+	}
+
+	tableAt := f.Pos()
+	w.writePostingsTable(slices.Insert(sorted, 0, all))
+	// The table of contents. The label indexes and their table are obsolete, and so empty.
+	for _, offset := range []uint64{symbolsAt, seriesAt, postingsAt, tableAt, postingsAt, tableAt} {
+		w.buf.PutBE64(offset)
+	}
+	w.endSection()
+	return nil
+}
+
+// assignSymbols returns the sorted names and values of the sorted labels, and gives the labels and sets their symbols.
+func (x *blockIndex) assignSymbols(sorted []*blockLabel) []string {
+	symbols := make([]string, 0, 2*len(sorted))
+	for _, l := range sorted {
+		symbols = append(symbols, l.Name, l.Value)
+	}
+	slices.Sort(symbols)
+	symbols = slices.Compact(symbols)
+	for _, l := range sorted {
+		name, _ := slices.BinarySearch(symbols, l.Name)
+		value, _ := slices.BinarySearch(symbols, l.Value)
+		l.nameSymbol, l.valueSymbol = uint32(name), uint32(value)
+		if l.Name == model.MetricNameLabel {
+			continue
+		}
+		for _, member := range l.members {
+			set := &x.sets[member]
+			set.symbols = binary.AppendUvarint(set.symbols, uint64(name))
+			set.symbols = binary.AppendUvarint(set.symbols, uint64(value))
+			if l.Name < model.MetricNameLabel {
+				set.nameAt = uint32(len(set.symbols))
+			}
+		}
+	}
+	return symbols
+}
+
+// sortedSeries has an index into blockIndex.series, and that of the series' metric name among the sorted labels.
+type sortedSeries struct{ position, metric uint32 }
+
+// sortSeries returns the series in the order of labels.Compare, without comparing any.
+//
+// The metric name sorts after labels such as Hostname, and before those such as pod. So each group of sets keeps its
+// range of x.series, but within that range, series are ordered by metric first:
+//
+//	{Hostname="a", __name__="power", pod="x"}
+//	{Hostname="a", __name__="power", pod="y"}
+//	{Hostname="a", __name__="temp",  pod="x"}
+//	{Hostname="b", __name__="power", pod="x"}
+func (x *blockIndex) sortSeries(sorted []*blockLabel) []sortedSeries {
+	order := make([]sortedSeries, len(x.series))
+	placed := make([]uint32, len(x.sets)) // The number of series so far, by group.
+	for i, l := range sorted {
+		if l.Name != model.MetricNameLabel {
+			continue
+		}
+		for _, position := range l.members {
+			group := x.sets[x.series[position].set].group
+			order[x.sets[group].from+placed[group]] = sortedSeries{position: position, metric: uint32(i)}
+			placed[group]++
+		}
+	}
+	return order
+}
+
+// postings appends the sorted references of the series that have a label to dst, which must be empty.
+func (x *blockIndex) postings(dst []uint32, l *blockLabel) []uint32 {
+	for _, member := range l.members {
+		from, to := member, member+1
+		if l.Name != model.MetricNameLabel {
+			from, to = x.sets[member].from, x.sets[member].to
+		}
+		for _, s := range x.series[from:to] {
+			dst = append(dst, s.ref)
+		}
+	}
+	slices.Sort(dst)
+	return dst
+}
+
+// indexFile writes the sections of an index, each of which ends with a checksum. It keeps the first error.
+type indexFile struct {
+	f   *index.FileWriter // It enforces the format's limit of 64 GiB.
+	err error
+	buf encoding.Encbuf // The part of the section that has yet to be written.
+	crc uint32          // That of the part before buf.
+}
+
+func (w *indexFile) write(b []byte) {
+	if w.err == nil {
+		w.err = w.f.Write(b)
+	}
+}
+
+// align pads the file to a multiple of size, and returns its length.
+func (w *indexFile) align(size int) uint64 {
+	if w.err == nil {
+		w.err = w.f.AddPadding(size)
+	}
+	return w.f.Pos()
+}
+
+func (w *indexFile) flush() {
+	w.crc = crc32.Update(w.crc, castagnoli, w.buf.Get())
+	w.write(w.buf.Get())
+	w.buf.Reset()
+}
+
+func (w *indexFile) endSection() {
+	w.flush()
+	w.write(binary.BigEndian.AppendUint32(w.buf.Get(), w.crc))
+	w.crc = 0
+}
+
+// writeList writes a section of n entries, which put appends to w.buf. It never holds the whole section, so it encodes
+// each entry twice: the section starts with its size, which maxBlockBytes keeps within 32 bits.
+func (w *indexFile) writeList(n int, put func(i int)) {
+	size := 4 // For n.
+	for i := range n {
+		put(i)
+		size += w.buf.Len()
+		w.buf.Reset()
+	}
+	w.write(binary.BigEndian.AppendUint32(w.buf.Get(), uint32(size)))
+	w.buf.PutBE32int(n)
+	for i := range n {
+		put(i)
+		if w.buf.Len() >= 64<<10 {
+			w.flush()
+		}
+	}
+	w.endSection()
+}
+
+// writeSeries returns the reference of the series.
+func (w *indexFile) writeSeries(set *blockSet, metric *blockLabel, metas []chunks.Meta) uint32 {
+	const alignment = 16 // A reference is the offset of its entry, divided by this.
+	ref := uint32(w.align(alignment) / alignment)
+	w.buf.PutUvarint32(set.numLabels + 1)
+	w.buf.PutBytes(set.symbols[:set.nameAt])
+	w.buf.PutUvarint32(metric.nameSymbol)
+	w.buf.PutUvarint32(metric.valueSymbol)
+	w.buf.PutBytes(set.symbols[set.nameAt:])
+
+	w.buf.PutUvarint(len(metas))
+	w.buf.PutVarint64(metas[0].MinTime)
+	w.buf.PutUvarint64(uint64(metas[0].MaxTime - metas[0].MinTime))
+	w.buf.PutUvarint64(uint64(metas[0].Ref))
+	for i, m := range metas[1:] {
+		previous := metas[i]
+		w.buf.PutUvarint64(uint64(m.MinTime - previous.MaxTime))
+		w.buf.PutUvarint64(uint64(m.MaxTime - m.MinTime))
+		w.buf.PutVarint64(int64(m.Ref) - int64(previous.Ref))
+	}
+	w.write(binary.AppendUvarint(nil, uint64(w.buf.Len())))
+	w.endSection()
+	return ref
+}
+
+// writePostings returns the offset of the list.
+func (w *indexFile) writePostings(refs []uint32) uint64 {
+	offset := w.align(4)
+	w.writeList(len(refs), func(i int) { w.buf.B = binary.BigEndian.AppendUint32(w.buf.B, refs[i]) })
+	return offset
+}
+
+func (w *indexFile) writePostingsTable(sorted []*blockLabel) {
+	w.writeList(len(sorted), func(i int) {
+		w.buf.PutUvarint(2) // The number of strings.
+		w.buf.PutUvarintStr(sorted[i].Name)
+		w.buf.PutUvarintStr(sorted[i].Value)
+		w.buf.PutUvarint64(sorted[i].postingsAt)
+	})
+}
