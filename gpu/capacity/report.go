@@ -570,8 +570,10 @@ func (b builder) coverageNotes() (notes []string) {
 	if missing := length - b.recorded.Within(b.Start, b.End).Sum()/3600; missing > maxLag.Hours() {
 		reason := "Varve has no GPU samples of that time, or the GPU model was off."
 		if pending := min(missing, b.provisionalHours()); pending > maxLag.Hours() {
-			reason = fmt.Sprintf("Varve has yet to compute up to %.1f of them, so the figures may be far too low. "+
-				"Try again in a few minutes.", pending)
+			reason = fmt.Sprintf("Varve has yet to compute up to %.1f of them, so the figures may be far too low.", pending)
+			if isHeldBack := len(tally.DescribeOmissions(b.Omissions, b.Span())) > 0; !isHeldBack {
+				reason += " Try again in a few minutes."
+			}
 		}
 		notes = append(notes, fmt.Sprintf("The ledger has no entries for %.1f of the %.1f hours in this time range. %s",
 			missing, length, reason))
