@@ -1,6 +1,8 @@
 package allocation
 
 import (
+	"cmp"
+
 	"github.com/varvedb/varve/gpu/output"
 	"github.com/varvedb/varve/gpu/source"
 )
@@ -31,7 +33,7 @@ func (t *Tracker) recordSchedulerTotals(out *output.Writer) {
 	firstRead := map[total]*source.Read{}
 	parts := map[part]float64{}
 	for _, r := range t.step.Totals {
-		key := total{t.clusterOf(r), r.Scheduler, r.Field}
+		key := total{t.clusterOf(r), cmp.Or(r.Scheduler, r.Kind), r.Field}
 		if first := firstRead[key]; (first == nil || first == r.Read) && t.countsTowardTotal(r) {
 			firstRead[key] = r.Read
 			p := part{key, r.Part()}

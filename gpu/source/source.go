@@ -69,7 +69,7 @@ type metric struct {
 	Factor   float64 // Converts to the field's unit. Zero means 1.
 	Limit    float64 // The limit of a temperature, for GPUs that report none.
 	Combine  string  // How the series of one workload become one.
-	Kind     string  // The kind of port errors that the metric counts, or of the workload that it describes.
+	Kind     string  // The kind of port errors that it counts, or of the workload or scheduler that it describes.
 	Bits     bitMask
 	Reason   string   // Explains a statement about a node. $name stands for the value of a label.
 	Per      []string // The labels that tell the parts of a total apart. Series that agree in them count once.

@@ -102,3 +102,6 @@ fields:
           ".*_(DBE_.*|PAGES_LIMIT|FAULTY_MEMORY|REMAP_FAILURE|UNCONTAINED_ERROR|OFF_BUS|RECOVERY.*_(RESET|REBOOT))"}
       if: ">= 20"
   failed_check: [{metric: 'DCGM_EXP_GPU_HEALTH_STATUS{health_error_code!~"DCGM_FR_(OK|XID_ERROR)"}', if: ">= 20"}]
+  # kube-state-metrics does not count the devices of a DRA claim.
+  scheduler_claimed_gpus:
+    - {metric: 'DCGM_FI_DEV_GPU_TEMP{dra_claim_name!=""}', if: ">= bool 0", per: [UUID, GPU_I_ID], kind: kubernetes}

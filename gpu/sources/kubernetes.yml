@@ -98,9 +98,6 @@ fields:
         kube_pod_container_resource_requests{
           resource=~"(nvidia|amd).com.(gpu(.shared)?|mig.*|.px.nps.)|gpu.intel.com.(i915|xe)"}
       per: [namespace, pod, container, resource]
-  # kube-state-metrics does not count the devices of a DRA claim, but dcgm-exporter labels them.
-  scheduler_claimed_gpus:
-    - {metric: 'DCGM_FI_DEV_GPU_TEMP{dra_claim_name!=""}', if: ">= bool 0", per: [UUID, GPU_I_ID]}
   # Kueue's queue includes its gated pods, so pending pods count only in clusters without it.
   scheduler_queued_gpus:
     - metric: >-
