@@ -127,7 +127,6 @@ func (s *scheduler) evict(ctx context.Context, cutoff int64) error {
 	if err := s.cut(ctx, allSamples, cutoff); err != nil {
 		return err
 	}
-	s.onEviction()
 	s.log.Info("evicted inactive series", "series_before", before, "series_after", s.db.NumSeries())
 	return nil
 }

@@ -70,32 +70,6 @@ func TestResentSampleOfEvictedRelabeledSeries(t *testing.T) {
 	require.Equal(t, []string{"0:1", "1:stale"}, ti.readSeries("a", staleName(1)))
 }
 
-// Whoever shares the head's labels must hear of an eviction once they are gone, or it would free none of them.
-func TestEvictionReportsDroppedLabels(t *testing.T) {
-	t.Parallel()
-	ti := newTestIngester(t, func(c *Config) { c.MemoryLimit = 1000 })
-	storedPods := func(tenant string) (pods []string) {
-		for _, pod := range []string{"ended", "running"} {
-			_, key := source.Split(metric("m", "pod", pod))
-			if stored, ok := ti.StoredLabels(tenant, key); ok && stored == key {
-				pods = append(pods, pod)
-			}
-		}
-		return pods
-	}
-	var atEviction []string
-	ti.onEviction = func(tenant string) { atEviction = storedPods(tenant) }
-	ti.append("a", new(batch).
-		floats(metric("m", "pod", "ended"), sampleAt(0, 1), sampleAt(time.Second, staleNaN)).
-		floats(metric("m", "pod", "running"), sampleAt(time.Second, 1)))
-	require.Equal(t, []string{"ended", "running"}, storedPods("a"))
-	require.Empty(t, storedPods("b"))
-
-	ti.fillMemory()
-	ti.runEviction(t.Context())
-	require.Equal(t, []string{"running"}, atEviction)
-}
-
 func staleName(i int) string { return fmt.Sprintf("series_%02d", i) }
 
 func (ti *testIngester) headSeries() (n uint64) {

@@ -81,9 +81,6 @@ type Options struct {
 	// Shutdown is called if someone deletes files that the ingester is using, after the loss has been reported. The
 	// process must then call Close and exit. It may be nil, and must not block.
 	Shutdown func()
-	// OnEviction is called after inactive series have been evicted, and before the effect on memory is measured. It
-	// should release what refers to their labels; see Ingester.StoredLabels. It may be nil.
-	OnEviction func(tenant string)
 	// HostCrashed indicates that the host rebooted while a previous process was using the directory. Whatever was
 	// not synced may be missing or damaged.
 	HostCrashed bool
@@ -148,9 +145,6 @@ func (opts *Options) setDefaults(memoryLimit int64) {
 	if opts.ReplicaLabels == nil {
 		opts.ReplicaLabels = func(string) []string { return nil }
 	}
-	if opts.OnEviction == nil {
-		opts.OnEviction = func(string) {}
-	}
 	if opts.BeforeAppend == nil {
 		opts.BeforeAppend = func(context.Context) error { return nil }
 	}
@@ -202,7 +196,6 @@ func New(cfg Config, opts Options) (*Ingester, error) {
 		cfg:           &cfg,
 		now:           opts.Now,
 		retention:     opts.Retention,
-		onEviction:    opts.OnEviction,
 		intercept:     opts.intercept,
 		metrics:       newMetrics(opts.Registerer),
 		steady:        clock.New(cfg.Dir, opts.Now, opts.Uptime, opts.Logger),

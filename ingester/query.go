@@ -148,17 +148,6 @@ func (i *Ingester) HeadStats(
 	return local.HeadStats(ctx, h.db, selectors, activeSince.UnixMilli())
 }
 
-// StoredLabels returns the copy of key in the tenant's head, if the head is open and has the label set. A caller that
-// keeps the result needs no copy of its own, but should heed Options.OnEviction.
-func (i *Ingester) StoredLabels(tenant string, key source.SetKey) (_ source.SetKey, ok bool) {
-	h, err := i.acquire(tenant, forRead)
-	if err != nil || h == nil {
-		return source.SetKey{}, false
-	}
-	defer h.release()
-	return h.db.StoredLabels(key)
-}
-
 // AddVersions adds the versions of the tenant's local samples to dst. They reflect every acknowledged write.
 func (i *Ingester) AddVersions(_ context.Context, tenant string, dst versions.Hours) error {
 	// h is nil if the ingester has no samples of the tenant.

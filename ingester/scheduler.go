@@ -41,7 +41,6 @@ type scheduler struct {
 	checkFiles func() error                     // Fails if the head's files are gone.
 
 	evictionTurns *semaphore.Weighted // Shared by all tenants.
-	onEviction    func()
 	progress      progress
 
 	// A cut of a large head takes minutes, during which checkpoints must go on.

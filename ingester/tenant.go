@@ -26,12 +26,11 @@ import (
 
 // tenantEnv is what all tenants share. It is immutable. A tenant passes on to its parts only what they need.
 type tenantEnv struct {
-	cfg        *Config
-	now        func() time.Time
-	retention  retention.Func
-	onEviction func(tenant string)
-	intercept  func(op, path string, do func() error) error
-	metrics    *metrics
+	cfg       *Config
+	now       func() time.Time
+	retention retention.Func
+	intercept func(op, path string, do func() error) error
+	metrics   *metrics
 
 	dataDir    *datadir.Dir
 	steady     *clock.Steady

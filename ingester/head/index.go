@@ -103,17 +103,6 @@ func newSeriesIndex(onSeries func(*Series, int, int, MetricSize)) *seriesIndex {
 // AllSeries yields the series in the head. It may miss those that are created meanwhile.
 func (h *Head) AllSeries() iter.Seq[*Series] { return h.index.series.all() }
 
-// StoredLabels returns the head's own copy of key, if a series has that label set.
-func (h *Head) StoredLabels(key source.SetKey) (_ source.SetKey, ok bool) {
-	h.index.mu.RLock()
-	defer h.index.mu.RUnlock()
-	set := h.index.sets.Get(key)
-	if set == nil {
-		return source.SetKey{}, false
-	}
-	return set.Key(), true
-}
-
 // search returns the position of a metric's series in set.series, which must be sorted, and whether it exists.
 func (set *labelSet) search(m *metric) (int, bool) {
 	// Each step of the search is a cache miss, and new series usually arrive in order.
