@@ -96,16 +96,15 @@ func maxSharers(limit int64, roles gossip.Role) int {
 //
 // By default, Go lets the heap double between collections. Varve's heap is mostly long-lived head series, and appending
 // to an existing series does not allocate, so collections are rare at any GOGC. A smaller headroom therefore saves
-// gigabytes of memory at little CPU cost. Queries do allocate, so the headroom grows back to Go's default while they
-// account for much of the garbage. A small heap may then grow further, because one collection costs as much as several
-// queries. Routine queries, with which rulers compute the GPU model (package gpu), get less headroom: they never stop,
-// so they would double the heap for good.
+// gigabytes of memory at little CPU cost. Queries do allocate, so the headroom grows while they account for much of the
+// garbage, but not to Go's default: a cut would fill it, and the peak is what a site pays for. A small heap may grow
+// further, because one collection costs as much as several queries.
 const (
-	minHeadroom      = 48 << 20  // bytes
-	headroomPercent  = 16        // of the live heap
-	queryHeadroom    = 16        // times the bytes that queries reserved during the last cycle
-	maxHeadroom      = 256 << 20 // bytes, or the live heap if that is larger
-	routinePercent   = 40        // of the live heap, at most
+	minHeadroom      = 48 << 20 // bytes
+	headroomPercent  = 16       // of the live heap
+	queryHeadroom    = 16       // times the bytes that queries reserved during the last cycle
+	maxHeadroom      = 64 << 20 // bytes, or maxPercent if that is more
+	maxPercent       = 40       // of the live heap
 	defaultGCPercent = 100
 )
 
@@ -125,19 +124,17 @@ type gcPlan struct {
 	startAfter uint64 // The allocated bytes after which Varve starts the collection. With 0, only the runtime does.
 }
 
-// planGC takes the size of the live heap, and what queries have reserved since the previous collection: routine for
-// those of the GPU model, and queried for all others. All sizes are in bytes.
+// planGC takes the size of the live heap, and what queries have reserved since the previous collection, in bytes.
 //
-// For example, a heap of 512 MiB gets GOGC=16 if there are only writes. If queries have reserved 16 MiB, it gets a
-// headroom of 16 times as much, which is GOGC=50.
-func planGC(live, queried, routine uint64) gcPlan {
+// For example, a heap of 512 MiB gets GOGC=16 if there are only writes. If queries have reserved 8 MiB, it gets a
+// headroom of 16 times as much, which is GOGC=25.
+func planGC(live, queried uint64) gcPlan {
 	if live == 0 {
 		return gcPlan{percent: defaultGCPercent}
 	}
 	forWrites := max(min(minHeadroom, live), live*headroomPercent/100)
-	forQueries := min(queried*queryHeadroom, max(maxHeadroom, live))
-	forRoutine := min(routine*queryHeadroom, live*routinePercent/100)
-	headroom := max(forWrites, forQueries, forRoutine)
+	forQueries := min(queried*queryHeadroom, max(maxHeadroom, live*maxPercent/100))
+	headroom := max(forWrites, forQueries)
 	percent := int((headroom*100 + live/2) / live) // Rounded to the nearest.
 	if live < largeHeap {
 		return gcPlan{percent: percent}
@@ -152,16 +149,14 @@ func tuneGC(ctx context.Context, queries *budget.Pool, ready func() error) {
 		return
 	}
 	current := defaultGCPercent
-	var reserved, reservedRoutinely int64 // The pool's running totals at the previous collection.
+	var reserved int64 // The pool's running total at the previous collection.
 	for ctx.Err() == nil {
-		queried := queries.Total() - reserved // Total excludes the routine queries.
+		queried := queries.Total() - reserved
 		reserved += queried
-		routine := queries.RoutineTotal() - reservedRoutinely
-		reservedRoutinely += routine
 
 		plan := gcPlan{percent: current}
 		if ready() == nil {
-			plan = planGC(readRuntimeMetric("/gc/heap/live:bytes"), uint64(queried), uint64(routine))
+			plan = planGC(readRuntimeMetric("/gc/heap/live:bytes"), uint64(queried))
 		}
 		// SetGCPercent stops the world, so skip small changes.
 		if plan.percent < current*9/10 || plan.percent > current*11/10 {

@@ -16,29 +16,27 @@ import (
 )
 
 // percent is GOGC: the headroom relative to the live heap. With only writes, it is 16% and at least 48 MiB, but at most
-// 100%. Queries raise it to 16 times what they have reserved, up to the larger of 256 MiB and 100%. The routine queries
-// of the GPU model raise it to at most 40%. A large heap gets another 20%, and its collection is started after 70% of
-// the original headroom: 1120 of 1600 MiB.
+// 100%. Queries raise it to 16 times what they have reserved, up to the larger of 64 MiB and 40%. A large heap gets
+// another 20%, and its collection is started after 70% of the original headroom: 1120 of 1600 MiB.
 func TestPlanGC(t *testing.T) {
 	const mib = 1 << 20
 	for _, test := range []struct {
-		name                   string
-		live, queried, routine uint64
-		want                   gcPlan
+		name          string
+		live, queried uint64
+		want          gcPlan
 	}{
 		{name: "before the first collection", want: gcPlan{percent: 100}},
 		{name: "tiny heap", live: 10 * mib, want: gcPlan{percent: 100}},
 		{name: "minimum headroom", live: 96 * mib, want: gcPlan{percent: 50}},
 		{name: "only writes", live: 512 * mib, want: gcPlan{percent: 16}},
 		{name: "occasional queries", live: 512 * mib, queried: mib, want: gcPlan{percent: 16}},
-		{name: "some queries", live: 512 * mib, queried: 16 * mib, want: gcPlan{percent: 50}},
-		{name: "many queries", live: 512 * mib, queried: 500 * mib, want: gcPlan{percent: 100}},
-		{name: "many queries on a small heap", live: 128 * mib, queried: 500 * mib, want: gcPlan{percent: 200}},
-		{name: "GPU model", live: 512 * mib, routine: 500 * mib, want: gcPlan{percent: 40}},
+		{name: "some queries", live: 512 * mib, queried: 8 * mib, want: gcPlan{percent: 25}},
+		{name: "many queries", live: 512 * mib, queried: 500 * mib, want: gcPlan{percent: 40}},
+		{name: "many queries on a small heap", live: 32 * mib, queried: 500 * mib, want: gcPlan{percent: 200}},
 		{name: "large heap", live: 10_000 * mib, want: gcPlan{percent: 36, startAfter: 1120 * mib}},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			require.Equal(t, test.want, planGC(test.live, test.queried, test.routine))
+			require.Equal(t, test.want, planGC(test.live, test.queried))
 		})
 	}
 }
@@ -78,14 +76,14 @@ func TestTuneGC(t *testing.T) {
 	}
 
 	// With the ballast, the headroom is small unless queries run.
-	// planGC gives 16% for its 300 MiB, and 100% once a query reserves 100 MiB. The bounds 30 and 60 are loose.
+	// planGC gives 16% for its 300 MiB, and 40% once a query reserves 100 MiB. The bounds 30 and 60 are loose.
 	require.Eventually(t, func() bool { return percentAfterGC() < 30 }, time.Minute, time.Millisecond)
 	require.Eventually(t, func() bool {
 		b := queries.NewBudget(1 << 30)
 		defer b.Close()
 		err := b.Reserve(100 << 20)
 		runtime.GC()
-		return err == nil && percent() == 100
+		return err == nil && percent() == 40
 	}, time.Minute, time.Millisecond)
 	require.Eventually(t, func() bool { return percentAfterGC() < 30 }, time.Minute, time.Millisecond)
 	runtime.KeepAlive(ballast)

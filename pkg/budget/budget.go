@@ -80,12 +80,8 @@ func (b *Budget) take(bytes int64) error {
 	if err := b.pool.take(b, bytes); err != nil {
 		return err
 	}
-	// These totals are cumulative, so giveBack does not reduce them. The server tunes the garbage collector by them.
-	if b.isRoutine {
-		b.pool.routineTotal.Add(bytes)
-	} else {
-		b.pool.total.Add(bytes)
-	}
+	// The total is cumulative, so giveBack does not reduce it. The server tunes the garbage collector by it.
+	b.pool.total.Add(bytes)
 	return nil
 }
 

@@ -26,10 +26,9 @@ type Pool struct {
 	// Limits is optional, and must be set before the first query.
 	Limits tenant.LimitsFunc
 
-	capacity            int64
-	quota               fair.Quota
-	limit, peak         atomic.Int64
-	total, routineTotal atomic.Int64
+	capacity           int64
+	quota              fair.Quota
+	limit, peak, total atomic.Int64
 
 	mu       sync.Mutex
 	admitted map[*Budget]struct{}
@@ -53,12 +52,8 @@ func (p *Pool) SetLimit(bytes int64) { p.limit.Store(min(bytes, p.capacity)) }
 // Used returns the number of bytes that queries have reserved.
 func (p *Pool) Used() int64 { return p.quota.Used() }
 
-// Total returns the sum of all reservations so far in bytes, including those that have been released. It leaves out
-// the queries that are Routine.
+// Total returns the sum of all reservations so far in bytes, including those that have been released.
 func (p *Pool) Total() int64 { return p.total.Load() }
-
-// RoutineTotal is Total for the queries that are Routine.
-func (p *Pool) RoutineTotal() int64 { return p.routineTotal.Load() }
 
 // ResetPeak returns the highest value that Used has had since the previous call.
 func (p *Pool) ResetPeak() int64 { return p.peak.Swap(p.Used()) }
@@ -98,9 +93,6 @@ type routineKey struct{}
 
 // Routine marks the queries of ctx as those of the GPU model, on which pages depend. No other query can take their
 // memory: they have a reserve beyond the pool's limit, are exempt from the limits of tenants, and are not preempted.
-//
-// They are part of the steady state, rather than a load that comes and goes, so they count toward RoutineTotal instead
-// of Total. The server tunes the garbage collector by these two.
 func Routine(ctx context.Context) context.Context { return context.WithValue(ctx, routineKey{}, true) }
 
 // IsRoutine reports whether ctx comes from Routine.
