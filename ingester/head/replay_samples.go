@@ -87,6 +87,9 @@ func (w *storeWorker) run(ctx context.Context, h *Head) (err error) {
 
 func storeBatch(app *Appender, batch []loggedSample) error {
 	for i := range batch {
+		if i%prefetchSize == 0 {
+			prefetch(batch[i:min(i+prefetchSize, len(batch))])
+		}
 		_, _, err := app.store(batch[i].series, &batch[i].Sample)
 		if err == nil {
 			continue
@@ -97,4 +100,19 @@ func storeBatch(app *Appender, batch []loggedSample) error {
 		}
 	}
 	return nil
+}
+
+// prefetchSize is the number of series that are loaded into the CPU's cache at a time.
+const prefetchSize = 64
+
+// prefetch reads the start, the middle and the end of each series. A replay mostly waits for memory, and in this short
+// loop the CPU waits for many series at once. If it were inlined, the compiler would drop the reads.
+//
+//go:noinline
+func prefetch(samples []loggedSample) (ignored uint64) {
+	for i := range samples {
+		s := samples[i].series
+		ignored += s.id + s.sums[0] + uint64(s.filed)
+	}
+	return ignored
 }
