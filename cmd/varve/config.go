@@ -199,9 +199,9 @@ func (f *serveCmd) ingesterConfig() ingester.Config {
 		c.CutDelay = ingester.StaggeredCutDelay(f.Node.Name, c.BlockDuration)
 	}
 	c.OutOfOrderTimeWindow = f.Ingester.OutOfOrderTimeWindow
-	// Resent samples and rules that catch up are checked for conflicts against local data, so some must be kept.
-	minLocalRetention := min(c.OutOfOrderTimeWindow, 2*time.Hour) + c.BlockDuration
-	c.LocalRetention = max(f.Ingester.LocalRetention, minLocalRetention)
+	// Recent samples must be local, to reject a second value and to evaluate rules while the bucket is down. A block is
+	// not cut until half its duration after its end, so keeping that much after a flush too takes no more disk.
+	c.LocalRetention = max(f.Ingester.LocalRetention, c.BlockDuration/2)
 	c.MaintenanceInterval = f.Ingester.MaintenanceInterval
 	c.VisibleAfter = f.Ingester.VisibleAfter
 	c.IdleTimeout = f.Ingester.IdleTimeout

@@ -63,7 +63,7 @@ type serveCmd struct {
 
 	Ingester struct {
 		OutOfOrderTimeWindow time.Duration    `default:"168h" help:"How far a sample may lag behind the tenant's newest sample and still be accepted. It limits the backlog that a sender can deliver after an outage, and must not exceed --compactor.ha-replica-retention plus --undo.window."`
-		LocalRetention       time.Duration    `default:"6h" help:"How long to keep uploaded TSDB blocks on local disk. Raised to 4h if it is shorter."`
+		LocalRetention       time.Duration    `default:"6h" help:"How long to keep uploaded TSDB blocks on local disk. Raised to 1h if it is shorter, because the head holds that much anyway."`
 		IdleTimeout          time.Duration    `default:"3h" help:"Upload and close the head of a tenant that has received no samples for this long. 0 to disable."`
 		MinFreeDisk          units.Base2Bytes `default:"256MiB" help:"Reject writes with 503 when free disk space falls below this size. Caches and work directories leave twice as much free."`
 		VisibleAfter         time.Duration    `default:"15m" hidden:"" help:"Time after which an uploaded block is visible to all queriers. For tests."`
