@@ -1,6 +1,7 @@
 package main
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -42,6 +43,20 @@ func (s *store) waitZero(ctx context.Context, names ...string) error {
 func (s *store) flush(ctx context.Context) error {
 	_, err := get(ctx, s.queryURL+"/internal/force_flush")
 	return err
+}
+
+// waitOnDisk waits until VictoriaMetrics has no samples only in memory. It keeps them there for some seconds, which in
+// compressed time can be an hour of samples.
+func (s *store) waitOnDisk(ctx context.Context) error {
+	if err := s.flush(ctx); err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeoutCause(ctx, 5*time.Minute, errors.New("samples are still in memory"))
+	defer cancel()
+	return poll(ctx, time.Second, func() (bool, error) {
+		metrics, err := get(ctx, s.queryURL+"/metrics")
+		return bytes.Contains(metrics, []byte(`vm_parts{type="storage/inmemory"} 0`)), err
+	})
 }
 
 // merge makes VictoriaMetrics merge all of its data.

@@ -53,6 +53,11 @@ func (r *runner) waitForBackground(ctx context.Context) error {
 
 // measureFullHead records what the store holds before any restart or cut.
 func (r *runner) measureFullHead(ctx context.Context) error {
+	if r.store.Kind == victoriaMetricsKind {
+		if err := r.store.waitOnDisk(ctx); err != nil {
+			return err
+		}
+	}
 	if err := r.waitForBackground(ctx); err != nil {
 		return err
 	}
