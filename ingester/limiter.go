@@ -21,7 +21,7 @@ import (
 
 // The approximate memory of the parts of a head, in bytes.
 const (
-	seriesBytes = 600       // A series, without its labels.
+	seriesBytes = 450       // A series, without its labels.
 	headBytes   = 512 << 10 // An open tenant without series.
 )
 

@@ -35,6 +35,9 @@ const format3Fixture = fixtureDir + "/v0.1.0-format3.zip"
 // bucket2Fixture was written like format3Fixture, but its bucket and its backup have format 2.
 const bucket2Fixture = fixtureDir + "/v0.1.0-bucket2.zip"
 
+// format4Fixture has a data directory of format 4, with steady chunks and the state of encoders.
+const format4Fixture = fixtureDir + "/v0.1.0-format4.zip"
+
 // Directories in completeFixture.
 const (
 	fixtureBlocks    = "bucket/__varve__/blocks/" + modelTenant
@@ -49,6 +52,7 @@ func TestFixturesAreUnchanged(t *testing.T) {
 		dictionaryFixture: "a424a9e5435f5e7ab9fa3be6b6a534f18bae8b20e8c38aecf3d76677385a02ca",
 		format3Fixture:    "da2a359ab1c1ac0ea65960cd4db9bb8fd647bdacd2ec8326c5585ef19a8214ca",
 		bucket2Fixture:    "fd8537e0596ae8f0d96b84b61d7dbaf511a82624ee74d3efc13cb91dbe524a6d",
+		format4Fixture:    "0b2384b44878acc120b2b931c1a178ac9f76a51c3d552da25ad967337866fb6f",
 		remoteFixture:     "3632872d796d64dda07142d68f4131a2ee6f023188311b5956e9e46264b41dc8",
 	}
 	got := map[string]string{}

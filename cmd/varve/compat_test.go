@@ -56,7 +56,7 @@ func TestReadsFixtures(t *testing.T) {
 		t.Run(filepath.Base(file), func(t *testing.T) {
 			s := openFixture(t, file)
 			s.start()
-			require.Contains(t, string(contentOf(t, s.dir, "installation.json")), `"format":3`, "a start raises the format")
+			require.Contains(t, string(contentOf(t, s.dir, "installation.json")), `"format":4`, "a start raises the format")
 			require.Contains(t, string(contentOf(t, s.dir, "bucket/__varve__/installation.json")), `"format":2`)
 			out, err := s.catalogCommand("verify")
 			require.NoError(t, err, out)
@@ -141,14 +141,14 @@ func (s *simulation) requireFixtureBucket() {
 	require.Contains(s.t, metrics, "varve_query_unreadable_projections_total 0")
 }
 
-// This build writes format 3 for a data directory and format 2 for a bucket. Each case has the next one.
+// This build writes format 4 for a data directory and format 2 for a bucket. Each case has the next one.
 func TestRefusesNewerFormats(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct {
 		name   string
 		format int
 	}{
-		{"installation.json", 4},
+		{"installation.json", 5},
 		{"bucket/__varve__/installation.json", 3},
 	} {
 		name := tc.name

@@ -213,6 +213,7 @@ func (s *simulation) writeFixtureHead() {
 	s.sendAged("chunked", http.StatusNoContent, 100, 90, 80, 41)
 	s.sendAged("chunked_hist", http.StatusNoContent, 100, 90, 80, 41)
 	s.sendRestartedCounter(41 * time.Minute)
+	s.sendSeries(pastSeries{`steady{zero="1"}`, fixtureEnd.Add(-100 * time.Minute), fixtureEnd.Add(-41 * time.Minute)})
 	s.waitForFile(fixtureTenantDir + "/too-old.json")
 
 	// The removal of the current checkpoint shows that the next one is complete.

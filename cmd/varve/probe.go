@@ -82,6 +82,11 @@ func (s *server) guardBucket(ctx context.Context) error {
 	if errors.Is(err, installation.ErrRefused) {
 		return err
 	}
+	if cfg.Ingester { // It opens its heads, and may write checkpoints, even if the bucket has not responded.
+		if err := guard.RaiseFormat(); err != nil {
+			return err
+		}
+	}
 	// A copy is a clone of a data directory whose original may still be in use. A copy must pass the probe again.
 	// Until it has, startup blocks in bucketProbe.await; see lifecycle.go.
 	s.probe.mayBeCopy = guard.MayBeCopy()

@@ -75,7 +75,7 @@ func (a *Appender) Append(s *Series, sample *Sample) (Outcome, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if value.IsStaleNaN(sample.V) {
-		convertStalenessMarker(sample, s.lastEncoding())
+		convertStalenessMarker(sample, s.histogramEncoding())
 	}
 	outcome, inMemory, err := a.store(s, sample)
 	// A duplicate is logged too, because the appender that has stored the original may never commit or sync.
@@ -142,7 +142,7 @@ func (a *Appender) store(s *Series, sample *Sample) (_ Outcome, inMemory bool, _
 		return Late, true, nil
 	}
 	closedBytes := s.appendInOrder(sample, a.head.opts.ChunkRange)
-	s.freeUntil = freeUntil
+	s.setFreeUntil(freeUntil)
 	a.head.setStale(s, sample.IsStale())
 	a.added.add(buffered{times: Range{t, t}, bytes: int64(closedBytes)})
 	return InOrder, true, nil
@@ -153,9 +153,9 @@ func (a *Appender) store(s *Series, sample *Sample) (_ Outcome, inMemory bool, _
 func (s *Series) knownFreeUntil(t int64) int64 {
 	switch {
 	case t > s.pace.Last:
-		return s.freeUntil
-	case s.late.knownFree(t):
-		return s.late.free.Max + 1
+		return s.freeUntil()
+	case s.late().knownFree(t):
+		return s.late().free.Max + 1
 	default:
 		return math.MinInt64
 	}

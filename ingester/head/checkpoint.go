@@ -142,12 +142,13 @@ type checkpoint struct {
 	files   []*chunkFile // The chunk files that the checkpoint lists.
 	dropped []*chunkFile // The chunk files that have been cut entirely.
 	added   *chunkFile   // The chunk file that the checkpoint has written, or nil.
-	written [][]int      // By column and series, the bytes of Series.closed that are in that file.
+	written [][]uint32   // By column and series, the bytes of closed chunks that are in that file.
 	open    Range        // The times of the chunks that stay in memory.
 
 	out        *frameWriter
 	entries    encoding.Encbuf
 	compressed []byte
+	floatState []byte
 }
 
 // checkpointFrameSize is the size of a frame's entries before compression.
@@ -210,10 +211,10 @@ func (c *checkpoint) write(ctx context.Context) (err error) {
 // writeColumn writes a metric and its series to the checkpoint, and their closed chunks to the chunk file.
 func (c *checkpoint) writeColumn(ctx context.Context, chunks *chunkFileWriter, column column) error {
 	putMetric(&c.entries, column.metric)
-	written := make([]int, len(column.series))
+	written := make([]uint32, len(column.series))
 	for i, s := range column.series {
 		closed := c.addSeries(s)
-		written[i] = len(closed)
+		written[i] = uint32(len(closed))
 		if err := chunks.add(s, closed); err != nil {
 			return err
 		}
@@ -229,7 +230,6 @@ func (c *checkpoint) writeColumn(ctx context.Context, chunks *chunkFileWriter, c
 func (c *checkpoint) addSeries(s *Series) chunkList {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	// Move the late samples to s.closed, and also the open chunk if it starts before closeBefore.
 	s.seal(c.closeBefore, c.head.opts.ChunkRange)
 	if invariants.Enabled {
 		s.checkLast()
@@ -241,13 +241,18 @@ func (c *checkpoint) addSeries(s *Series) chunkList {
 		s.forgetSums(covered.maxTime)
 	}
 	state := seriesState{pace: s.pace, stale: s.stale}
-	if s.open != nil {
-		state.open = s.open.chunk()
-		c.open = c.open.union(state.open.times)
+	if s.hasOpenFloats() {
+		c.floatState = s.appendFloatState(c.floatState[:0])
+		state.open = chunk{encoding: encFloatState, data: c.floatState}
+	} else if s.hasOpenHistograms() {
+		state.open = s.extra.histograms.chunk()
+	}
+	if s.hasOpen() {
+		c.open = c.open.union(s.openTimes())
 	}
 	putSeries(&c.entries, s)
 	putState(&c.entries, state)
-	return s.closed // The list is only appended to or replaced, so the caller can read it without s.mu.
+	return s.buf.closed()
 }
 
 func (c *checkpoint) flushIfFull(ctx context.Context) error {
@@ -325,9 +330,8 @@ func (c *checkpoint) freeMemory() {
 				continue
 			}
 			s.mu.Lock()
-			// Only this function shortens s.closed, under checkpointMu, so the written bytes are still its prefix. Keep
-			// the chunks that were closed meanwhile. Copying them lets the old array be collected.
-			s.closed = append(chunkList(nil), s.closed[written[i]:]...)
+			// Only this function drops closed chunks, under checkpointMu, so the written bytes still come first.
+			s.buf.dropClosed(int(written[i]))
 			// Views ignore files after s.filed, so it must change under the same lock, or they would miss these chunks.
 			s.filed = c.number
 			s.mu.Unlock()

@@ -11,17 +11,20 @@ import (
 	"github.com/varvedb/varve/blocks/replicas"
 )
 
-// chunk is an encoded TSDB chunk and its descriptor.
+// chunk is an encoded TSDB chunk or steadyChunk, and its descriptor.
 type chunk struct {
 	times    Range
 	encoding chunkenc.Encoding
 	data     []byte
 }
 
-// decoder returns a TSDB chunk that refers to c.data.
+// decoder returns a TSDB chunk that may refer to c.data.
 func (c chunk) decoder() chunkenc.Chunk {
+	if c.encoding == encSteady {
+		return c.steady().decoder()
+	}
 	decoded, err := chunkenc.FromData(c.encoding, c.data)
-	if err != nil { // Chunks come from a chunkBuilder, and are checksummed on disk.
+	if err != nil { // Chunks come from this package, and are checksummed on disk.
 		panic(fmt.Sprintf("head: %v", err))
 	}
 	return decoded
@@ -87,10 +90,11 @@ const (
 	maxDecodedChunkBytes = 256 << 10
 )
 
-// chunkBuilder encodes samples with increasing timestamps. The zero value is empty. It must not be copied.
+// chunkBuilder encodes samples with increasing timestamps, with TSDB's encoders. The zero value is empty. A series uses
+// it only for histograms and late samples; see floatEncoder.
 type chunkBuilder struct {
-	app    chunkenc.Appender // Nil while the builder is empty. It is a *histogramChunk unless it appends to floats.
-	floats chunkenc.XOR2Chunk
+	app    chunkenc.Appender   // Nil while the builder is empty. It is a *histogramChunk unless it appends to floats.
+	floats *chunkenc.XOR2Chunk // Nil until needed.
 
 	minTime     int64
 	duration    uint32 // From minTime to the last sample, in ms.
@@ -106,8 +110,7 @@ func (b *chunkBuilder) setMinTime(t, width int64) {
 	b.maxDuration = uint32(min(maxTime-t, math.MaxUint32))
 }
 
-// histogramChunk is an open chunk of histograms and its appender. Most series have floats, so a chunkBuilder has no
-// separate field for histograms, and thereby fits a cache line.
+// histogramChunk is an open chunk of histograms and its appender.
 type histogramChunk struct {
 	chunkenc.Appender
 	chunk      chunkenc.Chunk
@@ -161,14 +164,10 @@ func (b *chunkBuilder) start(s *Sample) {
 		b.app = open
 		return
 	}
-	// NewXOR2Chunk would allocate 128 bytes, which most series never fill. A buffer that has grown is not reused, because
-	// memory peaks now, when every series has a closed chunk too.
-	const initialSize = 32
-	buf := b.floats.Bytes()
-	if cap(buf) != initialSize {
-		buf = make([]byte, initialSize)
+	if b.floats == nil {
+		b.floats = chunkenc.NewXOR2Chunk()
 	}
-	b.floats.Reset(append(buf[:0], 0, 0, 0)) // The header of an empty chunk.
+	b.floats.Reset(append(b.floats.Bytes()[:0], make([]byte, xor2HeaderSize)...))
 	b.app, _ = b.floats.Appender()
 }
 

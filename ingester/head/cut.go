@@ -238,15 +238,15 @@ func (h *Head) reviewAfterCut(s *Series) (hasSamples bool, _ error) {
 // newestInHead returns the newest timestamp of a series in memory and the chunk files, or math.MinInt64. The caller
 // must hold checkpointMu and s.mu.
 func (h *Head) newestInHead(s *Series) (int64, error) {
-	if s.open != nil {
+	if s.hasOpen() {
 		// An open chunk always has the sample at pace.Last, and nothing in the head is newer.
 		return s.pace.Last, nil
 	}
 	newest := int64(math.MinInt64)
-	if s.late != nil {
-		newest = s.late.newest()
+	if l := s.late(); l != nil {
+		newest = l.newest()
 	}
-	for c := range s.closed.all {
+	for c := range s.buf.closed().all {
 		newest = max(newest, c.times.Max)
 	}
 	for _, f := range slices.Backward(h.files) {

@@ -39,6 +39,7 @@ type finder struct {
 	symbols *labels.SymbolTable // For labels from blocks, whose own tables would retain them. Nil until needed.
 	builder labels.ScratchBuilder
 	encoded []byte
+	steady  [maxSteadyBytes]byte
 	metas   []chunks.Meta
 }
 
@@ -96,25 +97,26 @@ func (f *finder) consider(times Range) bool {
 }
 
 func (f *finder) searchMemory(h *Head, s *Series) error {
-	if s.late != nil {
-		f.searchLate(s.late)
+	if l := s.late(); l != nil {
+		f.searchLate(l)
 	}
-	if s.open != nil && f.consider(s.open.times()) {
-		if err := f.searchChunk(s.open.chunk().decoder()); err != nil {
+	if s.hasOpen() && f.consider(s.openTimes()) {
+		if err := f.searchChunk(s.openChunk(&f.steady).decoder()); err != nil {
 			return err
 		}
 	}
-	if len(s.closed) < minIndexedBytes {
-		return f.searchList(s.closed)
+	closed := s.buf.closed()
+	if len(closed) < minIndexedBytes {
+		return f.searchList(closed)
 	}
 
 	key := closedKey{series: s, filed: s.filed}
 	index, found := h.searchCache.get(key).(*chunkIndex)
 	if !found {
 		index = new(chunkIndex)
-		h.searchCache.put(key, index, indexBytes(s.closed))
+		h.searchCache.put(key, index, indexBytes(closed))
 	}
-	index.extend(s.closed)
+	index.extend(closed)
 	for seg := range index.around(f.t) {
 		if err := f.searchList(index.list[seg.from:seg.to]); err != nil {
 			return err

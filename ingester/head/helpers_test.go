@@ -107,6 +107,9 @@ func (p point) sample(seed uint64) head.Sample {
 		s.FH.PositiveSpans[0].Offset = rng.Int32N(3) // Makes the chunk recode its buckets.
 	default:
 		s.V = rng.Float64()
+		if steady := kind == "temp" && p.t/chunkRange%2 == 0; steady {
+			s.ST, s.V = 0, float64(seed)
+		}
 	}
 	return s
 }

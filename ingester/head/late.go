@@ -27,15 +27,15 @@ const (
 )
 
 // insertLate adds a late sample. The series must have no sample from that time until freeUntil, exclusive, except in
-// lateSamples.scattered. This freeUntil is what Appender.store has determined for the sample, not the field of that
+// lateSamples.scattered. This freeUntil is what Appender.store has determined for the sample, not the method of that
 // name. The caller must hold s.mu.
 func (s *Series) insertLate(sample *Sample, freeUntil, chunkRange int64) {
-	if s.late == nil {
-		s.late = &lateSamples{encodedUntil: math.MinInt64}
+	if s.late() == nil {
+		s.needExtra().late = &lateSamples{encodedUntil: math.MinInt64}
 	}
-	l := s.late
+	l := s.late()
 	if len(l.sorted) >= lateBatchSize && l.inOrderWith(sample.T) {
-		s.closed = encodeSamples(s.closed, l.sorted, chunkRange)
+		s.buf.appendClosed(encodeSamples(nil, l.sorted, chunkRange))
 		*l = lateSamples{encodedUntil: l.newest()}
 	}
 	l.insert(sample.clone())

@@ -254,18 +254,29 @@ func (r *replayer) defineSeries(id, setID, metricID uint64) *Series {
 		s = x.addSeries(id, set, m)
 		// No blocks are loaded yet, so samples in order need no search for duplicates. The method finish makes the series
 		// search again.
-		s.freeUntil = math.MaxInt64
+		s.setFreeUntil(math.MaxInt64)
 	}
 	r.aliased = r.aliased || s.id != id
 	r.series.add(id, s)
 	return s
 }
 
-// restoreState appends the samples of the open chunk again, which also restores the state of its encoder.
+// restoreState restores the open chunk of a series, and what the series knows about its newest samples.
 // s is not nil: only checkpoints have states, and checkpoint.write puts each after the definitions of its series, label
 // set and metric.
 func (r *replayer) restoreState(s *Series, state seriesState) error {
-	if state.open.encoding != chunkenc.EncNone {
+	if state.open.encoding == encFloatState {
+		saved := Series{pace: state.pace}
+		saved.setFloatState(state.open.data)
+		if times := saved.floatTimes(); AlignDown(times.Max, r.head.opts.ChunkRange) <= times.Min {
+			s.floats, s.buf = saved.floats, saved.buf
+			r.app.added.add(buffered{times: times})
+			state.open = chunk{}
+		} else { // The chunk range has changed since the checkpoint, and now divides the chunk.
+			state.open = saved.floatChunk(new([maxSteadyBytes]byte))
+		}
+	}
+	if state.open.encoding != chunkenc.EncNone { // Appending the samples again restores the state of their encoder.
 		r.it = state.open.decoder().Iterator(r.it)
 		for typ := r.it.Next(); typ != chunkenc.ValNone; typ = r.it.Next() {
 			sample := sampleAt(r.it, typ)

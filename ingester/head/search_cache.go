@@ -11,8 +11,8 @@ type searchCache struct {
 	bytes  int
 }
 
-// closedKey is the key of the *chunkIndex of Series.closed, which Series.mu guards. The list is only appended to until
-// Series.filed changes.
+// closedKey is the key of the *chunkIndex of a series' closed chunks, which Series.mu guards. The list is only appended
+// to until Series.filed changes.
 type closedKey struct {
 	series *Series
 	filed  uint32

@@ -131,13 +131,13 @@ type seriesMemory struct {
 func (s *Series) readMemory(times Range) seriesMemory {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	// s.closed is only appended to or replaced, so its contents need no copy.
-	mem := seriesMemory{filed: s.filed, closed: s.closed}
-	if s.open != nil && s.open.times().Overlaps(times) {
-		mem.open = s.open.chunk()
-		mem.open.data = bytes.Clone(mem.open.data)
+	mem := seriesMemory{filed: s.filed, closed: s.buf.closed()}
+	if s.hasOpen() && s.openTimes().Overlaps(times) {
+		var scratch [maxSteadyBytes]byte
+		open := s.openChunk(&scratch)
+		mem.open = chunk{times: open.times, encoding: open.encoding, data: bytes.Clone(open.data)}
 	}
-	mem.late = s.late.within(times)
+	mem.late = s.late().within(times)
 	return mem
 }
 
@@ -195,13 +195,13 @@ func (v *View) inRange(s *Series) (bool, error) {
 
 // inMemoryWithin is like View.inRange, but ignores the files. The caller must hold s.mu.
 func (s *Series) inMemoryWithin(times Range) bool {
-	if s.open != nil && times.contains(s.pace.Last) { // Fast path: the open chunk ends with the newest sample.
+	if s.hasOpen() && times.contains(s.pace.Last) { // Fast path: the open chunk ends with the newest sample.
 		return true
 	}
-	for c := range s.chunksInMemory {
-		if c.times.Overlaps(times) {
+	for chunkTimes := range s.chunkTimes {
+		if chunkTimes.Overlaps(times) {
 			return true
 		}
 	}
-	return s.late.overlaps(times)
+	return s.late().overlaps(times)
 }

@@ -231,7 +231,7 @@ func TestOrderedBacklogIsEncoded(t *testing.T) {
 		backlog = append(backlog, Sample{T: at})
 	}
 	h.mustSend(Late, "a", backlog...)
-	require.LessOrEqual(t, len(h.index.series.get(1).late.within(AllTime())), lateBatchSize)
+	require.LessOrEqual(t, len(h.index.series.get(1).late().within(AllTime())), lateBatchSize)
 }
 
 func TestMetricsOfOneLabelSetInReverse(t *testing.T) {

@@ -138,6 +138,17 @@ func (g *Guard) claim(ctx context.Context, current, next Record) error {
 
 var errRecordChanged = fmt.Errorf("%w: another process has just claimed the bucket", ErrWaiting)
 
+// RaiseFormat makes older releases refuse the data directory. It must precede any write that they could misread, and
+// so cannot wait for Admit, which needs the bucket.
+func (g *Guard) RaiseFormat() error {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if err := g.save(func(*diskRecord) {}); err != nil {
+		return fmt.Errorf("raise the format of data directory %s: %w", g.cfg.Dir, err)
+	}
+	return nil
+}
+
 // save applies a change to the record in the data directory. The caller must hold g.mu.
 // It skips needless writes, so that a process can restart with a full disk.
 func (g *Guard) save(change func(*diskRecord)) error {

@@ -28,7 +28,7 @@ const (
 	Object = "__varve__/" + File
 
 	// dirFormat is the format of a data directory.
-	dirFormat = 3
+	dirFormat = 4
 	// bucketFormat is the format of a bucket. An ingester raises an older format when it is admitted, and a backup
 	// raises that of its destination. Older builds then refuse the bucket instead of misreading it.
 	// This release both reads up to it and writes it. To allow a rollback, a later format must be read one release
