@@ -70,6 +70,7 @@ type blockInput struct {
 	sets      []*labelSet // Those of the series, sorted.
 
 	// Buffers for mergeChunks.
+	stored  []chunk
 	input   []replicas.Chunk
 	floats  samples.Floats
 	it      chunkenc.Iterator
@@ -202,11 +203,27 @@ func countSeries(stats *tsdb.BlockStats, metas []chunks.Meta) {
 // mergeChunks sets in.output to full chunks that do not overlap. The chunks depend only on the samples, and not on the
 // order or the time of the samples' arrival.
 func (in *blockInput) mergeChunks(s *Series) (err error) {
-	if in.input, err = in.head.appendFromFiles(in.input[:0], in.files, s, in.times); err != nil {
-		return err
+	in.stored, in.input, in.output = in.stored[:0], in.input[:0], in.output[:0]
+	for _, f := range in.files {
+		list, err := in.head.readChunks(f, s)
+		if err != nil {
+			return err
+		}
+		for c := range list.all {
+			if f.offers(c, in.times) {
+				in.stored = append(in.stored, c)
+			}
+		}
+	}
+	if first, total, ok := joinSteady(in.stored); ok {
+		in.addSteady(first, total)
+		return nil
+	}
+
+	for _, c := range in.stored {
+		in.input = append(in.input, c.forMerging())
 	}
 	merged := replicas.Merge(in.input, in.times.Min, in.times.Max)
-	in.output = in.output[:0]
 	if merged.HasHistograms() {
 		err = in.addSamples(merged)
 	} else {
@@ -214,6 +231,41 @@ func (in *blockInput) mergeChunks(s *Series) (err error) {
 	}
 	in.output = in.builder.close(in.output)
 	return err
+}
+
+// joinSteady reports whether the chunks are steady and continue each other. If so, it returns the first one with the
+// step of all, and their number of samples.
+func joinSteady(list []chunk) (first steadyChunk, total int, ok bool) {
+	for i, c := range list {
+		if c.encoding != encSteady {
+			return first, 0, false
+		}
+		next := c.steady()
+		if i == 0 {
+			first = next
+		} else if total == 1 { // A single sample has no step.
+			first.step = uint32(next.minTime - first.minTime)
+		}
+		isNext := next.minTime == first.minTime+int64(total)*int64(first.step)
+		hasStep := next.samples == 1 || next.step == first.step
+		// A chunkBuilder would end a chunk early at the Unix epoch, or once its duration exceeds 32 bits.
+		fits := first.minTime >= 0 && c.times.Max-first.minTime <= math.MaxUint32
+		if next.value != first.value || !isNext || !hasStep || !fits {
+			return first, 0, false
+		}
+		total += int(next.samples)
+	}
+	return first, total, total == 1 || first.step > 0 // After a crash, two files can have the same single sample.
+}
+
+// addSteady is like addFloats for total samples that continue as they begin in next, but decodes and encodes none.
+func (in *blockInput) addSteady(next steadyChunk, total int) {
+	var scratch [maxSteadyBytes]byte
+	for ; total > 0; total -= maxChunkSamples {
+		next.samples = uint8(min(total, maxChunkSamples))
+		in.output = in.output.append(next.encode(&scratch))
+		next.minTime += maxChunkSamples * int64(next.step)
+	}
 }
 
 // unaligned is a chunk range that is too wide to end a chunk.
