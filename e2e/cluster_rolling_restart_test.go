@@ -114,7 +114,7 @@ func TestClusterRollingRestart(t *testing.T) {
 }
 
 // TestClusterUpgrade is like TestClusterRollingRestart, but upgrades from a Git revision to the working tree, and then
-// rolls back.
+// rolls back, with new data directories.
 func TestClusterUpgrade(t *testing.T) {
 	old := previousBinary(t)
 	rollingRestarts(t, old, filepath.Join(binDir, "varve"), old)
@@ -125,6 +125,19 @@ func (p *process) terminate() {
 	p.signal(syscall.SIGTERM)
 	waitFor(p.t, p.name+" exits", p.exited)
 	p.requireSuccess()
+}
+
+// giveUpDirectory stops a member and deletes its data directory, whose format an older release may refuse. An ingester
+// first leaves the cluster, which flushes its samples. See docs/reference/compatibility.md.
+func (n *node) giveUpDirectory() {
+	if n.role == "ingester" || n.role == "all" {
+		n.requestLeave()
+		waitFor(n.t, n.name+" leaves", n.exited)
+		n.requireSuccess()
+	} else {
+		n.terminate()
+	}
+	require.NoError(n.t, os.RemoveAll(n.dir()))
 }
 
 // previousBinary returns the binary to upgrade from. VARVE_UPGRADE_FROM is its absolute path or its Git revision.
@@ -156,6 +169,7 @@ func buildRevision(t *testing.T, revision string) string {
 }
 
 // rollingRestarts starts clusters with the first binary, and restarts all members with each of the others in turn.
+// A third binary is a rollback.
 func rollingRestarts(t *testing.T, binaries ...string) {
 	for _, tc := range []struct {
 		name  string
@@ -278,10 +292,14 @@ func rollingRestart(t *testing.T, roles, binaries []string) {
 		return nil
 	})
 
-	for _, binary := range binaries[1:] {
+	for round, binary := range binaries[1:] {
 		c.binary = binary
 		for i, name := range names {
-			c.nodes[name].terminate()
+			if rollsBack := round > 0; rollsBack {
+				c.nodes[name].giveUpDirectory()
+			} else {
+				c.nodes[name].terminate()
+			}
 			c.start(name, roles[i]).waitReady()
 			c.waitSettled(3) // Returns immediately unless the machine stalled. See TestClusterReadinessGatesNextRestart.
 			before := rounds()
