@@ -107,9 +107,9 @@ func TestRecoveryFromMemoryPressure(t *testing.T) {
 	o := newOverloader("backfill", remotewrite.Protocol2, time.Now().Add(-72*time.Hour).Truncate(time.Hour), true)
 	o.step = time.Second
 	o.retry = true
-	// 150,000 series at 600 bytes (the ingester's seriesBytes) plus labels exceed the 70% of 128 MiB at which memory is
+	// 500,000 series take over 200 bytes each, with their labels, and so exceed the 70% of 128 MiB at which memory is
 	// full. The samples are old so that rejectOverLimit keeps asking for retries, instead of rejecting them for good.
-	for range 150 {
+	for range 500 {
 		waitFor(t, "the request succeeds", func() bool { return o.send(varve) == 204 })
 	}
 	require.Positive(t, o.numRejected.Load(), "memory was never full")
