@@ -57,7 +57,7 @@ const (
 	blockSeriesBytes   = 40
 	blockSetBytes      = 256
 	blockSetLabelBytes = 12  // For each label of a set.
-	blockLabelBytes    = 192 // For each distinct label, besides its text.
+	blockLabelBytes    = 384 // For each distinct label, besides its text.
 	metricNameCopies   = 8   // An upload copies metric names to the files' directories and to the manifest.
 )
 
