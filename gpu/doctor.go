@@ -404,6 +404,7 @@ func (d *doctor) checkHolder(t *pipeline, g *allocation.GPU, h allocation.Holder
 	isJob := h.Row.Claims().Job != ""
 	hasTeam := slices.Contains(h.Labels, "team")
 	isBusy := g.Utilization >= inventory.BusyThreshold // A pod that is still starting has its GPUs already.
+	wouldBeListed := len(t.step.Running) > 0 && g.Host.Ready
 	switch {
 	case !h.IsNamed() && h.Key.Name != "":
 		d.reportOnce("If two clusters have nodes of the same name, add the external label cluster. Until then, nobody pays.",
@@ -416,7 +417,7 @@ func (d *doctor) checkHolder(t *pipeline, g *allocation.GPU, h allocation.Holder
 		d.reportOnce("Check that the current deploy/examples/slurm/job-info.sh runs every minute, and that the exporter has "+
 			"Slurm's name for the node. Until then, bills follow the exporter's labels.",
 			"No recent list of Slurm's jobs covers nodes such as %s.", g.Node)
-	case !isJob && isBusy && len(t.step.Running) > 0 && g.Host.Ready && !t.step.IsRunning(g.Host.NodeKey, h.Key):
+	case !isJob && isBusy && wouldBeListed && !t.step.IsRunning(g.Host.NodeKey, h.Key):
 		d.reportOnce("Unless the pod has just started or ended, restart the exporter. Its team pays until then.",
 			"The exporter names the pod %s/%s on %s, but the scheduler does not list it as running.",
 			h.Key.Namespace, h.Key.Name, g.Node)

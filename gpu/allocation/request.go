@@ -286,7 +286,9 @@ func (t *Tracker) grant(q Request, d *GPU) {
 	if last := d.lease(q.Workload); last != nil {
 		// The exporter may have known more about the workload. Otherwise the scheduler's latest description counts.
 		next.wasLabeled = last.wasLabeled || last.basis != byRequest
-		if next.wasLabeled || q.row.IsLastKnown || !o.IsNamed() || (last.described && !o.described) {
+		lostDescription := last.described && !o.described
+		knowsLess := q.row.IsLastKnown || !o.IsNamed() || lostDescription
+		if next.wasLabeled || knowsLess {
 			o = last.Owner
 		}
 	}
