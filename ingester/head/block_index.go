@@ -25,13 +25,17 @@ type blockIndex struct {
 	labels map[labels.Label]*blockLabel
 	bytes  int64 // See CutOptions.MaxBlockBytes.
 
+	// These are set by sort.
+	sorted []*blockLabel
+	order  []sortedSeries // By rank.
+
 	list []labels.Label // A buffer for add.
 }
 
 type blockSeries struct {
 	*Series
 	set uint32 // An index into blockIndex.sets.
-	ref uint32 // Its reference in the file, once it has been written.
+	ref uint32 // Its rank in blockIndex.order, and once it has been written, its reference in the file.
 }
 
 type blockSet struct {
@@ -101,9 +105,9 @@ func (x *blockIndex) addMember(l labels.Label, member uint32) {
 	label.members = append(label.members, member)
 }
 
-// write writes and syncs the file. It calls chunksOf for each series, in the order of labels.Compare.
+// write writes and syncs the file, after sort. It calls chunksOf for each series in turn.
 func (x *blockIndex) write(
-	ctx context.Context, path string, chunksOf func(*Series) ([]chunks.Meta, error),
+	ctx context.Context, path string, chunksOf func(rank int) ([]chunks.Meta, error),
 ) (err error) {
 	f, err := index.NewFileWriter(path)
 	if err != nil {
@@ -111,9 +115,7 @@ func (x *blockIndex) write(
 	}
 	w := &indexFile{f: f}
 	defer func() { err = errors.Join(cmp.Or(err, w.err), f.Close()) }()
-	sorted := slices.SortedFunc(maps.Values(x.labels), func(a, b *blockLabel) int {
-		return cmp.Or(strings.Compare(a.Name, b.Name), strings.Compare(a.Value, b.Value))
-	})
+	sorted, order := x.sorted, x.order
 	w.write(append(binary.BigEndian.AppendUint32(nil, index.MagicIndex), index.FormatV2))
 
 	symbolsAt := f.Pos()
@@ -121,10 +123,9 @@ func (x *blockIndex) write(
 	w.writeList(len(symbols), func(i int) { w.buf.PutUvarintStr(symbols[i]) })
 
 	seriesAt := f.Pos()
-	order := x.sortSeries(sorted)
-	for _, next := range order {
+	for rank, next := range order {
 		s := &x.series[next.position]
-		metas, err := chunksOf(s.Series)
+		metas, err := chunksOf(rank)
 		if err := cmp.Or(err, w.err, ctx.Err()); err != nil {
 			return err
 		}
@@ -184,7 +185,7 @@ func (x *blockIndex) assignSymbols(sorted []*blockLabel) []string {
 // sortedSeries has an index into blockIndex.series, and that of the series' metric name among the sorted labels.
 type sortedSeries struct{ position, metric uint32 }
 
-// sortSeries returns the series in the order of labels.Compare, without comparing any.
+// sort sorts the labels, and ranks the series in the order of labels.Compare, without comparing any.
 //
 // The metric name sorts after labels such as Hostname, and before those such as pod. So each group of sets keeps its
 // range of x.series, but within that range, series are ordered by metric first:
@@ -193,20 +194,50 @@ type sortedSeries struct{ position, metric uint32 }
 //	{Hostname="a", __name__="power", pod="y"}
 //	{Hostname="a", __name__="temp",  pod="x"}
 //	{Hostname="b", __name__="power", pod="x"}
-func (x *blockIndex) sortSeries(sorted []*blockLabel) []sortedSeries {
-	order := make([]sortedSeries, len(x.series))
+func (x *blockIndex) sort() {
+	x.sorted = slices.SortedFunc(maps.Values(x.labels), func(a, b *blockLabel) int {
+		return cmp.Or(strings.Compare(a.Name, b.Name), strings.Compare(a.Value, b.Value))
+	})
+	x.order = make([]sortedSeries, len(x.series))
 	placed := make([]uint32, len(x.sets)) // The number of series so far, by group.
-	for i, l := range sorted {
+	for i, l := range x.sorted {
 		if l.Name != model.MetricNameLabel {
 			continue
 		}
 		for _, position := range l.members {
 			group := x.sets[x.series[position].set].group
-			order[x.sets[group].from+placed[group]] = sortedSeries{position: position, metric: uint32(i)}
+			rank := x.sets[group].from + placed[group]
+			x.order[rank] = sortedSeries{position: position, metric: uint32(i)}
+			x.series[position].ref = rank
 			placed[group]++
 		}
 	}
-	return order
+}
+
+// inFileOrder yields each series and its rank, in the order of the chunk files.
+func (x *blockIndex) inFileOrder(yield func(seriesKey, uint32) bool) {
+	metricID := func(name *blockLabel) uint64 { return x.series[name.members[0]].metric.id }
+	names := slices.DeleteFunc(slices.Clone(x.sorted), func(l *blockLabel) bool { return l.Name != model.MetricNameLabel })
+	slices.SortFunc(names, func(a, b *blockLabel) int { return cmp.Compare(metricID(a), metricID(b)) })
+
+	type ranked struct {
+		id   uint64
+		rank uint32
+	}
+	var column []ranked
+	for _, name := range names {
+		column = slices.Grow(column[:0], len(name.members))
+		for _, position := range name.members {
+			column = append(column, ranked{id: x.series[position].id, rank: x.series[position].ref})
+		}
+		slices.SortFunc(column, func(a, b ranked) int { return cmp.Compare(a.id, b.id) })
+		metric := metricID(name)
+		for _, s := range column {
+			if !yield(seriesKey{metric: metric, series: s.id}, s.rank) {
+				return
+			}
+		}
+	}
 }
 
 // postings appends the sorted references of the series that have a label to dst, which must be empty.

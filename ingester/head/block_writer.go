@@ -1,6 +1,7 @@
 package head
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"encoding/json"
@@ -70,12 +71,38 @@ type blockInput struct {
 	sets      []*labelSet // Those of the series, sorted.
 
 	// Buffers for mergeChunks.
-	stored  []chunk
-	input   []replicas.Chunk
-	floats  samples.Floats
-	it      chunkenc.Iterator
-	builder chunkBuilder
-	output  chunkList
+	stored   []chunk
+	decoders decoderPool
+	input    []replicas.Chunk
+	merged   replicas.Series
+	floats   samples.Floats
+	it       chunkenc.Iterator
+	builder  chunkBuilder
+	encoded  []byte
+	output   chunkList
+}
+
+// decoderPool is chunk.decoder without garbage, whose collection would take longer the larger the head is.
+type decoderPool struct {
+	floats   []chunkenc.XOR2Chunk
+	expanded []byte
+}
+
+// reset invalidates all results of get.
+func (p *decoderPool) reset() { p.floats, p.expanded = p.floats[:0], p.expanded[:0] }
+
+func (p *decoderPool) get(c chunk) chunkenc.Chunk {
+	if c.encoding == encSteady {
+		start := len(p.expanded)
+		p.expanded = c.steady().appendXOR2(p.expanded)
+		c.data = p.expanded[start:]
+	} else if c.encoding != chunkenc.EncXOR2 {
+		return c.decoder()
+	}
+	p.floats = append(p.floats, chunkenc.XOR2Chunk{})
+	decoder := &p.floats[len(p.floats)-1]
+	decoder.Reset(c.data)
+	return decoder
 }
 
 func (in *blockInput) has(id uint64) bool { return in.ids[id/64]&(1<<(id%64)) != 0 }
@@ -95,8 +122,11 @@ func (in *blockInput) findSeries(ctx context.Context) error {
 				return in.head.corruptPage(f, p)
 			}
 			for id, list := range data.all {
+				if in.has(id) {
+					continue
+				}
 				for c := range list.all {
-					if !f.offers(c, in.times) || in.has(id) {
+					if !f.offers(c, in.times) {
 						continue
 					}
 					in.ids[id/64] |= 1 << (id % 64)
@@ -104,6 +134,7 @@ func (in *blockInput) findSeries(ctx context.Context) error {
 					// The series exists: f.offers accepts only chunks that have not been cut, and removeEmptySeries keeps
 					// the series that have any.
 					sets[in.head.index.series.get(id).set] = struct{}{}
+					break
 				}
 			}
 		}
@@ -156,18 +187,30 @@ func (in *blockInput) writeBlock(ctx context.Context, dir string, id ulid.ULID, 
 		MaxTime:    in.times.Max + 1, // Despite its name, it is exclusive.
 		Compaction: tsdb.BlockMetaCompaction{Level: 1, Sources: []ulid.ULID{id}},
 	}
+	if err := os.Mkdir(dir, 0o777); err != nil {
+		return err
+	}
+	var sorter chunkSorter
+	defer sorter.close()
+	x.sort()
+	if err := in.mergeAll(ctx, x, &sorter, dir); err != nil {
+		return err
+	}
+
 	out, err := chunks.NewWriter(filepath.Join(dir, "chunks"), chunks.WithSegmentSize(in.head.opts.SegmentSize))
 	if err != nil {
 		return err
 	}
 	var metas []chunks.Meta
-	err = x.write(ctx, filepath.Join(dir, bucket.IndexFile), func(s *Series) ([]chunks.Meta, error) {
-		if err := in.mergeChunks(s); err != nil {
+	err = x.write(ctx, filepath.Join(dir, bucket.IndexFile), func(rank int) ([]chunks.Meta, error) {
+		list, err := sorter.get(rank)
+		if err != nil {
 			return nil, err
 		}
 		metas = metas[:0]
-		for c := range in.output.all {
-			metas = append(metas, chunks.Meta{Chunk: c.decoder(), MinTime: c.times.Min, MaxTime: c.times.Max})
+		in.decoders.reset()
+		for c := range list.all {
+			metas = append(metas, chunks.Meta{Chunk: in.decoders.get(c), MinTime: c.times.Min, MaxTime: c.times.Max})
 		}
 		countSeries(&meta.Stats, metas)
 		return metas, out.WriteChunks(metas...) // It sets their references.
@@ -200,30 +243,89 @@ func countSeries(stats *tsdb.BlockStats, metas []chunks.Meta) {
 	}
 }
 
-// mergeChunks sets in.output to full chunks that do not overlap. The chunks depend only on the samples, and not on the
-// order or the time of the samples' arrival.
-func (in *blockInput) mergeChunks(s *Series) (err error) {
-	in.stored, in.input, in.output = in.stored[:0], in.input[:0], in.output[:0]
-	for _, f := range in.files {
-		list, err := in.head.readChunks(f, s)
-		if err != nil {
-			return err
-		}
-		for c := range list.all {
-			if f.offers(c, in.times) {
-				in.stored = append(in.stored, c)
+// mergeAll passes the merged chunks of all series to a new sorter. It reads each page of the chunk files at most once.
+func (in *blockInput) mergeAll(ctx context.Context, x *blockIndex, sorter *chunkSorter, dir string) error {
+	if err := sorter.open(dir, len(x.series)); err != nil {
+		return err
+	}
+	cursors := make([]fileCursor, len(in.files))
+	for key, rank := range x.inFileOrder {
+		in.stored = in.stored[:0]
+		for i, f := range in.files {
+			list, err := cursors[i].seek(in.head, f, key)
+			if err != nil {
+				return err
+			}
+			for c := range list.all {
+				if f.offers(c, in.times) {
+					in.stored = append(in.stored, c)
+				}
 			}
 		}
+		if err := cmp.Or(in.mergeChunks(), ctx.Err()); err != nil {
+			return err
+		}
+		if err := sorter.add(rank, in.output); err != nil {
+			return err
+		}
 	}
+	return nil
+}
+
+// seriesKey is what the series of a chunk file are sorted by: the IDs of the metric and of the series.
+type seriesKey struct{ metric, series uint64 }
+
+func (k seriesKey) isBefore(p page) bool {
+	return k.metric < p.metric || (k.metric == p.metric && k.series < p.series)
+}
+
+// fileCursor reads series of a chunk file in their order.
+type fileCursor struct {
+	next int // The first page that has not been reached.
+	// The series in the page before it.
+	ids   []uint64
+	lists []chunkList
+}
+
+// seek is like Head.readChunks for a series that follows that of the last call.
+func (c *fileCursor) seek(h *Head, f *chunkFile, key seriesKey) (chunkList, error) {
+	from := c.next
+	for c.next < len(f.pages) && !key.isBefore(f.pages[c.next]) {
+		c.next++
+	}
+	if c.next > from {
+		data, ok := f.readPage(f.pages[c.next-1])
+		if !ok {
+			return nil, h.corruptPage(f, f.pages[c.next-1])
+		}
+		c.ids, c.lists = c.ids[:0], c.lists[:0]
+		for id, list := range data.all {
+			c.ids, c.lists = append(c.ids, id), append(c.lists, list)
+		}
+	}
+	if i := slices.Index(c.ids, key.series); i >= 0 {
+		return c.lists[i], nil
+	}
+	return nil, nil
+}
+
+// mergeChunks sets in.output to full chunks that do not overlap, with the samples of in.stored. The chunks depend only
+// on the samples, and not on the order or the time of the samples' arrival.
+func (in *blockInput) mergeChunks() (err error) {
+	in.input, in.output = in.input[:0], in.output[:0]
 	if first, total, ok := joinSteady(in.stored); ok {
 		in.addSteady(first, total)
 		return nil
 	}
 
+	in.decoders.reset()
 	for _, c := range in.stored {
-		in.input = append(in.input, c.forMerging())
+		in.input = append(in.input, replicas.Chunk{
+			Samples: in.decoders.get(c), MinTime: c.times.Min, MaxTime: c.times.Max, Weight: 1,
+		})
 	}
-	merged := replicas.Merge(in.input, in.times.Min, in.times.Max)
+	merged := &in.merged
+	merged.Reset(in.input, in.times.Min, in.times.Max)
 	if merged.HasHistograms() {
 		err = in.addSamples(merged)
 	} else {
@@ -248,8 +350,7 @@ func joinSteady(list []chunk) (first steadyChunk, total int, ok bool) {
 		}
 		isNext := next.minTime == first.minTime+int64(total)*int64(first.step)
 		hasStep := next.samples == 1 || next.step == first.step
-		// A chunkBuilder would end a chunk early at the Unix epoch, or once its duration exceeds 32 bits.
-		fits := first.minTime >= 0 && c.times.Max-first.minTime <= math.MaxUint32
+		fits := dividesByCount(Range{first.minTime, c.times.Max})
 		if next.value != first.value || !isNext || !hasStep || !fits {
 			return first, 0, false
 		}
@@ -257,6 +358,10 @@ func joinSteady(list []chunk) (first steadyChunk, total int, ok bool) {
 	}
 	return first, total, total == 1 || first.step > 0 // After a crash, two files can have the same single sample.
 }
+
+// dividesByCount reports whether a chunkBuilder ends chunks of floats within r only at maxChunkSamples. It also ends
+// them at the Unix epoch, and before their duration exceeds 32 bits.
+func dividesByCount(r Range) bool { return r.Min >= 0 && r.Max-r.Min <= math.MaxUint32 }
 
 // addSteady is like addFloats for total samples that continue as they begin in next, but decodes and encodes none.
 func (in *blockInput) addSteady(next steadyChunk, total int) {
@@ -280,15 +385,25 @@ func (in *blockInput) addSamples(merged *replicas.Series) error {
 	return in.it.Err()
 }
 
-// addFloats is like addSamples, but decodes in bulk, which is several times faster.
+// addFloats is like addSamples, but works in bulk, which is several times faster.
 func (in *blockInput) addFloats(merged *replicas.Series) error {
 	in.floats.Truncate(0)
 	if err := merged.AppendFloats(&in.floats, in.times.Min, in.times.Max, samples.All); err != nil {
 		return err
 	}
-	for i, t := range in.floats.Times {
-		sample := Sample{ST: in.floats.StartAt(i), T: t, V: in.floats.At(i)}
-		in.output = in.builder.add(in.output, &sample, unaligned)
+	times, values := in.floats.Times, in.floats.Values
+	if len(in.floats.Starts) > 0 || !dividesByCount(in.times) {
+		for i, t := range times {
+			sample := Sample{ST: in.floats.StartAt(i), T: t, V: in.floats.At(i)}
+			in.output = in.builder.add(in.output, &sample, unaligned)
+		}
+		return nil
+	}
+	for from := 0; from < len(times); from += maxChunkSamples {
+		to := min(from+maxChunkSamples, len(times))
+		in.encoded = appendWholeChunk(in.encoded[:0], times[from:to], values[from:to])
+		c := chunk{times: Range{times[from], times[to-1]}, encoding: chunkenc.EncXOR2, data: in.encoded}
+		in.output = in.output.append(c)
 	}
 	return nil
 }

@@ -21,6 +21,14 @@ type floatEncoder struct {
 	window   window
 }
 
+// newFloatEncoder returns the state after a first sample with the given bits.
+func newFloatEncoder(v uint64) floatEncoder {
+	if v == value.StaleNaN {
+		v = 0
+	}
+	return floatEncoder{value: v, samples: 1, window: noWindow}
+}
+
 // lastStartSize is the size of the start timestamp before the chunk.
 const lastStartSize = 8
 
@@ -56,10 +64,7 @@ func (s *Series) appendFloat(sample *Sample) {
 }
 
 func (s *Series) startFloats(start, t int64, v uint64) {
-	s.floats = floatEncoder{samples: 1, window: noWindow}
-	if v != value.StaleNaN {
-		s.floats.value = v
-	}
+	s.floats = newFloatEncoder(v)
 	if steady := start == 0 && v != value.StaleNaN; !steady {
 		var scratch [64]byte
 		s.buf.appendOpen(appendFirstSample(binary.BigEndian.AppendUint64(scratch[:0], uint64(start)), start, t, v))
@@ -73,16 +78,7 @@ func (s *Series) encodeFloat(start int64, step uint32, v uint64) {
 	data := open[lastStartSize:]
 
 	b := sampleBits{size: uint(e.usedBits)} // Its first byte overlaps the chunk's last one, unless that is full.
-	codes := &afterStep
-	switch {
-	case e.samples == 1: // The first sample has left no byte unfinished.
-		b.size = 8 * uint(binary.PutUvarint(b.bytes[:], uint64(step)))
-	case step == e.step:
-		codes = &withSameStep
-	default:
-		b.addStepChange(int64(step) - int64(e.step))
-	}
-	e.value, e.window = b.addValue(codes, v, e.value, e.window)
+	e.addSample(&b, step, v)
 
 	// From the first change on, each sample has the age of its start timestamp at the time of the sample before it. All
 	// but the first of these ages are written as differences.
@@ -105,6 +101,41 @@ func (s *Series) encodeFloat(start int64, step uint32, v uint64) {
 	}
 	e.usedBits = uint8(b.size % 8)
 	s.buf.appendOpen(added)
+}
+
+// addSample appends the bits of a sample that is not the first. The caller must then update e.step and e.samples.
+func (e *floatEncoder) addSample(b *sampleBits, step uint32, v uint64) {
+	codes := &afterStep
+	switch {
+	case e.samples == 1: // The first sample has left no byte unfinished.
+		b.size = 8 * uint(binary.PutUvarint(b.bytes[:], uint64(step)))
+	case step == e.step:
+		codes = &withSameStep
+	default:
+		b.addStepChange(int64(step) - int64(e.step))
+	}
+	e.value, e.window = b.addValue(codes, v, e.value, e.window)
+}
+
+// appendWholeChunk appends an XOR2 chunk of samples that fit into one, and have no start timestamps.
+func appendWholeChunk(dst []byte, times, values []int64) []byte {
+	start := len(dst)
+	dst = appendFirstSample(dst, 0, times[0], uint64(values[0]))
+	dst[start+xor2SamplesAt] = uint8(len(times))
+	e := newFloatEncoder(uint64(values[0]))
+	var b sampleBits
+	for i := 1; i < len(times); i++ {
+		step := uint32(times[i] - times[i-1])
+		e.addSample(&b, step, uint64(values[i]))
+		e.step = step
+		e.samples++
+		if full := b.size / 8; full >= 8 { // Keep room for the next sample.
+			dst = append(dst, b.bytes[:full]...)
+			b.bytes[0] = b.bytes[full]
+			b.size %= 8
+		}
+	}
+	return append(dst, b.bytes[:(b.size+7)/8]...)
 }
 
 // steadyFloats returns the open chunk of floats, which must exist, if it is steady.
