@@ -514,7 +514,8 @@ func TestCommands(t *testing.T) {
 		},
 		"GPUs through a cut": {
 			[]string{
-				"site", "--gpus=8", "--settle=0s", "--min-cpu=0", store("varve,arg=--ingester.maintenance-interval=200ms"),
+				"site", "--gpus=8", "--stride=7", "--settle=0s", "--min-cpu=0",
+				store("varve,arg=--ingester.maintenance-interval=200ms"),
 			},
 			[]string{
 				"Active series | 2352", "Cut and upload, CPU s per million active series", "Failed queries during the cut | 0",
@@ -530,6 +531,13 @@ func TestCommands(t *testing.T) {
 				"--settle=0s", store("varve"),
 			},
 			[]string{"Real time, failed queries | 0", "Samples lost per series after SIGKILL | 0", "Failed writes | 0"},
+		},
+		"live GPUs": {
+			[]string{
+				"live", "--gpus=16", "--interval=5s", "--backlog=10s", "--duration=1s", "--refresh=1s", "--cut-after=0",
+				"--sets=recent", "--settle=0s", store("varve"),
+			},
+			[]string{"Active series | 4704", "Samples lost per series after SIGKILL | 0", "Failed writes | 0"},
 		},
 		"day of a site": {
 			[]string{"site", "--nodes=1", "--day", "--interval=1h", store("varve")},
@@ -685,7 +693,7 @@ func TestLoad(t *testing.T) {
 	ended := 0
 	for round := range l.rounds(f.Duration) {
 		for i := range l.requestsPerRound() {
-			req, err := decodeRequest(s.request(round, i))
+			req, err := decodeRequest(s.request(oneRound(round), i))
 			require.NoError(t, err)
 			for _, ts := range req.Timeseries {
 				// The metric name, and the 16 labels that gpuLabels.set gives with one spelling of the hostname.
@@ -719,7 +727,7 @@ func TestLoadOfHistogramsWithUniqueLabels(t *testing.T) {
 	s := l.newStream(endpoint{}).senders[0]
 	byLabelSet := map[string]*histogram.FloatHistogram{}
 	for round := range 5 {
-		req, err := decodeRequest(s.request(round, 0))
+		req, err := decodeRequest(s.request(oneRound(round), 0))
 		require.NoError(t, err)
 		for _, ts := range req.Timeseries {
 			require.Len(t, ts.Histograms, 1)
@@ -744,7 +752,7 @@ func TestSiteScattersEachScrapeOverAllQueues(t *testing.T) {
 	s := l.newStream(endpoint{}).senders[0]
 	seen := map[string]bool{}
 	for i := range l.requestsPerRound() {
-		req, err := decodeRequest(s.request(0, i))
+		req, err := decodeRequest(s.request(oneRound(0), i))
 		require.NoError(t, err)
 		scrapes := map[int64]bool{}
 		for _, ts := range req.Timeseries {
@@ -765,7 +773,7 @@ func BenchmarkLoad(b *testing.B) {
 	require.NoError(b, err)
 	s := l.newStream(endpoint{}).senders[0]
 	for i := 0; b.Loop(); i++ {
-		s.request(1, i%l.requestsPerRound())
+		s.request(oneRound(1), i%l.requestsPerRound())
 	}
 	b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N*f.Batch), "ns/sample")
 }

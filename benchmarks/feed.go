@@ -52,7 +52,7 @@ func (f *feed) sendReplica(ctx context.Context, replica int, end time.Time) erro
 		for nodes := range slices.Chunk(due, f.sender.nodesPerRequest()) {
 			f.sender.enc.Reset()
 			for _, node := range nodes {
-				f.sender.encodeScrape(node, replica, next[node])
+				f.sender.encodeScrapes(node, replica, oneRound(next[node]))
 				next[node]++
 			}
 			req := f.sender.enc.Snappy()

@@ -20,6 +20,7 @@ import (
 // liveCommand runs a site as an operator would: with the GPU model, in real time, and through a block cut.
 type liveCommand struct {
 	Nodes    int           `default:"250" help:"Nodes of 8 GPUs. An HA pair sends about 23,700 series of each."`
+	GPUs     int           `name:"gpus" help:"Instead of whole nodes, send this many GPUs with 147 metrics each."`
 	Backlog  time.Duration `default:"2h" help:"Time range of the past samples, which are sent as fast as they are accepted."`
 	Duration time.Duration `default:"45m" help:"How long to go on in real time, at least."`
 	CutAfter time.Duration `default:"1h" help:"Shift Varve's clock so that a block is due this long after the start, and go on until it is uploaded. Set it so that the backlog is sent by then. 0 to disable."`
@@ -35,8 +36,8 @@ func (c *liveCommand) Validate() error {
 	if c.Nodes < 1 || c.Queues < 1 || c.Duration <= 0 || c.Refresh <= 0 || c.Interval < time.Second {
 		return errors.New("--nodes, --queues, --duration and --refresh must be positive, and --interval at least 1s")
 	}
-	if c.Backlog < c.Interval || c.Settle < 0 || c.CutAfter < 0 {
-		return errors.New("--backlog must be at least --interval, and --settle and --cut-after must not be negative")
+	if c.Backlog < c.Interval || c.Settle < 0 || c.CutAfter < 0 || c.GPUs < 0 {
+		return errors.New("--backlog must be at least --interval, and --gpus, --settle and --cut-after not negative")
 	}
 	if c.CutAfter > 0 && c.Backlog+c.CutAfter <= cutDelay {
 		return fmt.Errorf("--backlog and --cut-after must add up to more than %s, or there is no block to cut", cutDelay)
@@ -60,8 +61,12 @@ func (c *liveCommand) Run(ctx context.Context, targets []*target, stdout io.Writ
 	if err != nil {
 		return err
 	}
-	fmt.Fprintf(stdout, "\nAn HA pair on %d nodes, scraped every %s: a backlog of %s, then at least %s in real time.\n",
-		c.Nodes, c.Interval, c.Backlog, c.Duration)
+	subject := fmt.Sprint(c.Nodes, " nodes")
+	if c.GPUs > 0 {
+		subject = fmt.Sprint(c.GPUs, " GPUs")
+	}
+	fmt.Fprintf(stdout, "\nAn HA pair on %s, scraped every %s: a backlog of %s, then at least %s in real time.\n",
+		subject, c.Interval, c.Backlog, c.Duration)
 	// The simulator keeps the labels of every series. With Go's default of as much garbage again, 250 nodes take 12 GB.
 	defer debug.SetGCPercent(debug.SetGCPercent(15))
 	report := newRunReport(nil, remotewrite.Protocol1, targets)
@@ -101,42 +106,30 @@ type liveRunner struct {
 	skew  time.Duration // of the store's clock
 	cutAt time.Time     // the real time at which a block is due, or zero if the run does not wait for one
 
-	feeds   []*siteFeed
+	feeds   []liveFeed
 	samples int             // sent so far
 	behind  time.Duration   // the longest that a sample has waited to be acknowledged since the backlog
 	lags    []time.Duration // of the GPU model, every lagInterval
 }
 
-// siteFeed is one connection of a Prometheus server, with its share of the targets.
-type siteFeed struct {
-	replica  int
-	scrapers map[int]*fleet.Scraper // by the index of the target
-	writer   *shardedWriter
-}
-
-// feedsPerReplica gives an HA pair four concurrent requests, as in the other commands.
-const feedsPerReplica = 2
-
 // now returns the time on the store's clock.
 func (r *liveRunner) now() time.Time { return time.Now().Add(r.skew) }
 
-func (r *liveRunner) newLoad() (*load, error) {
-	flags := loadFlags{HA: true, Interval: r.Interval, Batch: 2000, Tenants: 1}
-	l := &load{loadFlags: flags, nodes: r.Nodes, nodeSize: gpusPerNode, replicas: haPair, site: &sitePair{}}
-	l.start = r.now().Add(-r.Backlog).Truncate(r.Interval).UnixMilli()
-	site, err := newSite(l)
-	if err != nil {
-		return nil, err
-	}
-	for i := range len(haPair) * feedsPerReplica {
-		f := &siteFeed{replica: i / feedsPerReplica, scrapers: map[int]*fleet.Scraper{}}
-		f.writer = newShardedWriter(r.Queues, l.Batch)
-		for target := i % feedsPerReplica; target < len(site.Targets()); target += feedsPerReplica {
-			f.scrapers[target] = site.NewScraper(&site.Targets()[target], f.replica, l.start)
+func (r *liveRunner) newLoad() (l *load, err error) {
+	flags := loadFlags{HA: true, Interval: r.Interval, Batch: 2000, Senders: 1, Tenants: 1}
+	start := r.now().Add(-r.Backlog).Truncate(r.Interval).UnixMilli()
+	if r.GPUs > 0 {
+		flags.Profile, flags.Duration = fleet.H100Full, r.Backlog+max(r.Duration, r.CutAfter)+time.Hour
+		if l, err = newLoad(flags, r.GPUs, r.now()); err != nil {
+			return nil, err
 		}
-		r.feeds = append(r.feeds, f)
+		l.start = start
+		r.feeds = newGPUFeeds(l)
+		return l, nil
 	}
-	return l, nil
+	l = &load{loadFlags: flags, nodes: r.Nodes, nodeSize: gpusPerNode, replicas: haPair, start: start, site: &sitePair{}}
+	r.feeds, err = newSiteFeeds(l, r.Queues)
+	return l, err
 }
 
 func (r *liveRunner) runSite(ctx context.Context) error {
@@ -177,27 +170,12 @@ func (r *liveRunner) sendRound(ctx context.Context) error {
 
 	r.samples = 0
 	for _, f := range r.feeds {
-		r.samples += f.writer.samples
+		r.samples += f.samples()
 	}
-	if s.round == 0 {
+	if s.round == 0 && s.site != nil {
 		s.site.series = r.samples
 	}
 	s.round++
-	return nil
-}
-
-// send scrapes and sends the targets whose time in the current round is in [from, to), in Unix milliseconds.
-func (f *siteFeed) send(ctx context.Context, s *stream, from, to int64) error {
-	for target, scraper := range f.scrapers {
-		if t := s.scrapeTime(target, f.replica, s.round); t >= from && t < to {
-			scraper.ScrapeAt(t, f.writer)
-		}
-	}
-	for _, req := range f.writer.drain() {
-		if err := s.send(ctx, s.endpoints[0], req); err != nil {
-			return err
-		}
-	}
 	return nil
 }
 

@@ -257,6 +257,7 @@ type sender struct {
 	enc     *remotewrite.Encoder
 	gpus    [gpusPerNode]gpuLabels
 	labels  series.LabelBytes
+	times   []int64   // of the scrapes in a request
 	buckets [20]int64 // of a histogram, each relative to the previous one
 }
 
@@ -269,8 +270,13 @@ func (l *load) requestsPerRound() int {
 	return len(l.replicas) * ((l.nodes + l.nodesPerRequest() - 1) / l.nodesPerRequest())
 }
 
-// request returns the ith request of a round. It is valid until the next call.
-func (s *sender) request(round, i int) []byte {
+// roundSpan is the rounds from first to last, inclusive.
+type roundSpan struct{ first, last int }
+
+func oneRound(round int) roundSpan { return roundSpan{round, round} }
+
+// request returns the ith request of some rounds. It is valid until the next call.
+func (s *sender) request(rounds roundSpan, i int) []byte {
 	if s.site != nil {
 		return s.site.requests[i]
 	}
@@ -278,40 +284,53 @@ func (s *sender) request(round, i int) []byte {
 	replica := i % len(s.replicas)
 	first := i / len(s.replicas) * s.nodesPerRequest()
 	for node := first; node < min(first+s.nodesPerRequest(), s.nodes); node++ {
-		s.encodeScrape(node, replica, round)
+		s.encodeScrapes(node, replica, rounds)
 	}
 	return s.enc.Snappy()
 }
 
-// encodeScrape adds a node's samples, and the stale markers of a pod that has just ended.
-func (s *sender) encodeScrape(node, replica, round int) {
-	pod := podAt(node, s.roundStart(round))
-	s.encodePod(node, replica, round, pod, false)
-	if previous := podAt(node, s.roundStart(round-1)); previous != pod && round > 0 {
-		s.encodePod(node, replica, round, previous, true)
+// encodeScrapes adds a node's samples, and the stale markers of each pod that ends.
+func (s *sender) encodeScrapes(node, replica int, rounds roundSpan) {
+	podIn := func(round int) int { return podAt(node, s.roundStart(round)) }
+	for first := rounds.first; first <= rounds.last; {
+		pod, last := podIn(first), first
+		for last < rounds.last && podIn(last+1) == pod {
+			last++
+		}
+		s.encodePod(node, replica, roundSpan{first, last}, pod, false)
+		if previous := podIn(first - 1); previous != pod && first > 0 {
+			s.encodePod(node, replica, oneRound(first), previous, true)
+		}
+		first = last + 1
 	}
 }
 
-// encodePod adds a sample, or a stale marker, to each series of a pod.
-func (s *sender) encodePod(node, replica, round, pod int, stale bool) {
+// encodePod adds a sample, or a stale marker, for each of the rounds to each series of a pod.
+func (s *sender) encodePod(node, replica int, rounds roundSpan, pod int, stale bool) {
 	for i := range s.nodeSize {
 		s.gpus[i].set(node*gpusPerNode+i, pod, s.replicas[replica])
 	}
-	t := s.scrapeTime(node, replica, round)
+	s.times = s.times[:0]
+	for round := rounds.first; round <= rounds.last; round++ {
+		s.times = append(s.times, s.scrapeTime(node, replica, round))
+	}
 	for metric, m := range s.metrics {
 		for i := range s.nodeSize {
 			s.labels = s.gpus[i].with(s.labels[:0], m.label)
 			s.labels = append(s.labels, m.unique...)
 			s.enc.Series(s.labels)
 			gpu := node*gpusPerNode + i
-			switch {
-			case stale:
-				s.enc.Sample(0, t, math.Float64frombits(value.StaleNaN))
-			case s.Histograms:
-				s.enc.Histogram(series.Histogram{T: t, H: s.histogram(gpu, metric, round)})
-			default:
-				values := m.values[gpu%len(m.values)]
-				s.enc.Sample(0, t, values[min(round, len(values)-1)])
+			values := m.values[gpu%len(m.values)]
+			for k, t := range s.times {
+				round := rounds.first + k
+				switch {
+				case stale:
+					s.enc.Sample(0, t, math.Float64frombits(value.StaleNaN))
+				case s.Histograms:
+					s.enc.Histogram(series.Histogram{T: t, H: s.histogram(gpu, metric, round)})
+				default:
+					s.enc.Sample(0, t, values[min(round, len(values)-1)])
+				}
 			}
 		}
 	}
@@ -344,6 +363,7 @@ type stream struct {
 	endpoints []endpoint // one per tenant
 	senders   []*sender
 	round     int           // the next one to send
+	stride    int           // the most rounds in one request; a site needs 1
 	scraping  time.Duration // spent on simulating a site, between the rounds
 
 	mu     sync.Mutex
@@ -352,7 +372,7 @@ type stream struct {
 
 // newStream returns a stream whose first tenant is that of e.
 func (l *load) newStream(e endpoint) *stream {
-	s := &stream{load: l, endpoints: []endpoint{e}}
+	s := &stream{load: l, endpoints: []endpoint{e}, stride: 1}
 	for i := 1; i < l.Tenants; i++ {
 		name := fmt.Sprint(cmp.Or(e.tenant, "tenant"), "-", i)
 		s.endpoints = append(s.endpoints, e.as(name))
@@ -365,7 +385,8 @@ func (l *load) newStream(e endpoint) *stream {
 
 // sendUntil sends the rounds before end. Each is complete before the next begins, which keeps every series in order.
 func (s *stream) sendUntil(ctx context.Context, end int) error {
-	for ; s.round < end; s.round++ {
+	for s.round < end {
+		rounds := roundSpan{s.round, min(s.round+s.stride, end) - 1}
 		if s.site != nil {
 			start := time.Now()
 			s.site.scrape(s.round)
@@ -382,7 +403,7 @@ func (s *stream) sendUntil(ctx context.Context, end int) error {
 					if i >= requests {
 						return nil
 					}
-					req := sender.request(s.round, i/s.Tenants)
+					req := sender.request(rounds, i/s.Tenants)
 					if err := s.send(ctx, s.endpoints[i%s.Tenants], req); err != nil {
 						return err
 					}
@@ -392,6 +413,7 @@ func (s *stream) sendUntil(ctx context.Context, end int) error {
 		if err := group.Wait(); err != nil {
 			return err
 		}
+		s.round = rounds.last + 1
 	}
 	return nil
 }

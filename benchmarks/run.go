@@ -349,13 +349,14 @@ func (r *runner) writeAndQuery(ctx context.Context, end time.Duration, untilUplo
 	dashboards.SetLimit(1)
 	sendRound := func() error {
 		d := r.stream.dashboard(r.stream.round)
-		if r.stream.round%r.stream.rounds(r.Refresh) == 0 {
+		if r.stream.round%r.stream.rounds(r.Refresh) < r.stream.stride {
 			dashboards.Go(func() error {
 				r.refresh(ctx, d)
 				return ctx.Err()
 			})
 		}
-		return r.stream.sendUntil(ctx, r.stream.round+1)
+		left := max(1, r.stream.rounds(end)-r.stream.round)
+		return r.stream.sendUntil(ctx, r.stream.round+min(left, r.stream.stride))
 	}
 	u, err := r.store.during(func() (err error) {
 		defer func() { err = errors.Join(err, dashboards.Wait()) }()

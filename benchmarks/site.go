@@ -24,6 +24,7 @@ type siteCommand struct {
 	Interval time.Duration `default:"30s" help:"Scrape interval."`
 	Queues   int           `default:"8" help:"Remote write queues (shards) of each Prometheus, for whole nodes."`
 	Senders  int           `default:"4" help:"Concurrent write requests."`
+	Stride   int           `default:"1" help:"With --gpus, fill the head faster, with this many scrapes in a request."`
 	Repeat   int           `default:"1" help:"Runs per store, in alternating order."`
 	Settle   time.Duration `default:"3s" help:"Pause after writes and restarts. Its CPU time counts toward them."`
 	Meter    meter         `embed:""`
@@ -42,6 +43,9 @@ func (c *siteCommand) Validate() error {
 	}
 	if c.Interval < time.Second || dayLength%c.Interval != 0 {
 		return errors.New("--interval must be at least 1s, and must divide a day")
+	}
+	if c.Stride < 1 || c.Stride > 1 && c.GPUs == 0 {
+		return errors.New("--stride must be positive, and needs --gpus")
 	}
 	if c.Day && c.GPUs > 0 {
 		return errors.New("--day needs whole nodes; for a day of GPUs, use the compact command")
@@ -115,6 +119,9 @@ func (c *siteCommand) measure(ctx context.Context, t *target, queries []query, r
 		Load: l.loadFlags, WriteOnly: time.Hour, Refresh: siteRefresh, Settle: c.Settle, VisibleWithin: time.Minute,
 		Meter: c.Meter,
 	}
+	if c.Stride > 1 {
+		settings.WriteOnly = beforeStrides
+	}
 	var args []string
 	if c.Day && t.Kind == varveKind { // Cut blocks as fast as the samples arrive, and compact them afterward.
 		args = append(fastUploadArgs(), "--compactor.interval=24h")
@@ -124,7 +131,7 @@ func (c *siteCommand) measure(ctx context.Context, t *target, queries []query, r
 		if c.Day {
 			return r.measureDay(ctx)
 		}
-		return r.measureHead(ctx)
+		return r.measureHead(ctx, c.Stride)
 	})
 }
 

@@ -11,8 +11,12 @@ import (
 )
 
 // measureHead takes a store through the life of a head: it fills it, restarts it twice, and has it cut.
-func (r *runner) measureHead(ctx context.Context) error {
-	steps := []func(context.Context) error{r.measureWrites, r.fillHead, r.checkStored, r.measureQueries}
+func (r *runner) measureHead(ctx context.Context, stride int) error {
+	steps := []func(context.Context) error{r.measureWrites}
+	if stride > 1 {
+		steps = append(steps, func(ctx context.Context) error { return r.fastForward(ctx, stride) })
+	}
+	steps = append(steps, r.fillHead, r.checkStored, r.measureQueries)
 	if r.stream.site != nil {
 		steps = append(steps, r.checkReplica)
 	}
@@ -30,6 +34,20 @@ func (r *runner) measureHead(ctx context.Context) error {
 
 // restartRounds is the number of rounds that measureRestarts sends.
 const restartRounds = 3
+
+// With a stride, only the ends of a head are sent scrape by scrape: enough of its start to measure the CPU time per
+// sample, and of its end to fill the WAL that a restart replays.
+const beforeStrides, afterStrides = 2 * time.Minute, 15 * time.Minute
+
+// fastForward sends most of a head with several scrapes in each request, which spares both sides the work on labels.
+func (r *runner) fastForward(ctx context.Context, stride int) error {
+	r.stream.stride = stride
+	defer func() { r.stream.stride = 1 }()
+	start := time.Now()
+	_, err := r.writeAndQuery(ctx, r.Load.Duration-afterStrides, false)
+	r.record("Fast-forward, minutes", time.Since(start).Minutes())
+	return err
+}
 
 // fillHead sends samples beside the dashboards' queries, and stops so that no block is due during the restarts.
 func (r *runner) fillHead(ctx context.Context) error {
