@@ -33,9 +33,19 @@ type labelCache struct {
 // cacheStripe is an open-addressing hash table with linear probing.
 type cacheStripe struct {
 	mu    sync.Mutex
-	slots []uint32 // Each holds a record or noRecord.
-	used  int      // INVARIANT: At most 3/4 of the slots.
+	slots []cacheSlot
+	used  int // INVARIANT: At most 3/4 of the slots.
 }
+
+// cacheSlot holds a record, or noRecord. The bits above maxRecords come from the record's fingerprint. A search thus
+// skips most other records without reading them, each of which would be a miss in the CPU's caches.
+type cacheSlot uint32
+
+func slotFor(h remotewrite.Fingerprint, index uint32) cacheSlot {
+	return cacheSlot(uint32(h.Hi>>32)&^maxRecords | index)
+}
+
+func (s cacheSlot) record() uint32 { return uint32(s) & maxRecords }
 
 // cacheBudget is one cache's part of the bytes of all tenants' caches.
 type cacheBudget struct {
@@ -116,7 +126,7 @@ func (c *labelCache) insert(e *cacheEntry, raw []byte, x *nonCanonical) (index u
 	// closed is read under the stripe's lock, so a concurrent close either evicts this series or is seen here.
 	if index == noRecord && len(raw) <= maxCachedLabelBytes && !c.closed.Load() {
 		if index = c.records.add(e.hash, key, x, c.epoch.Load()); index != noRecord {
-			c.put(s, index)
+			c.put(s, slotFor(e.hash, index))
 		}
 	}
 	if index == noRecord {
@@ -172,11 +182,11 @@ func (c *labelCache) retain(keep func(*record) bool) (unused []series.Ref) {
 		s := &c.stripes[i]
 		s.mu.Lock()
 		before := s.used
-		for slot, index := range s.slots {
-			if r := c.records.at(index); r != nil && !keep(r) {
+		for k, slot := range s.slots {
+			if r := c.records.at(slot.record()); r != nil && !keep(r) {
 				unused = append(unused, r.traits.Load().ref(r.id.Load()))
-				c.records.remove(index)
-				s.slots[slot] = noRecord
+				c.records.remove(slot.record())
+				s.slots[k] = noRecord
 				s.used--
 			}
 		}
@@ -209,38 +219,39 @@ func (c *labelCache) search(s *cacheStripe, h remotewrite.Fingerprint) uint32 {
 		return noRecord
 	}
 	for i := s.home(h.Lo); ; i = s.nextSlot(i) {
-		if index := s.slots[i]; index == noRecord || c.records.at(index).has(h) {
+		index := s.slots[i].record()
+		if index == noRecord || s.slots[i] == slotFor(h, index) && c.records.at(index).has(h) {
 			return index
 		}
 	}
 }
 
 // put makes a new record findable.
-func (c *labelCache) put(s *cacheStripe, index uint32) {
+func (c *labelCache) put(s *cacheStripe, slot cacheSlot) {
 	s.used++
 	if 4*s.used > 3*len(s.slots) {
 		c.rehash(s)
 	}
-	c.assignSlot(s, index)
+	c.assignSlot(s, slot)
 }
 
 // rehash moves the records of s to a table that is half full.
 func (c *labelCache) rehash(s *cacheStripe) {
 	old := s.slots
-	s.slots = make([]uint32, 2*s.used)
-	for _, index := range old {
-		if index != noRecord {
-			c.assignSlot(s, index)
+	s.slots = make([]cacheSlot, 2*s.used)
+	for _, slot := range old {
+		if slot != noRecord {
+			c.assignSlot(s, slot)
 		}
 	}
 }
 
-func (c *labelCache) assignSlot(s *cacheStripe, index uint32) {
-	i := s.home(c.records.at(index).lo.Load())
+func (c *labelCache) assignSlot(s *cacheStripe, slot cacheSlot) {
+	i := s.home(c.records.at(slot.record()).lo.Load())
 	for s.slots[i] != noRecord {
 		i = s.nextSlot(i)
 	}
-	s.slots[i] = index
+	s.slots[i] = slot
 }
 
 // home returns the slot at which probing for a hash starts.

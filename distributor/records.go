@@ -65,7 +65,8 @@ func (t *traits) ref(id uint64) series.Ref {
 }
 
 const (
-	noRecord = 0 // Records are numbered from 1.
+	noRecord   = 0         // Records are numbered from 1.
+	maxRecords = 1<<28 - 1 // Of a tenant. That many take 12 GiB.
 
 	// A page is small, because a tenant may have very few series. With the runtime's header, its records fill it.
 	pageBytes      = 4096
@@ -122,7 +123,7 @@ func (s *recordStore) firstFree() (index uint32, page int) {
 	}
 }
 
-// add stores a series without a reference, and returns its record, or noRecord if the budget has no room.
+// add stores a series without a reference, and returns its record, or noRecord if there is no room.
 func (s *recordStore) add(h remotewrite.Fingerprint, key classKey, x *nonCanonical, epoch uint64) uint32 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -135,7 +136,7 @@ func (s *recordStore) add(h remotewrite.Fingerprint, key classKey, x *nonCanonic
 	if c == nil {
 		size += key.size()
 	}
-	if !s.budget.Allows(int64(size), s.budget.max) {
+	if index > maxRecords || !s.budget.Allows(int64(size), s.budget.max) {
 		return noRecord
 	}
 
