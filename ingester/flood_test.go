@@ -76,7 +76,7 @@ func TestFloodOfFaultMetricSparesNewFaults(t *testing.T) {
 			t.Run(limit+"/"+c.name, func(t *testing.T) {
 				f := start(t)
 				first := f.runaway("a", "gpu_xid", c.gpus, 3000, f.sample(c.value))
-				require.Less(t, first.Samples*seriesBytes, 900_000)
+				require.Less(t, first.Samples*loneSeriesBytes, 900_000)
 				require.Zero(t, first.Shed, "retries would hold up the sender's queue")
 				require.Zero(t, f.runaway("a", "gpu_xid", c.gpus, 100, f.sample(c.value)).Samples)
 				require.Zero(t, f.runaway("a", "gpu_xid", 3, 100, f.sample(staleNaN)).Samples)

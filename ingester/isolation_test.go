@@ -172,7 +172,7 @@ func TestStartKeepsMemoryForLoadingTenants(t *testing.T) {
 		const numSeries = 1000
 		res := ti.append("small", new(batch).gpus("1", 0, numSeries, 0))
 		require.Positive(t, res.Samples)
-		require.Less(t, res.Samples*seriesBytes, limit*5/100)
+		require.Less(t, res.Samples*loneSeriesBytes, limit*5/100)
 		require.Equal(t, numSeries, res.Samples+res.Shed)
 
 		finishStart()

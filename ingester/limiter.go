@@ -21,7 +21,7 @@ import (
 
 // The approximate memory of the parts of a head, in bytes.
 const (
-	seriesBytes = 450       // A series, without its labels.
+	seriesBytes = 230       // A series with a quarter of an hour of samples, without its label set.
 	headBytes   = 512 << 10 // An open tenant without series.
 )
 

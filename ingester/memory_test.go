@@ -43,7 +43,7 @@ func TestFullMemoryHasAReserveForOtherTenants(t *testing.T) {
 
 	// Tenant b has 4% of the limit. It stops at 11%, an eighth of which is then left below 80%.
 	res = flood("b", long, 2000)
-	require.InEpsilon(t, 11*percent/(len(long)+seriesBytes), res.Samples, .05)
+	require.InEpsilon(t, 11*percent/(len(long)+loneSeriesBytes), res.Samples, .05)
 	require.Equal(t, 2000-res.Samples, res.Shed, "tenant b is below its share")
 	require.Equal(t, 100, flood("c", "more", 100).Samples)
 	require.Equal(t, 100, flood("new", "", 100).Samples)
@@ -233,7 +233,7 @@ func TestOneRequestCannotOverfillMemory(t *testing.T) {
 	running.Store(true)
 
 	b := new(batch)
-	for i := range 2 * limit / seriesBytes {
+	for i := range 2 * limit / loneSeriesBytes {
 		b.floats(metric("m", "i", fmt.Sprint(i)), sampleAt(0, 1))
 	}
 	res := ti.append("a", b)

@@ -196,7 +196,7 @@ func TestPriorityInFullMemory(t *testing.T) {
 	for name, flood := range map[string]func(t *testing.T, ti *testIngester){
 		"a priority metric floods": func(t *testing.T, ti *testIngester) {
 			res := ti.flood("a", "gpu_temp", 10_000)
-			require.InEpsilon(t, 3*percent/(seriesBytes+150), res.Samples, .1)
+			require.InEpsilon(t, 3*percent/(loneSeriesBytes+150), res.Samples, .1)
 			require.Equal(t, 10_000-res.Samples, res.Shed, "the rest can be retried")
 		},
 		"a small tenant floods": func(t *testing.T, ti *testIngester) {
@@ -215,7 +215,7 @@ func TestPriorityInFullMemory(t *testing.T) {
 	t.Run("many floods are bounded, also across a restart", func(t *testing.T) {
 		ti := start(t)
 		floodAll := func() {
-			for i := range 12 {
+			for i := range 24 {
 				ti.flood("a", fmt.Sprint("gpu_", i), 5000)
 			}
 		}

@@ -52,6 +52,9 @@ type labelSet struct {
 	shardKey      uint8
 }
 
+// LabelSetBytes is the approximate memory of a label set, without its labels.
+const LabelSetBytes = 220
+
 // maxSetShift is the number of series that an insertion would have to move for a label set to switch to byMetric, which
 // takes more memory.
 const maxSetShift = 1024
@@ -80,7 +83,7 @@ func (m *MetricSize) add(set *labelSet, delta int) {
 	m.LabelNames += delta * int(set.newNames)
 }
 
-func (set *labelSet) bytes() int { return set.Key().Len() + int(set.postingsBytes) }
+func (set *labelSet) bytes() int { return LabelSetBytes + set.Key().Len() + int(set.postingsBytes) }
 
 // makeColumn returns an empty list with room for more than n series.
 //
