@@ -76,14 +76,25 @@ func (s *Series) encodeFloat(start int64, step uint32, v uint64) {
 	e := &s.floats
 	open := s.buf.open()
 	data := open[lastStartSize:]
+	lastStart := int64(binary.BigEndian.Uint64(open))
+	startsVary := data[xor2StartsAt]&firstChangeMask != 0
+
+	if isRepeat := v == e.value && step == e.step && start == lastStart && !startsVary; isRepeat { // It takes a 0 bit.
+		e.samples++
+		data[xor2SamplesAt] = e.samples
+		if e.usedBits == 0 {
+			s.buf.appendOpen([]byte{0})
+		}
+		e.usedBits = (e.usedBits + 1) % 8
+		return
+	}
 
 	b := sampleBits{size: uint(e.usedBits)} // Its first byte overlaps the chunk's last one, unless that is full.
 	e.addSample(&b, step, v)
 
 	// From the first change on, each sample has the age of its start timestamp at the time of the sample before it. All
 	// but the first of these ages are written as differences.
-	lastStart := int64(binary.BigEndian.Uint64(open))
-	if data[xor2StartsAt]&firstChangeMask != 0 {
+	if startsVary {
 		b.addVarbit(int64(e.step) - (start - lastStart))
 	} else if start != lastStart {
 		data[xor2StartsAt] |= e.samples
