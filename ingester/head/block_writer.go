@@ -139,7 +139,9 @@ func (in *blockInput) findSeries(ctx context.Context) error {
 			}
 		}
 	}
-	in.sets = slices.SortedFunc(maps.Keys(sets), func(a, b *labelSet) int { return a.Key().Compare(b.Key()) })
+	// Sets lie in memory by ID, so starting from that order saves most of the cache misses of comparing their labels.
+	in.sets = slices.SortedFunc(maps.Keys(sets), func(a, b *labelSet) int { return cmp.Compare(a.id, b.id) })
+	slices.SortFunc(in.sets, func(a, b *labelSet) int { return a.Key().Compare(b.Key()) })
 	return nil
 }
 
