@@ -36,9 +36,11 @@ type seriesIndex struct {
 	metrics map[string]*metric
 	lastID  struct{ series, set, metric uint64 }
 
-	// Buffers for addSet.
+	// Buffers for newSet.
 	list   []labels.Label
 	hasher encoding.Hasher
+	// A buffer for linkSet.
+	linkList []labels.Label
 }
 
 // labelSet holds the labels of some series, without the metric name.
@@ -47,6 +49,7 @@ type labelSet struct {
 	id            uint64
 	series        []*Series // Sorted by the ID of the metric, unless byMetric is set.
 	byMetric      map[*metric]*Series
+	maxMetricID   uint64 // No series has a metric with a higher ID, unless byMetric is set.
 	postingsBytes uint32 // The memory of the labels that the set has added to the postings.
 	newNames      uint16 // The label names that the set has added to the postings.
 	shardKey      uint8
@@ -109,8 +112,8 @@ func (h *Head) AllSeries() iter.Seq[*Series] { return h.index.series.all() }
 // search returns the position of a metric's series in set.series, which must be sorted, and whether it exists.
 func (set *labelSet) search(m *metric) (int, bool) {
 	// Each step of the search is a cache miss, and new series usually arrive in order.
-	if n := len(set.series); n == 0 || set.series[n-1].metric.id < m.id {
-		return n, false
+	if set.maxMetricID < m.id {
+		return len(set.series), false
 	}
 	return slices.BinarySearchFunc(set.series, m.id, func(s *Series, id uint64) int {
 		return cmp.Compare(s.metric.id, id)
@@ -136,6 +139,7 @@ func (set *labelSet) add(s *Series) {
 	}
 	if set.byMetric == nil {
 		if i, _ := set.search(s.metric); n-i < maxSetShift {
+			set.maxMetricID = max(set.maxMetricID, s.metric.id)
 			set.series = slices.Insert(set.series, i, s)
 			return
 		}
@@ -184,7 +188,8 @@ func (x *seriesIndex) getOrCreate(ls series.LabelBytes, w *wal) *Series {
 	s := set.get(m)
 	if s == nil {
 		x.lastID.series++
-		s = x.addSeries(x.lastID.series, set, m)
+		s = newSeries(x.lastID.series, set, m)
+		x.linkSeries(s)
 		putSeries(w.queue(), s)
 	}
 	if w.queued.Len() >= definitionRecordBytes {
@@ -202,16 +207,27 @@ func (x *seriesIndex) addMetric(id uint64, name string) *metric {
 
 // addSet adds a label set with a copy of key. The caller must hold mu.
 func (x *seriesIndex) addSet(id uint64, key source.SetKey) *labelSet {
+	set := x.newSet(id, key)
+	x.linkSet(set)
+	return set
+}
+
+// newSet and linkSet are the two halves of addSet. They share no state, so a start can run them on different cores.
+func (x *seriesIndex) newSet(id uint64, key source.SetKey) *labelSet {
 	set := &labelSet{LabelSet: source.NewLabelSet(key), id: id}
 	x.list = set.Append(x.list[:0])
 	set.shardKey = x.hasher.SliceID(x.list).ShardKey()
-	x.sets.Add(set)
-	x.setsByID.add(id, set)
+	return set
+}
 
-	newValues, newNames := x.postings.add(id, x.list)
+func (x *seriesIndex) linkSet(set *labelSet) {
+	x.sets.Add(set)
+	x.setsByID.add(set.id, set)
+
+	x.linkList = set.Append(x.linkList[:0])
+	newValues, newNames := x.postings.add(set.id, x.linkList)
 	set.postingsBytes = uint32(newValues*labelValueBytes + newNames*labelNameBytes)
 	set.newNames = uint16(newNames)
-	return set
 }
 
 // The approximate memory that the postings need for a new value or name of a label. That is far more than the text: a
@@ -223,9 +239,9 @@ const (
 
 func (x *seriesIndex) hasLabelName(name string) bool { return len(x.postings.values(name)) > 0 }
 
-// addSeries adds a series that does not exist. The caller must hold mu.
-func (x *seriesIndex) addSeries(id uint64, set *labelSet, m *metric) *Series {
-	s := newSeries(id, set, m)
+// linkSeries adds a series that the index lacks. The caller must hold mu.
+func (x *seriesIndex) linkSeries(s *Series) {
+	set, m := s.set, s.metric
 	set.add(s)
 
 	if n := len(m.series); n == cap(m.series) {
@@ -234,10 +250,9 @@ func (x *seriesIndex) addSeries(id uint64, set *labelSet, m *metric) *Series {
 	m.series = append(m.series, s)
 	m.size.add(set, 1)
 
-	x.series.add(id, s)
+	x.series.add(s.id, s)
 	x.numSeries.Add(1)
 	x.onSeries(s, 1, unsharedBytes(s, len(set.series)), m.size)
-	return s
 }
 
 // unsharedBytes returns the memory of those labels of s that no other series has, given how many series its set has.

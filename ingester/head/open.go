@@ -121,7 +121,7 @@ func (h *Head) load(ctx context.Context) error {
 		h.walErr = err
 		return nil
 	}
-	if !r.damaged && h.repairs == 0 {
+	if len(r.reported) == 0 && h.repairs == 0 {
 		return nil
 	}
 	// A checkpoint restores the second copies, and keeps the damage from being reported again. The head works even if this

@@ -9,6 +9,7 @@ import (
 	"math"
 	"os"
 	"slices"
+	"sync"
 
 	"github.com/golang/snappy"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
@@ -24,17 +25,20 @@ type replayer struct {
 	checkpoint uint32
 	app        Appender      // Stores the samples of the checkpoint without logging them.
 	storer     *sampleStorer // Stores those of the log that is being read.
-	damaged    bool
+	reported   []Damage
 
 	// These resolve the IDs in the files. Removals are not logged, so whatever was removed and created again since the
 	// checkpoint has two IDs. The head keeps the first ID.
 	metrics idTable[metric]
 	sets    idTable[labelSet]
-	series  idTable[Series]
+	aliases idTable[Series] // Only the later IDs of series. The index has the first ones.
+
+	// unlinked is what the current frame of the checkpoint has defined, or nil for a WAL. A checkpoint lists nothing twice,
+	// so loading it needs no lookups in the index, and another core can build that meanwhile.
+	unlinked *definitions
 
 	current  *Series // The series of the last tagSeries entry, to which a tagState entry applies.
 	complete bool    // The checkpoint's last entry has been read.
-	aliased  bool    // A series has two IDs.
 	unsorted bool    // Series were defined out of order, because the first log lacked some.
 
 	// Buffers.
@@ -42,9 +46,31 @@ type replayer struct {
 	it   chunkenc.Iterator
 }
 
+// definitions are new label sets and series that have yet to enter the index.
+type definitions struct {
+	sets   []*labelSet
+	series []*Series
+}
+
+func (d *definitions) link(x *seriesIndex) {
+	for _, set := range d.sets {
+		x.linkSet(set)
+	}
+	for _, s := range d.series {
+		x.linkSeries(s)
+	}
+}
+
+// report ignores known damage, which a step meets again if Head.withRepair repeats it.
 func (r *replayer) report(d Damage) error {
-	r.damaged = true
-	return r.head.opts.OnDamage(d)
+	if slices.Contains(r.reported, d) {
+		return nil
+	}
+	if err := r.head.opts.OnDamage(d); err != nil {
+		return err
+	}
+	r.reported = append(r.reported, d)
+	return nil
 }
 
 // checkpointCopy reads one copy of a checkpoint.
@@ -107,18 +133,8 @@ func (r *replayer) loadCheckpoint(ctx context.Context) error {
 			return err
 		}
 	}
-	for offset := int64(0); !r.complete; {
-		if err := ctx.Err(); err != nil {
-			return err
-		}
-		payload, err := readEitherCopy(fs, copies, offset)
-		if err != nil {
-			return err
-		}
-		if err := r.applyEntries(payload); err != nil {
-			return err
-		}
-		offset += frameHeaderSize + int64(len(payload))
+	if err := r.applyFrames(ctx, copies); err != nil {
+		return err
 	}
 	for _, c := range copies {
 		if !c.damaged {
@@ -129,6 +145,38 @@ func (r *replayer) loadCheckpoint(ctx context.Context) error {
 			return err
 		}
 	}
+	return nil
+}
+
+// applyFrames decodes a checkpoint on one core, and builds the index on another.
+func (r *replayer) applyFrames(ctx context.Context, copies []*checkpointCopy) error {
+	const queuedFrames = 64 // Enough for either core to go on while the other helps the garbage collector.
+	queue := make(chan *definitions, queuedFrames)
+	var linker sync.WaitGroup
+	linker.Go(func() {
+		for d := range queue {
+			d.link(r.head.index)
+		}
+	})
+	defer linker.Wait()
+	defer close(queue)
+
+	for offset := int64(0); !r.complete; {
+		if err := ctx.Err(); err != nil {
+			return err
+		}
+		payload, err := readEitherCopy(r.head.fs, copies, offset)
+		if err != nil {
+			return err
+		}
+		r.unlinked = new(definitions)
+		if err := r.applyEntries(payload); err != nil {
+			return err
+		}
+		queue <- r.unlinked
+		offset += frameHeaderSize + int64(len(payload))
+	}
+	r.unlinked = nil
 	return nil
 }
 
@@ -224,8 +272,11 @@ func (r *replayer) defineSet(id uint64, labels []byte) {
 		return
 	}
 	_, key := source.Split(labels)
-	set := x.sets.Get(key)
-	if set == nil {
+	var set *labelSet
+	if r.unlinked != nil {
+		set = x.newSet(id, key)
+		r.unlinked.sets = append(r.unlinked.sets, set)
+	} else if set = x.sets.Get(key); set == nil {
 		set = x.addSet(id, key)
 	}
 	r.sets.add(id, set)
@@ -238,27 +289,49 @@ func (r *replayer) defineSeries(id, setID, metricID uint64) *Series {
 	x.lastID.series = max(x.lastID.series, id)
 	x.lastID.set = max(x.lastID.set, setID)
 	x.lastID.metric = max(x.lastID.metric, metricID)
-	if s := r.series.get(id); s != nil {
-		return s
-	}
 	set := r.sets.get(setID)
 	m := r.metrics.get(metricID)
 	if set == nil || m == nil {
 		return nil
 	}
-	s := set.get(m)
-	if s == nil {
-		if n := len(m.series); n > 0 && m.series[n-1].id > id {
-			r.unsorted = true
-		}
-		s = x.addSeries(id, set, m)
-		// No blocks are loaded yet, so samples in order need no search for duplicates. The method finish makes the series
-		// search again.
-		s.setFreeUntil(math.MaxInt64)
+	if r.unlinked != nil {
+		s := newReplayedSeries(id, set, m)
+		r.unlinked.series = append(r.unlinked.series, s)
+		return s
 	}
-	r.aliased = r.aliased || s.id != id
-	r.series.add(id, s)
+	if s, _ := r.series(id); s != nil {
+		return s
+	}
+	if s := set.get(m); s != nil {
+		r.aliases.add(id, s)
+		return s
+	}
+	if n := len(m.series); n > 0 && m.series[n-1].id > id {
+		r.unsorted = true
+	}
+	s := newReplayedSeries(id, set, m)
+	x.linkSeries(s)
 	return s
+}
+
+func newReplayedSeries(id uint64, set *labelSet, m *metric) *Series {
+	s := newSeries(id, set, m)
+	// No blocks are loaded yet, so samples in order need no search for duplicates. replayer.finish makes the series
+	// search again.
+	s.setFreeUntil(math.MaxInt64)
+	return s
+}
+
+// series returns the series that has an ID in the files, or nil, and its ID in the head. It avoids reading the series,
+// which would be a cache miss.
+func (r *replayer) series(id uint64) (_ *Series, firstID uint64) {
+	if s := r.head.index.series.get(id); s != nil {
+		return s, id
+	}
+	if s := r.aliases.get(id); s != nil {
+		return s, s.id
+	}
+	return nil, 0
 }
 
 // restoreState restores the open chunk of a series, and what the series knows about its newest samples.
@@ -436,7 +509,7 @@ func (r *replayer) applyRecord(payload []byte, contents *walContents) error {
 		return err
 	}
 	return decodeSamples(body, func(id uint64, sample *Sample) error {
-		s := r.series.get(id)
+		s, firstID := r.series(id)
 		if s == nil {
 			// Both definitions of the series are lost. A new series with its ID would inherit these samples.
 			r.head.index.lastID.series = max(r.head.index.lastID.series, id)
@@ -445,10 +518,7 @@ func (r *replayer) applyRecord(payload []byte, contents *walContents) error {
 			}
 			return nil
 		}
-		if r.aliased { // Otherwise the IDs are equal, and reading s would only be a cache miss.
-			id = s.id
-		}
-		r.storer.add(id, s, sample)
+		r.storer.add(firstID, s, sample)
 		return nil
 	})
 }

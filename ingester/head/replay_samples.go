@@ -105,14 +105,20 @@ func storeBatch(app *Appender, batch []loggedSample) error {
 // prefetchSize is the number of series that are loaded into the CPU's cache at a time.
 const prefetchSize = 64
 
-// prefetch reads the start, the middle and the end of each series. A replay mostly waits for memory, and in this short
-// loop the CPU waits for many series at once. If it were inlined, the compiler would drop the reads.
+// prefetch reads the start, the middle and the end of each series, and then both ends of its buffer. A replay mostly
+// waits for memory, and in these short loops the CPU waits for many series at once. If it were inlined, the compiler
+// would drop the reads.
 //
 //go:noinline
 func prefetch(samples []loggedSample) (ignored uint64) {
 	for i := range samples {
 		s := samples[i].series
 		ignored += s.id + s.sums[0] + uint64(s.filed)
+	}
+	for i := range samples {
+		if open := samples[i].series.buf.open(); len(open) > 0 {
+			ignored += uint64(open[0] + open[len(open)-1])
+		}
 	}
 	return ignored
 }
