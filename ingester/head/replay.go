@@ -33,8 +33,8 @@ type replayer struct {
 	sets    idTable[labelSet]
 	aliases idTable[Series] // Only the later IDs of series. The index has the first ones.
 
-	// unlinked is what the current frame of the checkpoint has defined, or nil for a WAL. A checkpoint lists nothing twice,
-	// so loading it needs no lookups in the index, and another core can build that meanwhile.
+	// unlinked is what the current frame of the checkpoint has defined, or nil for a WAL. A checkpoint lists nothing
+	// twice, so loading it needs no lookups in the index, and another core can build that meanwhile.
 	unlinked *definitions
 
 	current  *Series // The series of the last tagSeries entry, to which a tagState entry applies.
