@@ -10,6 +10,7 @@ import (
 	"runtime/debug"
 	"slices"
 	"sort"
+	"sync/atomic"
 
 	"github.com/prometheus/prometheus/tsdb/fileutil"
 
@@ -36,6 +37,8 @@ type chunkFile struct {
 
 	data []byte // Memory-mapped.
 	refs *refCount
+	// verifiedBy has, for each page, the serial of the last view that found it intact. Only its elements change.
+	verifiedBy []atomic.Uint32
 }
 
 // page is an entry in the index of a chunk file.
@@ -108,16 +111,20 @@ func (d pageData) all(yield func(uint64, chunkList) bool) {
 
 // chunksOf returns the chunks of the series with the given ID, or nil.
 func (d pageData) chunksOf(want uint64) chunkList {
-	for id, list := range d.all {
-		if id == want {
-			return list
+	for id := uint64(0); len(d) > 0; { // Without pageData.all, because this is an inner loop of queries.
+		delta, n := binary.Uvarint(d)
+		length, m := binary.Uvarint(d[n:])
+		d = d[n+m:]
+		if id += delta; id == want {
+			return chunkList(d[:length])
 		}
+		d = d[length:]
 	}
 	return nil
 }
 
-// pageFor returns the only page that may have the chunks of a series.
-func (f *chunkFile) pageFor(s *Series) (_ page, ok bool) {
+// pageFor returns the index of the only page that may have the chunks of a series.
+func (f *chunkFile) pageFor(s *Series) (_ int, ok bool) {
 	// A series is never split, so it can only be in the last page that does not start after it.
 	// If dropDamagedPages has removed that page, the search lands on an earlier one, which lacks the series.
 	metricID := s.metric.id
@@ -125,21 +132,18 @@ func (f *chunkFile) pageFor(s *Series) (_ page, ok bool) {
 		p := &f.pages[i]
 		return p.metric > metricID || (p.metric == metricID && p.series > s.id)
 	})
-	if next == 0 {
-		return page{}, false
-	}
-	return f.pages[next-1], true
+	return next - 1, next > 0
 }
 
 // readChunks returns the chunks of a series in a file, including any that have been cut.
 func (h *Head) readChunks(f *chunkFile, s *Series) (chunkList, error) {
-	p, ok := f.pageFor(s)
+	i, ok := f.pageFor(s)
 	if !ok {
 		return nil, nil
 	}
-	data, ok := f.readPage(p)
+	data, ok := f.readPage(f.pages[i])
 	if !ok {
-		return nil, h.corruptPage(f, p)
+		return nil, h.corruptPage(f, f.pages[i])
 	}
 	return data.chunksOf(s.id), nil
 }
@@ -154,8 +158,9 @@ func (h *Head) corruptPage(f *chunkFile, p page) error {
 		f.number, kindChunks, p.offset)
 }
 
-// mapFile sets f.data and f.refs. A missing file counts as empty, so all of its pages are damaged.
+// mapFile makes f readable. A missing file counts as empty, so all of its pages are damaged.
 func (h *Head) mapFile(f *chunkFile) error {
+	f.verifiedBy = make([]atomic.Uint32, len(f.pages))
 	path := h.fs.path(f.number, kindChunks)
 	return h.fs.do("map", path, func() error {
 		info, err := os.Stat(path)
@@ -192,6 +197,7 @@ func (h *Head) dropDamagedPages(ctx context.Context) error {
 		}
 		repaired := *f
 		repaired.pages = slices.DeleteFunc(slices.Clone(f.pages), f.isDamaged)
+		repaired.verifiedBy = make([]atomic.Uint32, len(repaired.pages))
 		if err := h.opts.OnDamage(Damage{Path: h.fs.path(f.number, kindChunks), Lost: f.times()}); err != nil {
 			return err
 		}

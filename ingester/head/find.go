@@ -158,8 +158,8 @@ func (f *finder) searchFiles(h *Head, s *Series) error {
 		if !f.consider(file.times()) {
 			continue
 		}
-		if p, ok := file.pageFor(s); ok {
-			if err := f.searchPage(h, file, p, s); err != nil {
+		if i, ok := file.pageFor(s); ok {
+			if err := f.searchPage(h, file, file.pages[i], s); err != nil {
 				return err
 			}
 		}

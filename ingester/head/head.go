@@ -106,6 +106,8 @@ type Head struct {
 	files  []*chunkFile  // Oldest first.
 	blocks []*localBlock // By minimum time.
 
+	lastView uint32 // See View.serial.
+
 	views   map[*View]struct{}
 	recent  buffered // What was appended since the current WAL was started.
 	earlier buffered // What else is in memory.

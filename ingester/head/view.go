@@ -2,6 +2,7 @@ package head
 
 import (
 	"bytes"
+	"math"
 	"slices"
 	"sync/atomic"
 
@@ -15,6 +16,7 @@ import (
 // concurrent use.
 type View struct {
 	head    *Head
+	serial  uint32 // Never 0. It recurs only after 2^32-1 views, which no chunk file outlasts.
 	times   Range
 	stored  Range // Stats.Times when the view was opened.
 	repairs uint64
@@ -28,6 +30,8 @@ func (h *Head) View(times Range) *View {
 	v.files.Store(new([]*chunkFile))
 	h.mu.Lock()
 	defer h.mu.Unlock()
+	h.lastView = h.lastView%math.MaxUint32 + 1
+	v.serial = h.lastView
 	v.stored = h.times()
 	v.repairs = h.repairs
 	for _, f := range h.files {
@@ -99,7 +103,7 @@ func (v *View) AppendChunks(dst []replicas.Chunk, s *Series, mint, maxt int64) (
 
 	// Read memory first. A chunk leaves memory only after its file has been pinned, so none is missed.
 	mem := s.readMemory(times)
-	dst, err := v.head.appendFromFiles(dst, v.filesUpTo(mem.filed), s, times)
+	dst, err := v.appendFromFiles(dst, v.filesUpTo(mem.filed), s, times)
 	if err != nil {
 		return nil, err
 	}
@@ -142,12 +146,12 @@ func (s *Series) readMemory(times Range) seriesMemory {
 }
 
 // appendFromFiles appends the chunks that the files have of a series in a time range.
-func (h *Head) appendFromFiles(dst []replicas.Chunk, files []*chunkFile, s *Series, r Range) ([]replicas.Chunk, error) {
+func (v *View) appendFromFiles(dst []replicas.Chunk, files []*chunkFile, s *Series, r Range) ([]replicas.Chunk, error) {
 	for _, f := range files {
 		if !f.overlaps(r) {
 			continue
 		}
-		list, err := h.readChunks(f, s)
+		list, err := v.readChunks(f, s)
 		if err != nil {
 			return nil, err
 		}
@@ -158,6 +162,30 @@ func (h *Head) appendFromFiles(dst []replicas.Chunk, files []*chunkFile, s *Seri
 		}
 	}
 	return dst, nil
+}
+
+// readChunks is like Head.readChunks, but does not verify a page for each of its series, most of which a query reads.
+func (v *View) readChunks(f *chunkFile, s *Series) (list chunkList, _ error) {
+	i, ok := f.pageFor(s)
+	if !ok {
+		return nil, nil
+	}
+	p := f.pages[i]
+	if f.verifiedBy[i].Load() != v.serial {
+		if f.isDamaged(p) {
+			return nil, v.head.corruptPage(f, p)
+		}
+		f.verifiedBy[i].Store(v.serial)
+	}
+	readable := guardRead(func() bool {
+		frame := f.data[p.offset:]
+		list = pageData(frame[frameHeaderSize:frameSize(frame)]).chunksOf(s.id)
+		return true
+	})
+	if !readable {
+		return nil, v.head.corruptPage(f, p)
+	}
+	return list, nil
 }
 
 // inRange reports whether a series is still in the head, and has a chunk or a late sample in the time range.
@@ -180,7 +208,7 @@ func (v *View) inRange(s *Series) (bool, error) {
 		if !f.overlaps(times) {
 			continue
 		}
-		list, err := v.head.readChunks(f, s)
+		list, err := v.readChunks(f, s)
 		if err != nil {
 			return false, err
 		}
