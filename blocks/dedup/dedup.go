@@ -139,6 +139,7 @@ type planner struct {
 	now        int64
 	mint, maxt int64 // the plannedRange
 	readMaxt   int64 // the end of the ReadRange
+	outputMaxt int64 // Series.MaxTime
 
 	win   windowPoints
 	runs  []run
@@ -158,6 +159,7 @@ func (p *planner) plan(in Series, needed samples.Spans) ([]run, error) {
 	}
 	slices.SortFunc(p.replicas, func(a, b replica) int { return cmp.Compare(a.ID, b.ID) })
 	p.now = in.Now
+	p.outputMaxt = in.MaxTime
 	p.runs = p.runs[:0]
 	p.final = 0
 	p.mint, p.maxt = plannedRange(in.MinTime, in.MaxTime, in.Now)
@@ -200,6 +202,10 @@ func (p *planner) plan(in Series, needed samples.Spans) ([]run, error) {
 
 // planWindow plans the first non-empty window at or after t, and reports whether there is one.
 func (p *planner) planWindow(t int64) (found bool, err error) {
+	if p.finishWithFirst(t) {
+		return true, nil
+	}
+
 	// Usually the first replica has no gaps. selectFirst then plans the window and sets p.win.limit.
 	r, ok, err := p.selectFirst(t)
 	if err != nil {

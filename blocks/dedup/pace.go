@@ -230,6 +230,21 @@ func (p *planner) planFirst(mint, maxt int64, needed samples.Spans) ([]run, erro
 	return p.runs, nil
 }
 
+// finishWithFirst plans the window at start if it is the last, and the paces show that the first replica continues in
+// it. Unlike selectFirst, it reads no other replica even if the samples end early, as when their senders are behind.
+func (p *planner) finishWithFirst(start int64) (ok bool) {
+	limit := windowEnd(start, p.now)
+	isSwitch := len(p.runs) > 0 && p.runs[len(p.runs)-1].replica != 0
+	if limit <= p.maxt || isSwitch || !p.knownFirstIn(start, p.outputMaxt) {
+		return false
+	}
+	if times := p.replicas[0].points.since(start).before(limit).times; len(times) > 0 {
+		p.runs = append(p.runs, run{mint: times[0], maxt: times[len(times)-1], firstT: times[0]})
+	}
+	p.win.limit = limit
+	return true
+}
+
 // selectFirst plans the window at start like selectRuns, provided that the first replica is certain to be selected. It
 // reads only the first few samples of the others, and none if their pace is known.
 func (p *planner) selectFirst(start int64) (r run, ok bool, err error) {

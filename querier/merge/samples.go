@@ -114,7 +114,6 @@ func (s *Set) deduplicate(scratch *Scratch, copies []source.Copy) (chunkenc.Iter
 		id, n := gatherReplica(copies)
 		lazy := scratch.replicas[i]
 		*lazy = lazyReplica{set: s, copies: copies[:n], mint: readMint, maxt: readMaxt, first: lazy.first}
-		lazy.pacer = s.pacerOf(lazy.copies)
 		d.Replicas = append(d.Replicas, dedup.Replica{ID: id, Samples: lazy})
 		copies = copies[n:]
 	}
@@ -239,9 +238,9 @@ type lazyReplica struct {
 	set        *Set
 	copies     []source.Copy
 	mint, maxt int64
-	pacer      source.Pacer // See pacerOf. It may be nil.
 
-	first        mergedCopies     // The memory for the first load, which is reused across series.
+	first        mergedCopies     // The memory for loads, which is reused across series.
+	hasIterator  bool             // An iterator may still be reading first.
 	merged       *replicas.Series // Nil until loaded.
 	since, until int64            // merged has only the samples in this inclusive range.
 }
@@ -253,7 +252,7 @@ func (r *lazyReplica) load(since, until int64) (err error) {
 		return nil
 	}
 	dst := &r.first
-	if r.merged != nil { // An iterator may still be reading r.first.
+	if r.hasIterator {
 		dst = &mergedCopies{}
 	}
 	r.since, r.until = since, until
@@ -265,14 +264,37 @@ func (r *lazyReplica) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
 	if err := r.load(r.mint, r.maxt); err != nil {
 		return samples.ErrIterator(err)
 	}
+	r.hasIterator = true
 	return r.merged.Iterator(it)
 }
 
 func (r *lazyReplica) AppendFloats(dst *samples.Floats, mint, maxt int64, limit int) error {
+	// A few samples from the start of a block need none of the ingesters' chunks after it.
+	if until, ok := r.blockEndAt(mint); ok && until < maxt && limit != samples.All {
+		start := dst.Len()
+		if err := r.appendUntil(dst, mint, until, limit); err != nil || dst.Len()-start >= limit {
+			return err
+		}
+		dst.Truncate(start)
+	}
+	return r.appendUntil(dst, mint, maxt, limit)
+}
+
+func (r *lazyReplica) appendUntil(dst *samples.Floats, mint, maxt int64, limit int) error {
 	if err := r.load(mint, maxt); err != nil {
 		return err
 	}
 	return r.merged.AppendFloats(dst, mint, maxt, limit)
+}
+
+// blockEndAt returns the last timestamp of a block that covers t.
+func (r *lazyReplica) blockEndAt(t int64) (_ int64, ok bool) {
+	for _, c := range r.copies {
+		if columns := Columns(c); columns != nil && columns.Range().TimeRange.Overlaps(block.Inclusive(t, t)) {
+			return columns.Range().TimeRange.MaxTime(), true
+		}
+	}
+	return 0, false
 }
 
 // HasHistograms returns false if the chunks cannot be loaded. Reading the samples then returns the error.
@@ -280,20 +302,32 @@ func (r *lazyReplica) HasHistograms() bool {
 	return r.load(r.mint, r.maxt) == nil && r.merged.HasHistograms()
 }
 
+// Pace asks the source how regularly the series was scraped, which spares decoding it. A source knows neither
+// tombstones nor the other copies, so it must be the only one that can have samples in [mint, maxt].
 func (r *lazyReplica) Pace(mint, maxt int64) (_ dedup.Tail, known bool) {
-	if r.pacer == nil || mint < r.mint || maxt > r.maxt {
+	if mint < r.mint || maxt > r.maxt {
 		return dedup.Tail{}, false
 	}
-	return r.pacer.Pace(r.copies[0].Ref, mint, maxt)
-}
-
-// pacerOf returns the source that knows the pace of an HA replica, or nil. A dedup.Pace says how regularly a series was
-// scraped, which spares decoding it. A source knows neither other copies nor tombstones, so either rules it out.
-func (s *Set) pacerOf(copies []source.Copy) source.Pacer {
-	table, ok := copies[0].Table.(*source.NameTable)
-	if !ok || len(copies) > 1 || len(s.deleted(copies[0])) > 0 {
-		return nil
+	var only *source.Copy
+	for i, c := range r.copies {
+		if columns := Columns(c); columns != nil && !columns.Range().TimeRange.Overlaps(block.Inclusive(mint, maxt)) {
+			continue
+		}
+		if only != nil {
+			return dedup.Tail{}, false
+		}
+		only = &r.copies[i]
 	}
-	pacer, _ := table.Loader.(source.Pacer)
-	return pacer
+	if only == nil {
+		return dedup.Tail{}, false
+	}
+	table, ok := only.Table.(*source.NameTable)
+	if !ok || len(r.set.deleted(*only)) > 0 {
+		return dedup.Tail{}, false
+	}
+	pacer, ok := table.Loader.(source.Pacer)
+	if !ok {
+		return dedup.Tail{}, false
+	}
+	return pacer.Pace(only.Ref, mint, maxt)
 }
