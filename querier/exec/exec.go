@@ -17,6 +17,7 @@
 package exec
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -285,18 +286,24 @@ func (x *Execution) parallel(n, limit int, f func(i int) error) error {
 	}
 	var group errgroup.Group
 	group.SetLimit(max(1, limit))
-	for i := range n {
-		group.Go(func() error {
-			err := protect(func() error { return f(i) })
-			// build recovers from errTooLarge by not keeping the result, and buildOperator from errIrregular by falling back.
-			recoverable := errors.Is(err, errTooLarge) || errors.Is(err, errIrregular)
-			if err != nil && !recoverable {
-				x.cancel(err)
-			}
-			return err
-		})
+	call := func(i int) error {
+		err := protect(func() error { return f(i) })
+		// build recovers from errTooLarge by not keeping the result, and buildOperator from errIrregular by falling back.
+		recoverable := errors.Is(err, errTooLarge) || errors.Is(err, errIrregular)
+		if err != nil && !recoverable {
+			x.cancel(err)
+		}
+		return err
 	}
-	err := group.Wait()
+	var err error
+	for i := range n {
+		if i == n-1 && n <= limit { // This goroutine would only wait, and a new one must first grow its stack.
+			err = call(i)
+		} else {
+			group.Go(func() error { return call(i) })
+		}
+	}
+	err = cmp.Or(group.Wait(), err)
 	if x.ctx.Err() != nil {
 		// The group may have seen a mere cancellation before the error that caused it.
 		return context.Cause(x.ctx)

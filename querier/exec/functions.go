@@ -324,7 +324,7 @@ func (n *node) absent(in stream.Stream) (value, error) {
 	if err != nil {
 		return value{}, err
 	}
-	ls := stream.FromLabels(plan.AbsentLabels(n.Expr.(*parser.Call)))
+	ls := stream.Labels{}.With(plan.AbsentLabels(n.Expr.(*parser.Call)))
 	has := func(name string) bool { return ls.Get(name) != "" }
 	fill := func(_ int, out *stream.Series) {
 		out.Labels = ls

@@ -189,7 +189,7 @@ func (n *Node) String() string {
 	case n.Op == OpSubquery:
 		return n.Window.format("", ":"+formatDuration(n.Inputs[n.SubqueryInput()].Steps.Step))
 	case n.Op == OpAbsent:
-		return strings.TrimSuffix(AbsentLabels(n.Expr.(*parser.Call)).String(), "{}")
+		return strings.TrimSuffix(labels.New(AbsentLabels(n.Expr.(*parser.Call))...).String(), "{}")
 	case n.Op == OpVectorized, n.IsWholeFallback():
 		return n.Expr.String()
 	}

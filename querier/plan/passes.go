@@ -386,9 +386,9 @@ func Holds(op parser.ItemType, a, b float64) bool {
 	return op == parser.LTE && a <= b
 }
 
-// AbsentLabels returns the labels of the result of absent or absent_over_time. As in Prometheus, they come from a
-// selector argument, and include a label only if its first equality matcher is also its last matcher.
-func AbsentLabels(call *parser.Call) labels.Labels {
+// AbsentLabels returns the sorted labels of the result of absent or absent_over_time. As in Prometheus, they come from
+// a selector argument, and include a label only if its first equality matcher is also its last matcher.
+func AbsentLabels(call *parser.Call) []labels.Label {
 	arg := call.Args[0]
 	if matrix, ok := arg.(*parser.MatrixSelector); ok {
 		arg = matrix.VectorSelector
@@ -410,5 +410,6 @@ func AbsentLabels(call *parser.Call) labels.Labels {
 			list = append(list, labels.Label{Name: m.Name, Value: m.Value})
 		}
 	}
-	return labels.New(list...)
+	slices.SortFunc(list, func(a, b labels.Label) int { return strings.Compare(a.Name, b.Name) })
+	return list
 }
