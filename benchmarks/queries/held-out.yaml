@@ -30,10 +30,10 @@
 - name: gpu-node-has-all-devices
   kind: rule
   query: count(DCGM_FI_DEV_POWER_USAGE{node="$node"}) <= 8
-- name: vllm-token-time-p90
+- name: vllm-first-token-p90
   kind: panel
   query: >-
-    histogram_quantile(0.9, sum by (le, model_name) (rate(vllm:time_per_output_token_seconds_bucket[$__rate_interval])))
+    histogram_quantile(0.9, sum by (le, model_name) (rate(vllm:time_to_first_token_seconds_bucket[$__rate_interval])))
 - name: vllm-prompt-length
   kind: panel
   query: >-
