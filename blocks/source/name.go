@@ -34,10 +34,6 @@ type SetKey struct {
 	before, after string // The labels that sort before and after __name__, as series.LabelBytes.
 }
 
-// NewSetKey returns the key of the encoded labels before and after __name__. Only well-formed ones can be decoded, but
-// any can be compared for equality.
-func NewSetKey(before, after string) SetKey { return SetKey{before: before, after: after} }
-
 // Len returns the size of the encoded labels in bytes.
 func (k SetKey) Len() int { return len(k.before) + len(k.after) }
 

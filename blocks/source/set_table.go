@@ -64,15 +64,3 @@ func (t *SetTable[V]) Delete(key SetKey) {
 		delete(t.overflow, h)
 	}
 }
-
-// Values returns all values, in no particular order.
-func (t *SetTable[V]) Values() []V {
-	values := make([]V, 0, len(t.primary))
-	for _, v := range t.primary {
-		values = append(values, v)
-	}
-	for _, list := range t.overflow {
-		values = append(values, list...)
-	}
-	return values
-}

@@ -1,8 +1,6 @@
 package source
 
 import (
-	"maps"
-	"slices"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -16,7 +14,7 @@ func TestSetTableMatchesMapDespiteCollisions(t *testing.T) {
 		model := map[SetKey]*LabelSet{}
 		part := rapid.SampledFrom([]string{"", "a", "b"})
 		for range 50 {
-			key := NewSetKey(part.Draw(t, "before"), part.Draw(t, "after"))
+			key := SetKey{before: part.Draw(t, "before"), after: part.Draw(t, "after")}
 			require.Same(t, model[key], table.Get(key))
 			switch {
 			case rapid.Bool().Draw(t, "delete"):
@@ -27,6 +25,8 @@ func TestSetTableMatchesMapDespiteCollisions(t *testing.T) {
 				table.Add(model[key])
 			}
 		}
-		require.ElementsMatch(t, slices.Collect(maps.Values(model)), table.Values())
+		for key, want := range model {
+			require.Same(t, want, table.Get(key))
+		}
 	})
 }
