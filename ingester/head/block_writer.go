@@ -6,6 +6,7 @@ import (
 	"crypto/rand"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"iter"
 	"maps"
 	"math"
@@ -43,6 +44,9 @@ func (h *Head) writeBlocks(ctx context.Context, files []*chunkFile, times Range,
 		// No block appears until all are complete, or each attempt on a full disk would add the first ones again.
 		var dirs []string
 		for x := range in.divide(maxBytes) {
+			if n := h.Stats().Blocks; n+len(dirs) >= h.opts.MaxBlocks {
+				return fmt.Errorf("cannot write another block until some of the %d have been deleted", n)
+			}
 			id := ulid.MustNew(ulid.Now(), rand.Reader)
 			dir := filepath.Join(h.fs.root, id.String())
 			defer os.RemoveAll(dir + creationSuffix)

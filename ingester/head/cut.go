@@ -33,8 +33,10 @@ const keepChunksOpen = math.MinInt64
 // continue meanwhile. If it fails, nothing is lost, and it can be repeated. A crash may leave samples both in a block
 // and in the head, so that they end up in two blocks.
 func (h *Head) Cut(ctx context.Context, opts CutOptions) error {
-	h.cutMu.Lock()
-	defer h.cutMu.Unlock()
+	if err := h.cutMu.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	defer h.cutMu.Release(1)
 	if err := h.LoadBlocks(); err != nil { // Write no more blocks if the last block cannot be opened.
 		return err
 	}
@@ -53,9 +55,6 @@ func (h *Head) Cut(ctx context.Context, opts CutOptions) error {
 
 	maxBytes := min(cmp.Or(opts.MaxBlockBytes, maxBlockBytes), maxBlockBytes)
 	for _, times := range planBlocks(files, opts) {
-		if n := h.Stats().Blocks; n >= h.opts.MaxBlocks {
-			return fmt.Errorf("cannot write another block until some of the %d have been deleted", n)
-		}
 		if err := h.writeBlocks(ctx, files, times, maxBytes); err != nil {
 			return fmt.Errorf("write block from %d to %d: %w", times.Min, times.Max, err)
 		}

@@ -31,6 +31,7 @@ import (
 	"sync/atomic"
 
 	"github.com/oklog/ulid/v2"
+	"golang.org/x/sync/semaphore"
 )
 
 // Options configures a Head. All functions are optional.
@@ -89,7 +90,8 @@ type Head struct {
 
 	searchCache searchCache
 
-	cutMu        sync.Mutex // Serializes cuts.
+	cutMu *semaphore.Weighted // Serializes cuts. They take minutes, so the wait can be canceled.
+
 	blocksMu     sync.Mutex // Serializes changes to the list of blocks.
 	checkpointMu sync.Mutex // Serializes checkpoints, changes to the list of chunk files and the removal of series.
 	covered      *coverage  // Guarded by checkpointMu. Nil unless a cut has written a block since the last checkpoint.

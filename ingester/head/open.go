@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 
 	"github.com/oklog/ulid/v2"
+	"golang.org/x/sync/semaphore"
 )
 
 // ErrUnrecoverable means that both copies of the checkpoint are missing, or damaged in the same place. The samples in
@@ -25,6 +26,7 @@ func Open(ctx context.Context, dir string, opts Options) (*Head, error) {
 	opts.setDefaults()
 	h := &Head{
 		opts:    opts,
+		cutMu:   semaphore.NewWeighted(1),
 		fs:      fileSystem{root: dir, do: opts.Intercept},
 		index:   newSeriesIndex(opts.OnSeries),
 		views:   map[*View]struct{}{},

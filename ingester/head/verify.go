@@ -12,8 +12,10 @@ import (
 // Stats.NeedsRepair, so that the next checkpoint reports the loss. Appends, reads and checkpoints continue meanwhile.
 // It fails only if ctx is done.
 func (h *Head) Verify(ctx context.Context) error {
-	h.cutMu.Lock()
-	defer h.cutMu.Unlock()
+	if err := h.cutMu.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	defer h.cutMu.Release(1)
 	return h.verify(ctx)
 }
 
