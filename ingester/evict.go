@@ -14,10 +14,6 @@ import (
 // next series are rejected, its newest timestamp stops advancing, and no series ever becomes idle. The type progress
 // detects this, and evictInactive then measures idleness by the clock.
 
-// evictionConcurrency is the number of tenants that evict at a time. It keeps a large tenant from blocking other
-// tenants, while limiting the blocks being written when memory is short.
-const evictionConcurrency = 4
-
 func (s *scheduler) needsEviction() bool {
 	return s.memory.Full() || s.limiter.describe().NeedsEviction()
 }
@@ -117,10 +113,6 @@ func (s *scheduler) worthEvicting(cutoff int64) bool {
 func (s *scheduler) evict(ctx context.Context, cutoff int64) error {
 	end := s.memory.BeginEviction()
 	defer end()
-	if err := s.evictionTurns.Acquire(ctx, 1); err != nil {
-		return err
-	}
-	defer s.evictionTurns.Release(1)
 
 	before := s.db.NumSeries()
 	// Move all samples to blocks, and drop the series that are inactive as of cutoff.

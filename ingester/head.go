@@ -94,7 +94,7 @@ func (t *tenantDB) openHead(expected head.Inventory) (_ *tenantHead, err error) 
 	h.scheduler = &scheduler{
 		ctx: t.ctx, cfg: t.cfg, db: h.db, limiter: h.limiter, memory: t.memory, now: t.now, log: t.log,
 		failures: t.metrics.headFailures, retain: t.retainForWork, checkFiles: h.checkFiles,
-		evictionTurns: t.evictionTurns,
+		cutTurns: t.cutTurns,
 	}
 	h.scheduler.start(now.UnixMilli())
 	// Exemplars must not outlive their samples, which may have been deleted since.

@@ -193,16 +193,16 @@ func New(cfg Config, opts Options) (*Ingester, error) {
 	}
 	i.ctx, i.cancel = context.WithCancel(context.Background())
 	i.tenantEnv = &tenantEnv{
-		cfg:           &cfg,
-		now:           opts.Now,
-		retention:     opts.Retention,
-		intercept:     opts.intercept,
-		metrics:       newMetrics(opts.Registerer),
-		steady:        clock.New(cfg.Dir, opts.Now, opts.Uptime, opts.Logger),
-		watermark:     placement.NewWatermark(opts.LowerWatermark),
-		indexCache:    local.NewCache(cfg.IndexCacheBytes),
-		evictionTurns: semaphore.NewWeighted(evictionConcurrency),
-		appenders:     sync.Pool{New: func() any { return new(batchAppender) }},
+		cfg:        &cfg,
+		now:        opts.Now,
+		retention:  opts.Retention,
+		intercept:  opts.intercept,
+		metrics:    newMetrics(opts.Registerer),
+		steady:     clock.New(cfg.Dir, opts.Now, opts.Uptime, opts.Logger),
+		watermark:  placement.NewWatermark(opts.LowerWatermark),
+		indexCache: local.NewCache(cfg.IndexCacheBytes),
+		cutTurns:   newTurns(cfg.MemoryLimit),
+		appenders:  sync.Pool{New: func() any { return new(batchAppender) }},
 	}
 	i.dataDir = datadir.New(datadir.Options{
 		Path: cfg.Dir, MinFree: cfg.MinFreeDisk, FreeDisk: opts.freeDisk, Now: opts.Now,
@@ -219,6 +219,7 @@ func New(cfg Config, opts Options) (*Ingester, error) {
 		BlockDuration: cfg.BlockDuration, LocalRetention: cfg.LocalRetention, VisibleAfter: cfg.VisibleAfter,
 		SegmentSize: cfg.chunkSegmentSize(), Catalog: i.catalog, ReplicaLabels: opts.ReplicaLabels, Now: opts.Now,
 		FreeBytes: i.dataDir.FreeBytes, Slots: i.slots, Watermark: i.watermark, Pool: shipper.NewPool(opts.Registerer),
+		TakeTurn: newTurns(cfg.MemoryLimit).take,
 	}
 
 	opts.Queries.AddCache(i.indexCache.Size)
@@ -421,7 +422,7 @@ func (i *Ingester) Flush(ctx context.Context) error {
 	tenants := i.sortedTenants()
 	errs := make([]error, len(tenants))
 	var group errgroup.Group
-	group.SetLimit(shipper.Concurrency) // It bounds the cuts too.
+	group.SetLimit(maxSmallTurns + 1) // More would only wait for their turns.
 	for n, t := range tenants {
 		group.Go(func() error {
 			if err := t.flush(ctx); err != nil {

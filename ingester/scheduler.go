@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"golang.org/x/sync/semaphore"
 
 	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/ingester/memory"
@@ -40,8 +39,8 @@ type scheduler struct {
 	retain     func() (release func(), ok bool) // Keeps the head open. It fails if no work may start.
 	checkFiles func() error                     // Fails if the head's files are gone.
 
-	evictionTurns *semaphore.Weighted // Shared by all tenants.
-	progress      progress
+	cutTurns *turns // Shared by all tenants.
+	progress progress
 
 	// A cut of a large head takes minutes, during which checkpoints must go on.
 	checkpointing, cutting atomic.Bool
@@ -277,6 +276,11 @@ func (s *scheduler) cut(ctx context.Context, before, keepSince int64) error {
 	if err := s.checkFiles(); err != nil {
 		return err
 	}
+	release, err := s.cutTurns.take(ctx, s.limiter.tenantBytes())
+	if err != nil {
+		return err
+	}
+	defer release()
 	defer s.limiter.idle.invalidate() // The cached count may include series that are gone now.
 	opts := head.CutOptions{Before: before, KeepSince: keepSince, BlockWidth: s.blockWidth}
 	if s.cfg.MemoryLimit > 0 {

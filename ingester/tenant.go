@@ -9,8 +9,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"golang.org/x/sync/semaphore"
-
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/ingester/clock"
 	"github.com/varvedb/varve/ingester/datadir"
@@ -40,8 +38,8 @@ type tenantEnv struct {
 	shipping   *shipper.Options
 	indexCache *local.Cache
 
-	evictionTurns *semaphore.Weighted
-	appenders     sync.Pool // Of *batchAppender.
+	cutTurns  *turns
+	appenders sync.Pool // Of *batchAppender.
 }
 
 // tenantDB is a tenant's lifecycle: it opens and closes the tenantHead, and counts the references that keep it open.

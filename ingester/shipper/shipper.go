@@ -18,7 +18,6 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
 	"github.com/prometheus/prometheus/tsdb"
-	"golang.org/x/sync/semaphore"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
@@ -45,11 +44,12 @@ type Options struct {
 	Watermark     *placement.Watermark
 	Pool          *Pool
 	Now           func() time.Time
+	// TakeTurn waits until the process has the memory to upload a block of the given size in bytes.
+	TakeTurn func(ctx context.Context, size int64) (release func(), _ error)
 }
 
-// Pool limits and counts the uploads of all tenants.
+// Pool counts the uploads of all tenants.
 type Pool struct {
-	turns      *semaphore.Weighted
 	numUploads atomic.Int64
 
 	uploads, uploadFailures, missingBlocks, corruptBlocks prometheus.Counter
@@ -61,7 +61,6 @@ func NewPool(reg prometheus.Registerer) *Pool {
 		return promauto.With(reg).NewCounter(prometheus.CounterOpts{Name: name, Help: help})
 	}
 	return &Pool{
-		turns: semaphore.NewWeighted(Concurrency),
 		uploads: counter("varve_ingester_shipper_uploads_total",
 			"Total number of TSDB blocks uploaded to the bucket."),
 		uploadFailures: counter("varve_ingester_shipper_upload_failures_total",
@@ -246,15 +245,13 @@ func (s *Shipper) uploadAndRecord(ctx context.Context, db *head.Head, b *tsdb.Bl
 	return nil
 }
 
-// Concurrency is the number of blocks that are converted and uploaded at a time, each of a different tenant.
-const Concurrency = 4
-
 // upload converts b to Parquet and uploads it. The caller must hold uploadMu.
 func (s *Shipper) upload(ctx context.Context, b *tsdb.Block) (err error) {
-	if err := s.opts.Pool.turns.Acquire(ctx, 1); err != nil {
+	release, err := s.opts.TakeTurn(ctx, b.Size())
+	if err != nil {
 		return err
 	}
-	defer s.opts.Pool.turns.Release(1)
+	defer release()
 
 	dir := filepath.Join(s.dir.Path, datadir.UploadDir)
 	if err := os.MkdirAll(dir, 0o777); err != nil {
