@@ -60,5 +60,5 @@ func (in floatInput) writeTable(_ context.Context, w *writer) error {
 	for _, ls := range sets {
 		ls.Range(func(l labels.Label) { names[l.Name] = true })
 	}
-	return w.encodeTable(ids, names, func(row int) (labels.Labels, error) { return sets[row], nil })
+	return w.encodeTable(ids, names, func(row int) ([]labels.Label, error) { return appendLabels(nil, sets[row]), nil })
 }

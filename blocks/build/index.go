@@ -1,6 +1,7 @@
 package build
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -56,6 +57,11 @@ func openIndex(b tsdb.BlockReader) (tsdb.IndexReader, error) {
 	}
 
 	bulk := &bulkIndex{IndexReader: ix, file: file, table: labels.NewSymbolTable()}
+	count := 0 // Growing the list would take five times its size.
+	for symbols := ix.Symbols(); symbols.Next(); {
+		count++
+	}
+	bulk.symbols = make([]string, 0, count)
 	symbols := ix.Symbols()
 	for symbols.Next() {
 		bulk.symbols = append(bulk.symbols, symbols.At())
@@ -84,6 +90,21 @@ func (x *bulkIndex) Series(ref storage.SeriesRef, builder *labels.ScratchBuilder
 	builder.SetUnsafeAdd(true) // Copy the strings, since labels may outlive the mapping.
 	decoder := index.Decoder{LookupSymbol: x.symbol}
 	return decoder.Series(entry.Get(), builder, metas)
+}
+
+// appendLabels is like Series, but copies nothing: the strings are valid until Close.
+func (x *bulkIndex) appendLabels(dst []labels.Label, ref storage.SeriesRef) ([]labels.Label, error) {
+	entry := x.entry(ref)
+	for n := entry.Uvarint(); n > 0 && entry.Err() == nil; n-- {
+		name, nameErr := x.symbol(context.Background(), entry.Uvarint32())
+		value, valueErr := x.symbol(context.Background(), entry.Uvarint32())
+		entry.E = cmp.Or(entry.E, nameErr, valueErr)
+		dst = append(dst, labels.Label{Name: name, Value: value})
+	}
+	if entry.Err() != nil {
+		return nil, fmt.Errorf("read series %d: %w", ref, entry.Err())
+	}
+	return dst, nil
 }
 
 // labelSet is like Series, but does not decode the labels. It returns the symbols of those other than the metric name,

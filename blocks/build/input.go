@@ -1,6 +1,7 @@
 package build
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -23,15 +24,17 @@ import (
 type inputReader interface {
 	// eachLabelSet calls f for each label set that may have samples in [from, to).
 	eachLabelSet(ctx context.Context, from, to int64, f labelSetFunc) error
-	// labels resolves a reference from eachLabelSet. The result is valid until the next call.
-	labels(ref uint64) (labels.Labels, error)
+	// keep takes the arguments of a labelSetFunc, and returns a reference for kept. It may add the labels to s.
+	keep(s *spill, ref uint64, ls []labels.Label) uint64
+	// kept returns the labels. The slice is valid until the next call, and the strings until the reader or s is closed.
+	kept(s *spill, ref uint64) ([]labels.Label, error)
 	// metrics returns all metric names, including "" if there are unnamed series. eachLabelSet must be called first.
 	metrics(ctx context.Context) ([]string, error)
 	// prepare must be called after the output's series table is written, and before the methods below.
 	prepare(ctx context.Context, makeKey keyFunc) error
 	// selectMetric calls f for each series of a metric. The references are valid until the next call.
 	selectMetric(ctx context.Context, name string, makeKey keyFunc, f func(ref uint64, k seriesKey)) error
-	// selectedLabels is like labels for a reference from selectMetric. It is slow, and meant for messages.
+	// selectedLabels returns the labels for a reference from selectMetric. It is slow, and meant for messages.
 	selectedLabels(ref uint64) (labels.Labels, error)
 	// appendChunks appends the chunks that overlap [mint, maxt] for a reference from selectMetric.
 	appendChunks(dst []replicas.Chunk, ref uint64, mint, maxt int64) ([]replicas.Chunk, error)
@@ -39,10 +42,15 @@ type inputReader interface {
 }
 
 // keyFunc returns the key that a label set has in the block being written; see writer.key.
-type keyFunc func(labels.Labels) seriesKey
+type keyFunc func([]labels.Label) seriesKey
 
-// labelSetFunc is called with a label set that it must not retain, and returns the key of its series.
-type labelSetFunc func(ref uint64, ls labels.Labels) seriesKey
+// labelSetFunc is called with a label set whose slice and strings it must not retain, and returns its key.
+type labelSetFunc func(ref uint64, ls []labels.Label) seriesKey
+
+func appendLabels(dst []labels.Label, ls labels.Labels) []labels.Label {
+	ls.Range(func(l labels.Label) { dst = append(dst, l) })
+	return dst
+}
 
 // tsdbReader is the inputReader of a TSDB block. Its references are those of the block's index.
 type tsdbReader struct {
@@ -54,6 +62,7 @@ type tsdbReader struct {
 	hasUnnamed bool                 // Some series have no metric name.
 	keys       map[string]seriesKey // The results of the last eachLabelSet, by tsdbSeries.set.
 	builder    labels.ScratchBuilder
+	list       []labels.Label
 	metas      []chunks.Meta
 }
 
@@ -93,7 +102,7 @@ func (b *tsdbReader) selectShard(ctx context.Context, shard encoding.Shard, part
 	if *partition == nil {
 		refs := make(tsdbPartition, shard.Count)
 		var hasher encoding.Hasher
-		shardOf := func(ls labels.Labels) uint32 { return hasher.ID(ls).ShardIndex(shard.Count) }
+		shardOf := func(ls []labels.Label) uint32 { return hasher.SliceID(ls).ShardIndex(shard.Count) }
 		shards := map[string]uint32{}
 		name, value := index.AllPostingsKey()
 		err := b.eachPosting(ctx, name, value, func(s tsdbSeries) error {
@@ -116,7 +125,7 @@ func (b *tsdbReader) eachLabelSet(ctx context.Context, from, to int64, f labelSe
 	return b.eachPosting(ctx, name, value, func(s tsdbSeries) (err error) {
 		b.hasUnnamed = b.hasUnnamed || !s.named
 		if slices.ContainsFunc(b.metas, func(m chunks.Meta) bool { return m.MinTime < to && m.MaxTime >= from }) {
-			_, err = oncePerSet(b, b.keys, s, func(ls labels.Labels) seriesKey { return f(s.ref, ls) })
+			_, err = oncePerSet(b, b.keys, s, func(ls []labels.Label) seriesKey { return f(s.ref, ls) })
 		}
 		return err
 	})
@@ -141,12 +150,12 @@ func (b *tsdbReader) selectMetric(ctx context.Context, name string, makeKey keyF
 
 // oncePerSet returns what compute, which must ignore the metric name, makes of the labels of s. It keeps the result in
 // known, so that the labels of a GPU are decoded and hashed once, and not for each of its metrics.
-func oncePerSet[T any](b *tsdbReader, known map[string]T, s tsdbSeries, compute func(labels.Labels) T) (T, error) {
+func oncePerSet[T any](b *tsdbReader, known map[string]T, s tsdbSeries, compute func([]labels.Label) T) (T, error) {
 	result, ok := known[string(s.set)]
 	if ok {
 		return result, nil
 	}
-	ls, err := b.labels(s.ref)
+	ls, err := b.kept(nil, s.ref)
 	if err != nil {
 		return result, err
 	}
@@ -204,6 +213,19 @@ func (b *tsdbReader) labels(ref uint64) (labels.Labels, error) {
 	return b.builder.Labels(), nil
 }
 
+// keep implements inputReader. The index has the labels, so it needs no spill.
+func (*tsdbReader) keep(_ *spill, ref uint64, _ []labels.Label) uint64 { return ref }
+
+func (b *tsdbReader) kept(_ *spill, ref uint64) (_ []labels.Label, err error) {
+	if bulk, ok := b.indexReader.(*bulkIndex); ok {
+		b.list, err = bulk.appendLabels(b.list[:0], storage.SeriesRef(ref))
+		return b.list, err
+	}
+	ls, err := b.labels(ref)
+	b.list = appendLabels(b.list[:0], ls)
+	return b.list, err
+}
+
 func (b *tsdbReader) selectedLabels(ref uint64) (labels.Labels, error) { return b.labels(ref) }
 
 func (b *tsdbReader) metrics(ctx context.Context) (metrics []string, err error) {
@@ -242,12 +264,12 @@ func (b *tsdbReader) appendChunks(dst []replicas.Chunk, ref uint64, mint, maxt i
 type parquetReader struct {
 	Block
 	series *scan.MetricReader
-	shard  encoding.Shard // The one being written.
+	out    *Output
 
-	keys        []seriesKey         // Indexed by series table row.
-	labelSets   *encoding.LabelSets // Held only while the output's series table is written.
-	builder     labels.ScratchBuilder
-	builderUses int // builder retains every string, so it is replaced after many uses.
+	keys     []seriesKey // Indexed by series table row.
+	usedRows int         // At most this many rows have series.
+	list     []labels.Label
+	builder  labels.ScratchBuilder
 }
 
 func (p *parquetReader) close() error {
@@ -268,12 +290,11 @@ func (p *parquetReader) eachLabelSet(ctx context.Context, from, to int64, f labe
 	// exclude SingleReplicaLabels. If the shard key depends on one of those, all rows have to be read.
 	first, end := uint32(0), uint32(t.Len())
 	if !slices.ContainsFunc(p.SingleReplicaLabels, encoding.IsShardLabel) {
-		if first, end, err = t.ShardRows(ctx, p.shard); err != nil {
+		if first, end, err = t.ShardRows(ctx, p.out.shard); err != nil {
 			return err
 		}
 	}
-	sets, err := t.UncachedLabelSets(ctx, first, end)
-	if err != nil {
+	if err := p.out.checkMemory(t.Len() * inputRowBytes); err != nil {
 		return err
 	}
 
@@ -285,24 +306,39 @@ func (p *parquetReader) eachLabelSet(ctx context.Context, from, to int64, f labe
 		}
 	}
 
-	p.labelSets = sets
 	p.keys = make([]seriesKey, t.Len())
+	p.usedRows = t.Len()
+	var sets *encoding.LabelSets // Of one row group at a time.
+	var groupEnd uint32
 	for row := first; row < end; row++ {
-		if used == nil || used[row] {
-			ls, _ := p.labels(uint64(row))
-			p.keys[row] = f(uint64(row), ls)
+		if used != nil && !used[row] {
+			p.usedRows--
+			continue
 		}
+		if row >= groupEnd {
+			_, groupEnd = t.GroupRows(t.Group(row))
+			if sets, err = t.UncachedLabelSets(ctx, t.Group(row)); err != nil {
+				return err
+			}
+			if err := cmp.Or(p.out.checkMemory(0), ctx.Err()); err != nil {
+				return err
+			}
+		}
+		p.list = p.list[:0]
+		for name, value := range sets.All(row) {
+			p.list = append(p.list, labels.Label{Name: name, Value: value})
+		}
+		p.keys[row] = f(uint64(row), p.list)
 	}
+	p.list = nil // Its strings would keep the last row group in memory.
 	return ctx.Err()
 }
 
-func (p *parquetReader) labels(ref uint64) (labels.Labels, error) {
-	const maxBuilderUses = 10_000
-	if p.builderUses%maxBuilderUses == 0 {
-		p.builder = labels.NewScratchBuilder(32)
-	}
-	p.builderUses++
-	return p.labelSets.Labels(&p.builder, "", uint32(ref)), nil
+func (*parquetReader) keep(s *spill, _ uint64, ls []labels.Label) uint64 { return s.add(ls) }
+
+func (p *parquetReader) kept(s *spill, ref uint64) (_ []labels.Label, err error) {
+	p.list, err = s.get(p.list[:0], ref)
+	return p.list, err
 }
 
 func (p *parquetReader) metrics(context.Context) ([]string, error) { return p.MetricNames(), nil }
@@ -310,13 +346,15 @@ func (p *parquetReader) metrics(context.Context) ([]string, error) { return p.Me
 func (p *parquetReader) prepare(ctx context.Context, makeKey keyFunc) (err error) {
 	// Deduplication reads the samples of adjacent blocks too, so their series need keys, but no rows in the output.
 	if p.keys == nil { // The block lies outside the output's time range, so eachLabelSet skipped it.
-		err = p.eachLabelSet(ctx, p.From, p.To, func(_ uint64, ls labels.Labels) seriesKey { return makeKey(ls) })
+		err = p.eachLabelSet(ctx, p.From, p.To, func(_ uint64, ls []labels.Label) seriesKey { return makeKey(ls) })
 	}
-	p.labelSets = nil // Free the labels.
 	return err
 }
 
 func (p *parquetReader) selectMetric(ctx context.Context, name string, _ keyFunc, f func(uint64, seriesKey)) error {
+	if err := p.out.checkSelection(p.Block, name, p.usedRows); err != nil {
+		return err
+	}
 	if err := p.series.Select(ctx, name); err != nil {
 		return err
 	}

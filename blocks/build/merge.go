@@ -90,7 +90,7 @@ func (w *writer) reportTie() error {
 		return err
 	}
 	w.out.OnTie(ls, w.tie.t)
-	return nil
+	return w.out.checkMemory(0) // The input keeps the labels of the whole row group.
 }
 
 // isMixed reports whether a series was received both with and without a replica label in the block's time range.

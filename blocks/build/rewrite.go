@@ -195,6 +195,11 @@ type inputRange struct {
 func (w *rewriter) writeMetric(ctx context.Context, metric string) error {
 	var ranges []inputRange
 	for i, b := range w.in.Blocks {
+		// A rewrite has no TSDBBlocks, so w.inputs holds exactly one parquetReader for each of w.in.Blocks.
+		input := w.inputs[i].(*parquetReader)
+		if err := w.out.checkSelection(b, metric, input.usedRows); err != nil {
+			return err
+		}
 		matchers := block.MetricSelector(metric)
 		full := scan.FullRanges([]*block.Manifest{b.Manifest})
 		// Read the fragments without a memory budget, and prefetch.
@@ -208,8 +213,7 @@ func (w *rewriter) writeMetric(ctx context.Context, metric string) error {
 			for k := range frag.Series {
 				s := &frag.Series[k]
 				// The series has another ID in the new block if that drops a replica label.
-				// A rewrite has no TSDBBlocks, so w.inputs holds exactly one parquetReader for each of w.in.Blocks.
-				s.ID = w.inputs[i].(*parquetReader).keys[s.Row].id
+				s.ID = input.keys[s.Row].id
 				if _, inShard := w.tableRows[s.ID]; inShard {
 					ranges = append(ranges, inputRange{Ref: s, input: i, fragment: frag, cursor: cursor})
 				}

@@ -74,11 +74,36 @@ type Output struct {
 	// OnTie, if set, is called once for each series whose inputs are tied on a sample, with the time of one such sample
 	// in Unix ms. The block keeps only one of the values; see replicas.TieObserver.
 	OnTie func(series labels.Labels, t int64)
+	// CheckMemory, if set, is called as the writer's memory grows, with the bytes that its next step may need. An error
+	// ends the write.
+	CheckMemory func(bytes int64) error
 
 	names      map[string]string // If not nil, it remembers base names, so that a rewritten file keeps its own.
 	uploadID   string            // See block.NewUploadID.
 	shard      encoding.Shard    // The shard being written.
 	otherParts []*block.Manifest // The manifests ("parts") of the shards written so far; see Plan.
+}
+
+// The most memory that one step takes for each label set.
+const (
+	inputRowBytes    = 48  // Reading the series table of an input.
+	outputRowBytes   = 100 // Numbering the rows of the output, or growing a list in the index of one of its labels.
+	selectedRowBytes = 200 // Listing the series of a metric.
+)
+
+func (o *Output) checkMemory(bytes int) error {
+	if o.CheckMemory == nil {
+		return nil
+	}
+	return o.CheckMemory(int64(bytes))
+}
+
+// checkSelection precedes listing the series of a metric in b, of which there are at most the given number.
+func (o *Output) checkSelection(b Block, metric string, rows int) error {
+	if !slices.ContainsFunc(b.Data, func(f block.File) bool { return f.Metrics.Has(metric) }) {
+		return nil
+	}
+	return o.checkMemory(rows * selectedRowBytes)
 }
 
 // Block is an existing Parquet block used as input. Each of its files is released from Reader once it is no longer
@@ -104,8 +129,8 @@ func Write(ctx context.Context, out Output, in Input) (*block.Manifest, error) {
 	return PlanRaw(in).Write(ctx, out)
 }
 
-// PlanRaw plans a raw block. Writing a shard holds its label sets in memory, with the index of one metric and a few
-// megabytes of samples.
+// PlanRaw plans a raw block. Writing a shard holds a few numbers for each label set and distinct label in memory, but
+// not their text, with the index of one metric and a few megabytes of samples.
 func PlanRaw(in Input) *Plan {
 	m := &block.Manifest{Version: block.Version, From: in.From, To: in.To, Sources: slices.Clone(in.Sources)}
 	// Inputs outside the time range only supply the margin for deduplication, so the block inherits nothing from them.
@@ -410,7 +435,8 @@ func (w *writer) open(ctx context.Context, partitions []tsdbPartition) error {
 	}
 	for _, b := range w.in.Blocks {
 		series := b.Reader.Metrics(b.Tenant, b.Manifest, max(mint, b.From), min(maxt, b.MaxTime()))
-		w.inputs = append(w.inputs, &parquetReader{Block: b, series: series, shard: w.out.shard})
+		r := &parquetReader{Block: b, series: series, out: &w.out, builder: labels.NewScratchBuilder(0)}
+		w.inputs = append(w.inputs, r)
 	}
 	return ctx.Err()
 }
@@ -436,12 +462,16 @@ type seriesKey struct {
 }
 
 // key returns the key of a label set, and adds its HA replica to w.haReplicas if that is new.
-func (w *writer) key(ls labels.Labels) seriesKey {
+func (w *writer) key(ls []labels.Label) seriesKey {
 	haReplica := ""
 	if len(w.hasher.Without) > 0 {
 		w.replicaValues = w.replicaValues[:0]
 		for _, name := range w.hasher.Without {
-			w.replicaValues = append(w.replicaValues, ls.Get(name))
+			value := ""
+			if i := slices.IndexFunc(ls, func(l labels.Label) bool { return l.Name == name }); i >= 0 {
+				value = ls[i].Value
+			}
+			w.replicaValues = append(w.replicaValues, value)
 		}
 		haReplica = strings.Join(w.replicaValues, "\xff")
 	}
@@ -452,24 +482,24 @@ func (w *writer) key(ls labels.Labels) seriesKey {
 		w.haReplicaIndex[haReplica] = idx
 		w.haReplicas = append(w.haReplicas, haReplica)
 	}
-	return seriesKey{id: w.hasher.ID(ls), haReplica: idx}
+	return seriesKey{id: w.hasher.SliceID(ls), haReplica: idx}
 }
 
 // labelSetRef says where a label set was first seen, so that its labels can be read again instead of being held.
 type labelSetRef struct {
-	ref       uint64
+	ref       uint64 // From inputReader.keep.
 	input     int32
 	haReplica int32
 }
 
 // labelSets collects the inputs' label sets and label names, and reports whether any series has several HA replicas.
 func (w *writer) labelSets(
-	ctx context.Context,
+	ctx context.Context, s *spill,
 ) (seen map[encoding.ID]labelSetRef, names map[string]bool, hasHAReplicas bool, err error) {
 	seen = map[encoding.ID]labelSetRef{}
 	names = map[string]bool{}
 	for i, r := range w.inputs {
-		err := r.eachLabelSet(ctx, w.in.From, w.in.To, func(ref uint64, ls labels.Labels) seriesKey {
+		err := r.eachLabelSet(ctx, w.in.From, w.in.To, func(ref uint64, ls []labels.Label) seriesKey {
 			k := w.key(ls)
 			if !w.out.shard.Contains(k.id) {
 				return k
@@ -477,14 +507,18 @@ func (w *writer) labelSets(
 			prev, ok := seen[k.id]
 			switch {
 			case !ok:
-				seen[k.id] = labelSetRef{ref: ref, input: int32(i), haReplica: k.haReplica}
+				seen[k.id] = labelSetRef{ref: r.keep(s, ref, ls), input: int32(i), haReplica: k.haReplica}
 			case prev.haReplica != k.haReplica:
 				hasHAReplicas = true
 			default:
 				return k // Another occurrence of the same labels.
 			}
 			// Collect the label names of every HA replica, because one of them may lack the replica label.
-			ls.Range(func(l labels.Label) { names[l.Name] = true })
+			for _, l := range ls {
+				if !names[l.Name] {
+					names[strings.Clone(l.Name)] = true
+				}
+			}
 			return k
 		})
 		if err != nil {
@@ -499,13 +533,19 @@ func (w *writer) labelSets(
 //   - Input.ReplicaLabels are removed, so {gpu="0",replica="a"} and {gpu="0",replica="b"} share a row.
 //   - Input.KeepReplicaLabels are stored. They are left out of the IDs, unless a series has several HA replicas. That
 //     shows only once all label sets have been read, which must then be read again to compute the full IDs.
-func (w *writer) writeTable(ctx context.Context) error {
+func (w *writer) writeTable(ctx context.Context) (err error) {
+	s, err := newSpill(w.out.Dir)
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, s.close()) }()
+
 	// If the HA replicas of any shard are kept, the IDs of all shards must include the replica labels. This handles the
 	// later shards. Plan.DropOutdated has the earlier ones written again.
 	if haReplicaLabels(w.out.otherParts, w.in.KeepReplicaLabels) != nil {
 		w.hasher.Without = nil
 	}
-	seen, names, hasHAReplicas, err := w.labelSets(ctx)
+	seen, names, hasHAReplicas, err := w.labelSets(ctx, s)
 	if err != nil {
 		return err
 	}
@@ -517,7 +557,7 @@ func (w *writer) writeTable(ctx context.Context) error {
 	}
 	if hasHAReplicas && len(w.in.KeepReplicaLabels) > 0 {
 		w.hasher.Without = nil
-		if seen, names, _, err = w.labelSets(ctx); err != nil {
+		if seen, names, _, err = w.labelSets(ctx, s); err != nil {
 			return err
 		}
 	}
@@ -546,13 +586,23 @@ func (w *writer) writeTable(ctx context.Context) error {
 		}
 	}
 
-	ids := slices.SortedFunc(maps.Keys(seen), encoding.ID.Compare)
+	if err := w.out.checkMemory(len(seen) * outputRowBytes); err != nil {
+		return err
+	}
+	ids := slices.AppendSeq(make([]encoding.ID, 0, len(seen)), maps.Keys(seen))
+	slices.SortFunc(ids, encoding.ID.Compare)
 	for row, id := range ids {
 		w.tableRows[id] = uint32(row)
 	}
-	return w.encodeTable(ids, names, func(row int) (labels.Labels, error) {
+	return w.encodeTable(ids, names, func(row int) ([]labels.Label, error) {
+		const rowsPerCheck = 256 // The index of each label grows with its distinct values.
+		if row%rowsPerCheck == 0 {
+			if err := cmp.Or(w.out.checkMemory(row*outputRowBytes), ctx.Err()); err != nil {
+				return nil, err
+			}
+		}
 		loc := seen[ids[row]]
-		return w.inputs[loc.input].labels(loc.ref)
+		return w.inputs[loc.input].kept(s, loc.ref)
 	})
 }
 
@@ -570,7 +620,7 @@ func isUnlabeled(haReplica string) bool { return strings.Count(haReplica, "\xff"
 
 // changesReplica reports whether Input.Next has one of the label sets under another HA replica.
 func (w *writer) changesReplica(ctx context.Context, seen map[encoding.ID]labelSetRef) (found bool, _ error) {
-	compare := func(_ uint64, ls labels.Labels) seriesKey {
+	compare := func(_ uint64, ls []labels.Label) seriesKey {
 		k := w.key(ls)
 		own, ok := seen[k.id]
 		hadReplicaLabel := ok && !isUnlabeled(w.haReplicas[own.haReplica])
@@ -584,7 +634,7 @@ func (w *writer) changesReplica(ctx context.Context, seen map[encoding.ID]labelS
 			// Include deleted and expired series, because finding their rows would require reading the data files.
 			b.Manifest = b.WithoutTombstones()
 			b.Expired = nil
-			r := &parquetReader{Block: b, shard: w.out.shard}
+			r := &parquetReader{Block: b, out: &w.out}
 			if err := r.eachLabelSet(ctx, b.From, b.To, compare); err != nil {
 				return false, err
 			}
@@ -595,7 +645,7 @@ func (w *writer) changesReplica(ctx context.Context, seen map[encoding.ID]labelS
 }
 
 // encodeTable writes a series table with the given sorted IDs and the named labels, except __name__.
-func (w *writer) encodeTable(ids []encoding.ID, names map[string]bool, row func(int) (labels.Labels, error)) error {
+func (w *writer) encodeTable(ids []encoding.ID, names map[string]bool, row func(int) ([]labels.Label, error)) error {
 	delete(names, model.MetricNameLabel)
 	w.manifest.Labels = slices.Sorted(maps.Keys(names))
 	w.manifest.LabelSets = len(ids)

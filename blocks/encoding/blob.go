@@ -136,16 +136,34 @@ func (b blob) readInto(r io.ReaderAt, dst []byte, buf *[]byte) ([]byte, error) {
 	return decompress(dst, raw)
 }
 
-// countStrings verifies a blob of addStrings without holding it in memory, and returns the number of its strings.
-func (b blob) countStrings(r io.ReaderAt, decoder *zstd.Decoder) (n int, _ error) {
+// contentSize returns the size of the blob's contents. The result is unverified.
+func (b blob) contentSize(r io.ReaderAt) (int64, error) {
+	if b.size == 0 {
+		return int64(len(b.inline)), nil
+	}
+	raw := make([]byte, min(b.size, zstd.HeaderMaxSize))
+	if n, err := r.ReadAt(raw, b.offset); n < len(raw) {
+		return 0, fmt.Errorf("read %d bytes at offset %d: %w", len(raw), b.offset, err)
+	}
+	var header zstd.Header
+	err := header.Decode(raw)
+	return int64(header.FrameContentSize), err
+}
+
+// eachString calls f for the strings of a blob of addStrings, without holding them all in memory, and returns their
+// number. It verifies the blob only at the end. f must not retain its argument.
+func (b blob) eachString(r io.ReaderAt, decoder *zstd.Decoder, f func([]byte)) (n int, _ error) {
 	var content io.Reader = bytes.NewReader(b.inline)
 	crc := crc32.NewIEEE()
 	if b.size > 0 {
-		if err := decoder.Reset(io.TeeReader(io.NewSectionReader(r, b.offset, b.size), crc)); err != nil {
+		const maxRead = 1 << 20 // Each read may be a request.
+		raw := io.TeeReader(io.NewSectionReader(r, b.offset, b.size), crc)
+		if err := decoder.Reset(bufio.NewReaderSize(raw, int(min(b.size, maxRead)))); err != nil {
 			return 0, err
 		}
 		content = decoder
 	}
+	var value bytes.Buffer // It grows with what is read, so a corrupt size does no harm.
 	for in := bufio.NewReader(content); ; n++ {
 		size, err := binary.ReadUvarint(in)
 		if errors.Is(err, io.EOF) {
@@ -154,9 +172,11 @@ func (b blob) countStrings(r io.ReaderAt, decoder *zstd.Decoder) (n int, _ error
 		if err != nil {
 			return 0, err
 		}
-		if _, err := in.Discard(int(size)); err != nil {
+		value.Reset()
+		if _, err := io.CopyN(&value, in, int64(size)); err != nil {
 			return 0, err
 		}
+		f(value.Bytes())
 	}
 }
 

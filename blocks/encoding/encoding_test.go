@@ -112,7 +112,7 @@ func TestSeriesTableRoundTrip(t *testing.T) {
 	}
 	var file bytes.Buffer
 	names := []string{"pod", "node", "k8s.gpu/type"}
-	rowLabels := func(row int) (labels.Labels, error) { return labelSets[row], nil }
+	rowLabels := func(row int) ([]labels.Label, error) { return labelList(labelSets[row]), nil }
 	if err := WriteTable(&file, ids, names, rowLabels); err != nil {
 		t.Fatal(err)
 	}
@@ -146,7 +146,7 @@ func TestSeriesTableRoundTrip(t *testing.T) {
 func TestTableWithoutLabels(t *testing.T) {
 	var file bytes.Buffer
 	ids := []ID{{1, 2}}
-	noLabels := func(int) (labels.Labels, error) { return labels.EmptyLabels(), nil }
+	noLabels := func(int) ([]labels.Label, error) { return nil, nil }
 	if err := WriteTable(&file, ids, nil, noLabels); err != nil {
 		t.Fatal(err)
 	}

@@ -107,16 +107,38 @@ func (t *SeriesTable) ReadLabel(r io.ReaderAt, name string) (c *LabelColumn, err
 	return c, nil
 }
 
+// ValuesSize returns about the total length of the values of a label, which the table must have.
+func (t *SeriesTable) ValuesSize(r io.ReaderAt, name string) (int64, error) {
+	size, err := t.index[name].values.contentSize(r)
+	return size, wrapReadError("values of label "+name, nil, err)
+}
+
+// StreamLabel is like ReadLabel for a label that the table has, but passes its Values to f instead of holding them.
+func (t *SeriesTable) StreamLabel(r io.ReaderAt, name string, f func(value string)) (*LabelColumn, error) {
+	decoder := newStreamDecoder()
+	defer decoder.Close()
+	return t.streamLabel(r, name, decoder, func(value []byte) { f(string(value)) })
+}
+
+func newStreamDecoder() *zstd.Decoder {
+	decoder, _ := zstd.NewReader(nil, zstd.WithDecoderConcurrency(1)) // The option is valid.
+	return decoder
+}
+
+func (t *SeriesTable) streamLabel(r io.ReaderAt, name string, d *zstd.Decoder, f func([]byte)) (*LabelColumn, error) {
+	numValues, err := t.index[name].values.eachString(r, d, f)
+	if err != nil {
+		return nil, wrapReadError("values of label "+name, nil, err)
+	}
+	return t.readRuns(r, name, numValues)
+}
+
 // verifyLabels checks the index of each label, without holding its values in memory.
 func (t *SeriesTable) verifyLabels(r io.ReaderAt) error {
-	decoder, _ := zstd.NewReader(nil, zstd.WithDecoderConcurrency(1)) // The option is valid.
+	decoder := newStreamDecoder()
 	defer decoder.Close()
 	for _, name := range t.names {
-		numValues, err := t.index[name].values.countStrings(r, decoder)
-		if err != nil {
-			return wrapReadError("values of label "+name, nil, err)
-		}
-		if _, err := t.readRuns(r, name, numValues); err != nil {
+		if _, err := t.streamLabel(r, name, decoder, func([]byte) {}); err != nil {
 			return err
 		}
 	}

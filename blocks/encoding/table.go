@@ -26,6 +26,7 @@ type SeriesTable struct {
 	lastIDs     []ID     // Of each row group.
 	names       []string // Sorted label names.
 	index       map[string]labelBlobs
+	textBytes   int64
 }
 
 // OpenTable reads the metadata of the series table in r. It does not retain r.
@@ -50,6 +51,9 @@ func OpenTable(r io.ReaderAt, size int64) (t *SeriesTable, err error) {
 		t.groupStarts = append(t.groupStarts, uint32(t.Len())+uint32(group.rows))
 		t.lastIDs = append(t.lastIDs, ID{Locality: in.Be64(), Hash: in.Be64()})
 	}
+	for _, group := range file.Metadata().RowGroups {
+		t.textBytes += group.Columns[valueColumn].MetaData.TotalUncompressedSize
+	}
 	for in.more() {
 		name := string(in.UvarintBytes())
 		t.names = append(t.names, name)
@@ -60,6 +64,9 @@ func OpenTable(r io.ReaderAt, size int64) (t *SeriesTable, err error) {
 
 // Len returns the number of rows.
 func (t *SeriesTable) Len() int { return int(t.groupStarts[len(t.groupStarts)-1]) }
+
+// TextBytes returns an upper bound of the total length of the distinct values of all labels.
+func (t *SeriesTable) TextBytes() int64 { return t.textBytes }
 
 // LastIDs returns the last ID of each row group. The caller must not modify the result.
 func (t *SeriesTable) LastIDs() []ID { return t.lastIDs }

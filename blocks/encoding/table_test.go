@@ -16,6 +16,11 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
+func labelList(ls labels.Labels) (list []labels.Label) {
+	ls.Range(func(l labels.Label) { list = append(list, l) })
+	return list
+}
+
 // The table has three row groups, dictionary indexes of one, two and three bytes, and rows without labels.
 func TestTableOfIrregularLabels(t *testing.T) {
 	rng := rand.New(rand.NewPCG(1, 2))
@@ -53,8 +58,8 @@ func TestTableOfIrregularLabels(t *testing.T) {
 		return b.Labels()
 	}
 	var file bytes.Buffer
-	require.NoError(t, WriteTable(&file, ids, slices.Collect(maps.Keys(names)), func(row int) (labels.Labels, error) {
-		return toLabels(want[row], "ignored"), nil
+	require.NoError(t, WriteTable(&file, ids, slices.Collect(maps.Keys(names)), func(row int) ([]labels.Label, error) {
+		return labelList(toLabels(want[row], "ignored")), nil
 	}))
 	r := bytes.NewReader(file.Bytes())
 
@@ -91,9 +96,9 @@ func TestTableOfIrregularLabels(t *testing.T) {
 // The metadata has a checksum in the manifest. A flipped bit anywhere else must cause an error or change nothing.
 func TestCorruptTable(t *testing.T) {
 	var file bytes.Buffer
-	require.NoError(t, WriteTable(&file, []ID{{1, 1}, {1, 2}}, []string{"a", "b"}, func(row int) (labels.Labels, error) {
+	require.NoError(t, WriteTable(&file, []ID{{1, 1}, {1, 2}}, []string{"a", "b"}, func(i int) ([]labels.Label, error) {
 		// The values of b are too long to be inlined in the metadata, so bits of its index get flipped too.
-		return labels.FromStrings("a", "x", "b", strings.Repeat(fmt.Sprint(row), maxInlineBytes)), nil
+		return labelList(labels.FromStrings("a", "x", "b", strings.Repeat(fmt.Sprint(i), maxInlineBytes))), nil
 	}))
 	read := func(data []byte) (string, error) {
 		r := bytes.NewReader(data)

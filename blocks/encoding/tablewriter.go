@@ -53,8 +53,9 @@ const (
 )
 
 // WriteTable writes a block's series table, with one row per ID. ids must be sorted. Only the labels in names, which
-// must not include __name__, are stored.
-func WriteTable(out io.Writer, ids []ID, names []string, rowLabels func(row int) (labels.Labels, error)) error {
+// must not include __name__, are stored. rowLabels may reuse its slice, but the strings must stay valid until the call
+// returns. WriteTable refers to them instead of copying them, so they need not be in the heap.
+func WriteTable(out io.Writer, ids []ID, names []string, rowLabels func(row int) ([]labels.Label, error)) error {
 	w := tableWriter{out: countingWriter{w: out}, index: make(map[string]*labelIndexWriter, len(names))}
 	for _, name := range names {
 		w.index[name] = &labelIndexWriter{indexes: map[string]int64{}}
@@ -97,14 +98,14 @@ type tableWriter struct {
 	repetitions, definitions []byte
 }
 
-func (w *tableWriter) add(id ID, ls labels.Labels) {
+func (w *tableWriter) add(id ID, ls []labels.Label) {
 	bytes := id.Bytes()
 	row := int(w.meta.NumRows) + w.rows
 	w.rows++
 	w.ids.raw = append(w.ids.raw, bytes[:]...)
 
 	repetition := byte(0) // Level 0 starts a row; see tableChunk.levels.
-	ls.Range(func(l labels.Label) {
+	for _, l := range ls {
 		if index := w.index[l.Name]; index != nil && l.Value != "" {
 			index.add(row, l.Value)
 			w.names.add(l.Name)
@@ -113,7 +114,7 @@ func (w *tableWriter) add(id ID, ls labels.Labels) {
 			w.definitions = append(w.definitions, 1)
 			repetition = 1
 		}
-	})
+	}
 	if repetition == 0 { // The row has no labels.
 		w.repetitions = append(w.repetitions, 0)
 		w.definitions = append(w.definitions, 0)
@@ -165,7 +166,9 @@ func (w *tableWriter) endGroup() error {
 	}
 	w.meta.RowGroups = append(w.meta.RowGroups, group)
 	w.meta.NumRows += group.NumRows
-	values := dictionaryColumn{entries: w.values.entries[:0]} // Growing it again would take five times its size.
+	// Growing the dictionary again would take five times its size.
+	clear(w.values.lookup)
+	values := dictionaryColumn{lookup: w.values.lookup, entries: w.values.entries[:0], indexes: w.values.indexes[:0]}
 	*w = tableWriter{out: w.out, index: w.index, meta: w.meta, values: values}
 	return w.out.err
 }

@@ -272,19 +272,19 @@ func (s *selection) HasLabel(name string) bool {
 
 // hasLabelIn reports whether a series of frag has a label. An error fails the scan.
 func (s *selection) hasLabelIn(frag *Fragment, name string) bool {
-	column, err := frag.Table.Column(s.ctx, name)
+	if !frag.Table.Has(name) {
+		return false
+	}
+	with, err := frag.Table.rowsWith(s.ctx, name)
 	if err != nil {
 		s.fail(err)
 		return true
-	}
-	if column == nil {
-		return false
 	}
 
 	// A series table is shared by all metrics, so look at the fragment's rows.
 	found := false
 	err = frag.each(s.ctx, func(ref source.Ref) bool {
-		found = column.Value(ref.Row) != ""
+		found = with.has(ref.Row)
 		return !found
 	})
 	s.fail(err)

@@ -115,12 +115,8 @@ func (l *labelLookup) inPart(m *block.Manifest, matchers []*labels.Matcher) bool
 }
 
 func (l *labelLookup) addValues(ctx context.Context, t *SeriesTable, matchers []*labels.Matcher, name string) error {
-	values, err := t.values(ctx, name)
-	if err != nil {
+	if ok, err := t.mayHave(ctx, name, l.isMissing); err != nil || !ok {
 		return err
-	}
-	if !slices.ContainsFunc(values, l.isMissing) {
-		return nil
 	}
 
 	column, err := t.Column(ctx, name)
@@ -132,7 +128,10 @@ func (l *labelLookup) addValues(ctx context.Context, t *SeriesTable, matchers []
 		return err
 	}
 	if l.inPart(t.manifest, matchers) || mayLackData(t.manifest, matchers) {
-		candidates := t.narrow(rows, column, l.isMissing)
+		candidates, err := t.narrow(ctx, rows, name, l.isMissing)
+		if err != nil {
+			return err
+		}
 		if rows, err = t.withData(ctx, candidates, matchers, l.mint, l.maxt); err != nil {
 			return err
 		}

@@ -126,6 +126,7 @@ func (r *Reader) rowKeys(
 		renamed = append(renamed, pair[:]...)
 	}
 
+	const absent = 0 // The hash of a label that a row lacks.
 	keys := make([]rowKey, t.Len())
 	for _, label := range t.Names() {
 		position := slices.Index(renamed, label)
@@ -134,23 +135,25 @@ func (r *Reader) rowKeys(
 		if position < 0 && isIgnored {
 			continue
 		}
-		column, err := t.Column(ctx, label)
-		if err != nil {
-			return nil, err
-		}
+		spelled := label
 		var ownBit, otherBit uint32
 		if position >= 0 {
 			ownBit = 1 << position
 			otherBit = 1 << (position ^ 1)
-			label = req.Renames[position/2][1] // Both spellings must hash alike.
+			spelled = req.Renames[position/2][1] // Both spellings must hash alike.
 		}
-		hashes := make([]uint64, len(column.Values))
-		for i, value := range column.Values {
-			hashes[i] = xxhash.Sum64String(label + "\xff" + value)
+		column, hashes, err := mapValues(ctx, t, label, func(value string) uint64 {
+			if value == "" {
+				return absent
+			}
+			return max(xxhash.Sum64String(spelled+"\xff"+value), absent+1)
+		})
+		if err != nil {
+			return nil, err
 		}
 		for row := range keys {
 			i := column.Index(uint32(row))
-			if column.Values[i] == "" {
+			if hashes[i] == absent {
 				continue
 			}
 			if keys[row].spelling&otherBit == 0 { // A label that is there under both names counts once.

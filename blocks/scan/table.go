@@ -75,26 +75,6 @@ func cachedPart[T interface{ MemorySize() int64 }](
 	})
 }
 
-// values returns the distinct values of a label, including "" if a row lacks it.
-func (t *SeriesTable) values(ctx context.Context, label string) (encoding.LabelValues, error) {
-	if !t.Has(label) {
-		return encoding.LabelValues{""}, nil
-	}
-	return cachedPart(ctx, t, cacheKey{kind: "values", name: label}, func(r io.ReaderAt) (encoding.LabelValues, error) {
-		return t.ReadValues(r, label)
-	})
-}
-
-// Column returns a label's column, or nil if no series has the label.
-func (t *SeriesTable) Column(ctx context.Context, label string) (*encoding.LabelColumn, error) {
-	if !t.Has(label) {
-		return nil, nil
-	}
-	return cachedPart(ctx, t, cacheKey{kind: "column", name: label}, func(r io.ReaderAt) (*encoding.LabelColumn, error) {
-		return t.ReadLabel(r, label)
-	})
-}
-
 // labelSets returns all labels of a row group.
 func (t *SeriesTable) labelSets(ctx context.Context, group int) (*encoding.LabelSets, error) {
 	return cachedPart(ctx, t, cacheKey{kind: "labels", index: group}, func(r io.ReaderAt) (*encoding.LabelSets, error) {
@@ -102,11 +82,10 @@ func (t *SeriesTable) labelSets(ctx context.Context, group int) (*encoding.Label
 	})
 }
 
-// UncachedLabelSets returns all labels of at least the rows [from, to).
-func (t *SeriesTable) UncachedLabelSets(ctx context.Context, from, to uint32) (*encoding.LabelSets, error) {
+// UncachedLabelSets returns all labels of a row group, after fetching the whole table.
+func (t *SeriesTable) UncachedLabelSets(ctx context.Context, group int) (*encoding.LabelSets, error) {
 	return readPart(ctx, t, true, func(r io.ReaderAt) (*encoding.LabelSets, error) {
-		// If to is the row count, Group returns the number of groups, len(t.LastIDs()), which the end must not exceed.
-		return t.ReadLabelSets(r, t.Group(from), min(t.Group(to)+1, len(t.LastIDs())))
+		return t.ReadLabelSets(r, group, group+1)
 	})
 }
 
@@ -259,18 +238,14 @@ func (r *Reader) openMatching(
 	return t, rows, nil
 }
 
-// mayMatch reports whether each of the matchers, apart from those on __name__, matches some row. It reads only values.
+// mayMatch reports whether each of the matchers, apart from those on __name__, may match a row. It reads only values.
 func (t *SeriesTable) mayMatch(ctx context.Context, matchers []*labels.Matcher) (bool, error) {
 	for _, m := range matchers {
 		if m.Name == model.MetricNameLabel {
 			continue
 		}
-		values, err := t.values(ctx, m.Name)
-		if err != nil {
+		if ok, err := t.mayHave(ctx, m.Name, m.Matches); err != nil || !ok {
 			return false, err
-		}
-		if !slices.ContainsFunc(values, m.Matches) {
-			return false, nil
 		}
 	}
 	return true, nil
@@ -283,27 +258,24 @@ func (t *SeriesTable) matchRows(ctx context.Context, matchers []*labels.Matcher)
 		if m.Name == model.MetricNameLabel {
 			continue
 		}
-		column, err := t.Column(ctx, m.Name)
-		if err != nil {
+		if rows, err = t.narrow(ctx, rows, m.Name, m.Matches); err != nil {
 			return nil, err
-		}
-		if column != nil {
-			rows = t.narrow(rows, column, m.Matches)
-		} else if !m.Matches("") {
-			return make(rowMask, t.Len()), nil
 		}
 	}
 	return rows, nil
 }
 
-// narrow removes the rows whose value keep rejects from a mask, in place unless it is nil.
-func (t *SeriesTable) narrow(rows rowMask, column *encoding.LabelColumn, keep func(string) bool) rowMask {
-	kept := make([]bool, len(column.Values))
-	for i, value := range column.Values {
-		kept[i] = keep(value)
+// narrow removes the rows whose value of a label keep rejects from a mask, in place unless it is nil.
+func (t *SeriesTable) narrow(ctx context.Context, rows rowMask, label string, keep func(string) bool) (rowMask, error) {
+	if !t.Has(label) {
+		if keep("") {
+			return rows, nil
+		}
+		return make(rowMask, t.Len()), nil
 	}
-	if !slices.Contains(kept, false) {
-		return rows
+	column, kept, err := mapValues(ctx, t, label, keep)
+	if err != nil || !slices.Contains(kept, false) {
+		return rows, err
 	}
 	if rows == nil {
 		rows = slices.Repeat(rowMask{true}, t.Len())
@@ -313,7 +285,7 @@ func (t *SeriesTable) narrow(rows rowMask, column *encoding.LabelColumn, keep fu
 			clear(rows[run.From:run.To])
 		}
 	}
-	return rows
+	return rows, nil
 }
 
 // rowMask selects rows of a series table. A nil mask selects all of them.
@@ -356,12 +328,21 @@ func (t *SeriesTable) HasIn(ctx context.Context, label string, rows []bool) (boo
 	if rows == nil || !t.Has(label) {
 		return t.Has(label), nil
 	}
-	column, err := t.Column(ctx, label)
+	column, isSet, err := mapValues(ctx, t, label, isNotEmpty)
 	if err != nil {
 		return false, err
 	}
-	for range valuesIn(column, rows) {
-		return true, nil
+	for run := range column.Runs() {
+		if isSet[run.Index] && rowMask(rows).hasAny(run.From, run.To) {
+			return true, nil
+		}
 	}
 	return false, nil
 }
+
+// rowsWith returns the rows that have a label. The caller must not modify the result.
+func (t *SeriesTable) rowsWith(ctx context.Context, label string) (rowMask, error) {
+	return t.cachedMask(ctx, "with label "+label, func() (rowMask, error) { return t.narrow(ctx, nil, label, isNotEmpty) })
+}
+
+func isNotEmpty(value string) bool { return value != "" }

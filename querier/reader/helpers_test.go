@@ -77,7 +77,10 @@ func buildBlocks(b testing.TB, gpus, n int) (objects memObjects, blocks []*block
 
 		var table, file bytes.Buffer
 		names := []string{"cluster", "node", "UUID", "namespace", "pod"}
-		labelsAt := func(row int) (labels.Labels, error) { return active[row].labels, nil }
+		labelsAt := func(row int) (list []labels.Label, _ error) {
+			active[row].labels.Range(func(l labels.Label) { list = append(list, l) })
+			return list, nil
+		}
 		check(b, encoding.WriteTable(&table, ids, names, labelsAt))
 		w := encoding.NewWriter(&file, encoding.Kind{})
 		for _, metric := range []string{"energy", "util"} {
