@@ -33,6 +33,8 @@ type Config struct {
 	MinShards int
 	// MinFreeDisk is the number of bytes to leave free on the file system of Dir.
 	MinFreeDisk int64
+	// MemoryLimit is that of the process in bytes, or 0 for none. A job that would exceed it fails.
+	MemoryLimit int64
 }
 
 // DefaultConfig returns the defaults for the given ingester block duration. The caller must set Dir.

@@ -167,7 +167,8 @@ func (w *workspace) write(
 			uploaded = append(uploaded, f)
 			return w.upload(ctx, f)
 		}
-		part, err = plan.WriteShard(ctx, build.Output{Dir: w.dir, OnFile: upload, OnTie: w.newTieReporter()}, i, parts)
+		out := build.Output{Dir: w.dir, OnFile: upload, OnTie: w.newTieReporter(), CheckMemory: w.c.newMemoryCheck()}
+		part, err = plan.WriteShard(ctx, out, i, parts)
 		return err
 	})
 	if err != nil {

@@ -227,6 +227,7 @@ func (f *serveCmd) compactorConfig() compactor.Config {
 	// Superseded blocks must be kept until even the longest query on the oldest usable block list has finished.
 	c.DeletionDelay = max(f.Compactor.DeletionDelay, f.bucketStoreConfig().MaxBlockListAge+f.Query.Timeout)
 	c.MinFreeDisk = f.diskReserve()
+	c.MemoryLimit = int64(f.MemoryLimit)
 	return c
 }
 
