@@ -32,6 +32,15 @@ func defaultMemoryLimit() int64 {
 	return int64(available / 10 * 9)
 }
 
+// runtimeLimit returns the Go runtime's part of --memory.limit. The runtime lets garbage fill all of it, may briefly
+// exceed it, and does not count the program's static data.
+func runtimeLimit(limit int64) int64 {
+	if limit == math.MaxInt64 { // Unlimited.
+		return limit
+	}
+	return limit - min(limit/32, 32<<20)
+}
+
 // memoryUsage returns the bytes that the runtime counts toward its memory limit, and that limit.
 func memoryUsage() (used, limit int64) {
 	samples := []metrics.Sample{

@@ -59,7 +59,7 @@ Examples:
 }
 
 func (f *serveCmd) Run(e cli.Env) error {
-	debug.SetMemoryLimit(int64(f.MemoryLimit))
+	debug.SetMemoryLimit(runtimeLimit(int64(f.MemoryLimit)))
 	hangup := make(chan os.Signal, 1)
 	signal.Notify(hangup, syscall.SIGHUP) // Never stopped: SIGHUP must not kill the process during shutdown either.
 	s, err := newServer(e.Ctx, f, f.logger(e.Stderr))
@@ -473,6 +473,7 @@ func (s *server) initCompactor() (err error) {
 		Bucket:        s.bucket,
 		Catalog:       s.catalog,
 		Reload:        s.reloadTombstonesEverywhere,
+		QueryMemory:   s.queries.Used,
 		Uptime:        s.uptime,
 		Retention:     s.retention,
 		ReplicaLabels: s.flags.ReplicaLabelsOf,
