@@ -108,26 +108,28 @@ func (x *bulkIndex) appendLabels(dst []labels.Label, ref storage.SeriesRef) ([]l
 }
 
 // labelSet is like Series, but does not decode the labels. It returns the symbols of those other than the metric name,
-// which are valid until the next call, and whether there is a metric name.
-func (x *bulkIndex) labelSet(ref storage.SeriesRef, metas *[]chunks.Meta) (set []byte, named bool, _ error) {
+// which are valid until the next call, and the metric name, which is valid until Close.
+func (x *bulkIndex) labelSet(ref storage.SeriesRef, metas *[]chunks.Meta) (set []byte, metric string, _ error) {
 	entry := x.entry(ref)
 	x.set = x.set[:0]
 	for n := entry.Uvarint(); n > 0 && entry.Err() == nil; n-- {
 		label := entry.Get()
 		name := entry.Uvarint32()
-		entry.Uvarint() // The value.
+		value := entry.Uvarint32()
 		if int(name) < len(x.symbols) && x.symbols[name] == model.MetricNameLabel {
-			named = true
+			var err error
+			metric, err = x.symbol(context.Background(), value)
+			entry.E = cmp.Or(entry.E, err)
 			continue
 		}
 		x.set = append(x.set, label[:len(label)-entry.Len()]...)
 	}
 	if entry.Err() != nil {
-		return nil, false, fmt.Errorf("read series %d: %w", ref, entry.Err())
+		return nil, "", fmt.Errorf("read series %d: %w", ref, entry.Err())
 	}
 	// TSDB decodes only whole entries, so give it one that has the same chunks and no labels.
 	x.unlabeled = append(append(x.unlabeled[:0], 0), entry.Get()...)
-	return x.set, named, new(index.Decoder).Series(x.unlabeled, &x.builder, metas)
+	return x.set, metric, new(index.Decoder).Series(x.unlabeled, &x.builder, metas)
 }
 
 func (x *bulkIndex) symbol(_ context.Context, i uint32) (string, error) {

@@ -22,18 +22,18 @@ import (
 // inputReader reads a TSDB or Parquet block in two passes: first the label sets, for the output's series table, and
 // then the samples, one metric at a time. Series references are specific to the reader.
 type inputReader interface {
-	// eachLabelSet calls f for each label set that may have samples in [from, to).
+	// eachLabelSet calls f for each label set that may have samples in [from, to). All calls must have the same range.
 	eachLabelSet(ctx context.Context, from, to int64, f labelSetFunc) error
 	// keep takes the arguments of a labelSetFunc, and returns a reference for kept. It may add the labels to s.
 	keep(s *spill, ref uint64, ls []labels.Label) uint64
 	// kept returns the labels. The slice is valid until the next call, and the strings until the reader or s is closed.
 	kept(s *spill, ref uint64) ([]labels.Label, error)
 	// metrics returns all metric names, including "" if there are unnamed series. eachLabelSet must be called first.
-	metrics(ctx context.Context) ([]string, error)
+	metrics() []string
 	// prepare must be called after the output's series table is written, and before the methods below.
 	prepare(ctx context.Context, makeKey keyFunc) error
 	// selectMetric calls f for each series of a metric. The references are valid until the next call.
-	selectMetric(ctx context.Context, name string, makeKey keyFunc, f func(ref uint64, k seriesKey)) error
+	selectMetric(ctx context.Context, name string, f func(ref uint64, k seriesKey)) error
 	// selectedLabels returns the labels for a reference from selectMetric. It is slow, and meant for messages.
 	selectedLabels(ref uint64) (labels.Labels, error)
 	// appendChunks appends the chunks that overlap [mint, maxt] for a reference from selectMetric.
@@ -59,18 +59,33 @@ type tsdbReader struct {
 	omit        func(labels.Labels) bool // See Input.Omit.
 	shard       *[]storage.SeriesRef     // The series to read, or nil for all.
 
-	hasUnnamed bool                 // Some series have no metric name.
-	keys       map[string]seriesKey // The results of the last eachLabelSet, by tsdbSeries.set.
-	builder    labels.ScratchBuilder
-	list       []labels.Label
-	metas      []chunks.Meta
+	// These are set by listSeries.
+	sets     []tsdbSet
+	byMetric map[string][]tsdbMember
+
+	builder labels.ScratchBuilder
+	list    []labels.Label
+	metas   []chunks.Meta
+}
+
+// tsdbSet is a label set of a TSDB block.
+type tsdbSet struct {
+	ref     uint64 // Any of its series.
+	key     seriesKey
+	inRange bool // One of its series has a chunk in the time range.
+}
+
+// tsdbMember is a series and its index into tsdbReader.sets.
+type tsdbMember struct {
+	ref uint64
+	set uint32
 }
 
 // tsdbSeries is a series whose labels may not have been decoded.
 type tsdbSeries struct {
-	ref   uint64
-	named bool   // It has a metric name.
-	set   []byte // Equal for series that differ only in the metric name, or empty if the index cannot tell.
+	ref    uint64
+	metric string // It may point into the memory-mapped index.
+	set    []byte // Equal for series that differ only in the metric name, or empty if the index cannot tell.
 }
 
 func newTSDBReader(b tsdb.BlockReader, omit func(labels.Labels) bool) (*tsdbReader, error) {
@@ -87,9 +102,6 @@ func newTSDBReader(b tsdb.BlockReader, omit func(labels.Labels) bool) (*tsdbRead
 
 func (b *tsdbReader) close() error { return errors.Join(b.indexReader.Close(), b.chunkReader.Close()) }
 
-// prepare implements inputReader. It has nothing to do, because selectMetric computes the missing keys.
-func (*tsdbReader) prepare(context.Context, keyFunc) error { return nil }
-
 // tsdbPartition holds the sorted series references of each shard of a TSDB block.
 type tsdbPartition [][]storage.SeriesRef
 
@@ -102,11 +114,12 @@ func (b *tsdbReader) selectShard(ctx context.Context, shard encoding.Shard, part
 	if *partition == nil {
 		refs := make(tsdbPartition, shard.Count)
 		var hasher encoding.Hasher
-		shardOf := func(ls []labels.Label) uint32 { return hasher.SliceID(ls).ShardIndex(shard.Count) }
 		shards := map[string]uint32{}
-		name, value := index.AllPostingsKey()
-		err := b.eachPosting(ctx, name, value, func(s tsdbSeries) error {
-			i, err := oncePerSet(b, shards, s, shardOf)
+		err := b.eachSeries(ctx, func(s tsdbSeries) error {
+			i, err := oncePerSet(shards, s, func() (uint32, error) {
+				ls, err := b.kept(nil, s.ref)
+				return hasher.SliceID(ls).ShardIndex(shard.Count), err
+			})
 			refs[i] = append(refs[i], storage.SeriesRef(s.ref))
 			return err
 		})
@@ -119,55 +132,75 @@ func (b *tsdbReader) selectShard(ctx context.Context, shard encoding.Shard, part
 	return nil
 }
 
+// listSeries reads the index once for all metrics, so that the labels of a GPU are decoded and hashed once too.
+func (b *tsdbReader) listSeries(ctx context.Context, from, to int64) error {
+	b.byMetric = map[string][]tsdbMember{}
+	numbers := map[string]uint32{}
+	inRange := func(m chunks.Meta) bool { return m.MinTime < to && m.MaxTime >= from }
+	return b.eachSeries(ctx, func(s tsdbSeries) error {
+		set, err := oncePerSet(numbers, s, func() (uint32, error) {
+			b.sets = append(b.sets, tsdbSet{ref: s.ref})
+			return uint32(len(b.sets) - 1), nil
+		})
+		if slices.ContainsFunc(b.metas, inRange) {
+			b.sets[set].inRange = true
+		}
+		b.byMetric[s.metric] = append(b.byMetric[s.metric], tsdbMember{ref: s.ref, set: set})
+		return err
+	})
+}
+
 func (b *tsdbReader) eachLabelSet(ctx context.Context, from, to int64, f labelSetFunc) error {
-	b.keys = map[string]seriesKey{}
-	name, value := index.AllPostingsKey()
-	return b.eachPosting(ctx, name, value, func(s tsdbSeries) (err error) {
-		b.hasUnnamed = b.hasUnnamed || !s.named
-		if slices.ContainsFunc(b.metas, func(m chunks.Meta) bool { return m.MinTime < to && m.MaxTime >= from }) {
-			_, err = oncePerSet(b, b.keys, s, func(ls []labels.Label) seriesKey { return f(s.ref, ls) })
+	if b.byMetric == nil {
+		if err := b.listSeries(ctx, from, to); err != nil {
+			return err
 		}
-		return err
-	})
-}
-
-func (b *tsdbReader) selectMetric(ctx context.Context, name string, makeKey keyFunc, f func(uint64, seriesKey)) error {
-	label, value := model.MetricNameLabel, name
-	if name == "" { // There are no postings for an absent label.
-		label, value = index.AllPostingsKey()
 	}
-	return b.eachPosting(ctx, label, value, func(s tsdbSeries) error {
-		if name == "" && s.named {
-			return nil
-		}
-		key, err := oncePerSet(b, b.keys, s, makeKey)
-		if err == nil {
-			f(s.ref, key)
-		}
-		return err
-	})
+	return b.setKeys(ctx, true, f)
 }
 
-// oncePerSet returns what compute, which must ignore the metric name, makes of the labels of s. It keeps the result in
-// known, so that the labels of a GPU are decoded and hashed once, and not for each of its metrics.
-func oncePerSet[T any](b *tsdbReader, known map[string]T, s tsdbSeries, compute func([]labels.Label) T) (T, error) {
-	result, ok := known[string(s.set)]
-	if ok {
+// prepare implements inputReader. Deduplication reads samples outside the time range too, so all series need keys.
+func (b *tsdbReader) prepare(ctx context.Context, makeKey keyFunc) error {
+	return b.setKeys(ctx, false, func(_ uint64, ls []labels.Label) seriesKey { return makeKey(ls) })
+}
+
+// setKeys sets the keys of either the label sets in the time range or the others.
+func (b *tsdbReader) setKeys(ctx context.Context, inRange bool, f labelSetFunc) error {
+	for i, set := range b.sets {
+		if set.inRange != inRange {
+			continue
+		}
+		ls, err := b.kept(nil, set.ref)
+		if err := cmp.Or(err, ctx.Err()); err != nil {
+			return err
+		}
+		b.sets[i].key = f(set.ref, ls)
+	}
+	return nil
+}
+
+func (b *tsdbReader) selectMetric(_ context.Context, name string, f func(uint64, seriesKey)) error {
+	for _, s := range b.byMetric[name] {
+		f(s.ref, b.sets[s.set].key)
+	}
+	return nil
+}
+
+// oncePerSet returns the result of compute, which it keeps in known for the other series with the label set of s.
+func oncePerSet(known map[string]uint32, s tsdbSeries, compute func() (uint32, error)) (uint32, error) {
+	if result, ok := known[string(s.set)]; ok {
 		return result, nil
 	}
-	ls, err := b.kept(nil, s.ref)
-	if err != nil {
-		return result, err
-	}
-	result = compute(ls)
+	result, err := compute()
 	if len(s.set) > 0 {
 		known[string(s.set)] = result
 	}
-	return result, nil
+	return result, err
 }
 
-// eachPosting calls f for each series with the given label, after loading its chunk metadata into b.metas.
-func (b *tsdbReader) eachPosting(ctx context.Context, name, value string, f func(tsdbSeries) error) error {
+// eachSeries calls f for each series, after loading its chunk metadata into b.metas.
+func (b *tsdbReader) eachSeries(ctx context.Context, f func(tsdbSeries) error) error {
+	name, value := index.AllPostingsKey()
 	p, err := b.indexReader.Postings(ctx, name, value)
 	if err != nil {
 		return err
@@ -199,11 +232,11 @@ func (b *tsdbReader) eachPosting(ctx context.Context, name, value string, f func
 // load reads the chunk metadata of a series into b.metas. The result is valid until the next call.
 func (b *tsdbReader) load(ref uint64) (tsdbSeries, error) {
 	if bulk, ok := b.indexReader.(*bulkIndex); ok {
-		set, named, err := bulk.labelSet(storage.SeriesRef(ref), &b.metas)
-		return tsdbSeries{ref: ref, named: named, set: set}, err
+		set, metric, err := bulk.labelSet(storage.SeriesRef(ref), &b.metas)
+		return tsdbSeries{ref: ref, metric: metric, set: set}, err
 	}
 	ls, err := b.labels(ref)
-	return tsdbSeries{ref: ref, named: ls.Has(model.MetricNameLabel)}, err
+	return tsdbSeries{ref: ref, metric: ls.Get(model.MetricNameLabel)}, err
 }
 
 func (b *tsdbReader) labels(ref uint64) (labels.Labels, error) {
@@ -228,16 +261,11 @@ func (b *tsdbReader) kept(_ *spill, ref uint64) (_ []labels.Label, err error) {
 
 func (b *tsdbReader) selectedLabels(ref uint64) (labels.Labels, error) { return b.labels(ref) }
 
-func (b *tsdbReader) metrics(ctx context.Context) (metrics []string, err error) {
-	names, err := b.indexReader.LabelValues(ctx, model.MetricNameLabel, nil)
-	for _, name := range names {
-		// The name may point into the memory-mapped index.
+func (b *tsdbReader) metrics() (metrics []string) {
+	for name := range b.byMetric {
 		metrics = append(metrics, strings.Clone(name))
 	}
-	if b.hasUnnamed {
-		metrics = append(metrics, "")
-	}
-	return metrics, err
+	return metrics
 }
 
 func (b *tsdbReader) appendChunks(dst []replicas.Chunk, ref uint64, mint, maxt int64) ([]replicas.Chunk, error) {
@@ -341,7 +369,7 @@ func (p *parquetReader) kept(s *spill, ref uint64) (_ []labels.Label, err error)
 	return p.list, err
 }
 
-func (p *parquetReader) metrics(context.Context) ([]string, error) { return p.MetricNames(), nil }
+func (p *parquetReader) metrics() []string { return p.MetricNames() }
 
 func (p *parquetReader) prepare(ctx context.Context, makeKey keyFunc) (err error) {
 	// Deduplication reads the samples of adjacent blocks too, so their series need keys, but no rows in the output.
@@ -351,7 +379,7 @@ func (p *parquetReader) prepare(ctx context.Context, makeKey keyFunc) (err error
 	return err
 }
 
-func (p *parquetReader) selectMetric(ctx context.Context, name string, _ keyFunc, f func(uint64, seriesKey)) error {
+func (p *parquetReader) selectMetric(ctx context.Context, name string, f func(uint64, seriesKey)) error {
 	if err := p.out.checkSelection(p.Block, name, p.usedRows); err != nil {
 		return err
 	}

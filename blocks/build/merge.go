@@ -116,7 +116,7 @@ func (w *writer) isMixed(copies []inputSeries) bool {
 // find returns a metric's series from all inputs, sorted by ID, HA replica and input.
 func (w *writer) find(ctx context.Context, metric string) (matches []inputSeries, err error) {
 	for i, r := range w.inputs {
-		err := r.selectMetric(ctx, metric, w.key, func(ref uint64, k seriesKey) {
+		err := r.selectMetric(ctx, metric, func(ref uint64, k seriesKey) {
 			if _, ok := w.tableRows[k.id]; ok { // Other series lie outside the shard or the time range.
 				matches = append(matches, inputSeries{seriesKey: k, input: int32(i), ref: ref})
 			}
@@ -240,10 +240,36 @@ func (w *writer) merge(metric string, copies []inputSeries, scale, limit int) er
 	w.merged.Truncate(0)
 	err := samples.Append(&w.merged, merged, mint, maxt, limit)
 	// Append may have read more samples than the limit.
-	for i, t := range w.merged.Times[:min(limit, w.merged.Len())] {
-		w.add(t, w.merged.At(i), w.merged.StartAt(i), scale)
+	w.merged.Truncate(min(limit, w.merged.Len()))
+	for i := w.addDecimals(scale); i < w.merged.Len(); i++ {
+		w.add(w.merged.Times[i], w.merged.At(i), w.merged.StartAt(i), scale)
 	}
 	return err
+}
+
+// addDecimals is like add for the samples of w.merged up to the first that is no decimal, but works in bulk and
+// converts a repeated value once. It returns their number. Most series have no others, and no start timestamps.
+func (w *writer) addDecimals(scale int) int {
+	if scale == encoding.FloatScale || len(w.merged.Starts) > 0 {
+		return 0
+	}
+	values := w.decimals.values
+	var decimal, converted int64 // The bits of 0.0 are 0.
+	for _, bits := range w.merged.Values {
+		if bits != converted {
+			d, ok := encoding.ToDecimal(math.Float64frombits(uint64(bits)), scale)
+			if !ok {
+				break
+			}
+			decimal, converted = d, bits
+		}
+		values = append(values, decimal)
+	}
+	n := len(values)
+	w.decimals.values = values
+	w.decimals.times = append(w.decimals.times, w.merged.Times[:n]...)
+	w.decimals.starts = append(w.decimals.starts, make([]int64, n)...)
+	return n
 }
 
 // addWithHistograms buffers up to limit samples of a series that may have native histograms.

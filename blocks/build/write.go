@@ -270,11 +270,7 @@ func (w *writer) begin(ctx context.Context) ([]string, error) {
 	}
 	var metrics []string
 	for _, r := range w.inputs {
-		names, err := r.metrics(ctx)
-		if err != nil {
-			return nil, err
-		}
-		metrics = source.Union(metrics, names)
+		metrics = source.Union(metrics, r.metrics())
 		if err := r.prepare(ctx, w.key); err != nil {
 			return nil, err
 		}
