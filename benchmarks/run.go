@@ -379,8 +379,9 @@ func (r *runner) sendUntilUploaded(ctx context.Context, sendRound func() error) 
 	defer cancel()
 	lastSent := time.Now()
 	return poll(ctx, time.Second, func() (bool, error) {
-		if time.Since(lastSent) < r.Load.Interval {
-			return r.store.allUploaded(ctx, r.Load.Tenants)
+		isUploaded, err := r.store.allUploaded(ctx, r.Load.Tenants)
+		if err != nil || isUploaded || time.Since(lastSent) < r.Load.Interval {
+			return isUploaded, err
 		}
 		lastSent = lastSent.Add(r.Load.Interval)
 		return false, sendRound()

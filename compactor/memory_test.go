@@ -89,3 +89,20 @@ func TestJobThatExceedsMemoryIsRefused(t *testing.T) {
 	require.Equal(t, 1, blocks)
 	require.EqualValues(t, 40_000, samples)
 }
+
+// A cut or an upload may take much of the memory while a shard is being written.
+func TestSmallJobIsGrantedWhateverTheProcessUses(t *testing.T) {
+	env := &testEnv{t: t, bucket: newMemBucket()}
+	env.uploadRunaway(tenant, 2, 500, 8)
+	c := env.newCompactor(afterWait)
+	c.cfg.MemoryLimit = 40 << 20
+	others := int64(0)
+	c.opts.QueryMemory = func() int64 { // It is subtracted from the heap, which thus grows with each reading.
+		others += c.cfg.MemoryLimit
+		return -others
+	}
+	c.RunOnce(t.Context())
+	blocks, samples := env.countLive(tenant)
+	require.Equal(t, 1, blocks)
+	require.EqualValues(t, 1000, samples)
+}

@@ -167,7 +167,7 @@ func (w *workspace) write(
 			uploaded = append(uploaded, f)
 			return w.upload(ctx, f)
 		}
-		out := build.Output{Dir: w.dir, OnFile: upload, OnTie: w.newTieReporter(), CheckMemory: w.c.newMemoryCheck()}
+		out := build.Output{Dir: w.dir, OnFile: upload, OnTie: w.newTieReporter(), CheckMemory: w.c.checkMemory}
 		part, err = plan.WriteShard(ctx, out, i, parts)
 		return err
 	})

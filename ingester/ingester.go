@@ -422,7 +422,7 @@ func (i *Ingester) Flush(ctx context.Context) error {
 	tenants := i.sortedTenants()
 	errs := make([]error, len(tenants))
 	var group errgroup.Group
-	group.SetLimit(maxSmallTurns + 1) // More would only wait for their turns.
+	group.SetLimit(maxSmallTurns + 1) // As many as can have a turn at once.
 	for n, t := range tenants {
 		group.Go(func() error {
 			if err := t.flush(ctx); err != nil {

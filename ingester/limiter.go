@@ -80,7 +80,7 @@ func (l *limiter) create(app *head.Appender, ls series.LabelBytes, sample *head.
 		s := app.GetOrCreate(ls)
 		if allowance != nil {
 			l.mu.Lock()
-			l.allowances.add(s, grant{key: *allowance, bytes: int64(seriesBytes + len(ls))})
+			l.allowances.add(s, grant{key: *allowance, bytes: int64(seriesBytes + head.LabelSetBytes + len(ls))})
 			l.mu.Unlock()
 		}
 		return s, nil
@@ -372,7 +372,8 @@ func (l *limiter) count(s *head.Series, delta, labelBytes int, total head.Metric
 // counts from its next sample.
 func (l *limiter) countHistogram(s *head.Series, sample *head.Sample) {
 	size := int64(sample.Size())
-	if size <= seriesBytes { // A small histogram is not worth a lookup and an entry in the map.
+	const minCounted = 450 // A smaller histogram is not worth a lookup and an entry in the map.
+	if size <= minCounted {
 		return
 	}
 	if largest, ok := l.histograms.Load(s.ID()); ok && largest.(int64) >= size {

@@ -276,6 +276,9 @@ func (s *scheduler) cut(ctx context.Context, before, keepSince int64) error {
 	if err := s.checkFiles(); err != nil {
 		return err
 	}
+	if err := s.db.Verify(ctx); err != nil { // The cut would wait for that, and hold up the other tenants meanwhile.
+		return err
+	}
 	release, err := s.cutTurns.take(ctx, s.limiter.tenantBytes())
 	if err != nil {
 		return err

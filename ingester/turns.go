@@ -16,7 +16,7 @@ type turns struct {
 }
 
 const (
-	// A head or block is small up to a part of the memory limit. Writing it takes at most a few times its size.
+	// A head or block is small if it takes at most 1/smallDivisor of the limit. Writing it takes a few times as much.
 	smallDivisor  = 200
 	minSmallBytes = 1 << 20
 	// Each turn also takes buffers of a fixed size, so there is a small one for each memoryPerTurn of the limit.

@@ -243,11 +243,6 @@ type downsampleWriter struct {
 
 // writeMetric reads a metric twice: first to find out how it behaves, then to downsample it.
 func (w *downsampleWriter) writeMetric(ctx context.Context, metric string) error {
-	for _, b := range w.in.Blocks {
-		if err := w.out.checkSelection(b, metric, b.LabelSets); err != nil {
-			return err
-		}
-	}
 	if w.projectionOnly {
 		return w.project(ctx, metric)
 	}

@@ -295,7 +295,7 @@ type parquetReader struct {
 	out    *Output
 
 	keys     []seriesKey // Indexed by series table row.
-	usedRows int         // At most this many rows have series.
+	selected int         // The bytes of the current metric's listing.
 	list     []labels.Label
 	builder  labels.ScratchBuilder
 }
@@ -335,12 +335,11 @@ func (p *parquetReader) eachLabelSet(ctx context.Context, from, to int64, f labe
 	}
 
 	p.keys = make([]seriesKey, t.Len())
-	p.usedRows = t.Len()
+	p.out.held += t.Len() * inputRowBytes
 	var sets *encoding.LabelSets // Of one row group at a time.
 	var groupEnd uint32
 	for row := first; row < end; row++ {
 		if used != nil && !used[row] {
-			p.usedRows--
 			continue
 		}
 		if row >= groupEnd {
@@ -380,10 +379,13 @@ func (p *parquetReader) prepare(ctx context.Context, makeKey keyFunc) (err error
 }
 
 func (p *parquetReader) selectMetric(ctx context.Context, name string, f func(uint64, seriesKey)) error {
-	if err := p.out.checkSelection(p.Block, name, p.usedRows); err != nil {
+	if err := p.series.Select(ctx, name); err != nil {
 		return err
 	}
-	if err := p.series.Select(ctx, name); err != nil {
+	selected := p.series.Len() * selectedRowBytes
+	p.out.held += selected - p.selected // The listing replaces that of the previous metric.
+	p.selected = selected
+	if err := p.out.checkMemory(selected); err != nil { // For what f makes of it, and for the next input's listing.
 		return err
 	}
 	for i := range p.series.Len() {

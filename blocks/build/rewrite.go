@@ -197,9 +197,6 @@ func (w *rewriter) writeMetric(ctx context.Context, metric string) error {
 	for i, b := range w.in.Blocks {
 		// A rewrite has no TSDBBlocks, so w.inputs holds exactly one parquetReader for each of w.in.Blocks.
 		input := w.inputs[i].(*parquetReader)
-		if err := w.out.checkSelection(b, metric, input.usedRows); err != nil {
-			return err
-		}
 		matchers := block.MetricSelector(metric)
 		full := scan.FullRanges([]*block.Manifest{b.Manifest})
 		// Read the fragments without a memory budget, and prefetch.
@@ -208,6 +205,9 @@ func (w *rewriter) writeMetric(ctx context.Context, metric string) error {
 			return err
 		}
 		for _, frag := range fragments {
+			if err := w.out.checkMemory(len(frag.Series) * selectedRowBytes); err != nil {
+				return err
+			}
 			cursor := frag.Cursor(ctx)
 			defer cursor.Close()
 			for k := range frag.Series {

@@ -4,6 +4,8 @@ import (
 	"bufio"
 	"encoding/binary"
 	"errors"
+	"fmt"
+	"hash/crc32"
 	"os"
 	"unsafe"
 
@@ -14,7 +16,11 @@ import (
 )
 
 // spill keeps the label sets of Parquet inputs in a temporary file until the output's series table has been written,
-// because the values of a runaway label may not fit in memory. Each is stored as series.LabelBytes, after its length.
+// because the values of a runaway label may not fit in memory. An entry is:
+//
+//	checksum:uint32 length:uint32 series.LabelBytes
+//
+// The checksum covers the length too, so the zeros of a failed write-back do not pass for an empty label set.
 type spill struct {
 	file   *os.File
 	out    *bufio.Writer // It keeps its first error for get.
@@ -28,15 +34,16 @@ func newSpill(dir string) (*spill, error) {
 	return &spill{file: file, out: bufio.NewWriterSize(file, fileBufferBytes)}, err
 }
 
-const spillLengthBytes = 4
+const spillHeaderBytes = 8
 
 // add returns a reference for get, which must not have been called yet.
 func (s *spill) add(ls []labels.Label) (ref uint64) {
-	s.buf = append(s.buf[:0], make([]byte, spillLengthBytes)...)
+	s.buf = append(s.buf[:0], make([]byte, spillHeaderBytes)...)
 	for _, l := range ls {
 		s.buf = series.AppendLabel(s.buf, l.Name, l.Value)
 	}
-	binary.LittleEndian.PutUint32(s.buf, uint32(len(s.buf)-spillLengthBytes))
+	binary.LittleEndian.PutUint32(s.buf[crc32.Size:], uint32(len(s.buf)-spillHeaderBytes))
+	binary.LittleEndian.PutUint32(s.buf, crc32.ChecksumIEEE(s.buf[crc32.Size:]))
 	_, _ = s.out.Write(s.buf)
 	ref = s.size
 	s.size += uint64(len(s.buf))
@@ -54,7 +61,11 @@ func (s *spill) get(dst []labels.Label, ref uint64) (_ []labels.Label, err error
 		}
 	}
 	entry := s.mapped.Bytes()[ref:]
-	encoded := series.LabelBytes(entry[spillLengthBytes:][:binary.LittleEndian.Uint32(entry)])
+	end := spillHeaderBytes + int(binary.LittleEndian.Uint32(entry[crc32.Size:]))
+	if end > len(entry) || crc32.ChecksumIEEE(entry[crc32.Size:end]) != binary.LittleEndian.Uint32(entry) {
+		return nil, fmt.Errorf("temporary file %s is corrupt at offset %d", s.file.Name(), ref)
+	}
+	encoded := series.LabelBytes(entry[spillHeaderBytes:end])
 	for name, value, rest, ok := encoded.Next(); ok; name, value, rest, ok = rest.Next() {
 		dst = append(dst, labels.Label{Name: asString(name), Value: asString(value)})
 	}

@@ -74,36 +74,30 @@ type Output struct {
 	// OnTie, if set, is called once for each series whose inputs are tied on a sample, with the time of one such sample
 	// in Unix ms. The block keeps only one of the values; see replicas.TieObserver.
 	OnTie func(series labels.Labels, t int64)
-	// CheckMemory, if set, is called as the writer's memory grows, with the bytes that its next step may need. An error
-	// ends the write.
-	CheckMemory func(bytes int64) error
+	// CheckMemory, if set, is called as the writer's memory grows, with estimates of the bytes that it holds and of those
+	// that its next step needs. An error ends the write.
+	CheckMemory func(held, next int64) error
 
 	names      map[string]string // If not nil, it remembers base names, so that a rewritten file keeps its own.
 	uploadID   string            // See block.NewUploadID.
 	shard      encoding.Shard    // The shard being written.
+	held       int               // For CheckMemory.
 	otherParts []*block.Manifest // The manifests ("parts") of the shards written so far; see Plan.
 }
 
 // The most memory that one step takes for each label set.
 const (
 	inputRowBytes    = 48  // Reading the series table of an input.
+	seenRowBytes     = 300 // Collecting the distinct label sets of all inputs.
 	outputRowBytes   = 100 // Numbering the rows of the output, or growing a list in the index of one of its labels.
 	selectedRowBytes = 200 // Listing the series of a metric.
 )
 
-func (o *Output) checkMemory(bytes int) error {
+func (o *Output) checkMemory(next int) error {
 	if o.CheckMemory == nil {
 		return nil
 	}
-	return o.CheckMemory(int64(bytes))
-}
-
-// checkSelection precedes listing the series of a metric in b, of which there are at most the given number.
-func (o *Output) checkSelection(b Block, metric string, rows int) error {
-	if !slices.ContainsFunc(b.Data, func(f block.File) bool { return f.Metrics.Has(metric) }) {
-		return nil
-	}
-	return o.checkMemory(rows * selectedRowBytes)
+	return o.CheckMemory(int64(o.held), int64(next))
 }
 
 // Block is an existing Parquet block used as input. Each of its files is released from Reader once it is no longer
@@ -504,6 +498,7 @@ func (w *writer) labelSets(
 			switch {
 			case !ok:
 				seen[k.id] = labelSetRef{ref: r.keep(s, ref, ls), input: int32(i), haReplica: k.haReplica}
+				w.out.held += seenRowBytes
 			case prev.haReplica != k.haReplica:
 				hasHAReplicas = true
 			default:

@@ -258,7 +258,7 @@ func (t *SeriesTable) matchRows(ctx context.Context, matchers []*labels.Matcher)
 		if m.Name == model.MetricNameLabel {
 			continue
 		}
-		if rows, err = t.narrow(ctx, rows, m.Name, m.Matches); err != nil {
+		if rows, err = t.narrowBy(ctx, rows, m); err != nil {
 			return nil, err
 		}
 	}

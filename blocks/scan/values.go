@@ -5,6 +5,8 @@ import (
 	"io"
 	"slices"
 
+	"github.com/prometheus/prometheus/model/labels"
+
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/pkg/budget"
 )
@@ -18,10 +20,10 @@ const (
 	maxLargeLabelBytes = 32 << 20
 )
 
-// largeSize returns the size of the values of a label in bytes if it is large, and otherwise 0. The table must have it.
+// largeSize returns the size of the values of a label in bytes if it is large, and otherwise 0.
 func (t *SeriesTable) largeSize(ctx context.Context, label string) (int64, error) {
 	maxSmall := min(max(t.reader.cacheSize/maxConcurrentLookups, minLargeLabelBytes), maxLargeLabelBytes)
-	if t.TextBytes() <= maxSmall { // Most tables thus need no further read.
+	if t.TextBytes() <= maxSmall || !t.Has(label) { // Most tables thus need no further read.
 		return 0, nil
 	}
 	return getOrLoad(ctx, t.reader, cacheKey{object: t.object, kind: "size", name: label}, func() (int64, int64, error) {
@@ -73,7 +75,29 @@ func (t *SeriesTable) Column(ctx context.Context, label string) (*encoding.Label
 	})
 }
 
-// mapValues returns the column of a label that t has, and what f makes of each of its Values, which may be missing.
+// narrowBy is narrow for a matcher. It caches the result for a large label, whose values are not cached.
+func (t *SeriesTable) narrowBy(ctx context.Context, rows rowMask, m *labels.Matcher) (rowMask, error) {
+	size, err := t.largeSize(ctx, m.Name)
+	if err != nil {
+		return nil, err
+	}
+	if size == 0 {
+		return t.narrow(ctx, rows, m.Name, m.Matches)
+	}
+	matched, err := t.cachedMask(ctx, "matcher "+m.String(), func() (rowMask, error) {
+		return t.narrow(ctx, nil, m.Name, m.Matches)
+	})
+	if err != nil || rows == nil {
+		return slices.Clone(matched), err
+	}
+	for row := range rows {
+		rows[row] = rows[row] && matched.has(uint32(row))
+	}
+	return rows, nil
+}
+
+// mapValues returns the column of a label that t has, and what f makes of each of its values. The column of a large
+// label has no Values.
 func mapValues[T any](
 	ctx context.Context, t *SeriesTable, label string, f func(string) T,
 ) (column *encoding.LabelColumn, mapped []T, _ error) {

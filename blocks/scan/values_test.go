@@ -30,12 +30,16 @@ func TestLargeLabel(t *testing.T) {
 		return scan.Blocks{Reader: scan.NewReader(scan.Dir(dir), 32<<20, nil), Ranges: ranges}
 	}
 
+	cached := open() // The queries must not change each other's masks.
 	for query, want := range map[string]int{
 		`up{path="/"}`: 1, `up{path=""}`: 1, `up{path="/other"}`: 0, `up{path!~"0.*"}`: 2, `requests{path=~".*7"}`: 100,
+		`up{path!~"0.*",node="a"}`: 1, `up{node="b",path!~"0.*"}`: 1,
 	} {
-		found, err := scantest.Select(t.Context(), open(), scantest.Request("t", 0, day, selector(t, query)...))
-		require.NoError(t, err, query)
-		require.Len(t, found, want, query)
+		for _, blocks := range []scan.Blocks{open(), cached, cached} {
+			found, err := scantest.Select(t.Context(), blocks, scantest.Request("t", 0, day, selector(t, query)...))
+			require.NoError(t, err, query)
+			require.Len(t, found, want, query)
+		}
 	}
 
 	blocks := open()

@@ -249,7 +249,7 @@ func countSeries(stats *tsdb.BlockStats, metas []chunks.Meta) {
 	}
 }
 
-// mergeAll passes the merged chunks of all series to a new sorter. It reads each page of the chunk files at most once.
+// mergeAll passes the merged chunks of all series to sorter, which it opens. It reads the chunk files in order.
 func (in *blockInput) mergeAll(ctx context.Context, x *blockIndex, sorter *chunkSorter, dir string) error {
 	if err := sorter.open(dir, len(x.series)); err != nil {
 		return err

@@ -6,7 +6,7 @@ import (
 )
 
 // Open does not read all chunk files, which would take minutes on a cold disk. That serves nothing unverified, because
-// each read verifies its page. Verify finds the damage that no read meets.
+// a view verifies each page that it reads. Verify finds the damage that no read meets.
 
 // Verify reads the chunk files that Open has found, unless that has been done. If one is damaged, it sets
 // Stats.NeedsRepair, so that the next checkpoint reports the loss. Appends, reads and checkpoints continue meanwhile.

@@ -44,7 +44,7 @@ type Options struct {
 	Watermark     *placement.Watermark
 	Pool          *Pool
 	Now           func() time.Time
-	// TakeTurn waits until the process has the memory to upload a block of the given size in bytes.
+	// TakeTurn waits until the process has the memory to upload a block whose index has the given bytes.
 	TakeTurn func(ctx context.Context, size int64) (release func(), _ error)
 }
 
@@ -247,7 +247,11 @@ func (s *Shipper) uploadAndRecord(ctx context.Context, db *head.Head, b *tsdb.Bl
 
 // upload converts b to Parquet and uploads it. The caller must hold uploadMu.
 func (s *Shipper) upload(ctx context.Context, b *tsdb.Block) (err error) {
-	release, err := s.opts.TakeTurn(ctx, b.Size())
+	index, err := os.Stat(filepath.Join(b.Dir(), bucket.IndexFile)) // Samples are streamed, so they take no memory.
+	if err != nil {
+		return err
+	}
+	release, err := s.opts.TakeTurn(ctx, index.Size())
 	if err != nil {
 		return err
 	}

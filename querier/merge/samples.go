@@ -239,8 +239,9 @@ type lazyReplica struct {
 	copies     []source.Copy
 	mint, maxt int64
 
-	first        mergedCopies     // The memory for loads, which is reused across series.
-	hasIterator  bool             // An iterator may still be reading first.
+	// first is the memory for loads, which is reused across series. An iterator may read it until then, because Iterator
+	// loads the whole range, after which nothing is loaded again.
+	first        mergedCopies
 	merged       *replicas.Series // Nil until loaded.
 	since, until int64            // merged has only the samples in this inclusive range.
 }
@@ -251,12 +252,8 @@ func (r *lazyReplica) load(since, until int64) (err error) {
 	if r.merged != nil && since >= r.since && until <= r.until {
 		return nil
 	}
-	dst := &r.first
-	if r.hasIterator {
-		dst = &mergedCopies{}
-	}
 	r.since, r.until = since, until
-	r.merged, err = r.set.mergeCopies(dst, r.copies, since, until)
+	r.merged, err = r.set.mergeCopies(&r.first, r.copies, since, until)
 	return err
 }
 
@@ -264,7 +261,6 @@ func (r *lazyReplica) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
 	if err := r.load(r.mint, r.maxt); err != nil {
 		return samples.ErrIterator(err)
 	}
-	r.hasIterator = true
 	return r.merged.Iterator(it)
 }
 
