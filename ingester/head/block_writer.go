@@ -9,7 +9,6 @@ import (
 	"fmt"
 	"iter"
 	"maps"
-	"math"
 	"os"
 	"path/filepath"
 	"slices"
@@ -22,8 +21,6 @@ import (
 	"github.com/prometheus/prometheus/tsdb/fileutil"
 	"github.com/prometheus/prometheus/tsdb/tombstones"
 
-	"github.com/varvedb/varve/blocks/replicas"
-	"github.com/varvedb/varve/blocks/samples"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/disk"
 )
@@ -31,7 +28,7 @@ import (
 // writeBlocks writes the chunks that the files have in a time range to a TSDB block. If that would exceed maxBytes, it
 // divides the series among several; see CutOptions.MaxBlockBytes.
 func (h *Head) writeBlocks(ctx context.Context, files []*chunkFile, times Range, maxBytes int64) error {
-	in := &blockInput{head: h, times: times}
+	in := &blockInput{head: h, times: times, merger: chunkMerger{times: times}}
 	for _, f := range files {
 		if f.overlaps(times) {
 			in.files = append(in.files, f)
@@ -74,39 +71,7 @@ type blockInput struct {
 	numSeries int
 	sets      []*labelSet // Those of the series, sorted.
 
-	// Buffers for mergeChunks.
-	stored   []chunk
-	decoders decoderPool
-	input    []replicas.Chunk
-	merged   replicas.Series
-	floats   samples.Floats
-	it       chunkenc.Iterator
-	builder  chunkBuilder
-	encoded  []byte
-	output   chunkList
-}
-
-// decoderPool is chunk.decoder without garbage, whose collection would take longer the larger the head is.
-type decoderPool struct {
-	floats   []chunkenc.XOR2Chunk
-	expanded []byte
-}
-
-// reset invalidates all results of get.
-func (p *decoderPool) reset() { p.floats, p.expanded = p.floats[:0], p.expanded[:0] }
-
-func (p *decoderPool) get(c chunk) chunkenc.Chunk {
-	if c.encoding == encSteady {
-		start := len(p.expanded)
-		p.expanded = c.steady().appendXOR2(p.expanded)
-		c.data = p.expanded[start:]
-	} else if c.encoding != chunkenc.EncXOR2 {
-		return c.decoder()
-	}
-	p.floats = append(p.floats, chunkenc.XOR2Chunk{})
-	decoder := &p.floats[len(p.floats)-1]
-	decoder.Reset(c.data)
-	return decoder
+	merger chunkMerger
 }
 
 func (in *blockInput) has(id uint64) bool { return in.ids[id/64]&(1<<(id%64)) != 0 }
@@ -214,9 +179,9 @@ func (in *blockInput) writeBlock(ctx context.Context, dir string, id ulid.ULID, 
 			return nil, err
 		}
 		metas = metas[:0]
-		in.decoders.reset()
+		in.merger.decoders.reset()
 		for c := range list.all {
-			metas = append(metas, chunks.Meta{Chunk: in.decoders.get(c), MinTime: c.times.Min, MaxTime: c.times.Max})
+			metas = append(metas, chunks.Meta{Chunk: in.merger.decoders.get(c), MinTime: c.times.Min, MaxTime: c.times.Max})
 		}
 		countSeries(&meta.Stats, metas)
 		return metas, out.WriteChunks(metas...) // It sets their references.
@@ -256,7 +221,7 @@ func (in *blockInput) mergeAll(ctx context.Context, x *blockIndex, sorter *chunk
 	}
 	cursors := make([]fileCursor, len(in.files))
 	for key, rank := range x.inFileOrder {
-		in.stored = in.stored[:0]
+		in.merger.stored = in.merger.stored[:0]
 		for i, f := range in.files {
 			list, err := cursors[i].seek(in.head, f, key)
 			if err != nil {
@@ -264,14 +229,14 @@ func (in *blockInput) mergeAll(ctx context.Context, x *blockIndex, sorter *chunk
 			}
 			for c := range list.all {
 				if f.offers(c, in.times) {
-					in.stored = append(in.stored, c)
+					in.merger.stored = append(in.merger.stored, c)
 				}
 			}
 		}
-		if err := cmp.Or(in.mergeChunks(), ctx.Err()); err != nil {
+		if err := cmp.Or(in.merger.merge(), ctx.Err()); err != nil {
 			return err
 		}
-		if err := sorter.add(rank, in.output); err != nil {
+		if err := sorter.add(rank, in.merger.output); err != nil {
 			return err
 		}
 	}
@@ -313,103 +278,4 @@ func (c *fileCursor) seek(h *Head, f *chunkFile, key seriesKey) (chunkList, erro
 		return c.lists[i], nil
 	}
 	return nil, nil
-}
-
-// mergeChunks sets in.output to full chunks that do not overlap, with the samples of in.stored. The chunks depend only
-// on the samples, and not on the order or the time of the samples' arrival.
-func (in *blockInput) mergeChunks() (err error) {
-	in.input, in.output = in.input[:0], in.output[:0]
-	if first, total, ok := joinSteady(in.stored); ok {
-		in.addSteady(first, total)
-		return nil
-	}
-
-	in.decoders.reset()
-	for _, c := range in.stored {
-		in.input = append(in.input, replicas.Chunk{
-			Samples: in.decoders.get(c), MinTime: c.times.Min, MaxTime: c.times.Max, Weight: 1,
-		})
-	}
-	merged := &in.merged
-	merged.Reset(in.input, in.times.Min, in.times.Max)
-	if merged.HasHistograms() {
-		err = in.addSamples(merged)
-	} else {
-		err = in.addFloats(merged)
-	}
-	in.output = in.builder.close(in.output)
-	return err
-}
-
-// joinSteady reports whether the chunks are steady and continue each other. If so, it returns the first one with the
-// step of all, and their number of samples.
-func joinSteady(list []chunk) (first steadyChunk, total int, ok bool) {
-	for i, c := range list {
-		if c.encoding != encSteady {
-			return first, 0, false
-		}
-		next := c.steady()
-		if i == 0 {
-			first = next
-		} else if total == 1 { // A single sample has no step.
-			first.step = uint32(next.minTime - first.minTime)
-		}
-		isNext := next.minTime == first.minTime+int64(total)*int64(first.step)
-		hasStep := next.samples == 1 || next.step == first.step
-		fits := dividesByCount(Range{first.minTime, c.times.Max})
-		if next.value != first.value || !isNext || !hasStep || !fits {
-			return first, 0, false
-		}
-		total += int(next.samples)
-	}
-	return first, total, total == 1 || first.step > 0 // After a crash, two files can have the same single sample.
-}
-
-// dividesByCount reports whether a chunkBuilder ends chunks of floats within r only at maxChunkSamples. It also ends
-// them at the Unix epoch, and before their duration exceeds 32 bits.
-func dividesByCount(r Range) bool { return r.Min >= 0 && r.Max-r.Min <= math.MaxUint32 }
-
-// addSteady is like addFloats for total samples that continue as they begin in next, but decodes and encodes none.
-func (in *blockInput) addSteady(next steadyChunk, total int) {
-	var scratch [maxSteadyBytes]byte
-	for ; total > 0; total -= maxChunkSamples {
-		next.samples = uint8(min(total, maxChunkSamples))
-		in.output = in.output.append(next.encode(&scratch))
-		next.minTime += maxChunkSamples * int64(next.step)
-	}
-}
-
-// unaligned is a chunk range that is too wide to end a chunk.
-const unaligned = math.MaxInt64
-
-func (in *blockInput) addSamples(merged *replicas.Series) error {
-	in.it = merged.Iterator(in.it)
-	for typ := in.it.Next(); typ != chunkenc.ValNone; typ = in.it.Next() {
-		sample := sampleAt(in.it, typ)
-		in.output = in.builder.add(in.output, &sample, unaligned)
-	}
-	return in.it.Err()
-}
-
-// addFloats is like addSamples, but works in bulk, which is several times faster.
-func (in *blockInput) addFloats(merged *replicas.Series) error {
-	in.floats.Truncate(0)
-	if err := merged.AppendFloats(&in.floats, in.times.Min, in.times.Max, samples.All); err != nil {
-		return err
-	}
-	times, values := in.floats.Times, in.floats.Values
-	if len(in.floats.Starts) > 0 || !dividesByCount(in.times) {
-		for i, t := range times {
-			sample := Sample{ST: in.floats.StartAt(i), T: t, V: in.floats.At(i)}
-			in.output = in.builder.add(in.output, &sample, unaligned)
-		}
-		return nil
-	}
-	for from := 0; from < len(times); from += maxChunkSamples {
-		to := min(from+maxChunkSamples, len(times))
-		in.encoded = appendWholeChunk(in.encoded[:0], times[from:to], values[from:to])
-		c := chunk{times: Range{times[from], times[to-1]}, encoding: chunkenc.EncXOR2, data: in.encoded}
-		in.output = in.output.append(c)
-	}
-	return nil
 }

@@ -46,10 +46,10 @@ func TestSteadyChunksJoinAsTSDBEncodesThem(t *testing.T) {
 			continue
 		}
 		joined++
-		var in blockInput
-		in.addSteady(first, total)
+		var m chunkMerger
+		m.addSteady(first, total)
 		var got chunkList
-		for c := range in.output.all {
+		for c := range m.output.all {
 			got = got.append(chunk{times: c.times, encoding: c.decoder().Encoding(), data: c.decoder().Bytes()})
 		}
 		require.Equal(t, encodeSamples(nil, all, unaligned), got, "seed %d", seed)
