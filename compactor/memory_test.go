@@ -13,6 +13,7 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build/buildtest"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/catalog/catalogtest"
@@ -88,6 +89,24 @@ func TestJobThatExceedsMemoryIsRefused(t *testing.T) {
 	blocks, samples = env.countLive(tenant)
 	require.Equal(t, 1, blocks)
 	require.EqualValues(t, 40_000, samples)
+}
+
+func TestDeletingARunawayLabelEndsTheRefusal(t *testing.T) {
+	env := &testEnv{t: t, bucket: newMemBucket()}
+	env.uploadRunaway(tenant, 2, 10_000, 8)
+	env.uploadSeries(4, 2, "util/home")
+	failures, log := env.compactWithFullMemory(40 << 20)
+	require.EqualValues(t, 1, failures, log)
+
+	runaway := block.Selector{labels.MustNewMatcher(labels.MatchEqual, "__name__", "x")}
+	tomb, err := block.NewTombstone(minTime, maxTime, time.Now(), runaway)
+	require.NoError(t, err)
+	env.delete(tomb, 0)
+	failures, log = env.compactWithFullMemory(40 << 20)
+	require.Zero(t, failures, log)
+	blocks, samples := env.countLive(tenant)
+	require.Equal(t, 1, blocks)
+	require.EqualValues(t, 120, samples)
 }
 
 // A cut or an upload may take much of the memory while a shard is being written.
