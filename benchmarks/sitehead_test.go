@@ -33,7 +33,9 @@ func TestSiteRestartsEachLoad(t *testing.T) {
 }
 
 func TestStrideSendsTheSameSamples(t *testing.T) {
-	f := loadFlags{Profile: fleet.Default25, HA: true, Duration: 7 * time.Hour, Interval: time.Hour, Senders: 1, Tenants: 1}
+	f := loadFlags{
+		Profile: fleet.Default25, HA: true, Duration: 7 * time.Hour, Interval: time.Hour, Senders: 1, Tenants: 1,
+	}
 	l, err := newLoad(f, gpusPerNode, time.Date(2026, 12, 25, 12, 0, 0, 0, time.UTC))
 	require.NoError(t, err)
 	s := l.newStream(endpoint{}).senders[0]

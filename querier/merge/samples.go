@@ -286,7 +286,7 @@ func (r *lazyReplica) appendUntil(dst *samples.Floats, mint, maxt int64, limit i
 // blockEndAt returns the last timestamp of a block that covers t.
 func (r *lazyReplica) blockEndAt(t int64) (_ int64, ok bool) {
 	for _, c := range r.copies {
-		if columns := Columns(c); columns != nil && columns.Range().TimeRange.Overlaps(block.Inclusive(t, t)) {
+		if columns := Columns(c); columns != nil && columns.Range().Overlaps(block.Inclusive(t, t)) {
 			return columns.Range().TimeRange.MaxTime(), true
 		}
 	}
@@ -306,7 +306,7 @@ func (r *lazyReplica) Pace(mint, maxt int64) (_ dedup.Tail, known bool) {
 	}
 	var only *source.Copy
 	for i, c := range r.copies {
-		if columns := Columns(c); columns != nil && !columns.Range().TimeRange.Overlaps(block.Inclusive(mint, maxt)) {
+		if columns := Columns(c); columns != nil && !columns.Range().Overlaps(block.Inclusive(mint, maxt)) {
 			continue
 		}
 		if only != nil {
