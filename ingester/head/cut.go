@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"iter"
 	"math"
 	"slices"
 )
@@ -76,7 +77,7 @@ func (h *Head) Cut(ctx context.Context, opts CutOptions) error {
 			return err
 		}
 	}
-	removed, err := h.removeEmptySeries(opts.KeepSince)
+	removed, err := h.removeEmptySeries(h.AllSeries(), opts.KeepSince)
 	if err != nil || !removed {
 		return err
 	}
@@ -162,11 +163,11 @@ func (c *coverage) apply(files []*chunkFile) (kept, dropped []*chunkFile) {
 // removalBatchSize is the number of series that are removed while appends wait.
 const removalBatchSize = 10_000
 
-// removeEmptySeries removes the series that have no samples in the head; see CutOptions.KeepSince. The caller must hold
-// checkpointMu, so samples that arrive meanwhile stay in memory.
-func (h *Head) removeEmptySeries(keepSince int64) (found bool, _ error) {
+// removeEmptySeries removes the candidates that have no samples in the head; see CutOptions.KeepSince. The caller must
+// hold checkpointMu, so samples that arrive meanwhile stay in memory.
+func (h *Head) removeEmptySeries(candidates iter.Seq[*Series], keepSince int64) (found bool, _ error) {
 	var empty []*Series
-	for s := range h.AllSeries() {
+	for s := range candidates {
 		hasSamples, err := h.reviewAfterCut(s)
 		if err != nil {
 			return false, err

@@ -108,7 +108,7 @@ func (h *Head) load(ctx context.Context) error {
 	// Removals are not logged, so the replay may have restored series whose samples have all been cut.
 	removeEmpty := func() error {
 		const keepNone = math.MaxInt64
-		_, err := h.removeEmptySeries(keepNone)
+		_, err := h.removeEmptySeries(r.possiblyEmpty, keepNone)
 		return err
 	}
 	if err := h.withRepair(ctx, removeEmpty); err != nil {

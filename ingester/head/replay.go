@@ -200,3 +200,22 @@ func (r *replayer) finish() {
 		}
 	}
 }
+
+// possiblyEmpty yields the series that a start checks for samples. Looking up all that have ended would read most of
+// the chunk files. Unless there has been damage, one that ends within the time of those files nearly always has its
+// last sample there, and the next cut removes the exceptions.
+func (r *replayer) possiblyEmpty(yield func(*Series) bool) {
+	h := r.head
+	filed := Range{math.MaxInt64, math.MinInt64}
+	if isIntact := len(r.reported) == 0 && h.repairs == 0; isIntact {
+		for _, f := range h.files {
+			filed = filed.union(f.times())
+		}
+	}
+	for s := range h.AllSeries() {
+		last, _ := s.Last()
+		if endsInFiles := filed.Min <= last && last <= filed.Max; !endsInFiles && !yield(s) {
+			return
+		}
+	}
+}

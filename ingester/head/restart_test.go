@@ -25,7 +25,10 @@ func TestCorruptPageAtStart(t *testing.T) {
 		find        func(*testing.T, *head.Head)
 	}{
 		{name: "replay", closeBefore: math.MinInt64, logged: []point{{spared, 2 * chunkRange}, late}},
-		{name: "removal of empty series", closeBefore: math.MaxInt64},
+		{name: "series that have ended", closeBefore: math.MaxInt64, find: func(t *testing.T, h *head.Head) {
+			require.NoError(t, h.Verify(t.Context()))
+			require.NoError(t, h.Checkpoint(t.Context(), math.MinInt64))
+		}},
 		{name: "verification", closeBefore: math.MinInt64, find: func(t *testing.T, h *head.Head) {
 			canceled, cancel := context.WithCancel(t.Context())
 			cancel()
