@@ -177,13 +177,13 @@ func TestSitesOfSizingGuideFit(t *testing.T) {
 		ofTwelve = 3.0 / 12 * 1.2
 	)
 	for name, site := range map[string]struct{ series, gib float64 }{
-		"80 nodes":                      {80 * perNode, 4},
-		"250 nodes":                     {250 * perNode, 12},
-		"1,250 nodes":                   {1250 * perNode * ofTwelve, 16},
+		"140 nodes":                     {140 * perNode, 4},
+		"250 nodes":                     {250 * perNode, 6},
+		"1,250 nodes":                   {1250 * perNode * ofTwelve, 10},
 		"20,000 GPUs with 25 metrics":   {20_000, 4},
-		"20,000 GPUs with 147 metrics":  {20_000, 12},
+		"20,000 GPUs with 147 metrics":  {20_000, 6},
 		"100,000 GPUs with 25 metrics":  {100_000, 12},
-		"100,000 GPUs with 147 metrics": {100_000 * ofTwelve, 16},
+		"100,000 GPUs with 147 metrics": {100_000 * ofTwelve, 8},
 	} {
 		t.Run(name, func(t *testing.T) {
 			f := newFloodedIngester(t, int64(site.gib*(1<<30)*0.9/scale), 0) // --memory.limit is 90% of a container's.

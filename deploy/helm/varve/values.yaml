@@ -97,8 +97,8 @@ pod:
   extraInitContainers: []
   extraContainers: [] # Open their ports in networkPolicy.extraIngress.
 
-# Varve sizes its caches and query limits from the memory limit. These defaults are for up to two million active series
-# in a single process, and five million in a cluster. That is 80 and 200 GPU nodes, if an HA pair sends all that
+# Varve sizes its caches and query limits from the memory limit. These defaults are for 3.3 million active series in
+# a single process, and eight million in a cluster. That is 140 and 330 GPU nodes, if an HA pair sends all that
 # kube-prometheus scrapes: about 24,000 series per node. See docs/guides/sizing.md.
 single:
   resources:
