@@ -122,7 +122,8 @@ func (f flow) isChangedBy(t *block.Tombstone) bool {
 	// A target's context, such as up, matters only if the target has inputs. A deletion that does not go by metric
 	// names, such as {job="web"}, would have removed those too.
 	isSpared := func(s rules.Selector) bool { return len(t.SelectorsFor(s[:1])) == 0 }
-	removedContext, sparedInputs := slices.ContainsFunc(f.context, removed), slices.ContainsFunc(f.inputs, isSpared)
+	removedContext := slices.ContainsFunc(f.context, removed)
+	sparedInputs := slices.ContainsFunc(f.inputs, isSpared)
 	return removedContext && sparedInputs
 }
 
