@@ -2,8 +2,8 @@ package compactor
 
 import (
 	"runtime"
-	runtimemetrics "runtime/metrics"
 
+	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -39,8 +39,6 @@ func (c *Compactor) checkMemory(held, next int64) error {
 // readHeap returns the bytes that the last GC cycle found live, and those that include everything allocated since.
 // Both leave out the running queries, which get only what the rest of the process leaves.
 func (c *Compactor) readHeap() (live, used int64) {
-	s := []runtimemetrics.Sample{{Name: "/gc/heap/live:bytes"}, {Name: "/memory/classes/heap/objects:bytes"}}
-	runtimemetrics.Read(s)
-	queries := c.opts.QueryMemory()
-	return int64(s[0].Value.Uint64()) - queries, int64(s[1].Value.Uint64()) - queries
+	heap, queries := budget.ReadHeapStats(), c.opts.QueryMemory()
+	return heap.Live - queries, heap.Used - queries
 }

@@ -29,7 +29,7 @@ import (
 	"github.com/varvedb/varve/blocks/scan/scantest"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/ingester/head"
-	"github.com/varvedb/varve/ingester/memory"
+	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
 )
@@ -72,7 +72,7 @@ type testIngester struct {
 	clock          *fakeClock
 	bkt            objstore.Bucket
 	freeDisk       func(string) (int64, error)
-	heap           atomic.Pointer[memory.HeapStats]
+	heap           atomic.Pointer[budget.HeapStats]
 	heapMu         sync.Mutex                         // Holds up the memory monitor of newWithRoomFor.
 	lossReports    atomic.Int64                       // Number of calls to OnDataLoss.
 	shutdowns      atomic.Int64                       // Number of calls to Shutdown.
@@ -109,7 +109,7 @@ func newTestIngester(t *testing.T, change func(*Config)) *testIngester {
 	}
 	ti := &testIngester{t: t, cfg: cfg, clock: &fakeClock{t: base.Add(3 * time.Hour)}, bkt: objstore.NewInMemBucket()}
 	ti.freeDisk = func(string) (int64, error) { return 1 << 40, nil }
-	ti.heap.Store(&memory.HeapStats{})
+	ti.heap.Store(&budget.HeapStats{})
 	ti.start()
 	t.Cleanup(func() {
 		if ti.Ingester != nil {
@@ -126,7 +126,7 @@ func (ti *testIngester) start() {
 		Registerer:     prometheus.NewRegistry(),
 		Shutdown:       func() { ti.shutdowns.Add(1) },
 		freeDisk:       func(dir string) (int64, error) { return ti.freeDisk(dir) },
-		readHeap:       func() memory.HeapStats { return *ti.heap.Load() },
+		readHeap:       func() budget.HeapStats { return *ti.heap.Load() },
 		collectGarbage: func() {},
 		diskInterval:   time.Hour, // Tests call checkDisk and checkFiles directly.
 	}
@@ -262,7 +262,7 @@ func sampleAt(offset time.Duration, v float64) series.Sample {
 
 // setHeap sets the fake heap's size in bytes. Memory becomes full if live exceeds 70% of Config.MemoryLimit.
 func (ti *testIngester) setHeap(live, used int64) {
-	ti.heap.Store(&memory.HeapStats{Live: live, Used: used})
+	ti.heap.Store(&budget.HeapStats{Live: live, Used: used})
 	ti.memory.Check()
 }
 
@@ -485,7 +485,7 @@ func (ti *testIngester) headFiles(pattern string) []string {
 func liveHeap() int64 {
 	runtime.GC()
 	runtime.GC() // Pools survive one cycle.
-	return memory.ReadHeapStats().Live
+	return budget.ReadHeapStats().Live
 }
 
 // closeHead leaves a tenant as a failure to close it would, so that it can be reopened.

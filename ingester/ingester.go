@@ -111,7 +111,7 @@ type Options struct {
 	// Test hooks.
 	collectGarbage func()                          // Defaults to runtime.GC.
 	freeDisk       func(dir string) (int64, error) // Defaults to disk.Free.
-	readHeap       func() memory.HeapStats         // Defaults to memory.ReadHeapStats.
+	readHeap       func() budget.HeapStats         // Defaults to budget.ReadHeapStats.
 	diskInterval   time.Duration                   // Between checks of the disk, and saves of the disk inventory.
 
 	intercept func(op, path string, do func() error) error // See head.Options.Intercept.
@@ -168,7 +168,7 @@ func (opts *Options) setDefaults(memoryLimit int64) {
 		opts.freeDisk = disk.Free
 	}
 	if opts.readHeap == nil {
-		opts.readHeap = memory.ReadHeapStats
+		opts.readHeap = budget.ReadHeapStats
 	}
 	if opts.collectGarbage == nil {
 		opts.collectGarbage = runtime.GC

@@ -18,7 +18,7 @@ import (
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/blocks/scan/scantest"
 	"github.com/varvedb/varve/ingester/admit"
-	"github.com/varvedb/varve/ingester/memory"
+	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -137,7 +137,7 @@ func (ti *testIngester) startWithStalledReplay(prefix string) (finish func()) {
 	var err error
 	ti.Ingester, err = New(ti.cfg, Options{
 		Catalog: catalog.New(ti.bkt), Now: ti.clock.now, Logger: slog.New(slog.DiscardHandler),
-		readHeap:       func() memory.HeapStats { return *ti.heap.Load() },
+		readHeap:       func() budget.HeapStats { return *ti.heap.Load() },
 		collectGarbage: func() {},
 		intercept: func(op, path string, do func() error) error {
 			if op == "read" && strings.HasPrefix(path, filepath.Join(ti.cfg.Dir, prefix)) {

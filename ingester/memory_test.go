@@ -13,7 +13,6 @@ import (
 
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/ingester/admit"
-	"github.com/varvedb/varve/ingester/memory"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -150,7 +149,7 @@ func TestQueriesDoNotFillMemory(t *testing.T) {
 			require.NoError(t, err)
 			require.NoError(t, b.Reserve(c.reserved))
 			context.AfterFunc(ctx, func() {
-				ti.heap.Store(&memory.HeapStats{Live: 500, Used: 500})
+				ti.heap.Store(&budget.HeapStats{Live: 500, Used: 500})
 				b.Close()
 			})
 			ti.setHeap(c.live, 990)
@@ -194,10 +193,10 @@ func newWithRoomFor(t *testing.T, n int64) *testIngester {
 	}
 	ti.startWith(Options{
 		Catalog: catalog.New(ti.bkt),
-		readHeap: func() memory.HeapStats {
+		readHeap: func() budget.HeapStats {
 			ti.heapMu.Lock()
 			defer ti.heapMu.Unlock()
-			return memory.HeapStats{Live: live.Load(), Used: max(live.Load(), current())}
+			return budget.HeapStats{Live: live.Load(), Used: max(live.Load(), current())}
 		},
 		collectGarbage: func() {
 			collecting.Lock()
@@ -222,11 +221,11 @@ func TestOneRequestCannotOverfillMemory(t *testing.T) {
 		return bytes
 	}
 	var running atomic.Bool
-	ti.startWith(Options{Catalog: catalog.New(ti.bkt), collectGarbage: func() {}, readHeap: func() memory.HeapStats {
+	ti.startWith(Options{Catalog: catalog.New(ti.bkt), collectGarbage: func() {}, readHeap: func() budget.HeapStats {
 		if !running.Load() {
-			return memory.HeapStats{}
+			return budget.HeapStats{}
 		}
-		return memory.HeapStats{Live: used(), Used: used()}
+		return budget.HeapStats{Live: used(), Used: used()}
 	}})
 	ti.stopBackground()
 	ti.stopping.Store(false)

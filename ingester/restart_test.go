@@ -18,7 +18,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/scan/scantest"
-	"github.com/varvedb/varve/ingester/memory"
+	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -240,7 +240,7 @@ func (ti *testIngester) watchStart() (progress []string) {
 	ti.t.Helper()
 	var err error
 	ti.Ingester, err = New(ti.cfg, Options{
-		Catalog: catalog.New(ti.bkt), Now: ti.clock.now, readHeap: func() memory.HeapStats { return memory.HeapStats{} },
+		Catalog: catalog.New(ti.bkt), Now: ti.clock.now, readHeap: func() budget.HeapStats { return budget.HeapStats{} },
 		Logger: slog.New(slog.DiscardHandler),
 		intercept: func(op, _ string, do func() error) error {
 			if op == "read" {
@@ -296,7 +296,7 @@ func TestReplayReleasesEvictedLabels(t *testing.T) { // Not parallel, because it
 	ti.runEviction(t.Context())
 	ti.append("a", new(batch).floats(metric("live"), sampleAt(2*time.Minute, 1)))
 	ti.kill()
-	ti.heap.Store(&memory.HeapStats{})
+	ti.heap.Store(&budget.HeapStats{})
 	before := liveHeap()
 	ti.start()
 	require.EqualValues(t, 1, ti.headSeries())

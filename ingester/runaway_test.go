@@ -14,7 +14,7 @@ import (
 	"github.com/thanos-io/objstore/providers/filesystem"
 
 	"github.com/varvedb/varve/blocks/catalog"
-	"github.com/varvedb/varve/ingester/memory"
+	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -28,7 +28,7 @@ func peakLiveHeap(f func()) (peak int64) {
 	defer close(done)
 	sampler.Go(func() {
 		for {
-			peak = max(peak, memory.ReadHeapStats().Live)
+			peak = max(peak, budget.ReadHeapStats().Live)
 			select {
 			case <-done:
 				return
@@ -66,7 +66,7 @@ func TestAdmittedSeriesAreUploadedWithinTheLimit(t *testing.T) {
 			ti.bkt, err = filesystem.NewBucket(t.TempDir())
 			require.NoError(t, err)
 			start := func() {
-				ti.startWith(Options{Catalog: catalog.New(ti.bkt), readHeap: memory.ReadHeapStats, collectGarbage: runtime.GC})
+				ti.startWith(Options{Catalog: catalog.New(ti.bkt), readHeap: budget.ReadHeapStats, collectGarbage: runtime.GC})
 				ti.stopBackground() // The test decides when to cut and upload.
 				ti.stopping.Store(false)
 			}

@@ -20,7 +20,9 @@ import (
 func liveMemory() int64 {
 	runtime.GC()
 	runtime.GC() // This empties the pools.
-	return int64(readRuntimeMetric("/gc/heap/live:bytes") + readRuntimeMetric("/memory/classes/heap/stacks:bytes"))
+	var stats runtime.MemStats
+	runtime.ReadMemStats(&stats)
+	return int64(stats.HeapAlloc + stats.StackInuse)
 }
 
 func TestWritesGoOnDuringAFloodOfHeaders(t *testing.T) {

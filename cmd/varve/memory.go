@@ -1,19 +1,14 @@
 package main
 
 import (
-	"context"
 	"math"
-	"os"
-	"runtime"
 	"runtime/debug"
 	"runtime/metrics"
-	"time"
 
 	"github.com/KimMachineGun/automemlimit/memlimit"
 	"github.com/alecthomas/units"
 
 	"github.com/varvedb/varve/cluster/gossip"
-	"github.com/varvedb/varve/pkg/budget"
 )
 
 // minMemoryLimit is the smallest --memory.limit that leaves space for a TSDB head.
@@ -99,117 +94,4 @@ func maxSharers(limit int64, roles gossip.Role) int {
 		return int(limit / (16 << 10))
 	}
 	return int(limit / (64 << 10))
-}
-
-// The headroom is how far the heap may grow beyond its live data before a collection. GOGC sets it in percent.
-//
-// By default, Go lets the heap double between collections. Varve's heap is mostly long-lived head series, and appending
-// to an existing series does not allocate, so collections are rare at any GOGC. A smaller headroom therefore saves
-// gigabytes of memory at little CPU cost. Queries do allocate, so the headroom grows while they account for much of the
-// garbage, but not to Go's default: a cut would fill it, and the peak is what a site pays for. A small heap may grow
-// further, because one collection costs as much as several queries.
-const (
-	minHeadroom      = 48 << 20 // bytes
-	headroomPercent  = 16       // of the live heap
-	queryHeadroom    = 16       // times the bytes that queries reserved during the last cycle
-	maxHeadroom      = 64 << 20 // bytes, or maxPercent if that is more
-	maxPercent       = 40       // of the live heap
-	defaultGCPercent = 100
-)
-
-// The runtime starts a collection when at least 70% of the headroom is used up, and makes whoever allocates the rest do
-// a proportional part of the work. With a heap of 8 GiB, that rest is at most 400 MiB. Once a block cut has taken most
-// of it, a write of 1 MiB spends seconds in such GC assists. For a large heap, Varve therefore starts the collection
-// itself, at about the same point, and sets GOGC higher than a collection usually needs.
-const (
-	largeHeap    = 1 << 30 // bytes; collecting it takes about a second
-	startPercent = 70      // of the headroom
-	slackPercent = 20      // of the live heap, on top of the headroom
-)
-
-// gcPlan says when garbage is collected next.
-type gcPlan struct {
-	percent    int    // GOGC
-	startAfter uint64 // The allocated bytes after which Varve starts the collection. With 0, only the runtime does.
-}
-
-// planGC takes the size of the live heap, and what queries have reserved since the previous collection, in bytes.
-//
-// For example, a heap of 512 MiB gets GOGC=16 if there are only writes. If queries have reserved 8 MiB, it gets a
-// headroom of 16 times as much, which is GOGC=25.
-func planGC(live, queried uint64) gcPlan {
-	if live == 0 {
-		return gcPlan{percent: defaultGCPercent}
-	}
-	forWrites := max(min(minHeadroom, live), live*headroomPercent/100)
-	forQueries := min(queried*queryHeadroom, max(maxHeadroom, live*maxPercent/100))
-	headroom := max(forWrites, forQueries)
-	percent := int((headroom*100 + live/2) / live) // Rounded to the nearest.
-	if live < largeHeap {
-		return gcPlan{percent: percent}
-	}
-	return gcPlan{percent: percent + slackPercent, startAfter: headroom * startPercent / 100}
-}
-
-// tuneGC plans each collection until ctx is canceled. It does nothing if GOGC is set in the environment. It waits for
-// the process to be ready, because frequent collections would slow down the replay of the WAL.
-func tuneGC(ctx context.Context, queries *budget.Pool, ready func() error) {
-	if os.Getenv("GOGC") != "" {
-		return
-	}
-	current := defaultGCPercent
-	var reserved int64 // The pool's running total at the previous collection.
-	for ctx.Err() == nil {
-		queried := queries.Total() - reserved
-		reserved += queried
-
-		plan := gcPlan{percent: current}
-		if ready() == nil {
-			plan = planGC(readRuntimeMetric("/gc/heap/live:bytes"), uint64(queried))
-		}
-		// SetGCPercent stops the world, so skip small changes.
-		if plan.percent < current*9/10 || plan.percent > current*11/10 {
-			current = plan.percent
-			debug.SetGCPercent(current)
-		}
-		awaitCollection(ctx, plan.startAfter)
-	}
-}
-
-// awaitCollection returns after the next garbage collection, or when ctx is canceled. See gcPlan for startAfter.
-func awaitCollection(ctx context.Context, startAfter uint64) {
-	const allocated = "/gc/heap/allocs:bytes"
-	startAt := readRuntimeMetric(allocated) + startAfter
-	collected := nextCollection()
-	var poll <-chan time.Time
-	if startAfter > 0 {
-		poll = time.Tick(100 * time.Millisecond)
-	}
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-collected:
-			return
-		case <-poll:
-			if readRuntimeMetric(allocated) >= startAt {
-				runtime.GC()
-				return
-			}
-		}
-	}
-}
-
-func readRuntimeMetric(name string) uint64 {
-	sample := []metrics.Sample{{Name: name}}
-	metrics.Read(sample)
-	return sample[0].Value.Uint64()
-}
-
-// nextCollection returns a channel that is closed after the next garbage collection.
-func nextCollection() <-chan struct{} {
-	collected := make(chan struct{})
-	garbage := new(*byte) // A pointer type avoids the tiny allocator, which could delay the cleanup indefinitely.
-	runtime.AddCleanup(garbage, func(c chan struct{}) { close(c) }, collected)
-	return collected
 }

@@ -71,7 +71,7 @@ func (f *serveCmd) Run(e cli.Env) error {
 			s.log.Warn("failed to track crashes, a rule group that causes one may run again", "err", err)
 		}
 	}
-	go tuneGC(e.Ctx, s.queries, s.ready)
+	go budget.TuneGC(e.Ctx, s.ready)
 	go s.reloader.run(e.Ctx, hangup)
 	return s.run(e.Ctx)
 }

@@ -12,7 +12,6 @@ package memory
 
 import (
 	"log/slog"
-	runtimemetrics "runtime/metrics"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -40,19 +39,6 @@ const (
 	collectionPause = 30
 )
 
-// HeapStats describes the process's heap, in bytes.
-type HeapStats struct {
-	Live int64 // Objects marked live by the last GC cycle.
-	Used int64 // Live objects plus everything allocated since, including garbage.
-}
-
-// ReadHeapStats asks the runtime.
-func ReadHeapStats() HeapStats {
-	s := []runtimemetrics.Sample{{Name: "/gc/heap/live:bytes"}, {Name: "/memory/classes/heap/objects:bytes"}}
-	runtimemetrics.Read(s)
-	return HeapStats{Live: int64(s[0].Value.Uint64()), Used: int64(s[1].Value.Uint64())}
-}
-
 // Options holds the dependencies of a Monitor. All are required.
 type Options struct {
 	Limit          int64        // In bytes, or 0 for no limit.
@@ -61,7 +47,7 @@ type Options struct {
 	OnFull         func() // Called when memory becomes full.
 	Now            func() time.Time
 	Logger         *slog.Logger
-	ReadHeap       func() HeapStats
+	ReadHeap       func() budget.HeapStats
 	CollectGarbage func()
 }
 

@@ -32,7 +32,7 @@ func newFakeProcess() *fakeProcess {
 		OnFull:      func() { p.timesFull++ },
 		Now:         func() time.Time { return p.now },
 		Logger:      slog.New(slog.DiscardHandler),
-		ReadHeap:    func() HeapStats { return HeapStats{Live: p.lastMarked, Used: p.live + p.garbage} },
+		ReadHeap:    func() budget.HeapStats { return budget.HeapStats{Live: p.lastMarked, Used: p.live + p.garbage} },
 		CollectGarbage: func() {
 			p.collections++
 			p.lastMarked = p.live
@@ -65,7 +65,7 @@ func TestFullHasHysteresis(t *testing.T) {
 		require.Equal(t, step.want, p.Full(), "%d live bytes", step.live)
 	}
 	require.Equal(t, 1, p.timesFull)
-	require.Positive(t, ReadHeapStats().Used)
+	require.Positive(t, budget.ReadHeapStats().Used)
 }
 
 func TestWhenTheHeapIsMeasured(t *testing.T) {

@@ -99,7 +99,7 @@ func TestRoutineReads(t *testing.T) {
 			_, err = readChunks(ctx, sel, source.IDRange{})
 			require.NoError(t, err)
 			require.Equal(t, c.routine, ingester.wasRoutine.Load())
-			require.Positive(t, pool.Total())
+			require.Positive(t, pool.ResetPeak())
 		})
 	}
 }

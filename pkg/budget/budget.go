@@ -77,12 +77,7 @@ func (b *Budget) take(bytes int64) error {
 				ErrExceeded, format(limit), tenantLimitName)
 		}
 	}
-	if err := b.pool.take(b, bytes); err != nil {
-		return err
-	}
-	// The total is cumulative, so giveBack does not reduce it. The server tunes the garbage collector by it.
-	b.pool.total.Add(bytes)
-	return nil
+	return b.pool.take(b, bytes)
 }
 
 // giveBack returns reserved bytes to the parent or the pool. b.mu must be held.

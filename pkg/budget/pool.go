@@ -26,9 +26,9 @@ type Pool struct {
 	// Limits is optional, and must be set before the first query.
 	Limits tenant.LimitsFunc
 
-	capacity           int64
-	quota              fair.Quota
-	limit, peak, total atomic.Int64
+	capacity    int64
+	quota       fair.Quota
+	limit, peak atomic.Int64
 
 	mu       sync.Mutex
 	admitted map[*Budget]struct{}
@@ -51,9 +51,6 @@ func (p *Pool) SetLimit(bytes int64) { p.limit.Store(min(bytes, p.capacity)) }
 
 // Used returns the number of bytes that queries have reserved.
 func (p *Pool) Used() int64 { return p.quota.Used() }
-
-// Total returns the sum of all reservations so far in bytes, including those that have been released.
-func (p *Pool) Total() int64 { return p.total.Load() }
 
 // ResetPeak returns the highest value that Used has had since the previous call.
 func (p *Pool) ResetPeak() int64 { return p.peak.Swap(p.Used()) }
