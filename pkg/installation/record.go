@@ -231,7 +231,7 @@ func readDisk(dir string) (r diskRecord, _ error) {
 		return r, fmt.Errorf("data directory %s: %w", dir, err)
 	}
 	if err := json.Unmarshal(data, &r); err != nil {
-		return r, fmt.Errorf("%s is corrupt; delete it and try again", name)
+		return r, fmt.Errorf("%s is corrupt (%w); delete it and try again", name, err)
 	}
 	return r, nil
 }
