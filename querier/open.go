@@ -41,7 +41,7 @@ import (
 //
 // Until a day is compacted, its two-hour ranges can be planned too, once the compactor has written disposable blocks
 // for them. This file calls those "copies". They only speed up reads: the received blocks, which hold the samples as
-// they were uploaded, remain. They are unrelated to source.Copy. See docs/design/periods.md.
+// they were uploaded, remain. They are unrelated to source.Copy. See docs/design/catalog.md.
 
 // read is what a caller wants from the stores, for one tenant and selector.
 type read struct {

@@ -33,7 +33,7 @@ import (
 
 // An [encoding.Projection] is used only for a [catalog.Period] in which it is known to give the same result as the
 // usual read. Any doubt or failure leaves that period to the usual read, which also reports errors and outages. See
-// docs/design/projections.md.
+// docs/design/downsampling.md.
 //
 // findProjections narrows down the periods of a scan while the query is planned. The executor then calls Open for each
 // that remains, and reads one vector per step.

@@ -275,7 +275,7 @@ func (o *scanOpener) newRead(ctx context.Context, sc *plan.Scan) (r read, err er
 }
 
 // unsettledRange is about how long it can take until a sample is in the disposable copies of its two-hour range.
-// See "Today" in docs/design/periods.md.
+// See "Today" in docs/design/catalog.md.
 const unsettledRange = 6 * time.Hour
 
 // noteBypassError makes the next attempt prefer the ingesters if this one may have failed by reading the bucket.

@@ -1001,7 +1001,7 @@ func (b countingBucket) Attributes(ctx context.Context, name string) (objstore.O
 	return b.Bucket.Attributes(ctx, name)
 }
 
-// A backup checks all of history in both buckets, at the rate that docs/design/scale.md states.
+// A backup checks all of history in both buckets, at the rate that docs/design/architecture.md states.
 func TestRequestsOfARepeatedBackup(t *testing.T) {
 	e := newEnv(t)
 	const days = 5

@@ -20,7 +20,7 @@ import (
 
 // The [encoding.Projection] of a period is derived from its 5m aggregates as they are written, whether those are new or
 // copied. The last sample of an interval is what an instant selector returns at its end, and the running states add up
-// the aggregates so far. See docs/design/projections.md.
+// the aggregates so far. See docs/design/downsampling.md.
 
 // minProjectedSeries returns the number of series in a period from which a metric is projected. A sharded block
 // projects all of its metrics, because its shards are written independently and must agree.

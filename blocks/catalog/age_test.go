@@ -155,7 +155,7 @@ func TestApplyCopiesBlocksAtMostOnce(t *testing.T) {
 	}
 }
 
-// BenchmarkAge measures the log in a local directory, for the table in docs/design/scale.md.
+// BenchmarkAge measures the log in a local directory, for the table in docs/design/architecture.md.
 func BenchmarkAge(b *testing.B) {
 	for _, age := range ages {
 		b.Run(age.name, func(b *testing.B) {

@@ -14,7 +14,7 @@ import (
 //
 //	Received --> Deduplicated --> Aggregates (5m with the projection, and 1h)
 //
-// Each block carries the tombstones and retention filters that still apply to it. See docs/design/periods.md.
+// Each block carries the tombstones and retention filters that still apply to it. See docs/design/catalog.md.
 type Period struct {
 	block.TimeRange
 	// Received are the intact raw blocks that together hold each sample, with its HA replicas for as long as those are

@@ -65,7 +65,7 @@ func pageInstants(page int) (instants []int) {
 // 00:00, including stale markers, which take precedence over the last instant of the day before. The projection of
 // a shorter block counts instants from its own start, and leaves the later ones empty.
 //
-// The format is specified in docs/reference/storage-format.md, and its use in docs/design/projections.md.
+// The format is specified in docs/reference/storage-format.md, and its use in docs/design/downsampling.md.
 type Projection struct {
 	size    int64
 	indexes map[string]blob // By metric.

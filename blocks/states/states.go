@@ -10,7 +10,7 @@
 // begins and after it ends, and it predicts the others, so that only their deviations are stored. Stale markers do not
 // count as samples. All times are in milliseconds since the start of the block, unless they are said to be Unix times.
 //
-// See docs/design/projections.md, and docs/reference/storage-format.md for the format.
+// See docs/design/downsampling.md, and docs/reference/storage-format.md for the format.
 package states
 
 import (

@@ -84,7 +84,7 @@ func (s *store) exposeFaults(log faultLog) {
 	}
 }
 
-// TestReplayOfRealFaults measures the figures in benchmarks/results/faults.md.
+// TestReplayOfRealFaults measures the figures in benchmarks/results/operations.md.
 func TestReplayOfRealFaults(t *testing.T) {
 	if testing.Short() {
 		t.Skip("computes the model of a year")

@@ -3,7 +3,7 @@
 //
 // A principal is the identity under which a request has authenticated; see auth.Principal.
 //
-// A Quota divides an amount, such as bytes. A Gate adds a queue, for slots. See docs/design/isolation.md.
+// A Quota divides an amount, such as bytes. A Gate adds a queue, for slots. See docs/design/architecture.md.
 package fair
 
 import (

@@ -1,6 +1,6 @@
 // Package cache keeps the results of range queries, so that a repeated query evaluates only the steps that are new or
 // whose samples have changed. An entry records the versions of the hours that it was computed from, and every query
-// compares them with the current ones, so a result is never stale. See docs/design/results-cache.md.
+// compares them with the current ones, so a result is never stale. See docs/design/queries.md.
 package cache
 
 import (

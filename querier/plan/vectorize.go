@@ -15,7 +15,7 @@ import (
 )
 
 // An [encoding.Projection] spans a compacted day or, until the day is compacted, a two-hour range that has settled (see
-// docs/design/periods.md).
+// docs/design/catalog.md).
 //
 // This file finds the aggregations that can read projections. A node is covered at the steps where it can, and those
 // steps are divided into segments. Any other steps, such as those of the last few hours, are evaluated on streams.
@@ -26,7 +26,7 @@ import (
 // Segment is a run of steps that each scan reads from a single projection: those with the indexes From to To-1.
 type Segment struct{ From, To int }
 
-// Vectorized is an aggregation that is evaluated on projections, a step at a time. See docs/design/projections.md.
+// Vectorized is an aggregation that is evaluated on projections, a step at a time. See docs/design/downsampling.md.
 type Vectorized struct {
 	*Node // Its leaves are numbers, scans that read projections, and OpInput nodes.
 	// Segments are sorted and disjoint.

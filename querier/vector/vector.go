@@ -2,7 +2,7 @@
 //
 // The series of an operand are the rows of a Table, which is fixed for up to a day of steps. Whatever depends on
 // labels, such as the group of each row, is therefore computed once for all of those steps, and from label columns
-// instead of label sets. See docs/design/projections.md.
+// instead of label sets. See docs/design/downsampling.md.
 package vector
 
 import (

@@ -25,7 +25,7 @@ import (
 
 var yearDir = flag.String("year-dir", "", "write a year of 1h blocks to this directory")
 
-// TestWriteYear writes the input of a measurement in benchmarks/results/import.md: the 1h blocks of an HA pair with 25
+// TestWriteYear writes the input of a measurement in benchmarks/results/head.md: the 1h blocks of an HA pair with 25
 // metrics of 400 GPUs. Thanos would need 21 billion samples to make them.
 func TestWriteYear(t *testing.T) {
 	if *yearDir == "" {

@@ -57,7 +57,7 @@ limits: {}
 rules: {}
 
 # The prices of a GPU-hour, as text or as a list, such as [{from: "2026-01-01", price: 2.5}]. Edits take effect without
-# a restart. See docs/guides/billing.md.
+# a restart. See docs/guides/capacity.md.
 prices: null
 
 # Rulers send alerts, and queriers serve silences, so Alertmanager must accept connections from both.

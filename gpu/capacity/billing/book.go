@@ -1,5 +1,5 @@
 // Package billing puts prices on the GPU ledger, and keeps the bills. It owns the price lists, the statements of closed
-// months, their billing corrections, and the checks that a month must pass to be closed. See docs/guides/billing.md.
+// months, their billing corrections, and the checks that a month must pass to be closed. See docs/guides/capacity.md.
 //
 // In this package, a correction is always a billing correction: a change to the hours of a closed month, which is
 // billed in the first open month. A correction of the GPU model, which can cause such a change, is called a

@@ -36,7 +36,7 @@ type Price struct {
 // Prices is in the order of precedence: the first price that matches applies.
 type Prices []Price
 
-// ParsePriceFile reads the format of docs/guides/billing.md. Its dates are in the given location.
+// ParsePriceFile reads the format of docs/guides/capacity.md. Its dates are in the given location.
 func ParsePriceFile(content []byte, location *time.Location) (prices Prices, _ error) {
 	file, err := input.ParseYAML(content)
 	if err != nil {
