@@ -35,7 +35,7 @@ func TestDocumentedCommands(t *testing.T) {
 		"docs/guides/getting-started.md": setUpGettingStarted,
 		"docs/guides/jobs.md":            (*reader).startWithHistory,
 		"docs/guides/failures.md":        setUpFailures,
-		"docs/guides/capacity.md":         setUpBilling,
+		"docs/guides/capacity.md":        setUpBilling,
 		"docs/guides/limits.md":          setUpLimits,
 		"docs/guides/recovery.md":        setUpRecovery,
 		"docs/guides/migrating.md":       setUpMigrating,
