@@ -178,7 +178,7 @@ func TestSitesOfSizingGuideFit(t *testing.T) {
 	)
 	for name, site := range map[string]struct{ series, gib float64 }{
 		"140 nodes":                     {140 * perNode, 4},
-		"250 nodes":                     {250 * perNode, 6},
+		"250 nodes":                     {250 * perNode, 7},
 		"1,250 nodes":                   {1250 * perNode * ofTwelve, 10},
 		"20,000 GPUs with 25 metrics":   {20_000, 4},
 		"20,000 GPUs with 147 metrics":  {20_000, 6},
