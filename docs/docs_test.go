@@ -14,25 +14,23 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"go.yaml.in/yaml/v3"
+
+	"github.com/varvedb/varve/docs/markdown"
 )
 
 var repo = os.DirFS("..")
 
 var (
-	codeBlockRE   = regexp.MustCompile("(?ms)^ *```.*?^ *```")
-	codeSpanRE    = regexp.MustCompile("`[^`]*`")
-	linkRE        = regexp.MustCompile(`(?m)\]\(([^)\s]+)[^)]*\)|^\[[^\]]+\]: +(\S+)`)
-	headingRE     = regexp.MustCompile(`(?m)^#+ +(.+)$`)
-	punctuationRE = regexp.MustCompile(`[^\pL\pN _-]`)
-	citationRE    = regexp.MustCompile(`(?:^|[^\w./-])(?:\.\./)*(docs/[\w/-]+\.(?:md|sql))`)
-	flagRE        = regexp.MustCompile(`--[a-z][a-z-]*(?:\.[a-z][a-z-]*)+`)
-	metricRE      = regexp.MustCompile(`\bvarve_[a-z][a-z0-9_]*`)
+	codeSpanRE = regexp.MustCompile("`[^`]*`")
+	citationRE = regexp.MustCompile(`(?:^|[^\w./-])(?:\.\./)*(docs/[\w/-]+\.(?:md|sql))`)
+	flagRE     = regexp.MustCompile(`--[a-z][a-z-]*(?:\.[a-z][a-z-]*)+`)
+	metricRE   = regexp.MustCompile(`\bvarve_[a-z][a-z0-9_]*`)
 )
 
 func TestLinks(t *testing.T) {
 	for _, page := range findFiles(t, ".md") {
-		for _, link := range links(readFile(t, page)) {
-			assert.NoError(t, checkLink(t, page, link), "%s: link %s", page, link)
+		for _, link := range markdown.Links(readFile(t, page)) {
+			assert.NoError(t, checkLink(repo, page, link.Destination), "%s: link %s", page, link.Destination)
 		}
 	}
 }
@@ -53,7 +51,7 @@ func TestAlertsLinkToRunbook(t *testing.T) {
 		for _, r := range group.Rules {
 			link := "docs/guides/runbook.md#" + strings.ToLower(r.Alert)
 			assert.Equal(t, site+link, r.Annotations["runbook_url"])
-			assert.NoError(t, checkLink(t, "README.md", link))
+			assert.NoError(t, checkLink(repo, "README.md", link))
 		}
 	}
 }
@@ -78,8 +76,12 @@ func TestMentionedMetricsExist(t *testing.T) {
 func TestMarkdownParsing(t *testing.T) {
 	const page = "# The `a_b` flag, v1.0\n[one](a.md#b) [two\nlines](c.md \"title\") `[span](x)`\n" +
 		"```sh\n# comment [block](y)\n```\n## Notes\n## Notes\n[ref]: d.md\n"
-	assert.Equal(t, []string{"a.md#b", "c.md", "d.md"}, links(page))
-	assert.Equal(t, []string{"the-a_b-flag-v10", "notes", "notes-1"}, anchors(page))
+	var destinations []string
+	for _, link := range markdown.Links(page) {
+		destinations = append(destinations, link.Destination)
+	}
+	assert.Equal(t, []string{"a.md#b", "c.md", "d.md"}, destinations)
+	assert.Equal(t, []string{"the-a_b-flag-v10", "notes", "notes-1"}, markdown.Anchors(page))
 }
 
 // checkMentions checks that every match of re in the user documentation also occurs in a generated reference.
@@ -99,49 +101,27 @@ func checkMentions(t *testing.T, re *regexp.Regexp, reference string) {
 	}
 }
 
-// checkLink returns an error if a relative link on page refers to a missing file or heading.
-func checkLink(t *testing.T, page, link string) error {
+// checkLink returns an error if a relative link on page refers to a file or heading that tree lacks.
+func checkLink(tree fs.FS, page, link string) error {
 	u, err := url.Parse(link)
 	if err != nil || u.IsAbs() {
 		return err
 	}
-	target := page
-	if u.Path != "" {
-		target = path.Join(path.Dir(page), u.Path)
-	}
-	if _, err := fs.Stat(repo, target); err != nil {
+	target := markdown.Target(page, u)
+	if _, err := fs.Stat(tree, target); err != nil {
 		return err
 	}
-	if u.Fragment != "" && path.Ext(target) == ".md" && !slices.Contains(anchors(readFile(t, target)), u.Fragment) {
+	if u.Fragment == "" || path.Ext(target) != ".md" {
+		return nil
+	}
+	text, err := fs.ReadFile(tree, target)
+	if err != nil {
+		return err
+	}
+	if !slices.Contains(markdown.Anchors(string(text)), u.Fragment) {
 		return fmt.Errorf("%s has no heading #%s", target, u.Fragment)
 	}
 	return nil
-}
-
-// links returns the destinations of the inline links and link definitions outside of code.
-func links(markdown string) []string {
-	prose := codeSpanRE.ReplaceAllString(codeBlockRE.ReplaceAllString(markdown, ""), "")
-	var destinations []string
-	for _, match := range linkRE.FindAllStringSubmatch(prose, -1) {
-		// Only one group matches: the first for [text](url), and the second for "[name]: url".
-		destinations = append(destinations, match[1]+match[2])
-	}
-	return destinations
-}
-
-// anchors returns the IDs that GitHub generates for the headings of a page.
-func anchors(markdown string) []string {
-	var ids []string
-	seen := map[string]int{}
-	for _, match := range headingRE.FindAllStringSubmatch(codeBlockRE.ReplaceAllString(markdown, ""), -1) {
-		id := strings.ReplaceAll(punctuationRE.ReplaceAllString(strings.ToLower(match[1]), ""), " ", "-")
-		seen[id]++
-		if seen[id] > 1 {
-			id = fmt.Sprintf("%s-%d", id, seen[id]-1)
-		}
-		ids = append(ids, id)
-	}
-	return ids
 }
 
 // findFiles returns the files whose names end in one of the suffixes, relative to the repository root. It skips .git

@@ -7,6 +7,10 @@ version=${1:?set VERSION, because this is not a Git checkout} ldflags=$2
 shift 2
 : "${1:?no platforms are selected}"
 
+# A version such as 0.1.0-3-g1a2b3c4-dirty has no tag, so links name the commit wherever it is known.
+if [ -e .git ]; then revision=$(git rev-parse HEAD); else revision=v$version; fi
+sources=https://github.com/${GITHUB_REPOSITORY:-varvedb/varve}/blob/$revision
+
 rm -rf dist
 for platform in "$@"; do
   name=varve-$version.${platform/\//-}
@@ -16,7 +20,8 @@ for platform in "$@"; do
   "${GO:-go}" build -ldflags "$ldflags" -o "dist/$name/" ./cmd/varve ./cmd/fleetgen
   ./scripts/licenses.sh go "dist/$name/third-party-licenses"
   ./scripts/licenses.sh npm "dist/$name/third-party-licenses"
-  cp LICENSE NOTICE README.md CHANGELOG.md "dist/$name"
+  # This program runs here, so it is not built for the archive's platform.
+  env -u GOOS -u GOARCH "${GO:-go}" run ./docs/archive "dist/$name" "$sources"
   # Without COPYFILE_DISABLE, the tar of macOS adds a file of attributes for each file.
   COPYFILE_DISABLE=1 tar -C dist --owner=0 --group=0 --numeric-owner -czf "dist/$name.tar.gz" "$name"
   rm -r "dist/$name"
