@@ -104,11 +104,12 @@ test-upgrade: ## Upgrade a cluster member by member from the Git revision FROM, 
 	  $(GOTEST) -count=1 -timeout 60m -v -run TestClusterUpgrade ./e2e
 
 .PHONY: check-ui
-check-ui: web/dist/index.html ## Build the web UI and check its types (needs Node.js).
+check-ui: web/dist/index.html ## Build the web UI, check its types, and lint it and its tests (needs Node.js).
 	cd web && npx tsc
+	cd web && npm run lint
 
 .PHONY: test-ui
-test-ui: check-ui ## Check the web UI's types and run its browser tests (needs Node.js, Chromium and make tools).
+test-ui: check-ui ## Run check-ui and the web UI's browser tests (needs Node.js, Chromium and make tools).
 	$(WITH_INVARIANTS) $(GO) build -ldflags '$(LDFLAGS)' -o bin/test/ ./cmd/...
 	cd web && VARVE_BIN=bin/test node --test --test-concurrency=1 test/*.test.js
 
