@@ -86,10 +86,10 @@ func TestFormatListsFields(t *testing.T) {
 // Reflection cannot reach unexported types, so this test reads the source.
 func TestFormatListsFieldsOfPrivateRecords(t *testing.T) {
 	for _, c := range []struct{ table, dir, typeName string }{
-		{"Rule group field", "ruler", "storedGroup"},
-		{"Checkpoint field", "ruler", "checkpoint"},
-		{"Quarantine field", "ruler", "crashRecord"},
-		{"Note field", "ruler", "note"},
+		{"Rule group field", "ruler/groups", "storedGroup"},
+		{"Checkpoint field", "ruler/live", "Checkpoint"},
+		{"Quarantine field", "ruler/quarantine", "crashRecord"},
+		{"Note field", "ruler/recompute", "Note"},
 		{"Statement field", "gpu/capacity/billing", "statement"},
 		{"Billed day field", "gpu/capacity/billing", "billedDay"},
 		{"Line field", "gpu/capacity/billing", "lineItem"},

@@ -8,7 +8,7 @@ import (
 
 // suspended reports whether nothing may run for a tenant because it has been deleted. Only resume ends that.
 func (r *Ruler) suspended(tenant string) bool {
-	if r.opts.Catalog.LastSeen(tenant).Deleted() { // Queries and writes keep it current.
+	if r.Host.Catalog.LastSeen(tenant).Deleted() { // Queries and writes keep it current.
 		r.deleted.Store(tenant, nil)
 	}
 	_, ok := r.deleted.Load(tenant)
@@ -21,18 +21,18 @@ func (r *Ruler) suspended(tenant string) bool {
 func (r *Ruler) resume(ctx context.Context) {
 	for key := range r.deleted.Range {
 		tenant := key.(string)
-		v, _ := r.opts.Catalog.Recheck(ctx, tenant) // After an error, the tenant stays suspended.
+		v, _ := r.Host.Catalog.Recheck(ctx, tenant) // After an error, the tenant stays suspended.
 		if v.Deleted() {
 			continue
 		}
-		if err := r.source.sync(bucket.WithoutCache(ctx), tenant); err == nil {
+		if err := r.Groups.Sync(bucket.WithoutCache(ctx), tenant); err == nil {
 			r.deleted.Delete(tenant)
 		}
 	}
 }
 
 func (r *Ruler) suspendedTenants() map[string]bool {
-	names, _ := r.source.tenants()
+	names, _ := r.Groups.Tenants()
 	suspended := map[string]bool{}
 	for _, name := range append(names, r.knownTenants()...) {
 		if _, seen := suspended[name]; !seen {

@@ -5,87 +5,69 @@ import (
 	"errors"
 	"fmt"
 	"regexp"
-	"slices"
 	"strconv"
 	"strings"
-	"time"
 
-	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/promparser"
 	"github.com/varvedb/varve/pkg/rules"
-	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/usage"
+	"github.com/varvedb/varve/ruler/live"
 )
 
 // Needs returns what the GPU model, Varve's pages and a tenant's rules read or write. The model counts even where it is
 // not recorded, because it can be computed later. After an error, the result is valid but may be incomplete.
 func (r *Ruler) Needs(ctx context.Context, tenant string) (needs []usage.Need, incomplete error) {
-	gpuModel, err := r.doctorModel()
+	all, incomplete := r.allGroups(ctx, tenant)
+	var sources []string
+	for _, g := range all {
+		sources = append(sources, g.Sources)
+	}
+	needs, err := r.Model.Needs(tenant, sources)
 	if err != nil {
 		return nil, err
 	}
-	add := func(by string, selectors ...[]*labels.Matcher) {
-		for _, selector := range selectors {
-			needs = append(needs, usage.Need{By: by, Selector: selector})
-		}
-	}
-	groups, incomplete := r.allGroups(ctx, tenant)
-
-	specs := []*gpu.Spec{gpuModel.Spec(nil, nil), gpuModel.Spec(nil, r.source.exporters(tenant))}
-	for _, g := range groups {
-		if g.Sources != "" {
-			specs = append(specs, gpuModel.Spec(nil, gpu.SplitSources(g.Sources)))
-		}
-	}
-	for _, spec := range slices.Compact(specs) {
-		for _, name := range spec.InputMetrics() {
-			add("model", rules.Named(name))
-		}
-	}
-	add("model", rules.Selector{labels.MustNewMatcher(labels.MatchRegexp, model.MetricNameLabel, series.ModelPrefix+".*")})
-	for _, name := range gpu.PageMetrics() {
-		add("pages", rules.Named(name))
-	}
-
-	for _, g := range groups {
+	for _, g := range all {
 		for _, rule := range g.Rules {
-			selectors, err := rule.selectors()
+			selectors, err := selectorsOf(rule)
 			incomplete = errors.Join(incomplete, err)
 			by := "rule " + rule.Name
 			if g.File == gpu.File && g.Name == gpu.GroupName {
 				by = "model"
 			}
-			add(by, selectors...)
+			for _, selector := range selectors {
+				needs = append(needs, usage.Need{By: by, Selector: selector})
+			}
 		}
 	}
 	return needs, incomplete
 }
 
 // allGroups returns the tenant's groups as this process and each ruler know them, with duplicates. Unlike
-// clusterStatus, it includes those that are inactive, or were stored a moment ago.
-func (r *Ruler) allGroups(ctx context.Context, tenant string) (groups []*groupStatus, _ error) {
-	syncErr := r.source.sync(ctx, tenant)
-	local, errs := r.source.groups(tenant)
+// ClusterStatus, it includes those that are inactive, or were stored a moment ago.
+func (r *Ruler) allGroups(ctx context.Context, tenant string) (groups []*live.Status, _ error) {
+	syncErr := r.Groups.Sync(ctx, tenant)
+	local, errs := r.Groups.Groups(tenant)
 	errs = append(errs, syncErr)
 	for _, g := range local {
-		groups = append(groups, newGroupStatus(rules.NewEvaluator(g, rules.Env{}), time.Time{}, 0, nil))
+		groups = append(groups, live.Unevaluated(g))
 	}
 	if r.opts.Peers == nil {
 		return groups, errors.Join(errs...)
 	}
 
 	responses, err := r.opts.Peers(ctx, tenant)
-	if err == nil && len(responses) == 0 && !r.cfg.Evaluates {
+	if err == nil && len(responses) == 0 && !r.Host.Evaluates {
 		err = errors.New("no ruler is running") // Only rulers are sure to have --rules.dir.
 	}
 	for _, response := range responses {
-		groups = append(groups, statusFromProto(response).Groups...)
-		for _, warning := range response.Warnings {
-			if strings.HasPrefix(warning, notLoaded) {
-				errs = append(errs, errors.New(warning))
+		status := statusFromProto(response)
+		groups = append(groups, status.Groups...)
+		for _, warning := range status.warnings {
+			if warning.kind == notLoaded {
+				errs = append(errs, errors.New(warning.text))
 			}
 		}
 	}
@@ -94,23 +76,20 @@ func (r *Ruler) allGroups(ctx context.Context, tenant string) (groups []*groupSt
 
 // unusedModelFiles returns the sources and the rules that a tenant adds to the GPU model, if this ruler has no model
 // whose status would show them. They form a group that is evaluated and inactive, which only allGroups keeps.
-func (r *Ruler) unusedModelFiles(tenant string) []*groupStatus {
-	groups, _ := r.source.groups(tenant) // localStatus reports the errors.
-	_, overrides := splitOverrides(groups)
-	sources := r.source.exporters(tenant)
-	if len(overrides)+len(sources) == 0 || len(r.defineModel(tenant, overrides)) > 0 {
+func (r *Ruler) unusedModelFiles(tenant string) []*live.Status {
+	files := r.Model.Files(tenant) // localStatus reports the errors.
+	if len(files.Overrides)+len(files.Sources) == 0 || len(r.Model.Define(files)) > 0 {
 		return nil
 	}
-	status := &groupStatus{Inactive: true, LastEvaluation: r.opts.Now(), Sources: gpu.JoinSources(sources)}
-	for _, g := range overrides {
-		unevaluated := newGroupStatus(rules.NewEvaluator(g, rules.Env{}), time.Time{}, 0, nil)
-		status.Rules = append(status.Rules, unevaluated.Rules...)
+	status := &live.Status{Inactive: true, LastEvaluation: r.Host.Now(), Sources: gpu.JoinSources(files.Sources)}
+	for _, g := range files.Overrides {
+		status.Rules = append(status.Rules, live.Unevaluated(g).Rules...)
 	}
-	return []*groupStatus{status}
+	return []*live.Status{status}
 }
 
-// selectors returns what a rule reads and writes. Relabeling that drops its results would make it fail.
-func (r *ruleStatus) selectors() ([][]*labels.Matcher, error) {
+// selectorsOf returns what a rule reads and writes. Relabeling that drops its results would make it fail.
+func selectorsOf(r *live.RuleStatus) ([][]*labels.Matcher, error) {
 	expr, err := promparser.Parser{}.ParseExpr(r.Query)
 	if err != nil {
 		return nil, fmt.Errorf("rule %s: %w", r.Name, err)

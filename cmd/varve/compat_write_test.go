@@ -182,7 +182,7 @@ func (s *simulation) writeFixtureRules() {
 	id := modelTenant + "/" + filepath.Base(s.files("bucket/__varve__/rules/*/*.json")[0])
 	// A ruler quarantines the group that the goroutine labels of a crash report name.
 	const report = `goroutine 1 [running labels:{"rule_group": "%s %s"}]:` + "\n"
-	s.server.ruler.ReportCrash(s.t.Context(), fmt.Appendf(nil, report, id, groups[0].Fingerprint()))
+	s.server.ruler.Guard.ReportCrash(s.t.Context(), fmt.Appendf(nil, report, id, groups[0].Fingerprint()))
 
 	store("{name: stored, interval: 10s, query_offset: 0s, rules: [{alert: Hot, expr: vector(95) > 90}]}")
 	s.requireFixtureAlert()

@@ -314,7 +314,7 @@ func (f *serveCmd) bucketStoreConfig() store.Config {
 
 // usedLabels returns a function that lists the labels to which the flags give a meaning for a tenant.
 func (f *serveCmd) usedLabels() func(tenant string) []string {
-	model := f.rulerConfig("").Doctor // Its cluster and node labels include those of --slots.*.
+	model := f.rulerConfig("").GPU // Its cluster and node labels include those of --slots.*.
 	common := slices.Concat(model.ClusterLabels, model.NodeLabels, model.RackLabels, model.TeamLabels, model.UserLabels)
 	return func(tenant string) []string { return slices.Concat(common, f.ReplicaLabelsOf(tenant)) }
 }

@@ -25,17 +25,21 @@ var layerings = []string{
 	"querier/internal/queriertest > querier/api > querier > querier/cache querier/exec querier/reader querier/quorum > " +
 		"querier/merge querier/rangefn querier/split > querier/steps > querier/plan querier/stream querier/vector > " +
 		"querier/internal",
-	"gpu/capacity > gpu > gpu/run > gpu/ledger > gpu/failure > gpu/activity > gpu/progress > gpu/signal > " +
+	"gpu/capacity > gpu > gpu/run > gpu/ledger gpu/verdict > gpu/failure > gpu/activity > gpu/progress > gpu/signal > " +
 		"gpu/allocation > gpu/inventory > gpu/output > gpu/source",
 	"gpu/capacity > gpu/capacity/runs > gpu/capacity/billing > gpu/capacity/tally",
 	"admin/exporter > admin/backup admin/importer admin/inventory",
 	"gpu/gputest > gpu",
 	"ingester/rpc > ingester > ingester/shipper ingester/memory > " +
 		"ingester/datadir ingester/exemplars ingester/local ingester/placement > ingester/admit ingester/clock ingester/head",
+	rulerLayering,
 	"cmd/varve > cmd/varve/client > cmd/varve/cli",
 	"cluster > cluster/state > cluster/gossip cluster/registry",
 	"pkg > pkg/series > pkg/invariants",
 }
+
+const rulerLayering = "ruler/internal/rulertest > ruler/api > ruler > ruler/gpumodel > " +
+	"ruler/groups ruler/live ruler/recompute > ruler/alertmanager ruler/quarantine > ruler/host"
 
 // restricted maps a dependency to the only packages that may import it, which keeps it easy to replace.
 var restricted = map[string]string{
@@ -53,6 +57,17 @@ var restricted = map[string]string{
 	"github.com/prometheus/prometheus/web/api/v1":                    "querier",
 	"github.com/prometheus/prometheus/tsdb": "ingester querier compactor ruler blocks benchmarks " +
 		"admin simulator pkg/bucket pkg/rules pkg/alias",
+}
+
+// excluded maps a package to what it must not import, although the layerings would allow it.
+var excluded = map[string]string{
+	// Evaluating and recomputing rules knows nothing about GPUs, and neither does anything that they import.
+	"ruler/live":         "gpu",
+	"ruler/recompute":    "gpu ruler/alertmanager",
+	"ruler/alertmanager": "gpu",
+	"ruler/quarantine":   "gpu",
+	"ruler/host":         "gpu",
+	"ruler/groups":       "ruler/alertmanager ruler/quarantine",
 }
 
 func within(pkg, dir string) bool { return pkg == dir || strings.HasPrefix(pkg, dir+"/") }
@@ -81,6 +96,9 @@ func importAllowed(pkg, imported string) bool {
 	if !ok {
 		return true
 	}
+	if slices.ContainsFunc(strings.Fields(excluded[pkg]), func(dir string) bool { return within(target, dir) }) {
+		return false
+	}
 	if within(pkg, "benchmarks") && !within(target, "benchmarks") {
 		// Benchmarks must use the server over HTTP.
 		return within(target, "simulator") || within(target, "blocks") || within(target, "pkg")
@@ -107,7 +125,8 @@ func TestImports(t *testing.T) {
 		pkg := strings.TrimPrefix(fields[0], module)
 		top, _ := locate(layerings[0], pkg)
 		inBlocks, _ := locate(layerings[1], pkg)
-		if top == "" || top == "blocks" && inBlocks == "" {
+		isUnlistedInRuler := top == "ruler" && !slices.Contains(strings.Fields(rulerLayering), pkg)
+		if top == "" || top == "blocks" && inBlocks == "" || isUnlistedInRuler {
 			t.Errorf("package %s is missing from layerings", pkg)
 		}
 		for _, imported := range fields[1:] {
@@ -146,6 +165,12 @@ func TestImportRulesRejectViolations(t *testing.T) {
 		{"cluster/state", module + "cluster"},
 		{"admin/importer", module + "gpu/capacity"},
 		{"gpu/capacity/billing", module + "gpu/capacity/runs"},
+		{"ruler", module + "ruler/api"},
+		{"ruler/gpumodel", module + "ruler"},
+		{"ruler/live", module + "ruler/groups"},
+		{"ruler/live", module + "gpu"},
+		{"ruler/recompute", module + "gpu/verdict"},
+		{"gpu/verdict", module + "gpu/ledger"},
 		{"pkg/series", module + "pkg/tenant"},
 		{"ingester", "google.golang.org/grpc/codes"},
 	} {

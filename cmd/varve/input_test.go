@@ -41,7 +41,7 @@ func TestListsIgnoreSpaces(t *testing.T) {
 			f, err := parseServe(t, saved, "--auth.anonymous-scopes=read, write", "--slots.node-labels= a ,b",
 				"--slots.node-labels=c", "--deduplication.tenant-replica-label=a = x, y; b=z;")
 			require.NoError(t, err)
-			assert.Equal(t, []string{"cost_center", "namespace"}, f.rulerConfig("").Doctor.TeamLabels)
+			assert.Equal(t, []string{"cost_center", "namespace"}, f.rulerConfig("").GPU.TeamLabels)
 			assert.Equal(t, []string{"replica", "prometheus_replica"}, f.querierConfig().ReplicaLabels)
 			assert.Equal(t, map[string][]string{"a": {"x", "y"}, "b": {"z"}}, f.querierConfig().TenantReplicaLabels)
 			assert.Equal(t, []auth.Scope{auth.Read, auth.Write}, f.Auth.AnonymousScopes)

@@ -11,6 +11,7 @@ import (
 	"github.com/varvedb/varve/gpu/capacity"
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/budget"
+	rulerapi "github.com/varvedb/varve/ruler/api"
 	"github.com/varvedb/varve/web"
 )
 
@@ -155,8 +156,8 @@ func (s *server) addQueryRoutes(t *routeTable) {
 	reports := capacity.NewHandler(capacity.Options{
 		Settings:       s.reportSettings.Load,
 		Query:          s.querier.Evaluate,
-		EvaluationGaps: s.ruler.ModelGaps,
-		Omissions:      s.ruler.ModelOmissions,
+		EvaluationGaps: s.ruler.Model.Gaps,
+		Omissions:      s.ruler.Model.Omissions,
 		Bucket:         s.bucket,
 		Now:            s.flags.now,
 		Reload:         s.reloadPrices,
@@ -184,7 +185,7 @@ func (s *server) addQueryRoutes(t *routeTable) {
 }
 
 func (s *server) addRulerRoutes(t *routeTable) {
-	rules := s.ruler.Handler().ServeHTTP
+	rules := rulerapi.New(s.ruler).ServeHTTP
 	alerts := auth.Policy{Scope: auth.Read, Instead: "query ALERTS and ALERTS_FOR_WORKLOAD"}
 	t.add(alerts, rules, "/api/v1/rules", "/api/v1/alerts")
 	t.add(t.readTenant, unrecorded(rules), "/api/v1/gpu/doctor") // Without GPUs, it counts all series.

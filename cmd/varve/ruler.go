@@ -20,6 +20,11 @@ import (
 	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/ruler"
+	"github.com/varvedb/varve/ruler/alertmanager"
+	"github.com/varvedb/varve/ruler/gpumodel"
+	"github.com/varvedb/varve/ruler/groups"
+	"github.com/varvedb/varve/ruler/host"
+	"github.com/varvedb/varve/ruler/recompute"
 )
 
 type rulerFlags struct {
@@ -49,13 +54,13 @@ func (f *rulerFlags) ruleDefaults() rules.Defaults {
 }
 
 func (f *rulerFlags) validateRulesDir(dir string, warnings io.Writer) error {
-	groups, err := ruler.CheckDir(dir, f.ruleDefaults())
+	loaded, err := groups.CheckDir(dir, f.ruleDefaults())
 	if err != nil || !f.GPU.Model {
 		return err
 	}
 	// After an error, model is nil, which Clashes accepts.
 	model, err := gpu.New(gpu.DefaultConfig())
-	for _, warning := range model.Clashes(groups...) {
+	for _, warning := range model.Clashes(loaded...) {
 		fmt.Fprintln(warnings, "Warning:", warning)
 	}
 	return err
@@ -70,7 +75,7 @@ func (f *serveCmd) checkRelabeling(warnings io.Writer) error {
 	if err != nil {
 		return err
 	}
-	if content, err := ruler.ReadDir(f.Rules.Dir); err == nil {
+	if content, err := groups.ReadDir(f.Rules.Dir); err == nil {
 		_ = metrics.LoadDir(content) // validateRulesDir reports the errors of both.
 	}
 	tenants := append(slices.Collect(maps.Keys(f.limits.Tenants)), f.Tenant.Default)
@@ -84,8 +89,8 @@ func (f *serveCmd) checkRelabeling(warnings io.Writer) error {
 	return nil
 }
 
-func (f *serveCmd) newModelMetrics() (*ruler.ModelMetrics, error) {
-	return ruler.NewModelMetrics(*f.rulerConfig("").GPU)
+func (f *serveCmd) newModelMetrics() (*gpumodel.Metrics, error) {
+	return gpumodel.NewMetrics(f.rulerConfig("").GPU.Config)
 }
 
 // initPriority gives the metrics of the GPU model priority over others.
@@ -97,7 +102,7 @@ func (s *server) initPriority() error {
 	s.priority = metrics.Has
 	s.gpuLabels = metrics.GPULabels
 	// A mistake in a rule file must not keep an ingester from starting. The other files still apply.
-	if err := s.reloader.watchWith("sources", s.flags.Rules.Dir, ruler.ReadDir, metrics.LoadDir); err != nil {
+	if err := s.reloader.watchWith("sources", s.flags.Rules.Dir, groups.ReadDir, metrics.LoadDir); err != nil {
 		s.log.Warn("failed to load --rules.dir, the metrics of its sources may lack priority", "err", err)
 	}
 	return nil
@@ -106,21 +111,25 @@ func (s *server) initPriority() error {
 // rulerConfig returns the configuration of a ruler that listens on the given address.
 func (f *serveCmd) rulerConfig(address string) ruler.Config {
 	c := ruler.Config{
-		Defaults:                   f.ruleDefaults(),
-		Evaluates:                  f.roles.Has(gossip.Ruler),
-		EnableAdminAPI:             f.Web.EnableAdminAPI,
-		MaxConcurrent:              f.Rules.MaxConcurrent,
-		GroupMemory:                f.memory.ruleGroups,
-		PollInterval:               f.Rules.PollInterval,
-		AlertmanagerURLs:           f.Alertmanager.URL,
-		AlertmanagerExternalURL:    f.Alertmanager.ExternalURL,
-		AlertmanagerHTTPConfigFile: f.Alertmanager.HTTPConfigFile,
-		ExternalURL:                &url.URL{Scheme: f.webScheme(), Host: address},
-		DefaultTenant:              f.Tenant.Default,
-		Dir:                        filepath.Join(f.StoragePath, "ruler"),
-		MinFreeDisk:                f.diskReserve(),
-		BlockRanges:                block.Ranges(f.Ingester.BlockDuration.Milliseconds()),
-		Aliases:                    alias.NewTable(f.aliases),
+		Config: host.Config{
+			Defaults:      f.ruleDefaults(),
+			Evaluates:     f.roles.Has(gossip.Ruler),
+			MaxConcurrent: f.Rules.MaxConcurrent,
+			PollInterval:  f.Rules.PollInterval,
+			ExternalURL:   &url.URL{Scheme: f.webScheme(), Host: address},
+			DefaultTenant: f.Tenant.Default,
+			Aliases:       alias.NewTable(f.aliases),
+		},
+		GroupMemory: f.memory.ruleGroups,
+		Alertmanager: alertmanager.Config{
+			URLs: f.Alertmanager.URL, ExternalURL: f.Alertmanager.ExternalURL, HTTPConfigFile: f.Alertmanager.HTTPConfigFile,
+		},
+		Backfill: recompute.Config{
+			EnableAdminAPI: f.Web.EnableAdminAPI,
+			Dir:            filepath.Join(f.StoragePath, "ruler"),
+			MinFreeDisk:    f.diskReserve(),
+			BlockRanges:    block.Ranges(f.Ingester.BlockDuration.Milliseconds()),
+		},
 	}
 	if u := f.Web.ExternalURL; u != nil {
 		c.ExternalURL = &url.URL{Scheme: u.Scheme, Host: u.Host, Path: strings.TrimSuffix(u.Path, "/")}
@@ -137,12 +146,7 @@ func (f *serveCmd) rulerConfig(address string) ruler.Config {
 	model.ClusterLabels = withCustom(f.Slots.ClusterLabels, model.ClusterLabels)
 	model.NodeLabels = withCustom(f.Slots.NodeLabels, model.NodeLabels)
 	model.QuerySettings = gpu.QuerySettings(f.aliases, f.ReplicaLabels, f.TenantReplicaLabels, f.Query.LookbackDelta)
-	// The doctor, which diagnoses a tenant's GPU metrics, needs the configuration even with --no-gpu.model. c.GPU then
-	// stays nil, which turns recording off.
-	c.Doctor = model
-	if f.GPU.Model {
-		c.GPU = &model
-	}
+	c.GPU = gpumodel.Config{Config: model, Enabled: f.GPU.Model}
 	return c
 }
 
@@ -157,24 +161,25 @@ func (s *server) initRuler() (err error) {
 	writes := s.flags.distributorConfig()
 	writes.Limits = s.limits
 	options := ruler.Options{
-		Bucket:        s.bucket,
-		Catalog:       s.catalog,
-		Blocks:        s.bucketStore,
-		Query:         s.evaluateRule,
-		Ready:         s.ready,
-		Reload:        s.reloadTombstonesEverywhere,
-		ReplicaLabels: s.flags.ReplicaLabelsOf,
-		Limits:        s.limits,
-		Memory:        memoryUsage,
-		Logger:        s.log.With("component", "ruler"),
-		Registerer:    s.registry,
-		Now:           s.flags.now,
-		Tenants:       s.activeTenants,
-		MetricNames:   s.querier.MetricNames,
-		OtherTenants:  s.otherTenants,
-		Ingestion:     s.ingestionStatuses,
+		Options: host.Options{
+			Bucket:        s.bucket,
+			Catalog:       s.catalog,
+			Query:         s.evaluateRule,
+			ReplicaLabels: s.flags.ReplicaLabelsOf,
+			Limits:        s.limits,
+			Memory:        memoryUsage,
+			Logger:        s.log.With("component", "ruler"),
+			Registerer:    s.registry,
+			Now:           s.flags.now,
+		},
+		Ready:    s.ready,
+		Tenants:  s.activeTenants,
+		Backfill: recompute.Options{Blocks: s.bucketStore, Reload: s.reloadTombstonesEverywhere},
+		GPU: gpumodel.Options{
+			MetricNames: s.querier.MetricNames, OtherTenants: s.otherTenants, Ingestion: s.ingestionStatuses,
+			ResourceLabels: writes.ResourceLabels,
+		},
 	}
-	options.ResourceLabels = writes.ResourceLabels
 	if s.distributor != nil {
 		options.Write = s.writeRuleResults
 	}
@@ -185,7 +190,7 @@ func (s *server) initRuler() (err error) {
 	if s.ruler, err = ruler.New(s.flags.rulerConfig(s.listener.Addr().String()), options); err != nil {
 		return err
 	}
-	return s.reloader.watchWith("rules", s.flags.Rules.Dir, ruler.ReadDir, s.ruler.LoadDir)
+	return s.reloader.watchWith("rules", s.flags.Rules.Dir, groups.ReadDir, s.ruler.Groups.LoadDir)
 }
 
 // reportLateSamples has the distributor tell the rulers, through a queue in the bucket, about samples that arrived
@@ -219,7 +224,7 @@ func (s *server) trackCrashes(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	s.ruler.ReportCrash(ctx, report)
+	s.ruler.Guard.ReportCrash(ctx, report)
 	if err := file.Truncate(0); err != nil {
 		return err
 	}

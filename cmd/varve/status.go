@@ -84,7 +84,7 @@ func (s *server) serveTenantStatus(w http.ResponseWriter, r *http.Request) {
 
 	// Like the doctor's, these queries must not make a metric seem to be in use.
 	unrecordedCtx := querier.WithRequestOptions(r.Context(), querier.RequestOptions{Unrecorded: true})
-	problems, err := s.ruler.SenderProblems(unrecordedCtx, name)
+	problems, err := s.ruler.Model.SenderProblems(unrecordedCtx, name, s.ruler.Survey)
 	if len(problems) > 0 {
 		status["senderProblems"] = problems
 	}

@@ -1,4 +1,4 @@
-package ruler
+package verdict
 
 import (
 	"context"
@@ -11,7 +11,7 @@ import (
 )
 
 // A verdict must change nothing but failures, so it never recomputes steps whose owners could come out differently,
-// such as those of another release; see modelSubject.plan. It is then pending until an operator asks for a backfill.
+// such as those of another release; see package gpumodel. It is then pending until an operator asks for a backfill.
 // The catalog keeps every backfill and its undo, so no state of a verdict has to be updated.
 
 // SkippedPart is a time range within one day, in Unix milliseconds.
@@ -20,18 +20,18 @@ type SkippedPart struct {
 	To   int64 `json:"to"` // Exclusive.
 }
 
-// markPending sets Pending in each verdict of the log.
-func (r *Ruler) markPending(ctx context.Context, tenant string, log verdictLog) error {
-	if !slices.ContainsFunc(log, func(v Verdict) bool { return len(v.Skipped) > 0 }) {
+// MarkPending sets Pending in each verdict of the log.
+func (l Log) MarkPending(ctx context.Context, c *catalog.Catalog, tenant string) error {
+	if !slices.ContainsFunc(l, func(v Verdict) bool { return len(v.Skipped) > 0 }) {
 		return nil
 	}
-	version, err := r.opts.Catalog.Read(ctx, tenant)
+	version, err := c.Read(ctx, tenant)
 	if err != nil {
 		return fmt.Errorf("find the backfills that have applied verdicts: %w", err)
 	}
 	replaced := modelReplacements(version)
-	for i, v := range log {
-		log[i].Pending = v.neededBackfill(tenant, replaced)
+	for i, v := range l {
+		l[i].Pending = v.NeededBackfill(tenant, replaced)
 	}
 	return nil
 }
@@ -40,7 +40,7 @@ func (r *Ruler) markPending(ctx context.Context, tenant string, log verdictLog) 
 func modelReplacements(v *catalog.Version) (replaced []block.StoredTombstone) {
 	isFence := func(t block.StoredTombstone) bool { return len(t.Series) > 0 }
 	for _, op := range v.Operations {
-		// Only a tenant's own rules need fences; see backfill.commit.
+		// Only a tenant's own rules need fences; see package recompute.
 		isOfModel := op.Kind == catalog.KindRuleBackfill && !slices.ContainsFunc(op.Tombstones, isFence)
 		if isOfModel && op.State != block.TombstoneCanceled {
 			replaced = append(replaced, op.Tombstones...)
@@ -49,8 +49,8 @@ func modelReplacements(v *catalog.Version) (replaced []block.StoredTombstone) {
 	return replaced
 }
 
-// neededBackfill returns the command for the skipped parts that have not been replaced since v was given, or "".
-func (v Verdict) neededBackfill(tenant string, replaced []block.StoredTombstone) string {
+// NeededBackfill returns the command for the skipped parts that have not been replaced since v was given, or "".
+func (v Verdict) NeededBackfill(tenant string, replaced []block.StoredTombstone) string {
 	left := slices.DeleteFunc(slices.Clone(v.Skipped), func(p SkippedPart) bool {
 		return slices.ContainsFunc(replaced, func(t block.StoredTombstone) bool {
 			return t.TimeRange().Overlaps(block.TimeRange(p)) && int64(t.ID.Time()) >= v.Decided.UnixMilli()

@@ -1,33 +1,34 @@
-package ruler
+// Package verdict keeps the log of the verdicts with which operators overrule the GPU model about failures, and knows
+// which of them are in force. Package gpumodel of the ruler applies them.
+package verdict
 
 import (
 	"cmp"
-	"context"
-	"errors"
 	"fmt"
-	"path"
+	"net/url"
 	"slices"
+	"strings"
 	"time"
+	"unicode"
+	"unicode/utf8"
 
 	"github.com/prometheus/prometheus/model/labels"
-	"github.com/thanos-io/objstore"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/gpu/failure"
-	"github.com/varvedb/varve/pkg/bucket"
-	"github.com/varvedb/varve/pkg/format"
+	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
 )
 
-// VerdictKind is what an operator says about a time range.
-type VerdictKind string
+// Kind is what an operator says about a time range.
+type Kind string
 
 // Kinds of verdicts.
 const (
-	Failure   VerdictKind = "failure"
-	NoFailure VerdictKind = "no-failure"
-	Withdrawn VerdictKind = "withdrawn" // Cancels the target's earlier verdicts that lie within the range.
+	Failure   Kind = "failure"
+	NoFailure Kind = "no-failure"
+	Withdrawn Kind = "withdrawn" // Cancels the target's earlier verdicts that lie within the range.
 )
 
 // Target is a node or a workload, as in the labels of the ledger.
@@ -53,11 +54,11 @@ func (t Target) String() string {
 type Verdict struct {
 	Number int `json:"number"` // Its position in the tenant's log, from 1.
 	Target
-	Start   time.Time   `json:"start"`
-	End     time.Time   `json:"end"` // Exclusive.
-	Kind    VerdictKind `json:"verdict"`
-	Reason  string      `json:"reason,omitempty"`
-	Decided time.Time   `json:"decided"`
+	Start   time.Time `json:"start"`
+	End     time.Time `json:"end"` // Exclusive.
+	Kind    Kind      `json:"verdict"`
+	Reason  string    `json:"reason,omitempty"`
+	Decided time.Time `json:"decided"`
 	// Author is the name of the request's credential, or "anonymous". It is empty if it was not recorded.
 	Author string `json:"author,omitempty"`
 
@@ -69,7 +70,7 @@ type Verdict struct {
 
 	// Skipped has the parts of the range that only a backfill could recompute when the verdict was given.
 	Skipped []SkippedPart `json:"skipped,omitempty"`
-	// Pending is the command of that backfill, for as long as it is needed. It is not stored; see markPending.
+	// Pending is the command of that backfill, for as long as it is needed. It is not stored; see Log.MarkPending.
 	Pending string `json:"pending,omitempty"`
 }
 
@@ -80,19 +81,20 @@ type Party struct {
 	Namespace string `json:"namespace,omitempty"`
 }
 
-func partyOf(ls labels.Labels) Party {
+// PartyOf returns the party of a series of the ledger.
+func PartyOf(ls labels.Labels) Party {
 	return Party{Team: ls.Get("team"), Namespace: ls.Get("namespace")}
 }
 
-// ListedVerdict is a verdict, and what has become of it.
-type ListedVerdict struct {
+// Listed is a verdict, and what has become of it.
+type Listed struct {
 	Verdict
 	// EndedBy is the withdrawal or the repetition that has taken its place. It is nil while the verdict is in force.
 	EndedBy *Verdict `json:"endedBy,omitempty"`
 }
 
 // endWith notes the verdict or the withdrawal that has taken v's place.
-func (v *ListedVerdict) endWith(end Verdict) {
+func (v *Listed) endWith(end Verdict) {
 	if v.Pending != "" && end.Kind == Withdrawn { // v has not taken effect, so there is nothing to take back.
 		end.Pending = ""
 	}
@@ -109,8 +111,8 @@ func (v Verdict) Signature() string {
 	return fmt.Sprintf("%s %d by %s", noun, v.Number, cmp.Or(v.Author, "an unknown author"))
 }
 
-// allParties returns the stored parties, and for a verdict on a node also the operator.
-func (v Verdict) allParties() []Party {
+// AllParties returns the stored parties, and for a verdict on a node also the operator.
+func (v Verdict) AllParties() []Party {
 	if v.Node == "" {
 		return v.Parties
 	}
@@ -119,7 +121,7 @@ func (v Verdict) allParties() []Party {
 
 // isVisibleTo reports whether a restricted credential stands for one of the verdict's parties.
 func (v Verdict) isVisibleTo(restriction rules.Selector) bool {
-	return slices.ContainsFunc(v.allParties(), func(p Party) bool {
+	return slices.ContainsFunc(v.AllParties(), func(p Party) bool {
 		known := map[string]string{"cluster": v.Cluster, "team": p.Team, "namespace": p.Namespace}
 		// A matcher on another label, such as node!="n1", must not pass merely because a party lacks that label.
 		return !slices.ContainsFunc(restriction, func(m *labels.Matcher) bool {
@@ -129,152 +131,49 @@ func (v Verdict) isVisibleTo(restriction rules.Selector) bool {
 	})
 }
 
-func (v Verdict) timeRange() block.TimeRange {
+// TimeRange returns the range that the verdict is about.
+func (v Verdict) TimeRange() block.TimeRange {
 	return block.TimeRange{From: v.Start.UnixMilli(), To: v.End.UnixMilli()}
 }
 
-func (v Verdict) spans(o Verdict) bool { return !o.Start.Before(v.Start) && !o.End.After(v.End) }
+// Spans reports whether o's range lies within v's.
+func (v Verdict) Spans(o Verdict) bool { return !o.Start.Before(v.Start) && !o.End.After(v.End) }
 
-// replaces reports whether v leaves nothing of an earlier verdict.
-func (v Verdict) replaces(o Verdict) bool { return o.Target == v.Target && v.spans(o) }
+// Replaces reports whether v leaves nothing of an earlier verdict.
+func (v Verdict) Replaces(o Verdict) bool { return o.Target == v.Target && v.Spans(o) }
 
-// verdictLog holds a tenant's verdicts, oldest first. None is ever deleted, or a restore would bring it back.
-type verdictLog []Verdict
+// Log holds a tenant's verdicts, oldest first. None is ever deleted, or a restore would bring it back.
+type Log []Verdict
 
-func (l verdictLog) nextNumber() int {
+// NextNumber returns the number of the next verdict.
+func (l Log) NextNumber() int {
 	if len(l) == 0 {
 		return 1
 	}
 	return l[len(l)-1].Number + 1
 }
 
-const maxVerdictBytes = 1 << 20
-
-func verdictObject(tenant string, number int) string {
-	return fmt.Sprintf("__varve__/corrections/%s/%06d.json", tenant, number)
-}
-
-// storedVerdict identifies the content of an object. The name alone does not: a deleted tenant's names are used again,
-// and an operator may replace a corrupt object.
-type storedVerdict struct {
-	name     string
-	number   int
-	modified int64 // Unix nanoseconds.
-}
-
-const (
-	// verdictCacheBytes holds about 15,000 verdicts.
-	verdictCacheBytes         = 8 << 20
-	maxConcurrentVerdictReads = 32
-)
-
-// readVerdicts lists a tenant's verdicts. It downloads only those that it has not seen, because every recomputation of
-// the GPU model needs all of them.
-func (r *Ruler) readVerdicts(ctx context.Context, tenant string) (verdictLog, error) {
-	objects, err := r.listVerdicts(ctx, tenant)
-	if err != nil {
-		return nil, fmt.Errorf("list the verdicts: %w", err)
-	}
-	if err := checkConsecutive(tenant, objects); err != nil {
-		return nil, err
-	}
-	log := make(verdictLog, len(objects))
-	group, ctx := errgroup.WithContext(ctx)
-	group.SetLimit(maxConcurrentVerdictReads)
-	for i, object := range objects {
-		if v, ok := r.verdicts.Get(object); ok {
-			log[i] = v
-			continue
-		}
-		group.Go(func() (err error) {
-			log[i], err = r.loadVerdict(ctx, object)
-			return err
-		})
-	}
-	return log, group.Wait()
-}
-
-// checkConsecutive fails if a verdict is missing before the last one. Without it, bills would silently change.
-func checkConsecutive(tenant string, objects []storedVerdict) error {
-	for i, object := range objects {
-		if object.number > i+1 {
-			return fmt.Errorf(`%s is missing; restore a backup or, to do without that verdict, store `+
-				`{"verdict": "withdrawn"} under its name`, verdictObject(tenant, i+1))
-		}
-	}
-	return nil
-}
-
-// listVerdicts returns the objects of a tenant's verdicts, oldest first.
-func (r *Ruler) listVerdicts(ctx context.Context, tenant string) (objects []storedVerdict, _ error) {
-	ctx, cancel := withBucketTimeout(ctx)
-	defer cancel()
-	collect := func(o objstore.IterObjectAttributes) error {
-		var number int
-		if _, err := fmt.Sscanf(path.Base(o.Name), "%d.", &number); err == nil && o.Name == verdictObject(tenant, number) {
-			modified, _ := o.LastModified() // All supported stores report it.
-			objects = append(objects, storedVerdict{name: o.Name, number: number, modified: modified.UnixNano()})
-		}
-		return nil
-	}
-	dir := path.Dir(verdictObject(tenant, 0)) + "/"
-	if err := r.opts.Bucket.IterWithAttributes(ctx, dir, collect, objstore.WithUpdatedAt()); err != nil {
-		return nil, err
-	}
-	slices.SortFunc(objects, func(a, b storedVerdict) int { return cmp.Compare(a.number, b.number) })
-	return objects, nil
-}
-
-// loadVerdict downloads a verdict, and adds it to the cache.
-func (r *Ruler) loadVerdict(ctx context.Context, object storedVerdict) (v Verdict, _ error) {
-	data, err := readObject(ctx, r.opts.Bucket, object.name, maxVerdictBytes)
-	if err != nil {
-		return v, err
-	}
-	err = format.Unmarshal(data, &v)
-	if errors.Is(err, format.ErrNewer) {
-		return v, fmt.Errorf("%s: %w", object.name, err)
-	}
-	if err != nil {
-		return v, fmt.Errorf("decode %s (if it is corrupt, move it away and restore a backup): %w", object.name, err)
-	}
-	v.Number = object.number // The field is optional.
-	approximateBytes := int64(len(data) + 256)
-	r.verdicts.Put(object, v, approximateBytes)
-	return v, nil
-}
-
-// appendVerdict stores v, unless another verdict has been stored under its number.
-func (r *Ruler) appendVerdict(ctx context.Context, tenant string, v Verdict) error {
-	// It needs no nonce. Equal content is the same verdict by one author at one instant, and both requests may succeed.
-	data, err := format.Marshal(v)
-	if err != nil {
-		return err
-	}
-	return bucket.CreateObject(ctx, r.opts.Bucket, verdictObject(tenant, v.Number), data)
-}
-
-// list returns all verdicts, oldest first. A withdrawal appears only as the end of the verdicts that it has canceled.
-func (l verdictLog) list() []ListedVerdict {
-	list := []ListedVerdict{}
+// List returns all verdicts, oldest first. A withdrawal appears only as the end of the verdicts that it has canceled.
+func (l Log) List() []Listed {
+	list := []Listed{}
 	byTarget := map[Target][]int{} // Indexes into list.
 	for _, v := range l {
 		for _, i := range byTarget[v.Target] {
-			if list[i].EndedBy == nil && v.replaces(list[i].Verdict) {
+			if list[i].EndedBy == nil && v.Replaces(list[i].Verdict) {
 				list[i].endWith(v)
 			}
 		}
 		if v.Kind != Withdrawn {
 			byTarget[v.Target] = append(byTarget[v.Target], len(list))
-			list = append(list, ListedVerdict{Verdict: v})
+			list = append(list, Listed{Verdict: v})
 		}
 	}
 	return list
 }
 
 // inForce returns the verdicts that have been neither withdrawn nor repeated, oldest first.
-func (l verdictLog) inForce() (verdicts []Verdict) {
-	for _, v := range l.list() {
+func (l Log) inForce() (verdicts []Verdict) {
+	for _, v := range l.List() {
 		if v.EndedBy == nil {
 			verdicts = append(verdicts, v.Verdict)
 		}
@@ -282,16 +181,16 @@ func (l verdictLog) inForce() (verdicts []Verdict) {
 	return verdicts
 }
 
-// checkReplacement rejects a verdict that would replace another, because withdrawing it would not bring that one
+// CheckReplacement rejects a verdict that would replace another, because withdrawing it would not bring that one
 // back. The same verdict on the same range is allowed, so that a request can be repeated, or its reason reworded.
-func (l verdictLog) checkReplacement(v Verdict) error {
+func (l Log) CheckReplacement(v Verdict) error {
 	if v.Kind == Withdrawn {
 		return nil
 	}
 	for _, o := range l.inForce() {
-		repeats := o.Kind == v.Kind && o.spans(v)
-		if v.replaces(o) && !repeats {
-			return invalid("the range contains an earlier verdict (%s: %s); "+
+		repeats := o.Kind == v.Kind && o.Spans(v)
+		if v.Replaces(o) && !repeats {
+			return invalidf("the range contains an earlier verdict (%s: %s); "+
 				"remove that first, with --withdraw %s --start=%s --end=%s",
 				o.Kind, o.Reason, o.Target, o.Start.Format(time.RFC3339), o.End.Format(time.RFC3339))
 		}
@@ -299,8 +198,8 @@ func (l verdictLog) checkReplacement(v Verdict) error {
 	return nil
 }
 
-// forModel converts the verdicts in force for the model.
-func (l verdictLog) forModel() (list []failure.Verdict) {
+// ForModel converts the verdicts in force for the model.
+func (l Log) ForModel() (list []failure.Verdict) {
 	for _, v := range l.inForce() {
 		list = append(list, failure.Verdict{
 			Cluster: v.Cluster, Node: v.Node, Namespace: v.Namespace, Workload: v.Workload,
@@ -308,4 +207,80 @@ func (l verdictLog) forModel() (list []failure.Verdict) {
 		})
 	}
 	return list
+}
+
+// Concerns reports whether the verdict has overruled a failure, or had declared it until a withdrawal.
+func (v Listed) Concerns(failureID string) bool {
+	if v.Kind == NoFailure {
+		return slices.Contains(v.Failures, failureID)
+	}
+	isWithdrawn := v.EndedBy != nil && v.EndedBy.Kind == Withdrawn
+	return isWithdrawn && slices.Contains(v.EndedBy.Failures, failureID)
+}
+
+// Restrict keeps the verdicts to which a credential is a party, and hides who else is. It modifies list.
+func Restrict(list []Listed, restriction rules.Selector) []Listed {
+	list = slices.DeleteFunc(list, func(v Listed) bool { return !v.isVisibleTo(restriction) })
+	for i := range list {
+		list[i].Parties = nil
+		if end := list[i].EndedBy; end != nil {
+			end.Parties = nil
+		}
+	}
+	return list
+}
+
+const (
+	maxVerdictDays = 92              // Keeps a mistyped year from recomputing the whole ledger.
+	maxReasonBytes = 200             // The reason becomes a label.
+	minTime        = 946_684_800_000 // The earliest timestamp that distributors accept, 2000-01-01.
+)
+
+// Parse returns the verdict that the parameters of a request describe. Its target may be incomplete.
+func Parse(params url.Values, now time.Time) (v Verdict, _ error) {
+	start, err := cliutil.ParseTime(params.Get("start"), now, 0)
+	if err != nil {
+		return v, invalidf("start: %w", err)
+	}
+	end, err := cliutil.ParseTime(params.Get("end"), now, 0)
+	if err != nil {
+		return v, invalidf("end: %w", err)
+	}
+	v = Verdict{
+		Target:  TargetOf(params.Get),
+		Start:   time.Unix(start/1000, 0).UTC(), // Whole seconds, as they are listed.
+		End:     time.Unix(end/1000, 0).UTC(),
+		Kind:    Kind(params.Get("verdict")),
+		Reason:  strings.TrimSpace(params.Get("reason")),
+		Decided: now.UTC(),
+	}
+	isPlainText := utf8.ValidString(v.Reason) && !strings.ContainsFunc(v.Reason, unicode.IsControl)
+	switch {
+	case (v.Node == "") == (v.Workload == ""):
+		return v, invalidf("expected either a node or a workload")
+	case v.Node != "" && v.Namespace != "":
+		return v, invalidf("a node has no namespace")
+	case start < minTime || !v.Start.Before(v.End):
+		return v, invalidf("start must be after the year 2000, and before end")
+	case v.End.After(now):
+		return v, invalidf("end is in the future, but a verdict can concern only the past; try --end=now")
+	case v.End.After(v.Start.AddDate(0, 0, maxVerdictDays)):
+		return v, invalidf("the range is longer than %d days; give a verdict on each part", maxVerdictDays)
+	case !slices.Contains([]Kind{Failure, NoFailure, Withdrawn}, v.Kind):
+		return v, invalidf("verdict must be %s, %s or %s, got %q", Failure, NoFailure, Withdrawn, v.Kind)
+	case v.Reason == "" && v.Kind != Withdrawn:
+		return v, invalidf("a verdict needs a reason")
+	case len(v.Reason) > maxReasonBytes || !isPlainText:
+		return v, invalidf("reason must be one line of at most %d bytes", maxReasonBytes)
+	}
+	return v, nil
+}
+
+// TargetOf returns the target that some labels or parameters name.
+func TargetOf(get func(name string) string) Target {
+	return Target{Cluster: get("cluster"), Node: get("node"), Namespace: get("namespace"), Workload: get("workload")}
+}
+
+func invalidf(format string, args ...any) error {
+	return series.Errorf(series.Invalid, format, args...)
 }

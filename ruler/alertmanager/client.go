@@ -1,4 +1,9 @@
-package ruler
+// Package alertmanager delivers alerts to the Alertmanagers, and manages each tenant's silences there.
+//
+// The [Outbox] of a group decides when its alerts are sent, and the [Client] queues and posts them. Varve sends
+// silenced alerts too: Alertmanager mutes them. silence.go checks which silences a tenant may create, see and expire,
+// and which of its alerts they match.
+package alertmanager
 
 import (
 	"bytes"
@@ -8,8 +13,8 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"log/slog"
 	"maps"
+	"math"
 	"net"
 	"net/http"
 	"net/url"
@@ -26,30 +31,73 @@ import (
 	commonconfig "github.com/prometheus/common/config"
 	"golang.org/x/time/rate"
 
+	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/secret"
+	"github.com/varvedb/varve/ruler/host"
 )
 
-// alertmanager is one --alertmanager.url.
-type alertmanager struct {
+// Config names the Alertmanagers.
+type Config struct {
+	// URLs may have the prefix dns+ or dnssrv+, and a user name and password.
+	URLs []string
+	// HTTPConfigFile names a file with Prometheus' HTTP client settings. It may be empty.
+	HTTPConfigFile string
+	// ExternalURL is where users reach Alertmanager. If it is nil, the first of URLs is.
+	ExternalURL *url.URL
+}
+
+// Validate returns an error for an invalid setting.
+func (c Config) Validate() error {
+	if u := c.ExternalURL; u != nil {
+		isWeb := u.Scheme == "http" || u.Scheme == "https"
+		if !isWeb || u.Host == "" {
+			return fmt.Errorf("--alertmanager.external-url: must be an http or https URL, got %q", u.Redacted())
+		}
+	}
+	_, err := parseAlertmanagers(c)
+	return err
+}
+
+// Options says how to look up Alertmanagers and send alerts to them. Both default to the network.
+type Options struct {
+	Resolver Resolver
+	Do       func(*http.Client, *http.Request) (*http.Response, error)
+}
+
+// Resolver is implemented by net.Resolver.
+type Resolver interface {
+	LookupHost(ctx context.Context, host string) ([]string, error)
+	LookupSRV(ctx context.Context, service, proto, name string) (string, []*net.SRV, error)
+}
+
+// Warnings that nobody is notified. The UI recognizes them by their text.
+const (
+	NoAlertmanager = "alerts are firing, but nobody is notified: set --alertmanager.url"
+	NoDelivery     = "alerts reach no Alertmanager, so nobody is notified: check --alertmanager.url and the rulers' logs"
+)
+
+// endpoint is one --alertmanager.url.
+type endpoint struct {
 	lookup string // "dns", "dnssrv", or empty if the host is used as it is.
 	url    *url.URL
 	config commonconfig.HTTPClientConfig
-	client *http.Client // Set by newSender.
+	client *http.Client // Set by NewClient.
 }
 
-func parseAlertmanagers(c Config) (list []alertmanager, err error) {
+func parseAlertmanagers(c Config) (list []endpoint, err error) {
 	client := &commonconfig.DefaultHTTPClientConfig
-	if c.AlertmanagerHTTPConfigFile != "" {
-		if client, err = secret.LoadHTTPConfig(c.AlertmanagerHTTPConfigFile); err != nil {
+	if c.HTTPConfigFile != "" {
+		if client, err = secret.LoadHTTPConfig(c.HTTPConfigFile); err != nil {
 			return nil, fmt.Errorf("--alertmanager.http-config-file: %w", err)
 		}
 	}
-	for i, text := range c.AlertmanagerURLs {
+	for i, text := range c.URLs {
 		u, err := url.Parse(text)
 		if err != nil {
 			u = &url.URL{} // The error would quote the password.
 		}
-		am := alertmanager{url: u}
+		am := endpoint{url: u}
 		if lookup, scheme, ok := strings.Cut(u.Scheme, "+"); ok && (lookup == "dns" || lookup == "dnssrv") {
 			am.lookup = lookup
 			u.Scheme = scheme
@@ -83,7 +131,7 @@ func parseAlertmanagers(c Config) (list []alertmanager, err error) {
 }
 
 // resolve returns the addresses of the Alertmanagers behind the URL.
-func (am alertmanager) resolve(ctx context.Context, resolver Resolver) (addresses []string, err error) {
+func (am endpoint) resolve(ctx context.Context, resolver Resolver) (addresses []string, err error) {
 	switch am.lookup {
 	case "dns":
 		ips, err := resolver.LookupHost(ctx, am.url.Hostname())
@@ -102,7 +150,7 @@ func (am alertmanager) resolve(ctx context.Context, resolver Resolver) (addresse
 }
 
 // apiURL returns the root of the API at one of the addresses, without credentials.
-func (am alertmanager) apiURL(address string) *url.URL {
+func (am endpoint) apiURL(address string) *url.URL {
 	return &url.URL{Scheme: am.url.Scheme, Host: address, Path: path.Join("/", am.url.Path, "api/v2")}
 }
 
@@ -115,13 +163,17 @@ const (
 	drainTimeout = 5 * time.Second
 )
 
-// sender delivers notifications. Each Alertmanager has its own queue, so one that hangs does not delay the others. It
-// replaces Prometheus' notifier, whose queues are first in, first out, and uses its names for the metrics it has.
-type sender struct {
-	alertmanagers []alertmanager
+// Client delivers notifications. Each Alertmanager has its own queue, so one that hangs does not delay the others. It
+// replaces Prometheus' notifier, whose queues are first in, first out, and uses its names for the metrics it has. It is
+// safe for concurrent use.
+type Client struct {
+	host          *host.Host
+	externalURL   *url.URL
+	alertmanagers []endpoint
 	resolver      Resolver
 	do            func(*http.Client, *http.Request) (*http.Response, error)
-	log           *slog.Logger
+	// silencing admits one new silence of each tenant, so that concurrent ones cannot together exceed its limits.
+	silencing *fair.Gate
 
 	sent, dropped *prometheus.CounterVec
 	queued, up    *prometheus.GaugeVec
@@ -139,13 +191,14 @@ type sender struct {
 type target struct {
 	url     string // Without credentials.
 	client  *http.Client
-	queue   fairQueue   // Guarded by sender.mu.
+	queue   fairQueue   // Guarded by Client.mu.
 	failing atomic.Bool // The last request failed.
 	wake    chan struct{}
 	cancel  context.CancelFunc
 }
 
-func newSender(cfg Config, opts Options) (*sender, error) {
+// NewClient returns a Client, which sends no alerts before Start.
+func NewClient(h *host.Host, cfg Config, opts Options) (*Client, error) {
 	list, err := parseAlertmanagers(cfg)
 	if err != nil {
 		return nil, err
@@ -155,13 +208,15 @@ func newSender(cfg Config, opts Options) (*sender, error) {
 			return nil, fmt.Errorf("--alertmanager.url: URL %d: %w", i+1, err)
 		}
 	}
-	factory := promauto.With(opts.Registerer)
+	factory := promauto.With(h.Registerer)
 	byTarget := []string{"alertmanager"}
-	s := &sender{
+	c := &Client{
+		host:          h,
+		externalURL:   cfg.ExternalURL,
+		silencing:     fair.NewGate(math.MaxInt32, host.OnePerTenant),
 		alertmanagers: list,
 		resolver:      cmp.Or[Resolver](opts.Resolver, net.DefaultResolver),
 		do:            opts.Do,
-		log:           opts.Logger,
 		addresses:     make([][]string, len(list)),
 		targets:       map[string]*target{},
 		unheard:       rate.Sometimes{Interval: time.Hour},
@@ -181,42 +236,57 @@ func newSender(cfg Config, opts Options) (*sender, error) {
 	}
 	factory.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "prometheus_notifications_alertmanagers_discovered", Help: "Alertmanagers that alerts are sent to.",
-	}, func() float64 { return float64(len(s.urls())) })
-	if s.do == nil {
-		s.do = (*http.Client).Do
+	}, func() float64 { return float64(len(c.URLs())) })
+	if c.do == nil {
+		c.do = (*http.Client).Do
 	}
-	return s, nil
+	return c, nil
 }
 
-// urls returns the URLs of the current Alertmanagers.
-func (s *sender) urls() []string {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return slices.Collect(maps.Keys(s.targets))
+// URLs returns the URLs of the current Alertmanagers.
+func (c *Client) URLs() []string {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return slices.Collect(maps.Keys(c.targets))
 }
 
-// failing reports whether Alertmanagers are configured, but each is unresolved or has failed its last request.
-func (s *sender) failing() bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for _, t := range s.targets {
+// IsConfigured reports whether there is an --alertmanager.url.
+func (c *Client) IsConfigured() bool { return len(c.alertmanagers) > 0 }
+
+// Page returns the URL of Alertmanager's UI, without credentials, or "" if it is unknown.
+func (c *Client) Page() string {
+	page := c.externalURL
+	if page == nil && len(c.alertmanagers) > 0 {
+		page = c.alertmanagers[0].url
+	}
+	if page == nil {
+		return ""
+	}
+	return page.Scheme + "://" + page.Host + strings.TrimSuffix(page.EscapedPath(), "/")
+}
+
+// Failing reports whether Alertmanagers are configured, but each is unresolved or has failed its last request.
+func (c *Client) Failing() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, t := range c.targets {
 		if !t.failing.Load() {
 			return false
 		}
 	}
-	return len(s.alertmanagers) > 0
+	return c.IsConfigured()
 }
 
-// start resolves the Alertmanagers once, and then keeps them up to date until stop is called. Nothing may be sent after
+// Start resolves the Alertmanagers once, and then keeps them up to date until stop is called. Nothing may be sent after
 // that.
-func (s *sender) start() (stop func()) {
+func (c *Client) Start() (stop func()) {
 	sendCtx, abort := context.WithCancel(context.Background())
 	discoverCtx, stopDiscovery := context.WithCancel(sendCtx)
-	s.setTargets(sendCtx, s.discover(discoverCtx))
+	c.setTargets(sendCtx, c.discover(discoverCtx))
 	var discovery sync.WaitGroup
 	discovery.Go(func() {
-		for sleep(discoverCtx, resolveInterval) {
-			s.setTargets(sendCtx, s.discover(discoverCtx))
+		for host.Sleep(discoverCtx, resolveInterval) {
+			c.setTargets(sendCtx, c.discover(discoverCtx))
 		}
 	})
 	return func() {
@@ -224,37 +294,37 @@ func (s *sender) start() (stop func()) {
 		stopDiscovery()
 		discovery.Wait()
 		timeout := time.AfterFunc(drainTimeout, func() {
-			s.log.Warn("timed out sending the remaining alerts")
+			c.host.Logger.Warn("timed out sending the remaining alerts")
 			abort()
 		})
 		defer timeout.Stop()
-		s.drain()
+		c.drain()
 	}
 }
 
 // drain removes all targets, and waits until they have emptied their queues.
-func (s *sender) drain() {
-	s.mu.Lock()
-	for _, t := range s.targets {
+func (c *Client) drain() {
+	c.mu.Lock()
+	for _, t := range c.targets {
 		close(t.wake)
 	}
-	clear(s.targets)
-	s.mu.Unlock()
-	s.running.Wait()
+	clear(c.targets)
+	c.mu.Unlock()
+	c.running.Wait()
 }
 
 // discover returns the client for the URL of each Alertmanager. A failed lookup keeps the previous addresses.
-func (s *sender) discover(ctx context.Context) map[string]*http.Client {
+func (c *Client) discover(ctx context.Context) map[string]*http.Client {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	clients := map[string]*http.Client{}
-	for i, am := range s.alertmanagers {
-		if addresses, err := am.resolve(ctx, s.resolver); len(addresses) > 0 {
-			s.addresses[i] = addresses
+	for i, am := range c.alertmanagers {
+		if addresses, err := am.resolve(ctx, c.resolver); len(addresses) > 0 {
+			c.addresses[i] = addresses
 		} else if !errors.Is(ctx.Err(), context.Canceled) {
-			s.log.Warn("failed to resolve Alertmanager", "host", am.url.Host, "err", err)
+			c.host.Logger.Warn("failed to resolve Alertmanager", "host", am.url.Host, "err", err)
 		}
-		for _, address := range s.addresses[i] {
+		for _, address := range c.addresses[i] {
 			clients[am.apiURL(address).JoinPath("alerts").String()] = am.client
 		}
 	}
@@ -262,64 +332,61 @@ func (s *sender) discover(ctx context.Context) map[string]*http.Client {
 }
 
 // setTargets starts the new targets, and stops those that are gone.
-func (s *sender) setTargets(ctx context.Context, clients map[string]*http.Client) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for u, t := range s.targets {
+func (c *Client) setTargets(ctx context.Context, clients map[string]*http.Client) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for u, t := range c.targets {
 		if clients[u] == nil {
 			t.cancel()
-			delete(s.targets, u)
+			delete(c.targets, u)
 		}
 	}
 	for u, client := range clients {
-		if s.targets[u] == nil {
+		if c.targets[u] == nil {
 			ctx, cancel := context.WithCancel(ctx)
 			t := &target{url: u, client: client, wake: make(chan struct{}, 1), cancel: cancel}
-			s.targets[u] = t
-			s.dropped.WithLabelValues(u) // An alert on its rate needs the initial zero.
-			s.running.Go(func() { s.serve(ctx, t) })
+			c.targets[u] = t
+			c.dropped.WithLabelValues(u) // An alert on its rate needs the initial zero.
+			c.running.Go(func() { c.serve(ctx, t) })
 		}
 	}
 }
 
 // send queues notifications for all Alertmanagers. They must not be modified afterward.
-func (s *sender) send(list []*notification) {
-	if len(s.alertmanagers) == 0 && len(list) > 0 {
-		s.unheard.Do(func() { s.log.Warn(NoAlertmanager) })
+func (c *Client) send(list []*notification) {
+	if !c.IsConfigured() && len(list) > 0 {
+		c.unheard.Do(func() { c.host.Logger.Warn(NoAlertmanager) })
 	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for _, t := range s.targets {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, t := range c.targets {
 		dropped := 0
 		for _, n := range list {
 			dropped += t.queue.push(n)
 		}
-		s.dropped.WithLabelValues(t.url).Add(float64(dropped))
-		s.queued.WithLabelValues(t.url).Set(float64(t.queue.len))
-		select {
-		case t.wake <- struct{}{}:
-		default:
-		}
+		c.dropped.WithLabelValues(t.url).Add(float64(dropped))
+		c.queued.WithLabelValues(t.url).Set(float64(t.queue.len))
+		loop.Notify(t.wake)
 	}
 }
 
 // serve empties a target's queue until ctx is canceled, or until it is empty and t.wake has been closed. A batch that
-// fails is dropped, because its alerts are sent again after resendInterval.
-func (s *sender) serve(ctx context.Context, t *target) {
-	defer s.queued.DeleteLabelValues(t.url)
-	defer s.dropped.DeleteLabelValues(t.url)
-	defer s.sent.DeleteLabelValues(t.url)
-	defer s.up.DeleteLabelValues(t.url)
+// fails is dropped, because its alerts are sent again after ResendInterval.
+func (c *Client) serve(ctx context.Context, t *target) {
+	defer c.queued.DeleteLabelValues(t.url)
+	defer c.dropped.DeleteLabelValues(t.url)
+	defer c.sent.DeleteLabelValues(t.url)
+	defer c.up.DeleteLabelValues(t.url)
 	probe := time.NewTimer(0)
 	defer probe.Stop()
 
 	open := true // Whether t.wake is still open.
 	for ctx.Err() == nil {
-		if batch := s.nextBatch(t); len(batch) > 0 {
-			s.deliver(ctx, t, batch)
+		if batch := c.nextBatch(t); len(batch) > 0 {
+			c.deliver(ctx, t, batch)
 			// Firing alerts are sent again before this timer expires. An Alertmanager that rejects them might accept an
 			// empty probe, which would then mark it as up.
-			probe.Reset(resendInterval + probeInterval)
+			probe.Reset(ResendInterval + probeInterval)
 			continue
 		}
 		if !open {
@@ -328,7 +395,7 @@ func (s *sender) serve(ctx context.Context, t *target) {
 		select {
 		case _, open = <-t.wake:
 		case <-probe.C:
-			s.deliver(ctx, t, []*notification{}) // Not nil, which JSON would encode as null.
+			c.deliver(ctx, t, []*notification{}) // Not nil, which JSON would encode as null.
 			probe.Reset(probeInterval)
 		case <-ctx.Done():
 		}
@@ -336,31 +403,31 @@ func (s *sender) serve(ctx context.Context, t *target) {
 }
 
 // deliver sends a batch and records the outcome.
-func (s *sender) deliver(ctx context.Context, t *target, batch []*notification) {
-	err := s.post(ctx, t, batch)
+func (c *Client) deliver(ctx context.Context, t *target, batch []*notification) {
+	err := c.post(ctx, t, batch)
 	if ctx.Err() != nil {
 		return
 	}
 	t.failing.Store(err != nil)
 	if err != nil {
-		s.up.WithLabelValues(t.url).Set(0)
-		s.dropped.WithLabelValues(t.url).Add(float64(len(batch)))
-		s.log.Error("failed to send alerts", "alertmanager", t.url, "count", len(batch), "err", err)
+		c.up.WithLabelValues(t.url).Set(0)
+		c.dropped.WithLabelValues(t.url).Add(float64(len(batch)))
+		c.host.Logger.Error("failed to send alerts", "alertmanager", t.url, "count", len(batch), "err", err)
 		return
 	}
-	s.up.WithLabelValues(t.url).Set(1)
-	s.sent.WithLabelValues(t.url).Add(float64(len(batch)))
+	c.up.WithLabelValues(t.url).Set(1)
+	c.sent.WithLabelValues(t.url).Add(float64(len(batch)))
 }
 
-func (s *sender) nextBatch(t *target) []*notification {
-	s.mu.Lock()
-	defer s.mu.Unlock()
+func (c *Client) nextBatch(t *target) []*notification {
+	c.mu.Lock()
+	defer c.mu.Unlock()
 	batch := t.queue.popBatch()
-	s.queued.WithLabelValues(t.url).Set(float64(t.queue.len))
+	c.queued.WithLabelValues(t.url).Set(float64(t.queue.len))
 	return batch
 }
 
-func (s *sender) post(ctx context.Context, t *target, batch []*notification) error {
+func (c *Client) post(ctx context.Context, t *target, batch []*notification) error {
 	body, err := json.Marshal(batch)
 	if err != nil {
 		return err
@@ -372,7 +439,7 @@ func (s *sender) post(ctx context.Context, t *target, batch []*notification) err
 		return err
 	}
 	req.Header.Set("Content-Type", "application/json")
-	resp, err := s.do(t.client, req)
+	resp, err := c.do(t.client, req)
 	if err != nil {
 		return err
 	}

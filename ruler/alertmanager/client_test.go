@@ -1,4 +1,4 @@
-package ruler_test
+package alertmanager_test
 
 import (
 	"context"
@@ -18,33 +18,35 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/ruler"
+	"github.com/varvedb/varve/ruler/alertmanager"
+	"github.com/varvedb/varve/ruler/internal/rulertest"
 )
 
-// Times are virtual minutes; see world. w.temp(gpu, last, 0, forever) keeps a GPU hot up to the minute last. The
-// history "1-" means that an alert first reached the Alertmanager during minute 1 and has not resolved.
+// Times are virtual minutes; see rulertest.World. w.Temp(gpu, last, 0, Forever) keeps a GPU hot up to the minute
+// last. The history "1-" means that an alert first reached the Alertmanager during minute 1 and has not resolved.
 
 func TestHangingAlertmanagerDoesNotAffectOthers(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
+	rulertest.Simulate(t, func(t *testing.T, w *rulertest.World) {
 		var want []string
 		// 1,200 alerts take five batches, each of which hangs for ten seconds. So the dead Alertmanager has a queue at the
 		// end, and the shutdown must give up on it after the five seconds of drainTimeout.
 		for gpu := range 1200 {
-			w.temp(gpu, 16, 0, forever)
+			w.Temp(gpu, 16, 0, rulertest.Forever)
 			want = append(want, "1-")
 		}
-		w.setRules("{alert: Hot, expr: temp > 90}")
-		w.alertmanager("dead:9093").hangs.Store(true)
-		w.configure = func(c *ruler.Config, _ *ruler.Options) {
-			c.AlertmanagerURLs = []string{"http://dead:9093", "http://am:9093"}
+		w.SetRules("{alert: Hot, expr: temp > 90}")
+		w.Alertmanager("dead:9093").Hangs.Store(true)
+		w.Configure = func(c *ruler.Config, _ *ruler.Options) {
+			c.Alertmanager.URLs = []string{"http://dead:9093", "http://am:9093"}
 		}
-		w.until(1.5)
-		m := w.run("r1")
-		w.until(16.6)
-		w.requirePages(want...)
-		require.Positive(t, m.metric("prometheus_notifications_dropped_total"))
-		require.Positive(t, m.metric("prometheus_notifications_queue_length"))
-		m.stop()
-		require.LessOrEqual(t, time.Since(w.minute(16.6)), 5*time.Second)
+		w.Until(1.5)
+		m := w.Run("r1")
+		w.Until(16.6)
+		w.RequirePages(want...)
+		require.Positive(t, m.Metric("prometheus_notifications_dropped_total"))
+		require.Positive(t, m.Metric("prometheus_notifications_queue_length"))
+		m.Stop()
+		require.LessOrEqual(t, time.Since(w.Minute(16.6)), 5*time.Second)
 	})
 }
 
@@ -71,49 +73,49 @@ func TestAlertmanagerDiscovery(t *testing.T) {
 		{"A records", "dns+http://all"},
 		{"SRV records", "dnssrv+http://_web._tcp.all"},
 	} {
-		simulateCase(t, tc.name, func(t *testing.T, w *world) {
+		rulertest.SimulateCase(t, tc.name, func(t *testing.T, w *rulertest.World) {
 			var want []string
 			for gpu := range 20 {
-				w.temp(gpu, 20, 0, forever)
+				w.Temp(gpu, 20, 0, rulertest.Forever)
 				want = append(want, "3-")
 			}
 			// The hanging Alertmanager has queued alerts when it disappears.
-			require.NoError(t, w.setFile("a/f.yml", "groups: [{name: g, interval: 2s, rules: [{alert: Hot, expr: temp > 90}]}]"))
-			w.alertmanager("dead:9093").hangs.Store(true)
+			require.NoError(t, w.SetFile("a/f.yml", "groups: [{name: g, interval: 2s, rules: [{alert: Hot, expr: temp > 90}]}]"))
+			w.Alertmanager("dead:9093").Hangs.Store(true)
 			dns := &fakeDNS{}
 			dns.hosts.Store(&[]string{"dead"})
-			w.configure = func(c *ruler.Config, o *ruler.Options) {
-				c.AlertmanagerURLs = []string{tc.url}
-				o.Resolver = dns
+			w.Configure = func(c *ruler.Config, o *ruler.Options) {
+				c.Alertmanager.URLs = []string{tc.url}
+				o.Alertmanager.Resolver = dns
 			}
-			w.until(1.1)
-			m := w.run("r1")
-			w.until(2.5)
+			w.Until(1.1)
+			m := w.Run("r1")
+			w.Until(2.5)
 			dns.hosts.Store(&[]string{"am"})
 			// Counting from 1.1, the lookup at 2.6 finds "am" (resolveInterval is 30s), and the repetition at about 3.1
-			// delivers the alerts to it (resendInterval is 1m).
-			w.until(3.5)
-			w.requirePages(want...)
+			// delivers the alerts to it (ResendInterval is 1m).
+			w.Until(3.5)
+			w.RequirePages(want...)
 			dns.hosts.Store(nil) // A failed lookup keeps the addresses.
-			w.until(4)
+			w.Until(4)
 			require.JSONEq(t, `{"status": "success", "data": {"droppedAlertmanagers": [],
 				"activeAlertmanagers": [{"url": "http://am:9093/api/v2/alerts"}]}}`,
-				m.request("a", http.MethodGet, "/api/v1/alertmanagers", "").Body.String())
+				m.Request("a", http.MethodGet, "/api/v1/alertmanagers", "").Body.String())
 		})
 	}
 }
 
 // The ruler overrides varve_tenant. It removes the label for tenant a, which is the default tenant.
 func TestAlertsOfOtherTenantsAreLabeled(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
+	rulertest.Simulate(t, func(t *testing.T, w *rulertest.World) {
 		// Each tenant's alert claims to be the other's.
 		const file = "groups: [{name: g, rules: [{alert: A, expr: vector(1), labels: {varve_tenant: %s}}]}]"
-		require.NoError(t, w.setFile("a/f.yml", fmt.Sprintf(file, "b")))
-		require.NoError(t, w.setFile("b/f.yml", fmt.Sprintf(file, "a")))
-		w.run("r1")
-		w.until(1)
+		require.NoError(t, w.SetFile("a/f.yml", fmt.Sprintf(file, "b")))
+		require.NoError(t, w.SetFile("b/f.yml", fmt.Sprintf(file, "a")))
+		w.Run("r1")
+		w.Until(1)
 		require.Equal(t, map[string]string{`{alertname="A"}`: "0-", `{alertname="A", varve_tenant="b"}`: "0-"},
-			w.alertmanager("am:9093").history())
+			w.Alertmanager("am:9093").History())
 	})
 }
 
@@ -131,22 +133,22 @@ func TestAlertmanagerAuthentication(t *testing.T) {
 			w.Header().Set("Got", fmt.Sprint(r.URL.Path, " ", r.Header.Get("Authorization")))
 		}))
 		defer server.Close()
-		simulate(t, func(_ *testing.T, w *world) {
-			w.setRules("{alert: A, expr: vector(1)}")
+		rulertest.Simulate(t, func(_ *testing.T, w *rulertest.World) {
+			w.SetRules("{alert: A, expr: vector(1)}")
 			dns := &fakeDNS{}
 			dns.hosts.Store(&[]string{server.Listener.Addr().(*net.TCPAddr).IP.String()})
-			w.configure = func(cfg *ruler.Config, o *ruler.Options) {
-				cfg.AlertmanagerURLs = []string{strings.Replace(c.url, "%s", server.Listener.Addr().String(), 1)}
-				cfg.AlertmanagerHTTPConfigFile = c.file
-				o.Resolver = dns
-				o.Do = func(c *http.Client, req *http.Request) (*http.Response, error) {
+			w.Configure = func(cfg *ruler.Config, o *ruler.Options) {
+				cfg.Alertmanager.URLs = []string{strings.Replace(c.url, "%s", server.Listener.Addr().String(), 1)}
+				cfg.Alertmanager.HTTPConfigFile = c.file
+				o.Alertmanager.Resolver = dns
+				o.Alertmanager.Do = func(c *http.Client, req *http.Request) (*http.Response, error) {
 					client.Store(c)
 					target.Store(new(req.URL.String()))
-					return nil, errDown
+					return nil, rulertest.ErrDown
 				}
 			}
-			w.run("r1")
-			w.until(1)
+			w.Run("r1")
+			w.Until(1)
 		})
 		resp, err := client.Load().Get(*target.Load())
 		require.NoError(t, err)
@@ -177,27 +179,27 @@ func TestWarnsWhileDeliveriesFail(t *testing.T) {
 			}
 		}},
 	} {
-		simulateCase(t, c.name, func(t *testing.T, w *world) {
+		rulertest.SimulateCase(t, c.name, func(t *testing.T, w *rulertest.World) {
 			var repaired atomic.Bool
-			w.alertmanager("dead").hangs.Store(true)
-			w.also(func(cfg *ruler.Config, o *ruler.Options) {
-				cfg.AlertmanagerURLs = []string{"http://am", "http://dead", "dns+http://typo"}
-				o.Resolver = &fakeDNS{}
-				o.Do = func(_ *http.Client, req *http.Request) (*http.Response, error) {
-					resp, err := w.alertmanager(req.URL.Host).serve(req)
+			w.Alertmanager("dead").Hangs.Store(true)
+			w.Also(func(cfg *ruler.Config, o *ruler.Options) {
+				cfg.Alertmanager.URLs = []string{"http://am", "http://dead", "dns+http://typo"}
+				o.Alertmanager.Resolver = &fakeDNS{}
+				o.Alertmanager.Do = func(_ *http.Client, req *http.Request) (*http.Response, error) {
+					resp, err := w.Alertmanager(req.URL.Host).Serve(req)
 					if err == nil && !repaired.Load() {
 						c.spoil(resp)
 					}
 					return resp, err
 				}
 			})
-			w.setRules("{alert: A, expr: vector(1), for: 3m}")
-			members := []*member{w.run("r1"), w.run("r2"), w.run("querier")}
+			w.SetRules("{alert: A, expr: vector(1), for: 3m}")
+			members := []*rulertest.Member{w.Run("r1"), w.Run("r2"), w.Run("querier")}
 			check := func(minute float64, want bool) {
-				w.until(minute)
+				w.Until(minute)
 				for _, m := range members {
-					got := slices.Contains(m.get("a", "alerts").Warnings, ruler.NoDelivery)
-					require.Equal(t, want, got, "minute %v on %s", minute, m.name)
+					got := slices.Contains(m.Get("a", "alerts").Warnings, alertmanager.NoDelivery)
+					require.Equal(t, want, got, "minute %v on %s", minute, m.Name)
 				}
 			}
 			// At minute 2, the alert is still pending. From 6 to 8 it is repeated every minute, and no successful probe may
@@ -209,7 +211,7 @@ func TestWarnsWhileDeliveriesFail(t *testing.T) {
 			repaired.Store(true)
 			check(9, false)
 			// This is the sum over the Alertmanagers: 1 for "am" and 0 for "dead".
-			require.Equal(t, 1.0, members[0].metric("varve_ruler_alertmanager_up"))
+			require.Equal(t, 1.0, members[0].Metric("varve_ruler_alertmanager_up"))
 		})
 	}
 }

@@ -1,4 +1,4 @@
-package ruler
+package alertmanager
 
 import (
 	"time"

@@ -1,4 +1,4 @@
-package ruler
+package alertmanager
 
 import (
 	"cmp"
@@ -15,10 +15,11 @@ import (
 
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/ruler/host"
 )
 
 // Silences live in Alertmanager, which is shared and has no notion of tenants. This file decides which
-// silences a tenant may create, see and expire. silence_http.go does the I/O.
+// silences a tenant may create, see and expire. silence_client.go does the I/O.
 
 const (
 	maxSilenceDuration = model.Duration(90 * 24 * time.Hour)
@@ -37,8 +38,8 @@ var subjectLabels = []string{
 	"instance",
 }
 
-// silence has the JSON form of version 2 of Alertmanager's API.
-type silence struct {
+// Silence has the JSON form of version 2 of Alertmanager's API.
+type Silence struct {
 	ID        string           `json:"id,omitempty"`
 	Matchers  []silenceMatcher `json:"matchers"`
 	StartsAt  time.Time        `json:"startsAt"`
@@ -50,14 +51,14 @@ type silence struct {
 	} `json:"status,omitzero"`
 }
 
-func (s silence) isActive() bool { return s.Status.State == "active" }
+func (s Silence) isActive() bool { return s.Status.State == "active" }
 
-func (s silence) isPlanned() bool { return s.Status.State == "pending" }
+func (s Silence) isPlanned() bool { return s.Status.State == "pending" }
 
-func (s silence) isUnexpired() bool { return s.isActive() || s.isPlanned() }
+func (s Silence) isUnexpired() bool { return s.isActive() || s.isPlanned() }
 
 // maxBytes limits the size of its JSON.
-func (s silence) maxBytes() int {
+func (s Silence) maxBytes() int {
 	if slices.ContainsFunc(s.Matchers, silenceMatcher.isAllRules) {
 		return maxWholeSilenceBytes
 	}
@@ -96,18 +97,35 @@ type silencer struct {
 	incomplete  bool                   // Some ruler has not answered.
 }
 
-var errRulesIncomplete = errors.New("some rulers did not answer, so the tenant's alerts are not all known")
+// Alerts is what the rulers know of a tenant's alerts.
+type Alerts struct {
+	Tenant     string
+	Names      []string        // Of its alerting rules.
+	Active     []labels.Labels // Pending and firing.
+	Incomplete bool            // Some ruler has not answered.
+}
 
-func newSilencer(tenantValue string, status tenantStatus) *silencer {
+// ErrRulesIncomplete is the error of a request that cannot be decided while Alerts.Incomplete is set.
+var ErrRulesIncomplete = errors.New("some rulers did not answer, so the tenant's alerts are not all known")
+
+// ExternalAlert is a firing series of ALERTS that no ruler accounts for, usually because a Prometheus has sent it.
+// Any write token can forge one, so it never entitles a tenant to create a silence.
+type ExternalAlert struct {
+	Labels labels.Labels // As queries return them.
+	// Copies has the labels on each HA replica. Alertmanager gets these, unless Prometheus drops its replica label.
+	Copies []labels.Labels
+}
+
+func newSilencer(tenantValue string, alerts Alerts) *silencer {
 	t := &silencer{
 		tenantValue: tenantValue, alertNames: map[string]bool{}, postings: map[labels.Label][]int{},
-		incomplete: status.incomplete,
+		incomplete: alerts.Incomplete,
 	}
-	for _, rule := range status.alertingRules() {
-		t.alertNames[rule.Name] = true
-		for _, a := range rule.Alerts {
-			t.addAlert(a.Labels)
-		}
+	for _, name := range alerts.Names {
+		t.alertNames[name] = true
+	}
+	for _, alert := range alerts.Active {
+		t.addAlert(alert)
 	}
 	return t
 }
@@ -121,18 +139,18 @@ func (t *silencer) addAlert(alert labels.Labels) {
 
 // newSilence returns the silence that the parameters of a request describe, without its matchers. credential is empty
 // for an anonymous request.
-func newSilence(params url.Values, credential string, now time.Time) (silence, error) {
+func newSilence(params url.Values, credential string, now time.Time) (Silence, error) {
 	if err := checkSilenceParams(params); err != nil {
-		return silence{}, err
+		return Silence{}, err
 	}
 	start, end, err := silenceWindow(params, now)
 	if err != nil {
-		return silence{}, err
+		return Silence{}, err
 	}
 	if !params.Has("comment") {
-		return silence{}, invalid("comment is required: tell others what is being done")
+		return Silence{}, host.Invalid("comment is required: tell others what is being done")
 	}
-	s := silence{
+	s := Silence{
 		StartsAt:  start,
 		EndsAt:    end,
 		CreatedBy: cmp.Or(credential, params.Get("author"), "anonymous"),
@@ -152,19 +170,19 @@ func newSilence(params url.Values, credential string, now time.Time) (silence, e
 func silenceWindow(params url.Values, now time.Time) (start, end time.Time, _ error) {
 	duration, err := model.ParseDuration(params.Get("duration"))
 	if err != nil || time.Duration(duration) < time.Minute || duration > maxSilenceDuration {
-		return start, end, invalid("duration must be from 1m to %s, got %q", maxSilenceDuration, params.Get("duration"))
+		return start, end, host.Invalid("duration must be from 1m to %s, got %q", maxSilenceDuration, params.Get("duration"))
 	}
 	millis, err := cliutil.ParseTime(params.Get("start"), now, now.UnixMilli())
 	if err != nil {
-		return start, end, invalid("start: %w", err)
+		return start, end, host.Invalid("start: %w", err)
 	}
 	start = time.UnixMilli(millis)
 	end = start.Add(time.Duration(duration))
 	if start.Sub(now) > time.Duration(maxSilenceDuration) {
-		return start, end, invalid("start must be at most %s from now, got %q", maxSilenceDuration, params.Get("start"))
+		return start, end, host.Invalid("start must be at most %s from now, got %q", maxSilenceDuration, params.Get("start"))
 	}
 	if !end.After(now) {
-		return start, end, invalid("the silence would end in the past, at %s", cliutil.Time(end.UnixMilli()))
+		return start, end, host.Invalid("the silence would end in the past, at %s", cliutil.Time(end.UnixMilli()))
 	}
 	return start, end, nil
 }
@@ -200,12 +218,13 @@ type silenceUsage struct {
 func (u silenceUsage) checkRoom(size, maxSize int) error {
 	switch {
 	case size > maxSize:
-		return invalid("silence has %d bytes once it is encoded, limit is %d: give fewer labels or a shorter comment",
+		return host.Invalid("silence has %d bytes once it is encoded, limit is %d: give fewer labels or a shorter comment",
 			size, maxSize)
 	case u.unexpired >= maxSilences:
-		return invalid("the tenant has reached the limit of %d silences: expire some, or silence a whole rack", maxSilences)
+		return host.Invalid("the tenant has reached the limit of %d silences: expire some, or silence a whole rack",
+			maxSilences)
 	case u.bytes+size > maxTenantSilenceBytes:
-		return invalid("the tenant's silences, including expired ones, have reached the limit of %d bytes: "+
+		return host.Invalid("the tenant's silences, including expired ones, have reached the limit of %d bytes: "+
 			"wait for Alertmanager's --data.retention to remove expired ones, or create the silence there",
 			maxTenantSilenceBytes)
 	}
@@ -218,11 +237,11 @@ func checkSilenceParams(params url.Values) error {
 		value := params.Get(name)
 		switch {
 		case len(params[name]) > 1:
-			return invalid("%.64s must be given only once", name)
+			return host.Invalid("%.64s must be given only once", name)
 		case strings.TrimSpace(value) == "":
-			return invalid("%.64s must not be empty", name)
+			return host.Invalid("%.64s must not be empty", name)
 		case len(value) > maxSilenceText || !utf8.ValidString(value):
-			return invalid("%.64s must be at most %d bytes of UTF-8", name, maxSilenceText)
+			return host.Invalid("%.64s must be at most %d bytes of UTF-8", name, maxSilenceText)
 		}
 	}
 	return nil
@@ -232,7 +251,7 @@ func checkSilenceParams(params url.Values) error {
 // the names of its labels.
 func (t *silencer) checkTarget(name string, subject []string) error {
 	if !t.alertNames[name] {
-		return invalid("alertname: the tenant has no alerting rule %q; if Prometheus evaluates it, "+
+		return host.Invalid("alertname: the tenant has no alerting rule %q; if Prometheus evaluates it, "+
 			"silence it in Alertmanager", name)
 	}
 	anyAlert := func(test func(labels.Labels) bool) bool {
@@ -246,14 +265,14 @@ func (t *silencer) checkTarget(name string, subject []string) error {
 			continue
 		}
 		if label == tenantLabel || !anyAlert(func(a labels.Labels) bool { return a.Has(label) }) {
-			return invalid("unknown parameter %.64q, want a label of an active alert %s, or one of %s",
+			return host.Invalid("unknown parameter %.64q, want a label of an active alert %s, or one of %s",
 				label, name, strings.Join(subjectLabels, ", "))
 		}
 	}
 	// An alert that has none of the subject labels can only be silenced without them.
 	lacksSubject := func(a labels.Labels) bool { return !slices.ContainsFunc(subjectLabels, a.Has) }
 	if !namesSubject && !anyAlert(lacksSubject) {
-		return invalid("name the subject of the silence with some of %s", strings.Join(subjectLabels, ", "))
+		return host.Invalid("name the subject of the silence with some of %s", strings.Join(subjectLabels, ", "))
 	}
 	return nil
 }
@@ -261,21 +280,21 @@ func (t *silencer) checkTarget(name string, subject []string) error {
 // unlessIncomplete returns a refusal, or a retryable error if the missing rulers might have changed it.
 func (t *silencer) unlessIncomplete(refusal error) error {
 	if t.incomplete {
-		return errRulesIncomplete
+		return ErrRulesIncomplete
 	}
 	return refusal
 }
 
 // owns reports whether a silence names the tenant, and thus cannot apply to another.
-// runner.notification overwrites tenantLabel on every alert, so no rule can forge it. For the default tenant, the empty
+// Outbox.notification overwrites tenantLabel on every alert, so no rule can forge it. For the default tenant, the empty
 // value matches the alerts that lack the label.
-func (t *silencer) owns(s silence) bool {
+func (t *silencer) owns(s Silence) bool {
 	return slices.Contains(s.Matchers, equality(tenantLabel, t.tenantValue))
 }
 
 // target returns the alert name, if any, and the subject of a silence that has the matchers of matchAlert or
 // matchPlace. For any other silence, it returns nil.
-func (t *silencer) target(s silence) map[string]string {
+func (t *silencer) target(s Silence) map[string]string {
 	target := map[string]string{}
 	for _, m := range s.Matchers {
 		if m == equality(tenantLabel, t.tenantValue) || m.isAllRules() {
@@ -296,7 +315,7 @@ func (t *silencer) target(s silence) map[string]string {
 }
 
 // selector returns what a silence requires of the tenant's alerts. ok is false if it cannot apply to any.
-func (t *silencer) selector(s silence) (selector rules.Selector, ok bool) {
+func (t *silencer) selector(s Silence) (selector rules.Selector, ok bool) {
 	for _, m := range s.Matchers {
 		matcher, err := labels.NewMatcher(m.matchType(), m.Name, m.Value)
 		if err != nil {
@@ -325,8 +344,8 @@ func (t *silencer) matching(selector rules.Selector) []int {
 	return slices.DeleteFunc(slices.Clone(candidates), func(i int) bool { return !selector.Matches(t.alerts[i]) })
 }
 
-// silenceList is the response of /api/v1/silences.
-type silenceList struct {
+// SilenceList is the response of /api/v1/silences.
+type SilenceList struct {
 	Silences []silenceStatus `json:"silences"`
 	Alerts   []silencedAlert `json:"alerts"`
 }
@@ -349,12 +368,13 @@ type silencedAlert struct {
 	SilencedBy string `json:"silencedBy,omitempty"`
 }
 
-// list returns what the tenant may know of some unexpired silences. It adds the external alerts to t.
+// Describe returns what a tenant may know of the result of Silences, and which of its alerts are silenced.
 //
 // A silence that was made by hand may not name the tenant, such as {node="n1"}. It can be about anybody's node, or
 // about alerts that are not Varve's. So it is listed only while it mutes one of the tenant's alerts, and only if
 // seesShared is set. Otherwise, the tenant learns just that its alert is silenced.
-func (t *silencer) list(silences []silence, external []externalAlert, seesShared bool) silenceList {
+func (c *Client) Describe(silences []Silence, alerts Alerts, external []ExternalAlert, seesShared bool) SilenceList {
+	t := newSilencer(c.tenantLabelValue(alerts.Tenant), alerts)
 	// Each HA replica's copy of an alert notifies on its own, so the alert is silenced only if all of them are.
 	type shownAlert struct {
 		labels labels.Labels
@@ -365,20 +385,20 @@ func (t *silencer) list(silences []silence, external []externalAlert, seesShared
 		shown = append(shown, shownAlert{labels: alert, copies: []int{i}})
 	}
 	for _, a := range external {
-		if a.labels.Has(tenantLabel) { // Alertmanager takes it for an alert of the tenant that it names.
+		if a.Labels.Has(tenantLabel) { // Alertmanager takes it for an alert of the tenant that it names.
 			continue
 		}
-		alert := shownAlert{labels: a.labels}
-		for _, ls := range a.copies {
+		alert := shownAlert{labels: a.Labels}
+		for _, ls := range a.Copies {
 			alert.copies = append(alert.copies, len(t.alerts))
 			t.addAlert(ls)
 		}
 		shown = append(shown, alert)
 	}
 
-	list := silenceList{Silences: []silenceStatus{}, Alerts: []silencedAlert{}}
+	list := SilenceList{Silences: []silenceStatus{}, Alerts: []silencedAlert{}}
 	silencedBy := map[int]string{} // By the index of the alert.
-	longestFirst := func(a, b silence) int { return b.EndsAt.Compare(a.EndsAt) }
+	longestFirst := func(a, b Silence) int { return b.EndsAt.Compare(a.EndsAt) }
 	for _, s := range slices.SortedFunc(slices.Values(silences), longestFirst) {
 		selector, ok := t.selector(s)
 		if !ok {
@@ -410,7 +430,7 @@ func (t *silencer) list(silences []silence, external []externalAlert, seesShared
 	return list
 }
 
-func (t *silencer) describe(s silence, selector rules.Selector) silenceStatus {
+func (t *silencer) describe(s Silence, selector rules.Selector) silenceStatus {
 	status := silenceStatus{
 		ID: s.ID, EndsAt: s.EndsAt, CreatedBy: s.CreatedBy, Comment: s.Comment, Matchers: []string{}, Target: t.target(s),
 		StartsAt: s.StartsAt, Planned: s.isPlanned(),

@@ -1,4 +1,4 @@
-package ruler
+package alertmanager
 
 import (
 	"bytes"
@@ -13,157 +13,134 @@ import (
 	"time"
 
 	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/promql"
 
-	"github.com/varvedb/varve/gpu/inventory"
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/ruler/host"
 )
 
 // listTimeout is short, because somebody is waiting, and there may be another Alertmanager to try.
 const listTimeout = 3 * time.Second
 
-func (r *Ruler) serveSilences(w http.ResponseWriter, req *http.Request, tenant string) error {
-	own, err := r.sender.findSilences(req.Context(), r.cfg.tenantLabelValue(tenant), silence.isUnexpired)
+// Silences returns the unexpired silences that can apply to a tenant. Only Describe may show them to it.
+func (c *Client) Silences(ctx context.Context, tenant string) (_ []Silence, warnings []string, _ error) {
+	own, err := c.findSilences(ctx, c.tenantLabelValue(tenant), Silence.isUnexpired)
 	if err != nil {
-		return err
+		return nil, nil, err
 	}
-	var warnings []string
-	shared, err := own.api.sharedSilences(req.Context(), r.cfg.tenantLabelValue(tenant))
+	shared, err := own.api.sharedSilences(ctx, c.tenantLabelValue(tenant))
 	if err != nil {
 		warnings = append(warnings, fmt.Sprintf("silences that name no single tenant are missing: %v", err))
 	}
-	silences := append(own.kept, shared...)
-	if len(silences) == 0 { // Every open page polls this, so spare the rulers.
-		return respond(w, silenceList{Silences: []silenceStatus{}, Alerts: []silencedAlert{}}, warnings)
-	}
-	status := r.clusterStatus(req.Context(), tenant)
-	silencer := newSilencer(r.cfg.tenantLabelValue(tenant), status)
-	if silencer.incomplete {
-		warnings = append(warnings, errRulesIncomplete.Error())
-	}
-	// Any other tenant could forge an alert to learn whether the site has silenced it.
-	var external []externalAlert
-	if tenant == r.cfg.DefaultTenant {
-		firing, err := r.readFiring(req.Context(), tenant)
-		if err != nil {
-			warnings = append(warnings, fmt.Sprintf("the silences of Prometheus' alerts are missing: %v", err))
-		}
-		external = externalAlerts(firing, status, r.opts.ReplicaLabels(tenant))
-	}
-	// The default tenant's alerts have no tenantLabel, so neither do the silences that Alertmanager's UI makes for them.
-	seesShared := auth.FromContext(req.Context()).HasTenant(r.cfg.DefaultTenant)
-	return respond(w, silencer.list(silences, external, seesShared), warnings)
+	return append(own.kept, shared...), warnings, nil
 }
 
-func (r *Ruler) createSilence(w http.ResponseWriter, req *http.Request, tenant string) error {
-	if err := req.ParseForm(); err != nil {
-		return invalid("parse parameters: %w", err)
-	}
-	ctx := req.Context()
-	silencer := r.silencer(ctx, tenant)
-	s, err := newSilence(req.Form, auth.FromContext(ctx).Name, r.opts.Now())
+// GPUFinder returns a series with the cluster and the node for each node that has GPUs in a place.
+type GPUFinder func(ctx context.Context, place rules.Selector) (promql.Matrix, error)
+
+// CreateSilence checks and creates the silence that the parameters of a request describe.
+func (c *Client) CreateSilence(
+	ctx context.Context, params url.Values, alerts Alerts, findGPUs GPUFinder,
+) (id string, warnings []string, _ error) {
+	s, err := newSilence(params, auth.FromContext(ctx).Name, c.host.Now())
 	if err != nil {
-		return err
+		return "", nil, err
 	}
-	var warnings []string
-	if req.Form.Has(model.AlertNameLabel) {
-		s.Matchers, err = silencer.matchAlert(req.Form)
+	silencer := newSilencer(c.tenantLabelValue(alerts.Tenant), alerts)
+	if params.Has(model.AlertNameLabel) {
+		s.Matchers, err = silencer.matchAlert(params)
 	} else {
-		s.Matchers, warnings, err = r.matchWhole(ctx, silencer, req.Form)
+		s.Matchers, warnings, err = matchWhole(ctx, silencer, params, findGPUs)
 	}
 	if err != nil {
-		return err
+		return "", nil, err
 	}
+	id, err = c.addSilence(ctx, silencer.tenantValue, s)
+	return id, warnings, err
+}
+
+// addSilence posts a silence if the tenant has room for it.
+func (c *Client) addSilence(ctx context.Context, tenantValue string, s Silence) (id string, _ error) {
 	body, err := json.Marshal(s)
 	if err != nil {
-		return err
+		return "", err
 	}
-
-	slot := r.silencing.Request(fair.Reader(ctx))
+	slot := c.silencing.Request(fair.Reader(ctx))
 	defer slot.Release()
 	if err := slot.Wait(ctx); err != nil {
-		return err
+		return "", err
 	}
-	own, err := r.sender.findSilences(ctx, silencer.tenantValue, func(silence) bool { return false })
+	own, err := c.findSilences(ctx, tenantValue, func(Silence) bool { return false })
 	if err != nil {
-		return err
+		return "", err
 	}
 	if err := own.usage.checkRoom(len(body), s.maxBytes()); err != nil {
-		return err
+		return "", err
 	}
 	// Alertmanagers replicate silences among themselves, so posting to a second one would make a duplicate.
 	var created struct{ SilenceID string }
 	readID := func(response *json.Decoder) error { return response.Decode(&created) }
 	if err := own.api.call(ctx, http.MethodPost, own.api.base.JoinPath("silences"), body, readID); err != nil {
-		return fmt.Errorf("create silence: %w", err)
+		return "", fmt.Errorf("create silence: %w", err)
 	}
-	return respond(w, map[string]string{"id": created.SilenceID}, warnings)
+	return created.SilenceID, nil
 }
 
 // matchWhole looks up the node or rack that a request names, and returns the matchers for all alerts on it.
-func (r *Ruler) matchWhole(
-	ctx context.Context, t *silencer, params url.Values,
+func matchWhole(
+	ctx context.Context, t *silencer, params url.Values, findGPUs GPUFinder,
 ) (_ []silenceMatcher, warnings []string, _ error) {
 	requested, err := placeOf(params)
 	if err != nil {
 		return nil, nil, err
 	}
 	place, _ := inAnyCluster(requested)
-	// The hour covers any interval of the model, and a restart of its ruler.
-	expr := fmt.Sprintf("group by (cluster, node) (last_over_time(%s%s[1h]))", inventory.MetricInfo, place)
-	gpus, err := r.lookUp(ctx, expr)
+	gpus, err := findGPUs(ctx, place)
 	if err != nil {
 		return nil, nil, fmt.Errorf("look up %s: %w", place, err)
 	}
 	return t.matchPlace(requested, gpus)
 }
 
-func (r *Ruler) expireSilence(w http.ResponseWriter, req *http.Request, tenant string) error {
-	ctx := req.Context()
-	id := req.FormValue("id")
-	if id == "" {
-		return invalid("id is required")
-	}
-	isWanted := func(s silence) bool { return s.ID == id && s.isUnexpired() }
-	own, err := r.sender.findSilences(ctx, r.cfg.tenantLabelValue(tenant), isWanted)
+// ExpireSilence ends a silence that CreateSilence has made for the tenant.
+func (c *Client) ExpireSilence(ctx context.Context, id string, alerts Alerts) error {
+	silencer := newSilencer(c.tenantLabelValue(alerts.Tenant), alerts)
+	isWanted := func(s Silence) bool { return s.ID == id && s.isUnexpired() }
+	own, err := c.findSilences(ctx, silencer.tenantValue, isWanted)
 	if err != nil {
 		return err
 	}
-	silencer := r.silencer(ctx, tenant)
 	// target is nil unless the silence has the form of those that Varve makes for this tenant. The error is the same as
 	// for an unknown ID, so that it does not reveal other tenants' silences.
 	if len(own.kept) == 0 || silencer.target(own.kept[0]) == nil {
-		err := fmt.Errorf("silence %.64q %w among the current ones that Varve has made for this tenant", id, errNotFound)
+		err := fmt.Errorf("silence %.64q %w among the current ones that Varve has made for this tenant", id, host.ErrNotFound)
 		return silencer.unlessIncomplete(err)
 	}
 	if err := own.api.call(ctx, http.MethodDelete, own.api.base.JoinPath("silence", id), nil, nil); err != nil {
 		return fmt.Errorf("expire silence: %w", err)
 	}
-	return respond(w, nil, nil)
-}
-
-// silencer collects the tenant's rules and alerts from all rulers. The result is incomplete if one does not answer.
-func (r *Ruler) silencer(ctx context.Context, tenant string) *silencer {
-	return newSilencer(r.cfg.tenantLabelValue(tenant), r.clusterStatus(ctx, tenant))
+	return nil
 }
 
 // ownSilences describes the silences that a tenant owns.
 type ownSilences struct {
 	api   *alertmanagerAPI // The Alertmanager that has listed them.
 	usage silenceUsage
-	kept  []silence
+	kept  []Silence
 }
 
 // findSilences lists a tenant's own silences, and keeps those that keep accepts. It uses the first Alertmanager that
 // answers. All processes try them in the same order, so that a change is visible at once, before the Alertmanagers have
 // replicated it.
-func (s *sender) findSilences(ctx context.Context, tenantValue string, keep func(silence) bool) (ownSilences, error) {
-	if len(s.alertmanagers) == 0 {
-		return ownSilences{}, invalid("silences need --alertmanager.url on the process that serves this request")
+func (c *Client) findSilences(ctx context.Context, tenantValue string, keep func(Silence) bool) (ownSilences, error) {
+	if !c.IsConfigured() {
+		return ownSilences{}, host.Invalid("silences need --alertmanager.url on the process that serves this request")
 	}
 	var errs []error
-	for _, am := range s.alertmanagers {
-		addresses, err := am.resolve(ctx, s.resolver)
+	for _, am := range c.alertmanagers {
+		addresses, err := am.resolve(ctx, c.resolver)
 		errs = append(errs, err)
 		slices.Sort(addresses)
 		for _, address := range addresses {
@@ -186,12 +163,12 @@ type alertmanagerAPI struct {
 
 // ownSilences has Alertmanager select the tenant's silences, so that those of other tenants cost it nothing.
 func (a *alertmanagerAPI) ownSilences(
-	ctx context.Context, tenantValue string, keep func(silence) bool,
+	ctx context.Context, tenantValue string, keep func(Silence) bool,
 ) (ownSilences, error) {
 	own := ownSilences{api: a}
 	tenant := silencer{tenantValue: tenantValue}
 	query := url.Values{"filter": {fmt.Sprintf("%s=%q", tenantLabel, tenantValue)}}
-	err := a.eachSilence(ctx, query, func(s silence, size int) {
+	err := a.eachSilence(ctx, query, func(s Silence, size int) {
 		if !tenant.owns(s) { // Isolation must not depend on the filter.
 			return
 		}
@@ -208,12 +185,12 @@ func (a *alertmanagerAPI) ownSilences(
 
 // sharedSilences returns the active silences that can apply to a tenant, although it does not own them. No filter
 // selects those, so this reads the silences of all tenants. Callers must therefore be able to do without the result.
-func (a *alertmanagerAPI) sharedSilences(ctx context.Context, tenantValue string) (shared []silence, _ error) {
+func (a *alertmanagerAPI) sharedSilences(ctx context.Context, tenantValue string) (shared []Silence, _ error) {
 	ctx, cancel := context.WithTimeout(ctx, listTimeout)
 	defer cancel()
 	tenant := silencer{tenantValue: tenantValue}
 	query := url.Values{"expired": {"false"}, "pending": {"false"}} // Older Alertmanagers ignore these.
-	err := a.eachSilence(ctx, query, func(s silence, _ int) {
+	err := a.eachSilence(ctx, query, func(s Silence, _ int) {
 		if !s.isActive() || tenant.owns(s) {
 			return
 		}
@@ -225,7 +202,7 @@ func (a *alertmanagerAPI) sharedSilences(ctx context.Context, tenantValue string
 }
 
 // eachSilence calls f with each silence of a list and its size in bytes. It holds only one at a time.
-func (a *alertmanagerAPI) eachSilence(ctx context.Context, query url.Values, f func(s silence, size int)) error {
+func (a *alertmanagerAPI) eachSilence(ctx context.Context, query url.Values, f func(s Silence, size int)) error {
 	// listTimeout applies only until the response begins. A tenant with a long list needs it to expire its silences.
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -241,7 +218,7 @@ func (a *alertmanagerAPI) eachSilence(ctx context.Context, query url.Values, f f
 		}
 		for response.More() {
 			offset := response.InputOffset()
-			var s silence
+			var s Silence
 			if err := response.Decode(&s); err != nil {
 				return err
 			}

@@ -1,4 +1,4 @@
-package ruler_test
+package alertmanager_test
 
 import (
 	"context"
@@ -19,11 +19,13 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
 
-	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/proto/clusterpb"
 	"github.com/varvedb/varve/ruler"
+	"github.com/varvedb/varve/ruler/alertmanager"
+	"github.com/varvedb/varve/ruler/api"
+	"github.com/varvedb/varve/ruler/host"
 )
 
 // silenceStore stands for the silences of an Alertmanager, which lists the expired ones too.
@@ -95,22 +97,26 @@ type silenceAPI struct {
 }
 
 func newSilenceAPI(t *testing.T, store *silenceStore) silenceAPI {
-	alertmanager := httptest.NewServer(store)
-	t.Cleanup(alertmanager.Close)
+	server := httptest.NewServer(store)
+	t.Cleanup(server.Close)
 	hot := &clusterpb.Rule{Name: "Hot", Alerting: &clusterpb.Alerting{}}
 	r, err := ruler.New(ruler.Config{
-		Defaults: rules.Defaults{Interval: time.Minute}, MaxConcurrent: 1, PollInterval: time.Minute,
-		AlertmanagerURLs: []string{alertmanager.URL}, ExternalURL: &url.URL{Scheme: "http", Host: "varve"},
-		DefaultTenant: "anonymous", Dir: t.TempDir(), BlockRanges: block.Ranges(2 * time.Hour / time.Millisecond),
+		Config: host.Config{
+			Defaults: rules.Defaults{Interval: time.Minute}, MaxConcurrent: 1, PollInterval: time.Minute,
+			ExternalURL: &url.URL{Scheme: "http", Host: "varve"}, DefaultTenant: "anonymous",
+		},
+		Alertmanager: alertmanager.Config{URLs: []string{server.URL}},
 	}, ruler.Options{
-		Bucket: objstore.NewInMemBucket(), Now: time.Now, Registerer: prometheus.NewRegistry(),
-		Logger: slog.New(slog.DiscardHandler),
+		Options: host.Options{
+			Bucket: objstore.NewInMemBucket(), Now: time.Now, Registerer: prometheus.NewRegistry(),
+			Logger: slog.New(slog.DiscardHandler),
+		},
 		Peers: func(context.Context, string) ([]*clusterpb.RuleStatesResponse, error) {
 			return []*clusterpb.RuleStatesResponse{{Groups: []*clusterpb.RuleGroup{{Rules: []*clusterpb.Rule{hot}}}}}, nil
 		},
 	})
 	require.NoError(t, err)
-	return silenceAPI{t: t, handler: r.Handler()}
+	return silenceAPI{t: t, handler: api.New(r)}
 }
 
 // call sends a request such as "GET silences", and returns the body of the response.
@@ -130,15 +136,15 @@ func TestSilencesOfOthersCostNothing(t *testing.T) {
 	store := &silenceStore{fullListFails: true}
 	store.addLarge(1<<20, "expired")
 	store.addLarge(1<<20, "active")
-	api := newSilenceAPI(t, store)
+	silences := newSilenceAPI(t, store)
 
-	require.Contains(t, api.call("small", createSilence, http.StatusOK), `"id":"2"`)
-	api.call("small", "POST silences/expire?id=1", http.StatusNotFound)
-	api.call("small", "POST silences/expire?id=2", http.StatusOK)
-	api.call("small", createSilence, http.StatusOK)
+	require.Contains(t, silences.call("small", createSilence, http.StatusOK), `"id":"2"`)
+	silences.call("small", "POST silences/expire?id=1", http.StatusNotFound)
+	silences.call("small", "POST silences/expire?id=2", http.StatusOK)
+	silences.call("small", createSilence, http.StatusOK)
 	require.Less(t, store.listedBytes, 1000)
 
-	list := api.call("small", "GET silences", http.StatusOK)
+	list := silences.call("small", "GET silences", http.StatusOK)
 	require.Contains(t, list, `"silences":[{"id":"3"`)
 	require.Contains(t, list, "silences that name no single tenant are missing")
 	require.NotContains(t, list, "xxx")
@@ -150,18 +156,18 @@ func TestExpiredSilencesCountTowardTheLimit(t *testing.T) {
 		store.addLarge(1<<20, "expired")
 	}
 	active := store.addLarge(100, "active")
-	api := newSilenceAPI(t, store)
+	silences := newSilenceAPI(t, store)
 
-	require.Contains(t, api.call("large", createSilence, http.StatusBadRequest), "including expired ones")
-	api.call("small", createSilence, http.StatusOK)
-	require.Contains(t, api.call("large", "GET silences", http.StatusOK), `"silences":[{"id":"`+active+`"`)
-	api.call("large", "POST silences/expire?id="+active, http.StatusOK)
+	require.Contains(t, silences.call("large", createSilence, http.StatusBadRequest), "including expired ones")
+	silences.call("small", createSilence, http.StatusOK)
+	require.Contains(t, silences.call("large", "GET silences", http.StatusOK), `"silences":[{"id":"`+active+`"`)
+	silences.call("large", "POST silences/expire?id="+active, http.StatusOK)
 }
 
 func TestSilenceSizeIsLimited(t *testing.T) {
-	api := newSilenceAPI(t, &silenceStore{})
+	silences := newSilenceAPI(t, &silenceStore{})
 	escaped := strings.Repeat("%01", 1000) // JSON takes six bytes for each.
-	api.call("a", createSilence+"&pod="+escaped, http.StatusOK)
-	require.Contains(t, api.call("a", createSilence+"&pod="+escaped+"&job="+escaped, http.StatusBadRequest),
+	silences.call("a", createSilence+"&pod="+escaped, http.StatusOK)
+	require.Contains(t, silences.call("a", createSilence+"&pod="+escaped+"&job="+escaped, http.StatusBadRequest),
 		"limit is 8192")
 }

@@ -1,4 +1,4 @@
-package ruler
+package alertmanager
 
 import (
 	"fmt"
@@ -13,6 +13,7 @@ import (
 	"github.com/prometheus/prometheus/promql"
 
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/ruler/host"
 )
 
 // A request without an alert name silences a node or a rack as a whole. Its silence still lists the names of the
@@ -46,13 +47,13 @@ func (m silenceMatcher) namedValue() (value string, ok bool) {
 func placeOf(params url.Values) (place rules.Selector, _ error) {
 	for _, label := range subjectOf(params) {
 		if !slices.Contains(placeLabels, label) {
-			return nil, invalid("unknown parameter %.64q: without alertname, the labels are %s",
+			return nil, host.Invalid("unknown parameter %.64q: without alertname, the labels are %s",
 				label, strings.Join(placeLabels, ", "))
 		}
 		place = append(place, labels.MustNewMatcher(labels.MatchEqual, label, params.Get(label)))
 	}
 	if !params.Has("node") && !params.Has("rack") {
-		return nil, invalid("give an alertname, or a node or rack to silence as a whole")
+		return nil, host.Invalid("give an alertname, or a node or rack to silence as a whole")
 	}
 	return place, nil
 }
@@ -96,11 +97,11 @@ func (t *silencer) matchPlace(
 	clusters := t.clustersOf(place, gpus)
 	switch {
 	case t.incomplete:
-		return nil, nil, errRulesIncomplete
+		return nil, nil, ErrRulesIncomplete
 	case len(t.alertNames) == 0:
-		return nil, nil, invalid("the tenant has no alerting rules")
+		return nil, nil, host.Invalid("the tenant has no alerting rules")
 	case cluster == "" && len(clusters) > 1:
-		return nil, nil, invalid("%d clusters have %s: name the cluster", len(clusters), place)
+		return nil, nil, host.Invalid("%d clusters have %s: name the cluster", len(clusters), place)
 	case cluster == "" && len(clusters) == 1:
 		cluster = clusters[0]
 	}
@@ -145,7 +146,7 @@ func nodesIn(cluster string, gpus promql.Matrix) map[string]bool {
 // unmuted returns the names of the active alerts that may be about a silenced place or one of its nodes, but lack a
 // label of the silence.
 func (t *silencer) unmuted(matchers []silenceMatcher, place rules.Selector, nodes map[string]bool) []string {
-	selector, _ := t.selector(silence{Matchers: matchers})
+	selector, _ := t.selector(Silence{Matchers: matchers})
 	names := map[string]bool{}
 	for _, alert := range t.alerts {
 		hasPlaceLabel := slices.ContainsFunc(place, func(m *labels.Matcher) bool { return alert.Has(m.Name) })

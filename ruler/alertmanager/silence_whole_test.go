@@ -1,4 +1,4 @@
-package ruler
+package alertmanager
 
 import (
 	"net/url"
@@ -39,7 +39,7 @@ func TestWholeSilenceMutesOrWarns(t *testing.T) {
 		{name: "node in a namesake rack", params: "cluster=eu&rack=r", gpus: racks, alert: []string{"node", "n2"}},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			s := newSilencer("", tenantStatus{})
+			s := newSilencer("", Alerts{})
 			s.alertNames["Own"] = true
 			alert := labels.FromStrings(append(tc.alert, "alertname", "Own")...)
 			want := "alerts without a cluster are not muted"
@@ -54,7 +54,7 @@ func TestWholeSilenceMutesOrWarns(t *testing.T) {
 
 			matchers, warnings, err := s.matchPlace(place, tc.gpus)
 			require.NoError(t, err)
-			selector, _ := s.selector(silence{Matchers: matchers})
+			selector, _ := s.selector(Silence{Matchers: matchers})
 			require.Equal(t, tc.muted, selector.Matches(alert))
 			require.Equal(t, tc.warns, strings.Contains(strings.Join(warnings, "\n"), want), warnings)
 		})

@@ -1,4 +1,4 @@
-package ruler_test
+package api_test
 
 import (
 	"fmt"
@@ -21,26 +21,12 @@ import (
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/ruler"
+	"github.com/varvedb/varve/ruler/alertmanager"
+	"github.com/varvedb/varve/ruler/internal/rulertest"
 )
 
-const configPath = "/config/v1/rules"
-
-// expect sends a request to the configuration API, and checks the status and that the response contains text.
-func (m *member) expect(tenant, method, path, body string, status int, text string) {
-	m.w.t.Helper()
-	rec := m.request(tenant, method, configPath+path, body)
-	assert.Equal(m.w.t, status, rec.Code, "%s %s: %s", method, path, rec.Body)
-	assert.Contains(m.w.t, rec.Body.String(), text)
-}
-
-func (m *member) post(tenant, namespace, name string) {
-	m.w.t.Helper()
-	m.expect(tenant, http.MethodPost, "/"+url.PathEscape(namespace),
-		fmt.Sprintf("{name: %q, rules: [{record: one, expr: '1'}]}", name), http.StatusAccepted, `"status":"success"`)
-}
-
 // listing returns "file/group/rule:health" for each rule.
-func (s shown) listing() (list []string) {
+func listing(s rulertest.Shown) (list []string) {
 	for _, g := range s.Data.Groups {
 		for _, r := range g.Rules {
 			list = append(list, fmt.Sprintf("%s/%s/%s:%s", g.File, g.Name, r.Name, r.Health))
@@ -50,87 +36,87 @@ func (s shown) listing() (list []string) {
 }
 
 func TestConfigurationAPI(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
-		m := w.run("querier") // A member of this name serves the API, but evaluates no rules.
+	rulertest.Simulate(t, func(t *testing.T, w *rulertest.World) {
+		m := w.Run("querier") // A member of this name serves the API, but evaluates no rules.
 		// Grafana probes for a group that does not exist, and looks for these messages.
-		m.expect("a", http.MethodGet, "/test/test", "", http.StatusNotFound, "group does not exist")
-		m.expect("a", http.MethodGet, "/test", "", http.StatusNotFound, "no rule groups found")
-		m.expect("a", http.MethodGet, "", "", http.StatusOK, "{}")
+		m.Expect("a", http.MethodGet, "/test/test", "", http.StatusNotFound, "group does not exist")
+		m.Expect("a", http.MethodGet, "/test", "", http.StatusNotFound, "no rule groups found")
+		m.Expect("a", http.MethodGet, "", "", http.StatusOK, "{}")
 		const group = `{name: g, interval: 30s, query_offset: 2m, limit: 3, labels: {team: x}, rules: [
 			{alert: Hot, expr: "temp\n  > 90\n", for: 5m, keep_firing_for: 1m, annotations: {a: '{{ $value }}'}}]}`
-		m.post("a", "ns", "g")
-		m.expect("a", http.MethodPost, "/ns", group, http.StatusAccepted, "")
+		m.Post("a", "ns", "g")
+		m.Expect("a", http.MethodPost, "/ns", group, http.StatusAccepted, "")
 		for _, c := range []struct{ path, want string }{
 			{"", "ns: [" + group + "]"},
 			{"/ns", "ns: [" + group + "]"},
 			{"/ns/g", group},
 		} {
-			rec := m.request("a", http.MethodGet, configPath+c.path, "")
+			rec := m.Request("a", http.MethodGet, rulertest.ConfigPath+c.path, "")
 			require.Equal(t, "application/yaml", rec.Header().Get("Content-Type"))
 			require.YAMLEq(t, c.want, rec.Body.String())
 		}
-		m.expect("b", http.MethodGet, "/ns/g", "", http.StatusNotFound, "")
-		m.expect("b", http.MethodDelete, "/ns", "", http.StatusNotFound, "")
-		require.Contains(t, m.get("a", "rules").Warnings, "no ruler is running")
+		m.Expect("b", http.MethodGet, "/ns/g", "", http.StatusNotFound, "")
+		m.Expect("b", http.MethodDelete, "/ns", "", http.StatusNotFound, "")
+		require.Contains(t, m.Get("a", "rules").Warnings, "no ruler is running")
 
-		m.post("a", "ns", "h")
-		m.post("a", "ns", "i")
-		m.expect("a", http.MethodDelete, "/ns/g", "", http.StatusAccepted, "")
-		m.expect("a", http.MethodDelete, "/ns/g", "", http.StatusNotFound, "")
-		m.expect("a", http.MethodGet, "/ns/h", "", http.StatusOK, "name: h")
-		m.expect("a", http.MethodDelete, "/ns", "", http.StatusAccepted, "")
-		require.Empty(t, w.bucket.Objects())
+		m.Post("a", "ns", "h")
+		m.Post("a", "ns", "i")
+		m.Expect("a", http.MethodDelete, "/ns/g", "", http.StatusAccepted, "")
+		m.Expect("a", http.MethodDelete, "/ns/g", "", http.StatusNotFound, "")
+		m.Expect("a", http.MethodGet, "/ns/h", "", http.StatusOK, "name: h")
+		m.Expect("a", http.MethodDelete, "/ns", "", http.StatusAccepted, "")
+		require.Empty(t, w.Bucket.Objects())
 	})
 }
 
 // Grafana fetches each group of /api/v1/rules, with its escaped file as the namespace. It shows a rule as being created
 // or deleted unless both responses have it.
 func TestListedGroupsCanBeFetched(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
-		w.also(func(c *ruler.Config, _ *ruler.Options) { c.GPU = new(gpu.DefaultConfig()) })
+	rulertest.Simulate(t, func(t *testing.T, w *rulertest.World) {
+		w.WithModel()
 		const group = `{name: a/b, interval: 30s, query_offset: 2m, limit: 3, rules: [{record: one, expr: "1"},
 			{alert: Hot, expr: temp > 90, for: 5m, keep_firing_for: 1m, labels: {l: x}, annotations: {a: "\t\n"}}]}`
 		const object = "{kind: PrometheusRule, metadata: {namespace: ns, name: x}, spec: {groups: [" + group + "]}}"
-		m := w.run("querier")
+		m := w.Run("querier")
 		setFile := func(name, content string) {
-			w.files[name] = []byte(content)
-			require.NoError(t, m.loadDir())
+			w.Files[name] = []byte(content)
+			require.NoError(t, m.LoadDir())
 		}
 		setFile("a/f.yml", object)
 		const inFile = "/f.yml:ns%2Fx/a%2Fb"
-		require.YAMLEq(t, group, m.request("a", http.MethodGet, configPath+inFile, "").Body.String())
-		m.expect("b", http.MethodGet, inFile, "", http.StatusNotFound, "group does not exist")
-		m.expect("a", http.MethodGet, "", "", http.StatusOK, "{}")
+		require.YAMLEq(t, group, m.Request("a", http.MethodGet, rulertest.ConfigPath+inFile, "").Body.String())
+		m.Expect("b", http.MethodGet, inFile, "", http.StatusNotFound, "group does not exist")
+		m.Expect("a", http.MethodGet, "", "", http.StatusOK, "{}")
 
 		// The model includes a tenant's own alerts.
 		setFile("a/own.yml", "groups: [{name: varve.gpu.own, rules: [{alert: Own, expr: up}]}]")
-		m.expect("a", http.MethodGet, "/own.yml/varve.gpu.own", "", http.StatusOK, "alert: Own")
+		m.Expect("a", http.MethodGet, "/own.yml/varve.gpu.own", "", http.StatusOK, "alert: Own")
 		const builtIn = "/" + gpu.File + "/" + gpu.GroupName
-		m.expect("a", http.MethodGet, builtIn, "", http.StatusOK, "alert: GPUMissing")
-		m.expect("a", http.MethodGet, builtIn, "", http.StatusOK, "alert: Own")
+		m.Expect("a", http.MethodGet, builtIn, "", http.StatusOK, "alert: GPUMissing")
+		m.Expect("a", http.MethodGet, builtIn, "", http.StatusOK, "alert: Own")
 
 		for _, path := range []string{inFile, builtIn} {
 			namespace := path[:strings.LastIndex(path, "/")]
-			m.expect("a", http.MethodGet, namespace, "", http.StatusNotFound, "no rule groups found")
-			m.expect("a", http.MethodDelete, path, "", http.StatusBadRequest, "cannot be changed through the API")
-			m.expect("a", http.MethodDelete, namespace, "", http.StatusBadRequest, "cannot be changed through the API")
-			body := m.request("a", http.MethodGet, configPath+path, "").Body.String()
-			m.expect("a", http.MethodPost, namespace, body, http.StatusBadRequest, "cannot be changed through the API")
+			m.Expect("a", http.MethodGet, namespace, "", http.StatusNotFound, "no rule groups found")
+			m.Expect("a", http.MethodDelete, path, "", http.StatusBadRequest, "cannot be changed through the API")
+			m.Expect("a", http.MethodDelete, namespace, "", http.StatusBadRequest, "cannot be changed through the API")
+			body := m.Request("a", http.MethodGet, rulertest.ConfigPath+path, "").Body.String()
+			m.Expect("a", http.MethodPost, namespace, body, http.StatusBadRequest, "cannot be changed through the API")
 		}
-		require.Empty(t, w.bucket.Objects())
+		require.Empty(t, w.Bucket.Objects())
 
 		// A file hides a stored group, which can still be deleted.
-		m.post("a", "later.yml", "g")
+		m.Post("a", "later.yml", "g")
 		setFile("a/later.yml", "groups: [{name: g, rules: [{record: two, expr: '2'}]}]")
-		m.expect("a", http.MethodGet, "/later.yml/g", "", http.StatusOK, "record: two")
-		m.expect("a", http.MethodDelete, "/later.yml/g", "", http.StatusAccepted, "")
+		m.Expect("a", http.MethodGet, "/later.yml/g", "", http.StatusOK, "record: two")
+		m.Expect("a", http.MethodDelete, "/later.yml/g", "", http.StatusAccepted, "")
 	})
 }
 
 // Files and the API accept the same fields. The API returns them as they came, or mimirtool would see a difference.
 func TestFieldsOfOtherRulers(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
-		m := w.run("r1")
+	rulertest.Simulate(t, func(t *testing.T, w *rulertest.World) {
+		m := w.Run("r1")
 		for _, c := range []struct{ fields, offset, err string }{
 			{fields: "evaluation_delay: 3m", offset: "3m"},
 			{fields: "evaluation_delay: 0s", offset: "0s"},
@@ -142,34 +128,34 @@ func TestFieldsOfOtherRulers(t *testing.T) {
 			{fields: "source_tenants: [b]", err: "source_tenants is not supported"},
 		} {
 			group := "{name: g, " + c.fields + ", rules: [{alert: A, expr: up}]}"
-			err := w.setFile("a/f.yml", "{namespace: ns, groups: ["+group+"]}")
+			err := w.SetFile("a/f.yml", "{namespace: ns, groups: ["+group+"]}")
 			if c.err != "" {
 				require.ErrorContains(t, err, c.err)
-				m.expect("a", http.MethodPost, "/ns", group, http.StatusBadRequest, c.err)
+				m.Expect("a", http.MethodPost, "/ns", group, http.StatusBadRequest, c.err)
 				continue
 			}
 			require.NoError(t, err)
-			m.expect("a", http.MethodGet, "/f.yml:ns/g", "", http.StatusOK, "query_offset: "+c.offset)
-			m.expect("a", http.MethodPost, "/ns", "{namespace: ns, "+group[1:], http.StatusAccepted, "")
-			require.YAMLEq(t, group, m.request("a", http.MethodGet, configPath+"/ns/g", "").Body.String())
+			m.Expect("a", http.MethodGet, "/f.yml:ns/g", "", http.StatusOK, "query_offset: "+c.offset)
+			m.Expect("a", http.MethodPost, "/ns", "{namespace: ns, "+group[1:], http.StatusAccepted, "")
+			require.YAMLEq(t, group, m.Request("a", http.MethodGet, rulertest.ConfigPath+"/ns/g", "").Body.String())
 		}
 	})
 }
 
 func TestEvaluationDelay(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
+	rulertest.Simulate(t, func(t *testing.T, w *rulertest.World) {
 		const group = "{name: g, evaluation_delay: 3m, source_tenants: [], rules: [{record: one, expr: '1'}]}"
-		w.run("querier").expect("a", http.MethodPost, "/ns", group, http.StatusAccepted, "")
-		w.until(3.5)
-		w.run("r1")
-		w.until(8.5)
-		require.Equal(t, "0-5:1", w.points("one"))
+		w.Run("querier").Expect("a", http.MethodPost, "/ns", group, http.StatusAccepted, "")
+		w.Until(3.5)
+		w.Run("r1")
+		w.Until(8.5)
+		require.Equal(t, "0-5:1", w.Points("one"))
 	})
 }
 
 func TestInvalidGroupsAreRejected(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
-		m := w.run("querier")
+	rulertest.Simulate(t, func(t *testing.T, w *rulertest.World) {
+		m := w.Run("querier")
 		const rules = "rules: [{alert: A, expr: up}]"
 		for body, want := range map[string]string{
 			"":                                     "parse rule group",
@@ -186,125 +172,127 @@ func TestInvalidGroupsAreRejected(t *testing.T) {
 			"name: g\nhttp_headers: {X: {files: [f]}}\n" + rules: "field http_headers not found",
 			"name: g\nrules: [{alert: A, expr: up, url: x}]":     "field url not found",
 		} {
-			m.expect("a", http.MethodPost, "/ns", body, http.StatusBadRequest, want)
+			m.Expect("a", http.MethodPost, "/ns", body, http.StatusBadRequest, want)
 		}
-		require.Empty(t, w.bucket.Objects())
+		require.Empty(t, w.Bucket.Objects())
 	})
 }
 
 func TestGroupLimits(t *testing.T) {
-	simulate(t, func(_ *testing.T, w *world) {
-		w.configure = func(_ *ruler.Config, o *ruler.Options) {
+	rulertest.Simulate(t, func(_ *testing.T, w *rulertest.World) {
+		w.Configure = func(_ *ruler.Config, o *ruler.Options) {
 			o.Limits = tenant.FixedLimits(tenant.Limits{MaxRuleGroups: 2, MaxRulesPerGroup: 1})
 		}
-		w.setRules(countRule, hotRule) // Limits do not apply to files.
-		m := w.run("r1")
-		other := w.run("querier")
-		other.post("a", "ns", "g")
-		other.post("a", "ns", "h")
-		m.expect("a", http.MethodPost, "/x", "{name: i, rules: ["+hotRule+"]}", 400, "max_rule_groups is 2")
-		m.expect("a", http.MethodPost, "/ns", "{name: g, rules: ["+hotRule+", "+countRule+"]}", 400, "max_rules_per_group")
-		m.expect("a", http.MethodPost, "/f.yml", "{name: g, rules: ["+hotRule+"]}", 400, "defined by the file f.yml")
-		m.post("a", "ns", "g")
-		m.post("b", "ns", "i")
+		w.SetRules(rulertest.CountRule, rulertest.HotRule) // Limits do not apply to files.
+		m := w.Run("r1")
+		other := w.Run("querier")
+		other.Post("a", "ns", "g")
+		other.Post("a", "ns", "h")
+		m.Expect("a", http.MethodPost, "/x", "{name: i, rules: ["+rulertest.HotRule+"]}", 400, "max_rule_groups is 2")
+		m.Expect("a", http.MethodPost, "/ns", "{name: g, rules: ["+rulertest.HotRule+", "+rulertest.CountRule+"]}",
+			400, "max_rules_per_group")
+		m.Expect("a", http.MethodPost, "/f.yml", "{name: g, rules: ["+rulertest.HotRule+"]}",
+			400, "defined by the file f.yml")
+		m.Post("a", "ns", "g")
+		m.Post("b", "ns", "i")
 	})
 }
 
 func TestSpecialCharactersInNames(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
+	rulertest.Simulate(t, func(t *testing.T, w *rulertest.World) {
 		const name = "hot + 50%?"
-		m := w.run("querier")
-		w.run("r1")
-		m.post("a", "gpu/eu", name)
-		m.post("a", "gpu%2Feu", name)
-		w.until(1)
-		require.Equal(t, []string{"gpu%2Feu/hot + 50%?/one:ok", "gpu/eu/hot + 50%?/one:ok"}, m.get("a", "rules").listing())
-		m.expect("a", http.MethodGet, "/gpu%2Feu", "", http.StatusOK, "gpu/eu:\n")
-		m.expect("a", http.MethodDelete, "/gpu%2Feu/"+url.PathEscape(name), "", http.StatusAccepted, "")
-		m.expect("a", http.MethodGet, "/gpu%252Feu/"+url.PathEscape(name), "", http.StatusOK, name)
-		w.until(2)
-		require.Equal(t, []string{"gpu%2Feu/hot + 50%?/one:ok"}, m.get("a", "rules").listing())
+		m := w.Run("querier")
+		w.Run("r1")
+		m.Post("a", "gpu/eu", name)
+		m.Post("a", "gpu%2Feu", name)
+		w.Until(1)
+		require.Equal(t, []string{"gpu%2Feu/hot + 50%?/one:ok", "gpu/eu/hot + 50%?/one:ok"}, listing(m.Get("a", "rules")))
+		m.Expect("a", http.MethodGet, "/gpu%2Feu", "", http.StatusOK, "gpu/eu:\n")
+		m.Expect("a", http.MethodDelete, "/gpu%2Feu/"+url.PathEscape(name), "", http.StatusAccepted, "")
+		m.Expect("a", http.MethodGet, "/gpu%252Feu/"+url.PathEscape(name), "", http.StatusOK, name)
+		w.Until(2)
+		require.Equal(t, []string{"gpu%2Feu/hot + 50%?/one:ok"}, listing(m.Get("a", "rules")))
 	})
 }
 
 func TestUnreadableGroupsKeepRunning(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
-		querier := w.run("querier")
-		querier.post("a", "ns", "g")
-		object := slices.Collect(maps.Keys(w.bucket.Objects()))[0]
-		w.until(1.5)
-		m := w.run("r1")
-		w.until(2.5)
-		require.NoError(t, w.bucket.Upload(t.Context(), object, strings.NewReader("{corrupt")))
-		querier.post("b", "ns", "h")
-		w.until(3.5)
-		require.Positive(t, m.metric("varve_ruler_operation_failures_total"))
-		w.failList.Store(new("")) // All listings fail.
-		querier.expect("a", http.MethodGet, "", "", http.StatusServiceUnavailable, "list rule groups")
-		w.until(8.5)
-		a, b := querier.get("a", "rules"), querier.get("b", "rules")
-		require.Equal(t, []string{"ns/g/one:ok", "ns/h/one:ok"}, append(a.listing(), b.listing()...))
+	rulertest.Simulate(t, func(t *testing.T, w *rulertest.World) {
+		querier := w.Run("querier")
+		querier.Post("a", "ns", "g")
+		object := slices.Collect(maps.Keys(w.Bucket.Objects()))[0]
+		w.Until(1.5)
+		m := w.Run("r1")
+		w.Until(2.5)
+		require.NoError(t, w.Bucket.Upload(t.Context(), object, strings.NewReader("{corrupt")))
+		querier.Post("b", "ns", "h")
+		w.Until(3.5)
+		require.Positive(t, m.Metric("varve_ruler_operation_failures_total"))
+		w.FailList.Store(new("")) // All listings fail.
+		querier.Expect("a", http.MethodGet, "", "", http.StatusServiceUnavailable, "list rule groups")
+		w.Until(8.5)
+		a, b := querier.Get("a", "rules"), querier.Get("b", "rules")
+		require.Equal(t, []string{"ns/g/one:ok", "ns/h/one:ok"}, append(listing(a), listing(b)...))
 		require.Contains(t, strings.Join(a.Warnings, ""), object)
 		require.Empty(t, b.Warnings)
 		// The value is 1 at minutes 0 to 7, without a gap. The query offset is 1m, so step 8 is not due yet.
-		require.Equal(t, "0-7:1", w.points("one"))
+		require.Equal(t, "0-7:1", w.Points("one"))
 
-		w.failList.Store(nil)
-		w.run("querier").expect("a", http.MethodDelete, "/ns/g", "", http.StatusAccepted, "")
-		w.until(9)
-		require.Empty(t, m.get("a", "rules").listing())
+		w.FailList.Store(nil)
+		w.Run("querier").Expect("a", http.MethodDelete, "/ns/g", "", http.StatusAccepted, "")
+		w.Until(9)
+		require.Empty(t, listing(m.Get("a", "rules")))
 	})
 }
 
 func TestHiddenFilesAreIgnored(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
-		w.run("querier").post("a", "ns", "g")
+	rulertest.Simulate(t, func(t *testing.T, w *rulertest.World) {
+		w.Run("querier").Post("a", "ns", "g")
 		for _, name := range []string{"__varve__/rules/a/._g.json", "__varve__/late/a/._x.json"} {
-			require.NoError(t, w.bucket.Upload(t.Context(), name, strings.NewReader("junk")))
+			require.NoError(t, w.Bucket.Upload(t.Context(), name, strings.NewReader("junk")))
 		}
-		w.run("querier").expect("a", http.MethodGet, "", "", http.StatusOK, "name: g")
-		queues, err := late.List(t.Context(), w.bucket, "a")
+		w.Run("querier").Expect("a", http.MethodGet, "", "", http.StatusOK, "name: g")
+		queues, err := late.List(t.Context(), w.Bucket, "a")
 		require.NoError(t, err)
 		require.Empty(t, queues)
 	})
 }
 
 func TestListingDoesNotOmitUnreadableGroups(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
-		running := w.run("querier")
-		running.post("a", "ns", "g")
-		object := slices.Collect(maps.Keys(w.bucket.Objects()))[0]
-		content := string(w.bucket.Objects()[object])
-		running.post("a", "ns", "h")
+	rulertest.Simulate(t, func(t *testing.T, w *rulertest.World) {
+		running := w.Run("querier")
+		running.Post("a", "ns", "g")
+		object := slices.Collect(maps.Keys(w.Bucket.Objects()))[0]
+		content := string(w.Bucket.Objects()[object])
+		running.Post("a", "ns", "h")
 		store := func(content string) {
 			time.Sleep(time.Minute)
-			require.NoError(t, w.bucket.Upload(t.Context(), object, strings.NewReader(content)))
+			require.NoError(t, w.Bucket.Upload(t.Context(), object, strings.NewReader(content)))
 		}
 		expectFailure := func() {
-			restarted := w.run("querier")
-			for _, m := range []*member{running, restarted} {
+			restarted := w.Run("querier")
+			for _, m := range []*rulertest.Member{running, restarted} {
 				for _, path := range []string{"", "/ns", "/ns/g"} {
-					m.expect("a", http.MethodGet, path, "", http.StatusServiceUnavailable, object)
+					m.Expect("a", http.MethodGet, path, "", http.StatusServiceUnavailable, object)
 				}
-				m.expect("a", http.MethodGet, "/ns/h", "", http.StatusOK, "name: h")
-				m.expect("b", http.MethodGet, "", "", http.StatusOK, "{}")
+				m.Expect("a", http.MethodGet, "/ns/h", "", http.StatusOK, "name: h")
+				m.Expect("b", http.MethodGet, "", "", http.StatusOK, "{}")
 			}
-			restarted.expect("a", http.MethodDelete, "/ns", "", http.StatusServiceUnavailable, object)
+			restarted.Expect("a", http.MethodDelete, "/ns", "", http.StatusServiceUnavailable, object)
 		}
-		w.failGet.Store(&object)
+		w.FailGet.Store(&object)
 		expectFailure()
-		w.failGet.Store(nil)
+		w.FailGet.Store(nil)
 		for _, corrupt := range []string{"{corrupt", "{}", ""} {
 			store(corrupt)
 			expectFailure()
 		}
 		store(strings.Replace(content, "record: one", "record: varve:one", 1)) // It can be read, though not run.
-		w.run("querier").expect("a", http.MethodGet, "", "", http.StatusOK, "varve:one")
+		w.Run("querier").Expect("a", http.MethodGet, "", "", http.StatusOK, "varve:one")
 
 		// What is accepted can be read again.
 		// JSON escapes each < to six bytes, so 2 MiB pass the limit of a request, but exceed the 8 MiB of an object.
 		large := "{name: l, rules: [{record: r, expr: up, labels: {l: '" + strings.Repeat("<", 2<<20) + "'}}]}"
-		running.expect("a", http.MethodPost, "/ns", large, http.StatusBadRequest, "once it is encoded")
+		running.Expect("a", http.MethodPost, "/ns", large, http.StatusBadRequest, "once it is encoded")
 	})
 }
 
@@ -321,7 +309,7 @@ func FuzzConfigurationRoundTrip(f *testing.F) {
 		f.Add("ns", "g", "up", s, s)
 	}
 	f.Fuzz(func(t *testing.T, namespace, name, expr, key, value string) {
-		simulate(t, func(t *testing.T, w *world) {
+		rulertest.Simulate(t, func(t *testing.T, w *rulertest.World) {
 			pairs := map[string]string{key: value}
 			want := rulefmt.RuleGroup{Name: name, Labels: pairs, Rules: []rulefmt.Rule{
 				{Alert: name, Expr: expr, Labels: pairs, Annotations: pairs},
@@ -331,23 +319,23 @@ func FuzzConfigurationRoundTrip(f *testing.F) {
 			}
 			body := fmt.Sprintf("{name: %+q, labels: &l {? %+q : %+q}, rules: [{alert: %+[1]q, expr: %+[4]q, labels: *l, "+
 				"annotations: *l}]}", name, key, value, expr)
-			path := configPath + "/" + url.PathEscape(namespace)
-			rec := w.run("querier").request("a", http.MethodPost, path, body)
+			path := rulertest.ConfigPath + "/" + url.PathEscape(namespace)
+			rec := w.Run("querier").Request("a", http.MethodPost, path, body)
 			if rec.Code != http.StatusAccepted {
 				_, err := gpu.Parse("f", []byte("groups: ["+body+"]"), rules.Defaults{Interval: time.Minute})
 				if namespace == "ns" && name == "g" { // Other names may be valid in a file, but not in a path.
 					require.Error(t, err, rec.Body)
 				}
-				require.Empty(t, w.bucket.Objects())
+				require.Empty(t, w.Bucket.Objects())
 				return
 			}
-			restarted := w.run("querier")
+			restarted := w.Run("querier")
 			get := func(path string, result any) {
-				rec := restarted.request("a", http.MethodGet, path, "")
+				rec := restarted.Request("a", http.MethodGet, path, "")
 				require.Equal(t, http.StatusOK, rec.Code, rec.Body)
 				require.NoError(t, yaml.Unmarshal(rec.Body.Bytes(), result), rec.Body)
 			}
-			for _, path := range []string{configPath, path} {
+			for _, path := range []string{rulertest.ConfigPath, path} {
 				var listing map[string][]rulefmt.RuleGroup
 				get(path, &listing)
 				require.Equal(t, map[string][]rulefmt.RuleGroup{namespace: {want}}, listing)
@@ -356,34 +344,34 @@ func FuzzConfigurationRoundTrip(f *testing.F) {
 			path += "/" + url.PathEscape(name)
 			get(path, &got)
 			require.Equal(t, want, got)
-			require.Equal(t, http.StatusAccepted, restarted.request("a", http.MethodDelete, path, "").Code)
-			require.Empty(t, w.bucket.Objects())
+			require.Equal(t, http.StatusAccepted, restarted.Request("a", http.MethodDelete, path, "").Code)
+			require.Empty(t, w.Bucket.Objects())
 		})
 	})
 }
 
 func TestRulesAPIDuringTakeover(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
-		querier := w.run("querier")
+	rulertest.Simulate(t, func(t *testing.T, w *rulertest.World) {
+		querier := w.Run("querier")
 		for i := range 30 {
-			querier.expect("a", http.MethodPost, "/ns", fmt.Sprintf("{name: g%d, rules: [{alert: A%[1]d, expr: '1'}]}", i),
+			querier.Expect("a", http.MethodPost, "/ns", fmt.Sprintf("{name: g%d, rules: [{alert: A%[1]d, expr: '1'}]}", i),
 				http.StatusAccepted, "")
 		}
-		victim := w.run("r1")
-		survivor := w.run("r2")
-		w.run("r3")
-		w.until(2.5)
-		victim.kill()
+		victim := w.Run("r1")
+		survivor := w.Run("r2")
+		w.Run("r3")
+		w.Until(2.5)
+		victim.Kill()
 		incomplete := 0
-		for ; time.Now().Before(w.minute(3.5)); time.Sleep(2500 * time.Millisecond) {
-			for _, m := range []*member{querier, survivor} {
-				s := m.get("a", "rules")
-				require.Len(t, slices.Compact(s.listing()), 30)
-				if strings.Contains(fmt.Sprint(s.listing()), "unknown") {
+		for ; time.Now().Before(w.Minute(3.5)); time.Sleep(2500 * time.Millisecond) {
+			for _, m := range []*rulertest.Member{querier, survivor} {
+				s := m.Get("a", "rules")
+				require.Len(t, slices.Compact(listing(s)), 30)
+				if strings.Contains(fmt.Sprint(listing(s)), "unknown") {
 					incomplete++
 					require.NotEmpty(t, s.Warnings)
 				}
-				alerts := m.get("a", "alerts")
+				alerts := m.Get("a", "alerts")
 				require.LessOrEqual(t, len(alerts.Data.Alerts), 30)
 				if len(alerts.Data.Alerts) < 30 {
 					require.NotEmpty(t, alerts.Warnings)
@@ -391,21 +379,22 @@ func TestRulesAPIDuringTakeover(t *testing.T) {
 			}
 		}
 		require.Positive(t, incomplete)
-		require.Empty(t, querier.get("a", "alerts").Warnings)
+		require.Empty(t, querier.Get("a", "alerts").Warnings)
 	})
 }
 
 func TestRulesAPIMatchesPrometheus(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
-		w.temp(0, 10, 0, forever)
-		w.setRules(countRule, "{alert: Hot, expr: temp > 90, labels: {severity: page}, annotations: {a: '{{ $value }}'}}")
-		require.NoError(t, w.setFile("a/z.yml", "groups: [{name: h, rules: [{alert: Cold, expr: temp < 0, for: 5m}]}]"))
-		w.until(1.5)
-		m := w.run("r1")
-		w.until(1.6)
+	rulertest.Simulate(t, func(t *testing.T, w *rulertest.World) {
+		w.Temp(0, 10, 0, rulertest.Forever)
+		w.SetRules(rulertest.CountRule,
+			"{alert: Hot, expr: temp > 90, labels: {severity: page}, annotations: {a: '{{ $value }}'}}")
+		require.NoError(t, w.SetFile("a/z.yml", "groups: [{name: h, rules: [{alert: Cold, expr: temp < 0, for: 5m}]}]"))
+		w.Until(1.5)
+		m := w.Run("r1")
+		w.Until(1.6)
 		const alert = `{"labels": {"alertname": "Hot", "gpu": "0", "severity": "page"}, "annotations": {"a": "95"},
 			"state": "firing", "activeAt": "2000-01-02T00:00:00Z", "value": "9.5e+01"}`
-		times := fmt.Sprintf(`"evaluationTime": 0, "lastEvaluation": %q`, w.minute(1.5).Format(time.RFC3339))
+		times := fmt.Sprintf(`"evaluationTime": 0, "lastEvaluation": %q`, w.Minute(1.5).Format(time.RFC3339))
 		require.JSONEq(t, `{"status": "success", "data": {"groups": [
 			{"name": "g", "file": "f.yml", "interval": 60, "limit": 0, `+times+`, "rules": [
 				{"type": "recording", "name": "gpus", "query": "count(temp)", "labels": {}, "health": "ok", `+times+`},
@@ -415,12 +404,12 @@ func TestRulesAPIMatchesPrometheus(t *testing.T) {
 			{"name": "h", "file": "z.yml", "interval": 60, "limit": 0, `+times+`, "rules": [
 				{"type": "alerting", "name": "Cold", "query": "temp < 0", "labels": {}, "health": "ok", "state": "inactive",
 					"duration": 300, "keepFiringFor": 0, "annotations": {}, "alerts": [], `+times+`}]}]}}`,
-			m.request("a", http.MethodGet, "/api/v1/rules", "").Body.String())
+			m.Request("a", http.MethodGet, "/api/v1/rules", "").Body.String())
 		require.JSONEq(t, `{"status": "success", "data": {"alerts": [`+alert+`]}}`,
-			m.request("a", http.MethodGet, "/api/v1/alerts", "").Body.String())
+			m.Request("a", http.MethodGet, "/api/v1/alerts", "").Body.String())
 
 		const gpus, hot, cold = "f.yml/g/gpus:ok", "f.yml/g/Hot:ok", "z.yml/h/Cold:ok"
-		token := m.get("a", "rules?group_limit=1").Data.GroupNextToken
+		token := m.Get("a", "rules?group_limit=1").Data.GroupNextToken
 		for params, want := range map[string][]string{
 			"type=alert":                        {hot, cold},
 			"type=RECORD":                       {gpus},
@@ -433,27 +422,27 @@ func TestRulesAPIMatchesPrometheus(t *testing.T) {
 
 			"group_limit=1&group_next_token=" + token: {cold},
 		} {
-			assert.Equal(t, want, m.get("a", "rules?"+params).listing(), params)
+			assert.Equal(t, want, listing(m.Get("a", "rules?"+params)), params)
 		}
-		require.Empty(t, m.get("a", "rules?exclude_alerts=true").Data.Groups[0].Rules[1].Alerts)
-		require.Len(t, m.get("a", "rules").Data.Groups[0].Rules[1].Alerts, 1)
+		require.Empty(t, m.Get("a", "rules?exclude_alerts=true").Data.Groups[0].Rules[1].Alerts)
+		require.Len(t, m.Get("a", "rules").Data.Groups[0].Rules[1].Alerts, 1)
 		for _, params := range []string{
 			"type=x", "match[]={", "exclude_alerts=x", "group_limit=0", "group_next_token=" + token,
 			"group_limit=1&group_next_token=x",
 		} {
-			assert.Equal(t, http.StatusBadRequest, m.request("a", http.MethodGet, "/api/v1/rules?"+params, "").Code, params)
+			assert.Equal(t, http.StatusBadRequest, m.Request("a", http.MethodGet, "/api/v1/rules?"+params, "").Code, params)
 		}
 	})
 }
 
 func TestWarnsIfNobodyIsNotified(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
-		w.also(func(c *ruler.Config, _ *ruler.Options) { c.AlertmanagerURLs = nil })
-		w.setRules("{alert: A, expr: vector(1), for: 3m}")
-		m := w.run("1")
-		w.until(2)
-		require.Empty(t, m.get("a", "alerts").Warnings)
-		w.until(6)
-		require.Equal(t, []string{ruler.NoAlertmanager}, m.get("a", "alerts").Warnings)
+	rulertest.Simulate(t, func(t *testing.T, w *rulertest.World) {
+		w.Also(func(c *ruler.Config, _ *ruler.Options) { c.Alertmanager.URLs = nil })
+		w.SetRules("{alert: A, expr: vector(1), for: 3m}")
+		m := w.Run("1")
+		w.Until(2)
+		require.Empty(t, m.Get("a", "alerts").Warnings)
+		w.Until(6)
+		require.Equal(t, []string{alertmanager.NoAlertmanager}, m.Get("a", "alerts").Warnings)
 	})
 }

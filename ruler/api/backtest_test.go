@@ -1,4 +1,4 @@
-package ruler
+package api
 
 import (
 	"testing"
@@ -8,16 +8,14 @@ import (
 
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/rules"
-	"github.com/varvedb/varve/pkg/tenant"
 )
 
 func TestBacktestsAreBounded(t *testing.T) {
-	r := &Ruler{opts: Options{Limits: tenant.FixedLimits(tenant.Limits{MaxQueryLength: 100 * 24 * time.Hour})}}
 	check := func(days int64) error {
 		file := "groups: [{name: g, interval: 1s, rules: [{alert: A, expr: up}]}]"
 		groups, err := gpu.Parse("f", []byte(file), rules.Defaults{})
 		require.NoError(t, err)
-		return r.checkBacktest("a", replayRequest{groups: groups, end: days * 86_400_000})
+		return checkBacktest(replayRequest{groups: groups, end: days * 86_400_000}, 100*24*time.Hour)
 	}
 	require.NoError(t, check(1))
 	// At an interval of one second, 30 days have about 2.6 million steps, which exceeds maxBacktestSteps.

@@ -1,4 +1,4 @@
-package ruler
+package api
 
 import (
 	"cmp"
@@ -14,13 +14,12 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/gpu"
-	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/input"
 	"github.com/varvedb/varve/pkg/rules"
-	"github.com/varvedb/varve/pkg/tenant"
+	"github.com/varvedb/varve/ruler/host"
+	"github.com/varvedb/varve/ruler/recompute"
 )
 
 // Event is one line of the response to a backtest or backfill. Such a response is complete only if it ends with Done.
@@ -28,12 +27,12 @@ type Event struct {
 	// Progress is the fraction of the time range that has been evaluated.
 	Progress float64 `json:"progress,omitempty"`
 	// Alerts names the rules of a backtest, and Series describes what a backfill writes.
-	Alerts  []string       `json:"alerts,omitempty"`
-	Series  []string       `json:"series,omitempty"`
-	Firings []rules.Firing `json:"firings,omitempty"`
-	Day     *DayResult     `json:"day,omitempty"`
-	Error   string         `json:"error,omitempty"`
-	Done    bool           `json:"done,omitempty"`
+	Alerts  []string             `json:"alerts,omitempty"`
+	Series  []string             `json:"series,omitempty"`
+	Firings []rules.Firing       `json:"firings,omitempty"`
+	Day     *recompute.DayResult `json:"day,omitempty"`
+	Error   string               `json:"error,omitempty"`
+	Done    bool                 `json:"done,omitempty"`
 }
 
 // stream starts a response of newline-delimited JSON. finish sends the last event. It always returns nil, for the
@@ -76,12 +75,12 @@ func parseTimeParam(params url.Values, name string) (int64, error) {
 	seconds, err := strconv.ParseFloat(params.Get(name), 64)
 	inRange := seconds >= minTime/1000 && seconds < 1e12 // False for NaN.
 	if err != nil || !inRange {
-		return 0, invalid("%s must be a time after the year 2000 in Unix seconds, got %q", name, params.Get(name))
+		return 0, host.Invalid("%s must be a time after the year 2000 in Unix seconds, got %q", name, params.Get(name))
 	}
 	return int64(math.Round(seconds * 1000)), nil
 }
 
-func (r *Ruler) parseReplay(req *http.Request, tenantID string, body []byte) (p replayRequest, err error) {
+func (h *handler) parseReplay(req *http.Request, tenant string, body []byte) (p replayRequest, err error) {
 	params := req.URL.Query()
 	if p.start, err = parseTimeParam(params, "start"); err != nil {
 		return p, err
@@ -89,72 +88,42 @@ func (r *Ruler) parseReplay(req *http.Request, tenantID string, body []byte) (p 
 	if p.end, err = parseTimeParam(params, "end"); err != nil {
 		return p, err
 	}
-	p.end = min(p.end, r.opts.Now().UnixMilli())
+	p.end = min(p.end, h.host.Now().UnixMilli())
 	if p.start > p.end {
-		return p, invalid("start must be before end, and in the past")
+		return p, host.Invalid("start must be before end, and in the past")
 	}
 
 	file := cmp.Or(params.Get("file"), "request")
 	if body, err = input.Text(body); err != nil {
-		return p, invalid("%s: %w", file, err)
+		return p, host.Invalid("%s: %w", file, err)
 	}
-	groups, err := gpu.Parse(file, body, r.cfg.Defaults)
-	if err != nil {
-		return p, err
-	}
-	// A file can extend the GPU model in two ways: overrides are groups that change its rules, and a source describes
-	// the metrics of an exporter.
-	var overrides []*rules.Group
-	p.groups, overrides = splitOverrides(groups)
-	var sources [][]byte
-	if gpu.IsSource(body) {
-		sources = append(sources, body)
-	}
-
-	needsModel := params.Get("gpu") == "true" || len(overrides) > 0 || len(sources) > 0
-	if !needsModel {
-		return p, nil
-	}
-	if r.model == nil {
-		return p, invalid("the GPU model is disabled by --no-gpu.model")
-	}
-	// A restricted client may not list the tenant's extensions of the model, and results would reveal their names.
-	if !tenant.RestrictionFromContext(req.Context()).Applies() {
-		if err := r.source.sync(req.Context(), tenantID); err != nil {
-			return p, err
-		}
-		stored, _ := r.source.groups(tenantID)
-		_, stored = splitOverrides(stored)
-		overrides = append(stored, overrides...)
-		sources = append(r.source.exporters(tenantID), sources...)
-	}
-	p.model = r.model.Spec(overrides, sources)
-	return p, nil
+	p.groups, p.model, err = h.model.ParseReplay(req.Context(), tenant, file, body, params.Get("gpu") == "true")
+	return p, err
 }
 
 // serveBacktest reports when alerts would have fired. The GPU model's alerts are tested only if the file has no alerts
 // outside the model. Otherwise, the model just supplies series.
-func (r *Ruler) serveBacktest(w http.ResponseWriter, req *http.Request, tenant string) error {
+func (h *handler) serveBacktest(w http.ResponseWriter, req *http.Request, tenant string) error {
 	body, err := io.ReadAll(req.Body)
 	if err != nil {
-		return invalid("read rule file: %w", err)
+		return host.Invalid("read rule file: %w", err)
 	}
 	_ = http.NewResponseController(w).SetReadDeadline(time.Time{}) // The server's read timeout would end the wait.
-	slot := r.backtests.Request(fair.Reader(req.Context()))        // It also covers the memory of the parsed file.
+	slot := h.backtests.Request(fair.Reader(req.Context()))        // It also covers the memory of the parsed file.
 	defer slot.Release()
 	if err := slot.Wait(req.Context()); err != nil {
 		return err
 	}
 	ctx, cancel := context.WithTimeoutCause(req.Context(), backtestTimeout,
-		invalid("backtest takes longer than %s; shorten the time range or test fewer rules", backtestTimeout))
+		host.Invalid("backtest takes longer than %s; shorten the time range or test fewer rules", backtestTimeout))
 	defer cancel()
-	p, err := r.parseReplay(req, tenant, body)
+	p, err := h.parseReplay(req, tenant, body)
 	if err != nil {
 		return err
 	}
 
 	replay := rules.Replay{
-		Groups: p.groups, MinTime: p.start, MaxTime: p.end, Query: r.query, MaxBytes: r.maxResultBytes(),
+		Groups: p.groups, MinTime: p.start, MaxTime: p.end, Query: h.host.QueryInTurn, MaxBytes: h.host.MaxResultBytes(),
 	}
 	if p.model != nil && len(alertNames(p.groups)) > 0 {
 		p.model.Recording().AddTo(&replay)
@@ -164,9 +133,9 @@ func (r *Ruler) serveBacktest(w http.ResponseWriter, req *http.Request, tenant s
 	p.groups = replay.Groups
 	names := alertNames(p.groups)
 	if len(names) == 0 {
-		return invalid("the file has no alerting rules")
+		return host.Invalid("the file has no alerting rules")
 	}
-	if err := r.checkBacktest(tenant, p); err != nil {
+	if err := checkBacktest(p, h.host.Limits.For(tenant).MaxQueryLength); err != nil {
 		return err
 	}
 	send, finish := stream(w)
@@ -178,7 +147,7 @@ func (r *Ruler) serveBacktest(w http.ResponseWriter, req *http.Request, tenant s
 			send(Event{Firings: chunk})
 		}
 	}
-	return finish(causeOr(ctx, err))
+	return finish(host.CauseOr(ctx, err))
 }
 
 // backtestTimeout limits how long a backtest holds its slot.
@@ -188,13 +157,13 @@ const backtestTimeout = 10 * time.Minute
 const maxBacktestSteps = 2_000_000
 
 // checkBacktest bounds the cost of a backtest, which any reader can request.
-func (r *Ruler) checkBacktest(tenant string, p replayRequest) error {
-	if limit := r.opts.Limits.For(tenant).MaxQueryLength; limit > 0 && p.end-p.start > limit.Milliseconds() {
-		return invalid("time range is longer than max_query_length, which is %s", limit)
+func checkBacktest(p replayRequest, maxLength time.Duration) error {
+	if maxLength > 0 && p.end-p.start > maxLength.Milliseconds() {
+		return host.Invalid("time range is longer than max_query_length, which is %s", maxLength)
 	}
 	for _, g := range p.groups {
 		if n := rules.StepsIn(p.start, p.end, g.Interval).Len(); n > maxBacktestSteps {
-			return invalid("group %q has %d steps in the time range, but the limit is %d", g.Name, n, maxBacktestSteps)
+			return host.Invalid("group %q has %d steps in the time range, but the limit is %d", g.Name, n, maxBacktestSteps)
 		}
 	}
 	return nil
@@ -212,37 +181,38 @@ func alertNames(groups []*rules.Group) (names []string) {
 }
 
 // serveBackfill computes recording rules over the days that overlap the time range.
-func (r *Ruler) serveBackfill(w http.ResponseWriter, req *http.Request, tenant string) error {
+func (h *handler) serveBackfill(w http.ResponseWriter, req *http.Request, tenant string) error {
 	body, err := io.ReadAll(req.Body)
 	if err != nil {
-		return invalid("read rule file: %w", err)
+		return host.Invalid("read rule file: %w", err)
 	}
-	p, err := r.parseReplay(req, tenant, body)
+	p, err := h.parseReplay(req, tenant, body)
 	if err != nil {
 		return err
 	}
 	params := req.URL.Query()
 	dryRun, err := strconv.ParseBool(cmp.Or(params.Get("dry_run"), "false"))
 	if err != nil {
-		return invalid("dry_run must be true or false, got %q", params.Get("dry_run"))
+		return host.Invalid("dry_run must be true or false, got %q", params.Get("dry_run"))
 	}
-	mode := adding
+	mode := recompute.Adding
 	if params.Get("replace") == "true" {
-		mode = replacing
+		mode = recompute.Replacing
 	}
-	if mode == replacing && !r.cfg.EnableAdminAPI {
-		return fmt.Errorf("%w: replacing deletes series, so it needs --web.enable-admin-api", errForbidden)
+	var past *recompute.Model
+	if p.model != nil {
+		past = h.model.Past(tenant, p.model)
 	}
-	backfills := r.newBackfills(tenant, p, mode)
-	if len(backfills) == 0 {
-		return invalid("the file has no recording rules")
+	backfills, err := h.recomputer.Backfiller.NewRequest(tenant, mode, past, p.groups)
+	if err != nil {
+		return err
 	}
 
 	// Here the end is exclusive, so that a range that ends at midnight does not include the next day.
-	days := r.cfg.BlockRanges.Days(block.TimeRange{From: p.start, To: max(p.end, p.start+1)})
+	days := h.recomputer.Backfiller.Days(block.TimeRange{From: p.start, To: max(p.end, p.start+1)})
 	send, finish := stream(w)
 	for _, b := range backfills {
-		list, err := b.listSeries(req.Context(), days)
+		list, err := b.ListSeries(req.Context(), days)
 		if err != nil {
 			return finish(err)
 		}
@@ -253,60 +223,13 @@ func (r *Ruler) serveBackfill(w http.ResponseWriter, req *http.Request, tenant s
 	}
 
 	for i, day := range days {
-		res := DayResult{Day: time.UnixMilli(day.From).UTC(), Outcome: Unchanged}
+		res := recompute.DayResult{Day: time.UnixMilli(day.From).UTC(), Outcome: recompute.Unchanged}
 		for _, b := range backfills {
-			if err := b.day(req.Context(), day, &res); err != nil {
+			if err := b.Day(req.Context(), day, &res); err != nil {
 				return finish(fmt.Errorf("backfill %s: %w", res.Day.Format(time.DateOnly), err))
 			}
 		}
-		res.Operation = *backfills[0].operation // All backfills of a request share it.
 		send(Event{Day: &res, Progress: float64(i+1) / float64(len(days))})
 	}
 	return finish(nil)
-}
-
-// newBackfills returns one for the GPU model, and then one for the other groups, which may read it.
-func (r *Ruler) newBackfills(tenant string, p replayRequest, m mode) (list []*backfill) {
-	if p.model != nil {
-		request := []late.Gap{{Causes: []string{causeBackfill}}}
-		list = append(list, r.newModelBackfill(tenant, m, p.model.Recording(), request))
-	}
-	if b := r.newRuleBackfill(tenant, m, p.groups); len(b.groups) > 0 {
-		list = append(list, b)
-	}
-	operation := new(int64) // They share it, so that one undo covers the whole request.
-	for _, b := range list {
-		b.operation = operation
-	}
-	return list
-}
-
-// maxListedSeries is how many stored series of each rule a backfill lists before it replaces them.
-const maxListedSeries = 100
-
-// listSeries returns the time range and the selectors of the rules, each followed by the stored series that it would
-// replace. The stored series of the GPU model are not listed, because no client can have written them.
-func (b *backfill) listSeries(ctx context.Context, days []block.TimeRange) (lines []string, _ error) {
-	tr := block.Inclusive(days[0].From, min(days[len(days)-1].MaxTime(), b.env.now().UnixMilli()))
-	lines = []string{fmt.Sprintf("from %s to %s UTC:", cliutil.Time(tr.From), cliutil.Time(tr.To))}
-	for _, f := range b.flows {
-		if b.mode != replacing || b.isExclusive() {
-			for _, s := range f.output.ByMetric() {
-				lines = append(lines, s.String())
-			}
-			continue
-		}
-		m, err := lastSamples(ctx, b.env.query, f.output, tr)
-		if err != nil {
-			return nil, fmt.Errorf("list the stored series of %s: %w", f.output, err)
-		}
-		lines = append(lines, fmt.Sprintf("%s: %d stored series", f.output, len(m)))
-		for _, s := range m[:min(len(m), maxListedSeries)] {
-			lines = append(lines, "  "+s.Metric.String())
-		}
-		if len(m) > maxListedSeries {
-			lines = append(lines, fmt.Sprintf("  and %d more", len(m)-maxListedSeries))
-		}
-	}
-	return lines, nil
 }

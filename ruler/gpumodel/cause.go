@@ -1,4 +1,4 @@
-package ruler
+package gpumodel
 
 import (
 	"cmp"
@@ -21,38 +21,36 @@ import (
 	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/gpu/capacity/billing"
 	"github.com/varvedb/varve/gpu/ledger"
+	"github.com/varvedb/varve/gpu/verdict"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/ruler/host"
+	"github.com/varvedb/varve/ruler/recompute"
 )
 
 // This file records why the ledger of a closed month has changed; see billing.MetricChanges.
 
-// The causes of a recomputation other than verdicts, as bills name them.
-const (
-	causeLateSamples = "late samples"
-	causeMissedSteps = "missed steps"
-	causeBackfill    = "a backfill"
-)
-
 // causes lists the inputs that may be new to a recomputation.
 type causes struct {
 	gaps     []late.Gap
-	verdicts []Verdict
+	verdicts []verdict.Verdict
 }
 
 // of names the causes that can have changed a series of ledger.TeamSeconds. One computation cannot tell them apart.
 func (c causes) of(ls labels.Labels) string {
 	cluster := ls.Get("cluster")
-	party := partyOf(ls)
+	party := verdict.PartyOf(ls)
 	var names []string
 	for _, g := range c.gaps {
 		if g.Cluster == "" || g.Cluster == cluster {
-			names = union(names, g.Causes)
+			names = append(names, g.Causes...)
 		}
 	}
+	slices.Sort(names)
+	names = slices.Compact(names)
 	for _, v := range c.verdicts {
 		// If a bystander's time changes, the cause is something else, such as a new release of the model.
-		isBystander := !slices.Contains(v.allParties(), party)
+		isBystander := !slices.Contains(v.AllParties(), party)
 		if v.Cluster != cluster || isBystander {
 			continue
 		}
@@ -69,41 +67,32 @@ func (c causes) of(ls labels.Labels) string {
 	return cmp.Or(strings.Join(names, " or "), billing.UnknownCause)
 }
 
-// union returns the distinct elements of both lists in order, and modifies neither.
-func union[T cmp.Ordered](a, b []T) []T {
-	all := slices.Concat(a, b)
-	slices.Sort(all)
-	return slices.Compact(all)
-}
-
-// readCauses returns the causes of a recomputation of tr for the given gaps, which has applied the verdicts in log.
+// readCauses returns the causes of a recomputation of tr for b.gaps, which has applied the verdicts in log.
 // The gaps that are still waiting count too, because the recomputation may already have read their samples.
-func (r *Ruler) readCauses(
-	ctx context.Context, tenant string, tr block.TimeRange, gaps []late.Gap, log verdictLog,
-) (causes, error) {
-	ctx, cancel := withBucketTimeout(ctx)
+func (b *modelSubject) readCauses(ctx context.Context, tr block.TimeRange, log verdict.Log) (causes, error) {
+	ctx, cancel := host.WithBucketTimeout(ctx)
 	defer cancel()
-	waiting, err := r.readGaps(ctx, tenant)
+	waiting, err := b.recomputer.ReadGaps(ctx, b.tenant, b.source)
 	if err != nil {
 		return causes{}, err
 	}
-	notes, err := r.readNotes(ctx, tenant)
+	notes, err := b.recomputer.Notes.Read(ctx, b.tenant)
 	if err != nil {
 		return causes{}, err
 	}
 
-	c := causes{gaps: slices.Clone(gaps)}
+	c := causes{gaps: slices.Clone(b.gaps)}
 	for _, g := range waiting {
-		if g.Group == modelID(tenant) && tr.Overlaps(block.Inclusive(g.MinTime, g.MaxTime)) {
-			c.gaps = append(c.gaps, g.Gap)
+		if g.Group == ID(b.tenant) && tr.Overlaps(block.Inclusive(g.MinTime, g.MaxTime)) {
+			c.gaps = append(c.gaps, g)
 		}
 	}
 	for _, v := range log {
 		isQueued := slices.ContainsFunc(c.gaps, func(g late.Gap) bool { return slices.Contains(g.Verdicts, v.Number) })
 		// Of a gap that needs a backfill, only a note is left.
-		wasSkipped := slices.ContainsFunc(notes, func(n note) bool {
+		wasSkipped := slices.ContainsFunc(notes, func(n recompute.Note) bool {
 			skipped := block.Inclusive(n.MinTime, n.MaxTime)
-			return n.backfillHelps() && skipped.Overlaps(tr) && skipped.Overlaps(v.timeRange())
+			return n.Reason.BackfillHelps() && skipped.Overlaps(tr) && skipped.Overlaps(v.TimeRange())
 		})
 		hasBegun := v.Start.UnixMilli() < tr.To
 		if hasBegun && (isQueued || wasSkipped) {
@@ -114,10 +103,10 @@ func (r *Ruler) readCauses(
 }
 
 // recordChanges adds to the new results of p how they differ from the stored ledger, if p begins in a closed month.
-func (r *Ruler) recordChanges(
-	ctx context.Context, tenant string, gaps []late.Gap, log verdictLog, p *part, made *results,
+func (b *modelSubject) recordChanges(
+	ctx context.Context, log verdict.Log, p *recompute.Part, made *recompute.Results,
 ) error {
-	closing, err := billing.FindClosing(ctx, r.opts.Bucket, tenant, time.UnixMilli(p.From), r.opts.Now())
+	closing, err := billing.FindClosing(ctx, b.host.Bucket, b.tenant, time.UnixMilli(p.From), b.host.Now())
 	if err != nil && series.KindOf(err) == series.Corrupt {
 		return nil // Every report shows that error. The ledger must not wait for the repair.
 	}
@@ -125,14 +114,14 @@ func (r *Ruler) recordChanges(
 		return err
 	}
 	diff := ledgerDiff{TimeRange: p.TimeRange, series: map[string]*seriesDiff{}}
-	selector := slices.Concat(rules.Named(ledger.TeamSeconds), p.scope)
+	selector := slices.Concat(rules.Named(ledger.TeamSeconds), p.Scope)
 	if err := diff.addResults(ctx, made, selector); err != nil {
 		return err
 	}
-	if err := diff.subtractStored(ctx, r.query, selector); err != nil {
+	if err := diff.subtractStored(ctx, b.host.QueryInTurn, selector); err != nil {
 		return err
 	}
-	why, err := r.readCauses(ctx, tenant, p.TimeRange, gaps, log)
+	why, err := b.readCauses(ctx, p.TimeRange, log)
 	if err != nil {
 		return err
 	}
@@ -141,7 +130,7 @@ func (r *Ruler) recordChanges(
 	for i, s := range changes {
 		changes[i].Metric = closing.ChangeOf(s.Metric, id, why.of(s.Metric))
 	}
-	return made.append(ctx, changes)
+	return made.Append(ctx, changes)
 }
 
 // quarterHour is in milliseconds. In every time zone, a billed day consists of whole quarters of an hour.
@@ -172,7 +161,7 @@ func (d ledgerDiff) of(ls labels.Labels) *seriesDiff {
 	return d.series[key]
 }
 
-func (d ledgerDiff) addResults(ctx context.Context, made *results, selector rules.Selector) error {
+func (d ledgerDiff) addResults(ctx context.Context, made *recompute.Results, selector rules.Selector) error {
 	q, err := tsdb.NewBlockQuerier(made, d.From, d.MaxTime())
 	if err != nil {
 		return err

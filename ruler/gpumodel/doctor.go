@@ -1,88 +1,109 @@
-package ruler
+package gpumodel
 
 import (
 	"context"
 	"errors"
 	"fmt"
-	"net/http"
 	"slices"
-	"strings"
 	"time"
 
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/ruler/host"
+	"github.com/varvedb/varve/ruler/recompute"
 )
 
-// serveDoctor responds with a gpu.Diagnosis, whose problems begin with those that the rulers know of.
-func (r *Ruler) serveDoctor(w http.ResponseWriter, req *http.Request, tenant string) error {
-	ctx := req.Context()
-	now := r.opts.Now()
-	at, err := cliutil.ParseTime(req.URL.Query().Get("time"), now, now.Truncate(time.Second).UnixMilli())
-	if err != nil {
-		return invalid("%w", err)
-	}
-	slot := r.diagnoses.Request(fair.Reader(ctx))
+// Survey asks the rulers for a tenant's descriptions of exporters, and for the problems that they know of.
+type Survey func(ctx context.Context, tenant string) (sources string, _ []gpu.Problem)
+
+// Diagnose runs the doctor. The problems begin with those that the rulers know of, and those of the notes.
+func (m *Model) Diagnose(ctx context.Context, tenant string, at time.Time, survey Survey) (*gpu.Diagnosis, error) {
+	slot := m.diagnoses.Request(fair.Reader(ctx))
 	defer slot.Release()
 	if err := slot.Wait(ctx); err != nil {
-		return err
+		return nil, err
 	}
-	model, err := r.doctorModel()
+	builtIn, err := m.builtIn()
 	if err != nil {
-		return err
+		return nil, err
 	}
-	status := r.clusterStatus(ctx, tenant)
-	patient := r.patient(tenant, status)
-	patient.OtherTenants = r.opts.OtherTenants(ctx, tenant)
-	patient.LostMetrics = r.lostMetrics(ctx, tenant)
-	diagnosis, err := model.Diagnose(ctx, r.opts.Query, time.UnixMilli(at), patient)
+	sources, known := survey(ctx, tenant)
+	patient := m.patient(tenant, sources)
+	patient.OtherTenants = m.opts.OtherTenants(ctx, tenant)
+	patient.LostMetrics = m.lostMetrics(ctx, tenant)
+	diagnosis, err := builtIn.Diagnose(ctx, m.host.Query, at, patient)
 	if err != nil {
-		return err
+		return nil, err
 	}
-	diagnosis.Problems = slices.Insert(diagnosis.Problems, 0, r.knownProblems(ctx, tenant, status.Warnings)...)
-	return respond(w, diagnosis, nil)
+	diagnosis.Problems = slices.Insert(diagnosis.Problems, 0, append(known, m.notedProblems(ctx, tenant)...)...)
+	return diagnosis, nil
 }
 
-// knownProblems converts the rulers' warnings and notes.
-// A note is a record in the bucket of steps that were not computed, or of a lagging sender of samples.
-func (r *Ruler) knownProblems(ctx context.Context, tenant string, warnings []string) (problems []gpu.Problem) {
-	for _, warning := range warnings {
-		problems = append(problems, warningProblem(warning))
+// patient describes a tenant's settings to the doctor.
+func (m *Model) patient(tenant, sources string) gpu.Patient {
+	p := gpu.Patient{Sources: sources, ReplicaLabels: m.host.ReplicaLabels(tenant)}
+	if m.opts.ResourceLabels != nil {
+		p.ResourceLabels = m.opts.ResourceLabels(tenant)
 	}
-	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
+	return p
+}
+
+// notedProblems reports the steps that were not computed, and the lagging senders.
+func (m *Model) notedProblems(ctx context.Context, tenant string) []gpu.Problem {
+	ctx, cancel := context.WithTimeout(ctx, host.StatusTimeout)
 	defer cancel()
-	notes, notesErr := r.readNotes(ctx, tenant)
-	waiting, err := r.waitingForDeletions(ctx, tenant)
+	notes, notesErr := m.recomputer.Notes.Read(ctx, tenant)
+	waiting, err := m.recomputer.WaitingForDeletions(ctx, tenant, m.Rules)
 	if err := errors.Join(notesErr, err); err != nil {
-		return append(problems, gpu.Problem{Summary: fmt.Sprint("failed to list gaps: ", err), Fix: "Check the bucket."})
+		return []gpu.Problem{{Summary: fmt.Sprint("failed to list gaps: ", err), Fix: "Check the bucket."}}
 	}
-	return append(problems, modelProblems(tenant, append(waiting, notes...))...)
+	return Problems(tenant, append(waiting, notes...))
 }
 
-// warningProblem adds a fix to a ruler's warning.
-func warningProblem(warning string) gpu.Problem {
-	switch {
-	case warning == NoAlertmanager || warning == NoDelivery:
-		// Both warnings have the form "problem: remedy".
-		summary, fix, _ := strings.Cut(warning, ": ")
-		return gpu.Problem{Summary: strings.ToUpper(summary) + ".", Fix: "To have them delivered, " + fix + "."}
-	case strings.HasPrefix(warning, notLoaded):
-		return gpu.Problem{Summary: warning, Fix: "Correct the file, and check it with varve rules check."}
-	case strings.Contains(warning, "the GPU model is incomplete"): // See modelDriver.describe.
-		const fix = "Some of the model's results are rejected. If a limit has been reached, raise it, or find what to " +
-			"drop with varve usage."
-		return gpu.Problem{Summary: warning, Fix: fix}
-	}
-	return gpu.Problem{Summary: warning, Fix: "If this names no remedy, check that the rulers run, and read their logs."}
-}
-
-// modelProblems converts the notes about senders and the GPU model.
-func modelProblems(tenant string, notes []note) (problems []gpu.Problem) {
+// Problems converts the notes about senders and the GPU model.
+func Problems(tenant string, notes []recompute.Note) (problems []gpu.Problem) {
 	for _, n := range notes {
 		// A note about a sender has no group.
-		if n.Group == "" || n.Group == modelID(tenant) {
-			problems = append(problems, n.problem())
+		if n.Group == "" || n.Group == ID(tenant) {
+			problems = append(problems, problemOf(n))
 		}
 	}
 	return problems
+}
+
+// problemOf converts a note about a sender or the GPU model.
+func problemOf(n recompute.Note) gpu.Problem {
+	if n.Group == "" {
+		return gpu.Problem{
+			Summary: n.Reason.String(),
+			Fix:     "Check the sender's clock and its remote write queue. If the lag is normal, raise --rules.query-offset.",
+		}
+	}
+	p := gpu.Problem{
+		Summary: fmt.Sprintf("The GPU model may lack late samples, missed steps or verdicts from %s to %s, because %s.",
+			cliutil.Time(n.MinTime), cliutil.Time(n.MaxTime), n.Reason),
+		Fix: "As long as that is so, a backfill cannot correct them either.",
+	}
+	switch {
+	case n.Reason.BackfillHelps():
+		p.Fix = backfillAdvice(n)
+	case n.Reason.Kind == recompute.PendingDeletion:
+		p.Fix = "Undo the deletion with varve bucket undo. Or wait until it is final, which varve bucket erase " +
+			"brings forward, and run a backfill. That drops the time of any GPUs whose samples were deleted."
+	case n.Reason.Kind == recompute.Expired:
+		p.Summary = fmt.Sprintf("The GPU model came too late for the samples from %s to %s, because %s. "+
+			"The ledger may lack that time.", cliutil.Time(n.MinTime), cliutil.Time(n.MaxTime), n.Reason)
+		p.Fix = "Within --undo.window, a longer raw period in --retention brings the samples back. " +
+			"Later, delete those days, erase them, and import them again. " + backfillAdvice(n)
+	}
+	return p
+}
+
+func backfillAdvice(n recompute.Note) string {
+	return fmt.Sprintf("A backfill computes those days again, from the stored samples and with today's settings. "+
+		"It needs a server with --web.enable-admin-api:\n"+
+		"varve rules backfill --gpu --replace --start=%s --end=%s", cliutil.Day(n.MinTime),
+		cliutil.Day(block.UTCDays.Day(n.MaxTime).To))
 }

@@ -1,4 +1,4 @@
-package ruler_test
+package gpumodel_test
 
 import (
 	"context"
@@ -14,6 +14,7 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/proto/clusterpb"
 	"github.com/varvedb/varve/ruler"
+	"github.com/varvedb/varve/ruler/internal/rulertest"
 )
 
 // fullStore refuses the results that would create a series, and reports lost inputs as a distributor does.
@@ -26,27 +27,25 @@ type fullStore struct {
 }
 
 // withFullStore runs the GPU model on s.
-func (w *world) withFullStore(s *fullStore) {
-	w.withModel()
-	w.also(func(_ *ruler.Config, o *ruler.Options) {
+func withFullStore(w *rulertest.World, s *fullStore) {
+	w.WithModel()
+	w.Also(func(_ *ruler.Config, o *ruler.Options) {
 		o.Write = func(_ context.Context, tenant string, m promql.Matrix) (*series.Rejections, error) {
 			if !s.refuses.Load() {
-				return w.write(tenant, m), nil
+				return w.Write(tenant, m), nil
 			}
 			if s.whole {
-				return nil, errDown
+				return nil, rulertest.ErrDown
 			}
 			kept := slices.DeleteFunc(slices.Clone(m), func(result promql.Series) bool {
-				w.mu.Lock()
-				defer w.mu.Unlock()
-				isNew := w.series[tenant][result.Metric.String()] == nil
+				isNew := !w.Has(tenant, result.Metric)
 				return isNew && strings.HasPrefix(result.Metric.Get("__name__"), s.prefix)
 			})
-			refused := w.write(tenant, kept)
+			refused := w.Write(tenant, kept)
 			refused.Add(s.reason, len(m)-len(kept), nil)
 			return refused, nil
 		}
-		o.Ingestion = func(context.Context, string) ([]*clusterpb.IngestionStatusResponse, error) {
+		o.GPU.Ingestion = func(context.Context, string) ([]*clusterpb.IngestionStatusResponse, error) {
 			if !s.losesInputs.Load() {
 				return nil, nil
 			}
@@ -57,9 +56,9 @@ func (w *world) withFullStore(s *fullStore) {
 }
 
 // episodes describes what Alertmanager has seen of the alerts with a name, as in "resolved firing".
-func (w *world) episodes(name string) string {
+func episodes(w *rulertest.World, name string) string {
 	var states []string
-	for _, page := range w.allPages() {
+	for _, page := range allPages(w) {
 		fields := strings.Fields(page)
 		if fields[0] != name {
 			continue
@@ -75,19 +74,19 @@ func (w *world) episodes(name string) string {
 	return strings.Join(states, " ")
 }
 
-func (m *member) alertsBody() string {
-	return m.request("a", http.MethodGet, "/api/v1/alerts", "").Body.String()
+func alertsBody(m *rulertest.Member) string {
+	return m.Request("a", http.MethodGet, "/api/v1/alerts", "").Body.String()
 }
 
 // forEachRefusal runs f for each way in which a store refuses new series.
-func forEachRefusal(t *testing.T, f func(*testing.T, *world, *fullStore)) {
+func forEachRefusal(t *testing.T, f func(*testing.T, *rulertest.World, *fullStore)) {
 	for name, s := range map[string]*fullStore{
 		"for good":        {reason: series.ReasonSeriesLimit},
 		"with retry":      {reason: series.ReasonRetryLater},
 		"all writes fail": {reason: series.ReasonRetryLater, whole: true},
 	} {
-		simulateCase(t, name, func(t *testing.T, w *world) {
-			w.withFullStore(s)
+		rulertest.SimulateCase(t, name, func(t *testing.T, w *rulertest.World) {
+			withFullStore(w, s)
 			f(t, w, s)
 		})
 	}
@@ -100,23 +99,23 @@ func TestLostInputsAlertNeedsNoNewSeries(t *testing.T) {
 		"nothing was ever stored":    {},
 	} {
 		t.Run(name, func(t *testing.T) {
-			forEachRefusal(t, func(t *testing.T, w *world, s *fullStore) {
+			forEachRefusal(t, func(t *testing.T, w *rulertest.World, s *fullStore) {
 				if c.hasInputs {
-					w.sendUtilization("c", "old", 0, 20)
+					sendUtilization(w, "c", "old", 0, 20)
 				}
 				s.refuses.Store(!c.hasResults)
-				r := w.run("r1")
-				w.until(4.5)
+				r := w.Run("r1")
+				w.Until(4.5)
 				s.refuses.Store(true)
 				s.losesInputs.Store(true)
-				w.until(8.5)
-				require.Equal(t, "firing", w.episodes("GPUInputsLost"))
-				require.Contains(t, r.alertsBody(), "("+string(s.reason)+"). They belong to DCGM_FI_DEV_GPU_UTIL.")
+				w.Until(8.5)
+				require.Equal(t, "firing", episodes(w, "GPUInputsLost"))
+				require.Contains(t, alertsBody(r), "("+string(s.reason)+"). They belong to DCGM_FI_DEV_GPU_UTIL.")
 
 				s.losesInputs.Store(false)
-				w.until(11.5)
-				require.Equal(t, "resolved", w.episodes("GPUInputsLost"))
-				require.NotContains(t, r.alertsBody(), "GPUInputsLost")
+				w.Until(11.5)
+				require.Equal(t, "resolved", episodes(w, "GPUInputsLost"))
+				require.NotContains(t, alertsBody(r), "GPUInputsLost")
 			})
 		})
 	}
@@ -129,58 +128,58 @@ func TestOverrideReadsLostInputs(t *testing.T) {
 		"it reads stored series":    {`varve:gpu_model_lost_inputs and on () DCGM_FI_DEV_GPU_UTIL`, "firing"},
 		"it turns the alert off":    {`vector(0) > 0`, ""},
 	} {
-		simulateCase(t, name, func(t *testing.T, w *world) {
+		rulertest.SimulateCase(t, name, func(t *testing.T, w *rulertest.World) {
 			s := &fullStore{reason: series.ReasonSeriesLimit}
 			s.refuses.Store(true)
 			s.losesInputs.Store(true)
-			w.withFullStore(s)
+			withFullStore(w, s)
 			override := "groups: [{name: varve.gpu, rules: [{alert: GPUInputsLost, expr: '" + c.expr + "'}]}]"
-			require.NoError(t, w.setFile("a/f.yml", override))
-			w.sendUtilization("c", "old", 0, 20)
-			w.run("r1")
-			w.until(4.5)
-			require.Equal(t, c.want, w.episodes("GPUInputsLost"))
+			require.NoError(t, w.SetFile("a/f.yml", override))
+			sendUtilization(w, "c", "old", 0, 20)
+			w.Run("r1")
+			w.Until(4.5)
+			require.Equal(t, c.want, episodes(w, "GPUInputsLost"))
 		})
 	}
 }
 
 // A GPU joins at minute 5, so the model has new series to write.
 func TestRefusedResultsAlert(t *testing.T) {
-	forEachRefusal(t, func(t *testing.T, w *world, s *fullStore) {
-		w.sendUtilization("c", "old", 0, 30)
-		w.sendUtilization("c", "new", 5, 30)
-		r := w.run("r1")
-		w.until(5.5)
+	forEachRefusal(t, func(t *testing.T, w *rulertest.World, s *fullStore) {
+		sendUtilization(w, "c", "old", 0, 30)
+		sendUtilization(w, "c", "new", 5, 30)
+		r := w.Run("r1")
+		w.Until(5.5)
 		s.refuses.Store(true)
-		w.until(11.5)
-		require.Equal(t, "firing", w.episodes("GPUResultsRefused"))
-		require.Contains(t, r.alertsBody(), "results of the GPU model ("+string(s.reason)+")")
-		require.Contains(t, strings.Join(r.get("a", "rules").Warnings, "\n"), "the GPU model is incomplete")
+		w.Until(11.5)
+		require.Equal(t, "firing", episodes(w, "GPUResultsRefused"))
+		require.Contains(t, alertsBody(r), "results of the GPU model ("+string(s.reason)+")")
+		require.Contains(t, strings.Join(r.Get("a", "rules").Warnings, "\n"), "the GPU model is incomplete")
 
-		r.stop()
-		w.run("r1")
-		w.until(17.5)
-		require.Equal(t, "firing", w.episodes("GPUResultsRefused"), "a restart does not end the alert")
+		r.Stop()
+		w.Run("r1")
+		w.Until(17.5)
+		require.Equal(t, "firing", episodes(w, "GPUResultsRefused"), "a restart does not end the alert")
 
 		s.refuses.Store(false)
-		w.until(24.5)
-		require.Equal(t, "resolved", w.episodes("GPUResultsRefused"))
+		w.Until(24.5)
+		require.Equal(t, "resolved", episodes(w, "GPUResultsRefused"))
 	})
 }
 
 func TestOneRefusedStepPagesNobody(t *testing.T) {
-	forEachRefusal(t, func(t *testing.T, w *world, s *fullStore) {
-		w.sendUtilization("c", "old", 0, 20)
-		w.sendUtilization("c", "new", 5, 20)
-		r := w.run("r1")
-		w.until(5.5)
+	forEachRefusal(t, func(t *testing.T, w *rulertest.World, s *fullStore) {
+		sendUtilization(w, "c", "old", 0, 20)
+		sendUtilization(w, "c", "new", 5, 20)
+		r := w.Run("r1")
+		w.Until(5.5)
 		s.refuses.Store(true)
-		w.until(6.5)
+		w.Until(6.5)
 		s.refuses.Store(false)
-		w.until(7.5)
-		require.Contains(t, r.alertsBody(), "GPUResultsRefused", "the alert is pending")
-		w.until(14.5)
-		require.Empty(t, w.allPages())
+		w.Until(7.5)
+		require.Contains(t, alertsBody(r), "GPUResultsRefused", "the alert is pending")
+		w.Until(14.5)
+		require.Empty(t, allPages(w))
 	})
 }
 
@@ -193,32 +192,33 @@ func TestAlertsAreSentWithoutTheirSeries(t *testing.T) {
 		"with retry":            {series.ReasonRetryLater, "firing"},
 		"dropped by relabeling": {series.ReasonRelabeled, ""},
 	} {
-		simulateCase(t, name, func(t *testing.T, w *world) {
+		rulertest.SimulateCase(t, name, func(t *testing.T, w *rulertest.World) {
 			s := &fullStore{reason: c.reason, prefix: "ALERTS"}
 			s.refuses.Store(true)
-			w.withFullStore(s)
-			w.sendUtilization("c", "old", 0, 20)
-			w.send(`DCGM_FI_DEV_XID_ERRORS{cluster="c", UUID="old", Hostname="old", gpu="0"}`, 0, 20, changeAt(5, 0, 79))
-			r := w.run("r1")
-			w.until(12.5)
-			require.Empty(t, w.points("ALERTS"))
-			require.Equal(t, "firing", w.episodes("GPULost"))
-			require.Contains(t, r.alertsBody(), "GPULost")
-			require.Equal(t, c.refusal, w.episodes("GPUResultsRefused"))
+			withFullStore(w, s)
+			sendUtilization(w, "c", "old", 0, 20)
+			w.Send(`DCGM_FI_DEV_XID_ERRORS{cluster="c", UUID="old", Hostname="old", gpu="0"}`, 0, 20,
+				rulertest.ChangeAt(5, 0, 79))
+			r := w.Run("r1")
+			w.Until(12.5)
+			require.Empty(t, w.Points("ALERTS"))
+			require.Equal(t, "firing", episodes(w, "GPULost"))
+			require.Contains(t, alertsBody(r), "GPULost")
+			require.Equal(t, c.refusal, episodes(w, "GPUResultsRefused"))
 		})
 	}
 }
 
 func TestRefusedAlertOfTheTenantIsNoRefusedResult(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
+	rulertest.Simulate(t, func(t *testing.T, w *rulertest.World) {
 		s := &fullStore{reason: series.ReasonLabelTooLong, prefix: "ALERTS"}
 		s.refuses.Store(true)
-		w.withFullStore(s)
-		require.NoError(t, w.setFile("a/f.yml", "groups: [{name: varve.gpu, rules: [{alert: Own, expr: vector(1)}]}]"))
-		w.sendUtilization("c", "old", 0, 20)
-		w.run("r1")
-		w.until(8.5)
-		require.Equal(t, "firing", w.episodes("Own"))
-		require.Empty(t, w.episodes("GPUResultsRefused"))
+		withFullStore(w, s)
+		require.NoError(t, w.SetFile("a/f.yml", "groups: [{name: varve.gpu, rules: [{alert: Own, expr: vector(1)}]}]"))
+		sendUtilization(w, "c", "old", 0, 20)
+		w.Run("r1")
+		w.Until(8.5)
+		require.Equal(t, "firing", episodes(w, "Own"))
+		require.Empty(t, episodes(w, "GPUResultsRefused"))
 	})
 }

@@ -1,4 +1,4 @@
-package ruler
+package gpumodel
 
 import (
 	"context"
@@ -14,14 +14,17 @@ import (
 
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/outofrange"
+	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/usage"
+	"github.com/varvedb/varve/ruler/groups"
 )
 
-// ModelMetrics knows the names of the metrics that each tenant's GPU model reads or writes. Writes depend on it, so it
-// goes by the rules directory alone, and needs neither a Ruler nor the bucket. It is safe for concurrent use.
-type ModelMetrics struct {
+// Metrics knows the names of the metrics that each tenant's GPU model reads or writes. Writes depend on it, so it
+// goes by the rules directory alone, and needs neither a Model nor the bucket. It is safe for concurrent use.
+type Metrics struct {
 	model   *gpu.Model
-	source  *source
+	groups  *groups.Store
 	builtin tenantMetrics
 	custom  atomic.Pointer[map[string]tenantMetrics] // For the tenants that have files.
 }
@@ -32,14 +35,14 @@ type tenantMetrics struct {
 	gpuLabels []string
 }
 
-// NewModelMetrics returns the metrics of the built-in model.
-func NewModelMetrics(cfg gpu.Config) (*ModelMetrics, error) {
+// NewMetrics returns the metrics of the built-in model.
+func NewMetrics(cfg gpu.Config) (*Metrics, error) {
 	gpuModel, err := gpu.New(cfg)
 	if err != nil {
 		return nil, err
 	}
-	m := &ModelMetrics{model: gpuModel, source: &source{defaults: cfg.Defaults}}
-	m.builtin = newTenantMetrics(gpuModel.Spec(nil, nil))
+	m := &Metrics{model: gpuModel, groups: groups.NewStore(groups.Options{Defaults: cfg.Defaults})}
+	m.builtin = newTenantMetrics(Files{}.spec(gpuModel))
 	m.custom.Store(&map[string]tenantMetrics{})
 	return m, nil
 }
@@ -53,25 +56,23 @@ func newTenantMetrics(spec *gpu.Spec) tenantMetrics {
 	return tenantMetrics{spec: spec, names: names, gpuLabels: spec.GPULabels()}
 }
 
-// LoadDir is like Ruler.LoadDir. Its calls must not overlap.
-func (m *ModelMetrics) LoadDir(content []byte) error {
-	err := m.source.loadDir(content)
-	tenants, _ := m.source.tenants()
+// LoadDir is like that of a groups.Store. Its calls must not overlap.
+func (m *Metrics) LoadDir(content []byte) error {
+	err := m.groups.LoadDir(content)
+	tenants, _ := m.groups.Tenants()
 	slices.Sort(tenants)
 	custom := map[string]tenantMetrics{}
 	for _, tenant := range slices.Compact(tenants) {
-		groups, _ := m.source.groups(tenant) // err has the same errors.
-		_, overrides := splitOverrides(groups)
-		custom[tenant] = newTenantMetrics(m.model.Spec(overrides, m.source.exporters(tenant)))
+		custom[tenant] = newTenantMetrics(filesOf(m.groups, tenant).spec(m.model)) // err has the files' errors.
 	}
 	m.custom.Store(&custom)
 	return err
 }
 
 // GPULabels returns the labels that identify a GPU in a tenant's metrics. The caller must not modify the result.
-func (m *ModelMetrics) GPULabels(tenant string) []string { return m.of(tenant).gpuLabels }
+func (m *Metrics) GPULabels(tenant string) []string { return m.of(tenant).gpuLabels }
 
-func (m *ModelMetrics) of(tenant string) tenantMetrics {
+func (m *Metrics) of(tenant string) tenantMetrics {
 	if t, ok := (*m.custom.Load())[tenant]; ok {
 		return t
 	}
@@ -79,15 +80,15 @@ func (m *ModelMetrics) of(tenant string) tenantMetrics {
 }
 
 // Tenants returns the tenants that have files.
-func (m *ModelMetrics) Tenants() []string { return slices.Collect(maps.Keys(*m.custom.Load())) }
+func (m *Metrics) Tenants() []string { return slices.Collect(maps.Keys(*m.custom.Load())) }
 
 // Has reports whether the tenant's model or its alerts read or write a metric.
-func (m *ModelMetrics) Has(tenant, metric string) bool {
+func (m *Metrics) Has(tenant, metric string) bool {
 	return series.IsModelMetric(metric) || m.of(tenant).names[metric]
 }
 
 // CheckRelabeling warns of the metrics that a tenant's relabeling rules would take from its model.
-func (m *ModelMetrics) CheckRelabeling(tenant string, rules []*relabel.Config) (warnings []string) {
+func (m *Metrics) CheckRelabeling(tenant string, rules []*relabel.Config) (warnings []string) {
 	t := m.of(tenant)
 	var lost []string
 	for name := range t.names {
@@ -127,19 +128,49 @@ func relabelName(rules []*relabel.Config, name string) string {
 	return b.Get(model.MetricNameLabel)
 }
 
+// Needs returns what Varve's pages and a tenant's model read or write, apart from the tenant's own rules in it. Each of
+// sources is the live.Status.Sources of some ruler.
+func (m *Model) Needs(tenant string, sources []string) (needs []usage.Need, _ error) {
+	builtIn, err := m.builtIn()
+	if err != nil {
+		return nil, err
+	}
+	variants := []Files{{}, {Sources: m.Files(tenant).Sources}}
+	for _, joined := range sources {
+		if joined != "" {
+			variants = append(variants, Files{Sources: gpu.SplitSources(joined)})
+		}
+	}
+	var previous *gpu.Spec
+	for _, files := range variants {
+		if spec := files.spec(builtIn); spec != previous {
+			for _, name := range spec.InputMetrics() {
+				needs = append(needs, usage.Need{By: "model", Selector: rules.Named(name)})
+			}
+			previous = spec
+		}
+	}
+	results := labels.MustNewMatcher(labels.MatchRegexp, model.MetricNameLabel, series.ModelPrefix+".*")
+	needs = append(needs, usage.Need{By: "model", Selector: rules.Selector{results}})
+	for _, name := range gpu.PageMetrics() {
+		needs = append(needs, usage.Need{By: "pages", Selector: rules.Named(name)})
+	}
+	return needs, nil
+}
+
 // lossesTimeout limits how long an unreachable distributor can delay the alerts.
 const lossesTimeout = time.Second
 
 // lostMetrics returns, by reason, the metrics of a tenant's model that distributors have recently failed to store.
-func (r *Ruler) lostMetrics(ctx context.Context, tenant string) map[series.Reason][]string {
-	if r.opts.Ingestion == nil {
+func (s shared) lostMetrics(ctx context.Context, tenant string) map[series.Reason][]string {
+	if s.opts.Ingestion == nil {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, lossesTimeout)
 	defer cancel()
-	statuses, err := r.opts.Ingestion(ctx, tenant)
+	statuses, err := s.opts.Ingestion(ctx, tenant)
 	if err != nil { // Senders move to the other distributors, which then report the same.
-		r.opts.Logger.Debug("failed to ask some distributors for lost metrics", "tenant", tenant, "err", err)
+		s.host.Logger.Debug("failed to ask some distributors for lost metrics", "tenant", tenant, "err", err)
 	}
 	byReason := map[series.Reason][]string{}
 	for _, status := range statuses {

@@ -1,4 +1,4 @@
-package ruler_test
+package gpumodel_test
 
 import (
 	"fmt"
@@ -17,11 +17,12 @@ import (
 	"github.com/varvedb/varve/gpu/allocation"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/ruler/internal/rulertest"
 )
 
 // shortPods is a cluster of 64 GPUs that runs pods of two to five minutes. Times are in minutes.
 type shortPods struct {
-	w        *world
+	w        *rulertest.World
 	replicas int
 	// schedulerPhase is when in each half minute kube-state-metrics is scraped.
 	schedulerPhase float64
@@ -38,14 +39,14 @@ func (s scraped) Iterator(chunkenc.Iterator) chunkenc.Iterator {
 
 // scrape writes a series that has a value from one time until another, as its senders see it every 30 seconds.
 func (c shortPods) scrape(phase, from, to, v float64, pairs ...string) {
-	merged := dedup.Series{MaxTime: c.w.minute(podMinutes + 5).UnixMilli(), Now: c.w.minute(600).UnixMilli()}
+	merged := dedup.Series{MaxTime: c.w.Minute(podMinutes + 5).UnixMilli(), Now: c.w.Minute(600).UnixMilli()}
 	for replica := range c.replicas {
 		stored := scraped{}
 		for at := math.Mod(phase+0.2*float64(replica), 0.5) - 1; at < to+0.5; at += 0.5 {
 			if at >= to {
-				stored.floats.Add(c.w.minute(at).UnixMilli(), math.Float64frombits(value.StaleNaN), 0)
+				stored.floats.Add(c.w.Minute(at).UnixMilli(), math.Float64frombits(value.StaleNaN), 0)
 			} else if at >= from {
-				stored.floats.Add(c.w.minute(at).UnixMilli(), v, 0)
+				stored.floats.Add(c.w.Minute(at).UnixMilli(), v, 0)
 			}
 		}
 		merged.Replicas = append(merged.Replicas, dedup.Replica{ID: fmt.Sprint(replica), Samples: stored})
@@ -55,7 +56,7 @@ func (c shortPods) scrape(phase, from, to, v float64, pairs ...string) {
 		t, f := it.At()
 		s.Floats = append(s.Floats, promql.FPoint{T: t, F: f})
 	}
-	_ = c.w.write("a", promql.Matrix{s})
+	_ = c.w.Write("a", promql.Matrix{s})
 }
 
 // run writes the cluster's series, and returns the GPU-minutes of its pods.
@@ -107,15 +108,16 @@ func TestShortPodsAreBilledAsTheyRan(t *testing.T) {
 		{replicas: 2, schedulerPhase: 0.47},
 		{replicas: 2, schedulerPhase: 0.03, keepsEnded: true},
 	} {
-		simulateCase(t, fmt.Sprint(c.replicas, c.schedulerPhase, c.keepsEnded), func(t *testing.T, w *world) {
+		name := fmt.Sprint(c.replicas, c.schedulerPhase, c.keepsEnded)
+		rulertest.SimulateCase(t, name, func(t *testing.T, w *rulertest.World) {
 			c.w = w
 			used := c.run()
-			w.withModel()
-			w.run("r1")
-			w.until(podMinutes + 2.5)
+			w.WithModel()
+			w.Run("r1")
+			w.Until(podMinutes + 2.5)
 			minutes := func(selector string) float64 {
 				expr := fmt.Sprintf("sum(sum_over_time(%s[1h])) / 60 or vector(0)", selector)
-				m, err := w.queryTenant(t.Context(), "a", rules.Query{Expr: expr, Steps: rules.At(w.minute(30).UnixMilli())})
+				m, err := w.QueryTenant(t.Context(), "a", rules.Query{Expr: expr, Steps: rules.At(w.Minute(30).UnixMilli())})
 				require.NoError(t, err)
 				return m[0].Floats[0].F
 			}

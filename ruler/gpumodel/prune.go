@@ -1,4 +1,4 @@
-package ruler
+package gpumodel
 
 import (
 	"context"
@@ -6,15 +6,20 @@ import (
 
 	"github.com/prometheus/prometheus/promql"
 
+	"github.com/varvedb/varve/pkg/lru"
 	"github.com/varvedb/varve/pkg/promparser"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/tenant"
+	"github.com/varvedb/varve/ruler/host"
 )
 
 // pruner skips the queries of a step that cannot have a result. Most queries of the GPU model ask for exporters that a
 // tenant does not run, or for faults that it does not have, and each would go to all ingesters.
 type pruner struct {
-	ruler   *Ruler
+	host        *host.Host
+	metricNames func(ctx context.Context, mint, maxt int64) ([]string, error) // See Options.
+	needs       *lru.Cache[string, rules.Needs]
+
 	step    int64
 	present map[string]bool // The metrics with samples around the step, or nil if they are unknown.
 }
@@ -34,10 +39,10 @@ const needsCacheBytes = 4 << 20
 func (p *pruner) list(ctx context.Context, step int64) {
 	p.step = step
 	p.present = nil
-	names, err := p.ruler.opts.MetricNames(ctx, step-pruneBehind.Milliseconds(), step+pruneAhead.Milliseconds())
+	names, err := p.metricNames(ctx, step-pruneBehind.Milliseconds(), step+pruneAhead.Milliseconds())
 	id, _ := tenant.FromContext(ctx)
 	// The queries of a deleted tenant must run and fail. With empty results, all of its GPUs would seem to be missing.
-	if err != nil || p.ruler.opts.Catalog.LastSeen(id).CheckOpen(id) != nil {
+	if err != nil || p.host.Catalog.LastSeen(id).CheckOpen(id) != nil {
 		return
 	}
 	p.present = map[string]bool{}
@@ -49,7 +54,7 @@ func (p *pruner) add(names ...string) {
 	if p.present == nil {
 		return
 	}
-	for _, name := range p.ruler.cfg.Aliases.Expand(names...) {
+	for _, name := range p.host.Aliases.Expand(names...) {
 		p.present[name] = true
 	}
 }
@@ -62,13 +67,13 @@ func (p *pruner) query(ctx context.Context, q rules.Query) (promql.Matrix, error
 	if isCovered && !q.Instant && !p.needsOf(q.Expr).AreMet(p.present) {
 		return nil, nil
 	}
-	return p.ruler.query(ctx, q)
+	return p.host.QueryInTurn(ctx, q)
 }
 
 // needsOf returns the metrics without which an expression has no result. An invalid expression needs none, so that its
 // query runs and reports the error.
 func (p *pruner) needsOf(text string) rules.Needs {
-	needs, ok := p.ruler.needs.Get(text)
+	needs, ok := p.needs.Get(text)
 	if ok {
 		return needs
 	}
@@ -76,6 +81,6 @@ func (p *pruner) needsOf(text string) rules.Needs {
 		needs = rules.NeedsOf(expr, pruneBehind)
 	}
 	approximateBytes := int64(4*len(text) + 128)
-	p.ruler.needs.Put(text, needs, approximateBytes)
+	p.needs.Put(text, needs, approximateBytes)
 	return needs
 }

@@ -1,4 +1,4 @@
-package ruler
+package gpumodel
 
 import (
 	"context"
@@ -16,31 +16,20 @@ const sendersTimeout = 10 * time.Second
 
 // SenderProblems returns those of the doctor's findings that come from how a tenant's senders label their series. They
 // are cheap enough to look for in a fleet of any size. After an error, the result is valid but may be incomplete.
-func (r *Ruler) SenderProblems(ctx context.Context, tenant string) ([]gpu.Problem, error) {
+func (m *Model) SenderProblems(ctx context.Context, tenant string, survey Survey) ([]gpu.Problem, error) {
 	ctx, cancel := context.WithTimeout(ctx, sendersTimeout)
 	defer cancel()
-	slot := r.senderChecks.Request(fair.Reader(ctx))
+	slot := m.senderChecks.Request(fair.Reader(ctx))
 	defer slot.Release()
 	if err := slot.Wait(ctx); err != nil {
 		return nil, err
 	}
-	model, err := r.doctorModel()
+	builtIn, err := m.builtIn()
 	if err != nil {
 		return nil, err
 	}
-	return model.CheckSenders(ctx, r.opts.Query, r.opts.Now(), r.patient(tenant, r.clusterStatus(ctx, tenant)))
-}
-
-// patient describes a tenant's settings to the doctor.
-func (r *Ruler) patient(tenant string, status tenantStatus) gpu.Patient {
-	p := gpu.Patient{ReplicaLabels: r.opts.ReplicaLabels(tenant)}
-	if r.opts.ResourceLabels != nil {
-		p.ResourceLabels = r.opts.ResourceLabels(tenant)
-	}
-	for _, g := range status.Groups {
-		p.Sources += g.Sources // The tenant's descriptions of exporters. Only the GPU model's group has any.
-	}
-	return p
+	sources, _ := survey(ctx, tenant)
+	return builtIn.CheckSenders(ctx, m.host.Query, m.host.Now(), m.patient(tenant, sources))
 }
 
 // pairWatch looks for HA pairs that are not deduplicated, after each step of a tenant's GPU model.

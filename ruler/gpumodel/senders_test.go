@@ -1,4 +1,4 @@
-package ruler_test
+package gpumodel_test
 
 import (
 	"context"
@@ -18,24 +18,25 @@ import (
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/ruler"
+	"github.com/varvedb/varve/ruler/internal/rulertest"
 )
 
 func TestUnmergedPairIsLoggedOnceAndAlerts(t *testing.T) {
 	log, err := os.Create(filepath.Join(t.TempDir(), "log"))
 	require.NoError(t, err)
 	defer log.Close()
-	simulate(t, func(t *testing.T, w *world) {
-		w.withModel()
-		w.also(func(_ *ruler.Config, o *ruler.Options) { o.Logger = slog.New(slog.NewTextHandler(log, nil)) })
+	rulertest.Simulate(t, func(t *testing.T, w *rulertest.World) {
+		w.WithModel()
+		w.Also(func(_ *ruler.Config, o *ruler.Options) { o.Logger = slog.New(slog.NewTextHandler(log, nil)) })
 		const utilization = `DCGM_FI_DEV_GPU_UTIL{%s, replica=%q}`
-		w.send(fmt.Sprintf(utilization, fleetLabels(0), "a"), 0, 40, constant(90))
-		w.send(fmt.Sprintf(utilization, fleetLabels(0), "b"), 0, 12, constant(90))
-		r := w.run("r1")
-		w.until(12.5)
-		require.Equal(t, "firing", w.episodes("HAPairNotDeduplicated"))
-		require.Contains(t, r.alertsBody(), "start Varve with --deduplication.replica-label=replica.")
-		w.until(35.5)
-		require.Equal(t, "resolved", w.episodes("HAPairNotDeduplicated"))
+		w.Send(fmt.Sprintf(utilization, fleetLabels(0), "a"), 0, 40, rulertest.Constant(90))
+		w.Send(fmt.Sprintf(utilization, fleetLabels(0), "b"), 0, 12, rulertest.Constant(90))
+		r := w.Run("r1")
+		w.Until(12.5)
+		require.Equal(t, "firing", episodes(w, "HAPairNotDeduplicated"))
+		require.Contains(t, alertsBody(r), "start Varve with --deduplication.replica-label=replica.")
+		w.Until(35.5)
+		require.Equal(t, "resolved", episodes(w, "HAPairNotDeduplicated"))
 	})
 	text, err := os.ReadFile(log.Name())
 	require.NoError(t, err)
@@ -43,48 +44,47 @@ func TestUnmergedPairIsLoggedOnceAndAlerts(t *testing.T) {
 }
 
 func TestSlowCheckOfPairsDelaysNoAlert(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
-		w.withModel()
-		w.also(func(_ *ruler.Config, o *ruler.Options) {
+	rulertest.Simulate(t, func(t *testing.T, w *rulertest.World) {
+		w.WithModel()
+		w.Also(func(_ *ruler.Config, o *ruler.Options) {
 			o.Query = func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
 				if strings.HasPrefix(q.Expr, `topk by ("`) {
 					<-ctx.Done()
 					return nil, ctx.Err()
 				}
-				return w.query(ctx, q)
+				return w.Query(ctx, q)
 			}
 		})
-		w.sendGPU(0, 0, 10)
-		r := w.run("r1")
-		w.until(5.9)
+		sendGPU(w, 0, 0, 10)
+		r := w.Run("r1")
+		w.Until(5.9)
 		var status struct {
 			Warnings []string
 			Data     struct {
 				Groups []struct{ EvaluationTime float64 }
 			}
 		}
-		require.NoError(t, json.Unmarshal(r.request("a", http.MethodGet, "/api/v1/rules", "").Body.Bytes(), &status))
+		require.NoError(t, json.Unmarshal(r.Request("a", http.MethodGet, "/api/v1/rules", "").Body.Bytes(), &status))
 		require.Contains(t, fmt.Sprint(status.Warnings), "HAPairNotDeduplicated may be out of date")
 		require.Zero(t, status.Data.Groups[0].EvaluationTime, "the simulated clock advances only during the check")
 	})
 }
 
 func TestSenderProblemsDoNotWaitForDoctor(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
-		w.withModel()
+	rulertest.Simulate(t, func(t *testing.T, w *rulertest.World) {
+		w.WithModel()
 		resume := make(chan struct{})
 		defer close(resume)
-		w.also(func(c *ruler.Config, o *ruler.Options) {
-			c.Doctor = *c.GPU
-			o.OtherTenants = func(context.Context, string) []string { // Only the doctor calls it.
+		w.Also(func(_ *ruler.Config, o *ruler.Options) {
+			o.GPU.OtherTenants = func(context.Context, string) []string { // Only the doctor calls it.
 				<-resume
 				return nil
 			}
 		})
-		querier := w.run("querier")
-		go querier.request("a", http.MethodGet, "/api/v1/gpu/doctor", "")
+		querier := w.Run("querier")
+		go querier.Request("a", http.MethodGet, "/api/v1/gpu/doctor", "")
 		synctest.Wait()
-		_, err := querier.SenderProblems(tenant.NewContext(t.Context(), "a"), "a")
+		_, err := querier.Model.SenderProblems(tenant.NewContext(t.Context(), "a"), "a", querier.Survey)
 		require.NoError(t, err)
 	})
 }

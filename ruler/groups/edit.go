@@ -1,14 +1,12 @@
-package ruler
+package groups
 
 import (
 	"bytes"
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
-	"net/http"
 	"regexp"
 	"slices"
 	"strings"
@@ -24,181 +22,111 @@ import (
 	"github.com/varvedb/varve/pkg/input"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
-	"github.com/varvedb/varve/pkg/tenant"
+	"github.com/varvedb/varve/ruler/host"
 )
 
-// Handler returns the handler of the rule endpoints. The caller must authorize requests, limit their bodies, and put
-// their tenant into the context.
-func (r *Ruler) Handler() http.Handler {
-	mux := http.NewServeMux()
-	routes := map[string]func(w http.ResponseWriter, req *http.Request, tenant string) error{
-		"GET /api/v1/rules":              r.serveRules,
-		"GET /api/v1/alerts":             r.serveAlerts,
-		"GET /api/v1/alerts/external":    r.serveExternalAlerts,
-		"GET /api/v1/alertmanagers":      r.serveAlertmanagers,
-		"POST /api/v1/rules/backtest":    r.serveBacktest,
-		"POST /api/v1/rules/backfill":    r.serveBackfill,
-		"GET /api/v1/silences":           r.serveSilences,
-		"POST /api/v1/silences/create":   r.createSilence,
-		"POST /api/v1/silences/expire":   r.expireSilence,
-		"GET /api/v1/gpu/doctor":         r.serveDoctor,
-		"GET /api/v1/gpu/verdicts":       r.serveVerdicts,
-		"POST /api/v1/admin/gpu/verdict": r.serveGiveVerdict,
-		// Mimir's ruler configuration API.
-		"GET /config/v1/rules":                        r.getGroups,
-		"GET /config/v1/rules/{namespace}":            r.getGroups,
-		"GET /config/v1/rules/{namespace}/{group}":    r.getGroup,
-		"POST /config/v1/rules/{namespace}":           r.setGroup,
-		"DELETE /config/v1/rules/{namespace}":         r.deleteGroups,
-		"DELETE /config/v1/rules/{namespace}/{group}": r.deleteGroups,
-	}
-	for pattern, serve := range routes {
-		mux.HandleFunc(pattern, func(w http.ResponseWriter, req *http.Request) {
-			name, _ := tenant.FromContext(req.Context()) // The list of Alertmanagers has none.
-			if err := serve(w, req, name); err != nil {
-				writeError(w, err)
-			}
-		})
-	}
-	return mux
-}
+// Path names a tenant's group in the configuration API. Without a Name it names a namespace, and without that, all.
+type Path struct{ Tenant, Namespace, Name string }
 
-var (
-	errNotFound  = errors.New("not found")
-	errForbidden = errors.New("forbidden")
-)
-
-func writeError(w http.ResponseWriter, err error) {
-	switch kind := series.KindOf(err); {
-	case errors.Is(err, errNotFound):
-		auth.WriteError(w, http.StatusNotFound, "not_found", err.Error())
-	case errors.Is(err, errForbidden):
-		auth.WriteError(w, http.StatusForbidden, "forbidden", err.Error())
-	case kind == series.Invalid:
-		auth.WriteError(w, http.StatusBadRequest, "bad_data", err.Error())
-	default:
-		auth.WriteError(w, http.StatusServiceUnavailable, "unavailable", err.Error())
-	}
-}
-
-func respond(w http.ResponseWriter, data any, warnings []string) error {
-	w.Header().Set("Content-Type", "application/json")
-	_ = json.NewEncoder(w).Encode(struct { // This fails only if the client has disconnected.
-		Status   string   `json:"status"`
-		Data     any      `json:"data"`
-		Warnings []string `json:"warnings,omitempty"`
-	}{Status: "success", Data: data, Warnings: warnings})
-	return nil
-}
-
-func respondAccepted(w http.ResponseWriter, warnings ...string) error {
-	w.Header().Set("Content-Type", "application/json")
-	w.WriteHeader(http.StatusAccepted)
-	return respond(w, nil, warnings)
-}
+// BuiltIn returns the groups that run for a tenant although no file or object defines them.
+type BuiltIn func(tenant string) []*rules.Group
 
 // storedGroups returns the tenant's stored groups that the path names, sorted by name. Naming none that exists is an
 // error. An object that has never been read may belong to any namespace, so it is included.
-func (r *Ruler) storedGroups(req *http.Request, tenant string) ([]*entry, error) {
-	if err := r.source.sync(req.Context(), tenant); err != nil {
+func (s *Store) storedGroups(ctx context.Context, p Path) ([]*entry, error) {
+	if err := s.Sync(ctx, p.Tenant); err != nil {
 		return nil, err
 	}
-	namespace, name := req.PathValue("namespace"), req.PathValue("group")
 	isNamed := func(e *entry) bool {
 		switch {
-		case name != "" && e.key != groupID(tenant, namespace, name):
+		case p.Name != "" && e.key != ID(p.Tenant, p.Namespace, p.Name):
 			return false
 		case e.stored.Name == "": // The object has never been read.
 			return e.readErr != nil
 		}
-		return namespace == "" || e.stored.Namespace == namespace
+		return p.Namespace == "" || e.stored.Namespace == p.Namespace
 	}
-	_, found := r.source.entries(tenant)
+	_, found := s.entries(p.Tenant)
 	found = slices.DeleteFunc(found, func(e *entry) bool { return !isNamed(e) })
 	slices.SortFunc(found, func(a, b *entry) int { return strings.Compare(a.stored.Name, b.stored.Name) })
 	switch { // Grafana recognizes these messages.
-	case len(found) == 0 && name != "":
-		return nil, fmt.Errorf("group does not exist: %w", errNotFound)
-	case len(found) == 0 && namespace != "":
-		return nil, fmt.Errorf("no rule groups found: %w", errNotFound)
+	case len(found) == 0 && p.Name != "":
+		return nil, fmt.Errorf("group does not exist: %w", host.ErrNotFound)
+	case len(found) == 0 && p.Namespace != "":
+		return nil, fmt.Errorf("no rule groups found: %w", host.ErrNotFound)
 	}
 	return found, nil
 }
 
 // fixedGroups returns the tenant's groups that the path names and that the API cannot change: those of files, and the
 // GPU model.
-func (r *Ruler) fixedGroups(req *http.Request, tenant string) (found []*rules.Group) {
-	namespace, name := req.PathValue("namespace"), req.PathValue("group")
-	files, _ := r.source.entries(tenant)
+func (s *Store) fixedGroups(p Path, builtIn BuiltIn) (found []*rules.Group) {
+	files, _ := s.entries(p.Tenant)
 	for _, e := range files {
 		found = append(found, e.groups...)
 	}
-	if namespace == gpu.File && r.model != nil {
-		groups, _ := r.source.groups(tenant)
-		_, overrides := splitOverrides(groups)
-		found = append(found, r.model.Spec(overrides, nil).Group)
+	if p.Namespace == gpu.File {
+		found = append(found, builtIn(p.Tenant)...)
 	}
-	isOther := func(g *rules.Group) bool { return g.File != namespace || (name != "" && g.Name != name) }
+	isOther := func(g *rules.Group) bool { return g.File != p.Namespace || (p.Name != "" && g.Name != p.Name) }
 	return slices.DeleteFunc(found, isOther)
 }
 
 // fixedError refuses a change to one of the fixedGroups in a namespace.
 func fixedError(namespace string) error {
 	if namespace == gpu.File {
-		return invalid("the namespace %s is reserved, and cannot be changed through the API; to change the GPU model, "+
+		return host.Invalid("the namespace %s is reserved, and cannot be changed through the API; to change the GPU model, "+
 			"store a group named %s in another namespace", gpu.File, gpu.GroupName)
 	}
-	return invalid("the group is defined by the file %s in --rules.dir, and cannot be changed through the API", namespace)
+	return host.Invalid("the group is defined by the file %s in --rules.dir, and cannot be changed through the API",
+		namespace)
 }
 
-// getGroup also serves fixed groups, because Grafana takes a group that runs but cannot be fetched for a deleted one.
-func (r *Ruler) getGroup(w http.ResponseWriter, req *http.Request, tenant string) error {
-	stored, err := r.storedGroups(req, tenant) // This also reloads the groups that extend the GPU model.
-	if err != nil && !errors.Is(err, errNotFound) {
-		return err
+// Get returns a group as YAML. It also finds fixed groups, because Grafana takes a group that runs but cannot be
+// fetched for a deleted one.
+func (s *Store) Get(ctx context.Context, p Path, builtIn BuiltIn) ([]byte, error) {
+	stored, err := s.storedGroups(ctx, p) // This also reloads the groups that extend the GPU model.
+	if err != nil && !errors.Is(err, host.ErrNotFound) {
+		return nil, err
 	}
-	if fixed := r.fixedGroups(req, tenant); len(fixed) > 0 { // A file hides a stored group of the same name.
-		return respondYAML(w, newGroupSpec(fixed[0]))
+	if fixed := s.fixedGroups(p, builtIn); len(fixed) > 0 { // A file hides a stored group of the same name.
+		return yaml.Marshal(newGroupSpec(fixed[0]))
 	}
 	if err != nil {
-		return err
+		return nil, err
 	}
-	spec, err := r.source.spec(req.Context(), stored[0])
+	spec, err := s.spec(ctx, stored[0])
 	if err != nil {
-		return series.Errorf(series.Unavailable, "%w", err)
+		return nil, series.Errorf(series.Unavailable, "%w", err)
 	}
-	return respondYAML(w, spec)
+	return yaml.Marshal(spec)
 }
 
-// getGroups serves clients that synchronize rules. It omits fixed groups, which they would try to delete. It fails if a
-// group cannot be read, because they take the listing for complete.
-func (r *Ruler) getGroups(w http.ResponseWriter, req *http.Request, tenant string) error {
-	found, err := r.storedGroups(req, tenant)
+// List returns a function that writes groups as YAML, for clients that synchronize rules. It omits fixed groups, which
+// they would try to delete. It fails if a group cannot be read, because they take the listing for complete.
+func (s *Store) List(ctx context.Context, p Path) (write func(io.Writer) error, _ error) {
+	found, err := s.storedGroups(ctx, p)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	for _, e := range found {
 		if mayBeBroken := e.readErr != nil || (e.parseErr != nil && e.needs == 0); !mayBeBroken {
 			continue
 		}
-		if _, err := r.source.spec(req.Context(), e); err != nil {
-			return series.Errorf(series.Unavailable, "%w", err)
+		if _, err := s.spec(ctx, e); err != nil {
+			return nil, series.Errorf(series.Unavailable, "%w", err)
 		}
 	}
-	if len(found) == 0 {
-		return respondYAML(w, map[text][]groupSpec{})
-	}
-	w.Header().Set("Content-Type", "application/yaml")
-	if err := r.source.writeListing(req.Context(), w, found); err != nil {
-		r.opts.Logger.Debug("failed to send rule groups", "tenant", tenant, "err", err)
-		panic(http.ErrAbortHandler) // A truncated listing must not end normally.
-	}
-	return nil
+	return func(w io.Writer) error { return s.writeListing(ctx, w, found) }, nil
 }
 
 // writeListing writes a YAML mapping from namespaces to their groups. It encodes one group at a time, because all
 // together may not fit in memory.
-func (s *source) writeListing(ctx context.Context, w io.Writer, entries []*entry) error {
+func (s *Store) writeListing(ctx context.Context, w io.Writer, entries []*entry) error {
+	if len(entries) == 0 {
+		_, err := io.WriteString(w, "{}\n")
+		return err
+	}
 	slices.SortStableFunc(entries, func(a, b *entry) int { return cmp.Compare(a.stored.Namespace, b.stored.Namespace) })
 	for i, e := range entries {
 		spec, err := s.spec(ctx, e)
@@ -223,18 +151,8 @@ func (s *source) writeListing(ctx context.Context, w io.Writer, entries []*entry
 	return nil
 }
 
-func respondYAML(w http.ResponseWriter, result any) error {
-	body, err := yaml.Marshal(result)
-	if err != nil {
-		return err
-	}
-	w.Header().Set("Content-Type", "application/yaml")
-	_, _ = w.Write(body) // This fails only if the client has disconnected.
-	return nil
-}
-
 // spec returns the current content of a stored group, even if there is no room to load it.
-func (s *source) spec(ctx context.Context, e *entry) (_ groupSpec, err error) {
+func (s *Store) spec(ctx context.Context, e *entry) (_ groupSpec, err error) {
 	if e.readErr != nil {
 		return groupSpec{}, e.readErr
 	}
@@ -258,7 +176,7 @@ func authorize(ctx context.Context, groups ...*rules.Group) error {
 	}
 	for _, g := range groups {
 		if err := gpu.NeedsAdmin(g); err != nil {
-			return fmt.Errorf("%w: %w", errForbidden, err)
+			return fmt.Errorf("%w: %w", host.ErrForbidden, err)
 		}
 	}
 	return nil
@@ -266,48 +184,43 @@ func authorize(ctx context.Context, groups ...*rules.Group) error {
 
 const maxNameLength = 1024
 
-func (r *Ruler) setGroup(w http.ResponseWriter, req *http.Request, tenant string) error {
-	body, err := io.ReadAll(req.Body)
-	if err != nil {
-		return invalid("read rule group: %w", err)
-	}
-	// The gate limits how many groups are parsed at once, and keeps concurrent uploads of a tenant from exceeding its
-	// limits together.
-	slot := r.uploads.Request(fair.Reader(req.Context()))
+// Put stores the group in body, which is YAML, in a tenant's namespace, and returns it.
+func (s *Store) Put(ctx context.Context, tenant, namespace string, body []byte) (*rules.Group, error) {
+	slot := s.uploads.Request(fair.Reader(ctx))
 	defer slot.Release()
-	if err := slot.Wait(req.Context()); err != nil {
-		return err
+	if err := slot.Wait(ctx); err != nil {
+		return nil, err
 	}
-	s, group, err := r.parseGroup(req.PathValue("namespace"), body)
+	stored, group, err := parseGroup(namespace, body, s.opts)
 	if err != nil {
-		return err
+		return nil, err
 	}
-	if err := r.source.sync(req.Context(), allTenants); err != nil { // They share the memory.
-		return err
+	if err := s.Sync(ctx, allTenants); err != nil { // They share the memory.
+		return nil, err
 	}
-	if err := r.checkUpload(req.Context(), tenant, s, group); err != nil {
-		return err
+	if err := s.checkUpload(ctx, tenant, stored, group); err != nil {
+		return nil, err
 	}
 
-	data, err := format.Marshal(s)
+	data, err := format.Marshal(stored)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	if len(data) > maxObjectBytes { // Escaping can make it six times as large.
-		return invalid("rule group is larger than %d bytes once it is encoded", maxObjectBytes)
+		return nil, host.Invalid("rule group is larger than %d bytes once it is encoded", maxObjectBytes)
 	}
-	ctx, cancel := withBucketTimeout(req.Context())
+	writeCtx, cancel := host.WithBucketTimeout(ctx)
 	defer cancel()
-	name := groupsPrefix + groupID(tenant, s.Namespace, s.Name)
+	name := groupsPrefix + ID(tenant, stored.Namespace, stored.Name)
 	// Do not overwrite an object in the format of a newer release.
-	if err := format.CheckObjects(ctx, r.opts.Bucket, name); err != nil {
-		return fmt.Errorf("store rule group: %w", err)
+	if err := format.CheckObjects(writeCtx, s.opts.Bucket, name); err != nil {
+		return nil, fmt.Errorf("store rule group: %w", err)
 	}
-	if err := bucket.WriteObject(ctx, r.opts.Bucket, name, data); err != nil {
-		return fmt.Errorf("store rule group: %w", err)
+	if err := bucket.WriteObject(writeCtx, s.opts.Bucket, name, data); err != nil {
+		return nil, fmt.Errorf("store rule group: %w", err)
 	}
-	_ = r.source.sync(req.Context(), tenant) // If this fails, the group takes effect at the next poll.
-	return respondAccepted(w, r.model.Clashes(group)...)
+	_ = s.Sync(ctx, tenant) // If this fails, the group takes effect at the next poll.
+	return group, nil
 }
 
 // validName reports whether a later request can name a namespace or a group in its path.
@@ -316,48 +229,48 @@ func validName(name string) bool {
 }
 
 // parseGroup validates the body of a request. Unknown fields are errors, so a tenant can name no files or URLs.
-func (r *Ruler) parseGroup(namespace string, body []byte) (s storedGroup, _ *rules.Group, err error) {
+func parseGroup(namespace string, body []byte, opts Options) (s storedGroup, _ *rules.Group, err error) {
 	if namespace == gpu.File {
 		return s, nil, fixedError(namespace)
 	}
 	if !validName(namespace) || slices.Contains(strings.Split(namespace, "/"), "..") {
-		return s, nil, invalid("invalid namespace: it is too long, not UTF-8, or has the element ..")
+		return s, nil, host.Invalid("invalid namespace: it is too long, not UTF-8, or has the element ..")
 	}
 	if body, err = input.Text(body); err != nil {
-		return s, nil, invalid("parse rule group: %w", err)
+		return s, nil, host.Invalid("parse rule group: %w", err)
 	}
 	if err := rules.CheckYAML(body); err != nil {
-		return s, nil, invalid("parse rule group: %w", err)
+		return s, nil, host.Invalid("parse rule group: %w", err)
 	}
 	var spec uploadSpec
 	decoder := yaml.NewDecoder(bytes.NewReader(body))
 	decoder.KnownFields(true)
 	if err := decoder.Decode(&spec); err != nil {
-		return s, nil, invalid("parse rule group: %w", err)
+		return s, nil, host.Invalid("parse rule group: %w", err)
 	}
 	if spec.Namespace != "" && spec.Namespace != namespace {
-		return s, nil, invalid("the group has the namespace %.80q, but the path has %q", spec.Namespace, namespace)
+		return s, nil, host.Invalid("the group has the namespace %.80q, but the path has %q", spec.Namespace, namespace)
 	}
 	if len(spec.Rules) == 0 {
-		return s, nil, invalid("a rule group needs at least one rule")
+		return s, nil, host.Invalid("a rule group needs at least one rule")
 	}
 	if !validName(string(spec.Name)) {
-		return s, nil, invalid(`group name must be at most %d bytes of UTF-8, and not ".", ".." or "/"`, maxNameLength)
+		return s, nil, host.Invalid(`group name must be at most %d bytes of UTF-8, and not ".", ".." or "/"`, maxNameLength)
 	}
-	if err := checkExpressions(spec.groupSpec, r.cfg.GroupMemory); err != nil {
+	if err := checkExpressions(spec.groupSpec, opts.MaxBytes); err != nil {
 		return s, nil, err
 	}
 
 	file, err := yaml.Marshal(fileSpec{Groups: []groupSpec{spec.groupSpec}})
 	if err != nil {
-		return s, nil, invalid("encode rule group: %w", err)
+		return s, nil, host.Invalid("encode rule group: %w", err)
 	}
 	if len(file) > maxGroupBytes { // YAML aliases can expand a small request.
-		return s, nil, invalid("rule group is larger than %d bytes", maxGroupBytes)
+		return s, nil, host.Invalid("rule group is larger than %d bytes", maxGroupBytes)
 	}
-	groups, err := gpu.Parse(namespace, file, r.cfg.Defaults)
+	groups, err := gpu.Parse(namespace, file, opts.Defaults)
 	if err != nil { // The positions refer to the file, which the client has not seen. The rule's number remains.
-		return s, nil, invalid("%s", position.ReplaceAllString(err.Error(), "$1"))
+		return s, nil, host.Invalid("%s", position.ReplaceAllString(err.Error(), "$1"))
 	}
 	return storedGroup{Namespace: namespace, Name: string(spec.Name), File: string(file)}, groups[0], nil
 }
@@ -365,13 +278,13 @@ func (r *Ruler) parseGroup(namespace string, body []byte) (s storedGroup, _ *rul
 // position matches the lines and columns in an error such as `5:11: group "g", rule 1`.
 var position = regexp.MustCompile(`(?:\d+:\d+: )+([gG]roup)`)
 
-// checkUpload returns an error unless the client may store s, whose group is g, and remove the one that it replaces.
-func (r *Ruler) checkUpload(ctx context.Context, tenant string, s storedGroup, g *rules.Group) error {
-	files, objects := r.source.entries(tenant)
+// checkUpload returns an error unless the client may store g, and remove the group that it replaces.
+func (s *Store) checkUpload(ctx context.Context, tenant string, stored storedGroup, g *rules.Group) error {
+	files, objects := s.entries(tenant)
 	isSame := func(e *entry) bool {
 		return slices.ContainsFunc(e.groups, func(o *rules.Group) bool { return o.File == g.File && o.Name == g.Name })
 	}
-	key := groupID(tenant, s.Namespace, s.Name)
+	key := ID(tenant, stored.Namespace, stored.Name)
 	replaced := &entry{}
 	if i := slices.IndexFunc(objects, func(e *entry) bool { return e.key == key }); i >= 0 {
 		replaced = objects[i]
@@ -380,23 +293,24 @@ func (r *Ruler) checkUpload(ctx context.Context, tenant string, s storedGroup, g
 		return err
 	}
 
-	switch l := r.opts.Limits.For(tenant); {
+	switch l := s.opts.Limits.For(tenant); {
 	case slices.ContainsFunc(files, isSame):
 		return fixedError(g.File)
-	case g.Interval < min(l.MinRuleInterval, r.cfg.Interval): // The default interval is always allowed.
-		return invalid("group has the interval %s, but min_rule_interval is %s", g.Interval, l.MinRuleInterval)
+	case g.Interval < min(l.MinRuleInterval, s.opts.Defaults.Interval): // The default interval is always allowed.
+		return host.Invalid("group has the interval %s, but min_rule_interval is %s", g.Interval, l.MinRuleInterval)
 	case l.MaxRulesPerGroup > 0 && len(g.Rules) > l.MaxRulesPerGroup:
-		return invalid("group has %d rules, but max_rules_per_group is %d", len(g.Rules), l.MaxRulesPerGroup)
+		return host.Invalid("group has %d rules, but max_rules_per_group is %d", len(g.Rules), l.MaxRulesPerGroup)
 	case l.MaxRuleGroups > 0 && len(objects) >= l.MaxRuleGroups && replaced.key == "":
-		return invalid("tenant has %d stored groups, and max_rule_groups is %d", len(objects), l.MaxRuleGroups)
+		return host.Invalid("tenant has %d stored groups, and max_rule_groups is %d", len(objects), l.MaxRuleGroups)
 	}
-	return r.source.memory().checkUpload(tenant, replaced, &entry{stored: s, groups: []*rules.Group{g}})
+	return s.memory().checkUpload(tenant, replaced, &entry{stored: stored, groups: []*rules.Group{g}})
 }
 
-func (r *Ruler) deleteGroups(w http.ResponseWriter, req *http.Request, tenant string) error {
-	found, err := r.storedGroups(req, tenant)
-	if errors.Is(err, errNotFound) && len(r.fixedGroups(req, tenant)) > 0 {
-		return fixedError(req.PathValue("namespace"))
+// Delete removes the stored groups that the path names.
+func (s *Store) Delete(ctx context.Context, p Path, builtIn BuiltIn) error {
+	found, err := s.storedGroups(ctx, p)
+	if errors.Is(err, host.ErrNotFound) && len(s.fixedGroups(p, builtIn)) > 0 {
+		return fixedError(p.Namespace)
 	}
 	if err != nil {
 		return err
@@ -405,24 +319,24 @@ func (r *Ruler) deleteGroups(w http.ResponseWriter, req *http.Request, tenant st
 		if errors.Is(e.readErr, format.ErrNewer) {
 			return e.readErr
 		}
-		name := cmp.Or(req.PathValue("group"), e.stored.Name)
+		name := cmp.Or(p.Name, e.stored.Name)
 		if name == "" { // Whether it belongs to the namespace is unknown.
 			return series.Errorf(series.Unavailable, "%w", e.readErr)
 		}
 		// gpu.NeedsAdmin reserves the names of the GPU model's groups.
 		named := &rules.Group{Name: name} // The name counts even if the rules cannot be read.
-		if err := authorize(req.Context(), named); err != nil {
+		if err := authorize(ctx, named); err != nil {
 			return err
 		}
-		if err := authorize(req.Context(), e.groups...); err != nil {
+		if err := authorize(ctx, e.groups...); err != nil {
 			return err
 		}
 	}
 	for _, e := range found {
-		if err := bucket.Delete(req.Context(), r.opts.Bucket, groupsPrefix+e.key); err != nil {
+		if err := bucket.Delete(ctx, s.opts.Bucket, groupsPrefix+e.key); err != nil {
 			return err
 		}
 	}
-	_ = r.source.sync(req.Context(), tenant) // If this fails, the groups stop at the next poll.
-	return respondAccepted(w)
+	_ = s.Sync(ctx, p.Tenant) // If this fails, the groups stop at the next poll.
+	return nil
 }

@@ -1,4 +1,4 @@
-package ruler
+package groups
 
 import (
 	"context"
@@ -6,7 +6,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
-	"golang.org/x/sync/semaphore"
 )
 
 // cancelingBucket calls cancel after each listing.
@@ -25,12 +24,9 @@ func (b cancelingBucket) IterWithAttributes(
 // An upload lists all tenants too. If its client gives up, the GPU models must not start without their stored groups.
 func TestCanceledSyncIsNotFirstListing(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
-	s := &source{
-		bucket:  cancelingBucket{objstore.NewInMemBucket(), cancel},
-		syncing: semaphore.NewWeighted(1), objects: map[string]*entry{},
-	}
-	require.ErrorIs(t, s.sync(ctx, allTenants), context.Canceled)
-	require.False(t, s.listed.Load())
-	require.NoError(t, s.sync(t.Context(), allTenants))
-	require.True(t, s.listed.Load())
+	s := NewStore(Options{Bucket: cancelingBucket{objstore.NewInMemBucket(), cancel}})
+	require.ErrorIs(t, s.Sync(ctx, allTenants), context.Canceled)
+	require.False(t, s.Listed())
+	require.NoError(t, s.Sync(t.Context(), allTenants))
+	require.True(t, s.Listed())
 }

@@ -1,4 +1,4 @@
-package ruler
+package groups
 
 import (
 	"cmp"
@@ -12,9 +12,10 @@ import (
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/promparser"
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/ruler/host"
 )
 
-// Every ruler holds the stored groups of all tenants, within Config.GroupMemory. An upload is accepted only while its
+// Every ruler holds the stored groups of all tenants, within Options.MaxBytes. An upload is accepted only while its
 // tenant stays within a quarter of what the other tenants leave, so one tenant can never take the room of the next.
 //
 // Loading is more lenient, so that it takes whatever was accepted, and groups keep running if they were stored under a
@@ -44,7 +45,7 @@ type groupMemory struct {
 	byTenant     map[string]int64
 }
 
-// newGroupMemory counts objects, which are indexed as source.objects. A limit of zero is disabled.
+// newGroupMemory counts objects, which are indexed as Store.objects. A limit of zero is disabled.
 func newGroupMemory(limit int64, objects map[string]*entry) *groupMemory {
 	m := &groupMemory{limit: cmp.Or(limit, math.MaxInt64), byTenant: map[string]int64{}}
 	for key, e := range objects {
@@ -93,7 +94,7 @@ func checkExpressions(spec groupSpec, groupMemory int64) error {
 }
 
 func errGroupMemory(needed, limit int64) error {
-	return invalid("the tenant's stored rule groups would take %s of memory, but their limit is %s (a share of "+
+	return host.Invalid("the tenant's stored rule groups would take %s of memory, but their limit is %s (a share of "+
 		"--memory.limit); delete groups, shorten their expressions, labels or annotations, or raise --memory.limit",
 		cliutil.Bytes(needed), cliutil.Bytes(limit))
 }

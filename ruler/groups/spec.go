@@ -1,4 +1,4 @@
-package ruler
+package groups
 
 import (
 	"errors"

@@ -1,4 +1,6 @@
-package ruler
+// Package groups loads the tenants' rule groups from --rules.dir and from the bucket, and stores those that clients
+// upload, within the limits on their number and memory. It evaluates nothing.
+package groups
 
 import (
 	"cmp"
@@ -20,26 +22,49 @@ import (
 
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/format"
 	"github.com/varvedb/varve/pkg/input"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
+	"github.com/varvedb/varve/ruler/host"
 )
 
-// source holds the rule groups of all tenants, from the rules directory and from the bucket. A file or object that
-// cannot be loaded keeps its last good version.
-type source struct {
-	defaults rules.Defaults
-	bucket   objstore.Bucket
-	maxBytes int64               // See Config.GroupMemory.
-	syncing  *semaphore.Weighted // Keeps an older listing from replacing a newer one.
-	listed   atomic.Bool         // The stored groups of all tenants have been listed once.
+// Store holds the rule groups of all tenants, from the rules directory and from the bucket. A file or object that
+// cannot be loaded keeps its last good version. It is safe for concurrent use.
+type Store struct {
+	opts    Options
+	syncing *semaphore.Weighted // Keeps an older listing from replacing a newer one.
+	listed  atomic.Bool
+	// uploads limits the groups that are parsed at once. It admits one per tenant, so that concurrent uploads cannot
+	// together exceed the tenant's limits.
+	uploads *fair.Gate
 
 	mu             sync.Mutex
 	files, objects map[string]*entry // By "<tenant>/<name>".
 	version        int               // Counts the changes.
 }
+
+// Options configures a Store. One that only loads the rules directory needs nothing but Defaults.
+type Options struct {
+	Defaults rules.Defaults
+	Bucket   objstore.Bucket
+	Limits   tenant.LimitsFunc
+	// MaxBytes limits the memory of the stored groups of all tenants. Zero means no limit.
+	MaxBytes int64
+}
+
+// NewStore returns an empty Store.
+func NewStore(opts Options) *Store {
+	return &Store{
+		opts: opts, syncing: semaphore.NewWeighted(1), uploads: fair.NewGate(2, host.OnePerTenant),
+		objects: map[string]*entry{},
+	}
+}
+
+// Listed reports whether the stored groups of all tenants have been listed once.
+func (s *Store) Listed() bool { return s.listed.Load() }
 
 // entry is a rule file, or an object that holds one group. It is immutable.
 type entry struct {
@@ -47,7 +72,7 @@ type entry struct {
 	exporter []byte // The content of a file that describes an exporter instead.
 	err      error
 
-	key string // In source.files or source.objects.
+	key string // In Store.files or Store.objects.
 	// stored is the object as it was last read, even if its rules are invalid.
 	stored storedGroup
 	// parseErr describes stored. readErr is set if the object may have changed since. err is the first of them.
@@ -73,11 +98,10 @@ const (
 	maxGroupBytes  = 4 << 20
 	maxObjectBytes = 2 * maxGroupBytes
 	confirmAfter   = 2 * time.Second
-	bucketTimeout  = 10 * time.Second
 )
 
-// groupID identifies a group across the cluster. It is safe to use as an object name, whatever the names contain.
-func groupID(tenant, file, name string) string {
+// ID identifies a group across the cluster. It is safe to use as an object name, whatever the names contain.
+func ID(tenant, file, name string) string {
 	return fmt.Sprintf("%s/%.16x.json", tenant, sha256.Sum256(fmt.Appendf(nil, "%q%q", file, name)))
 }
 
@@ -87,15 +111,17 @@ func CheckDir(dir string, defaults rules.Defaults) (groups []*rules.Group, _ err
 	if err != nil {
 		return nil, err
 	}
-	s := &source{defaults: defaults}
-	err = s.loadDir(content)
+	s := NewStore(Options{Defaults: defaults})
+	err = s.LoadDir(content)
 	for _, key := range slices.Sorted(maps.Keys(s.files)) {
 		groups = append(groups, s.files[key].groups...)
 	}
 	return groups, err
 }
 
-func (s *source) loadDir(content []byte) (errs error) {
+// LoadDir replaces the groups of the rules directory with those in content, a result of ReadDir. A file that has errors
+// keeps its previous groups. The other files take effect.
+func (s *Store) LoadDir(content []byte) (errs error) {
 	var files map[string][]byte
 	if err := json.Unmarshal(content, &files); err != nil {
 		return err
@@ -124,7 +150,7 @@ func (s *source) loadDir(content []byte) (errs error) {
 	return errs
 }
 
-func (s *source) parseFile(tenantID, file string, content []byte) *entry {
+func (s *Store) parseFile(tenantID, file string, content []byte) *entry {
 	// The directory of a key is its tenant, even for a file that is reported for being in a subdirectory.
 	e := &entry{key: tenantID + "/" + strings.ReplaceAll(file, "/", `\`)}
 	if e.err = cmp.Or(tenant.Validate(tenantID), checkRuleFileName(file)); e.err != nil {
@@ -135,27 +161,27 @@ func (s *source) parseFile(tenantID, file string, content []byte) *entry {
 		e.err = fmt.Errorf("%s: %w", file, err)
 		return e
 	}
-	e.groups, e.err = gpu.Parse(file, content, s.defaults)
+	e.groups, e.err = gpu.Parse(file, content, s.opts.Defaults)
 	if e.err == nil && gpu.IsSource(content) {
 		e.exporter = content
 	}
 	return e
 }
 
-// allTenants takes the place of a tenant's name in source.sync and late.List.
+// allTenants takes the place of a tenant's name in Store.Sync.
 const allTenants = ""
 
-// sync reloads the stored groups of a tenant, or of allTenants. A failed listing removes nothing.
-func (s *source) sync(ctx context.Context, tenant string) error {
+// Sync reloads the stored groups of a tenant, or of allTenants. A failed listing removes nothing.
+func (s *Store) Sync(ctx context.Context, tenant string) error {
 	if err := s.syncing.Acquire(ctx, 1); err != nil {
 		return err
 	}
 	defer s.syncing.Release(1)
-	listCtx, cancel := withBucketTimeout(ctx)
+	listCtx, cancel := host.WithBucketTimeout(ctx)
 	defer cancel()
 	prefix := strings.TrimPrefix(tenant+"/", "/") // Empty for all tenants.
 	listed := map[string]time.Time{}              // Modification times, by key.
-	err := s.bucket.IterWithAttributes(listCtx, groupsPrefix+prefix, func(o objstore.IterObjectAttributes) error {
+	err := s.opts.Bucket.IterWithAttributes(listCtx, groupsPrefix+prefix, func(o objstore.IterObjectAttributes) error {
 		if bucket.IsJSON(o.Name) {
 			listed[strings.TrimPrefix(o.Name, groupsPrefix)], _ = o.LastModified()
 		}
@@ -175,7 +201,7 @@ func (s *source) sync(ctx context.Context, tenant string) error {
 		return !exists && strings.HasPrefix(key, prefix)
 	})
 	changed := len(next) != n
-	memory := newGroupMemory(s.maxBytes, next)
+	memory := newGroupMemory(s.opts.MaxBytes, next)
 	for key := range memory.inTurns(outdated(listed, next)) {
 		old := cmp.Or(next[key], &entry{})
 		room := memory.roomToLoad(path.Dir(key), old)
@@ -194,7 +220,7 @@ func (s *source) sync(ctx context.Context, tenant string) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.objects = next
-	// The first listing is a change even without groups, because Ruler.defineModel waits for it. One that an upload's
+	// The first listing is a change even without groups, because the GPU models wait for it. One that an upload's
 	// client has canceled may have skipped groups.
 	firstListing := tenant == allTenants && ctx.Err() == nil && !s.listed.Swap(true)
 	if firstListing || changed {
@@ -217,15 +243,15 @@ func outdated(listed map[string]time.Time, objects map[string]*entry) (keys []st
 func (e *entry) isCurrent(modified time.Time) bool { return e.confirmed && e.modified.Equal(modified) }
 
 // memory returns the memory of the stored groups that have been loaded.
-func (s *source) memory() *groupMemory {
+func (s *Store) memory() *groupMemory {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return newGroupMemory(s.maxBytes, s.objects)
+	return newGroupMemory(s.opts.MaxBytes, s.objects)
 }
 
-// syncAll reloads the stored groups of all tenants. Unlike sync, it also fails if one of them cannot be loaded.
-func (s *source) syncAll(ctx context.Context) error {
-	if err := s.sync(ctx, allTenants); err != nil {
+// SyncAll reloads the stored groups of all tenants. Unlike Sync, it also fails if one of them cannot be loaded.
+func (s *Store) SyncAll(ctx context.Context) error {
+	if err := s.Sync(ctx, allTenants); err != nil {
 		return err
 	}
 	s.mu.Lock()
@@ -240,13 +266,13 @@ func (s *source) syncAll(ctx context.Context) error {
 
 // load reads an object again. The result keeps the groups of old unless the object holds valid new ones that take at
 // most room bytes, so that a bucket error or a bad edit does not resolve alerts.
-func (s *source) load(ctx context.Context, key string, old *entry, modified time.Time, room int64) *entry {
+func (s *Store) load(ctx context.Context, key string, old *entry, modified time.Time, room int64) *entry {
 	e := &entry{
 		key: key, groups: old.groups, stored: old.stored, parseErr: old.parseErr, needs: old.needs,
 		modified: modified, loadedAt: time.Now(),
 	}
 	// loadedAt is the first read with this modification time. A read confirmAfter later has seen any second write with
-	// the same time, so sync can skip the object from then on.
+	// the same time, so Sync can skip the object from then on.
 	if old.modified.Equal(modified) && !old.loadedAt.IsZero() {
 		e.loadedAt = old.loadedAt
 		e.confirmed = time.Since(old.loadedAt) > confirmAfter
@@ -254,13 +280,13 @@ func (s *source) load(ctx context.Context, key string, old *entry, modified time
 	stored, err := s.readGroup(ctx, key)
 	e.confirmed = e.confirmed && err == nil
 	switch {
-	case bucket.IsDeletedSinceListing(ctx, s.bucket, groupsPrefix+key, err):
+	case bucket.IsDeletedSinceListing(ctx, s.opts.Bucket, groupsPrefix+key, err):
 	case err != nil:
 		e.readErr = fmt.Errorf("read stored rule group %s: %w", groupsPrefix+key, err)
 	case stored != old.stored:
 		e.stored = stored
 		e.parseErr, e.needs = nil, 0
-		if groups, err := gpu.Parse(stored.Namespace, []byte(stored.File), s.defaults); err == nil {
+		if groups, err := gpu.Parse(stored.Namespace, []byte(stored.File), s.opts.Defaults); err == nil {
 			e.groups = groups
 		} else {
 			e.parseErr = fmt.Errorf("load stored rule group %s: %w", groupsPrefix+key, err)
@@ -273,33 +299,22 @@ func (s *source) load(ctx context.Context, key string, old *entry, modified time
 	return e
 }
 
-func (s *source) readGroup(ctx context.Context, key string) (stored storedGroup, err error) {
-	data, err := readObject(ctx, s.bucket, groupsPrefix+key, maxObjectBytes)
+func (s *Store) readGroup(ctx context.Context, key string) (stored storedGroup, err error) {
+	data, err := host.ReadObject(ctx, s.opts.Bucket, groupsPrefix+key, maxObjectBytes)
 	if err != nil {
 		return stored, err
 	}
 	if err := format.Unmarshal(data, &stored); err != nil {
 		return stored, err
 	}
-	if key != groupID(path.Dir(key), stored.Namespace, stored.Name) {
+	if key != ID(path.Dir(key), stored.Namespace, stored.Name) {
 		return stored, errors.New("object name does not match its group")
 	}
 	return stored, nil
 }
 
-// withBucketTimeout returns the context for a call to the bucket that evaluations or requests wait for.
-func withBucketTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
-	return context.WithTimeout(bucket.LimitWait(ctx), bucketTimeout)
-}
-
-func readObject(ctx context.Context, bkt objstore.BucketReader, name string, limit int64) ([]byte, error) {
-	ctx, cancel := withBucketTimeout(ctx)
-	defer cancel()
-	return bucket.ReadObject(ctx, bkt, name, limit)
-}
-
-// tenants returns the tenants that have groups, and a number that changes whenever any group does.
-func (s *source) tenants() (names []string, version int) {
+// Tenants returns the tenants that have groups, and a number that changes whenever any group does.
+func (s *Store) Tenants() (names []string, version int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for key := range s.files {
@@ -312,7 +327,7 @@ func (s *source) tenants() (names []string, version int) {
 }
 
 // entries returns a tenant's files and its stored groups, each in a stable order.
-func (s *source) entries(tenant string) (files, objects []*entry) {
+func (s *Store) entries(tenant string) (files, objects []*entry) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	of := func(entries map[string]*entry) (found []*entry) {
@@ -327,8 +342,8 @@ func (s *source) entries(tenant string) (files, objects []*entry) {
 	return of(s.files), of(s.objects)
 }
 
-// groups returns a tenant's groups, and the errors of loading them. A file hides a stored group of the same name.
-func (s *source) groups(tenant string) (groups []*rules.Group, errs []error) {
+// Groups returns a tenant's groups, and the errors of loading them. A file hides a stored group of the same name.
+func (s *Store) Groups(tenant string) (groups []*rules.Group, errs []error) {
 	type groupKey struct{ file, name string }
 	seen := map[groupKey]bool{}
 	files, objects := s.entries(tenant)
@@ -349,8 +364,8 @@ func (s *source) groups(tenant string) (groups []*rules.Group, errs []error) {
 	return groups, errs
 }
 
-// exporters returns a tenant's files that describe exporters.
-func (s *source) exporters(tenant string) (contents [][]byte) {
+// Exporters returns a tenant's files that describe exporters.
+func (s *Store) Exporters(tenant string) (contents [][]byte) {
 	files, _ := s.entries(tenant)
 	for _, e := range files {
 		if e.exporter != nil {

@@ -1,4 +1,4 @@
-package ruler
+package live
 
 import (
 	"context"
@@ -10,14 +10,15 @@ import (
 	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/blocks/late"
-	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/format"
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/ruler/alertmanager"
+	"github.com/varvedb/varve/ruler/host"
 )
 
-// checkpoint is what the next owner of a group needs in order to continue. It is written whenever an alert changes its
+// Checkpoint is what the next owner of a group needs in order to continue. It is written whenever an alert changes its
 // state, so unlike the series ALERTS_FOR_STATE, it is complete at once and covers keep_firing_for.
-type checkpoint struct {
+type Checkpoint struct {
 	// Evaluated is the last complete step, in Unix milliseconds.
 	Evaluated int64 `json:"evaluated"`
 	// Recorded holds the last step that each rule has recorded while the group has had the fingerprint Version. The GPU
@@ -33,74 +34,73 @@ const (
 	checkpointPrefix   = "__varve__/ruler/"
 	maxCheckpointBytes = 1 << 30
 	// A group with alerts is saved regularly, so that the next owner can tell whether they have expired.
-	alertCheckpointInterval = resendInterval * 3 / 4
+	alertCheckpointInterval = alertmanager.ResendInterval * 3 / 4
 	// A ruler whose evaluations fail saves less often. If another ruler evaluates the same group successfully, the
 	// failing one could otherwise overwrite each of the other's checkpoints before reading it.
-	failingCheckpointInterval = resendInterval * 5 / 2
+	failingCheckpointInterval = alertmanager.ResendInterval * 5 / 2
 )
 
-// progress tracks a group's evaluations and its checkpoint.
-type progress struct {
-	evaluated int64      // The last complete step, or 0.
-	takenOver bool       // That step was evaluated by another runner.
-	failing   bool       // The last step was not complete.
-	gaps      []late.Gap // Gaps that are not in the tenant's queue in the bucket yet; see package late.
+// Progress tracks a group's evaluations and its checkpoint.
+type Progress struct {
+	Evaluated int64 // The last complete step, or 0.
+	TakenOver bool  // That step was evaluated by another runner.
+	Failing   bool  // The last step was not complete.
+	Advanced  bool  // A step has been recorded since the last checkpoint, which makes the next one due.
 
-	version  string  // See checkpoint.
-	recorded []int64 // See checkpoint.
+	version  string  // See Checkpoint.
+	recorded []int64 // See Checkpoint.
 	first    int64   // The first step of that version on this runner.
-	advanced bool    // A step has been recorded since the last checkpoint.
 
 	restored bool   // The checkpoint has been read, so it may be overwritten.
-	saved    uint64 // The checkpoint.hash of what was last read or written.
+	saved    uint64 // The Checkpoint.hash of what was last read or written.
 	savedAt  time.Time
 }
 
 // restore reads the group's checkpoint and merges it into the state. After that has succeeded once, it does so only if
 // another ruler has got further, as when this one was frozen or cut off from the cluster. While the bucket is
 // unavailable, the group is evaluated without its checkpoint, because a late alert is better than none.
-func (r *runner) restore(ctx context.Context) {
-	data, err := readObject(ctx, r.ruler.opts.Bucket, checkpointPrefix+r.id, maxCheckpointBytes)
-	missing := err != nil && r.ruler.opts.Bucket.IsObjNotFoundErr(err)
+func (r *Runner) restore(ctx context.Context) {
+	data, err := host.ReadObject(ctx, r.host.Bucket, checkpointPrefix+r.id, maxCheckpointBytes)
+	missing := err != nil && r.host.Bucket.IsObjNotFoundErr(err)
 	if err != nil && !missing {
-		r.ruler.fail(ctx, "checkpoint", "failed to read rule group checkpoint", err, "group", r.id)
+		r.host.Fail(ctx, "checkpoint", "failed to read rule group checkpoint", err, "group", r.id)
 		return
 	}
 	p := &r.progress
 	if err := format.Check(data); err != nil {
 		p.restored = false // Do not overwrite a format that this binary cannot read.
-		r.ruler.fail(ctx, "checkpoint", "failed to read rule group checkpoint", err, "group", r.id)
+		r.host.Fail(ctx, "checkpoint", "failed to read rule group checkpoint", err, "group", r.id)
 		return
 	}
-	now := r.ruler.opts.Now()
+	now := r.host.Now()
 	first := !p.restored
 	p.restored = true
 	if missing {
 		return
 	}
-	var c checkpoint
+	var c Checkpoint
 	if err := json.Unmarshal(data, &c); err != nil {
-		r.ruler.fail(ctx, "checkpoint", "ignoring corrupt rule group checkpoint", err, "group", r.id)
+		r.host.Fail(ctx, "checkpoint", "ignoring corrupt rule group checkpoint", err, "group", r.id)
 		return
 	}
 	c.capTimes(now.UnixMilli())
 
 	// Even a checkpoint that is behind matters: if this runner had to start without it, the steps in between are a gap.
-	r.driver.resume(c, first)
-	isAhead := c.Evaluated > p.evaluated
+	r.gaps = append(r.gaps, r.driver.Resume(c, first, r.evaluator.Group, p)...)
+	isAhead := c.Evaluated > p.Evaluated
 	if !isAhead && !first {
 		return
 	}
 	if isAhead {
-		p.evaluated = c.Evaluated
-		p.takenOver = true
+		p.Evaluated = c.Evaluated
+		p.TakenOver = true
 	}
 
 	// The time since the checkpoint is an outage only if the alerts have expired in Alertmanager.
 	// They may have been resent after SavedAt, since save runs only after an evaluation; the margin allows for that.
 	// After an outage, Restore makes firing alerts pending again.
 	outage := now.Sub(time.UnixMilli(c.SavedAt))
-	if outage <= alertValidity+max(r.evaluator.Group.Interval, resendInterval) {
+	if outage <= alertmanager.AlertValidity+max(r.evaluator.Group.Interval, alertmanager.ResendInterval) {
 		outage = 0
 	}
 	p.saved = c.hash()
@@ -110,13 +110,11 @@ func (r *runner) restore(ctx context.Context) {
 		// Count the merged alerts as saved, so that the merge alone does not overwrite the other ruler's checkpoint.
 		p.saved = r.currentCheckpoint().hash()
 	}
-	// The restored alerts may have resolved since, so give an evaluation time to run before they are sent again.
-	r.outbox.postponeRenewal(time.Now())
-	r.outbox.replace(r.notifications())
+	r.outbox.Restore(r.evaluator.States)
 }
 
 // capTimes moves the times after now (Unix ms) to it, because the writer's clock may have been wrong.
-func (c *checkpoint) capTimes(now int64) {
+func (c *Checkpoint) capTimes(now int64) {
 	c.Evaluated = min(c.Evaluated, now)
 	for _, alerts := range c.Alerts {
 		for _, a := range alerts {
@@ -130,29 +128,24 @@ func (c *checkpoint) capTimes(now int64) {
 	}
 }
 
-// HandOver makes the next ruler that evaluates a tenant's group continue with the alerts of e.
+// HandOver makes the next ruler that evaluates the group with the given ID continue with the alerts of e.
 // fleetgen calls it after computing history. The checkpoint names no evaluated step, so it passes on only alerts.
-func HandOver(ctx context.Context, bkt objstore.Bucket, tenant string, e *rules.Evaluator, now time.Time) error {
-	data, err := format.Marshal(newCheckpoint(e, 0, now))
-	if err != nil {
+func HandOver(ctx context.Context, bkt objstore.Bucket, id string, e *rules.Evaluator, now time.Time) error {
+	if err := format.CheckObjects(ctx, bkt, checkpointPrefix+id); err != nil {
 		return err
 	}
-	name := checkpointPrefix + groupID(tenant, e.Group.File, e.Group.Name)
-	if err := format.CheckObjects(ctx, bkt, name); err != nil {
-		return err
-	}
-	return bucket.WriteObject(ctx, bkt, name, data)
+	return host.WriteObject(ctx, bkt, checkpointPrefix+id, newCheckpoint(e, 0, now))
 }
 
-func (r *runner) currentCheckpoint() checkpoint {
-	c := newCheckpoint(r.evaluator, r.progress.evaluated, r.ruler.opts.Now())
+func (r *Runner) currentCheckpoint() Checkpoint {
+	c := newCheckpoint(r.evaluator, r.progress.Evaluated, r.host.Now())
 	c.Version = r.progress.version
 	c.Recorded = r.progress.recorded
 	return c
 }
 
-func newCheckpoint(e *rules.Evaluator, evaluated int64, now time.Time) checkpoint {
-	c := checkpoint{Evaluated: evaluated, SavedAt: now.UnixMilli(), Alerts: map[string][]*rules.Alert{}}
+func newCheckpoint(e *rules.Evaluator, evaluated int64, now time.Time) Checkpoint {
+	c := Checkpoint{Evaluated: evaluated, SavedAt: now.UnixMilli(), Alerts: map[string][]*rules.Alert{}}
 	for _, s := range e.States {
 		for _, a := range s.Alerts {
 			c.Alerts[s.Key] = append(c.Alerts[s.Key], a)
@@ -162,7 +155,7 @@ func newCheckpoint(e *rules.Evaluator, evaluated int64, now time.Time) checkpoin
 }
 
 // hash covers the states of the alerts, in any order. It is 0 if there are none.
-func (c checkpoint) hash() (sum uint64) {
+func (c Checkpoint) hash() (sum uint64) {
 	for key, alerts := range c.Alerts {
 		for _, a := range alerts {
 			if a != nil {
@@ -176,23 +169,23 @@ func (c checkpoint) hash() (sum uint64) {
 // save queues the gaps, and then writes the checkpoint if its alerts have changed or a step has been recorded. The
 // next owner thus knows which steps were missed. Unchanged alerts are saved less often, unless forced.
 // In the other order, a crash would leave a checkpoint beyond steps that no gap covers, and nobody would compute them.
-func (r *runner) save(ctx context.Context, force bool) {
-	writeCtx, cancel := withBucketTimeout(ctx)
+func (r *Runner) save(ctx context.Context, force bool) {
+	writeCtx, cancel := host.WithBucketTimeout(ctx)
 	defer cancel()
 	p := &r.progress
-	if _, err := late.Add(writeCtx, r.ruler.opts.Bucket, r.tenant, late.Entries{Gaps: p.gaps}); err != nil {
-		r.ruler.fail(ctx, "checkpoint", "failed to queue missed steps", err, "group", r.id)
+	if _, err := late.Add(writeCtx, r.host.Bucket, r.tenant, late.Entries{Gaps: r.gaps}); err != nil {
+		r.host.Fail(ctx, "checkpoint", "failed to queue missed steps", err, "group", r.id)
 		return
 	}
-	p.gaps = nil
+	r.gaps = nil
 
 	c := r.currentCheckpoint()
 	var due bool
 	age := time.Since(p.savedAt)
 	switch {
-	case p.advanced:
+	case p.Advanced:
 		due = true
-	case len(c.Alerts) > 0 && p.failing:
+	case len(c.Alerts) > 0 && p.Failing:
 		due = age >= failingCheckpointInterval
 	case len(c.Alerts) > 0:
 		due = force || age >= alertCheckpointInterval
@@ -203,19 +196,11 @@ func (r *runner) save(ctx context.Context, force bool) {
 		return
 	}
 
-	if err := r.writeCheckpoint(writeCtx, c); err != nil {
-		r.ruler.fail(ctx, "checkpoint", "failed to write rule group checkpoint", err, "group", r.id)
+	if err := host.WriteObject(writeCtx, r.host.Bucket, checkpointPrefix+r.id, c); err != nil {
+		r.host.Fail(ctx, "checkpoint", "failed to write rule group checkpoint", err, "group", r.id)
 		return
 	}
 	p.saved = hash
 	p.savedAt = time.Now()
-	p.advanced = false
-}
-
-func (r *runner) writeCheckpoint(ctx context.Context, c checkpoint) error {
-	data, err := format.Marshal(c)
-	if err != nil {
-		return err
-	}
-	return bucket.WriteObject(ctx, r.ruler.opts.Bucket, checkpointPrefix+r.id, data)
+	p.Advanced = false
 }

@@ -1,72 +1,109 @@
-package ruler
+package live
 
 import (
 	"context"
+	"log/slog"
 	"net/url"
 	"slices"
+	"time"
 
 	"github.com/varvedb/varve/blocks/late"
+	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/rules"
 )
 
-// kind holds what differs between a tenant's own groups and the built-in one. The runner has what they share: the
+// Definition is a group that some ruler should evaluate.
+type Definition struct {
+	ID, Tenant string
+	Group      *rules.Group
+	// Fingerprint changes with anything that the runner must adopt.
+	Fingerprint string
+	// Version identifies the rules that a crash would quarantine. It is quarantine.NoVersion if there are none.
+	Version string
+	// ExemptRules, if set, run while the group is quarantined.
+	ExemptRules *rules.Group
+	// IsModel is set for the built-in group, whose alerts wait neither for suspects nor for work on the past.
+	IsModel bool
+	Kind    Kind
+
+	// The runner sets these. ctx covers the work on this definition, and ends when it is replaced or deleted.
+	ctx    context.Context
+	cancel context.CancelFunc
+}
+
+// Kind holds what differs between a tenant's own groups and the built-in one. The runner has what they share: the
 // schedule, the alerts, the quarantine and the takeover.
-type kind interface {
-	// start returns the context and the driver of a new runner. It may change the environment of its rules.
-	start(context.Context, *runner, *rules.Env) (context.Context, driver)
-	// describe completes the status of the group, whether or not this ruler evaluates it.
-	describe(*groupStatus)
-	// page returns where the web UI shows the cause of an alert, if that is not the result of its rule.
-	page(*rules.Alert) (path string, params url.Values, ok bool)
+type Kind interface {
+	// Start returns the context and the driver of a new runner. It may change the environment of its rules.
+	Start(context.Context, *rules.Env, *slog.Logger) (context.Context, Driver)
+	// Describe completes the status of the group, whether or not this ruler evaluates it.
+	Describe(*Status)
+	// Page is an alertmanager.PageFunc.
+	Page(*rules.Alert) (path string, params url.Values, ok bool)
 }
 
-// driver performs the steps of one runner, and knows which of them have to be computed later.
-type driver interface {
-	// eval evaluates a step, and returns its errors.
-	eval(context.Context, *definition, rules.Steps) []error
-	// afterStep does what the alerts of a step must not wait for. They have been handed to the notifier by then.
-	afterStep(context.Context, *definition, rules.Steps)
-	// advance adds gaps to the runner's progress after a new step.
-	advance(*definition, rules.Steps)
-	// resume merges the checkpoint of another runner into the progress. first is set on this runner's first read.
-	resume(_ checkpoint, first bool)
-	// describe adds the outcome of the last step to the status.
-	describe(*groupStatus)
+// Driver performs the steps of one runner, and knows which of them have to be computed later.
+type Driver interface {
+	// Eval evaluates a step, and returns its errors.
+	Eval(context.Context, Step) []error
+	// AfterStep does what the alerts of a step must not wait for. They have been handed to the notifier by then.
+	AfterStep(context.Context, Step)
+	// Advance returns the gaps that a new step leaves behind, and notes in the progress what the step has recorded.
+	Advance(Step, *Progress) []late.Gap
+	// Resume returns the gaps that another runner's checkpoint reveals. first is set on this runner's first read.
+	Resume(_ Checkpoint, first bool, _ *rules.Group, _ *Progress) []late.Gap
+	// Describe adds the outcome of the last step to the status.
+	Describe(*Status)
 }
 
-// ruleKind is the kind of a tenant's own groups. The steps that their rules miss are queued as gaps (see package
-// late), which a worker computes later. That computation is called a fill.
-type ruleKind struct{}
-
-func (ruleKind) describe(*groupStatus) {}
-
-// page implements kind. These alerts link to their rule's expression instead.
-func (ruleKind) page(*rules.Alert) (string, url.Values, bool) { return "", nil, false }
-
-func (ruleKind) start(ctx context.Context, r *runner, env *rules.Env) (context.Context, driver) {
-	env.Throttle = r.ruler.throttleTemplates
-	return ctx, ruleDriver{r}
+// Step is one evaluation of a group. Its Steps hold a single time.
+type Step struct {
+	rules.Steps
+	Definition *Definition
+	Evaluator  *rules.Evaluator
 }
 
-// ruleDriver is the driver of ruleKind.
-type ruleDriver struct{ *runner }
-
-// describe implements driver. The states of the rules already hold the whole outcome.
-func (ruleDriver) describe(*groupStatus) {}
-
-func (ruleDriver) afterStep(context.Context, *definition, rules.Steps) {}
-
-func (r ruleDriver) eval(ctx context.Context, _ *definition, step rules.Steps) []error {
-	return r.evaluator.Eval(ctx, step)
+// ruleDriver is the Kind and the Driver of a tenant's own group. The steps that its rules miss are queued as gaps (see
+// package late), which package recompute fills later.
+type ruleDriver struct {
+	id        string
+	now       func() time.Time
+	templates *fair.Gate // See Launcher.
 }
 
-// advance gives each rule that has recorded the step a gap for the steps since its last one. A new version of the
+func (r ruleDriver) Start(ctx context.Context, env *rules.Env, _ *slog.Logger) (context.Context, Driver) {
+	env.Throttle = r.throttleTemplates
+	return ctx, r
+}
+
+// throttleTemplates is a rules.Env.Throttle.
+func (r ruleDriver) throttleTemplates(ctx context.Context) (release func(), _ error) {
+	slot := r.templates.Request(fair.Reader(ctx))
+	if err := slot.Wait(ctx); err != nil {
+		slot.Release()
+		return nil, err
+	}
+	return slot.Release, nil
+}
+
+// Page implements Kind. These alerts link to their rule's expression instead.
+func (ruleDriver) Page(*rules.Alert) (string, url.Values, bool) { return "", nil, false }
+
+// Describe adds nothing, because the states of the rules already hold the whole outcome.
+func (ruleDriver) Describe(*Status) {}
+
+func (ruleDriver) AfterStep(context.Context, Step) {}
+
+func (ruleDriver) Eval(ctx context.Context, step Step) []error {
+	return step.Evaluator.Eval(ctx, step.Steps)
+}
+
+// Advance gives each rule that has recorded the step a gap for the steps since its last one. A new version of the
 // group fills none.
-func (r ruleDriver) advance(d *definition, step rules.Steps) {
-	p := &r.progress
-	states := r.evaluator.States
-	if p.version != d.fingerprint || len(p.recorded) != len(states) {
-		r.beginVersion(d.fingerprint, step)
+func (r ruleDriver) Advance(step Step, p *Progress) (gaps []late.Gap) {
+	states := step.Evaluator.States
+	if p.version != step.Definition.Fingerprint || len(p.recorded) != len(states) {
+		gaps = r.beginVersion(step, p)
 	}
 	for i, s := range states {
 		if s.Rule.Alerting || s.Err != nil {
@@ -76,69 +113,70 @@ func (r ruleDriver) advance(d *definition, step rules.Steps) {
 		missedSteps := p.recorded[i] < step.Start-step.Interval
 		// A new runner does not know the series of the previous step, so a fill must add stale markers for those
 		// that have ended. The condition holds once, at the first step after a takeover that does not fail,
-		// because runner.advance then clears p.takenOver.
-		lacksMarkers := p.takenOver && !p.failing
+		// because Runner.advance then clears p.TakenOver.
+		lacksMarkers := p.TakenOver && !p.Failing
 		if missedSteps || lacksMarkers {
-			r.addRuleGap(i, p.recorded[i], step.Start)
+			gaps = r.addGap(gaps, p.version, i, rules.Steps{Start: p.recorded[i], End: step.Start, Interval: step.Interval})
 		}
 		p.recorded[i] = max(p.recorded[i], step.Start)
-		p.advanced = true
+		p.Advanced = true
 	}
+	return gaps
 }
 
 // beginVersion resets the progress at the first step of a new version of the group.
-func (r ruleDriver) beginVersion(version string, step rules.Steps) {
-	p := &r.progress
+func (r ruleDriver) beginVersion(step Step, p *Progress) (gaps []late.Gap) {
 	previous := step.Start - step.Interval
 	hadVersion := p.version != ""
-	missedSteps := p.takenOver && p.evaluated < previous
-	if hadVersion && missedSteps && r.records() {
+	missedSteps := p.TakenOver && p.Evaluated < previous
+	if hadVersion && missedSteps && records(step.Evaluator.Group) {
 		// The old rules are gone, so the worker cannot fill this gap. It tells the tenant so, and drops it.
-		p.gaps = append(p.gaps, late.Gap{
-			Group: r.id, MinTime: p.evaluated + 1, MaxTime: previous, Version: p.version, Missed: previous,
+		gaps = append(gaps, late.Gap{
+			Group: r.id, MinTime: p.Evaluated + 1, MaxTime: previous, Version: p.version, Missed: previous,
 		})
 	}
-	// p.advanced makes a checkpoint due. A new group that has only alerts has no progress to save, and none to replace.
-	p.advanced = hadVersion || r.records()
-	p.version = version
+	// A new group that has only alerts has no progress to save, and none to replace.
+	p.Advanced = hadVersion || records(step.Evaluator.Group)
+	p.version = step.Definition.Fingerprint
 	p.first = step.Start
-	p.takenOver = false
-	p.recorded = slices.Repeat([]int64{previous}, len(r.evaluator.States))
+	p.TakenOver = false
+	p.recorded = slices.Repeat([]int64{previous}, len(step.Evaluator.States))
+	return gaps
 }
 
-// addRuleGap notes that rule i has recorded the two steps, but none between them. The gap includes the second one, at
-// which only a fill knows which series have ended. For example, between 10:00 and 10:03, the fill computes all results
-// up to Gap.Missed, which is 10:02, and adds only stale markers at 10:03.
-func (r ruleDriver) addRuleGap(i int, before, after int64) {
-	p := &r.progress
-	for k, g := range p.gaps {
-		if g.MinTime == before+1 && g.MaxTime == after {
-			p.gaps[k].Rules = append(g.Rules, i)
-			return
+// addGap notes that rule i has recorded the first and the last of the steps, but none between them. The gap includes
+// the last one, at which only a fill knows which series have ended. For example, between 10:00 and 10:03, the fill
+// computes all results up to Gap.Missed, which is 10:02, and adds only stale markers at 10:03.
+func (r ruleDriver) addGap(gaps []late.Gap, version string, i int, steps rules.Steps) []late.Gap {
+	for k, g := range gaps {
+		if g.MinTime == steps.Start+1 && g.MaxTime == steps.End {
+			gaps[k].Rules = append(g.Rules, i)
+			return gaps
 		}
 	}
-	missed := after - r.evaluator.Group.Interval.Milliseconds()
-	p.gaps = append(p.gaps,
-		late.Gap{Group: r.id, MinTime: before + 1, MaxTime: after, Version: p.version, Rules: []int{i}, Missed: missed})
+	return append(gaps, late.Gap{
+		Group: r.id, MinTime: steps.Start + 1, MaxTime: steps.End, Version: version, Rules: []int{i},
+		Missed: steps.End - steps.Interval,
+	})
 }
 
-// resume merges in what other runners have recorded with the same version of the group.
-func (r ruleDriver) resume(c checkpoint, first bool) {
-	p := &r.progress
-	list := r.evaluator.Group.Rules
+// Resume merges in what other runners have recorded with the same version of the group.
+func (r ruleDriver) Resume(c Checkpoint, first bool, g *rules.Group, p *Progress) (gaps []late.Gap) {
+	list := g.Rules
 	if p.version == "" {
 		p.version = c.Version
 		p.recorded = c.Recorded
 	}
 	if p.version != c.Version || len(c.Recorded) != len(list) || len(p.recorded) != len(list) {
-		return
+		return nil
 	}
 	for i, step := range c.Recorded {
-		// p.first is 0 until this runner begins a version, so an ordinary takeover adds no gap here. advance adds it.
+		// p.first is 0 until this runner begins a version, so an ordinary takeover adds no gap here. Advance adds it.
 		if first && step < p.first && !list[i].Alerting { // This runner has started without the checkpoint.
-			r.addRuleGap(i, step, p.first)
+			gaps = r.addGap(gaps, p.version, i, rules.Steps{Start: step, End: p.first, Interval: g.Interval.Milliseconds()})
 		}
 		// A time in the future, from a ruler with a wrong clock, would hide the steps that are missed until then.
-		p.recorded[i] = min(max(p.recorded[i], step), r.ruler.opts.Now().UnixMilli())
+		p.recorded[i] = min(max(p.recorded[i], step), r.now().UnixMilli())
 	}
+	return gaps
 }

@@ -1,4 +1,4 @@
-package ruler_test
+package live_test
 
 import (
 	"context"
@@ -10,26 +10,27 @@ import (
 
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/ruler"
+	"github.com/varvedb/varve/ruler/internal/rulertest"
 )
 
 // The evaluation in minute 3 takes three minutes. The next one, in minute 6, takes 50 seconds.
 func TestOverrunIsReported(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
-		w.temp(0, 10)
-		w.setRules(hotRule)
-		w.configure = func(_ *ruler.Config, o *ruler.Options) {
+	rulertest.Simulate(t, func(t *testing.T, w *rulertest.World) {
+		w.Temp(0, 10)
+		w.SetRules(rulertest.HotRule)
+		w.Configure = func(_ *ruler.Config, o *ruler.Options) {
 			o.Query = func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
 				switch q.Steps.Start {
-				case w.minute(2).UnixMilli():
+				case w.Minute(2).UnixMilli():
 					time.Sleep(3 * time.Minute)
-				case w.minute(5).UnixMilli():
+				case w.Minute(5).UnixMilli():
 					time.Sleep(50 * time.Second)
 				}
-				return w.query(ctx, q)
+				return w.Query(ctx, q)
 			}
 		}
-		w.until(1.5)
-		m := w.run("r1")
+		w.Until(1.5)
+		m := w.Run("r1")
 		for _, c := range []struct {
 			minute  float64
 			problem string
@@ -39,8 +40,8 @@ func TestOverrunIsReported(t *testing.T) {
 			{minute: 6.5, problem: "the last evaluation took 3m0s"},
 			{minute: 7.5},
 		} {
-			w.until(c.minute)
-			response := m.get("a", "rules")
+			w.Until(c.minute)
+			response := m.Get("a", "rules")
 			rule := response.Data.Groups[0].Rules[0]
 			if c.problem == "" {
 				require.Equal(t, "ok", rule.Health, c.minute)

@@ -1,4 +1,4 @@
-package ruler
+package live
 
 import (
 	"strings"
@@ -10,32 +10,19 @@ import (
 	"github.com/varvedb/varve/proto/clusterpb"
 )
 
-// Status returns the state of a tenant's groups on this ruler, for Options.Peers.
-func (r *Ruler) Status(tenant string) *clusterpb.RuleStatesResponse {
-	s := r.localStatus(tenant)
-	s.Groups = append(s.Groups, r.unusedModelFiles(tenant)...)
-	return &clusterpb.RuleStatesResponse{
-		Groups:        convertAll(s.Groups, groupToProto),
-		Warnings:      convertAll(s.Warnings, validUTF8),
-		Alertmanagers: convertAll(s.Alertmanagers, validUTF8),
-	}
-}
-
-func statusFromProto(s *clusterpb.RuleStatesResponse) tenantStatus {
-	return tenantStatus{Groups: convertAll(s.Groups, groupFromProto), Warnings: s.Warnings, Alertmanagers: s.Alertmanagers}
-}
-
-func groupToProto(g *groupStatus) *clusterpb.RuleGroup {
+// StatusToProto converts a status for another process.
+func StatusToProto(g *Status) *clusterpb.RuleGroup {
 	return &clusterpb.RuleGroup{
-		Name: validUTF8(g.Name), File: validUTF8(g.File), Rules: convertAll(g.Rules, ruleToProto),
+		Name: ValidUTF8(g.Name), File: ValidUTF8(g.File), Rules: convertAll(g.Rules, ruleToProto),
 		IntervalSeconds: g.Interval, Limit: int64(g.Limit),
 		EvaluationSeconds: g.EvaluationTime, LastEvaluationNanos: timeToProto(g.LastEvaluation),
-		Quarantine: validUTF8(g.Quarantine), Inactive: g.Inactive, Sources: validUTF8(g.Sources),
+		Quarantine: ValidUTF8(g.Quarantine), Inactive: g.Inactive, Sources: ValidUTF8(g.Sources),
 	}
 }
 
-func groupFromProto(g *clusterpb.RuleGroup) *groupStatus {
-	return &groupStatus{
+// StatusFromProto is the inverse of StatusToProto.
+func StatusFromProto(g *clusterpb.RuleGroup) *Status {
+	return &Status{
 		Name: g.Name, File: g.File, Rules: convertAll(g.Rules, ruleFromProto),
 		Interval: g.IntervalSeconds, Limit: int(g.Limit),
 		EvaluationTime: g.EvaluationSeconds, LastEvaluation: timeFromProto(g.LastEvaluationNanos),
@@ -43,13 +30,13 @@ func groupFromProto(g *clusterpb.RuleGroup) *groupStatus {
 	}
 }
 
-func ruleToProto(r *ruleStatus) *clusterpb.Rule {
+func ruleToProto(r *RuleStatus) *clusterpb.Rule {
 	out := &clusterpb.Rule{
-		Name: validUTF8(r.Name), Query: validUTF8(r.Query), Labels: labelsToProto(r.Labels),
-		Health: r.Health, LastError: validUTF8(r.LastError),
+		Name: ValidUTF8(r.Name), Query: ValidUTF8(r.Query), Labels: labelsToProto(r.Labels),
+		Health: r.Health, LastError: ValidUTF8(r.LastError),
 		EvaluationSeconds: r.EvaluationTime, LastEvaluationNanos: timeToProto(r.LastEvaluation),
 	}
-	// ruleStatus.addAlerts sets this type together with the pointers below.
+	// RuleStatus.addAlerts sets this type together with the pointers below.
 	if r.Type == "alerting" {
 		out.Alerting = &clusterpb.Alerting{
 			State: r.State, ForSeconds: *r.Duration, KeepFiringForSeconds: *r.KeepFiringFor,
@@ -59,8 +46,8 @@ func ruleToProto(r *ruleStatus) *clusterpb.Rule {
 	return out
 }
 
-func ruleFromProto(r *clusterpb.Rule) *ruleStatus {
-	out := &ruleStatus{
+func ruleFromProto(r *clusterpb.Rule) *RuleStatus {
+	out := &RuleStatus{
 		Type: "recording", Name: r.Name, Query: r.Query, Labels: rules.LabelsFromMap(r.Labels),
 		Health: r.Health, LastError: r.LastError,
 		EvaluationTime: r.EvaluationSeconds, LastEvaluation: timeFromProto(r.LastEvaluationNanos),
@@ -76,7 +63,7 @@ func ruleFromProto(r *clusterpb.Rule) *ruleStatus {
 	return out
 }
 
-func alertToProto(a *alertStatus) *clusterpb.Alert {
+func alertToProto(a *AlertStatus) *clusterpb.Alert {
 	return &clusterpb.Alert{
 		Labels: labelsToProto(a.Labels), Annotations: labelsToProto(a.Annotations),
 		State: a.State, Value: float64(a.Value),
@@ -84,8 +71,8 @@ func alertToProto(a *alertStatus) *clusterpb.Alert {
 	}
 }
 
-func alertFromProto(a *clusterpb.Alert) *alertStatus {
-	return &alertStatus{
+func alertFromProto(a *clusterpb.Alert) *AlertStatus {
+	return &AlertStatus{
 		Labels: rules.LabelsFromMap(a.Labels), Annotations: rules.LabelsFromMap(a.Annotations),
 		State: a.State, Value: rules.Value(a.Value),
 		ActiveAt: timeFromProto(a.ActiveAtNanos), KeepFiringSince: timeFromProto(a.KeepFiringSinceNanos),
@@ -94,7 +81,7 @@ func alertFromProto(a *clusterpb.Alert) *alertStatus {
 
 func labelsToProto(ls labels.Labels) map[string]string {
 	m := make(map[string]string, ls.Len())
-	ls.Range(func(l labels.Label) { m[validUTF8(l.Name)] = validUTF8(l.Value) })
+	ls.Range(func(l labels.Label) { m[ValidUTF8(l.Name)] = ValidUTF8(l.Value) })
 	return m
 }
 
@@ -112,8 +99,8 @@ func timeFromProto(nanos *int64) time.Time {
 	return time.Unix(0, *nanos).UTC()
 }
 
-// validUTF8 replaces invalid bytes, which a template can produce. Protobuf would reject the whole response.
-func validUTF8(s string) string { return strings.ToValidUTF8(s, "\uFFFD") }
+// ValidUTF8 replaces invalid bytes, which a template can produce. Protobuf would reject the whole response.
+func ValidUTF8(s string) string { return strings.ToValidUTF8(s, "\uFFFD") }
 
 // convertAll never returns nil, which the HTTP API would not show as an empty list.
 func convertAll[From, To any](in []From, convert func(From) To) []To {

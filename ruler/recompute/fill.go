@@ -1,4 +1,4 @@
-package ruler
+package recompute
 
 import (
 	"context"
@@ -18,8 +18,6 @@ const (
 	// The count of failures is capped at maxFailures, so the limit falls from 256 steps to 1, and never to 0.
 	maxFillSteps = 1 << maxFailures
 	fillTimeout  = 5 * time.Minute
-	// fillSuffix gives the fills of a group a crashRecord of their own. Live evaluation would withdraw a shared one.
-	fillSuffix = ".fill"
 )
 
 // fill records steps that a tenant's own rules have missed or failed at. It only adds samples, by the path and within
@@ -27,40 +25,23 @@ const (
 func (w *worker) fill(ctx context.Context, j *job) error {
 	// schedule.take gives a fill exactly one gap, and the job covers its steps in [j.From, j.To).
 	g := j.gaps[0]
-	if oldest := w.ruler.opts.Now().Add(-maxFillAge); j.From < oldest.UnixMilli() {
+	if oldest := w.host.Now().Add(-maxFillAge); j.From < oldest.UnixMilli() {
 		// Skip an hour more, or the rest of the gap would be too old again by the time of the next job.
-		j.skip(min(j.To, oldest.Add(time.Hour).UnixMilli()), "the steps are more than a week old")
+		j.skip(min(j.To, oldest.Add(time.Hour).UnixMilli()), Reason{Detail: "the steps are more than a week old"})
 		return nil
 	}
-	slot := w.ruler.fills.Request(fair.Reader(ctx))
+	slot := w.fills.Request(fair.Reader(ctx))
 	defer slot.Release()
 	if err := slot.Wait(ctx); err != nil {
 		return err
 	}
 
-	// Like live evaluation, a fill can crash the process; see quarantine.go.
-	id := g.Group + fillSuffix
-	record, err := w.ruler.readRecord(ctx, id)
-	if err != nil {
-		return err
-	}
-	// A record for this version of the group makes it a suspect. With a Reason, its fills are quarantined.
-	suspect := record.Version == g.Version
-	if suspect && record.Reason != "" {
-		j.skip(j.To, "the group's gaps are not filled until it changes, because "+record.Reason)
-		return nil
-	}
-	stopWatching := w.ruler.watchMemory(ctx, id, g.Version, suspect)
-	panicked := w.ruler.guard(ctx, id, g.Version, func(ctx context.Context) { err = w.replayGap(ctx, j) })
-	if hasRecord := stopWatching(); hasRecord {
-		// The process has survived, so the record is withdrawn even if the fill has failed.
-		withdrawErr := w.ruler.writeRecord(context.WithoutCancel(ctx), id, crashRecord{})
-		if err == nil {
-			err = withdrawErr
-		}
-	}
-	if panicked != nil {
-		return panicked
+	// Like live evaluation, a fill can crash the process.
+	quarantined, err := w.guard.RunFill(ctx, g.Group, g.Version, func(ctx context.Context) error {
+		return w.replayGap(ctx, j)
+	})
+	if quarantined != "" {
+		j.skip(j.To, Reason{Detail: "the group's gaps are not filled until it changes, because " + quarantined})
 	}
 	return err
 }
@@ -77,15 +58,15 @@ func (w *worker) replayGap(ctx context.Context, j *job) error {
 	// have recorded nothing, so stored series that merely share a rule's name do not count as results.
 	replay := rules.Replay{
 		Groups:        []*rules.Group{&j.group},
-		Query:         w.ruler.queryBehindModel,
-		MaxBytes:      w.ruler.maxResultBytes(),
+		Query:         w.host.QueryBehindModel,
+		MaxBytes:      w.host.MaxResultBytes(),
 		MinTime:       tr.From,
 		MaxTime:       tr.MaxTime(),
 		Preserve:      true,
 		Missed:        g.Missed,
-		ReplicaLabels: w.ruler.opts.ReplicaLabels(w.tenant),
+		ReplicaLabels: w.host.ReplicaLabels(w.tenant),
 		OnError:       failed.add,
-		Write:         func(ctx context.Context, _ *rules.Rule, m promql.Matrix) error { return w.ruler.write(ctx, m) },
+		Write:         func(ctx context.Context, _ *rules.Rule, m promql.Matrix) error { return w.host.WriteResults(ctx, m) },
 		Progress:      func(t int64) { j.next = t + 1 },
 	}
 	_, err := replay.Run(ctx)
@@ -94,16 +75,16 @@ func (w *worker) replayGap(ctx context.Context, j *job) error {
 }
 
 // skip leaves the steps before next as they are, and tells the tenant why.
-func (j *job) skip(next int64, reason string) {
+func (j *job) skip(next int64, reason Reason) {
 	j.next = next
 	tr := block.TimeRange{From: j.From, To: next}
-	j.notes = append(j.notes, note{Group: j.gaps[0].Group, MinTime: tr.From, MaxTime: tr.MaxTime(), Reason: reason})
+	j.notes = append(j.notes, Note{Group: j.gaps[0].Group, MinTime: tr.From, MaxTime: tr.MaxTime(), Reason: reason})
 }
 
 func (w *worker) reportFailures(j *job, f failures) {
 	if f.count > 0 {
-		w.ruler.metrics.failures.WithLabelValues(w.tenant).Add(float64(f.count))
-		n := note{Group: j.gaps[0].Group, MinTime: f.mint, MaxTime: f.maxt, Reason: f.first}
+		w.host.CountFailedRules(w.tenant, f.count)
+		n := Note{Group: j.gaps[0].Group, MinTime: f.mint, MaxTime: f.maxt, Reason: Reason{Detail: f.first}}
 		n.OfExtension = j.gaps[0].kind() != ruleGap
 		j.notes = append(j.notes, n)
 	}

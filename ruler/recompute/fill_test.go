@@ -1,4 +1,4 @@
-package ruler_test
+package recompute_test
 
 import (
 	"context"
@@ -14,25 +14,17 @@ import (
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/ruler"
+	"github.com/varvedb/varve/ruler/internal/rulertest"
 )
 
 // A fill records the steps that a group has missed. Times are minutes. Groups have an interval and a query offset of
-// one minute, so the last step that is recorded by minute 50.5 is 49. In the result of world.points, "0-9:1" is the
+// one minute, so the last step that is recorded by minute 50.5 is 49. In the result of World.Points, "0-9:1" is the
 // value 1 at steps 0 to 9, and "|" separates series.
 
 // freshRule has a result only at the steps whose own samples have arrived, because it does not use the lookback.
 const freshRule = `{record: gpus, expr: "count(last_over_time(temp[1m]))"}`
 
-// outage records the steps 0 to 9, and then has no ruler until the given minute.
-func (w *world) outage(until float64) {
-	w.until(1.5)
-	m := w.run("r1")
-	w.until(10.5)
-	m.kill()
-	w.until(until)
-}
-
-func (m *member) warnings() string { return strings.Join(m.get("a", "rules").Warnings, "\n") }
+func warnings(m *rulertest.Member) string { return strings.Join(m.Get("a", "rules").Warnings, "\n") }
 
 func TestOutageIsFilledWithinTenMinutes(t *testing.T) {
 	// The ruler is back at minute 40.5, and fills its gaps five minutes later at the earliest.
@@ -43,36 +35,36 @@ func TestOutageIsFilledWithinTenMinutes(t *testing.T) {
 		{name: "backlog arrives right after the restart", backlogAt: 40.8},
 		{name: "backlog arrives shortly before the fill", backlogAt: 44.5},
 	} {
-		simulateCase(t, c.name, func(t *testing.T, w *world) {
-			require.NoError(t, w.setFile("a/f.yml", `groups:
+		rulertest.SimulateCase(t, c.name, func(t *testing.T, w *rulertest.World) {
+			require.NoError(t, w.SetFile("a/f.yml", `groups:
 - {name: a, rules: [{record: twice, expr: "2 * last_over_time(own[2m] offset 1m)"}]}
-- {name: g, rules: [`+freshRule+`, {record: own, expr: "last_over_time(gpus[1m])"}, `+hotRule+`]}`))
-			w.send(`temp{gpu="0"}`, 0, 9, constant(60))
-			w.outage(40.5)
-			w.run("r1")
-			w.until(c.backlogAt)
-			w.send(`temp{gpu="0"}`, 10, 80, changeAt(30, 95, 0)) // Hot only during the outage, which must not page.
-			w.until(50.5)
-			w.requireEmptyQueue()
+- {name: g, rules: [`+freshRule+`, {record: own, expr: "last_over_time(gpus[1m])"}, `+rulertest.HotRule+`]}`))
+			w.Send(`temp{gpu="0"}`, 0, 9, rulertest.Constant(60))
+			w.Outage(40.5)
+			w.Run("r1")
+			w.Until(c.backlogAt)
+			w.Send(`temp{gpu="0"}`, 10, 80, rulertest.ChangeAt(30, 95, 0)) // Hot only during the outage, which must not page.
+			w.Until(50.5)
+			w.RequireEmptyQueue()
 			// twice reads the previous step of own, so it starts at 1. schedule.firstInput has g filled before a.
 			require.Equal(t, []string{"0-49:1", "0-49:1", "1-49:2"},
-				[]string{w.points("gpus"), w.points("own"), w.points("twice")})
-			require.Empty(t, w.loaded) // A fill writes samples, not blocks.
-			w.requirePages()
+				[]string{w.Points("gpus"), w.Points("own"), w.Points("twice")})
+			require.Empty(t, w.Loaded) // A fill writes samples, not blocks.
+			w.RequirePages()
 		})
 	}
 }
 
 func TestStepWithinTheOutageWaitsForTheBacklog(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
-		w.setRules(`{record: gpus, expr: "count(temp) or vector(0)"}`)
-		w.send(`temp{gpu="0"}`, 0, 9, constant(60))
-		w.outage(40.5)
-		w.run("r1")
-		w.until(41.3) // Within the query offset after the restart.
-		w.send(`temp{gpu="0"}`, 10, 60, constant(60))
-		w.until(50.5)
-		require.Equal(t, "0-49:1", w.points("gpus"))
+	rulertest.Simulate(t, func(t *testing.T, w *rulertest.World) {
+		w.SetRules(`{record: gpus, expr: "count(temp) or vector(0)"}`)
+		w.Send(`temp{gpu="0"}`, 0, 9, rulertest.Constant(60))
+		w.Outage(40.5)
+		w.Run("r1")
+		w.Until(41.3) // Within the query offset after the restart.
+		w.Send(`temp{gpu="0"}`, 10, 60, rulertest.Constant(60))
+		w.Until(50.5)
+		require.Equal(t, "0-49:1", w.Points("gpus"))
 	})
 }
 
@@ -88,16 +80,16 @@ func TestFillWaitsForABacklogUpToALimit(t *testing.T) {
 		{name: "backlog ends in time", sentGPUs: 15, wantGPUs: 15},
 		{name: "backlog outlasts the wait", sentGPUs: 60, wantGPUs: 31},
 	} {
-		simulateCase(t, c.name, func(t *testing.T, w *world) {
-			w.setRules(freshRule)
-			w.outage(40.5)
-			w.run("r1")
+		rulertest.SimulateCase(t, c.name, func(t *testing.T, w *rulertest.World) {
+			w.SetRules(freshRule)
+			w.Outage(40.5)
+			w.Run("r1")
 			for gpu := range c.sentGPUs {
-				w.until(41 + float64(gpu))
-				w.send(fmt.Sprintf(`temp{gpu="%d"}`, gpu), 10, 30, constant(60))
+				w.Until(41 + float64(gpu))
+				w.Send(fmt.Sprintf(`temp{gpu="%d"}`, gpu), 10, 30, rulertest.Constant(60))
 			}
-			w.until(110)
-			require.Equal(t, c.wantGPUs, w.value("gpus", 20))
+			w.Until(110)
+			require.Equal(t, c.wantGPUs, w.Value("gpus", 20))
 		})
 	}
 }
@@ -107,22 +99,22 @@ func TestRecordedResultsAreFinal(t *testing.T) {
 		{name: "new expression has other values", newExpr: "temp * 3", want: "0-9:120 10-29:180"},
 		{name: "new expression has no result", newExpr: "renamed * 2", want: "0-9:120 10:stale"},
 	} {
-		simulateCase(t, c.name, func(t *testing.T, w *world) {
+		rulertest.SimulateCase(t, c.name, func(t *testing.T, w *rulertest.World) {
 			const weekly = `{record: weekly, expr: "max_over_time(other[7d])"}`
-			w.temp(0, 30)
-			w.setRules("{record: scaled, expr: temp * 2}", weekly)
-			w.until(1.5)
-			w.run("r1")
-			w.until(10.5)
-			w.setRules("{record: scaled, expr: "+c.newExpr+"}", weekly)
-			w.until(15.5)
+			w.Temp(0, 30)
+			w.SetRules("{record: scaled, expr: temp * 2}", weekly)
+			w.Until(1.5)
+			w.Run("r1")
+			w.Until(10.5)
+			w.SetRules("{record: scaled, expr: "+c.newExpr+"}", weekly)
+			w.Until(15.5)
 			// These late samples must not change the steps that have already been recorded.
-			w.send("other", 1, 1, constant(1))
-			w.send(`temp{gpu="1"}`, 1, 5, constant(1))
-			w.until(30.5)
-			w.requireEmptyQueue()
-			require.Equal(t, c.want, w.points("scaled"))
-			require.Equal(t, "15-29:1", w.points("weekly"))
+			w.Send("other", 1, 1, rulertest.Constant(1))
+			w.Send(`temp{gpu="1"}`, 1, 5, rulertest.Constant(1))
+			w.Until(30.5)
+			w.RequireEmptyQueue()
+			require.Equal(t, c.want, w.Points("scaled"))
+			require.Equal(t, "15-29:1", w.Points("weekly"))
 		})
 	}
 }
@@ -135,39 +127,39 @@ func TestNothingIsFilledFromBeforeAChange(t *testing.T) {
 		want   string
 	}{
 		// Step 39 is due at the restart. A changed group evaluates it at once. An unchanged one waits for senders (see
-		// runner.awaitSenders) and leaves it to the fill, which the edit then cancels.
+		// Runner.awaitSenders) and leaves it to the fill, which the edit then cancels.
 		{name: "edit during the outage", editAt: 30, want: "0-9:1 39-59:2"},
 		{name: "edit while the gap waits", editAt: 42.5, want: "0-9:1 40-41:1 42-59:2"},
 	} {
-		simulateCase(t, c.name, func(t *testing.T, w *world) {
-			w.setRules("{record: x, expr: '1'}")
-			w.outage(20)
+		rulertest.SimulateCase(t, c.name, func(t *testing.T, w *rulertest.World) {
+			w.SetRules("{record: x, expr: '1'}")
+			w.Outage(20)
 			if restartAt < c.editAt {
-				w.until(restartAt)
-				w.run("r1")
+				w.Until(restartAt)
+				w.Run("r1")
 			}
-			w.until(c.editAt)
-			w.setRules("{record: x, expr: '2'}")
+			w.Until(c.editAt)
+			w.SetRules("{record: x, expr: '2'}")
 			if c.editAt < restartAt {
-				w.until(restartAt)
-				w.run("r1")
+				w.Until(restartAt)
+				w.Run("r1")
 			}
-			w.until(60.5)
-			w.requireEmptyQueue()
-			require.Equal(t, c.want, w.points("x"))
-			require.Contains(t, w.run("querier").warnings(), "the group has changed")
+			w.Until(60.5)
+			w.RequireEmptyQueue()
+			require.Equal(t, c.want, w.Points("x"))
+			require.Contains(t, warnings(w.Run("querier")), "the group has changed")
 		})
 	}
 }
 
 func TestRestartDoesNotRecordAStepTwice(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
-		w.setRules("{record: x, expr: '1'}")
-		w.outage(10.6)
-		w.setRules("{record: x, expr: '2', labels: {version: new}}")
-		w.run("r1")
-		w.until(20.5)
-		require.Equal(t, "0-9:1|10-19:2", w.points("x"))
+	rulertest.Simulate(t, func(t *testing.T, w *rulertest.World) {
+		w.SetRules("{record: x, expr: '1'}")
+		w.Outage(10.6)
+		w.SetRules("{record: x, expr: '2', labels: {version: new}}")
+		w.Run("r1")
+		w.Until(20.5)
+		require.Equal(t, "0-9:1|10-19:2", w.Points("x"))
 	})
 }
 
@@ -175,95 +167,95 @@ func TestRestartDoesNotRecordAStepTwice(t *testing.T) {
 // changed, its stale markers may be written at the timestamps of the scraped samples.
 // The offset exceeds maxUncheckedAge, so Evaluator.samplesToStore looks up what is stored, and leaves that out.
 func TestOffsetCannotReachScrapedSamples(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
-		w.also(func(_ *ruler.Config, o *ruler.Options) {
+	rulertest.Simulate(t, func(t *testing.T, w *rulertest.World) {
+		w.Also(func(_ *ruler.Config, o *ruler.Options) {
 			o.Write = func(_ context.Context, tenant string, m promql.Matrix) (*series.Rejections, error) {
-				rejected := w.write(tenant, m)
+				rejected := w.Write(tenant, m)
 				// w.write rejects the conflict, but a real ingester would no longer have so old a sample to compare with.
-				if rejected.Total() > 0 && m[0].Floats[0].T < w.start.UnixMilli() {
+				if rejected.Total() > 0 && m[0].Floats[0].T < w.Start.UnixMilli() {
 					t.Errorf("wrote a second value: %s", m)
 				}
 				return rejected, nil
 			}
 		})
-		w.send(`temp{gpu="0"}`, -800, 40, constant(60))
+		w.Send(`temp{gpu="0"}`, -800, 40, rulertest.Constant(60))
 		const file = "groups: [{name: g, query_offset: 12h, rules: [{record: temp, expr: -temp}]}]"
-		require.NoError(t, w.setFile("a/f.yml", file))
-		w.run("r1")
-		w.until(5.5)
-		w.setRules(`{record: temp, expr: none, labels: {hostname: ""}}`)
-		w.until(30)
-		require.Equal(t, "-800-40:60", w.points("temp"))
+		require.NoError(t, w.SetFile("a/f.yml", file))
+		w.Run("r1")
+		w.Until(5.5)
+		w.SetRules(`{record: temp, expr: none, labels: {hostname: ""}}`)
+		w.Until(30)
+		require.Equal(t, "-800-40:60", w.Points("temp"))
 	})
 }
 
 func TestFillSharesANameWithOthers(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
-		require.NoError(t, w.setFile("a/f.yml", `groups:
+	rulertest.Simulate(t, func(t *testing.T, w *rulertest.World) {
+		require.NoError(t, w.SetFile("a/f.yml", `groups:
 - {name: x, rules: [{record: a, expr: 'temp{gpu="0"}'}, {record: a, expr: 'temp{gpu="1"}'}]}
 - {name: y, rules: [{record: a, expr: 'temp{gpu="2"}'}]}`))
 		for gpu := range 3 {
-			w.temp(gpu, 60)
+			w.Temp(gpu, 60)
 		}
-		w.send(`a{gpu="2"}`, 15, 16, constant(7))
-		w.send(`a{site="x"}`, 0, 24, constant(7))
-		w.outage(40.5)
-		w.run("r1")
-		w.until(50.5)
-		w.send(`a{site="x"}`, 25, 49, constant(7))
+		w.Send(`a{gpu="2"}`, 15, 16, rulertest.Constant(7))
+		w.Send(`a{site="x"}`, 0, 24, rulertest.Constant(7))
+		w.Outage(40.5)
+		w.Run("r1")
+		w.Until(50.5)
+		w.Send(`a{site="x"}`, 25, 49, rulertest.Constant(7))
 		// The other writer's samples at 15 and 16 stay. Its series do not make a step count as recorded; see
 		// Replay.Missed.
-		require.Equal(t, "0-49:60|0-49:60|0-14:60 15-16:7 17-49:60|0-49:7", w.points("a"))
-		require.Empty(t, w.loaded)
+		require.Equal(t, "0-49:60|0-49:60|0-14:60 15-16:7 17-49:60|0-49:7", w.Points("a"))
+		require.Empty(t, w.Loaded)
 	})
 }
 
 func TestOnlyTheRuleThatFailedIsFilled(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
-		w.temp(0, 30)
-		w.send(`info{gpu="0"}`, 0, 30, constant(1))
-		w.setRules("{record: copy, expr: temp}", "{record: joined, expr: 'temp * on (gpu) info'}")
-		w.also(func(_ *ruler.Config, o *ruler.Options) {
+	rulertest.Simulate(t, func(t *testing.T, w *rulertest.World) {
+		w.Temp(0, 30)
+		w.Send(`info{gpu="0"}`, 0, 30, rulertest.Constant(1))
+		w.SetRules("{record: copy, expr: temp}", "{record: joined, expr: 'temp * on (gpu) info'}")
+		w.Also(func(_ *ruler.Config, o *ruler.Options) {
 			o.Query = func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
-				if strings.Contains(q.Expr, "info") && time.Now().Before(w.minute(12)) {
-					return nil, errDown
+				if strings.Contains(q.Expr, "info") && time.Now().Before(w.Minute(12)) {
+					return nil, rulertest.ErrDown
 				}
-				return w.query(ctx, q)
+				return w.Query(ctx, q)
 			}
 		})
-		w.until(1.5)
-		w.run("r1")
-		w.until(13)
+		w.Until(1.5)
+		w.Run("r1")
+		w.Until(13)
 		// If the rule "copy" were filled too, these late samples would give it a second series.
-		w.send(`temp{gpu="1"}`, 2, 3, constant(1))
-		w.until(25.5)
-		require.Equal(t, []string{"0-24:60", "0-24:60"}, []string{w.points("copy"), w.points("joined")})
+		w.Send(`temp{gpu="1"}`, 2, 3, rulertest.Constant(1))
+		w.Until(25.5)
+		require.Equal(t, []string{"0-24:60", "0-24:60"}, []string{w.Points("copy"), w.Points("joined")})
 	})
 }
 
 func TestFailingStepsAffectNoOthers(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
-		w.temp(0, 750)
-		w.send(`info{gpu="0", pod="a"}`, 0, 750, constant(1))
+	rulertest.Simulate(t, func(t *testing.T, w *rulertest.World) {
+		w.Temp(0, 750)
+		w.Send(`info{gpu="0", pod="a"}`, 0, 750, rulertest.Constant(1))
 		// A second pod breaks the join for the lookback of five minutes: two rules fail at five steps each.
-		w.send(`info{gpu="0", pod="b"}`, 300, 300, constant(1))
-		w.setRules("{record: joined, expr: 'temp * on (gpu) info'}", "{record: reader, expr: joined}", countRule)
-		w.outage(731.5)
-		m := w.run("r1")
-		w.until(740.5)
-		w.requireEmptyQueue()
+		w.Send(`info{gpu="0", pod="b"}`, 300, 300, rulertest.Constant(1))
+		w.SetRules("{record: joined, expr: 'temp * on (gpu) info'}", "{record: reader, expr: joined}", rulertest.CountRule)
+		w.Outage(731.5)
+		m := w.Run("r1")
+		w.Until(740.5)
+		w.RequireEmptyQueue()
 		require.Equal(t, []string{"0-299:60 305-739:60", "0-299:60 305-739:60", "0-739:1"},
-			[]string{w.points("joined"), w.points("reader"), w.points("gpus")})
-		require.Regexp(t, "05:00:00 to .* 05:04:00 could not be filled: rule joined failed: found duplicate", m.warnings())
-		require.EqualValues(t, 10, m.metric("varve_ruler_rule_failures_total"))
+			[]string{w.Points("joined"), w.Points("reader"), w.Points("gpus")})
+		require.Regexp(t, "05:00:00 to .* 05:04:00 could not be filled: rule joined failed: found duplicate", warnings(m))
+		require.EqualValues(t, 10, m.Metric("varve_ruler_rule_failures_total"))
 	})
 }
 
 func TestFillObeysTheLimitsOfWrites(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
-		w.setRules(`{record: x, expr: 'count_values("v", vector(time()))'}`)
-		w.outage(3 * 24 * 60)
-		w.also(func(_ *ruler.Config, o *ruler.Options) {
+	rulertest.Simulate(t, func(t *testing.T, w *rulertest.World) {
+		w.SetRules(`{record: x, expr: 'count_values("v", vector(time()))'}`)
+		w.Outage(3 * 24 * 60)
+		w.Also(func(_ *ruler.Config, o *ruler.Options) {
 			o.Write = func(_ context.Context, _ string, m promql.Matrix) (*series.Rejections, error) {
 				rejected := &series.Rejections{}
 				// Two series are allowed, which suffices for a live step: its result, and a stale marker for the previous one.
@@ -274,19 +266,19 @@ func TestFillObeysTheLimitsOfWrites(t *testing.T) {
 				return rejected, nil
 			}
 		})
-		m := w.run("r1")
-		w.until(3*24*60 + 10)
-		w.requireEmptyQueue()
+		m := w.Run("r1")
+		w.Until(3*24*60 + 10)
+		w.RequireEmptyQueue()
 		// Each step makes a new series. Only the ten from before the outage are stored, because this Write stores nothing.
-		require.Len(t, w.selectSeries("a", rules.Named("x")), 10)
-		require.Contains(t, m.warnings(), "series_limit")
+		require.Len(t, w.SelectSeries("a", rules.Named("x")), 10)
+		require.Contains(t, warnings(m), "series_limit")
 	})
 }
 
 func TestFillThatRunsOutOfMemoryIsGivenUp(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
+	rulertest.Simulate(t, func(t *testing.T, w *rulertest.World) {
 		var used atomic.Int64
-		w.also(func(_ *ruler.Config, o *ruler.Options) {
+		w.Also(func(_ *ruler.Config, o *ruler.Options) {
 			o.Memory = func() (int64, int64) { return used.Load(), 100 }
 			o.Query = func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
 				// Only a fill queries several steps at once.
@@ -294,36 +286,36 @@ func TestFillThatRunsOutOfMemoryIsGivenUp(t *testing.T) {
 					used.Store(100)
 					<-ctx.Done()
 				}
-				return w.query(ctx, q)
+				return w.Query(ctx, q)
 			}
 		})
-		w.setRules("{record: x, expr: '1'}")
-		w.outage(40.5)
+		w.SetRules("{record: x, expr: '1'}")
+		w.Outage(40.5)
 		// Two rulers in a row die during the fill. The first makes it a suspect, and the second quarantines it.
 		// Each ruler starts the gap's five-minute wait over, so the fills are due shortly after 46.5, 52.5 and 58.5.
 		for _, until := range []float64{47.5, 53.5} {
-			m := w.run("r1")
-			w.until(until)
-			m.kill()
+			m := w.Run("r1")
+			w.Until(until)
+			m.Kill()
 			require.Positive(t, used.Swap(0))
 		}
-		m := w.run("r1")
-		w.until(60.5)
-		w.requireEmptyQueue()
-		require.Equal(t, "0-9:1 40-59:1", w.points("x"))
-		require.Contains(t, m.warnings(), "memory ran out")
+		m := w.Run("r1")
+		w.Until(60.5)
+		w.RequireEmptyQueue()
+		require.Equal(t, "0-9:1 40-59:1", w.Points("x"))
+		require.Contains(t, warnings(m), "memory ran out")
 	})
 }
 
 func TestGroupsThatReadEachOtherAreFilled(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
-		require.NoError(t, w.setFile("a/f.yml", `groups:
+	rulertest.Simulate(t, func(t *testing.T, w *rulertest.World) {
+		require.NoError(t, w.SetFile("a/f.yml", `groups:
 - {name: x, rules: [{record: x, expr: vector(1) or sum(y)}]}
 - {name: y, rules: [{record: y, expr: vector(2) or sum(x)}]}`))
-		w.outage(40.5)
-		w.run("r1")
-		w.until(50.5)
-		require.Equal(t, []string{"0-49:1", "0-49:2"}, []string{w.points("x"), w.points("y")})
+		w.Outage(40.5)
+		w.Run("r1")
+		w.Until(50.5)
+		require.Equal(t, []string{"0-49:1", "0-49:2"}, []string{w.Points("x"), w.Points("y")})
 	})
 }
 
@@ -337,14 +329,14 @@ func TestFillEndsSeriesAtTheFirstLiveStep(t *testing.T) {
 		{name: "within a window", firstLive: 20},
 		{name: "at the start of a window", firstLive: 26},
 	} {
-		simulateCase(t, c.name, func(t *testing.T, w *world) {
-			w.setRules(`{record: copy, expr: "last_over_time(temp[1m])"}`)
-			w.temp(0, 50)
-			w.temp(1, c.firstLive-1)
-			w.outage(float64(c.firstLive) + 0.5)
-			w.run("r1")
-			w.until(50.5)
-			require.Equal(t, fmt.Sprintf("0-49:60|0-%d:60 %d:stale", c.firstLive-1, c.firstLive), w.points("copy"))
+		rulertest.SimulateCase(t, c.name, func(t *testing.T, w *rulertest.World) {
+			w.SetRules(`{record: copy, expr: "last_over_time(temp[1m])"}`)
+			w.Temp(0, 50)
+			w.Temp(1, c.firstLive-1)
+			w.Outage(float64(c.firstLive) + 0.5)
+			w.Run("r1")
+			w.Until(50.5)
+			require.Equal(t, fmt.Sprintf("0-49:60|0-%d:60 %d:stale", c.firstLive-1, c.firstLive), w.Points("copy"))
 		})
 	}
 }

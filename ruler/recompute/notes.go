@@ -1,33 +1,30 @@
-package ruler
+package recompute
 
 import (
 	"context"
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/prometheus/common/model"
 
 	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/gpu"
-	"github.com/varvedb/varve/pkg/bucket"
-	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/format"
+	"github.com/varvedb/varve/ruler/host"
 )
 
-// note tells a tenant about steps that have not been computed, or about a lagging sender of samples (see
+// Note tells a tenant about steps that have not been computed, or about a lagging sender of samples (see
 // schedule.trackSender). Notes inform the rules API, the doctor and reports, and no result depends on them.
-type note struct {
+type Note struct {
 	Group   string `json:"group,omitempty"`  // Empty for a sender.
 	Sender  string `json:"sender,omitempty"` // Its cluster and its lag.
 	MinTime int64  `json:"from,omitempty"`
 	MaxTime int64  `json:"to,omitempty"`
-	Reason  string `json:"reason"`
+	Reason  Reason `json:"reason"`
 	// OfExtension is set if the GPU model was computed, and only a rule that the tenant has added to it failed.
 	OfExtension bool `json:"of_extension,omitempty"`
-	// Expires is set by addNotes unless the note is about a sender.
+	// Expires is set by Notes.add unless the note is about a sender.
 	Expires time.Time `json:"expires"`
 }
 
@@ -35,6 +32,7 @@ const (
 	noteExpiry      = 24 * time.Hour
 	modelNoteExpiry = 35 * 24 * time.Hour // Past the next monthly report.
 	maxNotes        = 100                 // For each group, and for senders.
+	maxNotesBytes   = 1 << 30
 
 	// Reports cite the notes about the GPU model after they have expired, for as long as a month can be corrected.
 	modelNoteRetention = 366 * 24 * time.Hour
@@ -42,20 +40,27 @@ const (
 
 // storedNotes is the content of notesObject.
 type storedNotes struct {
-	Notes []note `json:"notes"`
+	Notes []Note `json:"notes"`
 }
 
-func notesObject(tenant string) string { return checkpointPrefix + tenant + "/notes.json" }
+func notesObject(tenant string) string { return "__varve__/ruler/" + tenant + "/notes.json" }
 
-// readNotes returns the notes that have not expired.
-func (r *Ruler) readNotes(ctx context.Context, tenant string) ([]note, error) {
-	notes, err := r.readRetainedNotes(ctx, tenant)
-	return slices.DeleteFunc(notes, func(n note) bool { return n.Expires.Before(r.opts.Now()) }), err
+// Notes keeps each tenant's notes in an object of the bucket.
+type Notes struct {
+	host    *host.Host
+	modelID func(tenant string) string
 }
 
-func (r *Ruler) readRetainedNotes(ctx context.Context, tenant string) ([]note, error) {
-	data, err := readObject(ctx, r.opts.Bucket, notesObject(tenant), maxCheckpointBytes)
-	if err != nil && !r.opts.Bucket.IsObjNotFoundErr(err) {
+// Read returns the notes that have not expired.
+func (s Notes) Read(ctx context.Context, tenant string) ([]Note, error) {
+	notes, err := s.ReadRetained(ctx, tenant)
+	return slices.DeleteFunc(notes, func(n Note) bool { return n.Expires.Before(s.host.Now()) }), err
+}
+
+// ReadRetained is like Read, but includes the expired notes about the GPU model that reports still cite.
+func (s Notes) ReadRetained(ctx context.Context, tenant string) ([]Note, error) {
+	data, err := host.ReadObject(ctx, s.host.Bucket, notesObject(tenant), maxNotesBytes)
+	if err != nil && !s.host.Bucket.IsObjNotFoundErr(err) {
 		return nil, err
 	}
 	var stored storedNotes
@@ -63,59 +68,56 @@ func (r *Ruler) readRetainedNotes(ctx context.Context, tenant string) ([]note, e
 	if errors.Is(err, format.ErrNewer) { // Other errors mean corruption, which the next note repairs.
 		return nil, fmt.Errorf("%s: %w", notesObject(tenant), err)
 	}
-	return slices.DeleteFunc(stored.Notes, func(n note) bool {
-		if n.Group == modelID(tenant) {
-			return n.Expires.Add(modelNoteRetention).Before(r.opts.Now())
+	return slices.DeleteFunc(stored.Notes, func(n Note) bool {
+		if n.Group == s.modelID(tenant) {
+			return n.Expires.Add(modelNoteRetention).Before(s.host.Now())
 		}
-		return n.Expires.Before(r.opts.Now())
+		return n.Expires.Before(s.host.Now())
 	}), nil
 }
 
-func (r *Ruler) updateNotes(ctx context.Context, tenant string, update func([]note) []note) error {
-	old, err := r.readRetainedNotes(ctx, tenant)
+func (s Notes) update(ctx context.Context, tenant string, change func([]Note) []Note) error {
+	old, err := s.ReadRetained(ctx, tenant)
 	if err != nil {
 		return err
 	}
-	notes := update(slices.Clone(old))
+	notes := change(slices.Clone(old))
 	if slices.Equal(notes, old) {
 		return nil
 	}
-	data, err := format.Marshal(storedNotes{Notes: notes})
-	if err != nil {
-		return err
-	}
-	return bucket.WriteObject(ctx, r.opts.Bucket, notesObject(tenant), data)
+	return host.WriteObject(ctx, s.host.Bucket, notesObject(tenant), storedNotes{Notes: notes})
 }
 
-func (r *Ruler) addNotes(ctx context.Context, tenant string, added []note) error {
+func (s Notes) add(ctx context.Context, tenant string, added []Note) error {
 	if len(added) == 0 {
 		return nil
 	}
-	return r.updateNotes(ctx, tenant, func(notes []note) []note {
+	return s.update(ctx, tenant, func(notes []Note) []Note {
 		for _, n := range added {
-			if n.Group == modelID(tenant) {
-				n.Expires = r.opts.Now().Add(modelNoteExpiry)
+			if n.Group == s.modelID(tenant) {
+				n.Expires = s.host.Now().Add(modelNoteExpiry)
 			} else if n.Group != "" {
-				n.Expires = r.opts.Now().Add(noteExpiry)
+				n.Expires = s.host.Now().Add(noteExpiry)
 			}
-			notes = withNote(notes, n)
+			notes = WithNote(notes, n)
 		}
 		return notes
 	})
 }
 
-// withNote puts n first, and merges into it the similar notes whose ranges are within maxDistance of its own. It keeps
+// WithNote puts n first, and merges into it the similar notes whose ranges are within maxDistance of its own. It keeps
 // the latest maxNotes of n's group.
-func withNote(notes []note, n note) []note {
-	n.Reason = fmt.Sprintf("%.1000s", n.Reason)
+func WithNote(notes []Note, n Note) []Note {
+	const maxReasonLength = 1000
+	n.Reason.Detail = fmt.Sprintf("%.*s", maxReasonLength-len(n.Reason.Kind), n.Reason.Detail)
 	count := 1
-	notes = slices.DeleteFunc(notes, func(o note) bool {
+	notes = slices.DeleteFunc(notes, func(o Note) bool {
 		if o.Group != n.Group {
 			return false
 		}
 		// Notes merge despite different reasons, because each error of a rule names other series and times. The GPU
 		// model's reasons that a backfill can remedy are kept apart.
-		reasonMatters := o.backfillHelps() || n.backfillHelps()
+		reasonMatters := o.Reason.BackfillHelps() || n.Reason.BackfillHelps()
 		alike := o.Sender == n.Sender && o.OfExtension == n.OfExtension && (o.Reason == n.Reason || !reasonMatters)
 		adjoins := o.MinTime <= n.MaxTime+maxDistance && n.MinTime <= o.MaxTime+maxDistance
 		if alike && adjoins {
@@ -128,12 +130,12 @@ func withNote(notes []note, n note) []note {
 	return slices.Insert(notes, 0, n)
 }
 
-// clearNotes trims the range tr, which a backfill has replaced, from the start or the end of each note about the GPU
+// Clear trims the range tr, which a backfill has replaced, from the start or the end of each note about the GPU
 // model, and drops the notes that become empty. A note is never split.
-func (r *Ruler) clearNotes(ctx context.Context, tenant string, tr block.TimeRange) error {
-	return r.updateNotes(ctx, tenant, func(notes []note) []note {
+func (s Notes) Clear(ctx context.Context, tenant string, tr block.TimeRange) error {
+	return s.update(ctx, tenant, func(notes []Note) []Note {
 		for i, n := range notes {
-			if n.Group != modelID(tenant) {
+			if n.Group != s.modelID(tenant) {
 				continue
 			}
 			switch {
@@ -143,67 +145,20 @@ func (r *Ruler) clearNotes(ctx context.Context, tenant string, tr block.TimeRang
 				notes[i].MaxTime = min(n.MaxTime, tr.From-1)
 			}
 		}
-		return slices.DeleteFunc(notes, func(n note) bool { return n.MinTime > n.MaxTime })
+		return slices.DeleteFunc(notes, func(n Note) bool { return n.MinTime > n.MaxTime })
 	})
 }
 
-func (s *schedule) laggingSenders() (notes []note) {
+func (s *schedule) laggingSenders() (notes []Note) {
 	for _, o := range s.senders {
 		if s.isLagging(o) {
 			lag := model.Duration(o.lag.Round(s.unit))
-			notes = append(notes, note{
-				Sender: fmt.Sprint(o.Cluster, " ", lag), Expires: o.seen.Add(senderExpiry),
-				Reason: fmt.Sprintf("A sender in the cluster %q is %s behind and does not catch up, so rules and alerts miss "+
-					"its samples. One of its series is %s.", o.Cluster, lag, o.Example),
+			text := fmt.Sprintf("A sender in the cluster %q is %s behind and does not catch up, so rules and alerts miss "+
+				"its samples. One of its series is %s.", o.Cluster, lag, o.Example)
+			notes = append(notes, Note{
+				Sender: fmt.Sprint(o.Cluster, " ", lag), Expires: o.seen.Add(senderExpiry), Reason: Reason{Detail: text},
 			})
 		}
 	}
 	return notes
-}
-
-// backfillHelps reports whether the reason only prevents automatic corrections, so that an explicit backfill can
-// overrule it. Other reasons, such as reasonNoInputs, stop a backfill too.
-func (n note) backfillHelps() bool {
-	return n.Reason == reasonImported || n.Reason == reasonSettings || strings.HasPrefix(n.Reason, reasonDeleted)
-}
-
-// problem converts a note about a sender or the GPU model.
-func (n note) problem() gpu.Problem {
-	if n.Group == "" {
-		return gpu.Problem{
-			Summary: n.Reason,
-			Fix:     "Check the sender's clock and its remote write queue. If the lag is normal, raise --rules.query-offset.",
-		}
-	}
-	p := gpu.Problem{
-		Summary: fmt.Sprintf("The GPU model may lack late samples, missed steps or verdicts from %s to %s, because %s.",
-			cliutil.Time(n.MinTime), cliutil.Time(n.MaxTime), n.Reason),
-		Fix: "As long as that is so, a backfill cannot correct them either.",
-	}
-	switch {
-	case n.backfillHelps():
-		p.Fix = n.backfillAdvice()
-	case strings.HasPrefix(n.Reason, reasonDeletion):
-		p.Fix = "Undo the deletion with varve bucket undo. Or wait until it is final, which varve bucket erase " +
-			"brings forward, and run a backfill. That drops the time of any GPUs whose samples were deleted."
-	case strings.HasPrefix(n.Reason, reasonExpired):
-		p.Summary = fmt.Sprintf("The GPU model came too late for the samples from %s to %s, because %s. "+
-			"The ledger may lack that time.", cliutil.Time(n.MinTime), cliutil.Time(n.MaxTime), n.Reason)
-		p.Fix = "Within --undo.window, a longer raw period in --retention brings the samples back. " +
-			"Later, delete those days, erase them, and import them again. " + n.backfillAdvice()
-	}
-	return p
-}
-
-func (n note) backfillAdvice() string {
-	return fmt.Sprintf("A backfill computes those days again, from the stored samples and with today's settings. "+
-		"It needs a server with --web.enable-admin-api:\n"+
-		"varve rules backfill --gpu --replace --start=%s --end=%s", cliutil.Day(n.MinTime),
-		cliutil.Day(block.UTCDays.Day(n.MaxTime).To))
-}
-
-// warning converts a note about one of the tenant's own groups.
-func (n note) warning(g *groupStatus) string {
-	return fmt.Sprintf("%s: %q: some steps from %s to %s could not be filled: %s", g.File, g.Name, cliutil.Time(n.MinTime),
-		cliutil.Time(n.MaxTime), n.Reason)
 }

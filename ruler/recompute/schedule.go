@@ -1,4 +1,4 @@
-package ruler
+package recompute
 
 import (
 	"cmp"
@@ -6,16 +6,10 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/blocks/late"
-	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/rules"
 )
 
-// A [late.Gap] is closed by
-//
-//   - a fill (fill.go), which adds the steps that a tenant's own rules have not recorded, and changes no sample, or
-//   - a correction (correct.go), which replaces steps of the GPU model that were missed or lacked late samples.
-//
 // Gaps and reports of late samples arrive in the tenant's queue in the bucket, from which a worker adds them to its
 // schedule. There, a gap waits for its late samples to stop coming. take hands it to a job, and finish puts back what
 // the job has left. Times of steps are Unix milliseconds.
@@ -61,7 +55,7 @@ type gap struct {
 	lastSample time.Time // When late samples for its steps were last reported.
 	retryAt    time.Time // The gap is not due before this time.
 	failures   int       // Raised by each job that fails, and lowered by each that succeeds.
-	rewound    bool      // Its steps precede a rewind of live evaluation; see gpu.Recorder.Follow.
+	rewound    bool      // Its steps precede a rewind of live evaluation; see Model.FollowWindow.
 }
 
 func (g *gap) kind() gapKind {
@@ -77,7 +71,7 @@ func (g *gap) kind() gapKind {
 // schedule decides which of a tenant's steps are computed, and when. It performs no I/O.
 type schedule struct {
 	modelID string
-	model   *gpu.Spec               // Without alerts. It is nil if the model is disabled.
+	model   *Model                  // Nil if it is disabled.
 	groups  map[string]*rules.Group // By ID.
 	aliases *alias.Table
 	// unit scales the waits. It is a minute, or the default interval of rules if that is shorter.
@@ -145,6 +139,13 @@ func (g *gap) absorb(o *gap) {
 	}
 }
 
+// union returns the distinct elements of both lists in order, and modifies neither.
+func union[T cmp.Ordered](a, b []T) []T {
+	all := slices.Concat(a, b)
+	slices.Sort(all)
+	return slices.Compact(all)
+}
+
 // addSamples makes a gap in the GPU model if that reads the samples, and postpones the gaps that they belong to.
 func (s *schedule) addSamples(samples late.Samples, now time.Time) {
 	lagging := s.trackSender(samples, now)
@@ -155,7 +156,7 @@ func (s *schedule) addSamples(samples late.Samples, now time.Time) {
 	reads := func(r *rules.Rule) bool { return r.ReadsSeries(metrics) }
 	m := s.model
 	if m != nil && (slices.ContainsFunc(m.Inputs, metrics.Overlaps) || slices.ContainsFunc(m.Group.Rules, reads)) {
-		lastAffected := samples.MaxTime + reach(m.Group.Rules, samples.Stored)
+		lastAffected := samples.MaxTime + m.Reach(samples.Stored)
 		lastEvaluated := samples.Stored - m.Group.Offset.Milliseconds() // Later steps have seen the samples live.
 		maxt := min(lastAffected, lastEvaluated)
 		g := late.Gap{Group: s.modelID, MinTime: samples.MinTime, MaxTime: maxt, Cluster: samples.Cluster, Lagging: lagging}
@@ -218,7 +219,7 @@ func (s *schedule) rulesOf(g *gap) (list []*rules.Rule) {
 // outputsOf selects the series that a gap lacks.
 func (s *schedule) outputsOf(g *gap) (outputs []rules.Selector) {
 	if g.Group == s.modelID && s.model != nil {
-		outputs = append(outputs, s.model.Output)
+		return s.model.Outputs()
 	}
 	for _, r := range s.rulesOf(g) {
 		outputs = append(outputs, r.Output)
@@ -335,9 +336,9 @@ func (s *schedule) finish(j *job, now time.Time) {
 
 // followState extends a gap of the GPU model, which carries state from step to step. The job has ended in a different
 // state than was recorded, so the later results, up to j.staleUntil, are wrong too. The gap keeps growing until the
-// states agree, or until it is within gpu.FollowWindow of live evaluation, which then rewinds to adopt the new state.
+// states agree, or until it is within the FollowWindow of live evaluation, which then rewinds to adopt the new state.
 func (g *gap) followState(j *job, now time.Time) {
-	window := gpu.FollowWindow.Milliseconds()
+	window := j.model.FollowWindow.Milliseconds()
 	nearLive := j.horizon - window
 	end := now.UnixMilli()
 	if j.staleUntil < nearLive { // The stale results end in the past, as imported history does, which must not grow.

@@ -1,7 +1,6 @@
-package ruler
+package recompute
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"math"
@@ -11,28 +10,27 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/late"
-	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/rules"
-	"github.com/varvedb/varve/pkg/tenant"
 )
 
 // worker processes the queue of one tenant: the objects in the bucket that report late samples and evaluation gaps
-// (see package late and gaps.go). It evaluates no alerts, so episodes that have ended page no one, and live
+// (see package late and schedule.go). It evaluates no alerts, so episodes that have ended page no one, and live
 // evaluation does not wait for it.
 //
 // The kind of a [late.Gap] says whether it belongs to the tenant's own rules or to the GPU model, and one job of each
 // kind runs at a time. A note tells the tenant about skipped steps.
 type worker struct {
-	ruler    *Ruler
+	shared
+	source   Source
 	tenant   string
 	schedule schedule
 	jobs     [numGapKinds]*job
 
 	objects []string // The objects of the queue whose entries are in the schedule.
 	changed bool     // The schedule has changed since it was last saved.
-	notes   []note   // Notes that have yet to be saved.
+	notes   []Note   // Notes that have yet to be saved.
 	loadErr error    // Why some of the tenant's groups may be missing from the schedule.
 	gauge   int      // This worker's part of the metric of gaps.
 }
@@ -42,54 +40,20 @@ type job struct {
 	block.TimeRange
 	gaps    []*gap
 	group   rules.Group // With only the rules to compute.
-	model   *gpu.Spec   // See schedule.
+	model   *Model      // See schedule.
 	horizon int64       // The time (Unix ms) that live evaluation has certainly reached.
 	cancel  context.CancelFunc
 	loadErr error // See worker.
 
 	// The outcome.
 	next       int64         // The steps before it are done.
-	staleUntil int64         // Unless 0, the job has made the later results up to this step outdated; see part.
+	staleUntil int64         // Unless 0, the job has made the later results up to this step outdated; see Part.
 	interval   time.Duration // That of the steps of the GPU model that the job has replaced.
-	notes      []note
+	notes      []Note
 	err        error
 }
 
-// runWorkers starts a worker for each queue that is this ruler's.
-func (r *Ruler) runWorkers(ctx context.Context) {
-	var wg sync.WaitGroup
-	defer wg.Wait()
-	var running sync.Map
-	for sleep(ctx, r.cfg.PollInterval) {
-		queues, err := late.List(ctx, r.opts.Bucket, allTenants)
-		r.fail(ctx, "recompute", "failed to list late samples", err)
-		for name := range queues {
-			if _, found := running.Load(name); found || !r.ownsQueue(name) {
-				continue
-			}
-			r.addTenants([]string{name})
-			running.Store(name, nil)
-			wg.Go(func() {
-				defer running.Delete(name)
-				r.newWorker(name).run(tenant.NewContext(ctx, name))
-			})
-		}
-	}
-}
-
-// ownsQueue reports whether this ruler processes a tenant's queue. That falls to the ruler that owns the
-// tenant's GPU model, even if there are no GPUs. The ruler must have listed all groups, or it would drop their gaps.
-func (r *Ruler) ownsQueue(name string) bool {
-	return r.opts.Owns(modelID(name)) && r.source.listed.Load() && tenant.Validate(name) == nil && !r.suspended(name)
-}
-
-func (r *Ruler) newWorker(tenant string) *worker {
-	s := schedule{modelID: modelID(tenant), aliases: r.cfg.Aliases, unit: min(r.cfg.Interval, time.Minute)}
-	return &worker{ruler: r, tenant: tenant, schedule: s}
-}
-
-// run returns once there is nothing left to do or to remember, or the queue has another owner.
-func (w *worker) run(ctx context.Context) {
+func (w *worker) run(ctx context.Context, owns func() bool) {
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	ctx, cancel := context.WithCancel(ctx)
@@ -97,20 +61,20 @@ func (w *worker) run(ctx context.Context) {
 	defer w.setGauge(0)
 	finished := make(chan gapKind, numGapKinds)
 	poll := time.After(0)
-	for ctx.Err() == nil && w.ruler.ownsQueue(w.tenant) {
+	for ctx.Err() == nil && owns() {
 		select {
 		case <-ctx.Done():
 		case kind := <-finished:
 			w.finish(ctx, kind)
 		case <-poll:
 			err := errors.Join(w.read(ctx), w.save(ctx))
-			w.ruler.fail(ctx, "recompute", "failed to update the queue of late samples", err, "tenant", w.tenant)
+			w.host.Fail(ctx, "recompute", "failed to update the queue of late samples", err, "tenant", w.tenant)
 			// Any remaining gap is in one of w.objects. Senders are tracked only in memory, so the worker must outlast them.
 			idle := len(w.objects) == 0 && len(w.notes) == 0 && len(w.schedule.senders) == 0
 			if err == nil && idle {
 				return
 			}
-			poll = time.After(w.ruler.cfg.PollInterval)
+			poll = time.After(w.host.PollInterval)
 		}
 		for kind := range numGapKinds {
 			if work := w.nextJob(ctx, kind); work != nil {
@@ -125,44 +89,31 @@ func (w *worker) run(ctx context.Context) {
 }
 
 func (w *worker) setGauge(n int) {
-	w.ruler.metrics.gaps.Add(float64(n - w.gauge))
+	w.gapCount.Add(float64(n - w.gauge))
 	w.gauge = n
 }
 
 // read updates the schedule with the tenant's groups, and with the new objects of its queue.
 func (w *worker) read(ctx context.Context) error {
-	w.schedule.expireSenders(w.ruler.opts.Now())
-	queues, err := late.List(ctx, w.ruler.opts.Bucket, w.tenant)
+	w.schedule.expireSenders(w.host.Now())
+	queues, err := late.List(ctx, w.host.Bucket, w.tenant)
 	if err != nil || len(queues) == 0 {
 		return err
 	}
-	// Ruler.gaps also calls read on a querier, where no poll keeps the stored groups current.
-	if !w.ruler.cfg.Evaluates {
-		if err := w.ruler.source.sync(ctx, w.tenant); err != nil {
-			return err
-		}
+	current, err := w.source(ctx, w.tenant)
+	if err != nil {
+		return err
 	}
-	groups, errs := w.ruler.source.groups(w.tenant)
-	// Overrides are the tenant's groups that change the GPU model. They run as part of the model's group.
-	groups, overrides := splitOverrides(groups)
-	if w.ruler.model != nil {
-		w.schedule.model = w.ruler.model.Spec(overrides, w.ruler.source.exporters(w.tenant)).Recording()
-		groups = append(groups, w.schedule.model.Group)
-	}
-	w.loadErr = errors.Join(errs...)
-	w.schedule.groups = map[string]*rules.Group{}
-	for _, g := range groups {
-		w.schedule.groups[groupID(w.tenant, g.File, g.Name)] = g
-	}
+	w.schedule.groups, w.schedule.model, w.loadErr = current.Groups, current.Model, current.LoadErr
 
 	for _, name := range queues[w.tenant] {
 		if slices.Contains(w.objects, name) {
 			continue
 		}
-		entries, err := late.Read(ctx, w.ruler.opts.Bucket, name)
+		entries, err := late.Read(ctx, w.host.Bucket, name)
 		// Another worker's save has moved the object's gaps to a newer one, so list again. Mark the object as read
 		// first: a cached listing may keep showing it, and the recursion must end.
-		if bucket.IsDeletedSinceListing(ctx, w.ruler.opts.Bucket, name, err) {
+		if bucket.IsDeletedSinceListing(ctx, w.host.Bucket, name, err) {
 			w.objects = append(w.objects, name)
 			w.changed = true
 			return w.read(ctx)
@@ -170,8 +121,8 @@ func (w *worker) read(ctx context.Context) error {
 		if err != nil && !errors.Is(err, late.ErrCorrupt) {
 			return err
 		}
-		w.ruler.fail(ctx, "recompute", "ignoring late samples", err)
-		w.schedule.add(entries, w.ruler.opts.Now())
+		w.host.Fail(ctx, "recompute", "ignoring late samples", err)
+		w.schedule.add(entries, w.host.Now())
 		w.objects = append(w.objects, name)
 		w.changed = true
 	}
@@ -183,8 +134,8 @@ func (w *worker) save(ctx context.Context) error {
 	if !w.changed && len(w.notes) == 0 {
 		return nil
 	}
-	err := w.ruler.addNotes(ctx, w.tenant, append(w.schedule.laggingSenders(), w.notes...))
-	w.ruler.fail(ctx, "recompute", "failed to save notes", err, "tenant", w.tenant)
+	err := w.Notes.add(ctx, w.tenant, append(w.schedule.laggingSenders(), w.notes...))
+	w.host.Fail(ctx, "recompute", "failed to save notes", err, "tenant", w.tenant)
 	if err != nil && len(w.notes) > 0 { // Until its note is stored, a skipped gap must survive a crash in the queue.
 		return nil
 	}
@@ -196,14 +147,14 @@ func (w *worker) save(ctx context.Context) error {
 		remaining.Gaps = append(remaining.Gaps, g.Gap)
 	}
 	old := w.objects
-	name, err := late.Add(ctx, w.ruler.opts.Bucket, w.tenant, remaining)
+	name, err := late.Add(ctx, w.host.Bucket, w.tenant, remaining)
 	if err != nil {
 		return err
 	}
 	if name != "" { // Without gaps, Add writes no object.
 		w.objects = append(w.objects, name)
 	}
-	if err := bucket.Delete(ctx, w.ruler.opts.Bucket, old...); err != nil {
+	if err := bucket.Delete(ctx, w.host.Bucket, old...); err != nil {
 		return err
 	}
 	w.objects = w.objects[len(old):]
@@ -214,8 +165,8 @@ func (w *worker) save(ctx context.Context) error {
 // nextJob returns the work of a kind to start, or nil. It cancels a job that is obsolete or in the way.
 func (w *worker) nextJob(ctx context.Context, kind gapKind) (work func()) {
 	s := &w.schedule
-	now := w.ruler.opts.Now()
-	// A correction for a lagging sender gives way to an ordinary one, because Ruler.modelBackfills admits only one.
+	now := w.host.Now()
+	// A correction for a lagging sender gives way to an ordinary one, because Backfiller.models admits only one.
 	yields := kind == laggingGap && w.jobs[modelGap] != nil
 	if j := w.jobs[kind]; j != nil && (yields || s.rulesOf(j.gaps[0]) == nil) {
 		j.cancel()
@@ -245,8 +196,8 @@ func (w *worker) nextJob(ctx context.Context, kind gapKind) (work func()) {
 	w.jobs[kind] = j
 	return func() {
 		defer j.cancel()
-		w.ruler.metrics.jobs.Inc()
-		defer w.ruler.metrics.jobs.Dec()
+		w.jobCount.Inc()
+		defer w.jobCount.Dec()
 		err := w.compute(ctx, j)
 		if ctx.Err() == nil { // A canceled job does not count as a failure.
 			j.err = err
@@ -265,7 +216,7 @@ func (w *worker) compute(ctx context.Context, j *job) error {
 		// during the minimum wait of schedule.isDue.
 		// The steps up to g.Missed have no results at all, so leave a note about them.
 		if groupExists && g.MinTime <= g.Missed {
-			j.skip(g.Missed+1, "the group has changed since; see varve rules backfill")
+			j.skip(g.Missed+1, Reason{Detail: "the group has changed since; see varve rules backfill"})
 		}
 		j.next = math.MaxInt64 // This drops the whole gap.
 		return nil
@@ -279,47 +230,14 @@ func (w *worker) compute(ctx context.Context, j *job) error {
 
 func (w *worker) finish(ctx context.Context, kind gapKind) {
 	j := w.jobs[kind]
-	w.ruler.fail(ctx, "recompute", "failed to compute past steps, will retry", j.err,
+	w.host.Fail(ctx, "recompute", "failed to compute past steps, will retry", j.err,
 		"tenant", w.tenant, "group", j.group.Name, "from", cliutil.Time(j.From))
 	for _, n := range j.notes {
-		w.ruler.opts.Logger.Warn("leaving past steps as they are", "tenant", w.tenant, "group", j.group.Name,
-			"from", cliutil.Time(n.MinTime), "to", cliutil.Time(n.MaxTime), "reason", n.Reason)
+		w.host.Logger.Warn("leaving past steps as they are", "tenant", w.tenant, "group", j.group.Name,
+			"from", cliutil.Time(n.MinTime), "to", cliutil.Time(n.MaxTime), "reason", n.Reason.String())
 	}
-	w.schedule.finish(j, w.ruler.opts.Now())
+	w.schedule.finish(j, w.host.Now())
 	w.notes = append(w.notes, j.notes...)
 	w.jobs[kind] = nil
 	w.changed = true
-}
-
-// gaps is like readGaps, but gives up after statusTimeout.
-func (r *Ruler) gaps(ctx context.Context, tenant string) ([]*gap, error) {
-	ctx, cancel := context.WithTimeout(bucket.FailFast(ctx), statusTimeout)
-	defer cancel()
-	return r.readGaps(ctx, tenant)
-}
-
-// readGaps returns the gaps of a tenant's groups, from the queue in the bucket.
-func (r *Ruler) readGaps(ctx context.Context, tenant string) ([]*gap, error) {
-	w := r.newWorker(tenant)
-	err := w.read(ctx)
-	gaps := w.schedule.gaps
-	if r.cfg.Evaluates { // A querier may lack the rulers' files and defaults.
-		gaps = slices.DeleteFunc(gaps, func(g *gap) bool { return w.schedule.rulesOf(g) == nil })
-	}
-	slices.SortFunc(gaps, func(a, b *gap) int { return cmp.Compare(a.MinTime, b.MinTime) })
-	return gaps, err
-}
-
-// statusTimeout lets the rules API answer while the bucket hangs.
-const statusTimeout = 2 * time.Second
-
-// ModelGaps returns the time ranges in which a tenant's GPU model and ledger have yet to be recomputed.
-func (r *Ruler) ModelGaps(ctx context.Context, tenant string) (ranges []block.TimeRange, _ error) {
-	gaps, err := r.gaps(ctx, tenant)
-	for _, g := range gaps {
-		if g.kind() != ruleGap {
-			ranges = append(ranges, block.Inclusive(g.MinTime, g.MaxTime))
-		}
-	}
-	return ranges, err
 }

@@ -15,7 +15,8 @@ import (
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/querier"
-	"github.com/varvedb/varve/ruler"
+	"github.com/varvedb/varve/ruler/gpumodel"
+	"github.com/varvedb/varve/ruler/live"
 	"github.com/varvedb/varve/simulator/demo"
 )
 
@@ -26,7 +27,7 @@ func Recorder(bkt objstore.Bucket, tenant string) demo.Recorder {
 		if err != nil {
 			return err
 		}
-		return ruler.HandOver(ctx, bkt, tenant, e, p.To)
+		return live.HandOver(ctx, bkt, gpumodel.ID(tenant), e, p.To)
 	}
 }
 

@@ -19,7 +19,8 @@ import (
 	"github.com/varvedb/varve/pkg/input"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/rules/backtest"
-	"github.com/varvedb/varve/ruler"
+	"github.com/varvedb/varve/ruler/api"
+	"github.com/varvedb/varve/ruler/recompute"
 )
 
 type rulesCmd struct {
@@ -87,7 +88,7 @@ type replayFlags struct {
 // replay sends the file to an endpoint and passes the events of the response to handle. It returns the time range of
 // the flags, cut off at the present.
 func (c *replayFlags) replay(
-	e cli.Env, endpoint string, params url.Values, handle func(ruler.Event),
+	e cli.Env, endpoint string, params url.Values, handle func(api.Event),
 ) (start, end time.Time, err error) {
 	from := c.Start.Millis(e.Now(), 0)
 	to := c.End.Millis(e.Now(), e.Now().UnixMilli())
@@ -117,12 +118,12 @@ func (c *replayFlags) replay(
 }
 
 // readEvents passes a stream of JSON events to handle, until one of them reports an error or the end.
-func readEvents(e cli.Env, body io.Reader, handle func(ruler.Event)) error {
+func readEvents(e cli.Env, body io.Reader, handle func(api.Event)) error {
 	progress := cliutil.NewProgress(e.Stderr, e.Now)
 	defer progress.End()
 	decoder := json.NewDecoder(body)
 	for {
-		var event ruler.Event
+		var event api.Event
 		if err := decoder.Decode(&event); err != nil {
 			return fmt.Errorf("response ended early: %w", err)
 		}
@@ -182,7 +183,7 @@ func (c *rulesBacktestCmd) Run(e cli.Env) error {
 
 	var names []string
 	var firings []rules.Firing
-	start, end, err := c.replay(e, "backtest", url.Values{}, func(event ruler.Event) {
+	start, end, err := c.replay(e, "backtest", url.Values{}, func(event api.Event) {
 		names = append(names, event.Alerts...)
 		firings = append(firings, event.Firings...)
 	})
@@ -237,23 +238,23 @@ Examples:
 }
 
 func (c *rulesBackfillCmd) Run(e cli.Env) error {
-	counts := map[ruler.Outcome]int{} // Days by outcome.
-	failed := 0                       // Failed evaluations.
-	var operation int64               // The ID to undo, which is printed even if a later day fails.
+	counts := map[recompute.Outcome]int{} // Days by outcome.
+	failed := 0                           // Failed evaluations.
+	var operation int64                   // The ID to undo, which is printed even if a later day fails.
 	defer func() {
 		if operation > 0 {
 			fmt.Fprintf(e.Stderr, "To reverse this, run \"varve bucket undo --tenant=NAME %d\".\n", operation)
 		}
 	}()
 
-	changed := ruler.Added
+	changed := recompute.Added
 	heading := "Series to add to"
 	if c.Replace {
-		changed = ruler.Replaced
+		changed = recompute.Replaced
 		heading = "Series to replace"
 	}
 	params := url.Values{"dry_run": {strconv.FormatBool(c.DryRun)}, "replace": {strconv.FormatBool(c.Replace)}}
-	_, _, err := c.replay(e, "backfill", params, func(event ruler.Event) {
+	_, _, err := c.replay(e, "backfill", params, func(event api.Event) {
 		if event.Series != nil && (c.DryRun || c.Replace) {
 			fmt.Fprintf(e.Stdout, "%s, %s\n", heading, strings.Join(event.Series, "\n  "))
 		}
@@ -275,11 +276,11 @@ func (c *rulesBackfillCmd) Run(e cli.Env) error {
 	}
 
 	fmt.Fprintf(e.Stdout, "Days: %d %s, %d unchanged, %d skipped.\n",
-		counts[changed], changed, counts[ruler.Unchanged], counts[ruler.Skipped])
+		counts[changed], changed, counts[recompute.Unchanged], counts[recompute.Skipped])
 	switch {
 	case failed > 0:
 		return fmt.Errorf("%s failed; the other steps have been recorded", cliutil.Plural(failed, "evaluation"))
-	case counts[ruler.Skipped] > 0 && counts[changed] == 0:
+	case counts[recompute.Skipped] > 0 && counts[changed] == 0:
 		return errors.New("no day could be computed")
 	case counts[changed] == 0 && !c.Replace:
 		fmt.Fprintln(e.Stdout, "At every step, the rules either return nothing or already have results; see --replace.")

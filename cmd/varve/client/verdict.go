@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/cmd/varve/cli"
+	"github.com/varvedb/varve/gpu/verdict"
 	"github.com/varvedb/varve/pkg/cliutil"
-	"github.com/varvedb/varve/ruler"
 )
 
 type gpuVerdictCmd struct {
@@ -46,7 +46,7 @@ func (c *gpuVerdictCmd) Run(e cli.Env) error {
 		"verdict": {c.Verdict}, "reason": {c.Reason},
 	}
 	if c.Withdraw {
-		params.Set("verdict", string(ruler.Withdrawn))
+		params.Set("verdict", string(verdict.Withdrawn))
 	}
 	if c.Cluster != nil {
 		params.Set("cluster", *c.Cluster)
@@ -60,7 +60,7 @@ func (c *gpuVerdictCmd) Run(e cli.Env) error {
 	}
 	defer body.Close()
 	var response struct {
-		Data     ruler.Verdict
+		Data     verdict.Verdict
 		Warnings []string
 	}
 	if err := json.NewDecoder(body).Decode(&response); err != nil {
@@ -76,7 +76,7 @@ func (c *gpuVerdictCmd) Run(e cli.Env) error {
 }
 
 // describeVerdict returns a line with the flags that an operator needs to withdraw v.
-func describeVerdict(v ruler.Verdict) string {
+func describeVerdict(v verdict.Verdict) string {
 	return strings.TrimSpace(fmt.Sprintf("%s  %s  %-10s  %s --start=%s --end=%s  %s",
 		v.Decided.Format(time.RFC3339), v.Signature(), v.Kind, v.Target,
 		v.Start.Format(time.RFC3339), v.End.Format(time.RFC3339), v.Reason))
@@ -88,7 +88,7 @@ type gpuVerdictsCmd struct {
 }
 
 func (c *gpuVerdictsCmd) Run(e cli.Env) error {
-	var list []ruler.ListedVerdict
+	var list []verdict.Listed
 	if err := c.fetch(e.Ctx, "gpu/verdicts", nil, &list); err != nil {
 		return err
 	}
@@ -111,7 +111,7 @@ func (c *gpuVerdictsCmd) Run(e cli.Env) error {
 	return nil
 }
 
-func printPending(out io.Writer, v ruler.Verdict) {
+func printPending(out io.Writer, v verdict.Verdict) {
 	if v.Pending != "" {
 		fmt.Fprintf(out, "    %s is pending until this backfill, which bills those whole days by today's rules:\n    %s\n",
 			v.Signature(), v.Pending)

@@ -1,4 +1,4 @@
-// The verdicts with which operators have overruled the GPU model; see ruler/verdict.go.
+// The verdicts with which operators have overruled the GPU model; see gpu/verdict.
 import type { ComponentChildren } from "preact";
 import { useLoad } from "../lib/api";
 import { type Failure, type Period, type Verdict, findDeclaration, withdrawCommand } from "../lib/failures";

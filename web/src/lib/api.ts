@@ -88,7 +88,7 @@ async function errorText(response: Response): Promise<string> {
   }
 }
 
-/** Recognizes the warnings NoAlertmanager and NoDelivery of ruler/status.go. */
+/** Recognizes the warnings NoAlertmanager and NoDelivery of ruler/alertmanager. */
 export const isUnheard = (warning: string) => /^alerts [\w ,]+ nobody is notified: [\w .'-]+$/.test(warning);
 
 /** Makes the requests of one load, and collects their warnings. */

@@ -130,7 +130,7 @@ function command(name: string, flags: Record<string, string | undefined>) {
   return [name, ...words].join(" ");
 }
 
-/** An operator's statement that overrules the GPU model; see ruler/verdict.go. */
+/** An operator's statement that overrules the GPU model; see gpu/verdict. */
 export interface Verdict {
   number: number;
   cluster?: string;

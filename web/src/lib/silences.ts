@@ -1,4 +1,4 @@
-// Alertmanager's silences, as ruler/silence.go serves them.
+// Alertmanager's silences, as ruler/alertmanager/silence.go serves them.
 import { createContext } from "preact";
 import { useContext } from "preact/hooks";
 import { type Client, type Labels, type Load, selector } from "./api";
@@ -41,7 +41,7 @@ export async function loadSilences(api: Client): Promise<SilenceList> {
   return { silences, muted };
 }
 
-/** The firing alerts that Prometheus has sent; see ruler/external.go. */
+/** The firing alerts that Prometheus has sent; see ruler/api/external.go. */
 interface ExternalAlerts {
   /** By alertKey. */
   keys: Set<string>;

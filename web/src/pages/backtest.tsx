@@ -10,7 +10,7 @@ import { around, subjectOf } from "../lib/model";
 import { DAY, clock, formatDuration, parseDuration, parseTime } from "../lib/time";
 import { param, setParams } from "../lib/url";
 
-/** A line of the response; see Event in ruler/http.go. */
+/** A line of the response; see Event in ruler/api/replay.go. */
 interface Event {
   progress?: number;
   alerts?: string[];

@@ -1,0 +1,172 @@
+// Package api serves the ruler's HTTP endpoints. It parses requests and encodes responses, and leaves the work to the
+// other packages of the ruler.
+package api
+
+import (
+	"context"
+	"io"
+	"math"
+	"net/http"
+	"slices"
+	"time"
+
+	"github.com/varvedb/varve/gpu/verdict"
+	"github.com/varvedb/varve/pkg/auth"
+	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/tenant"
+	"github.com/varvedb/varve/ruler"
+	"github.com/varvedb/varve/ruler/alertmanager"
+	"github.com/varvedb/varve/ruler/gpumodel"
+	"github.com/varvedb/varve/ruler/groups"
+	"github.com/varvedb/varve/ruler/host"
+	"github.com/varvedb/varve/ruler/recompute"
+)
+
+type handler struct {
+	host          *host.Host
+	groups        *groups.Store
+	model         *gpumodel.Model
+	recomputer    *recompute.Recomputer
+	alertmanager  *alertmanager.Client
+	clusterStatus func(ctx context.Context, tenant string) ruler.TenantStatus
+	survey        gpumodel.Survey
+
+	// backtests take memory outside the budget of queries. One tenant cannot stop those of the others.
+	backtests *fair.Gate
+	// lookups limits the requests of a tenant in lookUp and lookUpVerdicts. Tenants do not wait for each other.
+	lookups *fair.Gate
+}
+
+// New returns the handler of the rule endpoints. The caller must authorize requests, limit their bodies, and put their
+// tenant into the context. A process must have only one, because it limits concurrent requests.
+func New(r *ruler.Ruler) http.Handler {
+	h := &handler{
+		host: r.Host, groups: r.Groups, model: r.Model, recomputer: r.Recomputer, alertmanager: r.Alertmanager,
+		clusterStatus: r.ClusterStatus, survey: r.Survey,
+		backtests: fair.NewGate(2, host.OnePerTenant), lookups: fair.NewGate(math.MaxInt32, host.OnePerTenant),
+	}
+	mux := http.NewServeMux()
+	routes := map[string]func(w http.ResponseWriter, req *http.Request, tenant string) error{
+		"GET /api/v1/rules":              h.serveRules,
+		"GET /api/v1/alerts":             h.serveAlerts,
+		"GET /api/v1/alerts/external":    h.serveExternalAlerts,
+		"GET /api/v1/alertmanagers":      h.serveAlertmanagers,
+		"POST /api/v1/rules/backtest":    h.serveBacktest,
+		"POST /api/v1/rules/backfill":    h.serveBackfill,
+		"GET /api/v1/silences":           h.serveSilences,
+		"POST /api/v1/silences/create":   h.createSilence,
+		"POST /api/v1/silences/expire":   h.expireSilence,
+		"GET /api/v1/gpu/doctor":         h.serveDoctor,
+		"GET /api/v1/gpu/verdicts":       h.serveVerdicts,
+		"POST /api/v1/admin/gpu/verdict": h.serveGiveVerdict,
+		// Mimir's ruler configuration API.
+		"GET /config/v1/rules":                        h.getGroups,
+		"GET /config/v1/rules/{namespace}":            h.getGroups,
+		"GET /config/v1/rules/{namespace}/{group}":    h.getGroup,
+		"POST /config/v1/rules/{namespace}":           h.setGroup,
+		"DELETE /config/v1/rules/{namespace}":         h.deleteGroups,
+		"DELETE /config/v1/rules/{namespace}/{group}": h.deleteGroups,
+	}
+	for pattern, serve := range routes {
+		mux.HandleFunc(pattern, func(w http.ResponseWriter, req *http.Request) {
+			name, _ := tenant.FromContext(req.Context()) // The list of Alertmanagers has none.
+			if err := serve(w, req, name); err != nil {
+				writeError(w, err)
+			}
+		})
+	}
+	return mux
+}
+
+func pathOf(req *http.Request, tenant string) groups.Path {
+	return groups.Path{Tenant: tenant, Namespace: req.PathValue("namespace"), Name: req.PathValue("group")}
+}
+
+func (h *handler) getGroup(w http.ResponseWriter, req *http.Request, tenant string) error {
+	body, err := h.groups.Get(req.Context(), pathOf(req, tenant), h.model.BuiltInGroups)
+	if err != nil {
+		return err
+	}
+	w.Header().Set("Content-Type", "application/yaml")
+	_, _ = w.Write(body) // This fails only if the client has disconnected.
+	return nil
+}
+
+func (h *handler) getGroups(w http.ResponseWriter, req *http.Request, tenant string) error {
+	write, err := h.groups.List(req.Context(), pathOf(req, tenant))
+	if err != nil {
+		return err
+	}
+	w.Header().Set("Content-Type", "application/yaml")
+	if err := write(w); err != nil {
+		h.host.Logger.Debug("failed to send rule groups", "tenant", tenant, "err", err)
+		panic(http.ErrAbortHandler) // A truncated listing must not end normally.
+	}
+	return nil
+}
+
+func (h *handler) setGroup(w http.ResponseWriter, req *http.Request, tenant string) error {
+	body, err := io.ReadAll(req.Body)
+	if err != nil {
+		return host.Invalid("read rule group: %w", err)
+	}
+	group, err := h.groups.Put(req.Context(), tenant, req.PathValue("namespace"), body)
+	if err != nil {
+		return err
+	}
+	return respondAccepted(w, h.model.Clashes(group)...)
+}
+
+func (h *handler) deleteGroups(w http.ResponseWriter, req *http.Request, tenant string) error {
+	if err := h.groups.Delete(req.Context(), pathOf(req, tenant), h.model.BuiltInGroups); err != nil {
+		return err
+	}
+	return respondAccepted(w)
+}
+
+func (h *handler) serveDoctor(w http.ResponseWriter, req *http.Request, tenant string) error {
+	now := h.host.Now()
+	at, err := cliutil.ParseTime(req.URL.Query().Get("time"), now, now.Truncate(time.Second).UnixMilli())
+	if err != nil {
+		return host.Invalid("%w", err)
+	}
+	diagnosis, err := h.model.Diagnose(req.Context(), tenant, time.UnixMilli(at), h.survey)
+	if err != nil {
+		return err
+	}
+	return respond(w, diagnosis, nil)
+}
+
+// serveVerdicts lists the verdicts that the credential may see.
+func (h *handler) serveVerdicts(w http.ResponseWriter, req *http.Request, tenant string) error {
+	list, err := h.lookUpVerdicts(req.Context(), tenant)
+	if err != nil {
+		return err
+	}
+	if id := req.URL.Query().Get("failure"); id != "" {
+		list = slices.DeleteFunc(list, func(v verdict.Listed) bool { return !v.Concerns(id) })
+	}
+	if restriction := auth.FromContext(req.Context()).Matchers; len(restriction) > 0 {
+		list = verdict.Restrict(list, restriction)
+	}
+	return respond(w, list, nil)
+}
+
+// lookUpVerdicts lists a tenant's verdicts in its turn. The turn ends before the response, which a client can delay.
+func (h *handler) lookUpVerdicts(ctx context.Context, tenant string) ([]verdict.Listed, error) {
+	slot := h.lookups.Request(fair.Reader(ctx))
+	defer slot.Release()
+	if err := slot.Wait(ctx); err != nil {
+		return nil, err
+	}
+	return h.model.Verdicts(ctx, tenant)
+}
+
+func (h *handler) serveGiveVerdict(w http.ResponseWriter, req *http.Request, tenant string) error {
+	v, warnings, err := h.model.GiveVerdict(req.Context(), tenant, req.URL.Query())
+	if err != nil {
+		return err
+	}
+	return respond(w, v, warnings)
+}

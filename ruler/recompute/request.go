@@ -1,0 +1,156 @@
+package recompute
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/late"
+	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/ruler/host"
+)
+
+// Backfiller makes the backfills of a process. It is safe for concurrent use.
+type Backfiller struct {
+	env backfillEnv
+	// Backfills take memory outside the budget of queries. The GPU models do not wait for those of the tenants' own rules.
+	rules, models *fair.Gate
+}
+
+// NewRequest returns the backfills of a request: one for the model, unless that is nil, and then one for the recording
+// rules of the groups, which may read it. One undo covers them all.
+func (f *Backfiller) NewRequest(tenant string, mode Mode, m *Model, groups []*rules.Group) ([]*Backfill, error) {
+	if mode == Replacing && !f.env.EnableAdminAPI {
+		return nil, fmt.Errorf("%w: replacing deletes series, so it needs --web.enable-admin-api", host.ErrForbidden)
+	}
+	var list []*Backfill
+	if m != nil {
+		list = append(list, f.ofModel(tenant, mode, m, []late.Gap{{Causes: []string{causeBackfill}}}))
+	}
+	if b := f.ofRules(tenant, mode, groups); len(b.groups) > 0 {
+		list = append(list, b)
+	}
+	if len(list) == 0 {
+		return nil, host.Invalid("the file has no recording rules")
+	}
+	operation := new(int64)
+	for _, b := range list {
+		b.operation = operation
+	}
+	return list, nil
+}
+
+// NewCorrection returns the backfill with which a worker closes gaps of a model.
+func (f *Backfiller) NewCorrection(tenant string, m *Model, gaps []late.Gap) *Backfill {
+	return f.ofModel(tenant, Correcting, m, gaps)
+}
+
+func (f *Backfiller) ofModel(tenant string, mode Mode, m *Model, gaps []late.Gap) *Backfill {
+	b := &Backfill{env: f.env, tenant: tenant, mode: mode, partGate: f.models, subject: m.Subject(mode, gaps)}
+	b.addFlow(flow{inputs: m.Inputs, context: m.Context, output: m.Output})
+	b.addGroup(m.Group)
+	return b
+}
+
+// Days returns the whole days that overlap a range.
+func (f *Backfiller) Days(tr block.TimeRange) []block.TimeRange { return f.env.BlockRanges.Days(tr) }
+
+// maxListedSeries is how many stored series of each rule a backfill lists before it replaces them.
+const maxListedSeries = 100
+
+// ListSeries returns the time range and the selectors of the rules, each followed by the stored series that it would
+// replace. The stored series of the GPU model are not listed, because no client can have written them.
+func (b *Backfill) ListSeries(ctx context.Context, days []block.TimeRange) (lines []string, _ error) {
+	tr := block.Inclusive(days[0].From, min(days[len(days)-1].MaxTime(), b.env.host.Now().UnixMilli()))
+	lines = []string{fmt.Sprintf("from %s to %s UTC:", cliutil.Time(tr.From), cliutil.Time(tr.To))}
+	for _, f := range b.flows {
+		if b.mode != Replacing || b.isExclusive() {
+			for _, s := range f.output.ByMetric() {
+				lines = append(lines, s.String())
+			}
+			continue
+		}
+		m, err := LastSamples(ctx, b.env.host.QueryInTurn, f.output, tr)
+		if err != nil {
+			return nil, fmt.Errorf("list the stored series of %s: %w", f.output, err)
+		}
+		lines = append(lines, fmt.Sprintf("%s: %d stored series", f.output, len(m)))
+		for _, s := range m[:min(len(m), maxListedSeries)] {
+			lines = append(lines, "  "+s.Metric.String())
+		}
+		if len(m) > maxListedSeries {
+			lines = append(lines, fmt.Sprintf("  and %d more", len(m)-maxListedSeries))
+		}
+	}
+	return lines, nil
+}
+
+// DayResult reports the backfill of one day.
+type DayResult struct {
+	Day     time.Time `json:"day"`
+	Outcome Outcome   `json:"outcome"`
+	Reasons []string  `json:"reasons,omitempty"`
+	Samples int64     `json:"samples"`
+	// Failed counts the evaluations of a rule at a step that have failed.
+	Failed int `json:"failed,omitempty"`
+	// Operation is the ID for "varve bucket undo", once series have been replaced.
+	Operation int64 `json:"operation,omitempty"`
+}
+
+// Outcome says what a backfill did to a day.
+type Outcome string
+
+// Outcomes.
+const (
+	Added     Outcome = "added"     // Steps that had no results have got some.
+	Replaced  Outcome = "replaced"  // The rules' series were computed again.
+	Unchanged Outcome = "unchanged" // There was nothing to do.
+	Skipped   Outcome = "skipped"   // The day cannot be computed.
+)
+
+func (d *DayResult) add(p Part, m Mode) {
+	switch {
+	case p.published && m == Replacing:
+		d.Outcome = Replaced
+	case p.published:
+		d.Outcome = Added
+	case !p.Skipped.IsZero() && d.Outcome == Unchanged:
+		d.Outcome = Skipped
+	}
+	d.Samples += p.samples
+	d.Failed += p.failures.count
+	if !p.Skipped.IsZero() {
+		d.Reasons = append(d.Reasons, p.Skipped.String())
+	}
+	if f := p.failures; f.count > 0 {
+		d.Reasons = append(d.Reasons, fmt.Sprintf("from %s to %s, %s", cliutil.Time(f.mint), cliutil.Time(f.maxt), f.first))
+	}
+	for _, name := range p.empty {
+		d.Reasons = append(d.Reasons, fmt.Sprintf("rule %s has no results, so it replaces nothing", name))
+	}
+}
+
+// Day backfills a whole day, up to the newest step that live evaluation has reached, and adds the outcome to res.
+func (b *Backfill) Day(ctx context.Context, day block.TimeRange, res *DayResult) error {
+	for _, g := range b.groups {
+		day.To = min(day.To, b.env.host.Now().Add(-g.Offset).UnixMilli())
+	}
+	for day.From < day.To {
+		p, err := b.run(ctx, day)
+		if err != nil {
+			return err
+		}
+		if p.published {
+			if err := b.subject.AfterPublish(ctx, &p); err != nil {
+				return err
+			}
+		}
+		res.add(p, b.mode)
+		day.From = p.To
+	}
+	res.Operation = *b.operation
+	return nil
+}
