@@ -2,7 +2,7 @@
 // It connects the other parts of the ruler, each of which has one job and imports only parts further down:
 //
 //	api           Serve HTTP.
-//	gpumodel      Run and correct the GPU model. Its built-in alerts are rules, in gpu/rules/alerts.yml.
+//	gpumodel      Run and correct the GPU model. Its built-in alerts are rules, in gpu/rules (alerts.yml, signals.yml).
 //	groups        Load and store rule groups.
 //	live          Evaluate one group on its schedule.
 //	recompute     Compute past steps: fills, corrections and backfills.
@@ -10,7 +10,8 @@
 //	quarantine    Stop the groups that crash rulers.
 //	host          Share the queries, the writes and the bucket of the process.
 //
-// Only api imports this package. The rules themselves are evaluated by pkg/rules. See docs/design/ruler.md.
+// Of these, only api imports this package. The rules themselves are evaluated by pkg/rules. For what happens to a late
+// sample, see package recompute. See also docs/design/ruler.md.
 package ruler
 
 import (

@@ -124,7 +124,7 @@ func (r *Ruler) ClusterStatus(ctx context.Context, tenant string) (s TenantStatu
 	}
 	slices.SortFunc(s.warnings, func(a, b warning) int { return cmp.Compare(a.text, b.text) })
 	slices.Sort(s.Alertmanagers)
-	s.warnings = slices.Compact(s.warnings)
+	s.warnings = slices.CompactFunc(s.warnings, func(a, b warning) bool { return a.text == b.text })
 	s.Alertmanagers = slices.Compact(s.Alertmanagers)
 	return s
 }

@@ -225,7 +225,7 @@ func (b *modelSubject) replay(
 	replay.Append = func(ctx context.Context, m promql.Matrix) error {
 		for _, s := range m {
 			if s.Metric.Get(model.MetricNameLabel) == allocation.MetricReporting {
-				// A single series counts the whole fleet, so each value is one step. As in lacksInputs, p.scope is
+				// A single series counts the whole fleet, so each value is one step. As in lacksInputs, p.Scope is
 				// ignored.
 				observed += recompute.CountValues(s)
 			}

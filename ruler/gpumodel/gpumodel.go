@@ -1,6 +1,6 @@
 // Package gpumodel runs each tenant's GPU model, and corrects its past.
 //
-// Package gpu has all of the model's logic and state, and gpu/rules/alerts.yml its built-in alerts. This package
+// Package gpu has all of the model's logic and state, and the files in gpu/rules its built-in alerts. This package
 // assembles the model from a tenant's [Files]. It is the model's live.Driver (live.go) and its recompute.Subject
 // (correct.go), applies verdicts (verdict.go), and tells the doctor what the rulers know (doctor.go).
 package gpumodel
@@ -135,7 +135,8 @@ func (m *Model) BuiltInGroups(tenant string) []*rules.Group {
 	if !m.Enabled() {
 		return nil
 	}
-	return []*rules.Group{m.Files(tenant).spec(m.recorded).Group}
+	files := Files{Overrides: m.Files(tenant).Overrides} // Sources are costly to parse, and change no rule.
+	return []*rules.Group{files.spec(m.recorded).Group}
 }
 
 // Rules is a recompute.Source.

@@ -14,7 +14,7 @@ import (
 func (m *Model) Gaps(ctx context.Context, tenant string) (ranges []block.TimeRange, _ error) {
 	gaps, err := m.recomputer.Gaps(ctx, tenant, m.Rules)
 	for _, g := range gaps {
-		if g.Group == ID(tenant) {
+		if g.Version == "" { // Only the gaps of a tenant's own groups have one.
 			ranges = append(ranges, block.Inclusive(g.MinTime, g.MaxTime))
 		}
 	}

@@ -28,8 +28,9 @@ func (m *Model) SenderProblems(ctx context.Context, tenant string, survey Survey
 	if err != nil {
 		return nil, err
 	}
+	now := m.host.Now()
 	sources, _ := survey(ctx, tenant)
-	return builtIn.CheckSenders(ctx, m.host.Query, m.host.Now(), m.patient(tenant, sources))
+	return builtIn.CheckSenders(ctx, m.host.Query, now, m.patient(tenant, sources))
 }
 
 // pairWatch looks for HA pairs that are not deduplicated, after each step of a tenant's GPU model.

@@ -1,5 +1,5 @@
 // Package host gives the parts of the ruler what they share of their process: its settings, the bucket, and queries and
-// writes within common limits. It knows none of the parts.
+// writes within common limits, which give the GPU model precedence. It imports none of the parts.
 package host
 
 import (

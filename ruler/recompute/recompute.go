@@ -4,6 +4,10 @@
 //   - A correction replaces steps of the GPU model after late samples, missed steps or a verdict (correct.go).
 //   - A [Backfill] adds or replaces whole days on request, and publishes them as blocks. A correction uses one too.
 //
+// A distributor stores a late sample like any other, and reports it to the queue. If the GPU model reads its metric, a
+// correction follows. What a tenant's own rules have recorded stays as it is: the sample only extends or postpones a
+// fill that is waiting anyway. No alert is evaluated again.
+//
 // Fills and corrections start from the tenant's queue in the bucket (package late). A worker reads it into a schedule,
 // which decides what is due, and leaves a [Note] about the steps that it gives up on. Of the GPU model, this package
 // knows only what [Model] says: package gpumodel computes it.

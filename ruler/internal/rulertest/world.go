@@ -99,7 +99,7 @@ func Simulate(t *testing.T, f func(*testing.T, *World)) {
 	})
 }
 
-// SimulateCase is like simulate, in a subtest.
+// SimulateCase is like Simulate, in a subtest.
 func SimulateCase(t *testing.T, name string, f func(*testing.T, *World)) {
 	t.Run(name, func(t *testing.T) { Simulate(t, f) })
 }
