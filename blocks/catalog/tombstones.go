@@ -29,7 +29,7 @@ func (c selectorCache) next(ops []Operation) selectorCache {
 		}
 		for _, t := range op.Tombstones {
 			compile, ok := c[t.ID]
-			// The selectors of an ID change in only one way: ruler.joinFence empties them when it merges two adjacent
+			// The selectors of an ID change in only one way: recompute.joinFence empties them when it merges two adjacent
 			// tombstones of a rule backfill. The cached ones are then stale.
 			if !ok || len(t.Series) == 0 {
 				compile = sync.OnceValues(t.ParseSeries)
