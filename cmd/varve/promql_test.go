@@ -35,7 +35,7 @@ func TestOnlyPromparserParsesPromQL(t *testing.T) {
 			return err
 		}
 		isHiddenDir := d.IsDir() && name != root && d.Name()[0] == '.'
-		isOnlyForTests := d.Name() == "gputest"
+		isOnlyForTests := d.Name() == "gputest" || d.Name() == "rulertest"
 		if isHiddenDir || isOnlyForTests || d.Name() == "node_modules" {
 			return fs.SkipDir
 		}
