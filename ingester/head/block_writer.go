@@ -243,13 +243,6 @@ func (in *blockInput) mergeAll(ctx context.Context, x *blockIndex, sorter *chunk
 	return nil
 }
 
-// seriesKey is what the series of a chunk file are sorted by: the IDs of the metric and of the series.
-type seriesKey struct{ metric, series uint64 }
-
-func (k seriesKey) isBefore(p page) bool {
-	return k.metric < p.metric || (k.metric == p.metric && k.series < p.series)
-}
-
 // fileCursor reads series of a chunk file in their order.
 type fileCursor struct {
 	next int // The first page that has not been reached.
@@ -258,7 +251,8 @@ type fileCursor struct {
 	lists []chunkList
 }
 
-// seek is like Head.readChunks for a series that follows that of the last call.
+// seek is like Head.readChunks for a series that follows that of the last call. It verifies and parses each page once,
+// and not once for each of the page's series.
 func (c *fileCursor) seek(h *Head, f *chunkFile, key seriesKey) (chunkList, error) {
 	from := c.next
 	for c.next < len(f.pages) && !key.isBefore(f.pages[c.next]) {

@@ -47,6 +47,13 @@ type page struct {
 	offset         int64
 }
 
+// seriesKey is what the series of a chunk file are sorted by: the IDs of the metric and of the series.
+type seriesKey struct{ metric, series uint64 }
+
+func (k seriesKey) isBefore(p page) bool {
+	return k.metric < p.metric || (k.metric == p.metric && k.series < p.series)
+}
+
 // targetPageSize trades the size of the index against the bytes that reading one series has to checksum.
 const targetPageSize = 1 << 10
 
@@ -127,11 +134,8 @@ func (d pageData) chunksOf(want uint64) chunkList {
 func (f *chunkFile) pageFor(s *Series) (_ int, ok bool) {
 	// A series is never split, so it can only be in the last page that does not start after it.
 	// If dropDamagedPages has removed that page, the search lands on an earlier one, which lacks the series.
-	metricID := s.metric.id
-	next := sort.Search(len(f.pages), func(i int) bool {
-		p := &f.pages[i]
-		return p.metric > metricID || (p.metric == metricID && p.series > s.id)
-	})
+	key := seriesKey{metric: s.metric.id, series: s.id}
+	next := sort.Search(len(f.pages), func(i int) bool { return key.isBefore(f.pages[i]) })
 	return next - 1, next > 0
 }
 
