@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
 
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/cluster/registry"
 	"github.com/varvedb/varve/cluster/state"
@@ -45,7 +46,7 @@ func newMember(t *testing.T) *testMember {
 	memberCfg.Now = func() time.Time { return time.Now().Add(c.clockOffset) }
 	memberCfg.Uptime = func() time.Duration { return c.clockOffset }
 	i, err := ingester.New(cfg, ingester.Options{
-		Bucket: objstore.NewInMemBucket(), Logger: log, Now: memberCfg.Now, SlotKeys: &keys,
+		Catalog: catalog.New(objstore.NewInMemBucket()), Logger: log, Now: memberCfg.Now, SlotKeys: &keys,
 		BeforeAppend:   func(ctx context.Context) error { return c.registration.beforeAppend(ctx) },
 		LowerWatermark: func(ctx context.Context, t int64) error { return c.registration.lowerWatermark(ctx, t) },
 	})

@@ -17,6 +17,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/index"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/rangecache"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/scan/scantest"
@@ -231,7 +232,7 @@ func TestStartWithDamagedSeriesHoldsAllSlots(t *testing.T) {
 	damage := blockDamages()[slices.IndexFunc(blockDamages(), func(d blockDamage) bool { return d.name == "series" })]
 	id := ti.damageBlock(damage, false)
 	require.NoError(t, ti.Close())
-	ti.startWith(Options{Bucket: ti.bkt, SlotKeys: new(slots.DefaultKeys())})
+	ti.startWith(Options{Catalog: catalog.New(ti.bkt), SlotKeys: new(slots.DefaultKeys())})
 	_, err := ti.readXY(id)
 	require.NoError(t, err)
 	require.Equal(t, slots.All(), ti.Slots().Held())

@@ -41,7 +41,6 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/thanos-io/objstore"
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sync/semaphore"
 
@@ -62,8 +61,7 @@ import (
 
 // Options holds the dependencies of an Ingester. The fields from SlotKeys to PeerSlots connect it to a cluster.
 type Options struct {
-	Bucket     objstore.Bucket
-	Catalog    *catalog.Catalog // Defaults to a catalog of the ingester's own for Bucket.
+	Catalog    *catalog.Catalog // The bucket to which blocks are uploaded, and its log of commits.
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
 	// Now is the clock. It defaults to time.Now.
@@ -187,7 +185,7 @@ func New(cfg Config, opts Options) (*Ingester, error) {
 
 	i := &Ingester{
 		opts:    opts,
-		catalog: cmp.Or(opts.Catalog, catalog.New(opts.Bucket)),
+		catalog: opts.Catalog,
 		log:     opts.Logger,
 		tenants: map[string]*tenantDB{},
 	}

@@ -25,6 +25,7 @@ import (
 	"github.com/thanos-io/objstore"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/blocks/rangecache"
 	"github.com/varvedb/varve/blocks/replicas"
@@ -221,9 +222,9 @@ func newHistory(t *testing.T, seed uint64) *history {
 
 func (h *history) start() {
 	ing, err := ingester.New(h.cfg, ingester.Options{
-		Bucket: h.bucket,
-		Logger: slog.New(slog.NewTextHandler(h.t.Output(), &slog.HandlerOptions{Level: slog.LevelError})),
-		Now:    func() time.Time { return time.UnixMilli(h.now.Load()) },
+		Catalog: catalog.New(h.bucket),
+		Logger:  slog.New(slog.NewTextHandler(h.t.Output(), &slog.HandlerOptions{Level: slog.LevelError})),
+		Now:     func() time.Time { return time.UnixMilli(h.now.Load()) },
 		OnDataLoss: func(lost series.LostRange) error {
 			h.t.Errorf("data loss was reported: %s", lost)
 			return nil
