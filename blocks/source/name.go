@@ -40,9 +40,6 @@ func (k SetKey) Len() int { return len(k.before) + len(k.after) }
 // BeforeName returns the encoded labels that sort before __name__.
 func (k SetKey) BeforeName() string { return k.before }
 
-// AfterName returns the encoded labels that sort after __name__.
-func (k SetKey) AfterName() string { return k.after }
-
 // Compare orders label sets as labels.Compare orders their series of one metric.
 func (k SetKey) Compare(o SetKey) int {
 	order, longer := compareLabels(k.before, o.before)

@@ -46,7 +46,7 @@ func ifUnrestricted(window string) string {
 	return fmt.Sprintf(" and on () count_over_time(%s[%s])", ledger.RecordedSeconds, window)
 }
 
-func wattHours(metric, by string) string { return total(metric, by, "") + " / 3600" }
+func wattHours(metric string) string { return total(metric, "", "") + " / 3600" }
 
 // perRecordedSecond divides by the time that the ledger covers in each step of a graph. That series has no labels, so a
 // credential that is restricted by matchers, such as {team="a"}, cannot read it, and divides by the whole step instead.
@@ -140,7 +140,7 @@ func node() *board {
 	b.annotate("Alerts", ofNode+" or "+ofRack, "cluster", "rack", "node", "gpu")
 
 	b.inventory(4)
-	b.stat(4, "Energy", "watth", "Energy of the GPU boards in the time range.", wattHours(ledger.GPUJoules, ""))
+	b.stat(4, "Energy", "watth", "Energy of the GPU boards in the time range.", wattHours(ledger.GPUJoules))
 	b.alarm(4, "Failures", "How often a GPU or another part failed in the time range.",
 		orZero(total(failure.MetricFailedParts, "", ""), ledger.GPUSeconds, "")+ifUnrestricted("$__range"))
 	b.causes()
@@ -202,7 +202,7 @@ func capacity() *board {
 		"("+orZero(total(teams, "", `, state="busy"`), teams, "")+") / "+total(teams, "", `, state!="unknown"`))
 	b.stat(4, "Wasted GPU-hours", "short", "The time in which allocated GPUs were idle or stalled.", waste)
 	b.stat(4, "Estimated cost of waste", "short", "Idle and stalled time."+estimate, "("+waste+") * $price")
-	b.stat(4, "Energy", "watth", "Energy of the GPU boards.", wattHours(ledger.TeamJoules, ""))
+	b.stat(4, "Energy", "watth", "Energy of the GPU boards.", wattHours(ledger.TeamJoules))
 	// A team's credential cannot read the series of racks, so it sees no value rather than a misleading 0.
 	b.stat(4, "Failures", "none", "How often a GPU became unhealthy or left its node.",
 		orZero(total(failure.MetricFailedParts, "", ""), ledger.RackSeconds, ""))

@@ -94,7 +94,6 @@ type rack struct {
 	team    string // owner; jobs of any team may run on its nodes
 	liquid  bool   // liquid-cooled
 
-	fleet    *Fleet
 	key      randKey
 	nodes    []*gpuNode
 	injected []Failure // coolant losses
@@ -163,7 +162,6 @@ func (f *Fleet) addCluster(cluster, numNodes int) {
 				zone:    fmt.Sprintf("%s-%c", region, 'a'+rune(number/16%3)),
 				team:    teams[clusterKey.child(6).child(uint64(number)).pick(len(teams))],
 				liquid:  clusterKey.child(3).child(uint64(number)).uniform() < f.cfg.Liquid,
-				fleet:   f,
 				key:     f.key.child(5).child(uint64(len(f.racks))),
 			})
 		}
