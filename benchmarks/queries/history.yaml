@@ -35,6 +35,12 @@
 - name: current utilization
   kind: stat
   query: avg(DCGM_FI_DEV_GPU_UTIL)
+- name: whole range, mean by team
+  kind: stat
+  query: avg by (namespace) (avg_over_time(DCGM_FI_DEV_GPU_UTIL[$__range]))
+- name: whole range, top ten by peak
+  kind: stat
+  query: topk(10, max_over_time(DCGM_FI_DEV_GPU_UTIL[$__range]))
 - name: one node
   kind: panel
   query: DCGM_FI_DEV_GPU_UTIL{node="$node"}
