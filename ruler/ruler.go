@@ -2,6 +2,8 @@ package ruler
 
 import (
 	"context"
+	"errors"
+	"fmt"
 	"maps"
 	"slices"
 	"sync"
@@ -10,7 +12,10 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/varvedb/varve/blocks/late"
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/tenant"
+	"github.com/varvedb/varve/proto/clusterpb"
 	"github.com/varvedb/varve/ruler/alertmanager"
 	"github.com/varvedb/varve/ruler/gpumodel"
 	"github.com/varvedb/varve/ruler/groups"
@@ -19,6 +24,48 @@ import (
 	"github.com/varvedb/varve/ruler/quarantine"
 	"github.com/varvedb/varve/ruler/recompute"
 )
+
+// Config configures a Ruler and its parts.
+type Config struct {
+	host.Config
+	// GroupMemory limits the bytes that the stored groups of all tenants take in this process. Zero means no limit.
+	GroupMemory  int64
+	GPU          gpumodel.Config
+	Alertmanager alertmanager.Config
+	Backfill     recompute.Config
+}
+
+// Validate returns an error for an invalid setting.
+func (c Config) Validate() error {
+	switch {
+	case c.Interval < rules.MinInterval:
+		return fmt.Errorf("--rules.evaluation-interval: must be at least %s, got %s", rules.MinInterval, c.Interval)
+	case c.Offset < 0:
+		return fmt.Errorf("--rules.query-offset: must not be negative, got %s", c.Offset)
+	case c.MaxConcurrent < 1 || c.PollInterval <= 0:
+		return errors.New("--rules.max-concurrent and --rules.poll-interval must be positive")
+	case c.GPU.Enabled && c.GPU.Expiry <= 0:
+		return fmt.Errorf("--gpu.expiry: must be positive, got %s", c.GPU.Expiry)
+	}
+	return c.Alertmanager.Validate()
+}
+
+// Options holds the dependencies of a Ruler and its parts.
+type Options struct {
+	host.Options
+	// Ready returns an error while the process cannot query or write.
+	Ready func() error
+	// Tenants returns the tenants that have samples in ingesters. The result may be valid in spite of an error.
+	Tenants func(context.Context) ([]string, error)
+	// Owns reports whether this ruler evaluates the group with the given key. Peers calls Status on the other rulers,
+	// and its result is valid in spite of an error. Both are nil outside a cluster.
+	Owns  func(key string) bool
+	Peers func(ctx context.Context, tenant string) ([]*clusterpb.RuleStatesResponse, error)
+
+	GPU          gpumodel.Options
+	Alertmanager alertmanager.Options
+	Backfill     recompute.Options
+}
 
 // Ruler runs the rule groups that this process owns. It is safe for concurrent use.
 type Ruler struct {
@@ -233,4 +280,40 @@ func (r *Ruler) runWorkers(ctx context.Context) {
 // tenant's GPU model, even if there are no GPUs. The ruler must have listed all groups, or it would drop their gaps.
 func (r *Ruler) ownsQueue(name string) bool {
 	return r.opts.Owns(gpumodel.ID(name)) && r.Groups.Listed() && tenant.Validate(name) == nil && !r.suspended(name)
+}
+
+// suspended reports whether nothing may run for a tenant because it has been deleted. Only resume ends that.
+func (r *Ruler) suspended(tenant string) bool {
+	if r.Host.Catalog.LastSeen(tenant).Deleted() { // Queries and writes keep it current.
+		r.deleted.Store(tenant, nil)
+	}
+	_, ok := r.deleted.Load(tenant)
+	return ok
+}
+
+// resume ends the suspension of the tenants whose deletion has been undone or completed. It first reloads their rule
+// groups from the bucket. Otherwise, cached groups that the deletion has erased would run, and write to the tenant
+// again.
+func (r *Ruler) resume(ctx context.Context) {
+	for key := range r.deleted.Range {
+		tenant := key.(string)
+		v, _ := r.Host.Catalog.Recheck(ctx, tenant) // After an error, the tenant stays suspended.
+		if v.Deleted() {
+			continue
+		}
+		if err := r.Groups.Sync(bucket.WithoutCache(ctx), tenant); err == nil {
+			r.deleted.Delete(tenant)
+		}
+	}
+}
+
+func (r *Ruler) suspendedTenants() map[string]bool {
+	names, _ := r.Groups.Tenants()
+	suspended := map[string]bool{}
+	for _, name := range append(names, r.knownTenants()...) {
+		if _, seen := suspended[name]; !seen {
+			suspended[name] = r.suspended(name)
+		}
+	}
+	return suspended
 }

@@ -6,11 +6,12 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/rules"
-	"github.com/varvedb/varve/proto/clusterpb"
 	"github.com/varvedb/varve/ruler/alertmanager"
+	"github.com/varvedb/varve/ruler/gpumodel"
 	"github.com/varvedb/varve/ruler/live"
 )
 
@@ -129,33 +130,6 @@ func (r *Ruler) ClusterStatus(ctx context.Context, tenant string) (s TenantStatu
 	return s
 }
 
-// Status returns the state of a tenant's groups on this ruler, for Options.Peers.
-func (r *Ruler) Status(tenant string) *clusterpb.RuleStatesResponse {
-	s := r.localStatus(tenant)
-	response := &clusterpb.RuleStatesResponse{}
-	for _, g := range append(s.Groups, r.unusedModelFiles(tenant)...) {
-		response.Groups = append(response.Groups, live.StatusToProto(g))
-	}
-	for _, w := range s.warnings {
-		response.Warnings = append(response.Warnings, live.ValidUTF8(w.text))
-	}
-	for _, u := range s.Alertmanagers {
-		response.Alertmanagers = append(response.Alertmanagers, live.ValidUTF8(u))
-	}
-	return response
-}
-
-func statusFromProto(response *clusterpb.RuleStatesResponse) TenantStatus {
-	s := TenantStatus{Alertmanagers: response.Alertmanagers}
-	for _, g := range response.Groups {
-		s.Groups = append(s.Groups, live.StatusFromProto(g))
-	}
-	for _, text := range response.Warnings {
-		s.warn(kindFromPeer(text), text)
-	}
-	return s
-}
-
 // Survey is a gpumodel.Survey.
 func (r *Ruler) Survey(ctx context.Context, tenant string) (sources string, problems []gpu.Problem) {
 	status := r.ClusterStatus(ctx, tenant)
@@ -166,4 +140,59 @@ func (r *Ruler) Survey(ctx context.Context, tenant string) (sources string, prob
 		problems = append(problems, w.problem())
 	}
 	return sources, problems
+}
+
+// warning is something that the rules and alerts APIs tell a tenant beside their result.
+type warning struct {
+	kind warningKind
+	text string
+}
+
+// warningKind says what follows from a warning, and what remedies it.
+type warningKind int
+
+const (
+	otherWarning    warningKind = iota
+	notLoaded                   // Some rules or sources may be missing.
+	unheard                     // Alerts reach nobody. The text has the form "problem: remedy".
+	incompleteModel             // Some results of the GPU model are rejected.
+)
+
+const notLoadedPrefix = "not loaded: "
+
+func (s *TenantStatus) warn(kind warningKind, text string) {
+	s.warnings = append(s.warnings, warning{kind: kind, text: text})
+}
+
+// warnOf adds a warning about one group.
+func (s *TenantStatus) warnOf(g *rules.Group, err error) {
+	kind := otherWarning
+	if errors.Is(err, gpumodel.ErrIncomplete) {
+		kind = incompleteModel
+	}
+	s.warn(kind, fmt.Sprintf("%s: %q: %s", g.File, g.Name, err))
+}
+
+// Warnings returns the texts of the warnings.
+func (s TenantStatus) Warnings() (texts []string) {
+	for _, w := range s.warnings {
+		texts = append(texts, w.text)
+	}
+	return texts
+}
+
+// problem adds a fix to the warning, for the doctor.
+func (w warning) problem() gpu.Problem {
+	switch w.kind {
+	case unheard:
+		summary, fix, _ := strings.Cut(w.text, ": ")
+		return gpu.Problem{Summary: strings.ToUpper(summary) + ".", Fix: "To have them delivered, " + fix + "."}
+	case notLoaded:
+		return gpu.Problem{Summary: w.text, Fix: "Correct the file, and check it with varve rules check."}
+	case incompleteModel:
+		const fix = "Some of the model's results are rejected. If a limit has been reached, raise it, or find what to " +
+			"drop with varve usage."
+		return gpu.Problem{Summary: w.text, Fix: fix}
+	}
+	return gpu.Problem{Summary: w.text, Fix: "If this names no remedy, check that the rulers run, and read their logs."}
 }

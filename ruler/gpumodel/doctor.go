@@ -2,17 +2,12 @@ package gpumodel
 
 import (
 	"context"
-	"errors"
-	"fmt"
 	"slices"
 	"time"
 
-	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/gpu"
-	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/fair"
-	"github.com/varvedb/varve/ruler/host"
-	"github.com/varvedb/varve/ruler/recompute"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 // Survey asks the rulers for a tenant's descriptions of exporters, and for the problems that they know of.
@@ -50,60 +45,48 @@ func (m *Model) patient(tenant, sources string) gpu.Patient {
 	return p
 }
 
-// notedProblems reports the steps that were not computed, and the lagging senders.
-func (m *Model) notedProblems(ctx context.Context, tenant string) []gpu.Problem {
-	ctx, cancel := context.WithTimeout(ctx, host.StatusTimeout)
+// sendersTimeout keeps the checks of senders from holding up the Status page, or the next step of the GPU model.
+const sendersTimeout = 10 * time.Second
+
+// SenderProblems returns those of the doctor's findings that come from how a tenant's senders label their series. They
+// are cheap enough to look for in a fleet of any size. After an error, the result is valid but may be incomplete.
+func (m *Model) SenderProblems(ctx context.Context, tenant string, survey Survey) ([]gpu.Problem, error) {
+	ctx, cancel := context.WithTimeout(ctx, sendersTimeout)
 	defer cancel()
-	notes, notesErr := m.recomputer.Notes.Read(ctx, tenant)
-	waiting, err := m.recomputer.WaitingForDeletions(ctx, tenant, m.Rules)
-	if err := errors.Join(notesErr, err); err != nil {
-		return []gpu.Problem{{Summary: fmt.Sprint("failed to list gaps: ", err), Fix: "Check the bucket."}}
+	slot := m.senderChecks.Request(fair.Reader(ctx))
+	defer slot.Release()
+	if err := slot.Wait(ctx); err != nil {
+		return nil, err
 	}
-	return Problems(tenant, append(waiting, notes...))
+	builtIn, err := m.builtIn()
+	if err != nil {
+		return nil, err
+	}
+	now := m.host.Now()
+	sources, _ := survey(ctx, tenant)
+	return builtIn.CheckSenders(ctx, m.host.Query, now, m.patient(tenant, sources))
 }
 
-// Problems converts the notes about senders and the GPU model.
-func Problems(tenant string, notes []recompute.Note) (problems []gpu.Problem) {
-	for _, n := range notes {
-		// A note about a sender has no group.
-		if n.Group == "" || n.Group == ID(tenant) {
-			problems = append(problems, problemOf(n))
+// lossesTimeout limits how long an unreachable distributor can delay the alerts.
+const lossesTimeout = time.Second
+
+// lostMetrics returns, by reason, the metrics of a tenant's model that distributors have recently failed to store.
+func (s shared) lostMetrics(ctx context.Context, tenant string) map[series.Reason][]string {
+	if s.opts.Ingestion == nil {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, lossesTimeout)
+	defer cancel()
+	statuses, err := s.opts.Ingestion(ctx, tenant)
+	if err != nil { // Senders move to the other distributors, which then report the same.
+		s.host.Logger.Debug("failed to ask some distributors for lost metrics", "tenant", tenant, "err", err)
+	}
+	byReason := map[series.Reason][]string{}
+	for _, status := range statuses {
+		for _, lost := range status.Lost {
+			reason := series.Reason(lost.Reason)
+			byReason[reason] = append(byReason[reason], lost.Name)
 		}
 	}
-	return problems
-}
-
-// problemOf converts a note about a sender or the GPU model.
-func problemOf(n recompute.Note) gpu.Problem {
-	if n.Group == "" {
-		return gpu.Problem{
-			Summary: n.Reason.String(),
-			Fix:     "Check the sender's clock and its remote write queue. If the lag is normal, raise --rules.query-offset.",
-		}
-	}
-	p := gpu.Problem{
-		Summary: fmt.Sprintf("The GPU model may lack late samples, missed steps or verdicts from %s to %s, because %s.",
-			cliutil.Time(n.MinTime), cliutil.Time(n.MaxTime), n.Reason),
-		Fix: "As long as that is so, a backfill cannot correct them either.",
-	}
-	switch {
-	case n.Reason.BackfillHelps():
-		p.Fix = backfillAdvice(n)
-	case n.Reason.Kind == recompute.PendingDeletion:
-		p.Fix = "Undo the deletion with varve bucket undo. Or wait until it is final, which varve bucket erase " +
-			"brings forward, and run a backfill. That drops the time of any GPUs whose samples were deleted."
-	case n.Reason.Kind == recompute.Expired:
-		p.Summary = fmt.Sprintf("The GPU model came too late for the samples from %s to %s, because %s. "+
-			"The ledger may lack that time.", cliutil.Time(n.MinTime), cliutil.Time(n.MaxTime), n.Reason)
-		p.Fix = "Within --undo.window, a longer raw period in --retention brings the samples back. " +
-			"Later, delete those days, erase them, and import them again. " + backfillAdvice(n)
-	}
-	return p
-}
-
-func backfillAdvice(n recompute.Note) string {
-	return fmt.Sprintf("A backfill computes those days again, from the stored samples and with today's settings. "+
-		"It needs a server with --web.enable-admin-api:\n"+
-		"varve rules backfill --gpu --replace --start=%s --end=%s", cliutil.Day(n.MinTime),
-		cliutil.Day(block.UTCDays.Day(n.MaxTime).To))
+	return byReason
 }

@@ -285,3 +285,32 @@ func (m *modelDriver) Describe(s *live.Status) {
 		s.Warning = fmt.Errorf("%w: results were rejected: %s", ErrIncomplete, m.refused.Error())
 	}
 }
+
+// pairWatch looks for HA pairs that are not deduplicated, after each step of a tenant's GPU model.
+type pairWatch struct {
+	replicaLabels []string
+	log           *slog.Logger
+
+	pairs []gpu.UnmergedPair // Of the last check that has succeeded.
+	err   error              // Of the last check. It does not fail the step.
+}
+
+// check updates w.pairs, and logs those that are new.
+func (w *pairWatch) check(ctx context.Context, spec *gpu.Spec, query rules.QueryFunc, at time.Time) {
+	checkCtx, cancel := context.WithTimeout(ctx, sendersTimeout)
+	defer cancel()
+	pairs, err := spec.UnmergedPairs(checkCtx, query, at, w.replicaLabels)
+	if ctx.Err() != nil { // The model has been redefined or stopped.
+		return
+	}
+	if w.err = err; err != nil {
+		return
+	}
+	for _, p := range pairs {
+		if !slices.ContainsFunc(w.pairs, func(known gpu.UnmergedPair) bool { return known.Labels == p.Labels }) {
+			problem := p.Problem()
+			w.log.Warn("HA pair is not deduplicated", "problem", problem.Summary, "fix", problem.Fix)
+		}
+	}
+	w.pairs = pairs
+}

@@ -1,12 +1,10 @@
 package gpumodel
 
 import (
-	"context"
 	"fmt"
 	"maps"
 	"slices"
 	"sync/atomic"
-	"time"
 
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
@@ -156,28 +154,4 @@ func (m *Model) Needs(tenant string, sources []string) (needs []usage.Need, _ er
 		needs = append(needs, usage.Need{By: "pages", Selector: rules.Named(name)})
 	}
 	return needs, nil
-}
-
-// lossesTimeout limits how long an unreachable distributor can delay the alerts.
-const lossesTimeout = time.Second
-
-// lostMetrics returns, by reason, the metrics of a tenant's model that distributors have recently failed to store.
-func (s shared) lostMetrics(ctx context.Context, tenant string) map[series.Reason][]string {
-	if s.opts.Ingestion == nil {
-		return nil
-	}
-	ctx, cancel := context.WithTimeout(ctx, lossesTimeout)
-	defer cancel()
-	statuses, err := s.opts.Ingestion(ctx, tenant)
-	if err != nil { // Senders move to the other distributors, which then report the same.
-		s.host.Logger.Debug("failed to ask some distributors for lost metrics", "tenant", tenant, "err", err)
-	}
-	byReason := map[series.Reason][]string{}
-	for _, status := range statuses {
-		for _, lost := range status.Lost {
-			reason := series.Reason(lost.Reason)
-			byReason[reason] = append(byReason[reason], lost.Name)
-		}
-	}
-	return byReason
 }
