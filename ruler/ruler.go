@@ -13,6 +13,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/proto/clusterpb"
@@ -128,13 +129,13 @@ func (r *Ruler) Run(ctx context.Context) {
 	defer wg.Wait()
 	r.poll(ctx)
 	wg.Go(func() {
-		for host.Sleep(ctx, r.Host.PollInterval) {
+		for loop.Sleep(ctx, r.Host.PollInterval) == nil {
 			r.poll(ctx)
 		}
 	})
 	wg.Go(func() {
 		for r.opts.Ready() != nil {
-			if !host.Sleep(ctx, reconcileInterval) {
+			if loop.Sleep(ctx, reconcileInterval) != nil {
 				return
 			}
 		}
@@ -159,7 +160,7 @@ func (r *Ruler) Run(ctx context.Context) {
 			builtTenants = len(tenants)
 		}
 		r.reconcile(ctx, &wg, desired, suspended)
-		host.Sleep(ctx, reconcileInterval)
+		_ = loop.Sleep(ctx, reconcileInterval)
 	}
 }
 
@@ -205,7 +206,7 @@ func (r *Ruler) knownTenants() []string {
 func (r *Ruler) definitionsOf(tenant string) (list []live.Definition, errs []error) {
 	files := r.Model.Files(tenant)
 	for _, g := range files.Own {
-		list = append(list, r.launcher.Define(groups.ID(tenant, g.File, g.Name), tenant, g))
+		list = append(list, live.Define(groups.ID(tenant, g.File, g.Name), tenant, g))
 	}
 	return append(list, r.Model.Define(files)...), files.Errs
 }
@@ -259,7 +260,7 @@ func (r *Ruler) runWorkers(ctx context.Context) {
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	var running sync.Map
-	for host.Sleep(ctx, r.Host.PollInterval) {
+	for loop.Sleep(ctx, r.Host.PollInterval) == nil {
 		queues, err := late.List(ctx, r.Host.Bucket, "" /* All tenants. */)
 		r.Host.Fail(ctx, "recompute", "failed to list late samples", err)
 		for name := range queues {

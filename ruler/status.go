@@ -114,7 +114,7 @@ func (r *Ruler) ClusterStatus(ctx context.Context, tenant string) (s TenantStatu
 			s.starting = append(s.starting, g)
 		}
 	}
-	// Omit the GPU model of a tenant without GPUs. But package gpumodel also marks a model as Inactive where it has
+	// Omit the GPU model of a tenant without GPUs. But package live also marks a model as Inactive where it has
 	// not been evaluated. If a ruler did not answer, it may be running that model, which is then listed as unknown.
 	s.Groups = slices.DeleteFunc(s.Groups, func(g *live.Status) bool {
 		mayRunElsewhere := s.Incomplete && g.LastEvaluation.IsZero()

@@ -41,6 +41,17 @@ func (g *Gate) Request(c Client) *Slot {
 	return s
 }
 
+// Acquire waits until the reader of ctx is granted a slot, or ctx is done. Unless it fails, the caller must call
+// release exactly once.
+func (g *Gate) Acquire(ctx context.Context) (release func(), _ error) {
+	slot := g.Request(Reader(ctx))
+	if err := slot.Wait(ctx); err != nil {
+		slot.Release()
+		return nil, err
+	}
+	return slot.Release, nil
+}
+
 // Granted reports whether the request may run.
 func (s *Slot) Granted() bool {
 	select {

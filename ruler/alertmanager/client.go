@@ -285,7 +285,7 @@ func (c *Client) Start() (stop func()) {
 	c.setTargets(sendCtx, c.discover(discoverCtx))
 	var discovery sync.WaitGroup
 	discovery.Go(func() {
-		for host.Sleep(discoverCtx, resolveInterval) {
+		for loop.Sleep(discoverCtx, resolveInterval) == nil {
 			c.setTargets(sendCtx, c.discover(discoverCtx))
 		}
 	})

@@ -8,6 +8,7 @@ import (
 
 	"github.com/prometheus/prometheus/util/strutil"
 
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/ruler/host"
 )
@@ -144,7 +145,7 @@ func (o *Outbox) Clear() { o.replace(nil) }
 
 // Renew keeps alerts from expiring while an evaluation hangs, and between those of a group with a long interval.
 func (o *Outbox) Renew(ctx context.Context) {
-	for last := time.Now(); host.Sleep(ctx, ResendInterval/4); last = time.Now() {
+	for last := time.Now(); loop.Sleep(ctx, ResendInterval/4) == nil; last = time.Now() {
 		if time.Since(last) > ResendInterval { // The process was frozen.
 			o.postponeRenewal()
 		}

@@ -16,7 +16,6 @@ import (
 	"github.com/prometheus/prometheus/promql"
 
 	"github.com/varvedb/varve/pkg/auth"
-	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/ruler/host"
 )
@@ -67,11 +66,11 @@ func (c *Client) addSilence(ctx context.Context, tenantValue string, s Silence) 
 	if err != nil {
 		return "", err
 	}
-	slot := c.silencing.Request(fair.Reader(ctx))
-	defer slot.Release()
-	if err := slot.Wait(ctx); err != nil {
+	release, err := c.silencing.Acquire(ctx)
+	if err != nil {
 		return "", err
 	}
+	defer release()
 	own, err := c.findSilences(ctx, tenantValue, func(Silence) bool { return false })
 	if err != nil {
 		return "", err

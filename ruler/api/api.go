@@ -155,11 +155,11 @@ func (h *handler) serveVerdicts(w http.ResponseWriter, req *http.Request, tenant
 
 // lookUpVerdicts lists a tenant's verdicts in its turn. The turn ends before the response, which a client can delay.
 func (h *handler) lookUpVerdicts(ctx context.Context, tenant string) ([]verdict.Listed, error) {
-	slot := h.lookups.Request(fair.Reader(ctx))
-	defer slot.Release()
-	if err := slot.Wait(ctx); err != nil {
+	release, err := h.lookups.Acquire(ctx)
+	if err != nil {
 		return nil, err
 	}
+	defer release()
 	return h.model.Verdicts(ctx, tenant)
 }
 

@@ -11,7 +11,6 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 
-	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/ruler"
 	"github.com/varvedb/varve/ruler/alertmanager"
@@ -53,11 +52,11 @@ func (h *handler) readFiring(ctx context.Context, tenant string) (promql.Matrix,
 
 // lookUp evaluates an expression at present, for a request. It takes none of the slots that rules wait for.
 func (h *handler) lookUp(ctx context.Context, expr string) (promql.Matrix, error) {
-	slot := h.lookups.Request(fair.Reader(ctx))
-	defer slot.Release()
-	if err := slot.Wait(ctx); err != nil {
+	release, err := h.lookups.Acquire(ctx)
+	if err != nil {
 		return nil, err
 	}
+	defer release()
 	return h.host.Query(ctx, rules.Query{Expr: expr, Steps: rules.At(h.host.Now().UnixMilli()), Internal: true})
 }
 

@@ -15,7 +15,6 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/gpu"
-	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/input"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/ruler/host"
@@ -109,11 +108,11 @@ func (h *handler) serveBacktest(w http.ResponseWriter, req *http.Request, tenant
 		return host.Invalid("read rule file: %w", err)
 	}
 	_ = http.NewResponseController(w).SetReadDeadline(time.Time{}) // The server's read timeout would end the wait.
-	slot := h.backtests.Request(fair.Reader(req.Context()))        // It also covers the memory of the parsed file.
-	defer slot.Release()
-	if err := slot.Wait(req.Context()); err != nil {
+	release, err := h.backtests.Acquire(req.Context())             // It also covers the memory of the parsed file.
+	if err != nil {
 		return err
 	}
+	defer release()
 	ctx, cancel := context.WithTimeoutCause(req.Context(), backtestTimeout,
 		host.Invalid("backtest takes longer than %s; shorten the time range or test fewer rules", backtestTimeout))
 	defer cancel()
@@ -147,7 +146,7 @@ func (h *handler) serveBacktest(w http.ResponseWriter, req *http.Request, tenant
 			send(Event{Firings: chunk})
 		}
 	}
-	return finish(host.CauseOr(ctx, err))
+	return finish(cmp.Or(context.Cause(ctx), err))
 }
 
 // backtestTimeout limits how long a backtest holds its slot.
@@ -203,13 +202,13 @@ func (h *handler) serveBackfill(w http.ResponseWriter, req *http.Request, tenant
 	if p.model != nil {
 		past = h.model.Past(tenant, p.model)
 	}
-	backfills, err := h.recomputer.Backfiller.NewRequest(tenant, mode, past, p.groups)
+	backfills, err := h.recomputer.NewRequest(tenant, mode, past, p.groups)
 	if err != nil {
 		return err
 	}
 
 	// Here the end is exclusive, so that a range that ends at midnight does not include the next day.
-	days := h.recomputer.Backfiller.Days(block.TimeRange{From: p.start, To: max(p.end, p.start+1)})
+	days := h.recomputer.Days(block.TimeRange{From: p.start, To: max(p.end, p.start+1)})
 	send, finish := stream(w)
 	for _, b := range backfills {
 		list, err := b.ListSeries(req.Context(), days)

@@ -72,7 +72,7 @@ func (c causes) of(ls labels.Labels) string {
 func (b *modelSubject) readCauses(ctx context.Context, tr block.TimeRange, log verdict.Log) (causes, error) {
 	ctx, cancel := host.WithBucketTimeout(ctx)
 	defer cancel()
-	waiting, err := b.recomputer.ReadGaps(ctx, b.tenant, b.source)
+	waiting, err := b.recomputer.ReadGaps(ctx, b.tenant, b.Rules)
 	if err != nil {
 		return causes{}, err
 	}

@@ -1,6 +1,7 @@
 package gpumodel
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -20,7 +21,6 @@ import (
 	"github.com/varvedb/varve/gpu/output"
 	"github.com/varvedb/varve/gpu/verdict"
 	"github.com/varvedb/varve/pkg/rules"
-	"github.com/varvedb/varve/ruler/host"
 	"github.com/varvedb/varve/ruler/recompute"
 )
 
@@ -32,17 +32,14 @@ func (m *Model) Past(tenant string, spec *gpu.Spec) *recompute.Model {
 		Marker: output.MetricCompletion, FollowWindow: gpu.FollowWindow,
 	}
 	past.Subject = func(mode recompute.Mode, gaps []late.Gap) recompute.Subject {
-		return &modelSubject{
-			shared: m.shared, source: m.Rules, tenant: tenant, mode: mode, spec: spec, past: past, gaps: gaps,
-		}
+		return &modelSubject{Model: m, tenant: tenant, mode: mode, spec: spec, past: past, gaps: gaps}
 	}
 	return past
 }
 
 // modelSubject is the subject of a backfill that computes a tenant's GPU model and the recording rules of its group.
 type modelSubject struct {
-	shared
-	source recompute.Source
+	*Model
 	tenant string
 	mode   recompute.Mode
 	spec   *gpu.Spec // Without alerts.
@@ -50,24 +47,6 @@ type modelSubject struct {
 	gaps   []late.Gap // They say which clusters to compute, and why.
 
 	planned *gpu.Spec // The model with the interval of the current part, which Plan chooses.
-}
-
-func (*modelSubject) String() string { return "the GPU model" }
-
-func (b *modelSubject) ReasonToSkip(stored []*block.Manifest, tr block.TimeRange) recompute.Reason {
-	isImported := func(m *block.Manifest) bool { return m.ImportedModel && m.TimeRange().Overlaps(tr) }
-	if b.mode != recompute.Replacing && slices.ContainsFunc(stored, isImported) {
-		return recompute.Reason{Kind: recompute.Imported}
-	}
-	return recompute.Reason{}
-}
-
-func (b *modelSubject) AfterPublish(ctx context.Context, p *recompute.Part) error {
-	if b.mode != recompute.Replacing {
-		return nil
-	}
-	// The notes that tell the tenant about uncorrected steps no longer apply.
-	return b.recomputer.Notes.Clear(ctx, b.tenant, p.TimeRange)
 }
 
 func stepsOf(p *recompute.Part) rules.Steps {
@@ -98,7 +77,7 @@ func (b *modelSubject) Plan(ctx context.Context, p *recompute.Part) (compute boo
 		return false, err
 	}
 	scope := clusterSelector(b.gaps)
-	damages, err := b.recomputer.Backfiller.Damages(ctx, b.tenant, b.past, p.TimeRange)
+	damages, err := b.recomputer.Damages(ctx, b.tenant, b.past, p.TimeRange)
 	if err != nil {
 		return false, err
 	}
@@ -179,7 +158,7 @@ func (b *modelSubject) Compute(
 ) (replaced []block.Selector, _ error) {
 	log, err := b.verdicts.Read(ctx, b.tenant)
 	if err != nil {
-		return nil, host.CauseOr(ctx, err)
+		return nil, cmp.Or(context.Cause(ctx), err)
 	}
 	recorder, observed, err := b.replay(ctx, log, p, made)
 	if errors.Is(err, errIrreproducible) {
@@ -187,7 +166,7 @@ func (b *modelSubject) Compute(
 		return nil, nil
 	}
 	if err != nil {
-		return nil, host.CauseOr(ctx, err)
+		return nil, cmp.Or(context.Cause(ctx), err)
 	}
 	if lacks, err := b.lacksInputs(ctx, p, observed); err != nil || lacks {
 		p.Skipped = recompute.Reason{Detail: "the samples from which the GPU model was recorded are gone"}

@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/gpu"
-	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -15,11 +14,11 @@ type Survey func(ctx context.Context, tenant string) (sources string, _ []gpu.Pr
 
 // Diagnose runs the doctor. The problems begin with those that the rulers know of, and those of the notes.
 func (m *Model) Diagnose(ctx context.Context, tenant string, at time.Time, survey Survey) (*gpu.Diagnosis, error) {
-	slot := m.diagnoses.Request(fair.Reader(ctx))
-	defer slot.Release()
-	if err := slot.Wait(ctx); err != nil {
+	release, err := m.diagnoses.Acquire(ctx)
+	if err != nil {
 		return nil, err
 	}
+	defer release()
 	builtIn, err := m.builtIn()
 	if err != nil {
 		return nil, err
@@ -53,11 +52,11 @@ const sendersTimeout = 10 * time.Second
 func (m *Model) SenderProblems(ctx context.Context, tenant string, survey Survey) ([]gpu.Problem, error) {
 	ctx, cancel := context.WithTimeout(ctx, sendersTimeout)
 	defer cancel()
-	slot := m.senderChecks.Request(fair.Reader(ctx))
-	defer slot.Release()
-	if err := slot.Wait(ctx); err != nil {
+	release, err := m.senderChecks.Acquire(ctx)
+	if err != nil {
 		return nil, err
 	}
+	defer release()
 	builtIn, err := m.builtIn()
 	if err != nil {
 		return nil, err
@@ -71,15 +70,15 @@ func (m *Model) SenderProblems(ctx context.Context, tenant string, survey Survey
 const lossesTimeout = time.Second
 
 // lostMetrics returns, by reason, the metrics of a tenant's model that distributors have recently failed to store.
-func (s shared) lostMetrics(ctx context.Context, tenant string) map[series.Reason][]string {
-	if s.opts.Ingestion == nil {
+func (m *Model) lostMetrics(ctx context.Context, tenant string) map[series.Reason][]string {
+	if m.opts.Ingestion == nil {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, lossesTimeout)
 	defer cancel()
-	statuses, err := s.opts.Ingestion(ctx, tenant)
+	statuses, err := m.opts.Ingestion(ctx, tenant)
 	if err != nil { // Senders move to the other distributors, which then report the same.
-		s.host.Logger.Debug("failed to ask some distributors for lost metrics", "tenant", tenant, "err", err)
+		m.host.Logger.Debug("failed to ask some distributors for lost metrics", "tenant", tenant, "err", err)
 	}
 	byReason := map[series.Reason][]string{}
 	for _, status := range statuses {

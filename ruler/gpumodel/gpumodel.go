@@ -46,8 +46,14 @@ type Options struct {
 
 // Model is the GPU model of all tenants. It is safe for concurrent use.
 type Model struct {
-	shared
-	groups *groups.Store
+	cfg        Config
+	opts       Options
+	host       *host.Host
+	groups     *groups.Store
+	guard      *quarantine.Guard
+	recomputer *recompute.Recomputer
+	verdicts   *verdict.Store
+	needs      *lru.Cache[string, rules.Needs] // By expression; see pruner.
 	// builtIn parses the built-in rules on the first call. recorded is its result, or nil if the model is disabled.
 	builtIn  func() (*gpu.Model, error)
 	recorded *gpu.Model
@@ -57,27 +63,13 @@ type Model struct {
 	senderChecks *fair.Gate
 }
 
-// shared is what the live steps and the recomputations of all tenants have in common.
-type shared struct {
-	cfg        Config
-	opts       Options
-	host       *host.Host
-	guard      *quarantine.Guard
-	recomputer *recompute.Recomputer
-	verdicts   *verdict.Store
-	needs      *lru.Cache[string, rules.Needs] // By expression; see pruner.
-}
-
 // New returns a Model.
 func New(
 	h *host.Host, store *groups.Store, guard *quarantine.Guard, recomputer *recompute.Recomputer, cfg Config, opts Options,
 ) (m *Model, err error) {
 	m = &Model{
-		shared: shared{
-			cfg: cfg, opts: opts, host: h, guard: guard, recomputer: recomputer,
-			verdicts: verdict.NewStore(h.Bucket), needs: lru.New[string, rules.Needs](needsCacheBytes),
-		},
-		groups:    store,
+		cfg: cfg, opts: opts, host: h, groups: store, guard: guard, recomputer: recomputer,
+		verdicts: verdict.NewStore(h.Bucket), needs: lru.New[string, rules.Needs](needsCacheBytes),
 		builtIn:   sync.OnceValues(func() (*gpu.Model, error) { return gpu.New(cfg.Config) }),
 		diagnoses: fair.NewGate(2, host.OnePerTenant), senderChecks: fair.NewGate(2, host.OnePerTenant),
 	}

@@ -14,7 +14,6 @@ import (
 
 	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/gpu"
-	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/ruler/host"
@@ -31,8 +30,9 @@ func (m *Model) Define(files Files) []live.Definition {
 	spec := files.spec(m.recorded)
 	g := spec.Group
 	d := live.Definition{
-		ID: ID(files.Tenant), Tenant: files.Tenant, Group: g, Fingerprint: g.Fingerprint() + spec.Sources, IsModel: true,
-		Kind: modelKind{shared: m.shared, builtIn: m.recorded, tenant: files.Tenant, spec: spec},
+		ID: ID(files.Tenant), Tenant: files.Tenant, Group: g, Fingerprint: g.Fingerprint() + spec.Sources,
+		Spec: spec, Sources: spec.Sources,
+		NewDriver: func(env *rules.Env, log *slog.Logger) live.Driver { return m.newDriver(files.Tenant, spec, env, log) },
 	}
 	// Only the tenant's alerts can be quarantined, because the built-in ones must go on, and need the recording rules.
 	// A crash quarantines the rules that Version identifies, and ExemptRules then run in their place.
@@ -47,42 +47,26 @@ func (m *Model) Define(files Files) []live.Definition {
 	return []live.Definition{d}
 }
 
-// modelKind is the live.Kind of the built-in group. Each step records the model, and then evaluates the rules.
-// Incomplete steps are corrected.
-type modelKind struct {
-	shared
-	builtIn *gpu.Model
-	tenant  string
-	spec    *gpu.Spec
-}
-
 // specOf returns the model of a step, which may be newer than the one that its runner has started with.
-func specOf(step live.Step) *gpu.Spec { return step.Definition.Kind.(modelKind).spec }
-
-func (modelKind) Page(a *rules.Alert) (string, url.Values, bool) { return gpu.Page(a) }
-
-func (k modelKind) Describe(s *live.Status) {
-	s.Sources = k.spec.Sources
-	s.Inactive = s.LastEvaluation.IsZero()
-}
+func specOf(step live.Step) *gpu.Spec { return step.Definition.Spec.(*gpu.Spec) }
 
 // clusterReads is how many queries a live step runs at once in a cluster, where reading from ingesters takes most of
 // its time. A single process would only need more memory.
 const clusterReads = 4
 
-func (k modelKind) Start(ctx context.Context, env *rules.Env, log *slog.Logger) (context.Context, live.Driver) {
-	opts := gpu.Options{MaxBytes: k.host.MaxResultBytes(), Logger: log}
-	if k.cfg.InCluster {
+func (m *Model) newDriver(tenant string, spec *gpu.Spec, env *rules.Env, log *slog.Logger) *modelDriver {
+	opts := gpu.Options{MaxBytes: m.host.MaxResultBytes(), Logger: log}
+	if m.cfg.InCluster {
 		opts.Concurrency = clusterReads
 	}
 	store := env.Append
 	d := &modelDriver{
-		shared: k.shared, tenant: k.tenant,
-		store:          func(ctx context.Context, m promql.Matrix) error { return store(ctx, nil, m) },
-		recorder:       gpu.NewRecorder(k.spec, opts),
-		pruner:         pruner{host: k.host, metricNames: k.opts.MetricNames, needs: k.needs},
-		workloadAlerts: k.builtIn.NewWorkloadAlerts(),
-		partners:       k.builtIn.NewHAPartners(env.ReplicaLabels),
+		Model: m, tenant: tenant,
+		store:          func(ctx context.Context, results promql.Matrix) error { return store(ctx, nil, results) },
+		recorder:       gpu.NewRecorder(spec, opts),
+		pruner:         pruner{host: m.host, metricNames: m.opts.MetricNames, needs: m.needs},
+		workloadAlerts: m.recorded.NewWorkloadAlerts(),
+		partners:       m.recorded.NewHAPartners(env.ReplicaLabels),
 		unmerged:       pairWatch{replicaLabels: env.ReplicaLabels, log: log},
 	}
 	env.Query = d.query
@@ -98,12 +82,13 @@ func (k modelKind) Start(ctx context.Context, env *rules.Env, log *slog.Logger) 
 		}
 		return d.storeResults(ctx, m)
 	}
-	return budget.Routine(host.AsModel(ctx)), d
+	return d
 }
 
-// modelDriver is the live.Driver of modelKind.
+// modelDriver is the live.Driver of the built-in group. Each step records the model, and then evaluates the rules.
+// Incomplete steps are corrected.
 type modelDriver struct {
-	shared
+	*Model
 	tenant         string
 	store          func(context.Context, promql.Matrix) error // Stores results of the current step.
 	recorder       *gpu.Recorder
@@ -122,6 +107,8 @@ type modelDriver struct {
 
 	shedNow, shedBefore bool // Whether the current and the previous step have had a host.ShedError.
 }
+
+func (*modelDriver) Page(a *rules.Alert) (string, url.Values, bool) { return gpu.Page(a) }
 
 // query runs the queries of the rules and of their templates.
 func (m *modelDriver) query(ctx context.Context, q rules.Query) (promql.Matrix, error) {

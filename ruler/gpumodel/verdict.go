@@ -220,11 +220,10 @@ func (m *Model) trace(
 func (m *Model) checkRecomputable(
 	ctx context.Context, tenant string, past *recompute.Model, v verdict.Verdict,
 ) (skipped []verdict.SkippedPart, warnings []string, _ error) {
-	b := m.recomputer.Backfiller.NewCorrection(tenant, past, nil)
 	var notes []recompute.Note
 	steps := rules.StepsIn(v.Start.UnixMilli(), v.TimeRange().MaxTime(), past.Group.Interval)
 	for steps.Len() > 0 {
-		p, err := b.Preview(ctx, block.Inclusive(steps.Start, steps.End))
+		p, err := m.recomputer.Preview(ctx, tenant, past, block.Inclusive(steps.Start, steps.End))
 		if err != nil {
 			return nil, nil, err
 		}

@@ -17,7 +17,6 @@ import (
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/bucket"
-	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/format"
 	"github.com/varvedb/varve/pkg/input"
 	"github.com/varvedb/varve/pkg/rules"
@@ -186,11 +185,11 @@ const maxNameLength = 1024
 
 // Put stores the group in body, which is YAML, in a tenant's namespace, and returns it.
 func (s *Store) Put(ctx context.Context, tenant, namespace string, body []byte) (*rules.Group, error) {
-	slot := s.uploads.Request(fair.Reader(ctx))
-	defer slot.Release()
-	if err := slot.Wait(ctx); err != nil {
+	release, err := s.uploads.Acquire(ctx)
+	if err != nil {
 		return nil, err
 	}
+	defer release()
 	stored, group, err := parseGroup(namespace, body, s.opts)
 	if err != nil {
 		return nil, err
@@ -209,14 +208,8 @@ func (s *Store) Put(ctx context.Context, tenant, namespace string, body []byte) 
 	if len(data) > maxObjectBytes { // Escaping can make it six times as large.
 		return nil, host.Invalid("rule group is larger than %d bytes once it is encoded", maxObjectBytes)
 	}
-	writeCtx, cancel := host.WithBucketTimeout(ctx)
-	defer cancel()
 	name := groupsPrefix + ID(tenant, stored.Namespace, stored.Name)
-	// Do not overwrite an object in the format of a newer release.
-	if err := format.CheckObjects(writeCtx, s.opts.Bucket, name); err != nil {
-		return nil, fmt.Errorf("store rule group: %w", err)
-	}
-	if err := bucket.WriteObject(writeCtx, s.opts.Bucket, name, data); err != nil {
+	if err := host.ReplaceObject(ctx, s.opts.Bucket, name, stored); err != nil {
 		return nil, fmt.Errorf("store rule group: %w", err)
 	}
 	_ = s.Sync(ctx, tenant) // If this fails, the group takes effect at the next poll.

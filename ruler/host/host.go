@@ -105,6 +105,11 @@ func (h *Host) NewGauge(name, help string) prometheus.Gauge {
 	return promauto.With(h.Registerer).NewGauge(prometheus.GaugeOpts{Name: name, Help: help})
 }
 
+// NewGaugeVec registers a gauge with one label.
+func (h *Host) NewGaugeVec(name, help, label string) *prometheus.GaugeVec {
+	return promauto.With(h.Registerer).NewGaugeVec(prometheus.GaugeOpts{Name: name, Help: help}, []string{label})
+}
+
 // CountFailedRules counts n failed evaluations of a tenant's rules.
 func (h *Host) CountFailedRules(tenant string, n int) {
 	h.ruleFailures.WithLabelValues(tenant).Add(float64(n))
@@ -140,16 +145,15 @@ func AsModel(ctx context.Context) context.Context {
 
 // QueryInTurn is a rules.QueryFunc that takes turns with the other tenants' rules.
 func (h *Host) QueryInTurn(ctx context.Context, q rules.Query) (promql.Matrix, error) {
-	client := fair.Reader(ctx)
 	gate := h.gate
-	if client.Principal == modelPrincipal {
+	if auth.FromContext(ctx).Name == modelPrincipal {
 		gate = h.modelGate
 	}
-	slot := gate.Request(client)
-	defer slot.Release()
-	if err := slot.Wait(ctx); err != nil {
-		return nil, errors.Join(err, ctx.Err())
+	release, err := gate.Acquire(ctx)
+	if err != nil {
+		return nil, err
 	}
+	defer release()
 	m, err := h.Query(ctx, q)
 	name, _ := tenant.FromContext(ctx)
 	// The query of a deleted tenant must fail. With an empty result, all of its GPUs would seem to be missing.
@@ -173,8 +177,8 @@ func (h *Host) QueryBehindModel(ctx context.Context, q rules.Query) (promql.Matr
 		if _, inStep := h.modelSteps.Load(name); !inStep {
 			return h.QueryInTurn(ctx, q)
 		}
-		if !Sleep(ctx, 50*time.Millisecond) {
-			return nil, ctx.Err()
+		if err := loop.Sleep(ctx, 50*time.Millisecond); err != nil {
+			return nil, err
 		}
 	}
 }
@@ -195,13 +199,7 @@ func (h *Host) WriteResults(ctx context.Context, m promql.Matrix) error {
 	if rejected.Count(series.ReasonRetryLater) > 0 {
 		return series.Errorf(series.Unavailable, "write rule results: %w", ShedError{Refused: rejected})
 	}
-	n := 0
-	rejected.Each(func(reason series.Reason, count int) {
-		if reason != series.ReasonConflict {
-			n += count
-		}
-	})
-	if n > 0 {
+	if rejected.Total() > rejected.Count(series.ReasonConflict) {
 		return fmt.Errorf("results were rejected: %w", rejected)
 	}
 	return nil
@@ -238,7 +236,7 @@ func ReadObject(ctx context.Context, bkt objstore.BucketReader, name string, lim
 	return bucket.ReadObject(ctx, bkt, name, limit)
 }
 
-// WriteObject stores v in the current format. Unless the caller has read the object, format.CheckObjects comes first.
+// WriteObject stores v in the current format. The caller must have read the object; see ReplaceObject.
 func WriteObject(ctx context.Context, bkt objstore.Bucket, name string, v any) error {
 	data, err := format.Marshal(v)
 	if err != nil {
@@ -247,13 +245,23 @@ func WriteObject(ctx context.Context, bkt objstore.Bucket, name string, v any) e
 	return bucket.WriteObject(ctx, bkt, name, data)
 }
 
-// CauseOr returns the reason why ctx has ended, which says more than the errors that follow from it, or else err.
-func CauseOr(ctx context.Context, err error) error {
-	if cause := context.Cause(ctx); cause != nil {
-		return cause
+// ReplaceObject is WriteObject for an object that the caller has not read, within BucketTimeout. It refuses to
+// overwrite an object in the format of a newer release.
+func ReplaceObject(ctx context.Context, bkt objstore.Bucket, name string, v any) error {
+	ctx, cancel := WithBucketTimeout(ctx)
+	defer cancel()
+	if err := format.CheckObjects(ctx, bkt, name); err != nil {
+		return err
 	}
-	return err
+	return WriteObject(ctx, bkt, name, v)
 }
 
-// Sleep returns false if ctx is done first.
-func Sleep(ctx context.Context, d time.Duration) bool { return loop.Sleep(ctx, d) == nil }
+// DeleteObjects deletes objects within BucketTimeout, unless one of them has the format of a newer release.
+func DeleteObjects(ctx context.Context, bkt objstore.Bucket, names ...string) error {
+	ctx, cancel := WithBucketTimeout(ctx)
+	defer cancel()
+	if err := format.CheckObjects(ctx, bkt, names...); err != nil {
+		return err
+	}
+	return bucket.Delete(ctx, bkt, names...)
+}

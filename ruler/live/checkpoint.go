@@ -131,10 +131,7 @@ func (c *Checkpoint) capTimes(now int64) {
 // HandOver makes the next ruler that evaluates the group with the given ID continue with the alerts of e.
 // fleetgen calls it after computing history. The checkpoint names no evaluated step, so it passes on only alerts.
 func HandOver(ctx context.Context, bkt objstore.Bucket, id string, e *rules.Evaluator, now time.Time) error {
-	if err := format.CheckObjects(ctx, bkt, checkpointPrefix+id); err != nil {
-		return err
-	}
-	return host.WriteObject(ctx, bkt, checkpointPrefix+id, newCheckpoint(e, 0, now))
+	return host.ReplaceObject(ctx, bkt, checkpointPrefix+id, newCheckpoint(e, 0, now))
 }
 
 func (r *Runner) currentCheckpoint() Checkpoint {

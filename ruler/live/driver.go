@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/blocks/late"
-	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/rules"
 )
 
@@ -22,27 +21,33 @@ type Definition struct {
 	Version string
 	// ExemptRules, if set, run while the group is quarantined.
 	ExemptRules *rules.Group
-	// IsModel is set for the built-in group, whose alerts wait neither for suspects nor for work on the past.
-	IsModel bool
-	Kind    Kind
+
+	// Only the GPU model has these. NewDriver returns the Driver of a new runner, and may change the environment of its
+	// rules. Spec is for that Driver, which outlasts the definition. Sources is for the Status.
+	NewDriver func(*rules.Env, *slog.Logger) Driver
+	Spec      any
+	Sources   string
 
 	// The runner sets these. ctx covers the work on this definition, and ends when it is replaced or deleted.
 	ctx    context.Context
 	cancel context.CancelFunc
 }
 
-// Kind holds what differs between a tenant's own groups and the built-in one. The runner has what they share: the
-// schedule, the alerts, the quarantine and the takeover.
-type Kind interface {
-	// Start returns the context and the driver of a new runner. It may change the environment of its rules.
-	Start(context.Context, *rules.Env, *slog.Logger) (context.Context, Driver)
-	// Describe completes the status of the group, whether or not this ruler evaluates it.
-	Describe(*Status)
-	// Page is an alertmanager.PageFunc.
-	Page(*rules.Alert) (path string, params url.Values, ok bool)
+// Define returns the definition of one of a tenant's own groups.
+func Define(id, tenant string, g *rules.Group) Definition {
+	d := Definition{ID: id, Tenant: tenant, Group: g, Fingerprint: g.Fingerprint()}
+	if len(g.Rules) > 0 {
+		d.Version = d.Fingerprint
+	}
+	return d
 }
 
-// Driver performs the steps of one runner, and knows which of them have to be computed later.
+// isModel reports whether d is the built-in group, whose alerts wait neither for suspects nor for work on the past.
+func (d Definition) isModel() bool { return d.NewDriver != nil }
+
+// Driver performs the steps of one runner, and knows which of them have to be computed later. It holds what differs
+// between a tenant's own groups and the built-in one. The runner has what they share: the schedule, the alerts, the
+// quarantine and the takeover.
 type Driver interface {
 	// Eval evaluates a step, and returns its errors.
 	Eval(context.Context, Step) []error
@@ -54,6 +59,8 @@ type Driver interface {
 	Resume(_ Checkpoint, first bool, _ *rules.Group, _ *Progress) []late.Gap
 	// Describe adds the outcome of the last step to the status.
 	Describe(*Status)
+	// Page is an alertmanager.PageFunc.
+	Page(*rules.Alert) (path string, params url.Values, ok bool)
 }
 
 // Step is one evaluation of a group. Its Steps hold a single time.
@@ -63,30 +70,14 @@ type Step struct {
 	Evaluator  *rules.Evaluator
 }
 
-// ruleDriver is the Kind and the Driver of a tenant's own group. The steps that its rules miss are queued as gaps (see
-// package late), which package recompute fills later.
+// ruleDriver is the Driver of a tenant's own group. The steps that its rules miss are queued as gaps (see package
+// late), which package recompute fills later.
 type ruleDriver struct {
-	id        string
-	now       func() time.Time
-	templates *fair.Gate // See Launcher.
+	id  string
+	now func() time.Time
 }
 
-func (r ruleDriver) Start(ctx context.Context, env *rules.Env, _ *slog.Logger) (context.Context, Driver) {
-	env.Throttle = r.throttleTemplates
-	return ctx, r
-}
-
-// throttleTemplates is a rules.Env.Throttle.
-func (r ruleDriver) throttleTemplates(ctx context.Context) (release func(), _ error) {
-	slot := r.templates.Request(fair.Reader(ctx))
-	if err := slot.Wait(ctx); err != nil {
-		slot.Release()
-		return nil, err
-	}
-	return slot.Release, nil
-}
-
-// Page implements Kind. These alerts link to their rule's expression instead.
+// Page returns none, because these alerts link to their rule's expression.
 func (ruleDriver) Page(*rules.Alert) (string, url.Values, bool) { return "", nil, false }
 
 // Describe adds nothing, because the states of the rules already hold the whole outcome.

@@ -13,6 +13,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/prometheus/promql"
 
+	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -21,66 +22,46 @@ import (
 	"github.com/varvedb/varve/ruler/quarantine"
 )
 
-// Launcher makes the runners of a process, and holds the limits that span them.
+// Launcher makes the runners of a process, and holds the limits and the metrics that span them.
 type Launcher struct {
-	shared
+	host         *host.Host
 	guard        *quarantine.Guard
 	alertmanager *alertmanager.Client
 	// templates limits the rules of a tenant that run expensive templates at once. Tenants do not wait for each other.
 	templates *fair.Gate
 	quotas    map[fair.Client]*rules.Quota // On the alerts and results of each principal of a tenant.
-}
 
-// shared is what all runners have in common.
-type shared struct {
-	host    *host.Host
-	ready   *readiness
-	metrics struct{ evaluations, missed, seconds *prometheus.CounterVec }
-}
+	ready   chan struct{} // Closed by SetReady.
+	readyAt time.Time     // Valid once ready is closed.
 
-type readiness struct {
-	done chan struct{}
-	at   time.Time // Valid once done is closed.
+	evaluations, missed, seconds *prometheus.CounterVec
 }
 
 // NewLauncher returns a Launcher.
 func NewLauncher(h *host.Host, guard *quarantine.Guard, client *alertmanager.Client) *Launcher {
-	l := &Launcher{
-		shared: shared{host: h, ready: &readiness{done: make(chan struct{})}}, guard: guard, alertmanager: client,
+	return &Launcher{
+		host: h, guard: guard, alertmanager: client, ready: make(chan struct{}),
 		templates: fair.NewGate(math.MaxInt32, func(string) int { return 2 }), quotas: map[fair.Client]*rules.Quota{},
+
+		evaluations: h.NewCounter("varve_ruler_evaluations_total", "Evaluations of rule groups.", "tenant"),
+		seconds:     h.NewCounter("varve_ruler_evaluation_seconds_total", "Time spent evaluating rule groups.", "tenant"),
+		missed: h.NewCounter("varve_ruler_missed_evaluations_total",
+			"Evaluations of rule groups that were skipped because the previous one took too long.", "tenant"),
 	}
-	l.metrics.evaluations = h.NewCounter("varve_ruler_evaluations_total", "Evaluations of rule groups.", "tenant")
-	l.metrics.seconds = h.NewCounter("varve_ruler_evaluation_seconds_total",
-		"Time spent evaluating rule groups.", "tenant")
-	l.metrics.missed = h.NewCounter("varve_ruler_missed_evaluations_total",
-		"Evaluations of rule groups that were skipped because the previous one took too long.", "tenant")
-	return l
 }
 
 // SetReady must be called once, when the process can query and write. Until then, runners only renew their alerts.
 func (l *Launcher) SetReady() {
-	l.ready.at = l.host.Now()
-	close(l.ready.done)
-}
-
-// Define returns the definition of one of a tenant's own groups.
-func (l *Launcher) Define(id, tenant string, g *rules.Group) Definition {
-	kind := ruleDriver{id: id, now: l.host.Now, templates: l.templates}
-	d := Definition{ID: id, Tenant: tenant, Group: g, Fingerprint: g.Fingerprint(), Kind: kind}
-	if len(g.Rules) > 0 {
-		d.Version = d.Fingerprint
-	}
-	return d
+	l.readyAt = l.host.Now()
+	close(l.ready)
 }
 
 // NewRunner returns a runner that lasts at most as long as ctx. The caller must call Run. Calls of NewRunner must not
 // overlap.
 func (l *Launcher) NewRunner(ctx context.Context, d Definition) *Runner {
 	log := l.host.Logger.With("tenant", d.Tenant, "file", d.Group.File, "group", d.Group.Name)
-	r := &Runner{
-		shared: l.shared, id: d.ID, tenant: d.Tenant, log: log,
-		outbox: l.alertmanager.NewOutbox(d.Tenant, d.Kind.Page), crashes: l.guard.Open(d.ID, d.Tenant, log),
-	}
+	r := &Runner{host: l.host, launcher: l, id: d.ID, tenant: d.Tenant, log: log}
+	r.crashes = l.guard.Open(d.ID, d.Tenant, log)
 	env := rules.Env{
 		Query:         l.host.QueryInTurn,
 		Live:          true,
@@ -88,9 +69,17 @@ func (l *Launcher) NewRunner(ctx context.Context, d Definition) *Runner {
 		ExternalURL:   l.host.ExternalURL,
 		ReplicaLabels: l.host.ReplicaLabels(d.Tenant),
 		Append:        func(ctx context.Context, _ *rules.Rule, m promql.Matrix) error { return r.store(ctx, m) },
-		OnResolve:     r.outbox.Resolve,
 	}
-	ctx, r.driver = d.Kind.Start(tenant.NewContext(ctx, d.Tenant), &env, log)
+	ctx = tenant.NewContext(ctx, d.Tenant)
+	if d.isModel() {
+		ctx = budget.Routine(host.AsModel(ctx))
+		r.driver = d.NewDriver(&env, log)
+	} else {
+		env.Throttle = l.templates.Acquire
+		r.driver = ruleDriver{id: d.ID, now: l.host.Now}
+	}
+	r.outbox = l.alertmanager.NewOutbox(d.Tenant, r.driver.Page)
+	env.OnResolve = r.outbox.Resolve
 	env.Quota = l.quota(fair.Reader(ctx))
 	r.evaluator = rules.NewEvaluator(d.Group, env)
 	r.ctx, r.stop = context.WithCancel(ctx)

@@ -13,9 +13,8 @@ import (
 	"github.com/prometheus/prometheus/promql"
 
 	"github.com/varvedb/varve/blocks/late"
-	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/cliutil"
-	"github.com/varvedb/varve/pkg/format"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/ruler/alertmanager"
@@ -25,7 +24,8 @@ import (
 
 // Runner evaluates one group on its schedule. Its exported methods are safe to call while it runs.
 type Runner struct {
-	shared
+	host       *host.Host
+	launcher   *Launcher
 	id, tenant string
 	log        *slog.Logger
 	ctx        context.Context
@@ -86,7 +86,7 @@ func (r *Runner) Run() {
 	r.restore(ctx)
 	wg.Go(func() { r.outbox.Renew(ctx) }) // The other rulers count on this one even while it cannot query yet.
 	select {
-	case <-r.ready.done:
+	case <-r.launcher.ready:
 	case <-ctx.Done():
 		return
 	}
@@ -125,7 +125,7 @@ func (r *Runner) Run() {
 				cliutil.Time(last+delay)))
 		}
 		untilNextStep := interval - (now-delay)%interval
-		host.Sleep(d.ctx, time.Duration(untilNextStep)*time.Millisecond)
+		_ = loop.Sleep(d.ctx, time.Duration(untilNextStep)*time.Millisecond)
 	}
 	r.save(context.WithoutCancel(ctx), true)
 }
@@ -144,7 +144,7 @@ func (r *Runner) evaluateDue(ctx context.Context, d *Definition, last, due int64
 	interval := r.evaluator.Group.Interval.Milliseconds()
 	missed := last > 0 && due > last+interval
 	if missed {
-		r.metrics.missed.WithLabelValues(r.tenant).Add(float64((due-last)/interval - 1))
+		r.launcher.missed.WithLabelValues(r.tenant).Add(float64((due-last)/interval - 1))
 	}
 	lacksCheckpoint := last > 0 && !r.progress.restored
 	if missed || lacksCheckpoint { // Another ruler may have evaluated the missed steps.
@@ -213,8 +213,12 @@ func (r *Runner) reportPause(d *Definition, reason error) {
 }
 
 func (r *Runner) setStatus(d *Definition, at time.Time, seconds float64) {
-	s := newStatus(r.evaluator, at, seconds, r.quarantine(d))
-	d.Kind.Describe(s)
+	s := newStatus(r.evaluator, at, seconds)
+	s.Sources = d.Sources
+	if err := r.quarantine(d); err != nil {
+		s.Quarantine = err.Error()
+		s.Warning = err
+	}
 	r.driver.Describe(s)
 	r.status.Store(s)
 }
@@ -228,15 +232,15 @@ const clockCheckInterval = 250 * time.Millisecond
 func (r *Runner) awaitSenders(ctx context.Context) {
 	g := r.evaluator.Group
 	// The step that is due is at least two after the last complete one, so one or more have been skipped.
-	missed := r.ready.at.Add(-g.Offset).Sub(time.UnixMilli(r.progress.Evaluated)) >= 2*g.Interval
+	missed := r.launcher.readyAt.Add(-g.Offset).Sub(time.UnixMilli(r.progress.Evaluated)) >= 2*g.Interval
 	changed := r.progress.version != g.Fingerprint()
 	hasAlerts := len(g.Recording().Rules) < len(g.Rules)
 	if changed || !missed || hasAlerts {
 		return
 	}
 	// A clock that is set back ends the wait too.
-	for r.host.Now().Sub(r.ready.at).Abs() < min(g.Offset, r.host.Interval) && ctx.Err() == nil {
-		host.Sleep(ctx, clockCheckInterval)
+	for r.host.Now().Sub(r.launcher.readyAt).Abs() < min(g.Offset, r.host.Interval) && ctx.Err() == nil {
+		_ = loop.Sleep(ctx, clockCheckInterval)
 	}
 }
 
@@ -272,7 +276,7 @@ func (r *Runner) quarantine(d *Definition) error {
 func (r *Runner) evalRules(ctx context.Context, step Step) (errs []error) {
 	d := step.Definition
 	r.crashes.Sync(ctx, d.Version)
-	work := quarantine.Work{Version: d.Version, Urgent: d.IsModel}
+	work := quarantine.Work{Version: d.Version, Urgent: d.isModel()}
 	if err := r.quarantine(d); err != nil {
 		if d.ExemptRules == nil {
 			return r.evaluator.Fail(err)
@@ -293,7 +297,7 @@ func (r *Runner) evalRules(ctx context.Context, step Step) (errs []error) {
 // evaluate evaluates one step, notifies the Alertmanagers and saves the state.
 func (r *Runner) evaluate(ctx context.Context, step Step) {
 	d := step.Definition
-	if d.IsModel {
+	if d.isModel() {
 		defer r.host.BeginModelStep(r.tenant)()
 	}
 	start := time.Now()
@@ -310,9 +314,9 @@ func (r *Runner) evaluate(ctx context.Context, step Step) {
 	}
 
 	took := time.Since(start)
-	r.metrics.evaluations.WithLabelValues(r.tenant).Inc()
+	r.launcher.evaluations.WithLabelValues(r.tenant).Inc()
 	r.host.CountFailedRules(r.tenant, len(errs))
-	r.metrics.seconds.WithLabelValues(r.tenant).Add(took.Seconds())
+	r.launcher.seconds.WithLabelValues(r.tenant).Add(took.Seconds())
 	errorText := fmt.Sprint(errs)
 	if len(errs) > 0 && errorText != r.lastError {
 		r.log.Warn("failed to evaluate rules", "failed", len(errs), "err", errs[0])
@@ -368,28 +372,16 @@ func (r *Runner) delete(ctx context.Context, last int64) {
 	r.outbox.Clear() // Repeating the resolutions would end the alerts of a group that takes this one's place.
 	r.crashes.Report(nil)
 	r.crashes.Clear(ctx)
-	if err := r.deleteObjects(ctx); err != nil {
+	if err := host.DeleteObjects(ctx, r.host.Bucket, checkpointPrefix+r.id, quarantine.FillObject(r.id)); err != nil {
 		r.log.Warn("failed to delete rule group checkpoint", "err", err)
 	}
 	r.done.Store(true) // The group may be created again.
 
 	// If the rules have only moved to another group, its results come first, and the markers are rejected.
 	wait := end.Add(empty.Offset + min(empty.Interval, time.Minute)).Sub(r.host.Now())
-	if len(markers) > 0 && host.Sleep(ctx, wait) {
+	if len(markers) > 0 && loop.Sleep(ctx, wait) == nil {
 		if err := r.host.WriteResults(ctx, markers); err != nil {
 			r.log.Warn("failed to end the series of a deleted group", "err", err)
 		}
 	}
-}
-
-// deleteObjects removes the group's checkpoint, and the crash record of its fills.
-func (r *Runner) deleteObjects(ctx context.Context) error {
-	ctx, cancel := host.WithBucketTimeout(ctx)
-	defer cancel()
-	objects := []string{checkpointPrefix + r.id, quarantine.FillObject(r.id)}
-	// Do not delete objects in the format of a newer release.
-	if err := format.CheckObjects(ctx, r.host.Bucket, objects...); err != nil {
-		return err
-	}
-	return bucket.Delete(ctx, r.host.Bucket, objects...)
 }

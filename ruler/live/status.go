@@ -64,18 +64,14 @@ type AlertStatus struct {
 
 // Unevaluated returns the status of a group that this ruler has not evaluated.
 func Unevaluated(g *rules.Group) *Status {
-	return newStatus(rules.NewEvaluator(g, rules.Env{}), time.Time{}, 0, nil)
+	return newStatus(rules.NewEvaluator(g, rules.Env{}), time.Time{}, 0)
 }
 
 // newStatus describes a group that was last evaluated at the given time, or never if that is zero.
-func newStatus(e *rules.Evaluator, at time.Time, seconds float64, quarantine error) *Status {
+func newStatus(e *rules.Evaluator, at time.Time, seconds float64) *Status {
 	g := &Status{
 		Name: e.Group.Name, File: e.Group.File, Rules: []*RuleStatus{}, Interval: e.Group.Interval.Seconds(),
 		Limit: e.Group.Limit, EvaluationTime: seconds, LastEvaluation: at,
-	}
-	if quarantine != nil {
-		g.Quarantine = quarantine.Error()
-		g.Warning = quarantine
 	}
 	for _, s := range e.States {
 		r := &RuleStatus{
@@ -143,7 +139,8 @@ func (d Definition) Status(r *Runner) (_ *Status, overrun string) {
 	}
 	if g == nil {
 		g = Unevaluated(d.Group)
-		d.Kind.Describe(g)
+		g.Sources = d.Sources
+		g.Inactive = d.isModel() // Only a step can find GPUs.
 	}
 	if r == nil {
 		return g, ""

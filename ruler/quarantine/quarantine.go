@@ -16,11 +16,10 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/client_golang/prometheus/promauto"
 	"golang.org/x/sync/semaphore"
 
-	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/format"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/ruler/host"
 )
@@ -29,7 +28,7 @@ import (
 type crashRecord struct {
 	// Version is the Work.Version that the record applies to.
 	Version string `json:"version"`
-	// Reason is set if the group is quarantined. Otherwise it is only suspected; see watchMemory.
+	// Reason is set if the group is quarantined. Otherwise it is only suspected; see Guard.watch.
 	Reason string `json:"reason,omitempty"`
 }
 
@@ -71,9 +70,8 @@ type Guard struct {
 
 // NewGuard returns a Guard.
 func NewGuard(h *host.Host) *Guard {
-	quarantined := promauto.With(h.Registerer).NewGaugeVec(prometheus.GaugeOpts{
-		Name: "varve_ruler_quarantined_groups", Help: "Rule groups that are not evaluated because they crashed a ruler.",
-	}, []string{"tenant"})
+	quarantined := h.NewGaugeVec("varve_ruler_quarantined_groups",
+		"Rule groups that are not evaluated because they crashed a ruler.", "tenant")
 	return &Guard{host: h, trials: semaphore.NewWeighted(1), quarantined: quarantined}
 }
 
@@ -92,9 +90,8 @@ func (g *Guard) RunFill(ctx context.Context, id, version string, fill func(conte
 	if suspect && record.Reason != "" {
 		return record.Reason, nil
 	}
-	stopWatching := g.watchMemory(ctx, id, Work{Version: version}, suspect)
-	err = g.Recover(ctx, id, version, fill)
-	if hasRecord := stopWatching(); hasRecord {
+	hasRecord, err := g.watch(ctx, id, Work{Version: version}, suspect, fill)
+	if hasRecord {
 		// The process has survived, so the record is withdrawn even if the fill has failed.
 		err = cmp.Or(err, g.writeRecord(context.WithoutCancel(ctx), id, crashRecord{}))
 	}
@@ -116,16 +113,10 @@ func (g *Guard) readRecord(ctx context.Context, id string) (record crashRecord, 
 
 // writeRecord stores a group's record. The zero record deletes the object.
 func (g *Guard) writeRecord(ctx context.Context, id string, record crashRecord) error {
-	ctx, cancel := host.WithBucketTimeout(ctx)
-	defer cancel()
-	// Do not replace or delete an object that has a newer format than this build can read.
-	if err := format.CheckObjects(ctx, g.host.Bucket, quarantinePrefix+id); err != nil {
-		return err
-	}
 	if record == (crashRecord{}) {
-		return bucket.Delete(ctx, g.host.Bucket, quarantinePrefix+id)
+		return host.DeleteObjects(ctx, g.host.Bucket, quarantinePrefix+id)
 	}
-	return host.WriteObject(ctx, g.host.Bucket, quarantinePrefix+id, record)
+	return host.ReplaceObject(ctx, g.host.Bucket, quarantinePrefix+id, record)
 }
 
 func (g *Guard) timestamp() string { return g.host.Now().UTC().Format(time.RFC3339) }
@@ -188,48 +179,45 @@ func (g *Guard) ReportCrash(ctx context.Context, report []byte) {
 	}
 }
 
-// watchMemory leaves evidence in case an evaluation ends in an OOM kill, which has no crash report. If half of the free
-// memory disappears before stop is called, it writes a record in advance. Other evaluations are running too, so a first
+// watch is like Recover, but also leaves evidence in case eval ends in an OOM kill, which has no crash report. If half
+// of the free memory disappears meanwhile, it writes a record in advance. Other evaluations are running too, so a first
 // record only makes the group a suspect. A second record quarantines it, so suspects are evaluated one at a time, in
 // trials. They wait for at most maxTrialWait, and urgent work does not wait at all.
 //
-// stop reports whether there is a record, be it new or a suspect's. The caller must then withdraw it, because the
+// hasRecord reports whether there is a record, be it new or a suspect's. The caller must then withdraw it, because the
 // process has survived the evaluation.
-func (g *Guard) watchMemory(ctx context.Context, id string, work Work, suspect bool) (stop func() bool) {
+func (g *Guard) watch(
+	ctx context.Context, id string, work Work, suspect bool, eval func(context.Context) error,
+) (hasRecord bool, _ error) {
 	if g.host.Memory == nil || work.Version == NoVersion {
-		return func() bool { return false }
+		return false, g.Recover(ctx, id, work.Version, eval)
 	}
 	next := crashRecord{Version: work.Version}
-	endTrial := func() {}
 	if suspect {
 		next.Reason = "memory ran out during two of its evaluations, the second after " + g.timestamp()
 		if !work.Urgent {
-			endTrial = g.startTrial(ctx)
+			endTrial := g.startTrial(ctx)
+			defer endTrial()
 		}
 	}
 
 	// With 4 of 10 GB in use, the threshold is 7 GB. Near the limit, it still takes a growth of 5% of the limit.
 	initial, limit := g.host.Memory()
 	threshold := initial + max((limit-initial)/2, limit/20)
-	watchCtx, cancel := context.WithCancel(ctx)
-	wrote := make(chan bool, 1)
-	go func() {
-		for host.Sleep(watchCtx, memoryCheckInterval) {
+	watchCtx, stopWatching := context.WithCancel(ctx)
+	var watcher sync.WaitGroup
+	watcher.Go(func() {
+		for !hasRecord && loop.Sleep(watchCtx, memoryCheckInterval) == nil {
 			if used, _ := g.host.Memory(); used > threshold {
-				err := g.writeRecord(context.WithoutCancel(ctx), id, next)
-				g.fail(ctx, id, err)
-				// g.fail ignores a nil error. Even a failed write may have reached the bucket.
-				wrote <- true
-				return
+				hasRecord = true // Even a failed write may reach the bucket.
+				g.fail(ctx, id, g.writeRecord(context.WithoutCancel(ctx), id, next))
 			}
 		}
-		wrote <- false
-	}()
-	return func() bool {
-		cancel()
-		endTrial()
-		return <-wrote || suspect
-	}
+	})
+	err := g.Recover(ctx, id, work.Version, eval)
+	stopWatching()
+	watcher.Wait()
+	return hasRecord || suspect, err
 }
 
 // startTrial waits until no other suspected group is being evaluated, but for at most maxTrialWait.
@@ -292,9 +280,8 @@ func (c *Case) Sync(ctx context.Context, version string) {
 
 // Run calls eval for work that is not quarantined. If eval panics, Run quarantines the work and returns an error.
 func (c *Case) Run(ctx context.Context, work Work, eval func(context.Context) error) error {
-	stopWatching := c.guard.watchMemory(ctx, c.id, work, c.record.appliesTo(work.Version))
-	err := c.guard.Recover(ctx, c.id, work.Version, eval)
-	if hasRecord := stopWatching(); hasRecord {
+	hasRecord, err := c.guard.watch(ctx, c.id, work, c.record.appliesTo(work.Version), eval)
+	if hasRecord {
 		c.Clear(ctx) // The process has survived.
 	}
 	if errors.Is(err, errPanicked) && work.Version != NoVersion {

@@ -1,6 +1,7 @@
 package recompute
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -17,6 +18,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
+	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/fair"
@@ -32,43 +34,35 @@ import (
 //
 //  1. inspect looks for reasons not to compute the part, and collects its masks: the existing tombstones and
 //     replacements that select the results. The new block lists them among its sources, which exempts it from them.
-//  2. The subject plans and computes the results.
+//  2. computeRules computes the results, or for the GPU model, its Subject plans and computes them.
 //  3. publish uploads the block. If it replaces series that clients can write too, it then commits a fence: a
 //     tombstone that makes distributors reject the samples that the replacement would hide.
 //  4. commit inspects again. If a new mask or reason has appeared, the part starts over.
 type Backfill struct {
-	env    backfillEnv
+	cfg   Config
+	opts  Options
+	host  *host.Host
+	notes Notes
+
 	tenant string
 	mode   Mode
 	// operation is the ID under which all that a request has replaced can be undone, or 0 before its first commit.
 	// It names a catalog.Operation. In the mode Correcting, there is no request, and the pointer is nil.
 	operation *int64
 
-	subject  Subject
+	model    Subject        // Nil if the backfill computes a tenant's own rules; see computeRules.
 	groups   []*rules.Group // Without alerts.
 	flows    []flow
-	partGate *fair.Gate // Limits the parts that all backfills of this kind of subject compute at once.
+	partGate *fair.Gate // Limits the parts that all backfills of this kind compute at once.
 }
 
-// backfillEnv is what all backfills have in common.
-type backfillEnv struct {
-	Config
-	Options
-	host *host.Host
-}
-
-// Subject is what a backfill computes: a tenant's rules, or its GPU model. The backfill sees to deletions, retention
-// and the commit. It works on one part at a time.
+// Subject computes a tenant's GPU model for a backfill, one part at a time. The backfill sees to deletions, retention
+// and the commit.
 type Subject interface {
-	fmt.Stringer
-	// ReasonToSkip returns the reason, if any, why the stored blocks rule out a range.
-	ReasonToSkip(stored []*block.Manifest, _ block.TimeRange) Reason
 	// Plan may shorten p, and reports whether there is anything to compute in it.
 	Plan(_ context.Context, p *Part) (bool, error)
 	// Compute adds the results for p to made, and returns the stored series that they replace. It may skip p instead.
 	Compute(_ context.Context, p *Part, made *Results) ([]block.Selector, error)
-	// AfterPublish is called once the results of p are in place.
-	AfterPublish(_ context.Context, p *Part) error
 }
 
 // Mode says what a backfill does to steps that have results.
@@ -104,6 +98,29 @@ func (p *Part) Tolerate(r *rules.Rule, steps rules.Steps, err error) error {
 	return p.failures.add(r, steps, err)
 }
 
+// ofRules returns a backfill of the recording rules of some groups.
+func (r *Recomputer) ofRules(tenant string, mode Mode, groups []*rules.Group) *Backfill {
+	b := &Backfill{
+		cfg: r.cfg, opts: r.opts, host: r.host, notes: r.Notes, tenant: tenant, mode: mode, partGate: r.ruleParts,
+	}
+	for _, g := range groups {
+		if recording := g.Recording(); len(recording.Rules) > 0 {
+			b.addGroup(recording)
+		}
+	}
+	return b
+}
+
+// ofModel returns a backfill of the GPU model and the recording rules of its group. For gaps, see Model.Subject.
+func (r *Recomputer) ofModel(tenant string, mode Mode, m *Model, gaps []late.Gap) *Backfill {
+	b := r.ofRules(tenant, mode, nil)
+	b.model = m.Subject(mode, gaps)
+	b.partGate = r.modelParts
+	b.addFlow(flow{inputs: m.Inputs, context: m.Context, output: m.Output})
+	b.addGroup(m.Group)
+	return b
+}
+
 func (b *Backfill) addGroup(g *rules.Group) {
 	b.groups = append(b.groups, g)
 	for _, r := range g.Rules {
@@ -119,7 +136,7 @@ func (b *Backfill) addFlow(f flow) {
 			if m.Name != model.MetricNameLabel {
 				continue
 			}
-			if names := alias.Names(b.env.host.Aliases.Aliases(m.Value)); len(names) > 0 {
+			if names := alias.Names(b.host.Aliases.Aliases(m.Value)); len(names) > 0 {
 				f.inputs = append(f.inputs, rules.Named(names...))
 			}
 		}
@@ -128,8 +145,7 @@ func (b *Backfill) addFlow(f flow) {
 }
 
 // isExclusive reports whether no client can write the series of the results.
-// The first group stands for all: a backfill has either the GPU model's group, or only the tenant's own.
-func (b *Backfill) isExclusive() bool { return b.groups[0].Exclusive }
+func (b *Backfill) isExclusive() bool { return b.model != nil }
 
 // errChanged means that deletions, retention or other results changed while a range was being computed.
 var errChanged = series.Errorf(series.Unavailable, "the data changed during the backfill; try again")
@@ -141,19 +157,19 @@ func (b *Backfill) run(ctx context.Context, tr block.TimeRange) (p Part, err err
 	if !slices.ContainsFunc(b.groups, hasSteps) {
 		return Part{TimeRange: tr}, nil
 	}
-	slot := b.partGate.Request(fair.Reader(ctx))
-	defer slot.Release()
-	if err := slot.Wait(ctx); err != nil {
+	release, err := b.partGate.Acquire(ctx)
+	if err != nil {
 		return p, err
 	}
-	if err := os.MkdirAll(b.env.Dir, 0o777); err != nil {
+	defer release()
+	if err := os.MkdirAll(b.cfg.Dir, 0o777); err != nil {
 		return p, err
 	}
 
 	const maxAttempts = 3
 	for range maxAttempts {
 		p = Part{TimeRange: tr}
-		err = disk.Guard(ctx, b.env.Dir, b.env.MinFreeDisk, func(ctx context.Context) error { return b.try(ctx, &p) })
+		err = disk.Guard(ctx, b.cfg.Dir, b.cfg.MinFreeDisk, func(ctx context.Context) error { return b.try(ctx, &p) })
 		if !errors.Is(err, errChanged) {
 			break
 		}
@@ -162,11 +178,12 @@ func (b *Backfill) run(ctx context.Context, tr block.TimeRange) (p Part, err err
 }
 
 func (b *Backfill) firstDayOf(tr block.TimeRange) block.TimeRange {
-	return tr.Intersect(b.env.BlockRanges.Day(tr.From))
+	return tr.Intersect(b.cfg.BlockRanges.Day(tr.From))
 }
 
-// Preview returns the first part of tr as it would be planned now. It changes nothing in the bucket.
-func (b *Backfill) Preview(ctx context.Context, tr block.TimeRange) (Part, error) {
+// Preview returns the first part of tr as a correction would plan it now. It changes nothing in the bucket.
+func (r *Recomputer) Preview(ctx context.Context, tenant string, m *Model, tr block.TimeRange) (Part, error) {
+	b := r.ofModel(tenant, Correcting, m, nil)
 	p := Part{TimeRange: b.firstDayOf(tr)}
 	_, _, err := b.prepare(ctx, &p)
 	return p, err
@@ -178,7 +195,10 @@ func (b *Backfill) prepare(ctx context.Context, p *Part) (masks []ulid.ULID, has
 	if err != nil || !p.Skipped.IsZero() {
 		return nil, false, err
 	}
-	hasWork, err = b.subject.Plan(ctx, p)
+	if b.model == nil {
+		return masks, true, nil
+	}
+	hasWork, err = b.model.Plan(ctx, p)
 	return masks, hasWork, err
 }
 
@@ -189,12 +209,16 @@ func (b *Backfill) try(ctx context.Context, p *Part) error {
 		return err
 	}
 
-	made, err := newResults(filepath.Join(b.env.Dir, b.newID().String()))
+	made, err := newResults(filepath.Join(b.cfg.Dir, b.newID().String()))
 	if err != nil {
 		return err
 	}
 	defer made.close()
-	replaced, err := b.subject.Compute(ctx, p, made)
+	compute := b.computeRules
+	if b.model != nil {
+		compute = b.model.Compute
+	}
+	replaced, err := compute(ctx, p, made)
 	if err != nil {
 		return err
 	}
@@ -205,6 +229,49 @@ func (b *Backfill) try(ctx context.Context, p *Part) error {
 	p.published = true
 	p.samples = made.Samples
 	return b.publish(ctx, made, &block.Replacement{ID: b.newID(), From: p.From, To: p.To, Series: replaced}, masks)
+}
+
+// computeTimeout limits how long a tenant's own rules keep the other backfills waiting, for one day of results.
+const computeTimeout = time.Hour
+
+// computeRules is Subject.Compute for a tenant's own rules. In the mode Adding, existing results stay, so it replaces
+// no series.
+func (b *Backfill) computeRules(ctx context.Context, p *Part, made *Results) (replaced []block.Selector, _ error) {
+	ctx, cancel := context.WithTimeoutCause(ctx, computeTimeout,
+		host.Invalid("computing one day takes longer than %s", computeTimeout))
+	defer cancel()
+	hasResults := map[*rules.Rule]bool{} // Not by name, because another rule may record the same one.
+	replay := rules.Replay{
+		Groups: b.groups, MinTime: p.From, MaxTime: p.MaxTime(),
+		Query: b.host.QueryInTurn, Append: made.Append, MaxBytes: b.host.MaxResultBytes(),
+		OnResult: func(r *rules.Rule, m promql.Matrix) {
+			if slices.ContainsFunc(m, func(s promql.Series) bool { return CountValues(s) > 0 }) {
+				hasResults[r] = true
+			}
+		},
+		// When replacing, any failure ends the replay, because nothing would take the place of the old results.
+		OnError: func(_ *rules.Rule, _ rules.Steps, err error) error { return err },
+	}
+	if b.mode == Adding {
+		replay.Preserve = true
+		replay.OnError = p.Tolerate
+		replay.ReplicaLabels = b.host.ReplicaLabels(b.tenant)
+	}
+	if _, err := replay.Run(ctx); err != nil {
+		return nil, cmp.Or(context.Cause(ctx), err)
+	}
+	if b.mode == Adding {
+		return nil, context.Cause(ctx)
+	}
+
+	for _, f := range b.flows {
+		if hasResults[f.rule] {
+			replaced = append(replaced, block.Selector(f.output))
+		} else { // A typo in its expression must erase nothing.
+			p.empty = append(p.empty, f.rule.Name)
+		}
+	}
+	return replaced, nil
 }
 
 // Results holds the output of a backfill in a temporary TSDB head, which keeps its full chunks on disk.

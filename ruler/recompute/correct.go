@@ -14,7 +14,6 @@ import (
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/pkg/cliutil"
-	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/ruler/host"
 	"github.com/varvedb/varve/ruler/quarantine"
 )
@@ -25,7 +24,7 @@ func (w *worker) correct(ctx context.Context, j *job) error {
 	for _, g := range j.gaps {
 		gaps = append(gaps, g.Gap)
 	}
-	b := w.Backfiller.NewCorrection(w.tenant, j.model, gaps)
+	b := w.ofModel(w.tenant, Correcting, j.model, gaps)
 	tr := block.TimeRange{From: j.From, To: j.To}
 	var p Part
 	run := func(ctx context.Context) (err error) {
@@ -56,15 +55,14 @@ const laggingPause = 9
 
 // correctThrottled is like correct, but takes at most a tenth of the ruler's time for all tenants together.
 func (w *worker) correctThrottled(ctx context.Context, j *job) error {
-	slot := w.lagging.Request(fair.Reader(ctx))
-	if err := slot.Wait(ctx); err != nil {
-		slot.Release()
+	release, err := w.lagging.Acquire(ctx)
+	if err != nil {
 		return err
 	}
 	start := time.Now()
-	err := w.correct(ctx, j)
+	err = w.correct(ctx, j)
 	// Holding the only slot enforces the pause: after 10 s of work, the next correction waits for 90 s.
-	time.AfterFunc(laggingPause*time.Since(start), slot.Release)
+	time.AfterFunc(laggingPause*time.Since(start), release)
 	return err
 }
 
@@ -84,13 +82,13 @@ func (d Damage) Reason(kind ReasonKind) Reason {
 
 // Damages returns the deletions so far that affect the model in tr. One in another cluster counts too, because it would
 // change the fleet's totals.
-func (f *Backfiller) Damages(ctx context.Context, tenant string, m *Model, tr block.TimeRange) ([]Damage, error) {
-	v, err := f.env.host.Catalog.Read(ctx, tenant)
+func (r *Recomputer) Damages(ctx context.Context, tenant string, m *Model, tr block.TimeRange) ([]Damage, error) {
+	v, err := r.host.Catalog.Read(ctx, tenant)
 	if err != nil {
 		return nil, err
 	}
 	var found []Damage
-	flows := f.NewCorrection(tenant, m, nil).flows
+	flows := r.ofModel(tenant, Correcting, m, nil).flows
 	completionMarker := labels.FromStrings(model.MetricNameLabel, m.Marker)
 	inputs := block.TimeRange{From: tr.From - m.Reach(tr.From), To: tr.To}
 	for _, op := range v.Deletions() {

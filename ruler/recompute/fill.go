@@ -7,7 +7,6 @@ import (
 	"github.com/prometheus/prometheus/promql"
 
 	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/rules"
 )
 
@@ -30,11 +29,11 @@ func (w *worker) fill(ctx context.Context, j *job) error {
 		j.skip(min(j.To, oldest.Add(time.Hour).UnixMilli()), Reason{Detail: "the steps are more than a week old"})
 		return nil
 	}
-	slot := w.fills.Request(fair.Reader(ctx))
-	defer slot.Release()
-	if err := slot.Wait(ctx); err != nil {
+	release, err := w.fills.Acquire(ctx)
+	if err != nil {
 		return err
 	}
+	defer release()
 
 	// Like live evaluation, a fill can crash the process.
 	quarantined, err := w.guard.RunFill(ctx, g.Group, g.Version, func(ctx context.Context) error {

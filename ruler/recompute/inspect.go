@@ -15,7 +15,7 @@ import (
 // inspect lists the tenant's blocks again. It returns the IDs of the tombstones and replacements that would mask the
 // results, and the reason why tr cannot be computed, if there is one.
 func (b *Backfill) inspect(ctx context.Context, tr block.TimeRange) (masks []ulid.ULID, reason Reason, err error) {
-	if err := b.env.Blocks.Sync(ctx, b.tenant); err != nil {
+	if err := b.opts.Blocks.Sync(ctx, b.tenant); err != nil {
 		return nil, reason, err
 	}
 	reaches := make([]time.Duration, len(b.flows)) // How far before tr each flow reads.
@@ -26,12 +26,16 @@ func (b *Backfill) inspect(ctx context.Context, tr block.TimeRange) (masks []uli
 			longest = max(longest, reaches[i])
 		}
 	}
-	view, err := b.env.Blocks.View(ctx, b.tenant, tr.From-longest.Milliseconds(), tr.MaxTime())
+	view, err := b.opts.Blocks.View(ctx, b.tenant, tr.From-longest.Milliseconds(), tr.MaxTime())
 	if err != nil {
 		return nil, reason, err
 	}
 	stored, visible := view.Stored()
-	reason = cmp.Or(b.checkRetention(visible, tr, reaches), b.subject.ReasonToSkip(stored, tr))
+	reason = b.checkRetention(visible, tr, reaches)
+	isImported := func(m *block.Manifest) bool { return m.ImportedModel && m.TimeRange().Overlaps(tr) }
+	if b.model != nil && b.mode != Replacing && slices.ContainsFunc(stored, isImported) {
+		reason = cmp.Or(reason, Reason{Kind: Imported})
+	}
 
 	for _, t := range view.Tombstones(tr.From, tr.MaxTime()) {
 		for _, f := range b.flows {

@@ -131,9 +131,9 @@ func WithNote(notes []Note, n Note) []Note {
 	return slices.Insert(notes, 0, n)
 }
 
-// Clear trims the range tr, which a backfill has replaced, from the start or the end of each note about the GPU
+// clear trims the range tr, which a backfill has replaced, from the start or the end of each note about the GPU
 // model, and drops the notes that become empty. A note is never split.
-func (s Notes) Clear(ctx context.Context, tenant string, tr block.TimeRange) error {
+func (s Notes) clear(ctx context.Context, tenant string, tr block.TimeRange) error {
 	return s.update(ctx, tenant, func(notes []Note) []Note {
 		for i, n := range notes {
 			if n.Group != s.modelID(tenant) {

@@ -22,7 +22,11 @@ import (
 
 // describe returns the reason for the commits of a range.
 func (b *Backfill) describe(tr block.TimeRange) string {
-	return fmt.Sprintf("%s from %s", b.subject, cliutil.Time(tr.From))
+	if b.model != nil {
+		return "the GPU model from " + cliutil.Time(tr.From)
+	}
+	count := cliutil.Plural(len(b.flows), "rule")
+	return fmt.Sprintf("%s, starting with %s, from %s", count, b.flows[0].rule.Name, cliutil.Time(tr.From))
 }
 
 // extend returns the commit that applies change to the request's operation, and restarts its undo window. It begins
@@ -61,7 +65,7 @@ func (b *Backfill) noteOperation(v *catalog.Version) {
 // fence makes all distributors reject the samples that a replacement will mask.
 func (b *Backfill) fence(ctx context.Context, r *block.Replacement) error {
 	fence := r.Tombstone().Stored()
-	v, err := b.env.host.Catalog.Update(ctx, b.tenant, func(v *catalog.Version) (*catalog.Commit, error) {
+	v, err := b.host.Catalog.Update(ctx, b.tenant, func(v *catalog.Version) (*catalog.Commit, error) {
 		if err := b.admitFence(ctx, v, fence); err != nil {
 			return nil, err
 		}
@@ -125,7 +129,7 @@ func joinFence(fences []block.StoredTombstone, id ulid.ULID) {
 
 // unfence removes the fence of r after a failure, unless its block m has been committed after all.
 func (b *Backfill) unfence(ctx context.Context, r *block.Replacement, m *block.Manifest) error {
-	_, err := b.env.host.Catalog.Update(ctx, b.tenant, func(v *catalog.Version) (*catalog.Commit, error) {
+	_, err := b.host.Catalog.Update(ctx, b.tenant, func(v *catalog.Version) (*catalog.Commit, error) {
 		// Find also accepts the ID of one of an operation's tombstones.
 		op, _ := v.Find(r.ID.String())
 		if op.State != block.TombstonePending || slices.Contains(v.Blocks, catalog.RefOf(m)) {
@@ -141,31 +145,31 @@ func (b *Backfill) unfence(ctx context.Context, r *block.Replacement, m *block.M
 func (b *Backfill) reload(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, host.BucketTimeout)
 	defer cancel()
-	return b.env.Reload(ctx, b.tenant)
+	return b.opts.Reload(ctx, b.tenant)
 }
 
 func (b *Backfill) newID() ulid.ULID {
-	return ulid.MustNew(ulid.Timestamp(b.env.host.Now()), ulid.DefaultEntropy())
+	return ulid.MustNew(ulid.Timestamp(b.host.Now()), ulid.DefaultEntropy())
 }
 
 // publish writes and uploads the block of the results, which the given masks spare.
 func (b *Backfill) publish(ctx context.Context, made *Results, r *block.Replacement, masks []ulid.ULID) error {
 	// The time ranges of blocks must nest, so the block spans either a two-hour range or the whole day.
-	span := b.env.BlockRanges.Base(r.From)
+	span := b.cfg.BlockRanges.Base(r.From)
 	if r.To > span.To {
-		span = b.env.BlockRanges.Day(r.From)
+		span = b.cfg.BlockRanges.Day(r.From)
 	}
 	// A block supersedes those whose sources it contains. A later backfill may list r.ID and all these masks as its own
 	// masks, but never the extra ID, so it cannot supersede results that it does not replace.
 	m, err := build.Write(ctx, build.Output{Dir: made.dir}, build.Input{
 		From: span.From, To: span.To, TSDBBlocks: []tsdb.BlockReader{made}, Replacement: r,
-		Sources: append([]ulid.ULID{b.newID(), r.ID}, masks...), KeepReplicaLabels: b.env.host.ReplicaLabels(b.tenant),
+		Sources: append([]ulid.ULID{b.newID(), r.ID}, masks...), KeepReplicaLabels: b.host.ReplicaLabels(b.tenant),
 	})
 	if err != nil {
 		return fmt.Errorf("write block: %w", err)
 	}
 	for _, file := range m.Files() {
-		if err := catalog.UploadFile(ctx, b.env.host.Bucket, b.tenant, made.dir, file); err != nil {
+		if err := catalog.UploadFile(ctx, b.host.Bucket, b.tenant, made.dir, file); err != nil {
 			return err
 		}
 	}
@@ -195,7 +199,7 @@ func (b *Backfill) commitFenced(ctx context.Context, m *block.Manifest, r *block
 // commit adds the block of the results to the catalog, unless a mask has appeared that does not spare them.
 func (b *Backfill) commit(ctx context.Context, m *block.Manifest, r *block.Replacement) error {
 	tr := r.Tombstone().TimeRange()
-	v, err := b.env.host.Catalog.Publish(ctx, b.tenant, m, func(v *catalog.Version) (*catalog.Commit, error) {
+	v, err := b.host.Catalog.Publish(ctx, b.tenant, m, func(v *catalog.Version) (*catalog.Commit, error) {
 		// inspect sees v or a later version. In the second case, this commit conflicts anyway.
 		masks, reason, err := b.inspect(ctx, tr)
 		if err != nil {

@@ -9,8 +9,8 @@
 // fill that is waiting anyway. No alert is evaluated again.
 //
 // Fills and corrections start from the tenant's queue in the bucket (package late). A worker reads it into a schedule,
-// which decides what is due, and leaves a [Note] about the steps that it gives up on. Of the GPU model, this package
-// knows only what [Model] says: package gpumodel computes it.
+// which decides what is due, and leaves a [Note] about the steps that it gives up on. This package knows the GPU model
+// only as a [Model]: package gpumodel computes it.
 package recompute
 
 import (
@@ -93,19 +93,20 @@ const (
 	causeBackfill    = "a backfill"
 )
 
-// Recomputer works off the tenants' queues of gaps, and reports what is in them. It is safe for concurrent use.
-type Recomputer struct{ shared }
+// Recomputer works off the tenants' queues of gaps, reports what is in them, and makes the backfills of requests. It is
+// safe for concurrent use.
+type Recomputer struct {
+	Notes Notes
 
-// shared is what the workers of all tenants have in common.
-type shared struct {
-	Notes      Notes
-	Backfiller *Backfiller
-
+	cfg     Config
+	opts    Options
 	host    *host.Host
 	guard   *quarantine.Guard
 	modelID func(tenant string) string
 	fills   *fair.Gate
 	lagging *fair.Gate // Paces the corrections for lagging senders; see correctThrottled.
+	// Backfills take memory outside the budget of queries. The GPU models do not wait for those of the tenants' own rules.
+	ruleParts, modelParts *fair.Gate
 
 	gapCount, jobCount prometheus.Gauge
 }
@@ -113,21 +114,18 @@ type shared struct {
 // New returns a Recomputer. modelID returns the ID of the group of a tenant's GPU model, even if that is disabled.
 func New(h *host.Host, guard *quarantine.Guard, modelID func(string) string, cfg Config, opts Options) *Recomputer {
 	_ = os.RemoveAll(cfg.Dir) // What a backfill has left in a crash only takes space.
-	return &Recomputer{shared{
-		Notes: Notes{host: h, modelID: modelID},
-		Backfiller: &Backfiller{
-			env:   backfillEnv{Config: cfg, Options: opts, host: h},
-			rules: fair.NewGate(1, host.OnePerTenant), models: fair.NewGate(1, host.OnePerTenant),
-		},
-		host: h, guard: guard, modelID: modelID, fills: fair.NewGate(2, nil), lagging: fair.NewGate(1, nil),
+	return &Recomputer{
+		Notes: Notes{host: h, modelID: modelID}, cfg: cfg, opts: opts, host: h, guard: guard, modelID: modelID,
+		fills: fair.NewGate(2, nil), lagging: fair.NewGate(1, nil),
+		ruleParts: fair.NewGate(1, host.OnePerTenant), modelParts: fair.NewGate(1, host.OnePerTenant),
 		gapCount: h.NewGauge("varve_ruler_gaps", "Time ranges whose recording rules have yet to be recomputed."),
 		jobCount: h.NewGauge("varve_ruler_gap_jobs", "Fills and corrections that are in progress."),
-	}}
+	}
 }
 
 func (r *Recomputer) newWorker(tenant string, source Source) *worker {
 	s := schedule{modelID: r.modelID(tenant), aliases: r.host.Aliases, unit: min(r.host.Interval, time.Minute)}
-	return &worker{shared: r.shared, tenant: tenant, source: source, schedule: s}
+	return &worker{Recomputer: r, tenant: tenant, source: source, schedule: s}
 }
 
 // Work processes a tenant's queue. It returns once there is nothing left to do or to remember, or owns returns false.
@@ -160,7 +158,7 @@ func (r *Recomputer) ReadGaps(ctx context.Context, tenant string, source Source)
 // undone. These notes are not stored, so they end with the wait.
 func (r *Recomputer) WaitingForDeletions(ctx context.Context, tenant string, source Source) (notes []Note, _ error) {
 	w := r.newWorker(tenant, source)
-	if err := w.read(ctx); err != nil || w.schedule.model == nil {
+	if err := w.read(ctx); err != nil || w.schedule.Model == nil {
 		return nil, err
 	}
 	for _, g := range w.schedule.gaps {
@@ -168,7 +166,7 @@ func (r *Recomputer) WaitingForDeletions(ctx context.Context, tenant string, sou
 			continue
 		}
 		tr := block.Inclusive(g.MinTime, g.MaxTime)
-		damages, err := r.Backfiller.Damages(ctx, tenant, w.schedule.model, tr)
+		damages, err := r.Damages(ctx, tenant, w.schedule.Model, tr)
 		if err != nil {
 			return nil, err
 		}

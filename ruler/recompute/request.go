@@ -8,29 +8,21 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/pkg/cliutil"
-	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/ruler/host"
 )
 
-// Backfiller makes the backfills of a process. It is safe for concurrent use.
-type Backfiller struct {
-	env backfillEnv
-	// Backfills take memory outside the budget of queries. The GPU models do not wait for those of the tenants' own rules.
-	rules, models *fair.Gate
-}
-
 // NewRequest returns the backfills of a request: one for the model, unless that is nil, and then one for the recording
 // rules of the groups, which may read it. One undo covers them all.
-func (f *Backfiller) NewRequest(tenant string, mode Mode, m *Model, groups []*rules.Group) ([]*Backfill, error) {
-	if mode == Replacing && !f.env.EnableAdminAPI {
+func (r *Recomputer) NewRequest(tenant string, mode Mode, m *Model, groups []*rules.Group) ([]*Backfill, error) {
+	if mode == Replacing && !r.cfg.EnableAdminAPI {
 		return nil, fmt.Errorf("%w: replacing deletes series, so it needs --web.enable-admin-api", host.ErrForbidden)
 	}
 	var list []*Backfill
 	if m != nil {
-		list = append(list, f.ofModel(tenant, mode, m, []late.Gap{{Causes: []string{causeBackfill}}}))
+		list = append(list, r.ofModel(tenant, mode, m, []late.Gap{{Causes: []string{causeBackfill}}}))
 	}
-	if b := f.ofRules(tenant, mode, groups); len(b.groups) > 0 {
+	if b := r.ofRules(tenant, mode, groups); len(b.groups) > 0 {
 		list = append(list, b)
 	}
 	if len(list) == 0 {
@@ -43,20 +35,8 @@ func (f *Backfiller) NewRequest(tenant string, mode Mode, m *Model, groups []*ru
 	return list, nil
 }
 
-// NewCorrection returns the backfill with which a worker closes gaps of a model.
-func (f *Backfiller) NewCorrection(tenant string, m *Model, gaps []late.Gap) *Backfill {
-	return f.ofModel(tenant, Correcting, m, gaps)
-}
-
-func (f *Backfiller) ofModel(tenant string, mode Mode, m *Model, gaps []late.Gap) *Backfill {
-	b := &Backfill{env: f.env, tenant: tenant, mode: mode, partGate: f.models, subject: m.Subject(mode, gaps)}
-	b.addFlow(flow{inputs: m.Inputs, context: m.Context, output: m.Output})
-	b.addGroup(m.Group)
-	return b
-}
-
 // Days returns the whole days that overlap a range.
-func (f *Backfiller) Days(tr block.TimeRange) []block.TimeRange { return f.env.BlockRanges.Days(tr) }
+func (r *Recomputer) Days(tr block.TimeRange) []block.TimeRange { return r.cfg.BlockRanges.Days(tr) }
 
 // maxListedSeries is how many stored series of each rule a backfill lists before it replaces them.
 const maxListedSeries = 100
@@ -64,7 +44,7 @@ const maxListedSeries = 100
 // ListSeries returns the time range and the selectors of the rules, each followed by the stored series that it would
 // replace. The stored series of the GPU model are not listed, because no client can have written them.
 func (b *Backfill) ListSeries(ctx context.Context, days []block.TimeRange) (lines []string, _ error) {
-	tr := block.Inclusive(days[0].From, min(days[len(days)-1].MaxTime(), b.env.host.Now().UnixMilli()))
+	tr := block.Inclusive(days[0].From, min(days[len(days)-1].MaxTime(), b.host.Now().UnixMilli()))
 	lines = []string{fmt.Sprintf("from %s to %s UTC:", cliutil.Time(tr.From), cliutil.Time(tr.To))}
 	for _, f := range b.flows {
 		if b.mode != Replacing || b.isExclusive() {
@@ -73,7 +53,7 @@ func (b *Backfill) ListSeries(ctx context.Context, days []block.TimeRange) (line
 			}
 			continue
 		}
-		m, err := LastSamples(ctx, b.env.host.QueryInTurn, f.output, tr)
+		m, err := LastSamples(ctx, b.host.QueryInTurn, f.output, tr)
 		if err != nil {
 			return nil, fmt.Errorf("list the stored series of %s: %w", f.output, err)
 		}
@@ -136,15 +116,15 @@ func (d *DayResult) add(p Part, m Mode) {
 // Day backfills a whole day, up to the newest step that live evaluation has reached, and adds the outcome to res.
 func (b *Backfill) Day(ctx context.Context, day block.TimeRange, res *DayResult) error {
 	for _, g := range b.groups {
-		day.To = min(day.To, b.env.host.Now().Add(-g.Offset).UnixMilli())
+		day.To = min(day.To, b.host.Now().Add(-g.Offset).UnixMilli())
 	}
 	for day.From < day.To {
 		p, err := b.run(ctx, day)
 		if err != nil {
 			return err
 		}
-		if p.published {
-			if err := b.subject.AfterPublish(ctx, &p); err != nil {
+		if p.published && b.model != nil && b.mode == Replacing { // The notes about uncorrected steps no longer apply.
+			if err := b.notes.clear(ctx, b.tenant, p.TimeRange); err != nil {
 				return err
 			}
 		}

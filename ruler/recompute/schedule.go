@@ -70,9 +70,8 @@ func (g *gap) kind() gapKind {
 
 // schedule decides which of a tenant's steps are computed, and when. It performs no I/O.
 type schedule struct {
+	Rules
 	modelID string
-	model   *Model                  // Nil if it is disabled.
-	groups  map[string]*rules.Group // By ID.
 	aliases *alias.Table
 	// unit scales the waits. It is a minute, or the default interval of rules if that is shorter.
 	unit time.Duration
@@ -154,7 +153,7 @@ func (s *schedule) addSamples(samples late.Samples, now time.Time) {
 		metrics = rules.Named(s.aliases.Expand(samples.Metrics...)...)
 	}
 	reads := func(r *rules.Rule) bool { return r.ReadsSeries(metrics) }
-	m := s.model
+	m := s.Model
 	if m != nil && (slices.ContainsFunc(m.Inputs, metrics.Overlaps) || slices.ContainsFunc(m.Group.Rules, reads)) {
 		lastAffected := samples.MaxTime + m.Reach(samples.Stored)
 		lastEvaluated := samples.Stored - m.Group.Offset.Milliseconds() // Later steps have seen the samples live.
@@ -198,7 +197,7 @@ func reach(chain []*rules.Rule, t int64) int64 {
 
 // rulesOf returns the rules that a gap is about. There are none if its group has since been changed or deleted.
 func (s *schedule) rulesOf(g *gap) (list []*rules.Rule) {
-	group := s.groups[g.Group]
+	group := s.Groups[g.Group]
 	if group == nil {
 		return nil
 	}
@@ -218,8 +217,8 @@ func (s *schedule) rulesOf(g *gap) (list []*rules.Rule) {
 
 // outputsOf selects the series that a gap lacks.
 func (s *schedule) outputsOf(g *gap) (outputs []rules.Selector) {
-	if g.Group == s.modelID && s.model != nil {
-		return s.model.Outputs()
+	if g.Group == s.modelID && s.Model != nil {
+		return s.Model.Outputs()
 	}
 	for _, r := range s.rulesOf(g) {
 		outputs = append(outputs, r.Output)
@@ -229,7 +228,7 @@ func (s *schedule) outputsOf(g *gap) (outputs []rules.Selector) {
 
 // horizon returns a time that live evaluation of a gap's group has certainly passed.
 func (s *schedule) horizon(g *gap, now time.Time) int64 {
-	if group := s.groups[g.Group]; group != nil {
+	if group := s.Groups[g.Group]; group != nil {
 		now = now.Add(-group.Offset)
 	}
 	return now.Add(-s.unit).UnixMilli()

@@ -22,7 +22,7 @@ import (
 // The kind of a [late.Gap] says whether it belongs to the tenant's own rules or to the GPU model, and one job of each
 // kind runs at a time. A note tells the tenant about skipped steps.
 type worker struct {
-	shared
+	*Recomputer
 	source   Source
 	tenant   string
 	schedule schedule
@@ -31,7 +31,6 @@ type worker struct {
 	objects []string // The objects of the queue whose entries are in the schedule.
 	changed bool     // The schedule has changed since it was last saved.
 	notes   []Note   // Notes that have yet to be saved.
-	loadErr error    // Why some of the tenant's groups may be missing from the schedule.
 	gauge   int      // This worker's part of the metric of gaps.
 }
 
@@ -40,10 +39,10 @@ type job struct {
 	block.TimeRange
 	gaps    []*gap
 	group   rules.Group // With only the rules to compute.
-	model   *Model      // See schedule.
+	model   *Model      // See Rules.
 	horizon int64       // The time (Unix ms) that live evaluation has certainly reached.
 	cancel  context.CancelFunc
-	loadErr error // See worker.
+	loadErr error // See Rules.
 
 	// The outcome.
 	next       int64         // The steps before it are done.
@@ -104,7 +103,7 @@ func (w *worker) read(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	w.schedule.groups, w.schedule.model, w.loadErr = current.Groups, current.Model, current.LoadErr
+	w.schedule.Rules = current
 
 	for _, name := range queues[w.tenant] {
 		if slices.Contains(w.objects, name) {
@@ -166,7 +165,7 @@ func (w *worker) save(ctx context.Context) error {
 func (w *worker) nextJob(ctx context.Context, kind gapKind) (work func()) {
 	s := &w.schedule
 	now := w.host.Now()
-	// A correction for a lagging sender gives way to an ordinary one, because Backfiller.models admits only one.
+	// A correction for a lagging sender gives way to an ordinary one, because Recomputer.modelParts admits only one.
 	yields := kind == laggingGap && w.jobs[modelGap] != nil
 	if j := w.jobs[kind]; j != nil && (yields || s.rulesOf(j.gaps[0]) == nil) {
 		j.cancel()
@@ -180,8 +179,8 @@ func (w *worker) nextJob(ctx context.Context, kind gapKind) (work func()) {
 		return nil
 	}
 	first := gaps[0]
-	j := &job{gaps: gaps, model: s.model, horizon: s.horizon(first, now), loadErr: w.loadErr}
-	if group := s.groups[first.Group]; group != nil {
+	j := &job{gaps: gaps, model: s.Model, horizon: s.horizon(first, now), loadErr: s.LoadErr}
+	if group := s.Groups[first.Group]; group != nil {
 		j.group = *group
 	}
 	j.group.Rules = s.rulesOf(first)
