@@ -40,7 +40,7 @@ func (c *Cluster) ensureRegistered(ctx context.Context) error {
 	if !c.registration.registered() {
 		c.awaitPeer(ctx)
 	}
-	for backoff := time.Second; ; backoff = min(2*backoff, 30*time.Second) {
+	for failures := 0; ; failures++ {
 		// The mark is on the local disk, so an ingester that has registered before can restart during a bucket outage.
 		if c.registration.registered() {
 			if err := c.registration.restoreLoss(ctx); err != nil {
@@ -57,7 +57,7 @@ func (c *Cluster) ensureRegistered(ctx context.Context) error {
 			return retry(ctx, c.log, "confirm registration", c.registration.writeEntry)
 		}
 		c.log.Error("failed to register ingester, retrying", "err", err)
-		if err := loop.Sleep(ctx, backoff); err != nil {
+		if err := loop.Sleep(ctx, loop.Backoff(time.Second, 30*time.Second, failures)); err != nil {
 			return err
 		}
 	}

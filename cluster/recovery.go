@@ -21,18 +21,14 @@ import (
 
 // recoveryLoop performs recovery uploads. It backs off exponentially after a failure, because attempts are expensive.
 func (c *Cluster) recoveryLoop(ctx context.Context) {
-	const (
-		pollInterval = time.Second
-		minBackoff   = time.Minute
-		maxBackoff   = time.Hour
-	)
+	const pollInterval = time.Second
 	delay := pollInterval
-	backoff := minBackoff
+	failures := 0
 	for loop.Sleep(ctx, delay) == nil {
 		delay = pollInterval
 		losses := c.pendingLosses()
 		if len(losses) == 0 {
-			backoff = minBackoff
+			failures = 0
 			continue
 		}
 		log := c.log.With("member", losses[0].Name, "losses", len(losses))
@@ -41,9 +37,9 @@ func (c *Cluster) recoveryLoop(ctx context.Context) {
 		if err := c.uploadForRecovery(ctx, losses); err == nil {
 			log.Info("recovery upload complete", "duration", time.Since(start).Round(time.Millisecond))
 		} else if ctx.Err() == nil {
-			log.Error("recovery upload failed", "backoff", backoff, "err", err)
-			delay = backoff
-			backoff = min(2*backoff, maxBackoff)
+			delay = loop.Backoff(time.Minute, time.Hour, failures)
+			failures++
+			log.Error("recovery upload failed", "backoff", delay, "err", err)
 		}
 	}
 }

@@ -443,7 +443,7 @@ func (c *Compactor) tryTask(ctx context.Context, t *task) (progress bool, err er
 	}
 	if ctx.Err() == nil {
 		failures := c.backoffs[key].failures
-		delay := min(time.Minute<<min(failures, 6), time.Hour) // The inner limit keeps the shift from overflowing.
+		delay := loop.Backoff(time.Minute, time.Hour, failures)
 		c.backoffs[key] = backoff{failures: failures + 1, until: c.opts.Uptime() + delay}
 	}
 	return false, fmt.Errorf("%s: %w", t.job.describe(), err)

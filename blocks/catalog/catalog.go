@@ -299,8 +299,7 @@ func (c *Catalog) Update(ctx context.Context, tenant string, edit Edit) (*Versio
 		}
 
 		// An attempt takes about as long as its read, so this spreads dozens of writers out on any store.
-		const maxDoublings = 5
-		maxBackoff := readTime << min(attempt, maxDoublings)
+		maxBackoff := loop.Backoff(readTime, 32*readTime, attempt)
 		if err := loop.Sleep(ctx, mathrand.N(maxBackoff+1)); err != nil {
 			return nil, err
 		}

@@ -20,6 +20,14 @@ func Wait(ctx context.Context, d time.Duration, wake <-chan struct{}) error {
 	return nil
 }
 
+// Backoff returns how long to wait after a failure: first, doubled for each earlier failure, but at most limit.
+func Backoff(first, limit time.Duration, earlierFailures int) time.Duration {
+	if first > limit>>earlierFailures { // Doubling first instead could overflow.
+		return limit
+	}
+	return first << earlierFailures
+}
+
 // Notify wakes the loop that receives from wake, without blocking. wake must have a buffer of one.
 func Notify(wake chan<- struct{}) {
 	select {

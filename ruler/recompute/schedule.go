@@ -7,6 +7,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/rules"
 )
 
@@ -314,7 +315,7 @@ func (s *schedule) finish(j *job, now time.Time) {
 		g.MinTime = max(g.MinTime, j.next)
 		if j.err != nil {
 			firstBackoff := s.unit / 6 // 10 s by default.
-			g.retryAt = now.Add(firstBackoff << g.failures)
+			g.retryAt = now.Add(loop.Backoff(firstBackoff, firstBackoff<<maxFailures, g.failures))
 			g.failures = min(g.failures+1, maxFailures)
 		} else {
 			g.failures = max(g.failures-1, 0)

@@ -22,6 +22,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
@@ -201,7 +202,7 @@ func (c *Client) retry(ctx context.Context, attempts int, request func(context.C
 			return err
 		}
 		c.OnRetry(err)
-		backoff := min(time.Second<<(n-1), maxBackoff)
+		backoff := loop.Backoff(time.Second, maxBackoff, n-1)
 		c.idleUntil = c.idleUntil.Add(cmp.Or(status.retryAfter, backoff))
 	}
 }
