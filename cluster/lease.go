@@ -13,9 +13,6 @@ import (
 
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sync/singleflight"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/cluster/state"
@@ -64,7 +61,7 @@ func (c *Cluster) renewLease(ctx context.Context) {
 	self := &clusterpb.LeaseHolder{Name: c.cfg.NodeName, Process: c.processID, Address: c.grpcAddress}
 
 	renewal := state.Renewal{AskedAt: c.cfg.instant(), Asked: len(grantors)}
-	grants, _ := callAll(ctx, c, grantors, orEmpty(memberClient.GrantLease), self) // Only their number matters.
+	grants, _ := callAll(ctx, c, grantors, memberClient.GrantLease, self) // Only their number matters.
 	renewal.EndedAt = c.cfg.instant()
 	renewal.Granted = len(grants)
 	for _, grant := range grants {
@@ -84,7 +81,7 @@ func (c *Cluster) leaseHolders(ctx context.Context) (holders []gossip.Meta, _ er
 		return nil, errRegistryUnread
 	}
 	grantors := v.Grantors()
-	responses, err := callAll(ctx, c, grantors, orEmpty(memberClient.LeaseHolders), &clusterpb.Empty{})
+	responses, err := callAll(ctx, c, grantors, memberClient.LeaseHolders, &clusterpb.Empty{})
 	for _, r := range responses {
 		for _, h := range r.Holders {
 			holders = append(holders, gossip.Meta{Name: h.Name, Process: h.Process, GRPC: h.Address})
@@ -96,18 +93,6 @@ func (c *Cluster) leaseHolders(ctx context.Context) (holders []gossip.Meta, _ er
 		return holders, errors.Join(tooFew, err)
 	}
 	return holders, nil
-}
-
-// orEmpty takes the empty response for that of an ingester whose build has no leases. During an upgrade, such an
-// ingester thus counts like one that has just restarted: it grants every lease, and remembers none.
-func orEmpty[Req, Resp any](f method[Req, Resp]) method[Req, Resp] {
-	return func(client memberClient, ctx context.Context, req *Req, opts ...grpc.CallOption) (*Resp, error) {
-		resp, err := f(client, ctx, req, opts...)
-		if status.Code(err) == codes.Unimplemented {
-			return new(Resp), nil
-		}
-		return resp, err
-	}
 }
 
 // grants is an ingester's memory of the leases that it has granted. It is safe for concurrent use.

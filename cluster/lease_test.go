@@ -4,9 +4,7 @@ import (
 	"context"
 	"errors"
 	"log/slog"
-	"net"
 	"slices"
-	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -14,13 +12,11 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
-	"google.golang.org/grpc"
 
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/cluster/registry"
 	"github.com/varvedb/varve/cluster/state"
 	"github.com/varvedb/varve/pkg/series"
-	"github.com/varvedb/varve/proto/clusterpb"
 )
 
 // leaseCluster has three ingesters, a distributor and a querier that call each other over gRPC. They share a fake clock
@@ -225,30 +221,6 @@ func TestUnreadableTenantStaysStaleAlone(t *testing.T) {
 	resume()
 	l.bucketDown.Store(true)
 	require.NoError(t, l.distributor.AwaitFresh(t.Context(), "b"))
-}
-
-// Ingesters are upgraded last. Until then, the other members must neither wait for the bucket nor fail deletions.
-func TestIngestersWithoutLeases(t *testing.T) {
-	t.Parallel()
-	l := newLeaseCluster(t)
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	require.NoError(t, err)
-	old := grpc.NewServer()
-	clusterpb.RegisterMemberServer(old, clusterpb.UnimplementedMemberServer{})
-	var serving sync.WaitGroup
-	serving.Go(func() { _ = old.Serve(listener) })
-	defer serving.Wait()
-	defer old.Stop()
-	for _, i := range l.ingesters {
-		i.grpcAddress = listener.Addr().String()
-	}
-	l.link(l.distributor, 0, 1, 2)
-	l.link(l.querier, 0, 1, 2)
-
-	l.run()
-	require.NoError(t, l.serve())
-	require.Zero(t, l.rereads.Load())
-	require.NoError(t, l.announce())
 }
 
 func TestIngestersRevealAFreeze(t *testing.T) {
