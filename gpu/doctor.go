@@ -435,7 +435,7 @@ type misreading struct {
 // misreadings lists the known mistakes. For the energy counter, the ranges apply to its rate divided by the GPU's
 // power.
 var misreadings = []misreading{
-	{"*_ratio", 1.1, 110, 100, "percent instead of a ratio"},
+	{"*_ratio", source.MaxRatio, 100 * source.MaxRatio, 100, "percent instead of a ratio"},
 	{"utilization_ratio", 0, 0.0099, 0.01, "a ratio instead of percent"}, // Exporters report whole percent.
 	{"*_watts", 5e3, 5e6, 1e3, "milliwatts instead of watts"},
 	{"*_watts", 5e6, 5e9, 1e6, "microwatts instead of watts"},

@@ -515,8 +515,8 @@ func TestRestoreIgnoresImpossibleHeartbeats(t *testing.T) {
 	}
 }
 
-// Older frozen fixtures have checkpoints of version 3, and 16 copies of each completion marker.
-func TestContinuesFromFixtureVersion(t *testing.T) {
+// Commit 085100e6 writes checkpoints of version 3, and 16 copies of each completion marker.
+func TestContinuesFromPreviousCheckpointVersion(t *testing.T) {
 	t.Parallel()
 	spec := defaultSpec(t, time.Minute)
 	db := memDB{}

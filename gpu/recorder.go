@@ -330,9 +330,9 @@ func versioned(metric, version string) rules.Selector {
 	return append(rules.Named(metric), labels.MustNewMatcher(labels.MatchEqual, "version", version))
 }
 
-// fixtureVersion is the checkpoint version in older frozen fixtures. Its records still have the same meaning, but those
-// of failures may be absent.
-const fixtureVersion = "3"
+// previousCheckpointVersion is that of the steps that commit 085100e6 has recorded. Its records still have the same
+// meaning, but those of failures may be absent.
+const previousCheckpointVersion = "3"
 
 func readCheckpoint(ctx context.Context, query rules.QueryFunc, step int64) (c *checkpoint, err error) {
 	c = &checkpoint{time: step, records: output.Records{}}
@@ -349,7 +349,7 @@ func readCheckpoint(ctx context.Context, query rules.QueryFunc, step int64) (c *
 	c.digests = links[step].after
 	version := output.CheckpointVersion
 	if len(c.digests) == 0 {
-		version = fixtureVersion
+		version = previousCheckpointVersion
 	}
 	records, err := readRecords(ctx, query, step, versioned(output.MetricCheckpoint, version))
 	if err != nil {

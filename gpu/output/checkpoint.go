@@ -16,7 +16,7 @@ import (
 
 // The series by which a step can be continued.
 const (
-	// MetricCompletion has 16 equal copies in older frozen fixtures, so no query may sum or count its series.
+	// MetricCompletion has 16 equal copies in the steps of version 3, so no query may sum or count its series.
 	MetricCompletion = source.ModelPrefix + "model_timestamp_seconds"
 	MetricCheckpoint = source.ModelPrefix + "model_checkpoint"
 )

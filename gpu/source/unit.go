@@ -12,8 +12,8 @@ type span struct{ min, max float64 }
 // device lacks, such as the power of an MI250's second die.
 const positive = math.SmallestNonzeroFloat64
 
-// maxRatio is above 1, because a ratio of sampled hardware counters can overshoot.
-const maxRatio = 1.1
+// MaxRatio is the highest reading of a ratio. It is above 1, because a ratio of sampled hardware counters can overshoot.
+const MaxRatio = 1.1
 
 // units has the ranges of fields by the end of their names. The first match counts. The bounds are far beyond current
 // hardware, but exclude the sentinels for an unknown value, such as -1, 65535 W or 2^64 - 1 errors.
@@ -21,7 +21,7 @@ var units = []struct {
 	suffix string
 	span
 }{
-	{"_ratio", span{0, maxRatio}},
+	{"_ratio", span{0, MaxRatio}},
 	{"_watts", span{positive, 1e4}},
 	{"_joules_total", span{0, 5e12}}, // 10 kW for 15 years. It is 0 after a reset; see Device.updateVitals.
 	{"_hertz", span{1e5, 1e10}},
