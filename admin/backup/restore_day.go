@@ -3,7 +3,6 @@ package backup
 import (
 	"cmp"
 	"context"
-	"crypto/sha256"
 	"errors"
 	"fmt"
 	"slices"
@@ -170,7 +169,7 @@ func (r *restorer) prepare(
 ) (_ blocks, revived string, _ error) {
 	v := r.live.Version
 	var apply []*block.Tombstone
-	var sources []ulid.ULID
+	var exemptions, tokens []ulid.ULID
 	for _, now := range v.Deletions() {
 		then, _ := counterpart(r.saved.Version, now)
 		hasNoEffect := now.State == block.TombstoneCanceled || then.State == block.TombstoneCompleted
@@ -198,11 +197,13 @@ func (r *restorer) prepare(
 				apply = append(apply, t)
 			}
 		default:
-			// The deletion began after the backup, so its samples come back. Its ID as a source exempts a block from it.
+			// The deletion began after the backup, so its samples come back.
 			revived += ", with the samples of " + now.String()
-			// No source is needed if the deletion is completed and no live block lists it.
+			// No exemption is needed if the deletion is completed and no live block lists it.
 			if t.State.Active() || live.haveSource(t.ID) {
-				sources = append(sources, t.ID, revivalID(t, saved))
+				exemptions = append(exemptions, t.ID)
+				// The token stands for the revived samples. A repeated restore gets the same one, and finds nothing to do.
+				tokens = append(tokens, block.RepeatableToken(fmt.Append(nil, t.ID, catalog.Refs(saved...))))
 			}
 		}
 	}
@@ -210,28 +211,17 @@ func (r *restorer) prepare(
 	if len(apply) > 0 { // Aggregates are exact only if they are computed from the purged samples.
 		saved = saved.essential(deletions)
 	}
-	for _, t := range apply {
-		sources = append(sources, t.ID)
-	}
 	saved = block.AttachTombstones(saved, apply)
 	for i, m := range saved {
 		saved[i] = new(*m)
-		saved[i].Sources = slices.Concat(m.Sources, sources)
-		slices.SortFunc(saved[i].Sources, ulid.ULID.Compare)
-		saved[i].Sources = slices.Compact(saved[i].Sources)
-		if len(sources) > 0 {
+		saved[i].Sources = block.WithExemptions(m.Sources, exemptions...)
+		saved[i].AddSources(tokens...)
+		saved[i].RecordApplied(apply)
+		if len(exemptions) > 0 || len(apply) > 0 {
 			saved[i].OpeningSources = block.AllSources() // Any hour may have changed.
 		}
 	}
 	return saved, revived, nil
-}
-
-// revivalID returns the source that stands for the samples that t has removed from the blocks. With it, no purged block
-// supersedes them. It is deterministic, so that a repeated restore finds nothing to do.
-func revivalID(t *block.Tombstone, saved blocks) (id ulid.ULID) {
-	hash := sha256.Sum256(fmt.Append(nil, t.ID, catalog.Refs(saved...)))
-	copy(id[6:], hash[:]) // The first 6 bytes are the ULID's time. A recent one would make the compactor delay merges.
-	return id
 }
 
 // warnOfSettings reports the flags by which servers hide data of the saved blocks.

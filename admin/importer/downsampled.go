@@ -41,7 +41,7 @@ func (im *importer) importDownsampled(
 	if ok, err := im.checkRetention(ctx, d, &in); !ok || err != nil {
 		return outcome{}, err
 	}
-	in.Sources = append(in.Sources, im.overriddenDeletions(d)...)
+	in.Sources = block.WithExemptions(in.Sources, im.overriddenDeletions(d)...)
 	stored, err := im.countStored(ctx, d)
 	if err != nil {
 		return outcome{}, fmt.Errorf("count the tenant's samples of %s: %w", cliutil.Day(d.from), err)

@@ -75,9 +75,9 @@ func (im *importer) checkRetention(ctx context.Context, d dayPlan, in *build.Inp
 	}
 	// The day is only partly imported, so it must not count as done: a later run has to report the rejected series
 	// again, or import them if their aggregates have expired.
-	// An import is recognized by its source IDs, so derive other IDs from the set of rejected series. untimed removes
+	// An import is recognized by its source IDs, so derive other IDs from the set of rejected series. The keys lack
 	// the time of this run, so that a rerun that rejects the same series finds the partial import.
-	in.Sources = deriveSources(untimed(in.Sources), fmt.Sprintf("without=%x", c.rejected.hash), im.Now())
+	in.Sources = block.ImportSources(block.ImportKeys(in.Sources), fmt.Sprintf("without=%x", c.rejected.hash), im.Now())
 	return c.visible && !catalog.IsImported(im.existing, c.day, in.Sources), nil
 }
 

@@ -4,7 +4,6 @@ import (
 	"crypto/sha256"
 	"fmt"
 	"slices"
-	"time"
 
 	"github.com/oklog/ulid/v2"
 
@@ -12,9 +11,7 @@ import (
 )
 
 // One TSDB block can yield different data, depending on how it is imported, so imported blocks do not list its sources
-// as they are. They list derived IDs instead. The timestamp of such an ID is the time of the import, because that is
-// when the samples reach the bucket. The rest is a hash of the original ID and a fingerprint, and identifies the work:
-// an import is a repeat if and only if the tenant already has the same hashes; see catalog.IsImported.
+// as they are. They list block.ImportSources instead, which depend on the fingerprint that this file computes.
 
 // fingerprintFunc describes everything, apart from its sources, that determines what a TSDB block contributes to a day.
 type fingerprintFunc func(b *sourceBlock, day block.TimeRange) string
@@ -70,31 +67,8 @@ func (b *sourceBlock) touchedBy(t block.StoredTombstone, day block.TimeRange) bo
 // hundreds of sources, and each of its days would list them all.
 func (b *sourceBlock) sourcesToDerive() []ulid.ULID {
 	if b.resolution() == 0 {
-		return b.Compaction.Sources
+		return block.UploadSources(b.BlockMeta)
 	}
 	hash := sha256.Sum256(fmt.Append(nil, b.Compaction.Sources))
 	return []ulid.ULID{ulid.ULID(hash[:len(ulid.ULID{})])}
 }
-
-// deriveSources returns the IDs under which sources are imported at the given time.
-func deriveSources(sources []ulid.ULID, fingerprint string, now time.Time) []ulid.ULID {
-	ids := make([]ulid.ULID, len(sources))
-	for i, source := range sources {
-		hash := sha256.Sum256(append(source[:], fingerprint...))
-		_ = ids[i].SetTime(ulid.Timestamp(now)) // Fails only after the year 10889.
-		_ = ids[i].SetEntropy(hash[:entropyBytes])
-	}
-	return ids
-}
-
-// untimed returns ids without their timestamps.
-func untimed(ids []ulid.ULID) []ulid.ULID {
-	ids = slices.Clone(ids)
-	for i := range ids {
-		_ = ids[i].SetTime(0)
-	}
-	return ids
-}
-
-// entropyBytes is the size of a ULID without its 6-byte timestamp.
-const entropyBytes = 10

@@ -442,8 +442,7 @@ func (im *importer) publish(ctx context.Context, blocks ...*block.Manifest) erro
 			return err
 		}
 		for _, m := range blocks {
-			m.Sources = append(m.Sources, masks...)
-			slices.SortFunc(m.Sources, ulid.ULID.Compare)
+			m.Sources = block.WithExemptions(m.Sources, masks...)
 			if err := im.Catalog.UploadManifest(ctx, im.Tenant, m); err != nil {
 				return err
 			}
@@ -519,7 +518,7 @@ func (im *importer) importRaw(ctx context.Context, d dayPlan, blocks []*openBloc
 	if ok, err := im.checkRetention(ctx, d, &in); !ok || err != nil {
 		return outcome{}, err
 	}
-	in.Sources = append(in.Sources, im.overriddenDeletions(d)...)
+	in.Sources = block.WithExemptions(in.Sources, im.overriddenDeletions(d)...)
 	im.showProgress(fmt.Sprintf("converting %s (%s)", cliutil.Day(d.from), cliutil.Plural(len(blocks), "block")))
 	m, err := build.Write(ctx, build.Output{Dir: dir}, in)
 	if err != nil {
@@ -550,8 +549,7 @@ func views(blocks []*openBlock) (views []tsdb.BlockReader) {
 	return views
 }
 
-// overriddenDeletions returns the IDs of the tombstones of a day. A tombstone does not apply to a block that lists it
-// as a source, so deleted data can be imported again.
+// overriddenDeletions returns the tombstones of a day. An import is exempt from them, so that deleted data can return.
 func (im *importer) overriddenDeletions(d dayPlan) (ids []ulid.ULID) {
 	for _, tomb := range im.active {
 		if tomb.TimeRange().Overlaps(d.timeRange()) {

@@ -46,7 +46,7 @@ type dayPlan struct {
 	from, to    int64 // Half-open, in Unix milliseconds.
 	downsampled bool
 	blocks      []*sourceBlock
-	sources     []ulid.ULID // Derived from the blocks' compaction sources; see deriveSources.
+	sources     []ulid.ULID // Derived from the blocks' compaction sources; see block.ImportSources.
 	bytes       int64       // Input size, prorated by overlap with the day.
 }
 
@@ -252,11 +252,9 @@ func (pl planner) missing(blocks []*sourceBlock, existing []*block.Manifest, day
 	})
 }
 
-// sources returns the IDs under which b is imported into a day. Each has a hash of the original ID and the fingerprint,
-// which covers the options of the import. catalog.IsImported compares only the hashes, so a repeated import is
-// recognized although the time differs; see identity.go.
+// sources returns the IDs under which b is imported into a day.
 func (pl planner) sources(b *sourceBlock, day block.TimeRange) []ulid.ULID {
-	return deriveSources(b.sourcesToDerive(), pl.fingerprint(b, day), pl.now)
+	return block.ImportSources(b.sourcesToDerive(), pl.fingerprint(b, day), pl.now)
 }
 
 func (pl planner) newDayPlan(blocks []*sourceBlock, day block.TimeRange) dayPlan {
@@ -267,8 +265,7 @@ func (pl planner) newDayPlan(blocks []*sourceBlock, day block.TimeRange) dayPlan
 		fraction := float64(min(tr.To, d.to)-max(tr.From, d.from)) / float64(tr.To-tr.From)
 		d.bytes += int64(fraction * float64(b.bytes))
 	}
-	slices.SortFunc(d.sources, ulid.ULID.Compare)
-	d.sources = slices.Compact(d.sources)
+	d.sources = block.SortSources(d.sources)
 	return d
 }
 

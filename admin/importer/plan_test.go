@@ -118,7 +118,7 @@ func TestPlan(t *testing.T) {
 		from := baseTime.AddDate(0, 0, day)
 		m := &block.Manifest{From: from.UnixMilli(), To: from.UnixMilli() + dayMillis}
 		for _, s := range sources {
-			m.Sources = append(m.Sources, deriveSources([]ulid.ULID{testULID(s)}, "", baseTime)...)
+			m.Sources = append(m.Sources, block.ImportSources([]ulid.ULID{testULID(s)}, "", baseTime)...)
 		}
 		return m
 	}

@@ -36,8 +36,7 @@ type Manifest struct {
 	// its entire range.
 	From int64 `json:"from"`
 	To   int64 `json:"to"`
-	// Sources holds the IDs of the original TSDB blocks that the data came from, and of the tombstones already applied
-	// to it. A block supersedes another if it has all of its sources.
+	// Sources identify what the block accounts for, and decide which blocks it supersedes; see sources.go.
 	//
 	// INVARIANT: sorted.
 	Sources []ulid.ULID `json:"sources,omitzero"`
@@ -309,30 +308,6 @@ func Overlapping(blocks []*Manifest, from, to int64) (out []*Manifest) {
 	return out
 }
 
-// HasSource reports whether a TSDB block or tombstone is among the block's sources.
-func (m *Manifest) HasSource(source ulid.ULID) bool {
-	_, ok := slices.BinarySearchFunc(m.Sources, source, ulid.ULID.Compare)
-	return ok
-}
-
-// HasSourcesOf reports whether m has all sources of o.
-func (m *Manifest) HasSourcesOf(o *Manifest) bool {
-	if slices.Equal(m.Sources, o.Sources) { // As for a day and its aggregates, which may have hundreds.
-		return true
-	}
-	for _, id := range o.Sources {
-		if !m.HasSource(id) {
-			return false
-		}
-	}
-	return true
-}
-
-// Supersedes reports whether m covers o's time range and has all of its sources.
-func (m *Manifest) Supersedes(o *Manifest) bool {
-	return m.From <= o.From && m.To >= o.To && m.HasSourcesOf(o)
-}
-
 // SupersedesAll reports whether m supersedes every block in live that it overlaps. live must be sorted by start time. A
 // corrupt manifest is never superseded.
 func (m *Manifest) SupersedesAll(live []*Manifest) bool {
@@ -342,18 +317,6 @@ func (m *Manifest) SupersedesAll(live []*Manifest) bool {
 		}
 	}
 	return true
-}
-
-// NewestTime returns the newest timestamp up to limit in the ULIDs of sources, in Unix milliseconds. It approximates
-// when that data first reached the bucket.
-// The limit lets callers ignore IDs from a clock that was ahead.
-func NewestTime(sources []ulid.ULID, limit int64) (newest int64) {
-	for _, id := range sources {
-		if created := int64(id.Time()); created <= limit {
-			newest = max(newest, created)
-		}
-	}
-	return newest
 }
 
 // IsDeduplicatedBy reports whether the block can directly serve queries that deduplicate by replicaLabels.

@@ -204,11 +204,6 @@ func (t *Tombstone) Masks(m *Manifest) bool {
 	return t.TimeRange().Overlaps(m.TimeRange()) && !m.IsExemptFrom(t.ID)
 }
 
-// IsExemptFrom reports whether a tombstone has been applied to the block, or precedes its import.
-// The importer lists the active tombstones among a block's sources (see its overriddenDeletions), so that deleted data
-// can be imported again.
-func (m *Manifest) IsExemptFrom(tombstone ulid.ULID) bool { return m.HasSource(tombstone) }
-
 // Splits reports whether the tombstone starts or ends within a day. The day's aggregates must then be computed again
 // from raw samples. A bound at day.From+1 does not count: it separates only the sample at midnight, which has an
 // aggregate of its own (see downsample.MidnightOffset).

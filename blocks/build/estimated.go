@@ -32,7 +32,7 @@ type EstimateFunc func(ForeignSeries) (*downsample.Aggregates, error)
 func PlanEstimated(in Input, res downsample.Resolution, estimate EstimateFunc) *Plan {
 	m := &block.Manifest{
 		Version: block.Version, From: in.From, To: in.To, Resolution: res.Width,
-		Sources: sortedIDs(slices.Clone(in.Sources)),
+		Sources: block.SortSources(slices.Clone(in.Sources)),
 	}
 	return planCopy(m, in, func(w *writer) metricFunc {
 		return func(ctx context.Context, metric string) error { return w.writeEstimated(ctx, metric, estimate) }

@@ -53,7 +53,7 @@ func (s Shipper) Upload(
 	meta := b.Meta()
 	in := Input{
 		TSDBBlocks:        []tsdb.BlockReader{b},
-		Sources:           meta.Compaction.Sources,
+		Sources:           block.UploadSources(meta),
 		KeepReplicaLabels: s.KeepReplicaLabels,
 		MinShards:         s.MinShards,
 		targetFileSize:    s.TargetFileSize,

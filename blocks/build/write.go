@@ -116,7 +116,8 @@ func Write(ctx context.Context, out Output, in Input) (*block.Manifest, error) {
 // PlanRaw plans a raw block. Writing a shard holds a few numbers for each label set and distinct label in memory, but
 // not their text, with the index of one metric and a few megabytes of samples.
 func PlanRaw(in Input) *Plan {
-	m := &block.Manifest{Version: block.Version, From: in.From, To: in.To, Sources: slices.Clone(in.Sources)}
+	m := &block.Manifest{Version: block.Version, From: in.From, To: in.To}
+	m.AddSources(in.Sources...)
 	// Inputs outside the time range only supply the margin for deduplication, so the block inherits nothing from them.
 	isAdjacent := func(b Block) bool { return !b.TimeRange().Overlaps(m.TimeRange()) }
 	overlapping := slices.DeleteFunc(slices.Clone(in.Blocks), isAdjacent)
@@ -156,7 +157,7 @@ func openingSources(m *block.Manifest, in Input) block.SourceSubset {
 	opening := slices.DeleteFunc(sourcesAt(in.Blocks, in.From), func(id ulid.ULID) bool { return !m.HasSource(id) })
 	startsEarly := func(b tsdb.BlockReader) bool { return b.Meta().MinTime < block.HourFrom(in.From).To }
 	if slices.ContainsFunc(in.TSDBBlocks, startsEarly) {
-		opening = sortedIDs(append(opening, in.Sources...))
+		opening = block.SortSources(append(opening, in.Sources...))
 	}
 	if slices.Equal(opening, m.Sources) {
 		return block.AllSources()
@@ -177,12 +178,7 @@ func sourcesAt(inputs []Block, t int64) []ulid.ULID {
 			}
 		}
 	}
-	return sortedIDs(ids)
-}
-
-func sortedIDs(ids []ulid.ULID) []ulid.ULID {
-	slices.SortFunc(ids, ulid.ULID.Compare)
-	return slices.Compact(ids)
+	return block.SortSources(ids)
 }
 
 // metricFunc writes one metric.
@@ -234,7 +230,7 @@ func corruptIfPanicked(p any) error {
 // hide the other inputs' samples, which may not have been downsampled yet.
 func inherit(m *block.Manifest, inputs []Block, addTombstones bool) {
 	for _, b := range inputs {
-		m.Sources = append(m.Sources, b.Sources...)
+		m.AddSources(b.Sources...)
 		m.Replacements = block.Replacements(m, b.Manifest)
 		m.ImportedModel = m.ImportedModel || b.ImportedModel
 		m.ImportedAt = max(m.ImportedAt, b.ImportedAt)
@@ -250,12 +246,9 @@ func inherit(m *block.Manifest, inputs []Block, addTombstones bool) {
 			}
 		}
 		if addTombstones {
-			for _, t := range b.Tombstones() {
-				m.Sources = append(m.Sources, t.ID)
-			}
+			m.RecordApplied(b.Tombstones())
 		}
 	}
-	m.Sources = sortedIDs(m.Sources)
 	if len(inputs) > 0 { // Of several versions of a day, the first is the one built from raw samples.
 		m.NextSources = inputs[0].NextSources
 	}

@@ -53,14 +53,15 @@ func containSources(blocks []*block.Manifest, from, to int64, sources []ulid.ULI
 
 // containsTSDBBlock reports whether live, sorted by start time, contains all samples of b.
 func containsTSDBBlock(live []*block.Manifest, b tsdb.BlockMeta) bool {
-	if len(b.Compaction.Sources) == 0 {
+	sources := block.UploadSources(b)
+	if len(sources) == 0 {
 		return false
 	}
 	// A TSDB block may be spread over several blocks. Check its start, and then each time at which one of them ends.
 	end := block.TSDBRange(b).To
 	for t := b.MinTime; t < end; {
 		candidates := block.Overlapping(live, t, t+1)
-		if !containSources(candidates, t, t+1, b.Compaction.Sources) {
+		if !containSources(candidates, t, t+1, sources) {
 			return false
 		}
 		next := end
@@ -96,25 +97,14 @@ func WithoutServed(raw []*block.Manifest, served series.BlockSet) []*block.Manif
 	})
 }
 
-// IsImported reports whether the daily blocks of a day have all of the given sources. blocks must be sorted by start
-// time.
-//
-// It compares only the entropy of the IDs. The importer's deriveSources sets that to a hash of the original source and
-// the options, and sets the timestamp to the time of the import, which differs when an import is repeated.
+// IsImported reports whether the daily blocks of a day have all of the given block.ImportSources, whenever those were
+// imported. blocks must be sorted by start time.
 func IsImported(blocks []*block.Manifest, day block.TimeRange, sources []ulid.ULID) bool {
-	imported := map[string]bool{}
+	var imported []ulid.ULID
 	for _, m := range block.Overlapping(blocks, day.From, day.To) {
-		if m.TimeRange() != day {
-			continue
-		}
-		for _, id := range m.Sources {
-			imported[string(id.Entropy())] = true
+		if m.TimeRange() == day {
+			imported = append(imported, m.Sources...)
 		}
 	}
-	for _, id := range sources {
-		if !imported[string(id.Entropy())] {
-			return false
-		}
-	}
-	return true
+	return len(without(block.ImportKeys(sources), block.ImportKeys(imported))) == 0
 }

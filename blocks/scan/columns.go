@@ -93,20 +93,7 @@ func (c *Columns) AppendChunks(dst []replicas.Chunk, ref source.Ref, mint, maxt 
 func (c *Columns) chunk(ref source.Ref, mint, maxt int64) replicas.Chunk {
 	mint, maxt = c.Bounds(mint, maxt)
 	rows := &rawRows{table: c, ref: ref, mint: mint, maxt: maxt}
-	return replicas.Chunk{Samples: rows, MinTime: mint, MaxTime: maxt, Weight: voteWeight(c.manifest)}
-}
-
-// voteWeight keeps a sender from changing stored samples by repeating their timestamps: a merged block outvotes as many
-// replicas as it has sources, and a compacted or imported day outvotes any number.
-// When chunks conflict at a timestamp, package replicas picks the value with the most weight. An ingester has 1.
-func voteWeight(m *block.Manifest) int {
-	// n sources weigh 2n-1, which exceeds n from two sources on. The upload of a single ingester weighs 1.
-	weight := max(1, 2*len(m.Sources)-1)
-	isCompactedOrImported := m.TimeRange() == block.UTCDays.Day(m.From)
-	if isCompactedOrImported {
-		weight += 1 << 16
-	}
-	return weight
+	return replicas.Chunk{Samples: rows, MinTime: mint, MaxTime: maxt, Weight: c.manifest.VoteWeight()}
 }
 
 // HasAggregatedSample reports whether the rows of a downsampled block stand for a sample in [mint, maxt] (Unix ms).

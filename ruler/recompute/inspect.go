@@ -47,8 +47,7 @@ func (b *Backfill) inspect(ctx context.Context, tr block.TimeRange) (masks []uli
 			}
 		}
 	}
-	slices.SortFunc(masks, ulid.ULID.Compare)
-	return slices.Compact(masks), reason, nil
+	return block.SortSources(masks), reason, nil
 }
 
 // checkRetention returns the reason why retention rules out computing a range, if it does. visible are the tenant's raw

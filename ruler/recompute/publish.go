@@ -159,11 +159,12 @@ func (b *Backfill) publish(ctx context.Context, made *Results, r *block.Replacem
 	if r.To > span.To {
 		span = b.cfg.BlockRanges.Day(r.From)
 	}
-	// A block supersedes those whose sources it contains. A later backfill may list r.ID and all these masks as its own
-	// masks, but never the extra ID, so it cannot supersede results that it does not replace.
+	// A later backfill may be exempt from r and all these masks too. The token keeps it from superseding these results.
+	token := block.NewToken(b.host.Now())
 	m, err := build.Write(ctx, build.Output{Dir: made.dir}, build.Input{
 		From: span.From, To: span.To, TSDBBlocks: []tsdb.BlockReader{made}, Replacement: r,
-		Sources: append([]ulid.ULID{b.newID(), r.ID}, masks...), KeepReplicaLabels: b.host.ReplicaLabels(b.tenant),
+		Sources:           block.WithExemptions([]ulid.ULID{token, r.ID}, masks...),
+		KeepReplicaLabels: b.host.ReplicaLabels(b.tenant),
 	})
 	if err != nil {
 		return fmt.Errorf("write block: %w", err)
